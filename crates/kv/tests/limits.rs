@@ -123,7 +123,7 @@ fn a_script_over_1_mib_runs_but_is_not_known() {
 }
 
 #[test]
-fn after_1000_known_scripts_others_only_run() {
+fn up_to_1000_scripts_can_be_loaded() {
     let mut group = Group::new();
     let session = group.open();
     let mut load = |number: u64| {
@@ -137,9 +137,26 @@ fn after_1000_known_scripts_others_only_run() {
     let error = CommandError::new("ERR not executed: there are 1,000 scripts: use SCRIPT FLUSH");
     assert_eq!(load(1000), Reply::Error(error));
     assert_eq!(group.execute(command("EVAL \"return 1000\" 0")), Reply::Integer(1000));
-    assert_eq!(group.pairs(6).len(), 1001, "the scripts, and their number");
+    assert_eq!(group.pairs(6).len(), 1002, "the scripts, and their directory");
     assert_eq!(group.execute(command("SCRIPT FLUSH")), Reply::Ok);
     assert_eq!(group.pairs(6).len(), 0);
+}
+
+#[test]
+fn eval_keeps_its_newest_500_scripts_and_evicts_no_loaded_one() {
+    let mut group = Group::new();
+    let eval = |number: i64| command(&format!("EVAL \"return {number}\" 0"));
+    let load = |number: i64| command(&format!("SCRIPT LOAD \"return {number}\""));
+    for command in [load(0), eval(0), eval(1), load(1)].into_iter().chain((2..1100).map(eval)) {
+        group.execute(command);
+    }
+    group.execute(load(1100));
+    let is_known = |number: &i64| {
+        let digest = pontoon_lua::sha1_hex(format!("return {number}").as_bytes());
+        group.execute(command(&format!("EVALSHA {digest} 0"))) == Reply::Integer(*number)
+    };
+    let known: Vec<_> = [0, 1, 2, 599, 600, 1099, 1100].into_iter().filter(is_known).collect();
+    assert_eq!(known, [0, 1, 600, 1099, 1100]);
 }
 
 #[test]

@@ -3,9 +3,11 @@
 //! The log contains the command, and every replica runs the script with the same result. The state
 //! contains the texts of scripts, so `EVALSHA` works on any server.
 
+mod cache;
+
 use std::{cell::RefCell, rc::Rc};
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use pontoon_lua::{
     Bound, Bounds, Failure as ScriptFailure, Flags, Function, Host, Interpreter, Protocol, Script, Stopped,
     Value, sha1_hex,
@@ -16,7 +18,7 @@ use crate::{
     Call, Command, CommandError, Database, Failure, Reply,
     acl::User,
     argv::{Word, integer},
-    layout::{SCRIPT, SCRIPT_COUNT, damaged},
+    layout::SCRIPT,
     mutants::{Mutant, planted},
     registry::{
         COMMANDS, DENYOOM, ECHO, Keys, MOVABLEKEYS, NOSCRIPT, PING, READONLY, RUNS_SCRIPT, SCRIPTING, SELECT,
@@ -48,9 +50,6 @@ const NO_SCRIPT: CommandError = CommandError::new("NOSCRIPT No matching script. 
 /// for about half a second.
 const COST_MAX: u64 = 50_000_000;
 const COST_PER_STEP: u64 = 200;
-/// Maximum number of scripts that the state keeps for `EVALSHA`. `EVAL` can run more scripts, but
-/// doesn't add them to the state.
-const TEXTS_MAX: u32 = 1_000;
 /// Maximum length of a script or library in the state. Its record must fit into a snapshot's block.
 pub(super) const TEXT_BYTES_MAX: usize = 1 << 20;
 
@@ -75,9 +74,7 @@ thread_local! {
 fn eval(call: &mut Call) -> Result<Reply, Failure> {
     let text = &call.args()[0];
     if call.spec().has(WRITE) {
-        // If the state has no room for the text, the script still runs, but `EVALSHA` won't find
-        // it.
-        let _ = remember(call, text)?;
+        cache::add_evaluated(call, text)?;
     }
     run(call, text, None)
 }
@@ -89,33 +86,6 @@ fn evalsha(call: &mut Call) -> Result<Reply, Failure> {
     }
     let text = call.system_record(SCRIPT, &digest)?.ok_or(NO_SCRIPT)?;
     run(call, &text, None)
-}
-
-/// Adds a script's text to the state, for `EVALSHA`. The inner error says why the state can't take
-/// the text.
-fn remember(call: &mut Call, text: &Bytes) -> Result<Result<(), CommandError>, Failure> {
-    if text.len() > TEXT_BYTES_MAX {
-        return Ok(Err(CommandError::new("ERR not executed: a known script has up to 1 MiB: use EVAL")));
-    }
-    let digest = sha1_hex(text);
-    if call.system_record(SCRIPT, digest.as_bytes())?.is_some() {
-        return Ok(Ok(()));
-    }
-    // The state contains the number of scripts, because counting their records would read all
-    // texts.
-    let count = match call.system_record(SCRIPT_COUNT, b"")? {
-        None => 0,
-        Some(count) => {
-            (&count[..]).try_get_u32().map_err(|_| damaged("the number of scripts", "it's too short"))?
-        }
-    };
-    if count >= TEXTS_MAX {
-        let text = "ERR not executed: there are 1,000 scripts: use SCRIPT FLUSH";
-        return Ok(Err(CommandError::new(text)));
-    }
-    call.put_system_record(SCRIPT_COUNT, b"", Some(Bytes::copy_from_slice(&(count + 1).to_be_bytes())));
-    call.put_system_record(SCRIPT, digest.as_bytes(), Some(text.clone()));
-    Ok(Ok(()))
 }
 
 /// Splits a script's arguments `numkeys key... argument...` into the keys and the other arguments.
@@ -313,7 +283,7 @@ fn script(call: &mut Call) -> Result<Reply, Failure> {
     match (&*name, args) {
         ("load", [text]) => {
             prepare(call, |interpreter, bounds| interpreter.compile(text, bounds))?;
-            remember(call, text)??;
+            cache::add_loaded(call, text)?;
             Ok(Reply::Bytes(sha1_hex(text).into()))
         }
         ("exists", digests) if !digests.is_empty() => {
@@ -324,8 +294,8 @@ fn script(call: &mut Call) -> Result<Reply, Failure> {
             }
             Ok(Reply::Array(found))
         }
-        ("flush", []) => flush(call),
-        ("flush", [mode]) if matches!(&*Word::new(mode), "sync" | "async") => flush(call),
+        ("flush", []) => cache::flush(call),
+        ("flush", [mode]) if matches!(&*Word::new(mode), "sync" | "async") => cache::flush(call),
         ("flush", _) => Err(CommandError::new("ERR SCRIPT FLUSH only support SYNC|ASYNC option").into()),
         ("help", []) => Ok(help(&HELP)),
         ("kill", []) => Err(CommandError::new("NOTBUSY No scripts in execution right now.").into()),
@@ -338,14 +308,6 @@ fn script(call: &mut Call) -> Result<Reply, Failure> {
             Err(CommandError::from(format!("ERR unknown subcommand '{name}'. Try SCRIPT HELP.")).into())
         }
     }
-}
-
-fn flush(call: &mut Call) -> Result<Reply, Failure> {
-    for digest in call.system_names(SCRIPT)? {
-        call.put_system_record(SCRIPT, &digest, None);
-    }
-    call.put_system_record(SCRIPT_COUNT, b"", None);
-    Ok(Reply::Ok)
 }
 
 pub(super) fn text_of(bytes: &[u8]) -> String {
