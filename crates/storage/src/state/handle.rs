@@ -115,7 +115,7 @@ impl CachedReader<'_> {
     /// written. `None`: the record isn't in memory. `Some(None)`: the key has no record.
     pub fn get(&self, keys: &[Bytes]) -> Vec<Option<Option<Bytes>>> {
         let records = &self.generation.records;
-        records.prefetch(keys.iter().map(|key| &key[..]));
+        records.preload(keys.iter().map(|key| &key[..]));
         keys.iter().map(|key| records.get(key).map(|record| record.map(Bytes::from_owner))).collect()
     }
 }

@@ -6,7 +6,7 @@
 //! memtables and a row cache, which would hold most records twice.) The order of the keys, which
 //! flushes and scans need, is in the memtables (module `memtable`).
 
-mod prefetch;
+mod preload;
 mod shard;
 
 use std::{
@@ -24,7 +24,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::shard::{Entry, EvictionBounds, Shard, Write};
 pub(super) use self::{
-    prefetch::{PREFETCH_MAX, prefetch},
+    preload::{PRELOAD_MAX, preload},
     shard::{ENTRY_BYTES, Replaced},
 };
 
@@ -124,14 +124,14 @@ impl Records {
         mut on_write: impl FnMut(Slice, Option<usize>, Replaced),
     ) {
         let mut batch = batch.map(|(key, record)| Write { hash: self.hash(&key), key, record }).fuse();
-        let mut writes = Vec::with_capacity(PREFETCH_MAX);
+        let mut writes = Vec::with_capacity(PRELOAD_MAX);
         loop {
-            writes.extend(batch.by_ref().take(PREFETCH_MAX));
+            writes.extend(batch.by_ref().take(PRELOAD_MAX));
             if writes.is_empty() {
                 return;
             }
             let accesses: Vec<_> = writes.iter().map(Write::access).collect();
-            self.prefetch_accesses(&accesses);
+            self.preload_accesses(&accesses);
             for write in writes.drain(..) {
                 let (key, len) = (write.key.clone(), write.record.as_ref().map(Bytes::len));
                 let mut shard = self.lock(write.hash);
@@ -399,11 +399,11 @@ mod tests {
     }
 
     #[test]
-    fn prefetching_does_not_wait_for_a_writer() {
+    fn preloading_does_not_wait_for_a_writer() {
         let records = Records::with_seed(BYTES_MAX, 1);
         put(&records, "k", Some("record"), 1);
         let _writer = records.lock(records.hash(b"k"));
-        records.prefetch([&b"k"[..], b"another", b"a third"].into_iter());
+        records.preload([&b"k"[..], b"another", b"a third"].into_iter());
     }
 
     #[test]

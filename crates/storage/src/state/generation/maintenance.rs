@@ -11,7 +11,7 @@ use crate::{
         Notice,
         keys::{self, POSITION_KEY},
         memtable::Sealed,
-        records::{PREFETCH_MAX, prefetch},
+        records::{PRELOAD_MAX, preload},
     },
 };
 
@@ -62,9 +62,9 @@ impl Generation {
     fn values_of(&self, memtable: &Sealed) -> impl Iterator<Item = lsm_tree::Result<InternalValue>> {
         let seqno = seqno_of(memtable.last());
         let position = Slice::from(keys::encode_position(self.group, memtable.last()));
-        let pairs = memtable.pairs(&self.records).chunks(PREFETCH_MAX).flat_map(|pairs| {
+        let pairs = memtable.pairs(&self.records).chunks(PRELOAD_MAX).flat_map(|pairs| {
             self.disk.progress();
-            prefetch(pairs.iter().filter_map(|(_, record)| record.as_deref()));
+            preload(pairs.iter().filter_map(|(_, record)| record.as_deref()));
             pairs
         });
         let records = pairs.map(|(key, record)| (key.clone(), record.as_deref().map(Slice::from)));

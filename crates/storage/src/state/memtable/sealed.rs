@@ -15,7 +15,7 @@ use pontoon_kv::Index;
 use super::{Keys, Range};
 use crate::state::{
     generation::lock,
-    records::{MemtableId, PREFETCH_MAX, Pair, Record, Records},
+    records::{MemtableId, PRELOAD_MAX, Pair, Record, Records},
 };
 
 /// A sealed memtable.
@@ -56,8 +56,8 @@ impl Sealed {
             let count = keys.len();
             let present = |key: &Slice| records.get_from(key, self.id).map(|record| (key.clone(), record));
             let mut pairs = Vec::with_capacity(count);
-            for keys in keys.chunks(PREFETCH_MAX) {
-                records.prefetch(keys.iter().map(|key| &key[..]));
+            for keys in keys.chunks(PRELOAD_MAX) {
+                records.preload(keys.iter().map(|key| &key[..]));
                 pairs.extend(keys.iter().filter_map(present));
             }
             pairs.sort_unstable_by(by_key);

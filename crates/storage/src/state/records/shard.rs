@@ -55,7 +55,7 @@ pub(super) struct Access {
 }
 
 impl Access {
-    /// Returns the part of the current record to prefetch. A read or a write in place needs all of
+    /// Returns the part of the current record to preload. A read or a write in place needs all of
     /// it. Other writes need only the reference count, which is next to the record's start.
     pub(super) fn needed<'r>(&self, record: &'r [u8]) -> &'r [u8] {
         let whole = self.len_written.is_none_or(|len| len == record.len());

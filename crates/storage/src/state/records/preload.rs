@@ -1,24 +1,24 @@
-//! Prefetching brings several records into the processor's cache at once. Reading them one after
+//! Preloading brings several records into the processor's cache at once. Reading them one after
 //! another would wait for memory each time.
 
 use std::hint::black_box;
 
 use super::{Records, shard::Access, shard_of};
 
-/// Number of records that are prefetched together. More would evict each other from the cache.
-pub(in crate::state) const PREFETCH_MAX: usize = 64;
+/// Number of records that are preloaded together. More would evict each other from the cache.
+pub(in crate::state) const PRELOAD_MAX: usize = 64;
 
 /// Number of bytes that the processor loads at once.
 const CACHE_LINE_BYTES: usize = 64;
 
-/// Maximum number of bytes to prefetch from a record. The processor detects a longer sequential
+/// Maximum number of bytes to preload from a record. The processor detects a longer sequential
 /// read, and loads the rest by itself.
-const PREFETCH_BYTES_MAX: usize = 512;
+const PRELOAD_BYTES_MAX: usize = 512;
 
 /// Loads the given records into the processor's cache.
-pub(in crate::state) fn prefetch<'a>(records: impl IntoIterator<Item = &'a [u8]>) {
+pub(in crate::state) fn preload<'a>(records: impl IntoIterator<Item = &'a [u8]>) {
     for record in records {
-        let record = &record[..record.len().min(PREFETCH_BYTES_MAX)];
+        let record = &record[..record.len().min(PRELOAD_BYTES_MAX)];
         for byte in record.iter().step_by(CACHE_LINE_BYTES).chain(record.last()) {
             black_box(*byte);
         }
@@ -27,15 +27,15 @@ pub(in crate::state) fn prefetch<'a>(records: impl IntoIterator<Item = &'a [u8]>
 
 impl Records {
     /// Loads the entries and records of these keys into the processor's cache, before the caller
-    /// looks them up. `keys` should have at most [`PREFETCH_MAX`].
-    pub(in crate::state) fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
+    /// looks them up. `keys` should have at most [`PRELOAD_MAX`].
+    pub(in crate::state) fn preload<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
         let access = |key| Access { hash: self.hash(key), len_written: None };
-        self.prefetch_accesses(&keys.map(access).collect::<Vec<_>>());
+        self.preload_accesses(&keys.map(access).collect::<Vec<_>>());
     }
 
     /// Loads the entries and records that these accesses need. Skips shards that are being written,
-    /// because waiting would take longer than prefetching saves.
-    pub(super) fn prefetch_accesses(&self, accesses: &[Access]) {
+    /// because waiting would take longer than preloading saves.
+    pub(super) fn preload_accesses(&self, accesses: &[Access]) {
         if accesses.len() < 2 {
             return; // A single access gains nothing.
         }
@@ -44,7 +44,7 @@ impl Records {
         // load them in parallel.
         let guess = |access: &Access| shards[shard_of(access.hash)].as_ref()?.guess(access.hash);
         let entries: Vec<_> = accesses.iter().filter_map(|access| Some((access, guess(access)?))).collect();
-        prefetch(entries.into_iter().flat_map(|(access, entry)| {
+        preload(entries.into_iter().flat_map(|(access, entry)| {
             let record = entry.record.as_deref().map(|record| access.needed(record));
             [&entry.key[..], record.unwrap_or_default()]
         }));
