@@ -130,3 +130,32 @@ fn open_table_files_are_bounded() {
         (!is_bounded).then(|| format!("{open} of {count} tables are open"))
     });
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn an_uncached_read_takes_a_few_blocks_from_a_large_table() {
+    const RECORDS: u64 = 100_000;
+    let folder = Folder::in_memory();
+    let options = StateOptions { memtable_bytes: 32 << 10, cache_bytes: 0, open_files_max: 16 };
+    let (notify, heard) = notices();
+    let mut store = StateStore::open(folder.path(), GroupId(1), options, notify).expect("the state opens");
+    let pair =
+        |number| (Bytes::from(format!("\x01{number:06}")), Some(Bytes::from(format!("{number:0100}"))));
+    for flush in 1..=10 {
+        let batch = (flush - 1..RECORDS).step_by(10).map(pair).collect();
+        store.write(Index(flush), batch).expect("the store accepts it");
+        await_durable(&heard, Index(flush));
+    }
+    let tables = || std::fs::read_dir(folder.path().join("gen-1/tables")).expect("a folder").count();
+    await_none(|| (tables() > 3).then(|| format!("{} tables aren't compacted", tables())));
+    let bytes_read = || {
+        let counters = std::fs::read_to_string("/proc/thread-self/io").expect("Linux counts reads");
+        counters.split_whitespace().nth(1).and_then(|rchar| rchar.parse::<u64>().ok()).expect("a number")
+    };
+    let before = bytes_read();
+    for (key, record) in (0..RECORDS).map(pair) {
+        assert_eq!(store.get(&key).expect("readable"), record);
+    }
+    let bytes_per_read = (bytes_read() - before) / RECORDS;
+    assert!(bytes_per_read < 16 << 10, "{bytes_per_read} bytes for each record");
+}

@@ -29,7 +29,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use lsm_tree::{AbstractTree, AnyTree, Config, DescriptorTable, SeqNo, SequenceNumberCounter, Slice};
+use lsm_tree::{
+    AbstractTree, AnyTree, Config, DescriptorTable, SeqNo, SequenceNumberCounter, Slice,
+    config::PartitioningPolicy,
+};
 use pontoon_kv::{GroupId, Index, StoreError};
 
 pub(super) use self::views::ReadPoint;
@@ -266,7 +269,12 @@ pub(super) fn open_tree(
     // Each generation has its own table of open files. In a shared table, the files of a removed
     // generation could stay open and keep their disk space.
     let files = DescriptorTable::new(resources.open_files_max);
+    // The filter and the index of a table have hundreds of KiB, and the cache holds only a few of
+    // them. With partitions, a read loads 4 KiB of each. Those of the first level stay in memory.
+    let below_first_level = || PartitioningPolicy::new([false, true]);
     let config = Config::new(path, seqno.clone(), SequenceNumberCounter::default())
+        .filter_block_partitioning_policy(below_first_level())
+        .index_block_partitioning_policy(below_first_level())
         .use_cache(resources.cache.clone())
         .use_descriptor_table(Some(Arc::new(files)));
     match catch_unwind(AssertUnwindSafe(|| config.open())) {
