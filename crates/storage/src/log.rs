@@ -279,6 +279,10 @@ impl Inner {
                 }
                 return Ok(());
             }
+            // The engine has its own word for a full disk, in errors of several kinds.
+            Ok(Err(error)) if error.to_string().contains("nospace") => {
+                "No space left on device: make space, then start the server again".to_owned()
+            }
             Ok(Err(error)) => error.to_string(),
             Err(panic) => panic_message(panic.as_ref()).to_owned(),
         };

@@ -45,6 +45,16 @@ impl Cluster {
 
     /// Starts the first `count` of `total` servers. The others can [join](Cluster::join) them.
     pub fn start_some(count: usize, total: usize, extra: &[&str]) -> Cluster {
+        let mut cluster = Cluster::stopped(count, total, extra);
+        for id in 1..=count {
+            cluster.restart(id);
+        }
+        cluster.await_leader();
+        cluster
+    }
+
+    /// Prepares `total` servers, of which the first `count` are founders, and starts none.
+    pub fn stopped(count: usize, total: usize, extra: &[&str]) -> Cluster {
         let server = |id| Server {
             id,
             port: free_port(),
@@ -57,12 +67,7 @@ impl Cluster {
         let extra = extra.iter().map(|flag| flag.to_string()).collect();
         let (folder, watchdog) = (tempfile::tempdir().unwrap(), Watchdog::start());
         std::fs::write(folder.path().join("secret"), "0123456789abcdef").unwrap();
-        let mut cluster = Cluster { folder, servers, extra, watchdog };
-        for id in 1..=count {
-            cluster.restart(id);
-        }
-        cluster.await_leader();
-        cluster
+        Cluster { folder, servers, extra, watchdog }
     }
 
     /// Changes the additional flags for servers that are started later.

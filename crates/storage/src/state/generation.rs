@@ -83,6 +83,8 @@ pub(super) struct Generation {
     level0_runs: AtomicUsize,
     tree_records: AtomicU64,
     disk_bytes: AtomicU64,
+    /// Only the compaction thread uses this.
+    live_size: Mutex<maintenance::LiveSize>,
     pub(super) views: Views,
     failure: Mutex<Option<StoreError>>,
     pub(super) signals: Signals,
@@ -135,6 +137,7 @@ impl Generation {
             applied: applied.0.into(),
             durable: applied.0.into(),
             memtables: Mutex::new(Memtables::new(applied)),
+            live_size: Mutex::default(),
             views: Views::default(),
             failure: Mutex::default(),
             signals: Signals::new(Pending { compact: true, ..Pending::default() }),

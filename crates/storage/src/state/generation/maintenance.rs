@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
-use lsm_tree::{AbstractTree, AnyTree, InternalValue, SeqNo, Slice, ValueType};
+use lsm_tree::{AbstractTree, AnyTree, Guard, InternalValue, SeqNo, Slice, ValueType};
 
 use super::{Generation, lock, seqno_of};
 use crate::{
@@ -31,6 +31,23 @@ const GARBAGE_SHARE: u64 = 4;
 const TOMBSTONES_MAX: u64 = 50_000;
 /// Maximum size of a tree after a rewrite. Other compactions wait for the rewrite.
 const REWRITTEN_BYTES_MAX: u64 = 1 << 30;
+/// Approximate space that a record takes in a table, in addition to its key and its value.
+const RECORD_OVERHEAD_BYTES: u64 = 16;
+
+/// The measured size of a tree without its removed records.
+#[derive(Default)]
+pub(super) struct LiveSize {
+    /// Number of tombstones in the tree at that time.
+    tombstones: u64,
+    /// `None`: too large for a rewrite.
+    bytes: Option<u64>,
+}
+
+impl LiveSize {
+    fn fits(&self, room_bytes: u64) -> bool {
+        self.bytes.is_some_and(|bytes| bytes <= room_bytes)
+    }
+}
 
 /// Returns the approximate number of records in all levels, without tombstones.
 pub(super) fn record_count(tree: &AnyTree) -> u64 {
@@ -114,8 +131,7 @@ impl Generation {
         let tombstones = self.tree.tombstone_count();
         if !has_view
             && (self.is_much_garbage(tombstones) || self.slows_scans(tombstones))
-            && disk::free_bytes(&self.path)? / 3 * 2
-                > rewritten_bytes(tombstones, self.tree_records.load(Ordering::Relaxed), self.disk_bytes())
+            && self.has_space_for_rewrite(tombstones)?
         {
             self.tree.major_compact(TABLE_BYTES, self.gc_watermark())?;
             self.update_tree_size();
@@ -128,6 +144,41 @@ impl Generation {
             self.request_flush();
         }
         Ok(())
+    }
+
+    /// Whether a copy of the live records fits on the disk. A rewrite that fills the disk would
+    /// stop the server, and would begin again after each restart.
+    fn has_space_for_rewrite(&self, tombstones: u64) -> lsm_tree::Result<bool> {
+        let room = || disk::free_bytes(&self.path).map(|free_bytes| free_bytes / 3 * 2);
+        if self.disk_bytes() <= room()? {
+            return Ok(true);
+        }
+        // An estimate won't do here: it's far too low if short records were removed and long ones
+        // stay.
+        let mut measured = lock(&self.live_size);
+        if measured.tombstones == tombstones && !measured.fits(room()?) {
+            return Ok(false);
+        }
+        *measured = LiveSize { tombstones, bytes: self.measure_live_bytes()? };
+        let fits = measured.fits(room()?);
+        if !fits {
+            tracing::info!(tombstones, "deleted data stays on the disk: removing it needs more free space");
+        }
+        Ok(fits)
+    }
+
+    /// Reads all live records, and returns their size. Gives up above [`REWRITTEN_BYTES_MAX`], or
+    /// if the threads must end.
+    fn measure_live_bytes(&self) -> lsm_tree::Result<Option<u64>> {
+        let mut bytes = 0;
+        for pair in self.tree.iter(SeqNo::MAX, None) {
+            let (key, value) = pair.into_inner()?;
+            bytes += (key.len() + value.len()) as u64 + RECORD_OVERHEAD_BYTES;
+            if bytes > REWRITTEN_BYTES_MAX || self.signals.is_stopping() {
+                return Ok(None);
+            }
+        }
+        Ok(Some(bytes))
     }
 
     /// Drops versions of the tree, and their files, that no view needs. Otherwise they would stay

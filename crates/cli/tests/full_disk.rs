@@ -1,0 +1,174 @@
+//! Servers on file systems that run out of space.
+//!
+//! Each server has its own tmpfs, in a private mount namespace. The tests are skipped where the
+//! system doesn't allow that.
+
+mod support;
+
+use std::{
+    env, fs,
+    io::{Write, stderr},
+    path::PathBuf,
+    process::Command,
+    thread,
+};
+
+use nix::sys::statvfs::statvfs;
+use pontoon_wire::resp::Value;
+use support::{Cluster, Connection, bulk, eventually, tables};
+
+const MIB: u64 = 1 << 20;
+/// Free space with which a server works normally.
+const PLENTY: u64 = 4096 * MIB;
+
+#[test]
+fn writes_are_refused_only_while_no_majority_has_space() {
+    let Some(cluster) = cluster_on_small_disks(3) else { return };
+    let first = cluster.await_leader();
+    let (second, third) = (first % 3 + 1, (first + 1) % 3 + 1);
+    set_free_space(&cluster, first, 400 * MIB);
+    await_reply(&cluster, first, &["SET", "job", "1"], "READONLY");
+    await_reply(&cluster, third, &["MSET", "job", "2", "other", "2"], "OK");
+
+    set_free_space(&cluster, second, 400 * MIB);
+    await_reply(&cluster, third, &["SET", "job", "2"], "DISKFULL");
+    await_reply(&cluster, third, &["DEL", "other"], "Integer");
+    await_reply(&cluster, third, &["MGET", "job", "other"], r#"[Bulk(b"2"), Null]"#);
+
+    set_free_space(&cluster, first, PLENTY);
+    await_reply(&cluster, third, &["SET", "job", "3"], "OK");
+    set_free_space(&cluster, second, PLENTY);
+    cluster.assert_states_equal();
+}
+
+#[test]
+fn writes_return_after_clients_have_deleted_data() {
+    let Some(cluster) = cluster_on_small_disks(1) else { return };
+    store_large_values(&cluster, 150);
+    set_free_space(&cluster, 1, 900 * MIB);
+    await_reply(&cluster, 1, &["SET", "job", "1"], "DISKFULL");
+    // Writes return at 1,280 MiB, so 60 MiB must come from the deleted values.
+    set_free_space(&cluster, 1, 1220 * MIB);
+    await_reply(&cluster, 1, &["FLUSHALL"], "OK");
+    await_reply(&cluster, 1, &["SET", "job", "1"], "OK");
+}
+
+#[test]
+fn deleting_short_keys_starts_no_rewrite_that_fills_the_disk() {
+    let Some(cluster) = cluster_on_small_disks(1) else { return };
+    let script = "for i = 1, 50000 do redis.call('SET', i, '') end return 'OK'";
+    await_reply(&cluster, 1, &["EVAL", script, "0"], "OK");
+    store_large_values(&cluster, 80);
+    // A digest flushes the memtable.
+    cluster.assert_states_equal();
+    let table_bytes = || {
+        let files = tables(&data_folder(&cluster, 1));
+        files.iter().filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum::<u64>()
+    };
+    eventually(|| (table_bytes() >= 80 * MIB).then_some(())).expect("the values reach the disk");
+    set_free_space(&cluster, 1, 60 * MIB);
+    let keys: Vec<String> = (1..=50_000).map(|number| number.to_string()).collect();
+    let words: Vec<&str> = ["DEL"].into_iter().chain(keys.iter().map(String::as_str)).collect();
+    await_reply(&cluster, 1, &words, "Integer");
+    let has_declined = || cluster.log(1).contains("deleted data stays on the disk").then_some(());
+    eventually(has_declined).unwrap_or_else(|| panic!("{}", cluster.logs()));
+    await_reply(&cluster, 1, &["STRLEN", "large0"], &MIB.to_string());
+}
+
+#[test]
+fn a_server_without_any_space_stops_and_loses_nothing() {
+    let Some(mut cluster) = cluster_on_small_disks(1) else { return };
+    await_reply(&cluster, 1, &["SET", "job", "1"], "OK");
+    let mut client = cluster.connect(1);
+    set_free_space(&cluster, 1, 0);
+    // `DEL` is never refused, and each one makes the log longer.
+    let long_key = "k".repeat(60_000);
+    while client.try_call(&["DEL", &long_key]).is_some() {}
+    assert_eq!(cluster.await_end(1).code(), Some(75), "{}", cluster.logs());
+    assert!(cluster.log(1).contains("No space left on device"), "{}", cluster.logs());
+
+    set_free_space(&cluster, 1, PLENTY);
+    cluster.restart(1);
+    await_reply(&cluster, 1, &["SET", "other", "2"], "OK");
+    assert_eq!(cluster.connect(1).call(&["GET", "job"]), bulk("1"));
+}
+
+/// Starts servers that each have their own file system. Mounting needs a private namespace, so
+/// outside of one, this function runs the whole test in a child process and returns `None`.
+fn cluster_on_small_disks(count: usize) -> Option<Cluster> {
+    if env::var_os(IN_NAMESPACE).is_none() {
+        run_test_in_namespace();
+        return None;
+    }
+    let mut cluster = Cluster::stopped(count, count, &[]);
+    for id in cluster.ids() {
+        fs::create_dir(data_folder(&cluster, id)).unwrap();
+        assert!(mount(&cluster, id, &format!("size={PLENTY}")));
+        cluster.restart(id);
+    }
+    cluster.await_leader();
+    Some(cluster)
+}
+
+const IN_NAMESPACE: &str = "PONTOON_TEST_IN_NAMESPACE";
+
+fn run_test_in_namespace() {
+    let folder = tempfile::tempdir().unwrap();
+    let unshare = || {
+        let mut unshare = Command::new("unshare");
+        unshare.args(["--map-root-user", "--mount"]).env(IN_NAMESPACE, "1").env("TMPDIR", folder.path());
+        unshare
+    };
+    let probe = unshare().args(["mount", "-t", "tmpfs", "tmpfs"]).arg(folder.path()).output();
+    if !probe.is_ok_and(|probe| probe.status.success()) {
+        // `eprintln!` would be captured.
+        return writeln!(stderr(), "skipped: this user can't mount a tmpfs with `unshare`").unwrap();
+    }
+    let (program, test) = (env::current_exe().unwrap(), thread::current());
+    let output = unshare().arg(program).args(["--exact", test.name().unwrap()]).output().unwrap();
+    let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(printed.contains("test result: ok. 1 passed"), "{printed}");
+}
+
+fn data_folder(cluster: &Cluster, id: usize) -> PathBuf {
+    cluster.folder.path().join(format!("data-{id}"))
+}
+
+fn mount(cluster: &Cluster, id: usize, options: &str) -> bool {
+    let args = ["-t", "tmpfs", "-o", options, "tmpfs"];
+    Command::new("mount").args(args).arg(data_folder(cluster, id)).status().unwrap().success()
+}
+
+/// Resizes a server's file system. That fails if the server has just written more than `bytes`.
+fn set_free_space(cluster: &Cluster, id: usize, bytes: u64) {
+    let resize = || {
+        let disk = statvfs(&data_folder(cluster, id)).unwrap();
+        let used = (disk.blocks() - disk.blocks_free()) * disk.fragment_size();
+        mount(cluster, id, &format!("remount,size={}", used + bytes)).then_some(())
+    };
+    eventually(resize).expect("a tmpfs can be resized");
+}
+
+/// Stores values of 1 MiB.
+fn store_large_values(cluster: &Cluster, count: usize) {
+    for number in 0..count {
+        await_reply(
+            cluster,
+            1,
+            &["SETRANGE", &format!("large{number}"), &(MIB - 1).to_string(), "x"],
+            "Integer",
+        );
+    }
+}
+
+/// Repeats a request until its reply contains the expected text.
+fn await_reply(cluster: &Cluster, id: usize, words: &[&str], expected: &str) {
+    cluster.watchdog.reset();
+    let mut last: Option<Value> = None;
+    let matches = || {
+        last = Connection::open(cluster.port(id)).ok()?.try_call(words);
+        format!("{last:?}").contains(expected).then_some(())
+    };
+    eventually(matches)
+        .unwrap_or_else(|| panic!("{}: {last:?}, not {expected}\n{}", words[0], cluster.logs()));
+}
