@@ -68,6 +68,7 @@ pub mod mutants;
 pub mod numbers;
 mod observer;
 mod overlay;
+mod prefetch;
 pub mod proposal;
 mod read;
 pub mod reaper;
@@ -93,6 +94,7 @@ pub use machine::{BATCH_BYTES_MAX, Machine, members_after};
 pub use mem::MemStore;
 pub use members::{Addresses, MEMBERS_MAX, Member, Members};
 pub use observer::{Audience, Message, Observer};
+pub use prefetch::Prefetch;
 pub use proposal::{
     Block, BlockBuilder, CallId, Change, Entry, Outcome, Proposal, Refusal, SessionKind, WaitKey,
 };

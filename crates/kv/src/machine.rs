@@ -8,8 +8,8 @@ use std::{mem, sync::Arc};
 pub use self::new_cluster::members_after;
 pub(crate) use self::step::{Step, execute};
 use crate::{
-    Applied, ClusterTime, Command, Entry, Levels, Limits, Members, Observer, Outcome, Reply, Seq, SessionId,
-    SessionKind, Store, StoreError, WaitKey,
+    Applied, ClusterTime, Command, Entry, Levels, Limits, Members, Observer, Outcome, Prefetch, Reply, Seq,
+    SessionId, SessionKind, Store, StoreError, WaitKey,
     acl::Users,
     arena::Arena,
     codec::Encoding,
@@ -183,6 +183,12 @@ impl<S: Store> Machine<S> {
     pub fn read(&self, command: &Command) -> Result<Reply, StoreError> {
         let reply = read(&self.store, command, &self.read_context())?;
         Ok(reply.expect("the clock of the last entry decides"))
+    }
+
+    /// Returns the prefetches for entries that will be applied next. Run them with
+    /// [`Machine::read_context`], and apply nothing meanwhile: writes need a consistent state.
+    pub fn prefetches(&self, entries: &[Entry]) -> impl Iterator<Item = Prefetch> {
+        entries.iter().flat_map(|entry| Prefetch::of_entry(entry, self.chunks))
     }
 
     /// Reports all entries that are applied from now on to this observer.

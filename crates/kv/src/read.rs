@@ -27,7 +27,7 @@ pub struct ReadContext {
     now_us: u64,
     /// Seed for random decisions. Reads at about the same time have different seeds.
     pub seed: u64,
-    databases: Databases,
+    pub(crate) databases: Databases,
 }
 
 impl Default for ReadContext {

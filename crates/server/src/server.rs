@@ -26,8 +26,8 @@ use crate::{
     client::{Listener, Service, announce_leaders},
     core::{
         Applier, Backlog, Core, CoreHandle, DiskThreads, DiskTimeout, Disks, Event, Fatal, Inbox,
-        LatestReader, LogFaults, LogReader, LogWriter, LongReader, OnDemand, PinnedViews, ReadScheduler,
-        SpaceWatch, StagedSnapshots, digest, pin_for_backups,
+        LatestReader, LogFaults, LogReader, LogWriter, LongReader, OnDemand, PinnedViews, Prefetcher,
+        ReadScheduler, SpaceWatch, StagedSnapshots, digest, pin_for_backups,
     },
     first_users,
     peer::{self, GroupSink, Peers},
@@ -419,11 +419,17 @@ impl CoreBuilder {
             pinned: pinned.clone(),
             staged: self.staged.clone(),
             core: core(),
+            prefetcher: Prefetcher::default(),
             work_since_flush: Duration::ZERO,
         };
         let apply = spawner.spawn_worker("pontoon-apply", applier)?;
-        let reader =
-            LatestReader { state: state.clone(), request_timeout, apply: apply.clone(), core: core() };
+        let reader = LatestReader {
+            state: state.clone(),
+            request_timeout,
+            apply: apply.clone(),
+            prefetcher: Prefetcher::default(),
+            core: core(),
+        };
         let reads = spawner.spawn_worker("pontoon-read", reader)?;
 
         let (log_reader, jobs) = unbounded();

@@ -1,11 +1,18 @@
-//! Detects disks that hang.
+//! Detects disks that hang or are slow.
 
 use std::{
     collections::HashMap,
-    sync::{Mutex, MutexGuard},
+    sync::{
+        Mutex, MutexGuard,
+        atomic::{AtomicU64, Ordering},
+    },
     thread::{self, ThreadId},
     time::{Duration, Instant},
 };
+
+/// A read that takes this long has probably waited for the disk. A read from the operating system's
+/// cache takes about a tenth of this time.
+const SLOW_READ: Duration = Duration::from_micros(100);
 
 /// Detects that a disk hangs, because an operation on it makes no progress for a long time. The
 /// operating system reports no error for that.
@@ -13,6 +20,7 @@ use std::{
 pub struct DiskWatch {
     /// Time of the last progress of each thread's operation.
     operations: Mutex<HashMap<ThreadId, Instant>>,
+    slow_reads: AtomicU64,
 }
 
 impl DiskWatch {
@@ -30,6 +38,23 @@ impl DiskWatch {
         if let Some(last) = self.lock().get_mut(&thread::current().id()) {
             *last = Instant::now();
         }
+    }
+
+    /// Runs the read of a record, and counts it if it's slow. Each read counts as progress, because
+    /// one operation may read a million records.
+    pub fn read<T>(&self, read: impl FnOnce() -> T) -> T {
+        let started = Instant::now();
+        let record = read();
+        if started.elapsed() >= SLOW_READ {
+            self.slow_reads.fetch_add(1, Ordering::Relaxed);
+        }
+        self.progress();
+        record
+    }
+
+    /// Returns the number of reads that have waited for the disk so far.
+    pub fn slow_reads(&self) -> u64 {
+        self.slow_reads.load(Ordering::Relaxed)
     }
 
     /// Returns the longest time for which a running operation has made no progress.

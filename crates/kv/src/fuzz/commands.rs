@@ -162,6 +162,11 @@ impl Log {
         let data = if proposals.is_empty() { Bytes::new() } else { Block::encode(proposals) };
         let index = Index(self.entries.len() as u64 + 1);
         let entry = Entry { index, term: Term(1), clock: ClusterTime(self.clock), data };
+        for prefetch in self.machine.prefetches(slice::from_ref(&entry)) {
+            for records_max in [0, 1, 2, 3, 5, 32] {
+                prefetch.run_up_to(records_max, self.machine.store(), &self.machine.read_context());
+            }
+        }
         let outcomes = self.machine.apply(slice::from_ref(&entry)).expect("a store in memory does not fail");
         self.entries.push(entry);
         outcomes.into_iter().next().map(|(_, outcome)| outcome)

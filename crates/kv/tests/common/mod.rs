@@ -1,7 +1,11 @@
 //! Shared parts of the tests: a group with one machine, and random numbers from a seed.
 #![allow(dead_code, unreachable_pub, reason = "each test file is its own crate and uses a part of this")]
 
-use std::{cell::Cell, ops::Range};
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeSet,
+    ops::Range,
+};
 
 use bytes::Bytes;
 use pontoon_kv::{
@@ -61,6 +65,12 @@ impl Group {
     /// Applies one entry.
     pub fn apply(&mut self, proposals: &[Proposal]) -> Vec<Outcome> {
         let entry = self.entry(proposals);
+        // No prefetch may panic, wherever it ends.
+        for prefetch in self.machine.prefetches(std::slice::from_ref(&entry)) {
+            for records_max in [0, 1, 2, 3, 5, 32] {
+                prefetch.run_up_to(records_max, self.machine.store(), &self.machine.read_context());
+            }
+        }
         let outcomes = self.machine.apply(&[entry]).unwrap();
         pontoon_kv::verify(self.machine.store()).unwrap();
         outcomes.into_iter().map(|(_, outcome)| outcome).collect()
@@ -293,11 +303,16 @@ pub struct Spy {
     store: MemStore,
     pub last: WriteBatch,
     pub asked: Cell<u64>,
+    pub asked_keys: RefCell<BTreeSet<Bytes>>,
     pub scans: Cell<u64>,
     pub visits: Cell<u64>,
 }
 
 impl Spy {
+    pub fn on(store: MemStore) -> Spy {
+        Spy { store, ..Spy::default() }
+    }
+
     /// Bytes of the last batch.
     pub fn written(&self) -> usize {
         self.last.iter().map(|(key, value)| key.len() + value.as_ref().map_or(0, |value| value.len())).sum()
@@ -307,6 +322,7 @@ impl Spy {
 impl Reader for Spy {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         self.asked.set(self.asked.get() + 1);
+        self.asked_keys.borrow_mut().insert(bytes(key));
         self.store.get(key)
     }
 

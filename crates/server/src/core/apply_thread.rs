@@ -15,8 +15,8 @@ use pontoon_storage::{StateStore, state::StateHandle};
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::{
-    Backlog, CoreHandle, Event, PinnedViews, ReadJob, StagedSnapshots, Worker, read_execution::execute,
-    read_threads::SHORT_READS,
+    Backlog, CoreHandle, Event, PinnedViews, Prefetcher, ReadJob, StagedSnapshots, Worker,
+    read_execution::execute, read_threads::SHORT_READS,
 };
 
 /// Maximum number of jobs in a batch.
@@ -54,6 +54,7 @@ pub(crate) struct Applier {
     pub(crate) pinned: Arc<PinnedViews>,
     pub(crate) staged: Arc<StagedSnapshots>,
     pub(crate) core: CoreHandle,
+    pub(crate) prefetcher: Prefetcher,
     pub(crate) work_since_flush: Duration,
 }
 
@@ -89,6 +90,7 @@ impl Worker for Applier {
 impl Applier {
     /// Applies entries in batches, and reports the outcomes of each batch to the core.
     fn apply(&mut self, entries: Vec<Entry>, own_session: Option<SessionId>) -> Result<(), StoreError> {
+        self.prefetch(&entries);
         let mut left = &entries[..];
         while !left.is_empty() {
             self.outcome_backlog.wait();
@@ -115,6 +117,16 @@ impl Applier {
             self.core.blocking_submit(Event::Applied { index, outcomes, next_work, bytes });
         }
         Ok(())
+    }
+
+    fn prefetch(&mut self, entries: &[Entry]) {
+        if entries.is_empty() {
+            return;
+        }
+        let started = Instant::now();
+        let (prefetches, context) = (self.machine.prefetches(entries), self.machine.read_context());
+        self.prefetcher.run(self.machine.store(), self.state.disk(), None, &context, prefetches);
+        self.work_since_flush += started.elapsed();
     }
 
     /// Adds `work` to the time spent on applying entries. Requests a flush of the state when the

@@ -13,7 +13,7 @@
 //! - `inbox` decides which thread runs the core loop. `core_loop` is one iteration of it.
 //! - `handle` connects the core with client connections, and with the threads that work for it.
 //! - `log_thread`, `apply_thread` and `read_threads` wait for disks. `worker` is the loop that they
-//!   share.
+//!   share. `prefetcher` lets them wait for many records at once.
 //! - `blocked_clients` has the clients that wait for data, and `subscribers` those that wait for
 //!   messages. `notifier` informs both about applied log entries.
 //! - `reads` decides which reads need a thread, and `read_execution` executes them there.
@@ -35,6 +35,7 @@ mod inbox;
 mod log_thread;
 mod notifier;
 mod on_demand;
+mod prefetcher;
 mod read_execution;
 mod read_threads;
 mod reads;
@@ -57,6 +58,7 @@ pub(crate) use self::{
     log_thread::{LogFaults, LogReadJob, LogReader, LogWriter},
     notifier::{Notifier, SWITCH_MASTER},
     on_demand::digest,
+    prefetcher::Prefetcher,
     read_threads::{LatestReader, LongReader, ReadJob},
     reads::ReadScheduler,
     snapshots::{PinnedViews, StagedSnapshots},

@@ -1,7 +1,7 @@
 //! Executes reads up to a limit of work, and leaves the rest to another thread.
 
 use std::{
-    cell::Cell,
+    cell::{Cell, OnceCell},
     collections::HashMap,
     time::{Duration, Instant},
 };
@@ -47,7 +47,8 @@ pub(super) struct ReadBounds {
     /// more is left for another thread, and so are the later reads of its connection.
     pub(super) records_max: usize,
     /// After this time, reads of several keys are left for another thread. Otherwise a few hundred
-    /// `LCS` commands could stop all writes for seconds.
+    /// `LCS` commands could stop all writes for seconds. A read of one key is left if it takes this
+    /// long by itself, as many records on a slow disk do.
     pub(super) time_max: Duration,
     /// Deadline of the reads. A read that needs another record after this time fails.
     pub(super) until: Option<Instant>,
@@ -65,7 +66,7 @@ pub(super) fn execute(
     newest_context: impl Fn() -> ReadContext,
     disk: &DiskWatch,
     reads: ReadBatch,
-    &ReadBounds { records_max, time_max, until }: &ReadBounds,
+    bounds: &ReadBounds,
 ) -> Result<Executed, StoreError> {
     let started = Instant::now();
     let mut context = newest_context();
@@ -78,7 +79,7 @@ pub(super) fn execute(
             answers.push((ticket, Answer::NotExecuted(NotExecuted::Postponed)));
             continue;
         }
-        usage.is_left |= command.only_key().is_none() && started.elapsed() > time_max;
+        usage.is_left |= command.only_key().is_none() && started.elapsed() > bounds.time_max;
         if usage.is_left {
             left.push((ticket, command));
             continue;
@@ -87,7 +88,7 @@ pub(super) fn execute(
         if index != Some(context.index) {
             context = newest_context();
         }
-        let bounded = Bounded::new(state, usage.records, records_max, until);
+        let bounded = Bounded::new(state, usage.records, bounds);
         context.seed = ticket.0;
         let reply = pontoon_kv::read(&bounded, &command, &context);
         disk.progress();
@@ -98,7 +99,7 @@ pub(super) fn execute(
             answers.push((ticket, Answer::NotExecuted(NotExecuted::NoMajority)));
             continue;
         }
-        if !is_consistent || usage.records > records_max {
+        if !is_consistent || bounded.is_long.get() {
             usage.is_left = true;
             left.push((ticket, command));
             continue;
@@ -124,25 +125,35 @@ struct Usage {
     is_left: bool,
 }
 
-/// A reader that fails after `records_max` records, or after the time `until`.
+/// A reader for one read, which fails when the read exceeds its bounds.
 struct Bounded<'a, R> {
     reader: &'a R,
+    bounds: &'a ReadBounds,
+    /// Number of records that the connection's reads have looked at.
     records: Cell<usize>,
-    records_max: usize,
-    until: Option<Instant>,
+    /// Time at which the read asked for its first record.
+    started: OnceCell<Instant>,
+    /// Whether the read must be left for another thread.
+    is_long: Cell<bool>,
+    /// Whether the read has missed its deadline.
     is_late: Cell<bool>,
 }
 
 impl<'a, R> Bounded<'a, R> {
-    fn new(reader: &'a R, records: usize, records_max: usize, until: Option<Instant>) -> Bounded<'a, R> {
-        Bounded { reader, records: Cell::new(records), records_max, until, is_late: Cell::new(false) }
+    fn new(reader: &'a R, records: usize, bounds: &'a ReadBounds) -> Bounded<'a, R> {
+        let (started, is_long, is_late) = Default::default();
+        Bounded { reader, bounds, records: Cell::new(records), started, is_long, is_late }
     }
 
-    /// Counts a record. Returns false if the limit of records or the deadline is exceeded.
+    /// Counts a record. Returns false if a bound is exceeded.
     fn count(&self) -> bool {
+        let now = Instant::now();
+        let is_slow = self.started.get().is_some_and(|started| now - *started >= self.bounds.time_max);
+        self.started.get_or_init(|| now);
         self.records.set(self.records.get() + 1);
-        self.is_late.set(self.until.is_some_and(|until| Instant::now() > until));
-        self.records.get() <= self.records_max && !self.is_late.get()
+        self.is_long.set(self.records.get() > self.bounds.records_max || is_slow);
+        self.is_late.set(self.bounds.until.is_some_and(|until| now > until));
+        !self.is_long.get() && !self.is_late.get()
     }
 
     fn failure() -> StoreError {
@@ -263,14 +274,23 @@ mod tests {
     /// head record was read.
     #[test]
     fn a_value_that_is_removed_during_a_read_is_not_damaged() {
-        let get = Command::get("k");
-        // Head record of a value of 10,000 bytes in chunks.
-        let head = Bytes::from_static(&[2, 1, 0x90, 0x4e, 0, 0, 0, 0, 0, 0, 0, 1]);
-        let key = pontoon_kv::sole_key(&get).expect("the key of its head");
-        let store = MemStore::from_pairs([(key, head)]).expect("a sound store");
-        let reads = vec![(Ticket(1), get)];
-        let Executed { answers, left, .. } = execute(&store, || None, reads, &records(10));
+        let reads = vec![(Ticket(1), Command::get("k"))];
+        let Executed { answers, left, .. } = execute(&head_without_chunks(), || None, reads, &records(10));
         assert!(answers.is_empty());
         assert_eq!(left.len(), 1);
+    }
+
+    #[test]
+    fn a_slow_read_of_one_key_is_left_before_its_next_record() {
+        let reads = vec![(Ticket(1), Command::get("k"))];
+        let bounds = ReadBounds { time_max: Duration::ZERO, ..records(10) };
+        assert_eq!(execute(&head_without_chunks(), unchanged, reads, &bounds).left.len(), 1);
+    }
+
+    /// A store with only the head record of `k`, whose value has 10,000 bytes in chunks.
+    fn head_without_chunks() -> MemStore {
+        let head = Bytes::from_static(&[2, 1, 0x90, 0x4e, 0, 0, 0, 0, 0, 0, 0, 1]);
+        let key = pontoon_kv::sole_key(&Command::get("k")).expect("the key of its head");
+        MemStore::from_pairs([(key, head)]).expect("a sound store")
     }
 }

@@ -5,12 +5,12 @@
 
 use std::time::{Duration, Instant};
 
-use pontoon_kv::StoreError;
+use pontoon_kv::{Prefetch, StoreError};
 use pontoon_storage::state::StateHandle;
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::{
-    ApplyJob, CoreHandle, Worker,
+    ApplyJob, CoreHandle, Prefetcher, Worker,
     read_execution::{ReadBounds, execute},
     reads::ReadBatch,
 };
@@ -48,6 +48,7 @@ pub(crate) struct LatestReader {
     /// The apply thread's queue. It gets the reads that this worker couldn't finish: entries were
     /// applied during the read, or the read is long.
     pub(crate) apply: UnboundedSender<ApplyJob>,
+    pub(crate) prefetcher: Prefetcher,
     pub(crate) core: CoreHandle,
 }
 
@@ -56,7 +57,22 @@ impl Worker for LatestReader {
     type Error = StoreError;
     const JOBS_MAX: usize = JOBS_MAX;
 
-    fn perform(&mut self, jobs: Vec<ReadJob>) -> Result<(), StoreError> {
+    fn perform(&mut self, mut jobs: Vec<ReadJob>) -> Result<(), StoreError> {
+        // Prefetching may use the first half of a read's time. Older reads don't wait for it.
+        let half_time = self.request_timeout / 2;
+        let fresh = jobs.split_off(jobs.partition_point(|job| job.since.elapsed() > half_time));
+        self.execute_jobs(jobs)?;
+        let until = fresh.first().and_then(|job| job.until(half_time));
+        let prefetches =
+            fresh.iter().flat_map(|job| &job.reads).flat_map(|(_, read)| Prefetch::of_read(read));
+        let (latest, context) = (self.state.latest(), self.core.read_context());
+        self.prefetcher.run(&latest, self.state.disk(), until, &context, prefetches);
+        self.execute_jobs(fresh)
+    }
+}
+
+impl LatestReader {
+    fn execute_jobs(&self, jobs: Vec<ReadJob>) -> Result<(), StoreError> {
         let (latest, disk) = (self.state.latest(), self.state.disk());
         for job in jobs {
             let bounds = ReadBounds { until: job.until(self.request_timeout), ..SHORT_READS };

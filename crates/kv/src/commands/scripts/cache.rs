@@ -14,7 +14,8 @@ use crate::{
 };
 
 const LOADED_MAX: u32 = 1_000;
-/// Maximum number of evaluated scripts, as in Redis 7.4.
+/// Maximum number of evaluated scripts. The oldest one is evicted even if it's in use, because
+/// tracking its use would cost each call a write. Clients send the text again after `NOSCRIPT`.
 const EVALUATED_MAX: usize = 500;
 
 const TOO_LONG: CommandError =

@@ -59,10 +59,7 @@ impl Generation {
         if !is_key(key) {
             return Ok(None);
         }
-        let record = self.tree.get(key, seqno).map_err(|error| self.read_error(&error));
-        // One log entry may read a million records, so each read counts as progress.
-        self.disk.progress();
-        record
+        self.disk.read(|| self.tree.get(key, seqno)).map_err(|error| self.read_error(&error))
     }
 
     /// Visits the newest pairs in key order. If another thread writes a batch in the meantime, only
