@@ -52,6 +52,8 @@ async fn no_write_is_lost_while_a_cluster_grows_and_shrinks() {
             let other = cluster.ids().into_iter().find(|id| cluster.runs(*id) && *id != leader);
             remove(&cluster, member as usize, other.expect("others run"));
             cluster.kill(leader);
+            cluster.watchdog.reset();
+            restart_leader(&mut cluster);
         }
         let first = cluster.ids().into_iter().find(|id| cluster.runs(*id)).expect("three are left");
         assert_eq!(cluster.members(first).map(|members| members.len()), Some(3));
