@@ -16,8 +16,8 @@ use pontoon_kv::Levels;
 use pontoon_watchdog::Watchdog;
 use support::{SingleServer, bulk};
 
-/// Commands that write values of all types, and reads of them.
-const VALUES: [(&str, &str); 9] = [
+/// Commands that write values of all types, and reads of them. Tabs don't separate arguments.
+const VALUES: [(&str, &str); 15] = [
     ("SET string text", "GET string"),
     ("SETRANGE long 9000 end", "GETRANGE long 8999 -1"),
     ("SET key value EXAT 9000000000", "EXPIRETIME key"),
@@ -27,6 +27,12 @@ const VALUES: [(&str, &str); 9] = [
     ("ZADD zset 1.5 member", "ZRANGE zset 0 -1 WITHSCORES"),
     ("XADD stream 1-1 field value", "XRANGE stream - +"),
     ("XGROUP CREATE stream group 0", "XINFO GROUPS stream"),
+    ("PFADD visitors a b c", "PFCOUNT visitors"),
+    ("EVAL for\ti=1,500\tdo\tredis.call('ZADD','pages',i,i)end 0", "ZRANK pages 400"),
+    ("SCRIPT LOAD return(1)", "EVALSHA 930269f31393d0be681588b6ab08dccee7d6bb67 0"),
+    ("EVAL return(2) 0", "EVALSHA 572625a1039fb30b308c236ab7091a2bd7724d22 0"),
+    ("FUNCTION LOAD #!lua\tname=l\nredis.register_function('f',function()return(3)end)", "FCALL f 0"),
+    ("ACL SETUSER shop on >password ~cart:* +get", "ACL GETUSER shop"),
 ];
 
 fn replies(server: &SingleServer) -> String {
