@@ -1,7 +1,7 @@
 """Works through an RQ queue while servers die: python3 rq_jobs.py PORT PORT PORT.
 
-A job is interrupted if the worker's own connection breaks between the job's removal from the queue and its start. RQ
-keeps the job, and lists it as failed after some minutes. Every other job runs.
+Every job runs. If a worker's own connection breaks between a job's removal from the queue and its start, the job is
+interrupted. RQ keeps such a job, but takes minutes to notice it. So this script requeues it, as an operator would.
 """
 
 import sys
@@ -49,8 +49,8 @@ def eventually(attempt):
             time.sleep(0.1)
 
 
-def interrupted(queue, finished):
-    """Jobs that a worker took, but never ran. Waits until the workers have run all others."""
+def wait_for_workers(queue, finished):
+    """Waits until all jobs have run, or the workers make no more progress."""
     last, idle_since = 0, time.monotonic()
     while len(finished) < JOBS:
         time.sleep(0.5)
@@ -59,7 +59,11 @@ def interrupted(queue, finished):
         idle_seconds_max = 5 if eventually(queue.is_empty) else IDLE_SECONDS_MAX
         if time.monotonic() > idle_since + idle_seconds_max:
             break
-    lists = [queue.intermediate_queue, queue.started_job_registry]
+
+
+def interrupted(queue, finished):
+    """Jobs that a worker took, but never ran."""
+    lists = [queue.intermediate_queue, queue.started_job_registry, queue.failed_job_registry]
     taken = [job for jobs in lists for job in eventually(jobs.get_job_ids)]
     return {int(job.removeprefix("job-")) for job in taken} - finished
 
@@ -75,11 +79,15 @@ def main():
         # The job's id makes this repeatable.
         eventually(lambda: jobs.enqueue(rq_jobs.work, job, job_id=f"job-{job}"))
         time.sleep(0.005)
+    wait_for_workers(jobs, rq_jobs.FINISHED)
     kept = interrupted(jobs, rq_jobs.FINISHED)
-    lost = sorted(set(range(JOBS)) - rq_jobs.FINISHED - kept)
-    assert not lost, f"lost: {lost}"
     assert len(kept) <= KILLS * len(workers), f"interrupted: {kept}"
-    print(f"RQ: {len(rq_jobs.FINISHED)} jobs ran, {len(kept)} were interrupted")
+    for job in kept:
+        eventually(lambda: jobs.enqueue_job(jobs.fetch_job(f"job-{job}")))
+    wait_for_workers(jobs, rq_jobs.FINISHED)
+    lost = sorted(set(range(JOBS)) - rq_jobs.FINISHED)
+    assert not lost, f"lost: {lost}"
+    print(f"RQ: {JOBS} jobs ran, {len(kept)} of them after an interruption")
 
 
 if __name__ == "__main__":
