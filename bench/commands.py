@@ -9,17 +9,10 @@ Prints a table of requests per second: medians of rounds in which the systems ta
     cargo build --release && bench/commands.py --rounds 3
 """
 
-import argparse
-import csv
 import os
-import statistics
-import subprocess
-import tempfile
 
-from support import Connection, eventually
+from support import Connection, argument_parser, both_systems, compare, redis_benchmark
 
-ROOT = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..")
-CLIENTS, IN_FLIGHT = 50, 16
 TRANSACTIONS = 10_000
 
 RELEASE = "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0"
@@ -43,11 +36,11 @@ def commands(port):
     }
 
 
-def measure(port, words, requests):
-    """Returns the requests per second by test. Without words, those are the tests of redis-benchmark."""
-    options = ["-p", port, "-c", CLIENTS, "-P", IN_FLIGHT, "-r", 100_000, "-n", requests, "--csv"]
-    output = subprocess.run(["redis-benchmark", *map(str, options), *words], capture_output=True, text=True, check=True)
-    return {test[0]: float(test[1]) for test in list(csv.reader(output.stdout.splitlines()))[1:]}
+def measure(port, requests):
+    rates = redis_benchmark(port, [], requests)
+    for name, words in commands(port).items():
+        [rates[name]] = redis_benchmark(port, words, requests).values()
+    return {**rates, "`MULTI` with five commands, one client": measure_transactions(port)}
 
 
 def measure_transactions(port):
@@ -63,34 +56,12 @@ def measure_transactions(port):
 
 
 def main():
-    arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    arguments = argument_parser(__doc__, 17901)
     arguments.add_argument("--rounds", type=int, default=3)
     arguments.add_argument("--requests", type=int, default=200_000)
     options = arguments.parse_args()
-    folder = tempfile.TemporaryDirectory()
-    pontoon = [f"{ROOT}/target/release/pontoon", "up", "--dir", f"{folder.name}/pontoon", "--port", "17901"]
-    redis = ["redis-server", "--port", "17911", "--save", "", "--appendonly", "yes", "--appendfsync", "always", "--dir"]
-    servers = [subprocess.Popen(command, stdout=subprocess.DEVNULL) for command in (pontoon, [*redis, folder.name])]
-    results = {}
-    try:
-        systems = {"Pontoon": 17901, "Redis": 17911}
-        known = {port: eventually(lambda port=port: commands(port)) for port in systems.values()}
-        for _ in range(options.rounds):
-            for system, port in systems.items():
-                rates = measure(port, [], options.requests)
-                for name, words in known[port].items():
-                    [rates[name]] = measure(port, words, options.requests).values()
-                rates["`MULTI` with five commands, one client"] = measure_transactions(port)
-                for name, rate in rates.items():
-                    results.setdefault(name, {}).setdefault(system, []).append(rate)
-    finally:
-        for server in servers:
-            server.terminate()
-        for server in servers:
-            server.wait()
-    print("| command | Pontoon | Redis |\n| --- | --- | --- |")
-    for name, figures in results.items():
-        print(f"| {name} | {' | '.join(f'{statistics.median(rates):,.0f}' for rates in figures.values())} |")
+    with both_systems(options) as systems:
+        compare(systems, options.rounds, lambda port: measure(port, options.requests))
 
 
 if __name__ == "__main__":

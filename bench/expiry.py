@@ -9,10 +9,9 @@ Prints the memory of a server, the size of its folder, and the SETs per second o
 
 import multiprocessing
 import subprocess
-import tempfile
 import time
 
-from support import Connection, argument_parser, eventually, info
+from support import Connection, argument_parser, eventually, info, pontoon_cluster, redis_benchmark
 
 WRITERS = 4
 KEYS_PER_BATCH = 20_000
@@ -36,14 +35,11 @@ def report(when, ports, folder):
     keys = int(Connection(ports[0]).call("DBSIZE"))
     memory = max(int(info(port, "memory")["used_memory_rss"]) for port in ports) >> 20
     disk = int(subprocess.check_output(["du", "-sm", folder]).split()[0]) // len(ports)
-    options = ["-p", str(ports[0]), "-c", "50", "-P", "16", "-n", "300000", "-r", "100000", "--csv"]
-    rate = subprocess.check_output(["redis-benchmark", *options, "SET", "other:__rand_int__", "v"], text=True)
-    rate = float(rate.splitlines()[-1].split(",")[1].strip('"'))
+    [rate] = redis_benchmark(ports[0], ["SET", "other:__rand_int__", "v"], 300_000).values()
     print(f"| {when} | {keys:,} | {memory:,} | {disk:,} | {rate:,.0f} |", flush=True)
 
 
 def measure(ports, folder, keys, seconds_left):
-    eventually(lambda: Connection(ports[0]).call("SET", "ready", "yes"))
     print("| | keys | MiB of memory | MiB on disk | other `SET`s per second |\n| --- | --- | --- | --- | --- |")
     report("before", ports, folder)
     first_expiry = int(time.time()) + seconds_left
@@ -64,14 +60,8 @@ def main():
     arguments.add_argument("--seconds-left", type=int, default=300, help="time until the first key expires")
     options = arguments.parse_args()
     ports = [options.port + number for number in range(3)]
-    with tempfile.TemporaryDirectory() as folder:
-        up = [options.pontoon, "up", "--dir", f"{folder}/pontoon", "--port", str(options.port)]
-        servers = subprocess.Popen(up, stdout=subprocess.DEVNULL)
-        try:
-            measure(ports, folder, options.keys, options.seconds_left)
-        finally:
-            servers.terminate()
-            servers.wait()
+    with pontoon_cluster(options) as folder:
+        measure(ports, folder, options.keys, options.seconds_left)
 
 
 if __name__ == "__main__":

@@ -8,14 +8,13 @@ leader among them, and the others are restarted one by one. Six clients append n
     bench/members.py --preload-mb 1000      # with 1 GB of data, which each new server has to get
 """
 
-import os
 import signal
 import subprocess
 import tempfile
 import threading
 import time
 
-from support import Connection, argument_parser, eventually, info
+from support import Connection, argument_parser, eventually, info, store_megabytes
 
 CLIENTS = 6
 # Errors with these codes say that nothing was executed.
@@ -152,12 +151,6 @@ def stages(cluster):
     yield "restart one by one", restart
 
 
-def preload(port, megabytes):
-    connection = eventually(lambda: Connection(port))
-    for number in range(megabytes * 10):
-        connection.call("SET", f"preload-{number}", os.urandom(50_000).hex())
-
-
 def main():
     parser = argument_parser(__doc__, 18100)
     parser.add_argument("--preload-mb", type=int, default=0)
@@ -167,7 +160,7 @@ def main():
         cluster = Cluster(args.pontoon, folder, args.port)
         try:
             cluster.start(1)
-            preload(args.port + 1, args.preload_mb)
+            store_megabytes(args.port + 1, args.preload_mb)
             clients = [Client(number, cluster) for number in range(CLIENTS)]
             [client.start() for client in clients]
             print(f"{'stage':20} {'seconds':>8} {'acknowledged':>13} {'unknown':>8} {'longest request':>16}")

@@ -1,7 +1,13 @@
-"""Connections and options of the other scripts here."""
+"""Servers, connections and options of the other scripts here."""
 
 import argparse
+import contextlib
+import csv
+import os
 import socket
+import statistics
+import subprocess
+import tempfile
 import time
 
 
@@ -48,3 +54,73 @@ def argument_parser(documentation, port):
     parser.add_argument("--pontoon", default="target/release/pontoon")
     parser.add_argument("--port", type=int, default=port)
     return parser
+
+
+@contextlib.contextmanager
+def running(command, **options):
+    """Runs a program until the end of the `with` block."""
+    with subprocess.Popen([*map(str, command)], stdout=subprocess.DEVNULL, **options) as process:
+        try:
+            yield process
+        finally:
+            process.terminate()
+
+
+@contextlib.contextmanager
+def pontoon_cluster(options, *flags, env=None):
+    """Runs three servers with these flags, on `options.port` and the next two ports. Yields their folder."""
+    with tempfile.TemporaryDirectory() as folder:
+        with running([options.pontoon, "up", "--dir", folder, "--port", options.port, "--", *flags], env=env):
+            servers = ",".join(f"127.0.0.1:{options.port + number}" for number in range(3))
+            subprocess.run([options.pontoon, "wait", "--timeout", "1m", "--servers", servers], check=True, capture_output=True)
+            yield folder
+
+
+@contextlib.contextmanager
+def both_systems(options):
+    """Runs three Pontoon servers, and one redis-server that fsyncs each write. Yields a port of each system."""
+    port = options.port + 10
+    redis = ["redis-server", "--port", port, "--save", "", "--appendonly", "yes", "--appendfsync", "always"]
+    with tempfile.TemporaryDirectory() as folder, running([*redis, "--dir", folder]), pontoon_cluster(options):
+        eventually(lambda: Connection(port).call("PING"))
+        yield {"Pontoon": options.port, "Redis": port}
+
+
+def redis_benchmark(port, words, requests, keys=100_000):
+    """Returns the requests per second by test, with 50 clients and 16 requests in flight each.
+
+    `words` is a command. Without one, redis-benchmark runs its own tests.
+    """
+    options = ["-p", port, "-c", 50, "-P", 16, "-r", keys, "-n", requests, "--csv"]
+    output = subprocess.check_output(["redis-benchmark", *map(str, options), *words], text=True)
+    return {test[0]: float(test[1]) for test in list(csv.reader(output.splitlines()))[1:]}
+
+
+def compare(systems, rounds, measure):
+    """Prints a table of medians, from rounds in which the systems take turns.
+
+    `measure` gets a value of `systems`, and returns figures by name.
+    """
+    results = {}
+    for _ in range(rounds):
+        for title, system in systems.items():
+            for name, figure in measure(system).items():
+                results.setdefault(name, {}).setdefault(title, []).append(figure)
+    print(f"| | {' | '.join(systems)} |\n| --- |{' --- |' * len(systems)}")
+    for name, row in results.items():
+        print(f"| {name} | {' | '.join(f'{statistics.median(figures):,.0f}' for figures in row.values())} |")
+
+
+def store_megabytes(port, megabytes):
+    """Stores values of 100 kB."""
+    connection = eventually(lambda: Connection(port))
+    for number in range(megabytes * 10):
+        connection.call("SET", f"preload-{number}", os.urandom(50_000).hex())
+
+
+def store_leaderboard(port, members):
+    """Fills the sorted set `board`. Its members match `player:__rand_int__` of redis-benchmark."""
+    connection = Connection(port)
+    for first in range(0, members, 1000):
+        pairs = ((number, f"player:{number:012}") for number in range(first, min(first + 1000, members)))
+        connection.call("ZADD", "board", *(word for pair in pairs for word in pair))
