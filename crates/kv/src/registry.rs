@@ -336,7 +336,7 @@ pub const ACL_DELUSER: Spec =
     Spec::of_server("acl|deluser", -3, ADMIN | DANGEROUS | NOSCRIPT | LOADING | STALE)
         .summary("Removes users, and closes their connections");
 
-/// Whether a server answers the command with this name, in upper or lower case.
+/// Whether a server answers this command itself, without the state machine. Ignores case.
 pub(crate) fn is_of_server(name: &[u8]) -> bool {
     OF_SERVER.iter().any(|own| own.as_bytes().eq_ignore_ascii_case(name))
 }

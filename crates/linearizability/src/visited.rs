@@ -9,8 +9,8 @@ use std::{
     hash::{BuildHasherDefault, Hasher},
 };
 
-/// Number of operations that a configuration has taken from each class: pairs of a class index and
-/// a number above 0, sorted.
+/// Sorted `(class, count)` pairs: how many operations of each class the search has taken. Counts of
+/// zero are left out.
 type Usage = Vec<(usize, usize)>;
 
 /// A set of configurations, of about 40 bytes each.
@@ -27,8 +27,8 @@ pub(super) struct Visited {
 }
 
 impl Visited {
-    /// Adds a configuration. Returns `false` if it already counts as visited. `used` has the number
-    /// of taken operations of each class, and `usage_hash` is its hash.
+    /// Adds a configuration. Returns `false` if it already counts as visited. `used[c]` counts the
+    /// taken operations of class `c`. `usage_hash` is the hash of `used`.
     pub(super) fn insert(&mut self, configuration: u128, usage_hash: u128, used: &[usize]) -> bool {
         let number = self.usage_number(usage_hash, used);
         let previous = self.last.get(&configuration).copied();

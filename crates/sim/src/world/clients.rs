@@ -47,7 +47,7 @@ pub(crate) struct SimClient {
     pub(super) follows_members: bool,
     in_flight: usize,
     pub(super) requests: u64,
-    /// Unfinished transactions. Each key is the transaction's last request.
+    /// Unfinished transactions, indexed by their last request.
     pub(super) transactions: BTreeMap<Op, Transaction>,
     /// The last lock that the client tried to take.
     pub(super) lock: Option<Lock>,

@@ -12,7 +12,7 @@ use super::{
 pub struct PeekedPart {
     /// Length of the part. In a successful handshake each side sends two parts, then frames.
     pub bytes: usize,
-    /// The sender and the purpose, if the part is a Hello. Neither is authenticated.
+    /// Who the sender claims to be, and why it connects. `None`: this part isn't a Hello.
     pub claimed: Option<Peer>,
 }
 

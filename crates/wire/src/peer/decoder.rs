@@ -13,7 +13,7 @@ const COPIED_BYTES_MAX: usize = 128 << 10;
 /// Removes frames from the front of a buffer.
 ///
 /// An incomplete frame stays in the buffer, so the buffer must be able to grow to one frame. A
-/// decoded frame keeps no memory of the buffer alive except its own bytes.
+/// decoded frame doesn't prevent the rest of the buffer from being freed.
 #[derive(Debug, Clone, Copy)]
 pub struct Decoder {
     body_bytes_max: usize,
