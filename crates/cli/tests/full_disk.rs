@@ -122,7 +122,7 @@ fn run_test_in_namespace() {
     let probe = unshare().args(["mount", "-t", "tmpfs", "tmpfs"]).arg(folder.path()).output();
     if !probe.is_ok_and(|probe| probe.status.success()) {
         // `eprintln!` would be captured.
-        return writeln!(stderr(), "skipped: this user can't mount a tmpfs with `unshare`").unwrap();
+        return stderr().write_all(b"skipped: this user can't mount a tmpfs with `unshare`\n").unwrap();
     }
     let (program, test) = (env::current_exe().unwrap(), thread::current());
     let output = unshare().arg(program).args(["--exact", test.name().unwrap()]).output().unwrap();
