@@ -99,7 +99,7 @@ fn start_of(wake_ms: u64) -> Bytes {
     expiry_key(wake_ms, &[0])
 }
 
-/// Store key of the first expiry record with this wake time or a later one.
+/// Returns the store key of the first expiry record with this wake time or a later one.
 fn first_from(reader: &dyn Reader, wake_ms: u64) -> Result<Bytes, StoreError> {
     let mut first = start_of(u64::MAX);
     reader.scan(&start_of(wake_ms), &first.clone(), &mut |key, _| {

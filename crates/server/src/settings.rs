@@ -82,8 +82,8 @@ pub struct Settings {
     /// Maximum memory of all client connections together, in bytes. Beyond it, connections are
     /// closed, starting with those of clients that read no replies.
     pub client_memory_bytes_max: usize,
-    /// Maximum time between accepting a request and answering it. A blocking command may wait for
-    /// data for longer, and a large write may have to wait this long before it's accepted.
+    /// Maximum time between accepting a request and answering it. A blocking command may wait
+    /// longer for data. A large write first waits for admission, with a timeout of the same length.
     pub request_timeout: Duration,
     /// Size at which the log is trimmed, in bytes (`maxraftstate` in the MIT 6.824 lab). `None`:
     /// never.

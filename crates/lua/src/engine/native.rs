@@ -38,7 +38,7 @@ pub(crate) type Returned = Result<i32, Error>;
 /// An error that a library function raises in the script.
 #[derive(Debug)]
 pub(crate) enum Error {
-    /// A text. The script sees it with the line of the caller in front.
+    /// A text that the script sees with a prefix: the `source:line: ` of the calling function.
     Text(String),
     /// A text that the script sees unchanged.
     Bare(String),

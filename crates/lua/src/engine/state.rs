@@ -23,7 +23,7 @@ pub(super) const NOTE_PLACE: i32 = 1;
 pub(super) const READ_ONLY: i32 = 2;
 /// Place in Lua's registry of the table with all global variables.
 const GLOBALS: i32 = 3;
-/// Place in Lua's registry of the first function that a library has registered. The others follow.
+/// The Lua registry index of a library's first registered function. The others follow.
 pub(super) const CALLBACKS: i32 = 4;
 
 /// A copy of Lua's memory, with its counters. Each call starts from such a copy, because restoring

@@ -38,7 +38,8 @@ struct Job {
     queue: Queue,
     push: Outcome,
     is_delivered: bool,
-    /// Number of the event at which a client learned that the job was finished. 0 for a popped job.
+    /// Number of the event at which a client learned that the job was finished. A pop sets this to
+    /// 0, so that any second delivery is a violation.
     finished_at: Option<u64>,
     /// Whether a request to finish the job had an unknown outcome.
     may_be_finished: bool,
