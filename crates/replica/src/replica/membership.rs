@@ -160,10 +160,15 @@ impl Replica {
     /// Proposes a change for which no client waits, unless the same change is still without an
     /// outcome.
     pub(super) fn propose_change(&mut self, change: Change) {
-        if !self.client_sessions.has_change(&change) {
-            let proposal = Proposal::Admin { call: self.call_id(), change };
-            self.client_sessions.push_own(proposal);
+        if self.client_sessions.has_change(&change) {
+            return;
         }
+        if let Change::Announce { node, .. } = change {
+            // A retry of an older announcement would bring back the member's old addresses.
+            self.client_sessions.withdraw_announcement(node);
+        }
+        let proposal = Proposal::Admin { call: self.call_id(), change };
+        self.client_sessions.push_own(proposal);
     }
 
     /// Hands leadership over if this disk is full and a majority has space.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use pontoon_kv::{
-    Change, Outcome, Proposal, Refusal, WaitKey,
+    Change, NodeId, Outcome, Proposal, Refusal, WaitKey,
     mutants::{Mutant, planted},
 };
 
@@ -81,6 +81,19 @@ impl ClientSessions {
     pub(crate) fn has_change(&self, wanted: &Change) -> bool {
         let is_wanted = |request: &Request| matches!(&request.proposal, Proposal::Admin { change, .. } if change == wanted);
         self.requests.values().any(is_wanted)
+    }
+
+    /// Stops proposing the replica's announcement of a member's addresses, if there is one.
+    pub(crate) fn withdraw_announcement(&mut self, member: NodeId) {
+        let announces = |request: &Request| match request.proposal {
+            Proposal::Admin { change: Change::Announce { node, .. }, .. } => {
+                node == member && request.waiters.is_empty()
+            }
+            _ => false,
+        };
+        if let Some((&key, _)) = self.requests.iter().find(|(_, request)| announces(request)) {
+            self.remove(key);
+        }
     }
 
     fn enter(&mut self, proposal: Proposal) -> &mut Request {
@@ -220,7 +233,7 @@ impl ClientSessions {
 
 #[cfg(test)]
 mod tests {
-    use pontoon_kv::{CallId, Command, GroupId, NodeId, Reply, Seq, SessionId};
+    use pontoon_kv::{CallId, Command, GroupId, Reply, Seq, SessionId};
     use pontoon_watchdog::Watchdog;
 
     use super::*;
