@@ -109,7 +109,8 @@ fn a_user_and_its_script() {
     let author = Some(User::new(bytes("bob")).id().into());
     let removal = Change::Users { author, change: UserChange::Delete { names: vec![bytes("anna")] } };
     let removal = Block::encode(&[Proposal::Admin { call: CALL, change: removal }]);
-    // Version, one proposal; admin: node, nonce, users by an author; name, creating entry; delete: one name.
+    // Version, one proposal; admin: node, nonce, users by an author; name, creating entry; delete:
+    // one name.
     assert_eq!(
         hex(removal),
         "0201000601070000000000000008".to_string() + "03626f62" + "00" + "030104616e6e61"

@@ -148,8 +148,8 @@ impl Replica {
         }
     }
 
-    /// Makes raft-rs start its next probe of a follower's log behind `committed`, the follower's own
-    /// commit index. The follower has all entries up to there. Otherwise, a follower whose disk
+    /// Makes raft-rs start its next probe of a follower's log behind `committed`, the follower's
+    /// own commit index. The follower has all entries up to there. Otherwise, a follower whose disk
     /// hangs would get those entries again with every probe, because it can't acknowledge them.
     fn probe_after(&mut self, committed: Index, follower: NodeId) {
         let progress = self.raft.raft.mut_prs().get_mut(follower.0);
