@@ -26,17 +26,22 @@ pub(crate) struct ClusterHealth {
 impl ClusterHealth {
     /// Returns the cluster's current health if this server is the leader. Only the leader knows it.
     pub(crate) fn now(core: &CoreHandle) -> Option<ClusterHealth> {
-        let health = ClusterHealth::of(&core.status().replica.membership, &core.followers()?);
+        let replica = core.status().replica;
+        let full_leader = replica.leader.filter(|_| core.metrics().disk().is_some_and(|disk| disk.is_full));
+        let health = ClusterHealth::of(&replica.membership, &core.followers()?, full_leader);
         let leaving = core.members().iter().find(|(_, member)| member.leaving).map(|(node, _)| node);
         Some(ClusterHealth { leaving, ..health })
     }
 
-    fn of(membership: &ConfState, followers: &[Follower]) -> ClusterHealth {
+    /// Computes the health. `full_leader` is the leader, if its own disk is nearly full.
+    fn of(membership: &ConfState, followers: &[Follower], full_leader: Option<NodeId>) -> ClusterHealth {
         let nodes_with = |is_wanted: fn(&Follower) -> bool| {
             followers.iter().filter(|other| is_wanted(other)).map(|other| other.node).collect()
         };
         let silent: Vec<NodeId> = nodes_with(|other| !other.is_responsive);
-        let full: Vec<NodeId> = nodes_with(|other| !other.has_space);
+        let mut full: Vec<NodeId> = nodes_with(|other| !other.has_space);
+        full.extend(full_leader);
+        full.sort();
         let survived = |voters: &Vec<NodeId>| {
             let is_failed = |voter: &&NodeId| silent.contains(voter) || full.contains(voter);
             let failed = voters.iter().filter(is_failed).count();
@@ -143,7 +148,7 @@ mod tests {
             let is_silent = silent.contains(&node.0);
             Follower { is_responsive: !is_silent, is_awaited: is_silent, ..healthy(node) }
         };
-        ClusterHealth::of(membership, &membership.nodes().skip(1).map(follower).collect::<Vec<_>>())
+        ClusterHealth::of(membership, &membership.nodes().skip(1).map(follower).collect::<Vec<_>>(), None)
     }
 
     #[test]
@@ -168,14 +173,14 @@ mod tests {
         let mut membership = ConfState::of_voters((1..=3).map(NodeId));
         membership.learners = vec![NodeId(4)];
         let awaited = |node| Follower { is_awaited: true, ..healthy(NodeId(node)) };
-        assert_eq!(ClusterHealth::of(&membership, &[awaited(2), awaited(4)]).awaited, [NodeId(4)]);
+        assert_eq!(ClusterHealth::of(&membership, &[awaited(2), awaited(4)], None).awaited, [NodeId(4)]);
     }
 
     #[test]
     fn a_voter_with_a_full_disk_replaces_no_failed_one() {
         let full = Follower { has_space: false, ..healthy(NodeId(3)) };
         let health =
-            ClusterHealth::of(&ConfState::of_voters((1..=3).map(NodeId)), &[healthy(NodeId(2)), full]);
+            ClusterHealth::of(&ConfState::of_voters((1..=3).map(NodeId)), &[healthy(NodeId(2)), full], None);
         let text = "at risk: all servers answer, and the cluster can't survive another failure; the disk of server 3 is \
             nearly full";
         assert_eq!(health.to_string(), text);
