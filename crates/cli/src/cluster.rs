@@ -227,7 +227,18 @@ fn unhealthy(members: &[Member], access: &Access) -> Option<String> {
     let lags = |info: &&Info| {
         info.leader != Some(leader.node_id) || info.applied_index + LAG_MAX < leader.commit_index
     };
-    infos.iter().find(lags).map(|info| format!("server {} hasn't caught up", info.node_id))
+    infos
+        .iter()
+        .find(lags)
+        .map(|info| format!("server {} hasn't caught up", info.node_id))
+        .or_else(|| due_promotion(members))
+}
+
+/// Says so if learners are about to become voters. Until then, the cluster survives fewer failures.
+fn due_promotion(members: &[Member]) -> Option<String> {
+    let count = |role: &str| members.iter().filter(|member| member.role == role).count();
+    let is_due = pontoon_server::promotions(count("voter"), count("learner")) > 0;
+    is_due.then(|| "new servers don't vote yet".to_string())
 }
 
 fn another_answers(Member { id, client, .. }: &Member, found: u64) -> String {

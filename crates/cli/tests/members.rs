@@ -11,11 +11,16 @@ use pontoon_wire::resp::{Value, encode_request};
 use support::{Cluster, SingleServer, eventually, free_port};
 use tokio::task::block_in_place;
 
-/// Runs `pontoon remove` at this server.
 fn remove(cluster: &Cluster, member: usize, at: usize) {
+    pontoon(cluster, &["remove", &member.to_string(), "--yes"], at);
+}
+
+/// Runs a command of `pontoon` at this server.
+fn pontoon(cluster: &Cluster, args: &[&str], at: usize) {
     let servers = format!("127.0.0.1:{}", cluster.port(at));
     let output = Command::new(env!("CARGO_BIN_EXE_pontoon"))
-        .args(["remove", &member.to_string(), "--yes", "--timeout", "1m", "--servers", &servers])
+        .args(args)
+        .args(["--timeout", "1m", "--servers", &servers])
         .output()
         .unwrap();
     assert!(output.status.success(), "{}\n{}", String::from_utf8_lossy(&output.stderr), cluster.logs());
@@ -257,4 +262,14 @@ fn await_announcements(cluster: &Cluster) {
         cluster.addresses().iter().all(is_known).then_some(())
     };
     eventually(&mut announced).expect("all servers are known");
+}
+
+#[test]
+fn a_cluster_is_healthy_only_once_its_new_servers_vote() {
+    let mut cluster = Cluster::start_some(1, 3, &[]);
+    cluster.join(2);
+    cluster.join(3);
+    eventually(|| cluster.members(1).filter(|members| members.len() == 3)).expect("both servers join");
+    pontoon(&cluster, &["wait"], 1);
+    assert_eq!(cluster.members(1), Some((1..=3).map(|id| (id, "voter".to_string())).collect()));
 }

@@ -99,7 +99,7 @@ pub fn next_step(leader: NodeId, now: &ConfState, members: &Members, health: &He
 
 /// Returns the number of spares to promote, so that the number of voters is odd. An even number of
 /// voters survives no more failures than the odd number below it.
-fn promotions(voters: usize, spares: usize) -> usize {
+pub fn promotions(voters: usize, spares: usize) -> usize {
     let wanted = 1 + voters % 2;
     if voters + wanted <= VOTERS_MAX && spares >= wanted { wanted } else { 0 }
 }

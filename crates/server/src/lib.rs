@@ -21,6 +21,7 @@ mod strangers;
 mod threads;
 mod tls;
 
+pub use pontoon_replica::reconciler::promotions;
 pub use server::{Server, StartError};
 pub use settings::{ClusterSettings, Settings};
 pub use status::Status;
