@@ -156,7 +156,7 @@ impl Replica {
             Input::ReadsBegun(reads) => self.read_index.reads.begin(reads),
             Input::ReadsDone(answers) => self.answers.extend(self.read_index.reads.finish(answers)),
             Input::ReadsUndecided(reads) => self.on_reads_undecided(reads),
-            Input::Members(members) => self.members = members,
+            Input::Members(members) => self.on_members(members),
             Input::Propose(change) => self.propose_change(change),
             Input::Transfer(to) => self.on_transfer(to),
             Input::DiskSpace(space) => self.disk_space.own = space,

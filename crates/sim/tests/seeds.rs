@@ -6,7 +6,7 @@ use pontoon_sim::{scenario::Scenario, trace::Trace};
 
 const PASSING: RangeInclusive<u64> = 1..=60;
 /// Each of these once found a bug that few seeds find.
-const FOUND: [u64; 4] = [824, 18_543, 3_001_282, 7_200_109];
+const FOUND: [u64; 5] = [824, 7_234, 18_543, 3_001_282, 7_200_109];
 const COMPARED: RangeInclusive<u64> = 1..=100;
 
 #[test]

@@ -15,7 +15,7 @@ use std::{
 };
 
 use pontoon_kv::{
-    Change, ConfState, Entry, Index, NodeId, Proposal,
+    Change, ConfState, Entry, Index, Members, NodeId, Proposal,
     mutants::{Mutant, planted},
 };
 use raft::eraftpb::{self, ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2};
@@ -147,14 +147,18 @@ impl Replica {
     /// outdated.
     fn announce(&mut self) {
         let (node, folder, levels) = (self.config.node, self.config.folder, self.config.levels);
-        let Some(record) = self.members.get(node) else { return };
-        let is_current =
-            (record.folder, record.levels) == (folder, levels) && record.addresses == self.config.addresses;
-        if is_current || self.leader().is_none() || self.stopping {
-            return;
+        let change = Change::Announce { node, folder, addresses: self.config.addresses.clone(), levels };
+        let is_outdated = self.members.get(node).is_some() && !is_recorded(&change, &self.members);
+        if is_outdated && self.leader().is_some() && !self.stopping {
+            self.propose_change(change);
         }
-        let addresses = self.config.addresses.clone();
-        self.propose_change(Change::Announce { node, folder, addresses, levels });
+    }
+
+    /// Adopts new member records, and withdraws the announcements that they already contain. All
+    /// members announce a move, and their retries would compete with other proposals.
+    pub(super) fn on_members(&mut self, members: Arc<Members>) {
+        self.client_sessions.withdraw_changes(|change| is_recorded(change, &members));
+        self.members = members;
     }
 
     /// Proposes a change for which no client waits, unless the same change is still without an
@@ -165,7 +169,9 @@ impl Replica {
         }
         if let Change::Announce { node, .. } = change {
             // A retry of an older announcement would bring back the member's old addresses.
-            self.client_sessions.withdraw_announcement(node);
+            self.client_sessions.withdraw_changes(
+                |older| matches!(older, Change::Announce { node: member, .. } if *member == node),
+            );
         }
         let proposal = Proposal::Admin { call: self.call_id(), change };
         self.client_sessions.push_own(proposal);
@@ -333,4 +339,12 @@ fn change_to(now: &ConfState, next: &ConfState) -> ConfChangeV2 {
         change.set_transition(ConfChangeTransition::Explicit);
     }
     change
+}
+
+/// Whether the change is an announcement that agrees with its member's record.
+fn is_recorded(change: &Change, members: &Members) -> bool {
+    let Change::Announce { node, folder, addresses, levels } = change else { return false };
+    members.get(*node).is_some_and(|record| {
+        (&record.folder, &record.addresses, &record.levels) == (folder, addresses, levels)
+    })
 }

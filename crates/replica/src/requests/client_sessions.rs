@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use pontoon_kv::{
-    Change, NodeId, Outcome, Proposal, Refusal, WaitKey,
+    Change, Outcome, Proposal, Refusal, WaitKey,
     mutants::{Mutant, planted},
 };
 
@@ -83,17 +83,16 @@ impl ClientSessions {
         self.requests.values().any(is_wanted)
     }
 
-    /// Stops proposing the replica's announcement of a member's addresses, if there is one.
-    pub(crate) fn withdraw_announcement(&mut self, member: NodeId) {
-        let announces = |request: &Request| match request.proposal {
-            Proposal::Admin { change: Change::Announce { node, .. }, .. } => {
-                node == member && request.waiters.is_empty()
+    /// Stops proposing the replica's own changes that are obsolete.
+    pub(crate) fn withdraw_changes(&mut self, is_obsolete: impl Fn(&Change) -> bool) {
+        self.requests.retain(|_, request| {
+            let Proposal::Admin { change, .. } = &request.proposal else { return true };
+            let stays = !request.waiters.is_empty() || !is_obsolete(change);
+            if !stays {
+                self.unproposed.remove(&request.number);
             }
-            _ => false,
-        };
-        if let Some((&key, _)) = self.requests.iter().find(|(_, request)| announces(request)) {
-            self.remove(key);
-        }
+            stays
+        });
     }
 
     fn enter(&mut self, proposal: Proposal) -> &mut Request {
@@ -233,7 +232,7 @@ impl ClientSessions {
 
 #[cfg(test)]
 mod tests {
-    use pontoon_kv::{CallId, Command, GroupId, Reply, Seq, SessionId};
+    use pontoon_kv::{CallId, Command, GroupId, NodeId, Reply, Seq, SessionId};
     use pontoon_watchdog::Watchdog;
 
     use super::*;
