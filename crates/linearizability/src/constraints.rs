@@ -98,7 +98,8 @@ struct Collector<'c, 'a> {
 }
 
 impl Collector<'_, '_> {
-    /// Records a value that a read returned, and that has a single parse.
+    /// Records the value that a read returned. There must be only one way to split it into a base
+    /// value and appends.
     fn on_value(&mut self, read: usize, value: &[u8], parser: &Parser, kept: usize) -> Result<(), Evidence> {
         self.path.truncate(kept);
         let mut content = match self.path.last() {

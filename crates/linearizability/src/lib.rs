@@ -81,7 +81,8 @@ pub const STEPS_MAX: u64 = 4_000_000;
 
 /// Steps on one key before [`decide_key`] tries its shortcuts.
 const STEPS_FIRST: u64 = 50_000;
-/// Number of operations with successive returns that [`neighbours_in_conflict`] checks together.
+/// [`neighbours_in_conflict`] sorts operations by the time they returned, and checks them in
+/// overlapping groups of this size.
 const NEIGHBOURS: usize = 64;
 const STEPS_NEIGHBOURS: u64 = 2_000;
 

@@ -29,8 +29,8 @@ pub struct ClusterSettings {
 }
 
 impl ClusterSettings {
-    /// Maximum length of `id`. This leaves room for the founders' ids, which a handshake sends in
-    /// the same text.
+    /// Maximum length of `id`. The handshake sends it and the founders' ids as one text
+    /// (`orders/1,2,3`), so it must leave room for them.
     pub const ID_BYTES_MAX: usize = 64;
 
     /// An id that consists of the cluster's name and its founders' ids. If the name were the whole

@@ -16,8 +16,8 @@ use tokio::{
 
 use crate::buffer;
 
-/// Strings shorter than this are copied into the text buffer, which is cheaper than a separate
-/// piece.
+/// Strings shorter than this are copied into the text buffer. Copying costs less than queuing each
+/// as a buffer of its own.
 const OWN_PIECE_BYTES_MIN: usize = 2 << 10;
 
 /// Maximum number of pieces in one write.

@@ -83,7 +83,8 @@ pub(crate) struct Process {
     pub(crate) staged: Vec<(SnapshotMeta, MemStore)>,
     pub(crate) tickets: BTreeMap<Ticket, Waiting>,
     pub(crate) next_ticket: u64,
-    /// Destinations of elements, for the planted bug `MovesInTwoEntries`.
+    /// The destination key of each pending `LMOVE`. Only the planted bug `MovesInTwoEntries` needs
+    /// it.
     pub(crate) moves: BTreeMap<Ticket, Bytes>,
     /// The member records that the core and the routes use.
     pub(super) members: Arc<Members>,

@@ -129,7 +129,7 @@ impl Mark {
         bytes
     }
 
-    /// Decodes a mark. Returns `None` if it's malformed or has another secret.
+    /// Decodes a mark. Returns `None` if `bytes` is malformed or doesn't end with `secret`.
     pub(super) fn from_bytes(bytes: &[u8], secret: LogSecret) -> Option<Mark> {
         let numbers = bytes.strip_suffix(&secret.0)?;
         let (durable, numbers) = numbers.split_at_checked(16)?;
