@@ -243,6 +243,33 @@ fn an_orphan_record() {
     assert_eq!(records, [(key.to_string(), record.to_string())]);
 }
 
+/// Replicas must divide collections into the same pages, whichever version they run.
+#[test]
+fn the_pages_of_collections() {
+    let (mut random, mut group, mut hashes) = (Random(1), Group::new(), Vec::new());
+    let growing = "HSET h @ @;SADD s @;LPUSH l @;RPUSH l @;LINSERT l BEFORE 0 @;ZADD z # @;XADD x * f @";
+    let copying = "SUNIONSTORE s2 s;SORT l ALPHA STORE l2;ZRANGESTORE z2 z 0 #";
+    let shrinking =
+        "HDEL h @;SREM s @;LPOP l;RPOP l;LREM l 1 @;ZREM z @;ZREMRANGEBYRANK z # #;XTRIM x MAXLEN #";
+    for (lines, steps) in [(growing, 3_000), (copying, 10), (shrinking, 2_000)] {
+        let lines: Vec<&str> = lines.split(';').collect();
+        for _ in 0..steps {
+            let (line, number) = (lines[random.below(lines.len() as u64) as usize], random.below(300));
+            let text = number.to_string().repeat([1, 1, 10, 40, 150][number as usize % 5]);
+            group.execute(command(&line.replace('@', &text).replace('#', &number.to_string())));
+        }
+        hashes.push(hex(group.hash().to_le_bytes()));
+    }
+    assert_eq!(
+        hashes,
+        [
+            "2d416039a7a1bddd34e9c979a2dbaeca",
+            "3a08504e84e21f9c8b86220656cdc78f",
+            "31b972948978ef564df2038706c03777"
+        ]
+    );
+}
+
 #[test]
 fn a_snapshot() {
     let mut group = Group::new();
