@@ -55,25 +55,41 @@ fn writes_return_after_clients_have_deleted_data() {
 }
 
 #[test]
+fn writes_return_after_few_large_values_are_deleted() {
+    let Some(cluster) = cluster_on_small_disks(1) else { return };
+    store_keys(&cluster, 100_000, "");
+    store_large_values(&cluster, 80);
+    await_tables(&cluster, 80 * MIB);
+    set_free_space(&cluster, 1, 900 * MIB);
+    await_reply(&cluster, 1, &["SET", "job", "1"], "DISKFULL");
+    set_free_space(&cluster, 1, 1240 * MIB);
+    delete(&cluster, (0..80).map(|number| format!("large{number}")));
+    await_reply(&cluster, 1, &["SET", "job", "1"], "OK");
+}
+
+#[test]
 fn deleting_short_keys_starts_no_rewrite_that_fills_the_disk() {
     let Some(cluster) = cluster_on_small_disks(1) else { return };
-    let script = "for i = 1, 50000 do redis.call('SET', i, '') end return 'OK'";
-    await_reply(&cluster, 1, &["EVAL", script, "0"], "OK");
+    store_keys(&cluster, 50_000, "");
     store_large_values(&cluster, 80);
-    // A digest flushes the memtable.
-    cluster.assert_states_equal();
-    let table_bytes = || {
-        let files = tables(&data_folder(&cluster, 1));
-        files.iter().filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum::<u64>()
-    };
-    eventually(|| (table_bytes() >= 80 * MIB).then_some(())).expect("the values reach the disk");
+    await_tables(&cluster, 80 * MIB);
     set_free_space(&cluster, 1, 60 * MIB);
-    let keys: Vec<String> = (1..=50_000).map(|number| number.to_string()).collect();
-    let words: Vec<&str> = ["DEL"].into_iter().chain(keys.iter().map(String::as_str)).collect();
-    await_reply(&cluster, 1, &words, "Integer");
-    let has_declined = || cluster.log(1).contains("deleted data stays on the disk").then_some(());
-    eventually(has_declined).unwrap_or_else(|| panic!("{}", cluster.logs()));
+    delete(&cluster, (1..=50_000).map(|number| number.to_string()));
+    await_declined_rewrite(&cluster);
     await_reply(&cluster, 1, &["STRLEN", "large0"], &MIB.to_string());
+}
+
+#[test]
+fn deleting_long_keys_starts_no_rewrite_that_fills_the_disk() {
+    let Some(cluster) = cluster_on_small_disks(1) else { return };
+    let padding = "k".repeat(8_000);
+    store_keys(&cluster, 9_000, &padding);
+    await_tables(&cluster, 130 * MIB);
+    // The remaining keys have 46 MiB, but their tables would have three times as much.
+    set_free_space(&cluster, 1, 170 * MIB);
+    delete(&cluster, (1..=3_000).map(|number| format!("{number}{padding}")));
+    await_declined_rewrite(&cluster);
+    await_reply(&cluster, 1, &["EXISTS", &format!("9000{padding}")], "Integer(1)");
 }
 
 #[test]
@@ -148,6 +164,36 @@ fn set_free_space(cluster: &Cluster, id: usize, bytes: u64) {
         mount(cluster, id, &format!("remount,size={}", used + bytes)).then_some(())
     };
     eventually(resize).expect("a tmpfs can be resized");
+}
+
+/// Stores empty values. Their keys are the numbers from 1 to `count`, followed by `padding`.
+fn store_keys(cluster: &Cluster, count: usize, padding: &str) {
+    let script = "for i = ARGV[1], ARGV[1] + 999 do redis.call('SET', i .. ARGV[2], '') end return 'OK'";
+    for first in (1..=count).step_by(1_000) {
+        await_reply(cluster, 1, &["EVAL", script, "0", &first.to_string(), padding], "OK");
+    }
+}
+
+fn delete(cluster: &Cluster, keys: impl Iterator<Item = String>) {
+    let keys: Vec<String> = keys.collect();
+    let words: Vec<&str> = ["DEL"].into_iter().chain(keys.iter().map(String::as_str)).collect();
+    await_reply(cluster, 1, &words, "Integer");
+}
+
+/// Flushes the memtable, and waits until the state's tables have at least this size.
+fn await_tables(cluster: &Cluster, bytes_min: u64) {
+    // A digest flushes the memtable.
+    cluster.assert_states_equal();
+    let table_bytes = || {
+        let files = tables(&data_folder(cluster, 1));
+        files.iter().filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum::<u64>()
+    };
+    eventually(|| (table_bytes() >= bytes_min).then_some(())).expect("the data reaches the disk");
+}
+
+fn await_declined_rewrite(cluster: &Cluster) {
+    let has_declined = || cluster.log(1).contains("deleted data stays on the disk").then_some(());
+    eventually(has_declined).unwrap_or_else(|| panic!("{}", cluster.logs()));
 }
 
 /// Stores values of 1 MiB.

@@ -457,6 +457,7 @@ impl CoreBuilder {
             fatal: self.fatal.clone(),
             low_bytes: LOW_PER_LOG * log_bytes_max,
             exhausted_bytes: EXHAUSTED_PER_LOG * log_bytes_max,
+            state: state.clone(),
             staged: self.staged.clone(),
             core: core(),
             core_runs,

@@ -5,18 +5,20 @@ use std::{
     convert::Infallible,
     path::{Path, PathBuf},
     sync::Arc,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use crossbeam_channel::{Receiver, RecvTimeoutError};
 use nix::sys::statvfs::statvfs;
 use pontoon_replica::{DiskSpace, Input};
-use pontoon_storage::FolderWatch;
+use pontoon_storage::{FolderWatch, state::StateHandle};
 
 use super::{CoreHandle, Fatal, StagedSnapshots};
 use crate::metrics::Disk;
 
 const INTERVAL: Duration = Duration::from_secs(1);
+/// Interval for freeing the space of deleted data, while the cluster is full.
+const RECLAIM_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(crate) struct SpaceWatch {
     pub(crate) folders: [PathBuf; 2],
@@ -28,6 +30,7 @@ pub(crate) struct SpaceWatch {
     /// When less than this is free, the server stores only log entries that the cluster can't
     /// commit without this server.
     pub(crate) exhausted_bytes: u64,
+    pub(crate) state: StateHandle,
     pub(crate) staged: Arc<StagedSnapshots>,
     pub(crate) core: CoreHandle,
     /// Disconnected when the core ends.
@@ -38,7 +41,7 @@ impl SpaceWatch {
     /// Checks the free space regularly until the core ends, and reports each change of
     /// [`DiskSpace`] to the core.
     pub(crate) fn run(self) {
-        let mut space = DiskSpace::Enough;
+        let (mut space, mut next_reclaim) = (DiskSpace::Enough, Instant::now());
         while matches!(self.core_runs.recv_timeout(INTERVAL), Err(RecvTimeoutError::Timeout)) {
             if let Err(reason) = self.data_folder.check() {
                 return self.fatal.report(reason);
@@ -50,6 +53,10 @@ impl SpaceWatch {
             self.staged.set_refused(space == DiskSpace::Exhausted && !self.core.is_disk_full());
             let is_full = space != DiskSpace::Enough;
             self.core.metrics().set_disk(Disk { free_bytes, size_bytes, is_full });
+            if is_full && self.core.is_disk_full() && Instant::now() >= next_reclaim {
+                self.state.request_space();
+                next_reclaim = Instant::now() + RECLAIM_INTERVAL;
+            }
             if space == before {
                 continue;
             }

@@ -23,6 +23,13 @@ impl StateHandle {
         self.generation().request_flush();
     }
 
+    /// Frees the space of removed records in the background, if that's at least a quarter of the
+    /// state. The newest removals take a second call. Each call may read up to 1 GiB, so use it
+    /// only while the disk is full.
+    pub fn request_space(&self) {
+        self.generation().signals.send(|pending| pending.reclaim = true);
+    }
+
     /// Returns the index up to which all batches are durable.
     pub fn durable(&self) -> Index {
         self.generation().durable()

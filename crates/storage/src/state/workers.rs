@@ -76,16 +76,25 @@ fn flush(generation: &Generation) -> lsm_tree::Result<()> {
     }
 }
 
+/// Task of the compaction thread.
+enum Task {
+    Stop,
+    ReclaimSpace,
+    Compact,
+}
+
 fn compact(generation: &Generation) -> lsm_tree::Result<()> {
     loop {
         let timeout = generation.has_old_versions().then_some(OLD_VERSIONS_INTERVAL);
-        let stop = generation.signals.wait(timeout, |pending| {
-            let work = pending.stop || std::mem::take(&mut pending.compact);
-            work.then_some(pending.stop)
+        let task = generation.signals.wait(timeout, |pending| match () {
+            () if pending.stop => Some(Task::Stop),
+            () if std::mem::take(&mut pending.compact) => Some(Task::Compact),
+            () => std::mem::take(&mut pending.reclaim).then_some(Task::ReclaimSpace),
         });
-        match stop {
-            Some(true) => return Ok(()),
-            Some(false) => generation.compact()?,
+        match task {
+            Some(Task::Stop) => return Ok(()),
+            Some(Task::ReclaimSpace) => generation.reclaim_space()?,
+            Some(Task::Compact) => generation.compact()?,
             None => generation.drop_old_versions()?,
         }
         generation.views.drop_retired();

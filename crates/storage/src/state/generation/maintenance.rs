@@ -23,8 +23,8 @@ const LEVEL0_TABLES: u8 = 8;
 /// MiB), and a compaction may have to read all of it.
 const TABLE_BYTES: u64 = 32 << 20;
 
-/// The tree is rewritten when one in this many of its records was removed. So for each removed
-/// record, at most a few others are written again.
+/// The tree is rewritten when one in this many of its records was removed, or, while the disk is
+/// full, of its bytes. So for each removed record, at most a few others are written again.
 const GARBAGE_SHARE: u64 = 4;
 /// Maximum number of removed keys that a scan should have to step over. That takes about ten
 /// milliseconds.
@@ -33,6 +33,11 @@ const TOMBSTONES_MAX: u64 = 50_000;
 const REWRITTEN_BYTES_MAX: u64 = 1 << 30;
 /// Approximate space that a record takes in a table, in addition to its key and its value.
 const RECORD_OVERHEAD_BYTES: u64 = 16;
+/// Size of the blocks in a table, with records or with a part of the index.
+const BLOCK_BYTES: u64 = 4096;
+/// Maximum number of a key's copies in a table: the record, and both levels of the index. The
+/// tree's own size counts only the first.
+const KEY_COPIES_MAX: u64 = 3;
 
 /// The measured size of a tree without its removed records.
 #[derive(Default)]
@@ -124,17 +129,11 @@ impl Generation {
         gone >= TOMBSTONES_MAX && self.disk_bytes() < self.memtable_bytes
     }
 
-    /// Rewrites the tree without removed records, if there are many and no view needs them, and if
-    /// the disk has space for the new copy.
+    /// Rewrites the tree without removed records, if there are many.
     fn remove_garbage(&self) -> lsm_tree::Result<()> {
-        let has_view = self.views.oldest_or(|| SeqNo::MAX) < SeqNo::MAX;
         let tombstones = self.tree.tombstone_count();
-        if !has_view
-            && (self.is_much_garbage(tombstones) || self.slows_scans(tombstones))
-            && self.has_space_for_rewrite(tombstones)?
-        {
-            self.tree.major_compact(TABLE_BYTES, self.gc_watermark())?;
-            self.update_tree_size();
+        if self.is_much_garbage(tombstones) || self.slows_scans(tombstones) {
+            self.rewrite(u64::MAX)?;
         }
         let (removed, gone) = {
             let memtables = lock(&self.memtables);
@@ -146,34 +145,55 @@ impl Generation {
         Ok(())
     }
 
-    /// Whether a copy of the live records fits on the disk. A rewrite that fills the disk would
-    /// stop the server, and would begin again after each restart.
-    fn has_space_for_rewrite(&self, tombstones: u64) -> lsm_tree::Result<bool> {
+    /// Rewrites the tree if its removed records take much space, even if they are few. Flushes the
+    /// newest removals, so that the next call finds them.
+    pub(in crate::state) fn reclaim_space(&self) -> lsm_tree::Result<()> {
+        self.rewrite(self.disk_bytes() - self.disk_bytes() / GARBAGE_SHARE)?;
+        if lock(&self.memtables).removed() > 0 {
+            self.request_flush();
+        }
+        Ok(())
+    }
+
+    /// Rewrites the tree without its removed records. Does nothing if a view needs them, or if the
+    /// new tree would exceed `bytes_max` or the free space. (A rewrite that fills the disk would
+    /// stop the server, and would begin again after each restart.)
+    fn rewrite(&self, bytes_max: u64) -> lsm_tree::Result<()> {
+        let has_view = self.views.oldest_or(|| SeqNo::MAX) < SeqNo::MAX;
+        let tombstones = self.tree.tombstone_count();
+        if !has_view && tombstones > 0 && self.live_records_fit(tombstones, bytes_max)? {
+            self.tree.major_compact(TABLE_BYTES, self.gc_watermark())?;
+            self.update_tree_size();
+        }
+        Ok(())
+    }
+
+    /// Whether a copy of the live records fits into `bytes_max`, and on the disk.
+    fn live_records_fit(&self, tombstones: u64, bytes_max: u64) -> lsm_tree::Result<bool> {
         let room = || disk::free_bytes(&self.path).map(|free_bytes| free_bytes / 3 * 2);
-        if self.disk_bytes() <= room()? {
+        if KEY_COPIES_MAX * self.disk_bytes() <= room()?.min(bytes_max) {
             return Ok(true);
         }
         // An estimate won't do here: it's far too low if short records were removed and long ones
         // stay.
         let mut measured = lock(&self.live_size);
-        if measured.tombstones == tombstones && !measured.fits(room()?) {
+        if measured.tombstones == tombstones && !measured.fits(room()?.min(bytes_max)) {
             return Ok(false);
         }
         *measured = LiveSize { tombstones, bytes: self.measure_live_bytes()? };
-        let fits = measured.fits(room()?);
-        if !fits {
+        if measured.fits(bytes_max) && !measured.fits(room()?) {
             tracing::info!(tombstones, "deleted data stays on the disk: removing it needs more free space");
         }
-        Ok(fits)
+        Ok(measured.fits(room()?.min(bytes_max)))
     }
 
-    /// Reads all live records, and returns their size. Gives up above [`REWRITTEN_BYTES_MAX`], or
-    /// if the threads must end.
+    /// Reads all live records, and returns their size in tables. Gives up above
+    /// [`REWRITTEN_BYTES_MAX`], or if the threads must end.
     fn measure_live_bytes(&self) -> lsm_tree::Result<Option<u64>> {
         let mut bytes = 0;
         for pair in self.tree.iter(SeqNo::MAX, None) {
             let (key, value) = pair.into_inner()?;
-            bytes += (key.len() + value.len()) as u64 + RECORD_OVERHEAD_BYTES;
+            bytes += bytes_in_table(key.len() as u64, value.len() as u64);
             if bytes > REWRITTEN_BYTES_MAX || self.signals.is_stopping() {
                 return Ok(None);
             }
@@ -206,6 +226,15 @@ impl Generation {
         self.tree_records.store(record_count(&self.tree), Ordering::Relaxed);
         self.wake_stalled_writer();
     }
+}
+
+/// Returns the average space of such a record in a table. Each level of the table's index repeats
+/// the last key of each block below it.
+fn bytes_in_table(key_bytes: u64, value_bytes: u64) -> u64 {
+    let record = key_bytes + value_bytes + RECORD_OVERHEAD_BYTES;
+    let index = key_bytes * record.min(BLOCK_BYTES) / BLOCK_BYTES;
+    let top_index = index * key_bytes.min(BLOCK_BYTES) / BLOCK_BYTES;
+    record + index + top_index
 }
 
 fn is_worth_rewrite(removed: u64, records: u64, bytes: u64) -> bool {
