@@ -33,7 +33,7 @@ pub(crate) use self::{
     page::Entry,
     pages::Pages,
     sorted_set::SortedSet,
-    stream::{History, Stream, StreamId},
+    stream::{History, Stream, StreamId, next_count},
     table::Table,
     tree::Direction,
 };

@@ -150,3 +150,23 @@ fn a_stream_with_counts_that_could_overflow_is_refused() {
         );
     }
 }
+
+#[test]
+fn a_stream_with_the_largest_counts_can_be_restored() {
+    let mut group = Group::new();
+    for line in [
+        "XADD x 1-1 a b",
+        "XSETID x 1-1 ENTRIESADDED MAX",
+        "XGROUP CREATE x g 0 ENTRIESREAD MAX",
+        "XADD x 2-1 a b",
+        "XREADGROUP GROUP g c STREAMS x >",
+        "XCLAIM x g c 0 1-1 2-1 RETRYCOUNT MAX",
+        "XCLAIM x g c 0 2-1",
+        "XREADGROUP GROUP g c COUNT 1 STREAMS x 0",
+    ] {
+        let reply = group.execute(command(&line.replace("MAX", &i64::MAX.to_string())));
+        assert!(!matches!(reply, Reply::Error(_)), "{line}: {reply:?}");
+    }
+    let Reply::Bytes(payload) = group.execute(command("DUMP x")) else { panic!("the stream exists") };
+    assert_eq!(group.execute(restore("copy", &payload)), Reply::Ok);
+}

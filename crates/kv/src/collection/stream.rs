@@ -159,7 +159,7 @@ impl Stream {
         fields.iter().for_each(|field| put_bytes(&mut value, field));
         self.entries.put(call, &mut self.pages, At::Key(&id.key()), id.key(), &value.into())?;
         self.history.last_id = id;
-        self.history.entries_added = self.history.entries_added.wrapping_add(1);
+        self.history.entries_added = next_count(self.history.entries_added);
         Ok(())
     }
 
@@ -204,4 +204,10 @@ impl Stream {
             visit(call, id, fields)
         })
     }
+}
+
+/// Increases a count of entries or deliveries. It stops at the largest integer that a reply or a
+/// `DUMP` can contain.
+pub(crate) fn next_count(count: u64) -> u64 {
+    count.saturating_add(1).min(i64::MAX as u64)
 }

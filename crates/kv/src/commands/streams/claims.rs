@@ -9,7 +9,7 @@ use super::{
 use crate::{
     Call, CommandError, Failure, Reply, argv,
     call::OpenKey,
-    collection::{Consumer, Group, Pending, Stream, StreamId},
+    collection::{Consumer, Group, Pending, Stream, StreamId, next_count},
     numbers::{parse_integer, parse_unsigned},
 };
 
@@ -48,7 +48,8 @@ impl Claim<'_> {
                 self.consumer.insert(stream.see_consumer(call, key, group, self.consumer_name)?).number
             }
         };
-        let deliveries = self.deliveries.unwrap_or(deliveries + u64::from(!self.only_ids));
+        let deliveries =
+            self.deliveries.unwrap_or(if self.only_ids { deliveries } else { next_count(deliveries) });
         let pending = Pending { consumer: number, delivered_ms: self.delivered_ms, deliveries };
         stream.put_pending(call, group, id, &pending)?;
         if self.only_ids {

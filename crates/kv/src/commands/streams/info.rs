@@ -11,7 +11,7 @@ use super::{
 use crate::{
     Call, Failure, Reply,
     argv::integer,
-    collection::{Consumer, Direction, Group, History, Stream, StreamId},
+    collection::{Consumer, Direction, Group, History, Stream, StreamId, next_count},
 };
 
 const HELP: [&str; 9] = [
@@ -71,7 +71,7 @@ impl Positions {
     /// number before that. `None` stands for an unknown number.
     pub(in crate::commands) fn count_read(&self, read: Option<u64>, id: StreamId) -> Option<u64> {
         match read {
-            Some(read) if !self.has_gap_after(id) => Some(read + 1),
+            Some(read) if !self.has_gap_after(id) => Some(next_count(read)),
             _ => self.count_to(id),
         }
     }

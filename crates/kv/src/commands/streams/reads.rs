@@ -10,7 +10,7 @@ use crate::{
     Call, Command, CommandError, Failure, Reply,
     argv::Options,
     blocking::{BlockingCall, Source},
-    collection::{Consumer, Direction, Group, Pending, Stream, StreamId},
+    collection::{Consumer, Direction, Group, Pending, Stream, StreamId, next_count},
     layout::head_key,
     mutants::{Mutant, planted},
     numbers::{parse_integer, parse_unsigned},
@@ -222,7 +222,7 @@ fn deliver_again(
         found.push(match stream.get(call, id)? {
             Some(fields) if !found.is_empty() && !has_room(call, &fields) => break,
             Some(fields) => {
-                let (delivered_ms, deliveries) = (call.now().0, pending.deliveries + 1);
+                let (delivered_ms, deliveries) = (call.now().0, next_count(pending.deliveries));
                 stream.put_pending(call, group, id, &Pending { delivered_ms, deliveries, ..pending })?;
                 entry_reply(call, id, fields)?
             }
