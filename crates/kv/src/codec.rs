@@ -15,6 +15,8 @@ mod proposal;
 mod reply;
 mod state;
 
+use std::ops::Range;
+
 pub use block::{Block, BlockBuilder};
 use bytes::{BufMut, Bytes};
 pub(crate) use reply::read_tagged_reply;
@@ -81,6 +83,11 @@ impl Decoder {
         Decoder { data, at: 0 }
     }
 
+    /// Number of bytes that have been read.
+    pub(crate) fn position(&self) -> usize {
+        self.at
+    }
+
     pub fn remaining(&self) -> usize {
         self.data.len() - self.at
     }
@@ -144,17 +151,27 @@ impl Decoder {
     }
 
     pub fn slice(&mut self, len: usize) -> Result<Bytes, DecodeError> {
+        self.skip(len).map(|range| self.data.slice(range))
+    }
+
+    /// Skips `len` bytes, and returns their place in the input.
+    pub(crate) fn skip(&mut self, len: usize) -> Result<Range<usize>, DecodeError> {
         if len > self.remaining() {
             return Err(DecodeError::Truncated);
         }
         self.at += len;
-        Ok(self.data.slice(self.at - len..self.at))
+        Ok(self.at - len..self.at)
     }
 
     /// Reads a length, and that many bytes.
     pub fn bytes(&mut self) -> Result<Bytes, DecodeError> {
+        self.skip_bytes().map(|range| self.data.slice(range))
+    }
+
+    /// Reads a length, skips that many bytes, and returns their place in the input.
+    pub(crate) fn skip_bytes(&mut self) -> Result<Range<usize>, DecodeError> {
         let len = usize::try_from(self.varint()?).map_err(|_| DecodeError::Truncated)?;
-        self.slice(len)
+        self.skip(len)
     }
 
     /// Reads the number of elements that follow, each of at least `bytes_min` bytes. Refuses a

@@ -16,6 +16,7 @@
 //! always has a second tree, with its consumer groups: [`groups`].
 
 mod groups;
+mod items;
 mod list;
 mod member;
 mod page;

@@ -1,8 +1,11 @@
 //! Pages of a B+ tree. `docs/formats.md` describes their bytes under "Keys of the state store".
 
+use std::iter;
+
 use bytes::{BufMut, Bytes};
 
-use crate::codec::{DecodeError, Decoder, put_bytes, put_varint, varint_len};
+use super::items::{Item, Items, Span};
+use crate::codec::{DecodeError, Decoder, put_bytes, put_varint};
 
 /// Size above which a page is split. A page below a quarter of this size is merged with its right
 /// neighbor, if both together have at most three quarters of it.
@@ -12,10 +15,10 @@ pub(super) const PAGE_BYTES: usize = 1024;
 const LEAF: u8 = 1;
 const INNER: u8 = 2;
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug)]
 pub(super) enum Page {
-    Leaf(Vec<Entry>),
-    Inner(Vec<Child>),
+    Leaf(Items<Entry>),
+    Inner(Items<Child>),
 }
 
 /// Entry of a tree, such as an element of a collection. In a list, keys are empty.
@@ -53,34 +56,23 @@ pub(super) enum Edge {
 
 impl Default for Page {
     fn default() -> Page {
-        Page::Leaf(Vec::new())
+        Page::Leaf(Items::empty())
     }
 }
 
 impl Page {
     pub(super) fn encode(&self) -> Bytes {
-        let mut out = Vec::with_capacity(self.bytes() + 1);
         match self {
-            Page::Leaf(entries) => {
-                out.push(LEAF);
-                entries.iter().for_each(|entry| entry.write(&mut out));
-            }
-            Page::Inner(children) => {
-                out.push(INNER);
-                children.iter().for_each(|child| child.write(&mut out));
-            }
+            Page::Leaf(entries) => entries.encode(),
+            Page::Inner(children) => children.encode(),
         }
-        out.into()
     }
 
     pub(super) fn decode(data: Bytes) -> Result<Page, DecodeError> {
-        let mut from = Decoder::new(data);
-        match from.byte()? {
-            LEAF => Ok(Page::Leaf(read_all(&mut from)?)),
-            INNER => match read_all(&mut from)? {
-                children if children.is_empty() => Err(DecodeError::Invalid("an inner page is empty")),
-                children => Ok(Page::Inner(children)),
-            },
+        match *data.first().ok_or(DecodeError::Truncated)? {
+            LEAF => Ok(Page::Leaf(Items::decode(data)?)),
+            INNER if data.len() == 1 => Err(DecodeError::Invalid("an inner page is empty")),
+            INNER => Ok(Page::Inner(Items::decode(data)?)),
             tag => Err(DecodeError::Tag { what: "page", tag }),
         }
     }
@@ -88,8 +80,8 @@ impl Page {
     /// Size of the encoded items.
     pub(super) fn bytes(&self) -> usize {
         match self {
-            Page::Leaf(entries) => entries.iter().map(Item::bytes).sum(),
-            Page::Inner(children) => children.iter().map(Item::bytes).sum(),
+            Page::Leaf(entries) => entries.bytes(),
+            Page::Inner(children) => children.bytes(),
         }
     }
 
@@ -97,22 +89,19 @@ impl Page {
     pub(super) fn len(&self) -> u64 {
         match self {
             Page::Leaf(entries) => entries.len() as u64,
-            Page::Inner(children) => children.iter().map(|child| child.len).sum(),
+            Page::Inner(children) => children.lengths().sum(),
         }
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        match self {
-            Page::Leaf(entries) => entries.is_empty(),
-            Page::Inner(children) => children.is_empty(),
-        }
+        self.bytes() == 0
     }
 
     /// First key of a page that isn't empty.
     pub(super) fn first_key(&self) -> Bytes {
         match self {
-            Page::Leaf(entries) => entries[0].key.clone(),
-            Page::Inner(children) => children[0].first_key.clone(),
+            Page::Leaf(entries) => entries.get(0).key,
+            Page::Inner(children) => children.get(0).first_key,
         }
     }
 
@@ -128,74 +117,51 @@ impl Page {
     /// Splits a page of any size into pages that are as full as possible.
     pub(super) fn into_full_pages(self) -> Vec<Page> {
         match self {
-            Page::Leaf(entries) => fill(entries).into_iter().map(Page::Leaf).collect(),
-            Page::Inner(children) => fill(children).into_iter().map(Page::Inner).collect(),
+            Page::Leaf(entries) => fill(&entries).map(Page::Leaf).collect(),
+            Page::Inner(children) => fill(&children).map(Page::Inner).collect(),
         }
     }
 
     /// Appends the items of the right neighbor.
     pub(super) fn append(&mut self, right: Page) {
         match (self, right) {
-            (Page::Leaf(entries), Page::Leaf(right)) => entries.extend(right),
-            (Page::Inner(children), Page::Inner(right)) => children.extend(right),
+            (Page::Leaf(entries), Page::Leaf(right)) => entries.append(&right),
+            (Page::Inner(children), Page::Inner(right)) => children.append(&right),
             _ => panic!("neighbors are at the same height"),
         }
     }
 }
 
-fn split<T: Item>(items: &mut Vec<T>, edge: Edge) -> Vec<T> {
+fn split<T: Item>(items: &mut Items<T>, edge: Edge) -> Items<T> {
+    let len = items.len();
     let at = match edge {
         Edge::First => 1,
-        Edge::Last => items.len() - 1,
-        Edge::Inside => {
-            let half = items.iter().map(T::bytes).sum::<usize>() / 2;
-            let mut before = 0;
-            let middle = items.iter().position(|item| {
-                before += item.bytes();
-                before > half
-            });
-            middle.expect("half of the items is less than all").clamp(1, items.len() - 1)
-        }
+        Edge::Last => len - 1,
+        Edge::Inside => items.count_within(0, items.bytes() / 2).clamp(1, len - 1),
     };
-    items.split_off(at)
+    let right = items.part(at..len);
+    *items = items.part(0..at);
+    right
 }
 
-fn fill<T: Item>(items: Vec<T>) -> Vec<Vec<T>> {
-    let (mut pages, mut bytes) = (Vec::new(), PAGE_BYTES);
-    for item in items {
-        bytes += item.bytes();
-        if bytes > PAGE_BYTES {
-            pages.push(Vec::new());
-            bytes = item.bytes();
-        }
-        pages.last_mut().expect("the first item starts a page").push(item);
+fn fill<T: Item>(items: &Items<T>) -> impl Iterator<Item = Items<T>> {
+    let mut next = 0;
+    iter::from_fn(move || {
+        let first = Some(next).filter(|&first| first < items.len())?;
+        next += items.count_within(first, PAGE_BYTES).max(1);
+        Some(items.part(first..next))
+    })
+}
+
+impl Items<Child> {
+    /// Number of entries below each child.
+    pub(super) fn lengths(&self) -> impl Iterator<Item = u64> {
+        self.spans().iter().map(|span| span.len)
     }
-    pages
-}
-
-/// Entry of a leaf, or child of an inner page.
-trait Item: Sized {
-    fn bytes(&self) -> usize;
-    fn write(&self, out: &mut Vec<u8>);
-    fn read(from: &mut Decoder) -> Result<Self, DecodeError>;
-}
-
-fn read_all<T: Item>(from: &mut Decoder) -> Result<Vec<T>, DecodeError> {
-    let mut items = Vec::new();
-    while from.remaining() > 0 {
-        items.push(T::read(from)?);
-    }
-    Ok(items)
 }
 
 impl Item for Entry {
-    fn bytes(&self) -> usize {
-        let value = match &self.value {
-            Value::Short(value) => varint_len(2 * value.len() as u64) + value.len(),
-            Value::Long { len, page } => varint_len(2 * len + 1) + varint_len(u64::from(*page)),
-        };
-        varint_len(self.key.len() as u64) + self.key.len() + value
-    }
+    const PAGE_KIND: u8 = LEAF;
 
     fn write(&self, out: &mut Vec<u8>) {
         put_bytes(out, &self.key);
@@ -211,24 +177,28 @@ impl Item for Entry {
         }
     }
 
-    fn read(from: &mut Decoder) -> Result<Entry, DecodeError> {
-        let key = from.bytes()?;
-        let len = from.varint()?;
-        let value = match len % 2 {
-            0 => Value::Short(from.slice((len / 2) as usize)?),
-            _ => Value::Long { len: len / 2, page: from.varint_u32()? },
+    fn locate(from: &mut Decoder) -> Result<Span, DecodeError> {
+        let key = from.skip_bytes()?;
+        let tagged_len = from.varint()?;
+        let len = tagged_len / 2;
+        let page = match tagged_len % 2 {
+            0 => from.skip(len as usize).map(|_| None)?,
+            _ => Some(from.varint_u32()?),
         };
-        Ok(Entry { key, value })
+        Ok(Span { key, end: from.position(), page, len })
+    }
+
+    fn at(data: &Bytes, span: &Span) -> Entry {
+        let value = match span.page {
+            None => Value::Short(data.slice(span.end - span.len as usize..span.end)),
+            Some(page) => Value::Long { len: span.len, page },
+        };
+        Entry { key: data.slice(span.key.clone()), value }
     }
 }
 
 impl Item for Child {
-    fn bytes(&self) -> usize {
-        varint_len(self.page.into())
-            + varint_len(self.len)
-            + varint_len(self.first_key.len() as u64)
-            + self.first_key.len()
-    }
+    const PAGE_KIND: u8 = INNER;
 
     fn write(&self, out: &mut Vec<u8>) {
         put_varint(out, self.page.into());
@@ -236,7 +206,13 @@ impl Item for Child {
         put_bytes(out, &self.first_key);
     }
 
-    fn read(from: &mut Decoder) -> Result<Child, DecodeError> {
-        Ok(Child { page: from.varint_u32()?, len: from.varint()?, first_key: from.bytes()? })
+    fn locate(from: &mut Decoder) -> Result<Span, DecodeError> {
+        let (page, len, key) = (from.varint_u32()?, from.varint()?, from.skip_bytes()?);
+        Ok(Span { key, end: from.position(), page: Some(page), len })
+    }
+
+    fn at(data: &Bytes, span: &Span) -> Child {
+        let page = span.page.expect("a child has a page");
+        Child { page, len: span.len, first_key: data.slice(span.key.clone()) }
     }
 }

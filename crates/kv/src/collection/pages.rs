@@ -4,7 +4,10 @@ use std::collections::BTreeSet;
 
 use bytes::{BufMut, Bytes};
 
-use super::page::{Child, Edge, PAGE_BYTES, Page, Value};
+use super::{
+    items::Items,
+    page::{Child, Edge, PAGE_BYTES, Page, Value},
+};
 use crate::{
     Call, Failure, Reader, StoreError,
     codec::{DecodeError, Decoder, put_varint},
@@ -108,21 +111,21 @@ impl Pages {
     pub(super) fn update(
         &mut self,
         call: &mut Call,
-        children: &mut Vec<Child>,
+        children: &mut Items<Child>,
         at: usize,
         mut page: Page,
         edge: Edge,
     ) -> Result<(), Failure> {
-        let number = children[at].page;
+        let number = children.get(at).page;
         if page.is_empty() {
             children.remove(at);
             return self.release(call, number);
         }
         if page.bytes() > PAGE_BYTES {
             let right = page.split(edge);
-            children.insert(at + 1, self.store_new(call, &right)?);
+            children.insert(at + 1, &self.store_new(call, &right)?);
         } else if page.bytes() < PAGE_BYTES / 4 && at + 1 < children.len() {
-            let neighbor = children[at + 1].page;
+            let neighbor = children.get(at + 1).page;
             let right = self.load(call, neighbor)?;
             if page.bytes() + right.bytes() <= PAGE_BYTES / 4 * 3 {
                 page.append(right);
@@ -130,7 +133,7 @@ impl Pages {
                 self.release(call, neighbor)?;
             }
         }
-        children[at] = self.store(call, number, &page)?;
+        children.set(at, &self.store(call, number, &page)?);
         Ok(())
     }
 
@@ -269,7 +272,7 @@ impl<'a> Check<'a> {
     fn page(&mut self, page: &Page, in_order: &mut dyn FnMut(&Bytes) -> bool) -> Result<u64, StoreError> {
         match page {
             Page::Leaf(entries) => {
-                for entry in entries {
+                for entry in entries.iter() {
                     if !in_order(&entry.key) {
                         return Err(damaged("a page", "its entries are not in order"));
                     }
@@ -280,7 +283,7 @@ impl<'a> Check<'a> {
                 }
             }
             Page::Inner(children) => {
-                for child in children {
+                for child in children.iter() {
                     let record = self.record(child.page)?;
                     let below = Page::decode(record).map_err(|error| damaged("a page", error))?;
                     if below.is_empty()

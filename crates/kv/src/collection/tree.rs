@@ -9,6 +9,7 @@ use std::{mem, ops::Range};
 use bytes::Bytes;
 
 use super::{
+    items::Items,
     page::{Child, Edge, Entry, PAGE_BYTES, Page},
     pages::Pages,
 };
@@ -68,23 +69,18 @@ impl Tree {
         for (key, value) in pairs {
             entries.push(Entry { key, value: pages.make_value(call, &value)? });
         }
-        let mut root = Page::Leaf(entries);
-        let is_sorted = sorts_root || root.bytes() > PAGE_BYTES;
-        if let Page::Leaf(entries) = &mut root {
-            let in_order = if is_sorted { mem::take(entries) } else { entries.clone() };
-            let in_order = sort(in_order);
-            // Elements of lists have empty keys, which may repeat.
-            if in_order.windows(2).any(|pair| pair[0].key == pair[1].key && !pair[0].key.is_empty()) {
-                return Ok(None);
-            }
-            if is_sorted {
-                *entries = in_order;
-            }
+        let as_given = Items::new(&entries);
+        let in_order = sort(entries);
+        // Elements of lists have empty keys, which may repeat.
+        if in_order.windows(2).any(|pair| pair[0].key == pair[1].key && !pair[0].key.is_empty()) {
+            return Ok(None);
         }
+        let is_sorted = sorts_root || as_given.bytes() > PAGE_BYTES;
+        let mut root = Page::Leaf(if is_sorted { Items::new(&in_order) } else { as_given });
         while root.bytes() > PAGE_BYTES {
             let full = root.into_full_pages();
-            let children: Result<_, _> = full.iter().map(|page| pages.store_new(call, page)).collect();
-            root = Page::Inner(children?);
+            let children: Result<Vec<_>, _> = full.iter().map(|page| pages.store_new(call, page)).collect();
+            root = Page::Inner(Items::new(&children?));
         }
         Ok(Some(Tree { root, sorts_root }))
     }
@@ -109,12 +105,12 @@ impl Tree {
             match page {
                 Page::Leaf(entries) => {
                     let found = find(entries, at, self.sorts_root || below.is_some());
-                    return Ok(found.ok().map(|at| entries[at].clone()));
+                    return Ok(found.ok().map(|at| entries.get(at)));
                 }
                 Page::Inner(children) => {
                     let (child, inside) = descend(children, at);
                     at = inside;
-                    below = Some(pages.load(call, children[child].page)?);
+                    below = Some(pages.load(call, children.get(child).page)?);
                 }
             }
         }
@@ -148,13 +144,12 @@ impl Tree {
             let page = below.as_ref().unwrap_or(&self.root);
             match page {
                 Page::Leaf(entries) => {
-                    return Ok(before + entries.partition_point(|entry| is_before(&entry.key)) as u64);
+                    return Ok(before + entries.partition_point(is_before) as u64);
                 }
                 Page::Inner(children) => {
-                    let after = children.partition_point(|child| is_before(&child.first_key));
-                    let child = after.saturating_sub(1);
-                    before += children[..child].iter().map(|child| child.len).sum::<u64>();
-                    below = Some(pages.load(call, children[child].page)?);
+                    let child = children.partition_point(is_before).saturating_sub(1);
+                    before += children.lengths().take(child).sum::<u64>();
+                    below = Some(pages.load(call, children.get(child).page)?);
                 }
             }
         }
@@ -257,11 +252,11 @@ impl Tree {
             if let Page::Leaf(entries) = &mut root
                 && !self.sorts_root
             {
-                *entries = sort(mem::take(entries));
+                *entries = Items::new(&sort(entries.iter().collect()));
                 edge = Edge::Inside;
             }
             let right = root.split(edge);
-            root = Page::Inner(vec![pages.store_new(call, &root)?, pages.store_new(call, &right)?]);
+            root = Page::Inner(Items::new(&[pages.store_new(call, &root)?, pages.store_new(call, &right)?]));
         }
         self.root = lower(call, pages, root)?;
         Ok(old)
@@ -278,9 +273,9 @@ fn sort(mut entries: Vec<Entry>) -> Vec<Entry> {
 fn lower(call: &mut Call, pages: &mut Pages, mut root: Page) -> Result<Page, Failure> {
     loop {
         match &root {
-            Page::Inner(children) if children.is_empty() => root = Page::default(),
+            Page::Inner(_) if root.is_empty() => root = Page::default(),
             Page::Inner(children) if children.len() == 1 => {
-                let number = children[0].page;
+                let number = children.get(0).page;
                 root = pages.load(call, number)?;
                 pages.release(call, number)?;
             }
@@ -291,10 +286,13 @@ fn lower(call: &mut Call, pages: &mut Pages, mut root: Page) -> Result<Page, Fai
 
 /// Finds an entry in a leaf, and returns its index. `Err` contains the index for inserting a
 /// missing entry.
-fn find(entries: &[Entry], at: At, is_sorted: bool) -> Result<usize, usize> {
+fn find(entries: &Items<Entry>, at: At, is_sorted: bool) -> Result<usize, usize> {
     match at {
-        At::Key(key) if is_sorted => entries.binary_search_by(|entry| entry.key[..].cmp(key)),
-        At::Key(key) => entries.iter().position(|entry| entry.key == key).ok_or(entries.len()),
+        At::Key(key) if is_sorted => match entries.partition_point(|other| other < key) {
+            index if index < entries.len() && entries.key(index) == key => Ok(index),
+            index => Err(index),
+        },
+        At::Key(key) => (0..entries.len()).find(|&index| entries.key(index) == key).ok_or(entries.len()),
         At::Entry(number) if number < entries.len() as u64 => Ok(number as usize),
         At::Entry(_) => Err(entries.len()),
         At::Gap(number) => Err((number as usize).min(entries.len())),
@@ -303,22 +301,22 @@ fn find(entries: &[Entry], at: At, is_sorted: bool) -> Result<usize, usize> {
 
 /// Finds the child that contains a place. Returns the child's index, and the place within the
 /// child.
-fn descend<'k>(children: &[Child], at: At<'k>) -> (usize, At<'k>) {
+fn descend<'k>(children: &Items<Child>, at: At<'k>) -> (usize, At<'k>) {
     let last = children.len() - 1;
     let (mut number, is_gap) = match at {
         At::Key(key) => {
-            let after = children.partition_point(|child| child.first_key[..] <= *key);
+            let after = children.partition_point(|first_key| first_key <= key);
             return (after.saturating_sub(1), at);
         }
         At::Entry(number) => (number, false),
         At::Gap(number) => (number, true),
     };
     let place = |number| if is_gap { At::Gap(number) } else { At::Entry(number) };
-    for (index, child) in children.iter().enumerate() {
-        if number < child.len || is_gap && number == child.len || index == last {
+    for (index, len) in children.lengths().enumerate() {
+        if number < len || is_gap && number == len || index == last {
             return (index, place(number));
         }
-        number -= child.len;
+        number -= len;
     }
     unreachable!("the last child has all places that are left")
 }
@@ -333,22 +331,25 @@ fn change(
 ) -> Result<(Option<Entry>, Edge), Failure> {
     match page {
         Page::Leaf(entries) => Ok(match (find(entries, at, is_sorted), new.take()) {
-            (Ok(at), Some(new)) => (Some(mem::replace(&mut entries[at], new)), Edge::Inside),
-            (Ok(at), None) => (Some(entries.remove(at)), Edge::Inside),
+            (Ok(at), new) => {
+                let old = entries.get(at);
+                entries.splice(at..at + 1, new.as_slice());
+                (Some(old), Edge::Inside)
+            }
             (Err(at), Some(new)) => {
                 let edge = match at {
                     _ if at == entries.len() => Edge::Last,
                     0 => Edge::First,
                     _ => Edge::Inside,
                 };
-                entries.insert(at, new);
+                entries.insert(at, &new);
                 (None, edge)
             }
             (Err(_), None) => (None, Edge::Inside),
         }),
         Page::Inner(children) => {
             let (index, inside) = descend(children, at);
-            let mut child = pages.load(call, children[index].page)?;
+            let mut child = pages.load(call, children.get(index).page)?;
             let removes = new.is_none();
             let (old, edge) = change(call, pages, &mut child, inside, new, true)?;
             if removes && old.is_none() {
@@ -381,7 +382,7 @@ fn walk(
     match page {
         Page::Leaf(entries) => {
             for index in *skip as usize..entries.len() {
-                if !visit(call, &entries[turn(index, entries.len())])? {
+                if !visit(call, &entries.get(turn(index, entries.len())))? {
                     return Ok(false);
                 }
             }
@@ -389,7 +390,7 @@ fn walk(
         }
         Page::Inner(children) => {
             for index in 0..children.len() {
-                let child = &children[turn(index, children.len())];
+                let child = children.get(turn(index, children.len()));
                 if *skip >= child.len {
                     *skip -= child.len;
                     continue;
@@ -408,18 +409,21 @@ fn cut(call: &mut Call, pages: &mut Pages, page: &mut Page, range: Range<u64>) -
     let mut end = page.len();
     match page {
         Page::Leaf(entries) => {
-            for entry in entries.drain(range.start as usize..range.end as usize) {
-                pages.free_value(call, &entry.value)?;
+            let range = range.start as usize..range.end as usize;
+            for index in range.clone() {
+                pages.free_value(call, &entries.get(index).value)?;
             }
+            entries.splice(range, &[]);
         }
         Page::Inner(children) => {
             // The loop runs backward, because `update` may remove this child, or merge it with its
             // right neighbor.
             for index in (0..children.len()).rev() {
-                let start = end - children[index].len;
+                let child = children.get(index);
+                let start = end - child.len;
                 let inside = range.start.max(start)..range.end.min(end);
                 if !inside.is_empty() {
-                    let mut below = pages.load(call, children[index].page)?;
+                    let mut below = pages.load(call, child.page)?;
                     cut(call, pages, &mut below, inside.start - start..inside.end - start)?;
                     pages.update(call, children, index, below, Edge::Inside)?;
                 }
