@@ -23,7 +23,7 @@ pub use self::{
 use crate::{
     Command, Index,
     glob::matches,
-    registry::{Access, NO_AUTH, Spec},
+    registry::{Access, COMMANDS, NO_AUTH, Spec},
 };
 
 /// Name of the user whose rights a client has until it authenticates.
@@ -146,6 +146,9 @@ impl User {
     pub fn permit(&self, command: Command) -> Result<Command, Denied> {
         if self.is_unrestricted() {
             return Ok(command);
+        }
+        if command.spec().has(COMMANDS) && !self.may_run(command.spec(), &[]) {
+            return Err(Denied::Command(full_name(command.spec(), &[])));
         }
         for part in command.parts() {
             self.check(part.spec(), part.args())?;

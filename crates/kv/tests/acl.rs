@@ -118,6 +118,14 @@ fn every_key_of_a_request_is_checked() {
 }
 
 #[test]
+fn a_batch_needs_a_right_of_its_own() {
+    let permit = |rules| user(rules).permit(command("BATCH 1 2 GET k"));
+    assert!(permit("~* +get +batch").is_ok());
+    assert!(permit("~* +get").is_err());
+    assert!(permit("~* +batch").is_err());
+}
+
+#[test]
 fn rules_describe_a_user_completely() {
     for (rules, expected) in [
         ("", "off resetchannels -@all"),
