@@ -425,6 +425,11 @@ async fn a_command_waits_for_up_to_1024_keys() {
     let keys = vec!["k"; 1025];
     client.send(client_support::frame(&[&["BLPOP"][..], &keys, &["0"]].concat())).await;
     assert_eq!(client.line().await, "-ERR not executed: wait for up to 1024 keys at once");
+    let ids = vec!["0"; keys.len()];
+    client
+        .send(client_support::frame(&[&["XREAD", "BLOCK", "0", "STREAMS"][..], &keys, &ids].concat()))
+        .await;
+    assert_eq!(client.line().await, "-ERR not executed: wait for up to 1024 keys at once");
     client.ask(&[&["BLPOP"][..], &keys[1..], &["0.001"]].concat(), "*-1\r\n").await;
 }
 

@@ -340,13 +340,13 @@ fn change(change: Change, caller: &Caller) -> Action {
 fn block(command: Command, service: &Service) -> Result<Action, Reject> {
     /// Maximum number of keys that a command may wait for. A write that wakes a client updates the
     /// queues of all these keys, so this limits the cost of a write.
-    const SOURCES_MAX: usize = 1024;
+    const KEYS_MAX: usize = 1024;
     command.check(&service.limits())?;
     // Without copies, a waiting command would keep the client's whole input in memory.
     let command = Command::new(command.spec(), command.database(), &copies(command.args()))?;
     let Some(call) = command.blocking_call()? else { return Ok(Action::Request(Request::Plain(command))) };
-    if call.sources.len() > SOURCES_MAX {
-        return Err(Reject::Other(format!("ERR not executed: wait for up to {SOURCES_MAX} keys at once")));
+    if call.sources.iter().map(|source| source.store_keys.len()).sum::<usize>() > KEYS_MAX {
+        return Err(Reject::Other(format!("ERR not executed: wait for up to {KEYS_MAX} keys at once")));
     }
     Ok(Action::Deferred(Deferred::Block(call)))
 }
