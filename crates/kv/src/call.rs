@@ -1,6 +1,7 @@
 //! Execution of commands. A [`Call`] gives a command's function access to the arguments and the
 //! state.
 
+mod budget;
 mod collections;
 mod key_events;
 mod scripts;
@@ -10,7 +11,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-pub(crate) use self::writes::OpenKey;
+pub(crate) use self::{budget::Budget, writes::OpenKey};
 use crate::{
     ClusterTime, Command, CommandError, Database, FeatureLevel, Limits, ReadContext, Reader, Reply,
     StoreError,
@@ -137,7 +138,10 @@ impl<'a, 's> Call<'a, 's> {
     pub(crate) fn execute(&mut self, command: &Command) -> Result<Reply, Failure> {
         let state = match &mut self.state {
             State::Log(state) => State::Log(state),
-            State::View(view, context) => State::View(*view, context),
+            State::View(view, context) => {
+                view.check_time()?;
+                State::View(*view, context)
+            }
             State::Record(record, context) => State::Record(record.take(), context),
         };
         let reply = Call { command, limits: self.limits, budget: self.budget, state }.run()?;
@@ -171,15 +175,6 @@ impl<'a, 's> Call<'a, 's> {
         self.command.parts()
     }
 
-    /// Counts work other than reading and writing records. One step is the work on about 64
-    /// elements. Fails if the command has no steps left.
-    pub fn spend(&mut self, steps: u64) -> Result<(), Failure> {
-        if let State::Log(state) = &mut self.state {
-            state.steps += steps;
-        }
-        self.check_steps()
-    }
-
     /// Current time of the cluster clock: the log entry's time for a command in the log, and this
     /// server's estimate for any other read.
     pub(crate) fn now(&self) -> ClusterTime {
@@ -191,6 +186,7 @@ impl<'a, 's> Call<'a, 's> {
 
     /// Looks up a key, to read it.
     pub(crate) fn load(&mut self, key: &[u8]) -> Result<Option<Head>, Failure> {
+        self.spend_on_hash(key)?;
         let database = self.command.database();
         let head = match &mut self.state {
             State::Log(state) => {
@@ -242,6 +238,7 @@ impl<'a, 's> Call<'a, 's> {
 
     /// Looks up a key that the command may change, in any database.
     pub(crate) fn open_in<'k>(&mut self, database: Database, key: &'k [u8]) -> Result<OpenKey<'k>, Failure> {
+        self.spend_on_hash(key)?;
         let state = self.log();
         let store_key = state.head_key(database, key);
         let mut head = Head::load_at(state, &store_key, key)?;
@@ -270,6 +267,11 @@ impl<'a, 's> Call<'a, 's> {
     /// Reserves room in the reply for values of this total length, before they are allocated.
     pub(crate) fn reserve(&mut self, value_bytes: usize, values: usize) -> Result<(), CommandError> {
         self.budget.take(value_bytes as u64, values)
+    }
+
+    /// Counts memory that the command needs for its work toward the limit of its reply.
+    pub(crate) fn reserve_memory(&mut self, bytes: usize) -> Result<(), CommandError> {
+        self.budget.take(0, bytes.div_ceil(Reply::PART_BYTES as usize))
     }
 
     /// Replies with bytes that are already in memory.
@@ -394,50 +396,6 @@ impl<'a, 's> Call<'a, 's> {
         if value_len > u64::from(self.limits.value_bytes_max) {
             return Err(CommandError::VALUE_TOO_LARGE);
         }
-        Ok(())
-    }
-
-    fn check_steps(&self) -> Result<(), Failure> {
-        match &self.state {
-            State::Log(state) if state.steps > self.budget.steps_end => {
-                Err(CommandError::TOO_MANY_STEPS.into())
-            }
-            _ => Ok(()),
-        }
-    }
-}
-
-/// Remaining limits on a command's reply and work.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Budget {
-    /// Bytes that the rest of the reply may take.
-    left: u64,
-    /// Bytes of the values in the reply so far.
-    pub(crate) value_bytes: u64,
-    /// Whether a client of this server waits for the reply. If not, long values count toward the
-    /// limits, but aren't read.
-    wanted: bool,
-    /// Limit on the command's work: it fails once [`Overlay::steps`] exceeds this value.
-    steps_end: u64,
-    /// Number of random seeds that a read has used so far.
-    seeds: u64,
-    /// Whether the read ended with [`Failure::Undecided`], so that its reply doesn't count.
-    pub(crate) is_undecided: bool,
-}
-
-impl Budget {
-    /// Approximate memory of each part of a reply, in addition to its value.
-    const REPLY_BYTES: u64 = 64;
-
-    pub(crate) fn new(bytes_max: u64, wanted: bool) -> Budget {
-        Budget { left: bytes_max, value_bytes: 0, wanted, steps_end: 0, seeds: 0, is_undecided: false }
-    }
-
-    /// Reserves room for this many replies, with values of this total length.
-    fn take(&mut self, value_bytes: u64, replies: usize) -> Result<(), CommandError> {
-        let bytes = value_bytes.saturating_add((replies as u64).saturating_mul(Budget::REPLY_BYTES));
-        self.left = self.left.checked_sub(bytes).ok_or(CommandError::REPLY_TOO_LARGE)?;
-        self.value_bytes += value_bytes;
         Ok(())
     }
 }

@@ -46,27 +46,39 @@ pub enum Reply {
 }
 
 impl Reply {
+    /// Approximate memory of each part of a reply, in addition to its value.
+    pub(crate) const PART_BYTES: u64 = 64;
+
     pub(crate) fn length(length: u64) -> Reply {
         Reply::Integer(length.cast_signed())
     }
 
+    /// Approximate memory of the reply, in bytes.
+    pub fn bytes(&self) -> u64 {
+        self.value_bytes() + Reply::PART_BYTES * self.nested_parts()
+    }
+
+    /// Total length of the reply's values and texts.
     pub fn value_bytes(&self) -> u64 {
         match self {
             Reply::Bytes(value) | Reply::Verbatim(value) => value.len() as u64,
-            Reply::Array(replies) | Reply::Set(replies) => replies.iter().map(Reply::value_bytes).sum(),
+            Reply::Status(text) | Reply::BigNumber(text) | Reply::Decimal(text) => text.len() as u64,
+            Reply::Error(error) => error.text().len() as u64,
+            _ => self.sum_of_parts(Reply::value_bytes),
+        }
+    }
+
+    fn nested_parts(&self) -> u64 {
+        self.sum_of_parts(|part| 1 + part.nested_parts())
+    }
+
+    fn sum_of_parts(&self, figure: impl Fn(&Reply) -> u64) -> u64 {
+        match self {
+            Reply::Array(replies) | Reply::Set(replies) => replies.iter().map(figure).sum(),
             Reply::Map(pairs) | Reply::Pairs(pairs) | Reply::Streams(pairs) => {
-                pairs.iter().map(|(key, value)| key.value_bytes() + value.value_bytes()).sum()
+                pairs.iter().map(|(key, value)| figure(key) + figure(value)).sum()
             }
-            Reply::Ok
-            | Reply::Nil
-            | Reply::Integer(_)
-            | Reply::Error(_)
-            | Reply::Status(_)
-            | Reply::Double(_)
-            | Reply::Boolean(_)
-            | Reply::NullArray
-            | Reply::BigNumber(_)
-            | Reply::Decimal(_) => 0,
+            _ => 0,
         }
     }
 }

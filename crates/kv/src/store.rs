@@ -94,6 +94,12 @@ pub trait Reader {
         to: &[u8],
         visit: &mut dyn FnMut(Bytes, Bytes) -> bool,
     ) -> Result<(), StoreError>;
+
+    /// Fails if a read outside of the log has used up its time. A read calls this regularly while
+    /// it computes, because it may need no further record for a long time.
+    fn check_time(&self) -> Result<(), StoreError> {
+        Ok(())
+    }
 }
 
 /// The changes of some log entries. `None` deletes a key. Keys and records are slices of messages,

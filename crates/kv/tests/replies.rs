@@ -3,7 +3,10 @@
 mod common;
 
 use common::*;
-use pontoon_kv::{Block, Command, Entry, Index, Limits, Outcome, Proposal, Refusal, SessionId, SessionKind};
+use pontoon_kv::{
+    Block, Command, CommandError, Entry, Index, Limits, Outcome, Proposal, Refusal, Reply, SessionId,
+    SessionKind,
+};
 
 /// Values in the replies of one entry, in bytes.
 const REPLY_BYTES_MAX: u32 = 10_000;
@@ -38,6 +41,27 @@ fn a_batch_ends_when_its_replies_exceed_their_bound() {
     assert_eq!((first.len(), group.machine.applied().index), (2, entries[1].index));
     let second = group.machine.apply(&entries[2..]).unwrap();
     assert_eq!((second.len(), group.machine.applied().index), (1, entries[2].index));
+}
+
+#[test]
+fn the_replies_of_scripts_count_toward_the_limit() {
+    let mut group = group();
+    for returned in ["s", "{ok = s}", "{err = s}", "{s:byte(1, 100)}"] {
+        let script = command(&format!("EVAL \"local s = string.rep('x', 6000) return {returned}\" 0"));
+        let Reply::Array(replies) = group.execute(Command::batch(vec![script; 3])) else {
+            panic!("an array")
+        };
+        let too_large = Reply::Error(CommandError::REPLY_TOO_LARGE);
+        assert_eq!(replies.iter().position(|reply| *reply == too_large), Some(2), "{returned}");
+    }
+}
+
+#[test]
+fn a_value_that_a_script_passes_on_counts_once() {
+    let mut group = group();
+    group.execute(set("k", [b'x'; 6_000]));
+    let script = command("EVAL \"return redis.call('GET', 'k')\" 0");
+    assert_eq!(group.execute(Command::batch(vec![script; 2])), Reply::Array(vec![value([b'x'; 6_000]); 2]));
 }
 
 /// Proposes requests in one entry until all have replied, and returns the replies and the number of

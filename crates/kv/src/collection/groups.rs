@@ -120,7 +120,8 @@ impl Stream {
     ) -> Result<(), Failure> {
         self.cut(call, &numbered(&[PARTS], group.number))?;
         self.take(call, &numbered(&[GROUPS], group.number))?;
-        self.take(call, &member_key(&[GROUP_NAMES], name)).map(drop)
+        let key = member_key(call, &[GROUP_NAMES], name)?;
+        self.take(call, &key).map(drop)
     }
 
     pub(crate) fn consumer(
@@ -231,7 +232,8 @@ impl Stream {
         }
         self.cut(call, &own)?;
         self.take(call, &numbered(&part(group, CONSUMERS), consumer.number))?;
-        self.take(call, &member_key(&part(group, CONSUMER_NAMES), &consumer.name))?;
+        let key = member_key(call, &part(group, CONSUMER_NAMES), &consumer.name)?;
+        self.take(call, &key)?;
         Ok(count)
     }
 
@@ -355,12 +357,13 @@ impl Stream {
             }
         }
         let value = member_value(name, &Bytes::copy_from_slice(&low.to_be_bytes()));
-        self.put(call, &member_key(names, name), value.into())?;
+        let key = member_key(call, names, name)?;
+        self.put(call, &key, value.into())?;
         Ok(low)
     }
 
     fn number(&self, call: &mut Call, names: &[u8], name: &[u8]) -> Result<Option<u32>, Failure> {
-        let key = member_key(names, name);
+        let key = member_key(call, names, name)?;
         let Some(entry) = self.groups.get(call, &self.pages, At::Key(&key))? else { return Ok(None) };
         let value = self.pages.read_value(call, &entry.value)?;
         parse_name(key.slice(names.len()..), value).map(|(_, number)| Some(number))

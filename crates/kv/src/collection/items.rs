@@ -11,6 +11,8 @@ use crate::codec::{DecodeError, Decoder};
 
 /// Size of the byte that begins a page and names its kind.
 const KIND_BYTES: usize = 1;
+/// Approximate memory of a [`Span`]. Limits count it, so it can't depend on the compiler.
+pub(super) const SPAN_BYTES: usize = 40;
 
 /// Entry of a leaf, or child of an inner page.
 pub(super) trait Item {

@@ -6,8 +6,12 @@
 
 use bytes::{BufMut, Bytes};
 use sha2::{Digest, Sha256};
+use xxhash_rust::xxh3::xxh3_64;
 
-use crate::codec::{Decoder, put_bytes};
+use crate::{
+    Call, Failure,
+    codec::{Decoder, put_bytes},
+};
 
 /// Length in bytes from which a member counts as long. The key of a long member has exactly this
 /// length, without its prefix.
@@ -22,12 +26,19 @@ pub(super) fn is_whole(key: &[u8]) -> bool {
 
 /// Returns the key of a member. The key begins with `prefix`, which determines the order of the
 /// entries.
-pub(super) fn member_key(prefix: &[u8], member: &[u8]) -> Bytes {
+pub(super) fn member_key(call: &mut Call, prefix: &[u8], member: &[u8]) -> Result<Bytes, Failure> {
     if member.len() < LONG_BYTES {
-        return [prefix, member].concat().into();
+        return Ok([prefix, member].concat().into());
     }
+    call.spend_on_hash(member)?;
     let (start, tail) = member.split_at(LONG_BYTES - DIGEST_BYTES);
-    [prefix, start, &Sha256::digest(tail)].concat().into()
+    Ok([prefix, start, &Sha256::digest(tail)].concat().into())
+}
+
+/// Returns the key of a member in a tree that is in the order of the members' hashes.
+pub(super) fn hashed_key(call: &mut Call, member: &[u8]) -> Result<Bytes, Failure> {
+    let hash = xxh3_64(member) as u32;
+    member_key(call, &hash.to_be_bytes(), member)
 }
 
 /// Returns the value of a member's entry: the tail of a long member, and then `other`, such as the

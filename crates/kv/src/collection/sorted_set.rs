@@ -7,11 +7,10 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
     Collection, Kind,
-    member::{is_whole, member_key, member_of, member_value},
+    member::{hashed_key, is_whole, member_key, member_of, member_value},
     page::Entry,
     pages::{PAGES_SCANNED_AT_ONCE, Pages},
     tree::{At, Direction, HASH_BYTES, Tree},
@@ -50,8 +49,8 @@ impl SortedSet {
         let (mut pages, mut entries, mut index) = (Pages::default(), Vec::new(), Vec::new());
         for (member, score) in members {
             call.check_length(member.len() as u64)?;
-            entries.push((score_key(score, &member), member_value(&member, &Bytes::new())));
-            index.push((index_key(&member), Bytes::copy_from_slice(&sortable(score))));
+            entries.push((score_key(call, score, &member)?, member_value(&member, &Bytes::new())));
+            index.push((hashed_key(call, &member)?, Bytes::copy_from_slice(&sortable(score))));
         }
         let by_score = Tree::build(call, &mut pages, entries, true)?;
         let Some(by_score) = by_score else { return Ok(None) };
@@ -73,13 +72,19 @@ impl SortedSet {
         self.by_score.len()
     }
 
+    /// Approximate memory of the open sorted set, in bytes.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.by_score.memory_bytes() + self.by_member.as_ref().map_or(0, Tree::memory_bytes)
+    }
+
     pub(crate) fn score(&self, call: &mut Call, member: &[u8]) -> Result<Option<f64>, Failure> {
         if let Some(by_member) = &self.by_member {
-            let entry = by_member.get(call, &self.pages, At::Key(&index_key(member)))?;
+            let key = hashed_key(call, member)?;
+            let entry = by_member.get(call, &self.pages, At::Key(&key))?;
             let value = entry.map(|entry| self.pages.read_value(call, &entry.value)).transpose()?;
             return Ok(value.map(|score| parse_score(&score)).transpose()?);
         }
-        let (key, mut found) = (member_key(&[], member), None);
+        let (key, mut found) = (member_key(call, &[], member)?, None);
         self.by_score.visit(call, &self.pages, 0, Direction::Forward, &mut |_, entry| {
             if entry.key[SCORE_BYTES..] == key {
                 found = Some(parse_score(&entry.key)?);
@@ -100,9 +105,10 @@ impl SortedSet {
     ) -> Result<(), Failure> {
         call.check_length(member.len() as u64)?;
         if let Some(old) = old {
-            self.by_score.remove(call, &mut self.pages, At::Key(&score_key(old, member)))?;
+            let key = score_key(call, old, member)?;
+            self.by_score.remove(call, &mut self.pages, At::Key(&key))?;
         }
-        let (key, value) = (score_key(score, member), member_value(member, &Bytes::new()));
+        let (key, value) = (score_key(call, score, member)?, member_value(member, &Bytes::new()));
         self.by_score.put(call, &mut self.pages, At::Key(&key.clone()), key, &value)?;
         if let Some(by_member) = &mut self.by_member {
             put_index(by_member, call, &mut self.pages, member, score)?;
@@ -112,9 +118,10 @@ impl SortedSet {
 
     /// Removes a member. `score` must be the member's current score.
     pub(crate) fn remove(&mut self, call: &mut Call, member: &[u8], score: f64) -> Result<(), Failure> {
-        self.by_score.remove(call, &mut self.pages, At::Key(&score_key(score, member)))?;
+        let key = score_key(call, score, member)?;
+        self.by_score.remove(call, &mut self.pages, At::Key(&key))?;
         if let Some(by_member) = &mut self.by_member {
-            by_member.remove(call, &mut self.pages, At::Key(&index_key(member)))?;
+            remove_from_index(by_member, call, &mut self.pages, member)?;
         }
         self.update_index(call)
     }
@@ -128,7 +135,7 @@ impl SortedSet {
                 by_member.cut(call, &mut self.pages, 0..by_member.len())?;
             } else {
                 for (member, _) in &removed {
-                    by_member.remove(call, &mut self.pages, At::Key(&index_key(member)))?;
+                    remove_from_index(&mut by_member, call, &mut self.pages, member)?;
                 }
                 self.by_member = Some(by_member);
             }
@@ -157,9 +164,10 @@ impl SortedSet {
             return by_member.cut(call, &mut self.pages, 0..by_member.len());
         }
         if self.by_member.is_none() {
-            let members = self.members(call, 0..self.len())?;
-            let index = members.iter().map(|(member, score)| (index_key(member), sortable(*score)));
-            let index = index.map(|(key, score)| (key, Bytes::copy_from_slice(&score))).collect();
+            let mut index = Vec::new();
+            for (member, score) in self.members(call, 0..self.len())? {
+                index.push((hashed_key(call, &member)?, Bytes::copy_from_slice(&sortable(score))));
+            }
             let by_member = Tree::build(call, &mut self.pages, index, true)?;
             self.by_member = Some(by_member.ok_or_else(|| damaged("a sorted set", "a member occurs twice"))?);
         }
@@ -168,7 +176,8 @@ impl SortedSet {
 
     /// Number of members before `member`. `score` must be the current score of `member`.
     pub(crate) fn rank(&self, call: &mut Call, member: &[u8], score: f64) -> Result<u64, Failure> {
-        self.by_score.rank(call, &self.pages, &score_key(score, member))
+        let key = score_key(call, score, member)?;
+        self.by_score.rank(call, &self.pages, &key)
     }
 
     /// Number of members with a score below `score`. If `included` is true, also counts members
@@ -187,7 +196,7 @@ impl SortedSet {
         member: &[u8],
         included: bool,
     ) -> Result<u64, Failure> {
-        let mut key = member_key(&[], member).to_vec();
+        let mut key = member_key(call, &[], member)?.to_vec();
         if included {
             key.push(0);
         }
@@ -256,17 +265,22 @@ fn put_index(
     member: &[u8],
     score: f64,
 ) -> Result<(), Failure> {
-    let (key, value) = (index_key(member), Bytes::copy_from_slice(&sortable(score)));
+    let (key, value) = (hashed_key(call, member)?, Bytes::copy_from_slice(&sortable(score)));
     by_member.put(call, pages, At::Key(&key.clone()), key, &value).map(drop)
 }
 
-fn index_key(member: &[u8]) -> Bytes {
-    let hash = xxh3_64(member) as u32;
-    member_key(&hash.to_be_bytes(), member)
+fn remove_from_index(
+    by_member: &mut Tree,
+    call: &mut Call,
+    pages: &mut Pages,
+    member: &[u8],
+) -> Result<(), Failure> {
+    let key = hashed_key(call, member)?;
+    by_member.remove(call, pages, At::Key(&key)).map(drop)
 }
 
-fn score_key(score: f64, member: &[u8]) -> Bytes {
-    member_key(&sortable(score), member)
+fn score_key(call: &mut Call, score: f64, member: &[u8]) -> Result<Bytes, Failure> {
+    member_key(call, &sortable(score), member)
 }
 
 /// Encodes a score so that encoded scores have the same order as the numbers. -0 and 0 have the

@@ -3,11 +3,10 @@
 //! In this module, *member* also stands for a field of a hash.
 
 use bytes::Bytes;
-use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
     Collection, Kind,
-    member::{is_whole, member_key, member_of, member_value},
+    member::{hashed_key, is_whole, member_of, member_value},
     page::Entry,
     pages::{PAGES_SCANNED_AT_ONCE, Pages},
     tree::{At, Direction, HASH_BYTES, Tree, Visit},
@@ -46,7 +45,7 @@ impl Table {
         let (mut pages, mut entries) = (Pages::default(), Vec::with_capacity(members.len()));
         for (member, value) in members {
             call.check_length(member.len().max(value.len()) as u64)?;
-            entries.push((key(&member), member_value(&member, &value)));
+            entries.push((hashed_key(call, &member)?, member_value(&member, &value)));
         }
         let tree = Tree::build(call, &mut pages, entries, false)?;
         Ok(tree.map(|tree| Table { kind, pages, tree }))
@@ -60,8 +59,14 @@ impl Table {
         self.tree.len()
     }
 
+    /// Approximate memory of the open table, in bytes.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.tree.memory_bytes()
+    }
+
     pub(crate) fn find(&self, call: &mut Call, member: &[u8]) -> Result<Option<Entry>, Failure> {
-        self.tree.get(call, &self.pages, At::Key(&key(member)))
+        let key = hashed_key(call, member)?;
+        self.tree.get(call, &self.pages, At::Key(&key))
     }
 
     /// Returns the entry at this position, which must be below the length.
@@ -92,14 +97,15 @@ impl Table {
     /// Sets the value of a member. Returns whether the member is new.
     pub(crate) fn put(&mut self, call: &mut Call, member: &[u8], value: &Bytes) -> Result<bool, Failure> {
         call.check_length(member.len().max(value.len()) as u64)?;
-        let key = key(member);
+        let key = hashed_key(call, member)?;
         let value = member_value(member, value);
         Ok(!self.tree.put(call, &mut self.pages, At::Key(&key.clone()), key, &value)?)
     }
 
     /// Removes a member. Returns whether it existed.
     pub(crate) fn remove(&mut self, call: &mut Call, member: &[u8]) -> Result<bool, Failure> {
-        Ok(self.tree.remove(call, &mut self.pages, At::Key(&key(member)))?.is_some())
+        let key = hashed_key(call, member)?;
+        Ok(self.tree.remove(call, &mut self.pages, At::Key(&key))?.is_some())
     }
 
     pub(crate) fn visit(&self, call: &mut Call, visit: Visit) -> Result<(), Failure> {
@@ -121,9 +127,4 @@ impl Table {
         }
         self.tree.scan(call, &self.pages, cursor, count, visit)
     }
-}
-
-fn key(member: &[u8]) -> Bytes {
-    let hash = xxh3_64(member) as u32;
-    member_key(&hash.to_be_bytes(), member)
 }

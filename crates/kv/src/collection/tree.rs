@@ -9,7 +9,7 @@ use std::{mem, ops::Range};
 use bytes::Bytes;
 
 use super::{
-    items::Items,
+    items::{Items, SPAN_BYTES},
     page::{Child, Edge, Entry, PAGE_BYTES, Page},
     pages::Pages,
 };
@@ -18,6 +18,10 @@ use crate::{Call, Failure, codec::DecodeError, layout::damaged};
 /// Size of the hash at the start of a key. Only some trees have such keys, for example the trees of
 /// hashes and sets.
 pub(super) const HASH_BYTES: usize = 4;
+/// Work of searching the root page, as a number of elements. Other pages count as records.
+const SEARCH_ELEMENTS: u64 = 4;
+/// Work of changing the root page, as a number of elements.
+const CHANGE_ELEMENTS: u64 = 16;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum At<'k> {
@@ -93,12 +97,22 @@ impl Tree {
         self.root.len()
     }
 
+    /// Approximate memory of the decoded root, in bytes.
+    pub(super) fn memory_bytes(&self) -> usize {
+        let items = match &self.root {
+            Page::Leaf(entries) => entries.len(),
+            Page::Inner(children) => children.len(),
+        };
+        items * SPAN_BYTES
+    }
+
     /// Whether the root is the only page.
     pub(super) fn is_single(&self) -> bool {
         matches!(self.root, Page::Leaf(_))
     }
 
     pub(super) fn get(&self, call: &mut Call, pages: &Pages, at: At) -> Result<Option<Entry>, Failure> {
+        call.spend_on_elements(SEARCH_ELEMENTS)?;
         let (mut at, mut below) = (at, None);
         loop {
             let page = below.as_ref().unwrap_or(&self.root);
@@ -138,6 +152,7 @@ impl Tree {
         prefix_bytes: usize,
         key: &[u8],
     ) -> Result<u64, Failure> {
+        call.spend_on_elements(SEARCH_ELEMENTS)?;
         let is_before = |other: &[u8]| other.get(prefix_bytes..).unwrap_or_default() < key;
         let (mut before, mut below) = (0, None);
         loop {
@@ -246,6 +261,7 @@ impl Tree {
         at: At,
         mut new: Option<Entry>,
     ) -> Result<Option<Entry>, Failure> {
+        call.spend_on_elements(CHANGE_ELEMENTS)?;
         let mut root = mem::take(&mut self.root);
         let (old, mut edge) = change(call, pages, &mut root, at, &mut new, self.sorts_root)?;
         if root.bytes() > PAGE_BYTES {
@@ -382,6 +398,7 @@ fn walk(
     match page {
         Page::Leaf(entries) => {
             for index in *skip as usize..entries.len() {
+                call.spend_on_elements(1)?;
                 if !visit(call, &entries.get(turn(index, entries.len())))? {
                     return Ok(false);
                 }

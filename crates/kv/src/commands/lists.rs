@@ -292,10 +292,8 @@ fn positions(
     max: u64,
     compared_max: u64,
 ) -> Result<Vec<u64>, Failure> {
-    const COMPARED_PER_STEP: u64 = 16;
     let (mut compared, mut found) = (0, Vec::new());
-    list.visit(call, 0, direction, &mut |call, value| {
-        call.spend(u64::from(compared % COMPARED_PER_STEP == COMPARED_PER_STEP - 1))?;
+    list.visit(call, 0, direction, &mut |_, value| {
         if value == *wanted {
             let from_end = (list.len() - 1).saturating_sub(compared);
             found.push(if direction == Direction::Forward { compared } else { from_end });

@@ -140,6 +140,7 @@ pub(super) fn run(call: &mut Call, text: &[u8], function: Option<&Function>) -> 
     let flags = function.map_or_else(|| Flags::of(text).unwrap_or_default(), |function| function.flags);
     let only_reads = call.spec().has(READONLY) || flags.no_writes();
     let (database, user) = (call.database(), call.script_user()?);
+    let reply_bytes_left = call.reply_bytes_left();
     let mut host = Data { call, only_reads, user, database, failure: None };
     let (result, cost) = INTERPRETER.with_borrow_mut(|interpreter| {
         let result = match function {
@@ -150,16 +151,20 @@ pub(super) fn run(call: &mut Call, text: &[u8], function: Option<&Function>) -> 
     });
     let failure = host.failure.take();
     call.spend(cost / COST_PER_STEP)?;
-    match result {
-        Ok(value) => Ok(reply_of(value)),
+    let reply = match result {
+        Ok(value) => reply_of(value),
         // As in Redis, an error doesn't undo the script's earlier writes.
-        Err(ScriptFailure::Error(text)) => Ok(Reply::Error(error_of(&text))),
+        Err(ScriptFailure::Error(text)) => Reply::Error(error_of(&text)),
         Err(ScriptFailure::Exceeded(bound)) if planted(Mutant::HalfScriptStays) => {
-            Ok(Reply::Error(exceeded(bound)))
+            Reply::Error(exceeded(bound))
         }
-        Err(ScriptFailure::Exceeded(bound)) => Err(exceeded(bound).into()),
-        Err(ScriptFailure::Stopped) => Err(failure.expect("only a failure stops a script")),
-    }
+        Err(ScriptFailure::Exceeded(bound)) => return Err(exceeded(bound).into()),
+        Err(ScriptFailure::Stopped) => return Err(failure.expect("only a failure stops a script")),
+    };
+    // The script's commands have reserved room for their replies. Its own reply takes their place.
+    let reserved = reply_bytes_left - call.reply_bytes_left();
+    call.reserve(reply.bytes().saturating_sub(reserved) as usize, 0)?;
+    Ok(reply)
 }
 
 /// Gives a script access to the data.

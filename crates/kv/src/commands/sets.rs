@@ -200,15 +200,17 @@ pub(super) enum Combine {
 /// Callback for each member. Returns false to stop.
 type Visit<'v> = &'v mut dyn FnMut(&mut Call, Bytes) -> Result<bool, Failure>;
 
-/// Number of visits and lookups of members that count as one step.
-const MEMBERS_PER_STEP: u64 = 16;
+/// Work of adding a member to the result, as a number of elements.
+pub(super) const RESULT_ELEMENTS: u64 = 8;
 
 /// Visits each member of the intersection, union or difference of sets. A union visits a member
 /// once for each set that contains it.
 fn combine(call: &mut Call, how: Combine, keys: &[Bytes], visit: Visit) -> Result<(), Failure> {
     let mut sets = Vec::with_capacity(keys.len());
     for key in keys {
-        sets.push(load(call, key)?);
+        let set = load(call, key)?;
+        call.reserve_memory(set.memory_bytes())?;
+        sets.push(set);
     }
     if how == Combine::Intersection {
         // The smallest set comes first, because each of its members is looked up in the others.
@@ -216,21 +218,16 @@ fn combine(call: &mut Call, how: Combine, keys: &[Bytes], visit: Visit) -> Resul
     }
     let visited = if how == Combine::Union { sets.len() } else { 1 };
     let others = if how == Combine::Union { &[] } else { &sets[1..] };
-    let (mut goes_on, mut members) = (true, 0_u64);
-    let mut count_member = |call: &mut Call| {
-        members += 1;
-        call.spend(u64::from(members.is_multiple_of(MEMBERS_PER_STEP)))
-    };
+    let mut goes_on = true;
     for set in &sets[..visited] {
         set.visit(call, &mut |call, entry| {
-            count_member(call)?;
             let member = set.member(call, entry)?;
             for other in others {
-                count_member(call)?;
                 if other.find(call, &member)?.is_some() != (how == Combine::Intersection) {
                     return Ok(true);
                 }
             }
+            call.spend_on_elements(RESULT_ELEMENTS)?;
             goes_on = visit(call, member)?;
             Ok(goes_on)
         })?;

@@ -221,7 +221,7 @@ pub(super) fn entry_bytes(entries: &[Entry]) -> u64 {
 
 fn outcome_bytes(outcomes: &[(WaitKey, Outcome)]) -> u64 {
     let values = outcomes.iter().map(|(_, outcome)| match outcome {
-        Outcome::Reply(reply) => reply.value_bytes(),
+        Outcome::Reply(reply) => reply.bytes(),
         _ => 0,
     });
     size_of_val(outcomes) as u64 + values.sum::<u64>()

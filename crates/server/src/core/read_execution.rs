@@ -50,7 +50,7 @@ pub(super) struct ReadBounds {
     /// `LCS` commands could stop all writes for seconds. A read of one key is left if it takes this
     /// long by itself, as many records on a slow disk do.
     pub(super) time_max: Duration,
-    /// Deadline of the reads. A read that needs another record after this time fails.
+    /// Deadline of the reads. A read that has more work to do after this time fails.
     pub(super) until: Option<Instant>,
 }
 
@@ -110,7 +110,7 @@ pub(super) fn execute(
             undecided.push((ticket, command));
             continue;
         };
-        usage.reply_bytes += reply.value_bytes() as usize;
+        usage.reply_bytes += reply.bytes() as usize;
         answers.push((ticket, Answer::Reply(reply)));
     }
     Ok(Executed { answers, left, undecided })
@@ -131,7 +131,7 @@ struct Bounded<'a, R> {
     bounds: &'a ReadBounds,
     /// Number of records that the connection's reads have looked at.
     records: Cell<usize>,
-    /// Time at which the read asked for its first record.
+    /// Time at which the bounds were first checked.
     started: OnceCell<Instant>,
     /// Whether the read must be left for another thread.
     is_long: Cell<bool>,
@@ -147,10 +147,14 @@ impl<'a, R> Bounded<'a, R> {
 
     /// Counts a record. Returns false if a bound is exceeded.
     fn count(&self) -> bool {
+        self.records.set(self.records.get() + 1);
+        self.is_within_bounds()
+    }
+
+    fn is_within_bounds(&self) -> bool {
         let now = Instant::now();
         let is_slow = self.started.get().is_some_and(|started| now - *started >= self.bounds.time_max);
         self.started.get_or_init(|| now);
-        self.records.set(self.records.get() + 1);
         self.is_long.set(self.records.get() > self.bounds.records_max || is_slow);
         self.is_late.set(self.bounds.until.is_some_and(|until| now > until));
         !self.is_long.get() && !self.is_late.get()
@@ -179,6 +183,10 @@ impl<R: Reader> Reader for Bounded<'_, R> {
             within && visit(key, value)
         })?;
         if within { Ok(()) } else { Err(Self::failure()) }
+    }
+
+    fn check_time(&self) -> Result<(), StoreError> {
+        if self.is_within_bounds() { Ok(()) } else { Err(Self::failure()) }
     }
 }
 
@@ -239,6 +247,17 @@ mod tests {
         let not_ready = |ticket| (ticket, Answer::NotExecuted(NotExecuted::NoMajority));
         assert_eq!(answers, [not_ready(Ticket(1)), not_ready(Ticket(2))]);
         assert!(left.is_empty());
+    }
+
+    /// A transaction of such scripts ran for minutes, and the server took that for a hanging disk.
+    #[test]
+    fn a_read_that_needs_no_records_has_a_deadline_too() {
+        let script = ["EVAL_RO", "return 1", "0"].map(Bytes::from);
+        let script = Command::parse(Database::default(), &script).expect("a read");
+        let reads = vec![(Ticket(1), Command::batch(vec![script; 2]))];
+        let bounds = ReadBounds { until: Some(Instant::now()), ..records(usize::MAX) };
+        let Executed { answers, .. } = execute(&MemStore::new(), unchanged, reads, &bounds);
+        assert_eq!(answers, [(Ticket(1), Answer::NotExecuted(NotExecuted::NoMajority))]);
     }
 
     #[test]

@@ -10,7 +10,7 @@ use crate::{
     Call, CommandError, Failure, Reply,
     argv::{self, integer},
     collection::{Collection, Kind, SortedSet, Table},
-    commands::sets::{Combine, parse_limit},
+    commands::sets::{Combine, RESULT_ELEMENTS, parse_limit},
     numbers::parse_double,
     record::Value,
     registry::{Keys, MOVABLEKEYS, Spec, spec},
@@ -72,11 +72,16 @@ enum Source {
 
 impl Source {
     fn load(call: &mut Call, key: &[u8]) -> Result<Source, Failure> {
-        match call.load(key)?.map(|head| head.value) {
-            None => Ok(Source::SortedSet(SortedSet::new())),
-            Some(Value::Collection(collection)) => Source::open(&collection),
-            Some(Value::String(_)) => Err(CommandError::WRONG_TYPE.into()),
-        }
+        let source = match call.load(key)?.map(|head| head.value) {
+            None => Source::SortedSet(SortedSet::new()),
+            Some(Value::Collection(collection)) => Source::open(&collection)?,
+            Some(Value::String(_)) => return Err(CommandError::WRONG_TYPE.into()),
+        };
+        call.reserve_memory(match &source {
+            Source::SortedSet(set) => set.memory_bytes(),
+            Source::Set(set) => set.memory_bytes(),
+        })?;
+        Ok(source)
     }
 
     fn open(collection: &Collection) -> Result<Source, Failure> {
@@ -174,6 +179,7 @@ impl Plan {
                         }
                     }
                 }
+                call.spend_on_elements(RESULT_ELEMENTS)?;
                 if let Some(present) = members.get_mut(&member) {
                     *present = self.aggregate.apply(*present, score);
                 } else {

@@ -1,0 +1,106 @@
+//! All work of a command counts, also if it needs no record. Otherwise, one request could keep all
+//! replicas busy for hours, and again after each restart.
+
+mod common;
+
+use bytes::Bytes;
+use common::*;
+use pontoon_kv::{Command, CommandError, Limits, MemStore, Reader, Reply, StoreError};
+
+const TOO_MANY_STEPS: Reply = Reply::Error(CommandError::TOO_MANY_STEPS);
+
+/// Executes a command in a transaction that has only a few thousand steps left.
+fn execute_late(group: &mut Group, line: &str) -> Reply {
+    // Each `INCR` takes two of the 262,144 steps.
+    let mut commands = vec![increment("n", 1); 129_000];
+    commands.push(command(line));
+    match group.execute(Command::batch(commands)) {
+        Reply::Array(mut replies) => replies.pop().unwrap(),
+        error => error,
+    }
+}
+
+fn numbers(count: usize) -> String {
+    (0..count).map(|number| format!(" {number}")).collect()
+}
+
+#[test]
+fn hashing_a_long_member_counts() {
+    let mut group = Group::new();
+    group.execute(command(&format!("SADD long {}", "x".repeat(100_000))));
+    group.execute(command("SADD other a"));
+    for name in ["SDIFFSTORE result", "ZDIFFSTORE result KEYS"] {
+        let line = |others| {
+            format!("{name} long{}", " other".repeat(others)).replace("KEYS", &(others + 1).to_string())
+        };
+        assert_eq!(execute_late(&mut group, &line(10)), Reply::Integer(1));
+        assert_eq!(execute_late(&mut group, &line(200)), TOO_MANY_STEPS);
+    }
+}
+
+#[test]
+fn hashing_the_long_keys_and_fields_of_a_sort_counts() {
+    let (mut group, long) = (Group::new(), "x".repeat(100_000));
+    group.execute(command(&format!("RPUSH list{}", " 1".repeat(200))));
+    group.execute(command("HSET hash1 field value"));
+    assert_eq!(execute_late(&mut group, "SORT list BY short* STORE result"), Reply::Integer(200));
+    for pattern in [format!("{long}*"), format!("hash*->{long}")] {
+        assert_eq!(execute_late(&mut group, &format!("SORT list BY {pattern} STORE result")), TOO_MANY_STEPS);
+    }
+}
+
+#[test]
+fn looking_at_the_members_of_small_sets_counts() {
+    let mut group = Group::new();
+    group.execute(command(&format!("SADD set{}", numbers(100))));
+    for name in ["ZUNIONSTORE", "ZINTERSTORE"] {
+        let line = |sets| format!("{name} result {sets}{}", " set".repeat(sets));
+        assert_eq!(execute_late(&mut group, &line(100)), Reply::Integer(100));
+        assert_eq!(execute_late(&mut group, &line(2_000)), TOO_MANY_STEPS);
+    }
+}
+
+#[test]
+fn the_memory_of_many_open_sets_counts() {
+    let mut group =
+        Group::with(Limits { value_bytes_max: 1_000, reply_bytes_max: 100_000, ..Limits::default() });
+    group.execute(command(&format!("SADD set{}", numbers(100))));
+    let line = |sets| command(&format!("SINTERSTORE result{}", " set".repeat(sets)));
+    assert_eq!(group.execute(line(10)), Reply::Integer(100));
+    assert_eq!(group.execute(line(100)), Reply::Error(CommandError::REPLY_TOO_LARGE));
+}
+
+#[test]
+fn a_read_that_computes_for_long_checks_its_time() {
+    let mut group = Group::new();
+    group.execute(command(&format!("SADD set{}", numbers(100))));
+    let read = |sets| {
+        let reader = Late(group.machine.store());
+        let read = command(&format!("SINTER{}", " set".repeat(sets)));
+        pontoon_kv::read(&reader, &read, &group.machine.read_context())
+    };
+    assert!(read(2).is_ok());
+    assert!(read(100).is_err());
+}
+
+/// A state whose readers have no time left.
+struct Late<'a>(&'a MemStore);
+
+impl Reader for Late<'_> {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        self.0.get(key)
+    }
+
+    fn scan(
+        &self,
+        from: &[u8],
+        to: &[u8],
+        visit: &mut dyn FnMut(Bytes, Bytes) -> bool,
+    ) -> Result<(), StoreError> {
+        self.0.scan(from, to, visit)
+    }
+
+    fn check_time(&self) -> Result<(), StoreError> {
+        Err(StoreError("late".to_owned()))
+    }
+}
