@@ -195,15 +195,15 @@ pub struct ClientArgs {
     #[command(flatten)]
     pub password: PasswordArgs,
     /// Connect with TLS. The PEM file has the authorities that sign the servers' certificates
-    // The variable isn't PONTOON_TLS_CA_CERT_FILE, because `serve` uses that one for the
-    // authorities that sign clients' certificates.
+    // The variables of these three flags lack `TLS_`, because `serve` uses those names for its own
+    // files.
     #[arg(long, value_name = "FILE", env = "PONTOON_CA_CERT_FILE")]
     pub tls_ca_cert_file: Option<PathBuf>,
     /// PEM file with this client's certificate, if the servers require one
-    #[arg(long, value_name = "FILE", requires_all = ["tls_ca_cert_file", "tls_key_file"])]
+    #[arg(long, value_name = "FILE", env = "PONTOON_CERT_FILE", requires_all = ["tls_ca_cert_file", "tls_key_file"])]
     pub tls_cert_file: Option<PathBuf>,
     /// PEM file with the certificate's private key
-    #[arg(long, value_name = "FILE", requires = "tls_cert_file")]
+    #[arg(long, value_name = "FILE", env = "PONTOON_KEY_FILE", requires = "tls_cert_file")]
     pub tls_key_file: Option<PathBuf>,
 }
 
@@ -295,12 +295,17 @@ runs the server, it may start it again.
 
 Examples:
   pontoon drain 3
-  for id in 1 2 3; do pontoon drain $id --timeout 10m || break; done    # restarts the servers of the Debian package")]
+  pontoon drain --all --timeout 10m    # restarts the servers of the Debian package")]
 pub struct DrainArgs {
     /// The server's id: see `pontoon status`
-    #[arg(value_name = "ID")]
-    pub id: u64,
-    /// Don't check the other servers before the stop. Requests may then fail
+    #[arg(value_name = "ID", required_unless_present = "all")]
+    pub id: Option<u64>,
+    /// Stop all servers one by one, and wait until each has started again. --timeout applies to
+    /// each server
+    #[arg(long, conflicts_with = "id")]
+    pub all: bool,
+    /// Don't ask for confirmation. Without --all, don't check the other servers either. Requests
+    /// may then fail
     #[arg(long)]
     pub yes: bool,
     #[command(flatten)]

@@ -65,26 +65,44 @@ pub fn remove(args: RemoveArgs) -> Result<(), Failure> {
             output::print_line(&now);
         }
         health = now;
-        cluster.pause(format_args!("server {id} is still a member ({health})"))?;
+        cluster.pause(format_args!(
+            "server {id} is still a member ({health}): the servers go on with the change"
+        ))?;
     }
     output::print_line(format_args!("server {id} has left: stop it, and delete its data folder"));
     Ok(())
 }
 
-/// Stops a server, and waits until its process has ended.
+/// Stops a server, or all servers one by one.
 pub fn drain(args: DrainArgs) -> Result<(), Failure> {
-    let DrainArgs { id, yes, call } = args;
+    let DrainArgs { id, all, yes, call } = args;
+    let timeout = call.timeout.0;
     let mut cluster = Cluster::new(call)?;
     let members = cluster.members()?;
-    let server = find(&members, id)?;
-    if !yes {
-        if server.role == "voter" && members.iter().filter(|member| member.role == "voter").count() < 3 {
-            confirm("no majority is left without this server, so requests fail until it's back:")?;
-        }
-        cluster.await_health().map_err(|reason| {
-            Failure::new(format_args!("server {id} still runs: {reason}; --yes stops it in spite of that"))
-        })?;
+    let servers = match id {
+        Some(id) => vec![find(&members, id)?],
+        None => members.iter().collect(),
+    };
+    let is_voter = |member: &&Member| member.role == "voter";
+    if !yes && servers.iter().any(is_voter) && members.iter().filter(is_voter).count() < 3 {
+        confirm("no majority is left without this server, so requests fail until it's back:")?;
     }
+    for server in servers {
+        if all || !yes {
+            cluster.await_health().map_err(|reason| {
+                let advice = if all { "" } else { "; --yes stops it in spite of that" };
+                Failure::new(format_args!("server {} still runs: {reason}{advice}", server.id))
+            })?;
+        }
+        stop(server, &cluster)?;
+        cluster.deadline = Instant::now() + timeout;
+    }
+    if all { report_health(&mut cluster) } else { Ok(()) }
+}
+
+/// Stops a server, and waits until its process has ended.
+fn stop(server: &Member, cluster: &Cluster) -> Result<(), Failure> {
+    let id = server.id;
     let failed = |error| Failure::new(format_args!("server {id} at {}: {error}", server.client));
     let mut connection =
         Connection::open(&server.client, &cluster.access, cluster.deadline).map_err(failed)?;
@@ -125,7 +143,9 @@ pub fn transfer(args: TransferArgs) -> Result<(), Failure> {
         Some(id) => leader == Some(id),
         None => leader.is_some() && leader != before,
     };
-    cluster.wait("leadership hasn't moved", |cluster| Ok(wanted(cluster.leader()?)))?;
+    while !wanted(cluster.leader()?) {
+        cluster.pause("leadership hasn't moved: only a server that runs and has caught up can lead")?;
+    }
     let leader = cluster.leader()?.unwrap_or_default();
     output::print_line(format_args!("server {leader} leads now"));
     Ok(())
@@ -200,7 +220,11 @@ fn number(setting: Setting, value: &str) -> Result<u64, Failure> {
 
 /// Waits until every member answers, knows the leader, and has caught up.
 pub fn wait(args: CallArgs) -> Result<(), Failure> {
-    let health = Cluster::new(args)?.await_health();
+    report_health(&mut Cluster::new(args)?)
+}
+
+fn report_health(cluster: &mut Cluster) -> Result<(), Failure> {
+    let health = cluster.await_health();
     health.map_err(|reason| Failure::new(format_args!("the cluster isn't healthy: {reason}")))?;
     output::print_line("healthy: all servers answer and have caught up");
     Ok(())
@@ -326,7 +350,7 @@ impl Cluster {
         Err(failure.unwrap_or_else(|| Failure::new("no server is given: set --servers")))
     }
 
-    fn members(&mut self) -> Result<Vec<Member>, Failure> {
+    pub fn members(&mut self) -> Result<Vec<Member>, Failure> {
         let reply = self.call(&["MEMBERS"])?;
         parse(&reply).ok_or_else(|| Failure::new("the server's list of members is malformed"))
     }
@@ -380,24 +404,11 @@ impl Cluster {
         status::conflict(&status::ask(self.servers.clone(), &self.access))
     }
 
-    fn wait(
-        &mut self,
-        otherwise: impl std::fmt::Display,
-        mut holds: impl FnMut(&mut Cluster) -> Result<bool, Failure>,
-    ) -> Result<(), Failure> {
-        while !holds(self)? {
-            self.pause(&otherwise)?;
-        }
-        Ok(())
-    }
-
-    /// Waits until the next check. After the deadline, fails with an error that begins with
-    /// `otherwise`.
+    /// Waits until the next check. If no time is left for that check, fails with an error that
+    /// begins with `otherwise`.
     fn pause(&self, otherwise: impl std::fmt::Display) -> Result<(), Failure> {
-        if Instant::now() >= self.deadline {
-            return Err(Failure::new(format_args!(
-                "{otherwise}: the servers go on with the change; see `pontoon status`"
-            )));
+        if Instant::now() + 2 * POLL_INTERVAL >= self.deadline {
+            return Err(Failure::new(format_args!("{otherwise}; see `pontoon status`")));
         }
         thread::sleep(POLL_INTERVAL);
         Ok(())

@@ -142,6 +142,10 @@ fn unreachable(error: io::Error) -> ConnectionError {
         io::ErrorKind::InvalidData if error.to_string().contains("corrupt message") => {
             ConnectionError::Unreachable("the server has no TLS: leave out --tls-ca-cert-file".to_string())
         }
+        io::ErrorKind::InvalidData if error.to_string().contains("CertificateRequired") => {
+            let text = "the server needs a client certificate: set --tls-cert-file and --tls-key-file";
+            ConnectionError::Unreachable(text.to_string())
+        }
         _ => ConnectionError::Unreachable(error.to_string()),
     }
 }

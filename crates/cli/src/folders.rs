@@ -28,6 +28,9 @@ use crate::{
 /// Time limit for a connection to a member of the old cluster.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
+const OLD_CLUSTER_WARNING: &str = "Before any server of the old cluster starts again, delete its data folder. \
+                                   Otherwise the old cluster could answer clients, too";
+
 pub fn init(args: InitArgs) -> Result<(), Failure> {
     let founder = new_cluster::create(args.name, &args.data, GROUP).map_err(Failure::new)?;
     print_next_step(&founder, &args.data);
@@ -78,6 +81,7 @@ pub fn restore(args: RestoreArgs) -> Result<(), Failure> {
     })?;
     output::print_line(format_args!("restored the backup of {made}, log entry {entry}"));
     print_next_step(&founder, &args.data);
+    output::print_line(format_args!("{OLD_CLUSTER_WARNING}."));
     Ok(())
 }
 
@@ -95,10 +99,7 @@ pub fn recover(args: RecoverArgs) -> Result<(), Failure> {
     let (term, index) = survivor.last();
     output::print_line(format_args!("recovered all entries up to term {term}, index {index}"));
     print_next_step(&founder, &args.data);
-    output::print_line(
-        "Before any server of the old cluster starts again, delete its data folder. Otherwise the old cluster could \
-         answer clients, too:",
-    );
+    output::print_line(format_args!("{OLD_CLUSTER_WARNING}:"));
     for (node, member) in members.iter() {
         let place = match node == survivor.owner.node {
             true => format!("{}, once you no longer need it", args.old.display()),
@@ -133,7 +134,8 @@ pub fn unusable(path: &Path, error: &backup::Error) -> Failure {
 
 fn print_next_step(founder: &Founder, data: &Path) {
     output::print_line(format_args!(
-        "The new cluster has one server, with the id {}. Start it: pontoon serve --data {}",
+        "The new cluster has one server, with the id {}. Start its service (systemctl start pontoon), or \
+         run: pontoon serve --data {}",
         founder.owner.node,
         data.display()
     ));

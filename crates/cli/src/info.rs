@@ -19,6 +19,8 @@ use crate::{
 pub struct Info {
     /// Name of the cluster.
     pub cluster_id: String,
+    /// Ids of the cluster's first members. A restored cluster has its old name, but a new founder.
+    pub founders: String,
     pub node_id: u64,
     /// Identifies the server's data folder. (Servers of different clusters may have the same
     /// `node_id`.)
@@ -94,6 +96,7 @@ fn parse(text: &str) -> Result<Info, ConnectionError> {
     let number = |name: &str| text(name)?.parse::<u64>().map_err(|_| missing(name));
     Ok(Info {
         cluster_id: text("cluster_id")?.to_string(),
+        founders: text("founders")?.to_string(),
         node_id: number("node_id")?,
         folder_id: text("folder_id")?.to_string(),
         role: text("role")?.to_string(),
@@ -131,6 +134,7 @@ pub mod tests {
     pub fn info(node_id: u64, role: &str, term: u64) -> Info {
         Info {
             cluster_id: "orders".to_string(),
+            founders: "1,2,3".to_string(),
             node_id,
             folder_id: format!("f{node_id}"),
             role: role.to_string(),
@@ -150,7 +154,8 @@ pub mod tests {
         }
     }
 
-    const TEXT: &str = "# Raft\r\nraft_cluster_id:orders\r\nraft_node_id:2\r\nraft_folder_id:f2\r\nraft_role:follower\r\nraft_term:7\r\nraft_leader:1\r\nraft_commit_index:9\r\n\
+    const TEXT: &str = "# Raft\r\nraft_cluster_id:orders\r\nraft_founders:1,2,3\r\n\
+        raft_node_id:2\r\nraft_folder_id:f2\r\nraft_role:follower\r\nraft_term:7\r\nraft_leader:1\r\nraft_commit_index:9\r\n\
         raft_applied_index:8\r\nraft_last_index:10\r\nraft_trimmed_index:3\r\nraft_log_bytes:4096\r\nraft_sessions:2\r\nraft_waiting:0\r\n\
         raft_program_version:0.1.0\r\nraft_feature_level:1\r\nraft_upgrade:none\r\n";
 

@@ -1,6 +1,7 @@
 //! `pontoon status`: the role and progress of each server.
 
 use std::{
+    cmp::Reverse,
     thread,
     time::{Duration, SystemTime},
 };
@@ -10,7 +11,7 @@ use serde_json::json;
 use crate::{
     access::Access,
     args::StatusArgs,
-    cluster::Cluster,
+    cluster::{Cluster, Member},
     connection::ConnectionError,
     failure::{FAILED, Failure},
     info::{Info, Probe},
@@ -47,9 +48,53 @@ pub type Row = (String, Result<Info, ConnectionError>);
 pub fn run(args: StatusArgs) -> Result<(), Failure> {
     let access = args.client.access()?;
     let rows = ask(args.client.servers, &access);
-    let text = if args.json { json_lines(&rows) } else { table(&rows) + &health(&rows, access) };
+    let is_healthy = is_healthy(&rows) && conflict(&rows).is_none();
+    let text = if args.json { json_lines(&rows) } else { describe_cluster(rows, access) };
     output::write_result(&[text.as_bytes()])?;
-    if is_healthy(&rows) && conflict(&rows).is_none() { Ok(()) } else { Err(Failure::silent(FAILED)) }
+    if is_healthy { Ok(()) } else { Err(Failure::silent(FAILED)) }
+}
+
+/// Returns a table of these servers and all other members, and a sentence about the cluster.
+fn describe_cluster(mut rows: Vec<Row>, access: Access) -> String {
+    if let Some(conflict) = conflict(&rows) {
+        return table(&rows) + &format!("unhealthy: {conflict}\n");
+    }
+    let mut answering: Vec<_> =
+        rows.iter().filter_map(|(server, info)| Some((info.as_ref().ok()?, server))).collect();
+    // The server with the newest state knows the members best, so it's asked first.
+    answering.sort_by_key(|(info, _)| Reverse((info.role == "leader", info.applied_index)));
+    let answering: Vec<String> = answering.into_iter().map(|(_, server)| server.clone()).collect();
+    if answering.is_empty() {
+        return table(&rows);
+    }
+    let timeout = TIMEOUT * answering.len() as u32;
+    let ask_cluster = || Cluster::of(answering.clone(), access.clone(), timeout);
+    let members = ask_cluster().members().unwrap_or_default();
+    mark_removed(&mut rows, &members);
+    rows.extend(ask(unlisted(&rows, &members), &access));
+    table(&rows) + &ask_cluster().health() + "\n"
+}
+
+/// Gives the role `removed` to servers that the leader doesn't list as members.
+fn mark_removed(rows: &mut [Row], members: &[Member]) {
+    let infos: Vec<_> = rows.iter_mut().filter_map(|(_, info)| info.as_mut().ok()).collect();
+    if members.is_empty() || infos.iter().all(|info| info.role != "leader") {
+        return;
+    }
+    for info in infos.into_iter().filter(|info| members.iter().all(|member| member.id != info.node_id)) {
+        info.role = "removed".to_string();
+    }
+}
+
+/// Returns the addresses of the members that have no row yet.
+fn unlisted(rows: &[Row], members: &[Member]) -> Vec<String> {
+    let has_row = |member: &Member| {
+        rows.iter().any(|(server, info)| {
+            *server == member.client || info.as_ref().is_ok_and(|info| info.node_id == member.id)
+        })
+    };
+    let unlisted = members.iter().filter(|member| !member.client.is_empty() && !has_row(member));
+    unlisted.map(|member| member.client.clone()).collect()
 }
 
 /// Asks all servers at the same time.
@@ -81,32 +126,14 @@ pub fn conflict(rows: &[Row]) -> Option<String> {
     let pairs =
         infos.iter().enumerate().flat_map(|(at, one)| infos[at + 1..].iter().map(move |two| (one, two)));
     let are_apart = |one: &Info, two: &Info| {
-        one.cluster_id != two.cluster_id || one.node_id == two.node_id && one.folder_id != two.folder_id
+        (&one.cluster_id, &one.founders) != (&two.cluster_id, &two.founders)
+            || one.node_id == two.node_id && one.folder_id != two.folder_id
     };
     let ((one, _), (two, _)) = pairs.into_iter().find(|((_, one), (_, two))| are_apart(one, two))?;
     Some(format!(
         "{one} and {two} belong to different clusters: keep the one with your data, and let the other server join it \
          with a new data folder"
     ))
-}
-
-/// Returns a sentence about the whole cluster, if a server answers.
-fn health(rows: &[Row], access: Access) -> String {
-    if let Some(conflict) = conflict(rows) {
-        return format!("unhealthy: {conflict}\n");
-    }
-    let mut answering: Vec<_> =
-        rows.iter().filter_map(|(server, info)| Some((info.as_ref().ok()?, server))).collect();
-    // Only the leader knows the state of the whole cluster, so it's asked first.
-    answering.sort_by_key(|(info, _)| info.role != "leader");
-    let answering: Vec<String> = answering.into_iter().map(|(_, server)| server.clone()).collect();
-    match answering.is_empty() {
-        true => String::new(),
-        false => {
-            let timeout = TIMEOUT * answering.len() as u32;
-            Cluster::of(answering, access, timeout).health() + "\n"
-        }
-    }
 }
 
 fn table(rows: &[Row]) -> String {
@@ -242,8 +269,9 @@ feature level 1
         let row = |server: &str, info| (server.to_string(), Ok(info));
         let one = info(1, "leader", 2);
         let own = Info { folder_id: "other".to_string(), ..one.clone() };
-        let restored = Info { cluster_id: "orders/2".to_string(), ..info(2, "follower", 2) };
-        for other in [own, restored] {
+        let restored = Info { founders: "4".to_string(), ..info(4, "leader", 3) };
+        let foreign = Info { cluster_id: "jobs".to_string(), ..info(2, "follower", 2) };
+        for other in [own, restored, foreign] {
             let text =
                 conflict(&[row("a:1", one.clone()), row("b:1", other)]).expect("there are two clusters");
             assert!(text.starts_with("a:1 and b:1 belong to different clusters"), "{text}");

@@ -133,6 +133,25 @@ fn a_backup_under_load_has_the_state_of_its_entry() {
 }
 
 #[test]
+fn a_restored_cluster_is_told_apart_from_the_old_one() {
+    let cluster = Cluster::start(1, &[]);
+    let old = &cluster.addresses()[0];
+    let (file, data) = (path(&cluster, "a.backup"), path(&cluster, "restored"));
+    succeed(&["backup", file.to_str().unwrap(), "--servers", old]);
+    let said = succeed(&["restore", file.to_str().unwrap(), "--data", data.to_str().unwrap()]);
+    assert!(said.contains("the old cluster could answer clients"), "{said}");
+    let restored = SingleServer::start(&data, &[]);
+    assert_eq!(restored.call(&["SET", "new", "1"]), Value::OK);
+    let both = format!("{old},127.0.0.1:{}", restored.port);
+    let notices = || {
+        let status = pontoon(&["status", "--servers", &both]);
+        let text = String::from_utf8(status.stdout).unwrap();
+        text.contains("belong to different clusters").then_some(status.status.code())
+    };
+    assert_eq!(eventually(notices), Some(Some(1)));
+}
+
+#[test]
 fn regular_backups_replace_the_oldest_ones() {
     let mut cluster = Cluster::start(3, &["--tick-ms", "10"]);
     fill(&cluster, 1);

@@ -5,7 +5,7 @@ mod support;
 use std::{
     io::{Read, Write},
     net::TcpListener,
-    process::{Command, Output},
+    process::{Command, Output, Stdio},
     sync::atomic::{AtomicBool, Ordering},
     thread,
 };
@@ -62,6 +62,24 @@ fn a_rolling_restart_leaves_no_outcome_unknown() {
         stop.store(true, Ordering::Relaxed);
         assert!(clients.into_iter().all(|client| client.join().unwrap() > 0));
     });
+}
+
+#[test]
+fn all_servers_are_drained_one_after_the_other() {
+    let mut cluster = Cluster::start(3, &[]);
+    let mut drain = Command::new(env!("CARGO_BIN_EXE_pontoon"));
+    drain.args(["drain", "--all", "--timeout", "1m", "--servers", &cluster.addresses()[0]]);
+    let drain = drain.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    for id in cluster.ids() {
+        assert!(cluster.await_end(id).success());
+        let others = cluster.ids().into_iter().filter(|other| *other != id).collect::<Vec<_>>();
+        assert_eq!(cluster.connect(others[0]).call(&["PING"]), Value::Simple("PONG".into()));
+        assert!(others.into_iter().all(|other| cluster.try_end(other).is_none()));
+        cluster.restart(id);
+    }
+    let drained = drain.wait_with_output().unwrap();
+    assert!(drained.status.success(), "{drained:?}");
+    assert!(drained.stdout.ends_with(b"healthy: all servers answer and have caught up\n"));
 }
 
 #[test]

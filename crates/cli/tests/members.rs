@@ -252,6 +252,40 @@ fn a_removal_names_the_server_for_which_it_waits() {
     cluster.await_voters(1, &[1, 3]);
 }
 
+#[test]
+fn status_shows_all_members_and_marks_a_removed_server() {
+    let cluster = Cluster::start(3, &[]);
+    await_announcements(&cluster);
+    let addresses = cluster.addresses();
+    let await_row = |asked: &str, server: &str, word: &str| {
+        let has_row = || {
+            let mut status = Command::new(env!("CARGO_BIN_EXE_pontoon"));
+            let table = status.args(["status", "--servers", asked]).output().unwrap().stdout;
+            let is_row = |line: &str| line.starts_with(server) && line.contains(word);
+            String::from_utf8(table).unwrap().lines().any(is_row).then_some(())
+        };
+        eventually(has_row).unwrap_or_else(|| panic!("no row of {server} has {word:?}"));
+    };
+    await_row(&addresses[0], &addresses[2], env!("CARGO_PKG_VERSION"));
+    remove(&cluster, 3, 1);
+    await_row(&addresses.join(","), &addresses[2], "removed");
+}
+
+#[test]
+fn a_transfer_to_a_dead_server_says_why_it_fails() {
+    let mut cluster = Cluster::start(3, &[]);
+    let leader = cluster.await_leader();
+    let dead = leader % 3 + 1;
+    cluster.kill(dead);
+    let explains = || {
+        let mut transfer = Command::new(env!("CARGO_BIN_EXE_pontoon"));
+        transfer.args(["transfer", &dead.to_string(), "--timeout", "2s"]);
+        let error = transfer.args(["--servers", &cluster.addresses()[leader - 1]]).output().unwrap().stderr;
+        String::from_utf8(error).unwrap().contains("only a server that runs").then_some(())
+    };
+    eventually(explains).expect("the error names the reason");
+}
+
 /// Waits until the member records have the folders and addresses of all founders. That takes about
 /// a second.
 fn await_announcements(cluster: &Cluster) {

@@ -5,7 +5,7 @@ mod support;
 use std::{fs, process::Command};
 
 use rcgen::{CertifiedKey, generate_simple_self_signed};
-use support::Cluster;
+use support::{Cluster, eventually};
 use tempfile::TempDir;
 
 #[test]
@@ -39,4 +39,32 @@ fn client_commands_use_tls() {
     }
     let (code, text) = run(&["status"], &other);
     assert!(code == Some(1) && text.contains("certificate"), "{text}");
+}
+
+#[test]
+fn the_environment_can_name_a_clients_certificate() {
+    let folder = TempDir::new().unwrap();
+    let [certificate, key] =
+        ["certificate.pem", "key.pem"].map(|name| folder.path().join(name).display().to_string());
+    let CertifiedKey { cert, signing_key } = generate_simple_self_signed(["127.0.0.1".to_string()]).unwrap();
+    fs::write(&certificate, cert.pem()).unwrap();
+    fs::write(&key, signing_key.serialize_pem()).unwrap();
+    let mut cluster = Cluster::stopped(
+        1,
+        1,
+        &["--tls-cert-file", &certificate, "--tls-key-file", &key, "--tls-ca-cert-file", &certificate],
+    );
+    cluster.restart(1);
+
+    let status = |own: &[(&str, &String)]| {
+        let mut status = Command::new(env!("CARGO_BIN_EXE_pontoon"));
+        status
+            .args(["status", "--servers", &cluster.addresses()[0]])
+            .env("PONTOON_CA_CERT_FILE", &certificate);
+        String::from_utf8(status.envs(own.iter().copied()).output().unwrap().stdout).unwrap()
+    };
+    let own = [("PONTOON_CERT_FILE", &certificate), ("PONTOON_KEY_FILE", &key)];
+    eventually(|| status(&own).contains("leader").then_some(())).expect("the server accepts the certificate");
+    eventually(|| status(&[]).contains("set --tls-cert-file").then_some(()))
+        .expect("the error names the flag");
 }

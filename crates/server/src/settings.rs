@@ -36,8 +36,12 @@ impl ClusterSettings {
     /// An id that consists of the cluster's name and its founders' ids. If the name were the whole
     /// id, two clusters with the same name and secret could mix after an operator's mistake.
     pub fn unique_id(&self) -> String {
-        let founders = self.founders.keys().map(NodeId::to_string).collect::<Vec<_>>();
-        format!("{}/{}", self.id, founders.join(","))
+        format!("{}/{}", self.id, self.founder_ids())
+    }
+
+    /// The founders' ids, separated by commas.
+    pub(crate) fn founder_ids(&self) -> String {
+        self.founders.keys().map(NodeId::to_string).collect::<Vec<_>>().join(",")
     }
 
     /// Takes the name and the founders from a [`unique_id`](ClusterSettings::unique_id).

@@ -145,7 +145,7 @@ const STATE: &str = "state";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Owner {
     pub node: NodeId,
-    /// Ids of the cluster's first members. Empty for a server that joined later.
+    /// Ids of the cluster's first members.
     pub founders: BTreeSet<NodeId>,
     pub cluster: String,
 }
