@@ -103,10 +103,11 @@ pub(crate) async fn set_first_password(settings: Settings, core: CoreHandle) {
     loop {
         let known = users.borrow_and_update().clone();
         if known.has_default_record() && (!resets || known.default_user().rules() == wanted) {
-            if known.default_user().is_open()
-                || !known.default_user().accepts(&hash_password(password.as_bytes()))
-            {
-                tracing::warn!("the user default has another password than the given one or none, or is off");
+            let user = known.default_user();
+            if resets {
+                tracing::warn!(target: "audit", "the user default is reset: remove --reset-default-user");
+            } else if user.is_open() || user.is_on() && !user.accepts(&hash_password(password.as_bytes())) {
+                tracing::warn!("the user default has no password, or another one than the configuration");
             }
             return;
         }
