@@ -37,9 +37,10 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.job }} fail because of the servers"
       - alert: PontoonDiskFilling
+        # A prediction needs an hour of samples: a new server fills its disk quickly at first.
         expr: >-
           pontoon_disk_free_bytes / pontoon_disk_size_bytes < 0.2
-          or predict_linear(pontoon_disk_free_bytes[6h], 3 * 24 * 3600) < 0
+          or predict_linear(pontoon_disk_free_bytes[6h], 3 * 24 * 3600) < 0 and pontoon_disk_free_bytes offset 1h
         for: 10m
         labels: { severity: warning }
         annotations:
