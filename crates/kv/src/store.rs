@@ -51,8 +51,8 @@ pub struct Applied {
     pub clock: ClusterTime,
     /// Time by which sessions expire. It follows the cluster clock, but skips most of an outage.
     pub session_time: ClusterTime,
-    /// Reply to the last `TIME` command in the log, in microseconds. Applications use the replies
-    /// as unique names, so no two are equal.
+    /// Reply to the last `TIME` command in the log, in microseconds. No two replies may be equal,
+    /// because applications use them as unique names.
     pub time_us: u64,
     /// The membership after that entry.
     pub conf_state: ConfState,

@@ -155,8 +155,8 @@ impl Evidence {
 /// Decides whether the operations on one key are linearizable.
 ///
 /// Starts with a short search. If that's undecided, two quicker checks come before the full search.
-/// The first check looks at small groups of operations. The second check ignores the results of
-/// writes, so it has to try fewer writes of unknown outcome.
+/// The first check looks at small groups of operations. The second check ignores what writes
+/// returned. That shrinks the search, because fewer results need an explanation.
 fn decide_key(operations: &[&Operation], steps_max: u64) -> Decision {
     let full = vec![Level::Full; operations.len()];
     let first = decide(operations, &full, steps_max.min(STEPS_FIRST));

@@ -112,8 +112,8 @@ unsafe extern "C-unwind" fn xpcall(state: *mut lua_State) -> c_int {
 /// Calls the script's error function, an upvalue, with the error. Does nothing if the script has to
 /// end.
 ///
-/// In that case, [`count`](super::native::count) may have raised the error, and is still running.
-/// Lua counts no instructions during that call, so the error function could run forever.
+/// If the script has to end, the error may come from the hook [`count`](super::native::count). Lua
+/// counts no instructions inside a hook, so the error function could run forever.
 unsafe extern "C-unwind" fn handle_error(state: *mut lua_State) -> c_int {
     unsafe {
         if run_of(state).check().is_ok() {

@@ -231,7 +231,7 @@ impl LogWindow {
         }
     }
 
-    /// Keeps entries from disk until raft-rs takes them. Returns the context for
+    /// Holds entries that were read from disk until raft-rs takes them. Returns the context for
     /// `on_entries_fetched`, which makes raft-rs take them.
     pub(crate) fn fetched(&mut self, low: Index, entries: Vec<Entry>) -> Option<GetEntriesContext> {
         let context = self.requests.get_mut().contexts.remove(&low.0)?;

@@ -4,7 +4,8 @@ use pontoon_kv::{Refusal, Reply};
 
 use crate::io::{Answer, NotExecuted, Ticket, Unknown};
 
-/// A client's request that waits for its outcome.
+/// A client's request that waits for its outcome. The request may be proposed several times, so the
+/// log may contain several copies of it.
 ///
 /// Every request ends in one of three ways. Only this type chooses between the last two:
 ///
