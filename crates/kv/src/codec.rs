@@ -114,7 +114,16 @@ impl Decoder {
         Ok(*bytes)
     }
 
+    #[inline]
     pub fn varint(&mut self) -> Result<u64, DecodeError> {
+        // Most numbers have one byte, and a page has hundreds of them.
+        match self.data.get(self.at) {
+            Some(&byte) if byte < 0x80 => self.byte().map(u64::from),
+            _ => self.long_varint(),
+        }
+    }
+
+    fn long_varint(&mut self) -> Result<u64, DecodeError> {
         let mut n = 0u64;
         for shift in (0..64).step_by(7) {
             let byte = self.byte()?;
@@ -131,6 +140,7 @@ impl Decoder {
     }
 
     /// A varint that fits 32 bits.
+    #[inline]
     pub fn varint_u32(&mut self) -> Result<u32, DecodeError> {
         u32::try_from(self.varint()?).map_err(|_| DecodeError::Number)
     }
@@ -169,6 +179,7 @@ impl Decoder {
     }
 
     /// Reads a length, skips that many bytes, and returns their place in the input.
+    #[inline]
     pub(crate) fn skip_bytes(&mut self) -> Result<Range<usize>, DecodeError> {
         let len = usize::try_from(self.varint()?).map_err(|_| DecodeError::Truncated)?;
         self.skip(len)

@@ -61,9 +61,8 @@ impl<T: Item> Items<T> {
 
     /// Decodes a page whose first byte is [`Item::PAGE_KIND`].
     pub(super) fn decode(data: Bytes) -> Result<Items<T>, DecodeError> {
-        let mut items = Items { data, spans: Vec::new(), item: PhantomData };
-        items.locate_rest()?;
-        Ok(items)
+        let spans = locate_all::<T>(&data, KIND_BYTES..data.len())?;
+        Ok(Items { data, spans, item: PhantomData })
     }
 
     pub(super) fn encode(&self) -> Bytes {
@@ -137,24 +136,32 @@ impl<T: Item> Items<T> {
     }
 
     fn splice_encoded(&mut self, range: Range<usize>, encoded: &[u8]) {
-        let (before, after) = (&self.data[..self.offset(range.start)], &self.data[self.offset(range.end)..]);
-        self.data = [before, encoded, after].concat().into();
-        self.spans.truncate(range.start);
-        self.locate_rest().expect("a page consists of whole items");
-    }
-
-    /// Adds the spans of all items that have none yet.
-    fn locate_rest(&mut self) -> Result<(), DecodeError> {
-        let mut from = Decoder::new(self.data.clone());
-        from.skip(self.offset(self.len()))?;
-        while from.remaining() > 0 {
-            self.spans.push(T::locate(&mut from)?);
+        let (start, old_end) = (self.offset(range.start), self.offset(range.end));
+        let new_end = start + encoded.len();
+        self.data = [&self.data[..start], encoded, &self.data[old_end..]].concat().into();
+        let moved = |offset: usize| offset - old_end + new_end;
+        for span in &mut self.spans[range.end..] {
+            (span.key, span.end) = (moved(span.key.start)..moved(span.key.end), moved(span.end));
         }
-        Ok(())
+        let new = locate_all::<T>(&self.data, start..new_end).expect("the new bytes are whole items");
+        self.spans.splice(range, new);
     }
 
     /// Offset of an item in the page. The index after the last item gives that item's end.
     fn offset(&self, index: usize) -> usize {
         index.checked_sub(1).map_or(KIND_BYTES, |previous| self.spans[previous].end)
     }
+}
+
+/// Checks the items in this part of a page, and returns their spans.
+fn locate_all<T: Item>(data: &Bytes, part: Range<usize>) -> Result<Vec<Span>, DecodeError> {
+    /// Items are rarely shorter than this, so the list of spans rarely has to grow.
+    const SHORT_ITEM_BYTES: usize = 8;
+    let (mut from, mut spans) =
+        (Decoder::new(data.clone()), Vec::with_capacity(part.len() / SHORT_ITEM_BYTES));
+    from.skip(part.start)?;
+    while from.position() < part.end {
+        spans.push(T::locate(&mut from)?);
+    }
+    Ok(spans)
 }
