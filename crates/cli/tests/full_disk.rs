@@ -60,11 +60,14 @@ fn writes_return_after_few_large_values_are_deleted() {
     store_keys(&cluster, 100_000, "");
     store_large_values(&cluster, 80);
     await_tables(&cluster, 80 * MIB);
-    set_free_space(&cluster, 1, 900 * MIB);
-    await_reply(&cluster, 1, &["SET", "job", "1"], "DISKFULL");
-    set_free_space(&cluster, 1, 1240 * MIB);
-    delete(&cluster, (0..80).map(|number| format!("large{number}")));
-    await_reply(&cluster, 1, &["SET", "job", "1"], "OK");
+    for deleted in [0..40, 40..80] {
+        set_free_space(&cluster, 1, 900 * MIB);
+        await_reply(&cluster, 1, &["SET", "job", "1"], "DISKFULL");
+        // Writes return at 1,280 MiB, so 25 MiB must come from the deleted values.
+        set_free_space(&cluster, 1, 1255 * MIB);
+        delete(&cluster, deleted.map(|number| format!("large{number}")));
+        await_reply(&cluster, 1, &["SET", "job", "1"], "OK");
+    }
 }
 
 #[test]

@@ -23,8 +23,9 @@ const LEVEL0_TABLES: u8 = 8;
 /// MiB), and a compaction may have to read all of it.
 const TABLE_BYTES: u64 = 32 << 20;
 
-/// The tree is rewritten when one in this many of its records was removed, or, while the disk is
-/// full, of its bytes. So for each removed record, at most a few others are written again.
+/// The tree is rewritten when one in this many of its records was removed. So for each removed
+/// record, at most a few others are written again. While the disk is full, the same share of its
+/// bytes is enough.
 const GARBAGE_SHARE: u64 = 4;
 /// Maximum number of removed keys that a scan should have to step over. That takes about ten
 /// milliseconds.
@@ -35,8 +36,7 @@ const REWRITTEN_BYTES_MAX: u64 = 1 << 30;
 const RECORD_OVERHEAD_BYTES: u64 = 16;
 /// Size of the blocks in a table, with records or with a part of the index.
 const BLOCK_BYTES: u64 = 4096;
-/// Maximum number of a key's copies in a table: the record, and both levels of the index. The
-/// tree's own size counts only the first.
+/// Maximum number of a key's copies in a table: the record, and both levels of the index.
 const KEY_COPIES_MAX: u64 = 3;
 
 /// The measured size of a tree without its removed records.
@@ -45,12 +45,35 @@ pub(super) struct LiveSize {
     /// Number of tombstones in the tree at that time.
     tombstones: u64,
     /// `None`: too large for a rewrite.
-    bytes: Option<u64>,
+    bytes: Option<TableBytes>,
 }
 
 impl LiveSize {
-    fn fits(&self, room_bytes: u64) -> bool {
-        self.bytes.is_some_and(|bytes| bytes <= room_bytes)
+    fn fits(&self, record_bytes_max: u64, room_bytes: u64) -> bool {
+        self.bytes.is_some_and(|bytes| bytes.records <= record_bytes_max && bytes.total() <= room_bytes)
+    }
+}
+
+/// Approximate space that records take in tables.
+#[derive(Default, Clone, Copy)]
+struct TableBytes {
+    /// Space of the records themselves. The tree's own size counts only this.
+    records: u64,
+    indexes: u64,
+}
+
+impl TableBytes {
+    /// Adds a record. Each level of a table's index repeats the last key of each block below it.
+    fn add(&mut self, key_bytes: u64, value_bytes: u64) {
+        let record = key_bytes + value_bytes + RECORD_OVERHEAD_BYTES;
+        let index = key_bytes * record.min(BLOCK_BYTES) / BLOCK_BYTES;
+        let top_index = index * key_bytes.min(BLOCK_BYTES) / BLOCK_BYTES;
+        self.records += record;
+        self.indexes += index + top_index;
+    }
+
+    fn total(self) -> u64 {
+        self.records + self.indexes
     }
 }
 
@@ -155,15 +178,16 @@ impl Generation {
         Ok(())
     }
 
-    /// Rewrites the tree without its removed records. Does nothing if a view needs them, or if the
-    /// new tree would exceed `bytes_max` or the free space. (A rewrite that fills the disk would
-    /// stop the server, and would begin again after each restart.)
+    /// Rewrites the tree without its removed records. Does nothing if a view needs them, if the
+    /// other records exceed `bytes_max`, or if they don't fit on the disk. (A rewrite that fills
+    /// the disk would stop the server, and would begin again after each restart.)
     fn rewrite(&self, bytes_max: u64) -> lsm_tree::Result<()> {
         let has_view = self.views.oldest_or(|| SeqNo::MAX) < SeqNo::MAX;
         let tombstones = self.tree.tombstone_count();
         if !has_view && tombstones > 0 && self.live_records_fit(tombstones, bytes_max)? {
             self.tree.major_compact(TABLE_BYTES, self.gc_watermark())?;
             self.update_tree_size();
+            *lock(&self.live_size) = LiveSize::default();
         }
         Ok(())
     }
@@ -171,30 +195,31 @@ impl Generation {
     /// Whether a copy of the live records fits into `bytes_max`, and on the disk.
     fn live_records_fit(&self, tombstones: u64, bytes_max: u64) -> lsm_tree::Result<bool> {
         let room = || disk::free_bytes(&self.path).map(|free_bytes| free_bytes / 3 * 2);
-        if KEY_COPIES_MAX * self.disk_bytes() <= room()?.min(bytes_max) {
+        if self.disk_bytes() <= bytes_max && KEY_COPIES_MAX * self.disk_bytes() <= room()? {
             return Ok(true);
         }
         // An estimate won't do here: it's far too low if short records were removed and long ones
         // stay.
         let mut measured = lock(&self.live_size);
-        if measured.tombstones == tombstones && !measured.fits(room()?.min(bytes_max)) {
+        if measured.tombstones == tombstones && !measured.fits(bytes_max, room()?) {
             return Ok(false);
         }
         *measured = LiveSize { tombstones, bytes: self.measure_live_bytes()? };
-        if measured.fits(bytes_max) && !measured.fits(room()?) {
+        let fits = measured.fits(bytes_max, room()?);
+        if !fits && measured.fits(bytes_max, u64::MAX) {
             tracing::info!(tombstones, "deleted data stays on the disk: removing it needs more free space");
         }
-        Ok(measured.fits(room()?.min(bytes_max)))
+        Ok(fits)
     }
 
     /// Reads all live records, and returns their size in tables. Gives up above
     /// [`REWRITTEN_BYTES_MAX`], or if the threads must end.
-    fn measure_live_bytes(&self) -> lsm_tree::Result<Option<u64>> {
-        let mut bytes = 0;
+    fn measure_live_bytes(&self) -> lsm_tree::Result<Option<TableBytes>> {
+        let mut bytes = TableBytes::default();
         for pair in self.tree.iter(SeqNo::MAX, None) {
             let (key, value) = pair.into_inner()?;
-            bytes += bytes_in_table(key.len() as u64, value.len() as u64);
-            if bytes > REWRITTEN_BYTES_MAX || self.signals.is_stopping() {
+            bytes.add(key.len() as u64, value.len() as u64);
+            if bytes.records > REWRITTEN_BYTES_MAX || self.signals.is_stopping() {
                 return Ok(None);
             }
         }
@@ -226,15 +251,6 @@ impl Generation {
         self.tree_records.store(record_count(&self.tree), Ordering::Relaxed);
         self.wake_stalled_writer();
     }
-}
-
-/// Returns the average space of such a record in a table. Each level of the table's index repeats
-/// the last key of each block below it.
-fn bytes_in_table(key_bytes: u64, value_bytes: u64) -> u64 {
-    let record = key_bytes + value_bytes + RECORD_OVERHEAD_BYTES;
-    let index = key_bytes * record.min(BLOCK_BYTES) / BLOCK_BYTES;
-    let top_index = index * key_bytes.min(BLOCK_BYTES) / BLOCK_BYTES;
-    record + index + top_index
 }
 
 fn is_worth_rewrite(removed: u64, records: u64, bytes: u64) -> bool {
