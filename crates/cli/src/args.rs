@@ -363,7 +363,7 @@ Columns:
   WAITING    requests without a reply
   VERSION    the server's version of Pontoon
 
-Exit codes: 0 a majority of the servers answers, and one of them leads; 1 otherwise.")]
+Exit codes: 0 a majority of --servers answers, and one of them leads; 1 otherwise.")]
 pub struct StatusArgs {
     #[command(flatten)]
     pub client: ClientArgs,
