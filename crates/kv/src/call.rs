@@ -139,7 +139,7 @@ impl<'a, 's> Call<'a, 's> {
         let state = match &mut self.state {
             State::Log(state) => State::Log(state),
             State::View(view, context) => {
-                view.check_time()?;
+                view.on_progress()?;
                 State::View(*view, context)
             }
             State::Record(record, context) => State::Record(record.take(), context),
@@ -267,11 +267,6 @@ impl<'a, 's> Call<'a, 's> {
     /// Reserves room in the reply for values of this total length, before they are allocated.
     pub(crate) fn reserve(&mut self, value_bytes: usize, values: usize) -> Result<(), CommandError> {
         self.budget.take(value_bytes as u64, values)
-    }
-
-    /// Counts memory that the command needs for its work toward the limit of its reply.
-    pub(crate) fn reserve_memory(&mut self, bytes: usize) -> Result<(), CommandError> {
-        self.budget.take(0, bytes.div_ceil(Reply::PART_BYTES as usize))
     }
 
     /// Replies with bytes that are already in memory.

@@ -95,9 +95,10 @@ pub trait Reader {
         visit: &mut dyn FnMut(Bytes, Bytes) -> bool,
     ) -> Result<(), StoreError>;
 
-    /// Fails if a read outside of the log has used up its time. A read calls this regularly while
-    /// it computes, because it may need no further record for a long time.
-    fn check_time(&self) -> Result<(), StoreError> {
+    /// Reports that a command is still computing. A command calls this regularly, because it may
+    /// need no record for seconds. A store learns that its disk isn't the cause. A reader outside
+    /// of the log may fail, to end a read that has used up its time.
+    fn on_progress(&self) -> Result<(), StoreError> {
         Ok(())
     }
 }

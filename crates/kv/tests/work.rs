@@ -34,16 +34,16 @@ fn hashing_a_long_member_counts() {
             format!("{name} long{}", " other".repeat(others)).replace("KEYS", &(others + 1).to_string())
         };
         assert_eq!(execute_late(&mut group, &line(10)), Reply::Integer(1));
-        assert_eq!(execute_late(&mut group, &line(200)), TOO_MANY_STEPS);
+        assert_eq!(execute_late(&mut group, &line(400)), TOO_MANY_STEPS);
     }
 }
 
 #[test]
 fn hashing_the_long_keys_and_fields_of_a_sort_counts() {
     let (mut group, long) = (Group::new(), "x".repeat(100_000));
-    group.execute(command(&format!("RPUSH list{}", " 1".repeat(200))));
+    group.execute(command(&format!("RPUSH list{}", " 1".repeat(400))));
     group.execute(command("HSET hash1 field value"));
-    assert_eq!(execute_late(&mut group, "SORT list BY short* STORE result"), Reply::Integer(200));
+    assert_eq!(execute_late(&mut group, "SORT list BY short* STORE result"), Reply::Integer(400));
     for pattern in [format!("{long}*"), format!("hash*->{long}")] {
         assert_eq!(execute_late(&mut group, &format!("SORT list BY {pattern} STORE result")), TOO_MANY_STEPS);
     }
@@ -66,7 +66,8 @@ fn the_memory_of_many_open_sets_counts() {
         Group::with(Limits { value_bytes_max: 1_000, reply_bytes_max: 100_000, ..Limits::default() });
     group.execute(command(&format!("SADD set{}", numbers(100))));
     let line = |sets| command(&format!("SINTERSTORE result{}", " set".repeat(sets)));
-    assert_eq!(group.execute(line(10)), Reply::Integer(100));
+    let repeated = Command::batch(vec![line(10); 10]);
+    assert_eq!(group.execute(repeated), Reply::Array(vec![Reply::Integer(100); 10]));
     assert_eq!(group.execute(line(100)), Reply::Error(CommandError::REPLY_TOO_LARGE));
 }
 
@@ -81,6 +82,18 @@ fn a_read_that_computes_for_long_checks_its_time() {
     };
     assert!(read(2).is_ok());
     assert!(read(100).is_err());
+}
+
+#[test]
+fn a_write_that_computes_for_long_reports_its_progress() {
+    let mut group = Group::new();
+    group.execute(command(&format!("SADD set{}", numbers(100))));
+    let session = group.open();
+    let write = command(&format!("SINTERSTORE result{}", " set".repeat(100)));
+    let entry = group.entry(&[once(session, 1, 1, write)]);
+    let mut machine = open(Spy::on(group.machine.store().clone()));
+    machine.apply(&[entry]).unwrap();
+    assert!(machine.store().reports.get() > 0);
 }
 
 /// A state whose readers have no time left.
@@ -100,7 +113,7 @@ impl Reader for Late<'_> {
         self.0.scan(from, to, visit)
     }
 
-    fn check_time(&self) -> Result<(), StoreError> {
+    fn on_progress(&self) -> Result<(), StoreError> {
         Err(StoreError("late".to_owned()))
     }
 }

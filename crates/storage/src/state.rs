@@ -255,6 +255,11 @@ impl Reader for StateStore {
     ) -> Result<(), StoreError> {
         self.generation.scan_latest(from, to, visit)
     }
+
+    fn on_progress(&self) -> Result<(), StoreError> {
+        self.shared.resources.disk.progress();
+        Ok(())
+    }
 }
 
 /// The state as it was when the view was created.

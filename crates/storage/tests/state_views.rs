@@ -2,7 +2,10 @@
 
 mod common;
 
-use std::thread;
+use std::{
+    thread,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use common::{Folder, contents, ignore_notices};
@@ -10,6 +13,22 @@ use common::{Folder, contents, ignore_notices};
 use common::{await_durable, await_none, notices, state::put};
 use pontoon_kv::{GroupId, Index, Reader, Store};
 use pontoon_storage::{StateOptions, StateStore};
+
+#[test]
+fn a_command_that_computes_is_no_hanging_disk() {
+    let folder = Folder::new();
+    let store = common::state::open(folder.path());
+    let disk = store.handle().disk().clone();
+    disk.run(|| {
+        let stalled = Duration::from_millis(50);
+        while disk.stalled_for() < stalled {
+            thread::yield_now();
+        }
+        let reported = Instant::now();
+        store.on_progress().expect("the store works");
+        assert!(disk.stalled_for() <= reported.elapsed());
+    });
+}
 
 #[test]
 fn a_view_of_another_thread_is_of_a_single_batch() {

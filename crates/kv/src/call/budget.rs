@@ -9,10 +9,9 @@ use crate::{CommandError, Reply};
 /// Number of elements that a command can look at in one step.
 const ELEMENTS_PER_STEP: u64 = 64;
 /// Number of bytes of a key or member that a command can hash in one step.
-const HASHED_BYTES_PER_STEP: usize = 1024;
-/// A read outside of the log has a time limit instead of a limit on steps. It checks the time after
-/// this many steps.
-const STEPS_PER_TIME_CHECK: u64 = 256;
+const HASHED_BYTES_PER_STEP: usize = 4096;
+/// Number of steps between two calls of [`Reader::on_progress`](crate::Reader::on_progress).
+const STEPS_PER_REPORT: u64 = 256;
 
 /// Remaining limits on a command's reply and work.
 #[derive(Debug, Clone, Copy)]
@@ -24,10 +23,10 @@ pub(crate) struct Budget {
     /// Whether a client of this server waits for the reply. If not, long values count toward the
     /// limits, but aren't read.
     pub(super) wanted: bool,
-    /// Limit on the command's work: it fails once [`Overlay::steps`] exceeds this value.
+    /// Limit on the command's work: it fails once `Overlay::steps` exceeds this value.
     pub(super) steps_end: u64,
-    /// Steps of a read since it last checked its time.
-    unchecked_steps: u64,
+    /// Steps since the command last reported its progress.
+    unreported_steps: u64,
     /// Elements that the command has looked at, and that don't make a whole step yet.
     uncounted_elements: u64,
     /// Number of random seeds that a read has used so far.
@@ -43,7 +42,7 @@ impl Budget {
             value_bytes: 0,
             wanted,
             steps_end: 0,
-            unchecked_steps: 0,
+            unreported_steps: 0,
             uncounted_elements: 0,
             seeds: 0,
             is_undecided: false,
@@ -63,17 +62,15 @@ impl Call<'_, '_> {
     /// Counts work other than reading and writing records. Fails if the command has no steps left,
     /// or if a read has no time left.
     pub fn spend(&mut self, steps: u64) -> Result<(), Failure> {
-        match &mut self.state {
-            State::Log(state) => state.steps += steps,
-            State::View(view, _) => {
-                // Only earlier steps cause a check, so that a finished script isn't given up.
-                if self.budget.unchecked_steps >= STEPS_PER_TIME_CHECK {
-                    self.budget.unchecked_steps = 0;
-                    view.check_time()?;
-                }
-                self.budget.unchecked_steps += steps;
-            }
-            State::Record(..) => {}
+        // Only earlier steps cause a report, so that a read isn't given up right after its script
+        // has finished.
+        if self.budget.unreported_steps >= STEPS_PER_REPORT {
+            self.budget.unreported_steps = 0;
+            self.reader().on_progress()?;
+        }
+        self.budget.unreported_steps += steps;
+        if let State::Log(state) = &mut self.state {
+            state.steps += steps;
         }
         self.check_steps()
     }
@@ -92,6 +89,11 @@ impl Call<'_, '_> {
         } else {
             self.spend((hashed.len() / HASHED_BYTES_PER_STEP) as u64)
         }
+    }
+
+    /// Fails if the command needs more memory for its work than its reply may take.
+    pub(crate) fn check_memory(&self, bytes: usize) -> Result<(), CommandError> {
+        if bytes as u64 > self.budget.left { Err(CommandError::REPLY_TOO_LARGE) } else { Ok(()) }
     }
 
     pub(super) fn check_steps(&self) -> Result<(), Failure> {

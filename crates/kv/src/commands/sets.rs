@@ -201,15 +201,16 @@ pub(super) enum Combine {
 type Visit<'v> = &'v mut dyn FnMut(&mut Call, Bytes) -> Result<bool, Failure>;
 
 /// Work of adding a member to the result, as a number of elements.
-pub(super) const RESULT_ELEMENTS: u64 = 8;
+pub(super) const RESULT_ELEMENTS: u64 = 4;
 
 /// Visits each member of the intersection, union or difference of sets. A union visits a member
 /// once for each set that contains it.
 fn combine(call: &mut Call, how: Combine, keys: &[Bytes], visit: Visit) -> Result<(), Failure> {
-    let mut sets = Vec::with_capacity(keys.len());
+    let (mut sets, mut memory_bytes) = (Vec::with_capacity(keys.len()), 0);
     for key in keys {
         let set = load(call, key)?;
-        call.reserve_memory(set.memory_bytes())?;
+        memory_bytes += set.memory_bytes();
+        call.check_memory(memory_bytes)?;
         sets.push(set);
     }
     if how == Combine::Intersection {

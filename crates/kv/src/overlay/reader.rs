@@ -57,6 +57,10 @@ impl Reader for Overlay<'_> {
         }
         Ok(())
     }
+
+    fn on_progress(&self) -> Result<(), StoreError> {
+        self.store.on_progress()
+    }
 }
 
 #[cfg(test)]

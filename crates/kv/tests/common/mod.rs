@@ -306,6 +306,8 @@ pub struct Spy {
     pub asked_keys: RefCell<BTreeSet<Bytes>>,
     pub scans: Cell<u64>,
     pub visits: Cell<u64>,
+    /// Number of calls of `on_progress`.
+    pub reports: Cell<u64>,
 }
 
 impl Spy {
@@ -337,6 +339,11 @@ impl Reader for Spy {
             self.visits.set(self.visits.get() + 1);
             visit(key, record)
         })
+    }
+
+    fn on_progress(&self) -> Result<(), StoreError> {
+        self.reports.set(self.reports.get() + 1);
+        Ok(())
     }
 }
 

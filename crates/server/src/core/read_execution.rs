@@ -185,7 +185,7 @@ impl<R: Reader> Reader for Bounded<'_, R> {
         if within { Ok(()) } else { Err(Self::failure()) }
     }
 
-    fn check_time(&self) -> Result<(), StoreError> {
+    fn on_progress(&self) -> Result<(), StoreError> {
         if self.is_within_bounds() { Ok(()) } else { Err(Self::failure()) }
     }
 }

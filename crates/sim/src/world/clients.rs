@@ -14,7 +14,7 @@ use super::{
     queues::Worker,
 };
 use crate::{
-    check::{Violation, check_time_to_live},
+    check::{Violation, on_progress_to_live},
     client::{Attempt, ClerkClient, Client, Effect, PlainClient, outcome},
     cluster::{ClientId, Server, wait_until},
     command::{parse, words},
@@ -167,7 +167,7 @@ impl World {
                     let queue_request = client.worker.requests.remove(&op);
                     if let Outcome::Reply(reply) = &outcome {
                         self.known_scripts.extend(script);
-                        let result = check_time_to_live(reply);
+                        let result = on_progress_to_live(reply);
                         self.record(result);
                     }
                     if let Some(request) = queue_request {

@@ -72,16 +72,11 @@ enum Source {
 
 impl Source {
     fn load(call: &mut Call, key: &[u8]) -> Result<Source, Failure> {
-        let source = match call.load(key)?.map(|head| head.value) {
-            None => Source::SortedSet(SortedSet::new()),
-            Some(Value::Collection(collection)) => Source::open(&collection)?,
-            Some(Value::String(_)) => return Err(CommandError::WRONG_TYPE.into()),
-        };
-        call.reserve_memory(match &source {
-            Source::SortedSet(set) => set.memory_bytes(),
-            Source::Set(set) => set.memory_bytes(),
-        })?;
-        Ok(source)
+        match call.load(key)?.map(|head| head.value) {
+            None => Ok(Source::SortedSet(SortedSet::new())),
+            Some(Value::Collection(collection)) => Source::open(&collection),
+            Some(Value::String(_)) => Err(CommandError::WRONG_TYPE.into()),
+        }
     }
 
     fn open(collection: &Collection) -> Result<Source, Failure> {
@@ -96,6 +91,13 @@ impl Source {
         match self {
             Source::SortedSet(set) => set.len(),
             Source::Set(set) => set.len(),
+        }
+    }
+
+    fn memory_bytes(&self) -> usize {
+        match self {
+            Source::SortedSet(set) => set.memory_bytes(),
+            Source::Set(set) => set.memory_bytes(),
         }
     }
 
@@ -210,8 +212,14 @@ fn load_sources<'k>(call: &mut Call, args: &'k [Bytes]) -> Result<(Vec<Source>, 
         return Err(CommandError::from(text).into());
     }
     let (keys, rest) = counted_keys(args)?;
-    let sources: Result<_, _> = keys.iter().map(|key| Source::load(call, key)).collect();
-    Ok((sources?, rest))
+    let (mut sources, mut memory_bytes) = (Vec::with_capacity(keys.len()), 0);
+    for key in keys {
+        let source = Source::load(call, key)?;
+        memory_bytes += source.memory_bytes();
+        call.check_memory(memory_bytes)?;
+        sources.push(source);
+    }
+    Ok((sources, rest))
 }
 
 fn combined(call: &mut Call, how: Combine) -> Result<Reply, Failure> {
