@@ -10,6 +10,8 @@ mod users;
 
 use std::fmt;
 
+use std::cell::LazyCell;
+
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 
@@ -22,12 +24,16 @@ pub use self::{
 };
 use crate::{
     Command, Index,
-    glob::matches,
+    glob::{matches, matches_counting},
     registry::{Access, COMMANDS, NO_AUTH, Spec},
 };
 
 /// Name of the user whose rights a client has until it authenticates.
 pub const DEFAULT_USER: &[u8] = b"default";
+
+/// Maximum number of character comparisons with a user's patterns, for a request or a script. They
+/// take about a tenth of a second.
+const COMPARED_MAX: u64 = 1 << 26;
 
 /// A user and its rights. [`User::rules`] lists the ACL rules that recreate the user.
 #[derive(Clone, PartialEq, Eq)]
@@ -74,6 +80,8 @@ pub enum Denied {
     /// A `BY` or `GET` pattern of `SORT`, which may read keys that the arguments don't name.
     #[error("ERR {0} option of SORT denied due to insufficient ACL permissions.")]
     SortOption(&'static str),
+    #[error("ERR not executed: checking the rights takes too long: use fewer or shorter keys")]
+    TooLong,
 }
 
 impl Denied {
@@ -83,7 +91,7 @@ impl Denied {
             Denied::Command(_) => "run this command or subcommand",
             Denied::Key(_) => "access at least one of the keys mentioned in the command arguments",
             Denied::Channel(_) => "publish to the channel mentioned in the command",
-            Denied::SortOption(_) => return self.to_string(),
+            Denied::SortOption(_) | Denied::TooLong => return self.to_string(),
         };
         format!("ERR The user executing the script can't {right}")
     }
@@ -150,8 +158,9 @@ impl User {
         if command.spec().has(COMMANDS) && !self.may_run(command.spec(), &[]) {
             return Err(Denied::Command(full_name(command.spec(), &[])));
         }
+        let mut compared = 0;
         for part in command.parts() {
-            self.check(part.spec(), part.args())?;
+            self.check_counting(part.spec(), part.args(), &mut compared)?;
         }
         Ok(command.run_by(self))
     }
@@ -159,6 +168,16 @@ impl User {
     /// Returns an error if the user may not make this request. `args` are all arguments after
     /// `spec.name`, including a subcommand.
     pub fn check(&self, spec: &Spec, args: &[Bytes]) -> Result<(), Denied> {
+        self.check_counting(spec, args, &mut 0)
+    }
+
+    /// Like [`User::check`], and adds the number of character comparisons to `compared`.
+    pub(crate) fn check_counting(
+        &self,
+        spec: &Spec,
+        args: &[Bytes],
+        compared: &mut u64,
+    ) -> Result<(), Denied> {
         if self.is_unrestricted() {
             return Ok(());
         }
@@ -166,7 +185,10 @@ impl User {
             return Err(Denied::Command(full_name(spec, args)));
         }
         for (number, key) in spec.named_keys(args).enumerate() {
-            if !self.may_use(key, || spec.access(number, args)) {
+            let needed = LazyCell::new(|| spec.access(number, args));
+            let usable =
+                self.keys.iter().filter(|own| own.access == Access::BOTH || own.access.includes(*needed));
+            if !any_matches(usable.map(|own| &own.pattern), key, compared)? {
                 return Err(Denied::Key(key.clone()));
             }
         }
@@ -177,19 +199,26 @@ impl User {
             "psubscribe" => (args, true),
             _ => (&[][..], false),
         };
-        let denied = channels.iter().find(|channel| !self.may_use_channel(channel, are_patterns));
-        denied.map_or(Ok(()), |channel| Err(Denied::Channel(channel.clone())))
+        for channel in channels {
+            let may_use = match are_patterns {
+                true => self.may_use_channel(channel, true),
+                false => any_matches(self.channels.iter(), channel, compared)?,
+            };
+            if !may_use {
+                return Err(Denied::Channel(channel.clone()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Number of the user's passwords, patterns and rules for commands.
+    pub(crate) fn rule_count(&self) -> usize {
+        self.passwords.len() + self.keys.len() + self.channels.len() + self.commands.len()
     }
 
     fn may_run(&self, spec: &Spec, args: &[Bytes]) -> bool {
         let decides = |rule: &&CommandRule| rule.concerns(spec, args);
         spec.has(NO_AUTH) || self.commands.iter().rev().find(decides).is_some_and(|rule| rule.permits)
-    }
-
-    fn may_use(&self, key: &[u8], access: impl Fn() -> Access) -> bool {
-        self.keys.iter().any(|KeyPattern { pattern, access: permitted }| {
-            matches(pattern, key) && (*permitted == Access::BOTH || permitted.includes(access()))
-        })
     }
 
     fn check_sort(&self, spec: &Spec, args: &[Bytes]) -> Result<(), Denied> {
@@ -210,6 +239,23 @@ impl User {
             false => matches(own, channel),
         })
     }
+}
+
+/// Whether any of the patterns matches a key or channel. Fails after too many comparisons.
+fn any_matches<'p>(
+    patterns: impl Iterator<Item = &'p Bytes>,
+    name: &[u8],
+    compared: &mut u64,
+) -> Result<bool, Denied> {
+    for pattern in patterns {
+        if *compared > COMPARED_MAX {
+            return Err(Denied::TooLong);
+        }
+        if matches_counting(pattern, name, compared) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Name of a command in errors, with its subcommand if it has one.

@@ -122,6 +122,10 @@ impl<'a, 's> Call<'a, 's> {
         match result {
             Ok(reply) => Ok(reply),
             Err(Failure::Command(error)) => {
+                // The room in the reply is free again, but the work of filling it was done.
+                if let State::Log(state) = &mut self.state {
+                    state.steps += (budget.left - self.budget.left) / CHUNK_BYTES as u64;
+                }
                 *self.budget = budget;
                 Ok(Reply::Error(error))
             }

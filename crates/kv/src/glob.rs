@@ -7,12 +7,17 @@ pub const PATTERN_BYTES_MAX: usize = 4096;
 /// Whether the whole text matches. A pattern that is too long or needs too many comparisons doesn't
 /// match. Usual patterns need about one comparison for each byte.
 pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
+    matches_counting(pattern, text, &mut 0)
+}
+
+/// Like [`matches()`], and adds the number of comparisons to `compared`.
+pub(crate) fn matches_counting(pattern: &[u8], text: &[u8], compared: &mut u64) -> bool {
     const COMPARISONS_PER_BYTE: usize = 16;
     if pattern.len() > PATTERN_BYTES_MAX {
         return false;
     }
-    let max = (COMPARISONS_PER_BYTE * (pattern.len() + text.len())) as u64;
-    matches_within(pattern, text, &mut 0, max)
+    let max = *compared + (COMPARISONS_PER_BYTE * (pattern.len() + text.len())) as u64;
+    matches_within(pattern, text, compared, max)
 }
 
 /// Whether the whole text matches. Adds the number of comparisons to `compared`. In the worst case,
@@ -26,6 +31,7 @@ pub fn matches_within(pattern: &[u8], text: &[u8], compared: &mut u64, max: u64)
     while t < text.len() {
         if pattern.get(p) == Some(&b'*') {
             p += 1;
+            *compared += 1;
             retry = Some((p, t));
             continue;
         }
@@ -43,7 +49,9 @@ pub fn matches_within(pattern: &[u8], text: &[u8], compared: &mut u64, max: u64)
             return false;
         }
     }
-    pattern[p..].iter().all(|byte| *byte == b'*')
+    let stars = pattern[p..].iter().take_while(|byte| **byte == b'*').count();
+    *compared += stars as u64;
+    p + stars == pattern.len()
 }
 
 /// Matches a byte with the pattern's element at position `at`. Returns the element's length, and

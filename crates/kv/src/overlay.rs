@@ -65,6 +65,8 @@ pub(crate) struct Overlay<'a> {
     pub(crate) messages: Vec<Message>,
     /// Whether a client of this server has subscribed to keyspace notifications.
     pub(crate) has_key_subscribers: bool,
+    /// Total length of the keys in the batch's keyspace notifications.
+    pub(crate) notified_key_bytes: usize,
 }
 
 /// Writing a record costs one more step for each of this many bytes, because a batch keeps all
@@ -115,6 +117,7 @@ impl<'a> Overlay<'a> {
             undo_databases: Vec::new(),
             messages: Vec::new(),
             has_key_subscribers: false,
+            notified_key_bytes: 0,
         }
     }
 

@@ -6,7 +6,7 @@ use ::bytes::Bytes;
 use common::*;
 use pontoon_kv::{
     Change, Command, Outcome, Proposal, Reply,
-    acl::{DEFAULT_USER, User, UserChange, hash_password, hash_passwords},
+    acl::{DEFAULT_USER, Denied, User, UserChange, hash_password, hash_passwords},
     fuzz,
 };
 
@@ -115,6 +115,20 @@ fn every_key_of_a_request_is_checked() {
     ] {
         assert!(user.permit(command(denied)).is_err(), "{denied}");
     }
+}
+
+#[test]
+fn checking_the_rights_for_a_request_is_bounded() {
+    let patterns: String = (0..100).map(|number| format!(" ~*:{number}")).collect();
+    let mut group = Group::new();
+    set_user(&mut group, &format!("anna on nopass +@all{patterns}"));
+    let anna = group.machine.users().get(b"anna").unwrap().clone();
+    let key = format!(" {}:99", "k".repeat(60_000));
+    assert!(anna.permit(command(&format!("DEL{}", key.repeat(2)))).is_ok());
+    assert_eq!(anna.permit(command(&format!("DEL{}", key.repeat(20)))).err(), Some(Denied::TooLong));
+
+    let script = format!("EVAL \"for i = 1, 20 do redis.call('get', ARGV[1]) end\" 0{key}");
+    assert!(matches!(group.execute(anna.permit(command(&script)).unwrap()), Reply::Error(_)));
 }
 
 #[test]

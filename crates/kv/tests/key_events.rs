@@ -182,3 +182,12 @@ fn the_consumers_of_a_restored_stream_are_no_events() {
     assert_eq!(group.execute(Command::parse(Database::default(), &words).unwrap()), Reply::Ok);
     assert_eq!(*subscriber.0.lock().unwrap(), ["copy restore"]);
 }
+
+#[test]
+fn the_events_of_a_batch_are_bounded_in_bytes() {
+    let (mut group, subscriber) = (Group::new(), Subscriber::default());
+    group.machine.set_observer(Box::new(subscriber.clone()));
+    let script = "for i = 1, 1000 do redis.call('set', ARGV[1], '') end";
+    group.execute(command(&format!("EVAL \"{script}\" 0 {}", "k".repeat(1 << 16))));
+    assert_eq!(subscriber.0.lock().unwrap().len(), 257, "the 257th key exceeds 16 MiB");
+}

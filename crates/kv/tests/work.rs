@@ -61,6 +61,72 @@ fn looking_at_the_members_of_small_sets_counts() {
 }
 
 #[test]
+fn looking_up_members_in_missing_sets_counts() {
+    let mut group = Group::new();
+    group.execute(command(&format!("SADD set{}", numbers(100))));
+    let line = |missing| format!("ZDIFFSTORE result {} set{}", missing + 1, " none".repeat(missing));
+    assert_eq!(execute_late(&mut group, &line(100)), Reply::Integer(100));
+    assert_eq!(execute_late(&mut group, &line(1_000)), TOO_MANY_STEPS);
+}
+
+/// Executes a transaction that repeats a command. A write at its start takes it into the log.
+fn repeat(group: &mut Group, line: &str, times: usize) -> Reply {
+    group.execute(Command::batch([vec![set("first", "")], vec![command(line); times]].concat()))
+}
+
+#[test]
+fn commands_that_do_much_with_few_records_cannot_repeat_long() {
+    let mut group = Group::new();
+    group.execute(command(&format!("SADD set{}", numbers(100))));
+    group.execute(command(&format!("XADD stream *{}", " \"\"".repeat(100_000))));
+    group.execute(command(&format!("SCRIPT LOAD --{}", "x".repeat(1_000_000))));
+    let digest = pontoon_lua::sha1_hex(format!("--{}", "x".repeat(1_000_000)).as_bytes());
+    for (line, times) in [
+        (format!("SCRIPT EXISTS {digest}"), 2_000),
+        ("SCRIPT FLUSH".to_string(), 10),
+        (format!("SSCAN set 0 MATCH {}x", "*".repeat(4_000)), 100),
+        ("XRANGE stream - +".to_string(), 200),
+        (format!("BITFIELD {} SET u8 0 1 SET u8 #16000000 1", "k".repeat(70_000)), 100),
+    ] {
+        assert!(repeat(&mut group, &line, times) == TOO_MANY_STEPS, "{line:.40}");
+    }
+}
+
+#[test]
+fn the_work_of_a_command_counts_if_its_reply_is_too_large() {
+    let limits = Limits { value_bytes_max: 10_000, reply_bytes_max: 1 << 20, ..Limits::default() };
+    let mut group = Group::with(limits);
+    group.execute(command(&format!("RPUSH list{}", numbers(100))));
+    let sort = format!("SORT list BY none{}", " GET #".repeat(200));
+    assert!(repeat(&mut group, &sort, 2_000) == TOO_MANY_STEPS);
+
+    group.execute(command(&format!("HSET hash {}b {}", "a".repeat(2_000), "v".repeat(10_000))));
+    let scan = command(&format!("HSCAN hash 0 MATCH *{}b", "a".repeat(1_000)));
+    let filling = vec![command("HVALS hash"); 110];
+    let commands = [vec![set("first", "")], filling, vec![scan; 100]].concat();
+    assert!(group.execute(Command::batch(commands)) == TOO_MANY_STEPS);
+}
+
+#[test]
+fn long_members_that_a_command_keeps_in_memory_count() {
+    let mut group = Group::new();
+    for number in 0..8 {
+        group.execute(command(&format!("ZADD long {number} {number}{}", "x".repeat(400_000))));
+    }
+    assert_eq!(execute_late(&mut group, "ZREMRANGEBYRANK long 0 -1"), TOO_MANY_STEPS);
+}
+
+#[test]
+fn a_short_value_does_not_keep_its_long_field_in_memory() {
+    let mut group = Group::new();
+    group.execute(command(&format!("HSET hash {} v", "f".repeat(100_000))));
+    let Reply::Array(mut values) = group.execute(command("HVALS hash")) else { panic!("no array") };
+    let Some(Reply::Bytes(value)) = values.pop() else { panic!("no value") };
+    let own = Vec::from(value);
+    assert!(own == b"v" && own.capacity() < 1_000);
+}
+
+#[test]
 fn the_memory_of_many_open_sets_counts() {
     let mut group =
         Group::with(Limits { value_bytes_max: 1_000, reply_bytes_max: 100_000, ..Limits::default() });

@@ -253,7 +253,7 @@ impl User {
 
     /// Refuses a user with so many rules that checks would take too long.
     pub(super) fn check_size(&self) -> Result<(), RuleError> {
-        let rules = self.passwords.len() + self.keys.len() + self.channels.len() + self.commands.len();
+        let rules = self.rule_count();
         if rules > RULES_MAX { Err(RuleError::TooMany) } else { Ok(()) }
     }
 

@@ -2,6 +2,9 @@
 //!
 //! Work is counted in steps, so that all replicas end a command at the same point. The functions
 //! that load records, search trees and hash keys count their own work.
+//!
+//! A command must count any other loop whose length isn't bounded by its own arguments. It must
+//! count before anything can fail: a script may repeat a failing command thousands of times.
 
 use super::{Call, Failure, State};
 use crate::{CommandError, Reply};
@@ -10,6 +13,8 @@ use crate::{CommandError, Reply};
 const ELEMENTS_PER_STEP: u64 = 64;
 /// Number of bytes of a key or member that a command can hash in one step.
 const HASHED_BYTES_PER_STEP: usize = 4096;
+/// Number of bytes that a command can keep in memory for one step.
+const COPIED_BYTES_PER_STEP: usize = 1024;
 /// Number of steps between two calls of [`Reader::on_progress`](crate::Reader::on_progress).
 const STEPS_PER_REPORT: u64 = 256;
 
@@ -89,6 +94,11 @@ impl Call<'_, '_> {
         } else {
             self.spend((hashed.len() / HASHED_BYTES_PER_STEP) as u64)
         }
+    }
+
+    /// Counts the work of keeping a copy of long data. So the limit on steps bounds this memory.
+    pub(crate) fn spend_on_copy(&mut self, bytes: usize) -> Result<(), Failure> {
+        self.spend((bytes / COPIED_BYTES_PER_STEP) as u64)
     }
 
     /// Fails if the command needs more memory for its work than its reply may take.

@@ -30,9 +30,13 @@ impl Overlay<'_> {
         /// Once a batch of log entries has more messages than this, later events in the batch are
         /// dropped. Subscribers couldn't keep up with them anyway.
         const EVENTS_MAX: usize = 100_000;
-        if !self.has_key_subscribers || self.messages.len() > EVENTS_MAX {
+        /// Total length of a batch's notified keys from which its later events are dropped.
+        const KEY_BYTES_MAX: usize = 16 << 20;
+        let is_full = self.messages.len() > EVENTS_MAX || self.notified_key_bytes > KEY_BYTES_MAX;
+        if !self.has_key_subscribers || is_full {
             return;
         }
+        self.notified_key_bytes += key.len();
         for (channel, text) in [
             ([format!("__keyspace@{database}__:").as_bytes(), key].concat(), event.as_bytes()),
             (format!("__keyevent@{database}__:{event}").into_bytes(), key),

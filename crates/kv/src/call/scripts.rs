@@ -5,22 +5,27 @@ use bytes::Bytes;
 use super::{Call, Failure, State};
 use crate::{
     acl::User,
-    layout::{SYSTEM, system_key},
+    layout::{CHUNK_BYTES, SYSTEM, system_key},
     store::try_scan,
 };
+
+/// Steps that each scan of system records costs. This covers removed records, which it has to skip.
+const SYSTEM_SCAN_STEPS: u64 = 256;
 
 impl Call<'_, '_> {
     /// Looks up a system record, such as the text of a script by its SHA-1.
     pub(crate) fn system_record(&mut self, kind: u8, name: &[u8]) -> Result<Option<Bytes>, Failure> {
-        self.spend(1)?;
-        Ok(self.reader().get(&system_key(kind, name))?)
+        let record = self.reader().get(&system_key(kind, name))?;
+        self.spend(1 + record.as_ref().map_or(0, |record| record.len() / CHUNK_BYTES) as u64)?;
+        Ok(record)
     }
 
     /// The user whose rights apply to the script. `None`: the script may do everything.
     pub(crate) fn script_user(&mut self) -> Result<Option<User>, Failure> {
         let Some(user) = self.command.user() else { return Ok(None) };
-        self.spend(1)?;
-        Ok(Some(User::load(self.reader(), user)?))
+        let user = User::load(self.reader(), user)?;
+        self.spend(1 + user.rule_count() as u64 / 2)?;
+        Ok(Some(user))
     }
 
     pub(crate) fn system_names(&mut self, kind: u8) -> Result<Vec<Bytes>, Failure> {
@@ -29,7 +34,7 @@ impl Call<'_, '_> {
             names.push(key.slice(2..));
             Ok(())
         })?;
-        self.spend(names.len() as u64)?;
+        self.spend(SYSTEM_SCAN_STEPS + names.len() as u64)?;
         Ok(names)
     }
 

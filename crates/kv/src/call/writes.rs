@@ -101,6 +101,7 @@ impl Call<'_, '_> {
         deadline: Option<ClusterTime>,
     ) -> Result<(), Failure> {
         self.check_limits(key, value.len() as u64)?;
+        self.spend_on_hash(key)?;
         let database = self.command.database();
         let is_over = deadline.is_some_and(|deadline| deadline <= self.now());
         let state = self.log();

@@ -62,6 +62,7 @@ pub(super) fn member_of(key: Bytes, value: Bytes) -> Option<(Bytes, Bytes)> {
     }
     let mut from = Decoder::new(value);
     let tail = from.bytes().ok()?;
-    let other = from.slice(from.remaining()).ok()?;
+    // A slice would keep the long tail in memory.
+    let other = Bytes::copy_from_slice(&from.slice(from.remaining()).ok()?);
     Some(([&key[..LONG_BYTES - DIGEST_BYTES], &tail].concat().into(), other))
 }

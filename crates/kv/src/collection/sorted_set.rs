@@ -147,7 +147,8 @@ impl SortedSet {
     fn members(&self, call: &mut Call, range: Range<u64>) -> Result<Vec<(Bytes, f64)>, Failure> {
         let mut members = Vec::new();
         let count = range.end - range.start;
-        self.visit(call, range.start, Direction::Forward, &mut |_, member, score| {
+        self.visit(call, range.start, Direction::Forward, &mut |call, member, score| {
+            call.spend_on_copy(member.len())?;
             if (members.len() as u64) < count {
                 members.push((member, score));
             }

@@ -147,6 +147,7 @@ impl Stream {
         while from.remaining() > 0 {
             fields.push(from.bytes().map_err(|error| damaged("an entry of a stream", error))?);
         }
+        call.spend_on_elements(fields.len() as u64)?;
         Ok(fields)
     }
 

@@ -180,6 +180,7 @@ impl Tree {
         direction: Direction,
         visit: Visit,
     ) -> Result<(), Failure> {
+        call.spend_on_elements(SEARCH_ELEMENTS)?;
         walk(call, pages, &self.root, &mut skip, direction, visit).map(drop)
     }
 

@@ -301,6 +301,7 @@ fn read_span(
     let writes = operations.iter().filter(|operation| !matches!(operation.action, Action::Get));
     if let Some(end) = writes.map(Operation::end).max() {
         call.check_length(end)?;
+        call.spend((end - start) / CHUNK_BYTES as u64)?;
         text.resize(text.len().max((end - start) as usize), 0);
     }
     Ok((text, start))

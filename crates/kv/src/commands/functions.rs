@@ -242,7 +242,9 @@ fn list(call: &mut Call, options: &[Bytes]) -> Result<Reply, Failure> {
     }
     let (mut pattern, mut found) = (Pattern::new(pattern)?, Vec::new());
     for (name, functions) in libraries(call)? {
-        if !pattern.matches(&name) {
+        let matches = pattern.matches(&name);
+        pattern.spend(call)?;
+        if !matches {
             continue;
         }
         let functions: Result<_, _> =
@@ -258,7 +260,6 @@ fn list(call: &mut Call, options: &[Bytes]) -> Result<Reply, Failure> {
         }
         found.push(Reply::Map(fields));
     }
-    pattern.finish(call)?;
     Ok(Reply::Array(found))
 }
 

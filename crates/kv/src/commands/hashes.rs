@@ -212,10 +212,10 @@ fn hscan(call: &mut Call) -> Result<Reply, Failure> {
     let (cursor, count, mut found) = (scan.cursor, scan.count, Vec::new());
     let next = hash.scan(call, cursor, count, &mut |call, entry| {
         let (field, value) = hash.pair(call, entry)?;
-        if scan.wants(&field) {
+        if scan.wants(call, &field)? {
             found.extend([call.text(field)?, call.text(value)?]);
         }
         Ok(true)
     })?;
-    scan.reply(call, next, found)
+    Ok(Scan::reply(next, found))
 }

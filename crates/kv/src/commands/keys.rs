@@ -170,12 +170,15 @@ fn swapdb(call: &mut Call) -> Result<Reply, Failure> {
     if first == second {
         return Ok(Reply::Ok);
     }
-    let mut keys = BTreeSet::new();
+    let (mut keys, mut bytes, bytes_max) = (BTreeSet::new(), 0, call.reply_bytes_left());
     for database in [first, second] {
         call.scan(database, ScanPosition(0), &mut |_, key, _| {
+            bytes += key.len();
             keys.insert(key);
-            keys.len() <= KEYS_MAX
+            keys.len() <= KEYS_MAX && bytes as u64 <= bytes_max
         })?;
+        call.spend_on_copy(bytes)?;
+        call.check_memory(bytes)?;
     }
     if keys.len() > KEYS_MAX {
         return Err(CommandError::new("ERR not executed: the databases have more than 50,000 keys").into());
@@ -293,8 +296,8 @@ impl<'a> Matches<'a> {
 
     /// Replies with the collected keys. Fails if the pattern took too long, or the reply is too
     /// large.
-    fn reply(self, call: &mut Call) -> Result<Reply, Failure> {
-        self.pattern.finish(call)?;
+    fn reply(mut self, call: &mut Call) -> Result<Reply, Failure> {
+        self.pattern.spend(call)?;
         let replies: Result<Vec<_>, _> = self.keys.into_iter().map(|key| call.text(key)).collect();
         Ok(Reply::Array(replies?))
     }

@@ -360,6 +360,7 @@ fn lpos(call: &mut Call) -> Result<Reply, Failure> {
     let compared_max = if compared_max == 0 { u64::MAX } else { compared_max };
     let max = skipped.saturating_add(wanted);
     let found = positions(call, &list, &call.args()[1], direction, max, compared_max)?;
+    call.reserve(0, found.len().saturating_sub(skipped as usize))?;
     let mut found = found.into_iter().skip(skipped as usize).map(Reply::length);
     Ok(match count {
         None => found.next().unwrap_or(Reply::Nil),

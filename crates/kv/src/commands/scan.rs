@@ -1,5 +1,7 @@
 //! Patterns, and the arguments of `HSCAN`, `SSCAN` and `ZSCAN`.
 
+use std::mem;
+
 use bytes::Bytes;
 
 use crate::{
@@ -45,14 +47,15 @@ impl<'a> Scan<'a> {
     }
 
     /// Whether the pattern matches a member.
-    pub(super) fn wants(&mut self, member: &[u8]) -> bool {
-        !self.pattern.takes_too_long() && self.pattern.matches(member)
+    pub(super) fn wants(&mut self, call: &mut Call, member: &[u8]) -> Result<bool, Failure> {
+        let matches = self.pattern.matches(member);
+        self.pattern.spend(call)?;
+        Ok(matches)
     }
 
     /// Replies with the next cursor and the elements.
-    pub(super) fn reply(self, call: &mut Call, next: u64, found: Vec<Reply>) -> Result<Reply, Failure> {
-        self.pattern.finish(call)?;
-        Ok(Reply::Array(vec![Reply::Bytes(next.to_string().into()), Reply::Array(found)]))
+    pub(super) fn reply(next: u64, found: Vec<Reply>) -> Reply {
+        Reply::Array(vec![Reply::Bytes(next.to_string().into()), Reply::Array(found)])
     }
 }
 
@@ -74,6 +77,8 @@ pub(super) struct Pattern<'a> {
     seen_bytes: u64,
     /// Number of character comparisons, which can be much higher than `seen_bytes`.
     compared: u64,
+    /// Steps that these comparisons have cost so far.
+    spent: u64,
 }
 
 /// Number of character comparisons that any command may make for its pattern. They take less than a
@@ -89,7 +94,7 @@ impl<'a> Pattern<'a> {
         if pattern.is_some_and(|pattern| pattern.len() > PATTERN_BYTES_MAX) {
             return Err(CommandError::new("ERR not executed: a pattern has up to 4,096 bytes"));
         }
-        Ok(Pattern { pattern, seen_bytes: 0, compared: 0 })
+        Ok(Pattern { pattern, seen_bytes: 0, compared: 0, spent: 0 })
     }
 
     pub(super) fn matches(&mut self, text: &[u8]) -> bool {
@@ -107,9 +112,11 @@ impl<'a> Pattern<'a> {
         COMPARED_MIN + COMPARED_PER_BYTE * self.seen_bytes
     }
 
-    /// Counts the character comparisons as work of the command, and fails if there were too many.
-    pub(super) fn finish(self, call: &mut Call) -> Result<(), Failure> {
-        let spent = call.spend(self.compared / COMPARED_PER_STEP);
+    /// Counts new comparisons as work of the command, and fails if there were too many. Call this
+    /// before anything else that can fail.
+    pub(super) fn spend(&mut self, call: &mut Call) -> Result<(), Failure> {
+        let steps = self.compared / COMPARED_PER_STEP;
+        let spent = call.spend(steps - mem::replace(&mut self.spent, steps));
         if self.takes_too_long() {
             return Err(CommandError::new("ERR not executed: the pattern takes too long").into());
         }

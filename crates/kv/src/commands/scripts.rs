@@ -141,7 +141,7 @@ pub(super) fn run(call: &mut Call, text: &[u8], function: Option<&Function>) -> 
     let only_reads = call.spec().has(READONLY) || flags.no_writes();
     let (database, user) = (call.database(), call.script_user()?);
     let reply_bytes_left = call.reply_bytes_left();
-    let mut host = Data { call, only_reads, user, database, failure: None };
+    let mut host = Data { call, only_reads, user, compared: 0, database, failure: None };
     let (result, cost) = INTERPRETER.with_borrow_mut(|interpreter| {
         let result = match function {
             None => interpreter.run(&script, bounds, &mut host),
@@ -149,8 +149,9 @@ pub(super) fn run(call: &mut Call, text: &[u8], function: Option<&Function>) -> 
         };
         (result, interpreter.cost())
     });
-    let failure = host.failure.take();
-    call.spend(cost / COST_PER_STEP)?;
+    let Data { failure, compared, .. } = host;
+    // Comparing a character for the user's rights costs about as much as a step of Lua.
+    call.spend((cost + compared) / COST_PER_STEP)?;
     let reply = match result {
         Ok(value) => reply_of(value),
         // As in Redis, an error doesn't undo the script's earlier writes.
@@ -174,6 +175,8 @@ struct Data<'c, 'a, 's> {
     only_reads: bool,
     /// User whose rights apply to the script.
     user: Option<User>,
+    /// Number of character comparisons with the user's patterns.
+    compared: u64,
     /// Database of the script's next command. `SELECT` changes it.
     database: Database,
     /// Failure of a command that has stopped the script.
@@ -187,7 +190,7 @@ impl Data<'_, '_, '_> {
         find(name).filter(|spec| spec.since <= self.call.level())
     }
 
-    fn parse(&self, words: &[&[u8]]) -> Result<Command, CommandError> {
+    fn parse(&mut self, words: &[&[u8]]) -> Result<Command, CommandError> {
         const NOT_ALLOWED: CommandError =
             CommandError::new("ERR This Redis command is not allowed from script");
         let Some(spec) = self.find(words[0]) else {
@@ -217,8 +220,9 @@ impl Data<'_, '_, '_> {
     }
 
     /// Checks the rights of the script's user.
-    fn check(&self, spec: &Spec, args: &[Bytes]) -> Result<(), CommandError> {
-        let denied = self.user.as_ref().and_then(|user| user.check(spec, args).err());
+    fn check(&mut self, spec: &Spec, args: &[Bytes]) -> Result<(), CommandError> {
+        let denied =
+            self.user.as_ref().and_then(|user| user.check_counting(spec, args, &mut self.compared).err());
         denied.map_or(Ok(()), |denied| Err(CommandError::from(denied.text_for_script())))
     }
 
@@ -269,9 +273,7 @@ impl Host for Data<'_, '_, '_> {
             return is_of_server(words[0]).then_some(self.user.is_none());
         };
         let args = copies(&words[1..]);
-        let is_permitted =
-            |user: &User| spec.check_arity(args.len()).is_ok() && user.check(spec, &args).is_ok();
-        Some(self.user.as_ref().is_none_or(is_permitted))
+        Some(self.user.is_none() || spec.check_arity(args.len()).is_ok() && self.check(spec, &args).is_ok())
     }
 }
 

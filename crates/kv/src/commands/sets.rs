@@ -296,10 +296,10 @@ fn sscan(call: &mut Call) -> Result<Reply, Failure> {
     let (cursor, count, mut found) = (scan.cursor, scan.count, Vec::new());
     let next = set.scan(call, cursor, count, &mut |call, entry| {
         let member = set.member(call, entry)?;
-        if scan.wants(&member) {
+        if scan.wants(call, &member)? {
             found.push(call.text(member)?);
         }
         Ok(true)
     })?;
-    scan.reply(call, next, found)
+    Ok(Scan::reply(next, found))
 }

@@ -332,10 +332,10 @@ fn zscan(call: &mut Call) -> Result<Reply, Failure> {
     let set = SortedSet::open(&collection)?;
     let (cursor, count, mut found) = (scan.cursor, scan.count, Vec::new());
     let next = set.scan(call, cursor, count, &mut |call, member, score| {
-        if scan.wants(&member) {
+        if scan.wants(call, &member)? {
             found.extend([call.text(member)?, call.text(format_double(score).into())?]);
         }
         Ok(true)
     })?;
-    scan.reply(call, next, found)
+    Ok(Scan::reply(next, found))
 }

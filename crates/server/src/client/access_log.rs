@@ -58,6 +58,7 @@ impl AccessLog {
             Denied::Key(key) => ("key", &key[..]),
             Denied::Channel(channel) => ("channel", &channel[..]),
             Denied::SortOption(option) => ("command", option.as_bytes()),
+            Denied::TooLong => ("key", &[][..]),
         };
         let context = if is_queueing { "multi" } else { "toplevel" };
         let user = caller.client.labels().user.clone();

@@ -75,6 +75,10 @@ pub(super) fn add_loaded(call: &mut Call, text: &Bytes) -> Result<(), Failure> {
 }
 
 pub(super) fn flush(call: &mut Call) -> Result<Reply, Failure> {
+    /// Steps for reading the texts of all scripts. The scan also reads texts that were removed in
+    /// the same batch of entries, and their number differs between replicas.
+    const TEXTS_STEPS: u64 = 1 << 16;
+    call.spend(TEXTS_STEPS)?;
     for digest in call.system_names(SCRIPT)? {
         call.put_system_record(SCRIPT, &digest, None);
     }

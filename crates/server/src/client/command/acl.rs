@@ -210,7 +210,7 @@ fn dry_run(words: &[Bytes], caller: &mut Caller, service: &Service) -> Result<Va
         Err(Denied::Channel(channel)) => {
             bulk(format!("This user has no permissions to access the '{}' channel", shown(&channel)))
         }
-        Err(denied @ Denied::SortOption(_)) => bulk(denied.to_string()),
+        Err(denied @ (Denied::SortOption(_) | Denied::TooLong)) => bulk(denied.to_string()),
     })
 }
 
