@@ -17,7 +17,7 @@ use crate::{
     StoreError,
     argv::Options,
     databases::scan_heads,
-    layout::{CHUNK_BYTES, position_of, user_key},
+    layout::{CHUNK_BYTES, ValueId, position_of, user_key},
     mutants::{self, Mutant, planted},
     overlay::Overlay,
     record::{Head, Stored},
@@ -49,6 +49,8 @@ pub struct Call<'a, 's> {
     limits: &'a Limits,
     budget: &'a mut Budget,
     state: State<'a, 's>,
+    /// Collections whose pages the command has changed since it last wrote their head records.
+    unsaved: Vec<ValueId>,
 }
 
 enum State<'a, 's> {
@@ -83,7 +85,7 @@ impl<'a, 's> Call<'a, 's> {
     ) -> Call<'a, 's> {
         let is_program = command.spec().has(RUNS_SCRIPT) || command.spec().has(COMMANDS);
         budget.steps_end = state.steps + if is_program { PROGRAM_STEPS_MAX } else { STEPS_MAX };
-        Call { command, limits, budget, state: State::Log(state) }
+        Call { command, limits, budget, state: State::Log(state), unsaved: Vec::new() }
     }
 
     pub(crate) fn on_view(
@@ -92,7 +94,13 @@ impl<'a, 's> Call<'a, 's> {
         budget: &'a mut Budget,
         view: &'a dyn Reader,
     ) -> Call<'a, 's> {
-        Call { command, limits: &context.limits, budget, state: State::View(view, context) }
+        Call {
+            command,
+            limits: &context.limits,
+            budget,
+            state: State::View(view, context),
+            unsaved: Vec::new(),
+        }
     }
 
     /// Prepares a read of a single key that gets only the key's head record.
@@ -102,7 +110,13 @@ impl<'a, 's> Call<'a, 's> {
         budget: &'a mut Budget,
         record: Option<Bytes>,
     ) -> Call<'a, 's> {
-        Call { command, limits: &context.limits, budget, state: State::Record(Some(record), context) }
+        Call {
+            command,
+            limits: &context.limits,
+            budget,
+            state: State::Record(Some(record), context),
+            unsaved: Vec::new(),
+        }
     }
 
     /// Executes the command. If its function fails, all of its changes are undone.
@@ -112,7 +126,7 @@ impl<'a, 's> Call<'a, 's> {
             State::Log(state) => Some(state.open_savepoint()),
             State::View(..) | State::Record(..) => None,
         };
-        let result = (self.command.spec().function)(&mut self);
+        let result = (self.command.spec().function)(&mut self).and_then(|reply| self.check_saved(reply));
         if let (State::Log(state), Some(savepoint)) = (&mut self.state, savepoint) {
             match &result {
                 Ok(_) => state.close_savepoint(),
@@ -148,7 +162,8 @@ impl<'a, 's> Call<'a, 's> {
             }
             State::Record(record, context) => State::Record(record.take(), context),
         };
-        let reply = Call { command, limits: self.limits, budget: self.budget, state }.run()?;
+        let reply =
+            Call { command, limits: self.limits, budget: self.budget, state, unsaved: Vec::new() }.run()?;
         self.check_steps()?;
         Ok(reply)
     }

@@ -129,6 +129,10 @@ impl CommandError {
     /// The command would read or write too many records in one log entry.
     pub const TOO_MANY_STEPS: CommandError =
         CommandError::new("ERR command changes or reads too much at once; split it");
+    /// The command's function changed pages of a collection, and didn't save the collection.
+    pub const UNSAVED_PAGES: CommandError = CommandError::new(
+        "ERR the command changed nothing, because it would have damaged its key; report this bug in Pontoon",
+    );
     /// The command is about the connection or the server, so no log entry can contain it.
     pub const NOT_ON_DATA: CommandError = CommandError::new("ERR not executed: not a command on data");
 

@@ -55,6 +55,25 @@ fn a_hash_is_a_map() {
     });
 }
 
+/// Entries of half a page once left a page that was too large, which later became the root. The
+/// order of fields depends on their names, so the test tries several.
+#[test]
+fn removing_a_missing_field_changes_no_page() {
+    for number in 0..40 {
+        let mut group = Group::new();
+        let [a, b, c] = [('a', 230), ('b', 250), ('c', 250)]
+            .map(|(letter, len)| format!("{:.<len$}", format!("{letter}{number}")));
+        let [long, medium, short] = [300, 256, 240].map(|len| "v".repeat(len));
+        group.execute(command(&format!("HSET h note{number} {long} {a} {short} {b} {medium}")));
+        group.execute(command(&format!("HSET h {c} {medium}")));
+        group.execute(command(&format!("HDEL h {a}")));
+        let pages = group.pairs(3);
+        assert_eq!(group.execute(command("HDEL h missing")), Reply::Integer(0));
+        assert_eq!(group.pairs(3), pages);
+        assert_eq!(group.execute(command(&format!("HSET h more {long}"))), Reply::Integer(1));
+    }
+}
+
 fn value_of(text: &[u8]) -> Reply {
     Reply::Bytes(Bytes::copy_from_slice(text))
 }

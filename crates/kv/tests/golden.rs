@@ -263,9 +263,9 @@ fn the_pages_of_collections() {
     assert_eq!(
         hashes,
         [
-            "2d416039a7a1bddd34e9c979a2dbaeca",
-            "3a08504e84e21f9c8b86220656cdc78f",
-            "31b972948978ef564df2038706c03777"
+            "665a5c560e4d7ec08d97e09847bd6cdd",
+            "5ff28bce44cf3d2a1a30828b7506e850",
+            "986fca6363b34b79105460238b1d184b"
         ]
     );
 }

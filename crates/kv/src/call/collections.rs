@@ -60,7 +60,7 @@ impl Call<'_, '_> {
     ) -> Result<(), Failure> {
         let Some(old) = &opened.head else { return self.save(opened, collection) };
         let (revision, deadline) = (old.revision, old.deadline);
-        self.discard_unused(&mut collection);
+        self.prepare_save(&mut collection);
         let head = Head { revision, deadline, value: Value::Collection(collection) };
         self.log().put_head(opened.store_key, opened.key, &head);
         self.check_steps()
@@ -100,7 +100,7 @@ impl Call<'_, '_> {
         event: &'static str,
     ) -> Result<(), Failure> {
         self.check_limits(opened.key, 0)?;
-        self.discard_unused(&mut collection);
+        self.prepare_save(&mut collection);
         let state = self.log();
         if collection.may_stay() {
             state.put_value(opened.store_key, opened.key, Value::Collection(collection), deadline);
@@ -113,8 +113,18 @@ impl Call<'_, '_> {
         self.check_steps()
     }
 
-    /// Leaves the pages of a collection to the reaper, if all of them are free.
-    fn discard_unused(&mut self, collection: &mut Collection) {
+    /// Fails if the command has changed pages without their head record, which lists the free pages
+    /// and counts the entries. The failure undoes the command, so the two never disagree.
+    pub(super) fn check_saved(&self, reply: Reply) -> Result<Reply, Failure> {
+        if self.unsaved.is_empty() { Ok(reply) } else { Err(CommandError::UNSAVED_PAGES.into()) }
+    }
+
+    /// Prepares a collection for its head record. Leaves its pages to the reaper, if all of them
+    /// are free.
+    fn prepare_save(&mut self, collection: &mut Collection) {
+        if let Some((id, _)) = collection.pages.owned() {
+            self.unsaved.retain(|unsaved| *unsaved != id);
+        }
         if let Some((id, pages)) = collection.pages.take_unused() {
             self.log().discard_pages(id, pages);
         }
@@ -129,7 +139,8 @@ impl Call<'_, '_> {
                 self.write_until(to, &bytes, head.deadline)
             }
             Value::Collection(collection) => {
-                let copy = self.copy_pages(collection)?;
+                let mut copy = self.copy_pages(collection)?;
+                self.prepare_save(&mut copy);
                 let state = self.log();
                 if let Some(old) = &to.head {
                     state.remove(to.store_key.clone(), old);
@@ -158,6 +169,9 @@ impl Call<'_, '_> {
     }
 
     pub(crate) fn put_page(&mut self, id: ValueId, number: u32, page: Bytes) -> Result<(), Failure> {
+        if !self.unsaved.contains(&id) {
+            self.unsaved.push(id);
+        }
         self.log().put_chunk(id, number, page);
         self.check_steps()
     }
@@ -170,5 +184,36 @@ impl Call<'_, '_> {
 
     pub(crate) fn new_value_id(&mut self) -> ValueId {
         self.log().new_value_id()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        Command, Database, Index, Limits, MemStore,
+        arena::Arena,
+        call::Budget,
+        collection::List,
+        databases::Databases,
+        machine::execute,
+        overlay::Overlay,
+        registry::{FIRST, Spec, WRITE, spec},
+    };
+
+    const FORGETFUL: Spec = spec(0, "forgetful", 2, WRITE, FIRST, |call| {
+        List::new().insert(call, 0, &vec![b'v'; 5_000].into())?;
+        Ok(Reply::Ok)
+    });
+
+    #[test]
+    fn a_command_that_forgets_to_save_pages_is_undone() {
+        let (store, mut arena) = (MemStore::new(), Arena::default());
+        let mut state = Overlay::new(&store, Index(0), Databases::default(), false, &mut arena);
+        state.begin(Index(1), ClusterTime(0));
+        let command = Command::new(&FORGETFUL, Database::FIRST, &["key".into()]).unwrap();
+        let reply = execute(&mut state, &command, &Limits::default(), &mut Budget::new(1 << 20, true));
+        assert_eq!(reply.unwrap(), Reply::Error(CommandError::UNSAVED_PAGES));
+        assert_eq!(state.len(), 0);
     }
 }

@@ -7,8 +7,8 @@ use bytes::{BufMut, Bytes};
 use super::items::{Item, Items, Span};
 use crate::codec::{DecodeError, Decoder, put_bytes, put_varint};
 
-/// Size above which a page is split. A page below a quarter of this size is merged with its right
-/// neighbor, if both together have at most three quarters of it.
+/// Maximum size of a page's items: a larger page is split. A page below a quarter of this size is
+/// merged with its right neighbor, if both together have at most three quarters of it.
 pub(super) const PAGE_BYTES: usize = 1024;
 
 /// First byte of a leaf page. [`super::pages`] defines more kinds of pages.
@@ -105,13 +105,23 @@ impl Page {
         }
     }
 
-    /// Splits a page that is too large, and returns its right part. A new entry at an end of the
-    /// tree gets a page of its own. So repeated pushes at one end leave full pages behind.
-    pub(super) fn split(&mut self, edge: Edge) -> Page {
-        match self {
+    /// Splits a page until all parts fit. The page keeps the first part, and the others are
+    /// returned in order. One split isn't always enough, because an item can fill half of a page.
+    ///
+    /// A new entry at an end of the tree gets a page of its own. So repeated pushes at one end leave
+    /// full pages behind.
+    pub(super) fn split(&mut self, edge: Edge) -> Vec<Page> {
+        if self.bytes() <= PAGE_BYTES {
+            return Vec::new();
+        }
+        let mut right = match self {
             Page::Leaf(entries) => Page::Leaf(split(entries, edge)),
             Page::Inner(children) => Page::Inner(split(children, edge)),
-        }
+        };
+        let (mut parts, last) = (self.split(Edge::Inside), right.split(Edge::Inside));
+        parts.push(right);
+        parts.extend(last);
+        parts
     }
 
     /// Splits a page of any size into pages that are as full as possible.

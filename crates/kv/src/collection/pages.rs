@@ -101,9 +101,10 @@ impl Pages {
         Ok(Child { page: number, len: page.len(), first_key: page.first_key() })
     }
 
-    pub(super) fn store_new(&mut self, call: &mut Call, page: &Page) -> Result<Child, Failure> {
-        let number = self.allocate(call)?;
-        self.store(call, number, page)
+    /// Writes new pages. Returns the references for their parent page.
+    pub(super) fn store_all(&mut self, call: &mut Call, pages: &[Page]) -> Result<Vec<Child>, Failure> {
+        let store = |page| self.allocate(call).and_then(|number| self.store(call, number, page));
+        pages.iter().map(store).collect()
     }
 
     /// Writes the changed page of the child at a position, and updates `children`. Splits, merges
@@ -122,8 +123,8 @@ impl Pages {
             return self.release(call, number);
         }
         if page.bytes() > PAGE_BYTES {
-            let right = page.split(edge);
-            children.insert(at + 1, &self.store_new(call, &right)?);
+            let parts = self.store_all(call, &page.split(edge))?;
+            children.splice(at + 1..at + 1, &parts);
         } else if page.bytes() < PAGE_BYTES / 4 && at + 1 < children.len() {
             let neighbor = children.get(at + 1).page;
             let right = self.load(call, neighbor)?;
@@ -270,6 +271,9 @@ impl<'a> Check<'a> {
     }
 
     fn page(&mut self, page: &Page, in_order: &mut dyn FnMut(&Bytes) -> bool) -> Result<u64, StoreError> {
+        if page.bytes() > PAGE_BYTES {
+            return Err(damaged("a page", "it is too large"));
+        }
         match page {
             Page::Leaf(entries) => {
                 for entry in entries.iter() {

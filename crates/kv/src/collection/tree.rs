@@ -82,9 +82,7 @@ impl Tree {
         let is_sorted = sorts_root || as_given.bytes() > PAGE_BYTES;
         let mut root = Page::Leaf(if is_sorted { Items::new(&in_order) } else { as_given });
         while root.bytes() > PAGE_BYTES {
-            let full = root.into_full_pages();
-            let children: Result<Vec<_>, _> = full.iter().map(|page| pages.store_new(call, page)).collect();
-            root = Page::Inner(Items::new(&children?));
+            root = Page::Inner(Items::new(&pages.store_all(call, &root.into_full_pages())?));
         }
         Ok(Some(Tree { root, sorts_root }))
     }
@@ -247,10 +245,9 @@ impl Tree {
         pages: &mut Pages,
         range: Range<u64>,
     ) -> Result<(), Failure> {
-        let mut root = mem::take(&mut self.root);
-        cut(call, pages, &mut root, range)?;
-        self.root = lower(call, pages, root)?;
-        Ok(())
+        cut(call, pages, &mut self.root, range)?;
+        // Even a removal can enlarge the root: the new first key of a child may be longer.
+        self.fit_root(call, pages, Edge::Inside)
     }
 
     /// Replaces or inserts the entry at this place, or removes it if `new` is `None`. Returns the
@@ -263,20 +260,28 @@ impl Tree {
         mut new: Option<Entry>,
     ) -> Result<Option<Entry>, Failure> {
         call.spend_on_elements(CHANGE_ELEMENTS)?;
+        let (old, edge) = change(call, pages, &mut self.root, at, &mut new, self.sorts_root)?;
+        self.fit_root(call, pages, edge)?;
+        Ok(old)
+    }
+
+    /// Adds or removes levels after a change, until the root fits into a page and has no single
+    /// child. So the next edit finds nothing to mend, and writes no page unless it changes an entry.
+    fn fit_root(&mut self, call: &mut Call, pages: &mut Pages, mut edge: Edge) -> Result<(), Failure> {
         let mut root = mem::take(&mut self.root);
-        let (old, mut edge) = change(call, pages, &mut root, at, &mut new, self.sorts_root)?;
-        if root.bytes() > PAGE_BYTES {
+        while root.bytes() > PAGE_BYTES {
             if let Page::Leaf(entries) = &mut root
                 && !self.sorts_root
             {
                 *entries = Items::new(&sort(entries.iter().collect()));
                 edge = Edge::Inside;
             }
-            let right = root.split(edge);
-            root = Page::Inner(Items::new(&[pages.store_new(call, &root)?, pages.store_new(call, &right)?]));
+            let mut parts = root.split(edge);
+            parts.insert(0, root);
+            root = Page::Inner(Items::new(&pages.store_all(call, &parts)?));
         }
         self.root = lower(call, pages, root)?;
-        Ok(old)
+        Ok(())
     }
 }
 
