@@ -1,19 +1,14 @@
 //! Servers on file systems that run out of space.
 //!
 //! Each server has its own tmpfs, in a private mount namespace. The tests are skipped where the
-//! system doesn't allow that.
+//! system doesn't allow that, unless `CI` is `true`.
 
 mod support;
 
-use std::{
-    env, fs,
-    io::{Write, stderr},
-    path::PathBuf,
-    process::Command,
-    thread,
-};
+use std::{env, fs, path::PathBuf, process::Command, thread};
 
 use nix::sys::statvfs::statvfs;
+use pontoon_watchdog::tools;
 use pontoon_wire::resp::Value;
 use support::{Cluster, Connection, bulk, eventually, tables};
 
@@ -140,9 +135,9 @@ fn run_test_in_namespace() {
         unshare
     };
     let probe = unshare().args(["mount", "-t", "tmpfs", "tmpfs"]).arg(folder.path()).output();
-    if !probe.is_ok_and(|probe| probe.status.success()) {
-        // `eprintln!` would be captured.
-        return stderr().write_all(b"skipped: this user can't mount a tmpfs with `unshare`\n").unwrap();
+    let may_mount = probe.is_ok_and(|probe| probe.status.success());
+    if !tools::has("the right to mount a tmpfs with `unshare`", may_mount) {
+        return;
     }
     let (program, test) = (env::current_exe().unwrap(), thread::current());
     let output = unshare().arg(program).args(["--exact", test.name().unwrap()]).output().unwrap();

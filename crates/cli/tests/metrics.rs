@@ -125,14 +125,16 @@ fn health_checks_tell_what_is_wrong() {
     assert_eq!(page(&cluster, "/livez"), (200, "alive\n".to_string()), "a restart wouldn't help");
 }
 
-/// Skipped if promtool isn't installed.
 #[test]
 fn promtool_accepts_the_metrics() {
+    if !pontoon_watchdog::tools::has_program("promtool") {
+        return;
+    }
     let cluster = Cluster::start(1, &[]);
     cluster.connect(1).call(&["SET", "k", "v"]);
     let (_, text) = get(cluster.admin_port(1), "/metrics");
     let promtool = Command::new("promtool").args(["check", "metrics"]).stdin(Stdio::piped()).spawn();
-    let Ok(mut promtool) = promtool else { return };
+    let mut promtool = promtool.unwrap();
     promtool.stdin.take().unwrap().write_all(text.as_bytes()).unwrap();
     assert!(promtool.wait().unwrap().success(), "see its output above");
 }

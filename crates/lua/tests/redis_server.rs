@@ -8,21 +8,11 @@ use common::{data::Data, files, run, server::Server, show};
 use pontoon_lua::Interpreter;
 use pontoon_mutate::Random;
 
-/// A server for one test. Without one, the test ends and says so.
-#[expect(clippy::print_stdout, reason = "a skipped test says so")]
-fn start() -> Option<Server> {
-    let server = Server::start();
-    if server.is_none() {
-        println!("SKIPPED: redis-server 7.0.15 isn't installed");
-    }
-    server
-}
-
 /// After adding a script, `PONTOON_WRITE_REPLIES=1 cargo test -p pontoon-lua --test redis_server`
 /// writes its reply into the file.
 #[test]
 fn the_recorded_replies_are_those_of_redis() {
-    let Some(mut server) = start() else { return };
+    let Some(mut server) = Server::start() else { return };
     let writes = std::env::var_os("PONTOON_WRITE_REPLIES").is_some();
     for (path, cases) in files() {
         server.request(&[b"FLUSHALL"]);
@@ -45,7 +35,7 @@ fn the_recorded_replies_are_those_of_redis() {
 
 #[test]
 fn random_calls_have_the_same_results() {
-    let Some(mut server) = start() else { return };
+    let Some(mut server) = Server::start() else { return };
     let mut interpreter = Interpreter::new();
     let mut wrong = Vec::new();
     for seed in 0..400 {

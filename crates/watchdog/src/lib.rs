@@ -1,6 +1,9 @@
-//! A time limit for tests that could hang: those with threads, sockets or processes.
+//! Fails tests that would otherwise report nothing: those that hang, and those that lack a tool.
 //!
-//! `cargo test` would wait forever for such a test, so its fixture holds a [`Watchdog`].
+//! A test with threads, sockets or processes could hang. `cargo test` would wait forever, so the
+//! test's fixture holds a [`Watchdog`]. A test that needs another program asks [`tools`] for it.
+
+pub mod tools;
 
 use std::{
     io::{Write, stderr},

@@ -8,6 +8,7 @@ use std::{
 };
 
 use bytes::BytesMut;
+use pontoon_watchdog::tools;
 use pontoon_wire::resp::{ReplyLimits, ReplyParser, encode_request};
 use tempfile::TempDir;
 
@@ -24,15 +25,18 @@ pub(crate) struct RedisServer {
 }
 
 impl RedisServer {
-    /// Starts one. None: it isn't installed.
+    /// Starts one. None: the test is skipped, see [`tools::has_redis_server`].
     pub(crate) fn start() -> Option<RedisServer> {
+        if !tools::has_redis_server() {
+            return None;
+        }
         let (folder, port) = (tempfile::tempdir().unwrap(), free_port());
         let process = Command::new("redis-server")
             .args(["--port", &port.to_string(), "--save", "", "--bind", "127.0.0.1"])
             .current_dir(folder.path())
             .stdout(Stdio::null())
             .spawn()
-            .ok()?;
+            .unwrap();
         let server = RedisServer { process, port, _folder: folder };
         let connect = || TcpStream::connect(("127.0.0.1", port)).ok();
         eventually(connect).expect("redis-server accepts connections");

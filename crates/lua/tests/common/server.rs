@@ -9,10 +9,8 @@ use std::{
 
 use bytes::Bytes;
 use pontoon_lua::{Failure, Value};
+use pontoon_watchdog::tools;
 use tempfile::TempDir;
-
-/// The version that the files of replies come from.
-const VERSION: &str = "7.0.15";
 
 /// A server without a port, and a connection to it.
 pub(crate) struct Server {
@@ -22,10 +20,9 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    /// Starts a server. None: `redis-server` isn't installed in this version.
+    /// Starts a server. None: the test is skipped, see [`tools::has_redis_server`].
     pub(crate) fn start() -> Option<Server> {
-        let version = Command::new("redis-server").arg("--version").output().ok()?;
-        if !String::from_utf8_lossy(&version.stdout).contains(VERSION) {
+        if !tools::has_redis_server() {
             return None;
         }
         let folder = tempfile::tempdir().unwrap();

@@ -1,0 +1,80 @@
+//! Tools that some tests need, besides Rust and a C compiler.
+//!
+//! A test that lacks its tool returns early and says so. With `CI=true`, it fails instead.
+
+use std::{
+    env,
+    io::{Write, stderr},
+    process::Command,
+    thread,
+};
+
+/// The version of Redis whose replies Pontoon gives. Other versions reply differently.
+const REDIS_VERSION: &str = "7.0.15";
+
+/// Whether `redis-server` is installed in the version whose replies Pontoon gives.
+///
+/// # Panics
+///
+/// If it isn't, and `CI` is `true`.
+#[must_use]
+pub fn has_redis_server() -> bool {
+    let is_right = version("redis-server").is_some_and(|text| text.contains(&format!(" v={REDIS_VERSION} ")));
+    has(&format!("redis-server in version {REDIS_VERSION}, as in Debian 12"), is_right)
+}
+
+/// Whether a program is installed, in any version. The program must know `--version`.
+///
+/// # Panics
+///
+/// If it isn't, and `CI` is `true`.
+#[must_use]
+pub fn has_program(program: &str) -> bool {
+    has(program, version(program).is_some())
+}
+
+/// Returns `is_available`. If that is false, reports that the calling test is skipped because it
+/// needs `tool`.
+///
+/// # Panics
+///
+/// If the tool isn't available, and `CI` is `true`.
+#[must_use]
+pub fn has(tool: &str, is_available: bool) -> bool {
+    if !is_available {
+        let is_ci = env::var_os("CI").is_some_and(|value| value == "true");
+        assert!(!is_ci, "this test needs {tool}, and CI=true forbids skipping it");
+        let test = thread::current().name().unwrap_or("a test").to_string();
+        // `eprintln!` would be captured.
+        writeln!(stderr(), "\nSKIPPED: {test} needs {tool}").expect("stderr is open");
+    }
+    is_available
+}
+
+fn version(program: &str) -> Option<String> {
+    let output = Command::new(program).arg("--version").output().ok()?;
+    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missing_tool_is_reported_and_fails_in_ci() {
+        const IS_CHILD: &str = "PONTOON_TEST_LACKS_TOOL";
+        if env::var_os(IS_CHILD).is_some() {
+            return assert!(!has_redis_server());
+        }
+        let run = |ci| {
+            let mut child = Command::new(env::current_exe().expect("a test is a program"));
+            child.args(["--exact", "tools::tests::a_missing_tool_is_reported_and_fails_in_ci"]);
+            child.envs([(IS_CHILD, "1"), ("PATH", "/nowhere"), ("CI", ci)]).output().expect("it starts")
+        };
+        let (elsewhere, in_ci) = (run(""), run("true"));
+        assert!(elsewhere.status.success());
+        assert!(String::from_utf8_lossy(&elsewhere.stderr).contains("needs redis-server"));
+        assert!(!in_ci.status.success());
+        assert!(String::from_utf8_lossy(&in_ci.stdout).contains("CI=true forbids skipping"));
+    }
+}
