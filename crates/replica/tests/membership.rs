@@ -1,10 +1,13 @@
-//! Changes of the membership by a leader, as transcripts. See [`script`] for the lines.
+//! Changes of the members and their addresses, as transcripts. See [`script`] for the lines.
 
 mod script;
 
-use pontoon_kv::{Applied, Machine, MemStore, NodeId};
-use pontoon_replica::Input;
-use script::Script;
+use pontoon_kv::{
+    Addresses, Applied, Block, CallId, Change, ClusterTime, ConfState, Entry, FolderId, Index, Levels,
+    Machine, MemStore, NodeId, Proposal, Term,
+};
+use pontoon_replica::{Input, Message, MessageKind, Role, SnapshotMeta};
+use script::{Script, config, message};
 
 #[test]
 fn a_change_begins_after_the_previous_one_is_applied() {
@@ -16,4 +19,108 @@ fn a_change_begins_after_the_previous_one_is_applied() {
     let mut writes = leader.pass(200);
     writes.retain(|line| line.contains("write"));
     assert_eq!(writes, ["+9 write 0+1"], "several checks find that a member is missing");
+}
+
+fn membership(voters: &[u64], learners: &[u64]) -> ConfState {
+    let nodes = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
+    ConfState { voters: nodes(voters), learners: nodes(learners), ..ConfState::default() }
+}
+
+#[test]
+fn a_change_from_before_a_snapshot_is_not_applied_after_it() {
+    for is_same_batch in [false, true] {
+        let mut follower = Script::follower();
+        follower.applies_nothing = true;
+        follower.commit_membership(1, &membership(&[1, 2, 3], &[4]));
+        let status = follower.replica.status();
+        let newer = membership(&[1, 2, 3], &[5]);
+        let index = Index(status.last.0 + 10);
+        let meta =
+            SnapshotMeta { index, term: status.term, clock: ClusterTime(0), conf_state: newer.clone() };
+        let snapshot = Message { snapshot: Some(meta), ..message(MessageKind::Snapshot, 2, status.term.0) };
+        if is_same_batch {
+            follower.replica.step(Input::SnapshotReceived(snapshot));
+        } else {
+            follower.step(Input::SnapshotReceived(snapshot));
+        }
+        let next_work = follower.machine.next_work();
+        follower.step(Input::Applied { index: status.last, outcomes: Vec::new(), next_work });
+        assert_eq!(*follower.replica.status().membership, newer, "in one batch: {is_same_batch}");
+    }
+}
+
+#[test]
+fn a_last_voter_leads_only_after_its_log_is_durable() {
+    let mut follower = Script::follower_among(config(), 2);
+    follower.disk_hangs = true;
+    follower.commit_membership(1, &membership(&[1], &[]));
+    follower.append(2, 10, 1);
+    let term = follower.replica.status().term.0;
+    follower.step(Input::Message(message(MessageKind::TimeoutNow, 2, term)));
+    pass_in_silence(&mut follower, 100);
+    assert_eq!(follower.replica.status().role, Role::Follower);
+    follower.disk_hangs = false;
+    follower.finish_writes(2);
+    pass_in_silence(&mut follower, 100);
+    assert_eq!(follower.replica.status().role, Role::Leader);
+}
+
+#[test]
+fn a_learner_forgets_a_silent_leader() {
+    let mut learner = Script::follower();
+    learner.commit_membership(1, &membership(&[2, 3], &[1]));
+    assert_eq!(learner.replica.status().leader, Some(NodeId(2)));
+    pass_in_silence(&mut learner, 100);
+    assert_eq!(learner.replica.status().leader, None);
+    learner.heartbeat(2, 5);
+    assert_eq!(learner.replica.status().leader, Some(NodeId(2)));
+}
+
+/// Ticks pass, and n1 gets no messages.
+fn pass_in_silence(script: &mut Script, ticks: u64) {
+    for _ in 0..ticks {
+        script.step(Input::Tick);
+    }
+}
+
+#[test]
+fn a_new_address_replaces_the_announcement_of_an_older_one() {
+    let mut follower = Script::follower();
+    follower.step(Input::Propose(announcement("old")));
+    follower.step(Input::Propose(announcement("new")));
+    assert_eq!(repeated_announcements(&mut follower), [announcement("new")]);
+}
+
+#[test]
+fn an_announcement_ends_when_the_records_agree_with_it() {
+    let mut follower = Script::follower();
+    follower.step(Input::Propose(announcement("new")));
+    assert_eq!(repeated_announcements(&mut follower), [announcement("new")]);
+
+    let founding = Applied::founding((1..=3).map(NodeId));
+    let mut machine = Machine::open(MemStore::new(), founding).expect("an empty state opens");
+    let of_n2 = Proposal::Admin { call: CallId { node: NodeId(2), nonce: 1 }, change: announcement("new") };
+    let entry = Entry { index: Index(2), term: Term(1), data: Block::encode(&[of_n2]), ..Entry::default() };
+    machine.apply(&[entry]).expect("a state in memory can't fail");
+    follower.step(Input::Members(machine.members().clone()));
+    assert_eq!(repeated_announcements(&mut follower), []);
+}
+
+/// The change that says that n3 has moved to this host.
+fn announcement(host: &str) -> Change {
+    let addresses = Addresses { peer: format!("{host}:8001"), client: format!("{host}:7001") };
+    Change::Announce { node: NodeId(3), folder: FolderId(3), addresses, levels: Levels::KNOWN }
+}
+
+/// The announcements for n3 that n1 forwards again while the leader loses all proposals.
+fn repeated_announcements(follower: &mut Script) -> Vec<Change> {
+    follower.lose_forwarded();
+    follower.pass(90);
+    let announced = |proposal| match proposal {
+        Proposal::Admin { change: change @ Change::Announce { node: NodeId(3), .. }, .. } => Some(change),
+        _ => None,
+    };
+    let mut changes: Vec<Change> = follower.lose_forwarded().into_iter().filter_map(announced).collect();
+    changes.dedup();
+    changes
 }

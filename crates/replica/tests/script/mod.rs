@@ -123,7 +123,11 @@ impl Script {
     }
 
     pub fn follower_with(config: Config) -> Script {
-        let mut script = Script::new(config, 3);
+        Script::follower_among(config, 3)
+    }
+
+    pub fn follower_among(config: Config, members: u64) -> Script {
+        let mut script = Script::new(config, members);
         script.heartbeat(LEADER, 5);
         script.commit_forwarded();
         assert!(script.replica.session().is_some(), "the leader has committed its opening");
@@ -220,6 +224,13 @@ impl Script {
         self.append_entries(vec![Entry { index: Index(index), data, ..Entry::default() }], commit)
     }
 
+    /// The leader n2 sends one entry with this membership. It's committed.
+    pub fn commit_membership(&mut self, index: u64, membership: &ConfState) -> Vec<String> {
+        let entry =
+            Entry { index: Index(self.first + index), data: membership.to_payload(), ..Entry::default() };
+        self.append_entries(vec![entry], index)
+    }
+
     fn append_entries(&mut self, mut entries: Vec<Entry>, commit: u64) -> Vec<String> {
         let status = self.replica.status();
         entries.iter_mut().for_each(|entry| entry.term = status.term);
@@ -228,6 +239,13 @@ impl Script {
         let commit = Index(self.first + commit);
         let append = message(MessageKind::Append, LEADER, status.term.0);
         self.step(Input::Message(Message { index: before, log_term, entries, commit, ..append }))
+    }
+
+    /// The leader loses all proposals that n1 has forwarded. Returns them.
+    pub fn lose_forwarded(&mut self) -> Vec<pontoon_kv::Proposal> {
+        let forwarded = self.sent.extract_if(.., |message| message.kind == MessageKind::Propose);
+        let entries = forwarded.flat_map(|message| message.entries);
+        entries.flat_map(|entry| Block::decode(entry.data).expect("n1 forwards valid blocks")).collect()
     }
 
     /// The leader n2 appends and commits all proposals that n1 has forwarded.
@@ -335,7 +353,7 @@ impl Script {
                 let meta = message.snapshot.expect("a snapshot has a position");
                 lines.push(format!("n{} < snapshot {}", message.to.0, self.relative(meta.index.0)));
             }
-            Output::InstallSnapshot(_) => panic!("only the simulator installs snapshots"),
+            Output::InstallSnapshot(_) => lines.push("install a snapshot".to_string()),
             Output::FlushState => {
                 self.replica.step(Input::StateDurable(self.machine.applied().index));
             }
