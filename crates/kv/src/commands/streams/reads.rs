@@ -35,7 +35,7 @@ impl<'a> Request<'a> {
         let mut options = Options::new(args);
         while let Some(option) = options.next() {
             match (&*option, options.len()) {
-                ("block", 1..) => on_progressout(options.value()?)?,
+                ("block", 1..) => check_timeout(options.value()?)?,
                 ("count", 1..) => {
                     let count = u64::try_from(options.integer()?).unwrap_or(0);
                     count_max = if count == 0 { u64::MAX } else { count };
@@ -68,7 +68,7 @@ impl<'a> Request<'a> {
     }
 }
 
-fn on_progressout(text: &[u8]) -> Result<(), CommandError> {
+fn check_timeout(text: &[u8]) -> Result<(), CommandError> {
     match parse_integer(text) {
         None => Err(CommandError::new("ERR timeout is not an integer or out of range")),
         Some(..0) => Err(CommandError::new("ERR timeout is negative")),
