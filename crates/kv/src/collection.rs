@@ -44,6 +44,19 @@ use crate::{
     layout::damaged,
 };
 
+/// Lengths of members and values, in bytes, at which the way of storing them changes. Random tests
+/// draw lengths around these.
+pub const SIZE_THRESHOLDS: [usize; 8] = [
+    member::LONG_BYTES - member::DIGEST_BYTES,
+    member::LONG_BYTES,
+    pages::SHORT_BYTES_MAX,
+    page::PAGE_BYTES / 8,
+    page::PAGE_BYTES / 2,
+    page::PAGE_BYTES,
+    pages::LONG_PAGE_BYTES,
+    crate::layout::CHUNK_BYTES,
+];
+
 /// Type of a collection. Head records contain these numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {

@@ -85,6 +85,7 @@ mod verify;
 
 pub use call::{Call, Failure};
 pub use codec::{DecodeError, Encoding};
+pub use collection::SIZE_THRESHOLDS;
 pub use command::Command;
 pub use feature_level::{FeatureLevel, Levels, UnknownLevel};
 pub use ids::{ClusterTime, Database, FolderId, GroupId, Index, NodeId, Seq, SessionId, Term};

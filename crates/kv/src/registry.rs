@@ -46,7 +46,7 @@
 //! - **Determinism**: the reply and the changes depend only on the state, the arguments, and the
 //!   entry's clock and index. No local clock, no randomness, no iteration over a `HashMap`.
 //! - **Test**: add the command to a transcript in `tests/transcripts/`, in the format of
-//!   `redis-cli`.
+//!   `redis-cli`, and its syntax to `commands.txt` in the crate `swarm`.
 
 mod categories;
 mod key_arguments;

@@ -1,8 +1,9 @@
-//! Collections of many pages against simple models. Each step checks the whole state, too.
+//! Collections of many pages. Each step checks the whole state, too. The crate `swarm` compares
+//! random commands with a model.
 
 mod common;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use common::*;
@@ -12,47 +13,6 @@ fn run(group: &mut Group, words: &[&[u8]]) -> Reply {
     let words: Vec<_> = words.iter().map(|word| Bytes::copy_from_slice(word)).collect();
     let command = Command::parse(Database::default(), &words).unwrap();
     if command.is_read() { group.machine.read(&command).unwrap() } else { group.execute(command) }
-}
-
-/// A member or value: mostly short, sometimes with pages of its own.
-fn text(random: &mut Random, kinds: u64) -> Vec<u8> {
-    let number = random.below(kinds);
-    let mut text = format!("text-{number}").into_bytes();
-    match number % 16 {
-        0 => text.resize(300, b'x'),
-        1 => text.resize(9_000, b'y'),
-        2 => text.resize(100, b'z'),
-        _ => {}
-    }
-    text
-}
-
-#[test]
-fn a_hash_is_a_map() {
-    for_seeds(0..2, |seed| {
-        let (mut random, mut group, mut model) = (Random(seed), Group::new(), BTreeMap::new());
-        // It grows, and shrinks until it's gone.
-        for step in 0..900 {
-            let (field, value) = (text(&mut random, 300), text(&mut random, 1_000));
-            if random.below(900) > step {
-                let added = i64::from(model.insert(field.clone(), value.clone()).is_none());
-                assert_eq!(run(&mut group, &[b"HSET", b"h", &field, &value]), Reply::Integer(added));
-            } else {
-                let removed = i64::from(model.remove(&field).is_some());
-                assert_eq!(run(&mut group, &[b"HDEL", b"h", &field]), Reply::Integer(removed));
-            }
-            let field = text(&mut random, 300);
-            let expected = model.get(&field).map_or(Reply::Nil, |found| value_of(found));
-            assert_eq!(run(&mut group, &[b"HGET", b"h", &field]), expected);
-            assert_eq!(run(&mut group, &[b"HLEN", b"h"]), Reply::Integer(model.len() as i64));
-        }
-        let Reply::Map(pairs) = run(&mut group, &[b"HGETALL", b"h"]) else { panic!("a hash is a map") };
-        assert_eq!(pairs.len(), model.len());
-        for (field, value) in pairs {
-            let Reply::Bytes(field) = field else { panic!("{field:?}") };
-            assert_eq!(value, value_of(&model[&field.to_vec()]));
-        }
-    });
 }
 
 /// Entries of half a page once left a page that was too large, which later became the root. The
@@ -72,93 +32,6 @@ fn removing_a_missing_field_changes_no_page() {
         assert_eq!(group.pairs(3), pages);
         assert_eq!(group.execute(command(&format!("HSET h more {long}"))), Reply::Integer(1));
     }
-}
-
-fn value_of(text: &[u8]) -> Reply {
-    Reply::Bytes(Bytes::copy_from_slice(text))
-}
-
-#[test]
-fn a_list_is_a_sequence() {
-    for_seeds(0..2, |seed| {
-        let (mut random, mut group, mut model) = (Random(seed), Group::new(), Vec::<Vec<u8>>::new());
-        for step in 0..900 {
-            let element = text(&mut random, 1_000);
-            let at = random.below(model.len() as u64 + 1) as usize;
-            match random.below(10) {
-                0..=2 if step < 600 => {
-                    model.push(element.clone());
-                    run(&mut group, &[b"RPUSH", b"l", &element]);
-                }
-                3 | 4 if step < 600 => {
-                    model.insert(0, element.clone());
-                    run(&mut group, &[b"LPUSH", b"l", &element]);
-                }
-                5 if at < model.len() => {
-                    model[at] = element.clone();
-                    run(&mut group, &[b"LSET", b"l", at.to_string().as_bytes(), &element]);
-                }
-                6 if at < model.len() => {
-                    let pivot = model[at].clone();
-                    let first = model.iter().position(|element| *element == pivot).unwrap();
-                    model.insert(first, element.clone());
-                    run(&mut group, &[b"LINSERT", b"l", b"BEFORE", &pivot, &element]);
-                }
-                7 if step % 50 == 0 => {
-                    let end = model.len().saturating_sub(random.below(20) as usize);
-                    let start = random.below(20).min(end as u64) as usize;
-                    model = model[start..end].to_vec();
-                    let last = end as i64 - 1;
-                    let last = if last < 0 { -1000 } else { last };
-                    run(
-                        &mut group,
-                        &[b"LTRIM", b"l", start.to_string().as_bytes(), last.to_string().as_bytes()],
-                    );
-                }
-                8 => {
-                    let expected = model.pop().map_or(Reply::Nil, |element| value_of(&element));
-                    assert_eq!(run(&mut group, &[b"RPOP", b"l"]), expected);
-                }
-                _ => {
-                    let expected = if model.is_empty() { Reply::Nil } else { value_of(&model.remove(0)) };
-                    assert_eq!(run(&mut group, &[b"LPOP", b"l"]), expected);
-                }
-            }
-            let all = Reply::Array(model.iter().map(|element| value_of(element)).collect());
-            assert_eq!(run(&mut group, &[b"LRANGE", b"l", b"0", b"-1"]), all, "step {step}");
-        }
-    });
-}
-
-#[test]
-fn a_sorted_set_is_in_order() {
-    for_seeds(0..2, |seed| {
-        let (mut random, mut group) = (Random(seed), Group::new());
-        let mut scores = BTreeMap::<Vec<u8>, i64>::new();
-        for step in 0..900 {
-            let member = text(&mut random, 300);
-            let score = random.below(40) as i64 - 20;
-            if random.below(900) > step {
-                let added = i64::from(scores.insert(member.clone(), score).is_none());
-                let reply = run(&mut group, &[b"ZADD", b"z", score.to_string().as_bytes(), &member]);
-                assert_eq!(reply, Reply::Integer(added));
-            } else {
-                let removed = i64::from(scores.remove(&member).is_some());
-                assert_eq!(run(&mut group, &[b"ZREM", b"z", &member]), Reply::Integer(removed));
-            }
-            let order: BTreeSet<_> = scores.iter().map(|(member, score)| (*score, member.clone())).collect();
-            let member = text(&mut random, 300);
-            let rank = order.iter().position(|(_, found)| *found == member);
-            let expected = rank.map_or(Reply::Nil, |rank| Reply::Integer(rank as i64));
-            assert_eq!(run(&mut group, &[b"ZRANK", b"z", &member]), expected);
-            if step % 20 == 0 {
-                let all = Reply::Array(order.iter().map(|(_, member)| value_of(member)).collect());
-                assert_eq!(run(&mut group, &[b"ZRANGE", b"z", b"0", b"-1"]), all, "step {step}");
-            }
-            let count = order.iter().filter(|(score, _)| (-5..7).contains(score)).count();
-            assert_eq!(run(&mut group, &[b"ZCOUNT", b"z", b"-5", b"(7"]), Reply::Integer(count as i64));
-        }
-    });
 }
 
 #[test]

@@ -1,8 +1,9 @@
-//! Streams of many pages against a simple model. Each step checks the whole state, too.
+//! Streams of many pages. Each step checks the whole state, too. The crate `swarm` compares random
+//! commands with a model.
 
 mod common;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use common::*;
@@ -30,119 +31,6 @@ fn first_elements(reply: Reply) -> Vec<String> {
 
 fn text(bytes: &Bytes) -> String {
     String::from_utf8(bytes.to_vec()).unwrap()
-}
-
-/// Entries by the first part of their ids, and the deliveries of one group: consumer and count.
-#[derive(Default)]
-struct Model {
-    entries: BTreeMap<u64, usize>,
-    pending: BTreeMap<u64, (u64, u64)>,
-    last_id: u64,
-    last_read: u64,
-}
-
-impl Model {
-    fn ids<'a>(ids: impl IntoIterator<Item = &'a u64>) -> Vec<String> {
-        ids.into_iter().map(|id| format!("{id}-0")).collect()
-    }
-
-    /// One random change, with the same effect on the model and on the stream.
-    fn step(&mut self, random: &mut Random, group: &mut Group) {
-        let consumer = random.below(3);
-        let id = 1 + random.below(self.last_id + 1);
-        match random.below(12) {
-            0..=4 => {
-                self.last_id += 1 + random.below(3);
-                let len = [3, 3, 40, 300, 5_000][random.below(5) as usize];
-                self.entries.insert(self.last_id, len);
-                run(group, &format!("XADD s {} f {}", self.last_id, "x".repeat(len)));
-            }
-            5 => {
-                let removed = self.entries.remove(&id).is_some();
-                assert_eq!(run(group, &format!("XDEL s {id}")), Reply::Integer(removed.into()));
-            }
-            6 if random.one_in(4) => {
-                let left = random.below(self.entries.len() as u64 + 1) as usize;
-                let removed = self.entries.len() - left;
-                let first = self.entries.keys().nth(removed).copied().unwrap_or(u64::MAX);
-                self.entries = self.entries.split_off(&first);
-                assert_eq!(number(run(group, &format!("XTRIM s MAXLEN {left}"))), removed as u64);
-            }
-            7 | 8 => {
-                let count = 1 + random.below(30) as usize;
-                let new: Vec<u64> =
-                    self.entries.range(self.last_read + 1..).take(count).map(|(id, _)| *id).collect();
-                let reply = run(group, &format!("XREADGROUP GROUP g c{consumer} COUNT {count} STREAMS s >"));
-                let found = match reply {
-                    Reply::Streams(mut streams) => first_elements(streams.remove(0).1),
-                    reply => {
-                        assert_eq!(reply, Reply::NullArray);
-                        Vec::new()
-                    }
-                };
-                assert_eq!(found, Model::ids(&new));
-                self.last_read = new.last().copied().unwrap_or(self.last_read);
-                self.pending.extend(new.into_iter().map(|id| (id, (consumer, 1))));
-            }
-            9 => {
-                let acknowledged = self.pending.remove(&id).is_some();
-                assert_eq!(run(group, &format!("XACK s g {id}")), Reply::Integer(acknowledged.into()));
-            }
-            10 => {
-                run(group, &format!("XCLAIM s g c{consumer} 0 {id}"));
-                if let Some((_, deliveries)) = self.pending.remove(&id)
-                    && self.entries.contains_key(&id)
-                {
-                    self.pending.insert(id, (consumer, deliveries + 1));
-                }
-            }
-            11 if random.one_in(10) => {
-                let count = self.pending.len();
-                self.pending.retain(|_, (owner, _)| *owner != consumer);
-                let removed = run(group, &format!("XGROUP DELCONSUMER s g c{consumer}"));
-                assert_eq!(number(removed), (count - self.pending.len()) as u64);
-            }
-            _ => {
-                self.last_read = id;
-                run(group, &format!("XGROUP SETID s g {id}"));
-            }
-        }
-    }
-
-    fn check(&self, random: &mut Random, group: &mut Group) {
-        assert_eq!(first_elements(run(group, "XRANGE s - +")), Model::ids(self.entries.keys()));
-        let Reply::Array(found) = run(group, "XPENDING s g - + 100000") else { panic!("no array") };
-        let expected = self.pending.iter().map(|(id, (consumer, deliveries))| {
-            let (id, consumer) = (value(format!("{id}-0")), value(format!("c{consumer}")));
-            Reply::Array(vec![id, consumer, Reply::Integer(0), Reply::Integer(*deliveries as i64)])
-        });
-        assert_eq!(found, expected.collect::<Vec<_>>());
-        let consumer = random.below(3);
-        let own = self.pending.iter().filter(|(_, (owner, _))| *owner == consumer).map(|(id, _)| id);
-        let found = first_elements(run(group, &format!("XPENDING s g - + 100000 c{consumer}")));
-        assert_eq!(found, Model::ids(own));
-    }
-}
-
-#[test]
-fn a_stream_is_a_map_with_deliveries() {
-    for_seeds(0..3, |seed| {
-        let (mut random, mut group, mut model) = (Random(seed), Group::new(), Model::default());
-        run(&mut group, "XGROUP CREATE s g 0 MKSTREAM");
-        for step in 0..900 {
-            model.step(&mut random, &mut group);
-            if step % 10 == 0 {
-                model.check(&mut random, &mut group);
-            }
-        }
-        assert!(group.pairs(3).len() > 10, "the stream has pages");
-        assert_eq!(run(&mut group, "XGROUP DESTROY s g"), Reply::Integer(1));
-        run(&mut group, "XTRIM s MAXLEN 0");
-        group.pass(1_000);
-        (0..10).for_each(|_| drop(group.apply(&[])));
-        assert_eq!(group.pairs(3), []);
-        assert_eq!(number(run(&mut group, "EXISTS s")), 1);
-    });
 }
 
 /// Names of any length and many groups have numbers of their own.

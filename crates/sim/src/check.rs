@@ -31,7 +31,7 @@ use crate::{
 pub use bounded_memory::{Leftovers, check_sessions};
 pub use exactly_once::check_exactly_once;
 pub(crate) use job_delivery::{JobDelivery, Queue};
-pub use time_to_live::on_progress_to_live;
+pub use time_to_live::check_time_to_live;
 
 /// A property that a run has violated.
 #[derive(Debug, Clone, PartialEq, Eq)]

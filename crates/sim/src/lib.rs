@@ -20,7 +20,6 @@ pub use pontoon_linearizability as linearizability;
 #[cfg(feature = "mutants")]
 pub mod mutants;
 pub mod processes;
-pub mod rng;
 pub mod scenario;
 pub mod scripts;
 pub mod settle;

@@ -28,13 +28,14 @@ use std::{
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
+use pontoon_swarm::Rng;
+
 use self::{clients::Clients, links::Links, process::Process, proxy::Proxy};
 use crate::{
     check::Violation,
     cluster::{Cluster, await_leader},
     counts::Counts,
     lab::{Feature, LOG_BYTES_MAX, Row},
-    rng::Rng,
 };
 
 /// Time limit of a lab test, from the start of its cluster to its last check, as in the original

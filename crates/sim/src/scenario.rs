@@ -2,12 +2,12 @@
 
 use clap::ValueEnum;
 use pontoon_replica::Config;
+use pontoon_swarm::Rng;
 
 use crate::{
     check::{Violation, check_sessions},
     cluster::{Cluster, outcome},
     counts::Counts,
-    rng::Rng,
     settle::settle,
     time::{MS, SECOND},
     trace::Trace,
@@ -27,6 +27,8 @@ pub struct Scenario {
     pub setup: Setup,
     pub clerks: usize,
     pub plain_clients: usize,
+    /// Whether one more client sends random commands of all types.
+    pub swarm: bool,
     pub workload: Workload,
     pub faults: FaultPlan,
     pub faults_for_us: u64,
@@ -89,7 +91,8 @@ impl Scenario {
         let faults_for_us = rng.within((3 * SECOND, 15 * SECOND));
         setup.idioms.queues = *rng.pick(&[0, 0, 10, 30]);
         setup.config.member_check_ticks = *rng.pick(&[4, 10, 40]);
-        Scenario { setup, clerks, plain_clients, workload, faults, faults_for_us }
+        let swarm = rng.chance(0.5);
+        Scenario { setup, clerks, plain_clients, swarm, workload, faults, faults_for_us }
     }
 
     pub fn run(&self, trace: Trace) -> Report {
@@ -108,6 +111,9 @@ impl Scenario {
         for _ in 0..self.plain_clients {
             world.add_plain_client(Some(self.workload.clone()), &servers);
         }
+        if self.swarm {
+            world.add_swarm_client(&self.workload);
+        }
         world.run_for(SECOND)?;
         world.inject(self.faults.clone());
         world.run_for(self.faults_for_us)?;
@@ -125,7 +131,8 @@ impl Scenario {
         // Sessions expire when an entry is applied.
         outcome(world, sound[0], "SET last yes")?;
         world.come_to_rest(&sound)?;
-        sound.iter().try_for_each(|server| check_sessions(world.sessions(*server), sound.len() + self.clerks))
+        let sessions = sound.len() + self.clerks + usize::from(self.swarm);
+        sound.iter().try_for_each(|server| check_sessions(world.sessions(*server), sessions))
     }
 }
 

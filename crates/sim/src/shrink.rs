@@ -41,6 +41,9 @@ fn smaller(scenario: &Scenario) -> Vec<Scenario> {
         add(&|next| next.plain_clients /= 2);
         add(&|next| next.plain_clients -= 1);
     }
+    if scenario.swarm {
+        add(&|next| next.swarm = false);
+    }
     if scenario.faults_for_us > SECOND {
         add(&|next| next.faults_for_us /= 2);
     }

@@ -1,8 +1,9 @@
 //! Requests that a client sends on its own.
 
 use bytes::Bytes;
+use pontoon_swarm::Rng;
 
-use crate::{cluster::ClientId, linearizability::Action, rng::Rng};
+use crate::{cluster::ClientId, linearizability::Action};
 
 /// A client's mix of requests. Keys are named `<prefix><number>`.
 #[derive(Debug, Clone)]

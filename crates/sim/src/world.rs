@@ -29,6 +29,7 @@ mod node;
 mod outputs;
 mod queues;
 mod routes;
+mod swarm;
 mod transfers;
 
 use std::{
@@ -39,6 +40,7 @@ use std::{
 use bytes::Bytes;
 use pontoon_kv::{FolderId, GroupId, Index, MemStore, Members, NodeId, Reader};
 use pontoon_replica::{Answer, Config, Status};
+use pontoon_swarm::Rng;
 
 use self::{
     clients::SimClient,
@@ -64,7 +66,6 @@ use crate::{
     cluster::{Cluster, Server},
     counts::Counts,
     history::{History, Op},
-    rng::Rng,
     time::MS,
     trace::{Trace, trace},
 };

@@ -8,14 +8,12 @@ use std::{
 };
 
 use bytes::BytesMut;
+use pontoon_swarm::Words;
 use pontoon_watchdog::tools;
 use pontoon_wire::resp::{ReplyLimits, ReplyParser, encode_request};
 use tempfile::TempDir;
 
-use crate::{
-    sequence::Request,
-    support::{eventually, free_port},
-};
+use crate::support::{eventually, free_port};
 
 /// A `redis-server` with an empty folder. Dropping it ends the process.
 pub(crate) struct RedisServer {
@@ -83,7 +81,7 @@ impl Session {
     }
 
     /// Sends all requests at once, and returns the bytes of each reply.
-    pub(crate) fn replies(&mut self, requests: &[Request]) -> Vec<Vec<u8>> {
+    pub(crate) fn replies(&mut self, requests: &[Words]) -> Vec<Vec<u8>> {
         let mut output = BytesMut::new();
         requests.iter().for_each(|request| encode_request(request, &mut output));
         self.socket.write_all(&output).unwrap();

@@ -3,45 +3,46 @@
 
 use std::fmt::Write;
 
-use crate::{
-    grammar::{Random, Syntax},
-    sequence::{Request, UNORDERED, takes_id_from_clock},
-};
+use pontoon_swarm::{Generator, Rng, Words};
+
+use crate::sequence::{is_comparable, is_one_of, is_unordered};
 
 /// Commands that scripts don't execute, besides those with replies in any order: they are about the
-/// connection, reply times or fields, or have subcommands, which Redis checks earlier there.
-const NOT_IN_SCRIPTS: [&str; 20] = [
+/// connection, reply times, or have subcommands, which Redis checks earlier there. Redis counts
+/// `PFCOUNT` as a write there.
+const NOT_IN_SCRIPTS: [&str; 15] = [
     "PING", "ECHO", "SELECT", "MULTI", "EXEC", "DISCARD", "WATCH", "UNWATCH", "TTL", "PTTL", "SCRIPT",
-    "HGETALL", "HKEYS", "HVALS", "HSCAN", "ZSCAN", "PFCOUNT", "XPENDING", "XINFO", "XGROUP",
+    "XPENDING", "XINFO", "XGROUP", "PFCOUNT",
 ];
+/// Lua can't compile a call with more arguments.
+const ARGUMENTS_MAX: usize = 200;
 
 /// An `EVAL` of a random script with one key and one argument.
-pub(crate) fn eval(random: &mut Random, commands: &[Syntax]) -> Request {
+pub(crate) fn eval(generator: &mut Generator) -> Words {
     let mut script = String::new();
-    if random.below(4) == 0 {
+    if generator.rng.chance(0.25) {
         script.push_str("redis.setresp(3) ");
     }
-    let calls = random.below(4);
+    let calls = generator.rng.below(4);
     for number in 1..=calls {
-        let call = random.pick(&["call", "call", "pcall"]);
-        write!(script, "local r{number} = redis.{call}({}) ", arguments(random, commands)).unwrap();
+        let call = generator.rng.pick(&["call", "call", "pcall"]);
+        write!(script, "local r{number} = redis.{call}({}) ", arguments(generator)).unwrap();
     }
-    write!(script, "return {}", value(random, calls, 0)).unwrap();
-    let name = *random.pick(&["EVAL", "EVAL", "EVAL", "EVAL_RO"]);
-    [name, &script, "1", "a", "hello"].iter().map(|word| word.as_bytes().to_vec()).collect()
+    write!(script, "return {}", value(&mut generator.rng, calls, 0)).unwrap();
+    let name = *generator.rng.pick(&["EVAL", "EVAL", "EVAL", "EVAL_RO"]);
+    vec![name.into(), script.into(), "1".into(), "a".into(), "hello".into()]
 }
 
 /// A random command as the arguments of a call.
-fn arguments(random: &mut Random, commands: &[Syntax]) -> String {
+fn arguments(generator: &mut Generator) -> String {
     loop {
-        let request = random.pick(commands).request(random);
-        let mut left_out = NOT_IN_SCRIPTS.iter().chain(&UNORDERED);
-        let is_left_out = left_out.any(|name| request[0].eq_ignore_ascii_case(name.as_bytes()));
-        if is_left_out || takes_id_from_clock(&request) {
-            continue;
+        let request = generator.command();
+        let is_left_out = is_one_of(&request, &NOT_IN_SCRIPTS) || is_unordered(&request);
+        // If a command that waits has another mistake, too, the servers may name different ones.
+        let waits = request.iter().any(|word| word.eq_ignore_ascii_case(b"BLOCK"));
+        if !is_left_out && !waits && is_comparable(&request) && request.len() <= ARGUMENTS_MAX {
+            return request.iter().map(|argument| literal(argument)).collect::<Vec<_>>().join(", ");
         }
-        let literals: Vec<String> = request.iter().map(|argument| literal(argument)).collect();
-        return literals.join(", ");
     }
 }
 
@@ -57,7 +58,7 @@ fn literal(bytes: &[u8]) -> String {
 }
 
 /// An expression. `r1` up to `r{calls}` are the results of calls.
-fn value(random: &mut Random, calls: usize, depth: usize) -> String {
+fn value(random: &mut Rng, calls: u64, depth: usize) -> String {
     const VALUES: [&str; 34] = [
         "nil",
         "true",

@@ -2,62 +2,84 @@
 
 use std::fmt::Write;
 
-/// A request's arguments, its name first.
-pub(crate) type Request = Vec<Vec<u8>>;
+use pontoon_swarm::Words;
 
 /// Commands that reply keys in any order: the lines of their replies are sorted before comparison.
-pub(crate) const UNORDERED: [&str; 9] =
+const UNORDERED: [&str; 9] =
     ["KEYS", "SCAN", "SMEMBERS", "SINTER", "SUNION", "SDIFF", "SSCAN", "HRANDFIELD", "ZRANDMEMBER"];
+/// Commands whose replies have an order only while the hash or sorted set is small.
+const ORDERED_IF_SMALL: [&str; 5] = ["HGETALL", "HKEYS", "HVALS", "HSCAN", "ZSCAN"];
 /// Commands that reply a remaining time: it may differ by the time that the sequence takes.
 const REMAINING: [&str; 2] = ["TTL", "PTTL"];
 /// Commands that reply when entries of a stream were delivered: these numbers aren't compared.
 const DELIVERIES: [&str; 2] = ["XPENDING", "XINFO"];
 
-/// Whether the request adds an entry with an id from the server's clock.
-pub(crate) fn takes_id_from_clock(request: &Request) -> bool {
-    request[0].eq_ignore_ascii_case(b"XADD") && request.iter().any(|argument| argument == b"*")
+pub(crate) fn is_one_of(request: &Words, names: &[&str]) -> bool {
+    names.iter().any(|name| request[0].eq_ignore_ascii_case(name.as_bytes()))
 }
 
-/// Whether the request goes on from a cursor that no reply contained. Redis returns any keys then.
-pub(crate) fn makes_up_cursor(request: &Request) -> bool {
-    let is_made_up = |cursor: &[u8]| {
-        cursor != b"0" && str::from_utf8(cursor).is_ok_and(|text| text.parse::<i64>().is_ok())
-    };
-    request[0].eq_ignore_ascii_case(b"SCAN") && request.get(1).is_some_and(|cursor| is_made_up(cursor))
+/// Whether the parts of the reply may come in any order.
+pub(crate) fn is_unordered(request: &Words) -> bool {
+    is_one_of(request, &UNORDERED) || is_one_of(request, &ORDERED_IF_SMALL)
 }
 
-pub(crate) fn are_alike(requests: &[Request], redis: &[Vec<u8>], pontoon: &[Vec<u8>]) -> bool {
+/// Whether two correct servers give the same reply. A wrong argument can turn any request into one
+/// for which they needn't.
+pub(crate) fn is_comparable(request: &Words) -> bool {
+    let has = |word: &str| request.iter().any(|argument| argument.eq_ignore_ascii_case(word.as_bytes()));
+    match () {
+        // The id comes from the server's clock.
+        () if is_one_of(request, &["XADD"]) => !has("*"),
+        // A scan that doesn't cover everything returns any part.
+        () if is_one_of(request, &["SCAN"]) => has("100000") && request[1] == "0",
+        () if is_one_of(request, &["HSCAN", "SSCAN", "ZSCAN"]) => has("100000") && request[2] == "0",
+        () if is_one_of(request, &["HRANDFIELD", "ZRANDMEMBER"]) => has("100000"),
+        // With a single key, Redis keeps the estimate in the value.
+        () if is_one_of(request, &["PFCOUNT"]) => request.len() != 2,
+        () => true,
+    }
+}
+
+/// Compares the replies. `is_tiny` says that all collections have a few short members.
+pub(crate) fn are_alike(requests: &[Words], redis: &[Vec<u8>], pontoon: &[Vec<u8>], is_tiny: bool) -> bool {
     let replies = requests.iter().zip(redis.iter().zip(pontoon));
-    replies.take_while(|(request, (redis, pontoon))| !is_unnoticed_change(request, redis, pontoon)).all(|(request, (redis, pontoon))| {
-        let name = String::from_utf8_lossy(&request[0]).to_uppercase();
-        if redis == pontoon {
-            true
-        } else if UNORDERED.contains(&name.as_str()) {
-            sorted_lines(redis) == sorted_lines(pontoon)
-        } else if DELIVERIES.contains(&name.as_str()) {
-            without_times(redis) == without_times(pontoon)
-        } else if REMAINING.contains(&name.as_str()) {
-            let tolerance = if name == "TTL" { 2 } else { 2_000 };
-            matches!((integer(redis), integer(pontoon)), (Some(a), Some(b)) if a.abs_diff(b) <= tolerance && a.min(b) > 0)
-        } else {
-            false
+    let mut replies =
+        replies.take_while(|(request, (redis, pontoon))| !is_documented_difference(request, redis, pontoon));
+    replies.all(|(request, (redis, pontoon))| match () {
+        () if redis == pontoon => true,
+        // For a small sorted set, Redis prints large scores without an exponent.
+        () if is_one_of(request, &["ZSCAN"]) && String::from_utf8_lossy(pontoon).contains("e+") => true,
+        () if is_tiny && is_one_of(request, &ORDERED_IF_SMALL) => false,
+        () if is_unordered(request) => sorted_lines(redis) == sorted_lines(pontoon),
+        () if is_one_of(request, &DELIVERIES) => without_times(redis) == without_times(pontoon),
+        () if is_one_of(request, &REMAINING) => {
+            let tolerance = if is_one_of(request, &["TTL"]) { 2 } else { 2_000 };
+            let times = integer(redis).zip(integer(pontoon));
+            times.is_some_and(|(one, other)| one.abs_diff(other) <= tolerance && one.min(other) > 0)
         }
+        () => false,
     })
 }
 
-/// Whether only Redis aborts a transaction. Pontoon doesn't notice that a missing key was created
-/// and removed again after `WATCH`. The replies after that can't be compared.
-fn is_unnoticed_change(request: &Request, redis: &[u8], pontoon: &[u8]) -> bool {
+/// Whether the replies differ as `docs/commands.md` says. The replies after that can't be compared.
+fn is_documented_difference(request: &Words, redis: &[u8], pontoon: &[u8]) -> bool {
     let is_null = |reply: &[u8]| matches!(reply, b"*-1\r\n" | b"_\r\n");
-    request[0].eq_ignore_ascii_case(b"EXEC") && is_null(redis) && !is_null(pontoon)
+    // Pontoon doesn't notice that a missing key was created and removed again after `WATCH`.
+    let only_redis_aborts = is_one_of(request, &["EXEC"]) && is_null(redis) && !is_null(pontoon);
+    only_redis_aborts || String::from_utf8_lossy(pontoon).contains("too long for LCS")
 }
 
-/// Leaves out the times in the reply: a number in front of another one, or behind a name.
+/// Leaves out the times in the reply: a number in front of another one, or behind a name. Also leaves
+/// out the size of Redis's own data structure.
 fn without_times(reply: &[u8]) -> Vec<&[u8]> {
     let lines: Vec<&[u8]> = reply.split(|byte| *byte == b'\n').collect();
     let is_number = |at: usize| lines.get(at).is_some_and(|line| line.starts_with(b":"));
     let is_time = |at: &usize| {
-        let is_named = *at > 0 && matches!(lines[at - 1], b"idle\r" | b"seen-time\r");
+        let is_named = *at > 0
+            && matches!(
+                lines[at - 1],
+                b"idle\r" | b"seen-time\r" | b"radix-tree-keys\r" | b"radix-tree-nodes\r"
+            );
         is_number(*at) && (is_named || is_number(at + 1))
     };
     (0..lines.len()).filter(|at| !is_time(at)).map(|at| lines[at]).collect()
@@ -74,7 +96,7 @@ fn integer(reply: &[u8]) -> Option<i64> {
 }
 
 /// Leaves out requests and arguments as long as `differs` still holds.
-pub(crate) fn shrink(mut requests: Vec<Request>, differs: impl Fn(&[Request]) -> bool) -> Vec<Request> {
+pub(crate) fn shrink(mut requests: Vec<Words>, differs: impl Fn(&[Words]) -> bool) -> Vec<Words> {
     let mut size = requests.len();
     while size > 0 {
         let mut at = 0;
@@ -102,7 +124,7 @@ pub(crate) fn shrink(mut requests: Vec<Request>, differs: impl Fn(&[Request]) ->
 }
 
 /// The requests with the replies of both servers; once where they are the same.
-pub(crate) fn transcript(requests: &[Request], redis: &[Vec<u8>], pontoon: &[Vec<u8>]) -> String {
+pub(crate) fn transcript(requests: &[Words], redis: &[Vec<u8>], pontoon: &[Vec<u8>]) -> String {
     let mut text = String::new();
     for (request, (redis, pontoon)) in requests.iter().zip(redis.iter().zip(pontoon)) {
         let arguments: Vec<String> =

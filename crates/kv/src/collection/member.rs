@@ -15,8 +15,8 @@ use crate::{
 
 /// Length in bytes from which a member counts as long. The key of a long member has exactly this
 /// length, without its prefix.
-const LONG_BYTES: usize = 256;
-const DIGEST_BYTES: usize = 32;
+pub(super) const LONG_BYTES: usize = 256;
+pub(super) const DIGEST_BYTES: usize = 32;
 
 /// Whether a key contains the whole member, and not the hash of a tail. `key` is without its
 /// prefix.

@@ -15,9 +15,9 @@ use crate::{
 };
 
 /// Maximum length of a value in a leaf. Longer values are stored in pages of their own.
-const SHORT_BYTES_MAX: usize = 256;
+pub(super) const SHORT_BYTES_MAX: usize = 256;
 /// Maximum number of a long value's bytes in one page.
-const LONG_PAGE_BYTES: usize = 4090;
+pub(super) const LONG_PAGE_BYTES: usize = 4090;
 
 /// First byte of a page with a part of a long value. [`super::page`] defines more kinds of pages.
 const LONG: u8 = 3;

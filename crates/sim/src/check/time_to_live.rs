@@ -7,7 +7,7 @@ use super::{Violation, ensure};
 use crate::world::LOCK_MS_MAX;
 
 /// Checks the reply to a transaction of `GET` and `PTTL`. Ignores other replies.
-pub fn on_progress_to_live(reply: &Reply) -> Result<(), Violation> {
+pub fn check_time_to_live(reply: &Reply) -> Result<(), Violation> {
     let Reply::Array(replies) = reply else { return Ok(()) };
     let [value @ (Reply::Nil | Reply::Bytes(_)), Reply::Integer(ttl_ms)] = &replies[..] else {
         return Ok(());

@@ -12,6 +12,7 @@ use pontoon_clerk::{
 };
 use pontoon_kv::{CommandError, Refusal, Reply, Seq, SessionId};
 use pontoon_replica::{Answer, NotExecuted, Request};
+use pontoon_swarm::Rng;
 use pontoon_wire::resp::Value;
 
 use super::{Attempt, Client, Effect};
@@ -19,7 +20,6 @@ use crate::{
     cluster::Server,
     command::parse,
     history::{Op, Outcome},
-    rng::Rng,
 };
 
 /// Number of addresses that a clerk gets. A cluster must not have more servers, or the clerk might
@@ -200,15 +200,26 @@ fn value_of(reply: Reply) -> Value {
         Reply::NullArray => Value::NullArray,
         Reply::Integer(number) => Value::Integer(number),
         Reply::Bytes(bytes) => Value::Bulk(bytes),
-        Reply::Array(replies) => Value::Array(replies.into_iter().map(value_of).collect()),
+        Reply::Array(replies) | Reply::Set(replies) => {
+            Value::Array(replies.into_iter().map(value_of).collect())
+        }
         Reply::Streams(streams) => {
             let pair = |(key, entries)| Value::Array(vec![value_of(key), value_of(entries)]);
             Value::Array(streams.into_iter().map(pair).collect())
         }
+        Reply::Map(pairs) | Reply::Pairs(pairs) => {
+            Value::Array(pairs.into_iter().flat_map(<[Reply; 2]>::from).map(value_of).collect())
+        }
+        Reply::Status(text) | Reply::Decimal(text) => Value::Bulk(text.into_owned().into()),
         Reply::Double(score) => Value::Bulk(f64::from(score).to_string().into()),
         Reply::Error(error) => Value::Error(error.into_text()),
         other => panic!("no client of the simulator asks for {other:?}"),
     }
+}
+
+/// Returns a reply as it comes out of a [`ClerkClient`]: with the types of RESP2.
+pub(crate) fn as_received(sent: Reply) -> Reply {
+    reply(value_of(sent))
 }
 
 /// Converts a reply of a real server.
@@ -227,7 +238,7 @@ pub(crate) fn reply(value: Value) -> Reply {
 
 fn outcome(outcome: Result<Value, ClerkError>) -> Outcome {
     match outcome {
-        Ok(value) => reply(value).into(),
+        Ok(value) => Outcome::Reply(reply(value)),
         Err(ClerkError::NotExecuted { .. } | ClerkError::Rejected(_)) => Outcome::NotExecuted,
         Err(ClerkError::Unknown { .. }) => Outcome::Unknown,
     }

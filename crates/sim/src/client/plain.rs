@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use pontoon_replica::{Answer, Request};
+use pontoon_swarm::Rng;
 
 use super::{Attempt, Client, Effect};
 use crate::{
     cluster::Server,
     command::parse,
     history::{Op, Outcome},
-    rng::Rng,
     time::MS,
 };
 

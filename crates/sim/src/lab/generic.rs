@@ -1,10 +1,11 @@
 //! The lab's `GenericTest`: rounds on one cluster, each with new clients.
 
+use pontoon_swarm::Rng;
+
 use super::{Feature, Run, check_log_size, restart_all};
 use crate::{
     check::{Violation, ensure},
     cluster::{Cluster, Server, wait_until},
-    rng::Rng,
     time::{MS, SECOND},
     workload::Workload,
 };

@@ -7,10 +7,11 @@ use std::{
 
 use tokio::sync::watch;
 
+use pontoon_swarm::Rng;
+
 use crate::{
     cluster::Server,
     counts::Counts,
-    rng::Rng,
     world::{UNRELIABLE_DELAY_MS, UNRELIABLE_LOSS},
 };
 

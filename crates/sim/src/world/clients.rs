@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use pontoon_replica::{Answer, Input, NotExecuted, Request, Ticket};
+use pontoon_swarm::Rng;
 
 use super::{
     Event, FaultKind, World,
@@ -12,14 +13,14 @@ use super::{
     network::Delivery,
     node_id,
     queues::Worker,
+    swarm::SwarmClient,
 };
 use crate::{
-    check::{Violation, on_progress_to_live},
+    check::{Violation, check_time_to_live},
     client::{Attempt, ClerkClient, Client, Effect, PlainClient, outcome},
     cluster::{ClientId, Server, wait_until},
     command::{parse, words},
     history::{Op, Outcome, is_error},
-    rng::Rng,
     time::SECOND,
     trace::trace,
     workload::Workload,
@@ -53,6 +54,8 @@ pub(crate) struct SimClient {
     pub(super) lock: Option<Lock>,
     pub(super) scripts: BTreeMap<Op, Bytes>,
     pub(super) worker: Worker,
+    /// If set, the client sends these commands instead of those of its workload.
+    pub(super) swarm: Option<SwarmClient>,
 }
 
 impl World {
@@ -79,6 +82,7 @@ impl World {
             lock: None,
             scripts: BTreeMap::new(),
             worker: Worker::default(),
+            swarm: None,
         });
         id
     }
@@ -120,7 +124,9 @@ impl World {
         let client = &mut self.clients[id];
         let Some(workload) = &client.workload else { return };
         let pause = client.rng.within(workload.pause_us);
-        if client.in_flight < workload.in_flight {
+        if client.in_flight == 0 && client.swarm.is_some() {
+            self.send_swarm_request(id);
+        } else if client.in_flight < workload.in_flight {
             client.requests += 1;
             let (key, action) = workload.draw(id, client.requests, &mut client.rng);
             self.send_request(id, key, action);
@@ -144,6 +150,7 @@ impl World {
         trace!(self, "c{client} gets the answer to attempt {attempt}: {answer:?}");
         if let Some(Answer::Reply(reply)) = &answer
             && is_error(reply)
+            && self.clients[client].swarm.is_none()
             && self.counts.get(&FaultKind::NewLimits.name()) == 0
         {
             let details = format!("client {client} gets {reply:?}");
@@ -163,11 +170,20 @@ impl World {
                     self.counts.add("requests of unknown outcome", u64::from(outcome == Outcome::Unknown));
                     let client = &mut self.clients[id];
                     client.in_flight -= 1;
+                    if let Some(swarm) = &mut client.swarm {
+                        let checked = swarm.check(&outcome);
+                        self.counts.add("replies to random commands", u64::from(checked == Ok(true)));
+                        self.record(checked.map(drop));
+                        self.history.end(op, outcome);
+                        continue;
+                    }
+                    // For the other clients, a reply that contains an error means *not executed*.
+                    let outcome = if let Outcome::Reply(reply) = outcome { reply.into() } else { outcome };
                     let (transaction, script) = (client.transactions.remove(&op), client.scripts.remove(&op));
                     let queue_request = client.worker.requests.remove(&op);
                     if let Outcome::Reply(reply) = &outcome {
                         self.known_scripts.extend(script);
-                        let result = on_progress_to_live(reply);
+                        let result = check_time_to_live(reply);
                         self.record(result);
                     }
                     if let Some(request) = queue_request {

@@ -15,9 +15,9 @@ use pontoon_kv::{
     mutants::{Mutant, planted},
 };
 use pontoon_replica::{HardState, Persist, Restored};
+use pontoon_swarm::Rng;
 
 use super::damage::Damaged;
-use crate::rng::Rng;
 
 /// The log on a disk.
 ///

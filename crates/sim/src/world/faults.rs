@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use clap::ValueEnum;
 use pontoon_kv::Limits;
 use pontoon_replica::{DiskSpace, Input};
+use pontoon_swarm::Rng;
 
 use super::{Event, Hangs, Links, World, disk_faults::DiskFault, node_id};
 use crate::{
     cluster::{Cluster, Server},
-    rng::Rng,
     time::{MS, SECOND},
     trace::trace,
 };

@@ -9,6 +9,7 @@
 
 use bytes::Bytes;
 use pontoon_kv::Reply;
+use pontoon_swarm::Rng;
 
 use super::World;
 use crate::{
@@ -16,7 +17,6 @@ use crate::{
     command::{APPEND, EXTEND, RELEASE, request, script, transaction},
     history::Op,
     linearizability::Action,
-    rng::Rng,
 };
 
 /// Maximum length of a value that a transaction replaces as a whole. A transaction extends longer

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use pontoon_kv::{Database, Seq, SessionId, SessionKind};
 use pontoon_replica::{Answer, Request};
+use pontoon_swarm::Rng;
 
 use super::World;
 use crate::{
@@ -10,7 +11,6 @@ use crate::{
     client::Attempt,
     cluster::{ClientId, Cluster},
     command::{parse, parse_in, words},
-    rng::Rng,
 };
 
 pub(super) const INTRUDER: ClientId = ClientId::MAX;

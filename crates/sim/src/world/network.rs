@@ -1,8 +1,10 @@
 //! The network. Messages between servers may be lost, duplicated, late and out of order. Requests
 //! and replies of clients are delayed and lost as in the lab suite.
 
+use pontoon_swarm::Rng;
+
 use super::Setup;
-use crate::{cluster::Server, rng::Rng, time::MS};
+use crate::{cluster::Server, time::MS};
 
 /// Limit of a request's delay on an unreliable network, in milliseconds, as in the original lab
 /// suite (labrpc).

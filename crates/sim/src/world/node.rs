@@ -11,6 +11,7 @@ use pontoon_kv::{Addresses, FolderId, Limits, Machine, MemStore, Members, NodeId
 use pontoon_replica::{
     Config, DiskSpace, Input, Message, Output, Persist, Replica, SnapshotMeta, Status, Ticket,
 };
+use pontoon_swarm::Rng;
 use pontoon_wire::peer::{Body, Decoder, encode_message};
 
 use super::{
@@ -26,7 +27,6 @@ use super::{
 use crate::{
     check::Violation,
     cluster::Server,
-    rng::Rng,
     time::{MS, SECOND},
     trace::trace,
 };

@@ -6,9 +6,10 @@ use pontoon_kv::{
     mutants::{self, Mutant, planted},
 };
 use pontoon_replica::{Answer, Input, LogRead, Output, Persist, Read, SnapshotMeta, Ticket};
+use pontoon_swarm::Rng;
 
 use super::{Event, ProcessEvent, World, damage::Damaged, disk_faults::DiskFault, node_id};
-use crate::{check::Violation, cluster::Server, rng::Rng, time::MS, trace::trace};
+use crate::{check::Violation, cluster::Server, time::MS, trace::trace};
 
 #[derive(Debug)]
 pub(crate) enum Job {

@@ -1,4 +1,4 @@
-//! The source of all randomness in the simulator.
+//! The source of all randomness in a run.
 
 /// A generator of pseudo-random numbers: xoshiro256** (Blackman and Vigna), seeded by splitmix64.
 #[derive(Debug, Clone)]

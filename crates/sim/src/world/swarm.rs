@@ -1,0 +1,74 @@
+//! A client that sends the random commands of [`pontoon_swarm`], one at a time and through the Clerk.
+//!
+//! No other client uses its keys. So each reply must be that of a single state machine that executes
+//! each command once, whatever fails in the cluster meanwhile.
+
+use pontoon_kv::{Command, Reply};
+use pontoon_swarm::{Run, Shape, Target, exceeds_limit};
+
+use super::World;
+use crate::{
+    check::{Violation, ensure},
+    client::as_received,
+    cluster::ClientId,
+    command::{parse, transaction},
+    history::Outcome,
+    time::SECOND,
+    workload::Workload,
+};
+
+#[derive(Debug)]
+pub(super) struct SwarmClient {
+    /// The single state machine.
+    reference: Run,
+    /// The request in flight, and whether it's well-formed.
+    pending: Option<(Command, bool)>,
+    /// Whether the reference has executed the same commands as the cluster.
+    is_in_step: bool,
+}
+
+impl World {
+    /// Adds a client that sends random commands of all types, with the pauses of a workload.
+    pub fn add_swarm_client(&mut self, workload: &Workload) {
+        let id = self.add_clerk_with(Some(Workload { in_flight: 1, ..workload.clone() }), 60 * SECOND);
+        let reference = Run::new(Shape::draw(self.setup.seed, Target::Simulator));
+        self.clients[id].swarm = Some(SwarmClient { reference, pending: None, is_in_step: true });
+    }
+
+    pub(super) fn send_swarm_request(&mut self, id: ClientId) {
+        let Some(swarm) = self.clients[id].swarm.as_mut().filter(|swarm| !swarm.reference.is_over()) else {
+            return;
+        };
+        let (words, is_well_formed) = swarm.reference.generator.request();
+        // In a transaction, an error is a part of the reply, which the Clerk passes on as it is.
+        let words = if words[0] == "BATCH" { words } else { transaction([words]) };
+        swarm.pending = Some((parse(&words), is_well_formed));
+        let op = self.history.call_unchecked();
+        self.start_request(id, op, words);
+    }
+}
+
+impl SwarmClient {
+    /// Checks the outcome of the request in flight. Returns whether a reply was compared.
+    pub(super) fn check(&mut self, outcome: &Outcome) -> Result<bool, Violation> {
+        let (command, is_well_formed) = self.pending.take().expect("a request is in flight");
+        let reply: &Reply = match outcome {
+            Outcome::NotExecuted => return Ok(false),
+            // Only the cluster's limits can have been lowered.
+            Outcome::Reply(reply) if self.is_in_step && !exceeds_limit(reply) => reply,
+            // The commands go on, because all replicas must still have the same valid state.
+            Outcome::Reply(_) | Outcome::Unknown => {
+                self.is_in_step = false;
+                self.reference.execute(&command, is_well_formed);
+                return Ok(false);
+            }
+        };
+        let expected = as_received(self.reference.execute(&command, is_well_formed));
+        ensure!(
+            *reply == expected,
+            "a cluster replies like one server",
+            "{command:?}: {reply:?}, not {expected:?}"
+        );
+        Ok(true)
+    }
+}

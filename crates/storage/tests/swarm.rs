@@ -1,0 +1,61 @@
+//! Random commands on the real store, with flushes, restarts and snapshots. Each run draws its own
+//! commands and sizes: see the crate `swarm`.
+
+mod common;
+
+use common::{Folder, contents, ignore_notices, state::GROUP};
+use pontoon_kv::{Applied, Machine, state_hash, verify};
+use pontoon_storage::{StateOptions, StateStore};
+use pontoon_swarm::{Run, Shape, Target, seeds};
+
+#[test]
+fn the_real_store_has_the_same_state_as_a_map() {
+    seeds(40).for_each(run);
+}
+
+fn run(seed: u64) {
+    let (folder, mut run) = (Folder::in_memory(), Run::new(Shape::draw(seed, Target::Machine)));
+    let mut rng = run.generator.rng.fork();
+    let options = StateOptions {
+        memtable_bytes: *rng.pick(&[16 << 10, 256 << 10, 8 << 20]),
+        cache_bytes: *rng.pick(&[4 << 10, 64 << 10, 8 << 20]),
+        open_files_max: 16,
+    };
+    let open = || {
+        let store = StateStore::open(folder.path(), GROUP, options, ignore_notices()).expect("it opens");
+        Machine::open(store, Applied::default()).expect("the state is sound")
+    };
+    let (mut replica, mut view) = (open(), None);
+    // About ten events of each kind in a run.
+    let event_odds = (500 / run.generator.shape.batch_entries_max).max(5);
+    while !run.is_over() {
+        run.advance();
+        match rng.below(event_odds) {
+            0 => replica.store().handle().request_flush(),
+            // A restart loses the batches that weren't flushed. The log replays them.
+            1 => {
+                view = None;
+                drop(replica);
+                replica = open();
+            }
+            2 => install_snapshot(&run, &mut replica),
+            3 => {
+                if let Some((old, hash)) =
+                    view.replace((replica.view(), state_hash(replica.store()).unwrap()))
+                {
+                    assert_eq!(state_hash(&old).unwrap(), hash, "a view doesn't change");
+                }
+            }
+            _ => {}
+        }
+        run.replicate(&mut replica);
+    }
+    verify(&replica.view()).unwrap();
+}
+
+fn install_snapshot(run: &Run, replica: &mut Machine<StateStore>) {
+    let mut stage = replica.store().handle().stage(run.store().index()).expect("a stage");
+    stage.push(contents(run.store()).into_iter().collect()).expect("the stage accepts the pairs");
+    let store = replica.store_mut().install(stage.finish().expect("durable")).expect("it is installed");
+    replica.replace(store).expect("the snapshot is sound");
+}

@@ -1,0 +1,255 @@
+//! Draws the requests of a run.
+
+use bytes::Bytes;
+use pontoon_kv::{Command, Database};
+
+use crate::{
+    Rng, Shape,
+    grammar::{Alternatives, Part},
+    shape::Sizes,
+};
+
+/// A request as a client sends it: the command's name, then its arguments.
+pub type Words = Vec<Bytes>;
+
+/// Script that executes the command in its arguments.
+pub(crate) const SCRIPT: &str = "return redis.pcall(unpack(ARGV))";
+
+/// Results of `DUMP` in Redis: a list, a hash, a set, and a sorted set.
+const PAYLOADS: [&[u8]; 4] = [
+    b"\x12\x01\x02\x0f\x0f\x00\x00\x00\x03\x00\x0a\x01\x81x\x02\x81a\x02\xff\x0a\x00\xdf+\xf5zhc.-",
+    b"\x10\x12\x12\x00\x00\x00\x04\x00\x81a\x02\x01\x01\x81b\x02\x81x\x02\xff\x0a\x00x\x07Lk\xd9\xd7\x05\x1f",
+    b"\x0b\x0e\x02\x00\x00\x00\x03\x00\x00\x00\x01\x00\x02\x00\x0a\x00\x0a\x00?4\xb0o_\xdc\xc3]",
+    b"\x11\x14\x14\x00\x00\x00\x04\x00\x81a\x02\x01\x01\x81b\x02\x832.5\x04\xff\x0a\x00\xd4Ln\xa4\xf6D\xd9\xd7",
+];
+
+/// Endless source of random requests. The same shape gives the same requests.
+#[derive(Debug)]
+pub struct Generator {
+    pub shape: Shape,
+    pub rng: Rng,
+    /// First part of the last id that was drawn for a new entry of a stream.
+    last_id: u64,
+    /// Last reply to a `DUMP`, for `RESTORE`.
+    pub(crate) dump: Option<Bytes>,
+}
+
+impl Generator {
+    pub fn new(shape: Shape) -> Generator {
+        Generator { rng: Rng::new(!shape.seed), shape, last_id: 0, dump: None }
+    }
+
+    /// Draws a single command. It may be malformed in any way.
+    pub fn command(&mut self) -> Words {
+        let mut words = self.well_formed();
+        if self.rng.chance(self.shape.malformed) {
+            self.spoil(&mut words);
+        }
+        words
+    }
+
+    /// Draws a request that [`Command::parse`] accepts: a command, a script, or a `BATCH` of them.
+    /// Also returns whether all of its commands are well-formed.
+    pub fn request(&mut self) -> (Words, bool) {
+        if !self.rng.chance(self.shape.programs) {
+            return self.part();
+        }
+        let count = self.rng.within((1, 8));
+        let (mut batch, mut are_well_formed) = (vec!["BATCH".into(), number(count)], true);
+        for _ in 0..count {
+            let (words, is_well_formed) = self.part();
+            are_well_formed &= is_well_formed;
+            batch.push(number(words.len()));
+            batch.extend(words);
+        }
+        (batch, are_well_formed)
+    }
+
+    fn part(&mut self) -> (Words, bool) {
+        let (mut words, mut is_well_formed) = (self.well_formed(), true);
+        if self.rng.chance(self.shape.malformed) {
+            let mut spoiled = words.clone();
+            self.spoil(&mut spoiled);
+            // Commands of the wrong arity never reach the state machine.
+            if Command::parse(Database::FIRST, &spoiled).is_ok() {
+                (words, is_well_formed) = (spoiled, false);
+            }
+        }
+        if self.rng.chance(self.shape.programs) {
+            words.splice(..0, ["EVAL", SCRIPT, "0"].map(Bytes::from));
+        }
+        (words, is_well_formed)
+    }
+
+    fn well_formed(&mut self) -> Words {
+        let (syntax, mut words) = (*self.rng.pick(&self.shape.commands.0), Vec::new());
+        self.draw(&syntax.parts, syntax.family, &mut words);
+        words
+    }
+
+    fn spoil(&mut self, words: &mut Words) {
+        let at = self.rng.within((1, words.len() as u64)) as usize;
+        let junk = *self.rng.pick(&["", "junk", "-1", "1.5", "99999999999999999999", " 1", "NX", "*"]);
+        match self.rng.below(3) {
+            0 => words.insert(at, junk.into()),
+            1 if at < words.len() => words[at] = junk.into(),
+            _ => words.truncate(at),
+        }
+    }
+
+    fn draw(&mut self, alternatives: &'static Alternatives, family: &str, words: &mut Words) {
+        for part in self.rng.pick(alternatives) {
+            match part {
+                Part::Literal(text) if self.rng.chance(0.1) => words.push(text.to_lowercase().into()),
+                Part::Literal(text) => words.push(text.as_str().into()),
+                Part::Word(kind) => words.push(self.word(kind, family)),
+                Part::Optional(inner) if self.rng.chance(0.33) => self.draw(inner, family, words),
+                Part::Optional(_) => {}
+                Part::Repeated(inner) => {
+                    for _ in 0..self.rng.within((1, self.shape.repeats_max)) {
+                        self.draw(inner, family, words);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Draws an argument of a command of this family.
+    fn word(&mut self, kind: &str, family: &str) -> Bytes {
+        let is_special = self.rng.chance(self.shape.special);
+        let (Shape { members, scores, .. }, rng) = (&self.shape, &mut self.rng);
+        let signed = |rng: &mut Rng, bound: u64| rng.below(2 * bound + 1).cast_signed() - bound.cast_signed();
+        let exclusive = if rng.chance(0.3) { "(" } else { "" };
+        match kind {
+            "key" => self.key(family),
+            "any-key" => self.key(""),
+            "payload" => (*rng.pick(&PAYLOADS)).into(),
+            "dump" => self.dump.clone().unwrap_or_default(),
+            "soon-ms" => number(rng.within((1, 20 * self.shape.pause_ms_max + 1))),
+            "any-cursor" => number(rng.below(1 << 32)),
+            "lex-bound" if rng.chance(0.2) => (*rng.pick(&["-", "+"])).into(),
+            "lex-bound" => {
+                let bracket = *rng.pick(&["(", "["]);
+                [bracket.as_bytes(), &self.word("target", family)].concat().into()
+            }
+            _ if is_special => (*rng.pick(special(kind))).into(),
+            "target" if rng.chance(self.shape.misses) => self.member("missing"),
+            "member" | "target" => self.member(""),
+            "value" => {
+                let (len, first) = (self.shape.value_sizes.len(rng), rng.next() as u8);
+                // The bytes repeat after 251, so no two chunks or pages are equal.
+                (0..len).map(|at| first.wrapping_add((at % 251) as u8)).collect()
+            }
+            "group" | "consumer" if rng.chance(0.1) => self.member(""),
+            "index" => number(signed(rng, *members + 2)),
+            "length" => number(rng.below(*members + 2)),
+            "few" => number(rng.below(4)),
+            "offset" => number(self.shape.value_sizes.len(rng) * *rng.pick(&[1, 1, 8])),
+            "score" => number(rng.below(*scores)),
+            "bound" => format!("{exclusive}{}", rng.below(*scores + 1)).into(),
+            "longitude" => number(signed(rng, 18_000) as f64 / 100.0),
+            "latitude" => number(signed(rng, 8_500) as f64 / 100.0),
+            "new-id" => {
+                self.last_id += rng.below(3);
+                format!("{}-*", self.last_id).into()
+            }
+            "id" => format!("{}-{}", self.recent_id(), self.rng.below(3) / 2).into(),
+            "id-bound" if rng.chance(0.6) => format!("{exclusive}{}", self.recent_id().max(1)).into(),
+            _ => (*rng.pick(special(kind))).into(),
+        }
+    }
+
+    fn recent_id(&mut self) -> u64 {
+        (self.last_id + 1).saturating_sub(self.rng.below(self.shape.members + 2))
+    }
+
+    /// Draws a key of a family. A family without keys of its own gets a key of any type.
+    fn key(&mut self, family: &str) -> Bytes {
+        let Shape { types, keys, key_sizes, mixes_types, .. } = &self.shape;
+        let number = self.rng.below(*keys);
+        let family = types.iter().find(|own| **own == family).unwrap_or_else(|| self.rng.pick(types));
+        let name = match number {
+            // The patterns and the scripts in `special` know these names.
+            0..4 if *mixes_types => ["a", "b", "c", "{a}d"][number as usize].to_string(),
+            _ if *mixes_types => format!("{{{}}}{number}", number % 2),
+            _ => format!("{family}:{number}"),
+        };
+        // Long keys share their first bytes, and differ only at the end.
+        let padding = self.len_of(number, key_sizes).saturating_sub(name.len());
+        [".".repeat(padding), name].concat().into()
+    }
+
+    fn member(&mut self, prefix: &str) -> Bytes {
+        let number = self.rng.below(self.shape.members);
+        let mut member = format!("{prefix}{number}").into_bytes();
+        member.resize(self.len_of(number, &self.shape.member_sizes).max(member.len()), b'.');
+        member.into()
+    }
+
+    /// Length of the key or member with this number. It's the same throughout the run.
+    fn len_of(&self, number: u64, sizes: &Sizes) -> usize {
+        sizes.len(&mut Rng::new(self.shape.seed << 16 ^ number))
+    }
+}
+
+fn number(number: impl ToString) -> Bytes {
+    number.to_string().into()
+}
+
+/// Arguments of a kind that have a special meaning, or are at the end of their range.
+fn special(kind: &str) -> &'static [&'static str] {
+    match kind {
+        "value" => {
+            &["", "x", "10", "-3", "3.25", "hello world", "007", "9223372036854775807", "\0\u{ff}\r\n"]
+        }
+        "member" | "target" => &["a", "b", "c", "x", "10", "-3", "", "hello"],
+        "integer" => &["0", "1", "-1", "2", "7", "100", "-5", "9223372036854775807", "-9223372036854775808"],
+        "float" => &["0", "1.5", "-0.1", "3", "1e3", "5.0e-2", "inf", "-inf", "nan"],
+        // Redis adds in binary, and Pontoon in decimal. Sums of these are exact in both.
+        "binary-float" => &["0", "1.5", "-0.25", "3", "1e3", "5.0e-1", "inf", "-inf", "nan"],
+        "all" => &["100000"],
+        "index" | "length" | "few" => &["0", "1", "2", "3", "5", "-1", "-2", "-3", "-100", "100"],
+        "offset" => &["0", "1", "3", "7", "8", "15", "70", "100"],
+        "bit" => &["0", "1"],
+        "type" => &["u1", "i8", "u8", "i5", "u63", "i64", "u7", "i1"],
+        "type-name" => &["string", "hash", "list", "set", "zset", "stream"],
+        "database" => &["0", "0", "0", "1", "2"],
+        "pattern" => &["*", "a*", "?", "[ab]", "[^a]", "{a}?", "\\a", "x", "*1*", "[0-4]*."],
+        // Deadlines that are long over or far away: neither server's clock matters.
+        "seconds" => &["1000", "2000", "100000"],
+        "milliseconds" => &["1000000", "2000000", "100000000"],
+        // Redis counts a key that has already expired, if `SET` has created it like this.
+        "later" => &["33177117420", "33177117421"],
+        "later-ms" => &["33177117420000", "33177117420001"],
+        "time" => &["1", "33177117420", "33177117421"],
+        "time-ms" => &["1000", "33177117420000", "33177117420001"],
+        "score" => &["0", "1", "1", "2", "2.5", "-1", "1e3", "inf", "-inf", "0.1"],
+        "bound" => &["-inf", "+inf", "0", "1", "(1", "2", "(2.5", "(inf"],
+        "script" => &["return 1", "return redis.call('incr', 'a')"],
+        "digest" => &[
+            "e0e1f9fabfc9d4800c877a703b823ac0578ff8db",
+            "E0E1F9FABFC9D4800C877A703B823AC0578FF8DB",
+            "dfb38febcf47750d3550a0618d4c5233ec502d41",
+            "0000000000000000000000000000000000000000",
+        ],
+        "library" => &[
+            "#!lua name=one\nredis.register_function('f', function(k) return redis.call('incr', k[1]) end)",
+            "#!lua name=two\nredis.register_function('f', function() return 1 end)",
+            "#!lua name=two\nredis.register_function{function_name='g', callback=function() return 2 end, \
+             flags={'no-writes'}, description='two'}",
+        ],
+        "library-name" => &["one", "two"],
+        "function" => &["f", "g"],
+        "lookup" => &["*", "*->a", "{*}d", "#", "nosort"],
+        "longitude" => &["0", "13.361389", "15.087269", "-180", "179.9"],
+        "latitude" => &["0", "38.115556", "37.502669", "-85.05", "85.05112878"],
+        "distance" => &["0", "1", "200", "1000.5", "20000", "1e7"],
+        "unit" => &["m", "km", "ft", "mi"],
+        "id" => &["0", "1", "1-1", "2", "2-1", "2-2", "3-1", "4-0", "5", "9-9", "$"],
+        "id-bound" => &["-", "-", "+", "+", "0", "1-1", "2", "(2-1", "3", "(5", "(0-0"],
+        "new-id" => &["1-*", "1-1", "2-*", "2-*", "3-*", "4-*", "4-7", "5-*", "6", "9-*", "0-*"],
+        "group" => &["g", "g", "g", "h", ""],
+        "consumer" => &["c", "c", "d", "e"],
+        _ => panic!("{kind:?} is no kind of argument"),
+    }
+}

@@ -1,0 +1,29 @@
+//! Swarm testing: random commands, with a new shape in each run.
+//!
+//! One fixed distribution leaves whole regions untried. If each run has `DEL`, no collection gets
+//! large, and if all members are short, no page holds just two of them. So each run first draws a
+//! [`Shape`]: a few commands, the number of keys and members, their sizes, and the limits. The idea
+//! is from Groce et al., "Swarm Testing" (ISSTA 2012).
+//!
+//! ```text
+//!  seed ── Shape ── Generator ─┬─ Run: a state machine, checked by the model and by `verify`
+//!                              │    └─ its log ── a second replica, in memory or on disk
+//!                              ├─ a server and `redis-server`, whose replies are compared
+//!                              └─ a client of the simulator, whose replies a Run checks
+//! ```
+//!
+//! To cover a new command, add its syntax to `commands.txt`. The model needn't know the command:
+//! after a write that it doesn't know, it reads the changed keys from the state machine.
+
+mod generator;
+mod grammar;
+mod model;
+mod rng;
+mod run;
+mod shape;
+
+pub use generator::{Generator, Words};
+pub use grammar::Syntax;
+pub use rng::Rng;
+pub use run::{Run, exceeds_limit, seeds};
+pub use shape::{Shape, Target};

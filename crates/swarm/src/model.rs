@@ -1,0 +1,273 @@
+//! The model: values in plain maps and vectors, and commands as Redis's manual describes them.
+//!
+//! The model knows the usual forms of the commands on strings, hashes, lists, sets, sorted sets,
+//! streams and keys. For any other request it has no opinion, and reads the changed keys from the
+//! state machine. The comparison with `redis-server` checks the replies to those.
+
+mod hashes;
+mod keys;
+mod lists;
+mod sets;
+mod sorted_sets;
+mod streams;
+mod strings;
+mod value;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+    slice,
+    str::FromStr,
+};
+
+use bytes::Bytes;
+use pontoon_kv::{Command, Database, Reply, registry};
+
+use self::value::{Key, Value};
+use crate::{exceeds_limit, generator::SCRIPT};
+
+/// Number of databases that the generator names.
+const DATABASES: usize = 3;
+
+/// Executes a read on the state machine.
+pub(crate) type State<'a> = &'a dyn Fn(&Command) -> Reply;
+
+#[derive(Debug, Default)]
+pub(crate) struct Model {
+    databases: [BTreeMap<Bytes, Key>; DATABASES],
+    /// The last reply to a `DUMP`, and its value.
+    dump: Option<(Bytes, Value)>,
+    has_low_limits: bool,
+}
+
+/// Reason why the model has no reply to a command.
+#[derive(Debug)]
+enum NoReply {
+    /// The command must fail, and change nothing.
+    Error,
+    /// The model doesn't know this command, or this form of it.
+    NoOpinion,
+}
+
+type Expected = Result<Reply, NoReply>;
+
+/// A command that the model executes.
+struct Call<'a> {
+    model: &'a mut Model,
+    database: usize,
+    now_ms: u64,
+    name: &'a str,
+    args: &'a [Bytes],
+    /// The state machine's reply. Only commands with random replies look at it.
+    reply: &'a Reply,
+}
+
+impl Model {
+    pub(crate) fn new(has_low_limits: bool) -> Model {
+        Model { has_low_limits, ..Model::default() }
+    }
+
+    /// Executes a request that the state machine has just executed, and panics if `reply` is wrong.
+    pub(crate) fn check(
+        &mut self,
+        request: &Command,
+        is_well_formed: bool,
+        reply: &Reply,
+        now_ms: u64,
+        state: State,
+    ) {
+        for database in &mut self.databases {
+            database.retain(|_, key| key.deadline_ms.is_none_or(|deadline| deadline > now_ms));
+        }
+        let replies = match (request.name(), reply) {
+            ("batch", Reply::Array(replies)) if replies.len() == request.parts().len() => replies,
+            ("batch", _) => return self.load_keys_of(request, state),
+            _ => slice::from_ref(reply),
+        };
+        for (command, reply) in request.parts().iter().zip(replies) {
+            let is_known = is_well_formed && self.check_command(command, reply, now_ms);
+            let is_unchanged = command.is_read() || matches!(reply, Reply::Error(_)) && !is_script(command);
+            if !is_known && !is_unchanged {
+                return self.load_keys_of(request, state);
+            }
+        }
+    }
+
+    /// Returns false if the model has no opinion.
+    fn check_command(&mut self, command: &Command, reply: &Reply, now_ms: u64) -> bool {
+        if exceeds_limit(reply) {
+            assert!(self.has_low_limits, "{command:?} is within the limits, but gets {reply:?}");
+            return false;
+        }
+        let database = command.database().number().into();
+        let (name, args) = (command.name(), command.args());
+        let expected = Call { model: self, database, now_ms, name, args, reply }.execute(command.spec());
+        for key in command.keys() {
+            if self.databases[database].get(key).is_some_and(|key| key.value.is_empty()) {
+                self.databases[database].remove(key);
+            }
+        }
+        match expected {
+            Ok(expected) if expected == *reply => {}
+            Ok(expected) => assert_eq!(in_order(name, reply), in_order(name, &expected), "{command:?}"),
+            Err(NoReply::Error) => assert!(matches!(reply, Reply::Error(_)), "{command:?} gets {reply:?}"),
+            Err(NoReply::NoOpinion) => return false,
+        }
+        true
+    }
+
+    fn load_keys_of(&mut self, request: &Command, state: State) {
+        for (database, name) in self.keys_of(request, state) {
+            let keys = &mut self.databases[usize::from(database.number())];
+            match Key::load(database, &name, state) {
+                Some(key) => keys.insert(name, key),
+                None => keys.remove(&name),
+            };
+        }
+    }
+
+    /// Panics if a key that the request may have changed differs from the model's.
+    pub(crate) fn compare_keys_of(&self, request: &Command, state: State) {
+        self.keys_of(request, state).iter().for_each(|(database, name)| self.compare(*database, name, state));
+    }
+
+    /// Panics if any key differs from the model's.
+    pub(crate) fn compare_all(&self, state: State) {
+        self.all_keys(state).iter().for_each(|(database, name)| self.compare(*database, name, state));
+    }
+
+    fn compare(&self, database: Database, name: &Bytes, state: State) {
+        let expected = self.databases[usize::from(database.number())].get(name);
+        assert_eq!(Key::load(database, name, state).as_ref(), expected, "{name:?} in database {database}");
+    }
+
+    /// Keys that a request may change.
+    fn keys_of(&self, request: &Command, state: State) -> BTreeSet<(Database, Bytes)> {
+        let mut keys = BTreeSet::new();
+        for part in request.parts() {
+            let in_script = (is_script(part) && part.args()[0] == SCRIPT)
+                .then(|| Command::parse(part.database(), part.args().get(2..)?).ok());
+            let part = in_script.flatten().unwrap_or_else(|| part.clone());
+            if is_script(&part) || part.spec().has(registry::KEYSPACE) || part.touches_any_key() {
+                return self.all_keys(state);
+            }
+            keys.extend(part.keys().map(|key| (part.database(), key.clone())));
+        }
+        keys
+    }
+
+    /// Keys that the model or the state machine has.
+    fn all_keys(&self, state: State) -> BTreeSet<(Database, Bytes)> {
+        let mut keys = BTreeSet::new();
+        for (database, own) in Database::all().zip(&self.databases) {
+            let found = state(&Command::parse(database, &["KEYS".into(), "*".into()]).unwrap());
+            keys.extend(own.keys().chain(items(&found).iter().map(bytes)).map(|key| (database, key.clone())));
+        }
+        keys
+    }
+}
+
+fn is_script(command: &Command) -> bool {
+    command.spec().has(registry::RUNS_SCRIPT)
+}
+
+impl Call<'_> {
+    fn execute(&mut self, spec: &registry::Spec) -> Expected {
+        match () {
+            () if spec.has(registry::STRING) => self.string_command(),
+            () if spec.has(registry::HASH) => self.hash_command(),
+            () if spec.has(registry::KEYSPACE) => self.key_command(),
+            () if self.name.starts_with("sort") => Err(NoReply::NoOpinion),
+            () if spec.has(registry::LIST) => self.list_command(),
+            () if spec.has(registry::SET) => self.set_command(),
+            () if spec.has(registry::SORTED_SET) => self.sorted_set_command(),
+            () if spec.has(registry::STREAM) => self.stream_command(),
+            () => Err(NoReply::NoOpinion),
+        }
+    }
+
+    fn keys(&mut self) -> &mut BTreeMap<Bytes, Key> {
+        &mut self.model.databases[self.database]
+    }
+
+    /// Returns a key's value. A missing key gets the value `empty`.
+    fn value(&mut self, key: &Bytes, empty: Value) -> &mut Value {
+        &mut self.keys().entry(key.clone()).or_insert(Key { value: empty, deadline_ms: None }).value
+    }
+
+    fn replace(&mut self, key: &Bytes, value: Value) {
+        self.keys().insert(key.clone(), Key { value, deadline_ms: None });
+    }
+
+    /// Finds an option among the arguments from `first` on. Returns the arguments after it.
+    fn option(&self, first: usize, name: &str) -> Option<&[Bytes]> {
+        let at = self.args.get(first..)?.iter().position(|arg| is(arg, name))?;
+        Some(&self.args[first + at + 1..])
+    }
+
+    fn has(&self, first: usize, name: &str) -> bool {
+        self.option(first, name).is_some()
+    }
+}
+
+fn is(word: &[u8], name: &str) -> bool {
+    word.eq_ignore_ascii_case(name.as_bytes())
+}
+
+/// Parses an argument. The model has no opinion on commands with invalid arguments.
+fn parse<T: FromStr>(text: &[u8]) -> Result<T, NoReply> {
+    str::from_utf8(text).ok().and_then(|text| text.parse().ok()).ok_or(NoReply::NoOpinion)
+}
+
+/// Adds to the integer in a value, as `INCRBY` does.
+fn add(value: Option<&[u8]>, delta: i64) -> Result<i64, NoReply> {
+    let value = value.unwrap_or(b"0");
+    let number = parse::<i64>(value).ok().filter(|number| number.to_string().as_bytes() == value);
+    number.and_then(|number| number.checked_add(delta)).ok_or(NoReply::Error)
+}
+
+/// Positions from `first` to `last`, both included. Negative ones count from the end.
+fn positions(first: &[u8], last: &[u8], len: usize) -> Result<Range<usize>, NoReply> {
+    let from_start = |index: i64| if index < 0 { index + len as i64 } else { index };
+    let (start, end) = (from_start(parse(first)?).max(0), (from_start(parse(last)?) + 1).min(len as i64));
+    Ok(if start < end { start as usize..end as usize } else { 0..0 })
+}
+
+fn count(count: usize) -> Reply {
+    Reply::Integer(count as i64)
+}
+
+fn flag(flag: bool) -> Reply {
+    Reply::Integer(flag.into())
+}
+
+fn text(text: Option<&Bytes>) -> Reply {
+    text.cloned().map_or(Reply::Nil, Reply::Bytes)
+}
+
+fn texts<'a>(texts: impl IntoIterator<Item = &'a Bytes>) -> Vec<Reply> {
+    texts.into_iter().cloned().map(Reply::Bytes).collect()
+}
+
+fn bytes(reply: &Reply) -> &Bytes {
+    let Reply::Bytes(bytes) = reply else { panic!("{reply:?} is no string") };
+    bytes
+}
+
+fn items(reply: &Reply) -> &[Reply] {
+    let (Reply::Array(items) | Reply::Set(items)) = reply else { panic!("{reply:?} is no array") };
+    items
+}
+
+/// Sorts the parts of a reply, if they may come in any order.
+fn in_order(name: &str, reply: &Reply) -> Reply {
+    let mut reply = reply.clone();
+    match (name, &mut reply) {
+        (_, Reply::Set(items)) | ("hkeys" | "hvals" | "keys", Reply::Array(items)) => {
+            items.sort_by(|one, other| bytes(one).cmp(bytes(other)));
+        }
+        (_, Reply::Map(pairs)) => pairs.sort_by(|one, other| bytes(&one.0).cmp(bytes(&other.0))),
+        _ => {}
+    }
+    reply
+}

@@ -1,0 +1,83 @@
+//! Commands on keys of any type, on their deadlines, and on databases.
+
+use pontoon_kv::Reply;
+
+use super::{Call, Expected, NoReply, bytes, count, flag, parse, text, texts};
+
+impl Call<'_> {
+    pub(super) fn key_command(&mut self) -> Expected {
+        let (name, args, now_ms, reply) = (self.name, self.args, self.now_ms, self.reply);
+        let keys = self.keys();
+        Ok(match (name, args) {
+            ("del" | "unlink", _) => count(args.iter().filter_map(|key| keys.remove(key)).count()),
+            ("exists" | "touch", _) => count(args.iter().filter(|key| keys.contains_key(*key)).count()),
+            ("type", [key]) => {
+                Reply::Status(keys.get(key).map_or("none", |key| key.value.type_name()).into())
+            }
+            ("rename" | "renamenx", [from, _]) if !keys.contains_key(from) => return Err(NoReply::Error),
+            ("renamenx", [_, to]) if keys.contains_key(to) => flag(false),
+            ("rename" | "renamenx", [from, to]) => {
+                let key = keys.remove(from).expect("the key exists");
+                keys.insert(to.clone(), key);
+                if name == "rename" { Reply::Ok } else { flag(true) }
+            }
+            ("copy" | "move", _) => self.copy()?,
+            ("dump", [key]) => {
+                let dump = keys.get(key).map(|key| (bytes(reply).clone(), key.value.clone()));
+                self.model.dump = dump;
+                text(self.model.dump.as_ref().map(|(dump, _)| dump))
+            }
+            ("restore", [key, ttl, payload, _]) if ttl == "0" => {
+                let dump = self.model.dump.clone().filter(|(dump, _)| dump == payload);
+                self.replace(key, dump.ok_or(NoReply::NoOpinion)?.1);
+                Reply::Ok
+            }
+            ("pexpire", [key, ms]) => {
+                let deadline_ms = now_ms + parse::<u64>(ms)?;
+                flag(keys.get_mut(key).map(|key| key.deadline_ms = Some(deadline_ms)).is_some())
+            }
+            ("persist", [key]) => flag(keys.get_mut(key).and_then(|key| key.deadline_ms.take()).is_some()),
+            ("pttl", [key]) => {
+                let left = |deadline_ms: Option<u64>| deadline_ms.map_or(-1, |ms| (ms - now_ms) as i64);
+                Reply::Integer(keys.get(key).map_or(-2, |key| left(key.deadline_ms)))
+            }
+            ("dbsize", []) => count(keys.len()),
+            ("keys", [pattern]) if pattern == "*" => Reply::Array(texts(keys.keys())),
+            ("randomkey", []) if keys.is_empty() => Reply::Nil,
+            ("randomkey", []) => text(keys.get_key_value(bytes(reply)).map(|(key, _)| key)),
+            ("flushdb", _) => {
+                keys.clear();
+                Reply::Ok
+            }
+            ("flushall", _) => {
+                self.model.databases = Default::default();
+                Reply::Ok
+            }
+            ("swapdb", [one, other]) => {
+                self.model.databases.swap(parse(one)?, parse(other)?);
+                Reply::Ok
+            }
+            _ => return Err(NoReply::NoOpinion),
+        })
+    }
+
+    /// `COPY from to [DB database] [REPLACE]`, and `MOVE key database`
+    fn copy(&mut self) -> Expected {
+        let (from, moves) = (&self.args[0], self.name == "move");
+        let (to, database) = match self.option(2, "DB") {
+            _ if moves => (from, parse(&self.args[1])?),
+            Some(database) => (&self.args[1], parse(&database[0])?),
+            None => (&self.args[1], self.database),
+        };
+        if (to, database) == (from, self.database) {
+            return Err(NoReply::Error);
+        }
+        let is_free = self.has(2, "REPLACE") || !self.model.databases[database].contains_key(to);
+        let Some(key) = self.keys().get(from).filter(|_| is_free).cloned() else { return Ok(flag(false)) };
+        self.model.databases[database].insert(to.clone(), key);
+        if moves {
+            self.keys().remove(from);
+        }
+        Ok(flag(true))
+    }
+}

@@ -1,0 +1,86 @@
+//! Keys and values of the model, and how to read them from the state machine.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use pontoon_kv::{Command, Database, Reply};
+
+use super::{State, bytes, items, parse, streams::Stream};
+
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct Key {
+    pub(super) value: Value,
+    pub(super) deadline_ms: Option<u64>,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub(super) enum Value {
+    String(Bytes),
+    Hash(BTreeMap<Bytes, Bytes>),
+    List(Vec<Bytes>),
+    Set(BTreeSet<Bytes>),
+    SortedSet(BTreeMap<Bytes, f64>),
+    Stream(Stream),
+}
+
+impl Value {
+    /// Whether the value is a collection that doesn't outlive its last element.
+    pub(super) fn is_empty(&self) -> bool {
+        match self {
+            Value::Hash(hash) => hash.is_empty(),
+            Value::List(list) => list.is_empty(),
+            Value::Set(set) => set.is_empty(),
+            Value::SortedSet(set) => set.is_empty(),
+            Value::String(_) | Value::Stream(_) => false,
+        }
+    }
+
+    pub(super) fn type_name(&self) -> &'static str {
+        match self {
+            Value::String(_) => "string",
+            Value::Hash(_) => "hash",
+            Value::List(_) => "list",
+            Value::Set(_) => "set",
+            Value::SortedSet(_) => "zset",
+            Value::Stream(_) => "stream",
+        }
+    }
+}
+
+impl Key {
+    /// Reads a key from the state machine. Uses cursors where it can, because no other part of the
+    /// model checks that a scan finds everything.
+    pub(super) fn load(database: Database, name: &Bytes, state: State) -> Option<Key> {
+        let read = |line: &str| {
+            let word = |word: &str| if word == "key" { name.clone() } else { word.to_string().into() };
+            state(&Command::parse(database, &line.split(' ').map(word).collect::<Vec<_>>()).unwrap())
+        };
+        let scan = |command: &str| {
+            let (mut cursor, mut found) = (0, Vec::new());
+            loop {
+                let reply = read(&format!("{command} key {cursor} COUNT 50"));
+                cursor = parse::<u64>(bytes(&items(&reply)[0])).unwrap();
+                found.extend(items(&items(&reply)[1]).iter().map(bytes).cloned());
+                if cursor == 0 {
+                    return found;
+                }
+            }
+        };
+        let pairs = |all: Vec<Bytes>| all.as_chunks().0.to_vec().into_iter().map(|[one, other]| (one, other));
+        let Reply::Status(type_name) = read("TYPE key") else { panic!("TYPE replies with a status") };
+        let value = match &*type_name {
+            "none" => return None,
+            "string" => Value::String(bytes(&read("GET key")).clone()),
+            "hash" => Value::Hash(pairs(scan("HSCAN")).collect()),
+            "list" => Value::List(items(&read("LRANGE key 0 -1")).iter().map(bytes).cloned().collect()),
+            "set" => Value::Set(scan("SSCAN").into_iter().collect()),
+            "zset" => {
+                let scores = pairs(scan("ZSCAN")).map(|(member, score)| (member, parse(&score).unwrap()));
+                Value::SortedSet(scores.collect())
+            }
+            _ => Value::Stream(Stream::of_info(&read("XINFO STREAM key FULL COUNT 0"))),
+        };
+        let Reply::Integer(deadline_ms) = read("PEXPIRETIME key") else { panic!("a deadline is a number") };
+        Some(Key { value, deadline_ms: deadline_ms.try_into().ok() })
+    }
+}

@@ -1,0 +1,222 @@
+//! A run of the state machine: executes requests, and checks each reply and each state.
+
+use std::{collections::VecDeque, env, ops::Range, slice, thread};
+
+use pontoon_kv::{
+    Applied, Block, CallId, Change, ClusterTime, Command, CommandError, Database, Entry, Index, Limits,
+    Machine, MemStore, NodeId, Outcome, Proposal, Reader, Reply, Seq, SessionId, SessionKind, Store, Term,
+    read, read_record, sole_key, state_hash, verify,
+};
+
+use crate::{Generator, Shape, model::Model};
+
+const CALL: CallId = CallId { node: NodeId(1), nonce: 1 };
+/// Cluster time of the first entry: September 2001.
+const START_MS: u64 = 1_000_000_000_000;
+
+/// A run ends after this many requests.
+const REQUESTS_MAX: u64 = 2_000;
+/// A run also ends after this much work, so that a large state doesn't take the time of a thousand
+/// small ones. Checking a record counts 1, and so does each 100 bytes of a request or a reply.
+const WORK_MAX: u64 = 150_000;
+/// Number of requests that a failed run prints.
+const SHOWN_REQUESTS: usize = 12;
+
+/// Seeds for a test: `0..count`, or only the seed in the variable `PONTOON_SEED`. The variable
+/// `PONTOON_SEEDS` replaces `count`. With both variables, the seeds begin at `PONTOON_SEED`.
+///
+/// # Panics
+///
+/// If a variable isn't a number.
+pub fn seeds(count: u64) -> Range<u64> {
+    let number = |name| env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
+    let first = number("PONTOON_SEED");
+    let count = number("PONTOON_SEEDS").unwrap_or(if first.is_some() { 1 } else { count });
+    first.unwrap_or(0)..first.unwrap_or(0) + count
+}
+
+/// Whether the reply, or a part of it, is the error of a limit.
+pub fn exceeds_limit(reply: &Reply) -> bool {
+    match reply {
+        Reply::Error(error) => error.text().contains("exceeds maximum allowed size"),
+        Reply::Array(replies) => replies.iter().any(exceeds_limit),
+        _ => false,
+    }
+}
+
+/// A state machine in memory with its log, and the model that checks it. All checks panic, and
+/// print the seed, the shape and the last requests.
+#[derive(Debug)]
+pub struct Run {
+    pub generator: Generator,
+    /// Number of commands so far. Each command of a transaction counts.
+    pub commands: u64,
+    machine: Machine<MemStore>,
+    model: Model,
+    log: Vec<Entry>,
+    clock: u64,
+    session: SessionId,
+    requests: u64,
+    writes: u64,
+    work: u64,
+    recent: VecDeque<Command>,
+}
+
+impl Run {
+    pub fn new(shape: Shape) -> Run {
+        let settings = shape.limits.settings();
+        let mut run = Run {
+            model: Model::new(shape.has_low_limits()),
+            generator: Generator::new(shape),
+            commands: 0,
+            machine: Machine::open(MemStore::new(), Applied::default()).expect("an empty store opens"),
+            log: Vec::new(),
+            clock: START_MS,
+            session: SessionId(0),
+            requests: 0,
+            writes: 0,
+            work: 0,
+            recent: VecDeque::new(),
+        };
+        run.apply(&[Proposal::Admin { call: CALL, change: Change::Set { settings } }]);
+        let open = Proposal::Open { call: CALL, kind: SessionKind::Server, random: 0 };
+        let Some(Outcome::Opened(session)) = run.apply(&[open]) else { panic!("no session") };
+        run.session = session;
+        run
+    }
+
+    pub fn is_over(&self) -> bool {
+        self.requests >= REQUESTS_MAX || self.work >= WORK_MAX
+    }
+
+    /// Executes as many random requests as a second replica applies at once.
+    pub fn advance(&mut self) {
+        for _ in 0..self.generator.rng.within((1, self.generator.shape.batch_entries_max)) {
+            if self.is_over() {
+                break;
+            }
+            let Generator { shape, rng, .. } = &mut self.generator;
+            self.clock += rng.below(shape.pause_ms_max + 1);
+            let database = Database::new(rng.below(shape.databases) as u8).expect("there are 16");
+            let (words, is_well_formed) = self.generator.request();
+            let command =
+                Command::parse(database, &words).unwrap_or_else(|error| panic!("{words:?}: {error}"));
+            self.execute(&command, is_well_formed);
+        }
+    }
+
+    /// Executes a request. Checks the reply against the model, and the state with [`verify`].
+    pub fn execute(&mut self, command: &Command, is_well_formed: bool) -> Reply {
+        if self.recent.len() == SHOWN_REQUESTS {
+            self.recent.pop_front();
+        }
+        self.recent.push_back(command.clone());
+        // A server also executes a read in the log, if it can't tell whether a key has expired.
+        let is_logged = !command.is_read() || self.generator.rng.chance(0.1);
+        let reply = if is_logged { self.write(command) } else { self.read(command) };
+        (self.requests, self.commands) = (self.requests + 1, self.commands + command.parts().len() as u64);
+        self.work += (command.bytes() + reply.bytes()) / 100;
+        assert!(!has_unsaved_pages(&reply), "the command forgot to save a collection");
+        if let ("dump" | "function", Reply::Bytes(dump)) = (command.name(), &reply) {
+            self.generator.dump = Some(dump.clone());
+        }
+        let (store, context) = (self.machine.store(), self.machine.read_context());
+        let context = context.with_limits(Limits::default());
+        let state = |command: &Command| read(store, command, &context).unwrap().expect("the log decides");
+        self.model.check(command, is_well_formed, &reply, context.now.0, &state);
+        // Comparing whole values after each write would take most of the time.
+        if !command.is_read() && (self.generator.rng.chance(0.05) || has_error(&reply)) {
+            self.model.compare_keys_of(command, &state);
+        }
+        if self.requests.is_multiple_of(500) || self.is_over() {
+            self.model.compare_all(&state);
+        }
+        reply
+    }
+
+    fn write(&mut self, command: &Command) -> Reply {
+        self.writes += 1;
+        let (session, seq) = (self.session, Seq(self.writes));
+        let proposal = Proposal::Server { session, seq, ack: seq, attempt: 1, command: command.clone() };
+        match self.apply(&[proposal]) {
+            Some(Outcome::Reply(reply)) => reply,
+            outcome => panic!("the outcome is {outcome:?}"),
+        }
+    }
+
+    fn read(&mut self, command: &Command) -> Reply {
+        // Keeps the session alive, and lets the reaper run without a command.
+        if self.clock > self.machine.applied().clock.0 + 10_000 {
+            self.apply(&[Proposal::KeepAlive {
+                call: CALL,
+                kind: SessionKind::Server,
+                session: self.session,
+            }]);
+        }
+        let reply = self.machine.read(command).unwrap();
+        if let Some(key) = sole_key(command) {
+            let record = self.machine.store().get(&key).unwrap();
+            let quick = read_record(command, record, &self.machine.read_context());
+            assert!(quick.as_ref().is_none_or(|quick| *quick == reply), "on its head record: {quick:?}");
+        }
+        reply
+    }
+
+    fn apply(&mut self, proposals: &[Proposal]) -> Option<Outcome> {
+        let (index, clock) = (Index(self.log.len() as u64 + 1), ClusterTime(self.clock));
+        let entry = Entry { index, term: Term(1), clock, data: Block::encode(proposals) };
+        let outcomes = self.machine.apply(slice::from_ref(&entry)).unwrap();
+        self.log.push(entry);
+        verify(self.machine.store()).unwrap();
+        self.work += self.machine.store().len() as u64;
+        outcomes.into_iter().next().map(|(_, outcome)| outcome)
+    }
+
+    /// Has another replica apply the entries that it lacks, many at once and without replies. It
+    /// must reach the same state, and give the same replies to the last reads.
+    pub fn replicate<S: Store>(&mut self, replica: &mut Machine<S>) {
+        while let entries @ [_, ..] = &self.log[replica.applied().index.0 as usize..] {
+            for prefetch in replica.prefetches(&entries[..1]) {
+                prefetch.run_up_to(32, replica.store(), &replica.read_context());
+            }
+            replica.apply_for(None, entries).unwrap();
+        }
+        for command in self.recent.iter().rev().take(2).filter(|command| command.is_read()) {
+            assert_eq!(replica.read(command).unwrap(), self.machine.read(command).unwrap(), "{command:?}");
+        }
+        // A difference rarely goes away again, and a hash reads every byte.
+        if self.is_over() || self.generator.rng.chance(self.generator.shape.batch_entries_max as f64 / 100.0)
+        {
+            let hashes = [state_hash(replica.store()).unwrap(), state_hash(self.machine.store()).unwrap()];
+            assert_eq!(hashes[0], hashes[1], "two replicas have the same state");
+        }
+    }
+
+    /// The machine's store, for example to send it to another replica as a snapshot.
+    pub fn store(&self) -> &MemStore {
+        self.machine.store()
+    }
+}
+
+fn has_error(reply: &Reply) -> bool {
+    matches!(reply, Reply::Error(_))
+}
+
+fn has_unsaved_pages(reply: &Reply) -> bool {
+    match reply {
+        Reply::Error(error) => error.text().contains(CommandError::UNSAVED_PAGES.text()),
+        Reply::Array(replies) => replies.iter().any(has_unsaved_pages),
+        _ => false,
+    }
+}
+
+impl Drop for Run {
+    #[expect(clippy::print_stderr, reason = "a failed test says how to repeat it")]
+    fn drop(&mut self) {
+        if thread::panicking() {
+            eprintln!("{:?}\nthe last of {} requests:", self.generator.shape, self.requests + 1);
+            self.recent.iter().for_each(|command| eprintln!("  {command:?}"));
+            eprintln!("PONTOON_SEED={} repeats this run", self.generator.shape.seed);
+        }
+    }
+}

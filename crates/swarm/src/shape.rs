@@ -1,0 +1,200 @@
+//! The shape of a run: everything about its requests that stays the same from start to end.
+
+use std::fmt;
+
+use pontoon_kv::{
+    Limits, SIZE_THRESHOLDS,
+    layout::{CHUNK_BYTES, USER_KEY_PREFIX_BYTES},
+};
+
+use crate::{Rng, Syntax};
+
+/// Families whose commands work on keys of one type. The others work on any key.
+const TYPES: [&str; 9] =
+    ["strings", "bits", "hashes", "lists", "sets", "sorted sets", "geo", "hyperloglogs", "streams"];
+
+/// Receiver of the requests. It decides which commands a run may have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Target {
+    /// A state machine whose clock the test controls: all commands on data.
+    Machine,
+    /// Two servers whose replies are compared: also commands about the connection, and no commands
+    /// with random replies.
+    Redis,
+    /// A cluster that has other clients, too: only commands whose replies depend on nothing but the
+    /// keys that they name.
+    Simulator,
+}
+
+/// Parameters of a run. Shares are probabilities from 0 to 1.
+#[derive(Debug, Clone)]
+pub struct Shape {
+    pub seed: u64,
+    pub target: Target,
+    pub commands: Commands,
+    /// Families in [`Shape::commands`] that have keys of their own.
+    pub(crate) types: Vec<&'static str>,
+    /// Whether all families use the same keys, so that commands meet values of other types.
+    pub(crate) mixes_types: bool,
+    pub(crate) databases: u64,
+    pub(crate) keys: u64,
+    pub(crate) key_sizes: Sizes,
+    /// Number of different members, fields or elements.
+    pub(crate) members: u64,
+    pub(crate) member_sizes: Sizes,
+    pub(crate) value_sizes: Sizes,
+    /// Number of different scores.
+    pub(crate) scores: u64,
+    /// Maximum number of times that a `{...}` is repeated.
+    pub(crate) repeats_max: u64,
+    /// Share of removals and lookups that name a member which is never added.
+    pub(crate) misses: f64,
+    /// Share of arguments that are special values, such as an empty string or the largest integer.
+    pub(crate) special: f64,
+    /// Share of requests with a wrong argument, one too many, or one too few.
+    pub(crate) malformed: f64,
+    /// Share of requests that are transactions, and the same share are scripts.
+    pub(crate) programs: f64,
+    pub(crate) limits: Limits,
+    /// Maximum time between two log entries, in ms.
+    pub(crate) pause_ms_max: u64,
+    /// Maximum number of log entries that a second replica applies at once.
+    pub batch_entries_max: u64,
+}
+
+/// The commands of a run. A command that occurs several times is drawn more often.
+#[derive(Clone)]
+pub struct Commands(pub Vec<&'static Syntax>);
+
+/// Ranges of lengths in bytes, both ends included. Each range is drawn equally often.
+#[derive(Debug, Clone)]
+pub(crate) struct Sizes(Vec<(u64, u64)>);
+
+impl Shape {
+    /// Draws a shape. The same seed and target give the same shape.
+    pub fn draw(seed: u64, target: Target) -> Shape {
+        let rng = &mut Rng::new(seed);
+        let mut types = TYPES.to_vec();
+        // Collections have most of the code, and most of the thresholds.
+        types.extend(["hashes", "lists", "sets", "sorted sets", "streams"].repeat(2));
+        rng.shuffle(&mut types);
+        types.truncate(*rng.pick(&[1, 1, 1, 2, 3, 19]));
+        types.sort_unstable();
+        types.dedup();
+        let key_sizes = match rng.below(40) {
+            0 if target == Target::Machine => Sizes(vec![(0, 0), around(USER_KEY_PREFIX_BYTES as u64, 40)]),
+            1..4 => Sizes(vec![(0, 0), (0, 300)]),
+            _ => Sizes(vec![(0, 0)]),
+        };
+        // What a server does with a HyperLogLog that `SETBIT` has changed isn't defined.
+        let may_mix = target != Target::Redis || types.len() == 1 || !types.contains(&"hyperloglogs");
+        Shape {
+            seed,
+            target,
+            commands: draw_commands(rng, &types, target),
+            types,
+            mixes_types: rng.chance(0.2) && may_mix,
+            databases: *rng.pick(&[1, 1, 1, 3]),
+            keys: *rng.pick(&[1, 1, 2, 2, 3, 4, 10, 100]),
+            key_sizes,
+            members: draw_count(rng, 11),
+            member_sizes: Sizes::draw(rng),
+            value_sizes: Sizes::draw(rng),
+            scores: *rng.pick(&[1, 3, 1_000]),
+            repeats_max: *rng.pick(&[1, 1, 3, 3, 10, if target == Target::Simulator { 10 } else { 100 }]),
+            misses: *rng.pick(&[0.0, 0.1, 0.5]),
+            special: *rng.pick(&[0.0, 0.0, 0.0, 0.1, 1.0]),
+            malformed: *rng.pick(&[0.0, 0.0, 0.06]),
+            programs: *rng.pick(&[0.0, 0.0, 0.02, 0.2]),
+            limits: if target == Target::Machine { draw_limits(rng) } else { Limits::default() },
+            pause_ms_max: *rng.pick(&[0, 2, 200, 5_000]),
+            batch_entries_max: *rng.pick(&[1, 5, 50, 1_000]),
+        }
+    }
+
+    /// Whether all members and values are short, and no hash, set or sorted set has more than a few.
+    pub fn is_tiny(&self) -> bool {
+        self.special == 1.0
+    }
+
+    /// Whether a valid command may be refused for the size of its arguments or of its reply.
+    pub(crate) fn has_low_limits(&self) -> bool {
+        Limits { chunks_freed_max: Limits::default().chunks_freed_max, ..self.limits } != Limits::default()
+    }
+}
+
+fn draw_commands(rng: &mut Rng, types: &[&str], target: Target) -> Commands {
+    let left_out: (&[&str], &[char]) = match target {
+        Target::Machine => (&["connection"], &[]),
+        Target::Redis => (&[], &['?']),
+        Target::Simulator => (&["connection", "databases", "scripts"], &['?', '@']),
+    };
+    let (share, share_of_others) = (*rng.pick(&[0.1, 0.3, 1.0]), *rng.pick(&[0.0, 0.0, 0.05, 0.3]));
+    let growth = *rng.pick(&[1, 1, 3, 10]);
+    let mut commands = Vec::new();
+    for syntax in Syntax::all() {
+        let is_allowed =
+            !left_out.0.contains(&syntax.family) && !left_out.1.iter().any(|mark| syntax.has_mark(*mark));
+        let times = match (types.contains(&syntax.family), TYPES.contains(&syntax.family)) {
+            _ if !is_allowed => 0,
+            (true, _) if syntax.has_mark('+') => growth * rng.within((1, 4)),
+            (true, _) if rng.chance(share) => rng.within((1, 4)),
+            (false, false) if rng.chance(share_of_others) => 1,
+            _ => 0,
+        };
+        commands.extend((0..times).map(|_| syntax));
+    }
+    Commands(commands)
+}
+
+/// Draws a number from 1 to 2^`bits`. Each power of two is equally likely.
+fn draw_count(rng: &mut Rng, bits: u64) -> u64 {
+    let low = 1 << rng.below(bits);
+    rng.within((low, 2 * low))
+}
+
+fn draw_limits(rng: &mut Rng) -> Limits {
+    let usual = Limits { chunks_freed_max: *rng.pick(&[1, 10, 4_096]), ..Limits::default() };
+    if rng.chance(0.85) {
+        return usual;
+    }
+    Limits {
+        key_bytes_max: *rng.pick(&[100, usual.key_bytes_max]),
+        value_bytes_max: *rng.pick(&[300, 5_000, 20_000]),
+        reply_bytes_max: *rng.pick(&[0, 4_000, usual.reply_bytes_max]),
+        ..usual
+    }
+}
+
+impl Sizes {
+    fn draw(rng: &mut Rng) -> Sizes {
+        let range = |rng: &mut Rng| {
+            let threshold = *rng.pick(&SIZE_THRESHOLDS) as u64;
+            match rng.below(8) {
+                0..3 => (0, 20),
+                3 | 4 => around(threshold, *rng.pick(&[2, 40])),
+                5 => (0, 2 * threshold),
+                6 => (threshold, 2 * threshold),
+                _ => around(CHUNK_BYTES as u64 * rng.within((1, 3)), 20),
+            }
+        };
+        Sizes((0..rng.within((1, 3))).map(|_| range(rng)).collect())
+    }
+
+    pub(crate) fn len(&self, rng: &mut Rng) -> usize {
+        let range = *rng.pick(&self.0);
+        rng.within(range) as usize
+    }
+}
+
+fn around(threshold: u64, distance: u64) -> (u64, u64) {
+    (threshold.saturating_sub(distance), threshold + distance)
+}
+
+impl fmt::Debug for Commands {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut names: Vec<_> = self.0.iter().filter_map(|syntax| syntax.line.split(' ').next()).collect();
+        names.dedup();
+        f.write_str(&names.join(" "))
+    }
+}
