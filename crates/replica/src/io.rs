@@ -22,6 +22,10 @@ pub enum Request {
     /// replica proposes the read in the log, after those writes, so the client needn't wait for
     /// their answers.
     LoggedRead(Command),
+    /// A plain write that takes data for a blocking command, such as `BLPOP`. The data is lost
+    /// unless the client gets the reply. So once the write is proposed, it has no deadline until
+    /// [`Input::ClientLeft`].
+    Take(Command),
     /// A `ONCE` command. It takes effect exactly once in the client's session, even if the client
     /// repeats it. Reads are executed outside of the session, because reading twice is harmless.
     Once {
@@ -46,9 +50,10 @@ pub enum Request {
 impl Request {
     pub fn command(&self) -> Option<&Command> {
         match self {
-            Request::Plain(command) | Request::LoggedRead(command) | Request::Once { command, .. } => {
-                Some(command)
-            }
+            Request::Plain(command)
+            | Request::LoggedRead(command)
+            | Request::Take(command)
+            | Request::Once { command, .. } => Some(command),
             _ => None,
         }
     }
@@ -88,8 +93,11 @@ pub enum Input {
     /// so, the leader tells this member of each commit at once, not with the next heartbeat.
     Listening(bool),
     /// A client's request. Within the request timeout, the replica answers it with
-    /// [`Output::Answer`], or hands it to the driver as [`Output::Read`].
+    /// [`Output::Answer`], or hands it to the driver as [`Output::Read`]. Only a proposed
+    /// [`Request::Take`] may wait longer.
     Request(Ticket, Request),
+    /// The client of this [`Request::Take`] is gone, so the request timeout applies again.
+    ClientLeft(Ticket),
     /// All [`Persist`]s up to this number are durable.
     Persisted(u64),
     Applied {

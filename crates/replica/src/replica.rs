@@ -148,6 +148,7 @@ impl Replica {
             Input::Message(message) | Input::SnapshotReceived(message) => self.on_message(message),
             Input::Listening(listens) => self.listens = listens,
             Input::Request(ticket, request) => self.on_request(ticket, request),
+            Input::ClientLeft(ticket) => self.server_session.set_needs_outcome(ticket, false),
             Input::Persisted(number) => self.on_persisted(number),
             Input::Applied { index, outcomes, next_work } => {
                 self.on_applied(index, outcomes);
@@ -228,6 +229,7 @@ impl Replica {
             membership: self.membership.clone(),
             disk_full: self.is_cluster_full(),
             waiting: self.waiting() as u64,
+            is_stopping: self.stopping,
             is_removed: self.is_removed(),
         }
     }

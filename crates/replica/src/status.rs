@@ -62,6 +62,8 @@ pub struct Status {
     pub disk_full: bool,
     /// The number of requests without an answer.
     pub waiting: u64,
+    /// Whether the member refuses new requests, because its server is about to stop.
+    pub is_stopping: bool,
     /// Whether other members say that this one was removed from the cluster.
     pub is_removed: bool,
 }

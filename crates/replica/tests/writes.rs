@@ -3,8 +3,8 @@
 mod script;
 
 use pontoon_kv::{Change, ClusterTime, NodeId};
-use pontoon_replica::{Config, Input, MessageKind, Request};
-use script::{NOTHING, Script, config, empty_entry, message};
+use pontoon_replica::{Config, Input, MessageKind, Request, Ticket};
+use script::{NOTHING, Script, command, config, empty_entry, message};
 
 #[test]
 fn a_write_is_answered_once_a_majority_has_it() {
@@ -42,6 +42,26 @@ fn a_lost_proposal_is_repeated_before_the_timeout() {
     assert_eq!(follower.client(1, "INCR n"), ["n2 < propose 1"]);
     let outputs = follower.pass(20);
     assert_eq!(outputs, ["+5 n2 < propose 1", "+15 n2 < propose 1", "+20 1: unknown (TimedOut)"]);
+}
+
+#[test]
+fn a_proposed_take_has_no_deadline_until_its_client_leaves() {
+    let mut follower = Script::follower_with(Config { request_timeout_ticks: 20, ..config() });
+    for ticket in [1, 2] {
+        follower.request(ticket, Request::Take(command("INCR n")));
+    }
+    let outputs = follower.pass(100);
+    assert!(outputs.iter().all(|line| line.contains("propose")), "{outputs:?}");
+    follower.step(Input::ClientLeft(Ticket(2)));
+    assert!(follower.pass(1).contains(&"+1 2: unknown (TimedOut)".to_string()));
+    assert!(follower.commit_forwarded().contains(&"1: 1".to_string()));
+}
+
+#[test]
+fn a_take_that_is_not_proposed_in_time_is_not_executed() {
+    let mut alone = Script::new(Config { request_timeout_ticks: 5, ..config() }, 3);
+    alone.request(1, Request::Take(command("INCR n")));
+    assert_eq!(alone.pass(5), ["+5 1: not executed (NoMajority)"]);
 }
 
 #[test]

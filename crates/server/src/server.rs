@@ -237,7 +237,8 @@ impl Server {
         let has_handed_over = || {
             let replica = self.core.status().replica;
             let is_alone = replica.membership.voters.len() == 1;
-            replica.waiting == 0 && (is_alone || replica.role != Role::Leader)
+            // An older status may not count the last requests that the replica has accepted.
+            replica.is_stopping && replica.waiting == 0 && (is_alone || replica.role != Role::Leader)
         };
         let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
         while !has_handed_over() && Instant::now() < deadline {

@@ -48,8 +48,9 @@ fn anna(rules: &[&'static str]) -> Arc<Users> {
 /// Takes the next request of a server without a state machine.
 async fn next(server: &Server) -> (Ticket, Command) {
     match server.next_requests(1).await.remove(0) {
-        (ticket, Request::Plain(command)) => (ticket, command),
-        other => panic!("a plain request, not {other:?}"),
+        (ticket, Request::Plain(command)) if command.is_read() => (ticket, command),
+        (ticket, Request::Take(command)) => (ticket, command),
+        other => panic!("a read or a write without a deadline, not {other:?}"),
     }
 }
 
@@ -167,7 +168,7 @@ async fn an_unknown_outcome_closes_the_connection() {
     let mut client = server.connect().await;
     client.send("BLPOP k 0\r\n").await;
     server.answer(next(&server).await.0, Reply::Array(vec![Reply::Integer(1)]));
-    let unknown = Answer::Unknown(Unknown::TimedOut);
+    let unknown = Answer::Unknown(Unknown::Missed);
     server.core.answer(vec![(next(&server).await.0, unknown)]);
     client.expect_closed().await;
 }
@@ -248,7 +249,7 @@ async fn a_subscription_begins_after_the_replies_before_it() {
     let server = Server::start().await;
     let mut client = server.connect().await;
     client.send("SET k v\r\nSUBSCRIBE c\r\n").await;
-    let (ticket, _) = next(&server).await;
+    let (ticket, _) = server.next_requests(1).await.remove(0);
     server.assert_nothing_submitted();
     server.answer(ticket, Reply::Ok);
     let (ticket, _) = next(&server).await;

@@ -119,6 +119,13 @@ impl Replica {
         }
     }
 
+    /// Whether this member is leaving and is no longer among the voters. One of the leader's next
+    /// checks removes it.
+    pub(super) fn is_about_to_be_removed(&self) -> bool {
+        let node = self.config.node;
+        self.members.get(node).is_some_and(|member| member.leaving) && !self.membership.voters.contains(&node)
+    }
+
     /// Copies the membership from raft-rs after a change.
     pub(super) fn update_membership(&mut self) {
         let membership = convert::conf_state_from_raft(&self.raft.raft.prs().conf().to_conf_state());

@@ -53,6 +53,14 @@ impl Replica {
             Request::Plain(command) | Request::LoggedRead(command) => {
                 return self.server_session.push(ticket, command, bytes, deadline);
             }
+            // A removed member gets no more entries, so it wouldn't learn the outcome.
+            Request::Take(_) if self.is_about_to_be_removed() => {
+                return self.answers.push((ticket, Answer::NotExecuted(NotExecuted::Stopping)));
+            }
+            Request::Take(command) => {
+                self.server_session.push(ticket, command, bytes, deadline);
+                return self.server_session.set_needs_outcome(ticket, true);
+            }
             Request::Once { session, seq, ack, command } => Proposal::Once { session, seq, ack, command },
             Request::OpenSession { random } => Proposal::Open { call: self.call_id(), kind, random },
             Request::KeepAliveSession(session) => Proposal::KeepAlive { call: self.call_id(), kind, session },

@@ -120,6 +120,13 @@ impl ServerSession {
         self.writes.push_back(Write { seq: 0, command, waiter: Waiter::new(ticket, bytes, deadline) });
     }
 
+    /// Sets whether a write waits for its outcome beyond its deadline, once it's proposed.
+    pub(crate) fn set_needs_outcome(&mut self, ticket: Ticket, needs_outcome: bool) {
+        if let Some(write) = self.writes.iter_mut().rfind(|write| write.waiter.ticket() == ticket) {
+            write.waiter.set_needs_outcome(needs_outcome);
+        }
+    }
+
     /// Returns the proposals that the present attempt hasn't made yet, in order. There are none
     /// without a session.
     pub(crate) fn unproposed(&mut self) -> impl Iterator<Item = Proposal> + '_ {

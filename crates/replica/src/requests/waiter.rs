@@ -22,6 +22,8 @@ pub(crate) struct Waiter {
     proposed_at: Option<u64>,
     /// Whether a snapshot has replaced entries that may have contained a copy of the request.
     missed: bool,
+    /// Whether the deadline is suspended while a copy of the request may be in the log.
+    needs_outcome: bool,
 }
 
 /// The reason for answering requests that have no outcome yet.
@@ -60,7 +62,7 @@ impl GiveUp {
 
 impl Waiter {
     pub(crate) fn new(ticket: Ticket, bytes: u64, deadline: u64) -> Waiter {
-        Waiter { ticket, deadline, bytes, proposed_at: None, missed: false }
+        Waiter { ticket, deadline, bytes, proposed_at: None, missed: false, needs_outcome: false }
     }
 
     /// Returns the waiter for a repetition of the same request, which shares all its proposals.
@@ -69,7 +71,15 @@ impl Waiter {
     }
 
     pub(crate) fn deadline(&self) -> u64 {
-        self.deadline
+        if self.needs_outcome && self.proposed_at.is_some() { u64::MAX } else { self.deadline }
+    }
+
+    pub(crate) fn ticket(&self) -> Ticket {
+        self.ticket
+    }
+
+    pub(crate) fn set_needs_outcome(&mut self, needs_outcome: bool) {
+        self.needs_outcome = needs_outcome;
     }
 
     pub(crate) fn bytes(&self) -> u64 {

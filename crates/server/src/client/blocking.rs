@@ -1,7 +1,11 @@
 //! Waits for data on behalf of clients, for commands such as `BLPOP`. [`pontoon_kv::blocking`]
 //! explains why these commands don't wait in the log.
+//!
+//! An attempt that takes data is never interrupted, because the data would be lost. It has no
+//! deadline ([`Request::Take`]), and a timeout or an [`Unblock`] ends the wait only between
+//! attempts.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 use pontoon_kv::{
@@ -10,20 +14,25 @@ use pontoon_kv::{
 };
 use pontoon_replica::{Answer, NotExecuted, Request, Unknown};
 use pontoon_wire::resp::Value;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::{
+    sync::oneshot,
+    time::{Instant, sleep, sleep_until},
+};
 
-use super::{clients::Client, reply};
+use super::reply;
 use crate::core::{BlockedClient, ClientHandle, CoreHandle};
 
 /// Pause between attempts to get data while the cluster can't execute them.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// How `CLIENT UNBLOCK` ends a client's wait.
+/// How a client's wait ends without data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Unblock {
     /// The client gets the same reply as after a timeout.
     TimedOut,
+    /// The client gets the error of `CLIENT UNBLOCK`.
     Error,
+    Disconnect(Disconnect),
 }
 
 /// Outcome of an attempt to get data.
@@ -34,58 +43,24 @@ enum Attempt {
     Failed,
 }
 
-/// Reason for closing the connection of a client that waits for data: the outcome of an attempt is
-/// unknown, or the server is stopping. An error reply would make some job runners exit, and an
-/// empty reply would look like a timeout. When the connection closes, clients reconnect and send
-/// the command again.
+/// Reason for closing the connection of a client that waits for data, such as a stopping server.
+/// An error reply would make some job runners exit, and an empty reply would look like a timeout.
+/// When the connection closes, clients reconnect and send the command again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Disconnect(pub(crate) &'static str);
 
-/// Executes a blocking command: waits until there's data, or until the command's timeout has
-/// passed.
+/// Executes a blocking command: waits until there's data, until the command's timeout has passed,
+/// or until `unblocked` gets a message.
 pub(crate) async fn wait_for_data(
-    mut call: BlockingCall,
-    client: Arc<Client>,
+    call: BlockingCall,
+    unblocked: oneshot::Receiver<Unblock>,
     core: CoreHandle,
 ) -> Result<Value, Disconnect> {
-    let end = call.timeout_ms.and_then(|ms| Instant::now().checked_add(Duration::from_millis(ms)));
-    let mut unblocked = client.on_blocked();
-    let mut connection = CoreClient::new(&core);
-    let mut is_first = true;
-    if let Some(read) = call.last_ids.take() {
-        let read_keys = read.args().len();
-        match connection.execute(read).await? {
-            Some(error @ Reply::Error(_)) => return Ok(reply::executed(error)),
-            Some(ids) => {
-                // The first attempt must check the types of all keys, unless this read has already
-                // done so.
-                is_first = read_keys < call.sources.iter().map(|source| source.store_keys.len()).sum();
-                call.set_last_ids(&ids);
-            }
-            None => return Err(Disconnect("the ids of the last entries are unknown")),
-        }
-    }
-    // From now on, `INFO` counts the client as blocked, so other programs can expect that the
-    // client gets new data. Before this point, an `XREAD` with the id `$` could still miss new
-    // entries.
-    let blocked = core.blocked_clients().enter(&call.sources);
-    loop {
-        let attempt = connection.look(&call.sources, &blocked, is_first, end).await?;
-        is_first = false;
-        let has_failed = match attempt {
-            Attempt::Reply(reply) => return Ok(reply),
-            Attempt::NoData => false,
-            Attempt::Failed => true,
-        };
-        tokio::select! {
-            biased;
-            how = &mut unblocked => return Ok(match how {
-                Ok(Unblock::Error) => reply::error("UNBLOCKED client unblocked via CLIENT UNBLOCK"),
-                Ok(Unblock::TimedOut) | Err(_) => Value::NullArray,
-            }),
-            () = until(end) => return Ok(Value::NullArray),
-            () = sleep(RETRY_PAUSE), if has_failed => {}
-            () = blocked.turn(), if !has_failed => {}
-        }
+    match (Wait { connection: CoreClient::new(&core), unblocked }).run(call, &core).await {
+        Ok(reply) => Ok(reply),
+        Err(Unblock::TimedOut) => Ok(Value::NullArray),
+        Err(Unblock::Error) => Ok(reply::error("UNBLOCKED client unblocked via CLIENT UNBLOCK")),
+        Err(Unblock::Disconnect(disconnect)) => Err(disconnect),
     }
 }
 
@@ -96,15 +71,51 @@ async fn until(end: Option<Instant>) {
     }
 }
 
-/// A connection to the core for the server's own commands. It executes one command at a time.
-pub(crate) struct CoreClient {
-    handle: ClientHandle,
-    next: u32,
+/// A blocking command in progress.
+struct Wait {
+    connection: CoreClient,
+    unblocked: oneshot::Receiver<Unblock>,
 }
 
-impl CoreClient {
-    pub(crate) fn new(core: &CoreHandle) -> CoreClient {
-        CoreClient { handle: core.connect(), next: 0 }
+impl Wait {
+    async fn run(&mut self, mut call: BlockingCall, core: &CoreHandle) -> Result<Value, Unblock> {
+        let end = call.timeout_ms.and_then(|ms| Instant::now().checked_add(Duration::from_millis(ms)));
+        let mut is_first = true;
+        if let Some(read) = call.last_ids.take() {
+            let read_keys = read.args().len();
+            match self.execute(read).await? {
+                Some(error @ Reply::Error(_)) => return Ok(reply::executed(error)),
+                Some(ids) => {
+                    // The first attempt must check the types of all keys, unless this read has
+                    // already done so.
+                    is_first = read_keys < call.sources.iter().map(|source| source.store_keys.len()).sum();
+                    call.set_last_ids(&ids);
+                }
+                None => {
+                    return Err(Unblock::Disconnect(Disconnect("the ids of the last entries are unknown")));
+                }
+            }
+        }
+        // From now on, `INFO` counts the client as blocked, so other programs can expect that the
+        // client gets new data. Before this point, an `XREAD` with the id `$` could still miss new
+        // entries.
+        let blocked = core.blocked_clients().enter(&call.sources);
+        loop {
+            let attempt = self.look(&call.sources, &blocked, is_first, end).await?;
+            is_first = false;
+            let has_failed = match attempt {
+                Attempt::Reply(reply) => return Ok(reply),
+                Attempt::NoData => false,
+                Attempt::Failed => true,
+            };
+            tokio::select! {
+                biased;
+                how = &mut self.unblocked => return Err(how.unwrap_or(Unblock::TimedOut)),
+                () = until(end) => return Err(Unblock::TimedOut),
+                () = sleep(RETRY_PAUSE), if has_failed => {}
+                () = blocked.turn(), if !has_failed => {}
+            }
+        }
     }
 
     /// Takes or reads data from the first source that has any. If `is_first` is true, a key of the
@@ -115,7 +126,7 @@ impl CoreClient {
         client: &BlockedClient,
         is_first: bool,
         end: Option<Instant>,
-    ) -> Result<Attempt, Disconnect> {
+    ) -> Result<Attempt, Unblock> {
         let counts = sources.iter().filter_map(|source| source.available.clone()).collect::<Vec<_>>();
         let counts = match counts.is_empty() {
             true => Vec::new(),
@@ -162,7 +173,7 @@ impl CoreClient {
 
     /// Returns the error for a consumer whose group no longer exists. As in Redis, the text differs
     /// if the whole stream is gone.
-    async fn on_lost_group(&mut self, error: CommandError, read: &Command) -> Result<Value, Disconnect> {
+    async fn on_lost_group(&mut self, error: CommandError, read: &Command) -> Result<Value, Unblock> {
         let words: Vec<_> = [Bytes::from("exists")].into_iter().chain(read.keys().cloned()).collect();
         let exists = Command::parse(read.database(), &words).expect("a stream's reader has keys");
         let all = Reply::Integer(words.len() as i64 - 1);
@@ -174,23 +185,60 @@ impl CoreClient {
         })
     }
 
-    /// Executes a command. Returns `None` if the cluster didn't execute it.
+    /// Executes a command, unless the client is unblocked first. Only a read can be interrupted.
+    async fn execute(&mut self, command: Command) -> Result<Option<Reply>, Unblock> {
+        if let Ok(how) = self.unblocked.try_recv() {
+            return Err(how);
+        }
+        let is_read = command.is_read();
+        tokio::select! {
+            biased;
+            how = &mut self.unblocked, if is_read => Err(how.unwrap_or(Unblock::TimedOut)),
+            reply = self.connection.execute(command) => reply.map_err(Unblock::Disconnect),
+        }
+    }
+}
+
+/// A connection to the core for the server's own commands. It executes one command at a time.
+pub(crate) struct CoreClient {
+    handle: ClientHandle,
+    next: u32,
+    /// Number of the unanswered write, if there is one.
+    write: Option<u32>,
+}
+
+impl CoreClient {
+    pub(crate) fn new(core: &CoreHandle) -> CoreClient {
+        CoreClient { handle: core.connect(), next: 0, write: None }
+    }
+
+    /// Executes a command. Returns `None` if the cluster didn't execute it. A write waits for its
+    /// outcome without a time limit.
     pub(crate) async fn execute(&mut self, command: Command) -> Result<Option<Reply>, Disconnect> {
-        let number = self.next;
+        let (number, is_read) = (self.next, command.is_read());
         self.next = self.next.wrapping_add(1);
-        if self.handle.submit(vec![(number, Request::Plain(command), None)]).is_err() {
+        let request = if is_read { Request::Plain(command) } else { Request::Take(command) };
+        if self.handle.submit(vec![(number, request, None)]).is_err() {
             return Ok(None);
         }
+        self.write = (!is_read).then_some(number);
         let answer = self.handle.answers.recv().await.and_then(|mut answers| answers.pop());
+        self.write = None;
         match answer {
             Some((_, Answer::Reply(reply))) => Ok(Some(reply)),
             Some((_, Answer::NotExecuted(NotExecuted::Stopping) | Answer::Unknown(Unknown::Stopping)))
             | None => Err(Disconnect("the server is stopping")),
-            Some((_, Answer::NotExecuted(_))) => Ok(None),
-            Some((_, Answer::Unknown(_))) => {
+            Some((_, Answer::Unknown(_))) if !is_read => {
                 Err(Disconnect("the outcome of a command that waits is unknown"))
             }
+            Some((_, Answer::NotExecuted(_) | Answer::Unknown(_))) => Ok(None),
             Some((_, Answer::Opened(_) | Answer::Done)) => unreachable!("the request was a command"),
         }
+    }
+}
+
+impl Drop for CoreClient {
+    fn drop(&mut self) {
+        self.write.inspect(|number| self.handle.leave(*number));
     }
 }

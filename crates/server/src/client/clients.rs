@@ -4,13 +4,16 @@ use std::{
     collections::BTreeMap,
     net::SocketAddr,
     ops::Deref,
-    sync::{Arc, Mutex, MutexGuard, OnceLock},
+    sync::{Arc, Mutex, MutexGuard},
 };
 
 use bytes::Bytes;
 use pontoon_kv::Database;
 use pontoon_wire::resp::Protocol;
-use tokio::{sync::oneshot, task::AbortHandle, time::Instant};
+use tokio::{
+    sync::{Notify, oneshot},
+    time::Instant,
+};
 
 use super::blocking::Unblock;
 
@@ -29,8 +32,7 @@ pub(crate) struct Client {
     pub(crate) local_address: SocketAddr,
     file_descriptor: i32,
     connected: Instant,
-    /// The connection's task. Set once the task has started.
-    task: OnceLock<AbortHandle>,
+    killed: Notify,
     labels: Mutex<Labels>,
     activity: Mutex<Activity>,
     /// Ends the wait of a command such as `BLPOP`. `None` or closed if no command waits.
@@ -99,7 +101,7 @@ impl Clients {
             local_address,
             file_descriptor,
             connected: now,
-            task: OnceLock::new(),
+            killed: Notify::new(),
             labels: Mutex::default(),
             activity: Mutex::new(activity),
             unblock: Mutex::default(),
@@ -117,10 +119,10 @@ impl Clients {
         self.lock().values().cloned().collect()
     }
 
-    /// Closes a client's connection immediately, and removes the client from the list.
+    /// Makes a client's connection close, and removes the client from the list.
     pub(crate) fn kill(&self, client: &Client) {
         if self.lock().remove(&client.id).is_some() {
-            client.task.wait().abort();
+            client.killed.notify_one();
         }
     }
 
@@ -130,8 +132,9 @@ impl Clients {
 }
 
 impl Client {
-    pub(crate) fn on_started(&self, task: AbortHandle) {
-        self.task.set(task).expect("a connection has one task");
+    /// Waits for [`Clients::kill`]. Only one call returns.
+    pub(crate) async fn killed(&self) {
+        self.killed.notified().await;
     }
 
     pub(crate) fn publish(&self, activity: Activity) {
@@ -142,7 +145,8 @@ impl Client {
         self.labels.lock().expect("no panic holds this lock")
     }
 
-    /// Marks the client as blocked. Returns a channel through which `CLIENT UNBLOCK` ends the wait.
+    /// Marks the client as blocked. Returns a channel through which [`Client::unblock`] ends the
+    /// wait.
     pub(crate) fn on_blocked(&self) -> oneshot::Receiver<Unblock> {
         let (unblock, unblocked) = oneshot::channel();
         *self.unblock.lock().expect("no panic holds this lock") = Some(unblock);

@@ -9,25 +9,25 @@
 //! **reads ahead** into its input buffer, as long as all clients together use less than half of
 //! their memory limit.
 
+mod closing;
 mod refusal;
 mod submission;
 
-use std::{io, mem, pin::pin, time::Duration};
+use std::{io, pin::pin, time::Duration};
 
 use pontoon_replica::{NotExecuted, Request};
 use pontoon_wire::resp::{Parsed, Value};
 use tokio::{
-    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
+    io::{AsyncRead, AsyncReadExt, AsyncWrite},
     net::TcpStream,
     sync::watch,
     time::{Instant, sleep_until},
 };
 
 use super::{
-    backup,
-    caller::{Caller, rights},
+    caller::Caller,
     clients::Registration,
-    command::{self, Action, Continuation, Reject, pubsub},
+    command::{self, Action, Reject, pubsub},
     command_counters::Outcome,
     future::wait,
     held::HeldRequest,
@@ -43,7 +43,7 @@ use super::{
 };
 use crate::{
     admission::Permit,
-    core::{ClientHandle, Subscription},
+    core::{ClientHandle, Delivery, Subscription},
     strangers::Stranger,
 };
 
@@ -90,8 +90,8 @@ pub(crate) async fn serve(
     }
 }
 
-/// Performs the TLS handshake if the client wants TLS. Returns `None` if the server stops
-/// meanwhile.
+/// Performs the TLS handshake if the client wants TLS. Returns `None` if the server stops, or
+/// the client is killed meanwhile.
 async fn accept(
     stream: TcpStream,
     client: &Registration,
@@ -103,6 +103,7 @@ async fn accept(
     tokio::select! {
         accepted = tls.accept(stream, client.address) => Ok(Some(accepted?)),
         () = wait(stranger.map(Stranger::evicted)) => Err(evicted()),
+        () = client.killed() => Ok(None),
         _ = stop.wait_for(|stop| *stop) => Ok(None),
     }
 }
@@ -136,6 +137,8 @@ struct Connection<'a> {
     /// Whether the connection closes after the replies to the requests so far. Later requests are
     /// ignored.
     is_closing: bool,
+    /// Whether the connection closes without waiting for the client: see [`Connection::eject`].
+    is_ejected: bool,
     /// Whether this client has stopped the server with `SHUTDOWN`.
     has_stopped_server: bool,
 }
@@ -186,6 +189,7 @@ impl<'a> Connection<'a> {
             refusal: None,
             pending_refusal: None,
             is_closing: false,
+            is_ejected: false,
             has_stopped_server: false,
         }
     }
@@ -198,9 +202,11 @@ impl<'a> Connection<'a> {
     ) -> io::Result<()> {
         // An error means that the server has dropped the sender, which also means stop.
         let mut stopped = pin!(async { drop(stop.wait_for(|stop| *stop).await) });
+        let client = self.caller.client.clone();
+        let mut killed = pin!(client.killed());
         loop {
             if self.caller.users.has_changed().unwrap_or(false) {
-                self.on_users_changed()?;
+                self.on_users_changed();
             }
             let next = match self.pending_refusal.take().filter(|_| !self.is_stopping()) {
                 Some(refusal) => self.refuse_arrived(refusal, &mut reader).await?,
@@ -209,21 +215,18 @@ impl<'a> Connection<'a> {
             if self.pending_refusal.is_some() {
                 continue;
             }
-            if self.is_closing && self.pipeline.is_empty() && self.output.is_empty() {
-                if self.caller.wants_backup && !self.is_stopping() {
-                    tokio::select! {
-                        sent = backup::send(&mut writer, &mut reader, self.service, &self.core.reactor) => sent?,
-                        () = &mut stopped => {}
-                    }
-                }
-                return writer.shutdown().await;
+            if self.is_closing && !self.is_ejected && self.pipeline.is_empty() && self.output.is_empty() {
+                return tokio::select! {
+                    closed = self.shut_down(reader, writer, stopped) => closed,
+                    () = killed => Ok(()),
+                };
             }
             if self.time_slice.is_over() {
                 self.yield_to_others().await;
             }
             let stalled_since = self.stalled_since(&next);
             let is_blocked = matches!(self.held, Some(HeldRequest::Blocked(..)));
-            if is_blocked && (self.input.has_ended || self.is_stopping()) {
+            if is_blocked && self.closes_while_blocked() {
                 return Ok(());
             }
             let reads = next == Next::Bytes
@@ -234,22 +237,23 @@ impl<'a> Connection<'a> {
             }
             tokio::select! {
                 biased;
-                evicted = self.memory.evicted() => return Err(io::Error::other(evicted)),
+                evicted = self.memory.evicted(), if !self.is_ejected => self.eject(Some(&evicted.to_string())),
+                () = &mut killed, if !self.is_ejected => self.eject(None),
                 written = self.output.write(&mut writer), if self.output.needs_socket() => {
                     let written = written?;
                     self.core.reactor.counters.sent_bytes.add(written as u64);
                     self.output.on_written(written)?;
                 }
+                () = std::future::ready(()), if self.is_ejected && !is_blocked => return Ok(()),
                 Some(answers) = self.core.answers.recv(), if self.pipeline.is_waiting() => {
                     self.on_answers(answers);
                 }
                 bytes = reader.read_buf(&mut self.input.buffer), if reads => self.on_read(bytes?),
-                deliveries = wait(self.caller.subscription.as_ref().map(Subscription::deliveries)) => {
-                    let deliveries = deliveries.map_err(io::Error::other)?;
-                    pubsub::encode(deliveries, &self.caller, &mut self.output)?;
+                deliveries = wait(self.caller.subscription.as_ref().map(Subscription::deliveries)), if !self.is_ejected => {
+                    self.on_deliveries(deliveries);
                 }
-                ready = HeldRequest::ready(&mut self.held) => self.on_ready(ready)?,
-                Ok(()) = self.caller.users.changed() => self.on_users_changed()?,
+                ready = HeldRequest::ready(&mut self.held) => self.on_ready(ready),
+                Ok(()) = self.caller.users.changed() => self.on_users_changed(),
                 () = wait(stalled_since.map(|since| sleep_until(since + STALL_TIMEOUT))) => {
                     return Err(io::Error::other("the client has taken no replies for a minute"));
                 }
@@ -261,32 +265,6 @@ impl<'a> Connection<'a> {
                 never = self.time_slice.pause() => match never {},
             }
         }
-    }
-
-    /// Closes the client's socket. If the client has sent `SHUTDOWN`, the socket stays open until
-    /// the process ends, so the client can tell when the server has stopped.
-    fn close(&self, stream: impl Sized) {
-        if self.has_stopped_server {
-            mem::forget(stream);
-        }
-    }
-
-    /// Applies changed rights to this open connection.
-    fn on_users_changed(&mut self) -> io::Result<()> {
-        if let Some(HeldRequest::Running(_, Continuation::Change(_))) = &self.held {
-            // A client that sets a password for its own user stays logged in, as in Redis.
-            self.caller.confirm_login();
-        }
-        let before = self.caller.user.clone();
-        let may_stay = self.caller.update_rights(self.service);
-        let keeps_rights =
-            || may_stay && before.as_deref().map(rights) == self.caller.user.as_deref().map(rights);
-        if self.held.as_ref().is_some_and(HeldRequest::waits_for_data) && !keeps_rights() {
-            // The client will reconnect, and send its command again. Then the new rights apply.
-            return Err(io::Error::other("the rights of the client changed while it waited for data"));
-        }
-        self.is_closing |= !may_stay;
-        Ok(())
     }
 
     /// The time since which the connection has waited only for the client to read replies.
@@ -435,6 +413,13 @@ impl<'a> Connection<'a> {
     fn on_read(&mut self, bytes: usize) {
         self.core.reactor.counters.received_bytes.add(bytes as u64);
         self.input.on_read(bytes);
+    }
+
+    fn on_deliveries(&mut self, deliveries: Result<Vec<Delivery>, &'static str>) {
+        let deliveries = deliveries.map_err(io::Error::other);
+        if let Err(error) = deliveries.and_then(|all| pubsub::encode(all, &self.caller, &mut self.output)) {
+            self.eject(Some(&error.to_string()));
+        }
     }
 
     /// Answers a request without the core.

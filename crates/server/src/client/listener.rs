@@ -179,7 +179,6 @@ impl Connections {
         let stranger = must_authenticate.then(|| service.strangers.enter());
         let id = service.settings.node.0 << NODE_SHIFT | u64::from(core.id());
         let registration = service.clients.add(id, address, local_address, stream.as_raw_fd());
-        let client = registration.client();
         let serve = async move {
             // Moves the socket from the runtime that accepted it to the runtime of this thread.
             match stream.into_std().and_then(TcpStream::from_std) {
@@ -187,7 +186,7 @@ impl Connections {
                 Err(error) => tracing::warn!(%address, %error, "cannot serve a client connection"),
             }
         };
-        client.on_started(self.tasks.spawn_on(serve, reactor.runtime()));
+        self.tasks.spawn_on(serve, reactor.runtime());
     }
 
     /// Returns whether there's room for a new connection. If necessary, evicts the oldest
@@ -233,7 +232,7 @@ fn set_options(stream: &TcpStream) -> std::io::Result<()> {
 }
 
 fn log_panic(ended: Result<(), JoinError>) {
-    // `CLIENT KILL` cancels tasks.
+    // A network thread cancels its tasks when it stops.
     if let Err(error) = ended
         && error.is_panic()
     {

@@ -16,7 +16,7 @@ use std::{
 
 use crossbeam_channel::TrySendError;
 use pontoon_kv::{Limits, Members, Observer, ReadContext, acl::Users};
-use pontoon_replica::{Answer, Follower, Message, Request, Ticket};
+use pontoon_replica::{Answer, Follower, Input, Message, Request, Ticket};
 use tokio::sync::{
     mpsc::{Receiver, Sender, UnboundedReceiver, channel},
     watch,
@@ -330,6 +330,12 @@ impl ClientHandle {
                 TrySendError::Disconnected(_) => SubmitError::Stopped,
             }
         })
+    }
+
+    /// Tells the core that nobody waits for the answer to this [`Request::Take`] any more. If the
+    /// core's inbox is full, the request just waits longer than necessary.
+    pub(crate) fn leave(&self, number: u32) {
+        let _ = self.reactor.try_submit(Input::ClientLeft(ticket(self.id, number)).into());
     }
 }
 

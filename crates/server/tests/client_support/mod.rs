@@ -116,9 +116,12 @@ impl Server {
             let opened = apply(&mut machine, Proposal::Open { call, kind: SessionKind::Server, random: 1 });
             let Outcome::Opened(session) = opened else { panic!("{opened:?}") };
             let mut seq = Seq(1);
-            while let Ok(Event::Requests(requests)) = inbox.recv_timeout(TIMEOUT) {
+            while let Ok(event) = inbox.recv_timeout(TIMEOUT) {
+                let Event::Requests(requests) = event else { continue };
                 for (ticket, request) in requests {
-                    let (Request::Plain(command) | Request::LoggedRead(command)) = request else {
+                    let (Request::Plain(command) | Request::LoggedRead(command) | Request::Take(command)) =
+                        request
+                    else {
                         panic!("only requests without a session: {request:?}")
                     };
                     let reply = if command.is_read() {

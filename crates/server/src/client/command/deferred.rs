@@ -1,6 +1,6 @@
 //! Deferred commands, which can't be answered immediately.
 
-use std::{pin::Pin, sync::Arc, time::Duration};
+use std::{pin::Pin, time::Duration};
 
 use bytes::Bytes;
 use pontoon_kv::blocking::BlockingCall;
@@ -54,7 +54,7 @@ pub(crate) enum Deferred {
 }
 
 impl Deferred {
-    pub(crate) fn start(self, client: &Arc<Client>, service: &Service) -> DeferredReply {
+    pub(crate) fn start(self, client: &Client, service: &Service) -> DeferredReply {
         match self {
             Deferred::Digest => {
                 let digest = service.digests.clone().next();
@@ -96,7 +96,7 @@ impl Deferred {
                 })
             }
             Deferred::Block(call) => {
-                let waits = wait_for_data(call, client.clone(), service.core.clone());
+                let waits = wait_for_data(call, client.on_blocked(), service.core.clone());
                 Box::pin(async { waits.await.map_err(NoReply::Disconnect) })
             }
         }

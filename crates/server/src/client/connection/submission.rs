@@ -1,7 +1,5 @@
 //! Submits a connection's requests to the core, and takes the core's answers.
 
-use std::io;
-
 use pontoon_replica::{Answer, NotExecuted, Request, Unknown};
 use pontoon_wire::resp::Value;
 use tokio::time::Instant;
@@ -10,7 +8,6 @@ use super::{Connection, Submission};
 use crate::{
     admission::{Admission, Permit, PermitFuture},
     client::{
-        blocking::Disconnect,
         command::{Continuation, Deferred, NoReply, Reject, retry_login},
         command_counters::Outcome,
         held::{HeldRequest, Pending, Ready},
@@ -79,7 +76,7 @@ impl Connection<'_> {
     }
 
     /// Continues with a held request that has got its permit or its result.
-    pub(super) fn on_ready(&mut self, ready: Ready) -> io::Result<()> {
+    pub(super) fn on_ready(&mut self, ready: Ready) {
         match ready {
             Ready::LargeWrite(pending, Some(permit)) => {
                 let mut batch = Vec::new();
@@ -95,7 +92,7 @@ impl Connection<'_> {
                 let reply = match result {
                     Ok(reply) => reply,
                     Err(NoReply::RetryLogin(words)) => retry_login(&words, &mut self.caller, self.service),
-                    Err(NoReply::Disconnect(Disconnect(reason))) => return Err(io::Error::other(reason)),
+                    Err(NoReply::Disconnect(disconnect)) => return self.on_disconnect(number, disconnect),
                 };
                 self.on_login(was_authenticated);
                 self.pipeline.set_protocol(number, self.caller.protocol);
@@ -106,7 +103,6 @@ impl Connection<'_> {
                 self.is_closing |= self.caller.leaving;
             }
         }
-        Ok(())
     }
 
     /// Whether a request may start while earlier requests are unanswered.

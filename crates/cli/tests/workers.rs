@@ -1,0 +1,85 @@
+//! Workers that wait in `BRPOP` get every job, while their server's cluster has trouble.
+
+mod support;
+
+use std::{
+    sync::atomic::{AtomicBool, AtomicI64, Ordering},
+    thread,
+};
+
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+use pontoon_wire::resp::Value;
+use support::{Cluster, Connection, eventually};
+
+const JOBS: i64 = 20_000;
+const JOBS_PER_PUSH: usize = 500;
+
+/// Lets workers take jobs at server 3 during `trouble`, which also gets a function that waits until
+/// they have taken some more. Then checks that each job was delivered, or is still in the list.
+fn no_job_is_lost(cluster: &Cluster, trouble: impl FnOnce(&(dyn Fn() + Sync))) {
+    let push = [&["LPUSH", "jobs"][..], &["job"; JOBS_PER_PUSH]].concat();
+    let mut producer = cluster.connect(1);
+    for pushed in (1..=JOBS).filter(|pushed| pushed % JOBS_PER_PUSH as i64 == 0) {
+        assert_eq!(producer.call(&push), Value::Integer(pushed));
+    }
+    let (delivered, is_done, port) = (AtomicI64::new(0), AtomicBool::new(false), cluster.port(3));
+    let work = || {
+        let mut connection = None;
+        while !is_done.load(Ordering::SeqCst) {
+            let open = connection.take().or_else(|| Connection::open(port).ok());
+            let Some(mut open) = open else { continue };
+            let Some(reply) = open.try_call(&["BRPOP", "jobs", "0.1"]) else { continue };
+            delivered.fetch_add(matches!(reply, Value::Array(_)).into(), Ordering::SeqCst);
+            connection = Some(open);
+        }
+    };
+    let await_progress = || {
+        let wanted = (delivered.load(Ordering::SeqCst) + 50).min(JOBS);
+        eventually(|| (delivered.load(Ordering::SeqCst) >= wanted).then_some(())).expect("the workers work");
+    };
+    thread::scope(|scope| {
+        (0..8).for_each(|_| drop(scope.spawn(work)));
+        let _done = SetOnDrop(&is_done);
+        await_progress();
+        trouble(&await_progress);
+    });
+    let left = eventually(|| match cluster.connect(1).call(&["LLEN", "jobs"]) {
+        Value::Integer(left) => Some(left),
+        _ => None,
+    });
+    assert_eq!(left.map(|left| left + delivered.into_inner()), Some(JOBS));
+}
+
+/// Ends the workers, even after a panic.
+struct SetOnDrop<'a>(&'a AtomicBool);
+
+impl Drop for SetOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::SeqCst);
+    }
+}
+
+#[test]
+fn no_job_is_lost_in_an_outage_of_the_majority() {
+    let cluster = Cluster::start(3, &[]);
+    let signal = |signal| [1, 2].map(|id| kill(Pid::from_raw(cluster.pid(id) as i32), signal).unwrap());
+    no_job_is_lost(&cluster, |await_progress| {
+        signal(Signal::SIGSTOP);
+        let reply = cluster.connect(3).call(&["GET", "key"]);
+        assert!(matches!(reply, Value::Error(_)), "the outage is longer than the request timeout");
+        signal(Signal::SIGCONT);
+        await_progress();
+    });
+}
+
+#[test]
+fn no_job_is_lost_when_the_workers_server_is_removed() {
+    let cluster = Cluster::start(3, &[]);
+    no_job_is_lost(&cluster, |_| {
+        assert_eq!(cluster.connect(1).call(&["REMOVE", "3"]), Value::OK);
+        cluster.await_voters(1, &[1, 2]);
+    });
+}

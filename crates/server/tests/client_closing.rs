@@ -1,0 +1,141 @@
+//! A connection that must close loses no data that its blocking command is taking.
+
+mod client_support;
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use client_support::{Client, Server, TIMEOUT, frame, pass, settings};
+use pontoon_kv::{Observer, Reply, acl::Users};
+use pontoon_replica::{Input, Request, Ticket};
+use pontoon_server::{Settings, core::Event};
+
+/// An event that ends a wait.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum End {
+    Timeout,
+    Unblock,
+    Kill,
+    NewRight,
+    DeletedUser,
+    Stop,
+    Eviction,
+    MissedMessages,
+}
+
+const ENDS: [End; 8] = [
+    End::Timeout,
+    End::Unblock,
+    End::Kill,
+    End::NewRight,
+    End::DeletedUser,
+    End::Stop,
+    End::Eviction,
+    End::MissedMessages,
+];
+
+const CLIENT_MEMORY_BYTES: usize = 1 << 20;
+
+/// A server without a core, and a worker that waits for the lists `k` and `l`.
+struct Scene {
+    server: Server,
+    worker: Client,
+    worker_id: String,
+    other: Client,
+    end: End,
+}
+
+impl Scene {
+    /// Returns once the worker's attempt to pop from `k` is in flight.
+    async fn start(end: End) -> (Scene, Ticket) {
+        let settings = Settings { client_memory_bytes_max: CLIENT_MEMORY_BYTES, ..settings() };
+        let server = Server::with(settings, 1024).await;
+        server.core.publish_users(&worker_with(&["~k*", "~l"]));
+        let (mut worker, other) = (server.connect().await, server.connect().await);
+        worker.ask(&["AUTH", "worker", "sesame"], "+OK\r\n").await;
+        worker.send("CLIENT ID\r\n").await;
+        let worker_id = worker.line().await.trim_start_matches(':').to_string();
+        if end == End::MissedMessages {
+            worker.send("HELLO 3\r\nSUBSCRIBE c\r\n").await;
+            server.answer(server.next().await[0].0, Reply::Integer(0));
+            while worker.line().await != "c" {}
+            worker.expect(":1\r\n").await;
+        }
+        // With a thousand keys, the worker is the client that uses the most memory.
+        let keys = (0..1000).map(|number| format!("k{number}"));
+        let words = ["BLPOP", "k", "l"].map(String::from).into_iter().chain(keys).chain(["3600".into()]);
+        worker.send(frame(&words.collect::<Vec<_>>())).await;
+        let counts = [1, 1].into_iter().chain([0; 1000]).map(Reply::Integer);
+        server.answer(server.next().await[0].0, Reply::Array(counts.collect()));
+        let (ticket, attempt) = server.next().await.remove(0);
+        assert!(matches!(attempt, Request::Take(_)), "an attempt has no deadline: {attempt:?}");
+        (Scene { server, worker, worker_id, other, end }, ticket)
+    }
+
+    async fn end_wait(&mut self) {
+        let Scene { server, worker_id, other, .. } = self;
+        match self.end {
+            End::Timeout => pass(Duration::from_secs(3600)).await,
+            End::Unblock => other.ask(&["CLIENT", "UNBLOCK", worker_id], ":1\r\n").await,
+            End::Kill => other.ask(&["CLIENT", "KILL", "ID", worker_id], ":1\r\n").await,
+            End::NewRight => server.core.publish_users(&worker_with(&["~k*", "~l", "~m"])),
+            End::DeletedUser => server.core.publish_users(&Arc::default()),
+            End::Stop => {
+                server.stop.send_replace(true);
+                return other.expect_closed().await;
+            }
+            End::Eviction => {
+                other.send(frame(&["SET", "m", &"x".repeat(CLIENT_MEMORY_BYTES * 9 / 20)])).await;
+                server.answer(server.next().await[0].0, Reply::Ok);
+                other.expect("+OK\r\n").await;
+            }
+            End::MissedMessages => server.core.notifier().on_snapshot(),
+        }
+        // All tasks share one thread, so the worker's connection has seen the event after this.
+        other.ask(&["PING"], "+PONG\r\n").await;
+    }
+}
+
+/// The user `default`, and `worker` with these rules for keys.
+fn worker_with(keys: &[&'static str]) -> Arc<Users> {
+    let rules = ["on", ">sesame", "allchannels", "allcommands"].iter().chain(keys);
+    let mut users = Users::default();
+    let rules: Vec<Bytes> = rules.map(|rule| Bytes::from(*rule)).collect();
+    users.set(&"worker".into(), &rules).expect("the rules are valid");
+    Arc::new(users)
+}
+
+#[tokio::test]
+async fn an_attempt_in_flight_gets_its_reply_whatever_ends_the_wait() {
+    for end in ENDS {
+        let (mut scene, attempt) = Scene::start(end).await;
+        scene.end_wait().await;
+        scene.server.answer(attempt, Reply::Array(vec![Reply::Bytes("k".into()), Reply::Bytes("x".into())]));
+        scene.worker.expect("*2\r\n$1\r\nk\r\n$1\r\nx\r\n").await;
+        match end {
+            End::Timeout | End::Unblock => scene.worker.ask(&["PING"], "+PONG\r\n").await,
+            _ => scene.worker.expect_closed().await,
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_connection_that_must_close_begins_no_further_attempt() {
+    for end in ENDS.into_iter().filter(|end| ![End::Timeout, End::Unblock].contains(end)) {
+        let (mut scene, attempt) = Scene::start(end).await;
+        scene.end_wait().await;
+        scene.server.answer(attempt, Reply::NullArray);
+        scene.worker.expect_closed().await;
+        scene.server.assert_nothing_submitted();
+    }
+}
+
+#[tokio::test]
+async fn the_core_learns_that_the_client_of_an_attempt_has_left() {
+    let (Scene { server, worker, .. }, attempt) = Scene::start(End::Timeout).await;
+    drop(worker);
+    let inbox = server.inbox.clone();
+    let event = tokio::task::spawn_blocking(move || inbox.recv_timeout(TIMEOUT)).await.expect("no panic");
+    let Ok(Event::Input(input)) = event else { panic!("an input, not {event:?}") };
+    assert!(matches!(*input, Input::ClientLeft(ticket) if ticket == attempt), "{input:?}");
+}
