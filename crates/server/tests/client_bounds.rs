@@ -132,7 +132,8 @@ async fn a_client_that_takes_no_replies_holds_no_permit() {
     let server = Server::start().await;
     let [(_first, ticket), _second] = take_all_permits(&server).await;
     let mut client = server.connect().await;
-    client.send([frame(&["GET", "other"]).repeat(20), large_write()].concat()).await;
+    // The write would wait for plain reads, and not for its permit.
+    client.send([frame(&["ONCE", "7", "1", "1", "GET", "other"]).repeat(20), large_write()].concat()).await;
     let reads = server.next_requests(20).await;
     // Before the replies: a connection with 32 MiB of them pending reads no further request.
     read_by_now(&server, 23).await;
@@ -257,9 +258,9 @@ async fn no_refusal_invites_a_client_to_repeat_later_writes() {
         (Answer::Unknown(Unknown::TimedOut), "-NOTREADY not executed: "),
         (refused(), "-NOREPLICAS not executed: "),
     ] {
-        client.send([frame(&["GET", "a"]), frame(&["INCR", "b"])].concat()).await;
-        let [read, incr] = server.next_requests(2).await.try_into().expect("there are two");
-        server.core.answer(vec![(read.0, refused()), (incr.0, write)]);
+        client.send([frame(&["INCR", "a"]), frame(&["INCR", "b"])].concat()).await;
+        let [earlier, later] = server.next_requests(2).await.try_into().expect("there are two");
+        server.core.answer(vec![(earlier.0, refused()), (later.0, write)]);
         let reply = client.line().await;
         assert!(reply.starts_with(first), "{reply}");
         client.line().await;

@@ -315,7 +315,7 @@ async fn every_outcome_has_its_code_and_says_whether_it_happened() {
 async fn hello_changes_the_protocol_from_its_own_reply_on() {
     let server = Server::start().await;
     let mut client = server.connect().await;
-    client.send("GET k\r\nHELLO 3 SETNAME me\r\nGET k\r\nCONFIG GET save\r\nCLIENT GETNAME\r\nHELLO 2\r\nGET k\r\n").await;
+    client.send("LPOP k\r\nHELLO 3 SETNAME me\r\nLPOP k\r\nCONFIG GET save\r\nCLIENT GETNAME\r\nHELLO 2\r\nLPOP k\r\n").await;
     let batch = server.next().await;
     assert_eq!(batch.len(), 3);
     for (ticket, _) in batch.iter().rev() {

@@ -35,76 +35,89 @@ async fn replies_leave_in_the_order_of_their_requests() {
     client.expect("+OK\r\n+PONG\r\n$-1\r\n:3\r\n$2\r\nhi\r\n").await;
 }
 
-#[tokio::test]
-async fn a_read_waits_for_earlier_writes_to_its_keys() {
-    let server = Server::start().await;
-    let mut client = server.connect().await;
-    client.send("SET k 1\r\nGET other\r\nMGET x k\r\nGET y\r\n").await;
-    let batch = server.next().await;
-    assert_eq!(batch.len(), 2, "{batch:?}");
-    // The read waits for the write, not for the other read.
-    server.answer(batch[1].0, Reply::Nil);
-    server.answer(batch[0].0, Reply::Ok);
-    let reads = server.next().await;
-    assert_eq!(command(&reads[0].1), &Command::mget(["x".into(), "k".into()]));
-    assert_eq!(command(&reads[1].1), &Command::get("y"));
-    server.answer(reads[1].0, Reply::Nil);
-    server.answer(reads[0].0, Reply::Array(vec![Reply::Nil, Reply::Bytes("1".into())]));
-    client.expect("+OK\r\n$-1\r\n*2\r\n$-1\r\n$1\r\n1\r\n$-1\r\n").await;
-}
-
-/// Many clients send `SET k` and `GET k` in one pipeline.
-#[tokio::test]
-async fn a_quick_read_of_a_written_key_holds_nothing_up() {
-    let server = Server::start().await;
-    let mut client = server.connect().await;
-    client.send("SET k 1\r\nGET k\r\nSET k 2\r\nGET k\r\nGET other\r\n").await;
-    let batch = server.next().await;
-    let requests: Vec<Request> = batch.iter().map(|(_, request)| request.clone()).collect();
-    let read = Request::LoggedRead(Command::get("k"));
-    let [set_1, set_2] = ["1", "2"].map(|value| Request::Plain(Command::set("k", value)));
-    assert_eq!(requests, [set_1, read.clone(), set_2, read, Request::Plain(Command::get("other"))]);
-    for (ticket, request) in batch {
-        server.answer(
-            ticket,
-            if request.command().is_some_and(Command::is_read) { Reply::Nil } else { Reply::Ok },
-        );
-    }
-    client.expect("+OK\r\n$-1\r\n+OK\r\n$-1\r\n$-1\r\n").await;
-}
-
-#[tokio::test]
-async fn a_command_with_many_keys_is_ordered_as_if_it_had_all() {
-    let server = Server::start().await;
-    let mut client = server.connect().await;
-    let keys = ["other"; 200].join(" ");
-    client.send(format!("SET k 1\r\nEXISTS {keys}\r\nGET k\r\nDEL {keys}\r\nEXISTS k k\r\n")).await;
-    for (replies, sent) in [("+OK\r\n", 1), (":1\r\n:1\r\n", 2), (":1\r\n", 1), (":1\r\n", 1)] {
-        let batch = server.next_requests(sent).await;
-        server.assert_nothing_submitted();
-        for (ticket, _) in batch {
-            let reply = if replies == "+OK\r\n" { Reply::Ok } else { Reply::Integer(1) };
-            server.answer(ticket, reply);
+/// Sends a pipeline, answers each batch that it submits with `reply`, and returns the batches. In a
+/// batch, `W` is a write, `L` a logged read, and `R` another read.
+async fn batches(server: &Server, client: &mut Client, pipeline: &[&str], reply: &str) -> Vec<String> {
+    client.send(pipeline.join("\r\n") + "\r\n").await;
+    let mut batches = Vec::<String>::new();
+    while batches.concat().len() < pipeline.len() {
+        let mut batch = server.next().await;
+        // Another connection shares the thread, so its reply comes after the rest of the batch.
+        server.connect().await.ask(&["PING"], "+PONG\r\n").await;
+        while !server.inbox.is_empty() {
+            batch.extend(server.next().await);
         }
-        client.expect(replies).await;
+        let letter = |request: &Request| match request {
+            Request::LoggedRead(_) => 'L',
+            request if command(request).is_read() => 'R',
+            _ => 'W',
+        };
+        batches.push(batch.iter().map(|(_, request)| letter(request)).collect());
+        let answer = Answer::Reply(Reply::Bytes(reply.to_string().into()));
+        server.core.answer(batch.iter().map(|(ticket, _)| (*ticket, answer.clone())).collect());
+    }
+    client.expect(format!("${}\r\n{reply}\r\n", reply.len()).repeat(pipeline.len())).await;
+    batches
+}
+
+#[tokio::test]
+async fn reads_and_writes_keep_their_order_across_keys() {
+    let server = Server::start().await;
+    let mut client = server.connect().await;
+    let cases: [(&[&str], &[&str]); 7] = [
+        (&["SET k 1", "GET k", "SET k 2", "GET k"], &["WLWL"]),
+        (&["SET lock me NX", "GET count"], &["WL"]),
+        (&["GET count", "DEL lock"], &["R", "W"]),
+        (&["GET a", "GET b", "SET c 1", "GET d", "SET e 1", "GET f"], &["RR", "WLWL"]),
+        (&["SET a 1", "SET b 1", "KEYS *", "HGETALL c", "GET d"], &["WW", "RRR"]),
+        (&["SET a 1", "GET b", "HGETALL c", "SET d 1"], &["WL", "R", "W"]),
+        (&["GET a", "PUBLISH channel text"], &["R", "W"]),
+    ];
+    for (pipeline, expected) in cases {
+        assert_eq!(batches(&server, &mut client, pipeline, "x").await, expected, "{pipeline:?}");
     }
 }
 
 #[tokio::test]
-async fn a_write_waits_for_earlier_reads_of_its_key_only() {
+async fn reads_with_short_replies_stop_waiting_for_writes() {
     let server = Server::start().await;
     let mut client = server.connect().await;
-    client.send("GET k\r\nGET k\r\nSET k 2\r\nSET k 3\r\n").await;
-    let reads = server.next().await;
-    assert_eq!(reads.len(), 2, "{reads:?}");
+    let pipeline = [["HSET a f v", "HGETALL b"].repeat(8), vec!["KEYS *"]].concat();
+    let expected = [["W", "R"].repeat(4), vec!["WLWLWLWL", "R"]].concat();
+    for _ in 0..2 {
+        assert_eq!(batches(&server, &mut client, &pipeline, "x").await, expected);
+    }
+    let long = "x".repeat(20_000);
+    assert_eq!(batches(&server, &mut client, &pipeline[..16], &long).await, ["W", "R"].repeat(8));
+}
+
+#[tokio::test]
+async fn reads_leave_the_log_once_the_writes_are_answered() {
+    let server = Server::start().await;
+    let mut client = server.connect().await;
+    client.send("SET a 1\r\nGET b\r\n").await;
+    let batch = server.next_requests(2).await;
+    server.answer(batch[0].0, Reply::Ok);
+    client.expect("+OK\r\n").await;
+    client.send("GET c\r\n").await;
+    server.connect().await.ask(&["PING"], "+PONG\r\n").await;
+    server.assert_nothing_submitted();
+    server.answer(batch[1].0, Reply::Nil);
+    assert_eq!(server.next().await[0].1, Request::Plain(Command::get("c")));
+}
+
+/// Another client writes `data`, and then `ready`.
+#[tokio::test]
+async fn a_read_that_overtakes_an_earlier_one_is_repeated() {
+    let server = Server::start().await;
+    let mut client = server.connect().await;
+    client.send("GET ready\r\nGET data\r\n").await;
+    let reads = server.next_requests(2).await;
     server.answer(reads[1].0, Reply::Nil);
-    client.send("PING\r\n").await;
-    server.answer(reads[0].0, Reply::Nil);
-    let writes = server.next().await;
-    assert_eq!(writes.len(), 2, "{writes:?}");
-    server.answer(writes[0].0, Reply::Ok);
-    server.answer(writes[1].0, Reply::Ok);
-    client.expect("$-1\r\n$-1\r\n+OK\r\n+OK\r\n+PONG\r\n").await;
+    server.answer(reads[0].0, Reply::Integer(1));
+    assert_eq!(server.next().await, reads[1..]);
+    server.answer(reads[1].0, Reply::Integer(2));
+    client.expect(":1\r\n:2\r\n").await;
 }
 
 #[tokio::test]
@@ -144,17 +157,19 @@ async fn a_digest_is_of_the_state_after_all_earlier_requests() {
     client.expect("$-1\r\n").await;
 }
 
-/// A random request as one line, and its command.
+/// A random request as one line, and its command. Each write changes the key `steps`, too, so a
+/// read of that key shows its place among the writes to all keys.
 fn random_request(random: &mut Random) -> (String, Command) {
     let key = format!("key{}", random.below(4));
     let other = format!("key{}", random.below(4));
     let value = format!("value{}", random.next());
-    let line = match random.below(8) {
+    let line = match random.below(9) {
         0 | 1 => format!("SET {key} {value}"),
         2 => format!("APPEND {key} +"),
         3 => format!("DEL {key} {other}"),
         4 => format!("MGET {key} {other}"),
         5 => format!("BATCH 2 2 GET {key} 3 SET {other} {value}"),
+        6 => "GET steps".to_string(),
         _ => format!("GET {key}"),
     };
     let command = client_support::command(&line);

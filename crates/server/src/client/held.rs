@@ -15,10 +15,10 @@ use crate::admission::{Permit, PermitFuture};
 
 /// A parsed request that hasn't been submitted, or whose result later requests depend on.
 pub(super) enum HeldRequest {
-    /// A request that may have to wait for earlier requests to the same keys.
+    /// A request that may have to wait for earlier requests.
     Pending(Pending),
     /// A large write that waits for its permit.
-    LargeWrite(Pending, PermitFuture),
+    LargeWrite(Pending, Access, PermitFuture),
     /// A request in the core that has a continuation, with its number in the pipeline.
     Running(u32, Continuation),
     /// A request that waits for the replies to all earlier requests.
@@ -31,7 +31,6 @@ pub(super) enum HeldRequest {
 
 pub(super) struct Pending {
     pub(super) request: Request,
-    pub(super) access: Access,
     /// Work that is left after the core has answered. Later requests wait until this is done.
     pub(super) continuation: Option<Continuation>,
     pub(super) trace: Trace,
@@ -39,7 +38,7 @@ pub(super) struct Pending {
 
 pub(super) enum Ready {
     /// A large write and its permit, or `None` if it got no permit in time.
-    LargeWrite(Pending, Option<Permit>),
+    LargeWrite(Pending, Access, Option<Permit>),
     /// The result of the deferred request with this number.
     Deferred(u32, Result<Value, NoReply>),
 }
@@ -49,12 +48,12 @@ impl HeldRequest {
     /// `held`. Never returns if the request waits for neither. This function is cancel safe.
     pub(super) async fn ready(held: &mut Option<HeldRequest>) -> Ready {
         match held {
-            Some(HeldRequest::LargeWrite(_, permit)) => {
+            Some(HeldRequest::LargeWrite(.., permit)) => {
                 let permit = permit.await;
-                let Some(HeldRequest::LargeWrite(request, _)) = held.take() else {
+                let Some(HeldRequest::LargeWrite(request, access, _)) = held.take() else {
                     unreachable!("it was a large write before");
                 };
-                Ready::LargeWrite(request, permit)
+                Ready::LargeWrite(request, access, permit)
             }
             Some(HeldRequest::RunningDeferred(number, result) | HeldRequest::Blocked(number, result, _)) => {
                 let ready = Ready::Deferred(*number, result.await);
@@ -71,7 +70,7 @@ impl HeldRequest {
     /// trace.
     pub(super) fn trace(&self) -> Option<&Trace> {
         match self {
-            HeldRequest::Pending(pending) | HeldRequest::LargeWrite(pending, _) => Some(&pending.trace),
+            HeldRequest::Pending(pending) | HeldRequest::LargeWrite(pending, ..) => Some(&pending.trace),
             HeldRequest::Deferred(_, trace) => Some(trace),
             HeldRequest::Running(..) | HeldRequest::RunningDeferred(..) | HeldRequest::Blocked(..) => None,
         }
@@ -84,7 +83,7 @@ impl HeldRequest {
 
     pub(super) fn bytes(&self) -> usize {
         match self {
-            HeldRequest::Pending(pending) | HeldRequest::LargeWrite(pending, _) => {
+            HeldRequest::Pending(pending) | HeldRequest::LargeWrite(pending, ..) => {
                 pending.request.command().map_or(0, Command::bytes) as usize
             }
             HeldRequest::Running(_, continuation) => continuation.bytes(),

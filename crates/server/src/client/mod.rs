@@ -9,8 +9,8 @@
 //!   threads](crate::reactor).
 //! - `connection` is the loop of a connection. Start reading there.
 //! - `command` has the table of commands, and turns requests into commands for the core.
-//! - `order` finds requests that must wait for earlier requests to the same keys, and `held` keeps
-//!   the waiting request.
+//! - `order` finds requests that must wait for earlier requests, and `held` keeps the waiting
+//!   request.
 //! - `blocking` serves commands that wait for data, such as `BLPOP`.
 //! - `access_log` records refused logins and requests, for `ACL LOG`.
 //! - `backup` sends the whole state to a client.

@@ -9,7 +9,7 @@ use pontoon_wire::resp::{self, Protocol, Sink, Value};
 use tokio::time::Instant;
 
 use super::{
-    order::{self, Access, Order},
+    order::{Access, Order},
     reply,
     trace::Trace,
 };
@@ -37,11 +37,13 @@ const ARGUMENT_OVERHEAD_BYTES: u64 = 64;
 /// The core **postpones** a read when the replies to earlier reads use too much memory. After the
 /// client has taken some replies, the read is submitted again. All reads behind it are submitted
 /// again, too, because their first answers may be older than the new answer to the postponed read.
+/// For the same reason, the pipeline postpones a read that has overtaken an earlier one. That's
+/// rare: the earlier read has lost its read index, or its key expires about now.
 ///
 /// Invariants:
 ///
 /// - `slots[i]` belongs to request number `first + i`.
-/// - `waiting`, `reads`, `postponed`, `request_bytes`, `reply_bytes`, `values` and `order` are sums
+/// - `waiting`, `postponed`, `request_bytes`, `reply_bytes`, `values` and `order` are sums
 ///   over the slots.
 /// - No slot before number `postponed_from` is postponed.
 #[derive(Debug)]
@@ -50,8 +52,8 @@ pub(crate) struct Pipeline {
     slots: VecDeque<Slot>,
     /// Unanswered requests.
     waiting: usize,
-    /// Unanswered reads.
-    reads: usize,
+    /// Numbers of the unanswered reads that may be postponed, in order.
+    reads: VecDeque<u32>,
     postponed: usize,
     postponed_from: u32,
     request_bytes: u64,
@@ -100,7 +102,7 @@ impl Pipeline {
             first: 0,
             slots: VecDeque::new(),
             waiting: 0,
-            reads: 0,
+            reads: VecDeque::new(),
             postponed: 0,
             postponed_from: 0,
             request_bytes: 0,
@@ -143,55 +145,56 @@ impl Pipeline {
         self.waiting > 0
     }
 
-    /// Returns the request to submit, and its keys. A quick read that would have to wait for
-    /// earlier writes goes through the log instead, in order with the writes.
-    pub(crate) fn order(&self, request: Request) -> (Request, Access) {
-        let access = self.order.access(&request);
-        if self.conflicts(&access)
-            && let Some(logged) = order::logged(&request)
-        {
-            let access = self.order.access(&logged);
-            return (logged, access);
+    /// Returns how a request can be submitted now, or `None` if it must wait for earlier requests.
+    pub(crate) fn access(&self, request: &Request) -> Option<Access> {
+        self.order.access(request)
+    }
+
+    /// Call this when the connection has no more requests to process.
+    pub(crate) fn on_input_empty(&mut self) {
+        if self.is_empty() {
+            self.order.on_idle();
         }
-        (request, access)
     }
 
-    /// Whether a request with this access must wait for an earlier request.
-    pub(crate) fn conflicts(&self, access: &Access) -> bool {
-        self.order.conflicts(access)
-    }
-
-    /// Adds a request that is about to be submitted to the core, and returns its number.
+    /// Adds a request that has this [`access`](Pipeline::access). Returns the request's number, and
+    /// the request to submit to the core.
     pub(crate) fn submit(
         &mut self,
-        request: &Request,
+        request: Request,
         access: Access,
         protocol: Option<Protocol>,
         trace: Trace,
-    ) -> u32 {
+    ) -> (u32, Request) {
         let command = request.command();
         let (bytes, values) = (command.map_or(0, memory_bytes), command.map_or(0, Command::values));
-        // The core never postpones a read that goes through the log. Submitted again, such a read
-        // would see later writes.
-        let may_be_postponed = !access.is_write() && command.is_some_and(Command::is_read);
-        let read = may_be_postponed.then(|| Box::new(request.clone()));
-        self.wait(Waiting { bytes, values, access, read, trace }, protocol)
+        let (request, read) = match (request, access) {
+            // A logged read is never postponed. Submitted again, it would see later writes.
+            (Request::Plain(command), Access::LoggedRead { .. }) => (Request::LoggedRead(command), None),
+            (request, _) => {
+                let read = request.command().is_some_and(Command::is_read).then(|| Box::new(request.clone()));
+                (request, read)
+            }
+        };
+        (self.wait(Waiting { bytes, values, access, read, trace }, protocol), request)
     }
 
     /// Adds a request that doesn't go to the core, and returns its number. [`Pipeline::finish`]
     /// sets its reply.
     pub(crate) fn defer(&mut self, protocol: Option<Protocol>, trace: Trace) -> u32 {
-        self.wait(Waiting { bytes: 0, values: 0, access: Access::default(), read: None, trace }, protocol)
+        self.wait(Waiting { bytes: 0, values: 0, access: Access::Unordered, read: None, trace }, protocol)
     }
 
     fn wait(&mut self, waiting: Waiting, protocol: Option<Protocol>) -> u32 {
         let number = self.first.wrapping_add(self.slots.len() as u32);
-        self.order.enter(&waiting.access);
+        self.order.enter(waiting.access);
         self.request_bytes += waiting.bytes;
         self.values += waiting.values;
         self.waiting += 1;
-        self.reads += usize::from(waiting.read.is_some());
-        let may_write = waiting.access.is_write();
+        if waiting.read.is_some() {
+            self.reads.push_back(number);
+        }
+        let may_write = waiting.access == Access::Write;
         self.slots.push_back(Slot { protocol, may_write, state: State::Waiting(waiting) });
         number
     }
@@ -226,12 +229,14 @@ impl Pipeline {
         })
     }
 
-    /// Postpones a read if the core has postponed that read or an earlier one. Returns whether the
-    /// read is postponed.
+    /// Postpones a read if the core has postponed that read or an earlier one, or if the read has
+    /// overtaken an earlier one. Returns whether the read is postponed.
     pub(crate) fn postpones(&mut self, number: u32, answer: &Answer) -> bool {
         let at = number.wrapping_sub(self.first) as usize;
         let behind = self.postponed > 0 && at > self.postponed_from.wrapping_sub(self.first) as usize;
-        if *answer != Answer::NotExecuted(NotExecuted::Postponed) && !(behind && self.is_read(at)) {
+        let has_overtaken = matches!(answer, Answer::Reply(_)) && self.reads.front() != Some(&number);
+        let may_be_stale = (behind || has_overtaken) && self.is_read(at);
+        if *answer != Answer::NotExecuted(NotExecuted::Postponed) && !may_be_stale {
             return false;
         }
         let state = &mut self.slots[at].state;
@@ -239,7 +244,7 @@ impl Pipeline {
             panic!("request {number} was answered twice");
         };
         self.waiting -= 1;
-        self.reads -= 1;
+        remove(&mut self.reads, number);
         self.values -= was.values;
         if !behind {
             self.postponed_from = number;
@@ -258,7 +263,7 @@ impl Pipeline {
     /// in order. Also returns none until the client has taken enough replies.
     pub(crate) fn resume(&mut self, encoded_bytes: usize, now: Instant) -> Vec<(u32, Request)> {
         let mut resumed = Vec::new();
-        if self.reads > 0 || encoded_bytes >= REPLY_BYTES_MAX {
+        if !self.reads.is_empty() || encoded_bytes >= REPLY_BYTES_MAX {
             return resumed;
         }
         let mut at = self.postponed_from.wrapping_sub(self.first) as usize;
@@ -280,7 +285,7 @@ impl Pipeline {
         }
         self.postponed_from = self.first.wrapping_add(at as u32);
         self.waiting += resumed.len();
-        self.reads += resumed.len();
+        self.reads.extend(resumed.iter().map(|(number, _)| number));
         resumed
     }
 
@@ -309,12 +314,14 @@ impl Pipeline {
         let State::Waiting(was) = std::mem::replace(state, done) else {
             panic!("request {number} was answered twice");
         };
-        self.order.leave(&was.access);
+        self.order.leave(was.access, reply_bytes);
         self.request_bytes -= was.bytes;
         self.reply_bytes += reply_bytes;
         self.values -= was.values;
         self.waiting -= 1;
-        self.reads -= usize::from(was.read.is_some());
+        if was.read.is_some() {
+            remove(&mut self.reads, number);
+        }
         if let Some(value_bytes) = reply_bytes.checked_div(was.values) {
             let faded = self.value_bytes - self.value_bytes / 8;
             self.value_bytes = faded.max(value_bytes);
@@ -357,6 +364,11 @@ impl State {
             State::Done(reply) => size(reply),
         }
     }
+}
+
+/// Removes an answered read, which is usually the first one.
+fn remove(reads: &mut VecDeque<u32>, number: u32) {
+    reads.remove(reads.iter().position(|read| *read == number).expect("an unanswered read is listed"));
 }
 
 /// Estimates the memory that a command takes, in bytes.

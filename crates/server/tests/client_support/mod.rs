@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use crossbeam_channel::Receiver;
 use pontoon_kv::{
     Applied, Block, CallId, ClusterTime, Command, Database, Entry, Index, Machine, MemStore, NodeId, Outcome,
@@ -277,9 +277,13 @@ pub fn frame(arguments: &[impl AsRef<[u8]>]) -> Vec<u8> {
     out.to_vec()
 }
 
-/// A model of the commands that the tests use.
+/// A model of the commands that the tests use. It counts all writes in the key `steps`.
 pub fn execute(data: &mut BTreeMap<Bytes, Bytes>, command: &Command) -> Reply {
     let args = command.args();
+    if !command.is_read() {
+        let before = data.get(&b"steps"[..]).map_or(0, |steps| steps.clone().get_u64());
+        data.insert("steps".into(), (before + 1).to_be_bytes().to_vec().into());
+    }
     let value = |data: &BTreeMap<Bytes, Bytes>, key| data.get(key).cloned().map_or(Reply::Nil, Reply::Bytes);
     match command.name() {
         "get" => value(data, &args[0]),

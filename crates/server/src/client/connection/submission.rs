@@ -11,6 +11,7 @@ use crate::{
         command::{Continuation, Deferred, NoReply, Reject, retry_login},
         command_counters::Outcome,
         held::{HeldRequest, Pending, Ready},
+        order::Access,
         reply,
         trace::Trace,
     },
@@ -26,10 +27,7 @@ impl Connection<'_> {
             return self.end(&trace, Outcome::Rejected, reply::error(DISK_FULL));
         }
         match request.command().map_or(Ok(()), |command| command.check(&self.input.limits)) {
-            Ok(()) => {
-                let (request, access) = self.pipeline.order(request);
-                self.held = Some(HeldRequest::Pending(Pending { request, access, continuation, trace }));
-            }
+            Ok(()) => self.held = Some(HeldRequest::Pending(Pending { request, continuation, trace })),
             Err(limit) => self.end(&trace, Outcome::Rejected, reply::error(Reject::from(limit))),
         }
     }
@@ -44,12 +42,13 @@ impl Connection<'_> {
         // request may be waiting for an empty pipeline.
         self.pipeline.encode(&mut self.output);
         self.held = match request {
-            HeldRequest::Pending(pending) if self.may_start(&pending) => {
-                match self.acquire_permit(&pending.request) {
-                    Ok(permit) => self.start(pending, permit, batch),
-                    Err(permit) => Some(HeldRequest::LargeWrite(pending, permit)),
-                }
-            }
+            HeldRequest::Pending(pending) => match self.access(&pending) {
+                None => Some(HeldRequest::Pending(pending)),
+                Some(access) => match self.acquire_permit(&pending.request) {
+                    Ok(permit) => self.start(pending, access, permit, batch),
+                    Err(permit) => Some(HeldRequest::LargeWrite(pending, access, permit)),
+                },
+            },
             HeldRequest::Deferred(deferred, mut trace) if self.pipeline.is_empty() => {
                 let blocked_bytes = match &deferred {
                     Deferred::Block(call) => Some(call.bytes()),
@@ -78,12 +77,12 @@ impl Connection<'_> {
     /// Continues with a held request that has got its permit or its result.
     pub(super) fn on_ready(&mut self, ready: Ready) {
         match ready {
-            Ready::LargeWrite(pending, Some(permit)) => {
+            Ready::LargeWrite(pending, access, Some(permit)) => {
                 let mut batch = Vec::new();
-                self.held = self.start(pending, Some(permit), &mut batch);
+                self.held = self.start(pending, access, Some(permit), &mut batch);
                 self.submit(batch);
             }
-            Ready::LargeWrite(pending, None) => {
+            Ready::LargeWrite(pending, _, None) => {
                 self.refuse(NotExecuted::Busy, &pending.trace);
                 self.pending_refusal = Some(NotExecuted::Busy);
             }
@@ -105,12 +104,12 @@ impl Connection<'_> {
         }
     }
 
-    /// Whether a request may start while earlier requests are unanswered.
-    fn may_start(&self, pending: &Pending) -> bool {
+    /// Returns how a request can start now, or `None` if it must wait for earlier requests.
+    fn access(&self, pending: &Pending) -> Option<Access> {
         match pending.continuation {
             // Messages of the new subscriptions must not come before earlier replies.
-            Some(Continuation::Subscribe(..)) => self.pipeline.is_empty(),
-            _ => !self.pipeline.conflicts(&pending.access),
+            Some(Continuation::Subscribe(..)) if !self.pipeline.is_empty() => None,
+            _ => self.pipeline.access(&pending.request),
         }
     }
 
@@ -118,16 +117,17 @@ impl Connection<'_> {
     fn start(
         &mut self,
         pending: Pending,
+        access: Access,
         permit: Option<Permit>,
         batch: &mut Vec<Submission>,
     ) -> Option<HeldRequest> {
-        let Pending { request, access, continuation, mut trace } = pending;
+        let Pending { request, continuation, mut trace } = pending;
         trace.start(self.time_slice.started());
         let protocol = match continuation {
             Some(Continuation::Subscribe(..)) => Some(self.caller.protocol),
             _ => self.caller.reply_protocol(),
         };
-        let number = self.pipeline.submit(&request, access, protocol, trace);
+        let (number, request) = self.pipeline.submit(request, access, protocol, trace);
         batch.push((number, request, permit));
         continuation.map(|continuation| HeldRequest::Running(number, continuation))
     }

@@ -8,8 +8,8 @@ use crate::client::{caller::NO_COMMAND, output::Output};
 
 fn submit(pipeline: &mut Pipeline, command: Command) -> u32 {
     let request = Request::Plain(command);
-    let (request, access) = pipeline.order(request);
-    pipeline.submit(&request, access, Some(Protocol::Resp2), Trace::new(&NO_COMMAND, Vec::new()))
+    let access = pipeline.access(&request).expect("the request needn't wait");
+    pipeline.submit(request, access, Some(Protocol::Resp2), Trace::new(&NO_COMMAND, Vec::new())).0
 }
 
 fn resume(pipeline: &mut Pipeline, encoded_bytes: usize) -> Vec<(u32, Request)> {
@@ -109,7 +109,7 @@ fn replies_behind_a_postponed_read_do_not_keep_it_waiting() {
 #[test]
 fn request_numbers_wrap_around() {
     let mut pipeline = Pipeline { first: u32::MAX, ..Pipeline::new() };
-    let numbers = [submit(&mut pipeline, get()), submit(&mut pipeline, get())];
+    let numbers = [(); 2].map(|()| submit(&mut pipeline, Command::append("k", "v")));
     assert_eq!(numbers, [u32::MAX, 0]);
     pipeline.answer(0, Answer::Reply(Reply::Integer(2)));
     pipeline.answer(u32::MAX, Answer::Reply(Reply::Integer(1)));
