@@ -28,7 +28,7 @@ const STOP_TIME_MAX: Duration = Duration::from_secs(60);
 enum End {
     /// A requested stop, with its reason.
     Requested(&'static str),
-    Failed(String),
+    Failed(Failure),
 }
 
 pub fn run(args: ServeArgs) -> Result<(), Failure> {
@@ -66,17 +66,18 @@ fn serve(mut settings: Settings, signals: &Receiver<Signal>, stop_on_stdin_eof: 
             info!("stopped");
             Ok(())
         }
-        End::Failed(message) => {
+        End::Failed(failure) => {
             server.abandon();
-            Err(Failure::with_code(TEMPORARY, message))
+            Err(failure)
         }
     }
 }
 
 fn wait(signals: &Receiver<Signal>, parent: Option<Receiver<()>>, server: &Server) -> End {
     let parent = parent.unwrap_or_else(crossbeam_channel::never);
-    let (failed, stop_requested) = (server.failed(), server.stop_requested());
+    let (failed, refused, stop_requested) = (server.failed(), server.refused(), server.stop_requested());
     let signs_of_life = SignsOfLife::new();
+    let unknown = |_| "the server stopped unexpectedly: see its log".to_string();
     loop {
         select! {
             recv(signals) -> signal => {
@@ -85,9 +86,9 @@ fn wait(signals: &Receiver<Signal>, parent: Option<Receiver<()>>, server: &Serve
             recv(parent) -> _ => return End::Requested("the parent process is gone"),
             recv(stop_requested) -> _ => return End::Requested("SHUTDOWN"),
             recv(failed) -> message => {
-                let unknown = |_| "the server stopped unexpectedly: see its log".to_string();
-                return End::Failed(message.unwrap_or_else(unknown));
+                return End::Failed(Failure::with_code(TEMPORARY, message.unwrap_or_else(unknown)));
             }
+            recv(refused) -> message => return End::Failed(Failure::new(message.unwrap_or_else(unknown))),
             recv(signs_of_life.due) -> _ => signs_of_life.send(server.status().core_delay().unwrap_or_default()),
         }
     }

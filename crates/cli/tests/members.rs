@@ -140,9 +140,27 @@ fn a_founder_that_lost_its_disk_is_told_to_join() {
     cluster.kill(3);
     cluster.delete_data(3);
     cluster.restart(3);
-    let advice = "delete this one and start it with --join";
-    eventually(|| cluster.log(3).contains(advice).then_some(())).expect(advice);
-    assert_eq!(cluster.figure(3, "raft_leader"), None, "it takes no part in the cluster");
+    assert_eq!(cluster.await_end(3).code(), Some(1));
+    let log = cluster.log(3);
+    assert!(log.lines().last().unwrap().contains("delete this one and start it with --join"), "{log}");
+}
+
+#[test]
+fn two_founders_that_lost_their_disks_begin_no_second_cluster() {
+    let mut cluster = Cluster::start(3, &[]);
+    await_announcements(&cluster);
+    assert_eq!(cluster.connect(1).call(&["SET", "key", "value"]), Value::OK);
+    // Server 1 is away, so nobody refuses the empty folders.
+    cluster.ids().into_iter().for_each(|id| cluster.kill(id));
+    for id in [2, 3] {
+        cluster.delete_data(id);
+        cluster.restart(id);
+    }
+    let reply = cluster.connect(2).call(&["GET", "key"]);
+    assert!(matches!(&reply, Value::Error(text) if text.starts_with("NOREPLICAS")), "{reply:?}");
+    cluster.restart(1);
+    assert_eq!([2, 3].map(|id| cluster.await_end(id).code()), [Some(1); 2]);
+    assert_eq!(cluster.try_end(1), None);
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! The state of one member, and the function that steps it.
 
+mod founding;
 mod inputs;
 mod membership;
 mod mutants;
@@ -14,7 +15,7 @@ use pontoon_kv::{
 };
 use raft::{RawNode, StateRole};
 
-use self::membership::MembershipChanges;
+use self::{founding::PreVotes, membership::MembershipChanges};
 use crate::{
     Config, Message, MessageKind, Restored, Role, Status,
     apply_lag::ApplyLag,
@@ -62,6 +63,7 @@ pub struct Replica {
     /// The membership that raft-rs uses now, for elections and majorities.
     membership: Arc<ConfState>,
     membership_changes: MembershipChanges,
+    first_pre_votes: PreVotes,
     /// The tick of the last message from each member.
     heard_at: BTreeMap<NodeId, u64>,
     /// Term, leader and role after the last ready loop.
@@ -126,6 +128,7 @@ impl Replica {
             members: Arc::default(),
             membership: Arc::default(),
             membership_changes: MembershipChanges::default(),
+            first_pre_votes: PreVotes::new(),
             heard_at: BTreeMap::new(),
             leadership: (0, 0, StateRole::Follower),
             messages: Vec::new(),

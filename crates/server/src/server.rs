@@ -169,7 +169,7 @@ impl Server {
         let is_new_member = !settings.cluster.founders.contains_key(&settings.node)
             && recovered.machine.applied().index.0 == 0;
 
-        let config = replica_config(&settings, recovered.seed, folder.id(), addresses);
+        let config = settings.replica_config(recovered.seed, folder.id(), addresses);
         let builder = CoreBuilder {
             inbox: inbox.clone(),
             events,
@@ -214,6 +214,11 @@ impl Server {
     /// failed fsync. The process should then exit.
     pub fn failed(&self) -> Receiver<String> {
         self.failed.clone()
+    }
+
+    /// See [`Peers::refused`]. The process should then exit, and not start again.
+    pub fn refused(&self) -> Receiver<String> {
+        self.peers.refused()
     }
 
     /// Returns a channel that gets a message when a client asks this server to stop. The process
@@ -475,22 +480,5 @@ impl CoreBuilder {
             pinned,
             _runs: runs,
         })
-    }
-}
-
-fn replica_config(settings: &Settings, seed: u64, folder: FolderId, addresses: Addresses) -> Config {
-    let tick_ms = settings.tick.as_millis().max(1) as u64;
-    Config {
-        folder,
-        addresses,
-        levels: settings.program.levels,
-        tick_ms,
-        heartbeat_ticks: settings.heartbeat_ticks,
-        election_ticks: settings.election_ticks,
-        request_timeout_ticks: (settings.request_timeout.as_millis() as u64).div_ceil(tick_ms),
-        limits: settings.cluster.limits,
-        proposed_limits: settings.cluster.given_limits.clone(),
-        log_bytes_max: settings.snapshot_log_bytes,
-        ..Config::new(GROUP, settings.node, seed)
     }
 }

@@ -4,10 +4,11 @@
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, time::Duration};
 
 use pontoon_kv::{Addresses, FolderId, Index, Limits, NodeId, Setting};
+use pontoon_replica::Config;
 use pontoon_storage::{DataFolder, FolderError, Owner};
 use pontoon_wire::handshake::{Identity, Program};
 
-use crate::{client::TlsFiles, peer::Place};
+use crate::{client::TlsFiles, peer::Place, server::GROUP};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterSettings {
@@ -190,6 +191,24 @@ impl Settings {
     pub(crate) fn adopt_place(&mut self, place: &Place) -> bool {
         self.node = place.node;
         self.cluster.adopt(&place.cluster).is_some()
+    }
+
+    /// The replica's part of the self.
+    pub(crate) fn replica_config(&self, seed: u64, folder: FolderId, addresses: Addresses) -> Config {
+        let tick_ms = self.tick.as_millis().max(1) as u64;
+        Config {
+            folder,
+            addresses,
+            levels: self.program.levels,
+            tick_ms,
+            heartbeat_ticks: self.heartbeat_ticks,
+            election_ticks: self.election_ticks,
+            request_timeout_ticks: (self.request_timeout.as_millis() as u64).div_ceil(tick_ms),
+            limits: self.cluster.limits,
+            proposed_limits: self.cluster.given_limits.clone(),
+            log_bytes_max: self.snapshot_log_bytes,
+            ..Config::new(GROUP, self.node, seed)
+        }
     }
 
     /// The identity that this server claims in handshakes, without the end of its log.

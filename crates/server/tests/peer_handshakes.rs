@@ -21,7 +21,7 @@ use pontoon_server::{
     peer::{self, Place, join},
 };
 use pontoon_wire::{
-    handshake::{Handshake, Identity, Purpose},
+    handshake::{Handshake, Identity, Purpose, Refusal, RefusalCode},
     peer::{Body, Frame, encode, encode_message},
 };
 
@@ -146,6 +146,40 @@ fn a_member_with_another_data_folder_is_refused() {
         &[1, 2],
     );
     assert!(!refused_by(&announced, "server 2 has another data folder: this one is new, or an old copy"));
+}
+
+/// A server that has just started learns the folders when it replays its log.
+#[test]
+fn a_wrong_folder_that_has_connected_is_refused_later() {
+    let settings = members(2);
+    let (one, two) = (Member::start(&settings[0]), Member::start(&settings[1]));
+    two.reaches(&one);
+    let (node, folder, addresses) = (two.node, FolderId(77), Addresses::default());
+    one.peers.set_members(&records(
+        &[Change::Announce { node, folder, addresses, levels: Levels::KNOWN }],
+        &[1, 2],
+    ));
+    let reason = two.peers.refused().recv_timeout(TIMEOUT).expect("the server is told to stop");
+    assert!(reason.contains("server 2 has another data folder"), "{reason}");
+    one.stop();
+    two.stop();
+}
+
+#[test]
+fn a_stranger_cannot_make_a_server_stop_with_a_refusal() {
+    let settings = members(2);
+    let stranger = TcpListener::bind(&settings[0].peer_listen).expect("the port is free");
+    let two = Member::start(&settings[1]);
+    let mut refusal = BytesMut::new();
+    Refusal { code: RefusalCode::OtherFolder, text: "stop".to_string() }.encode(&mut refusal);
+    // The member has two senders. The third connection shows that one has handled its refusal.
+    for stream in stranger.incoming().take(3) {
+        let mut stream = stream.expect("the member connects");
+        stream.write_all(&refusal).expect("the member waits for a hello");
+        assert!(is_closed(&mut stream));
+    }
+    assert!(two.peers.refused().is_empty());
+    two.stop();
 }
 
 #[test]

@@ -154,6 +154,9 @@ pub enum RefusalCode {
     /// The refusing member doesn't know the secret that the other server has used. That server may
     /// try again with another secret.
     UnknownSecret = 2,
+    /// The cluster knows the refused server with another data folder. A responder sends this
+    /// refusal after its Proof, so that a stranger can't make a server stop.
+    OtherFolder = 3,
 }
 
 impl Refusal {
@@ -337,13 +340,12 @@ impl Handshake {
                 });
                 let secret = secret.ok_or(HandshakeError::WrongSecret(theirs.from))?;
                 let peer = theirs.peer();
-                self.admits
-                    .as_ref()
-                    .map_or(Ok(()), |admits| admits(&peer))
-                    .map_err(HandshakeError::NotAdmitted)?;
-                if role == Role::Responder {
+                let admitted = self.admits.as_ref().map_or(Ok(()), |admits| admits(&peer));
+                let proves = matches!(admitted, Ok(()) | Err(Refusal { code: RefusalCode::OtherFolder, .. }));
+                if role == Role::Responder && proves {
                     self.prove(secret, &hellos, Role::Responder, out);
                 }
+                admitted.map_err(HandshakeError::NotAdmitted)?;
                 Ok(Progress::Done(peer))
             }
             _ => Err(HandshakeError::Malformed("a part of the handshake out of order")),

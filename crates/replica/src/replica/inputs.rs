@@ -129,6 +129,10 @@ impl Replica {
                 let answer = self.read_index.on_read_index_request(message, &self.raft);
                 return self.send_read_indexes(answer);
             }
+            // Another founder confirms that it has no data either.
+            MessageKind::RequestPreVoteResponse if !message.reject && self.is_founding() => {
+                return self.on_first_pre_vote(message);
+            }
             MessageKind::Heartbeat => self.disk_space.on_heartbeat(message.disk_full),
             MessageKind::HeartbeatResponse => {
                 self.read_index.on_heartbeat_response(message.from, &message.context);

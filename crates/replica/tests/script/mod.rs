@@ -82,14 +82,26 @@ impl Script {
         let term = entries.last().map_or(Term(0), |entry| entry.term);
         let restored = Restored {
             hard_state: HardState { term, ..HardState::default() },
-            applied: Applied { conf_state: conf_state.clone(), ..Applied::default() },
+            applied: Applied { conf_state, ..Applied::default() },
             trimmed: (Index(0), Term(0)),
             entries: entries.clone(),
         };
+        Script::of(config, restored)
+    }
+
+    /// A founder of a cluster with this many, at its first start.
+    pub fn founder(members: u64) -> Script {
+        let applied = Applied::founding((1..=members).map(NodeId));
+        let hard_state = HardState { term: applied.term, vote: NodeId(0), commit: applied.index };
+        let trimmed = (applied.index, applied.term);
+        Script::of(config(), Restored { hard_state, applied, trimmed, entries: Vec::new() })
+    }
+
+    fn of(config: Config, restored: Restored) -> Script {
+        let (applied, entries) = (restored.applied.clone(), restored.entries.clone());
         Script {
             replica: Replica::new(config, restored),
-            machine: Machine::open(MemStore::new(), Applied { conf_state, ..Applied::default() })
-                .expect("an empty state opens"),
+            machine: Machine::open(MemStore::new(), applied).expect("an empty state opens"),
             disk_hangs: false,
             other_disks_hang: false,
             applies_nothing: false,

@@ -41,6 +41,7 @@ use std::{
     time::Duration,
 };
 
+use crossbeam_channel::{Receiver, Sender, bounded};
 use pontoon_kv::{GroupId, Index, Limits, Members, NodeId};
 use pontoon_replica::Message;
 use pontoon_storage::ProgressFile;
@@ -127,6 +128,7 @@ impl Peers {
             identity,
             runtime: runtime.clone(),
             stop: watch::channel(false).0,
+            refused: bounded(1),
             sink,
             snapshots,
             routes: Routes::default(),
@@ -151,6 +153,12 @@ impl Peers {
     ) {
         let context = &self.shared.context;
         context.run_until_stop(contacts::run(context.clone(), contacts, has_leader));
+    }
+
+    /// Returns a channel that gets the reason when a member refuses this server, because the
+    /// cluster knows it with another data folder.
+    pub fn refused(&self) -> Receiver<String> {
+        self.shared.context.refused.1.clone()
     }
 
     /// Updates the routes to match the member records.
@@ -252,6 +260,8 @@ struct Context {
     runtime: Handle,
     /// Turns true when the tasks that send messages must write their queues and end.
     stop: watch::Sender<bool>,
+    /// Holds the reason after a member has refused this server's data folder.
+    refused: (Sender<String>, Receiver<String>),
     sink: Arc<dyn PeerSink>,
     snapshots: Arc<dyn SnapshotSink>,
     routes: Routes,

@@ -11,6 +11,7 @@ use tokio::sync::oneshot;
 use super::{
     Context, Route,
     connection::{Connection, ConnectionError, FrameReader},
+    routes::has_other_folder,
     sink::deliver,
 };
 use crate::core::Event;
@@ -33,11 +34,16 @@ pub(super) async fn receive(context: &Context, route: &Route, connection: Connec
     let (latest, replaced) = oneshot::channel();
     *link.receiver.0.lock().expect("no panic holds this lock") = Some(latest);
     let folder = connection.peer.folder;
+    // A server that has just started knows the members' folders only after it has replayed its log.
+    // Once the connection is closed, the other side opens a new one, and is refused.
+    let mut members = context.routes.members.subscribe();
+    let is_refused = members.wait_for(|members| has_other_folder(members, route.node, folder));
     // Dropping the write half would tell the other side that the connection has ended.
     let (mut frames, _write_half) = connection.into_frames(context.message_decoder());
     tokio::select! {
         Err(error) = receive_messages(context, route, folder, &mut frames) => error,
         _ = replaced => ConnectionError::Closed,
+        _ = is_refused => ConnectionError::Closed,
     }
 }
 

@@ -8,7 +8,7 @@ use std::{
     sync::{Arc, Mutex, RwLock},
 };
 
-use pontoon_kv::{GroupId, Members, NodeId};
+use pontoon_kv::{FolderId, GroupId, Members, NodeId};
 use pontoon_replica::{Message, MessageKind};
 use pontoon_wire::handshake::{Peer, Purpose, Refusal, RefusalCode};
 use tokio::{
@@ -124,15 +124,20 @@ impl Routes {
             );
             return Err(Refusal { code: RefusalCode::Removed, text });
         }
-        match members.get(node) {
-            Some(member) if member.folder.0 != 0 && member.folder != peer.folder => Err(format!(
+        if has_other_folder(&members, node, peer.folder) {
+            let text = format!(
                 "server {node} has another data folder: this one is new, or an old copy. Start the server with its \
-                 own folder, or delete this one and start it with --join"
-            )
-            .into()),
-            _ => Ok(()),
+                 own folder, or delete this one and start it with --join instead of --id and --cluster"
+            );
+            return Err(Refusal { code: RefusalCode::OtherFolder, text });
         }
+        Ok(())
     }
+}
+
+/// Whether the member records know this server with a data folder other than `folder`.
+pub(super) fn has_other_folder(members: &Members, node: NodeId, folder: FolderId) -> bool {
+    members.get(node).is_some_and(|member| member.folder.0 != 0 && member.folder != folder)
 }
 
 impl Context {

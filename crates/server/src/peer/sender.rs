@@ -271,6 +271,13 @@ impl Sender {
         self.link().queue.open();
         let ended = self.write_queue(connection).await;
         self.link().queue.close();
+        // Unlike a refusal during the handshake, this one comes from an authenticated member.
+        if let Err(ConnectionError::Handshake(HandshakeError::Refused(refusal))) = &ended
+            && refusal.code == RefusalCode::OtherFolder
+        {
+            let _ =
+                self.context.refused.0.try_send(format!("refused by server {}: {refusal}", self.route.node));
+        }
         if ended.is_err() {
             self.link().queue.report_lost_connection(&*self.context.sink);
         }
