@@ -271,6 +271,24 @@ fn a_removal_names_the_server_for_which_it_waits() {
 }
 
 #[test]
+fn status_names_the_server_that_must_return() {
+    let mut cluster = Cluster::start(3, &[]);
+    await_announcements(&cluster);
+    cluster.kill(2);
+    remove(&cluster, 2, 1);
+    cluster.kill(3);
+    let status = || {
+        let mut status = Command::new(env!("CARGO_BIN_EXE_pontoon"));
+        String::from_utf8(
+            status.args(["status", "--servers", &cluster.addresses()[0]]).output().unwrap().stdout,
+        )
+        .unwrap()
+    };
+    eventually(|| status().contains("no leader answers: server 3 must return").then_some(()))
+        .unwrap_or_else(|| panic!("{}", status()));
+}
+
+#[test]
 fn status_shows_all_members_and_marks_a_removed_server() {
     let cluster = Cluster::start(3, &[]);
     await_announcements(&cluster);

@@ -1,11 +1,14 @@
 //! Health of the cluster, for `HEALTH`, `/clusterz` and the metrics.
 
+mod electorate;
+
 use std::fmt;
 
 use pontoon_kv::{ConfState, NodeId};
 use pontoon_replica::Follower;
 use pontoon_wire::resp::Value;
 
+pub(crate) use self::electorate::Electorate;
 use crate::core::CoreHandle;
 
 /// Health of the cluster, as its leader sees it. `Display` describes it in one sentence.

@@ -11,7 +11,7 @@ use pontoon_wire::resp::Value;
 use super::{Action, Handler, Local, Reject, bulk, change, integer, local};
 use crate::{
     client::{caller::Caller, reply, service::Service},
-    cluster_health::ClusterHealth,
+    cluster_health::{ClusterHealth, Electorate},
 };
 
 pub(super) const COMMANDS: &[Local] = &[
@@ -32,15 +32,17 @@ pub(super) const COMMANDS: &[Local] = &[
         .summary("Enables the commands and formats of a new version, once all servers have it"),
 ];
 
-/// Returns the cluster's health, or null if this server isn't the leader.
+/// Returns the cluster's health, or the voters if this server isn't the leader.
 fn health(_: &[Bytes], _: Option<&mut Caller>, service: &Service) -> Result<Value, Reject> {
-    Ok(ClusterHealth::now(&service.core).map_or(Value::Null, |health| health.to_answer()))
+    let voters = || Electorate::of(service.settings.node, &service.core.status().replica).to_answer();
+    Ok(ClusterHealth::now(&service.core).map_or_else(voters, |health| health.to_answer()))
 }
 
 fn describe_health(answers: Vec<Value>) -> Value {
+    let missing = Electorate::describe_missing(&answers).map(|text| format!(": {text}")).unwrap_or_default();
     match ClusterHealth::find(answers) {
         Some(health) => bulk(health.to_string()),
-        None => reply::error("NOREPLICAS unhealthy: no leader answers"),
+        None => reply::error(format_args!("NOREPLICAS unhealthy: no leader answers{missing}")),
     }
 }
 
