@@ -65,7 +65,13 @@ async fn requests_that_are_answered_without_the_core() {
         (
             "CONFIG SET hash-max-listpack-entries 8 maxmemory 1",
             "-ERR CONFIG SET failed (possibly related to argument 'maxmemory') - can't set immutable config: \
-             give it at the server's start",
+             Pontoon keeps its data on disk and never evicts a key. Let keys expire, and size the caches with \
+             --cache-bytes",
+        ),
+        (
+            "CONFIG REWRITE",
+            "-ERR Pontoon never writes its configuration file: edit the file and restart the server. \
+             Limits of the cluster need no CONFIG REWRITE: CONFIG SET stores them",
         ),
         ("CONFIG GET hash-max-ziplist-entries", "*2\r\n$24\r\nhash-max-ziplist-entries\r\n$1\r\n7"),
         (

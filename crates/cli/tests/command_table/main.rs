@@ -19,11 +19,13 @@ const INTRODUCTION: &str = "\
 # Commands
 
 Every command of Redis 7.2, and whether it works in Pontoon. Replies and errors are those of Redis 7.0.
-Newer commands, such as `HEXPIRE` of Redis 7.4, don't exist.
+Newer commands, such as `HEXPIRE` of Redis 7.4, don't exist. Neither does the option `WITHSCORE` of `ZRANK` and `ZREVRANK`, from Redis 7.2.
 
 **Applications that use Redis run with Pontoon:** caches, web sessions, locks, rate limiters, counters, leaderboards, job queues, streams.
-Tested with BullMQ, RQ, Celery, Sidekiq, socket.io, Django's cache and sessions, django-redis, Flask-Session, connect-redis, rate-limit-redis, rate-limiter-flexible,
-redlock, and the locks of redis-py. Give redlock the address of only one server: they all have the same locks.
+Tested with BullMQ, RQ, Celery, Sidekiq, socket.io, Django's cache and sessions, django-redis, redlock, and the locks of redis-py.
+Give redlock the address of only one server: they all have the same locks.
+
+**Pontoon never evicts a key.** There's no `maxmemory`: give the keys of a cache an expiry, or they [fill the disks](operations.md#the-disk-is-full).
 
 Two differences apply to all commands: a request can end as [*unknown*](clients.md#replies), and keys expire by the clock of the whole cluster (`TIME`).
 ";

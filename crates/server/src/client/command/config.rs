@@ -26,7 +26,8 @@ const SUBCOMMANDS: &[Local] = &[
         .summary("Returns settings and their values"),
     help("config|help"),
     local("config|resetstat", 2, FLAGS, Handler::Value(reset_stat)).summary("Sets the counters of INFO to 0"),
-    local("config|rewrite", 2, FLAGS, Handler::Value(rewrite)).summary("Refuses: no setting has changed"),
+    local("config|rewrite", 2, FLAGS, Handler::Value(rewrite))
+        .summary("Refuses: Pontoon never writes its configuration file"),
     local("config|set", -4, FLAGS, Handler::Action(set)).takes("<name> <value>...").audited().summary(
         "Changes the limits of the whole cluster. Accepts settings of Redis that make no difference here",
     ),
@@ -127,12 +128,27 @@ fn set_own(pairs: &[[Bytes; 2]], service: &Service) -> Result<(), Reject> {
                 return Err(failed(&format!("argument must be between {min} and {} inclusive", i64::MAX)));
             }
         } else if now.as_bytes() != value {
-            return Err(failed("can't set immutable config: give it at the server's start"));
+            return Err(failed(&format!("can't set immutable config: {}", advice(&name))));
         }
     }
     service.slow_log.configure(changed[SLOW_LOG[0].0], changed[SLOW_LOG[1].0]);
     *adjustable = changed;
     Ok(())
+}
+
+/// What to do instead of changing a setting that `CONFIG SET` can't change.
+fn advice(name: &str) -> &'static str {
+    match name {
+        "maxmemory" | "maxmemory-policy" | "maxmemory-samples" => {
+            "Pontoon keeps its data on disk and never evicts a key. Let keys expire, and size the caches with \
+             --cache-bytes"
+        }
+        "bind" | "port" => "restart the server with another --listen",
+        "maxclients" | "connections-max" => "restart the server with another --connections-max",
+        "request-timeout-ms" => "restart the server with another --request-timeout",
+        "snapshot-log-bytes" => "restart the server with another --snapshot-log-bytes",
+        _ => "it can't have another value in Pontoon",
+    }
 }
 
 fn failed(name: &str, reason: &str) -> Reject {
@@ -145,7 +161,9 @@ fn reset_stat(_: &[Bytes], _: &mut Caller, service: &Service) -> Result<Value, R
 }
 
 fn rewrite(_: &[Bytes], _: &mut Caller, _: &Service) -> Result<Value, Reject> {
-    Err(Reject::Other("ERR The server is running without a config file".to_string()))
+    let text = "ERR Pontoon never writes its configuration file: edit the file and restart the server. \
+                Limits of the cluster need no CONFIG REWRITE: CONFIG SET stores them";
+    Err(Reject::Other(text.to_string()))
 }
 
 fn settings(service: &Service) -> Vec<(String, String)> {
