@@ -179,6 +179,10 @@ impl Heap {
         // SAFETY: the block is unused from now on, and has room for an offset.
         unsafe {
             if self.contains(block) {
+                if cfg!(debug_assertions) {
+                    // Valgrind can't see a use after free in this range. Invalid pointers show it.
+                    block.write_bytes(0xDD, bytes);
+                }
                 let next = self.free[class(bytes).0].replace(block.addr() - self.range.addr());
                 block.cast::<usize>().write(next);
             } else {
