@@ -19,7 +19,7 @@ use self::state::{BackupState, Place};
 use crate::disk::{self, SealError};
 
 const MAGIC: &[u8; 8] = b"PNTNBKUP";
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 
 /// Lengths of the header before a sealed record's body, and of the checksum after it.
 const SEAL_BYTES: (usize, usize) = (16, 8);
@@ -45,6 +45,11 @@ pub enum Error {
     NotABackup,
     #[error("its format version is {0}, and this program knows version {VERSION}: run a newer Pontoon")]
     Newer(u32),
+    #[error(
+        "it has format version {0} of an older, unreleased build, and this program knows version {VERSION}: \
+         restore it with that build, and copy the keys with DUMP and RESTORE"
+    )]
+    Older(u32),
     #[error("its header is damaged: use another backup")]
     DamagedHeader,
     #[error("it is damaged: use another backup ({0})")]
@@ -95,7 +100,8 @@ impl Header {
         input.read_exact(&mut record[SEAL_BYTES.0..])?;
         let body = disk::unseal(MAGIC, VERSION, &record).map_err(|error| match error {
             SealError::Damaged => Error::DamagedHeader,
-            SealError::Newer(version) => Error::Newer(version),
+            SealError::OtherVersion(version) if version < VERSION => Error::Older(version),
+            SealError::OtherVersion(version) => Error::Newer(version),
         })?;
         Header::from_body(body).ok_or(Error::DamagedHeader)
     }

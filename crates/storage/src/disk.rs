@@ -74,7 +74,7 @@ pub(crate) enum SealError {
     /// The record is too short, has another magic number, or doesn't match its checksum.
     Damaged,
     /// The record is intact, but has another format version.
-    Newer(u32),
+    OtherVersion(u32),
 }
 
 /// Frames a small record with a version and a checksum: `docs/formats.md`, section "Sealed
@@ -104,7 +104,7 @@ pub(crate) fn unseal<'a>(magic: &[u8; 8], version: u32, record: &'a [u8]) -> Res
     let found = u32::from_le_bytes(head[8..12].try_into().expect("four bytes"));
     let length = u32::from_le_bytes(head[12..16].try_into().expect("four bytes"));
     if found != version {
-        return Err(SealError::Newer(found));
+        return Err(SealError::OtherVersion(found));
     }
     if length as usize != body.len() {
         return Err(SealError::Damaged);
@@ -137,6 +137,6 @@ mod tests {
 
     #[test]
     fn a_newer_record_is_not_reported_as_damaged() {
-        assert_eq!(unseal(MAGIC, 1, &seal(MAGIC, 2, b"body")), Err(SealError::Newer(2)));
+        assert_eq!(unseal(MAGIC, 1, &seal(MAGIC, 2, b"body")), Err(SealError::OtherVersion(2)));
     }
 }

@@ -114,6 +114,13 @@ pub enum FolderError {
         path.display()
     )]
     Newer { path: PathBuf, found: u32 },
+    #[error(
+        "the data folder {} has format version {found} of an older, unreleased build, and this program knows \
+         version {FORMAT_VERSION}: begin a new cluster in an empty folder (--data). To keep the data, run the \
+         older build, too, and copy the keys with DUMP and RESTORE",
+        path.display()
+    )]
+    Older { path: PathBuf, found: u32 },
     #[error("the log in {} is missing, and with it this server's votes and entries. {AFTER_DAMAGE}", .0.display())]
     MissingLog(PathBuf),
     #[error("the log in {} is that of another data folder. {AFTER_DAMAGE}", .0.display())]
@@ -133,7 +140,7 @@ pub enum FolderError {
     Io { path: PathBuf, source: io::Error },
 }
 
-pub const FORMAT_VERSION: u32 = 3;
+pub const FORMAT_VERSION: u32 = 4;
 
 const MAGIC: &[u8; 8] = b"PNTNIDNT";
 const IDENTITY: &str = "identity";
@@ -240,7 +247,10 @@ fn read_identity(path: &Path) -> Result<Option<Identity>, FolderError> {
     };
     let body = disk::unseal(MAGIC, FORMAT_VERSION, &bytes).map_err(|error| match error {
         SealError::Damaged => FolderError::Damaged(identity.clone()),
-        SealError::Newer(found) => FolderError::Newer { path: path.to_owned(), found },
+        SealError::OtherVersion(found) if found < FORMAT_VERSION => {
+            FolderError::Older { path: path.to_owned(), found }
+        }
+        SealError::OtherVersion(found) => FolderError::Newer { path: path.to_owned(), found },
     })?;
     Identity::from_bytes(body).map(Some).ok_or(FolderError::Damaged(identity))
 }

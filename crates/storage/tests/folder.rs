@@ -96,17 +96,21 @@ fn any_damage_to_the_identity_is_refused() {
 }
 
 #[test]
-fn a_newer_format_is_refused() {
-    let folder = created();
-    let identity = folder.path().join("identity");
-    let mut bytes = fs::read(&identity).expect("readable");
-    bytes[8] = 9;
-    let sealed = bytes.len() - 8;
-    let checksum = xxhash_rust::xxh3::xxh3_64(&bytes[..sealed]);
-    bytes[sealed..].copy_from_slice(&checksum.to_le_bytes());
-    fs::write(&identity, bytes).expect("writable");
-    let error = refusal(folder.path(), &owner());
-    assert!(error.to_string().contains("format version 9"), "{error}");
+fn a_newer_or_older_format_is_refused() {
+    for (version, text) in
+        [(9, "format version 9, and"), (3, "format version 3 of an older, unreleased build")]
+    {
+        let folder = created();
+        let identity = folder.path().join("identity");
+        let mut bytes = fs::read(&identity).expect("readable");
+        bytes[8] = version;
+        let sealed = bytes.len() - 8;
+        let checksum = xxhash_rust::xxh3::xxh3_64(&bytes[..sealed]);
+        bytes[sealed..].copy_from_slice(&checksum.to_le_bytes());
+        fs::write(&identity, bytes).expect("writable");
+        let error = refusal(folder.path(), &owner());
+        assert!(error.to_string().contains(text), "{error}");
+    }
 }
 
 #[test]

@@ -54,7 +54,9 @@ impl LogSecret {
             || OpenError::Damaged { path: path.clone(), offset: 0, reason: "it does not match its checksum" };
         let body = disk::unseal(MAGIC, FORMAT_VERSION, &record).map_err(|error| match error {
             SealError::Damaged => damaged(),
-            SealError::Newer(version) => OpenError::Newer { path: path.clone(), version: version.into() },
+            SealError::OtherVersion(version) => {
+                OpenError::Newer { path: path.clone(), version: version.into() }
+            }
         })?;
         body.try_into().map(|bytes| Some(LogSecret(bytes))).map_err(|_| damaged())
     }

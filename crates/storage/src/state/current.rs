@@ -38,7 +38,7 @@ impl Current {
         let damaged = |reason: String| OpenError::Damaged { path: path.clone(), reason };
         let body = disk::unseal(MAGIC, FORMAT_VERSION, &bytes).map_err(|error| match error {
             SealError::Damaged => damaged("it does not match its checksum".to_owned()),
-            SealError::Newer(version) => OpenError::Newer { path: path.clone(), version },
+            SealError::OtherVersion(version) => OpenError::Newer { path: path.clone(), version },
         })?;
         let numbers: Vec<u64> = body
             .chunks_exact(8)
