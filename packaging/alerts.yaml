@@ -45,6 +45,11 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "the disk of {{ $labels.instance }} is 80% full, or will be full within 3 days"
+      - alert: PontoonKeyDamaged
+        expr: max by (job) (pontoon_damaged_keys) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "commands on {{ $value }} damaged keys of {{ $labels.job }} fail"
       - alert: PontoonBackupOld
         # Without any backup, the time is 0.
         expr: time() - max by (job) (pontoon_backup_success_timestamp_seconds) > 26 * 3600

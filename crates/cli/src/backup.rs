@@ -8,6 +8,7 @@ use std::{
     time::{Duration, Instant, UNIX_EPOCH},
 };
 
+use pontoon_kv::Findings;
 use pontoon_server::server::GROUP;
 use pontoon_storage::backup;
 use pontoon_wire::resp::Value;
@@ -16,7 +17,7 @@ use crate::{
     args::{BackupArgs, ClientArgs},
     connection::{Connection, ConnectionError},
     failure::Failure,
-    folders::{unusable, utc},
+    folders::{check_findings, unusable, utc},
     info::Info,
     login::random_hex,
     output, status,
@@ -76,10 +77,14 @@ fn write_into(folder: &Path, backup: &mut Incoming, keep: usize) -> Result<u64, 
     let time = utc(UNIX_EPOCH.elapsed().unwrap_or_default().as_secs());
     let name = format!("{cluster}-{}{EXTENSION}", time.trim_end_matches(" UTC").replace([' ', ':'], "-"));
     let path = folder.join(&name);
+    let mut findings = Findings::default();
     let bytes = write_file(&path, backup, |partial| {
-        backup::verify(partial, GROUP).map(drop).map_err(|error| unusable(partial, &error))
+        findings = backup::verify(partial, GROUP).map_err(|error| unusable(partial, &error))?.findings;
+        Ok(())
     })?;
     output::print_line(path.display());
+    // Old backups may have the last good values of damaged keys.
+    check_findings(&findings, "remove them with DEL. The backup is complete, and no old one was removed")?;
     remove_old(folder, &cluster, &name, keep).map_err(|error| {
         Failure::new(format_args!(
             "the backup is complete, but old ones can't be removed from {}: {error}",

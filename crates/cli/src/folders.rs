@@ -3,14 +3,15 @@
 
 use std::{
     fs::File,
-    io::{self, Read},
+    io::{self, Read, Write},
     net::{TcpStream, ToSocketAddrs},
+    panic,
     path::Path,
     thread,
     time::Duration,
 };
 
-use pontoon_kv::{ConfState, Members, NodeId};
+use pontoon_kv::{ConfState, Findings, Members, NodeId};
 use pontoon_server::server::GROUP;
 use pontoon_storage::{
     StoppedServer,
@@ -41,7 +42,8 @@ pub fn verify(args: VerifyArgs) -> Result<(), Failure> {
     let path = args.path;
     if path.is_dir() {
         let server = StoppedServer::open(&path, GROUP).map_err(Failure::new)?;
-        let hash = server.verify().map_err(Failure::new)?;
+        let (hash, findings) = server.verify().map_err(Failure::new)?;
+        check_findings(&findings, "start the server, and remove them with DEL")?;
         let (index, later) = (server.applied.index, server.last().1.0 - server.applied.index.0);
         output::print_line(format_args!(
             "intact: server {} of the cluster {:?}, state {index}:{hash:032x}, {later} later log entries",
@@ -56,6 +58,7 @@ pub fn verify(args: VerifyArgs) -> Result<(), Failure> {
         )));
     }
     let backup = backup::verify(&path, GROUP).map_err(|error| unusable(&path, &error))?;
+    check_findings(&backup.findings, "`pontoon restore --accept-damage` restores the backup with them")?;
     output::print_line(format_args!(
         "intact: backup of the cluster {:?} of {}, state {}:{:032x}, {}",
         backup.header.cluster,
@@ -75,7 +78,11 @@ pub fn restore(args: RestoreArgs) -> Result<(), Failure> {
     let input = io::BufReader::with_capacity(1 << 20, input);
     let backup = BackupReader::new(input, GROUP).map_err(|error| unusable(&args.file, &error))?;
     let (made, entry) = (utc(backup.header().time_ms / 1000), backup.applied().index);
-    let founder = new_cluster::restore(backup, &args.data, GROUP).map_err(|error| match error {
+    let accepts = |findings: &Findings| {
+        print_findings(findings);
+        findings.keys.is_empty() || args.accept_damage
+    };
+    let founder = new_cluster::restore(backup, &args.data, GROUP, accepts).map_err(|error| match error {
         new_cluster::Error::Backup(error) => unusable(&args.file, &error),
         error => Failure::new(error),
     })?;
@@ -92,7 +99,12 @@ pub fn recover(args: RecoverArgs) -> Result<(), Failure> {
              add --accept-loss",
         ));
     }
-    let survivor = StoppedServer::open(&args.old, GROUP).map_err(Failure::new)?;
+    name_request_on_panic();
+    let mut survivor = StoppedServer::open(&args.old, GROUP).map_err(Failure::new)?;
+    for id in args.skip {
+        let request = survivor.skip(id).map_err(Failure::new)?;
+        output::print_line(format_args!("skipping {id}: {request}"));
+    }
     let (membership, members) = survivor.members().map_err(Failure::new)?;
     check_majority_is_gone(&membership, &members, survivor.owner.node)?;
     let founder = new_cluster::recover(&survivor, &args.data, GROUP).map_err(Failure::new)?;
@@ -112,13 +124,15 @@ pub fn recover(args: RecoverArgs) -> Result<(), Failure> {
 }
 
 pub fn inspect(args: InspectArgs) -> Result<(), Failure> {
+    name_request_on_panic();
     let server = StoppedServer::open(&args.folder, GROUP).map_err(Failure::new)?;
-    let (membership, members) = server.members().map_err(Failure::new)?;
     let (term, index) = server.last();
     output::print_line(format_args!("cluster     {}", server.owner.cluster));
     output::print_line(format_args!("node        {}", server.owner.node));
     output::print_line(format_args!("last term   {term}"));
     output::print_line(format_args!("last index  {index}"));
+    // This applies entries, so it may stop where the server did. The lines above are still needed.
+    let (membership, members) = server.members().map_err(Failure::new)?;
     for (node, member) in members.iter() {
         let role = if membership.voters.contains(&node) { "voter" } else { "learner" };
         let leaving = if member.leaving { ", leaving" } else { "" };
@@ -126,6 +140,36 @@ pub fn inspect(args: InspectArgs) -> Result<(), Failure> {
         output::print_line(line.trim_end());
     }
     Ok(())
+}
+
+/// Prints the findings, and fails with this advice if keys are damaged.
+pub fn check_findings(findings: &Findings, advice: &str) -> Result<(), Failure> {
+    print_findings(findings);
+    match findings.keys.len() {
+        0 => Ok(()),
+        count => {
+            Err(Failure::new(format_args!("damaged keys: {count}; all other keys are intact: {advice}")))
+        }
+    }
+}
+
+fn print_findings(findings: &Findings) {
+    findings.keys.iter().for_each(output::print_line);
+    if let Some(leftover) = &findings.leftover {
+        // An error doesn't matter: stderr may be closed.
+        let _ = writeln!(io::stderr(), "some records belong to no key, and do no harm: {leftover}");
+    }
+}
+
+/// Adds the request that is being applied to the report of a panic.
+fn name_request_on_panic() {
+    let report = panic::take_hook();
+    panic::set_hook(Box::new(move |panic| {
+        report(panic);
+        if let Some(place) = pontoon_kv::applying() {
+            Failure::new(place).report();
+        }
+    }));
 }
 
 pub fn unusable(path: &Path, error: &backup::Error) -> Failure {

@@ -16,7 +16,7 @@ use crate::{
     config::{self, Config},
     failure::{FAILED, Failure, TEMPORARY},
     logging::{self, Log},
-    open_files,
+    open_files, output,
     service_manager::{NotifyState, SignsOfLife, notify},
     signals, threads,
 };
@@ -115,6 +115,9 @@ fn abort_on_panic(log: Log) {
         let backtrace = Backtrace::capture();
         if backtrace.status() == BacktraceStatus::Captured {
             report += &format!("{backtrace}\n");
+        }
+        if let Some(place) = pontoon_kv::applying() {
+            report += &output::error_line(&place);
         }
         log.finish(&report);
         process::abort();

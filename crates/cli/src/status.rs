@@ -154,7 +154,17 @@ fn table(rows: &[Row]) -> String {
     // applied the most entries does.
     let infos = rows.iter().filter_map(|(_, info)| info.as_ref().ok());
     text += &infos.max_by_key(|info| info.applied_index).map(feature_level).unwrap_or_default();
-    text + &expiring_certificates(rows, SystemTime::now())
+    text + &expiring_certificates(rows, SystemTime::now()) + &damaged_keys(rows)
+}
+
+/// Names the servers that have found damaged keys.
+fn damaged_keys(rows: &[Row]) -> String {
+    let line = |(server, info): &Row| {
+        let count = info.as_ref().ok()?.damaged_keys;
+        (count > 0)
+            .then(|| format!("damaged keys on {server}: {count}; its log names them, and DEL removes them\n"))
+    };
+    rows.iter().filter_map(line).collect()
 }
 
 /// Names the servers whose certificates expire soon. A server whose certificate has expired isn't

@@ -3,6 +3,7 @@
 
 mod budget;
 mod collections;
+mod damage;
 mod key_events;
 mod scripts;
 mod writes;
@@ -21,7 +22,7 @@ use crate::{
     mutants::{self, Mutant, planted},
     overlay::Overlay,
     record::{Head, Stored},
-    registry::{COMMANDS, RUNS_SCRIPT, Spec},
+    registry::{COMMANDS, READONLY, RUNS_SCRIPT, Spec},
     slot::ScanPosition,
 };
 
@@ -51,6 +52,9 @@ pub struct Call<'a, 's> {
     state: State<'a, 's>,
     /// Collections whose pages the command has changed since it last wrote their head records.
     unsaved: Vec<ValueId>,
+    /// Damage in a value that only this replica has read, for its client's reply. The command
+    /// continues as on the other replicas, and the error replaces its reply at the end.
+    reply_damage: Option<String>,
 }
 
 enum State<'a, 's> {
@@ -67,7 +71,8 @@ pub enum Failure {
     /// reply.
     #[error(transparent)]
     Command(#[from] CommandError),
-    /// A failure of this server, which stops its replica.
+    /// The state can't be read. Damage inside a value becomes the command's reply, and its changes
+    /// are undone. Any other error ends the read, or stops the replica.
     #[error(transparent)]
     Store(#[from] StoreError),
     /// A read has found a key that has expired by this server's clock, but not yet by the clock of
@@ -77,6 +82,15 @@ pub enum Failure {
 }
 
 impl<'a, 's> Call<'a, 's> {
+    fn new(
+        command: &'a Command,
+        limits: &'a Limits,
+        budget: &'a mut Budget,
+        state: State<'a, 's>,
+    ) -> Call<'a, 's> {
+        Call { command, limits, budget, state, unsaved: Vec::new(), reply_damage: None }
+    }
+
     pub(crate) fn in_log(
         command: &'a Command,
         limits: &'a Limits,
@@ -85,7 +99,7 @@ impl<'a, 's> Call<'a, 's> {
     ) -> Call<'a, 's> {
         let is_program = command.spec().has(RUNS_SCRIPT) || command.spec().has(COMMANDS);
         budget.steps_end = state.steps + if is_program { PROGRAM_STEPS_MAX } else { STEPS_MAX };
-        Call { command, limits, budget, state: State::Log(state), unsaved: Vec::new() }
+        Call::new(command, limits, budget, State::Log(state))
     }
 
     pub(crate) fn on_view(
@@ -94,13 +108,7 @@ impl<'a, 's> Call<'a, 's> {
         budget: &'a mut Budget,
         view: &'a dyn Reader,
     ) -> Call<'a, 's> {
-        Call {
-            command,
-            limits: &context.limits,
-            budget,
-            state: State::View(view, context),
-            unsaved: Vec::new(),
-        }
+        Call::new(command, &context.limits, budget, State::View(view, context))
     }
 
     /// Prepares a read of a single key that gets only the key's head record.
@@ -110,13 +118,7 @@ impl<'a, 's> Call<'a, 's> {
         budget: &'a mut Budget,
         record: Option<Bytes>,
     ) -> Call<'a, 's> {
-        Call {
-            command,
-            limits: &context.limits,
-            budget,
-            state: State::Record(Some(record), context),
-            unsaved: Vec::new(),
-        }
+        Call::new(command, &context.limits, budget, State::Record(Some(record), context))
     }
 
     /// Executes the command. If its function fails, all of its changes are undone.
@@ -133,22 +135,28 @@ impl<'a, 's> Call<'a, 's> {
                 Err(_) => state.undo(savepoint),
             }
         }
-        match result {
-            Ok(reply) => Ok(reply),
-            Err(Failure::Command(error)) => {
-                // The room in the reply is free again, but the work of filling it was done.
-                if let State::Log(state) = &mut self.state {
-                    state.steps += (budget.left - self.budget.left) / CHUNK_BYTES as u64;
-                }
-                *self.budget = budget;
-                Ok(Reply::Error(error))
+        let (error, steps) = match result {
+            Ok(reply) => {
+                let Some(reason) = self.reply_damage.take() else { return Ok(reply) };
+                // Other replicas haven't failed, so this failure costs no steps and frees no room.
+                return Ok(Reply::Error(self.blame(reason)?.0));
             }
-            Err(Failure::Store(error)) => Err(error),
+            Err(Failure::Command(error)) => (error, 0),
+            Err(Failure::Store(StoreError::Damaged(reason))) if self.uses_only_values() => {
+                self.blame(reason)?
+            }
+            Err(Failure::Store(error)) => return Err(error),
             Err(Failure::Undecided) => {
                 self.budget.is_undecided = true;
-                Ok(Reply::Nil)
+                return Ok(Reply::Nil);
             }
+        };
+        // The room in the reply is free again, but the work of filling it was done.
+        if let State::Log(state) = &mut self.state {
+            state.steps += steps + (budget.left - self.budget.left) / CHUNK_BYTES as u64;
         }
+        *self.budget = budget;
+        Ok(Reply::Error(error))
     }
 
     /// Executes a command of a `BATCH` or a script. If the command fails, the error is the reply,
@@ -162,8 +170,7 @@ impl<'a, 's> Call<'a, 's> {
             }
             State::Record(record, context) => State::Record(record.take(), context),
         };
-        let reply =
-            Call { command, limits: self.limits, budget: self.budget, state, unsaved: Vec::new() }.run()?;
+        let reply = Call::new(command, self.limits, self.budget, state).run()?;
         self.check_steps()?;
         Ok(reply)
     }
@@ -213,11 +220,16 @@ impl<'a, 's> Call<'a, 's> {
                 Head::load_at(&**state, &store_key, key)?
             }
             State::View(view, _) => Head::load(*view, database, key)?,
-            State::Record(record, _) => Head::decode_of(record.take().ok_or_else(NoState::error)?, key)?,
+            State::Record(record, _) => {
+                record.take().ok_or(StoreError::Abandoned)?.map(|record| Head::of_key(record, key))
+            }
         };
         self.spend(1)?;
         match head {
-            Some(head) if self.exists(database, &head)? => Ok(Some(head)),
+            Some(head) if self.exists(database, &head)? => {
+                self.check_head(database, key, &head)?;
+                Ok(Some(head))
+            }
             _ => Ok(None),
         }
     }
@@ -257,6 +269,19 @@ impl<'a, 's> Call<'a, 's> {
 
     /// Looks up a key that the command may change, in any database.
     pub(crate) fn open_in<'k>(&mut self, database: Database, key: &'k [u8]) -> Result<OpenKey<'k>, Failure> {
+        let opened = self.open_to_remove(database, key)?;
+        if let Some(head) = &opened.head {
+            self.check_head(database, key, head)?;
+        }
+        Ok(opened)
+    }
+
+    /// Looks up a key that the command removes. Its head record may be damaged.
+    pub(crate) fn open_to_remove<'k>(
+        &mut self,
+        database: Database,
+        key: &'k [u8],
+    ) -> Result<OpenKey<'k>, Failure> {
         self.spend_on_hash(key)?;
         let state = self.log();
         let store_key = state.head_key(database, key);
@@ -314,7 +339,18 @@ impl<'a, 's> Call<'a, 's> {
     fn whole(&mut self, value: Stored) -> Result<Reply, Failure> {
         match value {
             Stored::Inline(bytes) => Ok(Reply::Bytes(bytes)),
-            Stored::Chunked(_) if self.budget.wanted => self.read(&value, 0..value.len()).map(Reply::Bytes),
+            // All replicas read the value of a write such as `GETDEL`, because all must undo the
+            // write if the value is damaged.
+            Stored::Chunked(_) if !self.spec().has(READONLY) => {
+                self.read(&value, 0..value.len()).map(Reply::Bytes)
+            }
+            Stored::Chunked(_) if self.budget.wanted => match self.read(&value, 0..value.len()) {
+                Err(Failure::Store(StoreError::Damaged(reason))) => {
+                    self.reply_damage.get_or_insert(reason);
+                    Ok(Reply::Nil)
+                }
+                result => result.map(Reply::Bytes),
+            },
             Stored::Chunked(_) => {
                 // No client of this server needs the value, but all replicas must count the same
                 // steps.
@@ -357,25 +393,17 @@ impl<'a, 's> Call<'a, 's> {
         from: ScanPosition,
         visit: &mut dyn FnMut(ScanPosition, Option<(Bytes, Head)>) -> bool,
     ) -> Result<(), Failure> {
-        let (mut steps, mut result, steps_left) = (SCAN_STEPS, Ok(()), self.steps_left());
+        let (mut steps, steps_left) = (SCAN_STEPS, self.steps_left());
         scan_heads(self.reader(), database, from, &mut |store_key, record| {
             steps += 1;
             if steps > steps_left {
                 return false;
             }
-            match Head::decode(record) {
-                Ok((head, tail)) => {
-                    let is_gone = matches!(self.exists(database, &head), Ok(false));
-                    let key = (!is_gone).then(|| (user_key(&store_key, &tail), head));
-                    visit(position_of(&store_key), key)
-                }
-                Err(error) => {
-                    result = Err(error);
-                    false
-                }
-            }
+            let (head, tail) = Head::of_scan(&store_key, record);
+            let is_gone = matches!(self.exists(database, &head), Ok(false));
+            let key = (!is_gone).then(|| (user_key(&store_key, &tail), head));
+            visit(position_of(&store_key), key)
         })?;
-        result?;
         self.spend(steps)
     }
 
@@ -417,18 +445,12 @@ impl<'a, 's> Call<'a, 's> {
 /// Reader that always fails, for a call that has only a head record.
 struct NoState;
 
-impl NoState {
-    fn error() -> StoreError {
-        StoreError(String::new())
-    }
-}
-
 impl Reader for NoState {
     fn get(&self, _: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        Err(NoState::error())
+        Err(StoreError::Abandoned)
     }
 
     fn scan(&self, _: &[u8], _: &[u8], _: &mut dyn FnMut(Bytes, Bytes) -> bool) -> Result<(), StoreError> {
-        Err(NoState::error())
+        Err(StoreError::Abandoned)
     }
 }

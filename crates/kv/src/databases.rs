@@ -93,8 +93,8 @@ impl Databases {
                 true
             })?;
             for (key, record) in found {
-                let (head, _) = Head::decode(record)?;
-                if head.revision < at {
+                let (head, _) = Head::of_scan(&key, record);
+                if head.revision < at || head.revision == Revision::UNKNOWN {
                     state.remove(key, &head);
                 }
             }

@@ -69,7 +69,7 @@ impl Expiry {
             let (_, head_key) =
                 parse_expiry_key(key).ok_or_else(|| damaged("an expiry record", "its key is too short"))?;
             if let Some(record) = state.get(&head_key)? {
-                let (head, tail) = Head::decode(record)?;
+                let (head, tail) = Head::of_scan(&head_key, record);
                 let is_over = head.deadline.is_some_and(|deadline| deadline <= now);
                 if is_over || planted(Mutant::ReaperIgnoresDeadline) {
                     let (database, key) = (database_of(&head_key), user_key(&head_key, &tail));

@@ -55,7 +55,8 @@ pub fn store_record(data: &[u8]) {
     check::<SettingRecord>(&record);
     check::<Member>(&record);
     check::<UserRecord>(&record);
-    if let Ok((head, tail)) = Head::decode(record) {
+    let (head, tail) = Head::decode(record);
+    if !head.is_damaged {
         let user_key = if tail.is_empty() { Vec::new() } else { vec![b'k'; USER_KEY_PREFIX_BYTES] };
         let user_key = [&user_key, &tail[..]].concat();
         assert_eq!(key_tail(&user_key), tail);

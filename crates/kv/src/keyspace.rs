@@ -30,7 +30,7 @@ pub fn keyspaces(reader: &dyn Reader, context: &ReadContext) -> Result<Vec<Keysp
 fn count(reader: &dyn Reader, database: Database, context: &ReadContext) -> Result<Keyspace, StoreError> {
     let (mut keys, mut expires, mut ttl_ms_sum) = (0_u64, 0_u64, 0);
     let mut add = |record| {
-        let (Head { revision, deadline, .. }, _) = Head::decode(record)?;
+        let (Head { revision, deadline, .. }, _) = Head::decode(record);
         let ttl_ms = deadline.map(|deadline| deadline.0.saturating_sub(context.now.0));
         if revision >= context.emptied(database) && ttl_ms != Some(0) {
             keys += 1;
@@ -39,19 +39,17 @@ fn count(reader: &dyn Reader, database: Database, context: &ReadContext) -> Resu
                 ttl_ms_sum += u128::from(ttl_ms);
             }
         }
-        Ok::<_, StoreError>(())
     };
-    let (mut seen, mut end, mut result) = (0, ScanPosition::END, Ok(()));
+    let (mut seen, mut end) = (0, ScanPosition::END);
     scan_heads(reader, database, ScanPosition(0), &mut |store_key, record| {
         if seen == COUNTED_MAX {
             end = position_of(&store_key);
             return false;
         }
         seen += 1;
-        result = add(record);
-        result.is_ok()
+        add(record);
+        true
     })?;
-    result?;
     Ok(Keyspace {
         database,
         keys: end.extrapolate(keys),

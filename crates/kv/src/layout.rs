@@ -129,6 +129,16 @@ pub(crate) fn database_of(store_key: &[u8]) -> Database {
     Database::new(store_key[1]).expect("a store key has the number of a database")
 }
 
+/// Whether a key has the form of a head record's store key.
+pub(crate) fn is_head_key(store_key: &[u8]) -> bool {
+    store_key.len() >= HEAD_PREFIX_BYTES && store_key[0] == HEAD && Database::new(store_key[1]).is_some()
+}
+
+/// Whether the user key of a head record is too long for this store key, and so has a tail.
+pub(crate) fn has_tail(store_key: &[u8]) -> bool {
+    store_key.len() > HEAD_PREFIX_BYTES + USER_KEY_PREFIX_BYTES
+}
+
 /// User key of a head record, from its store key and its tail.
 pub(crate) fn user_key(store_key: &Bytes, tail: &[u8]) -> Bytes {
     let prefix = store_key.slice(HEAD_PREFIX_BYTES..);
@@ -173,6 +183,11 @@ pub(crate) fn put_chunk_key(out: &mut impl BufMut, value: ValueId, number: u32) 
     out.put_u32(number);
 }
 
+pub(crate) fn parse_chunk_key(key: &[u8]) -> Option<(ValueId, u32)> {
+    let (id, number) = key.strip_prefix(&[CHUNK])?.split_first_chunk::<8>()?;
+    Some((ValueId(u64::from_be_bytes(*id)), u32::from_be_bytes(number.try_into().ok()?)))
+}
+
 pub(crate) fn orphan_key(number: u64) -> Bytes {
     let mut key = Vec::with_capacity(9);
     key.put_u8(ORPHAN);
@@ -190,7 +205,7 @@ pub(crate) fn holds_chunks(reader: &dyn Reader) -> Result<bool, StoreError> {
 }
 
 pub(crate) fn damaged(what: impl std::fmt::Display, how: impl std::fmt::Display) -> StoreError {
-    StoreError(format!("{what} is damaged: {how}"))
+    StoreError::Damaged(format!("{what} is damaged: {how}"))
 }
 
 fn split(user_key: &[u8]) -> (&[u8], &[u8]) {

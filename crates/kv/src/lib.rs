@@ -32,14 +32,16 @@
 //!         one WriteBatch: Applied, sessions, heads, chunks   and one Outcome per proposal
 //! ```
 //!
-//! A failure that is the same on all replicas is a reply ([`CommandError`]) or a [`Refusal`]. A
-//! failure of one server, such as a damaged record, is a [`StoreError`] and stops its replica.
+//! A failure that is the same on all replicas is a reply ([`CommandError`]) or a [`Refusal`]. That
+//! includes [`Damage`] inside a value. A failure of one server, such as a wrong checksum, is a
+//! [`StoreError`] and stops its replica.
 //! Equal states have the same [`state_hash()`], and [`verify()`] checks the records.
 //!
 //! The [users](acl) and the [`Limits`] on keys, values, sessions and replies are part of the state,
 //! and log entries change them.
 
 pub mod acl;
+mod applying;
 mod arena;
 mod argv;
 pub mod blocking;
@@ -48,6 +50,7 @@ pub mod codec;
 mod collection;
 pub mod command;
 mod commands;
+mod damage;
 mod databases;
 mod decimal;
 mod expiry;
@@ -83,10 +86,12 @@ pub mod store;
 mod system;
 mod verify;
 
+pub use applying::{ProposalId, applying};
 pub use call::{Call, Failure};
 pub use codec::{DecodeError, Encoding};
 pub use collection::SIZE_THRESHOLDS;
 pub use command::Command;
+pub use damage::{DAMAGED_KEYS_MAX, Damage};
 pub use feature_level::{FeatureLevel, Levels, UnknownLevel};
 pub use ids::{ClusterTime, Database, FolderId, GroupId, Index, NodeId, Seq, SessionId, Term};
 pub use keyspace::{Keyspace, keyspaces};
@@ -104,4 +109,4 @@ pub use reply::{CommandError, Double, Reply};
 pub use snapshot::{SnapshotError, SnapshotReader, SnapshotWriter};
 pub use state_hash::state_hash;
 pub use store::{Applied, ConfState, Reader, Store, StoreError, WriteBatch};
-pub use verify::verify;
+pub use verify::{Findings, find_damage, verify};

@@ -8,8 +8,8 @@ use std::{mem, sync::Arc};
 pub use self::new_cluster::members_after;
 pub(crate) use self::step::{Step, execute};
 use crate::{
-    Applied, ClusterTime, Command, Entry, Levels, Limits, Members, Observer, Outcome, Prefetch, Reply, Seq,
-    SessionId, SessionKind, Store, StoreError, WaitKey,
+    Applied, ClusterTime, Command, Damage, Entry, Levels, Limits, Members, Observer, Outcome, Prefetch,
+    Reply, Seq, SessionId, SessionKind, Store, StoreError, WaitKey,
     acl::Users,
     arena::Arena,
     codec::Encoding,
@@ -60,6 +60,8 @@ pub struct Machine<S> {
     /// Feature levels that this program knows.
     known: Levels,
     expired_keys: u64,
+    /// Damaged values that commands have found since the last call of `take_damage`.
+    damage: Vec<Damage>,
     /// Error of an earlier call of `apply`. Since then, the fields in memory are ahead of the
     /// store.
     failed: Option<StoreError>,
@@ -97,6 +99,7 @@ impl<S: Store> Machine<S> {
             observer: None,
             known,
             expired_keys: 0,
+            damage: Vec::new(),
             failed: None,
         })
     }
@@ -156,6 +159,12 @@ impl<S: Store> Machine<S> {
         self.expired_keys
     }
 
+    /// Returns the damaged values that commands in the log have found since the last call, for
+    /// operators. Replicas can differ in this, because some read values that others skip.
+    pub fn take_damage(&mut self) -> Vec<Damage> {
+        mem::take(&mut self.damage)
+    }
+
     pub fn sessions(&self) -> usize {
         self.sessions.len()
     }
@@ -202,15 +211,14 @@ impl<S: Store> Machine<S> {
     /// To limit memory, this function may apply only the first few entries. In that case, call it
     /// again with the entries after [`Machine::applied`].
     ///
-    /// An error is a failure of this server, so its replica must stop. All further calls return the
-    /// same error.
+    /// After an error, the replica must stop. All further calls return the same error.
     pub fn apply(&mut self, entries: &[Entry]) -> Result<Vec<(WaitKey, Outcome)>, StoreError> {
         self.apply_or_fail(entries, &|_| true)
     }
 
     /// Like [`Machine::apply`], but skips replies that only other servers need. `own` is the
     /// session in which this server executes the writes of its plain Redis clients. For requests in
-    /// other servers' sessions, returns no outcomes, and reads no large values.
+    /// other servers' sessions, returns no outcomes, and reads large values only for writes.
     pub fn apply_for(
         &mut self,
         own: Option<SessionId>,
@@ -285,6 +293,7 @@ impl<S: Store> Machine<S> {
         self.databases = state.databases;
         self.applied.time_us = state.time_us;
         state.put(APPLIED_KEY.into(), Some(self.applied.encode()));
+        state.damage.take().into_iter().for_each(|damage| damage.add_to(&mut self.damage));
         let (batch, messages) = state.finish();
         if let Some(observer) = &self.observer {
             observer.on_entries(&batch, messages);

@@ -3,17 +3,17 @@
 
 mod reader;
 
-use std::mem;
+use std::{cell::RefCell, mem};
 
 use bytes::Bytes;
 
 use crate::{
-    ClusterTime, Database, Encoding, Index, Message, Reader, StoreError, WriteBatch,
+    ClusterTime, Damage, Database, Encoding, Index, Message, Reader, StoreError, WriteBatch,
     arena::Arena,
     databases::{Databases, Emptied, database_key},
     expiry::wake_ms,
     layout::{
-        CHUNK_BYTES, CHUNK_KEY_BYTES, ValueId, chunk_key, expiry_key, head_key_len, key_tail, put_chunk_key,
+        CHUNK_BYTES, CHUNK_KEY_BYTES, ValueId, chunk_key, expiry_key, head_key_len, put_chunk_key,
         put_head_key,
     },
     reaper::Orphan,
@@ -67,6 +67,8 @@ pub(crate) struct Overlay<'a> {
     pub(crate) has_key_subscribers: bool,
     /// Total length of the keys in the batch's keyspace notifications.
     pub(crate) notified_key_bytes: usize,
+    /// Damaged values that the batch's commands have found.
+    pub(crate) damage: RefCell<Vec<Damage>>,
 }
 
 /// Writing a record costs one more step for each of this many bytes, because a batch keeps all
@@ -118,6 +120,7 @@ impl<'a> Overlay<'a> {
             messages: Vec::new(),
             has_key_subscribers: false,
             notified_key_bytes: 0,
+            damage: RefCell::default(),
         }
     }
 
@@ -127,17 +130,14 @@ impl<'a> Overlay<'a> {
     }
 
     /// Looks up the head record that a write replaces, because its chunks must be removed. If there
-    /// are no chunks, looks up only very long keys, to check that the record belongs to the key.
+    /// are no chunks, looks up nothing. Replicas can differ in that, so the write must succeed
+    /// even if the record is damaged.
     pub(crate) fn load_replaced(
         &self,
         store_key: &[u8],
         user_key: &[u8],
     ) -> Result<Option<Head>, StoreError> {
-        if self.chunks || !key_tail(user_key).is_empty() {
-            Head::load_at(self, store_key, user_key)
-        } else {
-            Ok(None)
-        }
+        if self.chunks { Head::load_at(self, store_key, user_key) } else { Ok(None) }
     }
 
     pub(crate) fn begin(&mut self, index: Index, now: ClusterTime) {
@@ -271,7 +271,7 @@ impl<'a> Overlay<'a> {
         value: Value,
         deadline: Option<ClusterTime>,
     ) {
-        let head = Head { revision: self.revision(), deadline, value };
+        let head = Head { revision: self.revision(), deadline, value, is_damaged: false };
         self.put_head(store_key, user_key, &head);
     }
 
@@ -357,7 +357,7 @@ impl<'a> Overlay<'a> {
 
     /// Leaves the pages 1 to `pages` of a collection to the reaper.
     pub(crate) fn discard_pages(&mut self, id: ValueId, pages: u32) {
-        self.orphans.push(Orphan { id, next: 1, end: pages + 1 });
+        self.orphans.push(Orphan { id, next: 1, end: pages.saturating_add(1) });
     }
 
     /// Removes a chunk. Only the reaper calls this, between commands.

@@ -10,6 +10,7 @@ use bytes::Bytes;
 
 use crate::{
     Block, Command, Entry, Index, Limits, Proposal, ReadContext, Reader, StoreError,
+    applying::Applying,
     arena::Arena,
     call::{Budget, Call},
     layout::head_key,
@@ -26,7 +27,11 @@ const DRY_RUN_BYTES_MAX: u32 = 16 << 10;
 
 /// A unit of prefetching, for one thread.
 #[derive(Debug)]
-pub struct Prefetch(Kind);
+pub struct Prefetch {
+    kind: Kind,
+    /// The log entry with the command, and the position of its proposal. `None`: a read.
+    origin: Option<(Entry, usize)>,
+}
 
 #[derive(Debug)]
 enum Kind {
@@ -41,22 +46,22 @@ impl Prefetch {
     /// Returns the prefetches for a read. They may run while the state changes.
     pub fn of_read(command: &Command) -> Vec<Prefetch> {
         assert!(command.is_read(), "a write came in as a read");
-        Prefetch::of_command(command, true)
+        Prefetch::of_command(command, true, None)
     }
 
     /// Returns the prefetches for the commands of a log entry. `has_chunks` says whether the store
     /// may contain chunks. If not, `SET` and `MSET` don't read the values that they replace.
     pub(crate) fn of_entry(entry: &Entry, has_chunks: bool) -> impl Iterator<Item = Prefetch> {
         let proposals = Block::decode(entry.data.clone()).unwrap_or_default();
-        proposals.into_iter().flat_map(move |proposal| match proposal {
+        proposals.into_iter().enumerate().flat_map(move |(position, proposal)| match proposal {
             Proposal::Once { command, .. } | Proposal::Server { command, .. } => {
-                Prefetch::of_command(&command, has_chunks)
+                Prefetch::of_command(&command, has_chunks, Some((entry, position)))
             }
             _ => Vec::new(),
         })
     }
 
-    fn of_command(command: &Command, has_chunks: bool) -> Vec<Prefetch> {
+    fn of_command(command: &Command, has_chunks: bool, origin: Option<(&Entry, usize)>) -> Vec<Prefetch> {
         let of_part = |part: &Command| {
             if part.only_key().is_some() && part.bytes() <= DRY_RUN_BYTES_MAX.into() {
                 return vec![Kind::DryRun { command: part.clone(), has_chunks }];
@@ -67,7 +72,8 @@ impl Prefetch {
         let only_overwrites =
             |part: &Command| matches!((part.name(), part.args()), ("mset", _) | ("set", [_, _]));
         let parts = command.parts().iter().filter(|part| has_chunks || !only_overwrites(part));
-        parts.flat_map(of_part).take(KEYS_MAX).map(Prefetch).collect()
+        let origin = || origin.map(|(entry, position)| (entry.clone(), position));
+        parts.flat_map(of_part).take(KEYS_MAX).map(|kind| Prefetch { kind, origin: origin() }).collect()
     }
 
     /// Reads the records from `store`.
@@ -79,7 +85,9 @@ impl Prefetch {
     pub fn run_up_to(&self, records_max: usize, store: &dyn Reader, context: &ReadContext) {
         let store = FewRecords { store, left: Cell::new(records_max) };
         let mut budget = Budget::new(DRY_RUN_BYTES_MAX.into(), true);
-        match &self.0 {
+        // A command that panics does so in its dry run first.
+        let _applying = self.origin.as_ref().map(|(entry, position)| Applying::begin(entry, Some(*position)));
+        match &self.kind {
             Kind::Head(key) => drop(store.get(key)),
             Kind::DryRun { command, .. } if command.is_read() => {
                 drop(Call::on_view(command, context, &mut budget, &store).run());
@@ -104,11 +112,11 @@ struct FewRecords<'a> {
 
 impl Reader for FewRecords<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        self.left.set(self.left.get().checked_sub(1).ok_or(StoreError(String::new()))?);
+        self.left.set(self.left.get().checked_sub(1).ok_or(StoreError::Abandoned)?);
         self.store.get(key)
     }
 
     fn scan(&self, _: &[u8], _: &[u8], _: &mut dyn FnMut(Bytes, Bytes) -> bool) -> Result<(), StoreError> {
-        Err(StoreError(String::new()))
+        Err(StoreError::Abandoned)
     }
 }

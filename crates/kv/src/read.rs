@@ -88,6 +88,8 @@ impl ReadContext {
 /// Returns `None` if a key may have just expired. Only the clock of a log entry can decide that, so
 /// execute the command in the log.
 ///
+/// A damaged value is an error reply, and is reported to [`Reader::on_damage`].
+///
 /// Panics if the command is a write.
 pub fn read(
     reader: &dyn Reader,

@@ -15,7 +15,7 @@ use crate::{
     arena::Arena,
     codec::{DecodeError, Decoder, put_bytes, put_varint, varint_len},
     collection::{Collection, Kind},
-    layout::{CHUNK_BYTES, ValueId, chunk_key, damaged, head_key, key_tail},
+    layout::{CHUNK_BYTES, ValueId, chunk_key, damaged, has_tail, head_key, key_tail},
     store::try_scan,
 };
 
@@ -32,6 +32,9 @@ impl Revision {
     /// Number of bits for a command's number within its log entry. The entry is full before its
     /// commands have written 2^21 records.
     const COMMAND_BITS: u32 = 21;
+    /// Stands for the revision of a head record that is too damaged to tell. It's later than any
+    /// `FLUSHDB`, so that the key doesn't vanish unnoticed.
+    pub(crate) const UNKNOWN: Revision = Revision(u64::MAX);
 
     /// Revision of a command. `command` is its number among the entry's commands that change keys.
     pub(crate) fn new(index: Index, command: u32) -> Revision {
@@ -47,6 +50,9 @@ pub(crate) struct Head {
     /// Cluster time at which the key expires.
     pub(crate) deadline: Option<ClusterTime>,
     pub(crate) value: Value,
+    /// Whether the record is malformed. If so, `value` is an empty string that no command may see.
+    /// The key can still be listed, expire, and be removed. Its chunks then stay in the store.
+    pub(crate) is_damaged: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,6 +77,9 @@ pub(crate) struct Chunked {
 }
 
 impl Head {
+    /// Reason of the damage if [`Head::is_damaged`] is set.
+    pub(crate) const DAMAGED: &str = "its head record is malformed";
+
     pub(crate) fn load(
         reader: &dyn Reader,
         database: Database,
@@ -85,18 +94,49 @@ impl Head {
         store_key: &[u8],
         user_key: &[u8],
     ) -> Result<Option<Head>, StoreError> {
-        Head::decode_of(reader.get(store_key)?, user_key)
+        Ok(reader.get(store_key)?.map(|record| Head::of_key(record, user_key)))
     }
 
-    /// Decodes the head record of a user key. Returns an error if the record belongs to another
-    /// key.
-    pub(crate) fn decode_of(record: Option<Bytes>, user_key: &[u8]) -> Result<Option<Head>, StoreError> {
-        let Some(record) = record else { return Ok(None) };
-        let (head, tail) = Head::decode(record)?;
-        if tail != key_tail(user_key) {
-            return Err(damaged("a head record", "it is of another key"));
+    /// Decodes the head record of a user key. A record of another key counts as damaged.
+    pub(crate) fn of_key(record: Bytes, user_key: &[u8]) -> Head {
+        let (head, tail) = Head::decode(record);
+        if tail == key_tail(user_key) { head } else { Head::damaged(head.revision, head.deadline) }
+    }
+
+    /// Decodes a head record that was found without its user key. Also returns the key's tail.
+    pub(crate) fn of_scan(store_key: &[u8], record: Bytes) -> (Head, Bytes) {
+        let (head, tail) = Head::decode(record);
+        match tail.is_empty() == has_tail(store_key) {
+            true => (Head::damaged(head.revision, head.deadline), Bytes::new()),
+            false => (head, tail),
         }
-        Ok(Some(head))
+    }
+
+    fn damaged(revision: Revision, deadline: Option<ClusterTime>) -> Head {
+        Head { revision, deadline, value: Value::String(Stored::Inline(Bytes::new())), is_damaged: true }
+    }
+
+    /// Id and numbers of the value's chunks or pages. `None`: the record has the whole value.
+    pub(crate) fn chunks(&self) -> Option<(ValueId, Range<u32>)> {
+        match &self.value {
+            Value::String(Stored::Inline(_)) => None,
+            Value::String(Stored::Chunked(chunked)) => Some((chunked.id, 0..chunked.count())),
+            Value::Collection(collection) => {
+                collection.pages.owned().map(|(id, pages)| (id, 1..pages.saturating_add(1)))
+            }
+        }
+    }
+
+    /// Reads the whole value, and checks that its records fit together.
+    pub(crate) fn verify(&self, reader: &dyn Reader) -> Result<(), StoreError> {
+        match &self.value {
+            _ if self.is_damaged => Err(StoreError::Damaged(Head::DAMAGED.to_owned())),
+            Value::String(Stored::Inline(_)) => Ok(()),
+            Value::String(Stored::Chunked(chunked)) => {
+                (0..chunked.count()).try_for_each(|number| chunked.chunk(reader, number).map(drop))
+            }
+            Value::Collection(collection) => collection.verify(reader),
+        }
     }
 
     /// The value, or an error if it isn't a string.
@@ -145,12 +185,19 @@ impl Head {
 
     /// Decodes a head record. Also returns the key's tail, which is empty unless the key is very
     /// long.
-    pub(crate) fn decode(record: Bytes) -> Result<(Head, Bytes), StoreError> {
-        Head::read(record).map_err(|error| damaged("a head record", error))
+    pub(crate) fn decode(record: Bytes) -> (Head, Bytes) {
+        let mut from = Decoder::new(record);
+        let Ok((form, revision, deadline, tail)) = Head::read_prefix(&mut from) else {
+            return (Head::damaged(Revision::UNKNOWN, None), Bytes::new());
+        };
+        match Head::read_value(form, from) {
+            Ok(value) => (Head { revision, deadline, value, is_damaged: false }, tail),
+            Err(_) => (Head::damaged(revision, deadline), tail),
+        }
     }
 
-    fn read(record: Bytes) -> Result<(Head, Bytes), DecodeError> {
-        let mut from = Decoder::new(record);
+    /// Reads the form, the revision, the deadline and the key's tail.
+    fn read_prefix(from: &mut Decoder) -> Result<(u8, Revision, Option<ClusterTime>, Bytes), DecodeError> {
         let form = from.byte()?;
         let revision = Revision(from.varint()?);
         let deadline = match form & FORM_DEADLINE {
@@ -161,6 +208,10 @@ impl Head {
         if form & FORM_LONG_KEY != 0 && tail.is_empty() {
             return Err(DecodeError::Invalid("a long key has no tail"));
         }
+        Ok((form, revision, deadline, tail))
+    }
+
+    fn read_value(form: u8, mut from: Decoder) -> Result<Value, DecodeError> {
         let value = match form & !(FORM_LONG_KEY | FORM_DEADLINE) {
             FORM_INLINE => Value::String(Stored::read_inline(&mut from)?),
             FORM_CHUNKED => Value::String(Stored::read_chunked(&mut from)?),
@@ -170,7 +221,7 @@ impl Head {
             },
         };
         from.finish()?;
-        Ok((Head { revision, deadline, value }, tail))
+        Ok(value)
     }
 }
 
@@ -293,17 +344,21 @@ mod tests {
         for (user_key, value) in [(&b"k"[..], &inline), (b"k", &chunked), (&long, &inline), (&long, &chunked)]
         {
             let deadline = (user_key.len() > 1).then_some(ClusterTime(1 << 41));
-            let head = Head { revision: Revision(300), deadline, value: Value::String(value.clone()) };
+            let head = Head {
+                revision: Revision(300),
+                deadline,
+                value: Value::String(value.clone()),
+                is_damaged: false,
+            };
             let record = head.encode(user_key, &mut Arena::default());
-            assert_eq!(Head::read(record.clone()), Ok((head, Bytes::copy_from_slice(key_tail(user_key)))));
+            assert_eq!(Head::decode(record.clone()), (head, Bytes::copy_from_slice(key_tail(user_key))));
             for at in 0..record.len() {
-                assert!(Head::decode(record.slice(..at)).is_err(), "cut to {at} bytes");
+                assert!(Head::decode(record.slice(..at)).0.is_damaged, "cut to {at} bytes");
                 for byte in 0..=u8::MAX {
                     let mut damaged = record.to_vec();
                     damaged[at] = byte;
-                    if let Ok((head, tail)) = Head::decode(damaged.clone().into())
-                        && tail == key_tail(user_key)
-                    {
+                    let (head, tail) = Head::decode(damaged.clone().into());
+                    if !head.is_damaged && tail == key_tail(user_key) {
                         assert_eq!(head.encode(user_key, &mut Arena::default()), damaged);
                     }
                 }
@@ -313,8 +368,8 @@ mod tests {
 
     #[test]
     fn a_short_keys_record_has_one_form_only() {
-        assert!(Head::decode(Bytes::from_static(&[FORM_INLINE, 2, 0])).is_ok());
-        assert!(Head::decode(Bytes::from_static(&[FORM_INLINE | FORM_LONG_KEY, 2, 0, 0])).is_err());
+        assert!(!Head::decode(Bytes::from_static(&[FORM_INLINE, 2, 0])).0.is_damaged);
+        assert!(Head::decode(Bytes::from_static(&[FORM_INLINE | FORM_LONG_KEY, 2, 0, 0])).0.is_damaged);
     }
 
     #[test]
@@ -322,10 +377,10 @@ mod tests {
         let [mine, other] =
             ["mine", "other"].map(|tail| [&vec![b'k'; USER_KEY_PREFIX_BYTES], tail.as_bytes()].concat());
         let value = Value::String(Stored::Inline("value".into()));
-        let head = Head { revision: Revision(1), deadline: None, value };
+        let head = Head { revision: Revision(1), deadline: None, value, is_damaged: false };
         let record = head.encode(&other, &mut Arena::default());
         let store = MemStore::from_pairs([(head_key(DATABASE, &mine), record)]).unwrap();
-        assert!(Head::load(&store, DATABASE, &mine).is_err());
+        assert!(Head::load(&store, DATABASE, &mine).unwrap().unwrap().is_damaged);
         assert_eq!(Head::load(&store, DATABASE, &other).unwrap(), None);
     }
 }

@@ -44,7 +44,7 @@ use bytes::Bytes;
 pub(crate) use table::{Sessions, Use};
 
 use crate::{
-    Block, ClusterTime, Index, Reader, Refusal, Reply, Seq, SessionId, SessionKind, StoreError,
+    Block, ClusterTime, CommandError, Index, Reader, Refusal, Reply, Seq, SessionId, SessionKind, StoreError,
     codec::Encoding,
     layout::damaged,
     mutants::{Mutant, planted},
@@ -268,7 +268,18 @@ impl Recorded {
         if let Recorded::Chunked(chunked) = self { chunked.count() + LARGE_REPLY_COST } else { 0 }
     }
 
+    /// Returns the reply for a copy of the request. All replicas find the same damage in it, so
+    /// they must not stop.
     fn reply(&self, reader: &dyn Reader) -> Result<Reply, StoreError> {
+        const LOST: CommandError =
+            CommandError::new("DAMAGED the request was executed, but its recorded reply is damaged");
+        match self.load(reader) {
+            Err(StoreError::Damaged(_)) => Ok(Reply::Error(LOST)),
+            result => result,
+        }
+    }
+
+    fn load(&self, reader: &dyn Reader) -> Result<Reply, StoreError> {
         match self {
             Recorded::Ok => Ok(Reply::Ok),
             Recorded::Nil => Ok(Reply::Nil),

@@ -93,8 +93,8 @@ pub enum SnapshotError {
 impl<R: Reader> SnapshotWriter<R> {
     /// Begins a snapshot of this view. Fails if the state is empty.
     pub fn new(view: R, group: GroupId) -> Result<SnapshotWriter<R>, StoreError> {
-        let applied =
-            Applied::load(&view)?.ok_or_else(|| StoreError("an empty state has no snapshot".to_string()))?;
+        let applied = Applied::load(&view)?
+            .ok_or_else(|| StoreError::Failed("an empty state has no snapshot".to_string()))?;
         let header = Header { group, applied };
         Ok(SnapshotWriter {
             view,

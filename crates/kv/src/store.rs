@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::{
-    ClusterTime, FeatureLevel, Index, NodeId, Term, UnknownLevel,
+    ClusterTime, Damage, FeatureLevel, Index, NodeId, Term, UnknownLevel,
     mutants::{Mutant, planted},
 };
 
@@ -70,15 +70,28 @@ impl Applied {
     }
 }
 
-/// The store of this server failed, so its replica must stop. This is never a reply, because the
-/// other replicas work.
-#[derive(Debug, Clone, thiserror::Error)]
-#[error("state store: {0}")]
-pub struct StoreError(pub String);
+/// Reason why the state can't be read or written.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum StoreError {
+    /// A failure of this server, such as an I/O error, a wrong checksum, or a format that its
+    /// program doesn't know. Its replica must stop. This is never a reply, because the other
+    /// replicas work.
+    #[error("state store: {0}")]
+    Failed(String),
+    /// The store returned the records that were written, but they are malformed or contradict each
+    /// other. That's a bug, which all replicas meet alike. Inside a key's value, it becomes a
+    /// [`Damage`], and only the command fails. Anywhere else, the replica must stop.
+    #[error("{0}")]
+    Damaged(String),
+    /// A reader outside of the log has ended a read, because the read exceeds its bounds. Nothing
+    /// is wrong with the state.
+    #[error("the read was abandoned")]
+    Abandoned,
+}
 
 impl From<UnknownLevel> for StoreError {
     fn from(error: UnknownLevel) -> StoreError {
-        StoreError(error.to_string())
+        StoreError::Failed(error.to_string())
     }
 }
 
@@ -97,10 +110,14 @@ pub trait Reader {
 
     /// Reports that a command is still computing. A command calls this regularly, because it may
     /// need no record for seconds. A store learns that its disk isn't the cause. A reader outside
-    /// of the log may fail, to end a read that has used up its time.
+    /// of the log may return [`StoreError::Abandoned`], to end a read that has used up its time.
     fn on_progress(&self) -> Result<(), StoreError> {
         Ok(())
     }
+
+    /// Reports that a command fails because a value is damaged. A reader whose records change
+    /// during the command must ignore the report, and discard the reply.
+    fn on_damage(&self, _: Damage) {}
 }
 
 /// The changes of some log entries. `None` deletes a key. Keys and records are slices of messages,

@@ -173,23 +173,14 @@ fn a_value_with_a_missing_or_misshapen_chunk_is_refused() {
             store.tamper(key.clone(), damage);
             assert!(pontoon_kv::verify(&store).is_err());
             let machine = open(store);
-            let error = machine.read(&get("k")).unwrap_err();
-            assert!(error.to_string().contains("damaged"), "{error}");
+            let reply = machine.read(&get("k")).unwrap();
+            assert!(
+                matches!(&reply, Reply::Error(error) if error.text().starts_with("DAMAGED")),
+                "{reply:?}"
+            );
             assert_eq!(machine.read(&command("STRLEN k")).unwrap(), Reply::Integer(10_000));
         }
     }
-}
-
-#[test]
-fn an_append_to_a_damaged_chunk_stops_the_machine() {
-    let mut group = Group::new();
-    group.execute(set("k", pattern(10_000)));
-    let session = group.open();
-    let (last, _) = group.pairs(CHUNK).pop().unwrap();
-    group.machine.store_mut().tamper(last, Some(bytes("x")));
-    let entry = group.entry(&[once(session, 1, 1, append("k", "y"))]);
-    assert!(group.machine.apply(std::slice::from_ref(&entry)).is_err());
-    assert!(group.machine.apply(&[entry]).is_err(), "and it stays stopped");
 }
 
 #[test]
@@ -204,7 +195,8 @@ fn a_damaged_head_record_is_refused() {
         bytes([9, 1, 0]),
     ] {
         group.machine.store_mut().tamper(key.clone(), Some(damage));
-        assert!(group.machine.read(&get("k")).is_err());
+        let reply = group.get("k");
+        assert!(matches!(&reply, Reply::Error(error) if error.text().starts_with("DAMAGED")), "{reply:?}");
     }
 }
 

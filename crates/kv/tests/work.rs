@@ -180,6 +180,6 @@ impl Reader for Late<'_> {
     }
 
     fn on_progress(&self) -> Result<(), StoreError> {
-        Err(StoreError("late".to_owned()))
+        Err(StoreError::Abandoned)
     }
 }

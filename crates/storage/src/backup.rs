@@ -11,7 +11,7 @@ use std::{
 
 use bytes::{Buf, BufMut, Bytes};
 use pontoon_kv::{
-    Applied, GroupId, SnapshotError, SnapshotReader, StoreError,
+    Applied, Findings, GroupId, SnapshotError, SnapshotReader, StoreError,
     snapshot::{FRAME_BYTES, Part, block_len},
 };
 
@@ -60,7 +60,7 @@ pub enum Error {
     Truncated,
     #[error("other bytes follow its end: use another backup")]
     Trailing,
-    /// The checksums are right, but the records contradict each other.
+    /// The checksums are right, but records that the whole cluster needs are damaged.
     #[error("its contents are damaged: use another backup ({0})")]
     State(#[from] StoreError),
     #[error("reading it failed: check its path and its permissions ({0})")]
@@ -176,7 +176,7 @@ impl<R: Read> BackupReader<R> {
     }
 }
 
-/// Summary of an intact backup.
+/// Summary of a backup that can be restored.
 #[derive(Debug)]
 pub struct Verified {
     pub header: Header,
@@ -184,6 +184,7 @@ pub struct Verified {
     /// Hash of the state, as in `DEBUG DIGEST`.
     pub state_hash: u128,
     pub bytes: u64,
+    pub findings: Findings,
 }
 
 /// Checks a whole backup: first its bytes, then the records of the state.
@@ -197,7 +198,13 @@ pub fn verify(path: &Path, group: GroupId) -> Result<Verified, Error> {
         places.push(Place { first_key, offset, length: (backup.offset - offset) as usize });
         offset = backup.offset;
     }
-    pontoon_kv::verify(&BackupState::new(File::open(path)?, places))?;
+    let findings = pontoon_kv::find_damage(&BackupState::new(File::open(path)?, places))?;
     let state_hash = backup.snapshot.state_hash();
-    Ok(Verified { header: backup.header, applied: backup.applied, state_hash, bytes: backup.offset })
+    Ok(Verified {
+        header: backup.header,
+        applied: backup.applied,
+        state_hash,
+        bytes: backup.offset,
+        findings,
+    })
 }

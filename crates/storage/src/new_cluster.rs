@@ -15,7 +15,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use pontoon_kv::{Applied, Entry, FolderId, GroupId, Index, Levels, Machine, StoreError};
+use pontoon_kv::{Applied, Entry, Findings, FolderId, GroupId, Index, Levels, Machine, StoreError};
 use pontoon_replica::{HardState, Persist};
 
 use crate::{
@@ -48,6 +48,11 @@ pub enum Error {
     Write(#[from] WriteError),
     #[error("the old server has received no data yet: recover another one")]
     NoData,
+    #[error(
+        "nothing was restored, because keys are damaged: use another backup, or add --accept-damage to get all \
+         other keys back"
+    )]
+    DamagedKeys,
     #[error("the data cannot be copied: {0}")]
     Store(#[from] StoreError),
 }
@@ -68,8 +73,14 @@ pub fn create(cluster: String, data: &Path, group: GroupId) -> Result<Founder, E
     new.begin(machine, cluster)
 }
 
-/// Begins a cluster with the state in a backup.
-pub fn restore<R: Read>(mut backup: BackupReader<R>, data: &Path, group: GroupId) -> Result<Founder, Error> {
+/// Begins a cluster with the state in a backup. Verifies the copy, and completes the folder only if
+/// `accepts` returns true for the findings.
+pub fn restore<R: Read>(
+    mut backup: BackupReader<R>,
+    data: &Path,
+    group: GroupId,
+    accepts: impl FnOnce(&Findings) -> bool,
+) -> Result<Founder, Error> {
     let new = NewCluster::create(data, group)?;
     let index = backup.applied().index;
     let store = new.copy(index, |write| {
@@ -78,6 +89,13 @@ pub fn restore<R: Read>(mut backup: BackupReader<R>, data: &Path, group: GroupId
         }
         Ok(())
     })?;
+    let findings = pontoon_kv::find_damage(&store).map_err(|error| match error {
+        StoreError::Damaged(_) => Error::Backup(error.into()),
+        error => error.into(),
+    })?;
+    if !accepts(&findings) {
+        return Err(Error::DamagedKeys);
+    }
     new.begin(Machine::open(store, Applied::default())?, backup.header().cluster.clone())
 }
 
@@ -179,7 +197,7 @@ impl NewCluster {
         drop(machine);
         let owner = Owner { node, founders: [node].into(), cluster };
         let mut id = [0; 16];
-        getrandom::fill(&mut id).map_err(|error| StoreError(error.to_string()))?;
+        getrandom::fill(&mut id).map_err(|error| StoreError::Failed(error.to_string()))?;
         self.folder.set_owner(&owner, FolderId(u128::from_le_bytes(id)))?;
         let log = Log::open(&self.folder.log(), LogOptions::for_trim_bytes(Some(0)))?;
         log.write(&[(self.group, Persist::continue_state(&applied, HardState::default()))])?;

@@ -201,7 +201,7 @@ impl StateStore {
         // If a later step fails, the file `CURRENT` may name either generation. So the new
         // generation's folder must stay for the next start.
         staged.installed = true;
-        let next = self.switch_to(&staged).inspect_err(|error| self.generation.fail(&error.0))?;
+        let next = self.switch_to(&staged).inspect_err(|error| self.generation.fail(&error.to_string()))?;
         self.generation.make_obsolete();
         (self.shared.notify)(Notice::Durable(staged.index));
         Ok(next)
@@ -210,7 +210,7 @@ impl StateStore {
     fn switch_to(&mut self, staged: &Staged) -> Result<StateStore, StoreError> {
         let Shared { folder, group, resources, notify, .. } = &*self.shared;
         let failed = |error: &dyn Display| {
-            StoreError(format!("installing the snapshot of entry {}: {error}", staged.index))
+            StoreError::Failed(format!("installing the snapshot of entry {}: {error}", staged.index))
         };
         let path = folder::generation_path(folder, staged.generation);
         let next =

@@ -12,7 +12,9 @@ use std::{
     sync::Arc,
 };
 
-use pontoon_kv::{Applied, ConfState, GroupId, Index, MemStore, Members, Reader, StoreError, Term};
+use pontoon_kv::{
+    Applied, ConfState, Findings, GroupId, Index, MemStore, Members, ProposalId, Reader, StoreError, Term,
+};
 use tempfile::TempDir;
 
 use crate::{
@@ -49,6 +51,12 @@ pub enum Error {
     State(#[from] state::OpenError),
     #[error("the data is damaged: {0}")]
     Store(#[from] StoreError),
+    #[error("this server has executed the request {0}, so it can't be skipped: leave out that --skip")]
+    Executed(ProposalId),
+    #[error(
+        "this server's log has no request {0}: correct --skip, or recover the server with the newest log"
+    )]
+    NoRequest(ProposalId),
     #[error("cannot use the temporary folder {}: {source}; set TMPDIR to another one", path.display())]
     Scratch { path: PathBuf, source: io::Error },
 }
@@ -101,11 +109,19 @@ impl StoppedServer {
         Ok(pontoon_kv::members_after(&*self.state, &self.applied, later)?)
     }
 
-    /// Reads and checks the whole state. Returns its hash, as in `DEBUG DIGEST`.
-    pub fn verify(&self) -> Result<u128, Error> {
+    /// Reads and checks the whole state. Returns its hash, as in `DEBUG DIGEST`, and its damage.
+    pub fn verify(&self) -> Result<(u128, Findings), Error> {
         let hash = pontoon_kv::state_hash(&*self.state)?;
-        pontoon_kv::verify(&*self.state)?;
-        Ok(hash)
+        Ok((hash, pontoon_kv::find_damage(&*self.state)?))
+    }
+
+    /// Takes a request out of the copy of the log in memory, and returns a description of it.
+    pub fn skip(&mut self, id: ProposalId) -> Result<String, Error> {
+        if id.index <= self.applied.index {
+            return Err(Error::Executed(id));
+        }
+        let entry = self.log.entries.iter_mut().find(|entry| entry.index == id.index);
+        entry.and_then(|entry| entry.skip(id.position)).ok_or(Error::NoRequest(id))
     }
 }
 

@@ -102,7 +102,12 @@ impl Server {
 }
 
 fn restore(file: &Path, data: &Path) -> Result<Founder, new_cluster::Error> {
-    new_cluster::restore(BackupReader::new(fs::File::open(file).expect("a file"), GROUP)?, data, GROUP)
+    new_cluster::restore(
+        BackupReader::new(fs::File::open(file).expect("a file"), GROUP)?,
+        data,
+        GROUP,
+        |findings| *findings == pontoon_kv::Findings::default(),
+    )
 }
 
 /// Keys, values and chunks of a state, without the records about the cluster.
@@ -164,6 +169,7 @@ fn a_backup_has_the_state_of_its_index_and_is_restored() {
 
     let verified = backup::verify(&file, GROUP).expect("the backup is intact");
     assert_eq!((verified.state_hash, &verified.applied), (hash, &applied));
+    assert_eq!(verified.findings, pontoon_kv::Findings::default());
     assert_eq!(verified.bytes, fs::metadata(&file).unwrap().len());
     let founder = restore(&file, &new).expect("the backup is restored");
     let owner = Owner { node: NodeId(4), founders: [NodeId(4)].into(), cluster: "shop".to_string() };
@@ -253,7 +259,7 @@ fn a_recovery_keeps_the_uncommitted_end_and_changes_nothing() {
     let (membership, members) = survivor.members().expect("the members are known");
     assert_eq!(membership, ConfState::of_voters([NodeId(2), NodeId(9)]));
     assert!(members.get(NodeId(9)).is_some());
-    survivor.verify().expect("the state is intact");
+    assert_eq!(survivor.verify().expect("the state is readable").1, pontoon_kv::Findings::default());
     let founder = new_cluster::recover(&survivor, &new, GROUP).expect("the survivor is recovered");
     drop(survivor);
     assert!(files(&old) == before, "the old folder is as it was");

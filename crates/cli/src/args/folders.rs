@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use pontoon_kv::ProposalId;
 
 use super::ClientArgs;
 
@@ -21,7 +22,8 @@ An existing FILE is replaced only when the backup is complete. With `-`, check t
 `pontoon`, or the backup with `pontoon verify`.
 
 With --keep, the new file is named after the cluster and the time, and its path is printed. The \
-backup is verified before old ones are removed. Other files in the folder stay. \
+backup is verified before old ones are removed. If it has damaged keys, the new file and all old ones \
+stay, and the exit code is 1. Other files in the folder stay. \
 Clusters with the same name need different folders.
 
 Exit codes: 0 the backup is complete; 1 otherwise.")]
@@ -38,7 +40,7 @@ pub struct BackupArgs {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Reads everything, checks all checksums and records, and changes nothing. The hash is that of \
+Reads everything, checks all checksums and records, and changes nothing. Names each damaged key. The hash is that of \
 `DEBUG DIGEST`.
 
 Examples:
@@ -57,6 +59,9 @@ pub struct VerifyArgs {
 The new cluster has one server. Others join it with empty data folders. Sessions of the old cluster \
 have ended. The backup isn't changed, and an interrupted restore can be repeated.
 
+The restored data is verified. If keys are damaged, they are named, and nothing is restored without \
+--accept-damage.
+
 Examples:
   pontoon restore monday.backup --data /var/lib/pontoon
   zstd -dc monday.backup.zst | pontoon restore - --data /var/lib/pontoon
@@ -70,12 +75,15 @@ pub struct RestoreArgs {
     /// Data folder of the new server: a new or empty one
     #[arg(long, value_name = "NEW")]
     pub data: PathBuf,
+    /// Restore a backup that has damaged keys. Commands on these keys fail until DEL removes them
+    #[arg(long)]
+    pub accept_damage: bool,
 }
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Use this only if a majority of the servers is permanently lost. Otherwise, start the others again, and \
-nothing is lost.
+Use this only if a majority of the servers is permanently lost, or if a request stops all servers. \
+Otherwise, start the others again, and nothing is lost.
 
 The new cluster has the writes that this server has received. Some that were acknowledged may be \
 missing. If several servers are left, `pontoon inspect` shows which one has the most: the one with \
@@ -97,6 +105,9 @@ pub struct RecoverArgs {
     /// Accept that writes of the old cluster may be lost
     #[arg(long)]
     pub accept_loss: bool,
+    /// Leave out a request that stops all servers. Their logs name it. May be repeated
+    #[arg(long, value_name = "ENTRY:POSITION")]
+    pub skip: Vec<ProposalId>,
 }
 
 #[derive(Debug, Args)]

@@ -111,7 +111,8 @@ impl Cluster {
         self.spawn(id, &["--id", &id.to_string(), "--cluster", &members.join(",")]);
     }
 
-    fn spawn(&mut self, id: usize, membership: &[&str]) {
+    /// Starts a stopped server with these flags about its membership.
+    pub fn spawn(&mut self, id: usize, membership: &[&str]) {
         let log = self.folder.path().join(format!("server-{id}.log"));
         let log = File::options().create(true).append(true).open(log).unwrap();
         let data = self.folder.path().join(format!("data-{id}"));

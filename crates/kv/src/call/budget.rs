@@ -25,8 +25,8 @@ pub(crate) struct Budget {
     pub(super) left: u64,
     /// Bytes of the values in the reply so far.
     pub(crate) value_bytes: u64,
-    /// Whether a client of this server waits for the reply. If not, long values count toward the
-    /// limits, but aren't read.
+    /// Whether a client of this server waits for the reply. If not, a command that changes no
+    /// data counts long values toward the limits, but doesn't read them.
     pub(super) wanted: bool,
     /// Limit on the command's work: it fails once `Overlay::steps` exceeds this value.
     pub(super) steps_end: u64,

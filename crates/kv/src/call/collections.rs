@@ -61,7 +61,7 @@ impl Call<'_, '_> {
         let Some(old) = &opened.head else { return self.save(opened, collection) };
         let (revision, deadline) = (old.revision, old.deadline);
         self.prepare_save(&mut collection);
-        let head = Head { revision, deadline, value: Value::Collection(collection) };
+        let head = Head { revision, deadline, value: Value::Collection(collection), is_damaged: false };
         self.log().put_head(opened.store_key, opened.key, &head);
         self.check_steps()
     }

@@ -5,7 +5,11 @@ use std::iter;
 use bytes::{BufMut, Bytes};
 
 use super::items::{Item, Items, Span};
-use crate::codec::{DecodeError, Decoder, put_bytes, put_varint};
+use crate::{
+    StoreError,
+    codec::{DecodeError, Decoder, put_bytes, put_varint},
+    layout::damaged,
+};
 
 /// Maximum size of a page's items: a larger page is split. A page below a quarter of this size is
 /// merged with its right neighbor, if both together have at most three quarters of it.
@@ -133,12 +137,13 @@ impl Page {
     }
 
     /// Appends the items of the right neighbor.
-    pub(super) fn append(&mut self, right: Page) {
+    pub(super) fn append(&mut self, right: Page) -> Result<(), StoreError> {
         match (self, right) {
             (Page::Leaf(entries), Page::Leaf(right)) => entries.append(&right),
             (Page::Inner(children), Page::Inner(right)) => children.append(&right),
-            _ => panic!("neighbors are at the same height"),
+            _ => return Err(damaged("a page", "its neighbor is at another height")),
         }
+        Ok(())
     }
 }
 

@@ -85,9 +85,16 @@ impl Pages {
         self.owned().filter(|_| is_unused).inspect(|_| *self = Pages::default())
     }
 
-    pub(super) fn load(&self, call: &mut Call, number: u32) -> Result<Page, Failure> {
-        let record = self.record(call, number)?;
-        Page::decode(record).map_err(|error| damaged("a page", error).into())
+    /// Reads the page of a child. Fails unless it has as many entries as its parent says, so that
+    /// callers can rely on positions even if the collection is damaged.
+    pub(super) fn load(&self, call: &mut Call, child: &Child) -> Result<Page, Failure> {
+        let page = Page::decode(self.record(call, child.page)?).map_err(|error| damaged("a page", error))?;
+        let is_own_child =
+            matches!(&page, Page::Inner(below) if below.len() == 1 && below.get(0).page == child.page);
+        if page.len() != child.len || is_own_child {
+            return Err(damaged("an inner page", "it describes a child wrongly").into());
+        }
+        Ok(page)
     }
 
     fn record(&self, call: &mut Call, number: u32) -> Result<Bytes, Failure> {
@@ -126,12 +133,12 @@ impl Pages {
             let parts = self.store_all(call, &page.split(edge))?;
             children.splice(at + 1..at + 1, &parts);
         } else if page.bytes() < PAGE_BYTES / 4 && at + 1 < children.len() {
-            let neighbor = children.get(at + 1).page;
-            let right = self.load(call, neighbor)?;
+            let neighbor = children.get(at + 1);
+            let right = self.load(call, &neighbor)?;
             if page.bytes() + right.bytes() <= PAGE_BYTES / 4 * 3 {
-                page.append(right);
+                page.append(right)?;
                 children.remove(at + 1);
-                self.release(call, neighbor)?;
+                self.release(call, neighbor.page)?;
             }
         }
         children.set(at, &self.store(call, number, &page)?);
@@ -153,6 +160,9 @@ impl Pages {
         });
         self.free = next.map_err(|error| damaged("a free page", error))?;
         self.free_len -= 1;
+        if self.free > self.used || (self.free == 0) != (self.free_len == 0) {
+            return Err(damaged("a collection", "its list of free pages has a wrong length").into());
+        }
         Ok(number)
     }
 

@@ -13,7 +13,7 @@ use super::{
     member::{hashed_key, is_whole, member_key, member_of, member_value},
     page::Entry,
     pages::{PAGES_SCANNED_AT_ONCE, Pages},
-    tree::{At, Direction, HASH_BYTES, Tree},
+    tree::{At, Direction, Tree, without_hash},
 };
 use crate::{Call, Failure, layout::damaged};
 
@@ -86,7 +86,7 @@ impl SortedSet {
         }
         let (key, mut found) = (member_key(call, &[], member)?, None);
         self.by_score.visit(call, &self.pages, 0, Direction::Forward, &mut |_, entry| {
-            if entry.key[SCORE_BYTES..] == key {
+            if entry.key.get(SCORE_BYTES..) == Some(&key[..]) {
                 found = Some(parse_score(&entry.key)?);
             }
             Ok(found.is_none())
@@ -240,7 +240,7 @@ impl SortedSet {
         };
         by_member.scan(call, &self.pages, cursor, count, &mut |call, entry| {
             let score = self.pages.read_value(call, &entry.value)?;
-            let key = [&score[..], &entry.key[HASH_BYTES..]].concat();
+            let key = [&score[..], &without_hash(&entry.key)?].concat();
             let entry = self.by_score.get(call, &self.pages, At::Key(&key))?;
             let entry = entry.ok_or_else(|| damaged("a sorted set", "its trees disagree"))?;
             let (member, score) = self.member(call, &entry)?;
@@ -295,7 +295,8 @@ fn sortable(score: f64) -> [u8; SCORE_BYTES] {
 fn parse_score(key: &[u8]) -> Result<f64, crate::StoreError> {
     let sortable = key.first_chunk().ok_or_else(|| damaged("a sorted set", "a score is missing"))?;
     let sortable = u64::from_be_bytes(*sortable);
-    Ok(f64::from_bits(if sortable >> 63 == 1 { sortable ^ 1 << 63 } else { !sortable }))
+    let score = f64::from_bits(if sortable >> 63 == 1 { sortable ^ 1 << 63 } else { !sortable });
+    if score.is_nan() { Err(damaged("a sorted set", "a score is no number")) } else { Ok(score) }
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use super::{
     member::{hashed_key, is_whole, member_of, member_value},
     page::Entry,
     pages::{PAGES_SCANNED_AT_ONCE, Pages},
-    tree::{At, Direction, HASH_BYTES, Tree, Visit},
+    tree::{At, Direction, Tree, Visit, without_hash},
 };
 use crate::{Call, Failure, layout::damaged};
 
@@ -80,7 +80,7 @@ impl Table {
     }
 
     pub(crate) fn member(&self, call: &mut Call, entry: &Entry) -> Result<Bytes, Failure> {
-        let key = entry.key.slice(HASH_BYTES..);
+        let key = without_hash(&entry.key)?;
         if is_whole(&key) { Ok(key) } else { self.pair(call, entry).map(|(member, _)| member) }
     }
 
@@ -90,7 +90,7 @@ impl Table {
 
     pub(crate) fn pair(&self, call: &mut Call, entry: &Entry) -> Result<(Bytes, Bytes), Failure> {
         let value = self.pages.read_value(call, &entry.value)?;
-        let pair = member_of(entry.key.slice(HASH_BYTES..), value);
+        let pair = member_of(without_hash(&entry.key)?, value);
         Ok(pair.ok_or_else(|| damaged("a member", "its end is missing"))?)
     }
 

@@ -17,7 +17,7 @@ use crate::{Call, Failure, codec::DecodeError, layout::damaged};
 
 /// Size of the hash at the start of a key. Only some trees have such keys, for example the trees of
 /// hashes and sets.
-pub(super) const HASH_BYTES: usize = 4;
+const HASH_BYTES: usize = 4;
 /// Work of searching the root page, as a number of elements. Other pages count as records.
 const SEARCH_ELEMENTS: u64 = 4;
 /// Work of changing the root page, as a number of elements.
@@ -122,7 +122,7 @@ impl Tree {
                 Page::Inner(children) => {
                     let (child, inside) = descend(children, at);
                     at = inside;
-                    below = Some(pages.load(call, children.get(child).page)?);
+                    below = Some(pages.load(call, &children.get(child))?);
                 }
             }
         }
@@ -162,7 +162,7 @@ impl Tree {
                 Page::Inner(children) => {
                     let child = children.partition_point(is_before).saturating_sub(1);
                     before += children.lengths().take(child).sum::<u64>();
-                    below = Some(pages.load(call, children.get(child).page)?);
+                    below = Some(pages.load(call, &children.get(child))?);
                 }
             }
         }
@@ -285,6 +285,14 @@ impl Tree {
     }
 }
 
+/// Returns the part of a key after its hash.
+pub(super) fn without_hash(key: &Bytes) -> Result<Bytes, Failure> {
+    if key.len() < HASH_BYTES {
+        return Err(damaged("a member", "its hash is missing").into());
+    }
+    Ok(key.slice(HASH_BYTES..))
+}
+
 fn sort(mut entries: Vec<Entry>) -> Vec<Entry> {
     entries.sort_by(|one, other| one.key.cmp(&other.key));
     entries
@@ -297,9 +305,9 @@ fn lower(call: &mut Call, pages: &mut Pages, mut root: Page) -> Result<Page, Fai
         match &root {
             Page::Inner(_) if root.is_empty() => root = Page::default(),
             Page::Inner(children) if children.len() == 1 => {
-                let number = children.get(0).page;
-                root = pages.load(call, number)?;
-                pages.release(call, number)?;
+                let child = children.get(0);
+                root = pages.load(call, &child)?;
+                pages.release(call, child.page)?;
             }
             _ => return Ok(root),
         }
@@ -371,7 +379,7 @@ fn change(
         }),
         Page::Inner(children) => {
             let (index, inside) = descend(children, at);
-            let mut child = pages.load(call, children.get(index).page)?;
+            let mut child = pages.load(call, &children.get(index))?;
             let removes = new.is_none();
             let (old, edge) = change(call, pages, &mut child, inside, new, true)?;
             if removes && old.is_none() {
@@ -418,7 +426,7 @@ fn walk(
                     *skip -= child.len;
                     continue;
                 }
-                let below = pages.load(call, child.page)?;
+                let below = pages.load(call, &child)?;
                 if !walk(call, pages, &below, skip, direction, visit)? {
                     return Ok(false);
                 }
@@ -446,7 +454,7 @@ fn cut(call: &mut Call, pages: &mut Pages, page: &mut Page, range: Range<u64>) -
                 let start = end - child.len;
                 let inside = range.start.max(start)..range.end.min(end);
                 if !inside.is_empty() {
-                    let mut below = pages.load(call, child.page)?;
+                    let mut below = pages.load(call, &child)?;
                     cut(call, pages, &mut below, inside.start - start..inside.end - start)?;
                     pages.update(call, children, index, below, Edge::Inside)?;
                 }

@@ -8,6 +8,7 @@ use crate::{
     argv::{Options, Word},
     collection::{Direction, SortedSet},
     geohash::{Position, Shape},
+    layout::damaged,
     numbers::{format_decimal, parse_double},
     registry::{
         DENYOOM, FIRST, FIRST_TWO, GEO, Keys, MOVABLEKEYS, READONLY, RETURNS_VALUES, Spec, WRITE, spec,
@@ -389,7 +390,8 @@ impl<'a> Search<'a> {
             true => (found.member, found.distance / self.unit),
             false => (found.member, found.score),
         });
-        let stored = SortedSet::build(call, members.collect())?.expect("each member is found once");
+        let stored = SortedSet::build(call, members.collect())?
+            .ok_or_else(|| damaged("a sorted set", "a member occurs twice"))?;
         call.store(target, stored.len(), stored.close())
     }
 }

@@ -57,7 +57,7 @@ const SAME_KEY: CommandError = CommandError::new("ERR source and destination obj
 fn del(call: &mut Call) -> Result<Reply, Failure> {
     let mut removed = 0;
     for key in call.args() {
-        let opened = call.open(key)?;
+        let opened = call.open_to_remove(call.database(), key)?;
         if opened.exists() {
             call.remove(opened)?;
             removed += 1;

@@ -6,6 +6,7 @@ use crate::{
     Applied, ClusterTime, Command, ConfState, DecodeError, Entry, Levels, Limits, Members, Observer, Outcome,
     Proposal, Refusal, Reply, SessionId, StoreError, WaitKey,
     acl::Users,
+    applying::{Applying, applying},
     call::{Budget, Call},
     databases::Databases,
     expiry::Expiry,
@@ -57,6 +58,14 @@ impl Step<'_, '_> {
         entry: &Entry,
         outcomes: &mut Vec<(WaitKey, Outcome)>,
     ) -> Result<(), StoreError> {
+        let _applying = Applying::begin(entry, None);
+        self.apply(entry, outcomes).map_err(|error| match (error, applying()) {
+            (StoreError::Damaged(reason), Some(place)) => StoreError::Damaged(format!("{reason}; {place}")),
+            (error, _) => error,
+        })
+    }
+
+    fn apply(&mut self, entry: &Entry, outcomes: &mut Vec<(WaitKey, Outcome)>) -> Result<(), StoreError> {
         let next = self.applied.index.0 + 1;
         assert_eq!(entry.index.0, next, "entry {} came to be applied where {next} is next", entry.index);
         assert!(
@@ -104,6 +113,7 @@ impl Step<'_, '_> {
         let proposals = Block::decode(entry.data.clone()).map_err(|error| unreadable(entry, error))?;
         outcomes.reserve(proposals.len());
         for (position, proposal) in proposals.iter().enumerate() {
+            Applying::at(Some(position));
             let wanted = match proposal {
                 Proposal::Server { session, .. } => (self.is_served)(*session),
                 _ => true,
@@ -113,6 +123,7 @@ impl Step<'_, '_> {
                 outcomes.push((proposal.wait_key(), outcome));
             }
         }
+        Applying::at(None);
         Ok(())
     }
 
@@ -188,5 +199,5 @@ impl Step<'_, '_> {
 /// Error for an entry that this replica can't decode. The replica must stop, not skip the entry,
 /// because other replicas may be able to decode it.
 pub(super) fn unreadable(entry: &Entry, error: DecodeError) -> StoreError {
-    StoreError(format!("log entry {} cannot be read: {error}", entry.index))
+    StoreError::Failed(format!("log entry {} cannot be read: {error}", entry.index))
 }

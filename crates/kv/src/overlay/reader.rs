@@ -6,7 +6,7 @@ use std::ops::Bound;
 use bytes::Bytes;
 
 use super::Overlay;
-use crate::{Reader, StoreError};
+use crate::{Damage, Reader, StoreError};
 
 impl Reader for Overlay<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
@@ -60,6 +60,10 @@ impl Reader for Overlay<'_> {
 
     fn on_progress(&self) -> Result<(), StoreError> {
         self.store.on_progress()
+    }
+
+    fn on_damage(&self, damage: Damage) {
+        damage.add_to(&mut self.damage.borrow_mut());
     }
 }
 

@@ -150,6 +150,11 @@ fn add_disk(exposition: &mut Exposition, service: &Service) {
         "Whether the disk has too little space for new data.",
         disk(|disk| u8::from(disk.is_full).into()),
     );
+    exposition.gauge(
+        "pontoon_damaged_keys",
+        "Keys in which commands have found a damaged value. The log names them.",
+        service.core.damaged_keys().count(),
+    );
     exposition.gauge("pontoon_log_bytes", "Size of the log.", status.replica.log_bytes);
     exposition.gauge("pontoon_state_bytes", "Size of the data on the disk.", status.state_bytes);
     exposition.counter(

@@ -201,6 +201,7 @@ fn raft(service: &Service) -> Fields {
         field("raft_state_bytes", status.state_bytes),
         field("raft_sessions", status.sessions),
         field("raft_waiting", replica.waiting),
+        field("raft_damaged_keys", service.core.damaged_keys().count()),
     ]
 }
 

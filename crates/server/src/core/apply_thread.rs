@@ -98,6 +98,8 @@ impl Applier {
             let started = Instant::now();
             let outcomes = self.state.disk().run(|| self.machine.apply_for(own_session, left))?;
             self.limit_replay(started.elapsed());
+            self.core.damaged_keys().add(self.machine.take_damage());
+            self.state.disk().run(|| self.core.damaged_keys().refresh(self.machine.store()))?;
             self.core.publish_read_context(self.machine.read_context());
             self.core.publish_users(self.machine.users());
             self.report_members(&members);
@@ -183,8 +185,9 @@ impl Applier {
     fn install(&mut self, meta: SnapshotMeta) -> Result<(), StoreError> {
         let started = Instant::now();
         let staged = self.staged.take(&meta);
-        let staged = staged
-            .ok_or_else(|| StoreError(format!("the received snapshot at entry {} is gone", meta.index)))?;
+        let staged = staged.ok_or_else(|| {
+            StoreError::Failed(format!("the received snapshot at entry {} is gone", meta.index))
+        })?;
         let store = self.state.disk().run(|| self.machine.store_mut().install(staged))?;
         let members = self.machine.members().clone();
         self.machine.replace(store)?;

@@ -22,7 +22,7 @@ use tokio::sync::{
     watch,
 };
 
-use super::{BlockedClients, Event, Notifier, Subscribers};
+use super::{BlockedClients, DamagedKeys, Event, Notifier, Subscribers};
 use crate::{
     Status,
     admission::{HeldPermits, Permit},
@@ -54,6 +54,7 @@ struct Shared {
     permits: HeldPermits,
     status: Mutex<Status>,
     metrics: Metrics,
+    damaged_keys: DamagedKeys,
     /// The context of the last applied entry, and the time at which the cluster clock reached that
     /// entry's time.
     read_context: RwLock<(ReadContext, Instant)>,
@@ -88,6 +89,7 @@ impl CoreHandle {
                 permits: HeldPermits::default(),
                 status: Mutex::default(),
                 metrics: Metrics::default(),
+                damaged_keys: DamagedKeys::default(),
                 read_context: RwLock::new((ReadContext::default(), Instant::now())),
                 members: RwLock::default(),
                 users: watch::Sender::default(),
@@ -142,6 +144,10 @@ impl CoreHandle {
     /// not call this. After the core has ended, the event is dropped.
     pub(crate) fn blocking_submit(&self, event: impl Into<Event>) {
         self.shared.reactors[0].blocking_submit(event.into());
+    }
+
+    pub(crate) fn damaged_keys(&self) -> &DamagedKeys {
+        &self.shared.damaged_keys
     }
 
     fn reactor(&self, connection: u32) -> &Arc<Reactor> {

@@ -28,6 +28,7 @@ mod backlog;
 mod backups;
 mod blocked_clients;
 mod core_loop;
+mod damaged_keys;
 mod disk_space;
 mod disk_timeout;
 mod handle;
@@ -52,6 +53,7 @@ pub(crate) use self::{
     backups::pin_for_backups,
     blocked_clients::{BlockedClient, BlockedClients},
     core_loop::{Core, DiskThreads},
+    damaged_keys::DamagedKeys,
     disk_timeout::{Disk, DiskTimeout, Disks},
     handle::{ClientHandle, connection_of, number_of},
     inbox::CoreLoop,

@@ -1,13 +1,13 @@
 //! Executes reads up to a limit of work, and leaves the rest to another thread.
 
 use std::{
-    cell::{Cell, OnceCell},
+    cell::{Cell, OnceCell, RefCell},
     collections::HashMap,
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
-use pontoon_kv::{Index, ReadContext, Reader, StoreError};
+use pontoon_kv::{Damage, Index, ReadContext, Reader, StoreError};
 use pontoon_replica::{Answer, Input, NotExecuted, Ticket};
 use pontoon_storage::DiskWatch;
 
@@ -26,11 +26,14 @@ pub(super) struct Executed {
     /// Reads of keys that expire at about this time. The replica repeats these reads as log
     /// entries, which have an exact time.
     pub(super) undecided: ReadBatch,
+    /// Damaged values that the answered reads have found.
+    damage: Vec<Damage>,
 }
 
 impl Executed {
     /// Reports answers and undecided reads to the core, and returns the reads that are left.
     pub(super) fn report(self, core: &CoreHandle) -> ReadBatch {
+        core.damaged_keys().add(self.damage);
         if !self.answers.is_empty() {
             core.blocking_submit(Input::ReadsDone(self.answers));
         }
@@ -71,7 +74,7 @@ pub(super) fn execute(
     let started = Instant::now();
     let mut context = newest_context();
     let mut answers = Vec::with_capacity(reads.len());
-    let (mut left, mut undecided) = (Vec::new(), Vec::new());
+    let (mut left, mut undecided, mut damage) = (Vec::new(), Vec::new(), Vec::new());
     let mut connections: HashMap<u32, Usage> = HashMap::new();
     for (ticket, command) in reads {
         let usage = connections.entry(connection_of(ticket)).or_default();
@@ -104,8 +107,9 @@ pub(super) fn execute(
             left.push((ticket, command));
             continue;
         }
-        // Errors are checked only here, because an inconsistent read may fail although no data is
-        // damaged.
+        // Damage and errors count only here, because an inconsistent read may fail although no data
+        // is damaged.
+        bounded.damage.take().into_iter().for_each(|found| found.add_to(&mut damage));
         let Some(reply) = reply? else {
             undecided.push((ticket, command));
             continue;
@@ -113,7 +117,7 @@ pub(super) fn execute(
         usage.reply_bytes += reply.bytes() as usize;
         answers.push((ticket, Answer::Reply(reply)));
     }
-    Ok(Executed { answers, left, undecided })
+    Ok(Executed { answers, left, undecided, damage })
 }
 
 /// The amount of work that one connection's reads have used in a job.
@@ -137,12 +141,13 @@ struct Bounded<'a, R> {
     is_long: Cell<bool>,
     /// Whether the read has missed its deadline.
     is_late: Cell<bool>,
+    damage: RefCell<Vec<Damage>>,
 }
 
 impl<'a, R> Bounded<'a, R> {
     fn new(reader: &'a R, records: usize, bounds: &'a ReadBounds) -> Bounded<'a, R> {
-        let (started, is_long, is_late) = Default::default();
-        Bounded { reader, bounds, records: Cell::new(records), started, is_long, is_late }
+        let (started, is_long, is_late, damage) = Default::default();
+        Bounded { reader, bounds, records: Cell::new(records), started, is_long, is_late, damage }
     }
 
     /// Counts a record. Returns false if a bound is exceeded.
@@ -159,15 +164,11 @@ impl<'a, R> Bounded<'a, R> {
         self.is_late.set(self.bounds.until.is_some_and(|until| now > until));
         !self.is_long.get() && !self.is_late.get()
     }
-
-    fn failure() -> StoreError {
-        StoreError("a read takes too long for this thread".to_owned())
-    }
 }
 
 impl<R: Reader> Reader for Bounded<'_, R> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        if self.count() { self.reader.get(key) } else { Err(Self::failure()) }
+        if self.count() { self.reader.get(key) } else { Err(StoreError::Abandoned) }
     }
 
     fn scan(
@@ -182,11 +183,15 @@ impl<R: Reader> Reader for Bounded<'_, R> {
             within = within && self.count();
             within && visit(key, value)
         })?;
-        if within { Ok(()) } else { Err(Self::failure()) }
+        if within { Ok(()) } else { Err(StoreError::Abandoned) }
     }
 
     fn on_progress(&self) -> Result<(), StoreError> {
-        if self.is_within_bounds() { Ok(()) } else { Err(Self::failure()) }
+        if self.is_within_bounds() { Ok(()) } else { Err(StoreError::Abandoned) }
+    }
+
+    fn on_damage(&self, damage: Damage) {
+        damage.add_to(&mut self.damage.borrow_mut());
     }
 }
 
@@ -294,9 +299,19 @@ mod tests {
     #[test]
     fn a_value_that_is_removed_during_a_read_is_not_damaged() {
         let reads = vec![(Ticket(1), Command::get("k"))];
-        let Executed { answers, left, .. } = execute(&head_without_chunks(), || None, reads, &records(10));
-        assert!(answers.is_empty());
+        let Executed { answers, left, damage, .. } =
+            execute(&head_without_chunks(), || None, reads, &records(10));
+        assert!(answers.is_empty() && damage.is_empty());
         assert_eq!(left.len(), 1);
+    }
+
+    #[test]
+    fn damage_that_a_consistent_read_finds_is_reported() {
+        let reads = vec![(Ticket(1), Command::get("k"))];
+        let Executed { answers, damage, .. } =
+            execute(&head_without_chunks(), unchanged, reads, &records(10));
+        assert!(matches!(answers[..], [(_, Answer::Reply(pontoon_kv::Reply::Error(_)))]), "{answers:?}");
+        assert_eq!(damage.into_iter().map(|damage| damage.key).collect::<Vec<_>>(), [Some("k".into())]);
     }
 
     #[test]

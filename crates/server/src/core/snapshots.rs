@@ -196,7 +196,7 @@ mod tests {
             _to: &[u8],
             _visit: &mut dyn FnMut(Bytes, Bytes) -> bool,
         ) -> Result<(), StoreError> {
-            Err(StoreError("a block does not match its checksum".to_string()))
+            Err(StoreError::Failed("a block does not match its checksum".to_string()))
         }
     }
 

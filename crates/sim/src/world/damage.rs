@@ -16,7 +16,9 @@ pub(crate) struct Damaged<R> {
 impl<R> Damaged<R> {
     fn check(&self, key: &[u8]) -> Result<(), StoreError> {
         match &self.key {
-            Some(damaged) if damaged == key => Err(StoreError(format!("the block of {key:x?} is damaged"))),
+            Some(damaged) if damaged == key => {
+                Err(StoreError::Failed(format!("the block of {key:x?} is damaged")))
+            }
             _ => Ok(()),
         }
     }

@@ -43,7 +43,8 @@ impl BackupState {
             recent.push_back(block.clone());
             return Ok(block.1);
         }
-        let failed = |reason: String| StoreError(format!("block {number} cannot be read again: {reason}"));
+        let failed =
+            |reason: String| StoreError::Failed(format!("block {number} cannot be read again: {reason}"));
         let place = &self.places[number];
         let mut block = vec![0; place.length];
         self.file.read_exact_at(&mut block, place.offset).map_err(|error| failed(error.to_string()))?;

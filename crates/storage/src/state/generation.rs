@@ -225,7 +225,7 @@ impl Generation {
 
     /// Records a failure, and announces it if it's the first. Nothing is written afterwards.
     pub(super) fn fail(&self, reason: &str) {
-        let error = StoreError(format!("{}: {reason}", self.path.display()));
+        let error = StoreError::Failed(format!("{}: {reason}", self.path.display()));
         let first = lock(&self.failure).replace(error.clone()).is_none();
         if first {
             (self.notify)(Notice::Failed(error));
@@ -241,7 +241,7 @@ impl Generation {
     /// Refuses further batches, because a snapshot has replaced this generation. The folder is
     /// removed when the last view is dropped.
     pub(super) fn make_obsolete(&self) {
-        *lock(&self.failure) = Some(StoreError("a snapshot has replaced this state".to_owned()));
+        *lock(&self.failure) = Some(StoreError::Failed("a snapshot has replaced this state".to_owned()));
         self.obsolete.store(true, Ordering::Release);
         self.records.evict_flushed();
     }

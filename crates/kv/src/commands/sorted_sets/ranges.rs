@@ -10,6 +10,7 @@ use crate::{
     argv::integer,
     collection::SortedSet,
     commands::lists::parse_range,
+    layout::damaged,
     numbers::parse_double,
     registry::{FAST, FIRST, FIRST_TWO, Spec, spec},
 };
@@ -229,7 +230,8 @@ fn zrangestore(call: &mut Call) -> Result<Reply, Failure> {
         members.push((member, score));
         Ok(())
     })?;
-    let stored = SortedSet::build(call, members)?.expect("a member occurs once in a sorted set");
+    let stored =
+        SortedSet::build(call, members)?.ok_or_else(|| damaged("a sorted set", "a member occurs twice"))?;
     call.store(&args[0], stored.len(), stored.close())
 }
 

@@ -11,6 +11,7 @@ use crate::{
     argv::{self, integer},
     collection::{Collection, Kind, SortedSet, Table},
     commands::sets::{Combine, RESULT_ELEMENTS, parse_limit},
+    layout::damaged,
     numbers::parse_double,
     record::Value,
     registry::{Keys, MOVABLEKEYS, Spec, spec},
@@ -234,7 +235,8 @@ fn combined(call: &mut Call, how: Combine) -> Result<Reply, Failure> {
 fn store(call: &mut Call, how: Combine) -> Result<Reply, Failure> {
     let args = call.args();
     let members = Plan::parse(call, &args[1..], how, false)?.run(call, how)?;
-    let stored = SortedSet::build(call, members)?.expect("the members differ");
+    let stored =
+        SortedSet::build(call, members)?.ok_or_else(|| damaged("a sorted set", "a member occurs twice"))?;
     call.store(&args[0], stored.len(), stored.close())
 }
 

@@ -10,6 +10,7 @@ use crate::{
     Call, CommandError, Failure, Reply, argv,
     call::OpenKey,
     collection::{Consumer, Group, Pending, Stream, StreamId, next_count},
+    layout::damaged,
     numbers::{parse_integer, parse_unsigned},
 };
 
@@ -55,7 +56,7 @@ impl Claim<'_> {
         if self.only_ids {
             return id_reply(call, id);
         }
-        let fields = stream.get(call, id)?.expect("only an entry that exists is claimed");
+        let fields = stream.get(call, id)?.ok_or_else(|| damaged("a stream", "an entry is missing"))?;
         entry_reply(call, id, fields)
     }
 }

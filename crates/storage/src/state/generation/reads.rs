@@ -127,7 +127,10 @@ impl Generation {
     }
 
     fn read_error(&self, error: &lsm_tree::Error) -> StoreError {
-        StoreError(format!("{} is damaged or cannot be read: {error}. {AFTER_DAMAGE}", self.path.display()))
+        StoreError::Failed(format!(
+            "{} is damaged or cannot be read: {error}. {AFTER_DAMAGE}",
+            self.path.display()
+        ))
     }
 }
 

@@ -39,7 +39,7 @@ impl Generation {
             }
             drop(self.unstalled.wait_timeout(memtables, STALL_POLL_INTERVAL));
             if tested.get_or_insert_with(Instant::now).elapsed() >= DISK_TEST_INTERVAL {
-                disk::touch_folder(&self.path).map_err(|error| StoreError(error.to_string()))?;
+                disk::touch_folder(&self.path).map_err(|error| StoreError::Failed(error.to_string()))?;
                 self.disk.progress();
                 tested = Some(Instant::now());
             }
