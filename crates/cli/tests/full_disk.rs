@@ -27,6 +27,8 @@ fn writes_are_refused_only_while_no_majority_has_space() {
 
     set_free_space(&cluster, second, 400 * MIB);
     await_reply(&cluster, third, &["SET", "job", "2"], "DISKFULL");
+    await_reply(&cluster, third, &["EVAL", "return redis.call('SET', 'job', 9)", "0"], "DISKFULL");
+    await_reply(&cluster, third, &["EVAL", "return redis.call('DEL', 'none')", "0"], "Integer");
     await_reply(&cluster, third, &["DEL", "other"], "Integer");
     await_reply(&cluster, third, &["MGET", "job", "other"], r#"[Bulk(b"2"), Null]"#);
 

@@ -17,7 +17,7 @@ mod state;
 
 use std::ops::Range;
 
-pub use block::{Block, BlockBuilder};
+pub use block::{Block, BlockBuilder, Proposer};
 use bytes::{BufMut, Bytes};
 pub(crate) use reply::read_tagged_reply;
 

@@ -160,9 +160,12 @@ impl Command {
         self.parts().iter().map(own).sum()
     }
 
+    /// Whether the command may need more disk space. Scripts don't count, because the state machine
+    /// decides that for each command that they call.
     pub fn stores_data(&self) -> bool {
         let flags = |part: &Command| part.args().first().map_or(0, |name| part.spec.subcommand_flags(name));
-        self.parts().iter().any(|part| part.spec.has(DENYOOM) || flags(part) & DENYOOM != 0)
+        let mut parts = self.parts().iter().filter(|part| !part.spec.has(RUNS_SCRIPT));
+        parts.any(|part| part.spec.has(DENYOOM) || flags(part) & DENYOOM != 0)
     }
 
     /// Checks the command against the limits that a server knows, before it's proposed. The machine

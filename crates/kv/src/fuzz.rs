@@ -34,8 +34,12 @@ use crate::{
 /// Decodes the payload of a log entry. Valid bytes must decode to proposals that encode to the same
 /// bytes.
 pub fn block(data: &[u8]) {
-    if let Ok(proposals) = Block::decode(Bytes::copy_from_slice(data)) {
-        assert_eq!(Block::encode(&proposals), data, "a block has exactly one encoding");
+    if let Ok((proposer, proposals)) = Block::decode_with_proposer(Bytes::copy_from_slice(data)) {
+        assert_eq!(
+            Block::encode_with_proposer(proposer, &proposals),
+            data,
+            "a block has exactly one encoding"
+        );
     }
 }
 

@@ -80,6 +80,7 @@ pub mod registry;
 mod reply;
 pub mod session;
 mod slot;
+mod slow_steps;
 pub mod snapshot;
 mod state_hash;
 pub mod store;
@@ -102,7 +103,7 @@ pub use members::{Addresses, MEMBERS_MAX, Member, Members};
 pub use observer::{Audience, Message, Observer};
 pub use prefetch::Prefetch;
 pub use proposal::{
-    Block, BlockBuilder, CallId, Change, Entry, Outcome, Proposal, Refusal, SessionKind, WaitKey,
+    Block, BlockBuilder, CallId, Change, Entry, Outcome, Proposal, Proposer, Refusal, SessionKind, WaitKey,
 };
 pub use read::{ReadContext, read, read_record, sole_key};
 pub use reply::{CommandError, Double, Reply};

@@ -21,6 +21,7 @@ use crate::{
     read::{ReadContext, read},
     reaper::Reaper,
     session::Sessions,
+    slow_steps::SlowSteps,
 };
 
 /// A batch of log entries ends when they have this total size. Their outcomes and records may take
@@ -53,6 +54,7 @@ pub struct Machine<S> {
     databases: Databases,
     expiry: Expiry,
     reaper: Reaper,
+    slow_steps: SlowSteps,
     /// Whether the store may contain chunks.
     chunks: bool,
     arena: Arena,
@@ -84,6 +86,7 @@ impl<S: Store> Machine<S> {
         let databases = Databases::load(&store)?;
         let expiry = Expiry::load(&store)?;
         let reaper = Reaper::load(&store)?;
+        let slow_steps = SlowSteps::load(&store)?;
         let chunks = holds_chunks(&store)?;
         Ok(Machine {
             store,
@@ -94,6 +97,7 @@ impl<S: Store> Machine<S> {
             databases,
             expiry,
             reaper,
+            slow_steps,
             chunks,
             arena: Arena::default(),
             observer: None,
@@ -163,6 +167,11 @@ impl<S: Store> Machine<S> {
     /// operators. Replicas can differ in this, because some read values that others skip.
     pub fn take_damage(&mut self) -> Vec<Damage> {
         mem::take(&mut self.damage)
+    }
+
+    /// Total work of the slow writes in the applied entries, for [`Proposer`](crate::Proposer).
+    pub fn slow_steps(&self) -> u64 {
+        self.slow_steps.0
     }
 
     pub fn sessions(&self) -> usize {
@@ -267,6 +276,7 @@ impl<S: Store> Machine<S> {
             expiry: &mut self.expiry,
             expired_keys: &mut self.expired_keys,
             reaper: &mut self.reaper,
+            slow_steps: &mut self.slow_steps,
             state: &mut state,
             is_served,
             observer: self.observer.as_deref(),

@@ -32,6 +32,8 @@ pub(crate) struct Overlay<'a> {
     index: Index,
     /// Cluster clock of the entry that is being applied.
     pub(crate) now: ClusterTime,
+    /// Whether the disks were full when the entry was proposed.
+    pub(crate) disks_full: bool,
     /// Databases with the changes so far.
     pub(crate) databases: Databases,
     /// Number of value ids that the entry has used. An undo doesn't give them back.
@@ -101,6 +103,7 @@ impl<'a> Overlay<'a> {
             base,
             index: base,
             now: ClusterTime(0),
+            disks_full: false,
             databases,
             values: 0,
             changes: 0,

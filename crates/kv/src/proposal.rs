@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-pub use crate::codec::{Block, BlockBuilder};
+pub use crate::codec::{Block, BlockBuilder, Proposer};
 use crate::{
     Addresses, ClusterTime, Command, ConfState, DecodeError, FeatureLevel, FolderId, Index, Levels, NodeId,
     Reply, Seq, SessionId, Term,
@@ -172,8 +172,8 @@ pub enum Refusal {
         /// Value of `attempt` in the refused [`Proposal::Server`].
         attempt: u32,
     },
-    /// The log entry is full: its replies are too large, or its commands did too much work. The
-    /// server proposes the request again.
+    /// The log entry is full: its replies are too large, or its commands did too much work. Or the
+    /// request has waited behind slow writes. The server proposes the request again.
     #[error("the log entry has no room for another reply")]
     EntryFull,
     /// The id of the new session is in use. With random ids, that practically never happens.

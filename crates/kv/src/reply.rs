@@ -135,6 +135,16 @@ impl CommandError {
     );
     /// The command is about the connection or the server, so no log entry can contain it.
     pub const NOT_ON_DATA: CommandError = CommandError::new("ERR not executed: not a command on data");
+    /// The command would store data, but no majority of the servers has space for it.
+    pub const DISK_FULL: CommandError = CommandError::new(
+        "DISKFULL not executed: the disks of too many servers are nearly full; delete data \
+         (DEL and reads work), or add space",
+    );
+    /// A script was undone, because it would store data while the disks are full.
+    pub const DISK_FULL_IN_SCRIPT: CommandError = CommandError::new(
+        "DISKFULL script not executed: it stores data, and the disks of too many servers are nearly full; \
+         delete data (DEL and reads work), or add space",
+    );
 
     pub const fn new(text: &'static str) -> CommandError {
         CommandError(Cow::Borrowed(text))

@@ -16,6 +16,7 @@ use crate::{
     reaper::Orphan,
     record::{Chunked, Head, Stored, Value},
     session::Sessions,
+    slow_steps::SlowSteps,
     store::try_scan,
 };
 
@@ -48,6 +49,7 @@ pub fn find_damage(reader: &dyn Reader) -> Result<Findings, StoreError> {
     Members::load(reader, &applied)?;
     Users::load(reader)?;
     let databases = Databases::load(reader)?;
+    SlowSteps::load(reader)?;
     try_scan(reader, &[SYSTEM, FUNCTION], &[SYSTEM, FUNCTION + 1], |_, record| {
         let FunctionRecord { library, .. } = FunctionRecord::load(record)?;
         match reader.get(&system_key(LIBRARY, &library))? {

@@ -264,8 +264,8 @@ fn the_pages_of_collections() {
         hashes,
         [
             "665a5c560e4d7ec08d97e09847bd6cdd",
-            "5ff28bce44cf3d2a1a30828b7506e850",
-            "986fca6363b34b79105460238b1d184b"
+            "c336ab70d26055063d7eca2b54b68eee",
+            "64d85b9ec6a2cbd2643d2d59c116ba0e"
         ]
     );
 }

@@ -139,7 +139,7 @@ fn up_to_1000_scripts_can_be_loaded() {
     assert_eq!(group.execute(command("EVAL \"return 1000\" 0")), Reply::Integer(1000));
     assert_eq!(group.pairs(6).len(), 1002, "the scripts, and their directory");
     assert_eq!(group.execute(command("SCRIPT FLUSH")), Reply::Ok);
-    assert_eq!(group.pairs(6).len(), 0);
+    assert_eq!(group.pairs(6).len(), 1, "the count of slow steps");
 }
 
 #[test]

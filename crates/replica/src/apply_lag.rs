@@ -8,10 +8,15 @@ use pontoon_kv::Index;
 /// the measured lag can be too short.
 const COMMITS_MAX: usize = 1024;
 
+/// The state machine counts as stalled if it has entries, and finishes none for this many ticks.
+const STALL_TICKS: u64 = 4;
+
 #[derive(Debug, Default)]
 pub(crate) struct ApplyLag {
     /// Commit indexes that aren't applied yet, each with the tick at which it was recorded.
     commits: VecDeque<(u64, Index)>,
+    /// The tick at which the state machine last finished a batch of entries.
+    progress_at: u64,
 }
 
 impl ApplyLag {
@@ -23,6 +28,16 @@ impl ApplyLag {
         if committed > newest && self.commits.len() < COMMITS_MAX {
             self.commits.push_back((now, committed));
         }
+    }
+
+    pub(crate) fn on_progress(&mut self, now: u64) {
+        self.progress_at = now;
+    }
+
+    /// Whether the state machine is stuck in one batch of entries, as during a slow write. One that
+    /// is behind but makes progress isn't stalled.
+    pub(crate) fn is_stalled(&self, now: u64) -> bool {
+        self.ticks(now).min(now - self.progress_at) >= STALL_TICKS
     }
 
     /// Number of ticks for which the oldest unapplied entry has waited.

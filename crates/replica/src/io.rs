@@ -108,6 +108,8 @@ pub enum Input {
         /// ([`Machine::next_work`](pontoon_kv::Machine::next_work)). Data is removed only when an
         /// entry is applied, so an idle leader then appends an empty entry.
         next_work: Option<ClusterTime>,
+        /// The value of [`Machine::slow_steps`](pontoon_kv::Machine::slow_steps).
+        slow_steps: u64,
     },
     /// The driver has begun to execute reads in the background. These are their tickets and
     /// deadlines. The replica answers a read at its deadline, unless [`Input::ReadsDone`] comes

@@ -37,6 +37,9 @@ pub struct Replica {
     clock: ClusterClock,
     applied: Index,
     apply_lag: ApplyLag,
+    /// The state machine's count of slow work. After a start or a snapshot, it's too low until the
+    /// next entry is applied. That costs a request one more proposal at most.
+    slow_steps: u64,
     /// The nonce of the newest [`CallId`] of this process.
     nonce: u64,
     /// The last term in which this member led and proposed its [`Config::proposed_limits`].
@@ -114,6 +117,7 @@ impl Replica {
             clock: ClusterClock::new(clock),
             applied,
             apply_lag: ApplyLag::default(),
+            slow_steps: 0,
             limits_term: 0,
             next_work: None,
             stopping: false,
@@ -153,9 +157,9 @@ impl Replica {
             Input::Request(ticket, request) => self.on_request(ticket, request),
             Input::ClientLeft(ticket) => self.server_session.set_needs_outcome(ticket, false),
             Input::Persisted(number) => self.on_persisted(number),
-            Input::Applied { index, outcomes, next_work } => {
+            Input::Applied { index, outcomes, next_work, slow_steps } => {
                 self.on_applied(index, outcomes);
-                self.next_work = next_work;
+                (self.next_work, self.slow_steps) = (next_work, slow_steps);
             }
             Input::ReadsBegun(reads) => self.read_index.reads.begin(reads),
             Input::ReadsDone(answers) => self.answers.extend(self.read_index.reads.finish(answers)),

@@ -69,7 +69,7 @@ fn a_member_that_applies_entries_late_accepts_no_requests() {
     leader.pass(2);
     assert_eq!(leader.client(3, "INCR n"), ["3: not executed (Busy)"]);
     let index = Index(leader.replica.status().last.0);
-    leader.step(Input::Applied { index, outcomes: Vec::new(), next_work: None });
+    leader.step(Input::Applied { index, outcomes: Vec::new(), next_work: None, slow_steps: 0 });
     leader.pass(1);
     assert_ne!(leader.client(4, "INCR n"), ["4: not executed (Busy)"]);
 }

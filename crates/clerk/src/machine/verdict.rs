@@ -46,6 +46,8 @@ impl Verdict {
             "NOREPLICAS" | "TRYAGAIN" | "READONLY" | "NOTREADY" => {
                 Verdict::Retry { reason: error, elsewhere: true }
             }
+            // The session has recorded this error, so a later attempt would get it, too.
+            "DISKFULL" if error.starts_with("DISKFULL script") => Verdict::Rejected(error),
             // The reason is the same on every server. A later attempt may succeed.
             "OUTSIDEWINDOW" | "TOOMANYSESSIONS" | "DISKFULL" => {
                 Verdict::Retry { reason: error, elsewhere: false }

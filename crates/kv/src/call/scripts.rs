@@ -43,6 +43,11 @@ impl Call<'_, '_> {
         self.log().put(system_key(kind, name), record);
     }
 
+    /// Whether the script must store no data, because the disks are full.
+    pub(crate) fn are_disks_full(&self) -> bool {
+        matches!(&self.state, State::Log(state) if state.disks_full)
+    }
+
     /// Longest value that the script may write, in bytes.
     pub(crate) fn value_bytes_max(&self) -> usize {
         self.limits.value_bytes_max as usize

@@ -256,6 +256,11 @@ impl Host for Data<'_, '_, '_> {
             Ok(command) => command,
             Err(refusal) => return Ok(error(refusal)),
         };
+        // Redis refuses only a script's first write, because it can't undo the earlier ones.
+        if self.call.are_disks_full() && command.stores_data() {
+            self.failure = Some(CommandError::DISK_FULL_IN_SCRIPT.into());
+            return Err(Stopped);
+        }
         match self.call.execute(&command) {
             Ok(Reply::Streams(streams)) if protocol == Protocol::Resp3 => {
                 Ok(value_of(Reply::Map(streams), protocol))

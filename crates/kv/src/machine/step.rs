@@ -16,6 +16,7 @@ use crate::{
     reaper::{self, Reaper},
     registry::PUBSUB,
     session::{Sessions, Use},
+    slow_steps::SlowSteps,
     system,
 };
 
@@ -41,6 +42,7 @@ pub(crate) struct Step<'a, 's> {
     pub(super) expiry: &'a mut Expiry,
     pub(super) expired_keys: &'a mut u64,
     pub(super) reaper: &'a mut Reaper,
+    pub(super) slow_steps: &'a mut SlowSteps,
     pub(crate) state: &'a mut Overlay<'s>,
     /// Whether the caller needs the outcomes of the requests in a server's session.
     pub(super) is_served: &'a dyn Fn(SessionId) -> bool,
@@ -110,7 +112,9 @@ impl Step<'_, '_> {
     }
 
     fn block(&mut self, entry: &Entry, outcomes: &mut Vec<(WaitKey, Outcome)>) -> Result<(), StoreError> {
-        let proposals = Block::decode(entry.data.clone()).map_err(|error| unreadable(entry, error))?;
+        let (proposer, proposals) =
+            Block::decode_with_proposer(entry.data.clone()).map_err(|error| unreadable(entry, error))?;
+        self.state.disks_full = proposer.is_some_and(|proposer| proposer.disks_full);
         outcomes.reserve(proposals.len());
         for (position, proposal) in proposals.iter().enumerate() {
             Applying::at(Some(position));
@@ -118,7 +122,12 @@ impl Step<'_, '_> {
                 Proposal::Server { session, .. } => (self.is_served)(*session),
                 _ => true,
             };
-            let outcome = self.proposal(position, proposal, wanted)?;
+            let is_late = proposer.is_some_and(|proposer| self.slow_steps.is_late(proposer));
+            let steps_before = self.state.steps;
+            let outcome = self.proposal(position, proposal, wanted, is_late)?;
+            if let Proposal::Once { command, .. } | Proposal::Server { command, .. } = proposal {
+                self.slow_steps.count(command, self.state.steps - steps_before, self.state);
+            }
             if wanted {
                 outcomes.push((proposal.wait_key(), outcome));
             }
@@ -143,10 +152,13 @@ impl Step<'_, '_> {
         position: usize,
         proposal: &Proposal,
         wanted: bool,
+        is_late: bool,
     ) -> Result<Outcome, StoreError> {
         let now = self.applied.session_time;
         let limits = self.members.limits;
-        let full = self.value_bytes > u64::from(limits.reply_bytes_max) || self.state.steps > self.steps_end;
+        let full = is_late
+            || self.value_bytes > u64::from(limits.reply_bytes_max)
+            || self.state.steps > self.steps_end;
         let reply_bytes_max = match planted(Mutant::EntrySharesReplyBound) {
             true => u64::from(limits.reply_bytes_max).saturating_sub(self.value_bytes),
             false => limits.write_reply_bytes_max(),

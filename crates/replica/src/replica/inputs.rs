@@ -9,7 +9,7 @@ use raft::{ProgressState, SnapshotStatus, eraftpb::EntryType};
 use super::Replica;
 use crate::{
     Message, MessageKind, SnapshotMeta, convert,
-    io::{LogRead, Output},
+    io::{Answer, LogRead, NotExecuted, Output},
     requests::GiveUp,
 };
 
@@ -52,8 +52,22 @@ impl Replica {
             self.server_session.retry(self.now);
             self.client_sessions.retry(self.now);
         }
-        self.give_up(GiveUp::TimedOut { now: self.now });
+        self.time_out();
         self.release_old_views();
+    }
+
+    /// Answers the requests whose deadline has come.
+    fn time_out(&mut self) {
+        let first = self.answers.len();
+        self.give_up(GiveUp::TimedOut { now: self.now });
+        if self.apply_lag.is_stalled(self.now) && self.leader().is_some() {
+            // The requests have waited for the state machine, not for a majority.
+            for (_, answer) in &mut self.answers[first..] {
+                if *answer == Answer::NotExecuted(NotExecuted::NoMajority) {
+                    *answer = Answer::NotExecuted(NotExecuted::Busy);
+                }
+            }
+        }
     }
 
     /// Hands leadership over if this leader's disk hangs and the other disks don't. Tries again if

@@ -2,7 +2,7 @@
 //! answer once the state machine has executed it.
 
 use pontoon_kv::{
-    Change, Command, Index, Outcome, Proposal, SessionKind, Setting, WaitKey,
+    Change, Command, Index, Outcome, Proposal, Proposer, SessionKind, Setting, WaitKey,
     mutants::{Mutant, planted},
 };
 use raft::eraftpb;
@@ -124,11 +124,18 @@ impl Replica {
 
     /// Proposes one batch. Returns false if no request is left, or if raft-rs accepts none now.
     fn propose_batch(&mut self) -> bool {
-        let mut blocks = Blocks::new(self.config.block_bytes_max, self.config.append_bytes_max as usize);
+        let proposer = Proposer { slow_steps: self.slow_steps, disks_full: self.is_cluster_full() };
+        let mut blocks =
+            Blocks::new(self.config.block_bytes_max, self.config.append_bytes_max as usize, proposer);
         let limits = self.limits_due();
         limits.iter().for_each(|proposal| assert!(blocks.push(proposal), "there is room for the first"));
-        let calls = self.client_sessions.unproposed().take_while(|proposal| blocks.push(proposal)).count();
-        let writes = self.server_session.unproposed().take_while(|proposal| blocks.push(proposal)).count();
+        // While the state machine is stalled, requests wait outside of the log, where they can time
+        // out as not executed. Each member decides that for its own clients, so a leader never
+        // holds back forwarded proposals.
+        let is_stalled = self.apply_lag.is_stalled(self.now);
+        let mut push = |proposal: &Proposal| !is_stalled && blocks.push(proposal);
+        let calls = self.client_sessions.unproposed().take_while(|proposal| push(proposal)).count();
+        let writes = self.server_session.unproposed().take_while(|proposal| push(proposal)).count();
         if limits.is_none() && calls + writes + self.forwarded.entries().len() == 0 {
             return false;
         }
@@ -169,6 +176,7 @@ impl Replica {
             self.on_outcome(key, outcome);
         }
         self.applied = self.applied.max(index);
+        self.apply_lag.on_progress(self.now);
         self.apply_memberships();
         self.advance_applied();
     }

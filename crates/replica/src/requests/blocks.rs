@@ -1,19 +1,21 @@
 //! Packs proposals into log entries.
 
-use pontoon_kv::{Block, BlockBuilder, Proposal};
+use pontoon_kv::{Block, BlockBuilder, Proposal, Proposer};
 use raft::eraftpb;
 
 /// Log entries that are being filled with proposals, up to about `block_bytes_max` in each.
 pub(crate) struct Blocks {
     block_bytes_max: usize,
     bytes_left: usize,
+    proposer: Proposer,
     block: BlockBuilder,
     entries: Vec<eraftpb::Entry>,
 }
 
 impl Blocks {
-    pub(crate) fn new(block_bytes_max: usize, bytes_max: usize) -> Blocks {
-        Blocks { block_bytes_max, bytes_left: bytes_max, block: BlockBuilder::new(), entries: Vec::new() }
+    pub(crate) fn new(block_bytes_max: usize, bytes_max: usize, proposer: Proposer) -> Blocks {
+        let block = BlockBuilder::with_proposer(proposer);
+        Blocks { block_bytes_max, bytes_left: bytes_max, proposer, block, entries: Vec::new() }
     }
 
     /// Adds a proposal, or returns false if the entries have reached `bytes_max`. The last proposal
@@ -32,7 +34,7 @@ impl Blocks {
     }
 
     fn seal(&mut self) {
-        let block = std::mem::replace(&mut self.block, BlockBuilder::new());
+        let block = std::mem::replace(&mut self.block, BlockBuilder::with_proposer(self.proposer));
         if !block.is_empty() {
             self.entries.push(eraftpb::Entry { data: block.finish(), ..eraftpb::Entry::default() });
         }
@@ -51,7 +53,7 @@ mod tests {
 
     #[test]
     fn an_entry_ends_with_the_request_that_fills_it() {
-        let mut blocks = Blocks::new(1_000, usize::MAX);
+        let mut blocks = Blocks::new(1_000, usize::MAX, Proposer { slow_steps: 0, disks_full: false });
         let command = Command::append("k", vec![0; 100]);
         let request = Proposal::Once { session: SessionId(1), seq: Seq(1), ack: Seq(1), command };
         (0..100).for_each(|_| assert!(blocks.push(&request)));

@@ -40,6 +40,7 @@ pub struct Script {
     pub other_disks_hang: bool,
     /// Whether n1's state machine applies no entries.
     pub applies_nothing: bool,
+    unapplied: Vec<Entry>,
     /// The number and size of each unfinished write.
     writes: Vec<(u64, usize)>,
     log: Vec<Entry>,
@@ -105,6 +106,7 @@ impl Script {
             disk_hangs: false,
             other_disks_hang: false,
             applies_nothing: false,
+            unapplied: Vec::new(),
             writes: Vec::new(),
             log: entries,
             sent: Vec::new(),
@@ -334,16 +336,14 @@ impl Script {
                 }
             }
             Output::Persist(persist) => self.write(persist, lines),
-            Output::Apply(_) if self.applies_nothing => {}
+            Output::Apply(entries) if self.applies_nothing => self.unapplied.extend(entries),
             Output::Apply(entries) => {
                 let (first, last) = (entries[0].index.0, entries[entries.len() - 1].index.0);
                 lines.push(match first == last {
                     true => format!("apply {}", self.relative(last)),
                     false => format!("apply {}-{}", self.relative(first), self.relative(last)),
                 });
-                let outcomes = self.machine.apply(&entries).expect("a state in memory can't fail");
-                let (index, next_work) = (self.machine.applied().index, self.machine.next_work());
-                self.replica.step(Input::Applied { index, outcomes, next_work });
+                self.apply(&entries);
             }
             Output::Read(reads) => {
                 for read in reads {
@@ -369,6 +369,24 @@ impl Script {
             Output::FlushState => {
                 self.replica.step(Input::StateDurable(self.machine.applied().index));
             }
+        }
+    }
+
+    /// Ends [`Script::applies_nothing`], and applies the entries that have waited.
+    pub fn catch_up(&mut self) -> Vec<String> {
+        self.applies_nothing = false;
+        let entries = std::mem::take(&mut self.unapplied);
+        self.apply(&entries);
+        self.step(Input::Tick)
+    }
+
+    fn apply(&mut self, mut entries: &[Entry]) {
+        while !entries.is_empty() {
+            let outcomes = self.machine.apply(entries).expect("a state in memory can't fail");
+            let (index, next_work) = (self.machine.applied().index, self.machine.next_work());
+            let slow_steps = self.machine.slow_steps();
+            self.replica.step(Input::Applied { index, outcomes, next_work, slow_steps });
+            entries = &entries[entries.partition_point(|entry| entry.index <= index)..];
         }
     }
 

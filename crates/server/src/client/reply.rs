@@ -35,8 +35,8 @@ pub(crate) fn refusal(reason: &NotExecuted, may_repeat: bool) -> Value {
         ),
         NotExecuted::Busy | NotExecuted::Postponed => (
             "TRYAGAIN",
-            "this server has too many requests, or has just started and executes its log again; try again later, \
-             or use another server",
+            "this server has too many requests, is busy with a slow write, or has just started and executes its \
+             log again; try again later, or use another server",
         ),
         NotExecuted::Stopping => {
             ("READONLY", "this server is stopping, was removed, or has a full disk; use another server")

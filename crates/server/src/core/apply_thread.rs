@@ -115,8 +115,8 @@ impl Applier {
             });
             let bytes = outcome_bytes(&outcomes);
             self.outcome_backlog.add(bytes);
-            let next_work = self.machine.next_work();
-            self.core.blocking_submit(Event::Applied { index, outcomes, next_work, bytes });
+            let (next_work, slow_steps) = (self.machine.next_work(), self.machine.slow_steps());
+            self.core.blocking_submit(Event::Applied { index, outcomes, next_work, slow_steps, bytes });
         }
         Ok(())
     }

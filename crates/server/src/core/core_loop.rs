@@ -123,9 +123,9 @@ impl Core {
                 }
             }
             Event::Send(messages) => self.send(messages),
-            Event::Applied { index, outcomes, next_work, bytes } => {
+            Event::Applied { index, outcomes, next_work, slow_steps, bytes } => {
                 self.outcome_bytes += bytes;
-                self.replica.step(Input::Applied { index, outcomes, next_work });
+                self.replica.step(Input::Applied { index, outcomes, next_work, slow_steps });
             }
             Event::Input(input) => {
                 match &*input {

@@ -31,7 +31,13 @@ pub enum Event {
     /// The state machine has applied the entries up to `index`. Their outcomes take `bytes` of
     /// memory. At the cluster time `next_work`, the state machine will have data to remove, for
     /// which the leader must append another entry.
-    Applied { index: Index, outcomes: Vec<(WaitKey, Outcome)>, next_work: Option<ClusterTime>, bytes: u64 },
+    Applied {
+        index: Index,
+        outcomes: Vec<(WaitKey, Outcome)>,
+        next_work: Option<ClusterTime>,
+        slow_steps: u64,
+        bytes: u64,
+    },
     /// Any other input for the replica. (Boxed, because every slot of the queue is as large as the
     /// largest event.)
     Input(Box<Input>),

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use pontoon_kv::{CommandError, Reply};
 use pontoon_replica::{Answer, Input, NotExecuted, Request, Ticket};
 use pontoon_swarm::Rng;
 
@@ -152,12 +153,19 @@ impl World {
             && is_error(reply)
             && self.clients[client].swarm.is_none()
             && self.counts.get(&FaultKind::NewLimits.name()) == 0
+            && !self.is_refused_for_space(reply)
         {
             let details = format!("client {client} gets {reply:?}");
             self.record(Err(Violation::new("a command within the limits is executed", details)));
         }
         self.clients[client].client.on_answer(self.now, attempt, answer);
         self.perform_effects(client);
+    }
+
+    /// Whether this is the refusal of a script that stores data, in a run with full disks.
+    fn is_refused_for_space(&self, reply: &Reply) -> bool {
+        *reply == Reply::Error(CommandError::DISK_FULL_IN_SCRIPT)
+            && self.counts.get(&FaultKind::LittleSpace.name()) > 0
     }
 
     pub(super) fn perform_effects(&mut self, id: ClientId) {

@@ -74,7 +74,10 @@ impl World {
             }
             Output::Apply(entries) if planted(Mutant::ReadBeforeApplied) => {
                 let index = entries.last().expect("a batch has entries").index;
-                self.input(server, Input::Applied { index, outcomes: Vec::new(), next_work: None });
+                self.input(
+                    server,
+                    Input::Applied { index, outcomes: Vec::new(), next_work: None, slow_steps: 0 },
+                );
             }
             Output::InstallSnapshot(meta) if planted(Mutant::LogResetBeforeInstall) => {
                 self.nodes[server].disk.log.reset((meta.index, meta.term));

@@ -197,13 +197,13 @@ impl World {
         if !entries.is_empty() {
             process.jobs.push_front(Job::Apply(entries));
         }
-        let next_work = process.machine.next_work();
+        let (next_work, slow_steps) = (process.machine.next_work(), process.machine.slow_steps());
         self.history.on_clock(clock.0);
         let result = self.checks.on_applied(index, clock, self.clock_limit_ms());
         self.record(result);
         trace!(self, "n{} has applied {index}, {} outcomes", node_id(server), outcomes.len());
         self.set_members(server, members);
-        self.input(server, Input::Applied { index, outcomes, next_work });
+        self.input(server, Input::Applied { index, outcomes, next_work, slow_steps });
     }
 
     /// Limit of the cluster clock: the fastest server's time.

@@ -1,5 +1,6 @@
 //! Submits a connection's requests to the core, and takes the core's answers.
 
+use pontoon_kv::CommandError;
 use pontoon_replica::{Answer, NotExecuted, Request, Unknown};
 use pontoon_wire::resp::Value;
 use tokio::time::Instant;
@@ -18,13 +19,10 @@ use crate::{
     core::SubmitError,
 };
 
-const DISK_FULL: &str = "DISKFULL not executed: the disks of too many servers are nearly full; delete data \
-    (DEL and reads work), or add space";
-
 impl Connection<'_> {
     pub(super) fn hold(&mut self, request: Request, continuation: Option<Continuation>, trace: Trace) {
         if self.service.core.is_disk_full() && request.stores_data() {
-            return self.end(&trace, Outcome::Rejected, reply::error(DISK_FULL));
+            return self.end(&trace, Outcome::Rejected, reply::error(CommandError::DISK_FULL));
         }
         match request.command().map_or(Ok(()), |command| command.check(&self.input.limits)) {
             Ok(()) => self.held = Some(HeldRequest::Pending(Pending { request, continuation, trace })),

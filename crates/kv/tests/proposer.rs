@@ -1,0 +1,71 @@
+//! The state machine takes the state of a block's proposer into account.
+
+mod common;
+
+use common::{Group, command, once, value};
+use pontoon_kv::{Block, Command, CommandError, Entry, Outcome, Proposer, Refusal, Reply};
+
+const FULL: Proposer = Proposer { slow_steps: 0, disks_full: true };
+const ROOMY: Proposer = Proposer { slow_steps: 0, disks_full: false };
+
+fn execute(group: &mut Group, proposer: Proposer, command: Command) -> Outcome {
+    let proposals = [once(group.open(), 1, 1, command)];
+    let data = Block::encode_with_proposer(Some(proposer), &proposals);
+    assert_eq!(Block::decode_with_proposer(data.clone()), Ok((Some(proposer), proposals.to_vec())));
+    let entry = Entry { data, ..group.entry(&proposals) };
+    group.machine.apply(&[entry]).unwrap().remove(0).1
+}
+
+fn words(words: &[&str]) -> Command {
+    let words: Vec<_> = words.iter().map(common::bytes).collect();
+    Command::parse(Default::default(), &words).unwrap()
+}
+
+#[test]
+fn with_full_disks_scripts_remove_data_but_store_none() {
+    const REMOVES: &str = "return redis.call('DEL', 'lock')";
+    const STORES: &str = "redis.call('DEL', 'lock') redis.pcall('SET', 'new', 1)";
+    let library = format!(
+        "#!lua name=l\nredis.register_function('removes', function() {REMOVES} end)\n\
+         redis.register_function('stores', function() {STORES} end)"
+    );
+    let mut group = Group::new();
+    group.execute(words(&["FUNCTION", "LOAD", &library]));
+    for [name, removes, stores] in [["EVAL", REMOVES, STORES], ["FCALL", "removes", "stores"]] {
+        let [removes, stores] = [removes, stores].map(|script| words(&[name, script, "0"]));
+        assert!(!removes.stores_data(), "a server lets it pass");
+        group.execute(command("SET lock me"));
+        for refused in [stores.clone(), Command::batch([removes.clone(), stores])] {
+            assert_eq!(
+                execute(&mut group, FULL, refused),
+                Outcome::Reply(Reply::Error(CommandError::DISK_FULL_IN_SCRIPT))
+            );
+            assert_eq!((group.get("lock"), group.get("new")), (value("me"), Reply::Nil));
+        }
+        let removed = execute(&mut group, FULL, Command::batch([removes.clone(), removes]));
+        assert_eq!(removed, Outcome::Reply(Reply::Array(vec![Reply::Integer(1), Reply::Integer(0)])));
+    }
+    execute(&mut group, ROOMY, words(&["EVAL", STORES, "0"]));
+    assert_eq!(group.get("new"), value("1"));
+}
+
+#[test]
+fn a_request_behind_slow_writes_is_refused_after_a_restart() {
+    let mut group = Group::new();
+    for _ in 0..5 {
+        group.execute(command("SCRIPT FLUSH"));
+    }
+    group.restart();
+    assert_eq!(execute(&mut group, ROOMY, command("INCR n")), Outcome::Refused(Refusal::EntryFull));
+    let caught_up = Proposer { slow_steps: group.machine.slow_steps(), ..ROOMY };
+    assert_eq!(execute(&mut group, caught_up, command("INCR n")), Outcome::Reply(Reply::Integer(1)));
+}
+
+#[test]
+fn large_writes_do_not_count_as_slow() {
+    let mut group = Group::new();
+    let members: String = (0..5_000).map(|number| format!(" {number} member:{number}")).collect();
+    group.execute(command(&format!("ZADD z{members}")));
+    group.execute(Command::set("k", vec![0; 1 << 20]));
+    assert_eq!(group.machine.slow_steps(), 0);
+}
