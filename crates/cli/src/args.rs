@@ -70,6 +70,8 @@ pub enum Command {
     Set(SetArgs),
     /// Enable the features of a new version, once all servers run it
     Upgrade(UpgradeArgs),
+    /// Set the cluster's time back to that of the servers' clocks, if it's ahead
+    ResetClock(CallArgs),
     /// Wait until all servers answer and have caught up
     Wait(CallArgs),
     /// Measure throughput and latency under load

@@ -306,7 +306,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    fn new(args: CallArgs) -> Result<Cluster, Failure> {
+    pub fn new(args: CallArgs) -> Result<Cluster, Failure> {
         let access = args.client.access()?;
         Ok(Cluster::of(args.client.servers, access, args.timeout.0))
     }
@@ -317,7 +317,7 @@ impl Cluster {
 
     /// Sends a command to the first server that can execute it. If a connection breaks, the command
     /// may be executed twice. All commands in this module can be repeated without harm.
-    fn call(&mut self, words: &[&str]) -> Result<Value, Failure> {
+    pub fn call(&mut self, words: &[&str]) -> Result<Value, Failure> {
         let mut failure = None;
         let known = self.connection.take().map(Ok);
         let servers: Vec<_> = known.into_iter().chain(self.servers.clone().into_iter().map(Err)).collect();
@@ -406,7 +406,7 @@ impl Cluster {
 
     /// Waits until the next check. If no time is left for that check, fails with an error that
     /// begins with `otherwise`.
-    fn pause(&self, otherwise: impl std::fmt::Display) -> Result<(), Failure> {
+    pub fn pause(&self, otherwise: impl std::fmt::Display) -> Result<(), Failure> {
         if Instant::now() + 2 * POLL_INTERVAL >= self.deadline {
             return Err(Failure::new(format_args!("{otherwise}; see `pontoon status`")));
         }

@@ -42,6 +42,8 @@ pub struct Info {
     pub waiting: u64,
     /// Keys in which commands have found a damaged value.
     pub damaged_keys: u64,
+    /// On the leader: by how much the cluster's time is ahead of the clocks of most servers.
+    pub clock_ahead_ms: u64,
     pub program_version: String,
     pub feature_level: u64,
     /// Whether the feature level can rise: `none`, `ready`, or the ids of the servers that need a
@@ -113,6 +115,7 @@ fn parse(text: &str) -> Result<Info, ConnectionError> {
         sessions: number("sessions")?,
         waiting: number("waiting")?,
         damaged_keys: number("damaged_keys")?,
+        clock_ahead_ms: number("clock_ahead_ms")?,
         program_version: text("program_version")?.to_string(),
         feature_level: number("feature_level")?,
         upgrade: text("upgrade")?.to_string(),
@@ -151,6 +154,7 @@ pub mod tests {
             sessions: 2,
             waiting: 0,
             damaged_keys: 0,
+            clock_ahead_ms: 0,
             program_version: "0.1.0".to_string(),
             feature_level: 1,
             upgrade: "none".to_string(),
@@ -161,6 +165,7 @@ pub mod tests {
     const TEXT: &str = "# Raft\r\nraft_cluster_id:orders\r\nraft_founders:1,2,3\r\n\
         raft_node_id:2\r\nraft_folder_id:f2\r\nraft_role:follower\r\nraft_term:7\r\nraft_leader:1\r\nraft_commit_index:9\r\n\
         raft_applied_index:8\r\nraft_last_index:10\r\nraft_trimmed_index:3\r\nraft_log_bytes:4096\r\nraft_sessions:2\r\nraft_waiting:0\r\n\
+        raft_clock_ahead_ms:0\r\n\
         raft_damaged_keys:0\r\nraft_program_version:0.1.0\r\nraft_feature_level:1\r\nraft_upgrade:none\r\n";
 
     #[test]

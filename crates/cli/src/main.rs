@@ -8,6 +8,7 @@ mod args;
 mod backup;
 mod bench;
 mod client;
+mod clock;
 mod cluster;
 mod config;
 mod connection;
@@ -58,6 +59,7 @@ fn main() -> ExitCode {
         Command::Transfer(args) => cluster::transfer(args),
         Command::Set(args) => cluster::set(args),
         Command::Upgrade(args) => cluster::upgrade(args.call),
+        Command::ResetClock(args) => clock::reset(args),
         Command::Wait(args) => cluster::wait(args),
         Command::Status(args) => status::run(args),
         Command::Bench(args) => bench::run(*args),

@@ -11,10 +11,11 @@ use serde_json::json;
 use crate::{
     access::Access,
     args::StatusArgs,
+    clock,
     cluster::{Cluster, Member},
     connection::ConnectionError,
     failure::{FAILED, Failure},
-    info::{Info, Probe},
+    info::{self, Info, Probe},
     output,
 };
 
@@ -153,6 +154,7 @@ fn table(rows: &[Row]) -> String {
     // A server that has just started may not know the current feature level. The server that has
     // applied the most entries does.
     let infos = rows.iter().filter_map(|(_, info)| info.as_ref().ok());
+    text += &info::leader(infos.clone()).and_then(clock::warning).unwrap_or_default();
     text += &infos.max_by_key(|info| info.applied_index).map(feature_level).unwrap_or_default();
     text + &expiring_certificates(rows, SystemTime::now()) + &damaged_keys(rows)
 }

@@ -14,8 +14,8 @@ use bytes::Bytes;
 
 pub(crate) use self::{budget::Budget, writes::OpenKey};
 use crate::{
-    ClusterTime, Command, CommandError, Database, FeatureLevel, Limits, ReadContext, Reader, Reply,
-    StoreError,
+    ClockState, ClusterTime, Command, CommandError, Database, FeatureLevel, Limits, ReadContext, Reader,
+    Reply, StoreError,
     argv::Options,
     databases::scan_heads,
     layout::{CHUNK_BYTES, ValueId, position_of, user_key},
@@ -207,6 +207,14 @@ impl<'a, 's> Call<'a, 's> {
         match &self.state {
             State::Log(state) => state.now,
             State::View(_, context) | State::Record(_, context) => context.now,
+        }
+    }
+
+    /// Converts between cluster time, which the state contains, and Unix time, which clients see.
+    pub(crate) fn clock(&self) -> ClockState {
+        match &self.state {
+            State::Log(state) => state.clock,
+            State::View(_, context) | State::Record(_, context) => context.clock,
         }
     }
 

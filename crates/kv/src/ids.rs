@@ -42,8 +42,8 @@ number! {
     Seq
 }
 number! {
-    /// The cluster clock: Unix time in milliseconds, which leaders write into log entries. It never
-    /// goes back.
+    /// The cluster clock, in milliseconds, which leaders write into log entries. It never goes
+    /// back. It's Unix time plus the offset in [`ClockState`](crate::ClockState).
     ClusterTime
 }
 

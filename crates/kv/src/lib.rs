@@ -46,6 +46,7 @@ mod arena;
 mod argv;
 pub mod blocking;
 mod call;
+mod clock;
 pub mod codec;
 mod collection;
 pub mod command;
@@ -89,6 +90,7 @@ mod verify;
 
 pub use applying::{ProposalId, applying};
 pub use call::{Call, Failure};
+pub use clock::{ClockMode, ClockState};
 pub use codec::{DecodeError, Encoding};
 pub use collection::SIZE_THRESHOLDS;
 pub use command::Command;

@@ -155,7 +155,9 @@ impl<S: Store> Machine<S> {
     }
 
     pub fn read_context(&self) -> ReadContext {
-        ReadContext::new(self.limits(), self.applied.index, self.applied.clock, &self.databases)
+        let context =
+            ReadContext::new(self.limits(), self.applied.index, self.applied.clock, &self.databases);
+        context.with_clock(self.members.clock)
     }
 
     /// Number of expired keys that this machine has removed, for operators.
@@ -266,6 +268,7 @@ impl<S: Store> Machine<S> {
         let mut state =
             Overlay::new(&self.store, self.applied.index, self.databases, self.chunks, &mut self.arena);
         state.time_us = self.applied.time_us;
+        state.clock = self.members.clock;
         state.has_key_subscribers =
             self.observer.as_ref().is_some_and(|observer| observer.wants_key_events());
         let mut step = Step {

@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::{
-    Applied, ConfState, DecodeError, FeatureLevel, FolderId, Levels, Limits, NodeId, Outcome, Reader,
-    Refusal, Reply, StoreError,
+    Applied, ClockState, ConfState, DecodeError, FeatureLevel, FolderId, Levels, Limits, NodeId, Outcome,
+    Reader, Refusal, Reply, StoreError,
     codec::{Decoder, Encoding, put_bytes, put_list, put_varint},
     layout::{FORMER_MEMBERS, MEMBER, SYSTEM, damaged},
     mutants::{Mutant, planted},
@@ -44,7 +44,7 @@ pub struct Member {
     pub levels: Levels,
 }
 
-/// All members of the cluster, and the limits that they obey.
+/// All members of the cluster, and the limits and the clock that they obey.
 ///
 /// Invariants:
 /// - Every node of Raft's membership is in the list.
@@ -52,6 +52,7 @@ pub struct Member {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Members {
     pub limits: Limits,
+    pub clock: ClockState,
     former: FormerMembers,
     list: BTreeMap<NodeId, Member>,
 }
@@ -67,6 +68,7 @@ struct FormerMembers {
 impl Members {
     pub(crate) fn load(reader: &dyn Reader, applied: &Applied) -> Result<Members, StoreError> {
         let mut members = Members { limits: Limits::load(reader, applied.level)?, ..Members::default() };
+        members.clock = ClockState::load(reader)?;
         if let Some(record) = reader.get(&[SYSTEM, FORMER_MEMBERS])? {
             members.former =
                 FormerMembers::decode(record).map_err(|error| damaged("the former members", error))?;

@@ -84,6 +84,8 @@ pub enum Mutant {
     ReaperLosesPlace,
     /// The time of an outage counts in full for the expiry of sessions.
     OutageEndsSessions,
+    /// A cluster clock that was behind jumps ahead, although keys got their deadlines meanwhile.
+    ClockCatchesUp,
     /// A transaction is executed although a watched key has changed.
     WatchIgnored,
     /// A script's random numbers depend on the script that ran before it.

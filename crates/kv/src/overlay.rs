@@ -8,7 +8,7 @@ use std::{cell::RefCell, mem};
 use bytes::Bytes;
 
 use crate::{
-    ClusterTime, Damage, Database, Encoding, Index, Message, Reader, StoreError, WriteBatch,
+    ClockState, ClusterTime, Damage, Database, Encoding, Index, Message, Reader, StoreError, WriteBatch,
     arena::Arena,
     databases::{Databases, Emptied, database_key},
     expiry::wake_ms,
@@ -32,6 +32,7 @@ pub(crate) struct Overlay<'a> {
     index: Index,
     /// Cluster clock of the entry that is being applied.
     pub(crate) now: ClusterTime,
+    pub(crate) clock: ClockState,
     /// Whether the disks were full when the entry was proposed.
     pub(crate) disks_full: bool,
     /// Databases with the changes so far.
@@ -103,6 +104,7 @@ impl<'a> Overlay<'a> {
             base,
             index: base,
             now: ClusterTime(0),
+            clock: ClockState::default(),
             disks_full: false,
             databases,
             values: 0,

@@ -4,8 +4,8 @@ use bytes::Bytes;
 
 pub use crate::codec::{Block, BlockBuilder, Proposer};
 use crate::{
-    Addresses, ClusterTime, Command, ConfState, DecodeError, FeatureLevel, FolderId, Index, Levels, NodeId,
-    Reply, Seq, SessionId, Term,
+    Addresses, ClockState, ClusterTime, Command, ConfState, DecodeError, FeatureLevel, FolderId, Index,
+    Levels, NodeId, Reply, Seq, SessionId, Term,
     acl::{UserChange, UserId},
     mutants::{Mutant, planted},
 };
@@ -76,7 +76,7 @@ pub enum Proposal {
     Admin { call: CallId, change: Change },
 }
 
-/// A change of the cluster's members, users, settings or feature level.
+/// A change of the cluster's members, users, settings, clock or feature level.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
     /// Adds a server to the cluster. The outcome is the server's id.
@@ -108,6 +108,11 @@ pub enum Change {
         author: Option<Box<UserId>>,
         change: UserChange,
     },
+    /// Corrects the Unix time, or changes the clock's mode. Only a leader proposes this, as the
+    /// only proposal of its entry, and never repeats it.
+    SetClock(ClockState),
+    /// Allows the leader to set the Unix time back to that of the servers' clocks.
+    ResetClock,
 }
 
 /// Identifies the waiting client of a proposal.

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::{
-    ClusterTime, Command, CommandError, Database, Index, Limits, Reader, Reply, StoreError,
+    ClockState, ClusterTime, Command, CommandError, Database, Index, Limits, Reader, Reply, StoreError,
     call::{Budget, Call},
     databases::Databases,
     layout::head_key,
@@ -23,6 +23,8 @@ pub struct ReadContext {
     pub applied: ClusterTime,
     /// The cluster clock now, as this server estimates it.
     pub now: ClusterTime,
+    /// The relation of the cluster clock to Unix time.
+    pub clock: ClockState,
     /// Microseconds since `now`.
     now_us: u64,
     /// Seed for random decisions. Reads at about the same time have different seeds.
@@ -48,6 +50,7 @@ impl ReadContext {
             limits: *limits,
             applied,
             now: applied,
+            clock: ClockState::default(),
             now_us: 0,
             seed: 0,
             databases: *databases,
@@ -61,6 +64,10 @@ impl ReadContext {
 
     pub fn with_limits(self, limits: Limits) -> ReadContext {
         ReadContext { limits, ..self }
+    }
+
+    pub(crate) fn with_clock(self, clock: ClockState) -> ReadContext {
+        ReadContext { clock, ..self }
     }
 
     /// Sets the estimate of the cluster clock, in microseconds. If the current estimate is later,

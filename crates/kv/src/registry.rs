@@ -273,7 +273,7 @@ impl fmt::Debug for Spec {
 
 /// Commands that a server answers without the state machine, in alphabetical order. Scripts can
 /// call only `ECHO`, `PING` and `SELECT`.
-pub const OF_SERVER: [&str; 44] = [
+pub const OF_SERVER: [&str; 45] = [
     "acl",
     "asking",
     "auth",
@@ -294,6 +294,7 @@ pub const OF_SERVER: [&str; 44] = [
     "multi",
     "once",
     "ping",
+    "pontoon",
     "psubscribe",
     "pubsub",
     "punsubscribe",

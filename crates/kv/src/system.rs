@@ -9,7 +9,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::{
-    Change, DecodeError, FeatureLevel, Limits, Members, Outcome, Reader, Refusal, StoreError,
+    Change, ClockMode, ClockState, DecodeError, FeatureLevel, Limits, Members, Outcome, Reader, Refusal,
+    StoreError,
     acl::Users,
     codec::{Decoder, Encoding, put_bytes},
     layout::{SETTING, SYSTEM, damaged},
@@ -70,6 +71,11 @@ pub(crate) fn change(
         Change::Remove { node } => Arc::make_mut(members).remove(*node, state),
         Change::Set { settings } => set(settings, &mut Arc::make_mut(members).limits, state),
         Change::RaiseLevel { level } => Arc::make_mut(members).raise_level(*level),
+        Change::SetClock(clock) => Arc::make_mut(members).clock.set(*clock, state),
+        Change::ResetClock => {
+            let clock = &mut Arc::make_mut(members).clock;
+            clock.set(ClockState { mode: ClockMode::Reset, ..*clock }, state)
+        }
         Change::Users { author, change } => Arc::make_mut(users).change(author.as_deref(), change, state),
     }
 }

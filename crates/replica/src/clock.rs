@@ -1,26 +1,58 @@
-//! Cluster clock: the Unix time that the leader writes into each log entry.
+//! Cluster clock: the time that the leader writes into each log entry.
 //!
-//! The cluster clock never goes back. It follows the latest time that a majority of the voters'
-//! clocks has reached, so one server with a wrong clock can't expire keys. Members report their
-//! clocks when they vote and when they answer heartbeats. So a new leader knows the clocks of a
-//! majority.
+//! The clock never goes back. While only a minority of the servers' clocks is wrong, it also never
+//! gains on real time after a key has got its deadline. So one wrong clock can't shorten a lock.
+//!
+//! Members report their clocks when they vote and when they answer heartbeats. The true time is
+//! within the [`Bounds`] that a majority's reports give. The cluster clock advances by measured
+//! uptime, and the bounds correct it:
+//!
+//! - A new leader jumps to the lower bound, so that keys expire during an outage.
+//! - If the upper bound is later than that, the leader can't tell which clock is right. It records
+//!   [`ClockMode::Holdover`] in the log, which keeps later leaders from jumping.
+//! - If the clock turns out to be behind at any other time, the leader corrects only the Unix time
+//!   that clients see ([`ClockState::offset_ms`]). Keys keep their remaining time to live.
+//! - A clock that is ahead runs at half speed. Only an operator can let the leader set the Unix
+//!   time back ([`ClockMode::Reset`]), because applications rely on `TIME` rising.
 
 use std::collections::BTreeMap;
 
-use pontoon_kv::{ClusterTime, NodeId};
+use pontoon_kv::{
+    ClockMode, ClockState, ClusterTime, NodeId,
+    mutants::{Mutant, planted},
+};
+
+/// Clocks that differ by up to this many milliseconds count as equal.
+const TOLERANCE_MS: u64 = 250;
+
+/// A report counts for this many milliseconds. One that arrived late makes its sender's clock seem
+/// slow, so the cluster clock slows down only after it has been ahead for longer than this.
+const REPORT_MS: u64 = 2_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct ClusterClock {
+    /// On a follower: the last stamp in its log, plus the time since that arrived.
     now_ms: u64,
     /// This server's own Unix time.
     unix_ms: u64,
-    uptime_ms: u64,
+    /// `None` until the first update.
+    uptime_ms: Option<u64>,
     /// The last report of each other member: its clock, and this server's uptime when the report
     /// arrived.
     reports: BTreeMap<NodeId, (u64, u64)>,
-    /// While the cluster clock runs at half speed: the odd millisecond that remains after halving
-    /// the elapsed time (0 or 1).
-    held_back_ms: u64,
+    /// The bounds when this leader last advanced the clock. `None`: it knew no majority's clocks.
+    bounds: Option<Bounds>,
+    /// For how long the clock has been ahead of the upper bound.
+    ahead_for_ms: u64,
+}
+
+/// The range of Unix times that a majority of the voters' clocks allows.
+#[derive(Debug, Clone, Copy)]
+struct Bounds {
+    /// The latest time that a majority has reached.
+    lower_ms: u64,
+    /// The earliest time that a majority hasn't passed.
+    upper_ms: u64,
 }
 
 impl ClusterClock {
@@ -39,41 +71,95 @@ impl ClusterClock {
 
     /// Updates this server's Unix time and uptime. Returns the milliseconds since the last update.
     pub(crate) fn on_clocks(&mut self, unix_ms: u64, uptime_ms: u64) -> u64 {
-        let elapsed = uptime_ms.saturating_sub(self.uptime_ms);
-        (self.unix_ms, self.uptime_ms) = (unix_ms, uptime_ms);
-        elapsed
+        self.unix_ms = unix_ms;
+        self.uptime_ms.replace(uptime_ms).map_or(0, |before| uptime_ms.saturating_sub(before))
     }
 
     pub(crate) fn on_report(&mut self, member: NodeId, clock: ClusterTime) {
-        self.reports.insert(member, (clock.0, self.uptime_ms));
+        self.reports.insert(member, (clock.0, self.uptime_ms.unwrap_or_default()));
     }
 
-    /// Advances the cluster clock to the time that a leader has written into a log entry.
+    /// On a follower, sets the clock to the time in the newest log entry or snapshot.
     pub(crate) fn on_stamp(&mut self, clock_ms: u64) {
-        self.now_ms = self.now_ms.max(clock_ms);
+        self.now_ms = clock_ms;
     }
 
-    /// On a leader, advances the cluster clock to the time that a majority of the voters' clocks
-    /// has reached. If the cluster clock is ahead of that time, or if a majority's clocks aren't
-    /// known, the cluster clock advances by half of `elapsed_ms`, so that keys still expire.
-    pub(crate) fn advance(&mut self, own: NodeId, voters: &[NodeId], elapsed_ms: u64) {
-        let clock = |voter: &NodeId| match self.reports.get(voter) {
-            _ if *voter == own => Some(self.unix_ms),
-            Some((unix_ms, at_ms)) => Some(unix_ms + (self.uptime_ms - at_ms)),
-            None => None,
+    /// Advances a follower's clock, so that it's right if this member becomes the leader.
+    pub(crate) fn follow(&mut self, elapsed_ms: u64) {
+        self.now_ms += elapsed_ms;
+    }
+
+    /// Sets a new leader's clock, before it stamps its first entry.
+    pub(crate) fn begin_term(&mut self, own: NodeId, voters: &[NodeId], state: ClockState) {
+        (self.bounds, self.ahead_for_ms) = (self.bounds(own, voters), 0);
+        self.catch_up(state, u64::MAX);
+    }
+
+    /// Advances a leader's clock.
+    pub(crate) fn advance(&mut self, own: NodeId, voters: &[NodeId], state: ClockState, elapsed_ms: u64) {
+        self.bounds = self.bounds(own, voters);
+        let next_ms = state.unix_ms(ClusterTime(self.now_ms + elapsed_ms));
+        let was_ahead_for_ms = self.ahead_for_ms;
+        let is_ahead = self.bounds.is_some_and(|bounds| bounds.upper_ms < next_ms);
+        self.ahead_for_ms = if is_ahead { was_ahead_for_ms + elapsed_ms } else { 0 };
+        self.now_ms += match is_ahead && was_ahead_for_ms > REPORT_MS {
+            // Halving the sums loses no odd milliseconds.
+            true => self.ahead_for_ms / 2 - was_ahead_for_ms / 2,
+            false => elapsed_ms,
+        };
+        self.catch_up(state, if planted(Mutant::ClockCatchesUp) { u64::MAX } else { TOLERANCE_MS });
+    }
+
+    /// Jumps to the lower bound, if that's at most `jump_ms_max` ahead.
+    fn catch_up(&mut self, state: ClockState, jump_ms_max: u64) {
+        let Some(bounds) = self.bounds.filter(|_| state.mode == ClockMode::Synced) else { return };
+        let behind_ms = state.cluster_time(bounds.lower_ms).0.saturating_sub(self.now_ms);
+        if behind_ms <= jump_ms_max {
+            self.now_ms += behind_ms;
+        }
+    }
+
+    fn bounds(&self, own: NodeId, voters: &[NodeId]) -> Option<Bounds> {
+        let clock = |voter: &NodeId| {
+            if *voter == own {
+                return Some(self.unix_ms);
+            }
+            let (unix_ms, at_ms) = self.reports.get(voter)?;
+            let age_ms = self.uptime_ms?.saturating_sub(*at_ms);
+            (age_ms <= REPORT_MS).then_some(unix_ms.saturating_add(age_ms))
         };
         let mut clocks: Vec<u64> = voters.iter().filter_map(clock).collect();
         clocks.sort_unstable();
         let majority = voters.len() / 2 + 1;
-        let reached = clocks.len().checked_sub(majority).map(|at| clocks[at]);
-        match reached {
-            Some(reached) if reached >= self.now_ms => self.now_ms = reached,
-            _ => {
-                self.held_back_ms += elapsed_ms;
-                self.now_ms += self.held_back_ms / 2;
-                self.held_back_ms %= 2;
+        let lower_ms = clocks[clocks.len().checked_sub(majority)?];
+        Some(Bounds { lower_ms, upper_ms: clocks[majority - 1] })
+    }
+
+    /// Returns the state that a leader must append to its log before any other proposal, or `None`
+    /// if `state` is still right.
+    pub(crate) fn correction(&self, state: ClockState) -> Option<ClockState> {
+        let shown_ms = state.unix_ms(self.now());
+        let corrected = match self.bounds {
+            None if state.mode == ClockMode::Synced => ClockState { mode: ClockMode::Holdover, ..state },
+            None => state,
+            Some(Bounds { lower_ms, upper_ms }) => {
+                let is_behind = lower_ms > shown_ms + TOLERANCE_MS;
+                let goes_back = state.mode == ClockMode::Reset && self.ahead_ms(state) > TOLERANCE_MS;
+                let unix_ms = if is_behind { Some(lower_ms) } else { goes_back.then_some(upper_ms) };
+                let is_certain = upper_ms.saturating_sub(unix_ms.unwrap_or(shown_ms)) <= TOLERANCE_MS;
+                ClockState {
+                    offset_ms: unix_ms
+                        .map_or(state.offset_ms, |ms| self.now_ms.wrapping_sub(ms).cast_signed()),
+                    mode: if is_certain { ClockMode::Synced } else { ClockMode::Holdover },
+                }
             }
-        }
+        };
+        (corrected != state && !planted(Mutant::ClockCatchesUp)).then_some(corrected)
+    }
+
+    /// On a leader: by how much the cluster's Unix time is ahead of a majority's clocks.
+    pub(crate) fn ahead_ms(&self, state: ClockState) -> u64 {
+        self.bounds.map_or(0, |bounds| state.unix_ms(self.now()).saturating_sub(bounds.upper_ms))
     }
 }
 
@@ -82,43 +168,104 @@ mod tests {
     use super::*;
 
     const VOTERS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
+    const START_MS: u64 = 1_000_000;
 
-    /// Returns a leader's cluster clock, given the voters' own clocks. The first is the leader's.
-    fn leader(clocks: [Option<u64>; 3]) -> ClusterClock {
-        let mut clock = ClusterClock::new(500);
-        clock.on_clocks(clocks[0].expect("it knows its own"), 10);
-        for (member, report) in VOTERS.into_iter().zip(clocks).skip(1) {
-            report.into_iter().for_each(|report| clock.on_report(member, ClusterTime(report)));
+    /// The errors of the voters' clocks. The first is the leader's. `None`: the voter is away.
+    type Errors = [Option<i64>; 3];
+
+    struct Leader {
+        clock: ClusterClock,
+        state: ClockState,
+        real_ms: u64,
+    }
+
+    impl Leader {
+        /// Elects a leader whose log ends with this stamp and this state.
+        fn new(stamp_ms: u64, state: ClockState, errors: Errors) -> Leader {
+            let mut leader = Leader { clock: ClusterClock::new(stamp_ms), state, real_ms: START_MS };
+            leader.report(errors);
+            leader.clock.begin_term(VOTERS[0], &VOTERS, state);
+            leader.correct();
+            leader
         }
-        clock.advance(NodeId(1), &VOTERS, 0);
-        clock
-    }
 
-    #[test]
-    fn the_clock_shows_what_a_majority_has_reached() {
-        assert_eq!(leader([Some(1000), Some(1010), Some(990)]).now().0, 1000);
-        assert_eq!(leader([Some(9_999_999), Some(1010), Some(990)]).now().0, 1010, "its own is wrong");
-        assert_eq!(leader([Some(1000), Some(0), Some(990)]).now().0, 990);
-        assert_eq!(leader([Some(1000), Some(1010), None]).now().0, 1000);
-        assert_eq!(leader([Some(1000), None, None]).now().0, 500, "one clock proves nothing");
-    }
-
-    #[test]
-    fn a_clock_that_is_ahead_runs_at_half_speed() {
-        let mut clock = leader([Some(1000), Some(1010), Some(990)]);
-        clock.on_stamp(2000);
-        for uptime in 11..=110 {
-            let elapsed = clock.on_clocks(990 + uptime, uptime);
-            clock.advance(NodeId(1), &VOTERS, elapsed);
+        fn report(&mut self, errors: Errors) {
+            let clocks = errors.map(|error| error.map(|error| self.real_ms.saturating_add_signed(error)));
+            self.clock.on_clocks(clocks[0].expect("a leader knows its clock"), self.real_ms);
+            for (member, clock) in VOTERS.into_iter().zip(clocks).skip(1) {
+                clock.into_iter().for_each(|clock| self.clock.on_report(member, ClusterTime(clock)));
+            }
         }
-        assert_eq!(clock.now().0, 2050);
+
+        fn correct(&mut self) {
+            self.state = self.clock.correction(self.state).unwrap_or(self.state);
+            assert_eq!(self.clock.correction(self.state), None, "one correction is enough");
+        }
+
+        /// Lets ten seconds pass. Returns by how much the cluster clock has advanced.
+        fn run(&mut self, errors: Errors) -> u64 {
+            let before = self.clock.now_ms;
+            for _ in 0..400 {
+                self.real_ms += 25;
+                self.report(errors);
+                self.clock.advance(VOTERS[0], &VOTERS, self.state, 25);
+                self.correct();
+            }
+            self.clock.now_ms - before
+        }
+
+        fn error_ms(&self) -> i64 {
+            self.state.unix_ms(self.clock.now()).cast_signed() - self.real_ms.cast_signed()
+        }
+    }
+
+    const RIGHT: Errors = [Some(0); 3];
+
+    #[test]
+    fn the_time_of_an_outage_counts() {
+        for errors in [RIGHT, [Some(0), Some(0), None], [Some(60_000), Some(0), Some(0)]] {
+            let leader = Leader::new(500, ClockState::default(), errors);
+            assert_eq!((leader.clock.now_ms, leader.state), (START_MS, ClockState::default()));
+        }
     }
 
     #[test]
-    fn reported_clocks_run_on() {
-        let mut clock = leader([Some(1000), Some(1000), Some(1000)]);
-        let elapsed = clock.on_clocks(1, 110);
-        clock.advance(NodeId(1), &VOTERS, elapsed);
-        assert_eq!(clock.now().0, 1100, "the leader's own clock was set back");
+    fn one_wrong_clock_never_makes_the_clock_gain() {
+        for error in [-60_000, -5_000, 5_000, 60_000] {
+            for outage_ms in [0, 12_000] {
+                for errors in [[Some(error), Some(0), None], [Some(0), Some(error), None]] {
+                    let mut leader = Leader::new(START_MS - outage_ms, ClockState::default(), errors);
+                    assert!(leader.error_ms() <= 0, "{errors:?}");
+                    let all = errors.map(|error| error.or(Some(0)));
+                    let next = Leader::new(leader.clock.now_ms, leader.state, all);
+                    assert_eq!((next.clock.now_ms, next.error_ms()), (leader.clock.now_ms, 0), "{errors:?}");
+                    assert_eq!((leader.run(errors), leader.run(all)), (10_000, 10_000), "{errors:?}");
+                    assert_eq!((leader.error_ms(), leader.state.mode), (0, ClockMode::Synced));
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_clock_that_is_ahead_runs_at_half_speed_until_a_reset() {
+        let mut leader = Leader::new(START_MS + 100_000, ClockState::default(), RIGHT);
+        leader.run(RIGHT);
+        assert_eq!(leader.run(RIGHT), 5_000);
+        assert!(leader.clock.ahead_ms(leader.state) > 90_000);
+        leader.state.mode = ClockMode::Reset;
+        leader.correct();
+        assert_eq!((leader.run(RIGHT), leader.error_ms()), (10_000, 0));
+    }
+
+    #[test]
+    fn a_reset_never_trusts_one_slow_clock() {
+        let state = ClockState { mode: ClockMode::Reset, ..ClockState::default() };
+        assert_eq!(Leader::new(2 * START_MS, state, [Some(-60_000), Some(0), None]).error_ms(), 0);
+    }
+
+    #[test]
+    fn a_step_of_all_clocks_expires_no_key() {
+        let mut leader = Leader::new(START_MS, ClockState::default(), RIGHT);
+        assert_eq!((leader.run([Some(60_000); 3]), leader.error_ms()), (10_000, 60_000));
     }
 }

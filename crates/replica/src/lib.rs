@@ -68,8 +68,8 @@
 //!   a member with a bad connection doesn't disturb the others.
 //! - A leader needn't wait for its own disk. An entry is committed and applied once the disks of
 //!   any majority have it. A leader whose disk hangs hands leadership over.
-//! - The leader stamps each entry with the cluster clock: Unix time that a majority of the servers'
-//!   clocks has reached, and that never goes back. Keys and sessions expire by this clock, so they
+//! - The leader stamps each entry with the cluster clock, which follows a majority of the
+//!   servers' clocks, and never goes back. Keys and sessions expire by this clock, so they
 //!   expire at the same entry on every member.
 //!
 //! # Modules

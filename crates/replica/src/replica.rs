@@ -6,11 +6,12 @@ mod membership;
 mod mutants;
 mod proposals;
 mod ready;
+mod time;
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use pontoon_kv::{
-    CallId, ClusterTime, ConfState, Entry, Index, Members, NodeId, SessionId, Term,
+    CallId, ClockState, ClusterTime, ConfState, Entry, Index, Members, NodeId, SessionId, Term,
     mutants::{Mutant, planted},
 };
 use raft::{RawNode, StateRole};
@@ -35,6 +36,8 @@ pub struct Replica {
     /// Ticks since the start.
     now: u64,
     clock: ClusterClock,
+    /// On a leader: the last correction of the clock in its log, unless that was applied earlier.
+    clock_correction: Option<(Index, ClockState)>,
     applied: Index,
     apply_lag: ApplyLag,
     /// The state machine's count of slow work. After a start or a snapshot, it's too low until the
@@ -115,6 +118,7 @@ impl Replica {
             raft,
             now: 0,
             clock: ClusterClock::new(clock),
+            clock_correction: None,
             applied,
             apply_lag: ApplyLag::default(),
             slow_steps: 0,
@@ -235,6 +239,7 @@ impl Replica {
             window_bytes: self.raft.store().window_bytes(),
             membership: self.membership.clone(),
             disk_full: self.is_cluster_full(),
+            clock_ahead_ms: if self.leads() { self.clock.ahead_ms(self.clock_state()) } else { 0 },
             waiting: self.waiting() as u64,
             is_stopping: self.stopping,
             is_removed: self.is_removed(),

@@ -60,6 +60,9 @@ pub struct Status {
     pub membership: Arc<ConfState>,
     /// Whether no majority of the voters has disk space for more data.
     pub disk_full: bool,
+    /// On a leader: by how much the cluster's Unix time is ahead of the clocks of a majority of the
+    /// voters. 0 on other members.
+    pub clock_ahead_ms: u64,
     /// The number of requests without an answer.
     pub waiting: u64,
     /// Whether the member refuses new requests, because its server is about to stop.

@@ -1,6 +1,7 @@
 //! Checks of the properties that must hold in every run, one per file.
 
 mod bounded_memory;
+mod clock_rate;
 mod cluster_clock;
 mod durable_majority;
 mod durable_promises;
@@ -19,8 +20,8 @@ use pontoon_kv::{ClusterTime, Entry, Index, NodeId};
 use pontoon_replica::{Message, Role, Status};
 
 use self::{
-    cluster_clock::ClusterClock, durable_majority::DurableMajority, election_safety::ElectionSafety,
-    leader_completeness::LeaderCompleteness, log_matching::LogMatching,
+    clock_rate::ClockRate, cluster_clock::ClusterClock, durable_majority::DurableMajority,
+    election_safety::ElectionSafety, leader_completeness::LeaderCompleteness, log_matching::LogMatching,
     state_machine_safety::StateMachineSafety,
 };
 use crate::{
@@ -72,6 +73,7 @@ pub(crate) struct Checks {
     state_machine_safety: StateMachineSafety,
     durable_majority: DurableMajority,
     cluster_clock: ClusterClock,
+    pub(crate) clock_rate: ClockRate,
     /// For each server: its term, and whether it was the leader, after the last iteration of its
     /// core loop.
     seen: BTreeMap<Server, (u64, bool)>,
@@ -86,6 +88,7 @@ impl Checks {
             state_machine_safety: StateMachineSafety::default(),
             durable_majority: DurableMajority::new(founders),
             cluster_clock: ClusterClock::default(),
+            clock_rate: ClockRate::default(),
             seen: BTreeMap::new(),
         }
     }
@@ -130,6 +133,7 @@ impl Checks {
     ) -> Result<(), Violation> {
         for entry in entries {
             self.state_machine_safety.on_apply(entry)?;
+            self.clock_rate.on_apply(entry)?;
             self.leader_completeness.on_commit(entry, status.term);
             self.durable_majority.on_apply(entry, disks)?;
         }

@@ -18,7 +18,7 @@ pub enum Test {
 
 /// All planted bugs, each with the test that must find it, and the maximum number of seeds that the
 /// test may need.
-pub const CASES: [(Mutant, Test, u64); 75] = [
+pub const CASES: [(Mutant, Test, u64); 76] = [
     (WaiterEnteredLate, Test::Row("Speed"), 1),
     (ApplyWaitsForClient, Test::Seeds, 20),
     (WokenByIndex, Test::Seeds, 100),
@@ -91,6 +91,7 @@ pub const CASES: [(Mutant, Test, u64); 75] = [
         1,
     ),
     (OutageEndsSessions, Test::Other("kv", "--test=sessions", "an_outage_ends_no_session"), 1),
+    (ClockCatchesUp, Test::Seeds, 400),
     (WatchIgnored, Test::Seeds, 20),
     (ScriptsShareState, Test::Seeds, 20),
     (MovesInTwoEntries, Test::Seeds, 100),

@@ -119,6 +119,7 @@ impl Scenario {
         world.run_for(self.faults_for_us)?;
         let sound = settle(world)?;
         world.check_jobs(sound[0])?;
+        world.repair_clock(sound[0])?;
 
         // Unused sessions expire. Servers and clerks keep their own sessions alive.
         let ttl_ms = self.setup.config.limits.session_ttl_ms;

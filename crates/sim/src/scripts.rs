@@ -1,5 +1,6 @@
 //! Scripted runs: rare situations that random faults would take long to reach.
 
+mod clocks;
 mod figure_8;
 mod hanging_disk;
 mod hanging_reads;
@@ -31,6 +32,8 @@ pub enum Script {
     BlockedCallsEnd,
     /// Members that are two changes behind elect no leader by the old membership
     CandidateBehind,
+    /// An operator sets a time back that ran a year ahead, and keys keep their time to live
+    ClockReset,
     /// A request in an expired session is refused
     ExpiredStaysExpired,
     /// Servers agree on which sessions have expired, whatever their clocks show
@@ -51,6 +54,8 @@ pub enum Script {
     LongSnapshot,
     /// A single voter loses its first writes as the leader after a learner has received them
     PowerCuts,
+    /// One slow clock shortens no lock, whichever servers are away
+    SlowClock,
     /// New servers don't stop writes before they have the data
     SlowLearners,
 }
@@ -84,6 +89,7 @@ impl Script {
         match self {
             Script::BlockedCallsEnd => blocked_calls_end(world, leader),
             Script::CandidateBehind => membership::candidate_behind(world, leader),
+            Script::ClockReset => clocks::clock_reset(world, leader),
             Script::ExpiredStaysExpired => sessions::expired_stays_expired(world, leader),
             Script::ExpiryIsTheSameEverywhere => sessions::expiry_is_the_same_everywhere(world, leader),
             Script::Figure8 => figure_8::run(world, leader),
@@ -94,6 +100,7 @@ impl Script {
             Script::LateSnapshot => late_snapshot::run(world, leader),
             Script::LongSnapshot => long_snapshot::run(world, leader),
             Script::PowerCuts => membership::power_cuts(world, leader),
+            Script::SlowClock => clocks::slow_clock(world, leader),
             Script::SlowLearners => membership::slow_learners(world, leader),
         }?;
         settle(world).map(drop)

@@ -14,6 +14,7 @@
 //! randomness comes from one seed, so the same seed gives the same run.
 
 mod clients;
+mod clocks;
 mod cluster;
 mod damage;
 mod disk;
@@ -165,6 +166,10 @@ pub struct World {
     faults: faults::Faults,
     /// Total number of ticks by which the servers' clocks have jumped ahead.
     ticks_jumped: u64,
+    /// The servers whose clocks are or were wrong.
+    wrong_clocks: BTreeSet<Server>,
+    /// The most that a clock was set ahead, in milliseconds.
+    clock_error_ms_max: u64,
     checks: Checks,
     counts: Counts,
     trace: Trace,
@@ -197,6 +202,8 @@ impl World {
             snapshot_bytes: None,
             faults: faults::Faults::new(rng.fork()),
             ticks_jumped: 0,
+            wrong_clocks: BTreeSet::new(),
+            clock_error_ms_max: 0,
             checks: Checks::new(setup.founders()),
             counts: Counts::default(),
             trace,

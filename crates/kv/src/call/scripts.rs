@@ -59,13 +59,14 @@ impl Call<'_, '_> {
         self.budget.wanted = true;
     }
 
-    /// Returns the time in microseconds. In the log, each call returns a later time than the
-    /// previous call.
+    /// Returns the Unix time in microseconds. In the log, each call returns a later time than the
+    /// previous call, unless an operator has set the time back.
     pub(crate) fn next_time_us(&mut self) -> u64 {
-        match &mut self.state {
+        let time_us = match &mut self.state {
             State::Log(state) => state.next_time_us(),
             State::View(_, context) | State::Record(_, context) => context.time_us(),
-        }
+        };
+        time_us.saturating_sub_signed(self.clock().offset_ms.saturating_mul(1000))
     }
 
     /// Returns a seed for random decisions. In the log, it's the same on all replicas.

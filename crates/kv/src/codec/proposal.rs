@@ -2,8 +2,8 @@
 
 use super::{DecodeError, Decoder, Encoding, put_bytes, put_list, put_varint};
 use crate::{
-    Addresses, CallId, Change, Command, FeatureLevel, FolderId, Levels, NodeId, Proposal, Seq, SessionId,
-    SessionKind,
+    Addresses, CallId, Change, ClockState, Command, FeatureLevel, FolderId, Levels, NodeId, Proposal, Seq,
+    SessionId, SessionKind,
     acl::{UserChange, UserId},
 };
 
@@ -124,6 +124,11 @@ impl Encoding for Change {
                 out.push(7);
                 level.write(out);
             }
+            Change::SetClock(clock) => {
+                out.push(10);
+                clock.write(out);
+            }
+            Change::ResetClock => out.push(11),
         }
     }
 
@@ -145,6 +150,8 @@ impl Encoding for Change {
             6 => Change::Users { author: None, change: UserChange::read(from)? },
             7 => Change::RaiseLevel { level: FeatureLevel::read(from)? },
             8 => Change::Users { author: Some(UserId::read(from)?.into()), change: UserChange::read(from)? },
+            10 => Change::SetClock(ClockState::read(from)?),
+            11 => Change::ResetClock,
             tag => return Err(DecodeError::Tag { what: Change::NAME, tag }),
         })
     }

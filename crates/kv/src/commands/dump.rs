@@ -183,8 +183,10 @@ fn restore(call: &mut Call) -> Result<Reply, Failure> {
     let ttl = integer(&args[1])?;
     let ttl = u64::try_from(ttl).map_err(|_| CommandError::new("ERR Invalid TTL value, must be >= 0"))?;
     let mut input = open_payload(&args[2])?;
-    let base = if is_absolute { 0 } else { call.now().0 };
-    let deadline = (ttl > 0).then(|| ClusterTime(base.saturating_add(ttl)));
+    let deadline = (ttl > 0).then(|| match is_absolute {
+        true => call.clock().cluster_time(ttl),
+        false => ClusterTime(call.now().0.saturating_add(ttl)),
+    });
     let type_of_value = input.byte()?;
     if type_of_value == STRING {
         let value = input.text(call)?;

@@ -13,14 +13,14 @@ const WRITES: u32 = WRITE | FAST | KEYSPACE;
 pub(crate) const SPECS: &[Spec] = &[
     spec(80, "expire", -3, WRITES, FIRST, expire).summary("Lets a key expire in seconds"),
     spec(81, "pexpire", -3, WRITES, FIRST, pexpire).summary("Lets a key expire in milliseconds"),
-    spec(82, "expireat", -3, WRITES, FIRST, |call| change(call, 1000, ClusterTime(0)))
+    spec(82, "expireat", -3, WRITES, FIRST, |call| change(call, 1000, None))
         .summary("Lets a key expire at a Unix time"),
-    spec(83, "pexpireat", -3, WRITES, FIRST, |call| change(call, 1, ClusterTime(0)))
+    spec(83, "pexpireat", -3, WRITES, FIRST, |call| change(call, 1, None))
         .summary("Lets a key expire at a Unix time in milliseconds"),
     spec(84, "persist", 2, WRITES, FIRST, persist).summary("Removes the deadline of a key"),
-    spec(85, "ttl", 2, READS, FIRST, |call| time(call, |deadline, now| (deadline - now + 500) / 1000))
+    spec(85, "ttl", 2, READS, FIRST, |call| time(call, |_, left| left.saturating_add(500) / 1000))
         .summary("Returns the seconds until a key expires"),
-    spec(86, "pttl", 2, READS, FIRST, |call| time(call, |deadline, now| deadline - now))
+    spec(86, "pttl", 2, READS, FIRST, |call| time(call, |_, left| left))
         .summary("Returns the milliseconds until a key expires"),
     spec(87, "expiretime", 2, READS, FIRST, expiretime)
         .summary("Returns the Unix time at which a key expires"),
@@ -30,12 +30,12 @@ pub(crate) const SPECS: &[Spec] = &[
 
 fn expire(call: &mut Call) -> Result<Reply, Failure> {
     let now = call.now();
-    change(call, 1000, now)
+    change(call, 1000, Some(now))
 }
 
 fn pexpire(call: &mut Call) -> Result<Reply, Failure> {
     let now = call.now();
-    change(call, 1, now)
+    change(call, 1, Some(now))
 }
 
 /// Conditions for a change of the deadline: the options `NX`, `XX`, `GT` and `LT` of `EXPIRE`.
@@ -85,11 +85,15 @@ impl Conditions {
     }
 }
 
-fn change(call: &mut Call, scale: i64, base: ClusterTime) -> Result<Reply, Failure> {
+/// Sets a deadline that counts from `base`. Without a base, the argument is a Unix time.
+fn change(call: &mut Call, scale: i64, base: Option<ClusterTime>) -> Result<Reply, Failure> {
     let args = call.args();
     let conditions = Conditions::parse(call)?;
     let number = integer(&args[1])?;
-    let deadline = number.checked_mul(scale).and_then(|time| time.checked_add(base.0.cast_signed()));
+    let deadline = number.checked_mul(scale).and_then(|time| match base {
+        Some(base) => time.checked_add(base.0.cast_signed()),
+        None => Some(time.saturating_add(call.clock().offset_ms)),
+    });
     let deadline = deadline.ok_or_else(|| invalid_expire_time(call))?;
     let opened = call.open(&args[0])?;
     let old = opened.deadline().map(|old| old.0.cast_signed());
@@ -111,13 +115,14 @@ fn persist(call: &mut Call) -> Result<Reply, Failure> {
 }
 
 fn expiretime(call: &mut Call) -> Result<Reply, Failure> {
-    time(call, |deadline, _| (deadline + 500) / 1000)
+    time(call, |deadline, _| deadline.saturating_add(500) / 1000)
 }
 
-/// Replies with a time that `compute` derives from the key's deadline and the current time. Replies
-/// -2 if the key is missing, and -1 if it never expires.
+/// Replies with a time that `compute` derives from the key's deadline in Unix time and its time to
+/// live. Replies -2 if the key is missing, and -1 if it never expires.
 fn time(call: &mut Call, compute: fn(i64, i64) -> i64) -> Result<Reply, Failure> {
     let Some(head) = call.load(&call.args()[0])? else { return Ok(Reply::Integer(-2)) };
     let Some(deadline) = head.deadline else { return Ok(Reply::Integer(-1)) };
-    Ok(Reply::Integer(compute(deadline.0.cast_signed(), call.now().0.cast_signed())))
+    let left_ms = deadline.0.saturating_sub(call.now().0);
+    Ok(Reply::Integer(compute(call.clock().unix_ms(deadline).cast_signed(), left_ms.cast_signed())))
 }

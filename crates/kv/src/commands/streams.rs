@@ -109,7 +109,7 @@ fn xadd(call: &mut Call) -> Result<Reply, Failure> {
     if options.must_exist && !opened.exists() {
         return Ok(Reply::Nil);
     }
-    let id = id.choose(stream.history.last_id, call.now().0)?;
+    let id = id.choose(stream.history.last_id, call.clock().unix_ms(call.now()))?;
     stream.add(call, id, fields)?;
     let trimmed = options.trim.map_or(Ok(0), |trim| trim.apply(call, &mut stream))?;
     call.save(opened, stream.close())?;

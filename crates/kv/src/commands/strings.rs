@@ -96,6 +96,9 @@ fn parse_deadline(call: &Call, unit: &str, text: &[u8]) -> Result<ClusterTime, C
     let base = if unit.ends_with("at") { 0 } else { call.now().0.cast_signed() };
     let deadline = number.checked_mul(scale).and_then(|time| time.checked_add(base));
     match deadline {
+        Some(unix_ms) if number > 0 && unit.ends_with("at") => {
+            Ok(call.clock().cluster_time(unix_ms.cast_unsigned()))
+        }
         Some(deadline) if number > 0 => Ok(ClusterTime(deadline.cast_unsigned())),
         _ => Err(invalid_expire_time(call)),
     }

@@ -21,21 +21,6 @@ const DISK_TIMEOUT_ELECTIONS: u64 = 4;
 const REMOVED_FOR_ELECTIONS: u64 = 10;
 
 impl Replica {
-    pub(super) fn on_clock(&mut self, unix_ms: u64, uptime_ms: u64) {
-        let elapsed_ms = self.clock.on_clocks(unix_ms, uptime_ms);
-        if elapsed_ms > 0 && self.leads() {
-            self.advance_clock(elapsed_ms);
-        }
-    }
-
-    pub(super) fn advance_clock(&mut self, elapsed_ms: u64) {
-        let members = self.raft.raft.prs();
-        let learners = members.conf().learners();
-        let voters = members.iter().filter(|(id, _)| !learners.contains(*id));
-        let voters: Vec<NodeId> = voters.map(|(id, _)| NodeId(*id)).collect();
-        self.clock.advance(self.config.node, &voters, elapsed_ms);
-    }
-
     pub(super) fn on_tick(&mut self) {
         self.now += 1;
         if !self.is_installing_snapshot() && !self.would_lead_too_early() {
@@ -247,7 +232,6 @@ impl Replica {
 
     pub(super) fn on_snapshot_installed(&mut self, meta: &SnapshotMeta) {
         self.applied = meta.index;
-        self.clock.on_stamp(meta.clock.0);
         self.trim.on_durable(meta.index);
         for persist in self.writes.on_installed() {
             self.outputs.push(Output::Persist(persist));

@@ -110,6 +110,9 @@ impl Replica {
         if self.leader().is_none() || self.leads() && (self.append_in_flight() || disk_is_behind) {
             return;
         }
+        if self.leads() && !self.correct_clock() {
+            return;
+        }
         while self.propose_batch() {}
     }
 
@@ -158,7 +161,7 @@ impl Replica {
 
     /// Proposes entries to raft-rs. Returns false if raft-rs drops them, because leadership is
     /// being handed over or too many bytes are uncommitted.
-    fn hand_to_raft(&mut self, mut entries: Vec<eraftpb::Entry>) -> bool {
+    pub(super) fn hand_to_raft(&mut self, mut entries: Vec<eraftpb::Entry>) -> bool {
         if self.leads() {
             self.stamp(&mut entries);
         }

@@ -30,7 +30,7 @@ impl Replica {
             self.read_index.reads.ask_again(self.now);
         }
         if changed && self.leads() {
-            self.advance_clock(0);
+            self.begin_clock();
             self.membership_changes.on_leading(self.now);
         }
         self.leadership = leadership;
@@ -93,6 +93,7 @@ impl Replica {
         }
 
         if let Some(meta) = snapshot {
+            self.clock.on_stamp(meta.clock.0);
             self.membership_changes.on_snapshot(meta.index);
             self.update_membership();
             self.writes.install();
@@ -122,7 +123,10 @@ impl Replica {
         entries: Vec<eraftpb::Entry>,
     ) {
         let entries: Vec<_> = entries.into_iter().map(convert::entry_from_raft).collect();
-        self.clock.on_stamp(latest_clock(&entries));
+        let stamp_ms = latest_clock(&entries);
+        if stamp_ms > 0 && !self.leads() {
+            self.clock.on_stamp(stamp_ms);
+        }
         let persist = Persist { sync: true, reset_to, hard_state, entries, ..Persist::default() };
         if let Some(persist) = self.writes.push(persist) {
             self.outputs.push(Output::Persist(persist));

@@ -80,7 +80,8 @@ fn add_cluster(exposition: &mut Exposition, service: &Service) {
         u8::from(replica.leader.is_some() && !replica.is_removed),
     );
     exposition.gauge("pontoon_raft_leader", "Whether this server leads.", leads);
-    let cluster_clock = service.core.read_context().now.0 as f64 / 1000.0;
+    let context = service.core.read_context();
+    let cluster_clock = context.clock.unix_ms(context.now) as f64 / 1000.0;
     exposition.gauge(
         "pontoon_cluster_clock_ahead_seconds",
         "Cluster clock, by which keys expire, minus this server's own clock.",

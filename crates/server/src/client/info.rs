@@ -202,6 +202,7 @@ fn raft(service: &Service) -> Fields {
         field("raft_sessions", status.sessions),
         field("raft_waiting", replica.waiting),
         field("raft_damaged_keys", service.core.damaged_keys().count()),
+        field("raft_clock_ahead_ms", replica.clock_ahead_ms),
     ]
 }
 

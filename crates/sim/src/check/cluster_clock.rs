@@ -1,6 +1,6 @@
 //! The cluster clock: after each entry, it shows the same time on all replicas. It never goes back,
-//! not even after an election or a restart. It's never ahead of the fastest server's clock, so no
-//! session expires early (Raft thesis, section 6.3).
+//! not even after an election or a restart. Its Unix time is never ahead of the fastest server's
+//! clock, so no session expires early (Raft thesis, section 6.3).
 
 use std::collections::BTreeMap;
 

@@ -48,6 +48,10 @@ pub enum FaultKind {
     BitFlip,
     /// A clock jumps ahead or stands still
     ClockJump,
+    /// One server's clock is wrong from now on, often while another server is away
+    WrongClock,
+    /// All clocks are an hour ahead for a while, then an operator resets the cluster's time
+    ClocksAhead,
     /// Servers restart with other limits, one by one or all at once
     NewLimits,
     /// A server restarts with other members, which it refuses, and then with its own
@@ -105,6 +109,8 @@ enum Temporary {
     LittleSpace(Server),
     FailingDisk(Server),
     HangingDisk(Server),
+    /// The server through which the operator resets the time.
+    ClocksAhead(Server),
     /// New limits, and the next server that restarts with them.
     NewLimits(Limits, Server),
 }
@@ -227,6 +233,21 @@ impl World {
             }
             FaultKind::BitFlip => self.flip_bit(server),
             FaultKind::ClockJump => self.jump_clock(server, (lasting * 2).min(5 * SECOND)),
+            FaultKind::WrongClock => {
+                let mut rng = self.faults.rng.fork();
+                let (wrong, error_ms) = self.draw_clock_error(server, &mut rng);
+                self.set_clock_error(wrong, error_ms);
+                // After a restart, no server knows how much time has passed.
+                match rng.below(4) {
+                    0 => self.strike(FaultKind::CrashAll, 4 * lasting),
+                    1 => self.strike(FaultKind::Crash, 4 * lasting),
+                    _ => {}
+                }
+            }
+            FaultKind::ClocksAhead => {
+                self.set_clocks_ahead();
+                self.end_after(lasting, Temporary::ClocksAhead(server));
+            }
             FaultKind::NewLimits => {
                 let limits = new_limits(self.setup.config.limits, &mut self.faults.rng);
                 if self.faults.rng.chance(0.5) {
@@ -292,6 +313,7 @@ impl World {
             Some(Temporary::BadLinks(before)) => self.network.links = before,
             Some(Temporary::SlowDisk(server, before)) => self.nodes[server].sync_us = before,
             Some(Temporary::LittleSpace(server)) => self.set_disk_space(server, DiskSpace::Enough),
+            Some(Temporary::ClocksAhead(contact)) => self.correct_clocks(contact),
             Some(Temporary::FailingDisk(server)) => {
                 self.nodes[server].disk_fault = None;
                 self.boot(server);
@@ -324,6 +346,7 @@ impl World {
 
     /// Lets a clock jump ahead, or stop as if it had been set back.
     fn jump_clock(&mut self, server: Server, stop_us: u64) {
+        self.wrong_clocks.insert(server);
         let rng = &mut self.nodes[server].rng;
         let ahead = rng.chance(0.5);
         if !ahead {

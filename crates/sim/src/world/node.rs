@@ -125,7 +125,7 @@ impl Node {
 
     /// Time that the server's clock shows, in milliseconds.
     pub(super) fn clock_ms(&self, now: u64, tick_ms: u64) -> u64 {
-        (now * tick_ms / self.tick_us).saturating_add_signed(self.clock_ahead_ms)
+        (super::clocks::EPOCH_MS + now * tick_ms / self.tick_us).saturating_add_signed(self.clock_ahead_ms)
     }
 
     pub(super) fn running(&self) -> &Process {
@@ -425,6 +425,7 @@ impl World {
                 node_id(server)
             );
         }
+        self.observe_stamps(&status, &outputs);
         let result = self.check_iteration(server, &status, &outputs);
         self.record(result);
         self.perform_all(server, outputs);

@@ -9,7 +9,7 @@ use pontoon_replica::{Answer, Input, LogRead, Output, Persist, Read, SnapshotMet
 use pontoon_swarm::Rng;
 
 use super::{Event, ProcessEvent, World, damage::Damaged, disk_faults::DiskFault, node_id};
-use crate::{check::Violation, cluster::Server, time::MS, trace::trace};
+use crate::{check::Violation, cluster::Server, trace::trace};
 
 #[derive(Debug)]
 pub(crate) enum Job {
@@ -199,17 +199,12 @@ impl World {
         }
         let (next_work, slow_steps) = (process.machine.next_work(), process.machine.slow_steps());
         self.history.on_clock(clock.0);
-        let result = self.checks.on_applied(index, clock, self.clock_limit_ms());
+        let result =
+            self.checks.on_applied(index, clock, members.clock.cluster_time(self.clock_limit_ms()).0);
         self.record(result);
         trace!(self, "n{} has applied {index}, {} outcomes", node_id(server), outcomes.len());
         self.set_members(server, members);
         self.input(server, Input::Applied { index, outcomes, next_work, slow_steps });
-    }
-
-    /// Limit of the cluster clock: the fastest server's time.
-    fn clock_limit_ms(&self) -> u64 {
-        let fastest = self.now * 100 / (100 - self.setup.drift_percent) / MS;
-        fastest + (self.ticks_jumped + 1) * self.setup.config.tick_ms
     }
 
     /// Executes reads at once, as if their records were in memory, or leaves them to the reader
@@ -233,7 +228,7 @@ impl World {
         let node = &self.nodes[server];
         let machine = &node.running().machine;
         let clock_ms = node.clock_ms(self.now, self.setup.config.tick_ms);
-        let context = machine.read_context().at_us(clock_ms * 1000);
+        let context = machine.read_context().at_us(machine.members().clock.cluster_time(clock_ms).0 * 1000);
         let (mut answers, mut undecided) = (Vec::new(), Vec::new());
         for (ticket, command) in reads {
             match pontoon_kv::read(machine.store(), &command, &context) {

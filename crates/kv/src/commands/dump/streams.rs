@@ -12,7 +12,7 @@ use super::{
     put_length, put_text,
 };
 use crate::{
-    Call, CommandError, Failure,
+    Call, ClusterTime, CommandError, Failure,
     collection::{Collection, Direction, History, Pending, Stream, StreamId},
     commands::streams::info::Positions,
     numbers::parse_integer,
@@ -125,7 +125,7 @@ fn restore_consumers(
     let mut deliveries = BTreeMap::new();
     for _ in 0..input.length()? {
         let id = StreamId(u128::from_be_bytes(input.array()?));
-        let delivered_ms = u64::from_le_bytes(input.array()?).min(call.now().0);
+        let delivered_ms = call.clock().cluster_time(u64::from_le_bytes(input.array()?)).min(call.now()).0;
         deliveries.insert(id, (delivered_ms, count(input)?));
     }
     for _ in 0..input.length()? {
@@ -208,14 +208,14 @@ pub(super) fn dump(call: &mut Call, collection: &Collection) -> Result<Vec<u8>, 
         stream.visit_pending(call, &group, None, StreamId::ZERO, &mut |call, id, pending| {
             check_room(call, out.len())?;
             out.extend(id.0.to_be_bytes());
-            out.extend(pending.delivered_ms.to_le_bytes());
+            out.extend(call.clock().unix_ms(ClusterTime(pending.delivered_ms)).to_le_bytes());
             put_length(&mut out, pending.deliveries);
             Ok(true)
         })?;
         put_length(&mut out, stream.count_consumers(call, &group)?);
         stream.visit_consumers(call, &group, &mut |call, consumer| {
             put_text(call, &mut out, &consumer.name)?;
-            out.extend(consumer.seen_ms.to_le_bytes());
+            out.extend(call.clock().unix_ms(ClusterTime(consumer.seen_ms)).to_le_bytes());
             let number = Some(consumer.number);
             put_length(&mut out, stream.count_pending(call, &group, number)?);
             stream.visit_pending(call, &group, number, StreamId::ZERO, &mut |call, id, _| {

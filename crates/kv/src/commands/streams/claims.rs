@@ -104,7 +104,10 @@ pub(super) fn xclaim(call: &mut Call) -> Result<Reply, Failure> {
                 let number = parse_option(name, options.value()?)?;
                 match name {
                     "idle" => claim.delivered_ms = delivery_time(now.cast_signed().checked_sub(number), now),
-                    "time" => claim.delivered_ms = delivery_time(Some(number), now),
+                    "time" => {
+                        let time = u64::try_from(number).map(|unix_ms| call.clock().cluster_time(unix_ms).0);
+                        claim.delivered_ms = time.map_or(now, |time| time.min(now));
+                    }
                     _ => claim.deliveries = u64::try_from(number).ok(),
                 }
             }

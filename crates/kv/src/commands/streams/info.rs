@@ -9,7 +9,7 @@ use super::{
     id_reply, load,
 };
 use crate::{
-    Call, Failure, Reply,
+    Call, ClusterTime, Failure, Reply,
     argv::integer,
     collection::{Consumer, Direction, Group, History, Stream, StreamId, next_count},
 };
@@ -193,7 +193,7 @@ fn full_groups(call: &mut Call, stream: &Stream, count: u64) -> Result<Reply, Fa
         stream.visit_consumers(call, &group, &mut |call, consumer| {
             let fields = vec![
                 ("name", call.text(consumer.name.clone())?),
-                ("seen-time", Reply::length(consumer.seen_ms)),
+                ("seen-time", Reply::length(call.clock().unix_ms(ClusterTime(consumer.seen_ms)))),
                 ("pel-count", Reply::length(stream.count_pending(call, &group, Some(consumer.number))?)),
                 ("pending", pending(call, stream, &group, Some(&consumer), count)?),
             ];
@@ -232,7 +232,8 @@ fn pending(
             let name = names.get(call, stream, group, pending.consumer)?;
             fields.push(call.text(name)?);
         }
-        fields.extend([Reply::length(pending.delivered_ms), Reply::length(pending.deliveries)]);
+        let delivered_ms = call.clock().unix_ms(ClusterTime(pending.delivered_ms));
+        fields.extend([Reply::length(delivered_ms), Reply::length(pending.deliveries)]);
         found.push(Reply::Array(fields));
         Ok((found.len() as u64) < count)
     })?;

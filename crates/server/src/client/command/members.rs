@@ -1,4 +1,4 @@
-//! The members of the cluster: `HEALTH`, `MEMBERS`, `REMOVE`, `TRANSFER` and `UPGRADE`.
+//! The members of the cluster: `HEALTH`, `MEMBERS`, `PONTOON`, `REMOVE`, `TRANSFER` and `UPGRADE`.
 
 use bytes::Bytes;
 use pontoon_kv::{
@@ -8,7 +8,7 @@ use pontoon_kv::{
 use pontoon_replica::Input;
 use pontoon_wire::resp::Value;
 
-use super::{Action, Handler, Local, Reject, bulk, change, integer, local};
+use super::{Action, Handler, Local, Reject, bulk, change, container, help, integer, local};
 use crate::{
     client::{caller::Caller, reply, service::Service},
     cluster_health::{ClusterHealth, Electorate},
@@ -19,6 +19,7 @@ pub(super) const COMMANDS: &[Local] = &[
         .summary("Tells whether all servers work, and how many failures the cluster survives"),
     local("members", 1, LOADING | STALE | FAST, Handler::Value(members))
         .summary("Lists the servers of the cluster: id, role, address for clients, address for members"),
+    container("pontoon", PONTOON).summary("Commands for operators of the cluster"),
     local("remove", 2, WRITE | ADMIN | NOSCRIPT | DANGEROUS, Handler::Action(remove))
         .takes("<id>")
         .audited()
@@ -30,6 +31,13 @@ pub(super) const COMMANDS: &[Local] = &[
     local("upgrade", 1, WRITE | ADMIN | NOSCRIPT | DANGEROUS, Handler::Action(upgrade))
         .audited()
         .summary("Enables the commands and formats of a new version, once all servers have it"),
+];
+
+const PONTOON: &[Local] = &[
+    local("pontoon|reset-clock", 2, WRITE | ADMIN | NOSCRIPT | DANGEROUS, Handler::Action(reset_clock))
+        .audited()
+        .summary("Sets the cluster's time back to that of the servers' clocks"),
+    help("pontoon|help"),
 ];
 
 /// Returns the cluster's health, or the voters if this server isn't the leader.
@@ -76,6 +84,10 @@ fn role(membership: &ConfState, node: NodeId) -> &'static str {
 
 fn remove(words: &[Bytes], caller: &mut Caller, _: &Service) -> Result<Action, Reject> {
     Ok(change(Change::Remove { node: NodeId(integer(&words[1])?) }, caller))
+}
+
+fn reset_clock(_: &[Bytes], caller: &mut Caller, _: &Service) -> Result<Action, Reject> {
+    Ok(change(Change::ResetClock, caller))
 }
 
 /// Raises the feature level by one.

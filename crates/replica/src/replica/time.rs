@@ -1,0 +1,64 @@
+//! Drives the [cluster clock](crate::clock), and writes its corrections into the log.
+
+use pontoon_kv::{Block, Change, ClockState, Index, NodeId, Proposal};
+use raft::{GetEntriesContext, eraftpb};
+
+use super::Replica;
+
+/// No entry with a [`Change::SetClock`] is longer than this.
+const CORRECTION_BYTES_MAX: usize = 40;
+
+impl Replica {
+    pub(super) fn on_clock(&mut self, unix_ms: u64, uptime_ms: u64) {
+        let elapsed_ms = self.clock.on_clocks(unix_ms, uptime_ms);
+        if !self.leads() {
+            self.clock.follow(elapsed_ms);
+        } else if elapsed_ms > 0 {
+            self.clock.advance(self.config.node, &self.voters(), self.clock_state(), elapsed_ms);
+        }
+    }
+
+    /// Sets the clock of a new leader, whose log may contain a correction that isn't applied yet.
+    pub(super) fn begin_clock(&mut self) {
+        let log = &self.raft.raft.raft_log;
+        let first = (self.applied.0 + 1).max(log.first_index());
+        let unapplied = log.entries(first, None, GetEntriesContext::empty(false));
+        let unapplied = unapplied.expect("unapplied entries are in memory");
+        self.clock_correction = unapplied.iter().rev().find_map(|entry| {
+            let data = (entry.data.len() <= CORRECTION_BYTES_MAX).then(|| entry.data.clone())?;
+            match Block::decode(data).ok()?[..] {
+                [Proposal::Admin { change: Change::SetClock(state), .. }] => {
+                    Some((Index(entry.index), state))
+                }
+                _ => None,
+            }
+        });
+        self.clock.begin_term(self.config.node, &self.voters(), self.clock_state());
+    }
+
+    /// On a leader: the clock's state for the next entry.
+    pub(super) fn clock_state(&self) -> ClockState {
+        let unapplied = self.clock_correction.filter(|(index, _)| *index > self.applied);
+        unapplied.map_or(self.members.clock, |(_, state)| state)
+    }
+
+    /// On a leader, appends a correction of the clock if one is due. Returns false if raft-rs
+    /// accepts no entry now.
+    pub(super) fn correct_clock(&mut self) -> bool {
+        let Some(state) = self.clock.correction(self.clock_state()) else { return true };
+        let data =
+            Block::encode(&[Proposal::Admin { call: self.call_id(), change: Change::SetClock(state) }]);
+        assert!(data.len() <= CORRECTION_BYTES_MAX, "the next leader must find a correction");
+        let accepted = self.hand_to_raft(vec![eraftpb::Entry { data, ..eraftpb::Entry::default() }]);
+        if accepted {
+            self.clock_correction = Some((Index(self.raft.raft.raft_log.last_index()), state));
+        }
+        accepted
+    }
+
+    fn voters(&self) -> Vec<NodeId> {
+        let members = self.raft.raft.prs();
+        let learners = members.conf().learners();
+        members.iter().filter(|(id, _)| !learners.contains(*id)).map(|(id, _)| NodeId(*id)).collect()
+    }
+}
