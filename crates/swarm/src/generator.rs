@@ -1,5 +1,7 @@
 //! Draws the requests of a run.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use pontoon_kv::{Command, Database};
 
@@ -30,13 +32,24 @@ pub struct Generator {
     pub rng: Rng,
     /// First part of the last id that was drawn for a new entry of a stream.
     last_id: u64,
+    /// Number of the last key that was drawn.
+    last_key: u64,
+    /// For the numbers of a key and of a member: how often the member was replaced by a new one.
+    renewals: BTreeMap<(u64, u64), u64>,
     /// Last reply to a `DUMP`, for `RESTORE`.
     pub(crate) dump: Option<Bytes>,
 }
 
 impl Generator {
     pub fn new(shape: Shape) -> Generator {
-        Generator { rng: Rng::new(!shape.seed), shape, last_id: 0, dump: None }
+        Generator {
+            rng: Rng::new(!shape.seed),
+            shape,
+            last_id: 0,
+            last_key: 0,
+            renewals: BTreeMap::new(),
+            dump: None,
+        }
     }
 
     /// Draws a single command. It may be malformed in any way.
@@ -133,14 +146,15 @@ impl Generator {
                 [bracket.as_bytes(), &self.word("target", family)].concat().into()
             }
             _ if is_special => (*rng.pick(special(kind))).into(),
-            "target" if rng.chance(self.shape.misses) => self.member("missing"),
-            "member" | "target" => self.member(""),
+            "target" | "victim" if rng.chance(self.shape.misses) => self.member("missing", 0.0),
+            "member" | "target" => self.member("", 0.0),
+            "victim" => self.member("", self.shape.renewals),
             "value" => {
                 let (len, first) = (self.shape.value_sizes.len(rng), rng.next() as u8);
                 // The bytes repeat after 251, so no two chunks or pages are equal.
                 (0..len).map(|at| first.wrapping_add((at % 251) as u8)).collect()
             }
-            "group" | "consumer" if rng.chance(0.1) => self.member(""),
+            "group" | "consumer" if rng.chance(0.1) => self.member("", 0.0),
             "index" => number(signed(rng, *members + 2)),
             "length" => number(rng.below(*members + 2)),
             "few" => number(rng.below(4)),
@@ -167,6 +181,7 @@ impl Generator {
     fn key(&mut self, family: &str) -> Bytes {
         let Shape { types, keys, key_sizes, mixes_types, .. } = &self.shape;
         let number = self.rng.below(*keys);
+        self.last_key = number;
         let family = types.iter().find(|own| **own == family).unwrap_or_else(|| self.rng.pick(types));
         let name = match number {
             // The patterns and the scripts in `special` know these names.
@@ -179,8 +194,12 @@ impl Generator {
         [".".repeat(padding), name].concat().into()
     }
 
-    fn member(&mut self, prefix: &str) -> Bytes {
-        let number = self.rng.below(self.shape.members);
+    /// Draws a member of the last key. With the probability `renewal`, it's never drawn again.
+    fn member(&mut self, prefix: &str, renewal: f64) -> Bytes {
+        let place = self.rng.below(self.shape.members);
+        let renewals = self.renewals.entry((self.last_key, place)).or_default();
+        let number = place + *renewals * self.shape.members;
+        *renewals += u64::from(self.rng.chance(renewal));
         let mut member = format!("{prefix}{number}").into_bytes();
         member.resize(self.len_of(number, &self.shape.member_sizes).max(member.len()), b'.');
         member.into()
@@ -202,7 +221,7 @@ fn special(kind: &str) -> &'static [&'static str] {
         "value" => {
             &["", "x", "10", "-3", "3.25", "hello world", "007", "9223372036854775807", "\0\u{ff}\r\n"]
         }
-        "member" | "target" => &["a", "b", "c", "x", "10", "-3", "", "hello"],
+        "member" | "target" | "victim" => &["a", "b", "c", "x", "10", "-3", "", "hello"],
         "integer" => &["0", "1", "-1", "2", "7", "100", "-5", "9223372036854775807", "-9223372036854775808"],
         "float" => &["0", "1.5", "-0.1", "3", "1e3", "5.0e-2", "inf", "-inf", "nan"],
         // Redis adds in binary, and Pontoon in decimal. Sums of these are exact in both.

@@ -7,6 +7,7 @@
 //! | mark in front of a line | meaning |
 //! | --- | --- |
 //! | `+` | The command makes its key grow. |
+//! | `-` | The command makes its key shrink a little. |
 //! | `@` | The reply or the effect depends on the time. |
 //! | `?` | Two correct servers may reply differently, or change their data differently. |
 
@@ -50,7 +51,7 @@ impl Syntax {
     }
 
     fn parse(family: &'static str, marked: &'static str) -> Syntax {
-        let line = marked.trim_start_matches(['+', '@', '?', ' ']);
+        let line = marked.trim_start_matches(['+', '-', '@', '?', ' ']);
         let mut spaced = line.to_string();
         for bracket in ["[", "]", "{", "}", "|"] {
             spaced = spaced.replace(bracket, &format!(" {bracket} "));

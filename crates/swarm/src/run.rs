@@ -14,11 +14,9 @@ const CALL: CallId = CallId { node: NodeId(1), nonce: 1 };
 /// Cluster time of the first entry: September 2001.
 const START_MS: u64 = 1_000_000_000_000;
 
-/// A run ends after this many requests.
-const REQUESTS_MAX: u64 = 2_000;
-/// A run also ends after this much work, so that a large state doesn't take the time of a thousand
+/// A run ends early after this much work, so that a large state doesn't take the time of a thousand
 /// small ones. Checking a record counts 1, and so does each 100 bytes of a request or a reply.
-const WORK_MAX: u64 = 150_000;
+const WORK_MAX: u64 = 100_000;
 /// Number of requests that a failed run prints.
 const SHOWN_REQUESTS: usize = 12;
 
@@ -86,7 +84,7 @@ impl Run {
     }
 
     pub fn is_over(&self) -> bool {
-        self.requests >= REQUESTS_MAX || self.work >= WORK_MAX
+        self.requests >= self.generator.shape.requests_max || self.work >= WORK_MAX
     }
 
     /// Executes as many random requests as a second replica applies at once.

@@ -13,6 +13,9 @@ use crate::{Rng, Syntax};
 const TYPES: [&str; 9] =
     ["strings", "bits", "hashes", "lists", "sets", "sorted sets", "geo", "hyperloglogs", "streams"];
 
+/// Families with most of the code, and most of the thresholds.
+const COLLECTIONS: [&str; 5] = ["hashes", "lists", "sets", "sorted sets", "streams"];
+
 /// Receiver of the requests. It decides which commands a run may have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Target {
@@ -47,6 +50,8 @@ pub struct Shape {
     pub(crate) scores: u64,
     /// Maximum number of times that a `{...}` is repeated.
     pub(crate) repeats_max: u64,
+    /// Share of removed members that never come back. A new member of another length replaces each.
+    pub(crate) renewals: f64,
     /// Share of removals and lookups that name a member which is never added.
     pub(crate) misses: f64,
     /// Share of arguments that are special values, such as an empty string or the largest integer.
@@ -58,6 +63,7 @@ pub struct Shape {
     pub(crate) limits: Limits,
     /// Maximum time between two log entries, in ms.
     pub(crate) pause_ms_max: u64,
+    pub(crate) requests_max: u64,
     /// Maximum number of log entries that a second replica applies at once.
     pub batch_entries_max: u64,
 }
@@ -74,9 +80,14 @@ impl Shape {
     /// Draws a shape. The same seed and target give the same shape.
     pub fn draw(seed: u64, target: Target) -> Shape {
         let rng = &mut Rng::new(seed);
-        let mut types = TYPES.to_vec();
-        // Collections have most of the code, and most of the thresholds.
-        types.extend(["hashes", "lists", "sets", "sorted sets", "streams"].repeat(2));
+        let wide = Shape::wide(seed, target, rng);
+        // Only the state machine alone is fast enough for the long runs that a narrow shape needs.
+        if target == Target::Machine && rng.chance(0.6) { wide.narrow(rng) } else { wide }
+    }
+
+    /// Draws each parameter by itself.
+    fn wide(seed: u64, target: Target, rng: &mut Rng) -> Shape {
+        let mut types = [&TYPES[..], &COLLECTIONS, &COLLECTIONS].concat();
         rng.shuffle(&mut types);
         types.truncate(*rng.pick(&[1, 1, 1, 2, 3, 19]));
         types.sort_unstable();
@@ -102,13 +113,40 @@ impl Shape {
             value_sizes: Sizes::draw(rng),
             scores: *rng.pick(&[1, 3, 1_000]),
             repeats_max: *rng.pick(&[1, 1, 3, 3, 10, if target == Target::Simulator { 10 } else { 100 }]),
+            renewals: *rng.pick(&[0.0, 0.3, 1.0]),
             misses: *rng.pick(&[0.0, 0.1, 0.5]),
             special: *rng.pick(&[0.0, 0.0, 0.0, 0.1, 1.0]),
             malformed: *rng.pick(&[0.0, 0.0, 0.06]),
             programs: *rng.pick(&[0.0, 0.0, 0.02, 0.2]),
             limits: if target == Target::Machine { draw_limits(rng) } else { Limits::default() },
             pause_ms_max: *rng.pick(&[0, 2, 200, 5_000]),
+            requests_max: 2_000,
             batch_entries_max: *rng.pick(&[1, 5, 50, 1_000]),
+        }
+    }
+
+    /// Turns a shape into one collection with a few members that come and go, one at a time. Such a
+    /// run crosses the same thresholds thousands of times, which parameters that are drawn one by
+    /// one would almost never allow.
+    fn narrow(self, rng: &mut Rng) -> Shape {
+        let family = *rng.pick(&COLLECTIONS);
+        let is_drawn = |syntax: &&Syntax| {
+            syntax.family == family && (syntax.has_mark('+') || syntax.has_mark('-') || rng.chance(0.02))
+        };
+        Shape {
+            commands: Commands(Syntax::all().iter().filter(is_drawn).collect()),
+            types: vec![family],
+            databases: 1,
+            keys: 1,
+            key_sizes: Sizes(vec![(0, 0)]),
+            members: rng.within((3, 8)),
+            member_sizes: Sizes(vec![draw_range(rng)]),
+            repeats_max: 1,
+            renewals: 1.0,
+            special: 0.0,
+            programs: 0.0,
+            requests_max: 6_000,
+            ..self
         }
     }
 
@@ -129,8 +167,8 @@ fn draw_commands(rng: &mut Rng, types: &[&str], target: Target) -> Commands {
         Target::Redis => (&[], &['?']),
         Target::Simulator => (&["connection", "databases", "scripts"], &['?', '@']),
     };
-    let (share, share_of_others) = (*rng.pick(&[0.1, 0.3, 1.0]), *rng.pick(&[0.0, 0.0, 0.05, 0.3]));
-    let growth = *rng.pick(&[1, 1, 3, 10]);
+    let (share, share_of_others) = (*rng.pick(&[0.0, 0.1, 0.3, 1.0]), *rng.pick(&[0.0, 0.0, 0.05, 0.3]));
+    let growth = *rng.pick(&[1, 1, 1, 3, 10]);
     let mut commands = Vec::new();
     for syntax in Syntax::all() {
         let is_allowed =
@@ -138,6 +176,7 @@ fn draw_commands(rng: &mut Rng, types: &[&str], target: Target) -> Commands {
         let times = match (types.contains(&syntax.family), TYPES.contains(&syntax.family)) {
             _ if !is_allowed => 0,
             (true, _) if syntax.has_mark('+') => growth * rng.within((1, 4)),
+            (true, _) if syntax.has_mark('-') && rng.chance(0.8) => rng.within((1, 6)),
             (true, _) if rng.chance(share) => rng.within((1, 4)),
             (false, false) if rng.chance(share_of_others) => 1,
             _ => 0,
@@ -168,22 +207,25 @@ fn draw_limits(rng: &mut Rng) -> Limits {
 
 impl Sizes {
     fn draw(rng: &mut Rng) -> Sizes {
-        let range = |rng: &mut Rng| {
-            let threshold = *rng.pick(&SIZE_THRESHOLDS) as u64;
-            match rng.below(8) {
-                0..3 => (0, 20),
-                3 | 4 => around(threshold, *rng.pick(&[2, 40])),
-                5 => (0, 2 * threshold),
-                6 => (threshold, 2 * threshold),
-                _ => around(CHUNK_BYTES as u64 * rng.within((1, 3)), 20),
-            }
-        };
-        Sizes((0..rng.within((1, 3))).map(|_| range(rng)).collect())
+        let range = |rng: &mut Rng| if rng.chance(0.3) { (0, 20) } else { draw_range(rng) };
+        Sizes((0..*rng.pick(&[1, 1, 2, 3])).map(|_| range(rng)).collect())
     }
 
     pub(crate) fn len(&self, rng: &mut Rng) -> usize {
         let range = *rng.pick(&self.0);
         rng.within(range) as usize
+    }
+}
+
+/// Draws a range of lengths at or around a threshold.
+fn draw_range(rng: &mut Rng) -> (u64, u64) {
+    let threshold = *rng.pick(&SIZE_THRESHOLDS) as u64;
+    match rng.below(12) {
+        0..3 => around(threshold, *rng.pick(&[2, 40])),
+        3..6 => (0, 2 * threshold),
+        6..8 => (threshold / 2, threshold),
+        8..11 => (threshold, 2 * threshold),
+        _ => around(CHUNK_BYTES as u64 * rng.within((1, 3)), 20),
     }
 }
 
