@@ -114,7 +114,7 @@ impl Run {
         let reply = if is_logged { self.write(command) } else { self.read(command) };
         (self.requests, self.commands) = (self.requests + 1, self.commands + command.parts().len() as u64);
         self.work += (command.bytes() + reply.bytes()) / 100;
-        assert!(!has_unsaved_pages(&reply), "the command forgot to save a collection");
+        assert!(!reports_bug(&reply), "{reply:?}");
         if let ("dump" | "function", Reply::Bytes(dump)) = (command.name(), &reply) {
             self.generator.dump = Some(dump.clone());
         }
@@ -200,10 +200,13 @@ fn has_error(reply: &Reply) -> bool {
     matches!(reply, Reply::Error(_))
 }
 
-fn has_unsaved_pages(reply: &Reply) -> bool {
+/// Whether the state machine has caught a bug of its own, and turned it into an error.
+fn reports_bug(reply: &Reply) -> bool {
     match reply {
-        Reply::Error(error) => error.text().contains(CommandError::UNSAVED_PAGES.text()),
-        Reply::Array(replies) => replies.iter().any(has_unsaved_pages),
+        Reply::Error(error) => {
+            ["DAMAGED", CommandError::UNSAVED_PAGES.text()].iter().any(|text| error.text().contains(text))
+        }
+        Reply::Array(replies) => replies.iter().any(reports_bug),
         _ => false,
     }
 }
