@@ -150,7 +150,8 @@ impl Shape {
         }
     }
 
-    /// Whether all members and values are short, and no hash, set or sorted set has more than a few.
+    /// Whether all members and values are short, and no hash, set or sorted set has more than a
+    /// few.
     pub fn is_tiny(&self) -> bool {
         self.special == 1.0
     }

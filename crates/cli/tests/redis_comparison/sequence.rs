@@ -69,8 +69,8 @@ fn is_documented_difference(request: &Words, redis: &[u8], pontoon: &[u8]) -> bo
     only_redis_aborts || String::from_utf8_lossy(pontoon).contains("too long for LCS")
 }
 
-/// Leaves out the times in the reply: a number in front of another one, or behind a name. Also leaves
-/// out the size of Redis's own data structure.
+/// Leaves out the times in the reply: a number in front of another one, or behind a name. Also
+/// leaves out the size of Redis's own data structure.
 fn without_times(reply: &[u8]) -> Vec<&[u8]> {
     let lines: Vec<&[u8]> = reply.split(|byte| *byte == b'\n').collect();
     let is_number = |at: usize| lines.get(at).is_some_and(|line| line.starts_with(b":"));

@@ -112,8 +112,8 @@ impl Page {
     /// Splits a page until all parts fit. The page keeps the first part, and the others are
     /// returned in order. One split isn't always enough, because an item can fill half of a page.
     ///
-    /// A new entry at an end of the tree gets a page of its own. So repeated pushes at one end leave
-    /// full pages behind.
+    /// A new entry at an end of the tree gets a page of its own. So repeated pushes at one end
+    /// leave full pages behind.
     pub(super) fn split(&mut self, edge: Edge) -> Vec<Page> {
         if self.bytes() <= PAGE_BYTES {
             return Vec::new();

@@ -266,7 +266,8 @@ impl Tree {
     }
 
     /// Adds or removes levels after a change, until the root fits into a page and has no single
-    /// child. So the next edit finds nothing to mend, and writes no page unless it changes an entry.
+    /// child. So the next edit finds nothing to mend, and writes no page unless it changes an
+    /// entry.
     fn fit_root(&mut self, call: &mut Call, pages: &mut Pages, mut edge: Edge) -> Result<(), Failure> {
         let mut root = mem::take(&mut self.root);
         while root.bytes() > PAGE_BYTES {

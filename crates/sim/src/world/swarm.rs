@@ -1,7 +1,8 @@
-//! A client that sends the random commands of [`pontoon_swarm`], one at a time and through the Clerk.
+//! A client that sends the random commands of [`pontoon_swarm`], one at a time and through the
+//! Clerk.
 //!
-//! No other client uses its keys. So each reply must be that of a single state machine that executes
-//! each command once, whatever fails in the cluster meanwhile.
+//! No other client uses its keys. So each reply must be that of a single state machine that
+//! executes each command once, whatever fails in the cluster meanwhile.
 
 use pontoon_kv::{Command, Reply};
 use pontoon_swarm::{Run, Shape, Target, exceeds_limit};
