@@ -154,7 +154,10 @@ impl ClusterClock {
                 }
             }
         };
-        (corrected != state && !planted(Mutant::ClockCatchesUp)).then_some(corrected)
+        if planted(Mutant::ClockCatchesUp) && state.mode != ClockMode::Reset {
+            return None;
+        }
+        (corrected != state).then_some(corrected)
     }
 
     /// On a leader: by how much the cluster's Unix time is ahead of a majority's clocks.

@@ -86,12 +86,18 @@ impl Scenario {
             queues: 0,
         };
         let slowest = *rng.pick(&[100 * MS, 300 * MS, SECOND, 3 * SECOND]);
-        let faults = FaultPlan { kinds, every_us: (20 * MS, slowest), lasting_us: (10 * MS, 2 * slowest) };
+        let mut faults =
+            FaultPlan { kinds, every_us: (20 * MS, slowest), lasting_us: (10 * MS, 2 * slowest) };
         setup.late_requests = *rng.pick(&[0.0, 0.3]);
         let faults_for_us = rng.within((3 * SECOND, 15 * SECOND));
         setup.idioms.queues = *rng.pick(&[0, 0, 10, 30]);
         setup.config.member_check_ticks = *rng.pick(&[4, 10, 40]);
         let swarm = rng.chance(0.5);
+        // The rate of the cluster clock can be checked only if all other clocks are right.
+        if faults.kinds.contains(&FaultKind::WrongClock) && rng.chance(0.6) {
+            setup.drift_percent = 0;
+            faults.kinds.retain(|kind| ![FaultKind::ClockJump, FaultKind::ClocksAhead].contains(kind));
+        }
         Scenario { setup, clerks, plain_clients, swarm, workload, faults, faults_for_us }
     }
 

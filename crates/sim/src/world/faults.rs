@@ -93,6 +93,8 @@ pub(crate) struct Faults {
     plan: Option<FaultPlan>,
     temporary: BTreeMap<u64, Temporary>,
     next: u64,
+    /// Whether a wrong clock has come with an outage. More than one would leave no time to run.
+    had_outage: bool,
 }
 
 /// A temporary fault, with the data that is needed to end it.
@@ -117,7 +119,7 @@ enum Temporary {
 
 impl Faults {
     pub(super) fn new(rng: Rng) -> Faults {
-        Faults { rng, plan: None, temporary: BTreeMap::new(), next: 0 }
+        Faults { rng, plan: None, temporary: BTreeMap::new(), next: 0, had_outage: false }
     }
 }
 
@@ -237,11 +239,15 @@ impl World {
                 let mut rng = self.faults.rng.fork();
                 let (wrong, error_ms) = self.draw_clock_error(server, &mut rng);
                 self.set_clock_error(wrong, error_ms);
-                // After a restart, no server knows how much time has passed.
-                match rng.below(4) {
-                    0 => self.strike(FaultKind::CrashAll, 4 * lasting),
-                    1 => self.strike(FaultKind::Crash, 4 * lasting),
-                    _ => {}
+                // After an outage, no server knows how much time has passed. One returns late, so
+                // that the wrong clock has more weight at first.
+                if rng.chance(0.3) && !self.faults.had_outage {
+                    self.faults.had_outage = true;
+                    for server in self.servers() {
+                        self.kill(server);
+                        let down = if server == other { 4 * SECOND } else { SECOND };
+                        self.schedule(down + lasting, Event::Start(server));
+                    }
                 }
             }
             FaultKind::ClocksAhead => {
