@@ -4,7 +4,7 @@
 mod common;
 
 use common::{Folder, contents, ignore_notices, state::GROUP};
-use pontoon_kv::{Applied, Machine, state_hash, verify};
+use pontoon_kv::{Applied, Machine, Reader, state_hash, verify};
 use pontoon_storage::{StateOptions, StateStore};
 use pontoon_swarm::{Run, Shape, Target, seeds};
 
@@ -27,7 +27,7 @@ fn run(seed: u64) {
     };
     let (mut replica, mut view) = (open(), None);
     // About ten events of each kind in a run.
-    let event_odds = (500 / run.generator.shape.batch_entries_max).max(5);
+    let event_odds = (500 / run.generator.shape.batch_entries_max).max(8);
     while !run.is_over() {
         run.advance();
         match rng.below(event_odds) {
@@ -46,11 +46,26 @@ fn run(seed: u64) {
                     assert_eq!(state_hash(&old).unwrap(), hash, "a view doesn't change");
                 }
             }
+            4 => replica.store().handle().request_space(),
+            5 => check_readers(replica.store()),
             _ => {}
         }
         run.replicate(&mut replica);
     }
     verify(&replica.view()).unwrap();
+}
+
+/// Checks that the readers of other threads see the records that the writer sees.
+fn check_readers(store: &StateStore) {
+    let (handle, records) = (store.handle(), contents(store));
+    assert_eq!(handle.latest().settled_at(), Some(store.applied()));
+    assert_eq!(contents(&handle.latest()), records);
+    assert_eq!(contents(&handle.view()), records);
+    let keys: Vec<_> = records.keys().cloned().collect();
+    for (cached, (key, record)) in handle.cached().get(&keys).into_iter().zip(&records) {
+        assert!(cached.is_none_or(|cached| cached.as_ref() == Some(record)), "{key:?} in memory");
+        assert_eq!(handle.latest().get(key).unwrap().as_ref(), Some(record));
+    }
 }
 
 fn install_snapshot(run: &Run, replica: &mut Machine<StateStore>) {

@@ -1,6 +1,6 @@
 //! Draws the requests of a run.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, mem};
 
 use bytes::Bytes;
 use pontoon_kv::{Command, Database};
@@ -36,8 +36,10 @@ pub struct Generator {
     last_key: u64,
     /// For the numbers of a key and of a member: how often the member was replaced by a new one.
     renewals: BTreeMap<(u64, u64), u64>,
-    /// Last reply to a `DUMP`, for `RESTORE`.
-    pub(crate) dump: Option<Bytes>,
+    /// Last reply to a `DUMP`.
+    dump: Bytes,
+    /// Whether the next command restores that dump.
+    restores: bool,
 }
 
 impl Generator {
@@ -48,7 +50,8 @@ impl Generator {
             last_id: 0,
             last_key: 0,
             renewals: BTreeMap::new(),
-            dump: None,
+            dump: Bytes::new(),
+            restores: false,
         }
     }
 
@@ -78,6 +81,11 @@ impl Generator {
         (batch, are_well_formed)
     }
 
+    /// Takes the reply to a `DUMP`, for later commands that restore it.
+    pub(crate) fn on_dump(&mut self, dump: &Bytes) {
+        (self.dump, self.restores) = (dump.clone(), self.rng.chance(0.5));
+    }
+
     fn part(&mut self) -> (Words, bool) {
         let (mut words, mut is_well_formed) = (self.well_formed(), true);
         if self.rng.chance(self.shape.malformed) {
@@ -95,6 +103,9 @@ impl Generator {
     }
 
     fn well_formed(&mut self) -> Words {
+        if mem::take(&mut self.restores) {
+            return vec!["RESTORE".into(), self.key(""), "0".into(), self.dump.clone(), "REPLACE".into()];
+        }
         let (syntax, mut words) = (*self.rng.pick(&self.shape.commands.0), Vec::new());
         self.draw(&syntax.parts, syntax.family, &mut words);
         words
@@ -137,9 +148,9 @@ impl Generator {
             "key" => self.key(family),
             "any-key" => self.key(""),
             "payload" => (*rng.pick(&PAYLOADS)).into(),
-            "dump" => self.dump.clone().unwrap_or_default(),
+            "dump" => self.dump.clone(),
             "soon-ms" => number(rng.within((1, 20 * self.shape.pause_ms_max + 1))),
-            "any-cursor" => number(rng.below(1 << 32)),
+            "any-cursor" | "unique" => number(rng.below(1 << 32)),
             "lex-bound" if rng.chance(0.2) => (*rng.pick(&["-", "+"])).into(),
             "lex-bound" => {
                 let bracket = *rng.pick(&["(", "["]);
@@ -233,7 +244,7 @@ fn special(kind: &str) -> &'static [&'static str] {
         "type" => &["u1", "i8", "u8", "i5", "u63", "i64", "u7", "i1"],
         "type-name" => &["string", "hash", "list", "set", "zset", "stream"],
         "database" => &["0", "0", "0", "1", "2"],
-        "pattern" => &["*", "a*", "?", "[ab]", "[^a]", "{a}?", "\\a", "x", "*1*", "[0-4]*."],
+        "pattern" => &["*", "a*", "?", "[ab]", "[^a]", "{a}?", "\\a", "x", "*1*", "[0-4]*.", "[\\a1]*", "[1"],
         // Deadlines that are long over or far away: neither server's clock matters.
         "seconds" => &["1000", "2000", "100000"],
         "milliseconds" => &["1000000", "2000000", "100000000"],

@@ -109,14 +109,13 @@ impl Run {
             self.recent.pop_front();
         }
         self.recent.push_back(command.clone());
-        // A server also executes a read in the log, if it can't tell whether a key has expired.
-        let is_logged = !command.is_read() || self.generator.rng.chance(0.1);
+        let is_logged = !command.is_read() || self.generator.rng.chance(0.1) || self.is_undecided(command);
         let reply = if is_logged { self.write(command) } else { self.read(command) };
         (self.requests, self.commands) = (self.requests + 1, self.commands + command.parts().len() as u64);
         self.work += (command.bytes() + reply.bytes()) / 100;
         assert!(!reports_bug(&reply), "{reply:?}");
         if let ("dump" | "function", Reply::Bytes(dump)) = (command.name(), &reply) {
-            self.generator.dump = Some(dump.clone());
+            self.generator.on_dump(dump);
         }
         let (store, context) = (self.machine.store(), self.machine.read_context());
         let context = context.with_limits(Limits::default());
@@ -130,6 +129,13 @@ impl Run {
             self.model.compare_all(&state);
         }
         reply
+    }
+
+    /// Whether a server would execute a read in the log, because a key may have just expired.
+    fn is_undecided(&self, command: &Command) -> bool {
+        let context = self.machine.read_context().at_us(self.clock * 1000);
+        let may_expire = self.machine.next_work().is_some();
+        may_expire && read(self.machine.store(), command, &context).unwrap().is_none()
     }
 
     fn write(&mut self, command: &Command) -> Reply {
