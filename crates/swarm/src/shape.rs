@@ -116,7 +116,8 @@ impl Shape {
             renewals: *rng.pick(&[0.0, 0.3, 1.0]),
             misses: *rng.pick(&[0.0, 0.1, 0.5]),
             special: *rng.pick(&[0.0, 0.0, 0.0, 0.1, 1.0]),
-            malformed: *rng.pick(&[0.0, 0.0, 0.06]),
+            // A missing or wrong argument can make a reply depend on time or chance: `XADD key *`.
+            malformed: *rng.pick(&[0.0, 0.0, if target == Target::Simulator { 0.0 } else { 0.06 }]),
             programs: *rng.pick(&[0.0, 0.0, 0.02, 0.2]),
             limits: if target == Target::Machine { draw_limits(rng) } else { Limits::default() },
             pause_ms_max: *rng.pick(&[0, 2, 200, 5_000]),
