@@ -1,9 +1,10 @@
 //! Unions, intersections and differences of sorted sets. The members of ordinary sets have the
 //! score 1.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, btree_map::Entry};
 
 use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Direction, READS, RETURNS, STORES, counted_keys, reply};
 use crate::{
@@ -166,6 +167,8 @@ impl Plan {
         if how == Combine::Intersection {
             self.sources.sort_by_key(|(source, _)| source.len());
         }
+        // The hash comes first in the map's keys, so a search rarely has to load the bytes of other
+        // members. In a large union, those are scattered over the memory.
         let mut members = BTreeMap::new();
         let visited = if how == Combine::Union { self.sources.len() } else { 1 };
         for (source, weight) in &self.sources[..visited] {
@@ -183,18 +186,23 @@ impl Plan {
                     }
                 }
                 call.spend_on_elements(RESULT_ELEMENTS)?;
-                if let Some(present) = members.get_mut(&member) {
-                    *present = self.aggregate.apply(*present, score);
-                } else {
-                    call.reserve(member.len(), 1)?;
-                    members.insert(member, score);
+                match members.entry((xxh3_64(&member), member)) {
+                    Entry::Occupied(mut present) => {
+                        *present.get_mut() = self.aggregate.apply(*present.get(), score)
+                    }
+                    Entry::Vacant(missing) => {
+                        call.reserve(missing.key().1.len(), 1)?;
+                        missing.insert(score);
+                    }
                 }
                 Ok(true)
             })?;
         }
-        let mut members: Vec<_> = members.into_iter().collect();
+        let mut members: Vec<_> = members.into_iter().map(|((_, member), score)| (member, score)).collect();
         // This comparison treats -0 and 0 as equal. `total_cmp` would put -0 first.
-        members.sort_by(|(_, one), (_, other)| one.partial_cmp(other).expect("a score is a number"));
+        members.sort_unstable_by(|one, other| {
+            (one.1, &one.0).partial_cmp(&(other.1, &other.0)).expect("a score is a number")
+        });
         Ok(members)
     }
 }
