@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures a backup of three servers while six clients write, and its restore.
 
-    cargo build --release && bench/backup.py --megabytes 1000
+    cargo build --profile dist && bench/backup.py --megabytes 1000
 """
 
 import os

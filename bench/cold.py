@@ -4,7 +4,7 @@
 The servers get small caches, and slow_reads.c delays their reads. Name further programs to compare versions.
 
     apt-get install redis-tools
-    cargo build --release && bench/cold.py
+    cargo build --profile dist && bench/cold.py
 """
 
 import os

@@ -6,7 +6,7 @@ Runs them on three Pontoon servers, and on one redis-server that fsyncs each wri
 Prints a table of requests per second: medians of rounds in which the systems take turns.
 
     apt-get install redis-server
-    cargo build --release && bench/commands.py --rounds 3
+    cargo build --profile dist && bench/commands.py --rounds 3
 """
 
 import os

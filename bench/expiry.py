@@ -4,7 +4,7 @@
 Prints the memory of a server, the size of its folder, and the SETs per second of other clients.
 
     apt-get install redis-tools
-    cargo build --release && bench/expiry.py --keys 10000000
+    cargo build --profile dist && bench/expiry.py --keys 10000000
 """
 
 import multiprocessing

@@ -4,7 +4,7 @@
 Six clients push jobs to a list. Then the leader, or the primary, is killed with SIGKILL. For Redis, the replica
 becomes the new primary, as Sentinel would do it.
 
-    cargo build --release && bench/failover.py --rounds 5
+    cargo build --profile dist && bench/failover.py --rounds 5
 """
 
 import os

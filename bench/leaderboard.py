@@ -2,7 +2,7 @@
 """Measures a large sorted set on three Pontoon servers, and on one redis-server that fsyncs each write.
 
     apt-get install redis-server
-    cargo build --release && bench/leaderboard.py --members 10000000
+    cargo build --profile dist && bench/leaderboard.py --members 10000000
 """
 
 from support import argument_parser, both_systems, compare, info, redis_benchmark, store_leaderboard

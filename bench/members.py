@@ -4,7 +4,7 @@
 One server grows to five. Two are killed and lose their disks, and new ones take their places. Then two are removed, the
 leader among them, and the others are restarted one by one. Six clients append numbered tokens meanwhile.
 
-    cargo build --release && bench/members.py
+    cargo build --profile dist && bench/members.py
     bench/members.py --preload-mb 1000      # with 1 GB of data, which each new server has to get
 """
 

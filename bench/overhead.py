@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures the throughput of three servers: plain, while their metrics are scraped each second, and with TLS.
 
-    cargo build --release && bench/overhead.py --rounds 5
+    cargo build --profile dist && bench/overhead.py --rounds 5
 """
 
 import json

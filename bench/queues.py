@@ -4,7 +4,7 @@
 Each job is added, taken by a worker and finished. The jobs themselves do nothing.
 
     .ci/applications     # installs BullMQ and RQ
-    cargo build --release && target/applications/python/bin/python bench/queues.py
+    cargo build --profile dist && target/applications/python/bin/python bench/queues.py
 """
 
 import multiprocessing

@@ -51,7 +51,7 @@ def info(port, *sections):
 def argument_parser(documentation, port):
     """Returns a parser for the path of the program, and the first port of its servers."""
     parser = argparse.ArgumentParser(description=documentation.split("\n\n")[0])
-    parser.add_argument("--pontoon", default="target/release/pontoon")
+    parser.add_argument("--pontoon", default="target/dist/pontoon")
     parser.add_argument("--port", type=int, default=port)
     return parser
 

@@ -84,12 +84,12 @@ pub fn data_folder() -> Result<TempDir> {
 /// Builds the binary under test.
 pub fn build_pontoon() -> Result<PathBuf> {
     let mut build = Command::new("cargo");
-    build.current_dir(root()).args(["build", "--release", "--locked", "-p", "pontoon-cli"]);
+    build.current_dir(root()).args(["build", "--profile", "dist", "--locked", "-p", "pontoon-cli"]);
     if !build.status().context("cannot run cargo")?.success() {
         bail!("Pontoon does not build");
     }
     let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root().join("target"), PathBuf::from);
-    Ok(target.join("release/pontoon"))
+    Ok(target.join("dist/pontoon"))
 }
 
 /// Polls until there is a result, for [`READY_TIMEOUT`] at most.
