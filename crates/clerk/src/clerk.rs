@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 use tokio::{
     sync::{mpsc, oneshot},
     time::Instant,

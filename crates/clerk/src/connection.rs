@@ -3,10 +3,8 @@
 use std::{io, net::SocketAddr, sync::Arc};
 
 use bytes::{Buf, Bytes, BytesMut};
-use pontoon_wire::{
-    resp::{self, ReplyLimits, ReplyParser, Value},
-    tls,
-};
+use pontoon_resp::{ReplyLimits, ReplyParser, Value, encode_request};
+use rustls::pki_types::ServerName;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     net::TcpStream,
@@ -96,7 +94,8 @@ async fn open(options: &ClerkOptions, server: &str) -> io::Result<(SocketAddr, R
             (Box::new(reader), Box::new(writer))
         }
         Some(config) => {
-            let name = tls::server_name(server).map_err(io::Error::other)?;
+            let host = server.rsplit_once(':').map_or(server, |(host, _)| host).trim_matches(['[', ']']);
+            let name = ServerName::try_from(host.to_string()).map_err(io::Error::other)?;
             let stream = TlsConnector::from(config.clone()).connect(name, socket).await?;
             let (reader, writer) = tokio::io::split(stream);
             (Box::new(reader), Box::new(writer))
@@ -119,7 +118,7 @@ async fn authenticate(
     let Some(password) = &options.password else { return Ok(Ok(())) };
     let mut request = BytesMut::new();
     let words: Vec<&str> = ["AUTH"].into_iter().chain(options.user.as_deref()).chain([&**password]).collect();
-    resp::encode_request(&words, &mut request);
+    encode_request(&words, &mut request);
     writer.write_all(&request).await?;
     writer.flush().await?;
     let reply = loop {

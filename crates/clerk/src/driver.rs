@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 use tokio::{
     sync::{mpsc, oneshot},
     task::JoinHandle,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
 use crate::{ClerkError, machine::Request};
 

@@ -19,8 +19,6 @@ pub struct ClerkOptions {
     /// The password for `AUTH`, if the servers have one.
     pub password: Option<String>,
     /// Settings for connections with TLS. `None`: the Clerk connects without TLS.
-    /// [`tls::client_config`](pontoon_wire::tls::client_config) creates the settings from PEM
-    /// files.
     pub tls: Option<Arc<ClientConfig>>,
     /// Time limit of each call. A refused write ends earlier, as not executed, if no time is left
     /// for another attempt.

@@ -7,7 +7,7 @@ mod script;
 use std::time::Duration;
 
 use pontoon_clerk::machine::Input;
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 use script::{Script, options, session_id};
 
 const NOTHING: [&str; 0] = [];

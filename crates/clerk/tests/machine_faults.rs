@@ -14,7 +14,7 @@ use pontoon_clerk::{
     ClerkError, ClerkOptions,
     machine::{CallId, ClerkMachine, ConnectionId, Input, Output, Request},
 };
-use pontoon_wire::resp::{Parsed, RequestLimits, RequestParser, Value};
+use pontoon_resp::{Parsed, RequestLimits, RequestParser, Value};
 
 const WINDOW: u64 = 8;
 

@@ -5,7 +5,7 @@ mod script;
 use std::collections::BTreeSet;
 
 use pontoon_clerk::ClerkOptions;
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 use script::{Script, options};
 
 const NOTHING: [&str; 0] = [];

@@ -3,7 +3,7 @@
 mod script;
 
 use pontoon_clerk::{ClerkOptions, machine::Input};
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 use script::{Script, options, session_id};
 
 const NOTHING: [&str; 0] = [];

@@ -3,7 +3,8 @@
 //! This crate has no sockets, clocks, randomness or `async`: the caller fills a buffer with
 //! received bytes, and sends the buffer that an encoder fills.
 //!
-//! - [`resp`]: the Redis protocol, RESP2 and RESP3, for servers and for clients.
+//! - [`resp`]: the Redis protocol, RESP2 and RESP3, for servers and for clients. It's a crate of
+//!   its own, because the Clerk needs nothing else.
 //! - [`handshake`]: two members authenticate each other, before any frame is parsed.
 //! - [`peer`]: frames with Raft messages, and with snapshots on connections of their own.
 //! - [`tls`]: settings of encrypted connections.
@@ -19,5 +20,6 @@
 pub mod fuzz;
 pub mod handshake;
 pub mod peer;
-pub mod resp;
 pub mod tls;
+
+pub use pontoon_resp as resp;

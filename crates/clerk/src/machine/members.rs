@@ -5,7 +5,7 @@
 //!
 //! [`ClerkOptions::servers`]: crate::ClerkOptions::servers
 
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
 use super::{
     ClerkMachine, ConnectionId, Phase, WireRequest,

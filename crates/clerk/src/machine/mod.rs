@@ -42,7 +42,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
 use crate::{ClerkError, ClerkOptions};
 use backoff::Backoff;

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
 use super::{CallId, ClerkMachine, ConnectionId, Timer, WireRequest, servers::RequestId, verdict::Verdict};
 

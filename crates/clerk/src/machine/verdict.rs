@@ -1,6 +1,6 @@
 //! The meaning of replies.
 
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
 /// The meaning of a reply for its attempt, and for other attempts of the same request.
 #[derive(Debug, Clone, PartialEq)]

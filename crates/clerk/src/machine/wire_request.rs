@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use pontoon_wire::resp;
+use pontoon_resp::encode_request;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WireRequest {
@@ -32,22 +32,20 @@ pub enum WireRequest {
 impl WireRequest {
     pub fn encode(&self, out: &mut BytesMut) {
         match self {
-            WireRequest::Plain(command) => resp::encode_request(command, out),
+            WireRequest::Plain(command) => encode_request(command, out),
             WireRequest::Once { sid, seq, ack, command } => {
                 let (sid, seq, ack) = (sid.to_string(), seq.to_string(), ack.to_string());
                 let mut words: Vec<&[u8]> = Vec::with_capacity(4 + command.len());
                 words.extend([&b"ONCE"[..], sid.as_bytes(), seq.as_bytes(), ack.as_bytes()]);
                 words.extend(command.iter().map(|word| &word[..]));
-                resp::encode_request(&words, out);
+                encode_request(&words, out);
             }
-            WireRequest::OpenSession => resp::encode_request(&["SESSION", "OPEN"], out),
+            WireRequest::OpenSession => encode_request(&["SESSION", "OPEN"], out),
             WireRequest::KeepAlive { sid } => {
-                resp::encode_request(&["SESSION", "KEEPALIVE", &sid.to_string()], out)
+                encode_request(&["SESSION", "KEEPALIVE", &sid.to_string()], out)
             }
-            WireRequest::CloseSession { sid } => {
-                resp::encode_request(&["SESSION", "CLOSE", &sid.to_string()], out)
-            }
-            WireRequest::Members => resp::encode_request(&["MEMBERS"], out),
+            WireRequest::CloseSession { sid } => encode_request(&["SESSION", "CLOSE", &sid.to_string()], out),
+            WireRequest::Members => encode_request(&["MEMBERS"], out),
         }
     }
 }

@@ -9,8 +9,8 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
+use pontoon_resp::{Parsed, Protocol, RequestLimits, RequestParser, Value, encode};
 use pontoon_watchdog::Watchdog;
-use pontoon_wire::resp::{Parsed, Protocol, RequestLimits, RequestParser, Value, encode};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},

@@ -10,7 +10,7 @@ use pontoon_clerk::{
     ClerkError, ClerkOptions,
     machine::{CallId, ClerkMachine, ConnectionId, Input, Output, Request, WireRequest},
 };
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
 /// The reply to `SESSION OPEN`.
 pub fn session_id(sid: u64) -> Value {

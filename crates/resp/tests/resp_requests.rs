@@ -2,7 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 use pontoon_mutate::for_seeds;
-use pontoon_wire::resp::{Parsed, ProtocolError, RequestLimits, RequestParser, encode_request};
+use pontoon_resp::{Parsed, ProtocolError, RequestLimits, RequestParser, encode_request};
 
 fn parser() -> RequestParser {
     RequestParser::new(RequestLimits::default())

@@ -2,7 +2,7 @@
 
 use bytes::{Buf, Bytes, BytesMut};
 
-use super::{ProtocolError, inline, parse_integer};
+use crate::{ProtocolError, inline, parse_integer};
 
 /// Maximum declared length of an argument, as Redis's `proto-max-bulk-len`. A longer argument is a
 /// protocol error, not a [`Parsed::TooLarge`] request.
@@ -11,6 +11,7 @@ pub const BULK_BYTES_HARD_MAX: u64 = 512 << 20;
 /// Maximum length of a line `*<count>` or `$<length>`. An i64 has at most 20 characters.
 const HEADER_BYTES_MAX: usize = 32;
 
+/// Limits of a request. Lengths are in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RequestLimits {
     /// Maximum number of arguments. More are a protocol error.
@@ -35,6 +36,7 @@ impl Default for RequestLimits {
     }
 }
 
+/// A request that [`RequestParser::parse`] has removed from the buffer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Parsed {
     /// A request with at least one argument. The arguments share one buffer, which stays in memory
@@ -95,6 +97,7 @@ struct Skip {
 }
 
 impl RequestParser {
+    /// Creates a parser for the requests of one connection.
     pub fn new(limits: RequestLimits) -> RequestParser {
         RequestParser { limits, state: State::Start }
     }
@@ -114,6 +117,11 @@ impl RequestParser {
 
     /// Removes the first request from `buf`. Call this until it returns `None`: then `buf` contains
     /// no complete request. Skips empty arrays and empty lines.
+    ///
+    /// # Errors
+    ///
+    /// The bytes are no request, or exceed a limit for which [`RequestLimits`] says so. Close the
+    /// connection.
     pub fn parse(&mut self, buf: &mut BytesMut) -> Result<Option<Parsed>, ProtocolError> {
         loop {
             let parsed = match &mut self.state {

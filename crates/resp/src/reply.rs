@@ -4,11 +4,12 @@ use std::borrow::Cow;
 
 use bytes::{Buf, BytesMut};
 
-use super::{ProtocolError, Value, parse_integer};
+use crate::{ProtocolError, Value, parse_integer};
 
 /// Limits of a reply. A larger reply is a [`ProtocolError`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplyLimits {
+    /// Maximum length of a string.
     pub bulk_bytes_max: usize,
     /// Maximum length of a reply, including its framing.
     pub reply_bytes_max: usize,
@@ -83,12 +84,17 @@ enum Line {
 }
 
 impl ReplyParser {
+    /// Creates a parser for the replies of one connection.
     pub fn new(limits: ReplyLimits) -> ReplyParser {
         ReplyParser { limits, ..ReplyParser::default() }
     }
 
     /// Removes the first reply from `buf`. Call this until it returns `None`: then `buf` contains
     /// no complete reply.
+    ///
+    /// # Errors
+    ///
+    /// The bytes are no RESP, or the reply exceeds a limit. Close the connection.
     pub fn parse(&mut self, buf: &mut BytesMut) -> Result<Option<Value>, ProtocolError> {
         loop {
             let value = match self.string {

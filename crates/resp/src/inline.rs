@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-use super::ProtocolError;
+use crate::ProtocolError;
 
 /// Splits a line into its arguments. Arguments without quotes share the line's memory.
 ///

@@ -2,7 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 use pontoon_mutate::{Random, for_seeds};
-use pontoon_wire::resp::{Protocol, ProtocolError, ReplyLimits, ReplyParser, Value, encode};
+use pontoon_resp::{Protocol, ProtocolError, ReplyLimits, ReplyParser, Value, encode};
 
 fn encoded(value: &Value, protocol: Protocol) -> BytesMut {
     let mut out = BytesMut::new();

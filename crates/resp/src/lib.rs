@@ -1,10 +1,36 @@
 //! The [Redis protocol](https://redis.io/docs/latest/develop/reference/protocol-spec/), RESP2 and
 //! RESP3.
 //!
-//! Servers use [`RequestParser`] and [`encode`], clients [`encode_request`] and [`ReplyParser`].
+//! Servers use [`RequestParser`] and [`encode()`], clients [`encode_request`] and [`ReplyParser`].
+//! This crate has no sockets: you fill a buffer with received bytes, and send the buffer that an
+//! encoder fills.
+//!
+//! ```
+//! use bytes::BytesMut;
+//! use pontoon_resp::{ReplyLimits, ReplyParser, Value, encode_request};
+//!
+//! let mut request = BytesMut::new();
+//! encode_request(&["INCR", "visits"], &mut request);
+//! assert_eq!(request, "*2\r\n$4\r\nINCR\r\n$6\r\nvisits\r\n");
+//!
+//! let mut parser = ReplyParser::new(ReplyLimits::default());
+//! let mut received = BytesMut::from(":4");
+//! assert_eq!(parser.parse(&mut received)?, None);
+//! received.extend_from_slice(b"2\r\n");
+//! assert_eq!(parser.parse(&mut received)?, Some(Value::Integer(42)));
+//! # Ok::<(), pontoon_resp::ProtocolError>(())
+//! ```
+//!
+//! Both parsers accept hostile input. They never panic, don't scan earlier bytes again when the
+//! next packet arrives, and allocate no memory for a declared length before the bytes arrive.
+//! Parsed strings share the memory of the input buffer.
+
+#![deny(missing_docs, clippy::missing_errors_doc)]
+#![forbid(unsafe_code)]
 
 mod encode;
 mod inline;
+mod numbers;
 mod reply;
 mod request;
 
@@ -13,6 +39,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 
 pub use encode::{Sink, encode, encode_request};
+pub use numbers::{format_double, parse_integer};
 pub use reply::{ReplyLimits, ReplyParser};
 pub use request::{BULK_BYTES_HARD_MAX, Parsed, RequestLimits, RequestParser};
 
@@ -33,12 +60,15 @@ pub enum Value {
     Simple(Cow<'static, str>),
     /// An error; its first word is its code, as in `ERR syntax error`.
     Error(Cow<'static, str>),
+    /// A count, a length, or another signed 64-bit number.
     Integer(i64),
+    /// A string of any bytes.
     Bulk(Bytes),
     /// No value.
     Null,
     /// A missing array, for which RESP2 has a separate null. Parsers return [`Value::Null`].
     NullArray,
+    /// Values in order.
     Array(Vec<Value>),
     /// Key-value pairs. RESP2: a flat array.
     Map(Vec<(Value, Value)>),
@@ -63,6 +93,7 @@ pub enum Value {
     Verbatim {
         /// Format of the text: `txt` or `mkd`.
         format: [u8; 3],
+        /// The text, without its format.
         text: Bytes,
     },
 }
@@ -86,13 +117,16 @@ pub enum ProtocolError {
     /// A length isn't a number, or exceeds 512 MiB.
     #[error("Protocol error: invalid bulk length")]
     InvalidBulkLength,
+    /// The line with the length of an argument doesn't end.
     #[error("Protocol error: too big bulk count string")]
     BulkLengthUnended,
+    /// An argument begins with this byte instead of `$`.
     #[error("Protocol error: expected '$', got '{}'", .0.escape_ascii())]
     ExpectedBulk(u8),
     /// No line end follows a string of the declared length.
     #[error("Protocol error: expected CRLF after a bulk string")]
     ExpectedLineEnd,
+    /// An inline request exceeds `inline_bytes_max`.
     #[error("Protocol error: too big inline request")]
     InlineTooBig,
     /// An inline request has an unclosed quote, or no space after a closing quote.
@@ -104,56 +138,7 @@ pub enum ProtocolError {
     /// A line of a reply isn't valid for its type.
     #[error("Protocol error: malformed {0}")]
     Malformed(&'static str),
+    /// A reply exceeds the field of [`ReplyLimits`] with this name.
     #[error("Protocol error: reply exceeds {0}")]
     ReplyTooLarge(&'static str),
-}
-
-/// Parses a decimal integer as strictly as Redis parses lengths: no spaces, `+` or leading zeros.
-fn parse_integer(digits: &[u8]) -> Option<i64> {
-    let (negative, digits) = match digits {
-        [b'-', rest @ ..] => (true, rest),
-        _ => (false, digits),
-    };
-    match digits {
-        [b'0'] if !negative => return Some(0),
-        [] | [b'0', ..] => return None,
-        _ => {}
-    }
-    let mut value: i64 = 0;
-    for &digit in digits {
-        if !digit.is_ascii_digit() {
-            return None;
-        }
-        let digit = i64::from(digit - b'0');
-        // Accumulates a negative number, because i64::MIN has no positive counterpart.
-        value = value.checked_mul(10)?.checked_sub(digit)?;
-    }
-    if negative { Some(value) } else { value.checked_neg() }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::parse_integer;
-
-    #[test]
-    fn integers_are_read_as_strictly_as_redis_does() {
-        for (text, value) in [
-            ("0", Some(0)),
-            ("7", Some(7)),
-            ("-1", Some(-1)),
-            ("9223372036854775807", Some(i64::MAX)),
-            ("-9223372036854775808", Some(i64::MIN)),
-            ("9223372036854775808", None),
-            ("-9223372036854775809", None),
-            ("", None),
-            ("-", None),
-            ("-0", None),
-            ("+1", None),
-            ("01", None),
-            (" 1", None),
-            ("1x", None),
-        ] {
-            assert_eq!(parse_integer(text.as_bytes()), value, "{text:?}");
-        }
-    }
 }

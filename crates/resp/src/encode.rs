@@ -1,9 +1,8 @@
 //! Encodes replies and requests.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use pontoon_kv::numbers::format_double;
 
-use super::{Protocol, Value};
+use crate::{Protocol, Value, format_double};
 
 /// Output of [`encode`]. An implementation may keep long strings as they are, between pieces of
 /// encoded text, and write them to a socket without a copy. A [`BytesMut`] copies them.
@@ -11,6 +10,7 @@ pub trait Sink {
     /// Buffer for encoded text after the last string.
     fn text(&mut self) -> &mut BytesMut;
 
+    /// Appends the content of a bulk string, after the text so far.
     fn string(&mut self, string: &Bytes);
 }
 

@@ -6,7 +6,7 @@ use divan::{
     counter::{BytesCount, ItemsCount},
 };
 use mimalloc::MiMalloc;
-use pontoon_wire::resp::{Protocol, RequestLimits, RequestParser, Value, encode, encode_request};
+use pontoon_resp::{Protocol, RequestLimits, RequestParser, Value, encode, encode_request};
 
 /// Requests in a batch.
 const PIPELINED: usize = 64;
