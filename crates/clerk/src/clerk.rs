@@ -1,5 +1,7 @@
 //! [`Clerk`], the handle with which a program makes calls.
 
+mod typed;
+
 use std::{
     sync::{
         Arc,
@@ -16,17 +18,14 @@ use tokio::{
 };
 
 use crate::{
-    ClerkError, ClerkOptions, Operation, OperationReply, OptionsError,
-    driver::{self, Command},
+    ClerkError, ClerkOptions, OptionsError,
+    command::{Command, batch, copies},
+    driver,
     machine::{CallId, Request},
-    operation::{self, unexpected_reply},
 };
 
 /// Maximum number of commands in the queue to the driver.
 const COMMANDS_MAX: usize = 1024;
-
-/// Maximum length of a string in the Redis protocol. Servers close a connection that exceeds it.
-const WORD_BYTES_MAX: usize = 512 << 20;
 
 /// A client of one cluster. This is a cheap handle: its clones share one session, and one
 /// connection to each server.
@@ -38,7 +37,7 @@ const WORD_BYTES_MAX: usize = 512 << 20;
 /// be executed, but never after a write that you start later.
 #[derive(Debug, Clone)]
 pub struct Clerk {
-    commands: mpsc::Sender<Command>,
+    commands: mpsc::Sender<driver::Command>,
     /// Reports calls whose futures were dropped, each at most once.
     abandoned: mpsc::UnboundedSender<CallId>,
     next_call: Arc<AtomicU64>,
@@ -65,48 +64,92 @@ impl Clerk {
         Ok(Clerk { commands, abandoned, next_call: Arc::default(), deadline })
     }
 
-    pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<(), ClerkError> {
-        let put = Operation::Put { key: key.into(), value: value.into() };
-        match self.operate(put).await? {
-            OperationReply::Put => Ok(()),
-            other => unreachable!("the reply to a put is {other:?}"),
-        }
+    /// Executes any command on data exactly once, and returns its reply in the types of RESP2. The
+    /// reply is never a [`Value::Error`].
+    ///
+    /// ```no_run
+    /// # use pontoon_clerk::{Clerk, ClerkError, Value};
+    /// # async fn example(clerk: Clerk) -> Result<(), ClerkError> {
+    /// clerk.call(&["ZINCRBY", "scores", "5", "ann"]).await?;
+    /// if clerk.call(&["SET", "lock", "my token", "NX", "PX", "30000"]).await? == Value::OK {
+    ///     // The lock is ours.
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Those of [every call](ClerkError). Commands that wait (`BLPOP`, `XREAD BLOCK`), and commands
+    /// about a connection or a server (`MULTI`, `SUBSCRIBE`, `SELECT`, `INFO`) are
+    /// [rejected](ClerkError::Rejected).
+    pub async fn call(&self, words: &[impl AsRef<[u8]>]) -> Result<Value, ClerkError> {
+        self.execute(copies(words)).await
     }
 
-    /// Appends to the key's value and returns the new length in bytes. A missing key counts as
-    /// empty.
-    pub async fn append(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<u64, ClerkError> {
-        let append = Operation::Append { key: key.into(), value: value.into() };
-        match self.operate(append).await? {
-            OperationReply::Appended(length) => Ok(length),
-            other => unreachable!("the reply to an append is {other:?}"),
-        }
+    /// Executes commands in order, as one atomic step and exactly once. Returns a reply for each.
+    ///
+    /// As with `MULTI` and `EXEC`, a command that fails has a [`Value::Error`] as its reply, and
+    /// the others are still executed. A blocking command doesn't wait.
+    ///
+    /// ```no_run
+    /// # async fn example(clerk: pontoon_clerk::Clerk) -> Result<(), pontoon_clerk::ClerkError> {
+    /// let replies = clerk.transaction(&[&["DECR", "stock"], &["LPUSH", "orders", "ann"]]).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Those of [every call](ClerkError). If a command isn't about data, or has a wrong number of
+    /// arguments, the whole transaction is [rejected](ClerkError::Rejected).
+    pub async fn transaction<W: AsRef<[u8]>>(&self, commands: &[&[W]]) -> Result<Vec<Value>, ClerkError> {
+        self.transaction_if(&[], commands).await?.ok_or_else(|| unexpected_reply(&Value::Null))
     }
 
-    /// Reads the key's value, as of some moment during the call. `None`: there is no such key.
-    pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, ClerkError> {
-        match self.operate(Operation::Get { key: key.into() }).await? {
-            OperationReply::Value(value) => Ok(value),
-            other => unreachable!("the reply to a get is {other:?}"),
+    /// Executes a [transaction](Clerk::transaction) only if each key of `unchanged` still has the
+    /// given [revision](Clerk::revision). `None`: a key has changed, and nothing was executed.
+    ///
+    /// ```no_run
+    /// # async fn example(clerk: pontoon_clerk::Clerk) -> Result<(), pontoon_clerk::ClerkError> {
+    /// // Read the revision before the value.
+    /// let revision = clerk.revision("owner").await?;
+    /// if clerk.get("owner").await?.is_some_and(|owner| owner == "ann") {
+    ///     clerk.transaction_if(&[("owner", revision)], &[&["SET", "owner", "bob"]]).await?;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Clerk::transaction`].
+    pub async fn transaction_if<W: AsRef<[u8]>>(
+        &self,
+        unchanged: &[(W, u64)],
+        commands: &[&[W]],
+    ) -> Result<Option<Vec<Value>>, ClerkError> {
+        if unchanged.is_empty() && commands.is_empty() {
+            return Ok(Some(Vec::new()));
         }
-    }
-
-    /// Deletes the key and returns whether it existed.
-    pub async fn delete(&self, key: impl Into<Bytes>) -> Result<bool, ClerkError> {
-        match self.operate(Operation::Delete { key: key.into() }).await? {
-            OperationReply::Deleted(deleted) => Ok(deleted),
-            other => unreachable!("the reply to a delete is {other:?}"),
+        let (mut conditions, mut parts) = (Vec::new(), Vec::new());
+        for (key, revision) in unchanged {
+            let words = copies(&[b"UNCHANGED", key.as_ref(), revision.to_string().as_bytes()]);
+            conditions.push(Command::new(words)?);
         }
-    }
-
-    /// Executes operations in order, as one atomic step, and returns a reply for each. An operation
-    /// sees the effects of those before it. If one is rejected, the others are still executed.
-    pub async fn batch(&self, operations: Vec<Operation>) -> Result<Vec<OperationReply>, ClerkError> {
-        if operations.is_empty() {
-            return Ok(Vec::new());
+        for words in commands {
+            parts.push(Command::new(copies(words))?);
         }
-        let value = self.call(operation::batch_request(&operations)).await?;
-        operation::batch_replies(&operations, value)
+        // The server would take it for a condition, which has no reply.
+        if parts.first().is_some_and(|first| first.is_one_of("unchanged")) {
+            let text = "ERR not executed: give conditions to Clerk::transaction_if, instead of UNCHANGED";
+            return Err(ClerkError::Rejected(text.to_string()));
+        }
+        match self.submit(batch(conditions, parts)).await? {
+            Value::Null => Ok(None),
+            Value::Array(replies) if replies.len() == commands.len() => Ok(Some(replies)),
+            other => Err(unexpected_reply(&other)),
+        }
     }
 
     /// Waits for all calls to end, then ends the session. Later calls on other clones are not
@@ -115,31 +158,37 @@ impl Clerk {
     /// If you drop all clones instead, the same happens in the background.
     pub async fn close(self) {
         let (done, closed) = oneshot::channel();
-        if self.commands.send(Command::Close(done)).await.is_ok() {
+        if self.commands.send(driver::Command::Close(done)).await.is_ok() {
             // An error means that the driver has ended already.
             let _ = closed.await;
         }
     }
 
-    async fn operate(&self, operation: Operation) -> Result<OperationReply, ClerkError> {
-        let value = self.call(operation.request()).await?;
-        match operation.reply(value)? {
-            // The machine reports a rejected call as an error, so this reply fits no request.
-            OperationReply::Rejected(error) => Err(unexpected_reply(&Value::Error(error.into()))),
-            reply => Ok(reply),
+    async fn execute(&self, words: Vec<Bytes>) -> Result<Value, ClerkError> {
+        let command = Command::new(words)?;
+        command.check_supported()?;
+        if !command.runs_script() {
+            return self.submit(command.into_request()).await;
+        }
+        // A script can fail with any text. If that were `SESSIONEXPIRED`, the machine would run the
+        // script again in a new session. In a batch, the script's error is an element of the reply,
+        // so it can't be taken for a refusal by the server.
+        let is_read = command.is_read();
+        match self.submit(batch(Vec::new(), vec![command])).await? {
+            Value::Array(mut replies) if replies.len() == 1 => match replies.remove(0) {
+                Value::Error(error) if is_read => Err(ClerkError::Rejected(error.into_owned())),
+                Value::Error(error) => Err(ClerkError::ScriptFailed(error.into_owned())),
+                reply => Ok(reply),
+            },
+            other => Err(unexpected_reply(&other)),
         }
     }
 
-    async fn call(&self, request: Request) -> Result<Value, ClerkError> {
-        let (Request::Read(words) | Request::Write(words)) = &request;
-        if let Some(long) = words.iter().find(|word| word.len() > WORD_BYTES_MAX) {
-            let text = format!("ERR {} bytes are more than any server accepts as a key or value", long.len());
-            return Err(ClerkError::Rejected(text));
-        }
+    async fn submit(&self, request: Request) -> Result<Value, ClerkError> {
         let call = CallId(self.next_call.fetch_add(1, Ordering::Relaxed));
         let (caller, outcome) = oneshot::channel();
         let deadline = Instant::now() + self.deadline;
-        if self.commands.send(Command::Call { call, request, deadline, caller }).await.is_err() {
+        if self.commands.send(driver::Command::Call { call, request, deadline, caller }).await.is_err() {
             return Err(ClerkError::NotExecuted { reason: "the clerk is closed".to_string() });
         }
         let mut waiting = Waiting { call, outcome, has_ended: false, abandoned: &self.abandoned };
@@ -171,4 +220,19 @@ impl Drop for Waiting<'_> {
             let _ = self.abandoned.send(self.call);
         }
     }
+}
+
+/// The error for a reply that no Pontoon server gives to this request. The request may have been
+/// executed.
+fn unexpected_reply(value: &Value) -> ClerkError {
+    let kind = match value {
+        Value::Simple(_) => "a status",
+        Value::Error(_) => "an error",
+        Value::Integer(_) => "an integer",
+        Value::Bulk(_) => "a string",
+        Value::Null | Value::NullArray => "nil",
+        Value::Array(_) => "an array",
+        _ => "a reply",
+    };
+    ClerkError::Unknown { reason: format!("the server replied with {kind} that does not fit the request") }
 }

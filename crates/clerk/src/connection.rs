@@ -31,6 +31,9 @@ pub(crate) enum Event {
 
 const READ_BYTES: usize = 64 << 10;
 
+/// Maximum nesting of a reply. Servers allow a script 120 levels, and a transaction adds one.
+const DEPTH_MAX: usize = 128;
+
 /// Connects, then sends packets and receives replies until the connection ends.
 pub(crate) async fn run(
     options: Arc<ClerkOptions>,
@@ -104,7 +107,11 @@ async fn open(options: &ClerkOptions, server: &str) -> io::Result<(SocketAddr, R
     let limits = ReplyLimits {
         bulk_bytes_max: options.reply_bytes_max,
         reply_bytes_max: options.reply_bytes_max,
-        ..ReplyLimits::default()
+        // A script's error is a line of any length.
+        line_bytes_max: options.reply_bytes_max,
+        // The length of a reply on the wire doesn't bound the memory of many short elements.
+        elements_max: (options.reply_bytes_max / size_of::<Value>()).max(ReplyLimits::default().elements_max),
+        depth_max: DEPTH_MAX,
     };
     Ok((address, Reader { socket, parser: ReplyParser::new(limits), buffer: BytesMut::new() }, writer))
 }

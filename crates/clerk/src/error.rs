@@ -16,10 +16,18 @@ pub enum ClerkError {
         /// The last error.
         reason: String,
     },
-    /// The servers refuse the call, and would refuse it again. It changed nothing.
+    /// The servers refuse the call, or its command has failed. It changed nothing.
     #[error("rejected: {0}")]
     Rejected(
         /// The server's error, such as `ERR string exceeds maximum allowed size`.
+        String,
+    ),
+    /// A script ended with an error. It ran at most once, and as in Redis, its writes before the
+    /// error stay. Errors such as `NOSCRIPT` are of this kind, too: a script can return any text,
+    /// so the text alone doesn't prove that it wrote nothing.
+    #[error("the script failed, and keeps any writes before the error: {0}")]
+    ScriptFailed(
+        /// The script's error, such as `SOLDOUT no seat is left`.
         String,
     ),
 }
@@ -27,6 +35,6 @@ pub enum ClerkError {
 impl ClerkError {
     /// Whether the call may have had an effect.
     pub fn may_have_happened(&self) -> bool {
-        matches!(self, ClerkError::Unknown { .. })
+        matches!(self, ClerkError::Unknown { .. } | ClerkError::ScriptFailed(_))
     }
 }

@@ -9,6 +9,10 @@
 //! clerk.put("greeting", "hello").await?;
 //! clerk.append("greeting", ", world").await?;
 //! assert_eq!(clerk.get("greeting").await?.as_deref(), Some(&b"hello, world"[..]));
+//!
+//! clerk.incr_by("visits", 1).await?;
+//! clerk.call(&["ZADD", "scores", "17", "ann"]).await?;
+//! clerk.transaction(&[&["DECR", "stock"], &["LPUSH", "orders", "ann"]]).await?;
 //! clerk.close().await;
 //! # Ok(())
 //! # }
@@ -24,13 +28,14 @@
 //! | --- | --- | --- |
 //! | `Ok` | once | |
 //! | [`ClerkError::NotExecuted`] | no | call again |
-//! | [`ClerkError::Rejected`] | no, and it never will be | correct the request |
+//! | [`ClerkError::Rejected`] | it changed nothing, and never will | correct the request |
+//! | [`ClerkError::ScriptFailed`] | once, up to the error | the script's error says |
 //! | [`ClerkError::Unknown`] | perhaps | look at the data before you call again |
 //!
 //! # Concurrency
 //!
 //! Clones of a `Clerk` share one session and one connection to each server. Their calls run
-//! concurrently. To execute several operations as one atomic step, use [`Clerk::batch`].
+//! concurrently. To execute several commands as one atomic step, use [`Clerk::transaction`].
 //!
 //! # Inside
 //!
@@ -45,15 +50,20 @@
 //! [`machine::ClerkMachine`] makes all decisions. It has no sockets and no clock, so tests and the
 //! simulator control everything that happens to it.
 
+#![deny(missing_docs, clippy::missing_errors_doc)]
+#![forbid(unsafe_code)]
+
 mod clerk;
+mod command;
 mod connection;
 mod driver;
 mod error;
 pub mod machine;
-mod operation;
 mod options;
 
+pub use bytes::Bytes;
 pub use clerk::Clerk;
 pub use error::ClerkError;
-pub use operation::{Operation, OperationReply};
 pub use options::{ClerkOptions, OptionsError};
+pub use pontoon_resp::Value;
+pub use rustls;

@@ -19,6 +19,20 @@ pub struct ClerkOptions {
     /// The password for `AUTH`, if the servers have one.
     pub password: Option<String>,
     /// Settings for connections with TLS. `None`: the Clerk connects without TLS.
+    ///
+    /// ```no_run
+    /// # fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// use pontoon_clerk::{ClerkOptions, rustls};
+    /// use rustls::pki_types::{CertificateDer, pem::PemObject};
+    ///
+    /// let mut authorities = rustls::RootCertStore::empty();
+    /// authorities.add(CertificateDer::from_pem_file("ca.pem")?)?;
+    /// let tls = rustls::ClientConfig::builder().with_root_certificates(authorities);
+    /// let mut options = ClerkOptions::new(["db1.example.com:7001"]);
+    /// options.tls = Some(tls.with_no_client_auth().into());
+    /// # Ok(())
+    /// # }
+    /// ```
     pub tls: Option<Arc<ClientConfig>>,
     /// Time limit of each call. A refused write ends earlier, as not executed, if no time is left
     /// for another attempt.
@@ -43,22 +57,28 @@ pub struct ClerkOptions {
     /// The longest pause before the first retry. This limit doubles with each later retry, up to
     /// `backoff_max`.
     pub backoff_min: Duration,
+    /// The longest pause before any retry.
     pub backoff_max: Duration,
     /// Maximum length of a reply. The connection to a server that exceeds it is closed.
     pub reply_bytes_max: usize,
 }
 
+/// The reason why [`Clerk::connect`](crate::Clerk::connect) refuses its options.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OptionsError {
+    /// `servers` is empty.
     #[error("no servers are given: name at least one as host:port")]
     NoServers,
+    /// This element of `servers` is no address.
     #[error("server {0:?} is not of the form host:port")]
     BadServer(String),
+    /// The option with this name is zero.
     #[error("{0} must be above zero")]
     Zero(&'static str),
 }
 
 impl ClerkOptions {
+    /// Creates the default options for these servers, each as `host:port`.
     pub fn new(servers: impl IntoIterator<Item = impl Into<String>>) -> ClerkOptions {
         ClerkOptions {
             servers: servers.into_iter().map(Into::into).collect(),

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use fake::{Cluster, Fault};
-use pontoon_clerk::{Clerk, ClerkError, ClerkOptions, Operation, OperationReply, OptionsError};
+use pontoon_clerk::{Clerk, ClerkError, ClerkOptions, OptionsError, Value};
 
 async fn clerk_of(servers: &[&fake::Server]) -> Clerk {
     Clerk::connect(ClerkOptions::new(servers.iter().map(|server| server.address.clone())))
@@ -38,26 +38,18 @@ async fn a_large_value_can_be_written_and_read() {
 }
 
 #[tokio::test]
-async fn a_batch_is_one_request_with_one_reply_per_operation() {
+async fn a_transaction_is_one_request_with_a_reply_per_command() {
     let cluster = Cluster::new();
     let server = cluster.serve().await;
     let clerk = clerk_of(&[&server]).await;
-    let key = Bytes::from("k");
-    let batch = vec![
-        Operation::Put { key: key.clone(), value: Bytes::from("a") },
-        Operation::Append { key: key.clone(), value: Bytes::from("b") },
-        Operation::Get { key: key.clone() },
-        Operation::Delete { key: key.clone() },
-        Operation::Get { key },
-    ];
-    let replies = clerk.batch(batch).await.expect("executed");
-    let value = OperationReply::Value(Some(Bytes::from("ab")));
-    let appended = OperationReply::Appended(2);
+    let commands: [&[&str]; 5] =
+        [&["SET", "k", "a"], &["APPEND", "k", "b"], &["GET", "k"], &["DEL", "k"], &["GET", "k"]];
+    let replies = clerk.transaction(&commands).await.expect("executed");
     assert_eq!(
         replies,
-        [OperationReply::Put, appended, value, OperationReply::Deleted(true), OperationReply::Value(None)]
+        [Value::OK, Value::Integer(2), Value::Bulk("ab".into()), Value::Integer(1), Value::Null]
     );
-    assert_eq!(clerk.batch(Vec::new()).await, Ok(Vec::new()));
+    assert_eq!(clerk.transaction(&commands[..0]).await, Ok(Vec::new()));
     let text = cluster.requests().into_iter().find(|request| request.contains("BATCH")).expect("it was sent");
     assert_eq!(text, "ONCE 1 1 1 BATCH 5 3 SET k a 3 APPEND k b 2 GET k 2 DEL k 2 GET k");
 }

@@ -184,6 +184,25 @@ fn a_lowered_limit_leaves_an_earlier_attempt_unknown() {
 }
 
 #[test]
+fn an_error_that_no_attempt_can_change_ends_the_call() {
+    // Each error, and whether it also settles an earlier attempt with an unknown outcome.
+    for (error, settles) in [("NOGROUP", true), ("DAMAGED not executed", true), ("NEWCODE", false)] {
+        let mut script = Script::with_session();
+        script.write(1, "XACK k g 1");
+        assert_eq!(script.error("a", error), [format!("1: rejected {error}")]);
+        script.write(2, "XACK k g 2");
+        script.lost("a");
+        script.pass(10);
+        script.connected("b");
+        let outcome = if settles { format!("2: rejected {error}") } else { "2: unknown".to_string() };
+        assert_eq!(script.error("b", error), [outcome]);
+    }
+    let mut script = Script::with_session();
+    script.write(1, "INCR k");
+    assert_eq!(script.error("a", "DAMAGED the request was executed"), ["1: unknown"]);
+}
+
+#[test]
 fn a_result_settles_an_unknown_attempt() {
     let mut script = Script::with_session();
     script.write(1, "INCR k");

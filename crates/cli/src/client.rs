@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use pontoon_clerk::{Clerk, ClerkError, ClerkOptions, Operation, OperationReply};
+use pontoon_clerk::{Clerk, ClerkError, ClerkOptions, Value};
 
 use crate::{
     args::{CallArgs, DelArgs, GetArgs, WriteArgs},
@@ -43,9 +43,11 @@ pub fn get(args: GetArgs) -> Result<(), Failure> {
 }
 
 pub fn delete(args: DelArgs) -> Result<(), Failure> {
-    let deletes: Vec<_> = args.keys.into_iter().map(|key| Operation::Delete { key: bytes(key) }).collect();
-    let replies = with_clerk(args.call, async |clerk| clerk.batch(deletes).await)?.map_err(failed_write)?;
-    let deleted = replies.iter().filter(|reply| matches!(reply, OperationReply::Deleted(true))).count();
+    let words: Vec<Bytes> = ["DEL".into()].into_iter().chain(args.keys.into_iter().map(bytes)).collect();
+    let reply = with_clerk(args.call, async |clerk| clerk.call(&words).await)?.map_err(failed_write)?;
+    let Value::Integer(deleted) = reply else {
+        return Err(Failure::with_code(UNKNOWN, "the reply is no number: is the server Pontoon?"));
+    };
     output::write_result(&[format!("{deleted}\n").as_bytes()])
 }
 

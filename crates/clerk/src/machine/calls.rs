@@ -226,6 +226,8 @@ impl ClerkMachine {
                 let error = call.error(reason);
                 self.finish(id, Err(error));
             }
+            // Each later attempt would get the same error.
+            Verdict::ReplyLost(reason) => self.finish(id, Err(ClerkError::Unknown { reason })),
             // The server doesn't know the outcome of this attempt.
             Verdict::Unknown(reason) => {
                 self.servers.avoid(server);

@@ -70,12 +70,16 @@ pub enum Request {
     Write(Arc<[Bytes]>),
 }
 
+/// An event for [`ClerkMachine::step`].
 #[derive(Debug)]
 pub enum Input {
     /// A caller makes a call. [`Output::Finish`] reports the outcome, at the deadline at the
     /// latest.
     Submit {
+        /// An id that no other call has.
         call: CallId,
+        /// The command. A script must be inside a `BATCH`: the machine takes each error reply for
+        /// the server's own.
         request: Request,
         /// The latest time for the outcome, on the clock of [`ClerkMachine::step`].
         deadline: Duration,
@@ -100,10 +104,12 @@ pub enum Input {
     Close,
 }
 
+/// An action that the driver must perform.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Output {
     /// Open a connection. Report it as `Connected`, `AuthFailed` or `Lost`.
     Connect {
+        /// The id for all events of this connection.
         connection: ConnectionId,
         /// The server's number, for [`ClerkMachine::address`]. The servers in
         /// [`ClerkOptions::servers`] have the first numbers.
@@ -112,9 +118,15 @@ pub enum Output {
     /// Close the connection. The machine ignores the connection's later events.
     Disconnect(ConnectionId),
     /// Send a request, after all earlier ones on this connection.
-    Send { connection: ConnectionId, request: WireRequest },
+    Send {
+        /// An open connection.
+        connection: ConnectionId,
+        /// The request. Its reply is an [`Input::Reply`].
+        request: WireRequest,
+    },
     /// Report the outcome of a call.
     Finish {
+        /// The id from [`Input::Submit`].
         call: CallId,
         /// The result of the call, or the reason why it has none.
         outcome: Result<Value, ClerkError>,

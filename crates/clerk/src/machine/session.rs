@@ -189,6 +189,7 @@ impl ClerkMachine {
             Verdict::Rejected(error)
             | Verdict::Refused(error)
             | Verdict::SessionExpired(error)
+            | Verdict::ReplyLost(error)
             | Verdict::Stale(error) => {
                 self.session = Session::None;
                 self.reject_new_writes(&error);

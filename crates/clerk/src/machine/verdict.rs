@@ -20,6 +20,8 @@ pub(super) enum Verdict {
     SessionExpired(String),
     /// The Clerk has given up this write's seq. Neither this attempt nor a later one is executed.
     Stale(String),
+    /// The request was executed, but no attempt can get its reply.
+    ReplyLost(String),
     /// This attempt may have been executed, or may still be.
     Unknown(String),
 }
@@ -34,15 +36,16 @@ impl Verdict {
         if error.starts_with("ERR max number of clients") {
             return Verdict::Retry { reason: error, elsewhere: true };
         }
-        // The server says this only about the present attempt. A stored error of an earlier attempt
-        // never begins like this.
+        // The server may say this before it looks at the session, so only about this attempt.
         if error.starts_with("ERR not executed") {
             return Verdict::Refused(error);
         }
         match error.split(' ').next().unwrap_or_default() {
-            "ERR" | "WRONGTYPE" => Verdict::Rejected(error),
+            // Errors of commands, which the session has recorded.
+            "ERR" | "WRONGTYPE" | "NOGROUP" | "BUSYGROUP" | "BUSYKEY" | "NOTBUSY" => Verdict::Rejected(error),
+            "DAMAGED" if error.starts_with("DAMAGED not executed") => Verdict::Rejected(error),
+            "DAMAGED" => Verdict::ReplyLost(error),
             "NOAUTH" | "WRONGPASS" => Verdict::AuthFailed(error),
-            "NOPERM" => Verdict::Refused(error),
             "NOREPLICAS" | "TRYAGAIN" | "READONLY" | "NOTREADY" => {
                 Verdict::Retry { reason: error, elsewhere: true }
             }
@@ -54,8 +57,10 @@ impl Verdict {
             }
             "SESSIONEXPIRED" => Verdict::SessionExpired(error),
             "STALE" => Verdict::Stale(error),
-            // `UNKNOWN`, or a code of a later version.
-            _ => Verdict::Unknown(error),
+            "UNKNOWN" => Verdict::Unknown(error),
+            // `NOPERM`, or a code of a later version. No other error has changed anything, but the
+            // session may not have recorded it. So it says nothing about earlier attempts.
+            _ => Verdict::Refused(error),
         }
     }
 }

@@ -5,24 +5,32 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use pontoon_resp::encode_request;
 
+/// A request of the Clerk to a server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WireRequest {
     /// A read.
     Plain(Arc<[Bytes]>),
     /// An attempt of a write.
     Once {
+        /// The session's id.
         sid: u64,
         /// The write's number in the session.
         seq: u64,
         /// The lowest number of a write without a reply.
         ack: u64,
+        /// The command's name and arguments.
         command: Arc<[Bytes]>,
     },
+    /// Opens a session. The reply is its id.
     OpenSession,
+    /// Keeps an idle session from expiring.
     KeepAlive {
+        /// The session's id.
         sid: u64,
     },
+    /// Ends a session.
     CloseSession {
+        /// The session's id.
         sid: u64,
     },
     /// Asks for the servers of the cluster.
@@ -30,6 +38,7 @@ pub enum WireRequest {
 }
 
 impl WireRequest {
+    /// Appends the request to `out`, in RESP.
     pub fn encode(&self, out: &mut BytesMut) {
         match self {
             WireRequest::Plain(command) => encode_request(command, out),

@@ -146,6 +146,7 @@ impl Script {
                 Err(ClerkError::NotExecuted { .. }) => format!("{}: not executed", call.0),
                 Err(ClerkError::Unknown { .. }) => format!("{}: unknown", call.0),
                 Err(ClerkError::Rejected(error)) => format!("{}: rejected {error}", call.0),
+                Err(ClerkError::ScriptFailed(_)) => unreachable!("the machine knows no scripts"),
             },
             Output::Closed => "closed".to_string(),
         }

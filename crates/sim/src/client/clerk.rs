@@ -240,6 +240,6 @@ fn outcome(outcome: Result<Value, ClerkError>) -> Outcome {
     match outcome {
         Ok(value) => Outcome::Reply(reply(value)),
         Err(ClerkError::NotExecuted { .. } | ClerkError::Rejected(_)) => Outcome::NotExecuted,
-        Err(ClerkError::Unknown { .. }) => Outcome::Unknown,
+        Err(ClerkError::Unknown { .. } | ClerkError::ScriptFailed(_)) => Outcome::Unknown,
     }
 }

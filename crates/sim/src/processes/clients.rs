@@ -152,6 +152,6 @@ async fn perform(clerk: &Clerk, key: Bytes, action: Action) -> Outcome {
         Err(ClerkError::Unknown { .. }) => Outcome::Unknown,
         Err(ClerkError::NotExecuted { .. }) => Outcome::NotExecuted,
         // After this panic, the request never ends, which fails the row.
-        Err(ClerkError::Rejected(reason)) => panic!("a valid request is rejected: {reason}"),
+        Err(error) => panic!("a valid request has failed: {error}"),
     }
 }

@@ -1,11 +1,11 @@
 //! Payments that take effect exactly once: `cargo run -p pontoon-clerk --example payments`
 //!
-//! Each account is a list of amounts. A payment appends to two accounts as one atomic step. If a
+//! Each account is a number of cents. A payment changes two accounts as one atomic step. If a
 //! server fails, the Clerk sends the payment again, and the servers recognize it.
 
 #![allow(clippy::print_stdout, reason = "an example prints its results")]
 
-use pontoon_clerk::{Clerk, ClerkError, ClerkOptions, Operation};
+use pontoon_clerk::{Clerk, ClerkError, ClerkOptions};
 
 const PAYMENTS: i64 = 2_000;
 
@@ -30,12 +30,9 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 }
 
 async fn pay(clerk: &Clerk, from: &str, to: &str, cents: i64) -> Result<(), ClerkError> {
-    let entry = |account: &str, cents: i64| Operation::Append {
-        key: format!("account:{account}").into(),
-        value: format!("{cents}\n").into(),
-    };
+    let (from, to, cents) = (format!("account:{from}"), format!("account:{to}"), cents.to_string());
     loop {
-        match clerk.batch(vec![entry(from, -cents), entry(to, cents)]).await {
+        match clerk.transaction(&[&["DECRBY", &from, &cents], &["INCRBY", &to, &cents]]).await {
             // Too few servers ran for 10 seconds. The payment has certainly not happened.
             Err(ClerkError::NotExecuted { reason }) => println!("trying again: {reason}"),
             // `Unknown` ends here, too: a person has to look at the accounts then.
@@ -45,6 +42,6 @@ async fn pay(clerk: &Clerk, from: &str, to: &str, cents: i64) -> Result<(), Cler
 }
 
 async fn balance(clerk: &Clerk, account: &str) -> Result<i64, Box<dyn std::error::Error>> {
-    let entries = clerk.get(format!("account:{account}")).await?.unwrap_or_default();
-    Ok(std::str::from_utf8(&entries)?.lines().map(str::parse::<i64>).sum::<Result<i64, _>>()?)
+    let cents = clerk.get(format!("account:{account}")).await?.ok_or("there is no such account")?;
+    Ok(std::str::from_utf8(&cents)?.parse()?)
 }

@@ -1,0 +1,207 @@
+//! Common commands with typed arguments and results. [`Clerk::call`] sends all others.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use pontoon_resp::Value;
+
+use super::{Clerk, unexpected_reply};
+use crate::{ClerkError, command::copies};
+
+/// Maximum size of a value that is copied out of the read buffer. Without the copy, a small value
+/// would keep the whole buffer in memory.
+const COPIED_BYTES_MAX: usize = 4096;
+
+impl Clerk {
+    /// Sets the key's value, and removes its expiry (`SET`).
+    ///
+    /// # Errors
+    ///
+    /// Those of [every call](ClerkError). The key or the value may be over the cluster's limit.
+    pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<(), ClerkError> {
+        match self.execute(vec!["SET".into(), key.into(), value.into()]).await? {
+            reply if reply == Value::OK => Ok(()),
+            other => Err(unexpected_reply(&other)),
+        }
+    }
+
+    /// Appends to the key's value and returns the new length in bytes (`APPEND`). A missing key
+    /// counts as empty.
+    ///
+    /// # Errors
+    ///
+    /// Those of [every call](ClerkError). The key may hold no string, or the value grow too long.
+    pub async fn append(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<u64, ClerkError> {
+        unsigned(self.execute(vec!["APPEND".into(), key.into(), value.into()]).await?)
+    }
+
+    /// Reads the key's value, as of some moment during the call (`GET`). `None`: there is no such
+    /// key.
+    ///
+    /// # Errors
+    ///
+    /// Those of [every call](ClerkError). The key may hold no string.
+    pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, ClerkError> {
+        optional(self.execute(vec!["GET".into(), key.into()]).await?)
+    }
+
+    /// Deletes the key and returns whether it existed (`DEL`).
+    ///
+    /// # Errors
+    ///
+    /// Those of [every call](ClerkError).
+    pub async fn delete(&self, key: impl Into<Bytes>) -> Result<bool, ClerkError> {
+        truth(self.execute(vec!["DEL".into(), key.into()]).await?)
+    }
+
+    /// Makes the key expire after this time, and returns whether the key exists (`PEXPIRE`). The
+    /// time is rounded up to milliseconds. Zero deletes the key.
+    ///
+    /// # Errors
+    ///
+    /// Those of [every call](ClerkError). The time may be out of range.
+    pub async fn expire(&self, key: impl Into<Bytes>, after: Duration) -> Result<bool, ClerkError> {
+        let after_ms = after.as_nanos().div_ceil(1_000_000).to_string();
+        truth(self.execute(vec!["PEXPIRE".into(), key.into(), after_ms.into()]).await?)
+    }
+
+    /// Adds to the key's number and returns the sum (`INCRBY`). A missing key counts as 0.
+    ///
+    /// # Errors
+    ///
+    /// Those of [every call](ClerkError). The key may hold no integer, or the sum overflow.
+    pub async fn incr_by(&self, key: impl Into<Bytes>, delta: i64) -> Result<i64, ClerkError> {
+        match self.execute(vec!["INCRBY".into(), key.into(), delta.to_string().into()]).await? {
+            Value::Integer(sum) => Ok(sum),
+            other => Err(unexpected_reply(&other)),
+        }
+    }
+
+    /// Adds an element to the front of a list, and returns the list's length (`LPUSH`).
+    ///
+    /// # Errors
+    ///
+    /// Those of [every call](ClerkError). The key may hold no list.
+    pub async fn lpush(&self, key: impl Into<Bytes>, element: impl Into<Bytes>) -> Result<u64, ClerkError> {
+        unsigned(self.execute(vec!["LPUSH".into(), key.into(), element.into()]).await?)
+    }
+
+    /// Adds an element to the back of a list, and returns the list's length (`RPUSH`).
+    ///
+    /// # Errors
+    ///
+    /// Those of [every call](ClerkError). The key may hold no list.
+    pub async fn rpush(&self, key: impl Into<Bytes>, element: impl Into<Bytes>) -> Result<u64, ClerkError> {
+        unsigned(self.execute(vec!["RPUSH".into(), key.into(), element.into()]).await?)
+    }
+
+    /// Removes and returns the first element of a list (`LPOP`). `None`: the list is empty.
+    ///
+    /// # Errors
+    ///
+    /// Those of [every call](ClerkError). The key may hold no list.
+    pub async fn lpop(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, ClerkError> {
+        optional(self.execute(vec!["LPOP".into(), key.into()]).await?)
+    }
+
+    /// Removes and returns the last element of a list (`RPOP`). `None`: the list is empty.
+    ///
+    /// # Errors
+    ///
+    /// Those of [every call](ClerkError). The key may hold no list.
+    pub async fn rpop(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, ClerkError> {
+        optional(self.execute(vec!["RPOP".into(), key.into()]).await?)
+    }
+
+    /// Sets a field of a hash, and returns whether the field is new (`HSET`).
+    ///
+    /// # Errors
+    ///
+    /// Those of [every call](ClerkError). The key may hold no hash.
+    pub async fn hset(
+        &self,
+        key: impl Into<Bytes>,
+        field: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+    ) -> Result<bool, ClerkError> {
+        truth(self.execute(vec!["HSET".into(), key.into(), field.into(), value.into()]).await?)
+    }
+
+    /// Reads a field of a hash (`HGET`). `None`: there is no such field.
+    ///
+    /// # Errors
+    ///
+    /// Those of [every call](ClerkError). The key may hold no hash.
+    pub async fn hget(
+        &self,
+        key: impl Into<Bytes>,
+        field: impl Into<Bytes>,
+    ) -> Result<Option<Bytes>, ClerkError> {
+        optional(self.execute(vec!["HGET".into(), key.into(), field.into()]).await?)
+    }
+
+    /// Adds a member to a set, and returns whether the member is new (`SADD`).
+    ///
+    /// # Errors
+    ///
+    /// Those of [every call](ClerkError). The key may hold no set.
+    pub async fn sadd(&self, key: impl Into<Bytes>, member: impl Into<Bytes>) -> Result<bool, ClerkError> {
+        truth(self.execute(vec!["SADD".into(), key.into(), member.into()]).await?)
+    }
+
+    /// Returns a number that grows with each change of the key, for [`Clerk::transaction_if`]
+    /// (`REVISION`). 0: there is no such key.
+    ///
+    /// # Errors
+    ///
+    /// Those of [every call](ClerkError).
+    pub async fn revision(&self, key: impl Into<Bytes>) -> Result<u64, ClerkError> {
+        unsigned(self.execute(vec!["REVISION".into(), key.into()]).await?)
+    }
+
+    /// Runs a Lua script once, as one atomic step, and returns its result (`EVAL`).
+    ///
+    /// ```no_run
+    /// # async fn example(clerk: pontoon_clerk::Clerk) -> Result<(), pontoon_clerk::ClerkError> {
+    /// let unlock = "return redis.call('GET', KEYS[1]) == ARGV[1] and redis.call('DEL', KEYS[1])";
+    /// clerk.eval(unlock, &["lock"], &["my token"]).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Those of [every call](ClerkError). An error of the script is [`ClerkError::ScriptFailed`].
+    pub async fn eval<W: AsRef<[u8]>>(
+        &self,
+        script: &str,
+        keys: &[W],
+        arguments: &[W],
+    ) -> Result<Value, ClerkError> {
+        let start = copies(&["EVAL", script, &keys.len().to_string()]);
+        self.execute([start, copies(keys), copies(arguments)].concat()).await
+    }
+}
+
+fn unsigned(reply: Value) -> Result<u64, ClerkError> {
+    match reply {
+        Value::Integer(number @ 0..) => Ok(number.cast_unsigned()),
+        other => Err(unexpected_reply(&other)),
+    }
+}
+
+fn truth(reply: Value) -> Result<bool, ClerkError> {
+    match reply {
+        Value::Integer(count @ (0 | 1)) => Ok(count == 1),
+        other => Err(unexpected_reply(&other)),
+    }
+}
+
+fn optional(reply: Value) -> Result<Option<Bytes>, ClerkError> {
+    match reply {
+        Value::Null => Ok(None),
+        Value::Bulk(value) if value.len() <= COPIED_BYTES_MAX => Ok(Some(Bytes::copy_from_slice(&value))),
+        Value::Bulk(value) => Ok(Some(value)),
+        other => Err(unexpected_reply(&other)),
+    }
+}
