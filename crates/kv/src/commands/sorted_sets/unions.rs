@@ -1,8 +1,6 @@
 //! Unions, intersections and differences of sorted sets. The members of ordinary sets have the
 //! score 1.
 
-use std::collections::{BTreeMap, btree_map::Entry};
-
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -167,9 +165,7 @@ impl Plan {
         if how == Combine::Intersection {
             self.sources.sort_by_key(|(source, _)| source.len());
         }
-        // The hash comes first in the map's keys, so a search rarely has to load the bytes of other
-        // members. In a large union, those are scattered over the memory.
-        let mut members = BTreeMap::new();
+        let mut members = Combined::default();
         let visited = if how == Combine::Union { self.sources.len() } else { 1 };
         for (source, weight) in &self.sources[..visited] {
             source.visit(call, &mut |call, member, score| {
@@ -186,24 +182,60 @@ impl Plan {
                     }
                 }
                 call.spend_on_elements(RESULT_ELEMENTS)?;
-                match members.entry((xxh3_64(&member), member)) {
-                    Entry::Occupied(mut present) => {
-                        *present.get_mut() = self.aggregate.apply(*present.get(), score)
-                    }
-                    Entry::Vacant(missing) => {
-                        call.reserve(missing.key().1.len(), 1)?;
-                        missing.insert(score);
-                    }
-                }
+                members.add(call, member, score, self.aggregate)?;
                 Ok(true)
             })?;
         }
-        let mut members: Vec<_> = members.into_iter().map(|((_, member), score)| (member, score)).collect();
+        members.merge(call, self.aggregate)?;
+        let mut members: Vec<_> =
+            members.entries.into_iter().map(|(_, member, score)| (member, score)).collect();
         // This comparison treats -0 and 0 as equal. `total_cmp` would put -0 first.
         members.sort_unstable_by(|one, other| {
             (one.1, &one.0).partial_cmp(&(other.1, &other.0)).expect("a score is a number")
         });
         Ok(members)
+    }
+}
+
+/// Members of the result so far. New ones are appended, and merged in batches by a sort. A map
+/// would take three times as long for a large union, because each search misses the cache.
+#[derive(Default)]
+struct Combined {
+    /// Hash, member and score. The hash spares the sort from loading the members.
+    entries: Vec<(u64, Bytes, f64)>,
+    /// Number and total length of the members after the last merge.
+    merged: (usize, usize),
+    /// Approximate memory of the entries that were added since then.
+    added_bytes: usize,
+}
+
+impl Combined {
+    const ENTRY_BYTES: usize = 48;
+
+    fn add(&mut self, call: &mut Call, member: Bytes, score: f64, how: Aggregate) -> Result<(), Failure> {
+        self.added_bytes += Combined::ENTRY_BYTES + member.len();
+        self.entries.push((xxh3_64(&member), member, score));
+        // Merging when the memory has doubled bounds both the memory and the work for each member.
+        let is_due = self.added_bytes > Combined::ENTRY_BYTES * self.merged.0 + self.merged.1;
+        if is_due { self.merge(call, how) } else { Ok(()) }
+    }
+
+    /// Combines the scores of equal members, in the order in which they were added. Reserves room
+    /// in the reply for the new members.
+    fn merge(&mut self, call: &mut Call, how: Aggregate) -> Result<(), Failure> {
+        self.entries.sort_by(|one, other| (one.0, &one.1).cmp(&(other.0, &other.1)));
+        self.entries.dedup_by(|later, first| {
+            let is_same = (later.0, &later.1) == (first.0, &first.1);
+            if is_same {
+                first.2 = how.apply(first.2, later.2);
+            }
+            is_same
+        });
+        let merged =
+            (self.entries.len(), self.entries.iter().map(|(_, member, _)| member.len()).sum::<usize>());
+        call.reserve(merged.1 - self.merged.1, merged.0 - self.merged.0)?;
+        (self.merged, self.added_bytes) = (merged, 0);
+        Ok(())
     }
 }
 
