@@ -17,11 +17,11 @@ use crate::{
     args::{BackupArgs, ClientArgs},
     connection::{Connection, ConnectionError},
     failure::Failure,
-    folders::{check_findings, unusable, utc},
+    folders::{check_findings, unusable},
     info::Info,
     login::random_hex,
     output, status,
-    units::ByteSize,
+    units::{ByteSize, utc},
 };
 
 /// Time limit for the first reply, and for each part of the backup. Before the first reply, the
@@ -75,7 +75,7 @@ pub fn run(args: BackupArgs) -> Result<(), Failure> {
 fn write_into(folder: &Path, backup: &mut Incoming, keep: usize) -> Result<u64, Failure> {
     let cluster = file_name(&backup.cluster);
     let time = utc(UNIX_EPOCH.elapsed().unwrap_or_default().as_secs());
-    let name = format!("{cluster}-{}{EXTENSION}", time.trim_end_matches(" UTC").replace([' ', ':'], "-"));
+    let name = format!("{cluster}-{}{EXTENSION}", time.trim_end_matches('Z').replace(['T', ':'], "-"));
     let path = folder.join(&name);
     let mut findings = Findings::default();
     let bytes = write_file(&path, backup, |partial| {

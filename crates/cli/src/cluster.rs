@@ -14,11 +14,10 @@ use crate::{
     args::{CallArgs, DrainArgs, RemoveArgs, SetArgs, TransferArgs},
     connection::{Connection, ConnectionError},
     failure::Failure,
-    folders::utc,
     info::{self, Info, Probe},
     login::with_advice,
     output, status,
-    units::{ByteSize, Span},
+    units::{ByteSize, Span, utc},
 };
 
 /// Pause between two checks of the cluster.

@@ -23,7 +23,7 @@ use crate::{
     args::{InitArgs, InspectArgs, RecoverArgs, RestoreArgs, VerifyArgs},
     failure::Failure,
     output,
-    units::ByteSize,
+    units::{ByteSize, utc},
 };
 
 /// Time limit for a connection to a member of the old cluster.
@@ -214,44 +214,4 @@ fn check_majority_is_gone(
 fn accepts_connections(address: &str) -> bool {
     let mut addresses = address.to_socket_addrs().into_iter().flatten();
     addresses.any(|address| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok())
-}
-
-/// Formats a Unix time as `2026-12-24 03:06:09 UTC`.
-pub fn utc(unix_seconds: u64) -> String {
-    let (mut days, second) = (unix_seconds / 86_400, unix_seconds % 86_400);
-    let is_leap =
-        |year: u64| year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));
-    let mut year = 1970;
-    while days >= 365 + u64::from(is_leap(year)) {
-        days -= 365 + u64::from(is_leap(year));
-        year += 1;
-    }
-    let mut month = 1;
-    for length in [31, 28 + u64::from(is_leap(year)), 31, 30, 31, 30, 31, 31, 30, 31, 30, 31] {
-        if days < length {
-            break;
-        }
-        days -= length;
-        month += 1;
-    }
-    let (hour, minute, second) = (second / 3600, second / 60 % 60, second % 60);
-    format!("{year}-{month:02}-{:02} {hour:02}:{minute:02}:{second:02} UTC", days + 1)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_time_is_a_date_in_utc() {
-        for (seconds, expected) in [
-            (0, "1970-01-01 00:00:00 UTC"),
-            (951_782_399, "2000-02-28 23:59:59 UTC"),
-            (951_782_400, "2000-02-29 00:00:00 UTC"),
-            (1_798_081_569, "2026-12-24 03:06:09 UTC"),
-            (4_107_542_400, "2100-03-01 00:00:00 UTC"),
-        ] {
-            assert_eq!(utc(seconds), expected);
-        }
-    }
 }

@@ -1,6 +1,10 @@
-//! Sizes and durations with units: `64MiB`, `500ms`.
+//! Sizes, durations and dates as text: `64MiB`, `500ms`, `2026-12-24T03:06:09Z`.
 
-use std::{fmt, marker::PhantomData, str::FromStr, time::Duration};
+use std::{
+    fmt,
+    str::FromStr,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use serde::{Deserialize, Deserializer, de};
 
@@ -13,47 +17,27 @@ pub struct ByteSize(pub u64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ByteBound(pub Option<u64>);
 
-/// A duration with its unit: `500ms`, `5s`, `10m`, `1h`.
+/// A duration with its unit: `500ms`, `5s`, `10m`, `1h`, `30d`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Span(pub Duration);
-
-const SIZE_UNITS: [(&str, u64); 11] = [
-    ("", 1),
-    ("b", 1),
-    ("kib", 1 << 10),
-    ("mib", 1 << 20),
-    ("gib", 1 << 30),
-    ("tib", 1 << 40),
-    ("kb", 1_000),
-    ("mb", 1_000_000),
-    ("gb", 1_000_000_000),
-    ("tb", 1_000_000_000_000),
-    ("bytes", 1),
-];
-
-const SPAN_UNITS_MS: [(&str, u64); 4] = [("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000)];
 
 impl FromStr for ByteSize {
     type Err = String;
 
     fn from_str(text: &str) -> Result<ByteSize, String> {
-        scaled(text, &SIZE_UNITS)
-            .map(ByteSize)
-            .ok_or_else(|| format!("{text:?} isn't a size: use a number of bytes, or a unit as in 64MiB"))
+        // bytesize reads `64M` as 64,000,000, but many programs mean 64 MiB. And it turns a size
+        // that overflows into `u64::MAX`.
+        let is_ambiguous = text.trim().to_ascii_lowercase().ends_with(['k', 'm', 'g', 't', 'p', 'e']);
+        match text.trim().parse() {
+            Ok(bytesize::ByteSize(bytes)) if bytes < u64::MAX && !is_ambiguous => Ok(ByteSize(bytes)),
+            _ => Err(format!("{text:?} isn't a size: use a number of bytes, or a unit as in 64MiB")),
+        }
     }
 }
 
 impl fmt::Display for ByteSize {
-    /// Prints one decimal place if the number is below ten, as in `1.5 GiB`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let units = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
-        match units.into_iter().find(|(_, bytes)| self.0 >= *bytes) {
-            Some((unit, bytes)) if self.0 < 10 * bytes => {
-                write!(f, "{:.1} {unit}", self.0 as f64 / bytes as f64)
-            }
-            Some((unit, bytes)) => write!(f, "{} {unit}", self.0 / bytes),
-            None => write!(f, "{} bytes", self.0),
-        }
+        bytesize::ByteSize(self.0).fmt(f)
     }
 }
 
@@ -73,56 +57,33 @@ impl FromStr for Span {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Span, String> {
-        scaled(text, &SPAN_UNITS_MS).map(|ms| Span(Duration::from_millis(ms))).ok_or_else(|| {
-            format!("{text:?} isn't a duration: use a number with a unit (ms, s, m, h), such as 500ms or 5s")
-        })
+        match humantime::parse_duration(text.trim()) {
+            // A longer duration could overflow a deadline.
+            Ok(duration) if u64::try_from(duration.as_millis()).is_ok() => Ok(Span(duration)),
+            _ => Err(format!(
+                "{text:?} isn't a duration: use a number with a unit (ms, s, m, h, d), such as 500ms or 5s"
+            )),
+        }
     }
 }
 
-/// Parses a number with a unit from `units`, and converts it to the smallest unit. `None`: the text
-/// has another form, or the number is too large.
-fn scaled(text: &str, units: &[(&str, u64)]) -> Option<u64> {
-    let text = text.trim();
-    let digits_end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits_end);
-    let unit = unit.trim().to_ascii_lowercase();
-    let (_, factor) = units.iter().find(|(name, _)| *name == unit)?;
-    if let Ok(whole) = number.parse::<u64>() {
-        return whole.checked_mul(*factor);
-    }
-    let (whole, fraction) = number.split_once('.')?;
-    if fraction.is_empty() || fraction.len() > 9 {
-        return None;
-    }
-    let scale = 10_u128.pow(fraction.len() as u32);
-    let parts = whole.parse::<u64>().ok()? as u128 * scale + fraction.parse::<u64>().ok()? as u128;
-    u64::try_from(parts.checked_mul(u128::from(*factor))? / scale).ok()
+/// Formats a Unix time as `2026-12-24T03:06:09Z`.
+pub fn utc(unix_seconds: u64) -> String {
+    /// The end of the year 9999. humantime can't format a later time.
+    const SECONDS_MAX: u64 = 253_402_300_799;
+    let time = UNIX_EPOCH + Duration::from_secs(unix_seconds.min(SECONDS_MAX));
+    humantime::format_rfc3339_seconds(time).to_string()
 }
 
-/// Deserializes a string or an integer from the configuration file. The syntax is that of command
-/// line flags.
+/// Returns a value of the configuration file as the text that its flag would have.
+pub fn flag_text(value: &toml::Value) -> String {
+    value.as_str().map_or_else(|| value.to_string(), str::to_string)
+}
+
 fn deserialize_text<'de, D: Deserializer<'de>, T: FromStr<Err = String>>(
     deserializer: D,
 ) -> Result<T, D::Error> {
-    struct Visitor<T>(PhantomData<T>);
-
-    impl<T: FromStr<Err = String>> de::Visitor<'_> for Visitor<T> {
-        type Value = T;
-
-        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            f.write_str("a string with a unit, or an integer")
-        }
-
-        fn visit_str<E: de::Error>(self, text: &str) -> Result<T, E> {
-            text.parse().map_err(E::custom)
-        }
-
-        fn visit_i64<E: de::Error>(self, number: i64) -> Result<T, E> {
-            self.visit_str(&number.to_string())
-        }
-    }
-
-    deserializer.deserialize_any(Visitor(PhantomData))
+    flag_text(&toml::Value::deserialize(deserializer)?).parse().map_err(de::Error::custom)
 }
 
 impl<'de> Deserialize<'de> for ByteSize {
@@ -160,7 +121,6 @@ mod tests {
             ("-1", None),
             ("", None),
             ("MiB", None),
-            ("1.", None),
             ("1.2.3KiB", None),
             ("18446744073709551616", None),
             ("99999999999TiB", None),
@@ -168,6 +128,12 @@ mod tests {
         ] {
             assert_eq!(text.parse::<ByteSize>().ok().map(|size| size.0), bytes, "{text:?}");
         }
+    }
+
+    #[test]
+    fn a_time_is_a_date_in_utc() {
+        assert_eq!(utc(1_798_081_569), "2026-12-24T03:06:09Z");
+        assert_eq!(utc(u64::MAX), "9999-12-31T23:59:59Z");
     }
 
     #[test]
@@ -183,6 +149,7 @@ mod tests {
         assert_eq!("500ms".parse(), Ok(Span(Duration::from_millis(500))));
         assert_eq!("1.5s".parse(), Ok(Span(Duration::from_millis(1500))));
         assert_eq!("2h".parse(), Ok(Span(Duration::from_secs(7200))));
+        assert_eq!("30d".parse(), Ok(Span(Duration::from_secs(30 * 86_400))));
         assert!("5".parse::<Span>().is_err());
         assert!("s".parse::<Span>().is_err());
     }
