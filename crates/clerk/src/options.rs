@@ -38,11 +38,11 @@ pub struct ClerkOptions {
     /// for another attempt.
     pub deadline: Duration,
     /// Maximum number of concurrent calls. Additional calls wait. Must not exceed the cluster's
-    /// `--session-window`.
+    /// `session-window`.
     pub inflight_max: usize,
     /// Time after which an idle session may expire. The Clerk sends a keepalive whenever its
     /// session has been idle for a third of this time. Must not exceed the cluster's
-    /// `--session-ttl`.
+    /// `session-ttl`.
     pub session_ttl: Duration,
     /// Time limit for opening a connection. After that, the Clerk tries another server.
     pub connect_timeout: Duration,

@@ -4,7 +4,10 @@ mod folders;
 
 use std::{ffi::OsString, path::PathBuf, process::ExitCode};
 
-use clap::{Args, Parser, Subcommand, error::ErrorKind};
+use clap::{
+    Args, Parser, Subcommand,
+    error::{ContextKind, ErrorKind},
+};
 
 pub use self::folders::{BackupArgs, InspectArgs, RecoverArgs, RestoreArgs, VerifyArgs};
 use crate::{
@@ -66,8 +69,8 @@ pub enum Command {
     Drain(DrainArgs),
     /// Hand leadership over to another server
     Transfer(TransferArgs),
-    /// Change a setting of the whole cluster, or print all of them
-    Set(SetArgs),
+    /// Print or change the settings of the whole cluster
+    Config(ConfigArgs),
     /// Enable the features of a new version, once all servers run it
     Upgrade(UpgradeArgs),
     /// Set the cluster's time back to that of the servers' clocks, if it's ahead
@@ -317,14 +320,14 @@ pub struct DrainArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  pontoon set
-  pontoon set value-bytes-max 64MiB
+  pontoon config
+  pontoon config value-bytes-max 64MiB
 
-All servers follow the new value from the same moment on. A server that is started with a flag such as --value-bytes-max \
-sets it again when it becomes the leader.")]
-pub struct SetArgs {
+All servers follow the new value from the same moment on, also after restarts. `pontoon serve --help` describes each \
+setting.")]
+pub struct ConfigArgs {
     /// The setting's name
-    #[arg(value_name = "NAME", requires = "value")]
+    #[arg(value_name = "NAME")]
     pub name: Option<String>,
     /// The new value
     #[arg(value_name = "VALUE")]
@@ -408,6 +411,11 @@ pub fn parse() -> Result<Cli, ExitCode> {
         }
         ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
             Failure::new("no command is given: start with `pontoon up`, or see `pontoon --help`").report()
+        }
+        _ if error.get(ContextKind::InvalidSubcommand).is_some_and(|name| name.to_string() == "set") => {
+            let advice =
+                "`pontoon put KEY VALUE` sets a key, and `pontoon config NAME VALUE` changes a setting";
+            Failure::new(format_args!("there is no command `set`: {advice}")).report()
         }
         _ => Failure::new(usage_error(&error)).report(),
     })

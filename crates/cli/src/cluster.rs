@@ -1,4 +1,4 @@
-//! Commands about the whole cluster: `remove`, `drain`, `transfer`, `set`, `upgrade` and `wait`.
+//! Commands about the whole cluster: `remove`, `drain`, `transfer`, `config`, `upgrade` and `wait`.
 
 use std::{
     io::{self, IsTerminal, Write},
@@ -11,13 +11,13 @@ use pontoon_wire::resp::Value;
 
 use crate::{
     access::Access,
-    args::{CallArgs, DrainArgs, RemoveArgs, SetArgs, TransferArgs},
+    args::{CallArgs, ConfigArgs, DrainArgs, RemoveArgs, TransferArgs},
+    config::parse_setting,
     connection::{Connection, ConnectionError},
     failure::Failure,
     info::{self, Info, Probe},
     login::with_advice,
     output, status,
-    units::{ByteSize, Span, utc},
 };
 
 /// Pause between two checks of the cluster.
@@ -150,31 +150,28 @@ pub fn transfer(args: TransferArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-pub fn set(args: SetArgs) -> Result<(), Failure> {
+/// Prints all settings of the cluster, or prints or changes one.
+pub fn config(args: ConfigArgs) -> Result<(), Failure> {
     let mut cluster = Cluster::new(args.call)?;
-    if let Some((name, value)) = args.name.zip(args.value) {
-        let Some(setting) = Setting::find(name.as_bytes()) else {
+    let settings = match &args.name {
+        None => Setting::ALL.to_vec(),
+        Some(name) => vec![Setting::find(name.as_bytes()).ok_or_else(|| {
             let names = Setting::ALL.map(Setting::name).join(", ");
-            return Err(Failure::new(format_args!(
-                "the cluster has no setting {name:?}: use one of {names}"
-            )));
-        };
-        cluster.call(&["CONFIG", "SET", &name, &number(setting, &value)?.to_string()])?;
-    }
+            Failure::new(format_args!("the cluster has no setting {name:?}: use one of {names}"))
+        })?],
+    };
     let mut text = String::new();
-    for setting in Setting::ALL {
-        let reply = cluster.call(&["CONFIG", "GET", setting.name()])?;
-        if let Value::Array(pair) = &reply
+    for setting in settings {
+        if let Some(value) = &args.value {
+            let value = parse_setting(setting, value).map_err(Failure::new)?;
+            cluster.call(&["CONFIG", "SET", setting.name(), &value.to_string()])?;
+        }
+        // A server of an older version may not know the setting.
+        if let Value::Array(pair) = cluster.call(&["CONFIG", "GET", setting.name()])?
             && let [_, Value::Bulk(value)] = &pair[..]
+            && let Ok(value) = String::from_utf8_lossy(value).parse()
         {
-            let value = String::from_utf8_lossy(value);
-            let time = value.parse().ok().filter(|_| setting == Setting::LastBackup);
-            let value = match time {
-                Some(0) => "never".to_string(),
-                Some(time) => utc(time),
-                None => value.into_owned(),
-            };
-            text += &format!("{} = {value}\n", setting.name());
+            text += &format!("{} = {}\n", setting.name(), setting.format(value));
         }
     }
     output::write_result(&[text.as_bytes()])
@@ -203,18 +200,6 @@ pub fn upgrade(args: CallArgs) -> Result<(), Failure> {
             }
         }
     }
-}
-
-/// Parses the value of a setting, which may have a unit.
-fn number(setting: Setting, value: &str) -> Result<u64, Failure> {
-    let number = match value.parse::<u64>() {
-        Ok(number) => Ok(number),
-        Err(_) if setting == Setting::SessionTtlMs => {
-            value.parse().map(|span: Span| span.0.as_millis() as u64)
-        }
-        Err(_) => value.parse().map(|size: ByteSize| size.0),
-    };
-    number.map_err(Failure::new)
 }
 
 /// Waits until every member answers, knows the leader, and has caught up.

@@ -7,14 +7,17 @@
 //! ```
 //!
 //! Flags override environment variables, which override the file, which overrides the defaults. In
-//! all three places, a setting has the name of its field in [`RawSettings`].
+//! all three places, a setting has the name of its field in [`RawSettings`], or of its row in the
+//! table of the cluster's settings ([`pontoon_kv::Setting`]).
 
 mod check;
 mod file;
+mod limits;
 mod members;
 mod raw;
 
 pub use check::{check, cluster_name};
+pub use limits::parse_setting;
 pub use members::{Members, port};
 pub use raw::RawSettings;
 

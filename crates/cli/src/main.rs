@@ -57,7 +57,7 @@ fn main() -> ExitCode {
         Command::Remove(args) => cluster::remove(args),
         Command::Drain(args) => cluster::drain(args),
         Command::Transfer(args) => cluster::transfer(args),
-        Command::Set(args) => cluster::set(args),
+        Command::Config(args) => cluster::config(args),
         Command::Upgrade(args) => cluster::upgrade(args.call),
         Command::ResetClock(args) => clock::reset(args),
         Command::Wait(args) => cluster::wait(args),

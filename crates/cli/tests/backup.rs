@@ -173,12 +173,14 @@ fn regular_backups_replace_the_oldest_ones() {
     cluster.ids().into_iter().for_each(|id| cluster.restart(id));
     for id in cluster.ids() {
         let mut connection = cluster.connect(id);
-        let time = || match connection.call(&["CONFIG", "GET", "last-backup"]) {
-            Value::Array(pair) => (pair[1] != bulk("0")).then_some(()),
-            other => panic!("{other:?}"),
-        };
+        let time = || knows_of_a_backup(&mut connection).then_some(());
         eventually(time).unwrap_or_else(|| panic!("server {id} knows of no backup\n{}", cluster.logs()));
     }
+}
+
+fn knows_of_a_backup(connection: &mut support::Connection) -> bool {
+    let info = format!("{:?}", connection.call(&["INFO", "persistence"]));
+    !info.split_once("rdb_last_save_time:").expect("INFO has the field").1.starts_with('0')
 }
 
 #[test]
@@ -190,11 +192,12 @@ fn only_a_stored_backup_counts_as_the_last_one() {
     drop(connection);
     let mut client = cluster.connect(1);
     assert_eq!(client.call(&["SET", "after", "1"]), Value::OK);
-    let last = ["CONFIG", "GET", "last-backup"];
-    assert_eq!(client.call(&last), Value::Array(vec![bulk("last-backup"), bulk("0")]));
+    assert!(!knows_of_a_backup(&mut client));
+    let forged = client.call(&["CONFIG", "SET", "last-backup", "1900000000"]);
+    assert!(matches!(forged, Value::Error(_)), "{forged:?}");
     let file = path(&cluster, "b.backup");
     succeed(&["backup", file.to_str().unwrap(), "--servers", &cluster.addresses()[0]]);
-    let stored = || (client.call(&last) != Value::Array(vec![bulk("last-backup"), bulk("0")])).then_some(());
+    let stored = || knows_of_a_backup(&mut client).then_some(());
     eventually(stored).expect("the cluster records the backup");
 }
 

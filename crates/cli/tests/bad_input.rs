@@ -109,8 +109,8 @@ fn settings_out_of_range_are_named_with_the_range() {
         ("--tick-ms", "0", "from 1 to 1000"),
         ("--connections-max", "0", "from 1 to"),
         ("--request-timeout", "1ms", "from 10 to 600000 ms"),
-        ("--value-bytes-max", "1GiB", "from 1 to 134217728 bytes"),
-        ("--session-ttl", "0s", "from 1000 to"),
+        ("--value-bytes-max", "1GiB", "from 1 to 128MiB"),
+        ("--session-ttl", "0s", "from 1s to 30d"),
     ] {
         assert_contains(&serve_refusal(&[flag, value]), &[flag.trim_start_matches("--"), range]);
     }
@@ -221,6 +221,13 @@ fn the_status_of_a_stopped_cluster_is_a_table() {
     assert_eq!(output.status.code(), Some(1));
     let table = String::from_utf8(output.stdout).unwrap();
     assert_contains(&table, &["SERVER", &server, "unreachable: connection refused"]);
+}
+
+#[test]
+fn set_points_to_put_and_to_config() {
+    let output = pontoon(&["set", "greeting", "hello"]).output().unwrap();
+    assert_eq!(output.status.code(), Some(1));
+    assert_contains(&String::from_utf8(output.stderr).unwrap(), &["pontoon put KEY VALUE", "pontoon config"]);
 }
 
 #[test]

@@ -120,7 +120,7 @@ fn a_server_that_hangs_does_not_keep_others_from_answering() {
     let hanging = TcpListener::bind("127.0.0.1:0").unwrap();
     let servers = format!("{},{}", hanging.local_addr().unwrap(), cluster.addresses()[0]);
     let set = Command::new(env!("CARGO_BIN_EXE_pontoon"))
-        .args(["set", "--timeout", "6s", "--servers", &servers])
+        .args(["config", "--timeout", "6s", "--servers", &servers])
         .output()
         .unwrap();
     assert!(set.status.success(), "{set:?}");

@@ -46,6 +46,7 @@ fn a_lower_limit_leaves_existing_values_unchanged() {
         assert_eq!(append(&cluster, 1, &value), Value::Integer((count * value.len()) as i64));
     }
 
+    pontoon(&cluster, &["config", "value-bytes-max", "200KiB"]);
     cluster.ids().into_iter().for_each(|id| cluster.kill(id));
     cluster.set_flags(&["--tick-ms", "10", "--value-bytes-max", "200KiB"]);
     cluster.ids().into_iter().for_each(|id| cluster.restart(id));
@@ -53,17 +54,6 @@ fn a_lower_limit_leaves_existing_values_unchanged() {
     assert_length(&cluster, 5 * value.len());
     let refused = append(&cluster, 1, "x");
     assert!(matches!(&refused, Value::Error(why) if why.contains("value-bytes-max")), "{refused:?}");
-
-    cluster.set_flags(&["--tick-ms", "10", "--value-bytes-max", "2MiB"]);
-    for id in cluster.ids() {
-        cluster.kill(id);
-        cluster.restart(id);
-        // Members with different limits work together.
-        let reply = append(&cluster, id, "");
-        assert!(matches!(reply, Value::Integer(_) | Value::Error(_)), "{reply:?}");
-    }
-    await_value_bytes_max(&cluster, 2 << 20);
-    assert_length(&cluster, 5 * value.len());
 }
 
 /// New members once started a second cluster next to the old one.
@@ -109,17 +99,34 @@ fn pontoon(cluster: &Cluster, args: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
+/// Each new leader once proposed its flags again, and so undid the operator's change.
 #[test]
-fn a_setting_changes_for_all_servers_and_survives_a_restart() {
-    let mut cluster = Cluster::start(3, &[]);
-    assert!(pontoon(&cluster, &["set", "value-bytes-max", "4KiB"]).contains("value-bytes-max = 4096\n"));
-    await_value_bytes_max(&cluster, 4 * KIB);
+fn no_new_leader_and_no_restart_undoes_a_setting() {
+    let mut cluster = Cluster::start(3, &["--value-bytes-max", "8MiB", "--session-ttl", "30d"]);
+    await_value_bytes_max(&cluster, 8 << 20);
+    assert_eq!(pontoon(&cluster, &["config", "value-bytes-max", "4KiB"]), "value-bytes-max = 4KiB\n");
+    // A write follows the first proposal of a new leader, and a read on each server follows that.
+    let assert_unchanged = |cluster: &Cluster| {
+        pontoon(cluster, &["wait"]);
+        pontoon(cluster, &["put", "k", "x"]);
+        assert_length(cluster, 1);
+        let settings = pontoon(cluster, &["config"]);
+        assert!(
+            settings.contains("value-bytes-max = 4KiB\n") && settings.contains("session-ttl = 30d\n"),
+            "{settings}"
+        );
+    };
+    pontoon(&cluster, &["wait"]);
+    pontoon(&cluster, &["transfer"]);
+    assert_unchanged(&cluster);
+
+    cluster.ids().into_iter().for_each(|id| cluster.kill(id));
+    cluster.set_flags(&["--value-bytes-max", "9MiB", "--session-ttl", "30d"]);
+    cluster.ids().into_iter().for_each(|id| cluster.restart(id));
+    assert_unchanged(&cluster);
     for id in cluster.ids() {
-        cluster.kill(id);
+        let warned = || cluster.log(id).contains("run `pontoon config value-bytes-max 9MiB`").then_some(());
+        eventually(warned).unwrap_or_else(|| panic!("{}", cluster.log(id)));
+        assert!(!cluster.log(id).contains("--session-ttl"), "{}", cluster.log(id));
     }
-    for id in cluster.ids() {
-        cluster.restart(id);
-    }
-    assert!(pontoon(&cluster, &["wait"]).starts_with("healthy"));
-    await_value_bytes_max(&cluster, 4 * KIB);
 }

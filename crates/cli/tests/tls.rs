@@ -33,7 +33,7 @@ fn client_commands_use_tls() {
     assert_eq!(run(&["get", "k"], &certificate), (Some(0), "v\n".to_string()));
     let backup = folder.path().join("backup");
     let bench = ["bench", "--seconds", "1", "--value-bytes", "64KiB", "--inflight", "64"];
-    for command in [&["status"][..], &["wait"], &["set"], &["backup", backup.to_str().unwrap()], &bench] {
+    for command in [&["status"][..], &["wait"], &["config"], &["backup", backup.to_str().unwrap()], &bench] {
         let (code, text) = run(command, &certificate);
         assert_eq!(code, Some(0), "{command:?}: {text}");
     }

@@ -46,6 +46,7 @@ pub(crate) const FUNCTION: u8 = 0x08;
 pub(crate) const SCRIPT_DIRECTORY: u8 = 0x09;
 pub(crate) const CLOCK: u8 = 0x0b;
 pub(crate) const SLOW_STEPS: u8 = 0x0c;
+pub(crate) const CLUSTER: u8 = 0x0d;
 
 /// Length of a head record's store key before the user key.
 const HEAD_PREFIX_BYTES: usize = 1 + 1 + 6;

@@ -1,5 +1,7 @@
-//! Settings that all replicas share: limits on keys, values, sessions and replies, and the time of
-//! the last backup.
+//! Settings of the cluster: limits on keys, values, sessions and replies that all replicas share.
+//!
+//! Each setting is one row of the table below. The flags of `pontoon serve`, their variables, the
+//! configuration file, `pontoon config` and `CONFIG` all come from this table.
 
 use std::ops::RangeInclusive;
 
@@ -7,172 +9,170 @@ use bytes::Bytes;
 
 use crate::FeatureLevel;
 
-/// The cluster's limits. They are part of the replicated state: a log entry changes them
-/// ([`Change::Set`](crate::Change)), and every replica obeys them from that entry on.
+/// Defines [`Limits`] and [`Setting::ALL`] from rows of this form:
 ///
-/// Lowering a limit affects only later writes. Longer keys and values stay, and can be read and
-/// deleted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Limits {
-    /// The cluster's feature level. Commands and settings of later levels are refused.
-    pub level: FeatureLevel,
-    pub key_bytes_max: u32,
-    /// Maximum length of a value, in bytes. This includes values that grow by `APPEND`.
-    pub value_bytes_max: u32,
-    /// Maximum number of open sessions. At the limit, clients can't open another session, and no
-    /// session is evicted.
-    pub sessions_max: u32,
-    /// Maximum number of requests that a client session can have in flight: the window that
-    /// [`crate::session`] describes. A change affects only new sessions.
-    pub session_window: u32,
-    /// Time until an idle session expires, in milliseconds of the cluster clock.
-    pub session_ttl_ms: u64,
-    /// Maximum total size of the values in the replies to one log entry. Once the total exceeds
-    /// this limit, the entry's remaining requests move to a later entry.
-    pub reply_bytes_max: u32,
-    /// Maximum number of chunks that the reaper frees per 100 ms of cluster time, in addition to
-    /// one chunk for each new chunk.
-    pub chunks_freed_max: u32,
-    /// Unix time of the last backup, in seconds. 0: there was none. This isn't a limit, but a value
-    /// that all servers report.
-    pub last_backup: u64,
-}
-
-/// Values of the settings that have no record in the state. All replicas need the same defaults, to
-/// compute the same state.
-impl Default for Limits {
-    fn default() -> Limits {
-        Limits {
-            level: FeatureLevel::FIRST,
-            key_bytes_max: 64 << 10,
-            value_bytes_max: 16 << 20,
-            sessions_max: 100_000,
-            session_window: 256,
-            session_ttl_ms: 5 * 60 * 1000,
-            reply_bytes_max: 64 << 20,
-            chunks_freed_max: 4096,
-            last_backup: 0,
+/// ```text
+/// /// Help for operators.
+/// field: type = "name", unit, default, minimum, maximum, feature level;
+/// ```
+macro_rules! settings {
+    ($($(#[doc = $help:literal])+
+       $field:ident: $type:ty = $name:literal, $unit:ident, $default:expr, $min:expr, $max:expr, $since:literal;
+    )+) => {
+        /// The values of the cluster's settings. They are part of the replicated state: a log entry
+        /// changes them ([`Change::Set`](crate::Change)), and every replica obeys them from that
+        /// entry on. Durations are in milliseconds of the cluster clock.
+        ///
+        /// Lowering a limit affects only later writes. Longer keys and values stay, and can be read
+        /// and deleted.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        pub struct Limits {
+            /// The cluster's feature level. Commands and settings of later levels are refused.
+            pub level: FeatureLevel,
+            $($(#[doc = $help])+ pub $field: $type,)+
         }
-    }
+
+        impl Limits {
+            /// Values of the settings that have no record in the state. All replicas need the same
+            /// defaults, to compute the same state.
+            pub const DEFAULT: Limits = Limits { level: FeatureLevel::FIRST, $($field: $default,)+ };
+            /// The maximum of each setting.
+            pub const LARGEST: Limits = Limits { level: FeatureLevel(u32::MAX), $($field: $max,)+ };
+
+            /// The value of a setting, in its [unit](Setting::unit).
+            pub fn get(&self, setting: Setting) -> u64 {
+                match setting.name {
+                    $($name => self.$field.into(),)+
+                    name => unreachable!("{name} isn't in the table"),
+                }
+            }
+
+            /// The limits with one setting changed. `None`: the value is out of range.
+            pub fn with_value(mut self, setting: Setting, value: u64) -> Option<Limits> {
+                match setting.name {
+                    $($name => self.$field = <$type>::try_from(value).ok()?,)+
+                    name => unreachable!("{name} isn't in the table"),
+                }
+                setting.range().contains(&value).then_some(self)
+            }
+        }
+
+        impl Setting {
+            /// All settings, in the order of the table.
+            pub const ALL: [Setting; [$($name),+].len()] = [$(Setting {
+                name: $name,
+                unit: Unit::$unit,
+                min: $min,
+                since: FeatureLevel($since),
+                help: concat!($($help),+),
+            }),+];
+        }
+    };
 }
 
+// Keys and values have a maximum because each must fit as a whole into a log entry, and into the
+// memory of each member.
+settings! {
+    /// Maximum length of a key.
+    key_bytes_max: u32 = "key-bytes-max", Bytes, 64 << 10, 1, 1 << 20, 1;
+    /// Maximum length of a value, also of one that grows by `APPEND`.
+    value_bytes_max: u32 = "value-bytes-max", Bytes, 16 << 20, 1, 128 << 20, 1;
+    /// Maximum number of open sessions. Further sessions are refused, and none is evicted.
+    sessions_max: u32 = "sessions-max", Count, 100_000, 1, 10_000_000, 1;
+    /// Maximum number of requests in flight in a session. A change affects only new sessions.
+    session_window: u32 = "session-window", Count, 256, 1, 4_096, 1;
+    /// Time until an idle session expires. An outage, however long, uses up at most half of it.
+    session_ttl_ms: u64 = "session-ttl", Milliseconds, 5 * 60_000, 1_000, 30 * 86_400_000, 1;
+    /// Maximum total size of the values in the replies to one log entry. Above this size, the
+    /// entry's remaining requests move to a later entry.
+    reply_bytes_max: u32 = "reply-bytes-max", Bytes, 64 << 20, 0, 64 << 20, 1;
+    /// Maximum number of 4 KiB chunks of removed values that are freed in 100 ms, in addition to
+    /// one for each new chunk.
+    chunks_freed_max: u32 = "chunks-freed-max", Count, 4_096, 1, 64 << 10, 1;
+}
+
+/// The description of one setting of the cluster. [`Limits`] has the values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Setting {
-    KeyBytesMax,
-    ValueBytesMax,
-    SessionsMax,
-    SessionWindow,
-    SessionTtlMs,
-    ReplyBytesMax,
-    ChunksFreedMax,
-    LastBackup,
+pub struct Setting {
+    name: &'static str,
+    unit: Unit,
+    min: u64,
+    since: FeatureLevel,
+    help: &'static str,
+}
+
+/// The unit of a setting's value.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Unit {
+    Count,
+    Bytes,
+    Milliseconds,
 }
 
 impl Setting {
-    pub const ALL: [Setting; 8] = [
-        Setting::KeyBytesMax,
-        Setting::ValueBytesMax,
-        Setting::SessionsMax,
-        Setting::SessionWindow,
-        Setting::SessionTtlMs,
-        Setting::ReplyBytesMax,
-        Setting::ChunksFreedMax,
-        Setting::LastBackup,
-    ];
+    /// The setting with this name, in lower case.
+    pub fn find(name: &[u8]) -> Option<Setting> {
+        Setting::ALL.into_iter().find(|setting| setting.name.as_bytes() == name)
+    }
 
+    /// The name in flags, files, commands and the state.
     pub fn name(self) -> &'static str {
-        match self {
-            Setting::KeyBytesMax => "key-bytes-max",
-            Setting::ValueBytesMax => "value-bytes-max",
-            Setting::SessionsMax => "sessions-max",
-            Setting::SessionWindow => "session-window",
-            Setting::SessionTtlMs => "session-ttl-ms",
-            Setting::ReplyBytesMax => "reply-bytes-max",
-            Setting::ChunksFreedMax => "chunks-freed-max",
-            Setting::LastBackup => "last-backup",
-        }
+        self.name
+    }
+
+    pub fn unit(self) -> Unit {
+        self.unit
+    }
+
+    /// The valid values of this setting.
+    pub fn range(self) -> RangeInclusive<u64> {
+        self.min..=Limits::LARGEST.get(self)
     }
 
     /// The feature level that introduced the setting.
     pub fn since(self) -> FeatureLevel {
-        FeatureLevel::FIRST
+        self.since
     }
 
-    pub fn find(name: &[u8]) -> Option<Setting> {
-        Setting::ALL.into_iter().find(|setting| setting.name().as_bytes() == name)
+    /// A description for operators, in whole sentences.
+    pub fn help(self) -> &'static str {
+        self.help.trim_start()
     }
 
-    /// The valid values of this setting. The lengths of keys and values have upper limits because
-    /// each key or value must fit as a whole into a log entry and into the memory of each member.
-    pub fn range(self) -> RangeInclusive<u64> {
-        let min = match self {
-            Setting::SessionTtlMs => 1_000,
-            Setting::ReplyBytesMax | Setting::LastBackup => 0,
-            _ => 1,
+    /// Formats a value exactly, as the command line accepts it: `64MiB`, `5m`, `256`.
+    pub fn format(self, value: u64) -> String {
+        let units: &[(&str, u64)] = match self.unit {
+            Unit::Count => &[],
+            Unit::Bytes => &[("MiB", 1 << 20), ("KiB", 1 << 10)],
+            Unit::Milliseconds => {
+                &[("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)]
+            }
         };
-        min..=Limits::LARGEST.get(self)
+        let unit = units.iter().find(|(_, factor)| value > 0 && value.is_multiple_of(*factor));
+        unit.map_or(value.to_string(), |(name, factor)| format!("{}{name}", value / factor))
+    }
+}
+
+impl Default for Limits {
+    fn default() -> Limits {
+        Limits::DEFAULT
     }
 }
 
 impl Limits {
-    pub const LARGEST: Limits = Limits {
-        level: FeatureLevel(u32::MAX),
-        key_bytes_max: 1 << 20,
-        value_bytes_max: 128 << 20,
-        sessions_max: 10_000_000,
-        session_window: 4_096,
-        session_ttl_ms: 30 * 24 * 3_600_000,
-        reply_bytes_max: 64 << 20,
-        chunks_freed_max: 64 << 10,
-        last_backup: 1 << 40,
-    };
-
-    pub fn get(&self, setting: Setting) -> u64 {
-        match setting {
-            Setting::KeyBytesMax => self.key_bytes_max.into(),
-            Setting::ValueBytesMax => self.value_bytes_max.into(),
-            Setting::SessionsMax => self.sessions_max.into(),
-            Setting::SessionWindow => self.session_window.into(),
-            Setting::SessionTtlMs => self.session_ttl_ms,
-            Setting::ReplyBytesMax => self.reply_bytes_max.into(),
-            Setting::ChunksFreedMax => self.chunks_freed_max.into(),
-            Setting::LastBackup => self.last_backup,
-        }
-    }
-
-    /// These settings as texts, for [`Change::Set`](crate::Change).
-    pub fn texts(&self, settings: &[Setting]) -> Vec<(Bytes, Bytes)> {
-        let text = |setting: &Setting| (setting.name().into(), self.get(*setting).to_string().into());
-        settings.iter().map(text).collect()
-    }
-
-    /// All settings as texts, for [`Change::Set`](crate::Change).
+    /// All settings of the feature level as names and texts, for [`Change::Set`](crate::Change).
     pub fn settings(&self) -> Vec<(Bytes, Bytes)> {
-        self.texts(&Setting::ALL)
+        let known = Setting::ALL.into_iter().filter(|setting| setting.since <= self.level);
+        known.map(|setting| (setting.name.into(), self.get(setting).to_string().into())).collect()
     }
 
     /// The limits with one setting changed. None: there is no such setting, or it can't have this
     /// value.
-    pub(crate) fn with(mut self, name: &[u8], text: &[u8]) -> Option<Limits> {
-        let setting = Setting::find(name)?;
+    pub(crate) fn with(self, name: &[u8], text: &[u8]) -> Option<Limits> {
+        let setting = Setting::find(name).filter(|setting| setting.since <= self.level)?;
         let value: u64 = std::str::from_utf8(text).ok()?.parse().ok()?;
         // Each value has only one text: `08` isn't valid.
-        let is_valid = value.to_string().as_bytes() == text && setting.range().contains(&value);
-        if !is_valid || setting.since() > self.level {
-            return None;
-        }
-        let short = u32::try_from(value);
-        match setting {
-            Setting::KeyBytesMax => self.key_bytes_max = short.ok()?,
-            Setting::ValueBytesMax => self.value_bytes_max = short.ok()?,
-            Setting::SessionsMax => self.sessions_max = short.ok()?,
-            Setting::SessionWindow => self.session_window = short.ok()?,
-            Setting::SessionTtlMs => self.session_ttl_ms = value,
-            Setting::ReplyBytesMax => self.reply_bytes_max = short.ok()?,
-            Setting::ChunksFreedMax => self.chunks_freed_max = short.ok()?,
-            Setting::LastBackup => self.last_backup = value,
-        }
-        Some(self)
+        self.with_value(setting, value).filter(|_| value.to_string().as_bytes() == text)
     }
 
     /// Refuses a command or setting of a later feature level.

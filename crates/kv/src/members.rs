@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::{
-    Applied, ClockState, ConfState, DecodeError, FeatureLevel, FolderId, Levels, Limits, NodeId, Outcome,
-    Reader, Refusal, Reply, StoreError,
+    Applied, ClockState, ClusterRecord, ConfState, DecodeError, FeatureLevel, FolderId, Levels, Limits,
+    NodeId, Outcome, Reader, Refusal, Reply, StoreError,
     codec::{Decoder, Encoding, put_bytes, put_list, put_varint},
     layout::{FORMER_MEMBERS, MEMBER, SYSTEM, damaged},
     mutants::{Mutant, planted},
@@ -53,6 +53,7 @@ pub struct Member {
 pub struct Members {
     pub limits: Limits,
     pub clock: ClockState,
+    pub cluster: ClusterRecord,
     former: FormerMembers,
     list: BTreeMap<NodeId, Member>,
 }
@@ -69,6 +70,7 @@ impl Members {
     pub(crate) fn load(reader: &dyn Reader, applied: &Applied) -> Result<Members, StoreError> {
         let mut members = Members { limits: Limits::load(reader, applied.level)?, ..Members::default() };
         members.clock = ClockState::load(reader)?;
+        members.cluster = ClusterRecord::load(reader)?;
         if let Some(record) = reader.get(&[SYSTEM, FORMER_MEMBERS])? {
             members.former =
                 FormerMembers::decode(record).map_err(|error| damaged("the former members", error))?;

@@ -99,6 +99,14 @@ pub enum Change {
     Set {
         settings: Vec<(Bytes, Bytes)>,
     },
+    /// Gives a new cluster its first settings. Only the first of these in the log has an effect.
+    Initialize {
+        settings: Vec<(Bytes, Bytes)>,
+    },
+    /// Records that a client has stored a backup.
+    RecordBackup {
+        unix_seconds: u64,
+    },
     /// Raises the cluster's feature level to the next one.
     RaiseLevel {
         level: FeatureLevel,

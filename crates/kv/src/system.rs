@@ -12,8 +12,8 @@ use crate::{
     Change, ClockMode, ClockState, DecodeError, FeatureLevel, Limits, Members, Outcome, Reader, Refusal,
     StoreError,
     acl::Users,
-    codec::{Decoder, Encoding, put_bytes},
-    layout::{SETTING, SYSTEM, damaged},
+    codec::{Decoder, Encoding, put_bytes, put_varint},
+    layout::{CLUSTER, SETTING, SYSTEM, damaged, system_key},
     overlay::Overlay,
     store::try_scan,
 };
@@ -54,6 +54,42 @@ impl Limits {
     }
 }
 
+/// Facts about the cluster that all servers report, and that no operator can set.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct ClusterRecord {
+    /// Whether the cluster has its first settings ([`Change::Initialize`]).
+    pub is_initialized: bool,
+    /// Unix time of the last backup, in seconds. 0: there was none.
+    pub last_backup: u64,
+}
+
+impl Encoding for ClusterRecord {
+    const NAME: &'static str = "cluster record";
+    const VERSION: u8 = 1;
+
+    fn write(&self, out: &mut Vec<u8>) {
+        out.push(u8::from(self.is_initialized));
+        put_varint(out, self.last_backup);
+    }
+
+    fn read(from: &mut Decoder) -> Result<ClusterRecord, DecodeError> {
+        Ok(ClusterRecord { is_initialized: from.bool("initialized")?, last_backup: from.varint()? })
+    }
+}
+
+impl ClusterRecord {
+    pub(crate) fn load(reader: &dyn Reader) -> Result<ClusterRecord, StoreError> {
+        let Some(record) = reader.get(&[SYSTEM, CLUSTER])? else { return Ok(ClusterRecord::default()) };
+        ClusterRecord::decode(record).map_err(|error| damaged("the cluster record", error))
+    }
+
+    fn set(&mut self, new: ClusterRecord, state: &mut Overlay<'_>) -> Outcome {
+        *self = new;
+        state.put(system_key(CLUSTER, b""), Some(new.encode()));
+        Outcome::Done
+    }
+}
+
 /// Applies a change as a whole, or refuses it.
 pub(crate) fn change(
     change: &Change,
@@ -70,6 +106,16 @@ pub(crate) fn change(
         }
         Change::Remove { node } => Arc::make_mut(members).remove(*node, state),
         Change::Set { settings } => set(settings, &mut Arc::make_mut(members).limits, state),
+        Change::Initialize { .. } if members.cluster.is_initialized => Outcome::Done,
+        Change::Initialize { settings } => {
+            let Members { limits, cluster, .. } = Arc::make_mut(members);
+            cluster.set(ClusterRecord { is_initialized: true, ..*cluster }, state);
+            set(settings, limits, state)
+        }
+        Change::RecordBackup { unix_seconds } => {
+            let cluster = &mut Arc::make_mut(members).cluster;
+            cluster.set(ClusterRecord { last_backup: *unix_seconds, ..*cluster }, state)
+        }
         Change::RaiseLevel { level } => Arc::make_mut(members).raise_level(*level),
         Change::SetClock(clock) => Arc::make_mut(members).clock.set(*clock, state),
         Change::ResetClock => {

@@ -5,8 +5,8 @@ mod common;
 use common::{CALL, bytes, members, set, split};
 use pontoon_kv::{
     Addresses, Applied, Block, Change, Command, CommandError, Database, Entry, FeatureLevel, FolderId, Index,
-    Levels, LimitExceeded, Limits, Machine, MemStore, NodeId, Outcome, Proposal, Refusal, Reply, Setting,
-    StoreError, Term,
+    Levels, LimitExceeded, Limits, Machine, MemStore, NodeId, Outcome, Proposal, Refusal, Reply, StoreError,
+    Term,
 };
 
 fn levels(lowest: u32, highest: u32) -> Levels {
@@ -85,7 +85,7 @@ fn commands_and_settings_of_a_later_level_are_refused() {
     assert!(batch.check(&limits).is_err());
 
     let mut machine = open(MemStore::new(), 0, levels(0, 1)).unwrap();
-    let settings = Limits::default().texts(&[Setting::SessionsMax]);
+    let settings = Limits::default().settings();
     let outcome = apply(&mut machine, Change::Set { settings }).unwrap();
     assert_eq!(outcome, Outcome::Refused(Refusal::Setting));
 }

@@ -222,10 +222,9 @@ fn what_missing_settings_stand_for() {
         ("value-bytes-max", "16777216"),
         ("sessions-max", "100000"),
         ("session-window", "256"),
-        ("session-ttl-ms", "300000"),
+        ("session-ttl", "300000"),
         ("reply-bytes-max", "67108864"),
         ("chunks-freed-max", "4096"),
-        ("last-backup", "0"),
     ];
     let settings = settings.map(|(name, text)| (bytes(name), bytes(text)));
     assert_eq!(Group::new().machine.limits().settings(), settings);

@@ -3,7 +3,10 @@
 mod common;
 
 use common::*;
-use pontoon_kv::{Command, CommandError, Database, Limits, Outcome, Refusal, Reply, Setting, state_hash};
+use pontoon_kv::{
+    Applied, CallId, Change, Command, CommandError, Database, Limits, Machine, NodeId, Outcome, Proposal,
+    Refusal, Reply, Setting, state_hash,
+};
 
 fn low() -> Limits {
     Limits { key_bytes_max: 3, value_bytes_max: 10, ..Limits::default() }
@@ -56,7 +59,7 @@ fn a_change_with_a_refused_setting_changes_none() {
         ("value-bytes-max", "010"),
         ("value-bytes-max", "+10"),
         ("value-bytes-max", ""),
-        ("session-ttl-ms", "999"),
+        ("session-ttl", "999"),
         ("value-bytes-min", "10"),
     ] {
         let settings = vec![(bytes("sessions-max"), bytes("7")), (bytes(name), bytes(text))];
@@ -175,4 +178,22 @@ fn there_are_up_to_1000_functions_in_libraries_of_1_mib() {
     assert_eq!(load("c", function("c")), refused("ERR not executed: there can be up to 1,000 functions"));
     let long = format!("--{}", " ".repeat(1 << 20));
     assert_eq!(load("c", long), refused("ERR not executed: a library has up to 1 MiB"));
+}
+
+#[test]
+fn only_the_first_initialization_has_an_effect() {
+    let mut group = Group::new();
+    let mut apply = |change| {
+        let call = CallId { node: NodeId(1), nonce: 1 };
+        assert_eq!(group.apply_one(Proposal::Admin { call, change }), Outcome::Done);
+        let reopened = Machine::open(group.machine.store().clone(), Applied::default()).unwrap();
+        assert_eq!(reopened.members(), group.machine.members());
+        (reopened.limits().sessions_max, reopened.members().cluster.last_backup)
+    };
+    let sessions = |text| vec![(bytes("sessions-max"), bytes(text))];
+    assert_eq!(apply(Change::Initialize { settings: sessions("7") }), (7, 0));
+    assert_eq!(apply(Change::Initialize { settings: sessions("8") }), (7, 0));
+    assert_eq!(apply(Change::Set { settings: sessions("9") }), (9, 0));
+    assert_eq!(apply(Change::RecordBackup { unix_seconds: 1_000 }), (9, 1_000));
+    assert_eq!(apply(Change::Initialize { settings: sessions("7") }), (9, 1_000));
 }

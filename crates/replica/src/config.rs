@@ -1,8 +1,6 @@
 //! The settings of a member, and the contents of its disk when it starts.
 
-use pontoon_kv::{
-    Addresses, Applied, Entry, FolderId, GroupId, Index, Levels, Limits, NodeId, Setting, Term,
-};
+use pontoon_kv::{Addresses, Applied, Entry, FolderId, GroupId, Index, Levels, Limits, NodeId, Term};
 
 use crate::HardState;
 
@@ -26,11 +24,9 @@ pub struct Config {
     pub member_check_ticks: u64,
     /// The longest time that a request waits for its answer.
     pub request_timeout_ticks: u64,
-    /// The limits on keys, values and sessions that this member was started with.
+    /// The settings that a new cluster gets if this member is its first leader. The settings in
+    /// force are in the replicated state.
     pub limits: Limits,
-    /// The settings in `limits` that this member proposes to the cluster when it becomes the
-    /// leader.
-    pub proposed_limits: Vec<Setting>,
     /// Maximum number of requests that wait for an answer.
     pub waiting_max: usize,
     /// Maximum total size of the requests that wait for an answer.
@@ -72,7 +68,6 @@ impl Config {
             member_check_ticks: 40,
             request_timeout_ticks: 200,
             limits: Limits::default(),
-            proposed_limits: Setting::ALL.to_vec(),
             waiting_max: 65_536,
             waiting_bytes_max: 256 << 20,
             append_bytes_max: 1 << 20,

@@ -45,7 +45,7 @@ pub struct Replica {
     slow_steps: u64,
     /// The nonce of the newest [`CallId`] of this process.
     nonce: u64,
-    /// The last term in which this member led and proposed its [`Config::proposed_limits`].
+    /// The last term in which this member led and proposed its [`Config::limits`].
     limits_term: u64,
     /// Cluster time at which the state machine will have data to remove. Data is removed only when
     /// an entry is applied, so if no client writes, the leader then appends an empty entry.

@@ -119,7 +119,7 @@ fn after_a_restart_the_clock_continues_from_the_log() {
 }
 
 #[test]
-fn a_leaders_first_proposal_sets_the_clusters_limits() {
+fn the_first_leader_gives_the_cluster_its_settings() {
     let mut config = config();
     config.limits.sessions_max = 7;
     let mut leader = Script::leader_with(config, 1);

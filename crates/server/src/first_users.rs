@@ -1,4 +1,5 @@
-//! Users at the start of a server: sets the first password, and decides when clients may connect.
+//! Users and settings at the start of a server: sets the first password, reports flags that no
+//! longer count, and decides when clients may connect.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -14,7 +15,7 @@ use tokio::{
 };
 
 use crate::{
-    Settings,
+    ClusterSettings, Settings,
     client::{CoreClient, Service},
     core::CoreHandle,
 };
@@ -114,6 +115,28 @@ pub(crate) async fn set_first_password(settings: Settings, core: CoreHandle) {
         let _ =
             core.try_submit(Input::Propose(Change::Users { author: None, change: change.clone() }).into());
         let _ = timeout(RETRY_PAUSE, users.changed()).await;
+    }
+}
+
+/// Warns of each flag that differs from the cluster's setting. Flags count only for a new cluster.
+pub(crate) async fn report_ignored_flags(cluster: ClusterSettings, core: CoreHandle) {
+    if cluster.given_limits.is_empty() {
+        return;
+    }
+    while !core.members().cluster.is_initialized {
+        sleep(RETRY_PAUSE).await;
+    }
+    catch_up(&core).await;
+    for setting in cluster.given_limits {
+        let [given, in_force] =
+            [cluster.limits, core.limits()].map(|limits| setting.format(limits.get(setting)));
+        if given != in_force {
+            let name = setting.name();
+            tracing::warn!(
+                "--{name} {given} is ignored, because it counts only when a cluster begins. The cluster has \
+                 {in_force}: remove the setting from this server, or run `pontoon config {name} {given}`"
+            );
+        }
     }
 }
 

@@ -181,6 +181,7 @@ impl Server {
         };
         let threads = builder.start_threads(&settings, config, recovered).map_err(StartError::new)?;
         runtime.spawn(first_users::set_first_password(settings.clone(), core.clone()));
+        runtime.spawn(first_users::report_ignored_flags(settings.cluster.clone(), core.clone()));
         let (stop, mut stopped) = watch::channel(false);
         let drain_time = settings.drain_time;
         let service = Service::new(settings, core.clone(), &listener, digests, pin_view, keyspaces);

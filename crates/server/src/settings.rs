@@ -18,9 +18,9 @@ pub struct ClusterSettings {
     /// reach it. The address is empty if it's unknown. Members that joined later are only in the
     /// replicated state.
     pub founders: BTreeMap<NodeId, String>,
-    /// Limits that this server was started with. The limits in force are in the replicated state.
+    /// The first settings of a new cluster. The settings in force are in the replicated state.
     pub limits: Limits,
-    /// Limits that the operator has given. The server proposes them when it becomes the leader.
+    /// Those of `limits` that the operator has given. The server warns if the cluster's differ.
     pub given_limits: Vec<Setting>,
     /// Shared secret that members use to authenticate each other. May be empty if all members are
     /// on loopback.
@@ -205,7 +205,6 @@ impl Settings {
             election_ticks: self.election_ticks,
             request_timeout_ticks: (self.request_timeout.as_millis() as u64).div_ceil(tick_ms),
             limits: self.cluster.limits,
-            proposed_limits: self.cluster.given_limits.clone(),
             log_bytes_max: self.snapshot_log_bytes,
             ..Config::new(GROUP, self.node, seed)
         }

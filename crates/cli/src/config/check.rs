@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, ops::RangeInclusive, path::Path, time::Duration};
 
-use pontoon_kv::{Limits, NodeId, Setting};
+use pontoon_kv::NodeId;
 use pontoon_server::{ClusterSettings, Settings, client::TlsFiles};
 use pontoon_wire::handshake::Program;
 
@@ -64,8 +64,8 @@ pub fn check(raw: RawSettings) -> Result<Settings, String> {
             secret: secrets.next().unwrap_or_default(),
             other_secrets: secrets.collect(),
             founders,
-            limits: limits(&raw, defaults.cluster.limits)?,
-            given_limits: given_limits(&raw),
+            limits: raw.limits.limits(),
+            given_limits: raw.limits.settings(),
         },
         join: raw
             .join
@@ -243,36 +243,6 @@ fn exposed(members: &BTreeMap<NodeId, String>, peer_listen: &str) -> Option<Stri
     let is_exposed = |address: &String| !address.is_empty() && !members::is_loopback(address);
     let (id, address) = members.iter().find(|(_, address)| is_exposed(address))?;
     Some(format!("member {id} at {address}"))
-}
-
-fn limits(raw: &RawSettings, defaults: Limits) -> Result<Limits, String> {
-    let size = |flag, given, limit: Setting| {
-        size(flag, given, defaults.get(limit), limit.range()).map(|value| value as u32)
-    };
-    let count = |flag, given: Option<u64>, limit: Setting| {
-        number(flag, given.unwrap_or(defaults.get(limit)), limit.range()).map(|value| value as u32)
-    };
-    let ttl = Duration::from_millis(defaults.session_ttl_ms);
-    Ok(Limits {
-        key_bytes_max: size("--key-bytes-max", raw.key_bytes_max, Setting::KeyBytesMax)?,
-        value_bytes_max: size("--value-bytes-max", raw.value_bytes_max, Setting::ValueBytesMax)?,
-        sessions_max: count("--sessions-max", raw.sessions_max, Setting::SessionsMax)?,
-        session_window: count("--session-window", raw.session_window, Setting::SessionWindow)?,
-        session_ttl_ms: span("--session-ttl", raw.session_ttl, ttl, Setting::SessionTtlMs.range())?
-            .as_millis() as u64,
-        ..defaults
-    })
-}
-
-fn given_limits(raw: &RawSettings) -> Vec<Setting> {
-    let given = [
-        (Setting::KeyBytesMax, raw.key_bytes_max.is_some()),
-        (Setting::ValueBytesMax, raw.value_bytes_max.is_some()),
-        (Setting::SessionsMax, raw.sessions_max.is_some()),
-        (Setting::SessionWindow, raw.session_window.is_some()),
-        (Setting::SessionTtlMs, raw.session_ttl.is_some()),
-    ];
-    given.into_iter().filter(|(_, is_given)| *is_given).map(|(setting, _)| setting).collect()
 }
 
 fn ticks(raw: &RawSettings, heartbeat: u32, election: u32) -> Result<(u32, u32), String> {

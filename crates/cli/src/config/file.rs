@@ -4,7 +4,7 @@ use std::{fs, ops::Range, path::Path};
 
 use clap::Args;
 
-use super::RawSettings;
+use super::{RawSettings, limits::GivenLimits};
 
 /// Reads a configuration file. An error is a sentence for the user.
 pub fn read(path: &Path) -> Result<RawSettings, String> {
@@ -18,7 +18,8 @@ pub fn read(path: &Path) -> Result<RawSettings, String> {
             path.display()
         ));
     }
-    toml::from_str(&text).map_err(|error| malformed(path, &text, &error))
+    let limits = GivenLimits::from_table(&table).map_err(|error| format!("{}: {error}", path.display()))?;
+    Ok(RawSettings { limits, ..toml::from_str(&text).map_err(|error| malformed(path, &text, &error))? })
 }
 
 /// Returns the names of all settings: those of the flags, and `password` and `secret`, which have

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use serde::Deserialize;
 
-use super::Members;
+use super::{Members, limits::GivenLimits};
 use crate::{
     logging::LogFormat,
     login::from_environment,
@@ -18,7 +18,7 @@ const RESOURCES: &str = "Resources and timeouts";
 /// Settings from one source: either the command line and the environment, or a configuration file.
 /// Each setting is optional.
 #[derive(Debug, Clone, Default, PartialEq, clap::Args, Deserialize)]
-#[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
+#[serde(rename_all = "kebab-case", default)]
 pub struct RawSettings {
     /// This server's id, if it begins a new cluster: a number from 1. Never reuse the id of a
     /// server that lost its data. [default: that of the data folder, or 1]
@@ -98,22 +98,9 @@ pub struct RawSettings {
     /// secret without an outage. [default: the systemd credential `secret`]
     #[arg(long, value_name = "FILE", env = "PONTOON_SECRET_FILE", help_heading = CLUSTER)]
     pub secret_file: Option<PathBuf>,
-    /// Maximum length of a key. [default: 64KiB]
-    #[arg(long, value_name = "SIZE", env = "PONTOON_KEY_BYTES_MAX", help_heading = CLUSTER)]
-    pub key_bytes_max: Option<ByteSize>,
-    /// Maximum length of a value. [default: 16MiB]
-    #[arg(long, value_name = "SIZE", env = "PONTOON_VALUE_BYTES_MAX", help_heading = CLUSTER)]
-    pub value_bytes_max: Option<ByteSize>,
-    /// Maximum number of open sessions. Further sessions are refused. [default: 100000]
-    #[arg(long, value_name = "N", env = "PONTOON_SESSIONS_MAX", help_heading = CLUSTER)]
-    pub sessions_max: Option<u64>,
-    /// Maximum number of requests in flight in a session. [default: 256]
-    #[arg(long, value_name = "N", env = "PONTOON_SESSION_WINDOW", help_heading = CLUSTER)]
-    pub session_window: Option<u64>,
-    /// Time until an idle session expires. An outage, however long, uses up at most half of this
-    /// time. [default: 5m]
-    #[arg(long, value_name = "TIME", env = "PONTOON_SESSION_TTL", help_heading = CLUSTER)]
-    pub session_ttl: Option<Span>,
+    #[command(flatten)]
+    #[serde(skip)]
+    pub limits: GivenLimits,
 
     /// Maximum number of client connections. At this limit, a new connection replaces one that
     /// hasn't sent its password yet. If all have sent theirs, the new connection gets an error and
@@ -200,11 +187,7 @@ impl RawSettings {
             cluster_id: self.cluster_id.or(other.cluster_id),
             secret,
             secret_file,
-            key_bytes_max: self.key_bytes_max.or(other.key_bytes_max),
-            value_bytes_max: self.value_bytes_max.or(other.value_bytes_max),
-            sessions_max: self.sessions_max.or(other.sessions_max),
-            session_window: self.session_window.or(other.session_window),
-            session_ttl: self.session_ttl.or(other.session_ttl),
+            limits: self.limits.or(&other.limits),
             connections_max: self.connections_max.or(other.connections_max),
             request_timeout: self.request_timeout.or(other.request_timeout),
             snapshot_log_bytes: self.snapshot_log_bytes.or(other.snapshot_log_bytes),

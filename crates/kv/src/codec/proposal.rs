@@ -113,8 +113,8 @@ impl Encoding for Change {
                 }
                 change.write(out);
             }
-            Change::Set { settings } => {
-                out.push(5);
+            Change::Set { settings } | Change::Initialize { settings } => {
+                out.push(if matches!(self, Change::Set { .. }) { 5 } else { 12 });
                 put_list(out, settings, |out, (name, text)| {
                     put_bytes(out, name);
                     put_bytes(out, text);
@@ -129,6 +129,10 @@ impl Encoding for Change {
                 clock.write(out);
             }
             Change::ResetClock => out.push(11),
+            Change::RecordBackup { unix_seconds } => {
+                out.push(13);
+                put_varint(out, *unix_seconds);
+            }
         }
     }
 
@@ -152,6 +156,8 @@ impl Encoding for Change {
             8 => Change::Users { author: Some(UserId::read(from)?.into()), change: UserChange::read(from)? },
             10 => Change::SetClock(ClockState::read(from)?),
             11 => Change::ResetClock,
+            12 => Change::Initialize { settings: from.list(2, |from| Ok((from.bytes()?, from.bytes()?)))? },
+            13 => Change::RecordBackup { unix_seconds: from.varint()? },
             tag => return Err(DecodeError::Tag { what: Change::NAME, tag }),
         })
     }

@@ -5,13 +5,12 @@ use std::iter;
 use bytes::Bytes;
 
 use crate::{
-    Block, CallId, Change, ClusterTime, Command, Database, Entry, FeatureLevel, Index, Limits, NodeId,
-    Proposal, Seq, SessionId, SessionKind, Term,
+    Block, CallId, Change, ClusterTime, Command, Database, Entry, Index, Limits, NodeId, Proposal, Seq,
+    SessionId, SessionKind, Term,
 };
 
 /// Limits so small that short logs reach them. The first entry of a log sets them.
 pub const LIMITS: Limits = Limits {
-    level: FeatureLevel::FIRST,
     key_bytes_max: 64,
     value_bytes_max: 18_000,
     sessions_max: 6,
@@ -19,7 +18,7 @@ pub const LIMITS: Limits = Limits {
     session_ttl_ms: 1000,
     reply_bytes_max: 4_000,
     chunks_freed_max: 1,
-    last_backup: 0,
+    ..Limits::DEFAULT
 };
 
 /// Keys of the generated commands.
@@ -36,8 +35,8 @@ const SETTINGS: [(&str, &str); 13] = [
     ("sessions-max", "6"),
     ("session-window", "4"),
     ("session-window", "8"),
-    ("session-ttl-ms", "2000"),
-    ("session-ttl-ms", "999"),
+    ("session-ttl", "2000"),
+    ("session-ttl", "999"),
     ("session-window", "08"),
     ("session-windows", "8"),
 ];

@@ -2,7 +2,7 @@
 //! answer once the state machine has executed it.
 
 use pontoon_kv::{
-    Change, Command, Index, Outcome, Proposal, Proposer, SessionKind, Setting, WaitKey,
+    Change, Command, Index, Outcome, Proposal, Proposer, SessionKind, WaitKey,
     mutants::{Mutant, planted},
 };
 use raft::eraftpb;
@@ -86,9 +86,7 @@ impl Replica {
         if self.stopping || self.leader().is_none() {
             return;
         }
-        // For a while, the cluster's `session_ttl_ms` may be lower than this server's. Then the
-        // next write may find the session expired, and the server opens another session.
-        let idle_ticks_max = self.config.limits.session_ttl_ms / 3 / self.config.tick_ms.max(1);
+        let idle_ticks_max = self.members.limits.session_ttl_ms / 3 / self.config.tick_ms.max(1);
         if self.server_session.needs_call(self.now, idle_ticks_max) {
             let call = self.call_id();
             // The seed is secret, so clients can't guess the session's id.
@@ -229,18 +227,13 @@ impl Replica {
         }
     }
 
-    /// Returns the first proposal of a new leader, which sets the cluster's limits to those that
-    /// the leader was started with. So a new limit is in force once all servers have been restarted
-    /// with it, one by one or all at once.
+    /// Returns the first proposal of a leader of a new cluster, which gives the cluster its first
+    /// settings. The state machine ignores it if an earlier leader's proposal is in the log.
     fn limits_due(&mut self) -> Option<Proposal> {
-        let proposed = &self.config.proposed_limits;
-        if !self.leads() || self.limits_term == self.raft.raft.term || proposed.is_empty() {
+        if !self.leads() || self.limits_term == self.raft.raft.term || self.members.cluster.is_initialized {
             return None;
         }
-        let level = self.members.limits.level;
-        let proposed: Vec<Setting> =
-            proposed.iter().copied().filter(|setting| setting.since() <= level).collect();
-        let change = Change::Set { settings: self.config.limits.texts(&proposed) };
+        let change = Change::Initialize { settings: self.config.limits.settings() };
         Some(Proposal::Admin { call: self.call_id(), change })
     }
 

@@ -166,7 +166,7 @@ fn add_disk(exposition: &mut Exposition, service: &Service) {
     exposition.gauge(
         "pontoon_backup_success_timestamp_seconds",
         "Unix time of the cluster's last complete backup. 0: there was none.",
-        service.core.limits().last_backup,
+        service.core.members().cluster.last_backup,
     );
 }
 

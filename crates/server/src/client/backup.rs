@@ -18,7 +18,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use pontoon_kv::{Change, Command, Index, Limits, Reply, Setting};
+use pontoon_kv::{Change, Command, Index, Reply};
 use pontoon_replica::Input;
 use pontoon_storage::backup::Header;
 use pontoon_wire::resp::{Protocol, Value, encode};
@@ -84,10 +84,9 @@ pub(super) async fn send(
 
 /// Stores the time of the backup in the cluster, so that all servers report it.
 fn record_time(core: &CoreHandle) {
-    let last_backup = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-    let settings = Limits { last_backup, ..core.limits() }.texts(&[Setting::LastBackup]);
+    let unix_seconds = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
     // If this fails, the backup is still complete.
-    let _ = core.try_submit(Input::Propose(Change::Set { settings }).into());
+    let _ = core.try_submit(Input::Propose(Change::RecordBackup { unix_seconds }).into());
 }
 
 /// Pins a view of the state that contains all acknowledged writes, and starts to read the view. On

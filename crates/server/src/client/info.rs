@@ -139,11 +139,12 @@ fn memory(_: &Service) -> Fields {
 }
 
 /// The fields of a Redis server that has every acknowledged write on its disk.
-fn persistence(_: &Service) -> Fields {
+fn persistence(service: &Service) -> Fields {
     vec![
         field("loading", 0),
         field("rdb_changes_since_last_save", 0),
         field("rdb_bgsave_in_progress", 0),
+        field("rdb_last_save_time", service.core.members().cluster.last_backup),
         field("rdb_last_bgsave_status", "ok"),
         field("aof_enabled", 1),
         field("aof_rewrite_in_progress", 0),

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use clap::ValueEnum;
-use pontoon_kv::Limits;
-use pontoon_replica::{DiskSpace, Input};
+use pontoon_kv::{Change, Limits};
+use pontoon_replica::{DiskSpace, Input, Request};
 use pontoon_swarm::Rng;
 
 use super::{Event, Hangs, Links, World, disk_faults::DiskFault, node_id};
@@ -52,7 +52,7 @@ pub enum FaultKind {
     WrongClock,
     /// All clocks are an hour ahead for a while, then an operator resets the cluster's time
     ClocksAhead,
-    /// Servers restart with other limits, one by one or all at once
+    /// An operator changes limits, and servers restart with other flags, one by one or all at once
     NewLimits,
     /// A server restarts with other members, which it refuses, and then with its own
     OtherMembers,
@@ -255,6 +255,10 @@ impl World {
                 self.end_after(lasting, Temporary::ClocksAhead(server));
             }
             FaultKind::NewLimits => {
+                if self.is_running(server) {
+                    let settings = new_limits(self.setup.config.limits, &mut self.faults.rng).settings();
+                    self.request_directly(server, Request::Change(Change::Set { settings }));
+                }
                 let limits = new_limits(self.setup.config.limits, &mut self.faults.rng);
                 if self.faults.rng.chance(0.5) {
                     self.nodes.iter_mut().for_each(|node| node.limits = limits);

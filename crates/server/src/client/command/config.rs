@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Change, Database, Limits, Setting,
+    Change, Database, Limits, Setting, Unit,
     glob::matches,
     registry::{ADMIN, DANGEROUS, LOADING, NOSCRIPT, STALE},
 };
@@ -96,8 +96,13 @@ fn check_settings(settings: Vec<(Setting, &Bytes)>, limits: &Limits) -> Result<C
         limits.check_level(setting.name(), setting.since())?;
         let number: Option<u64> = integer(value).ok().filter(|number| setting.range().contains(number));
         let (min, max) = setting.range().into_inner();
-        let number =
-            number.ok_or_else(|| failed(setting.name(), &format!("it must be from {min} to {max}")))?;
+        let unit = match setting.unit() {
+            Unit::Count => "a number",
+            Unit::Bytes => "a number of bytes",
+            Unit::Milliseconds => "a number of milliseconds",
+        };
+        let number = number
+            .ok_or_else(|| failed(setting.name(), &format!("it must be {unit} from {min} to {max}")))?;
         changes.push((setting.name().into(), number.to_string().into()));
     }
     Ok(Change::Set { settings: changes })

@@ -1,0 +1,121 @@
+//! Flags, variables and keys of the configuration file for the rows of [`Setting::ALL`].
+
+use clap::{Arg, ArgMatches, Command};
+use pontoon_kv::{Limits, Setting, Unit};
+
+use crate::units::{ByteSize, Span, flag_text};
+
+const HEADING: &str = "First settings of a new cluster (later, use `pontoon config`)";
+
+/// The settings of the cluster that one source gives, with values in their ranges.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct GivenLimits([Option<u64>; Setting::ALL.len()]);
+
+impl GivenLimits {
+    /// Reads the settings of a configuration file. An error is a sentence for the user.
+    pub fn from_table(table: &toml::Table) -> Result<GivenLimits, String> {
+        let mut given = GivenLimits::default();
+        for (setting, value) in Setting::ALL.into_iter().zip(&mut given.0) {
+            let text = table.get(setting.name()).map(flag_text);
+            *value = text.map(|text| parse_setting(setting, &text)).transpose()?;
+        }
+        Ok(given)
+    }
+
+    /// Fills in missing settings from `other`.
+    pub fn or(self, other: &GivenLimits) -> GivenLimits {
+        GivenLimits(std::array::from_fn(|row| self.0[row].or(other.0[row])))
+    }
+
+    pub fn settings(&self) -> Vec<Setting> {
+        self.values().map(|(setting, _)| setting).collect()
+    }
+
+    /// The given values, and the defaults of all other settings.
+    pub fn limits(&self) -> Limits {
+        self.values().fold(Limits::DEFAULT, |limits, (setting, value)| {
+            limits.with_value(setting, value).expect("the range was checked")
+        })
+    }
+
+    fn values(&self) -> impl Iterator<Item = (Setting, u64)> {
+        Setting::ALL.into_iter().zip(self.0).filter_map(|(setting, value)| Some((setting, value?)))
+    }
+}
+
+/// Parses a setting's value with its unit, and checks its range. An error is a sentence for the
+/// user.
+pub fn parse_setting(setting: Setting, text: &str) -> Result<u64, String> {
+    let name = setting.name();
+    let value = match setting.unit() {
+        Unit::Count => text.parse().map_err(|_| format!("{text:?} isn't a number: use only digits")),
+        Unit::Bytes => text.parse().map(|size: ByteSize| size.0),
+        Unit::Milliseconds => text.parse().map(|span: Span| span.0.as_millis() as u64),
+    };
+    let value = value.map_err(|error| format!("{name}: {error}"))?;
+    if !setting.range().contains(&value) {
+        let (min, max) = setting.range().into_inner();
+        return Err(format!("{name} must be from {} to {}", setting.format(min), setting.format(max)));
+    }
+    Ok(value)
+}
+
+fn flag(setting: Setting) -> Arg {
+    // clap wants a static name.
+    let variable: &str = format!("PONTOON_{}", setting.name().to_uppercase().replace('-', "_")).leak();
+    Arg::new(setting.name())
+        .long(setting.name())
+        .env(variable)
+        .value_name(match setting.unit() {
+            Unit::Count => "N",
+            Unit::Bytes => "SIZE",
+            Unit::Milliseconds => "TIME",
+        })
+        .value_parser(move |text: &str| parse_setting(setting, text))
+        .help(format!("{} [default: {}]", setting.help(), setting.format(Limits::DEFAULT.get(setting))))
+        .help_heading(HEADING)
+}
+
+impl clap::Args for GivenLimits {
+    fn augment_args(command: Command) -> Command {
+        command.args(Setting::ALL.map(flag))
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        GivenLimits::augment_args(command)
+    }
+}
+
+impl clap::FromArgMatches for GivenLimits {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<GivenLimits, clap::Error> {
+        Ok(GivenLimits(Setting::ALL.map(|setting| matches.get_one(setting.name()).copied())))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = GivenLimits::from_arg_matches(matches)?.or(self);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_printed_value_can_be_read_again() {
+        for setting in Setting::ALL {
+            let (min, max) = setting.range().into_inner();
+            for value in [min, min + 1, Limits::DEFAULT.get(setting), max - 1, max] {
+                assert_eq!(parse_setting(setting, &setting.format(value)), Ok(value), "{setting:?}");
+            }
+            assert!(parse_setting(setting, &setting.format(max + 1)).is_err(), "{setting:?}");
+        }
+    }
+
+    #[test]
+    fn a_value_needs_the_unit_of_its_setting() {
+        for (name, text) in [("sessions-max", "1KiB"), ("session-ttl", "5000"), ("key-bytes-max", "5s")] {
+            assert!(parse_setting(Setting::find(name.as_bytes()).unwrap(), text).is_err(), "{name} {text}");
+        }
+    }
+}
