@@ -59,7 +59,7 @@ class Cluster:
         """Waits until all running servers vote, and the one with the id `gone` isn't a member any more."""
         first = next(iter(self.processes))
         while True:
-            members = eventually(lambda: Connection(self.port + first).call("MEMBERS"))
+            members = eventually(lambda: Connection(self.port + first).call("PONTOON", "MEMBERS"))
             ids, roles = [member[0] for member in members], [member[1] for member in members]
             if roles == [b"voter"] * len(self.processes) and gone not in ids:
                 return

@@ -346,7 +346,7 @@ impl Cluster {
                 Value::Bulk(self.next_sid.to_string().into())
             }
             // Members come and go.
-            ["MEMBERS"] => {
+            ["PONTOON", "MEMBERS"] => {
                 let member = |id: u64| {
                     let texts = ["voter".to_string(), format!("server-{id}:1"), String::new()];
                     let texts = texts.into_iter().map(|text| Value::Bulk(text.into()));

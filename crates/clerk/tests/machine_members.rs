@@ -10,7 +10,7 @@ use script::{Script, options};
 
 const NOTHING: [&str; 0] = [];
 
-/// The reply to `MEMBERS`, with each member's id and client address.
+/// The reply to `PONTOON MEMBERS`, with each member's id and client address.
 fn members(members: &[(i64, &str)]) -> Value {
     let bulk = |text: &str| Value::Bulk(text.to_string().into());
     let row = |&(id, address): &(i64, &str)| {
@@ -19,20 +19,23 @@ fn members(members: &[(i64, &str)]) -> Value {
     Value::Array(members.iter().map(row).collect())
 }
 
-/// A machine that was given server a:1, is connected to it, and has this reply to `MEMBERS`.
+/// A machine that was given server a:1, is connected to it, and has this list of members.
 fn script_with(reply: Value) -> Script {
     let given = vec!["a:1".to_string()];
     let mut script = Script::new(ClerkOptions { servers: given, members_max: 32, ..options() }, 0);
     assert_eq!(script.read(0, "GET k"), ["connect a:1"]);
-    assert_eq!(script.connected("a:1"), ["a:1 < GET k", "a:1 < MEMBERS"]);
+    assert_eq!(script.connected("a:1"), ["a:1 < GET k", "a:1 < PONTOON MEMBERS"]);
     assert_eq!(script.reply("a:1", Value::Null), ["0: Null"]);
     assert_eq!(script.reply("a:1", reply), NOTHING);
     script
 }
 
-/// Connects to a server for a call, and answers both the call and `MEMBERS`.
+/// Connects to a server for a call, and answers both the call and `PONTOON MEMBERS`.
 fn use_server(script: &mut Script, server: &str, call: u64, reply: Value) {
-    assert_eq!(script.connected(server), [format!("{server} < GET k"), format!("{server} < MEMBERS")]);
+    assert_eq!(
+        script.connected(server),
+        [format!("{server} < GET k"), format!("{server} < PONTOON MEMBERS")]
+    );
     assert_eq!(script.reply(server, Value::Null), [format!("{call}: Null")]);
     assert_eq!(script.reply(server, reply), NOTHING);
 }
@@ -60,7 +63,7 @@ fn members_are_asked_once_per_connection_after_the_calls() {
     script.lost("a:1");
     script.pass(10);
     assert_eq!(script.read(2, "GET k"), ["connect a:1"]);
-    assert_eq!(script.connected("a:1"), ["a:1 < GET k", "a:1 < MEMBERS"]);
+    assert_eq!(script.connected("a:1"), ["a:1 < GET k", "a:1 < PONTOON MEMBERS"]);
 }
 
 #[test]
@@ -91,14 +94,14 @@ fn a_learned_server_replaces_a_given_one_that_is_silent() {
     assert_eq!(script.lost("a:1"), NOTHING);
     assert_eq!(script.read(1, "GET k"), ["connect b:1"]);
     assert_eq!(script.pass(10), ["connect a:1"]);
-    assert_eq!(script.connected("b:1"), ["b:1 < GET k", "b:1 < MEMBERS"]);
+    assert_eq!(script.connected("b:1"), ["b:1 < GET k", "b:1 < PONTOON MEMBERS"]);
 }
 
 #[test]
 fn a_reply_without_members_changes_nothing() {
     let rows = [Value::Integer(1), Value::Array(vec![Value::Integer(2)]), Value::Null];
     for reply in [
-        Value::Error("ERR unknown command 'MEMBERS'".into()),
+        Value::Error("ERR unknown command 'PONTOON'".into()),
         Value::OK,
         Value::Array(rows.to_vec()),
         members(&[(1, "a:1"), (2, ""), (3, "host"), (4, ":1"), (5, &format!("{}:1", "h".repeat(254)))]),

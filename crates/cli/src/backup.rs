@@ -186,7 +186,7 @@ impl Incoming {
             let begun = info.and_then(|info| {
                 let deadline = Instant::now() + SILENCE_MAX;
                 let mut connection = Connection::open(&server, &access, deadline)?;
-                let reply = connection.call(&["BACKUP"], deadline)?;
+                let reply = connection.call(&["PONTOON", "BACKUP"], deadline)?;
                 Ok((connection, entry_of(reply)?, info.cluster_id))
             });
             match begun {
@@ -250,7 +250,7 @@ fn entry_of(reply: Value) -> Result<String, ConnectionError> {
             Ok(text.split(' ').nth(1).unwrap_or_default().to_string())
         }
         Value::Error(error) => Err(ConnectionError::Refused(error.into_owned())),
-        _ => Err(ConnectionError::NotPontoon("its reply to BACKUP isn't a backup".to_string())),
+        _ => Err(ConnectionError::NotPontoon("its reply to PONTOON BACKUP isn't a backup".to_string())),
     }
 }
 

@@ -36,7 +36,7 @@ const RETRY_ELSEWHERE: [&str; 3] = ["NOREPLICAS", "READONLY", "TRYAGAIN"];
 /// Maximum time until the other servers know the version of a server that has just started.
 const ANNOUNCEMENT_TIME: Duration = Duration::from_secs(3);
 
-/// A member, as the command `MEMBERS` shows it.
+/// A member, as the command `PONTOON MEMBERS` shows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
     pub id: u64,
@@ -55,7 +55,7 @@ pub fn remove(args: RemoveArgs) -> Result<(), Failure> {
     if leaves_two(&members, id) && !yes {
         confirm("two servers will vote, and both must run for any write: add a server first, or")?;
     }
-    cluster.call(&["REMOVE", &id.to_string()])?;
+    cluster.call(&["PONTOON", "REMOVE", &id.to_string()])?;
     output::print_line(format_args!("server {id} is leaving"));
     let mut health = String::new();
     while cluster.members()?.iter().any(|member| member.id == id) {
@@ -135,8 +135,8 @@ pub fn transfer(args: TransferArgs) -> Result<(), Failure> {
         return Ok(());
     }
     match args.id {
-        Some(id) => cluster.call(&["TRANSFER", &id.to_string()])?,
-        None => cluster.call(&["TRANSFER"])?,
+        Some(id) => cluster.call(&["PONTOON", "TRANSFER", &id.to_string()])?,
+        None => cluster.call(&["PONTOON", "TRANSFER"])?,
     };
     let wanted = |leader: Option<u64>| match args.id {
         Some(id) => leader == Some(id),
@@ -190,7 +190,7 @@ pub fn upgrade(args: CallArgs) -> Result<(), Failure> {
                 ));
                 return Ok(());
             }
-            "ready" => drop(cluster.call(&["UPGRADE"])?),
+            "ready" => drop(cluster.call(&["PONTOON", "UPGRADE"])?),
             _ if Instant::now() < announced_by => thread::sleep(POLL_INTERVAL),
             servers => {
                 return Err(Failure::new(format_args!(
@@ -335,7 +335,7 @@ impl Cluster {
     }
 
     pub fn members(&mut self) -> Result<Vec<Member>, Failure> {
-        let reply = self.call(&["MEMBERS"])?;
+        let reply = self.call(&["PONTOON", "MEMBERS"])?;
         parse(&reply).ok_or_else(|| Failure::new("the server's list of members is malformed"))
     }
 
@@ -349,7 +349,7 @@ impl Cluster {
 
     /// Describes the cluster in a sentence.
     pub fn health(&mut self) -> String {
-        match self.call(&["HEALTH"]) {
+        match self.call(&["PONTOON", "HEALTH"]) {
             Ok(Value::Bulk(text)) => String::from_utf8_lossy(&text).into_owned(),
             Ok(_) => "unhealthy: a server's description of the cluster is malformed".to_string(),
             Err(failure) => failure.to_string().trim_start_matches("NOREPLICAS ").to_string(),

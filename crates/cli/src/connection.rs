@@ -83,7 +83,7 @@ impl Connection {
         self.receive(deadline)
     }
 
-    /// Waits for the next reply. Some requests, such as `BACKUP`, have several replies.
+    /// Waits for the next reply. Some requests, such as `PONTOON BACKUP`, have several replies.
     pub fn receive(&mut self, deadline: Instant) -> Result<Value, ConnectionError> {
         let mut chunk = [0; 16 << 10];
         loop {

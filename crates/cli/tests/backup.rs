@@ -187,7 +187,7 @@ fn knows_of_a_backup(connection: &mut support::Connection) -> bool {
 fn only_a_stored_backup_counts_as_the_last_one() {
     let cluster = Cluster::start(1, &[]);
     let mut connection = cluster.connect(1);
-    assert!(matches!(connection.call(&["BACKUP"]), Value::Simple(_)));
+    assert!(matches!(connection.call(&["PONTOON", "BACKUP"]), Value::Simple(_)));
     while connection.receive().expect("the rest of the backup") != Value::OK {}
     drop(connection);
     let mut client = cluster.connect(1);
@@ -217,7 +217,7 @@ fn a_broken_transfer_is_never_a_complete_backup() {
     let mut cluster = Cluster::start(1, &["--tick-ms", "10"]);
     fill(&cluster, 300);
     let mut connection = cluster.connect(1);
-    let Value::Simple(first) = connection.call(&["BACKUP"]) else { panic!("no backup") };
+    let Value::Simple(first) = connection.call(&["PONTOON", "BACKUP"]) else { panic!("no backup") };
     assert!(first.starts_with("BACKUP "), "{first}");
     cluster.kill(1);
     while let Some(part) = connection.receive() {
@@ -235,7 +235,7 @@ fn the_last_server_is_recovered_only_if_the_others_are_gone() {
     cluster.await_caught_up(2);
     let ports = cluster.ids().into_iter().map(|id| cluster.peer_port(id).to_string()).collect::<Vec<_>>();
     let knows_all = || {
-        let members = format!("{:?}", cluster.connect(2).call(&["MEMBERS"]));
+        let members = format!("{:?}", cluster.connect(2).call(&["PONTOON", "MEMBERS"]));
         ports.iter().all(|port| members.contains(port)).then_some(())
     };
     eventually(knows_all).expect("the members announce their addresses");

@@ -244,7 +244,7 @@ fn any_server_can_hand_leadership_to_any_other_one() {
         let leads = cluster.figure(next, "raft_leader") == Some(next as u64);
         // The server asked may not know the leader yet, and a transfer ends after a while.
         if !leads {
-            cluster.connect(asked).call(&["TRANSFER", &next.to_string()]);
+            cluster.connect(asked).call(&["PONTOON", "TRANSFER", &next.to_string()]);
         }
         leads.then_some(())
     };
@@ -327,7 +327,7 @@ fn a_transfer_to_a_dead_server_says_why_it_fails() {
 fn await_announcements(cluster: &Cluster) {
     let mut connection = cluster.connect(1);
     let mut announced = || {
-        let members = format!("{:?}", connection.call(&["MEMBERS"]));
+        let members = format!("{:?}", connection.call(&["PONTOON", "MEMBERS"]));
         let is_known = |address: &String| members.contains(address);
         cluster.addresses().iter().all(is_known).then_some(())
     };

@@ -30,6 +30,21 @@ fn assert_denied(connection: &mut Connection, words: &[&str]) {
 }
 
 #[test]
+fn each_subcommand_of_pontoon_has_its_own_right() {
+    let cluster = Cluster::start(1, &[]);
+    let mut root = cluster.connect(1);
+    assert_eq!(root.call(&["ACL", "SETUSER", "clerk", "on", ">sesame", "+pontoon|members"]), Value::OK);
+    let mut clerk = log_in(cluster.port(1), "clerk", "sesame");
+    assert!(matches!(clerk.call(&["PONTOON", "MEMBERS"]), Value::Array(_)));
+    assert_denied(&mut clerk, &["PONTOON", "REMOVE", "1"]);
+    for subcommand in ["BACKUP", "HEALTH", "RESET-CLOCK", "TRANSFER", "UPGRADE"] {
+        assert_denied(&mut clerk, &["PONTOON", subcommand]);
+    }
+    let bare = root.call(&["REMOVE", "1"]);
+    assert!(matches!(&bare, Value::Error(text) if text.starts_with("ERR unknown command")), "{bare:?}");
+}
+
+#[test]
 fn no_way_in_ignores_the_rights_of_a_user() {
     let cluster = Cluster::start(3, &[]);
     let mut root = cluster.connect(1);
@@ -40,10 +55,10 @@ fn no_way_in_ignores_the_rights_of_a_user() {
         let mut anna = log_in(cluster.port(server), "anna", "sesame");
         assert!(matches!(anna.call(&["INCR", "own:a"]), Value::Integer(_)));
         for admin in [
-            &["REMOVE", "3"][..],
-            &["TRANSFER"],
-            &["BACKUP"],
-            &["MEMBERS"],
+            &["PONTOON", "REMOVE", "3"][..],
+            &["PONTOON", "TRANSFER"],
+            &["PONTOON", "BACKUP"],
+            &["PONTOON", "MEMBERS"],
             &["CONFIG", "SET", "sessions-max", "7"],
             &["CLIENT", "KILL", "TYPE", "normal"],
             &["CLIENT", "LIST"],
@@ -272,8 +287,8 @@ fn the_log_records_refused_logins_and_admin_commands() {
     client.call(&["ACL", "DELUSER", "default"]);
     client.call(&["AUTH", "anna\nforged", "wrong"]);
     client.call(&["AUTH", "anna", "sesame"]);
-    client.call(&["REMOVE", "1"]);
-    client.call(&["REMOVE", "1"]);
+    client.call(&["PONTOON", "REMOVE", "1"]);
+    client.call(&["PONTOON", "REMOVE", "1"]);
     client.call(&["RESET"]);
     client.call(&["ACL", "SETUSER", "default", ">sesame"]);
     cluster.connect(1).call(&["ACL", "SETUSER", "x"]);
@@ -294,7 +309,7 @@ fn the_log_records_refused_logins_and_admin_commands() {
         // The cluster refuses it, not the server.
         ["admin command", "user=\"default\"", "command=\"acl|deluser\"", "outcome=\"failed\""],
         ["login", "user=\"anna\\nforged\"", "address=127.0.0.1:", "outcome=\"refused\""],
-        ["admin command", "user=\"anna\"", "command=\"remove\"", "outcome=\"NOPERM"],
+        ["admin command", "user=\"anna\"", "command=\"pontoon|remove\"", "outcome=\"NOPERM"],
         ["admin command", "user=\"default\"", "command=\"acl|setuser\"", "outcome=\"accepted\""],
         ["admin command", "user=\"default\"", "command=\"acl|deluser\"", "outcome=\"accepted\""],
         ["admin command", "user=\"default\"", "command=\"client|kill\"", "outcome=\"accepted\""],

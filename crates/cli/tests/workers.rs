@@ -79,7 +79,7 @@ fn no_job_is_lost_in_an_outage_of_the_majority() {
 fn no_job_is_lost_when_the_workers_server_is_removed() {
     let cluster = Cluster::start(3, &[]);
     no_job_is_lost(&cluster, |_| {
-        assert_eq!(cluster.connect(1).call(&["REMOVE", "3"]), Value::OK);
+        assert_eq!(cluster.connect(1).call(&["PONTOON", "REMOVE", "3"]), Value::OK);
         cluster.await_voters(1, &[1, 2]);
     });
 }

@@ -273,11 +273,10 @@ impl fmt::Debug for Spec {
 
 /// Commands that a server answers without the state machine, in alphabetical order. Scripts can
 /// call only `ECHO`, `PING` and `SELECT`.
-pub const OF_SERVER: [&str; 45] = [
+pub const OF_SERVER: [&str; 39] = [
     "acl",
     "asking",
     "auth",
-    "backup",
     "client",
     "cluster",
     "command",
@@ -286,11 +285,9 @@ pub const OF_SERVER: [&str; 45] = [
     "discard",
     "echo",
     "exec",
-    "health",
     "hello",
     "info",
     "latency",
-    "members",
     "multi",
     "once",
     "ping",
@@ -301,7 +298,6 @@ pub const OF_SERVER: [&str; 45] = [
     "quit",
     "readonly",
     "readwrite",
-    "remove",
     "reset",
     "role",
     "select",
@@ -312,10 +308,8 @@ pub const OF_SERVER: [&str; 45] = [
     "ssubscribe",
     "subscribe",
     "sunsubscribe",
-    "transfer",
     "unsubscribe",
     "unwatch",
-    "upgrade",
     "wait",
     "waitaof",
     "watch",

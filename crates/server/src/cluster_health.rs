@@ -1,4 +1,4 @@
-//! Health of the cluster, for `HEALTH`, `/clusterz` and the metrics.
+//! Health of the cluster, for `PONTOON HEALTH`, `/clusterz` and the metrics.
 
 mod electorate;
 

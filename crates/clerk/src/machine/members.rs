@@ -13,14 +13,14 @@ use super::{
 };
 use crate::options::is_address;
 
-/// A server in the reply to `MEMBERS`.
+/// A server in the reply to `PONTOON MEMBERS`.
 #[derive(Debug)]
 struct Member {
     id: i64,
     address: String,
 }
 
-/// Reads the reply to `MEMBERS`: id, role and client address of each member, and perhaps more. The
+/// Reads the list of members: id, role and client address of each member, and perhaps more. The
 /// list is empty if the server doesn't know the command.
 fn parse(reply: &Value) -> Vec<Member> {
     let Value::Array(rows) = reply else { return Vec::new() };

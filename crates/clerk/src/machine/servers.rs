@@ -12,7 +12,7 @@ pub(super) struct Servers {
     pub(super) servers: Vec<Server>,
     /// Number of servers in the options.
     pub(super) given: usize,
-    /// The highest member id in all replies to `MEMBERS` so far.
+    /// The highest member id in all replies to `PONTOON MEMBERS` so far.
     pub(super) newest_member: i64,
     /// Whether the last attempt to connect to a learned server was successful. If not, the
     /// addresses may be reachable only from other members.

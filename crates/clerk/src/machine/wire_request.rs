@@ -54,7 +54,7 @@ impl WireRequest {
                 encode_request(&["SESSION", "KEEPALIVE", &sid.to_string()], out)
             }
             WireRequest::CloseSession { sid } => encode_request(&["SESSION", "CLOSE", &sid.to_string()], out),
-            WireRequest::Members => encode_request(&["MEMBERS"], out),
+            WireRequest::Members => encode_request(&["PONTOON", "MEMBERS"], out),
         }
     }
 }

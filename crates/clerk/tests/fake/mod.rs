@@ -39,7 +39,7 @@ pub struct Cluster {
 #[derive(Default)]
 struct State {
     password: Option<String>,
-    /// The reply to `MEMBERS`, which isn't among `requests`. `None`: the servers don't know it.
+    /// The reply to `PONTOON MEMBERS`, which isn't among `requests`. `None`: an error.
     members: Option<Value>,
     data: BTreeMap<Bytes, Vec<u8>>,
     sessions: BTreeMap<u64, BTreeMap<u64, Value>>,
@@ -88,7 +88,7 @@ impl Cluster {
         cluster
     }
 
-    /// Sets the servers that `MEMBERS` returns.
+    /// Sets the servers that `PONTOON MEMBERS` returns.
     pub fn set_members(&self, servers: &[&Server]) {
         let bulk = |text: &str| Value::Bulk(text.to_string().into());
         let member = |(id, server): (i64, &&Server)| {
@@ -177,9 +177,9 @@ impl Cluster {
                     if authenticated { Value::OK } else { Value::Error("WRONGPASS invalid password".into()) }
                 } else if !authenticated {
                     Value::Error("NOAUTH Authentication required.".into())
-                } else if words[0] == "MEMBERS" {
+                } else if words == ["PONTOON", "MEMBERS"] {
                     let members = self.lock().members.clone();
-                    members.unwrap_or(Value::Error("ERR unknown command 'MEMBERS'".into()))
+                    members.unwrap_or(Value::Error("ERR unknown command 'PONTOON'".into()))
                 } else {
                     let fault = if words[0] == "SESSION" { None } else { self.lock().faults.pop_front() };
                     match fault {

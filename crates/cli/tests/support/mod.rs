@@ -228,7 +228,8 @@ impl Cluster {
 
     /// Returns the members as a server knows them, each with its id and role.
     pub fn members(&self, id: usize) -> Option<Vec<(i64, String)>> {
-        let Value::Array(rows) = Connection::open(self.port(id)).ok()?.try_call(&["MEMBERS"])? else {
+        let Value::Array(rows) = Connection::open(self.port(id)).ok()?.try_call(&["PONTOON", "MEMBERS"])?
+        else {
             return None;
         };
         let member = |row: &Value| match row {

@@ -55,7 +55,9 @@ pub(super) async fn readyz(service: &Service) -> Page {
 pub(super) async fn clusterz(service: &Service) -> Page {
     let health = match ClusterHealth::now(&service.core) {
         Some(health) => Some(health),
-        None => ClusterHealth::find(service.members.ask(vec![Bytes::from_static(b"HEALTH")]).await),
+        None => ClusterHealth::find(
+            service.members.ask(vec![Bytes::from_static(b"PONTOON"), Bytes::from_static(b"HEALTH")]).await,
+        ),
     };
     match health {
         Some(health) if health.is_good() => ok(health.to_string()),

@@ -1,4 +1,4 @@
-//! `BACKUP`: sends the whole state as a file, and closes the connection.
+//! `PONTOON BACKUP`: sends the whole state as a file, and closes the connection.
 //!
 //! The file is sent in parts, each as a separate reply. So a program that expects a single reply
 //! reads only a line of text, and an interrupted transfer never looks complete:

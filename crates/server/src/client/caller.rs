@@ -37,7 +37,7 @@ pub(crate) struct Caller {
     unconfirmed: Option<Login>,
     /// Receives the new list of users after each change.
     pub(crate) users: watch::Receiver<Arc<Users>>,
-    /// Whether the connection closes after this request, for example `QUIT` or `BACKUP`. Later
+    /// Whether the connection closes after this request, such as `QUIT` or `PONTOON BACKUP`. Later
     /// requests are ignored.
     pub(crate) leaving: bool,
     pub(crate) wants_backup: bool,

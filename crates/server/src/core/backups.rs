@@ -1,4 +1,4 @@
-//! Views of the state for `BACKUP`.
+//! Views of the state for `PONTOON BACKUP`.
 
 use std::sync::Arc;
 

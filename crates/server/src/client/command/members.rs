@@ -1,4 +1,6 @@
-//! The members of the cluster: `HEALTH`, `MEMBERS`, `PONTOON`, `REMOVE`, `TRANSFER` and `UPGRADE`.
+//! `PONTOON`: the commands about the whole cluster, such as its members and backups.
+//!
+//! Each subcommand has its own rights: `+pontoon|members` doesn't allow `PONTOON REMOVE`.
 
 use bytes::Bytes;
 use pontoon_kv::{
@@ -14,31 +16,41 @@ use crate::{
     cluster_health::{ClusterHealth, Electorate},
 };
 
-pub(super) const COMMANDS: &[Local] = &[
-    local("health", 1, LOADING | STALE | FAST, Handler::All(health, describe_health))
+pub(super) const COMMANDS: &[Local] = &[container("pontoon", PONTOON).summary(
+    "Operates the cluster: PONTOON BACKUP | HEALTH | MEMBERS | REMOVE | RESET-CLOCK | TRANSFER | UPGRADE",
+)];
+
+const PONTOON: &[Local] = &[
+    local("pontoon|backup", 2, ADMIN | NOSCRIPT | DANGEROUS, Handler::Action(backup))
+        .audited()
+        .summary("Sends a backup of all data and closes the connection: use pontoon backup"),
+    local("pontoon|health", 2, LOADING | STALE | FAST, Handler::All(health, describe_health))
         .summary("Tells whether all servers work, and how many failures the cluster survives"),
-    local("members", 1, LOADING | STALE | FAST, Handler::Value(members))
+    local("pontoon|members", 2, LOADING | STALE | FAST, Handler::Value(members))
         .summary("Lists the servers of the cluster: id, role, address for clients, address for members"),
-    container("pontoon", PONTOON).summary("Commands for operators of the cluster"),
-    local("remove", 2, WRITE | ADMIN | NOSCRIPT | DANGEROUS, Handler::Action(remove))
+    local("pontoon|remove", 3, WRITE | ADMIN | NOSCRIPT | DANGEROUS, Handler::Action(remove))
         .takes("<id>")
         .audited()
         .summary("Removes a server from the cluster"),
-    local("transfer", -1, ADMIN | NOSCRIPT | DANGEROUS, Handler::Value(transfer))
-        .takes("[id]")
-        .audited()
-        .summary("Hands leadership over to another server"),
-    local("upgrade", 1, WRITE | ADMIN | NOSCRIPT | DANGEROUS, Handler::Action(upgrade))
-        .audited()
-        .summary("Enables the commands and formats of a new version, once all servers have it"),
-];
-
-const PONTOON: &[Local] = &[
     local("pontoon|reset-clock", 2, WRITE | ADMIN | NOSCRIPT | DANGEROUS, Handler::Action(reset_clock))
         .audited()
         .summary("Sets the cluster's time back to that of the servers' clocks"),
+    local("pontoon|transfer", -2, ADMIN | NOSCRIPT | DANGEROUS, Handler::Value(transfer))
+        .takes("[id]")
+        .audited()
+        .summary("Hands leadership over to another server"),
+    local("pontoon|upgrade", 2, WRITE | ADMIN | NOSCRIPT | DANGEROUS, Handler::Action(upgrade))
+        .audited()
+        .summary("Enables the commands and formats of a new version, once all servers have it"),
     help("pontoon|help"),
 ];
+
+/// The connection sends the backup after the replies to all earlier requests.
+fn backup(_: &[Bytes], caller: &mut Caller, _: &Service) -> Result<Action, Reject> {
+    caller.wants_backup = true;
+    caller.leaving = true;
+    Ok(Action::Replies(Vec::new()))
+}
 
 /// Returns the cluster's health, or the voters if this server isn't the leader.
 fn health(_: &[Bytes], _: Option<&mut Caller>, service: &Service) -> Result<Value, Reject> {
@@ -83,7 +95,7 @@ fn role(membership: &ConfState, node: NodeId) -> &'static str {
 }
 
 fn remove(words: &[Bytes], caller: &mut Caller, _: &Service) -> Result<Action, Reject> {
-    Ok(change(Change::Remove { node: NodeId(integer(&words[1])?) }, caller))
+    Ok(change(Change::Remove { node: NodeId(integer(&words[2])?) }, caller))
 }
 
 fn reset_clock(_: &[Bytes], caller: &mut Caller, _: &Service) -> Result<Action, Reject> {
@@ -101,12 +113,14 @@ fn upgrade(_: &[Bytes], caller: &mut Caller, service: &Service) -> Result<Action
 fn transfer(words: &[Bytes], _: &mut Caller, service: &Service) -> Result<Value, Reject> {
     let replica = service.core.status().replica;
     let own = service.settings.node;
-    let to = match words.get(1) {
+    let to = match words.get(2) {
         Some(id) => Some(NodeId(integer(id)?)),
         None => Some(own).filter(|own| replica.leader != Some(*own)),
     };
     if let Some(to) = to.filter(|to| !replica.membership.voters.contains(to)) {
-        return Err(Reject::Other(format!("ERR server {to} can't lead: it isn't a voter (see MEMBERS)")));
+        return Err(Reject::Other(format!(
+            "ERR server {to} can't lead: it isn't a voter (see PONTOON MEMBERS)"
+        )));
     }
     if replica.leader.is_none() {
         return Err(Reject::Other("NOREPLICAS not done: there is no leader now; try again".to_string()));

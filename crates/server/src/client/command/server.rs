@@ -1,4 +1,4 @@
-//! `BACKUP`, `INFO` and `SHUTDOWN`.
+//! `INFO` and `SHUTDOWN`.
 
 use bytes::Bytes;
 use pontoon_kv::registry::{ADMIN, ALLOW_BUSY, DANGEROUS, LOADING, NOSCRIPT, STALE};
@@ -8,9 +8,6 @@ use super::{Action, Deferred, Handler, Local, Reject, local, text, verbatim};
 use crate::client::{caller::Caller, info, service::Service};
 
 pub(super) const COMMANDS: &[Local] = &[
-    local("backup", 1, ADMIN | NOSCRIPT | DANGEROUS, Handler::Action(backup))
-        .audited()
-        .summary("Sends a backup of all data and closes the connection: use pontoon backup"),
     local("info", -1, LOADING | STALE | DANGEROUS, Handler::Slow(info, info_with_keyspace))
         .summary("Describes this server: INFO [server | clients | memory | replication | raft]..."),
     local(
@@ -23,13 +20,6 @@ pub(super) const COMMANDS: &[Local] = &[
     .audited()
     .summary("Stops this server, as SIGTERM does"),
 ];
-
-/// The connection sends the backup after the replies to all earlier requests.
-fn backup(_: &[Bytes], caller: &mut Caller, _: &Service) -> Result<Action, Reject> {
-    caller.wants_backup = true;
-    caller.leaving = true;
-    Ok(Action::Replies(Vec::new()))
-}
 
 /// Stops the server. The options of Redis make no difference: there's nothing to save, and no
 /// replica to wait for.
