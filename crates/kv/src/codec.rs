@@ -9,17 +9,9 @@
 //! A decoder accepts exactly the bytes that the encoder makes, and refuses all others with a
 //! [`DecodeError`]. It never panics, and allocates memory in proportion to its input.
 
-mod block;
-mod command;
-mod proposal;
-mod reply;
-mod state;
-
 use std::ops::Range;
 
-pub use block::{Block, BlockBuilder, Proposer};
 use bytes::{BufMut, Bytes};
-pub(crate) use reply::read_tagged_reply;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {

@@ -1,7 +1,9 @@
-//! All commands of the state machine, with their specs. [`crate::registry`] says how to add one.
+//! All commands of the state machine, with their specs. [`crate::commands::registry`] says how to
+//! add one.
 
 pub(crate) mod bits;
 pub(crate) mod blocking;
+pub(crate) mod codec;
 pub(crate) mod dump;
 pub(crate) mod expiry;
 pub(crate) mod functions;
@@ -11,8 +13,10 @@ pub(crate) mod hyperloglog;
 pub(crate) mod keys;
 mod lcs;
 pub(crate) mod lists;
+mod parse;
 pub(crate) mod pubsub;
 mod random;
+pub mod registry;
 mod scan;
 pub(crate) mod scripts;
 pub(crate) mod sets;

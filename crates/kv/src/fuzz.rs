@@ -22,13 +22,13 @@ pub use self::{
 };
 use crate::{
     Applied, Block, Encoding, Member, Reply,
-    acl::UserRecord,
-    arena::Arena,
-    layout::{USER_KEY_PREFIX_BYTES, key_tail},
-    reaper::Orphan,
-    record::Head,
-    session::Session,
-    system::SettingRecord,
+    data::{reaper::Orphan, record::Head},
+    exec::acl::UserRecord,
+    machine::{session::Session, system::SettingRecord},
+    store::{
+        arena::Arena,
+        layout::{USER_KEY_PREFIX_BYTES, key_tail},
+    },
 };
 
 /// Decodes the payload of a log entry. Valid bytes must decode to proposals that encode to the same

@@ -34,7 +34,8 @@ number! {
     Term
 }
 number! {
-    /// Id of a session: 63 bits that never repeat and can't be guessed ([`crate::session`]).
+    /// Id of a session: 63 bits that never repeat and can't be guessed
+    /// ([`crate::machine::session`]).
     SessionId
 }
 number! {

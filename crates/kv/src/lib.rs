@@ -40,77 +40,70 @@
 //! The [users](acl) and the [`Limits`] on keys, values, sessions and replies are part of the state,
 //! and log entries change them.
 
-pub mod acl;
-mod applying;
-mod arena;
-mod argv;
-pub mod blocking;
-mod call;
-mod clock;
+// Each module uses only those above it. `tidy` checks that.
+mod ids;
+
 pub mod codec;
-mod collection;
-pub mod command;
+
+pub mod mutants;
+
+mod redis;
+
+pub mod store;
+
+mod data;
+
+mod exec;
+
 mod commands;
-mod damage;
-mod databases;
-mod decimal;
-mod expiry;
-pub mod feature_level;
+
+mod machine;
+
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
-mod geohash;
-pub mod glob;
-mod hyperloglog;
-mod ids;
-mod keyspace;
-pub mod layout;
-pub mod limits;
-mod machine;
-pub mod mem;
-mod members;
-pub mod mutants;
-pub mod numbers;
-mod observer;
-mod overlay;
-mod prefetch;
-pub mod proposal;
-mod read;
-pub mod reaper;
-mod record;
-pub mod registry;
-mod reply;
-pub mod session;
-mod slot;
-mod slow_steps;
-pub mod snapshot;
-mod state_hash;
-pub mod store;
-mod system;
-mod verify;
 
-pub use applying::{ProposalId, applying};
-pub use call::{Call, Failure};
-pub use clock::{ClockMode, ClockState};
 pub use codec::{DecodeError, Encoding};
-pub use collection::SIZE_THRESHOLDS;
-pub use command::Command;
-pub use damage::{DAMAGED_KEYS_MAX, Damage};
-pub use feature_level::{FeatureLevel, Levels, UnknownLevel};
-pub use ids::{ClusterTime, Database, FolderId, GroupId, Index, NodeId, Seq, SessionId, Term};
-pub use keyspace::{Keyspace, keyspaces};
-pub use limits::{LimitExceeded, Limits, Setting, Unit};
-pub use machine::{BATCH_BYTES_MAX, Machine, members_after};
-pub use mem::MemStore;
-pub use members::{Addresses, MEMBERS_MAX, Member, Members};
-pub use observer::{Audience, Message, Observer};
-pub use prefetch::Prefetch;
-pub use proposal::{
-    Block, BlockBuilder, CallId, Change, Entry, Outcome, Proposal, Proposer, Refusal, SessionKind, WaitKey,
+pub use commands::registry;
+pub use data::{
+    clock::{ClockMode, ClockState},
+    collection::SIZE_THRESHOLDS,
+    failure::Failure,
+    observer::{Audience, Message, Observer},
+    reaper,
 };
-pub use read::{ReadContext, read, read_record, sole_key};
-pub use reply::{CommandError, Double, Reply};
-pub use snapshot::{SnapshotError, SnapshotReader, SnapshotWriter};
-pub use state_hash::state_hash;
-pub use store::{Applied, ConfState, Reader, Store, StoreError, WriteBatch};
-pub use system::ClusterRecord;
-pub use verify::{Findings, find_damage, verify};
+pub use exec::{
+    acl, blocking,
+    call::Call,
+    command::{self, Command},
+    key_counts::{Keyspace, keyspaces},
+    read::{ReadContext, read, read_record, sole_key},
+};
+pub use ids::{ClusterTime, Database, FolderId, GroupId, Index, NodeId, Seq, SessionId, Term};
+pub use machine::{
+    BATCH_BYTES_MAX, Machine,
+    applying::{ProposalId, applying},
+    members::{Addresses, MEMBERS_MAX, Member, Members},
+    members_after,
+    prefetch::Prefetch,
+    proposal::{
+        self, Block, BlockBuilder, CallId, Change, Entry, Outcome, Proposal, Proposer, Refusal, SessionKind,
+        WaitKey,
+    },
+    session,
+    system::ClusterRecord,
+    verify::{Findings, find_damage, verify},
+};
+pub use redis::{
+    glob, numbers,
+    reply::{CommandError, Double, Reply},
+};
+pub use store::{
+    Applied, ConfState, Reader, Store, StoreError, WriteBatch,
+    damage::{DAMAGED_KEYS_MAX, Damage},
+    feature_level::{self, FeatureLevel, Levels, UnknownLevel},
+    layout,
+    limits::{self, LimitExceeded, Limits, Setting, Unit},
+    memory::MemStore,
+    snapshot::{self, SnapshotError, SnapshotReader, SnapshotWriter},
+    state_hash::state_hash,
+};

@@ -1,27 +1,36 @@
 //! State machine: applies the log's committed entries to a store.
 
+pub(crate) mod applying;
+pub(crate) mod members;
 mod new_cluster;
+mod planted;
+pub(crate) mod prefetch;
+pub mod proposal;
+pub mod session;
+pub(crate) mod slow_steps;
 mod step;
+pub(crate) mod system;
+pub(crate) mod verify;
 
 use std::{mem, sync::Arc};
 
 pub use self::new_cluster::members_after;
 pub(crate) use self::step::{Step, execute};
+use self::{session::Sessions, slow_steps::SlowSteps};
 use crate::{
     Applied, ClusterTime, Command, Damage, Entry, Levels, Limits, Members, Observer, Outcome, Prefetch,
     Reply, Seq, SessionId, SessionKind, Store, StoreError, WaitKey,
-    acl::Users,
-    arena::Arena,
     codec::Encoding,
-    databases::Databases,
-    expiry::Expiry,
-    layout::{APPLIED_KEY, holds_chunks},
+    data::{databases::Databases, expiry::Expiry, overlay::Overlay, reaper::Reaper},
+    exec::{
+        acl::Users,
+        read::{ReadContext, read},
+    },
     mutants::{self, Mutant, planted},
-    overlay::Overlay,
-    read::{ReadContext, read},
-    reaper::Reaper,
-    session::Sessions,
-    slow_steps::SlowSteps,
+    store::{
+        arena::Arena,
+        layout::{APPLIED_KEY, holds_chunks},
+    },
 };
 
 /// A batch of log entries ends when they have this total size. Their outcomes and records may take
@@ -261,9 +270,9 @@ impl<S: Store> Machine<S> {
             return Ok(outcomes);
         }
         if planted(Mutant::OwnLimits)
-            && let Some(limits) = mutants::configured_limits()
+            && let Some(bytes) = mutants::own_value_bytes_max()
         {
-            Arc::make_mut(&mut self.members).limits = limits;
+            Arc::make_mut(&mut self.members).limits.value_bytes_max = bytes;
         }
         let mut state =
             Overlay::new(&self.store, self.applied.index, self.databases, self.chunks, &mut self.arena);

@@ -10,19 +10,12 @@ mod switch;
 #[cfg(feature = "mutants")]
 pub use switch::{VARIABLE, plant, planted, set_server};
 #[cfg(feature = "mutants")]
-pub(crate) use switch::{clock_ahead_ms, configured_limits, is_any_planted};
+pub(crate) use switch::{clock_ahead_ms, is_any_planted, own_value_bytes_max};
 
 #[cfg(not(feature = "mutants"))]
-pub(crate) use normal::{clock_ahead_ms, configured_limits, is_any_planted};
+pub(crate) use normal::{clock_ahead_ms, is_any_planted, own_value_bytes_max};
 #[cfg(not(feature = "mutants"))]
 pub use normal::{planted, set_server};
-
-use crate::{
-    Command, Outcome, Refusal, Reply, StoreError,
-    call::Budget,
-    machine::{Step, execute},
-    session::Use,
-};
 
 /// A bug of this crate, `replica`, `storage` or the simulator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -198,14 +191,13 @@ pub enum Mutant {
 #[cfg(not(feature = "mutants"))]
 mod normal {
     use super::Mutant;
-    use crate::Limits;
 
     /// Whether this bug is planted: never, in a normal build.
     pub const fn planted(_: Mutant) -> bool {
         false
     }
 
-    pub const fn set_server(_: u64, _: Limits) {}
+    pub const fn set_server(_: u64, _: u32) {}
 
     pub(crate) const fn is_any_planted() -> bool {
         false
@@ -215,50 +207,7 @@ mod normal {
         0
     }
 
-    pub(crate) const fn configured_limits() -> Option<Limits> {
+    pub(crate) const fn own_value_bytes_max() -> Option<u32> {
         None
-    }
-}
-
-impl Step<'_, '_> {
-    /// Returns the outcome of a request in a client's session, if a planted bug changes it.
-    pub(crate) fn mutated_once(
-        &mut self,
-        request: Use,
-        command: &Command,
-        budget: &mut Budget,
-    ) -> Result<Option<Outcome>, StoreError> {
-        let known = self.sessions.recorded(request.session, request.seq);
-        let wrong = match known {
-            Err(Refusal::SessionUnknown) => planted(Mutant::ExpiredSessionServed),
-            Err(_) => planted(Mutant::HighestNumberOnly) && self.sessions.is_below_highest(request),
-            Ok(()) => {
-                planted(Mutant::NoDuplicateCheck)
-                    || planted(Mutant::CopyAnsweredAnew)
-                    || planted(Mutant::NoDuplicateCheckForSet) && command.name() == "set"
-                    || planted(Mutant::NoDuplicateCheckForPop) && matches!(command.name(), "lpop" | "zpopmin")
-            }
-        };
-        if !wrong {
-            return Ok(None);
-        }
-        let reply = if planted(Mutant::CopyAnsweredAnew) || planted(Mutant::HighestNumberOnly) {
-            self.reply_unexecuted(command)?
-        } else {
-            execute(self.state, command, &self.members.limits, budget)?
-        };
-        Ok(Some(Outcome::Reply(reply)))
-    }
-
-    /// Makes up a reply of the right type from the current state, without executing the command.
-    fn reply_unexecuted(&mut self, command: &Command) -> Result<Reply, StoreError> {
-        match command.name() {
-            "append" => {
-                let strlen = Command::strlen(command.args()[0].clone());
-                execute(self.state, &strlen, &self.members.limits, &mut Budget::new(u64::MAX, true))
-            }
-            "set" | "mset" => Ok(Reply::Ok),
-            _ => Ok(Reply::Integer(0)),
-        }
     }
 }

@@ -1,6 +1,16 @@
 //! The interface to the store of a group's state: an LSM tree in production, an ordered map in the
 //! simulator.
 
+mod applied_codec;
+pub(crate) mod arena;
+pub(crate) mod damage;
+pub mod feature_level;
+pub mod layout;
+pub mod limits;
+pub(crate) mod memory;
+pub mod snapshot;
+pub(crate) mod state_hash;
+
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -125,7 +135,7 @@ pub trait Reader {
 pub type WriteBatch = BTreeMap<Bytes, Option<Bytes>>;
 
 /// A group's state, with one writer and any number of views. Keys have up to
-/// [`STORE_KEY_BYTES_MAX`](crate::layout::STORE_KEY_BYTES_MAX) bytes.
+/// [`STORE_KEY_BYTES_MAX`](crate::store::layout::STORE_KEY_BYTES_MAX) bytes.
 ///
 /// Each [`Store::write`] becomes visible as a whole to later reads and views. It becomes durable as
 /// a whole *some time later*, in order. So after a crash, the store has exactly the batches up to

@@ -6,11 +6,13 @@ use bytes::Bytes;
 
 use crate::{
     Call, CommandError, Failure, Reply,
-    argv::{Options, Word, integer},
-    layout::CHUNK_BYTES,
-    numbers::parse_integer,
-    record::Stored,
-    registry::{BITMAP, DENYOOM, FAST, FIRST, Keys, READONLY, Spec, WRITE, spec},
+    data::record::Stored,
+    exec::spec::{BITMAP, DENYOOM, FAST, FIRST, Keys, READONLY, Spec, WRITE, spec},
+    redis::{
+        argv::{Options, Word, integer},
+        numbers::parse_integer,
+    },
+    store::layout::CHUNK_BYTES,
 };
 
 const READS: u32 = READONLY | BITMAP;

@@ -1,21 +1,24 @@
 //! Commands that wait until a list or a sorted set has elements.
 //!
 //! The functions here don't wait, because they run in the log. Instead, the client's server waits,
-//! and proposes the command once there are elements: see [`crate::blocking`].
+//! and proposes the command once there are elements: see [`crate::exec::blocking`].
 
 use bytes::Bytes;
 
 use super::{
     lists::{self, End, counted_keys},
+    registry::find,
     sorted_sets::{self, parse_end},
 };
 use crate::{
     Call, Command, CommandError, Failure, Reply,
-    blocking::{BlockingCall, Source},
-    collection::Direction,
-    registry::{
-        BLOCKING, DENYOOM, FAST, FIRST_TWO, Keys, LIST, MOVABLEKEYS, NOSCRIPT, RETURNS_VALUES, SORTED_SET,
-        Spec, WRITE, find, spec,
+    data::collection::Direction,
+    exec::{
+        blocking::{BlockingCall, Source},
+        spec::{
+            BLOCKING, DENYOOM, FAST, FIRST_TWO, Keys, LIST, MOVABLEKEYS, NOSCRIPT, RETURNS_VALUES,
+            SORTED_SET, Spec, WRITE, spec,
+        },
     },
 };
 

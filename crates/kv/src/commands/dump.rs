@@ -14,10 +14,12 @@ use crc::{CRC_64_REDIS, Crc};
 use self::{elements::Elements, input::Input};
 use crate::{
     Call, ClusterTime, CommandError, Failure, Reply,
-    argv::integer,
-    collection::{Collection, Direction, Kind, List, SortedSet, Table},
-    record::Value,
-    registry::{DANGEROUS, DENYOOM, FIRST, KEYSPACE, READONLY, RETURNS_VALUES, Spec, WRITE, spec},
+    data::{
+        collection::{Collection, Direction, Kind, List, SortedSet, Table},
+        record::Value,
+    },
+    exec::spec::{DANGEROUS, DENYOOM, FIRST, KEYSPACE, READONLY, RETURNS_VALUES, Spec, WRITE, spec},
+    redis::argv::integer,
 };
 
 pub(crate) const SPECS: &[Spec] = &[

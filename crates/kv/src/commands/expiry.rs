@@ -3,8 +3,8 @@
 use super::strings::invalid_expire_time;
 use crate::{
     Call, ClusterTime, CommandError, Failure, Reply,
-    argv::integer,
-    registry::{FAST, FIRST, KEYSPACE, READONLY, Spec, WRITE, spec},
+    exec::spec::{FAST, FIRST, KEYSPACE, READONLY, Spec, WRITE, spec},
+    redis::argv::integer,
 };
 
 const READS: u32 = READONLY | FAST | KEYSPACE;

@@ -15,10 +15,10 @@ use super::{
 };
 use crate::{
     Call, CommandError, DecodeError, Failure, Reply, StoreError,
-    argv::{Word, integer},
     codec::{Decoder, Encoding, put_bytes},
-    layout::{FUNCTION, LIBRARY, damaged},
-    registry::{Keys, NOSCRIPT, READONLY, SCRIPTING, Spec, WRITE, spec},
+    exec::spec::{Keys, NOSCRIPT, READONLY, SCRIPTING, Spec, WRITE, spec},
+    redis::argv::{Word, integer},
+    store::layout::{FUNCTION, LIBRARY, damaged},
 };
 
 pub(crate) const SPECS: &[Spec] = &[

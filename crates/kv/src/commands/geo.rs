@@ -5,14 +5,16 @@ use bytes::Bytes;
 use super::sorted_sets::{Add, NOT_A_FLOAT, add_scores, load};
 use crate::{
     Call, CommandError, Failure, Reply,
-    argv::{Options, Word},
-    collection::{Direction, SortedSet},
-    geohash::{Position, Shape},
-    layout::damaged,
-    numbers::{format_decimal, parse_double},
-    registry::{
+    data::collection::{Direction, SortedSet},
+    exec::spec::{
         DENYOOM, FIRST, FIRST_TWO, GEO, Keys, MOVABLEKEYS, READONLY, RETURNS_VALUES, Spec, WRITE, spec,
     },
+    redis::{
+        argv::{Options, Word},
+        geohash::{Position, Shape},
+        numbers::{format_decimal, parse_double},
+    },
+    store::layout::damaged,
 };
 
 const READS: u32 = READONLY | GEO;

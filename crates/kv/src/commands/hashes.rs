@@ -8,12 +8,12 @@ use super::{
 };
 use crate::{
     Call, CommandError, Failure, Reply,
-    argv::integer,
-    call::OpenKey,
-    collection::{Entry, Kind, Table},
-    decimal::Decimal,
-    numbers::parse_integer,
-    registry::{DENYOOM, FAST, FIRST, HASH, READONLY, RETURNS_VALUES, Spec, WRITE, spec},
+    data::collection::{Entry, Kind, Table},
+    exec::{
+        call::OpenKey,
+        spec::{DENYOOM, FAST, FIRST, HASH, READONLY, RETURNS_VALUES, Spec, WRITE, spec},
+    },
+    redis::{argv::integer, decimal::Decimal, numbers::parse_integer},
 };
 
 const READS: u32 = READONLY | HASH;
@@ -28,10 +28,14 @@ pub(crate) const SPECS: &[Spec] = &[
         .summary("Returns the values of several fields"),
     spec(133, "hgetall", 2, READS | RETURNS_VALUES, FIRST, hgetall)
         .summary("Returns all fields with their values"),
-    spec(134, "hkeys", 2, READS | RETURNS_VALUES, FIRST, |call| list(call, Table::member))
-        .summary("Returns all fields"),
-    spec(135, "hvals", 2, READS | RETURNS_VALUES, FIRST, |call| list(call, Table::value))
-        .summary("Returns the values of all fields"),
+    spec(134, "hkeys", 2, READS | RETURNS_VALUES, FIRST, |call| {
+        list(call, |hash, call, entry| hash.member(call, entry))
+    })
+    .summary("Returns all fields"),
+    spec(135, "hvals", 2, READS | RETURNS_VALUES, FIRST, |call| {
+        list(call, |hash, call, entry| hash.value(call, entry))
+    })
+    .summary("Returns the values of all fields"),
     spec(136, "hlen", 2, READS | FAST, FIRST, hlen).summary("Returns the number of fields"),
     spec(137, "hexists", 3, READS | FAST, FIRST, hexists).summary("Returns whether a field exists"),
     spec(138, "hdel", -3, WRITE | FAST | HASH, FIRST, hdel)

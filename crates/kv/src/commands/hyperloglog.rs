@@ -4,9 +4,9 @@ use bytes::Bytes;
 
 use crate::{
     Call, Failure, Reply,
-    hyperloglog::{Sketch, estimate, kept_estimate, place},
-    record::Stored,
-    registry::{ALL, DENYOOM, FAST, FIRST, HYPERLOGLOG, READONLY, Spec, WRITE, spec},
+    data::record::Stored,
+    exec::spec::{ALL, DENYOOM, FAST, FIRST, HYPERLOGLOG, READONLY, Spec, WRITE, spec},
+    redis::hyperloglog::{Sketch, estimate, kept_estimate, place},
 };
 
 const WRITES: u32 = WRITE | DENYOOM | HYPERLOGLOG;

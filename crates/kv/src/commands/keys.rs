@@ -10,15 +10,17 @@ use super::{
 };
 use crate::{
     Call, CommandError, Database, Failure, Reply,
-    argv::integer,
-    mutants::{Mutant, planted},
-    numbers::{INTEGER_BYTES_MAX, parse_integer},
-    record::{Stored, Value},
-    registry::{
+    data::record::{Stored, Value},
+    exec::spec::{
         ALL, DANGEROUS, DENYOOM, FAST, FIRST, FIRST_TWO, KEYSPACE, Keys, NO_KEYS, READONLY, SECOND, Spec,
         WRITE, spec,
     },
-    slot::ScanPosition,
+    mutants::{Mutant, planted},
+    redis::{
+        argv::integer,
+        numbers::{INTEGER_BYTES_MAX, parse_integer},
+        slot::ScanPosition,
+    },
 };
 
 const READS: u32 = READONLY | KEYSPACE;

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::{Call, CommandError, Failure, Reply, argv::integer, record::Stored};
+use crate::{Call, CommandError, Failure, Reply, data::record::Stored, redis::argv::integer};
 
 /// Maximum number of cells in the table that finds the subsequence. Redis allows eight times as
 /// many.

@@ -4,12 +4,17 @@ use bytes::Bytes;
 
 use crate::{
     Call, CommandError, Failure, Reply,
-    argv::integer,
-    call::OpenKey,
-    collection::{Direction, Kind, List},
-    numbers::{parse_integer, parse_unsigned},
-    registry::{
-        DENYOOM, FAST, FIRST, FIRST_TWO, Keys, LIST, MOVABLEKEYS, READONLY, RETURNS_VALUES, Spec, WRITE, spec,
+    data::collection::{Direction, Kind, List},
+    exec::{
+        call::OpenKey,
+        spec::{
+            DENYOOM, FAST, FIRST, FIRST_TWO, Keys, LIST, MOVABLEKEYS, READONLY, RETURNS_VALUES, Spec, WRITE,
+            spec,
+        },
+    },
+    redis::{
+        argv::integer,
+        numbers::{parse_integer, parse_unsigned},
     },
 };
 

@@ -3,7 +3,7 @@
 
 use crate::{
     Audience, Call, Failure, Message, Reply,
-    registry::{FAST, FIRST, LOADING, NO_KEYS, PUBSUB, STALE, Spec, spec},
+    exec::spec::{FAST, FIRST, LOADING, NO_KEYS, PUBSUB, STALE, Spec, spec},
 };
 
 const FLAGS: u32 = PUBSUB | LOADING | STALE | FAST;

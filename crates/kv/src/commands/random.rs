@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use crate::{Call, CommandError, Failure, argv::integer};
+use crate::{Call, CommandError, Failure, redis::argv::integer};
 
 const ELEMENTS_PER_STEP: u64 = 16;
 

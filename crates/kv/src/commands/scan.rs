@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use crate::{
     Call, CommandError, Failure, Reply,
-    collection::{Collection, Kind},
-    glob::{PATTERN_BYTES_MAX, matches_within},
+    data::collection::{Collection, Kind},
+    redis::glob::{PATTERN_BYTES_MAX, matches_within},
 };
 
 /// Arguments of `HSCAN`, `SSCAN` and `ZSCAN` after the key: `cursor [MATCH pattern] [COUNT count]`

@@ -13,17 +13,19 @@ use pontoon_lua::{
     Value, sha1_hex,
 };
 
-use super::{keys::parse_database, subcommands::help};
+use super::{keys::parse_database, registry::find, subcommands::help};
 use crate::{
     Call, Command, CommandError, Database, Failure, Reply,
-    acl::User,
-    argv::{Word, integer},
-    layout::SCRIPT,
-    mutants::{Mutant, planted},
-    registry::{
-        COMMANDS, DENYOOM, ECHO, Keys, MOVABLEKEYS, NOSCRIPT, PING, READONLY, RUNS_SCRIPT, SCRIPTING, SELECT,
-        Spec, WRITE, find, is_of_server, spec,
+    exec::{
+        acl::User,
+        spec::{
+            COMMANDS, DENYOOM, ECHO, Keys, MOVABLEKEYS, NOSCRIPT, PING, READONLY, RUNS_SCRIPT, SCRIPTING,
+            SELECT, Spec, WRITE, is_of_server, spec,
+        },
     },
+    mutants::{Mutant, planted},
+    redis::argv::{Word, integer},
+    store::layout::SCRIPT,
 };
 
 const RUNS: u32 = NOSCRIPT | MOVABLEKEYS | SCRIPTING | RUNS_SCRIPT;

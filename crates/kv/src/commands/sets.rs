@@ -11,13 +11,17 @@ use super::{
 };
 use crate::{
     Call, CommandError, Failure, Reply,
-    argv::integer,
-    call::OpenKey,
-    collection::{Kind, Table},
-    numbers::{parse_integer, parse_unsigned},
-    registry::{
-        ALL, DENYOOM, FAST, FIRST, FIRST_TWO, Keys, MOVABLEKEYS, READONLY, RETURNS_VALUES, SET, Spec, WRITE,
-        spec,
+    data::collection::{Kind, Table},
+    exec::{
+        call::OpenKey,
+        spec::{
+            ALL, DENYOOM, FAST, FIRST, FIRST_TWO, Keys, MOVABLEKEYS, READONLY, RETURNS_VALUES, SET, Spec,
+            WRITE, spec,
+        },
+    },
+    redis::{
+        argv::integer,
+        numbers::{parse_integer, parse_unsigned},
     },
 };
 

@@ -6,15 +6,17 @@ use std::{cmp::Ordering, ops::Range};
 use bytes::Bytes;
 
 use crate::{
-    Call, CommandError, Failure, Reply, argv,
-    collection::{Collection, Direction, Kind, List, SortedSet, Table},
-    layout::CHUNK_BYTES,
-    numbers::parse_double,
-    record::{Stored, Value},
-    registry::{
+    Call, CommandError, Failure, Reply,
+    data::{
+        collection::{Collection, Direction, Kind, List, SortedSet, Table},
+        record::{Stored, Value},
+    },
+    exec::spec::{
         DANGEROUS, DENYOOM, Keys, LIST, MOVABLEKEYS, READONLY, RETURNS_VALUES, SET, SORTED_SET, Spec, WRITE,
         spec,
     },
+    redis::{argv, numbers::parse_double},
+    store::layout::CHUNK_BYTES,
 };
 
 const SORTS: u32 = SET | SORTED_SET | LIST | DANGEROUS | MOVABLEKEYS | RETURNS_VALUES;

@@ -12,12 +12,14 @@ use super::{
 };
 use crate::{
     Call, CommandError, Failure, Reply,
-    call::OpenKey,
-    collection::{Direction, Kind, SortedSet},
-    numbers::{format_double, parse_double},
-    registry::{
-        DENYOOM, FAST, FIRST, Keys, MOVABLEKEYS, READONLY, RETURNS_VALUES, SORTED_SET, Spec, WRITE, spec,
+    data::collection::{Direction, Kind, SortedSet},
+    exec::{
+        call::OpenKey,
+        spec::{
+            DENYOOM, FAST, FIRST, Keys, MOVABLEKEYS, READONLY, RETURNS_VALUES, SORTED_SET, Spec, WRITE, spec,
+        },
     },
+    redis::numbers::{format_double, parse_double},
 };
 
 const READS: u32 = READONLY | SORTED_SET;

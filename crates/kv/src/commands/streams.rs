@@ -13,12 +13,16 @@ use bytes::Bytes;
 use self::arguments::{NewId, Options, parse_id, parse_range};
 use crate::{
     Call, CommandError, Failure, Reply,
-    call::OpenKey,
-    collection::{Direction, Kind, Stream, StreamId},
-    record::Value,
-    registry::{
-        ALL, BLOCKING, DENYOOM, FAST, FIRST, Keys, MOVABLEKEYS, READONLY, RETURNS_VALUES, SECOND, STREAM,
-        Spec, WRITE, spec,
+    data::{
+        collection::{Direction, Kind, Stream, StreamId},
+        record::Value,
+    },
+    exec::{
+        call::OpenKey,
+        spec::{
+            ALL, BLOCKING, DENYOOM, FAST, FIRST, Keys, MOVABLEKEYS, READONLY, RETURNS_VALUES, SECOND, STREAM,
+            Spec, WRITE, spec,
+        },
     },
 };
 

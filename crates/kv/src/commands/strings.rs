@@ -5,12 +5,14 @@ use bytes::Bytes;
 use super::lcs::lcs;
 use crate::{
     Call, ClusterTime, CommandError, Failure, Reply,
-    argv::{Word, integer},
-    decimal::Decimal,
-    numbers::parse_integer,
-    record::Stored,
-    registry::{
+    data::record::Stored,
+    exec::spec::{
         ALL, DENYOOM, FAST, FIRST, FIRST_TWO, PAIRS, READONLY, RETURNS_VALUES, STRING, Spec, WRITE, spec,
+    },
+    redis::{
+        argv::{Word, integer},
+        decimal::Decimal,
+        numbers::parse_integer,
     },
 };
 

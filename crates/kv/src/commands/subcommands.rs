@@ -1,6 +1,6 @@
 //! Commands whose first argument names a subcommand.
 
-use crate::{Call, CommandError, Reply, argv::Word};
+use crate::{Call, CommandError, Reply, redis::argv::Word};
 
 /// Parses the subcommand in the first argument, and checks the number of arguments. The arities
 /// also count the command's name and the subcommand.

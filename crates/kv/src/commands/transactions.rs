@@ -4,11 +4,10 @@ use bytes::Bytes;
 
 use crate::{
     Call, Command, CommandError, Database, Failure, Reply,
-    argv::integer,
-    limits::COMMAND_PARTS_MAX,
+    exec::spec::{COMMANDS, FAST, FIRST, MOVABLEKEYS, NO_KEYS, READONLY, Spec, TRANSACTION, WRITE, spec},
     mutants::{Mutant, planted},
-    numbers::parse_integer,
-    registry::{COMMANDS, FAST, FIRST, MOVABLEKEYS, NO_KEYS, READONLY, Spec, TRANSACTION, WRITE, spec},
+    redis::{argv::integer, numbers::parse_integer},
+    store::limits::COMMAND_PARTS_MAX,
 };
 
 pub(crate) const SPECS: &[Spec] = &[

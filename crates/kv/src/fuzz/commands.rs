@@ -12,10 +12,13 @@ use super::{
 use crate::{
     Block, CallId, Change, ClusterTime, Command, Database, Entry, Index, Machine, MemStore, NodeId, Outcome,
     Proposal, Reader, Reply, Seq, SessionId, SessionKind, Term,
-    acl::UserChange,
-    layout::SESSION,
-    read::{read_record, sole_key},
-    registry::{SCRIPTING, Spec, specs},
+    commands::registry::specs,
+    exec::{
+        acl::UserChange,
+        read::{read_record, sole_key},
+        spec::{SCRIPTING, Spec},
+    },
+    store::layout::SESSION,
     verify,
 };
 

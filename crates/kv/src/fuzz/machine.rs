@@ -8,10 +8,12 @@ use super::{
 };
 use crate::{
     Applied, Block, Command, Entry, GroupId, Index, Machine, MemStore, Proposal, Reader, SnapshotReader,
-    SnapshotWriter, Store,
-    layout::{CHUNK, ORPHAN},
-    snapshot::Part,
-    state_hash, verify,
+    SnapshotWriter, Store, state_hash,
+    store::{
+        layout::{CHUNK, ORPHAN},
+        snapshot::Part,
+    },
+    verify,
 };
 
 /// Executes a log that is generated from these bytes. The machine and the model must agree on every

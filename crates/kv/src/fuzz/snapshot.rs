@@ -5,8 +5,10 @@ use bytes::{BufMut, Bytes};
 use super::machine::restored;
 use crate::{
     Applied, GroupId, Machine, MemStore, SnapshotReader, SnapshotWriter, Store,
-    snapshot::{END, FRAME_BYTES, Part, seal},
-    state_hash::StateHash,
+    store::{
+        snapshot::{END, FRAME_BYTES, Part, seal},
+        state_hash::StateHash,
+    },
     verify,
 };
 

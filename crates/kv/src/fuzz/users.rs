@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::acl::UserChange;
+use crate::exec::acl::UserChange;
 
 const NAMES: [&str; 3] = ["default", "anna", "bob"];
 

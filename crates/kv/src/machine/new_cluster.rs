@@ -8,9 +8,8 @@ use super::{Machine, step::unreadable};
 use crate::{
     Applied, Block, ConfState, Entry, MemStore, Members, NodeId, Proposal, Reader, Store, StoreError,
     codec::Encoding,
-    layout::{APPLIED_KEY, FORMER_MEMBERS, MEMBER, SYSTEM},
-    overlay::Overlay,
-    reaper,
+    data::{overlay::Overlay, reaper},
+    store::layout::{APPLIED_KEY, FORMER_MEMBERS, MEMBER, SYSTEM},
 };
 
 impl<S: Store> Machine<S> {

@@ -2,22 +2,28 @@
 
 use std::sync::Arc;
 
-use crate::{
-    Applied, ClusterTime, Command, ConfState, DecodeError, Entry, Levels, Limits, Members, Observer, Outcome,
-    Proposal, Refusal, Reply, SessionId, StoreError, WaitKey,
-    acl::Users,
+use super::{
     applying::{Applying, applying},
-    call::{Budget, Call},
-    databases::Databases,
-    expiry::Expiry,
-    mutants::{self, Mutant, planted},
-    overlay::Overlay,
     proposal::Block,
-    reaper::{self, Reaper},
-    registry::PUBSUB,
     session::{Sessions, Use},
     slow_steps::SlowSteps,
     system,
+};
+use crate::{
+    Applied, ClusterTime, Command, ConfState, DecodeError, Entry, Levels, Limits, Members, Observer, Outcome,
+    Proposal, Refusal, Reply, SessionId, StoreError, WaitKey,
+    data::{
+        databases::Databases,
+        expiry::Expiry,
+        overlay::Overlay,
+        reaper::{self, Reaper},
+    },
+    exec::{
+        acl::Users,
+        call::{Budget, Call},
+        spec::PUBSUB,
+    },
+    mutants::{self, Mutant, planted},
 };
 
 /// Number of steps after which an entry is full. A step is about one record that is read or

@@ -6,7 +6,6 @@ use std::sync::{
 };
 
 use super::Mutant;
-use crate::Limits;
 
 /// Environment variable with the number of the bug to plant, for tests that don't call [`plant`].
 pub const VARIABLE: &str = "PONTOON_MUTANT";
@@ -16,7 +15,7 @@ static PLANTED: LazyLock<AtomicU8> = LazyLock::new(|| {
     AtomicU8::new(number.unwrap_or(0))
 });
 static CLOCK_AHEAD_MS: AtomicU64 = AtomicU64::new(0);
-static CONFIGURED_LIMITS: Mutex<Option<Limits>> = Mutex::new(None);
+static VALUE_BYTES_MAX: Mutex<Option<u32>> = Mutex::new(None);
 
 /// Plants a bug in this process. The previous bug is removed.
 pub fn plant(mutant: Mutant) {
@@ -27,11 +26,11 @@ pub fn planted(mutant: Mutant) -> bool {
     PLANTED.load(Ordering::Relaxed) == mutant as u8
 }
 
-/// Sets the clock error and the command-line limits of the simulated server that applies log
+/// Sets the clock error and the `value-bytes-max` flag of the simulated server that applies log
 /// entries next. Some bugs use them instead of the replicated values.
-pub fn set_server(clock_ahead_ms: u64, limits: Limits) {
+pub fn set_server(clock_ahead_ms: u64, value_bytes_max: u32) {
     CLOCK_AHEAD_MS.store(clock_ahead_ms, Ordering::Relaxed);
-    *CONFIGURED_LIMITS.lock().expect("no panic holds this lock") = Some(limits);
+    *VALUE_BYTES_MAX.lock().expect("no panic holds this lock") = Some(value_bytes_max);
 }
 
 pub(crate) fn is_any_planted() -> bool {
@@ -42,6 +41,6 @@ pub(crate) fn clock_ahead_ms() -> u64 {
     CLOCK_AHEAD_MS.load(Ordering::Relaxed)
 }
 
-pub(crate) fn configured_limits() -> Option<Limits> {
-    *CONFIGURED_LIMITS.lock().expect("no panic holds this lock")
+pub(crate) fn own_value_bytes_max() -> Option<u32> {
+    *VALUE_BYTES_MAX.lock().expect("no panic holds this lock")
 }

@@ -180,7 +180,7 @@ impl World {
 
     fn apply(&mut self, server: Server, mut entries: Vec<Entry>) {
         let node = &mut self.nodes[server];
-        mutants::set_server(server as u64 * 3_600_000, node.limits);
+        mutants::set_server(server as u64 * 3_600_000, node.limits.value_bytes_max);
         let process = node.process();
         // The thread takes all queued entries as one batch.
         while let Some(Job::Apply(more)) = process.jobs.front_mut() {

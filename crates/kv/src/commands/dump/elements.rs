@@ -6,7 +6,7 @@
 use bytes::Bytes;
 
 use super::{BAD_FORMAT, input::Input};
-use crate::{Call, CommandError, Failure, collection::Kind, numbers::parse_double};
+use crate::{Call, CommandError, Failure, data::collection::Kind, redis::numbers::parse_double};
 
 pub(super) struct Elements {
     kind: Kind,

@@ -13,9 +13,9 @@ use super::{
 };
 use crate::{
     Call, ClusterTime, CommandError, Failure,
-    collection::{Collection, Direction, History, Pending, Stream, StreamId},
     commands::streams::info::Positions,
-    numbers::parse_integer,
+    data::collection::{Collection, Direction, History, Pending, Stream, StreamId},
+    redis::numbers::parse_integer,
 };
 
 /// Types of streams in Redis 5.0, 7.0 and 7.2.

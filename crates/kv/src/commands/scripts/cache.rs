@@ -10,7 +10,7 @@ use pontoon_lua::sha1_hex;
 use super::TEXT_BYTES_MAX;
 use crate::{
     Call, CommandError, Failure, Reply,
-    layout::{SCRIPT, SCRIPT_DIRECTORY, damaged},
+    store::layout::{SCRIPT, SCRIPT_DIRECTORY, damaged},
 };
 
 const LOADED_MAX: u32 = 1_000;

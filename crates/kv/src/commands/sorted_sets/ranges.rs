@@ -7,12 +7,11 @@ use bytes::Bytes;
 use super::{Direction, READS, REMOVES, RETURNS, STORES, load, open, reply};
 use crate::{
     Call, CommandError, Failure, Reply,
-    argv::integer,
-    collection::SortedSet,
     commands::lists::parse_range,
-    layout::damaged,
-    numbers::parse_double,
-    registry::{FAST, FIRST, FIRST_TWO, Spec, spec},
+    data::collection::SortedSet,
+    exec::spec::{FAST, FIRST, FIRST_TWO, Spec, spec},
+    redis::{argv::integer, numbers::parse_double},
+    store::layout::damaged,
 };
 
 pub(crate) const SPECS: &[Spec] = &[
@@ -74,7 +73,7 @@ impl Options {
         returns: bool,
     ) -> Result<Options, CommandError> {
         let mut parsed = Options { by, direction, limit: None, with_scores: false };
-        let mut options = crate::argv::Options::new(args);
+        let mut options = crate::redis::argv::Options::new(args);
         while let Some(option) = options.next() {
             match &*option {
                 "withscores" if returns => parsed.with_scores = true,

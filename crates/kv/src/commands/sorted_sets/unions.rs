@@ -7,13 +7,17 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{Direction, READS, RETURNS, STORES, counted_keys, reply};
 use crate::{
     Call, CommandError, Failure, Reply,
-    argv::{self, integer},
-    collection::{Collection, Kind, SortedSet, Table},
     commands::sets::{Combine, RESULT_ELEMENTS, parse_limit},
-    layout::damaged,
-    numbers::parse_double,
-    record::Value,
-    registry::{Keys, MOVABLEKEYS, Spec, spec},
+    data::{
+        collection::{Collection, Kind, SortedSet, Table},
+        record::Value,
+    },
+    exec::spec::{Keys, MOVABLEKEYS, Spec, spec},
+    redis::{
+        argv::{self, integer},
+        numbers::parse_double,
+    },
+    store::layout::damaged,
 };
 
 pub(crate) const SPECS: &[Spec] = &[

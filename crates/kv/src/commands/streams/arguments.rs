@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use crate::{
     Call, CommandError, Failure,
-    argv::{Word, integer},
-    collection::{Stream, StreamId},
+    data::collection::{Stream, StreamId},
+    redis::argv::{Word, integer},
 };
 
 const BAD_ID: CommandError = CommandError::new("ERR Invalid stream ID specified as stream command argument");

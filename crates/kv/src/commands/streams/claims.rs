@@ -7,11 +7,14 @@ use super::{
     entry_reply, id_reply, no_such_group, open,
 };
 use crate::{
-    Call, CommandError, Failure, Reply, argv,
-    call::OpenKey,
-    collection::{Consumer, Group, Pending, Stream, StreamId, next_count},
-    layout::damaged,
-    numbers::{parse_integer, parse_unsigned},
+    Call, CommandError, Failure, Reply,
+    data::collection::{Consumer, Group, Pending, Stream, StreamId, next_count},
+    exec::call::OpenKey,
+    redis::{
+        argv,
+        numbers::{parse_integer, parse_unsigned},
+    },
+    store::layout::damaged,
 };
 
 /// Maximum number of pending entries that an `XAUTOCLAIM` examines. The cursor in its reply says

@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::{
-    super::subcommands::{bad_option, help, subcommand},
     arguments::{parse_id, parse_range},
     id_reply, load, no_such_group, open, parse_ids,
 };
 use crate::{
     Call, CommandError, Failure, Reply,
-    argv::integer,
-    call::OpenKey,
-    collection::{Group, Stream, StreamId},
+    commands::subcommands::{bad_option, help, subcommand},
+    data::collection::{Group, Stream, StreamId},
+    exec::call::OpenKey,
+    redis::argv::integer,
 };
 
 const NO_STREAM: CommandError = CommandError::new(

@@ -3,15 +3,15 @@
 use bytes::Bytes;
 
 use super::{
-    super::subcommands::{bad_option, help, subcommand},
     NO_SUCH_KEY, entries,
     groups::{Names, no_group},
     id_reply, load,
 };
 use crate::{
     Call, ClusterTime, Failure, Reply,
-    argv::integer,
-    collection::{Consumer, Direction, Group, History, Stream, StreamId, next_count},
+    commands::subcommands::{bad_option, help, subcommand},
+    data::collection::{Consumer, Direction, Group, History, Stream, StreamId, next_count},
+    redis::argv::integer,
 };
 
 const HELP: [&str; 9] = [

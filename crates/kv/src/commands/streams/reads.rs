@@ -1,20 +1,25 @@
 //! `XREAD` and `XREADGROUP`.
 //!
 //! The functions here never wait. With `BLOCK`, the client's server waits for new entries: see
-//! [`crate::blocking`].
+//! [`crate::exec::blocking`].
 
 use bytes::Bytes;
 
 use super::{entry_reply, id_reply, info::Positions, load, no_such_group, open, parse_id};
 use crate::{
     Call, Command, CommandError, Failure, Reply,
-    argv::Options,
-    blocking::{BlockingCall, Source},
-    collection::{Consumer, Direction, Group, Pending, Stream, StreamId, next_count},
-    layout::head_key,
+    commands::registry::find,
+    data::collection::{Consumer, Direction, Group, Pending, Stream, StreamId, next_count},
+    exec::{
+        blocking::{BlockingCall, Source},
+        spec::{Spec, WRITE, option_of_read},
+    },
     mutants::{Mutant, planted},
-    numbers::{parse_integer, parse_unsigned},
-    registry::{Spec, WRITE, find, option_of_read},
+    redis::{
+        argv::Options,
+        numbers::{parse_integer, parse_unsigned},
+    },
+    store::layout::head_key,
 };
 
 /// Arguments of an `XREAD`: `[COUNT count] [BLOCK ms] STREAMS key... id...`. An `XREADGROUP` also

@@ -1,0 +1,73 @@
+//! Encodes commands as described in `docs/formats.md`, section "Log entry payload".
+
+use super::registry::by_number;
+use crate::{
+    Command, Database,
+    codec::{DecodeError, Decoder, Encoding, put_bytes, put_list, put_varint},
+    exec::{
+        acl::UserId,
+        command::Args,
+        spec::{COMMANDS, RUNS_SCRIPT},
+    },
+};
+
+/// Flag in the byte of the database. If it's set, the user whose rights apply is encoded after the
+/// arguments.
+const BY_USER: u8 = 0x80;
+
+/// Length of the shortest command: a number, a database, and no arguments.
+pub(crate) const COMMAND_BYTES_MIN: usize = 3;
+
+impl Encoding for Command {
+    const NAME: &'static str = "command";
+    const VERSION: u8 = 2;
+
+    fn write(&self, out: &mut Vec<u8>) {
+        put_varint(out, u64::from(self.spec().number));
+        out.push(self.database().number() | if self.user().is_some() { BY_USER } else { 0 });
+        match &self.args {
+            Args::Commands(commands) => put_list(out, commands, |out, command| command.write(out)),
+            _ => put_list(out, self.args(), |out, arg| put_bytes(out, arg)),
+        }
+        if let Some(user) = self.user() {
+            user.write(out);
+        }
+    }
+
+    fn read(from: &mut Decoder) -> Result<Command, DecodeError> {
+        read(from, true)
+    }
+}
+
+fn read(from: &mut Decoder, may_hold_commands: bool) -> Result<Command, DecodeError> {
+    let number = u16::try_from(from.varint()?).ok();
+    let spec = number.and_then(by_number).ok_or(DecodeError::Invalid("a command's number is unknown"))?;
+    let database = from.byte()?;
+    let is_by_user = database & BY_USER != 0 && spec.has(RUNS_SCRIPT);
+    let database = Database::new(if is_by_user { database & !BY_USER } else { database })
+        .ok_or(DecodeError::Invalid("a command's database is unknown"))?;
+    if spec.has(COMMANDS) {
+        if !may_hold_commands {
+            return Err(DecodeError::Invalid("a batch holds a batch"));
+        }
+        let commands = from.list(COMMAND_BYTES_MIN, |from| read(from, false))?;
+        return Ok(Command::from_parts(spec, database, Args::Commands(commands.into())));
+    }
+    let count = from.count(1)?;
+    if spec.check_arity(count).is_err() {
+        return Err(DecodeError::Invalid("a command has a wrong number of arguments"));
+    }
+    let args = match count {
+        0 => Args::Zero,
+        1 => Args::One(from.bytes()?),
+        2 if !is_by_user => Args::Two([from.bytes()?, from.bytes()?]),
+        _ => {
+            let args = (0..count).map(|_| from.bytes()).collect::<Result<_, _>>()?;
+            match is_by_user {
+                true => Args::ByUser(UserId::read(from)?, args),
+                false => Args::Many(args),
+            }
+        }
+    };
+    Ok(Command::from_parts(spec, database, args))
+}

@@ -1,0 +1,105 @@
+//! Creates commands: from a client's request, or from their arguments.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::{registry, transactions::parse_batch};
+use crate::{
+    Command, CommandError, Database,
+    exec::{
+        command::Args,
+        spec::{COMMANDS, Spec},
+    },
+};
+
+impl Command {
+    /// Parses a request: a name in any case, and its arguments.
+    pub fn parse(database: Database, words: &[Bytes]) -> Result<Command, CommandError> {
+        let spec = words.first().and_then(|name| registry::find(name)).ok_or(CommandError::NOT_ON_DATA)?;
+        Command::new(spec, database, &words[1..])
+    }
+
+    /// Creates a command. `args` don't include its name.
+    pub fn new(spec: &'static Spec, database: Database, args: &[Bytes]) -> Result<Command, CommandError> {
+        spec.check_arity(args.len())?;
+        let args = match args {
+            _ if spec.has(COMMANDS) => Args::Commands(parse_batch(database, args)?.into()),
+            [] => Args::Zero,
+            [one] => Args::One(one.clone()),
+            [first, second] => Args::Two([first.clone(), second.clone()]),
+            many => Args::Many(many.into()),
+        };
+        Ok(Command::from_parts(spec, database, args))
+    }
+}
+
+/// Constructors. Unless they take a database, the command is for database 0.
+impl Command {
+    pub fn get(key: impl Into<Bytes>) -> Command {
+        Command::known("get", [key.into()])
+    }
+
+    pub fn set(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Command {
+        Command::known("set", [key.into(), value.into()])
+    }
+
+    pub fn append(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Command {
+        Command::known("append", [key.into(), value.into()])
+    }
+
+    pub fn incrby(key: impl Into<Bytes>, delta: i64) -> Command {
+        Command::known("incrby", [key.into(), delta.to_string().into()])
+    }
+
+    pub fn strlen(key: impl Into<Bytes>) -> Command {
+        Command::known("strlen", [key.into()])
+    }
+
+    /// `DEL key...`, with at least one key.
+    pub fn del(keys: impl IntoIterator<Item = Bytes>) -> Command {
+        Command::known("del", keys)
+    }
+
+    /// `EXISTS key...`, with at least one key.
+    pub fn exists(keys: impl IntoIterator<Item = Bytes>) -> Command {
+        Command::known("exists", keys)
+    }
+
+    /// `MGET key...`, with at least one key.
+    pub fn mget(keys: impl IntoIterator<Item = Bytes>) -> Command {
+        Command::known("mget", keys)
+    }
+
+    /// `MSET key value...`, with at least one pair.
+    pub fn mset(pairs: impl IntoIterator<Item = (Bytes, Bytes)>) -> Command {
+        Command::known("mset", pairs.into_iter().flat_map(|(key, value)| [key, value]))
+    }
+
+    /// Creates a `BATCH`, which executes all commands in order, as one atomic step. Panics if one
+    /// of them is a `BATCH`.
+    pub fn batch(commands: impl Into<Arc<[Command]>>) -> Command {
+        let commands = commands.into();
+        assert!(commands.iter().all(|command| !command.spec().has(COMMANDS)), "a batch holds no batch");
+        let spec = registry::find(b"batch").expect("the registry has it");
+        Command::from_parts(spec, Database::default(), Args::Commands(commands))
+    }
+
+    pub fn revision(database: Database, key: Bytes) -> Command {
+        Command::known_in(database, "revision", [key])
+    }
+
+    pub fn unchanged(database: Database, key: Bytes, revision: i64) -> Command {
+        Command::known_in(database, "unchanged", [key, revision.to_string().into()])
+    }
+
+    fn known(name: &str, args: impl IntoIterator<Item = Bytes>) -> Command {
+        Command::known_in(Database::default(), name, args)
+    }
+
+    fn known_in(database: Database, name: &str, args: impl IntoIterator<Item = Bytes>) -> Command {
+        let spec = registry::find(name.as_bytes()).expect("the registry has it");
+        let args: Vec<Bytes> = args.into_iter().collect();
+        Command::new(spec, database, &args).expect("the number of arguments is right")
+    }
+}

@@ -1,0 +1,211 @@
+//! Command registry: the single description of every command that the state machine executes.
+//!
+//! A command's [`Spec`] stands next to its function, in one of the files of `commands/`. Everything
+//! else derives from it: arity errors, `COMMAND`, ACL categories, the order of a connection's
+//! requests, ReadIndex for reads, and the command's form in the log.
+//!
+//! # Adding a command
+//!
+//! Change one file of `commands/`: add a line to its `SPECS`, and write the function below it. (A
+//! new file needs two more lines: `mod` in `commands.rs`, and its `SPECS` in `TABLES`.)
+//!
+//! ```text
+//!     //   number, name, arity, flags and ACL categories, keys, function
+//!     spec(12, "getset", 3, WRITE | DENYOOM | FAST | STRING | RETURNS_VALUES, FIRST, getset)
+//!         .summary("Sets a value and returns the old one"),
+//!
+//! fn getset(call: &mut Call) -> Result<Reply, Failure> {
+//!     let args = call.args();
+//!     let opened = call.open(&args[0])?;
+//!     let old = call.value(opened.string()?.cloned())?;
+//!     call.write(opened, &args[1])?;
+//!     Ok(old)
+//! }
+//! ```
+//!
+//! - **Number**: names the command in the log, so it is never changed or reused. Take the lowest
+//!   free number of the file's range: strings 1, bits 32, keys 48, expiry 80, transactions 96,
+//!   scripts 104, pub/sub 120, hashes 128, lists 160, sets 192, sorted sets 224, streams 272, geo
+//!   304, HyperLogLog 320.
+//! - **Arity, flags, categories, keys**: as `COMMAND INFO` of Redis 7.0.15 shows them. Arity counts
+//!   the command's name, and a negative arity is a minimum. An arity must never become stricter,
+//!   because replicas would refuse old log entries. `READONLY` commands are executed without a log
+//!   entry. Commands whose replies contain stored values also have the flag `RETURNS_VALUES`.
+//! - **Feature level**: a command that is new since the last release has `.since(level)`.
+//!   [`crate::store::feature_level`] says which level.
+//! - **Function**: parses the arguments and executes the command. `call.args()` returns the
+//!   arguments without the name, after their number was checked. The same function serves reads on
+//!   a view of the state and commands of the log. [`Call`](crate::Call) has the tools: `string` or
+//!   `load` to look up a key, `value` to reply with a string, `open` and then `write`, `patch` or
+//!   `remove` to change a key, `overwrite` to set a key without reading the old value, `options` to
+//!   parse `NX`, `EX 5` and the like. Commands that differ in a parameter share a function: `|call|
+//!   push(call, End::Left, true)`.
+//! - **Errors**: return an error with `?` or `Err(CommandError::SYNTAX.into())`, at any point. All
+//!   changes of the command are then undone. For a new text, use
+//!   `CommandError::new("ERR no such key")`.
+//! - **Determinism**: the reply and the changes depend only on the state, the arguments, and the
+//!   entry's clock and index. No local clock, no randomness, no iteration over a `HashMap`.
+//! - **Test**: add the command to a transcript in `tests/transcripts/`, in the format of
+//!   `redis-cli`, and its syntax to `commands.txt` in the crate `swarm`.
+
+use super::{
+    bits, blocking, dump, expiry, functions, geo, hashes, hyperloglog, keys, lists, pubsub, scripts, sets,
+    sort, sorted_sets, streams, strings, transactions,
+};
+pub use crate::exec::spec::*;
+
+const TABLES: [&[Spec]; 20] = [
+    strings::SPECS,
+    bits::SPECS,
+    keys::SPECS,
+    sort::SPECS,
+    expiry::SPECS,
+    transactions::SPECS,
+    scripts::SPECS,
+    functions::SPECS,
+    dump::SPECS,
+    hashes::SPECS,
+    lists::SPECS,
+    sets::SPECS,
+    sorted_sets::SPECS,
+    sorted_sets::ranges::SPECS,
+    sorted_sets::unions::SPECS,
+    blocking::SPECS,
+    pubsub::SPECS,
+    geo::SPECS,
+    hyperloglog::SPECS,
+    streams::SPECS,
+];
+
+/// All commands of the state machine.
+pub fn specs() -> impl Iterator<Item = &'static Spec> {
+    TABLES.into_iter().flatten()
+}
+
+/// Finds a command by its name, in upper or lower case.
+pub fn find(name: &[u8]) -> Option<&'static Spec> {
+    if name.len() > NAME_BYTES_MAX {
+        return None;
+    }
+    let mut slot = slot(name);
+    loop {
+        let spec = by_number(BY_NAME[slot])?;
+        if spec.name.as_bytes().eq_ignore_ascii_case(name) {
+            return Some(spec);
+        }
+        slot = (slot + 1) % SLOTS;
+    }
+}
+
+/// Finds a command by its number in the log.
+pub(crate) fn by_number(number: u16) -> Option<&'static Spec> {
+    *BY_NUMBER.get(usize::from(number))?
+}
+
+const NUMBERS: usize = 512;
+const NAME_BYTES_MAX: usize = 24;
+
+/// Size of the hash table of names, a power of two. Most slots are free, so that few names collide.
+const SLOTS: usize = 2048;
+
+static BY_NUMBER: [Option<&'static Spec>; NUMBERS] = {
+    let mut found = [None; NUMBERS];
+    let mut table = 0;
+    while table < TABLES.len() {
+        let mut at = 0;
+        while at < TABLES[table].len() {
+            let spec = &TABLES[table][at];
+            assert!(spec.number > 0, "the number 0 is reserved");
+            assert!(found[spec.number as usize].is_none(), "two commands have the same number");
+            assert!(spec.name.len() <= NAME_BYTES_MAX, "a command's name is too long");
+            found[spec.number as usize] = Some(spec);
+            at += 1;
+        }
+        table += 1;
+    }
+    found
+};
+
+/// Hash table with linear probing: the numbers of commands by the hashes of their names. 0 marks a
+/// free slot.
+static BY_NAME: [u16; SLOTS] = {
+    let mut numbers = [0; SLOTS];
+    let mut table = 0;
+    while table < TABLES.len() {
+        let mut at = 0;
+        while at < TABLES[table].len() {
+            let mut slot = slot(TABLES[table][at].name.as_bytes());
+            while numbers[slot] != 0 {
+                slot = (slot + 1) % SLOTS;
+            }
+            numbers[slot] = TABLES[table][at].number;
+            at += 1;
+        }
+        table += 1;
+    }
+    numbers
+};
+
+/// FNV-1a of the name in lower case.
+const fn slot(name: &[u8]) -> usize {
+    let mut hash = 0x811c_9dc5_u32;
+    let mut at = 0;
+    while at < name.len() {
+        hash = (hash ^ name[at].to_ascii_lowercase() as u32).wrapping_mul(0x0100_0193);
+        at += 1;
+    }
+    (hash >> 16 ^ hash) as usize % SLOTS
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn a_command_is_found_by_its_name_in_any_case() {
+        for spec in specs() {
+            assert_eq!(find(spec.name.as_bytes()), Some(spec));
+            assert_eq!(find(spec.name.to_uppercase().as_bytes()), Some(spec));
+            assert_eq!(by_number(spec.number), Some(spec));
+        }
+        for name in ["", "ge", "gett", "ping", "a name that is longer than any command's"] {
+            assert_eq!(find(name.as_bytes()), None, "{name}");
+        }
+    }
+
+    #[test]
+    fn every_command_is_described() {
+        let mut names = BTreeSet::new();
+        for spec in specs() {
+            assert!(names.insert(spec.name), "{} is there twice", spec.name);
+            assert_eq!(spec.name, spec.name.to_lowercase());
+            assert!(!spec.summary.is_empty(), "{} has no summary", spec.name);
+            assert!(!(spec.has(READONLY) && spec.has(WRITE)), "{} reads and writes", spec.name);
+        }
+    }
+
+    /// Numbers of released commands. Log entries and snapshots contain them.
+    #[test]
+    fn a_released_command_keeps_its_number() {
+        let released = [
+            (1, "get"),
+            (2, "set"),
+            (3, "append"),
+            (4, "strlen"),
+            (5, "mget"),
+            (6, "mset"),
+            (7, "incr"),
+            (8, "decr"),
+            (9, "incrby"),
+            (10, "decrby"),
+            (48, "del"),
+            (49, "exists"),
+            (96, "batch"),
+        ];
+        for (number, name) in released {
+            assert_eq!(by_number(number).map(|spec| spec.name), Some(name));
+        }
+    }
+}

@@ -1,0 +1,13 @@
+//! The users' data in the store: head records, collections and deadlines, and the reaper that frees
+//! their space. All changes go through an [`Overlay`](overlay::Overlay), which can undo them.
+
+pub(crate) mod clock;
+pub(crate) mod collection;
+mod damaged_key;
+pub(crate) mod databases;
+pub(crate) mod expiry;
+pub(crate) mod failure;
+pub(crate) mod observer;
+pub(crate) mod overlay;
+pub mod reaper;
+pub(crate) mod record;

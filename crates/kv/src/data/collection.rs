@@ -1,0 +1,169 @@
+//! Collections: the values of hashes, lists, sets, sorted sets and streams.
+//!
+//! The elements of a collection are the entries of a counted B+ tree. The root page is in the key's
+//! head record, so a small collection is a single record. The other pages are records of their own.
+//! `docs/formats.md` describes their bytes under "Keys of the state store".
+//!
+//! | type | module | entries |
+//! | --- | --- | --- |
+//! | hash | [`table`] | field and value, by the hash of the field |
+//! | set | [`table`] | member, by its hash |
+//! | list | [`list`] | element, by position |
+//! | sorted set | [`sorted_set`] | member, by score |
+//! | stream | [`stream`] | fields and values, by id |
+//!
+//! If a sorted set has more than one page, a second tree maps each member to its score. A stream
+//! always has a second tree, with its consumer groups: [`groups`].
+
+mod groups;
+mod items;
+mod list;
+mod member;
+mod page;
+mod pages;
+mod records;
+mod sorted_set;
+mod stream;
+mod table;
+mod tree;
+
+use bytes::{BufMut, Bytes};
+
+pub(crate) use self::{
+    groups::{Consumer, Group, Pending},
+    list::List,
+    page::Entry,
+    pages::Pages,
+    records::Records,
+    sorted_set::SortedSet,
+    stream::{History, Stream, StreamId, next_count},
+    table::Table,
+    tree::Direction,
+};
+use crate::{
+    Reader, StoreError,
+    codec::{DecodeError, Decoder, put_bytes},
+    store::layout::damaged,
+};
+
+/// Lengths of members and values, in bytes, at which the way of storing them changes. Random tests
+/// draw lengths around these.
+pub const SIZE_THRESHOLDS: [usize; 8] = [
+    member::LONG_BYTES - member::DIGEST_BYTES,
+    member::LONG_BYTES,
+    pages::SHORT_BYTES_MAX,
+    page::PAGE_BYTES / 8,
+    page::PAGE_BYTES / 2,
+    page::PAGE_BYTES,
+    pages::LONG_PAGE_BYTES,
+    crate::store::layout::CHUNK_BYTES,
+];
+
+/// Type of a collection. Head records contain these numbers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Hash = 3,
+    List,
+    Set,
+    SortedSet,
+    Stream,
+}
+
+impl Kind {
+    pub(crate) const ALL: [Kind; 5] = [Kind::Hash, Kind::List, Kind::Set, Kind::SortedSet, Kind::Stream];
+
+    /// Name in the reply to `TYPE`.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Kind::Hash => "hash",
+            Kind::List => "list",
+            Kind::Set => "set",
+            Kind::SortedSet => "zset",
+            Kind::Stream => "stream",
+        }
+    }
+}
+
+/// A collection, as stored in the head record of its key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Collection {
+    pub(crate) kind: Kind,
+    pub(crate) pages: Pages,
+    /// Root page of the tree.
+    pub(crate) root: Bytes,
+    /// Sorted set: root page of the second tree, if there is one. Stream: history, and root page of
+    /// the tree with the consumer groups. Other types: empty.
+    pub(crate) rest: Bytes,
+}
+
+impl Collection {
+    pub(crate) fn empty(kind: Kind) -> Collection {
+        if kind == Kind::Stream {
+            return Stream::new().close();
+        }
+        Collection { kind, pages: Pages::default(), root: page::Page::default().encode(), rest: Bytes::new() }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.root == page::Page::default().encode()
+    }
+
+    /// Whether a key can have this value. Only a stream may be empty.
+    pub(crate) fn may_stay(&self) -> bool {
+        self.kind == Kind::Stream || !self.is_empty()
+    }
+
+    /// Approximate size in bytes. All pages except the roots count as full.
+    pub(crate) fn bytes(&self) -> u64 {
+        let pages = self.pages.owned().map_or(0, |(_, pages)| u64::from(pages));
+        (self.root.len() + self.rest.len()) as u64 + pages * page::PAGE_BYTES as u64
+    }
+
+    /// Encoding that Redis would choose for a collection of this size.
+    pub(crate) fn encoding(&self) -> &'static str {
+        let is_small = self.pages.owned().is_none();
+        match self.kind {
+            Kind::List => "quicklist",
+            Kind::Hash | Kind::SortedSet if is_small => "listpack",
+            Kind::SortedSet => "skiplist",
+            Kind::Hash | Kind::Set => "hashtable",
+            Kind::Stream => "stream",
+        }
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::with_capacity(self.root.len() + self.rest.len() + 24);
+        self.pages.write(&mut out);
+        put_bytes(&mut out, &self.root);
+        out.put_slice(&self.rest);
+        out
+    }
+
+    /// Reads a collection from the rest of a head record.
+    pub(crate) fn read(kind: Kind, from: &mut Decoder) -> Result<Collection, DecodeError> {
+        let pages = Pages::read(from)?;
+        let root = from.bytes()?;
+        let rest = from.slice(from.remaining())?;
+        if !rest.is_empty() && !matches!(kind, Kind::SortedSet | Kind::Stream) {
+            return Err(DecodeError::Invalid("only sorted sets and streams have two trees"));
+        }
+        Ok(Collection { kind, pages, root, rest })
+    }
+
+    /// Checks that each page is either free or used exactly once, that entries are in order, and
+    /// that all counts are right.
+    pub(crate) fn verify(&self, reader: &dyn Reader) -> Result<(), StoreError> {
+        let mut check = pages::Check::new(reader, &self.pages);
+        let is_sorted = matches!(self.kind, Kind::SortedSet | Kind::Stream);
+        let len = check.tree(&self.root, is_sorted, self.kind != Kind::List, &mut |_| ())?;
+        if !self.may_stay() {
+            return Err(damaged("a collection", "it is empty"));
+        }
+        if self.kind == Kind::Stream {
+            groups::verify(&mut check, &self.rest)?;
+        } else if !self.rest.is_empty() && check.tree(&self.rest, false, true, &mut |_| ())? != len {
+            return Err(damaged("a sorted set", "its trees have different lengths"));
+        }
+        check.finish()
+    }
+}

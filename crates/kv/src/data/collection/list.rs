@@ -1,0 +1,86 @@
+//! Lists: entries without keys, found by their position.
+
+use bytes::Bytes;
+
+use super::{
+    Collection, Kind, Records,
+    pages::Pages,
+    tree::{At, Direction, Tree},
+};
+use crate::Failure;
+
+#[derive(Debug)]
+pub(crate) struct List {
+    pages: Pages,
+    tree: Tree,
+}
+
+impl List {
+    pub(crate) fn open(collection: &Collection) -> Result<List, Failure> {
+        Ok(List { pages: collection.pages, tree: Tree::decode(&collection.root, true)? })
+    }
+
+    pub(crate) fn new() -> List {
+        List { pages: Pages::default(), tree: Tree::empty(true) }
+    }
+
+    /// Creates a list from all of its elements at once.
+    pub(crate) fn build(records: &mut impl Records, elements: Vec<Bytes>) -> Result<List, Failure> {
+        for element in &elements {
+            records.check_length(element.len() as u64)?;
+        }
+        let (mut pages, entries) =
+            (Pages::default(), elements.into_iter().map(|value| (Bytes::new(), value)));
+        let tree = Tree::build(records, &mut pages, entries.collect(), true)?;
+        Ok(List { pages, tree: tree.expect("elements have no keys") })
+    }
+
+    pub(crate) fn close(self) -> Collection {
+        Collection { kind: Kind::List, pages: self.pages, root: self.tree.encode(), rest: Bytes::new() }
+    }
+
+    pub(crate) fn len(&self) -> u64 {
+        self.tree.len()
+    }
+
+    pub(crate) fn get(&self, records: &mut impl Records, at: u64) -> Result<Option<Bytes>, Failure> {
+        let entry = self.tree.get(records, &self.pages, At::Entry(at))?;
+        entry.map(|entry| self.pages.read_value(records, &entry.value)).transpose()
+    }
+
+    /// Replaces the element at a position, which must be below the length.
+    pub(crate) fn set(&mut self, records: &mut impl Records, at: u64, value: &Bytes) -> Result<(), Failure> {
+        records.check_length(value.len() as u64)?;
+        self.tree.put(records, &mut self.pages, At::Entry(at), Bytes::new(), value).map(drop)
+    }
+
+    /// Inserts an element before position `at`, or at the end if `at` is the length.
+    pub(crate) fn insert(
+        &mut self,
+        records: &mut impl Records,
+        at: u64,
+        value: &Bytes,
+    ) -> Result<(), Failure> {
+        records.check_length(value.len() as u64)?;
+        self.tree.put(records, &mut self.pages, At::Gap(at), Bytes::new(), value).map(drop)
+    }
+
+    pub(crate) fn remove(&mut self, records: &mut impl Records, at: u64) -> Result<Option<Bytes>, Failure> {
+        Ok(self.tree.remove(records, &mut self.pages, At::Entry(at))?.map(|(_, value)| value))
+    }
+
+    /// Skips the first `skip` elements in a direction, and visits the others until `visit` returns
+    /// false.
+    pub(crate) fn visit<R: Records>(
+        &self,
+        records: &mut R,
+        skip: u64,
+        direction: Direction,
+        visit: &mut dyn FnMut(&mut R, Bytes) -> Result<bool, Failure>,
+    ) -> Result<(), Failure> {
+        self.tree.visit(records, &self.pages, skip, direction, &mut |records, entry| {
+            let value = self.pages.read_value(records, &entry.value)?;
+            visit(records, value)
+        })
+    }
+}

@@ -1,0 +1,69 @@
+//! Keys of members and fields in a tree.
+//!
+//! Members can be long, but keys must be short. So the key of a long member consists of the
+//! member's first bytes and the SHA-256 of the rest. The rest, called the *tail*, is in the entry's
+//! value.
+
+use bytes::{BufMut, Bytes};
+use sha2::{Digest, Sha256};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::Records;
+use crate::{
+    Failure,
+    codec::{Decoder, put_bytes},
+};
+
+/// Length in bytes from which a member counts as long. The key of a long member has exactly this
+/// length, without its prefix.
+pub(super) const LONG_BYTES: usize = 256;
+pub(super) const DIGEST_BYTES: usize = 32;
+
+/// Whether a key contains the whole member, and not the hash of a tail. `key` is without its
+/// prefix.
+pub(super) fn is_whole(key: &[u8]) -> bool {
+    key.len() < LONG_BYTES
+}
+
+/// Returns the key of a member. The key begins with `prefix`, which determines the order of the
+/// entries.
+pub(super) fn member_key(records: &mut impl Records, prefix: &[u8], member: &[u8]) -> Result<Bytes, Failure> {
+    if member.len() < LONG_BYTES {
+        return Ok([prefix, member].concat().into());
+    }
+    records.spend_on_hash(member)?;
+    let (start, tail) = member.split_at(LONG_BYTES - DIGEST_BYTES);
+    Ok([prefix, start, &Sha256::digest(tail)].concat().into())
+}
+
+/// Returns the key of a member in a tree that is in the order of the members' hashes.
+pub(super) fn hashed_key(records: &mut impl Records, member: &[u8]) -> Result<Bytes, Failure> {
+    let hash = xxh3_64(member) as u32;
+    member_key(records, &hash.to_be_bytes(), member)
+}
+
+/// Returns the value of a member's entry: the tail of a long member, and then `other`, such as the
+/// value of a hash's field.
+pub(super) fn member_value(member: &[u8], other: &Bytes) -> Bytes {
+    if member.len() < LONG_BYTES {
+        return other.clone();
+    }
+    let tail = &member[LONG_BYTES - DIGEST_BYTES..];
+    let mut value = Vec::with_capacity(tail.len() + other.len() + 10);
+    put_bytes(&mut value, tail);
+    value.put_slice(other);
+    value.into()
+}
+
+/// Returns the member of an entry, and the part of the entry's value after the tail. `key` is
+/// without its prefix.
+pub(super) fn member_of(key: Bytes, value: Bytes) -> Option<(Bytes, Bytes)> {
+    if is_whole(&key) {
+        return Some((key, value));
+    }
+    let mut from = Decoder::new(value);
+    let tail = from.bytes().ok()?;
+    // A slice would keep the long tail in memory.
+    let other = Bytes::copy_from_slice(&from.slice(from.remaining()).ok()?);
+    Some(([&key[..LONG_BYTES - DIGEST_BYTES], &tail].concat().into(), other))
+}

@@ -1,0 +1,45 @@
+//! The interface between a collection and the command that uses it.
+
+use bytes::Bytes;
+
+use crate::{ClusterTime, CommandError, Failure, store::layout::ValueId};
+
+/// The records of the state, and the steps that a command may spend on them.
+///
+/// A method fails if the command has no steps left, or if the store fails. The implementor then
+/// undoes all of the command's writes, so a collection needn't stay consistent after an error.
+pub(crate) trait Records {
+    /// Reads a page. A missing page is damage.
+    fn page(&mut self, id: ValueId, number: u32) -> Result<Bytes, Failure>;
+
+    /// Writes a page. The command must save the collection's head record before it ends.
+    fn put_page(&mut self, id: ValueId, number: u32, page: Bytes) -> Result<(), Failure>;
+
+    /// Returns an id that no other value has.
+    fn new_value_id(&mut self) -> ValueId;
+
+    /// Counts a new page. The reaper frees one more page in this log entry for each new page, so
+    /// that it keeps up.
+    fn count_new_page(&mut self);
+
+    /// Counts work other than reading and writing records.
+    fn spend(&mut self, steps: u64) -> Result<(), Failure>;
+
+    /// Counts the work of looking at elements that are in memory.
+    fn spend_on_elements(&mut self, elements: u64) -> Result<(), Failure>;
+
+    /// Counts the work of hashing a member.
+    fn spend_on_hash(&mut self, hashed: &[u8]) -> Result<(), Failure>;
+
+    /// Counts the work of keeping a copy of long data.
+    fn spend_on_copy(&mut self, bytes: usize) -> Result<(), Failure>;
+
+    /// Refuses an element of this many bytes, if it's longer than a value may be.
+    fn check_length(&self, len: u64) -> Result<(), CommandError>;
+
+    /// Current time of the cluster clock.
+    fn now(&self) -> ClusterTime;
+
+    /// Sends a keyspace notification, unless the command is undone.
+    fn notify_of(&mut self, key: &[u8], event: &'static str);
+}

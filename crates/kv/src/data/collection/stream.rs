@@ -1,0 +1,227 @@
+//! Streams: entries by id, and their consumer groups.
+
+use std::{fmt, ops::RangeInclusive};
+
+use bytes::{BufMut, Bytes};
+
+use super::{
+    Collection, Kind, Records,
+    page::Entry,
+    pages::Pages,
+    tree::{At, Direction, Tree},
+};
+use crate::{
+    Failure,
+    codec::{DecodeError, Decoder, put_bytes, put_varint, varint_len},
+    store::layout::damaged,
+};
+
+/// Id of an entry: a time in ms (the upper 64 bits), and a sequence number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub(crate) struct StreamId(pub(crate) u128);
+
+impl StreamId {
+    pub(crate) const ZERO: StreamId = StreamId(0);
+    pub(crate) const MAX: StreamId = StreamId(u128::MAX);
+    pub(crate) const ALL: RangeInclusive<StreamId> = StreamId::ZERO..=StreamId::MAX;
+
+    pub(crate) fn new(ms: u64, seq: u64) -> StreamId {
+        StreamId(u128::from(ms) << 64 | u128::from(seq))
+    }
+
+    pub(crate) fn ms(self) -> u64 {
+        (self.0 >> 64) as u64
+    }
+
+    pub(crate) fn next(self) -> Option<StreamId> {
+        self.0.checked_add(1).map(StreamId)
+    }
+
+    pub(crate) fn previous(self) -> Option<StreamId> {
+        self.0.checked_sub(1).map(StreamId)
+    }
+
+    pub(super) fn key(self) -> Bytes {
+        Bytes::copy_from_slice(&self.0.to_be_bytes())
+    }
+
+    /// Reads the id at the end of a key.
+    pub(super) fn of_key(key: &[u8]) -> Result<StreamId, Failure> {
+        let id = key.last_chunk().ok_or_else(|| damaged("a stream", "an id is too short"))?;
+        Ok(StreamId(u128::from_be_bytes(*id)))
+    }
+}
+
+impl fmt::Display for StreamId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}", self.ms(), self.0 as u64)
+    }
+}
+
+/// Ids and counts that a stream remembers after its entries are removed.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct History {
+    /// Id that the next entry's id must exceed.
+    pub(crate) last_id: StreamId,
+    pub(crate) entries_added: u64,
+    /// Greatest id that `XDEL` has removed. Trimming doesn't change it.
+    pub(crate) max_deleted_id: StreamId,
+}
+
+impl History {
+    fn write(&self, out: &mut Vec<u8>) {
+        out.put_u128(self.last_id.0);
+        put_varint(out, self.entries_added);
+        out.put_u128(self.max_deleted_id.0);
+    }
+
+    pub(super) fn read(from: &mut Decoder) -> Result<History, DecodeError> {
+        let last_id = StreamId(u128::from_be_bytes(from.array()?));
+        let entries_added = from.varint()?;
+        Ok(History { last_id, entries_added, max_deleted_id: StreamId(u128::from_be_bytes(from.array()?)) })
+    }
+}
+
+/// Callback for each entry, with its id and a list of alternating fields and values. Returns false
+/// to stop.
+type Visit<'v, R> = &'v mut dyn FnMut(&mut R, StreamId, Vec<Bytes>) -> Result<bool, Failure>;
+
+#[derive(Debug)]
+pub(crate) struct Stream {
+    pub(super) pages: Pages,
+    entries: Tree,
+    pub(super) groups: Tree,
+    pub(crate) history: History,
+}
+
+impl Stream {
+    pub(crate) fn open(collection: &Collection) -> Result<Stream, Failure> {
+        let mut rest = Decoder::new(collection.rest.clone());
+        let history = History::read(&mut rest).map_err(|error| damaged("a stream", error))?;
+        let groups = collection.rest.slice(collection.rest.len() - rest.remaining()..);
+        Ok(Stream {
+            pages: collection.pages,
+            entries: Tree::decode(&collection.root, true)?,
+            groups: Tree::decode(&groups, true)?,
+            history,
+        })
+    }
+
+    pub(crate) fn new() -> Stream {
+        let [entries, groups] = [Tree::empty(true), Tree::empty(true)];
+        Stream { pages: Pages::default(), entries, groups, history: History::default() }
+    }
+
+    pub(crate) fn close(self) -> Collection {
+        let mut rest = Vec::new();
+        self.history.write(&mut rest);
+        rest.put_slice(&self.groups.encode());
+        Collection { kind: Kind::Stream, pages: self.pages, root: self.entries.encode(), rest: rest.into() }
+    }
+
+    pub(crate) fn len(&self) -> u64 {
+        self.entries.len()
+    }
+
+    /// Id of the first or last entry.
+    pub(crate) fn end_id(
+        &self,
+        records: &mut impl Records,
+        direction: Direction,
+    ) -> Result<Option<StreamId>, Failure> {
+        let Some(last) = self.len().checked_sub(1) else { return Ok(None) };
+        let at = if direction == Direction::Forward { 0 } else { last };
+        let entry = self.entries.nth(records, &self.pages, at)?;
+        StreamId::of_key(&entry.key).map(Some)
+    }
+
+    /// Returns the fields and values of an entry, which alternate.
+    pub(crate) fn get(
+        &self,
+        records: &mut impl Records,
+        id: StreamId,
+    ) -> Result<Option<Vec<Bytes>>, Failure> {
+        let entry = self.entries.get(records, &self.pages, At::Key(&id.key()))?;
+        entry.map(|entry| self.fields(records, &entry)).transpose()
+    }
+
+    pub(crate) fn contains(&self, records: &mut impl Records, id: StreamId) -> Result<bool, Failure> {
+        Ok(self.entries.get(records, &self.pages, At::Key(&id.key()))?.is_some())
+    }
+
+    fn fields(&self, records: &mut impl Records, entry: &Entry) -> Result<Vec<Bytes>, Failure> {
+        let mut from = Decoder::new(self.pages.read_value(records, &entry.value)?);
+        let mut fields = Vec::new();
+        while from.remaining() > 0 {
+            fields.push(from.bytes().map_err(|error| damaged("an entry of a stream", error))?);
+        }
+        records.spend_on_elements(fields.len() as u64)?;
+        Ok(fields)
+    }
+
+    /// Adds an entry at the end. `id` must be greater than the `last_id` of the stream's history.
+    pub(crate) fn add(
+        &mut self,
+        records: &mut impl Records,
+        id: StreamId,
+        fields: &[Bytes],
+    ) -> Result<(), Failure> {
+        assert!(id > self.history.last_id, "ids grow along a stream");
+        let len: usize = fields.iter().map(|field| varint_len(field.len() as u64) + field.len()).sum();
+        records.check_length(len as u64)?;
+        let mut value = Vec::with_capacity(len);
+        fields.iter().for_each(|field| put_bytes(&mut value, field));
+        self.entries.put(records, &mut self.pages, At::Key(&id.key()), id.key(), &value.into())?;
+        self.history.last_id = id;
+        self.history.entries_added = next_count(self.history.entries_added);
+        Ok(())
+    }
+
+    /// Removes an entry. Returns whether it existed.
+    pub(crate) fn remove(&mut self, records: &mut impl Records, id: StreamId) -> Result<bool, Failure> {
+        let existed = self.entries.remove(records, &mut self.pages, At::Key(&id.key()))?.is_some();
+        if existed {
+            self.history.max_deleted_id = self.history.max_deleted_id.max(id);
+        }
+        Ok(existed)
+    }
+
+    /// Removes the first `count` entries.
+    pub(crate) fn trim(&mut self, records: &mut impl Records, count: u64) -> Result<(), Failure> {
+        self.entries.cut(records, &mut self.pages, 0..count)
+    }
+
+    /// Number of entries before an id.
+    pub(crate) fn rank(&self, records: &mut impl Records, id: StreamId) -> Result<u64, Failure> {
+        self.entries.rank(records, &self.pages, &id.key())
+    }
+
+    /// Visits the entries with these ids until `visit` returns false.
+    pub(crate) fn visit<R: Records>(
+        &self,
+        records: &mut R,
+        ids: RangeInclusive<StreamId>,
+        direction: Direction,
+        visit: Visit<R>,
+    ) -> Result<(), Failure> {
+        let skip = match (direction, ids.end().next()) {
+            (Direction::Forward, _) => self.rank(records, *ids.start())?,
+            (Direction::Backward, None) => 0,
+            (Direction::Backward, Some(end)) => self.len().saturating_sub(self.rank(records, end)?),
+        };
+        self.entries.visit(records, &self.pages, skip, direction, &mut |records, entry| {
+            let id = StreamId::of_key(&entry.key)?;
+            if !ids.contains(&id) {
+                return Ok(false);
+            }
+            let fields = self.fields(records, entry)?;
+            visit(records, id, fields)
+        })
+    }
+}
+
+/// Increases a count of entries or deliveries. It stops at the largest integer that a reply or a
+/// `DUMP` can contain.
+pub(crate) fn next_count(count: u64) -> u64 {
+    count.saturating_add(1).min(i64::MAX as u64)
+}

@@ -1,0 +1,135 @@
+//! Hashes and sets: entries in the order of the hash of their field or member.
+//!
+//! In this module, *member* also stands for a field of a hash.
+
+use bytes::Bytes;
+
+use super::{
+    Collection, Kind, Records,
+    member::{hashed_key, is_whole, member_of, member_value},
+    page::Entry,
+    pages::{PAGES_SCANNED_AT_ONCE, Pages},
+    tree::{At, Direction, Tree, Visit, without_hash},
+};
+use crate::{Failure, store::layout::damaged};
+
+/// A single `HSCAN` or `SSCAN` returns all entries of a hash or set that has up to this many
+/// entries, and few pages. Redis also returns small hashes and sets at once, and some applications
+/// rely on it.
+const SCANNED_AT_ONCE: u64 = 512;
+
+/// Hash or set: members with their values. In a set, the values are empty.
+#[derive(Debug)]
+pub(crate) struct Table {
+    kind: Kind,
+    pages: Pages,
+    tree: Tree,
+}
+
+impl Table {
+    pub(crate) fn open(collection: &Collection) -> Result<Table, Failure> {
+        let Collection { kind, pages, ref root, .. } = *collection;
+        Ok(Table { kind, pages, tree: Tree::decode(root, false)? })
+    }
+
+    pub(crate) fn new(kind: Kind) -> Table {
+        Table { kind, pages: Pages::default(), tree: Tree::empty(false) }
+    }
+
+    /// Creates a table from all of its members at once. Returns `None` if a member occurs twice.
+    pub(crate) fn build(
+        records: &mut impl Records,
+        kind: Kind,
+        members: Vec<(Bytes, Bytes)>,
+    ) -> Result<Option<Table>, Failure> {
+        let (mut pages, mut entries) = (Pages::default(), Vec::with_capacity(members.len()));
+        for (member, value) in members {
+            records.check_length(member.len().max(value.len()) as u64)?;
+            entries.push((hashed_key(records, &member)?, member_value(&member, &value)));
+        }
+        let tree = Tree::build(records, &mut pages, entries, false)?;
+        Ok(tree.map(|tree| Table { kind, pages, tree }))
+    }
+
+    pub(crate) fn close(self) -> Collection {
+        Collection { kind: self.kind, pages: self.pages, root: self.tree.encode(), rest: Bytes::new() }
+    }
+
+    pub(crate) fn len(&self) -> u64 {
+        self.tree.len()
+    }
+
+    /// Approximate memory of the open table, in bytes.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.tree.memory_bytes()
+    }
+
+    pub(crate) fn find(&self, records: &mut impl Records, member: &[u8]) -> Result<Option<Entry>, Failure> {
+        let key = hashed_key(records, member)?;
+        self.tree.get(records, &self.pages, At::Key(&key))
+    }
+
+    /// Returns the entry at this position, which must be below the length.
+    pub(crate) fn nth(&self, records: &mut impl Records, number: u64) -> Result<Entry, Failure> {
+        self.tree.nth(records, &self.pages, number)
+    }
+
+    pub(crate) fn get(&self, records: &mut impl Records, member: &[u8]) -> Result<Option<Bytes>, Failure> {
+        let entry = self.find(records, member)?;
+        entry.map(|entry| self.value(records, &entry)).transpose()
+    }
+
+    pub(crate) fn member(&self, records: &mut impl Records, entry: &Entry) -> Result<Bytes, Failure> {
+        let key = without_hash(&entry.key)?;
+        if is_whole(&key) { Ok(key) } else { self.pair(records, entry).map(|(member, _)| member) }
+    }
+
+    pub(crate) fn value(&self, records: &mut impl Records, entry: &Entry) -> Result<Bytes, Failure> {
+        self.pair(records, entry).map(|(_, value)| value)
+    }
+
+    pub(crate) fn pair(&self, records: &mut impl Records, entry: &Entry) -> Result<(Bytes, Bytes), Failure> {
+        let value = self.pages.read_value(records, &entry.value)?;
+        let pair = member_of(without_hash(&entry.key)?, value);
+        Ok(pair.ok_or_else(|| damaged("a member", "its end is missing"))?)
+    }
+
+    /// Sets the value of a member. Returns whether the member is new.
+    pub(crate) fn put(
+        &mut self,
+        records: &mut impl Records,
+        member: &[u8],
+        value: &Bytes,
+    ) -> Result<bool, Failure> {
+        records.check_length(member.len().max(value.len()) as u64)?;
+        let key = hashed_key(records, member)?;
+        let value = member_value(member, value);
+        Ok(!self.tree.put(records, &mut self.pages, At::Key(&key.clone()), key, &value)?)
+    }
+
+    /// Removes a member. Returns whether it existed.
+    pub(crate) fn remove(&mut self, records: &mut impl Records, member: &[u8]) -> Result<bool, Failure> {
+        let key = hashed_key(records, member)?;
+        Ok(self.tree.remove(records, &mut self.pages, At::Key(&key))?.is_some())
+    }
+
+    pub(crate) fn visit<R: Records>(&self, records: &mut R, visit: Visit<R>) -> Result<(), Failure> {
+        self.tree.visit(records, &self.pages, 0, Direction::Forward, visit)
+    }
+
+    /// Visits about `count` entries from a cursor on. Returns the next cursor, or 0 at the end.
+    pub(crate) fn scan<R: Records>(
+        &self,
+        records: &mut R,
+        cursor: u64,
+        count: u64,
+        visit: Visit<R>,
+    ) -> Result<u64, Failure> {
+        let is_small = self.tree.len() <= SCANNED_AT_ONCE && self.pages.len() <= PAGES_SCANNED_AT_ONCE;
+        if self.tree.is_single() || is_small {
+            self.visit(records, visit)?;
+            return Ok(0);
+        }
+        self.tree.scan(records, &self.pages, cursor, count, visit)
+    }
+}

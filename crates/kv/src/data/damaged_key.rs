@@ -1,0 +1,24 @@
+//! Ties [`Damage`] to the value in which it was found.
+
+use bytes::Bytes;
+
+use super::record::Head;
+use crate::{Damage, Database, Reader, StoreError};
+
+impl Damage {
+    pub(crate) fn of_key(database: Database, key: &[u8], head: Option<&Head>, reason: String) -> Damage {
+        let id = head.and_then(Head::chunks).map(|(id, _)| id);
+        let revision = head.map_or(0, |head| head.revision.0);
+        Damage { database, key: Some(Bytes::copy_from_slice(key)), reason, id, revision }
+    }
+
+    /// Whether the key still has the damaged value. Reads one record.
+    pub fn is_present(&self, reader: &dyn Reader) -> Result<bool, StoreError> {
+        let Some(key) = &self.key else { return Ok(false) };
+        let Some(head) = Head::load(reader, self.database, key)? else { return Ok(false) };
+        Ok(match head.chunks() {
+            Some((id, _)) => self.id == Some(id),
+            None => self.revision == head.revision.0,
+        })
+    }
+}

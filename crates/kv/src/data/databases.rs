@@ -1,0 +1,144 @@
+//! Databases, and the removal of their keys after `FLUSHDB`.
+//!
+//! `FLUSHDB` writes only one record, with the revision of the command. Keys with an earlier
+//! revision don't exist any more. The reaper removes their records later, in scan order.
+
+use std::ops::{Index as At, IndexMut as AtMut};
+
+use bytes::Bytes;
+
+use super::{
+    overlay::Overlay,
+    record::{Head, Revision},
+};
+use crate::{
+    Database, DecodeError, Reader, StoreError,
+    codec::{Decoder, Encoding, put_varint},
+    redis::slot::ScanPosition,
+    store::{
+        layout::{DATABASE, SYSTEM, damaged, position_key, position_of},
+        try_scan,
+    },
+};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Databases([Emptied; Database::COUNT as usize]);
+
+/// The last command that emptied a database, and the progress of the reaper.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Emptied {
+    /// Revision of the last command that emptied the database. Keys with an earlier revision don't
+    /// exist any more.
+    pub(crate) at: Revision,
+    /// Scan position at which the reaper continues to remove the records of emptied keys.
+    next: ScanPosition,
+}
+
+impl Emptied {
+    pub(crate) fn at(revision: Revision) -> Emptied {
+        Emptied { at: revision, next: ScanPosition(0) }
+    }
+}
+
+impl Default for Databases {
+    fn default() -> Databases {
+        Databases([Emptied { at: Revision(0), next: ScanPosition::END }; Database::COUNT as usize])
+    }
+}
+
+impl At<Database> for Databases {
+    type Output = Emptied;
+
+    fn index(&self, database: Database) -> &Emptied {
+        &self.0[usize::from(database.number())]
+    }
+}
+
+impl AtMut<Database> for Databases {
+    fn index_mut(&mut self, database: Database) -> &mut Emptied {
+        &mut self.0[usize::from(database.number())]
+    }
+}
+
+impl Databases {
+    pub(crate) fn load(reader: &dyn Reader) -> Result<Databases, StoreError> {
+        let mut databases = Databases::default();
+        try_scan(reader, &[SYSTEM, DATABASE], &[SYSTEM, DATABASE + 1], |key, record| {
+            let number = key.get(2).and_then(|number| Database::new(*number));
+            let database = number.ok_or_else(|| damaged("a database record", "its number is unknown"))?;
+            databases[database] =
+                Emptied::decode(record).map_err(|error| damaged("a database record", error))?;
+            Ok(())
+        })?;
+        Ok(databases)
+    }
+
+    /// Whether the reaper has to remove keys of an emptied database.
+    pub(crate) fn has_work(&self) -> bool {
+        self.0.iter().any(|emptied| emptied.next < ScanPosition::END)
+    }
+
+    /// Removes keys of emptied databases. Examines about `keys_max` keys of each database, but
+    /// always all keys of a scan position together.
+    pub(crate) fn reap(state: &mut Overlay<'_>, keys_max: u64) -> Result<(), StoreError> {
+        for database in Database::all() {
+            let Emptied { at, next } = state.databases[database];
+            if next == ScanPosition::END {
+                continue;
+            }
+            let (mut seen, mut found, mut last) = (0, Vec::new(), ScanPosition::END);
+            scan_heads(&*state, database, next, &mut |key, record| {
+                let position = position_of(&key);
+                if seen >= keys_max && position != last {
+                    return false;
+                }
+                (seen, last) = (seen + 1, position);
+                found.push((key, record));
+                true
+            })?;
+            for (key, record) in found {
+                let (head, _) = Head::of_scan(&key, record);
+                if head.revision < at || head.revision == Revision::UNKNOWN {
+                    state.remove(key, &head);
+                }
+            }
+            let next = if seen < keys_max { ScanPosition::END } else { ScanPosition(last.0 + 1) };
+            state.databases[database].next = next;
+            state.put(database_key(database), Some(Emptied { at, next }.encode()));
+        }
+        Ok(())
+    }
+}
+
+pub(crate) fn database_key(database: Database) -> Bytes {
+    vec![SYSTEM, DATABASE, database.number()].into()
+}
+
+/// Visits the head records of a database in scan order until `visit` returns false.
+pub(crate) fn scan_heads(
+    reader: &dyn Reader,
+    database: Database,
+    from: ScanPosition,
+    visit: &mut dyn FnMut(Bytes, Bytes) -> bool,
+) -> Result<(), StoreError> {
+    let range = [from, ScanPosition::END].map(|position| position_key(database, position));
+    reader.scan(&range[0], &range[1], visit)
+}
+
+impl Encoding for Emptied {
+    const NAME: &'static str = "database record";
+    const VERSION: u8 = 1;
+
+    fn write(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.at.0);
+        put_varint(out, self.next.0);
+    }
+
+    fn read(from: &mut Decoder) -> Result<Emptied, DecodeError> {
+        let (at, next) = (Revision(from.varint()?), ScanPosition(from.varint()?));
+        if next > ScanPosition::END {
+            return Err(DecodeError::Invalid("a scan position behind the last one"));
+        }
+        Ok(Emptied { at, next })
+    }
+}

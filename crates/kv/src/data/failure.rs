@@ -1,0 +1,20 @@
+//! The ways in which a command can end early.
+
+use crate::{CommandError, StoreError};
+
+/// Reason why a command's function ended early.
+#[derive(Debug, thiserror::Error)]
+pub enum Failure {
+    /// Error that all replicas reach alike. The command's changes are undone, and the error is the
+    /// reply.
+    #[error(transparent)]
+    Command(#[from] CommandError),
+    /// The state can't be read. Damage inside a value becomes the command's reply, and its changes
+    /// are undone. Any other error ends the read, or stops the replica.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// A read has found a key that has expired by this server's clock, but not yet by the clock of
+    /// the log. So the read is repeated in the log.
+    #[error("a log entry must decide whether a key has expired")]
+    Undecided,
+}

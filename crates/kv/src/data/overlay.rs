@@ -1,0 +1,473 @@
+//! The state while log entries are being applied: a store, with the changes of these entries on
+//! top.
+
+mod reader;
+
+use std::{cell::RefCell, mem};
+
+use bytes::Bytes;
+
+use super::{
+    databases::{Databases, Emptied, database_key},
+    expiry::wake_ms,
+    reaper::Orphan,
+    record::{Chunked, Head, Revision, Stored, Value},
+};
+use crate::{
+    ClockState, ClusterTime, Damage, Database, Encoding, Index, Message, Reader, StoreError, WriteBatch,
+    store::{
+        arena::Arena,
+        layout::{
+            CHUNK_BYTES, CHUNK_KEY_BYTES, ValueId, chunk_key, expiry_key, head_key_len, put_chunk_key,
+            put_head_key,
+        },
+    },
+};
+
+/// A store, and a batch of changes that aren't written to it yet. Reads look into the batch first.
+///
+/// While a savepoint is open, `undo` keeps each record that a write replaces in the batch, so that
+/// the changes since the savepoint can be undone.
+pub(crate) struct Overlay<'a> {
+    store: &'a dyn Reader,
+    /// Last log entry whose changes `store` contains.
+    base: Index,
+    /// Entry that is being applied.
+    index: Index,
+    /// Cluster clock of the entry that is being applied.
+    pub(crate) now: ClusterTime,
+    pub(crate) clock: ClockState,
+    /// Whether the disks were full when the entry was proposed.
+    pub(crate) disks_full: bool,
+    /// Databases with the changes so far.
+    pub(crate) databases: Databases,
+    /// Number of value ids that the entry has used. An undo doesn't give them back.
+    values: u32,
+    /// Whether `store` or `batch` may contain chunks. Replicas can differ in this.
+    pub(crate) chunks: bool,
+    /// Number of the entry's commands that have changed keys.
+    changes: u32,
+    /// Whether the running command has changed no key yet.
+    is_unchanged: bool,
+    /// Number of random seeds that the entry's commands have used.
+    seeds: u64,
+    /// The last time that `TIME` returned, in microseconds.
+    pub(crate) time_us: u64,
+    pub(crate) chunks_created: u64,
+    /// Values that the entry has removed, and whose chunks the reaper has to free.
+    pub(crate) orphans: Vec<Orphan>,
+    /// Number of expiry records that the entry has written, and their earliest wake time.
+    deadlines: (u64, u64),
+    /// Work of the batch so far: about one step for each record that is read or written. All
+    /// replicas count the same steps.
+    pub(crate) steps: u64,
+    arena: &'a mut Arena,
+    batch: WriteBatch,
+    savepoints: u32,
+    /// Changed keys, and the records that the batch had for them before.
+    undo: Vec<(Bytes, Option<Option<Bytes>>)>,
+    /// Databases that were emptied, and their state before.
+    undo_databases: Vec<(Database, Emptied)>,
+    /// Messages for subscribers, which get them once the batch is complete.
+    pub(crate) messages: Vec<Message>,
+    /// Whether a client of this server has subscribed to keyspace notifications.
+    pub(crate) has_key_subscribers: bool,
+    /// Total length of the keys in the batch's keyspace notifications.
+    pub(crate) notified_key_bytes: usize,
+    /// Damaged values that the batch's commands have found.
+    pub(crate) damage: RefCell<Vec<Damage>>,
+}
+
+/// Writing a record costs one more step for each of this many bytes, because a batch keeps all
+/// versions of a record in memory.
+const BYTES_PER_STEP: u64 = 1024;
+
+/// Point to which changes can be undone.
+#[derive(Debug)]
+pub(crate) struct Savepoint {
+    undo: usize,
+    orphans: usize,
+    chunks_created: u64,
+    databases: usize,
+    messages: usize,
+}
+
+impl<'a> Overlay<'a> {
+    /// Begins a batch on a store that contains the changes of all log entries up to `base`.
+    /// `chunks` says whether the store may contain chunks.
+    pub(crate) fn new(
+        store: &'a dyn Reader,
+        base: Index,
+        databases: Databases,
+        chunks: bool,
+        arena: &'a mut Arena,
+    ) -> Overlay<'a> {
+        arena.begin();
+        Overlay {
+            store,
+            base,
+            index: base,
+            now: ClusterTime(0),
+            clock: ClockState::default(),
+            disks_full: false,
+            databases,
+            values: 0,
+            changes: 0,
+            is_unchanged: true,
+            seeds: 0,
+            time_us: 0,
+            chunks,
+            chunks_created: 0,
+            orphans: Vec::new(),
+            deadlines: (0, u64::MAX),
+            steps: 0,
+            arena,
+            batch: WriteBatch::new(),
+            savepoints: 0,
+            undo: Vec::new(),
+            undo_databases: Vec::new(),
+            messages: Vec::new(),
+            has_key_subscribers: false,
+            notified_key_bytes: 0,
+            damage: RefCell::default(),
+        }
+    }
+
+    /// Store key of a user key's head record, in the arena's memory.
+    pub(crate) fn head_key(&mut self, database: Database, user_key: &[u8]) -> Bytes {
+        self.arena.make(head_key_len(user_key), |out| put_head_key(out, database, user_key))
+    }
+
+    /// Looks up the head record that a write replaces, because its chunks must be removed. If there
+    /// are no chunks, looks up nothing. Replicas can differ in that, so the write must succeed
+    /// even if the record is damaged.
+    pub(crate) fn load_replaced(
+        &self,
+        store_key: &[u8],
+        user_key: &[u8],
+    ) -> Result<Option<Head>, StoreError> {
+        if self.chunks { Head::load_at(self, store_key, user_key) } else { Ok(None) }
+    }
+
+    pub(crate) fn begin(&mut self, index: Index, now: ClusterTime) {
+        assert!(index > self.index, "entry {index} comes after {}", self.index);
+        assert!(self.orphans.is_empty(), "the reaper ends each entry");
+        self.index = index;
+        self.now = now;
+        self.values = 0;
+        self.changes = 0;
+        self.seeds = 0;
+        self.chunks_created = 0;
+    }
+
+    pub(crate) fn index(&self) -> Index {
+        self.index
+    }
+
+    /// Revision of the keys that the running command changes.
+    fn revision(&mut self) -> Revision {
+        self.changes += u32::from(mem::replace(&mut self.is_unchanged, false));
+        Revision::new(self.index, self.changes)
+    }
+
+    /// A number for random decisions, which is the same on all replicas.
+    pub(crate) fn next_seed(&mut self) -> u64 {
+        self.seeds += 1;
+        self.index.0 << 20 ^ self.seeds ^ self.now.0.rotate_left(40)
+    }
+
+    /// Returns the time in microseconds. Each call returns a later time than the one before.
+    pub(crate) fn next_time_us(&mut self) -> u64 {
+        self.time_us = (self.now.0 * 1000).max(self.time_us + 1);
+        self.time_us
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.batch.len()
+    }
+
+    pub(crate) fn finish(self) -> (WriteBatch, Vec<Message>) {
+        assert_eq!(self.savepoints, 0, "a savepoint is still open");
+        (self.batch, self.messages)
+    }
+
+    /// Begins a command and opens its savepoint. Savepoints nest: each is closed or undone before
+    /// the one around it.
+    pub(crate) fn open_savepoint(&mut self) -> Savepoint {
+        self.savepoints += 1;
+        self.is_unchanged = true;
+        Savepoint {
+            undo: self.undo.len(),
+            orphans: self.orphans.len(),
+            chunks_created: self.chunks_created,
+            databases: self.undo_databases.len(),
+            messages: self.messages.len(),
+        }
+    }
+
+    /// Keeps the changes since the innermost savepoint.
+    pub(crate) fn close_savepoint(&mut self) {
+        self.savepoints -= 1;
+        if self.savepoints == 0 {
+            self.undo.clear();
+            self.undo_databases.clear();
+        }
+    }
+
+    /// Undoes all changes since this savepoint, and closes it. Only the innermost savepoint can be
+    /// undone.
+    pub(crate) fn undo(&mut self, savepoint: Savepoint) {
+        for (key, before) in self.undo.drain(savepoint.undo..).rev() {
+            match before {
+                Some(record) => self.batch.insert(key, record),
+                None => self.batch.remove(&key),
+            };
+        }
+        for (database, before) in self.undo_databases.drain(savepoint.databases..).rev() {
+            self.databases[database] = before;
+        }
+        self.orphans.truncate(savepoint.orphans);
+        self.messages.truncate(savepoint.messages);
+        self.chunks_created = savepoint.chunks_created;
+        self.close_savepoint();
+    }
+
+    /// Writes a record, or deletes it if `record` is `None`.
+    pub(crate) fn put(&mut self, key: Bytes, record: Option<Bytes>) {
+        self.steps += 1 + (key.len() + record.as_ref().map_or(0, Bytes::len)) as u64 / BYTES_PER_STEP;
+        if self.savepoints == 0 {
+            self.batch.insert(key, record);
+        } else {
+            let before = self.batch.insert(key.clone(), record);
+            self.undo.push((key, before));
+        }
+    }
+
+    /// Sets a user key to a string. `old` is the key's current record, or the result of
+    /// [`Overlay::load_replaced`].
+    pub(crate) fn set(
+        &mut self,
+        store_key: Bytes,
+        user_key: &[u8],
+        old: Option<&Head>,
+        value: &Bytes,
+        deadline: Option<ClusterTime>,
+    ) {
+        self.discard(old);
+        let value = Value::String(self.store_value(value));
+        self.put_value(store_key, user_key, value, deadline);
+    }
+
+    /// Sets a user key to a value that is already stored, and that belongs to no other key.
+    pub(crate) fn set_stored(
+        &mut self,
+        store_key: Bytes,
+        user_key: &[u8],
+        value: Value,
+        deadline: Option<ClusterTime>,
+    ) {
+        if let Some(deadline) = deadline {
+            self.put_expiry(&store_key, deadline);
+        }
+        self.put_value(store_key, user_key, value, deadline);
+    }
+
+    /// Like [`Overlay::set_stored`], for a deadline that already has an expiry record.
+    pub(crate) fn put_value(
+        &mut self,
+        store_key: Bytes,
+        user_key: &[u8],
+        value: Value,
+        deadline: Option<ClusterTime>,
+    ) {
+        let head = Head { revision: self.revision(), deadline, value, is_damaged: false };
+        self.put_head(store_key, user_key, &head);
+    }
+
+    /// Writes a head record with the revision in `head`. If that's the revision of the old record,
+    /// `WATCH` notices no change.
+    pub(crate) fn put_head(&mut self, store_key: Bytes, user_key: &[u8], head: &Head) {
+        let record = head.encode(user_key, self.arena);
+        self.put(store_key, Some(record));
+    }
+
+    /// Writes the expiry record by which the reaper finds a key after its deadline.
+    pub(crate) fn put_expiry(&mut self, store_key: &[u8], deadline: ClusterTime) {
+        let wake = wake_ms(self.now.0, deadline.0);
+        self.deadlines = (self.deadlines.0 + 1, self.deadlines.1.min(wake));
+        self.put(expiry_key(wake, store_key), Some(Bytes::new()));
+    }
+
+    /// Returns the number of expiry records that were written since the last call, and their
+    /// earliest wake time.
+    pub(crate) fn take_deadlines(&mut self) -> (u64, u64) {
+        mem::replace(&mut self.deadlines, (0, u64::MAX))
+    }
+
+    pub(crate) fn empty(&mut self, database: Database) {
+        let emptied = Emptied::at(self.revision());
+        let before = mem::replace(&mut self.databases[database], emptied);
+        self.undo_databases.push((database, before));
+        self.put(database_key(database), Some(emptied.encode()));
+    }
+
+    /// Removes a user key whose record is `old`.
+    pub(crate) fn remove(&mut self, store_key: Bytes, old: &Head) {
+        self.discard(Some(old));
+        self.put(store_key, None);
+    }
+
+    /// Writes bytes into the value of a user key whose current record is `old`. Zeros fill a gap
+    /// after the value's end. Writes only the head record and the chunks that change.
+    pub(crate) fn patch(
+        &mut self,
+        store_key: Bytes,
+        user_key: &[u8],
+        old: Option<&Head>,
+        offset: u64,
+        bytes: &Bytes,
+    ) -> Result<(), StoreError> {
+        let value = match old.map(|old| &old.value) {
+            None if offset == 0 => self.store_value(bytes),
+            None => self.store_value(&patched(&[], offset as usize, bytes)),
+            Some(Value::String(Stored::Inline(old))) => {
+                self.store_value(&patched(old, offset as usize, bytes))
+            }
+            Some(Value::String(Stored::Chunked(old))) => {
+                Stored::Chunked(self.patch_chunks(*old, offset, bytes)?)
+            }
+            Some(Value::Collection(_)) => panic!("only a string is patched"),
+        };
+        self.put_value(store_key, user_key, Value::String(value), old.and_then(|old| old.deadline));
+        Ok(())
+    }
+
+    /// Returns an id that no other value has.
+    pub(crate) fn new_value_id(&mut self) -> ValueId {
+        let id = ValueId::new(self.index, self.values);
+        self.values += 1;
+        id
+    }
+
+    /// Stores bytes as chunks under a new id.
+    pub(crate) fn store_chunks(&mut self, bytes: &Bytes) -> Chunked {
+        let id = self.new_value_id();
+        for (number, start) in (0..).zip((0..bytes.len()).step_by(CHUNK_BYTES)) {
+            self.put_chunk(id, number, bytes.slice(start..bytes.len().min(start + CHUNK_BYTES)));
+            self.chunks_created += 1;
+        }
+        Chunked { id, len: bytes.len() as u64 }
+    }
+
+    /// Leaves all chunks of a value to the reaper.
+    pub(crate) fn discard_chunks(&mut self, chunked: &Chunked) {
+        self.orphans.push(Orphan { id: chunked.id, next: 0, end: chunked.count() });
+    }
+
+    /// Leaves the pages 1 to `pages` of a collection to the reaper.
+    pub(crate) fn discard_pages(&mut self, id: ValueId, pages: u32) {
+        self.orphans.push(Orphan { id, next: 1, end: pages.saturating_add(1) });
+    }
+
+    /// Removes a chunk. Only the reaper calls this, between commands.
+    pub(crate) fn remove_chunk(&mut self, id: ValueId, number: u32) {
+        assert_eq!(self.savepoints, 0, "chunks are removed for good");
+        let key = chunk_key(id, number);
+        if id.index() > self.base {
+            // The store doesn't contain the chunk, so there's nothing to delete.
+            self.batch.remove(&key);
+        } else {
+            self.batch.insert(key, None);
+        }
+    }
+
+    fn discard(&mut self, old: Option<&Head>) {
+        match old.map(|old| &old.value) {
+            None | Some(Value::String(Stored::Inline(_))) => {}
+            Some(Value::String(Stored::Chunked(chunked))) => self.discard_chunks(chunked),
+            Some(Value::Collection(collection)) => {
+                if let Some((id, pages)) = collection.pages.owned() {
+                    self.discard_pages(id, pages);
+                }
+            }
+        }
+    }
+
+    fn store_value(&mut self, value: &Bytes) -> Stored {
+        if value.len() <= CHUNK_BYTES {
+            Stored::Inline(value.clone())
+        } else {
+            Stored::Chunked(self.store_chunks(value))
+        }
+    }
+
+    fn patch_chunks(&mut self, old: Chunked, offset: u64, bytes: &Bytes) -> Result<Chunked, StoreError> {
+        const CHUNK: u64 = CHUNK_BYTES as u64;
+        let end = offset + bytes.len() as u64;
+        let new = Chunked { id: old.id, len: old.len.max(end) };
+        for number in offset.min(old.len) / CHUNK..end.div_ceil(CHUNK) {
+            let start = number * CHUNK;
+            let len = (new.len - start).min(CHUNK) as usize;
+            let exists = start < old.len;
+            // The part of the new bytes that falls into this chunk. There is none in a gap.
+            let first = start.max(offset);
+            let last = (start + CHUNK).min(end).max(first);
+            let part = bytes.slice((first - offset) as usize..(last - offset) as usize);
+            let chunk = if part.len() == len {
+                part
+            } else {
+                let mut chunk = Vec::with_capacity(len);
+                if exists {
+                    chunk.extend_from_slice(&old.chunk(self, number as u32)?);
+                }
+                chunk.resize(len, 0);
+                if !part.is_empty() {
+                    let at = (first - start) as usize;
+                    chunk[at..at + part.len()].copy_from_slice(&part);
+                }
+                chunk.into()
+            };
+            self.put_chunk(old.id, number as u32, chunk);
+            self.chunks_created += u64::from(!exists);
+        }
+        Ok(new)
+    }
+
+    /// Writes a chunk of a value, or a page of a collection.
+    pub(crate) fn put_chunk(&mut self, id: ValueId, number: u32, chunk: Bytes) {
+        self.chunks = true;
+        let key = self.arena.make(CHUNK_KEY_BYTES, |out| put_chunk_key(out, id, number));
+        self.put(key, Some(chunk));
+    }
+}
+
+/// A value after bytes were written into it at an offset.
+fn patched(value: &[u8], offset: usize, bytes: &[u8]) -> Bytes {
+    let mut patched = Vec::with_capacity(value.len().max(offset + bytes.len()));
+    patched.extend_from_slice(value);
+    patched.resize(value.len().max(offset + bytes.len()), 0);
+    patched[offset..offset + bytes.len()].copy_from_slice(bytes);
+    patched.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::MemStore;
+
+    #[test]
+    fn a_value_that_was_read_keeps_no_memory_of_its_batch() {
+        let (store, mut arena) = (MemStore::new(), Arena::default());
+        let mut batch = |value: &'static str| {
+            let mut overlay = Overlay::new(&store, Index(0), Databases::default(), false, &mut arena);
+            let key = overlay.head_key(Database::FIRST, b"k");
+            let start = key.as_ptr();
+            overlay.begin(Index(1), ClusterTime(0));
+            overlay.set(key, b"k", None, &value.into(), None);
+            (start, Head::load(&overlay, Database::FIRST, b"k").unwrap().unwrap().value)
+        };
+        let (start, read) = batch("old");
+        assert_eq!(batch("new").0, start);
+        assert_eq!(read, Value::String(Stored::Inline("old".into())));
+    }
+}

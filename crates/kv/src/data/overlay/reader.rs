@@ -1,0 +1,108 @@
+//! Reads of an overlay: records that the batch has changed come from the batch, all others from the
+//! store.
+
+use std::ops::Bound;
+
+use bytes::Bytes;
+
+use super::Overlay;
+use crate::{Damage, Reader, StoreError};
+
+impl Reader for Overlay<'_> {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        match self.batch.get(key) {
+            // Copied, because a reply may contain a slice of the record, which would keep the
+            // batch's memory in use.
+            Some(record) => Ok(record.as_deref().map(Bytes::copy_from_slice)),
+            None => self.store.get(key),
+        }
+    }
+
+    fn scan(
+        &self,
+        from: &[u8],
+        to: &[u8],
+        visit: &mut dyn FnMut(Bytes, Bytes) -> bool,
+    ) -> Result<(), StoreError> {
+        if !to.is_empty() && from >= to {
+            return Ok(());
+        }
+        let upper = if to.is_empty() { Bound::Unbounded } else { Bound::Excluded(to) };
+        let mut changed = self.batch.range::<[u8], _>((Bound::Included(from), upper)).peekable();
+        let mut go_on = true;
+        self.store.scan(from, to, &mut |key, record| {
+            while let Some((key, changed)) = changed.next_if(|(changed, _)| **changed < key) {
+                if let Some(record) = changed {
+                    go_on = visit(key.clone(), record.clone());
+                    if !go_on {
+                        return false;
+                    }
+                }
+            }
+            go_on = match changed.next_if(|(changed, _)| **changed == key) {
+                Some((_, None)) => true,
+                Some((_, Some(record))) => visit(key, record.clone()),
+                None => visit(key, record),
+            };
+            go_on
+        })?;
+        if go_on {
+            for (key, changed) in changed {
+                if let Some(record) = changed
+                    && !visit(key.clone(), record.clone())
+                {
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn on_progress(&self) -> Result<(), StoreError> {
+        self.store.on_progress()
+    }
+
+    fn on_damage(&self, damage: Damage) {
+        damage.add_to(&mut self.damage.borrow_mut());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Index, MemStore, data::databases::Databases, store::arena::Arena};
+
+    /// Tries all combinations of four keys that are stored, changed and removed.
+    #[test]
+    fn a_scan_merges_store_and_batch() {
+        let keys = ["a", "b", "c", "d"].map(Bytes::from);
+        for case in 0..6_usize.pow(4) {
+            let state = |at: usize| case / 6_usize.pow(at as u32) % 6;
+            let stored = (0..4).filter(|at| state(*at) >= 3).map(|at| (keys[at].clone(), "old".into()));
+            let store = MemStore::from_pairs(stored).unwrap();
+            let mut arena = Arena::default();
+            let mut overlay = Overlay::new(&store, Index(0), Databases::default(), false, &mut arena);
+            for (at, key) in keys.iter().enumerate().filter(|(at, _)| state(*at) % 3 > 0) {
+                overlay.put(key.clone(), (state(at) % 3 == 1).then(|| "new".into()));
+            }
+            for (from, to, limit) in
+                [("", "", 9), ("b", "", 9), ("", "c", 9), ("b", "d", 9), ("c", "b", 9), ("", "", 2)]
+            {
+                let mut seen = Vec::new();
+                let mut visit = |key, value| {
+                    seen.push((key, value));
+                    seen.len() < limit
+                };
+                overlay.scan(from.as_bytes(), to.as_bytes(), &mut visit).unwrap();
+                let within =
+                    |key: &Bytes| &key[..] >= from.as_bytes() && (to.is_empty() || &key[..] < to.as_bytes());
+                let each = keys.iter().filter(|key| within(key)).cloned();
+                let expected: Vec<_> = each
+                    .filter_map(|key| overlay.get(&key).unwrap().map(|value| (key, value)))
+                    .take(limit)
+                    .collect();
+                assert_eq!(seen, expected, "case {case}, {from:?}..{to:?}");
+            }
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! Lazy free: removes the chunks of removed values, a bounded number in each log entry.
+//!
+//! `DEL`, a `SET` over a large value, and the acknowledgement of a large reply leave the chunks to
+//! the reaper. So their cost doesn't grow with the size of the value. At the end of each entry, the
+//! reaper frees as many chunks as the entry has created, and more in proportion to the cluster time
+//! since the last entry ([`Limits::chunks_freed_max`]). So the number of orphaned chunks can't grow
+//! for long, and freeing them takes a small part of the time.
+//!
+//! If an entry can't free all chunks of a value, an *orphan record* names the rest. Later entries
+//! free the chunks of the oldest orphan records first.
+
+use std::mem;
+
+use bytes::BufMut;
+
+use super::overlay::Overlay;
+use crate::{
+    Limits, Reader, StoreError,
+    codec::{DecodeError, Decoder, Encoding, put_varint},
+    store::{
+        layout::{ORPHAN, ValueId, damaged, orphan_key},
+        try_scan,
+    },
+};
+
+/// If this many milliseconds of cluster time have passed since the previous log entry, an entry may
+/// free [`Limits::chunks_freed_max`] chunks. A longer time doesn't raise the number, because an
+/// entry must be quick.
+const SPAN_MS: u64 = 100;
+
+/// If less cluster time than this has passed since the previous entry, the reaper counts this much.
+/// So every entry may free at least a few chunks. A short value is then usually gone at once, and
+/// needs no [`Orphan`] record for the rest.
+const ENTRY_MS_MIN: u64 = 2;
+
+/// Number of records that an entry may free, `elapsed_ms` after the previous entry.
+pub(crate) fn share(elapsed_ms: u64, limits: &Limits) -> u64 {
+    let span = elapsed_ms.clamp(ENTRY_MS_MIN, SPAN_MS);
+    (u64::from(limits.chunks_freed_max) * span).div_ceil(SPAN_MS)
+}
+
+/// Remaining chunks of a removed value.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Orphan {
+    pub(crate) id: ValueId,
+    /// Number of the first remaining chunk.
+    pub(crate) next: u32,
+    /// Number of the last chunk, plus 1.
+    pub(crate) end: u32,
+}
+
+impl Encoding for Orphan {
+    const NAME: &'static str = "orphan record";
+    const VERSION: u8 = 1;
+
+    fn write(&self, out: &mut Vec<u8>) {
+        out.put_u64(self.id.0);
+        put_varint(out, self.next.into());
+        put_varint(out, self.end.into());
+    }
+
+    fn read(from: &mut Decoder) -> Result<Orphan, DecodeError> {
+        let id = ValueId(u64::from_be_bytes(from.array()?));
+        let (next, end) = (from.varint_u32()?, from.varint_u32()?);
+        if next >= end {
+            return Err(DecodeError::Invalid("an orphan record without chunks"));
+        }
+        Ok(Orphan { id, next, end })
+    }
+}
+
+impl Orphan {
+    pub(crate) fn chunks(&self) -> u64 {
+        u64::from(self.end - self.next)
+    }
+
+    /// Removes up to `max` chunks, and returns their number.
+    fn free(&mut self, max: u64, state: &mut Overlay<'_>) -> u64 {
+        let count = max.min(self.chunks());
+        let next = self.next + count as u32;
+        (self.next..next).for_each(|number| state.remove_chunk(self.id, number));
+        self.next = next;
+        count
+    }
+}
+
+/// Frees orphaned chunks.
+///
+/// Orphan records are a queue: `first` is the number of the oldest one, `end` the number after the
+/// newest one, and no number between them is missing. So each record is found by its key. A scan
+/// would be slow, because the store would first sort all records that it hasn't flushed. An empty
+/// queue begins again at 0, as after a restart.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Reaper {
+    first: u64,
+    end: u64,
+}
+
+impl Reaper {
+    pub(crate) fn load(reader: &dyn Reader) -> Result<Reaper, StoreError> {
+        let mut reaper = Reaper::default();
+        try_scan(reader, &[ORPHAN], &[ORPHAN + 1], |key, _| {
+            let number = <[u8; 8]>::try_from(&key[1..]).map(u64::from_be_bytes);
+            let number = number.map_err(|_| damaged("an orphan record's key", "it is not 9 bytes long"))?;
+            if reaper.end == 0 {
+                reaper.first = number;
+            }
+            reaper.end = number + 1;
+            Ok(())
+        })?;
+        Ok(reaper)
+    }
+
+    /// Whether there are orphaned chunks for the next entry to free.
+    pub(crate) fn has_work(&self) -> bool {
+        self.first < self.end
+    }
+
+    /// Frees orphaned chunks at the end of an entry: up to `chunks_max`, and as many more as the
+    /// entry has created. Begins with the values that the entry has removed, and continues with the
+    /// oldest orphan records.
+    pub(crate) fn run(&mut self, chunks_max: u64, state: &mut Overlay<'_>) -> Result<(), StoreError> {
+        let mut left = state.chunks_created + chunks_max;
+        for mut orphan in mem::take(&mut state.orphans) {
+            left -= orphan.free(left, state);
+            if orphan.chunks() > 0 {
+                state.put(orphan_key(self.end), Some(orphan.encode()));
+                self.end += 1;
+            }
+        }
+        while left > 0 && self.has_work() {
+            let key = orphan_key(self.first);
+            let record = state.get(&key)?.ok_or_else(|| damaged("an orphan record", "it is missing"))?;
+            let mut orphan = Orphan::decode(record).map_err(|error| damaged("an orphan record", error))?;
+            left -= orphan.free(left, state);
+            let is_left = orphan.chunks() > 0;
+            state.put(key, is_left.then(|| orphan.encode()));
+            self.first += u64::from(!is_left);
+        }
+        if self.first == self.end {
+            *self = Reaper::default();
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,388 @@
+//! A key's head record, and the chunks of its value. `docs/formats.md` describes their bytes in the
+//! section "Keys of the state store".
+//!
+//! Reading or writing a part of a value needs only the head record and the chunks that the part
+//! overlaps. An append changes only the last chunk.
+//!
+//! A chunk that is missing or has the wrong size is damage: a [`StoreError`], never a value.
+
+use std::ops::Range;
+
+use bytes::{BufMut, Bytes};
+
+use super::collection::{Collection, Kind};
+use crate::{
+    ClusterTime, CommandError, Database, Index, Reader, StoreError,
+    codec::{DecodeError, Decoder, put_bytes, put_varint, varint_len},
+    store::{
+        arena::Arena,
+        layout::{CHUNK_BYTES, ValueId, chunk_key, damaged, has_tail, head_key, key_tail},
+        try_scan,
+    },
+};
+
+const FORM_INLINE: u8 = 1;
+const FORM_CHUNKED: u8 = 2;
+const FORM_DEADLINE: u8 = 0x20;
+const FORM_LONG_KEY: u8 = 0x80;
+
+/// Number of a command that changes keys. It's unique, and later commands have higher numbers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub(crate) struct Revision(pub(crate) u64);
+
+impl Revision {
+    /// Number of bits for a command's number within its log entry. The entry is full before its
+    /// commands have written 2^21 records.
+    const COMMAND_BITS: u32 = 21;
+    /// Stands for the revision of a head record that is too damaged to tell. It's later than any
+    /// `FLUSHDB`, so that the key doesn't vanish unnoticed.
+    pub(crate) const UNKNOWN: Revision = Revision(u64::MAX);
+
+    /// Revision of a command. `command` is its number among the entry's commands that change keys.
+    pub(crate) fn new(index: Index, command: u32) -> Revision {
+        assert!(command < 1 << Revision::COMMAND_BITS, "entry {index} has more than 2^21 commands");
+        Revision(index.0 << Revision::COMMAND_BITS | u64::from(command))
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Head {
+    /// The command that last changed the key.
+    pub(crate) revision: Revision,
+    /// Cluster time at which the key expires.
+    pub(crate) deadline: Option<ClusterTime>,
+    pub(crate) value: Value,
+    /// Whether the record is malformed. If so, `value` is an empty string that no command may see.
+    /// The key can still be listed, expire, and be removed. Its chunks then stay in the store.
+    pub(crate) is_damaged: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Value {
+    String(Stored),
+    Collection(Collection),
+}
+
+/// The bytes of a string, or their location.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Stored {
+    /// The bytes are in the head record itself.
+    Inline(Bytes),
+    Chunked(Chunked),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Chunked {
+    pub(crate) id: ValueId,
+    /// Length in bytes.
+    pub(crate) len: u64,
+}
+
+impl Head {
+    /// Reason of the damage if [`Head::is_damaged`] is set.
+    pub(crate) const DAMAGED: &str = "its head record is malformed";
+
+    pub(crate) fn load(
+        reader: &dyn Reader,
+        database: Database,
+        user_key: &[u8],
+    ) -> Result<Option<Head>, StoreError> {
+        Head::load_at(reader, &head_key(database, user_key), user_key)
+    }
+
+    /// Looks up the head record of a user key whose store key is known.
+    pub(crate) fn load_at(
+        reader: &dyn Reader,
+        store_key: &[u8],
+        user_key: &[u8],
+    ) -> Result<Option<Head>, StoreError> {
+        Ok(reader.get(store_key)?.map(|record| Head::of_key(record, user_key)))
+    }
+
+    /// Decodes the head record of a user key. A record of another key counts as damaged.
+    pub(crate) fn of_key(record: Bytes, user_key: &[u8]) -> Head {
+        let (head, tail) = Head::decode(record);
+        if tail == key_tail(user_key) { head } else { Head::damaged(head.revision, head.deadline) }
+    }
+
+    /// Decodes a head record that was found without its user key. Also returns the key's tail.
+    pub(crate) fn of_scan(store_key: &[u8], record: Bytes) -> (Head, Bytes) {
+        let (head, tail) = Head::decode(record);
+        match tail.is_empty() == has_tail(store_key) {
+            true => (Head::damaged(head.revision, head.deadline), Bytes::new()),
+            false => (head, tail),
+        }
+    }
+
+    fn damaged(revision: Revision, deadline: Option<ClusterTime>) -> Head {
+        Head { revision, deadline, value: Value::String(Stored::Inline(Bytes::new())), is_damaged: true }
+    }
+
+    /// Id and numbers of the value's chunks or pages. `None`: the record has the whole value.
+    pub(crate) fn chunks(&self) -> Option<(ValueId, Range<u32>)> {
+        match &self.value {
+            Value::String(Stored::Inline(_)) => None,
+            Value::String(Stored::Chunked(chunked)) => Some((chunked.id, 0..chunked.count())),
+            Value::Collection(collection) => {
+                collection.pages.owned().map(|(id, pages)| (id, 1..pages.saturating_add(1)))
+            }
+        }
+    }
+
+    /// Reads the whole value, and checks that its records fit together.
+    pub(crate) fn verify(&self, reader: &dyn Reader) -> Result<(), StoreError> {
+        match &self.value {
+            _ if self.is_damaged => Err(StoreError::Damaged(Head::DAMAGED.to_owned())),
+            Value::String(Stored::Inline(_)) => Ok(()),
+            Value::String(Stored::Chunked(chunked)) => {
+                (0..chunked.count()).try_for_each(|number| chunked.chunk(reader, number).map(drop))
+            }
+            Value::Collection(collection) => collection.verify(reader),
+        }
+    }
+
+    /// The value, or an error if it isn't a string.
+    pub(crate) fn into_string(self) -> Result<Stored, CommandError> {
+        match self.value {
+            Value::String(value) => Ok(value),
+            Value::Collection(_) => Err(CommandError::WRONG_TYPE),
+        }
+    }
+
+    pub(crate) fn encode(&self, user_key: &[u8], arena: &mut Arena) -> Bytes {
+        let tail = key_tail(user_key);
+        let long = if tail.is_empty() { 0 } else { FORM_LONG_KEY };
+        let deadline = if self.deadline.is_some() { FORM_DEADLINE } else { 0 };
+        let tail_bytes = if tail.is_empty() { 0 } else { varint_len(tail.len() as u64) + tail.len() };
+        let (id, encoded);
+        let (form, len, value): (_, _, &[u8]) = match &self.value {
+            Value::String(Stored::Inline(bytes)) => (FORM_INLINE, Some(bytes.len() as u64), bytes),
+            Value::String(Stored::Chunked(chunked)) => {
+                id = chunked.id.0.to_be_bytes();
+                (FORM_CHUNKED, Some(chunked.len), &id)
+            }
+            Value::Collection(collection) => {
+                encoded = collection.encode();
+                (collection.kind as u8, None, &encoded)
+            }
+        };
+        let deadline_bytes = self.deadline.map_or(0, |deadline| varint_len(deadline.0));
+        let value_bytes = len.map_or(0, varint_len) + value.len();
+        let record_bytes = 1 + varint_len(self.revision.0) + deadline_bytes + tail_bytes + value_bytes;
+        arena.make(record_bytes, |out| {
+            out.put_u8(form | deadline | long);
+            put_varint(out, self.revision.0);
+            if let Some(deadline) = self.deadline {
+                put_varint(out, deadline.0);
+            }
+            if !tail.is_empty() {
+                put_bytes(out, tail);
+            }
+            if let Some(len) = len {
+                put_varint(out, len);
+            }
+            out.put_slice(value);
+        })
+    }
+
+    /// Decodes a head record. Also returns the key's tail, which is empty unless the key is very
+    /// long.
+    pub(crate) fn decode(record: Bytes) -> (Head, Bytes) {
+        let mut from = Decoder::new(record);
+        let Ok((form, revision, deadline, tail)) = Head::read_prefix(&mut from) else {
+            return (Head::damaged(Revision::UNKNOWN, None), Bytes::new());
+        };
+        match Head::read_value(form, from) {
+            Ok(value) => (Head { revision, deadline, value, is_damaged: false }, tail),
+            Err(_) => (Head::damaged(revision, deadline), tail),
+        }
+    }
+
+    /// Reads the form, the revision, the deadline and the key's tail.
+    fn read_prefix(from: &mut Decoder) -> Result<(u8, Revision, Option<ClusterTime>, Bytes), DecodeError> {
+        let form = from.byte()?;
+        let revision = Revision(from.varint()?);
+        let deadline = match form & FORM_DEADLINE {
+            0 => None,
+            _ => Some(ClusterTime(from.varint()?)),
+        };
+        let tail = if form & FORM_LONG_KEY == 0 { Bytes::new() } else { from.bytes()? };
+        if form & FORM_LONG_KEY != 0 && tail.is_empty() {
+            return Err(DecodeError::Invalid("a long key has no tail"));
+        }
+        Ok((form, revision, deadline, tail))
+    }
+
+    fn read_value(form: u8, mut from: Decoder) -> Result<Value, DecodeError> {
+        let value = match form & !(FORM_LONG_KEY | FORM_DEADLINE) {
+            FORM_INLINE => Value::String(Stored::read_inline(&mut from)?),
+            FORM_CHUNKED => Value::String(Stored::read_chunked(&mut from)?),
+            other => match Kind::ALL.into_iter().find(|kind| *kind as u8 == other) {
+                Some(kind) => Value::Collection(Collection::read(kind, &mut from)?),
+                None => return Err(DecodeError::Tag { what: "head record", tag: form }),
+            },
+        };
+        from.finish()?;
+        Ok(value)
+    }
+}
+
+const WRONG_LENGTH: DecodeError = DecodeError::Invalid("the value's length does not fit its form");
+
+impl Stored {
+    fn read_inline(from: &mut Decoder) -> Result<Stored, DecodeError> {
+        let len = from.varint()?;
+        if len > CHUNK_BYTES as u64 {
+            return Err(WRONG_LENGTH);
+        }
+        Ok(Stored::Inline(from.slice(len as usize)?))
+    }
+
+    fn read_chunked(from: &mut Decoder) -> Result<Stored, DecodeError> {
+        let len = from.varint()?;
+        if len <= CHUNK_BYTES as u64 || len > u64::from(u32::MAX) {
+            return Err(WRONG_LENGTH);
+        }
+        Ok(Stored::Chunked(Chunked { id: ValueId(u64::from_be_bytes(from.array()?)), len }))
+    }
+
+    pub(crate) fn len(&self) -> u64 {
+        match self {
+            Stored::Inline(bytes) => bytes.len() as u64,
+            Stored::Chunked(chunked) => chunked.len,
+        }
+    }
+
+    pub(crate) fn read(&self, reader: &dyn Reader, part: Range<u64>) -> Result<Bytes, StoreError> {
+        match self {
+            Stored::Inline(bytes) => Ok(bytes.slice(part.start as usize..part.end as usize)),
+            Stored::Chunked(chunked) => chunked.read(reader, part),
+        }
+    }
+}
+
+impl Chunked {
+    pub(crate) fn count(&self) -> u32 {
+        // No length is above 2^40 bytes (strings: 2^32, recorded replies: LEN_MAX in
+        // session::record), so the count fits.
+        self.len.div_ceil(CHUNK_BYTES as u64) as u32
+    }
+
+    pub(crate) fn read(&self, reader: &dyn Reader, part: Range<u64>) -> Result<Bytes, StoreError> {
+        assert!(part.start <= part.end && part.end <= self.len, "the part {part:?} lies outside of {self:?}");
+        if part.is_empty() {
+            return Ok(Bytes::new());
+        }
+        let first = (part.start / CHUNK_BYTES as u64) as u32;
+        let last = ((part.end - 1) / CHUNK_BYTES as u64) as u32;
+        let base = u64::from(first) * CHUNK_BYTES as u64;
+        let within = (part.start - base) as usize..(part.end - base) as usize;
+        if first == last {
+            return Ok(self.chunk(reader, first)?.slice(within));
+        }
+        Ok(self.chunks(reader, first, last)?.slice(within))
+    }
+
+    pub(crate) fn chunk(&self, reader: &dyn Reader, number: u32) -> Result<Bytes, StoreError> {
+        let key = chunk_key(self.id, number);
+        let chunk = reader.get(&key)?.ok_or_else(|| self.missing(number))?;
+        self.check(number, &chunk)?;
+        Ok(chunk)
+    }
+
+    /// Reads the chunks `first` to `last` with one scan, and joins them.
+    fn chunks(&self, reader: &dyn Reader, first: u32, last: u32) -> Result<Bytes, StoreError> {
+        let mut next = first;
+        let mut out = Vec::new();
+        let (from, to) = (chunk_key(self.id, first), chunk_key(self.id, last + 1));
+        try_scan(reader, &from, &to, |key, chunk| {
+            if key != chunk_key(self.id, next) {
+                return Err(self.missing(next));
+            }
+            self.check(next, &chunk)?;
+            if next == first {
+                // Memory is reserved only after the first chunk was found, because the length may
+                // be damaged.
+                out.reserve_exact((last - first + 1) as usize * CHUNK_BYTES);
+            }
+            out.extend_from_slice(&chunk);
+            next += 1;
+            Ok(())
+        })?;
+        if next <= last {
+            return Err(self.missing(next));
+        }
+        Ok(out.into())
+    }
+
+    /// Refuses a chunk of the wrong size.
+    pub(crate) fn check(&self, number: u32, chunk: &[u8]) -> Result<(), StoreError> {
+        let start = u64::from(number) * CHUNK_BYTES as u64;
+        let expected = (self.len - start).min(CHUNK_BYTES as u64);
+        if chunk.len() as u64 == expected {
+            return Ok(());
+        }
+        let how = format!("chunk {number} has {} bytes instead of {expected}", chunk.len());
+        Err(damaged(format_args!("value {:#x}", self.id.0), how))
+    }
+
+    fn missing(&self, number: u32) -> StoreError {
+        damaged(format_args!("value {:#x}", self.id.0), format_args!("chunk {number} is missing"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{MemStore, store::layout::USER_KEY_PREFIX_BYTES};
+
+    const DATABASE: Database = Database::FIRST;
+
+    #[test]
+    fn what_decodes_as_a_head_record_is_what_was_encoded() {
+        let long = vec![b'k'; USER_KEY_PREFIX_BYTES + 3];
+        let inline = Stored::Inline(Bytes::from_static(b"value"));
+        let chunked = Stored::Chunked(Chunked { id: ValueId(7 << 20), len: 5000 });
+        for (user_key, value) in [(&b"k"[..], &inline), (b"k", &chunked), (&long, &inline), (&long, &chunked)]
+        {
+            let deadline = (user_key.len() > 1).then_some(ClusterTime(1 << 41));
+            let head = Head {
+                revision: Revision(300),
+                deadline,
+                value: Value::String(value.clone()),
+                is_damaged: false,
+            };
+            let record = head.encode(user_key, &mut Arena::default());
+            assert_eq!(Head::decode(record.clone()), (head, Bytes::copy_from_slice(key_tail(user_key))));
+            for at in 0..record.len() {
+                assert!(Head::decode(record.slice(..at)).0.is_damaged, "cut to {at} bytes");
+                for byte in 0..=u8::MAX {
+                    let mut damaged = record.to_vec();
+                    damaged[at] = byte;
+                    let (head, tail) = Head::decode(damaged.clone().into());
+                    if !head.is_damaged && tail == key_tail(user_key) {
+                        assert_eq!(head.encode(user_key, &mut Arena::default()), damaged);
+                    }
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_short_keys_record_has_one_form_only() {
+        assert!(!Head::decode(Bytes::from_static(&[FORM_INLINE, 2, 0])).0.is_damaged);
+        assert!(Head::decode(Bytes::from_static(&[FORM_INLINE | FORM_LONG_KEY, 2, 0, 0])).0.is_damaged);
+    }
+
+    #[test]
+    fn a_head_record_of_another_long_key_is_not_served() {
+        let [mine, other] =
+            ["mine", "other"].map(|tail| [&vec![b'k'; USER_KEY_PREFIX_BYTES], tail.as_bytes()].concat());
+        let value = Value::String(Stored::Inline("value".into()));
+        let head = Head { revision: Revision(1), deadline: None, value, is_damaged: false };
+        let record = head.encode(&other, &mut Arena::default());
+        let store = MemStore::from_pairs([(head_key(DATABASE, &mine), record)]).unwrap();
+        assert!(Head::load(&store, DATABASE, &mine).unwrap().unwrap().is_damaged);
+        assert_eq!(Head::load(&store, DATABASE, &other).unwrap(), None);
+    }
+}

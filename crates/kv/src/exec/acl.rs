@@ -1,0 +1,289 @@
+//! Users and their rights, as in Redis's ACL.
+//!
+//! The users are part of the replicated state, so every server knows them. A server checks a
+//! request when it arrives ([`User::permit`]). A script chooses its commands only when it runs. So
+//! the log entry names the user, and each replica checks the script's commands. Each replica also
+//! checks who changes the users, because the server may not know yet that a right was lost.
+
+mod rules;
+mod users;
+
+use std::fmt;
+
+use std::cell::LazyCell;
+
+use bytes::Bytes;
+use sha2::{Digest, Sha256};
+
+use self::rules::CommandRule;
+#[cfg(feature = "fuzz")]
+pub(crate) use self::users::UserRecord;
+pub use self::{
+    rules::{RuleError, hash_passwords},
+    users::{UserChange, Users},
+};
+use super::spec::{Access, COMMANDS, NO_AUTH, Spec};
+use crate::{
+    Command, Index,
+    redis::glob::{matches, matches_counting},
+};
+
+/// Name of the user whose rights a client has until it authenticates.
+pub const DEFAULT_USER: &[u8] = b"default";
+
+/// Maximum number of character comparisons with a user's patterns, for a request or a script. They
+/// take about a tenth of a second.
+const COMPARED_MAX: u64 = 1 << 26;
+
+/// A user and its rights. [`User::rules`] lists the ACL rules that recreate the user.
+#[derive(Clone, PartialEq, Eq)]
+pub struct User {
+    name: Bytes,
+    created: Index,
+    /// Whether clients can authenticate as this user.
+    is_on: bool,
+    needs_no_password: bool,
+    passwords: Vec<PasswordHash>,
+    keys: Vec<KeyPattern>,
+    channels: Vec<Bytes>,
+    /// Rules that permit or forbid commands. The last rule that matches a command decides. The
+    /// first rule matches all commands. The second rule, if any, is an exception to the first.
+    commands: Vec<CommandRule>,
+}
+
+/// Identifies a user in the log. `created` is [`User::created`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UserId {
+    pub name: Bytes,
+    pub created: Index,
+}
+
+/// SHA-256 of a password. A slow hash would only help against weak passwords, and would delay each
+/// new connection.
+pub type PasswordHash = [u8; 32];
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct KeyPattern {
+    pattern: Bytes,
+    access: Access,
+}
+
+/// Right that a user lacks for a request. The error's text is the reply to the request.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Denied {
+    #[error("NOPERM this user has no permissions to run the '{0}' command")]
+    Command(String),
+    #[error("NOPERM this user has no permissions to access one of the keys used as arguments")]
+    Key(Bytes),
+    #[error("NOPERM this user has no permissions to access one of the channels used as arguments")]
+    Channel(Bytes),
+    /// A `BY` or `GET` pattern of `SORT`, which may read keys that the arguments don't name.
+    #[error("ERR {0} option of SORT denied due to insufficient ACL permissions.")]
+    SortOption(&'static str),
+    #[error("ERR not executed: checking the rights takes too long: use fewer or shorter keys")]
+    TooLong,
+}
+
+impl Denied {
+    /// Error text for a script that calls a command without this right.
+    pub(crate) fn text_for_script(&self) -> String {
+        let right = match self {
+            Denied::Command(_) => "run this command or subcommand",
+            Denied::Key(_) => "access at least one of the keys mentioned in the command arguments",
+            Denied::Channel(_) => "publish to the channel mentioned in the command",
+            Denied::SortOption(_) | Denied::TooLong => return self.to_string(),
+        };
+        format!("ERR The user executing the script can't {right}")
+    }
+}
+
+pub fn hash_password(password: &[u8]) -> PasswordHash {
+    Sha256::digest(password).into()
+}
+
+impl User {
+    /// Creates a user without any rights. No client can authenticate as this user yet.
+    pub fn new(name: Bytes) -> User {
+        User {
+            name,
+            created: Index(0),
+            is_on: false,
+            needs_no_password: false,
+            passwords: Vec::new(),
+            keys: Vec::new(),
+            channels: Vec::new(),
+            commands: vec![CommandRule::for_all(false)],
+        }
+    }
+
+    pub fn name(&self) -> &Bytes {
+        &self.name
+    }
+
+    /// The log entry that created the user. It distinguishes the user from a deleted user of the
+    /// same name. 0: the user has existed since the cluster began.
+    pub fn created(&self) -> Index {
+        self.created
+    }
+
+    pub fn id(&self) -> UserId {
+        UserId { name: Bytes::copy_from_slice(&self.name), created: self.created }
+    }
+
+    pub fn is_on(&self) -> bool {
+        self.is_on
+    }
+
+    pub fn needs_no_password(&self) -> bool {
+        self.needs_no_password
+    }
+
+    /// Whether any client can act as this user without a password.
+    pub fn is_open(&self) -> bool {
+        self.is_on && self.needs_no_password
+    }
+
+    /// Whether a client with this password can authenticate as this user. The comparison doesn't
+    /// need constant time: it takes hashes, so its timing doesn't reveal the password.
+    pub fn accepts(&self, password: &PasswordHash) -> bool {
+        self.is_on && (self.needs_no_password || self.passwords.contains(password))
+    }
+
+    /// Returns an error if the user may not run the command. If the command runs a script, the
+    /// returned command restricts the script to the user's rights.
+    pub fn permit(&self, command: Command) -> Result<Command, Denied> {
+        if self.is_unrestricted() {
+            return Ok(command);
+        }
+        if command.spec().has(COMMANDS) && !self.may_run(command.spec(), &[]) {
+            return Err(Denied::Command(full_name(command.spec(), &[])));
+        }
+        let mut compared = 0;
+        for part in command.parts() {
+            self.check_counting(part.spec(), part.args(), &mut compared)?;
+        }
+        Ok(command.run_by(self))
+    }
+
+    /// Returns an error if the user may not make this request. `args` are all arguments after
+    /// `spec.name`, including a subcommand.
+    pub fn check(&self, spec: &Spec, args: &[Bytes]) -> Result<(), Denied> {
+        self.check_counting(spec, args, &mut 0)
+    }
+
+    /// Like [`User::check`], and adds the number of character comparisons to `compared`.
+    pub(crate) fn check_counting(
+        &self,
+        spec: &Spec,
+        args: &[Bytes],
+        compared: &mut u64,
+    ) -> Result<(), Denied> {
+        if self.is_unrestricted() {
+            return Ok(());
+        }
+        if !self.may_run(spec, args) {
+            return Err(Denied::Command(full_name(spec, args)));
+        }
+        for (number, key) in spec.named_keys(args).enumerate() {
+            let needed = LazyCell::new(|| spec.access(number, args));
+            let usable =
+                self.keys.iter().filter(|own| own.access == Access::BOTH || own.access.includes(*needed));
+            if !any_matches(usable.map(|own| &own.pattern), key, compared)? {
+                return Err(Denied::Key(key.clone()));
+            }
+        }
+        self.check_sort(spec, args)?;
+        let (channels, are_patterns) = match spec.name {
+            "publish" | "spublish" => (&args[..1], false),
+            "subscribe" | "ssubscribe" => (args, false),
+            "psubscribe" => (args, true),
+            _ => (&[][..], false),
+        };
+        for channel in channels {
+            let may_use = match are_patterns {
+                true => self.may_use_channel(channel, true),
+                false => any_matches(self.channels.iter(), channel, compared)?,
+            };
+            if !may_use {
+                return Err(Denied::Channel(channel.clone()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Number of the user's passwords, patterns and rules for commands.
+    pub(crate) fn rule_count(&self) -> usize {
+        self.passwords.len() + self.keys.len() + self.channels.len() + self.commands.len()
+    }
+
+    fn may_run(&self, spec: &Spec, args: &[Bytes]) -> bool {
+        let decides = |rule: &&CommandRule| rule.concerns(spec, args);
+        spec.has(NO_AUTH) || self.commands.iter().rev().find(decides).is_some_and(|rule| rule.permits)
+    }
+
+    fn check_sort(&self, spec: &Spec, args: &[Bytes]) -> Result<(), Denied> {
+        if !spec.name.starts_with("sort") || self.keys.iter().any(KeyPattern::permits_all_reads) {
+            return Ok(());
+        }
+        match args[1..].windows(2).find_map(|pair| pattern_option_of_sort(&pair[0], &pair[1])) {
+            Some(option) => Err(Denied::SortOption(option)),
+            None => Ok(()),
+        }
+    }
+
+    /// Whether the user may use a channel, or subscribe to a pattern. A pattern must be literally
+    /// one of the user's own patterns, unless the user may use all channels.
+    pub fn may_use_channel(&self, channel: &[u8], is_pattern: bool) -> bool {
+        self.channels.iter().any(|own| match is_pattern {
+            true => own == channel || own == "*",
+            false => matches(own, channel),
+        })
+    }
+}
+
+/// Whether any of the patterns matches a key or channel. Fails after too many comparisons.
+fn any_matches<'p>(
+    patterns: impl Iterator<Item = &'p Bytes>,
+    name: &[u8],
+    compared: &mut u64,
+) -> Result<bool, Denied> {
+    for pattern in patterns {
+        if *compared > COMPARED_MAX {
+            return Err(Denied::TooLong);
+        }
+        if matches_counting(pattern, name, compared) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Name of a command in errors, with its subcommand if it has one.
+fn full_name(spec: &Spec, args: &[Bytes]) -> String {
+    let subcommand = args.first().and_then(|arg| {
+        spec.subcommands().iter().find(|subcommand| subcommand.as_bytes().eq_ignore_ascii_case(arg))
+    });
+    subcommand.map_or(spec.name.to_string(), |subcommand| format!("{}|{subcommand}", spec.name))
+}
+
+/// Returns the name of an option of `SORT` if its pattern may read other keys.
+fn pattern_option_of_sort(option: &[u8], pattern: &[u8]) -> Option<&'static str> {
+    match option {
+        _ if option.eq_ignore_ascii_case(b"get") => Some("GET"),
+        _ if option.eq_ignore_ascii_case(b"by") && pattern.contains(&b'*') => Some("BY"),
+        _ => None,
+    }
+}
+
+impl KeyPattern {
+    fn permits_all_reads(&self) -> bool {
+        self.pattern == "*" && self.access.reads
+    }
+}
+
+/// Leaves out the hashes of the passwords.
+impl fmt::Debug for User {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("User").field("name", &self.name).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,328 @@
+//! Applies the rules of `ACL SETUSER` to a user, and lists a user's rules.
+
+use std::ops::RangeInclusive;
+
+use bytes::Bytes;
+
+use super::{KeyPattern, PasswordHash, User, hash_password};
+use crate::exec::spec::{Access, CATEGORIES, Category, Spec};
+
+/// Maximum total number of a user's passwords, patterns and command rules.
+const RULES_MAX: usize = 256;
+/// Length of a rule, in bytes.
+const RULE_BYTES: RangeInclusive<usize> = 1..=1024;
+
+/// Reason why a rule is refused. If Redis has the same error, the text is the same, too.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum RuleError {
+    #[error("Syntax error")]
+    Syntax,
+    #[error("Unknown command or category name in ACL")]
+    UnknownCommand,
+    #[error("Allowing first-arg of a subcommand is not supported")]
+    SubcommandArgument,
+    #[error("The password you are trying to remove from the user does not exist")]
+    UnknownPassword,
+    #[error(
+        "The password hash must be exactly 64 characters and contain only lowercase hexadecimal characters"
+    )]
+    NotAHash,
+    #[error(
+        "Adding a pattern after the * pattern (or the 'allkeys' flag) is not valid and does not have any effect. \
+         Try 'resetkeys' to start with an empty list of patterns"
+    )]
+    KeysAfterAll,
+    #[error(
+        "Adding a pattern after the * pattern (or the 'allchannels' flag) is not valid and does not have any effect. \
+         Try 'resetchannels' to start with an empty list of channels"
+    )]
+    ChannelsAfterAll,
+    #[error("selectors aren't supported: create another user for these rights")]
+    Selector,
+    #[error("a user has up to {RULES_MAX} rules, each of up to {max} bytes", max = RULE_BYTES.end())]
+    TooMany,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct CommandRule {
+    pub(super) permits: bool,
+    commands: Commands,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Commands {
+    All,
+    Category(Category),
+    /// A command with all of its subcommands, or with only one of them. Names are in lower case.
+    Named(Bytes, Option<Bytes>),
+}
+
+impl CommandRule {
+    pub(super) fn for_all(permits: bool) -> CommandRule {
+        CommandRule { permits, commands: Commands::All }
+    }
+
+    /// Parses a rule for commands, without its `+` or `-`.
+    fn parse(permits: bool, name: &[u8]) -> Result<CommandRule, RuleError> {
+        let name = name.to_ascii_lowercase();
+        let commands = if name == b"@all" {
+            Commands::All
+        } else if name.starts_with(b"@") {
+            let category = CATEGORIES.iter().find(|category| category.name.as_bytes() == name);
+            Commands::Category(*category.ok_or(RuleError::UnknownCommand)?)
+        } else {
+            let mut parts = name.split(|byte| *byte == b'|').map(Bytes::copy_from_slice);
+            match (parts.next(), parts.next(), parts.next()) {
+                (Some(command), subcommand, None) if !command.is_empty() => {
+                    Commands::Named(command, subcommand)
+                }
+                _ => return Err(RuleError::UnknownCommand),
+            }
+        };
+        Ok(CommandRule { permits, commands })
+    }
+
+    pub(super) fn concerns(&self, spec: &Spec, args: &[Bytes]) -> bool {
+        match &self.commands {
+            Commands::All => true,
+            Commands::Category(category) => spec.is_request_in(args.first().map(|arg| &arg[..]), category),
+            Commands::Named(command, None) => *command == spec.name.split('|').next().unwrap_or_default(),
+            Commands::Named(command, Some(subcommand)) => match spec.name.split_once('|') {
+                Some((name, own)) => *command == name && *subcommand == own,
+                None => {
+                    *command == spec.name
+                        && args.first().is_some_and(|arg| arg.eq_ignore_ascii_case(subcommand))
+                }
+            },
+        }
+    }
+
+    /// Whether this rule makes an earlier rule redundant.
+    fn replaces(&self, earlier: &CommandRule) -> bool {
+        match (&self.commands, &earlier.commands) {
+            (Commands::All, _) => true,
+            (Commands::Named(command, None), Commands::Named(of, _)) => command == of,
+            (own, earlier) => own == earlier,
+        }
+    }
+
+    fn text(&self) -> Bytes {
+        let sign = if self.permits { "+" } else { "-" };
+        let name = match &self.commands {
+            Commands::All => &b"@all"[..],
+            Commands::Category(category) => category.name.as_bytes(),
+            Commands::Named(command, None) => command,
+            Commands::Named(command, Some(subcommand)) => {
+                return [sign.as_bytes(), command, b"|", subcommand].concat().into();
+            }
+        };
+        [sign.as_bytes(), name].concat().into()
+    }
+}
+
+impl User {
+    /// Applies a rule of `ACL SETUSER`. After an error, the user is unchanged. Doesn't check
+    /// whether a command in the rule exists. Servers do that, because they also have commands that
+    /// this crate doesn't know.
+    pub fn change(&mut self, rule: &[u8]) -> Result<(), RuleError> {
+        if !RULE_BYTES.contains(&rule.len()) {
+            return Err(if rule.is_empty() { RuleError::Syntax } else { RuleError::TooMany });
+        }
+        match rule {
+            [b'>', password @ ..] => self.add_password(hash_password(password)),
+            [b'#', hash @ ..] => self.add_password(parse_hash(hash)?),
+            [b'<', password @ ..] => self.remove_password(hash_password(password))?,
+            [b'!', hash @ ..] => self.remove_password(parse_hash(hash)?)?,
+            [b'~', pattern @ ..] => self.add_keys(pattern, Access::BOTH)?,
+            [b'%', rest @ ..] => self.add_keys_for(rest)?,
+            [b'&', pattern @ ..] => self.add_channels(pattern)?,
+            [b'+', name @ ..] => self.add_command_rule(CommandRule::parse(true, name)?),
+            [b'-', name @ ..] => self.add_command_rule(CommandRule::parse(false, name)?),
+            [b'(', ..] => return Err(RuleError::Selector),
+            word => self.apply_word(&word.to_ascii_lowercase())?,
+        }
+        Ok(())
+    }
+
+    fn apply_word(&mut self, word: &[u8]) -> Result<(), RuleError> {
+        match word {
+            b"on" => self.is_on = true,
+            b"off" => self.is_on = false,
+            b"nopass" => (self.needs_no_password, self.passwords) = (true, Vec::new()),
+            b"resetpass" => (self.needs_no_password, self.passwords) = (false, Vec::new()),
+            b"allkeys" => self.add_keys(b"*", Access::BOTH)?,
+            b"resetkeys" => self.keys.clear(),
+            b"allchannels" => self.add_channels(b"*")?,
+            b"resetchannels" => self.channels.clear(),
+            b"allcommands" => self.add_command_rule(CommandRule::for_all(true)),
+            b"nocommands" => self.add_command_rule(CommandRule::for_all(false)),
+            b"reset" => *self = User { created: self.created, ..User::new(self.name.clone()) },
+            // Accepted because Redis prints them in lists of rules. They have no effect: `RESTORE`
+            // checks every payload, and there are no selectors.
+            b"sanitize-payload" | b"skip-sanitize-payload" | b"clearselectors" => {}
+            _ => return Err(RuleError::Syntax),
+        }
+        Ok(())
+    }
+
+    fn add_password(&mut self, hash: PasswordHash) {
+        self.needs_no_password = false;
+        if !self.passwords.contains(&hash) {
+            self.passwords.push(hash);
+        }
+    }
+
+    fn remove_password(&mut self, hash: PasswordHash) -> Result<(), RuleError> {
+        let at = self.passwords.iter().position(|own| *own == hash).ok_or(RuleError::UnknownPassword)?;
+        self.passwords.remove(at);
+        Ok(())
+    }
+
+    pub(super) fn is_unrestricted(&self) -> bool {
+        matches!(self.commands[..], [CommandRule { permits: true, commands: Commands::All }])
+            && self.has_all_keys()
+            && self.has_all_channels()
+    }
+
+    fn has_all_keys(&self) -> bool {
+        self.keys.iter().any(|own| own.pattern == "*" && own.access == Access::BOTH)
+    }
+
+    fn has_all_channels(&self) -> bool {
+        self.channels.iter().any(|own| own == "*")
+    }
+
+    /// Adds a pattern like `R~cart:*`.
+    fn add_keys_for(&mut self, rule: &[u8]) -> Result<(), RuleError> {
+        let (flags, pattern) = rule
+            .iter()
+            .position(|byte| *byte == b'~')
+            .map(|at| rule.split_at(at))
+            .ok_or(RuleError::Syntax)?;
+        let access = match &*flags.to_ascii_uppercase() {
+            b"R" => Access::READ,
+            b"W" => Access::WRITE,
+            b"RW" | b"WR" => Access::BOTH,
+            _ => return Err(RuleError::Syntax),
+        };
+        self.add_keys(&pattern[1..], access)
+    }
+
+    fn add_keys(&mut self, pattern: &[u8], access: Access) -> Result<(), RuleError> {
+        let pattern = checked_pattern(pattern)?;
+        if pattern == "*" && access == Access::BOTH {
+            self.keys = vec![KeyPattern { pattern, access }];
+            return Ok(());
+        }
+        if self.has_all_keys() {
+            return Err(RuleError::KeysAfterAll);
+        }
+        match self.keys.iter_mut().find(|own| own.pattern == pattern) {
+            Some(own) => own.access = own.access.union(access),
+            None => self.keys.push(KeyPattern { pattern, access }),
+        }
+        // `%R~*` and `%W~*` have become `~*`, which makes all other patterns redundant.
+        if self.has_all_keys() {
+            self.keys.retain(|own| own.pattern == "*");
+        }
+        Ok(())
+    }
+
+    fn add_channels(&mut self, pattern: &[u8]) -> Result<(), RuleError> {
+        let pattern = checked_pattern(pattern)?;
+        if pattern == "*" {
+            self.channels.clear();
+        } else if self.has_all_channels() {
+            return Err(RuleError::ChannelsAfterAll);
+        }
+        if !self.channels.contains(&pattern) {
+            self.channels.push(pattern);
+        }
+        Ok(())
+    }
+
+    fn add_command_rule(&mut self, rule: CommandRule) {
+        self.commands.retain(|earlier| !rule.replaces(earlier));
+        self.commands.push(rule);
+        // Rules before the first exception only repeat the rule for all commands. They are removed,
+        // so that a new user with the same rules is equal to this one.
+        let all = self.commands[0].permits;
+        let repeated = self.commands[1..].iter().take_while(|rule| rule.permits == all).count();
+        self.commands.drain(1..=repeated);
+    }
+
+    /// Refuses a user with so many rules that checks would take too long.
+    pub(super) fn check_size(&self) -> Result<(), RuleError> {
+        let rules = self.rule_count();
+        if rules > RULES_MAX { Err(RuleError::TooMany) } else { Ok(()) }
+    }
+
+    /// The rules that turn a new user into this one, in the order of `ACL LIST`.
+    pub fn rules(&self) -> Vec<Bytes> {
+        let mut rules = vec![Bytes::from(if self.is_on { "on" } else { "off" })];
+        rules.extend(self.needs_no_password.then(|| "nopass".into()));
+        rules.extend(self.password_hashes().map(|hash| format!("#{hash}").into()));
+        rules.extend(self.key_rules());
+        rules.extend((!self.has_all_channels()).then(|| "resetchannels".into()));
+        rules.extend(self.channel_rules());
+        rules.extend(self.command_rules());
+        rules
+    }
+
+    /// SHA-256 of each password, in hexadecimal digits.
+    pub fn password_hashes(&self) -> impl Iterator<Item = String> {
+        self.passwords.iter().map(|hash| hexadecimal(hash))
+    }
+
+    pub fn key_rules(&self) -> impl Iterator<Item = Bytes> {
+        self.keys.iter().map(|KeyPattern { pattern, access }| {
+            let prefix = match *access {
+                Access::READ => "%R~",
+                Access::WRITE => "%W~",
+                _ => "~",
+            };
+            [prefix.as_bytes(), pattern].concat().into()
+        })
+    }
+
+    pub fn channel_rules(&self) -> impl Iterator<Item = Bytes> {
+        self.channels.iter().map(|pattern| [b"&", &pattern[..]].concat().into())
+    }
+
+    pub fn command_rules(&self) -> impl Iterator<Item = Bytes> {
+        self.commands.iter().map(CommandRule::text)
+    }
+}
+
+/// Replaces the password in a rule with its hash, so that the log never contains a password.
+pub fn hash_passwords(rule: &Bytes) -> Bytes {
+    let hash = |sign, password| format!("{sign}{}", hexadecimal(&hash_password(password))).into();
+    match &rule[..] {
+        [b'>', password @ ..] => hash('#', password),
+        [b'<', password @ ..] => hash('!', password),
+        _ => rule.clone(),
+    }
+}
+
+fn checked_pattern(pattern: &[u8]) -> Result<Bytes, RuleError> {
+    match pattern.iter().any(|byte| byte.is_ascii_whitespace() || *byte == 0) {
+        true => Err(RuleError::Syntax),
+        false => Ok(Bytes::copy_from_slice(pattern)),
+    }
+}
+
+fn hexadecimal(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn parse_hash(text: &[u8]) -> Result<PasswordHash, RuleError> {
+    let digit = |byte: u8| match byte {
+        b'0'..=b'9' => Some(byte - b'0'),
+        b'a'..=b'f' => Some(byte - b'a' + 10),
+        _ => None,
+    };
+    let (pairs, []) = text.as_chunks() else { return Err(RuleError::NotAHash) };
+    let bytes: Option<Vec<u8>> =
+        pairs.iter().map(|[high, low]| Some(digit(*high)? << 4 | digit(*low)?)).collect();
+    bytes.and_then(|bytes| bytes.try_into().ok()).ok_or(RuleError::NotAHash)
+}

@@ -1,0 +1,84 @@
+//! Blocking calls: how a server waits for data on behalf of a client.
+//!
+//! A command such as `BLPOP` never waits in the log. A log entry contains a single attempt, which
+//! replies nil if all keys are empty. The client's server does the waiting, as the command's
+//! [`BlockingCall`] describes. For lists and sorted sets, the server proposes an attempt only when
+//! a read has found elements. So a waiting client costs no log entries.
+
+use bytes::Bytes;
+
+use super::read::sole_key;
+use crate::{Command, CommandError, Reply, redis::numbers::parse_double};
+
+/// Command that waits until there's data.
+#[derive(Debug, Clone)]
+pub struct BlockingCall {
+    /// Milliseconds after which the reply is a null array. `None`: the client waits forever.
+    pub timeout_ms: Option<u64>,
+    /// Places where data can appear, in the order in which they are tried.
+    pub sources: Vec<Source>,
+    /// Command that looks up the ids for which `$` stands in an `XREAD`. Before the first attempt,
+    /// pass the reply of this command to [`BlockingCall::set_last_ids`].
+    pub last_ids: Option<Command>,
+}
+
+/// Keys where data may appear, and the commands that count and take it.
+#[derive(Debug, Clone)]
+pub struct Source {
+    /// Store keys of the head records of all keys. Whenever one of these records is written, there
+    /// may be data.
+    pub store_keys: Vec<Bytes>,
+    /// Name of the queue in which clients wait for their turn. Each list or sorted set has a single
+    /// queue, with an empty name. A stream has a queue for each consumer group. `None`: the client
+    /// only reads, and needs no turn.
+    pub queue: Option<Bytes>,
+    /// Command that counts the available elements. `None`: make the attempt at once.
+    pub available: Option<Command>,
+    /// Command that takes or reads the data. Its reply is nil if another client was faster.
+    pub attempt: Command,
+}
+
+impl BlockingCall {
+    /// Replaces each `$` with the id that it stands for. So repeated attempts miss no entry.
+    pub fn set_last_ids(&mut self, ids: &Reply) {
+        for source in &mut self.sources {
+            source.attempt = source.attempt.with_last_ids(ids);
+        }
+    }
+
+    /// Memory that a waiting call uses, in bytes: its arguments and its places in the server's
+    /// queues.
+    pub fn bytes(&self) -> usize {
+        /// Approximate memory of the server's queues for one key and one client.
+        const PLACE_BYTES: usize = 600;
+        self.sources.iter().map(|source| source.attempt.bytes() as usize + PLACE_BYTES).sum()
+    }
+
+    /// Converts the timeout of a command from seconds to milliseconds. `None`: the client waits
+    /// forever.
+    pub(crate) fn timeout_ms(seconds: &[u8]) -> Result<Option<u64>, CommandError> {
+        const NOT_A_NUMBER: CommandError = CommandError::new("ERR timeout is not a float or out of range");
+        const NEGATIVE: CommandError = CommandError::new("ERR timeout is negative");
+        const TOO_LONG: CommandError = CommandError::new("ERR timeout is out of range");
+        let ms = (parse_double(seconds).ok_or(NOT_A_NUMBER)? * 1000.0).ceil();
+        match ms {
+            ..0.0 => Err(NEGATIVE),
+            0.0 => Ok(None),
+            _ if ms < i64::MAX as f64 => Ok(Some(ms as u64)),
+            _ => Err(TOO_LONG),
+        }
+    }
+}
+
+impl Source {
+    /// Elements of one key. `available` counts them, and `attempt` takes them.
+    pub(crate) fn elements(available: Command, attempt: Command) -> Source {
+        let store_key = sole_key(&available).expect("a command that counts elements reads one key");
+        Source { store_keys: vec![store_key], queue: Some(Bytes::new()), available: Some(available), attempt }
+    }
+}
+
+/// Whether an attempt has found no data.
+pub fn found_nothing(reply: &Reply) -> bool {
+    matches!(reply, Reply::Nil | Reply::NullArray)
+}

@@ -1,0 +1,448 @@
+//! Execution of commands. A [`Call`] gives a command's function access to the arguments and the
+//! state.
+
+mod budget;
+mod collections;
+mod damage;
+mod key_events;
+mod scripts;
+mod writes;
+
+use std::ops::Range;
+
+use bytes::Bytes;
+
+pub(crate) use self::{budget::Budget, writes::OpenKey};
+use super::spec::{COMMANDS, READONLY, RUNS_SCRIPT, Spec};
+use crate::{
+    ClockState, ClusterTime, Command, CommandError, Database, Failure, FeatureLevel, Limits, ReadContext,
+    Reader, Reply, StoreError,
+    data::{
+        databases::scan_heads,
+        overlay::Overlay,
+        record::{Head, Stored},
+    },
+    mutants::{self, Mutant, planted},
+    redis::{argv::Options, slot::ScanPosition},
+    store::layout::{CHUNK_BYTES, ValueId, position_of, user_key},
+};
+
+/// Maximum number of steps of a command in the log. Reading or writing a record costs about one
+/// step.
+const STEPS_MAX: u64 = 1 << 19;
+/// Maximum number of steps of a script, or of all commands of a transaction.
+const PROGRAM_STEPS_MAX: u64 = 1 << 18;
+/// Steps that each scan of a database costs, in addition to one for each record. This covers
+/// removed records, of which the store may have to skip many. Their real number can't be counted,
+/// because it differs between replicas.
+const SCAN_STEPS: u64 = 1 << 10;
+
+/// A command that is being executed: its arguments, and the state that it reads and changes.
+///
+/// [`crate::commands::registry`] says how to write a command's function. The function needn't know
+/// which of these forms the state has:
+///
+/// - the store with the changes of the latest log entries, for commands in the log;
+/// - a view of the state, for reads outside of the log;
+/// - only the head record of the command's key, for quick reads. If the function needs any other
+///   record, the read is repeated on a view.
+pub struct Call<'a, 's> {
+    command: &'a Command,
+    limits: &'a Limits,
+    budget: &'a mut Budget,
+    state: State<'a, 's>,
+    /// Collections whose pages the command has changed since it last wrote their head records.
+    unsaved: Vec<ValueId>,
+    /// Damage in a value that only this replica has read, for its client's reply. The command
+    /// continues as on the other replicas, and the error replaces its reply at the end.
+    reply_damage: Option<String>,
+}
+
+enum State<'a, 's> {
+    Log(&'a mut Overlay<'s>),
+    View(&'a dyn Reader, &'a ReadContext),
+    /// The key's head record, until the first `load` takes it.
+    Record(Option<Option<Bytes>>, &'a ReadContext),
+}
+
+impl<'a, 's> Call<'a, 's> {
+    fn new(
+        command: &'a Command,
+        limits: &'a Limits,
+        budget: &'a mut Budget,
+        state: State<'a, 's>,
+    ) -> Call<'a, 's> {
+        Call { command, limits, budget, state, unsaved: Vec::new(), reply_damage: None }
+    }
+
+    pub(crate) fn in_log(
+        command: &'a Command,
+        limits: &'a Limits,
+        budget: &'a mut Budget,
+        state: &'a mut Overlay<'s>,
+    ) -> Call<'a, 's> {
+        let is_program = command.spec().has(RUNS_SCRIPT) || command.spec().has(COMMANDS);
+        budget.steps_end = state.steps + if is_program { PROGRAM_STEPS_MAX } else { STEPS_MAX };
+        Call::new(command, limits, budget, State::Log(state))
+    }
+
+    pub(crate) fn on_view(
+        command: &'a Command,
+        context: &'a ReadContext,
+        budget: &'a mut Budget,
+        view: &'a dyn Reader,
+    ) -> Call<'a, 's> {
+        Call::new(command, &context.limits, budget, State::View(view, context))
+    }
+
+    /// Prepares a read of a single key that gets only the key's head record.
+    pub(crate) fn on_record(
+        command: &'a Command,
+        context: &'a ReadContext,
+        budget: &'a mut Budget,
+        record: Option<Bytes>,
+    ) -> Call<'a, 's> {
+        Call::new(command, &context.limits, budget, State::Record(Some(record), context))
+    }
+
+    /// Executes the command. If its function fails, all of its changes are undone.
+    pub(crate) fn run(mut self) -> Result<Reply, StoreError> {
+        let budget = *self.budget;
+        let savepoint = match &mut self.state {
+            State::Log(state) => Some(state.open_savepoint()),
+            State::View(..) | State::Record(..) => None,
+        };
+        let result = (self.command.spec().function)(&mut self).and_then(|reply| self.check_saved(reply));
+        if let (State::Log(state), Some(savepoint)) = (&mut self.state, savepoint) {
+            match &result {
+                Ok(_) => state.close_savepoint(),
+                Err(_) => state.undo(savepoint),
+            }
+        }
+        let (error, steps) = match result {
+            Ok(reply) => {
+                let Some(reason) = self.reply_damage.take() else { return Ok(reply) };
+                // Other replicas haven't failed, so this failure costs no steps and frees no room.
+                return Ok(Reply::Error(self.blame(reason)?.0));
+            }
+            Err(Failure::Command(error)) => (error, 0),
+            Err(Failure::Store(StoreError::Damaged(reason))) if self.uses_only_values() => {
+                self.blame(reason)?
+            }
+            Err(Failure::Store(error)) => return Err(error),
+            Err(Failure::Undecided) => {
+                self.budget.is_undecided = true;
+                return Ok(Reply::Nil);
+            }
+        };
+        // The room in the reply is free again, but the work of filling it was done.
+        if let State::Log(state) = &mut self.state {
+            state.steps += steps + (budget.left - self.budget.left) / CHUNK_BYTES as u64;
+        }
+        *self.budget = budget;
+        Ok(Reply::Error(error))
+    }
+
+    /// Executes a command of a `BATCH` or a script. If the command fails, the error is the reply,
+    /// and only this command's changes are undone.
+    pub(crate) fn execute(&mut self, command: &Command) -> Result<Reply, Failure> {
+        let state = match &mut self.state {
+            State::Log(state) => State::Log(state),
+            State::View(view, context) => {
+                view.on_progress()?;
+                State::View(*view, context)
+            }
+            State::Record(record, context) => State::Record(record.take(), context),
+        };
+        let reply = Call::new(command, self.limits, self.budget, state).run()?;
+        self.check_steps()?;
+        Ok(reply)
+    }
+
+    pub(crate) fn level(&self) -> FeatureLevel {
+        self.limits.level
+    }
+
+    pub(crate) fn spec(&self) -> &'static Spec {
+        self.command.spec()
+    }
+
+    pub(crate) fn database(&self) -> Database {
+        self.command.database()
+    }
+
+    /// Arguments without the command's name. Their number fits the arity.
+    pub(crate) fn args(&self) -> &'a [Bytes] {
+        self.command.args()
+    }
+
+    pub(crate) fn options(&self, first: usize) -> Options<'a> {
+        Options::new(&self.args()[first..])
+    }
+
+    /// The commands of a `BATCH`.
+    pub(crate) fn commands(&self) -> &'a [Command] {
+        self.command.parts()
+    }
+
+    /// Current time of the cluster clock: the log entry's time for a command in the log, and this
+    /// server's estimate for any other read.
+    pub(crate) fn now(&self) -> ClusterTime {
+        match &self.state {
+            State::Log(state) => state.now,
+            State::View(_, context) | State::Record(_, context) => context.now,
+        }
+    }
+
+    /// Converts between cluster time, which the state contains, and Unix time, which clients see.
+    pub(crate) fn clock(&self) -> ClockState {
+        match &self.state {
+            State::Log(state) => state.clock,
+            State::View(_, context) | State::Record(_, context) => context.clock,
+        }
+    }
+
+    /// Looks up a key, to read it.
+    pub(crate) fn load(&mut self, key: &[u8]) -> Result<Option<Head>, Failure> {
+        self.spend_on_hash(key)?;
+        let database = self.command.database();
+        let head = match &mut self.state {
+            State::Log(state) => {
+                let store_key = state.head_key(database, key);
+                Head::load_at(&**state, &store_key, key)?
+            }
+            State::View(view, _) => Head::load(*view, database, key)?,
+            State::Record(record, _) => {
+                record.take().ok_or(StoreError::Abandoned)?.map(|record| Head::of_key(record, key))
+            }
+        };
+        self.spend(1)?;
+        match head {
+            Some(head) if self.exists(database, &head)? => {
+                self.check_head(database, key, &head)?;
+                Ok(Some(head))
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Whether the key of this head record still exists. If not, the key has expired, or its
+    /// database was emptied.
+    fn exists(&self, database: Database, head: &Head) -> Result<bool, Failure> {
+        let (applied, now, emptied) = match &self.state {
+            State::Log(state) => {
+                let ahead_ms =
+                    if planted(Mutant::OwnClockExpiresKeys) { mutants::clock_ahead_ms() } else { 0 };
+                let now = ClusterTime(state.now.0 + ahead_ms);
+                (now, now, state.databases[database].at)
+            }
+            State::View(_, context) | State::Record(_, context) => {
+                (context.applied, context.now, context.emptied(database))
+            }
+        };
+        match head.deadline {
+            _ if head.revision < emptied => Ok(false),
+            Some(deadline) if deadline <= applied => Ok(false),
+            Some(deadline) if deadline <= now && planted(Mutant::ReadExpiresByOwnClock) => Ok(false),
+            Some(deadline) if deadline <= now => Err(Failure::Undecided),
+            _ => Ok(true),
+        }
+    }
+
+    /// Looks up a string, to read it. Doesn't load the chunks of a long string yet.
+    pub(crate) fn string(&mut self, key: &[u8]) -> Result<Option<Stored>, Failure> {
+        Ok(self.load(key)?.map(Head::into_string).transpose()?)
+    }
+
+    /// Looks up a key that the command may change.
+    pub(crate) fn open<'k>(&mut self, key: &'k [u8]) -> Result<OpenKey<'k>, Failure> {
+        self.open_in(self.command.database(), key)
+    }
+
+    /// Looks up a key that the command may change, in any database.
+    pub(crate) fn open_in<'k>(&mut self, database: Database, key: &'k [u8]) -> Result<OpenKey<'k>, Failure> {
+        let opened = self.open_to_remove(database, key)?;
+        if let Some(head) = &opened.head {
+            self.check_head(database, key, head)?;
+        }
+        Ok(opened)
+    }
+
+    /// Looks up a key that the command removes. Its head record may be damaged.
+    pub(crate) fn open_to_remove<'k>(
+        &mut self,
+        database: Database,
+        key: &'k [u8],
+    ) -> Result<OpenKey<'k>, Failure> {
+        self.spend_on_hash(key)?;
+        let state = self.log();
+        let store_key = state.head_key(database, key);
+        let mut head = Head::load_at(state, &store_key, key)?;
+        self.spend(1)?;
+        if let Some(gone) = head.take_if(|head| !matches!(self.exists(database, head), Ok(true))) {
+            let state = self.log();
+            state.remove(store_key.clone(), &gone);
+            let was_emptied = gone.revision < state.databases[database].at;
+            if !was_emptied && gone.deadline.is_some_and(|deadline| deadline <= state.now) {
+                state.notify(database, key, "expired");
+            }
+        }
+        Ok(OpenKey { key, store_key, head })
+    }
+
+    pub(crate) fn read(&mut self, value: &Stored, part: Range<u64>) -> Result<Bytes, Failure> {
+        self.spend((part.end - part.start) / CHUNK_BYTES as u64)?;
+        Ok(value.read(self.reader(), part)?)
+    }
+
+    pub(crate) fn part(&mut self, value: &Stored, part: Range<u64>) -> Result<Reply, Failure> {
+        self.budget.take(part.end - part.start, 1)?;
+        self.read(value, part).map(Reply::Bytes)
+    }
+
+    /// Reserves room in the reply for values of this total length, before they are allocated.
+    pub(crate) fn reserve(&mut self, value_bytes: usize, values: usize) -> Result<(), CommandError> {
+        self.budget.take(value_bytes as u64, values)
+    }
+
+    /// Replies with bytes that are already in memory.
+    pub(crate) fn text(&mut self, text: Bytes) -> Result<Reply, Failure> {
+        self.budget.take(text.len() as u64, 1)?;
+        Ok(Reply::Bytes(text))
+    }
+
+    /// Replies with a string, or nil.
+    pub(crate) fn value(&mut self, value: Option<Stored>) -> Result<Reply, Failure> {
+        let Some(value) = value else { return Ok(Reply::Nil) };
+        self.budget.take(value.len(), 1)?;
+        self.whole(value)
+    }
+
+    /// Replies with several strings. Checks their total length before reading any of them.
+    pub(crate) fn values(&mut self, values: Vec<Option<Stored>>) -> Result<Reply, Failure> {
+        self.budget.take(values.iter().flatten().map(Stored::len).sum(), values.len())?;
+        let mut replies = Vec::with_capacity(values.len());
+        for value in values {
+            replies.push(value.map_or(Ok(Reply::Nil), |value| self.whole(value))?);
+        }
+        Ok(Reply::Array(replies))
+    }
+
+    fn whole(&mut self, value: Stored) -> Result<Reply, Failure> {
+        match value {
+            Stored::Inline(bytes) => Ok(Reply::Bytes(bytes)),
+            // All replicas read the value of a write such as `GETDEL`, because all must undo the
+            // write if the value is damaged.
+            Stored::Chunked(_) if !self.spec().has(READONLY) => {
+                self.read(&value, 0..value.len()).map(Reply::Bytes)
+            }
+            Stored::Chunked(_) if self.budget.wanted => match self.read(&value, 0..value.len()) {
+                Err(Failure::Store(StoreError::Damaged(reason))) => {
+                    self.reply_damage.get_or_insert(reason);
+                    Ok(Reply::Nil)
+                }
+                result => result.map(Reply::Bytes),
+            },
+            Stored::Chunked(_) => {
+                // No client of this server needs the value, but all replicas must count the same
+                // steps.
+                self.spend(value.len() / CHUNK_BYTES as u64)?;
+                Ok(Reply::Nil)
+            }
+        }
+    }
+
+    pub(crate) fn steps_left(&self) -> u64 {
+        match &self.state {
+            State::Log(state) => self.budget.steps_end.saturating_sub(state.steps),
+            State::View(..) | State::Record(..) => u64::MAX,
+        }
+    }
+
+    pub(crate) fn reply_bytes_left(&self) -> u64 {
+        self.budget.left
+    }
+
+    /// Visits the keys of a database in scan order until `visit` returns false. Includes keys that
+    /// may have just expired.
+    pub(crate) fn scan(
+        &mut self,
+        database: Database,
+        from: ScanPosition,
+        visit: &mut dyn FnMut(ScanPosition, Bytes, Head) -> bool,
+    ) -> Result<(), Failure> {
+        self.scan_records(database, from, &mut |position, key| {
+            key.is_none_or(|(key, head)| visit(position, key, head))
+        })
+    }
+
+    /// Visits the head records of a database like [`Call::scan`]. `visit` gets `None` for a key
+    /// that no longer exists, but whose record the reaper hasn't removed yet. There can be millions
+    /// of such records.
+    pub(crate) fn scan_records(
+        &mut self,
+        database: Database,
+        from: ScanPosition,
+        visit: &mut dyn FnMut(ScanPosition, Option<(Bytes, Head)>) -> bool,
+    ) -> Result<(), Failure> {
+        let (mut steps, steps_left) = (SCAN_STEPS, self.steps_left());
+        scan_heads(self.reader(), database, from, &mut |store_key, record| {
+            steps += 1;
+            if steps > steps_left {
+                return false;
+            }
+            let (head, tail) = Head::of_scan(&store_key, record);
+            let is_gone = matches!(self.exists(database, &head), Ok(false));
+            let key = (!is_gone).then(|| (user_key(&store_key, &tail), head));
+            visit(position_of(&store_key), key)
+        })?;
+        self.spend(steps)
+    }
+
+    fn log(&mut self) -> &mut Overlay<'s> {
+        match &mut self.state {
+            State::Log(state) => state,
+            State::View(..) | State::Record(..) => {
+                panic!("{} is READONLY, but changes data", self.command.name())
+            }
+        }
+    }
+
+    fn reader(&self) -> &dyn Reader {
+        match &self.state {
+            State::Log(state) => &**state,
+            State::View(view, _) => *view,
+            State::Record(..) => &NoState,
+        }
+    }
+
+    /// Refuses a value that would be too long, before memory is allocated for it.
+    pub(crate) fn check_length(&self, value_len: u64) -> Result<(), CommandError> {
+        self.check_limits(&[], value_len)
+    }
+
+    /// Checks the limits on keys and values, which may have changed since the server checked the
+    /// request.
+    fn check_limits(&self, key: &[u8], value_len: u64) -> Result<(), CommandError> {
+        if key.len() as u64 > u64::from(self.limits.key_bytes_max) {
+            return Err(CommandError::KEY_TOO_LARGE);
+        }
+        if value_len > u64::from(self.limits.value_bytes_max) {
+            return Err(CommandError::VALUE_TOO_LARGE);
+        }
+        Ok(())
+    }
+}
+
+/// Reader that always fails, for a call that has only a head record.
+struct NoState;
+
+impl Reader for NoState {
+    fn get(&self, _: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        Err(StoreError::Abandoned)
+    }
+
+    fn scan(&self, _: &[u8], _: &[u8], _: &mut dyn FnMut(Bytes, Bytes) -> bool) -> Result<(), StoreError> {
+        Err(StoreError::Abandoned)
+    }
+}

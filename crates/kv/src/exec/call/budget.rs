@@ -1,0 +1,117 @@
+//! Limits on a command's work and reply.
+//!
+//! Work is counted in steps, so that all replicas end a command at the same point. The functions
+//! that load records, search trees and hash keys count their own work.
+//!
+//! A command must count any other loop whose length isn't bounded by its own arguments. It must
+//! count before anything can fail: a script may repeat a failing command thousands of times.
+
+use super::{Call, State};
+use crate::{CommandError, Failure, Reply};
+
+/// Number of elements that a command can look at in one step.
+const ELEMENTS_PER_STEP: u64 = 64;
+/// Number of bytes of a key or member that a command can hash in one step.
+const HASHED_BYTES_PER_STEP: usize = 4096;
+/// Number of bytes that a command can keep in memory for one step.
+const COPIED_BYTES_PER_STEP: usize = 1024;
+/// Number of steps between two calls of [`Reader::on_progress`](crate::Reader::on_progress).
+const STEPS_PER_REPORT: u64 = 256;
+
+/// Remaining limits on a command's reply and work.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Budget {
+    /// Bytes that the rest of the reply may take.
+    pub(super) left: u64,
+    /// Bytes of the values in the reply so far.
+    pub(crate) value_bytes: u64,
+    /// Whether a client of this server waits for the reply. If not, a command that changes no
+    /// data counts long values toward the limits, but doesn't read them.
+    pub(super) wanted: bool,
+    /// Limit on the command's work: it fails once `Overlay::steps` exceeds this value.
+    pub(super) steps_end: u64,
+    /// Steps since the command last reported its progress.
+    unreported_steps: u64,
+    /// Elements that the command has looked at, and that don't make a whole step yet.
+    uncounted_elements: u64,
+    /// Number of random seeds that a read has used so far.
+    pub(super) seeds: u64,
+    /// Whether the read ended with [`Failure::Undecided`], so that its reply doesn't count.
+    pub(crate) is_undecided: bool,
+}
+
+impl Budget {
+    pub(crate) fn new(bytes_max: u64, wanted: bool) -> Budget {
+        Budget {
+            left: bytes_max,
+            value_bytes: 0,
+            wanted,
+            steps_end: 0,
+            unreported_steps: 0,
+            uncounted_elements: 0,
+            seeds: 0,
+            is_undecided: false,
+        }
+    }
+
+    /// Reserves room for this many replies, with values of this total length.
+    pub(super) fn take(&mut self, value_bytes: u64, replies: usize) -> Result<(), CommandError> {
+        let bytes = value_bytes.saturating_add((replies as u64).saturating_mul(Reply::PART_BYTES));
+        self.left = self.left.checked_sub(bytes).ok_or(CommandError::REPLY_TOO_LARGE)?;
+        self.value_bytes += value_bytes;
+        Ok(())
+    }
+}
+
+impl Call<'_, '_> {
+    /// Counts work other than reading and writing records. Fails if the command has no steps left,
+    /// or if a read has no time left.
+    pub fn spend(&mut self, steps: u64) -> Result<(), Failure> {
+        // Only earlier steps cause a report, so that a read isn't given up right after its script
+        // has finished.
+        if self.budget.unreported_steps >= STEPS_PER_REPORT {
+            self.budget.unreported_steps = 0;
+            self.reader().on_progress()?;
+        }
+        self.budget.unreported_steps += steps;
+        if let State::Log(state) = &mut self.state {
+            state.steps += steps;
+        }
+        self.check_steps()
+    }
+
+    /// Counts the work of looking at elements that are in memory.
+    pub(crate) fn spend_on_elements(&mut self, elements: u64) -> Result<(), Failure> {
+        let elements = self.budget.uncounted_elements + elements;
+        self.budget.uncounted_elements = elements % ELEMENTS_PER_STEP;
+        if elements < ELEMENTS_PER_STEP { Ok(()) } else { self.spend(elements / ELEMENTS_PER_STEP) }
+    }
+
+    /// Counts the work of hashing a key or a member. A command may hash a long one many times.
+    pub(crate) fn spend_on_hash(&mut self, hashed: &[u8]) -> Result<(), Failure> {
+        if hashed.len() < HASHED_BYTES_PER_STEP {
+            Ok(())
+        } else {
+            self.spend((hashed.len() / HASHED_BYTES_PER_STEP) as u64)
+        }
+    }
+
+    /// Counts the work of keeping a copy of long data. So the limit on steps bounds this memory.
+    pub(crate) fn spend_on_copy(&mut self, bytes: usize) -> Result<(), Failure> {
+        self.spend((bytes / COPIED_BYTES_PER_STEP) as u64)
+    }
+
+    /// Fails if the command needs more memory for its work than its reply may take.
+    pub(crate) fn check_memory(&self, bytes: usize) -> Result<(), CommandError> {
+        if bytes as u64 > self.budget.left { Err(CommandError::REPLY_TOO_LARGE) } else { Ok(()) }
+    }
+
+    pub(super) fn check_steps(&self) -> Result<(), Failure> {
+        match &self.state {
+            State::Log(state) if state.steps > self.budget.steps_end => {
+                Err(CommandError::TOO_MANY_STEPS.into())
+            }
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,249 @@
+//! Access to collections and their pages.
+
+use bytes::Bytes;
+
+use super::{Call, OpenKey};
+use crate::{
+    ClusterTime, CommandError, Failure, Reply,
+    data::{
+        collection::{Collection, Kind, Records},
+        record::{Head, Value},
+    },
+    store::layout::{ValueId, chunk_key, damaged},
+};
+
+impl OpenKey<'_> {
+    /// The current collection, or an empty one if the key is missing. Fails if the key has another
+    /// type.
+    pub(crate) fn collection(&self, kind: Kind) -> Result<Collection, CommandError> {
+        collection(self.head.as_ref(), kind)
+    }
+}
+
+fn collection(head: Option<&Head>, kind: Kind) -> Result<Collection, CommandError> {
+    match head.map(|head| &head.value) {
+        None => Ok(Collection::empty(kind)),
+        Some(Value::Collection(collection)) if collection.kind == kind => Ok(collection.clone()),
+        Some(_) => Err(CommandError::WRONG_TYPE),
+    }
+}
+
+impl Call<'_, '_> {
+    /// Looks up a collection, to read it. A missing key counts as an empty collection.
+    pub(crate) fn collection(&mut self, key: &[u8], kind: Kind) -> Result<Collection, Failure> {
+        let head = self.load(key)?;
+        Ok(collection(head.as_ref(), kind)?)
+    }
+
+    /// Writes the changed collection of a key, and keeps the key's deadline. An empty collection
+    /// removes the key, unless it's a stream.
+    pub(crate) fn save(&mut self, opened: OpenKey<'_>, collection: Collection) -> Result<(), Failure> {
+        self.save_as(opened, collection, self.event())
+    }
+
+    /// Like [`Call::save`], but keyspace notifications name this event instead of the command's
+    /// own.
+    pub(crate) fn save_as(
+        &mut self,
+        opened: OpenKey<'_>,
+        collection: Collection,
+        event: &'static str,
+    ) -> Result<(), Failure> {
+        let deadline = opened.deadline();
+        self.write_collection(opened, collection, deadline, event)
+    }
+
+    /// Writes a collection whose elements haven't changed, such as a stream with a new consumer
+    /// group. The key keeps its revision, so `WATCH` notices no change.
+    pub(crate) fn save_unseen(
+        &mut self,
+        opened: OpenKey<'_>,
+        mut collection: Collection,
+    ) -> Result<(), Failure> {
+        let Some(old) = &opened.head else { return self.save(opened, collection) };
+        let (revision, deadline) = (old.revision, old.deadline);
+        self.prepare_save(&mut collection);
+        let head = Head { revision, deadline, value: Value::Collection(collection), is_damaged: false };
+        self.log().put_head(opened.store_key, opened.key, &head);
+        self.check_steps()
+    }
+
+    /// Replaces the value and the deadline of a key. An empty collection removes the key.
+    pub(crate) fn replace_until(
+        &mut self,
+        mut opened: OpenKey<'_>,
+        collection: Collection,
+        deadline: Option<ClusterTime>,
+    ) -> Result<(), Failure> {
+        let (key, is_removed) = (opened.key, opened.exists() && !collection.may_stay());
+        if let Some(old) = opened.head.take() {
+            self.log().remove(opened.store_key.clone(), &old);
+        }
+        self.write_collection(opened, collection, deadline, self.event())?;
+        if is_removed {
+            self.notify_of(key, "del");
+        }
+        Ok(())
+    }
+
+    /// Sets a key to a new collection without a deadline. Replies with `len`, the number of
+    /// elements.
+    pub(crate) fn store(&mut self, key: &[u8], len: u64, collection: Collection) -> Result<Reply, Failure> {
+        let opened = self.open(key)?;
+        self.replace_until(opened, collection, None)?;
+        Ok(Reply::length(len))
+    }
+
+    fn write_collection(
+        &mut self,
+        opened: OpenKey<'_>,
+        mut collection: Collection,
+        deadline: Option<ClusterTime>,
+        event: &'static str,
+    ) -> Result<(), Failure> {
+        self.check_limits(opened.key, 0)?;
+        self.prepare_save(&mut collection);
+        let state = self.log();
+        if collection.may_stay() {
+            state.put_value(opened.store_key, opened.key, Value::Collection(collection), deadline);
+            self.notify_of(opened.key, event);
+        } else if opened.exists() {
+            state.put(opened.store_key, None);
+            self.notify_of(opened.key, event);
+            self.notify_of(opened.key, "del");
+        }
+        self.check_steps()
+    }
+
+    /// Fails if the command has changed pages without their head record, which lists the free pages
+    /// and counts the entries. The failure undoes the command, so the two never disagree.
+    pub(super) fn check_saved(&self, reply: Reply) -> Result<Reply, Failure> {
+        if self.unsaved.is_empty() { Ok(reply) } else { Err(CommandError::UNSAVED_PAGES.into()) }
+    }
+
+    /// Prepares a collection for its head record. Leaves its pages to the reaper, if all of them
+    /// are free.
+    fn prepare_save(&mut self, collection: &mut Collection) {
+        if let Some((id, _)) = collection.pages.owned() {
+            self.unsaved.retain(|unsaved| *unsaved != id);
+        }
+        if let Some((id, pages)) = collection.pages.take_unused() {
+            self.log().discard_pages(id, pages);
+        }
+    }
+
+    /// Copies the value and the deadline of one key to another.
+    pub(crate) fn copy(&mut self, from: &OpenKey<'_>, to: OpenKey<'_>) -> Result<(), Failure> {
+        let head = from.head.as_ref().expect("only a key that exists is copied");
+        match &head.value {
+            Value::String(value) => {
+                let bytes = self.read(value, 0..value.len())?;
+                self.write_until(to, &bytes, head.deadline)
+            }
+            Value::Collection(collection) => {
+                let mut copy = self.copy_pages(collection)?;
+                self.prepare_save(&mut copy);
+                let state = self.log();
+                if let Some(old) = &to.head {
+                    state.remove(to.store_key.clone(), old);
+                }
+                state.set_stored(to.store_key, to.key, Value::Collection(copy), head.deadline);
+                self.check_steps()
+            }
+        }
+    }
+
+    fn copy_pages(&mut self, collection: &Collection) -> Result<Collection, Failure> {
+        let Some((old, pages)) = collection.pages.owned() else { return Ok(collection.clone()) };
+        let new = self.new_value_id();
+        for number in 1..=pages {
+            let page = self.page(old, number)?;
+            self.count_new_page();
+            self.put_page(new, number, page)?;
+        }
+        Ok(Collection { pages: collection.pages.with_id(new), ..collection.clone() })
+    }
+}
+
+impl Records for Call<'_, '_> {
+    fn page(&mut self, id: ValueId, number: u32) -> Result<Bytes, Failure> {
+        self.spend(1)?;
+        let page = self.reader().get(&chunk_key(id, number))?;
+        Ok(page.ok_or_else(|| damaged("a collection", format_args!("page {number} is missing")))?)
+    }
+
+    fn put_page(&mut self, id: ValueId, number: u32, page: Bytes) -> Result<(), Failure> {
+        if !self.unsaved.contains(&id) {
+            self.unsaved.push(id);
+        }
+        self.log().put_chunk(id, number, page);
+        self.check_steps()
+    }
+
+    fn count_new_page(&mut self) {
+        self.log().chunks_created += 1;
+    }
+
+    fn new_value_id(&mut self) -> ValueId {
+        self.log().new_value_id()
+    }
+
+    fn spend(&mut self, steps: u64) -> Result<(), Failure> {
+        Call::spend(self, steps)
+    }
+
+    fn spend_on_elements(&mut self, elements: u64) -> Result<(), Failure> {
+        Call::spend_on_elements(self, elements)
+    }
+
+    fn spend_on_hash(&mut self, hashed: &[u8]) -> Result<(), Failure> {
+        Call::spend_on_hash(self, hashed)
+    }
+
+    fn spend_on_copy(&mut self, bytes: usize) -> Result<(), Failure> {
+        Call::spend_on_copy(self, bytes)
+    }
+
+    fn check_length(&self, len: u64) -> Result<(), CommandError> {
+        Call::check_length(self, len)
+    }
+
+    fn now(&self) -> ClusterTime {
+        Call::now(self)
+    }
+
+    fn notify_of(&mut self, key: &[u8], event: &'static str) {
+        Call::notify_of(self, key, event)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        Command, Database, Index, Limits, MemStore,
+        data::{collection::List, databases::Databases, overlay::Overlay},
+        exec::{
+            call::Budget,
+            spec::{FIRST, Spec, WRITE, spec},
+        },
+        machine::execute,
+        store::arena::Arena,
+    };
+
+    const FORGETFUL: Spec = spec(0, "forgetful", 2, WRITE, FIRST, |call| {
+        List::new().insert(call, 0, &vec![b'v'; 5_000].into())?;
+        Ok(Reply::Ok)
+    });
+
+    #[test]
+    fn a_command_that_forgets_to_save_pages_is_undone() {
+        let (store, mut arena) = (MemStore::new(), Arena::default());
+        let mut state = Overlay::new(&store, Index(0), Databases::default(), false, &mut arena);
+        state.begin(Index(1), ClusterTime(0));
+        let command = Command::new(&FORGETFUL, Database::FIRST, &["key".into()]).unwrap();
+        let reply = execute(&mut state, &command, &Limits::default(), &mut Budget::new(1 << 20, true));
+        assert_eq!(reply.unwrap(), Reply::Error(CommandError::UNSAVED_PAGES));
+        assert_eq!(state.len(), 0);
+    }
+}

@@ -1,0 +1,66 @@
+//! Keyspace notifications: messages about changed keys.
+//!
+//! The state doesn't depend on these messages. So a server creates them only while one of its
+//! clients has subscribed to keyspace notifications.
+
+use super::Call;
+use crate::{Audience, Database, Message, data::overlay::Overlay};
+
+impl Call<'_, '_> {
+    /// Tells subscribers that the command has changed a key.
+    pub(super) fn notify(&mut self, key: &[u8]) {
+        self.notify_of(key, self.event());
+    }
+
+    /// Name of the command's event: usually the name of the command.
+    pub(super) fn event(&self) -> &'static str {
+        event_of(self.command.name())
+    }
+
+    pub(crate) fn notify_of(&mut self, key: &[u8], event: &'static str) {
+        let database = self.command.database();
+        self.log().notify(database, key, event);
+    }
+}
+
+impl Overlay<'_> {
+    /// Sends the two messages about an event, one to the channel of the key and one to the channel
+    /// of the event. Does nothing without subscribers.
+    pub(crate) fn notify(&mut self, database: Database, key: &[u8], event: &str) {
+        /// Once a batch of log entries has more messages than this, later events in the batch are
+        /// dropped. Subscribers couldn't keep up with them anyway.
+        const EVENTS_MAX: usize = 100_000;
+        /// Total length of a batch's notified keys from which its later events are dropped.
+        const KEY_BYTES_MAX: usize = 16 << 20;
+        let is_full = self.messages.len() > EVENTS_MAX || self.notified_key_bytes > KEY_BYTES_MAX;
+        if !self.has_key_subscribers || is_full {
+            return;
+        }
+        self.notified_key_bytes += key.len();
+        for (channel, text) in [
+            ([format!("__keyspace@{database}__:").as_bytes(), key].concat(), event.as_bytes()),
+            (format!("__keyevent@{database}__:{event}").into_bytes(), key),
+        ] {
+            let text = text.to_vec().into();
+            self.messages.push(Message { audience: Audience::Channel, channel: channel.into(), text });
+        }
+    }
+}
+
+fn event_of(command: &'static str) -> &'static str {
+    match command {
+        "mset" | "msetnx" | "setnx" | "setex" | "psetex" | "getset" | "bitop" => "set",
+        "incr" | "decr" | "decrby" => "incrby",
+        "bitfield" => "setbit",
+        "pfmerge" => "pfadd",
+        "hmset" | "hsetnx" => "hset",
+        "lpushx" => "lpush",
+        "rpushx" => "rpush",
+        "geoadd" => "zadd",
+        "georadius" | "georadiusbymember" => "georadiusstore",
+        "copy" => "copy_to",
+        "sort" => "sortstore",
+        "xgroup" => "xgroup-create",
+        other => other,
+    }
+}

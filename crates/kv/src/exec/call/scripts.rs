@@ -1,0 +1,85 @@
+//! Tools for commands that run scripts.
+
+use bytes::Bytes;
+
+use super::{Call, State};
+use crate::{
+    Failure,
+    exec::acl::User,
+    store::{
+        layout::{CHUNK_BYTES, SYSTEM, system_key},
+        try_scan,
+    },
+};
+
+/// Steps that each scan of system records costs. This covers removed records, which it has to skip.
+const SYSTEM_SCAN_STEPS: u64 = 256;
+
+impl Call<'_, '_> {
+    /// Looks up a system record, such as the text of a script by its SHA-1.
+    pub(crate) fn system_record(&mut self, kind: u8, name: &[u8]) -> Result<Option<Bytes>, Failure> {
+        let record = self.reader().get(&system_key(kind, name))?;
+        self.spend(1 + record.as_ref().map_or(0, |record| record.len() / CHUNK_BYTES) as u64)?;
+        Ok(record)
+    }
+
+    /// The user whose rights apply to the script. `None`: the script may do everything.
+    pub(crate) fn script_user(&mut self) -> Result<Option<User>, Failure> {
+        let Some(user) = self.command.user() else { return Ok(None) };
+        let user = User::load(self.reader(), user)?;
+        self.spend(1 + user.rule_count() as u64 / 2)?;
+        Ok(Some(user))
+    }
+
+    pub(crate) fn system_names(&mut self, kind: u8) -> Result<Vec<Bytes>, Failure> {
+        let mut names = Vec::new();
+        try_scan(self.reader(), &[SYSTEM, kind], &[SYSTEM, kind + 1], |key, _| {
+            names.push(key.slice(2..));
+            Ok(())
+        })?;
+        self.spend(SYSTEM_SCAN_STEPS + names.len() as u64)?;
+        Ok(names)
+    }
+
+    /// Stores a system record, or removes it if `record` is `None`.
+    pub(crate) fn put_system_record(&mut self, kind: u8, name: &[u8], record: Option<Bytes>) {
+        self.log().put(system_key(kind, name), record);
+    }
+
+    /// Whether the script must store no data, because the disks are full.
+    pub(crate) fn are_disks_full(&self) -> bool {
+        matches!(&self.state, State::Log(state) if state.disks_full)
+    }
+
+    /// Longest value that the script may write, in bytes.
+    pub(crate) fn value_bytes_max(&self) -> usize {
+        self.limits.value_bytes_max as usize
+    }
+
+    /// Makes the call read all long values from now on, because a script's decisions can depend on
+    /// them. Other calls skip long values if no client of this server waits for the reply.
+    pub(crate) fn read_all_values(&mut self) {
+        self.budget.wanted = true;
+    }
+
+    /// Returns the Unix time in microseconds. In the log, each call returns a later time than the
+    /// previous call, unless an operator has set the time back.
+    pub(crate) fn next_time_us(&mut self) -> u64 {
+        let time_us = match &mut self.state {
+            State::Log(state) => state.next_time_us(),
+            State::View(_, context) | State::Record(_, context) => context.time_us(),
+        };
+        time_us.saturating_sub_signed(self.clock().offset_ms.saturating_mul(1000))
+    }
+
+    /// Returns a seed for random decisions. In the log, it's the same on all replicas.
+    pub(crate) fn next_seed(&mut self) -> u64 {
+        match &mut self.state {
+            State::Log(state) => state.next_seed(),
+            State::View(_, context) | State::Record(_, context) => {
+                self.budget.seeds += 1;
+                context.seed ^ self.budget.seeds << 32 ^ context.now.0.rotate_left(40)
+            }
+        }
+    }
+}

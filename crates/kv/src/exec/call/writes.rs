@@ -1,0 +1,192 @@
+//! Changes that a command makes to keys.
+
+use bytes::Bytes;
+
+use super::Call;
+use crate::{
+    ClusterTime, CommandError, Database, Failure, Message,
+    data::record::{Head, Stored, Value},
+    store::layout::{CHUNK_BYTES, database_of},
+};
+
+/// Key that a command may change: its store key and its current record.
+pub(crate) struct OpenKey<'a> {
+    pub(super) key: &'a [u8],
+    pub(super) store_key: Bytes,
+    pub(super) head: Option<Head>,
+}
+
+impl OpenKey<'_> {
+    pub(crate) fn exists(&self) -> bool {
+        self.head.is_some()
+    }
+
+    pub(crate) fn deadline(&self) -> Option<ClusterTime> {
+        self.head.as_ref()?.deadline
+    }
+
+    /// The current value, or an error if it isn't a string.
+    pub(crate) fn string(&self) -> Result<Option<&Stored>, CommandError> {
+        match self.head.as_ref().map(|head| &head.value) {
+            None => Ok(None),
+            Some(Value::String(value)) => Ok(Some(value)),
+            Some(Value::Collection(_)) => Err(CommandError::WRONG_TYPE),
+        }
+    }
+}
+
+/// Maximum length of a channel's name. Each name is compared with the patterns of all subscribers,
+/// so long names would be slow.
+const CHANNEL_BYTES_MAX: usize = 4096;
+
+impl Call<'_, '_> {
+    /// Sends a message to subscribers, unless the command is undone.
+    pub(crate) fn send(&mut self, message: Message) -> Result<(), Failure> {
+        const CHANNEL: CommandError =
+            CommandError::new("ERR not executed: a channel's name may have up to 4096 bytes");
+        if message.channel.len() > CHANNEL_BYTES_MAX {
+            return Err(CHANNEL.into());
+        }
+        // A message counts as a part of the reply, because it also takes memory on all servers
+        // until the batch is complete.
+        self.budget.take(message.text.len() as u64, 1)?;
+        self.spend(1 + message.text.len() as u64 / CHUNK_BYTES as u64)?;
+        self.log().messages.push(message);
+        Ok(())
+    }
+
+    /// Sets a key to a string without a deadline.
+    pub(crate) fn write(&mut self, opened: OpenKey<'_>, value: &Bytes) -> Result<(), Failure> {
+        self.write_until(opened, value, None)
+    }
+
+    /// Sets a key to a string, and keeps its deadline.
+    pub(crate) fn update(&mut self, opened: OpenKey<'_>, value: &Bytes) -> Result<(), Failure> {
+        self.check_limits(opened.key, value.len() as u64)?;
+        let deadline = opened.deadline();
+        self.log().set(opened.store_key, opened.key, opened.head.as_ref(), value, deadline);
+        self.notify(opened.key);
+        self.check_steps()
+    }
+
+    /// Sets a key to a string with a deadline. If the deadline has passed, removes the key instead.
+    pub(crate) fn write_until(
+        &mut self,
+        opened: OpenKey<'_>,
+        value: &Bytes,
+        deadline: Option<ClusterTime>,
+    ) -> Result<(), Failure> {
+        self.check_limits(opened.key, value.len() as u64)?;
+        if deadline.is_some_and(|deadline| deadline <= self.now()) {
+            return if opened.exists() { self.remove(opened) } else { Ok(()) };
+        }
+        let state = self.log();
+        if let Some(deadline) = deadline {
+            state.put_expiry(&opened.store_key, deadline);
+        }
+        state.set(opened.store_key, opened.key, opened.head.as_ref(), value, deadline);
+        self.notify(opened.key);
+        if deadline.is_some() {
+            self.notify_of(opened.key, "expire");
+        }
+        self.check_steps()
+    }
+
+    /// Sets a key to a string, usually without reading the old value. So this is faster than
+    /// [`Call::write_until`].
+    pub(crate) fn overwrite(
+        &mut self,
+        key: &[u8],
+        value: &Bytes,
+        deadline: Option<ClusterTime>,
+    ) -> Result<(), Failure> {
+        self.check_limits(key, value.len() as u64)?;
+        self.spend_on_hash(key)?;
+        let database = self.command.database();
+        let is_over = deadline.is_some_and(|deadline| deadline <= self.now());
+        let state = self.log();
+        let store_key = state.head_key(database, key);
+        let replaced = state.load_replaced(&store_key, key)?;
+        let opened = OpenKey { key, store_key, head: replaced };
+        if is_over {
+            return self.remove(opened);
+        }
+        self.write_until(opened, value, deadline)
+    }
+
+    /// Changes the deadline of a key that exists. If the new deadline has passed, removes the key.
+    pub(crate) fn set_deadline(
+        &mut self,
+        opened: OpenKey<'_>,
+        deadline: Option<ClusterTime>,
+    ) -> Result<(), Failure> {
+        if deadline.is_some_and(|deadline| deadline <= self.now()) {
+            return self.remove(opened);
+        }
+        let head = opened.head.expect("only a key that exists has a deadline");
+        self.log().set_stored(opened.store_key, opened.key, head.value, deadline);
+        self.notify_of(opened.key, if deadline.is_some() { "expire" } else { "persist" });
+        self.check_steps()
+    }
+
+    /// Moves the value and the deadline of an existing key to another key.
+    pub(crate) fn rename(&mut self, from: OpenKey<'_>, to: OpenKey<'_>) -> Result<(), Failure> {
+        let head = from.head.expect("only a key that exists is renamed");
+        self.check_limits(to.key, 0)?;
+        let databases = [&from.store_key, &to.store_key].map(|key| database_of(key));
+        let events = match databases[0] == databases[1] {
+            true => ["rename_from", "rename_to"],
+            false => ["move_from", "move_to"],
+        };
+        let state = self.log();
+        state.put(from.store_key, None);
+        if let Some(old) = &to.head {
+            state.remove(to.store_key.clone(), old);
+        }
+        state.set_stored(to.store_key, to.key, head.value, head.deadline);
+        state.notify(databases[0], from.key, events[0]);
+        state.notify(databases[1], to.key, events[1]);
+        self.check_steps()
+    }
+
+    /// Exchanges the values and the deadlines of two keys, either of which may be missing.
+    pub(crate) fn exchange(&mut self, first: OpenKey<'_>, second: OpenKey<'_>) -> Result<(), Failure> {
+        let state = self.log();
+        for (store_key, key, head) in
+            [(first.store_key, first.key, second.head), (second.store_key, second.key, first.head)]
+        {
+            match head {
+                Some(head) => state.set_stored(store_key, key, head.value, head.deadline),
+                None => state.put(store_key, None),
+            }
+        }
+        self.check_steps()
+    }
+
+    pub(crate) fn empty(&mut self, database: Database) -> Result<(), Failure> {
+        self.log().empty(database);
+        self.check_steps()
+    }
+
+    /// Writes bytes into a string at an offset, and returns the string's new length. A missing key
+    /// is an empty string, and zeros fill a gap after its end.
+    pub(crate) fn patch(&mut self, opened: OpenKey<'_>, offset: u64, bytes: &Bytes) -> Result<u64, Failure> {
+        let len = opened.string()?.map_or(0, Stored::len).max(offset.saturating_add(bytes.len() as u64));
+        self.check_limits(opened.key, len)?;
+        self.log().patch(opened.store_key, opened.key, opened.head.as_ref(), offset, bytes)?;
+        self.notify(opened.key);
+        self.check_steps()?;
+        Ok(len)
+    }
+
+    /// Removes a key. `opened` needs a head record only if the old value has chunks or pages.
+    pub(crate) fn remove(&mut self, opened: OpenKey<'_>) -> Result<(), Failure> {
+        let state = self.log();
+        match &opened.head {
+            Some(head) => state.remove(opened.store_key, head),
+            None => state.put(opened.store_key, None),
+        }
+        self.notify_of(opened.key, "del");
+        self.check_steps()
+    }
+}

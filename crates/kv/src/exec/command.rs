@@ -1,0 +1,213 @@
+//! Commands: a spec, a database and arguments. Servers parse requests into this type, log entries
+//! contain it, and the functions of the commands receive it.
+
+use std::{fmt, slice, sync::Arc};
+
+use bytes::Bytes;
+
+use super::{
+    acl::{User, UserId},
+    blocking::BlockingCall,
+    spec::{DENYOOM, Keys, READONLY, RETURNS_VALUES, RUNS_SCRIPT, Spec},
+};
+use crate::{
+    CommandError, Database, Limits,
+    store::limits::{COMMAND_PARTS_MAX, DUMP_BYTES, LimitExceeded},
+};
+
+/// A command that reads or writes data. It behaves like the Redis command of the same name.
+///
+/// Invariant: the number of arguments fits the spec's arity.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Command {
+    spec: &'static Spec,
+    database: Database,
+    pub(crate) args: Args,
+}
+
+/// Arguments without the command's name. Up to two need no allocation, which covers most `GET` and
+/// `SET` commands.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) enum Args {
+    Zero,
+    One(Bytes),
+    Two([Bytes; 2]),
+    Many(Arc<[Bytes]>),
+    /// Arguments of a script that runs with a user's rights. Other scripts may do everything.
+    ByUser(UserId, Arc<[Bytes]>),
+    /// The commands of a `BATCH`. None of them is a `BATCH`.
+    Commands(Arc<[Command]>),
+}
+
+impl Command {
+    pub(crate) fn from_parts(spec: &'static Spec, database: Database, args: Args) -> Command {
+        Command { spec, database, args }
+    }
+
+    pub fn spec(&self) -> &'static Spec {
+        self.spec
+    }
+
+    pub fn name(&self) -> &'static str {
+        self.spec.name
+    }
+
+    pub fn database(&self) -> Database {
+        self.database
+    }
+
+    /// Arguments without the command's name. A `BATCH` has [`Command::parts`] instead.
+    pub fn args(&self) -> &[Bytes] {
+        match &self.args {
+            Args::Zero | Args::Commands(_) => &[],
+            Args::One(arg) => slice::from_ref(arg),
+            Args::Two(args) => args,
+            Args::Many(args) | Args::ByUser(_, args) => args,
+        }
+    }
+
+    /// The user whose rights apply to the command's script. `None`: the script may do everything.
+    pub(crate) fn user(&self) -> Option<&UserId> {
+        match &self.args {
+            Args::ByUser(user, _) => Some(user),
+            _ => None,
+        }
+    }
+
+    /// Restricts the scripts in this command to the rights of a user.
+    pub(crate) fn run_by(mut self, user: &User) -> Command {
+        if self.spec.has(RUNS_SCRIPT) {
+            self.args = Args::ByUser(user.id(), self.args().into());
+        } else if let Args::Commands(commands) = &self.args {
+            let commands: Vec<_> = commands.iter().map(|command| command.clone().run_by(user)).collect();
+            self.args = Args::Commands(commands.into());
+        }
+        self
+    }
+
+    /// The commands of a `BATCH`. For any other command, the command itself.
+    pub fn parts(&self) -> &[Command] {
+        match &self.args {
+            Args::Commands(commands) => commands,
+            _ => slice::from_ref(self),
+        }
+    }
+
+    /// Whether the command never changes data. Then it needs no log entry, only a read index.
+    pub fn is_read(&self) -> bool {
+        self.parts().iter().all(|part| part.spec.has(READONLY))
+    }
+
+    /// The blocking call, if the command may wait for data. In the log, no command waits.
+    pub fn blocking_call(&self) -> Result<Option<BlockingCall>, CommandError> {
+        self.spec.block.map_or(Ok(None), |block| block(self))
+    }
+
+    /// Whether the command may touch keys that its arguments don't name.
+    pub fn touches_any_key(&self) -> bool {
+        self.parts().iter().any(|part| part.spec.keys == Keys::Any)
+    }
+
+    /// Keys among the arguments, in order.
+    pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.parts().iter().flat_map(Command::own_keys)
+    }
+
+    /// The command's key, if the command names exactly one key and touches no other.
+    pub fn only_key(&self) -> Option<&Bytes> {
+        let mut keys = self.own_keys();
+        let key = keys.next()?;
+        keys.next().is_none().then_some(key)
+    }
+
+    fn own_keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.spec.keys_of(self.args())
+    }
+
+    /// Estimated number of stored values in the reply. Servers use it to limit the memory of
+    /// replies.
+    pub fn values(&self) -> usize {
+        let values = |part: &Command| match part.args() {
+            _ if !part.spec.has(RETURNS_VALUES) => 0,
+            // Without options, SET returns no value.
+            [_, _] if part.name() == "set" => 0,
+            _ => part.own_keys().count().max(1),
+        };
+        self.parts().iter().map(values).sum()
+    }
+
+    /// Bytes of all arguments: about the cost of keeping and sending the command.
+    pub fn bytes(&self) -> u64 {
+        let own = |part: &Command| part.args().iter().map(|arg| arg.len() as u64).sum::<u64>();
+        self.parts().iter().map(own).sum()
+    }
+
+    /// Whether the command may need more disk space. Scripts don't count, because the state machine
+    /// decides that for each command that they call.
+    pub fn stores_data(&self) -> bool {
+        let flags = |part: &Command| part.args().first().map_or(0, |name| part.spec.subcommand_flags(name));
+        let mut parts = self.parts().iter().filter(|part| !part.spec.has(RUNS_SCRIPT));
+        parts.any(|part| part.spec.has(DENYOOM) || flags(part) & DENYOOM != 0)
+    }
+
+    /// Checks the command against the limits that a server knows, before it's proposed. The machine
+    /// checks keys and values again, because the limits may have changed.
+    pub fn check(&self, limits: &Limits) -> Result<(), LimitExceeded> {
+        let mut count = match &self.args {
+            Args::Commands(commands) => commands.len(),
+            _ => 0,
+        };
+        for part in self.parts() {
+            limits.check_level(part.name(), part.spec.since)?;
+            part.check_args(limits)?;
+            count += part.args().len();
+        }
+        if count > COMMAND_PARTS_MAX {
+            return Err(LimitExceeded::Parts { count });
+        }
+        let (bytes, max) = (self.bytes(), limits.command_bytes_max());
+        if bytes > max {
+            return Err(LimitExceeded::Command { bytes, max });
+        }
+        Ok(())
+    }
+
+    fn check_args(&self, limits: &Limits) -> Result<(), LimitExceeded> {
+        let stores = self.spec.has(DENYOOM);
+        // Keys and values from before a limit was lowered can still be read and removed.
+        let keys_max = if stores { limits } else { &Limits::LARGEST }.key_bytes_max;
+        let values_max = limits.value_bytes_max + if self.name() == "restore" { DUMP_BYTES } else { 0 };
+        let mut keys = self.spec.keys.positions(self.args()).peekable();
+        for (at, arg) in self.args().iter().enumerate() {
+            let (is_key, bytes) = (keys.next_if_eq(&at).is_some(), arg.len());
+            if is_key && bytes > keys_max as usize {
+                return Err(LimitExceeded::Key { bytes, max: keys_max });
+            }
+            if !is_key && stores && bytes > values_max as usize {
+                return Err(LimitExceeded::Value { bytes, max: limits.value_bytes_max });
+            }
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Debug for Command {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        const SHOWN_BYTES_MAX: usize = 64;
+        f.write_str(self.name())?;
+        if self.database != Database::default() {
+            write!(f, "@{}", self.database)?;
+        }
+        for arg in self.args() {
+            let shown = &arg[..arg.len().min(SHOWN_BYTES_MAX)];
+            write!(f, " \"{}\"", shown.escape_ascii())?;
+            if shown.len() < arg.len() {
+                write!(f, "... ({} bytes)", arg.len())?;
+            }
+        }
+        match &self.args {
+            Args::Commands(commands) => f.debug_list().entries(commands.iter()).finish(),
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,132 @@
+//! Executes reads without a log entry (ReadIndex), on a view of the state or on a single record.
+
+use bytes::Bytes;
+
+use super::call::{Budget, Call};
+use crate::{
+    ClockState, ClusterTime, Command, CommandError, Database, Index, Limits, Reader, Reply, StoreError,
+    data::{databases::Databases, record::Revision},
+    store::layout::head_key,
+};
+
+/// Everything that a read depends on, except for the records. The context must be at least as new
+/// as the read index, and the records at least as new as the context.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReadContext {
+    /// The last applied entry. A read of several records needs a view of the state after exactly
+    /// this entry. Otherwise, it could see a part of a `FLUSHDB`.
+    pub index: Index,
+    pub limits: Limits,
+    /// Clock of the last applied entry. A key with this deadline or an earlier one has expired on
+    /// all replicas.
+    pub applied: ClusterTime,
+    /// The cluster clock now, as this server estimates it.
+    pub now: ClusterTime,
+    /// The relation of the cluster clock to Unix time.
+    pub clock: ClockState,
+    /// Microseconds since `now`.
+    now_us: u64,
+    /// Seed for random decisions. Reads at about the same time have different seeds.
+    pub seed: u64,
+    pub(crate) databases: Databases,
+}
+
+impl Default for ReadContext {
+    fn default() -> ReadContext {
+        ReadContext::new(&Limits::default(), Index(0), ClusterTime(0), &Databases::default())
+    }
+}
+
+impl ReadContext {
+    pub(crate) fn new(
+        limits: &Limits,
+        index: Index,
+        applied: ClusterTime,
+        databases: &Databases,
+    ) -> ReadContext {
+        ReadContext {
+            index,
+            limits: *limits,
+            applied,
+            now: applied,
+            clock: ClockState::default(),
+            now_us: 0,
+            seed: 0,
+            databases: *databases,
+        }
+    }
+
+    /// The context for reads of a view that may be newer than this context.
+    pub fn on_view(self, view: &dyn Reader) -> Result<ReadContext, StoreError> {
+        Ok(ReadContext { databases: Databases::load(view)?, ..self })
+    }
+
+    pub fn with_limits(self, limits: Limits) -> ReadContext {
+        ReadContext { limits, ..self }
+    }
+
+    pub(crate) fn with_clock(self, clock: ClockState) -> ReadContext {
+        ReadContext { clock, ..self }
+    }
+
+    /// Sets the estimate of the cluster clock, in microseconds. If the current estimate is later,
+    /// changes nothing.
+    pub fn at_us(self, us: u64) -> ReadContext {
+        match us / 1000 >= self.now.0 {
+            true => ReadContext { now: ClusterTime(us / 1000), now_us: us % 1000, ..self },
+            false => self,
+        }
+    }
+
+    pub(crate) fn time_us(&self) -> u64 {
+        self.now.0 * 1000 + self.now_us
+    }
+
+    /// Revision of the command that last emptied a database.
+    pub(crate) fn emptied(&self, database: Database) -> Revision {
+        self.databases[database].at
+    }
+}
+
+/// Executes a read ([`Command::is_read`]) on a state. A reply that would exceed
+/// [`Limits::read_reply_bytes_max`] is an error instead.
+///
+/// Returns `None` if a key may have just expired. Only the clock of a log entry can decide that, so
+/// execute the command in the log.
+///
+/// A damaged value is an error reply, and is reported to [`Reader::on_damage`].
+///
+/// Panics if the command is a write.
+pub fn read(
+    reader: &dyn Reader,
+    command: &Command,
+    context: &ReadContext,
+) -> Result<Option<Reply>, StoreError> {
+    assert!(command.is_read(), "a write came in as a read");
+    let mut budget = Budget::new(context.limits.read_reply_bytes_max(), true);
+    let reply = Call::on_view(command, context, &mut budget, reader).run()?;
+    Ok(if budget.is_undecided { None } else { Some(reply) })
+}
+
+/// Store key of the record that may suffice for a read, for [`read_record`]. `None`: the command
+/// needs [`read`] or the log.
+pub fn sole_key(command: &Command) -> Option<Bytes> {
+    if !command.is_read() {
+        return None;
+    }
+    command.only_key().map(|key| head_key(command.database(), key))
+}
+
+/// Maximum size of the reply to a read of a single record. `SRANDMEMBER` can repeat its elements
+/// millions of times.
+const RECORD_REPLY_BYTES_MAX: u64 = 64 << 10;
+
+/// Executes a read on the record at its [`sole_key`]. Returns `None` if the record doesn't suffice:
+/// it doesn't contain the whole value, the reply would be long, the key may have just expired, or
+/// the record is damaged. Then use [`read`].
+pub fn read_record(command: &Command, record: Option<Bytes>, context: &ReadContext) -> Option<Reply> {
+    let mut budget = Budget::new(context.limits.read_reply_bytes_max().min(RECORD_REPLY_BYTES_MAX), true);
+    let reply = Call::on_record(command, context, &mut budget, record).run().ok()?;
+    let is_left = budget.is_undecided || reply == Reply::Error(CommandError::REPLY_TOO_LARGE);
+    (!is_left).then_some(reply)
+}

@@ -1,0 +1,216 @@
+//! Positions of the keys among a command's arguments.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::{PUBSUB, READONLY, RETURNS_VALUES, RUNS_SCRIPT, Spec};
+use crate::redis::{argv::Word, numbers::parse_integer};
+
+/// Arguments that are keys. The first argument after the command's name has the position 1.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Keys {
+    /// Every `step`th argument from `first` to `last`.
+    Range {
+        first: i32,
+        /// Position of the last key. -1 is the last argument.
+        last: i32,
+        step: i32,
+    },
+    /// The argument at this position is the number of keys that follow it.
+    Counted(usize),
+    /// The first argument is a key. The second one is the number of keys that follow it, as in
+    /// `ZUNIONSTORE`.
+    FirstAndCounted,
+    /// The first half of the arguments after the word `STREAMS`, as in `XREAD`.
+    Streams,
+    /// The command may touch any key, as scripts and `FLUSHDB` do.
+    Any,
+}
+
+pub const NO_KEYS: Keys = Keys::Range { first: 0, last: 0, step: 0 };
+/// The first argument is the only key.
+pub const FIRST: Keys = Keys::Range { first: 1, last: 1, step: 1 };
+pub const FIRST_TWO: Keys = Keys::Range { first: 1, last: 2, step: 1 };
+/// The second argument is the only key: it follows a subcommand.
+pub const SECOND: Keys = Keys::Range { first: 2, last: 2, step: 1 };
+pub const ALL: Keys = Keys::Range { first: 1, last: -1, step: 1 };
+/// Keys and values alternate.
+pub const PAIRS: Keys = Keys::Range { first: 1, last: -1, step: 2 };
+
+impl Keys {
+    /// Indexes of the keys among these arguments, in ascending order. Empty if the arguments don't
+    /// have the form that the command expects.
+    pub fn positions(self, args: &[Bytes]) -> impl Iterator<Item = usize> {
+        let (target, range, step) = match self {
+            Keys::Range { first, last, step } if first > 0 => {
+                let count = args.len() as i32;
+                let last = if last < 0 { count + 1 + last } else { last.min(count) };
+                (None, first as usize - 1..last.max(0) as usize, step as usize)
+            }
+            Keys::Counted(number) => (None, counted(args, number), 1),
+            Keys::FirstAndCounted => {
+                let range = counted(args, 2);
+                ((!range.is_empty()).then_some(0), range, 1)
+            }
+            Keys::Streams => (None, streams(args).unwrap_or_default(), 1),
+            Keys::Range { .. } | Keys::Any => (None, 0..0, 1),
+        };
+        target.into_iter().chain(range.step_by(step))
+    }
+}
+
+/// Whether a command reads or writes a key's value.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Access {
+    pub(crate) reads: bool,
+    pub(crate) writes: bool,
+}
+
+impl Access {
+    pub(crate) const READ: Access = Access { reads: true, writes: false };
+    pub(crate) const WRITE: Access = Access { reads: false, writes: true };
+    pub(crate) const BOTH: Access = Access { reads: true, writes: true };
+
+    pub(crate) fn union(self, other: Access) -> Access {
+        Access { reads: self.reads || other.reads, writes: self.writes || other.writes }
+    }
+
+    pub(crate) fn includes(self, other: Access) -> bool {
+        self.union(other) == self
+    }
+}
+
+impl Spec {
+    /// Returns the keys that a request names. Scripts and the patterns of `SORT` may use other
+    /// keys, too. `args` don't include the command's name.
+    pub fn named_keys<'a>(&self, args: &'a [Bytes]) -> impl Iterator<Item = &'a Bytes> + use<'a> {
+        let of_any = match self.name {
+            _ if self.keys != Keys::Any => Vec::new(),
+            _ if self.has(RUNS_SCRIPT) => Keys::Counted(2).positions(args).map(|at| &args[at]).collect(),
+            "sort" | "sort_ro" => keys_of_sort(args),
+            "georadius" => keys_of_georadius(args, 5),
+            "georadiusbymember" => keys_of_georadius(args, 4),
+            _ => Vec::new(),
+        };
+        // A shard channel isn't a key. `Spec::keys` includes it only to keep requests for the same
+        // channel in order.
+        let is_channel = self.has(PUBSUB);
+        self.keys_of(args).filter(move |_| !is_channel).chain(of_any)
+    }
+
+    /// How a request uses one of its keys. `number` is the key's index among the
+    /// [`named_keys`](Spec::named_keys).
+    pub(crate) fn access(&self, number: usize, args: &[Bytes]) -> Access {
+        let [first, others] = match self.name {
+            _ if self.has(READONLY) => [Access::READ; 2],
+            "xreadgroup" | "watch" => [Access::READ; 2],
+            "copy" | "sort" | "georadius" | "georadiusbymember" => [Access::READ, Access::WRITE],
+            "rename" | "renamenx" | "smove" | "lmove" | "rpoplpush" | "blmove" | "brpoplpush" => {
+                [Access::BOTH, Access::WRITE]
+            }
+            "pfmerge" => [Access::BOTH, Access::READ],
+            "bitop" => [Access::WRITE, Access::READ],
+            name if name.ends_with("store") => [Access::WRITE, Access::READ],
+            "set" if !args[2..].iter().any(|option| option.eq_ignore_ascii_case(b"get")) => {
+                [Access::WRITE; 2]
+            }
+            "bitfield" if !args[1..].iter().any(is_bitfield_write) => [Access::READ; 2],
+            "setbit" | "bitfield" | "move" => [Access::BOTH; 2],
+            _ if self.has(RUNS_SCRIPT) => [Access::BOTH; 2],
+            name if name.contains("incr") || name.contains("decr") => [Access::BOTH; 2],
+            _ if self.has(RETURNS_VALUES) => [Access::BOTH; 2],
+            _ => [Access::WRITE; 2],
+        };
+        if number == 0 { first } else { others }
+    }
+}
+
+fn is_bitfield_write(word: &Bytes) -> bool {
+    word.eq_ignore_ascii_case(b"set") || word.eq_ignore_ascii_case(b"incrby")
+}
+
+/// Returns the keys that `SORT` names: the source, and the target of the last `STORE`.
+fn keys_of_sort(args: &[Bytes]) -> Vec<&Bytes> {
+    let (mut at, mut target) = (1, None);
+    while at < args.len() {
+        at += match &*Word::new(&args[at]) {
+            "limit" => 3,
+            "by" | "get" => 2,
+            "store" => {
+                target = args.get(at + 1);
+                2
+            }
+            _ => 1,
+        };
+    }
+    args.first().into_iter().chain(target).collect()
+}
+
+/// Returns the source and the targets of a `GEORADIUS`. `options` is the index of its first option.
+fn keys_of_georadius(args: &[Bytes], options: usize) -> Vec<&Bytes> {
+    let pairs = args.get(options..).unwrap_or_default().windows(2);
+    let targets = pairs.filter(|pair| matches!(&*Word::new(&pair[0]), "store" | "storedist"));
+    args.first().into_iter().chain(targets.map(|pair| &pair[1])).collect()
+}
+
+/// Indexes of the keys after the argument that contains their number. `number` is the position of
+/// this argument, from 1.
+fn counted(args: &[Bytes], number: usize) -> Range<usize> {
+    let count = args.get(number - 1).and_then(|count| parse_integer(count));
+    let end = count.and_then(|count| number.checked_add(usize::try_from(count).ok()?));
+    end.filter(|end| *end <= args.len()).map_or(0..0, |end| number..end)
+}
+
+/// Indexes of the keys of `XREAD` and `XREADGROUP`.
+fn streams(args: &[Bytes]) -> Option<Range<usize>> {
+    let first = option_of_read(args, "streams")? + 1;
+    Some(first..first + (args.len() - first) / 2)
+}
+
+/// Index of an option of `XREAD` or `XREADGROUP`. Skips the values of other options, which may look
+/// like the option's name.
+pub(crate) fn option_of_read(args: &[Bytes], name: &str) -> Option<usize> {
+    let mut at = 0;
+    loop {
+        let word = Word::new(args.get(at)?);
+        at += match &*word {
+            word if word == name => return Some(at),
+            "noack" => 1,
+            "count" | "block" => 2,
+            "group" => 3,
+            _ => return None,
+        };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_are_found_behind_numbers_and_words() {
+        let cases = [
+            (ALL, "a b c", "a b c"),
+            (PAIRS, "a 1 b 2", "a b"),
+            (NO_KEYS, "a b", ""),
+            (Keys::Counted(1), "2 a b LEFT", "a b"),
+            (Keys::Counted(1), "3 a b", ""),
+            (Keys::Counted(1), "-1 a b", ""),
+            (Keys::Counted(1), "9223372036854775807 a b", ""),
+            (Keys::Counted(2), "0.5 1 a LEFT", "a"),
+            (Keys::FirstAndCounted, "to 2 a b WEIGHTS 1 2", "to a b"),
+            (Keys::FirstAndCounted, "to x a b", ""),
+            (Keys::Streams, "COUNT 1 streams a b 0 0", "a b"),
+            (Keys::Streams, "GROUP streams streams NOACK STREAMS a >", "a"),
+            (Keys::Streams, "COUNT 1", ""),
+            (Keys::Streams, "a b", ""),
+            (Keys::Any, "a b", ""),
+        ];
+        for (keys, args, expected) in cases {
+            let args: Vec<Bytes> = args.split(' ').map(Bytes::from).collect();
+            let found: Vec<_> = keys.positions(&args).map(|at| str::from_utf8(&args[at]).unwrap()).collect();
+            assert_eq!(found.join(" "), expected, "{keys:?} in {args:?}");
+        }
+    }
+}

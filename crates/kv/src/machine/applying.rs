@@ -1,0 +1,133 @@
+//! Names the request that stops the state machine, and takes it out of its log entry.
+//!
+//! A bug in a command stops all replicas at the same entry, again at each start. The way out is a
+//! new cluster that is recovered from one log, without that request. Skipping it in the running
+//! cluster instead would need all servers to agree, while none of them can apply an entry.
+
+use std::{
+    cell::{Cell, RefCell},
+    fmt,
+    str::FromStr,
+};
+
+use bytes::Bytes;
+
+use crate::{Block, Command, Entry, Index, Proposal, SessionId, SessionKind, store::damage::Quoted};
+
+/// Maximum number of commands of a transaction, and of keys of a command, in a description.
+const NAMED_MAX: usize = 8;
+
+// A panic aborts the process, so only its hook can report it. No result depends on these values.
+thread_local! {
+    static ENTRY: RefCell<Option<Entry>> = const { RefCell::new(None) };
+    static POSITION: Cell<Option<usize>> = const { Cell::new(None) };
+}
+
+/// The place of a proposal in the log. Its text is `INDEX:POSITION`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ProposalId {
+    pub index: Index,
+    /// Position within the entry, from 0.
+    pub position: usize,
+}
+
+impl fmt::Display for ProposalId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.index, self.position)
+    }
+}
+
+impl FromStr for ProposalId {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<ProposalId, &'static str> {
+        let parse = |(index, position): (&str, &str)| {
+            Some(ProposalId { index: Index(index.parse().ok()?), position: position.parse().ok()? })
+        };
+        text.split_once(':').and_then(parse).ok_or("copy the request from the server's log, such as 1234:0")
+    }
+}
+
+/// Marks an entry as the one that this thread applies, until the value is dropped.
+pub(crate) struct Applying(());
+
+impl Applying {
+    pub(crate) fn begin(entry: &Entry, position: Option<usize>) -> Applying {
+        ENTRY.set(Some(entry.clone()));
+        Applying::at(position);
+        Applying(())
+    }
+
+    /// Sets the position of the running proposal. `None`: the entry's other work, such as expiry.
+    pub(crate) fn at(position: Option<usize>) {
+        POSITION.set(position);
+    }
+}
+
+impl Drop for Applying {
+    fn drop(&mut self) {
+        ENTRY.set(None);
+    }
+}
+
+/// Describes the entry, the command and the keys that this thread is applying, and says how to get
+/// past them. A panic hook adds this to its report. `None`: the thread applies no entry.
+pub fn applying() -> Option<String> {
+    let entry = ENTRY.try_with(|entry| entry.borrow().clone()).ok()??;
+    let (index, proposals) = (entry.index, Block::decode(entry.data).unwrap_or_default());
+    let Some((position, proposal)) = POSITION.get().and_then(|at| Some((at, proposals.get(at)?))) else {
+        return Some(format!("stopped in log entry {index}, outside of any request"));
+    };
+    Some(format!(
+        "stopped in log entry {index}, at {}. If all servers stop there, follow \"A request stops all servers\" in \
+         operations.md, with --skip {}",
+        describe(proposal),
+        ProposalId { index, position }
+    ))
+}
+
+impl Entry {
+    /// Makes the proposal at a position have no effect on data, members, users or settings. Returns
+    /// a description of the proposal, or `None` if there's none at this position.
+    ///
+    /// A request keeps its number in its session. So the session accepts the requests after it, and
+    /// executes no later copy of it. Other proposals keep their positions, on which ids depend.
+    pub fn skip(&mut self, position: usize) -> Option<String> {
+        let mut proposals = Block::decode(self.data.clone()).ok()?;
+        let proposal = proposals.get_mut(position)?;
+        let description = describe(proposal);
+        match proposal {
+            Proposal::Once { command, .. } | Proposal::Server { command, .. } => {
+                *command = Command::exists([Bytes::new()]);
+            }
+            Proposal::Open { call, .. }
+            | Proposal::KeepAlive { call, .. }
+            | Proposal::Close { call, .. }
+            | Proposal::Admin { call, .. } => {
+                *proposal =
+                    Proposal::KeepAlive { call: *call, kind: SessionKind::Client, session: SessionId(0) };
+            }
+        }
+        self.data = Block::encode(&proposals);
+        Some(description)
+    }
+}
+
+/// Names the commands and keys of a proposal. Values and passwords stay out of logs.
+fn describe(proposal: &Proposal) -> String {
+    let command = match proposal {
+        Proposal::Once { command, .. } | Proposal::Server { command, .. } => command,
+        Proposal::Admin { .. } => return "a change of members, users or settings".to_owned(),
+        _ => return "a change of a session".to_owned(),
+    };
+    let describe_part = |part: &Command| {
+        let keys = part.spec().named_keys(part.args()).map(|key| format!(" {}", Quoted(key)));
+        format!("{}{} in database {}", part.name().to_ascii_uppercase(), join(keys, ""), part.database())
+    };
+    join(command.parts().iter().map(describe_part), ", ")
+}
+
+fn join(mut texts: impl Iterator<Item = String>, separator: &str) -> String {
+    let named = texts.by_ref().take(NAMED_MAX).collect::<Vec<_>>().join(separator);
+    if texts.next().is_some() { named + " and more" } else { named }
+}

@@ -1,0 +1,332 @@
+//! Member records: the servers of the cluster with their data folders and addresses.
+//!
+//! Raft's membership ([`ConfState`]) says who votes. These records say where a member is, which
+//! data folder is its own, and whether it's about to leave. The leader moves the membership toward
+//! these records (`replica::reconciler`). A member with a record becomes a learner, and then a
+//! voter. A leaving member loses its vote, and then its record.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use crate::{
+    Applied, ClockState, ClusterRecord, ConfState, DecodeError, FeatureLevel, FolderId, Levels, Limits,
+    NodeId, Outcome, Reader, Refusal, Reply, StoreError,
+    codec::{Decoder, Encoding, put_bytes, put_list, put_varint},
+    data::overlay::Overlay,
+    mutants::{Mutant, planted},
+    store::{
+        layout::{FORMER_MEMBERS, MEMBER, SYSTEM, damaged},
+        try_scan,
+    },
+};
+
+pub const MEMBERS_MAX: usize = 32;
+
+/// Maximum number of removed members whose data folders the state remembers.
+const REMOVED_MAX: usize = 32;
+
+/// The addresses of a server, each `host:port`.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Addresses {
+    /// The address that other members connect to.
+    pub peer: String,
+    /// The address that clients connect to.
+    pub client: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Member {
+    /// Id of the member's data folder. 0: a founding member that hasn't announced itself yet.
+    pub folder: FolderId,
+    pub addresses: Addresses,
+    /// Whether the member is being removed.
+    pub leaving: bool,
+    /// Feature levels that the member's program knows.
+    pub levels: Levels,
+}
+
+/// All members of the cluster, and the limits and the clock that they obey.
+///
+/// Invariants:
+/// - Every node of Raft's membership is in the list.
+/// - The next id is higher than that of any present or former member.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Members {
+    pub limits: Limits,
+    pub clock: ClockState,
+    pub cluster: ClusterRecord,
+    former: FormerMembers,
+    list: BTreeMap<NodeId, Member>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+struct FormerMembers {
+    /// The lowest id that no server of this cluster has ever had.
+    next: u64,
+    /// The data folders of the latest removed members, oldest first.
+    removed: Vec<FolderId>,
+}
+
+impl Members {
+    pub(crate) fn load(reader: &dyn Reader, applied: &Applied) -> Result<Members, StoreError> {
+        let mut members = Members { limits: Limits::load(reader, applied.level)?, ..Members::default() };
+        members.clock = ClockState::load(reader)?;
+        members.cluster = ClusterRecord::load(reader)?;
+        if let Some(record) = reader.get(&[SYSTEM, FORMER_MEMBERS])? {
+            members.former =
+                FormerMembers::decode(record).map_err(|error| damaged("the former members", error))?;
+        }
+        try_scan(reader, &[SYSTEM, MEMBER], &[SYSTEM, MEMBER + 1], |key, record| {
+            let id = key.get(2..).and_then(|id| id.try_into().ok()).map(u64::from_be_bytes);
+            let id = id.ok_or_else(|| damaged("a member record", "its key has another length"))?;
+            let member = Member::decode(record).map_err(|error| damaged("a member record", error))?;
+            members.list.insert(NodeId(id), member);
+            Ok(())
+        })?;
+        members.include(&applied.conf_state);
+        Ok(members)
+    }
+
+    /// Adds the nodes of Raft's membership that aren't in the list yet, and keeps the next id above
+    /// all ids in use.
+    fn include(&mut self, membership: &ConfState) {
+        for node in membership.nodes() {
+            self.list.entry(node).or_default();
+        }
+        let last = self.list.keys().next_back().map_or(0, |last| last.0);
+        self.former.next = self.former.next.max(last + 1);
+    }
+
+    pub fn get(&self, node: NodeId) -> Option<&Member> {
+        self.list.get(&node)
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = (NodeId, &Member)> {
+        self.list.iter().map(|(node, member)| (*node, member))
+    }
+
+    pub fn len(&self) -> usize {
+        self.list.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.list.is_empty()
+    }
+
+    /// The next feature level, and the members whose programs don't know it yet. `None`: no
+    /// member's program knows the next level.
+    pub fn next_level(&self) -> Option<(FeatureLevel, Vec<NodeId>)> {
+        let next = self.limits.level.next();
+        let unaware = self.iter().filter(|(_, member)| member.levels.highest < next);
+        let unaware: Vec<NodeId> = unaware.map(|(node, _)| node).collect();
+        (unaware.len() < self.len()).then_some((next, unaware))
+    }
+
+    /// Raises the cluster's feature level to `level`, if that's the next one and all members know
+    /// it. A late copy of the proposal changes nothing.
+    pub(crate) fn raise_level(&mut self, level: FeatureLevel) -> Outcome {
+        if level > self.limits.level {
+            if self.next_level() != Some((level, Vec::new())) {
+                return Outcome::Refused(Refusal::Level);
+            }
+            self.limits.level = level;
+        }
+        Outcome::Done
+    }
+
+    /// Whether the server with this id was a member and isn't any more.
+    pub fn has_removed(&self, node: NodeId) -> bool {
+        node.0 < self.former.next && !self.list.contains_key(&node)
+    }
+
+    /// Whether the data folder belonged to a recently removed member.
+    pub fn has_removed_folder(&self, folder: FolderId) -> bool {
+        self.former.removed.contains(&folder)
+    }
+
+    /// Adds a server and replies with its id.
+    ///
+    /// The log may contain late copies of the proposal. They get the same id and change nothing.
+    /// After the server was removed, a late copy must not add the server again. That member would
+    /// never run, and would replace the member that uses the same address now.
+    ///
+    /// If another member has the same peer address, that member's data folder must be gone, because
+    /// the new server answers at this address now. So the old member leaves.
+    pub(crate) fn join(
+        &mut self,
+        folder: FolderId,
+        addresses: &Addresses,
+        levels: Levels,
+        state: &mut Overlay<'_>,
+    ) -> Outcome {
+        if self.has_removed_folder(folder) && !planted(Mutant::RemovedFolderJoins) {
+            return Outcome::Refused(Refusal::NotAMember);
+        }
+        if let Some((node, _)) = self.iter().find(|(_, member)| member.folder == folder) {
+            return Outcome::Reply(Reply::Integer(node.0 as i64));
+        }
+        if self.list.len() >= MEMBERS_MAX {
+            return Outcome::Refused(Refusal::TooManyMembers);
+        }
+        let replaced =
+            |(_, member): &(NodeId, &Member)| member.addresses.peer == addresses.peer && !member.leaving;
+        let replaced: Vec<NodeId> = self.iter().filter(replaced).map(|(node, _)| node).collect();
+        for node in replaced {
+            self.change(node, state, |member| member.leaving = true);
+        }
+        let mut node = NodeId(self.former.next);
+        if planted(Mutant::NodeIdReused) {
+            node = NodeId((1..).find(|id| !self.list.contains_key(&NodeId(*id))).expect("an id is free"));
+        }
+        self.change(node, state, |member| {
+            member.folder = folder;
+            member.addresses = addresses.clone();
+            member.levels = levels;
+        });
+        Outcome::Reply(Reply::Integer(node.0 as i64))
+    }
+
+    /// Updates the addresses and feature levels of a member. A founding member's first announcement
+    /// binds its id to its data folder.
+    pub(crate) fn announce(
+        &mut self,
+        node: NodeId,
+        folder: FolderId,
+        addresses: &Addresses,
+        levels: Levels,
+        state: &mut Overlay<'_>,
+    ) -> Outcome {
+        match self.list.get(&node) {
+            Some(member) if member.folder == folder || member.folder == FolderId(0) => {}
+            _ => return Outcome::Refused(Refusal::NotAMember),
+        }
+        self.change(node, state, |member| {
+            member.folder = folder;
+            member.addresses = addresses.clone();
+            member.levels = levels;
+        });
+        Outcome::Done
+    }
+
+    /// Marks a member as leaving.
+    pub(crate) fn remove(&mut self, node: NodeId, state: &mut Overlay<'_>) -> Outcome {
+        if !self.list.contains_key(&node) {
+            return Outcome::Refused(Refusal::NotAMember);
+        }
+        if !self.iter().any(|(other, member)| other != node && !member.leaving) {
+            return Outcome::Refused(Refusal::LastMember);
+        }
+        self.change(node, state, |member| member.leaving = true);
+        Outcome::Done
+    }
+
+    /// Forgets the removed members that are no longer in Raft's membership.
+    pub(crate) fn on_membership(&mut self, membership: &ConfState, state: &mut Overlay<'_>) {
+        let is_gone = |(node, member): &(&NodeId, &Member)| {
+            let has_record = **member != Member::default();
+            (member.leaving || !has_record) && !membership.nodes().any(|remaining| remaining == **node)
+        };
+        let gone: Vec<NodeId> = self.list.iter().filter(is_gone).map(|(node, _)| *node).collect();
+        for node in gone {
+            let member = self.list.remove(&node).expect("it was just found");
+            state.put(member_key(node), None);
+            if member.folder != FolderId(0) {
+                let removed = &mut self.former.removed;
+                removed.drain(..(removed.len() + 1).saturating_sub(REMOVED_MAX));
+                removed.push(member.folder);
+            }
+            state.put(vec![SYSTEM, FORMER_MEMBERS].into(), Some(self.former.encode()));
+        }
+        self.include(membership);
+    }
+
+    /// Replaces all members with the single founder of a new cluster, and returns the founder's id.
+    pub(crate) fn begin_cluster(&mut self, state: &mut Overlay<'_>) -> NodeId {
+        self.list.keys().for_each(|node| state.put(member_key(*node), None));
+        let founder = NodeId(self.former.next);
+        self.list = BTreeMap::from([(founder, Member::default())]);
+        self.former.next += 1;
+        state.put(vec![SYSTEM, FORMER_MEMBERS].into(), Some(self.former.encode()));
+        founder
+    }
+
+    fn change(&mut self, node: NodeId, state: &mut Overlay<'_>, change: impl FnOnce(&mut Member)) {
+        let member = self.list.entry(node).or_default();
+        change(member);
+        state.put(member_key(node), Some(member.encode()));
+        // The highest id isn't used again, even if its member is removed.
+        self.former.next = self.former.next.max(node.0 + 1);
+        state.put(vec![SYSTEM, FORMER_MEMBERS].into(), Some(self.former.encode()));
+    }
+}
+
+fn member_key(node: NodeId) -> Bytes {
+    [&[SYSTEM, MEMBER], &node.0.to_be_bytes()[..]].concat().into()
+}
+
+impl Encoding for FormerMembers {
+    const NAME: &'static str = "record of former members";
+    const VERSION: u8 = 1;
+
+    fn write(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.next);
+        put_list(out, &self.removed, |out, folder| folder.write(out));
+    }
+
+    fn read(from: &mut Decoder) -> Result<FormerMembers, DecodeError> {
+        Ok(FormerMembers { next: from.varint()?, removed: from.list(16, FolderId::read)? })
+    }
+}
+
+impl Encoding for Member {
+    const NAME: &'static str = "member record";
+    const VERSION: u8 = 1;
+
+    fn write(&self, out: &mut Vec<u8>) {
+        self.folder.write(out);
+        self.addresses.write(out);
+        out.push(u8::from(self.leaving));
+        self.levels.write(out);
+    }
+
+    fn read(from: &mut Decoder) -> Result<Member, DecodeError> {
+        Ok(Member {
+            folder: FolderId::read(from)?,
+            addresses: Addresses::read(from)?,
+            leaving: from.bool("leaving")?,
+            levels: Levels::read(from)?,
+        })
+    }
+}
+
+impl Encoding for Addresses {
+    const NAME: &'static str = "addresses";
+    const VERSION: u8 = 1;
+
+    fn write(&self, out: &mut Vec<u8>) {
+        put_bytes(out, self.peer.as_bytes());
+        put_bytes(out, self.client.as_bytes());
+    }
+
+    fn read(from: &mut Decoder) -> Result<Addresses, DecodeError> {
+        let mut text = || {
+            let text = String::from_utf8(from.bytes()?.to_vec());
+            text.map_err(|_| DecodeError::Invalid("an address that isn't UTF-8"))
+        };
+        Ok(Addresses { peer: text()?, client: text()? })
+    }
+}
+
+impl Encoding for FolderId {
+    const NAME: &'static str = "folder id";
+    const VERSION: u8 = 1;
+
+    fn write(&self, out: &mut Vec<u8>) {
+        out.extend(self.0.to_le_bytes());
+    }
+
+    fn read(from: &mut Decoder) -> Result<FolderId, DecodeError> {
+        Ok(FolderId(u128::from_le_bytes(from.array()?)))
+    }
+}

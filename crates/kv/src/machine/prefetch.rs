@@ -1,0 +1,121 @@
+//! Prefetching: reads the records that commands will need, so that the store caches them. Commands
+//! are executed one at a time, but many prefetches can wait for the disk together.
+//!
+//! A prefetch changes nothing and ignores errors. So no result depends on it, and each replica
+//! decides by itself whether to prefetch.
+
+use std::cell::Cell;
+
+use bytes::Bytes;
+
+use super::applying::Applying;
+use crate::{
+    Block, Command, Entry, Index, Limits, Proposal, ReadContext, Reader, StoreError,
+    data::overlay::Overlay,
+    exec::call::{Budget, Call},
+    store::{arena::Arena, layout::head_key},
+};
+
+/// Maximum number of keys that are prefetched for one command.
+const KEYS_MAX: usize = 256;
+/// Maximum number of records that a dry run reads. That's enough to reach an element of any
+/// collection.
+const DRY_RUN_RECORDS_MAX: usize = 32;
+/// Maximum size of the arguments, of a written value, and of the reply of a dry run.
+const DRY_RUN_BYTES_MAX: u32 = 16 << 10;
+
+/// A unit of prefetching, for one thread.
+#[derive(Debug)]
+pub struct Prefetch {
+    kind: Kind,
+    /// The log entry with the command, and the position of its proposal. `None`: a read.
+    origin: Option<(Entry, usize)>,
+}
+
+#[derive(Debug)]
+enum Kind {
+    /// Reads the head record with this store key.
+    Head(Bytes),
+    /// Executes a command and discards its changes. Only the command knows which pages of a
+    /// collection it needs.
+    DryRun { command: Command, has_chunks: bool },
+}
+
+impl Prefetch {
+    /// Returns the prefetches for a read. They may run while the state changes.
+    pub fn of_read(command: &Command) -> Vec<Prefetch> {
+        assert!(command.is_read(), "a write came in as a read");
+        Prefetch::of_command(command, true, None)
+    }
+
+    /// Returns the prefetches for the commands of a log entry. `has_chunks` says whether the store
+    /// may contain chunks. If not, `SET` and `MSET` don't read the values that they replace.
+    pub(crate) fn of_entry(entry: &Entry, has_chunks: bool) -> impl Iterator<Item = Prefetch> {
+        let proposals = Block::decode(entry.data.clone()).unwrap_or_default();
+        proposals.into_iter().enumerate().flat_map(move |(position, proposal)| match proposal {
+            Proposal::Once { command, .. } | Proposal::Server { command, .. } => {
+                Prefetch::of_command(&command, has_chunks, Some((entry, position)))
+            }
+            _ => Vec::new(),
+        })
+    }
+
+    fn of_command(command: &Command, has_chunks: bool, origin: Option<(&Entry, usize)>) -> Vec<Prefetch> {
+        let of_part = |part: &Command| {
+            if part.only_key().is_some() && part.bytes() <= DRY_RUN_BYTES_MAX.into() {
+                return vec![Kind::DryRun { command: part.clone(), has_chunks }];
+            }
+            let keys = part.spec().named_keys(part.args()).take(KEYS_MAX);
+            keys.map(|key| Kind::Head(head_key(part.database(), key))).collect()
+        };
+        let only_overwrites =
+            |part: &Command| matches!((part.name(), part.args()), ("mset", _) | ("set", [_, _]));
+        let parts = command.parts().iter().filter(|part| has_chunks || !only_overwrites(part));
+        let origin = || origin.map(|(entry, position)| (entry.clone(), position));
+        parts.flat_map(of_part).take(KEYS_MAX).map(|kind| Prefetch { kind, origin: origin() }).collect()
+    }
+
+    /// Reads the records from `store`.
+    pub fn run(&self, store: &dyn Reader, context: &ReadContext) {
+        self.run_up_to(DRY_RUN_RECORDS_MAX, store, context);
+    }
+
+    /// Reads at most `records_max` of the records.
+    pub fn run_up_to(&self, records_max: usize, store: &dyn Reader, context: &ReadContext) {
+        let store = FewRecords { store, left: Cell::new(records_max) };
+        let mut budget = Budget::new(DRY_RUN_BYTES_MAX.into(), true);
+        // A command that panics does so in its dry run first.
+        let _applying = self.origin.as_ref().map(|(entry, position)| Applying::begin(entry, Some(*position)));
+        match &self.kind {
+            Kind::Head(key) => drop(store.get(key)),
+            Kind::DryRun { command, .. } if command.is_read() => {
+                drop(Call::on_view(command, context, &mut budget, &store).run());
+            }
+            Kind::DryRun { command, has_chunks } => {
+                let limits = Limits { value_bytes_max: DRY_RUN_BYTES_MAX, ..context.limits };
+                let mut arena = Arena::default();
+                let mut state =
+                    Overlay::new(&store, context.index, context.databases, *has_chunks, &mut arena);
+                state.begin(Index(context.index.0 + 1), context.applied);
+                drop(Call::in_log(command, &limits, &mut budget, &mut state).run());
+            }
+        }
+    }
+}
+
+/// A reader that ends a dry run with an error after some records, or at its first scan.
+struct FewRecords<'a> {
+    store: &'a dyn Reader,
+    left: Cell<usize>,
+}
+
+impl Reader for FewRecords<'_> {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        self.left.set(self.left.get().checked_sub(1).ok_or(StoreError::Abandoned)?);
+        self.store.get(key)
+    }
+
+    fn scan(&self, _: &[u8], _: &[u8], _: &mut dyn FnMut(Bytes, Bytes) -> bool) -> Result<(), StoreError> {
+        Err(StoreError::Abandoned)
+    }
+}

@@ -1,0 +1,212 @@
+//! Entries of the log, the proposals in them, and their outcomes.
+
+mod block;
+mod codec;
+
+use bytes::Bytes;
+
+pub use self::block::{Block, BlockBuilder, Proposer};
+use crate::{
+    Addresses, ClockState, ClusterTime, Command, ConfState, DecodeError, FeatureLevel, FolderId, Index,
+    Levels, NodeId, Reply, Seq, SessionId, Term,
+    exec::acl::{UserChange, UserId},
+    mutants::{Mutant, planted},
+};
+
+/// An entry of a group's log, in the form that the core, the disk and the network share.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Entry {
+    pub index: Index,
+    /// The term of the leader that created the entry.
+    pub term: Term,
+    /// The cluster clock when the leader created the entry.
+    pub clock: ClusterTime,
+    /// An encoded block of proposals, or a [membership](Entry::membership). Empty in the first
+    /// entry of a new leader, and in entries whose only purpose is to free removed values.
+    pub data: Bytes,
+}
+
+impl Entry {
+    /// Whether this entry changes the membership.
+    pub fn is_membership(&self) -> bool {
+        ConfState::is_payload(&self.data)
+    }
+
+    /// The new membership, if this entry changes it.
+    pub fn membership(&self) -> Option<Result<ConfState, DecodeError>> {
+        ConfState::from_payload(&self.data)
+    }
+}
+
+/// Identifies a proposal that isn't a request within a session, so that its proposer recognizes the
+/// outcome.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct CallId {
+    pub node: NodeId,
+    /// Unique among all proposals of this node. Each process starts at a random number.
+    pub nonce: u64,
+}
+
+/// The rules by which a session distinguishes new requests from copies. [`crate::machine::session`]
+/// lists them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SessionKind {
+    /// A client's session. It executes the requests of a window in any order, and keeps each reply
+    /// until the client has acknowledged it.
+    Client,
+    /// A server's own session, for plain Redis clients. It executes requests strictly in order, and
+    /// keeps no replies, because the clients wait on that server.
+    Server,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Proposal {
+    /// Opens a session. `random` is 63 random bits for the session's id.
+    Open { call: CallId, kind: SessionKind, random: u64 },
+    /// Marks a session of this kind as active now.
+    KeepAlive { call: CallId, kind: SessionKind, session: SessionId },
+    /// Ends a session of this kind.
+    Close { call: CallId, kind: SessionKind, session: SessionId },
+    /// Executes a command exactly once in a client's session. `ack` is the lowest seq to which the
+    /// client has no reply yet.
+    Once { session: SessionId, seq: Seq, ack: Seq, command: Command },
+    /// Executes a command exactly once and in order in a server's session. `ack` is the lowest seq
+    /// that the server still waits for. Requests below `ack` that weren't executed never will be.
+    /// After a lost proposal, the server proposes the rest again with the next `attempt`, and
+    /// ignores refusals of earlier attempts.
+    Server { session: SessionId, seq: Seq, ack: Seq, attempt: u32, command: Command },
+    /// Changes the cluster's members, users, settings or feature level.
+    Admin { call: CallId, change: Change },
+}
+
+/// A change of the cluster's members, users, settings, clock or feature level.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Change {
+    /// Adds a server to the cluster. The outcome is the server's id.
+    Join {
+        folder: FolderId,
+        addresses: Addresses,
+        levels: Levels,
+    },
+    /// Updates the addresses of a member, and the feature levels that its program knows.
+    Announce {
+        node: NodeId,
+        folder: FolderId,
+        addresses: Addresses,
+        levels: Levels,
+    },
+    Remove {
+        node: NodeId,
+    },
+    /// Gives settings new values, all of them or none.
+    Set {
+        settings: Vec<(Bytes, Bytes)>,
+    },
+    /// Gives a new cluster its first settings. Only the first of these in the log has an effect.
+    Initialize {
+        settings: Vec<(Bytes, Bytes)>,
+    },
+    /// Records that a client has stored a backup.
+    RecordBackup {
+        unix_seconds: u64,
+    },
+    /// Raises the cluster's feature level to the next one.
+    RaiseLevel {
+        level: FeatureLevel,
+    },
+    Users {
+        /// The user who requests the change. `None`: a server.
+        author: Option<Box<UserId>>,
+        change: UserChange,
+    },
+    /// Corrects the Unix time, or changes the clock's mode. Only a leader proposes this, as the
+    /// only proposal of its entry, and never repeats it.
+    SetClock(ClockState),
+    /// Allows the leader to set the Unix time back to that of the servers' clocks.
+    ResetClock,
+}
+
+/// Identifies the waiting client of a proposal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum WaitKey {
+    /// The proposer of an `Open`, `KeepAlive`, `Close` or `Admin`.
+    Call(CallId),
+    /// The client that sent this request in its own session. Copies of the request have the same
+    /// key.
+    Request(SessionId, Seq),
+    /// The server that proposed this write in its own session. A client that names the same session
+    /// waits under [`WaitKey::Request`], and never gets the outcome of the server's write.
+    Server(SessionId, Seq),
+}
+
+impl Proposal {
+    /// The key under which a client waits for the outcome.
+    pub fn wait_key(&self) -> WaitKey {
+        match *self {
+            Proposal::Open { call, .. }
+            | Proposal::KeepAlive { call, .. }
+            | Proposal::Close { call, .. }
+            | Proposal::Admin { call, .. } => WaitKey::Call(call),
+            Proposal::Once { session, seq, .. } => WaitKey::Request(session, seq),
+            Proposal::Server { session, seq, .. } if planted(Mutant::WaitKeyShared) => {
+                WaitKey::Request(session, seq)
+            }
+            Proposal::Server { session, seq, .. } => WaitKey::Server(session, seq),
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Outcome {
+    /// The command's reply. For a copy of an executed request, this is the recorded reply.
+    Reply(Reply),
+    Opened(SessionId),
+    /// A session was kept alive or closed, or a change was made.
+    Done,
+    /// This copy of the request wasn't executed. Another copy may have been.
+    Refused(Refusal),
+}
+
+/// The reason why a proposal wasn't executed. It's the same on every replica.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Refusal {
+    /// The session was never opened, was closed, or has expired.
+    #[error("the session is unknown or expired")]
+    SessionUnknown,
+    /// The client has acknowledged the reply to this request. In a server's session: the request
+    /// was executed or skipped.
+    #[error("the request is older than the session's acknowledged floor")]
+    Stale,
+    /// `seq` is at or above `ack + window`, or the recorded replies take too much memory. The
+    /// client must acknowledge replies first.
+    #[error("the request is outside of the session's window")]
+    OutsideWindow,
+    /// An earlier request of a server's session hasn't been executed. The server proposes that
+    /// request and all later ones again.
+    #[error("an earlier request of the server's session is missing")]
+    Gap {
+        /// Value of `attempt` in the refused [`Proposal::Server`].
+        attempt: u32,
+    },
+    /// The log entry is full: its replies are too large, or its commands did too much work. Or the
+    /// request has waited behind slow writes. The server proposes the request again.
+    #[error("the log entry has no room for another reply")]
+    EntryFull,
+    /// The id of the new session is in use. With random ids, that practically never happens.
+    #[error("a session with this id is open")]
+    SessionExists,
+    #[error("too many open sessions")]
+    TooManySessions,
+    /// A setting has no such name, or can't have this value.
+    #[error("the setting is unknown, or its value is out of range")]
+    Setting,
+    #[error("no member has this id and data folder")]
+    NotAMember,
+    /// The feature level isn't the next one, or some member doesn't know it.
+    #[error("not all members know this feature level as the next one")]
+    Level,
+    #[error("this is the last member")]
+    LastMember,
+    #[error("the cluster has {} members, the most it can have", crate::MEMBERS_MAX)]
+    TooManyMembers,
+}

@@ -1,0 +1,141 @@
+//! Encodes the payload of a log entry as described in `docs/formats.md`, section "Log entry
+//! payload".
+
+use bytes::Bytes;
+
+use crate::{
+    Proposal,
+    codec::{DecodeError, Decoder, Encoding, put_varint},
+    commands::codec::COMMAND_BYTES_MIN,
+};
+
+const VERSION: u8 = 2;
+/// Version of a block that has a [`Proposer`].
+const VERSION_WITH_PROPOSER: u8 = 3;
+const HEADER_BYTES: usize = 3;
+
+/// Length of the shortest proposal, a `Once`: tag, session, seq, ack and a command.
+const PROPOSAL_BYTES_MIN: usize = 4 + COMMAND_BYTES_MIN;
+
+/// The payload of one log entry: 1 to [`Block::PROPOSALS_MAX`] proposals, executed in order.
+#[derive(Debug)]
+pub enum Block {}
+
+/// The state of a server at the time when it proposed a block. The log contains it, so that all
+/// replicas draw the same conclusions from it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Proposer {
+    /// [`Machine::slow_steps`](crate::Machine::slow_steps) after the entries that the server had
+    /// applied.
+    pub slow_steps: u64,
+    /// Whether no majority of the voters had disk space for more data.
+    pub disks_full: bool,
+}
+
+impl Block {
+    /// Maximum number of proposals. A proposal's position in the block must fit 16 bits, because
+    /// the id of a new session contains it.
+    pub const PROPOSALS_MAX: usize = u16::MAX as usize;
+
+    /// Encodes 1 to [`Block::PROPOSALS_MAX`] proposals.
+    pub fn encode(proposals: &[Proposal]) -> Bytes {
+        Block::encode_with_proposer(None, proposals)
+    }
+
+    /// Encodes 1 to [`Block::PROPOSALS_MAX`] proposals, and the state of their proposer.
+    pub fn encode_with_proposer(proposer: Option<Proposer>, proposals: &[Proposal]) -> Bytes {
+        let mut builder = proposer.map_or_else(BlockBuilder::new, BlockBuilder::with_proposer);
+        for proposal in proposals {
+            builder.push(proposal);
+        }
+        builder.finish()
+    }
+
+    /// Decodes a block. The keys and values of its proposals are slices of `data`.
+    pub fn decode(data: Bytes) -> Result<Vec<Proposal>, DecodeError> {
+        Block::decode_with_proposer(data).map(|(_, proposals)| proposals)
+    }
+
+    /// Decodes a block like [`Block::decode`], and also returns its proposer, if it has one.
+    pub fn decode_with_proposer(data: Bytes) -> Result<(Option<Proposer>, Vec<Proposal>), DecodeError> {
+        let has_proposer = data.first() == Some(&VERSION_WITH_PROPOSER);
+        let mut from = Decoder::new(data);
+        from.version("log entry", if has_proposer { VERSION_WITH_PROPOSER } else { VERSION })?;
+        let count = usize::from(u16::from_le_bytes(from.array()?));
+        let proposer = match has_proposer {
+            true => Some(Proposer { slow_steps: from.varint()?, disks_full: from.bool("disks full")? }),
+            false => None,
+        };
+        if count == 0 {
+            return Err(DecodeError::Invalid("a log entry without proposals"));
+        }
+        if count > from.remaining() / PROPOSAL_BYTES_MIN {
+            return Err(DecodeError::Truncated);
+        }
+        let mut proposals = Vec::with_capacity(count);
+        for _ in 0..count {
+            proposals.push(Proposal::read(&mut from)?);
+        }
+        from.finish()?;
+        Ok((proposer, proposals))
+    }
+}
+
+#[derive(Debug, Clone)]
+pub struct BlockBuilder {
+    out: Vec<u8>,
+    len: u16,
+}
+
+impl BlockBuilder {
+    pub fn new() -> BlockBuilder {
+        let mut out = Vec::with_capacity(256);
+        out.extend([VERSION, 0, 0]);
+        BlockBuilder { out, len: 0 }
+    }
+
+    pub fn with_proposer(proposer: Proposer) -> BlockBuilder {
+        let mut builder = BlockBuilder::new();
+        builder.out[0] = VERSION_WITH_PROPOSER;
+        put_varint(&mut builder.out, proposer.slow_steps);
+        builder.out.push(proposer.disks_full.into());
+        builder
+    }
+
+    /// Appends a proposal. Panics if there are already [`Block::PROPOSALS_MAX`].
+    pub fn push(&mut self, proposal: &Proposal) {
+        assert!(
+            self.len() < Block::PROPOSALS_MAX,
+            "a block holds at most {} proposals",
+            Block::PROPOSALS_MAX
+        );
+        proposal.write(&mut self.out);
+        self.len += 1;
+    }
+
+    pub fn len(&self) -> usize {
+        usize::from(self.len)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    /// The size of the block so far, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.out.len()
+    }
+
+    /// Returns the encoded block. Panics if there are no proposals.
+    pub fn finish(mut self) -> Bytes {
+        assert!(self.len > 0, "a block holds at least one proposal");
+        self.out[1..HEADER_BYTES].copy_from_slice(&self.len.to_le_bytes());
+        self.out.into()
+    }
+}
+
+impl Default for BlockBuilder {
+    fn default() -> BlockBuilder {
+        BlockBuilder::new()
+    }
+}

@@ -1,0 +1,228 @@
+//! Encodes proposals as described in `docs/formats.md`, section "Log entry payload".
+
+use crate::{
+    Addresses, CallId, Change, ClockState, Command, FeatureLevel, FolderId, Levels, NodeId, Proposal, Seq,
+    SessionId, SessionKind,
+    codec::{DecodeError, Decoder, Encoding, put_bytes, put_list, put_varint},
+    exec::acl::{UserChange, UserId},
+};
+
+impl Encoding for Proposal {
+    const NAME: &'static str = "proposal";
+    const VERSION: u8 = 2;
+
+    fn write(&self, out: &mut Vec<u8>) {
+        match self {
+            Proposal::Open { call, kind, random } => {
+                put_call(out, 1, call);
+                kind.write(out);
+                put_varint(out, *random);
+            }
+            Proposal::KeepAlive { call, kind, session } => {
+                put_call(out, 2, call);
+                kind.write(out);
+                put_varint(out, session.0);
+            }
+            Proposal::Close { call, kind, session } => {
+                put_call(out, 3, call);
+                kind.write(out);
+                put_varint(out, session.0);
+            }
+            Proposal::Once { session, seq, ack, command } => {
+                put_request(out, 4, *session, *seq, *ack);
+                command.write(out);
+            }
+            Proposal::Server { session, seq, ack, attempt, command } => {
+                put_request(out, 5, *session, *seq, *ack);
+                put_varint(out, u64::from(*attempt));
+                command.write(out);
+            }
+            Proposal::Admin { call, change } => {
+                put_call(out, 6, call);
+                change.write(out);
+            }
+        }
+    }
+
+    fn read(from: &mut Decoder) -> Result<Proposal, DecodeError> {
+        Ok(match from.byte()? {
+            1 => Proposal::Open {
+                call: read_call(from)?,
+                kind: SessionKind::read(from)?,
+                random: from.varint()?,
+            },
+            2 => Proposal::KeepAlive {
+                call: read_call(from)?,
+                kind: SessionKind::read(from)?,
+                session: SessionId(from.varint()?),
+            },
+            3 => Proposal::Close {
+                call: read_call(from)?,
+                kind: SessionKind::read(from)?,
+                session: SessionId(from.varint()?),
+            },
+            4 => Proposal::Once {
+                session: SessionId(from.varint()?),
+                seq: Seq(from.varint()?),
+                ack: Seq(from.varint()?),
+                command: Command::read(from)?,
+            },
+            5 => Proposal::Server {
+                session: SessionId(from.varint()?),
+                seq: Seq(from.varint()?),
+                ack: Seq(from.varint()?),
+                attempt: from.varint_u32()?,
+                command: Command::read(from)?,
+            },
+            6 => Proposal::Admin { call: read_call(from)?, change: Change::read(from)? },
+            tag => return Err(DecodeError::Tag { what: Proposal::NAME, tag }),
+        })
+    }
+}
+
+impl Encoding for Change {
+    const NAME: &'static str = "change";
+    const VERSION: u8 = 1;
+
+    fn write(&self, out: &mut Vec<u8>) {
+        match self {
+            Change::Join { folder, addresses, levels } => {
+                out.push(1);
+                folder.write(out);
+                addresses.write(out);
+                levels.write(out);
+            }
+            Change::Announce { node, folder, addresses, levels } => {
+                out.push(2);
+                put_varint(out, node.0);
+                folder.write(out);
+                addresses.write(out);
+                levels.write(out);
+            }
+            Change::Remove { node } => {
+                out.push(3);
+                put_varint(out, node.0);
+            }
+            Change::Users { author, change } => {
+                match author {
+                    None => out.push(6),
+                    Some(author) => {
+                        out.push(8);
+                        author.write(out);
+                    }
+                }
+                change.write(out);
+            }
+            Change::Set { settings } | Change::Initialize { settings } => {
+                out.push(if matches!(self, Change::Set { .. }) { 5 } else { 12 });
+                put_list(out, settings, |out, (name, text)| {
+                    put_bytes(out, name);
+                    put_bytes(out, text);
+                });
+            }
+            Change::RaiseLevel { level } => {
+                out.push(7);
+                level.write(out);
+            }
+            Change::SetClock(clock) => {
+                out.push(10);
+                clock.write(out);
+            }
+            Change::ResetClock => out.push(11),
+            Change::RecordBackup { unix_seconds } => {
+                out.push(13);
+                put_varint(out, *unix_seconds);
+            }
+        }
+    }
+
+    fn read(from: &mut Decoder) -> Result<Change, DecodeError> {
+        Ok(match from.byte()? {
+            1 => Change::Join {
+                folder: FolderId::read(from)?,
+                addresses: Addresses::read(from)?,
+                levels: Levels::read(from)?,
+            },
+            2 => Change::Announce {
+                node: NodeId(from.varint()?),
+                folder: FolderId::read(from)?,
+                addresses: Addresses::read(from)?,
+                levels: Levels::read(from)?,
+            },
+            3 => Change::Remove { node: NodeId(from.varint()?) },
+            5 => Change::Set { settings: from.list(2, |from| Ok((from.bytes()?, from.bytes()?)))? },
+            6 => Change::Users { author: None, change: UserChange::read(from)? },
+            7 => Change::RaiseLevel { level: FeatureLevel::read(from)? },
+            8 => Change::Users { author: Some(UserId::read(from)?.into()), change: UserChange::read(from)? },
+            10 => Change::SetClock(ClockState::read(from)?),
+            11 => Change::ResetClock,
+            12 => Change::Initialize { settings: from.list(2, |from| Ok((from.bytes()?, from.bytes()?)))? },
+            13 => Change::RecordBackup { unix_seconds: from.varint()? },
+            tag => return Err(DecodeError::Tag { what: Change::NAME, tag }),
+        })
+    }
+}
+
+impl Encoding for UserChange {
+    const NAME: &'static str = "change of users";
+    const VERSION: u8 = 1;
+
+    fn write(&self, out: &mut Vec<u8>) {
+        let (tag, name, list) = match self {
+            UserChange::Set { name, rules } => (1, Some(name), rules),
+            UserChange::Create { name, rules } => (2, Some(name), rules),
+            UserChange::Delete { names } => (3, None, names),
+        };
+        out.push(tag);
+        if let Some(name) = name {
+            put_bytes(out, name);
+        }
+        put_list(out, list, |out, item| put_bytes(out, item));
+    }
+
+    fn read(from: &mut Decoder) -> Result<UserChange, DecodeError> {
+        Ok(match from.byte()? {
+            1 => UserChange::Set { name: from.bytes()?, rules: from.list(1, Decoder::bytes)? },
+            2 => UserChange::Create { name: from.bytes()?, rules: from.list(1, Decoder::bytes)? },
+            3 => UserChange::Delete { names: from.list(1, Decoder::bytes)? },
+            tag => return Err(DecodeError::Tag { what: UserChange::NAME, tag }),
+        })
+    }
+}
+
+impl Encoding for SessionKind {
+    const NAME: &'static str = "session kind";
+    const VERSION: u8 = 1;
+
+    fn write(&self, out: &mut Vec<u8>) {
+        out.push(match self {
+            SessionKind::Client => 0,
+            SessionKind::Server => 1,
+        });
+    }
+
+    fn read(from: &mut Decoder) -> Result<SessionKind, DecodeError> {
+        match from.byte()? {
+            0 => Ok(SessionKind::Client),
+            1 => Ok(SessionKind::Server),
+            tag => Err(DecodeError::Tag { what: SessionKind::NAME, tag }),
+        }
+    }
+}
+
+fn put_call(out: &mut Vec<u8>, tag: u8, call: &CallId) {
+    out.push(tag);
+    put_varint(out, call.node.0);
+    out.extend(call.nonce.to_le_bytes());
+}
+
+fn read_call(from: &mut Decoder) -> Result<CallId, DecodeError> {
+    Ok(CallId { node: NodeId(from.varint()?), nonce: u64::from_le_bytes(from.array()?) })
+}
+
+fn put_request(out: &mut Vec<u8>, tag: u8, session: SessionId, seq: Seq, ack: Seq) {
+    out.push(tag);
+    put_varint(out, session.0);
+    put_varint(out, seq.0);
+    put_varint(out, ack.0);
+}

@@ -1,0 +1,297 @@
+//! Exactly-once execution: a session remembers requests, and recognizes copies of them.
+//!
+//! Only an [`Open`](crate::Proposal::Open) proposal creates a session. A request that names an
+//! unknown session is refused. A session expires after it has been idle for
+//! [`session_ttl_ms`](crate::Limits::session_ttl_ms) of cluster time. Keep-alives and accepted
+//! requests count as use. At [`sessions_max`](crate::Limits::sessions_max), clients can't open
+//! another session, and no open session is evicted.
+//!
+//! A session's id has 63 random bits, XORed with the log index and the position of the proposal
+//! that opened the session. The random bits make the id unique among clusters, and hard to guess.
+//! The position gives a late copy of the proposal a session of its own. Otherwise, the copy could
+//! reopen a closed or expired session, whose requests could then be executed twice.
+//!
+//! **A client's session** takes requests in any order within a window. It keeps the replies to all
+//! executed requests from `floor` on, which starts at 1. For a request (seq, ack):
+//!
+//! 1. seq < floor: `Stale`.
+//! 2. seq is recorded: the recorded reply.
+//! 3. seq >= max(floor, ack) + window: `OutsideWindow`.
+//! 4. Otherwise, the request is executed, and its reply is recorded.
+//!
+//! Unless the request was refused, the floor then rises to ack, and the replies below it are
+//! removed. A refused request changes nothing, and doesn't keep the session alive, because the
+//! sender may not own the session. If the recorded replies of this session or of all sessions take
+//! too much memory, new requests with seq > max(floor, ack) are refused as `OutsideWindow`.
+//!
+//! **A server's session** takes requests strictly in order, and keeps no replies. It keeps `next`,
+//! which starts at 1. For a request (seq, ack):
+//!
+//! 1. ack > next: next = ack. The skipped requests are never executed.
+//! 2. seq < next: `Stale`.
+//! 3. seq > next: `Gap`.
+//! 4. Otherwise, the request is executed, and next = seq + 1.
+//!
+//! A proposal for one kind of session that names a session of the other kind is refused, as if
+//! there were no such session.
+
+mod record;
+mod table;
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+pub(crate) use table::{Sessions, Use};
+
+use crate::{
+    Block, ClusterTime, CommandError, Index, Reader, Refusal, Reply, Seq, SessionId, SessionKind, StoreError,
+    codec::Encoding,
+    data::{overlay::Overlay, record::Chunked},
+    mutants::{Mutant, planted},
+    store::layout::damaged,
+};
+
+/// Maximum size of a reply in the session's record. Longer replies are stored in chunks, so they're
+/// written only once, and not each time the record changes.
+pub const REPLY_INLINE_BYTES_MAX: usize = 128;
+
+/// Cost of removing a long reply, in addition to the number of its chunks.
+const LARGE_REPLY_COST: u32 = 16;
+/// Maximum cost of a session's recorded replies: 64 MiB of chunks. A client that exceeds this limit
+/// has to acknowledge some replies before it can continue.
+const REPLY_COST_MAX: u32 = 16 << 10;
+
+/// A session. It takes [`SESSION_BYTES`] of memory, and [`RECORD_BYTES`] for each recorded reply.
+/// Replies other than nil and numbers take their own size in addition.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Session {
+    /// Time of the last use.
+    active: ClusterTime,
+    /// Whether the session differs from its stored record.
+    dirty: bool,
+    kind: Kind,
+}
+
+impl SessionId {
+    const POSITION_BITS: u32 = 16;
+
+    /// Id of the session that is opened by the proposal at this position in the log.
+    pub(crate) fn new(random: u64, index: Index, position: usize) -> SessionId {
+        const { assert!(Block::PROPOSALS_MAX <= 1 << SessionId::POSITION_BITS) };
+        let place = index.0 << SessionId::POSITION_BITS | position as u64;
+        SessionId((random ^ place) & i64::MAX.cast_unsigned())
+    }
+}
+
+impl Session {
+    fn is(&self, kind: SessionKind) -> bool {
+        matches!(
+            (&self.kind, kind),
+            (Kind::Client(_), SessionKind::Client) | (Kind::Server(_), SessionKind::Server)
+        )
+    }
+}
+
+const SESSION_BYTES: usize = size_of::<Session>();
+const RECORD_BYTES: usize = size_of::<Record>();
+const _: () = assert!(SESSION_BYTES <= 72 && RECORD_BYTES <= 24, "100 000 idle sessions are to fit 20 MB");
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Kind {
+    Client(Client),
+    Server(Server),
+}
+
+/// A client's session. Invariant: `records` ascend by seq and none is below `floor`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Client {
+    window: u32,
+    /// Cost of the recorded replies that are stored in chunks.
+    reply_cost: u32,
+    floor: Seq,
+    records: VecDeque<Record>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Server {
+    next: Seq,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Record {
+    seq: Seq,
+    reply: Recorded,
+}
+
+/// A recorded reply. The most common ones need no allocation.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Recorded {
+    Ok,
+    Nil,
+    Integer(i64),
+    /// An encoded reply. Decoded, it could take 40 times as much memory.
+    Small(Box<Bytes>),
+    Chunked(Box<Chunked>),
+}
+
+/// A session's decision about a request.
+#[derive(Debug, PartialEq, Eq)]
+enum Verdict<'a> {
+    Execute,
+    Recorded(&'a Recorded),
+    Refused(Refusal),
+}
+
+impl Client {
+    fn new(window: u32) -> Client {
+        Client { window, reply_cost: 0, floor: Seq(1), records: VecDeque::new() }
+    }
+
+    fn judge(&self, seq: Seq, ack: Seq) -> Verdict<'_> {
+        if seq < self.floor {
+            return Verdict::Refused(Refusal::Stale);
+        }
+        if let Ok(at) = self.position(seq) {
+            return Verdict::Recorded(&self.records[at].reply);
+        }
+        if seq.0 >= self.floor.max(ack).0.saturating_add(u64::from(self.window)) {
+            return Verdict::Refused(Refusal::OutsideWindow);
+        }
+        // Always execute the request with the lowest number. Otherwise, the client could never
+        // acknowledge it and the requests after it.
+        if self.reply_cost > REPLY_COST_MAX
+            && seq > self.floor.max(ack)
+            && self.reply_cost_from(ack) > REPLY_COST_MAX
+        {
+            return Verdict::Refused(Refusal::OutsideWindow);
+        }
+        Verdict::Execute
+    }
+
+    /// Cost of the replies that remain after this acknowledgement.
+    fn reply_cost_from(&self, ack: Seq) -> u32 {
+        let left = self.records.iter().filter(|record| record.seq >= ack);
+        left.fold(0, |cost, record| cost.saturating_add(record.reply.cost()))
+    }
+
+    fn record(&mut self, seq: Seq, reply: Recorded) {
+        let at = self.position(seq).expect_err("a recorded request is not executed again");
+        if self.records.capacity() == 0 {
+            // Most sessions never record a second reply. By default, the list would allocate room
+            // for four.
+            self.records.reserve_exact(1);
+        }
+        self.reply_cost = self.reply_cost.saturating_add(reply.cost());
+        self.records.insert(at, Record { seq, reply });
+    }
+
+    /// Raises the floor to `ack`, and removes the replies to lower requests. Returns whether the
+    /// floor rose.
+    fn acknowledge(&mut self, ack: Seq, state: &mut Overlay<'_>) -> bool {
+        if ack <= self.floor {
+            return false;
+        }
+        if planted(Mutant::RecordsKept) {
+            return false;
+        }
+        self.floor = ack;
+        while self.records.front().is_some_and(|record| record.seq < ack) {
+            if let Some(Record { reply: Recorded::Chunked(chunked), .. }) = self.records.pop_front() {
+                self.reply_cost = self.reply_cost.saturating_sub(chunked.count() + LARGE_REPLY_COST);
+                state.discard_chunks(&chunked);
+            }
+        }
+        true
+    }
+
+    /// Frees memory that the recorded replies no longer need.
+    fn shrink(&mut self) {
+        self.records.shrink_to_fit();
+    }
+
+    /// Finds the position of a request among the recorded requests. New requests almost always come
+    /// last.
+    fn position(&self, seq: Seq) -> Result<usize, usize> {
+        match self.records.back() {
+            Some(last) if seq <= last.seq => self.records.binary_search_by_key(&seq, |record| record.seq),
+            _ => Err(self.records.len()),
+        }
+    }
+}
+
+impl Server {
+    fn new() -> Server {
+        Server { next: Seq(1) }
+    }
+
+    /// Raises `next` to `ack`, and decides about a request. If the request is the next one, counts
+    /// it as executed. Also returns whether `next` rose.
+    fn judge(&mut self, seq: Seq, ack: Seq, attempt: u32) -> (Result<(), Refusal>, bool) {
+        let rose = ack > self.next;
+        self.next = self.next.max(ack);
+        // A request with the highest possible number is never executed, because `next` couldn't
+        // rise above it.
+        if seq < self.next || seq.0 == u64::MAX {
+            (Err(Refusal::Stale), rose)
+        } else if seq > self.next {
+            (Err(Refusal::Gap { attempt }), rose)
+        } else {
+            self.next = Seq(seq.0 + 1);
+            (Ok(()), true)
+        }
+    }
+}
+
+impl Recorded {
+    /// Keeps a reply: in the session's record if it is small, else in chunks.
+    fn keep(reply: &Reply, state: &mut Overlay<'_>) -> Recorded {
+        match reply {
+            Reply::Ok => return Recorded::Ok,
+            Reply::Nil => return Recorded::Nil,
+            Reply::Integer(n) => return Recorded::Integer(*n),
+            _ => (),
+        }
+        let form = reply.encode();
+        if form.len() > 1 + REPLY_INLINE_BYTES_MAX {
+            return Recorded::Chunked(Box::new(state.store_chunks(&form)));
+        }
+        Recorded::small(&form)
+    }
+
+    fn small(form: &Bytes) -> Recorded {
+        // Copy the bytes, because a slice would keep a larger allocation in memory.
+        Recorded::Small(Box::new(Bytes::copy_from_slice(form)))
+    }
+
+    fn cost(&self) -> u32 {
+        if let Recorded::Chunked(chunked) = self { chunked.count() + LARGE_REPLY_COST } else { 0 }
+    }
+
+    /// Returns the reply for a copy of the request. All replicas find the same damage in it, so
+    /// they must not stop.
+    fn reply(&self, reader: &dyn Reader) -> Result<Reply, StoreError> {
+        const LOST: CommandError =
+            CommandError::new("DAMAGED the request was executed, but its recorded reply is damaged");
+        match self.load(reader) {
+            Err(StoreError::Damaged(_)) => Ok(Reply::Error(LOST)),
+            result => result,
+        }
+    }
+
+    fn load(&self, reader: &dyn Reader) -> Result<Reply, StoreError> {
+        match self {
+            Recorded::Ok => Ok(Reply::Ok),
+            Recorded::Nil => Ok(Reply::Nil),
+            Recorded::Integer(n) => Ok(Reply::Integer(*n)),
+            Recorded::Small(form) => decode(form),
+            Recorded::Chunked(chunked) => {
+                let form = chunked.read(reader, 0..chunked.len)?;
+                decode(&form)
+            }
+        }
+    }
+}
+
+fn decode(form: &Bytes) -> Result<Reply, StoreError> {
+    Reply::decode(form.clone()).map_err(|error| damaged("a recorded reply", error))
+}

@@ -1,0 +1,59 @@
+//! Keeps slow writes from queuing up in the log.
+//!
+//! A server stops proposing while its state machine is busy with a slow write. But several slow
+//! writes can reach the log before any server has noticed the first. So the state counts the work
+//! of slow writes, and each block says which count its [`Proposer`] had seen. The difference is the
+//! slow work that was ahead of the block in the log. If that's too much, the block's requests
+//! aren't executed. Their server proposes them again, unless they have timed out meanwhile.
+
+use crate::{
+    Command, DecodeError, Proposer, Reader, StoreError,
+    codec::{Decoder, Encoding, put_varint},
+    data::overlay::Overlay,
+    store::layout::{SLOW_STEPS, SYSTEM, damaged, system_key},
+};
+
+/// Steps of a write that never count as slow, in addition to one step for each byte of its
+/// arguments. The limits on waiting bytes already bound work that grows with the request's size.
+const ORDINARY_STEPS: u64 = 256;
+
+/// Maximum number of slow steps that a request may wait for in the log: half of what one command
+/// may take.
+const WAITED_STEPS_MAX: u64 = 1 << 18;
+
+/// Total number of steps by which writes have exceeded the work of an ordinary write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct SlowSteps(pub(crate) u64);
+
+impl SlowSteps {
+    pub(crate) fn load(reader: &dyn Reader) -> Result<SlowSteps, StoreError> {
+        let Some(record) = reader.get(&[SYSTEM, SLOW_STEPS])? else { return Ok(SlowSteps(0)) };
+        SlowSteps::decode(record).map_err(|error| damaged("the count of slow steps", error))
+    }
+
+    /// Counts a command that has taken this many steps.
+    pub(crate) fn count(&mut self, command: &Command, steps: u64, state: &mut Overlay<'_>) {
+        if steps > ORDINARY_STEPS && steps - ORDINARY_STEPS > command.bytes() {
+            self.0 = self.0.saturating_add(steps - ORDINARY_STEPS - command.bytes());
+            state.put(system_key(SLOW_STEPS, b""), Some(self.encode()));
+        }
+    }
+
+    /// Whether the requests of this proposer have waited for too much slow work.
+    pub(crate) fn is_late(self, proposer: Proposer) -> bool {
+        self.0.saturating_sub(proposer.slow_steps) > WAITED_STEPS_MAX
+    }
+}
+
+impl Encoding for SlowSteps {
+    const NAME: &'static str = "count of slow steps";
+    const VERSION: u8 = 1;
+
+    fn write(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.0);
+    }
+
+    fn read(from: &mut Decoder) -> Result<SlowSteps, DecodeError> {
+        from.varint().map(SlowSteps)
+    }
+}

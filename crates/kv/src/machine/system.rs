@@ -1,0 +1,151 @@
+//! System records: the [members](crate::Members), [users](crate::exec::acl) and settings that the
+//! whole cluster agrees on.
+//!
+//! Settings are the [`Limits`]. A setting without a record has its default. Only a log entry
+//! changes settings, so every replica uses the same limits at the same index, also in a replay.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::{
+    Change, ClockMode, ClockState, DecodeError, FeatureLevel, Limits, Members, Outcome, Reader, Refusal,
+    StoreError,
+    codec::{Decoder, Encoding, put_bytes, put_varint},
+    data::overlay::Overlay,
+    exec::acl::Users,
+    store::{
+        layout::{CLUSTER, SETTING, SYSTEM, damaged, system_key},
+        try_scan,
+    },
+};
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct SettingRecord {
+    text: Bytes,
+}
+
+impl Encoding for SettingRecord {
+    const NAME: &'static str = "setting";
+    const VERSION: u8 = 1;
+
+    fn write(&self, out: &mut Vec<u8>) {
+        put_bytes(out, &self.text);
+    }
+
+    fn read(from: &mut Decoder) -> Result<SettingRecord, DecodeError> {
+        Ok(SettingRecord { text: from.bytes()? })
+    }
+}
+
+impl Limits {
+    pub(crate) fn load(reader: &dyn Reader, level: FeatureLevel) -> Result<Limits, StoreError> {
+        let mut limits = Limits { level, ..Limits::default() };
+        try_scan(reader, &[SYSTEM, SETTING], &[SYSTEM, SETTING + 1], |key, record| {
+            let Some(name) = key.strip_prefix(&[SYSTEM, SETTING]) else {
+                return Err(damaged("a system record", "its kind is unknown"));
+            };
+            let SettingRecord { text } =
+                SettingRecord::decode(record).map_err(|error| damaged("a setting", error))?;
+            limits = limits
+                .with(name, &text)
+                .ok_or_else(|| damaged("a setting", "its name or value is not allowed"))?;
+            Ok(())
+        })?;
+        Ok(limits)
+    }
+}
+
+/// Facts about the cluster that all servers report, and that no operator can set.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct ClusterRecord {
+    /// Whether the cluster has its first settings ([`Change::Initialize`]).
+    pub is_initialized: bool,
+    /// Unix time of the last backup, in seconds. 0: there was none.
+    pub last_backup: u64,
+}
+
+impl Encoding for ClusterRecord {
+    const NAME: &'static str = "cluster record";
+    const VERSION: u8 = 1;
+
+    fn write(&self, out: &mut Vec<u8>) {
+        out.push(u8::from(self.is_initialized));
+        put_varint(out, self.last_backup);
+    }
+
+    fn read(from: &mut Decoder) -> Result<ClusterRecord, DecodeError> {
+        Ok(ClusterRecord { is_initialized: from.bool("initialized")?, last_backup: from.varint()? })
+    }
+}
+
+impl ClusterRecord {
+    pub(crate) fn load(reader: &dyn Reader) -> Result<ClusterRecord, StoreError> {
+        let Some(record) = reader.get(&[SYSTEM, CLUSTER])? else { return Ok(ClusterRecord::default()) };
+        ClusterRecord::decode(record).map_err(|error| damaged("the cluster record", error))
+    }
+
+    fn set(&mut self, new: ClusterRecord, state: &mut Overlay<'_>) -> Outcome {
+        *self = new;
+        state.put(system_key(CLUSTER, b""), Some(new.encode()));
+        Outcome::Done
+    }
+}
+
+/// Applies a change as a whole, or refuses it.
+pub(crate) fn change(
+    change: &Change,
+    members: &mut Arc<Members>,
+    users: &mut Arc<Users>,
+    state: &mut Overlay<'_>,
+) -> Outcome {
+    match change {
+        Change::Join { folder, addresses, levels } => {
+            Arc::make_mut(members).join(*folder, addresses, *levels, state)
+        }
+        Change::Announce { node, folder, addresses, levels } => {
+            Arc::make_mut(members).announce(*node, *folder, addresses, *levels, state)
+        }
+        Change::Remove { node } => Arc::make_mut(members).remove(*node, state),
+        Change::Set { settings } => set(settings, &mut Arc::make_mut(members).limits, state),
+        Change::Initialize { .. } if members.cluster.is_initialized => Outcome::Done,
+        Change::Initialize { settings } => {
+            let Members { limits, cluster, .. } = Arc::make_mut(members);
+            cluster.set(ClusterRecord { is_initialized: true, ..*cluster }, state);
+            set(settings, limits, state)
+        }
+        Change::RecordBackup { unix_seconds } => {
+            let cluster = &mut Arc::make_mut(members).cluster;
+            cluster.set(ClusterRecord { last_backup: *unix_seconds, ..*cluster }, state)
+        }
+        Change::RaiseLevel { level } => Arc::make_mut(members).raise_level(*level),
+        Change::SetClock(clock) => {
+            Arc::make_mut(members).clock.set(*clock, state);
+            Outcome::Done
+        }
+        Change::ResetClock => {
+            let clock = &mut Arc::make_mut(members).clock;
+            clock.set(ClockState { mode: ClockMode::Reset, ..*clock }, state);
+            Outcome::Done
+        }
+        Change::Users { author, change } => Arc::make_mut(users)
+            .change(author.as_deref(), change, state)
+            .map_or(Outcome::Done, Outcome::Reply),
+    }
+}
+
+/// Changes all of these settings, or none. Writes only the records whose value changes.
+fn set(settings: &[(Bytes, Bytes)], limits: &mut Limits, state: &mut Overlay<'_>) -> Outcome {
+    let (mut changed, mut records) = (*limits, Vec::new());
+    for (name, text) in settings {
+        let Some(next) = changed.with(name, text) else { return Outcome::Refused(Refusal::Setting) };
+        if next != changed {
+            let key = [&[SYSTEM, SETTING], &name[..]].concat();
+            records.push((key.into(), SettingRecord { text: text.clone() }.encode()));
+        }
+        changed = next;
+    }
+    *limits = changed;
+    records.into_iter().for_each(|(key, record)| state.put(key, Some(record)));
+    Outcome::Done
+}

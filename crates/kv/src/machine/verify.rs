@@ -1,0 +1,188 @@
+//! Integrity check of a whole state.
+
+use std::{collections::BTreeMap, ops::Range};
+
+use bytes::Bytes;
+
+use super::{session::Sessions, slow_steps::SlowSteps};
+use crate::{
+    Applied, Damage, Encoding, Levels, Members, Reader, StoreError,
+    commands::functions::FunctionRecord,
+    data::{
+        databases::Databases,
+        reaper::Orphan,
+        record::{Chunked, Head, Stored, Value},
+    },
+    exec::acl::Users,
+    store::{
+        layout::{
+            CHUNK, EXPIRY, FUNCTION, HEAD, LIBRARY, ORPHAN, SYSTEM, ValueId, damaged, database_of,
+            is_head_key, parse_chunk_key, parse_expiry_key, system_key, user_key,
+        },
+        try_scan,
+    },
+};
+
+/// Damage that a cluster can run with.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Findings {
+    /// The keys whose values are damaged.
+    pub keys: Vec<Damage>,
+    /// The first inconsistency that affects no key, such as the pages that a damaged value has left
+    /// behind when it was removed.
+    pub leftover: Option<String>,
+}
+
+/// Checks a state like [`find_damage`], but fails on any finding.
+pub fn verify(reader: &dyn Reader) -> Result<(), StoreError> {
+    let Findings { keys, leftover } = find_damage(reader)?;
+    keys.first().map(Damage::to_string).or(leftover).map(StoreError::Damaged).map_or(Ok(()), Err)
+}
+
+/// Checks that all records can be decoded, that each chunk belongs to exactly one value, recorded
+/// reply or orphan record, and that no chunk is missing or has the wrong size. Takes a few words of
+/// memory for each value in chunks.
+///
+/// # Errors
+///
+/// [`StoreError::Damaged`] if a record that the whole cluster needs is damaged, such as a user's.
+pub fn find_damage(reader: &dyn Reader) -> Result<Findings, StoreError> {
+    let applied = Applied::load(reader)?.unwrap_or_default();
+    Levels::KNOWN.check(applied.level)?;
+    Members::load(reader, &applied)?;
+    Users::load(reader)?;
+    let databases = Databases::load(reader)?;
+    SlowSteps::load(reader)?;
+    try_scan(reader, &[SYSTEM, FUNCTION], &[SYSTEM, FUNCTION + 1], |_, record| {
+        let FunctionRecord { library, .. } = FunctionRecord::load(record)?;
+        match reader.get(&system_key(LIBRARY, &library))? {
+            Some(_) => Ok(()),
+            None => Err(damaged("a function", "its library is missing")),
+        }
+    })?;
+    let mut wakes = BTreeMap::new();
+    try_scan(reader, &[EXPIRY], &[EXPIRY + 1], |key, _| {
+        let (wake, head_key) =
+            parse_expiry_key(&key).ok_or_else(|| damaged("an expiry record", "its key is too short"))?;
+        // Records are in the order of their wake times, so the last one for a key counts.
+        wakes.insert(head_key, wake);
+        Ok(())
+    })?;
+    let mut owners = Owners::default();
+    for chunked in Sessions::load(reader)?.chunked_replies() {
+        owners.add(chunked.id, 0..chunked.count(), Some(chunked));
+    }
+    let mut by_key = BTreeMap::new();
+    scan_heads(reader, |key, head, _| {
+        if head.deadline.is_some_and(|deadline| wakes.get(key).is_none_or(|wake| *wake < deadline.0)) {
+            by_key.insert(
+                Bytes::copy_from_slice(key),
+                "the reaper would not find it after its deadline".to_owned(),
+            );
+        }
+        if let Value::String(Stored::Chunked(chunked)) = head.value {
+            // The scan of all chunks checks this value, which is much quicker than looking them up.
+            owners.add(chunked.id, 0..chunked.count(), Some(chunked));
+            return Ok(());
+        }
+        if let Some((id, numbers)) = head.chunks() {
+            owners.add(id, numbers, None);
+        }
+        match head.verify(reader) {
+            Err(StoreError::Damaged(reason)) => drop(by_key.insert(Bytes::copy_from_slice(key), reason)),
+            result => result?,
+        }
+        Ok(())
+    })?;
+    try_scan(reader, &[ORPHAN], &[ORPHAN + 1], |_, record| {
+        let orphan = Orphan::decode(record).map_err(|error| damaged("an orphan record", error))?;
+        owners.add(orphan.id, orphan.next..orphan.end, None);
+        Ok(())
+    })?;
+    let by_value = owners.check(reader)?;
+    let mut findings = Findings::default();
+    if by_key.is_empty() && by_value.is_empty() {
+        return Ok(findings);
+    }
+    let mut unnamed = by_value.clone();
+    scan_heads(reader, |key, head, tail| {
+        let (database, id) = (database_of(key), head.chunks().map(|(id, _)| id));
+        let Some(reason) = by_key.get(key).or_else(|| by_value.get(&id?)) else { return Ok(()) };
+        id.and_then(|id| unnamed.remove(&id));
+        let damage = Damage::of_key(database, &user_key(key, tail), Some(head), reason.clone());
+        let is_over = head.deadline.is_some_and(|deadline| deadline <= applied.clock);
+        match is_over || head.revision < databases[database].at {
+            true => findings.leftover = Some(format!("before it was removed, {damage}")),
+            false => findings.keys.push(damage),
+        }
+        Ok(())
+    })?;
+    Ok(Findings { leftover: unnamed.into_values().next().or(findings.leftover), ..findings })
+}
+
+/// Visits the store key, the head and the key's tail of each head record.
+fn scan_heads(
+    reader: &dyn Reader,
+    mut visit: impl FnMut(&Bytes, &Head, &Bytes) -> Result<(), StoreError>,
+) -> Result<(), StoreError> {
+    try_scan(reader, &[HEAD], &[CHUNK], |key, record| {
+        if !is_head_key(&key) {
+            return Err(damaged("a head record", "its key is malformed"));
+        }
+        let (head, tail) = Head::of_scan(&key, record);
+        visit(&key, &head, &tail)
+    })
+}
+
+/// The chunks that the state should have.
+#[derive(Default)]
+struct Owners {
+    by_id: BTreeMap<ValueId, Owned>,
+    /// The first reason why each damaged value is damaged.
+    damaged: BTreeMap<ValueId, String>,
+}
+
+struct Owned {
+    /// Numbers of the value's chunks that the scan hasn't reached yet.
+    left: Range<u32>,
+    /// The string or reply that the chunks form. `None`: the chunks are pages or orphans.
+    value: Option<Chunked>,
+}
+
+impl Owners {
+    fn add(&mut self, id: ValueId, left: Range<u32>, value: Option<Chunked>) {
+        if self.by_id.insert(id, Owned { left, value }).is_some() {
+            self.damaged.insert(id, damaged_value(id, "it has two owners").to_string());
+        }
+    }
+
+    /// Compares all chunks with their owners. Returns the damaged values, each with a reason.
+    fn check(mut self, reader: &dyn Reader) -> Result<BTreeMap<ValueId, String>, StoreError> {
+        try_scan(reader, &[CHUNK], &[CHUNK + 1], |key, chunk| {
+            let (id, number) =
+                parse_chunk_key(&key).ok_or_else(|| damaged("a chunk", "its key is malformed"))?;
+            let result = match self.by_id.get_mut(&id).map(|owned| (owned.left.next(), owned.value)) {
+                Some((Some(next), value)) if next == number => {
+                    value.map_or(Ok(()), |value| value.check(number, &chunk))
+                }
+                Some((Some(next), _)) if next < number => {
+                    Err(damaged_value(id, &format!("chunk {next} is missing")))
+                }
+                _ => Err(damaged_value(id, &format!("chunk {number} belongs to no value"))),
+            };
+            if let Err(error) = result {
+                self.damaged.entry(id).or_insert_with(|| error.to_string());
+            }
+            Ok(())
+        })?;
+        for (id, Owned { left, .. }) in self.by_id.into_iter().filter(|(_, owned)| !owned.left.is_empty()) {
+            let missing = damaged_value(id, &format!("chunk {} is missing", left.start));
+            self.damaged.entry(id).or_insert_with(|| missing.to_string());
+        }
+        Ok(self.damaged)
+    }
+}
+
+fn damaged_value(id: ValueId, how: &str) -> StoreError {
+    damaged(format_args!("value {:#x}", id.0), how)
+}

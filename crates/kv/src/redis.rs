@@ -1,0 +1,11 @@
+//! Parts of Redis's behavior that need no state: replies, numbers, patterns, key slots, and the
+//! formats of geo sets and HyperLogLogs.
+
+pub(crate) mod argv;
+pub(crate) mod decimal;
+pub(crate) mod geohash;
+pub mod glob;
+pub(crate) mod hyperloglog;
+pub mod numbers;
+pub(crate) mod reply;
+pub(crate) mod slot;

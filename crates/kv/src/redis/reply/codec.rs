@@ -1,0 +1,111 @@
+//! Encodes the replies that sessions record, as described in `docs/formats.md`, section "Keys of
+//! the state store".
+
+use std::borrow::Cow;
+
+use bytes::BufMut;
+
+use super::Double;
+use crate::{
+    CommandError, Reply,
+    codec::{DecodeError, Decoder, Encoding, put_bytes, put_list, put_signed},
+};
+
+/// Maximum nesting depth of a reply. It limits the stack that the recursive decoder needs.
+const REPLY_DEPTH_MAX: u32 = 128;
+
+impl Encoding for Reply {
+    const NAME: &'static str = "reply";
+    const VERSION: u8 = 2;
+
+    fn write(&self, out: &mut Vec<u8>) {
+        match self {
+            Reply::Ok => out.push(1),
+            Reply::Nil => out.push(2),
+            Reply::Integer(number) => {
+                out.push(3);
+                put_signed(out, *number);
+            }
+            Reply::Bytes(value) => put_text(out, 4, value),
+            Reply::Array(replies) => put_replies(out, 5, replies),
+            Reply::Status(text) => put_text(out, 7, text.as_bytes()),
+            Reply::Error(error) => put_text(out, 8, error.text().as_bytes()),
+            Reply::Double(Double { bits }) => {
+                out.push(9);
+                out.put_u64_le(*bits);
+            }
+            Reply::Boolean(truth) => out.extend([10, u8::from(*truth)]),
+            Reply::Map(pairs) => put_pairs(out, 11, pairs),
+            Reply::Pairs(pairs) => put_pairs(out, 16, pairs),
+            Reply::Streams(pairs) => put_pairs(out, 18, pairs),
+            Reply::Set(replies) => put_replies(out, 12, replies),
+            Reply::NullArray => out.push(13),
+            Reply::Verbatim(text) => put_text(out, 14, text),
+            Reply::BigNumber(digits) => put_text(out, 15, digits.as_bytes()),
+            Reply::Decimal(text) => put_text(out, 17, text.as_bytes()),
+        }
+    }
+
+    fn read(from: &mut Decoder) -> Result<Reply, DecodeError> {
+        let tag = from.byte()?;
+        read(from, tag, 0)
+    }
+}
+
+/// Decodes a reply whose tag the caller has already read. In a session record, another tag can
+/// stand in this place, for a reply in chunks.
+pub(crate) fn read_tagged_reply(from: &mut Decoder, tag: u8) -> Result<Reply, DecodeError> {
+    read(from, tag, 0)
+}
+
+fn put_text(out: &mut Vec<u8>, tag: u8, text: &[u8]) {
+    out.push(tag);
+    put_bytes(out, text);
+}
+
+fn put_replies(out: &mut Vec<u8>, tag: u8, replies: &[Reply]) {
+    out.push(tag);
+    put_list(out, replies, |out, reply| reply.write(out));
+}
+
+fn put_pairs(out: &mut Vec<u8>, tag: u8, pairs: &[(Reply, Reply)]) {
+    out.push(tag);
+    put_list(out, pairs, |out, (key, value)| {
+        key.write(out);
+        value.write(out);
+    });
+}
+
+fn read(from: &mut Decoder, tag: u8, depth: u32) -> Result<Reply, DecodeError> {
+    if depth > REPLY_DEPTH_MAX {
+        return Err(DecodeError::Invalid("a reply nests too deep"));
+    }
+    let inner = |from: &mut Decoder| {
+        let tag = from.byte()?;
+        read(from, tag, depth + 1)
+    };
+    Ok(match tag {
+        1 => Reply::Ok,
+        2 => Reply::Nil,
+        3 => Reply::Integer(from.signed()?),
+        4 => Reply::Bytes(from.bytes()?),
+        5 => Reply::Array(from.list(1, inner)?),
+        7 => Reply::Status(read_text(from)?.into()),
+        8 => Reply::Error(CommandError::from(read_text(from)?)),
+        9 => Reply::Double(Double { bits: u64::from_le_bytes(from.array()?) }),
+        10 => Reply::Boolean(from.bool("truth value")?),
+        11 => Reply::Map(from.list(2, |from| Ok((inner(from)?, inner(from)?)))?),
+        12 => Reply::Set(from.list(1, inner)?),
+        13 => Reply::NullArray,
+        14 => Reply::Verbatim(from.bytes()?),
+        15 => Reply::BigNumber(Cow::Owned(read_text(from)?)),
+        16 => Reply::Pairs(from.list(2, |from| Ok((inner(from)?, inner(from)?)))?),
+        17 => Reply::Decimal(Cow::Owned(read_text(from)?)),
+        18 => Reply::Streams(from.list(2, |from| Ok((inner(from)?, inner(from)?)))?),
+        tag => return Err(DecodeError::Tag { what: "reply", tag }),
+    })
+}
+
+fn read_text(from: &mut Decoder) -> Result<String, DecodeError> {
+    String::from_utf8(from.bytes()?.to_vec()).map_err(|_| DecodeError::Invalid("a text is not UTF-8"))
+}

@@ -1,0 +1,125 @@
+//! Feature levels: how a cluster changes its commands and formats while servers are upgraded one by
+//! one.
+//!
+//! The level is a number in the replicated state. It says which commands, options and formats the
+//! log and the state may contain. Each program knows several levels, and uses the cluster's level.
+//! `pontoon upgrade` raises the level by one, once all members know the next one. Until then, old
+//! and new programs work together, and a server can go back to its old program.
+//!
+//! # Adding a level
+//!
+//! All replicas must compute the same state, even if their programs differ. So a release needs a
+//! new level if it adds a command or a setting, or if it changes any result, record or log entry,
+//! even to fix a bug:
+//!
+//! - Raise `highest` in [`Levels::KNOWN`].
+//! - Name the level in each new command ([`Spec::since`](crate::exec::spec::Spec::since)) and
+//!   setting ([`Setting::since`](crate::Setting::since)). Servers refuse both below that level.
+//! - For a new option or a changed result, check `Call::level`. Below the new level, the function
+//!   must behave exactly as before.
+//! - Write a new version of a record only from the new level on. Keep the code that reads the old
+//!   version.
+
+use std::fmt;
+
+use crate::{
+    DecodeError,
+    codec::{Decoder, Encoding, put_varint},
+};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct FeatureLevel(pub u32);
+
+impl FeatureLevel {
+    pub const FIRST: FeatureLevel = FeatureLevel(1);
+
+    pub fn next(self) -> FeatureLevel {
+        FeatureLevel(self.0 + 1)
+    }
+}
+
+impl Default for FeatureLevel {
+    fn default() -> FeatureLevel {
+        FeatureLevel::FIRST
+    }
+}
+
+impl fmt::Display for FeatureLevel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// The feature levels that a program knows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Levels {
+    pub lowest: FeatureLevel,
+    pub highest: FeatureLevel,
+}
+
+/// A program doesn't know the feature level of its cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the cluster has feature level {level}, and a program that knows {} to {} can't take part: run {}",
+    known.lowest, known.highest, self.advice()
+)]
+pub struct UnknownLevel {
+    pub level: FeatureLevel,
+    pub known: Levels,
+}
+
+impl Levels {
+    pub const KNOWN: Levels = Levels { lowest: FeatureLevel::FIRST, highest: FeatureLevel::FIRST };
+
+    /// Refuses a level outside of this range.
+    pub fn check(&self, level: FeatureLevel) -> Result<(), UnknownLevel> {
+        match (self.lowest..=self.highest).contains(&level) {
+            true => Ok(()),
+            false => Err(UnknownLevel { level, known: *self }),
+        }
+    }
+}
+
+/// The levels of a member that hasn't announced any: only the first level. This doesn't depend on
+/// [`Levels::KNOWN`], because all replicas must agree on it.
+impl Default for Levels {
+    fn default() -> Levels {
+        Levels { lowest: FeatureLevel::FIRST, highest: FeatureLevel::FIRST }
+    }
+}
+
+impl UnknownLevel {
+    fn advice(&self) -> &'static str {
+        match self.level > self.known.highest {
+            true => "a newer version",
+            false => "an older version on all servers, and there `pontoon upgrade`",
+        }
+    }
+}
+
+impl Encoding for FeatureLevel {
+    const NAME: &'static str = "feature level";
+    const VERSION: u8 = 1;
+
+    fn write(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.0.into());
+    }
+
+    fn read(from: &mut Decoder) -> Result<FeatureLevel, DecodeError> {
+        Ok(FeatureLevel(from.varint_u32()?))
+    }
+}
+
+impl Encoding for Levels {
+    const NAME: &'static str = "feature levels";
+    const VERSION: u8 = 1;
+
+    fn write(&self, out: &mut Vec<u8>) {
+        self.lowest.write(out);
+        self.highest.write(out);
+    }
+
+    fn read(from: &mut Decoder) -> Result<Levels, DecodeError> {
+        Ok(Levels { lowest: FeatureLevel::read(from)?, highest: FeatureLevel::read(from)? })
+    }
+}

@@ -1,0 +1,250 @@
+//! Keys of the state store, as described in `docs/formats.md`, section "Keys of the state store".
+//!
+//! The LSM tree limits a store key to [`STORE_KEY_BYTES_MAX`] bytes, and a user key can be longer.
+//! So the store key of a long user key contains only its first [`USER_KEY_PREFIX_BYTES`] bytes, and
+//! a hash of the remaining bytes. These remaining bytes, the *tail*, are in the head record.
+//!
+//! A value id consists of a log index and a counter within that entry. So it's unique without a
+//! stored counter, and the same on every replica.
+
+use bytes::{BufMut, Bytes};
+use sha2::{Digest, Sha256};
+
+use crate::{
+    Applied, Database, Index, Reader, SessionId, StoreError, codec::Encoding, redis::slot::ScanPosition,
+};
+
+/// The key of the [`Applied`] record. This key sorts before all others.
+pub const APPLIED_KEY: &[u8] = &[0x00];
+
+/// Length of the longest key that a store must accept.
+pub const STORE_KEY_BYTES_MAX: usize = u16::MAX as usize;
+
+/// Size of a chunk, in bytes. The last chunk of a value may be shorter. A string of up to this size
+/// is in its head record, and has no chunks.
+pub const CHUNK_BYTES: usize = 4096;
+
+/// Maximum number of bytes of a user key that its store key contains. The limit leaves room for the
+/// digest of the remaining bytes, and for the wake time of an expiry record.
+pub const USER_KEY_PREFIX_BYTES: usize = 65_400;
+const _: () =
+    assert!(8 + HEAD_PREFIX_BYTES + USER_KEY_PREFIX_BYTES + TAIL_DIGEST_BYTES <= STORE_KEY_BYTES_MAX);
+
+pub(crate) const SESSION: u8 = 0x01;
+pub(crate) const HEAD: u8 = 0x02;
+pub(crate) const CHUNK: u8 = 0x03;
+pub(crate) const EXPIRY: u8 = 0x05;
+pub(crate) const SYSTEM: u8 = 0x06;
+pub(crate) const ORPHAN: u8 = 0x07;
+// The second byte of a system record's store key is one of these kinds.
+pub(crate) const FORMER_MEMBERS: u8 = 0x00;
+pub(crate) const MEMBER: u8 = 0x01;
+pub(crate) const USER: u8 = 0x02;
+pub(crate) const SETTING: u8 = 0x03;
+pub(crate) const DATABASE: u8 = 0x04;
+pub(crate) const SCRIPT: u8 = 0x06;
+pub(crate) const LIBRARY: u8 = 0x07;
+pub(crate) const FUNCTION: u8 = 0x08;
+pub(crate) const SCRIPT_DIRECTORY: u8 = 0x09;
+pub(crate) const CLOCK: u8 = 0x0b;
+pub(crate) const SLOW_STEPS: u8 = 0x0c;
+pub(crate) const CLUSTER: u8 = 0x0d;
+
+/// Length of a head record's store key before the user key.
+const HEAD_PREFIX_BYTES: usize = 1 + 1 + 6;
+const TAIL_DIGEST_BYTES: usize = 32;
+const VALUE_COUNTER_BITS: u32 = 20;
+
+/// Id of a value in chunks, or of a collection's pages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ValueId(pub(crate) u64);
+
+impl ValueId {
+    /// Returns the id of the `counter`th value that the log entry creates.
+    pub(crate) fn new(index: Index, counter: u32) -> ValueId {
+        assert!(counter < 1 << VALUE_COUNTER_BITS, "entry {index} makes more than 2^20 chunked values");
+        assert!(index.0 < 1 << (64 - VALUE_COUNTER_BITS), "log index {index} does not fit a value id");
+        ValueId(index.0 << VALUE_COUNTER_BITS | u64::from(counter))
+    }
+
+    /// The log entry that created the value.
+    pub(crate) fn index(self) -> Index {
+        Index(self.0 >> VALUE_COUNTER_BITS)
+    }
+}
+
+impl Applied {
+    /// Loads the applied record of a state. `None`: the state is empty.
+    pub fn load(reader: &dyn Reader) -> Result<Option<Applied>, StoreError> {
+        let Some(record) = reader.get(APPLIED_KEY)? else { return Ok(None) };
+        Applied::decode(record).map(Some).map_err(|error| damaged("the applied record", error))
+    }
+}
+
+pub(crate) fn system_key(kind: u8, name: &[u8]) -> Bytes {
+    [&[SYSTEM, kind], name].concat().into()
+}
+
+pub(crate) fn session_key(session: SessionId) -> Bytes {
+    let mut key = Vec::with_capacity(9);
+    key.put_u8(SESSION);
+    key.put_u64(session.0);
+    key.into()
+}
+
+pub(crate) fn head_key(database: Database, user_key: &[u8]) -> Bytes {
+    let mut key = Vec::with_capacity(head_key_len(user_key));
+    put_head_key(&mut key, database, user_key);
+    key.into()
+}
+
+pub(crate) fn head_key_len(user_key: &[u8]) -> usize {
+    let (prefix, tail) = split(user_key);
+    HEAD_PREFIX_BYTES + prefix.len() + if tail.is_empty() { 0 } else { TAIL_DIGEST_BYTES }
+}
+
+pub(crate) fn put_head_key(out: &mut impl BufMut, database: Database, user_key: &[u8]) {
+    let (prefix, tail) = split(user_key);
+    put_position(out, database, ScanPosition::of(user_key));
+    out.put_slice(prefix);
+    if !tail.is_empty() {
+        out.put_slice(&Sha256::digest(tail));
+    }
+}
+
+/// Lower bound of the store keys of head records from a scan position on.
+pub(crate) fn position_key(database: Database, position: ScanPosition) -> Bytes {
+    let mut key = Vec::with_capacity(HEAD_PREFIX_BYTES);
+    put_position(&mut key, database, position);
+    key.into()
+}
+
+fn put_position(out: &mut impl BufMut, database: Database, position: ScanPosition) {
+    out.put_u8(HEAD);
+    out.put_u8(database.number());
+    out.put_uint(position.0, 6);
+}
+
+pub(crate) fn position_of(store_key: &[u8]) -> ScanPosition {
+    let position = &store_key[2..HEAD_PREFIX_BYTES];
+    ScanPosition(position.iter().fold(0, |number, byte| number << 8 | u64::from(*byte)))
+}
+
+pub(crate) fn database_of(store_key: &[u8]) -> Database {
+    Database::new(store_key[1]).expect("a store key has the number of a database")
+}
+
+/// Whether a key has the form of a head record's store key.
+pub(crate) fn is_head_key(store_key: &[u8]) -> bool {
+    store_key.len() >= HEAD_PREFIX_BYTES && store_key[0] == HEAD && Database::new(store_key[1]).is_some()
+}
+
+/// Whether the user key of a head record is too long for this store key, and so has a tail.
+pub(crate) fn has_tail(store_key: &[u8]) -> bool {
+    store_key.len() > HEAD_PREFIX_BYTES + USER_KEY_PREFIX_BYTES
+}
+
+/// User key of a head record, from its store key and its tail.
+pub(crate) fn user_key(store_key: &Bytes, tail: &[u8]) -> Bytes {
+    let prefix = store_key.slice(HEAD_PREFIX_BYTES..);
+    if tail.is_empty() {
+        return prefix;
+    }
+    [&prefix[..prefix.len() - TAIL_DIGEST_BYTES], tail].concat().into()
+}
+
+pub(crate) fn expiry_key(wake_ms: u64, head_key: &[u8]) -> Bytes {
+    let mut key = Vec::with_capacity(8 + head_key.len());
+    key.put_u8(EXPIRY);
+    key.put_u64(wake_ms);
+    key.put_slice(&head_key[1..]);
+    key.into()
+}
+
+/// Parses the store key of an expiry record. Returns the wake time, and the store key of the head
+/// record of the expiring key.
+pub(crate) fn parse_expiry_key(key: &[u8]) -> Option<(u64, Bytes)> {
+    let (wake, head) = key.strip_prefix(&[EXPIRY])?.split_first_chunk::<8>()?;
+    Some((u64::from_be_bytes(*wake), [&[HEAD], head].concat().into()))
+}
+
+/// The end of a very long user key, which doesn't fit into its store key, and is in its head
+/// record. Empty for all other keys.
+pub(crate) fn key_tail(user_key: &[u8]) -> &[u8] {
+    split(user_key).1
+}
+
+pub(crate) const CHUNK_KEY_BYTES: usize = 13;
+
+pub(crate) fn chunk_key(value: ValueId, number: u32) -> Bytes {
+    let mut key = Vec::with_capacity(CHUNK_KEY_BYTES);
+    put_chunk_key(&mut key, value, number);
+    key.into()
+}
+
+pub(crate) fn put_chunk_key(out: &mut impl BufMut, value: ValueId, number: u32) {
+    out.put_u8(CHUNK);
+    out.put_u64(value.0);
+    out.put_u32(number);
+}
+
+pub(crate) fn parse_chunk_key(key: &[u8]) -> Option<(ValueId, u32)> {
+    let (id, number) = key.strip_prefix(&[CHUNK])?.split_first_chunk::<8>()?;
+    Some((ValueId(u64::from_be_bytes(*id)), u32::from_be_bytes(number.try_into().ok()?)))
+}
+
+pub(crate) fn orphan_key(number: u64) -> Bytes {
+    let mut key = Vec::with_capacity(9);
+    key.put_u8(ORPHAN);
+    key.put_u64(number);
+    key.into()
+}
+
+pub(crate) fn holds_chunks(reader: &dyn Reader) -> Result<bool, StoreError> {
+    let mut found = false;
+    reader.scan(&[CHUNK], &[CHUNK + 1], &mut |_, _| {
+        found = true;
+        false
+    })?;
+    Ok(found)
+}
+
+pub(crate) fn damaged(what: impl std::fmt::Display, how: impl std::fmt::Display) -> StoreError {
+    StoreError::Damaged(format!("{what} is damaged: {how}"))
+}
+
+fn split(user_key: &[u8]) -> (&[u8], &[u8]) {
+    user_key.split_at(user_key.len().min(USER_KEY_PREFIX_BYTES))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn every_store_key_fits_the_tree_and_is_its_own() {
+        let mut keys = BTreeSet::new();
+        for len in (USER_KEY_PREFIX_BYTES - 2)..=(64 << 10) {
+            let mut user_key = vec![b'k'; len];
+            for last in [b'a', b'b'] {
+                user_key[len - 1] = last;
+                let key = head_key(Database::default(), &user_key);
+                assert!(key.len() <= STORE_KEY_BYTES_MAX, "{} bytes for a key of {len}", key.len());
+                assert!(keys.insert(key), "key of {len} bytes collides");
+            }
+        }
+    }
+
+    #[test]
+    fn a_store_key_tells_the_user_key_and_its_position() {
+        let long = vec![b'k'; USER_KEY_PREFIX_BYTES + 3];
+        for key in [&b""[..], b"k", b"{tag}k", &long] {
+            let store_key = head_key(Database::default(), key);
+            assert_eq!(user_key(&store_key, key_tail(key)), key);
+            assert_eq!(position_of(&store_key), ScanPosition::of(key));
+            assert_eq!(parse_expiry_key(&expiry_key(7, &store_key)), Some((7, store_key)));
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! A store in memory, for the simulator and for tests. It panics if its caller breaks a rule of
+//! [`Store`].
+
+use std::{collections::BTreeMap, ops::Bound, sync::Arc};
+
+use bytes::Bytes;
+
+use super::layout::{APPLIED_KEY, STORE_KEY_BYTES_MAX};
+use crate::{Applied, Index, Reader, Store, StoreError, WriteBatch, codec::Encoding};
+
+/// A store in an ordered map. Cloning the store or taking a view is cheap, but the next write then
+/// copies the map (not the values).
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct MemStore {
+    index: Index,
+    pairs: Arc<BTreeMap<Bytes, Bytes>>,
+}
+
+impl MemStore {
+    pub fn new() -> MemStore {
+        MemStore::default()
+    }
+
+    /// Creates a store with the pairs of a snapshot.
+    pub fn from_pairs(pairs: impl IntoIterator<Item = (Bytes, Bytes)>) -> Result<MemStore, StoreError> {
+        let mut store = MemStore { index: Index(0), pairs: Arc::new(pairs.into_iter().collect()) };
+        store.index = Applied::load(&store)?.map_or(Index(0), |applied| applied.index);
+        Ok(store)
+    }
+
+    /// The last log entry whose changes were written.
+    pub fn index(&self) -> Index {
+        self.index
+    }
+
+    pub fn len(&self) -> usize {
+        self.pairs.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.pairs.is_empty()
+    }
+
+    /// Writes a pair, or removes it if `value` is `None`, to simulate damage.
+    pub fn tamper(&mut self, key: Bytes, value: Option<Bytes>) {
+        let pairs = Arc::make_mut(&mut self.pairs);
+        match value {
+            Some(value) => pairs.insert(key, value),
+            None => pairs.remove(&key),
+        };
+    }
+}
+
+impl Store for MemStore {
+    type View = MemStore;
+
+    fn write(&mut self, index: Index, batch: WriteBatch) -> Result<(), StoreError> {
+        assert!(index > self.index, "a batch up to entry {index} came after one up to {}", self.index);
+        let record = batch.get(APPLIED_KEY).cloned().flatten().expect("a batch holds the applied record");
+        let applied = Applied::decode(record).expect("a batch's applied record can be read");
+        assert_eq!(applied.index, index, "a batch's applied record is of another entry");
+        self.index = index;
+        let pairs = Arc::make_mut(&mut self.pairs);
+        for (key, value) in batch {
+            assert!(key.len() <= STORE_KEY_BYTES_MAX, "a store key has {} bytes", key.len());
+            match value {
+                Some(value) => pairs.insert(Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value)),
+                None => pairs.remove(&key),
+            };
+        }
+        Ok(())
+    }
+
+    fn view(&self) -> MemStore {
+        self.clone()
+    }
+}
+
+impl Reader for MemStore {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        Ok(self.pairs.get(key).cloned())
+    }
+
+    fn scan(
+        &self,
+        from: &[u8],
+        to: &[u8],
+        visit: &mut dyn FnMut(Bytes, Bytes) -> bool,
+    ) -> Result<(), StoreError> {
+        if to.is_empty() || from < to {
+            let upper = if to.is_empty() { Bound::Unbounded } else { Bound::Excluded(to) };
+            let mut pairs = self.pairs.range::<[u8], _>((Bound::Included(from), upper));
+            let _ended_early = pairs.all(|(key, value)| visit(key.clone(), value.clone()));
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nothing_of_a_batch_is_held_when_it_is_written() {
+        let mut store = MemStore::new();
+        let message: Arc<[u8]> = (*b"key value").into();
+        let bytes = Bytes::from_owner(message.clone());
+        let applied = Applied { index: Index(1), ..Applied::default() };
+        let batch =
+            [(APPLIED_KEY.into(), Some(applied.encode())), (bytes.slice(..3), Some(bytes.slice(4..)))];
+        drop(bytes);
+        store.write(Index(1), batch.into()).unwrap();
+        assert_eq!(Arc::strong_count(&message), 1);
+        assert_eq!(store.get(b"key").unwrap(), Some("value".into()));
+    }
+}

@@ -1,0 +1,343 @@
+//! A snapshot: the sorted contents of the store, in checksummed blocks. `docs/formats.md`, section
+//! "Snapshot", describes the bytes.
+//!
+//! The header contains the applied record, which is also the first pair. So the reader notices if a
+//! header belongs to another state.
+
+use bytes::{BufMut, Bytes};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{layout::APPLIED_KEY, state_hash::StateHash};
+use crate::{
+    Applied, DecodeError, Encoding, GroupId, Reader, StoreError,
+    codec::{Decoder, put_bytes, put_varint},
+};
+
+/// A block is complete when its pairs have this size. A single pair can be larger, because long
+/// keys and scripts have up to 1 MiB.
+pub const BLOCK_BYTES: usize = 256 << 10;
+
+const MAGIC: [u8; 8] = *b"PONTOONS";
+const HEADER: u8 = 1;
+const PAIRS: u8 = 2;
+pub(crate) const END: u8 = 3;
+/// Length of a block's frame: its kind, its number, and the length of its payload.
+pub const FRAME_BYTES: usize = 1 + 4 + 4;
+const CHECKSUM_BYTES: usize = 8;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Header {
+    pub group: GroupId,
+    /// The last applied entry, with the clock and the membership after it.
+    pub applied: Applied,
+}
+
+/// Encodes a view as a snapshot, one block at a time.
+#[derive(Debug)]
+pub struct SnapshotWriter<R> {
+    view: R,
+    header: Header,
+    number: u32,
+    /// The lowest key that may follow: the last written key and a zero byte.
+    from: Vec<u8>,
+    hash: StateHash,
+    stage: Stage,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    Header,
+    Pairs,
+    End,
+    Done,
+}
+
+/// Decodes a snapshot from its blocks, in order.
+#[derive(Debug)]
+pub struct SnapshotReader {
+    group: GroupId,
+    number: u32,
+    header: Option<Header>,
+    last: Bytes,
+    hash: StateHash,
+    stage: Stage,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Part {
+    Header(Header),
+    /// Pairs of the state, in the order of their keys.
+    Pairs(Vec<(Bytes, Bytes)>),
+    /// The end: the snapshot is complete, and its hash matches.
+    End,
+}
+
+/// Reason for refusing a snapshot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum SnapshotError {
+    #[error("block {block} of the snapshot is damaged: {how}")]
+    Damaged { block: u32, how: &'static str },
+    #[error("block {block} of the snapshot cannot be read: {error}")]
+    Unreadable { block: u32, error: DecodeError },
+    #[error("the snapshot is out of order at block {block}: {how}")]
+    Disorder { block: u32, how: &'static str },
+    #[error("the snapshot is of group {found}, not {expected}")]
+    Group { expected: GroupId, found: GroupId },
+    #[error("the snapshot contradicts itself: {0}")]
+    Mislabelled(&'static str),
+    #[error("the snapshot is incomplete: it ends after {blocks} blocks")]
+    Truncated { blocks: u32 },
+}
+
+impl<R: Reader> SnapshotWriter<R> {
+    /// Begins a snapshot of this view. Fails if the state is empty.
+    pub fn new(view: R, group: GroupId) -> Result<SnapshotWriter<R>, StoreError> {
+        let applied = Applied::load(&view)?
+            .ok_or_else(|| StoreError::Failed("an empty state has no snapshot".to_string()))?;
+        let header = Header { group, applied };
+        Ok(SnapshotWriter {
+            view,
+            header,
+            number: 0,
+            from: Vec::new(),
+            hash: StateHash::new(),
+            stage: Stage::Header,
+        })
+    }
+
+    pub fn header(&self) -> &Header {
+        &self.header
+    }
+
+    /// Returns the next block, or `None` after the end block.
+    pub fn next_block(&mut self) -> Result<Option<Bytes>, StoreError> {
+        let block = match self.stage {
+            Stage::Header => {
+                self.stage = Stage::Pairs;
+                let mut block = self.begin(HEADER);
+                self.header.write(&mut block);
+                block
+            }
+            Stage::Pairs => {
+                let mut block = self.begin(PAIRS);
+                self.fill(&mut block)?;
+                if block.len() > FRAME_BYTES { block } else { self.end() }
+            }
+            Stage::End => self.end(),
+            Stage::Done => return Ok(None),
+        };
+        self.number += 1;
+        Ok(Some(seal(block)))
+    }
+
+    fn begin(&self, kind: u8) -> Vec<u8> {
+        let mut block = Vec::with_capacity(if kind == PAIRS { BLOCK_BYTES + (8 << 10) } else { 256 });
+        block.put_u8(kind);
+        block.put_u32_le(self.number);
+        block.put_u32_le(0);
+        block
+    }
+
+    /// Appends pairs until the block is full or none are left.
+    fn fill(&mut self, block: &mut Vec<u8>) -> Result<(), StoreError> {
+        let (from, hash) = (&mut self.from, &mut self.hash);
+        let start = std::mem::take(from);
+        let mut full = false;
+        self.view.scan(&start, &[], &mut |key, value| {
+            put_bytes(block, &key);
+            put_bytes(block, &value);
+            hash.pair(&key, &value);
+            full = block.len() >= FRAME_BYTES + BLOCK_BYTES;
+            if full {
+                from.extend_from_slice(&key);
+                from.push(0);
+            }
+            !full
+        })?;
+        if !full {
+            self.stage = Stage::End;
+        }
+        Ok(())
+    }
+
+    fn end(&mut self) -> Vec<u8> {
+        self.stage = Stage::Done;
+        let mut block = self.begin(END);
+        block.put_u64_le(self.hash.pairs);
+        block.put_u128_le(self.hash.digest());
+        block
+    }
+}
+
+impl SnapshotReader {
+    pub fn new(group: GroupId) -> SnapshotReader {
+        SnapshotReader {
+            group,
+            number: 0,
+            header: None,
+            last: Bytes::new(),
+            hash: StateHash::new(),
+            stage: Stage::Header,
+        }
+    }
+
+    /// Checks and decodes the next block. After an error, discard the snapshot.
+    pub fn push(&mut self, block: Bytes) -> Result<Part, SnapshotError> {
+        let (kind, payload) = self.open(block)?;
+        let part = match (kind, self.stage) {
+            (HEADER, Stage::Header) => self.on_header(payload)?,
+            (PAIRS, Stage::Pairs) => self.on_pairs(payload)?,
+            (END, Stage::Pairs) => self.on_end(payload)?,
+            (HEADER | PAIRS | END, _) => return Err(self.disorder("a block of this kind has no place here")),
+            _ => return Err(self.damaged("its kind is unknown")),
+        };
+        self.number += 1;
+        Ok(part)
+    }
+
+    /// The hash of the state. Call this after the end block was checked.
+    pub fn state_hash(&self) -> u128 {
+        self.hash.digest()
+    }
+
+    /// Returns the header of a complete snapshot.
+    pub fn finish(self) -> Result<Header, SnapshotError> {
+        match (self.stage, self.header) {
+            (Stage::Done, Some(header)) => Ok(header),
+            _ => Err(SnapshotError::Truncated { blocks: self.number }),
+        }
+    }
+
+    /// Checks a block's frame.
+    fn open(&self, block: Bytes) -> Result<(u8, Bytes), SnapshotError> {
+        let Some(len) = block.len().checked_sub(FRAME_BYTES + CHECKSUM_BYTES) else {
+            return Err(self.damaged("it is too short"));
+        };
+        let checked = &block[..FRAME_BYTES + len];
+        if block[checked.len()..] != xxh3_64(checked).to_le_bytes() {
+            return Err(self.damaged("its checksum does not match"));
+        }
+        if checked[5..FRAME_BYTES] != (len as u32).to_le_bytes() {
+            return Err(self.damaged("its length does not match"));
+        }
+        if checked[1..5] != self.number.to_le_bytes() {
+            return Err(self.disorder("another block is due"));
+        }
+        Ok((block[0], block.slice(FRAME_BYTES..FRAME_BYTES + len)))
+    }
+
+    fn on_header(&mut self, payload: Bytes) -> Result<Part, SnapshotError> {
+        let mut from = Decoder::new(payload);
+        let header = Header::read(&mut from).and_then(|header| from.finish().map(|()| header));
+        let header = header.map_err(|error| self.unreadable(error))?;
+        if header.group != self.group {
+            return Err(SnapshotError::Group { expected: self.group, found: header.group });
+        }
+        self.header = Some(header.clone());
+        self.stage = Stage::Pairs;
+        Ok(Part::Header(header))
+    }
+
+    fn on_pairs(&mut self, payload: Bytes) -> Result<Part, SnapshotError> {
+        let pairs = pairs(payload).map_err(|error| self.unreadable(error))?;
+        for (key, value) in &pairs {
+            if self.hash.pairs == 0 {
+                self.check_label(key, value)?;
+            } else if *key <= self.last {
+                return Err(self.disorder("its keys do not ascend"));
+            }
+            self.hash.pair(key, value);
+            self.last.clone_from(key);
+        }
+        // Copied, because a slice would keep the whole block in memory.
+        self.last = Bytes::copy_from_slice(&self.last);
+        Ok(Part::Pairs(pairs))
+    }
+
+    fn on_end(&mut self, payload: Bytes) -> Result<Part, SnapshotError> {
+        let mut expected = Vec::with_capacity(24);
+        expected.put_u64_le(self.hash.pairs);
+        expected.put_u128_le(self.hash.digest());
+        if self.hash.pairs == 0 {
+            return Err(SnapshotError::Mislabelled("it is empty"));
+        }
+        if payload != expected {
+            return Err(SnapshotError::Mislabelled("the count or the hash of its pairs is another"));
+        }
+        self.stage = Stage::Done;
+        Ok(Part::End)
+    }
+
+    /// Checks that the first pair is the snapshot's position in the log ([`Applied`]), and equals
+    /// the position in the header.
+    fn check_label(&self, key: &[u8], value: &Bytes) -> Result<(), SnapshotError> {
+        if key != APPLIED_KEY {
+            return Err(SnapshotError::Mislabelled("it has no applied record"));
+        }
+        let applied = Applied::decode(value.clone()).map_err(|error| self.unreadable(error))?;
+        match &self.header {
+            Some(header) if header.applied == applied => Ok(()),
+            _ => Err(SnapshotError::Mislabelled("its header and its applied record differ")),
+        }
+    }
+
+    fn damaged(&self, how: &'static str) -> SnapshotError {
+        SnapshotError::Damaged { block: self.number, how }
+    }
+
+    fn disorder(&self, how: &'static str) -> SnapshotError {
+        SnapshotError::Disorder { block: self.number, how }
+    }
+
+    fn unreadable(&self, error: DecodeError) -> SnapshotError {
+        SnapshotError::Unreadable { block: self.number, error }
+    }
+}
+
+impl Header {
+    const VERSION: u8 = 1;
+
+    fn write(&self, out: &mut Vec<u8>) {
+        out.extend(MAGIC);
+        out.push(Header::VERSION);
+        put_varint(out, self.group.0);
+        self.applied.write(out);
+    }
+
+    fn read(from: &mut Decoder) -> Result<Header, DecodeError> {
+        if from.array()? != MAGIC {
+            return Err(DecodeError::Invalid("it is no snapshot"));
+        }
+        from.version("snapshot", Header::VERSION)?;
+        Ok(Header { group: GroupId(from.varint()?), applied: Applied::read(from)? })
+    }
+}
+
+/// Length of the block that begins with this frame.
+pub fn block_len(frame: &[u8; FRAME_BYTES]) -> usize {
+    let [.., a, b, c, d] = *frame;
+    FRAME_BYTES + u32::from_le_bytes([a, b, c, d]) as usize + CHECKSUM_BYTES
+}
+
+/// Pairs of a block that a [`SnapshotReader`] has checked before.
+pub fn pairs_of(block: &Bytes) -> Result<Vec<(Bytes, Bytes)>, DecodeError> {
+    pairs(block.slice(FRAME_BYTES..block.len() - CHECKSUM_BYTES))
+}
+
+fn pairs(payload: Bytes) -> Result<Vec<(Bytes, Bytes)>, DecodeError> {
+    let mut from = Decoder::new(payload);
+    let mut pairs = Vec::new();
+    while from.remaining() > 0 {
+        pairs.push((from.bytes()?, from.bytes()?));
+    }
+    Ok(pairs)
+}
+
+/// Completes a block: fills in its length and appends its checksum.
+pub(crate) fn seal(mut block: Vec<u8>) -> Bytes {
+    let len = (block.len() - FRAME_BYTES) as u32;
+    block[5..FRAME_BYTES].copy_from_slice(&len.to_le_bytes());
+    let checksum = xxh3_64(&block);
+    block.put_u64_le(checksum);
+    block.into()
+}
