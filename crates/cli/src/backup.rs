@@ -9,7 +9,7 @@ use std::{
 };
 
 use pontoon_kv::Findings;
-use pontoon_server::server::GROUP;
+use pontoon_server::GROUP;
 use pontoon_storage::backup;
 use pontoon_wire::resp::Value;
 

@@ -12,7 +12,7 @@ use std::{
 };
 
 use pontoon_kv::{ConfState, Findings, Members, NodeId};
-use pontoon_server::server::GROUP;
+use pontoon_server::GROUP;
 use pontoon_storage::{
     StoppedServer,
     backup::{self, BackupReader},

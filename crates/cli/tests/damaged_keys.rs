@@ -12,7 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use pontoon_kv::{MemStore, Reader, SnapshotWriter};
-use pontoon_server::server::GROUP;
+use pontoon_server::GROUP;
 use pontoon_storage::backup::BackupReader;
 use pontoon_wire::resp::Value;
 use support::{Cluster, bulk, eventually};

@@ -2,26 +2,28 @@
 //!
 //! Start reading at [`Server::start`](server::Server::start), which starts most threads.
 
-mod admin;
-mod admission;
-mod buffer;
-pub mod client;
-mod cluster_health;
+// Each module uses only those above it. `tidy` checks that.
+mod net;
+
+mod stats;
+
+mod notify;
+
 pub mod core;
-mod first_users;
-mod log_throttle;
-mod metrics;
+
 pub mod peer;
-pub mod reactor;
-mod recovery;
-pub mod server;
+
 pub mod settings;
-pub mod status;
-mod strangers;
-mod threads;
-mod tls;
+
+pub mod workers;
+
+pub mod client;
+
+mod admin;
+
+pub mod server;
 
 pub use pontoon_replica::reconciler::promotions;
 pub use server::{Server, StartError};
-pub use settings::{ClusterSettings, Settings};
-pub use status::Status;
+pub use settings::{ClusterSettings, GROUP, Settings, TlsFiles};
+pub use stats::status::Status;

@@ -1,5 +1,7 @@
 //! A server's life: open the folder, recover, run, stop.
 
+mod recovery;
+
 use std::{
     error::Error,
     io, iter,
@@ -11,7 +13,7 @@ use std::{
 };
 
 use crossbeam_channel::{Receiver, bounded, unbounded};
-use pontoon_kv::{Addresses, FolderId, GroupId, Machine, NodeId, keyspaces};
+use pontoon_kv::{Addresses, FolderId, Machine, NodeId, keyspaces};
 use pontoon_replica::{Config, Input, Replica, Role};
 use pontoon_storage::{
     DataFolder, FolderError, FolderWatch, Log, ProgressFile, StateStore,
@@ -20,24 +22,21 @@ use pontoon_storage::{
 use pontoon_wire::handshake::Identity;
 use tokio::{runtime::Handle, sync::watch, task::JoinHandle};
 
+use self::recovery::Recovered;
 use crate::{
     Settings, Status,
     admin::AdminPort,
-    client::{Listener, Service, announce_leaders},
-    core::{
-        Applier, Backlog, Core, CoreHandle, DiskThreads, DiskTimeout, Disks, Event, Fatal, Inbox,
-        LatestReader, LogFaults, LogReader, LogWriter, LongReader, OnDemand, PinnedViews, Prefetcher,
-        ReadScheduler, SpaceWatch, StagedSnapshots, digest, pin_for_backups,
-    },
-    first_users,
+    client::{Listener, Service, announce_leaders, first_users},
+    core::{CoreHandle, Event, Inbox, reactor::Network},
     peer::{self, GroupSink, Peers},
-    reactor::Network,
-    recovery::Recovered,
-    threads::{Spawner, Threads},
+    settings::GROUP,
+    workers::{
+        Applier, Backlog, Core, DiskThreads, DiskTimeout, Disks, Fatal, LatestReader, LogFaults, LogReader,
+        LogWriter, LongReader, OnDemand, PinnedViews, Prefetcher, ReadScheduler, SpaceWatch, StagedSnapshots,
+        digest, pin_for_backups,
+        threads::{Spawner, Threads},
+    },
 };
-
-/// The only Raft group so far. Messages between members and records of the log name their group.
-pub const GROUP: GroupId = GroupId(1);
 
 /// Maximum length of the core's event queue. While it's full, clients get an error, and messages
 /// from other members wait.

@@ -3,12 +3,15 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, time::Duration};
 
-use pontoon_kv::{Addresses, FolderId, Index, Limits, NodeId, Setting};
+use pontoon_kv::{Addresses, FolderId, GroupId, Index, Limits, NodeId, Setting};
 use pontoon_replica::Config;
 use pontoon_storage::{DataFolder, FolderError, Owner};
 use pontoon_wire::handshake::{Identity, Program};
 
-use crate::{client::TlsFiles, peer::Place, server::GROUP};
+use crate::peer::Place;
+
+/// The only Raft group so far. Messages between members and records of the log name their group.
+pub const GROUP: GroupId = GroupId(1);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterSettings {
@@ -27,6 +30,16 @@ pub struct ClusterSettings {
     pub secret: String,
     /// Other secrets that are also valid, while an operator replaces the secret.
     pub other_secrets: Vec<String>,
+}
+
+/// PEM files with the server's certificate.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TlsFiles {
+    /// The certificate chain: the server's certificate, then the intermediate certificates.
+    pub certificate: PathBuf,
+    pub key: PathBuf,
+    /// Certificates of the authorities that sign clients' certificates. `None`: clients need none.
+    pub client_authorities: Option<PathBuf>,
 }
 
 impl ClusterSettings {

@@ -11,7 +11,7 @@ use bytes::BytesMut;
 use client_support::{Client, Random, Server, TIMEOUT, execute, frame, settings};
 use pontoon_kv::{Command, Reply, Seq, SessionId};
 use pontoon_replica::{Answer, Request};
-use pontoon_server::{core::Inbox, reactor::Network};
+use pontoon_server::core::{Inbox, reactor::Network};
 use pontoon_wire::resp::{self, Protocol, Value};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 

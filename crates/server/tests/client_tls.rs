@@ -5,7 +5,10 @@ mod client_support;
 use std::{fs, time::Duration};
 
 use client_support::{Server, frame, pass, settings};
-use pontoon_server::client::{BindError, Listener, TlsFiles};
+use pontoon_server::{
+    TlsFiles,
+    client::{BindError, Listener},
+};
 use pontoon_wire::tls;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use tempfile::TempDir;

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, ops::RangeInclusive, path::Path, time::Duration};
 
 use pontoon_kv::NodeId;
-use pontoon_server::{ClusterSettings, Settings, client::TlsFiles};
+use pontoon_server::{ClusterSettings, Settings, TlsFiles};
 use pontoon_wire::handshake::Program;
 
 use super::{RawSettings, members};

@@ -10,8 +10,7 @@ use tokio::time::timeout;
 use super::Page;
 use crate::{
     client::{CoreClient, Service},
-    cluster_health::ClusterHealth,
-    core::CoreHandle,
+    core::{CoreHandle, cluster_health::ClusterHealth},
 };
 
 /// If the core loop is overdue by more than this, the server counts as stuck.

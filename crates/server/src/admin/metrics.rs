@@ -5,9 +5,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use pontoon_replica::Role;
 
 use crate::{
-    client::{CommandKind, Service},
-    cluster_health::ClusterHealth,
-    metrics::{Disk, Exposition, Times, process},
+    client::Service,
+    core::cluster_health::ClusterHealth,
+    stats::{Disk, Exposition, Times, command_counters::CommandKind, process},
 };
 
 pub(super) fn text(service: &Service) -> String {

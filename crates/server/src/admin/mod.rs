@@ -33,7 +33,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{client::Service, core::CoreHandle, strangers::Strangers};
+use crate::{client::Service, core::CoreHandle, net::strangers::Strangers};
 
 /// Maximum number of open connections. Beyond that, each new connection replaces the oldest one.
 const CONNECTIONS_MAX: usize = 32;
@@ -186,7 +186,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::{core::Inbox, reactor::Reactor};
+    use crate::core::{Inbox, reactor::Reactor};
 
     #[tokio::test]
     async fn idle_connections_do_not_keep_others_out() {

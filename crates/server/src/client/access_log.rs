@@ -14,7 +14,7 @@ use pontoon_wire::resp::Value;
 use tokio::time::Instant;
 
 use super::{caller::Caller, command::Reject};
-use crate::log_throttle::LogThrottle;
+use crate::net::log_throttle::LogThrottle;
 
 const ENTRIES_MAX: usize = 128;
 /// Maximum length of a recorded key or name, in bytes. Longer ones are truncated.

@@ -16,7 +16,7 @@ use super::{
     command::{Reject, Transaction},
     service::Service,
 };
-use crate::core::{Subscription, Topic};
+use crate::notify::{Subscription, Topic};
 
 /// Placeholder for the last command of a client, if that command is unknown or the client has sent
 /// none.

@@ -15,7 +15,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::blocking::Unblock;
+use super::command::blocking::Unblock;
 
 #[derive(Debug, Default)]
 pub(crate) struct Clients {

@@ -10,8 +10,16 @@
 //! their memory limit.
 
 mod closing;
+pub(crate) mod held;
+pub(crate) mod input;
+pub(crate) mod memory;
+pub(crate) mod order;
+pub(crate) mod output;
+pub(crate) mod pipeline;
 mod refusal;
 mod submission;
+pub(crate) mod time_slice;
+pub(crate) mod trace;
 
 use std::{io, pin::pin, time::Duration};
 
@@ -24,27 +32,23 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
+use self::{
+    held::HeldRequest, input::Input, memory::Share, output::Output, pipeline::Pipeline,
+    time_slice::TimeSlice, trace::Trace,
+};
 use super::{
     caller::Caller,
     clients::Registration,
     command::{self, Action, Reject, pubsub},
-    command_counters::Outcome,
-    future::wait,
-    held::HeldRequest,
-    input::Input,
-    memory::Share,
-    output::Output,
-    pipeline::Pipeline,
     reply,
     service::Service,
-    time_slice::TimeSlice,
     tls::Stream,
-    trace::Trace,
 };
 use crate::{
-    admission::Permit,
-    core::{ClientHandle, Delivery, Subscription},
-    strangers::Stranger,
+    core::{ClientHandle, admission::Permit},
+    net::{future::wait, strangers::Stranger},
+    notify::{Delivery, Subscription},
+    stats::command_counters::Outcome,
 };
 
 /// The connection closes after it has waited this long for only one thing: that the client reads

@@ -16,13 +16,19 @@ use tokio::{
 };
 
 use super::{
+    command::member_queries,
     connection,
-    future::{now_or_never, wait},
-    member_queries,
     service::Service,
     tls::{Tls, TlsError},
 };
-use crate::{Settings, strangers::ACCEPTS_PER_YIELD, tls::is_local};
+use crate::{
+    Settings,
+    net::{
+        future::{now_or_never, wait},
+        strangers::ACCEPTS_PER_YIELD,
+        tls::is_local,
+    },
+};
 
 /// Maximum number of connections that the kernel queues until they're accepted.
 const BACKLOG: i32 = 1024;

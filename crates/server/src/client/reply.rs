@@ -9,6 +9,8 @@ use pontoon_kv::{Limits, Refusal, Reply};
 use pontoon_replica::{Answer, NotExecuted, Unknown};
 use pontoon_wire::resp::Value;
 
+use crate::stats::command_counters::Outcome;
+
 pub(crate) fn answer(answer: Answer) -> Value {
     match answer {
         Answer::Reply(reply) => executed(reply),
@@ -141,6 +143,22 @@ fn unknown(reason: Unknown) -> &'static str {
         Unknown::Stopping => {
             "UNKNOWN this server stopped before there was a result: the request may have been executed, or may be soon; \
              in a session (ONCE) send it to another server with the same number, otherwise look at the data first"
+        }
+    }
+}
+
+/// The outcome of a request to the core, and the text of its error, if there is one.
+pub(crate) fn outcome(answer: &Answer) -> (Outcome, Option<Cow<'static, str>>) {
+    match answer {
+        Answer::Reply(Reply::Nil) => (Outcome::Nil, None),
+        Answer::Reply(Reply::Error(error)) => (Outcome::Failed, Some(error.text().to_string().into())),
+        Answer::Reply(_) | Answer::Opened(_) | Answer::Done => (Outcome::Done, None),
+        Answer::NotExecuted(_) | Answer::Unknown(_) => {
+            let Value::Error(text) = self::answer(answer.clone()) else {
+                return (Outcome::Failed, None);
+            };
+            let is_unknown = matches!(answer, Answer::Unknown(_));
+            (if is_unknown { Outcome::Failed } else { Outcome::Rejected }, Some(text))
         }
     }
 }

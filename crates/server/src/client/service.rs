@@ -9,15 +9,23 @@ use std::{
 use pontoon_kv::{Keyspace, Limits, acl::Users};
 
 use super::{
-    Listener, access_log::AccessLog, clients::Clients, command::Adjustable, member_queries::MemberQueries,
-    memory::Memory, slow_log::SlowLog, statistics::Statistics, tls::Tls,
+    Listener,
+    access_log::AccessLog,
+    clients::Clients,
+    command::{Adjustable, member_queries::MemberQueries},
+    connection::memory::Memory,
+    statistics::Statistics,
+    tls::Tls,
 };
 use crate::{
     Settings,
-    admission::{ADMITTED_BYTES_MAX, Admission},
-    core::{CoreHandle, OnDemand, PinView},
-    log_throttle::LogThrottle,
-    strangers::Strangers,
+    core::{
+        CoreHandle,
+        admission::{ADMITTED_BYTES_MAX, Admission},
+    },
+    net::{log_throttle::LogThrottle, strangers::Strangers},
+    stats::slow_log::SlowLog,
+    workers::{OnDemand, PinView},
 };
 
 /// The parts of a server that its client connections use.

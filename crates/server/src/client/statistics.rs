@@ -10,8 +10,7 @@ use std::{
 
 use tokio::time::Instant;
 
-use super::command_counters::CommandTotals;
-use crate::core::CoreHandle;
+use crate::{core::CoreHandle, stats::command_counters::CommandTotals};
 
 const RATE_INTERVAL: Duration = Duration::from_secs(1);
 

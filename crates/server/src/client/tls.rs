@@ -24,22 +24,15 @@ use tokio::{
 };
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 
-use crate::tls::{is_local, is_offered};
+use crate::{
+    net::tls::{is_local, is_offered},
+    settings::TlsFiles,
+};
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Time limit for a handshake, so that a stranger can't hold a connection for longer.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// PEM files with the server's certificate.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TlsFiles {
-    /// The certificate chain: the server's certificate, then the intermediate certificates.
-    pub certificate: PathBuf,
-    pub key: PathBuf,
-    /// Certificates of the authorities that sign clients' certificates. `None`: clients need none.
-    pub client_authorities: Option<PathBuf>,
-}
 
 /// The server's certificate can't be used.
 #[derive(Debug, thiserror::Error)]

@@ -22,13 +22,15 @@ use tokio::sync::{
     watch,
 };
 
-use super::{BlockedClients, DamagedKeys, Event, Notifier, Subscribers};
+use super::{
+    Event,
+    admission::{HeldPermits, Permit},
+    reactor::{AnswerBatch, Reactor},
+};
 use crate::{
     Status,
-    admission::{HeldPermits, Permit},
-    client::CommandTotals,
-    metrics::Metrics,
-    reactor::{AnswerBatch, Reactor},
+    notify::{BlockedClients, Notifier, Subscribers},
+    stats::{DamagedKeys, Metrics, command_counters::CommandTotals},
 };
 
 /// The core didn't accept the requests. None of them is executed.
@@ -164,13 +166,13 @@ impl CoreHandle {
 
     /// Whether clients of this server wait for data or messages. If so, this server must learn of
     /// commits immediately.
-    pub(super) fn has_listeners(&self) -> bool {
+    pub(crate) fn has_listeners(&self) -> bool {
         self.blocked_clients().len() > 0 || self.subscribers().exist()
     }
 
     /// Makes blocked clients check for data again, and disconnects subscribers. Called when this
     /// server will get no more log entries.
-    pub(super) fn disconnect_listeners(&self) {
+    pub(crate) fn disconnect_listeners(&self) {
         self.blocked_clients().wake_all();
         self.subscribers().disconnect_all();
     }
@@ -180,7 +182,7 @@ impl CoreHandle {
         let _ = self.try_submit(Event::Send(messages));
     }
 
-    pub(super) fn deliver_about_clients(&self, message: Message) {
+    pub(crate) fn deliver_about_clients(&self, message: Message) {
         let _ = self.shared.about_clients.try_send(message);
     }
 
@@ -351,7 +353,7 @@ impl Drop for ClientHandle {
     }
 }
 
-pub(super) fn unix_ms() -> u64 {
+pub(crate) fn unix_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
 

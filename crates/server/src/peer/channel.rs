@@ -25,7 +25,7 @@ use tokio::{
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
-use crate::tls::{is_local, is_offered};
+use crate::net::tls::{is_local, is_offered};
 
 /// Receiving side of a [`Channel`].
 pub(super) type ReadHalf = Box<dyn AsyncRead + Send + Unpin>;

@@ -17,7 +17,7 @@ use super::{
     sink::deliver,
     snapshot_transfer,
 };
-use crate::strangers::{ACCEPTS_PER_YIELD, Stranger, Strangers};
+use crate::net::strangers::{ACCEPTS_PER_YIELD, Stranger, Strangers};
 
 /// Maximum number of unauthenticated connections. (Each member has up to three authenticated ones:
 /// a new connection replaces the previous one with the same purpose.)

@@ -67,7 +67,7 @@ use self::{
     routes::{Route, Routes},
     snapshot_transfer::IncomingSnapshots,
 };
-use crate::log_throttle::LogThrottle;
+use crate::net::log_throttle::LogThrottle;
 
 /// How long [`Peers::stop`] waits for queued messages to be written.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(200);

@@ -23,7 +23,7 @@ use super::{
     routes::Link,
     sink::deliver,
 };
-use crate::buffer;
+use crate::net::buffer;
 
 /// Maximum number of messages in a queue.
 const QUEUE_MESSAGES_MAX: usize = 65_536;

@@ -21,8 +21,8 @@ use pontoon_replica::{Answer, Request, Ticket};
 use pontoon_server::{
     Settings,
     client::{Listener, Service},
-    core::{CoreHandle, Event, Inbox, OnDemand},
-    reactor::Reactor,
+    core::{CoreHandle, Event, Inbox, reactor::Reactor},
+    workers::OnDemand,
 };
 use pontoon_watchdog::Watchdog;
 use tokio::{

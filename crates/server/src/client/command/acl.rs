@@ -12,10 +12,7 @@ use super::{
     Action, Handler, Local, Reject, bulk, change, container, copies, find_local, help, integer, local,
     reflect, resolve, text,
 };
-use crate::{
-    client::{caller::Caller, service::Service},
-    first_users,
-};
+use crate::client::{caller::Caller, first_users, service::Service};
 
 pub(super) const COMMANDS: &[Local] =
     &[container("acl", SUBCOMMANDS).summary("Manages users and their rights")];

@@ -7,9 +7,8 @@ use pontoon_kv::registry::{ADMIN, CONNECTION, DANGEROUS, LOADING, NOSCRIPT, STAL
 use pontoon_wire::resp::Value;
 use tokio::time::Instant;
 
-use super::{Handler, Local, Reject, bulk, container, help, integer, local, text};
+use super::{Handler, Local, Reject, blocking::Unblock, bulk, container, help, integer, local, text};
 use crate::client::{
-    blocking::Unblock,
     caller::{Caller, Replies},
     clients::Client,
     service::Service,

@@ -9,10 +9,10 @@ use pontoon_kv::{
 use pontoon_wire::resp::{Protocol, Value};
 
 use super::{
-    Action, Deferred, Handler, Local, Reject, bulk, client::rename, copies, integer, local,
-    pubsub::is_subscriber, text,
+    Action, Deferred, Handler, Local, Reject, bulk, client::rename, copies, info::REDIS_VERSION, integer,
+    local, pubsub::is_subscriber, text,
 };
-use crate::client::{caller::Caller, info::REDIS_VERSION, reply, service::Service};
+use crate::client::{caller::Caller, reply, service::Service};
 
 const FIRST_STEPS: u32 = NOSCRIPT | LOADING | STALE | FAST | NO_AUTH | ALLOW_BUSY | CONNECTION;
 

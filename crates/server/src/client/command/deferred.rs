@@ -8,14 +8,11 @@ use pontoon_wire::resp::Value;
 use tokio::time::{sleep, timeout};
 
 use super::{
-    super::{
-        blocking::{Disconnect, wait_for_data},
-        clients::Client,
-        info, reply,
-        service::Service,
-    },
-    Combine, verbatim,
+    Combine,
+    blocking::{Disconnect, wait_for_data},
+    info, verbatim,
 };
+use crate::client::{clients::Client, reply, service::Service};
 
 /// Time limit for counting the keys for `INFO`.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(1);

@@ -10,8 +10,8 @@ use super::{
     Action, Deferred, Handler, Local, Reject, bulk, container, help, integer, local, text, verbatim,
 };
 use crate::{
-    client::{caller::Caller, command_counters::Calls, service::Service, slow_log::Entry},
-    metrics::Times,
+    client::{caller::Caller, service::Service},
+    stats::{Times, command_counters::Calls, slow_log::Entry},
 };
 
 const FLAGS: u32 = ADMIN | NOSCRIPT | LOADING | STALE | DANGEROUS;

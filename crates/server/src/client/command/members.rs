@@ -13,7 +13,7 @@ use pontoon_wire::resp::Value;
 use super::{Action, Handler, Local, Reject, bulk, change, container, help, integer, local};
 use crate::{
     client::{caller::Caller, reply, service::Service},
-    cluster_health::{ClusterHealth, Electorate},
+    core::cluster_health::{ClusterHealth, Electorate},
 };
 
 pub(super) const COMMANDS: &[Local] = &[container("pontoon", PONTOON).summary(

@@ -5,12 +5,16 @@
 //! write its function in one of these files, and add a line to the file's `COMMANDS`.
 
 mod acl;
+pub(crate) mod backup;
+pub(crate) mod blocking;
 mod client;
 mod cluster;
 mod config;
 mod connection;
 mod deferred;
 mod diagnosis;
+pub(crate) mod info;
+pub(crate) mod member_queries;
 mod members;
 pub(crate) mod pubsub;
 mod reflect;
@@ -40,11 +44,10 @@ pub(crate) use self::{
 use super::{
     access_log::AuditRecord,
     caller::{Caller, NO_COMMAND},
-    command_counters::Outcome,
     reply,
     service::Service,
 };
-use crate::core::Topic;
+use crate::{notify::Topic, stats::command_counters::Outcome};
 
 /// Next step for a request.
 pub(crate) enum Action {

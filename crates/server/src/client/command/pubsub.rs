@@ -13,8 +13,8 @@ use pontoon_wire::resp::{self, Protocol, Value};
 
 use super::{Action, Continuation, Handler, Local, Reject, bulk, container, copies, help, local, text};
 use crate::{
-    client::{caller::Caller, output::Output, reply, service::Service},
-    core::{Delivery, MAILBOX_BYTES_MAX, Subscription, Topic},
+    client::{caller::Caller, connection::output::Output, reply, service::Service},
+    notify::{Delivery, MAILBOX_BYTES_MAX, Subscription, Topic},
 };
 
 const FLAGS: u32 = PUBSUB | LOADING | STALE;

@@ -16,7 +16,7 @@ use pontoon_wire::resp::Value;
 use super::{Handler, Local, Reject, bulk, container, help, local};
 use crate::{
     client::{caller::Caller, service::Service},
-    core::SWITCH_MASTER,
+    notify::SWITCH_MASTER,
 };
 
 /// The name that most applications give to their master. They can also use the cluster's name.

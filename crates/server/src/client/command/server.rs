@@ -4,8 +4,8 @@ use bytes::Bytes;
 use pontoon_kv::registry::{ADMIN, ALLOW_BUSY, DANGEROUS, LOADING, NOSCRIPT, STALE};
 use pontoon_wire::resp::Value;
 
-use super::{Action, Deferred, Handler, Local, Reject, local, text, verbatim};
-use crate::client::{caller::Caller, info, service::Service};
+use super::{Action, Deferred, Handler, Local, Reject, info, local, text, verbatim};
+use crate::client::{caller::Caller, service::Service};
 
 pub(super) const COMMANDS: &[Local] = &[
     local("info", -1, LOADING | STALE | DANGEROUS, Handler::Slow(info, info_with_keyspace))

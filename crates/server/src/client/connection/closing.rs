@@ -5,13 +5,13 @@ use std::{io, mem};
 
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
-use super::Connection;
+use super::{Connection, held::HeldRequest};
 use crate::client::{
-    backup,
-    blocking::{Disconnect, Unblock},
     caller::rights,
-    command::Continuation,
-    held::HeldRequest,
+    command::{
+        Continuation, backup,
+        blocking::{Disconnect, Unblock},
+    },
 };
 
 impl Connection<'_> {

@@ -9,8 +9,8 @@ use tokio::{
     time::{Instant, sleep, timeout_at},
 };
 
-use super::{Connection, Next};
-use crate::client::{command_counters::Outcome, reply, trace::Trace};
+use super::{Connection, Next, trace::Trace};
+use crate::{client::reply, stats::command_counters::Outcome};
 
 /// How long a stopping server waits for the next request of an idle client. A refusal tells the
 /// client that this request wasn't executed. If the connection just closed, the client couldn't

@@ -5,18 +5,22 @@ use pontoon_replica::{Answer, NotExecuted, Request, Unknown};
 use pontoon_wire::resp::Value;
 use tokio::time::Instant;
 
-use super::{Connection, Submission};
+use super::{
+    Connection, Submission,
+    held::{HeldRequest, Pending, Ready},
+    order::Access,
+    trace::Trace,
+};
 use crate::{
-    admission::{Admission, Permit, PermitFuture},
     client::{
         command::{Continuation, Deferred, NoReply, Reject, retry_login},
-        command_counters::Outcome,
-        held::{HeldRequest, Pending, Ready},
-        order::Access,
         reply,
-        trace::Trace,
     },
-    core::SubmitError,
+    core::{
+        SubmitError,
+        admission::{Admission, Permit, PermitFuture},
+    },
+    stats::command_counters::Outcome,
 };
 
 impl Connection<'_> {
@@ -165,7 +169,7 @@ impl Connection<'_> {
     }
 
     fn on_answer(&mut self, number: u32, answer: Answer, now: Instant) {
-        let (outcome, error) = Outcome::of_answer(&answer);
+        let (outcome, error) = reply::outcome(&answer);
         let is_held = matches!(&self.held, Some(HeldRequest::Running(running, _)) if *running == number);
         let ended =
             if is_held { self.on_held_answer(number, answer) } else { self.pipeline.answer(number, answer) };

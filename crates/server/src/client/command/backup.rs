@@ -1,0 +1,141 @@
+//! `PONTOON BACKUP`: sends the whole state as a file, and closes the connection.
+//!
+//! The file is sent in parts, each as a separate reply. So a program that expects a single reply
+//! reads only a line of text, and an interrupted transfer never looks complete:
+//!
+//! ```text
+//! +BACKUP 1234 ...       the last log entry in the backup
+//! $...                   bulk strings: the bytes of the file, in order
+//! +OK                    the file is complete; an error means that it isn't
+//! ```
+//!
+//! Once the client has stored the file, it sends the request `STORED`. Then the server records the
+//! time of this backup in the cluster's settings.
+
+use std::{
+    io,
+    time::{Duration, UNIX_EPOCH},
+};
+
+use bytes::Bytes;
+use pontoon_kv::{Change, Command, Index, Reply};
+use pontoon_replica::Input;
+use pontoon_storage::backup::Header;
+use pontoon_wire::resp::{Protocol, Value, encode};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt, AsyncWrite},
+    runtime::Handle,
+    sync::mpsc::Receiver,
+    task::spawn_blocking,
+    time::timeout,
+};
+
+use super::blocking::CoreClient;
+use crate::{
+    client::{connection::output::Output, reply, service::Service},
+    core::{CoreHandle, reactor::Reactor},
+    peer::{Block, read_ahead},
+};
+
+/// A client that reads nothing for this long is disconnected, because its backup prevents the
+/// server from freeing old memory and files.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Request with which the client confirms that it has stored the backup.
+const STORED: &[u8; 16] = b"*1\r\n$6\r\nSTORED\r\n";
+
+pub(crate) async fn send(
+    socket: &mut (impl AsyncWrite + Unpin),
+    reader: &mut (impl AsyncRead + Unpin),
+    service: &Service,
+    reactor: &Reactor,
+) -> io::Result<()> {
+    let (index, mut blocks) = match begin(service).await {
+        Ok(pinned) => pinned,
+        Err(reason) => return write(socket, &reply::error(reason)).await,
+    };
+    let first = format!("BACKUP {index} follows as bulk strings, and OK at its end: use pontoon backup");
+    write(socket, &Value::Simple(first.into())).await?;
+    let header = Header {
+        cluster: service.settings.cluster.id.clone(),
+        time_ms: UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64),
+        program: env!("CARGO_PKG_VERSION").to_string(),
+    };
+    write(socket, &Value::Bulk(header.to_bytes().into())).await?;
+    let end = loop {
+        match blocks.recv().await {
+            Some(Ok(Some(block))) => write(socket, &Value::Bulk(block)).await?,
+            Some(Ok(None)) => {
+                drop(blocks);
+                write(socket, &Value::OK).await?;
+                // Only `pontoon backup` sends this confirmation. Other clients just disconnect.
+                let mut word = [0; STORED.len()];
+                if reader.read_exact(&mut word).await.is_ok() && word == *STORED {
+                    record_time(&service.core);
+                }
+                return Ok(());
+            }
+            Some(Err(reason)) => break reply::error(format_args!("ERR the state cannot be read: {reason}")),
+            None => break reply::error("ERR the server is stopping"),
+        }
+        reactor.yield_to_others().await;
+    };
+    write(socket, &end).await
+}
+
+/// Stores the time of the backup in the cluster, so that all servers report it.
+fn record_time(core: &CoreHandle) {
+    let unix_seconds = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    // If this fails, the backup is still complete.
+    let _ = core.try_submit(Input::Propose(Change::RecordBackup { unix_seconds }).into());
+}
+
+/// Pins a view of the state that contains all acknowledged writes, and starts to read the view. On
+/// failure, returns the text of the error reply.
+async fn begin(service: &Service) -> Result<(Index, Receiver<Block>), String> {
+    // Once this server has executed a read, it has applied all entries that were committed before
+    // the read.
+    let read = CoreClient::new(&service.core).execute(Command::exists([Bytes::new()])).await;
+    match read.map_err(|reason| format!("ERR no backup: {}", reason.0))? {
+        Some(Reply::Error(error)) => return Err(format!("ERR no backup: {error}")),
+        Some(_) => {}
+        None => return Err("NOREPLICAS no backup: this server can't reach a majority".to_string()),
+    }
+    let (pin, runtime) = (service.pin_view.clone(), Handle::current());
+    // Dropping the view may delete files, so only threads that may wait for a disk own the view.
+    let begun = spawn_blocking(move || pin().map(|(index, view)| (index, read_ahead(&runtime, view)))).await;
+    let begun = begun.unwrap_or_else(|error| Err(error.to_string()));
+    begun.map_err(|reason| format!("ERR no backup: {reason}"))
+}
+
+async fn write(socket: &mut (impl AsyncWrite + Unpin), value: &Value) -> io::Result<()> {
+    let mut output = Output::default();
+    encode(value, Protocol::Resp2, &mut output);
+    while !output.is_empty() {
+        let written = timeout(STALL_TIMEOUT, output.write(socket)).await;
+        let written = written
+            .map_err(|_| io::Error::other("the client has taken nothing of its backup for a minute"))?;
+        output.on_written(written?)?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::{net::TcpStream, time::Instant};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_takes_nothing_is_disconnected() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let address = listener.local_addr().expect("it is bound");
+        let mut stream = TcpStream::connect(address).await.expect("the listener is there");
+        let (_, mut writer) = stream.split();
+        let began = Instant::now();
+        // More than the system's socket buffers hold.
+        let block = Value::Bulk(vec![0; 64 << 20].into());
+        let error = write(&mut writer, &block).await.expect_err("nobody reads it");
+        assert!(error.to_string().contains("for a minute"), "{error}");
+        assert!(began.elapsed() >= STALL_TIMEOUT);
+    }
+}

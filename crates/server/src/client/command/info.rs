@@ -1,0 +1,228 @@
+//! `INFO`: figures of this server, in Redis's format.
+
+mod requests;
+
+use std::{
+    borrow::Cow,
+    fmt::Display,
+    time::{Duration, UNIX_EPOCH},
+};
+
+use pontoon_kv::{Keyspace, Members, NodeId};
+
+use crate::{
+    client::service::Service,
+    stats::process::{self, ProcessorTime},
+};
+
+/// The version of Redis that the commands and replies follow. Some clients check this version.
+pub(crate) const REDIS_VERSION: &str = "7.0.15";
+
+type Fields = Vec<(Cow<'static, str>, String)>;
+
+struct Section {
+    title: &'static str,
+    fields: fn(&Service) -> Fields,
+    /// Whether the section is missing in the reply to `INFO` without an argument.
+    is_extra: bool,
+}
+
+const fn section(title: &'static str, fields: fn(&Service) -> Fields) -> Section {
+    Section { title, fields, is_extra: false }
+}
+
+const fn extra(title: &'static str, fields: fn(&Service) -> Fields) -> Section {
+    Section { title, fields, is_extra: true }
+}
+
+/// All sections in the order of Redis. [`with_keyspace`] adds one more at the end.
+const SECTIONS: [Section; 12] = [
+    section("Server", server),
+    section("Clients", clients),
+    section("Memory", memory),
+    section("Persistence", persistence),
+    section("Stats", requests::stats),
+    section("Replication", replication),
+    section("CPU", cpu),
+    extra("Commandstats", requests::command_stats),
+    section("Errorstats", requests::error_stats),
+    extra("Latencystats", requests::latency_stats),
+    section("Cluster", cluster),
+    section("Raft", raft),
+];
+
+/// Returns the sections with these lower-case names. Without names, returns all sections that
+/// aren't extra. Unknown names are ignored.
+pub(crate) fn text(names: &[String], service: &Service) -> String {
+    let mut text = String::new();
+    for Section { title, fields, is_extra } in SECTIONS {
+        if is_wanted(names, title, is_extra) {
+            add_section(&mut text, title, fields(service));
+        }
+    }
+    text
+}
+
+pub(crate) fn wants_keyspace(names: &[String]) -> bool {
+    is_wanted(names, "Keyspace", false)
+}
+
+/// Adds the section `Keyspace`, which takes a moment to compute.
+pub(crate) fn with_keyspace(mut text: String, keyspaces: &[Keyspace]) -> String {
+    let line = |keyspace: &Keyspace| {
+        let Keyspace { database, keys, expires, average_ttl_ms } = keyspace;
+        field(format!("db{database}"), format!("keys={keys},expires={expires},avg_ttl={average_ttl_ms}"))
+    };
+    add_section(&mut text, "Keyspace", keyspaces.iter().map(line).collect());
+    text
+}
+
+fn is_wanted(names: &[String], title: &str, is_extra: bool) -> bool {
+    let is_meant = |name: &String| match name.as_str() {
+        "all" | "everything" => true,
+        "default" => !is_extra,
+        name => name.eq_ignore_ascii_case(title),
+    };
+    if names.is_empty() { !is_extra } else { names.iter().any(is_meant) }
+}
+
+fn add_section(text: &mut String, title: &str, fields: Fields) {
+    if !text.is_empty() {
+        text.push_str("\r\n");
+    }
+    text.push_str(&format!("# {title}\r\n"));
+    for (name, value) in fields {
+        text.push_str(&format!("{name}:{value}\r\n"));
+    }
+}
+
+fn field(name: impl Into<Cow<'static, str>>, value: impl Display) -> (Cow<'static, str>, String) {
+    (name.into(), value.to_string())
+}
+
+fn server(service: &Service) -> Fields {
+    let uptime = service.started.elapsed().as_secs();
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+    vec![
+        field("redis_version", REDIS_VERSION),
+        field("redis_mode", "standalone"),
+        field("pontoon_version", &service.settings.program.version),
+        field("os", std::env::consts::OS),
+        field("arch_bits", usize::BITS),
+        field("process_id", std::process::id()),
+        field("tcp_port", service.listen.port()),
+        field("server_time_usec", now.as_micros()),
+        field("uptime_in_seconds", uptime),
+        field("uptime_in_days", uptime / (24 * 60 * 60)),
+    ]
+}
+
+fn clients(service: &Service) -> Fields {
+    vec![
+        field("connected_clients", service.clients.len()),
+        field("maxclients", service.settings.connections_max),
+        field("blocked_clients", service.core.blocked_clients().len()),
+    ]
+}
+
+fn memory(_: &Service) -> Fields {
+    let (resident, peak) = (process::resident_bytes(), process::peak_resident_bytes());
+    vec![
+        field("used_memory", resident),
+        field("used_memory_human", human(resident)),
+        field("used_memory_rss", resident),
+        field("used_memory_rss_human", human(resident)),
+        field("used_memory_peak", peak),
+        field("used_memory_peak_human", human(peak)),
+        field("maxmemory", 0),
+        field("maxmemory_human", human(0)),
+        field("maxmemory_policy", "noeviction"),
+    ]
+}
+
+/// The fields of a Redis server that has every acknowledged write on its disk.
+fn persistence(service: &Service) -> Fields {
+    vec![
+        field("loading", 0),
+        field("rdb_changes_since_last_save", 0),
+        field("rdb_bgsave_in_progress", 0),
+        field("rdb_last_save_time", service.core.members().cluster.last_backup),
+        field("rdb_last_bgsave_status", "ok"),
+        field("aof_enabled", 1),
+        field("aof_rewrite_in_progress", 0),
+        field("aof_last_write_status", "ok"),
+    ]
+}
+
+/// Describes each server as a master without replicas. With replicas, some clients would send
+/// `WAIT` after each write.
+fn replication(service: &Service) -> Fields {
+    vec![
+        field("role", "master"),
+        field("connected_slaves", 0),
+        field("master_repl_offset", service.core.status().replica.applied),
+    ]
+}
+
+fn cluster(_: &Service) -> Fields {
+    vec![field("cluster_enabled", 0)]
+}
+
+fn cpu(_: &Service) -> Fields {
+    let ProcessorTime { user, system } = process::processor_time();
+    let seconds = |time: Duration| format!("{:.6}", time.as_secs_f64());
+    vec![field("used_cpu_sys", seconds(system)), field("used_cpu_user", seconds(user))]
+}
+
+fn raft(service: &Service) -> Fields {
+    let status = service.core.status();
+    let members = service.core.members();
+    let replica = &status.replica;
+    let leader = replica.leader.map(|leader| leader.to_string()).unwrap_or_default();
+    let leader_address = replica.leader.and_then(|leader| members.get(leader));
+    vec![
+        field("raft_cluster_id", &service.settings.cluster.id),
+        field("raft_founders", service.settings.cluster.founder_ids()),
+        field("raft_node_id", service.settings.node),
+        field("raft_folder_id", members.get(service.settings.node).map_or(0, |member| member.folder.0)),
+        field("raft_members", members.len()),
+        field("raft_program_version", &service.settings.program.version),
+        field("raft_feature_level", members.limits.level),
+        field("raft_upgrade", upgrade(&members)),
+        field("raft_role", replica.role.name()),
+        field("raft_term", replica.term),
+        field("raft_leader", leader),
+        field(
+            "raft_leader_addr",
+            leader_address.map(|leader| leader.addresses.peer.as_str()).unwrap_or_default(),
+        ),
+        field("raft_commit_index", replica.commit),
+        field("raft_applied_index", replica.applied),
+        field("raft_last_index", replica.last),
+        field("raft_trimmed_index", replica.trimmed),
+        field("raft_log_bytes", replica.log_bytes),
+        field("raft_state_bytes", status.state_bytes),
+        field("raft_sessions", status.sessions),
+        field("raft_waiting", replica.waiting),
+        field("raft_damaged_keys", service.core.damaged_keys().count()),
+        field("raft_clock_ahead_ms", replica.clock_ahead_ms),
+    ]
+}
+
+/// Whether the feature level can rise: `none`, `ready`, or the servers that need a newer version.
+fn upgrade(members: &Members) -> String {
+    match members.next_level() {
+        None => "none".to_string(),
+        Some((_, unaware)) if unaware.is_empty() => "ready".to_string(),
+        Some((_, unaware)) => unaware.iter().map(NodeId::to_string).collect::<Vec<_>>().join(","),
+    }
+}
+
+/// Formats a size as Redis does: `1.50M`.
+fn human(bytes: u64) -> String {
+    let units = ["K", "M", "G", "T"];
+    let Some(unit) = (1..=units.len()).rev().find(|unit| bytes >> (10 * unit) > 0) else {
+        return format!("{bytes}B");
+    };
+    format!("{:.2}{}", bytes as f64 / (1_u64 << (10 * unit)) as f64, units[unit - 1])
+}

@@ -1,0 +1,56 @@
+//! Sections of `INFO` about requests: `stats`, `commandstats`, `errorstats` and `latencystats`.
+
+use super::{Fields, field};
+use crate::{
+    client::{service::Service, statistics::Figures},
+    stats::{command_counters::Calls, process},
+};
+
+pub(super) fn stats(service: &Service) -> Fields {
+    let Figures { requests, accepted, refused, expired_keys } = service.statistics.now(&service.core);
+    // Hits and misses count only `GET`, because other replies don't tell whether the key existed.
+    let gets = requests.commands.get("get");
+    let hits = gets.map_or(0, |gets| gets.times.count().saturating_sub(gets.nil + gets.failed));
+    vec![
+        field("total_connections_received", accepted),
+        field("total_commands_processed", requests.requests),
+        field("instantaneous_ops_per_sec", service.statistics.requests_per_second()),
+        field("total_net_input_bytes", requests.received_bytes),
+        field("total_net_output_bytes", requests.sent_bytes),
+        field("rejected_connections", refused),
+        field("expired_keys", expired_keys),
+        field("evicted_keys", 0),
+        field("keyspace_hits", hits),
+        field("keyspace_misses", gets.map_or(0, |gets| gets.nil)),
+        field("total_error_replies", requests.errors.values().sum::<u64>()),
+        field("total_disk_written_bytes", process::disk_written_bytes()),
+    ]
+}
+
+pub(super) fn command_stats(service: &Service) -> Fields {
+    let line = |(name, calls): (&'static str, Calls)| {
+        let (count, us) = (calls.count(), calls.times.sum_us);
+        let Calls { failed, rejected, .. } = calls;
+        let average = us as f64 / count.max(1) as f64;
+        let value = format!(
+            "calls={count},usec={us},usec_per_call={average:.2},rejected_calls={rejected},failed_calls={failed}"
+        );
+        field(format!("cmdstat_{name}"), value)
+    };
+    service.statistics.now(&service.core).requests.commands.into_iter().map(line).collect()
+}
+
+pub(super) fn error_stats(service: &Service) -> Fields {
+    let errors = service.statistics.now(&service.core).requests.errors;
+    errors.iter().map(|(code, count)| field(format!("errorstat_{code}"), format!("count={count}"))).collect()
+}
+
+pub(super) fn latency_stats(service: &Service) -> Fields {
+    let line = |(name, calls): (&'static str, Calls)| {
+        let [p50, p99, p999] = [50.0, 99.0, 99.9].map(|percent| calls.times.percentile_us(percent) as f64);
+        let value = format!("p50={p50:.3},p99={p99:.3},p99.9={p999:.3}");
+        field(format!("latency_percentiles_usec_{name}"), value)
+    };
+    let commands = service.statistics.now(&service.core).requests.commands;
+    commands.into_iter().filter(|(_, calls)| calls.times.count() > 0).map(line).collect()
+}

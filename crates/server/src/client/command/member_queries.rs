@@ -1,0 +1,140 @@
+//! Questions about the clients of all servers, such as `CLIENT LIST` and `PUBSUB NUMSUB`.
+//!
+//! Questions and answers travel on the connections between members. A member that doesn't answer
+//! within half a second is left out of the reply.
+
+use std::{
+    collections::HashMap,
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use bytes::{Bytes, BytesMut};
+use pontoon_kv::NodeId;
+use pontoon_replica::{Message, MessageKind};
+use pontoon_wire::resp::{Protocol, ReplyLimits, ReplyParser, Value, encode};
+use tokio::{
+    sync::mpsc::{UnboundedSender, unbounded_channel},
+    time::timeout,
+};
+
+use crate::{
+    client::{command, service::Service},
+    core::CoreHandle,
+};
+
+/// Time limit for the answers of all other members.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// First element of a question, before its number and the words of a command.
+const QUESTION: Value = Value::Integer(0);
+/// First element of an answer, before the question's number and the reply.
+const ANSWER: Value = Value::Integer(1);
+
+/// Questions of this server to other members.
+pub(crate) struct MemberQueries {
+    core: CoreHandle,
+    node: NodeId,
+    unanswered: Mutex<HashMap<u64, UnboundedSender<Value>>>,
+    next: AtomicU64,
+}
+
+/// An unanswered question. Dropping this value removes the question from [`MemberQueries`].
+struct Unanswered<'a>(&'a MemberQueries, u64);
+
+impl MemberQueries {
+    /// Questions are numbered from `first`, which must grow with each restart. Otherwise late
+    /// answers could match new questions.
+    pub(crate) fn new(core: CoreHandle, node: NodeId, first: u64) -> MemberQueries {
+        MemberQueries { core, node, unanswered: Mutex::default(), next: AtomicU64::new(first) }
+    }
+
+    /// Whether there are other members.
+    pub(crate) fn are_needed(&self) -> bool {
+        !self.others().is_empty()
+    }
+
+    fn others(&self) -> Vec<NodeId> {
+        self.core.members().iter().map(|(node, _)| node).filter(|node| *node != self.node).collect()
+    }
+
+    /// Makes all other members execute a command, and returns the replies that arrive in time.
+    pub(crate) async fn ask(&self, words: Vec<Bytes>) -> Vec<Value> {
+        let others = self.others();
+        let number = self.next.fetch_add(1, Ordering::Relaxed);
+        let (sender, mut answers) = unbounded_channel();
+        self.lock().insert(number, sender);
+        let _unanswered = Unanswered(self, number);
+        let words = Value::Array(words.into_iter().map(Value::Bulk).collect());
+        self.send(&others, vec![QUESTION, Value::Integer(number.cast_signed()), words]);
+        let mut replies = Vec::new();
+        let all_answers = async {
+            while replies.len() < others.len() {
+                replies.extend(answers.recv().await);
+            }
+        };
+        // After a timeout, earlier answers still count.
+        let _ = timeout(ANSWER_TIMEOUT, all_answers).await;
+        replies
+    }
+
+    /// Sends a message to members. The message may get lost.
+    fn send(&self, members: &[NodeId], parts: Vec<Value>) {
+        let mut text = BytesMut::new();
+        encode(&Value::Array(parts), Protocol::Resp3, &mut text);
+        let text = text.freeze();
+        let message = |to: &NodeId| {
+            let context = text.clone();
+            Message { context, ..Message::new(MessageKind::ClientQuery, self.node, *to) }
+        };
+        self.core.send(members.iter().map(message).collect());
+    }
+
+    /// Executes another member's question, or delivers the answer to one of this server's
+    /// questions.
+    fn on_message(&self, message: &Message, service: &Service) {
+        let mut text = BytesMut::from(&message.context[..]);
+        let Ok(Some(Value::Array(parts))) = ReplyParser::new(ReplyLimits::default()).parse(&mut text) else {
+            return;
+        };
+        match &parts[..] {
+            [QUESTION, number, Value::Array(words)] => {
+                let words = words.iter().map(|word| match word {
+                    Value::Bulk(word) => word.clone(),
+                    _ => Bytes::new(),
+                });
+                if let Some(reply) = command::answer_member(&words.collect::<Vec<_>>(), service) {
+                    self.send(&[message.from], vec![ANSWER, number.clone(), reply]);
+                }
+            }
+            [ANSWER, Value::Integer(number), reply] => {
+                if let Some(waiting) = self.lock().get(&number.cast_unsigned()) {
+                    let _ = waiting.send(reply.clone());
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HashMap<u64, UnboundedSender<Value>>> {
+        self.unanswered.lock().expect("no panic holds this lock")
+    }
+}
+
+impl Drop for Unanswered<'_> {
+    fn drop(&mut self) {
+        self.0.lock().remove(&self.1);
+    }
+}
+
+/// Answers the questions of other members, as long as the server runs.
+pub(crate) async fn serve(service: Arc<Service>) {
+    let mut messages = service.core.messages_about_clients();
+    while let Some(message) = messages.recv().await {
+        service.members.on_message(&message, &service);
+        tokio::task::yield_now().await;
+    }
+}

@@ -1,0 +1,100 @@
+//! Bytes that a client has sent, on their way to the parser.
+
+use bytes::BytesMut;
+use pontoon_kv::{Limits, limits::COMMAND_PARTS_MAX};
+use pontoon_wire::resp::{Parsed, ProtocolError, RequestLimits, RequestParser};
+
+const READ_BYTES_MIN: usize = 4 << 10;
+/// Size of the largest read. Reads grow while they fill the buffer.
+const READ_BYTES_MAX: usize = 256 << 10;
+
+/// Maximum protocol overhead of an argument, or of a command's name in a `BATCH`.
+const FRAMING_BYTES_MAX: u64 = 64;
+
+/// A connection's input buffer and parser.
+pub(crate) struct Input {
+    /// The limits that requests are checked against.
+    pub(crate) limits: Limits,
+    parser: RequestParser,
+    pub(crate) buffer: BytesMut,
+    read_bytes: usize,
+    /// Whether the client has closed its side of the connection.
+    pub(crate) has_ended: bool,
+}
+
+impl Input {
+    pub(crate) fn new(limits: Limits, authenticated: bool) -> Input {
+        Input {
+            limits,
+            parser: RequestParser::new(request_limits(&limits, authenticated)),
+            buffer: BytesMut::new(),
+            read_bytes: READ_BYTES_MIN,
+            has_ended: false,
+        }
+    }
+
+    /// Sets the limits of the requests that are parsed from now on.
+    pub(crate) fn set_limits(&mut self, limits: Limits, authenticated: bool) {
+        self.limits = limits;
+        self.parser.set_limits(request_limits(&limits, authenticated));
+    }
+
+    /// Returns the next complete request and its length on the wire.
+    pub(crate) fn next_request(&mut self) -> Result<Option<(Parsed, usize)>, ProtocolError> {
+        let bytes_before = self.buffer.len();
+        let Some(parsed) = self.parser.parse(&mut self.buffer)? else { return Ok(None) };
+        let request_bytes = bytes_before - self.buffer.len();
+        if request_bytes > READ_BYTES_MAX && request_bytes > self.buffer.len() {
+            // The request is a slice that keeps the whole buffer in memory. Copy the remaining
+            // input, so that the input doesn't keep the buffer, too.
+            self.buffer = BytesMut::from(&self.buffer[..]);
+        }
+        Ok(Some((parsed, request_bytes)))
+    }
+
+    /// Makes room for the next read. An idle connection keeps only a small buffer.
+    pub(crate) fn make_room(&mut self) {
+        if self.buffer.is_empty()
+            && self.buffer.capacity() > READ_BYTES_MIN
+            && self.read_bytes == READ_BYTES_MIN
+        {
+            self.buffer = BytesMut::new();
+        }
+        if self.buffer.capacity() - self.buffer.len() < self.read_bytes / 2 {
+            self.buffer.reserve(self.read_bytes);
+        }
+    }
+
+    /// Adapts the size of the next read to the size of this one. 0 bytes mean that the client has
+    /// closed its side.
+    pub(crate) fn on_read(&mut self, bytes: usize) {
+        self.has_ended = bytes == 0;
+        let is_full = self.buffer.len() == self.buffer.capacity();
+        let next = if is_full { self.read_bytes * 2 } else { bytes.next_power_of_two() };
+        self.read_bytes = next.clamp(READ_BYTES_MIN, READ_BYTES_MAX);
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.buffer.capacity() + self.parser.bytes()
+    }
+}
+
+/// The parser's limits. A client that hasn't authenticated gets hardly any memory, as in Redis.
+fn request_limits(limits: &Limits, authenticated: bool) -> RequestLimits {
+    if !authenticated {
+        return RequestLimits {
+            arguments_max: 10,
+            bulk_bytes_max: 16 << 10,
+            request_bytes_max: 64 << 10,
+            inline_bytes_max: 16 << 10,
+        };
+    }
+    let framing = FRAMING_BYTES_MAX * COMMAND_PARTS_MAX as u64;
+    RequestLimits {
+        // In a `BATCH`, even a command without arguments has two words.
+        arguments_max: 2 * COMMAND_PARTS_MAX,
+        bulk_bytes_max: limits.argument_bytes_max() as usize,
+        request_bytes_max: usize::try_from(limits.command_bytes_max() + framing).unwrap_or(usize::MAX),
+        ..RequestLimits::default()
+    }
+}

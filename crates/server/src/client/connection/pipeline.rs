@@ -1,0 +1,400 @@
+//! Keeps the replies of a connection in the order of its requests, and bounds the requests in
+//! flight.
+
+use std::collections::VecDeque;
+
+use pontoon_kv::Command;
+use pontoon_replica::{Answer, NotExecuted, Request};
+use pontoon_wire::resp::{self, Protocol, Sink, Value};
+use tokio::time::Instant;
+
+use super::{
+    order::{Access, Order},
+    trace::Trace,
+};
+use crate::client::reply;
+
+/// Maximum number of unanswered requests of a connection.
+pub(crate) const REQUESTS_MAX: usize = 1024;
+
+/// A connection with this many bytes of unanswered requests submits no further request.
+pub(crate) const REQUEST_BYTES_MAX: u64 = 32 << 20;
+
+/// A connection with this many bytes of replies, including expected ones, submits no further
+/// request.
+pub(crate) const REPLY_BYTES_MAX: usize = 32 << 20;
+
+/// Initial estimate of a value's size. A large estimate lets a connection start with only a few
+/// reads in flight.
+const VALUE_BYTES_EXPECTED: usize = 1 << 20;
+
+const REPLY_OVERHEAD_BYTES: usize = 64;
+
+const ARGUMENT_OVERHEAD_BYTES: u64 = 64;
+
+/// A connection's requests, from their submission until their replies are encoded.
+///
+/// The core **postpones** a read when the replies to earlier reads use too much memory. After the
+/// client has taken some replies, the read is submitted again. All reads behind it are submitted
+/// again, too, because their first answers may be older than the new answer to the postponed read.
+/// For the same reason, the pipeline postpones a read that has overtaken an earlier one. That's
+/// rare: the earlier read has lost its read index, or its key expires about now.
+///
+/// Invariants:
+///
+/// - `slots[i]` belongs to request number `first + i`.
+/// - `waiting`, `postponed`, `request_bytes`, `reply_bytes`, `values` and `order` are sums
+///   over the slots.
+/// - No slot before number `postponed_from` is postponed.
+#[derive(Debug)]
+pub(crate) struct Pipeline {
+    first: u32,
+    slots: VecDeque<Slot>,
+    /// Unanswered requests.
+    waiting: usize,
+    /// Numbers of the unanswered reads that may be postponed, in order.
+    reads: VecDeque<u32>,
+    postponed: usize,
+    postponed_from: u32,
+    request_bytes: u64,
+    reply_bytes: usize,
+    /// Expected number of values in the replies to unanswered requests.
+    values: usize,
+    /// Expected size of each value in a reply: the size of the largest recent value, reduced by 1/8
+    /// with each reply.
+    value_bytes: usize,
+    order: Order,
+}
+
+#[derive(Debug)]
+struct Slot {
+    /// The protocol of this reply. `None` if the client wants no reply.
+    protocol: Option<Protocol>,
+    /// Whether this is a write without a session that may have been executed. The client must not
+    /// repeat such a write.
+    may_write: bool,
+    state: State,
+}
+
+#[derive(Debug)]
+enum State {
+    Waiting(Waiting),
+    Postponed(Waiting),
+    /// The request wasn't executed. The error depends on later requests, so it's chosen when the
+    /// reply is encoded.
+    Refused(NotExecuted),
+    Done(Value),
+}
+
+#[derive(Debug)]
+struct Waiting {
+    bytes: u64,
+    values: usize,
+    access: Access,
+    /// A copy of a read, in case it's postponed.
+    read: Option<Box<Request>>,
+    trace: Trace,
+}
+
+impl Pipeline {
+    pub(crate) fn new() -> Pipeline {
+        Pipeline {
+            first: 0,
+            slots: VecDeque::new(),
+            waiting: 0,
+            reads: VecDeque::new(),
+            postponed: 0,
+            postponed_from: 0,
+            request_bytes: 0,
+            reply_bytes: 0,
+            values: 0,
+            value_bytes: VALUE_BYTES_EXPECTED,
+            order: Order::default(),
+        }
+    }
+
+    /// Whether another request may be submitted. `encoded_bytes` counts the encoded replies that
+    /// the client hasn't taken.
+    pub(crate) fn has_room(&self, encoded_bytes: usize) -> bool {
+        self.waiting < REQUESTS_MAX
+            && self.postponed == 0
+            && self.request_bytes < REQUEST_BYTES_MAX
+            && self.has_room_for_replies(encoded_bytes)
+    }
+
+    fn has_room_for_replies(&self, encoded_bytes: usize) -> bool {
+        encoded_bytes + self.reply_bytes + self.values * self.value_bytes < REPLY_BYTES_MAX
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.reply_bytes + self.request_bytes as usize
+    }
+
+    /// Whether all replies have been encoded.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.slots.is_empty()
+    }
+
+    /// Number of the oldest request whose reply hasn't been encoded yet. `None` if all requests are
+    /// answered.
+    pub(crate) fn oldest(&self) -> Option<u32> {
+        self.is_waiting().then_some(self.first)
+    }
+
+    pub(crate) fn is_waiting(&self) -> bool {
+        self.waiting > 0
+    }
+
+    /// Returns how a request can be submitted now, or `None` if it must wait for earlier requests.
+    pub(crate) fn access(&self, request: &Request) -> Option<Access> {
+        self.order.access(request)
+    }
+
+    /// Call this when the connection has no more requests to process.
+    pub(crate) fn on_input_empty(&mut self) {
+        if self.is_empty() {
+            self.order.on_idle();
+        }
+    }
+
+    /// Adds a request that has this [`access`](Pipeline::access). Returns the request's number, and
+    /// the request to submit to the core.
+    pub(crate) fn submit(
+        &mut self,
+        request: Request,
+        access: Access,
+        protocol: Option<Protocol>,
+        trace: Trace,
+    ) -> (u32, Request) {
+        let command = request.command();
+        let (bytes, values) = (command.map_or(0, memory_bytes), command.map_or(0, Command::values));
+        let (request, read) = match (request, access) {
+            // A logged read is never postponed. Submitted again, it would see later writes.
+            (Request::Plain(command), Access::LoggedRead { .. }) => (Request::LoggedRead(command), None),
+            (request, _) => {
+                let read = request.command().is_some_and(Command::is_read).then(|| Box::new(request.clone()));
+                (request, read)
+            }
+        };
+        (self.wait(Waiting { bytes, values, access, read, trace }, protocol), request)
+    }
+
+    /// Adds a request that doesn't go to the core, and returns its number. [`Pipeline::finish`]
+    /// sets its reply.
+    pub(crate) fn defer(&mut self, protocol: Option<Protocol>, trace: Trace) -> u32 {
+        self.wait(Waiting { bytes: 0, values: 0, access: Access::Unordered, read: None, trace }, protocol)
+    }
+
+    fn wait(&mut self, waiting: Waiting, protocol: Option<Protocol>) -> u32 {
+        let number = self.first.wrapping_add(self.slots.len() as u32);
+        self.order.enter(waiting.access);
+        self.request_bytes += waiting.bytes;
+        self.values += waiting.values;
+        self.waiting += 1;
+        if waiting.read.is_some() {
+            self.reads.push_back(number);
+        }
+        let may_write = waiting.access == Access::Write;
+        self.slots.push_back(Slot { protocol, may_write, state: State::Waiting(waiting) });
+        number
+    }
+
+    /// Adds a request together with its reply.
+    pub(crate) fn complete(&mut self, reply: Value, protocol: Option<Protocol>) {
+        self.push_done(State::Done(reply), protocol);
+    }
+
+    /// Adds a request that isn't executed.
+    pub(crate) fn refuse(&mut self, reason: NotExecuted, protocol: Option<Protocol>) {
+        self.push_done(State::Refused(reason), protocol);
+    }
+
+    fn push_done(&mut self, state: State, protocol: Option<Protocol>) {
+        self.reply_bytes += state.reply_bytes();
+        self.slots.push_back(Slot { protocol, may_write: false, state });
+    }
+
+    /// Sets the core's answer to a request. Returns the request's trace, unless the request was
+    /// postponed.
+    pub(crate) fn answer(&mut self, number: u32, answer: Answer) -> Option<Trace> {
+        if self.postpones(number, &answer) {
+            return None;
+        }
+        Some(match answer {
+            Answer::NotExecuted(reason) => {
+                self.slots[number.wrapping_sub(self.first) as usize].may_write = false;
+                self.end(number, State::Refused(reason))
+            }
+            answer => self.finish(number, reply::answer(answer)),
+        })
+    }
+
+    /// Postpones a read if the core has postponed that read or an earlier one, or if the read has
+    /// overtaken an earlier one. Returns whether the read is postponed.
+    pub(crate) fn postpones(&mut self, number: u32, answer: &Answer) -> bool {
+        let at = number.wrapping_sub(self.first) as usize;
+        let behind = self.postponed > 0 && at > self.postponed_from.wrapping_sub(self.first) as usize;
+        let has_overtaken = matches!(answer, Answer::Reply(_)) && self.reads.front() != Some(&number);
+        let may_be_stale = (behind || has_overtaken) && self.is_read(at);
+        if *answer != Answer::NotExecuted(NotExecuted::Postponed) && !may_be_stale {
+            return false;
+        }
+        let state = &mut self.slots[at].state;
+        let State::Waiting(was) = std::mem::replace(state, State::Done(Value::Null)) else {
+            panic!("request {number} was answered twice");
+        };
+        self.waiting -= 1;
+        remove(&mut self.reads, number);
+        self.values -= was.values;
+        if !behind {
+            self.postponed_from = number;
+        }
+        self.postponed += 1;
+        *state = State::Postponed(was);
+        true
+    }
+
+    fn is_read(&self, at: usize) -> bool {
+        matches!(&self.slots[at].state, State::Waiting(Waiting { read: Some(_), .. }))
+    }
+
+    /// Returns the postponed reads whose replies have room now. The caller must submit them again
+    /// with the same numbers. Returns none while the core has other reads, because reads must stay
+    /// in order. Also returns none until the client has taken enough replies.
+    pub(crate) fn resume(&mut self, encoded_bytes: usize, now: Instant) -> Vec<(u32, Request)> {
+        let mut resumed = Vec::new();
+        if !self.reads.is_empty() || encoded_bytes >= REPLY_BYTES_MAX {
+            return resumed;
+        }
+        let mut at = self.postponed_from.wrapping_sub(self.first) as usize;
+        // Resumes at least one read, because the replies behind the postponed reads may take all
+        // the room.
+        while self.postponed > 0 && (resumed.is_empty() || self.has_room_for_replies(encoded_bytes)) {
+            let state = &mut self.slots[at].state;
+            if let State::Postponed(_) = state
+                && let State::Postponed(mut waiting) = std::mem::replace(state, State::Done(Value::Null))
+            {
+                let read = waiting.read.as_deref().expect("only reads are postponed").clone();
+                resumed.push((self.first.wrapping_add(at as u32), read));
+                self.values += waiting.values;
+                waiting.trace.start(now);
+                *state = State::Waiting(waiting);
+                self.postponed -= 1;
+            }
+            at += 1;
+        }
+        self.postponed_from = self.first.wrapping_add(at as u32);
+        self.waiting += resumed.len();
+        self.reads.extend(resumed.iter().map(|(number, _)| number));
+        resumed
+    }
+
+    /// Changes the protocol of a reply: `HELLO` replies in the protocol that it sets.
+    pub(crate) fn set_protocol(&mut self, number: u32, protocol: Protocol) {
+        if let Some(slot) = self.slots.get_mut(number.wrapping_sub(self.first) as usize) {
+            slot.protocol = slot.protocol.map(|_| protocol);
+        }
+    }
+
+    /// Sets the reply to an unanswered request.
+    pub(crate) fn finish(&mut self, number: u32, reply: Value) -> Trace {
+        self.end(number, State::Done(reply))
+    }
+
+    /// Ends an unanswered request without a reply. No later request may get one.
+    pub(crate) fn omit(&mut self, number: u32) {
+        self.slots[number.wrapping_sub(self.first) as usize].protocol = None;
+        self.finish(number, Value::Null);
+    }
+
+    fn end(&mut self, number: u32, done: State) -> Trace {
+        let slot = self.slots.get_mut(number.wrapping_sub(self.first) as usize);
+        let state = slot.map(|slot| &mut slot.state).expect("only requests in flight are answered");
+        let reply_bytes = done.reply_bytes();
+        let State::Waiting(was) = std::mem::replace(state, done) else {
+            panic!("request {number} was answered twice");
+        };
+        self.order.leave(was.access, reply_bytes);
+        self.request_bytes -= was.bytes;
+        self.reply_bytes += reply_bytes;
+        self.values -= was.values;
+        self.waiting -= 1;
+        if was.read.is_some() {
+            remove(&mut self.reads, number);
+        }
+        if let Some(value_bytes) = reply_bytes.checked_div(was.values) {
+            let faded = self.value_bytes - self.value_bytes / 8;
+            self.value_bytes = faded.max(value_bytes);
+        }
+        was.trace
+    }
+
+    /// Encodes the replies up to the first unanswered request.
+    ///
+    /// Some clients repeat a whole pipeline if its first request is refused. So the error code of a
+    /// refusal allows a repetition only if no write behind the refused request may have been
+    /// executed.
+    pub(crate) fn encode(&mut self, out: &mut impl Sink) {
+        let mut last_write = None;
+        while let Some(slot) = self.slots.front() {
+            match &slot.state {
+                State::Waiting(_) | State::Postponed(_) => break,
+                _ if slot.protocol.is_none() => {}
+                State::Done(reply) => resp::encode(reply, slot.protocol.unwrap_or_default(), out),
+                State::Refused(reason) => {
+                    let find = || self.slots.iter().rposition(|slot| slot.may_write);
+                    let find = || find().map(|at| self.first.wrapping_add(at as u32));
+                    let is_last = |write: u32| write.wrapping_sub(self.first) as i32 <= 0;
+                    let may_repeat = last_write.get_or_insert_with(find).is_none_or(is_last);
+                    resp::encode(&reply::refusal(reason, may_repeat), slot.protocol.unwrap_or_default(), out);
+                }
+            }
+            self.reply_bytes -= slot.state.reply_bytes();
+            self.slots.pop_front();
+            self.first = self.first.wrapping_add(1);
+        }
+    }
+}
+
+impl State {
+    fn reply_bytes(&self) -> usize {
+        match self {
+            State::Waiting(_) | State::Postponed(_) => 0,
+            State::Refused(_) => REPLY_OVERHEAD_BYTES,
+            State::Done(reply) => size(reply),
+        }
+    }
+}
+
+/// Removes an answered read, which is usually the first one.
+fn remove(reads: &mut VecDeque<u32>, number: u32) {
+    reads.remove(reads.iter().position(|read| *read == number).expect("an unanswered read is listed"));
+}
+
+/// Estimates the memory that a command takes, in bytes.
+fn memory_bytes(command: &Command) -> u64 {
+    let args: usize = command.parts().iter().map(|part| part.args().len()).sum();
+    // Commands with one or two arguments keep them without an allocation.
+    let overhead = if args > 2 { ARGUMENT_OVERHEAD_BYTES * args as u64 } else { 0 };
+    command.bytes() + overhead
+}
+
+/// The approximate memory of a reply, in bytes.
+fn size(value: &Value) -> usize {
+    REPLY_OVERHEAD_BYTES
+        + match value {
+            Value::Bulk(bytes) => bytes.len(),
+            Value::Verbatim { text, .. } => text.len(),
+            Value::Simple(text) | Value::Error(text) | Value::BigNumber(text) | Value::Decimal(text) => {
+                text.len()
+            }
+            Value::Array(values) | Value::Set(values) | Value::Push(values) => values.iter().map(size).sum(),
+            Value::Map(pairs) | Value::Pairs(pairs) | Value::Streams(pairs) => {
+                pairs.iter().map(|(key, value)| size(key) + size(value)).sum()
+            }
+            Value::Integer(_) | Value::Null | Value::NullArray | Value::Boolean(_) | Value::Double(_) => 0,
+        }
+}
+
+#[cfg(test)]
+mod tests;

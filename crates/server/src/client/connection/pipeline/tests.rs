@@ -1,0 +1,119 @@
+//! Tests of the pipeline's bounds, and of postponed reads.
+
+use bytes::BytesMut;
+use pontoon_kv::Reply;
+
+use super::*;
+use crate::client::{caller::NO_COMMAND, connection::output::Output};
+
+fn submit(pipeline: &mut Pipeline, command: Command) -> u32 {
+    let request = Request::Plain(command);
+    let access = pipeline.access(&request).expect("the request needn't wait");
+    pipeline.submit(request, access, Some(Protocol::Resp2), Trace::new(&NO_COMMAND, Vec::new())).0
+}
+
+fn resume(pipeline: &mut Pipeline, encoded_bytes: usize) -> Vec<(u32, Request)> {
+    pipeline.resume(encoded_bytes, Instant::now())
+}
+
+fn get() -> Command {
+    Command::get("k")
+}
+
+fn reads_that_have_room(pipeline: &mut Pipeline) -> Vec<u32> {
+    let mut numbers = Vec::new();
+    while pipeline.has_room(0) {
+        numbers.push(submit(pipeline, get()));
+    }
+    numbers
+}
+
+#[test]
+fn requests_in_flight_are_bounded_in_bytes() {
+    let mut pipeline = Pipeline::new();
+    let value = vec![0; REQUEST_BYTES_MAX as usize];
+    let number = submit(&mut pipeline, Command::append("k", value));
+    assert!(!pipeline.has_room(0));
+    pipeline.answer(number, Answer::Reply(Reply::Integer(1)));
+    assert!(pipeline.has_room(0));
+}
+
+#[test]
+fn untaken_replies_are_bounded_in_bytes() {
+    let mut pipeline = Pipeline::new();
+    assert!(pipeline.has_room(REPLY_BYTES_MAX - 1) && !pipeline.has_room(REPLY_BYTES_MAX));
+    pipeline.complete(Value::Bulk(vec![0; REPLY_BYTES_MAX].into()), Some(Protocol::Resp2));
+    assert!(!pipeline.has_room(0));
+    pipeline.encode(&mut BytesMut::new());
+    assert!(pipeline.has_room(0));
+    assert_eq!(pipeline.bytes(), 0);
+}
+
+#[test]
+fn large_values_limit_the_reads_in_flight() {
+    let mut pipeline = Pipeline::new();
+    let mut answer_all = |bytes: usize| {
+        let numbers = reads_that_have_room(&mut pipeline);
+        let value = bytes::Bytes::from(vec![0; bytes]);
+        for &number in &numbers {
+            pipeline.answer(number, Answer::Reply(Reply::Bytes(value.clone())));
+        }
+        pipeline.encode(&mut Output::default());
+        numbers.len()
+    };
+    assert_eq!(answer_all(100), 32, "before the first value");
+    answer_all(100);
+    assert_eq!(answer_all(4 << 20), REQUESTS_MAX, "small values: only their number counts");
+    assert_eq!(answer_all(4 << 20), 8, "large values");
+}
+
+#[test]
+fn postponed_reads_and_those_behind_them_are_repeated() {
+    let mut pipeline = Pipeline { first: u32::MAX - 1, ..Pipeline::new() };
+    let numbers: Vec<u32> = (0..5).map(|_| submit(&mut pipeline, get())).collect();
+    let reply = |number| Answer::Reply(Reply::Integer(number));
+    let postponed = Answer::NotExecuted(NotExecuted::Postponed);
+    pipeline.answer(numbers[0], reply(0));
+    pipeline.answer(numbers[1], postponed.clone());
+    pipeline.answer(numbers[2], postponed);
+    pipeline.answer(numbers[3], reply(-1));
+    assert!(resume(&mut pipeline, 0).is_empty(), "a later read is still in the core");
+    pipeline.answer(numbers[4], reply(-1));
+    assert!(!pipeline.has_room(0), "no new read overtakes them");
+
+    let resumed: Vec<u32> = resume(&mut pipeline, 0).into_iter().map(|(number, _)| number).collect();
+    assert_eq!(resumed, numbers[1..]);
+    for (number, reply) in resumed.into_iter().zip((1..).map(reply)) {
+        pipeline.answer(number, reply);
+    }
+    let mut out = BytesMut::new();
+    pipeline.encode(&mut out);
+    assert_eq!(&out[..], b":0\r\n:1\r\n:2\r\n:3\r\n:4\r\n");
+    assert!(pipeline.has_room(0) && pipeline.bytes() == 0);
+}
+
+#[test]
+fn replies_behind_a_postponed_read_do_not_keep_it_waiting() {
+    let mut pipeline = Pipeline::new();
+    let numbers: Vec<u32> = (0..2).map(|_| submit(&mut pipeline, get())).collect();
+    for number in numbers {
+        pipeline.answer(number, Answer::NotExecuted(NotExecuted::Postponed));
+    }
+    assert!(resume(&mut pipeline, REPLY_BYTES_MAX).is_empty(), "the client must take replies first");
+    pipeline.complete(Value::Bulk(vec![0; REPLY_BYTES_MAX].into()), Some(Protocol::Resp2));
+    assert_eq!(resume(&mut pipeline, 0).len(), 1);
+    pipeline.answer(0, Answer::Reply(Reply::Nil));
+    assert_eq!(resume(&mut pipeline, 0).len(), 1);
+}
+
+#[test]
+fn request_numbers_wrap_around() {
+    let mut pipeline = Pipeline { first: u32::MAX, ..Pipeline::new() };
+    let numbers = [(); 2].map(|()| submit(&mut pipeline, Command::append("k", "v")));
+    assert_eq!(numbers, [u32::MAX, 0]);
+    pipeline.answer(0, Answer::Reply(Reply::Integer(2)));
+    pipeline.answer(u32::MAX, Answer::Reply(Reply::Integer(1)));
+    let mut out = BytesMut::new();
+    pipeline.encode(&mut out);
+    assert_eq!(&out[..], b":1\r\n:2\r\n");
+}

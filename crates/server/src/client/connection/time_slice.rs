@@ -1,0 +1,56 @@
+//! Fairness between the connections of a thread.
+
+use std::{convert::Infallible, time::Duration};
+
+use tokio::time::Instant;
+
+/// A connection that has worked for this long without a pause lets others run. (The runtime
+/// interrupts a task only after 128 reads or writes, and one read may bring work for milliseconds.)
+const TIME_SLICE: Duration = Duration::from_millis(1);
+/// Bytes of requests between two checks of the clock.
+const BYTES_PER_LOOK: usize = 16 << 10;
+
+/// The time that a connection has worked without a pause.
+#[derive(Default)]
+pub(crate) struct TimeSlice {
+    started: Option<Instant>,
+    /// Bytes of requests since the last check of the clock.
+    unclocked_bytes: usize,
+}
+
+impl TimeSlice {
+    /// Starts the slice, unless it has started already. Returns the time of its start.
+    pub(crate) fn start(&mut self) -> Instant {
+        *self.started.get_or_insert_with(Instant::now)
+    }
+
+    pub(crate) fn started(&self) -> Instant {
+        self.started.unwrap_or_else(Instant::now)
+    }
+
+    pub(crate) fn is_over(&self) -> bool {
+        self.started.is_some_and(|started| started.elapsed() >= TIME_SLICE)
+    }
+
+    /// Whether the slice is over after a request of this length. Checks the clock only once per
+    /// [`BYTES_PER_LOOK`].
+    pub(crate) fn is_over_after(&mut self, request_bytes: usize) -> bool {
+        self.unclocked_bytes += request_bytes;
+        if self.unclocked_bytes < BYTES_PER_LOOK {
+            return false;
+        }
+        self.unclocked_bytes = 0;
+        self.is_over()
+    }
+
+    pub(crate) fn end(&mut self) {
+        *self = TimeSlice::default();
+    }
+
+    /// Ends the slice when this future is polled. Poll the future last in a `select!`: if nothing
+    /// else was ready, the connection pauses now.
+    pub(crate) async fn pause(&mut self) -> Infallible {
+        self.end();
+        std::future::pending().await
+    }
+}

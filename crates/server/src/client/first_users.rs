@@ -1,0 +1,159 @@
+//! Users and settings at the start of a server: sets the first password, reports flags that no
+//! longer count, and decides when clients may connect.
+
+use std::{net::SocketAddr, time::Duration};
+
+use bytes::Bytes;
+use pontoon_kv::{
+    Change, Command,
+    acl::{DEFAULT_USER, UserChange, Users, hash_password},
+};
+use pontoon_replica::Input;
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
+
+use super::{CoreClient, Service};
+use crate::{ClusterSettings, Settings, core::CoreHandle};
+
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// If this server can't reach a majority, clients can connect anyway after this time.
+const CATCH_UP_TIME: Duration = Duration::from_secs(5);
+
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "other machines can reach --listen {0}, and the user default needs no password: set --password-file and \
+     --reset-default-user, or --insecure if anyone who can connect may read and change the data"
+)]
+pub(crate) struct OpenToAll(SocketAddr);
+
+/// Returns an error if anyone on the network could read and change the data, unless the operator
+/// has allowed that.
+pub(crate) fn check(settings: &Settings, listen: SocketAddr, users: &Users) -> Result<(), OpenToAll> {
+    let has_password = settings.password.is_some() && !users.has_default_record();
+    let identifies_clients = settings.tls.as_ref().is_some_and(|files| files.client_authorities.is_some());
+    let is_protected =
+        has_password || !users.default_user().is_open() || identifies_clients || settings.insecure;
+    if is_protected || listen.ip().is_loopback() { Ok(()) } else { Err(OpenToAll(listen)) }
+}
+
+/// Waits until clients may connect. Returns false if they must not.
+///
+/// A server that has just started may have missed changes of the users, such as the first password.
+/// So it catches up before clients connect. Without a majority, it can't catch up, but can't serve
+/// data either. So after some time, clients may connect anyway, for example for `INFO`. But a new
+/// member, or a server whose data anyone could read, accepts no clients until it has caught up.
+pub(crate) async fn ready_for_clients(
+    service: &Service,
+    listen: SocketAddr,
+    is_new_member: bool,
+    stopped: &mut watch::Receiver<bool>,
+) -> bool {
+    let Service { core, settings, .. } = service;
+    let mut users = core.users();
+    let check = |users: &Users| check(settings, listen, users);
+    let must_wait = is_new_member || check(&users.borrow()).is_err();
+    let patience = if must_wait { Duration::MAX } else { CATCH_UP_TIME };
+    let ready = async {
+        let _ = timeout(patience, catch_up(core)).await;
+        if settings.resets_default_user {
+            // Until the reset, everyone may be able to use the data.
+            let _ = users.wait_for(|users| check(users).is_ok()).await;
+        }
+    };
+    tokio::select! {
+        () = ready => {}
+        _ = stopped.wait_for(|stop| *stop) => return false,
+    }
+    let checked = check(&core.users().borrow());
+    if let Err(error) = &checked {
+        tracing::error!(%error, "clients can't connect");
+    }
+    checked.is_ok()
+}
+
+/// Waits until this server has applied all entries that are committed now.
+async fn catch_up(core: &CoreHandle) {
+    let mut client = CoreClient::new(core);
+    // A server executes a read only after it has caught up.
+    while !matches!(client.execute(Command::exists([Bytes::new()])).await, Ok(Some(_))) {
+        sleep(RETRY_PAUSE).await;
+    }
+}
+
+/// Gives the user `default` the password from the settings, unless the cluster already has a record
+/// of this user. With `--reset-default-user`, the user gets this password in any case, and all
+/// rights.
+pub(crate) async fn set_first_password(settings: Settings, core: CoreHandle) {
+    let Settings { password: Some(password), resets_default_user: resets, .. } = settings else { return };
+    let wanted = Users::default().with_first_password(&password).default_user().rules();
+    let change = match resets {
+        true => {
+            let rules = [Bytes::from("reset")].into_iter().chain(wanted.clone()).collect();
+            UserChange::Set { name: DEFAULT_USER.into(), rules }
+        }
+        false => UserChange::Create { name: DEFAULT_USER.into(), rules: wanted.clone() },
+    };
+    // Until this server has replayed the log, its users may be outdated.
+    catch_up(&core).await;
+    let mut users = core.users();
+    loop {
+        let known = users.borrow_and_update().clone();
+        if known.has_default_record() && (!resets || known.default_user().rules() == wanted) {
+            let user = known.default_user();
+            if resets {
+                tracing::warn!(target: "audit", "the user default is reset: remove --reset-default-user");
+            } else if user.is_open() || user.is_on() && !user.accepts(&hash_password(password.as_bytes())) {
+                tracing::warn!("the user default has no password, or another one than the configuration");
+            }
+            return;
+        }
+        let _ =
+            core.try_submit(Input::Propose(Change::Users { author: None, change: change.clone() }).into());
+        let _ = timeout(RETRY_PAUSE, users.changed()).await;
+    }
+}
+
+/// Warns of each flag that differs from the cluster's setting. Flags count only for a new cluster.
+pub(crate) async fn report_ignored_flags(cluster: ClusterSettings, core: CoreHandle) {
+    if cluster.given_limits.is_empty() {
+        return;
+    }
+    while !core.members().cluster.is_initialized {
+        sleep(RETRY_PAUSE).await;
+    }
+    catch_up(&core).await;
+    for setting in cluster.given_limits {
+        let [given, in_force] =
+            [cluster.limits, core.limits()].map(|limits| setting.format(limits.get(setting)));
+        if given != in_force {
+            let name = setting.name();
+            tracing::warn!(
+                "--{name} {given} is ignored, because it counts only when a cluster begins. The cluster has \
+                 {in_force}: remove the setting from this server, or run `pontoon config {name} {given}`"
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pontoon_kv::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn a_network_is_not_served_before_the_reset_of_default() {
+        let mut settings = Settings::new(NodeId(1), "unused".into());
+        settings.password = Some("sesame".to_string());
+        settings.resets_default_user = true;
+        let is_served = |users: &Users| check(&settings, ([0, 0, 0, 0], 7001).into(), users).is_ok();
+        let mut users = Users::default();
+        assert!(is_served(&users), "the given password counts until the state has one");
+        for (rule, expected) in [("nopass", false), (">sesame", true)] {
+            users.set(&DEFAULT_USER.into(), &[rule.into()]).expect("the rule is valid");
+            assert_eq!(is_served(&users), expected, "{rule}");
+        }
+    }
+}

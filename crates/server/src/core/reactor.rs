@@ -1,0 +1,255 @@
+//! The reactors: one event loop per network thread. A reactor serves sockets, and runs the core
+//! loop to handle the events that arrive there.
+//!
+//! Each network thread has its own tokio runtime, and a connection stays on one thread, as in
+//! memcached and Envoy. A poll often finds many readable sockets. Their tasks parse the requests
+//! and submit them to the thread's [`Reactor`]. After all these tasks have run, the reactor runs
+//! the core loop once for all their events. Answers are batched, too: a thread wakes up once for
+//! the answers to all of its connections.
+//!
+//! **No network thread ever waits for a disk.** Disk work belongs to the threads in
+//! [`core`](crate::core).
+
+use std::{
+    collections::{HashMap, hash_map::Entry},
+    io,
+    num::NonZero,
+    sync::{Arc, Mutex, MutexGuard},
+    thread::{self, JoinHandle},
+    time::Duration,
+};
+
+use crossbeam_channel::TrySendError;
+use pontoon_replica::{Answer, Ticket};
+use tokio::{
+    runtime::{Builder, Handle},
+    sync::{
+        Notify,
+        mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel},
+        oneshot,
+    },
+};
+
+use super::{Event, Inbox, connection_of, number_of};
+use crate::stats::command_counters::CommandCounters;
+
+/// How long a stopping network thread waits for its blocking tasks, such as DNS lookups and writes
+/// of snapshot files.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Tasks that a busy thread runs before it polls its sockets again. (With tokio's default of 61,
+/// the median `PING` during a flood of `GET`s took 8 ms. With 16, it takes 3 ms.)
+const TASKS_PER_POLL: u32 = 16;
+
+/// Answers to one connection, each with the number of its request.
+pub(crate) type AnswerBatch = Vec<(u32, Answer)>;
+
+/// Handle on the event loop of one network thread, for the thread's tasks and for the core.
+pub struct Reactor {
+    runtime: Handle,
+    inbox: Inbox,
+    /// Notified when there are events for the core, or answers from it.
+    work: Notify,
+    /// Answers from the core that haven't reached their connections yet.
+    answers: Mutex<Vec<(Ticket, Answer)>>,
+    /// The connections on this thread, by id.
+    connections: Mutex<HashMap<u32, UnboundedSender<AnswerBatch>>>,
+    /// Counts the requests of the connections on this thread.
+    pub(crate) counters: CommandCounters,
+    /// Held by the task that [`Reactor::yield_to_others`] resumes next.
+    yielding: tokio::sync::Mutex<()>,
+}
+
+impl Reactor {
+    /// Starts the event loop on `runtime`, which must have a single thread. Events go to `inbox`.
+    pub fn start(runtime: Handle, inbox: Inbox) -> Arc<Reactor> {
+        let reactor = Arc::new(Reactor {
+            runtime,
+            inbox,
+            work: Notify::new(),
+            answers: Mutex::default(),
+            connections: Mutex::default(),
+            counters: CommandCounters::default(),
+            yielding: tokio::sync::Mutex::default(),
+        });
+        reactor.runtime.spawn(reactor.clone().run());
+        reactor
+    }
+
+    /// Runs the core loop and distributes answers whenever there's work. All ready tasks of this
+    /// thread run first, so that one iteration takes the events of all of them.
+    async fn run(self: Arc<Reactor>) {
+        loop {
+            self.work.notified().await;
+            self.inbox.run_if_idle();
+            self.distribute_answers();
+        }
+    }
+
+    /// Passes answers to their connections, in batches.
+    fn distribute_answers(&self) {
+        let answers = std::mem::take(&mut *lock(&self.answers));
+        if answers.is_empty() {
+            return;
+        }
+        let connections = lock(&self.connections);
+        let mut answers = answers.into_iter().peekable();
+        while let Some((ticket, answer)) = answers.next() {
+            let connection = connection_of(ticket);
+            let mut batch = vec![(number_of(ticket), answer)];
+            while let Some((ticket, answer)) = answers.next_if(|(next, _)| connection_of(*next) == connection)
+            {
+                batch.push((number_of(ticket), answer));
+            }
+            // A connection that has ended needs no answers.
+            if let Some(connection) = connections.get(&connection) {
+                let _ = connection.send(batch);
+            }
+        }
+    }
+
+    pub(crate) fn runtime(&self) -> &Handle {
+        &self.runtime
+    }
+
+    /// Submits an event to the core, or fails if the core's inbox is full. The core loop runs
+    /// later, so the caller may hold locks.
+    pub(crate) fn try_submit(&self, event: Event) -> Result<(), TrySendError<Event>> {
+        self.inbox.try_push(event)?;
+        self.work.notify_one();
+        Ok(())
+    }
+
+    /// Submits an event to the core, and blocks while the core's inbox is full. Async tasks must
+    /// not call this. After the core has ended, the event is dropped.
+    pub(crate) fn blocking_submit(&self, event: Event) {
+        if self.inbox.push(event).is_ok() {
+            self.work.notify_one();
+        }
+    }
+
+    /// Delivers the core's answers to connections of this thread.
+    pub(crate) fn deliver(&self, answers: Vec<(Ticket, Answer)>) {
+        lock(&self.answers).extend(answers);
+        self.work.notify_one();
+    }
+
+    /// Adds a connection. Returns its answers, or `None` if another connection has this id.
+    pub(crate) fn connect(&self, id: u32) -> Option<UnboundedReceiver<AnswerBatch>> {
+        match lock(&self.connections).entry(id) {
+            Entry::Occupied(_) => None,
+            Entry::Vacant(entry) => {
+                let (sender, answers) = unbounded_channel();
+                entry.insert(sender);
+                Some(answers)
+            }
+        }
+    }
+
+    pub(crate) fn disconnect(&self, id: u32) {
+        lock(&self.connections).remove(&id);
+    }
+
+    /// Pauses a task that has run for a while, so that other tasks of this thread can run. Only one
+    /// paused task resumes per poll of the sockets. So a short task, such as that of another
+    /// member's connection, waits for one long task, not for all.
+    pub(crate) async fn yield_to_others(&self) {
+        let _yielding = self.yielding.lock().await;
+        // The first yield runs the tasks whose sockets are ready, the second runs the core loop
+        // with their events.
+        tokio::task::yield_now().await;
+        tokio::task::yield_now().await;
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().expect("no panic holds this lock")
+}
+
+pub struct Network {
+    reactors: Vec<Arc<Reactor>>,
+    threads: Vec<NetworkThread>,
+}
+
+struct NetworkThread {
+    /// Dropping this sender ends the thread.
+    end: oneshot::Sender<()>,
+    thread: JoinHandle<()>,
+}
+
+impl Network {
+    /// Starts `threads` network threads, whose events go to this inbox.
+    pub fn start(threads: NonZero<usize>, inbox: &Inbox) -> io::Result<Network> {
+        let mut network = Network { reactors: Vec::new(), threads: Vec::new() };
+        for _ in 0..threads.get() {
+            let runtime = Builder::new_current_thread()
+                .enable_all()
+                .event_interval(TASKS_PER_POLL)
+                .thread_name("pontoon-block")
+                .build()?;
+            network.reactors.push(Reactor::start(runtime.handle().clone(), inbox.clone()));
+            let (end, ended) = oneshot::channel::<()>();
+            let thread = thread::Builder::new().name("pontoon-net".to_string()).spawn(move || {
+                // The only possible result is an error: nothing is ever sent.
+                let _ = runtime.block_on(ended);
+                runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
+            })?;
+            network.threads.push(NetworkThread { end, thread });
+        }
+        Ok(network)
+    }
+
+    pub fn reactors(&self) -> &[Arc<Reactor>] {
+        &self.reactors
+    }
+
+    pub fn stop(self) {
+        for NetworkThread { end, thread } in self.threads {
+            drop(end);
+            let _ = thread.join();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use crossbeam_channel::Receiver;
+    use pontoon_kv::NodeId;
+    use pontoon_replica::Input;
+    use pontoon_watchdog::Watchdog;
+    use tokio::sync::mpsc;
+
+    use super::*;
+    use crate::core::CoreLoop;
+
+    /// Reports how many events each iteration takes.
+    struct Witness {
+        events: Receiver<Event>,
+        taken: mpsc::UnboundedSender<usize>,
+        _watchdog: Watchdog,
+    }
+
+    impl CoreLoop for Witness {
+        fn run_once(&mut self, events_max: usize) -> Instant {
+            self.taken.send(self.events.try_iter().take(events_max).count()).expect("the test listens");
+            Instant::now()
+        }
+    }
+
+    #[tokio::test]
+    async fn events_of_tasks_that_are_ready_together_share_an_iteration() {
+        const TASKS: usize = 20;
+        let (inbox, events) = Inbox::new(64);
+        let (sender, mut taken) = mpsc::unbounded_channel();
+        inbox.open(Box::new(Witness { events, taken: sender, _watchdog: Watchdog::start() }));
+        let reactor = Reactor::start(Handle::current(), inbox);
+        for _ in 0..TASKS {
+            let reactor = reactor.clone();
+            let event = Event::from(Input::Unreachable(NodeId(1)));
+            tokio::spawn(async move { reactor.try_submit(event).expect("there is room") });
+        }
+        assert_eq!(taken.recv().await, Some(TASKS));
+    }
+}

@@ -1,0 +1,149 @@
+//! Recovery: opens the log and the state. If the log ends before the state's last entry, the log is
+//! reset to begin after that entry.
+
+use std::{sync::Arc, time::Instant};
+
+use pontoon_kv::{Applied, GroupId, Index, Machine};
+use pontoon_replica::{Persist, Restored, flush_threshold};
+use pontoon_storage::{DataFolder, Log, LogOptions, RestoredLog, StateOptions, StateStore, state::Notify};
+
+use super::StartError;
+use crate::{
+    Settings,
+    workers::{Disk, Disks},
+};
+
+/// Everything that a server recovers from its disks when it starts.
+pub(crate) struct Recovered {
+    pub(crate) log: Log,
+    pub(crate) restored: Restored,
+    pub(crate) machine: Machine<StateStore>,
+    pub(crate) disks: Disks,
+    /// The replica's seed for random numbers, a new one for each start.
+    pub(crate) seed: u64,
+}
+
+impl Recovered {
+    /// Opens the log and the state. Entries that the state doesn't have are replayed from the log
+    /// as soon as the leader confirms that they are committed.
+    pub(crate) fn open(
+        folder: &DataFolder,
+        settings: &Settings,
+        group: GroupId,
+        notify: Notify,
+    ) -> Result<Recovered, StartError> {
+        let started = Instant::now();
+        let options = StateOptions {
+            memtable_bytes: flush_threshold(settings.memtable_bytes, settings.node),
+            cache_bytes: settings.cache_bytes,
+            ..StateOptions::default()
+        };
+        let log = Log::open(&folder.log(), LogOptions::for_trim_bytes(settings.snapshot_log_bytes))
+            .map_err(StartError::new)?;
+        let state =
+            StateStore::open(&folder.state(group), group, options, notify).map_err(StartError::new)?;
+        let founders = &settings.cluster.founders;
+        let initial = match founders.contains_key(&settings.node) {
+            true => Applied::founding(founders.keys().copied()),
+            false => Applied::default(), // A server that joins waits for a snapshot.
+        };
+        let machine =
+            Machine::open_knowing(settings.program.levels, state, initial).map_err(StartError::new)?;
+        let restored = restore_log(&log, group, &machine)?;
+
+        let replay = restored.entries.iter().filter(|entry| entry.index > machine.applied().index).count();
+        let RestoredLog { hard_state, trimmed, entries, bytes } = restored;
+        tracing::info!(
+            term = hard_state.term.0,
+            state = machine.applied().index.0,
+            last = entries.last().map_or(trimmed.0.0, |entry| entry.index.0),
+            trimmed = trimmed.0.0,
+            log_bytes = bytes,
+            replay,
+            sessions = machine.sessions(),
+            ms = started.elapsed().as_millis() as u64,
+            "recovered"
+        );
+        let mut seed = [0; 8];
+        getrandom::fill(&mut seed).map_err(StartError::new)?;
+        let restored = Restored { hard_state, applied: machine.applied().clone(), trimmed, entries };
+        let disks = Disks {
+            log: Disk { folder: folder.log(), watch: Arc::default() },
+            state: Disk { folder: folder.state(group), watch: machine.store().handle().disk().clone() },
+        };
+        Ok(Recovered { log, restored, machine, disks, seed: u64::from_le_bytes(seed) })
+    }
+
+    /// The last entry of the log.
+    pub(crate) fn log_end(&self) -> Index {
+        self.restored.entries.last().map_or(self.restored.trimmed.0, |entry| entry.index)
+    }
+}
+
+/// Returns the log's contents. If the log ends before the state's last entry, or has a different
+/// entry at that index, the log is reset to begin after the state's last entry.
+fn restore_log(log: &Log, group: GroupId, machine: &Machine<StateStore>) -> Result<RestoredLog, StartError> {
+    let restored = log.restore(group).map_err(StartError::new)?;
+    let applied = machine.applied();
+    // A founding member starts with the state at entry 1, so its log begins after that entry.
+    let is_founding =
+        applied.index == Index(1) && restored.trimmed.0 == Index(0) && restored.entries.is_empty();
+    if !is_founding {
+        restored.check_continues(group, applied.index).map_err(StartError::new)?;
+    }
+    if restored.entries_after((applied.index, applied.term)).is_some() {
+        return Ok(restored);
+    }
+    let persist = Persist::continue_state(applied, restored.hard_state);
+    log.write(&[(group, persist)]).map_err(StartError::new)?;
+    if !is_founding {
+        tracing::info!(index = applied.index.0, "the log was behind the state and starts after it now");
+    }
+    log.restore(group).map_err(StartError::new)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use pontoon_kv::{Entry, FolderId, NodeId, Term};
+    use pontoon_replica::HardState;
+    use pontoon_storage::state::Notice;
+
+    use super::*;
+
+    const GROUP: GroupId = GroupId(1);
+
+    fn entries(indexes: std::ops::RangeInclusive<u64>, term: u64) -> Vec<Entry> {
+        indexes.map(|index| Entry { index: Index(index), term: Term(term), ..Entry::default() }).collect()
+    }
+
+    /// The log falls behind the state if a member applies and flushes entries of a new term while
+    /// the log's disk hangs.
+    #[test]
+    fn a_log_behind_the_state_is_reset_to_start_after_it() {
+        let data = tempfile::tempdir().expect("a folder");
+        let settings = Settings::new(NodeId(1), data.path().join("data"));
+        let folder = DataFolder::open(&settings.data, &settings.owner(), FolderId(7)).expect("a folder");
+        let (notices, notified) = mpsc::channel();
+        let notify: Notify = Arc::new(move |notice| drop(notices.send(notice)));
+        let open =
+            || Recovered::open(&folder, &settings, GROUP, notify.clone()).expect("the server recovers");
+
+        let mut server = open();
+        let hard_state = Some(HardState { term: Term(1), vote: NodeId(2), commit: Index(2) });
+        let append = Persist { sync: true, hard_state, entries: entries(2..=4, 1), ..Persist::default() };
+        server.log.write(&[(GROUP, append)]).expect("the log is written");
+        let committed = [entries(2..=3, 1), entries(4..=6, 2)].concat();
+        server.machine.apply(&committed).expect("the entries are applied");
+        server.machine.store().handle().request_flush();
+        while !matches!(notified.recv().expect("a notice"), Notice::Durable(Index(6))) {}
+        drop(server);
+
+        for _ in 0..2 {
+            let Restored { hard_state, trimmed, entries, .. } = open().restored;
+            assert_eq!((trimmed, entries), ((Index(6), Term(2)), Vec::new()));
+            assert_eq!(hard_state, HardState { term: Term(2), vote: NodeId(0), commit: Index(6) });
+        }
+    }
+}

@@ -1,0 +1,247 @@
+//! Counts the requests of clients by command, separately on each network thread.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Mutex, MutexGuard, OnceLock},
+    time::Duration,
+};
+
+use pontoon_kv::registry::{self, READONLY, Spec, WRITE};
+use pontoon_wire::resp::Value;
+
+use super::{Counter, Histogram, Times};
+
+/// Maximum number of error codes that are counted separately. Scripts can invent any number of
+/// codes.
+const ERROR_CODES_MAX: usize = 128;
+const ERROR_CODE_BYTES_MAX: usize = 32;
+/// Code that stands for all errors that aren't counted separately.
+const OTHER_ERRORS: &str = "OTHER";
+
+/// Result of a request, for the counters.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    Done,
+    /// The command found no value.
+    Nil,
+    /// The command returned an error.
+    Failed,
+    /// The command wasn't executed.
+    Rejected,
+}
+
+impl Outcome {
+    /// The outcome of a command that the server has answered itself.
+    pub(crate) fn of(reply: &Value) -> Outcome {
+        if matches!(reply, Value::Error(_)) { Outcome::Failed } else { Outcome::Done }
+    }
+}
+
+/// Counters of a network thread. Only that thread writes them.
+#[derive(Debug)]
+pub(crate) struct CommandCounters {
+    /// Counters of the commands on data, indexed by the command's number in the log. Each is
+    /// allocated when its command is first called.
+    on_data: Box<[OnceLock<Box<CallCounters>>]>,
+    /// Counters of the commands that servers answer, by name. Readers hold the lock only briefly.
+    of_server: Mutex<BTreeMap<&'static str, (&'static Spec, CallCounters)>>,
+    /// Number of errors with each code. Readers hold the lock only briefly.
+    errors: Mutex<BTreeMap<String, u64>>,
+    pub(crate) requests: Counter,
+    pub(crate) received_bytes: Counter,
+    pub(crate) sent_bytes: Counter,
+}
+
+#[derive(Debug, Default)]
+struct CallCounters {
+    /// The times from the submission of each request to its answer.
+    times: Histogram,
+    /// Calls without a time: the command waited for other clients, or is part of a transaction.
+    untimed: Counter,
+    nil: Counter,
+    failed: Counter,
+    rejected: Counter,
+}
+
+/// Sums of the [`CommandCounters`] of all threads.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct CommandTotals {
+    pub(crate) commands: BTreeMap<&'static str, Calls>,
+    pub(crate) errors: BTreeMap<String, u64>,
+    pub(crate) requests: u64,
+    pub(crate) received_bytes: u64,
+    pub(crate) sent_bytes: u64,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct Calls {
+    pub(crate) kind: CommandKind,
+    pub(crate) times: Times,
+    untimed: u64,
+    pub(crate) nil: u64,
+    pub(crate) failed: u64,
+    pub(crate) rejected: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CommandKind {
+    Read,
+    Write,
+    /// Commands that don't read or write data.
+    Other,
+}
+
+impl Default for CommandCounters {
+    fn default() -> CommandCounters {
+        let numbers = registry::specs().map(|spec| usize::from(spec.number) + 1).max().unwrap_or(0);
+        CommandCounters {
+            on_data: (0..numbers).map(|_| OnceLock::new()).collect(),
+            of_server: Mutex::default(),
+            errors: Mutex::default(),
+            requests: Counter::default(),
+            received_bytes: Counter::default(),
+            sent_bytes: Counter::default(),
+        }
+    }
+}
+
+impl CommandCounters {
+    /// Counts a call. `time` is `None` if the call's duration says nothing about this server's
+    /// speed.
+    pub(crate) fn on_answered(&self, command: &'static Spec, time: Option<Duration>, outcome: Outcome) {
+        let mut of_server;
+        let counters: &CallCounters = match command.number {
+            // Only the placeholder for unknown commands has no arity. It has no counters.
+            0 if command.arity == 0 => return,
+            0 => {
+                of_server = self.of_server.lock().expect("no panic holds this lock");
+                &of_server.entry(command.name).or_insert_with(|| (command, CallCounters::default())).1
+            }
+            number => self.on_data[usize::from(number)].get_or_init(Box::default),
+        };
+        match outcome {
+            Outcome::Done => {}
+            Outcome::Nil => counters.nil.add(1),
+            Outcome::Failed => counters.failed.add(1),
+            Outcome::Rejected => return counters.rejected.add(1),
+        }
+        match time {
+            Some(time) => counters.times.record(time),
+            None => counters.untimed.add(1),
+        }
+    }
+
+    /// Counts an error by the first word of its text.
+    pub(crate) fn on_error(&self, text: &str) {
+        let code = text.split(' ').next().unwrap_or_default();
+        let mut errors = self.lock_errors();
+        if let Some(count) = errors.get_mut(code) {
+            *count += 1;
+            return;
+        }
+        let has_room = errors.len() < ERROR_CODES_MAX - 1 && code.len() <= ERROR_CODE_BYTES_MAX;
+        // The text of a script's error may lack a code.
+        let is_code = code.chars().all(|letter| letter.is_ascii_alphanumeric() || letter == '_');
+        let code = if has_room && is_code { code } else { OTHER_ERRORS };
+        *errors.entry(code.to_string()).or_default() += 1;
+    }
+
+    fn lock_errors(&self) -> MutexGuard<'_, BTreeMap<String, u64>> {
+        self.errors.lock().expect("no panic holds this lock")
+    }
+}
+
+impl CommandTotals {
+    pub(crate) fn add(&mut self, thread: &CommandCounters) {
+        let on_data = registry::specs()
+            .filter_map(|spec| Some((spec, &**thread.on_data[usize::from(spec.number)].get()?)));
+        let of_server = thread.of_server.lock().expect("no panic holds this lock");
+        for (spec, counters) in on_data.chain(of_server.values().map(|(spec, counters)| (*spec, counters))) {
+            let calls = self.commands.entry(spec.name).or_insert_with(|| Calls::none(spec));
+            calls.times.add(&counters.times.get());
+            calls.untimed += counters.untimed.get();
+            calls.nil += counters.nil.get();
+            calls.failed += counters.failed.get();
+            calls.rejected += counters.rejected.get();
+        }
+        for (code, count) in &*thread.lock_errors() {
+            *self.errors.entry(code.clone()).or_default() += count;
+        }
+        self.requests += thread.requests.get();
+        self.received_bytes += thread.received_bytes.get();
+        self.sent_bytes += thread.sent_bytes.get();
+    }
+
+    /// Subtracts the totals of an earlier time.
+    pub(crate) fn subtract(&mut self, earlier: &CommandTotals) {
+        for (name, then) in &earlier.commands {
+            let now = self.commands.get_mut(name).expect("a counter stays");
+            now.times.subtract(&then.times);
+            now.untimed -= then.untimed;
+            now.nil -= then.nil;
+            now.failed -= then.failed;
+            now.rejected -= then.rejected;
+        }
+        self.commands.retain(|_, calls| calls.count() + calls.rejected > 0);
+        for (code, then) in &earlier.errors {
+            *self.errors.get_mut(code).expect("a counter stays") -= then;
+        }
+        self.errors.retain(|_, count| *count > 0);
+        self.requests -= earlier.requests;
+        self.received_bytes -= earlier.received_bytes;
+        self.sent_bytes -= earlier.sent_bytes;
+    }
+}
+
+impl Calls {
+    fn none(spec: &Spec) -> Calls {
+        let kind = match () {
+            // `EXEC` may execute writes, and its time includes theirs.
+            () if spec.has(WRITE) || spec.name == "exec" => CommandKind::Write,
+            () if spec.has(READONLY) => CommandKind::Read,
+            () => CommandKind::Other,
+        };
+        Calls { kind, times: Times::default(), untimed: 0, nil: 0, failed: 0, rejected: 0 }
+    }
+
+    /// Number of calls, without rejected ones.
+    pub(crate) fn count(&self) -> u64 {
+        self.times.count() + self.untimed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn totals(counters: &CommandCounters) -> CommandTotals {
+        let mut totals = CommandTotals::default();
+        totals.add(counters);
+        totals
+    }
+
+    #[test]
+    fn codes_of_errors_are_bounded() {
+        let counters = CommandCounters::default();
+        counters.on_error("ERR syntax error");
+        counters.on_error("ERR");
+        (0..1_000).for_each(|code| counters.on_error(&format!("E{code} of a script")));
+        counters.on_error("\"no code\"");
+        let errors = totals(&counters).errors;
+        assert_eq!((errors.len(), errors["ERR"]), (ERROR_CODES_MAX, 2));
+        assert_eq!(errors.values().sum::<u64>(), 1_003);
+    }
+
+    #[test]
+    fn rejected_requests_are_no_calls() {
+        let counters = CommandCounters::default();
+        let get = registry::find(b"get").expect("a command");
+        let outcomes = [Outcome::Done, Outcome::Nil, Outcome::Failed, Outcome::Rejected];
+        let time = Some(Duration::from_micros(3));
+        outcomes.iter().for_each(|outcome| counters.on_answered(get, time, *outcome));
+        counters.on_answered(get, None, Outcome::Done);
+        let calls = &totals(&counters).commands["get"];
+        assert_eq!((calls.count(), calls.times.count(), calls.times.sum_us), (4, 3, 9));
+        assert_eq!((calls.nil, calls.failed, calls.rejected), (1, 1, 1));
+    }
+}

@@ -1,0 +1,77 @@
+//! Figures of this server for operators: `INFO`, and the admin port's `/metrics`.
+//!
+//! Each figure has only one writer at a time. So an update is a plain load and a plain store, which
+//! are much cheaper than a lock or an atomic addition.
+
+pub(crate) mod command_counters;
+pub(crate) mod damaged_keys;
+mod exposition;
+mod histogram;
+pub(crate) mod process;
+pub(crate) mod slow_log;
+pub(crate) mod status;
+
+use std::sync::{
+    Mutex,
+    atomic::{AtomicU64, Ordering},
+};
+
+pub(crate) use self::{
+    damaged_keys::DamagedKeys,
+    exposition::Exposition,
+    histogram::{Histogram, Times},
+};
+
+/// Figures that aren't about requests. Requests are counted in the
+/// [`CommandCounters`](crate::stats::command_counters::CommandCounters) of each network thread.
+#[derive(Debug, Default)]
+pub(crate) struct Metrics {
+    pub(crate) accepted: Counter,
+    /// Client connections that were refused because of `connections_max`. Unauthenticated
+    /// connections that were closed to make room for new ones don't count.
+    pub(crate) refused: Counter,
+    pub(crate) leader_changes: Counter,
+    /// Durations of writes to the log's disk.
+    pub(crate) log_sync: Histogram,
+    /// Delays of the core loop's ticks.
+    pub(crate) core_late: Histogram,
+    disk: Mutex<Option<Disk>>,
+}
+
+/// Space on the log's disk or the state's disk, whichever has less free space.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Disk {
+    pub(crate) free_bytes: u64,
+    pub(crate) size_bytes: u64,
+    pub(crate) is_full: bool,
+}
+
+impl Metrics {
+    pub(crate) fn set_disk(&self, disk: Disk) {
+        *self.disk.lock().expect("no panic holds this lock") = Some(disk);
+    }
+
+    /// Returns `None` if the space hasn't been measured yet, or the system can't tell.
+    pub(crate) fn disk(&self) -> Option<Disk> {
+        *self.disk.lock().expect("no panic holds this lock")
+    }
+}
+
+/// A number that only grows. One thread at a time may add to the counter, and all threads may read
+/// it.
+#[derive(Debug, Default)]
+pub(crate) struct Counter(AtomicU64);
+
+impl Counter {
+    pub(crate) const fn new() -> Counter {
+        Counter(AtomicU64::new(0))
+    }
+
+    pub(crate) fn add(&self, number: u64) {
+        self.0.store(self.get() + number, Ordering::Relaxed);
+    }
+
+    pub(crate) fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+}

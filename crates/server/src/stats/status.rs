@@ -1,0 +1,28 @@
+//! A server's figures, for `INFO` and `pontoon status`.
+
+use std::time::{Duration, Instant};
+
+/// The figures of one group on this server, as its threads publish them.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Status {
+    pub replica: pontoon_replica::Status,
+    pub sessions: u64,
+    /// Size of the state on the disk, in bytes.
+    pub state_bytes: u64,
+    /// Time at which the core loop must run again. `None`: it hasn't run yet.
+    pub core_due: Option<Instant>,
+    /// Expired keys that were removed since the server started.
+    pub expired_keys: u64,
+    /// Whether clients can connect.
+    pub accepts_clients: bool,
+    /// Whether the server will stop soon. Until then, it works as usual.
+    pub is_draining: bool,
+}
+
+impl Status {
+    /// Delay of the core loop, or `None` if the loop hasn't run yet. A delay of several seconds
+    /// means that this server has a bug or gets no processor time.
+    pub fn core_delay(&self) -> Option<Duration> {
+        self.core_due.map(|due| due.elapsed())
+    }
+}

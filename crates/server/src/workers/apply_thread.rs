@@ -1,0 +1,232 @@
+//! The apply thread: applies entries to the state machine, and does everything else that must
+//! happen between two batches of entries.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use pontoon_kv::{
+    BATCH_BYTES_MAX, Entry, GroupId, Machine, Members, NodeId, Outcome, SessionId, StoreError, WaitKey,
+    snapshot::{Header, SnapshotWriter},
+};
+use pontoon_replica::{Input, SnapshotMeta};
+use pontoon_storage::{StateStore, state::StateHandle};
+use tokio::sync::mpsc::UnboundedSender;
+
+use super::{
+    Backlog, PinnedViews, Prefetcher, ReadJob, StagedSnapshots, Worker,
+    reads::{execution::execute, threads::SHORT_READS},
+};
+use crate::core::{CoreHandle, Event};
+
+/// Maximum number of jobs in a batch.
+const JOBS_PER_BATCH_MAX: usize = 256;
+/// Maximum time spent on applying entries between two flushes of the state. After a restart, the
+/// server must apply the entries since the last flush again.
+const REPLAY_TIME: Duration = Duration::from_secs(5);
+
+pub(crate) enum ApplyJob {
+    /// Apply these entries. `session` is the server's own session.
+    Apply {
+        entries: Vec<Entry>,
+        session: Option<SessionId>,
+    },
+    Read(ReadJob),
+    /// Pin a view of the state for this follower.
+    Pin(NodeId),
+    Unpin(NodeId),
+    Install(SnapshotMeta),
+    Discard(SnapshotMeta),
+    /// Start to make the state durable, in the background.
+    Flush,
+}
+
+/// The apply thread's worker, which owns the state machine.
+pub(crate) struct Applier {
+    pub(crate) machine: Machine<StateStore>,
+    pub(crate) group: GroupId,
+    pub(crate) state: StateHandle,
+    pub(crate) long_reads: UnboundedSender<ReadJob>,
+    /// Counts the bytes of committed entries that aren't applied yet.
+    pub(crate) entry_backlog: Arc<Backlog>,
+    /// Counts the bytes of outcomes that the core hasn't taken yet.
+    pub(crate) outcome_backlog: Arc<Backlog>,
+    pub(crate) pinned: Arc<PinnedViews>,
+    pub(crate) staged: Arc<StagedSnapshots>,
+    pub(crate) core: CoreHandle,
+    pub(crate) prefetcher: Prefetcher,
+    pub(crate) work_since_flush: Duration,
+}
+
+impl Worker for Applier {
+    type Job = ApplyJob;
+    type Error = StoreError;
+    const JOBS_MAX: usize = JOBS_PER_BATCH_MAX;
+
+    fn perform(&mut self, jobs: Vec<ApplyJob>) -> Result<(), StoreError> {
+        let (mut entries, mut bytes, mut own_session) = (Vec::new(), 0, None);
+        for job in jobs {
+            match job {
+                ApplyJob::Apply { entries: next, session } => {
+                    bytes += entry_bytes(&next);
+                    entries.extend(next);
+                    own_session = session;
+                    if bytes >= BATCH_BYTES_MAX as u64 {
+                        self.apply(std::mem::take(&mut entries), own_session)?;
+                        bytes = 0;
+                    }
+                }
+                other => {
+                    self.apply(std::mem::take(&mut entries), own_session)?;
+                    bytes = 0;
+                    self.perform_one(other)?;
+                }
+            }
+        }
+        self.apply(entries, own_session)
+    }
+}
+
+impl Applier {
+    /// Applies entries in batches, and reports the outcomes of each batch to the core.
+    fn apply(&mut self, entries: Vec<Entry>, own_session: Option<SessionId>) -> Result<(), StoreError> {
+        self.prefetch(&entries);
+        let mut left = &entries[..];
+        while !left.is_empty() {
+            self.outcome_backlog.wait();
+            let members = self.machine.members().clone();
+            let started = Instant::now();
+            let outcomes = self.state.disk().run(|| self.machine.apply_for(own_session, left))?;
+            self.limit_replay(started.elapsed());
+            self.core.damaged_keys().add(self.machine.take_damage());
+            self.state.disk().run(|| self.core.damaged_keys().refresh(self.machine.store()))?;
+            self.core.publish_read_context(self.machine.read_context());
+            self.core.publish_users(self.machine.users());
+            self.report_members(&members);
+            let index = self.machine.applied().index;
+            let (applied, later) = left.split_at(left.partition_point(|entry| entry.index <= index));
+            left = later;
+            self.entry_backlog.remove(entry_bytes(applied));
+            let (sessions, state_bytes) = (self.machine.sessions() as u64, self.state.disk_bytes());
+            let expired_keys = self.machine.expired_keys();
+            self.core.update_status(|status| {
+                (status.sessions, status.state_bytes) = (sessions, state_bytes);
+                status.expired_keys = expired_keys;
+            });
+            let bytes = outcome_bytes(&outcomes);
+            self.outcome_backlog.add(bytes);
+            let (next_work, slow_steps) = (self.machine.next_work(), self.machine.slow_steps());
+            self.core.blocking_submit(Event::Applied { index, outcomes, next_work, slow_steps, bytes });
+        }
+        Ok(())
+    }
+
+    fn prefetch(&mut self, entries: &[Entry]) {
+        if entries.is_empty() {
+            return;
+        }
+        let started = Instant::now();
+        let (prefetches, context) = (self.machine.prefetches(entries), self.machine.read_context());
+        self.prefetcher.run(self.machine.store(), self.state.disk(), None, &context, prefetches);
+        self.work_since_flush += started.elapsed();
+    }
+
+    /// Adds `work` to the time spent on applying entries. Requests a flush of the state when the
+    /// sum exceeds [`REPLAY_TIME`].
+    fn limit_replay(&mut self, work: Duration) {
+        self.work_since_flush += work;
+        if self.work_since_flush > REPLAY_TIME {
+            self.work_since_flush = Duration::ZERO;
+            self.state.request_flush();
+        }
+    }
+
+    /// Sends the member records to the core if they have changed since `before`. Call this before
+    /// sending [`Event::Applied`] for the entry that changed them.
+    fn report_members(&self, before: &Arc<Members>) {
+        let members = self.machine.members();
+        if !Arc::ptr_eq(before, members) {
+            self.core.blocking_submit(Input::Members(members.clone()));
+        }
+    }
+
+    fn perform_one(&mut self, job: ApplyJob) -> Result<(), StoreError> {
+        match job {
+            ApplyJob::Apply { .. } => unreachable!("the caller collects entries"),
+            ApplyJob::Read(reads) => self.read(reads)?,
+            ApplyJob::Pin(to) => self.pin(to)?,
+            ApplyJob::Unpin(to) => self.pinned.unpin(to),
+            ApplyJob::Install(meta) => self.install(meta)?,
+            ApplyJob::Discard(meta) => drop(self.staged.take(&meta)),
+            ApplyJob::Flush => self.state.request_flush(),
+        }
+        Ok(())
+    }
+
+    fn read(&mut self, job: ReadJob) -> Result<(), StoreError> {
+        let (context, disk) = (self.core.read_context(), self.state.disk());
+        let (store, settled_at) = (self.machine.store(), || Some(context.index));
+        let executed = disk.run(|| execute(store, settled_at, || context, disk, job.reads, &SHORT_READS))?;
+        let long = executed.report(&self.core);
+        if !long.is_empty() {
+            let _ = self.long_reads.send(ReadJob { reads: long, since: job.since });
+        }
+        Ok(())
+    }
+
+    fn pin(&mut self, to: NodeId) -> Result<(), StoreError> {
+        let snapshot = self.state.disk().run(|| SnapshotWriter::new(self.machine.view(), self.group))?;
+        let meta = meta_of(snapshot.header());
+        self.pinned.pin(to, snapshot);
+        self.core.blocking_submit(Input::SnapshotBuilt { to, meta });
+        Ok(())
+    }
+
+    fn install(&mut self, meta: SnapshotMeta) -> Result<(), StoreError> {
+        let started = Instant::now();
+        let staged = self.staged.take(&meta);
+        let staged = staged.ok_or_else(|| {
+            StoreError::Failed(format!("the received snapshot at entry {} is gone", meta.index))
+        })?;
+        let store = self.state.disk().run(|| self.machine.store_mut().install(staged))?;
+        let members = self.machine.members().clone();
+        self.machine.replace(store)?;
+        self.core.publish_read_context(self.machine.read_context());
+        self.core.publish_users(self.machine.users());
+        self.report_members(&members);
+        assert_eq!(
+            self.machine.applied().index,
+            meta.index,
+            "a snapshot's state is at the index that its message announced"
+        );
+        tracing::info!(index = meta.index.0, ms = started.elapsed().as_millis() as u64, "snapshot installed");
+        self.core.blocking_submit(Input::SnapshotInstalled(meta));
+        Ok(())
+    }
+}
+
+impl Drop for Applier {
+    /// Releases the log thread, which may be waiting for entries to be applied.
+    fn drop(&mut self) {
+        self.entry_backlog.close();
+    }
+}
+
+/// Converts a snapshot's header to the replica's type.
+pub(super) fn meta_of(Header { applied, .. }: &Header) -> SnapshotMeta {
+    let conf_state = applied.conf_state.clone();
+    SnapshotMeta { index: applied.index, term: applied.term, clock: applied.clock, conf_state }
+}
+
+pub(super) fn entry_bytes(entries: &[Entry]) -> u64 {
+    entries.iter().map(|entry| entry.data.len() as u64).sum()
+}
+
+fn outcome_bytes(outcomes: &[(WaitKey, Outcome)]) -> u64 {
+    let values = outcomes.iter().map(|(_, outcome)| match outcome {
+        Outcome::Reply(reply) => reply.bytes(),
+        _ => 0,
+    });
+    size_of_val(outcomes) as u64 + values.sum::<u64>()
+}

@@ -1,0 +1,275 @@
+//! One iteration of the core loop: passes events to the replica, and performs its outputs.
+
+use std::{
+    convert::Infallible,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use crossbeam_channel::{Receiver, Sender};
+use pontoon_kv::{Entry, GroupId};
+use pontoon_replica::{
+    Answer, Input, Message, MessageKind, NotExecuted, Output, Persist, Read, Replica, Role, SnapshotMeta,
+    Ticket,
+};
+use pontoon_storage::state::StateHandle;
+use tokio::sync::mpsc::UnboundedSender;
+
+use super::{
+    ApplyJob, Backlog, LogReadJob, PinnedViews, ReadJob,
+    apply_thread::entry_bytes,
+    reads::{ReadBatch, ReadScheduler},
+};
+use crate::{
+    core::{CoreHandle, CoreLoop, Event, handle::unix_ms},
+    peer::Peers,
+};
+
+/// Maximum number of clock ticks per iteration of the core loop. After a pause of this process or
+/// machine, the replica gets only this many of the overdue ticks. Otherwise it would mistake its
+/// own pause for a silent leader.
+const TICKS_MAX: u32 = 2;
+
+/// The replica of one group, with handles on the threads and connections that perform its outputs.
+pub(crate) struct Core {
+    pub(crate) group: GroupId,
+    pub(crate) replica: Replica,
+    pub(crate) started: Instant,
+    pub(crate) tick: Duration,
+    pub(crate) next_tick: Instant,
+    pub(crate) events: Receiver<Event>,
+    pub(crate) handle: CoreHandle,
+    pub(crate) disk_threads: DiskThreads,
+    pub(crate) read_scheduler: ReadScheduler,
+    /// Size of the outcomes that the current iteration has taken from the apply thread.
+    pub(crate) outcome_bytes: u64,
+    /// Received snapshots that the core has announced to the replica in the current iteration.
+    pub(crate) received: Vec<SnapshotMeta>,
+    pub(crate) peers: Arc<Peers>,
+}
+
+/// Job queues of the threads that do disk work for the core.
+///
+/// The threads end after the core drops these senders. Errors from sending can be ignored: they
+/// mean that a thread has failed and has reported that, so the server is stopping.
+pub(crate) struct DiskThreads {
+    pub(crate) log: UnboundedSender<(GroupId, Persist)>,
+    pub(crate) log_reader: Sender<LogReadJob>,
+    pub(crate) apply: UnboundedSender<ApplyJob>,
+    pub(crate) reads: UnboundedSender<ReadJob>,
+    pub(crate) state: StateHandle,
+    /// Counts the bytes of committed entries that aren't applied yet.
+    pub(crate) entry_backlog: Arc<Backlog>,
+    /// Counts the bytes of outcomes that the core hasn't taken yet.
+    pub(crate) outcome_backlog: Arc<Backlog>,
+    pub(crate) pinned: Arc<PinnedViews>,
+    /// Dropping this ends the thread that checks the free disk space.
+    pub(crate) _runs: Sender<Infallible>,
+}
+
+impl CoreLoop for Core {
+    fn run_once(&mut self, events_max: usize) -> Instant {
+        let uptime_ms = self.started.elapsed().as_millis() as u64;
+        self.replica.step(Input::Clock { unix_ms: unix_ms(), uptime_ms });
+        self.replica.step(Input::Listening(self.handle.has_listeners()));
+        for _ in 0..events_max {
+            let Ok(event) = self.events.try_recv() else { break };
+            self.on_event(event);
+        }
+        self.tick_if_due();
+        for output in self.replica.outputs() {
+            self.perform(output);
+        }
+        self.discard_unwanted_snapshots();
+        self.publish_status();
+        // The outcomes no longer belong to the backlog: the replica has turned them into answers,
+        // which are on their way to the connections.
+        self.disk_threads.outcome_backlog.remove(std::mem::take(&mut self.outcome_bytes));
+        self.next_tick
+    }
+}
+
+impl Drop for Core {
+    /// Releases the apply thread, which may be waiting for the core to take outcomes.
+    fn drop(&mut self) {
+        self.disk_threads.outcome_backlog.close();
+    }
+}
+
+impl Core {
+    fn on_event(&mut self, event: Event) {
+        match event {
+            Event::Requests(requests) => {
+                let mut requests = requests.into_iter();
+                for (ticket, request) in requests.by_ref() {
+                    let has_room = self.replica.has_room(&request);
+                    self.replica.step(Input::Request(ticket, request));
+                    if !has_room {
+                        break;
+                    }
+                }
+                // Refuse the later requests of this connection, too. Some clients repeat a whole
+                // pipeline if one request is refused, and would execute the later ones twice.
+                let refused = requests.map(|(ticket, _)| (ticket, Answer::NotExecuted(NotExecuted::Busy)));
+                let refused: Vec<_> = refused.collect();
+                if !refused.is_empty() {
+                    self.handle.answer(refused);
+                }
+            }
+            Event::Messages(messages) => {
+                for message in messages {
+                    match message.kind {
+                        MessageKind::ClientQuery => self.handle.deliver_about_clients(message),
+                        _ => self.replica.step(Input::Message(message)),
+                    }
+                }
+            }
+            Event::Send(messages) => self.send(messages),
+            Event::Applied { index, outcomes, next_work, slow_steps, bytes } => {
+                self.outcome_bytes += bytes;
+                self.replica.step(Input::Applied { index, outcomes, next_work, slow_steps });
+            }
+            Event::Input(input) => {
+                match &*input {
+                    Input::Members(members) => {
+                        self.peers.set_members(members);
+                        self.handle.publish_members(members.clone());
+                    }
+                    Input::SnapshotReceived(message) => self.received.extend(message.snapshot.clone()),
+                    Input::ReadsDone(answers) => {
+                        let next = self.read_scheduler.on_done(answers.iter().map(|(ticket, _)| *ticket));
+                        self.submit_reads(next);
+                    }
+                    Input::ReadsUndecided(reads) => {
+                        let next = self.read_scheduler.on_done(reads.iter().map(|(ticket, _)| *ticket));
+                        self.submit_reads(next);
+                    }
+                    _ => {}
+                }
+                self.replica.step(*input);
+            }
+        }
+    }
+
+    fn tick_if_due(&mut self) {
+        let now = Instant::now();
+        if self.next_tick <= now {
+            self.handle.metrics().core_late.record(now - self.next_tick);
+        }
+        let mut ticks = 0;
+        while self.next_tick <= now {
+            self.next_tick += self.tick;
+            ticks += 1;
+            if ticks <= TICKS_MAX {
+                self.replica.step(Input::Tick);
+            }
+        }
+        if ticks > 0 {
+            self.handle.publish_followers(self.replica.followers());
+        }
+    }
+
+    fn perform(&mut self, output: Output) {
+        match output {
+            Output::Send(messages) => self.send(messages),
+            Output::Persist(persist) => drop(self.disk_threads.log.send((self.group, persist))),
+            Output::Apply(entries) => self.apply(entries),
+            Output::Read(reads) => self.read(reads),
+            Output::Answer(answers) => self.answer(answers),
+            Output::ReadLog { low, high, bytes_max } => {
+                drop(self.disk_threads.log_reader.send(LogReadJob::Read { low, high, bytes_max }));
+            }
+            Output::BuildSnapshot { to } => self.submit(ApplyJob::Pin(to)),
+            Output::ReleaseSnapshot { to } => self.submit(ApplyJob::Unpin(to)),
+            Output::SendSnapshot(message) => self.send_snapshot(message),
+            Output::InstallSnapshot(meta) => {
+                if let Some(at) = self.received.iter().position(|received| *received == meta) {
+                    self.received.remove(at);
+                }
+                self.submit(ApplyJob::Install(meta));
+            }
+            Output::FlushState => self.submit(ApplyJob::Flush),
+        }
+    }
+
+    fn send(&self, messages: Vec<Message>) {
+        self.peers.send(self.group, messages);
+    }
+
+    fn submit(&self, job: ApplyJob) {
+        let _ = self.disk_threads.apply.send(job);
+    }
+
+    fn apply(&mut self, entries: Vec<Entry>) {
+        self.disk_threads.entry_backlog.add(entry_bytes(&entries));
+        self.submit(ApplyJob::Apply { entries, session: self.replica.session() });
+    }
+
+    /// Answers reads of a single record in memory, and submits the others to the read thread.
+    fn read(&mut self, reads: Vec<Read>) {
+        let context = self.handle.read_context();
+        let cached = self.disk_threads.state.cached();
+        let scheduled = self.read_scheduler.schedule(reads, |keys| cached.get(keys), context);
+        drop(cached);
+        if !scheduled.answers.is_empty() {
+            self.handle.answer(scheduled.answers);
+        }
+        if !scheduled.deadlines.is_empty() {
+            self.replica.step(Input::ReadsBegun(scheduled.deadlines));
+        }
+        self.submit_reads(scheduled.submit);
+    }
+
+    fn answer(&mut self, answers: Vec<(Ticket, Answer)>) {
+        self.read_scheduler.on_answers(&answers);
+        self.handle.answer(answers);
+    }
+
+    fn submit_reads(&self, reads: ReadBatch) {
+        if !reads.is_empty() {
+            let _ = self.disk_threads.reads.send(ReadJob::new(reads));
+        }
+    }
+
+    fn send_snapshot(&mut self, message: Message) {
+        let to = message.to;
+        let source = message.snapshot.as_ref().and_then(|meta| self.disk_threads.pinned.take(to, meta.index));
+        match source {
+            Some(source) => self.peers.send_snapshot(self.group, message, source),
+            None => self.replica.step(Input::SnapshotSent { to, ok: false }),
+        }
+    }
+
+    /// Discards the received snapshots that the replica hasn't asked to install. The replica asks
+    /// in the same iteration, or never. If this server still lacks entries, the leader sends
+    /// another snapshot.
+    fn discard_unwanted_snapshots(&mut self) {
+        for unwanted in std::mem::take(&mut self.received) {
+            self.submit(ApplyJob::Discard(unwanted));
+        }
+    }
+
+    fn publish_status(&self) {
+        let now = self.replica.status();
+        self.handle.publish_disk_full(now.disk_full);
+        self.peers.set_progress(now.persisted, now.applied.min(now.persisted));
+        let before = self.handle.update_status(|status| {
+            status.core_due = Some(self.next_tick);
+            std::mem::replace(&mut status.replica, now.clone())
+        });
+        if now.is_removed && !before.is_removed {
+            // A removed server gets no more log entries, so subscribers would wait forever for
+            // messages.
+            self.handle.disconnect_listeners();
+        }
+        if (before.role, before.term, before.leader) != (now.role, now.term, now.leader) {
+            let leader = now.leader.map_or(0, |leader| leader.0);
+            let (role, last) = (now.role.name(), now.last.0);
+            if now.leader.is_some() && now.leader != before.leader {
+                self.handle.metrics().leader_changes.add(1);
+            }
+            tracing::info!(role, term = now.term.0, leader, last, commit = now.commit.0, "role changed");
+        }
+        debug_assert!(now.role != Role::Leader || now.leader.is_some(), "a leader knows that it leads");
+    }
+}

@@ -1,0 +1,94 @@
+//! Watches the free space of the disks, so that the cluster refuses new data before they are full.
+//! Also notices if somebody deletes the data folder.
+
+use std::{
+    convert::Infallible,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use crossbeam_channel::{Receiver, RecvTimeoutError};
+use nix::sys::statvfs::statvfs;
+use pontoon_replica::{DiskSpace, Input};
+use pontoon_storage::{FolderWatch, state::StateHandle};
+
+use super::{Fatal, StagedSnapshots};
+use crate::{core::CoreHandle, stats::Disk};
+
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Interval for freeing the space of deleted data, while the cluster is full.
+const RECLAIM_INTERVAL: Duration = Duration::from_secs(10);
+
+pub(crate) struct SpaceWatch {
+    pub(crate) folders: [PathBuf; 2],
+    pub(crate) data_folder: FolderWatch,
+    pub(crate) fatal: Fatal,
+    /// When less than this is free, a disk counts as nearly full, until 25% more than this is free
+    /// again.
+    pub(crate) low_bytes: u64,
+    /// When less than this is free, the server stores only log entries that the cluster can't
+    /// commit without this server.
+    pub(crate) exhausted_bytes: u64,
+    pub(crate) state: StateHandle,
+    pub(crate) staged: Arc<StagedSnapshots>,
+    pub(crate) core: CoreHandle,
+    /// Disconnected when the core ends.
+    pub(crate) core_runs: Receiver<Infallible>,
+}
+
+impl SpaceWatch {
+    /// Checks the free space regularly until the core ends, and reports each change of
+    /// [`DiskSpace`] to the core.
+    pub(crate) fn run(self) {
+        let (mut space, mut next_reclaim) = (DiskSpace::Enough, Instant::now());
+        while matches!(self.core_runs.recv_timeout(INTERVAL), Err(RecvTimeoutError::Timeout)) {
+            if let Err(reason) = self.data_folder.check() {
+                return self.fatal.report(reason);
+            }
+            let disks = self.folders.iter().filter_map(|folder| measure(folder));
+            let Some((free_bytes, size_bytes)) = disks.min() else { continue };
+            let before = space;
+            space = self.judge(free_bytes, before);
+            self.staged.set_refused(space == DiskSpace::Exhausted && !self.core.is_disk_full());
+            let is_full = space != DiskSpace::Enough;
+            self.core.metrics().set_disk(Disk { free_bytes, size_bytes, is_full });
+            if is_full && self.core.is_disk_full() && Instant::now() >= next_reclaim {
+                self.state.request_space();
+                next_reclaim = Instant::now() + RECLAIM_INTERVAL;
+            }
+            if space == before {
+                continue;
+            }
+            match space {
+                DiskSpace::Enough => tracing::info!(free_bytes, "the disk has space again"),
+                DiskSpace::Low => {
+                    tracing::warn!(free_bytes, "the disk is nearly full: add space, or delete data")
+                }
+                DiskSpace::Exhausted => tracing::error!(
+                    free_bytes,
+                    "the disk is full: this server stores nothing more, and its clients must use others. Add space"
+                ),
+            }
+            self.core.blocking_submit(Input::DiskSpace(space));
+        }
+    }
+
+    /// Compares the free space with both limits. A disk that was below a limit counts as below it
+    /// until 25% more space than the limit is free.
+    fn judge(&self, free_bytes: u64, before: DiskSpace) -> DiskSpace {
+        let is_below = |limit: u64, was_below| free_bytes < if was_below { limit / 4 * 5 } else { limit };
+        match () {
+            () if is_below(self.exhausted_bytes, before == DiskSpace::Exhausted) => DiskSpace::Exhausted,
+            () if is_below(self.low_bytes, before != DiskSpace::Enough) => DiskSpace::Low,
+            () => DiskSpace::Enough,
+        }
+    }
+}
+
+/// Returns the free space and the size of the folder's disk in bytes, or `None` if the system can't
+/// tell. Space that is reserved for the root user doesn't count as free.
+fn measure(folder: &Path) -> Option<(u64, u64)> {
+    let disk = statvfs(folder).ok()?;
+    Some((disk.blocks_available() * disk.fragment_size(), disk.blocks() * disk.fragment_size()))
+}

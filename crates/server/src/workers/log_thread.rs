@@ -1,0 +1,126 @@
+//! The log thread writes the Raft log. The log-reader thread reads old entries for followers that
+//! lag, and deletes trimmed files.
+
+use std::{
+    path::PathBuf,
+    sync::Arc,
+    thread,
+    time::{Duration, Instant},
+};
+
+use crossbeam_channel::{Receiver, Sender};
+use pontoon_kv::{GroupId, Index};
+use pontoon_replica::{Input, LogRead, Persist};
+use pontoon_storage::{DiskWatch, Log, WriteError};
+
+use super::{Backlog, Fatal, Worker};
+use crate::core::CoreHandle;
+
+/// Maximum number of persists that share one fsync.
+const PERSISTS_PER_WRITE_MAX: usize = 1024;
+
+/// How long the log reader's helper thread waits for another job.
+const HELPER_IDLE_MAX: Duration = Duration::from_millis(100);
+
+/// Interval at which a simulated hang checks whether it's over.
+const HANG_POLL: Duration = Duration::from_millis(5);
+
+/// Writes the log, with one fsync per batch of jobs.
+pub(crate) struct LogWriter {
+    pub(crate) log: Log,
+    pub(crate) reader: Sender<LogReadJob>,
+    /// Counts the bytes of committed entries that aren't applied yet. If there are too many, the
+    /// log thread waits.
+    pub(crate) entry_backlog: Arc<Backlog>,
+    pub(crate) disk: Arc<DiskWatch>,
+    pub(crate) faults: LogFaults,
+    pub(crate) core: CoreHandle,
+}
+
+impl Worker for LogWriter {
+    type Job = (GroupId, Persist);
+    type Error = WriteError;
+    const JOBS_MAX: usize = PERSISTS_PER_WRITE_MAX;
+
+    fn perform(&mut self, persists: Vec<(GroupId, Persist)>) -> Result<(), WriteError> {
+        self.entry_backlog.wait();
+        let began = Instant::now();
+        self.disk.run(|| {
+            self.faults.inject();
+            self.log.write(&persists)
+        })?;
+        self.core.metrics().log_sync.record(began.elapsed());
+        if persists.iter().any(|(_, persist)| persist.trim_to.is_some() || persist.reset_to.is_some()) {
+            let _ = self.reader.send(LogReadJob::Purge);
+        }
+        let (_, last) = persists.last().expect("a batch has at least one job");
+        self.core.blocking_submit(Input::Persisted(last.number));
+        Ok(())
+    }
+}
+
+/// Simulated faults of the log's disk.
+pub(crate) struct LogFaults {
+    pub(crate) fsync_delay: Duration,
+    pub(crate) hang_file: Option<PathBuf>,
+}
+
+impl LogFaults {
+    fn inject(&self) {
+        if !self.fsync_delay.is_zero() {
+            thread::sleep(self.fsync_delay);
+        }
+        while self.hang_file.as_ref().is_some_and(|file| file.exists()) {
+            thread::sleep(HANG_POLL);
+        }
+    }
+}
+
+pub(crate) enum LogReadJob {
+    Read {
+        low: Index,
+        high: Index,
+        bytes_max: u64,
+    },
+    /// Free the disk space of trimmed entries.
+    Purge,
+}
+
+/// Performs log-read jobs on a helper thread. The log caches a block for each thread that reads. So
+/// the helper thread ends when there have been no jobs for a while, which frees the block.
+pub(crate) struct LogReader {
+    pub(crate) group: GroupId,
+    pub(crate) log: Log,
+    pub(crate) jobs: Receiver<LogReadJob>,
+    pub(crate) core: CoreHandle,
+    pub(crate) fatal: Fatal,
+}
+
+impl LogReader {
+    /// Performs jobs until all senders are dropped or a job fails.
+    pub(crate) fn run(self) {
+        while let Ok(job) = self.jobs.recv() {
+            let done = thread::scope(|scope| scope.spawn(|| self.perform_until_idle(job)).join());
+            if let Err(error) = done.unwrap_or_else(|panic| std::panic::resume_unwind(panic)) {
+                return self.fatal.report(error);
+            }
+        }
+    }
+
+    fn perform_until_idle(&self, mut job: LogReadJob) -> Result<(), String> {
+        loop {
+            match job {
+                LogReadJob::Read { low, high, bytes_max } => {
+                    let entries = self.log.read(self.group, low, high, bytes_max);
+                    let entries = entries.map_err(|error| error.to_string())?;
+                    self.core.blocking_submit(Input::LogRead(LogRead { low, entries }));
+                }
+                LogReadJob::Purge => self.log.purge().map_err(|error| error.to_string())?,
+            }
+            match self.jobs.recv_timeout(HELPER_IDLE_MAX) {
+                Ok(next) => job = next,
+                Err(_) => return Ok(()),
+            }
+        }
+    }
+}

@@ -1,0 +1,331 @@
+//! Executes reads up to a limit of work, and leaves the rest to another thread.
+
+use std::{
+    cell::{Cell, OnceCell, RefCell},
+    collections::HashMap,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use pontoon_kv::{Damage, Index, ReadContext, Reader, StoreError};
+use pontoon_replica::{Answer, Input, NotExecuted, Ticket};
+use pontoon_storage::DiskWatch;
+
+use super::ReadBatch;
+use crate::core::{CoreHandle, handle::connection_of};
+
+/// Maximum size of the replies to one connection's reads in one job, in bytes. When it's exceeded,
+/// the connection's remaining reads are postponed until the client has received some replies. (A
+/// connection limits its reads in flight by the expected size of their values. If the values are
+/// larger than expected, this limit keeps the memory bounded.)
+const REPLY_BYTES_MAX: usize = 64 << 20;
+
+pub(crate) struct Executed {
+    pub(crate) answers: Vec<(Ticket, Answer)>,
+    /// Reads for another thread.
+    pub(crate) left: ReadBatch,
+    /// Reads of keys that expire at about this time. The replica repeats these reads as log
+    /// entries, which have an exact time.
+    pub(crate) undecided: ReadBatch,
+    /// Damaged values that the answered reads have found.
+    damage: Vec<Damage>,
+}
+
+impl Executed {
+    /// Reports answers and undecided reads to the core, and returns the reads that are left.
+    pub(crate) fn report(self, core: &CoreHandle) -> ReadBatch {
+        core.damaged_keys().add(self.damage);
+        if !self.answers.is_empty() {
+            core.blocking_submit(Input::ReadsDone(self.answers));
+        }
+        if !self.undecided.is_empty() {
+            core.blocking_submit(Input::ReadsUndecided(self.undecided));
+        }
+        self.left
+    }
+}
+
+/// Limits for the reads in one job.
+pub(crate) struct ReadBounds {
+    /// Maximum number of records that one connection's reads may look at. The first read that needs
+    /// more is left for another thread, and so are the later reads of its connection.
+    pub(crate) records_max: usize,
+    /// After this time, reads of several keys are left for another thread. Otherwise a few hundred
+    /// `LCS` commands could stop all writes for seconds. A read of one key is left if it takes this
+    /// long by itself, as many records on a slow disk do.
+    pub(crate) time_max: Duration,
+    /// Deadline of the reads. A read that has more work to do after this time fails.
+    pub(crate) until: Option<Instant>,
+}
+
+/// Executes reads within these bounds, and returns the other reads, which another thread must
+/// execute.
+///
+/// `settled_at` returns the index of the last applied entry, or `None` while a batch of entries is
+/// being written. A read of several records is also left for another thread if entries were applied
+/// during the read, or since `newest_context` returned.
+pub(crate) fn execute(
+    state: &impl Reader,
+    settled_at: impl Fn() -> Option<Index>,
+    newest_context: impl Fn() -> ReadContext,
+    disk: &DiskWatch,
+    reads: ReadBatch,
+    bounds: &ReadBounds,
+) -> Result<Executed, StoreError> {
+    let started = Instant::now();
+    let mut context = newest_context();
+    let mut answers = Vec::with_capacity(reads.len());
+    let (mut left, mut undecided, mut damage) = (Vec::new(), Vec::new(), Vec::new());
+    let mut connections: HashMap<u32, Usage> = HashMap::new();
+    for (ticket, command) in reads {
+        let usage = connections.entry(connection_of(ticket)).or_default();
+        if usage.reply_bytes > REPLY_BYTES_MAX {
+            answers.push((ticket, Answer::NotExecuted(NotExecuted::Postponed)));
+            continue;
+        }
+        usage.is_left |= command.only_key().is_none() && started.elapsed() > bounds.time_max;
+        if usage.is_left {
+            left.push((ticket, command));
+            continue;
+        }
+        let index = settled_at();
+        if index != Some(context.index) {
+            context = newest_context();
+        }
+        let bounded = Bounded::new(state, usage.records, bounds);
+        context.seed = ticket.0;
+        let reply = pontoon_kv::read(&bounded, &command, &context);
+        disk.progress();
+        let is_single = bounded.records.get() <= usage.records + 1;
+        let is_consistent = is_single || (index == Some(context.index) && settled_at() == index);
+        usage.records = bounded.records.get();
+        if bounded.is_late.get() {
+            answers.push((ticket, Answer::NotExecuted(NotExecuted::NoMajority)));
+            continue;
+        }
+        if !is_consistent || bounded.is_long.get() {
+            usage.is_left = true;
+            left.push((ticket, command));
+            continue;
+        }
+        // Damage and errors count only here, because an inconsistent read may fail although no data
+        // is damaged.
+        bounded.damage.take().into_iter().for_each(|found| found.add_to(&mut damage));
+        let Some(reply) = reply? else {
+            undecided.push((ticket, command));
+            continue;
+        };
+        usage.reply_bytes += reply.bytes() as usize;
+        answers.push((ticket, Answer::Reply(reply)));
+    }
+    Ok(Executed { answers, left, undecided, damage })
+}
+
+/// The amount of work that one connection's reads have used in a job.
+#[derive(Default)]
+struct Usage {
+    records: usize,
+    reply_bytes: usize,
+    /// Whether the connection's remaining reads are left for another thread.
+    is_left: bool,
+}
+
+/// A reader for one read, which fails when the read exceeds its bounds.
+struct Bounded<'a, R> {
+    reader: &'a R,
+    bounds: &'a ReadBounds,
+    /// Number of records that the connection's reads have looked at.
+    records: Cell<usize>,
+    /// Time at which the bounds were first checked.
+    started: OnceCell<Instant>,
+    /// Whether the read must be left for another thread.
+    is_long: Cell<bool>,
+    /// Whether the read has missed its deadline.
+    is_late: Cell<bool>,
+    damage: RefCell<Vec<Damage>>,
+}
+
+impl<'a, R> Bounded<'a, R> {
+    fn new(reader: &'a R, records: usize, bounds: &'a ReadBounds) -> Bounded<'a, R> {
+        let (started, is_long, is_late, damage) = Default::default();
+        Bounded { reader, bounds, records: Cell::new(records), started, is_long, is_late, damage }
+    }
+
+    /// Counts a record. Returns false if a bound is exceeded.
+    fn count(&self) -> bool {
+        self.records.set(self.records.get() + 1);
+        self.is_within_bounds()
+    }
+
+    fn is_within_bounds(&self) -> bool {
+        let now = Instant::now();
+        let is_slow = self.started.get().is_some_and(|started| now - *started >= self.bounds.time_max);
+        self.started.get_or_init(|| now);
+        self.is_long.set(self.records.get() > self.bounds.records_max || is_slow);
+        self.is_late.set(self.bounds.until.is_some_and(|until| now > until));
+        !self.is_long.get() && !self.is_late.get()
+    }
+}
+
+impl<R: Reader> Reader for Bounded<'_, R> {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        if self.count() { self.reader.get(key) } else { Err(StoreError::Abandoned) }
+    }
+
+    fn scan(
+        &self,
+        from: &[u8],
+        to: &[u8],
+        visit: &mut dyn FnMut(Bytes, Bytes) -> bool,
+    ) -> Result<(), StoreError> {
+        // A scan that finds no record costs as much as one record.
+        let mut within = self.count();
+        self.reader.scan(from, to, &mut |key, value| {
+            within = within && self.count();
+            within && visit(key, value)
+        })?;
+        if within { Ok(()) } else { Err(StoreError::Abandoned) }
+    }
+
+    fn on_progress(&self) -> Result<(), StoreError> {
+        if self.is_within_bounds() { Ok(()) } else { Err(StoreError::Abandoned) }
+    }
+
+    fn on_damage(&self, damage: Damage) {
+        damage.add_to(&mut self.damage.borrow_mut());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pontoon_kv::{Command, Database, MemStore};
+
+    use super::*;
+    use crate::core::number_of;
+
+    fn records(records_max: usize) -> ReadBounds {
+        ReadBounds { records_max, time_max: Duration::MAX, until: None }
+    }
+
+    /// Executes reads with the default context, whose index is 0.
+    fn execute(
+        state: &MemStore,
+        settled_at: impl Fn() -> Option<Index>,
+        reads: ReadBatch,
+        bounds: &ReadBounds,
+    ) -> Executed {
+        let context = ReadContext::default;
+        super::execute(state, settled_at, context, &DiskWatch::default(), reads, bounds).expect("no damage")
+    }
+
+    fn unchanged() -> Option<Index> {
+        Some(Index(0))
+    }
+
+    /// Executes `MGET`s, each given as (connection, number of keys), with a limit of 10 records per
+    /// connection. Returns the positions of the `MGET`s that were answered, and of those that are
+    /// left for another thread.
+    fn execute_mgets(settled_at: impl Fn() -> Option<Index>, mgets: &[(u64, usize)]) -> (Vec<u64>, Vec<u64>) {
+        let reads = mgets.iter().zip(0..).map(|(&(connection, keys), position)| {
+            (Ticket(connection << 32 | position), Command::mget(vec!["k".into(); keys]))
+        });
+        let Executed { answers, left, .. } =
+            execute(&MemStore::new(), settled_at, reads.collect(), &records(10));
+        let position = |ticket| u64::from(number_of(ticket));
+        let answered = answers.into_iter().map(|(ticket, _)| position(ticket));
+        (answered.collect(), left.into_iter().map(|(ticket, _)| position(ticket)).collect())
+    }
+
+    #[test]
+    fn a_long_read_and_those_behind_it_are_left() {
+        assert_eq!(execute_mgets(unchanged, &[(1, 6), (1, 5), (2, 10), (1, 1)]), (vec![0, 2], vec![1, 3]));
+    }
+
+    /// Before reads had a deadline, a script that called `KEYS` in a loop could keep the thread
+    /// busy forever.
+    #[test]
+    fn a_read_whose_time_is_over_is_given_up() {
+        let script = ["EVAL_RO", "while true do redis.call('KEYS', 'k') end", "0"].map(Bytes::from);
+        let script = Command::parse(Database::default(), &script).expect("a read");
+        let reads = vec![(Ticket(1), script), (Ticket(2), Command::get("k"))];
+        let bounds = ReadBounds { until: Some(Instant::now()), ..records(usize::MAX) };
+        let Executed { answers, left, .. } = execute(&MemStore::new(), unchanged, reads, &bounds);
+        let not_ready = |ticket| (ticket, Answer::NotExecuted(NotExecuted::NoMajority));
+        assert_eq!(answers, [not_ready(Ticket(1)), not_ready(Ticket(2))]);
+        assert!(left.is_empty());
+    }
+
+    /// A transaction of such scripts ran for minutes, and the server took that for a hanging disk.
+    #[test]
+    fn a_read_that_needs_no_records_has_a_deadline_too() {
+        let script = ["EVAL_RO", "return 1", "0"].map(Bytes::from);
+        let script = Command::parse(Database::default(), &script).expect("a read");
+        let reads = vec![(Ticket(1), Command::batch(vec![script; 2]))];
+        let bounds = ReadBounds { until: Some(Instant::now()), ..records(usize::MAX) };
+        let Executed { answers, .. } = execute(&MemStore::new(), unchanged, reads, &bounds);
+        assert_eq!(answers, [(Ticket(1), Answer::NotExecuted(NotExecuted::NoMajority))]);
+    }
+
+    #[test]
+    fn reads_of_several_keys_are_left_after_some_time() {
+        let reads = vec![
+            (Ticket(1 << 32), Command::get("k")),
+            (Ticket(1 << 32 | 1), Command::mget(["k", "l"].map(Bytes::from))),
+            (Ticket(1 << 32 | 2), Command::get("k")),
+            (Ticket(2 << 32), Command::get("k")),
+        ];
+        let bounds = ReadBounds { time_max: Duration::ZERO, ..records(10) };
+        let Executed { answers, left, .. } = execute(&MemStore::new(), unchanged, reads, &bounds);
+        assert_eq!(answers.iter().map(|(ticket, _)| ticket.0).collect::<Vec<_>>(), [1 << 32, 2 << 32]);
+        assert_eq!(left.len(), 2);
+    }
+
+    #[test]
+    fn reads_of_several_records_are_left_while_entries_are_applied() {
+        let versions = Cell::new(0);
+        let changing = || Some(Index(versions.replace(versions.get() + 1)));
+        for result in [
+            execute_mgets(changing, &[(1, 1), (1, 2), (1, 1), (2, 1)]),
+            execute_mgets(|| None, &[(1, 1), (1, 2), (1, 1), (2, 1)]),
+            // The context is older than the state. So a read could still find some keys that a
+            // `FLUSHDB` has removed, but not others.
+            execute_mgets(|| Some(Index(1)), &[(1, 1), (1, 2), (1, 1), (2, 1)]),
+        ] {
+            assert_eq!(result, (vec![0, 3], vec![1, 2]));
+        }
+    }
+
+    /// In an older version, the server reported damage if a value's chunks were removed after its
+    /// head record was read.
+    #[test]
+    fn a_value_that_is_removed_during_a_read_is_not_damaged() {
+        let reads = vec![(Ticket(1), Command::get("k"))];
+        let Executed { answers, left, damage, .. } =
+            execute(&head_without_chunks(), || None, reads, &records(10));
+        assert!(answers.is_empty() && damage.is_empty());
+        assert_eq!(left.len(), 1);
+    }
+
+    #[test]
+    fn damage_that_a_consistent_read_finds_is_reported() {
+        let reads = vec![(Ticket(1), Command::get("k"))];
+        let Executed { answers, damage, .. } =
+            execute(&head_without_chunks(), unchanged, reads, &records(10));
+        assert!(matches!(answers[..], [(_, Answer::Reply(pontoon_kv::Reply::Error(_)))]), "{answers:?}");
+        assert_eq!(damage.into_iter().map(|damage| damage.key).collect::<Vec<_>>(), [Some("k".into())]);
+    }
+
+    #[test]
+    fn a_slow_read_of_one_key_is_left_before_its_next_record() {
+        let reads = vec![(Ticket(1), Command::get("k"))];
+        let bounds = ReadBounds { time_max: Duration::ZERO, ..records(10) };
+        assert_eq!(execute(&head_without_chunks(), unchanged, reads, &bounds).left.len(), 1);
+    }
+
+    /// A store with only the head record of `k`, whose value has 10,000 bytes in chunks.
+    fn head_without_chunks() -> MemStore {
+        let head = Bytes::from_static(&[2, 1, 0x90, 0x4e, 0, 0, 0, 0, 0, 0, 0, 1]);
+        let key = pontoon_kv::sole_key(&Command::get("k")).expect("the key of its head");
+        MemStore::from_pairs([(key, head)]).expect("a sound store")
+    }
+}
