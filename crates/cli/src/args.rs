@@ -1,5 +1,6 @@
 //! The command line.
 
+pub mod bench;
 mod folders;
 
 use std::{ffi::OsString, path::PathBuf, process::ExitCode};
@@ -9,13 +10,12 @@ use clap::{
     error::{ContextKind, ErrorKind},
 };
 
+use self::bench::BenchArgs;
 pub use self::folders::{BackupArgs, InspectArgs, RecoverArgs, RestoreArgs, VerifyArgs};
 use crate::{
-    bench::BenchArgs,
     config::{self, RawSettings},
-    failure::Failure,
     login::PasswordArgs,
-    units::Span,
+    terminal::{failure::Failure, units::Span},
 };
 
 /// Default of `--servers`: the addresses of the servers that `pontoon up` starts.

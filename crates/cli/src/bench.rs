@@ -19,7 +19,6 @@
 //! At a fixed rate, latency counts from the moment when a request was due. A closed loop would send
 //! nothing to a stalled server, and so hide the stall (wrk2 calls this coordinated omission).
 
-mod args;
 mod load;
 mod pace;
 mod pipeline;
@@ -29,14 +28,15 @@ mod requests;
 mod socket;
 mod stats;
 
-pub use args::{BenchArgs, Op};
-
 use std::{
     io::{IsTerminal, Write, stderr},
     time::{Duration, Instant},
 };
 
-use crate::{failure::Failure, output};
+use crate::{
+    args::bench::BenchArgs,
+    terminal::{failure::Failure, output},
+};
 use load::Load;
 use pace::Pace;
 use report::Report;

@@ -29,8 +29,8 @@ use std::{
 use pontoon_server::Settings;
 
 use crate::{
-    failure::Failure,
-    logging::{self, LogFormat},
+    process::logging::{self, LogFormat},
+    terminal::failure::Failure,
 };
 
 #[derive(Debug)]

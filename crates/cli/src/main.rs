@@ -2,36 +2,31 @@
 
 #![allow(unreachable_pub, reason = "in a binary, `pub` marks the interface of a module for the others")]
 
-mod access;
-mod allocator;
-mod args;
-mod backup;
-mod bench;
-mod client;
-mod clock;
-mod cluster;
-mod config;
-mod connection;
-mod failure;
-mod folders;
-mod info;
-mod logging;
+// Each module uses only those above it. `tidy` checks that.
+mod terminal;
+
+mod process;
+
 mod login;
-mod open_files;
-mod output;
-mod reference;
-mod serve;
-mod service_manager;
-mod signals;
-mod status;
-mod threads;
-mod units;
+
+mod config;
+
+mod args;
+
+mod remote;
+
+mod commands;
+
+mod bench;
+
 mod up;
 
 use std::process::ExitCode;
 
 use args::Command;
+use commands::{backup, client, clock, cluster, folders, reference, serve, status};
 use nix::sys::stat::{Mode, umask};
+use process::allocator;
 
 #[global_allocator]
 static ALLOCATOR: allocator::Allocator = allocator::Allocator;

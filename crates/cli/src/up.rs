@@ -18,7 +18,11 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::select;
 
-use crate::{args::UpArgs, failure::Failure, output, signals};
+use crate::{
+    args::UpArgs,
+    process::signals,
+    terminal::{failure::Failure, output},
+};
 use folder::Folder;
 use plan::Plan;
 use report::Report;

@@ -18,14 +18,18 @@ use nix::{
 use pontoon_wire::resp::Value;
 
 use super::{
-    BenchArgs,
     pace::Pace,
     pipeline::Pipeline,
     requests::{Requests, Values, Work},
     socket::Socket,
     stats::{Second, Stats, errors_text},
 };
-use crate::{access::Access, connection::Connection, failure::Failure, login::with_advice};
+use crate::{
+    args::bench::BenchArgs,
+    login::with_advice,
+    remote::{access::Access, connection::Connection},
+    terminal::failure::Failure,
+};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum wait for the last replies after a phase. This is longer than the default request timeout

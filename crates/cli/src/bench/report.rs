@@ -4,10 +4,8 @@ use std::{collections::BTreeMap, fmt::Write};
 
 use serde::Serialize;
 
-use super::{
-    BenchArgs, Op,
-    stats::{Pause, Second, Stats, errors_text},
-};
+use super::stats::{Pause, Second, Stats, errors_text};
+use crate::args::bench::{BenchArgs, Op};
 
 /// The load and its results. The fields are those of the JSON.
 #[derive(Debug, Serialize)]

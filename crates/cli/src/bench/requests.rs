@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, rc::Rc};
 
-use super::args::Op;
+use crate::args::bench::Op;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Work {

@@ -9,7 +9,7 @@ use pontoon_wire::handshake::Program;
 use super::{RawSettings, members};
 use crate::{
     login::{self, SECRET_BYTES_MAX},
-    units::{ByteSize, Span},
+    terminal::units::{ByteSize, Span},
 };
 
 /// Minimum length of a secret. Shorter secrets could be guessed: if a member connects to a

@@ -3,7 +3,7 @@
 use clap::{Arg, ArgMatches, Command};
 use pontoon_kv::{Limits, Setting, Unit};
 
-use crate::units::{ByteSize, Span, flag_text};
+use crate::terminal::units::{ByteSize, Span, flag_text};
 
 const HEADING: &str = "First settings of a new cluster (later, use `pontoon config`)";
 

@@ -6,9 +6,9 @@ use serde::Deserialize;
 
 use super::{Members, limits::GivenLimits};
 use crate::{
-    logging::LogFormat,
     login::from_environment,
-    units::{ByteBound, ByteSize, Span},
+    process::logging::LogFormat,
+    terminal::units::{ByteBound, ByteSize, Span},
 };
 
 const SERVER: &str = "This server";

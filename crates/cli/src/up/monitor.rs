@@ -9,11 +9,13 @@ use crossbeam_channel::{Receiver, bounded};
 
 use super::plan::Plan;
 use crate::{
-    access::Access,
-    failure::Failure,
-    info::{Info, Probe},
     login::Login,
-    threads,
+    process::threads,
+    remote::{
+        access::Access,
+        info::{Info, Probe},
+    },
+    terminal::failure::Failure,
 };
 
 /// Interval at which each server is asked.

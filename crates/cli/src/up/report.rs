@@ -11,8 +11,8 @@ use super::{
     supervisor::{Event, Supervisor},
 };
 use crate::{
-    info::{self, Info},
-    output,
+    remote::info::{self, Info},
+    terminal::output,
 };
 
 /// Time after which a message names the servers that haven't started.

@@ -20,7 +20,7 @@ use nix::{
 };
 
 use super::{folder::Folder, plan::Plan};
-use crate::failure::FAILED;
+use crate::terminal::failure::FAILED;
 
 /// The pause before the first restart. The pause doubles after each start in which the server
 /// didn't reply.

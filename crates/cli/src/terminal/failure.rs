@@ -6,7 +6,7 @@ use std::{
     process::ExitCode,
 };
 
-use crate::output;
+use super::output;
 
 /// Exit code after wrong usage, or if the command wasn't executed.
 pub const FAILED: u8 = 1;

@@ -19,7 +19,8 @@ use tracing_subscriber::{
     },
 };
 
-use crate::{failure::Failure, threads};
+use super::threads;
+use crate::terminal::failure::Failure;
 
 /// The default of `--log-level`.
 pub const DEFAULT: &str = "info";

@@ -21,9 +21,11 @@ use pontoon_storage::{
 
 use crate::{
     args::{InitArgs, InspectArgs, RecoverArgs, RestoreArgs, VerifyArgs},
-    failure::Failure,
-    output,
-    units::{ByteSize, utc},
+    terminal::{
+        failure::Failure,
+        output,
+        units::{ByteSize, utc},
+    },
 };
 
 /// Time limit for a connection to a member of the old cluster.

@@ -12,9 +12,11 @@ use pontoon_clerk::{Clerk, ClerkError, ClerkOptions, Value};
 
 use crate::{
     args::{CallArgs, DelArgs, GetArgs, WriteArgs},
-    failure::{FAILED, Failure, NOT_FOUND, UNKNOWN},
     login::with_advice,
-    output,
+    terminal::{
+        failure::{FAILED, Failure, NOT_FOUND, UNKNOWN},
+        output,
+    },
 };
 
 /// Time limit for closing the session. It's short, because an open session expires anyway.

@@ -14,10 +14,8 @@ use pontoon_wire::{
 };
 use rustls::{ClientConfig, ClientConnection};
 
-use crate::{
-    access::Access,
-    login::{Login, with_advice},
-};
+use super::access::Access;
+use crate::login::{Login, with_advice};
 
 /// The reason why a server gave no usable reply.
 #[derive(Debug, thiserror::Error)]

@@ -13,15 +13,22 @@ use pontoon_server::GROUP;
 use pontoon_storage::backup;
 use pontoon_wire::resp::Value;
 
+use super::{
+    folders::{check_findings, unusable},
+    status,
+};
 use crate::{
     args::{BackupArgs, ClientArgs},
-    connection::{Connection, ConnectionError},
-    failure::Failure,
-    folders::{check_findings, unusable},
-    info::Info,
     login::random_hex,
-    output, status,
-    units::{ByteSize, utc},
+    remote::{
+        connection::{Connection, ConnectionError},
+        info::Info,
+    },
+    terminal::{
+        failure::Failure,
+        output,
+        units::{ByteSize, utc},
+    },
 };
 
 /// Time limit for the first reply, and for each part of the backup. Before the first reply, the

@@ -9,15 +9,17 @@ use std::{
 use pontoon_kv::Setting;
 use pontoon_wire::resp::Value;
 
+use super::status;
 use crate::{
-    access::Access,
     args::{CallArgs, ConfigArgs, DrainArgs, RemoveArgs, TransferArgs},
     config::parse_setting,
-    connection::{Connection, ConnectionError},
-    failure::Failure,
-    info::{self, Info, Probe},
     login::with_advice,
-    output, status,
+    remote::{
+        access::Access,
+        connection::{Connection, ConnectionError},
+        info::{self, Info, Probe},
+    },
+    terminal::{failure::Failure, output},
 };
 
 /// Pause between two checks of the cluster.

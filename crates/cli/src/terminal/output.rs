@@ -5,7 +5,7 @@ use std::{
     io::{self, Write},
 };
 
-use crate::failure::Failure;
+use super::failure::Failure;
 
 /// Prints a line on stdout. If stdout is closed, the command continues.
 pub fn print_line(line: impl Display) {

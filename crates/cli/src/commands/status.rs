@@ -8,15 +8,21 @@ use std::{
 
 use serde_json::json;
 
-use crate::{
-    access::Access,
-    args::StatusArgs,
+use super::{
     clock,
     cluster::{Cluster, Member},
-    connection::ConnectionError,
-    failure::{FAILED, Failure},
-    info::{self, Info, Probe},
-    output,
+};
+use crate::{
+    args::StatusArgs,
+    remote::{
+        access::Access,
+        connection::ConnectionError,
+        info::{self, Info, Probe},
+    },
+    terminal::{
+        failure::{FAILED, Failure},
+        output,
+    },
 };
 
 /// Time limit for a server's answer. A slower server counts as unreachable.
@@ -235,7 +241,7 @@ fn json_lines(rows: &[Row]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::info::tests::info;
+    use crate::remote::info::tests::info;
 
     fn rows() -> Vec<Row> {
         let down = || Err(ConnectionError::Unreachable("connection refused".to_string()));

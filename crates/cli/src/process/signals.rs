@@ -8,7 +8,8 @@ use std::{
 use crossbeam_channel::{Receiver, bounded};
 use nix::sys::signal::{SigSet, Signal};
 
-use crate::{failure::Failure, threads};
+use super::threads;
+use crate::terminal::failure::Failure;
 
 /// Exit code of an interrupted process: 128 + SIGINT.
 const INTERRUPTED: i32 = 130;

@@ -14,11 +14,16 @@ use tracing::{info, warn};
 use crate::{
     args::ServeArgs,
     config::{self, Config},
-    failure::{FAILED, Failure, TEMPORARY},
-    logging::{self, Log},
-    open_files, output,
-    service_manager::{NotifyState, SignsOfLife, notify},
-    signals, threads,
+    process::{
+        logging::{self, Log},
+        open_files,
+        service_manager::{NotifyState, SignsOfLife, notify},
+        signals, threads,
+    },
+    terminal::{
+        failure::{FAILED, Failure, TEMPORARY},
+        output,
+    },
 };
 
 /// Maximum time that the server needs to stop after the drain time. This is also the

@@ -1,11 +1,10 @@
 //! `pontoon reset-clock`, and the warning of `pontoon status` that asks for it.
 
+use super::{cluster::Cluster, status};
 use crate::{
     args::CallArgs,
-    cluster::Cluster,
-    failure::Failure,
-    info::{self, Info},
-    output, status,
+    remote::info::{self, Info},
+    terminal::{failure::Failure, output},
 };
 
 /// `pontoon status` warns if the cluster's time is this far ahead, as does the alert

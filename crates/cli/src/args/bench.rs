@@ -3,7 +3,8 @@
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 
-use crate::{args::ClientArgs, units::ByteSize};
+use super::ClientArgs;
+use crate::terminal::units::ByteSize;
 
 /// Maximum length of a value in Redis. Pontoon's own maximum is lower.
 const VALUE_BYTES_MAX: u64 = 512 << 20;

@@ -5,7 +5,7 @@ use std::{fs, path::Path, sync::Arc};
 use pontoon_wire::tls;
 use rustls::ClientConfig;
 
-use crate::{args::ClientArgs, failure::Failure, login::Login};
+use crate::{args::ClientArgs, login::Login, terminal::failure::Failure};
 
 /// Login and TLS settings with which a client connects to any server of a cluster.
 #[derive(Debug, Clone, Default)]

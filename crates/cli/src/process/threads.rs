@@ -2,7 +2,7 @@
 
 use std::thread;
 
-use crate::failure::Failure;
+use crate::terminal::failure::Failure;
 
 /// Starts a detached thread.
 pub fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> Result<(), Failure> {

@@ -7,8 +7,7 @@ use clap::CommandFactory;
 
 use crate::{
     args::{Cli, CompletionsArgs, ManArgs},
-    failure::Failure,
-    output,
+    terminal::{failure::Failure, output},
 };
 
 pub fn completions(args: CompletionsArgs) -> Result<(), Failure> {

@@ -9,7 +9,7 @@ use std::{
 use pontoon_wire::resp::Value;
 use serde::Serialize;
 
-use crate::{
+use super::{
     access::Access,
     connection::{Connection, ConnectionError},
 };

@@ -1,0 +1,10 @@
+//! The subcommands of `pontoon`, except for `bench` and `up`.
+
+pub mod backup;
+pub mod client;
+pub mod clock;
+pub mod cluster;
+pub mod folders;
+pub mod reference;
+pub mod serve;
+pub mod status;

@@ -1,0 +1,5 @@
+//! Connections to the servers of a cluster, for the commands of operators.
+
+pub mod access;
+pub mod connection;
+pub mod info;
