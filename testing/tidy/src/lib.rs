@@ -8,7 +8,7 @@ use std::{
 
 /// The root of the workspace.
 pub fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("this crate lies in the root").to_owned()
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("this crate lies in `testing`").to_owned()
 }
 
 /// A file of the workspace as text.
@@ -24,7 +24,7 @@ pub fn read(path: impl AsRef<Path>) -> String {
 /// All Rust files of the project, with their paths from the root.
 pub fn sources() -> Vec<(PathBuf, String)> {
     let mut found = Vec::new();
-    for folder in ["bench", "crates", "tidy", "fuzz"] {
+    for folder in ["bench", "crates", "testing", "fuzz"] {
         collect(&root().join(folder), &mut found);
     }
     found.sort();

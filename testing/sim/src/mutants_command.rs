@@ -83,7 +83,7 @@ fn failure(program: &Path, case: usize, plant: bool, seed: u64) -> Option<String
     let mut command = Command::new(program);
     if let (mutant, Test::Other(package, _, name), _) = CASES[case] {
         command.args([name, "--exact"]);
-        command.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name(package));
+        command.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../crates").join(package));
         if plant {
             command.env(pontoon_kv::mutants::VARIABLE, (mutant as u8).to_string());
         }

@@ -22,7 +22,7 @@ pub fn find() -> Result<PathBuf, String> {
         let built = Command::new(cargo)
             .args(build)
             .arg("--quiet")
-            .args(["--manifest-path", concat!(env!("CARGO_MANIFEST_DIR"), "/../cli/Cargo.toml")])
+            .args(["--manifest-path", concat!(env!("CARGO_MANIFEST_DIR"), "/../../crates/cli/Cargo.toml")])
             .arg("--target-dir")
             .arg(folder.parent().expect("a profile's folder is in the target folder"))
             .status()

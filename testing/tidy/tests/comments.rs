@@ -36,7 +36,7 @@ fn each_rule_finds_its_breach() {
 
 /// `crates/kv` or `bench`.
 fn package_of(path: &Path) -> String {
-    let depth = if path.starts_with("crates") { 2 } else { 1 };
+    let depth = if path.starts_with("crates") || path.starts_with("testing") { 2 } else { 1 };
     path.iter().take(depth).map(|part| part.to_string_lossy()).collect::<Vec<_>>().join("/")
 }
 
