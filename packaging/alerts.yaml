@@ -1,4 +1,4 @@
-# Alerts for Prometheus. docs/operations.md, section "Monitor", says what to do for each.
+# Alerts for Prometheus. docs/operations/monitor.md says what to do for each.
 # Each job of the scrape configuration must be one cluster.
 groups:
   - name: pontoon

@@ -1,7 +1,8 @@
 //! A flipped bit in the files of a stopped server.
 //!
 //! The server refuses to start and names the file, or stops when it reads the damage. The others
-//! continue. Once the file is restored, the server works again, as `docs/operations.md` says.
+//! continue. Once the file is restored, the server works again, as
+//! `docs/operations/damaged-files.md` says.
 
 mod support;
 #[path = "support/tokens.rs"]

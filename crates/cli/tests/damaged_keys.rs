@@ -115,7 +115,7 @@ fn a_damaged_key_is_reported_and_all_others_go_on() {
     expect(&cluster, &format!("backup backups --keep 1 --servers {servers}"), true, "");
 }
 
-/// Follows "A request stops all servers" in `docs/operations.md`.
+/// Follows `docs/operations/request-stops-servers.md`.
 #[test]
 fn a_request_that_stops_all_servers_is_skipped() {
     // Each new script reads the directory of scripts, which is no key's value.

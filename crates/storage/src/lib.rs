@@ -43,7 +43,7 @@ pub use stopped::StoppedServer;
 
 /// Advice for the operator, at the end of each message about damage.
 pub const AFTER_DAMAGE: &str = "Bring back the same bytes from this disk (never an older copy), or \
-     leave this server off and continue with the others: see \"Damage\" in docs/operations.md";
+     leave this server off and continue with the others: see docs/operations/damaged-files.md";
 
 fn panic_message(panic: &(dyn Any + Send)) -> &str {
     let message =

@@ -65,23 +65,18 @@ fn functions_named_in(document: &str) -> impl Iterator<Item = (&str, &str)> {
 
 #[test]
 fn documents_point_at_files_that_exist() {
-    for document in [
-        "README.md",
-        "ARCHITECTURE.md",
-        "CONTRIBUTING.md",
-        "docs/clients.md",
-        "docs/limits.md",
-        "docs/operations.md",
-        "docs/testing.md",
-    ] {
-        for target in read(document).split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
+    let folders = ["", "docs", "docs/decisions", "docs/operations"];
+    let files = folders.iter().flat_map(|folder| root().join(folder).read_dir().unwrap());
+    for document in
+        files.map(|file| file.unwrap().path()).filter(|path| path.extension() == Some("md".as_ref()))
+    {
+        for target in read(&document).split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
             let target = target.split('#').next().unwrap();
             if target.is_empty() || target.contains("://") {
                 continue;
             }
-            let folder = root().join(document);
-            let path = folder.parent().unwrap().join(target);
-            assert!(path.exists(), "{document} points at {target}, which does not exist");
+            let path = document.parent().unwrap().join(target);
+            assert!(path.exists(), "{} points at {target}, which does not exist", document.display());
         }
     }
 }

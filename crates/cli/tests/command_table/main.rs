@@ -25,7 +25,7 @@ Newer commands, such as `HEXPIRE` of Redis 7.4, don't exist. Neither does the op
 Tested with BullMQ, RQ, Celery, Sidekiq, socket.io, Django's cache and sessions, django-redis, redlock, and the locks of redis-py.
 Give redlock the address of only one server: they all have the same locks.
 
-**Pontoon never evicts a key.** There's no `maxmemory`: give the keys of a cache an expiry, or they [fill the disks](operations.md#the-disk-is-full).
+**Pontoon never evicts a key.** There's no `maxmemory`: give the keys of a cache an expiry, or they [fill the disks](operations/disks.md#the-disk-is-full).
 
 Two differences apply to all commands: a request can end as [*unknown*](clients.md#replies), and keys expire by the clock of the whole cluster (`TIME`).
 ";

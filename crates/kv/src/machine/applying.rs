@@ -79,8 +79,8 @@ pub fn applying() -> Option<String> {
         return Some(format!("stopped in log entry {index}, outside of any request"));
     };
     Some(format!(
-        "stopped in log entry {index}, at {}. If all servers stop there, follow \"A request stops all servers\" in \
-         operations.md, with --skip {}",
+        "stopped in log entry {index}, at {}. If all servers stop there, follow \
+         docs/operations/request-stops-servers.md, with --skip {}",
         describe(proposal),
         ProposalId { index, position }
     ))

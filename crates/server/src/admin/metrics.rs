@@ -1,4 +1,4 @@
-//! The page `/metrics`. `docs/operations.md` says which of the figures to watch.
+//! The page `/metrics`. `docs/operations/monitor.md` says which of the figures to watch.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

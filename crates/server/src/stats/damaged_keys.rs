@@ -17,7 +17,7 @@ impl DamagedKeys {
     pub(crate) fn add(&self, found: Vec<Damage>) {
         for damage in found {
             if self.throttle.allows(&damage.to_string()) {
-                tracing::error!("{damage}: see \"A key is damaged\" in operations.md");
+                tracing::error!("{damage}: see docs/operations/damaged-key.md");
             }
             if damage.key.is_some() {
                 damage.add_to(&mut self.lock());
