@@ -170,3 +170,13 @@ fn a_stream_with_the_largest_counts_can_be_restored() {
     let Reply::Bytes(payload) = group.execute(command("DUMP x")) else { panic!("the stream exists") };
     assert_eq!(group.execute(restore("copy", &payload)), Reply::Ok);
 }
+
+#[test]
+fn a_stream_whose_last_id_was_lowered_can_be_restored() {
+    let mut group = Group::new();
+    group.execute(command("XADD x 5-0 a b"));
+    group.execute(command("XDEL x 5-0"));
+    assert_eq!(group.execute(command("XSETID x 1-0")), Reply::Ok);
+    let Reply::Bytes(payload) = group.execute(command("DUMP x")) else { panic!("the stream exists") };
+    assert_eq!(group.execute(restore("copy", &payload)), Reply::Ok);
+}

@@ -47,10 +47,8 @@ pub(super) fn restore(call: &mut Call, type_of_value: u8, mut input: Input) -> R
         history.max_deleted_id = read_id(&mut input)?;
         history.entries_added = count(&mut input)?;
     }
-    if stream.len() != len
-        || stream.history.last_id.max(history.max_deleted_id) > last_id
-        || history.entries_added < len
-    {
+    // `max_deleted_id` may exceed `last_id`, because `XSETID` can lower the latter.
+    if stream.len() != len || stream.history.last_id > last_id || history.entries_added < len {
         return Err(BAD_FORMAT.into());
     }
     stream.history = history;
