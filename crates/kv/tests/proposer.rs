@@ -2,7 +2,7 @@
 
 mod common;
 
-use common::{Group, command, once, value};
+use common::{Group, command, integer, once, value};
 use pontoon_kv::{Block, Command, CommandError, Entry, Outcome, Proposer, Refusal, Reply};
 
 const FULL: Proposer = Proposer { slow_steps: 0, disks_full: true };
@@ -47,6 +47,16 @@ fn with_full_disks_scripts_remove_data_but_store_none() {
     }
     execute(&mut group, ROOMY, words(&["EVAL", STORES, "0"]));
     assert_eq!(group.get("new"), value("1"));
+}
+
+#[test]
+fn with_full_disks_eval_does_not_store_its_script() {
+    let mut group = Group::new();
+    for (proposer, is_stored) in [(FULL, 0), (ROOMY, 1)] {
+        assert_eq!(execute(&mut group, proposer, words(&["EVAL", "return 1", "0"])), integer(1));
+        let exists = group.execute(command("SCRIPT EXISTS e0e1f9fabfc9d4800c877a703b823ac0578ff8db"));
+        assert_eq!(exists, Reply::Array(vec![Reply::Integer(is_stored)]));
+    }
 }
 
 #[test]

@@ -36,9 +36,9 @@ struct Directory {
     evaluated: Vec<Digest>,
 }
 
-/// Caches the script of an `EVAL`, unless it's too long.
+/// Caches the script of an `EVAL`, unless it's too long or the disks are full.
 pub(super) fn add_evaluated(call: &mut Call, text: &Bytes) -> Result<(), Failure> {
-    if text.len() > TEXT_BYTES_MAX {
+    if text.len() > TEXT_BYTES_MAX || call.are_disks_full() {
         return Ok(());
     }
     let digest = digest_of(text);
