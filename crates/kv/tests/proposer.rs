@@ -60,15 +60,23 @@ fn with_full_disks_eval_does_not_store_its_script() {
 }
 
 #[test]
-fn a_request_behind_slow_writes_is_refused_after_a_restart() {
+fn behind_slow_writes_only_slow_requests_are_refused() {
     let mut group = Group::new();
     for _ in 0..5 {
         group.execute(command("SCRIPT FLUSH"));
     }
     group.restart();
-    assert_eq!(execute(&mut group, ROOMY, command("INCR n")), Outcome::Refused(Refusal::EntryFull));
+    let script = |text| words(&["EVAL", text, "0"]);
+    let flushes = Command::batch([command("INCR n"), command("SCRIPT FLUSH")]);
+    let computes = script("redis.call('INCR', 'n') for _ = 1, 1e6 do end return 0");
+    for slow in [flushes, computes.clone()] {
+        assert_eq!(execute(&mut group, ROOMY, slow), Outcome::Refused(Refusal::EntryFull));
+    }
+    assert_eq!(execute(&mut group, ROOMY, command("INCR n")), integer(1));
+    assert_eq!(execute(&mut group, ROOMY, script("return redis.call('INCR', 'n')")), integer(2));
     let caught_up = Proposer { slow_steps: group.machine.slow_steps(), ..ROOMY };
-    assert_eq!(execute(&mut group, caught_up, command("INCR n")), Outcome::Reply(Reply::Integer(1)));
+    assert_eq!(execute(&mut group, caught_up, computes), integer(0));
+    assert_eq!(group.get("n"), value("3"));
 }
 
 #[test]

@@ -101,7 +101,9 @@ fn split_arguments(args: &[Bytes]) -> Result<(&[Bytes], &[Bytes]), CommandError>
 }
 
 fn bounds(call: &Call) -> Bounds {
-    Bounds { cost_max: COST_MAX, block_bytes_max: call.value_bytes_max() + (64 << 10), ..Bounds::default() }
+    // A script that runs out of this cost has also exceeded the steps of its trial.
+    let cost_max = call.trial_steps().map_or(COST_MAX, |steps| COST_MAX.min((steps + 2) * COST_PER_STEP));
+    Bounds { cost_max, block_bytes_max: call.value_bytes_max() + (64 << 10), ..Bounds::default() }
 }
 
 /// Loads a library, and returns the functions that it registers.

@@ -82,7 +82,8 @@ impl<'a, 's> Call<'a, 's> {
         state: &'a mut Overlay<'s>,
     ) -> Call<'a, 's> {
         let is_program = command.spec().has(RUNS_SCRIPT) || command.spec().has(COMMANDS);
-        budget.steps_end = state.steps + if is_program { PROGRAM_STEPS_MAX } else { STEPS_MAX };
+        let steps_max = if is_program { PROGRAM_STEPS_MAX } else { STEPS_MAX };
+        budget.steps_end = state.steps + budget.trial_steps.map_or(steps_max, |steps| steps.min(steps_max));
         Call::new(command, limits, budget, State::Log(state))
     }
 

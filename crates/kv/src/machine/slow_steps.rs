@@ -3,19 +3,25 @@
 //! A server stops proposing while its state machine is busy with a slow write. But several slow
 //! writes can reach the log before any server has noticed the first. So the state counts the work
 //! of slow writes, and each block says which count its [`Proposer`] had seen. The difference is the
-//! slow work that was ahead of the block in the log. If that's too much, the block's requests
-//! aren't executed. Their server proposes them again, unless they have timed out meanwhile.
+//! slow work that was ahead of the block in the log. If that's too much, the block's slow
+//! requests aren't executed. Their server proposes them again, unless they have timed out
+//! meanwhile.
 
+use super::execute;
 use crate::{
-    Command, DecodeError, Proposer, Reader, StoreError,
+    Command, DecodeError, Limits, Proposer, Reader, StoreError,
     codec::{Decoder, Encoding, put_varint},
     data::overlay::Overlay,
+    exec::call::Budget,
     store::layout::{SLOW_STEPS, SYSTEM, damaged, system_key},
 };
 
 /// Steps of a write that never count as slow, in addition to one step for each byte of its
 /// arguments. The limits on waiting bytes already bound work that grows with the request's size.
 const ORDINARY_STEPS: u64 = 256;
+
+/// Steps that a late write may take, in addition to one step for each byte of its arguments.
+const TRIAL_STEPS: u64 = 4 * ORDINARY_STEPS;
 
 /// Maximum number of slow steps that a request may wait for in the log: half of what one command
 /// may take.
@@ -43,6 +49,27 @@ impl SlowSteps {
     pub(crate) fn is_late(self, proposer: Proposer) -> bool {
         self.0.saturating_sub(proposer.slow_steps) > WAITED_STEPS_MAX
     }
+}
+
+/// Whether a command is slow. Tries the command with few steps, and undoes it.
+///
+/// Skipping every late request would starve the clients of followers, whose proposals arrive behind
+/// the next slow write each time.
+pub(crate) fn is_slow(
+    command: &Command,
+    limits: &Limits,
+    state: &mut Overlay<'_>,
+) -> Result<bool, StoreError> {
+    let steps_max = TRIAL_STEPS + command.bytes();
+    let (steps_end, savepoint) = (state.steps + steps_max, state.open_savepoint());
+    let mut budget = Budget::new(limits.write_reply_bytes_max(), false);
+    budget.trial_steps = Some(steps_max);
+    let result = execute(state, command, limits, &mut budget);
+    state.undo(savepoint);
+    let is_slow = state.steps > steps_end;
+    // A command counts its work before it does the work.
+    state.steps = state.steps.min(steps_end);
+    result.map(|_| is_slow)
 }
 
 impl Encoding for SlowSteps {

@@ -6,7 +6,7 @@ use super::{
     applying::{Applying, applying},
     proposal::Block,
     session::{Sessions, Use},
-    slow_steps::SlowSteps,
+    slow_steps::{SlowSteps, is_slow},
     system,
 };
 use crate::{
@@ -129,8 +129,15 @@ impl Step<'_, '_> {
                 _ => true,
             };
             let is_late = proposer.is_some_and(|proposer| self.slow_steps.is_late(proposer));
+            let must_wait = match proposal {
+                _ if self.is_full() => true,
+                Proposal::Once { command, .. } | Proposal::Server { command, .. } if is_late => {
+                    is_slow(command, &self.members.limits, self.state)?
+                }
+                _ => false,
+            };
             let steps_before = self.state.steps;
-            let outcome = self.proposal(position, proposal, wanted, is_late)?;
+            let outcome = self.proposal(position, proposal, wanted, must_wait)?;
             if let Proposal::Once { command, .. } | Proposal::Server { command, .. } = proposal {
                 self.slow_steps.count(command, self.state.steps - steps_before, self.state);
             }
@@ -140,6 +147,11 @@ impl Step<'_, '_> {
         }
         Applying::at(None);
         Ok(())
+    }
+
+    /// Whether the entry's remaining requests must move to a later entry.
+    fn is_full(&self) -> bool {
+        self.value_bytes > u64::from(self.members.limits.reply_bytes_max) || self.state.steps > self.steps_end
     }
 
     /// Replaces the reply to a `PUBLISH` with this server's number of subscribers. No other replica
@@ -158,13 +170,10 @@ impl Step<'_, '_> {
         position: usize,
         proposal: &Proposal,
         wanted: bool,
-        is_late: bool,
+        must_wait: bool,
     ) -> Result<Outcome, StoreError> {
         let now = self.applied.session_time;
         let limits = self.members.limits;
-        let full = is_late
-            || self.value_bytes > u64::from(limits.reply_bytes_max)
-            || self.state.steps > self.steps_end;
         let reply_bytes_max = match planted(Mutant::EntrySharesReplyBound) {
             true => u64::from(limits.reply_bytes_max).saturating_sub(self.value_bytes),
             false => limits.write_reply_bytes_max(),
@@ -177,7 +186,7 @@ impl Step<'_, '_> {
             }
             Proposal::KeepAlive { kind, session, .. } => Ok(self.sessions.keep_alive(session, kind, now)),
             Proposal::Close { kind, session, .. } => Ok(self.sessions.close(session, kind, self.state)),
-            Proposal::Once { .. } if full => Ok(Outcome::Refused(Refusal::EntryFull)),
+            Proposal::Once { .. } if must_wait => Ok(Outcome::Refused(Refusal::EntryFull)),
             Proposal::Once { session, seq, ack, ref command } => {
                 let request = Use { session, seq, ack, now };
                 if mutants::is_any_planted()
@@ -196,7 +205,7 @@ impl Step<'_, '_> {
             }
             // Refuse the request as if an earlier one were missing, so that the server proposes it
             // again.
-            Proposal::Server { attempt, .. } if full => Ok(Outcome::Refused(Refusal::Gap { attempt })),
+            Proposal::Server { attempt, .. } if must_wait => Ok(Outcome::Refused(Refusal::Gap { attempt })),
             Proposal::Server { session, seq, ack, attempt, ref command } => {
                 let request = Use { session, seq, ack, now };
                 let execute = |state: &mut _| execute(state, command, &limits, &mut budget);

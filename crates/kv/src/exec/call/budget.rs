@@ -30,6 +30,8 @@ pub(crate) struct Budget {
     pub(super) wanted: bool,
     /// Limit on the command's work: it fails once `Overlay::steps` exceeds this value.
     pub(super) steps_end: u64,
+    /// Number of steps, if the command is only tried with fewer than usual.
+    pub(crate) trial_steps: Option<u64>,
     /// Steps since the command last reported its progress.
     unreported_steps: u64,
     /// Elements that the command has looked at, and that don't make a whole step yet.
@@ -47,6 +49,7 @@ impl Budget {
             value_bytes: 0,
             wanted,
             steps_end: 0,
+            trial_steps: None,
             unreported_steps: 0,
             uncounted_elements: 0,
             seeds: 0,
@@ -99,6 +102,11 @@ impl Call<'_, '_> {
     /// Counts the work of keeping a copy of long data. So the limit on steps bounds this memory.
     pub(crate) fn spend_on_copy(&mut self, bytes: usize) -> Result<(), Failure> {
         self.spend((bytes / COPIED_BYTES_PER_STEP) as u64)
+    }
+
+    /// Number of steps, if the command is only tried with fewer than usual.
+    pub(crate) fn trial_steps(&self) -> Option<u64> {
+        self.budget.trial_steps
     }
 
     /// Fails if the command needs more memory for its work than its reply may take.
