@@ -79,16 +79,11 @@ async fn reads_and_writes_keep_their_order_across_keys() {
 }
 
 #[tokio::test]
-async fn reads_with_short_replies_stop_waiting_for_writes() {
+async fn a_read_that_may_be_large_never_goes_through_the_log() {
     let server = Server::start().await;
     let mut client = server.connect().await;
-    let pipeline = [["HSET a f v", "HGETALL b"].repeat(8), vec!["KEYS *"]].concat();
-    let expected = [["W", "R"].repeat(4), vec!["WLWLWLWL", "R"]].concat();
-    for _ in 0..2 {
-        assert_eq!(batches(&server, &mut client, &pipeline, "x").await, expected);
-    }
-    let long = "x".repeat(20_000);
-    assert_eq!(batches(&server, &mut client, &pipeline[..16], &long).await, ["W", "R"].repeat(8));
+    let pipeline = ["HSET a f v", "HGETALL b"].repeat(8);
+    assert_eq!(batches(&server, &mut client, &pipeline, "x").await, ["W", "R"].repeat(8));
 }
 
 #[tokio::test]

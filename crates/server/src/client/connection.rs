@@ -347,9 +347,6 @@ impl<'a> Connection<'a> {
         };
         self.submit(batch);
         self.pipeline.encode(&mut self.output);
-        if next == Next::Bytes {
-            self.pipeline.on_input_empty();
-        }
         let held_bytes = self.held.as_ref().map_or(0, HeldRequest::bytes)
             + self.caller.transaction.bytes() as usize
             + self.caller.subscription.as_ref().map_or(0, Subscription::bytes);

@@ -5,7 +5,7 @@
 //! of a connection that are in flight are on the same path, and a request for the other path waits
 //! for their answers.
 //!
-//! A mixed pipeline would change paths at each request. Therefore a cheap read behind a write
+//! A mixed pipeline would change paths at each request. Therefore a quick read behind a write
 //! becomes a [`Request::LoggedRead`], and stays on the path of the writes. Requests in sessions
 //! have no order.
 
@@ -15,14 +15,6 @@ use pontoon_replica::Request;
 /// Maximum number of arguments of a quick read.
 const QUICK_ARGUMENTS_MAX: usize = 8;
 
-/// The cost of a read such as `HGETALL` depends on the data. All servers execute a logged read,
-/// with the limits of a write. So such reads count as cheap only after this many in a row have had
-/// short replies, in the same pipeline.
-const SHORT_REPLIES_MIN: u32 = 4;
-
-/// Maximum memory of a short reply, in bytes.
-const SHORT_REPLY_BYTES_MAX: usize = 16 << 10;
-
 /// Counts a connection's requests in flight.
 ///
 /// Invariant: while there are `reads`, there are no `writes` and no `logged_reads`.
@@ -31,8 +23,6 @@ pub(crate) struct Order {
     writes: u32,
     logged_reads: u32,
     reads: u32,
-    /// Number of consecutive short replies to reads that aren't quick.
-    short_replies: u32,
 }
 
 /// The way in which a request is ordered.
@@ -41,13 +31,9 @@ pub(crate) enum Access {
     Unordered,
     Write,
     /// A read in the log.
-    LoggedRead {
-        is_quick: bool,
-    },
+    LoggedRead,
     /// A read that waits for a read index.
-    Read {
-        is_quick: bool,
-    },
+    Read,
 }
 
 impl Order {
@@ -57,14 +43,14 @@ impl Order {
         if !command.is_read() {
             return (self.reads == 0).then_some(Access::Write);
         }
-        let is_quick = is_quick(command);
         if self.writes == 0 {
             // If this read followed the logged reads into the log, one write could send an endless
             // stream of reads there.
-            return (self.logged_reads == 0).then_some(Access::Read { is_quick });
+            return (self.logged_reads == 0).then_some(Access::Read);
         }
-        let is_cheap = is_quick || self.short_replies >= SHORT_REPLIES_MIN && !command.touches_any_key();
-        is_cheap.then_some(Access::LoggedRead { is_quick })
+        // All servers execute a logged read, with the limits of a write. So a read whose cost
+        // depends on the data, such as `HGETALL`, waits instead.
+        is_quick(command).then_some(Access::LoggedRead)
     }
 
     /// Counts a request that was submitted.
@@ -74,28 +60,19 @@ impl Order {
         }
     }
 
-    /// Removes an answered request from the counts. `reply_bytes` is the memory of its reply.
-    pub(crate) fn leave(&mut self, access: Access, reply_bytes: usize) {
+    /// Removes an answered request from the counts.
+    pub(crate) fn leave(&mut self, access: Access) {
         if let Some(count) = self.count(access) {
             *count -= 1;
         }
-        if let Access::Read { is_quick: false } | Access::LoggedRead { is_quick: false } = access {
-            let is_short = reply_bytes <= SHORT_REPLY_BYTES_MAX;
-            self.short_replies = if is_short { self.short_replies.saturating_add(1) } else { 0 };
-        }
-    }
-
-    /// Forgets the sizes of replies, because the client's next pipeline may read other data.
-    pub(crate) fn on_idle(&mut self) {
-        self.short_replies = 0;
     }
 
     fn count(&mut self, access: Access) -> Option<&mut u32> {
         match access {
             Access::Unordered => None,
             Access::Write => Some(&mut self.writes),
-            Access::LoggedRead { .. } => Some(&mut self.logged_reads),
-            Access::Read { .. } => Some(&mut self.reads),
+            Access::LoggedRead => Some(&mut self.logged_reads),
+            Access::Read => Some(&mut self.reads),
         }
     }
 }

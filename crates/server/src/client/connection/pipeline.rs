@@ -150,13 +150,6 @@ impl Pipeline {
         self.order.access(request)
     }
 
-    /// Call this when the connection has no more requests to process.
-    pub(crate) fn on_input_empty(&mut self) {
-        if self.is_empty() {
-            self.order.on_idle();
-        }
-    }
-
     /// Adds a request that has this [`access`](Pipeline::access). Returns the request's number, and
     /// the request to submit to the core.
     pub(crate) fn submit(
@@ -170,7 +163,7 @@ impl Pipeline {
         let (bytes, values) = (command.map_or(0, memory_bytes), command.map_or(0, Command::values));
         let (request, read) = match (request, access) {
             // A logged read is never postponed. Submitted again, it would see later writes.
-            (Request::Plain(command), Access::LoggedRead { .. }) => (Request::LoggedRead(command), None),
+            (Request::Plain(command), Access::LoggedRead) => (Request::LoggedRead(command), None),
             (request, _) => {
                 let read = request.command().is_some_and(Command::is_read).then(|| Box::new(request.clone()));
                 (request, read)
@@ -314,7 +307,7 @@ impl Pipeline {
         let State::Waiting(was) = std::mem::replace(state, done) else {
             panic!("request {number} was answered twice");
         };
-        self.order.leave(was.access, reply_bytes);
+        self.order.leave(was.access);
         self.request_bytes -= was.bytes;
         self.reply_bytes += reply_bytes;
         self.values -= was.values;
