@@ -93,7 +93,7 @@ impl Entry {
     /// A request keeps its number in its session. So the session accepts the requests after it, and
     /// executes no later copy of it. Other proposals keep their positions, on which ids depend.
     pub fn skip(&mut self, position: usize) -> Option<String> {
-        let mut proposals = Block::decode(self.data.clone()).ok()?;
+        let (proposer, mut proposals) = Block::decode_with_proposer(self.data.clone()).ok()?;
         let proposal = proposals.get_mut(position)?;
         let description = describe(proposal);
         match proposal {
@@ -108,7 +108,7 @@ impl Entry {
                     Proposal::KeepAlive { call: *call, kind: SessionKind::Client, session: SessionId(0) };
             }
         }
-        self.data = Block::encode(&proposals);
+        self.data = Block::encode_with_proposer(proposer, &proposals);
         Some(description)
     }
 }
