@@ -142,7 +142,7 @@ fn a_founder_that_lost_its_disk_is_told_to_join() {
     cluster.restart(3);
     assert_eq!(cluster.await_end(3).code(), Some(1));
     let log = cluster.log(3);
-    assert!(log.lines().last().unwrap().contains("delete this one and start it with --join"), "{log}");
+    assert!(log.lines().last().unwrap().contains("move this one away and start it with --join"), "{log}");
 }
 
 #[test]

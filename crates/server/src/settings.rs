@@ -206,7 +206,7 @@ impl Settings {
         self.cluster.adopt(&place.cluster).is_some()
     }
 
-    /// The replica's part of the self.
+    /// The replica's part of the settings.
     pub(crate) fn replica_config(&self, seed: u64, folder: FolderId, addresses: Addresses) -> Config {
         let tick_ms = self.tick.as_millis().max(1) as u64;
         Config {

@@ -127,7 +127,8 @@ impl Routes {
         if has_other_folder(&members, node, peer.folder) {
             let text = format!(
                 "server {node} has another data folder: this one is new, or an old copy. Start the server with its \
-                 own folder, or delete this one and start it with --join instead of --id and --cluster"
+                 own folder, or move this one away and start it with --join instead of --id and --cluster. Keep the \
+                 folder until you have checked that the cluster has your data"
             );
             return Err(Refusal { code: RefusalCode::OtherFolder, text });
         }
