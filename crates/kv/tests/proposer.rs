@@ -50,11 +50,12 @@ fn with_full_disks_scripts_remove_data_but_store_none() {
 }
 
 #[test]
-fn with_full_disks_eval_does_not_store_its_script() {
+fn with_full_disks_eval_stores_only_short_scripts() {
     let mut group = Group::new();
-    for (proposer, is_stored) in [(FULL, 0), (ROOMY, 1)] {
-        assert_eq!(execute(&mut group, proposer, words(&["EVAL", "return 1", "0"])), integer(1));
-        let exists = group.execute(command("SCRIPT EXISTS e0e1f9fabfc9d4800c877a703b823ac0578ff8db"));
+    let long = format!("return 1 --{}", "-".repeat(100_000));
+    for (proposer, text, is_stored) in [(FULL, "return 1", 1), (FULL, &long, 0), (ROOMY, &long, 1)] {
+        assert_eq!(execute(&mut group, proposer, words(&["EVAL", text, "0"])), integer(1));
+        let exists = group.execute(words(&["SCRIPT", "EXISTS", &pontoon_lua::sha1_hex(text.as_bytes())]));
         assert_eq!(exists, Reply::Array(vec![Reply::Integer(is_stored)]));
     }
 }

@@ -36,9 +36,12 @@ struct Directory {
     evaluated: Vec<Digest>,
 }
 
-/// Caches the script of an `EVAL`, unless it's too long or the disks are full.
+/// Caches the script of an `EVAL`, unless it's too long.
 pub(super) fn add_evaluated(call: &mut Call, text: &Bytes) -> Result<(), Failure> {
-    if text.len() > TEXT_BYTES_MAX || call.are_disks_full() {
+    /// Clients expect `EVALSHA` to work after an `EVAL`, also with full disks. Scripts of this size
+    /// take at most 32 MiB of the space that a server keeps free.
+    const FULL_DISK_TEXT_BYTES_MAX: usize = 64 << 10;
+    if text.len() > if call.are_disks_full() { FULL_DISK_TEXT_BYTES_MAX } else { TEXT_BYTES_MAX } {
         return Ok(());
     }
     let digest = digest_of(text);
