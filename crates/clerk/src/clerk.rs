@@ -80,7 +80,7 @@ impl Clerk {
     ///
     /// # Errors
     ///
-    /// Those of [every call](ClerkError). Commands that wait (`BLPOP`, `XREAD BLOCK`), and commands
+    /// Any [`ClerkError`]. Commands that wait (`BLPOP`, `XREAD BLOCK`), and commands
     /// about a connection or a server (`MULTI`, `SUBSCRIBE`, `SELECT`, `INFO`) are
     /// [rejected](ClerkError::Rejected).
     pub async fn call(&self, words: &[impl AsRef<[u8]>]) -> Result<Value, ClerkError> {
@@ -101,7 +101,7 @@ impl Clerk {
     ///
     /// # Errors
     ///
-    /// Those of [every call](ClerkError). If a command isn't about data, or has a wrong number of
+    /// Any [`ClerkError`]. If a command isn't about data, or has a wrong number of
     /// arguments, the whole transaction is [rejected](ClerkError::Rejected).
     pub async fn transaction<W: AsRef<[u8]>>(&self, commands: &[&[W]]) -> Result<Vec<Value>, ClerkError> {
         self.transaction_if(&[], commands).await?.ok_or_else(|| unexpected_reply(&Value::Null))
@@ -123,7 +123,7 @@ impl Clerk {
     ///
     /// # Errors
     ///
-    /// Those of [`Clerk::transaction`].
+    /// Fails like [`Clerk::transaction`].
     pub async fn transaction_if<W: AsRef<[u8]>>(
         &self,
         unchanged: &[(W, u64)],

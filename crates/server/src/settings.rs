@@ -23,7 +23,7 @@ pub struct ClusterSettings {
     pub founders: BTreeMap<NodeId, String>,
     /// The first settings of a new cluster. The settings in force are in the replicated state.
     pub limits: Limits,
-    /// Those of `limits` that the operator has given. The server warns if the cluster's differ.
+    /// Settings in `limits` that the operator has given. The server warns if the cluster's differ.
     pub given_limits: Vec<Setting>,
     /// Shared secret that members use to authenticate each other. May be empty if all members are
     /// on loopback.

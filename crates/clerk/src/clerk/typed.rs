@@ -17,7 +17,7 @@ impl Clerk {
     ///
     /// # Errors
     ///
-    /// Those of [every call](ClerkError). The key or the value may be over the cluster's limit.
+    /// Any [`ClerkError`]. The key or the value may be over the cluster's limit.
     pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<(), ClerkError> {
         match self.execute(vec!["SET".into(), key.into(), value.into()]).await? {
             reply if reply == Value::OK => Ok(()),
@@ -30,7 +30,7 @@ impl Clerk {
     ///
     /// # Errors
     ///
-    /// Those of [every call](ClerkError). The key may hold no string, or the value grow too long.
+    /// Any [`ClerkError`]. The key may hold no string, or the value grow too long.
     pub async fn append(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<u64, ClerkError> {
         unsigned(self.execute(vec!["APPEND".into(), key.into(), value.into()]).await?)
     }
@@ -40,7 +40,7 @@ impl Clerk {
     ///
     /// # Errors
     ///
-    /// Those of [every call](ClerkError). The key may hold no string.
+    /// Any [`ClerkError`]. The key may hold no string.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, ClerkError> {
         optional(self.execute(vec!["GET".into(), key.into()]).await?)
     }
@@ -49,7 +49,7 @@ impl Clerk {
     ///
     /// # Errors
     ///
-    /// Those of [every call](ClerkError).
+    /// Any [`ClerkError`].
     pub async fn delete(&self, key: impl Into<Bytes>) -> Result<bool, ClerkError> {
         truth(self.execute(vec!["DEL".into(), key.into()]).await?)
     }
@@ -59,7 +59,7 @@ impl Clerk {
     ///
     /// # Errors
     ///
-    /// Those of [every call](ClerkError). The time may be out of range.
+    /// Any [`ClerkError`]. The time may be out of range.
     pub async fn expire(&self, key: impl Into<Bytes>, after: Duration) -> Result<bool, ClerkError> {
         let after_ms = after.as_nanos().div_ceil(1_000_000).to_string();
         truth(self.execute(vec!["PEXPIRE".into(), key.into(), after_ms.into()]).await?)
@@ -69,7 +69,7 @@ impl Clerk {
     ///
     /// # Errors
     ///
-    /// Those of [every call](ClerkError). The key may hold no integer, or the sum overflow.
+    /// Any [`ClerkError`]. The key may hold no integer, or the sum overflow.
     pub async fn incr_by(&self, key: impl Into<Bytes>, delta: i64) -> Result<i64, ClerkError> {
         match self.execute(vec!["INCRBY".into(), key.into(), delta.to_string().into()]).await? {
             Value::Integer(sum) => Ok(sum),
@@ -81,7 +81,7 @@ impl Clerk {
     ///
     /// # Errors
     ///
-    /// Those of [every call](ClerkError). The key may hold no list.
+    /// Any [`ClerkError`]. The key may hold no list.
     pub async fn lpush(&self, key: impl Into<Bytes>, element: impl Into<Bytes>) -> Result<u64, ClerkError> {
         unsigned(self.execute(vec!["LPUSH".into(), key.into(), element.into()]).await?)
     }
@@ -90,7 +90,7 @@ impl Clerk {
     ///
     /// # Errors
     ///
-    /// Those of [every call](ClerkError). The key may hold no list.
+    /// Any [`ClerkError`]. The key may hold no list.
     pub async fn rpush(&self, key: impl Into<Bytes>, element: impl Into<Bytes>) -> Result<u64, ClerkError> {
         unsigned(self.execute(vec!["RPUSH".into(), key.into(), element.into()]).await?)
     }
@@ -99,7 +99,7 @@ impl Clerk {
     ///
     /// # Errors
     ///
-    /// Those of [every call](ClerkError). The key may hold no list.
+    /// Any [`ClerkError`]. The key may hold no list.
     pub async fn lpop(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, ClerkError> {
         optional(self.execute(vec!["LPOP".into(), key.into()]).await?)
     }
@@ -108,7 +108,7 @@ impl Clerk {
     ///
     /// # Errors
     ///
-    /// Those of [every call](ClerkError). The key may hold no list.
+    /// Any [`ClerkError`]. The key may hold no list.
     pub async fn rpop(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, ClerkError> {
         optional(self.execute(vec!["RPOP".into(), key.into()]).await?)
     }
@@ -117,7 +117,7 @@ impl Clerk {
     ///
     /// # Errors
     ///
-    /// Those of [every call](ClerkError). The key may hold no hash.
+    /// Any [`ClerkError`]. The key may hold no hash.
     pub async fn hset(
         &self,
         key: impl Into<Bytes>,
@@ -131,7 +131,7 @@ impl Clerk {
     ///
     /// # Errors
     ///
-    /// Those of [every call](ClerkError). The key may hold no hash.
+    /// Any [`ClerkError`]. The key may hold no hash.
     pub async fn hget(
         &self,
         key: impl Into<Bytes>,
@@ -144,7 +144,7 @@ impl Clerk {
     ///
     /// # Errors
     ///
-    /// Those of [every call](ClerkError). The key may hold no set.
+    /// Any [`ClerkError`]. The key may hold no set.
     pub async fn sadd(&self, key: impl Into<Bytes>, member: impl Into<Bytes>) -> Result<bool, ClerkError> {
         truth(self.execute(vec!["SADD".into(), key.into(), member.into()]).await?)
     }
@@ -154,7 +154,7 @@ impl Clerk {
     ///
     /// # Errors
     ///
-    /// Those of [every call](ClerkError).
+    /// Any [`ClerkError`].
     pub async fn revision(&self, key: impl Into<Bytes>) -> Result<u64, ClerkError> {
         unsigned(self.execute(vec!["REVISION".into(), key.into()]).await?)
     }
@@ -171,7 +171,7 @@ impl Clerk {
     ///
     /// # Errors
     ///
-    /// Those of [every call](ClerkError). An error of the script is [`ClerkError::ScriptFailed`].
+    /// Any [`ClerkError`]. An error of the script is [`ClerkError::ScriptFailed`].
     pub async fn eval<W: AsRef<[u8]>>(
         &self,
         script: &str,
