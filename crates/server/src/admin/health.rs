@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use super::Page;
 use crate::{
-    client::{CoreClient, Service},
+    client::{InternalClient, Service},
     core::{CoreHandle, cluster_health::ClusterHealth},
 };
 
@@ -39,7 +39,7 @@ pub(super) async fn readyz(service: &Service) -> Page {
     if !service.core.status().accepts_clients {
         return unavailable("clients can't connect yet; if that doesn't change, the log says why");
     }
-    let read = async { CoreClient::new(&service.core).execute(Command::exists([Bytes::new()])).await };
+    let read = async { InternalClient::new(&service.core).execute(Command::exists([Bytes::new()])).await };
     let reason = match timeout(READ_TIMEOUT, read).await {
         Ok(Ok(Some(Reply::Integer(_)))) => return ok("ready"),
         Ok(Err(disconnect)) => disconnect.0,

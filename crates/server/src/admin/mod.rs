@@ -33,7 +33,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{client::Service, core::CoreHandle, net::strangers::Strangers};
+use crate::{client::Service, core::CoreHandle, net::unauthenticated::UnauthenticatedList};
 
 /// Maximum number of open connections. Beyond that, each new connection replaces the oldest one.
 const CONNECTIONS_MAX: usize = 32;
@@ -112,14 +112,14 @@ impl AdminPort {
 
 async fn accept(listener: TcpListener, pages: Arc<Pages>) {
     let listener = tokio::net::TcpListener::from_std(listener).expect("the thread has a runtime");
-    let strangers = Arc::new(Strangers::default());
+    let unauthenticated = Arc::new(UnauthenticatedList::default());
     loop {
         match listener.accept().await {
             Ok((stream, address)) => {
-                if strangers.len() >= CONNECTIONS_MAX {
-                    strangers.evict_oldest();
+                if unauthenticated.len() >= CONNECTIONS_MAX {
+                    unauthenticated.evict_oldest();
                 }
-                let (pages, stranger) = (pages.clone(), strangers.enter());
+                let (pages, entry) = (pages.clone(), unauthenticated.enter());
                 tokio::spawn(async move {
                     tokio::select! {
                         answered = timeout(CONNECTION_TIMEOUT, answer(stream, pages)) => {
@@ -127,7 +127,7 @@ async fn accept(listener: TcpListener, pages: Arc<Pages>) {
                                 tracing::debug!(%address, %error, "admin connection lost");
                             }
                         }
-                        () = stranger.evicted() => {}
+                        () = entry.evicted() => {}
                     }
                 });
                 // Lets the tasks of open connections respond before a flood of new connections

@@ -13,7 +13,7 @@ use pontoon_replica::Answer;
 use pontoon_wire::resp::Value;
 use tokio::time::Instant;
 
-use super::{caller::Caller, command::Reject};
+use super::{command::Reject, state::ConnectionState};
 use crate::net::log_throttle::LogThrottle;
 
 const ENTRIES_MAX: usize = 128;
@@ -28,7 +28,7 @@ pub(crate) struct AccessLog {
     entries: Mutex<VecDeque<Entry>>,
     login_throttle: LogThrottle,
     /// Limits the log lines about failed admin commands. `login_throttle` is separate, so that
-    /// strangers with many failed logins can't suppress these lines.
+    /// attackers with many failed logins can't suppress these lines.
     command_throttle: LogThrottle,
 }
 
@@ -52,7 +52,7 @@ struct Refusal {
 impl AccessLog {
     /// Records a request that the client has no permission for. `is_queueing` tells whether the
     /// request was part of a transaction.
-    pub(crate) fn on_denied(&self, denied: &Denied, is_queueing: bool, caller: &Caller) {
+    pub(crate) fn on_denied(&self, denied: &Denied, is_queueing: bool, state: &ConnectionState) {
         let (reason, object) = match denied {
             Denied::Command(name) => ("command", name.as_bytes()),
             Denied::Key(key) => ("key", &key[..]),
@@ -61,13 +61,13 @@ impl AccessLog {
             Denied::TooLong => ("key", &[][..]),
         };
         let context = if is_queueing { "multi" } else { "toplevel" };
-        let user = caller.client.labels().user.clone();
-        self.add([reason, context], [object, &user], caller);
+        let user = state.client.labels().user.clone();
+        self.add([reason, context], [object, &user], state);
     }
 
-    pub(crate) fn on_refused_login(&self, command: &[u8], user: &[u8], caller: &Caller) {
-        self.add(["auth", "toplevel"], [command, user], caller);
-        let (user, address) = (String::from_utf8_lossy(cut(user)), caller.client.address);
+    pub(crate) fn on_refused_login(&self, command: &[u8], user: &[u8], state: &ConnectionState) {
+        self.add(["auth", "toplevel"], [command, user], state);
+        let (user, address) = (String::from_utf8_lossy(cut(user)), state.client.address);
         if self.login_throttle.allows(&format!("{user} {}", address.ip())) {
             tracing::warn!(target: "audit", ?user, %address, outcome = "refused", "login");
         }
@@ -78,7 +78,7 @@ impl AccessLog {
     pub(crate) fn on_admin_command(
         &self,
         command: &'static str,
-        caller: &Caller,
+        state: &ConnectionState,
         result: Result<(), &Reject>,
     ) {
         let outcome = match result {
@@ -88,20 +88,20 @@ impl AccessLog {
             // The error's text may contain a rule with a password.
             Err(_) => "failed".to_string(),
         };
-        let user = caller.client.labels().user.clone();
+        let user = state.client.labels().user.clone();
         let line = || {
-            format!("{} {} {command} {outcome}", String::from_utf8_lossy(&user), caller.client.address.ip())
+            format!("{} {} {command} {outcome}", String::from_utf8_lossy(&user), state.client.address.ip())
         };
         if result.is_ok() || self.command_throttle.allows(&line()) {
-            let mut record = AuditRecord::new(command, caller);
+            let mut record = AuditRecord::new(command, state);
             record.outcome = outcome;
         }
     }
 
-    fn add(&self, [reason, context]: [&'static str; 2], names: [&[u8]; 2], caller: &Caller) {
+    fn add(&self, [reason, context]: [&'static str; 2], names: [&[u8]; 2], state: &ConnectionState) {
         let [object, user] = names.map(|text| Bytes::copy_from_slice(cut(text)));
         let refusal = Refusal { reason, context, object, user };
-        let (at, client) = (Instant::now(), caller.client.line().trim_end().to_string());
+        let (at, client) = (Instant::now(), state.client.line().trim_end().to_string());
         let mut entries = self.lock();
         let is_same = |entry: &Entry| entry.refusal == refusal && at - entry.at <= GROUPING_TIME;
         let earlier = entries.iter().position(is_same).and_then(|position| entries.remove(position));
@@ -148,8 +148,8 @@ pub(crate) struct AuditRecord {
 
 impl AuditRecord {
     /// The record of a command whose outcome isn't known yet.
-    pub(crate) fn new(command: &'static str, caller: &Caller) -> AuditRecord {
-        let (user, address) = (caller.client.labels().user.clone(), caller.client.address);
+    pub(crate) fn new(command: &'static str, state: &ConnectionState) -> AuditRecord {
+        let (user, address) = (state.client.labels().user.clone(), state.client.address);
         AuditRecord { user, address, command, outcome: "unknown".to_string() }
     }
 

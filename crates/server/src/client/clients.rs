@@ -19,12 +19,12 @@ use super::command::blocking::Unblock;
 
 #[derive(Debug, Default)]
 pub(crate) struct Clients {
-    by_id: Mutex<BTreeMap<u64, Arc<Client>>>,
+    by_id: Mutex<BTreeMap<u64, Arc<ClientInfo>>>,
 }
 
 /// State of a client that other connections can see.
 #[derive(Debug)]
-pub(crate) struct Client {
+pub(crate) struct ClientInfo {
     /// Unique in the cluster (`CLIENT ID`).
     pub(crate) id: u64,
     pub(crate) address: SocketAddr,
@@ -73,7 +73,7 @@ pub(crate) struct Activity {
 #[derive(Debug)]
 pub(crate) struct Registration {
     clients: Arc<Clients>,
-    client: Arc<Client>,
+    client: Arc<ClientInfo>,
 }
 
 impl Clients {
@@ -95,7 +95,7 @@ impl Clients {
             input_bytes: 0,
             memory_bytes: 0,
         };
-        let client = Arc::new(Client {
+        let client = Arc::new(ClientInfo {
             id,
             address,
             local_address,
@@ -115,23 +115,23 @@ impl Clients {
     }
 
     /// All clients in the order of their ids.
-    pub(crate) fn list(&self) -> Vec<Arc<Client>> {
+    pub(crate) fn list(&self) -> Vec<Arc<ClientInfo>> {
         self.lock().values().cloned().collect()
     }
 
     /// Makes a client's connection close, and removes the client from the list.
-    pub(crate) fn kill(&self, client: &Client) {
+    pub(crate) fn kill(&self, client: &ClientInfo) {
         if self.lock().remove(&client.id).is_some() {
             client.killed.notify_one();
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<Client>>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<ClientInfo>>> {
         self.by_id.lock().expect("no panic holds this lock")
     }
 }
 
-impl Client {
+impl ClientInfo {
     /// Waits for [`Clients::kill`]. Only one call returns.
     pub(crate) async fn killed(&self) {
         self.killed.notified().await;
@@ -145,8 +145,8 @@ impl Client {
         self.labels.lock().expect("no panic holds this lock")
     }
 
-    /// Marks the client as blocked. Returns a channel through which [`Client::unblock`] ends the
-    /// wait.
+    /// Marks the client as blocked. Returns a channel through which [`ClientInfo::unblock`] ends
+    /// the wait.
     pub(crate) fn on_blocked(&self) -> oneshot::Receiver<Unblock> {
         let (unblock, unblocked) = oneshot::channel();
         *self.unblock.lock().expect("no panic holds this lock") = Some(unblock);
@@ -208,16 +208,16 @@ impl Client {
 }
 
 impl Deref for Registration {
-    type Target = Client;
+    type Target = ClientInfo;
 
-    fn deref(&self) -> &Client {
+    fn deref(&self) -> &ClientInfo {
         &self.client
     }
 }
 
 impl Registration {
     /// Returns the client, which may outlive this registration.
-    pub(crate) fn client(&self) -> Arc<Client> {
+    pub(crate) fn client(&self) -> Arc<ClientInfo> {
         self.client.clone()
     }
 }

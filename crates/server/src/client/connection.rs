@@ -19,7 +19,7 @@ pub(crate) mod pipeline;
 mod refusal;
 mod submission;
 pub(crate) mod time_slice;
-pub(crate) mod trace;
+pub(crate) mod timer;
 
 use std::{io, pin::pin, time::Duration};
 
@@ -34,19 +34,19 @@ use tokio::{
 
 use self::{
     held::HeldRequest, input::Input, memory::Share, output::Output, pipeline::Pipeline,
-    time_slice::TimeSlice, trace::Trace,
+    time_slice::TimeSlice, timer::RequestTimer,
 };
 use super::{
-    caller::Caller,
     clients::Registration,
     command::{self, Action, Reject, pubsub},
     reply,
     service::Service,
+    state::ConnectionState,
     tls::Stream,
 };
 use crate::{
     core::{ClientHandle, admission::Permit},
-    net::{future::wait, strangers::Stranger},
+    net::{future::wait, unauthenticated::Unauthenticated},
     notify::{Delivery, Subscription},
     stats::command_counters::Outcome,
 };
@@ -60,15 +60,15 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) async fn serve(
     stream: TcpStream,
     client: Registration,
-    stranger: Option<Stranger>,
+    unauthenticated: Option<Unauthenticated>,
     service: &Service,
     core: ClientHandle,
     stop: watch::Receiver<bool>,
 ) {
     let address = client.address;
     let served = async {
-        let accepted = accept(stream, &client, stranger.as_ref(), service, stop.clone()).await?;
-        let mut connection = Connection::new(service, core, &client, stranger);
+        let accepted = accept(stream, &client, unauthenticated.as_ref(), service, stop.clone()).await?;
+        let mut connection = Connection::new(service, core, &client, unauthenticated);
         match accepted {
             None => Ok(()),
             Some(Stream::Plain(mut stream)) => {
@@ -99,14 +99,14 @@ pub(crate) async fn serve(
 async fn accept(
     stream: TcpStream,
     client: &Registration,
-    stranger: Option<&Stranger>,
+    unauthenticated: Option<&Unauthenticated>,
     service: &Service,
     mut stop: watch::Receiver<bool>,
 ) -> io::Result<Option<Stream>> {
     let Some(tls) = &service.tls else { return Ok(Some(Stream::Plain(stream))) };
     tokio::select! {
         accepted = tls.accept(stream, client.address) => Ok(Some(accepted?)),
-        () = wait(stranger.map(Stranger::evicted)) => Err(evicted()),
+        () = wait(unauthenticated.map(Unauthenticated::evicted)) => Err(evicted()),
         () = client.killed() => Ok(None),
         _ = stop.wait_for(|stop| *stop) => Ok(None),
     }
@@ -119,9 +119,9 @@ fn evicted() -> io::Error {
 struct Connection<'a> {
     service: &'a Service,
     core: ClientHandle,
-    caller: Caller,
+    state: ConnectionState,
     /// Set until the client has authenticated, if the server requires that.
-    stranger: Option<Stranger>,
+    unauthenticated: Option<Unauthenticated>,
     input: Input,
     /// The request that later requests wait for, if there is one.
     held: Option<HeldRequest>,
@@ -175,15 +175,15 @@ impl<'a> Connection<'a> {
         service: &'a Service,
         core: ClientHandle,
         client: &Registration,
-        stranger: Option<Stranger>,
+        unauthenticated: Option<Unauthenticated>,
     ) -> Connection<'a> {
-        let caller = Caller::new(client.client(), service);
+        let state = ConnectionState::new(client.client(), service);
         Connection {
             service,
             core,
-            stranger: stranger.filter(|_| !caller.is_authenticated()),
-            input: Input::new(service.limits(), caller.is_authenticated()),
-            caller,
+            unauthenticated: unauthenticated.filter(|_| !state.is_authenticated()),
+            input: Input::new(service.limits(), state.is_authenticated()),
+            state,
             held: None,
             pipeline: Pipeline::new(),
             output: Output::default(),
@@ -206,10 +206,10 @@ impl<'a> Connection<'a> {
     ) -> io::Result<()> {
         // An error means that the server has dropped the sender, which also means stop.
         let mut stopped = pin!(async { drop(stop.wait_for(|stop| *stop).await) });
-        let client = self.caller.client.clone();
+        let client = self.state.client.clone();
         let mut killed = pin!(client.killed());
         loop {
-            if self.caller.users.has_changed().unwrap_or(false) {
+            if self.state.users.has_changed().unwrap_or(false) {
                 self.on_users_changed();
             }
             let next = match self.pending_refusal.take().filter(|_| !self.is_stopping()) {
@@ -253,15 +253,15 @@ impl<'a> Connection<'a> {
                     self.on_answers(answers);
                 }
                 bytes = reader.read_buf(&mut self.input.buffer), if reads => self.on_read(bytes?),
-                deliveries = wait(self.caller.subscription.as_ref().map(Subscription::deliveries)), if !self.is_ejected => {
+                deliveries = wait(self.state.subscription.as_ref().map(Subscription::deliveries)), if !self.is_ejected => {
                     self.on_deliveries(deliveries);
                 }
                 ready = HeldRequest::ready(&mut self.held) => self.on_ready(ready),
-                Ok(()) = self.caller.users.changed() => self.on_users_changed(),
+                Ok(()) = self.state.users.changed() => self.on_users_changed(),
                 () = wait(stalled_since.map(|since| sleep_until(since + STALL_TIMEOUT))) => {
                     return Err(io::Error::other("the client has taken no replies for a minute"));
                 }
-                () = wait(self.stranger.as_ref().map(Stranger::evicted)) => {
+                () = wait(self.unauthenticated.as_ref().map(Unauthenticated::evicted)) => {
                     return Err(evicted());
                 }
                 () = &mut stopped, if !self.is_stopping() => self.on_stop(&next, &mut reader).await?,
@@ -313,7 +313,7 @@ impl<'a> Connection<'a> {
         let now = self.time_slice.start();
         let limits = self.service.limits();
         if limits != self.input.limits {
-            self.input.set_limits(limits, self.caller.is_authenticated());
+            self.input.set_limits(limits, self.state.is_authenticated());
         }
         let postponed = self.pipeline.resume(self.output.len(), now);
         let mut batch = postponed.into_iter().map(|(number, read)| (number, read, None)).collect();
@@ -331,7 +331,7 @@ impl<'a> Connection<'a> {
             match self.input.next_request() {
                 Ok(Some((parsed, bytes))) => {
                     commands += 1;
-                    self.caller.on_request(bytes + self.input.buffer.len());
+                    self.state.on_request(bytes + self.input.buffer.len());
                     self.on_request(parsed);
                     if self.time_slice.is_over_after(bytes) {
                         break Next::TimeSlice;
@@ -348,13 +348,13 @@ impl<'a> Connection<'a> {
         self.submit(batch);
         self.pipeline.encode(&mut self.output);
         let held_bytes = self.held.as_ref().map_or(0, HeldRequest::bytes)
-            + self.caller.transaction.bytes() as usize
-            + self.caller.subscription.as_ref().map_or(0, Subscription::bytes);
+            + self.state.transaction.bytes() as usize
+            + self.state.subscription.as_ref().map_or(0, Subscription::bytes);
         let bytes = self.input.bytes() + held_bytes + self.pipeline.bytes() + self.output.len();
         self.memory.set(bytes, self.output.stalled_since());
         if commands > 0 {
             self.core.reactor.counters.requests.add(commands);
-            self.caller.publish(now, bytes);
+            self.state.publish(now, bytes);
         }
         next
     }
@@ -363,53 +363,53 @@ impl<'a> Connection<'a> {
     fn on_request(&mut self, parsed: Parsed) {
         let arguments = match parsed {
             Parsed::Request(arguments) => arguments,
-            Parsed::TooLarge { .. } if !self.caller.is_authenticated() => {
+            Parsed::TooLarge { .. } if !self.state.is_authenticated() => {
                 return self.complete(reply::error(Reject::NoAuth));
             }
             Parsed::TooLarge { bytes } => {
-                self.caller.transaction.refuse_command();
+                self.state.transaction.refuse_command();
                 return self.complete(reply::too_large(bytes, &self.input.limits));
             }
         };
         if command::is_http(&arguments) {
             self.service
-                .log_closed(self.caller.client.address, "the client speaks HTTP, perhaps for a web page");
+                .log_closed(self.state.client.address, "the client speaks HTTP, perhaps for a web page");
             self.is_closing = true;
             return;
         }
         let is_copied = self.waits_long();
         let arguments = if is_copied { command::copies(&arguments) } else { arguments };
-        let was_authenticated = self.caller.is_authenticated();
-        let action = command::interpret(&arguments, &mut self.caller, self.service);
+        let was_authenticated = self.state.is_authenticated();
+        let action = command::interpret(&arguments, &mut self.state, self.service);
         self.on_login(was_authenticated);
-        let trace = Trace::new(self.caller.command, arguments);
-        let trace = if is_copied { trace.detached() } else { trace };
+        let timer = RequestTimer::new(self.state.command, arguments);
+        let timer = if is_copied { timer.detached() } else { timer };
         match action {
-            Ok(Action::Reply(reply)) => self.end(&trace, Outcome::of(&reply), reply),
+            Ok(Action::Reply(reply)) => self.end(&timer, Outcome::of(&reply), reply),
             Ok(Action::Queued) => {
-                self.count(&trace, None, Outcome::Done);
+                self.count(&timer, None, Outcome::Done);
                 self.complete(Value::Simple("QUEUED".into()));
             }
-            Ok(Action::Request(request)) => self.hold(request, None, trace),
-            Ok(Action::Continued(request, continuation)) => self.hold(request, Some(continuation), trace),
+            Ok(Action::Request(request)) => self.hold(request, None, timer),
+            Ok(Action::Continued(request, continuation)) => self.hold(request, Some(continuation), timer),
             Ok(Action::Deferred(deferred)) => {
-                self.held = Some(HeldRequest::Deferred(deferred, trace.detached()));
+                self.held = Some(HeldRequest::Deferred(deferred, timer.detached()));
             }
             Ok(Action::Replies(replies)) => {
-                self.count(&trace, Some(Duration::ZERO), Outcome::Done);
+                self.count(&timer, Some(Duration::ZERO), Outcome::Done);
                 replies.into_iter().for_each(|reply| self.complete(reply));
             }
-            Err(reject) => self.end(&trace, reject.outcome(), reply::error(reject)),
+            Err(reject) => self.end(&timer, reject.outcome(), reply::error(reject)),
         }
         // If the request is held, the connection closes after its reply.
-        self.is_closing |= self.caller.leaving && self.held.is_none();
+        self.is_closing |= self.state.leaving && self.held.is_none();
     }
 
     /// Adapts the connection's limits if the client has just logged in or out.
     fn on_login(&mut self, was_authenticated: bool) {
-        if self.caller.is_authenticated() != was_authenticated {
-            self.stranger = None;
-            self.input.set_limits(self.input.limits, self.caller.is_authenticated());
+        if self.state.is_authenticated() != was_authenticated {
+            self.unauthenticated = None;
+            self.input.set_limits(self.input.limits, self.state.is_authenticated());
         }
     }
 
@@ -421,33 +421,33 @@ impl<'a> Connection<'a> {
 
     fn on_deliveries(&mut self, deliveries: Result<Vec<Delivery>, &'static str>) {
         let deliveries = deliveries.map_err(io::Error::other);
-        if let Err(error) = deliveries.and_then(|all| pubsub::encode(all, &self.caller, &mut self.output)) {
+        if let Err(error) = deliveries.and_then(|all| pubsub::encode(all, &self.state, &mut self.output)) {
             self.eject(Some(&error.to_string()));
         }
     }
 
     /// Answers a request without the core.
-    fn end(&mut self, trace: &Trace, outcome: Outcome, reply: Value) {
-        self.count(trace, Some(Duration::ZERO), outcome);
+    fn end(&mut self, timer: &RequestTimer, outcome: Outcome, reply: Value) {
+        self.count(timer, Some(Duration::ZERO), outcome);
         self.complete(reply);
     }
 
-    fn count(&self, trace: &Trace, time: Option<Duration>, outcome: Outcome) {
-        self.core.reactor.counters.on_answered(trace.command, time, outcome);
+    fn count(&self, timer: &RequestTimer, time: Option<Duration>, outcome: Outcome) {
+        self.core.reactor.counters.on_answered(timer.command, time, outcome);
         let slow = time.filter(|time| self.service.slow_log.is_slow(*time) && outcome != Outcome::Rejected);
         if let Some(time) = slow
-            && !trace.words.is_empty()
+            && !timer.words.is_empty()
         {
-            let name = self.caller.client.labels().name.clone();
-            self.service.slow_log.add(&trace.words, time, self.caller.client.address, name);
+            let name = self.state.client.labels().name.clone();
+            self.service.slow_log.add(&timer.words, time, self.state.client.address, name);
         }
     }
 
     fn complete(&mut self, reply: Value) {
         self.count_error(&reply);
         let protocol = match reply {
-            Value::Push(_) => Some(self.caller.protocol),
-            _ => self.caller.reply_protocol(),
+            Value::Push(_) => Some(self.state.protocol),
+            _ => self.state.reply_protocol(),
         };
         self.pipeline.complete(reply, protocol);
     }

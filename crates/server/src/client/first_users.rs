@@ -14,7 +14,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{CoreClient, Service};
+use super::{InternalClient, Service};
 use crate::{ClusterSettings, Settings, core::CoreHandle};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -75,7 +75,7 @@ pub(crate) async fn ready_for_clients(
 
 /// Waits until this server has applied all entries that are committed now.
 async fn catch_up(core: &CoreHandle) {
-    let mut client = CoreClient::new(core);
+    let mut client = InternalClient::new(core);
     // A server executes a read only after it has caught up.
     while !matches!(client.execute(Command::exists([Bytes::new()])).await, Ok(Some(_))) {
         sleep(RETRY_PAUSE).await;

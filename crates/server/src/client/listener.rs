@@ -25,8 +25,8 @@ use crate::{
     Settings,
     net::{
         future::{now_or_never, wait},
-        strangers::ACCEPTS_PER_YIELD,
         tls::is_local,
+        unauthenticated::ACCEPTS_PER_YIELD,
     },
 };
 
@@ -182,13 +182,15 @@ impl Connections {
         let reactor = core.reactor.clone();
         // With TLS, a client may have to prove its identity by a certificate.
         let must_authenticate = service.tls.is_some() || !service.users().default_user().is_open();
-        let stranger = must_authenticate.then(|| service.strangers.enter());
+        let unauthenticated = must_authenticate.then(|| service.unauthenticated.enter());
         let id = service.settings.node.0 << NODE_SHIFT | u64::from(core.id());
         let registration = service.clients.add(id, address, local_address, stream.as_raw_fd());
         let serve = async move {
             // Moves the socket from the runtime that accepted it to the runtime of this thread.
             match stream.into_std().and_then(TcpStream::from_std) {
-                Ok(stream) => connection::serve(stream, registration, stranger, &service, core, stop).await,
+                Ok(stream) => {
+                    connection::serve(stream, registration, unauthenticated, &service, core, stop).await
+                }
                 Err(error) => tracing::warn!(%address, %error, "cannot serve a client connection"),
             }
         };
@@ -206,7 +208,7 @@ impl Connections {
             None => true,
             // The evicted connection ends a moment later. Until then, there's one connection more
             // than allowed.
-            Some(excess) => excess < EVICTED_MAX && self.service.strangers.evict_oldest(),
+            Some(excess) => excess < EVICTED_MAX && self.service.unauthenticated.evict_oldest(),
         }
     }
 

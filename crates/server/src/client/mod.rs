@@ -11,12 +11,11 @@
 //!   Start reading there.
 //! - `command` has the table of commands. It answers those about the connection and the server, and
 //!   turns the others into commands for the core.
-//! - `caller` is the state of one connection, and `service` the state that all of them share.
+//! - `state` is the state of one connection, and `service` the state that all of them share.
 //! - `clients` lists all connections, for `CLIENT LIST`.
 //! - `access_log` records refused logins and requests, for `ACL LOG`.
 
 mod access_log;
-mod caller;
 mod clients;
 mod command;
 mod connection;
@@ -24,9 +23,10 @@ pub(crate) mod first_users;
 mod listener;
 mod reply;
 mod service;
+mod state;
 mod statistics;
 mod tls;
 
-pub(crate) use command::{announce_leaders, blocking::CoreClient};
+pub(crate) use command::{announce_leaders, blocking::InternalClient};
 pub use listener::{BindError, Listener};
 pub use service::Service;

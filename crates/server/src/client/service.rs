@@ -23,7 +23,7 @@ use crate::{
         CoreHandle,
         admission::{ADMITTED_BYTES_MAX, Admission},
     },
-    net::{log_throttle::LogThrottle, strangers::Strangers},
+    net::{log_throttle::LogThrottle, unauthenticated::UnauthenticatedList},
     stats::slow_log::SlowLog,
     workers::{OnDemand, PinView},
 };
@@ -49,7 +49,7 @@ pub struct Service {
     pub(crate) admission: Admission,
     pub(crate) access_log: AccessLog,
     /// Connections that haven't authenticated yet, by a certificate or a password.
-    pub(crate) strangers: Arc<Strangers>,
+    pub(crate) unauthenticated: Arc<UnauthenticatedList>,
     pub(crate) log_throttle: LogThrottle,
     pub(crate) started: Instant,
     pub(crate) started_at: SystemTime,
@@ -82,7 +82,7 @@ impl Service {
             adjustable: Adjustable::default(),
             memory: Memory::new(settings.client_memory_bytes_max),
             settings,
-            strangers: Arc::default(),
+            unauthenticated: Arc::default(),
             log_throttle: LogThrottle::default(),
             started: Instant::now(),
             started_at: SystemTime::now(),

@@ -31,7 +31,7 @@ use crate::{
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Time limit for a handshake, so that a stranger can't hold a connection for longer.
+/// Time limit for a handshake, so that an attacker can't hold a connection for longer.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The server's certificate can't be used.

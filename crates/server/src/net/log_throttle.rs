@@ -1,4 +1,4 @@
-//! Limits repeated log lines, so that a stranger can't fill the disk by connecting repeatedly.
+//! Limits repeated log lines, so that an attacker can't fill the disk by connecting repeatedly.
 
 use std::{
     collections::HashMap,
@@ -8,7 +8,7 @@ use std::{
 
 /// Equal lines are logged only once within this time.
 const PERIOD: Duration = Duration::from_secs(10);
-/// Maximum number of different lines in [`PERIOD`]. Some lines contain text from strangers, who
+/// Maximum number of different lines in [`PERIOD`]. Some lines contain text from attackers, who
 /// could otherwise produce any number of different lines.
 const LINES_MAX: usize = 16;
 

@@ -3,5 +3,5 @@
 pub(crate) mod buffer;
 pub(crate) mod future;
 pub(crate) mod log_throttle;
-pub(crate) mod strangers;
 pub(crate) mod tls;
+pub(crate) mod unauthenticated;

@@ -28,7 +28,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit for opening a TCP connection. The limit can be short, because members are close to
 /// each other, and failed attempts are soon repeated.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time limit for a handshake, so that a stranger can't hold a connection for longer.
+/// Time limit for a handshake, so that an attacker can't hold a connection for longer.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for connecting to a member, including the lookup of its address and the handshake.
 pub(super) const ATTEMPT_TIMEOUT: Duration =

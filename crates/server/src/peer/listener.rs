@@ -17,17 +17,17 @@ use super::{
     sink::deliver,
     snapshot_transfer,
 };
-use crate::net::strangers::{ACCEPTS_PER_YIELD, Stranger, Strangers};
+use crate::net::unauthenticated::{ACCEPTS_PER_YIELD, Unauthenticated, UnauthenticatedList};
 
 /// Maximum number of unauthenticated connections. (Each member has up to three authenticated ones:
 /// a new connection replaces the previous one with the same purpose.)
-const STRANGERS_MAX: usize = 256;
+const UNAUTHENTICATED_MAX: usize = 256;
 /// Pause after the server couldn't accept a connection, probably for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// Serves the listener. Dropping the future closes all accepted connections.
 pub(super) async fn run(context: Arc<Context>, listener: TcpListener) {
-    let strangers = Arc::new(Strangers::default());
+    let unauthenticated = Arc::new(UnauthenticatedList::default());
     let mut accepted = 0;
     let mut connections = JoinSet::new();
     loop {
@@ -37,10 +37,10 @@ pub(super) async fn run(context: Arc<Context>, listener: TcpListener) {
         };
         match connection {
             Ok((stream, address)) => {
-                if strangers.len() >= STRANGERS_MAX {
-                    strangers.evict_oldest();
+                if unauthenticated.len() >= UNAUTHENTICATED_MAX {
+                    unauthenticated.evict_oldest();
                 }
-                connections.spawn(serve(context.clone(), stream, address.ip(), strangers.enter()));
+                connections.spawn(serve(context.clone(), stream, address.ip(), unauthenticated.enter()));
                 accepted += 1;
                 if accepted % ACCEPTS_PER_YIELD == 0 {
                     tokio::task::yield_now().await;
@@ -57,17 +57,17 @@ pub(super) async fn run(context: Arc<Context>, listener: TcpListener) {
     }
 }
 
-async fn serve(context: Arc<Context>, stream: TcpStream, address: IpAddr, stranger: Stranger) {
+async fn serve(context: Arc<Context>, stream: TcpStream, address: IpAddr, unauthenticated: Unauthenticated) {
     let refuse = |reason: &str| {
-        if context.stranger_log_throttle.allows(&format!("{address} {reason}")) {
+        if context.handshake_log_throttle.allows(&format!("{address} {reason}")) {
             tracing::warn!(%address, reason, "connection refused at the peer port");
         }
     };
     let connection = tokio::select! {
         connection = Connection::accept(&context, stream) => connection,
-        () = stranger.evicted() => return refuse("too many unauthenticated connections"),
+        () = unauthenticated.evicted() => return refuse("too many unauthenticated connections"),
     };
-    drop(stranger);
+    drop(unauthenticated);
     let connection = match connection {
         Ok(connection) => connection,
         // This isn't a failure: a member that only checks whether something listens here sends

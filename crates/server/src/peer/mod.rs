@@ -137,7 +137,7 @@ impl Peers {
             frame_bytes_max: frame_bytes_max.min(u64::from(u32::MAX)) as usize,
             incoming_snapshots: IncomingSnapshots::default(),
             log_throttle: LogThrottle::default(),
-            stranger_log_throttle: LogThrottle::default(),
+            handshake_log_throttle: LogThrottle::default(),
         });
         addresses.iter().for_each(|(node, address)| context.set_route(*node, address));
         context.run_until_stop(context.peer_progress.clone().save_regularly());
@@ -270,8 +270,8 @@ struct Context {
     frame_bytes_max: usize,
     incoming_snapshots: IncomingSnapshots,
     log_throttle: LogThrottle,
-    /// Separate from `log_throttle`, so that strangers can't displace log lines about members.
-    stranger_log_throttle: LogThrottle,
+    /// Separate from `log_throttle`, so that attackers can't displace log lines about members.
+    handshake_log_throttle: LogThrottle,
 }
 
 impl Context {

@@ -9,57 +9,57 @@ use pontoon_kv::{
 use pontoon_wire::resp::Value;
 
 use super::{
-    Action, Handler, Local, Reject, bulk, change, container, copies, find_local, help, integer, local,
-    reflect, resolve, text,
+    Action, Handler, Reject, ServerCommand, bulk, change, command, command_info, container, copies,
+    find_server_command, help, integer, resolve, text,
 };
-use crate::client::{caller::Caller, first_users, service::Service};
+use crate::client::{first_users, service::Service, state::ConnectionState};
 
-pub(super) const COMMANDS: &[Local] =
+pub(super) const COMMANDS: &[ServerCommand] =
     &[container("acl", SUBCOMMANDS).summary("Manages users and their rights")];
 
 const OWN: u32 = NOSCRIPT | LOADING | STALE;
 const ALL: u32 = OWN | ADMIN | DANGEROUS;
 
-const SUBCOMMANDS: &[Local] = &[
-    local("acl|cat", -2, OWN, Handler::Value(categories))
+const SUBCOMMANDS: &[ServerCommand] = &[
+    command("acl|cat", -2, OWN, Handler::Value(categories))
         .takes("[<category>]")
         .summary("Returns all categories of commands, or the commands of one"),
-    Local::new(ACL_DELUSER, Handler::Action(delete_users)).takes("<user>...").audited(),
-    local("acl|dryrun", -4, ALL, Handler::Value(dry_run))
+    ServerCommand::new(ACL_DELUSER, Handler::Action(delete_users)).takes("<user>...").audited(),
+    command("acl|dryrun", -4, ALL, Handler::Value(dry_run))
         .takes("<user> <command> [<argument>...]")
         .summary("Returns whether a user may run a command, without running it"),
-    local("acl|genpass", -2, OWN, Handler::Value(generate_password))
+    command("acl|genpass", -2, OWN, Handler::Value(generate_password))
         .takes("[<bits>]")
         .summary("Returns a random password"),
-    local("acl|getuser", 3, ALL, Handler::Value(get_user))
+    command("acl|getuser", 3, ALL, Handler::Value(get_user))
         .takes("<user>")
         .summary("Returns the rights of a user"),
     help("acl|help"),
-    local("acl|list", 2, ALL, Handler::Value(list)).summary("Returns all users with their rules"),
-    local("acl|load", 2, ALL, Handler::Value(refuse_file)).summary("Refuses: the cluster stores the users"),
-    local("acl|log", -2, ALL, Handler::All(log, join_logs))
+    command("acl|list", 2, ALL, Handler::Value(list)).summary("Returns all users with their rules"),
+    command("acl|load", 2, ALL, Handler::Value(refuse_file)).summary("Refuses: the cluster stores the users"),
+    command("acl|log", -2, ALL, Handler::All(log, join_logs))
         .takes("[<count> | RESET]")
         .summary("Returns refused logins and requests of all servers"),
-    local("acl|save", 2, ALL, Handler::Value(refuse_file)).summary("Refuses: the cluster stores the users"),
-    Local::new(ACL_SETUSER, Handler::Action(set_user)).takes("<user> [<rule>...]").audited(),
-    local("acl|users", 2, ALL, Handler::Value(names)).summary("Returns the names of all users"),
-    local("acl|whoami", 2, OWN, Handler::Value(who_am_i)).summary("Returns the name of the own user"),
+    command("acl|save", 2, ALL, Handler::Value(refuse_file)).summary("Refuses: the cluster stores the users"),
+    ServerCommand::new(ACL_SETUSER, Handler::Action(set_user)).takes("<user> [<rule>...]").audited(),
+    command("acl|users", 2, ALL, Handler::Value(names)).summary("Returns the names of all users"),
+    command("acl|whoami", 2, OWN, Handler::Value(who_am_i)).summary("Returns the name of the own user"),
 ];
 
-fn who_am_i(_: &[Bytes], caller: &mut Caller, _: &Service) -> Result<Value, Reject> {
-    Ok(Value::Bulk(caller.client.labels().user.clone()))
+fn who_am_i(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
+    Ok(Value::Bulk(state.client.labels().user.clone()))
 }
 
-fn names(_: &[Bytes], _: &mut Caller, service: &Service) -> Result<Value, Reject> {
+fn names(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
     Ok(Value::Array(service.users().iter().map(|user| Value::Bulk(user.name().clone())).collect()))
 }
 
-fn list(_: &[Bytes], _: &mut Caller, service: &Service) -> Result<Value, Reject> {
+fn list(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
     let line = |user: &User| [b"user ", &user.name()[..], b" ", &user.rules().join(&b' ')].concat();
     Ok(Value::Array(service.users().iter().map(|user| bulk(line(user))).collect()))
 }
 
-fn get_user(words: &[Bytes], _: &mut Caller, service: &Service) -> Result<Value, Reject> {
+fn get_user(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
     let users = service.users();
     let Some(user) = users.get(&words[2]) else { return Ok(Value::Null) };
     let mut flags = vec![bulk(if user.is_on() { "on" } else { "off" })];
@@ -75,7 +75,7 @@ fn get_user(words: &[Bytes], _: &mut Caller, service: &Service) -> Result<Value,
     ]))
 }
 
-fn set_user(words: &[Bytes], caller: &mut Caller, service: &Service) -> Result<Action, Reject> {
+fn set_user(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
     let (name, rules) = (&words[2], &words[3..]);
     let users = service.users();
     if service.settings.password.is_some() && !users.has_default_record() {
@@ -101,16 +101,16 @@ fn set_user(words: &[Bytes], caller: &mut Caller, service: &Service) -> Result<A
         return Err(Reject::Other(text.to_string()));
     }
     let (name, rules) = (name.clone(), rules.iter().map(hash_passwords).collect());
-    Ok(change_users(UserChange::Set { name, rules }, caller))
+    Ok(change_users(UserChange::Set { name, rules }, state))
 }
 
-fn delete_users(words: &[Bytes], caller: &mut Caller, _: &Service) -> Result<Action, Reject> {
-    Ok(change_users(UserChange::Delete { names: copies(&words[2..]) }, caller))
+fn delete_users(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
+    Ok(change_users(UserChange::Delete { names: copies(&words[2..]) }, state))
 }
 
-fn change_users(users: UserChange, caller: &Caller) -> Action {
-    let author = caller.user.as_ref().map(|user| user.id().into());
-    change(Change::Users { author, change: users }, caller)
+fn change_users(users: UserChange, state: &ConnectionState) -> Action {
+    let author = state.user.as_ref().map(|user| user.id().into());
+    change(Change::Users { author, change: users }, state)
 }
 
 /// Refuses a rule for an unknown command or category. As in Redis, a rule can permit a command with
@@ -118,9 +118,10 @@ fn change_users(users: UserChange, caller: &Caller) -> Action {
 fn check_command(name: &[u8], permits: bool) -> Result<(), RuleError> {
     let name = text(name);
     let (command, subcommand) = name.split_once('|').map_or((&*name, None), |(name, sub)| (name, Some(sub)));
-    let known: Vec<&str> = match (registry::find(command.as_bytes()), find_local(command.as_bytes())) {
+    let known: Vec<&str> = match (registry::find(command.as_bytes()), find_server_command(command.as_bytes()))
+    {
         (Some(spec), _) => spec.subcommands().to_vec(),
-        (None, Some(local)) => local.subcommands().iter().map(Local::own_name).collect(),
+        (None, Some(command)) => command.subcommands().iter().map(ServerCommand::own_name).collect(),
         (None, None) => {
             let exists = name == "@all" || CATEGORIES.iter().any(|category| category.name == name);
             return if exists { Ok(()) } else { Err(RuleError::UnknownCommand) };
@@ -144,7 +145,7 @@ fn wrong_arguments(words: &[Bytes]) -> Reject {
     Reject::Other(format!("ERR unknown subcommand or wrong number of arguments for '{name}'. Try ACL HELP."))
 }
 
-fn categories(words: &[Bytes], _: &mut Caller, _: &Service) -> Result<Value, Reject> {
+fn categories(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
     Ok(match &words[2..] {
         [] => Value::Array(CATEGORIES.iter().map(|category| bulk(&category.name[1..])).collect()),
         [name] => {
@@ -152,7 +153,7 @@ fn categories(words: &[Bytes], _: &mut Caller, _: &Service) -> Result<Value, Rej
             let known = known.ok_or_else(|| {
                 Reject::Other(format!("ERR Unknown category '{}'", String::from_utf8_lossy(name)))
             })?;
-            reflect::names_if(|spec, name| {
+            command_info::names_if(|spec, name| {
                 spec.is_request_in(name.split_once('|').map(|(_, subcommand)| subcommand.as_bytes()), known)
             })
         }
@@ -160,7 +161,7 @@ fn categories(words: &[Bytes], _: &mut Caller, _: &Service) -> Result<Value, Rej
     })
 }
 
-fn generate_password(words: &[Bytes], _: &mut Caller, _: &Service) -> Result<Value, Reject> {
+fn generate_password(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
     let bits = match &words[2..] {
         [] => 256,
         [bits] => integer::<i64>(bits)?,
@@ -178,21 +179,21 @@ fn generate_password(words: &[Bytes], _: &mut Caller, _: &Service) -> Result<Val
     Ok(bulk(digits))
 }
 
-fn dry_run(words: &[Bytes], caller: &mut Caller, service: &Service) -> Result<Value, Reject> {
+fn dry_run(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
     let users = service.users();
     let name = || String::from_utf8_lossy(&words[2]);
     let user =
         users.get(&words[2]).ok_or_else(|| Reject::Other(format!("ERR User '{}' not found", name())))?;
     let request = &words[3..];
     let checked = match registry::find(&request[0]) {
-        Some(spec) => user.permit(Command::new(spec, caller.database, &request[1..])?).map(drop),
-        None if find_local(&request[0]).is_none() => {
+        Some(spec) => user.permit(Command::new(spec, state.database, &request[1..])?).map(drop),
+        None if find_server_command(&request[0]).is_none() => {
             let name = String::from_utf8_lossy(&request[0]);
             return Err(Reject::Other(format!("ERR Command '{name}' not found")));
         }
         None => {
-            let local = resolve(request)?;
-            user.check(&local.spec, local.args(request))
+            let command = resolve(request)?;
+            user.check(&command.spec, command.args(request))
         }
     };
     let shown = |name: &Bytes| String::from_utf8_lossy(name).into_owned();
@@ -212,13 +213,13 @@ fn dry_run(words: &[Bytes], caller: &mut Caller, service: &Service) -> Result<Va
 }
 
 /// Refuses `ACL LOAD` and `ACL SAVE`, as Redis does if it has no ACL file.
-fn refuse_file(_: &[Bytes], _: &mut Caller, _: &Service) -> Result<Value, Reject> {
+fn refuse_file(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
     let text = "ERR This Redis instance is not configured to use an ACL file: the cluster stores each change of a \
                 user at once";
     Err(Reject::Other(text.to_string()))
 }
 
-fn log(words: &[Bytes], _: Option<&mut Caller>, service: &Service) -> Result<Value, Reject> {
+fn log(words: &[Bytes], _: Option<&mut ConnectionState>, service: &Service) -> Result<Value, Reject> {
     const COUNT_DEFAULT: usize = 10;
     let count = match &words[2..] {
         [] => COUNT_DEFAULT,

@@ -30,7 +30,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::blocking::CoreClient;
+use super::blocking::InternalClient;
 use crate::{
     client::{connection::output::Output, reply, service::Service},
     core::{CoreHandle, reactor::Reactor},
@@ -94,7 +94,7 @@ fn record_time(core: &CoreHandle) {
 async fn begin(service: &Service) -> Result<(Index, Receiver<Block>), String> {
     // Once this server has executed a read, it has applied all entries that were committed before
     // the read.
-    let read = CoreClient::new(&service.core).execute(Command::exists([Bytes::new()])).await;
+    let read = InternalClient::new(&service.core).execute(Command::exists([Bytes::new()])).await;
     match read.map_err(|reason| format!("ERR no backup: {}", reason.0))? {
         Some(Reply::Error(error)) => return Err(format!("ERR no backup: {error}")),
         Some(_) => {}

@@ -59,7 +59,7 @@ pub(crate) async fn wait_for_data(
     unblocked: oneshot::Receiver<Unblock>,
     core: CoreHandle,
 ) -> Result<Value, Disconnect> {
-    match (Wait { connection: CoreClient::new(&core), unblocked }).run(call, &core).await {
+    match (Wait { connection: InternalClient::new(&core), unblocked }).run(call, &core).await {
         Ok(reply) => Ok(reply),
         Err(Unblock::TimedOut) => Ok(Value::NullArray),
         Err(Unblock::Error) => Ok(reply::error("UNBLOCKED client unblocked via CLIENT UNBLOCK")),
@@ -76,7 +76,7 @@ async fn until(end: Option<Instant>) {
 
 /// A blocking command in progress.
 struct Wait {
-    connection: CoreClient,
+    connection: InternalClient,
     unblocked: oneshot::Receiver<Unblock>,
 }
 
@@ -203,16 +203,16 @@ impl Wait {
 }
 
 /// A connection to the core for the server's own commands. It executes one command at a time.
-pub(crate) struct CoreClient {
+pub(crate) struct InternalClient {
     handle: ClientHandle,
     next: u32,
     /// Number of the unanswered write, if there is one.
     write: Option<u32>,
 }
 
-impl CoreClient {
-    pub(crate) fn new(core: &CoreHandle) -> CoreClient {
-        CoreClient { handle: core.connect(), next: 0, write: None }
+impl InternalClient {
+    pub(crate) fn new(core: &CoreHandle) -> InternalClient {
+        InternalClient { handle: core.connect(), next: 0, write: None }
     }
 
     /// Executes a command. Returns `None` if the cluster didn't execute it. A write waits for its
@@ -240,7 +240,7 @@ impl CoreClient {
     }
 }
 
-impl Drop for CoreClient {
+impl Drop for InternalClient {
     fn drop(&mut self) {
         self.write.inspect(|number| self.handle.leave(*number));
     }

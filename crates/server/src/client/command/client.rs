@@ -7,72 +7,77 @@ use pontoon_kv::registry::{ADMIN, CONNECTION, DANGEROUS, LOADING, NOSCRIPT, STAL
 use pontoon_wire::resp::Value;
 use tokio::time::Instant;
 
-use super::{Handler, Local, Reject, blocking::Unblock, bulk, container, help, integer, local, text};
+use super::{
+    Handler, Reject, ServerCommand, blocking::Unblock, bulk, command, container, help, integer, text,
+};
 use crate::client::{
-    caller::{Caller, Replies},
-    clients::Client,
+    clients::ClientInfo,
     service::Service,
+    state::{ConnectionState, Replies},
 };
 
-pub(super) const COMMANDS: &[Local] =
+pub(super) const COMMANDS: &[ServerCommand] =
     &[container("client", SUBCOMMANDS).summary("Shows and changes connections")];
 
 const OWN: u32 = NOSCRIPT | LOADING | STALE | CONNECTION;
 const ALL: u32 = OWN | ADMIN | DANGEROUS;
 
-const SUBCOMMANDS: &[Local] = &[
-    local("client|getname", 2, OWN, Handler::Value(get_name)).summary("Returns the name of the connection"),
-    local("client|getredir", 2, OWN, Handler::Value(get_redirection))
+const SUBCOMMANDS: &[ServerCommand] = &[
+    command("client|getname", 2, OWN, Handler::Value(get_name)).summary("Returns the name of the connection"),
+    command("client|getredir", 2, OWN, Handler::Value(get_redirection))
         .summary("Returns -1: no keys are tracked"),
     help("client|help"),
-    local("client|id", 2, OWN, Handler::Value(id)).summary("Returns the id of the connection"),
-    local("client|info", 2, OWN, Handler::Value(info)).summary("Describes the connection"),
-    local("client|kill", -3, ALL, Handler::All(kill, add_killed))
+    command("client|id", 2, OWN, Handler::Value(id)).summary("Returns the id of the connection"),
+    command("client|info", 2, OWN, Handler::Value(info)).summary("Describes the connection"),
+    command("client|kill", -3, ALL, Handler::All(kill, add_killed))
         .audited()
         .takes("<ip:port> | [ID id] [TYPE type] [USER name] [ADDR ip:port] [LADDR ip:port] [SKIPME YES|NO]")
         .summary("Closes connections"),
-    local("client|list", -2, ALL, Handler::All(list, join))
+    command("client|list", -2, ALL, Handler::All(list, join))
         .takes("[TYPE type] [ID id...]")
         .summary("Describes the connections of all servers"),
-    local("client|no-evict", 3, ALL, Handler::Value(switch))
+    command("client|no-evict", 3, ALL, Handler::Value(switch))
         .takes("ON|OFF")
         .summary("Changes nothing: every connection may be closed if clients use too much memory"),
-    local("client|no-touch", 3, OWN, Handler::Value(switch))
+    command("client|no-touch", 3, OWN, Handler::Value(switch))
         .takes("ON|OFF")
         .summary("Changes nothing: reads leave no trace"),
-    local("client|reply", 3, OWN, Handler::Value(reply))
+    command("client|reply", 3, OWN, Handler::Value(reply))
         .takes("ON|OFF|SKIP")
         .summary("Chooses whether requests get replies"),
-    local("client|setinfo", 4, OWN, Handler::Value(set_info))
+    command("client|setinfo", 4, OWN, Handler::Value(set_info))
         .takes("LIB-NAME|LIB-VER <value>")
         .summary("Names the client's library"),
-    local("client|setname", 3, OWN, Handler::Value(set_name)).takes("<name>").summary("Names the connection"),
-    local("client|tracking", -3, OWN, Handler::Value(tracking))
+    command("client|setname", 3, OWN, Handler::Value(set_name))
+        .takes("<name>")
+        .summary("Names the connection"),
+    command("client|tracking", -3, OWN, Handler::Value(tracking))
         .takes("ON|OFF")
         .summary("Refuses to track keys: clients can't cache them"),
-    local("client|trackinginfo", 2, OWN, Handler::Value(tracking_info))
+    command("client|trackinginfo", 2, OWN, Handler::Value(tracking_info))
         .summary("Returns that no keys are tracked"),
-    local("client|unblock", -3, ALL, Handler::All(unblock, add))
+    command("client|unblock", -3, ALL, Handler::All(unblock, add))
         .takes("<id> [TIMEOUT|ERROR]")
         .summary("Ends the wait of a client, as if its time were over"),
-    local("client|unpause", 2, ALL, Handler::Value(unpause)).summary("Changes nothing: no client is paused"),
+    command("client|unpause", 2, ALL, Handler::Value(unpause))
+        .summary("Changes nothing: no client is paused"),
 ];
 
 /// Maximum length of a name. Names stay in memory for as long as the connection is open.
 const NAME_BYTES_MAX: usize = 1024;
 
-fn id(_: &[Bytes], caller: &mut Caller, _: &Service) -> Result<Value, Reject> {
-    Ok(Value::Integer(caller.client.id.cast_signed()))
+fn id(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
+    Ok(Value::Integer(state.client.id.cast_signed()))
 }
 
-fn info(_: &[Bytes], caller: &mut Caller, _: &Service) -> Result<Value, Reject> {
-    caller.publish(Instant::now(), caller.input_bytes);
-    Ok(lines([&*caller.client]))
+fn info(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
+    state.publish(Instant::now(), state.input_bytes);
+    Ok(lines([&*state.client]))
 }
 
-fn list(words: &[Bytes], caller: Option<&mut Caller>, service: &Service) -> Result<Value, Reject> {
-    if let Some(caller) = caller {
-        caller.publish(Instant::now(), caller.input_bytes);
+fn list(words: &[Bytes], state: Option<&mut ConnectionState>, service: &Service) -> Result<Value, Reject> {
+    if let Some(state) = state {
+        state.publish(Instant::now(), state.input_bytes);
     }
     let clients = service.clients.list();
     let clients = clients.iter().map(|client| &**client);
@@ -92,8 +97,8 @@ fn list(words: &[Bytes], caller: Option<&mut Caller>, service: &Service) -> Resu
     }
 }
 
-fn lines<'a>(clients: impl IntoIterator<Item = &'a Client>) -> Value {
-    let text: String = clients.into_iter().map(Client::line).collect();
+fn lines<'a>(clients: impl IntoIterator<Item = &'a ClientInfo>) -> Value {
+    let text: String = clients.into_iter().map(ClientInfo::line).collect();
     Value::Verbatim { format: *b"txt", text: text.into() }
 }
 
@@ -120,10 +125,10 @@ fn subscribers(kind: &[u8]) -> Result<Option<bool>, Reject> {
     }
 }
 
-fn kill(words: &[Bytes], caller: Option<&mut Caller>, service: &Service) -> Result<Value, Reject> {
+fn kill(words: &[Bytes], state: Option<&mut ConnectionState>, service: &Service) -> Result<Value, Reject> {
     if let [address] = &words[2..] {
-        let is_meant = |client: &Client| client.address.to_string().as_bytes() == address;
-        return Ok(match kill_all(is_meant, caller, service) {
+        let is_meant = |client: &ClientInfo| client.address.to_string().as_bytes() == address;
+        return Ok(match kill_all(is_meant, state, service) {
             0 => Value::Error("ERR No such client".into()),
             _ => Value::OK,
         });
@@ -148,8 +153,8 @@ fn kill(words: &[Bytes], caller: Option<&mut Caller>, service: &Service) -> Resu
     if !rest.is_empty() {
         return Err(Reject::Syntax);
     }
-    let own_id = caller.as_ref().map(|caller| caller.client.id);
-    let is_meant = |client: &Client| {
+    let own_id = state.as_ref().map(|state| state.client.id);
+    let is_meant = |client: &ClientInfo| {
         kind.is_none_or(|kind| Some(client.is_subscriber()) == kind)
             && user.is_none_or(|user| client.labels().user == user)
             && id.is_none_or(|id| id == client.id)
@@ -157,17 +162,21 @@ fn kill(words: &[Bytes], caller: Option<&mut Caller>, service: &Service) -> Resu
             && local_address.is_none_or(|address| client.local_address.to_string().as_bytes() == address)
             && !(skips_caller && Some(client.id) == own_id)
     };
-    Ok(Value::Integer(kill_all(is_meant, caller, service)))
+    Ok(Value::Integer(kill_all(is_meant, state, service)))
 }
 
 /// Closes the connections that `is_meant` selects. The caller's own connection closes after the
 /// reply.
-fn kill_all(is_meant: impl Fn(&Client) -> bool, mut caller: Option<&mut Caller>, service: &Service) -> i64 {
+fn kill_all(
+    is_meant: impl Fn(&ClientInfo) -> bool,
+    mut state: Option<&mut ConnectionState>,
+    service: &Service,
+) -> i64 {
     let mut killed = 0;
     for client in service.clients.list().iter().filter(|client| is_meant(client)) {
         killed += 1;
-        match &mut caller {
-            Some(caller) if caller.client.id == client.id => caller.leaving = true,
+        match &mut state {
+            Some(state) if state.client.id == client.id => state.leaving = true,
             _ => service.clients.kill(client),
         }
     }
@@ -205,39 +214,39 @@ fn on(word: &[u8]) -> Result<bool, Reject> {
     }
 }
 
-fn switch(words: &[Bytes], _: &mut Caller, _: &Service) -> Result<Value, Reject> {
+fn switch(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
     on(&words[2]).map(|_| Value::OK)
 }
 
-fn reply(words: &[Bytes], caller: &mut Caller, _: &Service) -> Result<Value, Reject> {
-    caller.replies = match &*text(&words[2]) {
+fn reply(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
+    state.replies = match &*text(&words[2]) {
         "on" => Replies::On,
         "off" => Replies::Off,
-        "skip" if caller.replies == Replies::Off => Replies::Off,
+        "skip" if state.replies == Replies::Off => Replies::Off,
         "skip" => Replies::SkipNext,
         _ => return Err(Reject::Syntax),
     };
     Ok(Value::OK)
 }
 
-fn get_name(_: &[Bytes], caller: &mut Caller, _: &Service) -> Result<Value, Reject> {
-    let name = caller.client.labels().name.clone();
+fn get_name(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
+    let name = state.client.labels().name.clone();
     Ok(if name.is_empty() { Value::Null } else { Value::Bulk(name) })
 }
 
-fn set_name(words: &[Bytes], caller: &mut Caller, _: &Service) -> Result<Value, Reject> {
-    rename(&words[2], caller).map(|()| Value::OK)
+fn set_name(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
+    rename(&words[2], state).map(|()| Value::OK)
 }
 
-pub(super) fn rename(name: &Bytes, caller: &Caller) -> Result<(), Reject> {
-    caller.client.labels().name = plain(name, "Client names")?;
+pub(super) fn rename(name: &Bytes, state: &ConnectionState) -> Result<(), Reject> {
+    state.client.labels().name = plain(name, "Client names")?;
     Ok(())
 }
 
-fn set_info(words: &[Bytes], caller: &mut Caller, _: &Service) -> Result<Value, Reject> {
+fn set_info(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
     match &*text(&words[2]) {
-        "lib-name" => caller.client.labels().library = plain(&words[3], "lib-name")?,
-        "lib-ver" => caller.client.labels().library_version = plain(&words[3], "lib-ver")?,
+        "lib-name" => state.client.labels().library = plain(&words[3], "lib-name")?,
+        "lib-ver" => state.client.labels().library_version = plain(&words[3], "lib-ver")?,
         other => return Err(Reject::Other(format!("ERR Unrecognized option '{other}'"))),
     }
     Ok(Value::OK)
@@ -256,7 +265,7 @@ fn plain(value: &Bytes, what: &str) -> Result<Bytes, Reject> {
     Ok(Bytes::copy_from_slice(value))
 }
 
-fn tracking(words: &[Bytes], _: &mut Caller, _: &Service) -> Result<Value, Reject> {
+fn tracking(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
     if on(&words[2])? {
         let text = "ERR not executed: this server tracks no keys, so clients can't cache them";
         return Err(Reject::Other(text.to_string()));
@@ -264,7 +273,7 @@ fn tracking(words: &[Bytes], _: &mut Caller, _: &Service) -> Result<Value, Rejec
     Ok(Value::OK)
 }
 
-fn tracking_info(_: &[Bytes], _: &mut Caller, _: &Service) -> Result<Value, Reject> {
+fn tracking_info(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
     Ok(Value::Map(vec![
         (bulk("flags"), Value::Set(vec![bulk("off")])),
         (bulk("redirect"), Value::Integer(-1)),
@@ -272,11 +281,11 @@ fn tracking_info(_: &[Bytes], _: &mut Caller, _: &Service) -> Result<Value, Reje
     ]))
 }
 
-fn get_redirection(_: &[Bytes], _: &mut Caller, _: &Service) -> Result<Value, Reject> {
+fn get_redirection(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
     Ok(Value::Integer(-1))
 }
 
-fn unblock(words: &[Bytes], _: Option<&mut Caller>, service: &Service) -> Result<Value, Reject> {
+fn unblock(words: &[Bytes], _: Option<&mut ConnectionState>, service: &Service) -> Result<Value, Reject> {
     let id = integer::<i64>(&words[2])?;
     let how = match &words[3..] {
         [] => Unblock::TimedOut,
@@ -292,6 +301,6 @@ fn unblock(words: &[Bytes], _: Option<&mut Caller>, service: &Service) -> Result
     Ok(Value::Integer(i64::from(unblocked)))
 }
 
-fn unpause(_: &[Bytes], _: &mut Caller, _: &Service) -> Result<Value, Reject> {
+fn unpause(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
     Ok(Value::OK)
 }

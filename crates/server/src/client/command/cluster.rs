@@ -5,43 +5,43 @@ use bytes::Bytes;
 use pontoon_kv::registry::{ADMIN, CONNECTION, DANGEROUS, FAST, LOADING, NOSCRIPT, STALE};
 use pontoon_wire::resp::Value;
 
-use super::{Handler, Local, Reject, bulk, integer, local};
-use crate::client::{caller::Caller, service::Service};
+use super::{Handler, Reject, ServerCommand, bulk, command, integer};
+use crate::client::{service::Service, state::ConnectionState};
 
-pub(super) const COMMANDS: &[Local] = &[
-    local("asking", 1, FAST | CONNECTION, Handler::Value(disabled))
+pub(super) const COMMANDS: &[ServerCommand] = &[
+    command("asking", 1, FAST | CONNECTION, Handler::Value(disabled))
         .summary("Refuses: this is no Redis Cluster"),
-    local("cluster", -2, STALE, Handler::Value(disabled)).summary("Refuses: this is no Redis Cluster"),
-    local("readonly", 1, LOADING | STALE | FAST | CONNECTION, Handler::Value(disabled))
+    command("cluster", -2, STALE, Handler::Value(disabled)).summary("Refuses: this is no Redis Cluster"),
+    command("readonly", 1, LOADING | STALE | FAST | CONNECTION, Handler::Value(disabled))
         .summary("Refuses: this is no Redis Cluster"),
-    local("readwrite", 1, LOADING | STALE | FAST | CONNECTION, Handler::Value(disabled))
+    command("readwrite", 1, LOADING | STALE | FAST | CONNECTION, Handler::Value(disabled))
         .summary("Refuses: this is no Redis Cluster"),
-    local("role", 1, ADMIN | NOSCRIPT | LOADING | STALE | FAST | DANGEROUS, Handler::Value(role))
+    command("role", 1, ADMIN | NOSCRIPT | LOADING | STALE | FAST | DANGEROUS, Handler::Value(role))
         .summary("Returns master, because every server takes writes"),
-    local("wait", 3, NOSCRIPT | CONNECTION, Handler::Value(wait))
+    command("wait", 3, NOSCRIPT | CONNECTION, Handler::Value(wait))
         .summary("Returns how many other servers certainly have all acknowledged writes"),
-    local("waitaof", 4, NOSCRIPT | CONNECTION, Handler::Value(waitaof))
+    command("waitaof", 4, NOSCRIPT | CONNECTION, Handler::Value(waitaof))
         .summary("Returns 1 for this server's disk, and the number that WAIT returns"),
 ];
 
-fn disabled(_: &[Bytes], _: &mut Caller, _: &Service) -> Result<Value, Reject> {
+fn disabled(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
     Err(Reject::Other("ERR This instance has cluster support disabled".to_string()))
 }
 
-fn role(_: &[Bytes], _: &mut Caller, service: &Service) -> Result<Value, Reject> {
+fn role(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
     let applied = service.core.status().replica.applied.0;
     Ok(Value::Array(vec![bulk("master"), Value::Integer(applied.cast_signed()), Value::Array(Vec::new())]))
 }
 
-fn waitaof(words: &[Bytes], caller: &mut Caller, service: &Service) -> Result<Value, Reject> {
+fn waitaof(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
     if !matches!(integer::<i64>(&words[1])?, 0 | 1) {
         return Err(Reject::Other("ERR value is out of range, value must between 0 and 1".to_string()));
     }
-    Ok(Value::Array(vec![Value::Integer(1), wait(&words[1..], caller, service)?]))
+    Ok(Value::Array(vec![Value::Integer(1), wait(&words[1..], state, service)?]))
 }
 
 /// Answers immediately: an acknowledged write is already on the disks of a majority.
-fn wait(words: &[Bytes], _: &mut Caller, service: &Service) -> Result<Value, Reject> {
+fn wait(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
     integer::<i64>(&words[1])?;
     let timeout = integer::<i64>(&words[2])
         .map_err(|_| Reject::Other("ERR timeout is not an integer or out of range".to_string()))?;

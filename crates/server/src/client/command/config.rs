@@ -13,22 +13,23 @@ use pontoon_kv::{
 };
 use pontoon_wire::resp::{BULK_BYTES_HARD_MAX, Value};
 
-use super::{Action, Handler, Local, Reject, bulk, change, container, help, integer, local, text};
-use crate::client::{caller::Caller, service::Service};
+use super::{Action, Handler, Reject, ServerCommand, bulk, change, command, container, help, integer, text};
+use crate::client::{service::Service, state::ConnectionState};
 
-pub(super) const COMMANDS: &[Local] = &[container("config", SUBCOMMANDS).summary("Shows settings")];
+pub(super) const COMMANDS: &[ServerCommand] = &[container("config", SUBCOMMANDS).summary("Shows settings")];
 
 const FLAGS: u32 = ADMIN | NOSCRIPT | LOADING | STALE | DANGEROUS;
 
-const SUBCOMMANDS: &[Local] = &[
-    local("config|get", -3, FLAGS, Handler::Value(get))
+const SUBCOMMANDS: &[ServerCommand] = &[
+    command("config|get", -3, FLAGS, Handler::Value(get))
         .takes("<pattern>...")
         .summary("Returns settings and their values"),
     help("config|help"),
-    local("config|resetstat", 2, FLAGS, Handler::Value(reset_stat)).summary("Sets the counters of INFO to 0"),
-    local("config|rewrite", 2, FLAGS, Handler::Value(rewrite))
+    command("config|resetstat", 2, FLAGS, Handler::Value(reset_stat))
+        .summary("Sets the counters of INFO to 0"),
+    command("config|rewrite", 2, FLAGS, Handler::Value(rewrite))
         .summary("Refuses: Pontoon never writes its configuration file"),
-    local("config|set", -4, FLAGS, Handler::Action(set)).takes("<name> <value>...").audited().summary(
+    command("config|set", -4, FLAGS, Handler::Action(set)).takes("<name> <value>...").audited().summary(
         "Changes the limits of the whole cluster. Accepts settings of Redis that make no difference here",
     ),
 ];
@@ -64,7 +65,7 @@ impl Default for Adjustable {
     }
 }
 
-fn get(words: &[Bytes], _: &mut Caller, service: &Service) -> Result<Value, Reject> {
+fn get(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
     let patterns: Vec<Vec<u8>> = words[2..].iter().map(|pattern| pattern.to_ascii_lowercase()).collect();
     let is_wanted = |name: &str| patterns.iter().any(|pattern| matches(pattern, name.as_bytes()));
     let found = settings(service).into_iter().filter(|(name, _)| is_wanted(name));
@@ -73,7 +74,7 @@ fn get(words: &[Bytes], _: &mut Caller, service: &Service) -> Result<Value, Reje
 
 /// Changes all given settings, or none. Cluster settings change through the log, at the same entry
 /// on all servers.
-fn set(words: &[Bytes], caller: &mut Caller, service: &Service) -> Result<Action, Reject> {
+fn set(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
     let (pairs, rest) = words[2..].as_chunks();
     if !rest.is_empty() {
         return Err(Reject::Arity("config|set"));
@@ -84,7 +85,7 @@ fn set(words: &[Bytes], caller: &mut Caller, service: &Service) -> Result<Action
     match of_cluster.len() {
         0 => set_own(pairs, service).map(|()| Action::Reply(Value::OK)),
         count if count == pairs.len() => {
-            Ok(change(check_settings(of_cluster, &service.core.limits())?, caller))
+            Ok(change(check_settings(of_cluster, &service.core.limits())?, state))
         }
         _ => Err(failed(of_cluster[0].0.name(), "cluster settings need a CONFIG SET of their own")),
     }
@@ -160,12 +161,12 @@ fn failed(name: &str, reason: &str) -> Reject {
     Reject::Other(format!("ERR CONFIG SET failed (possibly related to argument '{name}') - {reason}"))
 }
 
-fn reset_stat(_: &[Bytes], _: &mut Caller, service: &Service) -> Result<Value, Reject> {
+fn reset_stat(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
     service.statistics.reset(&service.core);
     Ok(Value::OK)
 }
 
-fn rewrite(_: &[Bytes], _: &mut Caller, _: &Service) -> Result<Value, Reject> {
+fn rewrite(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
     let text = "ERR Pontoon never writes its configuration file: edit the file and restart the server. \
                 Limits of the cluster need no CONFIG REWRITE: CONFIG SET stores them";
     Err(Reject::Other(text.to_string()))

@@ -9,30 +9,31 @@ use pontoon_kv::{
 use pontoon_wire::resp::{Protocol, Value};
 
 use super::{
-    Action, Deferred, Handler, Local, Reject, bulk, client::rename, copies, info::REDIS_VERSION, integer,
-    local, pubsub::is_subscriber, text,
+    Action, Deferred, Handler, Reject, ServerCommand, bulk, client::rename, command, copies,
+    info::REDIS_VERSION, integer, pubsub::is_subscriber, text,
 };
-use crate::client::{caller::Caller, reply, service::Service};
+use crate::client::{reply, service::Service, state::ConnectionState};
 
 const FIRST_STEPS: u32 = NOSCRIPT | LOADING | STALE | FAST | NO_AUTH | ALLOW_BUSY | CONNECTION;
 
-pub(super) const COMMANDS: &[Local] = &[
-    local("auth", -2, FIRST_STEPS, Handler::Action(auth)).summary("Authenticates the connection"),
-    Local::new(ECHO, Handler::Value(echo)),
-    local("hello", -1, FIRST_STEPS, Handler::Action(hello))
+pub(super) const COMMANDS: &[ServerCommand] = &[
+    command("auth", -2, FIRST_STEPS, Handler::Action(auth)).summary("Authenticates the connection"),
+    ServerCommand::new(ECHO, Handler::Value(echo)),
+    command("hello", -1, FIRST_STEPS, Handler::Action(hello))
         .summary("Chooses RESP2 or RESP3: HELLO [protover [AUTH user password] [SETNAME name]]"),
-    Local::new(PING, Handler::Value(ping)),
-    local("quit", -1, FIRST_STEPS, Handler::Value(quit))
+    ServerCommand::new(PING, Handler::Value(ping)),
+    command("quit", -1, FIRST_STEPS, Handler::Value(quit))
         .summary("Closes the connection after the pending replies"),
-    local("reset", 1, FIRST_STEPS, Handler::Value(reset)).summary("Resets the connection to its first state"),
-    Local::new(SELECT, Handler::Value(select)),
+    command("reset", 1, FIRST_STEPS, Handler::Value(reset))
+        .summary("Resets the connection to its first state"),
+    ServerCommand::new(SELECT, Handler::Value(select)),
 ];
 
-fn ping(arguments: &[Bytes], caller: &mut Caller, _: &Service) -> Result<Value, Reject> {
+fn ping(arguments: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
     match arguments {
         // A RESP2 client with subscriptions expects the reply in the form of a message.
         [_, message @ ..]
-            if message.len() < 2 && is_subscriber(caller) && caller.protocol == Protocol::Resp2 =>
+            if message.len() < 2 && is_subscriber(state) && state.protocol == Protocol::Resp2 =>
         {
             let message = message.first().cloned().unwrap_or_default();
             Ok(Value::Array(vec![bulk("pong"), Value::Bulk(message)]))
@@ -43,22 +44,22 @@ fn ping(arguments: &[Bytes], caller: &mut Caller, _: &Service) -> Result<Value, 
     }
 }
 
-fn echo(arguments: &[Bytes], _: &mut Caller, _: &Service) -> Result<Value, Reject> {
+fn echo(arguments: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
     Ok(Value::Bulk(arguments[1].clone()))
 }
 
-fn quit(_: &[Bytes], caller: &mut Caller, _: &Service) -> Result<Value, Reject> {
-    caller.leaving = true;
+fn quit(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
+    state.leaving = true;
     Ok(Value::OK)
 }
 
-fn reset(_: &[Bytes], caller: &mut Caller, service: &Service) -> Result<Value, Reject> {
-    caller.reset(service);
+fn reset(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+    state.reset(service);
     Ok(Value::Simple("RESET".into()))
 }
 
-fn select(arguments: &[Bytes], caller: &mut Caller, _: &Service) -> Result<Value, Reject> {
-    caller.database = database(&arguments[1])?;
+fn select(arguments: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
+    state.database = database(&arguments[1])?;
     Ok(Value::OK)
 }
 
@@ -67,7 +68,7 @@ pub(super) fn database(word: &[u8]) -> Result<Database, Reject> {
     database.ok_or_else(|| Reject::Other("ERR DB index is out of range".to_string()))
 }
 
-fn auth(arguments: &[Bytes], caller: &mut Caller, service: &Service) -> Result<Action, Reject> {
+fn auth(arguments: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
     let (name, password): (&[u8], &[u8]) = match arguments {
         [_, _] if service.users().default_user().is_open() => {
             return Err(Reject::Other(
@@ -80,7 +81,7 @@ fn auth(arguments: &[Bytes], caller: &mut Caller, service: &Service) -> Result<A
         [_, name, password] => (name, password),
         _ => return Err(Reject::Syntax),
     };
-    Ok(match caller.authenticate(name, password, service) {
+    Ok(match state.authenticate(name, password, service) {
         true => Action::Reply(Value::OK),
         false => refuse(arguments, name),
     })
@@ -91,12 +92,12 @@ fn refuse(words: &[Bytes], name: &[u8]) -> Action {
 }
 
 /// Tries a refused login again, because this server may have learned of a new user meanwhile.
-pub(crate) fn retry_login(words: &[Bytes], caller: &mut Caller, service: &Service) -> Value {
+pub(crate) fn retry_login(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Value {
     let log_in = if words[0].eq_ignore_ascii_case(b"hello") { hello } else { auth };
-    match log_in(words, caller, service) {
+    match log_in(words, state, service) {
         Ok(Action::Reply(reply)) => reply,
         Ok(Action::Deferred(Deferred::RefusedLogin { name, .. })) => {
-            service.access_log.on_refused_login(&words[0], &name, caller);
+            service.access_log.on_refused_login(&words[0], &name, state);
             reply::error("WRONGPASS invalid username-password pair or user is disabled.")
         }
         Ok(_) => unreachable!("a login has no other results"),
@@ -105,9 +106,9 @@ pub(crate) fn retry_login(words: &[Bytes], caller: &mut Caller, service: &Servic
 }
 
 /// Handles `HELLO`. An error may leave the client authenticated, but changes nothing else.
-fn hello(arguments: &[Bytes], caller: &mut Caller, service: &Service) -> Result<Action, Reject> {
+fn hello(arguments: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
     let protocol = match arguments.get(1).map(|version| integer::<i64>(version)) {
-        None => caller.protocol,
+        None => state.protocol,
         Some(Ok(2)) => Protocol::Resp2,
         Some(Ok(3)) => Protocol::Resp3,
         Some(Ok(_)) => return Err(Reject::Other("NOPROTO unsupported protocol version".to_string())),
@@ -120,7 +121,7 @@ fn hello(arguments: &[Bytes], caller: &mut Caller, service: &Service) -> Result<
     while let [option, rest @ ..] = options {
         options = match (text(option).as_str(), rest) {
             ("auth", [name, password, rest @ ..]) => {
-                if !caller.authenticate(name, password, service) {
+                if !state.authenticate(name, password, service) {
                     return Ok(refuse(arguments, name));
                 }
                 rest
@@ -135,7 +136,7 @@ fn hello(arguments: &[Bytes], caller: &mut Caller, service: &Service) -> Result<
             }
         };
     }
-    if !caller.is_authenticated() {
+    if !state.is_authenticated() {
         return Err(Reject::Other(
             "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> <pass> \
              option can be used to authenticate the client and select the RESP protocol version at the same time"
@@ -143,14 +144,14 @@ fn hello(arguments: &[Bytes], caller: &mut Caller, service: &Service) -> Result<
         ));
     }
     if let Some(name) = name {
-        rename(name, caller)?;
+        rename(name, state)?;
     }
-    caller.protocol = protocol;
-    Ok(Action::Reply(greeting(caller)))
+    state.protocol = protocol;
+    Ok(Action::Reply(greeting(state)))
 }
 
-fn greeting(caller: &Caller) -> Value {
-    let version = match caller.protocol {
+fn greeting(state: &ConnectionState) -> Value {
+    let version = match state.protocol {
         Protocol::Resp2 => 2,
         Protocol::Resp3 => 3,
     };
@@ -158,7 +159,7 @@ fn greeting(caller: &Caller) -> Value {
         (bulk("server"), bulk("pontoon")),
         (bulk("version"), bulk(REDIS_VERSION)),
         (bulk("proto"), Value::Integer(version)),
-        (bulk("id"), Value::Integer(caller.client.id.cast_signed())),
+        (bulk("id"), Value::Integer(state.client.id.cast_signed())),
         (bulk("mode"), bulk("standalone")),
         // Every server takes writes.
         (bulk("role"), bulk("master")),

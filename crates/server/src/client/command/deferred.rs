@@ -12,7 +12,7 @@ use super::{
     blocking::{Disconnect, wait_for_data},
     info, verbatim,
 };
-use crate::client::{clients::Client, reply, service::Service};
+use crate::client::{clients::ClientInfo, reply, service::Service};
 
 /// Time limit for counting the keys for `INFO`.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -42,7 +42,7 @@ pub(crate) enum Deferred {
     /// `INFO` with the section `keyspace`. The text contains the other sections.
     Keyspace(String),
     /// `BLPOP` and the like.
-    Block(BlockingCall),
+    WaitForData(BlockingCall),
     /// `SHUTDOWN`: there's no reply. The connection closes when the server has stopped.
     Shutdown,
     /// A command that all servers execute, this server's own reply, and the function that combines
@@ -51,7 +51,7 @@ pub(crate) enum Deferred {
 }
 
 impl Deferred {
-    pub(crate) fn start(self, client: &Client, service: &Service) -> DeferredReply {
+    pub(crate) fn start(self, client: &ClientInfo, service: &Service) -> DeferredReply {
         match self {
             Deferred::Digest => {
                 let digest = service.digests.clone().next();
@@ -92,7 +92,7 @@ impl Deferred {
                     Ok(combine([own].into_iter().chain(others).collect()))
                 })
             }
-            Deferred::Block(call) => {
+            Deferred::WaitForData(call) => {
                 let waits = wait_for_data(call, client.on_blocked(), service.core.clone());
                 Box::pin(async { waits.await.map_err(NoReply::Disconnect) })
             }

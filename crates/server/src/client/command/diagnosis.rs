@@ -7,59 +7,60 @@ use pontoon_kv::registry::{ADMIN, DANGEROUS, LOADING, NOSCRIPT, STALE};
 use pontoon_wire::resp::Value;
 
 use super::{
-    Action, Deferred, Handler, Local, Reject, bulk, container, help, integer, local, text, verbatim,
+    Action, Deferred, Handler, Reject, ServerCommand, bulk, command, container, help, integer, text, verbatim,
 };
 use crate::{
-    client::{caller::Caller, service::Service},
+    client::{service::Service, state::ConnectionState},
     stats::{Times, command_counters::Calls, slow_log::Entry},
 };
 
 const FLAGS: u32 = ADMIN | NOSCRIPT | LOADING | STALE | DANGEROUS;
 
-pub(super) const COMMANDS: &[Local] = &[
+pub(super) const COMMANDS: &[ServerCommand] = &[
     container("debug", DEBUG).summary("Helps to test clients"),
     container("latency", LATENCY).summary("Shows the latencies of commands"),
     container("slowlog", SLOWLOG).summary("Shows requests that took longer than slowlog-log-slower-than"),
 ];
 
-const DEBUG: &[Local] = &[
-    local("debug|digest", 2, FLAGS, Handler::Action(digest))
+const DEBUG: &[ServerCommand] = &[
+    command("debug|digest", 2, FLAGS, Handler::Action(digest))
         .summary("Returns a hash of this server's whole state"),
     help("debug|help"),
-    local("debug|set-active-expire", 3, FLAGS, Handler::Value(set_active_expire))
+    command("debug|set-active-expire", 3, FLAGS, Handler::Value(set_active_expire))
         .takes("0|1")
         .summary("Changes nothing: an expired key is never visible"),
-    local("debug|sleep", 3, FLAGS, Handler::Action(sleep))
+    command("debug|sleep", 3, FLAGS, Handler::Action(sleep))
         .takes("<seconds>")
         .summary("Stops this connection for some time, but no other one"),
 ];
 
-const LATENCY: &[Local] = &[
-    local("latency|doctor", 2, FLAGS, Handler::Value(doctor)).summary("Says where to find latencies"),
-    local("latency|graph", 3, FLAGS, Handler::Value(graph)).takes("<event>").summary("Finds no samples"),
+const LATENCY: &[ServerCommand] = &[
+    command("latency|doctor", 2, FLAGS, Handler::Value(doctor)).summary("Says where to find latencies"),
+    command("latency|graph", 3, FLAGS, Handler::Value(graph)).takes("<event>").summary("Finds no samples"),
     help("latency|help"),
-    local("latency|histogram", -2, FLAGS, Handler::Value(histogram))
+    command("latency|histogram", -2, FLAGS, Handler::Value(histogram))
         .takes("[<command>...]")
         .summary("Returns the distribution of each command's latency"),
-    local("latency|history", 3, FLAGS, Handler::Value(none)).takes("<event>").summary("Returns no samples"),
-    local("latency|latest", 2, FLAGS, Handler::Value(none)).summary("Returns no samples"),
-    local("latency|reset", -2, FLAGS, Handler::Value(zero)).takes("[<event>...]").summary("Returns 0"),
+    command("latency|history", 3, FLAGS, Handler::Value(none)).takes("<event>").summary("Returns no samples"),
+    command("latency|latest", 2, FLAGS, Handler::Value(none)).summary("Returns no samples"),
+    command("latency|reset", -2, FLAGS, Handler::Value(zero)).takes("[<event>...]").summary("Returns 0"),
 ];
 
-const SLOWLOG: &[Local] = &[
-    local("slowlog|get", -2, FLAGS, Handler::Value(slow_commands))
+const SLOWLOG: &[ServerCommand] = &[
+    command("slowlog|get", -2, FLAGS, Handler::Value(slow_commands))
         .takes("[<count>]")
         .summary("Returns the newest slow requests, 10 by default"),
     help("slowlog|help"),
-    local("slowlog|len", 2, FLAGS, Handler::Value(slow_count)).summary("Returns the number of slow requests"),
-    local("slowlog|reset", 2, FLAGS, Handler::Value(reset)).summary("Forgets the slow requests"),
+    command("slowlog|len", 2, FLAGS, Handler::Value(slow_count))
+        .summary("Returns the number of slow requests"),
+    command("slowlog|reset", 2, FLAGS, Handler::Value(reset)).summary("Forgets the slow requests"),
 ];
 
-fn digest(_: &[Bytes], _: &mut Caller, _: &Service) -> Result<Action, Reject> {
+fn digest(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
     Ok(Action::Deferred(Deferred::Digest))
 }
 
-fn sleep(words: &[Bytes], _: &mut Caller, _: &Service) -> Result<Action, Reject> {
+fn sleep(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
     let seconds = std::str::from_utf8(&words[2]).ok().and_then(|text| text.parse().ok());
     let time = seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
     // Refuses long sleeps, because during a sleep, the server doesn't notice that the client has
@@ -69,22 +70,22 @@ fn sleep(words: &[Bytes], _: &mut Caller, _: &Service) -> Result<Action, Reject>
     Ok(Action::Deferred(Deferred::Sleep(time)))
 }
 
-fn set_active_expire(words: &[Bytes], _: &mut Caller, _: &Service) -> Result<Value, Reject> {
+fn set_active_expire(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
     integer::<i64>(&words[2]).map(|_| Value::OK)
 }
 
-fn doctor(_: &[Bytes], _: &mut Caller, _: &Service) -> Result<Value, Reject> {
+fn doctor(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
     let text = "See INFO latencystats and SLOWLOG GET. If writes are slow, look at the disks: each write waits \
                 for those of a majority.";
     Ok(verbatim(text))
 }
 
-fn graph(words: &[Bytes], _: &mut Caller, _: &Service) -> Result<Value, Reject> {
+fn graph(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
     let event = String::from_utf8_lossy(&words[2]);
     Err(Reject::Other(format!("ERR No samples available for event '{event}'")))
 }
 
-fn slow_commands(words: &[Bytes], _: &mut Caller, service: &Service) -> Result<Value, Reject> {
+fn slow_commands(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
     const COUNT_DEFAULT: usize = 10;
     let count = match &words[2..] {
         [] => COUNT_DEFAULT,
@@ -108,18 +109,18 @@ fn slow_commands(words: &[Bytes], _: &mut Caller, service: &Service) -> Result<V
     Ok(Value::Array(service.slow_log.newest(count).into_iter().map(row).collect()))
 }
 
-fn slow_count(_: &[Bytes], _: &mut Caller, service: &Service) -> Result<Value, Reject> {
+fn slow_count(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
     Ok(Value::Integer(service.slow_log.len() as i64))
 }
 
-fn reset(_: &[Bytes], _: &mut Caller, service: &Service) -> Result<Value, Reject> {
+fn reset(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
     service.slow_log.reset();
     Ok(Value::OK)
 }
 
 /// Returns a cumulative histogram, as Redis does: for each power of two, the number of requests
 /// that took fewer microseconds.
-fn histogram(words: &[Bytes], _: &mut Caller, service: &Service) -> Result<Value, Reject> {
+fn histogram(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
     let names: Vec<String> = words[2..].iter().map(|name| text(name)).collect();
     let is_wanted = |name: &str| {
         let container = name.split('|').next().unwrap_or_default();
@@ -143,10 +144,10 @@ fn histogram(words: &[Bytes], _: &mut Caller, service: &Service) -> Result<Value
     Ok(Value::Map(commands.map(row).collect()))
 }
 
-fn none(_: &[Bytes], _: &mut Caller, _: &Service) -> Result<Value, Reject> {
+fn none(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
     Ok(Value::Array(Vec::new()))
 }
 
-fn zero(_: &[Bytes], _: &mut Caller, _: &Service) -> Result<Value, Reject> {
+fn zero(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
     Ok(Value::Integer(0))
 }

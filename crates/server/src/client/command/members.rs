@@ -10,50 +10,50 @@ use pontoon_kv::{
 use pontoon_replica::Input;
 use pontoon_wire::resp::Value;
 
-use super::{Action, Handler, Local, Reject, bulk, change, container, help, integer, local};
+use super::{Action, Handler, Reject, ServerCommand, bulk, change, command, container, help, integer};
 use crate::{
-    client::{caller::Caller, reply, service::Service},
+    client::{reply, service::Service, state::ConnectionState},
     core::cluster_health::{ClusterHealth, Electorate},
 };
 
-pub(super) const COMMANDS: &[Local] = &[container("pontoon", PONTOON).summary(
+pub(super) const COMMANDS: &[ServerCommand] = &[container("pontoon", PONTOON).summary(
     "Operates the cluster: PONTOON BACKUP | HEALTH | MEMBERS | REMOVE | RESET-CLOCK | TRANSFER | UPGRADE",
 )];
 
-const PONTOON: &[Local] = &[
-    local("pontoon|backup", 2, ADMIN | NOSCRIPT | DANGEROUS, Handler::Action(backup))
+const PONTOON: &[ServerCommand] = &[
+    command("pontoon|backup", 2, ADMIN | NOSCRIPT | DANGEROUS, Handler::Action(backup))
         .audited()
         .summary("Sends a backup of all data and closes the connection: use pontoon backup"),
-    local("pontoon|health", 2, LOADING | STALE | FAST, Handler::All(health, describe_health))
+    command("pontoon|health", 2, LOADING | STALE | FAST, Handler::All(health, describe_health))
         .summary("Tells whether all servers work, and how many failures the cluster survives"),
-    local("pontoon|members", 2, LOADING | STALE | FAST, Handler::Value(members))
+    command("pontoon|members", 2, LOADING | STALE | FAST, Handler::Value(members))
         .summary("Lists the servers of the cluster: id, role, address for clients, address for members"),
-    local("pontoon|remove", 3, WRITE | ADMIN | NOSCRIPT | DANGEROUS, Handler::Action(remove))
+    command("pontoon|remove", 3, WRITE | ADMIN | NOSCRIPT | DANGEROUS, Handler::Action(remove))
         .takes("<id>")
         .audited()
         .summary("Removes a server from the cluster"),
-    local("pontoon|reset-clock", 2, WRITE | ADMIN | NOSCRIPT | DANGEROUS, Handler::Action(reset_clock))
+    command("pontoon|reset-clock", 2, WRITE | ADMIN | NOSCRIPT | DANGEROUS, Handler::Action(reset_clock))
         .audited()
         .summary("Sets the cluster's time back to that of the servers' clocks"),
-    local("pontoon|transfer", -2, ADMIN | NOSCRIPT | DANGEROUS, Handler::Value(transfer))
+    command("pontoon|transfer", -2, ADMIN | NOSCRIPT | DANGEROUS, Handler::Value(transfer))
         .takes("[id]")
         .audited()
         .summary("Hands leadership over to another server"),
-    local("pontoon|upgrade", 2, WRITE | ADMIN | NOSCRIPT | DANGEROUS, Handler::Action(upgrade))
+    command("pontoon|upgrade", 2, WRITE | ADMIN | NOSCRIPT | DANGEROUS, Handler::Action(upgrade))
         .audited()
         .summary("Enables the commands and formats of a new version, once all servers have it"),
     help("pontoon|help"),
 ];
 
 /// The connection sends the backup after the replies to all earlier requests.
-fn backup(_: &[Bytes], caller: &mut Caller, _: &Service) -> Result<Action, Reject> {
-    caller.wants_backup = true;
-    caller.leaving = true;
+fn backup(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
+    state.wants_backup = true;
+    state.leaving = true;
     Ok(Action::Replies(Vec::new()))
 }
 
 /// Returns the cluster's health, or the voters if this server isn't the leader.
-fn health(_: &[Bytes], _: Option<&mut Caller>, service: &Service) -> Result<Value, Reject> {
+fn health(_: &[Bytes], _: Option<&mut ConnectionState>, service: &Service) -> Result<Value, Reject> {
     let voters = || Electorate::of(service.settings.node, &service.core.status().replica).to_answer();
     Ok(ClusterHealth::now(&service.core).map_or_else(voters, |health| health.to_answer()))
 }
@@ -67,7 +67,7 @@ fn describe_health(answers: Vec<Value>) -> Value {
 }
 
 /// Lists the members, as of the entries that this server has applied.
-fn members(_: &[Bytes], _: &mut Caller, service: &Service) -> Result<Value, Reject> {
+fn members(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
     let membership = service.core.status().replica.membership;
     let members = service.core.members();
     let rows = members.iter().map(|(node, member)| {
@@ -94,23 +94,23 @@ fn role(membership: &ConfState, node: NodeId) -> &'static str {
     }
 }
 
-fn remove(words: &[Bytes], caller: &mut Caller, _: &Service) -> Result<Action, Reject> {
-    Ok(change(Change::Remove { node: NodeId(integer(&words[2])?) }, caller))
+fn remove(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
+    Ok(change(Change::Remove { node: NodeId(integer(&words[2])?) }, state))
 }
 
-fn reset_clock(_: &[Bytes], caller: &mut Caller, _: &Service) -> Result<Action, Reject> {
-    Ok(change(Change::ResetClock, caller))
+fn reset_clock(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
+    Ok(change(Change::ResetClock, state))
 }
 
 /// Raises the feature level by one.
-fn upgrade(_: &[Bytes], caller: &mut Caller, service: &Service) -> Result<Action, Reject> {
+fn upgrade(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
     let level = service.core.members().limits.level.next();
-    Ok(change(Change::RaiseLevel { level }, caller))
+    Ok(change(Change::RaiseLevel { level }, state))
 }
 
 /// Hands leadership over to the server with the given id. Without an id, a follower takes over the
 /// leadership itself, and a leader hands it to the voter with the longest log.
-fn transfer(words: &[Bytes], _: &mut Caller, service: &Service) -> Result<Value, Reject> {
+fn transfer(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
     let replica = service.core.status().replica;
     let own = service.settings.node;
     let to = match words.get(2) {

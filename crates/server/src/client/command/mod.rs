@@ -9,6 +9,7 @@ pub(crate) mod backup;
 pub(crate) mod blocking;
 mod client;
 mod cluster;
+mod command_info;
 mod config;
 mod connection;
 mod deferred;
@@ -17,7 +18,6 @@ pub(crate) mod info;
 pub(crate) mod member_queries;
 mod members;
 pub(crate) mod pubsub;
-mod reflect;
 mod sentinel;
 mod server;
 mod session;
@@ -43,9 +43,9 @@ pub(crate) use self::{
 };
 use super::{
     access_log::AuditRecord,
-    caller::{Caller, NO_COMMAND},
     reply,
     service::Service,
+    state::{ConnectionState, NO_COMMAND},
 };
 use crate::{notify::Topic, stats::command_counters::Outcome};
 
@@ -79,12 +79,12 @@ pub(crate) enum Continuation {
 
 impl Continuation {
     /// Makes the client's replies from the core's reply.
-    pub(crate) fn finish(self, reply: Reply, caller: &mut Caller, service: &Service) -> Vec<Value> {
+    pub(crate) fn finish(self, reply: Reply, state: &mut ConnectionState, service: &Service) -> Vec<Value> {
         match self {
-            Continuation::Watch(keys) => vec![transaction::on_watched(keys, reply, caller)],
-            Continuation::Exec(locals) => vec![transaction::on_executed(locals, reply, caller, service)],
+            Continuation::Watch(keys) => vec![transaction::on_watched(keys, reply, state)],
+            Continuation::Exec(locals) => vec![transaction::on_executed(locals, reply, state, service)],
             Continuation::Subscribe(topic, names) => {
-                pubsub::on_caught_up(topic, &names, reply, caller, service)
+                pubsub::on_caught_up(topic, &names, reply, state, service)
             }
             Continuation::Change(_) => vec![reply::executed(reply)],
         }
@@ -142,7 +142,7 @@ impl Reject {
 }
 
 /// A command that this server answers, or turns into a request for the core.
-struct Local {
+struct ServerCommand {
     /// The name of a subcommand has the form `client|id`.
     spec: Spec,
     /// Arguments, as `HELP` shows them.
@@ -152,8 +152,8 @@ struct Local {
     is_audited: bool,
 }
 
-/// Executes a command. The caller is `None` if the client is connected to another server.
-type ExecuteForMember = fn(&[Bytes], Option<&mut Caller>, &Service) -> Result<Value, Reject>;
+/// Executes a command. The state is `None` if the client is connected to another server.
+type ExecuteForMember = fn(&[Bytes], Option<&mut ConnectionState>, &Service) -> Result<Value, Reject>;
 
 /// Combines the replies of several servers. The reply of the client's own server comes first.
 type Combine = fn(Vec<Value>) -> Value;
@@ -162,57 +162,57 @@ type Combine = fn(Vec<Value>) -> Value;
 /// their number matches the spec's arity.
 #[derive(Clone, Copy)]
 enum Handler {
-    Value(fn(&[Bytes], &mut Caller, &Service) -> Result<Value, Reject>),
-    Action(fn(&[Bytes], &mut Caller, &Service) -> Result<Action, Reject>),
+    Value(fn(&[Bytes], &mut ConnectionState, &Service) -> Result<Value, Reject>),
+    Action(fn(&[Bytes], &mut ConnectionState, &Service) -> Result<Action, Reject>),
     /// All servers execute the first function, and the second one combines their replies. The first
-    /// function gets the caller only on the client's own server.
+    /// function gets the state only on the client's own server.
     All(ExecuteForMember, Combine),
     /// The request's second word names one of these subcommands.
-    Subcommands(&'static [Local]),
+    Subcommands(&'static [ServerCommand]),
     /// A command that the second function may defer. Within a transaction, the first function
     /// answers the command immediately.
     Slow(
-        fn(&[Bytes], &mut Caller, &Service) -> Result<Value, Reject>,
-        fn(&[Bytes], &mut Caller, &Service) -> Result<Action, Reject>,
+        fn(&[Bytes], &mut ConnectionState, &Service) -> Result<Value, Reject>,
+        fn(&[Bytes], &mut ConnectionState, &Service) -> Result<Action, Reject>,
     ),
     Help,
 }
 
-const fn local(name: &'static str, arity: i32, flags: u32, handler: Handler) -> Local {
-    Local::new(Spec::of_server(name, arity, flags), handler)
+const fn command(name: &'static str, arity: i32, flags: u32, handler: Handler) -> ServerCommand {
+    ServerCommand::new(Spec::of_server(name, arity, flags), handler)
 }
 
 /// A command that only has subcommands.
-const fn container(name: &'static str, subcommands: &'static [Local]) -> Local {
-    local(name, -2, 0, Handler::Subcommands(subcommands))
+const fn container(name: &'static str, subcommands: &'static [ServerCommand]) -> ServerCommand {
+    command(name, -2, 0, Handler::Subcommands(subcommands))
 }
 
-const fn help(name: &'static str) -> Local {
-    local(name, 2, LOADING | STALE, Handler::Help).summary("Describes the subcommands")
+const fn help(name: &'static str) -> ServerCommand {
+    command(name, 2, LOADING | STALE, Handler::Help).summary("Describes the subcommands")
 }
 
-impl Local {
-    const fn new(spec: Spec, handler: Handler) -> Local {
-        Local { spec, arguments: "", handler, is_audited: false }
+impl ServerCommand {
+    const fn new(spec: Spec, handler: Handler) -> ServerCommand {
+        ServerCommand { spec, arguments: "", handler, is_audited: false }
     }
 
-    const fn summary(self, summary: &'static str) -> Local {
-        Local { spec: self.spec.summary(summary), ..self }
+    const fn summary(self, summary: &'static str) -> ServerCommand {
+        ServerCommand { spec: self.spec.summary(summary), ..self }
     }
 
-    const fn takes(self, arguments: &'static str) -> Local {
-        Local { arguments, ..self }
+    const fn takes(self, arguments: &'static str) -> ServerCommand {
+        ServerCommand { arguments, ..self }
     }
 
-    const fn on_keys(self, keys: Keys) -> Local {
-        Local { spec: self.spec.on_keys(keys), ..self }
+    const fn on_keys(self, keys: Keys) -> ServerCommand {
+        ServerCommand { spec: self.spec.on_keys(keys), ..self }
     }
 
-    const fn audited(self) -> Local {
-        Local { is_audited: true, ..self }
+    const fn audited(self) -> ServerCommand {
+        ServerCommand { is_audited: true, ..self }
     }
 
-    fn subcommands(&self) -> &'static [Local] {
+    fn subcommands(&self) -> &'static [ServerCommand] {
         match self.handler {
             Handler::Subcommands(subcommands) => subcommands,
             _ => &[],
@@ -230,7 +230,7 @@ impl Local {
     }
 }
 
-static LOCALS: [&[Local]; 13] = [
+static SERVER_COMMANDS: [&[ServerCommand]; 13] = [
     acl::COMMANDS,
     client::COMMANDS,
     cluster::COMMANDS,
@@ -239,7 +239,7 @@ static LOCALS: [&[Local]; 13] = [
     diagnosis::COMMANDS,
     members::COMMANDS,
     pubsub::COMMANDS,
-    reflect::COMMANDS,
+    command_info::COMMANDS,
     sentinel::COMMANDS,
     server::COMMANDS,
     session::COMMANDS,
@@ -249,9 +249,9 @@ static LOCALS: [&[Local]; 13] = [
 /// The commands and subcommands that a server answers, in the order of their names.
 pub(crate) fn specs() -> &'static [&'static Spec] {
     static SPECS: LazyLock<Vec<&Spec>> = LazyLock::new(|| {
-        let commands = LOCALS.into_iter().flatten();
-        let all = commands.flat_map(|local| [local].into_iter().chain(local.subcommands()));
-        let mut specs: Vec<&Spec> = all.map(|local| &local.spec).collect();
+        let commands = SERVER_COMMANDS.into_iter().flatten();
+        let all = commands.flat_map(|command| [command].into_iter().chain(command.subcommands()));
+        let mut specs: Vec<&Spec> = all.map(|command| &command.spec).collect();
         specs.sort_by_key(|spec| spec.name);
         specs
     });
@@ -276,25 +276,29 @@ pub(crate) fn is_http(words: &[Bytes]) -> bool {
     [&b"post"[..], b"host:"].iter().any(|word| words[0].eq_ignore_ascii_case(word))
 }
 
-pub(crate) fn interpret(words: &[Bytes], caller: &mut Caller, service: &Service) -> Result<Action, Reject> {
-    caller.command = &NO_COMMAND;
-    let is_queueing = caller.transaction.queued().is_some();
-    let action = match transaction::queue(words, caller, service) {
+pub(crate) fn interpret(
+    words: &[Bytes],
+    state: &mut ConnectionState,
+    service: &Service,
+) -> Result<Action, Reject> {
+    state.command = &NO_COMMAND;
+    let is_queueing = state.transaction.queued().is_some();
+    let action = match transaction::queue(words, state, service) {
         Some(queued) => queued,
-        None => execute(words, caller, service),
+        None => execute(words, state, service),
     };
     if let Err(Reject::Denied(denied)) = &action {
-        service.access_log.on_denied(denied, is_queueing, caller);
+        service.access_log.on_denied(denied, is_queueing, state);
     }
     action
 }
 
-fn execute(words: &[Bytes], caller: &mut Caller, service: &Service) -> Result<Action, Reject> {
-    pubsub::check(words, caller)?;
-    let local = match registry::find(&words[0]) {
-        Some(spec) if caller.is_authenticated() => {
-            caller.command = spec;
-            let command = caller.permit(Command::new(spec, caller.database, &words[1..])?)?;
+fn execute(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
+    pubsub::check(words, state)?;
+    let command = match registry::find(&words[0]) {
+        Some(spec) if state.is_authenticated() => {
+            state.command = spec;
+            let command = state.permit(Command::new(spec, state.database, &words[1..])?)?;
             if spec.has(BLOCKING) {
                 return block(command, service);
             }
@@ -307,34 +311,34 @@ fn execute(words: &[Bytes], caller: &mut Caller, service: &Service) -> Result<Ac
         None => resolve(words)?,
     };
     let action =
-        caller.check(&local.spec, local.args(words)).and_then(|()| start(local, words, caller, service));
+        state.check(&command.spec, command.args(words)).and_then(|()| start(command, words, state, service));
     // If the cluster must agree on the command, an `AuditRecord` logs the outcome later.
-    if local.is_audited && !matches!(action, Ok(Action::Continued(..))) {
-        service.access_log.on_admin_command(local.spec.name, caller, action.as_ref().map(drop));
+    if command.is_audited && !matches!(action, Ok(Action::Continued(..))) {
+        service.access_log.on_admin_command(command.spec.name, state, action.as_ref().map(drop));
     }
     action
 }
 
 fn start(
-    local: &'static Local,
+    command: &'static ServerCommand,
     words: &[Bytes],
-    caller: &mut Caller,
+    state: &mut ConnectionState,
     service: &Service,
 ) -> Result<Action, Reject> {
-    caller.command = &local.spec;
-    match local.handler {
-        Handler::Action(answer) | Handler::Slow(_, answer) => answer(words, caller, service),
+    state.command = &command.spec;
+    match command.handler {
+        Handler::Action(answer) | Handler::Slow(_, answer) => answer(words, state, service),
         Handler::All(execute, combine) if service.members.are_needed() => {
-            let own = execute(words, Some(caller), service)?;
+            let own = execute(words, Some(state), service)?;
             Ok(Action::Deferred(Deferred::Members(copies(words), own, combine)))
         }
-        _ => answer(local, words, caller, service).map(Action::Reply),
+        _ => answer(command, words, state, service).map(Action::Reply),
     }
 }
 
 /// Submits a change that the cluster must agree on, and logs the outcome.
-fn change(change: Change, caller: &Caller) -> Action {
-    let record = AuditRecord::new(caller.command.name, caller);
+fn change(change: Change, state: &ConnectionState) -> Action {
+    let record = AuditRecord::new(state.command.name, state);
     Action::Continued(Request::Change(change), Continuation::Change(Box::new(record)))
 }
 
@@ -351,7 +355,7 @@ fn block(command: Command, service: &Service) -> Result<Action, Reject> {
     if call.sources.iter().map(|source| source.store_keys.len()).sum::<usize>() > KEYS_MAX {
         return Err(Reject::Other(format!("ERR not executed: wait for up to {KEYS_MAX} keys at once")));
     }
-    Ok(Action::Deferred(Deferred::Block(call)))
+    Ok(Action::Deferred(Deferred::WaitForData(call)))
 }
 
 /// Executes a command for a client of another server. Returns `None` if the command fails, or isn't
@@ -364,47 +368,56 @@ pub(crate) fn answer_member(words: &[Bytes], service: &Service) -> Option<Value>
 }
 
 /// Finds the command or the subcommand of a request, and checks the number of its arguments.
-fn resolve(words: &[Bytes]) -> Result<&'static Local, Reject> {
-    let mut local = find_local(&words[0]).ok_or_else(|| unknown_command(words))?;
-    if let (Handler::Subcommands(subcommands), [_, name, ..]) = (local.handler, words) {
-        let named = |local: &&Local| local.own_name().as_bytes().eq_ignore_ascii_case(name);
-        local = subcommands.iter().find(named).ok_or_else(|| Reject::UnknownSubcommand {
-            command: local.spec.name.to_uppercase(),
+fn resolve(words: &[Bytes]) -> Result<&'static ServerCommand, Reject> {
+    let mut command = find_server_command(&words[0]).ok_or_else(|| unknown_command(words))?;
+    if let (Handler::Subcommands(subcommands), [_, name, ..]) = (command.handler, words) {
+        let named = |command: &&ServerCommand| command.own_name().as_bytes().eq_ignore_ascii_case(name);
+        command = subcommands.iter().find(named).ok_or_else(|| Reject::UnknownSubcommand {
+            command: command.spec.name.to_uppercase(),
             subcommand: String::from_utf8_lossy(&name[..name.len().min(128)]).into_owned(),
         })?;
     }
-    local.spec.check_arity(words.len() - 1)?;
-    Ok(local)
+    command.spec.check_arity(words.len() - 1)?;
+    Ok(command)
 }
 
 /// Answers a command without the core.
-fn answer(local: &Local, words: &[Bytes], caller: &mut Caller, service: &Service) -> Result<Value, Reject> {
-    match local.handler {
-        Handler::Value(answer) | Handler::Slow(answer, _) => answer(words, caller, service),
+fn answer(
+    command: &ServerCommand,
+    words: &[Bytes],
+    state: &mut ConnectionState,
+    service: &Service,
+) -> Result<Value, Reject> {
+    match command.handler {
+        Handler::Value(answer) | Handler::Slow(answer, _) => answer(words, state, service),
         Handler::Action(_) => Err(Reject::NotInTransaction),
         // In a transaction, the reply can't wait for other servers.
-        Handler::All(execute, combine) => Ok(combine(vec![execute(words, Some(caller), service)?])),
+        Handler::All(execute, combine) => Ok(combine(vec![execute(words, Some(state), service)?])),
         // Only COMMAND may come without a subcommand.
-        Handler::Subcommands(_) => Ok(reflect::all()),
+        Handler::Subcommands(_) => Ok(command_info::all()),
         Handler::Help => Ok(describe_subcommands(&words[0])),
     }
 }
 
 fn describe_subcommands(name: &[u8]) -> Value {
     let line = |text: String| Value::Simple(text.into());
-    let container = find_local(name).expect("HELP belongs to a command");
+    let container = find_server_command(name).expect("HELP belongs to a command");
     let title = container.spec.name.to_uppercase();
     let mut lines = vec![line(format!("{title} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:"))];
-    for local in container.subcommands() {
-        lines
-            .push(line(format!("{} {}", local.own_name().to_uppercase(), local.arguments).trim_end().into()));
-        lines.push(line(format!("    {}.", local.spec.summary)));
+    for command in container.subcommands() {
+        lines.push(line(
+            format!("{} {}", command.own_name().to_uppercase(), command.arguments).trim_end().into(),
+        ));
+        lines.push(line(format!("    {}.", command.spec.summary)));
     }
     Value::Array(lines)
 }
 
-fn find_local(name: &[u8]) -> Option<&'static Local> {
-    LOCALS.into_iter().flatten().find(|local| local.spec.name.as_bytes().eq_ignore_ascii_case(name))
+fn find_server_command(name: &[u8]) -> Option<&'static ServerCommand> {
+    SERVER_COMMANDS
+        .into_iter()
+        .flatten()
+        .find(|command| command.spec.name.as_bytes().eq_ignore_ascii_case(name))
 }
 
 /// Returns the error for an unknown command. As in Redis, the text shows the first 128 bytes of the
@@ -458,21 +471,22 @@ mod tests {
 
     #[test]
     fn scripts_know_which_commands_a_server_answers() {
-        let mut names: Vec<&str> = LOCALS.into_iter().flatten().map(|local| local.spec.name).collect();
+        let mut names: Vec<&str> =
+            SERVER_COMMANDS.into_iter().flatten().map(|command| command.spec.name).collect();
         names.sort_unstable();
         assert_eq!(names, registry::OF_SERVER);
     }
 
     #[test]
     fn no_name_belongs_to_two_commands() {
-        for local in LOCALS.into_iter().flatten() {
-            let name = local.spec.name.as_bytes();
-            assert!(registry::find(name).is_none(), "{} is a command on data, too", local.spec.name);
-            assert_eq!(find_local(name).map(|found| &found.spec), Some(&local.spec));
-            assert!(!local.spec.summary.is_empty(), "{} has no summary", local.spec.name);
-            for subcommand in local.subcommands() {
+        for command in SERVER_COMMANDS.into_iter().flatten() {
+            let name = command.spec.name.as_bytes();
+            assert!(registry::find(name).is_none(), "{} is a command on data, too", command.spec.name);
+            assert_eq!(find_server_command(name).map(|found| &found.spec), Some(&command.spec));
+            assert!(!command.spec.summary.is_empty(), "{} has no summary", command.spec.name);
+            for subcommand in command.subcommands() {
                 let name = subcommand.spec.name;
-                assert!(name.starts_with(&format!("{}|", local.spec.name)), "{name}");
+                assert!(name.starts_with(&format!("{}|", command.spec.name)), "{name}");
                 assert!(!subcommand.spec.summary.is_empty(), "{name} has no summary");
             }
         }

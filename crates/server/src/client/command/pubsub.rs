@@ -11,9 +11,11 @@ use pontoon_kv::{
 use pontoon_replica::Request;
 use pontoon_wire::resp::{self, Protocol, Value};
 
-use super::{Action, Continuation, Handler, Local, Reject, bulk, container, copies, help, local, text};
+use super::{
+    Action, Continuation, Handler, Reject, ServerCommand, bulk, command, container, copies, help, text,
+};
 use crate::{
-    client::{caller::Caller, connection::output::Output, reply, service::Service},
+    client::{connection::output::Output, reply, service::Service, state::ConnectionState},
     notify::{Delivery, MAILBOX_BYTES_MAX, Subscription, Topic},
 };
 
@@ -24,41 +26,41 @@ const OWN: u32 = FLAGS | NOSCRIPT;
 /// message is compared with all patterns.
 const NAME_BYTES_MAX: usize = 4096;
 
-pub(super) const COMMANDS: &[Local] = &[
-    local("subscribe", -2, OWN, Handler::Action(subscribe)).summary("Subscribes to channels"),
-    local("psubscribe", -2, OWN, Handler::Action(psubscribe))
+pub(super) const COMMANDS: &[ServerCommand] = &[
+    command("subscribe", -2, OWN, Handler::Action(subscribe)).summary("Subscribes to channels"),
+    command("psubscribe", -2, OWN, Handler::Action(psubscribe))
         .summary("Subscribes to all channels that match a pattern"),
-    local("ssubscribe", -2, OWN, Handler::Action(ssubscribe)).summary("Subscribes to shard channels"),
-    local("unsubscribe", -1, OWN, Handler::Action(unsubscribe))
+    command("ssubscribe", -2, OWN, Handler::Action(ssubscribe)).summary("Subscribes to shard channels"),
+    command("unsubscribe", -1, OWN, Handler::Action(unsubscribe))
         .summary("Ends subscriptions to channels, or all of them"),
-    local("punsubscribe", -1, OWN, Handler::Action(punsubscribe))
+    command("punsubscribe", -1, OWN, Handler::Action(punsubscribe))
         .summary("Ends subscriptions to patterns, or all of them"),
-    local("sunsubscribe", -1, OWN, Handler::Action(sunsubscribe))
+    command("sunsubscribe", -1, OWN, Handler::Action(sunsubscribe))
         .summary("Ends subscriptions to shard channels, or all of them"),
     container("pubsub", SUBCOMMANDS).summary("Shows the subscriptions of all servers' clients"),
 ];
 
-const SUBCOMMANDS: &[Local] = &[
-    local("pubsub|channels", -2, FLAGS, Handler::All(channels, union))
+const SUBCOMMANDS: &[ServerCommand] = &[
+    command("pubsub|channels", -2, FLAGS, Handler::All(channels, union))
         .takes("[<pattern>]")
         .summary("Returns the channels with subscribers"),
     help("pubsub|help"),
-    local("pubsub|numpat", 2, FLAGS, Handler::All(patterns, count_all))
+    command("pubsub|numpat", 2, FLAGS, Handler::All(patterns, count_all))
         .summary("Returns the number of patterns with subscribers"),
-    local("pubsub|numsub", -2, FLAGS, Handler::All(count_subscribers, add_up))
+    command("pubsub|numsub", -2, FLAGS, Handler::All(count_subscribers, add_up))
         .takes("[<channel>...]")
         .summary("Returns the number of subscribers of channels"),
-    local("pubsub|shardchannels", -2, FLAGS, Handler::All(shard_channels, union))
+    command("pubsub|shardchannels", -2, FLAGS, Handler::All(shard_channels, union))
         .takes("[<pattern>]")
         .summary("Returns the shard channels with subscribers"),
-    local("pubsub|shardnumsub", -2, FLAGS, Handler::All(count_shard_subscribers, add_up))
+    command("pubsub|shardnumsub", -2, FLAGS, Handler::All(count_shard_subscribers, add_up))
         .takes("[<channel>...]")
         .summary("Returns the number of subscribers of shard channels"),
 ];
 
 /// Refuses most commands of a RESP2 client with subscriptions, because the client couldn't
 /// distinguish the replies from messages.
-pub(super) fn check(words: &[Bytes], caller: &Caller) -> Result<(), Reject> {
+pub(super) fn check(words: &[Bytes], state: &ConnectionState) -> Result<(), Reject> {
     const ALLOWED: [&str; 9] = [
         "subscribe",
         "psubscribe",
@@ -70,7 +72,7 @@ pub(super) fn check(words: &[Bytes], caller: &Caller) -> Result<(), Reject> {
         "quit",
         "reset",
     ];
-    if !is_subscriber(caller) || caller.protocol == Protocol::Resp3 {
+    if !is_subscriber(state) || state.protocol == Protocol::Resp3 {
         return Ok(());
     }
     let name = text(&words[0]);
@@ -83,32 +85,37 @@ pub(super) fn check(words: &[Bytes], caller: &Caller) -> Result<(), Reject> {
     )))
 }
 
-pub(super) fn is_subscriber(caller: &Caller) -> bool {
-    caller.subscription.as_ref().is_some_and(|subscription| !subscription.is_empty())
+pub(super) fn is_subscriber(state: &ConnectionState) -> bool {
+    state.subscription.as_ref().is_some_and(|subscription| !subscription.is_empty())
 }
 
-fn subscribe(words: &[Bytes], caller: &mut Caller, service: &Service) -> Result<Action, Reject> {
-    catch_up(Topic::Channel, words, caller, service)
+fn subscribe(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
+    catch_up(Topic::Channel, words, state, service)
 }
 
-fn psubscribe(words: &[Bytes], caller: &mut Caller, service: &Service) -> Result<Action, Reject> {
-    catch_up(Topic::Pattern, words, caller, service)
+fn psubscribe(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
+    catch_up(Topic::Pattern, words, state, service)
 }
 
-fn ssubscribe(words: &[Bytes], caller: &mut Caller, service: &Service) -> Result<Action, Reject> {
-    catch_up(Topic::ShardChannel, words, caller, service)
+fn ssubscribe(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
+    catch_up(Topic::ShardChannel, words, state, service)
 }
 
 /// Executes a read before subscribing. So this server has applied all earlier log entries, and
 /// delivers no message that was published before the subscription.
-fn catch_up(topic: Topic, words: &[Bytes], caller: &mut Caller, service: &Service) -> Result<Action, Reject> {
+fn catch_up(
+    topic: Topic,
+    words: &[Bytes],
+    state: &mut ConnectionState,
+    service: &Service,
+) -> Result<Action, Reject> {
     let names = copies(&words[1..]);
     if names.iter().any(|name| name.len() > NAME_BYTES_MAX) {
         let text = format!("ERR not executed: a channel's name may have up to {NAME_BYTES_MAX} bytes");
         return Err(Reject::Other(text));
     }
     let subscribers = service.core.subscribers();
-    caller.subscription.get_or_insert_with(|| Subscription::new(subscribers.clone()));
+    state.subscription.get_or_insert_with(|| Subscription::new(subscribers.clone()));
     let read = Request::Plain(Command::exists([Bytes::new()]));
     Ok(Action::Continued(read, Continuation::Subscribe(topic, names)))
 }
@@ -117,14 +124,14 @@ pub(super) fn on_caught_up(
     topic: Topic,
     names: &[Bytes],
     reply: Reply,
-    caller: &mut Caller,
+    state: &mut ConnectionState,
     service: &Service,
 ) -> Vec<Value> {
     if let Reply::Error(_) = reply {
         return vec![reply::executed(reply)];
     }
     // The user's rights may have changed meanwhile.
-    if let Err(denied) = caller.check(caller.command, names) {
+    if let Err(denied) = state.check(state.command, names) {
         return vec![reply::error(denied)];
     }
     if topic == Topic::Pattern && !service.core.subscribers().have_room_for(names) {
@@ -136,7 +143,7 @@ pub(super) fn on_caught_up(
         Topic::Pattern => "psubscribe",
         Topic::ShardChannel => "ssubscribe",
     };
-    let subscription = caller.subscription.as_mut().expect("the request has created it");
+    let subscription = state.subscription.as_mut().expect("the request has created it");
     let mut replies = Vec::with_capacity(names.len());
     for name in names {
         subscription.add(topic, name);
@@ -152,27 +159,27 @@ fn confirmation(word: &'static str, name: Value, topic: Topic, subscription: &Su
     Value::Push(vec![bulk(word), name, Value::Integer(count)])
 }
 
-fn unsubscribe(words: &[Bytes], caller: &mut Caller, service: &Service) -> Result<Action, Reject> {
-    end(Topic::Channel, "unsubscribe", words, caller, service)
+fn unsubscribe(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
+    end(Topic::Channel, "unsubscribe", words, state, service)
 }
 
-fn punsubscribe(words: &[Bytes], caller: &mut Caller, service: &Service) -> Result<Action, Reject> {
-    end(Topic::Pattern, "punsubscribe", words, caller, service)
+fn punsubscribe(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
+    end(Topic::Pattern, "punsubscribe", words, state, service)
 }
 
-fn sunsubscribe(words: &[Bytes], caller: &mut Caller, service: &Service) -> Result<Action, Reject> {
-    end(Topic::ShardChannel, "sunsubscribe", words, caller, service)
+fn sunsubscribe(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
+    end(Topic::ShardChannel, "sunsubscribe", words, state, service)
 }
 
 fn end(
     topic: Topic,
     word: &'static str,
     words: &[Bytes],
-    caller: &mut Caller,
+    state: &mut ConnectionState,
     service: &Service,
 ) -> Result<Action, Reject> {
     let subscribers = service.core.subscribers();
-    let subscription = caller.subscription.get_or_insert_with(|| Subscription::new(subscribers.clone()));
+    let subscription = state.subscription.get_or_insert_with(|| Subscription::new(subscribers.clone()));
     let names = match &words[1..] {
         [] => subscription.names(topic).cloned().collect(),
         names => names.to_vec(),
@@ -189,9 +196,13 @@ fn end(
 }
 
 /// Encodes published messages for a subscriber. Fails if the client reads its messages too slowly.
-pub(crate) fn encode(deliveries: Vec<Delivery>, caller: &Caller, output: &mut Output) -> io::Result<()> {
+pub(crate) fn encode(
+    deliveries: Vec<Delivery>,
+    state: &ConnectionState,
+    output: &mut Output,
+) -> io::Result<()> {
     // After `UNSUBSCRIBE`, the client would take a late message for the reply to a later request.
-    let is_wanted = |delivery: &Delivery| caller.subscription.as_ref().is_some_and(|own| own.wants(delivery));
+    let is_wanted = |delivery: &Delivery| state.subscription.as_ref().is_some_and(|own| own.wants(delivery));
     for (pattern, message) in deliveries.into_iter().filter(is_wanted) {
         let word = match pattern {
             Some(_) => "pmessage",
@@ -201,7 +212,7 @@ pub(crate) fn encode(deliveries: Vec<Delivery>, caller: &Caller, output: &mut Ou
         let pattern = pattern.map(Value::Bulk);
         let parts = [bulk(word)].into_iter().chain(pattern);
         let parts = parts.chain([&message.channel, &message.text].map(|part| Value::Bulk(part.clone())));
-        resp::encode(&Value::Push(parts.collect()), caller.protocol, output);
+        resp::encode(&Value::Push(parts.collect()), state.protocol, output);
         if output.len() > MAILBOX_BYTES_MAX {
             return Err(io::Error::other("the client takes its messages too slowly"));
         }
@@ -209,11 +220,15 @@ pub(crate) fn encode(deliveries: Vec<Delivery>, caller: &Caller, output: &mut Ou
     Ok(())
 }
 
-fn channels(words: &[Bytes], _: Option<&mut Caller>, service: &Service) -> Result<Value, Reject> {
+fn channels(words: &[Bytes], _: Option<&mut ConnectionState>, service: &Service) -> Result<Value, Reject> {
     list(Topic::Channel, words, service)
 }
 
-fn shard_channels(words: &[Bytes], _: Option<&mut Caller>, service: &Service) -> Result<Value, Reject> {
+fn shard_channels(
+    words: &[Bytes],
+    _: Option<&mut ConnectionState>,
+    service: &Service,
+) -> Result<Value, Reject> {
     list(Topic::ShardChannel, words, service)
 }
 
@@ -238,7 +253,7 @@ fn list(topic: Topic, words: &[Bytes], service: &Service) -> Result<Value, Rejec
     Ok(Value::Array(channels.into_iter().map(Value::Bulk).collect()))
 }
 
-fn patterns(_: &[Bytes], _: Option<&mut Caller>, service: &Service) -> Result<Value, Reject> {
+fn patterns(_: &[Bytes], _: Option<&mut ConnectionState>, service: &Service) -> Result<Value, Reject> {
     let patterns = service.core.subscribers().channels(Topic::Pattern).into_iter();
     Ok(Value::Array(patterns.map(Value::Bulk).collect()))
 }
@@ -260,13 +275,17 @@ fn elements(reply: Value) -> Vec<Value> {
     if let Value::Array(elements) = reply { elements } else { Vec::new() }
 }
 
-fn count_subscribers(words: &[Bytes], _: Option<&mut Caller>, service: &Service) -> Result<Value, Reject> {
+fn count_subscribers(
+    words: &[Bytes],
+    _: Option<&mut ConnectionState>,
+    service: &Service,
+) -> Result<Value, Reject> {
     Ok(count(Topic::Channel, words, service))
 }
 
 fn count_shard_subscribers(
     words: &[Bytes],
-    _: Option<&mut Caller>,
+    _: Option<&mut ConnectionState>,
     service: &Service,
 ) -> Result<Value, Reject> {
     Ok(count(Topic::ShardChannel, words, service))

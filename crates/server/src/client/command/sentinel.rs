@@ -13,9 +13,9 @@ use pontoon_kv::{
 };
 use pontoon_wire::resp::Value;
 
-use super::{Handler, Local, Reject, bulk, container, help, local};
+use super::{Handler, Reject, ServerCommand, bulk, command, container, help};
 use crate::{
-    client::{caller::Caller, service::Service},
+    client::{service::Service, state::ConnectionState},
     notify::SWITCH_MASTER,
 };
 
@@ -24,32 +24,32 @@ const USUAL_NAME: &str = "mymaster";
 /// Time between two checks for a new leader.
 const CHECK_PERIOD: Duration = Duration::from_millis(100);
 
-pub(super) const COMMANDS: &[Local] =
+pub(super) const COMMANDS: &[ServerCommand] =
     &[container("sentinel", SUBCOMMANDS).summary("Names the leader to clients of Redis Sentinel")];
 
 const FLAGS: u32 = LOADING | STALE | FAST | CONNECTION;
 
-const SUBCOMMANDS: &[Local] = &[
-    local("sentinel|get-master-addr-by-name", 3, FLAGS, Handler::Value(master_address))
+const SUBCOMMANDS: &[ServerCommand] = &[
+    command("sentinel|get-master-addr-by-name", 3, FLAGS, Handler::Value(master_address))
         .takes("<name>")
         .summary("Returns the leader's address"),
     help("sentinel|help"),
-    local("sentinel|master", 3, FLAGS, Handler::Value(master))
+    command("sentinel|master", 3, FLAGS, Handler::Value(master))
         .takes("<name>")
         .summary("Describes the leader"),
-    local("sentinel|masters", 2, FLAGS, Handler::Value(masters)).summary("Describes the leader"),
-    local("sentinel|replicas", 3, FLAGS, Handler::Value(replicas))
+    command("sentinel|masters", 2, FLAGS, Handler::Value(masters)).summary("Describes the leader"),
+    command("sentinel|replicas", 3, FLAGS, Handler::Value(replicas))
         .takes("<name>")
         .summary("Returns an empty list, because every server takes writes"),
-    local("sentinel|sentinels", 3, FLAGS, Handler::Value(sentinels))
+    command("sentinel|sentinels", 3, FLAGS, Handler::Value(sentinels))
         .takes("<name>")
         .summary("Describes the other servers"),
-    local("sentinel|slaves", 3, FLAGS, Handler::Value(replicas))
+    command("sentinel|slaves", 3, FLAGS, Handler::Value(replicas))
         .takes("<name>")
         .summary("Returns an empty list, because every server takes writes"),
 ];
 
-fn master_address(words: &[Bytes], _: &mut Caller, service: &Service) -> Result<Value, Reject> {
+fn master_address(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
     let leader = check_name(&words[2], service).ok().and_then(|()| leader(service));
     Ok(leader.map_or(Value::NullArray, |(_, leader)| {
         let (host, port) = address(&leader);
@@ -57,24 +57,24 @@ fn master_address(words: &[Bytes], _: &mut Caller, service: &Service) -> Result<
     }))
 }
 
-fn master(words: &[Bytes], _: &mut Caller, service: &Service) -> Result<Value, Reject> {
+fn master(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
     check_name(&words[2], service)?;
     let name = String::from_utf8_lossy(&words[2]);
     leader(service).map(|(_, leader)| describe_master(&name, &leader, service)).ok_or_else(unknown)
 }
 
-fn masters(_: &[Bytes], _: &mut Caller, service: &Service) -> Result<Value, Reject> {
+fn masters(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
     let Some((_, leader)) = leader(service) else { return Ok(Value::Array(Vec::new())) };
     let masters = names(service).map(|name| describe_master(name, &leader, service));
     Ok(Value::Array(masters.collect()))
 }
 
-fn replicas(words: &[Bytes], _: &mut Caller, service: &Service) -> Result<Value, Reject> {
+fn replicas(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
     check_name(&words[2], service)?;
     Ok(Value::Array(Vec::new()))
 }
 
-fn sentinels(words: &[Bytes], _: &mut Caller, service: &Service) -> Result<Value, Reject> {
+fn sentinels(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
     check_name(&words[2], service)?;
     let members = service.core.members();
     let is_other = |(node, member): &(NodeId, &Member)| {

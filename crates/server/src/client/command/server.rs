@@ -4,13 +4,13 @@ use bytes::Bytes;
 use pontoon_kv::registry::{ADMIN, ALLOW_BUSY, DANGEROUS, LOADING, NOSCRIPT, STALE};
 use pontoon_wire::resp::Value;
 
-use super::{Action, Deferred, Handler, Local, Reject, info, local, text, verbatim};
-use crate::client::{caller::Caller, service::Service};
+use super::{Action, Deferred, Handler, Reject, ServerCommand, command, info, text, verbatim};
+use crate::client::{service::Service, state::ConnectionState};
 
-pub(super) const COMMANDS: &[Local] = &[
-    local("info", -1, LOADING | STALE | DANGEROUS, Handler::Slow(info, info_with_keyspace))
+pub(super) const COMMANDS: &[ServerCommand] = &[
+    command("info", -1, LOADING | STALE | DANGEROUS, Handler::Slow(info, info_with_keyspace))
         .summary("Describes this server: INFO [server | clients | memory | replication | raft]..."),
-    local(
+    command(
         "shutdown",
         -1,
         ADMIN | NOSCRIPT | LOADING | STALE | ALLOW_BUSY | DANGEROUS,
@@ -23,7 +23,7 @@ pub(super) const COMMANDS: &[Local] = &[
 
 /// Stops the server. The options of Redis make no difference: there's nothing to save, and no
 /// replica to wait for.
-fn shutdown(words: &[Bytes], _: &mut Caller, _: &Service) -> Result<Action, Reject> {
+fn shutdown(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
     let options: Vec<String> = words[1..].iter().map(|option| text(option)).collect();
     if options == ["abort"] {
         return Err(Reject::Other("ERR No shutdown in progress.".to_string()));
@@ -38,11 +38,11 @@ fn shutdown(words: &[Bytes], _: &mut Caller, _: &Service) -> Result<Action, Reje
 
 /// Replies to an `INFO` in a transaction. The section `keyspace` is left out, because counting the
 /// keys takes time.
-fn info(words: &[Bytes], _: &mut Caller, service: &Service) -> Result<Value, Reject> {
+fn info(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
     Ok(verbatim(info::text(&sections(words), service)))
 }
 
-fn info_with_keyspace(words: &[Bytes], _: &mut Caller, service: &Service) -> Result<Action, Reject> {
+fn info_with_keyspace(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
     let sections = sections(words);
     let text = info::text(&sections, service);
     Ok(match info::wants_keyspace(&sections) {

@@ -7,42 +7,42 @@ use pontoon_kv::{
 };
 use pontoon_replica::Request;
 
-use super::{Action, Handler, Local, Reject, container, help, integer, local};
-use crate::client::{caller::Caller, service::Service};
+use super::{Action, Handler, Reject, ServerCommand, command, container, help, integer};
+use crate::client::{service::Service, state::ConnectionState};
 
-pub(super) const COMMANDS: &[Local] = &[
+pub(super) const COMMANDS: &[ServerCommand] = &[
     container("session", SESSION).summary("Manages sessions, which make it safe to repeat a write"),
-    local("once", -5, WRITE | MOVABLEKEYS, Handler::Action(once))
+    command("once", -5, WRITE | MOVABLEKEYS, Handler::Action(once))
         .summary("Executes a command exactly once in a session: ONCE sid seq ack command args..."),
 ];
 
 const FLAGS: u32 = WRITE | FAST | CONNECTION;
 
-const SESSION: &[Local] = &[
-    local("session|close", 3, FLAGS, Handler::Action(close)).takes("<sid>").summary("Closes a session"),
+const SESSION: &[ServerCommand] = &[
+    command("session|close", 3, FLAGS, Handler::Action(close)).takes("<sid>").summary("Closes a session"),
     help("session|help"),
-    local("session|keepalive", 3, FLAGS, Handler::Action(keep_alive))
+    command("session|keepalive", 3, FLAGS, Handler::Action(keep_alive))
         .takes("<sid>")
         .summary("Keeps a session alive that isn't used"),
-    local("session|open", 2, FLAGS, Handler::Action(open)).summary("Opens a session and returns its id"),
+    command("session|open", 2, FLAGS, Handler::Action(open)).summary("Opens a session and returns its id"),
 ];
 
-fn open(_: &[Bytes], _: &mut Caller, _: &Service) -> Result<Action, Reject> {
+fn open(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
     let random = getrandom::u64().expect("an operating system without randomness runs no server");
     Ok(Action::Request(Request::OpenSession { random }))
 }
 
-fn keep_alive(words: &[Bytes], _: &mut Caller, _: &Service) -> Result<Action, Reject> {
+fn keep_alive(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
     Ok(Action::Request(Request::KeepAliveSession(SessionId(integer(&words[2])?))))
 }
 
-fn close(words: &[Bytes], _: &mut Caller, _: &Service) -> Result<Action, Reject> {
+fn close(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
     Ok(Action::Request(Request::CloseSession(SessionId(integer(&words[2])?))))
 }
 
-fn once(words: &[Bytes], caller: &mut Caller, _: &Service) -> Result<Action, Reject> {
+fn once(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
     let session = SessionId(integer(&words[1])?);
     let (seq, ack) = (Seq(integer(&words[2])?), Seq(integer(&words[3])?));
-    let command = caller.permit(Command::parse(caller.database, &words[4..])?)?;
+    let command = state.permit(Command::parse(state.database, &words[4..])?)?;
     Ok(Action::Request(Request::Once { session, seq, ack, command }))
 }

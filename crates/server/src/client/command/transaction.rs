@@ -16,19 +16,22 @@ use pontoon_kv::{
 use pontoon_replica::Request;
 use pontoon_wire::resp::Value;
 
-use super::{Action, Continuation, Handler, Local, Reject, answer, connection, copies, local, resolve};
-use crate::client::{caller::Caller, reply, service::Service};
+use super::{
+    Action, Continuation, Handler, Reject, ServerCommand, answer, command, connection, copies, resolve,
+};
+use crate::client::{reply, service::Service, state::ConnectionState};
 
 const FLAGS: u32 = NOSCRIPT | LOADING | STALE | FAST | ALLOW_BUSY | TRANSACTION;
 
-pub(super) const COMMANDS: &[Local] = &[
-    local("multi", 1, FLAGS, Handler::Action(multi)).summary("Begins a transaction"),
-    local("exec", -1, FLAGS, Handler::Action(exec)).summary("Executes the transaction as one step"),
-    local("discard", 1, FLAGS, Handler::Action(discard)).summary("Ends the transaction without executing it"),
-    local("watch", -2, FLAGS, Handler::Action(watch))
+pub(super) const COMMANDS: &[ServerCommand] = &[
+    command("multi", 1, FLAGS, Handler::Action(multi)).summary("Begins a transaction"),
+    command("exec", -1, FLAGS, Handler::Action(exec)).summary("Executes the transaction as one step"),
+    command("discard", 1, FLAGS, Handler::Action(discard))
+        .summary("Ends the transaction without executing it"),
+    command("watch", -2, FLAGS, Handler::Action(watch))
         .on_keys(ALL)
         .summary("Lets the next EXEC do nothing if one of the keys changes"),
-    local("unwatch", 1, FLAGS, Handler::Value(unwatch)).summary("Forgets all watched keys"),
+    command("unwatch", 1, FLAGS, Handler::Value(unwatch)).summary("Forgets all watched keys"),
 ];
 
 const COMMAND_OVERHEAD_BYTES: u64 = 128;
@@ -101,19 +104,19 @@ impl Queue {
             self.commands.push(command);
             return Ok(spec);
         }
-        let local = resolve(words)?;
-        user.check(&local.spec, local.args(words))?;
-        if matches!(local.handler, Handler::Action(_)) {
+        let command = resolve(words)?;
+        user.check(&command.spec, command.args(words))?;
+        if matches!(command.handler, Handler::Action(_)) {
             return Err(Reject::NotInTransaction);
         }
-        let is_short = matches!(local.spec.name, "ping" | "echo" | "select");
+        let is_short = matches!(command.spec.name, "ping" | "echo" | "select");
         let reply_bytes = if is_short { 0 } else { LOCAL_REPLY_BYTES };
         self.reserve(reply_bytes + words.iter().map(|word| word.len() as u64).sum::<u64>(), limits)?;
-        if local.spec.name == "select" {
+        if command.spec.name == "select" {
             self.database = connection::database(&words[1]).unwrap_or(self.database);
         }
         self.locals.push((self.len(), copies(words)));
-        Ok(&local.spec)
+        Ok(&command.spec)
     }
 
     fn reserve(&mut self, bytes: u64, limits: &Limits) -> Result<(), LimitExceeded> {
@@ -129,46 +132,46 @@ impl Queue {
 /// Queues a command if a transaction has begun. Returns `None` if the command must be executed now.
 pub(super) fn queue(
     words: &[Bytes],
-    caller: &mut Caller,
+    state: &mut ConnectionState,
     service: &Service,
 ) -> Option<Result<Action, Reject>> {
     const EXECUTED: [&str; 6] = ["multi", "exec", "discard", "watch", "reset", "quit"];
-    let (queue, user) = (caller.transaction.queue.as_mut()?, caller.user.as_ref()?);
+    let (queue, user) = (state.transaction.queue.as_mut()?, state.user.as_ref()?);
     let is_executed = EXECUTED.iter().any(|name| words[0].eq_ignore_ascii_case(name.as_bytes()));
     // A wrong number of arguments breaks the transaction, even for commands that aren't queued,
     // such as `WATCH`.
     let result = match is_executed {
         true if resolve(words).is_ok() => return None,
-        true => resolve(words).map(|local| &local.spec),
+        true => resolve(words).map(|command| &command.spec),
         false => queue.push(words, user, &service.limits()),
     };
     if result.is_err() || queue.is_broken {
-        caller.transaction.refuse_command();
+        state.transaction.refuse_command();
     }
     // `INFO` counts refused commands, too.
     let spec = result.as_ref().ok().copied().or_else(|| registry::find(&words[0]));
-    caller.command = spec.unwrap_or(caller.command);
+    state.command = spec.unwrap_or(state.command);
     Some(result.map(|_| Action::Queued))
 }
 
-fn multi(_: &[Bytes], caller: &mut Caller, _: &Service) -> Result<Action, Reject> {
-    if caller.transaction.queue.is_some() {
+fn multi(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
+    if state.transaction.queue.is_some() {
         return Err(Reject::Other("ERR MULTI calls can not be nested".to_string()));
     }
-    caller.transaction.queue = Some(Queue::new(caller.database));
+    state.transaction.queue = Some(Queue::new(state.database));
     Ok(Action::Reply(Value::OK))
 }
 
-fn exec(words: &[Bytes], caller: &mut Caller, service: &Service) -> Result<Action, Reject> {
+fn exec(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
     if words.len() > 1 {
-        caller.transaction = Transaction::default();
+        state.transaction = Transaction::default();
         let text = "EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command";
         return Err(Reject::Other(text.to_string()));
     }
-    let Some(queue) = caller.transaction.queue.take() else {
+    let Some(queue) = state.transaction.queue.take() else {
         return Err(Reject::Other("ERR EXEC without MULTI".to_string()));
     };
-    let watched = mem::take(&mut caller.transaction).watched;
+    let watched = mem::take(&mut state.transaction).watched;
     if queue.is_broken {
         let text = "EXECABORT Transaction discarded because of previous errors.";
         return Err(Reject::Other(text.to_string()));
@@ -176,10 +179,10 @@ fn exec(words: &[Bytes], caller: &mut Caller, service: &Service) -> Result<Actio
     let conditions =
         watched.into_iter().map(|((database, key), revision)| Command::unchanged(database, key, revision));
     // The user's rights may have changed since the commands were queued.
-    let commands = queue.commands.into_iter().map(|command| caller.permit(command));
+    let commands = queue.commands.into_iter().map(|command| state.permit(command));
     let commands: Vec<Command> = conditions.map(Ok).chain(commands).collect::<Result<_, _>>()?;
     if commands.is_empty() {
-        let reply = on_executed(queue.locals, Reply::Array(Vec::new()), caller, service);
+        let reply = on_executed(queue.locals, Reply::Array(Vec::new()), state, service);
         return Ok(Action::Reply(reply));
     }
     let request = Request::Plain(Command::batch(commands));
@@ -194,7 +197,7 @@ fn exec(words: &[Bytes], caller: &mut Caller, service: &Service) -> Result<Actio
 pub(super) fn on_executed(
     locals: Vec<(usize, Vec<Bytes>)>,
     reply: Reply,
-    caller: &mut Caller,
+    state: &mut ConnectionState,
     service: &Service,
 ) -> Value {
     let executed = match reply::executed(reply) {
@@ -203,52 +206,52 @@ pub(super) fn on_executed(
     };
     let mut replies = Vec::with_capacity(executed.len() + locals.len());
     let mut executed = executed.into_iter();
-    let exec = caller.command;
+    let exec = state.command;
     for (place, words) in locals {
         replies.extend(executed.by_ref().take(place - replies.len()));
-        let reply = resolve(&words).and_then(|local| {
-            caller.command = &local.spec;
-            let checked = caller.check(&local.spec, local.args(&words));
-            let reply = checked.and_then(|()| answer(local, &words, caller, service));
-            if local.is_audited {
-                service.access_log.on_admin_command(local.spec.name, caller, reply.as_ref().map(drop));
+        let reply = resolve(&words).and_then(|command| {
+            state.command = &command.spec;
+            let checked = state.check(&command.spec, command.args(&words));
+            let reply = checked.and_then(|()| answer(command, &words, state, service));
+            if command.is_audited {
+                service.access_log.on_admin_command(command.spec.name, state, reply.as_ref().map(drop));
             }
             reply
         });
         replies.push(reply.unwrap_or_else(reply::error));
     }
-    caller.command = exec;
+    state.command = exec;
     replies.extend(executed);
     Value::Array(replies)
 }
 
-fn discard(_: &[Bytes], caller: &mut Caller, _: &Service) -> Result<Action, Reject> {
-    if caller.transaction.queue.is_none() {
+fn discard(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
+    if state.transaction.queue.is_none() {
         return Err(Reject::Other("ERR DISCARD without MULTI".to_string()));
     }
-    caller.transaction = Transaction::default();
+    state.transaction = Transaction::default();
     Ok(Action::Reply(Value::OK))
 }
 
-fn watch(words: &[Bytes], caller: &mut Caller, _: &Service) -> Result<Action, Reject> {
-    if caller.transaction.queue.is_some() {
+fn watch(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
+    if state.transaction.queue.is_some() {
         return Err(Reject::Other("ERR WATCH inside MULTI is not allowed".to_string()));
     }
     let keys = copies(&words[1..]);
     let revisions: Vec<Command> =
-        keys.iter().map(|key| Command::revision(caller.database, key.clone())).collect();
+        keys.iter().map(|key| Command::revision(state.database, key.clone())).collect();
     Ok(Action::Continued(Request::Plain(Command::batch(revisions)), Continuation::Watch(keys)))
 }
 
 /// Remembers the revisions of watched keys. A key that was already watched keeps its first
 /// revision.
-pub(super) fn on_watched(keys: Vec<Bytes>, reply: Reply, caller: &mut Caller) -> Value {
+pub(super) fn on_watched(keys: Vec<Bytes>, reply: Reply, state: &mut ConnectionState) -> Value {
     let Reply::Array(revisions) = reply else { return reply::executed(reply) };
     for (key, revision) in keys.into_iter().zip(revisions) {
         let Reply::Integer(revision) = revision else { return reply::executed(revision) };
-        let Transaction { watched, watched_bytes, .. } = &mut caller.transaction;
+        let Transaction { watched, watched_bytes, .. } = &mut state.transaction;
         let key_bytes = key.len() as u64;
-        watched.entry((caller.database, key)).or_insert_with(|| {
+        watched.entry((state.database, key)).or_insert_with(|| {
             *watched_bytes += key_bytes + COMMAND_OVERHEAD_BYTES;
             revision
         });
@@ -256,7 +259,7 @@ pub(super) fn on_watched(keys: Vec<Bytes>, reply: Reply, caller: &mut Caller) ->
     Value::OK
 }
 
-fn unwatch(_: &[Bytes], caller: &mut Caller, _: &Service) -> Result<Value, Reject> {
-    caller.transaction = Transaction { queue: caller.transaction.queue.take(), ..Transaction::default() };
+fn unwatch(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
+    state.transaction = Transaction { queue: state.transaction.queue.take(), ..Transaction::default() };
     Ok(Value::OK)
 }

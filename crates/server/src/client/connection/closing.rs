@@ -7,18 +7,18 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use super::{Connection, held::HeldRequest};
 use crate::client::{
-    caller::rights,
     command::{
         Continuation, backup,
         blocking::{Disconnect, Unblock},
     },
+    state::rights,
 };
 
 impl Connection<'_> {
     /// Closes the connection without waiting for answers or for the client, and logs the reason.
     /// The client still gets the replies that fit into its socket.
     pub(super) fn eject(&mut self, reason: Option<&str>) {
-        reason.inspect(|reason| self.service.log_closed(self.caller.client.address, reason));
+        reason.inspect(|reason| self.service.log_closed(self.state.client.address, reason));
         self.is_ejected = true;
         self.is_closing = true;
         self.input.buffer = Default::default();
@@ -29,7 +29,7 @@ impl Connection<'_> {
     pub(super) fn closes_while_blocked(&self) -> bool {
         let must_close = self.is_closing || self.is_stopping();
         if must_close {
-            self.caller.client.unblock(Unblock::Disconnect(Disconnect("the connection is closing")));
+            self.state.client.unblock(Unblock::Disconnect(Disconnect("the connection is closing")));
         }
         self.input.has_ended || must_close && self.has_stopped_server
     }
@@ -37,7 +37,7 @@ impl Connection<'_> {
     /// Ends a blocking command without a reply. The connection closes after the earlier replies.
     pub(super) fn on_disconnect(&mut self, number: u32, Disconnect(reason): Disconnect) {
         if !self.is_closing && !self.is_stopping() {
-            self.service.log_closed(self.caller.client.address, reason);
+            self.service.log_closed(self.state.client.address, reason);
         }
         self.pipeline.omit(number);
         self.is_closing = true;
@@ -47,16 +47,16 @@ impl Connection<'_> {
     pub(super) fn on_users_changed(&mut self) {
         if let Some(HeldRequest::Running(_, Continuation::Change(_))) = &self.held {
             // A client that sets a password for its own user stays logged in, as in Redis.
-            self.caller.confirm_login();
+            self.state.confirm_login();
         }
-        let before = self.caller.user.clone();
-        let may_stay = self.caller.update_rights(self.service);
+        let before = self.state.user.clone();
+        let may_stay = self.state.update_rights(self.service);
         let keeps_rights =
-            || may_stay && before.as_deref().map(rights) == self.caller.user.as_deref().map(rights);
+            || may_stay && before.as_deref().map(rights) == self.state.user.as_deref().map(rights);
         if self.held.as_ref().is_some_and(HeldRequest::waits_for_data) && !keeps_rights() {
             // The client will reconnect, and send its command again. Then the new rights apply.
             let reason = "the rights of the client changed while it waited for data";
-            self.service.log_closed(self.caller.client.address, reason);
+            self.service.log_closed(self.state.client.address, reason);
             self.is_closing = true;
         }
         self.is_closing |= !may_stay;
@@ -69,7 +69,7 @@ impl Connection<'_> {
         mut writer: impl AsyncWrite + Unpin,
         stopped: impl Future<Output = ()>,
     ) -> io::Result<()> {
-        if self.caller.wants_backup && !self.is_stopping() {
+        if self.state.wants_backup && !self.is_stopping() {
             tokio::select! {
                 sent = backup::send(&mut writer, &mut reader, self.service, &self.core.reactor) => sent?,
                 () = stopped => {}

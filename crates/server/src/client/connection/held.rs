@@ -6,7 +6,7 @@ use pontoon_kv::Command;
 use pontoon_replica::Request;
 use pontoon_wire::resp::Value;
 
-use super::{order::Access, trace::Trace};
+use super::{order::Access, timer::RequestTimer};
 use crate::{
     client::command::{Continuation, Deferred, DeferredReply, NoReply},
     core::admission::{Permit, PermitFuture},
@@ -21,7 +21,7 @@ pub(crate) enum HeldRequest {
     /// A request in the core that has a continuation, with its number in the pipeline.
     Running(u32, Continuation),
     /// A request that waits for the replies to all earlier requests.
-    Deferred(Deferred, Trace),
+    Deferred(Deferred, RequestTimer),
     /// A deferred request in progress, with its number in the pipeline.
     RunningDeferred(u32, DeferredReply),
     /// A command that waits for data, with its number in the pipeline and its memory in bytes.
@@ -32,7 +32,7 @@ pub(crate) struct Pending {
     pub(crate) request: Request,
     /// Work that is left after the core has answered. Later requests wait until this is done.
     pub(crate) continuation: Option<Continuation>,
-    pub(crate) trace: Trace,
+    pub(crate) timer: RequestTimer,
 }
 
 pub(crate) enum Ready {
@@ -65,19 +65,19 @@ impl HeldRequest {
         }
     }
 
-    /// The trace of a request that hasn't begun. Once a request has begun, the pipeline has its
-    /// trace.
-    pub(crate) fn trace(&self) -> Option<&Trace> {
+    /// The timer of a request that hasn't begun. Once a request has begun, the pipeline has its
+    /// timer.
+    pub(crate) fn timer(&self) -> Option<&RequestTimer> {
         match self {
-            HeldRequest::Pending(pending) | HeldRequest::LargeWrite(pending, ..) => Some(&pending.trace),
-            HeldRequest::Deferred(_, trace) => Some(trace),
+            HeldRequest::Pending(pending) | HeldRequest::LargeWrite(pending, ..) => Some(&pending.timer),
+            HeldRequest::Deferred(_, timer) => Some(timer),
             HeldRequest::Running(..) | HeldRequest::RunningDeferred(..) | HeldRequest::Blocked(..) => None,
         }
     }
 
     /// Whether this command waits for data, as `BLPOP` does, even if it hasn't begun yet.
     pub(crate) fn waits_for_data(&self) -> bool {
-        matches!(self, HeldRequest::Blocked(..) | HeldRequest::Deferred(Deferred::Block(_), _))
+        matches!(self, HeldRequest::Blocked(..) | HeldRequest::Deferred(Deferred::WaitForData(_), _))
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -86,7 +86,7 @@ impl HeldRequest {
                 pending.request.command().map_or(0, Command::bytes) as usize
             }
             HeldRequest::Running(_, continuation) => continuation.bytes(),
-            HeldRequest::Deferred(Deferred::Block(call), _) => call.bytes(),
+            HeldRequest::Deferred(Deferred::WaitForData(call), _) => call.bytes(),
             HeldRequest::Blocked(_, _, bytes) => *bytes,
             HeldRequest::Deferred(..) | HeldRequest::RunningDeferred(..) => 0,
         }

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::{
     order::{Access, Order},
-    trace::Trace,
+    timer::RequestTimer,
 };
 use crate::client::reply;
 
@@ -93,7 +93,7 @@ struct Waiting {
     access: Access,
     /// A copy of a read, in case it's postponed.
     read: Option<Box<Request>>,
-    trace: Trace,
+    timer: RequestTimer,
 }
 
 impl Pipeline {
@@ -157,7 +157,7 @@ impl Pipeline {
         request: Request,
         access: Access,
         protocol: Option<Protocol>,
-        trace: Trace,
+        timer: RequestTimer,
     ) -> (u32, Request) {
         let command = request.command();
         let (bytes, values) = (command.map_or(0, memory_bytes), command.map_or(0, Command::values));
@@ -169,13 +169,13 @@ impl Pipeline {
                 (request, read)
             }
         };
-        (self.wait(Waiting { bytes, values, access, read, trace }, protocol), request)
+        (self.wait(Waiting { bytes, values, access, read, timer }, protocol), request)
     }
 
     /// Adds a request that doesn't go to the core, and returns its number. [`Pipeline::finish`]
     /// sets its reply.
-    pub(crate) fn defer(&mut self, protocol: Option<Protocol>, trace: Trace) -> u32 {
-        self.wait(Waiting { bytes: 0, values: 0, access: Access::Unordered, read: None, trace }, protocol)
+    pub(crate) fn defer(&mut self, protocol: Option<Protocol>, timer: RequestTimer) -> u32 {
+        self.wait(Waiting { bytes: 0, values: 0, access: Access::Unordered, read: None, timer }, protocol)
     }
 
     fn wait(&mut self, waiting: Waiting, protocol: Option<Protocol>) -> u32 {
@@ -207,9 +207,9 @@ impl Pipeline {
         self.slots.push_back(Slot { protocol, may_write: false, state });
     }
 
-    /// Sets the core's answer to a request. Returns the request's trace, unless the request was
+    /// Sets the core's answer to a request. Returns the request's timer, unless the request was
     /// postponed.
-    pub(crate) fn answer(&mut self, number: u32, answer: Answer) -> Option<Trace> {
+    pub(crate) fn answer(&mut self, number: u32, answer: Answer) -> Option<RequestTimer> {
         if self.postpones(number, &answer) {
             return None;
         }
@@ -270,7 +270,7 @@ impl Pipeline {
                 let read = waiting.read.as_deref().expect("only reads are postponed").clone();
                 resumed.push((self.first.wrapping_add(at as u32), read));
                 self.values += waiting.values;
-                waiting.trace.start(now);
+                waiting.timer.start(now);
                 *state = State::Waiting(waiting);
                 self.postponed -= 1;
             }
@@ -290,7 +290,7 @@ impl Pipeline {
     }
 
     /// Sets the reply to an unanswered request.
-    pub(crate) fn finish(&mut self, number: u32, reply: Value) -> Trace {
+    pub(crate) fn finish(&mut self, number: u32, reply: Value) -> RequestTimer {
         self.end(number, State::Done(reply))
     }
 
@@ -300,7 +300,7 @@ impl Pipeline {
         self.finish(number, Value::Null);
     }
 
-    fn end(&mut self, number: u32, done: State) -> Trace {
+    fn end(&mut self, number: u32, done: State) -> RequestTimer {
         let slot = self.slots.get_mut(number.wrapping_sub(self.first) as usize);
         let state = slot.map(|slot| &mut slot.state).expect("only requests in flight are answered");
         let reply_bytes = done.reply_bytes();
@@ -319,7 +319,7 @@ impl Pipeline {
             let faded = self.value_bytes - self.value_bytes / 8;
             self.value_bytes = faded.max(value_bytes);
         }
-        was.trace
+        was.timer
     }
 
     /// Encodes the replies up to the first unanswered request.

@@ -9,7 +9,7 @@ use tokio::{
     time::{Instant, sleep, timeout_at},
 };
 
-use super::{Connection, Next, trace::Trace};
+use super::{Connection, Next, timer::RequestTimer};
 use crate::{client::reply, stats::command_counters::Outcome};
 
 /// How long a stopping server waits for the next request of an idle client. A refusal tells the
@@ -24,10 +24,10 @@ const CLOSING_MS_MAX: u64 = 900;
 const REST_TIMEOUT: Duration = Duration::from_millis(20);
 
 impl Connection<'_> {
-    pub(super) fn refuse(&mut self, refusal: NotExecuted, trace: &Trace) {
+    pub(super) fn refuse(&mut self, refusal: NotExecuted, timer: &RequestTimer) {
         self.count_error(&reply::refusal(&refusal, true));
-        self.count(trace, None, Outcome::Rejected);
-        self.pipeline.refuse(refusal, self.caller.reply_protocol());
+        self.count(timer, None, Outcome::Rejected);
+        self.pipeline.refuse(refusal, self.state.reply_protocol());
     }
 
     /// Refuses the requests that have arrived behind a request that was refused or timed out.

@@ -9,7 +9,7 @@ use super::{
     Connection, Submission,
     held::{HeldRequest, Pending, Ready},
     order::Access,
-    trace::Trace,
+    timer::RequestTimer,
 };
 use crate::{
     client::{
@@ -24,20 +24,20 @@ use crate::{
 };
 
 impl Connection<'_> {
-    pub(super) fn hold(&mut self, request: Request, continuation: Option<Continuation>, trace: Trace) {
+    pub(super) fn hold(&mut self, request: Request, continuation: Option<Continuation>, timer: RequestTimer) {
         if self.service.core.is_disk_full() && request.stores_data() {
-            return self.end(&trace, Outcome::Rejected, reply::error(CommandError::DISK_FULL));
+            return self.end(&timer, Outcome::Rejected, reply::error(CommandError::DISK_FULL));
         }
         match request.command().map_or(Ok(()), |command| command.check(&self.input.limits)) {
-            Ok(()) => self.held = Some(HeldRequest::Pending(Pending { request, continuation, trace })),
-            Err(limit) => self.end(&trace, Outcome::Rejected, reply::error(Reject::from(limit))),
+            Ok(()) => self.held = Some(HeldRequest::Pending(Pending { request, continuation, timer })),
+            Err(limit) => self.end(&timer, Outcome::Rejected, reply::error(Reject::from(limit))),
         }
     }
 
     /// Adds the next request to the batch, or refuses it. Returns false if the request must wait.
     pub(super) fn admit(&mut self, request: HeldRequest, batch: &mut Vec<Submission>) -> bool {
-        if let (Some(refusal), Some(trace)) = (self.refusal.clone(), request.trace()) {
-            self.refuse(refusal, trace);
+        if let (Some(refusal), Some(timer)) = (self.refusal.clone(), request.timer()) {
+            self.refuse(refusal, timer);
             return true;
         }
         // Remove answered requests from the pipeline, even those that need no reply. The held
@@ -51,9 +51,9 @@ impl Connection<'_> {
                     Err(permit) => Some(HeldRequest::LargeWrite(pending, access, permit)),
                 },
             },
-            HeldRequest::Deferred(deferred, mut trace) if self.pipeline.is_empty() => {
+            HeldRequest::Deferred(deferred, mut timer) if self.pipeline.is_empty() => {
                 let blocked_bytes = match &deferred {
-                    Deferred::Block(call) => Some(call.bytes()),
+                    Deferred::WaitForData(call) => Some(call.bytes()),
                     Deferred::Shutdown => {
                         self.has_stopped_server = true;
                         Some(0)
@@ -61,11 +61,11 @@ impl Connection<'_> {
                     _ => None,
                 };
                 match blocked_bytes {
-                    Some(_) => trace.words = Vec::new(),
-                    None => trace.start(self.time_slice.started()),
+                    Some(_) => timer.words = Vec::new(),
+                    None => timer.start(self.time_slice.started()),
                 }
-                let number = self.pipeline.defer(self.caller.reply_protocol(), trace);
-                let reply = deferred.start(&self.caller.client, self.service);
+                let number = self.pipeline.defer(self.state.reply_protocol(), timer);
+                let reply = deferred.start(&self.state.client, self.service);
                 Some(match blocked_bytes {
                     Some(bytes) => HeldRequest::Blocked(number, reply, bytes),
                     None => HeldRequest::RunningDeferred(number, reply),
@@ -85,23 +85,23 @@ impl Connection<'_> {
                 self.submit(batch);
             }
             Ready::LargeWrite(pending, _, None) => {
-                self.refuse(NotExecuted::Busy, &pending.trace);
+                self.refuse(NotExecuted::Busy, &pending.timer);
                 self.pending_refusal = Some(NotExecuted::Busy);
             }
             Ready::Deferred(number, result) => {
-                let was_authenticated = self.caller.is_authenticated();
+                let was_authenticated = self.state.is_authenticated();
                 let reply = match result {
                     Ok(reply) => reply,
-                    Err(NoReply::RetryLogin(words)) => retry_login(&words, &mut self.caller, self.service),
+                    Err(NoReply::RetryLogin(words)) => retry_login(&words, &mut self.state, self.service),
                     Err(NoReply::Disconnect(disconnect)) => return self.on_disconnect(number, disconnect),
                 };
                 self.on_login(was_authenticated);
-                self.pipeline.set_protocol(number, self.caller.protocol);
+                self.pipeline.set_protocol(number, self.state.protocol);
                 let outcome = Outcome::of(&reply);
                 self.count_error(&reply);
-                let trace = self.pipeline.finish(number, reply);
-                self.count(&trace, trace.time(Instant::now()), outcome);
-                self.is_closing |= self.caller.leaving;
+                let timer = self.pipeline.finish(number, reply);
+                self.count(&timer, timer.time(Instant::now()), outcome);
+                self.is_closing |= self.state.leaving;
             }
         }
     }
@@ -123,13 +123,13 @@ impl Connection<'_> {
         permit: Option<Permit>,
         batch: &mut Vec<Submission>,
     ) -> Option<HeldRequest> {
-        let Pending { request, continuation, mut trace } = pending;
-        trace.start(self.time_slice.started());
+        let Pending { request, continuation, mut timer } = pending;
+        timer.start(self.time_slice.started());
         let protocol = match continuation {
-            Some(Continuation::Subscribe(..)) => Some(self.caller.protocol),
-            _ => self.caller.reply_protocol(),
+            Some(Continuation::Subscribe(..)) => Some(self.state.protocol),
+            _ => self.state.reply_protocol(),
         };
-        let (number, request) = self.pipeline.submit(request, access, protocol, trace);
+        let (number, request) = self.pipeline.submit(request, access, protocol, timer);
         batch.push((number, request, permit));
         continuation.map(|continuation| HeldRequest::Running(number, continuation))
     }
@@ -173,34 +173,34 @@ impl Connection<'_> {
         let is_held = matches!(&self.held, Some(HeldRequest::Running(running, _)) if *running == number);
         let ended =
             if is_held { self.on_held_answer(number, answer) } else { self.pipeline.answer(number, answer) };
-        // Without a trace, the request is a postponed read, which will get another answer.
-        if let Some(trace) = ended {
+        // Without a timer, the request is a postponed read, which will get another answer.
+        if let Some(timer) = ended {
             if matches!(outcome, Outcome::Done | Outcome::Nil) {
-                trace.submitted().inspect(|submitted| self.caller.on_executed(*submitted));
+                timer.submitted().inspect(|submitted| self.state.on_executed(*submitted));
             }
-            self.count(&trace, trace.time(now), outcome);
+            self.count(&timer, timer.time(now), outcome);
             error.inspect(|error| self.core.reactor.counters.on_error(error));
         }
     }
 
     /// Finishes the request that later requests wait for, unless the core has postponed it.
-    fn on_held_answer(&mut self, number: u32, answer: Answer) -> Option<Trace> {
+    fn on_held_answer(&mut self, number: u32, answer: Answer) -> Option<RequestTimer> {
         if self.pipeline.postpones(number, &answer) {
             return None;
         }
         if let Some(HeldRequest::Running(_, Continuation::Change(record))) = &mut self.held {
             record.on_answer(&answer);
-            self.caller.confirm_login();
+            self.state.confirm_login();
         }
         match (self.held.take(), answer) {
             (Some(HeldRequest::Running(_, continuation)), Answer::Reply(reply)) => {
-                let mut replies = continuation.finish(reply, &mut self.caller, self.service).into_iter();
-                let trace = self.pipeline.finish(number, replies.next().expect("each request has a reply"));
+                let mut replies = continuation.finish(reply, &mut self.state, self.service).into_iter();
+                let timer = self.pipeline.finish(number, replies.next().expect("each request has a reply"));
                 replies.for_each(|reply| self.complete(reply));
                 // Update `CLIENT LIST`, because the client may be a subscriber now.
-                self.caller.publish(self.time_slice.started(), self.caller.input_bytes);
-                self.is_closing |= self.caller.leaving;
-                Some(trace)
+                self.state.publish(self.time_slice.started(), self.state.input_bytes);
+                self.is_closing |= self.state.leaving;
+                Some(timer)
             }
             (_, answer) => self.pipeline.answer(number, answer),
         }

@@ -4,12 +4,12 @@ use bytes::BytesMut;
 use pontoon_kv::Reply;
 
 use super::*;
-use crate::client::{caller::NO_COMMAND, connection::output::Output};
+use crate::client::{connection::output::Output, state::NO_COMMAND};
 
 fn submit(pipeline: &mut Pipeline, command: Command) -> u32 {
     let request = Request::Plain(command);
     let access = pipeline.access(&request).expect("the request needn't wait");
-    pipeline.submit(request, access, Some(Protocol::Resp2), Trace::new(&NO_COMMAND, Vec::new())).0
+    pipeline.submit(request, access, Some(Protocol::Resp2), RequestTimer::new(&NO_COMMAND, Vec::new())).0
 }
 
 fn resume(pipeline: &mut Pipeline, encoded_bytes: usize) -> Vec<(u32, Request)> {

@@ -8,27 +8,29 @@ use pontoon_kv::{
 };
 use pontoon_wire::resp::Value;
 
-use super::{Handler, LOCALS, Local, Reject, bulk, find_local, help, local, text};
-use crate::client::{caller::Caller, service::Service};
+use super::{
+    Handler, Reject, SERVER_COMMANDS, ServerCommand, bulk, command, find_server_command, help, text,
+};
+use crate::client::{service::Service, state::ConnectionState};
 
 const FLAGS: u32 = LOADING | STALE;
 
-pub(super) const COMMANDS: &[Local] =
-    &[local("command", -1, FLAGS, Handler::Subcommands(SUBCOMMANDS)).summary("Describes the commands")];
+pub(super) const COMMANDS: &[ServerCommand] =
+    &[command("command", -1, FLAGS, Handler::Subcommands(SUBCOMMANDS)).summary("Describes the commands")];
 
-const SUBCOMMANDS: &[Local] = &[
-    local("command|count", 2, FLAGS, Handler::Value(count)).summary("Returns the number of commands"),
-    local("command|docs", -2, FLAGS, Handler::Value(docs))
+const SUBCOMMANDS: &[ServerCommand] = &[
+    command("command|count", 2, FLAGS, Handler::Value(count)).summary("Returns the number of commands"),
+    command("command|docs", -2, FLAGS, Handler::Value(docs))
         .takes("[<command>...]")
         .summary("Describes commands in words"),
-    local("command|getkeys", -3, FLAGS, Handler::Value(get_keys))
+    command("command|getkeys", -3, FLAGS, Handler::Value(get_keys))
         .takes("<command> [<argument>...]")
         .summary("Returns the keys among the arguments"),
     help("command|help"),
-    local("command|info", -2, FLAGS, Handler::Value(info))
+    command("command|info", -2, FLAGS, Handler::Value(info))
         .takes("[<command>...]")
         .summary("Describes commands for client libraries"),
-    local("command|list", -2, FLAGS, Handler::Value(list))
+    command("command|list", -2, FLAGS, Handler::Value(list))
         .takes("[FILTERBY MODULE <name> | ACLCAT <category> | PATTERN <pattern>]")
         .summary("Returns the names of all commands"),
 ];
@@ -52,7 +54,7 @@ fn names(words: &[Bytes]) -> Result<&[Bytes], Reject> {
     }
 }
 
-fn info(words: &[Bytes], _: &mut Caller, _: &Service) -> Result<Value, Reject> {
+fn info(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
     let describe = |name: &Bytes| find(name).map_or(Value::Null, describe);
     Ok(match names(words)? {
         [] => all(),
@@ -60,18 +62,18 @@ fn info(words: &[Bytes], _: &mut Caller, _: &Service) -> Result<Value, Reject> {
     })
 }
 
-fn docs(words: &[Bytes], _: &mut Caller, _: &Service) -> Result<Value, Reject> {
+fn docs(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
     Ok(Value::Map(match names(words)? {
         [] => specs().map(document).collect(),
         names => names.iter().filter_map(|name| find(name)).map(document).collect(),
     }))
 }
 
-fn count(_: &[Bytes], _: &mut Caller, _: &Service) -> Result<Value, Reject> {
+fn count(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
     Ok(Value::Integer(specs().count() as i64))
 }
 
-fn list(words: &[Bytes], _: &mut Caller, _: &Service) -> Result<Value, Reject> {
+fn list(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
     let [_, _, filter, kind, value] = words else {
         return if words.len() == 2 { Ok(names_if(|_, _| true)) } else { Err(Reject::Syntax) };
     };
@@ -102,19 +104,19 @@ pub(super) fn names_if(is_wanted: impl Fn(&Spec, &str) -> bool) -> Value {
 }
 
 fn specs() -> impl Iterator<Item = &'static Spec> {
-    registry::specs().chain(LOCALS.into_iter().flatten().map(|local| &local.spec))
+    registry::specs().chain(SERVER_COMMANDS.into_iter().flatten().map(|command| &command.spec))
 }
 
 /// Finds a command, or a subcommand by a name such as `config|get`.
 fn find(name: &[u8]) -> Option<&'static Spec> {
     let container = name.split(|byte| *byte == b'|').next().unwrap_or_default();
-    let subcommands = || find_local(container).into_iter().flat_map(Local::subcommands);
-    let named = |local: &&Local| local.spec.name.as_bytes().eq_ignore_ascii_case(name);
-    let local = || find_local(name).or_else(|| subcommands().find(named));
-    registry::find(name).or_else(|| local().map(|local| &local.spec))
+    let subcommands = || find_server_command(container).into_iter().flat_map(ServerCommand::subcommands);
+    let named = |command: &&ServerCommand| command.spec.name.as_bytes().eq_ignore_ascii_case(name);
+    let command = || find_server_command(name).or_else(|| subcommands().find(named));
+    registry::find(name).or_else(|| command().map(|command| &command.spec))
 }
 
-fn get_keys(words: &[Bytes], _: &mut Caller, _: &Service) -> Result<Value, Reject> {
+fn get_keys(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
     let words = &words[2..];
     let spec = find(&words[0]).ok_or_else(|| Reject::Other("ERR Invalid command specified".to_string()))?;
     if spec.check_arity(words.len() - 1).is_err() {
@@ -145,7 +147,7 @@ fn describe(spec: &Spec) -> Value {
     let names = |names: &mut dyn Iterator<Item = &'static str>| {
         Value::Set(names.map(|name| Value::Simple(name.into())).collect())
     };
-    let subcommands = find_local(spec.name.as_bytes()).map_or(&[][..], Local::subcommands);
+    let subcommands = find_server_command(spec.name.as_bytes()).map_or(&[][..], ServerCommand::subcommands);
     Value::Array(vec![
         bulk(spec.name),
         Value::Integer(spec.arity.into()),
@@ -156,7 +158,7 @@ fn describe(spec: &Spec) -> Value {
         names(&mut spec.categories()),
         Value::Array(Vec::new()),
         Value::Array(Vec::new()),
-        Value::Array(subcommands.iter().map(|local| describe(&local.spec)).collect()),
+        Value::Array(subcommands.iter().map(|command| describe(&command.spec)).collect()),
     ])
 }
 

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use crate::{client::command, stats::slow_log};
 
 #[derive(Debug)]
-pub(crate) struct Trace {
+pub(crate) struct RequestTimer {
     pub(crate) command: &'static Spec,
     /// The first words of the request.
     pub(crate) words: Vec<Bytes>,
@@ -18,15 +18,15 @@ pub(crate) struct Trace {
     since: Option<Instant>,
 }
 
-impl Trace {
-    pub(crate) fn new(command: &'static Spec, words: Vec<Bytes>) -> Trace {
-        Trace { command, words: slow_log::first_words(words), since: None }
+impl RequestTimer {
+    pub(crate) fn new(command: &'static Spec, words: Vec<Bytes>) -> RequestTimer {
+        RequestTimer { command, words: slow_log::first_words(words), since: None }
     }
 
     /// Copies the words, for a request that may take long. Otherwise the words would keep the
     /// client's whole input in memory.
-    pub(crate) fn detached(self) -> Trace {
-        Trace { words: command::copies(&self.words), ..self }
+    pub(crate) fn detached(self) -> RequestTimer {
+        RequestTimer { words: command::copies(&self.words), ..self }
     }
 
     pub(crate) fn start(&mut self, now: Instant) {

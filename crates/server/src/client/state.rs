@@ -12,7 +12,7 @@ use pontoon_wire::resp::Protocol;
 use tokio::{sync::watch, time::Instant};
 
 use super::{
-    clients::{Activity, Client},
+    clients::{Activity, ClientInfo},
     command::{Reject, Transaction},
     service::Service,
 };
@@ -24,9 +24,9 @@ pub(crate) static NO_COMMAND: Spec = Spec::of_server("NULL", 0, 0);
 
 /// State of a client connection that lasts from one request to the next.
 #[derive(Debug)]
-pub(crate) struct Caller {
+pub(crate) struct ConnectionState {
     /// The client's entry in `CLIENT LIST`.
-    pub(crate) client: Arc<Client>,
+    pub(crate) client: Arc<ClientInfo>,
     pub(crate) protocol: Protocol,
     /// Database that the client has chosen with `SELECT`.
     pub(crate) database: Database,
@@ -79,14 +79,14 @@ pub(crate) enum Replies {
     Skip,
 }
 
-impl Caller {
+impl ConnectionState {
     /// State of a client that has just connected.
-    pub(crate) fn new(client: Arc<Client>, service: &Service) -> Caller {
+    pub(crate) fn new(client: Arc<ClientInfo>, service: &Service) -> ConnectionState {
         // Subscribe first, so that no change of the users is missed.
         let users = service.core.users();
         let user = service.users().default_user().clone();
         client.labels().user = user.name().clone();
-        Caller {
+        ConnectionState {
             client,
             protocol: Protocol::Resp2,
             database: Database::FIRST,
@@ -106,7 +106,7 @@ impl Caller {
     /// `RESET`: returns the client to the state after connecting.
     pub(crate) fn reset(&mut self, service: &Service) {
         self.client.labels().name.clear();
-        *self = Caller::new(self.client.clone(), service);
+        *self = ConnectionState::new(self.client.clone(), service);
     }
 
     pub(crate) fn is_authenticated(&self) -> bool {

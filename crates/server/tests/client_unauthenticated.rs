@@ -27,7 +27,7 @@ async fn a_web_page_cannot_send_commands() {
 }
 
 #[tokio::test]
-async fn a_client_with_the_password_has_a_place_before_strangers() {
+async fn a_client_with_the_password_evicts_an_unauthenticated_one() {
     let mut settings = settings();
     settings.password = Some("sesame".to_string());
     settings.connections_max = 3;

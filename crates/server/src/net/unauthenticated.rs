@@ -1,9 +1,8 @@
-//! Strangers: connections that haven't authenticated yet. On the admin port, connections never
-//! authenticate.
+//! Unauthenticated connections. On the admin port, connections never authenticate.
 //!
-//! When a port has no room left, a new connection replaces the oldest stranger. A legitimate client
-//! or member authenticates within milliseconds. To keep such a client out, strangers would have to
-//! open as many connections as the port allows within that time.
+//! When a port has no room left, a new connection replaces the oldest unauthenticated one. A
+//! legitimate client or member authenticates within milliseconds. To keep such a client out, an
+//! attacker would have to open as many connections as the port allows within that time.
 
 use std::{
     collections::BTreeMap,
@@ -17,9 +16,9 @@ use tokio::sync::Notify;
 /// lower number, the flood would pile up in the kernel's queue.
 pub(crate) const ACCEPTS_PER_YIELD: usize = 32;
 
-/// The strangers of one port, oldest first.
+/// The unauthenticated connections of one port, oldest first.
 #[derive(Default)]
-pub(crate) struct Strangers {
+pub(crate) struct UnauthenticatedList {
     entries: Mutex<Entries>,
 }
 
@@ -29,29 +28,29 @@ struct Entries {
     evictions: BTreeMap<u64, Arc<Notify>>,
 }
 
-/// An unauthenticated connection's entry in [`Strangers`]. Drop the entry when the connection has
-/// authenticated.
-pub(crate) struct Stranger {
-    strangers: Arc<Strangers>,
+/// An unauthenticated connection's entry in its port's list. Drop the entry when the connection
+/// has authenticated.
+pub(crate) struct Unauthenticated {
+    list: Arc<UnauthenticatedList>,
     number: u64,
     eviction: Arc<Notify>,
 }
 
-impl Strangers {
-    pub(crate) fn enter(self: &Arc<Strangers>) -> Stranger {
+impl UnauthenticatedList {
+    pub(crate) fn enter(self: &Arc<UnauthenticatedList>) -> Unauthenticated {
         let eviction = Arc::new(Notify::new());
         let mut entries = self.lock();
         entries.last += 1;
         let number = entries.last;
         entries.evictions.insert(number, eviction.clone());
-        Stranger { strangers: self.clone(), number, eviction }
+        Unauthenticated { list: self.clone(), number, eviction }
     }
 
     pub(crate) fn len(&self) -> usize {
         self.lock().evictions.len()
     }
 
-    /// Closes the oldest stranger's connection. Returns false if there are no strangers.
+    /// Closes the oldest connection. Returns false if there is none.
     pub(crate) fn evict_oldest(&self) -> bool {
         let oldest = self.lock().evictions.pop_first();
         oldest.map(|(_, eviction)| eviction.notify_one()).is_some()
@@ -62,15 +61,15 @@ impl Strangers {
     }
 }
 
-impl Stranger {
+impl Unauthenticated {
     /// Waits until this connection must be closed.
     pub(crate) async fn evicted(&self) {
         self.eviction.notified().await;
     }
 }
 
-impl Drop for Stranger {
+impl Drop for Unauthenticated {
     fn drop(&mut self) {
-        self.strangers.lock().evictions.remove(&self.number);
+        self.list.lock().evictions.remove(&self.number);
     }
 }
