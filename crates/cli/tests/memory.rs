@@ -6,10 +6,6 @@ mod support;
 
 use std::fs;
 
-use nix::{
-    sys::signal::{Signal, kill},
-    unistd::Pid,
-};
 use support::Cluster;
 
 /// Number and size of the values in a reply of 20 MiB, to a command of about 200 bytes.
@@ -43,8 +39,7 @@ fn catching_up_with_large_replies_takes_bounded_memory() {
     let written = cluster.figure(leader, "raft_commit_index").unwrap();
     cluster.await_applied(follower, written);
 
-    let paused = Pid::from_raw(cluster.pid(follower) as i32);
-    kill(paused, Signal::SIGSTOP).unwrap();
+    cluster.pause(follower);
     let count = (VALUES + 1).to_string();
     let mut command = vec!["BATCH", "2", &count, "MGET"];
     command.extend(keys.iter().map(String::as_str));
@@ -53,7 +48,7 @@ fn catching_up_with_large_replies_takes_bounded_memory() {
         client.call(&command);
     }
     let committed = cluster.figure(leader, "raft_commit_index").unwrap();
-    kill(paused, Signal::SIGCONT).unwrap();
+    cluster.resume(follower);
     cluster.await_applied(follower, committed);
     let peak = peak_mib(&cluster, follower);
     assert!(peak < MEMORY_MIB_MAX, "the follower needed {peak} MiB to catch up");

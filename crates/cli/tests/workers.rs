@@ -7,10 +7,6 @@ use std::{
     thread,
 };
 
-use nix::{
-    sys::signal::{Signal, kill},
-    unistd::Pid,
-};
 use pontoon_wire::resp::Value;
 use support::{Cluster, Connection, eventually};
 
@@ -65,12 +61,11 @@ impl Drop for SetOnDrop<'_> {
 #[test]
 fn no_job_is_lost_in_an_outage_of_the_majority() {
     let cluster = Cluster::start(3, &[]);
-    let signal = |signal| [1, 2].map(|id| kill(Pid::from_raw(cluster.pid(id) as i32), signal).unwrap());
     no_job_is_lost(&cluster, |await_progress| {
-        signal(Signal::SIGSTOP);
+        (1..=2).for_each(|id| cluster.pause(id));
         let reply = cluster.connect(3).call(&["GET", "key"]);
-        assert!(matches!(reply, Value::Error(_)), "the outage is longer than the request timeout");
-        signal(Signal::SIGCONT);
+        assert!(matches!(reply, Value::Error(_)), "the outage is longer than the request timeout: {reply:?}");
+        (1..=2).for_each(|id| cluster.resume(id));
         await_progress();
     });
 }

@@ -14,6 +14,13 @@ use std::{
 };
 
 use bytes::BytesMut;
+use nix::{
+    sys::{
+        signal::{Signal, kill},
+        wait::{WaitPidFlag, WaitStatus, waitpid},
+    },
+    unistd::Pid,
+};
 use pontoon_watchdog::Watchdog;
 use pontoon_wire::resp::{ReplyLimits, ReplyParser, Value, encode_request};
 use socket2::{Domain, Socket, Type};
@@ -143,12 +150,25 @@ impl Cluster {
         process.wait().unwrap();
     }
 
+    /// Pauses a server with SIGSTOP, and waits until all of its threads have stopped. Until then,
+    /// some of them may still answer.
+    pub fn pause(&self, id: usize) {
+        let pid = Pid::from_raw(self.pid(id) as i32);
+        kill(pid, Signal::SIGSTOP).unwrap();
+        let status = waitpid(pid, Some(WaitPidFlag::WUNTRACED));
+        assert_eq!(status, Ok(WaitStatus::Stopped(pid, Signal::SIGSTOP)));
+    }
+
+    /// Lets a paused server continue.
+    pub fn resume(&self, id: usize) {
+        kill(Pid::from_raw(self.pid(id) as i32), Signal::SIGCONT).unwrap();
+    }
+
     /// Stops a server with SIGTERM. Returns its exit status and the time that it took.
     pub fn terminate(&mut self, id: usize) -> (std::process::ExitStatus, Duration) {
         let mut process = self.servers[id - 1].process.take().expect("the server runs");
         let started = Instant::now();
-        let pid = nix::unistd::Pid::from_raw(process.id() as i32);
-        nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGTERM).unwrap();
+        kill(Pid::from_raw(process.id() as i32), Signal::SIGTERM).unwrap();
         (process.wait().unwrap(), started.elapsed())
     }
 
