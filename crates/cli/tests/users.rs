@@ -7,11 +7,12 @@ use std::{fs, os::unix::fs::PermissionsExt};
 use pontoon_wire::resp::{Value, encode_request};
 use support::{Cluster, Connection, SingleServer, bulk, eventually, free_port};
 
-/// Connects to a server as a user, as soon as the server knows it.
+/// Connects to a server as a user, as soon as the server knows it. A server that is still catching
+/// up closes a connection whose login turns out to be outdated.
 fn log_in(port: u16, user: &str, password: &str) -> Connection {
     let connect = || {
         let mut connection = Connection::open(port).ok()?;
-        (connection.call(&["AUTH", user, password]) == Value::OK).then_some(connection)
+        (connection.try_call(&["AUTH", user, password])? == Value::OK).then_some(connection)
     };
     eventually(connect).unwrap_or_else(|| panic!("the server at port {port} doesn't accept {user}"))
 }
@@ -204,7 +205,7 @@ fn a_password_for_a_running_cluster_reaches_all_servers() {
     cluster.restart(1);
     for server in 1..=3 {
         let is_refused = || {
-            let reply = cluster.connect(server).call(&["GET", "k"]);
+            let reply = cluster.connect(server).try_call(&["GET", "k"])?;
             (reply == Value::Error("NOAUTH Authentication required.".into())).then_some(())
         };
         eventually(is_refused).expect("the server needs a password");
@@ -233,7 +234,7 @@ fn a_restarted_server_can_replace_a_lost_password() {
     // Server 3 may be a moment behind. There, `default` still needs no password.
     let removes_anna = || {
         let mut root = log_in(cluster.port(3), "default", "sesame");
-        (root.call(&["ACL", "DELUSER", "anna"]) == Value::Integer(1)).then_some(())
+        (root.try_call(&["ACL", "DELUSER", "anna"])? == Value::Integer(1)).then_some(())
     };
     eventually(removes_anna).expect("the user default has all rights again");
 }
@@ -269,7 +270,7 @@ fn a_reset_leaves_the_user_default_one_password() {
         cluster.set_flags(&["--password-file", file.to_str().unwrap(), "--reset-default-user"]);
         cluster.restart(1);
         let passwords =
-            || match log_in(cluster.port(1), "default", password).call(&["ACL", "GETUSER", "default"]) {
+            || match log_in(cluster.port(1), "default", password).try_call(&["ACL", "GETUSER", "default"])? {
                 Value::Array(fields) => fields.get(3).cloned(),
                 other => panic!("no user: {other:?}"),
             };
