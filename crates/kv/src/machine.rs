@@ -303,7 +303,6 @@ impl<S: Store> Machine<S> {
             value_bytes += step.value_bytes;
             if entry_bytes >= BATCH_BYTES_MAX
                 || value_bytes > u64::from(step.members.limits.reply_bytes_max)
-                    && !planted(Mutant::BatchRepliesUnbounded)
                 || step.state.len() >= BATCH_RECORDS_MAX
                 || step.state.steps >= BATCH_STEPS_MAX
             {

@@ -8,16 +8,16 @@
 mod switch;
 
 #[cfg(feature = "mutants")]
-pub use switch::{VARIABLE, plant, planted, set_server};
-#[cfg(feature = "mutants")]
 pub(crate) use switch::{clock_ahead_ms, is_any_planted, own_value_bytes_max};
+#[cfg(feature = "mutants")]
+pub use switch::{plant, planted, set_server};
 
 #[cfg(not(feature = "mutants"))]
 pub(crate) use normal::{clock_ahead_ms, is_any_planted, own_value_bytes_max};
 #[cfg(not(feature = "mutants"))]
 pub use normal::{planted, set_server};
 
-/// A bug of this crate, `replica`, `storage` or the simulator.
+/// A bug of this crate, `replica` or the simulator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Mutant {
@@ -72,60 +72,29 @@ pub enum Mutant {
     ReadExpiresByOwnClock,
     /// The reaper removes a key at its first deadline, even if the deadline has changed since.
     ReaperIgnoresDeadline,
-    /// If more keys expire at once than one log entry may remove, the reaper forgets the remaining
-    /// keys.
-    ReaperLosesPlace,
-    /// The time of an outage counts in full for the expiry of sessions.
-    OutageEndsSessions,
     /// A cluster clock that was behind jumps ahead, although keys got their deadlines meanwhile.
     ClockCatchesUp,
     /// A transaction is executed although a watched key has changed.
     WatchIgnored,
     /// A script's random numbers depend on the script that ran before it.
     ScriptsShareState,
-    /// The writes of a script that was stopped at a limit aren't undone.
-    HalfScriptStays,
     /// `XREADGROUP` acknowledges the entries that it delivers.
     DeliveryAcknowledges,
     /// A claimed entry also stays pending for its previous consumer.
     ClaimLeavesOwner,
-    /// `SCAN` splits keys that share a scan position between two replies, and loses some.
-    ScanSplitsPosition,
-    /// The total size of the replies to a batch of log entries has no limit.
-    BatchRepliesUnbounded,
-    /// The commands of a log entry share one limit for the size of their replies, so a large reply
-    /// can make another client's command fail.
-    EntrySharesReplyBound,
-    /// A follower answers heartbeats only after its pending disk writes.
-    HeartbeatWaitsForDisk,
-    /// Each request that times out searches the queue of all requests, so many timeouts take too
-    /// long.
-    TimeoutSearchesQueue,
     /// A read has no deadline while it waits for a disk that hangs.
     HangingReadWaits,
-    /// Recovery reads bytes of a client's value as log entries, if the value imitates their format.
-    ForgedBatchAccepted,
-    /// After a power cut during a purge of the log, recovery reports that the log is damaged.
-    TornPurgeRefused,
-    /// A server whose log was deleted starts with an empty log.
-    MissingLogAccepted,
 
     /// A late copy of a join adds a removed server again.
     RemovedFolderJoins,
-    /// The id of a removed server is given to a new server.
-    NodeIdReused,
     /// A cluster's log begins at entry 1, so a server that joins may get no snapshot.
     JoinsWithoutSnapshot,
-    /// A change of the membership begins before the previous one is applied.
-    ChangesOverlap,
     /// A member still counts majorities by the old membership for 20 entries after a change.
     ChangeAppliedLate,
     /// The commit index isn't written to the disk together with new entries.
     CommitNotPersisted,
     /// A leader takes a read-index request from a learner as proof that it still leads.
     LearnerConfirms,
-    /// A leader completes the membership change that takes away its own vote.
-    LeaderRemovesItself,
     /// Only the leader that has begun a joint membership change completes it.
     JointLeftByItsLeader,
     /// A joint membership change needs no majority of the old voters.

@@ -23,10 +23,7 @@
 
 use std::collections::BTreeSet;
 
-use pontoon_kv::{
-    ConfState, Members, NodeId,
-    mutants::{Mutant, planted},
-};
+use pontoon_kv::{ConfState, Members, NodeId};
 
 /// Maximum number of voters. More voters would make every write slower.
 const VOTERS_MAX: usize = 5;
@@ -57,7 +54,7 @@ pub enum Step {
 /// Returns the next step toward the member records, or `None` if the membership agrees with them.
 pub fn next_step(leader: NodeId, now: &ConfState, members: &Members, health: &Health) -> Option<Step> {
     if now.is_joint() {
-        if now.voters.contains(&leader) || planted(Mutant::LeaderRemovesItself) {
+        if now.voters.contains(&leader) {
             return Some(Step::Change(completed(now)));
         }
         return Some(Step::HandOver);

@@ -19,10 +19,7 @@ use std::{
 };
 
 use bytes::{Buf, BufMut};
-use pontoon_kv::{
-    FolderId, GroupId, NodeId,
-    mutants::{Mutant, planted},
-};
+use pontoon_kv::{FolderId, GroupId, NodeId};
 
 pub use self::progress::{Progress, ProgressFile};
 pub(crate) use self::unfinished::UnfinishedFolder;
@@ -273,7 +270,6 @@ pub(crate) fn check(path: &Path, wanted: &Owner) -> Result<Option<FolderId>, Fol
     match LogSecret::read(&log)? {
         Some(secret) if secret == log_secret => Ok(Some(id)),
         Some(_) => Err(FolderError::OtherLog(log)),
-        None if planted(Mutant::MissingLogAccepted) => Ok(Some(id)),
         None => Err(FolderError::MissingLog(log)),
     }
 }

@@ -10,15 +10,11 @@ pub enum Test {
     Seeds,
     Row(&'static str),
     Script(Script),
-    /// A test of another crate, for bugs that need the real disk, or that no client can see. The
-    /// fields are the crate without the prefix `pontoon-`, the option of `cargo test` that selects
-    /// the file, and the test's full name.
-    Other(&'static str, &'static str, &'static str),
 }
 
 /// All planted bugs, each with the test that must find it, and the maximum number of seeds that the
 /// test may need.
-pub const CASES: [(Mutant, Test, u64); 76] = [
+pub const CASES: &[(Mutant, Test, u64)] = &[
     (WaiterEnteredLate, Test::Row("Speed"), 1),
     (ApplyWaitsForClient, Test::Seeds, 20),
     (WokenByIndex, Test::Seeds, 100),
@@ -60,21 +56,10 @@ pub const CASES: [(Mutant, Test, u64); 76] = [
     (OwnLimits, Test::Seeds, 20),
     (OtherMembersAccepted, Test::Seeds, 20),
     (RemovedFolderJoins, Test::Seeds, 400),
-    (NodeIdReused, Test::Other("kv", "--test=members", "the_id_of_a_removed_server_is_never_used_again"), 1),
     (JoinsWithoutSnapshot, Test::Seeds, 20),
-    (
-        ChangesOverlap,
-        Test::Other("replica", "--test=membership", "a_change_begins_after_the_previous_one_is_applied"),
-        1,
-    ),
     (ChangeAppliedLate, Test::Seeds, 100),
     (CommitNotPersisted, Test::Script(Script::CandidateBehind), 20),
     (LearnerConfirms, Test::Script(Script::LearnerReads), 1),
-    (
-        LeaderRemovesItself,
-        Test::Other("replica", "--test=reconciler", "a_leader_that_leaves_hands_leadership_over_first"),
-        1,
-    ),
     (JointLeftByItsLeader, Test::Seeds, 400),
     (NewVotersCommit, Test::Seeds, 400),
     (SingleVoterSendsEarly, Test::Script(Script::PowerCuts), 20),
@@ -85,66 +70,22 @@ pub const CASES: [(Mutant, Test, u64); 76] = [
     (OwnClockExpiresKeys, Test::Seeds, 20),
     (ReadExpiresByOwnClock, Test::Seeds, 100),
     (ReaperIgnoresDeadline, Test::Seeds, 20),
-    (
-        ReaperLosesPlace,
-        Test::Other("kv", "--test=reaper", "expired_keys_leave_memory_however_many_expire_at_once"),
-        1,
-    ),
-    (OutageEndsSessions, Test::Other("kv", "--test=sessions", "an_outage_ends_no_session"), 1),
     (ClockCatchesUp, Test::Seeds, 400),
     (WatchIgnored, Test::Seeds, 20),
     (ScriptsShareState, Test::Seeds, 20),
     (MovesInTwoEntries, Test::Seeds, 100),
     (DeliveryAcknowledges, Test::Seeds, 20),
     (ClaimLeavesOwner, Test::Seeds, 20),
-    (HalfScriptStays, Test::Other("kv", "--test=transcripts", "commands_reply_as_in_the_transcripts"), 1),
-    (
-        ScanSplitsPosition,
-        Test::Other("kv", "--test=commands", "scan_returns_keys_that_share_a_position_together"),
-        1,
-    ),
-    (
-        BatchRepliesUnbounded,
-        Test::Other("kv", "--test=replies", "a_batch_ends_when_its_replies_exceed_their_bound"),
-        1,
-    ),
-    (
-        EntrySharesReplyBound,
-        Test::Other("kv", "--test=replies", "a_commands_result_is_the_same_alone_and_in_a_shared_entry"),
-        1,
-    ),
-    (
-        HeartbeatWaitsForDisk,
-        Test::Other("replica", "--test=disk", "a_follower_acknowledges_an_append_after_its_disk_has_it"),
-        1,
-    ),
-    (
-        TimeoutSearchesQueue,
-        Test::Other("replica", "--lib", "requests::client_sessions::tests::a_timeout_searches_no_queue"),
-        1,
-    ),
     (HangingReadWaits, Test::Script(Script::HangingReads), 1),
-    (
-        ForgedBatchAccepted,
-        Test::Other("storage", "--test=log_forgery", "a_value_after_the_logs_end_never_becomes_part_of_it"),
-        1,
-    ),
-    (
-        TornPurgeRefused,
-        Test::Other("storage", "--test=power_cuts", "a_power_cut_during_a_purge_or_a_close_loses_nothing"),
-        1,
-    ),
-    (MissingLogAccepted, Test::Other("storage", "--test=folder", "a_server_without_its_log_is_refused"), 1),
 ];
 
 impl Test {
-    /// Runs the test with a seed. Panics for [`Test::Other`].
+    /// Runs the test with a seed.
     pub fn run(self, seed: u64, trace: Trace) -> Result<(), Violation> {
         match self {
             Test::Seeds => Scenario::from_seed(seed).run(trace).violation.map_or(Ok(()), Err),
             Test::Row(name) => Row::find(name).expect("the row exists").simulate(seed, trace).map(drop),
             Test::Script(script) => script.run(seed, trace),
-            Test::Other(..) => panic!("{self:?} is in another program"),
         }
     }
 }

@@ -2,7 +2,6 @@
 
 use std::{
     io::{Read, Seek},
-    path::{Path, PathBuf},
     process::{Command, Stdio},
     thread,
     time::{Duration, Instant},
@@ -39,24 +38,20 @@ pub(super) fn hunt(names: &[String]) -> bool {
         if !is_wanted(&bug) {
             continue;
         }
-        let program = match test {
-            Test::Other(package, target, _) => build(package, target),
-            _ => std::env::current_exe().expect("this program has a path"),
-        };
         let start = Instant::now();
-        let find = |seed| Some((seed, failure(&program, number, true, seed)?));
+        let find = |seed| Some((seed, failure(number, true, seed)?));
         let found = (1..=seeds_max).find_map(find);
         let took_ms = start.elapsed().as_millis();
         let (last, found_by) = found.clone().unwrap_or((seeds_max, "NOT FOUND".to_string()));
         let test = match test {
             Test::Seeds => format!("random runs, {} seeds", seeds_max),
-            Test::Row(name) | Test::Other(_, _, name) => name.chars().take(40).collect(),
+            Test::Row(name) => name.chars().take(40).collect(),
             Test::Script(script) => format!("{script:?}"),
         };
         say(format_args!("{:<24} {test:<40} {last:>5} {took_ms:>8}  {found_by}", bug));
         all_found &= found.is_some();
         for seed in 1..=last {
-            if let Some(failure) = failure(&program, number, false, seed) {
+            if let Some(failure) = failure(number, false, seed) {
                 say(format_args!("    seed {seed} also fails without the bug: {failure}"));
                 all_found = false;
             }
@@ -65,34 +60,11 @@ pub(super) fn hunt(names: &[String]) -> bool {
     all_found
 }
 
-/// Builds a test of another crate, with the switch for planted bugs. Returns the path of its
-/// program.
-fn build(package: &str, target: &str) -> PathBuf {
-    let mut command = Command::new("cargo");
-    command.args(["test", "--no-run", "--message-format=json", "--features=pontoon-kv/mutants", "--package"]);
-    command.args([&format!("pontoon-{package}"), target]);
-    let output = command.stderr(Stdio::inherit()).output().expect("cargo can be started");
-    let messages = String::from_utf8_lossy(&output.stdout);
-    let mut programs =
-        messages.lines().filter_map(|line| line.split_once("\"executable\":\"")?.1.split_once('"'));
-    programs.next_back().expect("cargo builds the test").0.into()
-}
-
 /// Runs a test in another process. Returns its report if it fails.
-fn failure(program: &Path, case: usize, plant: bool, seed: u64) -> Option<String> {
-    let mut command = Command::new(program);
-    if let (mutant, Test::Other(package, _, name), _) = CASES[case] {
-        command.args([name, "--exact"]);
-        command.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../crates").join(package));
-        if plant {
-            command.env(pontoon_kv::mutants::VARIABLE, (mutant as u8).to_string());
-        }
-    } else {
-        command.args(["mutants", "--case", &case.to_string(), "--seed", &seed.to_string()]);
-        if plant {
-            command.arg("--plant");
-        }
-    }
+fn failure(case: usize, plant: bool, seed: u64) -> Option<String> {
+    let mut command = Command::new(std::env::current_exe().expect("this program has a path"));
+    command.args(["mutants", "--case", &case.to_string(), "--seed", &seed.to_string()]);
+    command.args(plant.then_some("--plant"));
     let mut output = tempfile::tempfile().expect("there is room for a file");
     let stdout = output.try_clone().expect("a file can have two handles");
     let mut child = command.stdout(stdout).stderr(Stdio::null()).spawn().expect("the test can be started");
@@ -114,13 +86,7 @@ fn failure(program: &Path, case: usize, plant: bool, seed: u64) -> Option<String
     let mut text = Vec::new();
     output.rewind().and_then(|()| output.read_to_end(&mut text)).expect("the output can be read");
     let text = String::from_utf8_lossy(&text);
-    // A failed test prints the reason after the line with the panic's location.
-    let panic = text.lines().skip_while(|line| !line.contains("panicked at")).nth(1);
-    let line = match panic {
-        Some(line) => line.to_string(),
-        // The checker of linearizability reports the reason on the second line.
-        None => text.lines().filter(|line| !line.is_empty()).take(2).collect::<Vec<_>>().join(""),
-    };
-    let line = if line.is_empty() { "an assertion" } else { &line };
-    Some(line.chars().take(100).collect())
+    // The checker of linearizability reports the reason on the second line.
+    let line: String = text.lines().filter(|line| !line.is_empty()).take(2).collect();
+    Some(if line.is_empty() { "an assertion".into() } else { line.chars().take(100).collect() })
 }

@@ -15,7 +15,6 @@ use crate::{
         ALL, DANGEROUS, DENYOOM, FAST, FIRST, FIRST_TWO, KEYSPACE, Keys, NO_KEYS, READONLY, SECOND, Spec,
         WRITE, spec,
     },
-    mutants::{Mutant, planted},
     redis::{
         argv::integer,
         numbers::{INTEGER_BYTES_MAX, parse_integer},
@@ -245,10 +244,9 @@ fn scan(call: &mut Call) -> Result<Reply, Failure> {
     let (mut seen, mut seen_gone, mut last, mut next) = (0, 0, None, 0);
     call.scan_records(call.database(), from, &mut |position, key| {
         // Keys that share a position must be in the same reply: a cursor can't tell them apart.
-        let is_split = last == Some(position);
         let is_enough = seen >= count || seen_gone >= GONE_MAX;
-        if is_enough && (!is_split || planted(Mutant::ScanSplitsPosition)) {
-            next = position.0 + u64::from(is_split);
+        if is_enough && last != Some(position) {
+            next = position.0;
             return false;
         }
         last = Some(position);

@@ -160,9 +160,6 @@ pub(super) fn run(call: &mut Call, text: &[u8], function: Option<&Function>) -> 
         Ok(value) => reply_of(value),
         // As in Redis, an error doesn't undo the script's earlier writes.
         Err(ScriptFailure::Error(text)) => Reply::Error(error_of(&text)),
-        Err(ScriptFailure::Exceeded(bound)) if planted(Mutant::HalfScriptStays) => {
-            Reply::Error(exceeded(bound))
-        }
         Err(ScriptFailure::Exceeded(bound)) => return Err(exceeded(bound).into()),
         Err(ScriptFailure::Stopped) => return Err(failure.expect("only a failure stops a script")),
     };

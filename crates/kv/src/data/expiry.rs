@@ -86,7 +86,7 @@ impl Expiry {
         self.next = match due.pop() {
             // Many keys can have the same wake time. Start the next search at the last removed
             // record. From an earlier record, the store would have to step over all removed ones.
-            Some(last) if due.len() + 1 == left && !planted(Mutant::ReaperLosesPlace) => last,
+            Some(last) if due.len() + 1 == left => last,
             _ => first_from(&*state, now.0 + 1)?,
         };
         Ok(removed)

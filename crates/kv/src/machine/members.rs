@@ -175,10 +175,7 @@ impl Members {
         for node in replaced {
             self.change(node, state, |member| member.leaving = true);
         }
-        let mut node = NodeId(self.former.next);
-        if planted(Mutant::NodeIdReused) {
-            node = NodeId((1..).find(|id| !self.list.contains_key(&NodeId(*id))).expect("an id is free"));
-        }
+        let node = NodeId(self.former.next);
         self.change(node, state, |member| {
             member.folder = folder;
             member.addresses = addresses.clone();

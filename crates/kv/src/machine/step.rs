@@ -91,11 +91,7 @@ impl Step<'_, '_> {
         self.steps_end = self.state.steps + ENTRY_STEPS_MAX;
         // An outage counts as at most half of the sessions' time to live, because clients can't
         // keep a session alive while the cluster is down.
-        let counted_ms = match planted(Mutant::OutageEndsSessions) {
-            true => elapsed_ms,
-            false => elapsed_ms.min(self.members.limits.session_ttl_ms / 2),
-        };
-        self.applied.session_time.0 += counted_ms;
+        self.applied.session_time.0 += elapsed_ms.min(self.members.limits.session_ttl_ms / 2);
         let mut now = self.applied.session_time;
         if planted(Mutant::OwnClockExpires) {
             now = ClusterTime(now.0 + mutants::clock_ahead_ms());
@@ -174,11 +170,7 @@ impl Step<'_, '_> {
     ) -> Result<Outcome, StoreError> {
         let now = self.applied.session_time;
         let limits = self.members.limits;
-        let reply_bytes_max = match planted(Mutant::EntrySharesReplyBound) {
-            true => u64::from(limits.reply_bytes_max).saturating_sub(self.value_bytes),
-            false => limits.write_reply_bytes_max(),
-        };
-        let mut budget = Budget::new(reply_bytes_max, wanted);
+        let mut budget = Budget::new(limits.write_reply_bytes_max(), wanted);
         match *proposal {
             Proposal::Open { kind, random, .. } => {
                 let session = SessionId::new(random, self.applied.index, position);

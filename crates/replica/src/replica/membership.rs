@@ -232,8 +232,7 @@ impl Replica {
     /// disk yet. After a crash, different entries could get the same index and term.
     pub(super) fn reconcile(&mut self) {
         let raft = &self.raft.raft;
-        let has_change = raft.has_pending_conf() && !planted(Mutant::ChangesOverlap);
-        let is_free = !has_change && raft.lead_transferee.is_none() && !self.append_in_flight();
+        let is_free = !raft.has_pending_conf() && raft.lead_transferee.is_none() && !self.append_in_flight();
         if planted(Mutant::JointLeftByItsLeader) && self.membership.is_joint() && !self.has_proposed_change()
         {
             return;

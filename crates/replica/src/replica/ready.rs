@@ -147,9 +147,6 @@ impl Replica {
         let mut kept = Vec::new();
         for message in withheld.into_iter().map(convert::message_from_raft) {
             match message.kind {
-                MessageKind::HeartbeatResponse if planted(Mutant::HeartbeatWaitsForDisk) => {
-                    kept.push(message)
-                }
                 MessageKind::Propose | MessageKind::HeartbeatResponse => self.messages.push(message),
                 MessageKind::ReadIndex => {
                     self.messages.push(Message { term: Term(self.raft.raft.term), ..message });

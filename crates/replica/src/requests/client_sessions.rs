@@ -204,9 +204,6 @@ impl ClientSessions {
             && why.ends(first.get().0)
         {
             let (_, key) = first.remove();
-            if planted(Mutant::TimeoutSearchesQueue) {
-                std::hint::black_box(self.unproposed.values().filter(|other| **other == key).count());
-            }
             let request = self.requests.get_mut(&key).expect("a client waits for a request");
             let (_, waiter) = request.waiters.pop_front().expect("the first client has the first deadline");
             self.bytes -= waiter.bytes();

@@ -27,8 +27,6 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use pontoon_kv::mutants::{Mutant, planted};
-
 use super::{
     record::{FilePosition, MARK_GROUP, MARK_KEY, Mark},
     secret::LogSecret,
@@ -54,8 +52,7 @@ pub(super) fn check_and_truncate(folder: &Path, secret: LogSecret) -> Result<Mar
         check_complete(folder, queue, first, durable.file, &needed)?;
         let own = (queue == Queue::Append).then_some(secret);
         for (position, (number, path)) in needed.iter().enumerate() {
-            let newest = position + 1 == needed.len();
-            let may_be_torn = newest && !(queue == Queue::Rewrite && planted(Mutant::TornPurgeRefused));
+            let may_be_torn = position + 1 == needed.len();
             torn.extend(
                 check_file(path, *number, own, may_be_torn.then_some(durable))?
                     .map(|keep_bytes| (path.clone(), keep_bytes)),
@@ -289,7 +286,7 @@ fn valid_part(bytes: &[u8], number: u64, secret: Option<LogSecret>) -> ValidPart
         let rest = &bytes[part.end..];
         let mark = secret.and_then(|secret| mark_of(rest, secret));
         match batch_at(rest, number) {
-            Ok(_) if secret.is_some() && mark.is_none() && !planted(Mutant::ForgedBatchAccepted) => {
+            Ok(_) if secret.is_some() && mark.is_none() => {
                 part.invalid = Some("a batch isn't this log's");
             }
             Ok(length) => {
