@@ -2,13 +2,12 @@
 
 use std::{
     collections::HashMap,
-    sync::{
-        Mutex, MutexGuard,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::atomic::{AtomicU64, Ordering},
     thread::{self, ThreadId},
     time::{Duration, Instant},
 };
+
+use parking_lot::Mutex;
 
 /// A read that takes this long has probably waited for the disk. A read from the operating system's
 /// cache takes about a tenth of this time.
@@ -27,15 +26,15 @@ impl DiskWatch {
     /// Runs an operation that may wait for the disk. Operations must not be nested.
     pub fn run<T>(&self, operation: impl FnOnce() -> T) -> T {
         let thread = thread::current().id();
-        self.lock().insert(thread, Instant::now());
+        self.operations.lock().insert(thread, Instant::now());
         let outcome = operation();
-        self.lock().remove(&thread);
+        self.operations.lock().remove(&thread);
         outcome
     }
 
     /// Records progress of the calling thread's operation, if there is one.
     pub fn progress(&self) {
-        if let Some(last) = self.lock().get_mut(&thread::current().id()) {
+        if let Some(last) = self.operations.lock().get_mut(&thread::current().id()) {
             *last = Instant::now();
         }
     }
@@ -59,11 +58,7 @@ impl DiskWatch {
 
     /// Returns the longest time for which a running operation has made no progress.
     pub fn stalled_for(&self) -> Duration {
-        self.lock().values().min().map_or(Duration::ZERO, Instant::elapsed)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<ThreadId, Instant>> {
-        self.operations.lock().expect("no panic holds this lock")
+        self.operations.lock().values().min().map_or(Duration::ZERO, Instant::elapsed)
     }
 }
 

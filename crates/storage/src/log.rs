@@ -43,12 +43,13 @@ use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     path::Path,
     sync::{
-        Arc, Mutex, MutexGuard,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     thread,
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use pontoon_kv::{Entry, GroupId, Index, Term};
 use pontoon_replica::Persist;
 use raft_engine::{
@@ -257,7 +258,7 @@ impl Log {
     }
 
     fn writer(&self) -> MutexGuard<'_, Writer> {
-        self.inner.writer.lock().expect("no panic holds this lock")
+        self.inner.writer.lock()
     }
 }
 
@@ -293,7 +294,7 @@ impl Inner {
 impl Drop for Inner {
     /// Makes all writes durable, then ends the log with a mark that says so.
     fn drop(&mut self) {
-        let Ok(mut writer) = self.writer.lock() else { return };
+        let mut writer = self.writer.lock();
         if writer.failure.is_some() {
             return;
         }

@@ -9,12 +9,13 @@ use std::{
     io::Read,
     path::Path,
     sync::{
-        Arc, Mutex,
+        Arc,
         mpsc::{self, Receiver},
     },
 };
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use pontoon_kv::{Applied, Entry, Findings, FolderId, GroupId, Index, Levels, Machine, StoreError};
 use pontoon_replica::{HardState, Persist};
 
@@ -159,7 +160,7 @@ impl NewCluster {
         let sender = Mutex::new(sender);
         let notify = move |notice| {
             // After a failure nobody waits for notices.
-            let _ = sender.lock().expect("no panic holds this lock").send(notice);
+            let _ = sender.lock().send(notice);
         };
         Ok(NewCluster { folder: UnfinishedFolder::create(data)?, group, notices, notify: Arc::new(notify) })
     }

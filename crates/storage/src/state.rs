@@ -29,11 +29,12 @@ use std::{
     fmt::Display,
     fs::File,
     path::{Path, PathBuf},
-    sync::{Arc, RwLock, atomic::AtomicU64},
+    sync::{Arc, atomic::AtomicU64},
 };
 
 use bytes::Bytes;
 use lsm_tree::{Cache, Slice};
+use parking_lot::RwLock;
 use pontoon_kv::{GroupId, Index, Reader, Store, StoreError, WriteBatch};
 
 use self::{
@@ -225,7 +226,7 @@ impl StateStore {
         }
         workers.append(&mut self.workers);
         workers.retain(|workers| !workers.have_ended());
-        *self.shared.current.write().expect("no panic holds this lock") = next.clone();
+        *self.shared.current.write() = next.clone();
         Ok(StateStore { shared: self.shared.clone(), generation: next, workers })
     }
 }

@@ -1,13 +1,9 @@
 //! Records refused logins and requests for `ACL LOG`, and writes the `audit` log.
 
-use std::{
-    collections::VecDeque,
-    net::SocketAddr,
-    sync::{Mutex, MutexGuard},
-    time::Duration,
-};
+use std::{collections::VecDeque, net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use pontoon_kv::{Reply, acl::Denied};
 use pontoon_replica::Answer;
 use pontoon_wire::resp::Value;
@@ -102,7 +98,7 @@ impl AccessLog {
         let [object, user] = names.map(|text| Bytes::copy_from_slice(cut(text)));
         let refusal = Refusal { reason, context, object, user };
         let (at, client) = (Instant::now(), state.client.line().trim_end().to_string());
-        let mut entries = self.lock();
+        let mut entries = self.entries.lock();
         let is_same = |entry: &Entry| entry.refusal == refusal && at - entry.at <= GROUPING_TIME;
         let earlier = entries.iter().position(is_same).and_then(|position| entries.remove(position));
         let count = 1 + earlier.map_or(0, |entry| entry.count);
@@ -111,7 +107,7 @@ impl AccessLog {
     }
 
     pub(crate) fn reset(&self) {
-        self.lock().clear();
+        self.entries.lock().clear();
     }
 
     /// The newest entries, as `ACL LOG` returns them.
@@ -128,11 +124,7 @@ impl AccessLog {
                 (bulk("client-info"), Value::Bulk(client.clone().into())),
             ])
         };
-        self.lock().iter().take(count).map(describe).collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, VecDeque<Entry>> {
-        self.entries.lock().expect("no panic holds this lock")
+        self.entries.lock().iter().take(count).map(describe).collect()
     }
 }
 

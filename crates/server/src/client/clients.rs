@@ -1,13 +1,9 @@
 //! Connected clients of this server, for `CLIENT LIST` and `CLIENT KILL`.
 
-use std::{
-    collections::BTreeMap,
-    net::SocketAddr,
-    ops::Deref,
-    sync::{Arc, Mutex, MutexGuard},
-};
+use std::{collections::BTreeMap, net::SocketAddr, ops::Deref, sync::Arc};
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use pontoon_kv::Database;
 use pontoon_wire::resp::Protocol;
 use tokio::{
@@ -106,28 +102,24 @@ impl Clients {
             activity: Mutex::new(activity),
             unblock: Mutex::default(),
         });
-        self.lock().insert(id, client.clone());
+        self.by_id.lock().insert(id, client.clone());
         Registration { clients: self.clone(), client }
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.lock().len()
+        self.by_id.lock().len()
     }
 
     /// All clients in the order of their ids.
     pub(crate) fn list(&self) -> Vec<Arc<ClientInfo>> {
-        self.lock().values().cloned().collect()
+        self.by_id.lock().values().cloned().collect()
     }
 
     /// Makes a client's connection close, and removes the client from the list.
     pub(crate) fn kill(&self, client: &ClientInfo) {
-        if self.lock().remove(&client.id).is_some() {
+        if self.by_id.lock().remove(&client.id).is_some() {
             client.killed.notify_one();
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<ClientInfo>>> {
-        self.by_id.lock().expect("no panic holds this lock")
     }
 }
 
@@ -138,33 +130,33 @@ impl ClientInfo {
     }
 
     pub(crate) fn publish(&self, activity: Activity) {
-        *self.activity.lock().expect("no panic holds this lock") = activity;
+        *self.activity.lock() = activity;
     }
 
     pub(crate) fn labels(&self) -> MutexGuard<'_, Labels> {
-        self.labels.lock().expect("no panic holds this lock")
+        self.labels.lock()
     }
 
     /// Marks the client as blocked. Returns a channel through which [`ClientInfo::unblock`] ends
     /// the wait.
     pub(crate) fn on_blocked(&self) -> oneshot::Receiver<Unblock> {
         let (unblock, unblocked) = oneshot::channel();
-        *self.unblock.lock().expect("no panic holds this lock") = Some(unblock);
+        *self.unblock.lock() = Some(unblock);
         unblocked
     }
 
     /// Ends the wait of a blocked client. Returns false if the client isn't blocked.
     pub(crate) fn unblock(&self, how: Unblock) -> bool {
-        let unblock = self.unblock.lock().expect("no panic holds this lock").take();
+        let unblock = self.unblock.lock().take();
         unblock.is_some_and(|unblock| unblock.send(how).is_ok())
     }
 
     pub(crate) fn is_subscriber(&self) -> bool {
-        self.activity.lock().expect("no panic holds this lock").subscriptions != [0; 3]
+        self.activity.lock().subscriptions != [0; 3]
     }
 
     fn flags(&self, activity: &Activity) -> &'static str {
-        let unblock = self.unblock.lock().expect("no panic holds this lock");
+        let unblock = self.unblock.lock();
         match activity {
             _ if unblock.as_ref().is_some_and(|unblock| !unblock.is_closed()) => "b",
             Activity { queued: Some(_), .. } => "x",
@@ -175,7 +167,7 @@ impl ClientInfo {
 
     /// The client's line in `CLIENT LIST`, as in Redis.
     pub(crate) fn line(&self) -> String {
-        let activity = *self.activity.lock().expect("no panic holds this lock");
+        let activity = *self.activity.lock();
         let Activity { at, command, database, protocol, queued, subscriptions, input_bytes, memory_bytes } =
             activity;
         let [channels, patterns, shard_channels] = subscriptions;
@@ -225,7 +217,7 @@ impl Registration {
 impl Drop for Registration {
     fn drop(&mut self) {
         // A killed client no longer has an entry, and a new client may have got the same id.
-        let mut clients = self.clients.lock();
+        let mut clients = self.clients.by_id.lock();
         if clients.get(&self.client.id).is_some_and(|listed| Arc::ptr_eq(listed, &self.client)) {
             clients.remove(&self.client.id);
         }

@@ -1,13 +1,11 @@
 //! Counts of this server's requests and connections, for `INFO`. `CONFIG RESETSTAT` sets them to 0.
 
 use std::{
-    sync::{
-        Mutex, MutexGuard,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::atomic::{AtomicU64, Ordering},
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::{core::CoreHandle, stats::command_counters::CommandTotals};
@@ -34,7 +32,7 @@ pub(crate) struct Figures {
 impl Statistics {
     /// Figures since the last reset, or since the start.
     pub(crate) fn now(&self, core: &CoreHandle) -> Figures {
-        let at_reset = self.lock();
+        let at_reset = self.at_reset.lock();
         let mut figures = Figures::since_start(core);
         figures.requests.subtract(&at_reset.requests);
         figures.accepted -= at_reset.accepted;
@@ -45,7 +43,7 @@ impl Statistics {
 
     /// `CONFIG RESETSTAT`
     pub(crate) fn reset(&self, core: &CoreHandle) {
-        let mut at_reset = self.lock();
+        let mut at_reset = self.at_reset.lock();
         *at_reset = Figures::since_start(core);
     }
 
@@ -63,10 +61,6 @@ impl Statistics {
             self.requests_per_second.store(rate.round() as u64, Ordering::Relaxed);
             (before, since) = (requests, now);
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Figures> {
-        self.at_reset.lock().expect("no panic holds this lock")
     }
 }
 

@@ -7,10 +7,11 @@ use std::{
     fs, io,
     net::SocketAddr,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard},
+    sync::Arc,
     time::{Duration, SystemTime},
 };
 
+use parking_lot::Mutex;
 use pontoon_wire::tls;
 use rustls::{
     ServerConfig,
@@ -77,13 +78,9 @@ impl Tls {
         Ok(Tls { files, current })
     }
 
-    fn current(&self) -> MutexGuard<'_, Loaded> {
-        self.current.lock().expect("no panic holds this lock")
-    }
-
     /// The time at which the certificate expires. After that, clients refuse it.
     pub(crate) fn expiry(&self) -> Option<SystemTime> {
-        self.current().expiry
+        self.current.lock().expiry
     }
 
     /// Accepts a client with TLS, or a client on this machine without it.
@@ -95,7 +92,7 @@ impl Tls {
         // if the client may go without TLS.
         let limit = if may_be_plain { Duration::MAX } else { HANDSHAKE_TIMEOUT };
         if in_time(limit, is_offered(&stream)).await? {
-            let config = self.current().config.clone();
+            let config = self.current.lock().config.clone();
             let accepted = in_time(HANDSHAKE_TIMEOUT, TlsAcceptor::from(config).accept(stream)).await;
             let accepted = accepted.map_err(|error| io::Error::other(format!("TLS: {error}")))?;
             return Ok(Stream::Tls(Box::new(accepted)));
@@ -129,11 +126,11 @@ impl Tls {
     /// Loads the files if they have changed, and returns whether they have.
     fn reload(&self) -> Result<bool, TlsError> {
         let contents = self.files.read()?;
-        if self.current().contents == contents {
+        if self.current.lock().contents == contents {
             return Ok(false);
         }
         let loaded = self.files.load(contents)?;
-        *self.current() = loaded;
+        *self.current.lock() = loaded;
         Ok(true)
     }
 }

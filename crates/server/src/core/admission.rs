@@ -11,12 +11,13 @@ use std::{
     collections::HashMap,
     pin::Pin,
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicUsize, Ordering},
     },
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use pontoon_replica::{Request, Ticket};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -88,7 +89,7 @@ impl HeldPermits {
     /// Holds a permit until its request is answered. Call this before the core gets the request.
     pub(crate) fn hold(&self, ticket: Ticket, permit: Permit) {
         self.count.fetch_add(1, Ordering::Relaxed);
-        self.permits.lock().expect("no panic holds this lock").insert(ticket, permit);
+        self.permits.lock().insert(ticket, permit);
     }
 
     /// Drops the permits of answered requests.
@@ -98,7 +99,7 @@ impl HeldPermits {
         if self.count.load(Ordering::Relaxed) == 0 {
             return;
         }
-        let mut permits = self.permits.lock().expect("no panic holds this lock");
+        let mut permits = self.permits.lock();
         for ticket in tickets {
             if permits.remove(&ticket).is_some() {
                 self.count.fetch_sub(1, Ordering::Relaxed);

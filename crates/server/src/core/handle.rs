@@ -8,13 +8,14 @@
 
 use std::{
     sync::{
-        Arc, Mutex, RwLock,
+        Arc,
         atomic::{AtomicBool, AtomicU32, Ordering},
     },
     time::{Instant, SystemTime, UNIX_EPOCH},
 };
 
 use crossbeam_channel::TrySendError;
+use parking_lot::{Mutex, RwLock};
 use pontoon_kv::{Limits, Members, Observer, ReadContext, acl::Users};
 use pontoon_replica::{Answer, Follower, Input, Message, Request, Ticket};
 use tokio::sync::{
@@ -189,7 +190,7 @@ impl CoreHandle {
     /// Takes the receiver of other members' questions and answers about clients. Only one task can
     /// have it.
     pub(crate) fn messages_about_clients(&self) -> Receiver<Message> {
-        let messages = self.shared.messages_about_clients.lock().expect("no panic holds this lock").take();
+        let messages = self.shared.messages_about_clients.lock().take();
         messages.expect("one task receives them")
     }
 
@@ -211,7 +212,7 @@ impl CoreHandle {
 
     /// This server's figures, as its threads have last published them.
     pub fn status(&self) -> Status {
-        self.shared.status.lock().expect("no panic holds this lock").clone()
+        self.shared.status.lock().clone()
     }
 
     pub(crate) fn metrics(&self) -> &Metrics {
@@ -233,12 +234,12 @@ impl CoreHandle {
     /// The cluster's limits, as of the entries that this server has applied. They may change before
     /// a command is applied, so the state machine checks each command again.
     pub fn limits(&self) -> Limits {
-        self.shared.read_context.read().expect("no panic holds this lock").0.limits
+        self.shared.read_context.read().0.limits
     }
 
     /// Everything that a read depends on apart from the data, such as the time.
     pub(crate) fn read_context(&self) -> ReadContext {
-        let (context, since) = *self.shared.read_context.read().expect("no panic holds this lock");
+        let (context, since) = *self.shared.read_context.read();
         // This server's own Unix time may be wrong.
         context.at_us(context.now.0 * 1000 + since.elapsed().as_micros() as u64)
     }
@@ -246,14 +247,14 @@ impl CoreHandle {
     /// Publishes the context for reads of the current state. Call this before reporting the state's
     /// last entry to the core as applied.
     pub fn publish_read_context(&self, context: ReadContext) {
-        let mut published = self.shared.read_context.write().expect("no panic holds this lock");
+        let mut published = self.shared.read_context.write();
         let since = if context.now > published.0.now { Instant::now() } else { published.1 };
         *published = (context, since);
     }
 
     /// The members of the cluster, as of the entries that this server has applied.
     pub(crate) fn members(&self) -> Arc<Members> {
-        self.shared.members.read().expect("no panic holds this lock").clone()
+        self.shared.members.read().clone()
     }
 
     /// The users of the cluster, as of the entries that this server has applied.
@@ -273,11 +274,11 @@ impl CoreHandle {
 
     /// The other members at the last tick, or `None` if this server isn't the leader.
     pub(crate) fn followers(&self) -> Option<Vec<Follower>> {
-        self.shared.followers.lock().expect("no panic holds this lock").clone()
+        self.shared.followers.lock().clone()
     }
 
     pub(crate) fn publish_followers(&self, followers: Option<Vec<Follower>>) {
-        *self.shared.followers.lock().expect("no panic holds this lock") = followers;
+        *self.shared.followers.lock() = followers;
     }
 
     /// Whether the cluster has no disk space for more data.
@@ -290,11 +291,11 @@ impl CoreHandle {
     }
 
     pub fn publish_members(&self, members: Arc<Members>) {
-        *self.shared.members.write().expect("no panic holds this lock") = members;
+        *self.shared.members.write() = members;
     }
 
     pub fn update_status<T>(&self, change: impl FnOnce(&mut Status) -> T) -> T {
-        change(&mut self.shared.status.lock().expect("no panic holds this lock"))
+        change(&mut self.shared.status.lock())
     }
 }
 

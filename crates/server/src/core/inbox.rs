@@ -8,7 +8,7 @@
 
 use std::{
     sync::{
-        Arc, Mutex, MutexGuard, OnceLock,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering, fence},
     },
     thread::{self, Thread},
@@ -16,6 +16,7 @@ use std::{
 };
 
 use crossbeam_channel::{Receiver, SendError, Sender, TrySendError, bounded};
+use parking_lot::Mutex;
 use pontoon_kv::{ClusterTime, Index, Outcome, WaitKey};
 use pontoon_replica::{Input, Message, Request, Ticket};
 
@@ -99,7 +100,7 @@ impl Inbox {
 
     /// Lets threads run the core loop from now on.
     pub(crate) fn open(&self, core: Box<dyn CoreLoop>) {
-        *self.lock() = Some(core);
+        *self.shared.core.lock() = Some(core);
     }
 
     /// Runs the core loop on the core thread, whenever an iteration is due or events are left.
@@ -108,11 +109,12 @@ impl Inbox {
     pub(crate) fn run_core_thread(&self, mut after_each: impl FnMut()) {
         self.shared.core_thread.set(thread::current()).expect("there is one core thread");
         loop {
-            let next = self.lock().as_mut().expect("the inbox is open").run_once(CORE_THREAD_EVENTS_MAX);
+            let next =
+                self.shared.core.lock().as_mut().expect("the inbox is open").run_once(CORE_THREAD_EVENTS_MAX);
             after_each();
             fence(Ordering::SeqCst);
             if self.shared.is_stopping.load(Ordering::SeqCst) {
-                let core = self.lock().take();
+                let core = self.shared.core.lock().take();
                 return drop(core);
             }
             if self.queue.is_empty() {
@@ -131,7 +133,7 @@ impl Inbox {
         if self.queue.is_empty() {
             return;
         }
-        let Ok(mut core) = self.shared.core.try_lock() else { return };
+        let Some(mut core) = self.shared.core.try_lock() else { return };
         if let Some(core) = &mut *core {
             core.run_once(NETWORK_THREAD_EVENTS_MAX);
         }
@@ -155,10 +157,6 @@ impl Inbox {
         if let Some(thread) = self.shared.core_thread.get() {
             thread.unpark();
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<Box<dyn CoreLoop>>> {
-        self.shared.core.lock().expect("no panic holds this lock")
     }
 }
 
@@ -228,7 +226,7 @@ mod tests {
     #[test]
     fn events_during_an_iteration_are_left_to_the_core_thread() {
         let (inbox, taken) = open();
-        let running = inbox.lock();
+        let running = inbox.shared.core.lock();
         let core_thread = start_core_thread(&inbox);
         inbox.push(event(1)).expect("the inbox is open");
         inbox.run_if_idle();

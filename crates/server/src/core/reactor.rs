@@ -14,12 +14,13 @@ use std::{
     collections::{HashMap, hash_map::Entry},
     io,
     num::NonZero,
-    sync::{Arc, Mutex, MutexGuard},
+    sync::Arc,
     thread::{self, JoinHandle},
     time::Duration,
 };
 
 use crossbeam_channel::TrySendError;
+use parking_lot::Mutex;
 use pontoon_replica::{Answer, Ticket};
 use tokio::{
     runtime::{Builder, Handle},
@@ -88,11 +89,11 @@ impl Reactor {
 
     /// Passes answers to their connections, in batches.
     fn distribute_answers(&self) {
-        let answers = std::mem::take(&mut *lock(&self.answers));
+        let answers = std::mem::take(&mut *self.answers.lock());
         if answers.is_empty() {
             return;
         }
-        let connections = lock(&self.connections);
+        let connections = self.connections.lock();
         let mut answers = answers.into_iter().peekable();
         while let Some((ticket, answer)) = answers.next() {
             let connection = connection_of(ticket);
@@ -130,13 +131,13 @@ impl Reactor {
 
     /// Delivers the core's answers to connections of this thread.
     pub(crate) fn deliver(&self, answers: Vec<(Ticket, Answer)>) {
-        lock(&self.answers).extend(answers);
+        self.answers.lock().extend(answers);
         self.work.notify_one();
     }
 
     /// Adds a connection. Returns its answers, or `None` if another connection has this id.
     pub(crate) fn connect(&self, id: u32) -> Option<UnboundedReceiver<AnswerBatch>> {
-        match lock(&self.connections).entry(id) {
+        match self.connections.lock().entry(id) {
             Entry::Occupied(_) => None,
             Entry::Vacant(entry) => {
                 let (sender, answers) = unbounded_channel();
@@ -147,7 +148,7 @@ impl Reactor {
     }
 
     pub(crate) fn disconnect(&self, id: u32) {
-        lock(&self.connections).remove(&id);
+        self.connections.lock().remove(&id);
     }
 
     /// Pauses a task that has run for a while, so that other tasks of this thread can run. Only one
@@ -160,10 +161,6 @@ impl Reactor {
         tokio::task::yield_now().await;
         tokio::task::yield_now().await;
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().expect("no panic holds this lock")
 }
 
 pub struct Network {

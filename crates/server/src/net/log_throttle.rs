@@ -2,9 +2,10 @@
 
 use std::{
     collections::HashMap,
-    sync::Mutex,
     time::{Duration, Instant},
 };
+
+use parking_lot::Mutex;
 
 /// Equal lines are logged only once within this time.
 const PERIOD: Duration = Duration::from_secs(10);
@@ -21,7 +22,7 @@ pub(crate) struct LogThrottle {
 impl LogThrottle {
     pub(crate) fn allows(&self, line: &str) -> bool {
         let now = Instant::now();
-        let mut logged = self.logged.lock().expect("no panic holds this lock");
+        let mut logged = self.logged.lock();
         logged.retain(|_, at| now.duration_since(*at) < PERIOD);
         if logged.contains_key(line) || logged.len() >= LINES_MAX {
             return false;

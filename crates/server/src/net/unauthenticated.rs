@@ -4,11 +4,9 @@
 //! legitimate client or member authenticates within milliseconds. To keep such a client out, an
 //! attacker would have to open as many connections as the port allows within that time.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 /// Number of connections that a listener accepts before it lets other tasks run. This number is low
@@ -39,7 +37,7 @@ pub(crate) struct Unauthenticated {
 impl UnauthenticatedList {
     pub(crate) fn enter(self: &Arc<UnauthenticatedList>) -> Unauthenticated {
         let eviction = Arc::new(Notify::new());
-        let mut entries = self.lock();
+        let mut entries = self.entries.lock();
         entries.last += 1;
         let number = entries.last;
         entries.evictions.insert(number, eviction.clone());
@@ -47,17 +45,13 @@ impl UnauthenticatedList {
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.lock().evictions.len()
+        self.entries.lock().evictions.len()
     }
 
     /// Closes the oldest connection. Returns false if there is none.
     pub(crate) fn evict_oldest(&self) -> bool {
-        let oldest = self.lock().evictions.pop_first();
+        let oldest = self.entries.lock().evictions.pop_first();
         oldest.map(|(_, eviction)| eviction.notify_one()).is_some()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Entries> {
-        self.entries.lock().expect("no panic holds this lock")
     }
 }
 
@@ -70,6 +64,6 @@ impl Unauthenticated {
 
 impl Drop for Unauthenticated {
     fn drop(&mut self) {
-        self.list.lock().evictions.remove(&self.number);
+        self.list.entries.lock().evictions.remove(&self.number);
     }
 }

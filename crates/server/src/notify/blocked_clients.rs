@@ -8,12 +8,13 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
-        Arc, Mutex, MutexGuard,
+        Arc,
         atomic::{AtomicUsize, Ordering},
     },
 };
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use pontoon_kv::{WriteBatch, blocking::Source};
 use tokio::sync::Notify;
 
@@ -73,7 +74,7 @@ impl BlockedClients {
     /// [`BlockedClient::turn`].
     pub(crate) fn enter(self: &Arc<BlockedClients>, sources: &[Source]) -> BlockedClient {
         let turn = Arc::new(Notify::new());
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let number = state.next;
         state.next += 1;
         let mut queues = BTreeSet::new();
@@ -96,7 +97,7 @@ impl BlockedClients {
         if self.count.load(Ordering::SeqCst) == 0 {
             return;
         }
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         for key in changes.keys() {
             let queues = state.queues.range((key.clone(), Bytes::new())..).map(|(queue, _)| queue);
             let changed: Vec<_> = queues.take_while(|(of, _)| of == key).cloned().collect();
@@ -109,13 +110,9 @@ impl BlockedClients {
     /// Makes all clients check for data, for example after a snapshot, which may contain writes
     /// that weren't reported here.
     pub(crate) fn wake_all(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let numbers: Vec<Number> = state.clients.keys().copied().collect();
         numbers.into_iter().for_each(|number| state.look(number));
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no panic holds this lock")
     }
 }
 
@@ -151,7 +148,7 @@ impl BlockedClient {
     /// Waits until the client should check for data again.
     pub(crate) async fn turn(&self) {
         {
-            let mut state = self.blocked.lock();
+            let mut state = self.blocked.state.lock();
             let client = state.clients.get_mut(&self.number).expect("a blocked client is listed");
             if std::mem::take(&mut client.looks_again) {
                 return;
@@ -164,7 +161,7 @@ impl BlockedClient {
     /// Makes more clients check for data: those that wait for the same source, up to one client per
     /// element of the source.
     pub(crate) fn share(&self, source: &Source, elements: usize) {
-        let mut state = self.blocked.lock();
+        let mut state = self.blocked.state.lock();
         let queues = state.clients[&self.number].queues.clone();
         for queue in queues.iter().filter(|(key, _)| source.store_keys.contains(key)) {
             let Queue { clients, idle } = &state.queues[queue];
@@ -177,7 +174,7 @@ impl BlockedClient {
 
 impl Drop for BlockedClient {
     fn drop(&mut self) {
-        let mut state = self.blocked.lock();
+        let mut state = self.blocked.state.lock();
         let was_idle = state.set_idle(self.number, false);
         let client = state.clients.remove(&self.number).expect("a blocked client is listed");
         // A client that looks checks all of its keys. So one successor is enough for all queues in

@@ -6,12 +6,13 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
-        Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
 };
 
 use bytes::Bytes;
+use parking_lot::{Mutex, RwLock};
 use pontoon_kv::{Audience, Message, glob::matches_within};
 use tokio::sync::Notify;
 
@@ -108,7 +109,7 @@ impl Subscribers {
         for message in messages {
             // The lock is taken for each message separately, so that clients can subscribe in
             // between.
-            let mailboxes = self.read();
+            let mailboxes = self.mailboxes.read();
             // The message is a slice of its log entry. A copy lets the entry's memory be freed.
             let [channel, text] = [&message.channel, &message.text].map(|part| Bytes::copy_from_slice(part));
             let message = Arc::new(Message { channel, text, ..message });
@@ -127,7 +128,7 @@ impl Subscribers {
 
     /// Number of subscriptions of this server's clients that match a message.
     pub(crate) fn receivers(&self, message: &Message) -> u64 {
-        let mailboxes = self.read();
+        let mailboxes = self.mailboxes.read();
         let topic = (message.audience.into(), message.channel.clone());
         let direct = mailboxes.get(&topic).map_or(0, Vec::len);
         let matching = match message.audience {
@@ -139,7 +140,7 @@ impl Subscribers {
 
     /// Whether these additional patterns fit within the limit for the patterns of all clients.
     pub(crate) fn have_room_for(&self, patterns_to_add: &[Bytes]) -> bool {
-        let mailboxes = self.read();
+        let mailboxes = self.mailboxes.read();
         let all = patterns(&mailboxes).map(|((_, pattern), _)| pattern).chain(patterns_to_add);
         all.map(|pattern| pattern.len() + PATTERN_OVERHEAD_BYTES).sum::<usize>() <= PATTERN_BYTES_MAX
     }
@@ -156,18 +157,18 @@ impl Subscribers {
 
     /// Disconnects all subscribers, because they have missed messages.
     pub(crate) fn disconnect_all(&self) {
-        for mailbox in self.read().values().flatten() {
+        for mailbox in self.mailboxes.read().values().flatten() {
             mailbox.fail("the server has skipped messages, because it was too far behind");
         }
     }
 
     pub(crate) fn count(&self, topic: Topic, name: &Bytes) -> usize {
-        self.read().get(&(topic, name.clone())).map_or(0, Vec::len)
+        self.mailboxes.read().get(&(topic, name.clone())).map_or(0, Vec::len)
     }
 
     /// Channels or patterns with subscribers.
     pub(crate) fn channels(&self, topic: Topic) -> Vec<Bytes> {
-        let mailboxes = self.read();
+        let mailboxes = self.mailboxes.read();
         let names = mailboxes.range((topic, Bytes::new())..).map(|(name, _)| name);
         names.take_while(|(of, _)| *of == topic).map(|(_, name)| name.clone()).collect()
     }
@@ -180,14 +181,6 @@ impl Subscribers {
         self.exist.store(!mailboxes.is_empty(), Ordering::Relaxed);
         let want_key_events = key_events(Topic::Channel) || key_events(Topic::Pattern);
         self.want_key_events.store(want_key_events, Ordering::Relaxed);
-    }
-
-    fn read(&self) -> RwLockReadGuard<'_, Mailboxes> {
-        self.mailboxes.read().expect("no panic holds this lock")
-    }
-
-    fn write(&self) -> RwLockWriteGuard<'_, Mailboxes> {
-        self.mailboxes.write().expect("no panic holds this lock")
     }
 }
 
@@ -237,7 +230,7 @@ fn matching<'a>(mailboxes: &'a Mailboxes, channel: &[u8]) -> Vec<(&'a Bytes, &'a
 
 impl Mailbox {
     fn push(&self, delivery: Delivery) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.bytes += delivery.1.text.len() + MESSAGE_OVERHEAD_BYTES;
         if state.bytes <= MAILBOX_BYTES_MAX {
             state.deliveries.push(delivery);
@@ -249,16 +242,12 @@ impl Mailbox {
     }
 
     fn has_failed(&self) -> bool {
-        self.lock().failure.is_some()
+        self.state.lock().failure.is_some()
     }
 
     fn fail(&self, reason: &'static str) {
-        self.lock().failure = Some(reason);
+        self.state.lock().failure = Some(reason);
         self.changed.notify_one();
-    }
-
-    fn lock(&self) -> MutexGuard<'_, MailboxState> {
-        self.state.lock().expect("no panic holds this lock")
     }
 }
 
@@ -279,7 +268,7 @@ impl Subscription {
         if self.names.insert(name.clone()) {
             self.counts[topic as usize] += 1;
             self.bytes += name.1.len() + MESSAGE_OVERHEAD_BYTES;
-            let mut mailboxes = self.subscribers.write();
+            let mut mailboxes = self.subscribers.mailboxes.write();
             mailboxes.entry(name).or_default().push(self.mailbox.clone());
             self.subscribers.on_changed(&mailboxes);
         }
@@ -295,7 +284,7 @@ impl Subscription {
     }
 
     fn unregister(&self, name: &(Topic, Bytes)) {
-        let mut mailboxes = self.subscribers.write();
+        let mut mailboxes = self.subscribers.mailboxes.write();
         let subscribers = mailboxes.get_mut(name).expect("a subscription is registered");
         subscribers.retain(|mailbox| !Arc::ptr_eq(mailbox, &self.mailbox));
         if subscribers.is_empty() {
@@ -339,7 +328,7 @@ impl Subscription {
     pub(crate) async fn deliveries(&self) -> Result<Vec<Delivery>, &'static str> {
         loop {
             {
-                let mut state = self.mailbox.lock();
+                let mut state = self.mailbox.state.lock();
                 if let Some(failure) = state.failure {
                     return Err(failure);
                 }
@@ -383,7 +372,7 @@ mod tests {
         assert!(!usual.mailbox.has_failed() && !hostile.mailbox.has_failed(), "usual channels are short");
         subscribers.deliver(vec![message("a".repeat(60_000))]);
         assert!(!usual.mailbox.has_failed() && hostile.mailbox.has_failed());
-        assert_eq!(usual.mailbox.lock().deliveries.len(), 2);
+        assert_eq!(usual.mailbox.state.lock().deliveries.len(), 2);
     }
 
     #[test]
@@ -398,6 +387,6 @@ mod tests {
         let message = Message { audience: Audience::Channel, channel: channel.into(), text: Bytes::new() };
         subscribers.deliver(vec![message]);
         assert!(hostile.mailbox.has_failed() && !usual.mailbox.has_failed());
-        assert_eq!(usual.mailbox.lock().deliveries.len(), 1);
+        assert_eq!(usual.mailbox.state.lock().deliveries.len(), 1);
     }
 }

@@ -35,13 +35,14 @@ use std::{
     io,
     net::TcpListener,
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
 
 use crossbeam_channel::{Receiver, Sender, bounded};
+use parking_lot::Mutex;
 use pontoon_kv::{GroupId, Index, Limits, Members, NodeId};
 use pontoon_replica::Message;
 use pontoon_storage::ProgressFile;
@@ -198,7 +199,7 @@ impl Peers {
     pub fn send_snapshot(&self, group: GroupId, message: Message, source: Box<dyn SnapshotSource + Send>) {
         let context = self.shared.context.clone();
         let (to, runtime) = (message.to, context.runtime.clone());
-        let mut snapshots = self.shared.snapshots.lock().expect("no panic holds this lock");
+        let mut snapshots = self.shared.snapshots.lock();
         snapshots.retain(|_, task| !task.is_finished());
         if let Some(unfinished) = snapshots.remove(&(group, to)) {
             unfinished.abort();
@@ -240,7 +241,7 @@ impl Shared {
         for route in self.context.routes.all() {
             route.take_senders().for_each(|sender| sender.abort());
         }
-        self.snapshots.lock().expect("no panic holds this lock").values().for_each(AbortHandle::abort);
+        self.snapshots.lock().values().for_each(AbortHandle::abort);
     }
 }
 

@@ -5,12 +5,9 @@
 //! the server had acknowledged. With its vote, a candidate that lacks acknowledged writes could
 //! win.
 
-use std::{
-    io,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{io, sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use pontoon_kv::{FolderId, Index, Members};
 use pontoon_storage::{Progress, ProgressFile};
 use pontoon_wire::handshake::Peer;
@@ -33,14 +30,14 @@ impl PeerProgress {
 
     /// Records that the server with this data folder has applied and stored the log up to `index`.
     pub(super) fn advance(&self, folder: FolderId, index: Index) {
-        let mut known = self.known.lock().expect("no panic holds this lock");
+        let mut known = self.known.lock();
         let highest = known.entry(folder).or_default();
         *highest = index.max(*highest);
     }
 
     /// Refuses a server whose log lacks entries that it had before.
     pub(super) fn check(&self, peer: &Peer) -> Result<(), String> {
-        let had = self.known.lock().expect("no panic holds this lock").get(&peer.folder).copied();
+        let had = self.known.lock().get(&peer.folder).copied();
         if had.is_none_or(|had| peer.log_end >= had) {
             return Ok(());
         }
@@ -53,7 +50,7 @@ impl PeerProgress {
 
     /// Forgets the servers that were removed from the cluster.
     pub(super) fn set_members(&self, members: &Members) {
-        let mut known = self.known.lock().expect("no panic holds this lock");
+        let mut known = self.known.lock();
         known.retain(|folder, _| !members.has_removed_folder(*folder));
     }
 
@@ -62,7 +59,7 @@ impl PeerProgress {
         let mut saved = Progress::new();
         loop {
             tokio::time::sleep(SAVE_PERIOD).await;
-            let known = self.known.lock().expect("no panic holds this lock").clone();
+            let known = self.known.lock().clone();
             if known != saved {
                 match self.clone().save().await {
                     Ok(()) => saved = known,
@@ -74,7 +71,7 @@ impl PeerProgress {
 
     pub(super) async fn save(self: Arc<PeerProgress>) -> io::Result<()> {
         let write = move || {
-            let known = self.known.lock().expect("no panic holds this lock").clone();
+            let known = self.known.lock().clone();
             self.file.write(&known)
         };
         tokio::task::spawn_blocking(write).await?

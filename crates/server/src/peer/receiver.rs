@@ -1,8 +1,9 @@
 //! Receives the messages of one other member and delivers them to the
 //! [`PeerSink`](super::PeerSink).
 
-use std::{convert::Infallible, sync::Mutex};
+use std::convert::Infallible;
 
+use parking_lot::Mutex;
 use pontoon_kv::{FolderId, GroupId, NodeId};
 use pontoon_replica::{Message, MessageKind};
 use pontoon_wire::peer::{Body, Frame};
@@ -23,7 +24,7 @@ pub(super) struct ReceiverSlot(Mutex<Option<oneshot::Sender<Infallible>>>);
 
 impl ReceiverSlot {
     pub(super) fn close(&self) {
-        self.0.lock().expect("no panic holds this lock").take();
+        self.0.lock().take();
     }
 }
 
@@ -32,7 +33,7 @@ impl ReceiverSlot {
 pub(super) async fn receive(context: &Context, route: &Route, connection: Connection) -> ConnectionError {
     let link = route.link(connection.peer.purpose);
     let (latest, replaced) = oneshot::channel();
-    *link.receiver.0.lock().expect("no panic holds this lock") = Some(latest);
+    *link.receiver.0.lock() = Some(latest);
     let folder = connection.peer.folder;
     // A server that has just started knows the members' folders only after it has replayed its log.
     // Once the connection is closed, the other side opens a new one, and is refused.

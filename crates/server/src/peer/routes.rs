@@ -3,11 +3,9 @@
 //! A route comes from a member record, or from a member that has connected and authenticated. The
 //! second kind helps a server with an old state, which doesn't know the newest members yet.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, RwLock},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
+use parking_lot::{Mutex, RwLock};
 use pontoon_kv::{FolderId, GroupId, Members, NodeId};
 use pontoon_replica::{Message, MessageKind};
 use pontoon_wire::handshake::{Peer, Purpose, Refusal, RefusalCode};
@@ -51,11 +49,11 @@ impl Link {
 
 impl Route {
     pub(super) fn address(&self) -> String {
-        self.address.lock().expect("no panic holds this lock").clone()
+        self.address.lock().clone()
     }
 
     fn set_address(&self, address: &str) {
-        let mut known = self.address.lock().expect("no panic holds this lock");
+        let mut known = self.address.lock();
         if *known != address {
             *known = address.to_string();
             drop(known);
@@ -83,7 +81,7 @@ impl Route {
     }
 
     pub(super) fn take_senders(&self) -> impl Iterator<Item = JoinHandle<()>> {
-        let take = |link: &Link| link.sender.lock().expect("no panic holds this lock").take();
+        let take = |link: &Link| link.sender.lock().take();
         self.links().map(take).into_iter().flatten()
     }
 }
@@ -102,11 +100,11 @@ impl Default for Routes {
 
 impl Routes {
     pub(super) fn get(&self, node: NodeId) -> Option<Arc<Route>> {
-        self.routes.read().expect("no panic holds this lock").get(&node).cloned()
+        self.routes.read().get(&node).cloned()
     }
 
     pub(super) fn all(&self) -> Vec<Arc<Route>> {
-        self.routes.read().expect("no panic holds this lock").values().cloned().collect()
+        self.routes.read().values().cloned().collect()
     }
 
     /// Refuses removed members, wrong data folders, and programs without the cluster's feature
@@ -150,14 +148,14 @@ impl Context {
         if let Some(route) = self.routes.get(node) {
             return route.set_address(address);
         }
-        let mut routes = self.routes.routes.write().expect("no panic holds this lock");
+        let mut routes = self.routes.routes.write();
         let route = routes.entry(node).or_insert_with(|| {
             let link = |purpose| Link::new(SendQueue::new(node, purpose, self.frame_bytes_max));
             let address = Mutex::new(address.to_string());
             Arc::new(Route { node, address, urgent: link(Purpose::Urgent), bulk: link(Purpose::Messages) })
         });
         for purpose in [Purpose::Urgent, Purpose::Messages] {
-            let mut sender = route.link(purpose).sender.lock().expect("no panic holds this lock");
+            let mut sender = route.link(purpose).sender.lock();
             if sender.is_none() && !*self.stop.borrow() {
                 let (context, route, stop) = (self.clone(), route.clone(), self.stop.subscribe());
                 *sender = Some(self.runtime.spawn(Sender { context, route, purpose, stop }.run()));
@@ -201,7 +199,7 @@ impl Context {
                 self.set_route(node, &member.addresses.peer);
             }
         }
-        let mut routes = self.routes.routes.write().expect("no panic holds this lock");
+        let mut routes = self.routes.routes.write();
         for (_, removed) in routes.extract_if(.., |node, _| members.has_removed(*node)) {
             removed.links().iter().for_each(|link| link.receiver.close());
             removed.take_senders().for_each(|sender| sender.abort());

@@ -3,11 +3,12 @@
 
 use std::{
     collections::VecDeque,
-    sync::{Arc, Mutex, atomic::Ordering},
+    sync::{Arc, atomic::Ordering},
     time::{Duration, Instant},
 };
 
 use bytes::BytesMut;
+use parking_lot::Mutex;
 use pontoon_kv::{GroupId, Index, NodeId};
 use pontoon_replica::{Input, Message, MessageKind};
 use pontoon_wire::{
@@ -101,7 +102,7 @@ impl SendQueue {
 
     /// Queues messages. Returns whether there was a connection, and room for all messages.
     fn push(&self, group: GroupId, messages: Vec<Message>) -> bool {
-        let mut pending = self.pending.lock().expect("no panic holds this lock");
+        let mut pending = self.pending.lock();
         let Some(queue) = &mut *pending else { return false };
         let mut has_room = true;
         for message in messages.into_iter().flat_map(split_proposal).filter(|message| self.fits(message)) {
@@ -126,7 +127,7 @@ impl SendQueue {
     /// Reports the member as unreachable, unless that has just been reported.
     fn report_unreachable(&self, sink: &dyn PeerSink) {
         let now = Instant::now();
-        let mut reported = self.reported.lock().expect("no panic holds this lock");
+        let mut reported = self.reported.lock();
         if reported.is_some_and(|at| now.duration_since(at) < UNREACHABLE_PERIOD) {
             return;
         }
@@ -138,26 +139,26 @@ impl SendQueue {
 
     /// Accepts messages from now on.
     fn open(&self) {
-        *self.pending.lock().expect("no panic holds this lock") = Some(Pending::default());
+        *self.pending.lock() = Some(Pending::default());
     }
 
     /// Drops all messages, and accepts no more.
     fn close(&self) {
-        let pending = self.pending.lock().expect("no panic holds this lock").take();
+        let pending = self.pending.lock().take();
         // Dropped after the lock is released, because the core may be waiting for the lock.
         drop(pending);
     }
 
     /// Reports the member as unreachable, because messages may have been lost with the connection.
     fn report_lost_connection(&self, sink: &dyn PeerSink) {
-        *self.reported.lock().expect("no panic holds this lock") = None;
+        *self.reported.lock() = None;
         self.report_unreachable(sink);
     }
 
     /// Moves messages with a total size of up to `bytes_max` to `out`. If the first message is
     /// larger, moves only that one.
     fn take(&self, bytes_max: usize, out: &mut Vec<(GroupId, Message)>) {
-        if let Some(pending) = &mut *self.pending.lock().expect("no panic holds this lock") {
+        if let Some(pending) = &mut *self.pending.lock() {
             pending.take(bytes_max, out);
         }
     }

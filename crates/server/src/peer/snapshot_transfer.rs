@@ -3,11 +3,12 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use bytes::{Bytes, BytesMut};
+use parking_lot::Mutex;
 use pontoon_kv::{GroupId, NodeId, Term};
 use pontoon_replica::{Input, Message, MessageKind};
 use pontoon_wire::{
@@ -277,7 +278,7 @@ impl IncomingSnapshots {
     /// Replaces the group's current incoming snapshot with a new one from the leader of `term`.
     /// Returns `None` if the current snapshot comes from a leader of a later term.
     fn replace(&self, group: GroupId, term: Term) -> Option<IncomingSlot<'_>> {
-        let mut latest = self.0.lock().expect("no panic holds this lock");
+        let mut latest = self.0.lock();
         let stage = match latest.get(&group) {
             Some(previous) if previous.term > term => return None,
             Some(previous) => {
@@ -294,7 +295,7 @@ impl IncomingSnapshots {
 
 impl Drop for IncomingSlot<'_> {
     fn drop(&mut self) {
-        let mut latest = self.snapshots.0.lock().expect("no panic holds this lock");
+        let mut latest = self.snapshots.0.lock();
         let is_latest =
             latest.get(&self.group).is_some_and(|latest| Arc::ptr_eq(&latest.replaced, &self.replaced));
         // The stage's thread may still hold the lock after the transfer has ended. Then the entry

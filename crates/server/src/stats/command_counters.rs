@@ -1,11 +1,8 @@
 //! Counts the requests of clients by command, separately on each network thread.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard, OnceLock},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::OnceLock, time::Duration};
 
+use parking_lot::Mutex;
 use pontoon_kv::registry::{self, READONLY, Spec, WRITE};
 use pontoon_wire::resp::Value;
 
@@ -114,7 +111,7 @@ impl CommandCounters {
             // Only the placeholder for unknown commands has no arity. It has no counters.
             0 if command.arity == 0 => return,
             0 => {
-                of_server = self.of_server.lock().expect("no panic holds this lock");
+                of_server = self.of_server.lock();
                 &of_server.entry(command.name).or_insert_with(|| (command, CallCounters::default())).1
             }
             number => self.on_data[usize::from(number)].get_or_init(Box::default),
@@ -134,7 +131,7 @@ impl CommandCounters {
     /// Counts an error by the first word of its text.
     pub(crate) fn on_error(&self, text: &str) {
         let code = text.split(' ').next().unwrap_or_default();
-        let mut errors = self.lock_errors();
+        let mut errors = self.errors.lock();
         if let Some(count) = errors.get_mut(code) {
             *count += 1;
             return;
@@ -145,17 +142,13 @@ impl CommandCounters {
         let code = if has_room && is_code { code } else { OTHER_ERRORS };
         *errors.entry(code.to_string()).or_default() += 1;
     }
-
-    fn lock_errors(&self) -> MutexGuard<'_, BTreeMap<String, u64>> {
-        self.errors.lock().expect("no panic holds this lock")
-    }
 }
 
 impl CommandTotals {
     pub(crate) fn add(&mut self, thread: &CommandCounters) {
         let on_data = registry::specs()
             .filter_map(|spec| Some((spec, &**thread.on_data[usize::from(spec.number)].get()?)));
-        let of_server = thread.of_server.lock().expect("no panic holds this lock");
+        let of_server = thread.of_server.lock();
         for (spec, counters) in on_data.chain(of_server.values().map(|(spec, counters)| (*spec, counters))) {
             let calls = self.commands.entry(spec.name).or_insert_with(|| Calls::none(spec));
             calls.times.add(&counters.times.get());
@@ -164,7 +157,7 @@ impl CommandTotals {
             calls.failed += counters.failed.get();
             calls.rejected += counters.rejected.get();
         }
-        for (code, count) in &*thread.lock_errors() {
+        for (code, count) in &*thread.errors.lock() {
             *self.errors.entry(code.clone()).or_default() += count;
         }
         self.requests += thread.requests.get();

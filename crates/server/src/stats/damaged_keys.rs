@@ -1,7 +1,6 @@
 //! The damaged keys that commands have found on this server, for its log, `INFO` and the metrics.
 
-use std::sync::{Mutex, MutexGuard};
-
+use parking_lot::Mutex;
 use pontoon_kv::{Damage, Reader, StoreError};
 
 use crate::net::log_throttle::LogThrottle;
@@ -20,7 +19,7 @@ impl DamagedKeys {
                 tracing::error!("{damage}: see docs/operations/damaged-key.md");
             }
             if damage.key.is_some() {
-                damage.add_to(&mut self.lock());
+                damage.add_to(&mut self.keys.lock());
             }
         }
     }
@@ -28,20 +27,16 @@ impl DamagedKeys {
     /// Forgets the keys that were removed or replaced.
     pub(crate) fn refresh(&self, state: &dyn Reader) -> Result<(), StoreError> {
         // Network threads take the lock, so it isn't held while the disk is read.
-        let known = self.lock().clone();
+        let known = self.keys.lock().clone();
         for damage in known {
             if !damage.is_present(state)? {
-                self.lock().retain(|other| *other != damage);
+                self.keys.lock().retain(|other| *other != damage);
             }
         }
         Ok(())
     }
 
     pub(crate) fn count(&self) -> usize {
-        self.lock().len()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Vec<Damage>> {
-        self.keys.lock().expect("no panic holds this lock")
+        self.keys.lock().len()
     }
 }

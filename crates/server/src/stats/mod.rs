@@ -11,10 +11,9 @@ pub(crate) mod process;
 pub(crate) mod slow_log;
 pub(crate) mod status;
 
-use std::sync::{
-    Mutex,
-    atomic::{AtomicU64, Ordering},
-};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::Mutex;
 
 pub(crate) use self::{
     damaged_keys::DamagedKeys,
@@ -48,12 +47,12 @@ pub(crate) struct Disk {
 
 impl Metrics {
     pub(crate) fn set_disk(&self, disk: Disk) {
-        *self.disk.lock().expect("no panic holds this lock") = Some(disk);
+        *self.disk.lock() = Some(disk);
     }
 
     /// Returns `None` if the space hasn't been measured yet, or the system can't tell.
     pub(crate) fn disk(&self) -> Option<Disk> {
-        *self.disk.lock().expect("no panic holds this lock")
+        *self.disk.lock()
     }
 }
 

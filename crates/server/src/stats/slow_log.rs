@@ -3,14 +3,12 @@
 use std::{
     collections::VecDeque,
     net::SocketAddr,
-    sync::{
-        Mutex, MutexGuard,
-        atomic::{AtomicI64, Ordering},
-    },
+    sync::atomic::{AtomicI64, Ordering},
     time::{Duration, UNIX_EPOCH},
 };
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 /// Maximum number of words in an entry, as in Redis.
 const WORDS_MAX: usize = 32;
@@ -67,7 +65,7 @@ impl SlowLog {
     pub(crate) fn add(&self, words: &[Bytes], time: Duration, address: SocketAddr, name: Bytes) {
         let at = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs());
         let words = shown(words);
-        let mut entries = self.lock();
+        let mut entries = self.entries.lock();
         let entry = Entry { id: entries.next_id, at, time, words, address, name };
         entries.next_id += 1;
         entries.bytes += entry.bytes();
@@ -80,21 +78,17 @@ impl SlowLog {
     }
 
     pub(crate) fn newest(&self, count: usize) -> Vec<Entry> {
-        self.lock().newest_first.iter().take(count).cloned().collect()
+        self.entries.lock().newest_first.iter().take(count).cloned().collect()
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.lock().newest_first.len()
+        self.entries.lock().newest_first.len()
     }
 
     /// Removes all entries. New entries don't reuse their ids.
     pub(crate) fn reset(&self) {
-        let mut entries = self.lock();
+        let mut entries = self.entries.lock();
         *entries = Entries { next_id: entries.next_id, ..Entries::default() };
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Entries> {
-        self.entries.lock().expect("no panic holds this lock")
     }
 }
 
@@ -211,6 +205,6 @@ mod tests {
         let bytes: usize = entries.iter().map(Entry::bytes).sum();
         assert!(bytes <= BYTES_MAX && bytes > BYTES_MAX / 2, "{bytes} bytes");
         log.reset();
-        assert_eq!((log.len(), log.lock().bytes), (0, 0));
+        assert_eq!((log.len(), log.entries.lock().bytes), (0, 0));
     }
 }

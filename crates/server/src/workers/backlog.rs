@@ -1,6 +1,6 @@
 //! Back-pressure between the threads of the core.
 
-use std::sync::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex};
 
 /// Limits the bytes that are queued between two threads. While too many bytes are queued,
 /// [`Backlog::wait`] blocks. The core has two backlogs:
@@ -31,11 +31,11 @@ impl Backlog {
     }
 
     pub(crate) fn add(&self, bytes: u64) {
-        self.lock().bytes += bytes;
+        self.count.lock().bytes += bytes;
     }
 
     pub(crate) fn remove(&self, bytes: u64) {
-        let mut count = self.lock();
+        let mut count = self.count.lock();
         let was_full = count.is_full();
         count.bytes -= bytes;
         if was_full && !count.is_full() {
@@ -44,19 +44,14 @@ impl Backlog {
     }
 
     pub(crate) fn wait(&self) {
-        let count = self.drained.wait_while(self.lock(), |count| count.is_full());
-        drop(count.expect("no panic holds this lock"));
+        self.drained.wait_while(&mut self.count.lock(), |count| count.is_full());
     }
 
     /// Ends all current waits, and prevents later ones. Call this when the thread that takes the
     /// queued data ends.
     pub(crate) fn close(&self) {
-        self.lock().bytes_max = u64::MAX;
+        self.count.lock().bytes_max = u64::MAX;
         self.drained.notify_all();
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Count> {
-        self.count.lock().expect("no panic holds this lock")
     }
 }
 

@@ -1,10 +1,8 @@
 //! Computes results that take long and need the state's disk, such as the hash for `DEBUG DIGEST`.
 
-use std::{
-    sync::{Arc, Mutex, MutexGuard},
-    thread,
-};
+use std::{sync::Arc, thread};
 
+use parking_lot::Mutex;
 use pontoon_kv::{Applied, Reader, StoreError, state_hash};
 use tokio::sync::oneshot;
 
@@ -42,7 +40,7 @@ impl<T: Clone + Send + 'static> OnDemand<T> {
 
     fn request(self: Arc<OnDemand<T>>) -> oneshot::Receiver<Computed<T>> {
         let (sender, result) = oneshot::channel();
-        let mut requests = self.lock();
+        let mut requests = self.requests.lock();
         requests.waiting.push(sender);
         if !requests.is_running {
             let on_demand = self.clone();
@@ -59,7 +57,7 @@ impl<T: Clone + Send + 'static> OnDemand<T> {
 
     fn run(&self) {
         loop {
-            let mut requests = self.lock();
+            let mut requests = self.requests.lock();
             let clients = std::mem::take(&mut requests.waiting);
             requests.is_running = !clients.is_empty();
             drop(requests);
@@ -72,10 +70,6 @@ impl<T: Clone + Send + 'static> OnDemand<T> {
                 let _ = client.send(result.clone());
             }
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Requests<T>> {
-        self.requests.lock().expect("no panic holds this lock")
     }
 }
 

@@ -4,12 +4,13 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, MutexGuard, OnceLock,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
 };
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use pontoon_kv::{
     GroupId, Index, NodeId, Reader, Store,
     snapshot::{Part, SnapshotReader, SnapshotWriter},
@@ -41,25 +42,21 @@ impl PinnedViews {
 
     /// Pins a view for this follower, and drops the follower's previous view.
     pub(crate) fn pin(&self, to: NodeId, snapshot: SnapshotWriter<View>) {
-        let replaced = self.lock().insert(to, snapshot);
+        let replaced = self.views.lock().insert(to, snapshot);
         drop(replaced);
     }
 
     pub(crate) fn unpin(&self, to: NodeId) {
-        let unpinned = self.lock().remove(&to);
+        let unpinned = self.views.lock().remove(&to);
         drop(unpinned);
     }
 
     /// Takes this follower's view as a stream of blocks, if the view's last entry is at `index`.
     pub(crate) fn take(&self, to: NodeId, index: Index) -> Option<Box<dyn SnapshotSource + Send>> {
-        let mut views = self.lock();
+        let mut views = self.views.lock();
         views.get(&to).filter(|snapshot| snapshot.header().applied.index == index)?;
         let snapshot = views.remove(&to)?;
         Some(Box::new(PinnedView { snapshot, fatal: self.fatal.clone() }))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, SnapshotWriter<View>>> {
-        self.views.lock().expect("no panic holds this lock")
     }
 }
 
@@ -116,7 +113,7 @@ impl StagedSnapshots {
 
     /// Takes a complete snapshot. Dropping it removes its files.
     pub(crate) fn take(&self, meta: &SnapshotMeta) -> Option<Staged> {
-        let mut complete = self.complete.lock().expect("no panic holds this lock");
+        let mut complete = self.complete.lock();
         let at = complete.iter().position(|(other, _)| other == meta)?;
         Some(complete.remove(at).1)
     }
@@ -170,7 +167,7 @@ impl SnapshotStage for Staging {
         if !is_wanted() {
             return Err("the transfer was interrupted".to_string());
         }
-        self.complete.lock().expect("no panic holds this lock").push((self.meta, staged));
+        self.complete.lock().push((self.meta, staged));
         Ok(())
     }
 }

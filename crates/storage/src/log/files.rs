@@ -10,10 +10,11 @@ use std::{
     fs::{self, File},
     io::{self, Write},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex},
+    sync::Arc,
     thread::{self, JoinHandle},
 };
 
+use parking_lot::Mutex;
 use raft_engine::env::{DefaultFileSystem, FileSystem, Permission};
 
 use super::purge::PurgeLock;
@@ -49,12 +50,12 @@ impl PreallocatedFiles {
             // After a failure, an incomplete file would only take space that the log may need.
             write_zeros(&path, bytes).inspect_err(|_| drop(fs::remove_file(&path)))
         });
-        *self.preallocation.lock().expect("no panic holds this lock") = preallocation.ok();
+        *self.preallocation.lock() = preallocation.ok();
     }
 
     /// Renames the spare file to `path`.
     fn take_spare(&self, path: &Path) -> io::Result<()> {
-        let preallocation = self.preallocation.lock().expect("no panic holds this lock").take();
+        let preallocation = self.preallocation.lock().take();
         let written = preallocation.ok_or(io::ErrorKind::NotFound)?.join();
         written.unwrap_or_else(|_| Err(io::ErrorKind::Other.into()))?;
         fs::rename(self.folder.join(SPARE), path)
@@ -63,7 +64,7 @@ impl PreallocatedFiles {
 
 impl Drop for PreallocatedFiles {
     fn drop(&mut self) {
-        let preallocation = self.preallocation.get_mut().ok().and_then(Option::take);
+        let preallocation = self.preallocation.get_mut().take();
         drop(preallocation.map(JoinHandle::join));
     }
 }

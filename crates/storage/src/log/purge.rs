@@ -4,13 +4,11 @@
 use std::{
     io,
     panic::{AssertUnwindSafe, catch_unwind},
-    sync::{
-        RwLock, RwLockReadGuard, RwLockWriteGuard,
-        atomic::{AtomicBool, AtomicUsize, Ordering},
-    },
+    sync::atomic::{AtomicBool, AtomicUsize, Ordering},
     thread,
 };
 
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use raft_engine::internals::LogQueue;
 
 use super::{Log, WriteError, record::Mark};
@@ -94,7 +92,7 @@ impl PurgeLock {
     /// For reads: waits until a running purge has ended, and prevents new purges until the guard is
     /// dropped.
     pub(super) fn share(&self) -> RwLockReadGuard<'_, ()> {
-        self.lock.read().expect("no panic holds this lock")
+        self.lock.read()
     }
 
     /// For writes that replace entries: interrupts a running purge, and prevents new purges until
@@ -107,7 +105,7 @@ impl PurgeLock {
     }
 
     fn purge(&self) -> Purging<'_> {
-        let guard = self.lock.write().expect("no panic holds this lock");
+        let guard = self.lock.write();
         self.purging.store(true, Ordering::SeqCst);
         Purging { purging: &self.purging, _guard: guard }
     }

@@ -1,7 +1,8 @@
 //! Converts [`Persist`]s to the engine's batches.
 
-use std::{collections::BTreeMap, sync::Mutex};
+use std::collections::BTreeMap;
 
+use parking_lot::Mutex;
 use pontoon_kv::{Entry, GroupId, Index, Term};
 use pontoon_replica::{HardState, Persist};
 use raft_engine::{
@@ -145,7 +146,7 @@ pub(super) struct WrittenEnds {
 impl EventListener for WrittenEnds {
     fn on_append_log_file(&self, handle: FileBlockHandle) {
         let end = FilePosition { file: handle.id.seq, offset: handle.offset + handle.len as u64 };
-        *self.of(handle.id.queue).lock().expect("no panic holds this lock") = end;
+        *self.of(handle.id.queue).lock() = end;
     }
 }
 
@@ -155,7 +156,7 @@ impl WrittenEnds {
     }
 
     pub(super) fn end(&self, queue: LogQueue) -> FilePosition {
-        *self.of(queue).lock().expect("no panic holds this lock")
+        *self.of(queue).lock()
     }
 
     fn of(&self, queue: LogQueue) -> &Mutex<FilePosition> {

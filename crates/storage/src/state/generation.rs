@@ -23,7 +23,7 @@ use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     path::{Path, PathBuf},
     sync::{
-        Arc, Condvar, Mutex, MutexGuard,
+        Arc,
         atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
 };
@@ -33,6 +33,7 @@ use lsm_tree::{
     AbstractTree, AnyTree, Config, DescriptorTable, SeqNo, SequenceNumberCounter, Slice,
     config::PartitioningPolicy,
 };
+use parking_lot::{Condvar, Mutex};
 use pontoon_kv::{GroupId, Index, StoreError};
 
 pub(super) use self::views::ReadPoint;
@@ -174,7 +175,7 @@ impl Generation {
         let batch = batch.inspect(|(key, _)| {
             assert!(is_key(key), "a key has 1 to 65535 bytes and does not begin with {POSITION_KEY:?}");
         });
-        let mut memtables = lock(&self.memtables);
+        let mut memtables = self.memtables.lock();
         self.batch_seqlock.fetch_add(1, Ordering::SeqCst);
         let sealed = memtables.write(&self.records, index, batch, self.memtable_bytes)
             || (self.is_much_garbage(memtables.removed()) || self.slows_scans(memtables.tombstones()))
@@ -199,13 +200,13 @@ impl Generation {
     }
 
     pub(super) fn request_flush(&self) {
-        lock(&self.memtables).seal();
+        self.memtables.lock().seal();
         self.signals.send(|pending| (pending.flush, pending.announce) = (true, true));
     }
 
     /// Opens a view of all batches so far. Release it with [`Generation::release_view`].
     pub(super) fn register_view(&self) -> ReadPoint {
-        let mut memtables = lock(&self.memtables);
+        let mut memtables = self.memtables.lock();
         let sealed = memtables.seal();
         let view = ReadPoint { memtables: memtables.view(), seqno: self.current_seqno() };
         // The view must be registered before the next batch is written. After that, a compaction
@@ -226,7 +227,7 @@ impl Generation {
     /// Records a failure, and announces it if it's the first. Nothing is written afterwards.
     pub(super) fn fail(&self, reason: &str) {
         let error = StoreError::Failed(format!("{}: {reason}", self.path.display()));
-        let first = lock(&self.failure).replace(error.clone()).is_none();
+        let first = self.failure.lock().replace(error.clone()).is_none();
         if first {
             (self.notify)(Notice::Failed(error));
         }
@@ -235,13 +236,13 @@ impl Generation {
 
     /// Returns the reason why nothing can be written any more, if there is one.
     pub(super) fn failure(&self) -> Option<StoreError> {
-        lock(&self.failure).clone()
+        self.failure.lock().clone()
     }
 
     /// Refuses further batches, because a snapshot has replaced this generation. The folder is
     /// removed when the last view is dropped.
     pub(super) fn make_obsolete(&self) {
-        *lock(&self.failure) = Some(StoreError::Failed("a snapshot has replaced this state".to_owned()));
+        *self.failure.lock() = Some(StoreError::Failed("a snapshot has replaced this state".to_owned()));
         self.obsolete.store(true, Ordering::Release);
         self.records.evict_flushed();
     }
@@ -292,8 +293,4 @@ pub(super) fn open_tree(
 /// Sets the sequence number of an ingestion to that of the snapshot's last batch.
 pub(super) fn set_ingestion_seqno(seqno: &SequenceNumberCounter, index: Index) {
     seqno.set(seqno_of(index));
-}
-
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().expect("no panic holds this lock")
 }

@@ -1,8 +1,9 @@
 //! Access to a state from threads other than the writer's.
 
-use std::sync::{Arc, RwLockReadGuard, atomic::Ordering};
+use std::sync::{Arc, atomic::Ordering};
 
 use bytes::Bytes;
+use parking_lot::RwLockReadGuard;
 use pontoon_kv::{Index, Reader, StoreError};
 
 use super::{Shared, Stage, StageError, View, generation::Generation};
@@ -47,7 +48,7 @@ impl StateHandle {
 
     /// Returns a reader of records in memory, which never waits for the disk.
     pub fn cached(&self) -> CachedReader<'_> {
-        CachedReader { generation: self.shared.current.read().expect("no panic holds this lock") }
+        CachedReader { generation: self.shared.current.read() }
     }
 
     /// Returns a view of the current state, for long reads that must not delay the writer.
@@ -73,7 +74,7 @@ impl StateHandle {
     }
 
     fn generation(&self) -> Arc<Generation> {
-        self.shared.current.read().expect("no panic holds this lock").clone()
+        self.shared.current.read().clone()
     }
 }
 

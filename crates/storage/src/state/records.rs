@@ -13,13 +13,14 @@ use std::{
     collections::hash_map::RandomState,
     hash::BuildHasher,
     sync::{
-        Arc, RwLock, RwLockReadGuard, RwLockWriteGuard,
+        Arc,
         atomic::{AtomicU32, AtomicUsize, Ordering},
     },
 };
 
 use bytes::Bytes;
 use lsm_tree::Slice;
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::shard::{Entry, EvictionBounds, Shard, Write};
@@ -174,13 +175,13 @@ impl Records {
     pub(super) fn evict_excess(&self) {
         for shard in &self.shards {
             // Two rounds through the buckets are enough: the first one resets all reference bits.
-            let steps = 1 + 2 * lock(shard).buckets() / EVICTION_SCAN_MAX;
+            let steps = 1 + 2 * shard.write().buckets() / EVICTION_SCAN_MAX;
             for _ in 0..steps {
-                if !lock(shard).evict(EVICTION_SCAN_MAX, self.eviction_bounds()) {
+                if !shard.write().evict(EVICTION_SCAN_MAX, self.eviction_bounds()) {
                     break;
                 }
             }
-            lock(shard).shrink(self.seed);
+            shard.write().shrink(self.seed);
         }
     }
 
@@ -188,7 +189,7 @@ impl Records {
     pub(super) fn evict_flushed(&self) {
         let flushed = self.flushed();
         for shard in &self.shards {
-            let mut shard = lock(shard);
+            let mut shard = shard.write();
             shard.evict_flushed(flushed);
             shard.shrink(self.seed);
         }
@@ -206,16 +207,12 @@ impl Records {
     }
 
     fn read(&self, hash: u64) -> RwLockReadGuard<'_, Shard> {
-        self.shards[shard_of(hash)].read().expect("no panic holds this lock")
+        self.shards[shard_of(hash)].read()
     }
 
     fn lock(&self, hash: u64) -> RwLockWriteGuard<'_, Shard> {
-        lock(&self.shards[shard_of(hash)])
+        self.shards[shard_of(hash)].write()
     }
-}
-
-fn lock(shard: &RwLock<Shard>) -> RwLockWriteGuard<'_, Shard> {
-    shard.write().expect("no panic holds this lock")
 }
 
 /// Chooses a shard by bits of the hash that the shard's own table doesn't use.
@@ -257,7 +254,7 @@ mod tests {
     }
 
     fn bytes(records: &Records) -> usize {
-        records.shards.iter().map(|shard| shard.read().unwrap().bytes()).sum()
+        records.shards.iter().map(|shard| shard.read().bytes()).sum()
     }
 
     #[test]
@@ -374,7 +371,7 @@ mod tests {
     #[test]
     fn after_a_flush_excess_records_are_evicted() {
         let records = Records::with_seed(BYTES_MAX, 1);
-        let capacity = || records.shards.iter().map(|shard| lock(shard).capacity()).sum::<usize>();
+        let capacity = || records.shards.iter().map(|shard| shard.write().capacity()).sum::<usize>();
         records.set_unflushed_bytes(16 * BYTES_MAX);
         fill(&records, 0..20_000, 1);
         let full = capacity();
@@ -394,8 +391,8 @@ mod tests {
         let records = Records::with_seed(BYTES_MAX, 1);
         let shard = &records.shards[shard_of(records.hash(b"k"))];
         let batch = [("k".into(), None)];
-        records.put(MemtableId(1), batch.into_iter(), |_, _, _| assert!(shard.try_read().is_err()));
-        assert!(shard.try_read().is_ok());
+        records.put(MemtableId(1), batch.into_iter(), |_, _, _| assert!(shard.try_read().is_none()));
+        assert!(shard.try_read().is_some());
     }
 
     #[test]

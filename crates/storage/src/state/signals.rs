@@ -1,11 +1,8 @@
 //! Signals from a generation's users to its worker threads.
 
-use std::{
-    sync::{Condvar, Mutex},
-    time::Duration,
-};
+use std::time::Duration;
 
-use super::generation::lock;
+use parking_lot::{Condvar, Mutex};
 
 /// Pending work of a generation's threads.
 #[derive(Default)]
@@ -31,7 +28,7 @@ impl Signals {
     }
 
     pub(super) fn send(&self, change: impl FnOnce(&mut Pending)) {
-        change(&mut lock(&self.pending));
+        change(&mut self.pending.lock());
         self.changed.notify_all();
     }
 
@@ -42,18 +39,15 @@ impl Signals {
         timeout: Option<Duration>,
         take: impl Fn(&mut Pending) -> Option<T>,
     ) -> Option<T> {
-        let mut pending = lock(&self.pending);
+        let mut pending = self.pending.lock();
         loop {
             if let Some(taken) = take(&mut pending) {
                 return Some(taken);
             }
             match timeout {
-                None => pending = self.changed.wait(pending).expect("no panic holds this lock"),
+                None => self.changed.wait(&mut pending),
                 Some(timeout) => {
-                    let (woken, result) =
-                        self.changed.wait_timeout(pending, timeout).expect("no panic holds this lock");
-                    pending = woken;
-                    if result.timed_out() {
+                    if self.changed.wait_for(&mut pending, timeout).timed_out() {
                         return take(&mut pending);
                     }
                 }
@@ -62,6 +56,6 @@ impl Signals {
     }
 
     pub(super) fn is_stopping(&self) -> bool {
-        lock(&self.pending).stop
+        self.pending.lock().stop
     }
 }

@@ -1,11 +1,9 @@
 //! `CONFIG`: settings that Redis tools and clients read, and settings of Pontoon.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Mutex,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use pontoon_kv::{
     Change, Database, Limits, Setting, Unit,
     glob::matches,
@@ -115,7 +113,7 @@ fn set_own(pairs: &[[Bytes; 2]], service: &Service) -> Result<(), Reject> {
         return Err(failed(&text(name), "duplicate parameter"));
     }
     let present = settings(service);
-    let mut adjustable = service.adjustable.0.lock().expect("no panic holds this lock");
+    let mut adjustable = service.adjustable.0.lock();
     let mut changed = adjustable.clone();
     for [name, value] in pairs {
         let name = text(name);
@@ -205,7 +203,7 @@ fn settings(service: &Service) -> Vec<(String, String)> {
     ];
     let mut found: Vec<_> = fixed.into_iter().map(|(name, value)| (name.to_string(), value)).collect();
     found.extend(Setting::ALL.map(|setting| (setting.name().to_string(), limits.get(setting).to_string())));
-    for (name, value) in &*service.adjustable.0.lock().expect("no panic holds this lock") {
+    for (name, value) in &*service.adjustable.0.lock() {
         found.push((name.to_string(), value.to_string()));
         // Earlier versions of Redis say `ziplist`.
         if name.contains("listpack") {

@@ -6,13 +6,14 @@
 use std::{
     collections::HashMap,
     sync::{
-        Arc, Mutex, MutexGuard,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
 
 use bytes::{Bytes, BytesMut};
+use parking_lot::Mutex;
 use pontoon_kv::NodeId;
 use pontoon_replica::{Message, MessageKind};
 use pontoon_wire::resp::{Protocol, ReplyLimits, ReplyParser, Value, encode};
@@ -66,7 +67,7 @@ impl MemberQueries {
         let others = self.others();
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         let (sender, mut answers) = unbounded_channel();
-        self.lock().insert(number, sender);
+        self.unanswered.lock().insert(number, sender);
         let _unanswered = Unanswered(self, number);
         let words = Value::Array(words.into_iter().map(Value::Bulk).collect());
         self.send(&others, vec![QUESTION, Value::Integer(number.cast_signed()), words]);
@@ -111,22 +112,18 @@ impl MemberQueries {
                 }
             }
             [ANSWER, Value::Integer(number), reply] => {
-                if let Some(waiting) = self.lock().get(&number.cast_unsigned()) {
+                if let Some(waiting) = self.unanswered.lock().get(&number.cast_unsigned()) {
                     let _ = waiting.send(reply.clone());
                 }
             }
             _ => {}
         }
     }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<u64, UnboundedSender<Value>>> {
-        self.unanswered.lock().expect("no panic holds this lock")
-    }
 }
 
 impl Drop for Unanswered<'_> {
     fn drop(&mut self) {
-        self.0.lock().remove(&self.1);
+        self.0.unanswered.lock().remove(&self.1);
     }
 }
 

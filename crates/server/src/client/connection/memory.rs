@@ -8,12 +8,13 @@ use std::{
     cmp::Reverse,
     collections::HashMap,
     sync::{
-        Arc, Mutex, MutexGuard,
+        Arc,
         atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
 /// Smaller changes of a connection's memory aren't counted, so that connections with small requests
@@ -73,13 +74,13 @@ impl Memory {
     pub(crate) fn open(&self) -> Share<'_> {
         let id = self.last_holder.fetch_add(1, Ordering::Relaxed);
         let holder = Arc::new(Holder { stalled_since: AtomicU64::new(u64::MAX), ..Holder::default() });
-        self.lock().insert(id, holder.clone());
+        self.holders.lock().insert(id, holder.clone());
         Share { memory: self, id, holder }
     }
 
     /// Evicts connections until the remaining ones use at most `bytes_max` together.
     fn evict(&self) {
-        let holders = self.lock();
+        let holders = self.holders.lock();
         let now = self.millis(Instant::now());
         let rank = |holder: &&Arc<Holder>| {
             let stalled = now.saturating_sub(holder.stalled_since.load(Ordering::Relaxed));
@@ -101,10 +102,6 @@ impl Memory {
     fn millis(&self, instant: Instant) -> u64 {
         instant.duration_since(self.started).as_millis() as u64
     }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<u64, Arc<Holder>>> {
-        self.holders.lock().expect("no panic holds this lock")
-    }
 }
 
 impl Share<'_> {
@@ -118,7 +115,7 @@ impl Share<'_> {
         if bytes.abs_diff(before) < STEP_BYTES {
             return;
         }
-        let holders = memory.lock();
+        let holders = memory.holders.lock();
         if holder.evicted.load(Ordering::Relaxed) {
             return;
         }
@@ -147,7 +144,7 @@ impl Share<'_> {
 
 impl Drop for Share<'_> {
     fn drop(&mut self) {
-        let mut holders = self.memory.lock();
+        let mut holders = self.memory.holders.lock();
         holders.remove(&self.id);
         if !self.holder.evicted.load(Ordering::Relaxed) {
             self.memory.bytes.fetch_sub(self.holder.bytes.load(Ordering::Relaxed), Ordering::Relaxed);

@@ -4,7 +4,7 @@ use std::sync::{Arc, atomic::Ordering};
 
 use lsm_tree::{AbstractTree, AnyTree, Guard, InternalValue, SeqNo, Slice, ValueType};
 
-use super::{Generation, lock, seqno_of};
+use super::{Generation, seqno_of};
 use crate::{
     disk,
     state::{
@@ -86,11 +86,11 @@ impl Generation {
     /// Flushes the oldest sealed memtable. Returns false if there is none.
     pub(in crate::state) fn flush_oldest(&self) -> lsm_tree::Result<bool> {
         self.disk.run(|| {
-            let Some(memtable) = lock(&self.memtables).oldest_sealed() else { return Ok(false) };
+            let Some(memtable) = self.memtables.lock().oldest_sealed() else { return Ok(false) };
             let flushed = self.tree.flush_to_tables(self.values_of(&memtable))?;
             let (tables, blobs) = flushed.expect("a flush writes at least the position");
             self.tree.register_tables(&tables, blobs.as_deref(), None, &[], self.gc_watermark())?;
-            lock(&self.memtables).remove_flushed(&self.records);
+            self.memtables.lock().remove_flushed(&self.records);
             self.durable.store(memtable.last().0, Ordering::Release);
             self.update_tree_size();
             self.announce_durable();
@@ -159,7 +159,7 @@ impl Generation {
             self.rewrite(u64::MAX)?;
         }
         let (removed, gone) = {
-            let memtables = lock(&self.memtables);
+            let memtables = self.memtables.lock();
             (memtables.removed(), memtables.tombstones())
         };
         if self.is_much_garbage(removed) || self.slows_scans(gone) {
@@ -172,7 +172,7 @@ impl Generation {
     /// newest removals, so that the next call finds them.
     pub(in crate::state) fn reclaim_space(&self) -> lsm_tree::Result<()> {
         self.rewrite(self.disk_bytes() - self.disk_bytes() / GARBAGE_SHARE)?;
-        if lock(&self.memtables).removed() > 0 {
+        if self.memtables.lock().removed() > 0 {
             self.request_flush();
         }
         Ok(())
@@ -187,7 +187,7 @@ impl Generation {
         if !has_view && tombstones > 0 && self.live_records_fit(tombstones, bytes_max)? {
             self.tree.major_compact(TABLE_BYTES, self.gc_watermark())?;
             self.update_tree_size();
-            *lock(&self.live_size) = LiveSize::default();
+            *self.live_size.lock() = LiveSize::default();
         }
         Ok(())
     }
@@ -200,7 +200,7 @@ impl Generation {
         }
         // An estimate won't do here: it's far too low if short records were removed and long ones
         // stay.
-        let mut measured = lock(&self.live_size);
+        let mut measured = self.live_size.lock();
         if measured.tombstones == tombstones && !measured.fits(bytes_max, room()?) {
             return Ok(false);
         }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use lsm_tree::{AbstractTree, Guard, SeqNo, Slice};
 use pontoon_kv::StoreError;
 
-use super::{Generation, ReadPoint, lock};
+use super::{Generation, ReadPoint};
 use crate::{
     AFTER_DAMAGE,
     state::{
@@ -74,7 +74,7 @@ impl Generation {
         let mut start: Slice;
         let mut gathered_max = GATHERED_MIN;
         loop {
-            let (newest, end) = lock(&self.memtables).range(&self.records, (from, to), gathered_max);
+            let (newest, end) = self.memtables.lock().range(&self.records, (from, to), gathered_max);
             let part = (from, end.as_deref().map_or(to, Bound::Excluded));
             let go_on = self.scan_merged(newest.iter(), part, NEWEST, visit)?;
             let Some(end) = end.filter(|_| go_on) else { return Ok(()) };

@@ -8,7 +8,7 @@ use std::{
 use lsm_tree::AbstractTree;
 use pontoon_kv::StoreError;
 
-use super::{Generation, lock};
+use super::Generation;
 use crate::{disk, state::memtable::Memtables};
 
 /// Number of unflushed memtables at which the writer stalls.
@@ -31,13 +31,14 @@ impl Generation {
             if let Some(failure) = self.failure() {
                 return Err(failure);
             }
-            let memtables = lock(&self.memtables);
+            let mut memtables = self.memtables.lock();
             if memtables.sealed_count() < SEALED_MEMTABLES_MAX
                 && self.level0_runs.load(Ordering::Relaxed) < LEVEL0_RUNS_MAX
             {
                 return Ok(());
             }
-            drop(self.unstalled.wait_timeout(memtables, STALL_POLL_INTERVAL));
+            self.unstalled.wait_for(&mut memtables, STALL_POLL_INTERVAL);
+            drop(memtables);
             if tested.get_or_insert_with(Instant::now).elapsed() >= DISK_TEST_INTERVAL {
                 disk::touch_folder(&self.path).map_err(|error| StoreError::Failed(error.to_string()))?;
                 self.disk.progress();
@@ -52,13 +53,12 @@ impl Generation {
     /// Waits until at most one memtable is left to flush, but no longer than a second.
     pub(in crate::state) fn wait_for_flushes(&self) {
         let is_behind = |memtables: &mut Memtables| memtables.sealed_count() > 1;
-        let memtables = lock(&self.memtables);
-        drop(self.unstalled.wait_timeout_while(memtables, VIEW_WAIT_MAX, is_behind));
+        self.unstalled.wait_while_for(&mut self.memtables.lock(), is_behind, VIEW_WAIT_MAX);
     }
 
     pub(super) fn wake_stalled_writer(&self) {
         // Taking the lock ensures that a writer that has just checked the limits is waiting by now.
-        drop(lock(&self.memtables));
+        drop(self.memtables.lock());
         self.unstalled.notify_all();
     }
 }

@@ -6,17 +6,15 @@ use std::{
     mem,
     ops::Bound,
     slice,
-    sync::{Arc, Mutex, OnceLock},
+    sync::{Arc, OnceLock},
 };
 
 use lsm_tree::Slice;
+use parking_lot::Mutex;
 use pontoon_kv::Index;
 
 use super::{Keys, Range};
-use crate::state::{
-    generation::lock,
-    records::{MemtableId, PRELOAD_MAX, Pair, Record, Records},
-};
+use crate::state::records::{MemtableId, PRELOAD_MAX, Pair, Record, Records};
 
 /// A sealed memtable.
 ///
@@ -52,7 +50,7 @@ impl Sealed {
         let mut is_first = false;
         let pairs = self.sorted.get_or_init(|| {
             is_first = true;
-            let keys: Vec<_> = lock(&self.keys).all().cloned().collect();
+            let keys: Vec<_> = self.keys.lock().all().cloned().collect();
             let count = keys.len();
             let present = |key: &Slice| records.get_from(key, self.id).map(|record| (key.clone(), record));
             let mut pairs = Vec::with_capacity(count);
@@ -63,7 +61,7 @@ impl Sealed {
             pairs.sort_unstable_by(by_key);
             // Adds the replaced records. Some were replaced only after they were found above, so
             // they are in both lists.
-            let mut replaced = mem::take(&mut *lock(&self.replaced));
+            let mut replaced = mem::take(&mut *self.replaced.lock());
             replaced.sort_unstable_by(by_key);
             pairs.append(&mut replaced);
             pairs.sort_by(by_key);
@@ -72,7 +70,7 @@ impl Sealed {
             pairs
         });
         if is_first {
-            let keys = mem::take(&mut *lock(&self.keys));
+            let keys = mem::take(&mut *self.keys.lock());
             drop(keys);
         }
         pairs
@@ -85,7 +83,7 @@ impl Sealed {
     /// Keeps a record that a later batch replaces.
     pub(super) fn keep_replaced(&self, key: Slice, record: Option<Record>) {
         if !self.is_sorted() {
-            lock(&self.replaced).push((key, record));
+            self.replaced.lock().push((key, record));
         }
     }
 
@@ -99,7 +97,7 @@ impl Sealed {
 
     /// Returns the first `max` keys in a range. Doesn't sort the records.
     pub(super) fn keys(&self, records: &Records, range: Range<'_>, max: usize) -> Vec<Slice> {
-        let mut keys = lock(&self.keys);
+        let mut keys = self.keys.lock();
         // Checked under the lock, because the keys are removed after the records are sorted.
         match self.sorted.get() {
             None => keys.range(range, max),

@@ -39,7 +39,7 @@ impl Records {
         if accesses.len() < 2 {
             return; // A single access gains nothing.
         }
-        let shards = self.shards.each_ref().map(|shard| shard.try_read().ok());
+        let shards = self.shards.each_ref().map(|shard| shard.try_read());
         // Collects all addresses before the first key or record is read, so that the processor can
         // load them in parallel.
         let guess = |access: &Access| shards[shard_of(access.hash)].as_ref()?.guess(access.hash);
