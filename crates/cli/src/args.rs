@@ -15,7 +15,7 @@ pub use self::folders::{BackupArgs, InspectArgs, RecoverArgs, RestoreArgs, Verif
 use crate::{
     config::{self, RawSettings},
     login::PasswordArgs,
-    terminal::{failure::Failure, units::Span},
+    terminal::{failure::Failure, units::HumanDuration},
 };
 
 /// Default of `--servers`: the addresses of the servers that `pontoon up` starts.
@@ -219,7 +219,7 @@ pub struct CallArgs {
     pub client: ClientArgs,
     /// Time limit of the command
     #[arg(long, value_name = "TIME", default_value = "10s")]
-    pub timeout: Span,
+    pub timeout: HumanDuration,
 }
 
 #[derive(Debug, Args)]

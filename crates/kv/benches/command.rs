@@ -9,7 +9,7 @@ use divan::{
     counter::{BytesCount, ItemsCount},
 };
 use mimalloc::MiMalloc;
-use pontoon_kv::{Block, Command, Encoding, SessionId, SessionKind, codec::Decoder};
+use pontoon_kv::{Command, Encoding, Proposals, SessionId, SessionKind, codec::Decoder};
 
 /// That of the server, counted.
 #[global_allocator]
@@ -44,18 +44,18 @@ fn decode_command(bencher: Bencher) {
 #[divan::bench]
 fn encode_block(bencher: Bencher) {
     let proposals = block((SessionKind::Server, SessionId(1 << 16)), 1, set);
-    let bytes = Block::encode(&proposals).len();
+    let bytes = Proposals::encode(&proposals).len();
     bencher
         .counter(ItemsCount::new(REQUESTS))
         .counter(BytesCount::new(bytes))
-        .bench(|| Block::encode(black_box(&proposals)));
+        .bench(|| Proposals::encode(black_box(&proposals)));
 }
 
 #[divan::bench]
 fn decode_block(bencher: Bencher) {
-    let bytes = Block::encode(&block((SessionKind::Server, SessionId(1 << 16)), 1, set));
+    let bytes = Proposals::encode(&block((SessionKind::Server, SessionId(1 << 16)), 1, set));
     bencher
         .counter(ItemsCount::new(REQUESTS))
         .counter(BytesCount::new(bytes.len()))
-        .bench(|| drop(black_box(Block::decode(bytes.clone()).unwrap())));
+        .bench(|| drop(black_box(Proposals::decode(bytes.clone()).unwrap())));
 }

@@ -21,7 +21,7 @@ pub use self::{
     users::user_change,
 };
 use crate::{
-    Applied, Block, Encoding, Member, Reply,
+    Applied, Encoding, Member, Proposals, Reply,
     data::{reaper::Orphan, record::Head},
     exec::acl::UserRecord,
     machine::{session::Session, system::SettingRecord},
@@ -33,12 +33,12 @@ use crate::{
 
 /// Decodes the payload of a log entry. Valid bytes must decode to proposals that encode to the same
 /// bytes.
-pub fn block(data: &[u8]) {
-    if let Ok((proposer, proposals)) = Block::decode_with_proposer(Bytes::copy_from_slice(data)) {
+pub fn proposals(data: &[u8]) {
+    if let Ok((proposer, proposals)) = Proposals::decode_with_proposer(Bytes::copy_from_slice(data)) {
         assert_eq!(
-            Block::encode_with_proposer(proposer, &proposals),
+            Proposals::encode_with_proposer(proposer, &proposals),
             data,
-            "a block has exactly one encoding"
+            "a payload has exactly one encoding"
         );
     }
 }

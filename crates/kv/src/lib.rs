@@ -11,7 +11,7 @@
 //! 2. A server wraps each write in a [`Proposal`]. The proposal names a [session], which makes the
 //!    write take effect exactly once. A client that uses `ONCE` has a session of its own. Each
 //!    server has one session for all of its plain Redis clients.
-//! 3. Proposals travel in a [`Block`], the payload of one [`Entry`] of the Raft log. [`codec`]
+//! 3. Encoded [`Proposals`] are the payload of one [`Entry`] of the Raft log. [`codec`]
 //!    defines the bytes.
 //! 4. The [`Machine`] applies committed entries to a [`Store`]. Data, sessions and the [`Applied`]
 //!    record change in one atomic [`WriteBatch`], and each proposal gets an [`Outcome`].
@@ -23,7 +23,7 @@
 //! 7. A [snapshot] contains the whole store, sorted by key, in checksummed blocks.
 //!
 //! ```text
-//!            Command ── Proposal ── Block ── Entry
+//!        Command ── Proposal ── Proposals ── Entry
 //!                                              │  Machine::apply
 //!   Sessions ◄── executed? in the window? ─────┤
 //!                                              │  new: Call::run, the command's function
@@ -86,8 +86,8 @@ pub use machine::{
     members_after,
     prefetch::Prefetch,
     proposal::{
-        self, Block, BlockBuilder, CallId, Change, Entry, Outcome, Proposal, Proposer, Refusal, SessionKind,
-        WaitKey,
+        self, CallId, Change, Entry, Outcome, Proposal, Proposals, ProposalsBuilder, Proposer, Refusal,
+        SessionKind, WaitKey,
     },
     session,
     system::ClusterRecord,

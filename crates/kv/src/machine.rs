@@ -1,6 +1,7 @@
 //! State machine: applies the log's committed entries to a store.
 
 pub(crate) mod applying;
+mod entry_applier;
 pub(crate) mod members;
 mod new_cluster;
 mod planted;
@@ -8,14 +9,13 @@ pub(crate) mod prefetch;
 pub mod proposal;
 pub mod session;
 pub(crate) mod slow_steps;
-mod step;
 pub(crate) mod system;
 pub(crate) mod verify;
 
 use std::{mem, sync::Arc};
 
+pub(crate) use self::entry_applier::{EntryApplier, execute};
 pub use self::new_cluster::members_after;
-pub(crate) use self::step::{Step, execute};
 use self::{session::Sessions, slow_steps::SlowSteps};
 use crate::{
     Applied, ClusterTime, Command, Damage, Entry, Levels, Limits, Members, Observer, Outcome, Prefetch,
@@ -280,7 +280,7 @@ impl<S: Store> Machine<S> {
         state.clock = self.members.clock;
         state.has_key_subscribers =
             self.observer.as_ref().is_some_and(|observer| observer.wants_key_events());
-        let mut step = Step {
+        let mut applier = EntryApplier {
             applied: &mut self.applied,
             members: &mut self.members,
             users: &mut self.users,
@@ -298,13 +298,13 @@ impl<S: Store> Machine<S> {
         };
         let (mut entry_bytes, mut value_bytes) = (0, 0);
         for entry in entries {
-            step.entry(entry, &mut outcomes)?;
+            applier.entry(entry, &mut outcomes)?;
             entry_bytes += entry.data.len();
-            value_bytes += step.value_bytes;
+            value_bytes += applier.value_bytes;
             if entry_bytes >= BATCH_BYTES_MAX
-                || value_bytes > u64::from(step.members.limits.reply_bytes_max)
-                || step.state.len() >= BATCH_RECORDS_MAX
-                || step.state.steps >= BATCH_STEPS_MAX
+                || value_bytes > u64::from(applier.members.limits.reply_bytes_max)
+                || applier.state.len() >= BATCH_RECORDS_MAX
+                || applier.state.steps >= BATCH_STEPS_MAX
             {
                 break;
             }
@@ -328,8 +328,8 @@ impl<S: Store> Machine<S> {
 mod tests {
     use super::*;
     use crate::{
-        Addresses, Block, CallId, Change, ConfState, Database, FolderId, Index, MemStore, NodeId, Proposal,
-        Term, fuzz::user_change,
+        Addresses, CallId, Change, ConfState, Database, FolderId, Index, MemStore, NodeId, Proposal,
+        Proposals, Term, fuzz::user_change,
     };
 
     #[test]
@@ -376,7 +376,7 @@ mod tests {
             let clock = ClusterTime(index * 50);
             let data = match index % 50 {
                 0 => ConfState::of_voters([node]).to_payload(),
-                _ => Block::encode(&[proposal]),
+                _ => Proposals::encode(&[proposal]),
             };
             let outcomes =
                 machine.apply(&[Entry { index: Index(index), term: Term(1), clock, data }]).unwrap();

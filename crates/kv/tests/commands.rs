@@ -231,7 +231,7 @@ fn a_scan_in_the_log_stops_at_the_bound_of_steps() {
     let writes = (1..).zip(commands).map(|(seq, command)| once(session, seq, seq, command));
     let mut outcomes = Vec::new();
     for (index, proposal) in (1..).map(Index).zip([opening(SessionKind::Client)].into_iter().chain(writes)) {
-        let data = pontoon_kv::Block::encode(&[proposal]);
+        let data = pontoon_kv::Proposals::encode(&[proposal]);
         machine.store().visits.set(0);
         outcomes = machine.apply(&[Entry { index, data, ..Entry::default() }]).unwrap();
     }
@@ -249,7 +249,7 @@ fn a_scan_steps_over_few_keys_that_are_gone() {
     let commands = [gone, command("FLUSHDB"), set("new", "v")];
     let writes = (1..).zip(commands).map(|(seq, command)| once(SessionId(1 << 16), seq, seq, command));
     for (index, proposal) in (1..).map(Index).zip([opening(SessionKind::Client)].into_iter().chain(writes)) {
-        let data = pontoon_kv::Block::encode(&[proposal]);
+        let data = pontoon_kv::Proposals::encode(&[proposal]);
         machine.apply(&[Entry { index, data, ..Entry::default() }]).unwrap();
     }
     let (mut cursor, mut found) = (value("0"), Vec::new());
@@ -344,7 +344,7 @@ fn a_batch_ends_after_some_work() {
     let writes = (1..).zip(commands).map(|(seq, command)| once(session, seq, seq, command));
     let proposals = [opening(SessionKind::Client)].into_iter().chain(writes);
     let entry = |(index, proposal)| {
-        let data = pontoon_kv::Block::encode(&[proposal]);
+        let data = pontoon_kv::Proposals::encode(&[proposal]);
         Entry { index: Index(index), data, ..Entry::default() }
     };
     let entries: Vec<Entry> = (1..).zip(proposals).map(entry).collect();

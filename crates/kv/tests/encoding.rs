@@ -5,9 +5,9 @@ mod common;
 use ::bytes::Bytes;
 use common::*;
 use pontoon_kv::{
-    Addresses, Applied, Block, BlockBuilder, CallId, Change, ClusterTime, Command, CommandError, ConfState,
-    Database, DecodeError, Encoding, FeatureLevel, FolderId, Index, Levels, Limits, Member, NodeId, Proposal,
-    Reply, SessionId, SessionKind, Term,
+    Addresses, Applied, CallId, Change, ClusterTime, Command, CommandError, ConfState, Database, DecodeError,
+    Encoding, FeatureLevel, FolderId, Index, Levels, Limits, Member, NodeId, Proposal, Proposals,
+    ProposalsBuilder, Reply, SessionId, SessionKind, Term,
 };
 
 const LEVELS: Levels = Levels { lowest: FeatureLevel(2), highest: FeatureLevel(300) };
@@ -139,9 +139,9 @@ fn everything_round_trips_and_nothing_shorter_longer_or_newer_is_accepted() {
 }
 
 #[test]
-fn a_block_round_trips_and_knows_its_size_while_it_is_built() {
+fn a_payload_round_trips_and_knows_its_size_while_it_is_built() {
     let proposals = proposals();
-    let mut builder = BlockBuilder::new();
+    let mut builder = ProposalsBuilder::new();
     assert!(builder.is_empty());
     for (count, proposal) in (1..).zip(&proposals) {
         let before = builder.bytes();
@@ -149,31 +149,31 @@ fn a_block_round_trips_and_knows_its_size_while_it_is_built() {
         assert_eq!((builder.len(), builder.bytes()), (count, before + proposal.encode().len() - 1));
     }
     let bytes = builder.bytes();
-    let block = builder.finish();
-    assert_eq!(block.len(), bytes);
-    assert_eq!(block, Block::encode(&proposals));
-    assert_eq!(Block::decode(block.clone()).unwrap(), proposals);
-    for len in 0..block.len() {
-        assert!(Block::decode(block.slice(..len)).is_err(), "cut to {len} bytes");
+    let payload = builder.finish();
+    assert_eq!(payload.len(), bytes);
+    assert_eq!(payload, Proposals::encode(&proposals));
+    assert_eq!(Proposals::decode(payload.clone()).unwrap(), proposals);
+    for len in 0..payload.len() {
+        assert!(Proposals::decode(payload.slice(..len)).is_err(), "cut to {len} bytes");
     }
 }
 
 #[test]
-fn a_block_holds_up_to_65535_proposals_and_not_none() {
+fn a_payload_holds_up_to_65535_proposals_and_not_none() {
     let proposal = once(SessionId(1), 1, 1, get(""));
-    let full = vec![proposal; Block::PROPOSALS_MAX];
-    assert_eq!(Block::decode(Block::encode(&full)).unwrap().len(), 65_535);
-    assert!(Block::decode(Bytes::from_static(&[2, 0, 0])).is_err());
-    assert!(std::panic::catch_unwind(|| Block::encode(&[])).is_err());
+    let full = vec![proposal; Proposals::PROPOSALS_MAX];
+    assert_eq!(Proposals::decode(Proposals::encode(&full)).unwrap().len(), 65_535);
+    assert!(Proposals::decode(Bytes::from_static(&[2, 0, 0])).is_err());
+    assert!(std::panic::catch_unwind(|| Proposals::encode(&[])).is_err());
     let beyond = [&full[..], &full[..1]].concat();
-    assert!(std::panic::catch_unwind(|| Block::encode(&beyond)).is_err());
+    assert!(std::panic::catch_unwind(|| Proposals::encode(&beyond)).is_err());
 }
 
 #[test]
-fn decoded_keys_and_values_are_slices_of_the_block() {
-    let block = Block::encode(&[once(SessionId(1), 1, 1, set("key", "value"))]);
-    let within = block.as_ptr_range();
-    let Proposal::Once { command, .. } = Block::decode(block.clone()).unwrap().remove(0) else {
+fn decoded_keys_and_values_are_slices_of_the_payload() {
+    let payload = Proposals::encode(&[once(SessionId(1), 1, 1, set("key", "value"))]);
+    let within = payload.as_ptr_range();
+    let Proposal::Once { command, .. } = Proposals::decode(payload.clone()).unwrap().remove(0) else {
         panic!("the proposal is of another kind");
     };
     assert_eq!(command.args(), ["key", "value"]);
@@ -205,8 +205,8 @@ fn replies_nest_at_most_128_deep() {
 #[test]
 fn what_decodes_is_what_was_encoded_whatever_the_bytes() {
     fn decode_all(data: &Bytes) {
-        if let Ok(proposals) = Block::decode(data.clone()) {
-            assert_eq!(Block::encode(&proposals), data);
+        if let Ok(proposals) = Proposals::decode(data.clone()) {
+            assert_eq!(Proposals::encode(&proposals), data);
         }
         if let Ok(command) = Command::decode(data.clone()) {
             assert_eq!(command.encode(), data);
@@ -223,7 +223,7 @@ fn what_decodes_is_what_was_encoded_whatever_the_bytes() {
         .map(Encoding::encode)
         .chain(replies().iter().map(Encoding::encode))
         .chain(states().iter().map(Encoding::encode))
-        .chain([Block::encode(&proposals())])
+        .chain([Proposals::encode(&proposals())])
         .map(Vec::from)
         .collect();
     for_seeds(0..200, |seed| {

@@ -4,9 +4,9 @@ mod common;
 
 use common::{CALL, bytes, members, set, split};
 use pontoon_kv::{
-    Addresses, Applied, Block, Change, Command, CommandError, Database, Entry, FeatureLevel, FolderId, Index,
-    Levels, LimitExceeded, Limits, Machine, MemStore, NodeId, Outcome, Proposal, Refusal, Reply, StoreError,
-    Term,
+    Addresses, Applied, Change, Command, CommandError, Database, Entry, FeatureLevel, FolderId, Index,
+    Levels, LimitExceeded, Limits, Machine, MemStore, NodeId, Outcome, Proposal, Proposals, Refusal, Reply,
+    StoreError, Term,
 };
 
 fn levels(lowest: u32, highest: u32) -> Levels {
@@ -21,7 +21,7 @@ fn open(store: MemStore, level: u32, known: Levels) -> Result<Machine<MemStore>,
 
 fn apply(machine: &mut Machine<MemStore>, change: Change) -> Result<Outcome, StoreError> {
     let index = Index(machine.applied().index.0 + 1);
-    let data = Block::encode(&[Proposal::Admin { call: CALL, change }]);
+    let data = Proposals::encode(&[Proposal::Admin { call: CALL, change }]);
     Ok(machine.apply(&[Entry { index, term: Term(1), data, ..Entry::default() }])?.remove(0).1)
 }
 

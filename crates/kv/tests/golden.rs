@@ -7,7 +7,7 @@ use std::fmt::Write;
 
 use common::*;
 use pontoon_kv::{
-    Block, Change, Command, GroupId, Limits, Outcome, Proposal, SessionId, SessionKind, SnapshotWriter,
+    Change, Command, GroupId, Limits, Outcome, Proposal, Proposals, SessionId, SessionKind, SnapshotWriter,
     acl::{User, UserChange},
     state_hash,
 };
@@ -99,7 +99,7 @@ fn a_log_entry() {
         "0c73657373696f6e732d6d6178",
         "0139", // admin: node, nonce, set; one setting: name, text
     );
-    assert_eq!(hex(Block::encode(&proposals)), expected);
+    assert_eq!(hex(Proposals::encode(&proposals)), expected);
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn a_user_and_its_script() {
     let change = Proposal::Admin { call: CALL, change: Change::Users { author: None, change } };
     let author = Some(User::new(bytes("bob")).id().into());
     let removal = Change::Users { author, change: UserChange::Delete { names: vec![bytes("anna")] } };
-    let removal = Block::encode(&[Proposal::Admin { call: CALL, change: removal }]);
+    let removal = Proposals::encode(&[Proposal::Admin { call: CALL, change: removal }]);
     // Version, one proposal; admin: node, nonce, users by an author; name, creating entry; delete:
     // one name.
     assert_eq!(
@@ -141,7 +141,7 @@ fn a_user_and_its_script() {
         "04616e6e61",
         "00", // once; eval: number, database and flag, two arguments, user and its creating entry
     );
-    assert_eq!(hex(Block::encode(&[change.clone(), once(SessionId(1 << 16), 1, 1, script)])), expected);
+    assert_eq!(hex(Proposals::encode(&[change.clone(), once(SessionId(1 << 16), 1, 1, script)])), expected);
     let mut group = Group::new();
     assert_eq!(group.apply_one(change), Outcome::Done);
     let records: Vec<_> = group.pairs(6).iter().map(|(key, record)| (hex(key), hex(record))).collect();

@@ -4,8 +4,8 @@ mod common;
 
 use common::{CALL, members, open};
 use pontoon_kv::{
-    Addresses, Block, Change, ConfState, Entry, FolderId, Index, Levels, Machine, MemStore, NodeId, Outcome,
-    Proposal, Refusal, Reply, Term,
+    Addresses, Change, ConfState, Entry, FolderId, Index, Levels, Machine, MemStore, NodeId, Outcome,
+    Proposal, Proposals, Refusal, Reply, Term,
 };
 
 /// The founding members are 1, 2 and 3.
@@ -17,7 +17,7 @@ impl Cluster {
     }
 
     fn change(&mut self, change: Change) -> Outcome {
-        let outcomes = self.apply(Block::encode(&[Proposal::Admin { call: CALL, change }]));
+        let outcomes = self.apply(Proposals::encode(&[Proposal::Admin { call: CALL, change }]));
         outcomes.into_iter().next().expect("a proposal has an outcome")
     }
 

@@ -4,14 +4,14 @@ mod common;
 
 use ::bytes::Bytes;
 use common::*;
+use pontoon_fuzz_support::Target;
 use pontoon_kv::{
-    Block, Change, Command, Encoding, GroupId, Limits, Proposal, Reply, SessionId, SessionKind,
+    Change, Command, Encoding, GroupId, Limits, Proposal, Proposals, Reply, SessionId, SessionKind,
     SnapshotWriter,
     acl::{User, UserChange},
     fuzz,
     layout::{CHUNK_BYTES, USER_KEY_PREFIX_BYTES},
 };
-use pontoon_mutate::Target;
 
 /// Sessions of both kinds with all kinds of recorded replies, values in a record and in chunks.
 fn group() -> Group {
@@ -57,8 +57,8 @@ fn blocks() {
         once(session, 301, 299, anna.permit(command("EVAL x 0")).unwrap()),
         server_request(session, 2, 1, 5, Command::batch(commands)),
     ];
-    let examples = [Block::encode(&proposals).to_vec(), Block::encode(&proposals[3..4]).to_vec()];
-    Target { name: "block", check: fuzz::block, held_bytes_max: 16 << 10 }.run(&examples);
+    let examples = [Proposals::encode(&proposals).to_vec(), Proposals::encode(&proposals[3..4]).to_vec()];
+    Target { name: "proposals", check: fuzz::proposals, held_bytes_max: 16 << 10 }.run(&examples);
 }
 
 #[test]

@@ -3,15 +3,15 @@
 mod common;
 
 use common::{Group, command, integer, once, value};
-use pontoon_kv::{Block, Command, CommandError, Entry, Outcome, Proposer, Refusal, Reply};
+use pontoon_kv::{Command, CommandError, Entry, Outcome, Proposals, Proposer, Refusal, Reply};
 
 const FULL: Proposer = Proposer { slow_steps: 0, disks_full: true };
 const ROOMY: Proposer = Proposer { slow_steps: 0, disks_full: false };
 
 fn execute(group: &mut Group, proposer: Proposer, command: Command) -> Outcome {
     let proposals = [once(group.open(), 1, 1, command)];
-    let data = Block::encode_with_proposer(Some(proposer), &proposals);
-    assert_eq!(Block::decode_with_proposer(data.clone()), Ok((Some(proposer), proposals.to_vec())));
+    let data = Proposals::encode_with_proposer(Some(proposer), &proposals);
+    assert_eq!(Proposals::decode_with_proposer(data.clone()), Ok((Some(proposer), proposals.to_vec())));
     let entry = Entry { data, ..group.entry(&proposals) };
     group.machine.apply(&[entry]).unwrap().remove(0).1
 }

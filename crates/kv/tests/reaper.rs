@@ -4,8 +4,8 @@ mod common;
 
 use common::*;
 use pontoon_kv::{
-    Block, ClusterTime, Command, Database, Entry, Index, Limits, Machine, Proposal, SessionId, SessionKind,
-    layout::CHUNK_BYTES,
+    ClusterTime, Command, Database, Entry, Index, Limits, Machine, Proposal, Proposals, SessionId,
+    SessionKind, layout::CHUNK_BYTES,
 };
 
 const HEAD: u8 = 2;
@@ -55,7 +55,7 @@ fn a_removal_costs_the_same_whatever_the_values_size() {
 fn apply_all(machine: &mut Machine<Spy>, log: impl IntoIterator<Item = Proposal>) {
     for proposal in log {
         let index = Index(machine.applied().index.0 + 1);
-        let data = Block::encode(&[proposal]);
+        let data = Proposals::encode(&[proposal]);
         machine.apply(&[Entry { index, clock: ClusterTime(index.0), data, ..Entry::default() }]).unwrap();
     }
 }
@@ -152,7 +152,7 @@ fn chunks_are_freed_without_a_scan() {
     ];
     let scans = machine.store().scans.get();
     for (index, proposal) in (1..).map(Index).zip(log) {
-        let data = pontoon_kv::Block::encode(&[proposal]);
+        let data = pontoon_kv::Proposals::encode(&[proposal]);
         let clock = ClusterTime(100 * index.0);
         machine.apply(&[Entry { index, clock, data, ..Entry::default() }]).unwrap();
     }

@@ -4,7 +4,7 @@ mod common;
 
 use common::*;
 use pontoon_kv::{
-    Block, Command, CommandError, Entry, Index, Limits, Outcome, Proposal, Refusal, Reply, SessionId,
+    Command, CommandError, Entry, Index, Limits, Outcome, Proposal, Proposals, Refusal, Reply, SessionId,
     SessionKind,
 };
 
@@ -24,7 +24,7 @@ fn entries(group: &Group, proposals: &[Proposal]) -> Vec<Entry> {
     let first = group.machine.applied().index.0 + 1;
     let entry = |(index, proposal): (u64, &Proposal)| Entry {
         index: Index(index),
-        data: Block::encode(std::slice::from_ref(proposal)),
+        data: Proposals::encode(std::slice::from_ref(proposal)),
         ..group.entry(&[])
     };
     (first..).zip(proposals).map(entry).collect()

@@ -99,7 +99,7 @@ fn a_plain_set_asks_for_what_it_replaces_only_where_there_may_be_chunks() {
     let session = pontoon_kv::SessionId(1 << 16);
     let mut asked_by = |index: u64, proposal| {
         let before = machine.store().asked.get();
-        let data = pontoon_kv::Block::encode(&[proposal]);
+        let data = pontoon_kv::Proposals::encode(&[proposal]);
         let (term, clock) = (pontoon_kv::Term(1), pontoon_kv::ClusterTime(1));
         machine.apply(&[pontoon_kv::Entry { index: Index(index), term, clock, data }]).unwrap();
         machine.store().asked.get() - before

@@ -1,7 +1,7 @@
 //! The fuzz target of this crate, on scripts changed at random.
 
+use pontoon_fuzz_support::Target;
 use pontoon_lua::fuzz;
-use pontoon_mutate::Target;
 
 const SCRIPTS: [&str; 8] = [
     "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) else return 0 end",

@@ -5,8 +5,8 @@ mod common;
 use std::fs;
 
 use common::{data::Data, files, run, server::Server, show};
+use pontoon_fuzz_support::Random;
 use pontoon_lua::Interpreter;
-use pontoon_mutate::Random;
 
 /// After adding a script, `PONTOON_WRITE_REPLIES=1 cargo test -p pontoon-lua --test redis_server`
 /// writes its reply into the file.

@@ -37,7 +37,7 @@ pub struct Config {
     /// have room for all of them, because lost appends cost time.
     pub append_inflight_max: usize,
     /// Once a log entry has this size, no more proposals are added to it.
-    pub block_bytes_max: usize,
+    pub payload_bytes_max: usize,
     /// Maximum size of a leader's uncommitted entries, and of the entries that its disk hasn't
     /// written. At either limit, new proposals wait.
     pub uncommitted_bytes_max: u64,
@@ -72,7 +72,7 @@ impl Config {
             waiting_bytes_max: 256 << 20,
             append_bytes_max: 1 << 20,
             append_inflight_max: 32,
-            block_bytes_max: 256 << 10,
+            payload_bytes_max: 256 << 10,
             uncommitted_bytes_max: 256 << 20,
             unwritten_bytes_max: 64 << 20,
             log_bytes_max: Some(128 << 20),

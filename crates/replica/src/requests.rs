@@ -8,18 +8,18 @@
 //!
 //! [`Forwarded`] has the proposals of other members until this leader appends them.
 
-mod blocks;
 mod client_sessions;
 mod forwarded;
+mod payloads;
 mod retry_timeout;
 mod server_session;
 mod waiter;
 
 use crate::io::{Answer, Ticket};
 
-pub(crate) use blocks::Blocks;
 pub(crate) use client_sessions::ClientSessions;
 pub(crate) use forwarded::Forwarded;
+pub(crate) use payloads::Payloads;
 pub(crate) use retry_timeout::RetryTimeout;
 pub(crate) use server_session::ServerSession;
 pub(crate) use waiter::{GiveUp, Waiter};

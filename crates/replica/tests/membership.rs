@@ -3,8 +3,8 @@
 mod script;
 
 use pontoon_kv::{
-    Addresses, Applied, Block, CallId, Change, ClusterTime, ConfState, Entry, FolderId, Index, Levels,
-    Machine, MemStore, NodeId, Proposal, Term,
+    Addresses, Applied, CallId, Change, ClusterTime, ConfState, Entry, FolderId, Index, Levels, Machine,
+    MemStore, NodeId, Proposal, Proposals, Term,
 };
 use pontoon_replica::{Input, Message, MessageKind, Role, SnapshotMeta};
 use script::{Script, config, message};
@@ -100,7 +100,8 @@ fn an_announcement_ends_when_the_records_agree_with_it() {
     let founding = Applied::founding((1..=3).map(NodeId));
     let mut machine = Machine::open(MemStore::new(), founding).expect("an empty state opens");
     let of_n2 = Proposal::Admin { call: CallId { node: NodeId(2), nonce: 1 }, change: announcement("new") };
-    let entry = Entry { index: Index(2), term: Term(1), data: Block::encode(&[of_n2]), ..Entry::default() };
+    let entry =
+        Entry { index: Index(2), term: Term(1), data: Proposals::encode(&[of_n2]), ..Entry::default() };
     machine.apply(&[entry]).expect("a state in memory can't fail");
     follower.step(Input::Members(machine.members().clone()));
     assert_eq!(repeated_announcements(&mut follower), []);

@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 
 use pontoon_kv::{
-    Addresses, Applied, Block, CallId, Change, ConfState, Entry, FolderId, Index, Levels, Machine, MemStore,
-    NodeId, Proposal, Term,
+    Addresses, Applied, CallId, Change, ConfState, Entry, FolderId, Index, Levels, Machine, MemStore, NodeId,
+    Proposal, Proposals, Term,
 };
 use pontoon_replica::reconciler::{Health, Step, next_step};
 
@@ -36,7 +36,7 @@ impl Cluster {
 
     fn change(&mut self, change: Change) {
         let call = CallId { node: NodeId(1), nonce: 1 };
-        self.apply(Block::encode(&[Proposal::Admin { call, change }]));
+        self.apply(Proposals::encode(&[Proposal::Admin { call, change }]));
     }
 
     fn join(&mut self, servers: u128) {

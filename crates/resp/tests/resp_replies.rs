@@ -1,7 +1,7 @@
 //! Replies: encoded, parsed or refused.
 
 use bytes::{Bytes, BytesMut};
-use pontoon_mutate::{Random, for_seeds};
+use pontoon_fuzz_support::{Random, for_seeds};
 use pontoon_resp::{Protocol, ProtocolError, ReplyLimits, ReplyParser, Value, encode};
 
 fn encoded(value: &Value, protocol: Protocol) -> BytesMut {

@@ -1,7 +1,7 @@
 //! Requests: parsed, skipped or refused.
 
 use bytes::{Bytes, BytesMut};
-use pontoon_mutate::for_seeds;
+use pontoon_fuzz_support::for_seeds;
 use pontoon_resp::{Parsed, ProtocolError, RequestLimits, RequestParser, encode_request};
 
 fn parser() -> RequestParser {

@@ -333,12 +333,19 @@ fn join(
     // The list may contain this server.
     for contact in settings.join.iter().filter(|contact| **contact != new.addresses.peer) {
         match runtime.block_on(peer::join(contact, new.clone())) {
-            Ok(place) if settings.clone().adopt_place(&place) => {
-                tracing::info!(node = place.node.0, cluster = place.cluster, contact, "joined the cluster");
-                settings.adopt_place(&place);
+            Ok(assignment) if settings.clone().adopt(&assignment) => {
+                tracing::info!(
+                    node = assignment.node.0,
+                    cluster = assignment.cluster,
+                    contact,
+                    "joined the cluster"
+                );
+                settings.adopt(&assignment);
                 return Ok(());
             }
-            Ok(place) => failure = format!("{contact} has a malformed cluster id {:?}", place.cluster),
+            Ok(assignment) => {
+                failure = format!("{contact} has a malformed cluster id {:?}", assignment.cluster)
+            }
             Err(error) => failure = error.to_string(),
         }
     }

@@ -8,7 +8,7 @@ use pontoon_replica::Config;
 use pontoon_storage::{DataFolder, FolderError, Owner};
 use pontoon_wire::handshake::{Identity, Program};
 
-use crate::peer::Place;
+use crate::peer::Assignment;
 
 /// The only Raft group so far. Messages between members and records of the log name their group.
 pub const GROUP: GroupId = GroupId(1);
@@ -201,9 +201,9 @@ impl Settings {
 
     /// Takes over the node id and the cluster that this server got when it joined. Returns false if
     /// the cluster's id is malformed.
-    pub(crate) fn adopt_place(&mut self, place: &Place) -> bool {
-        self.node = place.node;
-        self.cluster.adopt(&place.cluster).is_some()
+    pub(crate) fn adopt(&mut self, assignment: &Assignment) -> bool {
+        self.node = assignment.node;
+        self.cluster.adopt(&assignment.cluster).is_some()
     }
 
     /// The replica's part of the settings.

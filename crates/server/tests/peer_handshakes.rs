@@ -12,13 +12,13 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use peer_support::*;
 use pontoon_kv::{
-    Addresses, Applied, Block, CallId, Change, ConfState, Entry, FolderId, Index, Levels, Machine, MemStore,
-    Members, NodeId, Proposal, Term,
+    Addresses, Applied, CallId, Change, ConfState, Entry, FolderId, Index, Levels, Machine, MemStore,
+    Members, NodeId, Proposal, Proposals, Term,
 };
 use pontoon_replica::{Input, MessageKind};
 use pontoon_server::{
     Settings,
-    peer::{self, Place, join},
+    peer::{self, Assignment, join},
 };
 use pontoon_wire::{
     handshake::{Handshake, Identity, Purpose, Refusal, RefusalCode},
@@ -107,7 +107,7 @@ fn records(changes: &[Change], voters: &[u64]) -> Arc<Members> {
     let call = CallId { node: NodeId(1), nonce: 1 };
     let proposals = changes.iter().map(|change| Proposal::Admin { call, change: change.clone() });
     let membership = ConfState::of_voters(voters.iter().copied().map(NodeId)).to_payload();
-    for (index, data) in (2..).zip([Block::encode(&proposals.collect::<Vec<_>>()), membership]) {
+    for (index, data) in (2..).zip([Proposals::encode(&proposals.collect::<Vec<_>>()), membership]) {
         let entry = Entry { index: Index(index), term: Term(1), data, ..Entry::default() };
         machine.apply(&[entry]).expect("memory works");
     }
@@ -239,8 +239,8 @@ fn a_new_server_joins_by_asking_a_member() {
         inputs(events).any(|input| matches!(input, Input::Propose(change) if *change == wanted))
     });
     one.peers.set_members(&records(&[wanted], &[1, 2]));
-    let place = runtime.block_on(asked).expect("no panic").expect("it may join");
-    assert_eq!(place, Place { node: NodeId(3), cluster: "pontoon/1".to_string() });
+    let assignment = runtime.block_on(asked).expect("no panic").expect("it may join");
+    assert_eq!(assignment, Assignment { node: NodeId(3), cluster: "pontoon/1".to_string() });
 
     drop(listener);
     let error = runtime.block_on(join(&settings[0].peer_listen, new.clone())).expect_err("it's gone");

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use divan::{AllocProfiler, Bencher, black_box, counter::ItemsCount};
 use mimalloc::MiMalloc;
 use pontoon_kv::{
-    Applied, Block, CallId, ClusterTime, Command, Entry, GroupId, Index, Machine, NodeId, Outcome, Proposal,
-    Seq, SessionId, SessionKind, Term,
+    Applied, CallId, ClusterTime, Command, Entry, GroupId, Index, Machine, NodeId, Outcome, Proposal,
+    Proposals, Seq, SessionId, SessionKind, Term,
 };
 use pontoon_storage::{StateOptions, StateStore};
 
@@ -64,5 +64,10 @@ fn sets(index: u64, session: SessionId) -> Entry {
 }
 
 fn entry(index: u64, proposals: &[Proposal]) -> Entry {
-    Entry { index: Index(index), term: Term(1), clock: ClusterTime(index), data: Block::encode(proposals) }
+    Entry {
+        index: Index(index),
+        term: Term(1),
+        clock: ClusterTime(index),
+        data: Proposals::encode(proposals),
+    }
 }

@@ -17,8 +17,8 @@ use std::{
 use bytes::Bytes;
 use common::{Folder, await_durable, notices};
 use pontoon_kv::{
-    Applied, Block, CallId, ClusterTime, Command, Entry, GroupId, Index, Machine, NodeId, Outcome, Proposal,
-    Reply, Seq, SessionId, SessionKind, Term, WaitKey,
+    Applied, CallId, ClusterTime, Command, Entry, GroupId, Index, Machine, NodeId, Outcome, Proposal,
+    Proposals, Reply, Seq, SessionId, SessionKind, Term, WaitKey,
 };
 use pontoon_replica::Persist;
 use pontoon_storage::{Log, LogOptions, StateOptions, StateStore, state::Notice};
@@ -64,7 +64,7 @@ impl Server {
     /// Writes the proposal to the log, durably, and applies it.
     fn propose(&mut self, proposal: Proposal) -> Outcome {
         let index = Index(self.machine.applied().index.0 + 1);
-        let data = Block::encode(&[proposal]);
+        let data = Proposals::encode(&[proposal]);
         let entry = Entry { index, term: Term(1), clock: ClusterTime(1), data };
         let persist = Persist { sync: true, entries: vec![entry.clone()], ..Persist::default() };
         self.log.write(&[(GROUP, persist)]).expect("the log accepts it");

@@ -5,8 +5,8 @@ mod common;
 use std::fs;
 
 use common::{Folder, forged::forged_batch, log::*};
+use pontoon_fuzz_support::Target;
 use pontoon_kv::Entry;
-use pontoon_mutate::Target;
 use pontoon_replica::Persist;
 use pontoon_storage::log::fuzz;
 

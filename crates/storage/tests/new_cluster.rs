@@ -10,8 +10,8 @@ use std::{
 use bytes::Bytes;
 use common::{Folder, Model, contents, files, flip, ignore_notices};
 use pontoon_kv::{
-    Applied, Block, CallId, ClusterTime, Command, ConfState, Entry, FolderId, GroupId, Index, Levels,
-    Machine, NodeId, Outcome, Proposal, Seq, SessionId, SessionKind, SnapshotWriter, Term, state_hash,
+    Applied, CallId, ClusterTime, Command, ConfState, Entry, FolderId, GroupId, Index, Levels, Machine,
+    NodeId, Outcome, Proposal, Proposals, Seq, SessionId, SessionKind, SnapshotWriter, Term, state_hash,
 };
 use pontoon_replica::{HardState, Persist};
 use pontoon_storage::{
@@ -50,7 +50,7 @@ impl Server {
         log.write(&[(GROUP, continued)]).expect("the log is writable");
         let mut server = Server { log, machine, last: 1, session: SessionId(0), seq: 0, _folder: folder };
         let open = Proposal::Open { call: CALL, kind: SessionKind::Client, random: 3 };
-        let opened = server.commit(Block::encode(&[open]));
+        let opened = server.commit(Proposals::encode(&[open]));
         let [Outcome::Opened(session)] = opened[..] else { panic!("no session: {opened:?}") };
         server.session = session;
         server
@@ -74,7 +74,7 @@ impl Server {
         self.seq += 1;
         let command = Command::set(key.to_owned(), value);
         let (session, seq) = (self.session, Seq(self.seq));
-        Block::encode(&[Proposal::Once { session, seq, ack: seq, command }])
+        Proposals::encode(&[Proposal::Once { session, seq, ack: seq, command }])
     }
 
     /// Writes keys with short and with long values.

@@ -1,8 +1,8 @@
 //! The fuzz targets of this crate, with random mutations of valid input.
 
 use bytes::{Bytes, BytesMut};
+use pontoon_fuzz_support::Target;
 use pontoon_kv::{ConfState, Entry, GroupId, Index, NodeId};
-use pontoon_mutate::Target;
 use pontoon_replica::{Message, MessageKind, SnapshotMeta};
 use pontoon_wire::{
     fuzz,

@@ -3,8 +3,8 @@
 use std::{fs, path::Path};
 
 use bytes::{Bytes, BytesMut};
+use pontoon_fuzz_support::{Random, for_seeds};
 use pontoon_kv::{ClusterTime, ConfState, Entry, GroupId, Index, NodeId, Term};
-use pontoon_mutate::{Random, for_seeds};
 use pontoon_replica::{Message, MessageKind, SnapshotMeta};
 use pontoon_wire::{
     handshake::{Handshake, Identity, Program, Purpose, peek},

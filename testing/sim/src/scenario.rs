@@ -151,7 +151,7 @@ fn draw_config(usual: Config, rng: &mut Rng) -> Config {
         window_bytes_max: *rng.pick(&[0, 2_000, 8 << 20]),
         append_bytes_max: *rng.pick(&[1, 200, 1 << 20]),
         append_inflight_max: *rng.pick(&[1, 2, 256]),
-        block_bytes_max: *rng.pick(&[1, 100, 256 << 10]),
+        payload_bytes_max: *rng.pick(&[1, 100, 256 << 10]),
         uncommitted_bytes_max: *rng.pick(&[200, 2_000, 256 << 20]),
         // With a lower limit, a slow disk would write one entry at a time, and not catch up in
         // time.

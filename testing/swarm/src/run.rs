@@ -3,8 +3,8 @@
 use std::{collections::VecDeque, env, ops::Range, slice, thread};
 
 use pontoon_kv::{
-    Applied, Block, CallId, Change, ClusterTime, Command, CommandError, Database, Entry, Index, Limits,
-    Machine, MemStore, NodeId, Outcome, Proposal, Reader, Reply, Seq, SessionId, SessionKind, Store, Term,
+    Applied, CallId, Change, ClusterTime, Command, CommandError, Database, Entry, Index, Limits, Machine,
+    MemStore, NodeId, Outcome, Proposal, Proposals, Reader, Reply, Seq, SessionId, SessionKind, Store, Term,
     read, read_record, sole_key, state_hash, verify,
 };
 
@@ -168,7 +168,7 @@ impl Run {
 
     fn apply(&mut self, proposals: &[Proposal]) -> Option<Outcome> {
         let (index, clock) = (Index(self.log.len() as u64 + 1), ClusterTime(self.clock));
-        let entry = Entry { index, term: Term(1), clock, data: Block::encode(proposals) };
+        let entry = Entry { index, term: Term(1), clock, data: Proposals::encode(proposals) };
         let outcomes = self.machine.apply(slice::from_ref(&entry)).unwrap();
         self.log.push(entry);
         verify(self.machine.store()).unwrap();

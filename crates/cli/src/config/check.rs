@@ -9,7 +9,7 @@ use pontoon_wire::handshake::Program;
 use super::{RawSettings, members};
 use crate::{
     login::{self, SECRET_BYTES_MAX},
-    terminal::units::{ByteSize, Span},
+    terminal::units::{ByteSize, HumanDuration},
 };
 
 /// Minimum length of a secret. Shorter secrets could be guessed: if a member connects to a
@@ -278,7 +278,7 @@ fn text(setting: &str, value: String, length: RangeInclusive<usize>) -> Result<S
 
 fn span(
     setting: &str,
-    given: Option<Span>,
+    given: Option<HumanDuration>,
     default: Duration,
     range_ms: RangeInclusive<u64>,
 ) -> Result<Duration, String> {

@@ -3,7 +3,7 @@
 use clap::{Arg, ArgMatches, Command};
 use pontoon_kv::{Limits, Setting, Unit};
 
-use crate::terminal::units::{ByteSize, Span, flag_text};
+use crate::terminal::units::{ByteSize, HumanDuration, flag_text};
 
 const HEADING: &str = "First settings of a new cluster (later, use `pontoon config`)";
 
@@ -50,7 +50,7 @@ pub fn parse_setting(setting: Setting, text: &str) -> Result<u64, String> {
     let value = match setting.unit() {
         Unit::Count => text.parse().map_err(|_| format!("{text:?} isn't a number: use only digits")),
         Unit::Bytes => text.parse().map(|size: ByteSize| size.0),
-        Unit::Milliseconds => text.parse().map(|span: Span| span.0.as_millis() as u64),
+        Unit::Milliseconds => text.parse().map(|span: HumanDuration| span.0.as_millis() as u64),
     };
     let value = value.map_err(|error| format!("{name}: {error}"))?;
     if !setting.range().contains(&value) {

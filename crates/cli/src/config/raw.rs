@@ -8,7 +8,7 @@ use super::{Members, limits::GivenLimits};
 use crate::{
     login::from_environment,
     process::logging::LogFormat,
-    terminal::units::{ByteBound, ByteSize, Span},
+    terminal::units::{ByteBound, ByteSize, HumanDuration},
 };
 
 const SERVER: &str = "This server";
@@ -111,7 +111,7 @@ pub struct RawSettings {
     /// request may have been executed. A large write may first wait for memory, for at most the
     /// same time. [default: 5s]
     #[arg(long, value_name = "TIME", env = "PONTOON_REQUEST_TIMEOUT", help_heading = RESOURCES)]
-    pub request_timeout: Option<Span>,
+    pub request_timeout: Option<HumanDuration>,
     /// Size at which the older half of the Raft log is deleted. While a follower is catching up,
     /// the log may grow to four times this size. -1: never delete any of it. [default: 128MiB]
     #[arg(
@@ -141,11 +141,11 @@ pub struct RawSettings {
     pub election_ticks: Option<u64>,
     /// Stop the server if a disk makes no progress for this long. [default: 1m]
     #[arg(long, value_name = "TIME", env = "PONTOON_DISK_TIMEOUT", help_heading = RESOURCES)]
-    pub disk_timeout: Option<Span>,
+    pub disk_timeout: Option<HumanDuration>,
     /// Before the server stops, let its health checks fail for this long, so that load balancers
     /// choose other servers. [default: 0s]
     #[arg(long, value_name = "TIME", env = "PONTOON_DRAIN_TIME", help_heading = RESOURCES)]
-    pub drain_time: Option<Span>,
+    pub drain_time: Option<HumanDuration>,
     /// For experiments: the log's disk hangs while this file exists in the data folder
     #[arg(long, value_name = "FILE", env = "PONTOON_FAULT_HANG_FILE", hide = true)]
     pub fault_hang_file: Option<PathBuf>,

@@ -65,7 +65,7 @@ pub fn start(level: &str, format: LogFormat) -> Result<Log, Failure> {
         ))
     })?;
     let (lines, pending) = bounded(PENDING_LINES_MAX);
-    threads::spawn("pontoon-logs", move || write(&pending))?;
+    threads::spawn("pontoon-stderr", move || write(&pending))?;
     let log = Log { lines, format };
     let writer = log.clone();
     let subscriber = tracing_subscriber::fmt()

@@ -19,7 +19,7 @@ pub struct ByteBound(pub Option<u64>);
 
 /// A duration with its unit: `500ms`, `5s`, `10m`, `1h`, `30d`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Span(pub Duration);
+pub struct HumanDuration(pub Duration);
 
 impl FromStr for ByteSize {
     type Err = String;
@@ -53,13 +53,13 @@ impl FromStr for ByteBound {
     }
 }
 
-impl FromStr for Span {
+impl FromStr for HumanDuration {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Span, String> {
+    fn from_str(text: &str) -> Result<HumanDuration, String> {
         match humantime::parse_duration(text.trim()) {
             // A longer duration could overflow a deadline.
-            Ok(duration) if u64::try_from(duration.as_millis()).is_ok() => Ok(Span(duration)),
+            Ok(duration) if u64::try_from(duration.as_millis()).is_ok() => Ok(HumanDuration(duration)),
             _ => Err(format!(
                 "{text:?} isn't a duration: use a number with a unit (ms, s, m, h, d), such as 500ms or 5s"
             )),
@@ -98,8 +98,8 @@ impl<'de> Deserialize<'de> for ByteBound {
     }
 }
 
-impl<'de> Deserialize<'de> for Span {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Span, D::Error> {
+impl<'de> Deserialize<'de> for HumanDuration {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<HumanDuration, D::Error> {
         deserialize_text(deserializer)
     }
 }
@@ -146,11 +146,11 @@ mod tests {
 
     #[test]
     fn a_duration_needs_its_unit() {
-        assert_eq!("500ms".parse(), Ok(Span(Duration::from_millis(500))));
-        assert_eq!("1.5s".parse(), Ok(Span(Duration::from_millis(1500))));
-        assert_eq!("2h".parse(), Ok(Span(Duration::from_secs(7200))));
-        assert_eq!("30d".parse(), Ok(Span(Duration::from_secs(30 * 86_400))));
-        assert!("5".parse::<Span>().is_err());
-        assert!("s".parse::<Span>().is_err());
+        assert_eq!("500ms".parse(), Ok(HumanDuration(Duration::from_millis(500))));
+        assert_eq!("1.5s".parse(), Ok(HumanDuration(Duration::from_millis(1500))));
+        assert_eq!("2h".parse(), Ok(HumanDuration(Duration::from_secs(7200))));
+        assert_eq!("30d".parse(), Ok(HumanDuration(Duration::from_secs(30 * 86_400))));
+        assert!("5".parse::<HumanDuration>().is_err());
+        assert!("s".parse::<HumanDuration>().is_err());
     }
 }

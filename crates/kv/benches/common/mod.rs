@@ -4,8 +4,8 @@
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Applied, Block, CallId, ClusterTime, Command, Entry, Index, Machine, MemStore, NodeId, Outcome, Proposal,
-    Seq, SessionId, SessionKind, Term,
+    Applied, CallId, ClusterTime, Command, Entry, Index, Machine, MemStore, NodeId, Outcome, Proposal,
+    Proposals, Seq, SessionId, SessionKind, Term,
 };
 
 /// Requests in an entry.
@@ -43,7 +43,12 @@ pub fn block(
 
 /// An entry of these proposals.
 pub fn entry(index: u64, proposals: &[Proposal]) -> Entry {
-    Entry { index: Index(index), term: Term(1), clock: ClusterTime(index), data: Block::encode(proposals) }
+    Entry {
+        index: Index(index),
+        term: Term(1),
+        clock: ClusterTime(index),
+        data: Proposals::encode(proposals),
+    }
 }
 
 /// A machine with a session of this kind that has applied one entry.

@@ -5,7 +5,7 @@ use std::iter;
 use bytes::Bytes;
 
 use crate::{
-    Block, CallId, Change, ClusterTime, Command, Database, Entry, Index, Limits, NodeId, Proposal, Seq,
+    CallId, Change, ClusterTime, Command, Database, Entry, Index, Limits, NodeId, Proposal, Proposals, Seq,
     SessionId, SessionKind, Term,
 };
 
@@ -95,7 +95,7 @@ impl<'a> Author<'a> {
                 (0..count).map(|position| self.proposal(self.index << 16 | position)).collect()
             }
         };
-        let data = if proposals.is_empty() { Bytes::new() } else { Block::encode(&proposals) };
+        let data = if proposals.is_empty() { Bytes::new() } else { Proposals::encode(&proposals) };
         let (index, term) = (Index(self.index), Term(1 + self.index / 50));
         let entry = Entry { index, term, clock: ClusterTime(self.clock), data };
         let then = match self.choices.below(16) {

@@ -10,8 +10,8 @@ use super::{
     users::user_change,
 };
 use crate::{
-    Block, CallId, Change, ClusterTime, Command, Database, Entry, Index, Machine, MemStore, NodeId, Outcome,
-    Proposal, Reader, Reply, Seq, SessionId, SessionKind, Term,
+    CallId, Change, ClusterTime, Command, Database, Entry, Index, Machine, MemStore, NodeId, Outcome,
+    Proposal, Proposals, Reader, Reply, Seq, SessionId, SessionKind, Term,
     commands::registry::specs,
     exec::{
         acl::UserChange,
@@ -162,7 +162,7 @@ impl Log {
     }
 
     fn apply(&mut self, proposals: &[Proposal]) -> Option<Outcome> {
-        let data = if proposals.is_empty() { Bytes::new() } else { Block::encode(proposals) };
+        let data = if proposals.is_empty() { Bytes::new() } else { Proposals::encode(proposals) };
         let index = Index(self.entries.len() as u64 + 1);
         let entry = Entry { index, term: Term(1), clock: ClusterTime(self.clock), data };
         for prefetch in self.machine.prefetches(slice::from_ref(&entry)) {

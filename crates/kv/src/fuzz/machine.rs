@@ -7,7 +7,7 @@ use super::{
     model::Model,
 };
 use crate::{
-    Applied, Block, Command, Entry, GroupId, Index, Machine, MemStore, Proposal, Reader, SnapshotReader,
+    Applied, Command, Entry, GroupId, Index, Machine, MemStore, Proposal, Proposals, Reader, SnapshotReader,
     SnapshotWriter, Store, state_hash,
     store::{
         layout::{CHUNK, ORPHAN},
@@ -23,7 +23,7 @@ pub fn machine(data: &[u8]) {
     let mut model = Model::new();
     for Step { entry, proposals, then } in Author::new(data) {
         if !entry.data.is_empty() {
-            assert_eq!(Block::decode(entry.data.clone()).as_ref(), Ok(&proposals), "a block decodes");
+            assert_eq!(Proposals::decode(entry.data.clone()).as_ref(), Ok(&proposals), "a payload decodes");
         }
         let outcomes = machine.apply(slice::from_ref(&entry)).expect("a store in memory does not fail");
         let expected: Vec<_> =

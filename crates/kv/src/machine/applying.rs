@@ -12,7 +12,7 @@ use std::{
 
 use bytes::Bytes;
 
-use crate::{Block, Command, Entry, Index, Proposal, SessionId, SessionKind, store::damage::Quoted};
+use crate::{Command, Entry, Index, Proposal, Proposals, SessionId, SessionKind, store::damage::Quoted};
 
 /// Maximum number of commands of a transaction, and of keys of a command, in a description.
 const NAMED_MAX: usize = 8;
@@ -74,7 +74,7 @@ impl Drop for Applying {
 /// past them. A panic hook adds this to its report. `None`: the thread applies no entry.
 pub fn applying() -> Option<String> {
     let entry = ENTRY.try_with(|entry| entry.borrow().clone()).ok()??;
-    let (index, proposals) = (entry.index, Block::decode(entry.data).unwrap_or_default());
+    let (index, proposals) = (entry.index, Proposals::decode(entry.data).unwrap_or_default());
     let Some((position, proposal)) = POSITION.get().and_then(|at| Some((at, proposals.get(at)?))) else {
         return Some(format!("stopped in log entry {index}, outside of any request"));
     };
@@ -93,7 +93,7 @@ impl Entry {
     /// A request keeps its number in its session. So the session accepts the requests after it, and
     /// executes no later copy of it. Other proposals keep their positions, on which ids depend.
     pub fn skip(&mut self, position: usize) -> Option<String> {
-        let (proposer, mut proposals) = Block::decode_with_proposer(self.data.clone()).ok()?;
+        let (proposer, mut proposals) = Proposals::decode_with_proposer(self.data.clone()).ok()?;
         let proposal = proposals.get_mut(position)?;
         let description = describe(proposal);
         match proposal {
@@ -108,7 +108,7 @@ impl Entry {
                     Proposal::KeepAlive { call: *call, kind: SessionKind::Client, session: SessionId(0) };
             }
         }
-        self.data = Block::encode_with_proposer(proposer, &proposals);
+        self.data = Proposals::encode_with_proposer(proposer, &proposals);
         Some(description)
     }
 }

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{Machine, step::unreadable};
+use super::{Machine, entry_applier::unreadable};
 use crate::{
-    Applied, Block, ConfState, Entry, MemStore, Members, NodeId, Proposal, Reader, Store, StoreError,
+    Applied, ConfState, Entry, MemStore, Members, NodeId, Proposal, Proposals, Reader, Store, StoreError,
     codec::Encoding,
     data::{overlay::Overlay, reaper},
     store::layout::{APPLIED_KEY, FORMER_MEMBERS, MEMBER, SYSTEM},
@@ -56,9 +56,9 @@ pub fn members_after(
         let mut entry = entry.clone();
         if !entry.is_membership() && !entry.data.is_empty() {
             let mut proposals =
-                Block::decode(entry.data.clone()).map_err(|error| unreadable(&entry, error))?;
+                Proposals::decode(entry.data.clone()).map_err(|error| unreadable(&entry, error))?;
             proposals.retain(|proposal| matches!(proposal, Proposal::Admin { .. }));
-            entry.data = if proposals.is_empty() { Bytes::new() } else { Block::encode(&proposals) };
+            entry.data = if proposals.is_empty() { Bytes::new() } else { Proposals::encode(&proposals) };
         }
         machine.apply(&[entry])?;
     }
@@ -76,7 +76,7 @@ mod tests {
 
     fn apply(machine: &mut Machine<MemStore>, proposal: Proposal) -> Outcome {
         let Applied { index, term, clock, .. } = *machine.applied();
-        let entry = Entry { index: Index(index.0 + 1), term, clock, data: Block::encode(&[proposal]) };
+        let entry = Entry { index: Index(index.0 + 1), term, clock, data: Proposals::encode(&[proposal]) };
         machine.apply(&[entry]).unwrap().remove(0).1
     }
 

@@ -1,13 +1,13 @@
 //! Planted bugs of exactly-once execution. Normal builds never call this code.
 
-use super::{Step, execute, session::Use};
+use super::{EntryApplier, execute, session::Use};
 use crate::{
     Command, Outcome, Refusal, Reply, StoreError,
     exec::call::Budget,
     mutants::{Mutant, planted},
 };
 
-impl Step<'_, '_> {
+impl EntryApplier<'_, '_> {
     /// Returns the outcome of a request in a client's session, if a planted bug changes it.
     pub(crate) fn mutated_once(
         &mut self,

@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::applying::Applying;
 use crate::{
-    Block, Command, Entry, Index, Limits, Proposal, ReadContext, Reader, StoreError,
+    Command, Entry, Index, Limits, Proposal, Proposals, ReadContext, Reader, StoreError,
     data::overlay::Overlay,
     exec::call::{Budget, Call},
     store::{arena::Arena, layout::head_key},
@@ -51,7 +51,7 @@ impl Prefetch {
     /// Returns the prefetches for the commands of a log entry. `has_chunks` says whether the store
     /// may contain chunks. If not, `SET` and `MSET` don't read the values that they replace.
     pub(crate) fn of_entry(entry: &Entry, has_chunks: bool) -> impl Iterator<Item = Prefetch> {
-        let proposals = Block::decode(entry.data.clone()).unwrap_or_default();
+        let proposals = Proposals::decode(entry.data.clone()).unwrap_or_default();
         proposals.into_iter().enumerate().flat_map(move |(position, proposal)| match proposal {
             Proposal::Once { command, .. } | Proposal::Server { command, .. } => {
                 Prefetch::of_command(&command, has_chunks, Some((entry, position)))

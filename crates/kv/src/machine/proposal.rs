@@ -1,11 +1,11 @@
 //! Entries of the log, the proposals in them, and their outcomes.
 
-mod block;
 mod codec;
+mod payload;
 
 use bytes::Bytes;
 
-pub use self::block::{Block, BlockBuilder, Proposer};
+pub use self::payload::{Proposals, ProposalsBuilder, Proposer};
 use crate::{
     Addresses, ClockState, ClusterTime, Command, ConfState, DecodeError, FeatureLevel, FolderId, Index,
     Levels, NodeId, Reply, Seq, SessionId, Term,
@@ -21,7 +21,7 @@ pub struct Entry {
     pub term: Term,
     /// The cluster clock when the leader created the entry.
     pub clock: ClusterTime,
-    /// An encoded block of proposals, or a [membership](Entry::membership). Empty in the first
+    /// Encoded [`Proposals`], or a [membership](Entry::membership). Empty in the first
     /// entry of a new leader, and in entries whose only purpose is to free removed values.
     pub data: Bytes,
 }

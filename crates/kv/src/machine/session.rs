@@ -44,7 +44,8 @@ use bytes::Bytes;
 pub(crate) use table::{Sessions, Use};
 
 use crate::{
-    Block, ClusterTime, CommandError, Index, Reader, Refusal, Reply, Seq, SessionId, SessionKind, StoreError,
+    ClusterTime, CommandError, Index, Proposals, Reader, Refusal, Reply, Seq, SessionId, SessionKind,
+    StoreError,
     codec::Encoding,
     data::{overlay::Overlay, record::Chunked},
     mutants::{Mutant, planted},
@@ -77,7 +78,7 @@ impl SessionId {
 
     /// Id of the session that is opened by the proposal at this position in the log.
     pub(crate) fn new(random: u64, index: Index, position: usize) -> SessionId {
-        const { assert!(Block::PROPOSALS_MAX <= 1 << SessionId::POSITION_BITS) };
+        const { assert!(Proposals::PROPOSALS_MAX <= 1 << SessionId::POSITION_BITS) };
         let place = index.0 << SessionId::POSITION_BITS | position as u64;
         SessionId((random ^ place) & i64::MAX.cast_unsigned())
     }

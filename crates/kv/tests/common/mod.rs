@@ -9,9 +9,9 @@ use std::{
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Applied, Block, CallId, Change, ClusterTime, Command, ConfState, Database, Entry, Index, Limits, Machine,
-    MemStore, NodeId, Outcome, Proposal, Reader, Refusal, Reply, Seq, SessionId, SessionKind, Store,
-    StoreError, Term, WriteBatch,
+    Applied, CallId, Change, ClusterTime, Command, ConfState, Database, Entry, Index, Limits, Machine,
+    MemStore, NodeId, Outcome, Proposal, Proposals, Reader, Refusal, Reply, Seq, SessionId, SessionKind,
+    Store, StoreError, Term, WriteBatch,
 };
 
 pub const CALL: CallId = CallId { node: NodeId(1), nonce: 7 };
@@ -42,7 +42,7 @@ impl Group {
 
     /// The next entry, of these proposals.
     pub fn entry(&self, proposals: &[Proposal]) -> Entry {
-        let data = if proposals.is_empty() { Bytes::new() } else { Block::encode(proposals) };
+        let data = if proposals.is_empty() { Bytes::new() } else { Proposals::encode(proposals) };
         Entry {
             index: Index(self.machine.applied().index.0 + 1),
             term: Term(1),

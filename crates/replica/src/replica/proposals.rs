@@ -11,7 +11,7 @@ use super::{Replica, mix};
 use crate::{
     convert,
     io::{Answer, NotExecuted, Request, Ticket},
-    requests::Blocks,
+    requests::Payloads,
 };
 
 /// Interval at which a leader without other proposals appends empty entries, while the state
@@ -126,21 +126,21 @@ impl Replica {
     /// Proposes one batch. Returns false if no request is left, or if raft-rs accepts none now.
     fn propose_batch(&mut self) -> bool {
         let proposer = Proposer { slow_steps: self.slow_steps, disks_full: self.is_cluster_full() };
-        let mut blocks =
-            Blocks::new(self.config.block_bytes_max, self.config.append_bytes_max as usize, proposer);
+        let mut payloads =
+            Payloads::new(self.config.payload_bytes_max, self.config.append_bytes_max as usize, proposer);
         let limits = self.limits_due();
-        limits.iter().for_each(|proposal| assert!(blocks.push(proposal), "there is room for the first"));
+        limits.iter().for_each(|proposal| assert!(payloads.push(proposal), "there is room for the first"));
         // While the state machine is stalled, requests wait outside of the log, where they can time
         // out as not executed. Each member decides that for its own clients, so a leader never
         // holds back forwarded proposals.
         let is_stalled = self.apply_lag.is_stalled(self.now);
-        let mut push = |proposal: &Proposal| !is_stalled && blocks.push(proposal);
+        let mut push = |proposal: &Proposal| !is_stalled && payloads.push(proposal);
         let calls = self.client_sessions.unproposed().take_while(|proposal| push(proposal)).count();
         let writes = self.server_session.unproposed().take_while(|proposal| push(proposal)).count();
         if limits.is_none() && calls + writes + self.forwarded.entries().len() == 0 {
             return false;
         }
-        let mut entries = blocks.finish();
+        let mut entries = payloads.finish();
         entries.extend_from_slice(self.forwarded.entries());
         let accepted = self.hand_to_raft(entries);
         if accepted {

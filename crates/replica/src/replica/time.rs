@@ -1,6 +1,6 @@
 //! Drives the [cluster clock](crate::clock), and writes its corrections into the log.
 
-use pontoon_kv::{Block, Change, ClockState, Index, NodeId, Proposal};
+use pontoon_kv::{Change, ClockState, Index, NodeId, Proposal, Proposals};
 use raft::{GetEntriesContext, eraftpb};
 
 use super::Replica;
@@ -26,7 +26,7 @@ impl Replica {
         let unapplied = unapplied.expect("unapplied entries are in memory");
         self.clock_correction = unapplied.iter().rev().find_map(|entry| {
             let data = (entry.data.len() <= CORRECTION_BYTES_MAX).then(|| entry.data.clone())?;
-            match Block::decode(data).ok()?[..] {
+            match Proposals::decode(data).ok()?[..] {
                 [Proposal::Admin { change: Change::SetClock(state), .. }] => {
                     Some((Index(entry.index), state))
                 }
@@ -47,7 +47,7 @@ impl Replica {
     pub(super) fn correct_clock(&mut self) -> bool {
         let Some(state) = self.clock.correction(self.clock_state()) else { return true };
         let data =
-            Block::encode(&[Proposal::Admin { call: self.call_id(), change: Change::SetClock(state) }]);
+            Proposals::encode(&[Proposal::Admin { call: self.call_id(), change: Change::SetClock(state) }]);
         assert!(data.len() <= CORRECTION_BYTES_MAX, "the next leader must find a correction");
         let accepted = self.hand_to_raft(vec![eraftpb::Entry { data, ..eraftpb::Entry::default() }]);
         if accepted {

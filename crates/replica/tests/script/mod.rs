@@ -18,8 +18,8 @@
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Applied, Block, ClusterTime, Command, ConfState, Database, Entry, GroupId, Index, Machine, MemStore,
-    NodeId, Reply, Seq, SessionId, Term,
+    Applied, ClusterTime, Command, ConfState, Database, Entry, GroupId, Index, Machine, MemStore, NodeId,
+    Proposals, Reply, Seq, SessionId, Term,
 };
 use pontoon_replica::{
     Answer, Config, HardState, Input, LogRead, Message, MessageKind, Output, Persist, Replica, Request,
@@ -233,7 +233,7 @@ impl Script {
     pub fn append(&mut self, index: u64, bytes: usize, commit: u64) -> Vec<String> {
         let request = once(SessionId(1), 1, append_of(bytes));
         let Request::Once { session, seq, ack, command } = request else { unreachable!() };
-        let data = Block::encode(&[pontoon_kv::Proposal::Once { session, seq, ack, command }]);
+        let data = Proposals::encode(&[pontoon_kv::Proposal::Once { session, seq, ack, command }]);
         let index = self.first + index;
         self.append_entries(vec![Entry { index: Index(index), data, ..Entry::default() }], commit)
     }
@@ -259,7 +259,7 @@ impl Script {
     pub fn lose_forwarded(&mut self) -> Vec<pontoon_kv::Proposal> {
         let forwarded = self.sent.extract_if(.., |message| message.kind == MessageKind::Propose);
         let entries = forwarded.flat_map(|message| message.entries);
-        entries.flat_map(|entry| Block::decode(entry.data).expect("n1 forwards valid blocks")).collect()
+        entries.flat_map(|entry| Proposals::decode(entry.data).expect("n1 forwards valid payloads")).collect()
     }
 
     /// The leader n2 appends and commits all proposals that n1 has forwarded.

@@ -36,7 +36,7 @@ const FRAME_BYTES_MAX: usize = 1024;
 
 /// The identity of a new member in its cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Place {
+pub struct Assignment {
     pub node: NodeId,
     /// The cluster's id.
     pub cluster: String,
@@ -64,13 +64,13 @@ impl JoinError {
 }
 
 /// Asks the member at `contact` to add the new server with this `identity` to its cluster.
-pub async fn join(contact: &str, identity: Identity) -> Result<Place, JoinError> {
+pub async fn join(contact: &str, identity: Identity) -> Result<Assignment, JoinError> {
     let ask = async {
         let connection = Connection::open_to(contact, identity, Purpose::Join).await?;
         let cluster = connection.peer.cluster.clone();
         let (mut frames, _write_half) = connection.into_frames(Decoder::new(FRAME_BYTES_MAX));
         match within(2 * AGREE_TIMEOUT, "the members' agreement", frames.next()).await?.body {
-            Body::Joined(Ok(node)) => Ok(Place { node, cluster }),
+            Body::Joined(Ok(node)) => Ok(Assignment { node, cluster }),
             Body::Joined(Err(reason)) => Err(ConnectionError::NotJoined(reason)),
             _ => Err(ConnectionError::Protocol("another frame than the result of joining")),
         }

@@ -59,7 +59,7 @@ use tokio::{
 
 pub(crate) use self::snapshot_transfer::{Block, read_ahead};
 pub use self::{
-    join::{JoinError, Place, join},
+    join::{Assignment, JoinError, join},
     sink::{GroupSink, PeerSink},
     snapshot_transfer::{SnapshotSink, SnapshotSource, SnapshotStage},
 };

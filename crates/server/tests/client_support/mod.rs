@@ -14,8 +14,8 @@ use std::{
 use bytes::{Buf, Bytes};
 use crossbeam_channel::Receiver;
 use pontoon_kv::{
-    Applied, Block, CallId, ClusterTime, Command, Database, Entry, Index, Machine, MemStore, NodeId, Outcome,
-    Proposal, Reply, Seq, SessionKind, Term,
+    Applied, CallId, ClusterTime, Command, Database, Entry, Index, Machine, MemStore, NodeId, Outcome,
+    Proposal, Proposals, Reply, Seq, SessionKind, Term,
 };
 use pontoon_replica::{Answer, Request, Ticket};
 use pontoon_server::{
@@ -184,7 +184,8 @@ impl Server {
 
 fn apply(machine: &mut Machine<MemStore>, proposal: Proposal) -> Outcome {
     let index = Index(machine.applied().index.0 + 1);
-    let entry = Entry { index, term: Term(1), clock: ClusterTime(index.0), data: Block::encode(&[proposal]) };
+    let entry =
+        Entry { index, term: Term(1), clock: ClusterTime(index.0), data: Proposals::encode(&[proposal]) };
     let mut outcomes = machine.apply(&[entry]).expect("the store works");
     outcomes.pop().expect("one proposal has one outcome").1
 }

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use pontoon_kv::{Block, Entry, Index, Proposal, Term};
+use pontoon_kv::{Entry, Index, Proposal, Proposals, Term};
 
 use super::{Violation, ensure};
 
@@ -45,7 +45,7 @@ impl ClockRate {
         }
         let is_command =
             |proposal: &Proposal| matches!(proposal, Proposal::Once { .. } | Proposal::Server { .. });
-        if Block::decode(entry.data.clone()).is_ok_and(|proposals| proposals.iter().any(is_command)) {
+        if Proposals::decode(entry.data.clone()).is_ok_and(|proposals| proposals.iter().any(is_command)) {
             self.greatest = self.greatest.max(Some((lag_ms, entry.index)));
         }
         Ok(())

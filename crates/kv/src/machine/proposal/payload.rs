@@ -10,18 +10,18 @@ use crate::{
 };
 
 const VERSION: u8 = 2;
-/// Version of a block that has a [`Proposer`].
+/// Version of a payload that has a [`Proposer`].
 const VERSION_WITH_PROPOSER: u8 = 3;
 const HEADER_BYTES: usize = 3;
 
 /// Length of the shortest proposal, a `Once`: tag, session, seq, ack and a command.
 const PROPOSAL_BYTES_MIN: usize = 4 + COMMAND_BYTES_MIN;
 
-/// The payload of one log entry: 1 to [`Block::PROPOSALS_MAX`] proposals, executed in order.
+/// The payload of one log entry: 1 to [`Proposals::PROPOSALS_MAX`] proposals, executed in order.
 #[derive(Debug)]
-pub enum Block {}
+pub enum Proposals {}
 
-/// The state of a server at the time when it proposed a block. The log contains it, so that all
+/// The state of a server at the time when it proposed a payload. The log contains it, so that all
 /// replicas draw the same conclusions from it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Proposer {
@@ -32,31 +32,31 @@ pub struct Proposer {
     pub disks_full: bool,
 }
 
-impl Block {
-    /// Maximum number of proposals. A proposal's position in the block must fit 16 bits, because
+impl Proposals {
+    /// Maximum number of proposals. A proposal's position in the payload must fit 16 bits, because
     /// the id of a new session contains it.
     pub const PROPOSALS_MAX: usize = u16::MAX as usize;
 
-    /// Encodes 1 to [`Block::PROPOSALS_MAX`] proposals.
+    /// Encodes 1 to [`Proposals::PROPOSALS_MAX`] proposals.
     pub fn encode(proposals: &[Proposal]) -> Bytes {
-        Block::encode_with_proposer(None, proposals)
+        Proposals::encode_with_proposer(None, proposals)
     }
 
-    /// Encodes 1 to [`Block::PROPOSALS_MAX`] proposals, and the state of their proposer.
+    /// Encodes 1 to [`Proposals::PROPOSALS_MAX`] proposals, and the state of their proposer.
     pub fn encode_with_proposer(proposer: Option<Proposer>, proposals: &[Proposal]) -> Bytes {
-        let mut builder = proposer.map_or_else(BlockBuilder::new, BlockBuilder::with_proposer);
+        let mut builder = proposer.map_or_else(ProposalsBuilder::new, ProposalsBuilder::with_proposer);
         for proposal in proposals {
             builder.push(proposal);
         }
         builder.finish()
     }
 
-    /// Decodes a block. The keys and values of its proposals are slices of `data`.
+    /// Decodes a payload. The keys and values of its proposals are slices of `data`.
     pub fn decode(data: Bytes) -> Result<Vec<Proposal>, DecodeError> {
-        Block::decode_with_proposer(data).map(|(_, proposals)| proposals)
+        Proposals::decode_with_proposer(data).map(|(_, proposals)| proposals)
     }
 
-    /// Decodes a block like [`Block::decode`], and also returns its proposer, if it has one.
+    /// Decodes a payload like [`Proposals::decode`], and also returns its proposer, if it has one.
     pub fn decode_with_proposer(data: Bytes) -> Result<(Option<Proposer>, Vec<Proposal>), DecodeError> {
         let has_proposer = data.first() == Some(&VERSION_WITH_PROPOSER);
         let mut from = Decoder::new(data);
@@ -82,32 +82,32 @@ impl Block {
 }
 
 #[derive(Debug, Clone)]
-pub struct BlockBuilder {
+pub struct ProposalsBuilder {
     out: Vec<u8>,
     len: u16,
 }
 
-impl BlockBuilder {
-    pub fn new() -> BlockBuilder {
+impl ProposalsBuilder {
+    pub fn new() -> ProposalsBuilder {
         let mut out = Vec::with_capacity(256);
         out.extend([VERSION, 0, 0]);
-        BlockBuilder { out, len: 0 }
+        ProposalsBuilder { out, len: 0 }
     }
 
-    pub fn with_proposer(proposer: Proposer) -> BlockBuilder {
-        let mut builder = BlockBuilder::new();
+    pub fn with_proposer(proposer: Proposer) -> ProposalsBuilder {
+        let mut builder = ProposalsBuilder::new();
         builder.out[0] = VERSION_WITH_PROPOSER;
         put_varint(&mut builder.out, proposer.slow_steps);
         builder.out.push(proposer.disks_full.into());
         builder
     }
 
-    /// Appends a proposal. Panics if there are already [`Block::PROPOSALS_MAX`].
+    /// Appends a proposal. Panics if there are already [`Proposals::PROPOSALS_MAX`].
     pub fn push(&mut self, proposal: &Proposal) {
         assert!(
-            self.len() < Block::PROPOSALS_MAX,
-            "a block holds at most {} proposals",
-            Block::PROPOSALS_MAX
+            self.len() < Proposals::PROPOSALS_MAX,
+            "a payload holds at most {} proposals",
+            Proposals::PROPOSALS_MAX
         );
         proposal.write(&mut self.out);
         self.len += 1;
@@ -121,21 +121,21 @@ impl BlockBuilder {
         self.len == 0
     }
 
-    /// The size of the block so far, in bytes.
+    /// The size of the payload so far, in bytes.
     pub fn bytes(&self) -> usize {
         self.out.len()
     }
 
-    /// Returns the encoded block. Panics if there are no proposals.
+    /// Returns the encoded payload. Panics if there are no proposals.
     pub fn finish(mut self) -> Bytes {
-        assert!(self.len > 0, "a block holds at least one proposal");
+        assert!(self.len > 0, "a payload holds at least one proposal");
         self.out[1..HEADER_BYTES].copy_from_slice(&self.len.to_le_bytes());
         self.out.into()
     }
 }
 
-impl Default for BlockBuilder {
-    fn default() -> BlockBuilder {
-        BlockBuilder::new()
+impl Default for ProposalsBuilder {
+    fn default() -> ProposalsBuilder {
+        ProposalsBuilder::new()
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{
     applying::{Applying, applying},
-    proposal::Block,
+    proposal::Proposals,
     session::{Sessions, Use},
     slow_steps::{SlowSteps, is_slow},
     system,
@@ -40,7 +40,7 @@ pub(crate) fn execute(
 }
 
 /// State of the machine while it applies a log entry.
-pub(crate) struct Step<'a, 's> {
+pub(crate) struct EntryApplier<'a, 's> {
     pub(crate) applied: &'a mut Applied,
     pub(crate) members: &'a mut Arc<Members>,
     pub(super) users: &'a mut Arc<Users>,
@@ -60,7 +60,7 @@ pub(crate) struct Step<'a, 's> {
     pub(super) steps_end: u64,
 }
 
-impl Step<'_, '_> {
+impl EntryApplier<'_, '_> {
     pub(super) fn entry(
         &mut self,
         entry: &Entry,
@@ -100,7 +100,7 @@ impl Step<'_, '_> {
         match entry.membership() {
             Some(membership) => self.membership(membership.map_err(|error| unreadable(entry, error))?),
             None if entry.data.is_empty() => {}
-            None => self.block(entry, outcomes)?,
+            None => self.payload(entry, outcomes)?,
         }
         let share = reaper::share(elapsed_ms, &self.members.limits);
         *self.expired_keys += self.expiry.reap(self.state, share)?;
@@ -113,9 +113,9 @@ impl Step<'_, '_> {
         self.applied.conf_state = membership;
     }
 
-    fn block(&mut self, entry: &Entry, outcomes: &mut Vec<(WaitKey, Outcome)>) -> Result<(), StoreError> {
+    fn payload(&mut self, entry: &Entry, outcomes: &mut Vec<(WaitKey, Outcome)>) -> Result<(), StoreError> {
         let (proposer, proposals) =
-            Block::decode_with_proposer(entry.data.clone()).map_err(|error| unreadable(entry, error))?;
+            Proposals::decode_with_proposer(entry.data.clone()).map_err(|error| unreadable(entry, error))?;
         self.state.disks_full = proposer.is_some_and(|proposer| proposer.disks_full);
         outcomes.reserve(proposals.len());
         for (position, proposal) in proposals.iter().enumerate() {

@@ -1,0 +1,64 @@
+//! Packs proposals into log entries.
+
+use pontoon_kv::{Proposal, Proposals, ProposalsBuilder, Proposer};
+use raft::eraftpb;
+
+/// Log entries that are being filled with proposals, up to about `payload_bytes_max` in each.
+pub(crate) struct Payloads {
+    payload_bytes_max: usize,
+    bytes_left: usize,
+    proposer: Proposer,
+    payload: ProposalsBuilder,
+    entries: Vec<eraftpb::Entry>,
+}
+
+impl Payloads {
+    pub(crate) fn new(payload_bytes_max: usize, bytes_max: usize, proposer: Proposer) -> Payloads {
+        let payload = ProposalsBuilder::with_proposer(proposer);
+        Payloads { payload_bytes_max, bytes_left: bytes_max, proposer, payload, entries: Vec::new() }
+    }
+
+    /// Adds a proposal, or returns false if the entries have reached `bytes_max`. The last proposal
+    /// may exceed that limit by any amount.
+    pub(crate) fn push(&mut self, proposal: &Proposal) -> bool {
+        if self.bytes_left == 0 {
+            return false;
+        }
+        if self.payload.bytes() >= self.payload_bytes_max || self.payload.len() == Proposals::PROPOSALS_MAX {
+            self.seal();
+        }
+        let before = self.payload.bytes();
+        self.payload.push(proposal);
+        self.bytes_left = self.bytes_left.saturating_sub(self.payload.bytes() - before);
+        true
+    }
+
+    fn seal(&mut self) {
+        let payload = std::mem::replace(&mut self.payload, ProposalsBuilder::with_proposer(self.proposer));
+        if !payload.is_empty() {
+            self.entries.push(eraftpb::Entry { data: payload.finish(), ..eraftpb::Entry::default() });
+        }
+    }
+
+    pub(crate) fn finish(mut self) -> Vec<eraftpb::Entry> {
+        self.seal();
+        self.entries
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use pontoon_kv::{Command, Seq, SessionId};
+
+    #[test]
+    fn an_entry_ends_with_the_request_that_fills_it() {
+        let mut payloads = Payloads::new(1_000, usize::MAX, Proposer { slow_steps: 0, disks_full: false });
+        let command = Command::append("k", vec![0; 100]);
+        let request = Proposal::Once { session: SessionId(1), seq: Seq(1), ack: Seq(1), command };
+        (0..100).for_each(|_| assert!(payloads.push(&request)));
+        let sizes: Vec<_> = payloads.finish().iter().map(|entry| entry.data.len()).collect();
+        let (last, full) = sizes.split_last().expect("there are entries");
+        assert!(full.iter().all(|size| (1_000..1_200).contains(size)) && *last < 1_200, "{sizes:?}");
+    }
+}
