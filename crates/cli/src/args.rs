@@ -103,12 +103,12 @@ same --dir.
 
 Examples:
   pontoon up
-  pontoon up --nodes 5 --dir /tmp/five --port 7101
+  pontoon up --size 5 --dir /tmp/five --port 7101
   pontoon up -- --snapshot-log-bytes 1MiB --log-level debug")]
 pub struct UpArgs {
     /// Number of servers. To add servers to the cluster in an existing --dir, use a higher number
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
-    pub nodes: u16,
+    pub size: u16,
     /// Folder for data and logs, created if missing
     #[arg(long, value_name = "DIR", default_value = "pontoon-data")]
     pub dir: PathBuf,
@@ -170,7 +170,7 @@ Creates the data folder of the first server, which you then start with `pontoon 
 that only its own machine can reach, `pontoon serve` does both.
 
 Examples:
-  pontoon init --data /var/lib/pontoon --name orders
+  pontoon init --data /var/lib/pontoon --cluster-name orders
   pontoon serve --config pontoon.toml")]
 pub struct InitArgs {
     /// Data folder of the first server: a new or empty one
@@ -178,7 +178,7 @@ pub struct InitArgs {
     pub data: PathBuf,
     /// Name of the cluster
     #[arg(long, value_name = "NAME", default_value = "pontoon", value_parser = config::cluster_name)]
-    pub name: String,
+    pub cluster_name: String,
 }
 
 /// Options of all commands that connect to a cluster.
@@ -358,7 +358,7 @@ pub struct UpgradeArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Columns:
-  NODE       the server's id
+  ID         the server's id
   LEADER     the id of the leader, as far as this server knows
   COMMIT     the last log entry that is on a majority of servers
   APPLIED    the last log entry that this server has executed
@@ -457,7 +457,7 @@ mod tests {
         for args in [
             vec!["pontoon", "serve", "--dta", "x"],
             vec!["pontoon", "put", "key"],
-            vec!["pontoon", "up", "--nodes", "many"],
+            vec!["pontoon", "up", "--size", "many"],
             vec!["pontoon", "get", "k", "--servers", "nowhere"],
         ] {
             let line = usage_error(&Cli::try_parse_from(&args).unwrap_err());

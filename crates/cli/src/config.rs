@@ -52,7 +52,7 @@ pub fn load(raw: RawSettings, file: Option<&Path>) -> Result<Config, Failure> {
     let log_format = raw.log_format.unwrap_or_default();
     // The id of the server and the name of the cluster normally come from the data folder. If the
     // settings contain them, the server checks at its start that they match the folder.
-    let is_owner_given = raw.id.is_some() || raw.cluster.is_some() || raw.cluster_id.is_some();
+    let is_owner_given = raw.id.is_some() || raw.cluster.is_some() || raw.cluster_name.is_some();
     let mut settings = check(raw).map_err(Failure::new)?;
     let mut adopted = settings.clone();
     let is_new = !adopted.adopt_folder().map_err(Failure::new)?;
@@ -128,14 +128,14 @@ mod tests {
         let line = format!(
             "--password-file {password} --secret-file {secret} --id 2 --data d --listen 127.0.0.1:1 --peer-listen 127.0.0.1:2 --admin-listen 127.0.0.1:4 \
              --insecure --reset-default-user --log-level debug --log-format json \
-            --cluster 1=127.0.0.1:3,2=127.0.0.1:2 --cluster-id c --key-bytes-max 1KiB --value-bytes-max 2KiB \
+            --cluster 1=127.0.0.1:3,2=127.0.0.1:2 --cluster-name c --key-bytes-max 1KiB --value-bytes-max 2KiB \
             --sessions-max 3 --session-window 4 --session-ttl 5s --connections-max 6 --request-timeout 7s \
             --snapshot-log-bytes 8KiB --cache-bytes 9MiB --memtable-bytes 10MiB --tick-ms 11 --heartbeat-ticks 12 --election-ticks 26 \
             --disk-timeout 14s --drain-time 15s --fault-hang-file hang --fault-fsync-delay-ms 13"
         );
         let text = "id = 2\ndata = 'd'\nlisten = '127.0.0.1:1'\npeer-listen = '127.0.0.1:2'\nadmin-listen = '127.0.0.1:4'\n\
              password = 'p'\ninsecure = true\nreset-default-user = true\nlog-level = 'debug'\nlog-format = 'json'\n\
-            cluster-id = 'c'\nsecret = '0123456789abcdef'\nkey-bytes-max = 1024\nvalue-bytes-max = '2KiB'\nsessions-max = 3\nsession-window = 4\n\
+            cluster-name = 'c'\nsecret = '0123456789abcdef'\nkey-bytes-max = 1024\nvalue-bytes-max = '2KiB'\nsessions-max = 3\nsession-window = 4\n\
             session-ttl = '5s'\nconnections-max = 6\nrequest-timeout = '7s'\nsnapshot-log-bytes = 8192\ncache-bytes = '9MiB'\n\
             memtable-bytes = '10MiB'\ntick-ms = 11\nheartbeat-ticks = 12\nelection-ticks = 26\n\
             disk-timeout = '14s'\ndrain-time = '15s'\nfault-hang-file = 'hang'\nfault-fsync-delay-ms = 13\n\

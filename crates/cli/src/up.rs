@@ -36,12 +36,12 @@ pub fn run(args: UpArgs) -> Result<(), Failure> {
     let mut plan = Plan::new(&args).map_err(Failure::new)?;
     plan.check_ports().map_err(Failure::new)?;
     plan.add_admin_ports();
-    let mut folder = Folder::open(&args.dir, args.nodes).map_err(Failure::new)?;
+    let mut folder = Folder::open(&args.dir, args.size).map_err(Failure::new)?;
 
     let mut supervisor = Supervisor::start(&plan, &mut folder, !args.no_restart).map_err(Failure::new)?;
     let observations = monitor::start(&plan)?;
     let mut report = Report::new(&plan, Instant::now());
-    output::print_line(format_args!("starting {} in {}", servers(args.nodes), args.dir.display()));
+    output::print_line(format_args!("starting {} in {}", servers(args.size), args.dir.display()));
     let end = loop {
         select! {
             recv(signals) -> _ => break Ok(()),
@@ -68,7 +68,7 @@ pub fn run(args: UpArgs) -> Result<(), Failure> {
         }
     };
     if end.is_ok() {
-        output::print_line(format_args!("stopping {}", servers(args.nodes)));
+        output::print_line(format_args!("stopping {}", servers(args.size)));
     }
     for node in supervisor.stop() {
         output::print_line(format_args!("server {node} didn't stop in time and was killed"));

@@ -251,7 +251,7 @@ fn the_last_server_is_recovered_only_if_the_others_are_gone() {
     cluster.kill(3);
 
     let seen = succeed(&["inspect", old]);
-    assert!(seen.contains("node        2\n") && seen.contains("member      3  voter"), "{seen}");
+    assert!(seen.contains("server      2\n") && seen.contains("member      3  voter"), "{seen}");
     let said = succeed(&recover);
     assert!(said.contains("delete its data folder") && said.contains("server 3: "), "{said}");
     assert_eq!(succeed(&["inspect", old]), seen, "the old folder is as it was");

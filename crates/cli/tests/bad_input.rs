@@ -41,7 +41,7 @@ const THREE: &str = "1=127.0.0.1:8001,2=127.0.0.1:8002,3=127.0.0.1:8003";
 fn unknown_commands_and_flags_are_named() {
     assert_contains(&refusal(&mut pontoon(&["sreve"])), &["'sreve'", "serve"]);
     assert_contains(&serve_refusal(&["--lisen", "127.0.0.1:1"]), &["'--lisen'", "--listen"]);
-    assert_contains(&refusal(&mut pontoon(&["up", "--node", "3"])), &["'--node'", "--nodes"]);
+    assert_contains(&refusal(&mut pontoon(&["up", "--siz", "3"])), &["'--siz'", "--size"]);
     assert_contains(&refusal(&mut pontoon(&[])), &["pontoon up"]);
 }
 
@@ -174,7 +174,7 @@ fn a_cluster_without_its_ports_creates_no_files() {
     let data = dir.path().join("cluster");
     for (flag, port) in [("--port", port), ("--peer-port", port)] {
         let port_text = port.to_string();
-        let mut args = vec!["up", "--nodes", "1", "--dir", data.to_str().unwrap(), flag, &port_text];
+        let mut args = vec!["up", "--size", "1", "--dir", data.to_str().unwrap(), flag, &port_text];
         let other = free_port().to_string();
         if flag == "--peer-port" {
             args.extend(["--port", &other]);
@@ -191,7 +191,7 @@ fn a_folder_without_permission_is_named() {
         "up",
         "--dir",
         "/proc/pontoon",
-        "--nodes",
+        "--size",
         "1",
         "--port",
         &free_port().to_string(),
@@ -252,7 +252,7 @@ fn the_defaults_in_the_help_are_those_of_the_server() {
     for (setting, default) in [
         ("--listen", defaults.listen.clone()),
         ("--peer-listen", defaults.peer_listen.clone()),
-        ("--cluster-id", defaults.cluster.id.clone()),
+        ("--cluster-name", defaults.cluster.name.clone()),
         ("--connections-max", defaults.connections_max.to_string()),
         ("--request-timeout", format!("{}s", defaults.request_timeout.as_secs())),
         ("--snapshot-log-bytes", size(defaults.snapshot_log_bytes.unwrap())),

@@ -219,7 +219,7 @@ fn a_cluster_on_a_network_begins_with_init() {
     let refused = String::from_utf8(refused.stderr).unwrap();
     assert!(refused.contains("`pontoon init --data ") && refused.contains("`--join HOST:8001`"), "{refused}");
 
-    assert!(run(&["init", "--name", "orders"]).status.success());
+    assert!(run(&["init", "--cluster-name", "orders"]).status.success());
     assert!(!run(&["init"]).status.success(), "the folder has a cluster");
     let refused = run(&[
         "serve",

@@ -46,7 +46,7 @@ impl Up {
     /// Starts `pontoon up`. Its stderr goes to `DIR.err`.
     fn spawn(dir: &Path, port: u16) -> Up {
         let log = File::create(dir.with_extension("err")).unwrap();
-        let mut process = pontoon(&["up", "--nodes", "3", "--port", &port.to_string(), "--dir"])
+        let mut process = pontoon(&["up", "--size", "3", "--port", &port.to_string(), "--dir"])
             .arg(dir)
             .stdout(Stdio::piped())
             .stderr(log)
@@ -193,9 +193,9 @@ fn a_server_that_lost_its_data_folder_joins_again() {
     let dir = tempfile::tempdir().unwrap();
     let (dir, port) = (dir.path().join("cluster"), free_ports(3));
     drop(Up::start(&dir, port));
-    fs::remove_dir_all(dir.join("node-3")).unwrap();
+    fs::remove_dir_all(dir.join("server-3")).unwrap();
     let _up = Up::start(&dir, port);
-    let log = || fs::read_to_string(dir.join("node-3.log")).unwrap_or_default();
+    let log = || fs::read_to_string(dir.join("server-3.log")).unwrap_or_default();
     wait_until("server 3 joins", || log().contains("joined the cluster"));
 }
 

@@ -326,7 +326,7 @@ fn join(
     addresses: &Addresses,
     runtime: &Handle,
 ) -> Result<(), StartError> {
-    // A new server has no node id yet, and gets the cluster's id from the members.
+    // A new server has no node id yet, and gets the cluster's name from the members.
     let (node, cluster) = (NodeId(0), String::new());
     let new = Identity { node, cluster, ..settings.identity(folder, addresses.clone()) };
     let mut failure = "--join names no other server: add the address of a member".to_string();
@@ -344,7 +344,7 @@ fn join(
                 return Ok(());
             }
             Ok(assignment) => {
-                failure = format!("{contact} has a malformed cluster id {:?}", assignment.cluster)
+                failure = format!("{contact} has a malformed cluster name {:?}", assignment.cluster)
             }
             Err(error) => failure = error.to_string(),
         }

@@ -16,7 +16,7 @@ pub const GROUP: GroupId = GroupId(1);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterSettings {
     /// The cluster's name. Servers of different clusters refuse each other.
-    pub id: String,
+    pub name: String,
     /// The first members of the cluster, each with the address (`host:port`) at which the others
     /// reach it. The address is empty if it's unknown. Members that joined later are only in the
     /// replicated state.
@@ -43,14 +43,14 @@ pub struct TlsFiles {
 }
 
 impl ClusterSettings {
-    /// Maximum length of `id`. The handshake sends it and the founders' ids as one text
+    /// Maximum length of `name`. The handshake sends it and the founders' ids as one text
     /// (`orders/1,2,3`), so it must leave room for them.
-    pub const ID_BYTES_MAX: usize = 64;
+    pub const NAME_BYTES_MAX: usize = 64;
 
     /// An id that consists of the cluster's name and its founders' ids. If the name were the whole
     /// id, two clusters with the same name and secret could mix after an operator's mistake.
     pub fn unique_id(&self) -> String {
-        format!("{}/{}", self.id, self.founder_ids())
+        format!("{}/{}", self.name, self.founder_ids())
     }
 
     /// The founders' ids, separated by commas.
@@ -63,7 +63,7 @@ impl ClusterSettings {
         let (id, founders) = unique_id.rsplit_once('/')?;
         let founders = founders.split(',').map(|node| Some((NodeId(node.parse().ok()?), String::new())));
         self.founders = founders.collect::<Option<_>>()?;
-        self.id = id.to_string();
+        self.name = id.to_string();
         Some(())
     }
 }
@@ -139,7 +139,7 @@ impl Settings {
         Settings {
             node,
             cluster: ClusterSettings {
-                id: "pontoon".to_string(),
+                name: "pontoon".to_string(),
                 founders: BTreeMap::from([(node, String::new())]),
                 limits: Limits::default(),
                 given_limits: Vec::new(),
@@ -175,8 +175,8 @@ impl Settings {
 
     /// The server that the data folder must belong to.
     pub fn owner(&self) -> Owner {
-        let ClusterSettings { id, founders, .. } = &self.cluster;
-        Owner { node: self.node, founders: founders.keys().copied().collect(), cluster: id.clone() }
+        let ClusterSettings { name, founders, .. } = &self.cluster;
+        Owner { node: self.node, founders: founders.keys().copied().collect(), cluster: name.clone() }
     }
 
     /// Takes the server's id and its cluster from the data folder. Returns false if the folder is
@@ -187,7 +187,7 @@ impl Settings {
         };
         let address = |node: &NodeId| self.cluster.founders.get(node).cloned().unwrap_or_default();
         self.cluster.founders = founders.iter().map(|node| (*node, address(node))).collect();
-        self.cluster.id = cluster;
+        self.cluster.name = cluster;
         self.node = node;
         Ok(true)
     }

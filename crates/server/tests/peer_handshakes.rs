@@ -97,7 +97,7 @@ fn members_with_other_limits_and_addresses_talk() {
 
 #[test]
 fn a_member_of_another_cluster_is_refused() {
-    refused(|settings| settings.cluster.id = "another".to_string(), "belongs to cluster");
+    refused(|settings| settings.cluster.name = "another".to_string(), "belongs to cluster");
 }
 
 /// Changes the records of a cluster that began with the members 1 and 2.
@@ -319,7 +319,7 @@ fn log_lines_about_strangers_do_not_displace_others() {
     let two = Member::start(&settings[1]);
     for stranger in 0..100 {
         let mut elsewhere = settings[0].clone();
-        elsewhere.cluster.id = format!("cluster {stranger} of a stranger");
+        elsewhere.cluster.name = format!("cluster {stranger} of a stranger");
         let mut stream = connect(&settings[1]);
         stream.write_all(&hello(&elsewhere, NodeId(2))).unwrap();
         assert!(is_closed(&mut stream));

@@ -94,7 +94,7 @@ pub enum FolderError {
     OtherNode { path: PathBuf, found: NodeId, wanted: NodeId },
     #[error(
         "the data folder {} belongs to the cluster {found:?}, not to {wanted:?}: choose this server's own folder (--data) or \
-         correct the cluster id",
+         correct the cluster name",
         path.display()
     )]
     OtherCluster { path: PathBuf, found: String, wanted: String },

@@ -62,7 +62,7 @@ impl Purpose {
 /// Everything that a member claims and checks in a handshake.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Identity {
-    /// Cluster id. Members of different clusters refuse each other. A server that joins may leave
+    /// Cluster name. Members of different clusters refuse each other. A server that joins may leave
     /// it empty.
     pub cluster: String,
     /// The member's id. 0 for a server that joins.
@@ -107,7 +107,7 @@ pub enum HandshakeError {
     Version { ours: Program, theirs: Program },
     #[error(
         "the other member belongs to cluster {theirs:?}, this one to {ours:?}: check the members' \
-         addresses and the cluster id"
+         addresses and the cluster name"
     )]
     Cluster { ours: String, theirs: String },
     #[error(

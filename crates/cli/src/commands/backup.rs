@@ -194,7 +194,7 @@ impl Incoming {
                 let deadline = Instant::now() + SILENCE_MAX;
                 let mut connection = Connection::open(&server, &access, deadline)?;
                 let reply = connection.call(&["PONTOON", "BACKUP"], deadline)?;
-                Ok((connection, entry_of(reply)?, info.cluster_id))
+                Ok((connection, entry_of(reply)?, info.cluster_name))
             });
             match begun {
                 Ok((connection, entry, cluster)) => {

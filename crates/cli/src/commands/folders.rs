@@ -35,7 +35,7 @@ const OLD_CLUSTER_WARNING: &str = "Before any server of the old cluster starts a
                                    Otherwise the old cluster could answer clients, too";
 
 pub fn init(args: InitArgs) -> Result<(), Failure> {
-    let founder = new_cluster::create(args.name, &args.data, GROUP).map_err(Failure::new)?;
+    let founder = new_cluster::create(args.cluster_name, &args.data, GROUP).map_err(Failure::new)?;
     print_next_step(&founder, &args.data);
     Ok(())
 }
@@ -130,7 +130,7 @@ pub fn inspect(args: InspectArgs) -> Result<(), Failure> {
     let server = StoppedServer::open(&args.folder, GROUP).map_err(Failure::new)?;
     let (term, index) = server.last();
     output::print_line(format_args!("cluster     {}", server.owner.cluster));
-    output::print_line(format_args!("node        {}", server.owner.node));
+    output::print_line(format_args!("server      {}", server.owner.node));
     output::print_line(format_args!("last term   {term}"));
     output::print_line(format_args!("last index  {index}"));
     // This applies entries, so it may stop where the server did. The lines above are still needed.

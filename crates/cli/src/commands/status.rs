@@ -30,7 +30,7 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 
 const HEADER: [&str; 13] = [
     "SERVER",
-    "NODE",
+    "ID",
     "ROLE",
     "TERM",
     "LEADER",
@@ -133,7 +133,7 @@ pub fn conflict(rows: &[Row]) -> Option<String> {
     let pairs =
         infos.iter().enumerate().flat_map(|(at, one)| infos[at + 1..].iter().map(move |two| (one, two)));
     let are_apart = |one: &Info, two: &Info| {
-        (&one.cluster_id, &one.founders) != (&two.cluster_id, &two.founders)
+        (&one.cluster_name, &one.founders) != (&two.cluster_name, &two.founders)
             || one.node_id == two.node_id && one.folder_id != two.folder_id
     };
     let ((one, _), (two, _)) = pairs.into_iter().find(|((_, one), (_, two))| are_apart(one, two))?;
@@ -255,9 +255,9 @@ mod tests {
     #[test]
     fn a_table_has_a_row_for_each_server() {
         let expected = "\
-SERVER          NODE  ROLE      TERM  LEADER  COMMIT  APPLIED  LAST  TRIMMED  LOG BYTES  SESSIONS  WAITING  VERSION
-127.0.0.1:7001     1  leader       3    none       9        8    10        3       4096         2        0  0.1.0
-127.0.0.1:7002     2  follower     3       1       9        8    10        3       4096         2        0  0.1.0
+SERVER          ID  ROLE      TERM  LEADER  COMMIT  APPLIED  LAST  TRIMMED  LOG BYTES  SESSIONS  WAITING  VERSION
+127.0.0.1:7001   1  leader       3    none       9        8    10        3       4096         2        0  0.1.0
+127.0.0.1:7002   2  follower     3       1       9        8    10        3       4096         2        0  0.1.0
 127.0.0.1:7003  unreachable: connection refused
 feature level 1
 ";
@@ -288,7 +288,7 @@ feature level 1
         let one = info(1, "leader", 2);
         let own = Info { folder_id: "other".to_string(), ..one.clone() };
         let restored = Info { founders: "4".to_string(), ..info(4, "leader", 3) };
-        let foreign = Info { cluster_id: "jobs".to_string(), ..info(2, "follower", 2) };
+        let foreign = Info { cluster_name: "jobs".to_string(), ..info(2, "follower", 2) };
         for other in [own, restored, foreign] {
             let text =
                 conflict(&[row("a:1", one.clone()), row("b:1", other)]).expect("there are two clusters");

@@ -60,7 +60,7 @@ pub fn check(raw: RawSettings) -> Result<Settings, String> {
     Ok(Settings {
         node,
         cluster: ClusterSettings {
-            id: cluster_name(&raw.cluster_id.clone().unwrap_or(defaults.cluster.id))?,
+            name: cluster_name(&raw.cluster_name.clone().unwrap_or(defaults.cluster.name))?,
             secret: secrets.next().unwrap_or_default(),
             other_secrets: secrets.collect(),
             founders,
@@ -131,7 +131,7 @@ fn tls_files(raw: &RawSettings) -> Result<Option<TlsFiles>, String> {
 }
 
 pub fn cluster_name(name: &str) -> Result<String, String> {
-    text("the name of the cluster", name.to_string(), 1..=ClusterSettings::ID_BYTES_MAX)
+    text("the name of the cluster", name.to_string(), 1..=ClusterSettings::NAME_BYTES_MAX)
 }
 
 /// Returns this server's id, the initial members of its cluster, and this server's peer address.
@@ -141,9 +141,9 @@ fn founders(
 ) -> Result<(NodeId, BTreeMap<NodeId, String>, String), String> {
     let peer_listen =
         raw.peer_listen.clone().map(|given| address("--peer-listen", given, false)).transpose()?;
-    if raw.join.is_some() && (raw.cluster.is_some() || raw.id.is_some() || raw.cluster_id.is_some()) {
+    if raw.join.is_some() && (raw.cluster.is_some() || raw.id.is_some() || raw.cluster_name.is_some()) {
         let error = "--join is for a server that gets its id and the cluster's name from a running cluster: remove --id, \
-                     --cluster and --cluster-id";
+                     --cluster and --cluster-name";
         return Err(error.to_string());
     }
     let members = match raw.cluster.clone() {

@@ -86,8 +86,8 @@ pub struct RawSettings {
     pub cluster: Option<Members>,
     /// Name of the cluster. Servers with different names don't talk to each other. [default:
     /// pontoon]
-    #[arg(long, value_name = "NAME", env = "PONTOON_CLUSTER_ID", help_heading = CLUSTER)]
-    pub cluster_id: Option<String>,
+    #[arg(long, value_name = "NAME", env = "PONTOON_CLUSTER_NAME", help_heading = CLUSTER)]
+    pub cluster_name: Option<String>,
     /// Text of the secret, from the configuration file or the environment
     #[arg(skip = from_environment("PONTOON_SECRET"))]
     pub secret: Option<String>,
@@ -184,7 +184,7 @@ impl RawSettings {
             join: self.join.or(other.join),
             advertise: self.advertise.or(other.advertise),
             cluster: self.cluster.or(other.cluster),
-            cluster_id: self.cluster_id.or(other.cluster_id),
+            cluster_name: self.cluster_name.or(other.cluster_name),
             secret,
             secret_file,
             limits: self.limits.or(&other.limits),

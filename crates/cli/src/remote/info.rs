@@ -18,7 +18,7 @@ use super::{
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Info {
     /// Name of the cluster.
-    pub cluster_id: String,
+    pub cluster_name: String,
     /// Ids of the cluster's first members. A restored cluster has its old name, but a new founder.
     pub founders: String,
     pub node_id: u64,
@@ -99,7 +99,7 @@ fn parse(text: &str) -> Result<Info, ConnectionError> {
     let text = |name: &str| pairs.get(name).copied().ok_or_else(|| missing(name));
     let number = |name: &str| text(name)?.parse::<u64>().map_err(|_| missing(name));
     Ok(Info {
-        cluster_id: text("cluster_id")?.to_string(),
+        cluster_name: text("cluster_name")?.to_string(),
         founders: text("founders")?.to_string(),
         node_id: number("node_id")?,
         folder_id: text("folder_id")?.to_string(),
@@ -139,7 +139,7 @@ pub mod tests {
 
     pub fn info(node_id: u64, role: &str, term: u64) -> Info {
         Info {
-            cluster_id: "orders".to_string(),
+            cluster_name: "orders".to_string(),
             founders: "1,2,3".to_string(),
             node_id,
             folder_id: format!("f{node_id}"),
@@ -162,7 +162,7 @@ pub mod tests {
         }
     }
 
-    const TEXT: &str = "# Raft\r\nraft_cluster_id:orders\r\nraft_founders:1,2,3\r\n\
+    const TEXT: &str = "# Raft\r\nraft_cluster_name:orders\r\nraft_founders:1,2,3\r\n\
         raft_node_id:2\r\nraft_folder_id:f2\r\nraft_role:follower\r\nraft_term:7\r\nraft_leader:1\r\nraft_commit_index:9\r\n\
         raft_applied_index:8\r\nraft_last_index:10\r\nraft_trimmed_index:3\r\nraft_log_bytes:4096\r\nraft_sessions:2\r\nraft_waiting:0\r\n\
         raft_clock_ahead_ms:0\r\n\
@@ -177,7 +177,7 @@ pub mod tests {
     #[test]
     fn the_info_of_a_redis_server_is_refused() {
         let error = parse("# Server\r\nredis_version:7.0.0\r\n").unwrap_err();
-        assert_eq!(error.to_string(), "not a Pontoon server: its INFO has no raft_cluster_id");
+        assert_eq!(error.to_string(), "not a Pontoon server: its INFO has no raft_cluster_name");
         assert!(parse(&TEXT.replace("raft_term:7", "raft_term:x")).is_err());
     }
 

@@ -2,10 +2,10 @@
 //!
 //! ```text
 //!   DIR                locked while a `pontoon up` uses it
-//!   DIR/cluster.toml   format = 4, nodes = 3, founders = 3, cluster-id = "local-..."...
+//!   DIR/cluster.toml   format = 5, size = 3, founders = 3, cluster-name = "local-..."...
 //!   DIR/secret         the shared secret of the servers; only its owner can read it
-//!   DIR/node-N/        server N's data folder
-//!   DIR/node-N.log     server N's log; node-N.log.old is its earlier part
+//!   DIR/server-N/        server N's data folder
+//!   DIR/server-N.log     server N's log; server-N.log.old is its earlier part
 //! ```
 
 use std::{
@@ -28,7 +28,7 @@ pub enum FolderError {
     #[error("{} is in use by another `pontoon up`: stop that one, or choose another --dir", dir.display())]
     InUse { dir: PathBuf },
     #[error(
-        "{} belongs to a cluster of {found} servers, and --nodes can only add some: use --nodes {found} or more, or choose \
+        "{} belongs to a cluster of {found} servers, and --size can only add some: use --size {found} or more, or choose \
          another --dir",
         dir.display()
     )]
@@ -59,7 +59,7 @@ pub struct Folder {
 }
 
 /// Format version of `cluster.toml`. Files of version 1 have no field `format`.
-const FORMAT: u32 = 4;
+const FORMAT: u32 = 5;
 
 /// The part of `cluster.toml` that all versions have.
 #[derive(Deserialize)]
@@ -73,10 +73,10 @@ struct AnyFormat {
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 struct Cluster {
     format: u32,
-    nodes: u16,
+    size: u16,
     /// Number of founders: the cluster began with the servers 1 to `founders`.
     founders: u16,
-    cluster_id: String,
+    cluster_name: String,
     /// Servers that have replied at least once, so they had data.
     started: BTreeSet<u64>,
     /// Servers that joined the cluster later, or again after they had lost their data.
@@ -93,9 +93,9 @@ pub enum Entrance {
 }
 
 impl Folder {
-    /// Opens the folder of a cluster, or creates it. `nodes` can be higher than before, which adds
+    /// Opens the folder of a cluster, or creates it. `size` can be higher than before, which adds
     /// servers to the cluster, but not lower.
-    pub fn open(dir: &Path, nodes: u16) -> Result<Folder, FolderError> {
+    pub fn open(dir: &Path, size: u16) -> Result<Folder, FolderError> {
         fs::create_dir_all(dir).map_err(io("create", dir))?;
         // Locked before any file is created, in case two processes create the same cluster.
         let lock = File::open(dir).map_err(io("open", dir))?;
@@ -106,14 +106,14 @@ impl Folder {
         }
         let path = cluster_path(dir);
         if !path.exists() {
-            create(dir, nodes)?;
+            create(dir, size)?;
         }
         let mut cluster = read(&path)?;
-        if nodes < cluster.nodes {
-            return Err(FolderError::TooFew { dir: dir.to_path_buf(), found: cluster.nodes });
+        if size < cluster.size {
+            return Err(FolderError::TooFew { dir: dir.to_path_buf(), found: cluster.size });
         }
-        if nodes > cluster.nodes {
-            cluster.nodes = nodes;
+        if size > cluster.size {
+            cluster.size = size;
             save(dir, &cluster)?;
         }
         let folder = Folder { dir: dir.to_path_buf(), cluster, _lock: lock };
@@ -144,12 +144,12 @@ impl Folder {
     }
 
     fn has_data(&self, node: u64) -> bool {
-        self.dir.join(format!("node-{node}")).join("identity").exists()
+        self.dir.join(format!("server-{node}")).join("identity").exists()
     }
 
     /// Returns the cluster's name, which is different in each folder.
-    pub fn cluster_id(&self) -> &str {
-        &self.cluster.cluster_id
+    pub fn cluster_name(&self) -> &str {
+        &self.cluster.cluster_name
     }
 
     pub fn secret_file(&self) -> PathBuf {
@@ -159,11 +159,11 @@ impl Folder {
 
 /// Creates the files of a new cluster. `cluster.toml` comes last, so a folder that has it is
 /// complete.
-fn create(dir: &Path, nodes: u16) -> Result<(), FolderError> {
+fn create(dir: &Path, size: u16) -> Result<(), FolderError> {
     write(&secret_path(dir), &random_hex::<32>())?;
-    let cluster_id = format!("local-{}", random_hex::<4>());
+    let cluster_name = format!("local-{}", random_hex::<4>());
     let (started, joined) = Default::default();
-    save(dir, &Cluster { format: FORMAT, nodes, founders: nodes, cluster_id, started, joined })
+    save(dir, &Cluster { format: FORMAT, size, founders: size, cluster_name, started, joined })
 }
 
 /// Replaces `cluster.toml` atomically.
@@ -219,10 +219,10 @@ mod tests {
     fn a_folder_keeps_its_name_and_secret() {
         let dir = tempfile::tempdir().unwrap();
         let first = Folder::open(dir.path(), 3).unwrap();
-        let (id, secret) = (first.cluster_id().to_string(), fs::read(first.secret_file()).unwrap());
+        let (id, secret) = (first.cluster_name().to_string(), fs::read(first.secret_file()).unwrap());
         drop(first);
         let second = Folder::open(dir.path(), 3).unwrap();
-        assert_eq!((second.cluster_id(), fs::read(second.secret_file()).unwrap()), (id.as_str(), secret));
+        assert_eq!((second.cluster_name(), fs::read(second.secret_file()).unwrap()), (id.as_str(), secret));
     }
 
     #[test]
@@ -238,7 +238,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         drop(Folder::open(dir.path(), 3).unwrap());
         let error = Folder::open(dir.path(), 2).unwrap_err().to_string();
-        assert!(error.contains("use --nodes 3 or more"), "{error}");
+        assert!(error.contains("use --size 3 or more"), "{error}");
     }
 
     #[test]
@@ -262,8 +262,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         drop(Folder::open(dir.path(), 3).unwrap());
         for (text, program) in [
-            ("format = 5\nnodes = 3\nregion = 'here'\n", "a newer version"),
-            ("nodes = 3\n", "an older version"),
+            ("format = 6\nsize = 3\nregion = 'here'\n", "a newer version"),
+            ("size = 3\n", "an older version"),
         ] {
             fs::write(dir.path().join("cluster.toml"), text).unwrap();
             let error = Folder::open(dir.path(), 3).unwrap_err().to_string();
@@ -276,7 +276,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let founder = Entrance::Founder { founders: 3 };
         let create_data = |node: u64| {
-            let data = dir.path().join(format!("node-{node}"));
+            let data = dir.path().join(format!("server-{node}"));
             fs::create_dir(&data).unwrap();
             fs::write(data.join("identity"), "").unwrap();
         };
@@ -284,14 +284,14 @@ mod tests {
         assert_eq!(folder.entrance(3).unwrap(), founder, "a first start needs no data");
         (1..=3).for_each(create_data);
         (1..=3).for_each(|node| folder.mark_started(node).unwrap());
-        fs::remove_dir_all(dir.path().join("node-3")).unwrap();
+        fs::remove_dir_all(dir.path().join("server-3")).unwrap();
         assert_eq!([2, 3].map(|node| folder.entrance(node).unwrap()), [founder, Entrance::Joins]);
         create_data(3);
         drop(folder);
         let mut folder = Folder::open(dir.path(), 3).unwrap();
         assert_eq!(folder.entrance(3).unwrap(), Entrance::Joins, "it has another id now");
         drop(folder);
-        (1..=3).for_each(|node| fs::remove_dir_all(dir.path().join(format!("node-{node}"))).unwrap());
+        (1..=3).for_each(|node| fs::remove_dir_all(dir.path().join(format!("server-{node}"))).unwrap());
         assert!(matches!(Folder::open(dir.path(), 3), Err(FolderError::LostData { .. })), "nobody to join");
     }
 
@@ -310,7 +310,7 @@ mod tests {
     fn a_damaged_cluster_file_is_named() {
         let dir = tempfile::tempdir().unwrap();
         drop(Folder::open(dir.path(), 3).unwrap());
-        fs::write(dir.path().join("cluster.toml"), "nodes = ").unwrap();
+        fs::write(dir.path().join("cluster.toml"), "size = ").unwrap();
         let error = Folder::open(dir.path(), 3).unwrap_err().to_string();
         assert!(error.contains("cluster.toml is damaged"), "{error}");
     }

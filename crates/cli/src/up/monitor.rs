@@ -29,7 +29,7 @@ pub type Observation = (u64, Option<Info>);
 /// Observes each server on a separate thread. The threads end when the receiver is dropped.
 pub fn start(plan: &Plan) -> Result<Receiver<Observation>, Failure> {
     let (sender, observations) = bounded(64);
-    for node in plan.nodes() {
+    for node in plan.ids() {
         let login = plan.password.clone().map(|password| Login { user: None, password });
         let mut probe = Probe::new(plan.address(node), Access { login, tls: None });
         let sender = sender.clone();

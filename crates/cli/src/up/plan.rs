@@ -16,7 +16,7 @@ use crate::args::{self, Cli, SERVERS_DEFAULT, UpArgs};
 /// likewise an admin port.
 #[derive(Debug)]
 pub struct Plan {
-    nodes: u16,
+    size: u16,
     port: u16,
     peer_port: u16,
     /// `None`: the servers have no admin ports.
@@ -32,15 +32,15 @@ impl Plan {
     pub fn new(args: &UpArgs) -> Result<Plan, String> {
         let peer_port = args.peer_port.map_or(u32::from(args.port) + 1000, u32::from);
         let plan = Plan {
-            nodes: args.nodes,
-            port: first_port(args.port.into(), args.nodes, "--port")?,
-            peer_port: first_port(peer_port, args.nodes, "--peer-port")?,
+            size: args.size,
+            port: first_port(args.port.into(), args.size, "--port")?,
+            peer_port: first_port(peer_port, args.size, "--peer-port")?,
             admin_port: None,
             dir: args.dir.clone(),
             password: args.password.password(),
             serve_options: args.serve_options.clone(),
         };
-        if plan.port.abs_diff(plan.peer_port) < plan.nodes {
+        if plan.port.abs_diff(plan.peer_port) < plan.size {
             return Err(format!(
                 "the client ports (from {}) and the peer ports (from {}) overlap: choose another --peer-port",
                 plan.port, plan.peer_port
@@ -59,7 +59,7 @@ impl Plan {
 
     pub fn check_ports(&self) -> Result<(), String> {
         for (first, setting) in [(self.port, "--port"), (self.peer_port, "--peer-port")] {
-            for port in first..first + self.nodes {
+            for port in first..first + self.size {
                 TcpListener::bind((Ipv4Addr::LOCALHOST, port)).map_err(|error| match error.kind() {
                     io::ErrorKind::AddrInUse => format!(
                         "port {port} is in use by another program, or by servers that are still stopping: stop it, or \
@@ -76,20 +76,20 @@ impl Plan {
     /// `--port`.
     pub fn add_admin_ports(&mut self) {
         let is_free = |port: u16| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
-        let blocks = (self.port.saturating_add(2000)..=u16::MAX - self.nodes).step_by(self.nodes.into());
-        self.admin_port = blocks.take(1000).find(|first| (*first..*first + self.nodes).all(is_free));
+        let blocks = (self.port.saturating_add(2000)..=u16::MAX - self.size).step_by(self.size.into());
+        self.admin_port = blocks.take(1000).find(|first| (*first..*first + self.size).all(is_free));
     }
 
     pub fn admin_address(&self, node: u64) -> Option<String> {
         self.admin_port.map(|first| format!("127.0.0.1:{}", first + offset(node)))
     }
 
-    pub fn nodes(&self) -> impl Iterator<Item = u64> + use<> {
-        1..=u64::from(self.nodes)
+    pub fn ids(&self) -> impl Iterator<Item = u64> + use<> {
+        1..=u64::from(self.size)
     }
 
     pub fn majority(&self) -> usize {
-        usize::from(self.nodes) / 2 + 1
+        usize::from(self.size) / 2 + 1
     }
 
     pub fn port(&self, node: u64) -> u16 {
@@ -101,26 +101,26 @@ impl Plan {
     }
 
     pub fn log(&self, node: u64) -> PathBuf {
-        self.dir.join(format!("node-{node}.log"))
+        self.dir.join(format!("server-{node}.log"))
     }
 
     /// Returns the options that client commands such as `pontoon get` need for this cluster.
     pub fn client_options(&self) -> String {
-        let servers = self.nodes().map(|node| self.address(node)).collect::<Vec<_>>().join(",");
+        let servers = self.ids().map(|node| self.address(node)).collect::<Vec<_>>().join(",");
         if servers == SERVERS_DEFAULT { String::new() } else { format!(" --servers {servers}") }
     }
 
     pub fn serve_args(
         &self,
         node: u64,
-        cluster_id: &str,
+        cluster_name: &str,
         secret_file: &Path,
         entrance: Entrance,
     ) -> Vec<OsString> {
         let peer = |node| format!("127.0.0.1:{}", self.peer_port + offset(node));
         let mut args: Vec<OsString> = ["serve", "--stop-on-stdin-eof"].map(OsString::from).into();
         let mut settings: Vec<(&str, OsString)> = vec![
-            ("--data", self.dir.join(format!("node-{node}")).into()),
+            ("--data", self.dir.join(format!("server-{node}")).into()),
             ("--listen", self.address(node).into()),
             ("--peer-listen", peer(node).into()),
             ("--secret-file", secret_file.into()),
@@ -132,11 +132,11 @@ impl Plan {
                 settings.extend([
                     ("--id", node.to_string().into()),
                     ("--cluster", members.collect::<Vec<_>>().join(",").into()),
-                    ("--cluster-id", cluster_id.into()),
+                    ("--cluster-name", cluster_name.into()),
                 ]);
             }
             Entrance::Joins => {
-                let others: Vec<String> = self.nodes().filter(|other| *other != node).map(peer).collect();
+                let others: Vec<String> = self.ids().filter(|other| *other != node).map(peer).collect();
                 settings.push(("--join", others.join(",").into()));
             }
         }
@@ -146,11 +146,11 @@ impl Plan {
     }
 }
 
-fn first_port(first: u32, nodes: u16, setting: &str) -> Result<u16, String> {
-    match u16::try_from(first + u32::from(nodes) - 1) {
+fn first_port(first: u32, size: u16, setting: &str) -> Result<u16, String> {
+    match u16::try_from(first + u32::from(size) - 1) {
         Ok(_) => Ok(first as u16),
         Err(_) => Err(format!(
-            "{nodes} servers from port {first} on need ports above 65535: choose a lower {setting}"
+            "{size} servers from port {first} on need ports above 65535: choose a lower {setting}"
         )),
     }
 }
@@ -174,7 +174,7 @@ mod tests {
 
     #[test]
     fn servers_have_consecutive_ports() {
-        let plan = plan("--nodes 3 --port 7101").unwrap();
+        let plan = plan("--size 3 --port 7101").unwrap();
         assert_eq!(plan.address(3), "127.0.0.1:7103");
         assert_eq!(plan.majority(), 2);
         assert!(plan.client_options().ends_with("--servers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103"));

@@ -116,7 +116,7 @@ impl<'a> Report<'a> {
     /// Returns an error message once the cluster can't work any more: all servers have ended, or
     /// too many ended before the cluster was ready.
     pub fn failure(&self, supervisor: &Supervisor) -> Option<String> {
-        let alive = self.plan.nodes().filter(|node| supervisor.is_alive(*node)).count();
+        let alive = self.plan.ids().filter(|node| supervisor.is_alive(*node)).count();
         let reason = self.refusal.as_deref().unwrap_or("see their logs");
         match (self.ready, alive) {
             (true, 0) => Some(format!("all servers have ended: {reason}")),
@@ -130,7 +130,7 @@ impl<'a> Report<'a> {
     fn print_ready(&mut self, now: Instant, supervisor: &Supervisor, leader: Option<(u64, u64)>) {
         let silent: Vec<String> = self
             .plan
-            .nodes()
+            .ids()
             .filter(|node| supervisor.is_alive(*node) && !self.infos.contains_key(node))
             .map(|node| node.to_string())
             .collect();
@@ -149,7 +149,7 @@ impl<'a> Report<'a> {
                 };
                 output::print_line(format_args!(
                     "still waiting for {missing}; logs: {}",
-                    self.plan.dir.join("node-*.log").display()
+                    self.plan.dir.join("server-*.log").display()
                 ));
             }
             _ => {}
@@ -190,7 +190,7 @@ impl<'a> Report<'a> {
         let options = self.plan.client_options();
         let (first, auth) =
             (self.plan.port(1), if self.plan.password.is_some() { " -a PASSWORD" } else { "" });
-        let servers: String = self.plan.nodes().map(|node| self.server_line(node, supervisor)).collect();
+        let servers: String = self.plan.ids().map(|node| self.server_line(node, supervisor)).collect();
         let leader_pid = supervisor.pid(leader).map_or("PID".to_string(), |pid| pid.to_string());
         format!(
             "ready: server {leader} leads (term {term})\n\n{servers}\n\

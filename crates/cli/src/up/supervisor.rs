@@ -44,7 +44,7 @@ const ENVIRONMENT_OF_FLAGS: [&str; 12] = [
     "PONTOON_PEER_LISTEN",
     "PONTOON_ADMIN_LISTEN",
     "PONTOON_CLUSTER",
-    "PONTOON_CLUSTER_ID",
+    "PONTOON_CLUSTER_NAME",
     "PONTOON_JOIN",
     "PONTOON_PASSWORD_FILE",
     "PONTOON_SECRET",
@@ -111,14 +111,14 @@ enum State {
 /// The command line of a server. It depends on whether the server still has its data.
 fn serve_args(node: u64, plan: &Plan, folder: &mut Folder) -> io::Result<Vec<OsString>> {
     let entrance = folder.entrance(node).map_err(io::Error::other)?;
-    Ok(plan.serve_args(node, folder.cluster_id(), &folder.secret_file(), entrance))
+    Ok(plan.serve_args(node, folder.cluster_name(), &folder.secret_file(), entrance))
 }
 
 impl Supervisor {
     pub fn start(plan: &Plan, folder: &mut Folder, restart: bool) -> Result<Supervisor, SpawnError> {
         let executable = env::current_exe().map_err(|error| SpawnError { node: 1, error })?;
         let mut supervisor = Supervisor { members: BTreeMap::new(), executable, restart };
-        for node in plan.nodes() {
+        for node in plan.ids() {
             let mut member = Member {
                 args: serve_args(node, plan, folder).map_err(|error| SpawnError { node, error })?,
                 password: plan.password.clone(),
@@ -339,7 +339,7 @@ mod tests {
     #[test]
     fn a_full_log_is_replaced_when_a_server_starts() {
         let dir = tempfile::tempdir().unwrap();
-        let log = dir.path().join("node-1.log");
+        let log = dir.path().join("server-1.log");
         rotate(&log).unwrap();
         for (length, kept) in [(LOG_BYTES_MAX - 1, true), (LOG_BYTES_MAX, false)] {
             File::create(&log).unwrap().set_len(length).unwrap();

@@ -56,7 +56,7 @@ pub(crate) async fn send(
     let first = format!("BACKUP {index} follows as bulk strings, and OK at its end: use pontoon backup");
     write(socket, &Value::Simple(first.into())).await?;
     let header = Header {
-        cluster: service.settings.cluster.id.clone(),
+        cluster: service.settings.cluster.name.clone(),
         time_ms: UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64),
         program: env!("CARGO_PKG_VERSION").to_string(),
     };

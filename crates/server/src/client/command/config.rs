@@ -196,7 +196,7 @@ fn settings(service: &Service) -> Vec<(String, String)> {
         ("timeout", "0".to_string()),
         // Settings that only Pontoon has.
         ("id", settings.node.to_string()),
-        ("cluster-id", settings.cluster.id.clone()),
+        ("cluster-name", settings.cluster.name.clone()),
         ("connections-max", settings.connections_max.to_string()),
         ("request-timeout-ms", settings.request_timeout.as_millis().to_string()),
         ("snapshot-log-bytes", log_bytes),

@@ -88,7 +88,7 @@ fn sentinels(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Res
 
 /// All names that clients can use for the master: the cluster's name, and [`USUAL_NAME`].
 fn names(service: &Service) -> impl Iterator<Item = &str> {
-    let cluster = &service.settings.cluster.id;
+    let cluster = &service.settings.cluster.name;
     [cluster, USUAL_NAME].into_iter().take(if cluster == USUAL_NAME { 1 } else { 2 })
 }
 
