@@ -14,6 +14,7 @@ use pontoon_clerk::{
     ClerkError, ClerkOptions,
     machine::{CallId, ClerkMachine, ConnectionId, Input, Output, Request},
 };
+use pontoon_random::Rng;
 use pontoon_resp::{Parsed, RequestLimits, RequestParser, Value};
 
 const WINDOW: u64 = 8;
@@ -98,7 +99,7 @@ struct Session {
 }
 
 struct World {
-    random: Random,
+    random: Rng,
     machine: ClerkMachine,
     now: Duration,
     cluster: Cluster,
@@ -136,7 +137,7 @@ impl World {
             ..ClerkOptions::new(["a", "b", "c"])
         };
         let machine = ClerkMachine::new(options, seed);
-        let mut random = Random(seed);
+        let mut random = Rng::new(seed);
         let trouble = random.below(40);
         World {
             random,
@@ -388,19 +389,6 @@ impl Cluster {
             }
             _ => panic!("the machine sent {words:?}"),
         }
-    }
-}
-
-/// splitmix64.
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, bound: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (z ^ (z >> 31)) % bound
     }
 }
 

@@ -162,7 +162,7 @@ fn rules_describe_a_user_completely() {
 #[test]
 fn a_restart_yields_the_same_users() {
     for_seeds(0..200, |seed| {
-        let (mut group, mut random) = (Group::new(), Random(seed));
+        let (mut group, mut random) = (Group::new(), Rng::new(seed));
         for _ in 0..20 {
             change(&mut group, fuzz::user_change(&mut |bound| random.below(bound)));
             let records = group.pairs(6);

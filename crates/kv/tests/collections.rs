@@ -154,7 +154,7 @@ fn a_read_while_pages_change_may_fail_but_not_panic() {
         "XPENDING x g - + 500",
         "XPENDING x g - + 500 c",
     ];
-    let (mut group, mut random, mut states) = (Group::new(), Random(1), Vec::new());
+    let (mut group, mut random, mut states) = (Group::new(), Rng::new(1), Vec::new());
     run(&mut group, &[b"XGROUP", b"CREATE", b"x", b"g", b"0", b"MKSTREAM"]);
     for step in 0..24 {
         for _ in 0..60 {

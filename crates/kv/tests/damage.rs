@@ -237,10 +237,10 @@ const TYPES: [&[&str]; 5] = [
 fn no_damaged_collection_stops_the_machine() {
     let found = std::cell::Cell::new(0);
     for_seeds(0..300, |seed| {
-        let (mut random, mut pair) = (Random(seed), Pair::new());
+        let (mut random, mut pair) = (Rng::new(seed), Pair::new());
         let lines = TYPES[seed as usize % TYPES.len()];
         let padding = "p".repeat([20, 100, 400][random.below(3) as usize]);
-        let run = |pair: &mut Pair, random: &mut Random, adds: bool| {
+        let run = |pair: &mut Pair, random: &mut Rng, adds: bool| {
             let line = lines[if adds { 0 } else { random.below(lines.len() as u64) as usize }];
             pair.run(&line.replace('#', &random.below(80).to_string()).replace('@', &padding))
         };

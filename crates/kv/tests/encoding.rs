@@ -227,10 +227,10 @@ fn what_decodes_is_what_was_encoded_whatever_the_bytes() {
         .map(Vec::from)
         .collect();
     for_seeds(0..200, |seed| {
-        let mut random = Random(seed);
+        let mut random = Rng::new(seed);
         for _ in 0..100 {
             let len = random.below(40) as usize;
-            let mut noise = random.bytes(len).to_vec();
+            let mut noise = random.bytes(len);
             if let Some(version) = noise.first_mut() {
                 *version = 1 + *version % 2;
             }

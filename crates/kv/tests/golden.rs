@@ -245,7 +245,7 @@ fn an_orphan_record() {
 /// Replicas must divide collections into the same pages, whichever version they run.
 #[test]
 fn the_pages_of_collections() {
-    let (mut random, mut group, mut hashes) = (Random(1), Group::new(), Vec::new());
+    let (mut random, mut group, mut hashes) = (Rng::new(1), Group::new(), Vec::new());
     let growing = "HSET h @ @;SADD s @;LPUSH l @;RPUSH l @;LINSERT l BEFORE 0 @;ZADD z # @;XADD x * f @";
     let copying = "SUNIONSTORE s2 s;SORT l ALPHA STORE l2;ZRANGESTORE z2 z 0 #";
     let shrinking =

@@ -13,7 +13,7 @@ use pontoon_kv::{
 const LOG_BYTES: usize = 5000;
 
 fn log(seed: u64) -> Vec<Entry> {
-    Author::new(&Random(seed).bytes(LOG_BYTES)).map(|step| step.entry).collect()
+    Author::new(&Rng::new(seed).bytes(LOG_BYTES)).map(|step| step.entry).collect()
 }
 
 /// Applies all entries, in as many batches as the machine makes of them.
@@ -27,7 +27,7 @@ fn apply_all(machine: &mut Machine<MemStore>, entries: &[Entry]) -> Vec<(WaitKey
 
 #[test]
 fn a_random_log_comes_to_what_the_model_says() {
-    for_seeds(0..150, |seed| fuzz::machine(&Random(seed).bytes(LOG_BYTES)));
+    for_seeds(0..150, |seed| fuzz::machine(&Rng::new(seed).bytes(LOG_BYTES)));
 }
 
 #[test]
@@ -36,10 +36,10 @@ fn where_batches_end_and_restarts_happen_makes_no_difference() {
         let entries = log(seed);
         let mut steady = open(MemStore::new());
         let mut unsteady = open(MemStore::new());
-        let mut random = Random(seed + 1000);
+        let mut random = Rng::new(seed + 1000);
         let mut rest = &entries[..];
         while !rest.is_empty() {
-            let (batch, later) = rest.split_at(random.within(1..20).min(rest.len() as u64) as usize);
+            let (batch, later) = rest.split_at(random.within((1, 19)).min(rest.len() as u64) as usize);
             rest = later;
             let expected: Vec<_> =
                 batch.iter().flat_map(|entry| steady.apply(std::slice::from_ref(entry)).unwrap()).collect();

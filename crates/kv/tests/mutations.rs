@@ -90,13 +90,13 @@ fn snapshots() {
 
 #[test]
 fn logs() {
-    let examples = [1, 2, 3].map(|seed| Random(seed).bytes(400).to_vec());
+    let examples = [1, 2, 3].map(|seed| Rng::new(seed).bytes(400));
     Target { name: "machine", check: fuzz::machine, held_bytes_max: 8 << 20 }.run(&examples);
 }
 
 #[test]
 fn all_commands() {
-    let examples = [1, 2, 3, 4].map(|seed| Random(seed).bytes(300).to_vec());
+    let examples = [1, 2, 3, 4].map(|seed| Rng::new(seed).bytes(300));
     // `LCS` fills a table of up to 64 MiB.
     Target { name: "command", check: fuzz::command, held_bytes_max: 80 << 20 }.run(&examples);
 }

@@ -188,9 +188,9 @@ fn a_snapshot_of_another_group_is_refused() {
 #[test]
 fn noise_is_refused() {
     for_seeds(0..1000, |seed| {
-        let mut random = Random(seed);
+        let mut random = Rng::new(seed);
         let len = random.below(100) as usize;
-        assert!(SnapshotReader::new(GROUP).push(random.bytes(len)).is_err());
+        assert!(SnapshotReader::new(GROUP).push(random.bytes(len).into()).is_err());
     });
 }
 
@@ -200,13 +200,13 @@ fn nonsense_under_a_sound_checksum_is_refused() {
     let group = small();
     let blocks = blocks(group.machine.store());
     for_seeds(0..2000, |seed| {
-        let mut random = Random(seed);
+        let mut random = Rng::new(seed);
         let mut forged = blocks.clone();
         let at = random.below(forged.len() as u64) as usize;
         let mut block = forged[at][..forged[at].len() - 8].to_vec();
         // Past the frame, to be about contents.
-        let place = random.within(9..block.len() as u64) as usize;
-        block[place] = block[place].wrapping_add(random.within(1..256) as u8);
+        let place = 9 + random.index(block.len() - 9);
+        block[place] = block[place].wrapping_add(random.within((1, 255)) as u8);
         block.extend(xxhash_rust::xxh3::xxh3_64(&block).to_le_bytes());
         forged[at] = block.into();
         assert!(restore(forged).is_err());

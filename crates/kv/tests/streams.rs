@@ -36,7 +36,7 @@ fn text(bytes: &Bytes) -> String {
 /// Names of any length and many groups have numbers of their own.
 #[test]
 fn groups_and_consumers_keep_their_numbers_apart() {
-    let (mut random, mut group) = (Random(1), Group::new());
+    let (mut random, mut group) = (Rng::new(1), Group::new());
     run(&mut group, "XADD s 1 f v");
     let mut names = BTreeSet::new();
     for step in 0..300 {

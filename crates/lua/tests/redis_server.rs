@@ -5,8 +5,8 @@ mod common;
 use std::fs;
 
 use common::{data::Data, files, run, server::Server, show};
-use pontoon_fuzz_support::Random;
 use pontoon_lua::Interpreter;
+use pontoon_random::Rng;
 
 /// After adding a script, `PONTOON_WRITE_REPLIES=1 cargo test -p pontoon-lua --test redis_server`
 /// writes its reply into the file.
@@ -39,7 +39,7 @@ fn random_calls_have_the_same_results() {
     let mut interpreter = Interpreter::new();
     let mut wrong = Vec::new();
     for seed in 0..400 {
-        let mut random = Random::new(seed);
+        let mut random = Rng::new(seed);
         let calls: Vec<_> = (0..40).map(|_| call(&mut random)).collect();
         let script = |calls: &[String]| {
             let calls = calls.iter().map(|call| format!("add(pcall(function() return {call} end))\n"));
@@ -73,8 +73,8 @@ fn random_calls_have_the_same_results() {
 }
 
 /// A call of a library function with random arguments.
-fn call(random: &mut Random) -> String {
-    match random.below(12) {
+fn call(random: &mut Rng) -> String {
+    match random.index(12) {
         0..=2 => format!("string.format('{}', {}, {})", format(random), number(random), number(random)),
         3..=4 => {
             let function = random.pick(&["find", "match"]);
@@ -107,49 +107,49 @@ fn call(random: &mut Random) -> String {
             let function = random.pick(&["tobit", "bnot", "bswap", "tohex"]);
             let two =
                 random.pick(&["band", "bor", "bxor", "lshift", "rshift", "arshift", "rol", "ror", "tohex"]);
-            format!("bit.{function}({}), bit.{two}({}, {})", number(random), number(random), random.below(40))
+            format!("bit.{function}({}), bit.{two}({}, {})", number(random), number(random), random.index(40))
         }
     }
 }
 
-fn number(random: &mut Random) -> String {
-    match random.below(8) {
-        0 => random.below(300).to_string(),
-        1 => format!("-{}", random.below(100_000)),
-        2 => format!("{}.{}", random.below(1000), random.below(1000)),
-        3 => format!("2^{} + {}", random.below(70), random.below(3)),
-        4 => format!("-2^{}", random.below(70)),
-        5 => format!("{}e{}", random.below(100_000), random.below(600) as i64 - 300),
+fn number(random: &mut Rng) -> String {
+    match random.index(8) {
+        0 => random.index(300).to_string(),
+        1 => format!("-{}", random.index(100_000)),
+        2 => format!("{}.{}", random.index(1000), random.index(1000)),
+        3 => format!("2^{} + {}", random.index(70), random.index(3)),
+        4 => format!("-2^{}", random.index(70)),
+        5 => format!("{}e{}", random.index(100_000), random.index(600) as i64 - 300),
         6 => (*random
             .pick(&["0.5", "1.5", "2.5", "0.125", "1/3", "0.1", "-0.0", "1/0", "-1/0", "1e15", "1e14"]))
         .into(),
         _ => {
             // Any other finite number: its sign, its exponent and its digits.
-            let bits = random.number() & !(1 << 62) | 1 << 52;
+            let bits = random.next() & !(1 << 62) | 1 << 52;
             format!("{:e}", f64::from_bits(bits))
         }
     }
 }
 
-fn format(random: &mut Random) -> String {
-    let item = |random: &mut Random| {
-        let flags: String = (0..random.below(3)).map(|_| *random.pick(&['-', '+', ' ', '#', '0'])).collect();
-        let width = if random.below(2) == 0 { String::new() } else { random.below(30).to_string() };
-        let precision = if random.below(2) == 0 { String::new() } else { format!(".{}", random.below(25)) };
+fn format(random: &mut Rng) -> String {
+    let item = |random: &mut Rng| {
+        let flags: String = (0..random.index(3)).map(|_| *random.pick(&['-', '+', ' ', '#', '0'])).collect();
+        let width = if random.index(2) == 0 { String::new() } else { random.index(30).to_string() };
+        let precision = if random.index(2) == 0 { String::new() } else { format!(".{}", random.index(25)) };
         let letter = random.pick(&['d', 'i', 'u', 'x', 'X', 'o', 'e', 'E', 'f', 'g', 'G', 's', 'c', 'q']);
         format!("%{flags}{width}{precision}{letter}")
     };
     format!("{} {}", item(random), item(random))
 }
 
-fn subject(random: &mut Random) -> String {
-    (0..random.below(12)).map(|_| *random.pick(&['a', 'b', 'A', '1', ' ', '.', '(', ')', ']', '-'])).collect()
+fn subject(random: &mut Rng) -> String {
+    (0..random.index(12)).map(|_| *random.pick(&['a', 'b', 'A', '1', ' ', '.', '(', ')', ']', '-'])).collect()
 }
 
-fn pattern(random: &mut Random) -> String {
+fn pattern(random: &mut Rng) -> String {
     let pieces = [
         "a", "b", ".", "%a", "%d", "%s", "%u", "%W", "[ab]", "[^a]", "[a-z]", "[%d-]", "(", ")", "()", "%1",
         "%b()", "%f[%a]", "*", "+", "-", "?", "^", "$", "%.", "[]]", "[", "%",
     ];
-    (0..1 + random.below(7)).map(|_| *random.pick(&pieces)).collect()
+    (0..1 + random.index(7)).map(|_| *random.pick(&pieces)).collect()
 }

@@ -1,7 +1,7 @@
 //! Replies: encoded, parsed or refused.
 
 use bytes::{Bytes, BytesMut};
-use pontoon_fuzz_support::{Random, for_seeds};
+use pontoon_random::{Rng, for_seeds};
 use pontoon_resp::{Protocol, ProtocolError, ReplyLimits, ReplyParser, Value, encode};
 
 fn encoded(value: &Value, protocol: Protocol) -> BytesMut {
@@ -58,13 +58,14 @@ fn a_text_cannot_forge_a_second_reply() {
 
 #[test]
 fn every_value_survives_encoding_and_any_split() {
-    for_seeds(0..500, |random| {
-        let sent: Vec<Value> = (0..1 + random.below(4)).map(|_| value(random, 4)).collect();
+    for_seeds(0..500, |seed| {
+        let random = &mut Rng::new(seed);
+        let sent: Vec<Value> = (0..1 + random.index(4)).map(|_| value(random, 4)).collect();
         let mut bytes = BytesMut::new();
         sent.iter().for_each(|value| encode(value, Protocol::Resp3, &mut bytes));
         let (mut parser, mut buf, mut received) = (ReplyParser::default(), BytesMut::new(), Vec::new());
         while !bytes.is_empty() {
-            let packet = 1 + random.below(bytes.len().min(20));
+            let packet = 1 + random.index(bytes.len().min(20));
             buf.unsplit(bytes.split_to(packet));
             while let Some(value) = parser.parse(&mut buf).expect("well-formed") {
                 received.push(value);
@@ -74,23 +75,23 @@ fn every_value_survives_encoding_and_any_split() {
     });
 }
 
-fn value(random: &mut Random, depth: usize) -> Value {
-    let length = random.below(20);
+fn value(random: &mut Rng, depth: usize) -> Value {
+    let length = random.index(20);
     let below = depth.saturating_sub(1);
-    match random.below(if depth == 0 { 9 } else { 13 }) {
+    match random.index(if depth == 0 { 9 } else { 13 }) {
         0 => Value::Simple("OK then".into()),
         1 => Value::Error("ERR why".into()),
         2 => Value::Integer(random.magnitude().cast_signed()),
         3 => Value::Bulk(Bytes::from(random.bytes(length))),
         4 => Value::Null,
         5 => Value::Boolean(random.one_in(2)),
-        6 => Value::Double(random.number() as f64 / 1024.0),
-        7 => Value::BigNumber(format!("-{}", random.number()).into()),
+        6 => Value::Double(random.next() as f64 / 1024.0),
+        7 => Value::BigNumber(format!("-{}", random.next()).into()),
         8 => Value::Verbatim { format: *b"mkd", text: Bytes::from(random.bytes(length)) },
-        9 => Value::Map((0..random.below(4)).map(|_| (value(random, below), value(random, below))).collect()),
-        10 => Value::Set((0..random.below(4)).map(|_| value(random, below)).collect()),
-        11 => Value::Push((0..random.below(4)).map(|_| value(random, below)).collect()),
-        _ => Value::Array((0..random.below(4)).map(|_| value(random, below)).collect()),
+        9 => Value::Map((0..random.index(4)).map(|_| (value(random, below), value(random, below))).collect()),
+        10 => Value::Set((0..random.index(4)).map(|_| value(random, below)).collect()),
+        11 => Value::Push((0..random.index(4)).map(|_| value(random, below)).collect()),
+        _ => Value::Array((0..random.index(4)).map(|_| value(random, below)).collect()),
     }
 }
 

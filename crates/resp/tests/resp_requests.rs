@@ -1,7 +1,7 @@
 //! Requests: parsed, skipped or refused.
 
 use bytes::{Bytes, BytesMut};
-use pontoon_fuzz_support::for_seeds;
+use pontoon_random::{Rng, for_seeds};
 use pontoon_resp::{Parsed, ProtocolError, RequestLimits, RequestParser, encode_request};
 
 fn parser() -> RequestParser {
@@ -101,12 +101,13 @@ fn errors_have_the_texts_of_redis() {
 
 #[test]
 fn every_request_survives_encoding_and_any_split() {
-    for_seeds(0..300, |random| {
-        let sent: Vec<Vec<Vec<u8>>> = (0..1 + random.below(5))
+    for_seeds(0..300, |seed| {
+        let random = &mut Rng::new(seed);
+        let sent: Vec<Vec<Vec<u8>>> = (0..1 + random.index(5))
             .map(|_| {
-                (0..1 + random.below(6))
+                (0..1 + random.index(6))
                     .map(|_| {
-                        let length = random.below(40);
+                        let length = random.index(40);
                         random.bytes(length)
                     })
                     .collect()
@@ -116,7 +117,7 @@ fn every_request_survives_encoding_and_any_split() {
         sent.iter().for_each(|request| encode_request(request, &mut bytes));
         let (mut parser, mut buf, mut received) = (parser(), BytesMut::new(), Vec::new());
         while !bytes.is_empty() {
-            let packet = 1 + random.below(bytes.len().min(30));
+            let packet = 1 + random.index(bytes.len().min(30));
             buf.unsplit(bytes.split_to(packet));
             while let Some(parsed) = parser.parse(&mut buf).expect("well-formed") {
                 let Parsed::Request(arguments) = parsed else { panic!("{parsed:?}") };

@@ -8,7 +8,7 @@ mod client_support;
 use std::{collections::BTreeMap, num::NonZero};
 
 use bytes::BytesMut;
-use client_support::{Client, Random, Server, TIMEOUT, execute, frame, settings};
+use client_support::{Client, Rng, Server, TIMEOUT, execute, frame, settings};
 use pontoon_kv::{Command, Reply, Seq, SessionId};
 use pontoon_replica::{Answer, Request};
 use pontoon_server::core::{Inbox, reactor::Network};
@@ -154,11 +154,11 @@ async fn a_digest_is_of_the_state_after_all_earlier_requests() {
 
 /// A random request as one line, and its command. Each write changes the key `steps`, too, so a
 /// read of that key shows its place among the writes to all keys.
-fn random_request(random: &mut Random) -> (String, Command) {
-    let key = format!("key{}", random.below(4));
-    let other = format!("key{}", random.below(4));
+fn random_request(random: &mut Rng) -> (String, Command) {
+    let key = format!("key{}", random.index(4));
+    let other = format!("key{}", random.index(4));
     let value = format!("value{}", random.next());
-    let line = match random.below(9) {
+    let line = match random.index(9) {
         0 | 1 => format!("SET {key} {value}"),
         2 => format!("APPEND {key} +"),
         3 => format!("DEL {key} {other}"),
@@ -187,7 +187,7 @@ fn encode(reply: &Reply, out: &mut BytesMut) {
 
 /// Sends requests in pieces of random length, and compares the replies with those of a model that
 /// executes one request after the other.
-async fn compare_with_model(client: Client, requests: usize, random: &mut Random) {
+async fn compare_with_model(client: Client, requests: usize, random: &mut Rng) {
     let mut model = BTreeMap::new();
     let (mut sent, mut expected) = (Vec::new(), BytesMut::new());
     for _ in 0..requests {
@@ -198,7 +198,7 @@ async fn compare_with_model(client: Client, requests: usize, random: &mut Random
     let (mut reader, mut writer) = client.stream.into_split();
     let mut pieces: Vec<Vec<u8>> = Vec::new();
     while !sent.is_empty() {
-        let rest = sent.split_off(sent.len().min(1 + random.below(4000)));
+        let rest = sent.split_off(sent.len().min(1 + random.index(4000)));
         pieces.push(std::mem::replace(&mut sent, rest));
     }
     let sending = tokio::spawn(async move {
@@ -223,16 +223,16 @@ async fn a_random_pipeline_is_answered_as_if_executed_one_by_one() {
     for seed in 0..20 {
         eprintln!("seed {seed}");
         let server = Server::start().await;
-        server.run_core(Random(seed));
-        compare_with_model(server.connect().await, 500, &mut Random(seed + 1000)).await;
+        server.run_core(Rng::new(seed));
+        compare_with_model(server.connect().await, 500, &mut Rng::new(seed + 1000)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pipeline_of_ten_thousand_is_answered_in_order() {
     let server = Server::start().await;
-    server.run_core(Random(1));
-    compare_with_model(server.connect().await, 10_000, &mut Random(2)).await;
+    server.run_core(Rng::new(1));
+    compare_with_model(server.connect().await, 10_000, &mut Rng::new(2)).await;
 }
 
 #[tokio::test]
@@ -240,7 +240,7 @@ async fn connections_on_several_network_threads_are_all_answered() {
     let (sender, inbox) = Inbox::new(1024);
     let network = Network::start(NonZero::new(3).expect("it is"), &sender).expect("there are threads");
     let server = Server::on(network.reactors().to_vec(), settings(), inbox).await;
-    server.run_core(Random(1));
+    server.run_core(Rng::new(1));
     let mut clients = Vec::new();
     for _ in 0..7 {
         clients.push(server.connect().await);

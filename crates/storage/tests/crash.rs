@@ -15,7 +15,7 @@ use std::{
 };
 
 use common::{
-    Folder, Model, Random, contents,
+    Folder, Model, Rng, contents,
     server::{NODE, Server, advance, batch_of, entry_at, install, is_junk, junk_at, reset, term_at},
 };
 use pontoon_kv::{Entry, Index, Store};
@@ -30,8 +30,8 @@ const FOLDER_VARIABLE: &str = "PONTOON_CRASH_TEST_FOLDER";
 
 #[test]
 fn after_kill_9_the_state_equals_the_model() {
-    let seed = Random::seed();
-    let mut random = Random::new(seed);
+    let seed = pontoon_random::fresh_seed();
+    let mut random = Rng::new(seed);
     let folder = Folder::new();
     let data = folder.path().join("data");
     let (mut durable, mut model) = (Index(0), Model::new());
@@ -114,7 +114,7 @@ fn writes_until_it_is_killed() {
     server.fit();
     let mut index = server.replay().0;
     let mut model = contents(&server.store);
-    let mut random = Random::new(Random::seed());
+    let mut random = Rng::new(pontoon_random::fresh_seed());
     let mut turn = 0;
     loop {
         turn += 1;
@@ -154,7 +154,7 @@ fn install_snapshot(server: &mut Server, model: &mut Model, index: u64) -> u64 {
 }
 
 /// Trims the log to a random position in the durable part of the state.
-fn trim(server: &Server, random: &mut Random) {
+fn trim(server: &Server, random: &mut Rng) {
     while let Ok(notice) = server.notices.try_recv() {
         match notice {
             Notice::Durable(durable) => {

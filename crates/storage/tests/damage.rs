@@ -14,7 +14,7 @@ use std::{
 };
 
 use common::{
-    Folder, Model, Random, await_durable, copy, files,
+    Folder, Model, Rng, await_durable, copy, files,
     server::{GROUP, NODE, Server, advance, batch_of, entry_at, install, junk_at, reset, term_at},
 };
 use pontoon_kv::{Index, Reader, Store};
@@ -106,7 +106,7 @@ fn trim(index: u64) -> Persist {
 fn damaged_data_is_never_served() {
     let mut table: BTreeMap<&str, BTreeMap<Outcome, usize>> = BTreeMap::new();
     for (folder, contents) in worked() {
-        let mut random = Random::new(7);
+        let mut random = Rng::new(7);
         for (path, bytes) in files(folder.path()) {
             let name = path.strip_prefix(folder.path()).expect("below");
             for offset in offsets(bytes.len() as u64, &mut random) {
@@ -136,7 +136,7 @@ fn damaged_data_is_never_served() {
 }
 
 /// Offsets of the bytes to flip.
-fn offsets(length: u64, random: &mut Random) -> Vec<u64> {
+fn offsets(length: u64, random: &mut Rng) -> Vec<u64> {
     if length <= FLIPS_MAX {
         (0..length).collect()
     } else {

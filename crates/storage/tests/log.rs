@@ -13,6 +13,7 @@ use std::{
 
 use common::{Folder, copy, log::*};
 use pontoon_kv::{Entry, Index, Term};
+use pontoon_random::Rng;
 use pontoon_replica::Persist;
 use pontoon_storage::log::{Log, LogOptions};
 
@@ -187,7 +188,7 @@ fn a_long_log_survives_trims_purges_resets_and_restarts() {
 
 fn run_random_steps(seed: u64) {
     let folder = Folder::in_memory();
-    let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
+    let mut random = Rng::new(seed);
     let mut log = open(folder.path());
     let (mut model, mut trimmed, mut term) = (Vec::<Entry>::new(), (Index(0), Term(0)), 1);
     for step in 0..600 {
@@ -349,16 +350,4 @@ fn entries_can_be_replaced_while_files_are_purged() {
     }
     let first_file = append_files(folder.path()).remove(0);
     assert!(!first_file.ends_with("0000000000000001.raftlog"), "nothing was purged: {first_file:?}");
-}
-
-/// A pseudorandom number generator (xorshift64).
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, bound: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0 % bound
-    }
 }

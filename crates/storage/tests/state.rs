@@ -6,8 +6,8 @@ use std::{fs, path::Path, sync::Arc, thread};
 
 use bytes::Bytes;
 use common::{
-    Folder, Model, Random, apply, await_durable, await_none, contents, copy, files, ignore_notices, notices,
-    random_batch,
+    Folder, Model, Rng, apply, await_durable, await_none, contents, copy, files, ignore_notices, notices,
+    random_batch, random_value,
     state::{GROUP, open, put, small},
 };
 use pontoon_kv::{Index, Reader, Store, WriteBatch};
@@ -32,9 +32,9 @@ fn the_space_of_removed_records_comes_back() {
     let folder = Folder::new();
     let mut store = open(folder.path());
     let key = |number: u64| Bytes::from(format!("\x01key{number}"));
-    let mut random = Random::new(1);
+    let mut random = Rng::new(1);
     for number in 0..500 {
-        let batch = WriteBatch::from([(key(number), Some(random.bytes(4000)))]);
+        let batch = WriteBatch::from([(key(number), Some(random_value(&mut random, 4000)))]);
         store.write(Index(1 + number), batch).expect("the store accepts it");
     }
     store.handle().request_flush();
@@ -63,8 +63,8 @@ fn many_removed_keys_are_flushed() {
 
 #[test]
 fn a_reopened_state_is_that_of_an_earlier_batch() {
-    let seed = Random::seed();
-    let mut random = Random::new(seed);
+    let seed = pontoon_random::fresh_seed();
+    let mut random = Rng::new(seed);
     let folder = Folder::new();
     let mut store = open(folder.path());
     let mut history = vec![(Index(0), Model::new())];
@@ -111,8 +111,8 @@ fn a_reopened_state_is_that_of_an_earlier_batch() {
 
 #[test]
 fn flushes_and_compactions_do_not_change_a_view() {
-    let seed = Random::seed();
-    let mut random = Random::new(seed);
+    let seed = pontoon_random::fresh_seed();
+    let mut random = Rng::new(seed);
     let folder = Folder::new();
     let mut store = open(folder.path());
     let (mut model, mut views) = (Model::new(), Vec::new());
@@ -139,7 +139,7 @@ fn flushes_and_compactions_do_not_change_a_view() {
 fn another_thread_can_read_a_view_during_writes() {
     let folder = Folder::new();
     let mut store = open(folder.path());
-    let mut random = Random::new(7);
+    let mut random = Rng::new(7);
     let mut model = Model::new();
     for index in 1..=200 {
         let batch = random_batch(&mut random, 2000);
@@ -256,7 +256,7 @@ fn ordinary_flushes_are_announced() {
     let folder = Folder::new();
     let (notify, heard) = notices();
     let mut store = StateStore::open(folder.path(), GROUP, small(), notify).expect("the state opens");
-    let mut random = Random::new(1);
+    let mut random = Rng::new(1);
     for index in 1..=100 {
         store.write(Index(index), random_batch(&mut random, 3000)).expect("the store accepts it");
     }
@@ -269,12 +269,12 @@ fn the_longest_keys_and_large_values_are_stored() {
     let folder = Folder::new();
     let (notify, heard) = notices();
     let mut store = StateStore::open(folder.path(), GROUP, small(), notify).expect("the state opens");
-    let mut random = Random::new(3);
+    let mut random = Rng::new(3);
     let mut model = Model::new();
     for (index, last) in (1..=5).zip(b"abcde") {
         let mut key = vec![b'k'; usize::from(u16::MAX)];
         *key.last_mut().expect("it is long") = *last;
-        let batch = WriteBatch::from([(Bytes::from(key), Some(random.bytes(1 << 20)))]);
+        let batch = WriteBatch::from([(Bytes::from(key), Some(random_value(&mut random, 1 << 20)))]);
         apply(&mut model, &batch);
         store.write(Index(index), batch).expect("the store accepts it");
     }
@@ -327,7 +327,7 @@ fn a_writer_that_outruns_the_disk_stalls() {
     let options = StateOptions { memtable_bytes: 1 << 10, ..small() };
     let mut store =
         StateStore::open(folder.path(), GROUP, options, ignore_notices()).expect("the state opens");
-    let mut random = Random::new(5);
+    let mut random = Rng::new(5);
     let mut model = Model::new();
     for index in 1..=400 {
         let batch = random_batch(&mut random, 2000);
@@ -347,11 +347,11 @@ fn overwritten_values_and_old_versions_leave_the_disk() {
     let folder = Folder::new();
     let (notify, heard) = notices();
     let mut store = StateStore::open(folder.path(), GROUP, small(), notify).expect("the state opens");
-    let mut random = Random::new(9);
+    let mut random = Rng::new(9);
     let (mut model, mut view) = (Model::new(), store.view());
     for index in 1..=3000 {
         let key = Bytes::from(format!("\x01{}", index % 10));
-        let batch = WriteBatch::from([(key, Some(random.bytes(2000)))]);
+        let batch = WriteBatch::from([(key, Some(random_value(&mut random, 2000)))]);
         apply(&mut model, &batch);
         store.write(Index(index), batch).expect("the store accepts it");
         if index % 100 == 0 {
@@ -365,7 +365,8 @@ fn overwritten_values_and_old_versions_leave_the_disk() {
     // The next compaction of the first level removes the view's records. These flushes trigger it,
     // because fewer than ten runs can wait there.
     for index in 3001..=3010 {
-        let batch = (0..10).map(|key| (Bytes::from(format!("\x01{key}")), Some(random.bytes(2000))));
+        let batch =
+            (0..10).map(|key| (Bytes::from(format!("\x01{key}")), Some(random_value(&mut random, 2000))));
         let batch = WriteBatch::from_iter(batch);
         apply(&mut model, &batch);
         store.write(Index(index), batch).expect("the store accepts it");
@@ -390,7 +391,7 @@ fn is_version(path: &Path) -> bool {
 #[test]
 fn an_installed_snapshot_replaces_the_state() {
     let folder = Folder::new();
-    let mut random = Random::new(11);
+    let mut random = Rng::new(11);
     let mut store = open(folder.path());
     let (mut old, mut new) = (Model::new(), Model::new());
     for index in 1..=300 {
@@ -422,7 +423,7 @@ fn an_installed_snapshot_replaces_the_state() {
     });
     let mut store = installed;
 
-    let mut random = Random::new(12);
+    let mut random = Rng::new(12);
     for index in 1001..=1300 {
         let batch = random_batch(&mut random, 2000);
         apply(&mut new, &batch);

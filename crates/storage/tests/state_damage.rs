@@ -6,7 +6,7 @@ mod common;
 use std::{fs, time::Duration};
 
 use common::{
-    Folder, Model, Random, apply, await_durable, copy, files, flip, ignore_notices, notices, random_batch,
+    Folder, Model, Rng, apply, await_durable, copy, files, flip, ignore_notices, notices, random_batch,
     state::{GROUP, open, put, small},
 };
 use pontoon_kv::{GroupId, Index, Reader, Store};
@@ -20,7 +20,7 @@ fn filled() -> (Folder, Model) {
     let folder = Folder::new();
     let (notify, heard) = notices();
     let mut store = StateStore::open(folder.path(), GROUP, small(), notify).expect("the state opens");
-    let (mut random, mut model) = (Random::new(21), Model::new());
+    let (mut random, mut model) = (Rng::new(21), Model::new());
     for index in 1..=150 {
         let batch = random_batch(&mut random, 1000);
         apply(&mut model, &batch);

@@ -3,8 +3,8 @@
 use std::{fs, path::Path};
 
 use bytes::{Bytes, BytesMut};
-use pontoon_fuzz_support::{Random, for_seeds};
 use pontoon_kv::{ClusterTime, ConfState, Entry, GroupId, Index, NodeId, Term};
+use pontoon_random::{Rng, for_seeds};
 use pontoon_replica::{Message, MessageKind, SnapshotMeta};
 use pontoon_wire::{
     handshake::{Handshake, Identity, Program, Purpose, peek},
@@ -31,21 +31,21 @@ const KINDS: [MessageKind; 14] = [
     MessageKind::ReadIndexResponse,
 ];
 
-fn message(random: &mut Random) -> Message {
-    let data = |random: &mut Random| {
-        let length = random.below(50);
+fn message(random: &mut Rng) -> Message {
+    let data = |random: &mut Rng| {
+        let length = random.index(50);
         Bytes::from(random.bytes(length))
     };
     let nodes =
-        |random: &mut Random| (0..random.below(4)).map(|_| NodeId(random.magnitude())).collect::<Vec<_>>();
+        |random: &mut Rng| (0..random.index(4)).map(|_| NodeId(random.magnitude())).collect::<Vec<_>>();
     Message {
-        kind: KINDS[random.below(KINDS.len())],
+        kind: KINDS[random.index(KINDS.len())],
         from: NodeId(random.magnitude()),
         to: NodeId(random.magnitude()),
         term: Term(random.magnitude()),
         log_term: Term(random.magnitude()),
         index: Index(random.magnitude()),
-        entries: (0..random.below(5))
+        entries: (0..random.index(5))
             .map(|_| Entry {
                 index: Index(random.magnitude()),
                 term: Term(random.magnitude()),
@@ -70,19 +70,19 @@ fn message(random: &mut Random) -> Message {
         request_snapshot: Index(random.magnitude()),
         reject: random.one_in(2),
         reject_hint: Index(random.magnitude()),
-        listens: random.below(2) == 0,
-        disk_full: random.below(2) == 0,
+        listens: random.index(2) == 0,
+        disk_full: random.index(2) == 0,
         context: data(random),
         clock: ClusterTime(random.magnitude()),
     }
 }
 
-fn frame(random: &mut Random) -> Frame {
-    let body = match random.below(7) {
+fn frame(random: &mut Rng) -> Frame {
+    let body = match random.index(7) {
         0 => Body::Message(message(random)),
         1 => Body::SnapshotBegin(message(random)),
         2 => {
-            let length = random.below(100);
+            let length = random.index(100);
             Body::SnapshotBlock { sequence: random.magnitude(), bytes: Bytes::from(random.bytes(length)) }
         }
         3 => Body::SnapshotEnd { blocks: random.magnitude() },
@@ -129,7 +129,7 @@ fn what_earlier_programs_send_is_understood() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/compatibility");
     let protocols = Program::default().protocols;
     if std::env::var_os("PONTOON_UPDATE").is_some() {
-        let (mut random, mut sent) = (Random::new(1), BytesMut::new());
+        let (mut random, mut sent) = (Rng::new(1), BytesMut::new());
         let identity = Identity { node: NodeId(1), ..Identity::default() };
         let mut handshake = Handshake::initiator(identity, NodeId(2), Purpose::Messages, [1; 32]);
         handshake.step(&mut BytesMut::new(), &mut sent).unwrap();
@@ -149,13 +149,14 @@ fn what_earlier_programs_send_is_understood() {
 
 #[test]
 fn every_frame_survives_encoding_and_any_split() {
-    for_seeds(0..500, |random| {
-        let sent: Vec<Frame> = (0..1 + random.below(4)).map(|_| frame(random)).collect();
+    for_seeds(0..500, |seed| {
+        let random = &mut Rng::new(seed);
+        let sent: Vec<Frame> = (0..1 + random.index(4)).map(|_| frame(random)).collect();
         let mut bytes = BytesMut::new();
         sent.iter().for_each(|frame| encode(frame, &mut bytes));
         let (mut decoder, mut buf, mut received) = (Decoder::new(1 << 20), BytesMut::new(), Vec::new());
         while !bytes.is_empty() {
-            let packet = 1 + random.below(bytes.len().min(200));
+            let packet = 1 + random.index(bytes.len().min(200));
             buf.unsplit(bytes.split_to(packet));
             while let Some(frame) = decoder.decode(&mut buf).expect("well-formed") {
                 received.push(frame);
@@ -167,7 +168,8 @@ fn every_frame_survives_encoding_and_any_split() {
 
 #[test]
 fn message_bytes_is_the_length_of_the_encoding() {
-    for_seeds(0..100, |random| {
+    for_seeds(0..100, |seed| {
+        let random = &mut Rng::new(seed);
         let (message, mut out) = (message(random), BytesMut::new());
         encode_message(GroupId(1), &message, &mut out);
         assert_eq!(out.len(), message_bytes(&message));
@@ -176,7 +178,8 @@ fn message_bytes_is_the_length_of_the_encoding() {
 
 #[test]
 fn any_flipped_bit_is_detected() {
-    for_seeds(0..30, |random| {
+    for_seeds(0..30, |seed| {
+        let random = &mut Rng::new(seed);
         let bytes = bytes_of(&frame(random));
         for bit in 0..bytes.len() * 8 {
             let mut damaged = bytes.clone();
@@ -199,7 +202,7 @@ fn a_damaged_length_is_detected_from_the_header_alone() {
 
 #[test]
 fn entries_of_a_long_frame_are_not_copied() {
-    let mut sent = message(&mut Random::new(1));
+    let mut sent = message(&mut Rng::new(1));
     sent.entries = vec![Entry { data: Bytes::from(vec![7; 200_000]), ..Entry::default() }];
     let mut buf = bytes_of(&Frame { group: GroupId(1), body: Body::Message(sent) });
     let memory = buf.as_ptr() as usize..buf.as_ptr() as usize + buf.len();
@@ -235,7 +238,8 @@ fn other_versions_and_unknown_kinds_are_named() {
 
 #[test]
 fn a_truncated_or_longer_body_is_refused() {
-    for_seeds(0..60, |random| {
+    for_seeds(0..60, |seed| {
+        let random = &mut Rng::new(seed);
         let body = bytes_of(&Frame { group: GroupId(1), body: Body::Message(message(random)) })
             .split_off(HEADER_BYTES);
         for length in 0..body.len() {
@@ -248,7 +252,7 @@ fn a_truncated_or_longer_body_is_refused() {
 
 #[test]
 fn a_count_beyond_the_body_allocates_nothing() {
-    let mut empty = message(&mut Random::new(3));
+    let mut empty = message(&mut Rng::new(3));
     (empty.entries, empty.context, empty.snapshot) = (Vec::new(), Bytes::new(), None);
     let mut body = bytes_of(&Frame { group: GroupId(1), body: Body::Message(empty) }).split_off(HEADER_BYTES);
     let count = body.len() - 4;
@@ -259,15 +263,16 @@ fn a_count_beyond_the_body_allocates_nothing() {
 
 #[test]
 fn a_malformed_body_with_valid_checksums_causes_no_panic() {
-    for_seeds(0..3000, |random| {
+    for_seeds(0..3000, |seed| {
+        let random = &mut Rng::new(seed);
         let mut body = bytes_of(&frame(random)).split_off(HEADER_BYTES);
-        for _ in 0..random.below(4) {
+        for _ in 0..random.index(4) {
             if !body.is_empty() {
-                let at = random.below(body.len());
-                body[at] = random.number() as u8;
+                let at = random.index(body.len());
+                body[at] = random.next() as u8;
             }
         }
-        let kind = random.below(8) as u8;
+        let kind = random.index(8) as u8;
         pontoon_wire::fuzz::peer_frame(&sealed(kind, &body));
     });
 }
@@ -281,7 +286,7 @@ fn a_kept_entry_keeps_only_its_frame_in_memory() {
             entries: vec![entry],
             snapshot: None,
             context: Bytes::new(),
-            ..message(&mut Random::new(1))
+            ..message(&mut Rng::new(1))
         };
         let mut buf = BytesMut::new();
         encode_message(GroupId(1), &sent, &mut buf);

@@ -13,8 +13,6 @@ mod corpus;
 mod cpu;
 mod memory;
 mod mutation;
-mod random;
 mod target;
 
-pub use random::{Random, for_seeds};
 pub use target::Target;

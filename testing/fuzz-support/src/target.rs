@@ -5,7 +5,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::{Random, corpus, cpu::Cpu, memory, mutation::mutate, random::setting};
+use pontoon_random::{Rng, setting};
+
+use crate::{corpus, cpu::Cpu, memory, mutation::mutate};
 
 /// A fuzz target, and the memory that it may use.
 #[derive(Debug, Clone, Copy)]
@@ -50,7 +52,7 @@ impl Target {
         let mut count = 0;
         while count < INPUTS_MIN || start.elapsed() < Duration::from_secs(seconds) && count < INPUTS_MAX {
             let seed = first.wrapping_add(count);
-            let input = mutate(&inputs, &mut Random::new(seed));
+            let input = mutate(&inputs, &mut Rng::new(seed));
             self.check(&input, &mut cpu, format_args!("PONTOON_SEED={seed}"));
             count += 1;
         }

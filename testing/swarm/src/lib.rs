@@ -18,12 +18,11 @@
 mod generator;
 mod grammar;
 mod model;
-mod rng;
 mod run;
 mod shape;
 
 pub use generator::{Generator, Words};
 pub use grammar::Syntax;
-pub use rng::Rng;
+pub use pontoon_random::Rng;
 pub use run::{Run, exceeds_limit, seeds};
 pub use shape::{Shape, Target};

@@ -2,6 +2,11 @@
 
 use std::{collections::VecDeque, rc::Rc};
 
+use rand_xoshiro::{
+    Xoshiro256StarStar,
+    rand_core::{Rng, SeedableRng},
+};
+
 use crate::args::bench::Op;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,14 +32,14 @@ const VALUE_STARTS: usize = 64 << 10;
 
 impl Values {
     pub fn new(value_bytes: usize) -> Values {
-        let mut random = Random::new(0);
+        let mut random = Xoshiro256StarStar::seed_from_u64(0);
         let words = (VALUE_STARTS + value_bytes).div_ceil(8);
-        let pool = (0..words).flat_map(|_| random.next().to_le_bytes()).collect();
+        let pool = (0..words).flat_map(|_| random.next_u64().to_le_bytes()).collect();
         Values { pool, value_bytes, header: format!("${value_bytes}\r\n").into_bytes() }
     }
 
-    fn push(&self, random: &mut Random, out: &mut Vec<u8>) {
-        let start = random.below(VALUE_STARTS as u64) as usize;
+    fn push(&self, random: &mut impl Rng, out: &mut Vec<u8>) {
+        let start = random.next_u32() as usize % VALUE_STARTS;
         out.extend_from_slice(&self.header);
         out.extend_from_slice(&self.pool[start..start + self.value_bytes]);
         out.extend_from_slice(b"\r\n");
@@ -43,7 +48,7 @@ impl Values {
 
 #[derive(Debug)]
 pub struct Requests {
-    random: Random,
+    random: Xoshiro256StarStar,
     keys: u64,
     values: Rc<Values>,
     every: EveryKey,
@@ -70,7 +75,7 @@ impl Requests {
     /// Creates the requests of connection `number` of `connections`.
     pub fn new(number: usize, connections: usize, keys: u64, values: Rc<Values>) -> Requests {
         Requests {
-            random: Random::new(1 + number as u64),
+            random: Xoshiro256StarStar::seed_from_u64(1 + number as u64),
             keys,
             values,
             every: EveryKey {
@@ -86,7 +91,7 @@ impl Requests {
     /// Appends the next request to `out`. Returns false if the work is done.
     pub fn push(&mut self, work: Work, out: &mut Vec<u8>) -> bool {
         let (op, key) = match work {
-            Work::Random(op) => (op, self.random.below(self.keys)),
+            Work::Random(op) => (op, self.random.next_u64() % self.keys),
             Work::EveryKey => match self.every.next(self.keys) {
                 Some(key) => (Op::Put, key),
                 None => return false,
@@ -147,31 +152,6 @@ fn push_key(key: u64, out: &mut Vec<u8>) {
         rest /= 10;
     }
     out.extend_from_slice(&text);
-}
-
-/// A random number generator: SplitMix64 (Steele, Lea, Flood 2014), which needs only a few
-/// instructions.
-#[derive(Debug)]
-struct Random(u64);
-
-impl Random {
-    fn new(seed: u64) -> Random {
-        // Scrambles the seed. Otherwise, consecutive seeds would give almost the same sequence.
-        Random(Random(seed.wrapping_mul(0xA076_1D64_78BD_642F)).next())
-    }
-
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        z ^ (z >> 31)
-    }
-
-    /// Returns a random number in `0..bound`. Its bias is too small to measure (Lemire 2019).
-    fn below(&mut self, bound: u64) -> u64 {
-        ((u128::from(self.next()) * u128::from(bound)) >> 64) as u64
-    }
 }
 
 #[cfg(test)]

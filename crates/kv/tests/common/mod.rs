@@ -1,10 +1,14 @@
 //! Shared parts of the tests: a group with one machine, and random numbers from a seed.
-#![allow(dead_code, unreachable_pub, reason = "each test file is its own crate and uses a part of this")]
+#![allow(
+    dead_code,
+    unreachable_pub,
+    unused_imports,
+    reason = "each test file is its own crate and uses a part of this"
+)]
 
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeSet,
-    ops::Range,
 };
 
 use bytes::Bytes;
@@ -13,6 +17,7 @@ use pontoon_kv::{
     MemStore, NodeId, Outcome, Proposal, Proposals, Reader, Refusal, Reply, Seq, SessionId, SessionKind,
     Store, StoreError, Term, WriteBatch,
 };
+pub use pontoon_random::{Rng, for_seeds};
 
 pub const CALL: CallId = CallId { node: NodeId(1), nonce: 7 };
 
@@ -245,56 +250,6 @@ pub fn split(line: &str) -> Vec<Bytes> {
     }
     words.extend(word);
     words.into_iter().map(Bytes::from).collect()
-}
-
-/// Numbers from a seed (splitmix64).
-pub struct Random(pub u64);
-
-impl Random {
-    pub fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    pub fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound
-    }
-
-    pub fn within(&mut self, range: Range<u64>) -> u64 {
-        range.start + self.below(range.end - range.start)
-    }
-
-    /// True in one of `n`.
-    pub fn one_in(&mut self, n: u64) -> bool {
-        self.below(n) == 0
-    }
-
-    pub fn bytes(&mut self, len: usize) -> Bytes {
-        (0..len).map(|_| self.next() as u8).collect()
-    }
-}
-
-/// Runs a property for some seeds and names the one that it fails for. `PONTOON_SEED=n` runs only
-/// that one.
-pub fn for_seeds(seeds: Range<u64>, property: impl Fn(u64)) {
-    struct Name(u64);
-    #[expect(clippy::print_stderr, reason = "a failed test is to name its seed")]
-    impl Drop for Name {
-        fn drop(&mut self) {
-            if std::thread::panicking() {
-                eprintln!("failed for seed {0}: PONTOON_SEED={0} runs it alone", self.0);
-            }
-        }
-    }
-    let only =
-        std::env::var("PONTOON_SEED").ok().map(|seed| seed.parse::<u64>().expect("PONTOON_SEED is a number"));
-    for seed in only.map_or(seeds, |seed| seed..seed + 1) {
-        let _name = Name(seed);
-        property(seed);
-    }
 }
 
 /// A store that keeps the last batch it was given, and counts lookups, scans and their records.

@@ -17,6 +17,7 @@ use pontoon_kv::{
     Applied, CallId, ClusterTime, Command, Database, Entry, Index, Machine, MemStore, NodeId, Outcome,
     Proposal, Proposals, Reply, Seq, SessionKind, Term,
 };
+pub use pontoon_random::Rng;
 use pontoon_replica::{Answer, Request, Ticket};
 use pontoon_server::{
     Settings,
@@ -142,7 +143,7 @@ impl Server {
 
     /// Answers all requests from now on in random order. Writes are executed in the order in which
     /// they were submitted, reads at any time after that.
-    pub fn run_core(&self, mut random: Random) {
+    pub fn run_core(&self, mut random: Rng) {
         let (inbox, core) = (self.inbox.clone(), self.core.clone());
         std::thread::spawn(move || {
             let mut data = BTreeMap::new();
@@ -167,9 +168,9 @@ impl Server {
                     Err(_) => {}
                 }
                 let mut answers = Vec::new();
-                for _ in 0..random.below(64) {
-                    let next = match random.below(2) {
-                        0 if !reads.is_empty() => Some(reads.swap_remove(random.below(reads.len()))),
+                for _ in 0..random.index(64) {
+                    let next = match random.index(2) {
+                        0 if !reads.is_empty() => Some(reads.swap_remove(random.index(reads.len()))),
                         _ => writes.pop_front(),
                     };
                     let Some((ticket, command)) = next else { continue };
@@ -309,27 +310,4 @@ pub fn execute(data: &mut BTreeMap<Bytes, Bytes>, command: &Command) -> Reply {
 pub fn command(line: &str) -> Command {
     let words: Vec<Bytes> = line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
     Command::parse(Database::default(), &words).expect("the test sends a valid command")
-}
-
-/// A small generator of random numbers (splitmix64).
-pub struct Random(pub u64);
-
-impl Random {
-    pub fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    pub fn below(&mut self, bound: usize) -> usize {
-        (self.next() % bound as u64) as usize
-    }
-
-    pub fn shuffle<T>(&mut self, items: &mut [T]) {
-        for at in (1..items.len()).rev() {
-            items.swap(at, self.below(at + 1));
-        }
-    }
 }

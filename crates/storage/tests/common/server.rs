@@ -9,7 +9,7 @@ use pontoon_storage::{
     DataFolder, Log, LogOptions, Owner, RestoredLog, StateOptions, StateStore, state::Notice,
 };
 
-use super::{Model, Random, apply, forged::forged_value, notices};
+use super::{Model, Rng, apply, forged::forged_value, notices, random_value};
 
 pub const GROUP: GroupId = GroupId(1);
 pub const NODE: NodeId = NodeId(1);
@@ -78,11 +78,11 @@ pub const LARGE_FROM: u64 = 1 << 40;
 
 /// The entry at an index. One in four contains forged batches.
 pub fn entry_at(index: u64) -> Entry {
-    let mut random = Random::new(index);
+    let mut random = Rng::new(index);
     let length = if index < LARGE_FROM { random.below(3000) } else { 45_000 + random.below(5000) };
     match index % 4 {
         0 => entry(index, forged_value(length as usize, (index / 4 % 40) as u32 + 1).into()),
-        _ => entry(index, random.bytes(length)),
+        _ => entry(index, random_value(&mut random, length)),
     }
 }
 

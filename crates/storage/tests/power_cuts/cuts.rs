@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 use crate::{
     common::{
-        Random, contents,
+        Rng, contents,
         server::{Server, entry_at},
     },
     disk::{Disk, Image, Luck, Step, restore},
@@ -61,7 +61,7 @@ impl Cuts {
                 expected.step(step, history);
             }
             let plain = [Luck::Nothing, Luck::Everything, Luck::Names, Luck::Contents, Luck::Hole];
-            let random = Luck::Random(Random::new(self.steps as u64 + 1));
+            let random = Luck::Random(Rng::new(self.steps as u64 + 1));
             for mut luck in plain.into_iter().chain([random]) {
                 let image = disk.image(&mut luck);
                 if self.is_new(&image, &expected) {

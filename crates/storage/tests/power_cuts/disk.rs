@@ -21,7 +21,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::{common::Random, history::Said};
+use crate::{common::Rng, history::Said};
 
 /// Number of a file or folder, in the order of creation.
 pub type NodeId = usize;
@@ -91,7 +91,7 @@ pub enum Luck {
     /// Everything except a sector of the first of several writes to a file, because a disk may
     /// reorder writes.
     Hole,
-    Random(Random),
+    Random(Rng),
 }
 
 const SECTOR_BYTES: usize = 512;
@@ -220,7 +220,7 @@ fn left(durable: &[u8], changes: &[Change], luck: &mut Luck) -> Vec<u8> {
         }
         Luck::Random(random) => random,
     };
-    let any = |random: &mut Random| random.below(all as u64 + 1) as usize;
+    let any = |random: &mut Rng| random.below(all as u64 + 1) as usize;
     let size = any(random);
     match random.below(6) {
         0 => compose(durable, changes, 0, |_| 0),

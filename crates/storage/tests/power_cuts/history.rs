@@ -9,7 +9,7 @@ use pontoon_storage::{RestoredLog, state::Notice};
 
 use crate::{
     common::{
-        Model, Random,
+        Model, Rng,
         server::{
             GROUP, LARGE_FROM, NODE, Server, advance, batch_of, continue_state, entry_at, install, junk_at,
             reset, term_at,
@@ -134,7 +134,7 @@ impl History {
 /// A working server.
 pub struct Work {
     server: Option<Server>,
-    random: Random,
+    random: Rng,
     model: Model,
     /// The last applied entry.
     index: u64,
@@ -223,7 +223,7 @@ impl Work {
         };
         let server = Server::open(data, file_bytes).expect("a new server starts");
         let mut work =
-            Work { server: Some(server), random: Random::new(seed), model: Model::new(), index: 0, history };
+            Work { server: Some(server), random: Rng::new(seed), model: Model::new(), index: 0, history };
         let hard_state = Some(HardState { term: term_at(1), vote: NODE, commit: Index(0) });
         work.write(Persist { sync: true, hard_state, ..Persist::default() });
         work

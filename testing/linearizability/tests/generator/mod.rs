@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use pontoon_linearizability::{Action, Operation, Outcome, Response};
+pub(crate) use pontoon_random::Rng;
 
 /// The mix of a generated history. Percentages are of all operations; the rest are appends.
 #[derive(Debug, Clone, Copy)]
@@ -53,32 +54,6 @@ impl Shape {
     }
 }
 
-/// A generator of pseudo-random numbers (splitmix64).
-#[derive(Debug, Clone)]
-pub(crate) struct Rng(u64);
-
-impl Rng {
-    pub(crate) fn new(seed: u64) -> Rng {
-        Rng(seed)
-    }
-
-    pub(crate) fn below(&mut self, bound: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (z ^ (z >> 31)) % bound
-    }
-
-    pub(crate) fn index(&mut self, len: usize) -> usize {
-        self.below(len as u64) as usize
-    }
-
-    pub(crate) fn percent(&mut self, percent: u64) -> bool {
-        self.below(100) < percent
-    }
-}
-
 /// Generates a legal history: a client calls, a single register executes the operation some time
 /// later, and the client gets the response later still. An operation of unknown outcome may be
 /// executed long after its client has moved on, or never.
@@ -121,7 +96,7 @@ struct Run {
 impl Run {
     fn step(&mut self) {
         self.now += 1;
-        if !self.late.is_empty() && self.rng.percent(2) {
+        if !self.late.is_empty() && self.rng.chance(0.02) {
             let chosen = self.rng.index(self.late.len());
             let index = self.late.swap_remove(chosen);
             self.execute(index);
@@ -130,12 +105,12 @@ impl Run {
         self.clients[client] = match self.clients[client].clone() {
             Phase::Idle if self.history.len() == self.shape.operations => Phase::Idle,
             Phase::Idle => self.call(client as u64),
-            Phase::Called(number) if self.rng.percent(self.shape.not_executed_percent) => {
+            Phase::Called(number) if self.rng.below(100) < self.shape.not_executed_percent => {
                 self.history[number].outcome = Outcome::NotExecuted;
                 Phase::Idle
             }
-            Phase::Called(number) if self.rng.percent(self.shape.unknown_percent) => {
-                if self.rng.percent(60) {
+            Phase::Called(number) if self.rng.below(100) < self.shape.unknown_percent => {
+                if self.rng.chance(0.6) {
                     self.late.push(number);
                 }
                 Phase::Idle
@@ -162,7 +137,7 @@ impl Run {
             _ if dice < get_percent => Action::Get,
             _ if dice < get_percent + put_percent => Action::Put(bytes),
             _ if dice < get_percent + put_percent + delete_percent => Action::Delete,
-            _ if dice < conditional_end && self.rng.percent(50) => Action::PutNew(bytes),
+            _ if dice < conditional_end && self.rng.chance(0.5) => Action::PutNew(bytes),
             _ if dice < conditional_end => Action::DeleteIf(self.written_to(&key).unwrap_or(bytes)),
             _ => Action::Append(bytes),
         };
@@ -227,8 +202,8 @@ pub(crate) fn ambiguous(seed: u64, keys: usize) -> Vec<Operation> {
         conditional_percent: [0, rest / 2, rest][rng.index(3)],
         unknown_percent: 20,
         not_executed_percent: 8,
-        alphabet: if rng.percent(50) { None } else { Some(1 + rng.below(6)) },
-        responses: rng.percent(70),
+        alphabet: if rng.chance(0.5) { None } else { Some(1 + rng.below(6)) },
+        responses: rng.chance(0.7),
     };
     let mut history = generate(shape, seed);
     let results = history.iter().filter_map(|operation| match &operation.outcome {
@@ -236,12 +211,12 @@ pub(crate) fn ambiguous(seed: u64, keys: usize) -> Vec<Operation> {
         Outcome::Unknown | Outcome::NotExecuted => None,
     });
     let results: Vec<Response> = results.collect();
-    if rng.percent(20) {
+    if rng.chance(0.2) {
         return history;
     }
     for operation in &mut history {
         if let Outcome::Returned { response: result, .. } = &mut operation.outcome
-            && rng.percent(60)
+            && rng.chance(0.6)
         {
             *result = changed(result, &results[rng.index(results.len())], &mut rng);
         }
@@ -256,7 +231,7 @@ fn changed(result: &Response, other: &Response, rng: &mut Rng) -> Response {
         (Response::Length(length), _) => Response::Length((length + 2).saturating_sub(rng.below(5))),
         (Response::Removed(removed), _) => Response::Removed(!removed),
         (Response::Added(added), _) => Response::Added(!added),
-        (Response::Value(Some(value)), _) if rng.percent(30) => {
+        (Response::Value(Some(value)), _) if rng.chance(0.3) => {
             Response::Value(Some(value.slice(..rng.index(value.len() + 1))))
         }
         (Response::Value(_), Response::Value(_)) => other.clone(),
