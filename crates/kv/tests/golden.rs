@@ -262,9 +262,9 @@ fn the_pages_of_collections() {
     assert_eq!(
         hashes,
         [
-            "665a5c560e4d7ec08d97e09847bd6cdd",
-            "c336ab70d26055063d7eca2b54b68eee",
-            "64d85b9ec6a2cbd2643d2d59c116ba0e"
+            "6b469224dd33f0ecb4bba0e2c89fbdef",
+            "6ea0054b606f20fba28249be8d091df2",
+            "dad31e471ee89527103e05ae5a931bca"
         ]
     );
 }

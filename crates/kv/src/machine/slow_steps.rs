@@ -2,8 +2,8 @@
 //!
 //! A server stops proposing while its state machine is busy with a slow write. But several slow
 //! writes can reach the log before any server has noticed the first. So the state counts the work
-//! of slow writes, and each payload says which count its [`Proposer`] had seen. The difference is the
-//! slow work that was ahead of the payload in the log. If that's too much, the payload's slow
+//! of slow writes, and each payload says which count its [`Proposer`] had seen. The difference is
+//! the slow work that was ahead of the payload in the log. If that's too much, the payload's slow
 //! requests aren't executed. Their server proposes them again, unless they have timed out
 //! meanwhile.
 
