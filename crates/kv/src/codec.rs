@@ -9,8 +9,6 @@
 //! A decoder accepts exactly the bytes that the encoder makes, and refuses all others with a
 //! [`DecodeError`]. It never panics, and allocates memory in proportion to its input.
 
-use std::ops::Range;
-
 use bytes::{BufMut, Bytes};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -75,11 +73,6 @@ impl Decoder {
         Decoder { data, at: 0 }
     }
 
-    /// Number of bytes that have been read.
-    pub(crate) fn position(&self) -> usize {
-        self.at
-    }
-
     pub fn remaining(&self) -> usize {
         self.data.len() - self.at
     }
@@ -108,7 +101,7 @@ impl Decoder {
 
     #[inline]
     pub fn varint(&mut self) -> Result<u64, DecodeError> {
-        // Most numbers have one byte, and a page has hundreds of them.
+        // Most numbers have one byte.
         match self.data.get(self.at) {
             Some(&byte) if byte < 0x80 => self.byte().map(u64::from),
             _ => self.long_varint(),
@@ -153,28 +146,17 @@ impl Decoder {
     }
 
     pub fn slice(&mut self, len: usize) -> Result<Bytes, DecodeError> {
-        self.skip(len).map(|range| self.data.slice(range))
-    }
-
-    /// Skips `len` bytes, and returns their place in the input.
-    pub(crate) fn skip(&mut self, len: usize) -> Result<Range<usize>, DecodeError> {
         if len > self.remaining() {
             return Err(DecodeError::Truncated);
         }
         self.at += len;
-        Ok(self.at - len..self.at)
+        Ok(self.data.slice(self.at - len..self.at))
     }
 
     /// Reads a length, and that many bytes.
     pub fn bytes(&mut self) -> Result<Bytes, DecodeError> {
-        self.skip_bytes().map(|range| self.data.slice(range))
-    }
-
-    /// Reads a length, skips that many bytes, and returns their place in the input.
-    #[inline]
-    pub(crate) fn skip_bytes(&mut self) -> Result<Range<usize>, DecodeError> {
         let len = usize::try_from(self.varint()?).map_err(|_| DecodeError::Truncated)?;
-        self.skip(len)
+        self.slice(len)
     }
 
     /// Reads the number of elements that follow, each of at least `bytes_min` bytes. Refuses a

@@ -15,6 +15,56 @@ fn run(group: &mut Group, words: &[&[u8]]) -> Reply {
     if command.is_read() { group.machine.read(&command).unwrap() } else { group.execute(command) }
 }
 
+/// Makes a tree of many levels, whose keys are all equal or almost so.
+#[test]
+fn long_members_are_in_the_order_of_their_bytes() {
+    for prefix_bytes in [230, 238, 240, 600] {
+        let (mut group, mut model) = (Group::new(), BTreeSet::new());
+        let member = |number: u64| format!("{}{}", "/".repeat(prefix_bytes), number * 7_919 % 601);
+        for round in 0..12 {
+            let adds = round % 6 < 3;
+            let members: Vec<_> = (round * 170..round * 170 + 190).map(member).collect();
+            let words = members.iter().map(|member| format!("{} {member}", if adds { " 0" } else { "" }));
+            let name = if adds { "ZADD" } else { "ZREM" };
+            group.execute(command(&format!("{name} z{}", words.collect::<String>())));
+            for member in members {
+                if adds {
+                    model.insert(member)
+                } else {
+                    model.remove(&member)
+                };
+            }
+            let (from, to) = (member(round), format!("{}7", "/".repeat(prefix_bytes)));
+            let range = |model: &BTreeSet<String>| {
+                model.iter().filter(|member| from < **member && **member <= to).map(value).collect()
+            };
+            let read = run(&mut group, &[b"ZRANGE", b"z", b"0", b"-1"]);
+            assert!(read == Reply::Array(model.iter().map(value).collect()), "round {round}");
+            let read = group.execute(command(&format!("ZRANGEBYLEX z ({from} [{to}")));
+            assert!(read == Reply::Array(range(&model)), "round {round}");
+            if round % 4 == 1 {
+                group.execute(command(&format!("ZREMRANGEBYLEX z ({from} [{to}")));
+                model.retain(|member| *member <= from || to < *member);
+            }
+        }
+    }
+}
+
+#[test]
+fn a_failed_command_undoes_only_its_own_splices() {
+    let limits = pontoon_kv::Limits { value_bytes_max: 1_000, ..Default::default() };
+    let fields = |value: &str| (0..400).map(|number| format!(" {number} {value}")).collect::<String>();
+    let states = [0, 1].map(|failures| {
+        let mut group = Group::with(limits);
+        group.execute(command(&format!("HSET h{}", fields("first"))));
+        let failing = command(&format!("HSET h{} last {}", fields(&"v".repeat(90)), "v".repeat(1_001)));
+        let before = vec![command("HSET h 7 second 8 second")];
+        group.execute(Command::batch([before, vec![failing; failures], vec![command("HDEL h 9")]].concat()));
+        group.pairs(3)
+    });
+    assert!(states[0].len() > 4 && states[0] == states[1]);
+}
+
 /// Entries of half a page once left a page that was too large, which later became the root. The
 /// order of fields depends on their names, so the test tries several.
 #[test]

@@ -262,9 +262,9 @@ fn the_pages_of_collections() {
     assert_eq!(
         hashes,
         [
-            "6b469224dd33f0ecb4bba0e2c89fbdef",
-            "6ea0054b606f20fba28249be8d091df2",
-            "dad31e471ee89527103e05ae5a931bca"
+            "3738c98da7ef1a05d7fa65cf449727a1",
+            "138906c21f283df0ba1a228414368450",
+            "cb5f779e7b5adcd322baf487680aee88"
         ]
     );
 }

@@ -59,7 +59,7 @@ fn nothing_is_prefetched_for_a_write_that_reads_nothing() {
 fn a_long_command_is_prefetched_in_part() {
     let mut group = with_leaderboard();
     let keys: String = (0..300).map(|number| format!(" key{number}")).collect();
-    for (line, records_max) in [("ZREMRANGEBYRANK board 1 9000", 32), (&format!("DEL{keys}"), 256)] {
+    for (line, records_max) in [("ZREMRANGEBYRANK board 1 9000", 48), (&format!("DEL{keys}"), 256)] {
         let [prefetched, needed] = prefetched_and_needed(&mut group, line).map(|keys| keys.len());
         assert!(
             (records_max / 2..=records_max).contains(&prefetched) && needed > records_max,

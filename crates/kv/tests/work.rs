@@ -134,7 +134,7 @@ fn the_memory_of_many_open_sets_counts() {
     let line = |sets| command(&format!("SINTERSTORE result{}", " set".repeat(sets)));
     let repeated = Command::batch(vec![line(10); 10]);
     assert_eq!(group.execute(repeated), Reply::Array(vec![Reply::Integer(100); 10]));
-    assert_eq!(group.execute(line(100)), Reply::Error(CommandError::REPLY_TOO_LARGE));
+    assert_eq!(group.execute(line(200)), Reply::Error(CommandError::REPLY_TOO_LARGE));
 }
 
 #[test]

@@ -211,8 +211,10 @@ impl Generator {
         let renewals = self.renewals.entry((self.last_key, place)).or_default();
         let number = place + *renewals * self.shape.members;
         *renewals += u64::from(self.rng.chance(renewal));
-        let mut member = format!("{prefix}{number}").into_bytes();
-        member.resize(self.len_of(number, &self.shape.member_sizes).max(member.len()), b'.');
+        let name = format!("{prefix}{number}");
+        let padding = self.len_of(number, &self.shape.member_sizes).saturating_sub(name.len());
+        let before = padding.min(self.shape.member_prefix_bytes);
+        let member = [".".repeat(before), name, ".".repeat(padding - before)].concat();
         member.into()
     }
 

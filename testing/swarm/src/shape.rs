@@ -45,6 +45,8 @@ pub struct Shape {
     /// Number of different members, fields or elements.
     pub(crate) members: u64,
     pub(crate) member_sizes: Sizes,
+    /// Number of bytes at the start of a member that all members share, if they are long enough.
+    pub(crate) member_prefix_bytes: usize,
     pub(crate) value_sizes: Sizes,
     /// Number of different scores.
     pub(crate) scores: u64,
@@ -110,6 +112,7 @@ impl Shape {
             key_sizes,
             members: draw_count(rng, 11),
             member_sizes: Sizes::draw(rng),
+            member_prefix_bytes: [0, 0, *rng.pick(&SIZE_THRESHOLDS) - 2, usize::MAX][rng.below(4) as usize],
             value_sizes: Sizes::draw(rng),
             scores: *rng.pick(&[1, 3, 1_000]),
             repeats_max: *rng.pick(&[1, 1, 3, 3, 10, if target == Target::Simulator { 10 } else { 100 }]),

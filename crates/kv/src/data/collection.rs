@@ -15,8 +15,8 @@
 //! If a sorted set has more than one page, a second tree maps each member to its score. A stream
 //! always has a second tree, with its consumer groups: [`groups`].
 
+mod check;
 mod groups;
-mod items;
 mod list;
 mod member;
 mod page;
@@ -29,12 +29,13 @@ mod tree;
 
 use bytes::{BufMut, Bytes};
 
+use self::check::{Check, Order};
 pub(crate) use self::{
     groups::{Consumer, Group, Pending},
     list::List,
     page::Entry,
     pages::Pages,
-    records::Records,
+    records::{Record, Records},
     sorted_set::SortedSet,
     stream::{History, Stream, StreamId, next_count},
     table::Table,
@@ -51,7 +52,7 @@ use crate::{
 pub const SIZE_THRESHOLDS: [usize; 8] = [
     member::LONG_BYTES - member::DIGEST_BYTES,
     member::LONG_BYTES,
-    pages::SHORT_BYTES_MAX,
+    page::SHORT_BYTES_MAX,
     page::PAGE_BYTES / 8,
     page::PAGE_BYTES / 2,
     page::PAGE_BYTES,
@@ -101,11 +102,11 @@ impl Collection {
         if kind == Kind::Stream {
             return Stream::new().close();
         }
-        Collection { kind, pages: Pages::default(), root: page::Page::default().encode(), rest: Bytes::new() }
+        Collection { kind, pages: Pages::default(), root: page::EMPTY_LEAF.into(), rest: Bytes::new() }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.root == page::Page::default().encode()
+        self.root == page::EMPTY_LEAF
     }
 
     /// Whether a key can have this value. Only a stream may be empty.
@@ -153,15 +154,20 @@ impl Collection {
     /// Checks that each page is either free or used exactly once, that entries are in order, and
     /// that all counts are right.
     pub(crate) fn verify(&self, reader: &dyn Reader) -> Result<(), StoreError> {
-        let mut check = pages::Check::new(reader, &self.pages);
-        let is_sorted = matches!(self.kind, Kind::SortedSet | Kind::Stream);
-        let len = check.tree(&self.root, is_sorted, self.kind != Kind::List, &mut |_| ())?;
+        let mut check = Check::new(reader, &self.pages);
+        let order = match self.kind {
+            Kind::Hash | Kind::Set => Order::KeysOrInsertion,
+            Kind::List => Order::Positions,
+            Kind::SortedSet => Order::KeysAndValues,
+            Kind::Stream => Order::Keys,
+        };
+        let len = check.tree(&self.root, order, &mut |_| ())?;
         if !self.may_stay() {
             return Err(damaged("a collection", "it is empty"));
         }
         if self.kind == Kind::Stream {
             groups::verify(&mut check, &self.rest)?;
-        } else if !self.rest.is_empty() && check.tree(&self.rest, false, true, &mut |_| ())? != len {
+        } else if !self.rest.is_empty() && check.tree(&self.rest, Order::Keys, &mut |_| ())? != len {
             return Err(damaged("a sorted set", "its trees have different lengths"));
         }
         check.finish()

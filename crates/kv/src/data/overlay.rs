@@ -1,12 +1,14 @@
 //! The state while log entries are being applied: a store, with the changes of these entries on
 //! top.
 
+mod batch;
 mod reader;
 
-use std::{cell::RefCell, mem};
+use std::{cell::RefCell, mem, ops::Range};
 
 use bytes::Bytes;
 
+use self::batch::{Batch, Change};
 use super::{
     databases::{Databases, Emptied, database_key},
     expiry::wake_ms,
@@ -17,17 +19,12 @@ use crate::{
     ClockState, ClusterTime, Damage, Database, Encoding, Index, Message, Reader, StoreError, WriteBatch,
     store::{
         arena::Arena,
-        layout::{
-            CHUNK_BYTES, CHUNK_KEY_BYTES, ValueId, chunk_key, expiry_key, head_key_len, put_chunk_key,
-            put_head_key,
-        },
+        layout::{CHUNK_BYTES, ValueId, chunk_key, expiry_key, head_key_len, put_head_key},
     },
 };
 
 /// A store, and a batch of changes that aren't written to it yet. Reads look into the batch first.
-///
-/// While a savepoint is open, `undo` keeps each record that a write replaces in the batch, so that
-/// the changes since the savepoint can be undone.
+/// The changes since a savepoint can be undone.
 pub(crate) struct Overlay<'a> {
     store: &'a dyn Reader,
     /// Last log entry whose changes `store` contains.
@@ -62,10 +59,8 @@ pub(crate) struct Overlay<'a> {
     /// replicas count the same steps.
     pub(crate) steps: u64,
     arena: &'a mut Arena,
-    batch: WriteBatch,
+    batch: Batch,
     savepoints: u32,
-    /// Changed keys, and the records that the batch had for them before.
-    undo: Vec<(Bytes, Option<Option<Bytes>>)>,
     /// Databases that were emptied, and their state before.
     undo_databases: Vec<(Database, Emptied)>,
     /// Messages for subscribers, which get them once the batch is complete.
@@ -122,9 +117,8 @@ impl<'a> Overlay<'a> {
             deadlines: (0, u64::MAX),
             steps: 0,
             arena,
-            batch: WriteBatch::new(),
+            batch: Batch::default(),
             savepoints: 0,
-            undo: Vec::new(),
             undo_databases: Vec::new(),
             messages: Vec::new(),
             has_key_subscribers: false,
@@ -188,7 +182,7 @@ impl<'a> Overlay<'a> {
 
     pub(crate) fn finish(self) -> (WriteBatch, Vec<Message>) {
         assert_eq!(self.savepoints, 0, "a savepoint is still open");
-        (self.batch, self.messages)
+        (self.batch.finish(), self.messages)
     }
 
     /// Begins a command and opens its savepoint. Savepoints nest: each is closed or undone before
@@ -197,7 +191,7 @@ impl<'a> Overlay<'a> {
         self.savepoints += 1;
         self.is_unchanged = true;
         Savepoint {
-            undo: self.undo.len(),
+            undo: self.batch.mark(),
             orphans: self.orphans.len(),
             chunks_created: self.chunks_created,
             databases: self.undo_databases.len(),
@@ -209,7 +203,7 @@ impl<'a> Overlay<'a> {
     pub(crate) fn close_savepoint(&mut self) {
         self.savepoints -= 1;
         if self.savepoints == 0 {
-            self.undo.clear();
+            self.batch.keep();
             self.undo_databases.clear();
         }
     }
@@ -217,12 +211,7 @@ impl<'a> Overlay<'a> {
     /// Undoes all changes since this savepoint, and closes it. Only the innermost savepoint can be
     /// undone.
     pub(crate) fn undo(&mut self, savepoint: Savepoint) {
-        for (key, before) in self.undo.drain(savepoint.undo..).rev() {
-            match before {
-                Some(record) => self.batch.insert(key, record),
-                None => self.batch.remove(&key),
-            };
-        }
+        self.batch.undo(savepoint.undo);
         for (database, before) in self.undo_databases.drain(savepoint.databases..).rev() {
             self.databases[database] = before;
         }
@@ -235,12 +224,19 @@ impl<'a> Overlay<'a> {
     /// Writes a record, or deletes it if `record` is `None`.
     pub(crate) fn put(&mut self, key: Bytes, record: Option<Bytes>) {
         self.steps += 1 + (key.len() + record.as_ref().map_or(0, Bytes::len)) as u64 / BYTES_PER_STEP;
-        if self.savepoints == 0 {
-            self.batch.insert(key, record);
-        } else {
-            let before = self.batch.insert(key.clone(), record);
-            self.undo.push((key, before));
-        }
+        self.batch.put(key, record.map_or(Change::Deleted, Change::Replaced));
+    }
+
+    /// Replaces a part of a record in place, and returns the record's new length. The steps don't
+    /// include a copy from the store, because each replica has other batches.
+    pub(crate) fn splice(
+        &mut self,
+        key: &[u8],
+        range: Range<usize>,
+        bytes: &[u8],
+    ) -> Result<usize, StoreError> {
+        self.steps += 1 + bytes.len() as u64 / BYTES_PER_STEP;
+        self.batch.splice(self.store, key, range, bytes)
     }
 
     /// Sets a user key to a string. `old` is the key's current record, or the result of
@@ -372,13 +368,9 @@ impl<'a> Overlay<'a> {
     /// Removes a chunk. Only the reaper calls this, between commands.
     pub(crate) fn remove_chunk(&mut self, id: ValueId, number: u32) {
         assert_eq!(self.savepoints, 0, "chunks are removed for good");
-        let key = chunk_key(id, number);
-        if id.index() > self.base {
-            // The store doesn't contain the chunk, so there's nothing to delete.
-            self.batch.remove(&key);
-        } else {
-            self.batch.insert(key, None);
-        }
+        // The store has no chunks of values that the batch has created.
+        let change = if id.index() > self.base { Change::None } else { Change::Deleted };
+        self.batch.put(Bytes::copy_from_slice(&chunk_key(id, number)), change);
     }
 
     fn discard(&mut self, old: Option<&Head>) {
@@ -436,7 +428,8 @@ impl<'a> Overlay<'a> {
     /// Writes a chunk of a value, or a page of a collection.
     pub(crate) fn put_chunk(&mut self, id: ValueId, number: u32, chunk: Bytes) {
         self.chunks = true;
-        let key = self.arena.make(CHUNK_KEY_BYTES, |out| put_chunk_key(out, id, number));
+        let key = chunk_key(id, number);
+        let key = self.arena.make(key.len(), |out| out.extend_from_slice(&key));
         self.put(key, Some(chunk));
     }
 }

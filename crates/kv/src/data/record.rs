@@ -296,7 +296,7 @@ impl Chunked {
         let mut out = Vec::new();
         let (from, to) = (chunk_key(self.id, first), chunk_key(self.id, last + 1));
         try_scan(reader, &from, &to, |key, chunk| {
-            if key != chunk_key(self.id, next) {
+            if *key != chunk_key(self.id, next) {
                 return Err(self.missing(next));
             }
             self.check(next, &chunk)?;

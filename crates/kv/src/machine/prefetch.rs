@@ -18,9 +18,9 @@ use crate::{
 
 /// Maximum number of keys that are prefetched for one command.
 const KEYS_MAX: usize = 256;
-/// Maximum number of records that a dry run reads. That's enough to reach an element of any
-/// collection.
-const DRY_RUN_RECORDS_MAX: usize = 32;
+/// Maximum number of records that a dry run reads. That's enough to change an element of any
+/// collection, which reads each changed page twice.
+const DRY_RUN_RECORDS_MAX: usize = 48;
 /// Maximum size of the arguments, of a written value, and of the reply of a dry run.
 const DRY_RUN_BYTES_MAX: u32 = 16 << 10;
 

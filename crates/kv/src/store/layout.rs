@@ -174,18 +174,11 @@ pub(crate) fn key_tail(user_key: &[u8]) -> &[u8] {
     split(user_key).1
 }
 
-pub(crate) const CHUNK_KEY_BYTES: usize = 13;
-
-pub(crate) fn chunk_key(value: ValueId, number: u32) -> Bytes {
-    let mut key = Vec::with_capacity(CHUNK_KEY_BYTES);
-    put_chunk_key(&mut key, value, number);
-    key.into()
-}
-
-pub(crate) fn put_chunk_key(out: &mut impl BufMut, value: ValueId, number: u32) {
-    out.put_u8(CHUNK);
-    out.put_u64(value.0);
-    out.put_u32(number);
+pub(crate) fn chunk_key(value: ValueId, number: u32) -> [u8; 13] {
+    let mut key = [CHUNK; 13];
+    key[1..9].copy_from_slice(&value.0.to_be_bytes());
+    key[9..].copy_from_slice(&number.to_be_bytes());
+    key
 }
 
 pub(crate) fn parse_chunk_key(key: &[u8]) -> Option<(ValueId, u32)> {

@@ -9,10 +9,11 @@ use bytes::{BufMut, Bytes};
 
 use super::{
     Records,
+    check::{Check, Order},
     member::{member_key, member_of, member_value},
-    pages::Check,
+    page::At,
     stream::{History, Stream, StreamId},
-    tree::{At, Direction},
+    tree::Direction,
 };
 use crate::{
     Failure, StoreError,
@@ -382,12 +383,11 @@ impl Stream {
     }
 
     fn put(&mut self, records: &mut impl Records, key: &[u8], value: Vec<u8>) -> Result<(), Failure> {
-        let new_key = Bytes::copy_from_slice(key);
-        self.groups.put(records, &mut self.pages, At::Key(key), new_key, &value.into()).map(drop)
+        self.groups.put(records, &mut self.pages, At::Key(key), key, &value).map(drop)
     }
 
     fn take(&mut self, records: &mut impl Records, key: &[u8]) -> Result<Option<Bytes>, Failure> {
-        Ok(self.groups.remove(records, &mut self.pages, At::Key(key))?.map(|(_, value)| value))
+        self.groups.remove(records, &mut self.pages, At::Key(key))
     }
 
     /// Removes all keys that begin with a prefix.
@@ -469,7 +469,7 @@ pub(super) fn verify(check: &mut Check, rest: &Bytes) -> Result<(), StoreError> 
     // Three pairs of counts that must be equal: names and numbers of groups, names and numbers of
     // consumers, and pending entries by id and by consumer.
     let mut counts = [0_u64; 6];
-    check.tree(&root, true, true, &mut |key| match **key {
+    check.tree(&root, Order::Keys, &mut |key| match *key {
         [PARTS, _, _, _, _, part, ..] => counts[usize::from(2 + part % 4)] += 1,
         [first, ..] => counts[usize::from(first % 2)] += 1,
         [] => {}

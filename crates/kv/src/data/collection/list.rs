@@ -4,8 +4,9 @@ use bytes::Bytes;
 
 use super::{
     Collection, Kind, Records,
+    page::At,
     pages::Pages,
-    tree::{At, Direction, Tree},
+    tree::{Direction, Tree},
 };
 use crate::Failure;
 
@@ -17,7 +18,7 @@ pub(crate) struct List {
 
 impl List {
     pub(crate) fn open(collection: &Collection) -> Result<List, Failure> {
-        Ok(List { pages: collection.pages, tree: Tree::decode(&collection.root, true)? })
+        Ok(List { pages: collection.pages, tree: Tree::open(&collection.root, true)? })
     }
 
     pub(crate) fn new() -> List {
@@ -29,14 +30,14 @@ impl List {
         for element in &elements {
             records.check_length(element.len() as u64)?;
         }
-        let (mut pages, entries) =
-            (Pages::default(), elements.into_iter().map(|value| (Bytes::new(), value)));
-        let tree = Tree::build(records, &mut pages, entries.collect(), true)?;
-        Ok(List { pages, tree: tree.expect("elements have no keys") })
+        let entries: Vec<_> = elements.into_iter().map(|value| (Bytes::new(), value)).collect();
+        let mut pages = Pages::default();
+        let tree = Tree::build(records, &mut pages, &entries, true)?;
+        Ok(List { pages, tree })
     }
 
     pub(crate) fn close(self) -> Collection {
-        Collection { kind: Kind::List, pages: self.pages, root: self.tree.encode(), rest: Bytes::new() }
+        Collection { kind: Kind::List, pages: self.pages, root: self.tree.close(), rest: Bytes::new() }
     }
 
     pub(crate) fn len(&self) -> u64 {
@@ -51,7 +52,7 @@ impl List {
     /// Replaces the element at a position, which must be below the length.
     pub(crate) fn set(&mut self, records: &mut impl Records, at: u64, value: &Bytes) -> Result<(), Failure> {
         records.check_length(value.len() as u64)?;
-        self.tree.put(records, &mut self.pages, At::Entry(at), Bytes::new(), value).map(drop)
+        self.tree.put(records, &mut self.pages, At::Entry(at), &[], value).map(drop)
     }
 
     /// Inserts an element before position `at`, or at the end if `at` is the length.
@@ -62,11 +63,11 @@ impl List {
         value: &Bytes,
     ) -> Result<(), Failure> {
         records.check_length(value.len() as u64)?;
-        self.tree.put(records, &mut self.pages, At::Gap(at), Bytes::new(), value).map(drop)
+        self.tree.put(records, &mut self.pages, At::Gap(at, &[]), &[], value).map(drop)
     }
 
     pub(crate) fn remove(&mut self, records: &mut impl Records, at: u64) -> Result<Option<Bytes>, Failure> {
-        Ok(self.tree.remove(records, &mut self.pages, At::Entry(at))?.map(|(_, value)| value))
+        self.tree.remove(records, &mut self.pages, At::Entry(at))
     }
 
     /// Skips the first `skip` elements in a direction, and visits the others until `visit` returns

@@ -2,7 +2,7 @@
 //!
 //! Members can be long, but keys must be short. So the key of a long member consists of the
 //! member's first bytes and the SHA-256 of the rest. The rest, called the *tail*, is in the entry's
-//! value.
+//! value. Such keys aren't in the order of their members: see [`super::sorted_set`].
 
 use bytes::{BufMut, Bytes};
 use sha2::{Digest, Sha256};
@@ -16,7 +16,7 @@ use crate::{
 
 /// Length in bytes from which a member counts as long. The key of a long member has exactly this
 /// length, without its prefix.
-pub(super) const LONG_BYTES: usize = 256;
+pub(super) const LONG_BYTES: usize = 240;
 pub(super) const DIGEST_BYTES: usize = 32;
 
 /// Whether a key contains the whole member, and not the hash of a tail. `key` is without its
@@ -40,6 +40,13 @@ pub(super) fn member_key(records: &mut impl Records, prefix: &[u8], member: &[u8
 pub(super) fn hashed_key(records: &mut impl Records, member: &[u8]) -> Result<Bytes, Failure> {
     let hash = xxh3_64(member) as u32;
     member_key(records, &hash.to_be_bytes(), member)
+}
+
+/// Whether no two entries have the same key.
+pub(super) fn are_unique(entries: &[(Bytes, Bytes)]) -> bool {
+    let mut keys: Vec<&[u8]> = entries.iter().map(|(key, _)| &key[..]).collect();
+    keys.sort_unstable();
+    keys.windows(2).all(|pair| pair[0] != pair[1])
 }
 
 /// Returns the value of a member's entry: the tail of a long member, and then `other`, such as the

@@ -1,29 +1,38 @@
 //! Pages of a B+ tree. `docs/formats.md` describes their bytes under "Keys of the state store".
+//!
+//! A page is its height and its items, and is never decoded. A search reads the items one by one,
+//! and stops at its match. Items check their own bounds, so a damaged page can't cause a panic.
 
-use std::iter;
+use std::{cmp::Ordering, iter, ops::Range};
 
 use bytes::{BufMut, Bytes};
 
-use super::items::{Item, Items, Span};
-use crate::{
-    StoreError,
-    codec::{DecodeError, Decoder, put_bytes, put_varint},
-    store::layout::damaged,
-};
+use crate::{Failure, StoreError, store::layout::damaged};
 
 /// Maximum size of a page's items: a larger page is split. A page below a quarter of this size is
 /// merged with its right neighbor, if both together have at most three quarters of it.
 pub(super) const PAGE_BYTES: usize = 1024;
+/// Maximum length of a key. Only keys of this length, and the empty keys of a list, may repeat.
+pub(super) const KEY_BYTES_MAX: usize = 248;
+/// Maximum length of a value in a leaf. Longer values are stored in pages of their own.
+pub(super) const SHORT_BYTES_MAX: usize = 256;
+/// Size of the height, which begins a page.
+pub(super) const HEIGHT_BYTES: usize = 1;
+/// Size of the number of entries, which ends the item of a child.
+pub(super) const LEN_BYTES: usize = 6;
+/// Size of the key's length and the value's form, which begin an item.
+const HEADER_BYTES: usize = 3;
+// A change adds one item to a page. If no item exceeds half of a page, one split is enough.
+const _: () = assert!(2 * (HEADER_BYTES + KEY_BYTES_MAX + SHORT_BYTES_MAX) <= PAGE_BYTES);
 
-/// First byte of a leaf page. [`super::pages`] defines more kinds of pages.
-const LEAF: u8 = 1;
-const INNER: u8 = 2;
+pub(super) const EMPTY_LEAF: &[u8] = &[0];
+/// Maximum height of a page. It bounds all recursion. Higher first bytes are other kinds of pages.
+const HEIGHT_MAX: u8 = 127;
 
-#[derive(Debug)]
-pub(super) enum Page {
-    Leaf(Items<Entry>),
-    Inner(Items<Child>),
-}
+/// Bits of an item's form that contain the length of its value. The others are flags.
+const FORM_LENGTH: u16 = 0x0fff;
+/// Flag of an entry whose value is in pages of its own.
+const FORM_LONG: u16 = 0x8000;
 
 /// Entry of a tree, such as an element of a collection. In a list, keys are empty.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,17 +46,46 @@ pub(super) enum Value {
     /// Stored in the leaf.
     Short(Bytes),
     /// Stored in a linked list of its own pages, which begins with `page`.
-    Long { len: u64, page: u32 },
+    Long { len: u32, page: u32 },
 }
 
-/// Reference from an inner page to a page below it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Child {
-    pub(super) page: u32,
-    /// Number of entries in the leaves at or below this page.
+/// A page, as its parent describes it.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Node {
+    /// Number of the page, or [`Node::ROOT`].
+    pub(super) number: u32,
+    /// Number of levels below the page: 0 for a leaf.
+    pub(super) height: u8,
+    /// Position in the whole tree of the first entry at or below the page.
+    pub(super) start: u64,
+    /// Number of entries at or below the page.
     pub(super) len: u64,
-    /// First key in the leaves at or below this page.
-    pub(super) first_key: Bytes,
+}
+
+/// Entry of a leaf, or child of an inner page.
+///
+/// The key of a child is a bound: no entry below the child has a lower key, and no entry before it
+/// has a higher one. The key of a page's first child has no meaning.
+#[derive(Debug, Clone)]
+pub(super) struct Item<'p> {
+    /// Place of the item in its page.
+    pub(super) range: Range<usize>,
+    pub(super) key: &'p [u8],
+    flags: u16,
+    value: &'p [u8],
+}
+
+/// A place in a tree.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum At<'k> {
+    /// The entry with this key, or the gap for it. The key must be one that can't repeat.
+    Key(&'k [u8]),
+    /// The entry at this position, from 0.
+    Entry(u64),
+    /// The gap before the entry at this position, for a new entry with this key.
+    Gap(u64, &'k [u8]),
+    /// The gap after all entries whose keys, without their first `skip` bytes, are below `key`.
+    Bound { skip: usize, key: &'k [u8] },
 }
 
 /// Place of a new entry: at an end of the whole tree, or anywhere else.
@@ -58,176 +96,283 @@ pub(super) enum Edge {
     Inside,
 }
 
-impl Default for Page {
-    fn default() -> Page {
-        Page::Leaf(Items::empty())
-    }
+/// Contents for a new page, and the key and the number of entries for its parent.
+#[derive(Debug)]
+pub(super) struct Part {
+    pub(super) key: Vec<u8>,
+    pub(super) page: Vec<u8>,
+    pub(super) len: u64,
 }
 
-impl Page {
-    pub(super) fn encode(&self) -> Bytes {
-        match self {
-            Page::Leaf(entries) => entries.encode(),
-            Page::Inner(children) => children.encode(),
-        }
+/// Damage of a page. Unlike a [`StoreError`], it costs the loops over items nothing.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Fault {
+    Malformed,
+    /// The page has another height or another number of entries than its parent says.
+    Misdescribed,
+}
+
+impl Node {
+    /// Number that stands for the root page, which is in the head record.
+    pub(super) const ROOT: u32 = 0;
+
+    /// Describes a root page, and checks the bounds of its items.
+    pub(super) fn of_root(page: &[u8]) -> Result<Node, Fault> {
+        let height = *page.first().filter(|height| **height <= HEIGHT_MAX).ok_or(Fault::Malformed)?;
+        Ok(Node { number: Node::ROOT, height, start: 0, len: count(page)? })
     }
 
-    pub(super) fn decode(data: Bytes) -> Result<Page, DecodeError> {
-        match *data.first().ok_or(DecodeError::Truncated)? {
-            LEAF => Ok(Page::Leaf(Items::decode(data)?)),
-            INNER if data.len() == 1 => Err(DecodeError::Invalid("an inner page is empty")),
-            INNER => Ok(Page::Inner(Items::decode(data)?)),
-            tag => Err(DecodeError::Tag { what: "page", tag }),
-        }
+    /// Position after the last entry at or below the page.
+    pub(super) fn end(self) -> u64 {
+        self.start + self.len
     }
 
-    /// Size of the encoded items.
-    pub(super) fn bytes(&self) -> usize {
-        match self {
-            Page::Leaf(entries) => entries.bytes(),
-            Page::Inner(children) => children.bytes(),
-        }
+    /// Checks the first byte of this node's page. Heights fall along each path, so no damage can
+    /// lead a search in a circle.
+    pub(super) fn check_height(self, page: &[u8]) -> Result<(), Fault> {
+        if page.first() == Some(&self.height) { Ok(()) } else { Err(Fault::Misdescribed) }
     }
 
-    /// Number of entries in the leaves at or below this page.
-    pub(super) fn len(&self) -> u64 {
-        match self {
-            Page::Leaf(entries) => entries.len() as u64,
-            Page::Inner(children) => children.lengths().sum(),
-        }
+    /// Checks that this node's page has as many entries as its parent says.
+    pub(super) fn check_len(self, page: &[u8]) -> Result<(), Fault> {
+        if count(page)? == self.len { Ok(()) } else { Err(Fault::Misdescribed) }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.bytes() == 0
+    /// Returns all items of this node's page, each with the position of its first entry.
+    pub(super) fn items(self, page: &[u8]) -> Result<Vec<(Item<'_>, u64)>, Fault> {
+        let (mut all, mut position) = (Vec::with_capacity(page.len() / 12), self.start);
+        for item in items(page) {
+            let item = item?;
+            let len = item.len(self.height)?;
+            all.push((item, position));
+            position += len;
+        }
+        if position == self.end() { Ok(all) } else { Err(Fault::Misdescribed) }
     }
 
-    /// First key of a page that isn't empty.
-    pub(super) fn first_key(&self) -> Bytes {
-        match self {
-            Page::Leaf(entries) => entries.get(0).key,
-            Page::Inner(children) => children.get(0).first_key,
-        }
+    /// Describes a child of this inner node. `start` is the position of the child's first entry.
+    pub(super) fn child(self, item: &Item, start: u64) -> Result<Node, Fault> {
+        let (number, len) = item.child()?;
+        Ok(Node { number, height: self.height - 1, start, len })
     }
 
-    /// Splits a page until all parts fit. The page keeps the first part, and the others are
-    /// returned in order. One split isn't always enough, because an item can fill half of a page.
-    ///
-    /// A new entry at an end of the tree gets a page of its own. So repeated pushes at one end
-    /// leave full pages behind.
-    pub(super) fn split(&mut self, edge: Edge) -> Vec<Page> {
-        if self.bytes() <= PAGE_BYTES {
-            return Vec::new();
+    /// Searches this node's inner page. Returns the child that contains a place, and the range of
+    /// its item.
+    pub(super) fn descend(self, page: &[u8], at: At) -> Result<(Node, Range<usize>), Fault> {
+        let (mut found, mut position) = (None, self.start);
+        for item in items(page) {
+            let item = item?;
+            if found.is_some() && at.compare(item.key, position).is_gt() {
+                break;
+            }
+            let child = self.child(&item, position)?;
+            (found, position) = (Some((child, item.range)), child.end());
         }
-        let mut right = match self {
-            Page::Leaf(entries) => Page::Leaf(split(entries, edge)),
-            Page::Inner(children) => Page::Inner(split(children, edge)),
+        let fits = |(child, range): &(Node, Range<usize>)| match range.end == page.len() {
+            true => child.end() == self.end(),
+            false => child.end() < self.end(),
         };
-        let (mut parts, last) = (self.split(Edge::Inside), right.split(Edge::Inside));
-        parts.push(right);
-        parts.extend(last);
-        parts
+        found.filter(fits).ok_or(Fault::Misdescribed)
     }
 
-    /// Splits a page of any size into pages that are as full as possible.
-    pub(super) fn into_full_pages(self) -> Vec<Page> {
+    /// Searches this node's leaf. Returns the position of a place, and its entry. For a gap,
+    /// returns its offset instead. In a leaf that isn't sorted, a new key belongs at the end.
+    pub(super) fn find<'p>(
+        self,
+        page: &'p [u8],
+        at: At,
+        is_sorted: bool,
+    ) -> Result<(u64, Result<Item<'p>, usize>), Fault> {
+        let mut position = self.start;
+        for item in items(page) {
+            let item = item?;
+            match at.compare(item.key, position) {
+                _ if position == self.end() => return Err(Fault::Misdescribed),
+                Ordering::Equal => return Ok((position, Ok(item))),
+                Ordering::Greater if is_sorted => return Ok((position, Err(item.range.start))),
+                _ => position += 1,
+            }
+        }
+        if position == self.end() { Ok((position, Err(page.len()))) } else { Err(Fault::Misdescribed) }
+    }
+}
+
+impl Item<'_> {
+    /// Converts an item of a leaf. `own` copies or shares a part of the page.
+    pub(super) fn entry(&self, own: impl Fn(&[u8]) -> Bytes) -> Result<Entry, Fault> {
+        let value = match (self.flags, self.value.as_chunks()) {
+            (0, _) => Value::Short(own(self.value)),
+            (FORM_LONG, (&[len, page], [])) => {
+                Value::Long { len: u32::from_le_bytes(len), page: u32::from_le_bytes(page) }
+            }
+            _ => return Err(Fault::Malformed),
+        };
+        Ok(Entry { key: own(self.key), value })
+    }
+
+    /// Number of a child's page, and of the entries below it.
+    #[inline]
+    pub(super) fn child(&self) -> Result<(u32, u64), Fault> {
+        let &[a, b, c, d, e, f, g, h, i, j] = self.value else { return Err(Fault::Malformed) };
+        match u64::from_le_bytes([e, f, g, h, i, j, 0, 0]) {
+            len @ 1.. if self.flags == 0 => Ok((u32::from_le_bytes([a, b, c, d]), len)),
+            _ => Err(Fault::Malformed),
+        }
+    }
+
+    /// Number of entries for which an item in a page of this height stands.
+    #[inline]
+    fn len(&self, height: u8) -> Result<u64, Fault> {
+        if height == 0 { Ok(1) } else { Ok(self.child()?.1) }
+    }
+}
+
+impl At<'_> {
+    /// Order of an item, which has this key and this position, relative to the place.
+    #[inline]
+    fn compare(self, item: &[u8], position: u64) -> Ordering {
         match self {
-            Page::Leaf(entries) => fill(&entries).map(Page::Leaf).collect(),
-            Page::Inner(children) => fill(&children).map(Page::Inner).collect(),
+            At::Key(key) => compare(item, key),
+            At::Entry(wanted) => position.cmp(&wanted),
+            // A gap between two children belongs to the one whose bounds allow the key.
+            At::Gap(wanted, key) => {
+                position.cmp(&wanted).then_with(|| compare(item, key)).then(Ordering::Greater)
+            }
+            At::Bound { skip, key } => {
+                compare(item.get(skip..).unwrap_or_default(), key).then(Ordering::Greater)
+            }
         }
-    }
-
-    /// Appends the items of the right neighbor.
-    pub(super) fn append(&mut self, right: Page) -> Result<(), StoreError> {
-        match (self, right) {
-            (Page::Leaf(entries), Page::Leaf(right)) => entries.append(&right),
-            (Page::Inner(children), Page::Inner(right)) => children.append(&right),
-            _ => return Err(damaged("a page", "its neighbor is at another height")),
-        }
-        Ok(())
     }
 }
 
-fn split<T: Item>(items: &mut Items<T>, edge: Edge) -> Items<T> {
-    let len = items.len();
-    let at = match edge {
-        Edge::First => 1,
-        Edge::Last => len - 1,
-        Edge::Inside => items.count_within(0, items.bytes() / 2).clamp(1, len - 1),
-    };
-    let right = items.part(at..len);
-    *items = items.part(0..at);
-    right
+/// Compares keys like `Ord`. Most keys differ so early that a call of `memcmp` would cost more.
+#[inline]
+fn compare(mut one: &[u8], mut other: &[u8]) -> Ordering {
+    while let (Some((a, a_rest)), Some((b, b_rest))) = (one.split_first_chunk(), other.split_first_chunk()) {
+        match u64::from_be_bytes(*a).cmp(&u64::from_be_bytes(*b)) {
+            Ordering::Equal => (one, other) = (a_rest, b_rest),
+            order => return order,
+        }
+    }
+    one.iter().cmp(other)
 }
 
-fn fill<T: Item>(items: &Items<T>) -> impl Iterator<Item = Items<T>> {
-    let mut next = 0;
+/// Iterates over the items of a page. The caller must stop at the first error.
+pub(super) fn items(page: &[u8]) -> impl Iterator<Item = Result<Item<'_>, Fault>> {
+    let mut next = HEIGHT_BYTES;
     iter::from_fn(move || {
-        let first = Some(next).filter(|&first| first < items.len())?;
-        next += items.count_within(first, PAGE_BYTES).max(1);
-        Some(items.part(first..next))
+        (next < page.len()).then(|| item_at(page, next).inspect(|item| next = item.range.end))
     })
 }
 
-impl Items<Child> {
-    /// Number of entries below each child.
-    pub(super) fn lengths(&self) -> impl Iterator<Item = u64> {
-        self.spans().iter().map(|span| span.len)
-    }
+/// Returns the item that begins at an offset of a page.
+#[inline]
+pub(super) fn item_at(page: &[u8], start: usize) -> Result<Item<'_>, Fault> {
+    let Some([key_len, low, high, rest @ ..]) = page.get(start..) else { return Err(Fault::Malformed) };
+    let (key_len, form) = (usize::from(*key_len), u16::from_le_bytes([*low, *high]));
+    let len = key_len + usize::from(form & FORM_LENGTH);
+    let (key, value) = rest.get(..len).ok_or(Fault::Malformed)?.split_at(key_len);
+    Ok(Item { range: start..start + HEADER_BYTES + len, key, flags: form & !FORM_LENGTH, value })
 }
 
-impl Item for Entry {
-    const PAGE_KIND: u8 = LEAF;
+/// Number of entries at or below a page.
+fn count(page: &[u8]) -> Result<u64, Fault> {
+    items(page).try_fold(0, |sum, item| Ok(sum + item?.len(page[0])?))
+}
 
-    fn write(&self, out: &mut Vec<u8>) {
-        put_bytes(out, &self.key);
-        match &self.value {
-            Value::Short(value) => {
-                put_varint(out, 2 * value.len() as u64);
-                out.put_slice(value);
-            }
-            Value::Long { len, page } => {
-                put_varint(out, 2 * len + 1);
-                put_varint(out, (*page).into());
-            }
+/// Appends the item of an entry whose value is in the leaf.
+pub(super) fn put_short(out: &mut Vec<u8>, key: &[u8], value: &[u8]) {
+    put_item(out, key, 0, value);
+}
+
+/// Appends the item of an entry whose value has `len` bytes, and begins in another page.
+pub(super) fn put_long(out: &mut Vec<u8>, key: &[u8], len: u32, page: u32) {
+    put_item(out, key, FORM_LONG, [len, page].map(u32::to_le_bytes).as_flattened());
+}
+
+/// Appends the item of a child with `len` entries.
+pub(super) fn put_child(out: &mut Vec<u8>, key: &[u8], page: u32, len: u64) {
+    put_item(out, key, 0, &(u128::from(len) << 32 | u128::from(page)).to_le_bytes()[..4 + LEN_BYTES]);
+}
+
+fn put_item(out: &mut Vec<u8>, key: &[u8], flags: u16, value: &[u8]) {
+    out.reserve(HEADER_BYTES + key.len() + value.len());
+    out.put_u8(u8::try_from(key.len()).expect("long members are shortened in keys"));
+    out.put_u16_le(flags | value.len() as u16);
+    out.extend_from_slice(key);
+    out.extend_from_slice(value);
+}
+
+/// Whether a page is too large, and must be split.
+pub(super) fn overflows(page_bytes: usize) -> bool {
+    page_bytes > HEIGHT_BYTES + PAGE_BYTES
+}
+
+/// Returns an inner page without children, for the level above this page.
+pub(super) fn parent_of(page: &[u8]) -> Result<Vec<u8>, Fault> {
+    if page[0] < HEIGHT_MAX { Ok(vec![page[0] + 1]) } else { Err(Fault::Malformed) }
+}
+
+/// Returns a leaf with the same entries, in the order of their keys.
+pub(super) fn sorted(leaf: &[u8]) -> Result<Vec<u8>, Fault> {
+    let mut all = items(leaf).collect::<Result<Vec<_>, _>>()?;
+    all.sort_by(|one, other| compare(one.key, other.key));
+    let mut sorted = EMPTY_LEAF.to_vec();
+    all.into_iter().for_each(|item| sorted.extend_from_slice(&leaf[item.range]));
+    Ok(sorted)
+}
+
+/// Splits a page that has just overflowed in two.
+///
+/// A new entry at an end of the tree gets a page of its own. So repeated pushes at one end leave
+/// full pages behind.
+pub(super) fn split(page: &[u8], edge: Edge) -> Result<[Part; 2], Fault> {
+    let best = match edge {
+        Edge::First => 0,
+        Edge::Last => page.len(),
+        Edge::Inside => page.len() / 2,
+    };
+    let starts = items(page).map_while(Result::ok).map(|item| item.range.start);
+    let fits = |start: &usize| !overflows(*start) && !overflows(HEIGHT_BYTES + page.len() - start);
+    let cut = starts.filter(fits).min_by_key(|start| start.abs_diff(best));
+    parts(page, |_, item| Some(item.range.start) == cut)?.try_into().map_err(|_| Fault::Malformed)
+}
+
+/// Splits a page of any size into pages that are as full as possible.
+pub(super) fn fill(page: &[u8]) -> Result<Vec<Part>, Fault> {
+    parts(page, |part, item| overflows(part.page.len() + item.range.len()))
+}
+
+/// Divides the items of a page. A new part begins with each item for which `ends` is true.
+fn parts(page: &[u8], ends: impl Fn(&Part, &Item) -> bool) -> Result<Vec<Part>, Fault> {
+    let (height, mut parts, mut previous) = (page[0], Vec::<Part>::new(), &[][..]);
+    for item in items(page) {
+        let item = item?;
+        if parts.last().is_none_or(|part| ends(part, &item)) {
+            // The shortest bound between two leaves lets their parent have more children.
+            let common = iter::zip(previous, item.key).take_while(|(one, other)| one == other).count();
+            let key = item.key.get(..=common).filter(|_| height == 0).unwrap_or(item.key);
+            parts.push(Part { key: key.to_vec(), page: vec![height], len: 0 });
+        }
+        let part = parts.last_mut().expect("the first item has begun a part");
+        (part.len, previous) = (part.len + item.len(height)?, item.key);
+        part.page.extend_from_slice(&page[item.range]);
+    }
+    Ok(parts)
+}
+
+impl From<Fault> for StoreError {
+    #[cold]
+    fn from(fault: Fault) -> StoreError {
+        match fault {
+            Fault::Malformed => damaged("a page", "its items are malformed"),
+            Fault::Misdescribed => damaged("an inner page", "it describes a child wrongly"),
         }
     }
-
-    fn locate(from: &mut Decoder) -> Result<Span, DecodeError> {
-        let key = from.skip_bytes()?;
-        let tagged_len = from.varint()?;
-        let len = tagged_len / 2;
-        let page = match tagged_len % 2 {
-            0 => from.skip(len as usize).map(|_| None)?,
-            _ => Some(from.varint_u32()?),
-        };
-        Ok(Span { key, end: from.position(), page, len })
-    }
-
-    fn at(data: &Bytes, span: &Span) -> Entry {
-        let value = match span.page {
-            None => Value::Short(data.slice(span.end - span.len as usize..span.end)),
-            Some(page) => Value::Long { len: span.len, page },
-        };
-        Entry { key: data.slice(span.key.clone()), value }
-    }
 }
 
-impl Item for Child {
-    const PAGE_KIND: u8 = INNER;
-
-    fn write(&self, out: &mut Vec<u8>) {
-        put_varint(out, self.page.into());
-        put_varint(out, self.len);
-        put_bytes(out, &self.first_key);
-    }
-
-    fn locate(from: &mut Decoder) -> Result<Span, DecodeError> {
-        let (page, len, key) = (from.varint_u32()?, from.varint()?, from.skip_bytes()?);
-        Ok(Span { key, end: from.position(), page: Some(page), len })
-    }
-
-    fn at(data: &Bytes, span: &Span) -> Child {
-        let page = span.page.expect("a child has a page");
-        Child { page, len: span.len, first_key: data.slice(span.key.clone()) }
+impl From<Fault> for Failure {
+    fn from(fault: Fault) -> Failure {
+        StoreError::from(fault).into()
     }
 }

@@ -1,8 +1,16 @@
 //! The interface between a collection and the command that uses it.
 
+use std::ops::{Deref, Range};
+
 use bytes::Bytes;
 
 use crate::{ClusterTime, CommandError, Failure, store::layout::ValueId};
+
+/// Bytes of a record: those in the batch, which later changes overwrite, or those of the store.
+pub(crate) enum Record<'a> {
+    Borrowed(&'a [u8]),
+    Shared(Bytes),
+}
 
 /// The records of the state, and the steps that a command may spend on them.
 ///
@@ -10,10 +18,20 @@ use crate::{ClusterTime, CommandError, Failure, store::layout::ValueId};
 /// undoes all of the command's writes, so a collection needn't stay consistent after an error.
 pub(crate) trait Records {
     /// Reads a page. A missing page is damage.
-    fn page(&mut self, id: ValueId, number: u32) -> Result<Bytes, Failure>;
+    fn page(&mut self, id: ValueId, number: u32) -> Result<Record<'_>, Failure>;
 
     /// Writes a page. The command must save the collection's head record before it ends.
     fn put_page(&mut self, id: ValueId, number: u32, page: Bytes) -> Result<(), Failure>;
+
+    /// Replaces a part of a page in place, and returns the page's new size. The command must save
+    /// the collection's head record before it ends.
+    fn splice_page(
+        &mut self,
+        id: ValueId,
+        number: u32,
+        range: Range<usize>,
+        bytes: &[u8],
+    ) -> Result<usize, Failure>;
 
     /// Returns an id that no other value has.
     fn new_value_id(&mut self) -> ValueId;
@@ -42,4 +60,24 @@ pub(crate) trait Records {
 
     /// Sends a keyspace notification, unless the command is undone.
     fn notify_of(&mut self, key: &[u8], event: &'static str);
+}
+
+impl Deref for Record<'_> {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        match self {
+            Record::Borrowed(bytes) => bytes,
+            Record::Shared(bytes) => bytes,
+        }
+    }
+}
+
+impl From<Record<'_>> for Bytes {
+    fn from(record: Record<'_>) -> Bytes {
+        match record {
+            Record::Borrowed(bytes) => Bytes::copy_from_slice(bytes),
+            Record::Shared(bytes) => bytes,
+        }
+    }
 }

@@ -1,6 +1,11 @@
 //! Sorted sets: members in the order of their scores. Members with the same score are in the order
 //! of their bytes.
 //!
+//! The key of an entry is its score and the first [`LONG_BYTES`] of its member. Its value is the
+//! rest of the member. So long members can have the same key. Their entries are in the order of
+//! their values, and a binary search over their positions finds one of them. Inner pages need no
+//! long keys that way.
+//!
 //! While the root is the only page, a member is found by looking at all entries. If there are more
 //! pages, a second tree maps each member to its score.
 
@@ -10,14 +15,15 @@ use bytes::Bytes;
 
 use super::{
     Collection, Kind, Records,
-    member::{hashed_key, is_whole, member_key, member_of, member_value},
-    page::Entry,
+    member::{LONG_BYTES, are_unique, hashed_key, member_of, member_value},
+    page::{At, Entry, KEY_BYTES_MAX},
     pages::{PAGES_SCANNED_AT_ONCE, Pages},
-    tree::{At, Direction, Tree, without_hash},
+    tree::{Direction, Tree, without_hash},
 };
 use crate::{Failure, store::layout::damaged};
 
 const SCORE_BYTES: usize = 8;
+const _: () = assert!(SCORE_BYTES + LONG_BYTES == KEY_BYTES_MAX);
 /// Removing a member from the tree `by_member` costs about as much as adding this many members to a
 /// new tree. So the removal of many members rebuilds the tree.
 const REMOVALS_PER_REBUILD: u64 = 16;
@@ -35,8 +41,8 @@ pub(crate) struct SortedSet {
 impl SortedSet {
     pub(crate) fn open(collection: &Collection) -> Result<SortedSet, Failure> {
         let Collection { pages, root, rest, .. } = collection;
-        let by_member = if rest.is_empty() { None } else { Some(Tree::decode(rest, true)?) };
-        Ok(SortedSet { pages: *pages, by_score: Tree::decode(root, true)?, by_member })
+        let by_member = if rest.is_empty() { None } else { Some(Tree::open(rest, true)?) };
+        Ok(SortedSet { pages: *pages, by_score: Tree::open(root, true)?, by_member })
     }
 
     pub(crate) fn new() -> SortedSet {
@@ -52,23 +58,22 @@ impl SortedSet {
         let (mut pages, mut entries, mut index) = (Pages::default(), Vec::new(), Vec::new());
         for (member, score) in members {
             records.check_length(member.len() as u64)?;
-            entries.push((score_key(records, score, &member)?, member_value(&member, &Bytes::new())));
-            index.push((hashed_key(records, &member)?, Bytes::copy_from_slice(&sortable(score))));
+            entries.push((score_key(score, &member).into(), member.slice_ref(split(&member).1)));
+            index.push(index_entry(records, &member, score)?);
         }
-        let by_score = Tree::build(records, &mut pages, entries, true)?;
-        let Some(by_score) = by_score else { return Ok(None) };
-        if !by_score.is_single() {
-            let by_member = Tree::build(records, &mut pages, index, true)?;
-            return Ok(by_member.map(|tree| SortedSet { pages, by_score, by_member: Some(tree) }));
+        index.sort_unstable();
+        if !are_unique(&index) {
+            return Ok(None);
         }
-        index.sort();
-        let is_unique = index.windows(2).all(|pair| pair[0].0 != pair[1].0);
-        Ok(is_unique.then_some(SortedSet { pages, by_score, by_member: None }))
+        entries.sort_unstable();
+        let by_score = Tree::build(records, &mut pages, &entries, true)?;
+        let by_member = (!by_score.is_single()).then(|| Tree::build(records, &mut pages, &index, true));
+        Ok(Some(SortedSet { by_member: by_member.transpose()?, by_score, pages }))
     }
 
     pub(crate) fn close(self) -> Collection {
-        let rest = self.by_member.map_or(Bytes::new(), |tree| tree.encode());
-        Collection { kind: Kind::SortedSet, pages: self.pages, root: self.by_score.encode(), rest }
+        let rest = self.by_member.map_or(Bytes::new(), Tree::close);
+        Collection { kind: Kind::SortedSet, pages: self.pages, root: self.by_score.close(), rest }
     }
 
     pub(crate) fn len(&self) -> u64 {
@@ -85,16 +90,16 @@ impl SortedSet {
             let key = hashed_key(records, member)?;
             let entry = by_member.get(records, &self.pages, At::Key(&key))?;
             let value = entry.map(|entry| self.pages.read_value(records, &entry.value)).transpose()?;
-            return Ok(value.map(|score| parse_score(&score)).transpose()?);
+            let score = |value: Bytes| parse_score(&value[value.len().saturating_sub(SCORE_BYTES)..]);
+            return Ok(value.map(score).transpose()?);
         }
-        let (key, mut found) = (member_key(records, &[], member)?, None);
-        self.by_score.visit(records, &self.pages, 0, Direction::Forward, &mut |_, entry| {
-            if entry.key.get(SCORE_BYTES..) == Some(&key[..]) {
-                found = Some(parse_score(&entry.key)?);
+        let (start, rest) = split(member);
+        for entry in self.by_score.select(records, |key| key.get(SCORE_BYTES..) == Some(start))? {
+            if self.pages.read_value(records, &entry.value)? == rest {
+                return Ok(Some(parse_score(&entry.key)?));
             }
-            Ok(found.is_none())
-        })?;
-        Ok(found)
+        }
+        Ok(None)
     }
 
     /// Sets the score of a member. `old` must be the member's current score, or `None` for a new
@@ -108,13 +113,17 @@ impl SortedSet {
     ) -> Result<(), Failure> {
         records.check_length(member.len() as u64)?;
         if let Some(old) = old {
-            let key = score_key(records, old, member)?;
-            self.by_score.remove(records, &mut self.pages, At::Key(&key))?;
+            self.remove_entry(records, member, old)?;
         }
-        let (key, value) = (score_key(records, score, member)?, member_value(member, &Bytes::new()));
-        self.by_score.put(records, &mut self.pages, At::Key(&key.clone()), key, &value)?;
+        let (key, rest) = (score_key(score, member), split(member).1);
+        let at = match member.len() < LONG_BYTES {
+            true => At::Key(&key),
+            false => At::Gap(self.rank(records, member, score)?, &key),
+        };
+        self.by_score.put(records, &mut self.pages, at, &key, rest)?;
         if let Some(by_member) = &mut self.by_member {
-            put_index(by_member, records, &mut self.pages, member, score)?;
+            let (key, value) = index_entry(records, member, score)?;
+            by_member.put(records, &mut self.pages, At::Key(&key), &key, &value)?;
         }
         self.update_index(records)
     }
@@ -126,12 +135,24 @@ impl SortedSet {
         member: &[u8],
         score: f64,
     ) -> Result<(), Failure> {
-        let key = score_key(records, score, member)?;
-        self.by_score.remove(records, &mut self.pages, At::Key(&key))?;
+        self.remove_entry(records, member, score)?;
         if let Some(by_member) = &mut self.by_member {
             remove_from_index(by_member, records, &mut self.pages, member)?;
         }
         self.update_index(records)
+    }
+
+    /// Removes a member from the tree `by_score`.
+    fn remove_entry(&mut self, records: &mut impl Records, member: &[u8], score: f64) -> Result<(), Failure> {
+        let key = score_key(score, member);
+        let at = match member.len() < LONG_BYTES {
+            true => At::Key(&key),
+            false => At::Entry(self.rank(records, member, score)?),
+        };
+        match self.by_score.remove(records, &mut self.pages, at)? {
+            Some(rest) if rest == split(member).1 => Ok(()),
+            _ => Err(damaged("a sorted set", "its trees disagree").into()),
+        }
     }
 
     /// Removes the members at these positions, and returns them in order.
@@ -179,18 +200,17 @@ impl SortedSet {
         if self.by_member.is_none() {
             let mut index = Vec::new();
             for (member, score) in self.members(records, 0..self.len())? {
-                index.push((hashed_key(records, &member)?, Bytes::copy_from_slice(&sortable(score))));
+                index.push(index_entry(records, &member, score)?);
             }
-            let by_member = Tree::build(records, &mut self.pages, index, true)?;
-            self.by_member = Some(by_member.ok_or_else(|| damaged("a sorted set", "a member occurs twice"))?);
+            index.sort_unstable();
+            self.by_member = Some(Tree::build(records, &mut self.pages, &index, true)?);
         }
         Ok(())
     }
 
     /// Number of members before `member`. `score` must be the current score of `member`.
     pub(crate) fn rank(&self, records: &mut impl Records, member: &[u8], score: f64) -> Result<u64, Failure> {
-        let key = score_key(records, score, member)?;
-        self.by_score.rank(records, &self.pages, &key)
+        self.count(records, Some(score), member, false)
     }
 
     /// Number of members with a score below `score`. If `included` is true, also counts members
@@ -214,11 +234,39 @@ impl SortedSet {
         member: &[u8],
         included: bool,
     ) -> Result<u64, Failure> {
-        let mut key = member_key(records, &[], member)?.to_vec();
-        if included {
-            key.push(0);
+        self.count(records, None, member, included)
+    }
+
+    /// Number of members before a member with this score, or with the score that all members have.
+    fn count(
+        &self,
+        records: &mut impl Records,
+        score: Option<f64>,
+        member: &[u8],
+        included: bool,
+    ) -> Result<u64, Failure> {
+        let skip = if score.is_some() { 0 } else { SCORE_BYTES };
+        let mut after = score_key(score.unwrap_or_default(), member);
+        after.push(0);
+        let mut rank = |is_after: bool| {
+            let key = &after[skip..after.len() - usize::from(!is_after)];
+            self.by_score.search(records, &self.pages, At::Bound { skip, key }).map(|(rank, _)| rank)
+        };
+        if member.len() < LONG_BYTES {
+            return rank(included);
         }
-        self.by_score.rank_behind(records, &self.pages, SCORE_BYTES, &key)
+        let (mut low, mut high, wanted) = (rank(false)?, rank(true)?, split(member).1);
+        while low < high {
+            let middle = low.midpoint(high);
+            let entry = self.by_score.nth(records, &self.pages, middle)?;
+            let rest = self.pages.read_value(records, &entry.value)?;
+            if rest < wanted || included && rest == wanted {
+                low = middle + 1;
+            } else {
+                high = middle;
+            }
+        }
+        Ok(low)
     }
 
     /// Returns the member at this position, and its score. The position must be below the length.
@@ -256,35 +304,23 @@ impl SortedSet {
             return Ok(0);
         };
         by_member.scan(records, &self.pages, cursor, count, &mut |records, entry| {
-            let score = self.pages.read_value(records, &entry.value)?;
-            let key = [&score[..], &without_hash(&entry.key)?].concat();
-            let entry = self.by_score.get(records, &self.pages, At::Key(&key))?;
-            let entry = entry.ok_or_else(|| damaged("a sorted set", "its trees disagree"))?;
-            let (member, score) = self.member(records, &entry)?;
-            visit(records, member, score)
+            let value = self.pages.read_value(records, &entry.value)?;
+            let pair = member_of(without_hash(&entry.key)?, value);
+            let (member, score) = pair.ok_or_else(|| damaged("a member", "its end is missing"))?;
+            visit(records, member, parse_score(&score)?)
         })
     }
 
     fn member(&self, records: &mut impl Records, entry: &Entry) -> Result<(Bytes, f64), Failure> {
-        let (score, key) = (parse_score(&entry.key)?, entry.key.slice(SCORE_BYTES..));
-        if is_whole(&key) {
-            return Ok((key, score));
-        }
-        let value = self.pages.read_value(records, &entry.value)?;
-        let (member, _) = member_of(key, value).ok_or_else(|| damaged("a member", "its end is missing"))?;
-        Ok((member, score))
+        let (score, start) = (parse_score(&entry.key)?, entry.key.slice(SCORE_BYTES..));
+        let rest = self.pages.read_value(records, &entry.value)?;
+        Ok((if rest.is_empty() { start } else { [start, rest].concat().into() }, score))
     }
 }
 
-fn put_index(
-    by_member: &mut Tree,
-    records: &mut impl Records,
-    pages: &mut Pages,
-    member: &[u8],
-    score: f64,
-) -> Result<(), Failure> {
-    let (key, value) = (hashed_key(records, member)?, Bytes::copy_from_slice(&sortable(score)));
-    by_member.put(records, pages, At::Key(&key.clone()), key, &value).map(drop)
+/// Returns the key and the value of a member in the tree `by_member`.
+fn index_entry(records: &mut impl Records, member: &[u8], score: f64) -> Result<(Bytes, Bytes), Failure> {
+    Ok((hashed_key(records, member)?, member_value(member, &Bytes::copy_from_slice(&sortable(score)))))
 }
 
 fn remove_from_index(
@@ -297,8 +333,14 @@ fn remove_from_index(
     by_member.remove(records, pages, At::Key(&key)).map(drop)
 }
 
-fn score_key(records: &mut impl Records, score: f64, member: &[u8]) -> Result<Bytes, Failure> {
-    member_key(records, &sortable(score), member)
+/// Returns the key of a member in the tree `by_score`.
+fn score_key(score: f64, member: &[u8]) -> Vec<u8> {
+    [&sortable(score), split(member).0].concat()
+}
+
+/// Splits a member into the part in its key in the tree `by_score`, and the part in its value.
+fn split(member: &[u8]) -> (&[u8], &[u8]) {
+    member.split_at(member.len().min(LONG_BYTES))
 }
 
 /// Encodes a score so that encoded scores have the same order as the numbers. -0 and 0 have the

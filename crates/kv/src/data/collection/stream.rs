@@ -6,9 +6,9 @@ use bytes::{BufMut, Bytes};
 
 use super::{
     Collection, Kind, Records,
-    page::Entry,
+    page::{At, Entry},
     pages::Pages,
-    tree::{At, Direction, Tree},
+    tree::{Direction, Tree},
 };
 use crate::{
     Failure,
@@ -41,8 +41,8 @@ impl StreamId {
         self.0.checked_sub(1).map(StreamId)
     }
 
-    pub(super) fn key(self) -> Bytes {
-        Bytes::copy_from_slice(&self.0.to_be_bytes())
+    pub(super) fn key(self) -> [u8; 16] {
+        self.0.to_be_bytes()
     }
 
     /// Reads the id at the end of a key.
@@ -101,8 +101,8 @@ impl Stream {
         let groups = collection.rest.slice(collection.rest.len() - rest.remaining()..);
         Ok(Stream {
             pages: collection.pages,
-            entries: Tree::decode(&collection.root, true)?,
-            groups: Tree::decode(&groups, true)?,
+            entries: Tree::open(&collection.root, true)?,
+            groups: Tree::open(&groups, true)?,
             history,
         })
     }
@@ -115,8 +115,8 @@ impl Stream {
     pub(crate) fn close(self) -> Collection {
         let mut rest = Vec::new();
         self.history.write(&mut rest);
-        rest.put_slice(&self.groups.encode());
-        Collection { kind: Kind::Stream, pages: self.pages, root: self.entries.encode(), rest: rest.into() }
+        rest.put_slice(&self.groups.close());
+        Collection { kind: Kind::Stream, pages: self.pages, root: self.entries.close(), rest: rest.into() }
     }
 
     pub(crate) fn len(&self) -> u64 {
@@ -171,7 +171,7 @@ impl Stream {
         records.check_length(len as u64)?;
         let mut value = Vec::with_capacity(len);
         fields.iter().for_each(|field| put_bytes(&mut value, field));
-        self.entries.put(records, &mut self.pages, At::Key(&id.key()), id.key(), &value.into())?;
+        self.entries.put(records, &mut self.pages, At::Key(&id.key()), &id.key(), &value)?;
         self.history.last_id = id;
         self.history.entries_added = next_count(self.history.entries_added);
         Ok(())

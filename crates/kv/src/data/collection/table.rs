@@ -6,10 +6,10 @@ use bytes::Bytes;
 
 use super::{
     Collection, Kind, Records,
-    member::{hashed_key, is_whole, member_of, member_value},
-    page::Entry,
+    member::{are_unique, hashed_key, is_whole, member_of, member_value},
+    page::{At, Entry},
     pages::{PAGES_SCANNED_AT_ONCE, Pages},
-    tree::{At, Direction, Tree, Visit, without_hash},
+    tree::{Direction, Tree, Visit, without_hash},
 };
 use crate::{Failure, store::layout::damaged};
 
@@ -29,7 +29,7 @@ pub(crate) struct Table {
 impl Table {
     pub(crate) fn open(collection: &Collection) -> Result<Table, Failure> {
         let Collection { kind, pages, ref root, .. } = *collection;
-        Ok(Table { kind, pages, tree: Tree::decode(root, false)? })
+        Ok(Table { kind, pages, tree: Tree::open(root, false)? })
     }
 
     pub(crate) fn new(kind: Kind) -> Table {
@@ -47,12 +47,15 @@ impl Table {
             records.check_length(member.len().max(value.len()) as u64)?;
             entries.push((hashed_key(records, &member)?, member_value(&member, &value)));
         }
-        let tree = Tree::build(records, &mut pages, entries, false)?;
-        Ok(tree.map(|tree| Table { kind, pages, tree }))
+        if !are_unique(&entries) {
+            return Ok(None);
+        }
+        let tree = Tree::build(records, &mut pages, &entries, false)?;
+        Ok(Some(Table { kind, pages, tree }))
     }
 
     pub(crate) fn close(self) -> Collection {
-        Collection { kind: self.kind, pages: self.pages, root: self.tree.encode(), rest: Bytes::new() }
+        Collection { kind: self.kind, pages: self.pages, root: self.tree.close(), rest: Bytes::new() }
     }
 
     pub(crate) fn len(&self) -> u64 {
@@ -104,7 +107,7 @@ impl Table {
         records.check_length(member.len().max(value.len()) as u64)?;
         let key = hashed_key(records, member)?;
         let value = member_value(member, value);
-        Ok(!self.tree.put(records, &mut self.pages, At::Key(&key.clone()), key, &value)?)
+        Ok(!self.tree.put(records, &mut self.pages, At::Key(&key), &key, &value)?)
     }
 
     /// Removes a member. Returns whether it existed.

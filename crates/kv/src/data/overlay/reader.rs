@@ -6,16 +6,23 @@ use std::ops::Bound;
 use bytes::Bytes;
 
 use super::Overlay;
-use crate::{Damage, Reader, StoreError};
+use crate::{Damage, Reader, StoreError, data::collection::Record};
+
+impl Overlay<'_> {
+    /// Looks up a record without copying it.
+    pub(crate) fn record(&self, key: &[u8]) -> Result<Option<Record<'_>>, StoreError> {
+        match self.batch.get(key) {
+            Some(record) => Ok(record.map(Record::Borrowed)),
+            None => Ok(self.store.get(key)?.map(Record::Shared)),
+        }
+    }
+}
 
 impl Reader for Overlay<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        match self.batch.get(key) {
-            // Copied, because a reply may contain a slice of the record, which would keep the
-            // batch's memory in use.
-            Some(record) => Ok(record.as_deref().map(Bytes::copy_from_slice)),
-            None => self.store.get(key),
-        }
+        // A record of the batch is copied. A reply may contain a slice of it, which would keep the
+        // batch's memory in use.
+        Ok(self.record(key)?.map(Bytes::from))
     }
 
     fn scan(
@@ -28,12 +35,14 @@ impl Reader for Overlay<'_> {
             return Ok(());
         }
         let upper = if to.is_empty() { Bound::Unbounded } else { Bound::Excluded(to) };
-        let mut changed = self.batch.range::<[u8], _>((Bound::Included(from), upper)).peekable();
+        let sorted = self.batch.sorted();
+        let slots = sorted.range::<[u8], _>((Bound::Included(from), upper));
+        let mut changed = slots.filter_map(|(key, slot)| Some((key, self.batch.at(*slot)?))).peekable();
         let mut go_on = true;
         self.store.scan(from, to, &mut |key, record| {
             while let Some((key, changed)) = changed.next_if(|(changed, _)| **changed < key) {
                 if let Some(record) = changed {
-                    go_on = visit(key.clone(), record.clone());
+                    go_on = visit(key.clone(), Bytes::copy_from_slice(record));
                     if !go_on {
                         return false;
                     }
@@ -41,7 +50,7 @@ impl Reader for Overlay<'_> {
             }
             go_on = match changed.next_if(|(changed, _)| **changed == key) {
                 Some((_, None)) => true,
-                Some((_, Some(record))) => visit(key, record.clone()),
+                Some((_, Some(record))) => visit(key, Bytes::copy_from_slice(record)),
                 None => visit(key, record),
             };
             go_on
@@ -49,7 +58,7 @@ impl Reader for Overlay<'_> {
         if go_on {
             for (key, changed) in changed {
                 if let Some(record) = changed
-                    && !visit(key.clone(), record.clone())
+                    && !visit(key.clone(), Bytes::copy_from_slice(record))
                 {
                     break;
                 }

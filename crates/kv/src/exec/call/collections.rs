@@ -1,12 +1,14 @@
 //! Access to collections and their pages.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 
-use super::{Call, OpenKey};
+use super::{Call, OpenKey, State};
 use crate::{
     ClusterTime, CommandError, Failure, Reply,
     data::{
-        collection::{Collection, Kind, Records},
+        collection::{Collection, Kind, Record, Records},
         record::{Head, Value},
     },
     store::layout::{ValueId, chunk_key, damaged},
@@ -121,6 +123,12 @@ impl Call<'_, '_> {
         if self.unsaved.is_empty() { Ok(reply) } else { Err(CommandError::UNSAVED_PAGES.into()) }
     }
 
+    fn mark_unsaved(&mut self, id: ValueId) {
+        if !self.unsaved.contains(&id) {
+            self.unsaved.push(id);
+        }
+    }
+
     /// Prepares a collection for its head record. Leaves its pages to the reaper, if all of them
     /// are free.
     fn prepare_save(&mut self, collection: &mut Collection) {
@@ -157,7 +165,7 @@ impl Call<'_, '_> {
         let Some((old, pages)) = collection.pages.owned() else { return Ok(collection.clone()) };
         let new = self.new_value_id();
         for number in 1..=pages {
-            let page = self.page(old, number)?;
+            let page = self.page(old, number)?.into();
             self.count_new_page();
             self.put_page(new, number, page)?;
         }
@@ -166,18 +174,31 @@ impl Call<'_, '_> {
 }
 
 impl Records for Call<'_, '_> {
-    fn page(&mut self, id: ValueId, number: u32) -> Result<Bytes, Failure> {
+    fn page(&mut self, id: ValueId, number: u32) -> Result<Record<'_>, Failure> {
         self.spend(1)?;
-        let page = self.reader().get(&chunk_key(id, number))?;
+        let page = match &self.state {
+            State::Log(state) => state.record(&chunk_key(id, number))?,
+            _ => self.reader().get(&chunk_key(id, number))?.map(Record::Shared),
+        };
         Ok(page.ok_or_else(|| damaged("a collection", format_args!("page {number} is missing")))?)
     }
 
     fn put_page(&mut self, id: ValueId, number: u32, page: Bytes) -> Result<(), Failure> {
-        if !self.unsaved.contains(&id) {
-            self.unsaved.push(id);
-        }
+        self.mark_unsaved(id);
         self.log().put_chunk(id, number, page);
         self.check_steps()
+    }
+
+    fn splice_page(
+        &mut self,
+        id: ValueId,
+        number: u32,
+        range: Range<usize>,
+        bytes: &[u8],
+    ) -> Result<usize, Failure> {
+        self.mark_unsaved(id);
+        let len = self.log().splice(&chunk_key(id, number), range, bytes)?;
+        self.check_steps().map(|()| len)
     }
 
     fn count_new_page(&mut self) {
@@ -244,6 +265,6 @@ mod tests {
         let command = Command::new(&FORGETFUL, Database::FIRST, &["key".into()]).unwrap();
         let reply = execute(&mut state, &command, &Limits::default(), &mut Budget::new(1 << 20, true));
         assert_eq!(reply.unwrap(), Reply::Error(CommandError::UNSAVED_PAGES));
-        assert_eq!(state.len(), 0);
+        assert!(state.finish().0.is_empty());
     }
 }

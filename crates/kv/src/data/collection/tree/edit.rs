@@ -1,0 +1,292 @@
+//! Changes of a tree. Each one splices a leaf, and then the counts on the path to the root.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::Tree;
+use crate::{
+    Failure,
+    data::collection::{
+        Records,
+        page::{self, At, EMPTY_LEAF, Edge, Entry, Fault, HEIGHT_BYTES, LEN_BYTES, Node, PAGE_BYTES},
+        pages::Pages,
+    },
+};
+
+/// Work of changing the root page, as a number of elements.
+const CHANGE_ELEMENTS: u64 = 16;
+
+/// A page after a change, for its parent.
+#[derive(Clone, Copy)]
+struct Changed {
+    /// Size of the page, which may have overflowed.
+    bytes: usize,
+    /// Number of entries at or below the page.
+    len: u64,
+    edge: Edge,
+}
+
+impl Tree {
+    /// Creates a tree from all of its entries at once, so that each page is written only once. The
+    /// entries must be in order, unless `sorts_root` is false.
+    pub(in crate::data::collection) fn build(
+        records: &mut impl Records,
+        pages: &mut Pages,
+        entries: &[(Bytes, Bytes)],
+        sorts_root: bool,
+    ) -> Result<Tree, Failure> {
+        let mut root = EMPTY_LEAF.to_vec();
+        for (key, value) in entries {
+            pages.put_entry(records, &mut root, key, value)?;
+        }
+        if !sorts_root && page::overflows(root.len()) {
+            root = page::sorted(&root)?;
+        }
+        while page::overflows(root.len()) {
+            root = pages.store_all(records, page::parent_of(&root)?, page::fill(&root)?)?;
+        }
+        Ok(Tree { root: root.into(), len: entries.len() as u64, sorts_root })
+    }
+
+    /// Replaces the entry at this place, or inserts one. Returns whether an entry was replaced.
+    pub(in crate::data::collection) fn put(
+        &mut self,
+        records: &mut impl Records,
+        pages: &mut Pages,
+        at: At,
+        key: &[u8],
+        value: &[u8],
+    ) -> Result<bool, Failure> {
+        let mut item = Vec::new();
+        pages.put_entry(records, &mut item, key, value)?;
+        Ok(self.edit(records, pages, at, &item)?.is_some())
+    }
+
+    /// Removes the entry at this place, and returns its value.
+    pub(in crate::data::collection) fn remove(
+        &mut self,
+        records: &mut impl Records,
+        pages: &mut Pages,
+        at: At,
+    ) -> Result<Option<Bytes>, Failure> {
+        self.edit(records, pages, at, &[])
+    }
+
+    /// Removes the entries at these positions. The work grows with the number of their pages.
+    pub(in crate::data::collection) fn cut(
+        &mut self,
+        records: &mut impl Records,
+        pages: &mut Pages,
+        range: Range<u64>,
+    ) -> Result<(), Failure> {
+        let changed = self.cut_below(records, pages, self.root(), &range)?;
+        self.fit_root(records, pages, changed)
+    }
+
+    /// Puts an item at a place. An empty item removes the entry. Returns the old value.
+    fn edit(
+        &mut self,
+        records: &mut impl Records,
+        pages: &mut Pages,
+        at: At,
+        new: &[u8],
+    ) -> Result<Option<Bytes>, Failure> {
+        records.spend_on_elements(CHANGE_ELEMENTS)?;
+        let (old, changed) = self.edit_below(records, pages, self.root(), at, new)?;
+        if let Some(changed) = changed {
+            self.fit_root(records, pages, changed)?;
+        }
+        old.map(|old| pages.take_value(records, old.value)).transpose()
+    }
+
+    /// Returns the old entry, and the node's page if that has changed.
+    fn edit_below(
+        &mut self,
+        records: &mut impl Records,
+        pages: &mut Pages,
+        node: Node,
+        at: At,
+        new: &[u8],
+    ) -> Result<(Option<Entry>, Option<Changed>), Failure> {
+        let page = self.read(records, pages, node)?;
+        if node.height > 0 {
+            let (child, item) = node.descend(&page, at)?;
+            let (old, changed) = self.edit_below(records, pages, child, at, new)?;
+            let changed = changed.filter(|below| below.len != child.len || page::overflows(below.bytes));
+            let changed = changed.map(|below| self.update(records, pages, node, child, item, below));
+            return Ok((old, changed.transpose()?));
+        }
+        // A search stops at its match, but a write must not build on a damaged leaf.
+        node.check_len(&page)?;
+        let (position, found) = node.find(&page, at, self.is_sorted())?;
+        let (old, range, edge) = match found {
+            Ok(item) => (Some(item.entry(Bytes::copy_from_slice)?), item.range, Edge::Inside),
+            Err(_) if new.is_empty() => return Ok((None, None)),
+            Err(gap) if position == self.len => (None, gap..gap, Edge::Last),
+            Err(gap) => (None, gap..gap, if position == 0 { Edge::First } else { Edge::Inside }),
+        };
+        let len = node.len + u64::from(!new.is_empty()) - u64::from(old.is_some());
+        let bytes = self.splice(records, pages, node, range, new)?;
+        Ok((old, Some(Changed { bytes, len, edge })))
+    }
+
+    fn cut_below(
+        &mut self,
+        records: &mut impl Records,
+        pages: &mut Pages,
+        mut node: Node,
+        range: &Range<u64>,
+    ) -> Result<Changed, Failure> {
+        let page = Bytes::from(self.read(records, pages, node)?);
+        let mut changed = Changed { bytes: page.len(), len: node.len, edge: Edge::Inside };
+        // A page that loses all of its entries is released, so it needs no change.
+        let is_emptied = range.start <= node.start && node.end() <= range.end;
+        let mut removed: Option<Range<usize>> = None;
+        // The loop runs backward, so that the earlier items keep their offsets.
+        for (item, start) in node.items(&page)?.into_iter().rev() {
+            if node.height == 0 && range.contains(&start) {
+                pages.take_value(records, item.entry(|part| page.slice_ref(part))?.value)?;
+                removed = Some(item.range.start..removed.map_or(item.range.end, |later| later.end));
+                changed.len -= 1;
+            } else if node.height > 0 {
+                let child = node.child(&item, start)?;
+                if range.start.max(start) >= range.end.min(child.end()) {
+                    continue;
+                }
+                let below = self.cut_below(records, pages, child, range)?;
+                if is_emptied {
+                    pages.release(records, child.number)?;
+                } else {
+                    changed = self.update(records, pages, node, child, item.range, below)?;
+                    node.len = changed.len;
+                }
+            }
+        }
+        if is_emptied {
+            (changed.bytes, changed.len) = (HEIGHT_BYTES, 0);
+        } else if let Some(removed) = removed {
+            changed.bytes = self.splice(records, pages, node, removed, &[])?;
+        }
+        Ok(changed)
+    }
+
+    /// Updates the item of a child whose page has changed. Splits, merges or releases that page if
+    /// necessary.
+    fn update(
+        &mut self,
+        records: &mut impl Records,
+        pages: &mut Pages,
+        parent: Node,
+        child: Node,
+        item: Range<usize>,
+        below: Changed,
+    ) -> Result<Changed, Failure> {
+        // The splice replaces the child's count, and adds or removes the item after it.
+        let (mut range, mut len, mut next) = (item.end - LEN_BYTES..item.end, below.len, Vec::new());
+        if page::overflows(below.bytes) {
+            let [left, right] = page::split(&self.read(records, pages, child)?, below.edge)?;
+            self.splice(records, pages, child, left.page.len()..below.bytes, &[])?;
+            (len, next) = (left.len, pages.store_all(records, next, [right])?);
+        } else if (1..child.len).contains(&len) && below.bytes < PAGE_BYTES / 4 {
+            let (added, end) = self.merge(records, pages, parent, child, item.end, below.bytes)?;
+            (len, range.end) = (len + added, end);
+        }
+        let bytes = if len == 0 {
+            pages.release(records, child.number)?;
+            self.splice(records, pages, parent, item, &[])?
+        } else if next.is_empty() {
+            self.splice(records, pages, parent, range, &len.to_le_bytes()[..LEN_BYTES])?
+        } else {
+            self.splice(records, pages, parent, range, &[&len.to_le_bytes()[..LEN_BYTES], &next].concat())?
+        };
+        Ok(Changed { bytes, len: parent.len - child.len + below.len, edge: below.edge })
+    }
+
+    /// Appends the right neighbor to a child's page of `bytes` bytes, if both are small. The
+    /// child's item ends at the offset `end`. Returns the number of added entries, and the end of
+    /// the items that the child now stands for.
+    fn merge(
+        &mut self,
+        records: &mut impl Records,
+        pages: &mut Pages,
+        parent: Node,
+        child: Node,
+        end: usize,
+        bytes: usize,
+    ) -> Result<(u64, usize), Failure> {
+        let above = self.read(records, pages, parent)?;
+        if end == above.len() {
+            return Ok((0, end));
+        }
+        let item = page::item_at(&above, end)?;
+        let (neighbor, key, new_end) = (parent.child(&item, 0)?, item.key.to_vec(), item.range.end);
+        let right = self.read(records, pages, neighbor)?;
+        if bytes + right.len() > PAGE_BYTES / 4 * 3 {
+            return Ok((0, end));
+        }
+        neighbor.check_len(&right)?;
+        let (mut items, mut rest) = (Vec::new(), HEIGHT_BYTES);
+        if neighbor.height > 0 {
+            // The neighbor's first child is no longer the first, so it needs a true bound.
+            let first = page::item_at(&right, HEIGHT_BYTES)?;
+            let (number, len) = first.child()?;
+            page::put_child(&mut items, &key, number, len);
+            rest = first.range.end;
+        }
+        items.extend_from_slice(&right[rest..]);
+        self.splice(records, pages, child, bytes..bytes, &items)?;
+        pages.release(records, neighbor.number)?;
+        Ok((neighbor.len, new_end))
+    }
+
+    /// Adds or removes levels after a change, so that the root fits into a page and has no single
+    /// child.
+    fn fit_root(
+        &mut self,
+        records: &mut impl Records,
+        pages: &mut Pages,
+        changed: Changed,
+    ) -> Result<(), Failure> {
+        self.len = changed.len;
+        if changed.len == 0 {
+            self.root = Bytes::from_static(EMPTY_LEAF);
+        } else if page::overflows(changed.bytes) {
+            let parts = match self.is_sorted() {
+                true => page::split(&self.root, changed.edge)?,
+                false => page::split(&page::sorted(&self.root)?, Edge::Inside)?,
+            };
+            self.root = pages.store_all(records, page::parent_of(&self.root)?, parts)?.into();
+        }
+        while !self.is_single() {
+            let first = page::item_at(&self.root, HEIGHT_BYTES)?;
+            if first.range.end < self.root.len() {
+                break;
+            }
+            let child = self.root().child(&first, 0)?;
+            let page = Bytes::from(self.read(records, pages, child)?);
+            if Node::of_root(&page)?.len != self.len {
+                return Err(Fault::Misdescribed.into());
+            }
+            pages.release(records, child.number)?;
+            self.root = page;
+        }
+        Ok(())
+    }
+
+    /// Replaces a part of a page, and returns the page's new size.
+    fn splice(
+        &mut self,
+        records: &mut impl Records,
+        pages: &Pages,
+        node: Node,
+        range: Range<usize>,
+        bytes: &[u8],
+    ) -> Result<usize, Failure> {
+        if node.number != Node::ROOT {
+            return pages.splice_page(records, node.number, range, bytes);
+        }
+        self.root = [&self.root[..range.start], bytes, &self.root[range.end..]].concat().into();
+        Ok(self.root.len())
+    }
+}
