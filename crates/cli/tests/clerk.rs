@@ -210,11 +210,11 @@ async fn the_clerk_knows_which_commands_write_wait_or_run_scripts() {
     let (reader, writer) = (Clerk::connect(options).unwrap(), clerk(cluster.addresses()));
     assert_eq!(reader.get("key").await, Ok(None));
     for spec in registry::specs() {
-        let (words, flags) = ([spec.name, "BLOCK", "0"], spec.flag_names().collect::<Vec<_>>());
+        let words = [spec.name, "BLOCK", "0"];
         let outcome = format!("{:?}", reader.call(&words).await);
-        if flags.contains(&"blocking") {
+        if spec.has(registry::BLOCKING) {
             assert!(outcome.contains("can't wait"), "{}: {outcome}", spec.name);
-        } else if !flags.contains(&"readonly") {
+        } else if !spec.has(registry::READONLY) {
             assert!(outcome.contains("NOPERM"), "{} is sent without a session: {outcome}", spec.name);
             if spec.has(registry::RUNS_SCRIPT) {
                 let outcome = writer.call(&words).await;

@@ -10,6 +10,7 @@
 //! | `-` | The command makes its key shrink a little. |
 //! | `@` | The reply or the effect depends on the time. |
 //! | `?` | Two correct servers may reply differently, or change their data differently. |
+//! | `!` | The command or an option is newer than Redis 7.0, so it isn't compared with that. |
 
 use std::sync::LazyLock;
 
@@ -51,7 +52,7 @@ impl Syntax {
     }
 
     fn parse(family: &'static str, marked: &'static str) -> Syntax {
-        let line = marked.trim_start_matches(['+', '-', '@', '?', ' ']);
+        let line = marked.trim_start_matches(['+', '-', '@', '?', '!', ' ']);
         let mut spaced = line.to_string();
         for bracket in ["[", "]", "{", "}", "|"] {
             spaced = spaced.replace(bracket, &format!(" {bracket} "));
@@ -62,9 +63,36 @@ impl Syntax {
         Syntax { line, family, marks: &marked[..marked.len() - line.len()], parts }
     }
 
-    pub(crate) fn has_mark(&self, mark: char) -> bool {
+    /// Whether this mark is in front of the line.
+    pub fn has_mark(&self, mark: char) -> bool {
         self.marks.contains(mark)
     }
+
+    /// The words of the line's shortest form, and of a form for each option and alternative. Each
+    /// `{...}` is there `repeats` times. Words in lower case are kinds of arguments, such as `key`.
+    pub fn forms(&self, repeats: usize) -> Vec<Vec<&str>> {
+        forms(&self.parts, repeats)
+    }
+}
+
+fn forms(alternatives: &Alternatives, repeats: usize) -> Vec<Vec<&str>> {
+    let mut all = Vec::new();
+    for parts in alternatives {
+        let choices = parts.iter().map(|part| match part {
+            Part::Literal(word) | Part::Word(word) => vec![vec![word.as_str()]],
+            Part::Optional(inner) => [vec![Vec::new()], forms(inner, repeats)].concat(),
+            Part::Repeated(inner) => forms(inner, 1).iter().map(|form| form.repeat(repeats)).collect(),
+        });
+        let choices: Vec<_> = choices.collect();
+        let shortest: Vec<_> = choices.iter().map(|own| &own[0][..]).collect();
+        all.push(shortest.concat());
+        for (at, own) in choices.iter().enumerate() {
+            all.extend(
+                own[1..].iter().map(|form| [&shortest[..at], &[form], &shortest[at + 1..]].concat().concat()),
+            );
+        }
+    }
+    all
 }
 
 fn parse_until<'a>(end: &str, tokens: &mut impl Iterator<Item = &'a str>) -> Alternatives {

@@ -21,7 +21,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use pontoon_kv::{Command, Database, Reply, registry};
+use pontoon_kv::{
+    Command, Database, Reply,
+    registry::{self, Categories},
+};
 
 use self::value::{Key, Value};
 use crate::{exceeds_limit, generator::SCRIPT};
@@ -148,7 +151,7 @@ impl Model {
             let in_script = (is_script(part) && part.args()[0] == SCRIPT)
                 .then(|| Command::parse(part.database(), part.args().get(2..)?).ok());
             let part = in_script.flatten().unwrap_or_else(|| part.clone());
-            if is_script(&part) || part.spec().has(registry::KEYSPACE) || part.touches_any_key() {
+            if is_script(&part) || part.spec().is_in(Categories::KEYSPACE) || part.touches_any_key() {
                 return self.all_keys(state);
             }
             keys.extend(part.keys().map(|key| (part.database(), key.clone())));
@@ -174,14 +177,14 @@ fn is_script(command: &Command) -> bool {
 impl Call<'_> {
     fn execute(&mut self, spec: &registry::Spec) -> Expected {
         match () {
-            () if spec.has(registry::STRING) => self.string_command(),
-            () if spec.has(registry::HASH) => self.hash_command(),
-            () if spec.has(registry::KEYSPACE) => self.key_command(),
+            () if spec.is_in(Categories::STRING) => self.string_command(),
+            () if spec.is_in(Categories::HASH) => self.hash_command(),
+            () if spec.is_in(Categories::KEYSPACE) => self.key_command(),
             () if self.name.starts_with("sort") => Err(NoReply::NoOpinion),
-            () if spec.has(registry::LIST) => self.list_command(),
-            () if spec.has(registry::SET) => self.set_command(),
-            () if spec.has(registry::SORTED_SET) => self.sorted_set_command(),
-            () if spec.has(registry::STREAM) => self.stream_command(),
+            () if spec.is_in(Categories::LIST) => self.list_command(),
+            () if spec.is_in(Categories::SET) => self.set_command(),
+            () if spec.is_in(Categories::SORTEDSET) => self.sorted_set_command(),
+            () if spec.is_in(Categories::STREAM) => self.stream_command(),
             () => Err(NoReply::NoOpinion),
         }
     }

@@ -169,7 +169,7 @@ impl Shape {
 fn draw_commands(rng: &mut Rng, types: &[&str], target: Target) -> Commands {
     let left_out: (&[&str], &[char]) = match target {
         Target::Machine => (&["connection"], &[]),
-        Target::Redis => (&[], &['?']),
+        Target::Redis => (&[], &['?', '!']),
         Target::Simulator => (&["connection", "databases", "scripts"], &['?', '@']),
     };
     let (share, share_of_others) = (*rng.pick(&[0.0, 0.1, 0.3, 1.0]), *rng.pick(&[0.0, 0.0, 0.05, 0.3]));

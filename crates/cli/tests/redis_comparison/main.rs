@@ -5,6 +5,7 @@
 //! sequence is shrunk and printed as a transcript.
 
 mod redis;
+mod rights;
 mod scripts;
 mod sequence;
 #[path = "../support/mod.rs"]
@@ -17,8 +18,8 @@ use sequence::{is_comparable, is_one_of, shrink, transcript};
 use support::Cluster;
 
 /// Commands that aren't compared in transactions, besides those with replies in any order: they
-/// reply times that differ by some milliseconds. Redis refuses a wrong subcommand earlier there.
-const NOT_IN_TRANSACTIONS: [&str; 6] = ["TTL", "PTTL", "XPENDING", "XINFO", "XGROUP", "SCRIPT"];
+/// reply times that differ by some milliseconds.
+const NOT_IN_TRANSACTIONS: [&str; 4] = ["TTL", "PTTL", "XPENDING", "XINFO"];
 
 const REQUESTS_MAX: u64 = 200;
 /// A sequence ends early once its requests have this many bytes.

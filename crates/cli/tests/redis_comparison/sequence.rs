@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use pontoon_swarm::Words;
+use pontoon_swarm::{Syntax, Words};
 
 /// Commands that reply keys in any order: the lines of their replies are sorted before comparison.
 const UNORDERED: [&str; 9] =
@@ -36,8 +36,16 @@ pub(crate) fn is_comparable(request: &Words) -> bool {
         () if is_one_of(request, &["HRANDFIELD", "ZRANDMEMBER"]) => has("100000"),
         // With a single key, Redis keeps the estimate in the value.
         () if is_one_of(request, &["PFCOUNT"]) => request.len() != 2,
-        () => true,
+        () => !may_be_newer(request),
     }
+}
+
+/// Whether the command has newer options than Redis 7.0, and the request is too long without them.
+fn may_be_newer(request: &Words) -> bool {
+    let is_own = |syntax: &&Syntax| is_one_of(request, &[syntax.line.split(' ').next().unwrap()]);
+    let (newer, old): (Vec<&Syntax>, _) =
+        Syntax::all().iter().filter(is_own).partition(|own| own.has_mark('!'));
+    !newer.is_empty() && old.iter().flat_map(|own| own.forms(100)).all(|form| form.len() < request.len())
 }
 
 /// Compares the replies. `is_tiny` says that all collections have a few short members.

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::{
     Call, CommandError, Failure, Reply,
     data::record::Stored,
-    exec::spec::{BITMAP, DENYOOM, FAST, FIRST, Keys, READONLY, Spec, WRITE, spec},
+    exec::spec::*,
     redis::{
         argv::{Options, Word, integer},
         numbers::parse_integer,
@@ -15,21 +15,22 @@ use crate::{
     store::layout::CHUNK_BYTES,
 };
 
-const READS: u32 = READONLY | BITMAP;
-const WRITES: u32 = WRITE | DENYOOM | BITMAP;
+const READS: Class = class(&[READONLY]).of(Categories::BITMAP);
+const WRITES: Class = class(&[WRITE, DENYOOM]).of(Categories::BITMAP);
 
 pub(crate) const SPECS: &[Spec] = &[
-    spec(32, "setbit", 4, WRITES, FIRST, setbit).summary("Sets a bit and returns the old one"),
-    spec(33, "getbit", 3, READS | FAST, FIRST, getbit).summary("Returns a bit"),
-    spec(34, "bitcount", -2, READS, FIRST, bitcount)
+    spec(32, "setbit", 4, WRITES, FIRST, Updates("setbit"), setbit)
+        .summary("Sets a bit and returns the old one"),
+    spec(33, "getbit", 3, READS.and(FAST), FIRST, Reads, getbit).summary("Returns a bit"),
+    spec(34, "bitcount", -2, READS, FIRST, Reads, bitcount)
         .summary("Counts the bits that are 1: BITCOUNT key [start end [BYTE | BIT]]"),
-    spec(35, "bitpos", -3, READS, FIRST, bitpos)
+    spec(35, "bitpos", -3, READS, FIRST, Reads, bitpos)
         .summary("Finds the first 0 or 1: BITPOS key bit [start [end [BYTE | BIT]]]"),
-    spec(36, "bitop", -4, WRITES, Keys::Range { first: 2, last: -1, step: 1 }, bitop)
+    spec(36, "bitop", -4, WRITES, Keys::Range { first: 2, last: -1, step: 1 }, Stores("set"), bitop)
         .summary("Combines strings bit by bit: BITOP AND | OR | XOR | NOT destination key..."),
-    spec(37, "bitfield", -2, WRITES, FIRST, bitfield)
+    spec(37, "bitfield", -2, WRITES, FIRST, Custom(access_of_bitfield, "setbit"), bitfield)
         .summary("Reads and changes integers of any width within a string"),
-    spec(38, "bitfield_ro", -2, READS | FAST, FIRST, bitfield_ro)
+    spec(38, "bitfield_ro", -2, READS.and(FAST), FIRST, Reads, bitfield_ro)
         .summary("Reads integers of any width within a string"),
 ];
 
@@ -456,4 +457,10 @@ fn parse_field_offset(text: &[u8], bits: u64) -> Result<u64, CommandError> {
     let offset = parse_integer(text).and_then(|offset| offset.checked_mul(scale));
     let offset = offset.filter(|offset| (0..BITS_MAX).contains(offset)).ok_or(BAD_OFFSET)?;
     Ok(offset.cast_unsigned())
+}
+
+/// `BITFIELD` needs the right to write only for `SET` and `INCRBY`.
+fn access_of_bitfield(args: &[Bytes]) -> [Access; 2] {
+    let writes = args[1..].iter().any(|word| matches!(&*Word::new(word), "set" | "incrby"));
+    [if writes { Access::BOTH } else { Access::READ }; 2]
 }

@@ -15,43 +15,53 @@ use crate::{
     data::collection::Direction,
     exec::{
         blocking::{BlockingCall, Source},
-        spec::{
-            BLOCKING, DENYOOM, FAST, FIRST_TWO, Keys, LIST, MOVABLEKEYS, NOSCRIPT, RETURNS_VALUES,
-            SORTED_SET, Spec, WRITE, spec,
-        },
+        spec::*,
     },
 };
 
-const POPS: u32 = WRITE | BLOCKING | RETURNS_VALUES;
+const LISTS: Class = class(&[WRITE, RETURNS_VALUES]).of(Categories::LIST);
+const SETS: Class = class(&[WRITE, RETURNS_VALUES]).of(Categories::SORTEDSET);
 const ALL_BUT_LAST: Keys = Keys::Range { first: 1, last: -2, step: 1 };
 
 pub(crate) const SPECS: &[Spec] = &[
-    spec(177, "blpop", -3, POPS | LIST | NOSCRIPT, ALL_BUT_LAST, |call| pop(call, End::Left))
-        .blocks(block_for_any)
-        .summary("Like LPOP, but waits until one of the lists has an element"),
-    spec(178, "brpop", -3, POPS | LIST | NOSCRIPT, ALL_BUT_LAST, |call| pop(call, End::Right))
-        .blocks(block_for_any)
-        .summary("Like RPOP, but waits until one of the lists has an element"),
-    spec(179, "blmove", 6, POPS | LIST | NOSCRIPT | DENYOOM, FIRST_TWO, lists::lmove)
+    spec(177, "blpop", -3, LISTS.and(NOSCRIPT), ALL_BUT_LAST, Updates(BY_FUNCTION), |call| {
+        pop(call, End::Left)
+    })
+    .blocks(block_for_any)
+    .summary("Like LPOP, but waits until one of the lists has an element"),
+    spec(178, "brpop", -3, LISTS.and(NOSCRIPT), ALL_BUT_LAST, Updates(BY_FUNCTION), |call| {
+        pop(call, End::Right)
+    })
+    .blocks(block_for_any)
+    .summary("Like RPOP, but waits until one of the lists has an element"),
+    spec(179, "blmove", 6, LISTS.and(NOSCRIPT).and(DENYOOM), FIRST_TWO, Moves(BY_FUNCTION), lists::lmove)
         .blocks(block_to_move)
         .summary("Like LMOVE, but waits until the first list has an element"),
-    spec(180, "brpoplpush", 4, POPS | LIST | NOSCRIPT | DENYOOM, FIRST_TWO, lists::rpoplpush)
-        .blocks(block_to_move)
-        .summary("Like RPOPLPUSH, but waits until the first list has an element"),
-    spec(181, "blmpop", -5, POPS | LIST | MOVABLEKEYS, Keys::Counted(2), blmpop)
+    spec(
+        180,
+        "brpoplpush",
+        4,
+        LISTS.and(NOSCRIPT).and(DENYOOM),
+        FIRST_TWO,
+        Moves(BY_FUNCTION),
+        lists::rpoplpush,
+    )
+    .blocks(block_to_move)
+    .summary("Like RPOPLPUSH, but waits until the first list has an element"),
+    spec(181, "blmpop", -5, LISTS, Keys::Counted(2), Updates(BY_FUNCTION), blmpop)
         .blocks(block_for_counted)
         .summary("Like LMPOP, but waits until one of the lists has elements"),
-    spec(256, "bzpopmin", -3, POPS | SORTED_SET | NOSCRIPT | FAST, ALL_BUT_LAST, |call| {
+    spec(256, "bzpopmin", -3, SETS.and(NOSCRIPT).and(FAST), ALL_BUT_LAST, Updates(BY_FUNCTION), |call| {
         pop_member(call, Direction::Forward)
     })
     .blocks(block_for_any)
     .summary("Like ZPOPMIN, but waits until one of the sorted sets has a member"),
-    spec(257, "bzpopmax", -3, POPS | SORTED_SET | NOSCRIPT | FAST, ALL_BUT_LAST, |call| {
+    spec(257, "bzpopmax", -3, SETS.and(NOSCRIPT).and(FAST), ALL_BUT_LAST, Updates(BY_FUNCTION), |call| {
         pop_member(call, Direction::Backward)
     })
     .blocks(block_for_any)
     .summary("Like ZPOPMAX, but waits until one of the sorted sets has a member"),
-    spec(258, "bzmpop", -5, POPS | SORTED_SET | MOVABLEKEYS, Keys::Counted(2), bzmpop)
+    spec(258, "bzmpop", -5, SETS, Keys::Counted(2), Updates(BY_FUNCTION), bzmpop)
         .blocks(block_for_counted)
         .summary("Like ZMPOP, but waits until one of the sorted sets has members"),
 ];
@@ -103,7 +113,7 @@ fn block_for_counted(command: &Command) -> Result<Option<BlockingCall>, CommandE
     let (keys, rest) = counted_keys(&command.args()[1..])?;
     let (end, options) = rest.split_first().ok_or(CommandError::SYNTAX)?;
     lists::parse_count(options)?;
-    match command.spec().has(LIST) {
+    match command.spec().is_in(Categories::LIST) {
         true => drop(End::parse(end)?),
         false => drop(parse_end(end)?),
     }
@@ -128,7 +138,7 @@ fn block_to_move(command: &Command) -> Result<Option<BlockingCall>, CommandError
 /// Describes how to wait for the elements of a single key. `args` are the command's arguments,
 /// changed so that it takes elements only from this key.
 fn source(command: &Command, key: &Bytes, args: &[Bytes]) -> Source {
-    let count = if command.spec().has(LIST) { &b"llen"[..] } else { b"zcard" };
+    let count = if command.spec().is_in(Categories::LIST) { &b"llen"[..] } else { b"zcard" };
     let make = |spec, args: &[Bytes]| {
         Command::new(spec, command.database(), args).expect("the number of arguments is right")
     };

@@ -7,7 +7,7 @@ use crate::{
     exec::{
         acl::UserId,
         command::Args,
-        spec::{COMMANDS, RUNS_SCRIPT},
+        spec::{BATCH, CommandTree, RUNS_SCRIPT},
     },
 };
 
@@ -46,7 +46,7 @@ fn read(from: &mut Decoder, may_hold_commands: bool) -> Result<Command, DecodeEr
     let is_by_user = database & BY_USER != 0 && spec.has(RUNS_SCRIPT);
     let database = Database::new(if is_by_user { database & !BY_USER } else { database })
         .ok_or(DecodeError::Invalid("a command's database is unknown"))?;
-    if spec.has(COMMANDS) {
+    if spec.has(BATCH) {
         if !may_hold_commands {
             return Err(DecodeError::Invalid("a batch holds a batch"));
         }
@@ -69,5 +69,6 @@ fn read(from: &mut Decoder, may_hold_commands: bool) -> Result<Command, DecodeEr
             }
         }
     };
+    let spec = spec.resolve(args.as_slice()).map_err(|_| DecodeError::Invalid("a subcommand is invalid"))?;
     Ok(Command::from_parts(spec, database, args))
 }

@@ -18,15 +18,23 @@ use crate::{
         collection::{Collection, Direction, Kind, List, SortedSet, Table},
         record::Value,
     },
-    exec::spec::{DANGEROUS, DENYOOM, FIRST, KEYSPACE, READONLY, RETURNS_VALUES, Spec, WRITE, spec},
+    exec::spec::*,
     redis::argv::integer,
 };
 
 pub(crate) const SPECS: &[Spec] = &[
-    spec(67, "dump", 2, READONLY | KEYSPACE | RETURNS_VALUES, FIRST, dump)
+    spec(67, "dump", 2, class(&[READONLY, RETURNS_VALUES]).of(Categories::KEYSPACE), FIRST, Reads, dump)
         .summary("Returns a value in the format of Redis's snapshots"),
-    spec(68, "restore", -4, WRITE | DENYOOM | KEYSPACE | DANGEROUS, FIRST, restore)
-        .summary("Creates a key from the result of DUMP"),
+    spec(
+        68,
+        "restore",
+        -4,
+        class(&[WRITE, DENYOOM, TAKES_DUMP]).of(Categories::KEYSPACE).of(Categories::DANGEROUS),
+        FIRST,
+        Writes("restore"),
+        restore,
+    )
+    .summary("Creates a key from the result of DUMP"),
 ];
 
 /// Version of the format in Redis 7.0.

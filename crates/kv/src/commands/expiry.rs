@@ -1,30 +1,29 @@
 //! Commands that read or change the deadlines of keys.
 
 use super::strings::invalid_expire_time;
-use crate::{
-    Call, ClusterTime, CommandError, Failure, Reply,
-    exec::spec::{FAST, FIRST, KEYSPACE, READONLY, Spec, WRITE, spec},
-    redis::argv::integer,
-};
+use crate::{Call, ClusterTime, CommandError, Failure, Reply, exec::spec::*, redis::argv::integer};
 
-const READS: u32 = READONLY | FAST | KEYSPACE;
-const WRITES: u32 = WRITE | FAST | KEYSPACE;
+const READS: Class = class(&[READONLY, FAST]).of(Categories::KEYSPACE);
+const WRITES: Class = class(&[WRITE, FAST]).of(Categories::KEYSPACE);
 
 pub(crate) const SPECS: &[Spec] = &[
-    spec(80, "expire", -3, WRITES, FIRST, expire).summary("Lets a key expire in seconds"),
-    spec(81, "pexpire", -3, WRITES, FIRST, pexpire).summary("Lets a key expire in milliseconds"),
-    spec(82, "expireat", -3, WRITES, FIRST, |call| change(call, 1000, None))
+    spec(80, "expire", -3, WRITES, FIRST, Writes(BY_FUNCTION), expire)
+        .summary("Lets a key expire in seconds"),
+    spec(81, "pexpire", -3, WRITES, FIRST, Writes(BY_FUNCTION), pexpire)
+        .summary("Lets a key expire in milliseconds"),
+    spec(82, "expireat", -3, WRITES, FIRST, Writes(BY_FUNCTION), |call| change(call, 1000, None))
         .summary("Lets a key expire at a Unix time"),
-    spec(83, "pexpireat", -3, WRITES, FIRST, |call| change(call, 1, None))
+    spec(83, "pexpireat", -3, WRITES, FIRST, Writes(BY_FUNCTION), |call| change(call, 1, None))
         .summary("Lets a key expire at a Unix time in milliseconds"),
-    spec(84, "persist", 2, WRITES, FIRST, persist).summary("Removes the deadline of a key"),
-    spec(85, "ttl", 2, READS, FIRST, |call| time(call, |_, left| left.saturating_add(500) / 1000))
+    spec(84, "persist", 2, WRITES, FIRST, Writes(BY_FUNCTION), persist)
+        .summary("Removes the deadline of a key"),
+    spec(85, "ttl", 2, READS, FIRST, Reads, |call| time(call, |_, left| left.saturating_add(500) / 1000))
         .summary("Returns the seconds until a key expires"),
-    spec(86, "pttl", 2, READS, FIRST, |call| time(call, |_, left| left))
+    spec(86, "pttl", 2, READS, FIRST, Reads, |call| time(call, |_, left| left))
         .summary("Returns the milliseconds until a key expires"),
-    spec(87, "expiretime", 2, READS, FIRST, expiretime)
+    spec(87, "expiretime", 2, READS, FIRST, Reads, expiretime)
         .summary("Returns the Unix time at which a key expires"),
-    spec(88, "pexpiretime", 2, READS, FIRST, |call| time(call, |deadline, _| deadline))
+    spec(88, "pexpiretime", 2, READS, FIRST, Reads, |call| time(call, |deadline, _| deadline))
         .summary("Returns the Unix time in milliseconds at which a key expires"),
 ];
 

@@ -10,49 +10,52 @@ use pontoon_lua::{Flags, Function, library_name};
 use super::{
     dump::{put_library, restore_libraries, seal},
     scan::Pattern,
-    scripts::{READS, TEXT_BYTES_MAX, WRITES, load_library, run, text_of},
-    subcommands::{bad_option, help, subcommand},
+    scripts::{KEYS, MANAGES, READS, TEXT_BYTES_MAX, WRITES, kill, load_library, run, text_of},
+    subcommands::{bad_option, help},
 };
 use crate::{
     Call, CommandError, DecodeError, Failure, Reply, StoreError,
     codec::{Decoder, Encoding, put_bytes},
-    exec::spec::{Keys, NOSCRIPT, READONLY, SCRIPTING, Spec, WRITE, spec},
+    exec::spec::*,
     redis::argv::{Word, integer},
     store::layout::{FUNCTION, LIBRARY, damaged},
 };
 
 pub(crate) const SPECS: &[Spec] = &[
-    spec(109, "fcall", -3, WRITES, Keys::Any, fcall)
+    spec(109, "fcall", -3, WRITES, KEYS, Updates(BY_FUNCTION), fcall)
         .summary("Runs a function: FCALL name numkeys key... argument..."),
-    spec(110, "fcall_ro", -3, READS, Keys::Any, fcall).summary("Runs a function that changes no data"),
-    spec(111, "function", -2, WRITE | NOSCRIPT | SCRIPTING, Keys::Any, function).summary(
+    spec(110, "fcall_ro", -3, READS, KEYS, Reads, fcall).summary("Runs a function that changes no data"),
+    container(111, "function", MANAGES, SUBCOMMANDS).summary(
         "Manages libraries of functions: FUNCTION LOAD | DELETE | LIST | STATS | DUMP | RESTORE | FLUSH | KILL",
     ),
 ];
 
-const FUNCTIONS_MAX: usize = 1_000;
-
-const HELP: [&str; 19] = [
-    "FUNCTION subcommand [argument...]. Subcommands are:",
-    "LOAD [REPLACE] text",
-    "    Adds a library. Its first line is like #!lua name=carts.",
-    "DELETE library",
-    "    Removes a library.",
-    "LIST [LIBRARYNAME pattern] [WITHCODE]",
-    "    Describes libraries and their functions.",
-    "STATS",
-    "    Counts the libraries and functions.",
-    "DUMP",
-    "    Returns all libraries in the format of Redis.",
-    "RESTORE payload [APPEND|REPLACE|FLUSH]",
-    "    Adds the libraries of a DUMP.",
-    "FLUSH [ASYNC|SYNC]",
-    "    Removes all libraries.",
-    "KILL",
-    "    Finds no function: a long one ends by itself.",
-    "HELP",
-    "    Shows this text.",
+const SUBCOMMANDS: &[Spec] = &[
+    spec(111, "function|delete", 3, MANAGES.and(WRITE), Keys::Any, Inspects, delete)
+        .takes("<library>")
+        .summary("Removes a library"),
+    spec(111, "function|dump", 2, MANAGES, Keys::Any, Inspects, dump)
+        .summary("Returns all libraries in the format of Redis"),
+    spec(111, "function|flush", -2, MANAGES.and(WRITE), Keys::Any, Inspects, flush)
+        .takes("[ASYNC|SYNC]")
+        .summary("Removes all libraries"),
+    help(111, "function|help", MANAGES),
+    spec(111, "function|kill", 2, MANAGES, Keys::Any, Inspects, kill)
+        .summary("Finds no function: a long one ends by itself"),
+    spec(111, "function|list", -2, MANAGES, Keys::Any, Inspects, list)
+        .takes("[LIBRARYNAME <pattern>] [WITHCODE]")
+        .summary("Describes libraries and their functions"),
+    spec(111, "function|load", -3, MANAGES.and(WRITE).and(DENYOOM), Keys::Any, Inspects, load)
+        .takes("[REPLACE] <text>")
+        .summary("Adds a library. Its first line is like #!lua name=carts"),
+    spec(111, "function|restore", -3, MANAGES.and(WRITE).and(DENYOOM), Keys::Any, Inspects, restore)
+        .takes("<payload> [APPEND|REPLACE|FLUSH]")
+        .summary("Adds the libraries of a DUMP"),
+    spec(111, "function|stats", 2, MANAGES, Keys::Any, Inspects, stats)
+        .summary("Counts the libraries and functions"),
 ];
+
+const FUNCTIONS_MAX: usize = 1_000;
 
 /// Stored description of a function, with the name of its library.
 #[derive(Debug)]
@@ -103,47 +106,36 @@ fn fcall(call: &mut Call) -> Result<Reply, Failure> {
     run(call, &text, Some(&function))
 }
 
-fn function(call: &mut Call) -> Result<Reply, Failure> {
-    let arities = [
-        ("delete", 3),
-        ("dump", 2),
-        ("flush", -2),
-        ("help", 2),
-        ("kill", 2),
-        ("list", -2),
-        ("load", -3),
-        ("restore", -3),
-        ("stats", 2),
-    ];
-    match (&*subcommand(call, &arities)?, &call.args()[1..]) {
-        ("load", [text]) => load(call, text, false),
-        ("load", [option, text]) if option.eq_ignore_ascii_case(b"replace") => load(call, text, true),
-        ("load", [option, ..]) => {
-            Err(CommandError::from(format!("ERR Unknown option given: {}", text_of(option))).into())
-        }
-        ("delete", [library]) => {
-            let functions = libraries(call)?.remove(library);
-            remove(call, library, &functions.ok_or(CommandError::new("ERR Library not found"))?);
-            Ok(Reply::Ok)
-        }
-        ("list", options) => list(call, options),
-        ("stats", _) => stats(call),
-        ("dump", _) => {
-            let mut payload = Vec::new();
-            for name in libraries(call)?.into_keys() {
-                let text = text(call, &name)?;
-                put_library(call, &mut payload, &text)?;
-            }
-            seal(&mut payload);
-            call.text(payload.into())
-        }
-        ("restore", [payload]) => restore(call, payload, b"append"),
-        ("restore", [payload, policy]) => restore(call, payload, policy),
-        ("flush", []) => flush(call),
-        ("flush", [mode]) if matches!(&*Word::new(mode), "sync" | "async") => flush(call),
-        ("flush", [_]) => Err(CommandError::new("ERR FUNCTION FLUSH only supports SYNC|ASYNC option").into()),
-        ("kill", _) => Err(CommandError::new("NOTBUSY No scripts in execution right now.").into()),
-        ("help", _) => Ok(help(&HELP)),
+fn load(call: &mut Call) -> Result<Reply, Failure> {
+    match &call.args()[1..] {
+        [text] => add(call, text, false, "'"),
+        [option, text] if option.eq_ignore_ascii_case(b"replace") => add(call, text, true, "'"),
+        args => Err(CommandError::from(format!("ERR Unknown option given: {}", text_of(&args[0]))).into()),
+    }
+}
+
+fn delete(call: &mut Call) -> Result<Reply, Failure> {
+    let library = &call.args()[1];
+    let functions = libraries(call)?.remove(library).ok_or(CommandError::new("ERR Library not found"))?;
+    remove(call, library, &functions);
+    Ok(Reply::Ok)
+}
+
+fn dump(call: &mut Call) -> Result<Reply, Failure> {
+    let mut payload = Vec::new();
+    for name in libraries(call)?.into_keys() {
+        let text = text(call, &name)?;
+        put_library(call, &mut payload, &text)?;
+    }
+    seal(&mut payload);
+    call.text(payload.into())
+}
+
+fn flush(call: &mut Call) -> Result<Reply, Failure> {
+    match &call.args()[1..] {
+        [] => remove_all(call),
+        [mode] if matches!(&*Word::new(mode), "sync" | "async") => remove_all(call),
+        [_] => Err(CommandError::new("ERR FUNCTION FLUSH only supports SYNC|ASYNC option").into()),
         _ => Err(bad_option(call).into()),
     }
 }
@@ -164,8 +156,8 @@ fn text(call: &mut Call, library: &[u8]) -> Result<Bytes, Failure> {
     Ok(text.ok_or_else(|| damaged("a function", "its library is missing"))?)
 }
 
-/// Adds a library, and replies with its name.
-fn load(call: &mut Call, text: &Bytes, replaces: bool) -> Result<Reply, Failure> {
+/// Adds a library, and replies with its name. As in Redis, only the error of `LOAD` has a `quote`.
+fn add(call: &mut Call, text: &Bytes, replaces: bool, quote: &str) -> Result<Reply, Failure> {
     if text.len() > TEXT_BYTES_MAX {
         return Err(CommandError::new("ERR not executed: a library has up to 1 MiB").into());
     }
@@ -174,8 +166,6 @@ fn load(call: &mut Call, text: &Bytes, replaces: bool) -> Result<Reply, Failure>
     let mut others = libraries(call)?;
     let replaced = others.remove(name.as_bytes());
     if replaced.is_some() && !replaces {
-        // As in Redis, the error of RESTORE has no quotes.
-        let quote = if call.args()[0].eq_ignore_ascii_case(b"load") { "'" } else { "" };
         return Err(CommandError::from(format!("ERR Library {quote}{name}{quote} already exists")).into());
     }
     let others: Vec<Function> = others.into_values().flatten().collect();
@@ -206,7 +196,7 @@ fn remove(call: &mut Call, library: &[u8], functions: &[Function]) {
     }
 }
 
-fn flush(call: &mut Call) -> Result<Reply, Failure> {
+fn remove_all(call: &mut Call) -> Result<Reply, Failure> {
     for (library, functions) in libraries(call)? {
         remove(call, &library, &functions);
     }
@@ -214,22 +204,26 @@ fn flush(call: &mut Call) -> Result<Reply, Failure> {
 }
 
 /// `FUNCTION RESTORE payload [APPEND|REPLACE|FLUSH]`
-fn restore(call: &mut Call, payload: &Bytes, policy: &[u8]) -> Result<Reply, Failure> {
-    let policy = Word::new(policy);
+fn restore(call: &mut Call) -> Result<Reply, Failure> {
+    let (payload, policy) = match &call.args()[1..] {
+        [payload] => (payload, Word::new(b"append")),
+        [payload, policy] => (payload, Word::new(policy)),
+        _ => return Err(bad_option(call).into()),
+    };
     match &*policy {
         "append" | "replace" => {}
-        "flush" => drop(flush(call)?),
+        "flush" => drop(remove_all(call)?),
         _ => {
             let text = "ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.";
             return Err(CommandError::new(text).into());
         }
     }
-    restore_libraries(call, payload, |call, text| load(call, &text, &*policy == "replace").map(drop))
+    restore_libraries(call, payload, |call, text| add(call, &text, &*policy == "replace", "").map(drop))
 }
 
 /// `FUNCTION LIST [LIBRARYNAME pattern] [WITHCODE]`
-fn list(call: &mut Call, options: &[Bytes]) -> Result<Reply, Failure> {
-    let (mut pattern, mut with_code, mut options) = (None, false, options.iter());
+fn list(call: &mut Call) -> Result<Reply, Failure> {
+    let (mut pattern, mut with_code, mut options) = (None, false, call.args()[1..].iter());
     while let Some(option) = options.next() {
         match &*Word::new(option) {
             "withcode" if !with_code => with_code = true,

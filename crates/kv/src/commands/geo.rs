@@ -6,9 +6,7 @@ use super::sorted_sets::{Add, NOT_A_FLOAT, add_scores, load};
 use crate::{
     Call, CommandError, Failure, Reply,
     data::collection::{Direction, SortedSet},
-    exec::spec::{
-        DENYOOM, FIRST, FIRST_TWO, GEO, Keys, MOVABLEKEYS, READONLY, RETURNS_VALUES, Spec, WRITE, spec,
-    },
+    exec::spec::*,
     redis::{
         argv::{Options, Word},
         geohash::{Position, Shape},
@@ -17,34 +15,49 @@ use crate::{
     store::layout::damaged,
 };
 
-const READS: u32 = READONLY | GEO;
-const SEARCHES: u32 = READS | RETURNS_VALUES;
-const STORES: u32 = WRITE | DENYOOM | GEO;
+const READS: Class = class(&[READONLY]).of(Categories::GEO);
+const SEARCHES: Class = READS.and(RETURNS_VALUES);
+const STORES: Class = class(&[WRITE, DENYOOM]).of(Categories::GEO);
 
 pub(crate) const SPECS: &[Spec] = &[
-    spec(304, "geoadd", -5, STORES, FIRST, geoadd)
+    spec(304, "geoadd", -5, STORES, FIRST, Writes("zadd"), geoadd)
         .summary("Adds positions: GEOADD key [NX | XX] [CH] {longitude latitude member}..."),
-    spec(305, "geodist", -4, READS, FIRST, geodist).summary("Returns the distance between two members"),
-    spec(306, "geohash", -2, READS, FIRST, geohash)
+    spec(305, "geodist", -4, READS, FIRST, Reads, geodist)
+        .summary("Returns the distance between two members"),
+    spec(306, "geohash", -2, READS, FIRST, Reads, geohash)
         .summary("Returns positions as standard geohashes of 11 characters"),
-    spec(307, "geopos", -2, READS, FIRST, |call| of_members(call, Reply::NullArray, coordinates))
+    spec(307, "geopos", -2, READS, FIRST, Reads, |call| of_members(call, Reply::NullArray, coordinates))
         .summary("Returns longitudes and latitudes of members"),
-    spec(308, "geosearch", -7, SEARCHES, FIRST, geosearch)
+    spec(308, "geosearch", -7, SEARCHES, FIRST, Reads, geosearch)
         .summary("Returns the members in a circle or a rectangle"),
-    spec(309, "geosearchstore", -8, STORES, FIRST_TWO, geosearchstore)
+    spec(309, "geosearchstore", -8, STORES, FIRST_TWO, Stores("geosearchstore"), geosearchstore)
         .summary("Stores the members in a circle or a rectangle"),
-    spec(310, "georadius", -6, STORES | MOVABLEKEYS | RETURNS_VALUES, Keys::Any, |call| {
-        around_position(call, Form::Radius)
-    })
+    spec(
+        310,
+        "georadius",
+        -6,
+        STORES.and(RETURNS_VALUES),
+        Keys::AnyAndNamed(|args| keys_of_georadius(args, 5)),
+        Copies("georadiusstore"),
+        |call| around_position(call, Form::Radius),
+    )
     .summary("Returns or stores the members around a position"),
-    spec(311, "georadius_ro", -6, SEARCHES, FIRST, |call| around_position(call, Form::RadiusRead))
+    spec(311, "georadius_ro", -6, SEARCHES, FIRST, Reads, |call| around_position(call, Form::RadiusRead))
         .summary("Returns the members around a position"),
-    spec(312, "georadiusbymember", -5, STORES | MOVABLEKEYS | RETURNS_VALUES, Keys::Any, |call| {
-        around_member(call, Form::Radius)
-    })
+    spec(
+        312,
+        "georadiusbymember",
+        -5,
+        STORES.and(RETURNS_VALUES),
+        Keys::AnyAndNamed(|args| keys_of_georadius(args, 4)),
+        Copies("georadiusstore"),
+        |call| around_member(call, Form::Radius),
+    )
     .summary("Returns or stores the members around a member"),
-    spec(313, "georadiusbymember_ro", -5, SEARCHES, FIRST, |call| around_member(call, Form::RadiusRead))
-        .summary("Returns the members around a member"),
+    spec(313, "georadiusbymember_ro", -5, SEARCHES, FIRST, Reads, |call| {
+        around_member(call, Form::RadiusRead)
+    })
+    .summary("Returns the members around a member"),
 ];
 
 fn position(call: &mut Call, set: &SortedSet, member: &[u8]) -> Result<Option<Position>, Failure> {
@@ -396,4 +409,11 @@ impl<'a> Search<'a> {
             .ok_or_else(|| damaged("a sorted set", "a member occurs twice"))?;
         call.store(target, stored.len(), stored.close())
     }
+}
+
+/// Returns the source and the targets of a `GEORADIUS`. `options` is the index of its first option.
+fn keys_of_georadius(args: &[Bytes], options: usize) -> Vec<&Bytes> {
+    let pairs = args.get(options..).unwrap_or_default().windows(2);
+    let targets = pairs.filter(|pair| matches!(&*Word::new(&pair[0]), "store" | "storedist"));
+    args.first().into_iter().chain(targets.map(|pair| &pair[1])).collect()
 }

@@ -9,45 +9,45 @@ use super::{
 use crate::{
     Call, CommandError, Failure, Reply,
     data::collection::{Entry, Kind, Table},
-    exec::{
-        call::OpenKey,
-        spec::{DENYOOM, FAST, FIRST, HASH, READONLY, RETURNS_VALUES, Spec, WRITE, spec},
-    },
+    exec::{call::OpenKey, spec::*},
     redis::{argv::integer, decimal::Decimal, numbers::parse_integer},
 };
 
-const READS: u32 = READONLY | HASH;
-const WRITES: u32 = WRITE | DENYOOM | FAST | HASH;
+const READS: Class = class(&[READONLY]).of(Categories::HASH);
+const RETURNS: Class = READS.and(RETURNS_VALUES);
+const REMOVES: Class = class(&[WRITE, FAST]).of(Categories::HASH);
+const WRITES: Class = REMOVES.and(DENYOOM);
 
 pub(crate) const SPECS: &[Spec] = &[
-    spec(128, "hset", -4, WRITES, FIRST, hset).summary("Sets fields, and returns how many are new"),
-    spec(129, "hsetnx", 4, WRITES, FIRST, hsetnx).summary("Sets a field if it's missing"),
-    spec(130, "hmset", -4, WRITES, FIRST, hmset).summary("Sets fields"),
-    spec(131, "hget", 3, READS | FAST | RETURNS_VALUES, FIRST, hget).summary("Returns the value of a field"),
-    spec(132, "hmget", -3, READS | FAST | RETURNS_VALUES, FIRST, hmget)
+    spec(128, "hset", -4, WRITES, FIRST, Writes("hset"), hset)
+        .summary("Sets fields, and returns how many are new"),
+    spec(129, "hsetnx", 4, WRITES, FIRST, Writes("hset"), hsetnx).summary("Sets a field if it's missing"),
+    spec(130, "hmset", -4, WRITES, FIRST, Writes("hset"), hmset).summary("Sets fields"),
+    spec(131, "hget", 3, RETURNS.and(FAST), FIRST, Reads, hget).summary("Returns the value of a field"),
+    spec(132, "hmget", -3, RETURNS.and(FAST), FIRST, Reads, hmget)
         .summary("Returns the values of several fields"),
-    spec(133, "hgetall", 2, READS | RETURNS_VALUES, FIRST, hgetall)
-        .summary("Returns all fields with their values"),
-    spec(134, "hkeys", 2, READS | RETURNS_VALUES, FIRST, |call| {
+    spec(133, "hgetall", 2, RETURNS, FIRST, Reads, hgetall).summary("Returns all fields with their values"),
+    spec(134, "hkeys", 2, RETURNS, FIRST, Reads, |call| {
         list(call, |hash, call, entry| hash.member(call, entry))
     })
     .summary("Returns all fields"),
-    spec(135, "hvals", 2, READS | RETURNS_VALUES, FIRST, |call| {
+    spec(135, "hvals", 2, RETURNS, FIRST, Reads, |call| {
         list(call, |hash, call, entry| hash.value(call, entry))
     })
     .summary("Returns the values of all fields"),
-    spec(136, "hlen", 2, READS | FAST, FIRST, hlen).summary("Returns the number of fields"),
-    spec(137, "hexists", 3, READS | FAST, FIRST, hexists).summary("Returns whether a field exists"),
-    spec(138, "hdel", -3, WRITE | FAST | HASH, FIRST, hdel)
+    spec(136, "hlen", 2, READS.and(FAST), FIRST, Inspects, hlen).summary("Returns the number of fields"),
+    spec(137, "hexists", 3, READS.and(FAST), FIRST, Inspects, hexists)
+        .summary("Returns whether a field exists"),
+    spec(138, "hdel", -3, REMOVES, FIRST, Writes("hdel"), hdel)
         .summary("Removes fields, and returns how many existed"),
-    spec(139, "hincrby", 4, WRITES, FIRST, hincrby).summary("Adds to the integer in a field"),
-    spec(140, "hincrbyfloat", 4, WRITES, FIRST, hincrbyfloat)
+    spec(139, "hincrby", 4, WRITES, FIRST, Updates("hincrby"), hincrby)
+        .summary("Adds to the integer in a field"),
+    spec(140, "hincrbyfloat", 4, WRITES, FIRST, Updates("hincrbyfloat"), hincrbyfloat)
         .summary("Adds to the decimal number in a field"),
-    spec(141, "hstrlen", 3, READS | FAST, FIRST, hstrlen)
+    spec(141, "hstrlen", 3, READS.and(FAST), FIRST, Inspects, hstrlen)
         .summary("Returns the length of a field's value in bytes"),
-    spec(142, "hrandfield", -2, READS | RETURNS_VALUES, FIRST, hrandfield).summary("Returns random fields"),
-    spec(143, "hscan", -3, READS | RETURNS_VALUES, FIRST, hscan)
-        .summary("Lists fields and values step by step"),
+    spec(142, "hrandfield", -2, RETURNS, FIRST, Reads, hrandfield).summary("Returns random fields"),
+    spec(143, "hscan", -3, RETURNS, FIRST, Reads, hscan).summary("Lists fields and values step by step"),
 ];
 
 fn load(call: &mut Call) -> Result<Table, Failure> {

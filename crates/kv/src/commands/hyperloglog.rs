@@ -5,18 +5,19 @@ use bytes::Bytes;
 use crate::{
     Call, Failure, Reply,
     data::record::Stored,
-    exec::spec::{ALL, DENYOOM, FAST, FIRST, HYPERLOGLOG, READONLY, Spec, WRITE, spec},
+    exec::spec::*,
     redis::hyperloglog::{Sketch, estimate, kept_estimate, place},
 };
 
-const WRITES: u32 = WRITE | DENYOOM | HYPERLOGLOG;
+const WRITES: Class = class(&[WRITE, DENYOOM]).of(Categories::HYPERLOGLOG);
 
 pub(crate) const SPECS: &[Spec] = &[
-    spec(320, "pfadd", -2, WRITES | FAST, FIRST, pfadd)
+    spec(320, "pfadd", -2, WRITES.and(FAST), FIRST, Writes("pfadd"), pfadd)
         .summary("Adds elements to a HyperLogLog, and returns whether its estimate may change"),
-    spec(321, "pfcount", -2, READONLY | HYPERLOGLOG, ALL, pfcount)
+    spec(321, "pfcount", -2, class(&[READONLY]).of(Categories::HYPERLOGLOG), ALL, Reads, pfcount)
         .summary("Estimates the number of different elements in HyperLogLogs"),
-    spec(322, "pfmerge", -2, WRITES, ALL, pfmerge).summary("Merges HyperLogLogs into the first one"),
+    spec(322, "pfmerge", -2, WRITES, ALL, Custom(|_| [Access::BOTH, Access::READ], "pfadd"), pfmerge)
+        .summary("Merges HyperLogLogs into the first one"),
 ];
 
 /// Steps for decoding the registers of a HyperLogLog, in addition to those for reading its bytes.

@@ -6,15 +6,12 @@ use bytes::Bytes;
 
 use super::{
     scan::{Pattern, parse_cursor},
-    subcommands::{bad_option, help, subcommand},
+    subcommands::help,
 };
 use crate::{
     Call, CommandError, Database, Failure, Reply,
     data::record::{Stored, Value},
-    exec::spec::{
-        ALL, DANGEROUS, DENYOOM, FAST, FIRST, FIRST_TWO, KEYSPACE, Keys, NO_KEYS, READONLY, SECOND, Spec,
-        WRITE, spec,
-    },
+    exec::spec::*,
     redis::{
         argv::integer,
         numbers::{INTEGER_BYTES_MAX, parse_integer},
@@ -22,35 +19,73 @@ use crate::{
     },
 };
 
-const READS: u32 = READONLY | KEYSPACE;
-const WRITES: u32 = WRITE | KEYSPACE;
+const READS: Class = class(&[READONLY]).of(Categories::KEYSPACE);
+const WRITES: Class = class(&[WRITE]).of(Categories::KEYSPACE);
 
 pub(crate) const SPECS: &[Spec] = &[
-    spec(48, "del", -2, WRITES, ALL, del).summary("Removes keys and returns their number"),
-    spec(49, "exists", -2, READS | FAST, ALL, exists).summary("Returns how many of the keys exist"),
-    spec(50, "unlink", -2, WRITES | FAST, ALL, del).summary("Removes keys, as DEL does"),
-    spec(51, "touch", -2, READS | FAST, ALL, exists).summary("Returns how many of the keys exist"),
-    spec(52, "type", 2, READS | FAST, FIRST, type_of).summary("Returns the type of a key"),
-    spec(53, "rename", 3, WRITES, FIRST_TWO, rename).summary("Renames a key, and replaces the other"),
-    spec(54, "renamenx", 3, WRITES | FAST, FIRST_TWO, renamenx)
+    spec(48, "del", -2, WRITES, ALL, Writes(BY_FUNCTION), del)
+        .summary("Removes keys and returns their number"),
+    spec(49, "exists", -2, READS.and(FAST), ALL, Inspects, exists)
+        .summary("Returns how many of the keys exist"),
+    spec(50, "unlink", -2, WRITES.and(FAST), ALL, Writes(BY_FUNCTION), del)
+        .summary("Removes keys, as DEL does"),
+    spec(51, "touch", -2, READS.and(FAST), ALL, Inspects, exists)
+        .summary("Returns how many of the keys exist"),
+    spec(52, "type", 2, READS.and(FAST), FIRST, Inspects, type_of).summary("Returns the type of a key"),
+    spec(53, "rename", 3, WRITES, FIRST_TWO, Moves(BY_FUNCTION), rename)
+        .summary("Renames a key, and replaces the other"),
+    spec(54, "renamenx", 3, WRITES.and(FAST), FIRST_TWO, Moves(BY_FUNCTION), renamenx)
         .summary("Renames a key if no other has the new name"),
-    spec(55, "copy", -3, WRITES | DENYOOM, FIRST_TWO, copy).summary("Copies a key"),
-    spec(56, "move", 3, WRITES | FAST, FIRST, move_key).summary("Moves a key to another database"),
-    spec(57, "scan", -2, READS, Keys::Any, scan).summary("Lists keys step by step"),
-    spec(58, "keys", 2, READS | DANGEROUS, Keys::Any, keys).summary("Lists all keys that match a pattern"),
-    spec(59, "dbsize", 1, READS | FAST, Keys::Any, dbsize).summary("Returns the number of keys"),
-    spec(60, "randomkey", 1, READS, Keys::Any, randomkey).summary("Returns a random key"),
-    spec(61, "object", -2, READS, SECOND, object).summary("Describes how a value is stored"),
-    spec(62, "flushdb", -1, WRITES | DANGEROUS, Keys::Any, flushdb)
+    spec(55, "copy", -3, WRITES.and(DENYOOM), FIRST_TWO, Copies("copy_to"), copy).summary("Copies a key"),
+    spec(56, "move", 3, WRITES.and(FAST), FIRST, Updates(BY_FUNCTION), move_key)
+        .summary("Moves a key to another database"),
+    spec(57, "scan", -2, READS, Keys::Any, Inspects, scan).summary("Lists keys step by step"),
+    spec(58, "keys", 2, READS.of(Categories::DANGEROUS), Keys::Any, Inspects, keys)
+        .summary("Lists all keys that match a pattern"),
+    spec(59, "dbsize", 1, READS.and(FAST), Keys::Any, Inspects, dbsize).summary("Returns the number of keys"),
+    spec(60, "randomkey", 1, READS, Keys::Any, Inspects, randomkey).summary("Returns a random key"),
+    container(61, "object", READS, OBJECT).summary("Describes how a value is stored"),
+    spec(62, "flushdb", -1, WRITES.of(Categories::DANGEROUS), Keys::Any, Writes(BY_FUNCTION), flushdb)
         .summary("Removes all keys of the database"),
-    spec(63, "flushall", -1, WRITES | DANGEROUS, Keys::Any, flushall)
+    spec(63, "flushall", -1, WRITES.of(Categories::DANGEROUS), Keys::Any, Writes(BY_FUNCTION), flushall)
         .summary("Removes all keys of all databases"),
-    spec(64, "time", 1, READONLY | FAST, NO_KEYS, time)
+    spec(64, "time", 1, class(&[READONLY, FAST]), NO_KEYS, Inspects, time)
         .summary("Returns the cluster's time: seconds and microseconds"),
-    spec(65, "swapdb", 3, WRITES | FAST | DANGEROUS, Keys::Any, swapdb)
+    spec(65, "swapdb", 3, WRITES.and(FAST).of(Categories::DANGEROUS), Keys::Any, Writes(BY_FUNCTION), swapdb)
         .summary("Exchanges the keys of two databases that have few of them"),
-    spec(66, "memory", -2, READS, SECOND, memory).summary("Estimates the memory of a key: MEMORY USAGE key"),
+    container(66, "memory", class(&[READONLY]), MEMORY)
+        .summary("Estimates the memory of a key: MEMORY USAGE key"),
 ];
+
+const OBJECT: &[Spec] = &[
+    spec(61, "object|encoding", 3, READS, SECOND, Inspects, |call| {
+        object(call, |value| Reply::Bytes(encoding(value).into()))
+    })
+    .takes("<key>")
+    .summary("Returns the encoding that Redis would choose for the value"),
+    spec(61, "object|freq", 3, READS, SECOND, Inspects, |_| Err(NO_FREQUENCY.into()))
+        .takes("<key>")
+        .summary("Refuses: the number of uses isn't known"),
+    help(61, "object|help", READS),
+    spec(61, "object|idletime", 3, READS, SECOND, Inspects, |call| object(call, |_| Reply::Integer(0)))
+        .takes("<key>")
+        .summary("Returns 0: the last use of a key isn't known"),
+    spec(61, "object|refcount", 3, READS, SECOND, Inspects, |call| object(call, |_| Reply::Integer(1)))
+        .takes("<key>")
+        .summary("Returns 1"),
+];
+
+const MEMORY: &[Spec] = &[
+    help(66, "memory|help", class(&[])),
+    spec(66, "memory|usage", -3, class(&[READONLY]), SECOND, Inspects, memory)
+        .takes("<key> [SAMPLES <count>]")
+        .summary("Estimates the memory of a key"),
+];
+
+const NO_FREQUENCY: CommandError = CommandError::new(
+    "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that when \
+     switching between policies at runtime LRU and LFU data will take some time to adjust.",
+);
 
 const BAD_DATABASE: CommandError = CommandError::new("ERR DB index is out of range");
 const SAME_KEY: CommandError = CommandError::new("ERR source and destination objects are the same");
@@ -195,16 +230,7 @@ fn swapdb(call: &mut Call) -> Result<Reply, Failure> {
 fn memory(call: &mut Call) -> Result<Reply, Failure> {
     /// Approximate memory of a key, in addition to its name and value.
     const OVERHEAD_BYTES: u64 = 64;
-    const HELP: [&str; 5] = [
-        "MEMORY subcommand [argument...]. Subcommands are:",
-        "USAGE key [SAMPLES count]",
-        "    Estimates the memory of a key.",
-        "HELP",
-        "    Shows this text.",
-    ];
-    let name = subcommand(call, &[("usage", -3), ("help", 2)])?;
     let key = match &call.args()[1..] {
-        _ if &*name == "help" => return Ok(help(&HELP)),
         [key] => key,
         [key, option, count] if option.eq_ignore_ascii_case(b"samples") => {
             integer(count)?;
@@ -334,39 +360,8 @@ fn randomkey(call: &mut Call) -> Result<Reply, Failure> {
     found.map_or(Ok(Reply::Nil), |key| call.text(key))
 }
 
-fn object(call: &mut Call) -> Result<Reply, Failure> {
-    const HELP: [&str; 11] = [
-        "OBJECT subcommand [argument...]. Subcommands are:",
-        "ENCODING key",
-        "    Returns the encoding that Redis would choose for the value.",
-        "IDLETIME key",
-        "    Returns 0: the last use of a key isn't known.",
-        "REFCOUNT key",
-        "    Returns 1.",
-        "FREQ key",
-        "    Refuses: the number of uses isn't known.",
-        "HELP",
-        "    Shows this text.",
-    ];
-    let args = call.args();
-    let subcommand = args[0].to_ascii_lowercase();
-    let key = match (&subcommand[..], &args[1..]) {
-        (b"encoding" | b"refcount" | b"idletime", [key]) => key,
-        (b"freq", [_]) => {
-            let text = "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note \
-                        that when switching between policies at runtime LRU and LFU data will take some time to \
-                        adjust.";
-            return Err(CommandError::new(text).into());
-        }
-        (b"help", []) => return Ok(help(&HELP)),
-        _ => return Err(bad_option(call).into()),
-    };
-    let Some(head) = call.load(key)? else { return Ok(Reply::Nil) };
-    Ok(match &subcommand[..] {
-        b"encoding" => Reply::Bytes(encoding(&head.value).into()),
-        b"refcount" => Reply::Integer(1),
-        _ => Reply::Integer(0),
-    })
+fn object(call: &mut Call, describe: fn(&Value) -> Reply) -> Result<Reply, Failure> {
+    Ok(call.load(&call.args()[1])?.map_or(Reply::Nil, |head| describe(&head.value)))
 }
 
 /// Encoding that Redis would choose for a value.

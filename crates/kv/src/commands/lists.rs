@@ -5,49 +5,48 @@ use bytes::Bytes;
 use crate::{
     Call, CommandError, Failure, Reply,
     data::collection::{Direction, Kind, List},
-    exec::{
-        call::OpenKey,
-        spec::{
-            DENYOOM, FAST, FIRST, FIRST_TWO, Keys, LIST, MOVABLEKEYS, READONLY, RETURNS_VALUES, Spec, WRITE,
-            spec,
-        },
-    },
+    exec::{call::OpenKey, spec::*},
     redis::{
         argv::integer,
         numbers::{parse_integer, parse_unsigned},
     },
 };
 
-const READS: u32 = READONLY | LIST;
-const REMOVES: u32 = WRITE | LIST;
-const WRITES: u32 = REMOVES | DENYOOM;
+const READS: Class = class(&[READONLY]).of(Categories::LIST);
+const REMOVES: Class = class(&[WRITE]).of(Categories::LIST);
+const WRITES: Class = REMOVES.and(DENYOOM);
+const POPS: Class = REMOVES.and(RETURNS_VALUES);
 
 pub(crate) const SPECS: &[Spec] = &[
-    spec(160, "lpush", -3, WRITES | FAST, FIRST, |call| push(call, End::Left, true))
+    spec(160, "lpush", -3, WRITES.and(FAST), FIRST, Writes("lpush"), |call| push(call, End::Left, true))
         .summary("Adds elements at the start of a list"),
-    spec(161, "rpush", -3, WRITES | FAST, FIRST, |call| push(call, End::Right, true))
+    spec(161, "rpush", -3, WRITES.and(FAST), FIRST, Writes("rpush"), |call| push(call, End::Right, true))
         .summary("Adds elements at the end of a list"),
-    spec(162, "lpushx", -3, WRITES | FAST, FIRST, |call| push(call, End::Left, false))
+    spec(162, "lpushx", -3, WRITES.and(FAST), FIRST, Writes("lpush"), |call| push(call, End::Left, false))
         .summary("Adds elements at the start of a list that exists"),
-    spec(163, "rpushx", -3, WRITES | FAST, FIRST, |call| push(call, End::Right, false))
+    spec(163, "rpushx", -3, WRITES.and(FAST), FIRST, Writes("rpush"), |call| push(call, End::Right, false))
         .summary("Adds elements at the end of a list that exists"),
-    spec(164, "lpop", -2, REMOVES | FAST | RETURNS_VALUES, FIRST, |call| pop(call, End::Left))
+    spec(164, "lpop", -2, POPS.and(FAST), FIRST, Updates(BY_FUNCTION), |call| pop(call, End::Left))
         .summary("Removes and returns the first elements"),
-    spec(165, "rpop", -2, REMOVES | FAST | RETURNS_VALUES, FIRST, |call| pop(call, End::Right))
+    spec(165, "rpop", -2, POPS.and(FAST), FIRST, Updates(BY_FUNCTION), |call| pop(call, End::Right))
         .summary("Removes and returns the last elements"),
-    spec(166, "llen", 2, READS | FAST, FIRST, llen).summary("Returns the length of a list"),
-    spec(167, "lindex", 3, READS | RETURNS_VALUES, FIRST, lindex).summary("Returns an element by its index"),
-    spec(168, "lset", 4, WRITES, FIRST, lset).summary("Replaces an element by its index"),
-    spec(169, "lrange", 4, READS | RETURNS_VALUES, FIRST, lrange).summary("Returns a part of a list"),
-    spec(170, "ltrim", 4, REMOVES, FIRST, ltrim).summary("Removes all elements outside of a range"),
-    spec(171, "lrem", 4, REMOVES, FIRST, lrem).summary("Removes elements by their value"),
-    spec(172, "linsert", 5, WRITES, FIRST, linsert).summary("Inserts an element before or after another"),
-    spec(173, "lpos", -3, READS, FIRST, lpos).summary("Returns the index of an element"),
-    spec(174, "lmove", 5, WRITES | RETURNS_VALUES, FIRST_TWO, lmove)
+    spec(166, "llen", 2, READS.and(FAST), FIRST, Inspects, llen).summary("Returns the length of a list"),
+    spec(167, "lindex", 3, READS.and(RETURNS_VALUES), FIRST, Reads, lindex)
+        .summary("Returns an element by its index"),
+    spec(168, "lset", 4, WRITES, FIRST, Writes("lset"), lset).summary("Replaces an element by its index"),
+    spec(169, "lrange", 4, READS.and(RETURNS_VALUES), FIRST, Reads, lrange)
+        .summary("Returns a part of a list"),
+    spec(170, "ltrim", 4, REMOVES, FIRST, Writes("ltrim"), ltrim)
+        .summary("Removes all elements outside of a range"),
+    spec(171, "lrem", 4, REMOVES, FIRST, Writes("lrem"), lrem).summary("Removes elements by their value"),
+    spec(172, "linsert", 5, WRITES, FIRST, Writes("linsert"), linsert)
+        .summary("Inserts an element before or after another"),
+    spec(173, "lpos", -3, READS, FIRST, Reads, lpos).summary("Returns the index of an element"),
+    spec(174, "lmove", 5, WRITES.and(RETURNS_VALUES), FIRST_TWO, Moves(BY_FUNCTION), lmove)
         .summary("Moves an element from an end of a list to an end of another"),
-    spec(175, "rpoplpush", 3, WRITES | RETURNS_VALUES, FIRST_TWO, rpoplpush)
+    spec(175, "rpoplpush", 3, WRITES.and(RETURNS_VALUES), FIRST_TWO, Moves(BY_FUNCTION), rpoplpush)
         .summary("Moves the last element of a list to the start of another"),
-    spec(176, "lmpop", -4, REMOVES | MOVABLEKEYS | RETURNS_VALUES, Keys::Counted(1), |call| {
+    spec(176, "lmpop", -4, POPS, Keys::Counted(1), Updates(BY_FUNCTION), |call| {
         pop_counted(call, call.args())
     })
     .summary("Removes and returns elements of the first list that has some"),
@@ -247,7 +246,7 @@ fn ltrim(call: &mut Call) -> Result<Reply, Failure> {
         return Ok(Reply::Ok);
     }
     if start == end {
-        call.notify_of(&args[0], "ltrim");
+        call.notify(&args[0]);
         call.remove(opened)?;
         return Ok(Reply::Ok);
     }

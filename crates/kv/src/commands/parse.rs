@@ -9,7 +9,7 @@ use crate::{
     Command, CommandError, Database,
     exec::{
         command::Args,
-        spec::{COMMANDS, Spec},
+        spec::{BATCH, CommandTree, Spec},
     },
 };
 
@@ -20,11 +20,11 @@ impl Command {
         Command::new(spec, database, &words[1..])
     }
 
-    /// Creates a command. `args` don't include its name.
+    /// Creates a command. `args` don't include its name, but they do include a subcommand.
     pub fn new(spec: &'static Spec, database: Database, args: &[Bytes]) -> Result<Command, CommandError> {
-        spec.check_arity(args.len())?;
+        let spec = spec.resolve(args)?;
         let args = match args {
-            _ if spec.has(COMMANDS) => Args::Commands(parse_batch(database, args)?.into()),
+            _ if spec.has(BATCH) => Args::Commands(parse_batch(database, args)?.into()),
             [] => Args::Zero,
             [one] => Args::One(one.clone()),
             [first, second] => Args::Two([first.clone(), second.clone()]),
@@ -80,7 +80,7 @@ impl Command {
     /// of them is a `BATCH`.
     pub fn batch(commands: impl Into<Arc<[Command]>>) -> Command {
         let commands = commands.into();
-        assert!(commands.iter().all(|command| !command.spec().has(COMMANDS)), "a batch holds no batch");
+        assert!(commands.iter().all(|command| !command.spec().has(BATCH)), "a batch holds no batch");
         let spec = registry::find(b"batch").expect("the registry has it");
         Command::from_parts(spec, Database::default(), Args::Commands(commands))
     }

@@ -1,17 +1,14 @@
 //! Messages to subscribers. They travel through the log, so all subscribers get them in the same
 //! order.
 
-use crate::{
-    Audience, Call, Failure, Message, Reply,
-    exec::spec::{FAST, FIRST, LOADING, NO_KEYS, PUBSUB, STALE, Spec, spec},
-};
+use crate::{Audience, Call, Failure, Message, Reply, exec::spec::*};
 
-const FLAGS: u32 = PUBSUB | LOADING | STALE | FAST;
+const FLAGS: Class = class(&[PUBSUB, LOADING, STALE, FAST]);
 
 pub(crate) const SPECS: &[Spec] = &[
-    spec(120, "publish", 3, FLAGS, NO_KEYS, |call| send(call, Audience::Channel))
+    spec(120, "publish", 3, FLAGS, NO_KEYS, Publishes, |call| send(call, Audience::Channel))
         .summary("Sends a message to the subscribers of a channel"),
-    spec(121, "spublish", 3, FLAGS, FIRST, |call| send(call, Audience::ShardChannel))
+    spec(121, "spublish", 3, FLAGS, FIRST, Publishes, |call| send(call, Audience::ShardChannel))
         .summary("Sends a message to the subscribers of a shard channel"),
 ];
 

@@ -10,8 +10,8 @@
 //! new file needs two more lines: `mod` in `commands.rs`, and its `SPECS` in `TABLES`.)
 //!
 //! ```text
-//!     //   number, name, arity, flags and ACL categories, keys, function
-//!     spec(12, "getset", 3, WRITE | DENYOOM | FAST | STRING | RETURNS_VALUES, FIRST, getset)
+//!     //   number, name, arity, class, keys, effect, function
+//!     spec(12, "getset", 3, WRITES.and(FAST).and(RETURNS_VALUES), FIRST, Updates("set"), getset)
 //!         .summary("Sets a value and returns the old one"),
 //!
 //! fn getset(call: &mut Call) -> Result<Reply, Failure> {
@@ -27,10 +27,12 @@
 //!   free number of the file's range: strings 1, bits 32, keys 48, expiry 80, transactions 96,
 //!   scripts 104, pub/sub 120, hashes 128, lists 160, sets 192, sorted sets 224, streams 272, geo
 //!   304, HyperLogLog 320.
-//! - **Arity, flags, categories, keys**: as `COMMAND INFO` of Redis 7.0.15 shows them. Arity counts
+//! - **Arity, [`Class`] and [`Keys`]**: as `COMMAND INFO` of Redis shows them. Arity counts
 //!   the command's name, and a negative arity is a minimum. An arity must never become stricter,
 //!   because replicas would refuse old log entries. `READONLY` commands are executed without a log
 //!   entry. Commands whose replies contain stored values also have the flag `RETURNS_VALUES`.
+//! - **[`Effect`]**: the rights that a user needs to the keys, and the name of the keyspace event.
+//! - **Subcommands**: a `container` lists their specs: see [`CommandTree`].
 //! - **Feature level**: a command that is new since the last release has `.since(level)`.
 //!   [`crate::store::feature_level`] says which level.
 //! - **Function**: parses the arguments and executes the command. `call.args()` returns the
@@ -46,7 +48,10 @@
 //! - **Determinism**: the reply and the changes depend only on the state, the arguments, and the
 //!   entry's clock and index. No local clock, no randomness, no iteration over a `HashMap`.
 //! - **Test**: add the command to a transcript in `tests/transcripts/`, in the format of
-//!   `redis-cli`, and its syntax to `commands.txt` in the crate `swarm`.
+//!   `redis-cli`, and its syntax to `commands.txt` in the crate `swarm`. With that line, it gets
+//!   random tests, its rights are compared with Redis, and its time per step is bounded.
+//!
+//! No code decides by a command's name. If a command needs special treatment, give it a flag.
 
 use super::{
     bits, blocking, dump, expiry, functions, geo, hashes, hyperloglog, keys, lists, pubsub, scripts, sets,
@@ -77,12 +82,12 @@ const TABLES: [&[Spec]; 20] = [
     streams::SPECS,
 ];
 
-/// All commands of the state machine.
+/// All commands of the state machine that clients can send, without their subcommands.
 pub fn specs() -> impl Iterator<Item = &'static Spec> {
-    TABLES.into_iter().flatten()
+    TABLES.into_iter().flatten().filter(|spec| !spec.has(INTERNAL))
 }
 
-/// Finds a command by its name, in upper or lower case.
+/// Finds one of the [`specs`] by its name, in upper or lower case.
 pub fn find(name: &[u8]) -> Option<&'static Spec> {
     if name.len() > NAME_BYTES_MAX {
         return None;
@@ -91,7 +96,7 @@ pub fn find(name: &[u8]) -> Option<&'static Spec> {
     loop {
         let spec = by_number(BY_NAME[slot])?;
         if spec.name.as_bytes().eq_ignore_ascii_case(name) {
-            return Some(spec);
+            return (!spec.has(INTERNAL)).then_some(spec);
         }
         slot = (slot + 1) % SLOTS;
     }
@@ -170,7 +175,7 @@ mod tests {
             assert_eq!(find(spec.name.to_uppercase().as_bytes()), Some(spec));
             assert_eq!(by_number(spec.number), Some(spec));
         }
-        for name in ["", "ge", "gett", "ping", "a name that is longer than any command's"] {
+        for name in ["", "ge", "gett", "ping", "xlastid", "a name that is longer than any command's"] {
             assert_eq!(find(name.as_bytes()), None, "{name}");
         }
     }
@@ -178,7 +183,8 @@ mod tests {
     #[test]
     fn every_command_is_described() {
         let mut names = BTreeSet::new();
-        for spec in specs() {
+        for spec in specs().flat_map(|spec| [spec].into_iter().chain(spec.subcommands())) {
+            assert_eq!(by_number(spec.number).map(|command| command.name), Some(spec.names().0));
             assert!(names.insert(spec.name), "{} is there twice", spec.name);
             assert_eq!(spec.name, spec.name.to_lowercase());
             assert!(!spec.summary.is_empty(), "{} has no summary", spec.name);

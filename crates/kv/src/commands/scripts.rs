@@ -16,35 +16,60 @@ use pontoon_lua::{
 use super::{keys::parse_database, registry::find, subcommands::help};
 use crate::{
     Call, Command, CommandError, Database, Failure, Reply,
-    exec::{
-        acl::User,
-        spec::{
-            COMMANDS, DENYOOM, ECHO, Keys, MOVABLEKEYS, NOSCRIPT, PING, READONLY, RUNS_SCRIPT, SCRIPTING,
-            SELECT, Spec, WRITE, is_of_server, spec,
-        },
-    },
+    exec::{acl::User, spec::*},
     mutants::{Mutant, planted},
     redis::argv::{Word, integer},
     store::layout::SCRIPT,
 };
 
-const RUNS: u32 = NOSCRIPT | MOVABLEKEYS | SCRIPTING | RUNS_SCRIPT;
-pub(super) const WRITES: u32 = WRITE | DENYOOM | RUNS;
-pub(super) const READS: u32 = READONLY | RUNS;
+pub(super) const MANAGES: Class = class(&[NOSCRIPT]).of(Categories::SCRIPTING);
+pub(super) const WRITES: Class = MANAGES.and(RUNS_SCRIPT).and(WRITE).and(DENYOOM);
+pub(super) const READS: Class = MANAGES.and(RUNS_SCRIPT).and(READONLY);
+pub(super) const KEYS: Keys =
+    Keys::AnyAndNamed(|args| Keys::Counted(2).positions(args).map(|at| &args[at]).collect());
 
 pub(crate) const SPECS: &[Spec] = &[
-    spec(104, "eval", -3, WRITES, Keys::Any, eval)
+    spec(104, "eval", -3, WRITES, KEYS, Updates(BY_FUNCTION), eval)
         .summary("Runs a script: EVAL text numkeys key... argument..."),
-    spec(105, "evalsha", -3, WRITES, Keys::Any, evalsha).summary("Runs a script that is named by its SHA-1"),
-    spec(106, "eval_ro", -3, READS, Keys::Any, eval).summary("Runs a script that changes no data"),
-    spec(107, "evalsha_ro", -3, READS, Keys::Any, evalsha)
+    spec(105, "evalsha", -3, WRITES, KEYS, Updates(BY_FUNCTION), evalsha)
+        .summary("Runs a script that is named by its SHA-1"),
+    spec(106, "eval_ro", -3, READS, KEYS, Reads, eval).summary("Runs a script that changes no data"),
+    spec(107, "evalsha_ro", -3, READS, KEYS, Reads, evalsha)
         .summary("Runs a script that changes no data and is named by its SHA-1"),
-    spec(108, "script", -2, WRITE | NOSCRIPT | SCRIPTING, Keys::Any, script)
+    container(108, "script", MANAGES, SUBCOMMANDS)
         .summary("Manages the known scripts: SCRIPT LOAD text | EXISTS sha1... | FLUSH | KILL"),
 ];
 
+const SUBCOMMANDS: &[Spec] = &[
+    spec(108, "script|exists", -3, MANAGES, Keys::Any, Inspects, exists)
+        .takes("<sha1>...")
+        .summary("Returns which scripts EVALSHA knows"),
+    spec(108, "script|flush", -2, MANAGES, Keys::Any, Inspects, flush)
+        .takes("[ASYNC|SYNC]")
+        .summary("Removes all scripts"),
+    help(108, "script|help", MANAGES),
+    spec(108, "script|kill", 2, MANAGES, Keys::Any, Inspects, kill)
+        .summary("Finds no script: a long one ends by itself"),
+    spec(108, "script|load", 3, MANAGES.and(DENYOOM), Keys::Any, Inspects, load)
+        .takes("<text>")
+        .summary("Adds a script to those that EVALSHA knows, and returns its SHA-1"),
+];
+
+/// Answers a command about the connection. `None`: the number of arguments is wrong.
+type Answer = fn(&[Bytes], &mut Database) -> Option<Result<Value, CommandError>>;
+
 /// Connection commands that scripts can call.
-static OF_CONNECTION: [Spec; 3] = [ECHO, PING, SELECT];
+static OF_CONNECTION: [(Spec, Answer); 3] = [
+    (ECHO, |args, _| (args.len() == 1).then(|| Ok(Value::Bytes(args[0].clone())))),
+    (PING, |args, _| {
+        let reply = args.first().map_or(Value::Status("PONG".into()), |text| Value::Bytes(text.clone()));
+        (args.len() <= 1).then_some(Ok(reply))
+    }),
+    (SELECT, |args, database| {
+        let [number] = args else { return None };
+        Some(parse_database(number).map(|selected| *database = selected).map(|()| Value::Status("OK".into())))
+    }),
+];
 
 const NO_SCRIPT: CommandError = CommandError::new("NOSCRIPT No matching script. Please use EVAL.");
 
@@ -54,20 +79,6 @@ const COST_MAX: u64 = 50_000_000;
 const COST_PER_STEP: u64 = 200;
 /// Maximum length of a script or library in the state. Its record must fit into a snapshot's block.
 pub(super) const TEXT_BYTES_MAX: usize = 1 << 20;
-
-const HELP: [&str; 11] = [
-    "SCRIPT subcommand [argument...]. Subcommands are:",
-    "LOAD text",
-    "    Adds a script to those that EVALSHA knows, and returns its SHA-1.",
-    "EXISTS sha1...",
-    "    Returns which scripts EVALSHA knows.",
-    "FLUSH [ASYNC|SYNC]",
-    "    Removes all scripts.",
-    "KILL",
-    "    Finds no script: a long one ends by itself.",
-    "HELP",
-    "    Shows this text.",
-];
 
 thread_local! {
     static INTERPRETER: RefCell<Interpreter> = RefCell::new(Interpreter::new());
@@ -187,14 +198,18 @@ struct Data<'c, 'a, 's> {
 impl Data<'_, '_, '_> {
     /// Looks up a command. Finds no commands of later feature levels, even if this program knows
     /// them, because all replicas must give the script the same error.
-    fn find(&self, name: &[u8]) -> Option<&'static Spec> {
-        find(name).filter(|spec| spec.since <= self.call.level())
+    fn find(&self, words: &[&[u8]]) -> Option<&'static Spec> {
+        let spec = match (find(words[0])?, words.get(1)) {
+            (spec, Some(name)) if !spec.subcommands().is_empty() => spec.subcommand(name)?,
+            (spec, _) => spec,
+        };
+        (spec.since <= self.call.level()).then_some(spec)
     }
 
     fn parse(&mut self, words: &[&[u8]]) -> Result<Command, CommandError> {
         const NOT_ALLOWED: CommandError =
             CommandError::new("ERR This Redis command is not allowed from script");
-        let Some(spec) = self.find(words[0]) else {
+        let Some(spec) = self.find(words) else {
             return Err(match is_of_server(words[0]) {
                 true => NOT_ALLOWED,
                 false => CommandError::new("ERR Unknown Redis command called from script"),
@@ -203,7 +218,7 @@ impl Data<'_, '_, '_> {
         if spec.check_arity(words.len() - 1).is_err() {
             return Err(CommandError::new("ERR Wrong number of args calling Redis command from script"));
         }
-        if spec.has(NOSCRIPT | COMMANDS) {
+        if spec.has(NOSCRIPT | BATCH) {
             return Err(NOT_ALLOWED);
         }
         if self.only_reads && !spec.has(READONLY) {
@@ -212,7 +227,7 @@ impl Data<'_, '_, '_> {
         let args = copies(&words[1..]);
         self.check(spec, &args)?;
         let command = Command::new(spec, self.database, &args)?;
-        if command.spec().keys == Keys::Streams && matches!(command.blocking_call(), Ok(Some(_))) {
+        if matches!(spec.keys, Keys::Streams) && matches!(command.blocking_call(), Ok(Some(_))) {
             let name = text_of(words[0]);
             let text = format!("ERR {name} command is not allowed with BLOCK option from scripts");
             return Err(CommandError::from(text));
@@ -230,20 +245,12 @@ impl Data<'_, '_, '_> {
     /// Answers `PING`, `ECHO` and `SELECT`. Returns `None` for any other command, or for a wrong
     /// number of arguments.
     fn answer(&mut self, words: &[&[u8]]) -> Option<Result<Value, CommandError>> {
-        let spec = find_of_connection(words[0])?;
+        let (spec, answer) = find_of_connection(words[0])?;
         let args = copies(&words[1..]);
         if let Err(denied) = self.check(spec, &args) {
             return Some(Err(denied));
         }
-        match (spec.name, &args[..]) {
-            ("ping", []) => Some(Ok(Value::Status("PONG".into()))),
-            ("ping" | "echo", [text]) => Some(Ok(Value::Bytes(text.clone()))),
-            ("select", [number]) => Some(parse_database(number).map(|database| {
-                self.database = database;
-                Value::Status("OK".into())
-            })),
-            _ => None,
-        }
+        answer(&args, &mut self.database)
     }
 }
 
@@ -275,7 +282,7 @@ impl Host for Data<'_, '_, '_> {
     }
 
     fn permits(&mut self, words: &[&[u8]]) -> Option<bool> {
-        let Some(spec) = self.find(words[0]).or_else(|| find_of_connection(words[0])) else {
+        let Some(spec) = self.find(words).or_else(|| Some(&find_of_connection(words[0])?.0)) else {
             return is_of_server(words[0]).then_some(self.user.is_none());
         };
         let args = copies(&words[1..]);
@@ -283,44 +290,40 @@ impl Host for Data<'_, '_, '_> {
     }
 }
 
-fn find_of_connection(name: &[u8]) -> Option<&'static Spec> {
-    OF_CONNECTION.iter().find(|spec| spec.name.as_bytes().eq_ignore_ascii_case(name))
+fn find_of_connection(name: &[u8]) -> Option<&'static (Spec, Answer)> {
+    OF_CONNECTION.iter().find(|(spec, _)| spec.name.as_bytes().eq_ignore_ascii_case(name))
 }
 
 fn copies(words: &[&[u8]]) -> Vec<Bytes> {
     words.iter().map(|word| Bytes::copy_from_slice(word)).collect()
 }
 
-fn script(call: &mut Call) -> Result<Reply, Failure> {
-    let (name, args) = (Word::new(&call.args()[0]), &call.args()[1..]);
-    match (&*name, args) {
-        ("load", [text]) => {
-            prepare(call, |interpreter, bounds| interpreter.compile(text, bounds))?;
-            cache::add_loaded(call, text)?;
-            Ok(Reply::Bytes(sha1_hex(text).into()))
-        }
-        ("exists", digests) if !digests.is_empty() => {
-            let mut found = Vec::with_capacity(digests.len());
-            for digest in digests {
-                let known = call.system_record(SCRIPT, &digest.to_ascii_lowercase())?.is_some();
-                found.push(Reply::Integer(known.into()));
-            }
-            Ok(Reply::Array(found))
-        }
-        ("flush", []) => cache::flush(call),
-        ("flush", [mode]) if matches!(&*Word::new(mode), "sync" | "async") => cache::flush(call),
-        ("flush", _) => Err(CommandError::new("ERR SCRIPT FLUSH only support SYNC|ASYNC option").into()),
-        ("help", []) => Ok(help(&HELP)),
-        ("kill", []) => Err(CommandError::new("NOTBUSY No scripts in execution right now.").into()),
-        ("load" | "exists" | "kill" | "help", _) => {
-            let text = format!("ERR wrong number of arguments for 'script|{}' command", &*name);
-            Err(CommandError::from(text).into())
-        }
-        _ => {
-            let name = text_of(&call.args()[0]);
-            Err(CommandError::from(format!("ERR unknown subcommand '{name}'. Try SCRIPT HELP.")).into())
-        }
+fn load(call: &mut Call) -> Result<Reply, Failure> {
+    let text = &call.args()[1];
+    prepare(call, |interpreter, bounds| interpreter.compile(text, bounds))?;
+    cache::add_loaded(call, text)?;
+    Ok(Reply::Bytes(sha1_hex(text).into()))
+}
+
+fn exists(call: &mut Call) -> Result<Reply, Failure> {
+    let mut found = Vec::new();
+    for digest in &call.args()[1..] {
+        let known = call.system_record(SCRIPT, &digest.to_ascii_lowercase())?.is_some();
+        found.push(Reply::Integer(known.into()));
     }
+    Ok(Reply::Array(found))
+}
+
+fn flush(call: &mut Call) -> Result<Reply, Failure> {
+    match &call.args()[1..] {
+        [] => cache::flush(call),
+        [mode] if matches!(&*Word::new(mode), "sync" | "async") => cache::flush(call),
+        _ => Err(CommandError::new("ERR SCRIPT FLUSH only support SYNC|ASYNC option").into()),
+    }
+}
+
+pub(super) fn kill(_: &mut Call) -> Result<Reply, Failure> {
+    Err(CommandError::new("NOTBUSY No scripts in execution right now.").into())
 }
 
 pub(super) fn text_of(bytes: &[u8]) -> String {

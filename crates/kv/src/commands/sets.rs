@@ -12,51 +12,51 @@ use super::{
 use crate::{
     Call, CommandError, Failure, Reply,
     data::collection::{Kind, Table},
-    exec::{
-        call::OpenKey,
-        spec::{
-            ALL, DENYOOM, FAST, FIRST, FIRST_TWO, Keys, MOVABLEKEYS, READONLY, RETURNS_VALUES, SET, Spec,
-            WRITE, spec,
-        },
-    },
+    exec::{call::OpenKey, spec::*},
     redis::{
         argv::integer,
         numbers::{parse_integer, parse_unsigned},
     },
 };
 
-const READS: u32 = READONLY | SET;
-const REMOVES: u32 = WRITE | FAST | SET;
-const STORES: u32 = WRITE | DENYOOM | SET;
+const READS: Class = class(&[READONLY]).of(Categories::SET);
+const REMOVES: Class = class(&[WRITE, FAST]).of(Categories::SET);
+const STORES: Class = class(&[WRITE, DENYOOM]).of(Categories::SET);
+const RETURNS: Class = READS.and(RETURNS_VALUES);
 
 pub(crate) const SPECS: &[Spec] = &[
-    spec(192, "sadd", -3, STORES | FAST, FIRST, sadd).summary("Adds members, and returns how many are new"),
-    spec(193, "srem", -3, REMOVES, FIRST, srem).summary("Removes members, and returns how many existed"),
-    spec(194, "sismember", 3, READS | FAST, FIRST, sismember).summary("Returns whether a member exists"),
-    spec(195, "smismember", -3, READS | FAST, FIRST, smismember)
+    spec(192, "sadd", -3, STORES.and(FAST), FIRST, Writes("sadd"), sadd)
+        .summary("Adds members, and returns how many are new"),
+    spec(193, "srem", -3, REMOVES, FIRST, Writes("srem"), srem)
+        .summary("Removes members, and returns how many existed"),
+    spec(194, "sismember", 3, READS.and(FAST), FIRST, Inspects, sismember)
+        .summary("Returns whether a member exists"),
+    spec(195, "smismember", -3, READS.and(FAST), FIRST, Reads, smismember)
         .summary("Returns which of several members exist"),
-    spec(196, "scard", 2, READS | FAST, FIRST, scard).summary("Returns the number of members"),
-    spec(197, "smembers", 2, READS | RETURNS_VALUES, FIRST, smembers).summary("Returns all members"),
-    spec(198, "spop", -2, REMOVES | RETURNS_VALUES, FIRST, spop)
+    spec(196, "scard", 2, READS.and(FAST), FIRST, Inspects, scard).summary("Returns the number of members"),
+    spec(197, "smembers", 2, RETURNS, FIRST, Reads, smembers).summary("Returns all members"),
+    spec(198, "spop", -2, REMOVES.and(RETURNS_VALUES), FIRST, Updates("spop"), spop)
         .summary("Removes and returns random members"),
-    spec(199, "srandmember", -2, READS | RETURNS_VALUES, FIRST, srandmember)
-        .summary("Returns random members"),
-    spec(200, "smove", 4, REMOVES, FIRST_TWO, smove).summary("Moves a member to another set"),
-    spec(201, "sinter", -2, READS | RETURNS_VALUES, ALL, |call| combined(call, Combine::Intersection))
+    spec(199, "srandmember", -2, RETURNS, FIRST, Reads, srandmember).summary("Returns random members"),
+    spec(200, "smove", 4, REMOVES, FIRST_TWO, Moves(BY_FUNCTION), smove)
+        .summary("Moves a member to another set"),
+    spec(201, "sinter", -2, RETURNS, ALL, Reads, |call| combined(call, Combine::Intersection))
         .summary("Returns the members that all sets have"),
-    spec(202, "sinterstore", -3, STORES, ALL, |call| store(call, Combine::Intersection))
-        .summary("Stores the members that all sets have"),
-    spec(203, "sintercard", -3, READS | MOVABLEKEYS, Keys::Counted(1), sintercard)
+    spec(202, "sinterstore", -3, STORES, ALL, Stores("sinterstore"), |call| {
+        store(call, Combine::Intersection)
+    })
+    .summary("Stores the members that all sets have"),
+    spec(203, "sintercard", -3, READS, Keys::Counted(1), Reads, sintercard)
         .summary("Counts the members that all sets have"),
-    spec(204, "sunion", -2, READS | RETURNS_VALUES, ALL, |call| combined(call, Combine::Union))
+    spec(204, "sunion", -2, RETURNS, ALL, Reads, |call| combined(call, Combine::Union))
         .summary("Returns the members of all sets"),
-    spec(205, "sunionstore", -3, STORES, ALL, |call| store(call, Combine::Union))
+    spec(205, "sunionstore", -3, STORES, ALL, Stores("sunionstore"), |call| store(call, Combine::Union))
         .summary("Stores the members of all sets"),
-    spec(206, "sdiff", -2, READS | RETURNS_VALUES, ALL, |call| combined(call, Combine::Difference))
+    spec(206, "sdiff", -2, RETURNS, ALL, Reads, |call| combined(call, Combine::Difference))
         .summary("Returns the members that only the first set has"),
-    spec(207, "sdiffstore", -3, STORES, ALL, |call| store(call, Combine::Difference))
+    spec(207, "sdiffstore", -3, STORES, ALL, Stores("sdiffstore"), |call| store(call, Combine::Difference))
         .summary("Stores the members that only the first set has"),
-    spec(208, "sscan", -3, READS | RETURNS_VALUES, FIRST, sscan).summary("Lists members step by step"),
+    spec(208, "sscan", -3, RETURNS, FIRST, Reads, sscan).summary("Lists members step by step"),
 ];
 
 fn load(call: &mut Call, key: &[u8]) -> Result<Table, Failure> {

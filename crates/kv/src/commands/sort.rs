@@ -11,20 +11,27 @@ use crate::{
         collection::{Collection, Direction, Kind, List, SortedSet, Table},
         record::{Stored, Value},
     },
-    exec::spec::{
-        DANGEROUS, DENYOOM, Keys, LIST, MOVABLEKEYS, READONLY, RETURNS_VALUES, SET, SORTED_SET, Spec, WRITE,
-        spec,
+    exec::spec::*,
+    redis::{
+        argv::{self, Word},
+        numbers::parse_double,
     },
-    redis::{argv, numbers::parse_double},
     store::layout::CHUNK_BYTES,
 };
 
-const SORTS: u32 = SET | SORTED_SET | LIST | DANGEROUS | MOVABLEKEYS | RETURNS_VALUES;
+const SORTS: Class = class(&[KEY_PATTERNS, RETURNS_VALUES])
+    .of(Categories::SET)
+    .of(Categories::SORTEDSET)
+    .of(Categories::LIST)
+    .of(Categories::DANGEROUS);
+const KEYS: Keys = Keys::AnyAndNamed(keys_of_sort);
 
 pub(crate) const SPECS: &[Spec] = &[
-    spec(69, "sort", -2, WRITE | DENYOOM | SORTS, Keys::Any, |call| execute(call, true))
-        .summary("Returns or stores the elements of a list, set or sorted set in another order"),
-    spec(70, "sort_ro", -2, READONLY | SORTS, Keys::Any, |call| execute(call, false))
+    spec(69, "sort", -2, SORTS.and(WRITE).and(DENYOOM), KEYS, Copies("sortstore"), |call| {
+        execute(call, true)
+    })
+    .summary("Returns or stores the elements of a list, set or sorted set in another order"),
+    spec(70, "sort_ro", -2, SORTS.and(READONLY), KEYS, Reads, |call| execute(call, false))
         .summary("Returns the elements of a list, set or sorted set in another order"),
 ];
 
@@ -310,4 +317,21 @@ fn store(call: &mut Call, target: &Bytes, gets: &[Pattern], elements: Vec<Bytes>
     }
     let list = List::build(call, if gets.is_empty() { elements } else { stored })?;
     call.store(target, list.len(), list.close())
+}
+
+/// Returns the keys that `SORT` names: the source, and the target of the last `STORE`.
+fn keys_of_sort(args: &[Bytes]) -> Vec<&Bytes> {
+    let (mut at, mut target) = (1, None);
+    while at < args.len() {
+        at += match &*Word::new(&args[at]) {
+            "limit" => 3,
+            "by" | "get" => 2,
+            "store" => {
+                target = args.get(at + 1);
+                2
+            }
+            _ => 1,
+        };
+    }
+    args.first().into_iter().chain(target).collect()
 }

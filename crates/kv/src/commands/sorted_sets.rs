@@ -13,43 +13,45 @@ use super::{
 use crate::{
     Call, CommandError, Failure, Reply,
     data::collection::{Direction, Kind, SortedSet},
-    exec::{
-        call::OpenKey,
-        spec::{
-            DENYOOM, FAST, FIRST, Keys, MOVABLEKEYS, READONLY, RETURNS_VALUES, SORTED_SET, Spec, WRITE, spec,
-        },
-    },
+    exec::{call::OpenKey, spec::*},
     redis::numbers::{format_double, parse_double},
 };
 
-const READS: u32 = READONLY | SORTED_SET;
-const RETURNS: u32 = READS | RETURNS_VALUES;
-const REMOVES: u32 = WRITE | SORTED_SET;
-const STORES: u32 = REMOVES | DENYOOM;
+const READS: Class = class(&[READONLY]).of(Categories::SORTEDSET);
+const RETURNS: Class = READS.and(RETURNS_VALUES);
+const REMOVES: Class = class(&[WRITE]).of(Categories::SORTEDSET);
+const STORES: Class = REMOVES.and(DENYOOM);
+const POPS: Class = REMOVES.and(RETURNS_VALUES);
 
 pub(crate) const SPECS: &[Spec] = &[
-    spec(224, "zadd", -4, STORES | FAST, FIRST, zadd)
+    spec(224, "zadd", -4, STORES.and(FAST), FIRST, Writes("zadd"), zadd)
         .summary("Sets scores, and returns how many members are new"),
-    spec(225, "zincrby", 4, STORES | FAST, FIRST, zincrby).summary("Adds to a score"),
-    spec(226, "zrem", -3, REMOVES | FAST, FIRST, zrem)
+    spec(225, "zincrby", 4, STORES.and(FAST), FIRST, Updates(BY_FUNCTION), zincrby)
+        .summary("Adds to a score"),
+    spec(226, "zrem", -3, REMOVES.and(FAST), FIRST, Writes("zrem"), zrem)
         .summary("Removes members, and returns how many existed"),
-    spec(227, "zcard", 2, READS | FAST, FIRST, zcard).summary("Returns the number of members"),
-    spec(228, "zscore", 3, READS | FAST, FIRST, zscore).summary("Returns the score of a member"),
-    spec(229, "zmscore", -3, READS | FAST, FIRST, zmscore).summary("Returns the scores of several members"),
-    spec(230, "zrank", 3, READS | FAST, FIRST, |call| rank(call, Direction::Forward))
+    spec(227, "zcard", 2, READS.and(FAST), FIRST, Inspects, zcard).summary("Returns the number of members"),
+    spec(228, "zscore", 3, READS.and(FAST), FIRST, Reads, zscore).summary("Returns the score of a member"),
+    spec(229, "zmscore", -3, READS.and(FAST), FIRST, Reads, zmscore)
+        .summary("Returns the scores of several members"),
+    spec(230, "zrank", 3, READS.and(FAST), FIRST, Reads, |call| rank(call, Direction::Forward))
         .summary("Returns the number of members before one"),
-    spec(231, "zrevrank", 3, READS | FAST, FIRST, |call| rank(call, Direction::Backward))
+    spec(231, "zrevrank", 3, READS.and(FAST), FIRST, Reads, |call| rank(call, Direction::Backward))
         .summary("Returns the number of members after one"),
-    spec(232, "zpopmin", -2, REMOVES | FAST | RETURNS_VALUES, FIRST, |call| pop(call, Direction::Forward))
-        .summary("Removes and returns the members with the lowest scores"),
-    spec(233, "zpopmax", -2, REMOVES | FAST | RETURNS_VALUES, FIRST, |call| pop(call, Direction::Backward))
-        .summary("Removes and returns the members with the highest scores"),
-    spec(234, "zmpop", -4, REMOVES | MOVABLEKEYS | RETURNS_VALUES, Keys::Counted(1), |call| {
+    spec(232, "zpopmin", -2, POPS.and(FAST), FIRST, Updates(BY_FUNCTION), |call| {
+        pop(call, Direction::Forward)
+    })
+    .summary("Removes and returns the members with the lowest scores"),
+    spec(233, "zpopmax", -2, POPS.and(FAST), FIRST, Updates(BY_FUNCTION), |call| {
+        pop(call, Direction::Backward)
+    })
+    .summary("Removes and returns the members with the highest scores"),
+    spec(234, "zmpop", -4, POPS, Keys::Counted(1), Updates(BY_FUNCTION), |call| {
         pop_counted(call, call.args())
     })
     .summary("Removes and returns members of the first sorted set that has some"),
-    spec(235, "zrandmember", -2, RETURNS, FIRST, zrandmember).summary("Returns random members"),
-    spec(236, "zscan", -3, RETURNS, FIRST, zscan).summary("Lists members and scores step by step"),
+    spec(235, "zrandmember", -2, RETURNS, FIRST, Reads, zrandmember).summary("Returns random members"),
+    spec(236, "zscan", -3, RETURNS, FIRST, Reads, zscan).summary("Lists members and scores step by step"),
 ];
 
 pub(super) const NOT_A_FLOAT: CommandError = CommandError::new("ERR value is not a valid float");

@@ -17,52 +17,56 @@ use crate::{
         collection::{Direction, Kind, Stream, StreamId},
         record::Value,
     },
-    exec::{
-        call::OpenKey,
-        spec::{
-            ALL, BLOCKING, DENYOOM, FAST, FIRST, Keys, MOVABLEKEYS, READONLY, RETURNS_VALUES, SECOND, STREAM,
-            Spec, WRITE, spec,
-        },
-    },
+    exec::{call::OpenKey, spec::*},
 };
 
-const READS: u32 = READONLY | STREAM;
-const RETURNS: u32 = READS | RETURNS_VALUES;
-const WRITES: u32 = WRITE | STREAM;
-const BLOCKS: u32 = BLOCKING | MOVABLEKEYS | RETURNS_VALUES;
+const READS: Class = class(&[READONLY]).of(Categories::STREAM);
+const RETURNS: Class = READS.and(RETURNS_VALUES);
+const WRITES: Class = class(&[WRITE]).of(Categories::STREAM);
 
 pub(crate) const SPECS: &[Spec] = &[
-    spec(272, "xadd", -5, WRITES | DENYOOM | FAST, FIRST, xadd).summary("Adds an entry to a stream"),
-    spec(273, "xlen", 2, READS | FAST, FIRST, xlen).summary("Returns the number of entries"),
-    spec(274, "xrange", -4, RETURNS, FIRST, |call| range(call, Direction::Forward))
+    spec(272, "xadd", -5, WRITES.and(DENYOOM).and(FAST), FIRST, Writes("xadd"), xadd)
+        .summary("Adds an entry to a stream"),
+    spec(273, "xlen", 2, READS.and(FAST), FIRST, Inspects, xlen).summary("Returns the number of entries"),
+    spec(274, "xrange", -4, RETURNS, FIRST, Reads, |call| range(call, Direction::Forward))
         .summary("Returns entries by id"),
-    spec(275, "xrevrange", -4, RETURNS, FIRST, |call| range(call, Direction::Backward))
+    spec(275, "xrevrange", -4, RETURNS, FIRST, Reads, |call| range(call, Direction::Backward))
         .summary("Returns entries by id, from the last"),
-    spec(276, "xdel", -3, WRITES | FAST, FIRST, xdel).summary("Removes entries by id"),
-    spec(277, "xtrim", -4, WRITES, FIRST, xtrim).summary("Removes the oldest entries"),
-    spec(278, "xsetid", -3, WRITES | DENYOOM | FAST, FIRST, xsetid)
+    spec(276, "xdel", -3, WRITES.and(FAST), FIRST, Writes("xdel"), xdel).summary("Removes entries by id"),
+    spec(277, "xtrim", -4, WRITES, FIRST, Writes("xtrim"), xtrim).summary("Removes the oldest entries"),
+    spec(278, "xsetid", -3, WRITES.and(DENYOOM).and(FAST), FIRST, Writes("xsetid"), xsetid)
         .summary("Sets the id that new entries must exceed"),
-    spec(279, "xread", -4, READS | BLOCKS, Keys::Streams, reads::xread)
+    spec(279, "xread", -4, RETURNS, Keys::Streams, Reads, reads::xread)
         .blocks(reads::block)
         .summary("Returns the entries of several streams after an id"),
-    spec(280, "xreadgroup", -7, WRITES | BLOCKS, Keys::Streams, reads::xreadgroup)
+    spec(280, "xreadgroup", -7, WRITES.and(RETURNS_VALUES), Keys::Streams, Reads, reads::xreadgroup)
         .blocks(reads::block)
         .summary("Returns entries that no other consumer of the group gets"),
-    spec(281, "xgroup", -2, WRITES | DENYOOM, SECOND, groups::xgroup)
+    container(281, "xgroup", WRITES, groups::XGROUP)
         .summary("Manages consumer groups: XGROUP CREATE | SETID | DESTROY | CREATECONSUMER | DELCONSUMER"),
-    spec(282, "xack", -4, WRITES | FAST, FIRST, groups::xack)
+    spec(282, "xack", -4, WRITES.and(FAST), FIRST, Writes(BY_FUNCTION), groups::xack)
         .summary("Acknowledges entries that a consumer has processed"),
-    spec(283, "xpending", -3, READS, FIRST, groups::xpending)
+    spec(283, "xpending", -3, READS, FIRST, Reads, groups::xpending)
         .summary("Returns which entries aren't acknowledged yet"),
-    spec(284, "xclaim", -6, WRITES | FAST | RETURNS_VALUES, FIRST, claims::xclaim)
+    spec(284, "xclaim", -6, WRITES.and(FAST).and(RETURNS_VALUES), FIRST, Writes(BY_FUNCTION), claims::xclaim)
         .summary("Gives pending entries to another consumer"),
-    spec(285, "xautoclaim", -6, WRITES | FAST | RETURNS_VALUES, FIRST, claims::xautoclaim)
-        .summary("Gives entries that have been pending for long to another consumer"),
-    spec(286, "xinfo", -2, RETURNS, SECOND, info::xinfo)
+    spec(
+        285,
+        "xautoclaim",
+        -6,
+        WRITES.and(FAST).and(RETURNS_VALUES),
+        FIRST,
+        Writes(BY_FUNCTION),
+        claims::xautoclaim,
+    )
+    .summary("Gives entries that have been pending for long to another consumer"),
+    container(286, "xinfo", READS, info::XINFO)
         .summary("Describes a stream: XINFO STREAM | GROUPS | CONSUMERS"),
-    spec(287, "xlastid", -2, READS | FAST, ALL, reads::xlastid)
-        .summary("Returns the last id of each stream, which is what $ means in XREAD"),
+    XLASTID,
 ];
+
+const XLASTID: Spec = spec(287, "xlastid", -2, READS.and(FAST).and(INTERNAL), ALL, Reads, reads::xlastid)
+    .summary("Returns the last id of each stream, which is what $ means in XREAD");
 
 const NO_SUCH_KEY: CommandError = CommandError::new("ERR no such key");
 
@@ -240,6 +244,6 @@ fn xsetid(call: &mut Call) -> Result<Reply, Failure> {
     history.entries_added = entries_added.unwrap_or(history.entries_added);
     history.max_deleted_id = max_deleted_id.unwrap_or(history.max_deleted_id);
     call.save_unseen(opened, stream.close())?;
-    call.notify_of(&args[0], "xsetid");
+    call.notify(&args[0]);
     Ok(Reply::Ok)
 }

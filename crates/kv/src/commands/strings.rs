@@ -6,9 +6,7 @@ use super::lcs::lcs;
 use crate::{
     Call, ClusterTime, CommandError, Failure, Reply,
     data::record::Stored,
-    exec::spec::{
-        ALL, DENYOOM, FAST, FIRST, FIRST_TWO, PAIRS, READONLY, RETURNS_VALUES, STRING, Spec, WRITE, spec,
-    },
+    exec::spec::*,
     redis::{
         argv::{Word, integer},
         decimal::Decimal,
@@ -16,38 +14,51 @@ use crate::{
     },
 };
 
-const READS: u32 = READONLY | STRING;
-const WRITES: u32 = WRITE | DENYOOM | STRING;
+const READS: Class = class(&[READONLY]).of(Categories::STRING);
+const WRITES: Class = class(&[WRITE, DENYOOM]).of(Categories::STRING);
+const TAKES: Class = class(&[WRITE, FAST, RETURNS_VALUES]).of(Categories::STRING);
 
 pub(crate) const SPECS: &[Spec] = &[
-    spec(1, "get", 2, READS | FAST | RETURNS_VALUES, FIRST, get).summary("Returns a value"),
-    spec(2, "set", -3, WRITES | RETURNS_VALUES, FIRST, set)
+    spec(1, "get", 2, READS.and(FAST).and(RETURNS_VALUES), FIRST, Reads, get).summary("Returns a value"),
+    spec(2, "set", -3, WRITES.and(RETURNS_VALUES).and(OVERWRITES), FIRST, Custom(access_of_set, "set"), set)
         .summary("Sets a value, on conditions and with a deadline if you like"),
-    spec(3, "append", 3, WRITES | FAST, FIRST, append)
+    spec(3, "append", 3, WRITES.and(FAST), FIRST, Writes("append"), append)
         .summary("Appends to a value, or creates it, and returns its length"),
-    spec(4, "strlen", 2, READS | FAST, FIRST, strlen).summary("Returns the length of a value in bytes"),
-    spec(5, "mget", -2, READS | FAST | RETURNS_VALUES, ALL, mget).summary("Returns several values"),
-    spec(6, "mset", -3, WRITES, PAIRS, mset).summary("Sets several keys atomically"),
-    spec(7, "incr", 2, WRITES | FAST, FIRST, |call| add(call, 1)).summary("Adds 1 to an integer"),
-    spec(8, "decr", 2, WRITES | FAST, FIRST, |call| add(call, -1)).summary("Subtracts 1 from an integer"),
-    spec(9, "incrby", 3, WRITES | FAST, FIRST, incrby).summary("Adds to an integer"),
-    spec(10, "decrby", 3, WRITES | FAST, FIRST, decrby).summary("Subtracts from an integer"),
-    spec(11, "setnx", 3, WRITES | FAST, FIRST, setnx).summary("Sets a value if the key is missing"),
-    spec(12, "getset", 3, WRITES | FAST | RETURNS_VALUES, FIRST, getset)
+    spec(4, "strlen", 2, READS.and(FAST), FIRST, Inspects, strlen)
+        .summary("Returns the length of a value in bytes"),
+    spec(5, "mget", -2, READS.and(FAST).and(RETURNS_VALUES), ALL, Reads, mget)
+        .summary("Returns several values"),
+    spec(6, "mset", -3, WRITES.and(OVERWRITES), PAIRS, Writes("set"), mset)
+        .summary("Sets several keys atomically"),
+    spec(7, "incr", 2, WRITES.and(FAST), FIRST, Updates("incrby"), |call| add(call, 1))
+        .summary("Adds 1 to an integer"),
+    spec(8, "decr", 2, WRITES.and(FAST), FIRST, Updates("incrby"), |call| add(call, -1))
+        .summary("Subtracts 1 from an integer"),
+    spec(9, "incrby", 3, WRITES.and(FAST), FIRST, Updates("incrby"), incrby).summary("Adds to an integer"),
+    spec(10, "decrby", 3, WRITES.and(FAST), FIRST, Updates("incrby"), decrby)
+        .summary("Subtracts from an integer"),
+    spec(11, "setnx", 3, WRITES.and(FAST), FIRST, Writes("set"), setnx)
+        .summary("Sets a value if the key is missing"),
+    spec(12, "getset", 3, WRITES.and(FAST).and(RETURNS_VALUES), FIRST, Updates("set"), getset)
         .summary("Sets a value and returns the old one"),
-    spec(13, "getdel", 2, WRITE | FAST | STRING | RETURNS_VALUES, FIRST, getdel)
+    spec(13, "getdel", 2, TAKES, FIRST, Updates(BY_FUNCTION), getdel)
         .summary("Removes a key and returns its value"),
-    spec(14, "getrange", 4, READS, FIRST, getrange).summary("Returns a part of a value"),
-    spec(15, "substr", 4, READS, FIRST, getrange).summary("Returns a part of a value, as GETRANGE does"),
-    spec(16, "setrange", 4, WRITES, FIRST, setrange).summary("Overwrites a part of a value"),
-    spec(17, "incrbyfloat", 3, WRITES | FAST, FIRST, incrbyfloat).summary("Adds to a decimal number"),
-    spec(18, "msetnx", -3, WRITES, PAIRS, msetnx).summary("Sets several keys if all of them are missing"),
-    spec(19, "lcs", -3, READS, FIRST_TWO, lcs).summary("Finds the longest common subsequence of two values"),
-    spec(20, "setex", 4, WRITES, FIRST, |call| set_for(call, "ex"))
+    spec(14, "getrange", 4, READS, FIRST, Reads, getrange).summary("Returns a part of a value"),
+    spec(15, "substr", 4, READS, FIRST, Reads, getrange)
+        .summary("Returns a part of a value, as GETRANGE does"),
+    spec(16, "setrange", 4, WRITES, FIRST, Writes("setrange"), setrange)
+        .summary("Overwrites a part of a value"),
+    spec(17, "incrbyfloat", 3, WRITES.and(FAST), FIRST, Updates("incrbyfloat"), incrbyfloat)
+        .summary("Adds to a decimal number"),
+    spec(18, "msetnx", -3, WRITES, PAIRS, Writes("set"), msetnx)
+        .summary("Sets several keys if all of them are missing"),
+    spec(19, "lcs", -3, READS, FIRST_TWO, Reads, lcs)
+        .summary("Finds the longest common subsequence of two values"),
+    spec(20, "setex", 4, WRITES, FIRST, Writes("set"), |call| set_for(call, "ex"))
         .summary("Sets a value that expires in seconds"),
-    spec(21, "psetex", 4, WRITES, FIRST, |call| set_for(call, "px"))
+    spec(21, "psetex", 4, WRITES, FIRST, Writes("set"), |call| set_for(call, "px"))
         .summary("Sets a value that expires in milliseconds"),
-    spec(22, "getex", -2, WRITE | FAST | STRING | RETURNS_VALUES, FIRST, getex)
+    spec(22, "getex", -2, TAKES, FIRST, Updates(BY_FUNCTION), getex)
         .summary("Returns a value and changes when it expires"),
 ];
 
@@ -289,4 +300,10 @@ fn add(call: &mut Call, delta: i64) -> Result<Reply, Failure> {
         .ok_or(CommandError::new("ERR increment or decrement would overflow"))?;
     call.update(opened, &Bytes::from(sum.to_string()))?;
     Ok(Reply::Integer(sum))
+}
+
+/// `SET` needs the right to read only for its option `GET`.
+fn access_of_set(args: &[Bytes]) -> [Access; 2] {
+    let reads = args[2..].iter().any(|option| option.eq_ignore_ascii_case(b"get"));
+    [if reads { Access::BOTH } else { Access::WRITE }; 2]
 }

@@ -2,21 +2,32 @@
 
 use bytes::Bytes;
 
+use super::registry::find;
 use crate::{
     Call, Command, CommandError, Database, Failure, Reply,
-    exec::spec::{COMMANDS, FAST, FIRST, MOVABLEKEYS, NO_KEYS, READONLY, Spec, TRANSACTION, WRITE, spec},
+    exec::spec::*,
     mutants::{Mutant, planted},
     redis::{argv::integer, numbers::parse_integer},
     store::limits::COMMAND_PARTS_MAX,
 };
 
+const READS: Class = class(&[READONLY, FAST]).of(Categories::TRANSACTION);
+
 pub(crate) const SPECS: &[Spec] = &[
     // A `BATCH` is a write, unless all of its commands are reads.
-    spec(96, "batch", -4, WRITE | MOVABLEKEYS | TRANSACTION | COMMANDS, NO_KEYS, batch)
-        .summary("Executes commands atomically and in order: BATCH count {argc command args...}..."),
-    spec(97, "revision", 2, READONLY | FAST | TRANSACTION, FIRST, revision)
+    spec(
+        96,
+        "batch",
+        -4,
+        class(&[WRITE, MOVABLEKEYS, BATCH]).of(Categories::TRANSACTION),
+        NO_KEYS,
+        Writes(BY_FUNCTION),
+        batch,
+    )
+    .summary("Executes commands atomically and in order: BATCH count {argc command args...}..."),
+    spec(97, "revision", 2, READS, FIRST, Reads, revision)
         .summary("Returns a number that grows with each change of a key"),
-    spec(98, "unchanged", 3, READONLY | FAST | TRANSACTION, FIRST, unchanged)
+    spec(98, "unchanged", 3, READS.and(CONDITION), FIRST, Reads, unchanged)
         .summary("Returns whether a key still has this revision. At the start of a BATCH, it is a condition"),
 ];
 
@@ -26,7 +37,7 @@ pub(crate) const SPECS: &[Spec] = &[
 /// Each `UNCHANGED` at the start is a condition. If any condition doesn't hold, no command is
 /// executed, and the reply is a null array.
 fn batch(call: &mut Call) -> Result<Reply, Failure> {
-    let conditions = call.commands().iter().take_while(|command| command.name() == "unchanged").count();
+    let conditions = call.commands().iter().take_while(|command| command.spec().has(CONDITION)).count();
     let (conditions, commands) = call.commands().split_at(conditions);
     for condition in conditions {
         if call.execute(condition)? != Reply::Integer(1) && !planted(Mutant::WatchIgnored) {
@@ -70,7 +81,7 @@ pub(crate) fn parse_batch(database: Database, args: &[Bytes]) -> Result<Vec<Comm
         let name = words.first().ok_or(CommandError::SYNTAX)?;
         // A nested `BATCH` is refused before it's parsed. Otherwise, batches could nest without a
         // limit.
-        if name.eq_ignore_ascii_case(b"batch") {
+        if find(name).is_some_and(|spec| spec.has(BATCH)) {
             return Err(CommandError::new("ERR not executed: a batch holds no batch"));
         }
         commands.push(Command::parse(database, words)?);

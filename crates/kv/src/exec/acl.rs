@@ -10,8 +10,6 @@ mod users;
 
 use std::fmt;
 
-use std::cell::LazyCell;
-
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 
@@ -22,7 +20,7 @@ pub use self::{
     rules::{RuleError, hash_passwords},
     users::{UserChange, Users},
 };
-use super::spec::{Access, COMMANDS, NO_AUTH, Spec};
+use super::spec::{Access, BATCH, Effect, KEY_PATTERNS, NO_AUTH, Spec};
 use crate::{
     Command, Index,
     redis::glob::{matches, matches_counting},
@@ -155,8 +153,8 @@ impl User {
         if self.is_unrestricted() {
             return Ok(command);
         }
-        if command.spec().has(COMMANDS) && !self.may_run(command.spec(), &[]) {
-            return Err(Denied::Command(full_name(command.spec(), &[])));
+        if command.spec().has(BATCH) && !self.may_run(command.spec(), &[]) {
+            return Err(Denied::Command(command.name().into()));
         }
         let mut compared = 0;
         for part in command.parts() {
@@ -166,7 +164,7 @@ impl User {
     }
 
     /// Returns an error if the user may not make this request. `args` are all arguments after
-    /// `spec.name`, including a subcommand.
+    /// the command's name, including a subcommand.
     pub fn check(&self, spec: &Spec, args: &[Bytes]) -> Result<(), Denied> {
         self.check_counting(spec, args, &mut 0)
     }
@@ -182,21 +180,21 @@ impl User {
             return Ok(());
         }
         if !self.may_run(spec, args) {
-            return Err(Denied::Command(full_name(spec, args)));
+            return Err(Denied::Command(spec.name.into()));
         }
+        let [first, others] = spec.effect.access(args);
         for (number, key) in spec.named_keys(args).enumerate() {
-            let needed = LazyCell::new(|| spec.access(number, args));
-            let usable =
-                self.keys.iter().filter(|own| own.access == Access::BOTH || own.access.includes(*needed));
+            let needed = if number == 0 { first } else { others };
+            let usable = self.keys.iter().filter(|own| own.access.contains(needed));
             if !any_matches(usable.map(|own| &own.pattern), key, compared)? {
                 return Err(Denied::Key(key.clone()));
             }
         }
         self.check_sort(spec, args)?;
-        let (channels, are_patterns) = match spec.name {
-            "publish" | "spublish" => (&args[..1], false),
-            "subscribe" | "ssubscribe" => (args, false),
-            "psubscribe" => (args, true),
+        let (channels, are_patterns) = match spec.effect {
+            Effect::Publishes => (&args[..1], false),
+            Effect::Subscribes => (args, false),
+            Effect::SubscribesToPatterns => (args, true),
             _ => (&[][..], false),
         };
         for channel in channels {
@@ -222,7 +220,7 @@ impl User {
     }
 
     fn check_sort(&self, spec: &Spec, args: &[Bytes]) -> Result<(), Denied> {
-        if !spec.name.starts_with("sort") || self.keys.iter().any(KeyPattern::permits_all_reads) {
+        if !spec.has(KEY_PATTERNS) || self.keys.iter().any(KeyPattern::permits_all_reads) {
             return Ok(());
         }
         match args[1..].windows(2).find_map(|pair| pattern_option_of_sort(&pair[0], &pair[1])) {
@@ -258,14 +256,6 @@ fn any_matches<'p>(
     Ok(false)
 }
 
-/// Name of a command in errors, with its subcommand if it has one.
-fn full_name(spec: &Spec, args: &[Bytes]) -> String {
-    let subcommand = args.first().and_then(|arg| {
-        spec.subcommands().iter().find(|subcommand| subcommand.as_bytes().eq_ignore_ascii_case(arg))
-    });
-    subcommand.map_or(spec.name.to_string(), |subcommand| format!("{}|{subcommand}", spec.name))
-}
-
 /// Returns the name of an option of `SORT` if its pattern may read other keys.
 fn pattern_option_of_sort(option: &[u8], pattern: &[u8]) -> Option<&'static str> {
     match option {
@@ -277,7 +267,7 @@ fn pattern_option_of_sort(option: &[u8], pattern: &[u8]) -> Option<&'static str>
 
 impl KeyPattern {
     fn permits_all_reads(&self) -> bool {
-        self.pattern == "*" && self.access.reads
+        self.pattern == "*" && self.access.contains(Access::READ)
     }
 }
 

@@ -13,7 +13,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 pub(crate) use self::{budget::Budget, writes::OpenKey};
-use super::spec::{COMMANDS, READONLY, RUNS_SCRIPT, Spec};
+use super::spec::{BATCH, READONLY, RUNS_SCRIPT, Spec};
 use crate::{
     ClockState, ClusterTime, Command, CommandError, Database, Failure, FeatureLevel, Limits, ReadContext,
     Reader, Reply, StoreError,
@@ -81,7 +81,7 @@ impl<'a, 's> Call<'a, 's> {
         budget: &'a mut Budget,
         state: &'a mut Overlay<'s>,
     ) -> Call<'a, 's> {
-        let is_program = command.spec().has(RUNS_SCRIPT) || command.spec().has(COMMANDS);
+        let is_program = command.spec().has(RUNS_SCRIPT | BATCH);
         let steps_max = if is_program { PROGRAM_STEPS_MAX } else { STEPS_MAX };
         budget.steps_end = state.steps + budget.trial_steps.map_or(steps_max, |steps| steps.min(steps_max));
         Call::new(command, limits, budget, State::Log(state))

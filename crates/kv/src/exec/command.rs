@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::{
     acl::{User, UserId},
     blocking::BlockingCall,
-    spec::{DENYOOM, Keys, READONLY, RETURNS_VALUES, RUNS_SCRIPT, Spec},
+    spec::{DENYOOM, Keys, OVERWRITES, READONLY, RETURNS_VALUES, RUNS_SCRIPT, Spec, TAKES_DUMP},
 };
 use crate::{
     CommandError, Database, Limits,
@@ -17,7 +17,8 @@ use crate::{
 
 /// A command that reads or writes data. It behaves like the Redis command of the same name.
 ///
-/// Invariant: the number of arguments fits the spec's arity.
+/// Invariant: the number of arguments fits the spec's arity. If the command has subcommands, the
+/// spec is that of the subcommand in the first argument.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Command {
     spec: &'static Spec,
@@ -39,6 +40,17 @@ pub(crate) enum Args {
     Commands(Arc<[Command]>),
 }
 
+impl Args {
+    pub(crate) fn as_slice(&self) -> &[Bytes] {
+        match self {
+            Args::Zero | Args::Commands(_) => &[],
+            Args::One(arg) => slice::from_ref(arg),
+            Args::Two(args) => args,
+            Args::Many(args) | Args::ByUser(_, args) => args,
+        }
+    }
+}
+
 impl Command {
     pub(crate) fn from_parts(spec: &'static Spec, database: Database, args: Args) -> Command {
         Command { spec, database, args }
@@ -48,8 +60,9 @@ impl Command {
         self.spec
     }
 
+    /// Name in lower case, without a subcommand.
     pub fn name(&self) -> &'static str {
-        self.spec.name
+        self.spec.names().0
     }
 
     pub fn database(&self) -> Database {
@@ -58,12 +71,7 @@ impl Command {
 
     /// Arguments without the command's name. A `BATCH` has [`Command::parts`] instead.
     pub fn args(&self) -> &[Bytes] {
-        match &self.args {
-            Args::Zero | Args::Commands(_) => &[],
-            Args::One(arg) => slice::from_ref(arg),
-            Args::Two(args) => args,
-            Args::Many(args) | Args::ByUser(_, args) => args,
-        }
+        self.args.as_slice()
     }
 
     /// The user whose rights apply to the command's script. `None`: the script may do everything.
@@ -105,7 +113,7 @@ impl Command {
 
     /// Whether the command may touch keys that its arguments don't name.
     pub fn touches_any_key(&self) -> bool {
-        self.parts().iter().any(|part| part.spec.keys == Keys::Any)
+        self.parts().iter().any(|part| matches!(part.spec.keys, Keys::Any | Keys::AnyAndNamed(_)))
     }
 
     /// Keys among the arguments, in order.
@@ -127,13 +135,13 @@ impl Command {
     /// Estimated number of stored values in the reply. Servers use it to limit the memory of
     /// replies.
     pub fn values(&self) -> usize {
-        let values = |part: &Command| match part.args() {
-            _ if !part.spec.has(RETURNS_VALUES) => 0,
-            // Without options, SET returns no value.
-            [_, _] if part.name() == "set" => 0,
-            _ => part.own_keys().count().max(1),
-        };
-        self.parts().iter().map(values).sum()
+        let parts = self.parts().iter().filter(|part| part.spec.has(RETURNS_VALUES));
+        parts.filter(|part| !part.only_overwrites()).map(|part| part.own_keys().count().max(1)).sum()
+    }
+
+    /// Whether the arguments are only keys and new values, and the old values don't matter.
+    pub(crate) fn only_overwrites(&self) -> bool {
+        self.spec.has(OVERWRITES) && self.args().len() == 2 * self.own_keys().count()
     }
 
     /// Bytes of all arguments: about the cost of keeping and sending the command.
@@ -145,9 +153,7 @@ impl Command {
     /// Whether the command may need more disk space. Scripts don't count, because the state machine
     /// decides that for each command that they call.
     pub fn stores_data(&self) -> bool {
-        let flags = |part: &Command| part.args().first().map_or(0, |name| part.spec.subcommand_flags(name));
-        let mut parts = self.parts().iter().filter(|part| !part.spec.has(RUNS_SCRIPT));
-        parts.any(|part| part.spec.has(DENYOOM) || flags(part) & DENYOOM != 0)
+        self.parts().iter().any(|part| part.spec.has(DENYOOM) && !part.spec.has(RUNS_SCRIPT))
     }
 
     /// Checks the command against the limits that a server knows, before it's proposed. The machine
@@ -158,7 +164,7 @@ impl Command {
             _ => 0,
         };
         for part in self.parts() {
-            limits.check_level(part.name(), part.spec.since)?;
+            limits.check_level(part.spec.name, part.spec.since)?;
             part.check_args(limits)?;
             count += part.args().len();
         }
@@ -176,7 +182,7 @@ impl Command {
         let stores = self.spec.has(DENYOOM);
         // Keys and values from before a limit was lowered can still be read and removed.
         let keys_max = if stores { limits } else { &Limits::LARGEST }.key_bytes_max;
-        let values_max = limits.value_bytes_max + if self.name() == "restore" { DUMP_BYTES } else { 0 };
+        let values_max = limits.value_bytes_max + if self.spec.has(TAKES_DUMP) { DUMP_BYTES } else { 0 };
         let mut keys = self.spec.keys.positions(self.args()).peekable();
         for (at, arg) in self.args().iter().enumerate() {
             let (is_key, bytes) = (keys.next_if_eq(&at).is_some(), arg.len());

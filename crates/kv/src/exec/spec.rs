@@ -1,91 +1,23 @@
-//! Specs: the description of a command, with its arity, flags and keys.
+//! Specs: the description of a command, with its arity, class, keys, effect and subcommands.
 //! [`crate::commands::registry`] has the specs of all commands.
 
-mod categories;
+mod class;
+mod effect;
 mod key_arguments;
+mod tree;
 
 use std::fmt;
 
 use bytes::Bytes;
 
-pub(crate) use self::key_arguments::{Access, option_of_read};
 pub use self::{
-    categories::{CATEGORIES, Category},
-    key_arguments::{ALL, FIRST, FIRST_TWO, Keys, NO_KEYS, PAIRS, SECOND},
+    class::*,
+    effect::{Access, BY_FUNCTION, Effect, Effect::*},
+    key_arguments::*,
+    tree::CommandTree,
 };
 use super::{blocking::BlockingCall, call::Call};
 use crate::{Command, CommandError, Failure, FeatureLevel, Reply};
-
-/// The command changes data, so it needs a log entry.
-pub const WRITE: u32 = 1 << 0;
-/// The command never changes data, so it needs only a read index, and no log entry.
-pub const READONLY: u32 = 1 << 1;
-/// The command may store more data than before. Servers check the limits on keys and values only
-/// for commands with this flag.
-pub const DENYOOM: u32 = 1 << 2;
-pub const ADMIN: u32 = 1 << 3;
-/// Scripts can't call the command.
-pub const NOSCRIPT: u32 = 1 << 4;
-/// Redis allows the command while it loads data. Pontoon only shows this flag in `COMMAND`.
-pub const LOADING: u32 = 1 << 5;
-/// Redis allows the command on a stale replica. Pontoon only shows this flag in `COMMAND`.
-pub const STALE: u32 = 1 << 6;
-/// The command takes constant or logarithmic time.
-pub const FAST: u32 = 1 << 7;
-/// Clients can use the command before they authenticate.
-pub const NO_AUTH: u32 = 1 << 8;
-/// Redis allows the command during a slow script. Pontoon only shows this flag in `COMMAND`.
-pub const ALLOW_BUSY: u32 = 1 << 9;
-/// The positions of the keys depend on the arguments.
-pub const MOVABLEKEYS: u32 = 1 << 10;
-/// The command may wait for data.
-pub const BLOCKING: u32 = 1 << 11;
-/// The command is about messages and their subscribers. This flag is also an ACL category.
-pub const PUBSUB: u32 = 1 << 12;
-
-/// The command runs a script, with the rights of the user that the log entry names.
-pub const RUNS_SCRIPT: u32 = 1 << 13;
-
-// The flags from here to `STREAM` are only ACL categories.
-pub const STRING: u32 = 1 << 16;
-/// Commands on keys of any type.
-pub const KEYSPACE: u32 = 1 << 17;
-pub const TRANSACTION: u32 = 1 << 18;
-pub const CONNECTION: u32 = 1 << 19;
-pub const SCRIPTING: u32 = 1 << 22;
-pub const BITMAP: u32 = 1 << 21;
-/// Commands that can slow down the server, or reveal much data.
-pub const DANGEROUS: u32 = 1 << 20;
-
-pub const HASH: u32 = 1 << 23;
-pub const LIST: u32 = 1 << 24;
-pub const SET: u32 = 1 << 25;
-pub const SORTED_SET: u32 = 1 << 26;
-pub const GEO: u32 = 1 << 29;
-pub const HYPERLOGLOG: u32 = 1 << 28;
-pub const STREAM: u32 = 1 << 27;
-
-/// The arguments of the command are commands, as in `BATCH`.
-pub(crate) const COMMANDS: u32 = 1 << 30;
-/// The reply contains stored values. If the values are large, a connection can have fewer such
-/// requests in flight.
-pub(crate) const RETURNS_VALUES: u32 = 1 << 31;
-
-const FLAG_NAMES: [(u32, &str); 13] = [
-    (WRITE, "write"),
-    (READONLY, "readonly"),
-    (DENYOOM, "denyoom"),
-    (ADMIN, "admin"),
-    (NOSCRIPT, "noscript"),
-    (LOADING, "loading"),
-    (STALE, "stale"),
-    (FAST, "fast"),
-    (NO_AUTH, "no_auth"),
-    (ALLOW_BUSY, "allow_busy"),
-    (MOVABLEKEYS, "movablekeys"),
-    (BLOCKING, "blocking"),
-    (PUBSUB, "pubsub"),
-];
 
 /// Function that executes a command. If it returns an error, all changes of the command are undone.
 pub(crate) type Function = fn(&mut Call) -> Result<Reply, Failure>;
@@ -98,18 +30,22 @@ type BlockFunction = fn(&Command) -> Result<Option<BlockingCall>, CommandError>;
 #[derive(Clone, Copy)]
 pub struct Spec {
     /// Number in the log, never reused. 0: a server answers the command without the state machine.
+    /// A subcommand has the number of its command.
     pub number: u16,
-    /// Name in lower case.
+    /// Name in lower case, such as `get` or `xgroup|create`.
     pub name: &'static str,
     /// Number of arguments including the name. A negative number is a minimum.
     pub arity: i32,
-    /// Flags and ACL categories: [`WRITE`], [`FAST`], [`STRING`]...
-    pub flags: u32,
+    class: Class,
     pub keys: Keys,
+    pub(crate) effect: Effect,
     /// The feature level that introduced the command. Below this level, the command doesn't exist.
     pub since: FeatureLevel,
     /// Description for `COMMAND DOCS`, in one sentence.
     pub summary: &'static str,
+    /// Arguments of a subcommand, as `HELP` shows them.
+    arguments: &'static str,
+    subcommands: &'static [Spec],
     pub(crate) function: Function,
     pub(crate) block: Option<BlockFunction>,
 }
@@ -119,21 +55,30 @@ pub(crate) const fn spec(
     number: u16,
     name: &'static str,
     arity: i32,
-    flags: u32,
+    class: Class,
     keys: Keys,
+    effect: Effect,
     function: Function,
 ) -> Spec {
-    let since = FeatureLevel::FIRST;
-    Spec { number, name, arity, flags, keys, since, summary: "", function, block: None }
+    let class = if matches!(keys, Keys::Range { .. } | Keys::Any) { class } else { class.and(MOVABLEKEYS) };
+    let (since, summary, arguments, subcommands, block) = (FeatureLevel::FIRST, "", "", &[], None);
+    Spec { number, name, arity, class, keys, effect, since, summary, arguments, subcommands, function, block }
+}
+
+/// Describes a command of the state machine that only has subcommands.
+pub(crate) const fn container(number: u16, name: &'static str, class: Class, all: &'static [Spec]) -> Spec {
+    Spec { number, subcommands: all, ..Spec::of_server(name, -2, class) }
 }
 
 impl Spec {
     /// Describes a command that a server answers without the state machine, such as `PING`.
-    pub const fn of_server(name: &'static str, arity: i32, flags: u32) -> Spec {
-        fn refuse(_: &mut Call) -> Result<Reply, Failure> {
-            Err(CommandError::NOT_ON_DATA.into())
-        }
-        spec(0, name, arity, flags, NO_KEYS, refuse)
+    pub const fn of_server(name: &'static str, arity: i32, class: Class) -> Spec {
+        spec(0, name, arity, class, NO_KEYS, Inspects, |_| Err(CommandError::NOT_ON_DATA.into()))
+    }
+
+    /// Adds the arguments of a subcommand, for `HELP`.
+    pub const fn takes(self, arguments: &'static str) -> Spec {
+        Spec { arguments, ..self }
     }
 
     /// Adds the sentence for `COMMAND DOCS`.
@@ -146,17 +91,19 @@ impl Spec {
         Spec { since, ..self }
     }
 
-    pub const fn on_keys(self, keys: Keys) -> Spec {
-        Spec { keys, ..self }
+    /// Names the keys or channels of a command that a server answers.
+    pub const fn on(self, keys: Keys, effect: Effect) -> Spec {
+        Spec { keys, effect, ..self }
     }
 
     /// Lets a server wait until there's data for the command.
     pub(crate) const fn blocks(self, block: BlockFunction) -> Spec {
-        Spec { block: Some(block), ..self }
+        Spec { block: Some(block), class: self.class.and(BLOCKING), ..self }
     }
 
-    pub const fn has(&self, flag: u32) -> bool {
-        self.flags & flag != 0
+    /// The name of the command, and that of the subcommand.
+    pub fn names(&self) -> (&'static str, Option<&'static str>) {
+        self.name.split_once('|').map_or((self.name, None), |(command, own)| (command, Some(own)))
     }
 
     /// Refuses a wrong number of arguments. `args` counts them without the name.
@@ -172,11 +119,6 @@ impl Spec {
     /// Keys among the arguments of a request. `args` don't include the command's name.
     pub fn keys_of<'a>(&self, args: &'a [Bytes]) -> impl Iterator<Item = &'a Bytes> + use<'a> {
         self.keys.positions(args).map(|at| &args[at])
-    }
-
-    /// Names of the command's flags in the reply to `COMMAND`.
-    pub fn flag_names(&self) -> impl Iterator<Item = &'static str> {
-        FLAG_NAMES.iter().filter(|(flag, _)| self.has(*flag)).map(|(_, name)| *name)
     }
 }
 
@@ -241,18 +183,17 @@ pub const OF_SERVER: [&str; 39] = [
 // Commands that a server answers, but that the state machine also needs to know. Scripts can call
 // the first three. At least one user must always have the right to call the last one.
 pub const ECHO: Spec =
-    Spec::of_server("echo", 2, LOADING | STALE | FAST | CONNECTION).summary("Returns its argument");
+    Spec::of_server("echo", 2, SHORT.and(LOADING).and(STALE)).summary("Returns its argument");
 pub const PING: Spec =
-    Spec::of_server("ping", -1, FAST | CONNECTION).summary("Returns PONG, or its argument");
-pub const SELECT: Spec = Spec::of_server("select", 2, LOADING | STALE | FAST | CONNECTION)
-    .summary("Selects a database, from 0 to 15");
+    Spec::of_server("ping", -1, SHORT.and(FOR_SUBSCRIBERS)).summary("Returns PONG, or its argument");
+pub const SELECT: Spec =
+    Spec::of_server("select", 2, SHORT.and(LOADING).and(STALE)).summary("Selects a database, from 0 to 15");
 pub const ACL_SETUSER: Spec =
-    Spec::of_server("acl|setuser", -3, ADMIN | DANGEROUS | NOSCRIPT | LOADING | STALE)
-        .summary("Creates a user, or changes its rights");
-
+    Spec::of_server("acl|setuser", -3, MANAGES).summary("Creates a user, or changes its rights");
 pub const ACL_DELUSER: Spec =
-    Spec::of_server("acl|deluser", -3, ADMIN | DANGEROUS | NOSCRIPT | LOADING | STALE)
-        .summary("Removes users, and closes their connections");
+    Spec::of_server("acl|deluser", -3, MANAGES).summary("Removes users, and closes their connections");
+const SHORT: Class = class(&[FAST, SHORT_REPLY]).of(Categories::CONNECTION);
+const MANAGES: Class = class(&[ADMIN, NOSCRIPT, LOADING, STALE]);
 
 /// Whether a server answers this command itself, without the state machine. Ignores case.
 pub(crate) fn is_of_server(name: &[u8]) -> bool {

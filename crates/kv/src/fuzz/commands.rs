@@ -16,7 +16,7 @@ use crate::{
     exec::{
         acl::UserChange,
         read::{read_record, sole_key},
-        spec::{SCRIPTING, Spec},
+        spec::{Categories, CommandTree, Spec},
     },
     store::layout::SESSION,
     verify,
@@ -116,7 +116,12 @@ fn words(choices: &mut Choices<'_>, may_nest: bool) -> Vec<Bytes> {
         "xgroup" if choices.below(2) == 0 => words.extend(GROUP.map(Bytes::from)),
         "xreadgroup" if choices.below(2) == 0 => words.extend(READ_BY_GROUP.map(Bytes::from)),
         _ => {
-            let required = spec.arity.unsigned_abs() as usize - 1;
+            let spec = match spec.subcommands() {
+                [] => spec,
+                all => &all[choices.below(all.len() as u64) as usize],
+            };
+            words.extend(spec.names().1.map(Bytes::from));
+            let required = spec.arity.unsigned_abs() as usize - words.len();
             let optional = if spec.arity < 0 { choices.below(6) as usize } else { 0 };
             words.extend((0..required + optional).map(|at| argument(choices, at >= required)));
         }
@@ -196,7 +201,7 @@ impl Log {
             assert_eq!(reply, read, "{command:?} in the log, and on a view");
         }
         // If a script fails, its earlier writes stay, as in Redis.
-        if matches!(reply, Reply::Error(_)) && is_idle && !command.spec().has(SCRIPTING) {
+        if matches!(reply, Reply::Error(_)) && is_idle && !command.spec().is_in(Categories::SCRIPTING) {
             assert_eq!(data(self.machine.store()), data(&before), "{command:?} fails and changes nothing");
         }
         reply
@@ -215,7 +220,7 @@ impl Log {
 
 /// Whether the reply to the command doesn't depend on random numbers.
 fn is_certain(command: &Command) -> bool {
-    let is_random = |part: &Command| part.name().contains("rand") || part.spec().has(SCRIPTING);
+    let is_random = |part: &Command| part.name().contains("rand") || part.spec().is_in(Categories::SCRIPTING);
     !command.parts().iter().any(is_random)
 }
 

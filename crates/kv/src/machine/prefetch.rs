@@ -68,9 +68,7 @@ impl Prefetch {
             let keys = part.spec().named_keys(part.args()).take(KEYS_MAX);
             keys.map(|key| Kind::Head(head_key(part.database(), key))).collect()
         };
-        let only_overwrites =
-            |part: &Command| matches!((part.name(), part.args()), ("mset", _) | ("set", [_, _]));
-        let parts = command.parts().iter().filter(|part| has_chunks || !only_overwrites(part));
+        let parts = command.parts().iter().filter(|part| has_chunks || !part.only_overwrites());
         let origin = || origin.map(|(entry, position)| (entry.clone(), position));
         parts.flat_map(of_part).take(KEYS_MAX).map(|kind| Prefetch { kind, origin: origin() }).collect()
     }

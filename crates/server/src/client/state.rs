@@ -6,7 +6,7 @@ use bytes::Bytes;
 use pontoon_kv::{
     Command, Database,
     acl::{PasswordHash, User, Users, hash_password},
-    registry::{NO_AUTH, Spec},
+    registry::{NO_AUTH, Spec, class},
 };
 use pontoon_wire::resp::Protocol;
 use tokio::{sync::watch, time::Instant};
@@ -20,7 +20,7 @@ use crate::notify::{Subscription, Topic};
 
 /// Placeholder for the last command of a client, if that command is unknown or the client has sent
 /// none.
-pub(crate) static NO_COMMAND: Spec = Spec::of_server("NULL", 0, 0);
+pub(crate) static NO_COMMAND: Spec = Spec::of_server("NULL", 0, class(&[]));
 
 /// State of a client connection that lasts from one request to the next.
 #[derive(Debug)]

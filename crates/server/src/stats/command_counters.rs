@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::OnceLock, time::Duration};
 
 use parking_lot::Mutex;
-use pontoon_kv::registry::{self, READONLY, Spec, WRITE};
+use pontoon_kv::registry::{self, BATCH, READONLY, Spec, WRITE};
 use pontoon_wire::resp::Value;
 
 use super::{Counter, Histogram, Times};
@@ -110,7 +110,8 @@ impl CommandCounters {
         let counters: &CallCounters = match command.number {
             // Only the placeholder for unknown commands has no arity. It has no counters.
             0 if command.arity == 0 => return,
-            0 => {
+            // A subcommand shares its number, so it is counted by its name, too.
+            number if number == 0 || command.names().1.is_some() => {
                 of_server = self.of_server.lock();
                 &of_server.entry(command.name).or_insert_with(|| (command, CallCounters::default())).1
             }
@@ -190,7 +191,7 @@ impl Calls {
     fn none(spec: &Spec) -> Calls {
         let kind = match () {
             // `EXEC` may execute writes, and its time includes theirs.
-            () if spec.has(WRITE) || spec.name == "exec" => CommandKind::Write,
+            () if spec.has(WRITE | BATCH) => CommandKind::Write,
             () if spec.has(READONLY) => CommandKind::Read,
             () => CommandKind::Other,
         };

@@ -32,7 +32,7 @@ impl Call<'_> {
             ("xreadgroup", [.., streams, key, _]) if is(streams, "STREAMS") && !self.model.has_low_limits => {
                 key
             }
-            ("xread" | "xreadgroup" | "xinfo" | "xlastid", _) => return Err(NoReply::NoOpinion),
+            ("xread" | "xreadgroup" | "xinfo", _) => return Err(NoReply::NoOpinion),
             _ => &args[0],
         };
         let most = self.option(3, "COUNT").map_or(Ok(usize::MAX), |most| parse(&most[0]));

@@ -9,39 +9,47 @@ use crate::{
     Call, CommandError, Failure, Reply,
     commands::lists::parse_range,
     data::collection::SortedSet,
-    exec::spec::{FAST, FIRST, FIRST_TWO, Spec, spec},
+    exec::spec::*,
     redis::{argv::integer, numbers::parse_double},
     store::layout::damaged,
 };
 
 pub(crate) const SPECS: &[Spec] = &[
-    spec(237, "zcount", 4, READS | FAST, FIRST, |call| count(call, By::Score))
+    spec(237, "zcount", 4, READS.and(FAST), FIRST, Reads, |call| count(call, By::Score))
         .summary("Counts members by score"),
-    spec(238, "zlexcount", 4, READS | FAST, FIRST, |call| count(call, By::Bytes))
+    spec(238, "zlexcount", 4, READS.and(FAST), FIRST, Reads, |call| count(call, By::Bytes))
         .summary("Counts members by their bytes, if all scores are equal"),
-    spec(239, "zrange", -4, RETURNS, FIRST, |call| range(call, By::Rank, Direction::Forward, true))
+    spec(239, "zrange", -4, RETURNS, FIRST, Reads, |call| range(call, By::Rank, Direction::Forward, true))
         .summary("Returns members by rank, by score, or by their bytes"),
-    spec(240, "zrangestore", -5, STORES, FIRST_TWO, zrangestore)
+    spec(240, "zrangestore", -5, STORES, FIRST_TWO, Stores("zrangestore"), zrangestore)
         .summary("Stores members by rank, by score, or by their bytes"),
-    spec(241, "zrevrange", -4, RETURNS, FIRST, |call| range(call, By::Rank, Direction::Backward, false))
-        .summary("Returns members by rank, from the highest score"),
-    spec(242, "zrangebyscore", -4, RETURNS, FIRST, |call| range(call, By::Score, Direction::Forward, false))
-        .summary("Returns members by score"),
-    spec(243, "zrevrangebyscore", -4, RETURNS, FIRST, |call| {
+    spec(241, "zrevrange", -4, RETURNS, FIRST, Reads, |call| {
+        range(call, By::Rank, Direction::Backward, false)
+    })
+    .summary("Returns members by rank, from the highest score"),
+    spec(242, "zrangebyscore", -4, RETURNS, FIRST, Reads, |call| {
+        range(call, By::Score, Direction::Forward, false)
+    })
+    .summary("Returns members by score"),
+    spec(243, "zrevrangebyscore", -4, RETURNS, FIRST, Reads, |call| {
         range(call, By::Score, Direction::Backward, false)
     })
     .summary("Returns members by score, from the highest"),
-    spec(244, "zrangebylex", -4, RETURNS, FIRST, |call| range(call, By::Bytes, Direction::Forward, false))
-        .summary("Returns members by their bytes, if all scores are equal"),
-    spec(245, "zrevrangebylex", -4, RETURNS, FIRST, |call| {
+    spec(244, "zrangebylex", -4, RETURNS, FIRST, Reads, |call| {
+        range(call, By::Bytes, Direction::Forward, false)
+    })
+    .summary("Returns members by their bytes, if all scores are equal"),
+    spec(245, "zrevrangebylex", -4, RETURNS, FIRST, Reads, |call| {
         range(call, By::Bytes, Direction::Backward, false)
     })
     .summary("Returns members by their bytes, from the last, if all scores are equal"),
-    spec(246, "zremrangebyrank", 4, REMOVES, FIRST, |call| remove(call, By::Rank))
+    spec(246, "zremrangebyrank", 4, REMOVES, FIRST, Writes("zremrangebyrank"), |call| remove(call, By::Rank))
         .summary("Removes members by rank"),
-    spec(247, "zremrangebyscore", 4, REMOVES, FIRST, |call| remove(call, By::Score))
-        .summary("Removes members by score"),
-    spec(248, "zremrangebylex", 4, REMOVES, FIRST, |call| remove(call, By::Bytes))
+    spec(247, "zremrangebyscore", 4, REMOVES, FIRST, Writes("zremrangebyscore"), |call| {
+        remove(call, By::Score)
+    })
+    .summary("Removes members by score"),
+    spec(248, "zremrangebylex", 4, REMOVES, FIRST, Writes("zremrangebylex"), |call| remove(call, By::Bytes))
         .summary("Removes members by their bytes, if all scores are equal"),
 ];
 

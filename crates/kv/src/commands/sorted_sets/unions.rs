@@ -12,7 +12,7 @@ use crate::{
         collection::{Collection, Kind, SortedSet, Table},
         record::Value,
     },
-    exec::spec::{Keys, MOVABLEKEYS, Spec, spec},
+    exec::spec::*,
     redis::{
         argv::{self, integer},
         numbers::parse_double,
@@ -21,27 +21,23 @@ use crate::{
 };
 
 pub(crate) const SPECS: &[Spec] = &[
-    spec(249, "zunion", -3, RETURNS | MOVABLEKEYS, Keys::Counted(1), |call| combined(call, Combine::Union))
+    spec(249, "zunion", -3, RETURNS, Keys::Counted(1), Reads, |call| combined(call, Combine::Union))
         .summary("Returns the members of all sorted sets, with combined scores"),
-    spec(250, "zunionstore", -4, STORES | MOVABLEKEYS, Keys::FirstAndCounted, |call| {
+    spec(250, "zunionstore", -4, STORES, Keys::FirstAndCounted, Stores("zunionstore"), |call| {
         store(call, Combine::Union)
     })
     .summary("Stores the members of all sorted sets, with combined scores"),
-    spec(251, "zinter", -3, RETURNS | MOVABLEKEYS, Keys::Counted(1), |call| {
-        combined(call, Combine::Intersection)
-    })
-    .summary("Returns the members that all sorted sets have, with combined scores"),
-    spec(252, "zinterstore", -4, STORES | MOVABLEKEYS, Keys::FirstAndCounted, |call| {
+    spec(251, "zinter", -3, RETURNS, Keys::Counted(1), Reads, |call| combined(call, Combine::Intersection))
+        .summary("Returns the members that all sorted sets have, with combined scores"),
+    spec(252, "zinterstore", -4, STORES, Keys::FirstAndCounted, Stores("zinterstore"), |call| {
         store(call, Combine::Intersection)
     })
     .summary("Stores the members that all sorted sets have, with combined scores"),
-    spec(253, "zintercard", -3, READS | MOVABLEKEYS, Keys::Counted(1), zintercard)
+    spec(253, "zintercard", -3, READS, Keys::Counted(1), Reads, zintercard)
         .summary("Counts the members that all sorted sets have"),
-    spec(254, "zdiff", -3, RETURNS | MOVABLEKEYS, Keys::Counted(1), |call| {
-        combined(call, Combine::Difference)
-    })
-    .summary("Returns the members that only the first sorted set has"),
-    spec(255, "zdiffstore", -4, STORES | MOVABLEKEYS, Keys::FirstAndCounted, |call| {
+    spec(254, "zdiff", -3, RETURNS, Keys::Counted(1), Reads, |call| combined(call, Combine::Difference))
+        .summary("Returns the members that only the first sorted set has"),
+    spec(255, "zdiffstore", -4, STORES, Keys::FirstAndCounted, Stores("zdiffstore"), |call| {
         store(call, Combine::Difference)
     })
     .summary("Stores the members that only the first sorted set has"),

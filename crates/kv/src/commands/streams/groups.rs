@@ -5,14 +5,15 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::{
+    READS, WRITES,
     arguments::{parse_id, parse_range},
     id_reply, load, no_such_group, open, parse_ids,
 };
 use crate::{
     Call, CommandError, Failure, Reply,
-    commands::subcommands::{bad_option, help, subcommand},
+    commands::subcommands::{bad_option, help},
     data::collection::{Group, Stream, StreamId},
-    exec::call::OpenKey,
+    exec::{call::OpenKey, spec::*},
     redis::argv::integer,
 };
 
@@ -21,40 +22,24 @@ const NO_STREAM: CommandError = CommandError::new(
      MKSTREAM option to create an empty stream automatically.",
 );
 
-const HELP: [&str; 13] = [
-    "XGROUP subcommand key group [argument...]. Subcommands are:",
-    "CREATE key group id|$ [MKSTREAM] [ENTRIESREAD count]",
-    "    Creates a group that gets the entries after this id.",
-    "SETID key group id|$ [ENTRIESREAD count]",
-    "    Continues a group after another id.",
-    "DESTROY key group",
-    "    Removes a group.",
-    "CREATECONSUMER key group consumer",
-    "    Creates a consumer.",
-    "DELCONSUMER key group consumer",
-    "    Removes a consumer and its pending entries.",
-    "HELP",
-    "    Shows this text.",
+pub(super) const XGROUP: &[Spec] = &[
+    spec(281, "xgroup|create", -5, WRITES.and(DENYOOM), SECOND, Writes("xgroup-create"), create)
+        .takes("<key> <group> <id>|$ [MKSTREAM] [ENTRIESREAD <count>]")
+        .summary("Creates a group that gets the entries after this id"),
+    spec(281, "xgroup|createconsumer", 5, WRITES.and(DENYOOM), SECOND, Writes(BY_FUNCTION), create_consumer)
+        .takes("<key> <group> <consumer>")
+        .summary("Creates a consumer"),
+    spec(281, "xgroup|delconsumer", 5, WRITES, SECOND, Writes("xgroup-delconsumer"), remove_consumer)
+        .takes("<key> <group> <consumer>")
+        .summary("Removes a consumer and its pending entries"),
+    spec(281, "xgroup|destroy", 4, WRITES, SECOND, Writes("xgroup-destroy"), destroy)
+        .takes("<key> <group>")
+        .summary("Removes a group"),
+    help(281, "xgroup|help", READS),
+    spec(281, "xgroup|setid", -5, WRITES, SECOND, Writes("xgroup-setid"), set_id)
+        .takes("<key> <group> <id>|$ [ENTRIESREAD <count>]")
+        .summary("Continues a group after another id"),
 ];
-
-pub(super) fn xgroup(call: &mut Call) -> Result<Reply, Failure> {
-    let arities = [
-        ("create", -5),
-        ("setid", -5),
-        ("destroy", 4),
-        ("createconsumer", 5),
-        ("delconsumer", 5),
-        ("help", 2),
-    ];
-    match &*subcommand(call, &arities)? {
-        "create" => create(call),
-        "setid" => set_id(call),
-        "destroy" => destroy(call),
-        "createconsumer" => create_consumer(call),
-        "delconsumer" => remove_consumer(call),
-        _ => Ok(help(&HELP)),
-    }
-}
 
 /// `XGROUP CREATE key group id|$ [MKSTREAM] [ENTRIESREAD count]`
 fn create(call: &mut Call) -> Result<Reply, Failure> {
@@ -70,7 +55,7 @@ fn create(call: &mut Call) -> Result<Reply, Failure> {
     }
     stream.create_group(call, &args[2], last_id, entries_read)?;
     if opened.exists() {
-        call.notify_of(&args[1], "xgroup-create");
+        call.notify(&args[1]);
     }
     call.save_unseen(opened, stream.close())?;
     Ok(Reply::Ok)
@@ -88,7 +73,7 @@ fn set_id(call: &mut Call) -> Result<Reply, Failure> {
     group.entries_read = entries_read;
     stream.put_group(call, &group)?;
     call.save_unseen(opened, stream.close())?;
-    call.notify_of(&call.args()[1], "xgroup-setid");
+    call.notify(&call.args()[1]);
     Ok(Reply::Ok)
 }
 
@@ -141,7 +126,7 @@ fn destroy(call: &mut Call) -> Result<Reply, Failure> {
     let Some(group) = stream.group(call, &args[2])? else { return Ok(Reply::Integer(0)) };
     stream.remove_group(call, &args[2], &group)?;
     call.save_unseen(opened, stream.close())?;
-    call.notify_of(&args[1], "xgroup-destroy");
+    call.notify(&args[1]);
     Ok(Reply::Integer(1))
 }
 
@@ -162,7 +147,7 @@ fn remove_consumer(call: &mut Call) -> Result<Reply, Failure> {
     let Some(consumer) = consumer else { return Ok(Reply::Integer(0)) };
     let pending = stream.remove_consumer(call, &group, &consumer)?;
     call.save_unseen(opened, stream.close())?;
-    call.notify_of(&call.args()[1], "xgroup-delconsumer");
+    call.notify(&call.args()[1]);
     Ok(Reply::length(pending))
 }
 

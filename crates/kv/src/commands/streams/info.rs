@@ -3,27 +3,29 @@
 use bytes::Bytes;
 
 use super::{
-    NO_SUCH_KEY, entries,
+    NO_SUCH_KEY, READS, RETURNS, entries,
     groups::{Names, no_group},
     id_reply, load,
 };
 use crate::{
     Call, ClusterTime, Failure, Reply,
-    commands::subcommands::{bad_option, help, subcommand},
+    commands::subcommands::{bad_option, help},
     data::collection::{Consumer, Direction, Group, History, Stream, StreamId, next_count},
+    exec::spec::*,
     redis::argv::integer,
 };
 
-const HELP: [&str; 9] = [
-    "XINFO subcommand key [argument...]. Subcommands are:",
-    "STREAM key [FULL [COUNT count]]",
-    "    Describes a stream, and with FULL also its entries and groups.",
-    "GROUPS key",
-    "    Describes the groups of a stream.",
-    "CONSUMERS key group",
-    "    Describes the consumers of a group.",
-    "HELP",
-    "    Shows this text.",
+pub(super) const XINFO: &[Spec] = &[
+    spec(286, "xinfo|consumers", 4, RETURNS, SECOND, Reads, xinfo_consumers)
+        .takes("<key> <group>")
+        .summary("Describes the consumers of a group"),
+    spec(286, "xinfo|groups", 3, RETURNS, SECOND, Reads, xinfo_groups)
+        .takes("<key>")
+        .summary("Describes the groups of a stream"),
+    help(286, "xinfo|help", READS),
+    spec(286, "xinfo|stream", -3, RETURNS, SECOND, Reads, xinfo_stream)
+        .takes("<key> [FULL [COUNT <count>]]")
+        .summary("Describes a stream, and with FULL also its entries and groups"),
 ];
 
 /// Default `COUNT` of `XINFO STREAM FULL`: the maximum number of entries in the reply, and of
@@ -87,29 +89,29 @@ impl Positions {
     }
 }
 
-pub(super) fn xinfo(call: &mut Call) -> Result<Reply, Failure> {
-    let name = subcommand(call, &[("stream", -3), ("groups", 3), ("consumers", 4), ("help", 2)])?;
-    let [_, key, rest @ ..] = call.args() else { return Ok(help(&HELP)) };
+fn xinfo_groups(call: &mut Call) -> Result<Reply, Failure> {
+    let stream = load(call, &call.args()[1])?.ok_or(NO_SUCH_KEY)?;
+    groups(call, &stream)
+}
+
+fn xinfo_consumers(call: &mut Call) -> Result<Reply, Failure> {
+    let (key, name) = (&call.args()[1], &call.args()[2]);
     let stream = load(call, key)?.ok_or(NO_SUCH_KEY)?;
-    match &*name {
-        "groups" => groups(call, &stream),
-        "consumers" => {
-            let group = stream.group(call, &rest[0])?.ok_or_else(|| no_group(key, &rest[0]))?;
-            consumers(call, &stream, &group)
+    let group = stream.group(call, name)?.ok_or_else(|| no_group(key, name))?;
+    consumers(call, &stream, &group)
+}
+
+fn xinfo_stream(call: &mut Call) -> Result<Reply, Failure> {
+    let stream = load(call, &call.args()[1])?.ok_or(NO_SUCH_KEY)?;
+    let details = match &call.args()[2..] {
+        [] => None,
+        [full] if is_word(full, "full") => Some(DETAILS),
+        [full, option, count] if is_word(full, "full") && is_word(option, "count") => {
+            Some(u64::try_from(integer(count)?).unwrap_or(DETAILS))
         }
-        _ => {
-            let details = match rest {
-                [] => None,
-                [full] if is_word(full, "full") => Some(DETAILS),
-                [full, option, count] if is_word(full, "full") && is_word(option, "count") => {
-                    let count = integer(count)?;
-                    Some(u64::try_from(count).unwrap_or(DETAILS))
-                }
-                _ => return Err(bad_option(call).into()),
-            };
-            describe(call, &stream, details)
-        }
-    }
+        _ => return Err(bad_option(call).into()),
+    };
+    describe(call, &stream, details)
 }
 
 fn is_word(argument: &[u8], word: &str) -> bool {

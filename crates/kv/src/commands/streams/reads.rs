@@ -8,7 +8,6 @@ use bytes::Bytes;
 use super::{entry_reply, id_reply, info::Positions, load, no_such_group, open, parse_id};
 use crate::{
     Call, Command, CommandError, Failure, Reply,
-    commands::registry::find,
     data::collection::{Consumer, Direction, Group, Pending, Stream, StreamId, next_count},
     exec::{
         blocking::{BlockingCall, Source},
@@ -271,8 +270,8 @@ pub(super) fn block(command: &Command) -> Result<Option<BlockingCall>, CommandEr
 /// `XREAD` has no `$`.
 fn last_ids(command: &Command) -> Option<Command> {
     let keys: Vec<_> = command.last_id_positions().map(|(key, _)| command.args()[key].clone()).collect();
-    let spec = find(b"xlastid").expect("the registry has it");
-    (!keys.is_empty()).then(|| Command::new(spec, command.database(), &keys).expect("there is a key"))
+    (!keys.is_empty())
+        .then(|| Command::new(&super::XLASTID, command.database(), &keys).expect("there is a key"))
 }
 
 impl Command {
@@ -292,7 +291,7 @@ impl Command {
 
     /// Finds the keys whose id is `$`. Returns the index of each key, and the index of its `$`.
     fn last_id_positions(&self) -> impl Iterator<Item = (usize, usize)> {
-        let args = if self.name() == "xread" { self.args() } else { &[] };
+        let args = if self.is_read() { self.args() } else { &[] };
         let keys: Vec<_> = self.spec().keys.positions(args).collect();
         let count = keys.len();
         keys.into_iter().map(move |key| (key, key + count)).filter(|(_, id)| args[*id] == "$")

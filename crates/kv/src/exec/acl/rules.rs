@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 
 use super::{KeyPattern, PasswordHash, User, hash_password};
-use crate::exec::spec::{Access, CATEGORIES, Category, Spec};
+use crate::exec::spec::{Access, Categories, Spec};
 
 /// Maximum total number of a user's passwords, patterns and command rules.
 const RULES_MAX: usize = 256;
@@ -52,7 +52,7 @@ pub(super) struct CommandRule {
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Commands {
     All,
-    Category(Category),
+    Category(Categories),
     /// A command with all of its subcommands, or with only one of them. Names are in lower case.
     Named(Bytes, Option<Bytes>),
 }
@@ -67,9 +67,8 @@ impl CommandRule {
         let name = name.to_ascii_lowercase();
         let commands = if name == b"@all" {
             Commands::All
-        } else if name.starts_with(b"@") {
-            let category = CATEGORIES.iter().find(|category| category.name.as_bytes() == name);
-            Commands::Category(*category.ok_or(RuleError::UnknownCommand)?)
+        } else if let Some(name) = name.strip_prefix(b"@") {
+            Commands::Category(Categories::find(name).ok_or(RuleError::UnknownCommand)?)
         } else {
             let mut parts = name.split(|byte| *byte == b'|').map(Bytes::copy_from_slice);
             match (parts.next(), parts.next(), parts.next()) {
@@ -85,15 +84,15 @@ impl CommandRule {
     pub(super) fn concerns(&self, spec: &Spec, args: &[Bytes]) -> bool {
         match &self.commands {
             Commands::All => true,
-            Commands::Category(category) => spec.is_request_in(args.first().map(|arg| &arg[..]), category),
-            Commands::Named(command, None) => *command == spec.name.split('|').next().unwrap_or_default(),
-            Commands::Named(command, Some(subcommand)) => match spec.name.split_once('|') {
-                Some((name, own)) => *command == name && *subcommand == own,
-                None => {
-                    *command == spec.name
-                        && args.first().is_some_and(|arg| arg.eq_ignore_ascii_case(subcommand))
-                }
-            },
+            Commands::Category(category) => spec.is_in(*category),
+            Commands::Named(command, first) => {
+                let is_given =
+                    |first: &Bytes| args.first().is_some_and(|arg| arg.eq_ignore_ascii_case(first));
+                let (name, subcommand) = spec.names();
+                let is_meant =
+                    |first: &Bytes| subcommand.map_or_else(|| is_given(first), |own| *first == own);
+                *command == name && first.as_ref().is_none_or(is_meant)
+            }
         }
     }
 
@@ -110,7 +109,9 @@ impl CommandRule {
         let sign = if self.permits { "+" } else { "-" };
         let name = match &self.commands {
             Commands::All => &b"@all"[..],
-            Commands::Category(category) => category.name.as_bytes(),
+            Commands::Category(category) => {
+                return format!("{sign}@{}", category.names().collect::<String>()).into();
+            }
             Commands::Named(command, None) => command,
             Commands::Named(command, Some(subcommand)) => {
                 return [sign.as_bytes(), command, b"|", subcommand].concat().into();

@@ -246,13 +246,13 @@ mod tests {
         data::{collection::List, databases::Databases, overlay::Overlay},
         exec::{
             call::Budget,
-            spec::{FIRST, Spec, WRITE, spec},
+            spec::{FIRST, Spec, WRITE, Writes, class, spec},
         },
         machine::execute,
         store::arena::Arena,
     };
 
-    const FORGETFUL: Spec = spec(0, "forgetful", 2, WRITE, FIRST, |call| {
+    const FORGETFUL: Spec = spec(0, "forgetful", 2, class(&[WRITE]), FIRST, Writes("forget"), |call| {
         List::new().insert(call, 0, &vec![b'v'; 5_000].into())?;
         Ok(Reply::Ok)
     });

@@ -4,17 +4,19 @@
 //! clients has subscribed to keyspace notifications.
 
 use super::Call;
-use crate::{Audience, Database, Message, data::overlay::Overlay};
+use crate::{Audience, Database, Message, data::overlay::Overlay, exec::spec::BY_FUNCTION};
 
 impl Call<'_, '_> {
     /// Tells subscribers that the command has changed a key.
-    pub(super) fn notify(&mut self, key: &[u8]) {
+    pub(crate) fn notify(&mut self, key: &[u8]) {
         self.notify_of(key, self.event());
     }
 
-    /// Name of the command's event: usually the name of the command.
+    /// Name of the command's own event.
     pub(super) fn event(&self) -> &'static str {
-        event_of(self.command.name())
+        let event = self.spec().effect.event();
+        debug_assert!(event != BY_FUNCTION, "the spec of {} must name an event", self.spec().name);
+        event
     }
 
     pub(crate) fn notify_of(&mut self, key: &[u8], event: &'static str) {
@@ -44,23 +46,5 @@ impl Overlay<'_> {
             let text = text.to_vec().into();
             self.messages.push(Message { audience: Audience::Channel, channel: channel.into(), text });
         }
-    }
-}
-
-fn event_of(command: &'static str) -> &'static str {
-    match command {
-        "mset" | "msetnx" | "setnx" | "setex" | "psetex" | "getset" | "bitop" => "set",
-        "incr" | "decr" | "decrby" => "incrby",
-        "bitfield" => "setbit",
-        "pfmerge" => "pfadd",
-        "hmset" | "hsetnx" => "hset",
-        "lpushx" => "lpush",
-        "rpushx" => "rpush",
-        "geoadd" => "zadd",
-        "georadius" | "georadiusbymember" => "georadiusstore",
-        "copy" => "copy_to",
-        "sort" => "sortstore",
-        "xgroup" => "xgroup-create",
-        other => other,
     }
 }

@@ -4,11 +4,11 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::{PUBSUB, READONLY, RETURNS_VALUES, RUNS_SCRIPT, Spec};
+use super::{PUBSUB, Spec};
 use crate::redis::{argv::Word, numbers::parse_integer};
 
 /// Arguments that are keys. The first argument after the command's name has the position 1.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy)]
 pub enum Keys {
     /// Every `step`th argument from `first` to `last`.
     Range {
@@ -24,8 +24,10 @@ pub enum Keys {
     FirstAndCounted,
     /// The first half of the arguments after the word `STREAMS`, as in `XREAD`.
     Streams,
-    /// The command may touch any key, as scripts and `FLUSHDB` do.
+    /// The command may touch any key, as `FLUSHDB` does.
     Any,
+    /// The command may touch any key, as a script does. The function finds those that it names.
+    AnyAndNamed(fn(&[Bytes]) -> Vec<&Bytes>),
 }
 
 pub const NO_KEYS: Keys = Keys::Range { first: 0, last: 0, step: 0 };
@@ -54,30 +56,9 @@ impl Keys {
                 ((!range.is_empty()).then_some(0), range, 1)
             }
             Keys::Streams => (None, streams(args).unwrap_or_default(), 1),
-            Keys::Range { .. } | Keys::Any => (None, 0..0, 1),
+            Keys::Range { .. } | Keys::Any | Keys::AnyAndNamed(_) => (None, 0..0, 1),
         };
         target.into_iter().chain(range.step_by(step))
-    }
-}
-
-/// Whether a command reads or writes a key's value.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Access {
-    pub(crate) reads: bool,
-    pub(crate) writes: bool,
-}
-
-impl Access {
-    pub(crate) const READ: Access = Access { reads: true, writes: false };
-    pub(crate) const WRITE: Access = Access { reads: false, writes: true };
-    pub(crate) const BOTH: Access = Access { reads: true, writes: true };
-
-    pub(crate) fn union(self, other: Access) -> Access {
-        Access { reads: self.reads || other.reads, writes: self.writes || other.writes }
-    }
-
-    pub(crate) fn includes(self, other: Access) -> bool {
-        self.union(other) == self
     }
 }
 
@@ -85,73 +66,12 @@ impl Spec {
     /// Returns the keys that a request names. Scripts and the patterns of `SORT` may use other
     /// keys, too. `args` don't include the command's name.
     pub fn named_keys<'a>(&self, args: &'a [Bytes]) -> impl Iterator<Item = &'a Bytes> + use<'a> {
-        let of_any = match self.name {
-            _ if self.keys != Keys::Any => Vec::new(),
-            _ if self.has(RUNS_SCRIPT) => Keys::Counted(2).positions(args).map(|at| &args[at]).collect(),
-            "sort" | "sort_ro" => keys_of_sort(args),
-            "georadius" => keys_of_georadius(args, 5),
-            "georadiusbymember" => keys_of_georadius(args, 4),
-            _ => Vec::new(),
-        };
+        let of_any = if let Keys::AnyAndNamed(named) = self.keys { named(args) } else { Vec::new() };
         // A shard channel isn't a key. `Spec::keys` includes it only to keep requests for the same
         // channel in order.
         let is_channel = self.has(PUBSUB);
         self.keys_of(args).filter(move |_| !is_channel).chain(of_any)
     }
-
-    /// How a request uses one of its keys. `number` is the key's index among the
-    /// [`named_keys`](Spec::named_keys).
-    pub(crate) fn access(&self, number: usize, args: &[Bytes]) -> Access {
-        let [first, others] = match self.name {
-            _ if self.has(READONLY) => [Access::READ; 2],
-            "xreadgroup" | "watch" => [Access::READ; 2],
-            "copy" | "sort" | "georadius" | "georadiusbymember" => [Access::READ, Access::WRITE],
-            "rename" | "renamenx" | "smove" | "lmove" | "rpoplpush" | "blmove" | "brpoplpush" => {
-                [Access::BOTH, Access::WRITE]
-            }
-            "pfmerge" => [Access::BOTH, Access::READ],
-            "bitop" => [Access::WRITE, Access::READ],
-            name if name.ends_with("store") => [Access::WRITE, Access::READ],
-            "set" if !args[2..].iter().any(|option| option.eq_ignore_ascii_case(b"get")) => {
-                [Access::WRITE; 2]
-            }
-            "bitfield" if !args[1..].iter().any(is_bitfield_write) => [Access::READ; 2],
-            "setbit" | "bitfield" | "move" => [Access::BOTH; 2],
-            _ if self.has(RUNS_SCRIPT) => [Access::BOTH; 2],
-            name if name.contains("incr") || name.contains("decr") => [Access::BOTH; 2],
-            _ if self.has(RETURNS_VALUES) => [Access::BOTH; 2],
-            _ => [Access::WRITE; 2],
-        };
-        if number == 0 { first } else { others }
-    }
-}
-
-fn is_bitfield_write(word: &Bytes) -> bool {
-    word.eq_ignore_ascii_case(b"set") || word.eq_ignore_ascii_case(b"incrby")
-}
-
-/// Returns the keys that `SORT` names: the source, and the target of the last `STORE`.
-fn keys_of_sort(args: &[Bytes]) -> Vec<&Bytes> {
-    let (mut at, mut target) = (1, None);
-    while at < args.len() {
-        at += match &*Word::new(&args[at]) {
-            "limit" => 3,
-            "by" | "get" => 2,
-            "store" => {
-                target = args.get(at + 1);
-                2
-            }
-            _ => 1,
-        };
-    }
-    args.first().into_iter().chain(target).collect()
-}
-
-/// Returns the source and the targets of a `GEORADIUS`. `options` is the index of its first option.
-fn keys_of_georadius(args: &[Bytes], options: usize) -> Vec<&Bytes> {
-    let pairs = args.get(options..).unwrap_or_default().windows(2);
-    let targets = pairs.filter(|pair| matches!(&*Word::new(&pair[0]), "store" | "storedist"));
-    args.first().into_iter().chain(targets.map(|pair| &pair[1])).collect()
 }
 
 /// Indexes of the keys after the argument that contains their number. `number` is the position of

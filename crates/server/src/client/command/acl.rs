@@ -4,7 +4,7 @@ use bytes::Bytes;
 use pontoon_kv::{
     Change, Command,
     acl::{Denied, RuleError, User, UserChange, Users, hash_passwords},
-    registry::{self, ACL_DELUSER, ACL_SETUSER, ADMIN, CATEGORIES, DANGEROUS, LOADING, NOSCRIPT, STALE},
+    registry::{self, *},
 };
 use pontoon_wire::resp::Value;
 
@@ -17,8 +17,8 @@ use crate::client::{first_users, service::Service, state::ConnectionState};
 pub(super) const COMMANDS: &[ServerCommand] =
     &[container("acl", SUBCOMMANDS).summary("Manages users and their rights")];
 
-const OWN: u32 = NOSCRIPT | LOADING | STALE;
-const ALL: u32 = OWN | ADMIN | DANGEROUS;
+const OWN: Class = class(&[NOSCRIPT, LOADING, STALE]);
+const ALL: Class = OWN.and(ADMIN);
 
 const SUBCOMMANDS: &[ServerCommand] = &[
     command("acl|cat", -2, OWN, Handler::Value(categories))
@@ -118,15 +118,15 @@ fn change_users(users: UserChange, state: &ConnectionState) -> Action {
 fn check_command(name: &[u8], permits: bool) -> Result<(), RuleError> {
     let name = text(name);
     let (command, subcommand) = name.split_once('|').map_or((&*name, None), |(name, sub)| (name, Some(sub)));
-    let known: Vec<&str> = match (registry::find(command.as_bytes()), find_server_command(command.as_bytes()))
-    {
-        (Some(spec), _) => spec.subcommands().to_vec(),
-        (None, Some(command)) => command.subcommands().iter().map(ServerCommand::own_name).collect(),
-        (None, None) => {
-            let exists = name == "@all" || CATEGORIES.iter().any(|category| category.name == name);
-            return if exists { Ok(()) } else { Err(RuleError::UnknownCommand) };
-        }
+    let Some(spec) = command_info::find(command.as_bytes()) else {
+        let is_category = |name: &str| name == "all" || Categories::find(name.as_bytes()).is_some();
+        return name
+            .strip_prefix('@')
+            .is_some_and(is_category)
+            .then_some(())
+            .ok_or(RuleError::UnknownCommand);
     };
+    let known: Vec<&str> = command_info::subcommands(spec).filter_map(|spec| spec.names().1).collect();
     match subcommand {
         None => Ok(()),
         Some(subcommand) if known.contains(&subcommand) => Ok(()),
@@ -147,15 +147,12 @@ fn wrong_arguments(words: &[Bytes]) -> Reject {
 
 fn categories(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
     Ok(match &words[2..] {
-        [] => Value::Array(CATEGORIES.iter().map(|category| bulk(&category.name[1..])).collect()),
+        [] => Value::Array(Categories::all().names().map(bulk).collect()),
         [name] => {
-            let known = CATEGORIES.iter().find(|category| category.name[1..] == text(name));
-            let known = known.ok_or_else(|| {
+            let known = Categories::find(name).ok_or_else(|| {
                 Reject::Other(format!("ERR Unknown category '{}'", String::from_utf8_lossy(name)))
             })?;
-            command_info::names_if(|spec, name| {
-                spec.is_request_in(name.split_once('|').map(|(_, subcommand)| subcommand.as_bytes()), known)
-            })
+            command_info::names_if(|spec| spec.is_in(known))
         }
         _ => return Err(wrong_arguments(words)),
     })
@@ -193,7 +190,7 @@ fn dry_run(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> R
         }
         None => {
             let command = resolve(request)?;
-            user.check(&command.spec, command.args(request))
+            user.check(&command.spec, &request[1..])
         }
     };
     let shown = |name: &Bytes| String::from_utf8_lossy(name).into_owned();

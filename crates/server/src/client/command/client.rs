@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use pontoon_kv::registry::{ADMIN, CONNECTION, DANGEROUS, LOADING, NOSCRIPT, STALE};
+use pontoon_kv::registry::*;
 use pontoon_wire::resp::Value;
 use tokio::time::Instant;
 
@@ -19,8 +19,8 @@ use crate::client::{
 pub(super) const COMMANDS: &[ServerCommand] =
     &[container("client", SUBCOMMANDS).summary("Shows and changes connections")];
 
-const OWN: u32 = NOSCRIPT | LOADING | STALE | CONNECTION;
-const ALL: u32 = OWN | ADMIN | DANGEROUS;
+const OWN: Class = class(&[NOSCRIPT, LOADING, STALE]).of(Categories::CONNECTION);
+const ALL: Class = OWN.and(ADMIN);
 
 const SUBCOMMANDS: &[ServerCommand] = &[
     command("client|getname", 2, OWN, Handler::Value(get_name)).summary("Returns the name of the connection"),

@@ -2,25 +2,27 @@
 //! replicas that doesn't belong to a Redis Cluster.
 
 use bytes::Bytes;
-use pontoon_kv::registry::{ADMIN, CONNECTION, DANGEROUS, FAST, LOADING, NOSCRIPT, STALE};
+use pontoon_kv::registry::*;
 use pontoon_wire::resp::Value;
 
 use super::{Handler, Reject, ServerCommand, bulk, command, integer};
 use crate::client::{service::Service, state::ConnectionState};
 
+const MODE: Class = class(&[LOADING, STALE, FAST]).of(Categories::CONNECTION);
+const WAITS: Class = class(&[NOSCRIPT]).of(Categories::CONNECTION);
+
 pub(super) const COMMANDS: &[ServerCommand] = &[
-    command("asking", 1, FAST | CONNECTION, Handler::Value(disabled))
+    command("asking", 1, class(&[FAST]).of(Categories::CONNECTION), Handler::Value(disabled))
         .summary("Refuses: this is no Redis Cluster"),
-    command("cluster", -2, STALE, Handler::Value(disabled)).summary("Refuses: this is no Redis Cluster"),
-    command("readonly", 1, LOADING | STALE | FAST | CONNECTION, Handler::Value(disabled))
+    command("cluster", -2, class(&[STALE]), Handler::Value(disabled))
         .summary("Refuses: this is no Redis Cluster"),
-    command("readwrite", 1, LOADING | STALE | FAST | CONNECTION, Handler::Value(disabled))
-        .summary("Refuses: this is no Redis Cluster"),
-    command("role", 1, ADMIN | NOSCRIPT | LOADING | STALE | FAST | DANGEROUS, Handler::Value(role))
+    command("readonly", 1, MODE, Handler::Value(disabled)).summary("Refuses: this is no Redis Cluster"),
+    command("readwrite", 1, MODE, Handler::Value(disabled)).summary("Refuses: this is no Redis Cluster"),
+    command("role", 1, class(&[ADMIN, NOSCRIPT, LOADING, STALE, FAST]), Handler::Value(role))
         .summary("Returns master, because every server takes writes"),
-    command("wait", 3, NOSCRIPT | CONNECTION, Handler::Value(wait))
+    command("wait", 3, WAITS, Handler::Value(wait))
         .summary("Returns how many other servers certainly have all acknowledged writes"),
-    command("waitaof", 4, NOSCRIPT | CONNECTION, Handler::Value(waitaof))
+    command("waitaof", 4, WAITS, Handler::Value(waitaof))
         .summary("Returns 1 for this server's disk, and the number that WAIT returns"),
 ];
 

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use pontoon_kv::{
     Command, Database,
     glob::matches,
-    registry::{self, Keys, LOADING, MOVABLEKEYS, RUNS_SCRIPT, STALE, Spec},
+    registry::{self, *},
 };
 use pontoon_wire::resp::Value;
 
@@ -13,7 +13,7 @@ use super::{
 };
 use crate::client::{service::Service, state::ConnectionState};
 
-const FLAGS: u32 = LOADING | STALE;
+const FLAGS: Class = class(&[LOADING, STALE]);
 
 pub(super) const COMMANDS: &[ServerCommand] =
     &[command("command", -1, FLAGS, Handler::Subcommands(SUBCOMMANDS)).summary("Describes the commands")];
@@ -75,7 +75,7 @@ fn count(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Rej
 
 fn list(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
     let [_, _, filter, kind, value] = words else {
-        return if words.len() == 2 { Ok(names_if(|_, _| true)) } else { Err(Reject::Syntax) };
+        return if words.len() == 2 { Ok(names_if(|_| true)) } else { Err(Reject::Syntax) };
     };
     if text(filter) != "filterby" {
         return Err(Reject::Syntax);
@@ -84,23 +84,24 @@ fn list(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, 
     match &*text(kind) {
         "module" => Ok(Value::Array(Vec::new())),
         "aclcat" => {
-            let category = format!("@{value}");
-            Ok(names_if(|spec, _| spec.categories().any(|name| name == category)))
+            let category = Categories::find(value.as_bytes()).unwrap_or(Categories::empty());
+            Ok(names_if(|spec| spec.is_in(category)))
         }
-        "pattern" => Ok(names_if(|_, name| matches(value.as_bytes(), name.as_bytes()))),
+        "pattern" => Ok(names_if(|spec| matches(value.as_bytes(), spec.name.as_bytes()))),
         _ => Err(Reject::Syntax),
     }
 }
 
 /// Names of the commands and subcommands that a filter accepts.
-pub(super) fn names_if(is_wanted: impl Fn(&Spec, &str) -> bool) -> Value {
-    let mut names = Vec::new();
-    for spec in registry::specs().chain(super::specs().iter().copied()) {
-        let subcommands = spec.subcommands().iter().map(|subcommand| format!("{}|{subcommand}", spec.name));
-        let all = [spec.name.to_string()].into_iter().chain(subcommands);
-        names.extend(all.filter(|name| is_wanted(spec, name)).map(bulk));
-    }
-    Value::Array(names)
+pub(super) fn names_if(is_wanted: impl Fn(&Spec) -> bool) -> Value {
+    let all = specs().flat_map(|spec| [spec].into_iter().chain(subcommands(spec)));
+    Value::Array(all.filter(|spec| is_wanted(spec)).map(|spec| bulk(spec.name)).collect())
+}
+
+pub(super) fn subcommands(spec: &'static Spec) -> impl Iterator<Item = &'static Spec> {
+    let of_server =
+        find_server_command(spec.name.as_bytes()).into_iter().flat_map(ServerCommand::subcommands);
+    spec.subcommands().iter().chain(of_server.map(ServerCommand::spec))
 }
 
 fn specs() -> impl Iterator<Item = &'static Spec> {
@@ -108,12 +109,10 @@ fn specs() -> impl Iterator<Item = &'static Spec> {
 }
 
 /// Finds a command, or a subcommand by a name such as `config|get`.
-fn find(name: &[u8]) -> Option<&'static Spec> {
-    let container = name.split(|byte| *byte == b'|').next().unwrap_or_default();
-    let subcommands = || find_server_command(container).into_iter().flat_map(ServerCommand::subcommands);
-    let named = |command: &&ServerCommand| command.spec.name.as_bytes().eq_ignore_ascii_case(name);
-    let command = || find_server_command(name).or_else(|| subcommands().find(named));
-    registry::find(name).or_else(|| command().map(|command| &command.spec))
+pub(super) fn find(name: &[u8]) -> Option<&'static Spec> {
+    let command = name.split(|byte| *byte == b'|').next()?;
+    let spec = registry::find(command).or_else(|| find_server_command(command).map(ServerCommand::spec))?;
+    [spec].into_iter().chain(subcommands(spec)).find(|spec| spec.name.as_bytes().eq_ignore_ascii_case(name))
 }
 
 fn get_keys(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
@@ -138,16 +137,15 @@ fn get_keys(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Val
 }
 
 /// Describes a command in the ten fields of Redis 7. Tips and key specifications are empty.
-fn describe(spec: &Spec) -> Value {
+fn describe(spec: &'static Spec) -> Value {
     let (first, last, step) = match spec.keys {
         Keys::Range { first, last, step } => (first, last, step),
         Keys::FirstAndCounted => (1, 1, 1),
-        Keys::Counted(_) | Keys::Streams | Keys::Any => (0, 0, 0),
+        Keys::Counted(_) | Keys::Streams | Keys::Any | Keys::AnyAndNamed(_) => (0, 0, 0),
     };
-    let names = |names: &mut dyn Iterator<Item = &'static str>| {
+    let names = |names: &mut dyn Iterator<Item = String>| {
         Value::Set(names.map(|name| Value::Simple(name.into())).collect())
     };
-    let subcommands = find_server_command(spec.name.as_bytes()).map_or(&[][..], ServerCommand::subcommands);
     Value::Array(vec![
         bulk(spec.name),
         Value::Integer(spec.arity.into()),
@@ -155,14 +153,14 @@ fn describe(spec: &Spec) -> Value {
         Value::Integer(first.into()),
         Value::Integer(last.into()),
         Value::Integer(step.into()),
-        names(&mut spec.categories()),
+        names(&mut spec.categories().names().map(|name| format!("@{name}"))),
         Value::Array(Vec::new()),
         Value::Array(Vec::new()),
-        Value::Array(subcommands.iter().map(|command| describe(&command.spec)).collect()),
+        Value::Array(subcommands(spec).map(describe).collect()),
     ])
 }
 
 fn document(spec: &'static Spec) -> (Value, Value) {
-    let fields = [("summary", spec.summary), ("since", SINCE), ("group", spec.group())];
+    let fields = [("summary", spec.summary.into()), ("since", SINCE.into()), ("group", spec.group())];
     (bulk(spec.name), Value::Map(fields.into_iter().map(|(name, text)| (bulk(name), bulk(text))).collect()))
 }

@@ -4,11 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use pontoon_kv::{
-    Change, Database, Limits, Setting, Unit,
-    glob::matches,
-    registry::{ADMIN, DANGEROUS, LOADING, NOSCRIPT, STALE},
-};
+use pontoon_kv::{Change, Database, Limits, Setting, Unit, glob::matches, registry::*};
 use pontoon_wire::resp::{BULK_BYTES_HARD_MAX, Value};
 
 use super::{Action, Handler, Reject, ServerCommand, bulk, change, command, container, help, integer, text};
@@ -16,7 +12,7 @@ use crate::client::{service::Service, state::ConnectionState};
 
 pub(super) const COMMANDS: &[ServerCommand] = &[container("config", SUBCOMMANDS).summary("Shows settings")];
 
-const FLAGS: u32 = ADMIN | NOSCRIPT | LOADING | STALE | DANGEROUS;
+const FLAGS: Class = class(&[ADMIN, NOSCRIPT, LOADING, STALE]);
 
 const SUBCOMMANDS: &[ServerCommand] = &[
     command("config|get", -3, FLAGS, Handler::Value(get))

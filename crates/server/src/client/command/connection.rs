@@ -1,11 +1,7 @@
 //! Commands about the connection.
 
 use bytes::Bytes;
-use pontoon_kv::{
-    Database,
-    acl::DEFAULT_USER,
-    registry::{ALLOW_BUSY, CONNECTION, ECHO, FAST, LOADING, NO_AUTH, NOSCRIPT, PING, SELECT, STALE},
-};
+use pontoon_kv::{Database, acl::DEFAULT_USER, registry::*};
 use pontoon_wire::resp::{Protocol, Value};
 
 use super::{
@@ -14,7 +10,9 @@ use super::{
 };
 use crate::client::{reply, service::Service, state::ConnectionState};
 
-const FIRST_STEPS: u32 = NOSCRIPT | LOADING | STALE | FAST | NO_AUTH | ALLOW_BUSY | CONNECTION;
+const FIRST_STEPS: Class =
+    class(&[NOSCRIPT, LOADING, STALE, FAST, NO_AUTH, ALLOW_BUSY]).of(Categories::CONNECTION);
+const ANYTIME: Class = FIRST_STEPS.and(NOT_QUEUED).and(FOR_SUBSCRIBERS);
 
 pub(super) const COMMANDS: &[ServerCommand] = &[
     command("auth", -2, FIRST_STEPS, Handler::Action(auth)).summary("Authenticates the connection"),
@@ -22,10 +20,9 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
     command("hello", -1, FIRST_STEPS, Handler::Action(hello))
         .summary("Chooses RESP2 or RESP3: HELLO [protover [AUTH user password] [SETNAME name]]"),
     ServerCommand::new(PING, Handler::Value(ping)),
-    command("quit", -1, FIRST_STEPS, Handler::Value(quit))
+    command("quit", -1, ANYTIME, Handler::Value(quit))
         .summary("Closes the connection after the pending replies"),
-    command("reset", 1, FIRST_STEPS, Handler::Value(reset))
-        .summary("Resets the connection to its first state"),
+    command("reset", 1, ANYTIME, Handler::Value(reset)).summary("Resets the connection to its first state"),
     ServerCommand::new(SELECT, Handler::Value(select)),
 ];
 

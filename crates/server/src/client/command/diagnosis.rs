@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use pontoon_kv::registry::{ADMIN, DANGEROUS, LOADING, NOSCRIPT, STALE};
+use pontoon_kv::registry::*;
 use pontoon_wire::resp::Value;
 
 use super::{
@@ -14,7 +14,7 @@ use crate::{
     stats::{Times, command_counters::Calls, slow_log::Entry},
 };
 
-const FLAGS: u32 = ADMIN | NOSCRIPT | LOADING | STALE | DANGEROUS;
+const FLAGS: Class = class(&[ADMIN, NOSCRIPT, LOADING, STALE]);
 
 pub(super) const COMMANDS: &[ServerCommand] = &[
     container("debug", DEBUG).summary("Helps to test clients"),

@@ -3,10 +3,7 @@
 //! Each subcommand has its own rights: `+pontoon|members` doesn't allow `PONTOON REMOVE`.
 
 use bytes::Bytes;
-use pontoon_kv::{
-    Change, ConfState, NodeId,
-    registry::{ADMIN, DANGEROUS, FAST, LOADING, NOSCRIPT, STALE, WRITE},
-};
+use pontoon_kv::{Change, ConfState, NodeId, registry::*};
 use pontoon_replica::Input;
 use pontoon_wire::resp::Value;
 
@@ -16,30 +13,33 @@ use crate::{
     core::cluster_health::{ClusterHealth, Electorate},
 };
 
+const OPERATES: Class = class(&[ADMIN, NOSCRIPT]);
+const SHOWS: Class = class(&[LOADING, STALE, FAST]);
+
 pub(super) const COMMANDS: &[ServerCommand] = &[container("pontoon", PONTOON).summary(
     "Operates the cluster: PONTOON BACKUP | HEALTH | MEMBERS | REMOVE | RESET-CLOCK | TRANSFER | UPGRADE",
 )];
 
 const PONTOON: &[ServerCommand] = &[
-    command("pontoon|backup", 2, ADMIN | NOSCRIPT | DANGEROUS, Handler::Action(backup))
+    command("pontoon|backup", 2, OPERATES, Handler::Action(backup))
         .audited()
         .summary("Sends a backup of all data and closes the connection: use pontoon backup"),
-    command("pontoon|health", 2, LOADING | STALE | FAST, Handler::All(health, describe_health))
+    command("pontoon|health", 2, SHOWS, Handler::All(health, describe_health))
         .summary("Tells whether all servers work, and how many failures the cluster survives"),
-    command("pontoon|members", 2, LOADING | STALE | FAST, Handler::Value(members))
+    command("pontoon|members", 2, SHOWS, Handler::Value(members))
         .summary("Lists the servers of the cluster: id, role, address for clients, address for members"),
-    command("pontoon|remove", 3, WRITE | ADMIN | NOSCRIPT | DANGEROUS, Handler::Action(remove))
+    command("pontoon|remove", 3, OPERATES.and(WRITE), Handler::Action(remove))
         .takes("<id>")
         .audited()
         .summary("Removes a server from the cluster"),
-    command("pontoon|reset-clock", 2, WRITE | ADMIN | NOSCRIPT | DANGEROUS, Handler::Action(reset_clock))
+    command("pontoon|reset-clock", 2, OPERATES.and(WRITE), Handler::Action(reset_clock))
         .audited()
         .summary("Sets the cluster's time back to that of the servers' clocks"),
-    command("pontoon|transfer", -2, ADMIN | NOSCRIPT | DANGEROUS, Handler::Value(transfer))
+    command("pontoon|transfer", -2, OPERATES, Handler::Value(transfer))
         .takes("[id]")
         .audited()
         .summary("Hands leadership over to another server"),
-    command("pontoon|upgrade", 2, WRITE | ADMIN | NOSCRIPT | DANGEROUS, Handler::Action(upgrade))
+    command("pontoon|upgrade", 2, OPERATES.and(WRITE), Handler::Action(upgrade))
         .audited()
         .summary("Enables the commands and formats of a new version, once all servers have it"),
     help("pontoon|help"),

@@ -23,13 +23,11 @@ mod server;
 mod session;
 mod transaction;
 
-use std::sync::LazyLock;
-
 use bytes::Bytes;
 use pontoon_kv::{
     Change, Command, CommandError, LimitExceeded, Reply,
     acl::Denied,
-    registry::{self, BLOCKING, Keys, LOADING, STALE, Spec},
+    registry::{self, *},
 };
 use pontoon_replica::Request;
 use pontoon_wire::resp::Value;
@@ -104,8 +102,6 @@ impl Continuation {
 pub(crate) enum Reject {
     #[error("ERR unknown command '{name}', with args beginning with: {arguments}")]
     UnknownCommand { name: String, arguments: String },
-    #[error("ERR unknown subcommand '{subcommand}'. Try {command} HELP.")]
-    UnknownSubcommand { command: String, subcommand: String },
     #[error("ERR wrong number of arguments for '{0}' command")]
     Arity(&'static str),
     #[error("ERR syntax error")]
@@ -143,10 +139,7 @@ impl Reject {
 
 /// A command that this server answers, or turns into a request for the core.
 struct ServerCommand {
-    /// The name of a subcommand has the form `client|id`.
     spec: Spec,
-    /// Arguments, as `HELP` shows them.
-    arguments: &'static str,
     handler: Handler,
     /// Whether the `audit` log records each call of this command.
     is_audited: bool,
@@ -178,22 +171,22 @@ enum Handler {
     Help,
 }
 
-const fn command(name: &'static str, arity: i32, flags: u32, handler: Handler) -> ServerCommand {
-    ServerCommand::new(Spec::of_server(name, arity, flags), handler)
+const fn command(name: &'static str, arity: i32, class: Class, handler: Handler) -> ServerCommand {
+    ServerCommand::new(Spec::of_server(name, arity, class), handler)
 }
 
 /// A command that only has subcommands.
 const fn container(name: &'static str, subcommands: &'static [ServerCommand]) -> ServerCommand {
-    command(name, -2, 0, Handler::Subcommands(subcommands))
+    command(name, -2, class(&[]), Handler::Subcommands(subcommands))
 }
 
 const fn help(name: &'static str) -> ServerCommand {
-    command(name, 2, LOADING | STALE, Handler::Help).summary("Describes the subcommands")
+    command(name, 2, class(&[LOADING, STALE]), Handler::Help).summary("Describes the subcommands")
 }
 
 impl ServerCommand {
     const fn new(spec: Spec, handler: Handler) -> ServerCommand {
-        ServerCommand { spec, arguments: "", handler, is_audited: false }
+        ServerCommand { spec, handler, is_audited: false }
     }
 
     const fn summary(self, summary: &'static str) -> ServerCommand {
@@ -201,32 +194,28 @@ impl ServerCommand {
     }
 
     const fn takes(self, arguments: &'static str) -> ServerCommand {
-        ServerCommand { arguments, ..self }
+        ServerCommand { spec: self.spec.takes(arguments), ..self }
     }
 
-    const fn on_keys(self, keys: Keys) -> ServerCommand {
-        ServerCommand { spec: self.spec.on_keys(keys), ..self }
+    const fn on(self, keys: Keys, effect: Effect) -> ServerCommand {
+        ServerCommand { spec: self.spec.on(keys, effect), ..self }
     }
 
     const fn audited(self) -> ServerCommand {
         ServerCommand { is_audited: true, ..self }
     }
+}
 
-    fn subcommands(&self) -> &'static [ServerCommand] {
+impl CommandTree for ServerCommand {
+    fn spec(&self) -> &Spec {
+        &self.spec
+    }
+
+    fn subcommands(&self) -> &[ServerCommand] {
         match self.handler {
             Handler::Subcommands(subcommands) => subcommands,
             _ => &[],
         }
-    }
-
-    /// Words of a request after the names of the command and the subcommand.
-    fn args<'a>(&self, words: &'a [Bytes]) -> &'a [Bytes] {
-        &words[1 + usize::from(self.spec.name.contains('|'))..]
-    }
-
-    /// The subcommand's own name: `id` for `client|id`.
-    fn own_name(&self) -> &'static str {
-        self.spec.name.split_once('|').map_or(self.spec.name, |(_, name)| name)
     }
 }
 
@@ -245,18 +234,6 @@ static SERVER_COMMANDS: [&[ServerCommand]; 13] = [
     session::COMMANDS,
     transaction::COMMANDS,
 ];
-
-/// The commands and subcommands that a server answers, in the order of their names.
-pub(crate) fn specs() -> &'static [&'static Spec] {
-    static SPECS: LazyLock<Vec<&Spec>> = LazyLock::new(|| {
-        let commands = SERVER_COMMANDS.into_iter().flatten();
-        let all = commands.flat_map(|command| [command].into_iter().chain(command.subcommands()));
-        let mut specs: Vec<&Spec> = all.map(|command| &command.spec).collect();
-        specs.sort_by_key(|spec| spec.name);
-        specs
-    });
-    &SPECS
-}
 
 /// Copies arguments that are kept for long. A slice would keep the client's whole input in memory.
 /// Long arguments stay slices, because they make up most of that input anyway.
@@ -298,20 +275,21 @@ fn execute(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> R
     let command = match registry::find(&words[0]) {
         Some(spec) if state.is_authenticated() => {
             state.command = spec;
-            let command = state.permit(Command::new(spec, state.database, &words[1..])?)?;
+            let command = Command::new(spec, state.database, &words[1..])?;
+            state.command = command.spec();
+            let command = state.permit(command)?;
             if spec.has(BLOCKING) {
                 return block(command, service);
             }
             return Ok(Action::Request(Request::Plain(command)));
         }
         Some(spec) => {
-            spec.check_arity(words.len() - 1)?;
+            spec.resolve(&words[1..])?;
             return Err(Reject::NoAuth);
         }
         None => resolve(words)?,
     };
-    let action =
-        state.check(&command.spec, command.args(words)).and_then(|()| start(command, words, state, service));
+    let action = state.check(&command.spec, &words[1..]).and_then(|()| start(command, words, state, service));
     // If the cluster must agree on the command, an `AuditRecord` logs the outcome later.
     if command.is_audited && !matches!(action, Ok(Action::Continued(..))) {
         service.access_log.on_admin_command(command.spec.name, state, action.as_ref().map(drop));
@@ -369,16 +347,7 @@ pub(crate) fn answer_member(words: &[Bytes], service: &Service) -> Option<Value>
 
 /// Finds the command or the subcommand of a request, and checks the number of its arguments.
 fn resolve(words: &[Bytes]) -> Result<&'static ServerCommand, Reject> {
-    let mut command = find_server_command(&words[0]).ok_or_else(|| unknown_command(words))?;
-    if let (Handler::Subcommands(subcommands), [_, name, ..]) = (command.handler, words) {
-        let named = |command: &&ServerCommand| command.own_name().as_bytes().eq_ignore_ascii_case(name);
-        command = subcommands.iter().find(named).ok_or_else(|| Reject::UnknownSubcommand {
-            command: command.spec.name.to_uppercase(),
-            subcommand: String::from_utf8_lossy(&name[..name.len().min(128)]).into_owned(),
-        })?;
-    }
-    command.spec.check_arity(words.len() - 1)?;
-    Ok(command)
+    Ok(find_server_command(&words[0]).ok_or_else(|| unknown_command(words))?.resolve(&words[1..])?)
 }
 
 /// Answers a command without the core.
@@ -395,22 +364,11 @@ fn answer(
         Handler::All(execute, combine) => Ok(combine(vec![execute(words, Some(state), service)?])),
         // Only COMMAND may come without a subcommand.
         Handler::Subcommands(_) => Ok(command_info::all()),
-        Handler::Help => Ok(describe_subcommands(&words[0])),
+        Handler::Help => {
+            let lines = find_server_command(&words[0]).expect("HELP belongs to a command").help();
+            Ok(Value::Array(lines.into_iter().map(|line| Value::Simple(line.into())).collect()))
+        }
     }
-}
-
-fn describe_subcommands(name: &[u8]) -> Value {
-    let line = |text: String| Value::Simple(text.into());
-    let container = find_server_command(name).expect("HELP belongs to a command");
-    let title = container.spec.name.to_uppercase();
-    let mut lines = vec![line(format!("{title} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:"))];
-    for command in container.subcommands() {
-        lines.push(line(
-            format!("{} {}", command.own_name().to_uppercase(), command.arguments).trim_end().into(),
-        ));
-        lines.push(line(format!("    {}.", command.spec.summary)));
-    }
-    Value::Array(lines)
 }
 
 fn find_server_command(name: &[u8]) -> Option<&'static ServerCommand> {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use pontoon_kv::{
     Audience, Command, Reply,
     glob::{PATTERN_BYTES_MAX, matches_within},
-    registry::{LOADING, NOSCRIPT, PUBSUB, STALE},
+    registry::*,
 };
 use pontoon_replica::Request;
 use pontoon_wire::resp::{self, Protocol, Value};
@@ -19,18 +19,23 @@ use crate::{
     notify::{Delivery, MAILBOX_BYTES_MAX, Subscription, Topic},
 };
 
-const FLAGS: u32 = PUBSUB | LOADING | STALE;
-const OWN: u32 = FLAGS | NOSCRIPT;
+const FLAGS: Class = class(&[PUBSUB, LOADING, STALE]);
+const OWN: Class = FLAGS.and(NOSCRIPT).and(FOR_SUBSCRIBERS);
 
 /// Maximum length of a channel's name or a pattern. Long patterns would be expensive, because each
 /// message is compared with all patterns.
 const NAME_BYTES_MAX: usize = 4096;
 
 pub(super) const COMMANDS: &[ServerCommand] = &[
-    command("subscribe", -2, OWN, Handler::Action(subscribe)).summary("Subscribes to channels"),
+    command("subscribe", -2, OWN, Handler::Action(subscribe))
+        .on(NO_KEYS, Subscribes)
+        .summary("Subscribes to channels"),
     command("psubscribe", -2, OWN, Handler::Action(psubscribe))
+        .on(NO_KEYS, SubscribesToPatterns)
         .summary("Subscribes to all channels that match a pattern"),
-    command("ssubscribe", -2, OWN, Handler::Action(ssubscribe)).summary("Subscribes to shard channels"),
+    command("ssubscribe", -2, OWN, Handler::Action(ssubscribe))
+        .on(NO_KEYS, Subscribes)
+        .summary("Subscribes to shard channels"),
     command("unsubscribe", -1, OWN, Handler::Action(unsubscribe))
         .summary("Ends subscriptions to channels, or all of them"),
     command("punsubscribe", -1, OWN, Handler::Action(punsubscribe))
@@ -61,24 +66,13 @@ const SUBCOMMANDS: &[ServerCommand] = &[
 /// Refuses most commands of a RESP2 client with subscriptions, because the client couldn't
 /// distinguish the replies from messages.
 pub(super) fn check(words: &[Bytes], state: &ConnectionState) -> Result<(), Reject> {
-    const ALLOWED: [&str; 9] = [
-        "subscribe",
-        "psubscribe",
-        "ssubscribe",
-        "unsubscribe",
-        "punsubscribe",
-        "sunsubscribe",
-        "ping",
-        "quit",
-        "reset",
-    ];
     if !is_subscriber(state) || state.protocol == Protocol::Resp3 {
         return Ok(());
     }
-    let name = text(&words[0]);
-    if ALLOWED.contains(&&*name) {
+    if super::find_server_command(&words[0]).is_some_and(|found| found.spec.has(FOR_SUBSCRIBERS)) {
         return Ok(());
     }
+    let name = text(&words[0]);
     Err(Reject::Other(format!(
         "ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed \
          in this context"

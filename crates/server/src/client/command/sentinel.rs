@@ -7,10 +7,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use pontoon_kv::{
-    Audience, Member, Message, NodeId,
-    registry::{CONNECTION, FAST, LOADING, STALE},
-};
+use pontoon_kv::{Audience, Member, Message, NodeId, registry::*};
 use pontoon_wire::resp::Value;
 
 use super::{Handler, Reject, ServerCommand, bulk, command, container, help};
@@ -27,7 +24,7 @@ const CHECK_PERIOD: Duration = Duration::from_millis(100);
 pub(super) const COMMANDS: &[ServerCommand] =
     &[container("sentinel", SUBCOMMANDS).summary("Names the leader to clients of Redis Sentinel")];
 
-const FLAGS: u32 = LOADING | STALE | FAST | CONNECTION;
+const FLAGS: Class = class(&[LOADING, STALE, FAST]).of(Categories::CONNECTION);
 
 const SUBCOMMANDS: &[ServerCommand] = &[
     command("sentinel|get-master-addr-by-name", 3, FLAGS, Handler::Value(master_address))

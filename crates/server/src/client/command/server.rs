@@ -1,24 +1,24 @@
 //! `INFO` and `SHUTDOWN`.
 
 use bytes::Bytes;
-use pontoon_kv::registry::{ADMIN, ALLOW_BUSY, DANGEROUS, LOADING, NOSCRIPT, STALE};
+use pontoon_kv::registry::*;
 use pontoon_wire::resp::Value;
 
 use super::{Action, Deferred, Handler, Reject, ServerCommand, command, info, text, verbatim};
 use crate::client::{service::Service, state::ConnectionState};
 
 pub(super) const COMMANDS: &[ServerCommand] = &[
-    command("info", -1, LOADING | STALE | DANGEROUS, Handler::Slow(info, info_with_keyspace))
-        .summary("Describes this server: INFO [server | clients | memory | replication | raft]..."),
     command(
-        "shutdown",
+        "info",
         -1,
-        ADMIN | NOSCRIPT | LOADING | STALE | ALLOW_BUSY | DANGEROUS,
-        Handler::Action(shutdown),
+        class(&[LOADING, STALE]).of(Categories::DANGEROUS),
+        Handler::Slow(info, info_with_keyspace),
     )
-    .takes("[NOSAVE | SAVE] [NOW] [FORCE]")
-    .audited()
-    .summary("Stops this server, as SIGTERM does"),
+    .summary("Describes this server: INFO [server | clients | memory | replication | raft]..."),
+    command("shutdown", -1, class(&[ADMIN, NOSCRIPT, LOADING, STALE, ALLOW_BUSY]), Handler::Action(shutdown))
+        .takes("[NOSAVE | SAVE] [NOW] [FORCE]")
+        .audited()
+        .summary("Stops this server, as SIGTERM does"),
 ];
 
 /// Stops the server. The options of Redis make no difference: there's nothing to save, and no

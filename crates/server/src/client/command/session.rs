@@ -1,10 +1,7 @@
 //! Exactly-once sessions: `SESSION` and `ONCE`.
 
 use bytes::Bytes;
-use pontoon_kv::{
-    Command, Seq, SessionId,
-    registry::{CONNECTION, FAST, MOVABLEKEYS, WRITE},
-};
+use pontoon_kv::{Command, Seq, SessionId, registry::*};
 use pontoon_replica::Request;
 
 use super::{Action, Handler, Reject, ServerCommand, command, container, help, integer};
@@ -12,11 +9,11 @@ use crate::client::{service::Service, state::ConnectionState};
 
 pub(super) const COMMANDS: &[ServerCommand] = &[
     container("session", SESSION).summary("Manages sessions, which make it safe to repeat a write"),
-    command("once", -5, WRITE | MOVABLEKEYS, Handler::Action(once))
+    command("once", -5, class(&[WRITE, MOVABLEKEYS]), Handler::Action(once))
         .summary("Executes a command exactly once in a session: ONCE sid seq ack command args..."),
 ];
 
-const FLAGS: u32 = WRITE | FAST | CONNECTION;
+const FLAGS: Class = class(&[WRITE, FAST]).of(Categories::CONNECTION);
 
 const SESSION: &[ServerCommand] = &[
     command("session|close", 3, FLAGS, Handler::Action(close)).takes("<sid>").summary("Closes a session"),

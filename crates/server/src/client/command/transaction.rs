@@ -11,7 +11,7 @@ use bytes::Bytes;
 use pontoon_kv::{
     Command, Database, LimitExceeded, Limits, Reply,
     acl::User,
-    registry::{self, ALL, ALLOW_BUSY, FAST, LOADING, NOSCRIPT, STALE, Spec, TRANSACTION},
+    registry::{self, *},
 };
 use pontoon_replica::Request;
 use pontoon_wire::resp::Value;
@@ -21,15 +21,18 @@ use super::{
 };
 use crate::client::{reply, service::Service, state::ConnectionState};
 
-const FLAGS: u32 = NOSCRIPT | LOADING | STALE | FAST | ALLOW_BUSY | TRANSACTION;
+const SLOW: Class = class(&[NOSCRIPT, LOADING, STALE]).of(Categories::TRANSACTION);
+const FLAGS: Class = SLOW.and(FAST).and(ALLOW_BUSY);
+const AT_ONCE: Class = FLAGS.and(NOT_QUEUED);
 
 pub(super) const COMMANDS: &[ServerCommand] = &[
-    command("multi", 1, FLAGS, Handler::Action(multi)).summary("Begins a transaction"),
-    command("exec", -1, FLAGS, Handler::Action(exec)).summary("Executes the transaction as one step"),
-    command("discard", 1, FLAGS, Handler::Action(discard))
+    command("multi", 1, AT_ONCE, Handler::Action(multi)).summary("Begins a transaction"),
+    command("exec", -1, SLOW.and(NOT_QUEUED).and(BATCH), Handler::Action(exec))
+        .summary("Executes the transaction as one step"),
+    command("discard", 1, AT_ONCE, Handler::Action(discard))
         .summary("Ends the transaction without executing it"),
-    command("watch", -2, FLAGS, Handler::Action(watch))
-        .on_keys(ALL)
+    command("watch", -2, AT_ONCE, Handler::Action(watch))
+        .on(ALL, Inspects)
         .summary("Lets the next EXEC do nothing if one of the keys changes"),
     command("unwatch", 1, FLAGS, Handler::Value(unwatch)).summary("Forgets all watched keys"),
 ];
@@ -94,25 +97,25 @@ impl Queue {
         if let Some(spec) = registry::find(&words[0]) {
             // A batch can't contain a batch, and `UNCHANGED` has an effect only at the start of a
             // batch.
-            if matches!(spec.name, "batch" | "unchanged") {
+            if spec.has(BATCH | CONDITION) {
                 return Err(Reject::NotInTransaction);
             }
             let command = user.permit(Command::new(spec, self.database, &copies(&words[1..]))?)?;
             command.check(limits)?;
             self.reserve(command.bytes(), limits)?;
             self.bytes += ARGUMENT_OVERHEAD_BYTES * command.args().len() as u64;
+            let spec = command.spec();
             self.commands.push(command);
             return Ok(spec);
         }
         let command = resolve(words)?;
-        user.check(&command.spec, command.args(words))?;
+        user.check(&command.spec, &words[1..])?;
         if matches!(command.handler, Handler::Action(_)) {
             return Err(Reject::NotInTransaction);
         }
-        let is_short = matches!(command.spec.name, "ping" | "echo" | "select");
-        let reply_bytes = if is_short { 0 } else { LOCAL_REPLY_BYTES };
+        let reply_bytes = if command.spec.has(SHORT_REPLY) { 0 } else { LOCAL_REPLY_BYTES };
         self.reserve(reply_bytes + words.iter().map(|word| word.len() as u64).sum::<u64>(), limits)?;
-        if command.spec.name == "select" {
+        if command.spec == SELECT {
             self.database = connection::database(&words[1]).unwrap_or(self.database);
         }
         self.locals.push((self.len(), copies(words)));
@@ -135,9 +138,8 @@ pub(super) fn queue(
     state: &mut ConnectionState,
     service: &Service,
 ) -> Option<Result<Action, Reject>> {
-    const EXECUTED: [&str; 6] = ["multi", "exec", "discard", "watch", "reset", "quit"];
     let (queue, user) = (state.transaction.queue.as_mut()?, state.user.as_ref()?);
-    let is_executed = EXECUTED.iter().any(|name| words[0].eq_ignore_ascii_case(name.as_bytes()));
+    let is_executed = super::find_server_command(&words[0]).is_some_and(|found| found.spec.has(NOT_QUEUED));
     // A wrong number of arguments breaks the transaction, even for commands that aren't queued,
     // such as `WATCH`.
     let result = match is_executed {
@@ -211,7 +213,7 @@ pub(super) fn on_executed(
         replies.extend(executed.by_ref().take(place - replies.len()));
         let reply = resolve(&words).and_then(|command| {
             state.command = &command.spec;
-            let checked = state.check(&command.spec, command.args(&words));
+            let checked = state.check(&command.spec, &words[1..]);
             let reply = checked.and_then(|()| answer(command, &words, state, service));
             if command.is_audited {
                 service.access_log.on_admin_command(command.spec.name, state, reply.as_ref().map(drop));

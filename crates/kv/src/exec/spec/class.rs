@@ -1,0 +1,177 @@
+//! The class of a command: its flags and its ACL categories.
+
+use bitflags::bitflags;
+
+use super::{Keys, Spec};
+
+/// Defines [`Flags`], and a constant for each flag, which keeps the tables of specs short.
+macro_rules! flags {
+    ($($(#[doc = $doc:literal])* $name:ident = $bit:literal;)*) => {
+        bitflags! {
+            /// Properties of a command. Each is also a constant of this module, such as [`WRITE`].
+            #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+            pub struct Flags: u32 { $($(#[doc = $doc])* const $name = 1 << $bit;)* }
+        }
+        $($(#[doc = $doc])* pub const $name: Flags = Flags::$name;)*
+    };
+}
+
+flags! {
+    /// The command changes data, so it needs a log entry.
+    WRITE = 0;
+    /// The command never changes data, so it needs only a read index, and no log entry.
+    READONLY = 1;
+    /// The command may store more data than before, so the limits on keys and values apply.
+    DENYOOM = 2;
+    /// The command is for operators.
+    ADMIN = 3;
+    /// Scripts can't call the command.
+    NOSCRIPT = 4;
+    /// Redis allows the command while it loads data. Pontoon only shows this flag.
+    LOADING = 5;
+    /// Redis allows the command on a stale replica. Pontoon only shows this flag.
+    STALE = 6;
+    /// The command takes constant or logarithmic time.
+    FAST = 7;
+    /// Clients can use the command before they authenticate.
+    NO_AUTH = 8;
+    /// Redis allows the command during a slow script. Pontoon only shows this flag.
+    ALLOW_BUSY = 9;
+    /// The positions of the keys depend on the arguments. Most specs get this from their keys.
+    MOVABLEKEYS = 10;
+    /// The command may wait for data.
+    BLOCKING = 11;
+    /// The command is about messages and their subscribers.
+    PUBSUB = 12;
+
+    // Redis lacks the flags from here on, so `COMMAND` doesn't show them.
+    /// The command runs a script, with the rights of the user that the log entry names.
+    RUNS_SCRIPT = 16;
+    /// The command executes other commands as one step.
+    BATCH = 17;
+    /// At the start of a batch, the command must reply 1, or no command is executed.
+    CONDITION = 18;
+    /// The reply contains stored values, so a connection can have fewer such requests in flight.
+    RETURNS_VALUES = 19;
+    /// Without options, the command replaces values and doesn't read them.
+    OVERWRITES = 20;
+    /// An argument is the result of `DUMP`, which is a little longer than its value.
+    TAKES_DUMP = 21;
+    /// The options `BY` and `GET` have patterns, which read keys that the arguments don't name.
+    KEY_PATTERNS = 22;
+    /// Only servers create the command. For clients and scripts, it doesn't exist.
+    INTERNAL = 23;
+    /// After `MULTI`, the command is executed at once.
+    NOT_QUEUED = 24;
+    /// A connection with subscriptions may send the command, also in RESP2.
+    FOR_SUBSCRIBERS = 25;
+    /// The server's reply is about as long as the request at most.
+    SHORT_REPLY = 26;
+}
+
+bitflags! {
+    /// Sets of commands for which a user can have rights, as in `+@hash`.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+    pub struct Categories: u32 {
+        const WRITE = 1 << 0;
+        const READ = 1 << 1;
+        const ADMIN = 1 << 2;
+        const DANGEROUS = 1 << 3;
+        const BLOCKING = 1 << 4;
+        const STRING = 1 << 5;
+        const BITMAP = 1 << 6;
+        const HASH = 1 << 7;
+        const LIST = 1 << 8;
+        const SET = 1 << 9;
+        const SORTEDSET = 1 << 10;
+        const PUBSUB = 1 << 11;
+        const GEO = 1 << 12;
+        const HYPERLOGLOG = 1 << 13;
+        const STREAM = 1 << 14;
+        const SCRIPTING = 1 << 15;
+        const KEYSPACE = 1 << 16;
+        const TRANSACTION = 1 << 17;
+        const CONNECTION = 1 << 18;
+        const FAST = 1 << 19;
+        const SLOW = 1 << 20;
+    }
+}
+
+impl Categories {
+    /// Finds a category by its name without `@`, in any case.
+    pub fn find(name: &[u8]) -> Option<Categories> {
+        Categories::from_name(str::from_utf8(&name.to_ascii_uppercase()).ok()?)
+    }
+
+    /// Names in lower case, without `@`.
+    pub fn names(self) -> impl Iterator<Item = String> {
+        self.iter_names().map(|(name, _)| name.to_lowercase())
+    }
+}
+
+/// Flags of a command, and the categories that don't follow from them. Constants can't use `|` on
+/// these types, so a class has methods to add to it.
+#[derive(Debug, Clone, Copy)]
+pub struct Class(Flags, Categories);
+
+/// Returns the class with these flags.
+pub const fn class(flags: &[Flags]) -> Class {
+    match flags {
+        [] => Class(Flags::empty(), Categories::empty()),
+        [first, rest @ ..] => class(rest).and(*first),
+    }
+}
+
+impl Class {
+    /// Adds a flag.
+    pub const fn and(self, flag: Flags) -> Class {
+        Class(self.0.union(flag), self.1)
+    }
+
+    /// Adds a category.
+    pub const fn of(self, category: Categories) -> Class {
+        Class(self.0, self.1.union(category))
+    }
+}
+
+impl Spec {
+    /// Whether the command has any of these flags.
+    pub const fn has(&self, flags: Flags) -> bool {
+        self.class.0.intersects(flags)
+    }
+
+    /// Names of the command's flags in the reply to `COMMAND`.
+    pub fn flag_names(&self) -> impl Iterator<Item = String> + use<> {
+        let of_redis = self.class.0.iter_names().filter(|(_, flag)| flag.bits() <= PUBSUB.bits());
+        of_redis.map(|(name, _)| name.to_lowercase())
+    }
+
+    /// The categories of the command's class, and those that follow from its flags.
+    pub fn categories(&self) -> Categories {
+        let mut all = self.class.1 | if self.has(FAST) { Categories::FAST } else { Categories::SLOW };
+        // The commands that a script calls are checked instead of the script.
+        all.set(Categories::WRITE, self.has(WRITE) && !self.has(RUNS_SCRIPT));
+        let reads_keys = self.has(READONLY) && !matches!(self.keys, Keys::Range { first: 0, .. });
+        all.set(Categories::READ, reads_keys && !self.has(RUNS_SCRIPT));
+        all.set(Categories::BLOCKING, self.has(BLOCKING));
+        all.set(Categories::PUBSUB, self.has(PUBSUB));
+        if self.has(ADMIN) { all | Categories::ADMIN | Categories::DANGEROUS } else { all }
+    }
+
+    /// Whether the command is in any of these categories.
+    pub fn is_in(&self, categories: Categories) -> bool {
+        self.categories().intersects(categories)
+    }
+
+    /// The command's group, as `COMMAND DOCS` reports it.
+    pub fn group(&self) -> String {
+        let groups = Categories::STRING.bits()..=Categories::CONNECTION.bits();
+        match self.categories().iter().find(|category| groups.contains(&category.bits())) {
+            None => "server".into(),
+            Some(Categories::SORTEDSET) => "sorted-set".into(),
+            Some(Categories::KEYSPACE) => "generic".into(),
+            Some(Categories::TRANSACTION) => "transactions".into(),
+            Some(category) => category.names().collect(),
+        }
+    }
+}
