@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 pub use self::{
     author::{Author, KEYS, LIMITS, Step, Then},
-    commands::command,
+    commands::{command, dry_run},
     machine::machine,
     model::Model,
     redis::redis_value,

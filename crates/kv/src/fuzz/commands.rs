@@ -13,12 +13,14 @@ use crate::{
     CallId, Change, ClusterTime, Command, Database, Entry, Index, Machine, MemStore, NodeId, Outcome,
     Proposal, Proposals, Reader, Reply, Seq, SessionId, SessionKind, Term,
     commands::registry::specs,
+    data::overlay::Overlay,
     exec::{
         acl::UserChange,
+        call::{Budget, Call},
         read::{read_record, sole_key},
         spec::{Categories, CommandTree, Spec},
     },
-    store::layout::SESSION,
+    store::{arena::Arena, layout::SESSION},
     verify,
 };
 
@@ -87,6 +89,18 @@ pub fn command(data: &[u8]) {
     assert!(machine.store() == copy.store(), "two replicas have the same state");
     verify(machine.store()).expect("every record has its place");
     free_all(&mut machine);
+}
+
+/// Executes a command as the next log entry would, for up to `steps_max` steps, and discards its
+/// changes. Returns the reply and the steps that the command has counted.
+pub fn dry_run(machine: &Machine<MemStore>, command: &Command, steps_max: u64) -> (Reply, u64) {
+    let (context, mut arena) = (machine.read_context(), Arena::default());
+    let mut state = Overlay::new(machine.store(), context.index, context.databases, true, &mut arena);
+    state.begin(Index(context.index.0 + 1), context.applied);
+    let mut budget = Budget::new(context.limits.write_reply_bytes_max(), true);
+    budget.trial_steps = Some(steps_max);
+    let reply = Call::in_log(command, &context.limits, &mut budget, &mut state).run();
+    (reply.expect("a store in memory does not fail"), state.steps)
 }
 
 fn words(choices: &mut Choices<'_>, may_nest: bool) -> Vec<Bytes> {

@@ -5,6 +5,7 @@
 //!
 //! A command must count any other loop whose length isn't bounded by its own arguments. It must
 //! count before anything can fail: a script may repeat a failing command thousands of times.
+//! `testing/swarm/tests/work.rs` measures the time of a step for every command.
 
 use super::{Call, State};
 use crate::{CommandError, Failure, Reply};
