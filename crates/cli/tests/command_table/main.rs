@@ -18,8 +18,8 @@ const DOCUMENT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/commands
 const INTRODUCTION: &str = "\
 # Commands
 
-Every command of Redis 7.2, and whether it works in Pontoon. Replies and errors are those of Redis 7.0.
-Newer commands, such as `HEXPIRE` of Redis 7.4, don't exist. Neither does the option `WITHSCORE` of `ZRANK` and `ZREVRANK`, from Redis 7.2.
+Every command of Redis 7.2, the newer ones for the same types, and whether they work in Pontoon. Replies and errors are those of Redis 7.0, or of Redis 8.8 for what's newer.
+`ZRANK` and `ZREVRANK` lack the option `WITHSCORE`, from Redis 7.2.
 
 **Applications that use Redis run with Pontoon:** caches, web sessions, locks, rate limiters, counters, leaderboards, job queues, streams.
 Tested with BullMQ, RQ, Celery, Sidekiq, socket.io, Django's cache and sessions, django-redis, redlock, and the locks of redis-py.
@@ -69,7 +69,7 @@ fn document(summaries: &BTreeMap<String, String>) -> String {
         for (name, works, remark) in lines.lines().flat_map(commands) {
             let exists = own.remove(name).is_some();
             assert!(works != "no" || !exists, "{name} exists: change redis-7.txt");
-            let (works, remark) = if exists || works == "no" { (works, remark) } else { ("planned", "") };
+            let (works, remark) = if exists || works == "no" { (works, remark) } else { ("not yet", "") };
             match rows.iter_mut().find(|row| (row.works, row.remark) == (works, remark)) {
                 Some(row) => row.names.push(name),
                 None => rows.push(Row { names: vec![name], works, remark }),
