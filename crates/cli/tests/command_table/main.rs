@@ -19,7 +19,6 @@ const INTRODUCTION: &str = "\
 # Commands
 
 Every command of Redis 7.2, the newer ones for the same types, and whether they work in Pontoon. Replies and errors are those of Redis 7.0, or of Redis 8.8 for what's newer.
-`ZRANK` and `ZREVRANK` lack the option `WITHSCORE`, from Redis 7.2.
 
 **Applications that use Redis run with Pontoon:** caches, web sessions, locks, rate limiters, counters, leaderboards, job queues, streams.
 Tested with BullMQ, RQ, Celery, Sidekiq, socket.io, Django's cache and sessions, django-redis, redlock, and the locks of redis-py.

@@ -34,9 +34,9 @@ pub(crate) const SPECS: &[Spec] = &[
     spec(228, "zscore", 3, READS.and(FAST), FIRST, Reads, zscore).summary("Returns the score of a member"),
     spec(229, "zmscore", -3, READS.and(FAST), FIRST, Reads, zmscore)
         .summary("Returns the scores of several members"),
-    spec(230, "zrank", 3, READS.and(FAST), FIRST, Reads, |call| rank(call, Direction::Forward))
+    spec(230, "zrank", -3, READS.and(FAST), FIRST, Reads, |call| rank(call, Direction::Forward))
         .summary("Returns the number of members before one"),
-    spec(231, "zrevrank", 3, READS.and(FAST), FIRST, Reads, |call| rank(call, Direction::Backward))
+    spec(231, "zrevrank", -3, READS.and(FAST), FIRST, Reads, |call| rank(call, Direction::Backward))
         .summary("Returns the number of members after one"),
     spec(232, "zpopmin", -2, POPS.and(FAST), FIRST, Updates(BY_FUNCTION), |call| {
         pop(call, Direction::Forward)
@@ -215,15 +215,21 @@ fn zmscore(call: &mut Call) -> Result<Reply, Failure> {
     Ok(Reply::Array(scores))
 }
 
+/// `ZRANK key member [WITHSCORE]`
 fn rank(call: &mut Call, direction: Direction) -> Result<Reply, Failure> {
+    let with_score = match &call.args()[2..] {
+        [] => false,
+        [option] if option.eq_ignore_ascii_case(b"withscore") => true,
+        [_] => return Err(CommandError::SYNTAX.into()),
+        _ => return Err(call.spec().arity_error().into()),
+    };
     let (set, member) = (load(call, &call.args()[0])?, &call.args()[1]);
-    let Some(score) = set.score(call, member)? else { return Ok(Reply::Nil) };
+    let missing = if with_score { Reply::NullArray } else { Reply::Nil };
+    let Some(score) = set.score(call, member)? else { return Ok(missing) };
     let before = set.rank(call, member, score)?;
-    Ok(Reply::length(if direction == Direction::Forward {
-        before
-    } else {
-        (set.len() - 1).saturating_sub(before)
-    }))
+    let after = (set.len() - 1).saturating_sub(before);
+    let rank = Reply::length(if direction == Direction::Forward { before } else { after });
+    Ok(if with_score { Reply::Array(vec![rank, Reply::Double(score.into())]) } else { rank })
 }
 
 /// `ZPOPMIN key [count]`
