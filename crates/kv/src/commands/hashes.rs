@@ -48,6 +48,8 @@ pub(crate) const SPECS: &[Spec] = &[
         .summary("Returns the length of a field's value in bytes"),
     spec(142, "hrandfield", -2, RETURNS, FIRST, Reads, hrandfield).summary("Returns random fields"),
     spec(143, "hscan", -3, RETURNS, FIRST, Reads, hscan).summary("Lists fields and values step by step"),
+    spec(144, "hgetdel", -5, REMOVES.and(RETURNS_VALUES), FIRST, Updates("hdel"), hgetdel)
+        .summary("Removes fields, and returns their values"),
 ];
 
 fn load(call: &mut Call) -> Result<Table, Failure> {
@@ -157,6 +159,30 @@ fn hdel(call: &mut Call) -> Result<Reply, Failure> {
         call.save(opened, hash.close())?;
     }
     Ok(Reply::Integer(removed))
+}
+
+/// `HGETDEL key FIELDS count field...`
+fn hgetdel(call: &mut Call) -> Result<Reply, Failure> {
+    let (opened, mut hash) = open(call)?;
+    let (len, args) = (hash.len(), call.args());
+    let refuse = |text| Err(CommandError::new(text).into());
+    if !args[1].eq_ignore_ascii_case(b"fields") {
+        return refuse("ERR Mandatory argument FIELDS is missing or not at the right position");
+    }
+    match parse_integer(&args[2]) {
+        None | Some(..=0) => return refuse("ERR Number of fields must be a positive integer"),
+        Some(count) if count == args[3..].len() as i64 => {}
+        Some(_) => return refuse("ERR The `numfields` parameter must match the number of arguments"),
+    }
+    let mut values = Vec::new();
+    for field in &args[3..] {
+        values.push(get(call, &hash, field)?);
+        hash.remove(call, field)?;
+    }
+    if hash.len() < len {
+        call.save(opened, hash.close())?;
+    }
+    Ok(Reply::Array(values))
 }
 
 fn hincrby(call: &mut Call) -> Result<Reply, Failure> {
