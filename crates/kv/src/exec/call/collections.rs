@@ -11,7 +11,7 @@ use crate::{
         collection::{Collection, Kind, Record, Records},
         record::{Head, Value},
     },
-    store::layout::{ValueId, chunk_key, damaged},
+    store::layout::{ValueId, chunk_key, damaged, database_of},
 };
 
 impl OpenKey<'_> {
@@ -143,10 +143,15 @@ impl Call<'_, '_> {
     /// Copies the value and the deadline of one key to another.
     pub(crate) fn copy(&mut self, from: &OpenKey<'_>, to: OpenKey<'_>) -> Result<(), Failure> {
         let head = from.head.as_ref().expect("only a key that exists is copied");
+        let (database, event) = (database_of(&to.store_key), self.event());
         match &head.value {
             Value::String(value) => {
                 let bytes = self.read(value, 0..value.len())?;
-                self.write_until(to, &bytes, head.deadline)
+                self.check_limits(to.key, value.len())?;
+                if let Some(deadline) = head.deadline {
+                    self.log().put_expiry(&to.store_key, deadline);
+                }
+                self.log().set(to.store_key, to.key, to.head.as_ref(), &bytes, head.deadline);
             }
             Value::Collection(collection) => {
                 let mut copy = self.copy_pages(collection)?;
@@ -156,9 +161,10 @@ impl Call<'_, '_> {
                     state.remove(to.store_key.clone(), old);
                 }
                 state.set_stored(to.store_key, to.key, Value::Collection(copy), head.deadline);
-                self.check_steps()
             }
         }
+        self.log().notify(database, to.key, event);
+        self.check_steps()
     }
 
     fn copy_pages(&mut self, collection: &Collection) -> Result<Collection, Failure> {
