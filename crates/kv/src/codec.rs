@@ -11,6 +11,7 @@
 
 use bytes::{BufMut, Bytes};
 
+/// The reason why bytes are no valid encoding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     #[error("ends too early")]
@@ -41,6 +42,10 @@ pub trait Encoding: Sized {
     fn write(&self, out: &mut Vec<u8>);
 
     /// Reads a value without a version byte.
+    ///
+    /// # Errors
+    ///
+    /// The next bytes are no encoding of this type.
     fn read(from: &mut Decoder) -> Result<Self, DecodeError>;
 
     /// Encodes the version byte and the value.
@@ -50,7 +55,11 @@ pub trait Encoding: Sized {
         out.into()
     }
 
-    /// Decodes the result of [`Encoding::encode`], and refuses bytes that are left over.
+    /// Decodes the result of [`Encoding::encode`].
+    ///
+    /// # Errors
+    ///
+    /// The version is unknown, the value is malformed, or bytes are left over.
     fn decode(data: Bytes) -> Result<Self, DecodeError> {
         let mut from = Decoder::new(data);
         from.version(Self::NAME, Self::VERSION)?;
@@ -73,23 +82,23 @@ impl Decoder {
         Decoder { data, at: 0 }
     }
 
-    pub fn remaining(&self) -> usize {
+    pub(crate) fn remaining(&self) -> usize {
         self.data.len() - self.at
     }
 
     /// Reads a version byte, and refuses any other than `known`.
-    pub fn version(&mut self, what: &'static str, known: u8) -> Result<(), DecodeError> {
+    pub(crate) fn version(&mut self, what: &'static str, known: u8) -> Result<(), DecodeError> {
         let found = self.byte()?;
         if found == known { Ok(()) } else { Err(DecodeError::Version { what, found, known }) }
     }
 
-    pub fn byte(&mut self) -> Result<u8, DecodeError> {
+    pub(crate) fn byte(&mut self) -> Result<u8, DecodeError> {
         let byte = *self.data.get(self.at).ok_or(DecodeError::Truncated)?;
         self.at += 1;
         Ok(byte)
     }
 
-    pub fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
+    pub(crate) fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
         let bytes = self
             .data
             .get(self.at..)
@@ -100,7 +109,7 @@ impl Decoder {
     }
 
     #[inline]
-    pub fn varint(&mut self) -> Result<u64, DecodeError> {
+    pub(crate) fn varint(&mut self) -> Result<u64, DecodeError> {
         // Most numbers have one byte.
         match self.data.get(self.at) {
             Some(&byte) if byte < 0x80 => self.byte().map(u64::from),
@@ -126,18 +135,18 @@ impl Decoder {
 
     /// A varint that fits 32 bits.
     #[inline]
-    pub fn varint_u32(&mut self) -> Result<u32, DecodeError> {
+    pub(crate) fn varint_u32(&mut self) -> Result<u32, DecodeError> {
         u32::try_from(self.varint()?).map_err(|_| DecodeError::Number)
     }
 
     /// A zigzag varint.
-    pub fn signed(&mut self) -> Result<i64, DecodeError> {
+    pub(crate) fn signed(&mut self) -> Result<i64, DecodeError> {
         let n = self.varint()?;
         Ok((n >> 1) as i64 ^ -((n & 1) as i64))
     }
 
     /// A byte that is 0 or 1.
-    pub fn bool(&mut self, what: &'static str) -> Result<bool, DecodeError> {
+    pub(crate) fn bool(&mut self, what: &'static str) -> Result<bool, DecodeError> {
         match self.byte()? {
             0 => Ok(false),
             1 => Ok(true),
@@ -145,7 +154,7 @@ impl Decoder {
         }
     }
 
-    pub fn slice(&mut self, len: usize) -> Result<Bytes, DecodeError> {
+    pub(crate) fn slice(&mut self, len: usize) -> Result<Bytes, DecodeError> {
         if len > self.remaining() {
             return Err(DecodeError::Truncated);
         }
@@ -154,7 +163,7 @@ impl Decoder {
     }
 
     /// Reads a length, and that many bytes.
-    pub fn bytes(&mut self) -> Result<Bytes, DecodeError> {
+    pub(crate) fn bytes(&mut self) -> Result<Bytes, DecodeError> {
         let len = usize::try_from(self.varint()?).map_err(|_| DecodeError::Truncated)?;
         self.slice(len)
     }
@@ -162,13 +171,13 @@ impl Decoder {
     /// Reads the number of elements that follow, each of at least `bytes_min` bytes. Refuses a
     /// number of elements that can't fit into the rest of the input, so that no caller allocates
     /// memory for them.
-    pub fn count(&mut self, bytes_min: usize) -> Result<usize, DecodeError> {
+    pub(crate) fn count(&mut self, bytes_min: usize) -> Result<usize, DecodeError> {
         let count = usize::try_from(self.varint()?).map_err(|_| DecodeError::Truncated)?;
         if count > self.remaining() / bytes_min { Err(DecodeError::Truncated) } else { Ok(count) }
     }
 
     /// Reads a count and that many elements, each of at least `bytes_min` bytes.
-    pub fn list<T>(
+    pub(crate) fn list<T>(
         &mut self,
         bytes_min: usize,
         mut element: impl FnMut(&mut Decoder) -> Result<T, DecodeError>,
@@ -182,7 +191,7 @@ impl Decoder {
     }
 
     /// Refuses bytes that are left over.
-    pub fn finish(self) -> Result<(), DecodeError> {
+    pub(crate) fn finish(self) -> Result<(), DecodeError> {
         match self.remaining() {
             0 => Ok(()),
             left => Err(DecodeError::Trailing(left)),
@@ -190,7 +199,7 @@ impl Decoder {
     }
 }
 
-pub fn put_varint(out: &mut impl BufMut, mut n: u64) {
+pub(crate) fn put_varint(out: &mut impl BufMut, mut n: u64) {
     while n >= 0x80 {
         out.put_u8(n as u8 | 0x80);
         n >>= 7;
@@ -199,23 +208,23 @@ pub fn put_varint(out: &mut impl BufMut, mut n: u64) {
 }
 
 /// Number of bytes that [`put_varint`] appends.
-pub fn varint_len(n: u64) -> usize {
+pub(crate) fn varint_len(n: u64) -> usize {
     (64 - (n | 1).leading_zeros() as usize).div_ceil(7)
 }
 
 /// Appends a zigzag varint.
-pub fn put_signed(out: &mut Vec<u8>, n: i64) {
+pub(crate) fn put_signed(out: &mut Vec<u8>, n: i64) {
     put_varint(out, (n << 1 ^ n >> 63) as u64);
 }
 
 /// Appends a length and the bytes.
-pub fn put_bytes(out: &mut impl BufMut, bytes: &[u8]) {
+pub(crate) fn put_bytes(out: &mut impl BufMut, bytes: &[u8]) {
     put_varint(out, bytes.len() as u64);
     out.put_slice(bytes);
 }
 
 /// Appends a count and the elements.
-pub fn put_list<T>(out: &mut Vec<u8>, list: &[T], mut element: impl FnMut(&mut Vec<u8>, &T)) {
+pub(crate) fn put_list<T>(out: &mut Vec<u8>, list: &[T], mut element: impl FnMut(&mut Vec<u8>, &T)) {
     put_varint(out, list.len() as u64);
     for item in list {
         element(out, item);

@@ -64,11 +64,13 @@ impl fmt::Display for FolderId {
 pub struct Database(u8);
 
 impl Database {
+    /// Number of databases, as in the default configuration of Redis.
     pub const COUNT: u8 = 16;
 
     /// Database that a connection begins with.
     pub const FIRST: Database = Database(0);
 
+    /// Returns `None` unless the number is below [`Database::COUNT`].
     pub fn new(number: u8) -> Option<Database> {
         (number < Database::COUNT).then_some(Database(number))
     }

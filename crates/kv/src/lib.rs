@@ -99,7 +99,7 @@ pub use redis::{
 };
 pub use store::{
     Applied, ConfState, Reader, Store, StoreError, WriteBatch,
-    damage::{DAMAGED_KEYS_MAX, Damage},
+    damage::Damage,
     feature_level::{self, FeatureLevel, Levels, UnknownLevel},
     layout,
     limits::{self, LimitExceeded, Limits, Setting, Unit},

@@ -81,11 +81,19 @@ pub struct Machine<S> {
 impl<S: Store> Machine<S> {
     /// Opens the machine on a store, and writes nothing. If the store is empty, the machine begins
     /// at `initial`.
+    ///
+    /// # Errors
+    ///
+    /// The store fails, its system records are damaged, or its feature level is unknown.
     pub fn open(store: S, initial: Applied) -> Result<Machine<S>, StoreError> {
         Machine::open_knowing(Levels::KNOWN, store, initial)
     }
 
     /// Like [`Machine::open`], for a program that knows other feature levels.
+    ///
+    /// # Errors
+    ///
+    /// Like [`Machine::open`].
     pub fn open_knowing(known: Levels, store: S, initial: Applied) -> Result<Machine<S>, StoreError> {
         let applied = Applied::load(&store)?.unwrap_or(initial);
         known.check(applied.level)?;
@@ -118,7 +126,11 @@ impl<S: Store> Machine<S> {
     }
 
     /// Replaces the machine's store with `store`, which contains a snapshot, and returns the old
-    /// store. An error leaves the machine unchanged.
+    /// store.
+    ///
+    /// # Errors
+    ///
+    /// Like [`Machine::open`]. The machine is unchanged.
     pub fn replace(&mut self, store: S) -> Result<S, StoreError> {
         let before = mem::replace(self, Machine::open_knowing(self.known, store, Applied::default())?);
         self.observer = before.observer;
@@ -163,6 +175,7 @@ impl<S: Store> Machine<S> {
         Some(ClusterTime(self.expiry.next_ms())).filter(|next| next.0 < u64::MAX)
     }
 
+    /// The limits, position and clock with which [`read()`] executes a command on this state.
     pub fn read_context(&self) -> ReadContext {
         let context =
             ReadContext::new(self.limits(), self.applied.index, self.applied.clock, &self.databases);
@@ -185,6 +198,7 @@ impl<S: Store> Machine<S> {
         self.slow_steps.0
     }
 
+    /// Number of open sessions, of clients and of servers.
     pub fn sessions(&self) -> usize {
         self.sessions.len()
     }
@@ -209,6 +223,10 @@ impl<S: Store> Machine<S> {
     }
 
     /// Executes a read on the current state. Panics if the command is a write.
+    ///
+    /// # Errors
+    ///
+    /// The store fails. A command that fails gives a [`Reply::Error`] instead.
     pub fn read(&self, command: &Command) -> Result<Reply, StoreError> {
         let reply = read(&self.store, command, &self.read_context())?;
         Ok(reply.expect("the clock of the last entry decides"))
@@ -231,7 +249,10 @@ impl<S: Store> Machine<S> {
     /// To limit memory, this function may apply only the first few entries. In that case, call it
     /// again with the entries after [`Machine::applied`].
     ///
-    /// After an error, the replica must stop. All further calls return the same error.
+    /// # Errors
+    ///
+    /// The store fails, an entry or a system record is unreadable, or the new feature level is
+    /// unknown. The replica must stop. All further calls return the same error.
     pub fn apply(&mut self, entries: &[Entry]) -> Result<Vec<(WaitKey, Outcome)>, StoreError> {
         self.apply_or_fail(entries, &|_| true)
     }
@@ -239,6 +260,10 @@ impl<S: Store> Machine<S> {
     /// Like [`Machine::apply`], but skips replies that only other servers need. `own` is the
     /// session in which this server executes the writes of its plain Redis clients. For requests in
     /// other servers' sessions, returns no outcomes, and reads large values only for writes.
+    ///
+    /// # Errors
+    ///
+    /// Like [`Machine::apply`].
     pub fn apply_for(
         &mut self,
         own: Option<SessionId>,

@@ -21,6 +21,7 @@ impl Default for Bounds {
     }
 }
 
+/// The one of its [`Bounds`] that has ended a script.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Bound {
     /// The script exceeded [`Bounds::cost_max`].

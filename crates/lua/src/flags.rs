@@ -12,7 +12,11 @@ const KNOWN: [&str; 5] = ["no-writes", "allow-oom", "allow-stale", "no-cluster",
 const BAD_NAME: &str = "Library names can only contain letters, numbers, or underscores(_) and must be at least one character long";
 
 impl Flags {
-    /// Reads the flags of a script. For an invalid first line, returns the error text of Redis.
+    /// Reads the flags of a script.
+    ///
+    /// # Errors
+    ///
+    /// The first line is invalid. The text is that of Redis.
     pub fn of(script: &[u8]) -> Result<Flags, String> {
         parse(script).map(|(flags, _)| flags)
     }
@@ -22,6 +26,7 @@ impl Flags {
         self.0 & 1 != 0
     }
 
+    /// Names of the flags that are set, as Redis spells them: `no-writes`.
     pub fn names(self) -> impl Iterator<Item = &'static str> {
         (0..).zip(KNOWN).filter(move |(bit, _)| self.0 >> bit & 1 != 0).map(|(_, name)| name)
     }
@@ -69,8 +74,11 @@ pub(crate) fn parse(script: &[u8]) -> Result<(Flags, usize), String> {
     Ok((flags, end))
 }
 
-/// Returns the name of a library from its first line, such as `#!lua name=carts`. For an invalid
-/// line, returns the error text of Redis.
+/// Returns the name of a library from its first line, such as `#!lua name=carts`.
+///
+/// # Errors
+///
+/// The line is missing or invalid. The text is that of Redis, without an error code.
 pub fn library_name(library: &[u8]) -> Result<String, String> {
     let text = library.strip_prefix(b"#!").ok_or("Missing library metadata")?;
     let end = text.iter().position(|byte| *byte == b'\n').ok_or("Invalid library metadata")?;

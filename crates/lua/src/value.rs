@@ -61,12 +61,15 @@ pub enum LogLevel {
 pub trait Host {
     /// Executes a command. The command's name comes first, so `command` is never empty.
     ///
-    /// A failed command returns [`Value::Error`], which the script can catch. [`Stopped`] ends the
-    /// script at once: the host knows the reason, such as its own budget or a failed disk.
+    /// A failed command returns [`Value::Error`], which the script can catch.
     ///
     /// The reply may have RESP3 types even with RESP2: the interpreter converts them. `protocol`
     /// matters only to a few commands whose reply has another structure in RESP3, such as `ZRANGE`
     /// with scores.
+    ///
+    /// # Errors
+    ///
+    /// [`Stopped`] ends the script at once. The host knows the reason, such as a failed disk.
     fn call(&mut self, command: &[&[u8]], protocol: Protocol) -> Result<Value, Stopped>;
 
     /// Whether the script's user may execute a command, or `None` if there is no such command.

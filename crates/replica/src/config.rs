@@ -12,6 +12,7 @@ pub struct Config {
     /// The id of this server's data folder, for its member record.
     pub folder: FolderId,
     pub addresses: Addresses,
+    /// The feature levels that this server's program knows.
     pub levels: Levels,
     /// The seed of election timeouts and ids. Use a new one for each start.
     pub seed: u64,
@@ -54,6 +55,7 @@ pub struct Config {
 }
 
 impl Config {
+    /// Default settings: ticks of 25 ms, a heartbeat every 50 ms, an election after 400 to 800 ms.
     pub fn new(group: GroupId, node: NodeId, seed: u64) -> Config {
         Config {
             group,

@@ -13,6 +13,7 @@ use crate::message::{HardState, Message, SnapshotMeta};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
 
+/// A client's request, for [`Input::Request`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Request {
     /// A command of a plain Redis client, which has no session. The replica proposes writes in the
@@ -84,6 +85,7 @@ pub enum Input {
     Clock {
         /// Unix time in milliseconds. It may be wrong, and may go back.
         unix_ms: u64,
+        /// Time of a clock that never goes back. Only differences count.
         uptime_ms: u64,
     },
     /// A tick of the driver's clock has passed ([`Config::tick_ms`](crate::Config)).
@@ -100,6 +102,7 @@ pub enum Input {
     ClientLeft(Ticket),
     /// All [`Persist`]s up to this number are durable.
     Persisted(u64),
+    /// The state machine has applied the entries of [`Output::Apply`] up to `index`.
     Applied {
         index: Index,
         /// The outcomes of the applied proposals, in order.
@@ -229,6 +232,7 @@ pub struct Persist {
     /// Before the other changes, empty the log. The next entry will follow this position, the last
     /// one that the state includes.
     pub reset_to: Option<(Index, Term)>,
+    /// `None`: unchanged.
     pub hard_state: Option<HardState>,
     /// Entries to append. They replace all existing entries from the first new index on.
     pub entries: Vec<Entry>,
@@ -282,6 +286,7 @@ pub enum DiskSpace {
     Exhausted,
 }
 
+/// The reason why a request certainly had no effect.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NotExecuted {
     /// No majority was reachable in time.

@@ -18,6 +18,7 @@ pub struct HardState {
     pub commit: Index,
 }
 
+/// The position of a snapshot in the log, without its contents (Raft paper, section 7).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct SnapshotMeta {
     /// The last entry that the snapshot covers.

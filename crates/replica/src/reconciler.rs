@@ -38,9 +38,11 @@ pub struct Health {
     pub responsive: BTreeSet<NodeId>,
     /// Members that have sent nothing for a long time.
     pub silent: BTreeSet<NodeId>,
+    /// Members that have kept up with the log for several checks in a row.
     pub caught_up: BTreeSet<NodeId>,
 }
 
+/// The leader's next action to make Raft's membership agree with the member records.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
     /// Hand leadership over to one of the new voters.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use pontoon_kv::{ConfState, Index, NodeId, Term};
 
+/// A member's role in its current term (Raft paper, section 5.1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Role {
     #[default]
@@ -11,6 +12,7 @@ pub enum Role {
     /// Asks the others for their votes or pre-votes.
     Candidate,
     Leader,
+    /// Replicates the log, but has no vote.
     Learner,
 }
 
@@ -35,6 +37,7 @@ pub struct Follower {
     /// Whether the member has sent a message recently.
     pub is_responsive: bool,
     pub has_space: bool,
+    /// False if the member lacked entries at the last two checks, and stored none in between.
     pub stores_entries: bool,
     /// Whether the next change of the membership waits for this member.
     pub is_awaited: bool,
@@ -52,7 +55,9 @@ pub struct Status {
     pub last: Index,
     /// The last entry that is on this member's disk.
     pub persisted: Index,
+    /// The last entry that was removed from the log's start. 0: none was.
     pub trimmed: Index,
+    /// The size of the entries after `trimmed`.
     pub log_bytes: u64,
     /// The size of the log entries in memory.
     pub window_bytes: u64,

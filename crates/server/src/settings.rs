@@ -13,6 +13,7 @@ use crate::peer::Assignment;
 /// The only Raft group so far. Messages between members and records of the log name their group.
 pub const GROUP: GroupId = GroupId(1);
 
+/// A server's settings that describe its cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterSettings {
     /// The cluster's name. Servers of different clusters refuse each other.
@@ -68,6 +69,7 @@ impl ClusterSettings {
     }
 }
 
+/// All settings of one server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Settings {
     /// The server's id. A server that joins a cluster gets its id from the members.
@@ -132,7 +134,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    pub const PEER_LISTEN_DEFAULT: &str = "127.0.0.1:8001";
+    pub(crate) const PEER_LISTEN_DEFAULT: &str = "127.0.0.1:8001";
 
     /// Default settings, for a cluster of one.
     pub fn new(node: NodeId, data: PathBuf) -> Settings {
@@ -181,6 +183,10 @@ impl Settings {
 
     /// Takes the server's id and its cluster from the data folder. Returns false if the folder is
     /// new.
+    ///
+    /// # Errors
+    ///
+    /// Like [`DataFolder::owner_of`].
     pub fn adopt_folder(&mut self) -> Result<bool, FolderError> {
         let Some(Owner { node, founders, cluster }) = DataFolder::owner_of(&self.data)? else {
             return Ok(false);

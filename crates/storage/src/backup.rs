@@ -77,6 +77,7 @@ impl From<io::Error> for Error {
 }
 
 impl Header {
+    /// The first bytes of a backup file. The blocks of a snapshot follow them.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut body = Vec::new();
         body.put_u64_le(self.time_ms);
@@ -128,6 +129,10 @@ pub struct BackupReader<R> {
 
 impl<R: Read> BackupReader<R> {
     /// Reads the headers of the backup and of its snapshot.
+    ///
+    /// # Errors
+    ///
+    /// The input can't be read, is no backup of this version and group, or a header is damaged.
     pub fn new(mut input: R, group: GroupId) -> Result<BackupReader<R>, Error> {
         let header = Header::read(&mut input)?;
         let offset = header.to_bytes().len() as u64;
@@ -150,6 +155,10 @@ impl<R: Read> BackupReader<R> {
     }
 
     /// Reads the next key-value pairs of the state. Returns `None` at the end of an intact backup.
+    ///
+    /// # Errors
+    ///
+    /// The input can't be read, is damaged or cut off, or goes on after the backup's end.
     pub fn next_pairs(&mut self) -> Result<Option<Vec<(Bytes, Bytes)>>, Error> {
         let block = self.read_block()?;
         match self.snapshot.push(block)? {
@@ -183,11 +192,16 @@ pub struct Verified {
     pub applied: Applied,
     /// Hash of the state, as in `DEBUG DIGEST`.
     pub state_hash: u128,
+    /// Length of the file.
     pub bytes: u64,
     pub findings: Findings,
 }
 
 /// Checks a whole backup: first its bytes, then the records of the state.
+///
+/// # Errors
+///
+/// Any [`Error`](enum@Error). Damaged keys are no error: see [`Verified::findings`].
 pub fn verify(path: &Path, group: GroupId) -> Result<Verified, Error> {
     let mut backup = BackupReader::new(BufReader::new(File::open(path)?), group)?;
     let mut places = Vec::new();

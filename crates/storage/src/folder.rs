@@ -47,7 +47,11 @@ pub struct FolderWatch {
 }
 
 impl FolderWatch {
-    /// Fails if the folder was deleted, or if the path leads to another one.
+    /// Checks that the path still leads to the folder that the server has opened.
+    ///
+    /// # Errors
+    ///
+    /// The folder was deleted or replaced.
     pub fn check(&self) -> Result<(), String> {
         let folder = self.lock.parent().expect("a file is in a folder").display();
         match fs::metadata(&self.lock) {
@@ -137,7 +141,7 @@ pub enum FolderError {
     Io { path: PathBuf, source: io::Error },
 }
 
-pub const FORMAT_VERSION: u32 = 4;
+pub(crate) const FORMAT_VERSION: u32 = 4;
 
 const MAGIC: &[u8; 8] = b"PNTNIDNT";
 const IDENTITY: &str = "identity";
@@ -156,6 +160,11 @@ pub struct Owner {
 
 impl DataFolder {
     /// Returns the owner of a data folder, or `None` if the folder is new or doesn't exist yet.
+    ///
+    /// # Errors
+    ///
+    /// The path is no data folder, or the folder is unreadable, damaged, incomplete or of another
+    /// format version.
     pub fn owner_of(path: &Path) -> Result<Option<Owner>, FolderError> {
         match path.try_exists().map_err(failed(path))? {
             true => Ok(read_identity(path)?.map(|identity| identity.owner)),
@@ -164,6 +173,10 @@ impl DataFolder {
     }
 
     /// Creates a new data folder if there's none, and checks that this process can use it.
+    ///
+    /// # Errors
+    ///
+    /// The folder can't be created or locked, or another process uses it.
     pub fn prepare(path: &Path) -> Result<(), FolderError> {
         if !path.try_exists().map_err(failed(path))? {
             create(path)?;
@@ -173,6 +186,10 @@ impl DataFolder {
     }
 
     /// Opens the data folder of a server, or creates it with the id `new_id`.
+    ///
+    /// # Errors
+    ///
+    /// Any [`FolderError`]: for example, the folder is in use, or belongs to another server.
     pub fn open(path: &Path, owner: &Owner, new_id: FolderId) -> Result<DataFolder, FolderError> {
         let exists = path.try_exists().map_err(failed(path))?;
         if exists {
@@ -199,15 +216,22 @@ impl DataFolder {
         self.id
     }
 
+    /// Returns a handle that notices if the folder is deleted or replaced.
+    ///
+    /// # Errors
+    ///
+    /// The metadata of the open lock file can't be read.
     pub fn watch(&self) -> io::Result<FolderWatch> {
         let metadata = self.lock.metadata()?;
         Ok(FolderWatch { lock: self.path.join(disk::LOCK), identity: (metadata.dev(), metadata.ino()) })
     }
 
+    /// Path of the folder with the log of all groups.
     pub fn log(&self) -> PathBuf {
         self.path.join(LOG)
     }
 
+    /// Path of the folder with a group's state.
     pub fn state(&self, group: GroupId) -> PathBuf {
         state_path(&self.path, group)
     }

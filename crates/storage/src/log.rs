@@ -102,6 +102,10 @@ const BATCH_BYTES_KEPT_MAX: usize = 1 << 20;
 impl Log {
     /// Opens the log in `folder`, or creates it if the folder is missing or empty. Truncates a torn
     /// tail, which a crash during a write leaves.
+    ///
+    /// # Errors
+    ///
+    /// A file is unreadable, damaged, missing or of a newer format version.
     pub fn open(folder: &Path, options: LogOptions) -> Result<Log, OpenError> {
         static IDS: AtomicU64 = AtomicU64::new(1);
         let secret = match LogSecret::read(folder)? {
@@ -150,6 +154,7 @@ impl Log {
         Ok(log)
     }
 
+    /// The groups for which anything was written, in ascending order.
     pub fn groups(&self) -> Vec<GroupId> {
         self.writer().groups.keys().copied().collect()
     }
@@ -169,6 +174,10 @@ impl Log {
     ///
     /// If any persist has `sync`, all of them are durable on return. Otherwise, the next write with
     /// `sync` makes them durable.
+    ///
+    /// # Errors
+    ///
+    /// This write or an earlier one failed. The log takes no more writes: stop the server.
     ///
     /// # Panics
     ///
@@ -196,6 +205,10 @@ impl Log {
 
     /// Reads the entries `low..high`, but stops after about `bytes_max`. Returns at least one
     /// entry, unless `low` has been trimmed or replaced in the meantime.
+    ///
+    /// # Errors
+    ///
+    /// The entries can't be read, or are damaged.
     pub fn read(
         &self,
         group: GroupId,

@@ -67,6 +67,10 @@ pub struct Founder {
 }
 
 /// Begins a cluster without data.
+///
+/// # Errors
+///
+/// The folder `data` isn't empty, is in use, or can't be written.
 pub fn create(cluster: String, data: &Path, group: GroupId) -> Result<Founder, Error> {
     let new = NewCluster::create(data, group)?;
     let initial = Applied { level: Levels::KNOWN.highest, ..Applied::default() };
@@ -76,6 +80,10 @@ pub fn create(cluster: String, data: &Path, group: GroupId) -> Result<Founder, E
 
 /// Begins a cluster with the state in a backup. Verifies the copy, and completes the folder only if
 /// `accepts` returns true for the findings.
+///
+/// # Errors
+///
+/// Like [`create`]. The backup may also be damaged, or `accepts` refuse it.
 pub fn restore<R: Read>(
     mut backup: BackupReader<R>,
     data: &Path,
@@ -104,6 +112,10 @@ pub fn restore<R: Read>(
 ///
 /// Applies all entries of the log, even those after the server's commit index, because they may
 /// contain acknowledged writes. Skips membership changes.
+///
+/// # Errors
+///
+/// Like [`create`]. The server may also have no data, or data that can't be read or applied.
 pub fn recover(survivor: &StoppedServer, data: &Path, group: GroupId) -> Result<Founder, Error> {
     if survivor.last().1 == Index(0) {
         return Err(Error::NoData);

@@ -62,6 +62,11 @@ pub enum Error {
 }
 
 impl StoppedServer {
+    /// Reads a data folder, and changes none of its data. Copies the log to a temporary folder.
+    ///
+    /// # Errors
+    ///
+    /// The folder has no data, is in use or damaged, or the temporary folder can't be written.
     pub fn open(path: &Path, group: GroupId) -> Result<StoppedServer, Error> {
         let owner = match DataFolder::owner_of(path) {
             Ok(Some(owner)) => owner,
@@ -104,18 +109,30 @@ impl StoppedServer {
     }
 
     /// Returns Raft's membership and the member records after the last entry.
+    ///
+    /// # Errors
+    ///
+    /// The member records or the entries after them can't be read.
     pub fn members(&self) -> Result<(ConfState, Arc<Members>), Error> {
         let later = self.log.entries_after((self.applied.index, self.applied.term)).unwrap_or_default();
         Ok(pontoon_kv::members_after(&*self.state, &self.applied, later)?)
     }
 
     /// Reads and checks the whole state. Returns its hash, as in `DEBUG DIGEST`, and its damage.
+    ///
+    /// # Errors
+    ///
+    /// The state can't be read, or records that the whole cluster needs are damaged.
     pub fn verify(&self) -> Result<(u128, Findings), Error> {
         let hash = pontoon_kv::state_hash(&*self.state)?;
         Ok((hash, pontoon_kv::find_damage(&*self.state)?))
     }
 
     /// Takes a request out of the copy of the log in memory, and returns a description of it.
+    ///
+    /// # Errors
+    ///
+    /// The request is already applied to the state, or isn't in the log.
     pub fn skip(&mut self, id: ProposalId) -> Result<String, Error> {
         if id.index <= self.applied.index {
             return Err(Error::Executed(id));

@@ -37,6 +37,7 @@ pub type Nonce = [u8; 32];
 /// connection has it.
 pub type ChannelBinding = [u8; 32];
 
+/// The use of a connection, which the initiator declares in the handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Purpose {
     /// Raft messages with entries, from the initiator to the responder.
@@ -146,6 +147,7 @@ pub struct Refusal {
     pub text: String,
 }
 
+/// The kind of a [`Refusal`], for programs. The numbers are those on the network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RefusalCode {
     Other = 0,
@@ -272,7 +274,11 @@ impl Handshake {
     ///
     /// - `Some`: the handshake has succeeded. The rest of `input` belongs to the frames.
     /// - `None`: more bytes are needed.
-    /// - An error: send `out`, then close the connection.
+    ///
+    /// # Errors
+    ///
+    /// One side refuses the other, or the bytes are no handshake. Send `out`, then close the
+    /// connection.
     pub fn step(&mut self, input: &mut BytesMut, out: &mut BytesMut) -> Result<Option<Peer>, HandshakeError> {
         loop {
             match self.advance(input, out) {

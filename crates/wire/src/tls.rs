@@ -19,6 +19,11 @@ pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
+/// Reads the certificates in a PEM file, in their order.
+///
+/// # Errors
+///
+/// The file is malformed, or has no certificate.
 pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     match certificates {
@@ -53,11 +58,20 @@ fn unix_time(time: BERReader<'_, '_>) -> ASN1Result<i64> {
     })
 }
 
+/// Reads the first private key in a PEM file: PKCS #1, PKCS #8 or SEC 1.
+///
+/// # Errors
+///
+/// The file is malformed, or has no such key.
 pub fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
     PrivateKeyDer::from_pem_slice(pem).map_err(text)
 }
 
 /// Reads the certificates of authorities in a PEM file.
+///
+/// # Errors
+///
+/// The file has no certificate, or a malformed one.
 pub fn authorities(pem: &[u8]) -> Result<RootCertStore, String> {
     let mut authorities = RootCertStore::empty();
     for certificate in certificates(pem)? {
@@ -68,6 +82,10 @@ pub fn authorities(pem: &[u8]) -> Result<RootCertStore, String> {
 
 /// Creates the settings of a client that trusts these authorities. `own` is the client's
 /// certificate and private key, for servers that require them.
+///
+/// # Errors
+///
+/// The private key is unusable, or doesn't belong to the certificate.
 pub fn client_config(
     authorities: RootCertStore,
     own: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
@@ -84,6 +102,10 @@ pub fn client_config(
 }
 
 /// Returns the name or IP address that the certificate of the server at `host:port` must have.
+///
+/// # Errors
+///
+/// The host is neither a DNS name nor an IP address.
 pub fn server_name(address: &str) -> Result<ServerName<'static>, String> {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     ServerName::try_from(host.trim_matches(['[', ']']).to_string()).map_err(text)

@@ -21,6 +21,7 @@ use crate::{
     },
 };
 
+/// Maximum number of members of a cluster, voters and learners together.
 pub const MEMBERS_MAX: usize = 32;
 
 /// Maximum number of removed members whose data folders the state remembers.
@@ -35,6 +36,7 @@ pub struct Addresses {
     pub client: String,
 }
 
+/// The record of one server in the replicated state.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Member {
     /// Id of the member's data folder. 0: a founding member that hasn't announced itself yet.

@@ -18,7 +18,11 @@ impl<S: Store> Machine<S> {
     ///
     /// The change takes the next log index and the next term, so ids that are derived from the
     /// index stay unique. All sessions end, because their clients can't know which of their
-    /// requests the state contains. After an error, discard the machine.
+    /// requests the state contains.
+    ///
+    /// # Errors
+    ///
+    /// The store fails or is damaged. Discard the machine.
     pub fn begin_cluster(&mut self) -> Result<NodeId, StoreError> {
         let mut state =
             Overlay::new(&self.store, self.applied.index, self.databases, self.chunks, &mut self.arena);
@@ -41,6 +45,10 @@ impl<S: Store> Machine<S> {
 
 /// Computes Raft's membership and the members after these entries. The first entry must be the one
 /// after `applied`. All other effects of the entries are left out, so this is quick.
+///
+/// # Errors
+///
+/// The state can't be read, or [`Machine::open`] or [`Machine::apply`] fails.
 pub fn members_after(
     state: &dyn Reader,
     applied: &Applied,

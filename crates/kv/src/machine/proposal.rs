@@ -59,6 +59,7 @@ pub enum SessionKind {
     Server,
 }
 
+/// One request in a log entry. Applying it gives an [`Outcome`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Proposal {
     /// Opens a session. `random` is 63 random bits for the session's id.
@@ -156,6 +157,7 @@ impl Proposal {
     }
 }
 
+/// The result of applying a [`Proposal`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
     /// The command's reply. For a copy of an executed request, this is the recorded reply.

@@ -54,7 +54,7 @@ use crate::{
 
 /// Maximum size of a reply in the session's record. Longer replies are stored in chunks, so they're
 /// written only once, and not each time the record changes.
-pub const REPLY_INLINE_BYTES_MAX: usize = 128;
+pub(crate) const REPLY_INLINE_BYTES_MAX: usize = 128;
 
 /// Cost of removing a long reply, in addition to the number of its chunks.
 const LARGE_REPLY_COST: u32 = 16;

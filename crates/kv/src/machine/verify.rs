@@ -34,6 +34,10 @@ pub struct Findings {
 }
 
 /// Checks a state like [`find_damage`], but fails on any finding.
+///
+/// # Errors
+///
+/// The store fails, or has any damage. The error names the first finding.
 pub fn verify(reader: &dyn Reader) -> Result<(), StoreError> {
     let Findings { keys, leftover } = find_damage(reader)?;
     keys.first().map(Damage::to_string).or(leftover).map(StoreError::Damaged).map_or(Ok(()), Err)

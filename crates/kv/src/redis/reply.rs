@@ -113,7 +113,7 @@ pub struct CommandError(Cow<'static, str>);
 
 impl CommandError {
     /// An option is unknown, misplaced, or without its value.
-    pub const SYNTAX: CommandError = CommandError::new("ERR syntax error");
+    pub(crate) const SYNTAX: CommandError = CommandError::new("ERR syntax error");
     /// The key holds a value of another type than the command's.
     pub const WRONG_TYPE: CommandError =
         CommandError::new("WRONGTYPE Operation against a key holding the wrong kind of value");
@@ -136,7 +136,7 @@ impl CommandError {
         "ERR the command changed nothing, because it would have damaged its key; report this bug in Pontoon",
     );
     /// The command is about the connection or the server, so no log entry can contain it.
-    pub const NOT_ON_DATA: CommandError = CommandError::new("ERR not executed: not a command on data");
+    pub(crate) const NOT_ON_DATA: CommandError = CommandError::new("ERR not executed: not a command on data");
     /// The command would store data, but no majority of the servers has space for it.
     pub const DISK_FULL: CommandError = CommandError::new(
         "DISKFULL not executed: the disks of too many servers are nearly full; delete data \
@@ -148,6 +148,7 @@ impl CommandError {
          delete data (DEL and reads work), or add space",
     );
 
+    /// Creates an error from a text that starts with its code, such as `ERR`, without a `-`.
     pub const fn new(text: &'static str) -> CommandError {
         CommandError(Cow::Borrowed(text))
     }

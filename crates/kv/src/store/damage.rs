@@ -12,7 +12,7 @@ use super::layout::ValueId;
 use crate::{CommandError, Database};
 
 /// Maximum number of damaged keys that a server, or a batch of log entries, remembers.
-pub const DAMAGED_KEYS_MAX: usize = 32;
+pub(crate) const DAMAGED_KEYS_MAX: usize = 32;
 
 /// A value whose records are malformed, or contradict each other.
 #[derive(Debug, Clone, PartialEq, Eq)]

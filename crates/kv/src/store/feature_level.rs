@@ -27,6 +27,7 @@ use crate::{
     codec::{Decoder, Encoding, put_varint},
 };
 
+/// A version of the commands and formats that a cluster may use, counted from 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FeatureLevel(pub u32);
 
@@ -69,9 +70,14 @@ pub struct UnknownLevel {
 }
 
 impl Levels {
+    /// The levels that this program knows.
     pub const KNOWN: Levels = Levels { lowest: FeatureLevel::FIRST, highest: FeatureLevel::FIRST };
 
-    /// Refuses a level outside of this range.
+    /// Checks that a program with these levels can use a state of this level.
+    ///
+    /// # Errors
+    ///
+    /// The level is outside of this range.
     pub fn check(&self, level: FeatureLevel) -> Result<(), UnknownLevel> {
         match (self.lowest..=self.highest).contains(&level) {
             true => Ok(()),

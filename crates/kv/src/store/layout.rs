@@ -75,6 +75,10 @@ impl ValueId {
 
 impl Applied {
     /// Loads the applied record of a state. `None`: the state is empty.
+    ///
+    /// # Errors
+    ///
+    /// The store fails, or the record is malformed.
     pub fn load(reader: &dyn Reader) -> Result<Option<Applied>, StoreError> {
         let Some(record) = reader.get(APPLIED_KEY)? else { return Ok(None) };
         Applied::decode(record).map(Some).map_err(|error| damaged("the applied record", error))

@@ -175,7 +175,11 @@ impl Limits {
         self.with_value(setting, value).filter(|_| value.to_string().as_bytes() == text)
     }
 
-    /// Refuses a command or setting of a later feature level.
+    /// Checks that the cluster may use a command or setting that the level `since` has added.
+    ///
+    /// # Errors
+    ///
+    /// The cluster's feature level is lower.
     pub fn check_level(&self, name: &'static str, since: FeatureLevel) -> Result<(), LimitExceeded> {
         match since <= self.level {
             true => Ok(()),

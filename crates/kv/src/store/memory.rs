@@ -22,6 +22,10 @@ impl MemStore {
     }
 
     /// Creates a store with the pairs of a snapshot.
+    ///
+    /// # Errors
+    ///
+    /// The applied record is malformed, or has an unknown version.
     pub fn from_pairs(pairs: impl IntoIterator<Item = (Bytes, Bytes)>) -> Result<MemStore, StoreError> {
         let mut store = MemStore { index: Index(0), pairs: Arc::new(pairs.into_iter().collect()) };
         store.index = Applied::load(&store)?.map_or(Index(0), |applied| applied.index);
@@ -33,6 +37,7 @@ impl MemStore {
         self.index
     }
 
+    /// Number of records, including those that are no users' keys.
     pub fn len(&self) -> usize {
         self.pairs.len()
     }

@@ -25,6 +25,7 @@ pub(crate) const END: u8 = 3;
 pub const FRAME_BYTES: usize = 1 + 4 + 4;
 const CHECKSUM_BYTES: usize = 8;
 
+/// The contents of a snapshot's first block.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Header {
     pub group: GroupId,
@@ -63,6 +64,7 @@ pub struct SnapshotReader {
     stage: Stage,
 }
 
+/// A decoded block. A snapshot has a header, blocks of pairs, and an end, in this order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Part {
     Header(Header),
@@ -90,7 +92,11 @@ pub enum SnapshotError {
 }
 
 impl<R: Reader> SnapshotWriter<R> {
-    /// Begins a snapshot of this view. Fails if the state is empty.
+    /// Begins a snapshot of this view.
+    ///
+    /// # Errors
+    ///
+    /// The state is empty, or its applied record can't be read.
     pub fn new(view: R, group: GroupId) -> Result<SnapshotWriter<R>, StoreError> {
         let applied = Applied::load(&view)?
             .ok_or_else(|| StoreError::Failed("an empty state has no snapshot".to_string()))?;
@@ -110,6 +116,10 @@ impl<R: Reader> SnapshotWriter<R> {
     }
 
     /// Returns the next block, or `None` after the end block.
+    ///
+    /// # Errors
+    ///
+    /// The view can't be read.
     pub fn next_block(&mut self) -> Result<Option<Bytes>, StoreError> {
         let block = match self.stage {
             Stage::Header => {
@@ -181,7 +191,11 @@ impl SnapshotReader {
         }
     }
 
-    /// Checks and decodes the next block. After an error, discard the snapshot.
+    /// Checks and decodes the next block.
+    ///
+    /// # Errors
+    ///
+    /// The block is damaged, out of order, or of another group or state. Discard the snapshot.
     pub fn push(&mut self, block: Bytes) -> Result<Part, SnapshotError> {
         let (kind, payload) = self.open(block)?;
         let part = match (kind, self.stage) {
@@ -201,6 +215,10 @@ impl SnapshotReader {
     }
 
     /// Returns the header of a complete snapshot.
+    ///
+    /// # Errors
+    ///
+    /// The end block hasn't arrived.
     pub fn finish(self) -> Result<Header, SnapshotError> {
         match (self.stage, self.header) {
             (Stage::Done, Some(header)) => Ok(header),
@@ -320,6 +338,10 @@ pub fn block_len(frame: &[u8; FRAME_BYTES]) -> usize {
 }
 
 /// Pairs of a block that a [`SnapshotReader`] has checked before.
+///
+/// # Errors
+///
+/// The pairs are malformed, so the block has changed since that check.
 pub fn pairs_of(block: &Bytes) -> Result<Vec<(Bytes, Bytes)>, DecodeError> {
     pairs(block.slice(FRAME_BYTES..block.len() - CHECKSUM_BYTES))
 }

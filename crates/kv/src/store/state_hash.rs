@@ -6,6 +6,10 @@ use crate::{Reader, StoreError};
 
 /// Hashes a state. Replicas that have applied the same entries have the same hash.
 /// `docs/formats.md` defines the hash in the section "Snapshot".
+///
+/// # Errors
+///
+/// The state can't be read.
 pub fn state_hash(reader: &dyn Reader) -> Result<u128, StoreError> {
     let mut hash = StateHash::new();
     reader.scan(&[], &[], &mut |key, value| {

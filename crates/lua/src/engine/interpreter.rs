@@ -40,6 +40,7 @@ pub struct Interpreter {
 /// Maximum memory for compiled scripts. A small script takes 50 KiB.
 const COMPILED_BYTES_MAX: usize = 16 << 20;
 
+/// A script or library, with the inputs of one run.
 #[derive(Debug, Clone, Copy)]
 pub struct Script<'a, T> {
     /// Text in Lua 5.1.
@@ -102,6 +103,10 @@ impl Interpreter {
     /// This takes up to 512 KiB of the thread's stack, in addition to the stack that the host
     /// needs.
     ///
+    /// # Errors
+    ///
+    /// Any [`Failure`]. Its variant says whether the script's writes stay.
+    ///
     /// # Panics
     ///
     /// If the host does.
@@ -117,6 +122,10 @@ impl Interpreter {
 
     /// Runs a function of the library whose text is `script.text`. The function sees the library's
     /// variables as they were right after the library was loaded.
+    ///
+    /// # Errors
+    ///
+    /// Like [`Interpreter::run`]. The library may also fail to load, or lack the function.
     ///
     /// # Panics
     ///
@@ -134,6 +143,11 @@ impl Interpreter {
         execute(state, script.seed, host, |state| state.run_function(number, name, script))
     }
 
+    /// Loads a library, and returns the functions that it registers.
+    ///
+    /// # Errors
+    ///
+    /// The library doesn't compile, raises an error while it loads, or exceeds a bound.
     pub fn functions(&mut self, library: &[u8], bounds: Bounds) -> Result<Rc<[Function]>, Failure> {
         self.load_library(library, bounds).map(|(_, functions)| functions)
     }
@@ -144,6 +158,10 @@ impl Interpreter {
     }
 
     /// Checks whether a text is a script, without running it.
+    ///
+    /// # Errors
+    ///
+    /// The first line or the syntax is invalid, or compiling exceeds a bound.
     pub fn compile(&mut self, text: &[u8], bounds: Bounds) -> Result<(), Failure> {
         self.load(text, bounds).map(drop)
     }

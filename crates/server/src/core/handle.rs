@@ -286,14 +286,15 @@ impl CoreHandle {
         self.shared.is_disk_full.load(Ordering::Relaxed)
     }
 
-    pub fn publish_disk_full(&self, is_full: bool) {
+    pub(crate) fn publish_disk_full(&self, is_full: bool) {
         self.shared.is_disk_full.store(is_full, Ordering::Relaxed);
     }
 
-    pub fn publish_members(&self, members: Arc<Members>) {
+    pub(crate) fn publish_members(&self, members: Arc<Members>) {
         *self.shared.members.write() = members;
     }
 
+    /// Changes the published status under its lock, so `change` must be quick.
     pub fn update_status<T>(&self, change: impl FnOnce(&mut Status) -> T) -> T {
         change(&mut self.shared.status.lock())
     }

@@ -163,6 +163,7 @@ impl Reactor {
     }
 }
 
+/// The network threads, each with a [`Reactor`] and a tokio runtime of its own.
 pub struct Network {
     reactors: Vec<Arc<Reactor>>,
     threads: Vec<NetworkThread>,
@@ -176,6 +177,10 @@ struct NetworkThread {
 
 impl Network {
     /// Starts `threads` network threads, whose events go to this inbox.
+    ///
+    /// # Errors
+    ///
+    /// The operating system refuses a thread or a file descriptor.
     pub fn start(threads: NonZero<usize>, inbox: &Inbox) -> io::Result<Network> {
         let mut network = Network { reactors: Vec::new(), threads: Vec::new() };
         for _ in 0..threads.get() {
@@ -200,6 +205,7 @@ impl Network {
         &self.reactors
     }
 
+    /// Ends all tasks, and waits for the threads.
     pub fn stop(self) {
         for NetworkThread { end, thread } in self.threads {
             drop(end);

@@ -64,6 +64,11 @@ impl JoinError {
 }
 
 /// Asks the member at `contact` to add the new server with this `identity` to its cluster.
+///
+/// # Errors
+///
+/// The member can't be reached, refuses, or gives no answer in time. Without an answer, the server
+/// may still have been added.
 pub async fn join(contact: &str, identity: Identity) -> Result<Assignment, JoinError> {
     let ask = async {
         let connection = Connection::open_to(contact, identity, Purpose::Join).await?;

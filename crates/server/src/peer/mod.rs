@@ -57,16 +57,19 @@ use tokio::{
     time::timeout,
 };
 
-pub(crate) use self::snapshot_transfer::{Block, read_ahead};
 pub use self::{
     join::{Assignment, JoinError, join},
-    sink::{GroupSink, PeerSink},
+    sink::PeerSink,
     snapshot_transfer::{SnapshotSink, SnapshotSource, SnapshotStage},
 };
 use self::{
     progress::PeerProgress,
     routes::{Route, Routes},
     snapshot_transfer::IncomingSnapshots,
+};
+pub(crate) use self::{
+    sink::GroupSink,
+    snapshot_transfer::{Block, read_ahead},
 };
 use crate::net::log_throttle::LogThrottle;
 
@@ -86,6 +89,7 @@ pub struct Peers {
     shared: Arc<Shared>,
 }
 
+/// The port for other members can't be opened.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "cannot listen for members at {address}: {source}; \
@@ -103,6 +107,10 @@ struct Shared {
 }
 
 /// Listens for members at this address. [`Peers::start`] accepts their connections.
+///
+/// # Errors
+///
+/// The address is invalid, in use, or not one of this machine.
 pub fn bind(address: &str) -> Result<TcpListener, BindError> {
     TcpListener::bind(address).map_err(|source| BindError { address: address.to_string(), source })
 }
@@ -110,6 +118,10 @@ pub fn bind(address: &str) -> Result<TcpListener, BindError> {
 impl Peers {
     /// Starts to accept connections from other members, and to connect to those in `addresses`.
     /// Events go to `sink`, received snapshots to `snapshots`.
+    ///
+    /// # Errors
+    ///
+    /// The listener can't be registered with the runtime.
     pub fn start(
         listener: TcpListener,
         identity: Identity,

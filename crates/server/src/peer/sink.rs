@@ -11,9 +11,12 @@ use crate::core::{CoreHandle, Event};
 /// `deliver` is called on the threads that serve the sockets, and within
 /// [`Peers::send`](super::Peers::send).
 pub trait PeerSink: Send + Sync + 'static {
-    /// Accepts an event for one group, or for all groups (`None`). Returns the event if the sink is
-    /// full. Then the caller reads nothing more from the event's connection until the sink has
-    /// accepted the event.
+    /// Accepts an event for one group, or for all groups (`None`).
+    ///
+    /// # Errors
+    ///
+    /// Returns the event if the sink is full or closed. While it's full, the caller reads nothing
+    /// more from the event's connection.
     fn deliver(&self, group: Option<GroupId>, event: Event) -> Result<(), TrySendError<Event>>;
 
     /// Whether clients need a password to read the data.
@@ -48,13 +51,13 @@ pub(super) async fn deliver(
 
 /// Delivers the events of one group to its core. Events of other groups are dropped, because no
 /// member of this cluster has other groups.
-pub struct GroupSink {
+pub(crate) struct GroupSink {
     group: GroupId,
     core: CoreHandle,
 }
 
 impl GroupSink {
-    pub fn new(group: GroupId, core: CoreHandle) -> GroupSink {
+    pub(crate) fn new(group: GroupId, core: CoreHandle) -> GroupSink {
         GroupSink { group, core }
     }
 }

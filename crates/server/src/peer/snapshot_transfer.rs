@@ -55,8 +55,11 @@ const FRAME_HEADER_BYTES_MAX: usize = 64;
 
 /// A snapshot to send. Called and dropped on a thread that may wait for a disk.
 pub trait SnapshotSource {
-    /// Returns the next block, which must be below 4 MiB, or `None` after the last one. The text of
-    /// an error is logged.
+    /// Returns the next block, which must be below 4 MiB, or `None` after the last one.
+    ///
+    /// # Errors
+    ///
+    /// The state can't be read. The transfer ends, and the text is logged.
     fn next_block(&mut self) -> Result<Option<Bytes>, String>;
 }
 
@@ -65,15 +68,28 @@ pub trait SnapshotSource {
 pub trait SnapshotSink: Send + Sync + 'static {
     /// Opens a stage for a snapshot. The caller has already finished or dropped the group's
     /// previous stage.
+    ///
+    /// # Errors
+    ///
+    /// The message announces no snapshot of this group, or the server can't store one now.
     fn begin(&self, group: GroupId, message: &Message) -> Result<Box<dyn SnapshotStage>, String>;
 }
 
 /// A partly received snapshot. Dropping it discards the snapshot.
 pub trait SnapshotStage: Send {
+    /// Checks and stores the next block.
+    ///
+    /// # Errors
+    ///
+    /// The block is damaged, out of order or of another snapshot, or the disk fails.
     fn block(&mut self, block: Bytes) -> Result<(), String>;
 
     /// Checks that the snapshot is complete and makes it durable. Then keeps the snapshot only if
     /// `is_wanted` returns true.
+    ///
+    /// # Errors
+    ///
+    /// The snapshot is incomplete or no longer wanted, or the disk fails.
     fn finish(self: Box<Self>, is_wanted: &dyn Fn() -> bool) -> Result<(), String>;
 }
 

@@ -20,6 +20,7 @@ const FORMAT_VERSION: u32 = 1;
 /// For each server's data folder: the last log entry that the server has executed and has on disk.
 pub type Progress = BTreeMap<FolderId, Index>;
 
+/// The file in a data folder that stores the [`Progress`] of the other servers.
 #[derive(Debug, Clone)]
 pub struct ProgressFile(PathBuf);
 
@@ -29,6 +30,10 @@ impl ProgressFile {
     }
 
     /// Returns the progress that was written last. It's empty if the file doesn't exist yet.
+    ///
+    /// # Errors
+    ///
+    /// The file can't be read, or is damaged ([`io::ErrorKind::InvalidData`]).
     pub fn read(&self) -> io::Result<Progress> {
         let sealed = match fs::read(&self.0) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Progress::new()),
@@ -44,6 +49,11 @@ impl ProgressFile {
         Ok(progress)
     }
 
+    /// Replaces the file's contents, atomically and durably.
+    ///
+    /// # Errors
+    ///
+    /// The disk fails. The file then has either the old or the new contents.
     pub fn write(&self, progress: &Progress) -> io::Result<()> {
         let mut body = Vec::new();
         for (folder, index) in progress {

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use raft_engine::{Config, ReadableSize, RecoveryMode};
 
+/// Sizes of the log's files, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogOptions {
     /// Size at which the log begins a new file. Files are purged and recycled as a whole.

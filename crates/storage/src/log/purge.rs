@@ -21,6 +21,10 @@ impl Log {
     /// Call this after trims, on a thread that may take its time, because a purge may copy many
     /// entries. Reads wait until the purge has ended. A write that replaces entries or resets a log
     /// interrupts the purge instead. After the write, the purge starts again.
+    ///
+    /// # Errors
+    ///
+    /// Like [`Log::write`].
     pub fn purge(&self) -> Result<(), WriteError> {
         if let Some(reason) = &self.writer().failure {
             return Err(WriteError::Refused(reason.clone()));

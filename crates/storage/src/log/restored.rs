@@ -35,6 +35,10 @@ impl RestoredLog {
     /// `applied` may be trimmed, and the log may be empty only if the state is empty. The hard
     /// state must not be older than the entries. Otherwise, a newer hard state, perhaps with a
     /// vote, is lost.
+    ///
+    /// # Errors
+    ///
+    /// One of these rules is broken, so the disk has lost data.
     pub fn check_continues(&self, group: GroupId, applied: Index) -> Result<(), ReadError> {
         let trimmed = self.trimmed.0;
         if trimmed > applied {
@@ -78,6 +82,10 @@ impl RestoredLog {
 impl Log {
     /// Reads a group's log and checks it: entries follow each other without a gap, terms never
     /// decrease, and the commit index isn't beyond the end. The result is as large as the log.
+    ///
+    /// # Errors
+    ///
+    /// The entries can't be read, or fail a check.
     pub fn restore(&self, group: GroupId) -> Result<RestoredLog, ReadError> {
         let Group { hard_state, trimmed, last } =
             self.writer().groups.get(&group).copied().unwrap_or_default();

@@ -29,7 +29,9 @@ impl Decoder {
     /// Removes the first frame from `buf`. Call this until it returns `None`: then `buf` contains
     /// no complete frame.
     ///
-    /// After an error, close the connection, because the start of the next frame is unknown.
+    /// # Errors
+    ///
+    /// Any [`FrameError`]. Close the connection, because the start of the next frame is unknown.
     pub fn decode(&mut self, buf: &mut BytesMut) -> Result<Option<Frame>, FrameError> {
         let Some(header) = buf.first_chunk::<HEADER_BYTES>() else { return Ok(None) };
         let header = Header::decode(header)?;

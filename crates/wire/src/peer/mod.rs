@@ -29,8 +29,10 @@ pub use decoder::Decoder;
 pub(crate) use encode::seal;
 pub use encode::{encode, encode_message, message_bytes};
 
+/// Version byte in each frame's header. A decoder refuses all others.
 pub const FRAME_VERSION: u8 = 1;
 
+/// Length of the header before each frame's body.
 pub const HEADER_BYTES: usize = 32;
 
 /// A unit of the peer protocol.
@@ -40,6 +42,7 @@ pub struct Frame {
     pub body: Body,
 }
 
+/// The contents of a frame. The [module](self) shows the order of a snapshot's frames.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Body {
     /// A Raft message. The data of all its entries shares the memory of the received frame.

@@ -52,11 +52,19 @@ impl Proposals {
     }
 
     /// Decodes a payload. The keys and values of its proposals are slices of `data`.
+    ///
+    /// # Errors
+    ///
+    /// The version is unknown, or the payload is malformed or has no proposal.
     pub fn decode(data: Bytes) -> Result<Vec<Proposal>, DecodeError> {
         Proposals::decode_with_proposer(data).map(|(_, proposals)| proposals)
     }
 
     /// Decodes a payload like [`Proposals::decode`], and also returns its proposer, if it has one.
+    ///
+    /// # Errors
+    ///
+    /// Like [`Proposals::decode`].
     pub fn decode_with_proposer(data: Bytes) -> Result<(Option<Proposer>, Vec<Proposal>), DecodeError> {
         let has_proposer = data.first() == Some(&VERSION_WITH_PROPOSER);
         let mut from = Decoder::new(data);
@@ -81,6 +89,7 @@ impl Proposals {
     }
 }
 
+/// Encodes the payload of a log entry, one proposal at a time.
 #[derive(Debug, Clone)]
 pub struct ProposalsBuilder {
     out: Vec<u8>,
