@@ -27,10 +27,7 @@ use crate::{
         read::{ReadContext, read},
     },
     mutants::{self, Mutant, planted},
-    store::{
-        arena::Arena,
-        layout::{APPLIED_KEY, holds_chunks},
-    },
+    store::{arena::Arena, layout::APPLIED_KEY},
 };
 
 /// A batch of log entries ends when they have this total size. Their outcomes and records may take
@@ -64,8 +61,6 @@ pub struct Machine<S> {
     expiry: Expiry,
     reaper: Reaper,
     slow_steps: SlowSteps,
-    /// Whether the store may contain chunks.
-    chunks: bool,
     arena: Arena,
     observer: Option<Box<dyn Observer>>,
     /// Feature levels that this program knows.
@@ -104,7 +99,6 @@ impl<S: Store> Machine<S> {
         let expiry = Expiry::load(&store)?;
         let reaper = Reaper::load(&store)?;
         let slow_steps = SlowSteps::load(&store)?;
-        let chunks = holds_chunks(&store)?;
         Ok(Machine {
             store,
             applied,
@@ -115,7 +109,6 @@ impl<S: Store> Machine<S> {
             expiry,
             reaper,
             slow_steps,
-            chunks,
             arena: Arena::default(),
             observer: None,
             known,
@@ -235,7 +228,7 @@ impl<S: Store> Machine<S> {
     /// Returns the prefetches for entries that will be applied next. Run them with
     /// [`Machine::read_context`], and apply nothing meanwhile: writes need a consistent state.
     pub fn prefetches(&self, entries: &[Entry]) -> impl Iterator<Item = Prefetch> {
-        entries.iter().flat_map(|entry| Prefetch::of_entry(entry, self.chunks))
+        entries.iter().flat_map(Prefetch::of_entry)
     }
 
     /// Reports all entries that are applied from now on to this observer.
@@ -299,8 +292,7 @@ impl<S: Store> Machine<S> {
         {
             Arc::make_mut(&mut self.members).limits.value_bytes_max = bytes;
         }
-        let mut state =
-            Overlay::new(&self.store, self.applied.index, self.databases, self.chunks, &mut self.arena);
+        let mut state = Overlay::new(&self.store, self.applied.index, self.databases, &mut self.arena);
         state.time_us = self.applied.time_us;
         state.clock = self.members.clock;
         state.has_key_subscribers =
@@ -335,7 +327,6 @@ impl<S: Store> Machine<S> {
             }
         }
         self.sessions.write_changed(&mut state);
-        self.chunks = state.chunks;
         self.databases = state.databases;
         self.applied.time_us = state.time_us;
         state.put(APPLIED_KEY.into(), Some(self.applied.encode()));

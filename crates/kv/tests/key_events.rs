@@ -159,6 +159,18 @@ fn subscribers_get_the_events_of_redis() {
 }
 
 #[test]
+fn a_key_that_is_set_again_has_expired_once() {
+    let (mut group, subscriber) = (Group::new(), Subscriber::default());
+    let session = group.open();
+    group.once(session, 1, 1, command("SET k old PX 100"));
+    group.machine.set_observer(Box::new(subscriber.clone()));
+    group.clock += 100;
+    group.once(session, 2, 2, command("SET k new"));
+    group.apply(&[]);
+    assert_eq!(*subscriber.0.lock().unwrap(), ["k expired", "k set"]);
+}
+
+#[test]
 fn the_keys_of_an_emptied_database_do_not_expire() {
     let mut group = Group::with(Limits { chunks_freed_max: 1, ..Limits::default() });
     for key in 0..20 {

@@ -32,9 +32,15 @@ fn with_leaderboard() -> Group {
 fn a_short_command_needs_only_prefetched_records() {
     let mut group = with_leaderboard();
     let batch = "BATCH 2 2 INCR a 3 ZREM board player9";
-    for line in
-        ["INCR a", "ZADD board 9000.5 player7", "ZRANK board player5000", "DEL a b c", "MSET a 1 b 2", batch]
-    {
+    for line in [
+        "SET a 1",
+        "INCR a",
+        "ZADD board 9000.5 player7",
+        "ZRANK board player5000",
+        "DEL a b c",
+        "MSET a 1 b 2",
+        batch,
+    ] {
         let [prefetched, needed] = prefetched_and_needed(&mut group, line);
         assert!(!needed.is_empty(), "{line}");
         assert_eq!(prefetched, needed, "{line}");
@@ -46,13 +52,6 @@ fn the_declared_keys_of_a_script_are_prefetched() {
     let script = "EVAL \"return redis.call('MGET', KEYS[1], KEYS[2])\" 2 a b argument";
     let [prefetched, needed] = prefetched_and_needed(&mut Group::new(), script);
     assert!(prefetched.len() == 2 && prefetched.is_subset(&needed), "{prefetched:?}");
-}
-
-#[test]
-fn nothing_is_prefetched_for_a_write_that_reads_nothing() {
-    for line in ["SET a 1", "MSET a 1 b 2"] {
-        assert_eq!(prefetched_and_needed(&mut Group::new(), line).map(|keys| keys.len()), [0, 0], "{line}");
-    }
 }
 
 #[test]

@@ -39,7 +39,7 @@
 //!   arguments without the name, after their number was checked. The same function serves reads on
 //!   a view of the state and commands of the log. [`Call`](crate::Call) has the tools: `string` or
 //!   `load` to look up a key, `value` to reply with a string, `open` and then `write`, `patch` or
-//!   `remove` to change a key, `overwrite` to set a key without reading the old value, `options` to
+//!   `remove` to change a key, `overwrite` to set a key whatever its old value is, `options` to
 //!   parse `NX`, `EX 5` and the like. Commands that differ in a parameter share a function: `|call|
 //!   push(call, End::Left, true)`.
 //! - **Errors**: return an error with `?` or `Err(CommandError::SYNTAX.into())`, at any point. All

@@ -28,8 +28,7 @@ pub(crate) const SPECS: &[Spec] = &[
         .summary("Returns the length of a value in bytes"),
     spec(5, "mget", -2, READS.and(FAST).and(RETURNS_VALUES), ALL, Reads, mget)
         .summary("Returns several values"),
-    spec(6, "mset", -3, WRITES.and(OVERWRITES), PAIRS, Writes("set"), mset)
-        .summary("Sets several keys atomically"),
+    spec(6, "mset", -3, WRITES, PAIRS, Writes("set"), mset).summary("Sets several keys atomically"),
     spec(7, "incr", 2, WRITES.and(FAST), FIRST, Updates("incrby"), |call| add(call, 1))
         .summary("Adds 1 to an integer"),
     spec(8, "decr", 2, WRITES.and(FAST), FIRST, Updates("incrby"), |call| add(call, -1))

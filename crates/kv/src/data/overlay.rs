@@ -40,8 +40,6 @@ pub(crate) struct Overlay<'a> {
     pub(crate) databases: Databases,
     /// Number of value ids that the entry has used. An undo doesn't give them back.
     values: u32,
-    /// Whether `store` or `batch` may contain chunks. Replicas can differ in this.
-    pub(crate) chunks: bool,
     /// Number of the entry's commands that have changed keys.
     changes: u32,
     /// Whether the running command has changed no key yet.
@@ -89,12 +87,10 @@ pub(crate) struct Savepoint {
 
 impl<'a> Overlay<'a> {
     /// Begins a batch on a store that contains the changes of all log entries up to `base`.
-    /// `chunks` says whether the store may contain chunks.
     pub(crate) fn new(
         store: &'a dyn Reader,
         base: Index,
         databases: Databases,
-        chunks: bool,
         arena: &'a mut Arena,
     ) -> Overlay<'a> {
         arena.begin();
@@ -111,7 +107,6 @@ impl<'a> Overlay<'a> {
             is_unchanged: true,
             seeds: 0,
             time_us: 0,
-            chunks,
             chunks_created: 0,
             orphans: Vec::new(),
             deadlines: (0, u64::MAX),
@@ -130,17 +125,6 @@ impl<'a> Overlay<'a> {
     /// Store key of a user key's head record, in the arena's memory.
     pub(crate) fn head_key(&mut self, database: Database, user_key: &[u8]) -> Bytes {
         self.arena.make(head_key_len(user_key), |out| put_head_key(out, database, user_key))
-    }
-
-    /// Looks up the head record that a write replaces, because its chunks must be removed. If there
-    /// are no chunks, looks up nothing. Replicas can differ in that, so the write must succeed
-    /// even if the record is damaged.
-    pub(crate) fn load_replaced(
-        &self,
-        store_key: &[u8],
-        user_key: &[u8],
-    ) -> Result<Option<Head>, StoreError> {
-        if self.chunks { Head::load_at(self, store_key, user_key) } else { Ok(None) }
     }
 
     pub(crate) fn begin(&mut self, index: Index, now: ClusterTime) {
@@ -239,8 +223,7 @@ impl<'a> Overlay<'a> {
         self.batch.splice(self.store, key, range, bytes)
     }
 
-    /// Sets a user key to a string. `old` is the key's current record, or the result of
-    /// [`Overlay::load_replaced`].
+    /// Sets a user key to a string. `old` is the key's current record.
     pub(crate) fn set(
         &mut self,
         store_key: Bytes,
@@ -427,7 +410,6 @@ impl<'a> Overlay<'a> {
 
     /// Writes a chunk of a value, or a page of a collection.
     pub(crate) fn put_chunk(&mut self, id: ValueId, number: u32, chunk: Bytes) {
-        self.chunks = true;
         let key = chunk_key(id, number);
         let key = self.arena.make(key.len(), |out| out.extend_from_slice(&key));
         self.put(key, Some(chunk));
@@ -452,7 +434,7 @@ mod tests {
     fn a_value_that_was_read_keeps_no_memory_of_its_batch() {
         let (store, mut arena) = (MemStore::new(), Arena::default());
         let mut batch = |value: &'static str| {
-            let mut overlay = Overlay::new(&store, Index(0), Databases::default(), false, &mut arena);
+            let mut overlay = Overlay::new(&store, Index(0), Databases::default(), &mut arena);
             let key = overlay.head_key(Database::FIRST, b"k");
             let start = key.as_ptr();
             overlay.begin(Index(1), ClusterTime(0));

@@ -140,7 +140,7 @@ impl Command {
     }
 
     /// Whether the arguments are only keys and new values, and the old values don't matter.
-    pub(crate) fn only_overwrites(&self) -> bool {
+    fn only_overwrites(&self) -> bool {
         self.spec.has(OVERWRITES) && self.args().len() == 2 * self.own_keys().count()
     }
 

@@ -95,7 +95,7 @@ pub fn command(data: &[u8]) {
 /// changes. Returns the reply and the steps that the command has counted.
 pub fn dry_run(machine: &Machine<MemStore>, command: &Command, steps_max: u64) -> (Reply, u64) {
     let (context, mut arena) = (machine.read_context(), Arena::default());
-    let mut state = Overlay::new(machine.store(), context.index, context.databases, true, &mut arena);
+    let mut state = Overlay::new(machine.store(), context.index, context.databases, &mut arena);
     state.begin(Index(context.index.0 + 1), context.applied);
     let mut budget = Budget::new(context.limits.write_reply_bytes_max(), true);
     budget.trial_steps = Some(steps_max);

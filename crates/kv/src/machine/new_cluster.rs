@@ -24,8 +24,7 @@ impl<S: Store> Machine<S> {
     ///
     /// The store fails or is damaged. Discard the machine.
     pub fn begin_cluster(&mut self) -> Result<NodeId, StoreError> {
-        let mut state =
-            Overlay::new(&self.store, self.applied.index, self.databases, self.chunks, &mut self.arena);
+        let mut state = Overlay::new(&self.store, self.applied.index, self.databases, &mut self.arena);
         self.applied.index.0 += 1;
         self.applied.term.0 += 1;
         state.begin(self.applied.index, self.applied.clock);

@@ -38,37 +38,36 @@ enum Kind {
     Head(Bytes),
     /// Executes a command and discards its changes. Only the command knows which pages of a
     /// collection it needs.
-    DryRun { command: Command, has_chunks: bool },
+    DryRun(Command),
 }
 
 impl Prefetch {
     /// Returns the prefetches for a read. They may run while the state changes.
     pub fn of_read(command: &Command) -> Vec<Prefetch> {
         assert!(command.is_read(), "a write came in as a read");
-        Prefetch::of_command(command, true, None)
+        Prefetch::of_command(command, None)
     }
 
-    /// Returns the prefetches for the commands of a log entry. `has_chunks` says whether the store
-    /// may contain chunks. If not, `SET` and `MSET` don't read the values that they replace.
-    pub(crate) fn of_entry(entry: &Entry, has_chunks: bool) -> impl Iterator<Item = Prefetch> {
+    /// Returns the prefetches for the commands of a log entry.
+    pub(crate) fn of_entry(entry: &Entry) -> impl Iterator<Item = Prefetch> {
         let proposals = Proposals::decode(entry.data.clone()).unwrap_or_default();
         proposals.into_iter().enumerate().flat_map(move |(position, proposal)| match proposal {
             Proposal::Once { command, .. } | Proposal::Server { command, .. } => {
-                Prefetch::of_command(&command, has_chunks, Some((entry, position)))
+                Prefetch::of_command(&command, Some((entry, position)))
             }
             _ => Vec::new(),
         })
     }
 
-    fn of_command(command: &Command, has_chunks: bool, origin: Option<(&Entry, usize)>) -> Vec<Prefetch> {
+    fn of_command(command: &Command, origin: Option<(&Entry, usize)>) -> Vec<Prefetch> {
         let of_part = |part: &Command| {
             if part.only_key().is_some() && part.bytes() <= DRY_RUN_BYTES_MAX.into() {
-                return vec![Kind::DryRun { command: part.clone(), has_chunks }];
+                return vec![Kind::DryRun(part.clone())];
             }
             let keys = part.spec().named_keys(part.args()).take(KEYS_MAX);
             keys.map(|key| Kind::Head(head_key(part.database(), key))).collect()
         };
-        let parts = command.parts().iter().filter(|part| has_chunks || !part.only_overwrites());
+        let parts = command.parts().iter();
         let origin = || origin.map(|(entry, position)| (entry.clone(), position));
         parts.flat_map(of_part).take(KEYS_MAX).map(|kind| Prefetch { kind, origin: origin() }).collect()
     }
@@ -86,14 +85,13 @@ impl Prefetch {
         let _applying = self.origin.as_ref().map(|(entry, position)| Applying::begin(entry, Some(*position)));
         match &self.kind {
             Kind::Head(key) => drop(store.get(key)),
-            Kind::DryRun { command, .. } if command.is_read() => {
+            Kind::DryRun(command) if command.is_read() => {
                 drop(Call::on_view(command, context, &mut budget, &store).run());
             }
-            Kind::DryRun { command, has_chunks } => {
+            Kind::DryRun(command) => {
                 let limits = Limits { value_bytes_max: DRY_RUN_BYTES_MAX, ..context.limits };
                 let mut arena = Arena::default();
-                let mut state =
-                    Overlay::new(&store, context.index, context.databases, *has_chunks, &mut arena);
+                let mut state = Overlay::new(&store, context.index, context.databases, &mut arena);
                 state.begin(Index(context.index.0 + 1), context.applied);
                 drop(Call::in_log(command, &limits, &mut budget, &mut state).run());
             }

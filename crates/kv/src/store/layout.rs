@@ -197,15 +197,6 @@ pub(crate) fn orphan_key(number: u64) -> Bytes {
     key.into()
 }
 
-pub(crate) fn holds_chunks(reader: &dyn Reader) -> Result<bool, StoreError> {
-    let mut found = false;
-    reader.scan(&[CHUNK], &[CHUNK + 1], &mut |_, _| {
-        found = true;
-        false
-    })?;
-    Ok(found)
-}
-
 pub(crate) fn damaged(what: impl std::fmt::Display, how: impl std::fmt::Display) -> StoreError {
     StoreError::Damaged(format!("{what} is damaged: {how}"))
 }

@@ -90,7 +90,7 @@ mod tests {
             let stored = (0..4).filter(|at| state(*at) >= 3).map(|at| (keys[at].clone(), "old".into()));
             let store = MemStore::from_pairs(stored).unwrap();
             let mut arena = Arena::default();
-            let mut overlay = Overlay::new(&store, Index(0), Databases::default(), false, &mut arena);
+            let mut overlay = Overlay::new(&store, Index(0), Databases::default(), &mut arena);
             for (at, key) in keys.iter().enumerate().filter(|(at, _)| state(*at) % 3 > 0) {
                 overlay.put(key.clone(), (state(at) % 3 == 1).then(|| "new".into()));
             }

@@ -266,7 +266,7 @@ mod tests {
     #[test]
     fn a_command_that_forgets_to_save_pages_is_undone() {
         let (store, mut arena) = (MemStore::new(), Arena::default());
-        let mut state = Overlay::new(&store, Index(0), Databases::default(), false, &mut arena);
+        let mut state = Overlay::new(&store, Index(0), Databases::default(), &mut arena);
         state.begin(Index(1), ClusterTime(0));
         let command = Command::new(&FORGETFUL, Database::FIRST, &["key".into()]).unwrap();
         let reply = execute(&mut state, &command, &Limits::default(), &mut Budget::new(1 << 20, true));

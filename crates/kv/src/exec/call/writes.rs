@@ -78,7 +78,7 @@ impl Call<'_, '_> {
     ) -> Result<(), Failure> {
         self.check_limits(opened.key, value.len() as u64)?;
         if deadline.is_some_and(|deadline| deadline <= self.now()) {
-            return if opened.exists() { self.remove(opened) } else { Ok(()) };
+            return self.remove(opened);
         }
         let state = self.log();
         if let Some(deadline) = deadline {
@@ -92,25 +92,14 @@ impl Call<'_, '_> {
         self.check_steps()
     }
 
-    /// Sets a key to a string, usually without reading the old value. So this is faster than
-    /// [`Call::write_until`].
+    /// Sets a key to a string. The old value may have any type, or be damaged.
     pub(crate) fn overwrite(
         &mut self,
         key: &[u8],
         value: &Bytes,
         deadline: Option<ClusterTime>,
     ) -> Result<(), Failure> {
-        self.check_limits(key, value.len() as u64)?;
-        self.spend_on_hash(key)?;
-        let database = self.command.database();
-        let is_over = deadline.is_some_and(|deadline| deadline <= self.now());
-        let state = self.log();
-        let store_key = state.head_key(database, key);
-        let replaced = state.load_replaced(&store_key, key)?;
-        let opened = OpenKey { key, store_key, head: replaced };
-        if is_over {
-            return self.remove(opened);
-        }
+        let opened = self.open_to_remove(self.database(), key)?;
         self.write_until(opened, value, deadline)
     }
 
@@ -179,13 +168,10 @@ impl Call<'_, '_> {
         Ok(len)
     }
 
-    /// Removes a key. `opened` needs a head record only if the old value has chunks or pages.
+    /// Removes a key, if it exists.
     pub(crate) fn remove(&mut self, opened: OpenKey<'_>) -> Result<(), Failure> {
-        let state = self.log();
-        match &opened.head {
-            Some(head) => state.remove(opened.store_key, head),
-            None => state.put(opened.store_key, None),
-        }
+        let Some(head) = &opened.head else { return Ok(()) };
+        self.log().remove(opened.store_key, head);
         self.notify_of(opened.key, "del");
         self.check_steps()
     }

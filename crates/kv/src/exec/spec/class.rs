@@ -53,7 +53,7 @@ flags! {
     CONDITION = 18;
     /// The reply contains stored values, so a connection can have fewer such requests in flight.
     RETURNS_VALUES = 19;
-    /// Without options, the command replaces values and doesn't read them.
+    /// Without options, the command replaces values and doesn't return them.
     OVERWRITES = 20;
     /// An argument is the result of `DUMP`, which is a little longer than its value.
     TAKES_DUMP = 21;

@@ -315,7 +315,7 @@ mod tests {
 
     fn once(sessions: &mut Sessions, seq: u64, ack: u64) -> Outcome {
         let (store, mut arena) = (MemStore::new(), Arena::default());
-        let mut state = Overlay::new(&store, Index(0), Databases::default(), false, &mut arena);
+        let mut state = Overlay::new(&store, Index(0), Databases::default(), &mut arena);
         let request = Use { session: ID, seq: Seq(seq), ack: Seq(ack), now: NOW };
         sessions.once(request, &mut state, |_| Ok(Reply::Ok)).expect("memory works")
     }
