@@ -3,7 +3,7 @@
 #![expect(unsafe_code, reason = "hands Lua's state and the host to one call after another")]
 
 use std::{
-    collections::HashMap,
+    collections::BTreeMap,
     panic::resume_unwind,
     ptr::{self, NonNull},
     rc::Rc,
@@ -27,10 +27,13 @@ pub struct Interpreter {
     /// Lua's memory with all libraries, before any script is loaded.
     empty: Image,
     /// For the text of each cached script: Lua's memory with the compiled script on the stack.
-    compiled: HashMap<Vec<u8>, Image>,
+    ///
+    /// A lookup in an ordered map compares the whole text once, which is much quicker than hashing
+    /// it. The SHA-1 can't be the key: two texts can share it, and replicas have different caches.
+    compiled: BTreeMap<Vec<u8>, Image>,
     /// For the text of each cached library: Lua's memory with the loaded library, and the library's
     /// functions.
-    libraries: HashMap<Vec<u8>, (Image, Rc<[Function]>)>,
+    libraries: BTreeMap<Vec<u8>, (Image, Rc<[Function]>)>,
     compiled_bytes: usize,
     /// Bounds under which the scripts and libraries above were compiled. Under other bounds,
     /// compiling them might fail.
@@ -89,8 +92,8 @@ impl Interpreter {
             run,
             state,
             empty,
-            compiled: HashMap::new(),
-            libraries: HashMap::new(),
+            compiled: BTreeMap::new(),
+            libraries: BTreeMap::new(),
             compiled_bytes: 0,
             compiled_bounds: Bounds::default(),
         };
