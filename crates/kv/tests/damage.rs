@@ -170,7 +170,9 @@ fn a_key_with_a_damaged_head_is_listed_and_removed() {
                 pair.run(removal);
             }
             pair.run("SET good w");
-            assert_eq!(pair.findings(), Findings::default(), "after {removal}");
+            // A head without its deadline leaves its expiry record behind.
+            let Findings { keys, leftover } = pair.findings();
+            assert_eq!((keys, leftover.is_some()), (Vec::new(), is_cut), "after {removal}");
         }
     }
 }

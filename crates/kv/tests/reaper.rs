@@ -206,3 +206,47 @@ fn expired_keys_leave_memory_however_many_expire_at_once() {
     assert!(entries > 1, "one entry removes {CHUNKS_FREED_MAX} keys");
     assert_eq!((group.pairs(HEAD).len(), group.pairs(EXPIRY).len()), (0, 0));
 }
+
+#[test]
+fn an_expiry_record_goes_with_its_deadline() {
+    for change in
+        ["DEL k", "PERSIST k", "SET k v", "LPOP k", "RENAME other k", "FLUSHALL", "SORT none STORE k"]
+    {
+        let mut group = Group::new();
+        for line in ["SET other v", "RPUSH k v", "EXPIRE k 900", "EXPIRE k 600", "EXPIRE k 2000"] {
+            group.execute(command(line));
+        }
+        assert_eq!(group.pairs(EXPIRY).len(), 1);
+        group.execute(command(change));
+        assert_eq!(group.pairs(EXPIRY), [], "after {change}");
+    }
+}
+
+/// The machine asks for an entry at each deadline, however far away it was, and also after a
+/// restart or a change of the deadline.
+#[test]
+fn a_key_is_removed_exactly_at_its_deadline() {
+    for_seeds(0..20, |seed| {
+        let (mut group, mut deadlines) = (Group::new(), std::collections::BTreeMap::new());
+        let mut random = Rng::new(seed);
+        for _ in 0..60 {
+            let (key, bits) = (random.below(8), random.below(18));
+            let deadline = group.clock + 1 + random.below(1 << bits);
+            group.execute(command(&format!("SET {key} v PXAT {deadline}")));
+            deadlines.insert(key, deadline);
+            if random.below(8) == 0 {
+                group.restart();
+            }
+            let end = group.clock + random.below(30_000);
+            while let Some(next) = group.machine.next_work().filter(|next| next.0 <= end) {
+                assert!(deadlines.values().all(|deadline| next.0 <= *deadline));
+                group.clock = next.0;
+                group.apply(&[]);
+                deadlines.retain(|_, deadline| *deadline > next.0);
+                assert_eq!(group.pairs(HEAD).len(), deadlines.len());
+            }
+            assert!(deadlines.values().all(|deadline| end < *deadline));
+            group.clock = end;
+        }
+    });
+}

@@ -103,7 +103,7 @@ fn a_member_that_waits_for_two_commits_is_notified_of_each() {
 fn a_leader_appends_an_empty_entry_when_a_key_expires() {
     let mut leader = Script::leader(1);
     leader.client(1, "SET k v PX 1000");
-    assert_eq!(leader.pass(80), ["+41 write 1+1", "+41 apply 2"]);
+    assert_eq!(leader.pass(80), ["+40 write 1+1", "+40 apply 2"]);
 }
 
 /// Found by the simulator: the log ended with a new leader's entry, which has no clock. After a

@@ -69,7 +69,7 @@ pub const CASES: &[(Mutant, Test, u64)] = &[
     (RemovedMemberHeard, Test::Seeds, 400),
     (OwnClockExpiresKeys, Test::Seeds, 20),
     (ReadExpiresByOwnClock, Test::Seeds, 100),
-    (ReaperIgnoresDeadline, Test::Seeds, 20),
+    (ReaperIgnoresDeadline, Test::Seeds, 400),
     (ClockCatchesUp, Test::Seeds, 400),
     (WatchIgnored, Test::Seeds, 20),
     (ScriptsShareState, Test::Seeds, 20),

@@ -99,7 +99,7 @@ impl Databases {
             for (key, record) in found {
                 let (head, _) = Head::of_scan(&key, record);
                 if head.revision < at || head.revision == Revision::UNKNOWN {
-                    state.remove(key, &head);
+                    state.remove(key, &head)?;
                 }
             }
             let next = if seen < keys_max { ScanPosition::END } else { ScanPosition(last.0 + 1) };

@@ -1,11 +1,13 @@
 //! Removal of expired keys.
 //!
 //! Every command checks the deadline in a key's head record, so an expired key is gone at once. The
-//! reaper frees its memory later. It finds the key by an *expiry record*, at most 1/64 of the key's
-//! lifetime after the deadline.
+//! reaper frees its memory, and sends its `expired` event. It finds the key by its *expiry record*.
 //!
-//! An expiry record contains a *wake time*: the deadline, rounded up. So a key that is set again
-//! and again with the same lifetime has about a hundred expiry records, not one for each `SET`.
+//! A key with a deadline has exactly one expiry record, for a *wake time* that the head record
+//! names. That's the deadline, or an earlier deadline of the key. So extending the life of a key
+//! writes no expiry record. If the reaper comes too early, it moves the record to the deadline.
+
+use std::{collections::BTreeSet, mem};
 
 use bytes::Bytes;
 
@@ -20,77 +22,112 @@ use crate::{
 /// be read, often from the disk, while writes wait.
 const RECORDS_PER_KEY: u64 = 8;
 
-/// Time at which the reaper looks at a key that expires at `deadline_ms`.
-pub(crate) fn wake_ms(now_ms: u64, deadline_ms: u64) -> u64 {
-    let precision = (deadline_ms.saturating_sub(now_ms) / 64).max(1);
-    let rounded = deadline_ms.checked_next_multiple_of(1 << precision.ilog2());
-    rounded.unwrap_or(u64::MAX)
-}
+/// Time for which the reaper plans ahead, in ms. Removed keys leave tombstones among the expiry
+/// records of the future. A search for the next record has to step over them, so it never looks
+/// further than this, and never twice at the same time.
+const AHEAD_MS: u64 = 10_000;
 
 /// Progress of the reaper through the expiry records.
-#[derive(Debug, PartialEq, Eq)]
+///
+/// The fields only say where no record can be. They differ between replicas, but all replicas find
+/// the same records.
+#[derive(Debug)]
 pub(crate) struct Expiry {
     /// Lower bound of the store keys of all expiry records.
     next: Bytes,
+    /// Includes all wake times before `later_ms`.
+    soon_ms: BTreeSet<u64>,
+    later_ms: u64,
+    /// Upper bound of all wake times.
+    last_ms: u64,
 }
 
 impl Expiry {
     pub(crate) fn load(reader: &dyn Reader) -> Result<Expiry, StoreError> {
-        Ok(Expiry { next: first_from(reader, 0)? })
+        let first = first_wake(reader, 0, u64::MAX)?;
+        let (later_ms, last_ms) = first.map_or((u64::MAX, 0), |first| (first, u64::MAX));
+        Ok(Expiry { next: start_of(0), soon_ms: BTreeSet::new(), later_ms, last_ms })
     }
 
     /// Earliest time at which an expiry record may wake the reaper. `u64::MAX`: there is no expiry
     /// record.
     pub(crate) fn next_ms(&self) -> u64 {
-        parse_expiry_key(&self.next).map_or(u64::MAX, |(wake, _)| wake)
+        self.soon_ms.first().map_or(self.later_ms, |first| self.later_ms.min(*first))
     }
 
-    /// Removes expired keys, and returns their number. Stops after about as much work as
-    /// freeing `records_max` chunks. This limit grows by one key for each expiry record that was
-    /// written since the last call, so that the reaper keeps up.
+    /// Removes expired keys, and returns their number. Stops after about as much work as freeing
+    /// `records_max` chunks. This limit grows by one key for each deadline that the entry has set,
+    /// so that the reaper keeps up.
     pub(crate) fn reap(&mut self, state: &mut Overlay<'_>, records_max: u64) -> Result<u64, StoreError> {
-        let (written, earliest_ms) = state.take_deadlines();
-        if earliest_ms <= self.next_ms() {
-            self.next = start_of(earliest_ms);
-        }
-        let now = state.now;
-        if self.next_ms() > now.0 {
+        let left = (records_max / RECORDS_PER_KEY + mem::take(&mut state.deadlines_set)).max(1) as usize;
+        self.take_wakes(state);
+        let after_ms = state.now.0 + 1;
+        if self.next_ms() >= after_ms {
             return Ok(0);
         }
-        let mut removed = 0;
-        let left = (records_max / RECORDS_PER_KEY + written).max(1) as usize;
-        let mut due: Vec<Bytes> = Vec::new();
-        state.scan(&self.next, &start_of(now.0 + 1), &mut |key, _| {
+        let (from, mut due) = (start_of(self.next_ms()).max(self.next.clone()), Vec::new());
+        state.scan(&from, &start_of(after_ms), &mut |key, _| {
             due.push(key);
             due.len() < left
         })?;
+        let mut removed = 0;
         for key in &due {
-            let (_, head_key) =
-                parse_expiry_key(key).ok_or_else(|| damaged("an expiry record", "its key is too short"))?;
-            if let Some(record) = state.get(&head_key)? {
-                let (head, tail) = Head::of_scan(&head_key, record);
-                let is_over = head.deadline.is_some_and(|deadline| deadline <= now);
-                if is_over || planted(Mutant::ReaperIgnoresDeadline) {
-                    let (database, key) = (database_of(&head_key), user_key(&head_key, &tail));
-                    state.remove(head_key, &head);
-                    // If the key's database was emptied, the key was already gone, and doesn't
-                    // count as expired.
-                    if head.revision >= state.databases[database].at {
-                        state.notify(database, &key, "expired");
-                        removed += 1;
-                    }
-                }
-            }
-            state.put(key.clone(), None);
+            removed += u64::from(wake(state, key)?);
         }
-        self.next = match due.pop() {
+        match due.pop() {
             // Many keys can have the same wake time. Start the next search at the last removed
             // record. From an earlier record, the store would have to step over all removed ones.
-            Some(last) if due.len() + 1 == left => last,
-            _ => first_from(&*state, now.0 + 1)?,
-        };
+            Some(last) if due.len() + 1 == left => self.next = last,
+            _ => self.advance(&*state, after_ms)?,
+        }
+        self.take_wakes(state);
         Ok(removed)
     }
+
+    /// Notes the expiry records that the entry has written. Their wake times are in the future.
+    fn take_wakes(&mut self, state: &mut Overlay<'_>) {
+        for wake_ms in state.wakes_ms.drain(..) {
+            assert!(wake_ms > state.now.0, "a key was written after its deadline");
+            self.last_ms = self.last_ms.max(wake_ms);
+            if wake_ms - state.now.0 < AHEAD_MS {
+                self.soon_ms.insert(wake_ms);
+            } else {
+                self.later_ms = self.later_ms.min(wake_ms);
+            }
+        }
+    }
+
+    /// Plans ahead, after all expiry records before `from_ms` were removed.
+    fn advance(&mut self, reader: &dyn Reader, from_ms: u64) -> Result<(), StoreError> {
+        self.soon_ms = self.soon_ms.split_off(&from_ms);
+        if self.later_ms < from_ms {
+            let end_ms = from_ms.saturating_add(AHEAD_MS);
+            let beyond_ms = if self.last_ms < end_ms { u64::MAX } else { end_ms };
+            self.later_ms = first_wake(reader, from_ms, end_ms)?.unwrap_or(beyond_ms);
+        }
+        Ok(())
+    }
+}
+
+/// Removes an expiry record that is due, and its key if that has expired. Returns whether it has.
+fn wake(state: &mut Overlay<'_>, expiry_key: &Bytes) -> Result<bool, StoreError> {
+    let (_, head_key) =
+        parse_expiry_key(expiry_key).ok_or_else(|| damaged("an expiry record", "its key is too short"))?;
+    state.put(expiry_key.clone(), None);
+    let Some(record) = state.get(&head_key)? else { return Ok(false) };
+    let (head, tail) = Head::of_scan(&head_key, record);
+    let (database, key) = (database_of(&head_key), user_key(&head_key, &tail));
+    if head.deadline.is_none_or(|deadline| deadline > state.now) && !planted(Mutant::ReaperIgnoresDeadline) {
+        state.postpone(head_key, &key, head);
+        return Ok(false);
+    }
+    state.remove(head_key, &head)?;
+    // If the key's database was emptied, the key was already gone, and doesn't count as expired.
+    let has_expired = head.revision >= state.databases[database].at;
+    if has_expired {
+        state.notify(database, &key, "expired");
+    }
+    Ok(has_expired)
 }
 
 /// Lower bound of the store keys of expiry records with this wake time.
@@ -98,28 +135,12 @@ fn start_of(wake_ms: u64) -> Bytes {
     expiry_key(wake_ms, &[0])
 }
 
-/// Returns the store key of the first expiry record with this wake time or a later one.
-fn first_from(reader: &dyn Reader, wake_ms: u64) -> Result<Bytes, StoreError> {
-    let mut first = start_of(u64::MAX);
-    reader.scan(&start_of(wake_ms), &first.clone(), &mut |key, _| {
-        first = key;
+/// Returns the first wake time from `from_ms` to below `end_ms`.
+fn first_wake(reader: &dyn Reader, from_ms: u64, end_ms: u64) -> Result<Option<u64>, StoreError> {
+    let mut first = None;
+    reader.scan(&start_of(from_ms), &start_of(end_ms), &mut |key, _| {
+        first = Some(parse_expiry_key(&key).map_or(from_ms, |(wake_ms, _)| wake_ms));
         false
     })?;
     Ok(first)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_key_wakes_the_reaper_soon_after_its_deadline() {
-        let now = 1_700_000_000_123;
-        for lifetime in [1, 63, 64, 1_000, 60_000, 3_600_000, 1 << 40] {
-            let late = wake_ms(now, now + lifetime) - (now + lifetime);
-            assert!(late <= lifetime / 64, "{late} ms late after {lifetime}");
-        }
-        assert_eq!(wake_ms(now, u64::MAX), u64::MAX);
-        assert_eq!(wake_ms(now, now - 5), now - 5);
-    }
 }

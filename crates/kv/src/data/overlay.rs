@@ -2,6 +2,7 @@
 //! top.
 
 mod batch;
+mod heads;
 mod reader;
 
 use std::{cell::RefCell, mem, ops::Range};
@@ -11,7 +12,6 @@ use bytes::Bytes;
 use self::batch::{Batch, Change};
 use super::{
     databases::{Databases, Emptied, database_key},
-    expiry::wake_ms,
     reaper::Orphan,
     record::{Chunked, Head, Revision, Stored, Value},
 };
@@ -19,7 +19,7 @@ use crate::{
     ClockState, ClusterTime, Damage, Database, Encoding, Index, Message, Reader, StoreError, WriteBatch,
     store::{
         arena::Arena,
-        layout::{CHUNK_BYTES, ValueId, chunk_key, expiry_key, head_key_len, put_head_key},
+        layout::{CHUNK_BYTES, ValueId, chunk_key, head_key_len, put_head_key},
     },
 };
 
@@ -51,8 +51,10 @@ pub(crate) struct Overlay<'a> {
     pub(crate) chunks_created: u64,
     /// Values that the entry has removed, and whose chunks the reaper has to free.
     pub(crate) orphans: Vec<Orphan>,
-    /// Number of expiry records that the entry has written, and their earliest wake time.
-    deadlines: (u64, u64),
+    /// Number of deadlines that the entry has set or changed.
+    pub(crate) deadlines_set: u64,
+    /// Wake times of the expiry records that the entry has written, including undone ones.
+    pub(crate) wakes_ms: Vec<u64>,
     /// Work of the batch so far: about one step for each record that is read or written. All
     /// replicas count the same steps.
     pub(crate) steps: u64,
@@ -109,7 +111,8 @@ impl<'a> Overlay<'a> {
             time_us: 0,
             chunks_created: 0,
             orphans: Vec::new(),
-            deadlines: (0, u64::MAX),
+            deadlines_set: 0,
+            wakes_ms: Vec::new(),
             steps: 0,
             arena,
             batch: Batch::default(),
@@ -223,77 +226,11 @@ impl<'a> Overlay<'a> {
         self.batch.splice(self.store, key, range, bytes)
     }
 
-    /// Sets a user key to a string. `old` is the key's current record.
-    pub(crate) fn set(
-        &mut self,
-        store_key: Bytes,
-        user_key: &[u8],
-        old: Option<&Head>,
-        value: &Bytes,
-        deadline: Option<ClusterTime>,
-    ) {
-        self.discard(old);
-        let value = Value::String(self.store_value(value));
-        self.put_value(store_key, user_key, value, deadline);
-    }
-
-    /// Sets a user key to a value that is already stored, and that belongs to no other key.
-    pub(crate) fn set_stored(
-        &mut self,
-        store_key: Bytes,
-        user_key: &[u8],
-        value: Value,
-        deadline: Option<ClusterTime>,
-    ) {
-        if let Some(deadline) = deadline {
-            self.put_expiry(&store_key, deadline);
-        }
-        self.put_value(store_key, user_key, value, deadline);
-    }
-
-    /// Like [`Overlay::set_stored`], for a deadline that already has an expiry record.
-    pub(crate) fn put_value(
-        &mut self,
-        store_key: Bytes,
-        user_key: &[u8],
-        value: Value,
-        deadline: Option<ClusterTime>,
-    ) {
-        let head = Head { revision: self.revision(), deadline, value, is_damaged: false };
-        self.put_head(store_key, user_key, &head);
-    }
-
-    /// Writes a head record with the revision in `head`. If that's the revision of the old record,
-    /// `WATCH` notices no change.
-    pub(crate) fn put_head(&mut self, store_key: Bytes, user_key: &[u8], head: &Head) {
-        let record = head.encode(user_key, self.arena);
-        self.put(store_key, Some(record));
-    }
-
-    /// Writes the expiry record by which the reaper finds a key after its deadline.
-    pub(crate) fn put_expiry(&mut self, store_key: &[u8], deadline: ClusterTime) {
-        let wake = wake_ms(self.now.0, deadline.0);
-        self.deadlines = (self.deadlines.0 + 1, self.deadlines.1.min(wake));
-        self.put(expiry_key(wake, store_key), Some(Bytes::new()));
-    }
-
-    /// Returns the number of expiry records that were written since the last call, and their
-    /// earliest wake time.
-    pub(crate) fn take_deadlines(&mut self) -> (u64, u64) {
-        mem::replace(&mut self.deadlines, (0, u64::MAX))
-    }
-
     pub(crate) fn empty(&mut self, database: Database) {
         let emptied = Emptied::at(self.revision());
         let before = mem::replace(&mut self.databases[database], emptied);
         self.undo_databases.push((database, before));
         self.put(database_key(database), Some(emptied.encode()));
-    }
-
-    /// Removes a user key whose record is `old`.
-    pub(crate) fn remove(&mut self, store_key: Bytes, old: &Head) {
-        self.discard(Some(old));
-        self.put(store_key, None);
     }
 
     /// Writes bytes into the value of a user key whose current record is `old`. Zeros fill a gap
@@ -317,8 +254,7 @@ impl<'a> Overlay<'a> {
             }
             Some(Value::Collection(_)) => panic!("only a string is patched"),
         };
-        self.put_value(store_key, user_key, Value::String(value), old.and_then(|old| old.deadline));
-        Ok(())
+        self.put_value(store_key, user_key, old, Value::String(value), old.and_then(|old| old.deadline))
     }
 
     /// Returns an id that no other value has.
@@ -356,7 +292,8 @@ impl<'a> Overlay<'a> {
         self.batch.put(Bytes::copy_from_slice(&chunk_key(id, number)), change);
     }
 
-    fn discard(&mut self, old: Option<&Head>) {
+    /// Leaves the chunks or pages of a key's value to the reaper.
+    pub(crate) fn discard(&mut self, old: Option<&Head>) {
         match old.map(|old| &old.value) {
             None | Some(Value::String(Stored::Inline(_))) => {}
             Some(Value::String(Stored::Chunked(chunked))) => self.discard_chunks(chunked),
@@ -438,7 +375,7 @@ mod tests {
             let key = overlay.head_key(Database::FIRST, b"k");
             let start = key.as_ptr();
             overlay.begin(Index(1), ClusterTime(0));
-            overlay.set(key, b"k", None, &value.into(), None);
+            overlay.set(key, b"k", None, &value.into(), None).unwrap();
             (start, Head::load(&overlay, Database::FIRST, b"k").unwrap().unwrap().value)
         };
         let (start, read) = batch("old");

@@ -51,6 +51,8 @@ pub(crate) struct Head {
     pub(crate) revision: Revision,
     /// Cluster time at which the key expires.
     pub(crate) deadline: Option<ClusterTime>,
+    /// Time of the key's expiry record, if it has a deadline. It's never after the deadline.
+    pub(crate) wake: Option<ClusterTime>,
     pub(crate) value: Value,
     /// Whether the record is malformed. If so, `value` is an empty string that no command may see.
     /// The key can still be listed, expire, and be removed. Its chunks then stay in the store.
@@ -102,20 +104,21 @@ impl Head {
     /// Decodes the head record of a user key. A record of another key counts as damaged.
     pub(crate) fn of_key(record: Bytes, user_key: &[u8]) -> Head {
         let (head, tail) = Head::decode(record);
-        if tail == key_tail(user_key) { head } else { Head::damaged(head.revision, head.deadline) }
+        if tail == key_tail(user_key) { head } else { Head::damaged(head.revision, head.deadline, head.wake) }
     }
 
     /// Decodes a head record that was found without its user key. Also returns the key's tail.
     pub(crate) fn of_scan(store_key: &[u8], record: Bytes) -> (Head, Bytes) {
         let (head, tail) = Head::decode(record);
         match tail.is_empty() == has_tail(store_key) {
-            true => (Head::damaged(head.revision, head.deadline), Bytes::new()),
+            true => (Head::damaged(head.revision, head.deadline, head.wake), Bytes::new()),
             false => (head, tail),
         }
     }
 
-    fn damaged(revision: Revision, deadline: Option<ClusterTime>) -> Head {
-        Head { revision, deadline, value: Value::String(Stored::Inline(Bytes::new())), is_damaged: true }
+    fn damaged(revision: Revision, deadline: Option<ClusterTime>, wake: Option<ClusterTime>) -> Head {
+        let value = Value::String(Stored::Inline(Bytes::new()));
+        Head { revision, deadline, wake, value, is_damaged: true }
     }
 
     /// Id and numbers of the value's chunks or pages. `None`: the record has the whole value.
@@ -166,15 +169,14 @@ impl Head {
                 (collection.kind as u8, None, &encoded)
             }
         };
-        let deadline_bytes = self.deadline.map_or(0, |deadline| varint_len(deadline.0));
+        let times = self.deadline.zip(self.wake).map(|(deadline, wake)| [deadline.0, deadline.0 - wake.0]);
+        let deadline_bytes: usize = times.into_iter().flatten().map(varint_len).sum();
         let value_bytes = len.map_or(0, varint_len) + value.len();
         let record_bytes = 1 + varint_len(self.revision.0) + deadline_bytes + tail_bytes + value_bytes;
         arena.make(record_bytes, |out| {
             out.put_u8(form | deadline | long);
             put_varint(out, self.revision.0);
-            if let Some(deadline) = self.deadline {
-                put_varint(out, deadline.0);
-            }
+            times.into_iter().flatten().for_each(|time| put_varint(out, time));
             if !tail.is_empty() {
                 put_bytes(out, tail);
             }
@@ -189,28 +191,30 @@ impl Head {
     /// long.
     pub(crate) fn decode(record: Bytes) -> (Head, Bytes) {
         let mut from = Decoder::new(record);
-        let Ok((form, revision, deadline, tail)) = Head::read_prefix(&mut from) else {
-            return (Head::damaged(Revision::UNKNOWN, None), Bytes::new());
+        let Ok((form, head, tail)) = Head::read_prefix(&mut from) else {
+            return (Head::damaged(Revision::UNKNOWN, None, None), Bytes::new());
         };
         match Head::read_value(form, from) {
-            Ok(value) => (Head { revision, deadline, value, is_damaged: false }, tail),
-            Err(_) => (Head::damaged(revision, deadline), tail),
+            Ok(value) => (Head { value, is_damaged: false, ..head }, tail),
+            Err(_) => (head, tail),
         }
     }
 
-    /// Reads the form, the revision, the deadline and the key's tail.
-    fn read_prefix(from: &mut Decoder) -> Result<(u8, Revision, Option<ClusterTime>, Bytes), DecodeError> {
+    /// Reads the form, the head without its value, and the key's tail.
+    fn read_prefix(from: &mut Decoder) -> Result<(u8, Head, Bytes), DecodeError> {
         let form = from.byte()?;
         let revision = Revision(from.varint()?);
-        let deadline = match form & FORM_DEADLINE {
-            0 => None,
-            _ => Some(ClusterTime(from.varint()?)),
-        };
+        let mut head = Head::damaged(revision, None, None);
+        if form & FORM_DEADLINE != 0 {
+            let deadline = from.varint()?;
+            let wake = deadline.checked_sub(from.varint()?).ok_or(DecodeError::Number)?;
+            (head.deadline, head.wake) = (Some(ClusterTime(deadline)), Some(ClusterTime(wake)));
+        }
         let tail = if form & FORM_LONG_KEY == 0 { Bytes::new() } else { from.bytes()? };
         if form & FORM_LONG_KEY != 0 && tail.is_empty() {
             return Err(DecodeError::Invalid("a long key has no tail"));
         }
-        Ok((form, revision, deadline, tail))
+        Ok((form, head, tail))
     }
 
     fn read_value(form: u8, mut from: Decoder) -> Result<Value, DecodeError> {
@@ -349,6 +353,7 @@ mod tests {
             let head = Head {
                 revision: Revision(300),
                 deadline,
+                wake: deadline.map(|deadline| ClusterTime(deadline.0 - 200)),
                 value: Value::String(value.clone()),
                 is_damaged: false,
             };
@@ -379,7 +384,7 @@ mod tests {
         let [mine, other] =
             ["mine", "other"].map(|tail| [&vec![b'k'; USER_KEY_PREFIX_BYTES], tail.as_bytes()].concat());
         let value = Value::String(Stored::Inline("value".into()));
-        let head = Head { revision: Revision(1), deadline: None, value, is_damaged: false };
+        let head = Head { revision: Revision(1), deadline: None, wake: None, value, is_damaged: false };
         let record = head.encode(&other, &mut Arena::default());
         let store = MemStore::from_pairs([(head_key(DATABASE, &mine), record)]).unwrap();
         assert!(Head::load(&store, DATABASE, &mine).unwrap().unwrap().is_damaged);

@@ -282,7 +282,7 @@ impl<'a, 's> Call<'a, 's> {
         self.spend(1)?;
         if let Some(gone) = head.take_if(|head| !matches!(self.exists(database, head), Ok(true))) {
             let state = self.log();
-            state.remove(store_key.clone(), &gone);
+            state.remove(store_key.clone(), &gone)?;
             let was_emptied = gone.revision < state.databases[database].at;
             if !was_emptied && gone.deadline.is_some_and(|deadline| deadline <= state.now) {
                 state.notify(database, key, "expired");

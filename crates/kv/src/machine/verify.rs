@@ -1,6 +1,9 @@
 //! Integrity check of a whole state.
 
-use std::{collections::BTreeMap, ops::Range};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
 
 use bytes::Bytes;
 
@@ -17,7 +20,7 @@ use crate::{
     store::{
         layout::{
             CHUNK, EXPIRY, FUNCTION, HEAD, LIBRARY, ORPHAN, SYSTEM, ValueId, damaged, database_of,
-            is_head_key, parse_chunk_key, parse_expiry_key, system_key, user_key,
+            expiry_key, is_head_key, parse_chunk_key, system_key, user_key,
         },
         try_scan,
     },
@@ -64,21 +67,15 @@ pub fn find_damage(reader: &dyn Reader) -> Result<Findings, StoreError> {
             None => Err(damaged("a function", "its library is missing")),
         }
     })?;
-    let mut wakes = BTreeMap::new();
-    try_scan(reader, &[EXPIRY], &[EXPIRY + 1], |key, _| {
-        let (wake, head_key) =
-            parse_expiry_key(&key).ok_or_else(|| damaged("an expiry record", "its key is too short"))?;
-        // Records are in the order of their wake times, so the last one for a key counts.
-        wakes.insert(head_key, wake);
-        Ok(())
-    })?;
+    let mut expiry_keys = BTreeSet::new();
+    reader.scan(&[EXPIRY], &[EXPIRY + 1], &mut |key, _| expiry_keys.insert(key))?;
     let mut owners = Owners::default();
     for chunked in Sessions::load(reader)?.chunked_replies() {
         owners.add(chunked.id, 0..chunked.count(), Some(chunked));
     }
     let mut by_key = BTreeMap::new();
     scan_heads(reader, |key, head, _| {
-        if head.deadline.is_some_and(|deadline| wakes.get(key).is_none_or(|wake| *wake < deadline.0)) {
+        if head.wake.is_some_and(|wake| !expiry_keys.remove(&expiry_key(wake.0, key))) {
             by_key.insert(
                 Bytes::copy_from_slice(key),
                 "the reaper would not find it after its deadline".to_owned(),
@@ -104,7 +101,8 @@ pub fn find_damage(reader: &dyn Reader) -> Result<Findings, StoreError> {
         Ok(())
     })?;
     let by_value = owners.check(reader)?;
-    let mut findings = Findings::default();
+    let leftover = expiry_keys.first().map(|_| "an expiry record belongs to no key".to_owned());
+    let mut findings = Findings { leftover, keys: Vec::new() };
     if by_key.is_empty() && by_value.is_empty() {
         return Ok(findings);
     }

@@ -63,9 +63,8 @@ impl Call<'_, '_> {
         mut collection: Collection,
     ) -> Result<(), Failure> {
         let Some(old) = &opened.head else { return self.save(opened, collection) };
-        let (revision, deadline) = (old.revision, old.deadline);
         self.prepare_save(&mut collection);
-        let head = Head { revision, deadline, value: Value::Collection(collection), is_damaged: false };
+        let head = Head { value: Value::Collection(collection), ..*old };
         self.log().put_head(opened.store_key, opened.key, &head);
         self.check_steps()
     }
@@ -79,7 +78,7 @@ impl Call<'_, '_> {
     ) -> Result<(), Failure> {
         let (key, is_removed) = (opened.key, opened.exists() && !collection.may_stay());
         if let Some(old) = opened.head.take() {
-            self.log().remove(opened.store_key.clone(), &old);
+            self.log().remove(opened.store_key.clone(), &old)?;
         }
         self.write_collection(opened, collection, deadline, self.event())?;
         if is_removed {
@@ -107,10 +106,11 @@ impl Call<'_, '_> {
         self.prepare_save(&mut collection);
         let state = self.log();
         if collection.may_stay() {
-            state.put_value(opened.store_key, opened.key, Value::Collection(collection), deadline);
+            let value = Value::Collection(collection);
+            state.put_value(opened.store_key, opened.key, opened.head.as_ref(), value, deadline)?;
             self.notify_of(opened.key, event);
-        } else if opened.exists() {
-            state.put(opened.store_key, None);
+        } else if let Some(old) = &opened.head {
+            state.unlink(opened.store_key, old)?;
             self.notify_of(opened.key, event);
             self.notify_of(opened.key, "del");
         }
@@ -148,19 +148,14 @@ impl Call<'_, '_> {
             Value::String(value) => {
                 let bytes = self.read(value, 0..value.len())?;
                 self.check_limits(to.key, value.len())?;
-                if let Some(deadline) = head.deadline {
-                    self.log().put_expiry(&to.store_key, deadline);
-                }
-                self.log().set(to.store_key, to.key, to.head.as_ref(), &bytes, head.deadline);
+                self.log().set(to.store_key, to.key, to.head.as_ref(), &bytes, head.deadline)?;
             }
             Value::Collection(collection) => {
                 let mut copy = self.copy_pages(collection)?;
                 self.prepare_save(&mut copy);
-                let state = self.log();
-                if let Some(old) = &to.head {
-                    state.remove(to.store_key.clone(), old);
-                }
-                state.set_stored(to.store_key, to.key, Value::Collection(copy), head.deadline);
+                let (state, old) = (self.log(), to.head.as_ref());
+                state.discard(old);
+                state.put_value(to.store_key, to.key, old, Value::Collection(copy), head.deadline)?;
             }
         }
         self.log().notify(database, to.key, event);

@@ -64,7 +64,7 @@ impl Call<'_, '_> {
     pub(crate) fn update(&mut self, opened: OpenKey<'_>, value: &Bytes) -> Result<(), Failure> {
         self.check_limits(opened.key, value.len() as u64)?;
         let deadline = opened.deadline();
-        self.log().set(opened.store_key, opened.key, opened.head.as_ref(), value, deadline);
+        self.log().set(opened.store_key, opened.key, opened.head.as_ref(), value, deadline)?;
         self.notify(opened.key);
         self.check_steps()
     }
@@ -80,11 +80,7 @@ impl Call<'_, '_> {
         if deadline.is_some_and(|deadline| deadline <= self.now()) {
             return self.remove(opened);
         }
-        let state = self.log();
-        if let Some(deadline) = deadline {
-            state.put_expiry(&opened.store_key, deadline);
-        }
-        state.set(opened.store_key, opened.key, opened.head.as_ref(), value, deadline);
+        self.log().set(opened.store_key, opened.key, opened.head.as_ref(), value, deadline)?;
         self.notify(opened.key);
         if deadline.is_some() {
             self.notify_of(opened.key, "expire");
@@ -113,7 +109,7 @@ impl Call<'_, '_> {
             return self.remove(opened);
         }
         let head = opened.head.expect("only a key that exists has a deadline");
-        self.log().set_stored(opened.store_key, opened.key, head.value, deadline);
+        self.log().put_value(opened.store_key, opened.key, Some(&head), head.value.clone(), deadline)?;
         self.notify_of(opened.key, if deadline.is_some() { "expire" } else { "persist" });
         self.check_steps()
     }
@@ -128,11 +124,9 @@ impl Call<'_, '_> {
             false => ["move_from", "move_to"],
         };
         let state = self.log();
-        state.put(from.store_key, None);
-        if let Some(old) = &to.head {
-            state.remove(to.store_key.clone(), old);
-        }
-        state.set_stored(to.store_key, to.key, head.value, head.deadline);
+        state.unlink(from.store_key, &head)?;
+        state.discard(to.head.as_ref());
+        state.put_value(to.store_key, to.key, to.head.as_ref(), head.value, head.deadline)?;
         state.notify(databases[0], from.key, events[0]);
         state.notify(databases[1], to.key, events[1]);
         self.check_steps()
@@ -141,12 +135,13 @@ impl Call<'_, '_> {
     /// Exchanges the values and the deadlines of two keys, either of which may be missing.
     pub(crate) fn exchange(&mut self, first: OpenKey<'_>, second: OpenKey<'_>) -> Result<(), Failure> {
         let state = self.log();
-        for (store_key, key, head) in
-            [(first.store_key, first.key, second.head), (second.store_key, second.key, first.head)]
-        {
-            match head {
-                Some(head) => state.set_stored(store_key, key, head.value, head.deadline),
-                None => state.put(store_key, None),
+        for (to, from) in [(&first, &second), (&second, &first)] {
+            match (&to.head, from.head.clone()) {
+                (old, Some(new)) => {
+                    state.put_value(to.store_key.clone(), to.key, old.as_ref(), new.value, new.deadline)?;
+                }
+                (Some(old), None) => state.unlink(to.store_key.clone(), old)?,
+                (None, None) => {}
             }
         }
         self.check_steps()
@@ -171,7 +166,7 @@ impl Call<'_, '_> {
     /// Removes a key, if it exists.
     pub(crate) fn remove(&mut self, opened: OpenKey<'_>) -> Result<(), Failure> {
         let Some(head) = &opened.head else { return Ok(()) };
-        self.log().remove(opened.store_key, head);
+        self.log().remove(opened.store_key, head)?;
         self.notify_of(opened.key, "del");
         self.check_steps()
     }

@@ -1,0 +1,95 @@
+//! Changes of head records, and of the records that describe them.
+//!
+//! Each function gets the key's current head record as `old`. So an expiry record comes and goes
+//! with its key's deadline.
+
+use bytes::Bytes;
+
+use super::{Overlay, batch::Change};
+use crate::{
+    ClusterTime, StoreError,
+    data::record::{Head, Value},
+    store::layout::expiry_key,
+};
+
+impl Overlay<'_> {
+    /// Sets a user key to a string, and discards its old value.
+    pub(crate) fn set(
+        &mut self,
+        store_key: Bytes,
+        user_key: &[u8],
+        old: Option<&Head>,
+        value: &Bytes,
+        deadline: Option<ClusterTime>,
+    ) -> Result<(), StoreError> {
+        self.discard(old);
+        let value = Value::String(self.store_value(value));
+        self.put_value(store_key, user_key, old, value, deadline)
+    }
+
+    /// Sets a user key to a value that is already stored. Keeps the chunks of the old value.
+    pub(crate) fn put_value(
+        &mut self,
+        store_key: Bytes,
+        user_key: &[u8],
+        old: Option<&Head>,
+        value: Value,
+        deadline: Option<ClusterTime>,
+    ) -> Result<(), StoreError> {
+        self.deadlines_set += u64::from(deadline.is_some() && deadline != old.and_then(|old| old.deadline));
+        // A later deadline keeps the expiry record, because many keys get one with each request.
+        let wake = match old.and_then(|old| old.wake.filter(|_| !old.is_damaged)) {
+            Some(wake) if Some(wake) <= deadline => Some(wake),
+            _ => self.move_expiry(&store_key, old, deadline),
+        };
+        let head = Head { revision: self.revision(), deadline, wake, value, is_damaged: false };
+        self.put_head(store_key, user_key, &head);
+        Ok(())
+    }
+
+    /// Rewrites the head record of a key that keeps its deadline and its wake time. If it keeps its
+    /// revision, too, `WATCH` notices no change.
+    pub(crate) fn put_head(&mut self, store_key: Bytes, user_key: &[u8], head: &Head) {
+        let record = head.encode(user_key, self.arena);
+        self.put(store_key, Some(record));
+    }
+
+    /// Moves the expiry record of a key to its deadline.
+    pub(crate) fn postpone(&mut self, store_key: Bytes, user_key: &[u8], old: Head) {
+        let wake = self.move_expiry(&store_key, Some(&old), old.deadline);
+        if !old.is_damaged {
+            self.put_head(store_key, user_key, &Head { wake, ..old });
+        }
+    }
+
+    /// Removes a user key, and discards its value.
+    pub(crate) fn remove(&mut self, store_key: Bytes, old: &Head) -> Result<(), StoreError> {
+        self.discard(Some(old));
+        self.unlink(store_key, old)
+    }
+
+    /// Removes a user key, but keeps the chunks of its value.
+    pub(crate) fn unlink(&mut self, store_key: Bytes, old: &Head) -> Result<(), StoreError> {
+        self.move_expiry(&store_key, Some(old), None);
+        self.put(store_key, None);
+        Ok(())
+    }
+
+    /// Replaces the expiry record of a key by one for this wake time, and returns that time.
+    fn move_expiry(
+        &mut self,
+        store_key: &[u8],
+        old: Option<&Head>,
+        wake: Option<ClusterTime>,
+    ) -> Option<ClusterTime> {
+        if let Some(old_wake) = old.and_then(|old| old.wake) {
+            // The command that wrote the record has paid the step.
+            self.batch.put(expiry_key(old_wake.0, store_key), Change::Deleted);
+        }
+        if let Some(wake) = wake {
+            self.wakes_ms.push(wake.0);
+            self.put(expiry_key(wake.0, store_key), Some(Bytes::new()));
+        }
+        wake
+    }
+}
