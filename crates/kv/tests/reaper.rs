@@ -95,7 +95,7 @@ fn a_change_of_a_whole_key_costs_the_same_at_any_size() {
 }
 
 /// Both the elements and the share of an entry are a fiftieth here. Each element has a page of its
-/// own. An idle cluster has ten entries a second while there is work.
+/// own. An idle cluster has at least ten entries a second while there is work.
 #[test]
 fn a_million_elements_free_their_space_within_a_minute() {
     let limits = Limits::default();
@@ -205,6 +205,20 @@ fn expired_keys_leave_memory_however_many_expire_at_once() {
     }
     assert!(entries > 1, "one entry removes {CHUNKS_FREED_MAX} keys");
     assert_eq!((group.pairs(HEAD).len(), group.pairs(EXPIRY).len()), (0, 0));
+}
+
+#[test]
+fn an_empty_entry_removes_more_expired_keys() {
+    let mut group = Group::with(Limits { chunks_freed_max: 80, ..Limits::default() });
+    group.execute(Command::batch(
+        (0..100).map(|key| command(&format!("SET {key} v PX 50"))).collect::<Vec<_>>(),
+    ));
+    group.clock += 100;
+    group.open();
+    assert_eq!(group.machine.expired_keys(), 10);
+    group.clock += 100;
+    group.apply(&[]);
+    assert_eq!(group.machine.expired_keys(), 90);
 }
 
 #[test]

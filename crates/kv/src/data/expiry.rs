@@ -20,7 +20,7 @@ use crate::{
 
 /// Cost of removing an expired key, compared with freeing one chunk. The key's head record has to
 /// be read, often from the disk, while writes wait.
-const RECORDS_PER_KEY: u64 = 8;
+pub(crate) const RECORDS_PER_KEY: u64 = 8;
 
 /// Time for which the reaper plans ahead, in ms. Removed keys leave tombstones among the expiry
 /// records of the future. A search for the next record has to step over them, so it never looks
@@ -55,11 +55,10 @@ impl Expiry {
         self.soon_ms.first().map_or(self.later_ms, |first| self.later_ms.min(*first))
     }
 
-    /// Removes expired keys, and returns their number. Stops after about as much work as freeing
-    /// `records_max` chunks. This limit grows by one key for each deadline that the entry has set,
-    /// so that the reaper keeps up.
-    pub(crate) fn reap(&mut self, state: &mut Overlay<'_>, records_max: u64) -> Result<u64, StoreError> {
-        let left = (records_max / RECORDS_PER_KEY + mem::take(&mut state.deadlines_set)).max(1) as usize;
+    /// Removes expired keys, and returns their number. Looks at up to `keys_max` keys, and at one
+    /// more for each deadline that the entry has set, so that the reaper keeps up.
+    pub(crate) fn reap(&mut self, state: &mut Overlay<'_>, keys_max: u64) -> Result<u64, StoreError> {
+        let left = (keys_max + mem::take(&mut state.deadlines_set)).max(1) as usize;
         self.take_wakes(state);
         let after_ms = state.now.0 + 1;
         if self.next_ms() >= after_ms {

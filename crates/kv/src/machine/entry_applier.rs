@@ -14,7 +14,7 @@ use crate::{
     Proposal, Refusal, Reply, SessionId, StoreError, WaitKey,
     data::{
         databases::Databases,
-        expiry::Expiry,
+        expiry::{Expiry, RECORDS_PER_KEY},
         overlay::Overlay,
         reaper::{self, Reaper},
     },
@@ -103,7 +103,9 @@ impl EntryApplier<'_, '_> {
             None => self.payload(entry, outcomes)?,
         }
         let share = reaper::share(elapsed_ms, &self.members.limits);
-        *self.expired_keys += self.expiry.reap(self.state, share)?;
+        // No client waits for an empty entry.
+        let keys_max = if entry.data.is_empty() { share } else { share / RECORDS_PER_KEY };
+        *self.expired_keys += self.expiry.reap(self.state, keys_max)?;
         Databases::reap(self.state, share)?;
         self.reaper.run(share, self.state)
     }

@@ -15,8 +15,9 @@ use crate::{
 };
 
 /// Interval at which a leader without other proposals appends empty entries, while the state
-/// machine has data to remove. In milliseconds.
-const EMPTY_ENTRY_MS: u64 = 100;
+/// machine has data to remove. In milliseconds. The work of an entry grows with the time since the
+/// last one, and a new write has to wait for that work.
+const EMPTY_ENTRY_MS: u64 = 25;
 
 impl Replica {
     /// Whether the replica has room for this request. If not, it would answer the request as not
