@@ -3,6 +3,7 @@
 
 pub(crate) mod clock;
 pub(crate) mod collection;
+pub(crate) mod counts;
 mod damaged_key;
 pub(crate) mod databases;
 pub(crate) mod expiry;

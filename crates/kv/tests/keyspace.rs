@@ -26,12 +26,13 @@ fn keys_are_counted_in_each_database() {
 }
 
 #[test]
-fn the_number_of_many_keys_is_estimated() {
+fn many_keys_with_one_tag_are_counted_exactly() {
     let mut group = Group::new();
-    for first in (0..30_000).step_by(10_000) {
-        let pairs = (first..first + 10_000).map(|key| (bytes(format!("key:{key}")), bytes("")));
-        group.execute(pontoon_kv::Command::mset(pairs));
-    }
-    let keys = counted(&group)[0].keys;
-    assert!((28_000..=32_000).contains(&keys), "{keys}");
+    let pairs = (0..12_000).map(|key| (bytes(format!("{{tag}}{key}")), bytes("")));
+    group.execute(pontoon_kv::Command::mset(pairs));
+    assert_eq!(counted(&group)[0].keys, 12_000);
+    let machine = open(Spy::on(group.machine.store().clone()));
+    machine.store().visits.set(0);
+    assert_eq!(machine.read(&command("DBSIZE")).unwrap(), pontoon_kv::Reply::Integer(12_000));
+    assert_eq!(machine.store().visits.get(), 0);
 }

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use common::{Group, Spy, command, once, open};
 
 /// Returns the store keys that a command's prefetches read, and those that the command reads.
+/// Leaves out system records such as the counts of keys, which all commands keep in the cache.
 fn prefetched_and_needed(group: &mut Group, line: &str) -> [BTreeSet<Bytes>; 2] {
     let session = group.open();
     let entries = [group.entry(&[once(session, 1, 1, command(line))])];
@@ -19,6 +20,7 @@ fn prefetched_and_needed(group: &mut Group, line: &str) -> [BTreeSet<Bytes>; 2] 
     let prefetched = machine.store().asked_keys.take();
     machine.apply(&entries).unwrap();
     [prefetched, machine.store().asked_keys.take()]
+        .map(|keys| keys.into_iter().filter(|key| key[0] != 6).collect())
 }
 
 fn with_leaderboard() -> Group {

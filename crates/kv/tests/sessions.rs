@@ -415,7 +415,7 @@ fn a_sessions_record_is_written_once_per_batch_however_often_it_is_used() {
     machine.apply(&entries).unwrap();
     let batch = &machine.store().last;
     let keys: Vec<u8> = batch.keys().map(|key| key[0]).collect();
-    assert_eq!(keys, [0, 1, 2], "applied record, session, head: one write for 201 proposals");
+    assert_eq!(keys, [0, 1, 2, 6], "applied record, session, head, counts: one write for 201 proposals");
 }
 
 /// Clients can't keep their sessions alive meanwhile, and must be able to repeat requests later.

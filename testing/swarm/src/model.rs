@@ -41,6 +41,8 @@ pub(crate) struct Model {
     /// The last reply to a `DUMP`, and its value.
     dump: Option<(Bytes, Value)>,
     has_low_limits: bool,
+    /// Number of keys that have expired since the reaper last had no work. `DBSIZE` may count them.
+    pub(crate) unreaped: usize,
 }
 
 /// Reason why the model has no reply to a command.
@@ -80,7 +82,9 @@ impl Model {
         state: State,
     ) {
         for database in &mut self.databases {
+            let len = database.len();
             database.retain(|_, key| key.deadline_ms.is_none_or(|deadline| deadline > now_ms));
+            self.unreaped += len - database.len();
         }
         let replies = match (request.name(), reply) {
             ("batch", Reply::Array(replies)) if replies.len() == request.parts().len() => replies,

@@ -121,6 +121,9 @@ impl Run {
         let context = context.with_limits(Limits::default());
         let state = |command: &Command| read(store, command, &context).unwrap().expect("the log decides");
         self.model.check(command, is_well_formed, &reply, context.now.0, &state);
+        if !self.machine.has_work() {
+            self.model.unreaped = 0;
+        }
         // Comparing whole values after each write would take most of the time.
         if !command.is_read() && (self.generator.rng.chance(0.05) || has_error(&reply)) {
             self.model.compare_keys_of(command, &state);

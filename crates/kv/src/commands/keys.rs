@@ -329,21 +329,8 @@ impl<'a> Matches<'a> {
     }
 }
 
-/// Counts the keys among the first 100,000 records. If there are more records, estimates the number
-/// of all keys from the part of the database that these records cover.
 fn dbsize(call: &mut Call) -> Result<Reply, Failure> {
-    const RECORDS_MAX: u64 = 100_000;
-    let (mut seen, mut count, mut end) = (0, 0, ScanPosition::END);
-    call.scan_records(call.database(), ScanPosition(0), &mut |position, key| {
-        if seen == RECORDS_MAX {
-            end = position;
-            return false;
-        }
-        seen += 1;
-        count += u64::from(key.is_some());
-        true
-    })?;
-    Ok(Reply::length(end.extrapolate(count)))
+    call.count_keys().map(Reply::length)
 }
 
 fn randomkey(call: &mut Call) -> Result<Reply, Failure> {

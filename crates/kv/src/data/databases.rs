@@ -99,7 +99,11 @@ impl Databases {
             for (key, record) in found {
                 let (head, _) = Head::of_scan(&key, record);
                 if head.revision < at || head.revision == Revision::UNKNOWN {
-                    state.remove(key, &head)?;
+                    // The key no longer counts, even if its revision is unknown.
+                    state.remove(
+                        key,
+                        &Head { revision: head.revision.min(Revision(at.0.saturating_sub(1))), ..head },
+                    )?;
                 }
             }
             let next = if seen < keys_max { ScanPosition::END } else { ScanPosition(last.0 + 1) };

@@ -11,6 +11,7 @@ use bytes::Bytes;
 
 use self::batch::{Batch, Change};
 use super::{
+    counts::Counts,
     databases::{Databases, Emptied, database_key},
     reaper::Orphan,
     record::{Chunked, Head, Revision, Stored, Value},
@@ -231,6 +232,7 @@ impl<'a> Overlay<'a> {
         let before = mem::replace(&mut self.databases[database], emptied);
         self.undo_databases.push((database, before));
         self.put(database_key(database), Some(emptied.encode()));
+        self.put(Counts::key(database).to_vec().into(), None);
     }
 
     /// Writes bytes into the value of a user key whose current record is `old`. Zeros fill a gap

@@ -18,6 +18,7 @@ use crate::{
     ClockState, ClusterTime, Command, CommandError, Database, Failure, FeatureLevel, Limits, ReadContext,
     Reader, Reply, StoreError,
     data::{
+        counts::Counts,
         databases::scan_heads,
         overlay::Overlay,
         record::{Head, Stored},
@@ -362,6 +363,12 @@ impl<'a, 's> Call<'a, 's> {
 
     pub(crate) fn reply_bytes_left(&self) -> u64 {
         self.budget.left
+    }
+
+    /// Number of keys in the command's database, including expired ones that still have records.
+    pub(crate) fn count_keys(&mut self) -> Result<u64, Failure> {
+        self.spend(1)?;
+        Ok(Counts::load(self.reader(), self.database())?.keys)
     }
 
     /// Visits the keys of a database in scan order until `visit` returns false. Includes keys that

@@ -1,15 +1,6 @@
 //! Number of keys in each database, for `INFO`.
 
-use crate::{
-    Database, ReadContext, Reader, StoreError,
-    data::{databases::scan_heads, record::Head},
-    redis::slot::ScanPosition,
-    store::layout::position_of,
-};
-
-/// Maximum number of records that are examined in a database. In a larger database, the counts are
-/// extrapolated from these records.
-const COUNTED_MAX: u64 = 10_000;
+use crate::{Database, ReadContext, Reader, StoreError, data::counts::Counts};
 
 /// Key counts of a database that isn't empty.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,40 +13,19 @@ pub struct Keyspace {
     pub average_ttl_ms: u64,
 }
 
-/// Counts the keys of all databases. If the state changes meanwhile, recent changes may be missing.
+/// Reads the key counts of all databases: one record for each. An expired key counts until the
+/// reaper has removed it.
+///
+/// # Errors
+///
+/// If the store fails, or a count is damaged.
 pub fn keyspaces(reader: &dyn Reader, context: &ReadContext) -> Result<Vec<Keyspace>, StoreError> {
-    let counted = Database::all().map(|database| count(reader, database, context));
-    let counted: Result<Vec<Keyspace>, StoreError> = counted.collect();
-    Ok(counted?.into_iter().filter(|keyspace| keyspace.keys > 0).collect())
-}
-
-fn count(reader: &dyn Reader, database: Database, context: &ReadContext) -> Result<Keyspace, StoreError> {
-    let (mut keys, mut expires, mut ttl_ms_sum) = (0_u64, 0_u64, 0);
-    let mut add = |record| {
-        let (Head { revision, deadline, .. }, _) = Head::decode(record);
-        let ttl_ms = deadline.map(|deadline| deadline.0.saturating_sub(context.now.0));
-        if revision >= context.emptied(database) && ttl_ms != Some(0) {
-            keys += 1;
-            if let Some(ttl_ms) = ttl_ms {
-                expires += 1;
-                ttl_ms_sum += u128::from(ttl_ms);
-            }
-        }
-    };
-    let (mut seen, mut end) = (0, ScanPosition::END);
-    scan_heads(reader, database, ScanPosition(0), &mut |store_key, record| {
-        if seen == COUNTED_MAX {
-            end = position_of(&store_key);
-            return false;
-        }
-        seen += 1;
-        add(record);
-        true
-    })?;
-    Ok(Keyspace {
-        database,
-        keys: end.extrapolate(keys),
-        expires: end.extrapolate(expires),
-        average_ttl_ms: (ttl_ms_sum / u128::from(expires.max(1))) as u64,
-    })
+    let mut keyspaces = Vec::new();
+    for database in Database::all() {
+        let Counts { keys, expires, deadlines_ms } = Counts::load(reader, database)?;
+        let average_ttl_ms =
+            ((deadlines_ms / u128::from(expires.max(1))) as u64).saturating_sub(context.now.0);
+        keyspaces.extend((keys > 0).then_some(Keyspace { database, keys, expires, average_ttl_ms }));
+    }
+    Ok(keyspaces)
 }

@@ -9,9 +9,10 @@ use bytes::Bytes;
 
 use super::{session::Sessions, slow_steps::SlowSteps};
 use crate::{
-    Applied, Damage, Encoding, Levels, Members, Reader, StoreError,
+    Applied, Damage, Database, Encoding, Levels, Members, Reader, StoreError,
     commands::functions::FunctionRecord,
     data::{
+        counts::Counts,
         databases::Databases,
         reaper::Orphan,
         record::{Chunked, Head, Stored, Value},
@@ -60,21 +61,18 @@ pub fn find_damage(reader: &dyn Reader) -> Result<Findings, StoreError> {
     Users::load(reader)?;
     let databases = Databases::load(reader)?;
     SlowSteps::load(reader)?;
-    try_scan(reader, &[SYSTEM, FUNCTION], &[SYSTEM, FUNCTION + 1], |_, record| {
-        let FunctionRecord { library, .. } = FunctionRecord::load(record)?;
-        match reader.get(&system_key(LIBRARY, &library))? {
-            Some(_) => Ok(()),
-            None => Err(damaged("a function", "its library is missing")),
-        }
-    })?;
+    check_functions(reader)?;
     let mut expiry_keys = BTreeSet::new();
     reader.scan(&[EXPIRY], &[EXPIRY + 1], &mut |key, _| expiry_keys.insert(key))?;
     let mut owners = Owners::default();
     for chunked in Sessions::load(reader)?.chunked_replies() {
         owners.add(chunked.id, 0..chunked.count(), Some(chunked));
     }
-    let mut by_key = BTreeMap::new();
+    let (mut by_key, mut counts) = (BTreeMap::new(), [Counts::default(); Database::COUNT as usize]);
     scan_heads(reader, |key, head, _| {
+        if head.revision >= databases[database_of(key)].at {
+            counts[usize::from(database_of(key).number())].add(1, head.deadline);
+        }
         if head.wake.is_some_and(|wake| !expiry_keys.remove(&expiry_key(wake.0, key))) {
             by_key.insert(
                 Bytes::copy_from_slice(key),
@@ -101,7 +99,12 @@ pub fn find_damage(reader: &dyn Reader) -> Result<Findings, StoreError> {
         Ok(())
     })?;
     let by_value = owners.check(reader)?;
-    let leftover = expiry_keys.first().map(|_| "an expiry record belongs to no key".to_owned());
+    let mut leftover = expiry_keys.first().map(|_| "an expiry record belongs to no key".to_owned());
+    for (database, counts) in Database::all().zip(counts) {
+        if Counts::load(reader, database)? != counts {
+            leftover = Some(format!("the counts of keys in database {database} are wrong"));
+        }
+    }
     let mut findings = Findings { leftover, keys: Vec::new() };
     if by_key.is_empty() && by_value.is_empty() {
         return Ok(findings);
@@ -120,6 +123,16 @@ pub fn find_damage(reader: &dyn Reader) -> Result<Findings, StoreError> {
         Ok(())
     })?;
     Ok(Findings { leftover: unnamed.into_values().next().or(findings.leftover), ..findings })
+}
+
+fn check_functions(reader: &dyn Reader) -> Result<(), StoreError> {
+    try_scan(reader, &[SYSTEM, FUNCTION], &[SYSTEM, FUNCTION + 1], |_, record| {
+        let FunctionRecord { library, .. } = FunctionRecord::load(record)?;
+        match reader.get(&system_key(LIBRARY, &library))? {
+            Some(_) => Ok(()),
+            None => Err(damaged("a function", "its library is missing")),
+        }
+    })
 }
 
 /// Visits the store key, the head and the key's tail of each head record.

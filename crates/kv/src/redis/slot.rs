@@ -20,11 +20,6 @@ impl ScanPosition {
     pub(crate) fn of(key: &[u8]) -> ScanPosition {
         ScanPosition(u64::from(key_slot(key)) << 32 | xxh3_64(key) & 0xffff_ffff)
     }
-
-    /// Estimates the number of keys in a database from the number before this position.
-    pub(crate) fn extrapolate(self, count: u64) -> u64 {
-        (u128::from(count) * u128::from(ScanPosition::END.0) / u128::from(self.0.max(1))) as u64
-    }
 }
 
 /// Number of the key slot: CRC16 of the key, or of its `{tag}`, modulo 16,384.

@@ -42,6 +42,7 @@ pub(crate) const MEMBER: u8 = 0x01;
 pub(crate) const USER: u8 = 0x02;
 pub(crate) const SETTING: u8 = 0x03;
 pub(crate) const DATABASE: u8 = 0x04;
+pub(crate) const COUNTS: u8 = 0x05;
 pub(crate) const SCRIPT: u8 = 0x06;
 pub(crate) const LIBRARY: u8 = 0x07;
 pub(crate) const FUNCTION: u8 = 0x08;

@@ -41,7 +41,10 @@ impl Call<'_> {
                 let left = |deadline_ms: Option<u64>| deadline_ms.map_or(-1, |ms| (ms - now_ms) as i64);
                 Reply::Integer(keys.get(key).map_or(-2, |key| left(key.deadline_ms)))
             }
-            ("dbsize", []) => count(keys.len()),
+            ("dbsize", []) => {
+                let len = keys.len();
+                (len..=len + self.model.unreaped).map(count).find(|size| size == reply).unwrap_or(count(len))
+            }
             ("keys", [pattern]) if pattern == "*" => Reply::Array(texts(keys.keys())),
             ("randomkey", []) if keys.is_empty() => Reply::Nil,
             ("randomkey", []) => text(keys.get_key_value(bytes(reply)).map(|(key, _)| key)),

@@ -1,15 +1,18 @@
 //! Changes of head records, and of the records that describe them.
 //!
 //! Each function gets the key's current head record as `old`. So an expiry record comes and goes
-//! with its key's deadline.
+//! with its key's deadline, and the counts of keys are exact.
 
 use bytes::Bytes;
 
 use super::{Overlay, batch::Change};
 use crate::{
-    ClusterTime, StoreError,
-    data::record::{Head, Value},
-    store::layout::expiry_key,
+    ClusterTime, Database, Encoding, StoreError,
+    data::{
+        counts::Counts,
+        record::{Head, Value},
+    },
+    store::layout::{database_of, expiry_key},
 };
 
 impl Overlay<'_> {
@@ -36,7 +39,13 @@ impl Overlay<'_> {
         value: Value,
         deadline: Option<ClusterTime>,
     ) -> Result<(), StoreError> {
-        self.deadlines_set += u64::from(deadline.is_some() && deadline != old.and_then(|old| old.deadline));
+        if old.is_none_or(|old| old.deadline != deadline) {
+            self.deadlines_set += u64::from(deadline.is_some());
+            self.count(database_of(&store_key), |counts| {
+                old.inspect(|old| counts.add(-1, old.deadline));
+                counts.add(1, deadline);
+            })?;
+        }
         // A later deadline keeps the expiry record, because many keys get one with each request.
         let wake = match old.and_then(|old| old.wake.filter(|_| !old.is_damaged)) {
             Some(wake) if Some(wake) <= deadline => Some(wake),
@@ -70,8 +79,22 @@ impl Overlay<'_> {
 
     /// Removes a user key, but keeps the chunks of its value.
     pub(crate) fn unlink(&mut self, store_key: Bytes, old: &Head) -> Result<(), StoreError> {
+        let database = database_of(&store_key);
+        if old.revision >= self.databases[database].at {
+            self.count(database, |counts| counts.add(-1, old.deadline))?;
+        }
         self.move_expiry(&store_key, Some(old), None);
         self.put(store_key, None);
+        Ok(())
+    }
+
+    /// Changes the counts of a database. That costs no step: the batch has the record only once.
+    fn count(&mut self, database: Database, change: impl FnOnce(&mut Counts)) -> Result<(), StoreError> {
+        let mut counts = Counts::load(self, database)?;
+        change(&mut counts);
+        let key = self.arena.make(3, |out| out.extend_from_slice(&Counts::key(database)));
+        self.batch
+            .put(key, if counts.keys == 0 { Change::Deleted } else { Change::Replaced(counts.encode()) });
         Ok(())
     }
 

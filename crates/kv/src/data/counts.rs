@@ -1,0 +1,58 @@
+//! Numbers of keys in each database. As in Redis, an expired key counts until it's removed.
+
+use bytes::BufMut;
+
+use crate::{
+    ClusterTime, Database, DecodeError, Reader, StoreError,
+    codec::{Decoder, Encoding, put_varint},
+    store::layout::{COUNTS, SYSTEM, damaged},
+};
+
+/// Counts of the head records that were written since their database was last emptied.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct Counts {
+    pub(crate) keys: u64,
+    /// Keys with a deadline.
+    pub(crate) expires: u64,
+    /// Sum of all deadlines, for their average.
+    pub(crate) deadlines_ms: u128,
+}
+
+impl Counts {
+    pub(crate) fn key(database: Database) -> [u8; 3] {
+        [SYSTEM, COUNTS, database.number()]
+    }
+
+    pub(crate) fn load(reader: &dyn Reader, database: Database) -> Result<Counts, StoreError> {
+        let Some(record) = reader.get(&Counts::key(database))? else { return Ok(Counts::default()) };
+        Counts::decode(record).map_err(|error| damaged("the count of keys", error))
+    }
+
+    /// Counts a key with this deadline: once more if `sign` is 1, and once less if it's -1. Counts
+    /// saturate, because a damaged head record can have lost its deadline.
+    pub(crate) fn add(&mut self, sign: i64, deadline: Option<ClusterTime>) {
+        self.keys = self.keys.saturating_add_signed(sign);
+        if let Some(deadline) = deadline {
+            self.expires = self.expires.saturating_add_signed(sign);
+            self.deadlines_ms =
+                self.deadlines_ms.saturating_add_signed(i128::from(sign) * i128::from(deadline.0));
+        }
+    }
+}
+
+impl Encoding for Counts {
+    const NAME: &'static str = "count of keys";
+    const VERSION: u8 = 1;
+
+    fn write(&self, out: &mut Vec<u8>) {
+        out.reserve(32);
+        put_varint(out, self.keys);
+        put_varint(out, self.expires);
+        out.put_u128_le(self.deadlines_ms);
+    }
+
+    fn read(from: &mut Decoder) -> Result<Counts, DecodeError> {
+        let (keys, expires) = (from.varint()?, from.varint()?);
+        Ok(Counts { keys, expires, deadlines_ms: u128::from_le_bytes(from.array()?) })
+    }
+}
