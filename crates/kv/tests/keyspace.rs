@@ -36,3 +36,14 @@ fn many_keys_with_one_tag_are_counted_exactly() {
     assert_eq!(machine.read(&command("DBSIZE")).unwrap(), pontoon_kv::Reply::Integer(12_000));
     assert_eq!(machine.store().visits.get(), 0);
 }
+
+#[test]
+fn a_random_key_is_random_among_keys_with_one_tag() {
+    let mut group = Group::new();
+    group.execute(pontoon_kv::Command::mset(
+        (0..1_000).map(|key| (bytes(format!("{{tag}}{key}")), bytes(""))),
+    ));
+    let drawn = (0..50).map(|_| format!("{:?}", group.execute(command("RANDOMKEY"))));
+    let drawn: std::collections::BTreeSet<_> = drawn.collect();
+    assert!(drawn.len() > 40, "{drawn:?}");
+}

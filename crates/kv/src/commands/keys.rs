@@ -333,18 +333,35 @@ fn dbsize(call: &mut Call) -> Result<Reply, Failure> {
     call.count_keys().map(Reply::length)
 }
 
+/// Returns the next key after a random scan position. Keys with the same `{tag}` share a slot, and
+/// almost all positions are outside of it. So a second draw chooses among the keys of the slot.
 fn randomkey(call: &mut Call) -> Result<Reply, Failure> {
-    let start = ScanPosition::of(&call.next_seed().to_le_bytes());
-    let mut found = None;
-    for from in [start, ScanPosition(0)] {
-        if found.is_none() {
-            call.scan(call.database(), from, &mut |_, key, _| {
-                found = Some(key);
-                false
-            })?;
-        }
+    let [start, hash] = [(); 2].map(|()| ScanPosition::of(&call.next_seed().to_le_bytes()));
+    let mut found = keys_from(call, start, 2)?;
+    if found.is_empty() {
+        found = keys_from(call, ScanPosition(0), 2)?;
     }
-    found.map_or(Ok(Reply::Nil), |key| call.text(key))
+    if let [(first, _), (second, _)] = found[..]
+        && first.slot() == second.slot()
+    {
+        let others = keys_from(call, hash.in_slot(first.slot()), 1)?;
+        found.splice(..0, others.into_iter().filter(|(position, _)| position.slot() == first.slot()));
+    }
+    found.into_iter().next().map_or(Ok(Reply::Nil), |(_, key)| call.text(key))
+}
+
+/// Returns up to `count` keys from a scan position on.
+fn keys_from(
+    call: &mut Call,
+    from: ScanPosition,
+    count: usize,
+) -> Result<Vec<(ScanPosition, Bytes)>, Failure> {
+    let mut found = Vec::new();
+    call.scan(call.database(), from, &mut |position, key, _| {
+        found.push((position, key));
+        found.len() < count
+    })?;
+    Ok(found)
 }
 
 fn object(call: &mut Call, describe: fn(&Value) -> Reply) -> Result<Reply, Failure> {

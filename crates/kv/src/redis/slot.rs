@@ -20,6 +20,15 @@ impl ScanPosition {
     pub(crate) fn of(key: &[u8]) -> ScanPosition {
         ScanPosition(u64::from(key_slot(key)) << 32 | xxh3_64(key) & 0xffff_ffff)
     }
+
+    pub(crate) fn slot(self) -> u64 {
+        self.0 >> 32
+    }
+
+    /// The position with the same hash in another slot.
+    pub(crate) fn in_slot(self, slot: u64) -> ScanPosition {
+        ScanPosition(slot << 32 | self.0 & 0xffff_ffff)
+    }
 }
 
 /// Number of the key slot: CRC16 of the key, or of its `{tag}`, modulo 16,384.
