@@ -12,3 +12,4 @@ pub(crate) mod observer;
 pub(crate) mod overlay;
 pub mod reaper;
 pub(crate) mod record;
+pub(crate) mod removals;

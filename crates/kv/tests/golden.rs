@@ -262,9 +262,9 @@ fn the_pages_of_collections() {
     assert_eq!(
         hashes,
         [
-            "3738c98da7ef1a05d7fa65cf449727a1",
-            "138906c21f283df0ba1a228414368450",
-            "cb5f779e7b5adcd322baf487680aee88"
+            "9c33b9695810145742ecb006e180a489",
+            "b8ad203d78611448adb4c14e09320c0a",
+            "34dab7205031ff5b843addaa9392f7ab"
         ]
     );
 }

@@ -47,3 +47,34 @@ fn a_random_key_is_random_among_keys_with_one_tag() {
     let drawn: std::collections::BTreeSet<_> = drawn.collect();
     assert!(drawn.len() > 40, "{drawn:?}");
 }
+
+#[test]
+fn a_key_that_came_and_went_has_another_revision() {
+    let ways = [
+        ["SET k v", "DEL k"],
+        ["RPUSH k v", "LPOP k"],
+        ["SET k v", "RENAME k other"],
+        ["SET k v", "MOVE k 1"],
+        ["SET k v", "SWAPDB 0 2"],
+        ["SET k v", "FLUSHDB"],
+        ["SET k v PX 1", "GET other"],
+    ];
+    let mut group = Group::new();
+    let revision = |group: &Group| group.machine.read(&command("REVISION k")).unwrap();
+    for way in ways {
+        let (before, session) = (revision(&group), group.open());
+        group.once(session, 1, 1, command(way[0]));
+        group.clock += 1;
+        // This transaction sees the key before the reaper does.
+        let last = pontoon_kv::Command::batch([way[1], "REVISION k"].map(command).to_vec());
+        let pontoon_kv::Outcome::Reply(pontoon_kv::Reply::Array(replies)) = group.once(session, 2, 2, last)
+        else {
+            panic!("no replies")
+        };
+        assert_ne!(replies[1], before, "{way:?}");
+        ["SET unrelated v", "DEL unrelated", "DEL k"]
+            .into_iter()
+            .for_each(|line| drop(group.execute(command(line))));
+        assert_eq!(revision(&group), replies[1], "{way:?}");
+    }
+}

@@ -150,7 +150,7 @@ impl Clerk {
     }
 
     /// Returns a number that grows with each change of the key, for [`Clerk::transaction_if`]
-    /// (`REVISION`). 0: there is no such key.
+    /// (`REVISION`). The number is odd if the key is missing.
     ///
     /// # Errors
     ///

@@ -57,13 +57,17 @@ fn batch(call: &mut Call) -> Result<Reply, Failure> {
 }
 
 fn revision(call: &mut Call) -> Result<Reply, Failure> {
-    let head = call.load(&call.args()[0])?;
-    Ok(Reply::length(head.map_or(0, |head| head.revision.0)))
+    call.revision(&call.args()[0]).map(Reply::length)
 }
 
+/// `UNCHANGED key revision`. No key has the revision 0, which stands for any missing key.
 fn unchanged(call: &mut Call) -> Result<Reply, Failure> {
     let expected = integer(&call.args()[1])?;
-    Ok(Reply::Integer((revision(call)? == Reply::Integer(expected)).into()))
+    let holds = match expected {
+        0 => call.load(&call.args()[0])?.is_none(),
+        _ => revision(call)? == Reply::Integer(expected),
+    };
+    Ok(Reply::Integer(holds.into()))
 }
 
 /// Parses `count {argc command args...}...`, where `argc` counts the command's name, too.

@@ -22,10 +22,11 @@ use crate::{
         databases::scan_heads,
         overlay::Overlay,
         record::{Head, Stored},
+        removals::Removal,
     },
     mutants::{self, Mutant, planted},
     redis::{argv::Options, slot::ScanPosition},
-    store::layout::{CHUNK_BYTES, ValueId, position_of, user_key},
+    store::layout::{CHUNK_BYTES, ValueId, head_key, position_of, user_key},
 };
 
 /// Maximum number of steps of a command in the log. Reading or writing a record costs about one
@@ -226,6 +227,19 @@ impl<'a, 's> Call<'a, 's> {
             }
             _ => Ok(None),
         }
+    }
+
+    /// Returns a number that grows with each change of a key, its removal included: twice its
+    /// revision, plus 1 if it's missing. A missing key has the revision of its [`Removal`] group.
+    pub(crate) fn revision(&mut self, key: &[u8]) -> Result<u64, Failure> {
+        if let Some(head) = self.load(key)? {
+            return Ok(head.revision.0.saturating_mul(2));
+        }
+        self.spend(1)?;
+        let (reader, store_key) = (self.reader(), head_key(self.database(), key));
+        // The number must stay the same when the reaper removes the record of an expired key.
+        let gone = Head::load_at(reader, &store_key, key)?.map(|head| head.revision).unwrap_or_default();
+        Ok(Removal::load(reader, &store_key)?.0.max(gone).0.saturating_mul(2) | 1)
     }
 
     /// Whether the key of this head record still exists. If not, the key has expired, or its

@@ -47,6 +47,7 @@ pub(crate) const SCRIPT: u8 = 0x06;
 pub(crate) const LIBRARY: u8 = 0x07;
 pub(crate) const FUNCTION: u8 = 0x08;
 pub(crate) const SCRIPT_DIRECTORY: u8 = 0x09;
+pub(crate) const REMOVAL: u8 = 0x0a;
 pub(crate) const CLOCK: u8 = 0x0b;
 pub(crate) const SLOW_STEPS: u8 = 0x0c;
 pub(crate) const CLUSTER: u8 = 0x0d;

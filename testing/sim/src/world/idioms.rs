@@ -94,10 +94,6 @@ impl World {
             return self.start_request(client, op, request(&key, &Action::Get));
         };
         let write = match reply {
-            // The key was missing at `REVISION`, and was created since. If it's removed again
-            // before `EXEC`, `WATCH` doesn't notice (`docs/commands.md`), and the transaction would
-            // bring the old value back.
-            Reply::Bytes(_) if revision == 0 => return,
             Reply::Bytes(value) if value.len() > SHORT_BYTES_MAX => Action::Append(token.clone()),
             Reply::Bytes(value) => Action::Put([&value[..], &token].concat().into()),
             _ => Action::Put(token.clone()),

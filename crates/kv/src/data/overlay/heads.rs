@@ -1,7 +1,7 @@
 //! Changes of head records, and of the records that describe them.
 //!
 //! Each function gets the key's current head record as `old`. So an expiry record comes and goes
-//! with its key's deadline, and the counts of keys are exact.
+//! with its key's deadline, the counts of keys are exact, and each removal leaves a trace.
 
 use bytes::Bytes;
 
@@ -10,7 +10,8 @@ use crate::{
     ClusterTime, Database, Encoding, StoreError,
     data::{
         counts::Counts,
-        record::{Head, Value},
+        record::{Head, Revision, Value},
+        removals::Removal,
     },
     store::layout::{database_of, expiry_key},
 };
@@ -82,6 +83,11 @@ impl Overlay<'_> {
         let database = database_of(&store_key);
         if old.revision >= self.databases[database].at {
             self.count(database, |counts| counts.add(-1, old.deadline))?;
+        }
+        let revision = if old.revision == Revision::UNKNOWN { self.revision() } else { old.revision };
+        if Removal::load(self, &store_key)?.0 < revision {
+            let key = Bytes::copy_from_slice(&Removal::key(&store_key));
+            self.batch.put(key, Change::Replaced(Removal(revision).encode()));
         }
         self.move_expiry(&store_key, Some(old), None);
         self.put(store_key, None);
