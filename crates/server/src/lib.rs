@@ -7,8 +7,6 @@ mod net;
 
 mod stats;
 
-mod notify;
-
 pub mod core;
 
 pub mod peer;

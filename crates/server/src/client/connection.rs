@@ -13,16 +13,20 @@ mod closing;
 pub(crate) mod held;
 pub(crate) mod input;
 pub(crate) mod memory;
-pub(crate) mod order;
 pub(crate) mod output;
-pub(crate) mod pipeline;
 mod refusal;
 mod submission;
 pub(crate) mod time_slice;
-pub(crate) mod timer;
 
 use std::{io, pin::pin, time::Duration};
 
+use pontoon_connection::{
+    notify::{Delivery, Subscription},
+    order,
+    pipeline::Pipeline,
+    reply::Outcome,
+    timer::{self, RequestTimer},
+};
 use pontoon_replica::{NotExecuted, Request};
 use pontoon_wire::resp::{Parsed, Value};
 use tokio::{
@@ -32,10 +36,7 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use self::{
-    held::HeldRequest, input::Input, memory::Share, output::Output, pipeline::Pipeline,
-    time_slice::TimeSlice, timer::RequestTimer,
-};
+use self::{held::HeldRequest, input::Input, memory::Share, output::Output, time_slice::TimeSlice};
 use super::{
     clients::Registration,
     command::{self, Action, Reject, pubsub},
@@ -47,8 +48,7 @@ use super::{
 use crate::{
     core::{ClientHandle, admission::Permit},
     net::{future::wait, unauthenticated::Unauthenticated},
-    notify::{Delivery, Subscription},
-    stats::command_counters::Outcome,
+    stats::slow_log,
 };
 
 /// The connection closes after it has waited this long for only one thing: that the client reads
@@ -185,7 +185,7 @@ impl<'a> Connection<'a> {
             input: Input::new(service.limits(), state.is_authenticated()),
             state,
             held: None,
-            pipeline: Pipeline::new(),
+            pipeline: Pipeline::default(),
             output: Output::default(),
             memory: service.memory.open(),
             time_slice: TimeSlice::default(),
@@ -378,11 +378,11 @@ impl<'a> Connection<'a> {
             return;
         }
         let is_copied = self.waits_long();
-        let arguments = if is_copied { command::copies(&arguments) } else { arguments };
+        let arguments = if is_copied { timer::copies(&arguments) } else { arguments };
         let was_authenticated = self.state.is_authenticated();
         let action = command::interpret(&arguments, &mut self.state, self.service);
         self.on_login(was_authenticated);
-        let timer = RequestTimer::new(self.state.command, arguments);
+        let timer = RequestTimer::new(self.state.command, slow_log::first_words(arguments));
         let timer = if is_copied { timer.detached() } else { timer };
         match action {
             Ok(Action::Reply(reply)) => self.end(&timer, Outcome::of(&reply), reply),

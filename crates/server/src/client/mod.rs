@@ -21,11 +21,12 @@ mod command;
 mod connection;
 pub(crate) mod first_users;
 mod listener;
-mod reply;
 mod service;
 mod state;
 mod statistics;
 mod tls;
+
+use pontoon_connection::reply;
 
 pub(crate) use command::{announce_leaders, blocking::InternalClient};
 pub use listener::{BindError, Listener};

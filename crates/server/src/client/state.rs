@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use pontoon_connection::notify::{Subscription, Topic};
 use pontoon_kv::{
     Command, Database,
     acl::{PasswordHash, User, Users, hash_password},
@@ -16,7 +17,6 @@ use super::{
     command::{Reject, Transaction},
     service::Service,
 };
-use crate::notify::{Subscription, Topic};
 
 /// Placeholder for the last command of a client, if that command is unknown or the client has sent
 /// none.

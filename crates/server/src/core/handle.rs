@@ -16,6 +16,7 @@ use std::{
 
 use crossbeam_channel::TrySendError;
 use parking_lot::{Mutex, RwLock};
+use pontoon_connection::notify::{BlockedClients, Notifier, Subscribers};
 use pontoon_kv::{Limits, Members, Observer, ReadContext, acl::Users};
 use pontoon_replica::{Answer, Follower, Input, Message, Request, Ticket};
 use tokio::sync::{
@@ -30,7 +31,6 @@ use super::{
 };
 use crate::{
     Status,
-    notify::{BlockedClients, Notifier, Subscribers},
     stats::{DamagedKeys, Metrics, command_counters::CommandTotals},
 };
 
@@ -168,7 +168,7 @@ impl CoreHandle {
     /// Whether clients of this server wait for data or messages. If so, this server must learn of
     /// commits immediately.
     pub(crate) fn has_listeners(&self) -> bool {
-        self.blocked_clients().len() > 0 || self.subscribers().exist()
+        self.blocked_clients().count() > 0 || self.subscribers().exist()
     }
 
     /// Makes blocked clients check for data again, and disconnects subscribers. Called when this

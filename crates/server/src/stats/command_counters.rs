@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, sync::OnceLock, time::Duration};
 
 use parking_lot::Mutex;
+use pontoon_connection::reply::Outcome;
 use pontoon_kv::registry::{self, BATCH, READONLY, Spec, WRITE};
-use pontoon_wire::resp::Value;
 
 use super::{Counter, Histogram, Times};
 
@@ -14,25 +14,6 @@ const ERROR_CODES_MAX: usize = 128;
 const ERROR_CODE_BYTES_MAX: usize = 32;
 /// Code that stands for all errors that aren't counted separately.
 const OTHER_ERRORS: &str = "OTHER";
-
-/// Result of a request, for the counters.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Outcome {
-    Done,
-    /// The command found no value.
-    Nil,
-    /// The command returned an error.
-    Failed,
-    /// The command wasn't executed.
-    Rejected,
-}
-
-impl Outcome {
-    /// The outcome of a command that the server has answered itself.
-    pub(crate) fn of(reply: &Value) -> Outcome {
-        if matches!(reply, Value::Error(_)) { Outcome::Failed } else { Outcome::Done }
-    }
-}
 
 /// Counters of a network thread. Only that thread writes them.
 #[derive(Debug)]

@@ -8,6 +8,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use pontoon_connection::notify::BlockedClient;
 use pontoon_kv::{
     Command, CommandError, Reply,
     blocking::{BlockingCall, Source, found_nothing},
@@ -22,7 +23,6 @@ use tokio::{
 use crate::{
     client::reply,
     core::{ClientHandle, CoreHandle},
-    notify::BlockedClient,
 };
 
 /// Pause between attempts to get data while the cluster can't execute them.

@@ -121,7 +121,7 @@ fn clients(service: &Service) -> Fields {
     vec![
         field("connected_clients", service.clients.len()),
         field("maxclients", service.settings.connections_max),
-        field("blocked_clients", service.core.blocked_clients().len()),
+        field("blocked_clients", service.core.blocked_clients().count()),
     ]
 }
 

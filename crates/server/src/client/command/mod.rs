@@ -24,6 +24,7 @@ mod session;
 mod transaction;
 
 use bytes::Bytes;
+use pontoon_connection::{notify::Topic, reply::Outcome, timer::copies};
 use pontoon_kv::{
     Change, Command, CommandError, LimitExceeded, Reply,
     acl::Denied,
@@ -45,7 +46,6 @@ use super::{
     service::Service,
     state::{ConnectionState, NO_COMMAND},
 };
-use crate::{notify::Topic, stats::command_counters::Outcome};
 
 /// Next step for a request.
 pub(crate) enum Action {
@@ -234,17 +234,6 @@ static SERVER_COMMANDS: [&[ServerCommand]; 13] = [
     session::COMMANDS,
     transaction::COMMANDS,
 ];
-
-/// Copies arguments that are kept for long. A slice would keep the client's whole input in memory.
-/// Long arguments stay slices, because they make up most of that input anyway.
-pub(crate) fn copies(arguments: &[Bytes]) -> Vec<Bytes> {
-    const SLICE_BYTES_MIN: usize = 128 << 10;
-    let copy = |argument: &Bytes| match argument.len() {
-        SLICE_BYTES_MIN.. => argument.clone(),
-        _ => Bytes::copy_from_slice(argument),
-    };
-    arguments.iter().map(copy).collect()
-}
 
 /// Whether a request is a line of HTTP. A web page can make a browser send a `POST` to any address
 /// that the browser reaches, with Redis commands in the body. Redis closes the connection at the

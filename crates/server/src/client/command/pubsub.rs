@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, io};
 
 use bytes::Bytes;
+use pontoon_connection::notify::{Delivery, MAILBOX_BYTES_MAX, Subscription, Topic};
 use pontoon_kv::{
     Audience, Command, Reply,
     glob::{PATTERN_BYTES_MAX, matches_within},
@@ -14,10 +15,7 @@ use pontoon_wire::resp::{self, Protocol, Value};
 use super::{
     Action, Continuation, Handler, Reject, ServerCommand, bulk, command, container, copies, help, text,
 };
-use crate::{
-    client::{connection::output::Output, reply, service::Service, state::ConnectionState},
-    notify::{Delivery, MAILBOX_BYTES_MAX, Subscription, Topic},
-};
+use crate::client::{connection::output::Output, reply, service::Service, state::ConnectionState};
 
 const FLAGS: Class = class(&[PUBSUB, LOADING, STALE]);
 const OWN: Class = FLAGS.and(NOSCRIPT).and(FOR_SUBSCRIBERS);

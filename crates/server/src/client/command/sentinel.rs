@@ -7,14 +7,12 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use pontoon_connection::notify::SWITCH_MASTER;
 use pontoon_kv::{Audience, Member, Message, NodeId, registry::*};
 use pontoon_wire::resp::Value;
 
 use super::{Handler, Reject, ServerCommand, bulk, command, container, help};
-use crate::{
-    client::{service::Service, state::ConnectionState},
-    notify::SWITCH_MASTER,
-};
+use crate::client::{service::Service, state::ConnectionState};
 
 /// The name that most applications give to their master. They can also use the cluster's name.
 const USUAL_NAME: &str = "mymaster";

@@ -2,6 +2,7 @@
 
 use std::{io, time::Duration};
 
+use pontoon_connection::reply::Outcome;
 use pontoon_replica::NotExecuted;
 use tokio::{
     io::{AsyncRead, AsyncReadExt},
@@ -10,7 +11,7 @@ use tokio::{
 };
 
 use super::{Connection, Next, timer::RequestTimer};
-use crate::{client::reply, stats::command_counters::Outcome};
+use crate::client::reply;
 
 /// How long a stopping server waits for the next request of an idle client. A refusal tells the
 /// client that this request wasn't executed. If the connection just closed, the client couldn't

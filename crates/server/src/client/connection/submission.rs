@@ -1,5 +1,6 @@
 //! Submits a connection's requests to the core, and takes the core's answers.
 
+use pontoon_connection::reply::Outcome;
 use pontoon_kv::CommandError;
 use pontoon_replica::{Answer, NotExecuted, Request, Unknown};
 use pontoon_wire::resp::Value;
@@ -20,7 +21,6 @@ use crate::{
         SubmitError,
         admission::{Admission, Permit, PermitFuture},
     },
-    stats::command_counters::Outcome,
 };
 
 impl Connection<'_> {

@@ -4,12 +4,11 @@ use bytes::BytesMut;
 use pontoon_kv::Reply;
 
 use super::*;
-use crate::client::{connection::output::Output, state::NO_COMMAND};
 
 fn submit(pipeline: &mut Pipeline, command: Command) -> u32 {
     let request = Request::Plain(command);
     let access = pipeline.access(&request).expect("the request needn't wait");
-    pipeline.submit(request, access, Some(Protocol::Resp2), RequestTimer::new(&NO_COMMAND, Vec::new())).0
+    pipeline.submit(request, access, Some(Protocol::Resp2), RequestTimer::new(get().spec(), Vec::new())).0
 }
 
 fn resume(pipeline: &mut Pipeline, encoded_bytes: usize) -> Vec<(u32, Request)> {
@@ -30,7 +29,7 @@ fn reads_that_have_room(pipeline: &mut Pipeline) -> Vec<u32> {
 
 #[test]
 fn requests_in_flight_are_bounded_in_bytes() {
-    let mut pipeline = Pipeline::new();
+    let mut pipeline = Pipeline::default();
     let value = vec![0; REQUEST_BYTES_MAX as usize];
     let number = submit(&mut pipeline, Command::append("k", value));
     assert!(!pipeline.has_room(0));
@@ -40,7 +39,7 @@ fn requests_in_flight_are_bounded_in_bytes() {
 
 #[test]
 fn untaken_replies_are_bounded_in_bytes() {
-    let mut pipeline = Pipeline::new();
+    let mut pipeline = Pipeline::default();
     assert!(pipeline.has_room(REPLY_BYTES_MAX - 1) && !pipeline.has_room(REPLY_BYTES_MAX));
     pipeline.complete(Value::Bulk(vec![0; REPLY_BYTES_MAX].into()), Some(Protocol::Resp2));
     assert!(!pipeline.has_room(0));
@@ -51,14 +50,14 @@ fn untaken_replies_are_bounded_in_bytes() {
 
 #[test]
 fn large_values_limit_the_reads_in_flight() {
-    let mut pipeline = Pipeline::new();
+    let mut pipeline = Pipeline::default();
     let mut answer_all = |bytes: usize| {
         let numbers = reads_that_have_room(&mut pipeline);
         let value = bytes::Bytes::from(vec![0; bytes]);
         for &number in &numbers {
             pipeline.answer(number, Answer::Reply(Reply::Bytes(value.clone())));
         }
-        pipeline.encode(&mut Output::default());
+        pipeline.encode(&mut BytesMut::new());
         numbers.len()
     };
     assert_eq!(answer_all(100), 32, "before the first value");
@@ -69,7 +68,7 @@ fn large_values_limit_the_reads_in_flight() {
 
 #[test]
 fn postponed_reads_and_those_behind_them_are_repeated() {
-    let mut pipeline = Pipeline { first: u32::MAX - 1, ..Pipeline::new() };
+    let mut pipeline = Pipeline { first: u32::MAX - 1, ..Pipeline::default() };
     let numbers: Vec<u32> = (0..5).map(|_| submit(&mut pipeline, get())).collect();
     let reply = |number| Answer::Reply(Reply::Integer(number));
     let postponed = Answer::NotExecuted(NotExecuted::Postponed);
@@ -94,7 +93,7 @@ fn postponed_reads_and_those_behind_them_are_repeated() {
 
 #[test]
 fn replies_behind_a_postponed_read_do_not_keep_it_waiting() {
-    let mut pipeline = Pipeline::new();
+    let mut pipeline = Pipeline::default();
     let numbers: Vec<u32> = (0..2).map(|_| submit(&mut pipeline, get())).collect();
     for number in numbers {
         pipeline.answer(number, Answer::NotExecuted(NotExecuted::Postponed));
@@ -108,7 +107,7 @@ fn replies_behind_a_postponed_read_do_not_keep_it_waiting() {
 
 #[test]
 fn request_numbers_wrap_around() {
-    let mut pipeline = Pipeline { first: u32::MAX, ..Pipeline::new() };
+    let mut pipeline = Pipeline { first: u32::MAX, ..Pipeline::default() };
     let numbers = [(); 2].map(|()| submit(&mut pipeline, Command::append("k", "v")));
     assert_eq!(numbers, [u32::MAX, 0]);
     pipeline.answer(0, Answer::Reply(Reply::Integer(2)));

@@ -7,11 +7,28 @@ use std::borrow::Cow;
 
 use pontoon_kv::{Limits, Refusal, Reply};
 use pontoon_replica::{Answer, NotExecuted, Unknown};
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
-use crate::stats::command_counters::Outcome;
+/// Result of a request, for the counters.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Outcome {
+    Done,
+    /// The command found no value.
+    Nil,
+    /// The command returned an error.
+    Failed,
+    /// The command wasn't executed.
+    Rejected,
+}
 
-pub(crate) fn answer(answer: Answer) -> Value {
+impl Outcome {
+    /// The outcome of a command that the server has answered itself.
+    pub fn of(reply: &Value) -> Outcome {
+        if matches!(reply, Value::Error(_)) { Outcome::Failed } else { Outcome::Done }
+    }
+}
+
+pub fn answer(answer: Answer) -> Value {
     match answer {
         Answer::Reply(reply) => executed(reply),
         // Sent as text, because JavaScript and others would round an integer of 63 bits.
@@ -28,7 +45,7 @@ pub(crate) fn answer(answer: Answer) -> Value {
 /// libraries repeat the whole pipeline. If that isn't safe, `may_repeat` is false, and the error
 /// begins with a word that no library recognizes. Sidekiq searches the whole text for the
 /// recognized words, so no other error may contain them.
-pub(crate) fn refusal(reason: &NotExecuted, may_repeat: bool) -> Value {
+pub fn refusal(reason: &NotExecuted, may_repeat: bool) -> Value {
     let (word, text) = match reason {
         NotExecuted::NoMajority => (
             "NOREPLICAS",
@@ -51,12 +68,12 @@ pub(crate) fn refusal(reason: &NotExecuted, may_repeat: bool) -> Value {
     error(format_args!("NOTREADY not executed: {text}; don't repeat the requests after this one"))
 }
 
-pub(crate) fn error(text: impl std::fmt::Display) -> Value {
+pub fn error(text: impl std::fmt::Display) -> Value {
     Value::Error(Cow::Owned(text.to_string()))
 }
 
 /// The reply to a request that was skipped because of its size, which is `bytes` on the wire.
-pub(crate) fn too_large(bytes: u64, limits: &Limits) -> Value {
+pub fn too_large(bytes: u64, limits: &Limits) -> Value {
     error(format_args!(
         "ERR not executed by this attempt: the request has {bytes} bytes; a key may have key-bytes-max ({}), \
          a value value-bytes-max ({}), and a whole request 2 MiB + twice value-bytes-max ({})",
@@ -67,7 +84,7 @@ pub(crate) fn too_large(bytes: u64, limits: &Limits) -> Value {
 }
 
 /// Converts the reply of an executed command.
-pub(crate) fn executed(reply: Reply) -> Value {
+pub fn executed(reply: Reply) -> Value {
     let all = |replies: Vec<Reply>| replies.into_iter().map(executed).collect();
     match reply {
         Reply::Ok => Value::OK,
@@ -148,7 +165,7 @@ fn unknown(reason: Unknown) -> &'static str {
 }
 
 /// The outcome of a request to the core, and the text of its error, if there is one.
-pub(crate) fn outcome(answer: &Answer) -> (Outcome, Option<Cow<'static, str>>) {
+pub fn outcome(answer: &Answer) -> (Outcome, Option<Cow<'static, str>>) {
     match answer {
         Answer::Reply(Reply::Nil) => (Outcome::Nil, None),
         Answer::Reply(Reply::Error(error)) => (Outcome::Failed, Some(error.text().to_string().into())),

@@ -5,24 +5,24 @@ use std::collections::VecDeque;
 
 use pontoon_kv::Command;
 use pontoon_replica::{Answer, NotExecuted, Request};
-use pontoon_wire::resp::{self, Protocol, Sink, Value};
+use pontoon_resp::{self as resp, Protocol, Sink, Value};
 use tokio::time::Instant;
 
-use super::{
+use crate::{
     order::{Access, Order},
+    reply,
     timer::RequestTimer,
 };
-use crate::client::reply;
 
 /// Maximum number of unanswered requests of a connection.
-pub(crate) const REQUESTS_MAX: usize = 1024;
+pub const REQUESTS_MAX: usize = 1024;
 
 /// A connection with this many bytes of unanswered requests submits no further request.
-pub(crate) const REQUEST_BYTES_MAX: u64 = 32 << 20;
+pub const REQUEST_BYTES_MAX: u64 = 32 << 20;
 
 /// A connection with this many bytes of replies, including expected ones, submits no further
 /// request.
-pub(crate) const REPLY_BYTES_MAX: usize = 32 << 20;
+pub const REPLY_BYTES_MAX: usize = 32 << 20;
 
 /// Initial estimate of a value's size. A large estimate lets a connection start with only a few
 /// reads in flight.
@@ -47,7 +47,7 @@ const ARGUMENT_OVERHEAD_BYTES: u64 = 64;
 ///   over the slots.
 /// - No slot before number `postponed_from` is postponed.
 #[derive(Debug)]
-pub(crate) struct Pipeline {
+pub struct Pipeline {
     first: u32,
     slots: VecDeque<Slot>,
     /// Unanswered requests.
@@ -96,8 +96,8 @@ struct Waiting {
     timer: RequestTimer,
 }
 
-impl Pipeline {
-    pub(crate) fn new() -> Pipeline {
+impl Default for Pipeline {
+    fn default() -> Pipeline {
         Pipeline {
             first: 0,
             slots: VecDeque::new(),
@@ -112,10 +112,12 @@ impl Pipeline {
             order: Order::default(),
         }
     }
+}
 
+impl Pipeline {
     /// Whether another request may be submitted. `encoded_bytes` counts the encoded replies that
     /// the client hasn't taken.
-    pub(crate) fn has_room(&self, encoded_bytes: usize) -> bool {
+    pub fn has_room(&self, encoded_bytes: usize) -> bool {
         self.waiting < REQUESTS_MAX
             && self.postponed == 0
             && self.request_bytes < REQUEST_BYTES_MAX
@@ -126,33 +128,33 @@ impl Pipeline {
         encoded_bytes + self.reply_bytes + self.values * self.value_bytes < REPLY_BYTES_MAX
     }
 
-    pub(crate) fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         self.reply_bytes + self.request_bytes as usize
     }
 
     /// Whether all replies have been encoded.
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.slots.is_empty()
     }
 
     /// Number of the oldest request whose reply hasn't been encoded yet. `None` if all requests are
     /// answered.
-    pub(crate) fn oldest(&self) -> Option<u32> {
+    pub fn oldest(&self) -> Option<u32> {
         self.is_waiting().then_some(self.first)
     }
 
-    pub(crate) fn is_waiting(&self) -> bool {
+    pub fn is_waiting(&self) -> bool {
         self.waiting > 0
     }
 
     /// Returns how a request can be submitted now, or `None` if it must wait for earlier requests.
-    pub(crate) fn access(&self, request: &Request) -> Option<Access> {
+    pub fn access(&self, request: &Request) -> Option<Access> {
         self.order.access(request)
     }
 
     /// Adds a request that has this [`access`](Pipeline::access). Returns the request's number, and
     /// the request to submit to the core.
-    pub(crate) fn submit(
+    pub fn submit(
         &mut self,
         request: Request,
         access: Access,
@@ -174,7 +176,7 @@ impl Pipeline {
 
     /// Adds a request that doesn't go to the core, and returns its number. [`Pipeline::finish`]
     /// sets its reply.
-    pub(crate) fn defer(&mut self, protocol: Option<Protocol>, timer: RequestTimer) -> u32 {
+    pub fn defer(&mut self, protocol: Option<Protocol>, timer: RequestTimer) -> u32 {
         self.wait(Waiting { bytes: 0, values: 0, access: Access::Unordered, read: None, timer }, protocol)
     }
 
@@ -193,12 +195,12 @@ impl Pipeline {
     }
 
     /// Adds a request together with its reply.
-    pub(crate) fn complete(&mut self, reply: Value, protocol: Option<Protocol>) {
+    pub fn complete(&mut self, reply: Value, protocol: Option<Protocol>) {
         self.push_done(State::Done(reply), protocol);
     }
 
     /// Adds a request that isn't executed.
-    pub(crate) fn refuse(&mut self, reason: NotExecuted, protocol: Option<Protocol>) {
+    pub fn refuse(&mut self, reason: NotExecuted, protocol: Option<Protocol>) {
         self.push_done(State::Refused(reason), protocol);
     }
 
@@ -209,7 +211,7 @@ impl Pipeline {
 
     /// Sets the core's answer to a request. Returns the request's timer, unless the request was
     /// postponed.
-    pub(crate) fn answer(&mut self, number: u32, answer: Answer) -> Option<RequestTimer> {
+    pub fn answer(&mut self, number: u32, answer: Answer) -> Option<RequestTimer> {
         if self.postpones(number, &answer) {
             return None;
         }
@@ -224,7 +226,7 @@ impl Pipeline {
 
     /// Postpones a read if the core has postponed that read or an earlier one, or if the read has
     /// overtaken an earlier one. Returns whether the read is postponed.
-    pub(crate) fn postpones(&mut self, number: u32, answer: &Answer) -> bool {
+    pub fn postpones(&mut self, number: u32, answer: &Answer) -> bool {
         let at = number.wrapping_sub(self.first) as usize;
         let behind = self.postponed > 0 && at > self.postponed_from.wrapping_sub(self.first) as usize;
         let has_overtaken = matches!(answer, Answer::Reply(_)) && self.reads.front() != Some(&number);
@@ -254,7 +256,7 @@ impl Pipeline {
     /// Returns the postponed reads whose replies have room now. The caller must submit them again
     /// with the same numbers. Returns none while the core has other reads, because reads must stay
     /// in order. Also returns none until the client has taken enough replies.
-    pub(crate) fn resume(&mut self, encoded_bytes: usize, now: Instant) -> Vec<(u32, Request)> {
+    pub fn resume(&mut self, encoded_bytes: usize, now: Instant) -> Vec<(u32, Request)> {
         let mut resumed = Vec::new();
         if !self.reads.is_empty() || encoded_bytes >= REPLY_BYTES_MAX {
             return resumed;
@@ -283,19 +285,19 @@ impl Pipeline {
     }
 
     /// Changes the protocol of a reply: `HELLO` replies in the protocol that it sets.
-    pub(crate) fn set_protocol(&mut self, number: u32, protocol: Protocol) {
+    pub fn set_protocol(&mut self, number: u32, protocol: Protocol) {
         if let Some(slot) = self.slots.get_mut(number.wrapping_sub(self.first) as usize) {
             slot.protocol = slot.protocol.map(|_| protocol);
         }
     }
 
     /// Sets the reply to an unanswered request.
-    pub(crate) fn finish(&mut self, number: u32, reply: Value) -> RequestTimer {
+    pub fn finish(&mut self, number: u32, reply: Value) -> RequestTimer {
         self.end(number, State::Done(reply))
     }
 
     /// Ends an unanswered request without a reply. No later request may get one.
-    pub(crate) fn omit(&mut self, number: u32) {
+    pub fn omit(&mut self, number: u32) {
         self.slots[number.wrapping_sub(self.first) as usize].protocol = None;
         self.finish(number, Value::Null);
     }
@@ -327,7 +329,7 @@ impl Pipeline {
     /// Some clients repeat a whole pipeline if its first request is refused. So the error code of a
     /// refusal allows a repetition only if no write behind the refused request may have been
     /// executed.
-    pub(crate) fn encode(&mut self, out: &mut impl Sink) {
+    pub fn encode(&mut self, out: &mut impl Sink) {
         let mut last_write = None;
         while let Some(slot) = self.slots.front() {
             match &slot.state {

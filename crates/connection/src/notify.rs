@@ -5,7 +5,7 @@ mod blocked_clients;
 mod notifier;
 mod subscribers;
 
-pub(crate) use self::{
+pub use self::{
     blocked_clients::{BlockedClient, BlockedClients},
     notifier::{Notifier, SWITCH_MASTER},
     subscribers::{Delivery, MAILBOX_BYTES_MAX, Subscribers, Subscription, Topic},

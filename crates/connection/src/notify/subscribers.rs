@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 
 /// Maximum size of the messages that a subscriber hasn't taken yet, in bytes. A subscriber with
 /// more is disconnected.
-pub(crate) const MAILBOX_BYTES_MAX: usize = 32 << 20;
+pub const MAILBOX_BYTES_MAX: usize = 32 << 20;
 const MESSAGE_OVERHEAD_BYTES: usize = 128;
 
 /// Prefix of the channels for keyspace notifications: `__keyspace@` and `__keyevent@`.
@@ -43,7 +43,7 @@ const PATTERN_OVERHEAD_BYTES: usize = 64;
 
 /// Kind of a subscription.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Topic {
+pub enum Topic {
     /// `SUBSCRIBE`
     Channel,
     /// `PSUBSCRIBE`: all channels whose names match.
@@ -63,7 +63,7 @@ impl From<Audience> for Topic {
 
 /// All subscriptions of a server's clients.
 #[derive(Debug, Default)]
-pub(crate) struct Subscribers {
+pub struct Subscribers {
     mailboxes: RwLock<Mailboxes>,
     /// Whether there are any subscriptions.
     exist: AtomicBool,
@@ -74,7 +74,7 @@ pub(crate) struct Subscribers {
 type Mailboxes = BTreeMap<(Topic, Bytes), Vec<Arc<Mailbox>>>;
 
 /// The pattern that matched (`None`: a subscription to the channel itself), and the message.
-pub(crate) type Delivery = (Option<Bytes>, Arc<Message>);
+pub type Delivery = (Option<Bytes>, Arc<Message>);
 
 /// Messages that a connection hasn't taken yet.
 #[derive(Debug, Default)]
@@ -93,7 +93,7 @@ struct MailboxState {
 
 /// Subscriptions of one client. Dropping this ends them.
 #[derive(Debug)]
-pub(crate) struct Subscription {
+pub struct Subscription {
     subscribers: Arc<Subscribers>,
     mailbox: Arc<Mailbox>,
     names: BTreeSet<(Topic, Bytes)>,
@@ -102,7 +102,7 @@ pub(crate) struct Subscription {
 }
 
 impl Subscribers {
-    pub(crate) fn deliver(&self, messages: Vec<Message>) {
+    pub fn deliver(&self, messages: Vec<Message>) {
         if messages.is_empty() || !self.exist() {
             return;
         }
@@ -127,7 +127,7 @@ impl Subscribers {
     }
 
     /// Number of subscriptions of this server's clients that match a message.
-    pub(crate) fn receivers(&self, message: &Message) -> u64 {
+    pub fn receivers(&self, message: &Message) -> u64 {
         let mailboxes = self.mailboxes.read();
         let topic = (message.audience.into(), message.channel.clone());
         let direct = mailboxes.get(&topic).map_or(0, Vec::len);
@@ -139,35 +139,35 @@ impl Subscribers {
     }
 
     /// Whether these additional patterns fit within the limit for the patterns of all clients.
-    pub(crate) fn have_room_for(&self, patterns_to_add: &[Bytes]) -> bool {
+    pub fn have_room_for(&self, patterns_to_add: &[Bytes]) -> bool {
         let mailboxes = self.mailboxes.read();
         let all = patterns(&mailboxes).map(|((_, pattern), _)| pattern).chain(patterns_to_add);
         all.map(|pattern| pattern.len() + PATTERN_OVERHEAD_BYTES).sum::<usize>() <= PATTERN_BYTES_MAX
     }
 
-    pub(crate) fn exist(&self) -> bool {
+    pub fn exist(&self) -> bool {
         self.exist.load(Ordering::Relaxed)
     }
 
     /// Whether a client has subscribed to keyspace notifications. Otherwise the notifications
     /// aren't created.
-    pub(crate) fn want_key_events(&self) -> bool {
+    pub fn want_key_events(&self) -> bool {
         self.want_key_events.load(Ordering::Relaxed)
     }
 
     /// Disconnects all subscribers, because they have missed messages.
-    pub(crate) fn disconnect_all(&self) {
+    pub fn disconnect_all(&self) {
         for mailbox in self.mailboxes.read().values().flatten() {
             mailbox.fail("the server has skipped messages, because it was too far behind");
         }
     }
 
-    pub(crate) fn count(&self, topic: Topic, name: &Bytes) -> usize {
+    pub fn count(&self, topic: Topic, name: &Bytes) -> usize {
         self.mailboxes.read().get(&(topic, name.clone())).map_or(0, Vec::len)
     }
 
     /// Channels or patterns with subscribers.
-    pub(crate) fn channels(&self, topic: Topic) -> Vec<Bytes> {
+    pub fn channels(&self, topic: Topic) -> Vec<Bytes> {
         let mailboxes = self.mailboxes.read();
         let names = mailboxes.range((topic, Bytes::new())..).map(|(name, _)| name);
         names.take_while(|(of, _)| *of == topic).map(|(_, name)| name.clone()).collect()
@@ -252,7 +252,7 @@ impl Mailbox {
 }
 
 impl Subscription {
-    pub(crate) fn new(subscribers: Arc<Subscribers>) -> Subscription {
+    pub fn new(subscribers: Arc<Subscribers>) -> Subscription {
         Subscription {
             subscribers,
             mailbox: Arc::default(),
@@ -263,7 +263,7 @@ impl Subscription {
     }
 
     /// Subscribes to a channel or a pattern, unless the client has already done so.
-    pub(crate) fn add(&mut self, topic: Topic, name: &Bytes) {
+    pub fn add(&mut self, topic: Topic, name: &Bytes) {
         let name = (topic, Bytes::copy_from_slice(name));
         if self.names.insert(name.clone()) {
             self.counts[topic as usize] += 1;
@@ -274,7 +274,7 @@ impl Subscription {
         }
     }
 
-    pub(crate) fn remove(&mut self, topic: Topic, name: &Bytes) {
+    pub fn remove(&mut self, topic: Topic, name: &Bytes) {
         let name = (topic, name.clone());
         if self.names.remove(&name) {
             self.counts[topic as usize] -= 1;
@@ -294,29 +294,29 @@ impl Subscription {
     }
 
     /// The client's channels or patterns.
-    pub(crate) fn names(&self, topic: Topic) -> impl Iterator<Item = &Bytes> {
+    pub fn names(&self, topic: Topic) -> impl Iterator<Item = &Bytes> {
         self.names.iter().filter(move |(of, _)| *of == topic).map(|(_, name)| name)
     }
 
-    pub(crate) fn all(&self) -> impl Iterator<Item = &(Topic, Bytes)> {
+    pub fn all(&self) -> impl Iterator<Item = &(Topic, Bytes)> {
         self.names.iter()
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.names.is_empty()
     }
 
     /// Numbers of channels, patterns and shard channels that the client has subscribed to.
-    pub(crate) fn counts(&self) -> [usize; 3] {
+    pub fn counts(&self) -> [usize; 3] {
         self.counts
     }
 
-    pub(crate) fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// Whether the client still has the subscription that a delivery is for.
-    pub(crate) fn wants(&self, (pattern, message): &Delivery) -> bool {
+    pub fn wants(&self, (pattern, message): &Delivery) -> bool {
         self.names.contains(&match pattern {
             Some(pattern) => (Topic::Pattern, pattern.clone()),
             None => (message.audience.into(), message.channel.clone()),
@@ -325,7 +325,7 @@ impl Subscription {
 
     /// Waits for messages and takes them. An error is the reason for disconnecting the client.
     /// Cancel safe.
-    pub(crate) async fn deliveries(&self) -> Result<Vec<Delivery>, &'static str> {
+    pub async fn deliveries(&self) -> Result<Vec<Delivery>, &'static str> {
         loop {
             {
                 let mut state = self.mailbox.state.lock();

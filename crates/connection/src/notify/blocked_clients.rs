@@ -20,7 +20,7 @@ use tokio::sync::Notify;
 
 /// All blocked clients of a server.
 #[derive(Debug, Default)]
-pub(crate) struct BlockedClients {
+pub struct BlockedClients {
     state: Mutex<State>,
     /// Number of blocked clients. While there are none, writes don't take the lock.
     count: AtomicUsize,
@@ -59,20 +59,20 @@ struct Queue {
 
 /// A blocked client's places in its queues. Dropping this removes the client from the queues.
 #[derive(Debug)]
-pub(crate) struct BlockedClient {
+pub struct BlockedClient {
     blocked: Arc<BlockedClients>,
     number: Number,
     turn: Arc<Notify>,
 }
 
 impl BlockedClients {
-    pub(crate) fn len(&self) -> usize {
+    pub fn count(&self) -> usize {
         self.count.load(Ordering::Relaxed)
     }
 
     /// Adds a client to the queues of its sources. The client isn't idle until it calls
     /// [`BlockedClient::turn`].
-    pub(crate) fn enter(self: &Arc<BlockedClients>, sources: &[Source]) -> BlockedClient {
+    pub fn enter(self: &Arc<BlockedClients>, sources: &[Source]) -> BlockedClient {
         let turn = Arc::new(Notify::new());
         let mut state = self.state.lock();
         let number = state.next;
@@ -93,7 +93,7 @@ impl BlockedClients {
     }
 
     /// For each queue of a changed key, makes the first idle client check for data.
-    pub(crate) fn on_changes(&self, changes: &WriteBatch) {
+    pub fn on_changes(&self, changes: &WriteBatch) {
         if self.count.load(Ordering::SeqCst) == 0 {
             return;
         }
@@ -109,7 +109,7 @@ impl BlockedClients {
 
     /// Makes all clients check for data, for example after a snapshot, which may contain writes
     /// that weren't reported here.
-    pub(crate) fn wake_all(&self) {
+    pub fn wake_all(&self) {
         let mut state = self.state.lock();
         let numbers: Vec<Number> = state.clients.keys().copied().collect();
         numbers.into_iter().for_each(|number| state.look(number));
@@ -146,7 +146,7 @@ impl State {
 
 impl BlockedClient {
     /// Waits until the client should check for data again.
-    pub(crate) async fn turn(&self) {
+    pub async fn turn(&self) {
         {
             let mut state = self.blocked.state.lock();
             let client = state.clients.get_mut(&self.number).expect("a blocked client is listed");
@@ -160,7 +160,7 @@ impl BlockedClient {
 
     /// Makes more clients check for data: those that wait for the same source, up to one client per
     /// element of the source.
-    pub(crate) fn share(&self, source: &Source, elements: usize) {
+    pub fn share(&self, source: &Source, elements: usize) {
         let mut state = self.blocked.state.lock();
         let queues = state.clients[&self.number].queues.clone();
         for queue in queues.iter().filter(|(key, _)| source.store_keys.contains(key)) {

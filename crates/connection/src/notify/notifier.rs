@@ -7,12 +7,12 @@ use pontoon_kv::{Message, Observer, WriteBatch};
 use super::{BlockedClients, Subscribers};
 
 /// Channel on which Sentinel's clients learn of a new leader.
-pub(crate) const SWITCH_MASTER: &str = "+switch-master";
+pub const SWITCH_MASTER: &str = "+switch-master";
 
 #[derive(Debug)]
-pub(crate) struct Notifier {
-    pub(crate) blocked: Arc<BlockedClients>,
-    pub(crate) subscribers: Arc<Subscribers>,
+pub struct Notifier {
+    pub blocked: Arc<BlockedClients>,
+    pub subscribers: Arc<Subscribers>,
 }
 
 impl Observer for Notifier {

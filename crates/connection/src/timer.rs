@@ -1,0 +1,53 @@
+//! The command and the start time of a request, for the counters and the slow log.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use pontoon_kv::registry::Spec;
+use tokio::time::Instant;
+
+#[derive(Debug)]
+pub struct RequestTimer {
+    pub command: &'static Spec,
+    /// The first words of the request.
+    pub words: Vec<Bytes>,
+    /// Time of the submission. `None` before the submission, and if the request waits for other
+    /// clients, so that its duration doesn't count.
+    since: Option<Instant>,
+}
+
+impl RequestTimer {
+    pub fn new(command: &'static Spec, words: Vec<Bytes>) -> RequestTimer {
+        RequestTimer { command, words, since: None }
+    }
+
+    /// Copies the words, for a request that may take long. Otherwise the words would keep the
+    /// client's whole input in memory.
+    pub fn detached(self) -> RequestTimer {
+        RequestTimer { words: copies(&self.words), ..self }
+    }
+
+    pub fn start(&mut self, now: Instant) {
+        self.since = Some(now);
+    }
+
+    /// Time of the submission, unless the request waited for other clients.
+    pub fn submitted(&self) -> Option<Instant> {
+        self.since
+    }
+
+    pub fn time(&self, now: Instant) -> Option<Duration> {
+        self.since.map(|since| now.duration_since(since))
+    }
+}
+
+/// Copies arguments that are kept for long. A slice would keep the client's whole input in memory.
+/// Long arguments stay slices, because they make up most of that input anyway.
+pub fn copies(arguments: &[Bytes]) -> Vec<Bytes> {
+    const SLICE_BYTES_MIN: usize = 128 << 10;
+    let copy = |argument: &Bytes| match argument.len() {
+        SLICE_BYTES_MIN.. => argument.clone(),
+        _ => Bytes::copy_from_slice(argument),
+    };
+    arguments.iter().map(copy).collect()
+}
