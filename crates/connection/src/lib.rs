@@ -1,7 +1,34 @@
-//! The decisions of a client's connection, without its socket.
+//! The decisions of a client's connection, without its socket: which request may begin, which reply
+//! comes next, and when the connection may close.
+//!
+//! ```text
+//!  request ─► Action ─► ConnectionMachine ── Host::submit ──► core
+//!  replies ◄─ Host::output ◄──────┴────────◄─ on_answer ◄──── core
+//! ```
+//!
+//! This crate has no sockets, clock, threads or randomness. A server drives it with a socket, and
+//! the simulator with virtual time. The driver also has the table of commands, which turns the
+//! words of a request into an [`Action`].
+//!
+//! - [`ConnectionMachine`] is the state machine of one connection. Start reading there.
+//! - `pipeline` keeps the replies in the order of the requests, and `order` their effects.
+//! - [`Task`] is a request that doesn't end with one answer of the core. [`blocking`],
+//!   [`transaction`] and [`pubsub`] have such requests.
+//! - [`notify`] lists the clients that wait for data or messages. The connections of a server share
+//!   these lists with the thread that applies the log, so the lists have locks.
+//! - [`reply`] converts the core's answers to replies.
 
+pub mod blocking;
+mod machine;
 pub mod notify;
-pub mod order;
-pub mod pipeline;
+mod order;
+mod pipeline;
+pub mod pubsub;
 pub mod reply;
-pub mod timer;
+mod task;
+mod timer;
+pub mod transaction;
+
+pub use machine::{ConnectionMachine, Host};
+pub use task::{Action, Progress, Task, Wakeup};
+pub use timer::{RequestTimer, copies};

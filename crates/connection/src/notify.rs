@@ -5,8 +5,9 @@ mod blocked_clients;
 mod notifier;
 mod subscribers;
 
+pub(crate) use self::{blocked_clients::BlockedClient, subscribers::MAILBOX_BYTES_MAX};
 pub use self::{
-    blocked_clients::{BlockedClient, BlockedClients},
+    blocked_clients::BlockedClients,
     notifier::{Notifier, SWITCH_MASTER},
-    subscribers::{Delivery, MAILBOX_BYTES_MAX, Subscribers, Subscription, Topic},
+    subscribers::{Subscribers, Subscription, Topic},
 };

@@ -19,7 +19,7 @@ const QUICK_ARGUMENTS_MAX: usize = 8;
 ///
 /// Invariant: while there are `reads`, there are no `writes` and no `logged_reads`.
 #[derive(Debug, Default)]
-pub struct Order {
+pub(crate) struct Order {
     writes: u32,
     logged_reads: u32,
     reads: u32,
@@ -27,7 +27,7 @@ pub struct Order {
 
 /// The way in which a request is ordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Access {
+pub(crate) enum Access {
     Unordered,
     Write,
     /// A read in the log.
@@ -38,7 +38,7 @@ pub enum Access {
 
 impl Order {
     /// Returns how a request can be submitted now, or `None` if it must wait for earlier requests.
-    pub fn access(&self, request: &Request) -> Option<Access> {
+    pub(crate) fn access(&self, request: &Request) -> Option<Access> {
         let Request::Plain(command) = request else { return Some(Access::Unordered) };
         if !command.is_read() {
             return (self.reads == 0).then_some(Access::Write);
@@ -54,14 +54,14 @@ impl Order {
     }
 
     /// Counts a request that was submitted.
-    pub fn enter(&mut self, access: Access) {
+    pub(crate) fn enter(&mut self, access: Access) {
         if let Some(count) = self.count(access) {
             *count += 1;
         }
     }
 
     /// Removes an answered request from the counts.
-    pub fn leave(&mut self, access: Access) {
+    pub(crate) fn leave(&mut self, access: Access) {
         if let Some(count) = self.count(access) {
             *count -= 1;
         }

@@ -1,12 +1,11 @@
 //! Keeps the replies of a connection in the order of its requests, and bounds the requests in
 //! flight.
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, time::Instant};
 
 use pontoon_kv::Command;
 use pontoon_replica::{Answer, NotExecuted, Request};
 use pontoon_resp::{self as resp, Protocol, Sink, Value};
-use tokio::time::Instant;
 
 use crate::{
     order::{Access, Order},
@@ -15,14 +14,14 @@ use crate::{
 };
 
 /// Maximum number of unanswered requests of a connection.
-pub const REQUESTS_MAX: usize = 1024;
+pub(crate) const REQUESTS_MAX: usize = 1024;
 
 /// A connection with this many bytes of unanswered requests submits no further request.
-pub const REQUEST_BYTES_MAX: u64 = 32 << 20;
+pub(crate) const REQUEST_BYTES_MAX: u64 = 32 << 20;
 
 /// A connection with this many bytes of replies, including expected ones, submits no further
 /// request.
-pub const REPLY_BYTES_MAX: usize = 32 << 20;
+pub(crate) const REPLY_BYTES_MAX: usize = 32 << 20;
 
 /// Initial estimate of a value's size. A large estimate lets a connection start with only a few
 /// reads in flight.
@@ -47,7 +46,7 @@ const ARGUMENT_OVERHEAD_BYTES: u64 = 64;
 ///   over the slots.
 /// - No slot before number `postponed_from` is postponed.
 #[derive(Debug)]
-pub struct Pipeline {
+pub(crate) struct Pipeline {
     first: u32,
     slots: VecDeque<Slot>,
     /// Unanswered requests.
@@ -117,7 +116,7 @@ impl Default for Pipeline {
 impl Pipeline {
     /// Whether another request may be submitted. `encoded_bytes` counts the encoded replies that
     /// the client hasn't taken.
-    pub fn has_room(&self, encoded_bytes: usize) -> bool {
+    pub(crate) fn has_room(&self, encoded_bytes: usize) -> bool {
         self.waiting < REQUESTS_MAX
             && self.postponed == 0
             && self.request_bytes < REQUEST_BYTES_MAX
@@ -128,33 +127,33 @@ impl Pipeline {
         encoded_bytes + self.reply_bytes + self.values * self.value_bytes < REPLY_BYTES_MAX
     }
 
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.reply_bytes + self.request_bytes as usize
     }
 
     /// Whether all replies have been encoded.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.slots.is_empty()
     }
 
     /// Number of the oldest request whose reply hasn't been encoded yet. `None` if all requests are
     /// answered.
-    pub fn oldest(&self) -> Option<u32> {
+    pub(crate) fn oldest(&self) -> Option<u32> {
         self.is_waiting().then_some(self.first)
     }
 
-    pub fn is_waiting(&self) -> bool {
+    pub(crate) fn is_waiting(&self) -> bool {
         self.waiting > 0
     }
 
     /// Returns how a request can be submitted now, or `None` if it must wait for earlier requests.
-    pub fn access(&self, request: &Request) -> Option<Access> {
+    pub(crate) fn access(&self, request: &Request) -> Option<Access> {
         self.order.access(request)
     }
 
     /// Adds a request that has this [`access`](Pipeline::access). Returns the request's number, and
     /// the request to submit to the core.
-    pub fn submit(
+    pub(crate) fn submit(
         &mut self,
         request: Request,
         access: Access,
@@ -171,36 +170,39 @@ impl Pipeline {
                 (request, read)
             }
         };
-        (self.wait(Waiting { bytes, values, access, read, timer }, protocol), request)
-    }
-
-    /// Adds a request that doesn't go to the core, and returns its number. [`Pipeline::finish`]
-    /// sets its reply.
-    pub fn defer(&mut self, protocol: Option<Protocol>, timer: RequestTimer) -> u32 {
-        self.wait(Waiting { bytes: 0, values: 0, access: Access::Unordered, read: None, timer }, protocol)
-    }
-
-    fn wait(&mut self, waiting: Waiting, protocol: Option<Protocol>) -> u32 {
         let number = self.first.wrapping_add(self.slots.len() as u32);
-        self.order.enter(waiting.access);
-        self.request_bytes += waiting.bytes;
-        self.values += waiting.values;
+        self.order.enter(access);
+        self.request_bytes += bytes;
+        self.values += values;
         self.waiting += 1;
-        if waiting.read.is_some() {
+        if read.is_some() {
             self.reads.push_back(number);
         }
-        let may_write = waiting.access == Access::Write;
-        self.slots.push_back(Slot { protocol, may_write, state: State::Waiting(waiting) });
+        let state = State::Waiting(Waiting { bytes, values, access, read, timer });
+        self.slots.push_back(Slot { protocol, may_write: access == Access::Write, state });
+        (number, request)
+    }
+
+    /// Returns a number for a request outside of the pipeline, which must be empty.
+    pub(crate) fn skip(&mut self) -> u32 {
+        assert!(self.is_empty(), "a task runs alone");
+        let number = self.first;
+        self.first = number.wrapping_add(1);
         number
     }
 
+    /// Whether the reply to the request with this number is still to be encoded.
+    pub(crate) fn contains(&self, number: u32) -> bool {
+        (number.wrapping_sub(self.first) as usize) < self.slots.len()
+    }
+
     /// Adds a request together with its reply.
-    pub fn complete(&mut self, reply: Value, protocol: Option<Protocol>) {
+    pub(crate) fn complete(&mut self, reply: Value, protocol: Option<Protocol>) {
         self.push_done(State::Done(reply), protocol);
     }
 
     /// Adds a request that isn't executed.
-    pub fn refuse(&mut self, reason: NotExecuted, protocol: Option<Protocol>) {
+    pub(crate) fn refuse(&mut self, reason: NotExecuted, protocol: Option<Protocol>) {
         self.push_done(State::Refused(reason), protocol);
     }
 
@@ -211,7 +213,7 @@ impl Pipeline {
 
     /// Sets the core's answer to a request. Returns the request's timer, unless the request was
     /// postponed.
-    pub fn answer(&mut self, number: u32, answer: Answer) -> Option<RequestTimer> {
+    pub(crate) fn answer(&mut self, number: u32, answer: Answer) -> Option<RequestTimer> {
         if self.postpones(number, &answer) {
             return None;
         }
@@ -220,13 +222,13 @@ impl Pipeline {
                 self.slots[number.wrapping_sub(self.first) as usize].may_write = false;
                 self.end(number, State::Refused(reason))
             }
-            answer => self.finish(number, reply::answer(answer)),
+            answer => self.end(number, State::Done(reply::answer(answer))),
         })
     }
 
     /// Postpones a read if the core has postponed that read or an earlier one, or if the read has
     /// overtaken an earlier one. Returns whether the read is postponed.
-    pub fn postpones(&mut self, number: u32, answer: &Answer) -> bool {
+    fn postpones(&mut self, number: u32, answer: &Answer) -> bool {
         let at = number.wrapping_sub(self.first) as usize;
         let behind = self.postponed > 0 && at > self.postponed_from.wrapping_sub(self.first) as usize;
         let has_overtaken = matches!(answer, Answer::Reply(_)) && self.reads.front() != Some(&number);
@@ -256,7 +258,7 @@ impl Pipeline {
     /// Returns the postponed reads whose replies have room now. The caller must submit them again
     /// with the same numbers. Returns none while the core has other reads, because reads must stay
     /// in order. Also returns none until the client has taken enough replies.
-    pub fn resume(&mut self, encoded_bytes: usize, now: Instant) -> Vec<(u32, Request)> {
+    pub(crate) fn resume(&mut self, encoded_bytes: usize, now: Instant) -> Vec<(u32, Request)> {
         let mut resumed = Vec::new();
         if !self.reads.is_empty() || encoded_bytes >= REPLY_BYTES_MAX {
             return resumed;
@@ -282,24 +284,6 @@ impl Pipeline {
         self.waiting += resumed.len();
         self.reads.extend(resumed.iter().map(|(number, _)| number));
         resumed
-    }
-
-    /// Changes the protocol of a reply: `HELLO` replies in the protocol that it sets.
-    pub fn set_protocol(&mut self, number: u32, protocol: Protocol) {
-        if let Some(slot) = self.slots.get_mut(number.wrapping_sub(self.first) as usize) {
-            slot.protocol = slot.protocol.map(|_| protocol);
-        }
-    }
-
-    /// Sets the reply to an unanswered request.
-    pub fn finish(&mut self, number: u32, reply: Value) -> RequestTimer {
-        self.end(number, State::Done(reply))
-    }
-
-    /// Ends an unanswered request without a reply. No later request may get one.
-    pub fn omit(&mut self, number: u32) {
-        self.slots[number.wrapping_sub(self.first) as usize].protocol = None;
-        self.finish(number, Value::Null);
     }
 
     fn end(&mut self, number: u32, done: State) -> RequestTimer {
@@ -329,7 +313,7 @@ impl Pipeline {
     /// Some clients repeat a whole pipeline if its first request is refused. So the error code of a
     /// refusal allows a repetition only if no write behind the refused request may have been
     /// executed.
-    pub fn encode(&mut self, out: &mut impl Sink) {
+    pub(crate) fn encode(&mut self, out: &mut impl Sink) {
         let mut last_write = None;
         while let Some(slot) = self.slots.front() {
             match &slot.state {

@@ -12,6 +12,7 @@ use pontoon_resp::Value;
 /// Result of a request, for the counters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
+    /// The command was executed.
     Done,
     /// The command found no value.
     Nil,
@@ -23,12 +24,12 @@ pub enum Outcome {
 
 impl Outcome {
     /// The outcome of a command that the server has answered itself.
-    pub fn of(reply: &Value) -> Outcome {
+    pub(crate) fn of(reply: &Value) -> Outcome {
         if matches!(reply, Value::Error(_)) { Outcome::Failed } else { Outcome::Done }
     }
 }
 
-pub fn answer(answer: Answer) -> Value {
+pub(crate) fn answer(answer: Answer) -> Value {
     match answer {
         Answer::Reply(reply) => executed(reply),
         // Sent as text, because JavaScript and others would round an integer of 63 bits.
@@ -45,7 +46,7 @@ pub fn answer(answer: Answer) -> Value {
 /// libraries repeat the whole pipeline. If that isn't safe, `may_repeat` is false, and the error
 /// begins with a word that no library recognizes. Sidekiq searches the whole text for the
 /// recognized words, so no other error may contain them.
-pub fn refusal(reason: &NotExecuted, may_repeat: bool) -> Value {
+pub(crate) fn refusal(reason: &NotExecuted, may_repeat: bool) -> Value {
     let (word, text) = match reason {
         NotExecuted::NoMajority => (
             "NOREPLICAS",
@@ -68,6 +69,7 @@ pub fn refusal(reason: &NotExecuted, may_repeat: bool) -> Value {
     error(format_args!("NOTREADY not executed: {text}; don't repeat the requests after this one"))
 }
 
+/// An error reply. `text` begins with the code.
 pub fn error(text: impl std::fmt::Display) -> Value {
     Value::Error(Cow::Owned(text.to_string()))
 }
@@ -165,7 +167,7 @@ fn unknown(reason: Unknown) -> &'static str {
 }
 
 /// The outcome of a request to the core, and the text of its error, if there is one.
-pub fn outcome(answer: &Answer) -> (Outcome, Option<Cow<'static, str>>) {
+pub(crate) fn outcome(answer: &Answer) -> (Outcome, Option<Cow<'static, str>>) {
     match answer {
         Answer::Reply(Reply::Nil) => (Outcome::Nil, None),
         Answer::Reply(Reply::Error(error)) => (Outcome::Failed, Some(error.text().to_string().into())),

@@ -1,13 +1,14 @@
 //! The command and the start time of a request, for the counters and the slow log.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use pontoon_kv::registry::Spec;
-use tokio::time::Instant;
 
+/// A request's command and start time.
 #[derive(Debug)]
 pub struct RequestTimer {
+    /// The command or subcommand that the request counts for.
     pub command: &'static Spec,
     /// The first words of the request.
     pub words: Vec<Bytes>,
@@ -17,6 +18,7 @@ pub struct RequestTimer {
 }
 
 impl RequestTimer {
+    /// Creates the timer of a request that hasn't been submitted.
     pub fn new(command: &'static Spec, words: Vec<Bytes>) -> RequestTimer {
         RequestTimer { command, words, since: None }
     }
@@ -27,16 +29,16 @@ impl RequestTimer {
         RequestTimer { words: copies(&self.words), ..self }
     }
 
-    pub fn start(&mut self, now: Instant) {
+    pub(crate) fn start(&mut self, now: Instant) {
         self.since = Some(now);
     }
 
     /// Time of the submission, unless the request waited for other clients.
-    pub fn submitted(&self) -> Option<Instant> {
+    pub(crate) fn submitted(&self) -> Option<Instant> {
         self.since
     }
 
-    pub fn time(&self, now: Instant) -> Option<Duration> {
+    pub(crate) fn time(&self, now: Instant) -> Option<Duration> {
         self.since.map(|since| now.duration_since(since))
     }
 }

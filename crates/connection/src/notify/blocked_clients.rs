@@ -11,12 +11,12 @@ use std::{
         Arc,
         atomic::{AtomicUsize, Ordering},
     },
+    task::Waker,
 };
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use pontoon_kv::{WriteBatch, blocking::Source};
-use tokio::sync::Notify;
 
 /// All blocked clients of a server.
 #[derive(Debug, Default)]
@@ -42,11 +42,11 @@ type QueueKey = (Bytes, Bytes);
 #[derive(Debug)]
 struct Client {
     queues: Arc<[QueueKey]>,
-    /// Notified when this client is idle and should check for data again.
-    turn: Arc<Notify>,
-    /// Whether this client must check for data again after its current check, which may have missed
-    /// a write.
-    looks_again: bool,
+    /// Called when this client is idle and gets its turn.
+    waker: Waker,
+    /// Whether this client must check for data again. Its current check may have missed a write.
+    has_turn: bool,
+    is_idle: bool,
 }
 
 /// Clients in order of arrival.
@@ -59,21 +59,20 @@ struct Queue {
 
 /// A blocked client's places in its queues. Dropping this removes the client from the queues.
 #[derive(Debug)]
-pub struct BlockedClient {
+pub(crate) struct BlockedClient {
     blocked: Arc<BlockedClients>,
     number: Number,
-    turn: Arc<Notify>,
 }
 
 impl BlockedClients {
+    /// Number of clients that wait for data.
     pub fn count(&self) -> usize {
         self.count.load(Ordering::Relaxed)
     }
 
     /// Adds a client to the queues of its sources. The client isn't idle until it calls
-    /// [`BlockedClient::turn`].
-    pub fn enter(self: &Arc<BlockedClients>, sources: &[Source]) -> BlockedClient {
-        let turn = Arc::new(Notify::new());
+    /// [`BlockedClient::take_turn`].
+    pub(crate) fn enter(self: &Arc<BlockedClients>, sources: &[Source], waker: Waker) -> BlockedClient {
         let mut state = self.state.lock();
         let number = state.next;
         state.next += 1;
@@ -87,13 +86,13 @@ impl BlockedClients {
             state.queues.entry(queue.clone()).or_default().clients.insert(number);
         }
         let queues = queues.into_iter().collect();
-        state.clients.insert(number, Client { queues, turn: turn.clone(), looks_again: false });
+        state.clients.insert(number, Client { queues, waker, has_turn: false, is_idle: false });
         self.count.fetch_add(1, Ordering::SeqCst);
-        BlockedClient { blocked: self.clone(), number, turn }
+        BlockedClient { blocked: self.clone(), number }
     }
 
     /// For each queue of a changed key, makes the first idle client check for data.
-    pub fn on_changes(&self, changes: &WriteBatch) {
+    pub(crate) fn on_changes(&self, changes: &WriteBatch) {
         if self.count.load(Ordering::SeqCst) == 0 {
             return;
         }
@@ -125,42 +124,42 @@ impl State {
     }
 
     fn look(&mut self, number: Number) {
+        self.client(number).has_turn = true;
         if self.set_idle(number, false) {
-            self.clients[&number].turn.notify_one();
-        } else {
-            self.clients.get_mut(&number).expect("a client in a queue is listed").looks_again = true;
+            self.clients[&number].waker.wake_by_ref();
         }
     }
 
     /// Sets whether a client is idle. Returns whether it was idle before.
     fn set_idle(&mut self, number: Number, is_idle: bool) -> bool {
-        let queues = self.clients[&number].queues.clone();
-        let mut was_idle = false;
-        for queue in queues.iter() {
-            let idle = &mut self.queues.get_mut(queue).expect("a client is in its queues").idle;
-            was_idle = if is_idle { !idle.insert(number) } else { idle.remove(&number) };
+        let was_idle = std::mem::replace(&mut self.client(number).is_idle, is_idle);
+        if was_idle != is_idle {
+            for queue in self.clients[&number].queues.iter() {
+                let idle = &mut self.queues.get_mut(queue).expect("a client is in its queues").idle;
+                let _ = if is_idle { idle.insert(number) } else { idle.remove(&number) };
+            }
         }
         was_idle
+    }
+
+    fn client(&mut self, number: Number) -> &mut Client {
+        self.clients.get_mut(&number).expect("a blocked client is listed")
     }
 }
 
 impl BlockedClient {
-    /// Waits until the client should check for data again.
-    pub async fn turn(&self) {
-        {
-            let mut state = self.blocked.state.lock();
-            let client = state.clients.get_mut(&self.number).expect("a blocked client is listed");
-            if std::mem::take(&mut client.looks_again) {
-                return;
-            }
-            state.set_idle(self.number, true);
-        }
-        self.turn.notified().await;
+    /// Whether the client should check for data again. If not, the client is idle until its waker
+    /// is called.
+    pub(crate) fn take_turn(&self) -> bool {
+        let mut state = self.blocked.state.lock();
+        let has_turn = std::mem::take(&mut state.client(self.number).has_turn);
+        state.set_idle(self.number, !has_turn);
+        has_turn
     }
 
     /// Makes more clients check for data: those that wait for the same source, up to one client per
     /// element of the source.
-    pub fn share(&self, source: &Source, elements: usize) {
+    pub(crate) fn share(&self, source: &Source, elements: usize) {
         let mut state = self.blocked.state.lock();
         let queues = state.clients[&self.number].queues.clone();
         for queue in queues.iter().filter(|(key, _)| source.store_keys.contains(key)) {

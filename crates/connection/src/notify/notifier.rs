@@ -9,9 +9,12 @@ use super::{BlockedClients, Subscribers};
 /// Channel on which Sentinel's clients learn of a new leader.
 pub const SWITCH_MASTER: &str = "+switch-master";
 
-#[derive(Debug)]
+/// The state machine's observer for the waiting clients of a server.
+#[derive(Debug, Clone, Default)]
 pub struct Notifier {
+    /// Clients that wait for data.
     pub blocked: Arc<BlockedClients>,
+    /// Clients that wait for messages.
     pub subscribers: Arc<Subscribers>,
 }
 

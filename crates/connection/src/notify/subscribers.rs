@@ -9,16 +9,16 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
+    task::Waker,
 };
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use pontoon_kv::{Audience, Message, glob::matches_within};
-use tokio::sync::Notify;
 
 /// Maximum size of the messages that a subscriber hasn't taken yet, in bytes. A subscriber with
 /// more is disconnected.
-pub const MAILBOX_BYTES_MAX: usize = 32 << 20;
+pub(crate) const MAILBOX_BYTES_MAX: usize = 32 << 20;
 const MESSAGE_OVERHEAD_BYTES: usize = 128;
 
 /// Prefix of the channels for keyspace notifications: `__keyspace@` and `__keyevent@`.
@@ -74,13 +74,12 @@ pub struct Subscribers {
 type Mailboxes = BTreeMap<(Topic, Bytes), Vec<Arc<Mailbox>>>;
 
 /// The pattern that matched (`None`: a subscription to the channel itself), and the message.
-pub type Delivery = (Option<Bytes>, Arc<Message>);
+pub(crate) type Delivery = (Option<Bytes>, Arc<Message>);
 
 /// Messages that a connection hasn't taken yet.
 #[derive(Debug, Default)]
 struct Mailbox {
     state: Mutex<MailboxState>,
-    changed: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -89,6 +88,8 @@ struct MailboxState {
     bytes: usize,
     /// Reason for disconnecting the subscriber.
     failure: Option<&'static str>,
+    /// Called at the next change.
+    waker: Option<Waker>,
 }
 
 /// Subscriptions of one client. Dropping this ends them.
@@ -102,6 +103,7 @@ pub struct Subscription {
 }
 
 impl Subscribers {
+    /// Puts messages into the mailboxes of their subscribers.
     pub fn deliver(&self, messages: Vec<Message>) {
         if messages.is_empty() || !self.exist() {
             return;
@@ -127,7 +129,7 @@ impl Subscribers {
     }
 
     /// Number of subscriptions of this server's clients that match a message.
-    pub fn receivers(&self, message: &Message) -> u64 {
+    pub(crate) fn receivers(&self, message: &Message) -> u64 {
         let mailboxes = self.mailboxes.read();
         let topic = (message.audience.into(), message.channel.clone());
         let direct = mailboxes.get(&topic).map_or(0, Vec::len);
@@ -138,20 +140,14 @@ impl Subscribers {
         (direct + matching.iter().map(|(_, subscribers)| subscribers.len()).sum::<usize>()) as u64
     }
 
-    /// Whether these additional patterns fit within the limit for the patterns of all clients.
-    pub fn have_room_for(&self, patterns_to_add: &[Bytes]) -> bool {
-        let mailboxes = self.mailboxes.read();
-        let all = patterns(&mailboxes).map(|((_, pattern), _)| pattern).chain(patterns_to_add);
-        all.map(|pattern| pattern.len() + PATTERN_OVERHEAD_BYTES).sum::<usize>() <= PATTERN_BYTES_MAX
-    }
-
+    /// Whether any client has a subscription.
     pub fn exist(&self) -> bool {
         self.exist.load(Ordering::Relaxed)
     }
 
     /// Whether a client has subscribed to keyspace notifications. Otherwise the notifications
     /// aren't created.
-    pub fn want_key_events(&self) -> bool {
+    pub(crate) fn want_key_events(&self) -> bool {
         self.want_key_events.load(Ordering::Relaxed)
     }
 
@@ -162,6 +158,7 @@ impl Subscribers {
         }
     }
 
+    /// Number of subscribers of a channel or a pattern.
     pub fn count(&self, topic: Topic, name: &Bytes) -> usize {
         self.mailboxes.read().get(&(topic, name.clone())).map_or(0, Vec::len)
     }
@@ -238,7 +235,7 @@ impl Mailbox {
             state.deliveries = Vec::new();
             state.failure = Some("the client takes its messages too slowly");
         }
-        self.changed.notify_one();
+        state.waker.take().into_iter().for_each(Waker::wake);
     }
 
     fn has_failed(&self) -> bool {
@@ -246,12 +243,14 @@ impl Mailbox {
     }
 
     fn fail(&self, reason: &'static str) {
-        self.state.lock().failure = Some(reason);
-        self.changed.notify_one();
+        let mut state = self.state.lock();
+        state.failure = Some(reason);
+        state.waker.take().into_iter().for_each(Waker::wake);
     }
 }
 
 impl Subscription {
+    /// Creates the subscriptions of a client, which has none yet.
     pub fn new(subscribers: Arc<Subscribers>) -> Subscription {
         Subscription {
             subscribers,
@@ -263,7 +262,7 @@ impl Subscription {
     }
 
     /// Subscribes to a channel or a pattern, unless the client has already done so.
-    pub fn add(&mut self, topic: Topic, name: &Bytes) {
+    pub(crate) fn add(&mut self, topic: Topic, name: &Bytes) {
         let name = (topic, Bytes::copy_from_slice(name));
         if self.names.insert(name.clone()) {
             self.counts[topic as usize] += 1;
@@ -274,7 +273,7 @@ impl Subscription {
         }
     }
 
-    pub fn remove(&mut self, topic: Topic, name: &Bytes) {
+    pub(crate) fn remove(&mut self, topic: Topic, name: &Bytes) {
         let name = (topic, name.clone());
         if self.names.remove(&name) {
             self.counts[topic as usize] -= 1;
@@ -294,14 +293,16 @@ impl Subscription {
     }
 
     /// The client's channels or patterns.
-    pub fn names(&self, topic: Topic) -> impl Iterator<Item = &Bytes> {
+    pub(crate) fn names(&self, topic: Topic) -> impl Iterator<Item = &Bytes> {
         self.names.iter().filter(move |(of, _)| *of == topic).map(|(_, name)| name)
     }
 
+    /// The client's channels and patterns of all kinds.
     pub fn all(&self) -> impl Iterator<Item = &(Topic, Bytes)> {
         self.names.iter()
     }
 
+    /// Whether the client has no subscription.
     pub fn is_empty(&self) -> bool {
         self.names.is_empty()
     }
@@ -311,34 +312,36 @@ impl Subscription {
         self.counts
     }
 
+    /// Memory of the subscriptions, without their messages.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// Whether the client still has the subscription that a delivery is for.
-    pub fn wants(&self, (pattern, message): &Delivery) -> bool {
+    pub(crate) fn wants(&self, (pattern, message): &Delivery) -> bool {
         self.names.contains(&match pattern {
             Some(pattern) => (Topic::Pattern, pattern.clone()),
             None => (message.audience.into(), message.channel.clone()),
         })
     }
 
-    /// Waits for messages and takes them. An error is the reason for disconnecting the client.
-    /// Cancel safe.
-    pub async fn deliveries(&self) -> Result<Vec<Delivery>, &'static str> {
-        loop {
-            {
-                let mut state = self.mailbox.state.lock();
-                if let Some(failure) = state.failure {
-                    return Err(failure);
-                }
-                if !state.deliveries.is_empty() {
-                    state.bytes = 0;
-                    return Ok(std::mem::take(&mut state.deliveries));
-                }
-            }
-            self.mailbox.changed.notified().await;
+    /// Whether these additional patterns fit within the limit for the patterns of all clients.
+    pub(crate) fn has_room_for(&self, patterns_to_add: &[Bytes]) -> bool {
+        let mailboxes = self.subscribers.mailboxes.read();
+        let all = patterns(&mailboxes).map(|((_, pattern), _)| pattern).chain(patterns_to_add);
+        all.map(|pattern| pattern.len() + PATTERN_OVERHEAD_BYTES).sum::<usize>() <= PATTERN_BYTES_MAX
+    }
+
+    /// Takes the messages that have arrived. `waker` is called when there are more. An error is the
+    /// reason for disconnecting the client.
+    pub(crate) fn take_deliveries(&self, waker: &Waker) -> Result<Vec<Delivery>, &'static str> {
+        let mut state = self.mailbox.state.lock();
+        if let Some(failure) = state.failure {
+            return Err(failure);
         }
+        state.waker.get_or_insert_with(|| waker.clone());
+        state.bytes = 0;
+        Ok(std::mem::take(&mut state.deliveries))
     }
 }
 

@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::StatusCode;
-use pontoon_kv::{Command, Reply};
+use pontoon_kv::Reply;
+use pontoon_replica::{Answer, NotExecuted};
 use tokio::time::timeout;
 
 use super::Page;
 use crate::{
-    client::{InternalClient, Service},
+    client::Service,
     core::{CoreHandle, cluster_health::ClusterHealth},
 };
 
@@ -39,10 +40,9 @@ pub(super) async fn readyz(service: &Service) -> Page {
     if !service.core.status().accepts_clients {
         return unavailable("clients can't connect yet; if that doesn't change, the log says why");
     }
-    let read = async { InternalClient::new(&service.core).execute(Command::exists([Bytes::new()])).await };
-    let reason = match timeout(READ_TIMEOUT, read).await {
-        Ok(Ok(Some(Reply::Integer(_)))) => return ok("ready"),
-        Ok(Err(disconnect)) => disconnect.0,
+    let reason = match timeout(READ_TIMEOUT, service.core.probe()).await {
+        Ok(Answer::Reply(Reply::Integer(_))) => return ok("ready"),
+        Ok(Answer::NotExecuted(NotExecuted::Stopping)) => "this server is stopping",
         _ if service.core.status().replica.leader.is_none() => "this server knows no leader",
         _ => "this server is behind the others, or can't reach a majority",
     };

@@ -5,13 +5,11 @@ use std::{collections::BTreeMap, net::SocketAddr, ops::Deref, sync::Arc};
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use pontoon_kv::Database;
-use pontoon_wire::resp::Protocol;
+use pontoon_wire::resp::{Protocol, Value};
 use tokio::{
     sync::{Notify, oneshot},
     time::Instant,
 };
-
-use super::command::blocking::Unblock;
 
 #[derive(Debug, Default)]
 pub(crate) struct Clients {
@@ -32,7 +30,7 @@ pub(crate) struct ClientInfo {
     labels: Mutex<Labels>,
     activity: Mutex<Activity>,
     /// Ends the wait of a command such as `BLPOP`. `None` or closed if no command waits.
-    unblock: Mutex<Option<oneshot::Sender<Unblock>>>,
+    unblock: Mutex<Option<oneshot::Sender<Value>>>,
 }
 
 /// Names that describe a client. The client sets all of them except `user`. All are empty by
@@ -139,16 +137,16 @@ impl ClientInfo {
 
     /// Marks the client as blocked. Returns a channel through which [`ClientInfo::unblock`] ends
     /// the wait.
-    pub(crate) fn on_blocked(&self) -> oneshot::Receiver<Unblock> {
+    pub(crate) fn on_blocked(&self) -> oneshot::Receiver<Value> {
         let (unblock, unblocked) = oneshot::channel();
         *self.unblock.lock() = Some(unblock);
         unblocked
     }
 
-    /// Ends the wait of a blocked client. Returns false if the client isn't blocked.
-    pub(crate) fn unblock(&self, how: Unblock) -> bool {
+    /// Ends the wait of a blocked client with a reply. Returns false if the client isn't blocked.
+    pub(crate) fn unblock(&self, reply: Value) -> bool {
         let unblock = self.unblock.lock().take();
-        unblock.is_some_and(|unblock| unblock.send(how).is_ok())
+        unblock.is_some_and(|unblock| unblock.send(reply).is_ok())
     }
 
     pub(crate) fn is_subscriber(&self) -> bool {

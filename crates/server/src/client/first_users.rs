@@ -5,16 +5,16 @@ use std::{net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Change, Command,
+    Change,
     acl::{DEFAULT_USER, UserChange, Users, hash_password},
 };
-use pontoon_replica::Input;
+use pontoon_replica::{Answer, Input};
 use tokio::{
     sync::watch,
     time::{sleep, timeout},
 };
 
-use super::{InternalClient, Service};
+use super::Service;
 use crate::{ClusterSettings, Settings, core::CoreHandle};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -75,9 +75,7 @@ pub(crate) async fn ready_for_clients(
 
 /// Waits until this server has applied all entries that are committed now.
 async fn catch_up(core: &CoreHandle) {
-    let mut client = InternalClient::new(core);
-    // A server executes a read only after it has caught up.
-    while !matches!(client.execute(Command::exists([Bytes::new()])).await, Ok(Some(_))) {
+    while !matches!(core.probe().await, Answer::Reply(_)) {
         sleep(RETRY_PAUSE).await;
     }
 }

@@ -1,14 +1,14 @@
 //! Redis clients: their connections, their commands, their replies.
 //!
 //! ```text
-//!  socket ─► Input ──► command ─► Pipeline ─► ClientHandle::submit ───► core
-//!  socket ◄─ Output ◄── reply ◄── Pipeline ◄─ ClientHandle::answers ◄── core
+//!  socket ─► Input ──► command ─► ConnectionMachine ─► ClientHandle::submit ───► core
+//!  socket ◄─ Output ◄── reply ◄── ConnectionMachine ◄─ ClientHandle::answers ◄── core
 //! ```
 //!
 //! - [`Listener`] accepts connections. Each connection is a task on one of the [network
 //!   threads](crate::core::reactor).
-//! - `connection` is the loop of a connection, with its buffers and the order of its requests.
-//!   Start reading there.
+//! - `connection` is the loop of a connection, with its buffers. Start reading there.
+//!   [`pontoon_connection`] makes its decisions.
 //! - `command` has the table of commands. It answers those about the connection and the server, and
 //!   turns the others into commands for the core.
 //! - `state` is the state of one connection, and `service` the state that all of them share.
@@ -28,6 +28,6 @@ mod tls;
 
 use pontoon_connection::reply;
 
-pub(crate) use command::{announce_leaders, blocking::InternalClient};
+pub(crate) use command::announce_leaders;
 pub use listener::{BindError, Listener};
 pub use service::Service;

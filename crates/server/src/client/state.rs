@@ -3,7 +3,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use pontoon_connection::notify::{Subscription, Topic};
+use pontoon_connection::{
+    notify::{Subscription, Topic},
+    transaction::Transaction,
+};
 use pontoon_kv::{
     Command, Database,
     acl::{PasswordHash, User, Users, hash_password},
@@ -14,7 +17,7 @@ use tokio::{sync::watch, time::Instant};
 
 use super::{
     clients::{Activity, ClientInfo},
-    command::{Reject, Transaction},
+    command::Reject,
     service::Service,
 };
 
@@ -23,8 +26,9 @@ use super::{
 pub(crate) static NO_COMMAND: Spec = Spec::of_server("NULL", 0, class(&[]));
 
 /// State of a client connection that lasts from one request to the next.
-#[derive(Debug)]
 pub(crate) struct ConnectionState {
+    /// The server, for tasks. Commands get it as an argument.
+    pub(crate) service: Arc<Service>,
     /// The client's entry in `CLIENT LIST`.
     pub(crate) client: Arc<ClientInfo>,
     pub(crate) protocol: Protocol,
@@ -41,6 +45,8 @@ pub(crate) struct ConnectionState {
     /// requests are ignored.
     pub(crate) leaving: bool,
     pub(crate) wants_backup: bool,
+    /// Whether this client has stopped the server with `SHUTDOWN`.
+    pub(crate) has_stopped_server: bool,
     pub(crate) transaction: Transaction,
     /// Channels and patterns, if the client has subscribed to some.
     pub(crate) subscription: Option<Subscription>,
@@ -81,12 +87,13 @@ pub(crate) enum Replies {
 
 impl ConnectionState {
     /// State of a client that has just connected.
-    pub(crate) fn new(client: Arc<ClientInfo>, service: &Service) -> ConnectionState {
+    pub(crate) fn new(client: Arc<ClientInfo>, service: Arc<Service>) -> ConnectionState {
         // Subscribe first, so that no change of the users is missed.
         let users = service.core.users();
         let user = service.users().default_user().clone();
         client.labels().user = user.name().clone();
         ConnectionState {
+            service,
             client,
             protocol: Protocol::Resp2,
             database: Database::FIRST,
@@ -95,6 +102,7 @@ impl ConnectionState {
             users,
             leaving: false,
             wants_backup: false,
+            has_stopped_server: false,
             transaction: Transaction::default(),
             subscription: None,
             replies: Replies::On,
@@ -104,9 +112,9 @@ impl ConnectionState {
     }
 
     /// `RESET`: returns the client to the state after connecting.
-    pub(crate) fn reset(&mut self, service: &Service) {
+    pub(crate) fn reset(&mut self) {
         self.client.labels().name.clear();
-        *self = ConnectionState::new(self.client.clone(), service);
+        *self = ConnectionState::new(self.client.clone(), self.service.clone());
     }
 
     pub(crate) fn is_authenticated(&self) -> bool {
@@ -182,10 +190,9 @@ impl ConnectionState {
         };
     }
 
-    /// Protocol of the current reply, or `None` if the client wants no reply. As in Redis, messages
-    /// and confirmations of subscriptions are sent anyway.
-    pub(crate) fn reply_protocol(&self) -> Option<Protocol> {
-        (self.replies == Replies::On).then_some(self.protocol)
+    /// The client's subscriptions, which may be none.
+    pub(crate) fn subscription(&mut self) -> &mut Subscription {
+        self.subscription.get_or_insert_with(|| Subscription::new(self.service.core.subscribers().clone()))
     }
 
     /// Updates the client's line in `CLIENT LIST`.

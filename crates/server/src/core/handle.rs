@@ -14,11 +14,12 @@ use std::{
     time::{Instant, SystemTime, UNIX_EPOCH},
 };
 
+use bytes::Bytes;
 use crossbeam_channel::TrySendError;
 use parking_lot::{Mutex, RwLock};
 use pontoon_connection::notify::{BlockedClients, Notifier, Subscribers};
-use pontoon_kv::{Limits, Members, Observer, ReadContext, acl::Users};
-use pontoon_replica::{Answer, Follower, Input, Message, Request, Ticket};
+use pontoon_kv::{Command, Limits, Members, Observer, ReadContext, acl::Users};
+use pontoon_replica::{Answer, Follower, Input, Message, NotExecuted, Request, Ticket};
 use tokio::sync::{
     mpsc::{Receiver, Sender, UnboundedReceiver, channel},
     watch,
@@ -118,6 +119,17 @@ impl CoreHandle {
                 return ClientHandle { id, answers, reactor: reactor.clone(), core: self.clone() };
             }
         }
+    }
+
+    /// Submits a read of no data, and returns its answer. A server executes a read only after it
+    /// has applied all entries that are committed now.
+    pub(crate) async fn probe(&self) -> Answer {
+        let mut handle = self.connect();
+        if handle.submit(vec![(0, Request::Plain(Command::exists([Bytes::new()])), None)]).is_err() {
+            return Answer::NotExecuted(NotExecuted::Busy);
+        }
+        let answer = handle.answers.recv().await.and_then(|mut answers| answers.pop());
+        answer.expect("a handle gets answers until it's dropped").1
     }
 
     /// Delivers answers to the connections that wait for them.

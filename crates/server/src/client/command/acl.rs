@@ -108,7 +108,7 @@ fn delete_users(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Re
     Ok(change_users(UserChange::Delete { names: copies(&words[2..]) }, state))
 }
 
-fn change_users(users: UserChange, state: &ConnectionState) -> Action {
+fn change_users(users: UserChange, state: &mut ConnectionState) -> Action {
     let author = state.user.as_ref().map(|user| user.id().into());
     change(Change::Users { author, change: users }, state)
 }

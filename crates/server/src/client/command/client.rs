@@ -7,9 +7,7 @@ use pontoon_kv::registry::*;
 use pontoon_wire::resp::Value;
 use tokio::time::Instant;
 
-use super::{
-    Handler, Reject, ServerCommand, blocking::Unblock, bulk, command, container, help, integer, text,
-};
+use super::{Handler, Reject, ServerCommand, bulk, command, container, help, integer, text};
 use crate::client::{
     clients::ClientInfo,
     service::Service,
@@ -287,17 +285,18 @@ fn get_redirection(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<
 
 fn unblock(words: &[Bytes], _: Option<&mut ConnectionState>, service: &Service) -> Result<Value, Reject> {
     let id = integer::<i64>(&words[2])?;
-    let how = match &words[3..] {
-        [] => Unblock::TimedOut,
-        [how] if text(how) == "timeout" => Unblock::TimedOut,
-        [how] if text(how) == "error" => Unblock::Error,
+    let reply = match &words[3..] {
+        [] => Value::NullArray,
+        [how] if text(how) == "timeout" => Value::NullArray,
+        [how] if text(how) == "error" => Value::Error("UNBLOCKED client unblocked via CLIENT UNBLOCK".into()),
         _ => {
             let text = "ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR";
             return Err(Reject::Other(text.to_string()));
         }
     };
     let clients = service.clients.list();
-    let unblocked = clients.iter().any(|client| client.id.cast_signed() == id && client.unblock(how));
+    let unblocked =
+        clients.iter().any(|client| client.id.cast_signed() == id && client.unblock(reply.clone()));
     Ok(Value::Integer(i64::from(unblocked)))
 }
 

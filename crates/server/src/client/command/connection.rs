@@ -1,14 +1,21 @@
 //! Commands about the connection.
 
+use std::time::Duration;
+
 use bytes::Bytes;
+use pontoon_connection::Task;
 use pontoon_kv::{Database, acl::DEFAULT_USER, registry::*};
 use pontoon_wire::resp::{Protocol, Value};
+use tokio::time::sleep;
 
 use super::{
-    Action, Deferred, Handler, Reject, ServerCommand, bulk, client::rename, command, copies,
-    info::REDIS_VERSION, integer, pubsub::is_subscriber, text,
+    Action, Handler, Reject, ServerCommand, bulk, client::rename, command, copies, info::REDIS_VERSION,
+    integer, pubsub::is_subscriber, text,
 };
 use crate::client::{reply, service::Service, state::ConnectionState};
+
+/// Pause before a refused login is tried again.
+const WRONG_PASSWORD_PAUSE: Duration = Duration::from_millis(500);
 
 const FIRST_STEPS: Class =
     class(&[NOSCRIPT, LOADING, STALE, FAST, NO_AUTH, ALLOW_BUSY]).of(Categories::CONNECTION);
@@ -50,8 +57,8 @@ fn quit(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Value, 
     Ok(Value::OK)
 }
 
-fn reset(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
-    state.reset(service);
+fn reset(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
+    state.reset();
     Ok(Value::Simple("RESET".into()))
 }
 
@@ -65,7 +72,38 @@ pub(super) fn database(word: &[u8]) -> Result<Database, Reject> {
     database.ok_or_else(|| Reject::Other("ERR DB index is out of range".to_string()))
 }
 
-fn auth(arguments: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
+fn auth(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
+    log_in(try_auth, words, state, service)
+}
+
+fn hello(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
+    log_in(try_hello, words, state, service)
+}
+
+/// Tries a login. After a wrong name or password, tries again after a pause, which slows down
+/// attackers, and lets this server learn of a new user.
+fn log_in(
+    attempt: fn(&[Bytes], &mut ConnectionState, &Service) -> Result<Value, Reject>,
+    words: &[Bytes],
+    state: &mut ConnectionState,
+    service: &Service,
+) -> Result<Action, Reject> {
+    let words = match attempt(words, state, service) {
+        Err(Reject::WrongPassword(_)) => copies(words),
+        result => return result.map(Action::Reply),
+    };
+    let again = move |state: &mut ConnectionState, ()| {
+        let service = state.service.clone();
+        let result = attempt(&words, state, &service);
+        if let Err(Reject::WrongPassword(name)) = &result {
+            service.access_log.on_refused_login(&words[0], name, state);
+        }
+        result.unwrap_or_else(reply::error)
+    };
+    Ok(Action::Task(Task::after(async { sleep(WRONG_PASSWORD_PAUSE).await }, again)))
+}
+
+fn try_auth(arguments: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
     let (name, password): (&[u8], &[u8]) = match arguments {
         [_, _] if service.users().default_user().is_open() => {
             return Err(Reject::Other(
@@ -78,32 +116,14 @@ fn auth(arguments: &[Bytes], state: &mut ConnectionState, service: &Service) -> 
         [_, name, password] => (name, password),
         _ => return Err(Reject::Syntax),
     };
-    Ok(match state.authenticate(name, password, service) {
-        true => Action::Reply(Value::OK),
-        false => refuse(arguments, name),
-    })
-}
-
-fn refuse(words: &[Bytes], name: &[u8]) -> Action {
-    Action::Deferred(Deferred::RefusedLogin { words: copies(words), name: Bytes::copy_from_slice(name) })
-}
-
-/// Tries a refused login again, because this server may have learned of a new user meanwhile.
-pub(crate) fn retry_login(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Value {
-    let log_in = if words[0].eq_ignore_ascii_case(b"hello") { hello } else { auth };
-    match log_in(words, state, service) {
-        Ok(Action::Reply(reply)) => reply,
-        Ok(Action::Deferred(Deferred::RefusedLogin { name, .. })) => {
-            service.access_log.on_refused_login(&words[0], &name, state);
-            reply::error("WRONGPASS invalid username-password pair or user is disabled.")
-        }
-        Ok(_) => unreachable!("a login has no other results"),
-        Err(reject) => reply::error(reject),
+    match state.authenticate(name, password, service) {
+        true => Ok(Value::OK),
+        false => Err(Reject::WrongPassword(Bytes::copy_from_slice(name))),
     }
 }
 
 /// Handles `HELLO`. An error may leave the client authenticated, but changes nothing else.
-fn hello(arguments: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
+fn try_hello(arguments: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
     let protocol = match arguments.get(1).map(|version| integer::<i64>(version)) {
         None => state.protocol,
         Some(Ok(2)) => Protocol::Resp2,
@@ -119,7 +139,7 @@ fn hello(arguments: &[Bytes], state: &mut ConnectionState, service: &Service) ->
         options = match (text(option).as_str(), rest) {
             ("auth", [name, password, rest @ ..]) => {
                 if !state.authenticate(name, password, service) {
-                    return Ok(refuse(arguments, name));
+                    return Err(Reject::WrongPassword(name.clone()));
                 }
                 rest
             }
@@ -144,7 +164,7 @@ fn hello(arguments: &[Bytes], state: &mut ConnectionState, service: &Service) ->
         rename(name, state)?;
     }
     state.protocol = protocol;
-    Ok(Action::Reply(greeting(state)))
+    Ok(greeting(state))
 }
 
 fn greeting(state: &ConnectionState) -> Value {

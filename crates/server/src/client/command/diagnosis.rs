@@ -7,10 +7,10 @@ use pontoon_kv::registry::*;
 use pontoon_wire::resp::Value;
 
 use super::{
-    Action, Deferred, Handler, Reject, ServerCommand, bulk, command, container, help, integer, text, verbatim,
+    Action, Handler, Reject, ServerCommand, bulk, command, container, help, integer, later, text, verbatim,
 };
 use crate::{
-    client::{service::Service, state::ConnectionState},
+    client::{reply, service::Service, state::ConnectionState},
     stats::{Times, command_counters::Calls, slow_log::Entry},
 };
 
@@ -56,8 +56,14 @@ const SLOWLOG: &[ServerCommand] = &[
     command("slowlog|reset", 2, FLAGS, Handler::Value(reset)).summary("Forgets the slow requests"),
 ];
 
-fn digest(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
-    Ok(Action::Deferred(Deferred::Digest))
+fn digest(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
+    let digest = service.digests.clone().next();
+    Ok(later(async {
+        match digest.await {
+            Ok(text) => Value::Simple(text.into()),
+            Err(reason) => reply::error(format_args!("ERR {reason}")),
+        }
+    }))
 }
 
 fn sleep(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
@@ -67,7 +73,10 @@ fn sleep(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Action
     // left.
     let time = time.filter(|time| *time <= Duration::from_secs(60 * 60));
     let time = time.ok_or_else(|| Reject::Other("ERR value is not a valid float".to_string()))?;
-    Ok(Action::Deferred(Deferred::Sleep(time)))
+    Ok(later(async move {
+        tokio::time::sleep(time).await;
+        Value::OK
+    }))
 }
 
 fn set_active_expire(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {

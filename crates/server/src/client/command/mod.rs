@@ -5,97 +5,44 @@
 //! write its function in one of these files, and add a line to the file's `COMMANDS`.
 
 mod acl;
-pub(crate) mod backup;
-pub(crate) mod blocking;
 mod client;
 mod cluster;
 mod command_info;
 mod config;
 mod connection;
-mod deferred;
 mod diagnosis;
 pub(crate) mod info;
 pub(crate) mod member_queries;
 mod members;
-pub(crate) mod pubsub;
+mod pubsub;
 mod sentinel;
 mod server;
 mod session;
 mod transaction;
 
+use std::{
+    pin::Pin,
+    task::{Context, Poll},
+};
+
 use bytes::Bytes;
-use pontoon_connection::{notify::Topic, reply::Outcome, timer::copies};
+use pontoon_connection::{Progress, Task, Wakeup, blocking::wait_for_data, copies, reply::Outcome};
 use pontoon_kv::{
-    Change, Command, CommandError, LimitExceeded, Reply,
+    Change, Command, CommandError, LimitExceeded,
     acl::Denied,
     registry::{self, *},
 };
 use pontoon_replica::Request;
 use pontoon_wire::resp::Value;
 
-pub(crate) use self::{
-    config::Adjustable,
-    connection::retry_login,
-    deferred::{Deferred, DeferredReply, NoReply},
-    sentinel::announce_leaders,
-    transaction::Transaction,
-};
+pub(crate) use self::{config::Adjustable, sentinel::announce_leaders};
 use super::{
     access_log::AuditRecord,
-    reply,
     service::Service,
     state::{ConnectionState, NO_COMMAND},
 };
 
-/// Next step for a request.
-pub(crate) enum Action {
-    Reply(Value),
-    /// The command is part of a transaction now.
-    Queued,
-    /// Submit this request to the core.
-    Request(Request),
-    /// Submit this request, and make the reply from its result. Later requests wait for that reply.
-    Continued(Request, Continuation),
-    /// Wait for the replies to all earlier requests, then run this command.
-    Deferred(Deferred),
-    /// Send these replies to one request.
-    Replies(Vec<Value>),
-}
-
-/// Work that is left once the core has executed a request.
-pub(crate) enum Continuation {
-    /// `WATCH`: remember the revisions of these keys.
-    Watch(Vec<Bytes>),
-    /// `EXEC`: answer these commands about the connection. Each has its position among the replies.
-    Exec(Vec<(usize, Vec<Bytes>)>),
-    /// `SUBSCRIBE`: add these channels or patterns.
-    Subscribe(Topic, Vec<Bytes>),
-    /// `ACL SETUSER` and the like: log the outcome. Later requests wait, because the change may
-    /// concern them.
-    Change(Box<AuditRecord>),
-}
-
-impl Continuation {
-    /// Makes the client's replies from the core's reply.
-    pub(crate) fn finish(self, reply: Reply, state: &mut ConnectionState, service: &Service) -> Vec<Value> {
-        match self {
-            Continuation::Watch(keys) => vec![transaction::on_watched(keys, reply, state)],
-            Continuation::Exec(locals) => vec![transaction::on_executed(locals, reply, state, service)],
-            Continuation::Subscribe(topic, names) => {
-                pubsub::on_caught_up(topic, &names, reply, state, service)
-            }
-            Continuation::Change(_) => vec![reply::executed(reply)],
-        }
-    }
-
-    pub(crate) fn bytes(&self) -> usize {
-        match self {
-            Continuation::Watch(keys) | Continuation::Subscribe(_, keys) => keys.iter().map(Bytes::len).sum(),
-            Continuation::Exec(locals) => locals.iter().flat_map(|(_, words)| words).map(Bytes::len).sum(),
-            Continuation::Change(_) => 0,
-        }
-    }
-}
+pub(crate) type Action = pontoon_connection::Action<ConnectionState>;
 
 /// Reason for not executing a request. If Redis has the same error, its text is the same, too.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -110,6 +57,9 @@ pub(crate) enum Reject {
     NotAnInteger,
     #[error("NOAUTH Authentication required.")]
     NoAuth,
+    /// A login with this name was refused.
+    #[error("WRONGPASS invalid username-password pair or user is disabled.")]
+    WrongPassword(Bytes),
     #[error("ERR Command not allowed inside a transaction")]
     NotInTransaction,
     /// The text says *by this attempt*, because an earlier attempt of a `ONCE` may have been
@@ -162,7 +112,7 @@ enum Handler {
     All(ExecuteForMember, Combine),
     /// The request's second word names one of these subcommands.
     Subcommands(&'static [ServerCommand]),
-    /// A command that the second function may defer. Within a transaction, the first function
+    /// A command that the second function may finish later. In a transaction, the first function
     /// answers the command immediately.
     Slow(
         fn(&[Bytes], &mut ConnectionState, &Service) -> Result<Value, Reject>,
@@ -280,7 +230,7 @@ fn execute(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> R
     };
     let action = state.check(&command.spec, &words[1..]).and_then(|()| start(command, words, state, service));
     // If the cluster must agree on the command, an `AuditRecord` logs the outcome later.
-    if command.is_audited && !matches!(action, Ok(Action::Continued(..))) {
+    if command.is_audited && !action.as_ref().is_ok_and(|action| action.request().is_some()) {
         service.access_log.on_admin_command(command.spec.name, state, action.as_ref().map(drop));
     }
     action
@@ -297,19 +247,31 @@ fn start(
         Handler::Action(answer) | Handler::Slow(_, answer) => answer(words, state, service),
         Handler::All(execute, combine) if service.members.are_needed() => {
             let own = execute(words, Some(state), service)?;
-            Ok(Action::Deferred(Deferred::Members(copies(words), own, combine)))
+            let (members, words) = (service.members.clone(), copies(words));
+            Ok(later(async move { combine([own].into_iter().chain(members.ask(words).await).collect()) }))
         }
         _ => answer(command, words, state, service).map(Action::Reply),
     }
 }
 
-/// Submits a change that the cluster must agree on, and logs the outcome.
-fn change(change: Change, state: &ConnectionState) -> Action {
-    let record = AuditRecord::new(state.command.name, state);
-    Action::Continued(Request::Change(change), Continuation::Change(Box::new(record)))
+/// Finishes a command with the reply of a future, which starts after the earlier requests.
+fn later(reply: impl Future<Output = Value> + Send + 'static) -> Action {
+    Action::Task(Task::after(reply, |_, reply| reply))
 }
 
-/// Defers a command that waits for data. A command that has a blocking option but doesn't use it,
+/// Submits a change that the cluster must agree on, and logs the outcome. Later requests wait,
+/// because the change may concern them.
+fn change(change: Change, state: &mut ConnectionState) -> Action {
+    // A client that sets a password for its own user stays logged in, as in Redis.
+    state.confirm_login();
+    let mut record = AuditRecord::new(state.command.name, state);
+    Action::Task(Task::after_answer(Request::Change(change), move |_, answer| {
+        record.on_answer(&answer);
+        Progress::Answer(answer)
+    }))
+}
+
+/// Starts a command that waits for data. A command that has a blocking option but doesn't use it,
 /// such as `XREAD` without `BLOCK`, becomes an ordinary request.
 fn block(command: Command, service: &Service) -> Result<Action, Reject> {
     /// Maximum number of keys that a command may wait for. A write that wakes a client updates the
@@ -322,7 +284,15 @@ fn block(command: Command, service: &Service) -> Result<Action, Reject> {
     if call.sources.iter().map(|source| source.store_keys.len()).sum::<usize>() > KEYS_MAX {
         return Err(Reject::Other(format!("ERR not executed: wait for up to {KEYS_MAX} keys at once")));
     }
-    Ok(Action::Deferred(Deferred::WaitForData(call)))
+    let mut receiver = None;
+    let unblocked = move |state: &mut ConnectionState, wakeup: &Wakeup<'_>| {
+        let receiver = receiver.get_or_insert_with(|| state.client.on_blocked());
+        match Pin::new(receiver).poll(&mut Context::from_waker(wakeup.waker)) {
+            Poll::Ready(reply) => Some(reply.unwrap_or(Value::NullArray)),
+            Poll::Pending => None,
+        }
+    };
+    Ok(Action::Task(wait_for_data(call, service.core.blocked_clients().clone(), unblocked)))
 }
 
 /// Executes a command for a client of another server. Returns `None` if the command fails, or isn't

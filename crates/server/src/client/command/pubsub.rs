@@ -1,28 +1,23 @@
 //! Subscriptions to channels and patterns. `PUBLISH` itself is a command of the state machine.
 
-use std::{collections::BTreeSet, io};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use pontoon_connection::notify::{Delivery, MAILBOX_BYTES_MAX, Subscription, Topic};
+use pontoon_connection::{
+    notify::{Subscription, Topic},
+    pubsub,
+};
 use pontoon_kv::{
-    Audience, Command, Reply,
     glob::{PATTERN_BYTES_MAX, matches_within},
     registry::*,
 };
-use pontoon_replica::Request;
-use pontoon_wire::resp::{self, Protocol, Value};
+use pontoon_wire::resp::{Protocol, Value};
 
-use super::{
-    Action, Continuation, Handler, Reject, ServerCommand, bulk, command, container, copies, help, text,
-};
-use crate::client::{connection::output::Output, reply, service::Service, state::ConnectionState};
+use super::{Action, Handler, Reject, ServerCommand, command, container, help, text};
+use crate::client::{reply, service::Service, state::ConnectionState};
 
 const FLAGS: Class = class(&[PUBSUB, LOADING, STALE]);
 const OWN: Class = FLAGS.and(NOSCRIPT).and(FOR_SUBSCRIBERS);
-
-/// Maximum length of a channel's name or a pattern. Long patterns would be expensive, because each
-/// message is compared with all patterns.
-const NAME_BYTES_MAX: usize = 4096;
 
 pub(super) const COMMANDS: &[ServerCommand] = &[
     command("subscribe", -2, OWN, Handler::Action(subscribe))
@@ -81,135 +76,34 @@ pub(super) fn is_subscriber(state: &ConnectionState) -> bool {
     state.subscription.as_ref().is_some_and(|subscription| !subscription.is_empty())
 }
 
-fn subscribe(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
-    catch_up(Topic::Channel, words, state, service)
+fn subscribe(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
+    Ok(pubsub::subscribe(Topic::Channel, &words[1..], permit))
 }
 
-fn psubscribe(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
-    catch_up(Topic::Pattern, words, state, service)
+fn psubscribe(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
+    Ok(pubsub::subscribe(Topic::Pattern, &words[1..], permit))
 }
 
-fn ssubscribe(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
-    catch_up(Topic::ShardChannel, words, state, service)
+fn ssubscribe(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
+    Ok(pubsub::subscribe(Topic::ShardChannel, &words[1..], permit))
 }
 
-/// Executes a read before subscribing. So this server has applied all earlier log entries, and
-/// delivers no message that was published before the subscription.
-fn catch_up(
-    topic: Topic,
-    words: &[Bytes],
-    state: &mut ConnectionState,
-    service: &Service,
-) -> Result<Action, Reject> {
-    let names = copies(&words[1..]);
-    if names.iter().any(|name| name.len() > NAME_BYTES_MAX) {
-        let text = format!("ERR not executed: a channel's name may have up to {NAME_BYTES_MAX} bytes");
-        return Err(Reject::Other(text));
-    }
-    let subscribers = service.core.subscribers();
-    state.subscription.get_or_insert_with(|| Subscription::new(subscribers.clone()));
-    let read = Request::Plain(Command::exists([Bytes::new()]));
-    Ok(Action::Continued(read, Continuation::Subscribe(topic, names)))
+/// Checks the user's rights again, which may have changed while this server caught up.
+fn permit<'a>(state: &'a mut ConnectionState, names: &[Bytes]) -> Result<&'a mut Subscription, Value> {
+    state.check(state.command, names).map_err(reply::error)?;
+    Ok(state.subscription())
 }
 
-pub(super) fn on_caught_up(
-    topic: Topic,
-    names: &[Bytes],
-    reply: Reply,
-    state: &mut ConnectionState,
-    service: &Service,
-) -> Vec<Value> {
-    if let Reply::Error(_) = reply {
-        return vec![reply::executed(reply)];
-    }
-    // The user's rights may have changed meanwhile.
-    if let Err(denied) = state.check(state.command, names) {
-        return vec![reply::error(denied)];
-    }
-    if topic == Topic::Pattern && !service.core.subscribers().have_room_for(names) {
-        let text = "ERR not executed: the clients of this server have subscribed to too many patterns";
-        return vec![reply::error(text)];
-    }
-    let word = match topic {
-        Topic::Channel => "subscribe",
-        Topic::Pattern => "psubscribe",
-        Topic::ShardChannel => "ssubscribe",
-    };
-    let subscription = state.subscription.as_mut().expect("the request has created it");
-    let mut replies = Vec::with_capacity(names.len());
-    for name in names {
-        subscription.add(topic, name);
-        replies.push(confirmation(word, Value::Bulk(name.clone()), topic, subscription));
-    }
-    replies
+fn unsubscribe(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
+    Ok(pubsub::unsubscribe(Topic::Channel, &words[1..], state.subscription()))
 }
 
-/// Confirms that a subscription has begun or ended, with the client's new number of subscriptions.
-fn confirmation(word: &'static str, name: Value, topic: Topic, subscription: &Subscription) -> Value {
-    let [channels, patterns, shard_channels] = subscription.counts();
-    let count = if topic == Topic::ShardChannel { shard_channels } else { channels + patterns } as i64;
-    Value::Push(vec![bulk(word), name, Value::Integer(count)])
+fn punsubscribe(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
+    Ok(pubsub::unsubscribe(Topic::Pattern, &words[1..], state.subscription()))
 }
 
-fn unsubscribe(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
-    end(Topic::Channel, "unsubscribe", words, state, service)
-}
-
-fn punsubscribe(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
-    end(Topic::Pattern, "punsubscribe", words, state, service)
-}
-
-fn sunsubscribe(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
-    end(Topic::ShardChannel, "sunsubscribe", words, state, service)
-}
-
-fn end(
-    topic: Topic,
-    word: &'static str,
-    words: &[Bytes],
-    state: &mut ConnectionState,
-    service: &Service,
-) -> Result<Action, Reject> {
-    let subscribers = service.core.subscribers();
-    let subscription = state.subscription.get_or_insert_with(|| Subscription::new(subscribers.clone()));
-    let names = match &words[1..] {
-        [] => subscription.names(topic).cloned().collect(),
-        names => names.to_vec(),
-    };
-    if names.is_empty() {
-        return Ok(Action::Reply(confirmation(word, Value::Null, topic, subscription)));
-    }
-    let mut replies = Vec::with_capacity(names.len());
-    for name in names {
-        subscription.remove(topic, &name);
-        replies.push(confirmation(word, Value::Bulk(name), topic, subscription));
-    }
-    Ok(Action::Replies(replies))
-}
-
-/// Encodes published messages for a subscriber. Fails if the client reads its messages too slowly.
-pub(crate) fn encode(
-    deliveries: Vec<Delivery>,
-    state: &ConnectionState,
-    output: &mut Output,
-) -> io::Result<()> {
-    // After `UNSUBSCRIBE`, the client would take a late message for the reply to a later request.
-    let is_wanted = |delivery: &Delivery| state.subscription.as_ref().is_some_and(|own| own.wants(delivery));
-    for (pattern, message) in deliveries.into_iter().filter(is_wanted) {
-        let word = match pattern {
-            Some(_) => "pmessage",
-            None if message.audience == Audience::ShardChannel => "smessage",
-            None => "message",
-        };
-        let pattern = pattern.map(Value::Bulk);
-        let parts = [bulk(word)].into_iter().chain(pattern);
-        let parts = parts.chain([&message.channel, &message.text].map(|part| Value::Bulk(part.clone())));
-        resp::encode(&Value::Push(parts.collect()), state.protocol, output);
-        if output.len() > MAILBOX_BYTES_MAX {
-            return Err(io::Error::other("the client takes its messages too slowly"));
-        }
-    }
-    Ok(())
+fn sunsubscribe(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
+    Ok(pubsub::unsubscribe(Topic::ShardChannel, &words[1..], state.subscription()))
 }
 
 fn channels(words: &[Bytes], _: Option<&mut ConnectionState>, service: &Service) -> Result<Value, Reject> {

@@ -1,11 +1,18 @@
 //! `INFO` and `SHUTDOWN`.
 
+use std::{mem, time::Duration};
+
 use bytes::Bytes;
+use pontoon_connection::{Progress, Task};
 use pontoon_kv::registry::*;
 use pontoon_wire::resp::Value;
+use tokio::time::timeout;
 
-use super::{Action, Deferred, Handler, Reject, ServerCommand, command, info, text, verbatim};
+use super::{Action, Handler, Reject, ServerCommand, command, info, later, text, verbatim};
 use crate::client::{service::Service, state::ConnectionState};
+
+/// Time limit for counting the keys for `INFO`.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) const COMMANDS: &[ServerCommand] = &[
     command(
@@ -33,7 +40,14 @@ fn shutdown(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Act
     if !options.iter().all(is_known) || has("save") && has("nosave") {
         return Err(Reject::Syntax);
     }
-    Ok(Action::Deferred(Deferred::Shutdown))
+    // There's no reply. The connection closes when the server has stopped.
+    let task = Task::new(|state: &mut ConnectionState, wakeup| {
+        if !mem::replace(&mut state.has_stopped_server, true) {
+            state.service.core.request_stop();
+        }
+        if wakeup.is_closing { Progress::Disconnect("the server is stopping") } else { Progress::Wait(None) }
+    });
+    Ok(Action::Task(task.blocking()))
 }
 
 /// Replies to an `INFO` in a transaction. The section `keyspace` is left out, because counting the
@@ -45,10 +59,17 @@ fn info(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<V
 fn info_with_keyspace(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
     let sections = sections(words);
     let text = info::text(&sections, service);
-    Ok(match info::wants_keyspace(&sections) {
-        true => Action::Deferred(Deferred::Keyspace(text)),
-        false => Action::Reply(verbatim(text)),
-    })
+    if !info::wants_keyspace(&sections) {
+        return Ok(Action::Reply(verbatim(text)));
+    }
+    let counted = service.keyspaces.clone().next();
+    Ok(later(async {
+        // If the state's disk hangs, the client still gets the other sections.
+        verbatim(match timeout(COUNT_TIMEOUT, counted).await {
+            Ok(Ok(keyspaces)) => info::with_keyspace(text, &keyspaces),
+            _ => text,
+        })
+    }))
 }
 
 fn sections(words: &[Bytes]) -> Vec<String> {

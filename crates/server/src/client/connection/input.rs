@@ -15,6 +15,8 @@ const FRAMING_BYTES_MAX: u64 = 64;
 pub(crate) struct Input {
     /// The limits that requests are checked against.
     pub(crate) limits: Limits,
+    /// Whether the parser has the limits for an authenticated client.
+    pub(crate) is_authenticated: bool,
     parser: RequestParser,
     pub(crate) buffer: BytesMut,
     read_bytes: usize,
@@ -26,6 +28,7 @@ impl Input {
     pub(crate) fn new(limits: Limits, authenticated: bool) -> Input {
         Input {
             limits,
+            is_authenticated: authenticated,
             parser: RequestParser::new(request_limits(&limits, authenticated)),
             buffer: BytesMut::new(),
             read_bytes: READ_BYTES_MIN,
@@ -35,7 +38,7 @@ impl Input {
 
     /// Sets the limits of the requests that are parsed from now on.
     pub(crate) fn set_limits(&mut self, limits: Limits, authenticated: bool) {
-        self.limits = limits;
+        (self.limits, self.is_authenticated) = (limits, authenticated);
         self.parser.set_limits(request_limits(&limits, authenticated));
     }
 

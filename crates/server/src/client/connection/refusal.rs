@@ -2,16 +2,13 @@
 
 use std::{io, time::Duration};
 
-use pontoon_connection::reply::Outcome;
-use pontoon_replica::NotExecuted;
 use tokio::{
     io::{AsyncRead, AsyncReadExt},
     task::unconstrained,
     time::{Instant, sleep, timeout_at},
 };
 
-use super::{Connection, Next, timer::RequestTimer};
-use crate::client::reply;
+use super::{Connection, Next};
 
 /// How long a stopping server waits for the next request of an idle client. A refusal tells the
 /// client that this request wasn't executed. If the connection just closed, the client couldn't
@@ -25,22 +22,10 @@ const CLOSING_MS_MAX: u64 = 900;
 const REST_TIMEOUT: Duration = Duration::from_millis(20);
 
 impl Connection<'_> {
-    pub(super) fn refuse(&mut self, refusal: NotExecuted, timer: &RequestTimer) {
-        self.count_error(&reply::refusal(&refusal, true));
-        self.count(timer, None, Outcome::Rejected);
-        self.pipeline.refuse(refusal, self.state.reply_protocol());
-    }
-
-    /// Refuses the requests that have arrived behind a request that was refused or timed out.
-    /// Otherwise they could time out one after another. Or a write among them could be executed,
-    /// and executed again when the client repeats its whole pipeline. The client sent all these
+    /// Passes the requests that have arrived to the machine, which refuses them
+    /// ([`refusal`](pontoon_connection::ConnectionMachine::refusal)). The client sent all these
     /// requests before it learned of the first refusal, because no reply is written meanwhile.
-    pub(super) async fn refuse_arrived(
-        &mut self,
-        refusal: NotExecuted,
-        reader: &mut (impl AsyncRead + Unpin),
-    ) -> io::Result<Next> {
-        self.refusal = Some(refusal);
+    pub(super) async fn refuse_arrived(&mut self, reader: &mut (impl AsyncRead + Unpin)) -> io::Result<Next> {
         let started = Instant::now();
         let next = loop {
             match self.process_requests() {
@@ -55,11 +40,11 @@ impl Connection<'_> {
                         Err(_elapsed) => break Next::Bytes,
                     }
                 }
-                Next::TimeSlice => self.yield_to_others().await,
+                Next::Turn => self.yield_to_others().await,
                 Next::Progress => break Next::Progress,
             }
         };
-        self.refusal = None;
+        self.machine.end_refusal();
         Ok(next)
     }
 
@@ -67,19 +52,19 @@ impl Connection<'_> {
     /// after the last reply.
     pub(super) async fn on_stop(
         &mut self,
-        next: &Next,
+        next: Next,
         reader: &mut (impl AsyncRead + Unpin),
     ) -> io::Result<()> {
-        if *next == Next::Bytes && self.pipeline.is_empty() {
-            let connections = self.service.clients.len() as u64;
-            let place = u64::from(self.core.id()) % connections.clamp(1, CLOSING_MS_MAX);
+        if next == Next::Bytes && !self.machine.is_busy() {
+            let connections = self.host.service.clients.len() as u64;
+            let place = u64::from(self.host.core.id()) % connections.clamp(1, CLOSING_MS_MAX);
             self.input.make_room();
             tokio::select! {
                 bytes = reader.read_buf(&mut self.input.buffer) => self.on_read(bytes?),
                 () = sleep(Duration::from_millis(LAST_REQUEST_MS + place)) => {}
             }
         }
-        self.refusal = Some(NotExecuted::Stopping);
+        self.machine.stop();
         Ok(())
     }
 }

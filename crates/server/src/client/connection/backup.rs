@@ -17,9 +17,8 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use bytes::Bytes;
-use pontoon_kv::{Change, Command, Index, Reply};
-use pontoon_replica::Input;
+use pontoon_kv::{Change, Index, Reply};
+use pontoon_replica::{Answer, Input, NotExecuted};
 use pontoon_storage::backup::Header;
 use pontoon_wire::resp::{Protocol, Value, encode};
 use tokio::{
@@ -30,9 +29,9 @@ use tokio::{
     time::timeout,
 };
 
-use super::blocking::InternalClient;
+use super::output::Output;
 use crate::{
-    client::{connection::output::Output, reply, service::Service},
+    client::{reply, service::Service},
     core::{CoreHandle, reactor::Reactor},
     peer::{Block, read_ahead},
 };
@@ -43,7 +42,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Request with which the client confirms that it has stored the backup.
 const STORED: &[u8; 16] = b"*1\r\n$6\r\nSTORED\r\n";
 
-pub(crate) async fn send(
+pub(super) async fn send(
     socket: &mut (impl AsyncWrite + Unpin),
     reader: &mut (impl AsyncRead + Unpin),
     service: &Service,
@@ -92,13 +91,13 @@ fn record_time(core: &CoreHandle) {
 /// Pins a view of the state that contains all acknowledged writes, and starts to read the view. On
 /// failure, returns the text of the error reply.
 async fn begin(service: &Service) -> Result<(Index, Receiver<Block>), String> {
-    // Once this server has executed a read, it has applied all entries that were committed before
-    // the read.
-    let read = InternalClient::new(&service.core).execute(Command::exists([Bytes::new()])).await;
-    match read.map_err(|reason| format!("ERR no backup: {}", reason.0))? {
-        Some(Reply::Error(error)) => return Err(format!("ERR no backup: {error}")),
-        Some(_) => {}
-        None => return Err("NOREPLICAS no backup: this server can't reach a majority".to_string()),
+    match service.core.probe().await {
+        Answer::Reply(Reply::Error(error)) => return Err(format!("ERR no backup: {error}")),
+        Answer::Reply(_) => {}
+        Answer::NotExecuted(NotExecuted::Stopping) => {
+            return Err("ERR no backup: the server is stopping".to_string());
+        }
+        _ => return Err("NOREPLICAS no backup: this server can't reach a majority".to_string()),
     }
     let (pin, runtime) = (service.pin_view.clone(), Handle::current());
     // Dropping the view may delete files, so only threads that may wait for a disk own the view.

@@ -1,0 +1,266 @@
+//! Waits for data on behalf of clients, for commands such as `BLPOP`. [`pontoon_kv::blocking`]
+//! explains why these commands don't wait in the log.
+//!
+//! An attempt that takes data is never interrupted, because the data would be lost. It has no
+//! deadline ([`Request::Take`]), and the wait ends only between attempts.
+//!
+//! If the server can't go on waiting, it closes the connection, so that the client reconnects and
+//! sends the command again. An error reply would make some job runners exit, and an empty reply
+//! would look like a timeout.
+
+use std::{
+    mem,
+    sync::Arc,
+    time::{Duration, Instant},
+    vec,
+};
+
+use bytes::Bytes;
+use pontoon_kv::{
+    Command, CommandError, Reply,
+    blocking::{BlockingCall, found_nothing},
+};
+use pontoon_replica::{Answer, NotExecuted, Request, Unknown};
+use pontoon_resp::Value;
+
+use crate::{
+    Progress, Task, Wakeup,
+    notify::{BlockedClient, BlockedClients},
+    reply,
+};
+
+/// Pause between attempts to get data while the cluster can't execute them.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// Creates the task of a command that waits until there's data, or until its timeout has passed.
+/// `unblocked` may end the wait with another reply, as `CLIENT UNBLOCK` does. That function is
+/// called each time that the task is resumed, until it has returned a reply.
+pub fn wait_for_data<S>(
+    call: BlockingCall,
+    blocked: Arc<BlockedClients>,
+    mut unblocked: impl FnMut(&mut S, &Wakeup<'_>) -> Option<Value> + Send + 'static,
+) -> Task<S> {
+    let bytes = call.bytes();
+    let counts = Vec::new().into_iter();
+    let state = State::New;
+    let mut wait = WaitForData {
+        call,
+        blocked,
+        client: None,
+        end: None,
+        unblocked: None,
+        is_first: true,
+        counts,
+        state,
+    };
+    let task = Task::new(move |state, mut wakeup| {
+        wait.unblocked = wait.unblocked.take().or_else(|| unblocked(state, &wakeup));
+        match wakeup.answer.take() {
+            Some(answer) => wait.on_answer(answer, &wakeup),
+            None => wait.proceed(&wakeup),
+        }
+    });
+    task.holding(bytes).blocking()
+}
+
+/// A blocking command in progress. It *looks* for data by counting the elements of its sources, and
+/// then making an attempt at each source that has some.
+struct WaitForData {
+    call: BlockingCall,
+    blocked: Arc<BlockedClients>,
+    /// The client's places in the queues, from its first look on.
+    client: Option<BlockedClient>,
+    /// The time at which the command's timeout passes.
+    end: Option<Instant>,
+    unblocked: Option<Value>,
+    /// Whether a key of the wrong type makes the command fail. In later looks, `BLPOP` and the like
+    /// skip such a key.
+    is_first: bool,
+    /// Numbers of elements of the sources that the current look hasn't reached.
+    counts: vec::IntoIter<Reply>,
+    state: State,
+}
+
+enum State {
+    New,
+    /// Reads the ids for which `$` stands.
+    ReadsLastIds,
+    Counts,
+    /// Takes or reads data from the source at this position.
+    Attempts(usize),
+    /// Counts how many of the keys exist, after an attempt has returned an error.
+    ChecksStreams {
+        keys: i64,
+        error: CommandError,
+    },
+    /// Waits for a write to one of the keys.
+    Idle,
+    /// Waits until this time, because the cluster didn't execute a request.
+    Paused(Instant),
+}
+
+impl WaitForData {
+    /// Continues without an answer of the core.
+    fn proceed(&mut self, wakeup: &Wakeup<'_>) -> Progress {
+        if self.is_taking() {
+            return Progress::Wait(None);
+        }
+        if let Some(end) = self.interruption(wakeup) {
+            return end;
+        }
+        let is_over = self.end.is_some_and(|end| end <= wakeup.now);
+        let timed_out = || Progress::Replies(vec![Value::NullArray]);
+        match self.state {
+            State::New => self.begin(wakeup),
+            // Without a majority, counting may take longer than the client wants to wait.
+            State::Counts if !self.is_first && is_over => timed_out(),
+            State::Counts if !self.is_first => Progress::Wait(self.end),
+            State::Idle | State::Paused(_) if is_over => timed_out(),
+            State::Idle if self.client().take_turn() => self.look(wakeup),
+            State::Idle => Progress::Wait(self.end),
+            State::Paused(until) if until <= wakeup.now => self.look(wakeup),
+            State::Paused(until) => Progress::Wait(Some(self.end.map_or(until, |end| end.min(until)))),
+            State::ReadsLastIds | State::Counts | State::Attempts(_) | State::ChecksStreams { .. } => {
+                Progress::Wait(None)
+            }
+        }
+    }
+
+    fn on_answer(&mut self, answer: Answer, wakeup: &Wakeup<'_>) -> Progress {
+        let reply = match answer {
+            Answer::Reply(reply) => Some(reply),
+            Answer::NotExecuted(NotExecuted::Stopping) | Answer::Unknown(Unknown::Stopping) => {
+                return Progress::Disconnect("the server is stopping");
+            }
+            Answer::Unknown(_) if self.is_taking() => {
+                return Progress::Disconnect("the outcome of a command that waits is unknown");
+            }
+            Answer::NotExecuted(_) | Answer::Unknown(_) => None,
+            Answer::Opened(_) | Answer::Done => unreachable!("the request was a command"),
+        };
+        match (mem::replace(&mut self.state, State::Idle), reply) {
+            (State::Counts, Some(Reply::Array(counts))) => {
+                self.counts = counts.into_iter();
+                self.attempt(0, wakeup)
+            }
+            (State::ReadsLastIds, Some(error @ Reply::Error(_))) | (State::Counts, Some(error)) => end(error),
+            (State::ReadsLastIds, Some(ids)) => {
+                self.call.set_last_ids(&ids);
+                self.look(wakeup)
+            }
+            (State::ReadsLastIds, None) => Progress::Disconnect("the ids of the last entries are unknown"),
+            (State::Attempts(at), Some(reply)) => self.on_attempt(at, reply, wakeup),
+            (State::ChecksStreams { keys, error }, found) => {
+                let all = Reply::Integer(keys);
+                if found.is_some_and(|found| found != all) {
+                    stream_is_gone()
+                } else {
+                    end(Reply::Error(error))
+                }
+            }
+            (State::Counts | State::Attempts(_), None) => {
+                self.end_look(State::Paused(wakeup.now + RETRY_PAUSE), wakeup)
+            }
+            (State::New | State::Idle | State::Paused(_), _) => unreachable!("there was no request"),
+        }
+    }
+
+    fn begin(&mut self, wakeup: &Wakeup<'_>) -> Progress {
+        self.end = self.call.timeout_ms.and_then(|ms| wakeup.now.checked_add(Duration::from_millis(ms)));
+        let Some(read) = self.call.last_ids.take() else { return self.look(wakeup) };
+        // The first look must check the types of all keys, unless this read does.
+        self.is_first =
+            read.args().len() < self.call.sources.iter().map(|source| source.store_keys.len()).sum();
+        self.submit(read, State::ReadsLastIds, wakeup)
+    }
+
+    fn look(&mut self, wakeup: &Wakeup<'_>) -> Progress {
+        // From now on, `INFO` counts the client as blocked, so other programs can expect that the
+        // client gets new data. Before this point, an `XREAD` with the id `$` could still miss new
+        // entries.
+        self.client.get_or_insert_with(|| self.blocked.enter(&self.call.sources, wakeup.waker.clone()));
+        let counts: Vec<_> = self.call.sources.iter().filter_map(|source| source.available.clone()).collect();
+        match counts.is_empty() {
+            true => self.attempt(0, wakeup),
+            false => self.submit(Command::batch(counts), State::Counts, wakeup),
+        }
+    }
+
+    /// Makes an attempt at the first source that may have data, from this position on.
+    fn attempt(&mut self, from: usize, wakeup: &Wakeup<'_>) -> Progress {
+        for (at, source) in self.call.sources.iter().enumerate().skip(from) {
+            if source.available.is_some() {
+                match self.counts.next() {
+                    Some(Reply::Integer(elements @ 1..)) => self.client().share(source, elements as usize),
+                    Some(error @ Reply::Error(_)) if self.is_first => return end(error),
+                    _ => continue,
+                }
+            }
+            return self.submit(source.attempt.clone(), State::Attempts(at), wakeup);
+        }
+        self.end_look(State::Idle, wakeup)
+    }
+
+    fn on_attempt(&mut self, at: usize, reply: Reply, wakeup: &Wakeup<'_>) -> Progress {
+        let source = &self.call.sources[at];
+        match reply {
+            reply if found_nothing(&reply) => self.attempt(at + 1, wakeup),
+            // The stream or the consumer group has changed while the client waited.
+            Reply::Error(error) if !self.is_first && source.available.is_none() => {
+                match (error == CommandError::WRONG_TYPE, &source.attempt) {
+                    // `XREAD` keeps waiting while one of its keys isn't a stream.
+                    (true, read) if read.is_read() => self.attempt(at + 1, wakeup),
+                    (true, _) => stream_is_gone(),
+                    // As in Redis, the text differs if the whole stream is gone.
+                    (false, read) => {
+                        let words: Vec<_> =
+                            [Bytes::from("exists")].into_iter().chain(read.keys().cloned()).collect();
+                        let exists =
+                            Command::parse(read.database(), &words).expect("a stream's reader has keys");
+                        self.submit(
+                            exists,
+                            State::ChecksStreams { keys: words.len() as i64 - 1, error },
+                            wakeup,
+                        )
+                    }
+                }
+            }
+            reply => end(reply),
+        }
+    }
+
+    fn end_look(&mut self, state: State, wakeup: &Wakeup<'_>) -> Progress {
+        (self.is_first, self.state) = (false, state);
+        self.proceed(wakeup)
+    }
+
+    /// Submits a command, unless the wait must end.
+    fn submit(&mut self, command: Command, state: State, wakeup: &Wakeup<'_>) -> Progress {
+        self.state = state;
+        let request = if command.is_read() { Request::Plain(command) } else { Request::Take(command) };
+        self.interruption(wakeup).unwrap_or(Progress::Submit(request))
+    }
+
+    /// The end of the wait, if the client was unblocked or the connection is closing.
+    fn interruption(&mut self, wakeup: &Wakeup<'_>) -> Option<Progress> {
+        let unblocked = self.unblocked.take().map(|reply| Progress::Replies(vec![reply]));
+        unblocked.or(wakeup.is_closing.then_some(Progress::Disconnect("the connection is closing")))
+    }
+
+    /// Whether the core has an attempt that may take data.
+    fn is_taking(&self) -> bool {
+        matches!(self.state, State::Attempts(at) if !self.call.sources[at].attempt.is_read())
+    }
+
+    fn client(&self) -> &BlockedClient {
+        self.client.as_ref().expect("a client enters the queues before it looks")
+    }
+}
+
+fn end(reply: Reply) -> Progress {
+    Progress::Answer(Answer::Reply(reply))
+}
+
+fn stream_is_gone() -> Progress {
+    Progress::Replies(vec![reply::error("UNBLOCKED the stream key no longer exists")])
+}

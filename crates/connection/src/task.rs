@@ -1,0 +1,133 @@
+//! The ways in which a request ends: at once, with the core's answer, or after a [`Task`].
+
+use std::{
+    task::{Context, Poll, Waker},
+    time::Instant,
+};
+
+use pontoon_kv::{Command, Reply};
+use pontoon_replica::{Answer, Request};
+use pontoon_resp::Value;
+
+/// The meaning of a client's request. `S` is the driver's state of the connection.
+pub enum Action<S> {
+    /// Send this reply.
+    Reply(Value),
+    /// Send these replies to one request.
+    Replies(Vec<Value>),
+    /// The command is part of a transaction now.
+    Queued,
+    /// Submit this request to the core, whose answer is the reply. Later requests needn't wait.
+    Request(Request),
+    /// Finish the request later.
+    Task(Task<S>),
+}
+
+/// A request that the connection finishes later.
+///
+/// A task runs alone: it begins after the replies to all earlier requests, and later requests wait
+/// until it has ended. So it needs no rules of order, and may change the connection's state.
+pub struct Task<S> {
+    /// The request that the task begins with.
+    pub(crate) request: Option<Request>,
+    pub(crate) resume: Box<Resume<S>>,
+    /// Memory that the task holds.
+    pub(crate) bytes: usize,
+    pub(crate) is_blocking: bool,
+}
+
+type Resume<S> = dyn FnMut(&mut S, Wakeup<'_>) -> Progress + Send;
+
+/// The input of a [`Task`]. A task may be resumed although nothing has happened.
+pub struct Wakeup<'a> {
+    /// The driver's time.
+    pub now: Instant,
+    /// The core's answer to the task's latest request, if that answer has just arrived.
+    pub answer: Option<Answer>,
+    /// Whether the connection closes as soon as the task has ended.
+    pub is_closing: bool,
+    /// Resumes the task from any thread. A connection always has the same waker.
+    pub waker: &'a Waker,
+}
+
+/// The output of a [`Task`].
+pub enum Progress {
+    /// Submit this request, and resume the task with the answer.
+    Submit(Request),
+    /// Resume the task after an answer or a call of its waker, and at this time at the latest.
+    Wait(Option<Instant>),
+    /// The task ends with these replies.
+    Replies(Vec<Value>),
+    /// The task ends as a plain request with this answer would.
+    Answer(Answer),
+    /// The task ends without a reply, and the connection closes for this reason.
+    Disconnect(&'static str),
+}
+
+impl<S> Action<S> {
+    /// The first request that the action submits to the core, if that is known already.
+    pub fn request(&self) -> Option<&Request> {
+        match self {
+            Action::Request(request) => Some(request),
+            Action::Task(task) => task.request.as_ref(),
+            Action::Reply(_) | Action::Replies(_) | Action::Queued => None,
+        }
+    }
+}
+
+impl<S> Task<S> {
+    /// Creates a task that is resumed until it ends.
+    pub fn new(resume: impl FnMut(&mut S, Wakeup<'_>) -> Progress + Send + 'static) -> Task<S> {
+        Task { request: None, resume: Box::new(resume), bytes: 0, is_blocking: false }
+    }
+
+    /// Creates a task that submits a request, and continues once with the answer.
+    pub fn after_answer(
+        request: Request,
+        finish: impl FnOnce(&mut S, Answer) -> Progress + Send + 'static,
+    ) -> Task<S> {
+        let mut finish = Some(finish);
+        let task = Task::new(move |state, wakeup| match wakeup.answer {
+            Some(answer) => finish.take().expect("a request has one answer")(state, answer),
+            None => Progress::Wait(None),
+        });
+        let bytes = request.command().map_or(0, Command::bytes) as usize;
+        Task { request: Some(request), bytes, ..task }
+    }
+
+    /// Creates a task that makes its replies from the reply of a command. If the command isn't
+    /// executed, the client gets the reason.
+    pub(crate) fn after_reply(
+        command: Command,
+        finish: impl FnOnce(&mut S, Reply) -> Vec<Value> + Send + 'static,
+    ) -> Task<S> {
+        Task::after_answer(Request::Plain(command), |state, answer| match answer {
+            Answer::Reply(reply) => Progress::Replies(finish(state, reply)),
+            answer => Progress::Answer(answer),
+        })
+    }
+
+    /// Creates a task that makes its reply from the result of the driver's own work. The future is
+    /// first polled when the task begins.
+    pub fn after<T>(
+        future: impl Future<Output = T> + Send + 'static,
+        mut finish: impl FnMut(&mut S, T) -> Value + Send + 'static,
+    ) -> Task<S> {
+        let mut future = Box::pin(future);
+        Task::new(move |state, wakeup| match future.as_mut().poll(&mut Context::from_waker(wakeup.waker)) {
+            Poll::Ready(result) => Progress::Replies(vec![finish(state, result)]),
+            Poll::Pending => Progress::Wait(None),
+        })
+    }
+
+    /// Adds to the memory that counts for the task.
+    pub fn holding(self, bytes: usize) -> Task<S> {
+        Task { bytes: self.bytes + bytes, ..self }
+    }
+
+    /// Marks a task that may wait without end, unless [`Wakeup::is_closing`]. Its duration doesn't
+    /// count as latency.
+    pub fn blocking(self) -> Task<S> {
+        Task { is_blocking: true, ..self }
+    }
+}

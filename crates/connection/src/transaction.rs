@@ -1,0 +1,215 @@
+//! Transactions: `MULTI`, `EXEC`, `DISCARD`, `WATCH` and `UNWATCH`.
+//!
+//! The commands of a transaction wait in the connection. `EXEC` puts them into one `BATCH`, which
+//! begins with an `UNCHANGED` for each watched key. So the state machine checks the keys and
+//! executes the commands as one step. Commands about the connection aren't in the batch: the server
+//! answers them after the batch.
+
+use std::{collections::BTreeMap, mem};
+
+use bytes::Bytes;
+use pontoon_kv::{
+    Command, Database, LimitExceeded, Limits, Reply,
+    acl::{Denied, User},
+};
+use pontoon_replica::Request;
+use pontoon_resp::Value;
+
+use crate::{Action, Progress, Task, copies, reply};
+
+const COMMAND_OVERHEAD_BYTES: u64 = 128;
+const ARGUMENT_OVERHEAD_BYTES: u64 = 64;
+
+/// A connection's queued commands and watched keys.
+#[derive(Debug, Default)]
+pub struct Transaction {
+    /// Commands since `MULTI`.
+    pub queue: Option<Queue>,
+    /// Revision of each watched key.
+    watched: BTreeMap<(Database, Bytes), i64>,
+    watched_bytes: u64,
+}
+
+/// The commands between `MULTI` and `EXEC`.
+#[derive(Debug)]
+pub struct Queue {
+    commands: Vec<Command>,
+    /// Commands that the server answers itself, with their positions among the replies.
+    of_server: Vec<(usize, Vec<Bytes>)>,
+    /// Database of the next command.
+    pub database: Database,
+    bytes: u64,
+    /// Whether a command was refused. If so, `EXEC` returns an error and executes nothing.
+    pub is_broken: bool,
+}
+
+impl Transaction {
+    /// Memory of the queued commands and the watched keys.
+    pub fn bytes(&self) -> u64 {
+        self.queue.as_ref().map_or(0, |queue| queue.bytes) + self.watched_bytes
+    }
+
+    /// Number of commands since `MULTI`, and their size in bytes.
+    pub fn queued(&self) -> Option<(usize, u64)> {
+        self.queue.as_ref().map(|queue| (queue.len(), queue.bytes))
+    }
+
+    /// Called when a command is refused. If a transaction has begun, its `EXEC` will return an
+    /// error and execute nothing.
+    pub fn refuse_command(&mut self) {
+        if let Some(queue) = &mut self.queue {
+            // `EXEC` won't execute the queued commands, so free their memory.
+            *queue = Queue { is_broken: true, ..Queue::new(queue.database) };
+        }
+    }
+
+    /// Handles `MULTI`, and returns its reply.
+    pub fn begin(&mut self, database: Database) -> Value {
+        if self.queue.is_some() {
+            return reply::error("ERR MULTI calls can not be nested");
+        }
+        self.queue = Some(Queue::new(database));
+        Value::OK
+    }
+
+    /// Handles `EXEC`. `answer` executes a queued command that isn't in the batch, such as
+    /// `SELECT`, unless a watched key has changed.
+    ///
+    /// # Errors
+    ///
+    /// The user has lost a right since a command was queued.
+    pub fn exec<S: 'static>(
+        &mut self,
+        user: &User,
+        answer: fn(&mut S, &[Bytes]) -> Value,
+    ) -> Result<Action<S>, Denied> {
+        let Some(Queue { commands, mut of_server, is_broken, .. }) = self.queue.take() else {
+            return Ok(Action::Reply(reply::error("ERR EXEC without MULTI")));
+        };
+        let watched = mem::take(self).watched;
+        if is_broken {
+            return Ok(Action::Reply(reply::error(
+                "EXECABORT Transaction discarded because of previous errors.",
+            )));
+        }
+        let conditions = watched
+            .into_iter()
+            .map(|((database, key), revision)| Command::unchanged(database, key, revision));
+        let commands = commands.into_iter().map(|command| user.permit(command));
+        let commands: Vec<Command> = conditions.map(Ok).chain(commands).collect::<Result<_, _>>()?;
+        if of_server.is_empty() && !commands.is_empty() {
+            return Ok(Action::Request(Request::Plain(Command::batch(commands))));
+        }
+        let bytes = of_server.iter().flat_map(|(_, words)| words).map(Bytes::len).sum();
+        let mut finish = move |state: &mut S, reply| {
+            let Reply::Array(executed) = reply else { return vec![reply::executed(reply)] };
+            let mut executed = executed.into_iter().map(reply::executed);
+            let mut replies = Vec::new();
+            for (place, words) in mem::take(&mut of_server) {
+                replies.extend(executed.by_ref().take(place - replies.len()));
+                replies.push(answer(state, &words));
+            }
+            replies.extend(executed);
+            vec![Value::Array(replies)]
+        };
+        let task = match commands.is_empty() {
+            true => Task::new(move |state, _| Progress::Replies(finish(state, Reply::Array(Vec::new())))),
+            false => Task::after_reply(Command::batch(commands), finish),
+        };
+        Ok(Action::Task(task.holding(bytes)))
+    }
+
+    /// Handles `DISCARD`, and returns its reply.
+    pub fn discard(&mut self) -> Value {
+        if self.queue.is_none() {
+            return reply::error("ERR DISCARD without MULTI");
+        }
+        *self = Transaction::default();
+        Value::OK
+    }
+
+    /// Handles `WATCH`. `find` returns this transaction from the connection's state.
+    pub fn watch<S: 'static>(
+        &self,
+        database: Database,
+        keys: &[Bytes],
+        find: fn(&mut S) -> &mut Transaction,
+    ) -> Action<S> {
+        if self.queue.is_some() {
+            return Action::Reply(reply::error("ERR WATCH inside MULTI is not allowed"));
+        }
+        let keys = copies(keys);
+        let revisions: Vec<Command> =
+            keys.iter().map(|key| Command::revision(database, key.clone())).collect();
+        let finish = move |state: &mut S, reply| vec![find(state).on_watched(database, keys, reply)];
+        Action::Task(Task::after_reply(Command::batch(revisions), finish))
+    }
+
+    /// Remembers the revisions of watched keys. A key that was already watched keeps its first
+    /// revision.
+    fn on_watched(&mut self, database: Database, keys: Vec<Bytes>, reply: Reply) -> Value {
+        let Reply::Array(revisions) = reply else { return reply::executed(reply) };
+        for (key, revision) in keys.into_iter().zip(revisions) {
+            let Reply::Integer(revision) = revision else { return reply::executed(revision) };
+            let key_bytes = key.len() as u64;
+            self.watched.entry((database, key)).or_insert_with(|| {
+                self.watched_bytes += key_bytes + COMMAND_OVERHEAD_BYTES;
+                revision
+            });
+        }
+        Value::OK
+    }
+
+    /// Forgets all watched keys.
+    pub fn unwatch(&mut self) {
+        *self = Transaction { queue: self.queue.take(), ..Transaction::default() };
+    }
+}
+
+impl Queue {
+    fn new(database: Database) -> Queue {
+        Queue { commands: Vec::new(), of_server: Vec::new(), database, bytes: 0, is_broken: false }
+    }
+
+    fn len(&self) -> usize {
+        self.commands.len() + self.of_server.len()
+    }
+
+    /// Queues a command on data.
+    ///
+    /// # Errors
+    ///
+    /// The command or the whole transaction is too large.
+    pub fn add(&mut self, command: Command, limits: &Limits) -> Result<(), LimitExceeded> {
+        command.check(limits)?;
+        self.reserve(command.bytes(), limits)?;
+        self.bytes += ARGUMENT_OVERHEAD_BYTES * command.args().len() as u64;
+        self.commands.push(command);
+        Ok(())
+    }
+
+    /// Queues a command that the server answers itself, with a reply of about `reply_bytes`.
+    ///
+    /// # Errors
+    ///
+    /// The transaction is too large.
+    pub fn add_of_server(
+        &mut self,
+        words: &[Bytes],
+        reply_bytes: u64,
+        limits: &Limits,
+    ) -> Result<(), LimitExceeded> {
+        self.reserve(reply_bytes + words.iter().map(|word| word.len() as u64).sum::<u64>(), limits)?;
+        self.of_server.push((self.len(), copies(words)));
+        Ok(())
+    }
+
+    fn reserve(&mut self, bytes: u64, limits: &Limits) -> Result<(), LimitExceeded> {
+        let (bytes, max) = (self.bytes + bytes, limits.command_bytes_max());
+        if bytes > max {
+            return Err(LimitExceeded::Command { bytes, max });
+        }
+        self.bytes = bytes + COMMAND_OVERHEAD_BYTES;
+        Ok(())
+    }
+}

@@ -1,0 +1,91 @@
+//! The server's side of a connection's state machine: the way to the core, and the counters.
+
+use std::time::{Duration, Instant};
+
+use pontoon_connection::{Host, RequestTimer, reply::Outcome};
+use pontoon_replica::Request;
+use pontoon_wire::resp::{Protocol, Sink};
+
+use super::output::Output;
+use crate::{
+    client::{
+        service::Service,
+        state::{ConnectionState, Replies},
+    },
+    core::{
+        ClientHandle,
+        admission::{Admission, Permit, PermitFuture},
+    },
+};
+
+pub(super) struct ServerHost<'a> {
+    pub(super) service: &'a Service,
+    pub(super) core: ClientHandle,
+    pub(super) state: ConnectionState,
+    pub(super) output: Output,
+    /// Requests on their way to the core, with their numbers. A large write also has a permit.
+    pub(super) batch: Vec<(u32, Request, Option<Permit>)>,
+    /// A large write that waits for its permit. Meanwhile, no further request is parsed.
+    pub(super) large_write: Option<(u32, Request, PermitFuture)>,
+}
+
+impl Host for ServerHost<'_> {
+    type State = ConnectionState;
+
+    fn state(&mut self) -> &mut ConnectionState {
+        &mut self.state
+    }
+
+    fn submit(&mut self, number: u32, request: Request) {
+        let admission = &self.service.admission;
+        match Admission::bytes_needed(&request)
+            .map(|bytes| admission.try_admit(bytes).ok_or(bytes))
+            .transpose()
+        {
+            Ok(permit) => self.batch.push((number, request, permit)),
+            Err(bytes) => {
+                let earlier = self.large_write.replace((number, request, admission.admit(bytes)));
+                assert!(earlier.is_none(), "a write has overtaken one that waits for its permit");
+            }
+        }
+    }
+
+    fn output(&mut self) -> &mut impl Sink {
+        &mut self.output
+    }
+
+    fn output_bytes(&self) -> usize {
+        self.output.len()
+    }
+
+    fn protocol(&self) -> Protocol {
+        self.state.protocol
+    }
+
+    fn wants_reply(&self) -> bool {
+        self.state.replies == Replies::On
+    }
+
+    fn on_end(&mut self, timer: &RequestTimer, time: Option<Duration>, outcome: Outcome) {
+        self.core.reactor.counters.on_answered(timer.command, time, outcome);
+        let slow = time.filter(|time| self.service.slow_log.is_slow(*time) && outcome != Outcome::Rejected);
+        if let Some(time) = slow
+            && !timer.words.is_empty()
+        {
+            let name = self.state.client.labels().name.clone();
+            self.service.slow_log.add(&timer.words, time, self.state.client.address, name);
+        }
+    }
+
+    fn on_error(&mut self, text: &str) {
+        self.core.reactor.counters.on_error(text);
+    }
+
+    fn on_executed(&mut self, submitted: Instant) {
+        self.state.on_executed(submitted.into());
+    }
+
+    fn on_disconnect(&mut self, reason: &str) {
+        self.service.log_closed(self.state.client.address, reason);
+    }
+}

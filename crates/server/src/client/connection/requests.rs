@@ -1,0 +1,200 @@
+//! Passes a connection's requests to its state machine, and the machine's requests to the core.
+
+use std::{mem, time::Duration};
+
+use pontoon_connection::{Host, RequestTimer, copies, pubsub};
+use pontoon_kv::CommandError;
+use pontoon_replica::{Answer, NotExecuted};
+use pontoon_wire::resp::Parsed;
+use tokio::time::Instant;
+
+use super::{Connection, Next, output::Output};
+use crate::{
+    client::{
+        command::{self, Action, Reject},
+        reply,
+    },
+    core::{SubmitError, admission::Permit},
+    stats::slow_log,
+};
+
+/// If a request has waited this long for its answer, the arguments of later requests are copied.
+/// Otherwise even a short argument would keep an input buffer of up to 512 KiB in memory.
+const COPY_AFTER: Duration = Duration::from_millis(100);
+
+impl Connection<'_> {
+    /// Submits or answers the requests that have arrived, until the pipeline is full or the time
+    /// slice ends. Also encodes the replies and messages that are ready.
+    pub(super) fn process_requests(&mut self) -> Next {
+        let now = self.time_slice.start();
+        let limits = self.host.service.limits();
+        if limits != self.input.limits {
+            self.input.set_limits(limits, self.input.is_authenticated);
+        }
+        if let Some(refusal) = self.machine.refusal() {
+            self.refuse_large_write(refusal);
+        }
+        let (had_task, mut commands, mut is_over) = (self.machine.has_task(), 0, false);
+        let next = loop {
+            // The time slice may have begun before the request was sent, so a timeout that counted
+            // from then could pass too early.
+            let time = if self.machine.has_task() { Instant::now() } else { now };
+            let is_ready = self.machine.advance(&mut self.host, time.into_std());
+            self.on_login();
+            if !is_ready || self.host.large_write.is_some() {
+                break Next::Progress;
+            }
+            if is_over {
+                break Next::Turn;
+            }
+            let request = if self.host.state.leaving { Ok(None) } else { self.input.next_request() };
+            match request {
+                Ok(Some((parsed, bytes))) => {
+                    commands += 1;
+                    self.host.state.on_request(bytes + self.input.buffer.len());
+                    self.on_request(parsed);
+                    is_over = self.time_slice.is_over_after(bytes);
+                }
+                Ok(None) if self.host.state.leaving || self.machine.is_stopping() || self.input.has_ended => {
+                    self.machine.close();
+                }
+                Ok(None) => break Next::Bytes,
+                Err(error) => {
+                    self.machine.reply(reply::error(format_args!("ERR {error}")), &mut self.host);
+                    self.machine.close();
+                }
+            }
+        };
+        let is_submitted = self.submit();
+        let is_open = self.encode_messages();
+        let bytes = self.count_memory();
+        if commands > 0 || had_task && !self.machine.has_task() {
+            self.host.core.reactor.counters.requests.add(commands);
+            self.host.state.publish(now, bytes);
+        }
+        if is_submitted && is_open { next } else { Next::Turn }
+    }
+
+    fn on_request(&mut self, parsed: Parsed) {
+        let is_copied = self.waits_long();
+        let (machine, host) = (&mut self.machine, &mut self.host);
+        let words = match parsed {
+            Parsed::Request(words) => words,
+            Parsed::TooLarge { .. } if !host.state.is_authenticated() => {
+                return machine.reply(reply::error(Reject::NoAuth), host);
+            }
+            Parsed::TooLarge { bytes } => {
+                host.state.transaction.refuse_command();
+                return machine.reply(reply::too_large(bytes, &self.input.limits), host);
+            }
+        };
+        if command::is_http(&words) {
+            host.on_disconnect("the client speaks HTTP, perhaps for a web page");
+            return machine.close();
+        }
+        let words = if is_copied { copies(&words) } else { words };
+        let action = command::interpret(&words, &mut host.state, host.service);
+        let timer = RequestTimer::new(host.state.command, slow_log::first_words(words));
+        let timer = if is_copied { timer.detached() } else { timer };
+        match action.and_then(|action| self.check(action)) {
+            Ok(action) => self.machine.on_request(action, timer, &mut self.host),
+            Err(reject) => {
+                self.host.on_end(&timer, Some(Duration::ZERO), reject.outcome());
+                self.machine.reply(reply::error(reject), &mut self.host);
+            }
+        }
+    }
+
+    /// Rejects a request that the core would refuse because of its size, or because of full disks.
+    fn check(&self, action: Action) -> Result<Action, Reject> {
+        if let Some(request) = action.request() {
+            if self.host.service.core.is_disk_full() && request.stores_data() {
+                return Err(CommandError::DISK_FULL.into());
+            }
+            request.command().map_or(Ok(()), |command| command.check(&self.input.limits))?;
+        }
+        Ok(action)
+    }
+
+    /// Whether the oldest request has waited for its answer for at least [`COPY_AFTER`].
+    fn waits_long(&mut self) -> bool {
+        let now = self.time_slice.started();
+        let number = self.machine.oldest();
+        self.oldest = number.map(|number| self.oldest.filter(|old| old.0 == number).unwrap_or((number, now)));
+        self.oldest.is_some_and(|(_, since)| now.duration_since(since) >= COPY_AFTER)
+    }
+
+    /// Adapts the connection's limits if the client has just logged in or out.
+    fn on_login(&mut self) {
+        if self.host.state.is_authenticated() != self.input.is_authenticated {
+            self.unauthenticated = None;
+            self.input.set_limits(self.input.limits, self.host.state.is_authenticated());
+        }
+    }
+
+    /// Submits the batch to the core. Returns false if the core refuses it.
+    fn submit(&mut self) -> bool {
+        if self.host.batch.is_empty() {
+            return true;
+        }
+        let numbers: Vec<u32> = self.host.batch.iter().map(|(number, ..)| *number).collect();
+        let refusal = match self.host.core.submit(mem::take(&mut self.host.batch)) {
+            Ok(()) => return true,
+            Err(SubmitError::Busy) => NotExecuted::Busy,
+            Err(SubmitError::Stopped) => NotExecuted::Stopping,
+        };
+        self.answer(numbers.into_iter().map(|number| (number, Answer::NotExecuted(refusal.clone()))));
+        false
+    }
+
+    /// Continues with the large write that has waited for a permit, or has got none in time.
+    pub(super) fn on_permit(&mut self, permit: Option<Permit>) {
+        match self.host.large_write.take_if(|_| permit.is_some()) {
+            Some((number, request, _)) => self.host.batch.push((number, request, permit)),
+            None => self.refuse_large_write(NotExecuted::Busy),
+        }
+    }
+
+    fn refuse_large_write(&mut self, refusal: NotExecuted) {
+        if let Some((number, ..)) = self.host.large_write.take() {
+            self.answer([(number, Answer::NotExecuted(refusal))]);
+        }
+    }
+
+    /// Takes all answers that have arrived, so that their replies leave with one write.
+    pub(super) fn on_answers(&mut self, answers: Vec<(u32, Answer)>) {
+        self.answer(answers);
+        while let Ok(more) = self.host.core.answers.try_recv() {
+            self.answer(more);
+        }
+    }
+
+    fn answer(&mut self, answers: impl IntoIterator<Item = (u32, Answer)>) {
+        let now = Instant::now().into_std();
+        for (number, answer) in answers {
+            self.machine.on_answer(number, answer, &mut self.host, now);
+        }
+    }
+
+    /// Encodes a subscriber's messages. Returns false if the subscriber is ejected instead.
+    fn encode_messages(&mut self) -> bool {
+        let (state, output) = (&self.host.state, &mut self.host.output);
+        let Some(subscription) = state.subscription.as_ref().filter(|_| !self.is_ejected) else {
+            return true;
+        };
+        let encoded = pubsub::encode_messages(subscription, &self.waker, state.protocol, output, Output::len);
+        encoded.inspect_err(|reason| self.eject(Some(reason))).is_ok()
+    }
+
+    /// Reports the connection's memory to the limit for all clients, and returns it in bytes.
+    fn count_memory(&mut self) -> usize {
+        let state = &self.host.state;
+        let bytes = self.input.bytes()
+            + self.machine.bytes()
+            + self.host.output.len()
+            + state.transaction.bytes() as usize
+            + state.subscription.as_ref().map_or(0, |subscription| subscription.bytes());
+        self.memory.set(bytes, self.host.output.stalled_since());
+        bytes
+    }
+}
