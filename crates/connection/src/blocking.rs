@@ -19,6 +19,7 @@ use bytes::Bytes;
 use pontoon_kv::{
     Command, CommandError, Reply,
     blocking::{BlockingCall, found_nothing},
+    mutants::{Mutant, planted},
 };
 use pontoon_replica::{Answer, NotExecuted, Request, Unknown};
 use pontoon_resp::Value;
@@ -102,7 +103,7 @@ enum State {
 impl WaitForData {
     /// Continues without an answer of the core.
     fn proceed(&mut self, wakeup: &Wakeup<'_>) -> Progress {
-        if self.is_taking() {
+        if self.is_taking() && !planted(Mutant::ClosesDuringPop) {
             return Progress::Wait(None);
         }
         if let Some(end) = self.interruption(wakeup) {
@@ -237,7 +238,8 @@ impl WaitForData {
     /// Submits a command, unless the wait must end.
     fn submit(&mut self, command: Command, state: State, wakeup: &Wakeup<'_>) -> Progress {
         self.state = state;
-        let request = if command.is_read() { Request::Plain(command) } else { Request::Take(command) };
+        let has_deadline = command.is_read() || planted(Mutant::PopHasDeadline);
+        let request = if has_deadline { Request::Plain(command) } else { Request::Take(command) };
         self.interruption(wakeup).unwrap_or(Progress::Submit(request))
     }
 

@@ -9,7 +9,11 @@
 //! becomes a [`Request::LoggedRead`], and stays on the path of the writes. Requests in sessions
 //! have no order.
 
-use pontoon_kv::{Command, registry::FAST};
+use pontoon_kv::{
+    Command,
+    mutants::{Mutant, planted},
+    registry::FAST,
+};
 use pontoon_replica::Request;
 
 /// Maximum number of arguments of a quick read.
@@ -43,7 +47,7 @@ impl Order {
         if !command.is_read() {
             return (self.reads == 0).then_some(Access::Write);
         }
-        if self.writes == 0 {
+        if self.writes == 0 || planted(Mutant::PipelineOrderedByKey) {
             // If this read followed the logged reads into the log, one write could send an endless
             // stream of reads there.
             return (self.logged_reads == 0).then_some(Access::Read);

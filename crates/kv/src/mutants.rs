@@ -17,7 +17,7 @@ pub(crate) use normal::{clock_ahead_ms, is_any_planted, own_value_bytes_max};
 #[cfg(not(feature = "mutants"))]
 pub use normal::{planted, set_server};
 
-/// A bug of this crate, `replica` or the simulator.
+/// A bug of this crate, `replica`, `connection` or the simulator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Mutant {
@@ -143,6 +143,12 @@ pub enum Mutant {
     UnknownIsNotExecuted,
     /// An `LMOVE` removes its element in one log entry, and adds it in another.
     MovesInTwoEntries,
+    /// A read doesn't wait for earlier writes of its connection, because they concern other keys.
+    PipelineOrderedByKey,
+    /// The attempt of a blocking command ends at the request timeout, although it's in the log.
+    PopHasDeadline,
+    /// A connection closes while the attempt of its blocking command is in the log.
+    ClosesDuringPop,
     /// Clients get one another's replies.
     RepliesCrossed,
     /// Entries are acknowledged although the sync failed.

@@ -11,6 +11,8 @@ mod job_delivery;
 mod leader_completeness;
 mod log_continues;
 mod log_matching;
+mod message_order;
+mod program_order;
 mod state_machine_safety;
 mod time_to_live;
 
@@ -32,6 +34,8 @@ use crate::{
 pub use bounded_memory::{Leftovers, check_sessions};
 pub use exactly_once::check_exactly_once;
 pub(crate) use job_delivery::{JobDelivery, Queue};
+pub(crate) use message_order::MessageOrder;
+pub(crate) use program_order::ProgramOrder;
 pub use time_to_live::check_time_to_live;
 
 /// A property that a run has violated.

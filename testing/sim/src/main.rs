@@ -31,6 +31,9 @@ struct Args {
     /// Run one seed
     #[arg(long, conflicts_with = "seeds")]
     seed: Option<u64>,
+    /// Replace most clients with applications: pipelines, blocking pops and subscriptions
+    #[arg(long)]
+    applications: bool,
     /// Print every event
     #[arg(long, requires = "seed")]
     trace: bool,
@@ -85,7 +88,7 @@ fn main() -> ExitCode {
         #[cfg(feature = "mutants")]
         (Some(Command::Mutants { names, .. }), ..) => mutants_command::hunt(names),
         (None, Some(seed), _) => run_one(seed, &args),
-        (None, None, Some(seeds)) => run_many(args.from, seeds),
+        (None, None, Some(seeds)) => run_many(seeds, &args),
         (None, None, None) => {
             say(Args::command().render_help());
             return ExitCode::from(2);
@@ -113,18 +116,29 @@ fn report_panics(replay: &str) {
 
 const COMMAND: &str = "cargo run --release -p pontoon-sim --";
 
+fn draw(seed: u64, args: &Args) -> Scenario {
+    let scenario = Scenario::from_seed(seed);
+    if args.applications { scenario.with_applications() } else { scenario }
+}
+
+/// The options that repeat a seed's run with its trace.
+fn repeat(seed: u64, scenario: &Scenario) -> String {
+    format!("--seed {seed} --trace{}", if scenario.applications { " --applications" } else { "" })
+}
+
 fn replay(seed: u64, scenario: &Scenario) -> String {
     let Scenario { clerks, plain_clients, faults_for_us, .. } = scenario;
     let faults: Vec<String> = scenario.faults.kinds.iter().map(|kind| kind.name()).collect();
     format!(
-        "--seed {seed} --trace --clerks {clerks} --plain-clients {plain_clients} \
+        "{} --clerks {clerks} --plain-clients {plain_clients} \
          --faults-for-us {faults_for_us} --faults {}",
+        repeat(seed, scenario),
         faults.join(",")
     )
 }
 
 fn run_one(seed: u64, args: &Args) -> bool {
-    let mut scenario = Scenario::from_seed(seed);
+    let mut scenario = draw(seed, args);
     scenario.faults.kinds = args.faults.clone().unwrap_or(scenario.faults.kinds);
     scenario.clerks = args.clerks.unwrap_or(scenario.clerks);
     scenario.plain_clients = args.plain_clients.unwrap_or(scenario.plain_clients);
@@ -140,19 +154,20 @@ fn run_one(seed: u64, args: &Args) -> bool {
     report.violation.is_none()
 }
 
-fn run_many(from: u64, seeds: u64) -> bool {
-    let start = Instant::now();
+fn run_many(seeds: u64, args: &Args) -> bool {
+    let (from, start) = (args.from, Instant::now());
     let (mut total, mut virtual_us, mut failed) = (Counts::default(), 0, Vec::new());
     for seed in from..from + seeds {
-        let scenario = Scenario::from_seed(seed);
-        report_panics(&format!("--seed {seed} --trace"));
+        let scenario = draw(seed, args);
+        let repeat = repeat(seed, &scenario);
+        report_panics(&repeat);
         // In release builds, a panic ends the program, after the panic hook has printed the seed.
         let Ok(report) = std::panic::catch_unwind(|| scenario.run(Trace::Off)) else {
             failed.push(seed);
             continue;
         };
         if let Some(violation) = &report.violation {
-            say(format_args!("\rseed {seed} FAILED: {violation}\n  replay: {COMMAND} --seed {seed} --trace"));
+            say(format_args!("\rseed {seed} FAILED: {violation}\n  replay: {COMMAND} {repeat}"));
             let shrunk = shrink(&scenario, |scenario| scenario.run(Trace::Off).violation.is_some());
             say(format_args!("  shrunk: {COMMAND} {}", replay(seed, &shrunk)));
             failed.push(seed);

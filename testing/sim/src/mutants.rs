@@ -8,6 +8,8 @@ use crate::{check::Violation, lab::Row, scenario::Scenario, scripts::Script, tra
 pub enum Test {
     /// Random runs.
     Seeds,
+    /// Random runs with applications.
+    Applications,
     Row(&'static str),
     Script(Script),
 }
@@ -49,6 +51,9 @@ pub const CASES: &[(Mutant, Test, u64)] = &[
     (DamageCutOff, Test::Seeds, 200),
     (HeartbeatCommitsAll, Test::Seeds, 200),
     (UnknownIsNotExecuted, Test::Seeds, 20),
+    (PipelineOrderedByKey, Test::Applications, 20),
+    (PopHasDeadline, Test::Applications, 100),
+    (ClosesDuringPop, Test::Applications, 20),
     (RepliesCrossed, Test::Row("Concurrent"), 1),
     (LeadsWithoutDisk, Test::Script(Script::HangingDisk), 1),
     (WaitKeyShared, Test::Seeds, 100),
@@ -84,6 +89,9 @@ impl Test {
     pub fn run(self, seed: u64, trace: Trace) -> Result<(), Violation> {
         match self {
             Test::Seeds => Scenario::from_seed(seed).run(trace).violation.map_or(Ok(()), Err),
+            Test::Applications => {
+                Scenario::from_seed(seed).with_applications().run(trace).violation.map_or(Ok(()), Err)
+            }
             Test::Row(name) => Row::find(name).expect("the row exists").simulate(seed, trace).map(drop),
             Test::Script(script) => script.run(seed, trace),
         }

@@ -29,6 +29,8 @@ pub struct Scenario {
     pub plain_clients: usize,
     /// Whether one more client sends random commands of all types.
     pub swarm: bool,
+    /// Whether there are applications, which use the servers' connections.
+    pub applications: bool,
     pub workload: Workload,
     pub faults: FaultPlan,
     pub faults_for_us: u64,
@@ -98,7 +100,12 @@ impl Scenario {
             setup.drift_percent = 0;
             faults.kinds.retain(|kind| ![FaultKind::ClockJump, FaultKind::ClocksAhead].contains(kind));
         }
-        Scenario { setup, clerks, plain_clients, swarm, workload, faults, faults_for_us }
+        Scenario { setup, clerks, plain_clients, swarm, applications: false, workload, faults, faults_for_us }
+    }
+
+    /// Replaces most clients with applications.
+    pub fn with_applications(self) -> Scenario {
+        Scenario { clerks: 1, plain_clients: 0, swarm: false, applications: true, ..self }
     }
 
     pub fn run(&self, trace: Trace) -> Report {
@@ -120,11 +127,15 @@ impl Scenario {
         if self.swarm {
             world.add_swarm_client(&self.workload);
         }
+        if self.applications {
+            world.add_applications();
+        }
         world.run_for(SECOND)?;
         world.inject(self.faults.clone());
         world.run_for(self.faults_for_us)?;
         let sound = settle(world)?;
         world.check_jobs(sound[0])?;
+        world.check_applications(&sound)?;
         world.repair_clock(sound[0])?;
 
         // Unused sessions expire. Servers and clerks keep their own sessions alive.

@@ -10,12 +10,15 @@
 //!            └─► clients: requests and answers ─────────────┘
 //! ```
 //!
-//! The replica, the state machine, the messages' encoding and the Clerk are the real ones. All
-//! randomness comes from one seed, so the same seed gives the same run.
+//! The replica, the state machine, the messages' encoding, the connections' state machine and the
+//! Clerk are the real ones. All randomness comes from one seed, so the same seed gives the same
+//! run.
 
+mod applications;
 mod clients;
 mod clocks;
 mod cluster;
+mod connections;
 mod damage;
 mod disk;
 mod disk_faults;
@@ -44,7 +47,9 @@ use pontoon_replica::{Answer, Config, Status};
 use pontoon_swarm::Rng;
 
 use self::{
+    applications::Applications,
     clients::SimClient,
+    connections::Connections,
     event::{Event, ProcessEvent, Queue},
     members::Joiner,
     network::Network,
@@ -151,6 +156,8 @@ pub struct World {
     known_to_clients: Vec<Server>,
     machines: usize,
     clients: Vec<SimClient>,
+    applications: Applications,
+    connections: Connections,
     history: History,
     jobs: JobDelivery,
     /// Texts of the scripts that all servers know.
@@ -192,6 +199,8 @@ impl World {
             known_to_clients: (0..setup.servers).collect(),
             machines: setup.servers,
             clients: Vec::new(),
+            applications: Applications::default(),
+            connections: Connections::default(),
             history: History::default(),
             jobs: JobDelivery::default(),
             known_scripts: BTreeSet::new(),
@@ -285,6 +294,7 @@ impl World {
             self.now = at;
             self.counts.add("events", 1);
             self.on_event(event);
+            self.schedule_woken();
         }
         self.now = self.now.max(until);
         self.violation.clone().map_or(Ok(()), Err)
@@ -305,6 +315,7 @@ impl World {
             Event::Answer { client, attempt, answer } => self.on_answer(client, attempt, answer),
             Event::Wake(client) => self.on_wake(client),
             Event::Load(client) => self.on_load(client),
+            Event::Application(id) => self.step_application(id),
             Event::Start(server) => self.boot(server),
             Event::Join(folder) => self.on_join(folder),
             Event::Resume(server, incarnation) => {

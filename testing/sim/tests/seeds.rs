@@ -2,9 +2,10 @@
 
 use std::{ops::RangeInclusive, thread};
 
-use pontoon_sim::{scenario::Scenario, trace::Trace};
+use pontoon_sim::{counts::Counts, scenario::Scenario, trace::Trace};
 
 const PASSING: RangeInclusive<u64> = 1..=60;
+const WITH_APPLICATIONS: RangeInclusive<u64> = 1..=20;
 const COMPARED: RangeInclusive<u64> = 1..=100;
 
 #[test]
@@ -13,6 +14,20 @@ fn some_seeds_pass() {
         let violation = Scenario::from_seed(seed).run(Trace::Off).violation;
         let replay = format!("cargo run --release -p pontoon-sim -- --seed {seed} --trace");
         assert_eq!(violation, None, "seed {seed}, replay: {replay}");
+    }
+}
+
+#[test]
+fn some_seeds_pass_with_applications() {
+    let mut total = Counts::default();
+    for seed in WITH_APPLICATIONS {
+        let report = Scenario::from_seed(seed).with_applications().run(Trace::Off);
+        let replay = format!("cargo run --release -p pontoon-sim -- --seed {seed} --trace --applications");
+        assert_eq!(report.violation, None, "seed {seed}, replay: {replay}");
+        total.merge(&report.counts);
+    }
+    for checked in ["ordered replies in pipelines", "jobs for blocked workers", "messages for subscribers"] {
+        assert!(total.get(checked) > 1_000, "too few {checked}:\n{total}");
     }
 }
 
@@ -26,7 +41,9 @@ fn the_same_seed_gives_the_same_run() {
 }
 
 fn run_twice(seed: u64) {
-    let run = || Scenario::from_seed(seed).run(Trace::Kept(String::new())).trace;
+    let scenario = Scenario::from_seed(seed);
+    let scenario = if seed.is_multiple_of(10) { scenario.with_applications() } else { scenario };
+    let run = || scenario.run(Trace::Kept(String::new())).trace;
     let (first, second) = (run(), run());
     assert!(first.len() > 10_000, "seed {seed} has a trace");
     let difference = first.lines().zip(second.lines()).find(|(first, second)| first != second);

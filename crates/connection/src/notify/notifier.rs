@@ -18,6 +18,14 @@ pub struct Notifier {
     pub subscribers: Arc<Subscribers>,
 }
 
+impl Notifier {
+    /// Whether clients wait for data or messages. If so, the server must learn of commits
+    /// immediately.
+    pub fn has_listeners(&self) -> bool {
+        self.blocked.count() > 0 || self.subscribers.exist()
+    }
+}
+
 impl Observer for Notifier {
     fn on_entries(&self, changes: &WriteBatch, mut messages: Vec<Message>) {
         self.blocked.on_changes(changes);

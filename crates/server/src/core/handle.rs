@@ -67,8 +67,7 @@ struct Shared {
     /// The other members, or `None` if this server isn't the leader.
     followers: Mutex<Option<Vec<Follower>>>,
     is_disk_full: AtomicBool,
-    blocked_clients: Arc<BlockedClients>,
-    subscribers: Arc<Subscribers>,
+    notifier: Notifier,
     about_clients: Sender<Message>,
     /// The receiving end of `about_clients`, until a task takes it.
     messages_about_clients: Mutex<Option<Receiver<Message>>>,
@@ -99,8 +98,7 @@ impl CoreHandle {
                 users: watch::Sender::default(),
                 followers: Mutex::default(),
                 is_disk_full: AtomicBool::new(false),
-                blocked_clients: Arc::default(),
-                subscribers: Arc::default(),
+                notifier: Notifier::default(),
                 about_clients,
                 messages_about_clients: Mutex::new(Some(messages_about_clients)),
                 stop_request: crossbeam_channel::bounded(1),
@@ -170,17 +168,17 @@ impl CoreHandle {
     }
 
     pub(crate) fn blocked_clients(&self) -> &Arc<BlockedClients> {
-        &self.shared.blocked_clients
+        &self.shared.notifier.blocked
     }
 
     pub(crate) fn subscribers(&self) -> &Arc<Subscribers> {
-        &self.shared.subscribers
+        &self.shared.notifier.subscribers
     }
 
     /// Whether clients of this server wait for data or messages. If so, this server must learn of
     /// commits immediately.
     pub(crate) fn has_listeners(&self) -> bool {
-        self.blocked_clients().count() > 0 || self.subscribers().exist()
+        self.shared.notifier.has_listeners()
     }
 
     /// Makes blocked clients check for data again, and disconnects subscribers. Called when this
@@ -208,7 +206,7 @@ impl CoreHandle {
 
     /// Returns an observer through which the state machine notifies this server's clients.
     pub fn notifier(&self) -> impl Observer + use<> {
-        Notifier { blocked: self.blocked_clients().clone(), subscribers: self.subscribers().clone() }
+        self.shared.notifier.clone()
     }
 
     /// Asks the process to stop this server.

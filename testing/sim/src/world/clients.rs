@@ -9,6 +9,7 @@ use pontoon_swarm::Rng;
 
 use super::{
     Event, FaultKind, World,
+    connections::CONNECTED,
     idioms::{Lock, Transaction},
     intruder::INTRUDER,
     network::Delivery,
@@ -252,6 +253,9 @@ impl World {
     pub(super) fn reply(&mut self, server: Server, waiting: Waiting, answer: Answer) {
         let Waiting { client, attempt, .. } = waiting;
         trace!(self, "n{} answers c{client}: {answer:?}", node_id(server));
+        if client == CONNECTED {
+            return self.on_connection_answer(attempt, answer);
+        }
         let (after, arrives) = self.network.reply();
         self.schedule(after, Event::Answer { client, attempt, answer: arrives.then_some(answer) });
     }

@@ -50,6 +50,7 @@ impl Cluster for World {
 
     fn stop_clients(&mut self) {
         self.clients.iter_mut().for_each(|client| client.workload = None);
+        self.applications.are_stopped = true;
     }
 
     fn call(&mut self, clerk: ClientId, key: &Bytes, action: Action) -> Op {

@@ -42,6 +42,8 @@ pub(crate) enum Event {
     Wake(ClientId),
     /// A client's workload sends the next request.
     Load(ClientId),
+    /// An application connects, or sends its next requests.
+    Application(usize),
     /// A server starts, unless it runs.
     Start(Server),
     /// A new server with this data folder asks to join the cluster.
@@ -57,6 +59,8 @@ pub(crate) enum ProcessEvent {
     Tick,
     /// The core loop handles its inbox.
     Iteration,
+    /// A network thread serves a connection.
+    Serve(super::connections::ConnectionId),
     /// The log thread looks for pending writes.
     Write,
     /// The log thread has written a batch, and has synced it if `sync` is true.

@@ -7,6 +7,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
+use pontoon_connection::notify::Notifier;
 use pontoon_kv::{Addresses, FolderId, Limits, Machine, MemStore, Members, NodeId, Store};
 use pontoon_replica::{
     Config, DiskSpace, Input, Message, Output, Persist, Replica, SnapshotMeta, Status, Ticket,
@@ -70,6 +71,8 @@ pub(crate) struct Node {
 pub(crate) struct Process {
     pub(crate) replica: Replica,
     pub(crate) machine: Machine<Damaged<MemStore>>,
+    /// The clients that wait for data or messages.
+    pub(super) notifier: Notifier,
     pub(crate) inbox: Vec<Input>,
     iteration_is_due: bool,
     /// The log thread's queue.
@@ -184,7 +187,7 @@ impl World {
     pub(super) fn start_with(&mut self, server: Server, founders: Vec<NodeId>) {
         let (node, seed) = (&mut self.nodes[server], self.rng.next());
         let id = node_id(server);
-        let (restored, machine) = match node.disk.recover(founders) {
+        let (restored, mut machine) = match node.disk.recover(founders) {
             Ok(recovered) => recovered,
             Err(reason) => {
                 self.counts.add("refused starts", 1);
@@ -203,12 +206,15 @@ impl World {
             ..self.setup.config.clone()
         };
         let members = machine.members().clone();
+        let notifier = Notifier::default();
+        machine.set_observer(Box::new(notifier.clone()));
         node.incarnation += 1;
         node.paused = None;
         node.crash_after = None;
         node.process = Some(Process {
             replica: Replica::new(config, restored),
             machine,
+            notifier,
             inbox: Vec::new(),
             iteration_is_due: false,
             persists: VecDeque::new(),
@@ -241,6 +247,7 @@ impl World {
         self.record(result);
         trace!(self, "n{} crashes", node_id(server));
         self.transfers.retain(|_, transfer| transfer.from != server);
+        self.break_connections(server);
         for waiting in process.tickets.into_values() {
             self.end_connection(waiting, None);
         }
@@ -284,6 +291,7 @@ impl World {
         if self.is_running(server) {
             trace!(self, "n{} is asked to stop", node_id(server));
             self.input(server, Input::Stop);
+            self.stop_connections(server);
             let grace = self.nodes[server].rng.below(500 * MS);
             self.schedule_in_process(server, grace, ProcessEvent::Input(Box::new(Input::Abandon)));
             self.schedule_in_process(server, grace + 5 * MS, ProcessEvent::Exit { restart });
@@ -352,6 +360,7 @@ impl World {
                 self.connect_to_others(server);
             }
             ProcessEvent::Iteration => self.iterate(server),
+            ProcessEvent::Serve(connection) => self.serve(connection),
             ProcessEvent::Write => self.write_log(server),
             ProcessEvent::Written { sync } => self.on_log_written(server, sync),
             ProcessEvent::Applied => self.finish_job(server),
@@ -406,6 +415,7 @@ impl World {
         process.iteration_is_due = false;
         let before = process.replica.status();
         process.replica.step(Input::Clock { unix_ms, uptime_ms: self.now / MS });
+        process.replica.step(Input::Listening(process.notifier.has_listeners()));
         let mut offered = Vec::new();
         for input in mem::take(&mut process.inbox) {
             if let Input::SnapshotReceived(Message { snapshot: Some(meta), .. }) = &input {

@@ -66,7 +66,7 @@ impl World {
     }
 
     /// Draws the time until a thread starts a new task.
-    fn scheduling_delay(&mut self, server: Server) -> u64 {
+    pub(super) fn scheduling_delay(&mut self, server: Server) -> u64 {
         let longest = self.setup.scheduling_us_max;
         let rng = &mut self.nodes[server].rng;
         if rng.chance(0.02) { rng.below(longest) } else { rng.below(100) }

@@ -164,7 +164,11 @@ impl World {
 
     /// Has a server execute reads in one transaction, and returns the texts in each reply. Creates
     /// the consumer group if it's missing.
-    fn read_all(&mut self, server: Server, reads: &[String]) -> Result<Vec<Vec<Bytes>>, Violation> {
+    pub(super) fn read_all(
+        &mut self,
+        server: Server,
+        reads: &[String],
+    ) -> Result<Vec<Vec<Bytes>>, Violation> {
         let parts = reads.iter().map(|read| format!(" {} {read}", read.split(' ').count()));
         let batch = format!("BATCH {}{}", reads.len(), parts.collect::<String>());
         let start = self.now;

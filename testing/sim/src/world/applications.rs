@@ -1,0 +1,254 @@
+//! Applications: Redis clients that send pipelines, transactions, blocking pops and subscriptions
+//! over [connections](super::connections).
+//!
+//! The keys `left` and `right` are counters that only *ticks* change: transactions that increment
+//! both, and publish a message. So each reply with one of their values tells when its request took
+//! effect. Only the clients that tick use a key for both writes and reads.
+
+use std::collections::VecDeque;
+
+use bytes::{Bytes, BytesMut};
+use pontoon_kv::Reply;
+use pontoon_swarm::Rng;
+use pontoon_wire::resp::{ReplyParser, Value, parse_integer};
+
+use super::{Event, World, connections::ConnectionId};
+use crate::{
+    check::{JobDelivery, MessageOrder, ProgramOrder, Queue, Violation, ensure},
+    cluster::{Cluster, Server},
+    command::words,
+    history::Outcome,
+    time::MS,
+    trace::trace,
+};
+
+/// An application sends nothing while it waits for this many replies.
+const UNANSWERED_MAX: usize = 16;
+
+#[derive(Debug, Default)]
+pub(super) struct Applications {
+    all: Vec<Application>,
+    pub(super) are_stopped: bool,
+    jobs: JobDelivery,
+    messages: MessageOrder,
+    /// Number of names that jobs and ticks have got.
+    names: u64,
+}
+
+#[derive(Debug)]
+struct Application {
+    role: Role,
+    rng: Rng,
+    /// Limit of the pause between two steps, in microseconds.
+    pause_us_max: u64,
+    connection: Option<ConnectionId>,
+    parser: ReplyParser,
+    /// The meaning of each outstanding reply.
+    expected: VecDeque<Expected>,
+    order: ProgramOrder,
+    /// The number of the subscription on this connection, if the application has asked for one.
+    subscription: Option<usize>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Role {
+    /// Sends ticks, and pushes jobs.
+    Producer,
+    /// Sends pipelines that write `left` without changing it, and read `right`.
+    Observer,
+    /// Waits for jobs.
+    Worker,
+    /// Subscribes to the messages of ticks.
+    Subscriber,
+}
+
+#[derive(Debug)]
+enum Expected {
+    Any,
+    Counter,
+    /// The reply to `EXEC`, for the tick with this name.
+    Tick(Bytes),
+    Pushed(Bytes),
+    /// The reply to the pop with this [number](JobDelivery::on_take).
+    Popped(u64),
+    Subscribed,
+}
+
+impl Applications {
+    /// Records a pop whose outcome no server can tell the worker.
+    pub(super) fn on_lost_pop(&mut self) {
+        self.jobs.on_lost_take(Queue::PoppedList);
+    }
+
+    /// Draws the next requests of an application.
+    fn draw(&mut self, id: usize) -> Vec<(String, Expected)> {
+        let Application { role, rng, expected, subscription, .. } = &mut self.all[id];
+        let observe = |rng: &mut Rng| {
+            let request =
+                rng.pick(&["INCRBY left 0", "INCRBY left 0", "GET right", "GET right", "MGET right right"]);
+            (request.to_string(), Expected::Counter)
+        };
+        self.names += 1;
+        let name = format!("name-{};", self.names);
+        match role {
+            _ if expected.len() >= UNANSWERED_MAX => Vec::new(),
+            Role::Observer => (0..rng.within((1, 8))).map(|_| observe(rng)).collect(),
+            Role::Producer if rng.chance(0.5) => {
+                self.jobs.on_push(name.clone().into(), Queue::PoppedList);
+                vec![(format!("RPUSH awaited-{} {name}", rng.below(2)), Expected::Pushed(name.into()))]
+            }
+            Role::Producer => {
+                let tick =
+                    ["WATCH left", "MULTI", "INCR left", "INCR right", &format!("PUBLISH ticks {name}")];
+                let tick = tick[rng.below(2) as usize..].iter().map(|text| (text.to_string(), Expected::Any));
+                tick.chain([("EXEC".to_string(), Expected::Tick(name.clone().into()))]).collect()
+            }
+            Role::Worker if expected.is_empty() => {
+                let pop = format!("BLPOP awaited-0 awaited-1 {}", rng.pick(&["0", "0", "0.02", "1"]));
+                let pop = (pop, Expected::Popped(self.jobs.on_take()));
+                if rng.chance(0.2) { vec![observe(rng), pop, observe(rng)] } else { vec![pop] }
+            }
+            Role::Subscriber if subscription.is_none() => {
+                *subscription = Some(self.messages.on_subscribe());
+                vec![("SUBSCRIBE ticks".to_string(), Expected::Subscribed)]
+            }
+            Role::Worker | Role::Subscriber => Vec::new(),
+        }
+    }
+
+    /// Checks a reply or a message. Returns the name of the counter for it.
+    fn on_reply(&mut self, id: usize, reply: Value) -> Result<&'static str, Violation> {
+        let Application { expected, order, subscription, .. } = &mut self.all[id];
+        let parts = if let Value::Array(parts) = &reply { &parts[..] } else { &[] };
+        let error = if let Value::Error(text) = &reply { Some(text) } else { None };
+        match (expected.pop_front(), parts, error) {
+            (None, [_, _, Value::Bulk(name)], _) if let Some(subscription) = subscription => {
+                self.messages.on_message(*subscription, name.clone());
+                return Ok("messages for subscribers");
+            }
+            (Some(Expected::Pushed(job)), _, Some(error)) if error.contains("not executed") => {
+                self.jobs.on_push_end(&job, &Outcome::NotExecuted);
+            }
+            (Some(Expected::Subscribed), _, Some(_)) => *subscription = None,
+            (Some(Expected::Any | Expected::Subscribed), ..) | (Some(_), _, Some(_)) => {}
+            (Some(Expected::Pushed(job)), ..) => self.jobs.on_push_end(&job, &Outcome::Reply(Reply::Ok)),
+            (Some(Expected::Tick(_) | Expected::Popped(_)), ..) if reply == Value::Null => {}
+            (Some(Expected::Tick(name)), [Value::Integer(left), Value::Integer(right), _], _) => {
+                ensure!(left == right, "a transaction is one step", "a{id} gets {reply:?}");
+                order.on_counter(id, *left)?;
+                self.messages.on_published(name, *left);
+            }
+            (Some(Expected::Popped(call)), [_, Value::Bulk(job)], _) => {
+                self.jobs.on_delivery(call, job)?;
+                return Ok("jobs for blocked workers");
+            }
+            (Some(Expected::Counter), ..) if let Some(counter) = counter(parts.first().unwrap_or(&reply)) => {
+                order.on_counter(id, counter)?;
+                return Ok("ordered replies in pipelines");
+            }
+            (expected, ..) => {
+                let details = format!("a{id} gets {reply:?} instead of {expected:?}");
+                return Err(Violation::new("replies come in the order of the requests", details));
+            }
+        }
+        Ok("other replies on connections")
+    }
+}
+
+fn counter(value: &Value) -> Option<i64> {
+    match value {
+        Value::Null => Some(0),
+        Value::Integer(number) => Some(*number),
+        Value::Bulk(digits) => parse_integer(digits),
+        _ => None,
+    }
+}
+
+impl World {
+    /// Adds one to three applications of each kind. They send requests until
+    /// [`stop_clients`](Cluster::stop_clients).
+    pub fn add_applications(&mut self) {
+        for role in [Role::Producer, Role::Observer, Role::Worker, Role::Subscriber] {
+            for _ in 0..self.rng.within((1, 3)) {
+                self.schedule(0, Event::Application(self.applications.all.len()));
+                self.applications.all.push(Application {
+                    role,
+                    rng: self.rng.fork(),
+                    pause_us_max: *self.rng.pick(&[20 * MS, 100 * MS]),
+                    connection: None,
+                    parser: ReplyParser::default(),
+                    expected: VecDeque::new(),
+                    order: ProgramOrder::default(),
+                    subscription: None,
+                });
+            }
+        }
+    }
+
+    /// Lets an application connect, or send its next requests.
+    pub(super) fn step_application(&mut self, id: usize) {
+        if self.applications.are_stopped {
+            return;
+        }
+        let Application { rng, pause_us_max, connection, .. } = &mut self.applications.all[id];
+        let (pause, server, is_killed) =
+            (rng.below(*pause_us_max), *rng.pick(&self.known_to_clients), rng.chance(0.01));
+        let connection = *connection;
+        match connection {
+            None if self.is_running(server) => {
+                self.applications.all[id].connection = Some(self.connect_to(server, id))
+            }
+            None => {}
+            // As after `CLIENT KILL`, or a change of the client's rights.
+            Some(connection) if is_killed => self.change_connection(connection, |open| open.machine.close()),
+            Some(connection) => {
+                for (request, expected) in self.applications.draw(id) {
+                    trace!(self, "a{id} sends {request}");
+                    self.applications.all[id].expected.push_back(expected);
+                    self.change_connection(connection, |open| open.input.push_back(words(&request)));
+                }
+            }
+        }
+        self.schedule(pause, Event::Application(id));
+    }
+
+    pub(super) fn on_replies(&mut self, id: usize, bytes: &mut BytesMut) {
+        while let Some(reply) = self.applications.all[id].parser.parse(bytes).expect("replies are RESP") {
+            trace!(self, "a{id} gets {reply:?}");
+            let counted = self.applications.on_reply(id, reply).map(|name| self.counts.add(name, 1));
+            self.record(counted);
+        }
+    }
+
+    pub(super) fn on_closed(&mut self, id: usize) {
+        trace!(self, "a{id} has lost its connection");
+        let application = &mut self.applications.all[id];
+        (application.connection, application.subscription) = (None, None);
+        application.expected.clear();
+    }
+
+    /// Checks the applications' requests, jobs and messages, after the cluster has come to rest.
+    ///
+    /// # Errors
+    ///
+    /// A request on a member waits without a reason, or a job or a message is lost.
+    pub fn check_applications(&mut self, members: &[Server]) -> Result<(), Violation> {
+        if self.applications.all.is_empty() {
+            return Ok(());
+        }
+        let reads = [0, 1].map(|list| format!("LRANGE awaited-{list} 0 -1"));
+        let jobs = self.read_all(members[0], &reads)?.concat();
+        for (id, open) in self.connections.open.iter().filter(|(_, open)| members.contains(&open.server)) {
+            let may_wait = open.machine.is_blocked() && open.machine.wake_at().is_none() && jobs.is_empty();
+            let is_done = !open.machine.is_busy() && open.input.is_empty();
+            ensure!(
+                is_done || may_wait,
+                "a client waits only while there's no data",
+                "connection {id}: {jobs:?}"
+            );
+        }
+        self.servers().for_each(|server| self.break_connections(server));
+        self.applications.jobs.check(&jobs)?;
+        self.applications.messages.check()
+    }
+}

@@ -1,0 +1,270 @@
+//! The servers' side of Redis connections: a driver of the real [`ConnectionMachine`], with a table
+//! of the few commands that [applications](super::applications) send.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    fmt, mem,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    task::{Wake, Waker},
+    time::{Duration, Instant},
+};
+
+use bytes::{Bytes, BytesMut};
+use pontoon_connection::{
+    Action, ConnectionMachine, Host, RequestTimer,
+    blocking::wait_for_data,
+    notify::{BlockedClients, Subscription, Topic},
+    pubsub,
+    transaction::Transaction,
+};
+use pontoon_kv::{Database, Limits, acl::Users, registry};
+use pontoon_replica::{Answer, Request, Unknown};
+use pontoon_wire::resp::{Protocol, Sink};
+
+use super::{ProcessEvent, World, node_id};
+use crate::{
+    client::Attempt,
+    cluster::{ClientId, Server},
+    command::parse,
+    trace::trace,
+};
+
+/// Client id of the requests of all connections. The attempt has the connection's id in its upper
+/// half, and the request's number in its lower half.
+pub(super) const CONNECTED: ClientId = ClientId::MAX - 2;
+
+pub(super) type ConnectionId = u32;
+
+/// The open connections of all servers.
+#[derive(Debug)]
+pub(super) struct Connections {
+    pub(super) open: BTreeMap<ConnectionId, Connection>,
+    last_id: ConnectionId,
+    /// The instant that stands for the virtual time 0.
+    epoch: Instant,
+}
+
+pub(super) struct Connection {
+    pub(super) server: Server,
+    application: usize,
+    pub(super) machine: ConnectionMachine<State>,
+    host: SimHost,
+    /// Requests that have arrived.
+    pub(super) input: VecDeque<Vec<Bytes>>,
+    answers: Vec<(u32, Answer)>,
+    /// Number of the unanswered request that may pop a job.
+    pop: Option<u32>,
+    woken: Arc<Woken>,
+}
+
+struct SimHost {
+    state: State,
+    output: BytesMut,
+    batch: Vec<(u32, Request)>,
+}
+
+pub(super) struct State {
+    transaction: Transaction,
+    subscription: Subscription,
+    blocked: Arc<BlockedClients>,
+}
+
+#[derive(Default)]
+struct Woken(AtomicBool);
+
+impl Wake for Woken {
+    fn wake(self: Arc<Woken>) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+impl Default for Connections {
+    fn default() -> Connections {
+        Connections { open: BTreeMap::new(), last_id: 0, epoch: Instant::now() }
+    }
+}
+
+impl fmt::Debug for Connection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Connection").field("server", &self.server).finish_non_exhaustive()
+    }
+}
+
+impl Host for SimHost {
+    type State = State;
+
+    fn state(&mut self) -> &mut State {
+        &mut self.state
+    }
+
+    fn submit(&mut self, number: u32, request: Request) {
+        self.batch.push((number, request));
+    }
+
+    fn output(&mut self) -> &mut impl Sink {
+        &mut self.output
+    }
+
+    fn output_bytes(&self) -> usize {
+        self.output.len()
+    }
+
+    fn protocol(&self) -> Protocol {
+        Protocol::Resp2
+    }
+}
+
+impl State {
+    fn interpret(&mut self, words: &[Bytes], limits: &Limits) -> Action<State> {
+        let transaction = &mut self.transaction;
+        match (&words[0][..], &mut transaction.queue) {
+            (b"MULTI", _) => Action::Reply(transaction.begin(Database::FIRST)),
+            (b"WATCH", _) => transaction.watch(Database::FIRST, &words[1..], |own| &mut own.transaction),
+            (b"EXEC", _) => {
+                let answer = |_: &mut State, _: &[Bytes]| unreachable!("only commands on data are queued");
+                transaction.exec(Users::default().default_user(), answer).expect("the user has all rights")
+            }
+            (b"SUBSCRIBE", _) => {
+                pubsub::subscribe(Topic::Channel, &words[1..], |own, _| Ok(&mut own.subscription))
+            }
+            (_, Some(queue)) => {
+                queue.add(parse(words), limits).expect("transactions are small");
+                Action::Queued
+            }
+            (b"BLPOP", None) => {
+                let call = parse(words).blocking_call().ok().flatten().expect("the request is valid");
+                Action::Task(wait_for_data(call, self.blocked.clone(), |_, _| None))
+            }
+            (_, None) => Action::Request(Request::Plain(parse(words))),
+        }
+    }
+}
+
+impl Connection {
+    /// Passes the requests that have arrived to the machine, and encodes replies and messages.
+    fn process_requests(&mut self, now: Instant, limits: &Limits) {
+        let Connection { machine, host, .. } = self;
+        while machine.advance(host, now) {
+            match self.input.pop_front() {
+                Some(words) => {
+                    let timer = RequestTimer::new(&registry::PING, Vec::new());
+                    machine.on_request(host.state.interpret(&words, limits), timer, host);
+                }
+                None if machine.is_stopping() => machine.close(),
+                None => break,
+            }
+        }
+        machine.end_refusal();
+        let (subscription, waker) = (&host.state.subscription, self.woken.clone().into());
+        if pubsub::encode_messages(subscription, &waker, Protocol::Resp2, &mut host.output, BytesMut::len)
+            .is_err()
+        {
+            machine.close();
+        }
+    }
+}
+
+impl World {
+    /// Opens a connection to a running server.
+    pub(super) fn connect_to(&mut self, server: Server, application: usize) -> ConnectionId {
+        let notifier = &self.nodes[server].running().notifier;
+        let state = State {
+            transaction: Transaction::default(),
+            subscription: Subscription::new(notifier.subscribers.clone()),
+            blocked: notifier.blocked.clone(),
+        };
+        let woken = Arc::<Woken>::default();
+        let connection = Connection {
+            server,
+            application,
+            machine: ConnectionMachine::new(Waker::from(woken.clone())),
+            host: SimHost { state, output: BytesMut::new(), batch: Vec::new() },
+            input: VecDeque::new(),
+            answers: Vec::new(),
+            pop: None,
+            woken,
+        };
+        self.connections.last_id += 1;
+        let id = self.connections.last_id;
+        trace!(self, "a{application} opens connection {id} to n{}", node_id(server));
+        self.connections.open.insert(id, connection);
+        id
+    }
+
+    /// Changes a connection if it's open, and lets its server serve it soon.
+    pub(super) fn change_connection(&mut self, id: ConnectionId, change: impl FnOnce(&mut Connection)) {
+        if let Some(connection) = self.connections.open.get_mut(&id) {
+            change(connection);
+            connection.woken.wake_by_ref();
+        }
+    }
+
+    pub(super) fn on_connection_answer(&mut self, attempt: Attempt, answer: Answer) {
+        self.change_connection((attempt >> 32) as u32, |to| to.answers.push((attempt as u32, answer)));
+    }
+
+    /// Schedules the connections whose wakers were called.
+    pub(super) fn schedule_woken(&mut self) {
+        let open = self.connections.open.iter();
+        let woken = open.filter(|(_, connection)| connection.woken.0.swap(false, Ordering::Relaxed));
+        for (id, server) in woken.map(|(id, connection)| (*id, connection.server)).collect::<Vec<_>>() {
+            let delay = self.scheduling_delay(server);
+            self.schedule_in_process(server, delay, ProcessEvent::Serve(id));
+        }
+    }
+
+    /// Runs a connection until it has to wait.
+    pub(super) fn serve(&mut self, id: ConnectionId) {
+        let Some(mut connection) = self.connections.open.remove(&id) else { return };
+        let now = self.connections.epoch + Duration::from_micros(self.now);
+        let (server, timer) = (connection.server, connection.machine.wake_at());
+        for (number, answer) in mem::take(&mut connection.answers) {
+            // Only a server that stops, or that skips log entries, may fail to learn the outcome.
+            if connection.pop.take_if(|pop| *pop == number).is_some()
+                && matches!(answer, Answer::Unknown(Unknown::Stopping | Unknown::Missed))
+            {
+                self.applications.on_lost_pop();
+            }
+            connection.machine.on_answer(number, answer, &mut connection.host, now);
+        }
+        connection.process_requests(now, &self.setup.config.limits);
+        for (number, request) in mem::take(&mut connection.host.batch) {
+            if connection.machine.attempt() == Some(number)
+                && request.command().is_some_and(|own| !own.is_read())
+            {
+                connection.pop = Some(number);
+            }
+            self.on_request(server, CONNECTED, u64::from(id) << 32 | u64::from(number), request, true);
+        }
+        self.on_replies(connection.application, &mut connection.host.output);
+        if connection.machine.is_closing() && !connection.machine.is_busy() {
+            return self.on_closed(connection.application);
+        }
+        if let Some(at) = connection.machine.wake_at().filter(|at| Some(*at) != timer) {
+            self.schedule_in_process(server, (at - now).as_micros() as u64, ProcessEvent::Serve(id));
+        }
+        self.connections.open.insert(id, connection);
+    }
+
+    /// Tells the connections of a server that it's stopping.
+    pub(super) fn stop_connections(&mut self, server: Server) {
+        for connection in self.connections.open.values_mut().filter(|open| open.server == server) {
+            connection.machine.stop();
+            connection.woken.wake_by_ref();
+        }
+    }
+
+    /// Breaks the connections of a server. The job of a pop in flight may be lost.
+    pub(super) fn break_connections(&mut self, server: Server) {
+        let broken: Vec<_> = self.connections.open.extract_if(.., |_, open| open.server == server).collect();
+        for (_, connection) in broken {
+            if connection.pop.is_some() {
+                self.applications.on_lost_pop();
+            }
+            self.on_closed(connection.application);
+        }
+    }
+}
