@@ -14,7 +14,6 @@ mod backup;
 mod closing;
 mod host;
 mod input;
-pub(crate) mod memory;
 mod output;
 mod refusal;
 mod requests;
@@ -36,8 +35,8 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use self::{host::ServerHost, input::Input, memory::Share, output::Output, time_slice::TimeSlice};
-use super::{clients::Registration, service::Service, state::ConnectionState, tls::Stream};
+use self::{host::ServerHost, input::Input, output::Output, time_slice::TimeSlice};
+use super::{clients::Registration, memory::Share, service::Service, state::ConnectionState, tls::Stream};
 use crate::{
     core::ClientHandle,
     net::{future::wait, unauthenticated::Unauthenticated},

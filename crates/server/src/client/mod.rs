@@ -13,6 +13,7 @@
 //!   turns the others into commands for the core.
 //! - `state` is the state of one connection, and `service` the state that all of them share.
 //! - `clients` lists all connections, for `CLIENT LIST`.
+//! - `memory` bounds the memory of all connections together.
 //! - `access_log` records refused logins and requests, for `ACL LOG`.
 
 mod access_log;
@@ -21,6 +22,7 @@ mod command;
 mod connection;
 pub(crate) mod first_users;
 mod listener;
+mod memory;
 mod service;
 mod state;
 mod statistics;

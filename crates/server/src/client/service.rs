@@ -13,7 +13,7 @@ use super::{
     access_log::AccessLog,
     clients::Clients,
     command::{Adjustable, member_queries::MemberQueries},
-    connection::memory::Memory,
+    memory::Memory,
     statistics::Statistics,
     tls::Tls,
 };
