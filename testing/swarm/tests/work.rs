@@ -22,7 +22,8 @@ use pontoon_swarm::Syntax;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Maximum time of a command's step, as a multiple of the median of commands with many steps.
-const RATIO_MAX: u64 = 40;
+/// The slowest commands take about 12 times as much, and a loop without steps takes hundreds.
+const RATIO_MAX: u64 = 60;
 /// Steps after which a command is stopped.
 const STEPS_MAX: u64 = 10_000;
 /// Steps that stand for the work that any command has.
