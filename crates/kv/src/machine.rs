@@ -226,7 +226,7 @@ impl<S: Store> Machine<S> {
     }
 
     /// Returns the prefetches for entries that will be applied next. Run them with
-    /// [`Machine::read_context`], and apply nothing meanwhile: writes need a consistent state.
+    /// [`Machine::read_context`], and apply nothing meanwhile.
     pub fn prefetches(&self, entries: &[Entry]) -> impl Iterator<Item = Prefetch> {
         entries.iter().flat_map(Prefetch::of_entry)
     }

@@ -125,8 +125,7 @@ pub trait Reader {
         Ok(())
     }
 
-    /// Reports that a command fails because a value is damaged. A reader whose records change
-    /// during the command must ignore the report, and discard the reply.
+    /// Reports that a command fails because a value is damaged.
     fn on_damage(&self, _: Damage) {}
 }
 

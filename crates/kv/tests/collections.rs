@@ -128,7 +128,7 @@ fn a_removed_collection_gives_its_pages_back() {
     assert_eq!(group.pairs(3), []);
 }
 
-/// A state whose collections change while a read looks at them: heads are older than pages.
+/// A damaged state, whose heads and pages are from different times.
 struct Torn {
     heads: MemStore,
     pages: MemStore,
@@ -149,10 +149,8 @@ impl Reader for Torn {
     }
 }
 
-/// A server reads the present state on several threads, and repeats a read if an entry was applied
-/// meanwhile.
 #[test]
-fn a_read_while_pages_change_may_fail_but_not_panic() {
+fn a_read_of_mismatched_pages_may_fail_but_not_panic() {
     let reads = [
         "HGETALL h",
         "HGET h 7",

@@ -31,9 +31,9 @@ use crate::{
     peer::{self, GroupSink, Peers},
     settings::GROUP,
     workers::{
-        Applier, Backlog, Core, DiskThreads, DiskTimeout, Disks, Fatal, LatestReader, LogFaults, LogReader,
-        LogWriter, LongReader, OnDemand, PinnedViews, Prefetcher, ReadScheduler, SpaceWatch, StagedSnapshots,
-        digest, pin_for_backups,
+        Applier, Backlog, Core, DiskThreads, DiskTimeout, Disks, Fatal, LogFaults, LogReader, LogWriter,
+        OnDemand, PinnedViews, Prefetcher, ReadScheduler, ReadWorker, SpaceWatch, StagedSnapshots, digest,
+        pin_for_backups,
         threads::{Spawner, Threads},
     },
 };
@@ -154,13 +154,20 @@ impl Server {
         });
 
         let state = recovered.machine.store().handle();
-        let digests = OnDemand::new("pontoon-digest", {
+        let digests = OnDemand::new({
             let state = state.clone();
-            move || digest(&state.view())
+            move || {
+                // `DEBUG DIGEST` is also the way to get the whole state into its files.
+                state.request_flush();
+                digest(&state.view())
+            }
         });
-        let keyspaces = OnDemand::new("pontoon-count", {
+        let keyspaces = OnDemand::new({
             let (state, core) = (state.clone(), core.clone());
-            move || keyspaces(&state.latest(), &core.read_context())
+            move || {
+                let (context, view) = (core.read_context(), state.view());
+                keyspaces(&view, &context.on_view(&view)?)
+            }
         });
         let pin_view = pin_for_backups(move || state.view(), GROUP, fatal.clone());
 
@@ -420,13 +427,10 @@ impl CoreBuilder {
         let outcome_backlog = Arc::new(Backlog::new(Backlog::OUTCOME_BYTES_MAX));
         let pinned = Arc::new(PinnedViews::new(self.fatal.clone()));
 
-        let request_timeout = settings.request_timeout;
-        let long_reader = LongReader { state: state.clone(), request_timeout, core: core() };
         let applier = Applier {
             machine,
             group: GROUP,
             state: state.clone(),
-            long_reads: spawner.spawn_worker("pontoon-long", long_reader)?,
             entry_backlog: entry_backlog.clone(),
             outcome_backlog: outcome_backlog.clone(),
             pinned: pinned.clone(),
@@ -436,14 +440,15 @@ impl CoreBuilder {
             work_since_flush: Duration::ZERO,
         };
         let apply = spawner.spawn_worker("pontoon-apply", applier)?;
-        let reader = LatestReader {
+        let reader = |long_reads| ReadWorker {
             state: state.clone(),
-            request_timeout,
-            apply: apply.clone(),
+            request_timeout: settings.request_timeout,
+            long_reads,
             prefetcher: Prefetcher::default(),
             core: core(),
         };
-        let reads = spawner.spawn_worker("pontoon-read", reader)?;
+        let long_reads = spawner.spawn_worker("pontoon-long", reader(None))?;
+        let reads = spawner.spawn_worker("pontoon-read", reader(Some(long_reads)))?;
 
         let (log_reader, jobs) = unbounded();
         let reader =

@@ -44,7 +44,7 @@ use self::{
 };
 pub use self::{
     error::OpenError,
-    handle::{CachedReader, Latest, StateHandle},
+    handle::{CachedReader, StateHandle},
     stage::{Stage, StageError, Staged},
     stopped::view_stopped,
 };
@@ -245,7 +245,7 @@ impl Store for StateStore {
 
 impl Reader for StateStore {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        self.generation.get_latest(key)
+        self.generation.get(key, None)
     }
 
     fn scan(
@@ -254,7 +254,7 @@ impl Reader for StateStore {
         to: &[u8],
         visit: &mut dyn FnMut(Bytes, Bytes) -> bool,
     ) -> Result<(), StoreError> {
-        self.generation.scan_latest(from, to, visit)
+        self.generation.scan(from, to, None, visit)
     }
 
     fn on_progress(&self) -> Result<(), StoreError> {
@@ -265,8 +265,8 @@ impl Reader for StateStore {
 
 /// The state as it was when the view was created.
 ///
-/// A view keeps memory and files in use, so drop it soon. Creating one seals the active memtable,
-/// so don't create views often.
+/// A view is cheap to create, and doesn't delay the writer. It keeps the files of its time, and the
+/// records that were unflushed then. Dropping it may delete files, and so wait for the disk.
 pub struct View {
     generation: Arc<Generation>,
     read_point: ReadPoint,
@@ -281,7 +281,7 @@ impl View {
 
 impl Reader for View {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        self.generation.get(key, &self.read_point)
+        self.generation.get(key, Some(&self.read_point))
     }
 
     fn scan(
@@ -290,12 +290,17 @@ impl Reader for View {
         to: &[u8],
         visit: &mut dyn FnMut(Bytes, Bytes) -> bool,
     ) -> Result<(), StoreError> {
-        self.generation.scan(from, to, &self.read_point, visit)
+        self.generation.scan(from, to, Some(&self.read_point), visit)
+    }
+
+    fn on_progress(&self) -> Result<(), StoreError> {
+        self.generation.disk.progress();
+        Ok(())
     }
 }
 
 impl Drop for View {
     fn drop(&mut self) {
-        self.generation.release_view(&mut self.read_point);
+        self.generation.release_view(&self.read_point);
     }
 }

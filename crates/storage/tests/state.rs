@@ -78,7 +78,7 @@ fn a_reopened_state_is_that_of_an_earlier_batch() {
         assert_eq!(contents(&store), model, "seed {seed}, step {step}");
         let at = random.below(model.len() as u64 + 1) as usize;
         for (key, value) in model.iter().skip(at).take(3) {
-            evicted += u64::from(store.handle().cached().get(std::slice::from_ref(key)) == [None]);
+            evicted += u64::from(store.handle().cached().get(std::slice::from_ref(key), index) == [None]);
             let read = store.get(key).expect("readable");
             assert_eq!(read.as_ref(), Some(value), "seed {seed}, step {step}: {key:?}");
         }
@@ -183,11 +183,12 @@ fn recently_written_and_read_records_are_cached() {
     let folder = Folder::new();
     let mut store = open(folder.path());
     let handle = store.handle();
-    let cached = |key: &'static [u8]| handle.cached().get(&[key.into()]).remove(0);
+    let cached = |key: &'static [u8]| handle.cached().get(&[key.into()], Index(4)).remove(0);
     store.write(Index(1), put("key", "old")).expect("the store accepts it");
     assert_eq!(cached(b"\x01key"), Some(Some("old".into())));
     store.write(Index(2), put("key", "new")).expect("the store accepts it");
     assert_eq!(cached(b"\x01key"), Some(Some("new".into())));
+    assert_eq!(handle.cached().get(&["\x01key".into()], Index(1)), [None], "it's too new");
     store.write(Index(3), WriteBatch::from([("\x01key".into(), None)])).expect("the store accepts it");
     assert_eq!(cached(b"\x01key"), Some(None), "the removal is cached");
     assert_eq!(cached(b"\x01other"), None, "it was never read");
@@ -211,7 +212,8 @@ fn a_long_record_is_not_cached() {
     await_durable(&heard, Index(1));
     drop(store);
     let store = StateStore::open(folder.path(), GROUP, options, ignore_notices()).expect("the state opens");
-    let cached = |key: &'static [u8]| store.handle().cached().get(&[key.into()]).remove(0).flatten();
+    let cached =
+        |key: &'static [u8]| store.handle().cached().get(&[key.into()], Index(1)).remove(0).flatten();
     assert_eq!(store.get(b"\x01long").expect("readable").as_deref(), Some(long.as_bytes()));
     assert_eq!(cached(b"\x01long"), None);
     assert_eq!(store.get(b"\x01short").expect("readable").as_deref(), Some(&long.as_bytes()[1..]));

@@ -8,9 +8,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use common::{Folder, contents, ignore_notices};
+use common::{Folder, contents, ignore_notices, state::put};
 #[cfg(target_os = "linux")]
-use common::{await_durable, await_none, notices, state::put};
+use common::{await_durable, await_none, notices};
 use pontoon_kv::{GroupId, Index, Reader, Store};
 use pontoon_storage::{StateOptions, StateStore};
 
@@ -57,19 +57,16 @@ fn a_view_of_another_thread_is_of_a_single_batch() {
     });
     let mut step = 1;
     while !reader.is_finished() {
-        // If the writer outran the disk, each view would wait for flushes.
-        if store.durable().0 + 10 > step {
-            step += 1;
-            store.write(Index(step), batch(step)).expect("the store accepts it");
-        }
+        step += 1;
+        store.write(Index(step), batch(step)).expect("the store accepts it");
     }
     reader.join().expect("every view is sound");
 }
 
 #[test]
-fn a_consistent_read_is_of_a_single_batch() {
+fn flushes_and_evictions_never_show_half_of_a_batch() {
     const KEYS: u64 = 40;
-    let folder = Folder::new();
+    let folder = Folder::in_memory();
     // Nearly all records are only in the tree.
     let options = StateOptions { memtable_bytes: 8 << 10, cache_bytes: 4 << 10, open_files_max: 16 };
     let mut store =
@@ -84,34 +81,45 @@ fn a_consistent_read_is_of_a_single_batch() {
     }
     let handle = store.handle();
     let reader = thread::spawn(move || {
-        let (mut consistent, mut newest) = (0, 0);
-        while consistent < 300 {
-            let latest = handle.latest();
-            let version = latest.settled_at();
-            let read = |number| {
-                let value = latest.get(&key(number)).expect("readable").expect("present");
-                String::from_utf8(value.to_vec()).expect("text").parse::<u64>().expect("a step")
-            };
+        let mut newest = 0;
+        while newest < 2_000 {
+            let view = handle.view();
+            let step_of = |value: Bytes| String::from_utf8_lossy(&value).parse::<u64>().expect("a step");
+            let read = |number| step_of(view.get(&key(number)).expect("readable").expect("present"));
             let steps: Vec<u64> = (0..KEYS).map(read).collect();
             assert!(steps[0] >= newest, "step {} comes after {newest}", steps[0]);
             newest = steps[0];
-            if version.is_some() && latest.settled_at() == version {
-                consistent += 1;
-                let last_write = |number| newest - (newest + KEYS - number) % KEYS;
-                let expected: Vec<u64> = (1..KEYS).map(last_write).collect();
-                assert_eq!(steps[1..], expected, "at step {newest}");
-            }
+            let last_write = |number| newest - (newest + KEYS - number) % KEYS;
+            let expected: Vec<u64> = (1..KEYS).map(last_write).collect();
+            assert_eq!(steps[1..], expected, "at step {newest}");
+            let mut scanned = contents(&view);
+            let scanned = (0..KEYS).map(|number| step_of(scanned.remove(&key(number)).expect("present")));
+            assert_eq!(scanned.collect::<Vec<_>>(), steps);
         }
     });
     let mut step = KEYS;
     while !reader.is_finished() {
-        if store.durable().0 + 100 > step {
-            step += 1;
-            store.write(Index(step), batch(step)).expect("the store accepts it");
-        }
-        thread::yield_now();
+        step += 1;
+        store.write(Index(step), batch(step)).expect("the store accepts it");
     }
     reader.join().expect("every read is sound");
+}
+
+/// Next to a few long reads a second, a server once wrote hundreds of times as much to its disk.
+#[test]
+fn a_view_causes_no_flush() {
+    let folder = Folder::new();
+    let mut store = common::state::open(folder.path());
+    let views: Vec<_> = (1..=20)
+        .map(|index| {
+            store.write(Index(index), put("key", &index.to_string())).expect("the store accepts it");
+            store.handle().view()
+        })
+        .collect();
+    assert_eq!(store.durable(), Index(0));
+    for (view, index) in views.iter().zip(1..) {
+        assert_eq!(view.get(b"\x01key").expect("readable").expect("present"), format!("{index}"));
+    }
 }
 
 #[cfg(target_os = "linux")]

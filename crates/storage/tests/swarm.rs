@@ -58,13 +58,11 @@ fn run(seed: u64) {
 /// Checks that the readers of other threads see the records that the writer sees.
 fn check_readers(store: &StateStore) {
     let (handle, records) = (store.handle(), contents(store));
-    assert_eq!(handle.latest().settled_at(), Some(store.applied()));
-    assert_eq!(contents(&handle.latest()), records);
     assert_eq!(contents(&handle.view()), records);
     let keys: Vec<_> = records.keys().cloned().collect();
-    for (cached, (key, record)) in handle.cached().get(&keys).into_iter().zip(&records) {
+    for (cached, (key, record)) in handle.cached().get(&keys, store.applied()).into_iter().zip(&records) {
         assert!(cached.is_none_or(|cached| cached.as_ref() == Some(record)), "{key:?} in memory");
-        assert_eq!(handle.latest().get(key).unwrap().as_ref(), Some(record));
+        assert_eq!(handle.view().get(key).unwrap().as_ref(), Some(record));
     }
 }
 

@@ -4,17 +4,18 @@ use bytes::Bytes;
 
 use super::call::{Budget, Call};
 use crate::{
-    ClockState, ClusterTime, Command, CommandError, Database, Index, Limits, Reader, Reply, StoreError,
+    Applied, ClockState, ClusterTime, Command, CommandError, Database, Index, Limits, Reader, Reply,
+    StoreError,
     data::{databases::Databases, record::Revision},
     store::layout::head_key,
 };
 
 /// Everything that a read depends on, except for the records. The context must be at least as new
-/// as the read index, and the records at least as new as the context.
+/// as the read index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReadContext {
-    /// The last applied entry. A read of several records needs a view of the state after exactly
-    /// this entry. Otherwise, it could see a part of a `FLUSHDB`.
+    /// The last applied entry. A read needs the records as they were after exactly this entry.
+    /// Otherwise, it could see a part of a `FLUSHDB`.
     pub index: Index,
     pub limits: Limits,
     /// Clock of the last applied entry. A key with this deadline or an earlier one has expired on
@@ -56,9 +57,23 @@ impl ReadContext {
         }
     }
 
-    /// The context for reads of a view that may be newer than this context.
+    /// The context for reads of a view that was opened after this context was made.
+    ///
+    /// # Errors
+    ///
+    /// If the view has later entries, and its records can't be read.
     pub fn on_view(self, view: &dyn Reader) -> Result<ReadContext, StoreError> {
-        Ok(ReadContext { databases: Databases::load(view)?, ..self })
+        let Some(applied) = Applied::load(view)?.filter(|applied| applied.index != self.index) else {
+            return Ok(self);
+        };
+        Ok(ReadContext {
+            index: applied.index,
+            applied: applied.clock,
+            now: self.now.max(applied.clock),
+            clock: ClockState::load(view)?,
+            databases: Databases::load(view)?,
+            ..self
+        })
     }
 
     pub fn with_limits(self, limits: Limits) -> ReadContext {

@@ -12,12 +12,8 @@ use pontoon_kv::{
 };
 use pontoon_replica::{Input, SnapshotMeta};
 use pontoon_storage::{StateStore, state::StateHandle};
-use tokio::sync::mpsc::UnboundedSender;
 
-use super::{
-    Backlog, PinnedViews, Prefetcher, ReadJob, StagedSnapshots, Worker,
-    reads::{execution::execute, threads::SHORT_READS},
-};
+use super::{Backlog, PinnedViews, Prefetcher, StagedSnapshots, Worker};
 use crate::core::{CoreHandle, Event};
 
 /// Maximum number of jobs in a batch.
@@ -32,7 +28,6 @@ pub(crate) enum ApplyJob {
         entries: Vec<Entry>,
         session: Option<SessionId>,
     },
-    Read(ReadJob),
     /// Pin a view of the state for this follower.
     Pin(NodeId),
     Unpin(NodeId),
@@ -47,7 +42,6 @@ pub(crate) struct Applier {
     pub(crate) machine: Machine<StateStore>,
     pub(crate) group: GroupId,
     pub(crate) state: StateHandle,
-    pub(crate) long_reads: UnboundedSender<ReadJob>,
     /// Counts the bytes of committed entries that aren't applied yet.
     pub(crate) entry_backlog: Arc<Backlog>,
     /// Counts the bytes of outcomes that the core hasn't taken yet.
@@ -154,23 +148,11 @@ impl Applier {
     fn perform_one(&mut self, job: ApplyJob) -> Result<(), StoreError> {
         match job {
             ApplyJob::Apply { .. } => unreachable!("the caller collects entries"),
-            ApplyJob::Read(reads) => self.read(reads)?,
             ApplyJob::Pin(to) => self.pin(to)?,
             ApplyJob::Unpin(to) => self.pinned.unpin(to),
             ApplyJob::Install(meta) => self.install(meta)?,
             ApplyJob::Discard(meta) => drop(self.staged.take(&meta)),
             ApplyJob::Flush => self.state.request_flush(),
-        }
-        Ok(())
-    }
-
-    fn read(&mut self, job: ReadJob) -> Result<(), StoreError> {
-        let (context, disk) = (self.core.read_context(), self.state.disk());
-        let (store, settled_at) = (self.machine.store(), || Some(context.index));
-        let executed = disk.run(|| execute(store, settled_at, || context, disk, job.reads, &SHORT_READS))?;
-        let long = executed.report(&self.core);
-        if !long.is_empty() {
-            let _ = self.long_reads.send(ReadJob { reads: long, since: job.since });
         }
         Ok(())
     }

@@ -209,7 +209,7 @@ impl Core {
     fn read(&mut self, reads: Vec<Read>) {
         let context = self.handle.read_context();
         let cached = self.disk_threads.state.cached();
-        let scheduled = self.read_scheduler.schedule(reads, |keys| cached.get(keys), context);
+        let scheduled = self.read_scheduler.schedule(reads, |keys| cached.get(keys, context.index), context);
         drop(cached);
         if !scheduled.answers.is_empty() {
             self.handle.answer(scheduled.answers);
@@ -227,7 +227,7 @@ impl Core {
 
     fn submit_reads(&self, reads: ReadBatch) {
         if !reads.is_empty() {
-            let _ = self.disk_threads.reads.send(ReadJob::new(reads));
+            let _ = self.disk_threads.reads.send(ReadJob { reads, since: Instant::now() });
         }
     }
 

@@ -47,7 +47,7 @@ pub(crate) use self::{
     prefetcher::Prefetcher,
     reads::{
         ReadScheduler,
-        threads::{LatestReader, LongReader, ReadJob},
+        threads::{ReadJob, ReadWorker},
     },
     snapshots::{PinnedViews, StagedSnapshots},
     worker::{Worker, perform_all},

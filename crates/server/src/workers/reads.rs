@@ -1,7 +1,7 @@
 //! Decides which reads the core loop answers itself, and in which order other threads execute the
 //! rest.
 
-pub(crate) mod execution;
+mod execution;
 pub(crate) mod threads;
 
 use std::{

@@ -67,8 +67,8 @@ impl Server {
         let (stop, stopped) = watch::channel(false);
         let digest = Arc::new(Mutex::new("c0ffee"));
         let ask = digest.clone();
-        let digests = OnDemand::new("digest", move || Ok(ask.lock().expect("no panic").to_string()));
-        let keyspaces = OnDemand::new("keyspace", || Ok(Vec::new()));
+        let digests = OnDemand::new(move || Ok(ask.lock().expect("no panic").to_string()));
+        let keyspaces = OnDemand::new(|| Ok(Vec::new()));
         let pin_view = Arc::new(|| Err("there is no state".to_string()));
         let service = Service::new(settings, core.clone(), &listener, digests, pin_view, keyspaces);
         let serving = tokio::spawn(listener.serve(service, stopped));

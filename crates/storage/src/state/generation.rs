@@ -10,13 +10,12 @@
 //! - Each flush writes the store's own record, [`POSITION_KEY`], with the index of the last batch
 //!   in the tree. (The tree's highest sequence number can't replace this record, because that
 //!   number decreases when a compaction removes the last tombstone.)
-//! - A view seals the active memtable, keeps all sealed ones, and reads the tree at its sequence
-//!   number. So it doesn't matter whether a memtable is flushed in the meantime.
+//! - A view holds the unflushed records, and reads the tree at its sequence number. So it doesn't
+//!   matter whether these records are replaced or flushed in the meantime.
 
 mod maintenance;
 mod reads;
 mod stall;
-mod views;
 
 use std::{
     fs, io,
@@ -36,8 +35,7 @@ use lsm_tree::{
 use parking_lot::{Condvar, Mutex};
 use pontoon_kv::{GroupId, Index, StoreError};
 
-pub(super) use self::views::ReadPoint;
-use self::views::Views;
+pub(super) use self::reads::ReadPoint;
 use super::{
     Notice, Notify, OpenError, Resources, current,
     keys::{self, POSITION_KEY, is_key},
@@ -71,10 +69,7 @@ pub(super) struct Generation {
     group: GroupId,
     memtable_bytes: u64,
     notify: Notify,
-    /// Counter of a seqlock: incremented at the start and at the end of each batch. So the counter
-    /// is odd while a batch is being written.
-    batch_seqlock: AtomicU64,
-    disk: Arc<DiskWatch>,
+    pub(super) disk: Arc<DiskWatch>,
     applied: AtomicU64,
     durable: AtomicU64,
     memtables: Mutex<Memtables>,
@@ -86,7 +81,6 @@ pub(super) struct Generation {
     disk_bytes: AtomicU64,
     /// Only the compaction thread uses this.
     live_size: Mutex<maintenance::LiveSize>,
-    pub(super) views: Views,
     failure: Mutex<Option<StoreError>>,
     pub(super) signals: Signals,
     /// Wakes a stalled writer. Used with the lock of `memtables`.
@@ -127,19 +121,17 @@ impl Generation {
             tree_records: maintenance::record_count(&tree).into(),
             disk_bytes: tree.disk_space().into(),
             tree,
-            records: Records::new(resources.records_bytes),
+            records: Records::new(resources.records_bytes, applied),
             seqno,
             path,
             group,
             memtable_bytes: resources.memtable_bytes,
             notify,
-            batch_seqlock: AtomicU64::new(0),
             disk: resources.disk.clone(),
             applied: applied.0.into(),
             durable: applied.0.into(),
             memtables: Mutex::new(Memtables::new(applied)),
             live_size: Mutex::default(),
-            views: Views::default(),
             failure: Mutex::default(),
             signals: Signals::new(Pending { compact: true, ..Pending::default() }),
             unstalled: Condvar::new(),
@@ -176,12 +168,10 @@ impl Generation {
             assert!(is_key(key), "a key has 1 to 65535 bytes and does not begin with {POSITION_KEY:?}");
         });
         let mut memtables = self.memtables.lock();
-        self.batch_seqlock.fetch_add(1, Ordering::SeqCst);
         let sealed = memtables.write(&self.records, index, batch, self.memtable_bytes)
             || (self.is_much_garbage(memtables.removed()) || self.slows_scans(memtables.tombstones()))
-                && memtables.seal();
+                && memtables.seal(&self.records);
         self.applied.store(index.0, Ordering::Release);
-        self.batch_seqlock.fetch_add(1, Ordering::SeqCst);
         // The sequence numbers that the tree takes next must come after this batch.
         self.seqno.set(seqno_of(index) + 1);
         drop(memtables);
@@ -191,37 +181,9 @@ impl Generation {
         Ok(())
     }
 
-    /// Returns the last applied entry, or `None` while a batch is being written.
-    pub(super) fn settled_at(&self) -> Option<Index> {
-        let before = self.batch_seqlock.load(Ordering::SeqCst);
-        let applied = self.applied();
-        let is_settled = before.is_multiple_of(2) && self.batch_seqlock.load(Ordering::SeqCst) == before;
-        is_settled.then_some(applied)
-    }
-
     pub(super) fn request_flush(&self) {
-        self.memtables.lock().seal();
+        self.memtables.lock().seal(&self.records);
         self.signals.send(|pending| (pending.flush, pending.announce) = (true, true));
-    }
-
-    /// Opens a view of all batches so far. Release it with [`Generation::release_view`].
-    pub(super) fn register_view(&self) -> ReadPoint {
-        let mut memtables = self.memtables.lock();
-        let sealed = memtables.seal();
-        let view = ReadPoint { memtables: memtables.view(), seqno: self.current_seqno() };
-        // The view must be registered before the next batch is written. After that, a compaction
-        // could remove records that the view needs.
-        self.views.register(view.seqno);
-        drop(memtables);
-        if sealed {
-            self.signals.send(|pending| pending.flush = true);
-        }
-        view
-    }
-
-    pub(super) fn release_view(&self, view: &mut ReadPoint) {
-        self.views.release(view);
-        self.signals.send(|pending| pending.compact = true);
     }
 
     /// Records a failure, and announces it if it's the first. Nothing is written afterwards.
@@ -244,12 +206,7 @@ impl Generation {
     pub(super) fn make_obsolete(&self) {
         *self.failure.lock() = Some(StoreError::Failed("a snapshot has replaced this state".to_owned()));
         self.obsolete.store(true, Ordering::Release);
-        self.records.evict_flushed();
-    }
-
-    /// Sequence number at which a reader sees all batches so far.
-    fn current_seqno(&self) -> SeqNo {
-        read_seqno(self.applied())
+        self.records.stop_caching();
     }
 }
 

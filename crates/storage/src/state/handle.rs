@@ -4,7 +4,7 @@ use std::sync::{Arc, atomic::Ordering};
 
 use bytes::Bytes;
 use parking_lot::RwLockReadGuard;
-use pontoon_kv::{Index, Reader, StoreError};
+use pontoon_kv::Index;
 
 use super::{Shared, Stage, StageError, View, generation::Generation};
 use crate::DiskWatch;
@@ -51,19 +51,9 @@ impl StateHandle {
         CachedReader { generation: self.shared.current.read() }
     }
 
-    /// Returns a view of the current state, for long reads that must not delay the writer.
-    ///
-    /// Waits for pending flushes, but no longer than a second. Each view seals a memtable, so many
-    /// views at once would stall the writer.
+    /// Returns a view of the state after the last whole batch.
     pub fn view(&self) -> View {
-        let generation = self.generation();
-        generation.wait_for_flushes();
-        View::new(generation)
-    }
-
-    /// Returns a reader of the newest state, for reads in parallel with the writer.
-    pub fn latest(&self) -> Latest {
-        Latest { generation: self.generation() }
+        View::new(self.generation())
     }
 
     /// Starts to receive a snapshot of the state after log entry `index`. The current state stays
@@ -78,37 +68,6 @@ impl StateHandle {
     }
 }
 
-/// Reads the newest state in parallel with the writer.
-///
-/// A read of one record returns a version that was the newest at some moment during the read.
-/// Several records may come from different batches: use them, and any error, only if
-/// [`Latest::settled_at`] returned the same entry before and after the read.
-pub struct Latest {
-    generation: Arc<Generation>,
-}
-
-impl Latest {
-    /// Returns the last applied entry, or `None` while a batch is being written.
-    pub fn settled_at(&self) -> Option<Index> {
-        self.generation.settled_at()
-    }
-}
-
-impl Reader for Latest {
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        self.generation.get_latest(key)
-    }
-
-    fn scan(
-        &self,
-        from: &[u8],
-        to: &[u8],
-        visit: &mut dyn FnMut(Bytes, Bytes) -> bool,
-    ) -> Result<(), StoreError> {
-        self.generation.scan_latest(from, to, visit)
-    }
-}
-
 /// Reads records in memory: unflushed ones, and those that were recently read or written.
 ///
 /// The reader borrows the current generation instead of owning a reference to it. Otherwise,
@@ -119,11 +78,11 @@ pub struct CachedReader<'a> {
 }
 
 impl CachedReader<'_> {
-    /// Looks up the newest records of several keys, including those of a batch that is being
-    /// written. `None`: the record isn't in memory. `Some(None)`: the key has no record.
-    pub fn get(&self, keys: &[Bytes]) -> Vec<Option<Option<Bytes>>> {
+    /// Looks up the records that several keys had after the batch `last`. `None`: the record isn't
+    /// in memory, or a later batch has replaced it. `Some(None)`: the key has no record.
+    pub fn get(&self, keys: &[Bytes], last: Index) -> Vec<Option<Option<Bytes>>> {
         let records = &self.generation.records;
         records.preload(keys.iter().map(|key| &key[..]));
-        keys.iter().map(|key| records.get(key).map(|record| record.map(Bytes::from_owner))).collect()
+        keys.iter().map(|key| records.get(key, last).map(|record| record.map(Bytes::from_owner))).collect()
     }
 }

@@ -1,75 +1,27 @@
-//! Memtables: sorted keys of the records that recent batches wrote.
+//! Memtables: the keys of the records that recent batches wrote.
 //!
 //! The records themselves are in a hash table (module `records`), which has the newest record of
 //! each key. A memtable has the keys of some consecutive batches. Batches go to the **active**
-//! memtable. When that's full, or when a view needs the current state, the memtable is **sealed**.
-//! From then on, it keeps those of its records that later batches replace. So a flush or a view
-//! sees the memtable as it was when it was sealed, and each flush writes whole batches to the tree.
-//!
-//! Keys are sorted only when that's needed: by the flush, on its own thread, or by an earlier scan
-//! or view.
+//! memtable. When that's full, it's **sealed**, and takes a [`Hold`] on its records. So its flush
+//! writes whole batches to the tree, although later batches replace some of the records.
 
-mod sealed;
+mod keys;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    mem,
-    ops::Bound,
-    sync::Arc,
-};
+use std::{mem, sync::Arc};
 
 use bytes::Bytes;
 use lsm_tree::Slice;
 use pontoon_kv::Index;
 
-pub(super) use self::sealed::{Sealed, ViewMemtables};
-use super::records::{ENTRY_BYTES, MemtableId, Pair, Records, Replaced};
+pub(super) use self::keys::{Keys, Range};
+use super::records::{ENTRY_BYTES, Hold, Record, Records};
 
 /// A memtable is also sealed when this many times its maximum size has been written to it. Writes
 /// that replace each other don't fill it, but a restart must replay them all.
 const REWRITE_FACTOR_MAX: u64 = 4;
 
-/// Keys, grouped by their first byte, which is the type of the record. So a scan of one type
-/// doesn't sort the keys of other types.
-#[derive(Default)]
-struct Keys(BTreeMap<u8, KeysOfType>);
-
-#[derive(Default)]
-struct KeysOfType {
-    /// Keys that were added since the last scan.
-    unsorted: Vec<Slice>,
-    sorted: BTreeSet<Slice>,
-}
-
-impl Keys {
-    fn push(&mut self, key: Slice) {
-        self.0.entry(key[0]).or_default().unsorted.push(key);
-    }
-
-    /// Returns all keys, in no particular order.
-    fn all(&self) -> impl Iterator<Item = &Slice> {
-        self.0.values().flat_map(|keys| keys.sorted.iter().chain(&keys.unsorted))
-    }
-
-    /// Returns the first `max` keys in a range, in order.
-    fn range(&mut self, range: Range<'_>, max: usize) -> Vec<Slice> {
-        let first_byte = |bound: Bound<&[u8]>, otherwise| match bound {
-            Bound::Included(key) | Bound::Excluded(key) => key.first().copied().unwrap_or(otherwise),
-            Bound::Unbounded => otherwise,
-        };
-        let mut found = Vec::new();
-        for (_, keys) in self.0.range_mut(first_byte(range.0, 0)..=first_byte(range.1, u8::MAX)) {
-            let KeysOfType { unsorted, sorted } = keys;
-            sorted.extend(unsorted.drain(..));
-            found.extend(sorted.range::<[u8], _>(range).take(max - found.len()).cloned());
-        }
-        found
-    }
-}
-
 struct Active {
-    id: MemtableId,
-    keys: Keys,
+    keys: Arc<Keys>,
     bytes: u64,
     /// Approximate memory of all records that were written, including replaced ones.
     written_bytes: u64,
@@ -83,33 +35,39 @@ struct Active {
 }
 
 impl Active {
-    fn new(id: MemtableId, base: Index) -> Active {
-        Active {
-            id,
-            keys: Keys::default(),
-            bytes: 0,
-            written_bytes: 0,
-            removed: 0,
-            tombstones: 0,
-            base,
-            last: base,
-        }
+    fn new(base: Index) -> Active {
+        Active { keys: Keys::new(), bytes: 0, written_bytes: 0, removed: 0, tombstones: 0, base, last: base }
     }
 }
 
-pub(super) type Range<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
+/// A memtable that waits for its flush.
+#[derive(Clone)]
+pub(super) struct Sealed {
+    pub(super) keys: Arc<Keys>,
+    pub(super) hold: Arc<Hold>,
+    /// Approximate memory of the records when the memtable was sealed.
+    bytes: u64,
+}
+
+impl Sealed {
+    /// Returns the record of one of the memtable's keys.
+    pub(super) fn record(&self, records: &Records, key: &[u8]) -> Option<Record> {
+        let record = records.peek(key, self.hold.last).or_else(|| self.hold.get(key));
+        record.expect("an unflushed record is the newest of its key, or is held")
+    }
+}
 
 /// The memtables of a state: the active one, and the sealed ones that wait for their flush.
 pub(super) struct Memtables {
     active: Active,
     /// Oldest first.
-    sealed: Vec<Arc<Sealed>>,
+    sealed: Vec<Sealed>,
 }
 
 impl Memtables {
     /// Creates an empty memtable. All batches up to `base` are in the tree.
     pub(super) fn new(base: Index) -> Memtables {
-        Memtables { active: Active::new(MemtableId(1), base), sealed: Vec::new() }
+        Memtables { active: Active::new(base), sealed: Vec::new() }
     }
 
     /// Writes a batch. Returns true if the memtable was full and is sealed now.
@@ -120,34 +78,25 @@ impl Memtables {
         batch: impl Iterator<Item = (Slice, Option<Bytes>)>,
         bytes_max: u64,
     ) -> bool {
-        let Memtables { active, sealed } = self;
-        records.put(active.id, batch, |key, len, replaced| {
+        let active = &mut self.active;
+        records.put(index, batch, |key, len, replaced| {
             let (entry_bytes, record_bytes) = ((ENTRY_BYTES + key.len()) as u64, len.unwrap_or(0) as u64);
             active.bytes += record_bytes;
             active.written_bytes += entry_bytes + record_bytes;
-            match replaced {
-                Replaced::Active(len_before) => {
-                    active.bytes -= len_before.unwrap_or(0) as u64;
-                    active.tombstones += u64::from(len.is_none());
-                    active.tombstones -= u64::from(len_before.is_none());
-                }
-                replaced => {
-                    active.bytes += entry_bytes;
-                    active.removed += u64::from(len.is_none());
-                    active.tombstones += u64::from(len.is_none());
-                    if let Replaced::Sealed(id, record) = replaced
-                        && let Some(sealed) = sealed.iter().find(|sealed| sealed.id == id)
-                    {
-                        sealed.keep_replaced(key.clone(), record);
-                    }
-                    active.keys.push(key);
-                }
+            active.tombstones += u64::from(len.is_none());
+            if let Some(replaced) = replaced.filter(|replaced| replaced.written > active.base) {
+                active.bytes -= replaced.len.unwrap_or(0) as u64;
+                active.tombstones -= u64::from(replaced.len.is_none());
+            } else {
+                active.bytes += entry_bytes;
+                active.removed += u64::from(len.is_none());
+                active.keys.push(key);
             }
         });
         active.last = index;
         let full = active.bytes > bytes_max || active.written_bytes > REWRITE_FACTOR_MAX * bytes_max;
         self.count_unflushed_bytes(records);
-        full && self.seal()
+        full && self.seal(records)
     }
 
     fn count_unflushed_bytes(&self, records: &Records) {
@@ -158,14 +107,13 @@ impl Memtables {
 
     /// Seals the active memtable and starts a new one. Returns false, and does nothing, if the
     /// active one is empty.
-    pub(super) fn seal(&mut self) -> bool {
-        let Active { id, base, last, .. } = self.active;
+    pub(super) fn seal(&mut self, records: &Records) -> bool {
+        let Active { base, last, .. } = self.active;
         if last == base {
             return false;
         }
-        let Active { keys, bytes, .. } =
-            mem::replace(&mut self.active, Active::new(MemtableId(id.0 + 1), last));
-        self.sealed.push(Arc::new(Sealed::new(id, keys, bytes, last)));
+        let Active { keys, bytes, .. } = mem::replace(&mut self.active, Active::new(last));
+        self.sealed.push(Sealed { keys, hold: records.hold(base, last), bytes });
         true
     }
 
@@ -183,51 +131,30 @@ impl Memtables {
         self.sealed.len()
     }
 
-    pub(super) fn oldest_sealed(&self) -> Option<Arc<Sealed>> {
+    pub(super) fn oldest_sealed(&self) -> Option<Sealed> {
         self.sealed.first().cloned()
     }
 
     /// Removes the oldest sealed memtable, which is in the tree now.
     pub(super) fn remove_flushed(&mut self, records: &Records) {
         let flushed = self.sealed.remove(0);
-        records.set_flushed(flushed.id);
+        records.set_flushed(flushed.hold.last);
+        records.release(&flushed.hold);
         self.count_unflushed_bytes(records);
     }
 
-    pub(super) fn view(&self) -> ViewMemtables {
-        ViewMemtables::new(&self.sealed)
-    }
-
-    /// Returns the newest unflushed records in a range, ordered by key. Takes up to `max` from each
-    /// memtable. If a memtable has more records in the range, also returns the key at which the
-    /// next part of the range begins.
-    pub(super) fn range(
-        &mut self,
-        records: &Records,
-        range: Range<'_>,
-        max: usize,
-    ) -> (Vec<Pair>, Option<Slice>) {
-        let (mut keys, mut end) = (Vec::new(), None);
-        let sealed = self.sealed.iter().map(|sealed| sealed.keys(records, range, max + 1));
-        for mut found in [self.active.keys.range(range, max + 1)].into_iter().chain(sealed) {
-            if found.len() > max {
-                end = end.into_iter().chain(found.pop()).min();
-            }
-            keys.append(&mut found);
-        }
-        keys.retain(|key| end.as_ref().is_none_or(|end| key < end));
-        keys.sort();
-        keys.dedup();
-        let newest = |key: &Slice| records.peek(key).expect("an unflushed record is never evicted");
-        (keys.into_iter().map(|key| (key.clone(), newest(&key))).collect(), end)
+    /// Returns the keys of each memtable. Later batches add keys to the active one.
+    pub(super) fn keys(&self) -> Vec<Arc<Keys>> {
+        self.sealed.iter().map(|sealed| &sealed.keys).chain([&self.active.keys]).cloned().collect()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
+    use std::ops::Bound;
 
     use super::*;
+    use crate::state::records::{NEWEST, Pair};
 
     const BYTES_MAX: u64 = 10_000;
 
@@ -238,7 +165,7 @@ mod tests {
 
     impl State {
         fn new() -> State {
-            State { records: Records::new(1 << 20), memtables: Memtables::new(Index(0)) }
+            State { records: Records::new(1 << 20, Index(0)), memtables: Memtables::new(Index(0)) }
         }
 
         fn write(&mut self, index: u64, batch: &[(&str, Option<&str>)]) -> bool {
@@ -248,37 +175,41 @@ mod tests {
             self.memtables.write(&self.records, Index(index), batch, BYTES_MAX)
         }
 
-        /// Records in sealed memtables.
-        fn sealed(&self, from: &str, to: &str) -> String {
-            text(self.memtables.view().range(&self.records, range(from, to)))
+        fn seal(&mut self) -> bool {
+            self.memtables.seal(&self.records)
+        }
+
+        /// Newest records in the first part of a range, and the start of the next part.
+        fn part(&self, range: Range<'_>, max: usize) -> (String, Option<Slice>) {
+            let (keys, end) = Keys::gather(&self.memtables.keys(), range, max);
+            let pair = |key: Slice| (key.clone(), self.records.peek(&key, NEWEST).expect("it's unflushed"));
+            (text(keys.into_iter().map(pair)), end)
         }
 
         /// Newest records that aren't in the tree.
-        fn newest(&mut self, from: &str, to: &str) -> String {
-            let (pairs, end) = self.memtables.range(&self.records, range(from, to), 100);
-            assert_eq!(end, None);
-            text(pairs.iter())
+        fn newest(&self, from: &str, to: &str) -> String {
+            self.part((Bound::Included(from.as_bytes()), Bound::Excluded(to.as_bytes())), 100).0
         }
 
         /// Flushes the oldest memtable and returns its records.
         fn flush(&mut self) -> String {
             let oldest = self.memtables.oldest_sealed().expect("a sealed memtable");
-            let flushed = text(oldest.pairs(&self.records).iter());
+            let flushed = records_of(&oldest, &self.records);
             self.memtables.remove_flushed(&self.records);
             flushed
         }
     }
 
-    fn range<'a>(from: &'a str, to: &'a str) -> Range<'a> {
-        (Bound::Included(from.as_bytes()), Bound::Excluded(to.as_bytes()))
+    fn records_of(sealed: &Sealed, records: &Records) -> String {
+        text(sealed.keys.all().into_iter().map(|key| (key.clone(), sealed.record(records, &key))))
     }
 
     /// Formats records as `key=record`, and removed ones as `key`.
-    fn text<'a>(pairs: impl Iterator<Item = &'a Pair>) -> String {
+    fn text(pairs: impl Iterator<Item = Pair>) -> String {
         let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("text");
         let pairs = pairs.map(|(key, record)| match record {
-            Some(record) => format!("{}={}", text(key), text(record)),
-            None => text(key),
+            Some(record) => format!("{}={}", text(&key), text(&record)),
+            None => text(&key),
         });
         pairs.collect::<Vec<_>>().join(" ")
     }
@@ -287,20 +218,12 @@ mod tests {
     fn the_newest_record_of_a_key_is_visible() {
         let mut state = State::new();
         state.write(1, &[("a", Some("1")), ("b", Some("1")), ("c", Some("1"))]);
-        assert!(state.memtables.seal());
+        assert!(state.seal());
         state.write(2, &[("b", None), ("d", Some("2"))]);
-        assert!(state.memtables.seal());
+        assert!(state.seal());
         state.write(3, &[("c", Some("3"))]);
         assert_eq!(state.newest("a", "z"), "a=1 b c=3 d=2");
         assert_eq!(state.newest("b", "d"), "b c=3");
-        assert_eq!(state.sealed("a", "z"), "a=1 b c=1 d=2");
-        assert_eq!(state.sealed("b", "d"), "b c=1");
-        let view = state.memtables.view();
-        let get = |key: &str| view.get(&state.records, key.as_bytes());
-        assert_eq!(get("a"), Some(Some(b"1"[..].into())));
-        assert_eq!(get("b"), Some(None));
-        assert_eq!(get("c"), Some(Some(b"1"[..].into())));
-        assert_eq!(get("e"), None);
     }
 
     /// Regression: scans that needed only a few records gathered all records of their range.
@@ -308,40 +231,28 @@ mod tests {
     fn a_range_comes_in_parts() {
         let mut state = State::new();
         state.write(1, &[("a", Some("1")), ("c", Some("1")), ("e", Some("1")), ("g", Some("1"))]);
-        assert!(state.memtables.seal());
+        assert!(state.seal());
         state.write(2, &[("b", Some("2")), ("c", None), ("d", Some("2")), ("f", Some("2"))]);
         let mut parts = Vec::new();
         let mut from = Some(Slice::from("a"));
         while let Some(start) = from {
             let range = (Bound::Included(&start[..]), Bound::Unbounded);
-            let (pairs, end) = state.memtables.range(&state.records, range, 2);
-            parts.push(text(pairs.iter()));
+            let (part, end) = state.part(range, 2);
+            parts.push(part);
             from = end;
         }
         assert_eq!(parts, ["a=1 b=2 c", "d=2 e=1 f=2 g=1"]);
     }
 
     #[test]
-    fn reading_a_record_does_not_sort_its_memtable() {
-        let mut state = State::new();
-        state.write(1, &[("a", Some("1")), ("b", Some("1"))]);
-        state.memtables.seal();
-        let view = state.memtables.view();
-        assert_eq!(view.get(&state.records, b"a"), Some(Some(b"1"[..].into())));
-        assert!(!state.memtables.sealed[0].is_sorted());
-        assert_eq!(state.newest("a", "z"), "a=1 b=1");
-        assert!(!state.memtables.sealed[0].is_sorted(), "scans don't sort it either");
-    }
-
-    #[test]
     fn unflushed_records_raise_the_limit_of_the_cache() {
         let mut state = State::new();
-        state.records = Records::new(0);
+        state.records = Records::new(0, Index(0));
         let cached = |state: &State| {
             for number in 0..40_u8 {
                 state.records.insert_clean(&[number], None, state.records.flushed());
             }
-            (0..40_u8).filter(|number| state.records.peek(&[*number]).is_some()).count()
+            (0..40_u8).filter(|number| state.records.peek(&[*number], NEWEST).is_some()).count()
         };
         assert_eq!(cached(&state), 0);
         state.write(1, &[("a", Some(&"v".repeat(9_000)))]);
@@ -351,14 +262,14 @@ mod tests {
     #[test]
     fn flushed_records_count_towards_the_limit() {
         let mut state = State::new();
-        state.records = Records::new(0);
+        state.records = Records::new(0, Index(0));
         state.write(1, &[("a", Some("1")), ("b", Some("1"))]);
-        state.memtables.seal();
+        state.seal();
         state.records.evict_excess();
         assert_eq!(state.newest("a", "z"), "a=1 b=1");
         state.flush();
         state.records.evict_excess();
-        assert_eq!(["a", "b"].map(|key| state.records.peek(key.as_bytes())), [None, None]);
+        assert_eq!(["a", "b"].map(|key| state.records.peek(key.as_bytes(), NEWEST)), [None, None]);
     }
 
     #[test]
@@ -366,37 +277,24 @@ mod tests {
         for sorted_before in [false, true] {
             let mut state = State::new();
             state.write(1, &[("a", Some("1")), ("b", Some("1")), ("c", None)]);
-            state.memtables.seal();
+            state.seal();
             if sorted_before {
-                assert_eq!(state.sealed("a", "z"), "a=1 b=1 c");
+                assert_eq!(state.newest("a", "z"), "a=1 b=1 c");
             }
             state.write(2, &[("a", Some("2")), ("c", Some("2"))]);
-            state.memtables.seal();
+            state.seal();
             state.write(3, &[("a", None), ("b", Some("3"))]);
             assert_eq!(state.newest("a", "z"), "a b=3 c=2");
             assert_eq!(state.flush(), "a=1 b=1 c");
             assert_eq!(state.flush(), "a=2 c=2");
-            state.memtables.seal();
+            state.seal();
             assert_eq!(state.flush(), "a b=3");
             assert_eq!(state.newest("a", "z"), "", "all is in the tree");
         }
     }
 
     #[test]
-    fn a_view_keeps_records_that_are_flushed_and_overwritten() {
-        let mut state = State::new();
-        state.write(1, &[("a", Some("1")), ("b", Some("1"))]);
-        state.memtables.seal();
-        let view = state.memtables.view();
-        assert_eq!(state.flush(), "a=1 b=1");
-        state.write(2, &[("a", Some("2"))]);
-        assert_eq!(view.get(&state.records, b"a"), Some(Some(b"1"[..].into())));
-        assert_eq!(text(view.range(&state.records, range("a", "z"))), "a=1 b=1");
-        assert_eq!(state.newest("a", "z"), "a=2");
-    }
-
-    #[test]
-    fn a_memtable_can_be_sorted_while_its_keys_are_overwritten() {
+    fn a_memtable_can_be_read_while_its_keys_are_overwritten() {
         let mut state = State::new();
         for round in 0..50 {
             let (old, new) = (format!("{round} old"), format!("{round} new"));
@@ -407,7 +305,7 @@ mod tests {
             let State { records, memtables } = &mut state;
             let sorted = std::thread::scope(|scope| {
                 let newest = sealed.last().expect("one was sealed");
-                let sorter = scope.spawn(|| text(newest.pairs(records).iter()));
+                let sorter = scope.spawn(|| records_of(newest, records));
                 let batch = keys.iter().map(|key| (Slice::from(&**key), Some(Bytes::from(new.clone()))));
                 memtables.write(records, Index(round * 2 + 2), batch, BYTES_MAX);
                 sorter.join().expect("the sorter ends")
@@ -431,12 +329,12 @@ mod tests {
             (101..=122).filter(|index| state.write(*index, &[(&index.to_string(), Some(&long))])).collect();
         assert_eq!(sealed, [110, 121], "eleven records of 1,000 bytes each, one of them from before");
         for last in sealed {
-            assert_eq!(state.memtables.oldest_sealed().expect("a sealed memtable").last(), Index(last));
+            assert_eq!(state.memtables.oldest_sealed().expect("a sealed memtable").hold.last, Index(last));
             state.flush();
         }
         assert!(state.memtables.oldest_sealed().is_none());
         assert_eq!(state.newest("", "z"), format!("122={long}"), "the others are in the tree");
-        assert!(state.memtables.seal());
-        assert!(!state.memtables.seal(), "no batch came since");
+        assert!(state.seal());
+        assert!(!state.seal(), "no batch came since");
     }
 }

@@ -6,6 +6,7 @@
 //! memtables and a row cache, which would hold most records twice.) The order of the keys, which
 //! flushes and scans need, is in the memtables (module `memtable`).
 
+mod hold;
 mod preload;
 mod shard;
 
@@ -14,18 +15,20 @@ use std::{
     hash::BuildHasher,
     sync::{
         Arc,
-        atomic::{AtomicU32, AtomicUsize, Ordering},
+        atomic::{AtomicU64, AtomicUsize, Ordering},
     },
 };
 
 use bytes::Bytes;
 use lsm_tree::Slice;
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
+use pontoon_kv::Index;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::shard::{Entry, EvictionBounds, Shard, Write};
 pub(super) use self::{
-    preload::{PRELOAD_MAX, preload},
+    hold::Hold,
+    preload::PRELOAD_MAX,
     shard::{ENTRY_BYTES, Replaced},
 };
 
@@ -45,14 +48,16 @@ pub(super) type Record = Arc<[u8]>;
 /// A key and its record. `None`: the key was removed.
 pub(super) type Pair = (Slice, Option<Record>);
 
-/// Number of a memtable, counted from 1. Records that were read from the tree have the number 0.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct MemtableId(pub(super) u32);
+/// An index after all batches.
+pub(super) const NEWEST: Index = Index(u64::MAX);
 
 /// Hash table with the newest record of each key that was written or read lately.
 ///
 /// - A record in the hash table is the newest of its key. While a batch is being written, some of
-///   its keys already have their new record: [`Latest`](super::Latest) detects that.
+///   its keys already have their new record. So each record names its batch, and a reader names the
+///   last batch that it may see.
+/// - A record that leaves the hash table goes to each [`Hold`] that needs it, under the lock of its
+///   shard.
 /// - Records that aren't on disk yet always stay in the hash table. Other records are evicted by
 ///   the CLOCK algorithm when they exceed the limit.
 /// - A record that was read from disk is inserted only if no newer records were written to disk
@@ -62,34 +67,35 @@ pub(super) struct MemtableId(pub(super) u32);
 pub(super) struct Records {
     shards: [RwLock<Shard>; SHARDS],
     /// Maximum size of the records that are also in the tree.
-    bytes_max: usize,
+    bytes_max: AtomicUsize,
     /// Size of the records that aren't in the tree.
     unflushed_bytes: AtomicUsize,
-    flushed: AtomicU32,
+    /// The last batch in the tree.
+    flushed: AtomicU64,
+    /// Locked before any shard.
+    holds: RwLock<Vec<Arc<Hold>>>,
     /// Random, so that clients can't choose keys with equal hashes.
     seed: u64,
 }
 
 impl Records {
     /// Creates an empty table, which keeps about `bytes_max` of records that are also in the tree.
-    pub(super) fn new(bytes_max: u64) -> Records {
-        Records::with_seed(bytes_max, RandomState::new().hash_one(0))
-    }
-
-    fn with_seed(bytes_max: u64, seed: u64) -> Records {
+    /// `flushed` is the last batch in the tree.
+    pub(super) fn new(bytes_max: u64, flushed: Index) -> Records {
         Records {
             shards: Default::default(),
-            bytes_max: bytes_max as usize,
+            bytes_max: AtomicUsize::new(bytes_max as usize),
             unflushed_bytes: AtomicUsize::new(0),
-            flushed: AtomicU32::new(0),
-            seed,
+            flushed: AtomicU64::new(flushed.0),
+            holds: RwLock::default(),
+            seed: RandomState::new().hash_one(0),
         }
     }
 
-    /// Looks up a record and marks it as recently used. `None`: the key isn't in the table.
-    /// `Some(None)`: the key has no record.
-    pub(super) fn get(&self, key: &[u8]) -> Option<Option<Record>> {
-        self.find(key, |entry| {
+    /// Looks up a record and marks it as recently used. `None`: the key isn't in the table, or a
+    /// batch after `last` has written it. `Some(None)`: the key has no record.
+    pub(super) fn get(&self, key: &[u8], last: Index) -> Option<Option<Record>> {
+        self.find(key, last, |entry| {
             if !entry.referenced.load(Ordering::Relaxed) {
                 entry.referenced.store(true, Ordering::Relaxed);
             }
@@ -98,32 +104,44 @@ impl Records {
     }
 
     /// Looks up a record without marking it as recently used.
-    pub(super) fn peek(&self, key: &[u8]) -> Option<Option<Record>> {
-        self.find(key, |entry| entry.record.clone())
+    pub(super) fn peek(&self, key: &[u8], last: Index) -> Option<Option<Record>> {
+        self.find(key, last, |entry| entry.record.clone())
     }
 
-    /// Looks up the record that a memtable has for a key. Returns `None` if there is none, or if a
-    /// later memtable has replaced it.
-    pub(super) fn get_from(&self, key: &[u8], memtable: MemtableId) -> Option<Option<Record>> {
-        self.find(key, |entry| (entry.memtable == memtable).then(|| entry.record.clone())).flatten()
-    }
-
-    fn find<T>(&self, key: &[u8], look: impl FnOnce(&Entry) -> T) -> Option<T> {
+    fn find<T>(&self, key: &[u8], last: Index, look: impl FnOnce(&Entry) -> T) -> Option<T> {
         let hash = self.hash(key);
-        self.read(hash).find(hash, key).map(look)
+        self.read(hash).find(hash, key).filter(|entry| entry.written <= last).map(look)
     }
 
-    /// Writes the records of a batch to a memtable. Copies them, because they may be parts of
-    /// messages.
+    /// Holds the records of the batches after `base` up to `last`, until [`Records::release`].
+    /// These batches must be unflushed, and no later batch may have begun.
+    pub(super) fn hold(&self, base: Index, last: Index) -> Arc<Hold> {
+        let hold = Arc::new(Hold::new(base, last));
+        self.holds.write().push(hold.clone());
+        hold
+    }
+
+    pub(super) fn release(&self, hold: &Arc<Hold>) {
+        self.holds.write().retain(|other| !Arc::ptr_eq(other, hold));
+    }
+
+    /// Returns the earliest batch at which a hold ends, or `newest` if there's no hold. Calls
+    /// `newest` under the lock of the holds, so no older hold can be taken at the same time.
+    pub(super) fn oldest_held_or(&self, newest: impl FnOnce() -> Index) -> Index {
+        let holds = self.holds.read();
+        holds.iter().map(|hold| hold.last).min().unwrap_or_else(newest)
+    }
+
+    /// Writes the records of a batch. Copies them, because they may be parts of messages.
     ///
     /// Calls `on_write` for each record with its key, its length and the record that it replaces.
-    /// Readers of the key wait until `on_write` has returned.
     pub(super) fn put(
         &self,
-        memtable: MemtableId,
+        index: Index,
         batch: impl Iterator<Item = (Slice, Option<Bytes>)>,
-        mut on_write: impl FnMut(Slice, Option<usize>, Replaced),
+        mut on_write: impl FnMut(Slice, Option<usize>, Option<Replaced>),
     ) {
+        let holds = self.holds.read();
         let mut batch = batch.map(|(key, record)| Write { hash: self.hash(&key), key, record }).fuse();
         let mut writes = Vec::with_capacity(PRELOAD_MAX);
         loop {
@@ -136,34 +154,34 @@ impl Records {
             for write in writes.drain(..) {
                 let (key, len) = (write.key.clone(), write.record.as_ref().map(Bytes::len));
                 let mut shard = self.lock(write.hash);
-                on_write(key, len, shard.write(write, memtable, self.flushed(), self.seed));
-                shard.evict(EVICTION_SCAN_MAX, self.eviction_bounds());
+                on_write(key, len, shard.write(write, index, &holds, self.seed));
+                shard.evict(EVICTION_SCAN_MAX, self.eviction_bounds(&holds));
             }
         }
     }
 
-    /// Returns the last memtable that is in the tree. Call this before you read a record from the
-    /// tree for [`Records::insert_clean`].
-    pub(super) fn flushed(&self) -> MemtableId {
-        MemtableId(self.flushed.load(Ordering::Acquire))
+    /// Returns the last batch that is in the tree. Call this before you read a record from the tree
+    /// for [`Records::insert_clean`].
+    pub(super) fn flushed(&self) -> Index {
+        Index(self.flushed.load(Ordering::Acquire))
     }
 
-    /// Inserts a record that was read from the tree. `flushed` was the last memtable in the tree
+    /// Inserts a record that was read from the tree. `flushed` was the last batch in the tree
     /// before the read.
-    pub(super) fn insert_clean(&self, key: &[u8], record: Option<Record>, flushed: MemtableId) {
-        let hash = self.hash(key);
+    pub(super) fn insert_clean(&self, key: &[u8], record: Option<Record>, flushed: Index) {
+        let (hash, holds) = (self.hash(key), self.holds.read());
         let mut shard = self.lock(hash);
         // A newer record may have been written, flushed and evicted since the read.
         if self.flushed() != flushed {
             return;
         }
-        shard.insert_clean(hash, key, record, self.seed);
-        shard.evict(EVICTION_SCAN_MAX, self.eviction_bounds());
+        shard.insert_clean(hash, key, record, flushed, self.seed);
+        shard.evict(EVICTION_SCAN_MAX, self.eviction_bounds(&holds));
     }
 
-    /// Tells the table that a memtable and all before it are in the tree.
-    pub(super) fn set_flushed(&self, memtable: MemtableId) {
-        self.flushed.store(memtable.0, Ordering::Release);
+    /// Tells the table that a batch and all before it are in the tree.
+    pub(super) fn set_flushed(&self, index: Index) {
+        self.flushed.store(index.0, Ordering::Release);
     }
 
     pub(super) fn set_unflushed_bytes(&self, bytes: u64) {
@@ -177,7 +195,8 @@ impl Records {
             // Two rounds through the buckets are enough: the first one resets all reference bits.
             let steps = 1 + 2 * shard.write().buckets() / EVICTION_SCAN_MAX;
             for _ in 0..steps {
-                if !shard.write().evict(EVICTION_SCAN_MAX, self.eviction_bounds()) {
+                let holds = self.holds.read();
+                if !shard.write().evict(EVICTION_SCAN_MAX, self.eviction_bounds(&holds)) {
                     break;
                 }
             }
@@ -185,21 +204,16 @@ impl Records {
         }
     }
 
-    /// Evicts all records that are in the tree.
-    pub(super) fn evict_flushed(&self) {
-        let flushed = self.flushed();
-        for shard in &self.shards {
-            let mut shard = shard.write();
-            shard.evict_flushed(flushed);
-            shard.shrink(self.seed);
-        }
+    /// Evicts all records that are in the tree, now and from now on.
+    pub(super) fn stop_caching(&self) {
+        self.bytes_max.store(0, Ordering::Relaxed);
+        self.set_unflushed_bytes(0);
+        self.evict_excess();
     }
 
-    fn eviction_bounds(&self) -> EvictionBounds {
-        EvictionBounds {
-            bytes_max: (self.bytes_max + self.unflushed_bytes.load(Ordering::Relaxed)) / SHARDS,
-            flushed: self.flushed(),
-        }
+    fn eviction_bounds<'a>(&self, holds: &'a [Arc<Hold>]) -> EvictionBounds<'a> {
+        let bytes_max = self.bytes_max.load(Ordering::Relaxed) + self.unflushed_bytes.load(Ordering::Relaxed);
+        EvictionBounds { bytes_max: bytes_max / SHARDS, flushed: self.flushed(), holds }
     }
 
     fn hash(&self, key: &[u8]) -> u64 {
@@ -226,17 +240,21 @@ mod tests {
 
     const BYTES_MAX: u64 = 1 << 20;
 
+    fn records() -> Records {
+        Records { seed: 1, ..Records::new(BYTES_MAX, Index(0)) }
+    }
+
     fn cached(records: &Records, key: &str) -> Option<Option<Record>> {
-        records.get(key.as_bytes())
+        records.get(key.as_bytes(), NEWEST)
     }
 
     fn record(text: &str) -> Option<Record> {
         Some(text.as_bytes().into())
     }
 
-    fn put(records: &Records, key: &str, record: Option<&'static str>, memtable: u32) {
+    fn put(records: &Records, key: &str, record: Option<&'static str>, index: u64) {
         let batch = [(Slice::from(key), record.map(Bytes::from))];
-        records.put(MemtableId(memtable), batch.into_iter(), |_, _, _| {});
+        records.put(Index(index), batch.into_iter(), |_, _, _| {});
     }
 
     /// Address of a key's record. Keeps no reference to the record.
@@ -244,13 +262,13 @@ mod tests {
         cached(records, key).expect("cached").expect("a record").as_ptr()
     }
 
-    fn fill(records: &Records, numbers: std::ops::Range<u32>, memtable: u32) {
+    fn fill(records: &Records, numbers: std::ops::Range<u32>, index: u64) {
         let batch = numbers.map(|number| (Slice::from(number.to_be_bytes()), Some(vec![0; 500].into())));
-        records.put(MemtableId(memtable), batch, |_, _, _| {});
+        records.put(Index(index), batch, |_, _, _| {});
     }
 
     fn count(records: &Records, numbers: std::ops::Range<u32>) -> usize {
-        numbers.filter(|number| records.get_from(&number.to_be_bytes(), MemtableId(1)).is_some()).count()
+        numbers.filter(|number| records.peek(&number.to_be_bytes(), Index(1)).is_some()).count()
     }
 
     fn bytes(records: &Records) -> usize {
@@ -259,7 +277,7 @@ mod tests {
 
     #[test]
     fn a_cached_record_follows_later_writes() {
-        let records = Records::with_seed(BYTES_MAX, 1);
+        let records = records();
         assert_eq!(cached(&records, "k"), None);
         records.insert_clean(b"k", record("old"), records.flushed());
         assert_eq!(cached(&records, "k"), Some(record("old")));
@@ -271,52 +289,46 @@ mod tests {
 
     #[test]
     fn a_record_read_before_a_flush_is_not_inserted() {
-        let records = Records::with_seed(BYTES_MAX, 1);
+        let records = records();
         let before = records.flushed();
         put(&records, "k", Some("new"), 1);
-        records.set_flushed(MemtableId(1));
-        records.evict_flushed();
+        records.set_flushed(Index(1));
+        records.stop_caching();
+        records.bytes_max.store(BYTES_MAX as usize, Ordering::Relaxed);
         records.insert_clean(b"k", record("old"), before);
         assert_eq!(cached(&records, "k"), None);
     }
 
     #[test]
-    fn a_write_reports_the_record_that_it_replaces() {
-        let records = Records::with_seed(BYTES_MAX, 1);
-        put(&records, "flushed", Some("old"), 2);
-        records.set_flushed(MemtableId(2));
-        put(&records, "sealed", Some("old"), 3);
-        put(&records, "sealed and gone", None, 4);
-        put(&records, "own", Some("old"), 5);
-        let keys = ["flushed", "new", "own", "sealed", "sealed and gone"];
-        let batch = keys.map(|key| (key.into(), Some("newer".into())));
-        let mut reported = Vec::new();
-        records
-            .put(MemtableId(5), batch.into_iter(), |key, len, replaced| reported.push((key, len, replaced)));
-        reported.sort_by(|(a, ..), (b, ..)| a.cmp(b));
-        let replaced = [
-            Replaced::Flushed,
-            Replaced::Flushed,
-            Replaced::Active(Some(3)),
-            Replaced::Sealed(MemtableId(3), record("old")),
-            Replaced::Sealed(MemtableId(4), None),
-        ];
-        let expected: Vec<_> =
-            keys.into_iter().zip(replaced).map(|(key, replaced)| (key.into(), Some(5), replaced)).collect();
-        assert_eq!(reported, expected);
-        assert_eq!(records.get_from(b"sealed", MemtableId(3)), None);
-        assert_eq!(records.get_from(b"sealed", MemtableId(5)), Some(record("newer")));
-        assert_eq!(bytes(&records), keys.map(|key| ENTRY_BYTES + key.len() + 5).iter().sum::<usize>());
+    fn a_hold_gets_its_records_when_they_leave_the_table() {
+        let records = records();
+        put(&records, "flushed", Some("old"), 1);
+        records.set_flushed(Index(1));
+        put(&records, "replaced", Some("old"), 2);
+        put(&records, "removed", None, 3);
+        put(&records, "evicted", Some("old"), 4);
+        let hold = records.hold(Index(1), Index(4));
+        for (index, key) in (5..).zip(["flushed", "replaced", "replaced", "removed", "new", "new"]) {
+            put(&records, key, Some("new"), index);
+            assert_eq!(records.get(key.as_bytes(), hold.last), None, "it's too new");
+        }
+        assert_eq!(hold.get(b"evicted"), None, "it's still in the table");
+        records.set_flushed(Index(4));
+        records.insert_clean(b"read", record("old"), Index(4));
+        records.stop_caching();
+        let held = ["replaced", "removed", "evicted"].map(|key| hold.get(key.as_bytes()));
+        assert_eq!(held, [Some(record("old")), Some(None), Some(record("old"))]);
+        assert_eq!(["flushed", "read", "new"].map(|key| hold.get(key.as_bytes())), [None, None, None]);
     }
 
     #[test]
     fn only_a_record_that_nothing_needs_is_overwritten_in_place() {
-        let records = Records::with_seed(BYTES_MAX, 1);
+        let records = records();
         put(&records, "k", Some("own"), 1);
         let before = address(&records, "k");
         put(&records, "k", Some("new"), 1);
         assert_eq!((cached(&records, "k"), address(&records, "k")), (Some(record("new")), before));
-        records.set_flushed(MemtableId(1));
+        records.set_flushed(Index(1));
         put(&records, "k", Some("abc"), 2);
         assert_eq!(
             (cached(&records, "k"), address(&records, "k")),
@@ -324,10 +336,9 @@ mod tests {
             "a flushed record"
         );
 
-        let mut sealed = None;
-        let batch = [("k".into(), Some("def".into()))];
-        records.put(MemtableId(3), batch.into_iter(), |_, _, replaced| sealed = Some(replaced));
-        assert_eq!(sealed, Some(Replaced::Sealed(MemtableId(2), record("abc"))));
+        let hold = records.hold(Index(1), Index(2));
+        put(&records, "k", Some("def"), 3);
+        assert_eq!(hold.get(b"k"), Some(record("abc")));
         assert_eq!(cached(&records, "k"), Some(record("def")));
 
         let read = cached(&records, "k");
@@ -339,7 +350,7 @@ mod tests {
 
     #[test]
     fn reads_take_bounded_memory() {
-        let records = Records::with_seed(BYTES_MAX, 1);
+        let records = records();
         for number in 0..20_000_u32 {
             records.insert_clean(&number.to_be_bytes(), Some(vec![0; 500].into()), records.flushed());
         }
@@ -349,20 +360,20 @@ mod tests {
 
     #[test]
     fn unflushed_records_are_never_evicted() {
-        let records = Records::with_seed(BYTES_MAX, 1);
+        let records = records();
         fill(&records, 0..5000, 1);
         assert_eq!(count(&records, 0..5000), 5000, "more than the limit");
-        records.set_flushed(MemtableId(1));
+        records.set_flushed(Index(1));
         fill(&records, 5000..7000, 2);
         assert!(count(&records, 0..5000) < 100, "unflushed records take their place");
-        assert!((5000..7000_u32).all(|number| records.get(&number.to_be_bytes()).is_some()));
+        assert!((5000..7000_u32).all(|number| records.get(&number.to_be_bytes(), NEWEST).is_some()));
     }
 
     #[test]
     fn unflushed_records_do_not_count_towards_the_limit() {
-        let records = Records::with_seed(BYTES_MAX, 1);
+        let records = records();
         fill(&records, 0..1000, 1);
-        records.set_flushed(MemtableId(1));
+        records.set_flushed(Index(1));
         records.set_unflushed_bytes(4 * BYTES_MAX);
         fill(&records, 1000..6000, 2);
         assert_eq!(count(&records, 0..1000), 1000);
@@ -370,15 +381,15 @@ mod tests {
 
     #[test]
     fn after_a_flush_excess_records_are_evicted() {
-        let records = Records::with_seed(BYTES_MAX, 1);
+        let records = records();
         let capacity = || records.shards.iter().map(|shard| shard.write().capacity()).sum::<usize>();
         records.set_unflushed_bytes(16 * BYTES_MAX);
         fill(&records, 0..20_000, 1);
         let full = capacity();
         for number in 0..20_000_u32 {
-            records.get(&number.to_be_bytes());
+            records.get(&number.to_be_bytes(), NEWEST);
         }
-        records.set_flushed(MemtableId(1));
+        records.set_flushed(Index(1));
         records.set_unflushed_bytes(0);
         records.evict_excess();
         assert!(bytes(&records) as u64 <= BYTES_MAX, "{} bytes", bytes(&records));
@@ -387,17 +398,8 @@ mod tests {
     }
 
     #[test]
-    fn readers_wait_until_a_replaced_record_is_reported() {
-        let records = Records::with_seed(BYTES_MAX, 1);
-        let shard = &records.shards[shard_of(records.hash(b"k"))];
-        let batch = [("k".into(), None)];
-        records.put(MemtableId(1), batch.into_iter(), |_, _, _| assert!(shard.try_read().is_none()));
-        assert!(shard.try_read().is_some());
-    }
-
-    #[test]
     fn preloading_does_not_wait_for_a_writer() {
-        let records = Records::with_seed(BYTES_MAX, 1);
+        let records = records();
         put(&records, "k", Some("record"), 1);
         let _writer = records.lock(records.hash(b"k"));
         records.preload([&b"k"[..], b"another", b"a third"].into_iter());
@@ -405,12 +407,12 @@ mod tests {
 
     #[test]
     fn all_flushed_records_can_be_evicted_at_once() {
-        let records = Records::with_seed(BYTES_MAX, 1);
+        let records = records();
         records.insert_clean(b"read", None, records.flushed());
         put(&records, "flushed", Some("record"), 1);
         put(&records, "unflushed", Some("record"), 2);
-        records.set_flushed(MemtableId(1));
-        records.evict_flushed();
+        records.set_flushed(Index(1));
+        records.stop_caching();
         assert_eq!([cached(&records, "read"), cached(&records, "flushed")], [None, None]);
         assert_eq!(cached(&records, "unflushed"), Some(record("record")));
         assert_eq!(bytes(&records), ENTRY_BYTES + "unflushed".len() + "record".len());
@@ -418,13 +420,14 @@ mod tests {
 
     #[test]
     fn records_in_use_outlive_those_that_were_read_once() {
-        let records = Records::with_seed(BYTES_MAX, 1);
+        let records = records();
         let insert = |numbers: std::ops::Range<u32>| {
             for number in numbers {
                 records.insert_clean(&number.to_be_bytes(), Some(vec![0; 500].into()), records.flushed());
             }
         };
-        let read = || (0..400_u32).filter(|number| records.get(&number.to_be_bytes()).is_some()).count();
+        let read =
+            || (0..400_u32).filter(|number| records.get(&number.to_be_bytes(), NEWEST).is_some()).count();
         insert(0..400);
         for round in 1..20 {
             let cached = read();

@@ -97,6 +97,5 @@ fn compact(generation: &Generation) -> lsm_tree::Result<()> {
             Some(Task::Compact) => generation.compact()?,
             None => generation.drop_old_versions()?,
         }
-        generation.views.drop_retired();
     }
 }

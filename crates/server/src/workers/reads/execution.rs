@@ -7,9 +7,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use pontoon_kv::{Damage, Index, ReadContext, Reader, StoreError};
+use pontoon_kv::{Damage, ReadContext, Reader, StoreError};
 use pontoon_replica::{Answer, Input, NotExecuted, Ticket};
-use pontoon_storage::DiskWatch;
 
 use super::ReadBatch;
 use crate::core::{CoreHandle, handle::connection_of};
@@ -27,7 +26,7 @@ pub(crate) struct Executed {
     /// Reads of keys that expire at about this time. The replica repeats these reads as log
     /// entries, which have an exact time.
     pub(crate) undecided: ReadBatch,
-    /// Damaged values that the answered reads have found.
+    /// Damaged values that the reads have found.
     damage: Vec<Damage>,
 }
 
@@ -45,35 +44,38 @@ impl Executed {
     }
 }
 
+/// Number of records between two reports of progress to the reader.
+const RECORDS_PER_PROGRESS: usize = 1024;
+
 /// Limits for the reads in one job.
+#[derive(Clone, Copy)]
 pub(crate) struct ReadBounds {
     /// Maximum number of records that one connection's reads may look at. The first read that needs
     /// more is left for another thread, and so are the later reads of its connection.
     pub(crate) records_max: usize,
     /// After this time, reads of several keys are left for another thread. Otherwise a few hundred
-    /// `LCS` commands could stop all writes for seconds. A read of one key is left if it takes this
+    /// `LCS` commands could stop all reads for seconds. A read of one key is left if it takes this
     /// long by itself, as many records on a slow disk do.
     pub(crate) time_max: Duration,
     /// Deadline of the reads. A read that has more work to do after this time fails.
     pub(crate) until: Option<Instant>,
 }
 
-/// Executes reads within these bounds, and returns the other reads, which another thread must
-/// execute.
-///
-/// `settled_at` returns the index of the last applied entry, or `None` while a batch of entries is
-/// being written. A read of several records is also left for another thread if entries were applied
-/// during the read, or since `newest_context` returned.
+impl ReadBounds {
+    fn is_over(&self, now: Instant) -> bool {
+        self.until.is_some_and(|until| now > until)
+    }
+}
+
+/// Executes reads on a view within these bounds, and returns the other reads, which another thread
+/// must execute.
 pub(crate) fn execute(
-    state: &impl Reader,
-    settled_at: impl Fn() -> Option<Index>,
-    newest_context: impl Fn() -> ReadContext,
-    disk: &DiskWatch,
+    view: &impl Reader,
+    mut context: ReadContext,
     reads: ReadBatch,
     bounds: &ReadBounds,
 ) -> Result<Executed, StoreError> {
     let started = Instant::now();
-    let mut context = newest_context();
     let mut answers = Vec::with_capacity(reads.len());
     let (mut left, mut undecided, mut damage) = (Vec::new(), Vec::new(), Vec::new());
     let mut connections: HashMap<u32, Usage> = HashMap::new();
@@ -88,35 +90,27 @@ pub(crate) fn execute(
             left.push((ticket, command));
             continue;
         }
-        let index = settled_at();
-        if index != Some(context.index) {
-            context = newest_context();
-        }
-        let bounded = Bounded::new(state, usage.records, bounds);
+        let bounded = Bounded::new(view, usage.records, bounds);
         context.seed = ticket.0;
-        let reply = pontoon_kv::read(&bounded, &command, &context);
-        disk.progress();
-        let is_single = bounded.records.get() <= usage.records + 1;
-        let is_consistent = is_single || (index == Some(context.index) && settled_at() == index);
+        let result = pontoon_kv::read(&bounded, &command, &context);
+        view.on_progress()?;
         usage.records = bounded.records.get();
-        if bounded.is_late.get() {
-            answers.push((ticket, Answer::NotExecuted(NotExecuted::NoMajority)));
-            continue;
-        }
-        if !is_consistent || bounded.is_long.get() {
-            usage.is_left = true;
-            left.push((ticket, command));
-            continue;
-        }
-        // Damage and errors count only here, because an inconsistent read may fail although no data
-        // is damaged.
         bounded.damage.take().into_iter().for_each(|found| found.add_to(&mut damage));
-        let Some(reply) = reply? else {
-            undecided.push((ticket, command));
-            continue;
-        };
-        usage.reply_bytes += reply.bytes() as usize;
-        answers.push((ticket, Answer::Reply(reply)));
+        match result {
+            Ok(Some(reply)) => {
+                usage.reply_bytes += reply.bytes() as usize;
+                answers.push((ticket, Answer::Reply(reply)));
+            }
+            Ok(None) => undecided.push((ticket, command)),
+            Err(StoreError::Abandoned) if bounds.is_over(Instant::now()) => {
+                answers.push((ticket, Answer::NotExecuted(NotExecuted::NoMajority)));
+            }
+            Err(StoreError::Abandoned) => {
+                usage.is_left = true;
+                left.push((ticket, command));
+            }
+            Err(error) => return Err(error),
+        }
     }
     Ok(Executed { answers, left, undecided, damage })
 }
@@ -138,38 +132,38 @@ struct Bounded<'a, R> {
     records: Cell<usize>,
     /// Time at which the bounds were first checked.
     started: OnceCell<Instant>,
-    /// Whether the read must be left for another thread.
-    is_long: Cell<bool>,
-    /// Whether the read has missed its deadline.
-    is_late: Cell<bool>,
     damage: RefCell<Vec<Damage>>,
 }
 
-impl<'a, R> Bounded<'a, R> {
+impl<'a, R: Reader> Bounded<'a, R> {
     fn new(reader: &'a R, records: usize, bounds: &'a ReadBounds) -> Bounded<'a, R> {
-        let (started, is_long, is_late, damage) = Default::default();
-        Bounded { reader, bounds, records: Cell::new(records), started, is_long, is_late, damage }
+        let (started, damage) = Default::default();
+        Bounded { reader, bounds, records: Cell::new(records), started, damage }
     }
 
-    /// Counts a record. Returns false if a bound is exceeded.
-    fn count(&self) -> bool {
+    /// Counts a record, and checks the bounds.
+    fn count(&self) -> Result<(), StoreError> {
         self.records.set(self.records.get() + 1);
-        self.is_within_bounds()
+        if self.records.get().is_multiple_of(RECORDS_PER_PROGRESS) {
+            self.on_progress()
+        } else {
+            self.check()
+        }
     }
 
-    fn is_within_bounds(&self) -> bool {
+    fn check(&self) -> Result<(), StoreError> {
         let now = Instant::now();
         let is_slow = self.started.get().is_some_and(|started| now - *started >= self.bounds.time_max);
         self.started.get_or_init(|| now);
-        self.is_long.set(self.records.get() > self.bounds.records_max || is_slow);
-        self.is_late.set(self.bounds.until.is_some_and(|until| now > until));
-        !self.is_long.get() && !self.is_late.get()
+        let is_long = self.records.get() > self.bounds.records_max || is_slow;
+        if is_long || self.bounds.is_over(now) { Err(StoreError::Abandoned) } else { Ok(()) }
     }
 }
 
 impl<R: Reader> Reader for Bounded<'_, R> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        if self.count() { self.reader.get(key) } else { Err(StoreError::Abandoned) }
+        self.count()?;
+        self.reader.get(key)
     }
 
     fn scan(
@@ -179,16 +173,18 @@ impl<R: Reader> Reader for Bounded<'_, R> {
         visit: &mut dyn FnMut(Bytes, Bytes) -> bool,
     ) -> Result<(), StoreError> {
         // A scan that finds no record costs as much as one record.
-        let mut within = self.count();
+        self.count()?;
+        let mut counted = Ok(());
         self.reader.scan(from, to, &mut |key, value| {
-            within = within && self.count();
-            within && visit(key, value)
+            counted = self.count();
+            counted.is_ok() && visit(key, value)
         })?;
-        if within { Ok(()) } else { Err(StoreError::Abandoned) }
+        counted
     }
 
     fn on_progress(&self) -> Result<(), StoreError> {
-        if self.is_within_bounds() { Ok(()) } else { Err(StoreError::Abandoned) }
+        self.reader.on_progress()?;
+        self.check()
     }
 
     fn on_damage(&self, damage: Damage) {
@@ -207,30 +203,18 @@ mod tests {
         ReadBounds { records_max, time_max: Duration::MAX, until: None }
     }
 
-    /// Executes reads with the default context, whose index is 0.
-    fn execute(
-        state: &MemStore,
-        settled_at: impl Fn() -> Option<Index>,
-        reads: ReadBatch,
-        bounds: &ReadBounds,
-    ) -> Executed {
-        let context = ReadContext::default;
-        super::execute(state, settled_at, context, &DiskWatch::default(), reads, bounds).expect("no damage")
-    }
-
-    fn unchanged() -> Option<Index> {
-        Some(Index(0))
+    fn execute(state: &MemStore, reads: ReadBatch, bounds: &ReadBounds) -> Executed {
+        super::execute(state, ReadContext::default(), reads, bounds).expect("the store works")
     }
 
     /// Executes `MGET`s, each given as (connection, number of keys), with a limit of 10 records per
     /// connection. Returns the positions of the `MGET`s that were answered, and of those that are
     /// left for another thread.
-    fn execute_mgets(settled_at: impl Fn() -> Option<Index>, mgets: &[(u64, usize)]) -> (Vec<u64>, Vec<u64>) {
+    fn execute_mgets(mgets: &[(u64, usize)]) -> (Vec<u64>, Vec<u64>) {
         let reads = mgets.iter().zip(0..).map(|(&(connection, keys), position)| {
             (Ticket(connection << 32 | position), Command::mget(vec!["k".into(); keys]))
         });
-        let Executed { answers, left, .. } =
-            execute(&MemStore::new(), settled_at, reads.collect(), &records(10));
+        let Executed { answers, left, .. } = execute(&MemStore::new(), reads.collect(), &records(10));
         let position = |ticket| u64::from(number_of(ticket));
         let answered = answers.into_iter().map(|(ticket, _)| position(ticket));
         (answered.collect(), left.into_iter().map(|(ticket, _)| position(ticket)).collect())
@@ -238,7 +222,7 @@ mod tests {
 
     #[test]
     fn a_long_read_and_those_behind_it_are_left() {
-        assert_eq!(execute_mgets(unchanged, &[(1, 6), (1, 5), (2, 10), (1, 1)]), (vec![0, 2], vec![1, 3]));
+        assert_eq!(execute_mgets(&[(1, 6), (1, 5), (2, 10), (1, 1)]), (vec![0, 2], vec![1, 3]));
     }
 
     /// Before reads had a deadline, a script that called `KEYS` in a loop could keep the thread
@@ -249,7 +233,7 @@ mod tests {
         let script = Command::parse(Database::default(), &script).expect("a read");
         let reads = vec![(Ticket(1), script), (Ticket(2), Command::get("k"))];
         let bounds = ReadBounds { until: Some(Instant::now()), ..records(usize::MAX) };
-        let Executed { answers, left, .. } = execute(&MemStore::new(), unchanged, reads, &bounds);
+        let Executed { answers, left, .. } = execute(&MemStore::new(), reads, &bounds);
         let not_ready = |ticket| (ticket, Answer::NotExecuted(NotExecuted::NoMajority));
         assert_eq!(answers, [not_ready(Ticket(1)), not_ready(Ticket(2))]);
         assert!(left.is_empty());
@@ -262,7 +246,7 @@ mod tests {
         let script = Command::parse(Database::default(), &script).expect("a read");
         let reads = vec![(Ticket(1), Command::batch(vec![script; 2]))];
         let bounds = ReadBounds { until: Some(Instant::now()), ..records(usize::MAX) };
-        let Executed { answers, .. } = execute(&MemStore::new(), unchanged, reads, &bounds);
+        let Executed { answers, .. } = execute(&MemStore::new(), reads, &bounds);
         assert_eq!(answers, [(Ticket(1), Answer::NotExecuted(NotExecuted::NoMajority))]);
     }
 
@@ -275,42 +259,15 @@ mod tests {
             (Ticket(2 << 32), Command::get("k")),
         ];
         let bounds = ReadBounds { time_max: Duration::ZERO, ..records(10) };
-        let Executed { answers, left, .. } = execute(&MemStore::new(), unchanged, reads, &bounds);
+        let Executed { answers, left, .. } = execute(&MemStore::new(), reads, &bounds);
         assert_eq!(answers.iter().map(|(ticket, _)| ticket.0).collect::<Vec<_>>(), [1 << 32, 2 << 32]);
         assert_eq!(left.len(), 2);
     }
 
     #[test]
-    fn reads_of_several_records_are_left_while_entries_are_applied() {
-        let versions = Cell::new(0);
-        let changing = || Some(Index(versions.replace(versions.get() + 1)));
-        for result in [
-            execute_mgets(changing, &[(1, 1), (1, 2), (1, 1), (2, 1)]),
-            execute_mgets(|| None, &[(1, 1), (1, 2), (1, 1), (2, 1)]),
-            // The context is older than the state. So a read could still find some keys that a
-            // `FLUSHDB` has removed, but not others.
-            execute_mgets(|| Some(Index(1)), &[(1, 1), (1, 2), (1, 1), (2, 1)]),
-        ] {
-            assert_eq!(result, (vec![0, 3], vec![1, 2]));
-        }
-    }
-
-    /// In an older version, the server reported damage if a value's chunks were removed after its
-    /// head record was read.
-    #[test]
-    fn a_value_that_is_removed_during_a_read_is_not_damaged() {
+    fn damage_that_a_read_finds_is_reported() {
         let reads = vec![(Ticket(1), Command::get("k"))];
-        let Executed { answers, left, damage, .. } =
-            execute(&head_without_chunks(), || None, reads, &records(10));
-        assert!(answers.is_empty() && damage.is_empty());
-        assert_eq!(left.len(), 1);
-    }
-
-    #[test]
-    fn damage_that_a_consistent_read_finds_is_reported() {
-        let reads = vec![(Ticket(1), Command::get("k"))];
-        let Executed { answers, damage, .. } =
-            execute(&head_without_chunks(), unchanged, reads, &records(10));
+        let Executed { answers, damage, .. } = execute(&head_without_chunks(), reads, &records(10));
         assert!(matches!(answers[..], [(_, Answer::Reply(pontoon_kv::Reply::Error(_)))]), "{answers:?}");
         assert_eq!(damage.into_iter().map(|damage| damage.key).collect::<Vec<_>>(), [Some("k".into())]);
     }
@@ -319,7 +276,7 @@ mod tests {
     fn a_slow_read_of_one_key_is_left_before_its_next_record() {
         let reads = vec![(Ticket(1), Command::get("k"))];
         let bounds = ReadBounds { time_max: Duration::ZERO, ..records(10) };
-        assert_eq!(execute(&head_without_chunks(), unchanged, reads, &bounds).left.len(), 1);
+        assert_eq!(execute(&head_without_chunks(), reads, &bounds).left.len(), 1);
     }
 
     /// A store with only the head record of `k`, whose value has 10,000 bytes in chunks.

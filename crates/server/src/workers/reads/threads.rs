@@ -1,7 +1,5 @@
-//! Threads for reads that may wait for the state's disk, so that a hanging disk doesn't stop
-//! writes. If a write changes the state during a read of several records, the apply thread repeats
-//! the read between two writes. If the read turns out to be long, the apply thread passes it on to
-//! a third thread.
+//! Threads for reads that may wait for the state's disk. They read views of the state, so no read
+//! sees half of a batch, and no write waits for a read.
 
 use std::time::{Duration, Instant};
 
@@ -15,15 +13,14 @@ use super::{
 };
 use crate::{
     core::CoreHandle,
-    workers::{ApplyJob, Prefetcher, Worker},
+    workers::{Prefetcher, Worker},
 };
 
 /// Limits for short reads: a few milliseconds of work for each connection. A read that exceeds them
-/// is a long read, and gets executed by [`LongReader`].
-pub(crate) const SHORT_READS: ReadBounds =
+/// starts again on the thread for long reads.
+const SHORT_READS: ReadBounds =
     ReadBounds { records_max: 2048, time_max: Duration::from_millis(20), until: None };
-
-const JOBS_MAX: usize = 256;
+const LONG_READS: ReadBounds = ReadBounds { records_max: usize::MAX, time_max: Duration::MAX, until: None };
 
 /// A batch of reads that a thread must execute.
 pub(crate) struct ReadJob {
@@ -32,86 +29,43 @@ pub(crate) struct ReadJob {
     pub(crate) since: Instant,
 }
 
-impl ReadJob {
-    pub(crate) fn new(reads: ReadBatch) -> ReadJob {
-        ReadJob { reads, since: Instant::now() }
-    }
-
-    /// Deadline of the reads. After that, the clients have already got a timeout error, so nobody
-    /// needs the results.
-    fn until(&self, request_timeout: Duration) -> Option<Instant> {
-        Some(self.since + request_timeout)
-    }
-}
-
-/// Executes reads on the newest state.
-pub(crate) struct LatestReader {
+/// Executes short reads, or long ones.
+pub(crate) struct ReadWorker {
     pub(crate) state: StateHandle,
+    /// After this time, the client of a read has got a timeout error, so nobody needs the result.
     pub(crate) request_timeout: Duration,
-    /// The apply thread's queue. It gets the reads that this worker couldn't finish: entries were
-    /// applied during the read, or the read is long.
-    pub(crate) apply: UnboundedSender<ApplyJob>,
+    /// The queue of the worker for long reads. `None` in that worker itself.
+    pub(crate) long_reads: Option<UnboundedSender<ReadJob>>,
     pub(crate) prefetcher: Prefetcher,
     pub(crate) core: CoreHandle,
 }
 
-impl Worker for LatestReader {
+impl Worker for ReadWorker {
     type Job = ReadJob;
     type Error = StoreError;
-    const JOBS_MAX: usize = JOBS_MAX;
+    const JOBS_MAX: usize = 256;
 
     fn perform(&mut self, mut jobs: Vec<ReadJob>) -> Result<(), StoreError> {
+        let (disk, context) = (self.state.disk(), self.core.read_context());
+        let view = self.state.view();
+        let context = disk.run(|| context.on_view(&view))?;
+        let bounds = if self.long_reads.is_some() { SHORT_READS } else { LONG_READS };
+        let execute_job = |ReadJob { reads, since }| -> Result<(), StoreError> {
+            let bounds = ReadBounds { until: Some(since + self.request_timeout), ..bounds };
+            let reads = disk.run(|| execute(&view, context, reads, &bounds))?.report(&self.core);
+            if !reads.is_empty() {
+                let _ = self.long_reads.as_ref().expect("no read is too long").send(ReadJob { reads, since });
+            }
+            Ok(())
+        };
         // Prefetching may use the first half of a read's time. Older reads don't wait for it.
         let half_time = self.request_timeout / 2;
         let fresh = jobs.split_off(jobs.partition_point(|job| job.since.elapsed() > half_time));
-        self.execute_jobs(jobs)?;
-        let until = fresh.first().and_then(|job| job.until(half_time));
+        jobs.into_iter().try_for_each(execute_job)?;
+        let until = fresh.first().map(|job| job.since + half_time);
         let prefetches =
             fresh.iter().flat_map(|job| &job.reads).flat_map(|(_, read)| Prefetch::of_read(read));
-        let (latest, context) = (self.state.latest(), self.core.read_context());
-        self.prefetcher.run(&latest, self.state.disk(), until, &context, prefetches);
-        self.execute_jobs(fresh)
-    }
-}
-
-impl LatestReader {
-    fn execute_jobs(&self, jobs: Vec<ReadJob>) -> Result<(), StoreError> {
-        let (latest, disk) = (self.state.latest(), self.state.disk());
-        for job in jobs {
-            let bounds = ReadBounds { until: job.until(self.request_timeout), ..SHORT_READS };
-            let (settled_at, context) = (|| latest.settled_at(), || self.core.read_context());
-            let left = disk.run(|| execute(&latest, settled_at, context, disk, job.reads, &bounds))?;
-            let left = left.report(&self.core);
-            if !left.is_empty() {
-                let _ = self.apply.send(ApplyJob::Read(ReadJob { reads: left, since: job.since }));
-            }
-        }
-        Ok(())
-    }
-}
-
-/// Executes long reads on a view of the state, so that no write waits for them.
-pub(crate) struct LongReader {
-    pub(crate) state: StateHandle,
-    pub(crate) request_timeout: Duration,
-    pub(crate) core: CoreHandle,
-}
-
-impl Worker for LongReader {
-    type Job = ReadJob;
-    type Error = StoreError;
-    const JOBS_MAX: usize = JOBS_MAX;
-
-    fn perform(&mut self, jobs: Vec<ReadJob>) -> Result<(), StoreError> {
-        let context = self.core.read_context();
-        let view = self.state.view();
-        let context = context.on_view(&view)?;
-        for job in jobs {
-            let until = job.until(self.request_timeout);
-            let bounds = ReadBounds { records_max: usize::MAX, time_max: Duration::MAX, until };
-            let settled_at = || Some(context.index);
-            execute(&view, settled_at, || context, self.state.disk(), job.reads, &bounds)?.report(&self.core);
-        }
-        Ok(())
+        self.prefetcher.run(&view, disk, until, &context, prefetches);
+        fresh.into_iter().try_for_each(execute_job)
     }
 }

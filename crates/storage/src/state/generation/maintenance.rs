@@ -4,14 +4,14 @@ use std::sync::{Arc, atomic::Ordering};
 
 use lsm_tree::{AbstractTree, AnyTree, Guard, InternalValue, SeqNo, Slice, ValueType};
 
-use super::{Generation, seqno_of};
+use super::{Generation, read_seqno, seqno_of};
 use crate::{
     disk,
     state::{
         Notice,
         keys::{self, POSITION_KEY},
         memtable::Sealed,
-        records::{PRELOAD_MAX, preload},
+        records::{NEWEST, PRELOAD_MAX},
     },
 };
 
@@ -87,11 +87,11 @@ impl Generation {
     pub(in crate::state) fn flush_oldest(&self) -> lsm_tree::Result<bool> {
         self.disk.run(|| {
             let Some(memtable) = self.memtables.lock().oldest_sealed() else { return Ok(false) };
-            let flushed = self.tree.flush_to_tables(self.values_of(&memtable))?;
+            let flushed = self.tree.flush_to_tables(self.values_of(&memtable, &memtable.keys.all()))?;
             let (tables, blobs) = flushed.expect("a flush writes at least the position");
             self.tree.register_tables(&tables, blobs.as_deref(), None, &[], self.gc_watermark())?;
             self.memtables.lock().remove_flushed(&self.records);
-            self.durable.store(memtable.last().0, Ordering::Release);
+            self.durable.store(memtable.hold.last.0, Ordering::Release);
             self.update_tree_size();
             self.announce_durable();
             self.records.evict_excess();
@@ -104,15 +104,20 @@ impl Generation {
     }
 
     /// Returns the memtable's records, and the position record, as a flush writes them.
-    fn values_of(&self, memtable: &Sealed) -> impl Iterator<Item = lsm_tree::Result<InternalValue>> {
-        let seqno = seqno_of(memtable.last());
-        let position = Slice::from(keys::encode_position(self.group, memtable.last()));
-        let pairs = memtable.pairs(&self.records).chunks(PRELOAD_MAX).flat_map(|pairs| {
+    fn values_of(
+        &self,
+        memtable: &Sealed,
+        sorted_keys: &[Slice],
+    ) -> impl Iterator<Item = lsm_tree::Result<InternalValue>> {
+        let seqno = seqno_of(memtable.hold.last);
+        let position = Slice::from(keys::encode_position(self.group, memtable.hold.last));
+        let preloaded = sorted_keys.chunks(PRELOAD_MAX).flat_map(|keys| {
             self.disk.progress();
-            preload(pairs.iter().filter_map(|(_, record)| record.as_deref()));
-            pairs
+            self.records.preload(keys.iter().map(|key| &key[..]));
+            keys
         });
-        let records = pairs.map(|(key, record)| (key.clone(), record.as_deref().map(Slice::from)));
+        let records = preloaded
+            .map(|key| (key.clone(), memtable.record(&self.records, key).as_deref().map(Slice::from)));
         let records = records.chain([(Slice::from(POSITION_KEY), Some(position))]);
         records.map(move |(key, record)| {
             Ok(match record {
@@ -182,7 +187,7 @@ impl Generation {
     /// other records exceed `bytes_max`, or if they don't fit on the disk. (A rewrite that fills
     /// the disk would stop the server, and would begin again after each restart.)
     fn rewrite(&self, bytes_max: u64) -> lsm_tree::Result<()> {
-        let has_view = self.views.oldest_or(|| SeqNo::MAX) < SeqNo::MAX;
+        let has_view = self.records.oldest_held_or(|| NEWEST) < self.durable();
         let tombstones = self.tree.tombstone_count();
         if !has_view && tombstones > 0 && self.live_records_fit(tombstones, bytes_max)? {
             self.tree.major_compact(TABLE_BYTES, self.gc_watermark())?;
@@ -236,12 +241,12 @@ impl Generation {
         self.tree.version_free_list_len() > 0
     }
 
-    /// Returns the sequence number of the oldest open view, or of the current state if no view is
-    /// open. Below it, the tree needs only the newest record of each key, and only the newest
+    /// Returns the sequence number of the oldest view or sealed memtable, or else of the current
+    /// state. Below it, the tree needs only the newest record of each key, and only the newest
     /// version of itself. (A view keeps reading the version of the tree that it started with, even
     /// if that version's tables are compacted.)
     fn gc_watermark(&self) -> SeqNo {
-        self.views.oldest_or(|| self.current_seqno())
+        read_seqno(self.records.oldest_held_or(|| self.applied()))
     }
 
     /// Updates the cached size of the tree after a change, which may end a write stall.

@@ -1,18 +1,18 @@
 //! Reads of a generation: memtables and cached records first, then the tree.
 
-use std::ops::Bound;
+use std::{ops::Bound, sync::Arc};
 
 use bytes::Bytes;
 use lsm_tree::{AbstractTree, Guard, SeqNo, Slice};
 use pontoon_kv::StoreError;
 
-use super::{Generation, ReadPoint};
+use super::{Generation, read_seqno};
 use crate::{
     AFTER_DAMAGE,
     state::{
         keys::{self, POSITION_KEY, is_key},
-        memtable::Range,
-        records::{Pair, Record},
+        memtable::{Keys, Range},
+        records::{Hold, NEWEST, Pair, Record},
     },
 };
 
@@ -24,21 +24,55 @@ const CACHED_BYTES_MAX: usize = 8 << 10;
 /// records.
 const GATHERED_MIN: usize = 64;
 
-/// Sequence number for reads of the newest records. No compaction removes those during a read.
-const NEWEST: SeqNo = SeqNo::MAX;
+/// Maximum number of records that a scan takes from each memtable at a time.
+const GATHERED_MAX: usize = 4096;
 
 /// A callback that gets each key and its value. It returns false to end the scan.
 type Visit<'a> = &'a mut dyn FnMut(Bytes, Bytes) -> bool;
 
+/// All that a view needs to see the state after a batch, next to the tree as it was then.
+pub(in crate::state) struct ReadPoint {
+    /// Holds the records that weren't in the tree.
+    hold: Arc<Hold>,
+    memtables: Vec<Arc<Keys>>,
+}
+
 impl Generation {
-    /// Reads the newest record of a key. If a batch is being written, its record may already be
-    /// visible.
-    pub(in crate::state) fn get_latest(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        if let Some(record) = self.records.get(key) {
+    /// Opens a view of all batches so far. Release it with [`Generation::release_view`].
+    pub(in crate::state) fn register_view(&self) -> ReadPoint {
+        // No batch begins and no flush ends while the memtables are locked.
+        let memtables = self.memtables.lock();
+        ReadPoint {
+            hold: self.records.hold(self.records.flushed(), self.applied()),
+            memtables: memtables.keys(),
+        }
+    }
+
+    pub(in crate::state) fn release_view(&self, view: &ReadPoint) {
+        self.records.release(&view.hold);
+        if view.hold.last < self.durable() {
+            // The view may have delayed the removal of garbage.
+            self.signals.send(|pending| pending.compact = true);
+        }
+    }
+
+    /// Reads a record of a view. Without a view, reads the newest record: only the writer may do
+    /// that, between two batches.
+    pub(in crate::state) fn get(
+        &self,
+        key: &[u8],
+        view: Option<&ReadPoint>,
+    ) -> Result<Option<Bytes>, StoreError> {
+        let last = view.map_or(NEWEST, |view| view.hold.last);
+        if let Some(record) = self.records.get(key, last).or_else(|| view?.hold.get(key)) {
             return Ok(record.map(Bytes::from_owner));
         }
-        let flushed = self.records.flushed();
-        match self.get_flushed(key, NEWEST)? {
+        if !is_key(key) {
+            return Ok(None);
+        }
+        let flushed = view.map_or_else(|| self.records.flushed(), |view| view.hold.base);
+        let record = self.disk.read(|| self.tree.get(key, seqno_for(view)));
+        match record.map_err(|error| self.read_error(&error))? {
             Some(record) if record.len() > CACHED_BYTES_MAX => Ok(Some(into_bytes(record))),
             record => {
                 let record = record.map(|record| Record::from(&*record));
@@ -48,52 +82,35 @@ impl Generation {
         }
     }
 
-    pub(in crate::state) fn get(&self, key: &[u8], view: &ReadPoint) -> Result<Option<Bytes>, StoreError> {
-        match view.memtables.get(&self.records, key) {
-            Some(record) => Ok(record.map(Bytes::from_owner)),
-            None => Ok(self.get_flushed(key, view.seqno)?.map(into_bytes)),
-        }
-    }
-
-    fn get_flushed(&self, key: &[u8], seqno: SeqNo) -> Result<Option<Slice>, StoreError> {
-        if !is_key(key) {
-            return Ok(None);
-        }
-        self.disk.read(|| self.tree.get(key, seqno)).map_err(|error| self.read_error(&error))
-    }
-
-    /// Visits the newest pairs in key order. If another thread writes a batch in the meantime, only
-    /// some pairs may include its changes.
-    pub(in crate::state) fn scan_latest(
-        &self,
-        from: &[u8],
-        to: &[u8],
-        visit: Visit<'_>,
-    ) -> Result<(), StoreError> {
-        let Some((mut from, to)) = range(from, to) else { return Ok(()) };
-        let mut start: Slice;
-        let mut gathered_max = GATHERED_MIN;
-        loop {
-            let (newest, end) = self.memtables.lock().range(&self.records, (from, to), gathered_max);
-            let part = (from, end.as_deref().map_or(to, Bound::Excluded));
-            let go_on = self.scan_merged(newest.iter(), part, NEWEST, visit)?;
-            let Some(end) = end.filter(|_| go_on) else { return Ok(()) };
-            start = end;
-            from = Bound::Included(&start);
-            gathered_max *= 4;
-        }
-    }
-
-    /// Visits pairs of a view in key order.
+    /// Visits pairs in key order. `view` is as for [`Generation::get`].
     pub(in crate::state) fn scan(
         &self,
         from: &[u8],
         to: &[u8],
-        view: &ReadPoint,
+        view: Option<&ReadPoint>,
         visit: Visit<'_>,
     ) -> Result<(), StoreError> {
-        let Some(range) = range(from, to) else { return Ok(()) };
-        self.scan_merged(view.memtables.range(&self.records, range), range, view.seqno, visit).map(drop)
+        let Some((mut from, to)) = range(from, to) else { return Ok(()) };
+        let memtables = view.map_or_else(|| self.memtables.lock().keys(), |view| view.memtables.clone());
+        let last = view.map_or(NEWEST, |view| view.hold.last);
+        // If a key has no record in memory, the tree decides: the key was first written after the
+        // view, or it has just been flushed and evicted.
+        let in_memory = |key: Slice| {
+            let record = self.records.peek(&key, last).or_else(|| view?.hold.get(&key))?;
+            Some((key, record))
+        };
+        let mut start: Slice;
+        let mut gathered_max = GATHERED_MIN;
+        loop {
+            let (keys, end) = Keys::gather(&memtables, (from, to), gathered_max);
+            let newest: Vec<Pair> = keys.into_iter().filter_map(in_memory).collect();
+            let part = (from, end.as_deref().map_or(to, Bound::Excluded));
+            let go_on = self.scan_merged(newest.iter(), part, seqno_for(view), visit)?;
+            let Some(end) = end.filter(|_| go_on) else { return Ok(()) };
+            start = end;
+            from = Bound::Included(&start);
+            gathered_max = GATHERED_MAX.min(4 * gathered_max);
+        }
     }
 
     /// Visits unflushed records and the tree's records, together in key order. Returns the last
@@ -132,6 +149,12 @@ impl Generation {
             self.path.display()
         ))
     }
+}
+
+/// Sequence number at which a view reads the tree. No compaction removes the newest records during
+/// a read, so the writer needs no view.
+fn seqno_for(view: Option<&ReadPoint>) -> SeqNo {
+    view.map_or(SeqNo::MAX, |view| read_seqno(view.hold.last))
 }
 
 /// Converts a range of keys to bounds for the tree. An empty `to` means no upper bound. Returns

@@ -9,7 +9,7 @@ use lsm_tree::AbstractTree;
 use pontoon_kv::StoreError;
 
 use super::Generation;
-use crate::{disk, state::memtable::Memtables};
+use crate::disk;
 
 /// Number of unflushed memtables at which the writer stalls.
 const SEALED_MEMTABLES_MAX: usize = 4;
@@ -20,8 +20,6 @@ const STALL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Interval at which a stalled writer tests the disk with a small write. The test distinguishes a
 /// disk that hangs from a slow one: a compaction may take minutes.
 const DISK_TEST_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum time that a new view waits for flushes.
-const VIEW_WAIT_MAX: Duration = Duration::from_secs(1);
 
 impl Generation {
     /// Waits until the flushes and compactions have caught up.
@@ -48,12 +46,6 @@ impl Generation {
             // value may have been stored last.
             self.level0_runs.store(self.tree.l0_run_count(), Ordering::Relaxed);
         }
-    }
-
-    /// Waits until at most one memtable is left to flush, but no longer than a second.
-    pub(in crate::state) fn wait_for_flushes(&self) {
-        let is_behind = |memtables: &mut Memtables| memtables.sealed_count() > 1;
-        self.unstalled.wait_while_for(&mut self.memtables.lock(), is_behind, VIEW_WAIT_MAX);
     }
 
     pub(super) fn wake_stalled_writer(&self) {

@@ -16,7 +16,7 @@ const CACHE_LINE_BYTES: usize = 64;
 const PRELOAD_BYTES_MAX: usize = 512;
 
 /// Loads the given records into the processor's cache.
-pub(in crate::state) fn preload<'a>(records: impl IntoIterator<Item = &'a [u8]>) {
+fn preload<'a>(records: impl IntoIterator<Item = &'a [u8]>) {
     for record in records {
         let record = &record[..record.len().min(PRELOAD_BYTES_MAX)];
         for byte in record.iter().step_by(CACHE_LINE_BYTES).chain(record.last()) {

@@ -8,9 +8,10 @@ use std::{
 use bytes::Bytes;
 use hashbrown::{HashTable, hash_table};
 use lsm_tree::Slice;
+use pontoon_kv::Index;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{MemtableId, Record};
+use super::{Hold, Record};
 
 /// Approximate memory of an entry without its key and record: a bucket in a half-full table, and an
 /// allocation.
@@ -26,17 +27,21 @@ pub(super) struct Shard {
 }
 
 #[derive(Clone, Copy)]
-pub(super) struct EvictionBounds {
+pub(super) struct EvictionBounds<'a> {
     /// Memory above which records are evicted.
     pub(super) bytes_max: usize,
-    /// Last memtable in the tree. Records of later memtables stay.
-    pub(super) flushed: MemtableId,
+    /// Last batch in the tree. Records of later batches stay.
+    pub(super) flushed: Index,
+    pub(super) holds: &'a [Arc<Hold>],
 }
 
 pub(super) struct Entry {
     pub(super) key: Slice,
     pub(super) record: Option<Record>,
-    pub(super) memtable: MemtableId,
+    /// The batch that wrote the record. For a record that was read from the tree, the last batch
+    /// in the tree at that time.
+    pub(super) written: Index,
+    pub(super) is_from_tree: bool,
     /// Reference bit of the CLOCK algorithm: reads set it, the hand resets it.
     pub(super) referenced: AtomicBool,
 }
@@ -65,13 +70,10 @@ impl Access {
 
 /// The record that a write replaces.
 #[derive(Debug, PartialEq, Eq)]
-pub(in crate::state) enum Replaced {
-    /// A record of the active memtable, with this length. `None`: the key had been removed.
-    Active(Option<usize>),
-    /// A record of a sealed memtable, which may still have to be flushed.
-    Sealed(MemtableId, Option<Record>),
-    /// A record that is in the tree, or no record.
-    Flushed,
+pub(in crate::state) struct Replaced {
+    pub(in crate::state) written: Index,
+    /// `None`: the key had no record.
+    pub(in crate::state) len: Option<usize>,
 }
 
 impl Write {
@@ -90,43 +92,48 @@ impl Shard {
         self.table.find(hash, |_| true)
     }
 
-    /// Writes a record to the active memtable. `flushed` is the last memtable in the tree.
+    /// Writes a record of the batch `index`. Returns the record that it replaces in the table.
     pub(super) fn write(
         &mut self,
         write: Write,
-        active: MemtableId,
-        flushed: MemtableId,
+        index: Index,
+        holds: &[Arc<Hold>],
         seed: u64,
-    ) -> Replaced {
+    ) -> Option<Replaced> {
         let Write { hash, key, record } = write;
         let record = record.as_deref();
         match self.entry(hash, &key, seed) {
             hash_table::Entry::Vacant(bucket) => {
-                let entry = Entry::new(key, record.map(Record::from), active);
+                let entry = Entry::new(key, record.map(Record::from), index);
                 let bytes = entry.bytes();
                 bucket.insert(entry);
                 self.bytes += bytes;
-                Replaced::Flushed
+                None
             }
             hash_table::Entry::Occupied(mut bucket) => {
                 let entry = bucket.get_mut();
-                let len_before = entry.record.as_deref().map(<[u8]>::len);
-                let replaced = match mem::replace(&mut entry.memtable, active) {
-                    before if before == active => Replaced::Active(len_before),
-                    before if before <= flushed => Replaced::Flushed,
-                    before => Replaced::Sealed(before, entry.record.take()),
-                };
-                entry.set(record);
-                self.bytes = self.bytes - len_before.unwrap_or(0) + len(record);
-                replaced
+                holds.iter().for_each(|hold| hold.keep(entry));
+                let replaced =
+                    Replaced { written: entry.written, len: entry.record.as_deref().map(<[u8]>::len) };
+                entry.set(record, index);
+                self.bytes = self.bytes - replaced.len.unwrap_or(0) + len(record);
+                Some(replaced)
             }
         }
     }
 
-    /// Inserts a record that is in the tree, unless the key has an entry.
-    pub(super) fn insert_clean(&mut self, hash: u64, key: &[u8], record: Option<Record>, seed: u64) {
+    /// Inserts a record that was read from the tree, unless the key has an entry. `flushed` is the
+    /// last batch in the tree.
+    pub(super) fn insert_clean(
+        &mut self,
+        hash: u64,
+        key: &[u8],
+        record: Option<Record>,
+        flushed: Index,
+        seed: u64,
+    ) {
         if let hash_table::Entry::Vacant(bucket) = self.entry(hash, key, seed) {
-            let entry = Entry::new(key.into(), record, MemtableId(0));
+            let entry = Entry { is_from_tree: true, ..Entry::new(key.into(), record, flushed) };
             let bytes = entry.bytes();
             bucket.insert(entry);
             self.bytes += bytes;
@@ -153,25 +160,21 @@ impl Shard {
 
     /// Evicts records that are in the tree, until the limit is met or `scan_max` buckets are
     /// scanned. Returns true if the limit is still exceeded.
-    pub(super) fn evict(&mut self, scan_max: usize, bounds: EvictionBounds) -> bool {
-        let EvictionBounds { bytes_max, flushed } = bounds;
+    pub(super) fn evict(&mut self, scan_max: usize, bounds: EvictionBounds<'_>) -> bool {
+        let EvictionBounds { bytes_max, flushed, holds } = bounds;
         for _ in 0..scan_max {
             if self.bytes <= bytes_max {
                 return false;
             }
             self.hand = (self.hand + 1) % self.table.num_buckets();
             let Ok(mut bucket) = self.table.get_bucket_entry(self.hand) else { continue };
-            if bucket.get().memtable <= flushed && !mem::take(bucket.get_mut().referenced.get_mut()) {
+            if bucket.get().written <= flushed && !mem::take(bucket.get_mut().referenced.get_mut()) {
                 let (entry, _) = bucket.remove();
+                holds.iter().for_each(|hold| hold.keep(&entry));
                 self.bytes -= entry.bytes();
             }
         }
         self.bytes > bytes_max
-    }
-
-    pub(super) fn evict_flushed(&mut self, flushed: MemtableId) {
-        self.table.retain(|entry| entry.memtable > flushed);
-        self.bytes = self.table.iter().map(Entry::bytes).sum();
     }
 
     /// Shrinks the table if it's less than a quarter full.
@@ -183,13 +186,14 @@ impl Shard {
 }
 
 impl Entry {
-    fn new(key: Slice, record: Option<Record>, memtable: MemtableId) -> Entry {
-        Entry { key, record, memtable, referenced: AtomicBool::new(false) }
+    fn new(key: Slice, record: Option<Record>, written: Index) -> Entry {
+        Entry { key, record, written, is_from_tree: false, referenced: AtomicBool::new(false) }
     }
 
     /// Replaces the record. Overwrites the old one in place if the length is the same and nothing
     /// else refers to it: its memory is in the processor's cache, and a new allocation wouldn't be.
-    fn set(&mut self, record: Option<&[u8]>) {
+    fn set(&mut self, record: Option<&[u8]>, written: Index) {
+        (self.written, self.is_from_tree) = (written, false);
         match (self.record.as_mut().and_then(Arc::get_mut), record) {
             (Some(current), Some(record)) if current.len() == record.len() => current.copy_from_slice(record),
             _ => self.record = record.map(Record::from),
