@@ -29,7 +29,7 @@ def measure(options, program):
         library, switch = f"{folder}/slow_reads.so", pathlib.Path(folder, "slow")
         subprocess.run(["cc", "-shared", "-fPIC", "-o", library, "bench/slow_reads.c"], check=True)
         environment = {**os.environ, "LD_PRELOAD": library, "SLOW_READS_FILE": str(switch)}
-        with pontoon_cluster(options, "--cache-bytes", "8MiB", "--memtable-bytes", "4MiB", env=environment):
+        with pontoon_cluster(options, "--store-bytes", "16MiB", env=environment):
             redis_benchmark(options.port, ["SET", "session:__rand_int__", "x" * 256], 2 * KEYS, KEYS)
             store_leaderboard(options.port, KEYS)
             switch.touch()

@@ -259,8 +259,6 @@ fn the_defaults_in_the_help_are_those_of_the_server() {
         ("--tick-ms", defaults.tick.as_millis().to_string()),
         ("--heartbeat-ticks", defaults.heartbeat_ticks.to_string()),
         ("--election-ticks", defaults.election_ticks.to_string()),
-        ("--cache-bytes", size(defaults.cache_bytes)),
-        ("--memtable-bytes", size(defaults.memtable_bytes)),
         ("--key-bytes-max", size(limits.key_bytes_max.into())),
         ("--value-bytes-max", size(limits.value_bytes_max.into())),
         ("--sessions-max", limits.sessions_max.to_string()),

@@ -31,8 +31,8 @@ const LONGEST_MAX: Duration = Duration::from_secs(4);
 /// Limit for the median in real time. A server that waits for a disk or a lock uses no processor.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// All clients of a server may use 1 GiB (docs/limits.md). The rest is for caches, memtables and
-/// the log.
+/// All clients of a server may use 1 GiB of the 4 GiB (docs/limits.md). There's little data, so
+/// the caches, the memtables and the log need less than their shares.
 const MEMORY_BYTES_MAX: u64 = (1 << 30) + (512 << 20);
 
 #[test]
@@ -41,7 +41,7 @@ fn hostile_clients_do_not_stop_others() {
     setrlimit(Resource::RLIMIT_NOFILE, files, files).unwrap();
     // Elections start after 1.6 s without a heartbeat. On a busy machine, the default of 0.4 s
     // could pass between two of them.
-    let mut cluster = Cluster::start(3, &["--election-ticks", "64"]);
+    let mut cluster = Cluster::start(3, &["--election-ticks", "64", "--memory-bytes", "4GiB"]);
     let leader = cluster.await_leader();
     let term = cluster.figure(leader, "raft_term").unwrap();
     let (other, restarted) = (leader % 3 + 1, (leader + 1) % 3 + 1);

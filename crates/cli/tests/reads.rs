@@ -17,8 +17,7 @@ const ROUNDS: u64 = 60;
 /// Each write gives all keys the number of its round. Every fourth one empties the database first.
 #[test]
 fn no_read_sees_half_of_a_write() {
-    let cluster =
-        Cluster::start(1, &["--memtable-bytes", "1MiB", "--cache-bytes", "1MiB", "--request-timeout", "1m"]);
+    let cluster = Cluster::start(1, &["--store-bytes", "1MiB", "--request-timeout", "1m"]);
     cluster.await_leader();
     let script = "if ARGV[1] % 4 == 0 then redis.call('FLUSHDB') end \
         for key = 0, ARGV[2] - 1 do redis.call('SET', key, ARGV[1]) end";

@@ -59,7 +59,7 @@ fn a_lower_limit_leaves_existing_values_unchanged() {
 /// New members once started a second cluster next to the old one.
 #[test]
 fn a_server_with_data_refuses_other_members() {
-    for flags in [&[][..], &["--memtable-bytes", "64KiB"]] {
+    for flags in [&[][..], &["--store-bytes", "256KiB"]] {
         let mut cluster = Cluster::start(1, flags);
         let mut connection = cluster.connect(1);
         let value = "x".repeat(4 * KIB);

@@ -8,7 +8,7 @@ use pontoon_replica::Config;
 use pontoon_storage::{DataFolder, FolderError, Owner};
 use pontoon_wire::handshake::{Identity, Program};
 
-use crate::peer::Assignment;
+use crate::{peer::Assignment, stats::process::usable_memory_bytes};
 
 /// The only Raft group so far. Messages between members and records of the log name their group.
 pub const GROUP: GroupId = GroupId(1);
@@ -115,12 +115,8 @@ pub struct Settings {
     /// Minimum number of ticks without a leader before an election. The maximum is almost twice as
     /// high.
     pub election_ticks: u32,
-    /// Total size of the state store's caches, in bytes. Three quarters are for records, and one
-    /// quarter is for blocks of tables. Memtables aren't included.
-    pub cache_bytes: u64,
-    /// Size at which a memtable of the state store is flushed, in bytes. Members flush at 75% to
-    /// 94% of this size, so that they don't all flush at the same time.
-    pub memtable_bytes: u64,
+    /// Memory for the state store's caches and unflushed records, in bytes.
+    pub store_bytes: u64,
     /// The server stops when a disk has made no progress for this time.
     pub disk_timeout: Duration,
     /// Time between the request to stop and the actual stop. Health checks fail meanwhile.
@@ -135,6 +131,8 @@ pub struct Settings {
 
 impl Settings {
     pub(crate) const PEER_LISTEN_DEFAULT: &str = "127.0.0.1:8001";
+    /// With less memory, the share of the clients wouldn't suffice for one large request or reply.
+    pub const MEMORY_BYTES_MIN: u64 = 256 << 20;
 
     /// Default settings, for a cluster of one.
     pub fn new(node: NodeId, data: PathBuf) -> Settings {
@@ -159,20 +157,33 @@ impl Settings {
             resets_default_user: false,
             insecure: false,
             connections_max: 10_000,
-            client_memory_bytes_max: 1 << 30,
+            client_memory_bytes_max: 0,
             request_timeout: Duration::from_secs(5),
             snapshot_log_bytes: Some(128 << 20),
             tick: Duration::from_millis(25),
             heartbeat_ticks: 2,
             election_ticks: 16,
-            cache_bytes: 64 << 20,
-            memtable_bytes: 48 << 20,
+            store_bytes: 0,
             disk_timeout: Duration::from_secs(60),
             drain_time: Duration::ZERO,
             program: Program::default(),
             fault_hang_file: None,
             fault_fsync_delay: Duration::ZERO,
         }
+        .with_memory(Settings::memory_bytes_default(1))
+    }
+
+    /// The memory of each of `servers` servers that share this machine or container, in bytes.
+    /// Together they get a quarter: the operating system needs the rest to cache their files.
+    pub fn memory_bytes_default(servers: u64) -> u64 {
+        (usable_memory_bytes() / 4 / servers).max(Settings::MEMORY_BYTES_MIN)
+    }
+
+    /// Divides the server's memory. Clients get a quarter, up to 1 GiB. As much is left for the
+    /// program and its queues, and the state store gets the rest.
+    pub fn with_memory(self, bytes: u64) -> Settings {
+        let share = (bytes / 4).min(1 << 30);
+        Settings { client_memory_bytes_max: share as usize, store_bytes: bytes - 2 * share, ..self }
     }
 
     /// The server that the data folder must belong to.

@@ -66,7 +66,7 @@ async fn requests_that_are_answered_without_the_core() {
             "CONFIG SET hash-max-listpack-entries 8 maxmemory 1",
             "-ERR CONFIG SET failed (possibly related to argument 'maxmemory') - can't set immutable config: \
              Pontoon keeps its data on disk and never evicts a key. Let keys expire, and size the caches with \
-             --cache-bytes",
+             --memory-bytes",
         ),
         (
             "CONFIG REWRITE",

@@ -9,8 +9,8 @@ use std::{
 
 use parking_lot::Mutex;
 
-/// A read that takes this long has probably waited for the disk. A read from the operating system's
-/// cache takes about a tenth of this time.
+/// A read that sleeps and takes this long has probably waited for the disk. A read from the
+/// operating system's cache takes about a tenth of this time, unless the processors are busy.
 const SLOW_READ: Duration = Duration::from_micros(100);
 
 /// Detects that a disk hangs, because an operation on it makes no progress for a long time. The
@@ -42,9 +42,9 @@ impl DiskWatch {
     /// Runs the read of a record, and counts it if it's slow. Each read counts as progress, because
     /// one operation may read a million records.
     pub fn read<T>(&self, read: impl FnOnce() -> T) -> T {
-        let started = Instant::now();
+        let (started, sleeps_before) = (Instant::now(), sleeps());
         let record = read();
-        if started.elapsed() >= SLOW_READ {
+        if started.elapsed() >= SLOW_READ && sleeps_before.is_none_or(|before| sleeps() != Some(before)) {
             self.slow_reads.fetch_add(1, Ordering::Relaxed);
         }
         self.progress();
@@ -62,11 +62,39 @@ impl DiskWatch {
     }
 }
 
+/// Returns how often the calling thread has slept, or `None` if the system can't tell.
+fn sleeps() -> Option<i64> {
+    #[cfg(target_os = "linux")]
+    {
+        use nix::sys::resource::{UsageWho, getrusage};
+        getrusage(UsageWho::RUSAGE_THREAD).ok().map(|usage| usage.voluntary_context_switches())
+    }
+    #[cfg(not(target_os = "linux"))]
+    None
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     const MOMENT: Duration = Duration::from_millis(20);
+
+    /// A server once took busy processors for a slow disk, and prefetched half of the time.
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn only_a_read_that_sleeps_is_slow() {
+        let disk = DiskWatch::default();
+        let compute = || {
+            let started = Instant::now();
+            while started.elapsed() < 2 * SLOW_READ {}
+        };
+        (0..100).for_each(|_| disk.read(compute));
+        // A page fault can make any code sleep.
+        let computing = disk.slow_reads();
+        assert!(computing < 50, "{computing} of 100");
+        disk.read(|| thread::sleep(MOMENT));
+        assert_eq!(disk.slow_reads(), computing + 1);
+    }
 
     #[test]
     fn an_operation_stalls_from_its_last_progress_to_its_end() {

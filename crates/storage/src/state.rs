@@ -52,9 +52,7 @@ use crate::{DiskWatch, disk};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StateOptions {
-    /// Size at which a memtable is flushed. A memtable whose records are overwritten is also
-    /// flushed once four times this size was written to it. With a slow disk, up to five memtables
-    /// are in memory, plus those that open views need.
+    /// Size at which a memtable is flushed. The writer waits while twice this size is unflushed.
     pub memtable_bytes: u64,
     /// Total size of the caches: three quarters for records that are also in the tree, and one
     /// quarter for blocks of the tree's table files.
@@ -64,7 +62,17 @@ pub struct StateOptions {
 
 impl Default for StateOptions {
     fn default() -> StateOptions {
-        StateOptions { memtable_bytes: 48 << 20, cache_bytes: 64 << 20, open_files_max: 256 }
+        StateOptions::for_memory(128 << 20)
+    }
+}
+
+impl StateOptions {
+    /// Options for a store that uses about `bytes` of memory: half for unflushed records, up to
+    /// 512 MiB, and the rest for caches.
+    pub fn for_memory(bytes: u64) -> StateOptions {
+        // Unflushed records must fit into the space that a server keeps free on its disk.
+        let memtable_bytes = (bytes / 4).min(256 << 20);
+        StateOptions { memtable_bytes, cache_bytes: bytes - 2 * memtable_bytes, open_files_max: 256 }
     }
 }
 

@@ -200,24 +200,22 @@ fn recently_written_and_read_records_are_cached() {
 }
 
 #[test]
-fn a_long_record_is_not_cached() {
+fn a_long_record_is_cached_after_a_read() {
     let folder = Folder::new();
     let (notify, heard) = notices();
     let options = StateOptions { cache_bytes: 8 << 20, ..small() };
     let mut store = StateStore::open(folder.path(), GROUP, options, notify).expect("the state opens");
-    let long = "v".repeat((8 << 10) + 1);
-    let batch = put("long", &long).into_iter().chain(put("short", &long[1..]));
-    store.write(Index(1), batch.collect()).expect("the store accepts it");
+    let long = "v".repeat(40_000);
+    store.write(Index(1), put("long", &long)).expect("the store accepts it");
     store.handle().request_flush();
     await_durable(&heard, Index(1));
     drop(store);
     let store = StateStore::open(folder.path(), GROUP, options, ignore_notices()).expect("the state opens");
     let cached =
         |key: &'static [u8]| store.handle().cached().get(&[key.into()], Index(1)).remove(0).flatten();
-    assert_eq!(store.get(b"\x01long").expect("readable").as_deref(), Some(long.as_bytes()));
     assert_eq!(cached(b"\x01long"), None);
-    assert_eq!(store.get(b"\x01short").expect("readable").as_deref(), Some(&long.as_bytes()[1..]));
-    assert_eq!(cached(b"\x01short").as_deref(), Some(&long.as_bytes()[1..]));
+    assert_eq!(store.handle().view().get(b"\x01long").expect("readable").as_deref(), Some(long.as_bytes()));
+    assert_eq!(cached(b"\x01long").as_deref(), Some(long.as_bytes()));
 }
 
 /// Keys and records may be parts of messages, or of buffers that are reused.

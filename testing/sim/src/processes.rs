@@ -45,8 +45,8 @@ const ROW_MAX: Duration = Duration::from_secs(120);
 /// Flags of servers in lab tests that measure memory: small caches, and room for large values and
 /// many sessions.
 const MEMORY_FLAGS: [&str; 5] = [
-    "--cache-bytes=1MiB",
-    "--memtable-bytes=64KiB",
+    "--memory-bytes=4GiB",
+    "--store-bytes=512KiB",
     "--value-bytes-max=32MiB",
     "--sessions-max=500000",
     "--snapshot-log-bytes=1000",

@@ -1,6 +1,11 @@
 //! Validation of settings.
 
-use std::{collections::BTreeMap, ops::RangeInclusive, path::Path, time::Duration};
+use std::{
+    collections::BTreeMap,
+    ops::RangeInclusive,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use pontoon_kv::NodeId;
 use pontoon_server::{ClusterSettings, Settings, TlsFiles};
@@ -25,7 +30,7 @@ pub fn check(raw: RawSettings) -> Result<Settings, String> {
         .clone()
         .filter(|path| !path.as_os_str().is_empty())
         .ok_or("no data folder is given: set --data DIR")?;
-    let defaults = Settings::new(NodeId(1), data.clone());
+    let defaults = defaults(&raw, data.clone())?;
     let listen = address("--listen", raw.listen.clone().unwrap_or(defaults.listen), true)?;
     let (node, founders, peer_listen) = founders(&raw, defaults.peer_listen)?;
     if listen == peer_listen {
@@ -104,13 +109,7 @@ pub fn check(raw: RawSettings) -> Result<Settings, String> {
         )?),
         heartbeat_ticks,
         election_ticks,
-        cache_bytes: size("--cache-bytes", raw.cache_bytes, defaults.cache_bytes, 1 << 20..=1 << 40)?,
-        memtable_bytes: size(
-            "--memtable-bytes",
-            raw.memtable_bytes,
-            defaults.memtable_bytes,
-            64 << 10..=1 << 30,
-        )?,
+        store_bytes: size("--store-bytes", raw.store_bytes, defaults.store_bytes, 256 << 10..=u64::MAX)?,
         disk_timeout: span("--disk-timeout", raw.disk_timeout, defaults.disk_timeout, 3_000..=3_600_000)?,
         drain_time: span("--drain-time", raw.drain_time, defaults.drain_time, 0..=600_000)?,
         fault_fsync_delay: Duration::from_millis(number(
@@ -119,6 +118,13 @@ pub fn check(raw: RawSettings) -> Result<Settings, String> {
             0..=10_000,
         )?),
     })
+}
+
+/// Returns the default settings for the given amount of memory.
+fn defaults(raw: &RawSettings, data: PathBuf) -> Result<Settings, String> {
+    let range = Settings::MEMORY_BYTES_MIN..=1 << 46;
+    let memory_bytes = size("--memory-bytes", raw.memory_bytes, Settings::memory_bytes_default(1), range)?;
+    Ok(Settings::new(NodeId(1), data).with_memory(memory_bytes))
 }
 
 fn tls_files(raw: &RawSettings) -> Result<Option<TlsFiles>, String> {

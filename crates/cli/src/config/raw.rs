@@ -122,13 +122,13 @@ pub struct RawSettings {
         help_heading = RESOURCES
     )]
     pub snapshot_log_bytes: Option<ByteBound>,
-    /// Memory for caches of the state store: three quarters for recently used keys, the rest for
-    /// blocks of tables. This doesn't include memtables. [default: 64MiB]
-    #[arg(long, value_name = "SIZE", env = "PONTOON_CACHE_BYTES", help_heading = RESOURCES)]
-    pub cache_bytes: Option<ByteSize>,
-    /// Size at which the state store writes its memtable to disk. [default: 48MiB]
-    #[arg(long, value_name = "SIZE", env = "PONTOON_MEMTABLE_BYTES", help_heading = RESOURCES)]
-    pub memtable_bytes: Option<ByteSize>,
+    /// Memory for caches, unflushed writes and the buffers of clients, at least 256MiB. The data
+    /// needn't fit into it. [default: a quarter of the memory of the machine or the container]
+    #[arg(long, value_name = "SIZE", env = "PONTOON_MEMORY_BYTES", help_heading = RESOURCES)]
+    pub memory_bytes: Option<ByteSize>,
+    /// For experiments: the state store gets this much memory, instead of its share
+    #[arg(long, value_name = "SIZE", env = "PONTOON_STORE_BYTES", hide = true)]
+    pub store_bytes: Option<ByteSize>,
     /// Length of a tick, the unit of Raft's timeouts, in milliseconds. [default: 25]
     #[arg(long, value_name = "MS", env = "PONTOON_TICK_MS", help_heading = RESOURCES)]
     pub tick_ms: Option<u64>,
@@ -191,8 +191,8 @@ impl RawSettings {
             connections_max: self.connections_max.or(other.connections_max),
             request_timeout: self.request_timeout.or(other.request_timeout),
             snapshot_log_bytes: self.snapshot_log_bytes.or(other.snapshot_log_bytes),
-            cache_bytes: self.cache_bytes.or(other.cache_bytes),
-            memtable_bytes: self.memtable_bytes.or(other.memtable_bytes),
+            memory_bytes: self.memory_bytes.or(other.memory_bytes),
+            store_bytes: self.store_bytes.or(other.store_bytes),
             tick_ms: self.tick_ms.or(other.tick_ms),
             heartbeat_ticks: self.heartbeat_ticks.or(other.heartbeat_ticks),
             election_ticks: self.election_ticks.or(other.election_ticks),

@@ -1,6 +1,7 @@
 //! Addresses, files and command lines of the servers.
 
 use std::{
+    env,
     ffi::OsString,
     io,
     net::{Ipv4Addr, TcpListener},
@@ -8,6 +9,7 @@ use std::{
 };
 
 use clap::Parser;
+use pontoon_server::Settings;
 
 use super::folder::Entrance;
 use crate::args::{self, Cli, SERVERS_DEFAULT, UpArgs};
@@ -126,6 +128,10 @@ impl Plan {
             ("--secret-file", secret_file.into()),
         ];
         settings.extend(self.admin_address(node).map(|address| ("--admin-listen", address.into())));
+        if !self.may_set_memory() {
+            let bytes = Settings::memory_bytes_default(self.size.into());
+            settings.push(("--memory-bytes", bytes.to_string().into()));
+        }
         match entrance {
             Entrance::Founder { founders } => {
                 let members = (1..=u64::from(founders)).map(|node| format!("{node}={}", peer(node)));
@@ -143,6 +149,15 @@ impl Plan {
         args.extend(settings.into_iter().flat_map(|(flag, value)| [flag.into(), value]));
         args.extend(self.serve_options.iter().cloned());
         args
+    }
+
+    /// Whether the user may have chosen the memory of a server, which a flag would override.
+    fn may_set_memory(&self) -> bool {
+        let has_option =
+            |name| self.serve_options.iter().any(|option| option.to_string_lossy().starts_with(name));
+        has_option("--memory-bytes")
+            || has_option("--config")
+            || env::var_os("PONTOON_MEMORY_BYTES").is_some()
     }
 }
 
@@ -185,6 +200,19 @@ mod tests {
             "{founder:?}"
         );
         assert!(args(Entrance::Joins).contains(&"127.0.0.1:8101,127.0.0.1:8103".into()));
+    }
+
+    #[test]
+    fn servers_share_the_memory_unless_the_user_sets_it() {
+        let memory = |line| {
+            let args = plan(line).unwrap().serve_args(1, "c", Path::new("s"), Entrance::Joins);
+            args.windows(2)
+                .filter(|pair| pair[0] == "--memory-bytes")
+                .map(|pair| pair[1].clone())
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(memory("--size 5"), [Settings::memory_bytes_default(5).to_string().as_str()]);
+        assert_eq!(memory("--size 5 -- --memory-bytes 1GiB"), ["1GiB"]);
     }
 
     #[test]

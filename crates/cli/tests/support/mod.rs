@@ -135,6 +135,8 @@ impl Cluster {
             .args(["--admin-listen", &format!("127.0.0.1:{}", server.admin_port)])
             .args(membership)
             .args(&self.extra)
+            // The memory of this machine must not decide when a server flushes.
+            .env("PONTOON_STORE_BYTES", "192MiB")
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(log)

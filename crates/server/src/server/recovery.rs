@@ -33,11 +33,9 @@ impl Recovered {
         notify: Notify,
     ) -> Result<Recovered, StartError> {
         let started = Instant::now();
-        let options = StateOptions {
-            memtable_bytes: flush_threshold(settings.memtable_bytes, settings.node),
-            cache_bytes: settings.cache_bytes,
-            ..StateOptions::default()
-        };
+        let mut options = StateOptions::for_memory(settings.store_bytes);
+        // The members shouldn't all flush at the same time.
+        options.memtable_bytes = flush_threshold(options.memtable_bytes, settings.node);
         let log = Log::open(&folder.log(), LogOptions::for_trim_bytes(settings.snapshot_log_bytes))
             .map_err(StartError::new)?;
         let state =

@@ -1,6 +1,6 @@
 //! Figures of this process from the operating system, or 0 if the system can't tell.
 
-use std::{fs, time::Duration};
+use std::{fs, path::Path, time::Duration};
 
 use nix::sys::{
     resource::{Resource, UsageWho, getrlimit, getrusage},
@@ -21,15 +21,37 @@ pub(crate) fn processor_time() -> ProcessorTime {
 }
 
 pub(crate) fn resident_bytes() -> u64 {
-    status_bytes("VmRSS:")
+    figure_bytes("/proc/self/status", "VmRSS:")
 }
 
 pub(crate) fn peak_resident_bytes() -> u64 {
-    status_bytes("VmHWM:")
+    figure_bytes("/proc/self/status", "VmHWM:")
 }
 
-fn status_bytes(name: &str) -> u64 {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+/// The memory of the machine, or the limit of this process's control group if that's lower.
+pub(crate) fn usable_memory_bytes() -> u64 {
+    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let limit = group_limit_bytes(Path::new("/sys/fs/cgroup"), &groups);
+    figure_bytes("/proc/meminfo", "MemTotal:").min(limit.unwrap_or(u64::MAX))
+}
+
+/// The lowest memory limit of these control groups and their ancestors, in either version of the
+/// interface. In a container, the group may be mounted at the root, although its path is longer.
+fn group_limit_bytes(mount: &Path, groups: &str) -> Option<u64> {
+    let limit_of = |line: &str| {
+        let (folder, file, group) = match line.split_once(':')?.1.split_once(":/")? {
+            ("", group) => ("", "memory.max", group),
+            ("memory", group) => ("memory", "memory.limit_in_bytes", group),
+            _ => return None,
+        };
+        let read = |group| fs::read_to_string(mount.join(folder).join(group).join(file)).ok();
+        Path::new(group).ancestors().filter_map(|group| read(group)?.trim().parse::<u64>().ok()).min()
+    };
+    groups.lines().filter_map(limit_of).min()
+}
+
+fn figure_bytes(file: &str, name: &str) -> u64 {
+    let status = fs::read_to_string(file).unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix(name));
     let kilobytes = line.and_then(|line| line.trim().strip_suffix(" kB")?.trim().parse::<u64>().ok());
     kilobytes.unwrap_or(0) * 1024
@@ -47,4 +69,27 @@ pub(crate) fn open_files() -> usize {
 
 pub(crate) fn open_files_max() -> u64 {
     getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(soft, _)| soft)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lowest_limit_of_a_group_and_its_ancestors_counts() {
+        let mount = tempfile::tempdir().expect("a folder");
+        for (file, limit) in [
+            ("system.slice/pontoon.service/memory.max", "max\n"),
+            ("system.slice/memory.max", "2000\n"),
+            ("memory/memory.limit_in_bytes", "1000\n"),
+        ] {
+            let path = mount.path().join(file);
+            fs::create_dir_all(path.parent().expect("it's in a folder")).expect("a folder");
+            fs::write(path, limit).expect("a file");
+        }
+        let limit = |groups| group_limit_bytes(mount.path(), groups);
+        assert_eq!(limit("0::/system.slice/pontoon.service\n"), Some(2000));
+        assert_eq!(limit("5:cpu:/system.slice\n4:memory:/docker/1f\n0::/\n"), Some(1000));
+        assert_eq!([limit("0::/user.slice\n"), limit("")], [None, None]);
+    }
 }

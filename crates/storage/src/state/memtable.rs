@@ -16,15 +16,13 @@ use pontoon_kv::Index;
 pub(super) use self::keys::{Keys, Range};
 use super::records::{ENTRY_BYTES, Hold, Record, Records};
 
-/// A memtable is also sealed when this many times its maximum size has been written to it. Writes
-/// that replace each other don't fill it, but a restart must replay them all.
-const REWRITE_FACTOR_MAX: u64 = 4;
+/// A memtable is also sealed when it has this many keys, because a scan may have to sort them all.
+const KEYS_MAX: u64 = 500_000;
 
 struct Active {
     keys: Arc<Keys>,
     bytes: u64,
-    /// Approximate memory of all records that were written, including replaced ones.
-    written_bytes: u64,
+    key_count: u64,
     /// Number of removed records that may still be in the tree.
     removed: u64,
     /// Number of keys without a record. Scans step over them until the flush.
@@ -36,7 +34,7 @@ struct Active {
 
 impl Active {
     fn new(base: Index) -> Active {
-        Active { keys: Keys::new(), bytes: 0, written_bytes: 0, removed: 0, tombstones: 0, base, last: base }
+        Active { keys: Keys::new(), bytes: 0, key_count: 0, removed: 0, tombstones: 0, base, last: base }
     }
 }
 
@@ -82,7 +80,6 @@ impl Memtables {
         records.put(index, batch, |key, len, replaced| {
             let (entry_bytes, record_bytes) = ((ENTRY_BYTES + key.len()) as u64, len.unwrap_or(0) as u64);
             active.bytes += record_bytes;
-            active.written_bytes += entry_bytes + record_bytes;
             active.tombstones += u64::from(len.is_none());
             if let Some(replaced) = replaced.filter(|replaced| replaced.written > active.base) {
                 active.bytes -= replaced.len.unwrap_or(0) as u64;
@@ -90,19 +87,19 @@ impl Memtables {
             } else {
                 active.bytes += entry_bytes;
                 active.removed += u64::from(len.is_none());
+                active.key_count += 1;
                 active.keys.push(key);
             }
         });
         active.last = index;
-        let full = active.bytes > bytes_max || active.written_bytes > REWRITE_FACTOR_MAX * bytes_max;
-        self.count_unflushed_bytes(records);
+        let full = active.bytes > bytes_max || active.key_count >= KEYS_MAX;
+        records.set_unflushed_bytes(self.bytes());
         full && self.seal(records)
     }
 
-    fn count_unflushed_bytes(&self, records: &Records) {
-        records.set_unflushed_bytes(
-            self.active.bytes + self.sealed.iter().map(|sealed| sealed.bytes).sum::<u64>(),
-        );
+    /// Returns the approximate memory of the records in all memtables.
+    pub(super) fn bytes(&self) -> u64 {
+        self.active.bytes + self.sealed.iter().map(|sealed| sealed.bytes).sum::<u64>()
     }
 
     /// Seals the active memtable and starts a new one. Returns false, and does nothing, if the
@@ -140,7 +137,7 @@ impl Memtables {
         let flushed = self.sealed.remove(0);
         records.set_flushed(flushed.hold.last);
         records.release(&flushed.hold);
-        self.count_unflushed_bytes(records);
+        records.set_unflushed_bytes(self.bytes());
     }
 
     /// Returns the keys of each memtable. Later batches add keys to the active one.
@@ -322,9 +319,7 @@ mod tests {
         let mut state = State::new();
         let long = "v".repeat(1000 - ENTRY_BYTES - 3);
         let overwritten = (1..=90).filter(|index| state.write(*index, &[("abc", Some(&long))]));
-        assert_eq!(overwritten.collect::<Vec<_>>(), [41, 82], "one record of 1,000 bytes, again and again");
-        state.flush();
-        state.flush();
+        assert_eq!(overwritten.count(), 0, "one record of 1,000 bytes, again and again");
         let sealed: Vec<u64> =
             (101..=122).filter(|index| state.write(*index, &[(&index.to_string(), Some(&long))])).collect();
         assert_eq!(sealed, [110, 121], "eleven records of 1,000 bytes each, one of them from before");

@@ -21,7 +21,7 @@ use std::{
 
 use bytes::Bytes;
 use lsm_tree::Slice;
-use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::RwLock;
 use pontoon_kv::Index;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -32,9 +32,11 @@ pub(super) use self::{
     shard::{ENTRY_BYTES, Replaced},
 };
 
-/// Number of parts of the table. Each part has its own lock, so a part that grows blocks only its
-/// own readers.
-const SHARDS: usize = 8;
+/// Size of the cache for each part of the table. Each part has its own lock, so a part that grows
+/// blocks only its own readers, and only briefly.
+const SHARD_BYTES: u64 = 16 << 20;
+const SHARDS_MIN: u64 = 8;
+const SHARDS_MAX: u64 = 1024;
 
 /// Maximum number of buckets that a write scans for records to evict. The next write continues
 /// after them.
@@ -65,7 +67,8 @@ pub(super) const NEWEST: Index = Index(u64::MAX);
 /// - A record that no reader and no flush needs is overwritten in place, if the new record has the
 ///   same length.
 pub(super) struct Records {
-    shards: [RwLock<Shard>; SHARDS],
+    /// The number of shards is a power of two.
+    shards: Box<[RwLock<Shard>]>,
     /// Maximum size of the records that are also in the tree.
     bytes_max: AtomicUsize,
     /// Size of the records that aren't in the tree.
@@ -82,8 +85,9 @@ impl Records {
     /// Creates an empty table, which keeps about `bytes_max` of records that are also in the tree.
     /// `flushed` is the last batch in the tree.
     pub(super) fn new(bytes_max: u64, flushed: Index) -> Records {
+        let shards = (bytes_max / SHARD_BYTES).clamp(SHARDS_MIN, SHARDS_MAX).next_power_of_two();
         Records {
-            shards: Default::default(),
+            shards: (0..shards).map(|_| RwLock::default()).collect(),
             bytes_max: AtomicUsize::new(bytes_max as usize),
             unflushed_bytes: AtomicUsize::new(0),
             flushed: AtomicU64::new(flushed.0),
@@ -110,7 +114,7 @@ impl Records {
 
     fn find<T>(&self, key: &[u8], last: Index, look: impl FnOnce(&Entry) -> T) -> Option<T> {
         let hash = self.hash(key);
-        self.read(hash).find(hash, key).filter(|entry| entry.written <= last).map(look)
+        self.shard(hash).read().find(hash, key).filter(|entry| entry.written <= last).map(look)
     }
 
     /// Holds the records of the batches after `base` up to `last`, until [`Records::release`].
@@ -153,7 +157,7 @@ impl Records {
             self.preload_accesses(&accesses);
             for write in writes.drain(..) {
                 let (key, len) = (write.key.clone(), write.record.as_ref().map(Bytes::len));
-                let mut shard = self.lock(write.hash);
+                let mut shard = self.shard(write.hash).write();
                 on_write(key, len, shard.write(write, index, &holds, self.seed));
                 shard.evict(EVICTION_SCAN_MAX, self.eviction_bounds(&holds));
             }
@@ -170,7 +174,7 @@ impl Records {
     /// before the read.
     pub(super) fn insert_clean(&self, key: &[u8], record: Option<Record>, flushed: Index) {
         let (hash, holds) = (self.hash(key), self.holds.read());
-        let mut shard = self.lock(hash);
+        let mut shard = self.shard(hash).write();
         // A newer record may have been written, flushed and evicted since the read.
         if self.flushed() != flushed {
             return;
@@ -213,25 +217,17 @@ impl Records {
 
     fn eviction_bounds<'a>(&self, holds: &'a [Arc<Hold>]) -> EvictionBounds<'a> {
         let bytes_max = self.bytes_max.load(Ordering::Relaxed) + self.unflushed_bytes.load(Ordering::Relaxed);
-        EvictionBounds { bytes_max: bytes_max / SHARDS, flushed: self.flushed(), holds }
+        EvictionBounds { bytes_max: bytes_max >> self.shards.len().ilog2(), flushed: self.flushed(), holds }
     }
 
     fn hash(&self, key: &[u8]) -> u64 {
         xxh3_64_with_seed(key, self.seed)
     }
 
-    fn read(&self, hash: u64) -> RwLockReadGuard<'_, Shard> {
-        self.shards[shard_of(hash)].read()
+    /// Chooses a shard by bits of the hash that the shard's own table doesn't use.
+    fn shard(&self, hash: u64) -> &RwLock<Shard> {
+        &self.shards[(hash >> 40) as usize & (self.shards.len() - 1)]
     }
-
-    fn lock(&self, hash: u64) -> RwLockWriteGuard<'_, Shard> {
-        self.shards[shard_of(hash)].write()
-    }
-}
-
-/// Chooses a shard by bits of the hash that the shard's own table doesn't use.
-fn shard_of(hash: u64) -> usize {
-    (hash >> 40) as usize % SHARDS
 }
 
 #[cfg(test)]
@@ -401,7 +397,7 @@ mod tests {
     fn preloading_does_not_wait_for_a_writer() {
         let records = records();
         put(&records, "k", Some("record"), 1);
-        let _writer = records.lock(records.hash(b"k"));
+        let _writer = records.shard(records.hash(b"k")).write();
         records.preload([&b"k"[..], b"another", b"a third"].into_iter());
     }
 

@@ -27,7 +27,8 @@ pub(super) const PASSES: u64 = 4;
 /// Maximum number of additional passes that give the allocator time to return memory.
 const PASSES_MORE: u64 = 12;
 
-/// Memory that a server may keep by its settings: a cache of 1 MiB, and five memtables of 64 KiB.
+/// Memory that a server may keep by its settings: the store's 512 KiB, and the tables and
+/// free blocks around them.
 const KEPT_BYTES: u64 = (1 << 20) + 5 * (64 << 10);
 
 /// Memory allowed for each open session, in addition to the 200 bytes that the original lab allows.

@@ -141,8 +141,9 @@ fn advice(name: &str) -> &'static str {
     match name {
         "maxmemory" | "maxmemory-policy" | "maxmemory-samples" => {
             "Pontoon keeps its data on disk and never evicts a key. Let keys expire, and size the caches with \
-             --cache-bytes"
+             --memory-bytes"
         }
+        "maxmemory-clients" => "restart the server with another --memory-bytes: clients get a quarter of it",
         "bind" | "port" => "restart the server with another --listen",
         "maxclients" | "connections-max" => "restart the server with another --connections-max",
         "request-timeout-ms" => "restart the server with another --request-timeout",
@@ -180,7 +181,7 @@ fn settings(service: &Service) -> Vec<(String, String)> {
         ("databases", Database::COUNT.to_string()),
         ("maxclients", settings.connections_max.to_string()),
         ("maxmemory", "0".to_string()),
-        ("maxmemory-clients", "0".to_string()),
+        ("maxmemory-clients", settings.client_memory_bytes_max.to_string()),
         ("maxmemory-policy", "noeviction".to_string()),
         ("maxmemory-samples", "5".to_string()),
         ("notify-keyspace-events", "AKE".to_string()),

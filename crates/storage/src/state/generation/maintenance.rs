@@ -30,6 +30,9 @@ const GARBAGE_SHARE: u64 = 4;
 /// Maximum number of removed keys that a scan should have to step over. That takes about ten
 /// milliseconds.
 const TOMBSTONES_MAX: u64 = 50_000;
+/// A tree below this size, and below that of a memtable, is quick to rewrite, but takes too little
+/// space for that to matter.
+const SMALL_TREE_BYTES: u64 = 48 << 20;
 /// Maximum size of a tree after a rewrite. Other compactions wait for the rewrite.
 const REWRITTEN_BYTES_MAX: u64 = 1 << 30;
 /// Approximate space that a record takes in a table, in addition to its key and its value.
@@ -148,13 +151,17 @@ impl Generation {
     /// space is freed only if a compaction happens to reach their level.
     pub(super) fn is_much_garbage(&self, removed: u64) -> bool {
         let records = self.tree_records.load(Ordering::Relaxed);
-        self.disk_bytes() >= self.memtable_bytes && is_worth_rewrite(removed, records, self.disk_bytes())
+        !self.is_small() && is_worth_rewrite(removed, records, self.disk_bytes())
     }
 
     /// Whether this many removed keys slow scans so much that a rewrite is worthwhile. Always false
     /// for large trees.
     pub(super) fn slows_scans(&self, gone: u64) -> bool {
-        gone >= TOMBSTONES_MAX && self.disk_bytes() < self.memtable_bytes
+        gone >= TOMBSTONES_MAX && self.is_small()
+    }
+
+    fn is_small(&self) -> bool {
+        self.disk_bytes() < self.memtable_bytes.min(SMALL_TREE_BYTES)
     }
 
     /// Rewrites the tree without removed records, if there are many.

@@ -16,10 +16,6 @@ use crate::{
     },
 };
 
-/// Maximum length of a record that is cached after a read. Longer records are only in the tree's
-/// block cache. All chunks fit, and so do all values without chunks.
-const CACHED_BYTES_MAX: usize = 8 << 10;
-
 /// Number of records that a scan first takes from each memtable. Most scans end after a few
 /// records.
 const GATHERED_MIN: usize = 64;
@@ -72,14 +68,9 @@ impl Generation {
         }
         let flushed = view.map_or_else(|| self.records.flushed(), |view| view.hold.base);
         let record = self.disk.read(|| self.tree.get(key, seqno_for(view)));
-        match record.map_err(|error| self.read_error(&error))? {
-            Some(record) if record.len() > CACHED_BYTES_MAX => Ok(Some(into_bytes(record))),
-            record => {
-                let record = record.map(|record| Record::from(&*record));
-                self.records.insert_clean(key, record.clone(), flushed);
-                Ok(record.map(Bytes::from_owner))
-            }
-        }
+        let record = record.map_err(|error| self.read_error(&error))?.map(|record| Record::from(&*record));
+        self.records.insert_clean(key, record.clone(), flushed);
+        Ok(record.map(Bytes::from_owner))
     }
 
     /// Visits pairs in key order. `view` is as for [`Generation::get`].

@@ -11,8 +11,8 @@ use pontoon_kv::StoreError;
 use super::Generation;
 use crate::disk;
 
-/// Number of unflushed memtables at which the writer stalls.
-const SEALED_MEMTABLES_MAX: usize = 4;
+/// Number of unflushed memtables at which the writer stalls, even if they are small.
+const SEALED_MEMTABLES_MAX: usize = 8;
 /// Number of runs in the tree's first level at which the writer stalls.
 const LEVEL0_RUNS_MAX: usize = 20;
 /// Interval at which a stalled writer checks the limits, even if nothing wakes it.
@@ -30,7 +30,8 @@ impl Generation {
                 return Err(failure);
             }
             let mut memtables = self.memtables.lock();
-            if memtables.sealed_count() < SEALED_MEMTABLES_MAX
+            if memtables.bytes() < 2 * self.memtable_bytes
+                && memtables.sealed_count() < SEALED_MEMTABLES_MAX
                 && self.level0_runs.load(Ordering::Relaxed) < LEVEL0_RUNS_MAX
             {
                 return Ok(());

@@ -3,7 +3,7 @@
 
 use std::hint::black_box;
 
-use super::{Records, shard::Access, shard_of};
+use super::{Records, shard::Access};
 
 /// Number of records that are preloaded together. More would evict each other from the cache.
 pub(in crate::state) const PRELOAD_MAX: usize = 64;
@@ -39,11 +39,13 @@ impl Records {
         if accesses.len() < 2 {
             return; // A single access gains nothing.
         }
-        let shards = self.shards.each_ref().map(|shard| shard.try_read());
+        let shards: Vec<_> = accesses.iter().map(|access| self.shard(access.hash).try_read()).collect();
         // Collects all addresses before the first key or record is read, so that the processor can
         // load them in parallel.
-        let guess = |access: &Access| shards[shard_of(access.hash)].as_ref()?.guess(access.hash);
-        let entries: Vec<_> = accesses.iter().filter_map(|access| Some((access, guess(access)?))).collect();
+        let entries = accesses.iter().zip(&shards);
+        let entries: Vec<_> = entries
+            .filter_map(|(access, shard)| Some((access, shard.as_ref()?.guess(access.hash)?)))
+            .collect();
         preload(entries.into_iter().flat_map(|(access, entry)| {
             let record = entry.record.as_deref().map(|record| access.needed(record));
             [&entry.key[..], record.unwrap_or_default()]
