@@ -2,7 +2,7 @@
 
 mod common;
 
-use std::{fs, path::Path, sync::Arc, thread};
+use std::{fs, path::Path, sync::Arc};
 
 use bytes::Bytes;
 use common::{
@@ -45,6 +45,41 @@ fn the_space_of_removed_records_comes_back() {
     store.write(Index(501), removed).expect("the store accepts it");
     let bytes = || files(folder.path()).values().map(Vec::len).sum::<usize>();
     await_none(|| (bytes() > 100_000).then(|| format!("{} bytes are left", bytes())));
+}
+
+/// A trimmed stream replaces its pages with short records, and removes none.
+#[test]
+fn a_full_disk_gets_the_space_of_overwritten_records_back() {
+    let folder = Folder::new();
+    let store = with_few_long_records_shrunk(folder.path(), Some("free"));
+    await_none(|| {
+        store.handle().request_space();
+        (store.disk_bytes() > 500_000).then(|| format!("{} bytes are left", store.disk_bytes()))
+    });
+}
+
+#[test]
+fn the_space_of_few_long_records_comes_back_by_itself() {
+    let folder = Folder::new();
+    let store = with_few_long_records_shrunk(folder.path(), None);
+    store.handle().request_flush();
+    await_none(|| (store.disk_bytes() > 500_000).then(|| format!("{} bytes are left", store.disk_bytes())));
+}
+
+/// Flushes 5,000 short records and 2 MB of long ones, then replaces the long ones with `stub`.
+fn with_few_long_records_shrunk(folder: &Path, stub: Option<&'static str>) -> StateStore {
+    let (notify, heard) = notices();
+    let options = StateOptions { memtable_bytes: 256 << 10, ..small() };
+    let mut store = StateStore::open(folder, GROUP, options, notify).expect("the state opens");
+    let key = |number: u64| Bytes::from(format!("\x01key{number}"));
+    let mut random = Rng::new(1);
+    let record = |number| (key(number), Some(random.bytes(if number < 500 { 4000 } else { 20 }).into()));
+    store.write(Index(1), (0..5_500).map(record).collect()).expect("the store accepts it");
+    await_durable(&heard, Index(1));
+    assert!(store.disk_bytes() > 2_000_000);
+    let stubs = (0..500).map(|number| (key(number), stub.map(Bytes::from)));
+    store.write(Index(2), stubs.collect()).expect("the store accepts it");
+    store
 }
 
 /// Scans step over keys without a record, until a flush.
@@ -107,53 +142,6 @@ fn a_reopened_state_is_that_of_an_earlier_batch() {
         "seed {seed}: {restarts} restarts lost {lost} batches in all, {evicted} records were not in memory, too little to \
          prove anything"
     );
-}
-
-#[test]
-fn flushes_and_compactions_do_not_change_a_view() {
-    let seed = pontoon_random::fresh_seed();
-    let mut random = Rng::new(seed);
-    let folder = Folder::new();
-    let mut store = open(folder.path());
-    let (mut model, mut views) = (Model::new(), Vec::new());
-    for step in 1..=1500 {
-        let batch = random_batch(&mut random, 2000);
-        apply(&mut model, &batch);
-        store.write(Index(step), batch).expect("the store accepts it");
-        if random.below(50) == 0 {
-            views.push((step, store.view(), model.clone()));
-        }
-        if views.len() > 8 || random.below(100) == 0 && !views.is_empty() {
-            let (born, view, frozen) = views.swap_remove(random.below(views.len() as u64) as usize);
-            assert_eq!(contents(&view), frozen, "seed {seed}: the view of {born}, at {step}");
-            for key in frozen.keys().take(5).chain(model.keys().take(5)) {
-                let seen = view.get(key).expect("readable");
-                assert_eq!(seen.as_ref(), frozen.get(key), "seed {seed}: {key:?} in the view of {born}");
-            }
-        }
-    }
-    assert_eq!(contents(&store), model, "seed {seed}");
-}
-
-#[test]
-fn another_thread_can_read_a_view_during_writes() {
-    let folder = Folder::new();
-    let mut store = open(folder.path());
-    let mut random = Rng::new(7);
-    let mut model = Model::new();
-    for index in 1..=200 {
-        let batch = random_batch(&mut random, 2000);
-        apply(&mut model, &batch);
-        store.write(Index(index), batch).expect("the store accepts it");
-    }
-    let view = store.view();
-    let reader = thread::spawn(move || (0..50).for_each(|_| assert_eq!(contents(&view), model)));
-    let mut index = 200;
-    while !reader.is_finished() {
-        index += 1;
-        store.write(Index(index), random_batch(&mut random, 2000)).expect("the store accepts it");
-    }
-    reader.join().expect("the view stayed as it was");
 }
 
 #[test]

@@ -8,7 +8,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use common::{Folder, contents, ignore_notices, state::put};
+use common::{
+    Folder, Model, Rng, apply, contents, ignore_notices, random_batch,
+    state::{open, put},
+};
 #[cfg(target_os = "linux")]
 use common::{await_durable, await_none, notices};
 use pontoon_kv::{GroupId, Index, Reader, Store};
@@ -17,7 +20,7 @@ use pontoon_storage::{StateOptions, StateStore};
 #[test]
 fn a_command_that_computes_is_no_hanging_disk() {
     let folder = Folder::new();
-    let store = common::state::open(folder.path());
+    let store = open(folder.path());
     let disk = store.handle().disk().clone();
     disk.run(|| {
         let stalled = Duration::from_millis(50);
@@ -28,6 +31,53 @@ fn a_command_that_computes_is_no_hanging_disk() {
         store.on_progress().expect("the store works");
         assert!(disk.stalled_for() <= reported.elapsed());
     });
+}
+
+#[test]
+fn flushes_and_compactions_do_not_change_a_view() {
+    let seed = pontoon_random::fresh_seed();
+    let mut random = Rng::new(seed);
+    let folder = Folder::new();
+    let mut store = open(folder.path());
+    let (mut model, mut views) = (Model::new(), Vec::new());
+    for step in 1..=1500 {
+        let batch = random_batch(&mut random, 2000);
+        apply(&mut model, &batch);
+        store.write(Index(step), batch).expect("the store accepts it");
+        if random.below(50) == 0 {
+            views.push((step, store.view(), model.clone()));
+        }
+        if views.len() > 8 || random.below(100) == 0 && !views.is_empty() {
+            let (born, view, frozen) = views.swap_remove(random.below(views.len() as u64) as usize);
+            assert_eq!(contents(&view), frozen, "seed {seed}: the view of {born}, at {step}");
+            for key in frozen.keys().take(5).chain(model.keys().take(5)) {
+                let seen = view.get(key).expect("readable");
+                assert_eq!(seen.as_ref(), frozen.get(key), "seed {seed}: {key:?} in the view of {born}");
+            }
+        }
+    }
+    assert_eq!(contents(&store), model, "seed {seed}");
+}
+
+#[test]
+fn another_thread_can_read_a_view_during_writes() {
+    let folder = Folder::new();
+    let mut store = open(folder.path());
+    let mut random = Rng::new(7);
+    let mut model = Model::new();
+    for index in 1..=200 {
+        let batch = random_batch(&mut random, 2000);
+        apply(&mut model, &batch);
+        store.write(Index(index), batch).expect("the store accepts it");
+    }
+    let view = store.view();
+    let reader = thread::spawn(move || (0..50).for_each(|_| assert_eq!(contents(&view), model)));
+    let mut index = 200;
+    while !reader.is_finished() {
+        index += 1;
+        store.write(Index(index), random_batch(&mut random, 2000)).expect("the store accepts it");
+    }
+    reader.join().expect("the view stayed as it was");
 }
 
 #[test]
@@ -109,7 +159,7 @@ fn flushes_and_evictions_never_show_half_of_a_batch() {
 #[test]
 fn a_view_causes_no_flush() {
     let folder = Folder::new();
-    let mut store = common::state::open(folder.path());
+    let mut store = open(folder.path());
     let views: Vec<_> = (1..=20)
         .map(|index| {
             store.write(Index(index), put("key", &index.to_string())).expect("the store accepts it");

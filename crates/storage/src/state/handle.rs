@@ -24,9 +24,9 @@ impl StateHandle {
         self.generation().request_flush();
     }
 
-    /// Frees the space of removed records in the background, if that's at least a quarter of the
-    /// state. The newest removals take a second call. Each call may read up to 1 GiB, so use it
-    /// only while the disk is full.
+    /// Frees the space of removed and overwritten records in the background, if that's at least a
+    /// quarter of the state. The newest writes take a second call. Use this only while the disk is
+    /// full: the store frees the space by itself once that's half of the state.
     pub fn request_space(&self) {
         self.generation().signals.send(|pending| pending.reclaim = true);
     }

@@ -14,10 +14,31 @@ use lsm_tree::Slice;
 use pontoon_kv::Index;
 
 pub(super) use self::keys::{Keys, Range};
-use super::records::{ENTRY_BYTES, Hold, Record, Records};
+use super::records::{ENTRY_BYTES, Hold, Record, Records, Replaced};
 
 /// A memtable is also sealed when it has this many keys, because a scan may have to sort them all.
 const KEYS_MAX: u64 = 500_000;
+
+/// A record below this length may stand for a freed page.
+const STUB_BYTES: usize = 16;
+/// Length of a chunk. Few records are longer.
+const CHUNK_BYTES: usize = 4096;
+
+/// Estimates by how many bytes a write makes the data smaller. If the replaced record isn't in
+/// memory, a removal counts as that of a chunk.
+fn shrinkage(key: &[u8], len: Option<usize>, replaced: Option<&Replaced>) -> u64 {
+    let unknown = Some(len.filter(|len| *len >= STUB_BYTES).unwrap_or(CHUNK_BYTES));
+    let bytes = |len: Option<usize>| len.map_or(0, |len| (key.len() + len) as u64);
+    bytes(replaced.map_or(unknown, |replaced| replaced.len)).saturating_sub(bytes(len))
+}
+
+/// Bytes by which writes have made the data smaller, since the state was opened.
+#[derive(Default, Clone, Copy)]
+pub(super) struct Shrinkage {
+    pub(super) written: u64,
+    /// The part that is in the tree.
+    pub(super) flushed: u64,
+}
 
 struct Active {
     keys: Arc<Keys>,
@@ -45,6 +66,8 @@ pub(super) struct Sealed {
     pub(super) hold: Arc<Hold>,
     /// Approximate memory of the records when the memtable was sealed.
     bytes: u64,
+    /// [`Shrinkage::written`] at that time.
+    shrinkage: u64,
 }
 
 impl Sealed {
@@ -60,12 +83,13 @@ pub(super) struct Memtables {
     active: Active,
     /// Oldest first.
     sealed: Vec<Sealed>,
+    pub(super) shrinkage: Shrinkage,
 }
 
 impl Memtables {
     /// Creates an empty memtable. All batches up to `base` are in the tree.
     pub(super) fn new(base: Index) -> Memtables {
-        Memtables { active: Active::new(base), sealed: Vec::new() }
+        Memtables { active: Active::new(base), sealed: Vec::new(), shrinkage: Shrinkage::default() }
     }
 
     /// Writes a batch. Returns true if the memtable was full and is sealed now.
@@ -79,6 +103,7 @@ impl Memtables {
         let active = &mut self.active;
         records.put(index, batch, |key, len, replaced| {
             let (entry_bytes, record_bytes) = ((ENTRY_BYTES + key.len()) as u64, len.unwrap_or(0) as u64);
+            self.shrinkage.written += shrinkage(&key, len, replaced.as_ref());
             active.bytes += record_bytes;
             active.tombstones += u64::from(len.is_none());
             if let Some(replaced) = replaced.filter(|replaced| replaced.written > active.base) {
@@ -110,7 +135,12 @@ impl Memtables {
             return false;
         }
         let Active { keys, bytes, .. } = mem::replace(&mut self.active, Active::new(last));
-        self.sealed.push(Sealed { keys, hold: records.hold(base, last), bytes });
+        self.sealed.push(Sealed {
+            keys,
+            hold: records.hold(base, last),
+            bytes,
+            shrinkage: self.shrinkage.written,
+        });
         true
     }
 
@@ -135,6 +165,7 @@ impl Memtables {
     /// Removes the oldest sealed memtable, which is in the tree now.
     pub(super) fn remove_flushed(&mut self, records: &Records) {
         let flushed = self.sealed.remove(0);
+        self.shrinkage.flushed = flushed.shrinkage;
         records.set_flushed(flushed.hold.last);
         records.release(&flushed.hold);
         records.set_unflushed_bytes(self.bytes());

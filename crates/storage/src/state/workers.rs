@@ -4,7 +4,7 @@ use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{Arc, Weak},
     thread::{self, JoinHandle},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use super::generation::Generation;
@@ -12,6 +12,11 @@ use crate::panic_message;
 
 /// Interval for dropping old versions of the tree, while there are any.
 const OLD_VERSIONS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Minimum interval for looking for garbage.
+const GARBAGE_INTERVAL: Duration = Duration::from_secs(10);
+/// After a look for garbage, the next one waits at least this many times as long as it took.
+const GARBAGE_PAUSE_FACTOR: u32 = 30;
 
 /// The threads of a generation. Dropping this value waits until they have ended.
 pub(super) struct Workers {
@@ -84,18 +89,25 @@ enum Task {
 }
 
 fn compact(generation: &Generation) -> lsm_tree::Result<()> {
+    let mut next_look = Instant::now() + GARBAGE_INTERVAL;
     loop {
-        let timeout = generation.has_old_versions().then_some(OLD_VERSIONS_INTERVAL);
-        let task = generation.signals.wait(timeout, |pending| match () {
+        let until_look = next_look.saturating_duration_since(Instant::now());
+        let timeout = if generation.has_old_versions() { OLD_VERSIONS_INTERVAL } else { until_look };
+        let task = generation.signals.wait(Some(timeout), |pending| match () {
             () if pending.stop => Some(Task::Stop),
             () if std::mem::take(&mut pending.compact) => Some(Task::Compact),
             () => std::mem::take(&mut pending.reclaim).then_some(Task::ReclaimSpace),
         });
         match task {
             Some(Task::Stop) => return Ok(()),
-            Some(Task::ReclaimSpace) => generation.reclaim_space()?,
+            Some(Task::ReclaimSpace) => generation.reclaim_space(true)?,
             Some(Task::Compact) => generation.compact()?,
             None => generation.drop_old_versions()?,
+        }
+        let now = Instant::now();
+        if now >= next_look {
+            generation.reclaim_space(false)?;
+            next_look = Instant::now() + GARBAGE_INTERVAL.max(GARBAGE_PAUSE_FACTOR * now.elapsed());
         }
     }
 }

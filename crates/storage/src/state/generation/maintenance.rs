@@ -35,6 +35,9 @@ const TOMBSTONES_MAX: u64 = 50_000;
 const SMALL_TREE_BYTES: u64 = 48 << 20;
 /// Maximum size of a tree after a rewrite. Other compactions wait for the rewrite.
 const REWRITTEN_BYTES_MAX: u64 = 1 << 30;
+/// Minimum garbage that is worth a rewrite while the disk has space, in sizes of a small tree. The
+/// compactions of the first level remove less than that by themselves.
+const GARBAGE_SMALL_TREES_MIN: u64 = 4;
 /// Approximate space that a record takes in a table, in addition to its key and its value.
 const RECORD_OVERHEAD_BYTES: u64 = 16;
 /// Size of the blocks in a table, with records or with a part of the index.
@@ -42,18 +45,23 @@ const BLOCK_BYTES: u64 = 4096;
 /// Maximum number of a key's copies in a table: the record, and both levels of the index.
 const KEY_COPIES_MAX: u64 = 3;
 
-/// The measured size of a tree without its removed records.
+/// The size of a tree without its garbage: removed and overwritten records. It's 0 until it's
+/// measured.
 #[derive(Default)]
 pub(super) struct LiveSize {
-    /// Number of tombstones in the tree at that time.
-    tombstones: u64,
-    /// `None`: too large for a rewrite.
-    bytes: Option<TableBytes>,
+    /// The flushed shrinkage of the data at the time of the measurement.
+    shrinkage: u64,
+    bytes: TableBytes,
 }
 
 impl LiveSize {
     fn fits(&self, record_bytes_max: u64, room_bytes: u64) -> bool {
-        self.bytes.is_some_and(|bytes| bytes.records <= record_bytes_max && bytes.total() <= room_bytes)
+        self.bytes.records <= record_bytes_max.min(REWRITTEN_BYTES_MAX) && self.bytes.total() <= room_bytes
+    }
+
+    /// Whether the live records may fit into `bytes_max` by now, when the shrinkage has this value.
+    fn may_fit(&self, shrinkage: u64, bytes_max: u64) -> bool {
+        self.bytes.records.saturating_sub(shrinkage - self.shrinkage) <= bytes_max.min(REWRITTEN_BYTES_MAX)
     }
 }
 
@@ -161,7 +169,11 @@ impl Generation {
     }
 
     fn is_small(&self) -> bool {
-        self.disk_bytes() < self.memtable_bytes.min(SMALL_TREE_BYTES)
+        self.disk_bytes() < self.small_tree_bytes()
+    }
+
+    fn small_tree_bytes(&self) -> u64 {
+        self.memtable_bytes.min(SMALL_TREE_BYTES)
     }
 
     /// Rewrites the tree without removed records, if there are many.
@@ -180,62 +192,75 @@ impl Generation {
         Ok(())
     }
 
-    /// Rewrites the tree if its removed records take much space, even if they are few. Flushes the
-    /// newest removals, so that the next call finds them.
-    pub(in crate::state) fn reclaim_space(&self) -> lsm_tree::Result<()> {
-        self.rewrite(self.disk_bytes() - self.disk_bytes() / GARBAGE_SHARE)?;
-        if self.memtables.lock().removed() > 0 {
+    /// Rewrites the tree if half of its bytes are garbage, or a quarter while the disk is full.
+    /// Flushes the newest writes if they may make enough garbage, so that the next call finds it.
+    pub(in crate::state) fn reclaim_space(&self, is_disk_full: bool) -> lsm_tree::Result<()> {
+        let garbage_min = match is_disk_full {
+            true => self.disk_bytes() / GARBAGE_SHARE,
+            false => (self.disk_bytes() / 2).max(GARBAGE_SMALL_TREES_MIN * self.small_tree_bytes()),
+        };
+        let bytes_max = self.disk_bytes().saturating_sub(garbage_min);
+        if bytes_max == 0 || self.rewrite(bytes_max)? {
+            return Ok(());
+        }
+        let shrinkage = self.memtables.lock().shrinkage;
+        if shrinkage.written > shrinkage.flushed
+            && self.live_size.lock().may_fit(shrinkage.written, bytes_max)
+        {
             self.request_flush();
         }
         Ok(())
     }
 
-    /// Rewrites the tree without its removed records. Does nothing if a view needs them, if the
-    /// other records exceed `bytes_max`, or if they don't fit on the disk. (A rewrite that fills
-    /// the disk would stop the server, and would begin again after each restart.)
-    fn rewrite(&self, bytes_max: u64) -> lsm_tree::Result<()> {
+    /// Rewrites the tree without its garbage. Returns false, and does nothing, if a view needs the
+    /// garbage, if the live records exceed `bytes_max`, or if they don't fit on the disk. (A
+    /// rewrite that fills the disk would stop the server, and begin again after each restart.)
+    fn rewrite(&self, bytes_max: u64) -> lsm_tree::Result<bool> {
         let has_view = self.records.oldest_held_or(|| NEWEST) < self.durable();
-        let tombstones = self.tree.tombstone_count();
-        if !has_view && tombstones > 0 && self.live_records_fit(tombstones, bytes_max)? {
-            self.tree.major_compact(TABLE_BYTES, self.gc_watermark())?;
-            self.update_tree_size();
-            *self.live_size.lock() = LiveSize::default();
+        let shrinkage = self.memtables.lock().shrinkage.flushed;
+        if has_view || !self.live_records_fit(shrinkage, bytes_max)? {
+            return Ok(false);
         }
-        Ok(())
+        self.tree.major_compact(TABLE_BYTES, self.gc_watermark())?;
+        self.update_tree_size();
+        *self.live_size.lock() =
+            LiveSize { shrinkage, bytes: TableBytes { records: self.disk_bytes(), indexes: 0 } };
+        Ok(true)
     }
 
     /// Whether a copy of the live records fits into `bytes_max`, and on the disk.
-    fn live_records_fit(&self, tombstones: u64, bytes_max: u64) -> lsm_tree::Result<bool> {
+    fn live_records_fit(&self, shrinkage: u64, bytes_max: u64) -> lsm_tree::Result<bool> {
         let room = || disk::free_bytes(&self.path).map(|free_bytes| free_bytes / 3 * 2);
         if self.disk_bytes() <= bytes_max && KEY_COPIES_MAX * self.disk_bytes() <= room()? {
             return Ok(true);
         }
-        // An estimate won't do here: it's far too low if short records were removed and long ones
-        // stay.
+        // Estimates only save measurements. One that is too low must not start a rewrite.
         let mut measured = self.live_size.lock();
-        if measured.tombstones == tombstones && !measured.fits(bytes_max, room()?) {
+        let is_current = measured.shrinkage == shrinkage;
+        if !measured.may_fit(shrinkage, bytes_max) || is_current && !measured.fits(bytes_max, room()?) {
             return Ok(false);
         }
-        *measured = LiveSize { tombstones, bytes: self.measure_live_bytes()? };
+        *measured = LiveSize { shrinkage, bytes: self.measure_live_bytes()? };
         let fits = measured.fits(bytes_max, room()?);
         if !fits && measured.fits(bytes_max, u64::MAX) {
-            tracing::info!(tombstones, "deleted data stays on the disk: removing it needs more free space");
+            tracing::info!("deleted data stays on the disk: removing it needs more free space");
         }
-        Ok(fits)
+        Ok(fits && !self.signals.is_stopping())
     }
 
-    /// Reads all live records, and returns their size in tables. Gives up above
-    /// [`REWRITTEN_BYTES_MAX`], or if the threads must end.
-    fn measure_live_bytes(&self) -> lsm_tree::Result<Option<TableBytes>> {
+    /// Reads the live records, and returns their size in tables. Ends early if the threads must
+    /// end, or well above [`REWRITTEN_BYTES_MAX`]: then the next measurement is only needed after
+    /// the data has shrunk by the difference.
+    fn measure_live_bytes(&self) -> lsm_tree::Result<TableBytes> {
         let mut bytes = TableBytes::default();
         for pair in self.tree.iter(SeqNo::MAX, None) {
             let (key, value) = pair.into_inner()?;
             bytes.add(key.len() as u64, value.len() as u64);
-            if bytes.records > REWRITTEN_BYTES_MAX || self.signals.is_stopping() {
-                return Ok(None);
+            if bytes.records > REWRITTEN_BYTES_MAX / 4 * 5 || self.signals.is_stopping() {
+                break;
             }
         }
-        Ok(Some(bytes))
+        Ok(bytes)
     }
 
     /// Drops versions of the tree, and their files, that no view needs. Otherwise they would stay
