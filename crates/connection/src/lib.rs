@@ -18,6 +18,8 @@
 //!   these lists with the thread that applies the log, so the lists have locks.
 //! - [`reply`] converts the core's answers to replies.
 
+#![warn(clippy::missing_errors_doc)]
+
 pub mod blocking;
 mod machine;
 pub mod notify;

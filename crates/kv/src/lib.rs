@@ -40,6 +40,8 @@
 //! The [users](acl) and the [`Limits`] on keys, values, sessions and replies are part of the state,
 //! and log entries change them.
 
+#![warn(clippy::missing_errors_doc)]
+
 // Each module uses only those above it. `tidy` checks that.
 mod ids;
 

@@ -107,10 +107,19 @@ impl From<UnknownLevel> for StoreError {
 
 /// A consistent view of a group's keys.
 pub trait Reader {
+    /// Reads the record with this key.
+    ///
+    /// # Errors
+    ///
+    /// The disk fails or returns damaged bytes, or the reader abandons the read.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
 
     /// Visits all pairs with `from <= key < to` in key order, until `visit` returns false. An empty
     /// `to` means no upper bound.
+    ///
+    /// # Errors
+    ///
+    /// Like [`Reader::get`]. Some pairs may have been visited.
     fn scan(
         &self,
         from: &[u8],
@@ -119,8 +128,11 @@ pub trait Reader {
     ) -> Result<(), StoreError>;
 
     /// Reports that a command is still computing. A command calls this regularly, because it may
-    /// need no record for seconds. A store learns that its disk isn't the cause. A reader outside
-    /// of the log may return [`StoreError::Abandoned`], to end a read that has used up its time.
+    /// need no record for seconds. A store learns that its disk isn't the cause.
+    ///
+    /// # Errors
+    ///
+    /// A reader outside of the log returns [`StoreError::Abandoned`] once the read's time is up.
     fn on_progress(&self) -> Result<(), StoreError> {
         Ok(())
     }
@@ -146,6 +158,10 @@ pub trait Store: Reader {
 
     /// Applies a batch. `index` is the last log entry that the batch covers. It's higher than the
     /// index of any earlier batch. The batch contains the encoded [`Applied`] record of that index.
+    ///
+    /// # Errors
+    ///
+    /// The store has failed, now or earlier. The replica must stop.
     fn write(&mut self, index: Index, batch: WriteBatch) -> Result<(), StoreError>;
 
     /// A view of the state as it is now.

@@ -53,6 +53,8 @@
 //! never sees changes that earlier calls made to the variables of its library. As in Redis since
 //! the security update for CVE-2025-46818, there is no `newproxy`, `getfenv` or `setfenv`.
 
+#![warn(clippy::missing_errors_doc)]
+
 mod bounds;
 mod engine;
 mod flags;

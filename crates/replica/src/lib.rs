@@ -91,6 +91,8 @@
 //! [Raft paper]: https://raft.github.io/raft.pdf
 //! [thesis]: https://github.com/ongardie/dissertation
 
+#![warn(clippy::missing_errors_doc)]
+
 mod apply_lag;
 mod clock;
 mod commit_notifier;

@@ -2,6 +2,8 @@
 //!
 //! Start reading at [`Server::start`](server::Server::start), which starts most threads.
 
+#![warn(clippy::missing_errors_doc)]
+
 // Each module uses only those above it. `tidy` checks that.
 mod net;
 

@@ -90,6 +90,7 @@ fn is_temporary(error: &io::Error) -> bool {
     is_about_address || needs_dns() || pontoon_storage::has_run_out(error)
 }
 
+/// A running server, with its threads, its ports and its locked data folder.
 pub struct Server {
     core: CoreHandle,
     inbox: Inbox,
@@ -111,9 +112,12 @@ struct Clients {
 }
 
 impl Server {
-    /// Opens the data folder, recovers its contents, and starts to serve. When this returns,
-    /// clients can connect, but there may be no leader yet. Must not be called within an async
-    /// runtime.
+    /// Opens the data folder, recovers its contents, and starts to serve. On return, clients can
+    /// connect, but there may be no leader yet. Never call this within an async runtime.
+    ///
+    /// # Errors
+    ///
+    /// A port or the data folder can't be used, or joining fails. See [`StartError::is_temporary`].
     pub fn start(mut settings: Settings) -> Result<Server, StartError> {
         let (inbox, events) = Inbox::new(INBOX_LEN_MAX);
         let network = Network::start(network_threads(), &inbox).map_err(StartError::new)?;

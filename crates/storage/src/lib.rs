@@ -23,6 +23,8 @@
 //! nothing on disk, and returns an error that names the file. After a failed write or sync, nothing
 //! more is written. `docs/formats.md`, "Data folder, log and state store", describes the bytes.
 
+#![warn(clippy::missing_errors_doc)]
+
 use std::any::Any;
 
 pub mod backup;

@@ -37,6 +37,7 @@ use lsm_tree::{Cache, Slice};
 use parking_lot::RwLock;
 use pontoon_kv::{GroupId, Index, Reader, Store, StoreError, WriteBatch};
 
+pub(crate) use self::stopped::view_stopped;
 use self::{
     current::Current,
     generation::{Generation, ReadPoint},
@@ -46,10 +47,10 @@ pub use self::{
     error::OpenError,
     handle::{CachedReader, StateHandle},
     stage::{Stage, StageError, Staged},
-    stopped::view_stopped,
 };
 use crate::{DiskWatch, disk};
 
+/// Limits on the memory and the open files of a [`StateStore`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StateOptions {
     /// Size at which a memtable is flushed. The writer waits while twice this size is unflushed.
@@ -136,6 +137,10 @@ impl Resources {
 impl StateStore {
     /// Opens the state in a folder, or creates an empty one. Removes snapshots that weren't
     /// installed.
+    ///
+    /// # Errors
+    ///
+    /// The folder is in use, unreadable or damaged, or has another format version.
     pub fn open(
         path: &Path,
         group: GroupId,
@@ -178,6 +183,7 @@ impl StateStore {
         self.generation.durable()
     }
 
+    /// Size of the tree's files, without the memtables.
     pub fn disk_bytes(&self) -> u64 {
         self.generation.disk_bytes()
     }
@@ -192,7 +198,11 @@ impl StateStore {
     ///
     /// The old store can still be read, but refuses batches. Its files are removed when its last
     /// view is dropped. Reset the log to the snapshot's position only after this function has
-    /// returned. After an error, both stores refuse batches.
+    /// returned.
+    ///
+    /// # Errors
+    ///
+    /// The disk fails, now or earlier. Then both stores refuse batches.
     ///
     /// # Panics
     ///

@@ -16,6 +16,8 @@
 //!
 //! `docs/formats.md` describes the bytes.
 
+#![warn(clippy::missing_errors_doc)]
+
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
 pub mod handshake;

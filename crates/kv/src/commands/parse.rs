@@ -15,12 +15,20 @@ use crate::{
 
 impl Command {
     /// Parses a request: a name in any case, and its arguments.
+    ///
+    /// # Errors
+    ///
+    /// The name is no command on data, or [`Command::new`] fails.
     pub fn parse(database: Database, words: &[Bytes]) -> Result<Command, CommandError> {
         let spec = words.first().and_then(|name| registry::find(name)).ok_or(CommandError::NOT_ON_DATA)?;
         Command::new(spec, database, &words[1..])
     }
 
     /// Creates a command. `args` don't include its name, but they do include a subcommand.
+    ///
+    /// # Errors
+    ///
+    /// The subcommand is unknown, the number of arguments is wrong, or a `BATCH` is malformed.
     pub fn new(spec: &'static Spec, database: Database, args: &[Bytes]) -> Result<Command, CommandError> {
         let spec = spec.resolve(args)?;
         let args = match args {
@@ -85,10 +93,12 @@ impl Command {
         Command::from_parts(spec, Database::default(), Args::Commands(commands))
     }
 
+    /// `REVISION`: reads a number that grows with each change of the key. 0: no such key.
     pub fn revision(database: Database, key: Bytes) -> Command {
         Command::known_in(database, "revision", [key])
     }
 
+    /// `UNCHANGED`: whether the key still has this revision. `WATCH` is built on this condition.
     pub fn unchanged(database: Database, key: Bytes, revision: i64) -> Command {
         Command::known_in(database, "unchanged", [key, revision.to_string().into()])
     }

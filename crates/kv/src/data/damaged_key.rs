@@ -13,6 +13,10 @@ impl Damage {
     }
 
     /// Whether the key still has the damaged value. Reads one record.
+    ///
+    /// # Errors
+    ///
+    /// The key's head record can't be read.
     pub fn is_present(&self, reader: &dyn Reader) -> Result<bool, StoreError> {
         let Some(key) = &self.key else { return Ok(false) };
         let Some(head) = Head::load(reader, self.database, key)? else { return Ok(false) };

@@ -95,6 +95,7 @@ impl Denied {
     }
 }
 
+/// SHA-256 of the password, without a salt, as in Redis.
 pub fn hash_password(password: &[u8]) -> PasswordHash {
     Sha256::digest(password).into()
 }
@@ -147,8 +148,12 @@ impl User {
         self.is_on && (self.needs_no_password || self.passwords.contains(password))
     }
 
-    /// Returns an error if the user may not run the command. If the command runs a script, the
-    /// returned command restricts the script to the user's rights.
+    /// Checks the user's rights to a command. If the command runs a script, the returned command
+    /// restricts the script to those rights.
+    ///
+    /// # Errors
+    ///
+    /// The user may not use the command, or one of its keys or channels.
     pub fn permit(&self, command: Command) -> Result<Command, Denied> {
         if self.is_unrestricted() {
             return Ok(command);
@@ -163,8 +168,12 @@ impl User {
         Ok(command.run_by(self))
     }
 
-    /// Returns an error if the user may not make this request. `args` are all arguments after
-    /// the command's name, including a subcommand.
+    /// Checks the user's rights to a request. `args` are all arguments after the command's name,
+    /// including a subcommand.
+    ///
+    /// # Errors
+    ///
+    /// Like [`User::permit`].
     pub fn check(&self, spec: &Spec, args: &[Bytes]) -> Result<(), Denied> {
         self.check_counting(spec, args, &mut 0)
     }

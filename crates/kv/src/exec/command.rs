@@ -107,6 +107,10 @@ impl Command {
     }
 
     /// The blocking call, if the command may wait for data. In the log, no command waits.
+    ///
+    /// # Errors
+    ///
+    /// The timeout or another argument is invalid. The error is the reply.
     pub fn blocking_call(&self) -> Result<Option<BlockingCall>, CommandError> {
         self.spec.block.map_or(Ok(None), |block| block(self))
     }
@@ -158,6 +162,11 @@ impl Command {
 
     /// Checks the command against the limits that a server knows, before it's proposed. The machine
     /// checks keys and values again, because the limits may have changed.
+    ///
+    /// # Errors
+    ///
+    /// A key, a value or the whole request is too large, or the command needs a later feature
+    /// level.
     pub fn check(&self, limits: &Limits) -> Result<(), LimitExceeded> {
         let mut count = match &self.args {
             Args::Commands(commands) => commands.len(),

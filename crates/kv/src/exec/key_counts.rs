@@ -19,6 +19,10 @@ pub struct Keyspace {
 /// # Errors
 ///
 /// If the store fails, or a count is damaged.
+///
+/// # Errors
+///
+/// The reader fails or abandons the read, or a record is malformed.
 pub fn keyspaces(reader: &dyn Reader, context: &ReadContext) -> Result<Vec<Keyspace>, StoreError> {
     let mut keyspaces = Vec::new();
     for database in Database::all() {

@@ -112,6 +112,10 @@ impl ReadContext {
 /// A damaged value is an error reply, and is reported to [`Reader::on_damage`].
 ///
 /// Panics if the command is a write.
+///
+/// # Errors
+///
+/// The reader fails, or abandons the read. A command that fails gives a [`Reply::Error`] instead.
 pub fn read(
     reader: &dyn Reader,
     command: &Command,

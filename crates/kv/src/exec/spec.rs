@@ -106,13 +106,17 @@ impl Spec {
         self.name.split_once('|').map_or((self.name, None), |(command, own)| (command, Some(own)))
     }
 
-    /// Refuses a wrong number of arguments. `args` counts them without the name.
+    /// Checks the number of arguments. `args` counts them without the name.
+    ///
+    /// # Errors
+    ///
+    /// The number is wrong. The text is that of Redis.
     pub fn check_arity(&self, args: usize) -> Result<(), CommandError> {
         let (count, arity) = (args + 1, self.arity.unsigned_abs() as usize);
         if count == arity || self.arity < 0 && count > arity { Ok(()) } else { Err(self.arity_error()) }
     }
 
-    pub fn arity_error(&self) -> CommandError {
+    pub(crate) fn arity_error(&self) -> CommandError {
         CommandError::from(format!("ERR wrong number of arguments for '{}' command", self.name))
     }
 

@@ -70,6 +70,10 @@ pub struct Listener {
 
 impl Listener {
     /// Binds [`Settings::listen`], and loads the server's certificate.
+    ///
+    /// # Errors
+    ///
+    /// The address is invalid or in use, or the files for TLS can't be used.
     #[allow(clippy::unused_async, reason = "a runtime is needed to register the socket")]
     pub async fn bind(settings: &Settings) -> Result<Listener, BindError> {
         let tls = settings.tls.clone().map(Tls::load).transpose()?.map(Arc::new);

@@ -36,6 +36,7 @@ impl StateHandle {
         self.generation().durable()
     }
 
+    /// Like [`StateStore::disk_bytes`](super::StateStore::disk_bytes).
     pub fn disk_bytes(&self) -> u64 {
         self.generation().disk_bytes()
     }
@@ -58,6 +59,10 @@ impl StateHandle {
 
     /// Starts to receive a snapshot of the state after log entry `index`. The current state stays
     /// in use.
+    ///
+    /// # Errors
+    ///
+    /// The thread that writes the snapshot can't start.
     pub fn stage(&self, index: Index) -> Result<Stage, StageError> {
         let Shared { folder, group, resources, next_generation, .. } = &*self.shared;
         Stage::start(folder, next_generation.fetch_add(1, Ordering::Relaxed), *group, index, resources)

@@ -79,10 +79,19 @@ impl Stage {
 
     /// Adds the next key-value pairs. Keys must ascend within and across calls. Waits if the disk
     /// can't keep up.
+    ///
+    /// # Errors
+    ///
+    /// Writing these or earlier pairs has failed, or keys didn't ascend. Drop the stage.
     pub fn push(&mut self, pairs: Vec<(Bytes, Bytes)>) -> Result<(), StageError> {
         self.send(Message::Block(pairs))
     }
 
+    /// Waits until all pairs are durable.
+    ///
+    /// # Errors
+    ///
+    /// Like [`Stage::push`].
     pub fn finish(mut self) -> Result<Staged, StageError> {
         self.send(Message::Finish)?;
         self.join()?;

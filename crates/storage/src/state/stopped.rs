@@ -11,7 +11,7 @@ use super::{OpenError, Resources, StateOptions, View, current::Current, folder, 
 /// Opening a tree removes files that it doesn't need. So the tree is opened in `scratch`, a new
 /// folder with copies of its manifest and with links to its tables. Keep that folder as long as the
 /// view.
-pub fn view_stopped(folder: &Path, group: GroupId, scratch: &Path) -> Result<Option<View>, OpenError> {
+pub(crate) fn view_stopped(folder: &Path, group: GroupId, scratch: &Path) -> Result<Option<View>, OpenError> {
     let Some(current) = Current::read(folder, group)? else { return Ok(None) };
     let path = folder::generation_path(folder, current.generation);
     link(&path, scratch).map_err(OpenError::io(&path))?;

@@ -18,6 +18,10 @@ pub struct PeekedPart {
 
 /// Decodes the first part of `sent`, the bytes that one side has sent. Returns `None` if it's
 /// incomplete.
+///
+/// # Errors
+///
+/// The bytes are no handshake, or one of another protocol version.
 pub fn peek(sent: &[u8]) -> Result<Option<PeekedPart>, HandshakeError> {
     let mut rest = BytesMut::from(sent);
     let Some(part) = codec::decode(&mut rest, &Program::default())? else { return Ok(None) };

@@ -122,9 +122,12 @@ impl CommandRule {
 }
 
 impl User {
-    /// Applies a rule of `ACL SETUSER`. After an error, the user is unchanged. Doesn't check
-    /// whether a command in the rule exists. Servers do that, because they also have commands that
-    /// this crate doesn't know.
+    /// Applies a rule of `ACL SETUSER`. Doesn't check whether a command in the rule exists. Servers
+    /// do that, because they also have commands that this crate doesn't know.
+    ///
+    /// # Errors
+    ///
+    /// The rule is malformed, too long, or doesn't fit the user. The user is unchanged.
     pub fn change(&mut self, rule: &[u8]) -> Result<(), RuleError> {
         if !RULE_BYTES.contains(&rule.len()) {
             return Err(if rule.is_empty() { RuleError::Syntax } else { RuleError::TooMany });
@@ -275,6 +278,7 @@ impl User {
         self.passwords.iter().map(|hash| hexadecimal(hash))
     }
 
+    /// The key patterns as rules of `ACL SETUSER`, such as `~cart:*` or `%R~price:*`.
     pub fn key_rules(&self) -> impl Iterator<Item = Bytes> {
         self.keys.iter().map(|KeyPattern { pattern, access }| {
             let prefix = match *access {
@@ -286,10 +290,12 @@ impl User {
         })
     }
 
+    /// The channel patterns as rules of `ACL SETUSER`, such as `&news.*`.
     pub fn channel_rules(&self) -> impl Iterator<Item = Bytes> {
         self.channels.iter().map(|pattern| [b"&", &pattern[..]].concat().into())
     }
 
+    /// The rules on commands, such as `+@read` or `-keys`, in the order in which they apply.
     pub fn command_rules(&self) -> impl Iterator<Item = Bytes> {
         self.commands.iter().map(CommandRule::text)
     }

@@ -165,8 +165,12 @@ impl Users {
         self.by_name.contains_key(name) && (name != DEFAULT_USER || self.has_default_record)
     }
 
-    /// Applies rules to a user, which is created if it doesn't exist. After an error, discard this
-    /// object, because some rules may have been applied.
+    /// Applies rules to a user, which is created if it doesn't exist.
+    ///
+    /// # Errors
+    ///
+    /// The name or a rule is invalid, or there are too many users. Discard this object, because
+    /// some rules may have been applied.
     pub fn set(&mut self, name: &Bytes, rules: &[Bytes]) -> Result<(), CommandError> {
         if name.is_empty() || name.len() > NAME_BYTES_MAX {
             let text = format!("ERR not executed: a user's name has 1 to {NAME_BYTES_MAX} bytes");

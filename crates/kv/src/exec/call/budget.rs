@@ -70,7 +70,7 @@ impl Budget {
 impl Call<'_, '_> {
     /// Counts work other than reading and writing records. Fails if the command has no steps left,
     /// or if a read has no time left.
-    pub fn spend(&mut self, steps: u64) -> Result<(), Failure> {
+    pub(crate) fn spend(&mut self, steps: u64) -> Result<(), Failure> {
         // Only earlier steps cause a report, so that a read isn't given up right after its script
         // has finished.
         if self.budget.unreported_steps >= STEPS_PER_REPORT {

@@ -36,6 +36,7 @@ pub const FIRST: Keys = Keys::Range { first: 1, last: 1, step: 1 };
 pub const FIRST_TWO: Keys = Keys::Range { first: 1, last: 2, step: 1 };
 /// The second argument is the only key: it follows a subcommand.
 pub const SECOND: Keys = Keys::Range { first: 2, last: 2, step: 1 };
+/// Every argument is a key.
 pub const ALL: Keys = Keys::Range { first: 1, last: -1, step: 1 };
 /// Keys and values alternate.
 pub const PAIRS: Keys = Keys::Range { first: 1, last: -1, step: 2 };
