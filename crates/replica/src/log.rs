@@ -8,7 +8,7 @@ mod write_queue;
 
 pub(crate) use disk_progress::DiskProgress;
 pub(crate) use snapshot_views::SnapshotViews;
-pub(crate) use trim::Trim;
 pub use trim::flush_threshold;
+pub(crate) use trim::{Follower, Trim};
 pub(crate) use window::LogWindow;
 pub(crate) use write_queue::{Released, WriteQueue};

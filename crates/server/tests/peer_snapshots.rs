@@ -60,7 +60,7 @@ fn a_snapshot_arrives_whole_while_messages_go_both_ways() {
     let source = Blocks(move || {
         let next = rest.next();
         if matches!(next, Some((5, _))) {
-            wait.recv().map_err(|error| error.to_string())?;
+            wait.recv().map(Some).map_err(|error| error.to_string())?;
         }
         Ok(next.map(|(_, block)| block))
     });
@@ -218,7 +218,7 @@ impl PeerSink for Ends {
 }
 
 #[test]
-fn a_transfer_ends_after_an_hour_despite_progress() {
+fn a_transfer_may_take_hours_while_it_makes_progress() {
     const HOUR: Duration = Duration::from_secs(60 * 60);
     /// Less than the time without progress after which a transfer ends.
     const STEP: Duration = Duration::from_secs(9);
@@ -234,22 +234,17 @@ fn a_transfer_ends_after_an_hour_despite_progress() {
     let (end, mut ended) = unbounded_channel();
     let one = start_peers(&settings[0], &runtime, Arc::new(Ends(end)), two.snapshots.clone());
     one.send_snapshot(GROUP, snapshot_message(settings[0].node, two.node, 3, 100), Box::new(source));
-    let (passed, ok) = runtime.block_on(async {
-        let mut passed = Duration::ZERO;
-        loop {
-            // Fails after the end.
-            let _ = next.send(Bytes::from_static(b"block"));
+    runtime.block_on(async {
+        for step in 0..2 * HOUR.as_secs() / STEP.as_secs() {
+            next.send(Bytes::from_static(b"block")).unwrap();
             tokio::select! {
-                ok = ended.recv() => return (passed, ok),
+                _ = ended.recv() => panic!("the transfer has ended after {:?}", STEP * step as u32),
                 _ = blocks_staged.recv() => {}
             }
-            assert!(passed < HOUR * 2, "the transfer still goes on");
             tokio::time::advance(STEP).await;
-            passed += STEP;
         }
     });
-    assert_eq!(ok, Some(false));
-    assert!((HOUR..=HOUR + STEP).contains(&passed), "{passed:?}");
+    drop(next);
     drop(one);
     two.stop();
 }

@@ -103,6 +103,18 @@ fn a_trimmed_log_remembers_the_position_before_its_first_entry() {
 }
 
 #[test]
+fn only_the_end_of_a_long_log_is_restored() {
+    let folder = Folder::new();
+    let log = open(folder.path());
+    write(&log, append(entries(1..=9, 4, 10)));
+    for (applied, trimmed) in [(9, 7), (5, 5)] {
+        let restored = log.restore_end(GROUP, Index(applied), 20).expect("a restored log");
+        assert_eq!(restored.trimmed, (Index(trimmed), Term(4)));
+        assert_eq!(indexes(&restored), Vec::from_iter(trimmed + 1..=9));
+    }
+}
+
+#[test]
 fn a_reset_log_starts_after_the_snapshot() {
     for position in [50, 5] {
         let folder = Folder::new();

@@ -1,11 +1,16 @@
 //! The rule for trimming the log.
 
+use std::collections::BTreeMap;
+
 use pontoon_kv::{Index, NodeId, Term};
 
 use super::LogWindow;
 
 /// While followers need old entries, a leader's log may grow to this many times its size limit.
 const FOLLOWERS_LIMITS: u64 = 4;
+/// Maximum number of entries for a follower that gets a snapshot. The log's index on disk takes
+/// about 32 bytes of memory for each.
+const CATCH_UP_ENTRIES_MAX: u64 = 1 << 23;
 
 /// Decides when to trim the log, and how far.
 ///
@@ -13,9 +18,10 @@ const FOLLOWERS_LIMITS: u64 = 4;
 ///   members that lag a little catch up.
 /// - **While a follower needs older entries, the leader keeps them until the log exceeds four times
 ///   its limit.** A snapshot would cost more, and the follower would miss the outcomes of requests
-///   that it has forwarded. Above all, entries that are appended during a snapshot transfer must
-///   still be in the log when the transfer ends. Otherwise the follower would need another
-///   snapshot, and never catch up.
+///   that it has forwarded.
+/// - **During a snapshot transfer, the leader keeps all later entries, while its disk has space.**
+///   Otherwise the follower would need another snapshot, and never catch up. After the transfer,
+///   the log may still double. A follower that takes longer is slower than the cluster.
 /// - An entry stays until its effects are durable in the state. So the state is flushed before the
 ///   log reaches its limit ([`flush_threshold`]).
 pub(crate) struct Trim {
@@ -25,6 +31,17 @@ pub(crate) struct Trim {
     durable: Index,
     /// While a flush is in progress: the last entry that was applied when the flush was requested.
     flushing: Option<Index>,
+    /// The size to which the log may grow for each follower that catches up after a snapshot.
+    catching_up: BTreeMap<NodeId, u64>,
+}
+
+/// A follower whose next entries are still in the log.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Follower {
+    pub(crate) node: NodeId,
+    /// The last entry that it has, or that the snapshot for it contains.
+    pub(crate) last: Index,
+    pub(crate) gets_snapshot: bool,
 }
 
 /// Returns the size at which a member flushes data that may grow to `bytes_max`. The result is 75%
@@ -39,7 +56,7 @@ pub fn flush_threshold(bytes_max: u64, node: NodeId) -> u64 {
 impl Trim {
     pub(crate) fn new(node: NodeId, bytes_max: Option<u64>, durable: Index) -> Trim {
         let flush_threshold = bytes_max.map(|max| flush_threshold(max, node));
-        Trim { bytes_max, flush_threshold, durable, flushing: None }
+        Trim { bytes_max, flush_threshold, durable, flushing: None, catching_up: BTreeMap::new() }
     }
 
     pub(crate) fn on_durable(&mut self, index: Index) {
@@ -64,23 +81,33 @@ impl Trim {
         self.bytes_max.is_some_and(|max| log.bytes() > max)
     }
 
-    /// Returns the position up to which to trim the log now. `needed` is the last entry that all
-    /// followers have, except for followers that need a snapshot anyway.
+    /// Returns the position up to which to trim the log now. `has_space`: the disk isn't nearly
+    /// full.
     pub(crate) fn position(
-        &self,
+        &mut self,
         log: &LogWindow,
         applied: Index,
-        needed: Option<Index>,
+        followers: &[Follower],
+        has_space: bool,
     ) -> Option<(Index, Term)> {
         let bytes_max = self.bytes_max.filter(|max| log.bytes() > *max)?;
         let half = log.trim_point(applied.min(self.durable), bytes_max / 2)?;
-        let Some(needed) = needed.filter(|needed| *needed < half.0) else { return Some(half) };
+        let lagging = || followers.iter().filter(|follower| follower.last < half.0);
+        for follower in lagging().filter(|follower| follower.gets_snapshot) {
+            self.catching_up.insert(follower.node, 2 * log.bytes());
+        }
+        let may_grow = has_space && log.last().0 - log.trimmed().0 <= CATCH_UP_ENTRIES_MAX;
+        self.catching_up.retain(|node, _| may_grow && lagging().any(|follower| follower.node == *node));
         // Waits until a trim frees at least a quarter of the log. After a shorter trim, raft-engine
         // might rewrite the remaining entries: it does so if they begin in the oldest fifth of the
         // log's files (`FORCE_COMPACT_RATIO` in its purge.rs).
         let frees_enough = |(index, _): &(Index, Term)| log.bytes_after(*index) <= log.bytes() / 4 * 3;
-        let position = log.trim_point(needed, 0).filter(frees_enough);
-        position.or_else(|| (log.bytes() > FOLLOWERS_LIMITS * bytes_max).then_some(half))
+        let position_for = |follower: &Follower| {
+            let allowed = self.catching_up.get(&follower.node).copied().unwrap_or(0);
+            let is_given_up = log.bytes() > allowed.max(FOLLOWERS_LIMITS * bytes_max);
+            log.trim_point(follower.last, 0).filter(frees_enough).or(is_given_up.then_some(half))
+        };
+        lagging().map(position_for).min().unwrap_or(Some(half))
     }
 }
 
@@ -115,8 +142,35 @@ mod tests {
     /// Returns where a log with this many entries is cut, if all of them are applied and durable.
     fn cut(entries: u64, needed: Option<u64>) -> Option<u64> {
         let log = log_of(entries);
-        let trim = Trim::new(NodeId(1), Some(BYTES_MAX), log.last());
-        trim.position(&log, log.last(), needed.map(Index)).map(|(index, _)| index.0)
+        let mut trim = Trim::new(NodeId(1), Some(BYTES_MAX), log.last());
+        let followers = Vec::from_iter(needed.map(|last| follower(2, last, false)));
+        trim.position(&log, log.last(), &followers, true).map(|(index, _)| index.0)
+    }
+
+    fn follower(node: u64, last: u64, gets_snapshot: bool) -> Follower {
+        Follower { node: NodeId(node), last: Index(last), gets_snapshot }
+    }
+
+    #[test]
+    fn entries_after_a_snapshot_stay_until_the_log_has_doubled() {
+        let mut trim = Trim::new(NodeId(1), Some(BYTES_MAX), Index(u64::MAX));
+        let mut cut = |entries, gets_snapshot, has_space| {
+            let (log, dead) = (log_of(entries), follower(3, 0, false));
+            let followers = [dead, follower(2, 10, gets_snapshot)];
+            trim.position(&log, log.last(), &followers, has_space).map(|(index, _)| index.0)
+        };
+        assert_eq!(cut(1000, true, true), None);
+        assert_eq!(cut(2000, false, true), None);
+        assert_eq!(cut(2001, false, true), Some(1951));
+        assert_eq!(cut(1000, true, false), Some(950), "the disk is nearly full");
+    }
+
+    #[test]
+    fn a_dead_follower_does_not_cost_another_one_its_entries() {
+        let log = log_of(401);
+        let mut trim = Trim::new(NodeId(1), Some(BYTES_MAX), log.last());
+        let followers = [follower(2, 0, false), follower(3, 200, false)];
+        assert_eq!(trim.position(&log, log.last(), &followers, true), Some((Index(200), Term(1))));
     }
 
     #[test]
@@ -145,9 +199,9 @@ mod tests {
             let mut log = log_of(0);
             for last in 1..2000_u64 {
                 log.append(vec![entry(last)]);
-                let trim = Trim::new(NodeId(1), Some(BYTES_MAX), log.last());
-                let needed = Index(last.saturating_sub(lag)).max(log.trimmed());
-                if let Some(position) = trim.position(&log, log.last(), Some(needed)) {
+                let mut trim = Trim::new(NodeId(1), Some(BYTES_MAX), log.last());
+                let followers = [follower(2, last.saturating_sub(lag).max(log.trimmed().0), false)];
+                if let Some(position) = trim.position(&log, log.last(), &followers, true) {
                     log.trim(position);
                 }
                 assert!(log.bytes() <= 4 * BYTES_MAX, "{} bytes with a lag of {lag}", log.bytes());
@@ -158,8 +212,8 @@ mod tests {
     #[test]
     fn entries_stay_until_the_state_is_durable() {
         let log = log_of(120);
-        let trim = Trim::new(NodeId(1), Some(BYTES_MAX), Index(50));
-        assert_eq!(trim.position(&log, log.last(), None), Some((Index(50), Term(1))));
+        let mut trim = Trim::new(NodeId(1), Some(BYTES_MAX), Index(50));
+        assert_eq!(trim.position(&log, log.last(), &[], true), Some((Index(50), Term(1))));
     }
 
     #[test]

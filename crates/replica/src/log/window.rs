@@ -257,6 +257,11 @@ impl LogWindow {
         self.built.insert(to.0, meta);
     }
 
+    /// Returns the last entry of the snapshot that is ready for a follower, or on its way there.
+    pub(crate) fn snapshot_for(&self, to: NodeId) -> Option<Index> {
+        self.built.get(&to.0).map(|meta| meta.index)
+    }
+
     pub(crate) fn snapshot_done(&mut self, to: NodeId) {
         self.built.remove(&to.0);
     }

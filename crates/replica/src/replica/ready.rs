@@ -10,7 +10,7 @@ use super::{Replica, latest_clock};
 use crate::{
     HardState, Message, MessageKind, convert,
     io::{Output, Persist},
-    log::Released,
+    log::{Follower, Released},
 };
 
 impl Replica {
@@ -225,8 +225,8 @@ impl Replica {
         if !self.trim.exceeds_limit(self.raft.store()) {
             return;
         }
-        let needed = self.followers_have();
-        if let Some(position) = self.trim.position(self.raft.store(), self.applied, needed) {
+        let (followers, has_space) = (self.followers_in_log(), !self.disk_space.is_own_low());
+        if let Some(position) = self.trim.position(self.raft.store(), self.applied, &followers, has_space) {
             self.raft.mut_store().trim(position);
             let persist = Persist { trim_to: Some(position), ..Persist::default() };
             if let Some(persist) = self.writes.push(persist) {
@@ -235,22 +235,25 @@ impl Replica {
         }
     }
 
-    /// Returns the last entry that all followers of this leader have.
-    ///
-    /// A follower that needs trimmed entries gets a snapshot anyway, so it doesn't count. During
-    /// the transfer, the follower counts as if it had the snapshot's last entry.
-    fn followers_have(&self) -> Option<Index> {
-        if !self.leads() {
-            return None;
-        }
-        let (raft, trimmed) = (&self.raft.raft, self.raft.store().trimmed());
-        let followers = raft.prs().iter().filter(|(id, _)| **id != raft.id);
-        let last = followers.map(|(_, progress)| match progress.state {
-            ProgressState::Probe => Index(progress.next_idx - 1),
-            ProgressState::Replicate => Index(progress.matched),
-            ProgressState::Snapshot => Index(progress.pending_snapshot),
+    /// Returns the followers of this leader, except for those that need trimmed entries.
+    fn followers_in_log(&self) -> Vec<Follower> {
+        let (raft, log) = (&self.raft.raft, self.raft.store());
+        let others = raft.prs().iter().filter(|(id, _)| self.leads() && **id != raft.id);
+        let followers = others.map(|(id, progress)| {
+            let (node, snapshot) = (NodeId(*id), log.snapshot_for(NodeId(*id)));
+            let last = match progress.state {
+                ProgressState::Probe => Index(progress.next_idx - 1),
+                ProgressState::Replicate => Index(progress.matched),
+                ProgressState::Snapshot => Index(progress.pending_snapshot),
+            };
+            // A snapshot counts from the moment when its view is pinned.
+            Follower {
+                node,
+                last: snapshot.filter(|_| last < log.trimmed()).unwrap_or(last),
+                gets_snapshot: snapshot.is_some(),
+            }
         });
-        last.filter(|last| *last >= trimmed).min()
+        followers.filter(|follower| follower.last >= log.trimmed()).collect()
     }
 
     /// Turns raft-rs's requests to its storage into outputs for the driver.

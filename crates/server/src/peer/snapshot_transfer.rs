@@ -30,9 +30,6 @@ use super::{
 
 /// Either side gives up a transfer that makes no progress for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time limit for a whole transfer. During a transfer, the sender keeps a view of its state, which
-/// delays garbage collection in its state store.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 /// While the receiver makes a complete snapshot durable, it repeats its last acknowledgement at
 /// this interval, so that the sender doesn't time out.
 const FINISHING_PERIOD: Duration = Duration::from_secs(2);
@@ -102,8 +99,7 @@ pub(super) async fn send(
     let (peer, index) = (message.to, index_of(&message));
     tracing::info!(peer = peer.0, group = group.0, index, "sending a snapshot");
     let started = Instant::now();
-    let transfer = send_blocks(&context, group, message, blocks);
-    let result = within(TRANSFER_TIMEOUT, "the whole transfer", transfer).await;
+    let result = send_blocks(&context, group, message, blocks).await;
     let seconds = started.elapsed().as_secs_f64();
     let ok = result.is_ok();
     match result {

@@ -47,7 +47,9 @@ impl Recovered {
         };
         let machine =
             Machine::open_knowing(settings.program.levels, state, initial).map_err(StartError::new)?;
-        let restored = restore_log(&log, group, &machine)?;
+        // With twice its limit, the replica trims the log on the disk, too.
+        let bytes_max = settings.snapshot_log_bytes.map_or(u64::MAX, |limit| limit.saturating_mul(2));
+        let restored = restore_log(&log, group, &machine, bytes_max)?;
 
         let replay = restored.entries.iter().filter(|entry| entry.index > machine.applied().index).count();
         let RestoredLog { hard_state, trimmed, entries, bytes } = restored;
@@ -80,9 +82,14 @@ impl Recovered {
 
 /// Returns the log's contents. If the log ends before the state's last entry, or has a different
 /// entry at that index, the log is reset to begin after the state's last entry.
-fn restore_log(log: &Log, group: GroupId, machine: &Machine<StateStore>) -> Result<RestoredLog, StartError> {
-    let restored = log.restore(group).map_err(StartError::new)?;
+fn restore_log(
+    log: &Log,
+    group: GroupId,
+    machine: &Machine<StateStore>,
+    bytes_max: u64,
+) -> Result<RestoredLog, StartError> {
     let applied = machine.applied();
+    let restored = log.restore_end(group, applied.index, bytes_max).map_err(StartError::new)?;
     // A founding member starts with the state at entry 1, so its log begins after that entry.
     let is_founding =
         applied.index == Index(1) && restored.trimmed.0 == Index(0) && restored.entries.is_empty();

@@ -1,5 +1,7 @@
 //! Recovery of each group's log at startup.
 
+use std::collections::VecDeque;
+
 use pontoon_kv::{Entry, GroupId, Index, Term};
 use pontoon_replica::HardState;
 use raft_engine::{Command, internals::LogQueue};
@@ -87,10 +89,25 @@ impl Log {
     ///
     /// The entries can't be read, or fail a check.
     pub fn restore(&self, group: GroupId) -> Result<RestoredLog, ReadError> {
-        let Group { hard_state, trimmed, last } =
+        self.restore_end(group, Index(0), u64::MAX)
+    }
+
+    /// Like [`Log::restore`], but returns the log as if it were trimmed to `bytes_max` bytes of
+    /// data. Entries after `applied` always stay. A leader's log can be larger than its memory.
+    ///
+    /// # Errors
+    ///
+    /// If an entry can't be read, or fails the checks.
+    pub fn restore_end(
+        &self,
+        group: GroupId,
+        applied: Index,
+        bytes_max: u64,
+    ) -> Result<RestoredLog, ReadError> {
+        let Group { hard_state, mut trimmed, last } =
             self.writer().groups.get(&group).copied().unwrap_or_default();
         let damaged = |reason: String| ReadError { group, reason };
-        let mut entries = Vec::new();
+        let (mut entries, mut bytes, mut term) = (VecDeque::new(), 0, trimmed.1);
         let mut next = after(trimmed.0);
         while next <= last {
             let more = self.read(group, next, after(last), READ_BYTES)?;
@@ -101,17 +118,20 @@ impl Log {
                 )));
             }
             next = Index(next.0 + more.len() as u64);
-            entries.extend(more);
-        }
-        let mut term = trimmed.1;
-        for entry in &entries {
-            if entry.term < term {
-                return Err(damaged(format!(
-                    "entry {} has term {}, after term {term}",
-                    entry.index, entry.term
-                )));
+            for entry in more {
+                if entry.term < term {
+                    return Err(damaged(format!(
+                        "entry {} has term {}, after term {term}",
+                        entry.index, entry.term
+                    )));
+                }
+                (term, bytes) = (entry.term, bytes + entry.data.len() as u64);
+                entries.push_back(entry);
             }
-            term = entry.term;
+            while let Some(first) = entries.pop_front_if(|first| bytes > bytes_max && first.index <= applied)
+            {
+                (trimmed, bytes) = ((first.index, first.term), bytes - first.data.len() as u64);
+            }
         }
         if hard_state.commit > last {
             let commit = hard_state.commit;
@@ -119,8 +139,7 @@ impl Log {
                 "it ends at entry {last}, although entry {commit} was committed: its end is lost"
             )));
         }
-        let bytes = entries.iter().map(|entry| entry.data.len() as u64).sum();
-        Ok(RestoredLog { hard_state, trimmed, entries, bytes })
+        Ok(RestoredLog { hard_state, trimmed, entries: entries.into(), bytes })
     }
 
     /// Reads the records of all groups at startup, and removes trimmed entries that the engine has

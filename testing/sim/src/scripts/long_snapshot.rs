@@ -15,9 +15,9 @@ pub(super) fn run(world: &mut World, leader: Server) -> Result<(), Violation> {
     begin_snapshot(world, leader, lagging)?;
     let applied = |world: &World, server| world.status(server).map_or(0, |status| status.applied.0);
     let start = applied(world, leader);
-    while world.log_bytes(leader) < 2 * LOG_BYTES_MAX {
+    while world.log_bytes(leader) < 8 * LOG_BYTES_MAX {
         append(world, leader, 1)?;
-        let keeps = applied(world, leader) <= start + 100;
+        let keeps = applied(world, leader) <= start + 400;
         ensure!(keeps, "the log keeps entries that a follower needs", "it was trimmed");
     }
     world.stall_transfers(leader, false);
