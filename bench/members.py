@@ -10,64 +10,14 @@ leader among them, and the others are restarted one by one. Six clients append n
 
 import signal
 import subprocess
-import tempfile
 import threading
 import time
 
-from support import Connection, argument_parser, eventually, info, store_megabytes
+from support import Cluster, Connection, argument_parser, eventually, store_megabytes
 
 CLIENTS = 6
 # Errors with these codes say that nothing was executed.
 NOT_EXECUTED = ("NOREPLICAS", "TRYAGAIN", "READONLY", "NOTREADY")
-
-
-class Cluster:
-    def __init__(self, binary, folder, port):
-        self.binary, self.folder, self.port = binary, folder, port
-        self.processes = {}
-
-    def start(self, server, *options):
-        port = self.port + server
-        command = [self.binary, "serve", "--data", f"{self.folder}/{server}", "--listen", f"127.0.0.1:{port}"]
-        command += ["--peer-listen", f"127.0.0.1:{port + 1000}", *options]
-        log = open(f"{self.folder}/{server}.log", "a")
-        self.processes[server] = subprocess.Popen(command, stderr=log)
-
-    def join(self, server):
-        others = ",".join(f"127.0.0.1:{self.port + other + 1000}" for other in self.processes if other != server)
-        self.start(server, "--join", others)
-
-    def stop(self, server, how):
-        process = self.processes.pop(server)
-        process.send_signal(how)
-        process.wait()
-
-    def ports(self):
-        return [self.port + server for server in self.processes]
-
-    def info(self, server):
-        return eventually(lambda: info(self.port + server, "raft"))
-
-    def leader(self):
-        while True:
-            for server in list(self.processes):
-                if self.info(server)["raft_role"] == "leader":
-                    return server
-            time.sleep(0.05)
-
-    def await_voters(self, gone=b""):
-        """Waits until all running servers vote, and the one with the id `gone` isn't a member any more."""
-        first = next(iter(self.processes))
-        while True:
-            members = eventually(lambda: Connection(self.port + first).call("PONTOON", "MEMBERS"))
-            ids, roles = [member[0] for member in members], [member[1] for member in members]
-            if roles == [b"voter"] * len(self.processes) and gone not in ids:
-                return
-            time.sleep(0.05)
-
-    def run(self, *command):
-        servers = ",".join(f"127.0.0.1:{port}" for port in self.ports())
-        subprocess.run([self.binary, *command, "--servers", servers, "--timeout", "10m"], check=True, stdout=subprocess.DEVNULL)
 
 
 class Client(threading.Thread):
@@ -155,36 +105,29 @@ def main():
     parser = argument_parser(__doc__, 18100)
     parser.add_argument("--preload-mb", type=int, default=0)
     args = parser.parse_args()
-    signal.signal(signal.SIGTERM, lambda *_: exit(1))
-    with tempfile.TemporaryDirectory() as folder:
-        cluster = Cluster(args.pontoon, folder, args.port)
-        try:
-            cluster.start(1)
-            store_megabytes(args.port + 1, args.preload_mb)
-            clients = [Client(number, cluster) for number in range(CLIENTS)]
-            [client.start() for client in clients]
-            print(f"{'stage':20} {'seconds':>8} {'acknowledged':>13} {'unknown':>8} {'longest request':>16}")
-            for name, run in stages(cluster):
-                before = [(len(client.acknowledged), len(client.unknown)) for client in clients]
-                for client in clients:
-                    client.pause_max = 0
-                began = time.monotonic()
-                run()
-                took = time.monotonic() - began
-                acknowledged = sum(len(client.acknowledged) - count for client, (count, _) in zip(clients, before))
-                unknown = sum(len(client.unknown) - count for client, (_, count) in zip(clients, before))
-                pause = max(client.pause_max for client in clients)
-                print(f"{name:20} {took:8.1f} {acknowledged:13} {unknown:8} {pause * 1000:13.0f} ms", flush=True)
+    with Cluster(args.pontoon, args.port) as cluster:
+        cluster.start(1)
+        store_megabytes(args.port + 1, args.preload_mb)
+        clients = [Client(number, cluster) for number in range(CLIENTS)]
+        [client.start() for client in clients]
+        print(f"{'stage':20} {'seconds':>8} {'acknowledged':>13} {'unknown':>8} {'longest request':>16}")
+        for name, run in stages(cluster):
+            before = [(len(client.acknowledged), len(client.unknown)) for client in clients]
             for client in clients:
-                client.stopped = True
-            [client.join() for client in clients]
-            lost, doubled, reordered = check(clients, cluster.ports()[0])
-            print(f"lost: {lost}, doubled: {doubled}, out of order: {reordered}")
-            return 1 if lost or doubled or reordered else 0
-        finally:
-            for process in cluster.processes.values():
-                process.kill()
-                process.wait()
+                client.pause_max = 0
+            began = time.monotonic()
+            run()
+            took = time.monotonic() - began
+            acknowledged = sum(len(client.acknowledged) - count for client, (count, _) in zip(clients, before))
+            unknown = sum(len(client.unknown) - count for client, (_, count) in zip(clients, before))
+            pause = max(client.pause_max for client in clients)
+            print(f"{name:20} {took:8.1f} {acknowledged:13} {unknown:8} {pause * 1000:13.0f} ms", flush=True)
+        for client in clients:
+            client.stopped = True
+        [client.join() for client in clients]
+        lost, doubled, reordered = check(clients, cluster.ports()[0])
+        print(f"lost: {lost}, doubled: {doubled}, out of order: {reordered}")
+        return 1 if lost or doubled or reordered else 0
 
 
 if __name__ == "__main__":

@@ -3,8 +3,8 @@
 
 Each job is added, taken by a worker and finished. The jobs themselves do nothing.
 
-    .ci/applications     # installs BullMQ and RQ
-    cargo build --profile dist && target/applications/python/bin/python bench/queues.py
+    .ci/install redis node-applications python-applications
+    cargo build --profile dist && target/tools/python-applications/bin/python bench/queues.py
 """
 
 import multiprocessing
@@ -21,7 +21,7 @@ RQ_JOBS, RQ_WORKERS = 1_000, 4
 
 
 def bullmq_rate(port):
-    environment = {**os.environ, "NODE_PATH": "target/applications/node_modules"}
+    environment = {**os.environ, "NODE_PATH": "target/tools/node-applications/node_modules"}
     seconds = subprocess.check_output(["node", "bench/bullmq.js", str(port), str(BULLMQ_JOBS)], env=environment)
     return BULLMQ_JOBS / float(seconds)
 

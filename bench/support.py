@@ -4,6 +4,8 @@ import argparse
 import contextlib
 import csv
 import os
+import shutil
+import signal
 import socket
 import statistics
 import subprocess
@@ -46,6 +48,66 @@ def info(port, *sections):
     """Returns the fields of a server's `INFO`."""
     text = Connection(port).call("INFO", *sections).decode()
     return dict(line.split(":", 1) for line in text.split("\r\n") if ":" in line)
+
+
+class Cluster:
+    """Servers that come and go, with these flags. Server N has the port `port` + N."""
+
+    def __init__(self, binary, port, *flags):
+        self.binary, self.port, self.flags, self.processes = binary, port, flags, {}
+
+    def __enter__(self):
+        signal.signal(signal.SIGTERM, lambda *_: exit(1))
+        self.folder = tempfile.mkdtemp()
+        return self
+
+    def __exit__(self, *_):
+        for server in list(self.processes):
+            self.stop(server, signal.SIGKILL)
+        shutil.rmtree(self.folder)
+
+    def start(self, server, *options):
+        port = self.port + server
+        command = [self.binary, "serve", "--data", f"{self.folder}/{server}", "--listen", f"127.0.0.1:{port}"]
+        command += ["--peer-listen", f"127.0.0.1:{port + 1000}", *self.flags, *options]
+        log = open(f"{self.folder}/{server}.log", "a")
+        self.processes[server] = subprocess.Popen(command, stderr=log)
+
+    def join(self, server):
+        others = ",".join(f"127.0.0.1:{self.port + other + 1000}" for other in self.processes if other != server)
+        self.start(server, "--join", others)
+
+    def stop(self, server, how):
+        process = self.processes.pop(server)
+        process.send_signal(how)
+        process.wait()
+
+    def ports(self):
+        return [self.port + server for server in self.processes]
+
+    def info(self, server):
+        return eventually(lambda: info(self.port + server, "raft"))
+
+    def leader(self):
+        while True:
+            for server in list(self.processes):
+                if self.info(server)["raft_role"] == "leader":
+                    return server
+            time.sleep(0.05)
+
+    def await_voters(self, gone=b""):
+        """Waits until all running servers vote, and the one with the id `gone` isn't a member any more."""
+        first = next(iter(self.processes))
+        while True:
+            members = eventually(lambda: Connection(self.port + first).call("PONTOON", "MEMBERS"))
+            ids, roles = [member[0] for member in members], [member[1] for member in members]
+            if roles == [b"voter"] * len(self.processes) and gone not in ids:
+                return
+            time.sleep(0.05)
+
+    def run(self, *command):
+        servers = ",".join(f"127.0.0.1:{port}" for port in self.ports())
+        subprocess.run([self.binary, *command, "--servers", servers, "--timeout", "10m"], check=True, stdout=subprocess.DEVNULL)
 
 
 def argument_parser(documentation, port):
