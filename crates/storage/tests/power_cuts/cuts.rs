@@ -9,6 +9,7 @@ use std::{
 };
 
 use pontoon_replica::{HardState, Persist};
+use pontoon_watchdog::Watchdog;
 use tempfile::TempDir;
 
 use crate::{
@@ -83,6 +84,7 @@ impl Cuts {
     }
 
     fn recover(&mut self, context: &str, image: &Image, history: &History, expected: &Expected, again: bool) {
+        let _watchdog = Watchdog::start();
         self.images += 1;
         let folder = fast_folder();
         restore(image, folder.path());

@@ -18,18 +18,24 @@ mod disk;
 mod history;
 mod recorder;
 
-use std::time::Instant;
+use std::{path::Path, time::Instant};
 
 use common::{Folder, log};
 use cuts::Cuts;
-use disk::{NodeId, Step};
-use history::{Expected, Moment, Said, Work};
+use disk::{Disk, NodeId, Step};
+use history::{Expected, History, Moment, Said, Work};
 use recorder::record;
 
 /// Environment variable with the number of servers to record.
 const SERVERS_VARIABLE: &str = "PONTOON_POWER_CUTS";
 /// Number of turns that each server works.
 const TURNS: u64 = 20;
+
+/// Records the work of a server in a new data folder.
+fn record_server(work: impl FnOnce(&Path) -> History) -> (Disk, Vec<Step>, History) {
+    let folder = Folder::in_memory();
+    record(folder.path(), || work(&folder.path().join("data")))
+}
 
 #[test]
 fn a_power_cut_loses_no_acknowledged_write() {
@@ -38,9 +44,7 @@ fn a_power_cut_loses_no_acknowledged_write() {
     let started = Instant::now();
     let mut cuts = Cuts::default();
     for seed in 1..=servers {
-        let folder = Folder::in_memory();
-        let data = folder.path().join("data");
-        let (before, steps, history) = record(folder.path(), || Work::run(&data, seed, TURNS));
+        let (before, steps, history) = record_server(|data| Work::run(data, seed, TURNS));
         cuts.enumerate(&format!("server {seed}"), before, &steps, &history, Expected::nothing(), true);
     }
     eprintln!("{servers} servers, {cuts}, {} s", started.elapsed().as_secs());
@@ -51,9 +55,7 @@ fn a_power_cut_loses_no_acknowledged_write() {
 fn a_power_cut_during_a_purge_or_a_close_loses_nothing() {
     let mut cuts = Cuts::default();
     for moment in [Moment::Purge, Moment::PurgeAndTrim, Moment::PurgeAndReplace, Moment::Close] {
-        let folder = Folder::in_memory();
-        let data = folder.path().join("data");
-        let (mut disk, steps, history) = record(folder.path(), || Work::run_until(moment, &data));
+        let (mut disk, steps, history) = record_server(|data| Work::run_until(moment, data));
         let mut parts = steps.split(|step| matches!(step, Step::Say(Said::Moment)));
         let [before, during] = [(); 2].map(|()| parts.next().expect("the moment has a start and an end"));
         let mut expected = Expected::nothing();
@@ -86,9 +88,7 @@ fn a_restart_writes_the_end_of_the_log_again() {
 
 #[test]
 fn a_missing_sync_would_be_detected() {
-    let folder = Folder::in_memory();
-    let data = folder.path().join("data");
-    let (before, steps, history) = record(folder.path(), || Work::run(&data, 1, TURNS));
+    let (before, steps, history) = record_server(|data| Work::run(data, 1, TURNS));
     let folders: Vec<NodeId> = steps
         .iter()
         .filter_map(|step| match step {
