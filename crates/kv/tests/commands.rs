@@ -161,7 +161,7 @@ fn a_command_that_fails_midway_changes_nothing() {
 
 #[test]
 fn a_command_that_needs_too_many_steps_changes_nothing() {
-    let mut group = Group::new();
+    let mut group = Group::with(FEW_STEPS);
     group.execute(set("k", "v"));
     // Each INCR reads and writes a record.
     let count = |commands| Command::batch(vec![increment("n", 1); commands]);
@@ -174,7 +174,7 @@ fn a_command_that_needs_too_many_steps_changes_nothing() {
 /// One command with 60 sources of 16 MB held up all writes for seconds.
 #[test]
 fn bitop_with_too_many_large_sources_says_so() {
-    let mut group = Group::new();
+    let mut group = Group::with(FEW_STEPS);
     group.execute(set("k", vec![1; 4 << 20]));
     let bitop = |sources| command(&format!("BITOP XOR result{}", " k".repeat(sources)));
     assert_eq!(group.execute(bitop(101)), Reply::Integer(4 << 20));
@@ -230,7 +230,10 @@ fn a_scan_in_the_log_stops_at_the_bound_of_steps() {
     let commands = (0..KEYS).step_by(50_000).map(mset).chain([keys]);
     let writes = (1..).zip(commands).map(|(seq, command)| once(session, seq, seq, command));
     let mut outcomes = Vec::new();
-    for (index, proposal) in (1..).map(Index).zip([opening(SessionKind::Client)].into_iter().chain(writes)) {
+    for (index, proposal) in (1..)
+        .map(Index)
+        .zip([opening(SessionKind::Client), admin(FEW_STEPS.settings())].into_iter().chain(writes))
+    {
         let data = pontoon_kv::Proposals::encode(&[proposal]);
         machine.store().visits.set(0);
         outcomes = machine.apply(&[Entry { index, data, ..Entry::default() }]).unwrap();
@@ -355,7 +358,7 @@ fn a_batch_ends_after_some_work() {
 /// The elements are chosen before the reply turns out to be too large.
 #[test]
 fn random_elements_count_as_work() {
-    let mut group = Group::new();
+    let mut group = Group::with(FEW_STEPS);
     group.execute(command("SADD s a"));
     let choices = " 3 SRANDMEMBER s -660000".repeat(200);
     let too_many = Reply::Error(CommandError::TOO_MANY_STEPS);

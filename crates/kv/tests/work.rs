@@ -26,7 +26,7 @@ fn numbers(count: usize) -> String {
 
 #[test]
 fn hashing_a_long_member_counts() {
-    let mut group = Group::new();
+    let mut group = Group::with(FEW_STEPS);
     group.execute(command(&format!("SADD long {}", "x".repeat(100_000))));
     group.execute(command("SADD other a"));
     for name in ["SDIFFSTORE result", "ZDIFFSTORE result KEYS"] {
@@ -40,7 +40,7 @@ fn hashing_a_long_member_counts() {
 
 #[test]
 fn hashing_the_long_keys_and_fields_of_a_sort_counts() {
-    let (mut group, long) = (Group::new(), "x".repeat(100_000));
+    let (mut group, long) = (Group::with(FEW_STEPS), "x".repeat(100_000));
     group.execute(command(&format!("RPUSH list{}", " 1".repeat(400))));
     group.execute(command("HSET hash1 field value"));
     assert_eq!(execute_late(&mut group, "SORT list BY short* STORE result"), Reply::Integer(400));
@@ -51,7 +51,7 @@ fn hashing_the_long_keys_and_fields_of_a_sort_counts() {
 
 #[test]
 fn looking_at_the_members_of_small_sets_counts() {
-    let mut group = Group::new();
+    let mut group = Group::with(FEW_STEPS);
     group.execute(command(&format!("SADD set{}", numbers(100))));
     for name in ["ZUNIONSTORE", "ZINTERSTORE"] {
         let line = |sets| format!("{name} result {sets}{}", " set".repeat(sets));
@@ -62,7 +62,7 @@ fn looking_at_the_members_of_small_sets_counts() {
 
 #[test]
 fn looking_up_members_in_missing_sets_counts() {
-    let mut group = Group::new();
+    let mut group = Group::with(FEW_STEPS);
     group.execute(command(&format!("SADD set{}", numbers(100))));
     let line = |missing| format!("ZDIFFSTORE result {} set{}", missing + 1, " none".repeat(missing));
     assert_eq!(execute_late(&mut group, &line(100)), Reply::Integer(100));
@@ -76,7 +76,7 @@ fn repeat(group: &mut Group, line: &str, times: usize) -> Reply {
 
 #[test]
 fn commands_that_do_much_with_few_records_cannot_repeat_long() {
-    let mut group = Group::new();
+    let mut group = Group::with(FEW_STEPS);
     group.execute(command(&format!("SADD set{}", numbers(100))));
     group.execute(command(&format!("XADD stream *{}", " \"\"".repeat(100_000))));
     group.execute(command(&format!("SCRIPT LOAD --{}", "x".repeat(1_000_000))));
@@ -94,7 +94,7 @@ fn commands_that_do_much_with_few_records_cannot_repeat_long() {
 
 #[test]
 fn the_work_of_a_command_counts_if_its_reply_is_too_large() {
-    let limits = Limits { value_bytes_max: 10_000, reply_bytes_max: 1 << 20, ..Limits::default() };
+    let limits = Limits { value_bytes_max: 10_000, reply_bytes_max: 1 << 20, ..FEW_STEPS };
     let mut group = Group::with(limits);
     group.execute(command(&format!("RPUSH list{}", numbers(100))));
     let sort = format!("SORT list BY none{}", " GET #".repeat(200));
@@ -109,7 +109,7 @@ fn the_work_of_a_command_counts_if_its_reply_is_too_large() {
 
 #[test]
 fn long_members_that_a_command_keeps_in_memory_count() {
-    let mut group = Group::new();
+    let mut group = Group::with(FEW_STEPS);
     for number in 0..8 {
         group.execute(command(&format!("ZADD long {number} {number}{}", "x".repeat(400_000))));
     }
@@ -118,7 +118,7 @@ fn long_members_that_a_command_keeps_in_memory_count() {
 
 #[test]
 fn a_short_value_does_not_keep_its_long_field_in_memory() {
-    let mut group = Group::new();
+    let mut group = Group::with(FEW_STEPS);
     group.execute(command(&format!("HSET hash {} v", "f".repeat(100_000))));
     let Reply::Array(mut values) = group.execute(command("HVALS hash")) else { panic!("no array") };
     let Some(Reply::Bytes(value)) = values.pop() else { panic!("no value") };
@@ -139,7 +139,7 @@ fn the_memory_of_many_open_sets_counts() {
 
 #[test]
 fn a_read_that_computes_for_long_checks_its_time() {
-    let mut group = Group::new();
+    let mut group = Group::with(FEW_STEPS);
     group.execute(command(&format!("SADD set{}", numbers(100))));
     let read = |sets| {
         let reader = Late(group.machine.store());
@@ -152,7 +152,7 @@ fn a_read_that_computes_for_long_checks_its_time() {
 
 #[test]
 fn a_write_that_computes_for_long_reports_its_progress() {
-    let mut group = Group::new();
+    let mut group = Group::with(FEW_STEPS);
     group.execute(command(&format!("SADD set{}", numbers(100))));
     let session = group.open();
     let write = command(&format!("SINTERSTORE result{}", " set".repeat(100)));

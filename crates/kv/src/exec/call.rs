@@ -13,7 +13,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 pub(crate) use self::{budget::Budget, writes::OpenKey};
-use super::spec::{BATCH, READONLY, RUNS_SCRIPT, Spec};
+use super::spec::{READONLY, Spec};
 use crate::{
     ClockState, ClusterTime, Command, CommandError, Database, Failure, FeatureLevel, Limits, ReadContext,
     Reader, Reply, StoreError,
@@ -29,11 +29,6 @@ use crate::{
     store::layout::{CHUNK_BYTES, ValueId, head_key, position_of, user_key},
 };
 
-/// Maximum number of steps of a command in the log. Reading or writing a record costs about one
-/// step.
-const STEPS_MAX: u64 = 1 << 19;
-/// Maximum number of steps of a script, or of all commands of a transaction.
-const PROGRAM_STEPS_MAX: u64 = 1 << 18;
 /// Steps that each scan of a database costs, in addition to one for each record. This covers
 /// removed records, of which the store may have to skip many. Their real number can't be counted,
 /// because it differs between replicas.
@@ -83,8 +78,7 @@ impl<'a, 's> Call<'a, 's> {
         budget: &'a mut Budget,
         state: &'a mut Overlay<'s>,
     ) -> Call<'a, 's> {
-        let is_program = command.spec().has(RUNS_SCRIPT | BATCH);
-        let steps_max = if is_program { PROGRAM_STEPS_MAX } else { STEPS_MAX };
+        let steps_max = u64::from(limits.write_steps_max);
         budget.steps_end = state.steps + budget.trial_steps.map_or(steps_max, |steps| steps.min(steps_max));
         Call::new(command, limits, budget, State::Log(state))
     }

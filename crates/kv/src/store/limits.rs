@@ -89,6 +89,9 @@ settings! {
     /// Maximum number of 4 KiB chunks of removed values that are freed in 100 ms, in addition to
     /// one for each new chunk.
     chunks_freed_max: u32 = "chunks-freed-max", Count, 4_096, 1, 64 << 10, 1;
+    /// Maximum work of a write, a script or a transaction. A step reads or changes about one
+    /// record. Other writes wait meanwhile: for up to about three seconds with the default.
+    write_steps_max: u32 = "write-steps-max", Count, 1 << 19, 1 << 17, 1 << 26, 1;
 }
 
 /// The description of one setting of the cluster. [`Limits`] has the values.

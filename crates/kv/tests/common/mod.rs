@@ -252,6 +252,9 @@ pub fn split(line: &str) -> Vec<Bytes> {
     words.into_iter().map(Bytes::from).collect()
 }
 
+/// Limits with 262,144 steps for a write, which a test reaches sooner than the default.
+pub const FEW_STEPS: Limits = Limits { write_steps_max: 1 << 18, ..Limits::DEFAULT };
+
 /// A store that keeps the last batch it was given, and counts lookups, scans and their records.
 #[derive(Default)]
 pub struct Spy {
