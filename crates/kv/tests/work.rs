@@ -24,6 +24,32 @@ fn numbers(count: usize) -> String {
     (0..count).map(|number| format!(" {number}")).collect()
 }
 
+/// Redis 7.0.15 does each of these in half a second. WordPress's object cache flushes a site with
+/// such a loop, django-cacheops runs such a script, and django-redis sends such a transaction.
+#[test]
+fn the_cleanups_of_applications_fit_the_default() {
+    let mut group = Group::new();
+    let eval = |script: &str| command(&format!("EVAL \"{script}\" 0"));
+    let fill = |keys| eval(&format!("for n = 1, {keys} do redis.call('SET', n, 'v') end"));
+    let scan_loop = "local at, seen = '0', 0 repeat local page = redis.call('SCAN', at) at = page[1] \
+                     seen = seen + #page[2] until at == '0' return seen";
+    group.execute(fill(150_000));
+    assert_eq!(group.execute(eval(scan_loop)), Reply::Integer(150_000));
+    let deletion = "local sum = 0 for n = 1, 150000 do sum = sum + redis.call('DEL', n) end return sum";
+    assert_eq!(group.execute(eval(deletion)), Reply::Integer(150_000));
+    group.execute(fill(70_000));
+    let transaction = Command::batch((1..=70_000).map(|n| del(&[&n.to_string()])).collect::<Vec<_>>());
+    assert_eq!(transaction.check(&Limits::DEFAULT), Ok(()));
+    assert!(group.execute(transaction) == Reply::Array(vec![Reply::Integer(1); 70_000]));
+}
+
+#[test]
+fn a_scan_that_begins_again_is_expensive() {
+    let mut group = Group::with(FEW_STEPS);
+    group.execute(set("other", ""));
+    assert!(repeat(&mut group, "SCAN 0 COUNT 1", 70) == TOO_MANY_STEPS);
+}
+
 #[test]
 fn hashing_a_long_member_counts() {
     let mut group = Group::with(FEW_STEPS);

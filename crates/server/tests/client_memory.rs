@@ -171,7 +171,7 @@ async fn the_parts_of_unfinished_requests_count_as_memory() {
 /// The bound on arguments limits memory, so it's as low as commands allow.
 #[tokio::test]
 async fn a_request_may_have_as_many_arguments_as_a_command_needs() {
-    const COMMANDS: usize = 26_214;
+    const COMMANDS: usize = pontoon_kv::limits::COMMAND_PARTS_MAX / 5;
     let server = Server::start().await;
     let mut client = server.connect().await;
     let header = format!("*{}\r\n$5\r\nBATCH\r\n$5\r\n{COMMANDS}\r\n", 2 + 6 * COMMANDS).into_bytes();

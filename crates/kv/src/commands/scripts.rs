@@ -73,9 +73,9 @@ static OF_CONNECTION: [(Spec, Answer); 3] = [
 
 const NO_SCRIPT: CommandError = CommandError::new("NOSCRIPT No matching script. Please use EVAL.");
 
-/// Maximum cost of a script, as the interpreter counts it. Such a script blocks the apply thread
-/// for about half a second.
-const COST_MAX: u64 = 50_000_000;
+/// Maximum cost of a script, as the interpreter counts it, for each step that a write may take. By
+/// default, a script can compute for about half a second.
+const COST_MAX_PER_STEP: u64 = 48;
 const COST_PER_STEP: u64 = 200;
 /// Maximum length of a script or library in the state. Its record must fit into a snapshot's block.
 pub(super) const TEXT_BYTES_MAX: usize = 1 << 20;
@@ -112,8 +112,10 @@ fn split_arguments(args: &[Bytes]) -> Result<(&[Bytes], &[Bytes]), CommandError>
 }
 
 fn bounds(call: &Call) -> Bounds {
+    let (steps_max, trial_steps) = call.steps_max();
     // A script that runs out of this cost has also exceeded the steps of its trial.
-    let cost_max = call.trial_steps().map_or(COST_MAX, |steps| COST_MAX.min((steps + 2) * COST_PER_STEP));
+    let trial_cost = trial_steps.map_or(u64::MAX, |steps| (steps + 2) * COST_PER_STEP);
+    let cost_max = trial_cost.min(steps_max * COST_MAX_PER_STEP);
     Bounds { cost_max, block_bytes_max: call.value_bytes_max() + (64 << 10), ..Bounds::default() }
 }
 

@@ -76,7 +76,7 @@ pub(crate) struct Overlay<'a> {
 
 /// Writing a record costs one more step for each of this many bytes, because a batch keeps all
 /// versions of a record in memory.
-const BYTES_PER_STEP: u64 = 1024;
+const BYTES_PER_STEP: u64 = 512;
 
 /// Point to which changes can be undone.
 #[derive(Debug)]

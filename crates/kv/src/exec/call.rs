@@ -29,10 +29,12 @@ use crate::{
     store::layout::{CHUNK_BYTES, ValueId, head_key, position_of, user_key},
 };
 
-/// Steps that each scan of a database costs, in addition to one for each record. This covers
-/// removed records, of which the store may have to skip many. Their real number can't be counted,
-/// because it differs between replicas.
-const SCAN_STEPS: u64 = 1 << 10;
+/// Steps that a scan of a database costs, in addition to one for each record. This covers removed
+/// records, of which the store may have to skip many. Their real number can't be counted, because
+/// it differs between replicas.
+const SCAN_STEPS: u64 = 1 << 12;
+/// Steps of a scan that goes on where the last one stopped. Such scans skip each record only once.
+const CONTINUED_SCAN_STEPS: u64 = 8;
 
 /// A command that is being executed: its arguments, and the state that it reads and changes.
 ///
@@ -137,6 +139,7 @@ impl<'a, 's> Call<'a, 's> {
             state.steps += steps + (budget.left - self.budget.left) / CHUNK_BYTES as u64;
         }
         *self.budget = budget;
+        self.budget.scanned = None;
         Ok(Reply::Error(error))
     }
 
@@ -401,7 +404,9 @@ impl<'a, 's> Call<'a, 's> {
         from: ScanPosition,
         visit: &mut dyn FnMut(ScanPosition, Option<(Bytes, Head)>) -> bool,
     ) -> Result<(), Failure> {
-        let (mut steps, steps_left) = (SCAN_STEPS, self.steps_left());
+        let goes_on = self.budget.scanned.is_some_and(|(last, end)| last == database && end <= from);
+        let mut steps = if goes_on { CONTINUED_SCAN_STEPS } else { SCAN_STEPS };
+        let (steps_left, mut stopped) = (self.steps_left(), None);
         scan_heads(self.reader(), database, from, &mut |store_key, record| {
             steps += 1;
             if steps > steps_left {
@@ -410,8 +415,11 @@ impl<'a, 's> Call<'a, 's> {
             let (head, tail) = Head::of_scan(&store_key, record);
             let is_gone = matches!(self.exists(database, &head), Ok(false));
             let key = (!is_gone).then(|| (user_key(&store_key, &tail), head));
-            visit(position_of(&store_key), key)
+            let position = position_of(&store_key);
+            stopped = (!visit(position, key)).then_some((database, position));
+            stopped.is_none()
         })?;
+        self.budget.scanned = stopped;
         self.spend(steps)
     }
 

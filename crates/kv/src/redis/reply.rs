@@ -129,8 +129,9 @@ impl CommandError {
     pub const REPLY_TOO_LARGE: CommandError =
         CommandError::new("ERR reply exceeds maximum allowed size; ask for fewer keys at once");
     /// The command would read or write too many records in one log entry.
-    pub const TOO_MANY_STEPS: CommandError =
-        CommandError::new("ERR command changes or reads too much at once; split it");
+    pub const TOO_MANY_STEPS: CommandError = CommandError::new(
+        "ERR command changes or reads too much at once; split it, or raise write-steps-max",
+    );
     /// The command's function changed pages of a collection, and didn't save the collection.
     pub const UNSAVED_PAGES: CommandError = CommandError::new(
         "ERR the command changed nothing, because it would have damaged its key; report this bug in Pontoon",

@@ -91,7 +91,7 @@ settings! {
     chunks_freed_max: u32 = "chunks-freed-max", Count, 4_096, 1, 64 << 10, 1;
     /// Maximum work of a write, a script or a transaction. A step reads or changes about one
     /// record. Other writes wait meanwhile: for up to about three seconds with the default.
-    write_steps_max: u32 = "write-steps-max", Count, 1 << 19, 1 << 17, 1 << 26, 1;
+    write_steps_max: u32 = "write-steps-max", Count, 1 << 20, 1 << 17, 1 << 26, 1;
 }
 
 /// The description of one setting of the cluster. [`Limits`] has the values.
@@ -219,7 +219,7 @@ pub(crate) const DUMP_BYTES: u32 = 16;
 
 /// Maximum number of arguments of a command. In a `BATCH`, the arguments of all commands count, and
 /// each command counts as one more.
-pub const COMMAND_PARTS_MAX: usize = 131_072;
+pub const COMMAND_PARTS_MAX: usize = 524_288;
 
 /// A command exceeds a limit. It's refused before it's proposed, so it's certainly not executed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

@@ -8,14 +8,14 @@
 //! `testing/swarm/tests/work.rs` measures the time of a step for every command.
 
 use super::{Call, State};
-use crate::{CommandError, Failure, Reply};
+use crate::{CommandError, Database, Failure, Reply, redis::slot::ScanPosition};
 
 /// Number of elements that a command can look at in one step.
-const ELEMENTS_PER_STEP: u64 = 64;
+const ELEMENTS_PER_STEP: u64 = 32;
 /// Number of bytes of a key or member that a command can hash in one step.
 const HASHED_BYTES_PER_STEP: usize = 4096;
 /// Number of bytes that a command can keep in memory for one step.
-const COPIED_BYTES_PER_STEP: usize = 1024;
+const COPIED_BYTES_PER_STEP: usize = 512;
 /// Number of steps between two calls of [`Reader::on_progress`](crate::Reader::on_progress).
 const STEPS_PER_REPORT: u64 = 256;
 
@@ -37,6 +37,8 @@ pub(crate) struct Budget {
     unreported_steps: u64,
     /// Elements that the command has looked at, and that don't make a whole step yet.
     uncounted_elements: u64,
+    /// Position at which the command's last scan was stopped.
+    pub(super) scanned: Option<(Database, ScanPosition)>,
     /// Number of random seeds that a read has used so far.
     pub(super) seeds: u64,
     /// Whether the read ended with [`Failure::Undecided`], so that its reply doesn't count.
@@ -53,6 +55,7 @@ impl Budget {
             trial_steps: None,
             unreported_steps: 0,
             uncounted_elements: 0,
+            scanned: None,
             seeds: 0,
             is_undecided: false,
         }
@@ -105,9 +108,9 @@ impl Call<'_, '_> {
         self.spend((bytes / COPIED_BYTES_PER_STEP) as u64)
     }
 
-    /// Number of steps, if the command is only tried with fewer than usual.
-    pub(crate) fn trial_steps(&self) -> Option<u64> {
-        self.budget.trial_steps
+    /// Returns the maximum number of steps of a write, and the lower number of a trial.
+    pub(crate) fn steps_max(&self) -> (u64, Option<u64>) {
+        (self.limits.write_steps_max.into(), self.budget.trial_steps)
     }
 
     /// Fails if the command needs more memory for its work than its reply may take.
