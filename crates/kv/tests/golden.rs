@@ -264,8 +264,8 @@ fn the_pages_of_collections() {
         hashes,
         [
             "9c33b9695810145742ecb006e180a489",
-            "b8ad203d78611448adb4c14e09320c0a",
-            "34dab7205031ff5b843addaa9392f7ab"
+            "39d32c0a3da2838bcb59b23592fb66d3",
+            "c5993d49ee67f60d4fd2ab1dfb3f1edd"
         ]
     );
 }
