@@ -44,6 +44,15 @@ fn the_cleanups_of_applications_fit_the_default() {
 }
 
 #[test]
+fn a_write_with_many_steps_does_not_run_out_of_revisions() {
+    let mut group =
+        Group::with(Limits { write_steps_max: Limits::LARGEST.write_steps_max, ..Limits::DEFAULT });
+    let script = command("EVAL \"for n = 1, 2100000 do redis.call('INCR', 'k') end\" 0");
+    assert_eq!(group.execute(script), Reply::Error(CommandError::TOO_MANY_CHANGES));
+    assert_eq!(group.execute(increment("k", 1)), Reply::Integer(1));
+}
+
+#[test]
 fn a_scan_that_begins_again_is_expensive() {
     let mut group = Group::with(FEW_STEPS);
     group.execute(set("other", ""));

@@ -20,7 +20,7 @@ use crate::{
     ClockState, ClusterTime, Damage, Database, Encoding, Index, Message, Reader, StoreError, WriteBatch,
     store::{
         arena::Arena,
-        layout::{CHUNK_BYTES, ValueId, chunk_key, head_key_len, put_head_key},
+        layout::{CHUNK_BYTES, VALUE_COUNTER_BITS, ValueId, chunk_key, head_key_len, put_head_key},
     },
 };
 
@@ -257,6 +257,12 @@ impl<'a> Overlay<'a> {
             Some(Value::Collection(_)) => panic!("only a string is patched"),
         };
         self.put_value(store_key, user_key, old, Value::String(value), old.and_then(|old| old.deadline))
+    }
+
+    /// Number of quarters that the entry has used of its value ids or of its revisions, whichever
+    /// is more. With a high `write-steps-max`, these run out before the steps do.
+    pub(crate) fn used_id_quarters(&self) -> u32 {
+        (self.values >> (VALUE_COUNTER_BITS - 2)).max(self.changes >> (Revision::COMMAND_BITS - 2))
     }
 
     /// Returns an id that no other value has.

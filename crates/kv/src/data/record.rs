@@ -33,7 +33,7 @@ pub(crate) struct Revision(pub(crate) u64);
 impl Revision {
     /// Number of bits for a command's number within its log entry. The entry is full before its
     /// commands have written 2^21 records.
-    const COMMAND_BITS: u32 = 21;
+    pub(crate) const COMMAND_BITS: u32 = 21;
     /// Stands for the revision of a head record that is too damaged to tell. It's later than any
     /// `FLUSHDB`, so that the key doesn't vanish unnoticed.
     pub(crate) const UNKNOWN: Revision = Revision(u64::MAX);

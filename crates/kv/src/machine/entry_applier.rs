@@ -149,7 +149,9 @@ impl EntryApplier<'_, '_> {
 
     /// Whether the entry's remaining requests must move to a later entry.
     fn is_full(&self) -> bool {
-        self.value_bytes > u64::from(self.members.limits.reply_bytes_max) || self.state.steps > self.steps_end
+        self.value_bytes > u64::from(self.members.limits.reply_bytes_max)
+            || self.state.steps > self.steps_end
+            || self.state.used_id_quarters() > 0
     }
 
     /// Replaces the reply to a `PUBLISH` with this server's number of subscribers. No other replica

@@ -132,6 +132,9 @@ impl CommandError {
     pub const TOO_MANY_STEPS: CommandError = CommandError::new(
         "ERR command changes or reads too much at once; split it, or raise write-steps-max",
     );
+    /// The command would use up the revisions or value ids of its log entry.
+    pub const TOO_MANY_CHANGES: CommandError =
+        CommandError::new("ERR not executed: the request has too many writes for one log entry; split it");
     /// The command's function changed pages of a collection, and didn't save the collection.
     pub const UNSAVED_PAGES: CommandError = CommandError::new(
         "ERR the command changed nothing, because it would have damaged its key; report this bug in Pontoon",

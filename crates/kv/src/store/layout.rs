@@ -55,7 +55,7 @@ pub(crate) const CLUSTER: u8 = 0x0d;
 /// Length of a head record's store key before the user key.
 const HEAD_PREFIX_BYTES: usize = 1 + 1 + 6;
 const TAIL_DIGEST_BYTES: usize = 32;
-const VALUE_COUNTER_BITS: u32 = 20;
+pub(crate) const VALUE_COUNTER_BITS: u32 = 20;
 
 /// Id of a value in chunks, or of a collection's pages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -90,7 +90,7 @@ settings! {
     /// one for each new chunk.
     chunks_freed_max: u32 = "chunks-freed-max", Count, 4_096, 1, 64 << 10, 1;
     /// Maximum work of a write, a script or a transaction. A step reads or changes about one
-    /// record. Other writes wait meanwhile: for up to about three seconds with the default.
+    /// record. Other writes wait meanwhile: for up to about four seconds with the default.
     write_steps_max: u32 = "write-steps-max", Count, 1 << 20, 1 << 17, 1 << 26, 1;
 }
 

@@ -123,6 +123,8 @@ impl Call<'_, '_> {
             State::Log(state) if state.steps > self.budget.steps_end => {
                 Err(CommandError::TOO_MANY_STEPS.into())
             }
+            // The last quarter is a margin: a command checks only after each of its writes.
+            State::Log(state) if state.used_id_quarters() >= 3 => Err(CommandError::TOO_MANY_CHANGES.into()),
             _ => Ok(()),
         }
     }
