@@ -16,6 +16,37 @@ impl Overlay<'_> {
             None => Ok(self.store.get(key)?.map(Record::Shared)),
         }
     }
+
+    /// Visits the store's records in a range, and the batch's `slots` in that range. Returns false
+    /// if `visit` did.
+    fn merge<'k>(
+        &self,
+        from: &[u8],
+        to: &[u8],
+        slots: impl Iterator<Item = (&'k Bytes, &'k usize)>,
+        visit: &mut dyn FnMut(Bytes, Bytes) -> bool,
+    ) -> Result<bool, StoreError> {
+        let mut changed = slots.filter_map(|(key, slot)| Some((key, self.batch.at(*slot)?))).peekable();
+        let mut go_on = true;
+        self.store.scan(from, to, &mut |key, record| {
+            while let Some((key, changed)) = changed.next_if(|(changed, _)| **changed < key) {
+                if let Some(record) = changed {
+                    go_on = visit(key.clone(), Bytes::copy_from_slice(record));
+                    if !go_on {
+                        return false;
+                    }
+                }
+            }
+            go_on = match changed.next_if(|(changed, _)| **changed == key) {
+                Some((_, None)) => true,
+                Some((_, Some(record))) => visit(key, Bytes::copy_from_slice(record)),
+                None => visit(key, record),
+            };
+            go_on
+        })?;
+        let mut rest = changed.filter_map(|(key, record)| Some((key, record?)));
+        Ok(go_on && rest.all(|(key, record)| visit(key.clone(), Bytes::copy_from_slice(record))))
+    }
 }
 
 impl Reader for Overlay<'_> {
@@ -36,35 +67,16 @@ impl Reader for Overlay<'_> {
         }
         let upper = if to.is_empty() { Bound::Unbounded } else { Bound::Excluded(to) };
         let sorted = self.batch.sorted();
-        let slots = sorted.range::<[u8], _>((Bound::Included(from), upper));
-        let mut changed = slots.filter_map(|(key, slot)| Some((key, self.batch.at(*slot)?))).peekable();
-        let mut go_on = true;
-        self.store.scan(from, to, &mut |key, record| {
-            while let Some((key, changed)) = changed.next_if(|(changed, _)| **changed < key) {
-                if let Some(record) = changed {
-                    go_on = visit(key.clone(), Bytes::copy_from_slice(record));
-                    if !go_on {
-                        return false;
-                    }
-                }
-            }
-            go_on = match changed.next_if(|(changed, _)| **changed == key) {
-                Some((_, None)) => true,
-                Some((_, Some(record))) => visit(key, Bytes::copy_from_slice(record)),
-                None => visit(key, record),
-            };
-            go_on
-        })?;
-        if go_on {
-            for (key, changed) in changed {
-                if let Some(record) = changed
-                    && !visit(key.clone(), Bytes::copy_from_slice(record))
-                {
-                    break;
-                }
-            }
+        let mut slots = sorted.range::<[u8], _>((Bound::Included(from), upper));
+        // A merge looks ahead on both sides, over any number of removed or undone records, which no
+        // step counts. So it merges a piece at a time, each with twice as many slots as the last.
+        let (mut start, mut count) = (from, 2);
+        loop {
+            let end = slots.clone().nth(count).map(|(key, _)| &key[..]);
+            let go_on = self.merge(start, end.unwrap_or(to), slots.by_ref().take(count), visit)?;
+            let Some(end) = end.filter(|_| go_on) else { return Ok(()) };
+            (start, count) = (end, 2 * count);
         }
-        Ok(())
     }
 
     fn on_progress(&self) -> Result<(), StoreError> {
@@ -80,6 +92,32 @@ impl Reader for Overlay<'_> {
 mod tests {
     use super::*;
     use crate::{Index, MemStore, data::databases::Databases, store::arena::Arena};
+
+    #[test]
+    fn a_scan_that_stops_early_does_not_look_far_ahead() {
+        struct OnlyUpToD;
+        impl Reader for OnlyUpToD {
+            fn get(&self, _: &[u8]) -> Result<Option<Bytes>, StoreError> {
+                Ok(None)
+            }
+
+            fn scan(
+                &self,
+                _: &[u8],
+                to: &[u8],
+                _: &mut dyn FnMut(Bytes, Bytes) -> bool,
+            ) -> Result<(), StoreError> {
+                assert!(!to.is_empty() && to <= &b"d"[..], "the store is scanned up to {to:?}");
+                Ok(())
+            }
+        }
+        let mut arena = Arena::default();
+        let mut overlay = Overlay::new(&OnlyUpToD, Index(0), Databases::default(), &mut arena);
+        for key in b'a'..=b'z' {
+            overlay.put(vec![key].into(), Some("new".into()));
+        }
+        overlay.scan(b"", b"", &mut |_, _| false).unwrap();
+    }
 
     /// Tries all combinations of four keys that are stored, changed and removed.
     #[test]
