@@ -15,8 +15,10 @@ const OLD_VERSIONS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Minimum interval for looking for garbage.
 const GARBAGE_INTERVAL: Duration = Duration::from_secs(10);
-/// After a look for garbage, the next one waits at least this many times as long as it took.
+/// After a look for garbage, the next one waits this many times as long as it took.
 const GARBAGE_PAUSE_FACTOR: u32 = 30;
+/// Maximum interval. On a busy machine, a look takes long although it costs little.
+const GARBAGE_INTERVAL_MAX: Duration = Duration::from_secs(60);
 
 /// The threads of a generation. Dropping this value waits until they have ended.
 pub(super) struct Workers {
@@ -107,7 +109,8 @@ fn compact(generation: &Generation) -> lsm_tree::Result<()> {
         let now = Instant::now();
         if now >= next_look {
             generation.reclaim_space(false)?;
-            next_look = Instant::now() + GARBAGE_INTERVAL.max(GARBAGE_PAUSE_FACTOR * now.elapsed());
+            next_look = Instant::now()
+                + (GARBAGE_PAUSE_FACTOR * now.elapsed()).clamp(GARBAGE_INTERVAL, GARBAGE_INTERVAL_MAX);
         }
     }
 }
