@@ -9,6 +9,7 @@ use client_support::{Client, Server, TIMEOUT, frame, pass, settings};
 use pontoon_kv::{Observer, Reply, acl::Users};
 use pontoon_replica::{Input, Request, Ticket};
 use pontoon_server::{Settings, core::Event};
+use tokio::io::AsyncWriteExt;
 
 /// An event that ends a wait.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -134,6 +135,20 @@ async fn a_connection_that_must_close_begins_no_further_attempt() {
 async fn the_core_learns_that_the_client_of_an_attempt_has_left() {
     let (Scene { server, worker, .. }, attempt) = Scene::start(End::Timeout).await;
     drop(worker);
+    expect_client_left(&server, attempt).await;
+}
+
+#[tokio::test]
+async fn a_client_that_only_stops_sending_gets_its_element() {
+    let (Scene { server, mut worker, .. }, attempt) = Scene::start(End::Timeout).await;
+    worker.stream.shutdown().await.expect("half of it can be closed");
+    expect_client_left(&server, attempt).await;
+    server.answer(attempt, Reply::Array(vec![Reply::Bytes("k".into()), Reply::Bytes("x".into())]));
+    worker.expect("*2\r\n$1\r\nk\r\n$1\r\nx\r\n").await;
+    worker.expect_closed().await;
+}
+
+async fn expect_client_left(server: &Server, attempt: Ticket) {
     let inbox = server.inbox.clone();
     let event = tokio::task::spawn_blocking(move || inbox.recv_timeout(TIMEOUT)).await.expect("no panic");
     let Ok(Event::Input(input)) = event else { panic!("an input, not {event:?}") };

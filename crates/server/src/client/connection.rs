@@ -189,6 +189,7 @@ impl<'a> Connection<'a> {
         let mut stopped = pin!(async { drop(stop.wait_for(|stop| *stop).await) });
         let client = self.host.state.client.clone();
         let mut killed = pin!(client.killed());
+        let mut has_left = false;
         loop {
             if self.host.state.users.has_changed().unwrap_or(false) {
                 self.on_users_changed();
@@ -211,13 +212,17 @@ impl<'a> Connection<'a> {
                 self.yield_to_others().await;
             }
             let is_blocked = self.machine.is_blocked();
-            if is_blocked && self.input.has_ended {
-                return Ok(());
+            if is_blocked && self.input.has_ended && !has_left {
+                // The client may still read, so it gets the data that an attempt is taking.
+                has_left = true;
+                self.machine.attempt().inspect(|number| self.host.core.leave(*number));
+                self.machine.close();
+                continue;
             }
             let stalled_since = self.stalled_since(next);
             let reads = next == Next::Bytes
                 || (stalled_since.is_some() && self.may_read_ahead())
-                || (is_blocked && self.input.buffer.len() < BLOCKED_INPUT_BYTES_MAX);
+                || (is_blocked && !has_left && self.input.buffer.len() < BLOCKED_INPUT_BYTES_MAX);
             if reads {
                 self.input.make_room();
             }
