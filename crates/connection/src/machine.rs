@@ -80,8 +80,8 @@ struct Running<S> {
     task: Task<S>,
     timer: RequestTimer,
     has_begun: bool,
-    /// Number of the task's unanswered request.
-    awaited: Option<u32>,
+    /// Number of the task's unanswered request, and the time of its submission.
+    awaited: Option<(u32, Instant)>,
     answer: Option<Answer>,
     wake_at: Option<Instant>,
 }
@@ -158,9 +158,13 @@ impl<S> ConnectionMachine<S> {
         let is_executed = matches!(outcome, Outcome::Done | Outcome::Nil);
         if !self.pipeline.contains(number) {
             // Otherwise, the answer is for a task that has ended without it.
-            if let Some(running) = self.task.as_mut().filter(|running| running.awaited == Some(number)) {
-                running.timer.submitted().filter(|_| is_executed).inspect(|at| host.on_executed(*at));
-                (running.awaited, running.answer) = (None, Some(answer));
+            if let Some(running) = &mut self.task
+                && let Some((_, submitted)) = running.awaited.take_if(|(awaited, _)| *awaited == number)
+            {
+                if is_executed {
+                    host.on_executed(submitted);
+                }
+                running.answer = Some(answer);
             }
             return;
         }
@@ -238,7 +242,7 @@ impl<S> ConnectionMachine<S> {
     /// Number of a blocking task's unanswered request, which may have no deadline. If the client is
     /// gone, report it with [`Input::ClientLeft`](pontoon_replica::Input::ClientLeft).
     pub fn attempt(&self) -> Option<u32> {
-        self.running().filter(|running| running.task.is_blocking)?.awaited
+        self.running().filter(|running| running.task.is_blocking)?.awaited.map(|(number, _)| number)
     }
 
     /// Number of the oldest request in the pipeline, unless all are answered.
@@ -308,7 +312,7 @@ impl<S> ConnectionMachine<S> {
         match first.unwrap_or_else(|| (running.task.resume)(host.state(), wakeup)) {
             Progress::Submit(request) => {
                 let number = self.pipeline.skip();
-                running.awaited = Some(number);
+                running.awaited = Some((number, now));
                 host.submit(number, request);
                 // The task may also wait for a time.
                 self.resume(running, host, now);

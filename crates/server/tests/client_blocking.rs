@@ -128,6 +128,17 @@ async fn a_new_password_does_not_end_a_wait() {
 }
 
 #[tokio::test]
+async fn a_worker_outlives_the_password_that_it_used() {
+    let server = start().await;
+    let mut pusher = server.connect().await;
+    let mut client = block_anna(&server, &mut pusher).await;
+    pusher.ask(&["RPUSH", "k", "x"], ":1\r\n").await;
+    client.expect(ELEMENT).await;
+    server.core.publish_users(&anna(&["on", ">new", "allkeys", "allchannels", "allcommands"]));
+    client.ask(&["PING"], "+PONG\r\n").await;
+}
+
+#[tokio::test]
 async fn a_deleted_user_takes_nothing() {
     let server = start().await;
     let mut pusher = server.connect().await;
