@@ -13,7 +13,7 @@ use super::{
 };
 use crate::client::{service::Service, state::ConnectionState};
 
-const FLAGS: Class = class(&[LOADING, STALE]);
+const FLAGS: Class = class(&[LOADING, STALE]).of(Categories::CONNECTION);
 
 pub(super) const COMMANDS: &[ServerCommand] =
     &[command("command", -1, FLAGS, Handler::Subcommands(SUBCOMMANDS)).summary("Describes the commands")];
