@@ -174,7 +174,8 @@ async fn a_request_may_have_as_many_arguments_as_a_command_needs() {
     const COMMANDS: usize = pontoon_kv::limits::COMMAND_PARTS_MAX / 5;
     let server = Server::start().await;
     let mut client = server.connect().await;
-    let header = format!("*{}\r\n$5\r\nBATCH\r\n$5\r\n{COMMANDS}\r\n", 2 + 6 * COMMANDS).into_bytes();
+    let (words, digits) = (2 + 6 * COMMANDS, COMMANDS.to_string().len());
+    let header = format!("*{words}\r\n$5\r\nBATCH\r\n${digits}\r\n{COMMANDS}\r\n").into_bytes();
     let member = b"$1\r\n5\r\n$3\r\nSET\r\n$1\r\nk\r\n$1\r\nv\r\n$2\r\nNX\r\n$3\r\nGET\r\n";
     client.send([header, member.repeat(COMMANDS)].concat()).await;
     let ticket = server.next_requests(1).await[0].0;
