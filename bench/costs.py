@@ -7,7 +7,7 @@ compactions count. Times and rates are medians of the rounds. Bytes are the mean
 
     .ci/install redis node-applications
     cargo build --profile dist && bench/costs.py --baseline ../older/pontoon --redis /opt/redis-8.8/redis-server
-    bench/costs.py --servers 3 --only ZADD,list     # the workloads with one of these words in their names
+    bench/costs.py --servers 3 --only ZADD list     # the workloads with one of these words in their names
 """
 
 import contextlib
@@ -171,7 +171,7 @@ def main():
     arguments.add_argument("--servers", type=int, choices=[1, 3], default=1, help="of each build")
     arguments.add_argument("--rounds", type=int, default=5)
     arguments.add_argument("--seconds", type=float, default=10, help="of each round and system")
-    arguments.add_argument("--only", default="", help="words in the names of workloads, separated by commas")
+    arguments.add_argument("--only", nargs="+", default=[""], help="words in the names of workloads")
     options = arguments.parse_args()
     starts = {"Pontoon": lambda stack: pontoon(stack, options.pontoon, options.port, options.servers)}
     if options.baseline:
@@ -181,7 +181,7 @@ def main():
     print(f"Each cell: {' / '.join(starts)}\n")
     print("| workload | µs | as a share of the second | bytes written | per second |\n|" + " --- |" * 5)
     for store, loads in DATA_SETS:
-        loads = {name: load for name, load in loads.items() if any(word in name for word in options.only.split(","))}
+        loads = {name: load for name, load in loads.items() if any(word in name for word in options.only)}
         if not loads:
             continue
         with contextlib.ExitStack() as stack:
