@@ -80,7 +80,7 @@ async fn a_clerk_outlives_the_server_that_it_was_given() {
     assert_eq!(clerk.append("key", "a").await, Ok(1));
     block_in_place(|| {
         remove(&cluster, 1, 2);
-        let refusal = || match cluster.connect(1).call(&["SET", "other", "value"]) {
+        let refusal = || match cluster.connect(1).try_call(&["SET", "other", "value"])? {
             Value::Error(text) => text.starts_with("READONLY").then_some(()),
             _ => None,
         };
@@ -156,7 +156,7 @@ fn two_founders_that_lost_their_disks_begin_no_second_cluster() {
         cluster.delete_data(id);
         cluster.restart(id);
     }
-    let reply = cluster.connect(2).call(&["GET", "key"]);
+    let reply = eventually(|| cluster.connect(2).try_call(&["GET", "key"])).expect("the server answers");
     assert!(matches!(&reply, Value::Error(text) if text.starts_with("NOREPLICAS")), "{reply:?}");
     cluster.restart(1);
     assert_eq!([2, 3].map(|id| cluster.await_end(id).code()), [Some(1); 2]);

@@ -138,7 +138,8 @@ fn a_change_of_rights_reaches_the_clients_of_all_servers() {
 
 #[test]
 fn a_login_with_outdated_rules_ends_when_the_server_has_caught_up() {
-    let mut cluster = Cluster::start(3, &[]);
+    // After a request timeout without a leader, the server would close the connection anyway.
+    let mut cluster = Cluster::start(3, &["--request-timeout", "1m"]);
     let mut root = cluster.connect(1);
     root.call(&["ACL", "SETUSER", "anna", "on", ">sesame", "~*", "+@all"]);
     let mut earlier = log_in(cluster.port(1), "anna", "sesame");

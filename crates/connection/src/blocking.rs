@@ -51,6 +51,7 @@ pub fn wait_for_data<S>(
         end: None,
         unblocked: None,
         is_first: true,
+        has_looked: false,
         counts,
         state,
     };
@@ -77,6 +78,8 @@ struct WaitForData {
     /// Whether a key of the wrong type makes the command fail. In later looks, `BLPOP` and the like
     /// skip such a key.
     is_first: bool,
+    /// Whether a look has succeeded. Only then may the client get an empty reply.
+    has_looked: bool,
     /// Numbers of elements of the sources that the current look hasn't reached.
     counts: vec::IntoIter<Reply>,
     state: State,
@@ -110,12 +113,16 @@ impl WaitForData {
             return end;
         }
         let is_over = self.end.is_some_and(|end| end <= wakeup.now);
-        let timed_out = || Progress::Replies(vec![Value::NullArray]);
+        let has_looked = self.has_looked;
+        let timed_out = || match has_looked {
+            true => Progress::Replies(vec![Value::NullArray]),
+            false => Progress::Disconnect("a command that waits couldn't look for data before its timeout"),
+        };
         match self.state {
             State::New => self.begin(wakeup),
             // Without a majority, counting may take longer than the client wants to wait.
-            State::Counts if !self.is_first && is_over => timed_out(),
-            State::Counts if !self.is_first => Progress::Wait(self.end),
+            State::Counts if has_looked && is_over => timed_out(),
+            State::Counts if has_looked => Progress::Wait(self.end),
             State::Idle | State::Paused(_) if is_over => timed_out(),
             State::Idle if self.client().take_turn() => self.look(wakeup),
             State::Idle => Progress::Wait(self.end),
@@ -199,6 +206,7 @@ impl WaitForData {
             }
             return self.submit(source.attempt.clone(), State::Attempts(at), wakeup);
         }
+        self.has_looked = true;
         self.end_look(State::Idle, wakeup)
     }
 

@@ -71,6 +71,7 @@ pub struct ConnectionMachine<S> {
     task: Option<Box<Running<S>>>,
     /// Set after a request was refused or has timed out, until [`Self::end_refusal`].
     refusal: Option<NotExecuted>,
+    is_out_of_service: bool,
     is_stopping: bool,
     is_closing: bool,
     waker: Waker,
@@ -94,6 +95,7 @@ impl<S> ConnectionMachine<S> {
             held: None,
             task: None,
             refusal: None,
+            is_out_of_service: false,
             is_stopping: false,
             is_closing: false,
             waker,
@@ -103,6 +105,7 @@ impl<S> ConnectionMachine<S> {
     /// Begins or continues the requests that needn't wait, and encodes the replies that are ready.
     /// Returns whether the machine takes another request now.
     pub fn advance(&mut self, host: &mut impl Host<State = S>, now: Instant) -> bool {
+        self.is_stopping |= self.is_out_of_service && self.refusal.is_some();
         self.pipeline.encode(host.output());
         for (number, read) in self.pipeline.resume(host.output_bytes(), now) {
             host.submit(number, read);
@@ -186,6 +189,13 @@ impl<S> ConnectionMachine<S> {
     /// Refuses all requests that haven't begun, from now on, because the server is stopping.
     pub fn stop(&mut self) {
         self.is_stopping = true;
+    }
+
+    /// Tells whether the server is [out of service](pontoon_replica::Replica::is_out_of_service).
+    /// While it is, a blocking command closes the connection unless it's taking data, and the first
+    /// request that fails [stops](Self::stop) the connection.
+    pub fn set_out_of_service(&mut self, is_out_of_service: bool) {
+        self.is_out_of_service = is_out_of_service;
     }
 
     /// The reason for refusing requests that haven't begun, if there is one.
@@ -305,7 +315,8 @@ impl<S> ConnectionMachine<S> {
     }
 
     fn resume(&mut self, mut running: Box<Running<S>>, host: &mut impl Host<State = S>, now: Instant) {
-        let is_closing = self.is_closing || self.is_stopping;
+        let is_closing =
+            self.is_closing || self.is_stopping || (self.is_out_of_service && running.task.is_blocking);
         let wakeup = Wakeup { now, answer: running.answer.take(), is_closing, waker: &self.waker };
         let first = running.task.request.take().map(Progress::Submit);
         let time = running.timer.time(now);

@@ -58,9 +58,10 @@ pub(crate) fn refusal(reason: &NotExecuted, may_repeat: bool) -> Value {
             "this server has too many requests, is busy with a slow write, or has just started and executes its \
              log again; try again later, or use another server",
         ),
-        NotExecuted::Stopping => {
-            ("READONLY", "this server is stopping, was removed, or has a full disk; use another server")
-        }
+        NotExecuted::Stopping => (
+            "READONLY",
+            "this server is stopping, reaches no majority, was removed, or has a full disk; use another server",
+        ),
         NotExecuted::Refused(refusal) => return Value::Error(Cow::Borrowed(refused(*refusal))),
     };
     if may_repeat {

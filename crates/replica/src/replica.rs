@@ -6,6 +6,7 @@ mod membership;
 mod mutants;
 mod proposals;
 mod ready;
+mod service;
 mod time;
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -72,6 +73,8 @@ pub struct Replica {
     first_pre_votes: PreVotes,
     /// The tick of the last message from each member.
     heard_at: BTreeMap<NodeId, u64>,
+    /// The last tick at which this member led, or got a message from its leader.
+    led_at: u64,
     /// Term, leader and role after the last ready loop.
     leadership: (u64, u64, StateRole),
     messages: Vec<Message>,
@@ -138,6 +141,7 @@ impl Replica {
             membership_changes: MembershipChanges::default(),
             first_pre_votes: PreVotes::new(),
             heard_at: BTreeMap::new(),
+            led_at: 0,
             leadership: (0, 0, StateRole::Follower),
             messages: Vec::new(),
             answers: Vec::new(),

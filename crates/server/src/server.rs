@@ -1,5 +1,6 @@
 //! A server's life: open the folder, recover, run, stop.
 
+mod joining;
 mod recovery;
 
 use std::{
@@ -13,16 +14,16 @@ use std::{
 };
 
 use crossbeam_channel::{Receiver, bounded, unbounded};
-use pontoon_kv::{Addresses, FolderId, Machine, NodeId, keyspaces};
+use pontoon_kv::{FolderId, Machine, keyspaces};
 use pontoon_replica::{Config, Input, Replica, Role};
 use pontoon_storage::{
     DataFolder, FolderError, FolderWatch, Log, ProgressFile, StateStore,
     state::{Notice, Notify},
 };
 use pontoon_wire::handshake::Identity;
-use tokio::{runtime::Handle, sync::watch, task::JoinHandle};
+use tokio::{sync::watch, task::JoinHandle};
 
-use self::recovery::Recovered;
+use self::{joining::join, recovery::Recovered};
 use crate::{
     Settings, Status,
     admin::AdminPort,
@@ -330,39 +331,6 @@ fn random_folder_id() -> Result<FolderId, StartError> {
     Ok(FolderId(u128::from_le_bytes(bytes)))
 }
 
-/// Asks the servers in `settings.join`, one after another, to add this server to their cluster.
-fn join(
-    settings: &mut Settings,
-    folder: FolderId,
-    addresses: &Addresses,
-    runtime: &Handle,
-) -> Result<(), StartError> {
-    // A new server has no node id yet, and gets the cluster's name from the members.
-    let (node, cluster) = (NodeId(0), String::new());
-    let new = Identity { node, cluster, ..settings.identity(folder, addresses.clone()) };
-    let mut failure = "--join names no other server: add the address of a member".to_string();
-    // The list may contain this server.
-    for contact in settings.join.iter().filter(|contact| **contact != new.addresses.peer) {
-        match runtime.block_on(peer::join(contact, new.clone())) {
-            Ok(assignment) if settings.clone().adopt(&assignment) => {
-                tracing::info!(
-                    node = assignment.node.0,
-                    cluster = assignment.cluster,
-                    contact,
-                    "joined the cluster"
-                );
-                settings.adopt(&assignment);
-                return Ok(());
-            }
-            Ok(assignment) => {
-                failure = format!("{contact} has a malformed cluster name {:?}", assignment.cluster)
-            }
-            Err(error) => failure = error.to_string(),
-        }
-    }
-    Err(StartError { text: failure, is_temporary: true })
-}
-
 /// Passes notices from the state store to the core, and failures to [`Server::failed`].
 fn notifier(core: CoreHandle, fatal: Fatal) -> Notify {
     Arc::new(move |notice| match notice {
@@ -406,6 +374,7 @@ impl CoreBuilder {
             read_scheduler: ReadScheduler::default(),
             outcome_bytes: 0,
             received: Vec::new(),
+            is_out_of_service: false,
             peers,
         };
         inbox.open(Box::new(core));

@@ -5,7 +5,7 @@ mod client_support;
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use client_support::{Client, Server, TIMEOUT, frame, pass, settings};
+use client_support::{Client, Server, TIMEOUT, frame, pass, patient_settings};
 use pontoon_kv::{Observer, Reply, acl::Users};
 use pontoon_replica::{Input, Request, Ticket};
 use pontoon_server::{Settings, core::Event};
@@ -22,9 +22,10 @@ enum End {
     Stop,
     Eviction,
     MissedMessages,
+    OutOfService,
 }
 
-const ENDS: [End; 8] = [
+const ENDS: [End; 9] = [
     End::Timeout,
     End::Unblock,
     End::Kill,
@@ -33,6 +34,7 @@ const ENDS: [End; 8] = [
     End::Stop,
     End::Eviction,
     End::MissedMessages,
+    End::OutOfService,
 ];
 
 const CLIENT_MEMORY_BYTES: usize = 1 << 20;
@@ -49,7 +51,7 @@ struct Scene {
 impl Scene {
     /// Returns once the worker's attempt to pop from `k` is in flight.
     async fn start(end: End) -> (Scene, Ticket) {
-        let settings = Settings { client_memory_bytes_max: CLIENT_MEMORY_BYTES, ..settings() };
+        let settings = Settings { client_memory_bytes_max: CLIENT_MEMORY_BYTES, ..patient_settings() };
         let server = Server::with(settings, 1024).await;
         server.core.publish_users(&worker_with(&["~k*", "~l"]));
         let (mut worker, other) = (server.connect().await, server.connect().await);
@@ -90,6 +92,7 @@ impl Scene {
                 server.answer(server.next().await[0].0, Reply::Ok);
                 other.expect("+OK\r\n").await;
             }
+            End::OutOfService => server.core.update_notice(|notice| notice.is_out_of_service = true),
             End::MissedMessages => server.core.notifier().on_snapshot(),
         }
         // All tasks share one thread, so the worker's connection has seen the event after this.
@@ -114,7 +117,7 @@ async fn an_attempt_in_flight_gets_its_reply_whatever_ends_the_wait() {
         scene.server.answer(attempt, Reply::Array(vec![Reply::Bytes("k".into()), Reply::Bytes("x".into())]));
         scene.worker.expect("*2\r\n$1\r\nk\r\n$1\r\nx\r\n").await;
         match end {
-            End::Timeout | End::Unblock => scene.worker.ask(&["PING"], "+PONG\r\n").await,
+            End::Timeout | End::Unblock | End::OutOfService => scene.worker.ask(&["PING"], "+PONG\r\n").await,
             _ => scene.worker.expect_closed().await,
         }
     }

@@ -16,7 +16,7 @@ use crate::{
     login::with_advice,
     remote::{
         access::Access,
-        connection::{Connection, ConnectionError},
+        connection::{Connection, ConnectionError, while_refused},
         info::{self, Info, Probe},
     },
     terminal::{failure::Failure, output},
@@ -105,8 +105,8 @@ pub fn drain(args: DrainArgs) -> Result<(), Failure> {
 fn stop(server: &Member, cluster: &Cluster) -> Result<(), Failure> {
     let id = server.id;
     let failed = |error| Failure::new(format_args!("server {id} at {}: {error}", server.client));
-    let mut connection =
-        Connection::open(&server.client, &cluster.access, cluster.deadline).map_err(failed)?;
+    let open = || Connection::open(&server.client, &cluster.access, cluster.deadline);
+    let mut connection = while_refused(ConnectionError::is_not_listening, open).map_err(failed)?;
     // After `SHUTDOWN`, a closed connection means that the server has stopped. But a server with
     // too many clients closes new connections, too. The reply to this request proves that the
     // server has accepted the connection.
@@ -304,7 +304,14 @@ impl Cluster {
     /// Sends a command to the first server that can execute it. If a connection breaks, the command
     /// may be executed twice. All commands in this module can be repeated without harm.
     pub fn call(&mut self, words: &[&str]) -> Result<Value, Failure> {
-        let mut failure = None;
+        while_refused(|(_, all_refuse): &(_, bool)| *all_refuse, || self.try_each(words))
+            .map_err(|(failure, _)| failure)
+    }
+
+    /// Tries each server once. An error also says whether all of them have refused the connection,
+    /// and there's time for another attempt.
+    fn try_each(&mut self, words: &[&str]) -> Result<Value, (Failure, bool)> {
+        let (mut failure, mut all_refuse) = (None, Instant::now() + POLL_INTERVAL < self.deadline);
         let known = self.connection.take().map(Ok);
         let servers: Vec<_> = known.into_iter().chain(self.servers.clone().into_iter().map(Err)).collect();
         for (left, server) in (1..=servers.len() as u32).rev().zip(servers) {
@@ -312,7 +319,11 @@ impl Cluster {
             let deadline = Instant::now() + self.deadline.saturating_duration_since(Instant::now()) / left;
             let connection = match server {
                 Ok(connection) => Ok(connection),
-                Err(address) => Connection::open(&address, &self.access, deadline),
+                Err(address) => {
+                    let opened = Connection::open(&address, &self.access, deadline);
+                    all_refuse &= opened.as_ref().is_err_and(ConnectionError::is_not_listening);
+                    opened
+                }
             };
             match connection.and_then(|mut open| Ok((open.call(words, deadline)?, open))) {
                 Ok((Value::Error(error), _)) => {
@@ -333,7 +344,7 @@ impl Cluster {
                 Err(_) => {}
             }
         }
-        Err(failure.unwrap_or_else(|| Failure::new("no server is given: set --servers")))
+        Err((failure.unwrap_or_else(|| Failure::new("no server is given: set --servers")), all_refuse))
     }
 
     pub fn members(&mut self) -> Result<Vec<Member>, Failure> {

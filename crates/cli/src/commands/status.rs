@@ -74,7 +74,7 @@ fn describe_cluster(mut rows: Vec<Row>, access: Access) -> String {
     if answering.is_empty() {
         return table(&rows);
     }
-    let timeout = TIMEOUT * answering.len() as u32;
+    let timeout = TIMEOUT * answering.len() as u32 + pontoon_server::REOPEN_TIME;
     let ask_cluster = || Cluster::of(answering.clone(), access.clone(), timeout);
     let members = ask_cluster().members().unwrap_or_default();
     mark_removed(&mut rows, &members);
@@ -244,7 +244,7 @@ mod tests {
     use crate::remote::info::tests::info;
 
     fn rows() -> Vec<Row> {
-        let down = || Err(ConnectionError::Unreachable("connection refused".to_string()));
+        let down = || Err(ConnectionError::NotListening);
         vec![
             ("127.0.0.1:7001".to_string(), Ok(info(1, "leader", 3))),
             ("127.0.0.1:7002".to_string(), Ok(Info { leader: Some(1), ..info(2, "follower", 3) })),

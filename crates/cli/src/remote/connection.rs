@@ -4,10 +4,12 @@ use std::{
     io::{self, Read, Write},
     net::{TcpStream, ToSocketAddrs},
     sync::Arc,
+    thread,
     time::{Duration, Instant, SystemTime},
 };
 
 use bytes::BytesMut;
+use pontoon_server::REOPEN_TIME;
 use pontoon_wire::{
     resp::{self, ReplyLimits, ReplyParser, Value},
     tls,
@@ -23,12 +25,21 @@ pub enum ConnectionError {
     /// The server can't be reached, or didn't reply in time.
     #[error("{0}")]
     Unreachable(String),
+    /// No server runs, or the server is out of service.
+    #[error("connection refused")]
+    NotListening,
     #[error("the server closed the connection")]
     Closed,
     #[error("refused: {}", with_advice(.0))]
     Refused(String),
     #[error("not a Pontoon server: {0}")]
     NotPontoon(String),
+}
+
+impl ConnectionError {
+    pub fn is_not_listening(&self) -> bool {
+        matches!(self, ConnectionError::NotListening)
+    }
 }
 
 #[derive(Debug)]
@@ -116,6 +127,22 @@ impl Connection {
     }
 }
 
+/// Repeats an attempt while its error is a refused connection, for up to [`REOPEN_TIME`]. A server
+/// that is out of service opens its port only for moments.
+pub fn while_refused<T, E>(
+    is_refused: impl Fn(&E) -> bool,
+    mut attempt: impl FnMut() -> Result<T, E>,
+) -> Result<T, E> {
+    const PAUSE: Duration = Duration::from_millis(10);
+    let end = Instant::now() + REOPEN_TIME;
+    loop {
+        match attempt() {
+            Err(error) if is_refused(&error) && Instant::now() < end => thread::sleep(PAUSE),
+            result => return result,
+        }
+    }
+}
+
 fn tls_connection(address: &str, config: &Arc<ClientConfig>) -> Result<ClientConnection, ConnectionError> {
     let name = tls::server_name(address).map_err(ConnectionError::Unreachable)?;
     let connection = ClientConnection::new(config.clone(), name);
@@ -131,7 +158,7 @@ fn time_left(deadline: Instant) -> Result<Duration, ConnectionError> {
 
 fn unreachable(error: io::Error) -> ConnectionError {
     match error.kind() {
-        io::ErrorKind::ConnectionRefused => ConnectionError::Unreachable("connection refused".to_string()),
+        io::ErrorKind::ConnectionRefused => ConnectionError::NotListening,
         io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => timed_out(),
         io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe | io::ErrorKind::UnexpectedEof => {
             ConnectionError::Closed

@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use super::{
     access::Access,
-    connection::{Connection, ConnectionError},
+    connection::{Connection, ConnectionError, while_refused},
 };
 
 /// A server's progress: the raft section of its `INFO`, with the same names.
@@ -78,8 +78,20 @@ impl Probe {
         Probe { address, access, connection: None }
     }
 
-    /// Asks the server. This may take longer than `timeout` if a DNS lookup does.
+    /// Asks the server, even if it's out of service. This may take longer than `timeout` if a DNS
+    /// lookup does, or if the server refuses connections.
     pub fn info(&mut self, timeout: Duration) -> Result<Info, ConnectionError> {
+        // The server may have closed the connection of the last request.
+        if self.connection.is_some() {
+            match self.ask(timeout) {
+                Err(ConnectionError::Closed) => {}
+                result => return result,
+            }
+        }
+        while_refused(ConnectionError::is_not_listening, || self.ask(timeout))
+    }
+
+    fn ask(&mut self, timeout: Duration) -> Result<Info, ConnectionError> {
         let deadline = Instant::now() + timeout;
         let mut connection = match self.connection.take() {
             Some(connection) => connection,

@@ -397,6 +397,12 @@ impl Connection {
         self.socket.write_all(bytes)
     }
 
+    /// Waits for the server's next step, and returns whether it closes the connection.
+    pub fn is_closed(&mut self) -> bool {
+        let read = self.socket.read(&mut [0]);
+        matches!(read.map_err(|error| error.kind()), Ok(0) | Err(std::io::ErrorKind::ConnectionReset))
+    }
+
     /// Returns the next reply. `None`: the connection has ended, or was silent for 30 s.
     pub fn receive(&mut self) -> Option<Value> {
         loop {

@@ -152,7 +152,7 @@ impl Subscribers {
     }
 
     /// Disconnects all subscribers, because they have missed messages.
-    pub fn disconnect_all(&self) {
+    pub(crate) fn disconnect_all(&self) {
         for mailbox in self.mailboxes.read().values().flatten() {
             mailbox.fail("the server has skipped messages, because it was too far behind");
         }

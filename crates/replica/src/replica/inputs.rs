@@ -37,6 +37,7 @@ impl Replica {
             self.server_session.retry(self.now);
             self.client_sessions.retry(self.now);
         }
+        self.observe_leader();
         self.time_out();
         self.release_old_views();
     }
@@ -44,7 +45,7 @@ impl Replica {
     /// Answers the requests whose deadline has come.
     fn time_out(&mut self) {
         let first = self.answers.len();
-        self.give_up(GiveUp::TimedOut { now: self.now });
+        self.give_up(GiveUp::TimedOut { now: self.last_due_deadline() });
         if self.apply_lag.is_stalled(self.now) && self.leader().is_some() {
             // The requests have waited for the state machine, not for a majority.
             for (_, answer) in &mut self.answers[first..] {

@@ -14,6 +14,7 @@ mod backup;
 mod closing;
 mod host;
 mod input;
+mod notices;
 mod output;
 mod refusal;
 mod requests;
@@ -35,7 +36,7 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use self::{host::ServerHost, input::Input, output::Output, time_slice::TimeSlice};
+use self::{host::ServerHost, input::Input, notices::Notices, output::Output, time_slice::TimeSlice};
 use super::{clients::Registration, memory::Share, service::Service, state::ConnectionState, tls::Stream};
 use crate::{
     core::ClientHandle,
@@ -114,6 +115,7 @@ struct Connection<'a> {
     unauthenticated: Option<Unauthenticated>,
     input: Input,
     memory: Share<'a>,
+    notices: Notices,
     time_slice: TimeSlice,
     /// Number of the oldest request in the pipeline, and the time since which it's the oldest.
     oldest: Option<(u32, Instant)>,
@@ -171,6 +173,7 @@ impl<'a> Connection<'a> {
                 large_write: None,
             },
             memory: service.memory.open(),
+            notices: Notices::new(service.core.notices()),
             time_slice: TimeSlice::default(),
             oldest: None,
             waker,
@@ -189,8 +192,10 @@ impl<'a> Connection<'a> {
         let mut stopped = pin!(async { drop(stop.wait_for(|stop| *stop).await) });
         let client = self.host.state.client.clone();
         let mut killed = pin!(client.killed());
+        let mut noticed = pin!(self.notices.changed());
         let mut has_left = false;
         loop {
+            self.check_notice();
             if self.host.state.users.has_changed().unwrap_or(false) {
                 self.on_users_changed();
             }
@@ -242,6 +247,13 @@ impl<'a> Connection<'a> {
                 }
                 () = wait(self.unauthenticated.as_ref().map(Unauthenticated::evicted)) => return Err(evicted()),
                 () = &mut stopped, if !self.machine.is_stopping() => self.on_stop(next, &mut reader).await?,
+                () = &mut noticed => {
+                    self.check_notice();
+                    noticed.set(self.notices.changed());
+                }
+                () = wait(self.notices.stop_at.map(sleep_until)), if !self.machine.is_stopping() => {
+                    self.on_stop(next, &mut reader).await?;
+                }
                 () = self.woken.0.notified(), if self.machine.has_task() || host.state.subscription.is_some() => {}
                 () = wait(self.machine.wake_at().map(|at| sleep_until(at.into()))) => {}
                 () = std::future::ready(()), if next == Next::Turn => {}

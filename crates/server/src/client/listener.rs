@@ -1,5 +1,7 @@
 //! The port that clients connect to.
 
+mod port;
+
 use std::{
     net::{SocketAddr, ToSocketAddrs},
     os::fd::AsRawFd,
@@ -8,13 +10,16 @@ use std::{
     time::Duration,
 };
 
-use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
+use socket2::{SockRef, TcpKeepalive};
 use tokio::{
-    net::{TcpListener, TcpStream},
+    net::TcpStream,
     sync::watch,
     task::{JoinError, JoinSet},
+    time::sleep_until,
 };
 
+use self::port::Port;
+pub use self::port::REOPEN_TIME;
 use super::{
     command::member_queries,
     connection,
@@ -23,15 +28,8 @@ use super::{
 };
 use crate::{
     Settings,
-    net::{
-        future::{now_or_never, wait},
-        tls::is_local,
-        unauthenticated::ACCEPTS_PER_YIELD,
-    },
+    net::{future::wait, tls::is_local, unauthenticated::ACCEPTS_PER_YIELD},
 };
-
-/// Maximum number of connections that the kernel queues until they're accepted.
-const BACKLOG: i32 = 1024;
 
 /// The system probes an idle connection after this time, and closes it after three probes without a
 /// reply. So the server notices after 90 s that a client has vanished without closing its
@@ -63,8 +61,7 @@ pub enum BindError {
 /// A bound port. The kernel queues connections until [`Listener::serve`] accepts them.
 #[derive(Debug)]
 pub struct Listener {
-    socket: TcpListener,
-    address: SocketAddr,
+    port: Port,
     pub(super) tls: Option<Arc<Tls>>,
 }
 
@@ -84,8 +81,8 @@ impl Listener {
         };
         let mut failure = std::io::Error::other("the name has no address");
         for address in addresses {
-            match open(address).and_then(|socket| Ok((socket.local_addr()?, socket))) {
-                Ok((address, socket)) => return Ok(Listener { socket, address, tls }),
+            match Port::open(address) {
+                Ok(port) => return Ok(Listener { port, tls }),
                 Err(error) => failure = error,
             }
         }
@@ -97,7 +94,7 @@ impl Listener {
     }
 
     pub fn address(&self) -> SocketAddr {
-        self.address
+        self.port.address
     }
 
     /// Serves clients until `stop` turns true or its sender is dropped. Then it refuses new
@@ -112,9 +109,16 @@ impl Listener {
         let mut measuring = pin!(service.statistics.measure_rate(&service.core));
         let mut answering = pin!(member_queries::serve(service.clone()));
         let mut following_files = pin!(wait(self.tls.map(Tls::follow_files)));
+        let (mut port, mut notices) = (self.port, service.core.notices());
         loop {
             tokio::select! {
-                connection = self.socket.accept() => match connection {
+                Ok(()) = notices.changed() => port.set_out_of_service(notices.borrow().is_out_of_service),
+                () = wait(port.switch_at.map(sleep_until)) => {
+                    if let Err(error) = port.switch(|stream, address| connections.serve(stream, address)) {
+                        connections.log_failed_accept(&error);
+                    }
+                }
+                connection = port.accept() => match connection {
                     Ok((stream, address)) => {
                         connections.serve(stream, address);
                         accepted += 1;
@@ -134,28 +138,11 @@ impl Listener {
                 () = &mut stopped => break,
             }
         }
-        // Clients in the backlog may have sent a request. A refusal tells them that the request
-        // wasn't executed.
-        for _ in 0..BACKLOG {
-            let Some(Ok((stream, address))) = now_or_never(self.socket.accept()).await else { break };
-            connections.serve(stream, address);
-        }
-        drop(self.socket);
+        port.close(|stream, address| connections.serve(stream, address));
         while let Some(ended) = connections.tasks.join_next().await {
             log_panic(ended);
         }
     }
-}
-
-fn open(address: SocketAddr) -> std::io::Result<TcpListener> {
-    let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
-    // Without this, a restart would fail until the system forgets the connections of the previous
-    // run.
-    socket.set_reuse_address(true)?;
-    socket.set_nonblocking(true)?;
-    socket.bind(&address.into())?;
-    socket.listen(BACKLOG)?;
-    TcpListener::from_std(socket.into())
 }
 
 struct Connections {

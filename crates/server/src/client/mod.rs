@@ -31,5 +31,5 @@ mod tls;
 use pontoon_connection::reply;
 
 pub(crate) use command::announce_leaders;
-pub use listener::{BindError, Listener};
+pub use listener::{BindError, Listener, REOPEN_TIME};
 pub use service::Service;

@@ -44,6 +44,13 @@ pub enum SubmitError {
     Stopped,
 }
 
+/// The state of this server that makes its clients leave.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Notice {
+    /// See [`pontoon_replica::Replica::is_out_of_service`].
+    pub is_out_of_service: bool,
+}
+
 /// A handle on the core that is cheap to clone. Connections use it to send requests and get
 /// answers. The core's threads use it to report results and publish figures.
 #[derive(Clone)]
@@ -64,6 +71,7 @@ struct Shared {
     read_context: RwLock<(ReadContext, Instant)>,
     members: RwLock<Arc<Members>>,
     users: watch::Sender<Arc<Users>>,
+    notice: watch::Sender<Notice>,
     /// The other members, or `None` if this server isn't the leader.
     followers: Mutex<Option<Vec<Follower>>>,
     is_disk_full: AtomicBool,
@@ -96,6 +104,7 @@ impl CoreHandle {
                 read_context: RwLock::new((ReadContext::default(), Instant::now())),
                 members: RwLock::default(),
                 users: watch::Sender::default(),
+                notice: watch::Sender::default(),
                 followers: Mutex::default(),
                 is_disk_full: AtomicBool::new(false),
                 notifier: Notifier::default(),
@@ -181,11 +190,16 @@ impl CoreHandle {
         self.shared.notifier.has_listeners()
     }
 
-    /// Makes blocked clients check for data again, and disconnects subscribers. Called when this
-    /// server will get no more log entries.
-    pub(crate) fn disconnect_listeners(&self) {
-        self.blocked_clients().wake_all();
-        self.subscribers().disconnect_all();
+    /// Returns a receiver of this server's notice. The current notice counts as unseen.
+    pub(crate) fn notices(&self) -> watch::Receiver<Notice> {
+        let mut notices = self.shared.notice.subscribe();
+        notices.mark_changed();
+        notices
+    }
+
+    /// Changes the notice, and wakes the port for clients and all of its connections.
+    pub fn update_notice(&self, change: impl FnOnce(&mut Notice)) {
+        self.shared.notice.send_modify(change);
     }
 
     /// Sends messages to other members. The messages may get lost.

@@ -16,6 +16,6 @@ pub(crate) use self::{
     inbox::CoreLoop,
 };
 pub use self::{
-    handle::{CoreHandle, SubmitError},
+    handle::{CoreHandle, Notice, SubmitError},
     inbox::{Event, Inbox},
 };

@@ -46,6 +46,8 @@ pub(crate) struct Core {
     /// Received snapshots that the core has announced to the replica in the current iteration.
     pub(crate) received: Vec<SnapshotMeta>,
     pub(crate) peers: Arc<Peers>,
+    /// The last value that the core has published in its [`Notice`](crate::core::Notice).
+    pub(crate) is_out_of_service: bool,
 }
 
 /// Job queues of the threads that do disk work for the core.
@@ -77,6 +79,8 @@ impl CoreLoop for Core {
             self.on_event(event);
         }
         self.tick_if_due();
+        // A connection must know this before it gets the answers that follow from it.
+        self.publish_service();
         for output in self.replica.outputs() {
             self.perform(output);
         }
@@ -249,6 +253,20 @@ impl Core {
         }
     }
 
+    fn publish_service(&mut self) {
+        let is_out = self.replica.is_out_of_service();
+        if std::mem::replace(&mut self.is_out_of_service, is_out) == is_out {
+            return;
+        }
+        self.handle.update_notice(|notice| notice.is_out_of_service = is_out);
+        match is_out {
+            true => tracing::warn!(
+                "sending clients away: this server reaches no majority, was removed, or has a full disk"
+            ),
+            false => tracing::info!("serving clients again"),
+        }
+    }
+
     fn publish_status(&self) {
         let now = self.replica.status();
         self.handle.publish_disk_full(now.disk_full);
@@ -257,11 +275,6 @@ impl Core {
             status.core_due = Some(self.next_tick);
             std::mem::replace(&mut status.replica, now.clone())
         });
-        if now.is_removed && !before.is_removed {
-            // A removed server gets no more log entries, so subscribers would wait forever for
-            // messages.
-            self.handle.disconnect_listeners();
-        }
         if (before.role, before.term, before.leader) != (now.role, now.term, now.leader) {
             let leader = now.leader.map_or(0, |leader| leader.0);
             let (role, last) = (now.role.name(), now.last.0);

@@ -197,6 +197,11 @@ pub fn settings() -> Settings {
     settings
 }
 
+/// Settings with which no test takes a noticeable part of the request timeout.
+pub fn patient_settings() -> Settings {
+    Settings { request_timeout: Duration::from_secs(24 * 3600), ..settings() }
+}
+
 /// A client's end of a connection.
 pub struct Client {
     pub stream: TcpStream,

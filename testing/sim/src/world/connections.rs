@@ -221,6 +221,7 @@ impl World {
         let Some(mut connection) = self.connections.open.remove(&id) else { return };
         let now = self.connections.epoch + Duration::from_micros(self.now);
         let (server, timer) = (connection.server, connection.machine.wake_at());
+        connection.machine.set_out_of_service(self.nodes[server].running().replica.is_out_of_service());
         for (number, answer) in mem::take(&mut connection.answers) {
             // Only a server that stops, or that skips log entries, may fail to learn the outcome.
             if connection.pop.take_if(|pop| *pop == number).is_some()
@@ -247,6 +248,18 @@ impl World {
             self.schedule_in_process(server, (at - now).as_micros() as u64, ProcessEvent::Serve(id));
         }
         self.connections.open.insert(id, connection);
+    }
+
+    /// Wakes the connections of a server that has gone out of service, and stops its subscribers.
+    pub(super) fn send_clients_away(&mut self, server: Server) {
+        trace!(self, "n{} sends its clients away", node_id(server));
+        self.counts.add("servers out of service", 1);
+        for connection in self.connections.open.values_mut().filter(|open| open.server == server) {
+            if connection.host.state.subscription.counts() != [0; 3] {
+                connection.machine.stop();
+            }
+            connection.woken.wake_by_ref();
+        }
     }
 
     /// Tells the connections of a server that it's stopping.

@@ -413,7 +413,7 @@ impl World {
         let unix_ms = self.nodes[server].clock_ms(self.now, self.setup.config.tick_ms);
         let process = self.nodes[server].process();
         process.iteration_is_due = false;
-        let before = process.replica.status();
+        let (before, was_in_service) = (process.replica.status(), !process.replica.is_out_of_service());
         process.replica.step(Input::Clock { unix_ms, uptime_ms: self.now / MS });
         process.replica.step(Input::Listening(process.notifier.has_listeners()));
         let mut offered = Vec::new();
@@ -426,6 +426,9 @@ impl World {
         let outputs = process.replica.outputs();
         process.drop_refused(offered, &outputs);
         let status = process.replica.status();
+        if was_in_service && process.replica.is_out_of_service() {
+            self.send_clients_away(server);
+        }
         if (before.role, before.term, before.leader) != (status.role, status.term, status.leader) {
             let Status { role, term, leader, last, commit, applied, .. } = &status;
             let (role, leader) = (role.name(), leader.map_or(0, |leader| leader.0));

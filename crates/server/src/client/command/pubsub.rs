@@ -72,7 +72,7 @@ pub(super) fn check(words: &[Bytes], state: &ConnectionState) -> Result<(), Reje
     )))
 }
 
-pub(super) fn is_subscriber(state: &ConnectionState) -> bool {
+pub(crate) fn is_subscriber(state: &ConnectionState) -> bool {
     state.subscription.as_ref().is_some_and(|subscription| !subscription.is_empty())
 }
 

@@ -94,7 +94,10 @@ impl Connection<'_> {
         }
         let words = if is_copied { copies(&words) } else { words };
         let action = command::interpret(&words, &mut host.state, host.service);
-        let timer = RequestTimer::new(host.state.command, slow_log::first_words(words));
+        if self.subscribes_out_of_service() {
+            return self.machine.close();
+        }
+        let timer = RequestTimer::new(self.host.state.command, slow_log::first_words(words));
         let timer = if is_copied { timer.detached() } else { timer };
         match action.and_then(|action| self.check(action)) {
             Ok(action) => self.machine.on_request(action, timer, &mut self.host),

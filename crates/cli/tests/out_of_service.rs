@@ -1,0 +1,41 @@
+//! A server that can't serve sends its clients away, and operators still reach it.
+
+mod support;
+
+use std::{io::ErrorKind, process::Command};
+
+use pontoon_wire::resp::Value;
+use support::{Cluster, Connection, eventually};
+
+#[test]
+fn a_server_without_a_majority_sends_its_clients_away() {
+    let cluster = Cluster::start(3, &[]);
+    let [mut worker, mut subscriber, mut writer, mut idle] = [(); 4].map(|()| cluster.connect(3));
+    subscriber.call(&["SUBSCRIBE", "news"]);
+    worker.send(b"BLPOP jobs 0\r\n").unwrap();
+    let waits =
+        || format!("{:?}", idle.call(&["INFO", "clients"])).contains("blocked_clients:1").then_some(());
+    eventually(waits).expect("the worker waits");
+
+    (1..=2).for_each(|id| cluster.pause(id));
+    let is_sent_away = || match writer.try_call(&["INCR", "n"]) {
+        Some(reply) => matches!(reply, Value::Error(_)).then_some(false),
+        None => Some(true),
+    };
+    assert!(std::iter::from_fn(is_sent_away).take(5).any(|is_closed| is_closed), "{}", cluster.logs());
+    assert!([worker, subscriber, idle].iter_mut().all(Connection::is_closed), "{}", cluster.logs());
+    let refusal = eventually(|| Connection::open(cluster.port(3)).err()).expect("the port closes");
+    assert_eq!(refusal.kind(), ErrorKind::ConnectionRefused);
+
+    let names_the_others = || {
+        let mut status = Command::new(env!("CARGO_BIN_EXE_pontoon"));
+        let table = status.args(["status", "--servers", &cluster.addresses()[2]]).output().unwrap().stdout;
+        let table = String::from_utf8(table).unwrap();
+        (table.contains("candidate") && table.contains("no leader answers")).then_some(())
+    };
+    eventually(names_the_others).expect("`pontoon status` reaches the server");
+
+    (1..=2).for_each(|id| cluster.resume(id));
+    let serves = || cluster.connect(3).try_call(&["SET", "k", "v"]).filter(|reply| *reply == Value::OK);
+    eventually(serves).expect("the server serves again");
+}

@@ -1,0 +1,49 @@
+//! Decides whether this member is **out of service**: it can't serve clients, and other members
+//! perhaps can. Its server then sends the clients away.
+//!
+//! A member without a leader can't tell whether it's cut off, or whether the whole cluster has no
+//! majority. So it's out of service in both cases.
+
+use super::Replica;
+
+/// A member counts as cut off after a request timeout without a leader, but not before this many
+/// election timeouts. That leaves time for an election with two split votes.
+const CUT_OFF_ELECTIONS_MIN: u64 = 6;
+
+/// A member that is cut off gives up its requests at intervals of this many election timeouts.
+const GIVE_UP_ELECTIONS: u64 = 2;
+
+impl Replica {
+    /// Whether clients should use other members: this one has had no leader for a request timeout,
+    /// was removed, or drops entries because its disk is full.
+    pub fn is_out_of_service(&self) -> bool {
+        self.is_removed() || self.drops_entries() || self.cut_off_ticks().is_some()
+    }
+
+    /// Records the latest sign of life of a leader. Call this at each tick.
+    pub(super) fn observe_leader(&mut self) {
+        let heard_at = self.leader().and_then(|leader| self.heard_at.get(&leader).copied());
+        self.led_at = if self.leads() { self.now } else { self.led_at.max(heard_at.unwrap_or(0)) };
+    }
+
+    /// The latest deadline that ends at this tick. Clients of a member that is cut off don't wait
+    /// for their deadlines, because they leave only after their answers.
+    pub(super) fn last_due_deadline(&self) -> u64 {
+        let interval = GIVE_UP_ELECTIONS * u64::from(self.config.election_ticks);
+        match self.cut_off_ticks() {
+            Some(ticks) if ticks.is_multiple_of(interval) => self.now + self.config.request_timeout_ticks,
+            _ => self.now,
+        }
+    }
+
+    /// The time for which this member has counted as cut off. `None`: it doesn't.
+    fn cut_off_ticks(&self) -> Option<u64> {
+        let voters = &self.membership.voters;
+        // Without this member, the others have no majority. So its clients have no place to go.
+        if voters.len() <= 2 && voters.contains(&self.config.node) {
+            return None;
+        }
+        let elections = CUT_OFF_ELECTIONS_MIN * u64::from(self.config.election_ticks);
+        (self.now - self.led_at).checked_sub(self.config.request_timeout_ticks.max(elections))
+    }
+}
