@@ -12,6 +12,7 @@
 //!
 //! - [`ConnectionMachine`] is the state machine of one connection. Start reading there.
 //! - `pipeline` keeps the replies in the order of the requests, and `order` their effects.
+//!   `window` slows a connection down while its answers are late.
 //! - [`Task`] is a request that doesn't end with one answer of the core. [`blocking`],
 //!   [`transaction`] and [`pubsub`] have such requests.
 //! - [`notify`] lists the clients that wait for data or messages. The connections of a server share
@@ -30,7 +31,8 @@ pub mod reply;
 mod task;
 mod timer;
 pub mod transaction;
+mod window;
 
-pub use machine::{ConnectionMachine, Host};
+pub use machine::{ConnectionMachine, Host, REQUEST_TIMEOUT_DEFAULT};
 pub use task::{Action, Progress, Task, Wakeup};
 pub use timer::{RequestTimer, copies};

@@ -13,7 +13,12 @@ use crate::{
     Action, Progress, RequestTimer, Task, Wakeup,
     pipeline::Pipeline,
     reply::{self, Outcome},
+    window::Window,
 };
+
+/// Default time within which the core answers a request. redis-py waits for 5 s, and then sends a
+/// write again, which could execute it twice.
+pub const REQUEST_TIMEOUT_DEFAULT: Duration = Duration::from_secs(4);
 
 /// The driver's side of a [`ConnectionMachine`]. No method may block.
 pub trait Host {
@@ -35,6 +40,11 @@ pub trait Host {
 
     /// The protocol that the client has chosen.
     fn protocol(&self) -> Protocol;
+
+    /// The time within which the core answers a request.
+    fn request_timeout(&self) -> Duration {
+        REQUEST_TIMEOUT_DEFAULT
+    }
 
     /// Whether the client wants a reply to its latest request.
     fn wants_reply(&self) -> bool {
@@ -66,6 +76,7 @@ pub trait Host {
 /// - After a task has begun, the pipeline is empty until that task ends.
 pub struct ConnectionMachine<S> {
     pipeline: Pipeline,
+    window: Window,
     /// The next request, while it waits for earlier ones.
     held: Option<(Request, RequestTimer)>,
     task: Option<Box<Running<S>>>,
@@ -92,6 +103,7 @@ impl<S> ConnectionMachine<S> {
     pub fn new(waker: Waker) -> ConnectionMachine<S> {
         ConnectionMachine {
             pipeline: Pipeline::default(),
+            window: Window::default(),
             held: None,
             task: None,
             refusal: None,
@@ -110,7 +122,7 @@ impl<S> ConnectionMachine<S> {
         for (number, read) in self.pipeline.resume(host.output_bytes(), now) {
             host.submit(number, read);
         }
-        let may_begin = !self.is_closing && self.pipeline.has_room(host.output_bytes());
+        let may_begin = self.may_begin(host);
         if let Some((request, timer)) = self.held.take_if(|_| may_begin) {
             self.begin_request(request, timer, host, now);
         }
@@ -120,7 +132,7 @@ impl<S> ConnectionMachine<S> {
             None => {}
         }
         self.pipeline.encode(host.output());
-        self.is_idle() && !self.is_closing && self.pipeline.has_room(host.output_bytes())
+        self.is_idle() && self.may_begin(host)
     }
 
     /// Takes the client's next request.
@@ -174,6 +186,7 @@ impl<S> ConnectionMachine<S> {
         self.refuse_after(&answer);
         // Without a timer, the request is a postponed read, which will get another answer.
         if let Some(timer) = self.pipeline.answer(number, answer) {
+            timer.submitted().inspect(|at| self.window.on_answer(*at, now, host.request_timeout()));
             timer.submitted().filter(|_| is_executed).inspect(|at| host.on_executed(*at));
             host.on_end(&timer, timer.time(now), outcome);
             error.inspect(|error| host.on_error(error));
@@ -271,6 +284,12 @@ impl<S> ConnectionMachine<S> {
         self.pipeline.bytes() + held as usize + self.task.as_ref().map_or(0, |running| running.task.bytes)
     }
 
+    /// Whether the next request may begin. A refusal needs no room in the window.
+    fn may_begin(&self, host: &impl Host) -> bool {
+        let fits = self.refusal().is_some() || self.window.has_room(self.pipeline.in_flight());
+        fits && !self.is_closing && self.pipeline.has_room(host.output_bytes())
+    }
+
     fn is_idle(&self) -> bool {
         self.held.is_none() && self.task.is_none()
     }
@@ -294,6 +313,7 @@ impl<S> ConnectionMachine<S> {
             return;
         };
         timer.start(now);
+        self.window.on_submit(self.pipeline.in_flight(), now, host.request_timeout());
         let (number, request) = self.pipeline.submit(request, access, reply_protocol(host), timer);
         host.submit(number, request);
     }

@@ -142,6 +142,11 @@ impl Pipeline {
         self.is_waiting().then_some(self.first)
     }
 
+    /// Number of unanswered requests.
+    pub(crate) fn in_flight(&self) -> usize {
+        self.waiting
+    }
+
     pub(crate) fn is_waiting(&self) -> bool {
         self.waiting > 0
     }

@@ -21,17 +21,23 @@ pub(crate) struct ApplyLag {
 
 impl ApplyLag {
     pub(crate) fn on_tick(&mut self, now: u64, committed: Index, applied: Index) {
-        while self.commits.front().is_some_and(|(_, index)| *index <= applied) {
-            self.commits.pop_front();
-        }
+        self.forget(applied);
         let newest = self.commits.back().map_or(applied, |(_, index)| *index);
         if committed > newest && self.commits.len() < COMMITS_MAX {
             self.commits.push_back((now, committed));
         }
     }
 
-    pub(crate) fn on_progress(&mut self, now: u64) {
+    pub(crate) fn on_progress(&mut self, now: u64, applied: Index) {
         self.progress_at = now;
+        // The answers to these entries may release further requests before the next tick.
+        self.forget(applied);
+    }
+
+    fn forget(&mut self, applied: Index) {
+        while self.commits.front().is_some_and(|(_, index)| *index <= applied) {
+            self.commits.pop_front();
+        }
     }
 
     /// Whether the state machine is stuck in one batch of entries, as during a slow write. One that

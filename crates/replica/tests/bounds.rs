@@ -70,6 +70,5 @@ fn a_member_that_applies_entries_late_accepts_no_requests() {
     assert_eq!(leader.client(3, "INCR n"), ["3: not executed (Busy)"]);
     let index = Index(leader.replica.status().last.0);
     leader.step(Input::Applied { index, outcomes: Vec::new(), next_work: None, slow_steps: 0 });
-    leader.pass(1);
     assert_ne!(leader.client(4, "INCR n"), ["4: not executed (Busy)"]);
 }

@@ -158,7 +158,7 @@ impl Settings {
             insecure: false,
             connections_max: 10_000,
             client_memory_bytes_max: 0,
-            request_timeout: Duration::from_secs(5),
+            request_timeout: pontoon_connection::REQUEST_TIMEOUT_DEFAULT,
             snapshot_log_bytes: Some(128 << 20),
             tick: Duration::from_millis(25),
             heartbeat_ticks: 2,

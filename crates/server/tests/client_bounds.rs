@@ -5,7 +5,7 @@ mod client_support;
 use std::time::Duration;
 
 use bytes::Bytes;
-use client_support::{Server, TIMEOUT, frame, pass, settings};
+use client_support::{Server, TIMEOUT, frame, pass, patient_settings, settings};
 use pontoon_kv::{Limits, ReadContext, Reply};
 use pontoon_replica::{Answer, NotExecuted, Unknown};
 use pontoon_server::client::{BindError, Listener};
@@ -13,42 +13,56 @@ use tokio::io::AsyncWriteExt;
 
 #[tokio::test]
 async fn at_most_1024_requests_of_a_connection_are_in_flight() {
-    let server = Server::start().await;
+    let server = Server::with(patient_settings(), 1024).await;
     let mut client = server.connect().await;
     client.send(frame(&["INCR", "k"]).repeat(3000)).await;
-    let mut answered = 0;
-    while answered < 3000 {
-        let count = (3000 - answered).min(1024);
+    for count in [128, 256, 512, 1024, 1024, 56] {
         let requests = server.next_requests(count).await;
         server.assert_nothing_submitted();
         for (ticket, _) in requests.iter().rev() {
             server.answer(*ticket, Reply::Integer(0));
         }
         client.expect(":0\r\n".repeat(count)).await;
-        answered += count;
+    }
+}
+
+/// Otherwise the requests of a burst would time out, or get `-TRYAGAIN`.
+#[tokio::test]
+async fn a_late_answer_slows_its_connection_down() {
+    let server = Server::with(patient_settings(), 1024).await;
+    let mut client = server.connect().await;
+    client.send(frame(&["INCR", "k"]).repeat(400)).await;
+    for count in [128, 64, 32, 16, 16] {
+        let requests = server.next_requests(count).await;
+        pass(patient_settings().request_timeout / 4).await;
+        for (ticket, _) in requests {
+            server.assert_nothing_submitted();
+            server.answer(ticket, Reply::Integer(0));
+            client.expect(":0\r\n").await;
+        }
     }
 }
 
 #[tokio::test]
 async fn requests_in_flight_are_bounded_in_bytes() {
-    let server = Server::start().await;
+    let server = Server::with(patient_settings(), 1024).await;
     let client = server.connect().await;
     let key = vec![b'x'; 60 << 10];
     let (_reader, mut writer) = client.stream.into_split();
     let sending = tokio::spawn(async move {
-        let request = frame(&[&b"STRLEN"[..], &key]);
-        for _ in 0..600 {
+        let request = frame(&[&[&b"EXISTS"[..]][..], &[&key[..]; 10]].concat());
+        for _ in 0..60 {
             writer.write_all(&request).await.expect("the server reads in the end");
         }
         writer
     });
     // 32 MiB are exceeded by the last of these.
-    let requests = server.next_requests(547).await;
+    let requests = server.next_requests(55).await;
     server.assert_nothing_submitted();
     for (ticket, _) in requests {
         server.answer(ticket, Reply::Integer(0));
     }
-    server.next_requests(53).await;
+    server.next_requests(5).await;
     drop(sending.await.expect("no panic"));
 }
 

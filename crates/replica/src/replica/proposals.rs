@@ -178,7 +178,7 @@ impl Replica {
             self.on_outcome(key, outcome);
         }
         self.applied = self.applied.max(index);
-        self.apply_lag.on_progress(self.now);
+        self.apply_lag.on_progress(self.now, self.applied);
         self.apply_memberships();
         self.advance_applied();
     }

@@ -64,8 +64,8 @@ pub(super) fn leader_partition(cluster: &mut dyn Cluster, _: &Run) -> Result<(),
     let replies = integers(cluster, &ops);
     let is_distinct = replies.windows(2).all(|pair| pair[0] < pair[1]) && replies.last() <= Some(&1);
     ensure!(is_distinct, "each decrement takes effect once", "{replies:?}");
-    // Only a request timeout, which takes 5 s, leaves outcomes unknown.
-    let is_complete = replies.len() == 100 || cluster.now() > start + 4 * SECOND;
+    // Only a request timeout, which takes at least 4 s less a tick, leaves outcomes unknown.
+    let is_complete = replies.len() == 100 || cluster.now() > start + 3_950 * MS;
     ensure!(is_complete, "every decrement has a reply", "only {} do", replies.len());
     let counter = outcome(cluster, leader, "INCRBY counter 0")?;
     let Outcome::Reply(Reply::Integer(value)) = counter else {

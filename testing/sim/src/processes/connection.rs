@@ -12,7 +12,7 @@ use pontoon_wire::resp::{ReplyLimits, ReplyParser, Value, encode_request};
 
 use crate::{client::reply, history::Outcome};
 
-/// Time limit of a read, longer than a server's request timeout of 5 s.
+/// Time limit of a read, longer than a server's request timeout of 4 s.
 const TIMEOUT: Duration = Duration::from_secs(8);
 
 #[derive(Debug)]

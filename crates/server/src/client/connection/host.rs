@@ -62,6 +62,10 @@ impl Host for ServerHost<'_> {
         self.state.protocol
     }
 
+    fn request_timeout(&self) -> Duration {
+        self.service.settings.request_timeout
+    }
+
     fn wants_reply(&self) -> bool {
         self.state.replies == Replies::On
     }

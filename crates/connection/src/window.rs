@@ -1,0 +1,114 @@
+//! Adapts the number of a connection's requests in flight to the speed of the server.
+//!
+//! A server that is slow, or a burst of slow requests, would make requests time out in the queues
+//! of the core, or get them refused. Most clients repeat neither. So the requests wait in the
+//! socket instead, where their timeout hasn't begun. The rules are those of TCP's congestion window
+//! (RFC 5681), with a late answer in place of a lost segment.
+
+use std::time::{Duration, Instant};
+
+use crate::pipeline::REQUESTS_MAX;
+
+/// The window of a new connection, and of one that has been idle for a while.
+const REQUESTS_FIRST: usize = 128;
+/// Even with a slow disk, this many requests of a connection share a write.
+const REQUESTS_MIN: usize = 16;
+
+/// An answer is late after this fraction of the request timeout. The window may double before the
+/// first late answer, and the core refuses requests once it's half of the timeout behind.
+const LATE_DIVISOR: u32 = 8;
+
+#[derive(Debug)]
+pub(crate) struct Window {
+    requests_max: usize,
+    /// Whether the requests in flight have filled the window. Only then may it grow.
+    was_full: bool,
+    /// Whether an answer was late. Then no request begins until all others are answered.
+    is_draining: bool,
+    answered_at: Option<Instant>,
+}
+
+impl Default for Window {
+    fn default() -> Window {
+        Window { requests_max: REQUESTS_FIRST, was_full: false, is_draining: false, answered_at: None }
+    }
+}
+
+impl Window {
+    /// Whether a request may begin while this many are in flight.
+    pub(crate) fn has_room(&self, in_flight: usize) -> bool {
+        in_flight == 0 || (!self.is_draining && in_flight < self.requests_max)
+    }
+
+    /// Records that a request begins while this many others are in flight.
+    pub(crate) fn on_submit(&mut self, in_flight: usize, now: Instant, timeout: Duration) {
+        if in_flight == 0 {
+            (self.was_full, self.is_draining) = (false, false);
+            if self.answered_at.is_some_and(|at| now.duration_since(at) > timeout / LATE_DIVISOR) {
+                self.requests_max = self.requests_max.min(REQUESTS_FIRST);
+            }
+        }
+        self.was_full |= in_flight + 1 >= self.requests_max;
+    }
+
+    /// Records the answer to a request that was submitted at this time.
+    pub(crate) fn on_answer(&mut self, submitted: Instant, now: Instant, timeout: Duration) {
+        self.answered_at = Some(now);
+        if self.is_draining {
+            return;
+        }
+        if now.duration_since(submitted) > timeout / LATE_DIVISOR {
+            (self.requests_max, self.is_draining) = ((self.requests_max / 2).max(REQUESTS_MIN), true);
+        } else if self.was_full {
+            self.requests_max = (self.requests_max + 1).min(REQUESTS_MAX);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::VecDeque;
+
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(4);
+
+    /// Sends a burst to a server that needs `cost` for each request. Returns the longest wait, and
+    /// the largest number of requests in flight.
+    fn burst(window: &mut Window, now: &mut Instant, mut left: usize, cost: Duration) -> (Duration, usize) {
+        let (mut in_flight, mut longest, mut largest) = (VecDeque::new(), Duration::ZERO, 0);
+        loop {
+            while left > 0 && window.has_room(in_flight.len()) {
+                window.on_submit(in_flight.len(), *now, TIMEOUT);
+                in_flight.push_back(*now);
+                left -= 1;
+            }
+            largest = largest.max(in_flight.len());
+            let Some(submitted) = in_flight.pop_front() else { return (longest, largest) };
+            *now += cost;
+            window.on_answer(submitted, *now, TIMEOUT);
+            longest = longest.max(*now - submitted);
+        }
+    }
+
+    #[test]
+    fn a_slow_burst_stays_below_half_of_the_timeout() {
+        let (mut window, mut now) = (Window::default(), Instant::now());
+        for cost_ms in 1..=10 {
+            let (_, largest) = burst(&mut window, &mut now, 10_000, Duration::from_micros(10));
+            assert_eq!(largest, REQUESTS_MAX, "a quick burst opens the window");
+            now += Duration::from_secs(1);
+            let (longest, _) = burst(&mut window, &mut now, 4_000, Duration::from_millis(cost_ms));
+            assert!(longest < TIMEOUT / 2, "{longest:?} with {cost_ms} ms for each request");
+        }
+    }
+
+    #[test]
+    fn a_window_that_is_not_used_does_not_grow() {
+        let (mut window, mut now) = (Window::default(), Instant::now());
+        for _ in 0..100 {
+            burst(&mut window, &mut now, 10, Duration::from_micros(10));
+        }
+        assert_eq!(window.requests_max, REQUESTS_FIRST);
+    }
+}
