@@ -1,9 +1,12 @@
 //! Bitmaps: strings as arrays of bits. The most significant bit of each byte comes first.
 
+mod operators;
+
 use std::ops::Range;
 
 use bytes::Bytes;
 
+use self::operators::bitop;
 use crate::{
     Call, CommandError, Failure, Reply,
     data::record::Stored,
@@ -27,7 +30,7 @@ pub(crate) const SPECS: &[Spec] = &[
     spec(35, "bitpos", -3, READS, FIRST, Reads, bitpos)
         .summary("Finds the first 0 or 1: BITPOS key bit [start [end [BYTE | BIT]]]"),
     spec(36, "bitop", -4, WRITES, Keys::Range { first: 2, last: -1, step: 1 }, Stores("set"), bitop)
-        .summary("Combines strings bit by bit: BITOP AND | OR | XOR | NOT destination key..."),
+        .summary("Combines strings bit by bit: BITOP operator destination key..."),
     spec(37, "bitfield", -2, WRITES, FIRST, Custom(access_of_bitfield, "setbit"), bitfield)
         .summary("Reads and changes integers of any width within a string"),
     spec(38, "bitfield_ro", -2, READS.and(FAST), FIRST, Reads, bitfield_ro)
@@ -171,87 +174,6 @@ impl Unit {
             return 0..0;
         }
         start.cast_unsigned() * scale..(end + 1).cast_unsigned() * scale
-    }
-}
-
-fn bitop(call: &mut Call) -> Result<Reply, Failure> {
-    let args = call.args();
-    let (operation, destination, sources) = (Operator::parse(&args[0])?, &args[1], &args[2..]);
-    if operation == Operator::Not && sources.len() > 1 {
-        let text = "ERR BITOP NOT must be called with a single source key.";
-        return Err(CommandError::new(text).into());
-    }
-    let mut values = Vec::with_capacity(sources.len());
-    for key in sources {
-        values.push(call.string(key)?);
-    }
-    let lens = values.iter().map(|value| value.as_ref().map_or(0, Stored::len));
-    let (len, all) = (lens.clone().max().unwrap_or(0), lens.sum::<u64>());
-    let opened = call.open(destination)?;
-    if len == 0 {
-        if opened.exists() {
-            call.remove(opened)?;
-        }
-        return Ok(Reply::Integer(0));
-    }
-    // Combining a chunk takes as long as reading it, so each of the two costs a step.
-    let steps = all / CHUNK_BYTES as u64;
-    if 2 * steps + len / CHUNK_BYTES as u64 > call.steps_left() {
-        let text = "ERR BITOP reads too much at once; use fewer or smaller sources";
-        return Err(CommandError::new(text).into());
-    }
-    call.spend(steps)?;
-    let mut result = Vec::new();
-    for (number, value) in values.into_iter().enumerate() {
-        let text = value.map(|value| call.read(&value, 0..value.len())).transpose()?.unwrap_or_default();
-        match number {
-            0 => result.extend_from_slice(&text),
-            _ => operation.combine(&mut result, &text),
-        }
-    }
-    if operation == Operator::Not {
-        result.iter_mut().for_each(|byte| *byte = !*byte);
-    }
-    // Shorter strings are padded with zeros.
-    result.resize(len as usize, 0);
-    call.write(opened, &result.into())?;
-    Ok(Reply::length(len))
-}
-
-#[derive(Clone, Copy, PartialEq)]
-enum Operator {
-    And,
-    Or,
-    Xor,
-    Not,
-}
-
-impl Operator {
-    fn parse(text: &[u8]) -> Result<Operator, CommandError> {
-        match &*Word::new(text) {
-            "and" => Ok(Operator::And),
-            "or" => Ok(Operator::Or),
-            "xor" => Ok(Operator::Xor),
-            "not" => Ok(Operator::Not),
-            _ => Err(CommandError::SYNTAX),
-        }
-    }
-
-    /// Combines another string into `result`, as if zeros followed the shorter string. `And` omits
-    /// zeros at the end.
-    fn combine(self, result: &mut Vec<u8>, text: &[u8]) {
-        if self == Operator::And {
-            result.truncate(text.len());
-        } else if result.len() < text.len() {
-            result.resize(text.len(), 0);
-        }
-        let bytes = result.iter_mut().zip(text);
-        match self {
-            Operator::And => bytes.for_each(|(byte, other)| *byte &= other),
-            Operator::Or => bytes.for_each(|(byte, other)| *byte |= other),
-            Operator::Xor => bytes.for_each(|(byte, other)| *byte ^= other),
-            Operator::Not => unreachable!("there is a single source"),
-        }
     }
 }
 

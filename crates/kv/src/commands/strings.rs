@@ -1,12 +1,19 @@
 //! Strings: values as plain bytes, and counters.
 
+mod conditions;
+mod counters;
+
 use bytes::Bytes;
 
+use self::{
+    conditions::{Condition, delex, delifeq, digest},
+    counters::increx,
+};
 use super::lcs::lcs;
 use crate::{
     Call, ClusterTime, CommandError, Failure, Reply,
     data::record::Stored,
-    exec::spec::*,
+    exec::{call::OpenKey, spec::*},
     redis::{
         argv::{Word, integer},
         decimal::Decimal,
@@ -16,7 +23,8 @@ use crate::{
 
 const READS: Class = class(&[READONLY]).of(Categories::STRING);
 const WRITES: Class = class(&[WRITE, DENYOOM]).of(Categories::STRING);
-const TAKES: Class = class(&[WRITE, FAST, RETURNS_VALUES]).of(Categories::STRING);
+const REMOVES: Class = class(&[WRITE, FAST]).of(Categories::STRING);
+const TAKES: Class = REMOVES.and(RETURNS_VALUES);
 
 pub(crate) const SPECS: &[Spec] = &[
     spec(1, "get", 2, READS.and(FAST).and(RETURNS_VALUES), FIRST, Reads, get).summary("Returns a value"),
@@ -59,46 +67,113 @@ pub(crate) const SPECS: &[Spec] = &[
         .summary("Sets a value that expires in milliseconds"),
     spec(22, "getex", -2, TAKES, FIRST, Updates(BY_FUNCTION), getex)
         .summary("Returns a value and changes when it expires"),
+    spec(23, "delex", -2, REMOVES, FIRST, Writes(BY_FUNCTION), delex)
+        .summary("Removes a key, on a condition about its value if you like"),
+    spec(24, "delifeq", 3, REMOVES, FIRST, Writes(BY_FUNCTION), delifeq)
+        .summary("Removes a key if it has this value"),
+    spec(25, "digest", 2, READS.and(FAST), FIRST, Reads, digest).summary("Returns the hash of a value"),
+    spec(26, "msetex", -4, WRITES, Keys::CountedPairs, Writes("set"), msetex)
+        .summary("Sets several keys atomically, on a condition and with a deadline if you like"),
+    spec(27, "increx", -2, WRITES.and(FAST), FIRST, Updates(BY_FUNCTION), increx)
+        .summary("Adds to a number within bounds, and changes when it expires"),
 ];
+
+const NOT_A_FLOAT: CommandError = CommandError::new("ERR value is not a valid float");
+/// Number of a decimal number's digits that a command can print in one step.
+const DIGITS_PER_STEP: u64 = 4;
 
 fn get(call: &mut Call) -> Result<Reply, Failure> {
     let value = call.string(&call.args()[0])?;
     call.value(value)
 }
 
-/// `SET key value [NX | XX] [GET] [EX seconds | PX ms | EXAT seconds | PXAT ms | KEEPTTL]`
+/// Options of `SET` and `MSETEX`.
+#[derive(Default)]
+struct SetOptions<'a> {
+    condition: Option<Condition<'a>>,
+    returns_old: bool,
+    deadline: Option<ClusterTime>,
+    keeps_deadline: bool,
+}
+
+impl<'a> SetOptions<'a> {
+    /// Parses the arguments from `first` on. Only a command with a single key may return or compare
+    /// the old value. As in Redis, an option may be repeated, and the last one counts.
+    fn parse(call: &Call<'a, '_>, first: usize, is_single: bool) -> Result<SetOptions<'a>, CommandError> {
+        let (mut parsed, mut options) = (SetOptions::default(), call.options(first));
+        let (mut time, mut condition): (Option<(Word, &Bytes)>, Option<Word>) = (None, None);
+        while let Some(option) = options.next() {
+            let may_be_time = !parsed.keeps_deadline && time.is_none_or(|(unit, _)| *unit == *option);
+            match &*option {
+                "get" if is_single => parsed.returns_old = true,
+                "keepttl" if time.is_none() => parsed.keeps_deadline = true,
+                "ex" | "px" | "exat" | "pxat" if may_be_time => time = Some((option, options.value()?)),
+                name if condition.replace(option).is_none_or(|earlier| *earlier == *name) => {
+                    parsed.condition = Some(match name {
+                        "nx" => Condition::Missing,
+                        "xx" => Condition::Present,
+                        _ if is_single => {
+                            Condition::on_value(name, options.value()?).ok_or(CommandError::SYNTAX)?
+                        }
+                        _ => return Err(CommandError::SYNTAX),
+                    });
+                }
+                _ => return Err(CommandError::SYNTAX),
+            }
+        }
+        parsed.deadline = time.map(|(unit, text)| parse_deadline(call, &unit, text)).transpose()?;
+        Ok(parsed)
+    }
+
+    fn allow(&self, call: &mut Call, opened: &OpenKey) -> Result<bool, Failure> {
+        self.condition.map_or(Ok(true), |condition| condition.holds(call, opened))
+    }
+}
+
+/// `SET key value [NX | XX | IFEQ value | IFNE value | IFDEQ digest | IFDNE digest] [GET]
+/// [EX seconds | PX ms | EXAT seconds | PXAT ms | KEEPTTL]`
 fn set(call: &mut Call) -> Result<Reply, Failure> {
     let args = call.args();
     let (key, value) = (&args[0], &args[1]);
-    let (mut if_missing, mut if_present, mut returns_old) = (false, false, false);
-    let (mut deadline, mut keeps_deadline) = (None, false);
-    let mut options = call.options(2);
-    while let Some(option) = options.next() {
-        match &*option {
-            "nx" if !if_present => if_missing = true,
-            "xx" if !if_missing => if_present = true,
-            "get" => returns_old = true,
-            "keepttl" if deadline.is_none() => keeps_deadline = true,
-            "ex" | "px" | "exat" | "pxat" if deadline.is_none() && !keeps_deadline => {
-                deadline = Some((option, options.value()?));
-            }
-            _ => return Err(CommandError::SYNTAX.into()),
-        }
-    }
-    let deadline = deadline.map(|(unit, text)| parse_deadline(call, &unit, text)).transpose()?;
-    if !(if_missing || if_present || returns_old || keeps_deadline) {
+    let options = SetOptions::parse(call, 2, true)?;
+    let SetOptions { condition, returns_old, deadline, keeps_deadline } = options;
+    if !(condition.is_some() || returns_old || keeps_deadline) {
         call.overwrite(key, value, deadline)?;
         return Ok(Reply::Ok);
     }
     let opened = call.open(key)?;
     let old = if returns_old { call.value(opened.string()?.cloned())? } else { Reply::Nil };
-    let sets = if opened.exists() { !if_missing } else { !if_present };
+    let sets = options.allow(call, &opened)?;
     if sets && keeps_deadline {
         call.update(opened, value)?;
     } else if sets {
         call.write_until(opened, value, deadline)?;
     }
     Ok(if sets && !returns_old { Reply::Ok } else { old })
+}
+
+/// `MSETEX count {key value}... [NX | XX] [EX seconds | PX ms | EXAT seconds | PXAT ms | KEEPTTL]`
+fn msetex(call: &mut Call) -> Result<Reply, Failure> {
+    let args = call.args();
+    let count = parse_integer(&args[0]).filter(|count| (1..=i32::MAX.into()).contains(count));
+    let end = 1 + 2 * count.ok_or(CommandError::new("ERR invalid numkeys value"))? as usize;
+    let pairs = args.get(1..end).ok_or(CommandError::new("ERR wrong number of key-value pairs"))?;
+    let (pairs, options) = (pairs.as_chunks().0, SetOptions::parse(call, end, false)?);
+    if options.condition.is_some() {
+        for [key, _] in pairs {
+            let opened = call.open(key)?;
+            if !options.allow(call, &opened)? {
+                return Ok(Reply::Integer(0));
+            }
+        }
+    }
+    let events: &[_] = if options.deadline.is_some() { &["expire", "set"] } else { &["set"] };
+    for [key, value] in pairs {
+        let opened = call.open_to_remove(call.database(), key)?;
+        let deadline = if options.keeps_deadline { opened.deadline() } else { options.deadline };
+        call.write_as(opened, value, deadline, events)?;
+    }
+    Ok(Reply::Integer(1))
 }
 
 /// Parses the number after `EX`, `PX`, `EXAT` or `PXAT`, which must be positive.
@@ -252,16 +327,9 @@ fn setrange(call: &mut Call) -> Result<Reply, Failure> {
 }
 
 fn incrbyfloat(call: &mut Call) -> Result<Reply, Failure> {
-    const DIGITS_PER_STEP: u64 = 4;
-    const NOT_A_FLOAT: CommandError = CommandError::new("ERR value is not a valid float");
     let args = call.args();
     let opened = call.open(&args[0])?;
-    let value = match opened.string()? {
-        None => Some(Decimal::default()),
-        Some(Stored::Inline(text)) => Decimal::parse(text),
-        Some(Stored::Chunked(_)) => None,
-    };
-    let (value, delta) = (value.ok_or(NOT_A_FLOAT)?, Decimal::parse(&args[1]).ok_or(NOT_A_FLOAT)?);
+    let (value, delta) = (decimal_of(&opened)?, Decimal::parse(&args[1]).ok_or(NOT_A_FLOAT)?);
     let sum = value.add(delta).ok_or(CommandError::new("ERR increment would produce NaN or Infinity"))?;
     let text = Bytes::from(sum.to_string());
     call.spend(text.len() as u64 / DIGITS_PER_STEP)?;
@@ -285,16 +353,28 @@ fn msetnx(call: &mut Call) -> Result<Reply, Failure> {
     Ok(Reply::Integer(1))
 }
 
-/// Adds `delta` to the integer in a key. A missing key counts as 0.
+/// The integer in a key. A missing key counts as 0.
+fn integer_of(opened: &OpenKey) -> Result<i64, CommandError> {
+    match opened.string()? {
+        None => Ok(0),
+        Some(Stored::Inline(text)) => integer(text),
+        Some(Stored::Chunked(_)) => Err(CommandError::NOT_AN_INTEGER),
+    }
+}
+
+/// The decimal number in a key. A missing key counts as 0.
+fn decimal_of(opened: &OpenKey) -> Result<Decimal, CommandError> {
+    match opened.string()? {
+        None => Ok(Decimal::default()),
+        Some(Stored::Inline(text)) => Decimal::parse(text).ok_or(NOT_A_FLOAT),
+        Some(Stored::Chunked(_)) => Err(NOT_A_FLOAT),
+    }
+}
+
+/// Adds `delta` to the integer in a key.
 fn add(call: &mut Call, delta: i64) -> Result<Reply, Failure> {
     let opened = call.open(&call.args()[0])?;
-    let number = match opened.string()? {
-        None => Some(0),
-        Some(Stored::Inline(text)) => parse_integer(text),
-        Some(Stored::Chunked(_)) => None,
-    };
-    let sum = number
-        .ok_or(CommandError::NOT_AN_INTEGER)?
+    let sum = integer_of(&opened)?
         .checked_add(delta)
         .ok_or(CommandError::new("ERR increment or decrement would overflow"))?;
     call.update(opened, &Bytes::from(sum.to_string()))?;

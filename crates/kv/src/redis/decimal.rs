@@ -3,7 +3,7 @@
 //! Redis adds 80-bit floating-point numbers, whose results differ between processors. Decimals are
 //! exact, and the same on every replica.
 
-use std::fmt;
+use std::{cmp::Ordering, fmt, ops::Neg};
 
 /// Maximum number of digits after the decimal point.
 const FRACTION_DIGITS: u32 = 17;
@@ -13,7 +13,7 @@ const ONE: i128 = 10_i128.pow(FRACTION_DIGITS);
 const EXACT_MAX: f64 = 1e20;
 
 /// A number with up to 17 digits after the decimal point.
-#[derive(Debug, Clone, Copy, PartialEq)]
+#[derive(Debug, Clone, Copy)]
 pub(crate) enum Decimal {
     /// A number below 10^20, in units of 10^-17.
     Exact(i128),
@@ -68,10 +68,40 @@ impl Decimal {
         sum.is_finite().then_some(Decimal::Large(sum))
     }
 
-    fn to_f64(self) -> f64 {
+    pub(crate) fn is_finite(self) -> bool {
+        self.to_f64().is_finite()
+    }
+
+    pub(crate) fn to_f64(self) -> f64 {
         match self {
             Decimal::Exact(units) => units as f64 / ONE as f64,
             Decimal::Large(number) => number,
+        }
+    }
+}
+
+impl Neg for Decimal {
+    type Output = Decimal;
+
+    fn neg(self) -> Decimal {
+        match self {
+            Decimal::Exact(units) => Decimal::Exact(-units),
+            Decimal::Large(number) => Decimal::Large(-number),
+        }
+    }
+}
+
+impl PartialEq for Decimal {
+    fn eq(&self, other: &Decimal) -> bool {
+        self.partial_cmp(other) == Some(Ordering::Equal)
+    }
+}
+
+impl PartialOrd for Decimal {
+    fn partial_cmp(&self, other: &Decimal) -> Option<Ordering> {
+        match (self, other) {
+            (Decimal::Exact(one), Decimal::Exact(other)) => one.partial_cmp(other),
+            _ => self.to_f64().partial_cmp(&other.to_f64()),
         }
     }
 }

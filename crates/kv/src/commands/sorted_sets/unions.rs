@@ -48,19 +48,27 @@ enum Aggregate {
     Sum,
     Min,
     Max,
+    /// The sum of the weights of the sets that have the member.
+    Count,
 }
 
 impl Aggregate {
     fn apply(self, one: f64, other: f64) -> f64 {
         match self {
             // Infinities with different signs add up to zero, as in Redis.
-            Aggregate::Sum if (one + other).is_nan() => 0.0,
-            Aggregate::Sum => one + other,
+            Aggregate::Sum | Aggregate::Count if (one + other).is_nan() => 0.0,
+            Aggregate::Sum | Aggregate::Count => one + other,
             Aggregate::Min if other < one => other,
             Aggregate::Max if other > one => other,
             // If both scores are equal, the first one stays. This matters for -0 and 0.
             Aggregate::Min | Aggregate::Max => one,
         }
+    }
+
+    /// The share of one set in a member's score.
+    fn weighted(self, score: f64, weight: f64) -> f64 {
+        let product = if matches!(self, Aggregate::Count) { weight } else { score * weight };
+        if product.is_nan() { 0.0 } else { product }
     }
 }
 
@@ -131,7 +139,7 @@ struct Plan {
 }
 
 impl Plan {
-    /// Parses `numkeys key [key ...] [WEIGHTS weight ...] [AGGREGATE SUM|MIN|MAX] [WITHSCORES]`.
+    /// Parses `numkeys key... [WEIGHTS weight...] [AGGREGATE SUM|MIN|MAX|COUNT] [WITHSCORES]`.
     fn parse(call: &mut Call, args: &[Bytes], how: Combine, returns: bool) -> Result<Plan, Failure> {
         let (sources, rest) = load_sources(call, args)?;
         let sources = sources.into_iter().map(|source| (source, 1.0)).collect();
@@ -150,6 +158,7 @@ impl Plan {
                         b"sum" => Aggregate::Sum,
                         b"min" => Aggregate::Min,
                         b"max" => Aggregate::Max,
+                        b"count" => Aggregate::Count,
                         _ => return Err(CommandError::SYNTAX.into()),
                     };
                 }
@@ -169,14 +178,16 @@ impl Plan {
         let visited = if how == Combine::Union { self.sources.len() } else { 1 };
         for (source, weight) in &self.sources[..visited] {
             source.visit(call, &mut |call, member, score| {
-                let mut score = weighted(score, *weight);
+                let mut score = self.aggregate.weighted(score, *weight);
                 if how != Combine::Union {
                     for (other, weight) in &self.sources[1..] {
                         match (other.score(call, &member)?, how) {
                             (Some(_), Combine::Difference) | (None, Combine::Intersection) => {
                                 return Ok(true);
                             }
-                            (Some(found), _) => score = self.aggregate.apply(score, weighted(found, *weight)),
+                            (Some(found), _) => {
+                                score = self.aggregate.apply(score, self.aggregate.weighted(found, *weight))
+                            }
                             (None, _) => {}
                         }
                     }
@@ -237,11 +248,6 @@ impl Combined {
         (self.merged, self.added_bytes) = (merged, 0);
         Ok(())
     }
-}
-
-fn weighted(score: f64, weight: f64) -> f64 {
-    let product = score * weight;
-    if product.is_nan() { 0.0 } else { product }
 }
 
 /// Looks up the sets that `numkeys key [key ...]` names. Returns the sets, and the arguments after

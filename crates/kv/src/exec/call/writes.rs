@@ -76,15 +76,24 @@ impl Call<'_, '_> {
         value: &Bytes,
         deadline: Option<ClusterTime>,
     ) -> Result<(), Failure> {
+        let events = [self.event(), "expire"];
+        self.write_as(opened, value, deadline, if deadline.is_some() { &events } else { &events[..1] })
+    }
+
+    /// Like [`Call::write_until`], but keyspace notifications name exactly these events.
+    pub(crate) fn write_as(
+        &mut self,
+        opened: OpenKey<'_>,
+        value: &Bytes,
+        deadline: Option<ClusterTime>,
+        events: &[&'static str],
+    ) -> Result<(), Failure> {
         self.check_limits(opened.key, value.len() as u64)?;
         if deadline.is_some_and(|deadline| deadline <= self.now()) {
             return self.remove(opened);
         }
         self.log().set(opened.store_key, opened.key, opened.head.as_ref(), value, deadline)?;
-        self.notify(opened.key);
-        if deadline.is_some() {
-            self.notify_of(opened.key, "expire");
-        }
+        events.iter().for_each(|event| self.notify_of(opened.key, event));
         self.check_steps()
     }
 

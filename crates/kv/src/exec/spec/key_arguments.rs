@@ -22,6 +22,8 @@ pub enum Keys {
     /// The first argument is a key. The second one is the number of keys that follow it, as in
     /// `ZUNIONSTORE`.
     FirstAndCounted,
+    /// The first argument is the number of keys that follow it, each with a value, as in `MSETEX`.
+    CountedPairs,
     /// The first half of the arguments after the word `STREAMS`, as in `XREAD`.
     Streams,
     /// The command may touch any key, as `FLUSHDB` does.
@@ -51,9 +53,10 @@ impl Keys {
                 let last = if last < 0 { count + 1 + last } else { last.min(count) };
                 (None, first as usize - 1..last.max(0) as usize, step as usize)
             }
-            Keys::Counted(number) => (None, counted(args, number), 1),
+            Keys::Counted(number) => (None, counted(args, number, 1), 1),
+            Keys::CountedPairs => (None, counted(args, 1, 2), 2),
             Keys::FirstAndCounted => {
-                let range = counted(args, 2);
+                let range = counted(args, 2, 1);
                 ((!range.is_empty()).then_some(0), range, 1)
             }
             Keys::Streams => (None, streams(args).unwrap_or_default(), 1),
@@ -76,10 +79,10 @@ impl Spec {
 }
 
 /// Indexes of the keys after the argument that contains their number. `number` is the position of
-/// this argument, from 1.
-fn counted(args: &[Bytes], number: usize) -> Range<usize> {
+/// this argument, from 1. Each key has `width` arguments.
+fn counted(args: &[Bytes], number: usize, width: usize) -> Range<usize> {
     let count = args.get(number - 1).and_then(|count| parse_integer(count));
-    let end = count.and_then(|count| number.checked_add(usize::try_from(count).ok()?));
+    let end = count.and_then(|count| number.checked_add(usize::try_from(count).ok()?.checked_mul(width)?));
     end.filter(|end| *end <= args.len()).map_or(0..0, |end| number..end)
 }
 
@@ -122,6 +125,8 @@ mod tests {
             (Keys::Counted(2), "0.5 1 a LEFT", "a"),
             (Keys::FirstAndCounted, "to 2 a b WEIGHTS 1 2", "to a b"),
             (Keys::FirstAndCounted, "to x a b", ""),
+            (Keys::CountedPairs, "2 a 1 b 2 NX", "a b"),
+            (Keys::CountedPairs, "2 a 1 b", ""),
             (Keys::Streams, "COUNT 1 streams a b 0 0", "a b"),
             (Keys::Streams, "GROUP streams streams NOACK STREAMS a >", "a"),
             (Keys::Streams, "COUNT 1", ""),

@@ -141,7 +141,7 @@ fn describe(spec: &'static Spec) -> Value {
     let (first, last, step) = match spec.keys {
         Keys::Range { first, last, step } => (first, last, step),
         Keys::FirstAndCounted => (1, 1, 1),
-        Keys::Counted(_) | Keys::Streams | Keys::Any | Keys::AnyAndNamed(_) => (0, 0, 0),
+        Keys::Counted(_) | Keys::CountedPairs | Keys::Streams | Keys::Any | Keys::AnyAndNamed(_) => (0, 0, 0),
     };
     let names = |names: &mut dyn Iterator<Item = String>| {
         Value::Set(names.map(|name| Value::Simple(name.into())).collect())

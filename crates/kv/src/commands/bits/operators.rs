@@ -1,0 +1,116 @@
+//! `BITOP`: combines strings bit by bit, as if zeros followed the shorter ones.
+
+use bytes::Bytes;
+
+use crate::{
+    Call, CommandError, Failure, Reply, data::record::Stored, redis::argv::Word, store::layout::CHUNK_BYTES,
+};
+
+/// The condition on which a bit of the result is 1.
+#[derive(Clone, Copy, PartialEq)]
+enum Operator {
+    And,
+    Or,
+    Xor,
+    Not,
+    /// The first source has the bit, and no other.
+    Diff,
+    /// The first source lacks the bit, and another one has it.
+    Diff1,
+    /// The first source has the bit, and another one, too.
+    AndOr,
+    /// Exactly one source has the bit.
+    One,
+}
+
+/// `BITOP operator destination key...`
+pub(super) fn bitop(call: &mut Call) -> Result<Reply, Failure> {
+    let args = call.args();
+    let (destination, sources) = (&args[1], &args[2..]);
+    let operator = Operator::parse(&args[0], sources.len())?;
+    let mut values = Vec::with_capacity(sources.len());
+    for key in sources {
+        values.push(call.string(key)?.unwrap_or(Stored::Inline(Bytes::new())));
+    }
+    let lens = values.iter().map(Stored::len);
+    let (len, all) = (lens.clone().max().unwrap_or(0), lens.sum::<u64>());
+    let opened = call.open(destination)?;
+    if len == 0 {
+        call.remove(opened)?;
+        return Ok(Reply::Integer(0));
+    }
+    // Combining a chunk takes as long as reading it, so each of the two costs a step.
+    let steps = all / CHUNK_BYTES as u64;
+    if 2 * steps + len / CHUNK_BYTES as u64 > call.steps_left() {
+        let text = "ERR BITOP reads too much at once; use fewer or smaller sources";
+        return Err(CommandError::new(text).into());
+    }
+    call.spend(steps)?;
+    let result = operator.apply(call, &values, len as usize)?;
+    call.write(opened, &result.into())?;
+    Ok(Reply::length(len))
+}
+
+impl Operator {
+    fn parse(text: &[u8], sources: usize) -> Result<Operator, CommandError> {
+        let word = Word::new(text);
+        let needed = match (&*word, sources) {
+            ("and", _) => return Ok(Operator::And),
+            ("or", _) => return Ok(Operator::Or),
+            ("xor", _) => return Ok(Operator::Xor),
+            ("one", _) => return Ok(Operator::One),
+            ("not", 1) => return Ok(Operator::Not),
+            ("diff", 2..) => return Ok(Operator::Diff),
+            ("diff1", 2..) => return Ok(Operator::Diff1),
+            ("andor", 2..) => return Ok(Operator::AndOr),
+            ("not", _) => "a single source key",
+            ("diff" | "diff1" | "andor", _) => "at least two source keys",
+            _ => return Err(CommandError::SYNTAX),
+        };
+        Err(format!("ERR BITOP {} must be called with {needed}.", word.to_uppercase()).into())
+    }
+
+    /// Returns the result. `len` is the length of the longest source. The work for each source
+    /// depends only on its own length.
+    fn apply(self, call: &mut Call, sources: &[Stored], len: usize) -> Result<Vec<u8>, Failure> {
+        let mut result = call.read(&sources[0], 0..sources[0].len())?.to_vec();
+        // `One`: the bits of several sources. `Diff1` and `AndOr`: those of any but the first.
+        let mut others = Vec::new();
+        if matches!(self, Operator::One | Operator::Diff1 | Operator::AndOr) {
+            others.resize(len, 0);
+        }
+        result.resize(if self == Operator::And { result.len() } else { len }, 0);
+        for source in &sources[1..] {
+            let text = call.read(source, 0..source.len())?;
+            match self {
+                Operator::And => {
+                    result.truncate(text.len());
+                    combine(&mut result, &text, |one, other| one & other);
+                }
+                Operator::Or => combine(&mut result, &text, |one, other| one | other),
+                Operator::Xor => combine(&mut result, &text, |one, other| one ^ other),
+                Operator::Diff => combine(&mut result, &text, |one, other| one & !other),
+                Operator::Diff1 | Operator::AndOr => combine(&mut others, &text, |one, other| one | other),
+                Operator::One => {
+                    for ((any, several), byte) in result.iter_mut().zip(&mut others).zip(&text[..]) {
+                        (*any, *several) = (*any | byte, *several | *any & byte);
+                    }
+                }
+                Operator::Not => unreachable!("there is a single source"),
+            }
+        }
+        match self {
+            Operator::And => result.resize(len, 0),
+            Operator::Not => result.iter_mut().for_each(|byte| *byte = !*byte),
+            Operator::Diff1 => combine(&mut result, &others, |first, others| !first & others),
+            Operator::AndOr => combine(&mut result, &others, |first, others| first & others),
+            Operator::One => combine(&mut result, &others, |any, several| any & !several),
+            Operator::Or | Operator::Xor | Operator::Diff => {}
+        }
+        Ok(result)
+    }
+}
+
+fn combine(result: &mut [u8], text: &[u8], operation: impl Fn(u8, u8) -> u8) {
+    result.iter_mut().zip(text).for_each(|(byte, other)| *byte = operation(*byte, *other));
+}
