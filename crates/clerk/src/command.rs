@@ -8,8 +8,9 @@ use crate::{ClerkError, machine::Request};
 
 /// Commands that change nothing, so they need neither a session nor a log entry. A read that is
 /// missing here is sent like a write, which is slower but correct.
-const READS: &str = "bitcount bitfield_ro bitpos dbsize dump eval_ro evalsha_ro exists expiretime fcall_ro \
+const READS: &str = "bitcount bitfield_ro bitpos dbsize digest dump eval_ro evalsha_ro exists expiretime fcall_ro \
     geodist geohash geopos geosearch get getbit getrange hexists hget hgetall hkeys hlen hmget hrandfield \
+    hexpiretime hpexpiretime hpttl httl \
     hscan hstrlen hvals keys lcs lindex llen lpos lrange mget object pexpiretime pfcount pttl randomkey \
     revision scan scard sdiff sinter sintercard sismember smembers smismember sort_ro srandmember sscan \
     strlen sunion time ttl type xinfo xlen xpending xrange xread xrevrange zcard zcount zdiff zinter \

@@ -336,6 +336,46 @@ fn a_small_collection_is_scanned_at_once() {
     assert!(matches!(&parts[1], Reply::Array(found) if found.len() == 2 * 11), "{parts:?}");
 }
 
+/// BullMQ pages through the results of a job's children with `COUNT`. Redis 8.8 does the same.
+#[test]
+fn a_hash_with_long_fields_is_scanned_in_parts() {
+    let mut group = Group::new();
+    let fields: String = (0..72).map(|number| format!(" {number:090} value")).collect();
+    group.execute(command(&format!("HSET h{fields}")));
+    let Reply::Array(parts) = group.machine.read(&command("HSCAN h 0 COUNT 50")).unwrap() else {
+        panic!("no array")
+    };
+    assert_ne!(parts[0], value("0"));
+    assert!(matches!(&parts[1], Reply::Array(found) if found.len() == 2 * 50), "{parts:?}");
+}
+
+/// Redis 8.8 keeps this order, and applications rely on it (redis/jedis #1286).
+#[test]
+fn a_small_hash_keeps_the_order_of_insertion() {
+    let (mut group, long) = (Group::new(), "v".repeat(64));
+    let fields: Vec<_> = (0..128).map(|number| format!("{number:064}")).collect();
+    let pairs: String = fields.iter().map(|field| format!(" {field} {long}")).collect();
+    group.execute(command(&format!("HSET h{pairs}")));
+    assert_eq!(group.execute(command("HKEYS h")), Reply::Array(fields.iter().map(value).collect()));
+    for (key, change) in [("more", "new value".to_string()), ("longer", format!("{} {long}v", fields[7]))] {
+        group.execute(command(&format!("COPY h {key}")));
+        group.execute(command(&format!("HSET {key} {change}")));
+        assert_eq!(group.execute(command(&format!("OBJECT ENCODING {key}"))), value("hashtable"));
+    }
+}
+
+/// Redis 8.8 stores such a set as a sorted array.
+#[test]
+fn a_small_set_of_integers_is_in_their_order() {
+    let mut group = Group::new();
+    let members: String = (-256..256).rev().map(|number| format!(" {number}")).collect();
+    group.execute(command(&format!("SADD s{members}")));
+    let sorted: Vec<_> = (-256..256).map(|number: i32| value(number.to_string())).collect();
+    assert_eq!(group.execute(command("SMEMBERS s")), Reply::Set(sorted.clone()));
+    assert_eq!(group.execute(command("SUNION s missing")), Reply::Set(sorted.clone()));
+    assert_eq!(group.execute(command("SSCAN s 0")), Reply::Array(vec![value("0"), Reply::Array(sorted)]));
+}
+
 /// A restart executed a minute of work in one batch, and took its disk for a hanging one.
 #[test]
 fn a_batch_ends_after_some_work() {

@@ -191,7 +191,16 @@ fn a_damaged_recorded_reply_is_not_executed_again() {
 }
 
 /// For each type: a write that adds an element, and other commands. `#` stands for a number.
-const TYPES: [&[&str]; 5] = [
+const TYPES: [&[&str]; 6] = [
+    &[
+        "HSETEX bad PX #0 FIELDS 1 #@ #@",
+        "HPEXPIRE bad # FIELDS 1 #@",
+        "HPERSIST bad FIELDS 1 #@",
+        "HDEL bad #@",
+        "HLEN bad",
+        "HRANDFIELD bad 9",
+        "DUMP bad",
+    ],
     &["HSET bad #@ #@", "HDEL bad #@", "HGETALL bad", "HSCAN bad 0", "HRANDFIELD bad 9", "DUMP bad"],
     &["SADD bad #@", "SREM bad #@", "SPOP bad 9", "SMEMBERS bad", "SMOVE bad other #@", "SINTER bad bad"],
     &[

@@ -263,9 +263,9 @@ fn the_pages_of_collections() {
     assert_eq!(
         hashes,
         [
-            "9c33b9695810145742ecb006e180a489",
-            "39d32c0a3da2838bcb59b23592fb66d3",
-            "c5993d49ee67f60d4fd2ab1dfb3f1edd"
+            "ec57024baae91f7b4cc280f8e82e53ec",
+            "c695737754b321bca01f5c986177a63a",
+            "113a6ade25514e733985540d36ed6787"
         ]
     );
 }

@@ -76,6 +76,24 @@ HSETNX h k 1 = h hset
 HINCRBY h f 2 = h hincrby
 HINCRBYFLOAT h f 2 = h hincrbyfloat
 HDEL h f g k = h hdel, h del
+HSETEX h EX 0 FIELDS 1 a 1 = h hset, h hdel, h del
+HSETEX h EX 100 FIELDS 3 a 1 b 2 c 3 = h hset, h hexpire
+HSETEX h KEEPTTL FIELDS 1 a 1 = h hset
+HSETEX h EX 0 FIELDS 1 c 1 = h hset, h hdel
+HEXPIRE h 100 FIELDS 1 none = -
+HEXPIRE h 200 FIELDS 2 a b = h hexpire
+HPERSIST h FIELDS 1 a = h hpersist
+HGETEX h PERSIST FIELDS 1 a = -
+HGETEX h PERSIST FIELDS 1 b = h hpersist
+HGETEX h EX 100 FIELDS 1 b = h hexpire
+HEXPIRE h 0 FIELDS 2 a b = h hdel, h del
+MSETEX 2 m 1 n 2 EX 100 = m expire, m set, n expire, n set
+INCREX n EX 100 ENX = n incrby
+INCREX n UBOUND 0 = -
+INCREX n PERSIST = n incrby, n persist
+INCREX n BYFLOAT 1 EX 100 = n incrbyfloat, n expire
+INCREX n PXAT 1 = n del
+DELEX m IFEQ 1 = m del
 ZADD z 1 a 2 b 3 c 4 d = z zadd
 ZADD z XX 1 a = -
 ZADD z INCR 1 a = z zincr
@@ -168,6 +186,31 @@ fn a_key_that_is_set_again_has_expired_once() {
     group.once(session, 2, 2, command("SET k new"));
     group.apply(&[]);
     assert_eq!(*subscriber.0.lock().unwrap(), ["k expired", "k set"]);
+}
+
+#[test]
+fn expired_fields_are_reported_once() {
+    let replaced: &[_] = &["h hexpired", "h hset"];
+    let emptied: &[_] = &["h hexpired", "h hdel", "h del"];
+    let cases = [
+        ("a", "HLEN h", &["h hexpired"][..]),
+        ("a", "HSET h a 2", replaced),
+        ("a", "HDEL h b", emptied),
+        ("a b", "HLEN h", &["h hexpired", "h del"]),
+        ("a b", "SET h v", &["h hexpired", "h del", "h set"]),
+    ];
+    for (fields, request, events) in cases {
+        let (mut group, subscriber) = (Group::new(), Subscriber::default());
+        let session = group.open();
+        group.execute(command("HSET h a 1 b 2"));
+        group.execute(command(&format!("HPEXPIRE h 100 FIELDS {} {fields}", fields.split(' ').count())));
+        group.machine.set_observer(Box::new(subscriber.clone()));
+        group.clock += 100;
+        group.once(session, 1, 1, command(request));
+        group.clock += 100;
+        group.apply(&[]);
+        assert_eq!(*subscriber.0.lock().unwrap(), events, "{request} after the end of {fields}");
+    }
 }
 
 #[test]

@@ -1,6 +1,9 @@
 //! Draws the requests of a run.
 
-use std::{collections::BTreeMap, mem};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    mem,
+};
 
 use bytes::Bytes;
 use pontoon_kv::{Command, Database};
@@ -36,6 +39,8 @@ pub struct Generator {
     last_key: u64,
     /// For the numbers of a key and of a member: how often the member was replaced by a new one.
     renewals: BTreeMap<(u64, u64), u64>,
+    /// The values that were drawn last, which keys may still have.
+    values: VecDeque<Bytes>,
     /// Last reply to a `DUMP`.
     dump: Bytes,
     /// Whether the next command restores that dump.
@@ -50,6 +55,7 @@ impl Generator {
             last_id: 0,
             last_key: 0,
             renewals: BTreeMap::new(),
+            values: VecDeque::from([Bytes::new()]),
             dump: Bytes::new(),
             restores: false,
         }
@@ -126,7 +132,14 @@ impl Generator {
             match part {
                 Part::Literal(text) if self.rng.chance(0.1) => words.push(text.to_lowercase().into()),
                 Part::Literal(text) => words.push(text.as_str().into()),
-                Part::Word(kind) => words.push(self.word(kind, family)),
+                Part::Word(kind) => {
+                    let word = self.word(kind, family);
+                    if kind == "value" {
+                        self.values.push_front(word.clone());
+                        self.values.truncate(4);
+                    }
+                    words.push(word);
+                }
                 Part::Optional(inner) if self.rng.chance(0.33) => self.draw(inner, family, words),
                 Part::Optional(_) => {}
                 Part::Repeated(inner) => {
@@ -149,6 +162,7 @@ impl Generator {
             "any-key" => self.key(""),
             "payload" => (*rng.pick(&PAYLOADS)).into(),
             "dump" => self.dump.clone(),
+            "old-value" => self.values[rng.below(self.values.len() as u64) as usize].clone(),
             "soon-ms" => number(rng.within((1, 20 * self.shape.pause_ms_max + 1))),
             "any-cursor" | "unique" => number(rng.below(1 << 32)),
             "lex-bound" if rng.chance(0.2) => (*rng.pick(&["-", "+"])).into(),
@@ -235,6 +249,8 @@ fn special(kind: &str) -> &'static [&'static str] {
             &["", "x", "10", "-3", "3.25", "hello world", "007", "9223372036854775807", "\0\u{ff}\r\n"]
         }
         "member" | "target" | "victim" => &["a", "b", "c", "x", "10", "-3", "", "hello"],
+        // The digests of the first three values.
+        "value-digest" => &["2d06800538d394c2", "EAF06C6480B2CD11", "d0698444ed39c832"],
         "integer" => &["0", "1", "-1", "2", "7", "100", "-5", "9223372036854775807", "-9223372036854775808"],
         "float" => &["0", "1.5", "-0.1", "3", "1e3", "5.0e-2", "inf", "-inf", "nan"],
         // Redis adds in binary, and Pontoon in decimal. Sums of these are exact in both.

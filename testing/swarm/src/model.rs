@@ -83,7 +83,7 @@ impl Model {
     ) {
         for database in &mut self.databases {
             let len = database.len();
-            database.retain(|_, key| key.deadline_ms.is_none_or(|deadline| deadline > now_ms));
+            database.retain(|_, key| key.survives(now_ms));
             self.unreaped += len - database.len();
         }
         let replies = match (request.name(), reply) {
@@ -110,7 +110,7 @@ impl Model {
         let (name, args) = (command.name(), command.args());
         let expected = Call { model: self, database, now_ms, name, args, reply }.execute(command.spec());
         for key in command.keys() {
-            if self.databases[database].get(key).is_some_and(|key| key.value.is_empty()) {
+            if self.databases[database].get_mut(key).is_some_and(|key| !key.survives(now_ms)) {
                 self.databases[database].remove(key);
             }
         }
@@ -210,6 +210,17 @@ impl Call<'_> {
     fn option(&self, first: usize, name: &str) -> Option<&[Bytes]> {
         let at = self.args.get(first..)?.iter().position(|arg| is(arg, name))?;
         Some(&self.args[first + at + 1..])
+    }
+
+    /// The deadline that an option of these arguments names, such as `PX 5`.
+    fn deadline_in(&self, options: &[Bytes]) -> Result<Option<u64>, NoReply> {
+        let unit = |pair: &[Bytes]| ["ex", "px", "exat", "pxat"].into_iter().find(|unit| is(&pair[0], unit));
+        options.windows(2).find_map(|pair| Some(self.deadline(unit(pair)?, &pair[1]))).transpose()
+    }
+
+    fn deadline(&self, unit: &str, number: &[u8]) -> Result<u64, NoReply> {
+        let ms = parse::<u64>(number)? * if unit.starts_with("ex") { 1000 } else { 1 };
+        Ok(if unit.ends_with("at") { ms } else { self.now_ms + ms })
     }
 
     fn has(&self, first: usize, name: &str) -> bool {

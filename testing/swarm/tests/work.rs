@@ -54,7 +54,7 @@ const CASES: [(Size, Size, usize); 5] =
 const FAMILIES: [(&str, &str); 9] = [
     ("strings", "SET key string"),
     ("bits", "SET key string"),
-    ("hashes", "HSET key member value"),
+    ("hashes", "HSETEX key EX seconds FIELDS 1 member value"),
     ("lists", "RPUSH key member"),
     ("sets", "SADD key member"),
     ("sorted sets", "ZADD key score member"),
@@ -274,7 +274,8 @@ impl Arguments<'_> {
         };
         match kind {
             "member" | "target" | "victim" => padded(number % self.others.members),
-            "value" => "1".repeat(member_bytes),
+            "value-digest" => "0".repeat(16),
+            "value" | "old-value" => "1".repeat(member_bytes),
             "string" => "1".repeat(string_bytes),
             "unique" | "score" => number.to_string(),
             "index" | "length" | "few" | "all" => either("0", &(members - 1)),

@@ -2,9 +2,11 @@
 //! `docs/formats.md` describes the format in the section "Formats of Redis".
 //!
 //! Unlike Redis, `DUMP` packs only the entries of streams, and not the elements of other small
-//! collections. Redis 7.0 and later versions can read the result.
+//! collections. Redis 7.0 and later versions can read the result. A hash whose fields have
+//! deadlines needs Redis 7.4.
 
 mod elements;
+mod hashes;
 mod input;
 mod streams;
 
@@ -39,6 +41,8 @@ pub(crate) const SPECS: &[Spec] = &[
 
 /// Version of the format in Redis 7.0.
 const VERSION: u16 = 10;
+/// Version of the format in Redis 7.4, the first with deadlines of fields.
+const VERSION_WITH_DEADLINES: u16 = 12;
 const FOOTER_BYTES: usize = 10;
 static CRC64: Crc<u64> = Crc::<u64>::new(&CRC_64_REDIS);
 
@@ -46,7 +50,6 @@ static CRC64: Crc<u64> = Crc::<u64>::new(&CRC_64_REDIS);
 const STRING: u8 = 0;
 const LIST: u8 = 1;
 const SET: u8 = 2;
-const HASH: u8 = 4;
 const SORTED_SET: u8 = 5;
 const LIBRARY: u8 = 0xf5;
 
@@ -92,7 +95,8 @@ pub(super) fn restore_libraries(
 
 /// Appends the footer of a payload: the version of the format, and the checksum.
 pub(crate) fn seal(payload: &mut Vec<u8>) {
-    payload.extend(VERSION.to_le_bytes());
+    let has_deadlines = payload.first() == Some(&hashes::WITH_DEADLINES);
+    payload.extend(if has_deadlines { VERSION_WITH_DEADLINES } else { VERSION }.to_le_bytes());
     payload.extend(CRC64.checksum(payload).to_le_bytes());
 }
 
@@ -100,6 +104,7 @@ fn dump_collection(call: &mut Call, collection: &Collection) -> Result<Vec<u8>, 
     let mut payload = Vec::new();
     match collection.kind {
         Kind::Stream => return streams::dump(call, collection),
+        Kind::Hash => return hashes::dump(call, collection),
         Kind::List => {
             let list = List::open(collection)?;
             payload.push(LIST);
@@ -119,16 +124,13 @@ fn dump_collection(call: &mut Call, collection: &Collection) -> Result<Vec<u8>, 
                 Ok(true)
             })?;
         }
-        kind @ (Kind::Set | Kind::Hash) => {
+        Kind::Set => {
             let table = Table::open(collection)?;
-            payload.push(if kind == Kind::Set { SET } else { HASH });
+            payload.push(SET);
             put_length(&mut payload, table.len());
             table.visit(call, &mut |call, entry| {
-                let (member, value) = table.pair(call, entry)?;
+                let member = table.member(call, entry)?;
                 put_text(call, &mut payload, &member)?;
-                if kind == Kind::Hash {
-                    put_text(call, &mut payload, &value)?;
-                }
                 Ok(true)
             })?;
         }
@@ -206,10 +208,13 @@ fn restore(call: &mut Call) -> Result<Reply, Failure> {
     }
     let collection = match streams::TYPES.contains(&type_of_value) {
         true => streams::restore(call, type_of_value, input)?,
+        false if hashes::TYPES.contains(&type_of_value) => hashes::restore(call, type_of_value, input)?,
         false => restore_collection(call, Elements::new(type_of_value, input)?)?,
     };
+    // All fields of a hash may have expired.
+    let stays = collection.may_stay();
     call.replace_until(opened, collection, None)?;
-    if deadline.is_some() {
+    if deadline.is_some() && stays {
         let opened = call.open(&args[0])?;
         call.set_deadline(opened, deadline)?;
     }
@@ -250,7 +255,7 @@ fn restore_collection(call: &mut Call, mut elements: Elements) -> Result<Collect
                     Kind::Hash => elements.next(call)?.ok_or(BAD_FORMAT)?,
                     _ => Bytes::new(),
                 };
-                members.push((member, value));
+                members.push((member, value, None));
             }
             Table::build(call, kind, members)?.ok_or(BAD_FORMAT)?.close()
         }

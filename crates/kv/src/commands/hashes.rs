@@ -1,5 +1,7 @@
 //! Hashes: fields with values.
 
+pub(crate) mod expiry;
+
 use bytes::Bytes;
 
 use super::{
@@ -7,8 +9,8 @@ use super::{
     scan::Scan,
 };
 use crate::{
-    Call, CommandError, Failure, Reply,
-    data::collection::{Entry, Kind, Table},
+    Call, ClusterTime, CommandError, Failure, Reply,
+    data::collection::{Entry, Hash, Kind},
     exec::{call::OpenKey, spec::*},
     redis::{argv::integer, decimal::Decimal, numbers::parse_integer},
 };
@@ -28,7 +30,7 @@ pub(crate) const SPECS: &[Spec] = &[
         .summary("Returns the values of several fields"),
     spec(133, "hgetall", 2, RETURNS, FIRST, Reads, hgetall).summary("Returns all fields with their values"),
     spec(134, "hkeys", 2, RETURNS, FIRST, Reads, |call| {
-        list(call, |hash, call, entry| hash.member(call, entry))
+        list(call, |hash, call, entry| hash.field(call, entry))
     })
     .summary("Returns all fields"),
     spec(135, "hvals", 2, RETURNS, FIRST, Reads, |call| {
@@ -52,15 +54,29 @@ pub(crate) const SPECS: &[Spec] = &[
         .summary("Removes fields, and returns their values"),
 ];
 
-fn load(call: &mut Call) -> Result<Table, Failure> {
+fn load(call: &mut Call) -> Result<Hash, Failure> {
     let collection = call.collection(&call.args()[0], Kind::Hash)?;
-    Table::open(&collection)
+    Hash::open(&collection)
 }
 
-fn open<'a>(call: &mut Call<'a, '_>) -> Result<(OpenKey<'a>, Table), Failure> {
+fn open<'a>(call: &mut Call<'a, '_>) -> Result<(OpenKey<'a>, Hash), Failure> {
     let opened = call.open(&call.args()[0])?;
-    let hash = Table::open(&opened.collection(Kind::Hash)?)?;
+    let hash = Hash::open(&opened.collection(Kind::Hash)?)?;
     Ok((opened, hash))
+}
+
+fn save(call: &mut Call, opened: OpenKey, hash: Hash) -> Result<(), Failure> {
+    save_as(call, opened, hash, &[call.spec().effect.event()])
+}
+
+/// Saves a hash, and sends these events. There must be at least one.
+fn save_as(call: &mut Call, opened: OpenKey, hash: Hash, events: &[&'static str]) -> Result<(), Failure> {
+    let (last, earlier) = events.split_last().expect("a change has an event");
+    for event in hash.has_replaced_expired.then_some(&"hexpired").into_iter().chain(earlier) {
+        call.notify_of(&call.args()[0], event);
+    }
+    let collection = hash.close(call)?;
+    call.save_as(opened, collection, last)
 }
 
 fn hset(call: &mut Call) -> Result<Reply, Failure> {
@@ -71,9 +87,9 @@ fn hset(call: &mut Call) -> Result<Reply, Failure> {
     let (opened, mut hash) = open(call)?;
     let mut added = 0;
     for [field, value] in pairs {
-        added += i64::from(hash.put(call, field, value)?);
+        added += i64::from(hash.put(call, field, value, None)?);
     }
-    call.save(opened, hash.close())?;
+    save(call, opened, hash)?;
     Ok(Reply::Integer(added))
 }
 
@@ -87,8 +103,8 @@ fn hsetnx(call: &mut Call) -> Result<Reply, Failure> {
     let (opened, mut hash) = open(call)?;
     let sets = hash.find(call, &args[1])?.is_none();
     if sets {
-        hash.put(call, &args[1], &args[2])?;
-        call.save(opened, hash.close())?;
+        hash.put(call, &args[1], &args[2], None)?;
+        save(call, opened, hash)?;
     }
     Ok(Reply::Integer(sets.into()))
 }
@@ -104,7 +120,7 @@ fn hmget(call: &mut Call) -> Result<Reply, Failure> {
     Ok(Reply::Array(values?))
 }
 
-fn get(call: &mut Call, hash: &Table, field: &[u8]) -> Result<Reply, Failure> {
+fn get(call: &mut Call, hash: &Hash, field: &[u8]) -> Result<Reply, Failure> {
     let value = hash.get(call, field)?;
     value.map_or(Ok(Reply::Nil), |value| call.text(value))
 }
@@ -123,7 +139,7 @@ fn hgetall(call: &mut Call) -> Result<Reply, Failure> {
 /// Lists one part of each entry: the field or the value.
 fn list(
     call: &mut Call,
-    part: fn(&Table, &mut Call, &Entry) -> Result<Bytes, Failure>,
+    part: fn(&Hash, &mut Call, &Entry) -> Result<Bytes, Failure>,
 ) -> Result<Reply, Failure> {
     let hash = load(call)?;
     let mut parts = Vec::new();
@@ -136,7 +152,7 @@ fn list(
 }
 
 fn hlen(call: &mut Call) -> Result<Reply, Failure> {
-    Ok(Reply::length(load(call)?.len()))
+    load(call)?.len(call).map(Reply::length)
 }
 
 fn hexists(call: &mut Call) -> Result<Reply, Failure> {
@@ -156,7 +172,7 @@ fn hdel(call: &mut Call) -> Result<Reply, Failure> {
         removed += i64::from(hash.remove(call, field)?);
     }
     if removed > 0 {
-        call.save(opened, hash.close())?;
+        save(call, opened, hash)?;
     }
     Ok(Reply::Integer(removed))
 }
@@ -164,39 +180,51 @@ fn hdel(call: &mut Call) -> Result<Reply, Failure> {
 /// `HGETDEL key FIELDS count field...`
 fn hgetdel(call: &mut Call) -> Result<Reply, Failure> {
     let (opened, mut hash) = open(call)?;
-    let (len, args) = (hash.len(), call.args());
-    let refuse = |text| Err(CommandError::new(text).into());
-    if !args[1].eq_ignore_ascii_case(b"fields") {
-        return refuse("ERR Mandatory argument FIELDS is missing or not at the right position");
-    }
-    match parse_integer(&args[2]) {
-        None | Some(..=0) => return refuse("ERR Number of fields must be a positive integer"),
-        Some(count) if count == args[3..].len() as i64 => {}
-        Some(_) => return refuse("ERR The `numfields` parameter must match the number of arguments"),
-    }
-    let mut values = Vec::new();
-    for field in &args[3..] {
+    let (mut values, mut has_removed) = (Vec::new(), false);
+    for field in counted_fields(call)? {
         values.push(get(call, &hash, field)?);
-        hash.remove(call, field)?;
+        has_removed |= hash.remove(call, field)?;
     }
-    if hash.len() < len {
-        call.save(opened, hash.close())?;
+    if has_removed {
+        save(call, opened, hash)?;
     }
     Ok(Reply::Array(values))
+}
+
+/// Parses `key FIELDS count field...`, and returns the fields.
+fn counted_fields<'a>(call: &Call<'a, '_>) -> Result<&'a [Bytes], CommandError> {
+    let args = call.args();
+    Err(CommandError::new(match parse_integer(&args[2]) {
+        _ if !args[1].eq_ignore_ascii_case(b"fields") => {
+            "ERR Mandatory argument FIELDS is missing or not at the right position"
+        }
+        None | Some(..=0) => "ERR Number of fields must be a positive integer",
+        Some(count) if count == args[3..].len() as i64 => return Ok(&args[3..]),
+        Some(_) => "ERR The `numfields` parameter must match the number of arguments",
+    }))
+}
+
+fn value_and_deadline(
+    call: &mut Call,
+    hash: &Hash,
+    field: &[u8],
+) -> Result<(Option<Bytes>, Option<ClusterTime>), Failure> {
+    let Some(entry) = hash.find(call, field)? else { return Ok((None, None)) };
+    Ok((Some(hash.value(call, &entry)?), entry.deadline))
 }
 
 fn hincrby(call: &mut Call) -> Result<Reply, Failure> {
     let args = call.args();
     let delta = integer(&args[2])?;
     let (opened, mut hash) = open(call)?;
-    let value = hash.get(call, &args[1])?;
+    let (value, deadline) = value_and_deadline(call, &hash, &args[1])?;
     let number = value.map_or(Some(0), |value| parse_integer(&value));
     let sum = number
         .ok_or(CommandError::new("ERR hash value is not an integer"))?
         .checked_add(delta)
         .ok_or(CommandError::new("ERR increment or decrement would overflow"))?;
-    hash.put(call, &args[1], &sum.to_string().into())?;
-    call.save(opened, hash.close())?;
+    hash.put(call, &args[1], &sum.to_string().into(), deadline)?;
+    save(call, opened, hash)?;
     Ok(Reply::Integer(sum))
 }
 
@@ -207,13 +235,13 @@ fn hincrbyfloat(call: &mut Call) -> Result<Reply, Failure> {
         return Err(CommandError::new("ERR value is NaN or Infinity").into());
     }
     let (opened, mut hash) = open(call)?;
-    let value = hash.get(call, &args[1])?;
+    let (value, deadline) = value_and_deadline(call, &hash, &args[1])?;
     let number = value.map_or(Some(Decimal::default()), |value| Decimal::parse(&value));
     let sum = number.ok_or(CommandError::new("ERR hash value is not a float"))?.add(delta);
     let sum = sum.ok_or(CommandError::new("ERR increment would produce NaN or Infinity"))?;
     let text = Bytes::from(sum.to_string());
-    hash.put(call, &args[1], &text)?;
-    call.save(opened, hash.close())?;
+    hash.put(call, &args[1], &text, deadline)?;
+    save(call, opened, hash)?;
     call.text(text)
 }
 
@@ -221,10 +249,13 @@ fn hincrbyfloat(call: &mut Call) -> Result<Reply, Failure> {
 fn hrandfield(call: &mut Call) -> Result<Reply, Failure> {
     let (count, with_values) = parse_choice(call.args(), "withvalues")?;
     let hash = load(call)?;
-    let mut pairs = Vec::new();
-    choose(call, hash.len(), count.unwrap_or(1), &mut |call, number| {
-        let entry = hash.nth(call, number)?;
-        let (field, value) = hash.pair(call, &entry)?;
+    let (len, mut positions, mut pairs) = (hash.len(call)?, Vec::new(), Vec::new());
+    choose(call, len, count.unwrap_or(1), &mut |_, position| {
+        positions.push(position);
+        Ok(())
+    })?;
+    hash.select(call, &positions, &mut |call, entry| {
+        let (field, value) = hash.pair(call, entry)?;
         let value = if with_values { call.text(value)? } else { Reply::Nil };
         pairs.push((call.text(field)?, value));
         Ok(())
@@ -238,12 +269,16 @@ fn hrandfield(call: &mut Call) -> Result<Reply, Failure> {
 
 fn hscan(call: &mut Call) -> Result<Reply, Failure> {
     let (mut scan, collection) = Scan::begin(call, Kind::Hash)?;
-    let hash = Table::open(&collection)?;
+    let hash = Hash::open(&collection)?;
     let (cursor, count, mut found) = (scan.cursor, scan.count, Vec::new());
     let next = hash.scan(call, cursor, count, &mut |call, entry| {
-        let (field, value) = hash.pair(call, entry)?;
+        let (field, value) = match scan.with_values {
+            true => hash.pair(call, entry).map(|(field, value)| (field, Some(value)))?,
+            false => (hash.field(call, entry)?, None),
+        };
         if scan.wants(call, &field)? {
-            found.extend([call.text(field)?, call.text(value)?]);
+            found.push(call.text(field)?);
+            found.extend(value.map(|value| call.text(value)).transpose()?);
         }
         Ok(true)
     })?;

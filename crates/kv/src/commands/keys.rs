@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::{
-    scan::{Pattern, parse_cursor},
+    scan::{ONLY_IN_HSCAN, Pattern, parse_cursor},
     subcommands::help,
 };
 use crate::{
@@ -260,6 +260,7 @@ fn scan(call: &mut Call) -> Result<Reply, Failure> {
             "match" => pattern = Some(options.value()?),
             "count" => count = options.integer()?,
             "type" => of_type = Some(options.value()?),
+            "novalues" => return Err(ONLY_IN_HSCAN.into()),
             _ => return Err(CommandError::SYNTAX.into()),
         }
         if count < 1 {

@@ -59,7 +59,7 @@ use super::{
 };
 pub use crate::exec::spec::*;
 
-const TABLES: [&[Spec]; 20] = [
+const TABLES: [&[Spec]; 21] = [
     strings::SPECS,
     bits::SPECS,
     keys::SPECS,
@@ -70,6 +70,7 @@ const TABLES: [&[Spec]; 20] = [
     functions::SPECS,
     dump::SPECS,
     hashes::SPECS,
+    hashes::expiry::SPECS,
     lists::SPECS,
     sets::SPECS,
     sorted_sets::SPECS,

@@ -10,10 +10,15 @@ use crate::{
     redis::glob::{PATTERN_BYTES_MAX, matches_within},
 };
 
-/// Arguments of `HSCAN`, `SSCAN` and `ZSCAN` after the key: `cursor [MATCH pattern] [COUNT count]`
+pub(super) const ONLY_IN_HSCAN: CommandError =
+    CommandError::new("ERR NOVALUES option can only be used in HSCAN");
+
+/// Arguments of `HSCAN`, `SSCAN` and `ZSCAN` after the key: `cursor [MATCH pattern] [COUNT count]`,
+/// and `NOVALUES` for a hash.
 pub(super) struct Scan<'a> {
     pub(super) cursor: u64,
     pub(super) count: u64,
+    pub(super) with_values: bool,
     pattern: Pattern<'a>,
 }
 
@@ -23,14 +28,14 @@ impl<'a> Scan<'a> {
     pub(super) fn begin(call: &mut Call<'a, '_>, kind: Kind) -> Result<(Scan<'a>, Collection), Failure> {
         let cursor = parse_cursor(&call.args()[1])?;
         let collection = call.collection(&call.args()[0], kind)?;
-        let scan = Scan { cursor, count: 10, pattern: Pattern::new(None)? };
+        let scan = Scan { cursor, count: 10, with_values: true, pattern: Pattern::new(None)? };
         if collection.is_empty() {
             return Ok((scan, collection));
         }
-        Ok((scan.with_options(call)?, collection))
+        Ok((scan.with_options(call, kind)?, collection))
     }
 
-    fn with_options(self, call: &Call<'a, '_>) -> Result<Scan<'a>, CommandError> {
+    fn with_options(self, call: &Call<'a, '_>, kind: Kind) -> Result<Scan<'a>, CommandError> {
         let mut scan = self;
         let mut options = call.options(2);
         while let Some(option) = options.next() {
@@ -40,6 +45,8 @@ impl<'a> Scan<'a> {
                     let count = options.integer()?;
                     scan.count = u64::try_from(count).ok().filter(|n| *n > 0).ok_or(CommandError::SYNTAX)?;
                 }
+                "novalues" if kind == Kind::Hash => scan.with_values = false,
+                "novalues" => return Err(ONLY_IN_HSCAN),
                 _ => return Err(CommandError::SYNTAX),
             }
         }

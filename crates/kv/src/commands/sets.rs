@@ -75,7 +75,7 @@ fn sadd(call: &mut Call) -> Result<Reply, Failure> {
     let (opened, mut set) = open(call, &args[0])?;
     let mut added = 0;
     for member in &args[1..] {
-        added += i64::from(set.find(call, member)?.is_none() && set.put(call, member, &Bytes::new())?);
+        added += i64::from(set.find(call, member)?.is_none() && set.add(call, member)?);
     }
     if added > 0 {
         call.save(opened, set.close())?;
@@ -122,7 +122,18 @@ fn smembers(call: &mut Call) -> Result<Reply, Failure> {
         members.push(call.text(member)?);
         Ok(true)
     })?;
-    Ok(Reply::Set(members))
+    Ok(Reply::Set(in_numeric_order(members)))
+}
+
+/// Sorts a few members that are all integers. Redis stores such a set in their order, and
+/// applications rely on it.
+fn in_numeric_order(mut members: Vec<Reply>) -> Vec<Reply> {
+    const MEMBERS_MAX: usize = 512;
+    let number = |member: &Reply| if let Reply::Bytes(text) = member { parse_integer(text) } else { None };
+    if members.len() <= MEMBERS_MAX && members.iter().all(|member| number(member).is_some()) {
+        members.sort_by_cached_key(number);
+    }
+    members
 }
 
 /// `SPOP key [count]`
@@ -188,7 +199,7 @@ fn smove(call: &mut Call) -> Result<Reply, Failure> {
     }
     call.save_as(source, set.close(), "srem")?;
     if other.find(call, member)?.is_none() {
-        other.put(call, member, &Bytes::new())?;
+        other.add(call, member)?;
         call.save_as(target, other.close(), "sadd")?;
     }
     Ok(Reply::Integer(1))
@@ -251,14 +262,14 @@ fn combined(call: &mut Call, how: Combine) -> Result<Reply, Failure> {
         }
         Ok(true)
     })?;
-    Ok(Reply::Set(members))
+    Ok(Reply::Set(in_numeric_order(members)))
 }
 
 fn store(call: &mut Call, how: Combine) -> Result<Reply, Failure> {
     let args = call.args();
     let mut stored = Table::new(Kind::Set);
     combine(call, how, &args[1..], &mut |call, member| {
-        stored.put(call, &member, &Bytes::new())?;
+        stored.add(call, &member)?;
         Ok(true)
     })?;
     call.store(&args[0], stored.len(), stored.close())
@@ -305,5 +316,5 @@ fn sscan(call: &mut Call) -> Result<Reply, Failure> {
         }
         Ok(true)
     })?;
-    Ok(Scan::reply(next, found))
+    Ok(Scan::reply(next, in_numeric_order(found)))
 }

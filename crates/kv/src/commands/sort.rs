@@ -8,7 +8,7 @@ use bytes::Bytes;
 use crate::{
     Call, CommandError, Failure, Reply,
     data::{
-        collection::{Collection, Direction, Kind, List, SortedSet, Table},
+        collection::{Collection, Direction, Hash, Kind, List, SortedSet, Table},
         record::{Stored, Value},
     },
     exec::spec::*,
@@ -241,7 +241,7 @@ impl Pattern {
         match (head.map(|head| head.value), field) {
             (Some(Value::String(text)), None) => Ok(Some(text)),
             (Some(Value::Collection(hash)), Some(field)) if hash.kind == Kind::Hash => {
-                let value = Table::open(&hash)?.get(call, field)?;
+                let value = Hash::open(&hash)?.get(call, field)?;
                 Ok(value.map(Stored::Inline))
             }
             _ => Ok(None),

@@ -6,17 +6,19 @@
 //!
 //! | type | module | entries |
 //! | --- | --- | --- |
-//! | hash | [`table`] | field and value, by the hash of the field |
+//! | hash | [`hash`] | field and value, by the hash of the field |
 //! | set | [`table`] | member, by its hash |
 //! | list | [`list`] | element, by position |
 //! | sorted set | [`sorted_set`] | member, by score |
 //! | stream | [`stream`] | fields and values, by id |
 //!
 //! If a sorted set has more than one page, a second tree maps each member to its score. A stream
-//! always has a second tree, with its consumer groups: [`groups`].
+//! always has a second tree, with its consumer groups: [`groups`]. A hash has one while any of its
+//! fields has a deadline.
 
 mod check;
 mod groups;
+mod hash;
 mod list;
 mod member;
 mod page;
@@ -32,6 +34,7 @@ use bytes::{BufMut, Bytes};
 use self::check::{Check, Order};
 pub(crate) use self::{
     groups::{Consumer, Group, Pending},
+    hash::{FieldDeadlines, Hash},
     list::List,
     page::Entry,
     pages::Pages,
@@ -49,7 +52,8 @@ use crate::{
 
 /// Lengths of members and values, in bytes, at which the way of storing them changes. Random tests
 /// draw lengths around these.
-pub const SIZE_THRESHOLDS: [usize; 8] = [
+pub const SIZE_THRESHOLDS: [usize; 9] = [
+    page::COMPACT_BYTES_MAX,
     member::LONG_BYTES - member::DIGEST_BYTES,
     member::LONG_BYTES,
     page::SHORT_BYTES_MAX,
@@ -93,7 +97,8 @@ pub(crate) struct Collection {
     /// Root page of the tree.
     pub(crate) root: Bytes,
     /// Sorted set: root page of the second tree, if there is one. Stream: history, and root page of
-    /// the tree with the consumer groups. Other types: empty.
+    /// the tree with the consumer groups. Hash: [`FieldDeadlines`] and root page of the second
+    /// tree, if a field has a deadline. Other types: empty.
     pub(crate) rest: Bytes,
 }
 
@@ -114,6 +119,11 @@ impl Collection {
         self.kind == Kind::Stream || !self.is_empty()
     }
 
+    /// The deadlines of a hash's fields. `None`: no field has one.
+    pub(crate) fn field_deadlines(&self) -> Option<FieldDeadlines> {
+        FieldDeadlines::read(&self.rest).filter(|_| self.kind == Kind::Hash).map(|(deadlines, _)| deadlines)
+    }
+
     /// Approximate size in bytes. All pages except the roots count as full.
     pub(crate) fn bytes(&self) -> u64 {
         let pages = self.pages.owned().map_or(0, |(_, pages)| u64::from(pages));
@@ -125,6 +135,7 @@ impl Collection {
         let is_small = self.pages.owned().is_none();
         match self.kind {
             Kind::List => "quicklist",
+            Kind::Hash if is_small && !self.rest.is_empty() => "listpackex",
             Kind::Hash | Kind::SortedSet if is_small => "listpack",
             Kind::SortedSet => "skiplist",
             Kind::Hash | Kind::Set => "hashtable",
@@ -145,8 +156,13 @@ impl Collection {
         let pages = Pages::read(from)?;
         let root = from.bytes()?;
         let rest = from.slice(from.remaining())?;
-        if !rest.is_empty() && !matches!(kind, Kind::SortedSet | Kind::Stream) {
-            return Err(DecodeError::Invalid("only sorted sets and streams have two trees"));
+        let has_second_tree = match kind {
+            Kind::SortedSet | Kind::Stream => true,
+            Kind::Hash => FieldDeadlines::read(&rest).is_some(),
+            Kind::List | Kind::Set => false,
+        };
+        if !rest.is_empty() && !has_second_tree {
+            return Err(DecodeError::Invalid("bytes follow a collection's only tree"));
         }
         Ok(Collection { kind, pages, root, rest })
     }
@@ -167,6 +183,8 @@ impl Collection {
         }
         if self.kind == Kind::Stream {
             groups::verify(&mut check, &self.rest)?;
+        } else if self.kind == Kind::Hash {
+            hash::verify(&mut check, &self.rest, len)?;
         } else if !self.rest.is_empty() && check.tree(&self.rest, Order::Keys, &mut |_| ())? != len {
             return Err(damaged("a sorted set", "its trees have different lengths"));
         }

@@ -1,4 +1,4 @@
-//! Removal of expired keys.
+//! Removal of expired keys, and of the expired fields of hashes.
 //!
 //! Every command checks the deadline in a key's head record, so an expired key is gone at once. The
 //! reaper frees its memory, and sends its `expired` event. It finds the key by its *expiry record*.
@@ -6,6 +6,10 @@
 //! A key with a deadline has exactly one expiry record, for a *wake time* that the head record
 //! names. That's the deadline, or an earlier deadline of the key. So extending the life of a key
 //! writes no expiry record. If the reaper comes too early, it moves the record to the deadline.
+//!
+//! The first deadline of a hash's fields wakes the reaper in the same way: see [`fields`].
+
+mod fields;
 
 use std::{collections::BTreeSet, mem};
 
@@ -13,7 +17,7 @@ use bytes::Bytes;
 
 use super::{overlay::Overlay, record::Head};
 use crate::{
-    Reader, StoreError,
+    Database, Reader, StoreError,
     mutants::{Mutant, planted},
     store::layout::{damaged, database_of, expiry_key, parse_expiry_key, user_key},
 };
@@ -21,6 +25,10 @@ use crate::{
 /// Cost of removing an expired key, compared with freeing one chunk. The key's head record has to
 /// be read, often from the disk, while writes wait.
 pub(crate) const RECORDS_PER_KEY: u64 = 8;
+
+/// Steps that the reaper may spend on expired fields in place of one key. They are enough for about
+/// two fields of a hash with a million.
+const FIELD_STEPS_PER_KEY: u64 = 16;
 
 /// Time for which the reaper plans ahead, in ms. Removed keys leave tombstones among the expiry
 /// records of the future. A search for the next record has to step over them, so it never looks
@@ -69,9 +77,9 @@ impl Expiry {
             due.push(key);
             due.len() < left
         })?;
-        let mut removed = 0;
+        let (mut removed, mut field_steps) = (0, left as u64 * FIELD_STEPS_PER_KEY);
         for key in &due {
-            removed += u64::from(wake(state, key)?);
+            removed += u64::from(wake(state, key, &mut field_steps)?);
         }
         match due.pop() {
             // Many keys can have the same wake time. Start the next search at the last removed
@@ -109,24 +117,39 @@ impl Expiry {
 }
 
 /// Removes an expiry record that is due, and its key if that has expired. Returns whether it has.
-fn wake(state: &mut Overlay<'_>, expiry_key: &Bytes) -> Result<bool, StoreError> {
+/// The removal of expired fields uses up `field_steps`.
+fn wake(state: &mut Overlay<'_>, expiry_key: &Bytes, field_steps: &mut u64) -> Result<bool, StoreError> {
     let (_, head_key) =
         parse_expiry_key(expiry_key).ok_or_else(|| damaged("an expiry record", "its key is too short"))?;
     state.put(expiry_key.clone(), None);
     let Some(record) = state.get(&head_key)? else { return Ok(false) };
     let (head, tail) = Head::of_scan(&head_key, record);
     let (database, key) = (database_of(&head_key), user_key(&head_key, &tail));
-    if head.deadline.is_none_or(|deadline| deadline > state.now) && !planted(Mutant::ReaperIgnoresDeadline) {
-        state.postpone(head_key, &key, head);
-        return Ok(false);
-    }
-    state.remove(head_key, &head)?;
+    let is_over = head.end().is_some_and(|end| end <= state.now) || planted(Mutant::ReaperIgnoresDeadline);
     // If the key's database was emptied, the key was already gone, and doesn't count as expired.
-    let has_expired = head.revision >= state.databases[database].at;
-    if has_expired {
-        state.notify(database, &key, "expired");
+    let was_emptied = head.revision < state.databases[database].at;
+    if is_over || was_emptied && head.has_expired_fields(state.now) {
+        state.remove(head_key, &head)?;
+        return Ok(!was_emptied && state.notify_expired(database, &key, &head));
     }
-    Ok(has_expired)
+    if head.has_expired_fields(state.now) {
+        fields::reap(state, head_key, &key, head, field_steps)?;
+    } else {
+        let due = state.due(head.deadline, &head.value);
+        state.postpone(head_key, &key, head, due);
+    }
+    Ok(false)
+}
+
+impl Overlay<'_> {
+    /// Sends the events of a key whose [end](Head::end) has passed. Returns whether the key itself
+    /// has expired, and not its last field.
+    pub(crate) fn notify_expired(&mut self, database: Database, key: &[u8], head: &Head) -> bool {
+        let has_expired = head.end() == head.deadline;
+        let events: &[&'static str] = if has_expired { &["expired"] } else { &["hexpired", "del"] };
+        events.iter().for_each(|event| self.notify(database, key, event));
+        has_expired
+    }
 }
 
 /// Lower bound of the store keys of expiry records with this wake time.

@@ -13,8 +13,8 @@ pub enum Failure {
     /// are undone. Any other error ends the read, or stops the replica.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// A read has found a key that has expired by this server's clock, but not yet by the clock of
-    /// the log. So the read is repeated in the log.
+    /// A read has found a key or field that has expired by this server's clock, but not yet by the
+    /// clock of the log. So the read is repeated in the log.
     #[error("a log entry must decide whether a key has expired")]
     Undecided,
 }

@@ -152,6 +152,11 @@ impl<'a> Overlay<'a> {
         Revision::new(self.index, self.changes)
     }
 
+    /// The revision of the last change so far. The expiry of fields counts as a part of it.
+    pub(crate) fn current_revision(&self) -> Revision {
+        Revision::new(self.index, self.changes)
+    }
+
     /// A number for random decisions, which is the same on all replicas.
     pub(crate) fn next_seed(&mut self) -> u64 {
         self.seeds += 1;

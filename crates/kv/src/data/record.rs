@@ -10,7 +10,7 @@ use std::ops::Range;
 
 use bytes::{BufMut, Bytes};
 
-use super::collection::{Collection, Kind};
+use super::collection::{Collection, FieldDeadlines, Kind};
 use crate::{
     ClusterTime, CommandError, Database, Index, Reader, StoreError,
     codec::{DecodeError, Decoder, put_bytes, put_varint, varint_len},
@@ -24,6 +24,8 @@ use crate::{
 const FORM_INLINE: u8 = 1;
 const FORM_CHUNKED: u8 = 2;
 const FORM_DEADLINE: u8 = 0x20;
+/// Flag of a key that has an expiry record only for the deadlines of its fields.
+const FORM_WAKE: u8 = 0x40;
 const FORM_LONG_KEY: u8 = 0x80;
 
 /// Number of a command that changes keys. It's unique, and later commands have higher numbers.
@@ -43,6 +45,11 @@ impl Revision {
         assert!(command < 1 << Revision::COMMAND_BITS, "entry {index} has more than 2^21 commands");
         Revision(index.0 << Revision::COMMAND_BITS | u64::from(command))
     }
+
+    /// The highest revision that a log entry can have.
+    pub(crate) fn last_of(index: Index) -> Revision {
+        Revision::new(index, (1 << Revision::COMMAND_BITS) - 1)
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,7 +58,8 @@ pub(crate) struct Head {
     pub(crate) revision: Revision,
     /// Cluster time at which the key expires.
     pub(crate) deadline: Option<ClusterTime>,
-    /// Time of the key's expiry record, if it has a deadline. It's never after the deadline.
+    /// Time of the key's expiry record, if it or a field has a deadline. It's never after the key's
+    /// deadline.
     pub(crate) wake: Option<ClusterTime>,
     pub(crate) value: Value,
     /// Whether the record is malformed. If so, `value` is an empty string that no command may see.
@@ -63,6 +71,15 @@ pub(crate) struct Head {
 pub(crate) enum Value {
     String(Stored),
     Collection(Collection),
+}
+
+impl Value {
+    pub(crate) fn field_deadlines(&self) -> Option<FieldDeadlines> {
+        match self {
+            Value::String(_) => None,
+            Value::Collection(collection) => collection.field_deadlines(),
+        }
+    }
 }
 
 /// The bytes of a string, or their location.
@@ -121,6 +138,17 @@ impl Head {
         Head { revision, deadline, wake, value, is_damaged: true }
     }
 
+    /// Cluster time at which the key is gone: its own deadline, or that of its last field.
+    pub(crate) fn end(&self) -> Option<ClusterTime> {
+        let of_fields = self.value.field_deadlines().and_then(|deadlines| deadlines.end);
+        self.deadline.into_iter().chain(of_fields).min()
+    }
+
+    /// Whether the value has expired fields that the reaper hasn't removed yet.
+    pub(crate) fn has_expired_fields(&self, now: ClusterTime) -> bool {
+        self.value.field_deadlines().is_some_and(|deadlines| deadlines.first <= now)
+    }
+
     /// Id and numbers of the value's chunks or pages. `None`: the record has the whole value.
     pub(crate) fn chunks(&self) -> Option<(ValueId, Range<u32>)> {
         match &self.value {
@@ -155,7 +183,11 @@ impl Head {
     pub(crate) fn encode(&self, user_key: &[u8], arena: &mut Arena) -> Bytes {
         let tail = key_tail(user_key);
         let long = if tail.is_empty() { 0 } else { FORM_LONG_KEY };
-        let deadline = if self.deadline.is_some() { FORM_DEADLINE } else { 0 };
+        let (expiry, times) = match (self.deadline, self.wake) {
+            (Some(deadline), Some(wake)) => (FORM_DEADLINE, [Some(deadline.0), Some(deadline.0 - wake.0)]),
+            (None, Some(wake)) => (FORM_WAKE, [Some(wake.0), None]),
+            (_, None) => (0, [None, None]),
+        };
         let tail_bytes = if tail.is_empty() { 0 } else { varint_len(tail.len() as u64) + tail.len() };
         let (id, encoded);
         let (form, len, value): (_, _, &[u8]) = match &self.value {
@@ -169,12 +201,11 @@ impl Head {
                 (collection.kind as u8, None, &encoded)
             }
         };
-        let times = self.deadline.zip(self.wake).map(|(deadline, wake)| [deadline.0, deadline.0 - wake.0]);
         let deadline_bytes: usize = times.into_iter().flatten().map(varint_len).sum();
         let value_bytes = len.map_or(0, varint_len) + value.len();
         let record_bytes = 1 + varint_len(self.revision.0) + deadline_bytes + tail_bytes + value_bytes;
         arena.make(record_bytes, |out| {
-            out.put_u8(form | deadline | long);
+            out.put_u8(form | expiry | long);
             put_varint(out, self.revision.0);
             times.into_iter().flatten().for_each(|time| put_varint(out, time));
             if !tail.is_empty() {
@@ -209,6 +240,8 @@ impl Head {
             let deadline = from.varint()?;
             let wake = deadline.checked_sub(from.varint()?).ok_or(DecodeError::Number)?;
             (head.deadline, head.wake) = (Some(ClusterTime(deadline)), Some(ClusterTime(wake)));
+        } else if form & FORM_WAKE != 0 {
+            head.wake = Some(ClusterTime(from.varint()?));
         }
         let tail = if form & FORM_LONG_KEY == 0 { Bytes::new() } else { from.bytes()? };
         if form & FORM_LONG_KEY != 0 && tail.is_empty() {
@@ -218,7 +251,9 @@ impl Head {
     }
 
     fn read_value(form: u8, mut from: Decoder) -> Result<Value, DecodeError> {
-        let value = match form & !(FORM_LONG_KEY | FORM_DEADLINE) {
+        // A form with both flags is unknown.
+        let expiry = if form & FORM_DEADLINE != 0 { FORM_DEADLINE } else { FORM_WAKE };
+        let value = match form & !(FORM_LONG_KEY | expiry) {
             FORM_INLINE => Value::String(Stored::read_inline(&mut from)?),
             FORM_CHUNKED => Value::String(Stored::read_chunked(&mut from)?),
             other => match Kind::ALL.into_iter().find(|kind| *kind as u8 == other) {

@@ -4,6 +4,7 @@
 mod budget;
 mod collections;
 mod damage;
+mod deadlines;
 mod key_events;
 mod scripts;
 mod writes;
@@ -22,11 +23,9 @@ use crate::{
         databases::scan_heads,
         overlay::Overlay,
         record::{Head, Stored},
-        removals::Removal,
     },
-    mutants::{self, Mutant, planted},
     redis::{argv::Options, slot::ScanPosition},
-    store::layout::{CHUNK_BYTES, ValueId, head_key, position_of, user_key},
+    store::layout::{CHUNK_BYTES, ValueId, position_of, user_key},
 };
 
 /// Steps that a scan of a database costs, in addition to one for each record. This covers removed
@@ -226,42 +225,6 @@ impl<'a, 's> Call<'a, 's> {
         }
     }
 
-    /// Returns a number that grows with each change of a key, its removal included: twice its
-    /// revision, plus 1 if it's missing. A missing key has the revision of its [`Removal`] group.
-    pub(crate) fn revision(&mut self, key: &[u8]) -> Result<u64, Failure> {
-        if let Some(head) = self.load(key)? {
-            return Ok(head.revision.0.saturating_mul(2));
-        }
-        self.spend(1)?;
-        let (reader, store_key) = (self.reader(), head_key(self.database(), key));
-        // The number must stay the same when the reaper removes the record of an expired key.
-        let gone = Head::load_at(reader, &store_key, key)?.map(|head| head.revision).unwrap_or_default();
-        Ok(Removal::load(reader, &store_key)?.0.max(gone).0.saturating_mul(2) | 1)
-    }
-
-    /// Whether the key of this head record still exists. If not, the key has expired, or its
-    /// database was emptied.
-    fn exists(&self, database: Database, head: &Head) -> Result<bool, Failure> {
-        let (applied, now, emptied) = match &self.state {
-            State::Log(state) => {
-                let ahead_ms =
-                    if planted(Mutant::OwnClockExpiresKeys) { mutants::clock_ahead_ms() } else { 0 };
-                let now = ClusterTime(state.now.0 + ahead_ms);
-                (now, now, state.databases[database].at)
-            }
-            State::View(_, context) | State::Record(_, context) => {
-                (context.applied, context.now, context.emptied(database))
-            }
-        };
-        match head.deadline {
-            _ if head.revision < emptied => Ok(false),
-            Some(deadline) if deadline <= applied => Ok(false),
-            Some(deadline) if deadline <= now && planted(Mutant::ReadExpiresByOwnClock) => Ok(false),
-            Some(deadline) if deadline <= now => Err(Failure::Undecided),
-            _ => Ok(true),
-        }
-    }
-
     /// Looks up a string, to read it. Doesn't load the chunks of a long string yet.
     pub(crate) fn string(&mut self, key: &[u8]) -> Result<Option<Stored>, Failure> {
         Ok(self.load(key)?.map(Head::into_string).transpose()?)
@@ -296,8 +259,8 @@ impl<'a, 's> Call<'a, 's> {
             let state = self.log();
             state.remove(store_key.clone(), &gone)?;
             let was_emptied = gone.revision < state.databases[database].at;
-            if !was_emptied && gone.deadline.is_some_and(|deadline| deadline <= state.now) {
-                state.notify(database, key, "expired");
+            if !was_emptied && gone.end().is_some_and(|end| end <= state.now) {
+                state.notify_expired(database, key, &gone);
             }
         }
         Ok(OpenKey { key, store_key, head })

@@ -36,7 +36,8 @@ const WORDS: &str = "\
     IDX,MINMATCHLEN,WITHMATCHLEN,AND,OR,XOR,NOT,BIT,BYTE,SET,INCRBY,OVERFLOW,WRAP,SAT,FAIL,\
     u8,i64,u63,LOAD,EXISTS,FLUSH,ENCODING,FREQ,*,[a-c]*,?\\,BY,#,*->a,LIMIT,ALPHA,DESC,\
     STORE,STOREDIST,FROMMEMBER,FROMLONLAT,BYRADIUS,BYBOX,km,ANY,WITHDIST,WITHHASH,WITHCOORD,\
-    HYLL\x01\0\0\0\0\0\0\0\0\0\0\0\x7f\x7f,STREAMS,GROUP,MAXLEN,MINID,~,FORCE,JUSTID,$,-,+";
+    HYLL\x01\0\0\0\0\0\0\0\0\0\0\0\x7f\x7f,STREAMS,GROUP,MAXLEN,MINID,~,FORCE,JUSTID,$,-,+,\
+    IFEQ,IFNE,IFDEQ,IFDNE,BYINT,BYFLOAT,LBOUND,UBOUND,SATURATE,ENX,DIFF,DIFF1,ANDOR,ONE,FIELDS,FNX,FXX,NOVALUES";
 
 /// Arguments of `XGROUP` that random choices would rarely combine.
 const GROUP: [&str; 5] = ["CREATE", "a", "b", "0", "MKSTREAM"];
@@ -129,6 +130,18 @@ fn words(choices: &mut Choices<'_>, may_nest: bool) -> Vec<Bytes> {
         }
         "xgroup" if choices.below(2) == 0 => words.extend(GROUP.map(Bytes::from)),
         "xreadgroup" if choices.below(2) == 0 => words.extend(READ_BY_GROUP.map(Bytes::from)),
+        _ if spec.is_in(Categories::HASH) && spec.arity <= -5 && choices.below(4) > 0 => {
+            // Random choices would rarely give `FIELDS` the right count.
+            words.push(pick(KEYS, choices));
+            match spec.name {
+                "hsetex" | "hgetex" => words.extend([pick("PX,EX,PXAT", choices), pick(NUMBERS, choices)]),
+                _ if spec.arity == -6 => words.push(pick(NUMBERS, choices)),
+                _ => {}
+            }
+            let count = 1 + choices.below(3);
+            words.extend(["FIELDS".into(), count.to_string().into()]);
+            words.extend((0..count << u8::from(spec.name == "hsetex")).map(|_| argument(choices, false)));
+        }
         _ => {
             let spec = match spec.subcommands() {
                 [] => spec,
@@ -143,11 +156,12 @@ fn words(choices: &mut Choices<'_>, may_nest: bool) -> Vec<Bytes> {
     words
 }
 
+fn pick(from: &'static str, choices: &mut Choices<'_>) -> Bytes {
+    let words: Vec<&str> = from.split(',').collect();
+    Bytes::from_static(words[choices.below(words.len() as u64) as usize].as_bytes())
+}
+
 fn argument(choices: &mut Choices<'_>, is_optional: bool) -> Bytes {
-    let pick = |from: &'static str, choices: &mut Choices<'_>| {
-        let words: Vec<&str> = from.split(',').collect();
-        Bytes::from_static(words[choices.below(words.len() as u64) as usize].as_bytes())
-    };
     match choices.below(8) {
         0..3 if is_optional => pick(WORDS, choices),
         0..4 => pick(KEYS, choices),
@@ -205,7 +219,10 @@ impl Log {
         // command.
         self.apply(&[]);
         let (before, is_idle) = (self.machine.store().clone(), !self.machine.has_work());
-        let read = command.is_read().then(|| self.read(command));
+        // While the reaper has expired fields left, their hash has another revision in each entry.
+        let may_lag = self.machine.next_work().is_some_and(|next| next.0 <= self.clock + 1);
+        let has_revision = command.parts().iter().any(|part| part.name() == "revision");
+        let read = (command.is_read() && !(may_lag && has_revision)).then(|| self.read(command));
         let (session, seq) = (self.session, Seq(self.next));
         self.next += 1;
         let proposal = Proposal::Server { session, seq, ack: seq, attempt: 1, command: command.clone() };

@@ -13,7 +13,9 @@ pub fn redis_value(data: &[u8]) {
     let mut log = Log::new();
     let mut payload = data.to_vec();
     seal(&mut payload);
-    if run(&mut log, &[b"RESTORE", b"k", b"0", &payload]) == Reply::Ok {
+    let is_restored = run(&mut log, &[b"RESTORE", b"k", b"0", &payload]) == Reply::Ok;
+    // All fields of a hash may have expired.
+    if is_restored && run(&mut log, &[b"EXISTS", b"k"]) == Reply::Integer(1) {
         let Reply::Bytes(payload) = run(&mut log, &[b"DUMP", b"k"]) else { panic!("no payload") };
         assert_eq!(run(&mut log, &[b"RESTORE", b"copy", b"0", &payload]), Reply::Ok);
         assert_eq!(run(&mut log, &[b"DUMP", b"copy"]), Reply::Bytes(payload));

@@ -73,7 +73,10 @@ pub fn find_damage(reader: &dyn Reader) -> Result<Findings, StoreError> {
         if head.revision >= databases[database_of(key)].at {
             counts[usize::from(database_of(key).number())].add(1, head.deadline);
         }
-        if head.wake.is_some_and(|wake| !expiry_keys.remove(&expiry_key(wake.0, key))) {
+        let is_late = head.value.field_deadlines().is_some_and(|fields| {
+            head.wake.is_none_or(|wake| wake.0 > fields.first.0.max(applied.clock.0 + 1))
+        });
+        if head.wake.is_some_and(|wake| !expiry_keys.remove(&expiry_key(wake.0, key))) || is_late {
             by_key.insert(
                 Bytes::copy_from_slice(key),
                 "the reaper would not find it after its deadline".to_owned(),
@@ -115,7 +118,7 @@ pub fn find_damage(reader: &dyn Reader) -> Result<Findings, StoreError> {
         let Some(reason) = by_key.get(key).or_else(|| by_value.get(&id?)) else { return Ok(()) };
         id.and_then(|id| unnamed.remove(&id));
         let damage = Damage::of_key(database, &user_key(key, tail), Some(head), reason.clone());
-        let is_over = head.deadline.is_some_and(|deadline| deadline <= applied.clock);
+        let is_over = head.end().is_some_and(|end| end <= applied.clock);
         match is_over || head.revision < databases[database].at {
             true => findings.leftover = Some(format!("before it was removed, {damage}")),
             false => findings.keys.push(damage),

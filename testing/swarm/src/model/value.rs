@@ -16,7 +16,8 @@ pub(super) struct Key {
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Value {
     String(Bytes),
-    Hash(BTreeMap<Bytes, Bytes>),
+    /// The value and the deadline in ms of each field.
+    Hash(BTreeMap<Bytes, (Bytes, Option<u64>)>),
     List(Vec<Bytes>),
     Set(BTreeSet<Bytes>),
     SortedSet(BTreeMap<Bytes, f64>),
@@ -71,7 +72,21 @@ impl Key {
         let value = match &*type_name {
             "none" => return None,
             "string" => Value::String(bytes(&read("GET key")).clone()),
-            "hash" => Value::Hash(pairs(scan("HSCAN")).collect()),
+            "hash" => {
+                let pairs: Vec<_> = pairs(scan("HSCAN")).collect();
+                let mut words = vec![
+                    "HPEXPIRETIME".into(),
+                    name.clone(),
+                    "FIELDS".into(),
+                    pairs.len().to_string().into(),
+                ];
+                words.extend(pairs.iter().map(|(field, _)| field.clone()));
+                let times = state(&Command::parse(database, &words).unwrap());
+                let fields = pairs.into_iter().zip(items(&times));
+                Value::Hash(
+                    fields.map(|((field, value), time)| (field, (value, deadline_ms(time)))).collect(),
+                )
+            }
             "list" => Value::List(items(&read("LRANGE key 0 -1")).iter().map(bytes).cloned().collect()),
             "set" => Value::Set(scan("SSCAN").into_iter().collect()),
             "zset" => {
@@ -80,7 +95,20 @@ impl Key {
             }
             _ => Value::Stream(Stream::of_info(&read("XINFO STREAM key FULL COUNT 0"))),
         };
-        let Reply::Integer(deadline_ms) = read("PEXPIRETIME key") else { panic!("a deadline is a number") };
-        Some(Key { value, deadline_ms: deadline_ms.try_into().ok() })
+        Some(Key { value, deadline_ms: deadline_ms(&read("PEXPIRETIME key")) })
     }
+
+    /// Removes expired fields. Returns whether the key still exists.
+    pub(super) fn survives(&mut self, now_ms: u64) -> bool {
+        let stays = |deadline_ms: Option<u64>| deadline_ms.is_none_or(|deadline| deadline > now_ms);
+        if let Value::Hash(hash) = &mut self.value {
+            hash.retain(|_, (_, deadline_ms)| stays(*deadline_ms));
+        }
+        stays(self.deadline_ms) && !self.value.is_empty()
+    }
+}
+
+fn deadline_ms(reply: &Reply) -> Option<u64> {
+    let Reply::Integer(time @ -1..) = reply else { panic!("{reply:?} is no deadline") };
+    u64::try_from(*time).ok()
 }

@@ -47,7 +47,7 @@ impl Elements {
             11 => (Kind::Set, Encoding::Packed(Packing::Intset(0))),
             12 => (Kind::SortedSet, Encoding::Packed(Packing::Ziplist)),
             13 => (Kind::Hash, Encoding::Packed(Packing::Ziplist)),
-            16 => (Kind::Hash, Encoding::Packed(Packing::Listpack)),
+            16 | 25 => (Kind::Hash, Encoding::Packed(Packing::Listpack)),
             17 => (Kind::SortedSet, Encoding::Packed(Packing::Listpack)),
             18 => (Kind::List, Encoding::Mixed),
             20 => (Kind::Set, Encoding::Packed(Packing::Listpack)),
@@ -55,7 +55,7 @@ impl Elements {
         };
         let left = match type_of_value {
             4 => input.length()?.saturating_mul(2),
-            10..14 | 16 | 17 | 20 => 1,
+            10..14 | 16 | 17 | 20 | 25 => 1,
             _ => input.length()?,
         };
         Ok(Elements { kind, encoding, input, left, packed: None, seen: 0 })

@@ -3,8 +3,10 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
+    hash::index_key,
     page::{self, Item, KEY_BYTES_MAX, Node},
     pages::{Pages, next_free, read_value},
 };
@@ -30,6 +32,8 @@ pub(super) struct Check<'a> {
     reader: &'a dyn Reader,
     pages: &'a Pages,
     seen: BTreeSet<u32>,
+    /// XOR of the hashes of the keys that a hash's second tree needs for the entries so far.
+    pub(super) deadlines: u64,
 }
 
 /// Progress through the entries of one tree.
@@ -44,7 +48,7 @@ struct Walk<'v> {
 
 impl<'a> Check<'a> {
     pub(super) fn new(reader: &'a dyn Reader, pages: &'a Pages) -> Check<'a> {
-        Check { reader, pages, seen: BTreeSet::new() }
+        Check { reader, pages, seen: BTreeSet::new(), deadlines: 0 }
     }
 
     /// Checks a tree, visits its keys, and returns the number of its entries.
@@ -61,8 +65,12 @@ impl<'a> Check<'a> {
         Ok(node.len)
     }
 
-    /// Checks that each page is either in use or in the list of free pages.
+    /// Checks that each page is either in use or in the list of free pages, and that all deadlines
+    /// were found in both trees.
     pub(super) fn finish(mut self) -> Result<(), StoreError> {
+        if self.deadlines != 0 {
+            return Err(damaged("a collection", "its trees have different deadlines"));
+        }
         let ((mut next, free_len), in_use) = (self.pages.free_list(), self.seen.len());
         while next > 0 {
             next = next_free(&self.record(next)?)?;
@@ -77,7 +85,9 @@ impl<'a> Check<'a> {
     fn page(&mut self, page: &Bytes, node: Node, walk: &mut Walk) -> Result<(), StoreError> {
         node.check_height(page)?;
         let items = node.items(page)?;
-        if page::overflows(page.len()) || items.is_empty() && node.height > 0 {
+        let may_be_large = node.number == Node::ROOT && walk.order == Order::KeysOrInsertion;
+        let is_too_large = page::overflows(page.len()) && !(may_be_large && page::is_compact_leaf(page));
+        if is_too_large || items.is_empty() && node.height > 0 {
             return Err(damaged("a page", "its size is wrong"));
         }
         for (item, start) in items {
@@ -97,6 +107,7 @@ impl<'a> Check<'a> {
 
     fn entry(&mut self, page: &Bytes, item: &Item, walk: &mut Walk) -> Result<(), StoreError> {
         let entry = item.entry(|part| page.slice_ref(part))?;
+        self.deadlines ^= entry.deadline.map_or(0, |deadline| xxh3_64(&index_key(deadline, item.key)));
         let value = read_value(entry.value, |number| self.record(number))?;
         let may_repeat = |key: &[u8]| match walk.order {
             Order::Positions => key.is_empty(),

@@ -7,12 +7,14 @@ use std::{cmp::Ordering, iter, ops::Range};
 
 use bytes::{BufMut, Bytes};
 
-use crate::{Failure, StoreError, store::layout::damaged};
+use super::member::LONG_BYTES;
+use crate::{ClusterTime, Failure, StoreError, store::layout::damaged};
 
 /// Maximum size of a page's items: a larger page is split. A page below a quarter of this size is
 /// merged with its right neighbor, if both together have at most three quarters of it.
 pub(super) const PAGE_BYTES: usize = 1024;
-/// Maximum length of a key. Only keys of this length, and the empty keys of a list, may repeat.
+/// Maximum length of a key that has a value. Only keys of this length, and the empty keys of a
+/// list, may repeat.
 pub(super) const KEY_BYTES_MAX: usize = 248;
 /// Maximum length of a value in a leaf. Longer values are stored in pages of their own.
 pub(super) const SHORT_BYTES_MAX: usize = 256;
@@ -25,6 +27,20 @@ const HEADER_BYTES: usize = 3;
 // A change adds one item to a page. If no item exceeds half of a page, one split is enough.
 const _: () = assert!(2 * (HEADER_BYTES + KEY_BYTES_MAX + SHORT_BYTES_MAX) <= PAGE_BYTES);
 
+/// Size of the hash at the start of a key. Only some trees have such keys, for example the trees of
+/// hashes and sets.
+pub(super) const HASH_BYTES: usize = 4;
+/// Size of a deadline, which ends the item of a field that has one.
+pub(super) const DEADLINE_BYTES: usize = 8;
+const _: () =
+    assert!(2 * (HEADER_BYTES + HASH_BYTES + LONG_BYTES + SHORT_BYTES_MAX + DEADLINE_BYTES) <= PAGE_BYTES);
+
+/// Maximum length of the members and values of a *compact* hash or set. Redis keeps such a
+/// collection in a single array, and applications rely on its order and on a scan in one call.
+pub(super) const COMPACT_BYTES_MAX: usize = 64;
+/// Maximum number of compact entries that stay in the root, and so in the order of insertion.
+const COMPACT_ENTRIES_MAX: usize = 128;
+
 pub(super) const EMPTY_LEAF: &[u8] = &[0];
 /// Maximum height of a page. It bounds all recursion. Higher first bytes are other kinds of pages.
 const HEIGHT_MAX: u8 = 127;
@@ -33,12 +49,16 @@ const HEIGHT_MAX: u8 = 127;
 const FORM_LENGTH: u16 = 0x0fff;
 /// Flag of an entry whose value is in pages of its own.
 const FORM_LONG: u16 = 0x8000;
+/// Flag of an entry with a deadline.
+const FORM_DEADLINE: u16 = 0x4000;
 
 /// Entry of a tree, such as an element of a collection. In a list, keys are empty.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Entry {
     pub(super) key: Bytes,
     pub(super) value: Value,
+    /// Cluster time at which the field of a hash expires.
+    pub(crate) deadline: Option<ClusterTime>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -197,17 +217,38 @@ impl Node {
     }
 }
 
+impl Entry {
+    /// Whether the entry of a hash or set is compact: see [`COMPACT_BYTES_MAX`].
+    pub(super) fn is_compact(&self) -> bool {
+        matches!(&self.value, Value::Short(value) if is_compact(&self.key, value))
+    }
+}
+
+fn is_compact(key: &[u8], value: &[u8]) -> bool {
+    key.len() <= HASH_BYTES + COMPACT_BYTES_MAX && value.len() <= COMPACT_BYTES_MAX
+}
+
 impl Item<'_> {
     /// Converts an item of a leaf. `own` copies or shares a part of the page.
     pub(super) fn entry(&self, own: impl Fn(&[u8]) -> Bytes) -> Result<Entry, Fault> {
-        let value = match (self.flags, self.value.as_chunks()) {
-            (0, _) => Value::Short(own(self.value)),
+        let (value, deadline) = self.value_and_deadline()?;
+        let value = match (self.flags & !FORM_DEADLINE, value.as_chunks()) {
+            (0, _) => Value::Short(own(value)),
             (FORM_LONG, (&[len, page], [])) => {
                 Value::Long { len: u32::from_le_bytes(len), page: u32::from_le_bytes(page) }
             }
             _ => return Err(Fault::Malformed),
         };
-        Ok(Entry { key: own(self.key), value })
+        Ok(Entry { key: own(self.key), value, deadline })
+    }
+
+    #[inline]
+    fn value_and_deadline(&self) -> Result<(&[u8], Option<ClusterTime>), Fault> {
+        if self.flags & FORM_DEADLINE == 0 {
+            return Ok((self.value, None));
+        }
+        let (value, deadline) = self.value.split_last_chunk().ok_or(Fault::Malformed)?;
+        Ok((value, Some(ClusterTime(u64::from_le_bytes(*deadline)))))
     }
 
     /// Number of a child's page, and of the entries below it.
@@ -282,30 +323,54 @@ fn count(page: &[u8]) -> Result<u64, Fault> {
 
 /// Appends the item of an entry whose value is in the leaf.
 pub(super) fn put_short(out: &mut Vec<u8>, key: &[u8], value: &[u8]) {
-    put_item(out, key, 0, value);
+    put_item(out, key, 0, value, None);
 }
 
-/// Appends the item of an entry whose value has `len` bytes, and begins in another page.
-pub(super) fn put_long(out: &mut Vec<u8>, key: &[u8], len: u32, page: u32) {
-    put_item(out, key, FORM_LONG, [len, page].map(u32::to_le_bytes).as_flattened());
+/// Appends the item of an entry whose value is already stored.
+pub(super) fn put_stored(out: &mut Vec<u8>, key: &[u8], value: &Value, deadline: Option<ClusterTime>) {
+    match *value {
+        Value::Short(ref value) => put_item(out, key, 0, value, deadline),
+        Value::Long { len, page } => {
+            put_item(out, key, FORM_LONG, [len, page].map(u32::to_le_bytes).as_flattened(), deadline);
+        }
+    }
 }
 
 /// Appends the item of a child with `len` entries.
 pub(super) fn put_child(out: &mut Vec<u8>, key: &[u8], page: u32, len: u64) {
-    put_item(out, key, 0, &(u128::from(len) << 32 | u128::from(page)).to_le_bytes()[..4 + LEN_BYTES]);
+    put_item(out, key, 0, &(u128::from(len) << 32 | u128::from(page)).to_le_bytes()[..4 + LEN_BYTES], None);
 }
 
-fn put_item(out: &mut Vec<u8>, key: &[u8], flags: u16, value: &[u8]) {
-    out.reserve(HEADER_BYTES + key.len() + value.len());
+fn put_item(out: &mut Vec<u8>, key: &[u8], flags: u16, value: &[u8], deadline: Option<ClusterTime>) {
+    let (flags, len) = match deadline {
+        None => (flags, value.len()),
+        Some(_) => (flags | FORM_DEADLINE, value.len() + DEADLINE_BYTES),
+    };
+    out.reserve(HEADER_BYTES + key.len() + len);
     out.put_u8(u8::try_from(key.len()).expect("long members are shortened in keys"));
-    out.put_u16_le(flags | value.len() as u16);
+    out.put_u16_le(flags | len as u16);
     out.extend_from_slice(key);
     out.extend_from_slice(value);
+    if let Some(deadline) = deadline {
+        out.put_u64_le(deadline.0);
+    }
 }
 
 /// Whether a page is too large, and must be split.
 pub(super) fn overflows(page_bytes: usize) -> bool {
     page_bytes > HEIGHT_BYTES + PAGE_BYTES
+}
+
+/// Whether a leaf may be the root of a hash or set, however many bytes it has.
+pub(super) fn is_compact_leaf(page: &[u8]) -> bool {
+    let fits = |item: Item| {
+        let is_short = item.flags & FORM_LONG == 0;
+        is_short && item.value_and_deadline().is_ok_and(|(value, _)| is_compact(item.key, value))
+    };
+    let mut items = items(page);
+    page[0] == 0
+        && items.by_ref().take(COMPACT_ENTRIES_MAX).all(|item| item.is_ok_and(fits))
+        && items.next().is_none()
 }
 
 /// Returns an inner page without children, for the level above this page.

@@ -21,8 +21,8 @@ pub(super) const LONG_PAGE_BYTES: usize = 4090;
 const LONG: u8 = 0x80;
 const FREE: u8 = 0x81;
 
-/// Maximum number of pages that a single `HSCAN`, `SSCAN` or `ZSCAN` may read to return a whole
-/// collection. A larger collection is returned in parts.
+/// Maximum number of pages that a single `ZSCAN` may read to return a whole sorted set. A larger
+/// one is returned in parts.
 pub(super) const PAGES_SCANNED_AT_ONCE: u32 = 256;
 
 /// Allocator for the pages of a collection.
@@ -134,15 +134,28 @@ impl Pages {
     ) -> Result<(), Failure> {
         if value.len() <= SHORT_BYTES_MAX {
             page::put_short(out, key, value);
-            return Ok(());
+        } else {
+            page::put_stored(out, key, &self.store_long(records, value)?, None);
         }
+        Ok(())
+    }
+
+    /// Prepares the value of an entry. Stores a long value in pages of its own.
+    pub(super) fn store_value(&mut self, records: &mut impl Records, value: Bytes) -> Result<Value, Failure> {
+        if value.len() <= SHORT_BYTES_MAX {
+            Ok(Value::Short(value))
+        } else {
+            self.store_long(records, &value)
+        }
+    }
+
+    fn store_long(&mut self, records: &mut impl Records, value: &[u8]) -> Result<Value, Failure> {
         let mut next = 0_u32;
         // Each page names the next one, so the last one is written first.
         for part in value.chunks(LONG_PAGE_BYTES).rev() {
             next = self.store(records, [&[LONG][..], &next.to_le_bytes(), part].concat())?;
         }
-        page::put_long(out, key, u32::try_from(value.len()).expect("no limit allows 4 GiB"), next);
-        Ok(())
+        Ok(Value::Long { len: u32::try_from(value.len()).expect("no limit allows 4 GiB"), page: next })
     }
 
     pub(super) fn read_value(&self, records: &mut impl Records, value: &Value) -> Result<Bytes, Failure> {

@@ -58,6 +58,14 @@ pub(crate) trait Records {
     /// Current time of the cluster clock.
     fn now(&self) -> ClusterTime;
 
+    /// Whether a deadline has passed. Fails with [`Failure::Undecided`] if only a log entry can
+    /// tell.
+    fn has_passed(&self, deadline: ClusterTime) -> Result<bool, Failure>;
+
+    /// Counts the new deadline of a field. The reaper does more work in this log entry for each, so
+    /// that it keeps up.
+    fn count_deadline(&mut self);
+
     /// Sends a keyspace notification, unless the command is undone.
     fn notify_of(&mut self, key: &[u8], event: &'static str);
 }

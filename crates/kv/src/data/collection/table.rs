@@ -1,4 +1,4 @@
-//! Hashes and sets: entries in the order of the hash of their field or member.
+//! Sets, and the fields of hashes: entries in the order of the hash of their field or member.
 //!
 //! In this module, *member* also stands for a field of a hash.
 
@@ -7,23 +7,23 @@ use bytes::Bytes;
 use super::{
     Collection, Kind, Records,
     member::{are_unique, hashed_key, is_whole, member_of, member_value},
-    page::{At, Entry},
-    pages::{PAGES_SCANNED_AT_ONCE, Pages},
+    page::{self, At, EMPTY_LEAF, Entry},
+    pages::Pages,
     tree::{Direction, Tree, Visit, without_hash},
 };
-use crate::{Failure, store::layout::damaged};
+use crate::{ClusterTime, Failure, store::layout::damaged};
 
 /// A single `HSCAN` or `SSCAN` returns all entries of a hash or set that has up to this many
-/// entries, and few pages. Redis also returns small hashes and sets at once, and some applications
-/// rely on it.
+/// entries, all of them compact. Redis does the same, and some applications rely on it.
 const SCANNED_AT_ONCE: u64 = 512;
 
-/// Hash or set: members with their values. In a set, the values are empty.
+/// Members with their values. In a set, the values are empty. A table ignores deadlines, so
+/// commands use a [`Hash`](super::Hash) for a hash.
 #[derive(Debug)]
 pub(crate) struct Table {
     kind: Kind,
-    pages: Pages,
-    tree: Tree,
+    pub(super) pages: Pages,
+    pub(super) tree: Tree,
 }
 
 impl Table {
@@ -36,21 +36,28 @@ impl Table {
         Table { kind, pages: Pages::default(), tree: Tree::empty(false) }
     }
 
-    /// Creates a table from all of its members at once. Returns `None` if a member occurs twice.
+    /// Creates a table from all of its members, values and deadlines at once. Returns `None` if a
+    /// member occurs twice.
     pub(crate) fn build(
         records: &mut impl Records,
         kind: Kind,
-        members: Vec<(Bytes, Bytes)>,
+        members: Vec<(Bytes, Bytes, Option<ClusterTime>)>,
     ) -> Result<Option<Table>, Failure> {
         let (mut pages, mut entries) = (Pages::default(), Vec::with_capacity(members.len()));
-        for (member, value) in members {
+        let mut deadlines = Vec::with_capacity(members.len());
+        for (member, value, deadline) in members {
+            deadlines.push(deadline);
             records.check_length(member.len().max(value.len()) as u64)?;
             entries.push((hashed_key(records, &member)?, member_value(&member, &value)));
         }
         if !are_unique(&entries) {
             return Ok(None);
         }
-        let tree = Tree::build(records, &mut pages, &entries, false)?;
+        let (mut leaf, len) = (EMPTY_LEAF.to_vec(), entries.len() as u64);
+        for ((key, value), deadline) in entries.into_iter().zip(deadlines) {
+            page::put_stored(&mut leaf, &key, &pages.store_value(records, value)?, deadline);
+        }
+        let tree = Tree::of_leaf(records, &mut pages, leaf, len, false)?;
         Ok(Some(Table { kind, pages, tree }))
     }
 
@@ -77,18 +84,9 @@ impl Table {
         self.tree.nth(records, &self.pages, number)
     }
 
-    pub(crate) fn get(&self, records: &mut impl Records, member: &[u8]) -> Result<Option<Bytes>, Failure> {
-        let entry = self.find(records, member)?;
-        entry.map(|entry| self.value(records, &entry)).transpose()
-    }
-
     pub(crate) fn member(&self, records: &mut impl Records, entry: &Entry) -> Result<Bytes, Failure> {
         let key = without_hash(&entry.key)?;
         if is_whole(&key) { Ok(key) } else { self.pair(records, entry).map(|(member, _)| member) }
-    }
-
-    pub(crate) fn value(&self, records: &mut impl Records, entry: &Entry) -> Result<Bytes, Failure> {
-        self.pair(records, entry).map(|(_, value)| value)
     }
 
     pub(crate) fn pair(&self, records: &mut impl Records, entry: &Entry) -> Result<(Bytes, Bytes), Failure> {
@@ -97,16 +95,11 @@ impl Table {
         Ok(pair.ok_or_else(|| damaged("a member", "its end is missing"))?)
     }
 
-    /// Sets the value of a member. Returns whether the member is new.
-    pub(crate) fn put(
-        &mut self,
-        records: &mut impl Records,
-        member: &[u8],
-        value: &Bytes,
-    ) -> Result<bool, Failure> {
-        records.check_length(member.len().max(value.len()) as u64)?;
+    /// Adds a member to a set. Returns whether the member is new.
+    pub(crate) fn add(&mut self, records: &mut impl Records, member: &[u8]) -> Result<bool, Failure> {
+        records.check_length(member.len() as u64)?;
         let key = hashed_key(records, member)?;
-        let value = member_value(member, value);
+        let value = member_value(member, &Bytes::new());
         Ok(!self.tree.put(records, &mut self.pages, At::Key(&key), &key, &value)?)
     }
 
@@ -128,11 +121,21 @@ impl Table {
         count: u64,
         visit: Visit<R>,
     ) -> Result<u64, Failure> {
-        let is_small = self.tree.len() <= SCANNED_AT_ONCE && self.pages.len() <= PAGES_SCANNED_AT_ONCE;
-        if self.tree.is_single() || is_small {
+        if self.tree.is_single() || cursor == 0 && self.is_scanned_at_once(records)? {
             self.visit(records, visit)?;
             return Ok(0);
         }
         self.tree.scan(records, &self.pages, cursor, count, visit)
+    }
+
+    fn is_scanned_at_once(&self, records: &mut impl Records) -> Result<bool, Failure> {
+        let mut is_small = self.len() <= SCANNED_AT_ONCE;
+        if is_small {
+            self.visit(records, &mut |_, entry| {
+                is_small = entry.is_compact();
+                Ok(is_small)
+            })?;
+        }
+        Ok(is_small)
     }
 }

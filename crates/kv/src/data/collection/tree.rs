@@ -10,14 +10,11 @@ use bytes::Bytes;
 
 use super::{
     Record, Records,
-    page::{At, EMPTY_LEAF, Entry, Node, items},
+    page::{At, EMPTY_LEAF, Entry, HASH_BYTES, Node, items, overflows},
     pages::Pages,
 };
 use crate::{Failure, store::layout::damaged};
 
-/// Size of the hash at the start of a key. Only some trees have such keys, for example the trees of
-/// hashes and sets.
-const HASH_BYTES: usize = 4;
 /// Work of searching the root page, as a number of elements. Other pages count as records.
 const SEARCH_ELEMENTS: u64 = 4;
 
@@ -40,7 +37,7 @@ pub(super) struct Tree {
     root: Bytes,
     len: u64,
     /// Whether the root is sorted even while it's the only page. If not, a single page keeps the
-    /// order of insertion, as small hashes do in Redis.
+    /// order of insertion, as small hashes do in Redis, and may be larger if it's compact.
     sorts_root: bool,
 }
 
@@ -104,7 +101,7 @@ impl Tree {
         pages: &Pages,
         at: At,
     ) -> Result<(u64, Option<Entry>), Failure> {
-        records.spend_on_elements(SEARCH_ELEMENTS)?;
+        records.spend_on_elements(SEARCH_ELEMENTS + self.large_root_elements())?;
         let mut node = self.root();
         while node.height > 0 {
             (node, _) = node.descend(&self.read(records, pages, node)?, at)?;
@@ -205,6 +202,11 @@ impl Tree {
 
     fn root(&self) -> Node {
         Node { number: Node::ROOT, height: self.root[0], start: 0, len: self.len }
+    }
+
+    /// Additional work of a search in a root that is larger than other pages, in elements.
+    fn large_root_elements(&self) -> u64 {
+        if overflows(self.root.len()) { self.len / 8 } else { 0 }
     }
 
     fn is_sorted(&self) -> bool {

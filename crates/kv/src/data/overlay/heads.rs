@@ -48,9 +48,10 @@ impl Overlay<'_> {
             })?;
         }
         // A later deadline keeps the expiry record, because many keys get one with each request.
+        let due = self.due(deadline, &value);
         let wake = match old.and_then(|old| old.wake.filter(|_| !old.is_damaged)) {
-            Some(wake) if Some(wake) <= deadline => Some(wake),
-            _ => self.move_expiry(&store_key, old, deadline),
+            Some(wake) if Some(wake) <= due => Some(wake),
+            _ => self.move_expiry(&store_key, old, due),
         };
         let head = Head { revision: self.revision(), deadline, wake, value, is_damaged: false };
         self.put_head(store_key, user_key, &head);
@@ -64,9 +65,22 @@ impl Overlay<'_> {
         self.put(store_key, Some(record));
     }
 
-    /// Moves the expiry record of a key to its deadline.
-    pub(crate) fn postpone(&mut self, store_key: Bytes, user_key: &[u8], old: Head) {
-        let wake = self.move_expiry(&store_key, Some(&old), old.deadline);
+    /// Time at which the reaper must look at a key with this deadline and value. Fields that have
+    /// already expired get their turn in the next millisecond.
+    pub(crate) fn due(&self, deadline: Option<ClusterTime>, value: &Value) -> Option<ClusterTime> {
+        let of_fields = value.field_deadlines().map(|fields| fields.first.max(ClusterTime(self.now.0 + 1)));
+        deadline.into_iter().chain(of_fields).min()
+    }
+
+    /// Moves the expiry record of a key to a later time, and writes its head record.
+    pub(crate) fn postpone(
+        &mut self,
+        store_key: Bytes,
+        user_key: &[u8],
+        old: Head,
+        wake: Option<ClusterTime>,
+    ) {
+        let wake = self.move_expiry(&store_key, Some(&old), wake);
         if !old.is_damaged {
             self.put_head(store_key, user_key, &Head { wake, ..old });
         }
@@ -84,7 +98,11 @@ impl Overlay<'_> {
         if old.revision >= self.databases[database].at {
             self.count(database, |counts| counts.add(-1, old.deadline))?;
         }
-        let revision = if old.revision == Revision::UNKNOWN { self.revision() } else { old.revision };
+        let revision = match old.revision {
+            Revision::UNKNOWN => self.revision(),
+            _ if old.has_expired_fields(self.now) => self.current_revision(),
+            revision => revision,
+        };
         if Removal::load(self, &store_key)?.0 < revision {
             let key = Bytes::copy_from_slice(&Removal::key(&store_key));
             self.batch.put(key, Change::Replaced(Removal(revision).encode()));

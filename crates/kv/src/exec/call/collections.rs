@@ -105,6 +105,15 @@ impl Call<'_, '_> {
         self.check_limits(opened.key, 0)?;
         self.prepare_save(&mut collection);
         let state = self.log();
+        let end = collection.field_deadlines().and_then(|deadlines| deadlines.end);
+        if end.is_some_and(|end| end <= state.now) {
+            // The command has removed the last field that hadn't expired.
+            if let Some((id, pages)) = collection.pages.owned() {
+                state.discard_pages(id, pages);
+            }
+            state.notify(database_of(&opened.store_key), opened.key, "hexpired");
+            collection = Collection::empty(collection.kind);
+        }
         if collection.may_stay() {
             let value = Value::Collection(collection);
             state.put_value(opened.store_key, opened.key, opened.head.as_ref(), value, deadline)?;
@@ -232,6 +241,14 @@ impl Records for Call<'_, '_> {
 
     fn now(&self) -> ClusterTime {
         Call::now(self)
+    }
+
+    fn has_passed(&self, deadline: ClusterTime) -> Result<bool, Failure> {
+        Call::has_passed(self, deadline)
+    }
+
+    fn count_deadline(&mut self) {
+        self.log().deadlines_set += 1;
     }
 
     fn notify_of(&mut self, key: &[u8], event: &'static str) {

@@ -40,13 +40,26 @@ impl Tree {
         for (key, value) in entries {
             pages.put_entry(records, &mut root, key, value)?;
         }
-        if !sorts_root && page::overflows(root.len()) {
-            root = page::sorted(&root)?;
+        Tree::of_leaf(records, pages, root, entries.len() as u64, sorts_root)
+    }
+
+    /// Like [`Tree::build`], from a leaf of any size with `len` entries.
+    pub(in crate::data::collection) fn of_leaf(
+        records: &mut impl Records,
+        pages: &mut Pages,
+        mut root: Vec<u8>,
+        len: u64,
+        sorts_root: bool,
+    ) -> Result<Tree, Failure> {
+        if page::overflows(root.len()) && (sorts_root || !page::is_compact_leaf(&root)) {
+            if !sorts_root {
+                root = page::sorted(&root)?;
+            }
+            while page::overflows(root.len()) {
+                root = pages.store_all(records, page::parent_of(&root)?, page::fill(&root)?)?;
+            }
         }
-        while page::overflows(root.len()) {
-            root = pages.store_all(records, page::parent_of(&root)?, page::fill(&root)?)?;
-        }
-        Ok(Tree { root: root.into(), len: entries.len() as u64, sorts_root })
+        Ok(Tree { root: root.into(), len, sorts_root })
     }
 
     /// Replaces the entry at this place, or inserts one. Returns whether an entry was replaced.
@@ -73,6 +86,23 @@ impl Tree {
         self.edit(records, pages, at, &[])
     }
 
+    /// Puts an item at a place. An empty item removes the entry. Returns the old entry, and leaves
+    /// the pages of its value to the caller.
+    pub(in crate::data::collection) fn swap(
+        &mut self,
+        records: &mut impl Records,
+        pages: &mut Pages,
+        at: At,
+        new: &[u8],
+    ) -> Result<Option<Entry>, Failure> {
+        records.spend_on_elements(CHANGE_ELEMENTS + 4 * self.large_root_elements())?;
+        let (old, changed) = self.edit_below(records, pages, self.root(), at, new)?;
+        if let Some(changed) = changed {
+            self.fit_root(records, pages, changed)?;
+        }
+        Ok(old)
+    }
+
     /// Removes the entries at these positions. The work grows with the number of their pages.
     pub(in crate::data::collection) fn cut(
         &mut self,
@@ -84,7 +114,7 @@ impl Tree {
         self.fit_root(records, pages, changed)
     }
 
-    /// Puts an item at a place. An empty item removes the entry. Returns the old value.
+    /// Like [`Tree::swap`], but frees the pages of the old value, and returns that value.
     fn edit(
         &mut self,
         records: &mut impl Records,
@@ -92,11 +122,7 @@ impl Tree {
         at: At,
         new: &[u8],
     ) -> Result<Option<Bytes>, Failure> {
-        records.spend_on_elements(CHANGE_ELEMENTS)?;
-        let (old, changed) = self.edit_below(records, pages, self.root(), at, new)?;
-        if let Some(changed) = changed {
-            self.fit_root(records, pages, changed)?;
-        }
+        let old = self.swap(records, pages, at, new)?;
         old.map(|old| pages.take_value(records, old.value)).transpose()
     }
 
@@ -251,12 +277,11 @@ impl Tree {
         self.len = changed.len;
         if changed.len == 0 {
             self.root = Bytes::from_static(EMPTY_LEAF);
-        } else if page::overflows(changed.bytes) {
-            let parts = match self.is_sorted() {
-                true => page::split(&self.root, changed.edge)?,
-                false => page::split(&page::sorted(&self.root)?, Edge::Inside)?,
-            };
+        } else if page::overflows(changed.bytes) && self.is_sorted() {
+            let parts = page::split(&self.root, changed.edge)?;
             self.root = pages.store_all(records, page::parent_of(&self.root)?, parts)?.into();
+        } else if page::overflows(changed.bytes) && !page::is_compact_leaf(&self.root) {
+            *self = Tree::of_leaf(records, pages, self.root.to_vec(), self.len, false)?;
         }
         while !self.is_single() {
             let first = page::item_at(&self.root, HEIGHT_BYTES)?;

@@ -1,0 +1,327 @@
+//! Commands that read or change the deadlines of a hash's fields.
+//!
+//! Their arguments and errors are those of Redis 8.8. `HSETEX` also takes Valkey's `NX` and `XX`.
+
+use bytes::Bytes;
+
+use super::{READS, REMOVES, WRITES, counted_fields, load, open, save_as};
+use crate::{
+    Call, ClusterTime, CommandError, Failure, Reply,
+    commands::strings::invalid_expire_time,
+    data::collection::{Entry, Hash},
+    exec::spec::*,
+    redis::{
+        argv::{Options, Word, integer},
+        numbers::parse_integer,
+    },
+};
+
+const TELLS: Class = READS.and(FAST);
+
+pub(crate) const SPECS: &[Spec] = &[
+    spec(145, "hexpire", -6, REMOVES, FIRST, Writes(BY_FUNCTION), |call| expire(call, "ex"))
+        .summary("Lets fields expire in seconds"),
+    spec(146, "hpexpire", -6, REMOVES, FIRST, Writes(BY_FUNCTION), |call| expire(call, "px"))
+        .summary("Lets fields expire in milliseconds"),
+    spec(147, "hexpireat", -6, REMOVES, FIRST, Writes(BY_FUNCTION), |call| expire(call, "exat"))
+        .summary("Lets fields expire at a Unix time"),
+    spec(148, "hpexpireat", -6, REMOVES, FIRST, Writes(BY_FUNCTION), |call| expire(call, "pxat"))
+        .summary("Lets fields expire at a Unix time in milliseconds"),
+    spec(149, "httl", -5, TELLS, FIRST, Reads, |call| times(call, |_, left| left.div_ceil(1000)))
+        .summary("Returns the seconds until fields expire"),
+    spec(150, "hpttl", -5, TELLS, FIRST, Reads, |call| times(call, |_, left| left))
+        .summary("Returns the milliseconds until fields expire"),
+    spec(151, "hexpiretime", -5, TELLS, FIRST, Reads, |call| times(call, |unix, _| unix.div_ceil(1000)))
+        .summary("Returns the Unix times at which fields expire"),
+    spec(152, "hpexpiretime", -5, TELLS, FIRST, Reads, |call| times(call, |unix, _| unix))
+        .summary("Returns the Unix times in milliseconds at which fields expire"),
+    spec(153, "hpersist", -5, REMOVES, FIRST, Writes(BY_FUNCTION), hpersist)
+        .summary("Removes the deadlines of fields"),
+    spec(154, "hgetex", -5, REMOVES.and(RETURNS_VALUES), FIRST, Updates(BY_FUNCTION), hgetex)
+        .summary("Returns the values of fields, and changes when they expire"),
+    spec(155, "hsetex", -6, WRITES, FIRST, Writes(BY_FUNCTION), hsetex)
+        .summary("Sets fields, on a condition and with a deadline if you like"),
+];
+
+/// The latest deadline that a command may give a field, in Unix milliseconds.
+const UNIX_MS_MAX: u64 = (1 << 46) - 1;
+
+// Replies for a single field.
+const NO_FIELD: Reply = Reply::Integer(-2);
+const NO_DEADLINE: Reply = Reply::Integer(-1);
+const REFUSED: Reply = Reply::Integer(0);
+const CHANGED: Reply = Reply::Integer(1);
+const REMOVED: Reply = Reply::Integer(2);
+
+const FIELDS_TWICE: CommandError = CommandError::new("ERR FIELDS keyword specified multiple times");
+const NO_FIELDS: CommandError = CommandError::new("ERR missing FIELDS argument");
+
+/// `HEXPIRE key time [NX | XX | GT | LT] FIELDS count field...`. `unit` is the option of `HSETEX`
+/// that takes the same kind of time.
+fn expire(call: &mut Call, unit: &str) -> Result<Reply, Failure> {
+    let (opened, mut hash) = open(call)?;
+    let deadline = parse_deadline(call, unit, &call.args()[1])?;
+    let (condition, fields) = parse_expire(call.options(2))?;
+    let (mut replies, mut event) = (Vec::with_capacity(fields.len()), None);
+    for field in fields {
+        let holds = |old: Option<ClusterTime>| match condition.as_deref() {
+            Some("nx") => old.is_none(),
+            Some("xx") => old.is_some(),
+            Some("gt") => old.is_some_and(|old| deadline > old),
+            Some(_) => old.is_none_or(|old| deadline < old),
+            None => true,
+        };
+        replies.push(match hash.find(call, field)? {
+            None => NO_FIELD,
+            Some(entry) if !holds(entry.deadline) => REFUSED,
+            Some(entry) => {
+                event = Some(change(call, &mut hash, field, entry, Some(deadline))?);
+                if deadline <= call.now() { REMOVED } else { CHANGED }
+            }
+        });
+    }
+    event.map_or(Ok(()), |event| save_as(call, opened, hash, &[event]))?;
+    Ok(Reply::Array(replies))
+}
+
+/// Parses the condition and the fields of `HEXPIRE`, in any order.
+fn parse_expire(mut options: Options<'_>) -> Result<(Option<Word>, &[Bytes]), CommandError> {
+    let (mut condition, mut has_several, mut fields) = (None, false, None);
+    while let Ok(text) = options.value() {
+        let option = Word::new(text);
+        match &*option {
+            "nx" | "xx" | "gt" | "lt" => {
+                has_several |= condition.replace(option).is_some_and(|earlier: Word| *earlier != *option);
+            }
+            "fields" if fields.is_some() => return Err(FIELDS_TWICE),
+            "fields" if options.len() < 2 => {
+                return Err(CommandError::new(
+                    "ERR FIELDS requires at least numfields and one field argument",
+                ));
+            }
+            "fields" => {
+                fields =
+                    Some(take_fields(&mut options, 1, "ERR Parameter `numFields` should be greater than 0")?);
+            }
+            _ => return Err(unknown_argument(text)),
+        }
+    }
+    match fields {
+        None => Err(NO_FIELDS),
+        Some(_) if has_several => Err(CommandError::new("ERR Multiple condition flags specified")),
+        Some(fields) => Ok((condition, fields)),
+    }
+}
+
+/// Replies with a time for each field. `compute` derives it from the field's deadline in Unix time
+/// and its time to live, both in milliseconds.
+fn times(call: &mut Call, compute: fn(u64, u64) -> u64) -> Result<Reply, Failure> {
+    let (hash, mut replies) = (load(call)?, Vec::new());
+    for field in counted_fields(call)? {
+        replies.push(match hash.find(call, field)?.map(|entry| entry.deadline) {
+            None => NO_FIELD,
+            Some(None) => NO_DEADLINE,
+            Some(Some(deadline)) => Reply::length(compute(
+                call.clock().unix_ms(deadline),
+                deadline.0.saturating_sub(call.now().0),
+            )),
+        });
+    }
+    Ok(Reply::Array(replies))
+}
+
+/// `HPERSIST key FIELDS count field...`
+fn hpersist(call: &mut Call) -> Result<Reply, Failure> {
+    let (opened, mut hash) = open(call)?;
+    let (mut replies, mut event) = (Vec::new(), None);
+    for field in counted_fields(call)? {
+        replies.push(match hash.find(call, field)? {
+            None => NO_FIELD,
+            Some(entry) if entry.deadline.is_none() => NO_DEADLINE,
+            Some(entry) => {
+                event = Some(change(call, &mut hash, field, entry, None)?);
+                CHANGED
+            }
+        });
+    }
+    event.map_or(Ok(()), |event| save_as(call, opened, hash, &[event]))?;
+    Ok(Reply::Array(replies))
+}
+
+/// `HGETEX key [EX seconds | PX ms | EXAT seconds | PXAT ms | PERSIST] FIELDS count field...`
+fn hgetex(call: &mut Call) -> Result<Reply, Failure> {
+    let (opened, mut hash) = open(call)?;
+    let Request { deadline, fields, .. } = Request::parse(call, false)?;
+    let (mut values, mut event) = (Vec::with_capacity(fields.len()), None);
+    for field in fields {
+        let Some(entry) = hash.find(call, field)? else {
+            values.push(Reply::Nil);
+            continue;
+        };
+        let value = hash.value(call, &entry)?;
+        values.push(call.text(value)?);
+        match deadline {
+            Some(Deadline::At(time)) => event = Some(change(call, &mut hash, field, entry, Some(time))?),
+            Some(Deadline::Removed) if entry.deadline.is_some() => {
+                event = Some(change(call, &mut hash, field, entry, None)?);
+            }
+            _ => {}
+        }
+    }
+    event.map_or(Ok(()), |event| save_as(call, opened, hash, &[event]))?;
+    Ok(Reply::Array(values))
+}
+
+/// `HSETEX key [NX | XX] [FNX | FXX] [EX seconds | PX ms | EXAT seconds | PXAT ms | KEEPTTL]
+/// FIELDS count {field value}...`
+fn hsetex(call: &mut Call) -> Result<Reply, Failure> {
+    let Request { deadline, key_exists, fields_exist, fields } = Request::parse(call, true)?;
+    let ((opened, mut hash), pairs) = (open(call)?, fields.as_chunks().0);
+    if key_exists.is_some_and(|exists| exists != opened.exists()) {
+        return Ok(Reply::Integer(0));
+    }
+    for [field, _] in pairs {
+        if let Some(exists) = fields_exist
+            && hash.find(call, field)?.is_some() != exists
+        {
+            return Ok(Reply::Integer(0));
+        }
+    }
+    let has_passed = matches!(deadline, Some(Deadline::At(time)) if time <= call.now());
+    for [field, value] in pairs {
+        let deadline = match deadline {
+            _ if has_passed => {
+                hash.remove(call, field)?;
+                continue;
+            }
+            Some(Deadline::At(time)) => Some(time),
+            Some(Deadline::Kept) => hash.find(call, field)?.and_then(|entry| entry.deadline),
+            Some(Deadline::Removed) | None => None,
+        };
+        hash.put(call, field, value, deadline)?;
+    }
+    match deadline {
+        // Redis creates the key and removes it again.
+        _ if has_passed && !opened.exists() => {
+            ["hset", "hdel", "del"].into_iter().for_each(|event| call.notify_of(&call.args()[0], event));
+        }
+        _ if has_passed => save_as(call, opened, hash, &["hset", "hdel"])?,
+        Some(Deadline::At(_)) => save_as(call, opened, hash, &["hset", "hexpire"])?,
+        _ => save_as(call, opened, hash, &["hset"])?,
+    }
+    Ok(Reply::Integer(1))
+}
+
+/// Changes the deadline of a field, or removes the field if the deadline has passed. Returns the
+/// event.
+fn change(
+    call: &mut Call,
+    hash: &mut Hash,
+    field: &[u8],
+    entry: Entry,
+    deadline: Option<ClusterTime>,
+) -> Result<&'static str, Failure> {
+    if deadline.is_some_and(|deadline| deadline <= call.now()) {
+        hash.remove(call, field)?;
+        return Ok("hdel");
+    }
+    hash.set_deadline(call, entry, deadline)?;
+    Ok(if deadline.is_some() { "hexpire" } else { "hpersist" })
+}
+
+/// Arguments of `HGETEX` or `HSETEX` after the key.
+#[derive(Default)]
+struct Request<'a> {
+    deadline: Option<Deadline>,
+    /// The condition `XX` or `NX`.
+    key_exists: Option<bool>,
+    /// The condition `FXX` or `FNX`, which must hold for all fields.
+    fields_exist: Option<bool>,
+    /// For `HSETEX`, fields and values alternate.
+    fields: &'a [Bytes],
+}
+
+#[derive(Clone, Copy)]
+enum Deadline {
+    At(ClusterTime),
+    /// `KEEPTTL`
+    Kept,
+    /// `PERSIST`
+    Removed,
+}
+
+impl<'a> Request<'a> {
+    /// Parses the options and the fields, in any order. `sets` is true for `HSETEX`.
+    fn parse(call: &Call<'a, '_>, sets: bool) -> Result<Request<'a>, CommandError> {
+        let (mut request, mut options) = (Request::default(), call.options(1));
+        let (own, own_deadline) =
+            if sets { ("keepttl", Deadline::Kept) } else { ("persist", Deadline::Removed) };
+        while let Ok(text) = options.value() {
+            let option = Word::new(text);
+            let is_time = matches!(&*option, "ex" | "px" | "exat" | "pxat");
+            match &*option {
+                name if (is_time || name == own) && request.deadline.is_some() => {
+                    let own = own.to_uppercase();
+                    let text =
+                        format!("ERR Only one of EX, PX, EXAT, PXAT or {own} arguments can be specified");
+                    return Err(text.into());
+                }
+                name if name == own => request.deadline = Some(own_deadline),
+                unit if is_time => {
+                    let time = options.value().map_err(|_| CommandError::new("ERR missing expire time"))?;
+                    request.deadline = Some(Deadline::At(parse_deadline(call, unit, time)?));
+                }
+                "fnx" | "fxx" if sets && request.fields_exist.is_some() => {
+                    return Err(CommandError::new("ERR Only one of FXX or FNX arguments can be specified"));
+                }
+                name @ ("fnx" | "fxx") if sets => request.fields_exist = Some(name == "fxx"),
+                "nx" | "xx" if sets && request.key_exists.is_some() => return Err(CommandError::SYNTAX),
+                name @ ("nx" | "xx") if sets => request.key_exists = Some(name == "xx"),
+                "fields" if !request.fields.is_empty() => return Err(FIELDS_TWICE),
+                "fields" if options.len() == 0 => return Err(call.spec().arity_error()),
+                "fields" => {
+                    request.fields =
+                        take_fields(&mut options, 1 + usize::from(sets), "ERR invalid number of fields")?;
+                }
+                _ => return Err(unknown_argument(text)),
+            }
+        }
+        if request.fields.is_empty() { Err(NO_FIELDS) } else { Ok(request) }
+    }
+}
+
+/// Takes the count after `FIELDS`, and `width` arguments for each field.
+fn take_fields<'a>(
+    options: &mut Options<'a>,
+    width: usize,
+    bad_count: &'static str,
+) -> Result<&'a [Bytes], CommandError> {
+    let count = parse_integer(options.value()?).filter(|count| (1..=i32::MAX.into()).contains(count));
+    let len = width * count.ok_or(CommandError::new(bad_count))? as usize;
+    let (fields, rest) =
+        options.rest().split_at_checked(len).ok_or(CommandError::new("ERR wrong number of arguments"))?;
+    *options = Options::new(rest);
+    Ok(fields)
+}
+
+/// Parses the number after `EX`, `PX`, `EXAT` or `PXAT`. Unlike for keys, it may be 0.
+fn parse_deadline(call: &Call, unit: &str, text: &[u8]) -> Result<ClusterTime, CommandError> {
+    let number = u64::try_from(integer(text)?)
+        .map_err(|_| CommandError::new("ERR invalid expire time, must be >= 0"))?;
+    let ms = number.saturating_mul(if unit.starts_with("ex") { 1000 } else { 1 });
+    let (deadline, unix_ms) = match unit.ends_with("at") {
+        true => (call.clock().cluster_time(ms), ms),
+        false => {
+            let deadline = ClusterTime(call.now().0.saturating_add(ms));
+            (deadline, call.clock().unix_ms(deadline))
+        }
+    };
+    if unix_ms > UNIX_MS_MAX { Err(invalid_expire_time(call)) } else { Ok(deadline) }
+}
+
+fn unknown_argument(text: &[u8]) -> CommandError {
+    /// The argument may be a long value, and sessions record errors.
+    const SHOWN_BYTES_MAX: usize = 128;
+    let text = String::from_utf8_lossy(&text[..text.len().min(SHOWN_BYTES_MAX)]);
+    format!("ERR unknown argument: {text}").into()
+}

@@ -1,0 +1,335 @@
+//! Hashes: a [`Table`] of fields, which may have deadlines.
+//!
+//! A field's entry contains its deadline. A second tree has a key for each such field, in the order
+//! of the deadlines. Its counts give the number of expired fields without visiting them.
+//!
+//! A field is gone at its deadline: no method shows it. Its entries stay until the reaper removes
+//! them, or until the field is set again.
+
+use std::{collections::BTreeMap, mem};
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{
+    Collection, Kind, Records, Table,
+    check::{Check, Order},
+    member::{hashed_key, member_value},
+    page::{self, At, DEADLINE_BYTES, Entry},
+    tree::{Direction, Tree, Visit},
+};
+use crate::{ClusterTime, Failure, StoreError, store::layout::damaged};
+
+/// Number of expired fields that [`Hash::reap`] finds with one search.
+const REAPED_AT_ONCE: usize = 32;
+
+/// The deadlines of a hash's fields, as far as its head record tells them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct FieldDeadlines {
+    pub(crate) first: ClusterTime,
+    /// The last deadline, if all fields have one. The key is gone at this time.
+    pub(crate) end: Option<ClusterTime>,
+}
+
+impl FieldDeadlines {
+    /// Splits the end of a hash's head record into the deadlines and the root of the second tree.
+    pub(super) fn read(rest: &[u8]) -> Option<(FieldDeadlines, &[u8])> {
+        let (first, rest) = rest.split_first_chunk()?;
+        let (end, root) = rest.split_first_chunk()?;
+        let [first, end] = [first, end].map(|time| ClusterTime(u64::from_le_bytes(*time)));
+        Some((FieldDeadlines { first, end: (end.0 < u64::MAX).then_some(end) }, root))
+    }
+
+    fn write(self, root: &[u8]) -> Bytes {
+        let [first, end] = [self.first.0, self.end.map_or(u64::MAX, |end| end.0)].map(u64::to_le_bytes);
+        [&first[..], &end, root].concat().into()
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Hash {
+    fields: Table,
+    by_deadline: Tree,
+    /// The first deadline when the hash was opened.
+    first: Option<ClusterTime>,
+    /// Whether a new value has replaced an expired field, which the reaper now can't report.
+    pub(crate) has_replaced_expired: bool,
+}
+
+impl Hash {
+    pub(crate) fn open(collection: &Collection) -> Result<Hash, Failure> {
+        let (first, by_deadline) = match FieldDeadlines::read(&collection.rest) {
+            None => (None, Tree::empty(true)),
+            Some((deadlines, root)) => {
+                (Some(deadlines.first), Tree::open(&collection.rest.slice_ref(root), true)?)
+            }
+        };
+        Ok(Hash { fields: Table::open(collection)?, by_deadline, first, has_replaced_expired: false })
+    }
+
+    /// Creates a hash from all of its fields, values and deadlines at once. No deadline may have
+    /// passed. Returns `None` if a field occurs twice.
+    pub(crate) fn build(
+        records: &mut impl Records,
+        fields: Vec<(Bytes, Bytes, Option<ClusterTime>)>,
+    ) -> Result<Option<Hash>, Failure> {
+        let mut index = Vec::new();
+        for (field, _, deadline) in &fields {
+            if let Some(deadline) = *deadline {
+                index.push((Bytes::from(index_key(deadline, &hashed_key(records, field)?)), Bytes::new()));
+                records.count_deadline();
+            }
+        }
+        index.sort_unstable();
+        let Some(mut fields) = Table::build(records, Kind::Hash, fields)? else { return Ok(None) };
+        let by_deadline = Tree::build(records, &mut fields.pages, &index, true)?;
+        Ok(Some(Hash { fields, by_deadline, first: None, has_replaced_expired: false }))
+    }
+
+    pub(crate) fn close(self, records: &mut impl Records) -> Result<Collection, Failure> {
+        let Some(last) = self.by_deadline.len().checked_sub(1) else { return Ok(self.fields.close()) };
+        let first = self.nth_deadline(records, 0)?;
+        let all_expire = self.by_deadline.len() == self.fields.len();
+        let end = all_expire.then(|| self.nth_deadline(records, last)).transpose()?;
+        let rest = FieldDeadlines { first, end }.write(&self.by_deadline.close());
+        Ok(Collection { rest, ..self.fields.close() })
+    }
+
+    /// Number of fields that haven't expired.
+    pub(crate) fn len(&self, records: &mut impl Records) -> Result<u64, Failure> {
+        let now = records.now();
+        if self.first.is_none_or(|first| first > now) {
+            return Ok(self.fields.len());
+        }
+        let expired = self.by_deadline.rank(records, &self.fields.pages, &(now.0 + 1).to_be_bytes())?;
+        if let Some(last) = expired.checked_sub(1) {
+            // If this deadline is decided, all earlier ones are.
+            let deadline = self.nth_deadline(records, last)?;
+            records.has_passed(deadline)?;
+        }
+        Ok(self.fields.len().checked_sub(expired).ok_or_else(disagreement)?)
+    }
+
+    pub(crate) fn find(&self, records: &mut impl Records, field: &[u8]) -> Result<Option<Entry>, Failure> {
+        match self.fields.find(records, field)? {
+            Some(entry) if !has_expired(records, &entry)? => Ok(Some(entry)),
+            _ => Ok(None),
+        }
+    }
+
+    pub(crate) fn get(&self, records: &mut impl Records, field: &[u8]) -> Result<Option<Bytes>, Failure> {
+        let entry = self.find(records, field)?;
+        entry.map(|entry| self.value(records, &entry)).transpose()
+    }
+
+    pub(crate) fn field(&self, records: &mut impl Records, entry: &Entry) -> Result<Bytes, Failure> {
+        self.fields.member(records, entry)
+    }
+
+    pub(crate) fn value(&self, records: &mut impl Records, entry: &Entry) -> Result<Bytes, Failure> {
+        self.pair(records, entry).map(|(_, value)| value)
+    }
+
+    pub(crate) fn pair(&self, records: &mut impl Records, entry: &Entry) -> Result<(Bytes, Bytes), Failure> {
+        self.fields.pair(records, entry)
+    }
+
+    /// Visits the fields at these positions, which must be below [`Hash::len`]. Expired fields have
+    /// no positions, so while there are any, this takes a walk over the whole hash.
+    pub(crate) fn select<R: Records>(
+        &self,
+        records: &mut R,
+        positions: &[u64],
+        visit: &mut dyn FnMut(&mut R, &Entry) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        if self.len(records)? == self.fields.len() {
+            return positions.iter().try_for_each(|position| {
+                let entry = self.fields.nth(records, *position)?;
+                visit(records, &entry)
+            });
+        }
+        let mut found: BTreeMap<u64, Option<Entry>> = positions.iter().map(|at| (*at, None)).collect();
+        let (mut next, mut missing) = (0, found.len());
+        self.visit(records, &mut |_, entry| {
+            if let Some(place) = found.get_mut(&next) {
+                (*place, missing) = (Some(entry.clone()), missing - 1);
+            }
+            next += 1;
+            Ok(missing > 0)
+        })?;
+        positions.iter().try_for_each(|at| visit(records, found[at].as_ref().ok_or_else(disagreement)?))
+    }
+
+    pub(crate) fn visit<R: Records>(&self, records: &mut R, visit: Visit<R>) -> Result<(), Failure> {
+        self.fields
+            .visit(records, &mut |records, entry| Ok(has_expired(records, entry)? || visit(records, entry)?))
+    }
+
+    /// Visits about `count` entries from a cursor on. Returns the next cursor, or 0 at the end.
+    pub(crate) fn scan<R: Records>(
+        &self,
+        records: &mut R,
+        cursor: u64,
+        count: u64,
+        visit: Visit<R>,
+    ) -> Result<u64, Failure> {
+        self.fields.scan(records, cursor, count, &mut |records, entry| {
+            Ok(has_expired(records, entry)? || visit(records, entry)?)
+        })
+    }
+
+    /// Sets the value and the deadline of a field. The deadline must not have passed. Returns
+    /// whether the field is new.
+    pub(crate) fn put(
+        &mut self,
+        records: &mut impl Records,
+        field: &[u8],
+        value: &Bytes,
+        deadline: Option<ClusterTime>,
+    ) -> Result<bool, Failure> {
+        records.check_length(field.len().max(value.len()) as u64)?;
+        let key = hashed_key(records, field)?;
+        let value = self.fields.pages.store_value(records, member_value(field, value))?;
+        let Some(old) = self.swap(records, &Entry { key, value, deadline })? else { return Ok(true) };
+        let was_expired = has_expired(records, &old)?;
+        self.has_replaced_expired |= was_expired;
+        self.fields.pages.take_value(records, old.value)?;
+        Ok(was_expired)
+    }
+
+    /// Changes the deadline of a field that [`Hash::find`] has just returned. The new deadline must
+    /// not have passed. A long value isn't written again.
+    pub(crate) fn set_deadline(
+        &mut self,
+        records: &mut impl Records,
+        entry: Entry,
+        deadline: Option<ClusterTime>,
+    ) -> Result<(), Failure> {
+        self.swap(records, &Entry { deadline, ..entry }).map(drop)
+    }
+
+    /// Removes a field. Returns whether it existed. If not, nothing has changed.
+    pub(crate) fn remove(&mut self, records: &mut impl Records, field: &[u8]) -> Result<bool, Failure> {
+        if self.first.is_some_and(|first| first <= records.now()) && self.find(records, field)?.is_none() {
+            return Ok(false);
+        }
+        let key = hashed_key(records, field)?;
+        let Some(old) = self.take(records, &key)? else { return Ok(false) };
+        self.move_in_index(records, &key, old, None)?;
+        Ok(true)
+    }
+
+    /// Removes the entries of expired fields: the first one, and more while `goes_on` is true.
+    pub(crate) fn reap<R: Records>(
+        &mut self,
+        records: &mut R,
+        goes_on: impl Fn(&R) -> bool,
+    ) -> Result<(), Failure> {
+        loop {
+            let mut due = Vec::new();
+            self.by_deadline.visit(
+                records,
+                &self.fields.pages,
+                0,
+                Direction::Forward,
+                &mut |records, entry| {
+                    let deadline = deadline_of(&entry.key)?;
+                    let has_passed = records.has_passed(deadline)?;
+                    due.extend(has_passed.then(|| (deadline, entry.key.slice(DEADLINE_BYTES..))));
+                    Ok(has_passed && due.len() < REAPED_AT_ONCE)
+                },
+            )?;
+            let mut removed = 0;
+            for (deadline, key) in &due {
+                if self.take(records, key)? != Some(Some(*deadline)) {
+                    return Err(disagreement().into());
+                }
+                removed += 1;
+                if !goes_on(records) {
+                    break;
+                }
+            }
+            self.by_deadline.cut(records, &mut self.fields.pages, 0..removed)?;
+            if due.len() < REAPED_AT_ONCE || !goes_on(records) {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Puts an entry into both trees. Returns the old entry, whose value keeps its pages.
+    fn swap(&mut self, records: &mut impl Records, new: &Entry) -> Result<Option<Entry>, Failure> {
+        let mut item = Vec::new();
+        page::put_stored(&mut item, &new.key, &new.value, new.deadline);
+        let old = self.fields.tree.swap(records, &mut self.fields.pages, At::Key(&new.key), &item)?;
+        self.move_in_index(records, &new.key, old.as_ref().and_then(|old| old.deadline), new.deadline)?;
+        Ok(old)
+    }
+
+    /// Removes an entry from the first tree. Returns its deadline, or `None` if it was missing.
+    fn take(
+        &mut self,
+        records: &mut impl Records,
+        key: &[u8],
+    ) -> Result<Option<Option<ClusterTime>>, Failure> {
+        let Table { pages, tree, .. } = &mut self.fields;
+        let Some(old) = tree.swap(records, pages, At::Key(key), &[])? else { return Ok(None) };
+        pages.take_value(records, old.value)?;
+        Ok(Some(old.deadline))
+    }
+
+    fn move_in_index(
+        &mut self,
+        records: &mut impl Records,
+        key: &[u8],
+        old: Option<ClusterTime>,
+        new: Option<ClusterTime>,
+    ) -> Result<(), Failure> {
+        if old == new {
+            return Ok(());
+        }
+        let pages = &mut self.fields.pages;
+        if let Some(key) = old.map(|old| index_key(old, key)) {
+            self.by_deadline.remove(records, pages, At::Key(&key))?.ok_or_else(disagreement)?;
+        }
+        if let Some(key) = new.map(|new| index_key(new, key)) {
+            self.by_deadline.put(records, pages, At::Key(&key), &key, &[])?;
+            records.count_deadline();
+        }
+        Ok(())
+    }
+
+    fn nth_deadline(&self, records: &mut impl Records, number: u64) -> Result<ClusterTime, Failure> {
+        Ok(deadline_of(&self.by_deadline.nth(records, &self.fields.pages, number)?.key)?)
+    }
+}
+
+/// Checks the second tree of a hash with `len` entries, after the first one was checked.
+pub(super) fn verify(check: &mut Check, rest: &Bytes, len: u64) -> Result<(), StoreError> {
+    let Some((deadlines, root)) = FieldDeadlines::read(rest) else { return Ok(()) };
+    let (mut unmatched, mut first, mut last) = (mem::take(&mut check.deadlines), None, None);
+    let count = check.tree(&rest.slice_ref(root), Order::Keys, &mut |key| {
+        unmatched ^= xxh3_64(key);
+        last = deadline_of(key).ok();
+        first = first.or(last);
+    })?;
+    let found = first.map(|first| FieldDeadlines { first, end: last.filter(|_| count == len) });
+    if unmatched == 0 && found == Some(deadlines) { Ok(()) } else { Err(disagreement()) }
+}
+
+/// Key in the second tree. Fields with one deadline are in the order of the first tree, so the
+/// reaper changes few pages for them.
+pub(super) fn index_key(deadline: ClusterTime, key: &[u8]) -> Vec<u8> {
+    [&deadline.0.to_be_bytes(), key].concat()
+}
+
+fn deadline_of(index_key: &[u8]) -> Result<ClusterTime, StoreError> {
+    Ok(ClusterTime(u64::from_be_bytes(*index_key.first_chunk().ok_or_else(disagreement)?)))
+}
+
+fn has_expired(records: &impl Records, entry: &Entry) -> Result<bool, Failure> {
+    entry.deadline.map_or(Ok(false), |deadline| records.has_passed(deadline))
+}
+
+fn disagreement() -> StoreError {
+    damaged("a hash", "its trees have different deadlines")
+}

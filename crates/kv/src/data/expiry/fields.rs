@@ -1,0 +1,148 @@
+//! Removal of the expired fields of a hash, a bounded number in each log entry.
+//!
+//! If expired fields remain, the hash's expiry record moves to the next millisecond. So a hash with
+//! a million of them doesn't hold up the keys that expire after it.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use crate::{
+    ClusterTime, CommandError, Damage, Failure, Reader, StoreError,
+    data::{
+        collection::{Collection, Hash, Record, Records},
+        overlay::Overlay,
+        record::{Head, Value},
+    },
+    store::layout::{ValueId, chunk_key, damaged, database_of},
+};
+
+/// Number of elements that the reaper can look at in one step.
+const ELEMENTS_PER_STEP: u64 = 32;
+
+/// Removes at least one expired field of a hash that has other fields, too. Subtracts the work from
+/// `steps_left`, and removes no more fields once that is 0.
+pub(super) fn reap(
+    state: &mut Overlay<'_>,
+    store_key: Bytes,
+    key: &[u8],
+    head: Head,
+    steps_left: &mut u64,
+) -> Result<(), StoreError> {
+    let Value::Collection(collection) = &head.value else { unreachable!("only a hash has fields") };
+    let (database, start, savepoint) = (database_of(&store_key), state.steps, state.open_savepoint());
+    let result = Reaping { state: &mut *state, elements: 0 }.run(collection, start + *steps_left);
+    *steps_left = steps_left.saturating_sub(state.steps - start);
+    match result {
+        Ok(collection) => {
+            state.close_savepoint();
+            let head =
+                Head { revision: state.current_revision(), value: Value::Collection(collection), ..head };
+            let due = state.due(head.deadline, &head.value);
+            state.postpone(store_key, key, head, due);
+            state.notify(database, key, "hexpired");
+        }
+        // A damaged value must not stop the replicas. It stays as it is until the key ends.
+        Err(Failure::Store(StoreError::Damaged(reason))) => {
+            state.undo(savepoint);
+            state.on_damage(Damage::of_key(database, key, Some(&head), reason));
+            let end = head.end();
+            state.postpone(store_key, key, head, end);
+        }
+        Err(Failure::Store(error)) => return Err(error),
+        Err(failure) => unreachable!("the reaper has no limits, and the clock of the log: {failure}"),
+    }
+    Ok(())
+}
+
+/// The reaper's access to the pages of a hash. It counts steps, but never runs out of them.
+struct Reaping<'a, 's> {
+    state: &'a mut Overlay<'s>,
+    /// Elements that the reaper has looked at, and that don't make a whole step yet.
+    elements: u64,
+}
+
+impl Reaping<'_, '_> {
+    fn run(mut self, collection: &Collection, steps_end: u64) -> Result<Collection, Failure> {
+        let mut hash = Hash::open(collection)?;
+        hash.reap(&mut self, |reaping| reaping.state.steps < steps_end)?;
+        let mut collection = hash.close(&mut self)?;
+        let end = collection.field_deadlines().and_then(|deadlines| deadlines.end);
+        if collection.is_empty() || end.is_some_and(|end| end <= self.state.now) {
+            return Err(damaged("a hash", "its head record has the wrong deadlines").into());
+        }
+        if let Some((id, pages)) = collection.pages.take_unused() {
+            self.state.discard_pages(id, pages);
+        }
+        Ok(collection)
+    }
+}
+
+impl Records for Reaping<'_, '_> {
+    fn page(&mut self, id: ValueId, number: u32) -> Result<Record<'_>, Failure> {
+        self.state.steps += 1;
+        let page = self.state.record(&chunk_key(id, number))?;
+        Ok(page.ok_or_else(|| damaged("a collection", format_args!("page {number} is missing")))?)
+    }
+
+    fn put_page(&mut self, id: ValueId, number: u32, page: Bytes) -> Result<(), Failure> {
+        self.state.put_chunk(id, number, page);
+        Ok(())
+    }
+
+    fn splice_page(
+        &mut self,
+        id: ValueId,
+        number: u32,
+        range: Range<usize>,
+        bytes: &[u8],
+    ) -> Result<usize, Failure> {
+        Ok(self.state.splice(&chunk_key(id, number), range, bytes)?)
+    }
+
+    fn new_value_id(&mut self) -> ValueId {
+        self.state.new_value_id()
+    }
+
+    fn count_new_page(&mut self) {
+        self.state.chunks_created += 1;
+    }
+
+    fn spend(&mut self, steps: u64) -> Result<(), Failure> {
+        self.state.steps += steps;
+        Ok(())
+    }
+
+    fn spend_on_elements(&mut self, elements: u64) -> Result<(), Failure> {
+        let elements = self.elements + elements;
+        self.elements = elements % ELEMENTS_PER_STEP;
+        self.spend(elements / ELEMENTS_PER_STEP)
+    }
+
+    // A removal hashes nothing, keeps no copy, and adds no element and no deadline.
+    fn spend_on_hash(&mut self, _: &[u8]) -> Result<(), Failure> {
+        Ok(())
+    }
+
+    fn spend_on_copy(&mut self, _: usize) -> Result<(), Failure> {
+        Ok(())
+    }
+
+    fn check_length(&self, _: u64) -> Result<(), CommandError> {
+        Ok(())
+    }
+
+    fn count_deadline(&mut self) {}
+
+    fn now(&self) -> ClusterTime {
+        self.state.now
+    }
+
+    fn has_passed(&self, deadline: ClusterTime) -> Result<bool, Failure> {
+        Ok(deadline <= self.state.now)
+    }
+
+    fn notify_of(&mut self, _: &[u8], event: &'static str) {
+        unreachable!("a hash sends no event such as {event} by itself")
+    }
+}
