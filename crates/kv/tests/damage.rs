@@ -191,7 +191,15 @@ fn a_damaged_recorded_reply_is_not_executed_again() {
 }
 
 /// For each type: a write that adds an element, and other commands. `#` stands for a number.
-const TYPES: [&[&str]; 6] = [
+const TYPES: [&[&str]; 7] = [
+    &[
+        "SETBIT bad 2#0000000 1",
+        "GETRANGE bad 26250000 26250999",
+        "BITCOUNT bad",
+        "BITPOS bad 1 #",
+        "BITFIELD bad GET i64 2#0000000",
+        "BITOP OR other bad none",
+    ],
     &[
         "HSETEX bad PX #0 FIELDS 1 #@ #@",
         "HPEXPIRE bad # FIELDS 1 #@",

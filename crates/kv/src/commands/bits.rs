@@ -40,7 +40,8 @@ pub(crate) const SPECS: &[Spec] = &[
 const BAD_OFFSET: CommandError = CommandError::new("ERR bit offset is not an integer or out of range");
 const BAD_BIT: CommandError = CommandError::new("ERR bit is not an integer or out of range");
 
-/// Bit offsets must be below this number, as in Redis. `value-bytes-max` may set a lower limit.
+/// Bit offsets must be below this number, as in Redis. A bitmap that is longer than
+/// `value-bytes-max` is stored sparsely.
 const BITS_MAX: i64 = 512 << 23;
 
 fn setbit(call: &mut Call) -> Result<Reply, Failure> {
@@ -54,7 +55,11 @@ fn setbit(call: &mut Call) -> Result<Reply, Failure> {
     };
     let mask = 0x80 >> (offset % 8);
     let new = if bit == 1 { old | mask } else { old & !mask };
-    call.patch(opened, offset / 8, &Bytes::copy_from_slice(&[new]))?;
+    let byte = Bytes::copy_from_slice(&[new]);
+    match call.needs_sparse(opened.string()?, offset / 8 + 1) {
+        true => call.patch_sparse(opened, &[(offset / 8, byte)])?,
+        false => call.patch(opened, offset / 8, &byte)?,
+    };
     Ok(Reply::Integer(i64::from(old & mask != 0)))
 }
 
@@ -94,16 +99,16 @@ fn bitcount(call: &mut Call) -> Result<Reply, Failure> {
         }
         _ => return Err(CommandError::SYNTAX.into()),
     };
-    let text = call.read(&value, bits.start / 8..bits.end.div_ceil(8))?;
-    let ones: u64 = text.iter().map(|byte| u64::from(byte.count_ones())).sum();
-    // The first and the last byte may contain ones outside of the range, which don't count.
-    let outside = |bits: Range<u64>, text: &[u8], base: u64| {
-        bits.filter(|bit| text[(bit / 8 - base) as usize] & (0x80 >> (bit % 8)) != 0).count() as u64
-    };
-    let base = bits.start / 8;
-    let before = outside(base * 8..bits.start, &text, base);
-    let behind = outside(bits.end..bits.end.next_multiple_of(8), &text, base);
-    Ok(Reply::length(ones - before - behind))
+    let mut ones = 0;
+    call.visit_stored(&value, bits.start / 8..bits.end.div_ceil(8), &mut |_, base, text| {
+        ones += text.iter().map(|byte| u64::from(byte.count_ones())).sum::<u64>();
+        // The first and the last byte may contain ones outside of the range, which don't count.
+        let outside = (base * 8..bits.start).chain(bits.end..(base + text.len() as u64) * 8);
+        ones -=
+            outside.filter(|bit| text[(bit / 8 - base) as usize] & (0x80 >> (bit % 8)) != 0).count() as u64;
+        Ok(true)
+    })?;
+    Ok(Reply::length(ones))
 }
 
 fn bitpos(call: &mut Call) -> Result<Reply, Failure> {
@@ -127,20 +132,24 @@ fn bitpos(call: &mut Call) -> Result<Reply, Failure> {
     if bits.is_empty() {
         return Ok(Reply::Integer(-1));
     }
-    let base = bits.start / 8;
-    let text = call.read(&value, base..bits.end.div_ceil(8))?;
-    call.spend(text.len() as u64 / 512)?;
-    let skipped = if wanted { 0 } else { 0xff };
-    let mut bit = bits.start;
-    while bit < bits.end {
-        let byte = text[(bit / 8 - base) as usize];
-        if byte == skipped {
-            bit = bit / 8 * 8 + 8;
-        } else if (byte & (0x80 >> (bit % 8)) != 0) == wanted {
-            return Ok(Reply::length(bit));
-        } else {
-            bit += 1;
+    // All bits before `bit` differ from the wanted one.
+    let (skipped, mut bit, mut is_found) = (if wanted { 0 } else { 0xff }, bits.start, false);
+    call.visit_stored(&value, bits.start / 8..bits.end.div_ceil(8), &mut |call, base, text| {
+        call.spend_on_elements(text.len() as u64 / 16)?;
+        if bit < base * 8 && !wanted {
+            return Ok(false);
         }
+        bit = bit.max(base * 8);
+        let end = bits.end.min((base + text.len() as u64) * 8);
+        while bit < end && !is_found {
+            let byte = text[(bit / 8 - base) as usize];
+            is_found = (byte & (0x80 >> (bit % 8)) != 0) == wanted;
+            bit = if byte == skipped { bit / 8 * 8 + 8 } else { bit + u64::from(!is_found) };
+        }
+        Ok(!is_found)
+    })?;
+    if is_found || !wanted && bit < bits.end {
+        return Ok(Reply::length(bit));
     }
     // Without the argument `end`, the search goes on in endless zeros after the string.
     let follows = !wanted && args.len() < 4;
@@ -185,12 +194,17 @@ fn bitfield(call: &mut Call) -> Result<Reply, Failure> {
     }
     let opened = call.open(key)?;
     let value = opened.string()?.cloned();
-    let (mut text, base) = read_span(call, value.as_ref(), &operations)?;
-    let mut replies = Vec::with_capacity(operations.len());
-    for operation in &operations {
-        replies.push(operation.execute(&mut text, base));
-    }
-    call.patch(opened, base, &text.into())?;
+    let writes = operations.iter().filter(|operation| !matches!(operation.action, Action::Get));
+    let end = writes.map(Operation::end).max().unwrap_or(0);
+    let is_sparse = call.needs_sparse(value.as_ref(), end);
+    let mut spans = Spans::read(call, value.as_ref(), &operations, end, !is_sparse)?;
+    let replies = operations.iter().map(|operation| spans.execute(operation)).collect();
+    let parts = spans.0.into_iter().filter(|(_, text)| !text.is_empty());
+    let parts: Vec<(u64, Bytes)> = parts.map(|(base, text)| (base, text.into())).collect();
+    match is_sparse {
+        true => call.patch_sparse(opened, &parts)?,
+        false => call.patch(opened, parts[0].0, &parts[0].1)?,
+    };
     Ok(Reply::Array(replies))
 }
 
@@ -204,32 +218,51 @@ fn bitfield_ro(call: &mut Call) -> Result<Reply, Failure> {
 
 fn read_fields(call: &mut Call, operations: &[Operation]) -> Result<Reply, Failure> {
     let value = call.string(&call.args()[0])?;
-    let (mut text, base) = read_span(call, value.as_ref(), operations)?;
-    let replies = operations.iter().map(|operation| operation.execute(&mut text, base));
-    Ok(Reply::Array(replies.collect()))
+    let is_dense = !matches!(value, Some(Stored::Sparse(_)));
+    let mut spans = Spans::read(call, value.as_ref(), operations, 0, is_dense)?;
+    Ok(Reply::Array(operations.iter().map(|operation| spans.execute(operation)).collect()))
 }
 
-/// Returns the part of the string that the operations use, and the position of its first byte. If
-/// an operation writes after the string's end, the part is extended with zeros.
-fn read_span(
-    call: &mut Call,
-    value: Option<&Stored>,
-    operations: &[Operation],
-) -> Result<(Vec<u8>, u64), Failure> {
-    let start = operations.iter().map(|operation| operation.offset / 8).min().unwrap_or(0);
-    let end = operations.iter().map(Operation::end).max().unwrap_or(0);
-    let len = value.map_or(0, Stored::len);
-    let mut text = match value {
-        Some(value) if start < len => call.read(value, start..len.min(end))?.to_vec(),
-        _ => Vec::new(),
-    };
-    let writes = operations.iter().filter(|operation| !matches!(operation.action, Action::Get));
-    if let Some(end) = writes.map(Operation::end).max() {
-        call.check_length(end)?;
-        call.spend((end - start) / CHUNK_BYTES as u64)?;
-        text.resize(text.len().max((end - start) as usize), 0);
+/// The parts of a string that operations use, in order, each with the position of its first byte.
+struct Spans(Vec<(u64, Vec<u8>)>);
+
+impl Spans {
+    /// Reads the parts, or a single one that covers them all. Zeros extend the string to `min_len`
+    /// bytes, and the parts end where it does.
+    fn read(
+        call: &mut Call,
+        value: Option<&Stored>,
+        operations: &[Operation],
+        min_len: u64,
+        is_single: bool,
+    ) -> Result<Spans, Failure> {
+        let mut parts: Vec<_> =
+            operations.iter().map(|operation| operation.offset / 8..operation.end()).collect();
+        parts.sort_unstable_by_key(|part| part.start);
+        parts.dedup_by(|later, earlier| {
+            let joins = is_single || later.start <= earlier.end;
+            earlier.end = if joins { earlier.end.max(later.end) } else { earlier.end };
+            joins
+        });
+        let (len, mut spans) = (value.map_or(0, Stored::len), Vec::with_capacity(parts.len()));
+        for Range { start, end } in parts {
+            let mut text = match value {
+                Some(value) if start < len => call.read(value, start..len.min(end))?.to_vec(),
+                _ => Vec::new(),
+            };
+            let extended = min_len.min(end).saturating_sub(start);
+            call.spend(extended / CHUNK_BYTES as u64)?;
+            text.resize(text.len().max(extended as usize), 0);
+            spans.push((start, text));
+        }
+        Ok(Spans(spans))
     }
-    Ok((text, start))
+
+    fn execute(&mut self, operation: &Operation) -> Reply {
+        let after = self.0.partition_point(|(base, _)| *base <= operation.offset / 8);
+        let (base, text) = &mut self.0[after - 1];
+        operation.execute(text, *base)
+    }
 }
 
 /// An operation of `BITFIELD` on an integer.

@@ -240,6 +240,7 @@ fn memory(call: &mut Call) -> Result<Reply, Failure> {
     };
     let Some(head) = call.load(key)? else { return Ok(Reply::Nil) };
     let value_bytes = match head.value {
+        Value::String(Stored::Sparse(bitmap)) => bitmap.bytes(),
         Value::String(value) => value.len(),
         Value::Collection(collection) => collection.bytes(),
     };
@@ -373,7 +374,7 @@ fn object(call: &mut Call, describe: fn(&Value) -> Reply) -> Result<Reply, Failu
 fn encoding(value: &Value) -> &'static str {
     let text = match value {
         Value::Collection(collection) => return collection.encoding(),
-        Value::String(Stored::Chunked(_)) => return "raw",
+        Value::String(Stored::Chunked(_) | Stored::Sparse(_)) => return "raw",
         Value::String(Stored::Inline(text)) => text,
     };
     match text.len() {

@@ -358,7 +358,7 @@ fn integer_of(opened: &OpenKey) -> Result<i64, CommandError> {
     match opened.string()? {
         None => Ok(0),
         Some(Stored::Inline(text)) => integer(text),
-        Some(Stored::Chunked(_)) => Err(CommandError::NOT_AN_INTEGER),
+        Some(_) => Err(CommandError::NOT_AN_INTEGER),
     }
 }
 
@@ -367,7 +367,7 @@ fn decimal_of(opened: &OpenKey) -> Result<Decimal, CommandError> {
     match opened.string()? {
         None => Ok(Decimal::default()),
         Some(Stored::Inline(text)) => Decimal::parse(text).ok_or(NOT_A_FLOAT),
-        Some(Stored::Chunked(_)) => Err(NOT_A_FLOAT),
+        Some(_) => Err(NOT_A_FLOAT),
     }
 }
 

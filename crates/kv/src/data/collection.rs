@@ -14,8 +14,9 @@
 //!
 //! If a sorted set has more than one page, a second tree maps each member to its score. A stream
 //! always has a second tree, with its consumer groups: [`groups`]. A hash has one while any of its
-//! fields has a deadline.
+//! fields has a deadline. A sparse string is a tree, too, but no collection: [`bitmap`].
 
+mod bitmap;
 mod check;
 mod groups;
 mod hash;
@@ -33,6 +34,7 @@ use bytes::{BufMut, Bytes};
 
 use self::check::{Check, Order};
 pub(crate) use self::{
+    bitmap::{Bitmap, VisitPart},
     groups::{Consumer, Group, Pending},
     hash::{FieldDeadlines, Hash},
     list::List,

@@ -259,7 +259,7 @@ impl<'a> Overlay<'a> {
             Some(Value::String(Stored::Chunked(old))) => {
                 Stored::Chunked(self.patch_chunks(*old, offset, bytes)?)
             }
-            Some(Value::Collection(_)) => panic!("only a string is patched"),
+            Some(_) => panic!("only a string that isn't sparse is patched"),
         };
         self.put_value(store_key, user_key, old, Value::String(value), old.and_then(|old| old.deadline))
     }
@@ -307,18 +307,12 @@ impl<'a> Overlay<'a> {
 
     /// Leaves the chunks or pages of a key's value to the reaper.
     pub(crate) fn discard(&mut self, old: Option<&Head>) {
-        match old.map(|old| &old.value) {
-            None | Some(Value::String(Stored::Inline(_))) => {}
-            Some(Value::String(Stored::Chunked(chunked))) => self.discard_chunks(chunked),
-            Some(Value::Collection(collection)) => {
-                if let Some((id, pages)) = collection.pages.owned() {
-                    self.discard_pages(id, pages);
-                }
-            }
+        if let Some((id, numbers)) = old.and_then(Head::chunks) {
+            self.orphans.push(Orphan { id, next: numbers.start, end: numbers.end });
         }
     }
 
-    fn store_value(&mut self, value: &Bytes) -> Stored {
+    pub(crate) fn store_value(&mut self, value: &Bytes) -> Stored {
         if value.len() <= CHUNK_BYTES {
             Stored::Inline(value.clone())
         } else {

@@ -10,7 +10,7 @@ use std::ops::Range;
 
 use bytes::{BufMut, Bytes};
 
-use super::collection::{Collection, FieldDeadlines, Kind};
+use super::collection::{Bitmap, Collection, FieldDeadlines, Kind, Pages};
 use crate::{
     ClusterTime, CommandError, Database, Index, Reader, StoreError,
     codec::{DecodeError, Decoder, put_bytes, put_varint, varint_len},
@@ -23,6 +23,7 @@ use crate::{
 
 const FORM_INLINE: u8 = 1;
 const FORM_CHUNKED: u8 = 2;
+const FORM_SPARSE: u8 = 8;
 const FORM_DEADLINE: u8 = 0x20;
 /// Flag of a key that has an expiry record only for the deadlines of its fields.
 const FORM_WAKE: u8 = 0x40;
@@ -88,6 +89,7 @@ pub(crate) enum Stored {
     /// The bytes are in the head record itself.
     Inline(Bytes),
     Chunked(Chunked),
+    Sparse(Bitmap),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -151,12 +153,12 @@ impl Head {
 
     /// Id and numbers of the value's chunks or pages. `None`: the record has the whole value.
     pub(crate) fn chunks(&self) -> Option<(ValueId, Range<u32>)> {
+        let numbers = |pages: Pages| pages.owned().map(|(id, pages)| (id, 1..pages.saturating_add(1)));
         match &self.value {
             Value::String(Stored::Inline(_)) => None,
             Value::String(Stored::Chunked(chunked)) => Some((chunked.id, 0..chunked.count())),
-            Value::Collection(collection) => {
-                collection.pages.owned().map(|(id, pages)| (id, 1..pages.saturating_add(1)))
-            }
+            Value::String(Stored::Sparse(bitmap)) => numbers(bitmap.pages),
+            Value::Collection(collection) => numbers(collection.pages),
         }
     }
 
@@ -168,6 +170,7 @@ impl Head {
             Value::String(Stored::Chunked(chunked)) => {
                 (0..chunked.count()).try_for_each(|number| chunked.chunk(reader, number).map(drop))
             }
+            Value::String(Stored::Sparse(bitmap)) => bitmap.verify(reader),
             Value::Collection(collection) => collection.verify(reader),
         }
     }
@@ -195,6 +198,10 @@ impl Head {
             Value::String(Stored::Chunked(chunked)) => {
                 id = chunked.id.0.to_be_bytes();
                 (FORM_CHUNKED, Some(chunked.len), &id)
+            }
+            Value::String(Stored::Sparse(bitmap)) => {
+                encoded = bitmap.encode();
+                (FORM_SPARSE, None, &encoded)
             }
             Value::Collection(collection) => {
                 encoded = collection.encode();
@@ -256,6 +263,7 @@ impl Head {
         let value = match form & !(FORM_LONG_KEY | expiry) {
             FORM_INLINE => Value::String(Stored::read_inline(&mut from)?),
             FORM_CHUNKED => Value::String(Stored::read_chunked(&mut from)?),
+            FORM_SPARSE => Value::String(Stored::Sparse(Bitmap::read(&mut from)?)),
             other => match Kind::ALL.into_iter().find(|kind| *kind as u8 == other) {
                 Some(kind) => Value::Collection(Collection::read(kind, &mut from)?),
                 None => return Err(DecodeError::Tag { what: "head record", tag: form }),
@@ -289,13 +297,7 @@ impl Stored {
         match self {
             Stored::Inline(bytes) => bytes.len() as u64,
             Stored::Chunked(chunked) => chunked.len,
-        }
-    }
-
-    pub(crate) fn read(&self, reader: &dyn Reader, part: Range<u64>) -> Result<Bytes, StoreError> {
-        match self {
-            Stored::Inline(bytes) => Ok(bytes.slice(part.start as usize..part.end as usize)),
-            Stored::Chunked(chunked) => chunked.read(reader, part),
+            Stored::Sparse(bitmap) => bitmap.len,
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Execution of commands. A [`Call`] gives a command's function access to the arguments and the
 //! state.
 
+mod bitmaps;
 mod budget;
 mod collections;
 mod damage;
@@ -268,7 +269,14 @@ impl<'a, 's> Call<'a, 's> {
 
     pub(crate) fn read(&mut self, value: &Stored, part: Range<u64>) -> Result<Bytes, Failure> {
         self.spend((part.end - part.start) / CHUNK_BYTES as u64)?;
-        Ok(value.read(self.reader(), part)?)
+        match value {
+            Stored::Inline(bytes) => Ok(bytes.slice(part.start as usize..part.end as usize)),
+            Stored::Chunked(chunked) => Ok(chunked.read(self.reader(), part)?),
+            Stored::Sparse(_) if part.end - part.start > self.limits.write_reply_bytes_max() => {
+                Err(CommandError::VALUE_TOO_LARGE.into())
+            }
+            Stored::Sparse(bitmap) => bitmap.get(self, part),
+        }
     }
 
     pub(crate) fn part(&mut self, value: &Stored, part: Range<u64>) -> Result<Reply, Failure> {
@@ -307,6 +315,8 @@ impl<'a, 's> Call<'a, 's> {
     fn whole(&mut self, value: Stored) -> Result<Reply, Failure> {
         match value {
             Stored::Inline(bytes) => Ok(Reply::Bytes(bytes)),
+            // All replicas must count the steps for its pages.
+            Stored::Sparse(_) => self.read(&value, 0..value.len()).map(Reply::Bytes),
             // All replicas read the value of a write such as `GETDEL`, because all must undo the
             // write if the value is damaged.
             Stored::Chunked(_) if !self.spec().has(READONLY) => {

@@ -1,10 +1,18 @@
 //! `BITOP`: combines strings bit by bit, as if zeros followed the shorter ones.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 
 use crate::{
-    Call, CommandError, Failure, Reply, data::record::Stored, redis::argv::Word, store::layout::CHUNK_BYTES,
+    Call, CommandError, Failure, Reply,
+    data::{collection::Bitmap, record::Stored},
+    redis::argv::Word,
+    store::layout::CHUNK_BYTES,
 };
+
+const TOO_LARGE: CommandError =
+    CommandError::new("ERR BITOP reads too much at once; use fewer or smaller sources");
 
 /// The condition on which a bit of the result is 1.
 #[derive(Clone, Copy, PartialEq)]
@@ -39,14 +47,18 @@ pub(super) fn bitop(call: &mut Call) -> Result<Reply, Failure> {
         call.remove(opened)?;
         return Ok(Reply::Integer(0));
     }
+    if call.needs_sparse(None, len) {
+        let bitmap = operator.apply_sparsely(call, &values, len)?;
+        call.write_sparse(opened, bitmap)?;
+        return Ok(Reply::length(len));
+    }
     // Combining a chunk takes as long as reading it, so each of the two costs a step.
     let steps = all / CHUNK_BYTES as u64;
     if 2 * steps + len / CHUNK_BYTES as u64 > call.steps_left() {
-        let text = "ERR BITOP reads too much at once; use fewer or smaller sources";
-        return Err(CommandError::new(text).into());
+        return Err(TOO_LARGE.into());
     }
     call.spend(steps)?;
-    let result = operator.apply(call, &values, len as usize)?;
+    let result = operator.apply(values.iter().map(|value| call.read(value, 0..value.len())), len as usize)?;
     call.write(opened, &result.into())?;
     Ok(Reply::length(len))
 }
@@ -70,18 +82,57 @@ impl Operator {
         Err(format!("ERR BITOP {} must be called with {needed}.", word.to_uppercase()).into())
     }
 
+    /// Combines the sources block by block, and skips the blocks that none of them stores.
+    fn apply_sparsely(self, call: &mut Call, sources: &[Stored], len: u64) -> Result<Bitmap, Failure> {
+        const BLOCK: u64 = Bitmap::BLOCK_BYTES as u64;
+        // For the number of each block: the sources that have it, and their bytes.
+        let (mut blocks, mut bytes) = (BTreeMap::<u64, Vec<(usize, Bytes)>>::new(), 0);
+        if self == Operator::Not {
+            call.check_memory(len as usize).map_err(|_| TOO_LARGE)?;
+            call.spend(len / BLOCK)?;
+            blocks.extend((0..len.div_ceil(BLOCK)).map(|number| (number, Vec::new())));
+        }
+        for (source, value) in sources.iter().enumerate() {
+            call.visit_stored(value, 0..value.len(), &mut |call, start, text| {
+                bytes += text.len();
+                call.check_memory(bytes).map_err(|_| TOO_LARGE)?;
+                call.spend((text.len() as u64).div_ceil(BLOCK))?;
+                for (number, block) in (start / BLOCK..).zip(text.chunks(Bitmap::BLOCK_BYTES)) {
+                    blocks.entry(number).or_default().push((source, text.slice_ref(block)));
+                }
+                Ok(true)
+            })?;
+        }
+        let mut result = Vec::with_capacity(blocks.len());
+        for (number, found) in blocks {
+            // One empty text stands for all sources that lack the block. Only the first source has
+            // a meaning of its own.
+            let lacks_first = found.first().is_none_or(|(source, _)| *source > 0);
+            let lacks_other = !lacks_first && found.len() < sources.len();
+            let texts =
+                lacks_first.then(Bytes::new).into_iter().chain(found.into_iter().map(|(_, text)| text));
+            let texts = texts.chain(lacks_other.then(Bytes::new)).map(Ok);
+            result.push((number, self.apply(texts, BLOCK.min(len - number * BLOCK) as usize)?));
+        }
+        Bitmap::build(call, len, result.iter().map(|(number, block)| (*number, &block[..])))
+    }
+
     /// Returns the result. `len` is the length of the longest source. The work for each source
     /// depends only on its own length.
-    fn apply(self, call: &mut Call, sources: &[Stored], len: usize) -> Result<Vec<u8>, Failure> {
-        let mut result = call.read(&sources[0], 0..sources[0].len())?.to_vec();
+    fn apply(
+        self,
+        mut sources: impl Iterator<Item = Result<Bytes, Failure>>,
+        len: usize,
+    ) -> Result<Vec<u8>, Failure> {
+        let mut result = sources.next().expect("there is a source")?.to_vec();
         // `One`: the bits of several sources. `Diff1` and `AndOr`: those of any but the first.
         let mut others = Vec::new();
         if matches!(self, Operator::One | Operator::Diff1 | Operator::AndOr) {
             others.resize(len, 0);
         }
         result.resize(if self == Operator::And { result.len() } else { len }, 0);
-        for source in &sources[1..] {
-            let text = call.read(source, 0..source.len())?;
+        for source in sources {
+            let text = source?;
             match self {
                 Operator::And => {
                     result.truncate(text.len());

@@ -8,8 +8,8 @@ use super::{Call, OpenKey, State};
 use crate::{
     ClusterTime, CommandError, Failure, Reply,
     data::{
-        collection::{Collection, Kind, Record, Records},
-        record::{Head, Value},
+        collection::{Collection, Kind, Pages, Record, Records},
+        record::{Head, Stored, Value},
     },
     store::layout::{ValueId, chunk_key, damaged, database_of},
 };
@@ -63,7 +63,7 @@ impl Call<'_, '_> {
         mut collection: Collection,
     ) -> Result<(), Failure> {
         let Some(old) = &opened.head else { return self.save(opened, collection) };
-        self.prepare_save(&mut collection);
+        self.prepare_save(&mut collection.pages);
         let head = Head { value: Value::Collection(collection), ..*old };
         self.log().put_head(opened.store_key, opened.key, &head);
         self.check_steps()
@@ -103,7 +103,7 @@ impl Call<'_, '_> {
         event: &'static str,
     ) -> Result<(), Failure> {
         self.check_limits(opened.key, 0)?;
-        self.prepare_save(&mut collection);
+        self.prepare_save(&mut collection.pages);
         let state = self.log();
         let end = collection.field_deadlines().and_then(|deadlines| deadlines.end);
         if end.is_some_and(|end| end <= state.now) {
@@ -138,13 +138,12 @@ impl Call<'_, '_> {
         }
     }
 
-    /// Prepares a collection for its head record. Leaves its pages to the reaper, if all of them
-    /// are free.
-    fn prepare_save(&mut self, collection: &mut Collection) {
-        if let Some((id, _)) = collection.pages.owned() {
+    /// Prepares pages for their head record. Leaves them to the reaper, if all of them are free.
+    pub(super) fn prepare_save(&mut self, pages: &mut Pages) {
+        if let Some((id, _)) = pages.owned() {
             self.unsaved.retain(|unsaved| *unsaved != id);
         }
-        if let Some((id, pages)) = collection.pages.take_unused() {
+        if let Some((id, pages)) = pages.take_unused() {
             self.log().discard_pages(id, pages);
         }
     }
@@ -153,33 +152,35 @@ impl Call<'_, '_> {
     pub(crate) fn copy(&mut self, from: &OpenKey<'_>, to: OpenKey<'_>) -> Result<(), Failure> {
         let head = from.head.as_ref().expect("only a key that exists is copied");
         let (database, event) = (database_of(&to.store_key), self.event());
-        match &head.value {
+        let mut copy = head.value.clone();
+        match &mut copy {
+            Value::String(Stored::Sparse(bitmap)) => self.copy_pages(&mut bitmap.pages)?,
+            Value::Collection(collection) => self.copy_pages(&mut collection.pages)?,
             Value::String(value) => {
                 let bytes = self.read(value, 0..value.len())?;
                 self.check_limits(to.key, value.len())?;
-                self.log().set(to.store_key, to.key, to.head.as_ref(), &bytes, head.deadline)?;
-            }
-            Value::Collection(collection) => {
-                let mut copy = self.copy_pages(collection)?;
-                self.prepare_save(&mut copy);
-                let (state, old) = (self.log(), to.head.as_ref());
-                state.discard(old);
-                state.put_value(to.store_key, to.key, old, Value::Collection(copy), head.deadline)?;
+                *value = self.log().store_value(&bytes);
             }
         }
+        let (state, old) = (self.log(), to.head.as_ref());
+        state.discard(old);
+        state.put_value(to.store_key, to.key, old, copy, head.deadline)?;
         self.log().notify(database, to.key, event);
         self.check_steps()
     }
 
-    fn copy_pages(&mut self, collection: &Collection) -> Result<Collection, Failure> {
-        let Some((old, pages)) = collection.pages.owned() else { return Ok(collection.clone()) };
+    /// Replaces pages by a copy of them, which is ready for its head record.
+    fn copy_pages(&mut self, pages: &mut Pages) -> Result<(), Failure> {
+        let Some((old, count)) = pages.owned() else { return Ok(()) };
         let new = self.new_value_id();
-        for number in 1..=pages {
+        for number in 1..=count {
             let page = self.page(old, number)?.into();
             self.count_new_page();
             self.put_page(new, number, page)?;
         }
-        Ok(Collection { pages: collection.pages.with_id(new), ..collection.clone() })
+        *pages = pages.with_id(new);
+        self.prepare_save(pages);
+        Ok(())
     }
 }
 

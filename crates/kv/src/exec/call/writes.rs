@@ -164,6 +164,9 @@ impl Call<'_, '_> {
     /// Writes bytes into a string at an offset, and returns the string's new length. A missing key
     /// is an empty string, and zeros fill a gap after its end.
     pub(crate) fn patch(&mut self, opened: OpenKey<'_>, offset: u64, bytes: &Bytes) -> Result<u64, Failure> {
+        if let Some(Stored::Sparse(_)) = opened.string()? {
+            return self.patch_sparse(opened, &[(offset, bytes.clone())]);
+        }
         let len = opened.string()?.map_or(0, Stored::len).max(offset.saturating_add(bytes.len() as u64));
         self.check_limits(opened.key, len)?;
         self.log().patch(opened.store_key, opened.key, opened.head.as_ref(), offset, bytes)?;

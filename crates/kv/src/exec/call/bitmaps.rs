@@ -1,0 +1,82 @@
+//! Access to strings that may be sparse.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::{Call, OpenKey};
+use crate::{
+    ClusterTime, CommandError, Failure,
+    data::{
+        collection::{Bitmap, VisitPart},
+        record::{Stored, Value},
+    },
+};
+
+impl Call<'_, '_> {
+    /// Visits a part of a string, in one or more pieces. The bytes between the pieces are zeros.
+    pub(crate) fn visit_stored(
+        &mut self,
+        value: &Stored,
+        part: Range<u64>,
+        visit: VisitPart<Self>,
+    ) -> Result<(), Failure> {
+        if let Stored::Sparse(bitmap) = value {
+            return bitmap.visit(self, part, visit);
+        }
+        let bytes = self.read(value, part.clone())?;
+        visit(self, part.start, bytes).map(drop)
+    }
+
+    /// Whether a bitmap must be sparse once it has at least `len` bytes.
+    pub(crate) fn needs_sparse(&self, value: Option<&Stored>, len: u64) -> bool {
+        let len = value.map_or(0, Stored::len).max(len);
+        matches!(value, Some(Stored::Sparse(_))) || self.check_length(len).is_err()
+    }
+
+    /// Writes bytes into a string at several offsets, and makes the string sparse. Returns its new
+    /// length.
+    pub(crate) fn patch_sparse(
+        &mut self,
+        opened: OpenKey<'_>,
+        parts: &[(u64, Bytes)],
+    ) -> Result<u64, Failure> {
+        let mut bitmap = match opened.string()? {
+            Some(Stored::Sparse(bitmap)) => bitmap.clone(),
+            old => {
+                let text = old.map(|old| self.read(old, 0..old.len())).transpose()?.unwrap_or_default();
+                self.spend_on_copy(text.len())?;
+                self.log().discard(opened.head.as_ref());
+                Bitmap::build(self, text.len() as u64, (0..).zip(text.chunks(Bitmap::BLOCK_BYTES)))?
+            }
+        };
+        for (offset, bytes) in parts {
+            if offset.saturating_add(bytes.len() as u64) > Bitmap::BYTES_MAX {
+                return Err(CommandError::new("ERR string exceeds maximum allowed size (512 MiB)").into());
+            }
+            bitmap.put(self, *offset, bytes)?;
+        }
+        let (len, deadline) = (bitmap.len, opened.deadline());
+        self.save_sparse(opened, bitmap, deadline).map(|()| len)
+    }
+
+    /// Sets a key to a new sparse string without a deadline.
+    pub(crate) fn write_sparse(&mut self, opened: OpenKey<'_>, bitmap: Bitmap) -> Result<(), Failure> {
+        self.log().discard(opened.head.as_ref());
+        self.save_sparse(opened, bitmap, None)
+    }
+
+    fn save_sparse(
+        &mut self,
+        opened: OpenKey<'_>,
+        mut bitmap: Bitmap,
+        deadline: Option<ClusterTime>,
+    ) -> Result<(), Failure> {
+        self.check_limits(opened.key, 0)?;
+        self.prepare_save(&mut bitmap.pages);
+        let value = Value::String(Stored::Sparse(bitmap));
+        self.log().put_value(opened.store_key, opened.key, opened.head.as_ref(), value, deadline)?;
+        self.notify(opened.key);
+        self.check_steps()
+    }
+}
