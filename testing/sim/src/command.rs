@@ -22,6 +22,19 @@ pub(crate) const EXTEND: &str = "if redis.call('GET', KEYS[1]) ~= ARGV[1] then r
     if ARGV[2] then redis.call('PEXPIRE', KEYS[1], ARGV[2]) else redis.call('PERSIST', KEYS[1]) end \
     return 1";
 
+/// Key of the *lease*: a lock that is the field [`HOLDER`] of a hash.
+pub(crate) const LEASE: &str = "lease";
+pub(crate) const HOLDER: &str = "holder";
+
+/// Releases the lease if its value is `ARGV[1]`.
+pub(crate) const RELEASE_LEASE: &str = "if redis.call('HGET', KEYS[1], 'holder') == ARGV[1] \
+    then return redis.call('HDEL', KEYS[1], 'holder') else return 0 end";
+
+/// Changes the deadline of the lease, as [`EXTEND`] does for other locks.
+pub(crate) const EXTEND_LEASE: &str = "if redis.call('HGET', KEYS[1], 'holder') ~= ARGV[1] then return 0 end \
+    if ARGV[2] then redis.call('HPEXPIRE', KEYS[1], ARGV[2], 'FIELDS', 1, 'holder') \
+    else redis.call('HPERSIST', KEYS[1], 'FIELDS', 1, 'holder') end return 1";
+
 /// Creates a consumer group that gets all entries of a stream, unless the group exists.
 pub(crate) const CREATE_GROUP: &str =
     "redis.pcall('XGROUP', 'CREATE', KEYS[1], 'workers', '0', 'MKSTREAM') return 1";
@@ -33,6 +46,12 @@ pub fn words(text: &str) -> Vec<Bytes> {
 pub fn request(key: &Bytes, action: &Action) -> Vec<Bytes> {
     let word = Bytes::from_static;
     match action {
+        Action::Get if key == LEASE => words(&format!("HGET {LEASE} {HOLDER}")),
+        // While the hash has the other field, the lease expires without its key.
+        Action::Put(value) if key == LEASE => {
+            [words(&format!("HMSET {LEASE} other 1 {HOLDER}")), vec![value.clone()]].concat()
+        }
+        Action::Delete if key == LEASE => words(&format!("HDEL {LEASE} {HOLDER}")),
         Action::Get => vec![word(b"GET"), key.clone()],
         Action::Put(value) => vec![word(b"SET"), key.clone(), value.clone()],
         Action::Append(value) => vec![word(b"APPEND"), key.clone(), value.clone()],

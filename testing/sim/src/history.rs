@@ -175,6 +175,7 @@ fn response(action: &Action, reply: &Reply) -> Response {
         (Action::PutNew(_), reply) if matches!(reply, Reply::Ok | Reply::Nil) => {
             Response::Added(*reply == Reply::Ok)
         }
+        (Action::PutNew(_), Reply::Integer(added)) => Response::Added(*added == 1),
         (action, reply) => panic!("the reply to {action:?} is {reply:?}"),
     }
 }

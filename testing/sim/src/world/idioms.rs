@@ -4,8 +4,8 @@
 //! An append can also be made by a transaction that watches the key, or by a script. Both read the
 //! value and write a longer one, so a lost update loses a token, which the checkers notice.
 //!
-//! A lock is a key that expires, with a value that only its holder knows. The checkers verify that
-//! no lock has two holders, and that no lock comes back after it has expired.
+//! A lock is a key or a field that expires, with a value that only its holder knows. The checkers
+//! verify that no lock has two holders, and that no lock comes back after it has expired.
 
 use bytes::Bytes;
 use pontoon_kv::Reply;
@@ -14,7 +14,10 @@ use pontoon_swarm::Rng;
 use super::World;
 use crate::{
     cluster::{ClientId, Cluster},
-    command::{APPEND, EXTEND, RELEASE, request, script, transaction},
+    command::{
+        APPEND, EXTEND, EXTEND_LEASE, HOLDER, LEASE, RELEASE, RELEASE_LEASE, request, script, transaction,
+        words,
+    },
     history::Op,
     linearizability::Action,
 };
@@ -23,8 +26,8 @@ use crate::{
 /// values by `APPEND`.
 const SHORT_BYTES_MAX: usize = 2_000;
 
-/// Number of locks that the clients share.
-const LOCKS: u64 = 3;
+/// The keys of the locks that the clients share.
+const LOCKS: [&str; 3] = ["lock0", "lock1", LEASE];
 
 /// Longest time for which a client takes a lock, in milliseconds.
 pub(crate) const LOCK_MS_MAX: u64 = 3_000;
@@ -122,24 +125,27 @@ impl World {
         let ttl_ms = draw_ttl(rng);
         let never = rng.chance(0.1);
         let after_ms = (!never).then_some(ttl_ms);
-        let key = Bytes::from(format!("lock{}", rng.below(LOCKS)));
+        let key = Bytes::from(LOCKS[rng.below(LOCKS.len() as u64) as usize]);
         let value = Bytes::from(format!("l{id}.{};", client.requests));
         let choice = rng.below(20);
         let (op, words) = match (choice, lock) {
             (0..4, Some(Lock { key, value })) => {
-                let words = self.script(RELEASE, &key, [value.clone()]);
+                let words =
+                    self.script(if key == LEASE { RELEASE_LEASE } else { RELEASE }, &key, [value.clone()]);
                 (self.history.call(id as u64, key, Action::DeleteIf(value)), words)
             }
             (4..7, Some(Lock { key, value })) => {
+                let extend = if key == LEASE { EXTEND_LEASE } else { EXTEND };
                 let words = match after_ms {
-                    Some(ms) => self.script(EXTEND, &key, [value.clone(), ms.to_string().into()]),
-                    None => self.script(EXTEND, &key, [value.clone()]),
+                    Some(ms) => self.script(extend, &key, [value.clone(), ms.to_string().into()]),
+                    None => self.script(extend, &key, [value.clone()]),
                 };
                 (self.history.call_extension(id as u64, key, value, after_ms), words)
             }
             (7..13, _) => {
+                let ttl = if key == LEASE { on_lease("HPTTL", "") } else { vec!["PTTL".into(), key.clone()] };
                 let words = request(&key, &Action::Get);
-                let with_ttl = transaction([words.clone(), vec!["PTTL".into(), key.clone()]]);
+                let with_ttl = transaction([words.clone(), ttl]);
                 let op = self.history.call(id as u64, key, Action::Get);
                 (op, if never { words } else { with_ttl })
             }
@@ -167,20 +173,31 @@ impl World {
         let set = request(&key, &Action::Put(value.clone()));
         let (action, after_ms, words) = match (choice, after_ms) {
             (19, Some(ms)) => {
-                let expire = vec!["PEXPIRE".into(), key.clone(), ms.to_string().into()];
+                let expire = match key == LEASE {
+                    true => on_lease("HPEXPIRE", &format!("{ms} ")),
+                    false => vec!["PEXPIRE".into(), key.clone(), ms.to_string().into()],
+                };
                 (Action::Put(value.clone()), after_ms, transaction([set, expire]))
             }
             (18 | 19, _) => (Action::Put(value.clone()), None, set),
             (_, after_ms) => {
                 let ms = after_ms.unwrap_or(LOCK_MS_MAX);
-                let options = ["NX".into(), "PX".into(), ms.to_string().into()];
-                (Action::PutNew(value.clone()), Some(ms), set.into_iter().chain(options).collect())
+                let words = match key == LEASE {
+                    true => [on_lease("HSETEX", &format!("FNX PX {ms} ")), vec![value.clone()]],
+                    false => [set, words(&format!("NX PX {ms}"))],
+                };
+                (Action::PutNew(value.clone()), Some(ms), words.concat())
             }
         };
         let op = self.history.call(client as u64, key, action);
         self.history.set_deadline(op, value, after_ms);
         (op, words)
     }
+}
+
+/// Returns a command on the field of the lease. Each of the options is followed by a space.
+fn on_lease(name: &str, options: &str) -> Vec<Bytes> {
+    words(&format!("{name} {LEASE} {options}FIELDS 1 {HOLDER}"))
 }
 
 fn draw_ttl(rng: &mut Rng) -> u64 {
