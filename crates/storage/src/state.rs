@@ -50,7 +50,7 @@ pub use self::{
 };
 use crate::{DiskWatch, disk};
 
-/// Limits on the memory and the open files of a [`StateStore`].
+/// Limits on the memory and the files of a [`StateStore`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StateOptions {
     /// Size at which a memtable is flushed. The writer waits while twice this size is unflushed.
@@ -58,6 +58,8 @@ pub struct StateOptions {
     /// Total size of the caches: three quarters for records that are also in the tree, and one
     /// quarter for blocks of the tree's table files.
     pub cache_bytes: u64,
+    /// Approximate size of the table files that a compaction writes.
+    pub table_bytes: u64,
     pub open_files_max: usize,
 }
 
@@ -73,7 +75,8 @@ impl StateOptions {
     pub fn for_memory(bytes: u64) -> StateOptions {
         // Unflushed records must fit into the space that a server keeps free on its disk.
         let memtable_bytes = (bytes / 4).min(256 << 20);
-        StateOptions { memtable_bytes, cache_bytes: bytes - 2 * memtable_bytes, open_files_max: 256 }
+        let cache_bytes = bytes - 2 * memtable_bytes;
+        StateOptions { memtable_bytes, cache_bytes, table_bytes: 32 << 20, open_files_max: 256 }
     }
 }
 
@@ -115,6 +118,7 @@ struct Shared {
 #[derive(Clone)]
 struct Resources {
     memtable_bytes: u64,
+    table_bytes: u64,
     /// Maximum size of the cached records that are also in the tree.
     records_bytes: u64,
     cache: Arc<Cache>,
@@ -126,6 +130,7 @@ impl Resources {
     fn new(options: StateOptions) -> Resources {
         Resources {
             memtable_bytes: options.memtable_bytes,
+            table_bytes: options.table_bytes,
             records_bytes: options.cache_bytes / 4 * 3,
             cache: Arc::new(Cache::with_capacity_bytes(options.cache_bytes / 4)),
             open_files_max: options.open_files_max,

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use common::{
     Folder, Model, Rng, apply, await_durable, await_none, contents, copy, files, ignore_notices, notices,
     random_batch, random_value,
-    state::{GROUP, open, put, small},
+    state::{GROUP, await_space, open, put, small},
 };
 use pontoon_kv::{Index, Reader, Store, WriteBatch};
 use pontoon_storage::{StateOptions, StateStore};
@@ -52,10 +52,7 @@ fn the_space_of_removed_records_comes_back() {
 fn a_full_disk_gets_the_space_of_overwritten_records_back() {
     let folder = Folder::new();
     let store = with_few_long_records_shrunk(folder.path(), Some("free"));
-    await_none(|| {
-        store.handle().request_space();
-        (store.disk_bytes() > 500_000).then(|| format!("{} bytes are left", store.disk_bytes()))
-    });
+    await_space(&store, 500_000);
 }
 
 #[test]

@@ -84,7 +84,12 @@ fn another_thread_can_read_a_view_during_writes() {
 fn a_view_of_another_thread_is_of_a_single_batch() {
     const KEYS: usize = 40;
     let folder = Folder::new();
-    let options = StateOptions { memtable_bytes: 32 << 10, cache_bytes: 64 << 10, open_files_max: 16 };
+    let options = StateOptions {
+        memtable_bytes: 32 << 10,
+        cache_bytes: 64 << 10,
+        open_files_max: 16,
+        ..StateOptions::default()
+    };
     let mut store =
         StateStore::open(folder.path(), GroupId(1), options, ignore_notices()).expect("the state opens");
     let batch = |step: u64| {
@@ -118,7 +123,12 @@ fn flushes_and_evictions_never_show_half_of_a_batch() {
     const KEYS: u64 = 40;
     let folder = Folder::in_memory();
     // Nearly all records are only in the tree.
-    let options = StateOptions { memtable_bytes: 8 << 10, cache_bytes: 4 << 10, open_files_max: 16 };
+    let options = StateOptions {
+        memtable_bytes: 8 << 10,
+        cache_bytes: 4 << 10,
+        open_files_max: 16,
+        ..StateOptions::default()
+    };
     let mut store =
         StateStore::open(folder.path(), GroupId(1), options, ignore_notices()).expect("the state opens");
     let key = |number: u64| Bytes::from(format!("\x01{number}"));
@@ -177,7 +187,12 @@ fn a_view_causes_no_flush() {
 fn open_table_files_are_bounded() {
     const OPEN_MAX: usize = 32;
     let folder = Folder::in_memory();
-    let options = StateOptions { memtable_bytes: 32 << 10, cache_bytes: 0, open_files_max: OPEN_MAX };
+    let options = StateOptions {
+        memtable_bytes: 32 << 10,
+        cache_bytes: 0,
+        open_files_max: OPEN_MAX,
+        ..StateOptions::default()
+    };
     let (notify, heard) = notices();
     let mut store = StateStore::open(folder.path(), GroupId(1), options, notify).expect("the state opens");
     // Each view keeps the tables of its time, which later compactions replace.
@@ -213,7 +228,12 @@ fn open_table_files_are_bounded() {
 fn an_uncached_read_takes_a_few_blocks_from_a_large_table() {
     const RECORDS: u64 = 100_000;
     let folder = Folder::in_memory();
-    let options = StateOptions { memtable_bytes: 32 << 10, cache_bytes: 0, open_files_max: 16 };
+    let options = StateOptions {
+        memtable_bytes: 32 << 10,
+        cache_bytes: 0,
+        open_files_max: 16,
+        ..StateOptions::default()
+    };
     let (notify, heard) = notices();
     let mut store = StateStore::open(folder.path(), GroupId(1), options, notify).expect("the state opens");
     let pair =

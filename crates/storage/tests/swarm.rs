@@ -19,6 +19,7 @@ fn run(seed: u64) {
     let options = StateOptions {
         memtable_bytes: *rng.pick(&[16 << 10, 256 << 10, 8 << 20]),
         cache_bytes: *rng.pick(&[4 << 10, 64 << 10, 8 << 20]),
+        table_bytes: *rng.pick(&[32 << 10, 32 << 20]),
         open_files_max: 16,
     };
     let open = || {

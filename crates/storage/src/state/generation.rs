@@ -13,9 +13,12 @@
 //! - A view holds the unflushed records, and reads the tree at its sequence number. So it doesn't
 //!   matter whether these records are replaced or flushed in the meantime.
 
+mod garbage;
 mod maintenance;
+mod ranges;
 mod reads;
 mod stall;
+mod survey;
 
 use std::{
     fs, io,
@@ -68,6 +71,7 @@ pub(super) struct Generation {
     path: PathBuf,
     group: GroupId,
     memtable_bytes: u64,
+    table_bytes: u64,
     notify: Notify,
     pub(super) disk: Arc<DiskWatch>,
     applied: AtomicU64,
@@ -80,7 +84,9 @@ pub(super) struct Generation {
     tree_records: AtomicU64,
     disk_bytes: AtomicU64,
     /// Only the compaction thread uses this.
-    live_size: Mutex<maintenance::LiveSize>,
+    last_survey: Mutex<survey::Survey>,
+    /// Held while tables are added to the first level. Locked before `memtables`.
+    flushing: Mutex<()>,
     failure: Mutex<Option<StoreError>>,
     pub(super) signals: Signals,
     /// Wakes a stalled writer. Used with the lock of `memtables`.
@@ -126,12 +132,14 @@ impl Generation {
             path,
             group,
             memtable_bytes: resources.memtable_bytes,
+            table_bytes: resources.table_bytes,
             notify,
             disk: resources.disk.clone(),
             applied: applied.0.into(),
             durable: applied.0.into(),
             memtables: Mutex::new(Memtables::new(applied)),
-            live_size: Mutex::default(),
+            last_survey: Mutex::default(),
+            flushing: Mutex::default(),
             failure: Mutex::default(),
             signals: Signals::new(Pending { compact: true, ..Pending::default() }),
             unstalled: Condvar::new(),
@@ -169,7 +177,7 @@ impl Generation {
         });
         let mut memtables = self.memtables.lock();
         let sealed = memtables.write(&self.records, index, batch, self.memtable_bytes)
-            || (self.is_much_garbage(memtables.removed()) || self.slows_scans(memtables.tombstones()))
+            || (self.is_much_removed(memtables.removed()) || self.slows_scans(memtables.tombstones()))
                 && memtables.seal(&self.records);
         self.applied.store(index.0, Ordering::Release);
         // The sequence numbers that the tree takes next must come after this batch.

@@ -24,9 +24,9 @@ impl StateHandle {
         self.generation().request_flush();
     }
 
-    /// Frees the space of removed and overwritten records in the background, if that's at least a
-    /// quarter of the state. The newest writes take a second call. Use this only while the disk is
-    /// full: the store frees the space by itself once that's half of the state.
+    /// Frees the space of removed and overwritten records in the background, wherever they are a
+    /// quarter of a range of keys. The newest writes take a second call. Use this only while the
+    /// disk is full: the store frees the space by itself once they are two fifths.
     pub fn request_space(&self) {
         self.generation().signals.send(|pending| pending.reclaim = true);
     }

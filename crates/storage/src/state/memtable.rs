@@ -32,14 +32,6 @@ fn shrinkage(key: &[u8], len: Option<usize>, replaced: Option<&Replaced>) -> u64
     bytes(replaced.map_or(unknown, |replaced| replaced.len)).saturating_sub(bytes(len))
 }
 
-/// Bytes by which writes have made the data smaller, since the state was opened.
-#[derive(Default, Clone, Copy)]
-pub(super) struct Shrinkage {
-    pub(super) written: u64,
-    /// The part that is in the tree.
-    pub(super) flushed: u64,
-}
-
 struct Active {
     keys: Arc<Keys>,
     bytes: u64,
@@ -48,6 +40,8 @@ struct Active {
     removed: u64,
     /// Number of keys without a record. Scans step over them until the flush.
     tombstones: u64,
+    /// Bytes by which the writes have made the data smaller.
+    shrinkage: u64,
     /// Index of the last batch before this memtable.
     base: Index,
     last: Index,
@@ -55,7 +49,16 @@ struct Active {
 
 impl Active {
     fn new(base: Index) -> Active {
-        Active { keys: Keys::new(), bytes: 0, key_count: 0, removed: 0, tombstones: 0, base, last: base }
+        Active {
+            keys: Keys::new(),
+            bytes: 0,
+            key_count: 0,
+            removed: 0,
+            tombstones: 0,
+            shrinkage: 0,
+            base,
+            last: base,
+        }
     }
 }
 
@@ -66,8 +69,6 @@ pub(super) struct Sealed {
     pub(super) hold: Arc<Hold>,
     /// Approximate memory of the records when the memtable was sealed.
     bytes: u64,
-    /// [`Shrinkage::written`] at that time.
-    shrinkage: u64,
 }
 
 impl Sealed {
@@ -83,13 +84,12 @@ pub(super) struct Memtables {
     active: Active,
     /// Oldest first.
     sealed: Vec<Sealed>,
-    pub(super) shrinkage: Shrinkage,
 }
 
 impl Memtables {
     /// Creates an empty memtable. All batches up to `base` are in the tree.
     pub(super) fn new(base: Index) -> Memtables {
-        Memtables { active: Active::new(base), sealed: Vec::new(), shrinkage: Shrinkage::default() }
+        Memtables { active: Active::new(base), sealed: Vec::new() }
     }
 
     /// Writes a batch. Returns true if the memtable was full and is sealed now.
@@ -103,7 +103,7 @@ impl Memtables {
         let active = &mut self.active;
         records.put(index, batch, |key, len, replaced| {
             let (entry_bytes, record_bytes) = ((ENTRY_BYTES + key.len()) as u64, len.unwrap_or(0) as u64);
-            self.shrinkage.written += shrinkage(&key, len, replaced.as_ref());
+            active.shrinkage += shrinkage(&key, len, replaced.as_ref());
             active.bytes += record_bytes;
             active.tombstones += u64::from(len.is_none());
             if let Some(replaced) = replaced.filter(|replaced| replaced.written > active.base) {
@@ -135,12 +135,7 @@ impl Memtables {
             return false;
         }
         let Active { keys, bytes, .. } = mem::replace(&mut self.active, Active::new(last));
-        self.sealed.push(Sealed {
-            keys,
-            hold: records.hold(base, last),
-            bytes,
-            shrinkage: self.shrinkage.written,
-        });
+        self.sealed.push(Sealed { keys, hold: records.hold(base, last), bytes });
         true
     }
 
@@ -154,6 +149,11 @@ impl Memtables {
         self.active.tombstones
     }
 
+    /// Estimates the garbage that a flush of the active memtable leaves in the tree, in bytes.
+    pub(super) fn shrinkage(&self) -> u64 {
+        self.active.shrinkage
+    }
+
     pub(super) fn sealed_count(&self) -> usize {
         self.sealed.len()
     }
@@ -165,7 +165,6 @@ impl Memtables {
     /// Removes the oldest sealed memtable, which is in the tree now.
     pub(super) fn remove_flushed(&mut self, records: &Records) {
         let flushed = self.sealed.remove(0);
-        self.shrinkage.flushed = flushed.shrinkage;
         records.set_flushed(flushed.hold.last);
         records.release(&flushed.hold);
         records.set_unflushed_bytes(self.bytes());

@@ -13,12 +13,13 @@ use crate::panic_message;
 /// Interval for dropping old versions of the tree, while there are any.
 const OLD_VERSIONS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Minimum interval for looking for garbage.
+/// Interval for looking for garbage while the tree doesn't change.
 const GARBAGE_INTERVAL: Duration = Duration::from_secs(10);
-/// After a look for garbage, the next one waits this many times as long as it took.
+/// After a look for garbage without success, the next one waits this many times as long as it took.
 const GARBAGE_PAUSE_FACTOR: u32 = 30;
-/// Maximum interval. On a busy machine, a look takes long although it costs little.
-const GARBAGE_INTERVAL_MAX: Duration = Duration::from_secs(60);
+/// Maximum pause, unless the look took even longer. On a busy machine, a look takes long although
+/// it costs little.
+const GARBAGE_PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// The threads of a generation. Dropping this value waits until they have ended.
 pub(super) struct Workers {
@@ -93,8 +94,7 @@ enum Task {
 fn compact(generation: &Generation) -> lsm_tree::Result<()> {
     let mut next_look = Instant::now() + GARBAGE_INTERVAL;
     loop {
-        let until_look = next_look.saturating_duration_since(Instant::now());
-        let timeout = if generation.has_old_versions() { OLD_VERSIONS_INTERVAL } else { until_look };
+        let timeout = if generation.has_old_versions() { OLD_VERSIONS_INTERVAL } else { GARBAGE_INTERVAL };
         let task = generation.signals.wait(Some(timeout), |pending| match () {
             () if pending.stop => Some(Task::Stop),
             () if std::mem::take(&mut pending.compact) => Some(Task::Compact),
@@ -102,15 +102,18 @@ fn compact(generation: &Generation) -> lsm_tree::Result<()> {
         });
         match task {
             Some(Task::Stop) => return Ok(()),
-            Some(Task::ReclaimSpace) => generation.reclaim_space(true)?,
-            Some(Task::Compact) => generation.compact()?,
+            Some(Task::ReclaimSpace) => _ = generation.reclaim_space(true)?,
+            // One compaction at a time, so that a steady writer can't prevent looks for garbage.
+            Some(Task::Compact) if generation.compact()? => {
+                generation.signals.send(|pending| pending.compact = true)
+            }
+            Some(Task::Compact) => generation.remove_tombstones()?,
             None => generation.drop_old_versions()?,
         }
-        let now = Instant::now();
-        if now >= next_look {
-            generation.reclaim_space(false)?;
-            next_look = Instant::now()
-                + (GARBAGE_PAUSE_FACTOR * now.elapsed()).clamp(GARBAGE_INTERVAL, GARBAGE_INTERVAL_MAX);
+        let started = Instant::now();
+        if started >= next_look && !generation.reclaim_space(false)? {
+            let took = started.elapsed();
+            next_look = Instant::now() + (GARBAGE_PAUSE_FACTOR * took).min(GARBAGE_PAUSE_MAX.max(took));
         }
     }
 }

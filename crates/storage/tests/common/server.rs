@@ -35,7 +35,12 @@ impl Server {
         let options = LogOptions { file_bytes, purge_bytes: (4 * file_bytes).min(512 << 10) };
         let log = Log::open(&folder.log(), options).map_err(|error| error.to_string())?;
         let (notify, notices) = notices();
-        let options = StateOptions { memtable_bytes: file_bytes, cache_bytes: 1 << 20, open_files_max: 32 };
+        let options = StateOptions {
+            memtable_bytes: file_bytes,
+            cache_bytes: 1 << 20,
+            open_files_max: 32,
+            ..StateOptions::default()
+        };
         let store = StateStore::open(&folder.state(GROUP), GROUP, options, notify);
         let store = store.map_err(|error| error.to_string())?;
         let restored = log.restore(GROUP).map_err(|error| error.to_string())?;

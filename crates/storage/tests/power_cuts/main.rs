@@ -6,6 +6,7 @@
 //! - `disk` builds the folders that a power cut could leave.
 //! - `history` is the server's work, and the expected contents after each step.
 //! - `cuts` runs the recovery on each folder.
+//! - `ranges` cuts the power while the state removes garbage.
 
 #![cfg(target_os = "linux")]
 #![allow(clippy::print_stderr, reason = "shows the number of steps and folders")]
@@ -16,6 +17,7 @@ mod common;
 mod cuts;
 mod disk;
 mod history;
+mod ranges;
 mod recorder;
 
 use std::{path::Path, time::Instant};

@@ -14,7 +14,7 @@ use crate::disk;
 /// Number of unflushed memtables at which the writer stalls, even if they are small.
 const SEALED_MEMTABLES_MAX: usize = 8;
 /// Number of runs in the tree's first level at which the writer stalls.
-const LEVEL0_RUNS_MAX: usize = 20;
+pub(super) const LEVEL0_RUNS_MAX: usize = 20;
 /// Interval at which a stalled writer checks the limits, even if nothing wakes it.
 const STALL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Interval at which a stalled writer tests the disk with a small write. The test distinguishes a

@@ -1,0 +1,106 @@
+//! Estimates the garbage in each table from a sample of its records.
+//!
+//! A table's index names the last record of each block. Blocks have about the same size, so these
+//! records are a sample in which each byte has the same chance.
+
+use std::{fs::File, sync::Arc};
+
+use lsm_tree::{
+    AbstractTree, AnyTree, KeyRange, SeqNo, Table,
+    table::{Block, BlockHandle, IndexBlock, KeyedBlockHandle, block::decoder::ParsedItem},
+};
+
+use super::Generation;
+use crate::state::keys::POSITION_KEY;
+
+/// Size of a table's sample. An estimate is then off by about a tenth of the table.
+const SAMPLED_RECORDS_MAX: usize = 32;
+
+/// The estimates for a version of the tree. A survey keeps no file alive.
+#[derive(Clone, Default)]
+pub(super) struct Survey {
+    version: u64,
+    tables: Arc<[Estimate]>,
+}
+
+struct Estimate {
+    keys: KeyRange,
+    bytes: u64,
+    garbage_bytes: u64,
+}
+
+impl Survey {
+    pub(super) fn garbage_bytes(&self) -> u64 {
+        self.tables.iter().map(|table| table.garbage_bytes).sum()
+    }
+
+    pub(super) fn live_bytes(&self) -> u64 {
+        self.tables.iter().map(|table| table.bytes - table.garbage_bytes).sum()
+    }
+
+    /// Returns the key ranges of tables with at least this share of garbage, the highest share
+    /// first. The share includes all other tables inside of the range. No range has
+    /// [`POSITION_KEY`].
+    pub(super) fn ranges_with_garbage(&self, percent_min: u64) -> Vec<KeyRange> {
+        let candidates = self.tables.iter().filter(|table| {
+            table.garbage_bytes * 100 >= table.bytes * percent_min && !table.keys.contains_key(POSITION_KEY)
+        });
+        let with_percent = |range: &KeyRange| {
+            let inside = self.tables.iter().filter(|table| range.contains_range(&table.keys));
+            let (garbage, bytes) = inside
+                .fold((0, 0), |(garbage, bytes), table| (garbage + table.garbage_bytes, bytes + table.bytes));
+            (garbage * 100 / bytes.max(1), range.clone())
+        };
+        let mut ranges: Vec<(u64, KeyRange)> = candidates.map(|table| with_percent(&table.keys)).collect();
+        ranges.retain(|(percent, _)| *percent >= percent_min);
+        ranges.sort_by_key(|(percent, _)| 100 - percent);
+        ranges.into_iter().map(|(_, range)| range).collect()
+    }
+}
+
+impl Generation {
+    /// Returns the survey of the current tree. Reads nothing if the tree hasn't changed since the
+    /// last one.
+    pub(super) fn survey(&self) -> lsm_tree::Result<Survey> {
+        let (version, mut last) = (self.tree.current_version(), self.last_survey.lock());
+        if last.version != version.id() {
+            let tables = version.iter_tables().take_while(|_| !self.signals.is_stopping());
+            let tables: lsm_tree::Result<_> = tables.map(|table| estimate(&self.tree, table)).collect();
+            *last = Survey { version: version.id(), tables: tables? };
+        }
+        Ok(if self.signals.is_stopping() { Survey::default() } else { last.clone() })
+    }
+}
+
+fn estimate(tree: &AnyTree, table: &Table) -> lsm_tree::Result<Estimate> {
+    let (blocks, mut dead) = (spread_blocks(table)?, 0);
+    let sampled = blocks.len().min(SAMPLED_RECORDS_MAX);
+    for number in 0..sampled {
+        let block = &blocks[(2 * number + 1) * blocks.len() / (2 * sampled)];
+        let newest = tree.get_internal_entry(block.end_key(), SeqNo::MAX)?;
+        dead +=
+            u64::from(newest.is_none_or(|newest| newest.key.seqno != block.seqno() + table.global_seqno()));
+    }
+    let bytes = table.metadata.file_size;
+    Ok(Estimate {
+        keys: table.metadata.key_range.clone(),
+        bytes,
+        garbage_bytes: bytes * dead / sampled as u64,
+    })
+}
+
+/// Returns entries of a table's index that are spread evenly: enough for a sample, or all.
+fn spread_blocks(table: &Table) -> lsm_tree::Result<Vec<KeyedBlockHandle>> {
+    let file = File::open(&*table.path)?;
+    let read = |handle: BlockHandle| -> lsm_tree::Result<Vec<KeyedBlockHandle>> {
+        let index = IndexBlock::new(Block::from_file(&file, handle, table.metadata.index_block_compression)?);
+        Ok(index.iter().map(|entry| entry.materialize(index.as_slice())).collect())
+    };
+    let top = read(table.regions.tli)?;
+    if table.regions.index.is_none() || top.len() >= SAMPLED_RECORDS_MAX {
+        return Ok(top);
+    }
+    let partitions: lsm_tree::Result<Vec<_>> =
+        top.into_iter().map(|entry| read(entry.into_inner())).collect();
+    Ok(partitions?.concat())
+}

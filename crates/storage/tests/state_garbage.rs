@@ -1,0 +1,83 @@
+//! A state that is too large for a rewrite removes its garbage range by range.
+
+mod common;
+
+use bytes::Bytes;
+use common::{
+    Folder, Model, Rng, apply, contents,
+    state::{await_space, create_with_tiny_tables, open_with_tiny_tables, write_durably},
+};
+use pontoon_kv::{Index, Reader, Store, WriteBatch};
+
+const KEYS: u64 = 1000;
+const VALUE_BYTES: u64 = 1000;
+
+fn key(number: u64) -> Bytes {
+    Bytes::from(format!("\x01key{number:04}"))
+}
+
+fn all_records(rng: &mut Rng) -> WriteBatch {
+    (0..KEYS).map(|number| (key(number), Some(rng.bytes(VALUE_BYTES as usize).into()))).collect()
+}
+
+#[test]
+fn a_large_state_gets_the_space_of_its_garbage_back() {
+    for stub in [None, Some(Bytes::from("free"))] {
+        let (folder, mut model) = (Folder::in_memory(), Model::new());
+        let mut rng = Rng::new(1);
+        let mut store = create_with_tiny_tables(folder.path(), &mut model, all_records(&mut rng));
+        let removed = (0..KEYS).filter(|_| rng.chance(0.7)).map(|number| (key(number), stub.clone()));
+        write_durably(&mut store, &mut model, removed.collect());
+        await_space(&store, KEYS * VALUE_BYTES * 2 / 3);
+        drop(store);
+        assert_eq!(contents(&open_with_tiny_tables(folder.path())), model);
+    }
+}
+
+/// Scans find the newest record by its number, and lookups by the order of the tables.
+#[test]
+fn compactions_of_ranges_change_no_read() {
+    let seed = pontoon_random::fresh_seed();
+    let mut rng = Rng::new(seed);
+    let (folder, mut model, mut view) = (Folder::in_memory(), Model::new(), None);
+    let mut store = create_with_tiny_tables(folder.path(), &mut model, all_records(&mut rng));
+    for step in 0..120 {
+        let (first, stride, removed_percent) =
+            (rng.below(KEYS), 1 + rng.below(3), *rng.pick(&[0, 0, 50, 100]));
+        let numbers = (0..rng.below(100)).map(|at| (first + at * stride) % KEYS);
+        let record = |number| {
+            let is_kept = rng.below(100) >= removed_percent;
+            (key(number), is_kept.then(|| rng.bytes(VALUE_BYTES as usize).into()))
+        };
+        let batch: WriteBatch = numbers.map(record).collect();
+        match rng.below(8) {
+            0 => {
+                write_durably(&mut store, &mut model, batch);
+                view = None;
+                drop(store);
+                store = open_with_tiny_tables(folder.path());
+            }
+            1 => {
+                write_durably(&mut store, &mut model, batch);
+                view = Some((store.view(), model.clone()));
+            }
+            _ => {
+                apply(&mut model, &batch);
+                store.write(Index(store.applied().0 + 1), batch).expect("the store accepts it");
+            }
+        }
+        store.handle().request_space();
+        let context = format!("seed {seed}, step {step}");
+        assert_reads(&store, &model, &context);
+        if let Some((view, frozen)) = view.take_if(|_| rng.below(2) == 0) {
+            assert_reads(&view, &frozen, &format!("{context}, a view"));
+        }
+    }
+}
+
+fn assert_reads(reader: &impl Reader, model: &Model, context: &str) {
+    assert!(contents(reader) == *model, "{context}: a scan");
+    for key in (0..KEYS).step_by(7).map(key) {
+        assert!(reader.get(&key).expect("readable").as_ref() == model.get(&key), "{context}: {key:?}");
+    }
+}
