@@ -35,8 +35,9 @@ pub struct Interpreter {
     /// functions.
     libraries: BTreeMap<Vec<u8>, (Image, Rc<[Function]>)>,
     compiled_bytes: usize,
-    /// Bounds under which the scripts and libraries above were compiled. Under other bounds,
-    /// compiling them might fail.
+    /// Bounds on memory under which the scripts and libraries above were compiled. Under other
+    /// bounds, compiling them might fail. The bound on cost may differ, because an image has its
+    /// cost.
     compiled_bounds: Bounds,
 }
 
@@ -172,7 +173,7 @@ impl Interpreter {
     /// Returns Lua with the compiled script on its stack.
     fn load(&mut self, text: &[u8], bounds: Bounds) -> Result<State<'_>, Failure> {
         self.begin(bounds);
-        if let Some(image) = self.compiled.get(text) {
+        if let Some(image) = self.compiled.get(text).filter(|image| image.cost() <= bounds.cost_max) {
             return Ok(State::restore(&self.run, self.state, image));
         }
         let mut state = State::restore(&self.run, self.state, &self.empty);
@@ -187,7 +188,9 @@ impl Interpreter {
     /// Returns Lua with the loaded library, and the functions of the library.
     fn load_library(&mut self, text: &[u8], bounds: Bounds) -> Result<(State<'_>, Rc<[Function]>), Failure> {
         self.begin(bounds);
-        if let Some((image, functions)) = self.libraries.get(text) {
+        if let Some((image, functions)) =
+            self.libraries.get(text).filter(|(image, _)| image.cost() <= bounds.cost_max)
+        {
             return Ok((State::restore(&self.run, self.state, image), functions.clone()));
         }
         let mut state = State::restore(&self.run, self.state, &self.empty);
@@ -204,10 +207,11 @@ impl Interpreter {
     }
 
     fn begin(&mut self, bounds: Bounds) {
-        if self.compiled_bounds != bounds || self.compiled_bytes > COMPILED_BYTES_MAX {
+        let on_memory = Bounds { cost_max: 0, ..bounds };
+        if self.compiled_bounds != on_memory || self.compiled_bytes > COMPILED_BYTES_MAX {
             self.compiled.clear();
             self.libraries.clear();
-            (self.compiled_bytes, self.compiled_bounds) = (0, bounds);
+            (self.compiled_bytes, self.compiled_bounds) = (0, on_memory);
         }
         self.run.begin(bounds);
     }
@@ -268,4 +272,34 @@ impl Host for NoData {
 fn first_random_state(seed: u64) -> u64 {
     let mixed = (seed ^ seed >> 30).wrapping_add(0x9E37_79B9_7F4A_7C15).wrapping_mul(0xBF58_476D_1CE4_E5B9);
     (mixed ^ mixed >> 27).wrapping_mul(0x94D0_49BB_1331_11EB) >> 16
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn another_bound_on_cost_keeps_the_compiled_scripts() {
+        let mut interpreter = Interpreter::new();
+        for (cost_max, text) in [(1_000_000, "return 1"), (2_000_000, "return 2")] {
+            interpreter.compile(text.as_bytes(), Bounds { cost_max, ..Bounds::default() }).expect("a script");
+        }
+        assert!(interpreter.compiled.contains_key(&b"return 1"[..]));
+    }
+
+    #[test]
+    fn a_cached_script_exceeds_the_cost_where_a_new_one_does() {
+        let text = "local x = {1, 2, 3} ".repeat(100);
+        let (mut new, mut used) = (Interpreter::new(), Interpreter::new());
+        used.compile(text.as_bytes(), Bounds::default()).expect("a script");
+        let cost = used.cost();
+        for cost_max in [0, cost / 2, cost - 1, cost, cost + 1] {
+            let bounds = Bounds { cost_max, ..Bounds::default() };
+            new.compiled.clear();
+            let [new, used] =
+                [&mut new, &mut used].map(|lua| (lua.compile(text.as_bytes(), bounds), lua.cost()));
+            assert_eq!(new, used, "up to {cost_max}");
+            assert!(cost_max > 0 || new.0 == Err(Failure::Exceeded(Bound::Cost)));
+        }
+    }
 }

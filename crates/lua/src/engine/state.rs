@@ -37,6 +37,11 @@ impl Image {
     pub(super) fn bytes(&self) -> usize {
         self.heap.bytes()
     }
+
+    /// The script cost of getting to this state.
+    pub(super) fn cost(&self) -> u64 {
+        self.counters.0
+    }
 }
 
 /// Lua's state during one script call.
