@@ -396,8 +396,8 @@ impl CoreBuilder {
         self.handle.publish_read_context(machine.read_context());
         let state = machine.store().handle();
         self.staged.open(state.clone());
-        let entry_backlog = Arc::new(Backlog::new(Backlog::ENTRY_BYTES_MAX));
-        let outcome_backlog = Arc::new(Backlog::new(Backlog::OUTCOME_BYTES_MAX));
+        let entry_backlog = Arc::new(Backlog::new(2 * settings.queue_bytes_max()));
+        let outcome_backlog = Arc::new(Backlog::new(settings.queue_bytes_max()));
         let pinned = Arc::new(PinnedViews::new(self.fatal.clone()));
 
         let applier = Applier {
@@ -413,13 +413,7 @@ impl CoreBuilder {
             work_since_flush: Duration::ZERO,
         };
         let apply = spawner.spawn_worker("pontoon-apply", applier)?;
-        let reader = |long_reads| ReadWorker {
-            state: state.clone(),
-            request_timeout: settings.request_timeout,
-            long_reads,
-            prefetcher: Prefetcher::default(),
-            core: core(),
-        };
+        let reader = |long_reads| ReadWorker::new(settings, state.clone(), long_reads, core());
         let long_reads = spawner.spawn_worker("pontoon-long", reader(None))?;
         let reads = spawner.spawn_worker("pontoon-read", reader(Some(long_reads)))?;
 

@@ -117,6 +117,8 @@ pub struct Settings {
     pub election_ticks: u32,
     /// Memory for the state store's caches and unflushed records, in bytes.
     pub store_bytes: u64,
+    /// Memory for the program and its queues, in bytes. The large queues take shares of it.
+    pub queue_bytes: u64,
     /// The server stops when a disk has made no progress for this time.
     pub disk_timeout: Duration,
     /// Time between the request to stop and the actual stop. Health checks fail meanwhile.
@@ -164,6 +166,7 @@ impl Settings {
             heartbeat_ticks: 2,
             election_ticks: 16,
             store_bytes: 0,
+            queue_bytes: 0,
             disk_timeout: Duration::from_secs(60),
             drain_time: Duration::ZERO,
             program: Program::default(),
@@ -183,7 +186,18 @@ impl Settings {
     /// program and its queues, and the state store gets the rest.
     pub fn with_memory(self, bytes: u64) -> Settings {
         let share = (bytes / 4).min(1 << 30);
-        Settings { client_memory_bytes_max: share as usize, store_bytes: bytes - 2 * share, ..self }
+        Settings {
+            client_memory_bytes_max: share as usize,
+            queue_bytes: share,
+            store_bytes: bytes - 2 * share,
+            ..self
+        }
+    }
+
+    /// Maximum size of a queue with log entries or replies, in bytes. Several queues may be full at
+    /// once, and more than 64 MiB wouldn't make any of them faster.
+    pub(crate) fn queue_bytes_max(&self) -> u64 {
+        (self.queue_bytes / 4).min(64 << 20)
     }
 
     /// The server that the data folder must belong to.
@@ -236,6 +250,7 @@ impl Settings {
             request_timeout_ticks: (self.request_timeout.as_millis() as u64).div_ceil(tick_ms),
             limits: self.cluster.limits,
             log_bytes_max: self.snapshot_log_bytes,
+            unwritten_bytes_max: self.queue_bytes_max(),
             ..Config::new(GROUP, self.node, seed)
         }
     }

@@ -110,6 +110,7 @@ pub fn check(raw: RawSettings) -> Result<Settings, String> {
         heartbeat_ticks,
         election_ticks,
         store_bytes: size("--store-bytes", raw.store_bytes, defaults.store_bytes, 256 << 10..=u64::MAX)?,
+        queue_bytes: defaults.queue_bytes,
         disk_timeout: span("--disk-timeout", raw.disk_timeout, defaults.disk_timeout, 3_000..=3_600_000)?,
         drain_time: span("--drain-time", raw.drain_time, defaults.drain_time, 0..=600_000)?,
         fault_fsync_delay: Duration::from_millis(number(

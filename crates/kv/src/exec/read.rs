@@ -30,6 +30,8 @@ pub struct ReadContext {
     /// Seed for random decisions. Reads at about the same time have different seeds.
     pub seed: u64,
     pub(crate) databases: Databases,
+    /// Bytes that this server has for a reply, in addition to the longest value.
+    reply_memory_bytes: u64,
 }
 
 impl Default for ReadContext {
@@ -54,6 +56,7 @@ impl ReadContext {
             now_us: 0,
             seed: 0,
             databases: *databases,
+            reply_memory_bytes: u64::MAX,
         }
     }
 
@@ -80,6 +83,16 @@ impl ReadContext {
         ReadContext { limits, ..self }
     }
 
+    /// Lowers the limit on a reply to this many bytes, in addition to the longest value.
+    pub fn with_reply_memory(self, bytes: u64) -> ReadContext {
+        ReadContext { reply_memory_bytes: bytes, ..self }
+    }
+
+    fn reply_bytes_max(&self) -> u64 {
+        let in_memory = self.reply_memory_bytes.saturating_add(self.limits.value_bytes_max.into());
+        in_memory.min(self.limits.read_reply_bytes_max())
+    }
+
     pub(crate) fn with_clock(self, clock: ClockState) -> ReadContext {
         ReadContext { clock, ..self }
     }
@@ -104,7 +117,7 @@ impl ReadContext {
 }
 
 /// Executes a read ([`Command::is_read`]) on a state. A reply that would exceed
-/// [`Limits::read_reply_bytes_max`] is an error instead.
+/// [`Limits::read_reply_bytes_max`] or [`ReadContext::with_reply_memory`] is an error instead.
 ///
 /// Returns `None` if a key may have just expired. Only the clock of a log entry can decide that, so
 /// execute the command in the log.
@@ -122,7 +135,7 @@ pub fn read(
     context: &ReadContext,
 ) -> Result<Option<Reply>, StoreError> {
     assert!(command.is_read(), "a write came in as a read");
-    let mut budget = Budget::new(context.limits.read_reply_bytes_max(), true);
+    let mut budget = Budget::new(context.reply_bytes_max(), true);
     let reply = Call::on_view(command, context, &mut budget, reader).run()?;
     Ok(if budget.is_undecided { None } else { Some(reply) })
 }

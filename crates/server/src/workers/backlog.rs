@@ -22,9 +22,6 @@ struct Count {
 }
 
 impl Backlog {
-    pub(crate) const ENTRY_BYTES_MAX: u64 = 128 << 20;
-    pub(crate) const OUTCOME_BYTES_MAX: u64 = 64 << 20;
-
     /// Creates an empty backlog. Threads wait while more than `bytes_max` bytes are queued.
     pub(crate) fn new(bytes_max: u64) -> Backlog {
         Backlog { count: Mutex::new(Count { bytes: 0, bytes_max }), drained: Condvar::new() }

@@ -11,13 +11,32 @@ use pontoon_kv::{Damage, ReadContext, Reader, StoreError};
 use pontoon_replica::{Answer, Input, NotExecuted, Ticket};
 
 use super::ReadBatch;
-use crate::core::{CoreHandle, handle::connection_of};
+use crate::{
+    core::{CoreHandle, handle::connection_of},
+    settings::Settings,
+};
 
-/// Maximum size of the replies to one connection's reads in one job, in bytes. When it's exceeded,
-/// the connection's remaining reads are postponed until the client has received some replies. (A
-/// connection limits its reads in flight by the expected size of their values. If the values are
-/// larger than expected, this limit keeps the memory bounded.)
-const REPLY_BYTES_MAX: usize = 64 << 20;
+/// Limits on the memory of replies, in bytes.
+#[derive(Clone, Copy)]
+pub(crate) struct ReplyBounds {
+    /// Maximum size of one reply, in addition to the longest value. The connection would be closed
+    /// for a larger one, so the read fails before it has taken that memory.
+    one_bytes_max: u64,
+    /// Maximum size of the replies in one job. When it's exceeded, each connection gets only one
+    /// reply, and its remaining reads are postponed until the client has received some replies. (A
+    /// connection limits its reads in flight by the expected size of their values. This limit is
+    /// for values that are larger than expected, and for many connections.)
+    job_bytes_max: u64,
+}
+
+impl ReplyBounds {
+    pub(crate) fn of(settings: &Settings) -> ReplyBounds {
+        ReplyBounds {
+            one_bytes_max: settings.client_memory_bytes_max as u64,
+            job_bytes_max: settings.queue_bytes_max(),
+        }
+    }
+}
 
 pub(crate) struct Executed {
     pub(crate) answers: Vec<(Ticket, Answer)>,
@@ -71,17 +90,19 @@ impl ReadBounds {
 /// must execute.
 pub(crate) fn execute(
     view: &impl Reader,
-    mut context: ReadContext,
+    context: ReadContext,
     reads: ReadBatch,
     bounds: &ReadBounds,
+    replies: ReplyBounds,
 ) -> Result<Executed, StoreError> {
-    let started = Instant::now();
+    let (started, mut reply_bytes) = (Instant::now(), 0);
+    let mut context = context.with_reply_memory(replies.one_bytes_max);
     let mut answers = Vec::with_capacity(reads.len());
     let (mut left, mut undecided, mut damage) = (Vec::new(), Vec::new(), Vec::new());
     let mut connections: HashMap<u32, Usage> = HashMap::new();
     for (ticket, command) in reads {
         let usage = connections.entry(connection_of(ticket)).or_default();
-        if usage.reply_bytes > REPLY_BYTES_MAX {
+        if usage.has_reply && !usage.is_left && reply_bytes > replies.job_bytes_max {
             answers.push((ticket, Answer::NotExecuted(NotExecuted::Postponed)));
             continue;
         }
@@ -98,7 +119,8 @@ pub(crate) fn execute(
         bounded.damage.take().into_iter().for_each(|found| found.add_to(&mut damage));
         match result {
             Ok(Some(reply)) => {
-                usage.reply_bytes += reply.bytes() as usize;
+                usage.has_reply = true;
+                reply_bytes += reply.bytes();
                 answers.push((ticket, Answer::Reply(reply)));
             }
             Ok(None) => undecided.push((ticket, command)),
@@ -119,7 +141,7 @@ pub(crate) fn execute(
 #[derive(Default)]
 struct Usage {
     records: usize,
-    reply_bytes: usize,
+    has_reply: bool,
     /// Whether the connection's remaining reads are left for another thread.
     is_left: bool,
 }
@@ -204,7 +226,34 @@ mod tests {
     }
 
     fn execute(state: &MemStore, reads: ReadBatch, bounds: &ReadBounds) -> Executed {
-        super::execute(state, ReadContext::default(), reads, bounds).expect("the store works")
+        let replies = ReplyBounds { one_bytes_max: 1 << 20, job_bytes_max: 100_000 };
+        super::execute(state, ReadContext::default(), reads, bounds, replies).expect("the store works")
+    }
+
+    /// A read whose reply has this many strings of this length.
+    fn read_of(strings: usize, bytes: usize) -> Command {
+        let text = format!(
+            "local s, all = ('x'):rep({bytes}), {{}} for i = 1, {strings} do all[i] = s end return all"
+        );
+        Command::parse(Database::default(), &["EVAL_RO".into(), text.into(), "0".into()]).expect("a read")
+    }
+
+    #[test]
+    fn a_job_with_large_replies_gives_each_connection_one() {
+        let reads = [1 << 32, 1 << 32 | 1, 1 << 32 | 2, 2 << 32, 2 << 32 | 1]
+            .map(|id| (Ticket(id), read_of(1, 60_000)));
+        let Executed { answers, .. } = execute(&MemStore::new(), reads.into(), &records(10));
+        let postponed =
+            answers.iter().map(|(_, answer)| *answer == Answer::NotExecuted(NotExecuted::Postponed));
+        assert_eq!(postponed.collect::<Vec<_>>(), [false, false, true, false, true]);
+    }
+
+    #[test]
+    fn a_reply_must_fit_into_the_memory_of_the_clients() {
+        let reads = vec![(Ticket(1 << 32), read_of(16, 1 << 20)), (Ticket(2 << 32), read_of(18, 1 << 20))];
+        let Executed { answers, .. } = execute(&MemStore::new(), reads, &records(10));
+        let too_large = Answer::Reply(pontoon_kv::Reply::Error(pontoon_kv::CommandError::REPLY_TOO_LARGE));
+        assert_eq!(answers.iter().map(|(_, answer)| *answer == too_large).collect::<Vec<_>>(), [false, true]);
     }
 
     /// Executes `MGET`s, each given as (connection, number of keys), with a limit of 10 records per

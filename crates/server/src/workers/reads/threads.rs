@@ -9,10 +9,11 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use super::{
     ReadBatch,
-    execution::{ReadBounds, execute},
+    execution::{ReadBounds, ReplyBounds, execute},
 };
 use crate::{
     core::CoreHandle,
+    settings::Settings,
     workers::{Prefetcher, Worker},
 };
 
@@ -31,13 +32,26 @@ pub(crate) struct ReadJob {
 
 /// Executes short reads, or long ones.
 pub(crate) struct ReadWorker {
-    pub(crate) state: StateHandle,
+    state: StateHandle,
     /// After this time, the client of a read has got a timeout error, so nobody needs the result.
-    pub(crate) request_timeout: Duration,
+    request_timeout: Duration,
+    replies: ReplyBounds,
     /// The queue of the worker for long reads. `None` in that worker itself.
-    pub(crate) long_reads: Option<UnboundedSender<ReadJob>>,
-    pub(crate) prefetcher: Prefetcher,
-    pub(crate) core: CoreHandle,
+    long_reads: Option<UnboundedSender<ReadJob>>,
+    prefetcher: Prefetcher,
+    core: CoreHandle,
+}
+
+impl ReadWorker {
+    pub(crate) fn new(
+        settings: &Settings,
+        state: StateHandle,
+        long_reads: Option<UnboundedSender<ReadJob>>,
+        core: CoreHandle,
+    ) -> ReadWorker {
+        let (request_timeout, replies) = (settings.request_timeout, ReplyBounds::of(settings));
+        ReadWorker { state, request_timeout, replies, long_reads, prefetcher: Prefetcher::default(), core }
+    }
 }
 
 impl Worker for ReadWorker {
@@ -52,7 +66,8 @@ impl Worker for ReadWorker {
         let bounds = if self.long_reads.is_some() { SHORT_READS } else { LONG_READS };
         let execute_job = |ReadJob { reads, since }| -> Result<(), StoreError> {
             let bounds = ReadBounds { until: Some(since + self.request_timeout), ..bounds };
-            let reads = disk.run(|| execute(&view, context, reads, &bounds))?.report(&self.core);
+            let reads =
+                disk.run(|| execute(&view, context, reads, &bounds, self.replies))?.report(&self.core);
             if !reads.is_empty() {
                 let _ = self.long_reads.as_ref().expect("no read is too long").send(ReadJob { reads, since });
             }
