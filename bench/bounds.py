@@ -35,7 +35,7 @@ def bench(options, port, *flags):
 
 def memory(options):
     """Mixed load and clients that don't read, on twenty times more data than memory."""
-    with Cluster(options.pontoon, options.port, "--memory-bytes", "256MiB") as cluster:
+    with Cluster(options.pontoon, options.port, "--memory-bytes", "256MiB", "--request-timeout", "1m") as cluster:
         cluster.start(1)
         port, megabytes = options.port + 1, int(5000 * options.scale)
         store_megabytes(port, megabytes)

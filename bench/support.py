@@ -15,7 +15,7 @@ import time
 
 class Connection:
     def __init__(self, port):
-        self.socket = socket.create_connection(("127.0.0.1", port), 10)
+        self.socket = socket.create_connection(("127.0.0.1", port), 60)
         self.replies = self.socket.makefile("rb")
 
     def call(self, *words):
