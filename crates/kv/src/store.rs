@@ -127,6 +127,10 @@ pub trait Reader {
         visit: &mut dyn FnMut(Bytes, Bytes) -> bool,
     ) -> Result<(), StoreError>;
 
+    /// Announces lookups of these keys. A store may load their records into the processor's cache
+    /// together, which is quicker than one by one. This never waits for a disk.
+    fn preload(&self, _keys: &[&[u8]]) {}
+
     /// Reports that a command is still computing. A command calls this regularly, because it may
     /// need no record for seconds. A store learns that its disk isn't the cause.
     ///

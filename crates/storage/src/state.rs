@@ -280,6 +280,10 @@ impl Reader for StateStore {
         self.generation.scan(from, to, None, visit)
     }
 
+    fn preload(&self, keys: &[&[u8]]) {
+        self.generation.records.preload(keys.iter().copied());
+    }
+
     fn on_progress(&self) -> Result<(), StoreError> {
         self.shared.resources.disk.progress();
         Ok(())

@@ -10,8 +10,8 @@ use super::{
     system,
 };
 use crate::{
-    Applied, ClusterTime, Command, ConfState, DecodeError, Entry, Levels, Limits, Members, Observer, Outcome,
-    Proposal, Refusal, Reply, SessionId, StoreError, WaitKey,
+    Applied, ClusterTime, Command, ConfState, Database, DecodeError, Entry, Levels, Limits, Members,
+    Observer, Outcome, Proposal, Refusal, Reply, SessionId, StoreError, WaitKey,
     data::{
         databases::Databases,
         expiry::{Expiry, RECORDS_PER_KEY},
@@ -29,6 +29,14 @@ use crate::{
 /// Number of steps after which an entry is full. A step is about one record that is read or
 /// written. The remaining requests move to a later entry.
 const ENTRY_STEPS_MAX: u64 = 1 << 20;
+
+/// Number of proposals whose head records are loaded into the processor's cache together.
+const PRELOADED_PROPOSALS: usize = 32;
+
+fn only_key(proposal: &Proposal) -> Option<(Database, &[u8])> {
+    let (Proposal::Once { command, .. } | Proposal::Server { command, .. }) = proposal else { return None };
+    Some((command.database(), command.only_key()?))
+}
 
 pub(crate) fn execute(
     state: &mut Overlay<'_>,
@@ -122,6 +130,11 @@ impl EntryApplier<'_, '_> {
         outcomes.reserve(proposals.len());
         for (position, proposal) in proposals.iter().enumerate() {
             Applying::at(Some(position));
+            if position % PRELOADED_PROPOSALS == 0 && position + 1 < proposals.len() {
+                self.state.preload_heads(
+                    proposals[position..].iter().take(PRELOADED_PROPOSALS).filter_map(only_key),
+                );
+            }
             let wanted = match proposal {
                 Proposal::Server { session, .. } => (self.is_served)(*session),
                 _ => true,

@@ -19,8 +19,9 @@ use crate::core::{CoreHandle, Event};
 /// Maximum number of jobs in a batch.
 const JOBS_PER_BATCH_MAX: usize = 256;
 /// Maximum time spent on applying entries between two flushes of the state. After a restart, the
-/// server must apply the entries since the last flush again.
-const REPLAY_TIME: Duration = Duration::from_secs(5);
+/// server must apply the entries since the last flush again. With half of this time, random changes
+/// of a large collection would write almost twice as many bytes.
+const REPLAY_TIME: Duration = Duration::from_secs(10);
 
 pub(crate) enum ApplyJob {
     /// Apply these entries. `session` is the server's own session.

@@ -270,7 +270,7 @@ impl Item<'_> {
 
 impl At<'_> {
     /// Order of an item, which has this key and this position, relative to the place.
-    #[inline]
+    #[inline(always)]
     fn compare(self, item: &[u8], position: u64) -> Ordering {
         match self {
             At::Key(key) => compare(item, key),

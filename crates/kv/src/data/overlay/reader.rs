@@ -6,7 +6,10 @@ use std::ops::Bound;
 use bytes::Bytes;
 
 use super::Overlay;
-use crate::{Damage, Reader, StoreError, data::collection::Record};
+use crate::{Damage, Database, Reader, StoreError, data::collection::Record, store::layout::put_head_key};
+
+/// Hashing a longer key once more would cost more than preloading saves.
+const PRELOADED_KEY_BYTES_MAX: usize = 256;
 
 impl Overlay<'_> {
     /// Looks up a record without copying it.
@@ -15,6 +18,19 @@ impl Overlay<'_> {
             Some(record) => Ok(record.map(Record::Borrowed)),
             None => Ok(self.store.get(key)?.map(Record::Shared)),
         }
+    }
+
+    /// Announces to the store that the head records of these user keys are about to be read.
+    pub(crate) fn preload_heads<'k>(&self, keys: impl Iterator<Item = (Database, &'k [u8])>) {
+        let (mut buffer, mut ranges, mut previous) = (Vec::with_capacity(2048), Vec::with_capacity(32), None);
+        for (database, key) in keys.filter(|(_, key)| key.len() <= PRELOADED_KEY_BYTES_MAX) {
+            if previous.replace(key) != Some(key) {
+                let start = buffer.len();
+                put_head_key(&mut buffer, database, key);
+                ranges.push(start..buffer.len());
+            }
+        }
+        self.store.preload(&ranges.into_iter().map(|range| &buffer[range]).collect::<Vec<_>>());
     }
 
     /// Visits the store's records in a range, and the batch's `slots` in that range. Returns false
