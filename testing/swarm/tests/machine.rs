@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use pontoon_kv::{Applied, Machine, MemStore, registry};
+use pontoon_kv::{
+    Applied, Command, CommandError, Database, Machine, MemStore, Reply, fuzz::dry_run, registry,
+};
 use pontoon_swarm::{Run, Shape, Syntax, Target, seeds};
 
 #[global_allocator]
@@ -25,6 +27,26 @@ fn random_commands_do_what_the_model_says() {
         commands += run.commands;
     }
     println!("seeds {seeds:?}: {commands} commands");
+}
+
+/// No random command reaches the lowest `write-steps-max`, so this test draws the limit.
+#[test]
+fn a_write_that_runs_out_of_steps_anywhere_changes_nothing() {
+    let mut cut = 0;
+    for seed in seeds(12) {
+        let mut run = Run::new(Shape::draw(seed, Target::Machine));
+        for _ in 0..10 {
+            run.advance();
+            let machine = Machine::open(run.store().clone(), Applied::default()).unwrap();
+            for _ in 0..20 {
+                let command = Command::parse(Database::default(), &run.generator.request().0).unwrap();
+                let (_, steps) = dry_run(&machine, &command, 1 << 20);
+                let (reply, _) = dry_run(&machine, &command, run.generator.rng.below(steps + 1));
+                cut += u64::from(reply == Reply::Error(CommandError::TOO_MANY_STEPS));
+            }
+        }
+    }
+    assert!(cut > 0, "no command ran out of steps");
 }
 
 #[test]

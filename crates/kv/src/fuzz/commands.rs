@@ -10,8 +10,8 @@ use super::{
     users::user_change,
 };
 use crate::{
-    CallId, Change, ClusterTime, Command, Database, Entry, Index, Machine, MemStore, NodeId, Outcome,
-    Proposal, Proposals, Reader, Reply, Seq, SessionId, SessionKind, Term,
+    CallId, Change, ClusterTime, Command, CommandError, Database, Entry, Index, Machine, MemStore, NodeId,
+    Outcome, Proposal, Proposals, Reader, Reply, Seq, SessionId, SessionKind, Term,
     commands::registry::specs,
     data::overlay::Overlay,
     exec::{
@@ -94,6 +94,10 @@ pub fn command(data: &[u8]) {
 
 /// Executes a command as the next log entry would, for up to `steps_max` steps, and discards its
 /// changes. Returns the reply and the steps that the command has counted.
+///
+/// # Panics
+///
+/// If the command runs out of steps, and leaves a change.
 pub fn dry_run(machine: &Machine<MemStore>, command: &Command, steps_max: u64) -> (Reply, u64) {
     let (context, mut arena) = (machine.read_context(), Arena::default());
     let mut state = Overlay::new(machine.store(), context.index, context.databases, &mut arena);
@@ -101,7 +105,11 @@ pub fn dry_run(machine: &Machine<MemStore>, command: &Command, steps_max: u64) -
     let mut budget = Budget::new(context.limits.write_reply_bytes_max(), true);
     budget.trial_steps = Some(steps_max);
     let reply = Call::in_log(command, &context.limits, &mut budget, &mut state).run();
-    (reply.expect("a store in memory does not fail"), state.steps)
+    let (reply, steps) = (reply.expect("a store in memory does not fail"), state.steps);
+    if reply == Reply::Error(CommandError::TOO_MANY_STEPS) {
+        assert!(state.orphans.is_empty() && state.finish().0.is_empty(), "{command:?} has left changes");
+    }
+    (reply, steps)
 }
 
 fn words(choices: &mut Choices<'_>, may_nest: bool) -> Vec<Bytes> {
