@@ -65,6 +65,23 @@ fn a_rolling_restart_leaves_no_outcome_unknown() {
 }
 
 #[test]
+fn a_stopping_server_names_a_ready_one_and_serves_meanwhile() {
+    let mut cluster = Cluster::start(3, &[]);
+    let mut client = cluster.connect(1);
+    let all_are_ready =
+        || matches!(client.call(&["PONTOON", "READY"]), Value::Array(all) if all.len() == 3).then_some(());
+    eventually(all_are_ready).expect("the servers know their addresses");
+    client.call(&["HELLO", "3"]);
+    assert_eq!(client.call(&["CLIENT", "MAINT_NOTIFICATIONS", "ON"]), Value::OK);
+    cluster.connect(1).send(b"SHUTDOWN\r\n").unwrap();
+    let Some(Value::Push(push)) = client.receive() else { panic!("no push\n{}", cluster.logs()) };
+    assert!(cluster.addresses()[1..].iter().any(|other| push[3] == support::bulk(other)), "{push:?}");
+    assert_eq!(client.call(&["INCR", "n"]), Value::Integer(1));
+    drop(client);
+    assert!(cluster.await_end(1).success());
+}
+
+#[test]
 fn all_servers_are_drained_one_after_the_other() {
     let mut cluster = Cluster::start(3, &[]);
     let mut drain = Command::new(env!("CARGO_BIN_EXE_pontoon"));

@@ -27,7 +27,7 @@ use self::{joining::join, recovery::Recovered};
 use crate::{
     Settings, Status,
     admin::AdminPort,
-    client::{Listener, Service, announce_leaders, first_users},
+    client::{Listener, Service, announce_leaders, first_users, move_clients},
     core::{CoreHandle, Event, Inbox, reactor::Network},
     peer::{self, GroupSink, Peers},
     settings::GROUP,
@@ -101,13 +101,13 @@ pub struct Server {
     network: Network,
     threads: Threads,
     failed: Receiver<String>,
-    drain_time: Duration,
     /// Keeps the folder locked until the last file is closed.
     _folder: DataFolder,
 }
 
 /// The task that serves clients.
 struct Clients {
+    service: Arc<Service>,
     stop: watch::Sender<bool>,
     served: JoinHandle<()>,
 }
@@ -194,12 +194,12 @@ impl Server {
         runtime.spawn(first_users::set_first_password(settings.clone(), core.clone()));
         runtime.spawn(first_users::report_ignored_flags(settings.cluster.clone(), core.clone()));
         let (stop, mut stopped) = watch::channel(false);
-        let drain_time = settings.drain_time;
         let service = Service::new(settings, core.clone(), &listener, digests, pin_view, keyspaces);
         if let Some(admin) = &admin {
             admin.open(service.clone());
         }
         runtime.spawn(announce_leaders(service.clone()));
+        let shared = service.clone();
         let served = runtime.spawn(async move {
             let listen = listener.address();
             if first_users::ready_for_clients(&service, listen, is_new_member, &mut stopped).await {
@@ -207,19 +207,8 @@ impl Server {
                 listener.serve(service, stopped).await;
             }
         });
-        let clients = Clients { stop, served };
-        Ok(Server {
-            core,
-            inbox,
-            peers,
-            clients,
-            admin,
-            network,
-            threads,
-            failed,
-            drain_time,
-            _folder: folder,
-        })
+        let clients = Clients { service: shared, stop, served };
+        Ok(Server { core, inbox, peers, clients, admin, network, threads, failed, _folder: folder })
     }
 
     /// Returns a channel that gets the reason when this server can't continue, for example after a
@@ -244,12 +233,14 @@ impl Server {
     }
 
     /// Stops the server. Health checks fail for `drain_time`, so load balancers choose other
-    /// servers. Then the server hands over leadership, answers requests in flight, and closes
-    /// connections and files.
+    /// servers. Then the server moves the clients that have asked for it, hands over leadership,
+    /// answers requests in flight, and closes connections and files.
     pub fn stop(self) {
         self.core.update_status(|status| status.is_draining = true);
         // A failure ends the drain time early.
-        let _ = self.failed.recv_timeout(self.drain_time);
+        if self.failed.recv_timeout(self.clients.service.settings.drain_time).is_err() {
+            self.network.reactors()[0].runtime().block_on(move_clients(self.clients.service.clone()));
+        }
         self.core.blocking_submit(Input::Stop);
         let has_handed_over = || {
             let replica = self.core.status().replica;

@@ -123,6 +123,8 @@ pub struct Settings {
     pub disk_timeout: Duration,
     /// Time between the request to stop and the actual stop. Health checks fail meanwhile.
     pub drain_time: Duration,
+    /// Whether clients that ask for it are sent to another server before this one stops.
+    pub moves_clients: bool,
     /// This program, as it introduces itself to other members.
     pub program: Program,
     /// Simulated fault: the log's disk hangs while this file exists.
@@ -169,6 +171,7 @@ impl Settings {
             queue_bytes: 0,
             disk_timeout: Duration::from_secs(60),
             drain_time: Duration::ZERO,
+            moves_clients: true,
             program: Program::default(),
             fault_hang_file: None,
             fault_fsync_delay: Duration::ZERO,

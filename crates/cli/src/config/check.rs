@@ -113,6 +113,7 @@ pub fn check(raw: RawSettings) -> Result<Settings, String> {
         queue_bytes: defaults.queue_bytes,
         disk_timeout: span("--disk-timeout", raw.disk_timeout, defaults.disk_timeout, 3_000..=3_600_000)?,
         drain_time: span("--drain-time", raw.drain_time, defaults.drain_time, 0..=600_000)?,
+        moves_clients: !raw.no_moving,
         fault_fsync_delay: Duration::from_millis(number(
             "--fault-fsync-delay-ms",
             raw.fault_fsync_delay_ms.unwrap_or(0),

@@ -146,6 +146,10 @@ pub struct RawSettings {
     /// choose other servers. [default: 0s]
     #[arg(long, value_name = "TIME", env = "PONTOON_DRAIN_TIME", help_heading = RESOURCES)]
     pub drain_time: Option<HumanDuration>,
+    /// Before the server stops, don't send its clients to another server's address. Set this if
+    /// clients can't reach the servers' own addresses, as behind NAT or a load balancer
+    #[arg(long, env = "PONTOON_NO_MOVING", help_heading = SERVER)]
+    pub no_moving: bool,
     /// For experiments: the log's disk hangs while this file exists in the data folder
     #[arg(long, value_name = "FILE", env = "PONTOON_FAULT_HANG_FILE", hide = true)]
     pub fault_hang_file: Option<PathBuf>,
@@ -198,6 +202,7 @@ impl RawSettings {
             election_ticks: self.election_ticks.or(other.election_ticks),
             disk_timeout: self.disk_timeout.or(other.disk_timeout),
             drain_time: self.drain_time.or(other.drain_time),
+            no_moving: self.no_moving || other.no_moving,
             fault_hang_file: self.fault_hang_file.or(other.fault_hang_file),
             fault_fsync_delay_ms: self.fault_fsync_delay_ms.or(other.fault_fsync_delay_ms),
             as_next_release: self.as_next_release || other.as_next_release,

@@ -11,6 +11,8 @@ use tokio::{
     time::Instant,
 };
 
+use super::moving::Endpoint;
+
 #[derive(Debug, Default)]
 pub(crate) struct Clients {
     by_id: Mutex<BTreeMap<u64, Arc<ClientInfo>>>,
@@ -61,6 +63,8 @@ pub(crate) struct Activity {
     /// Size of the last request plus the input that has arrived after it.
     pub(crate) input_bytes: usize,
     pub(crate) memory_bytes: usize,
+    /// Set if the client can move to another server.
+    pub(crate) endpoint: Option<Endpoint>,
 }
 
 /// Keeps a connection listed in [`Clients`] until this value is dropped.
@@ -88,6 +92,7 @@ impl Clients {
             subscriptions: [0; 3],
             input_bytes: 0,
             memory_bytes: 0,
+            endpoint: None,
         };
         let client = Arc::new(ClientInfo {
             id,
@@ -153,6 +158,10 @@ impl ClientInfo {
         self.activity.lock().subscriptions != [0; 3]
     }
 
+    pub(crate) fn endpoint(&self) -> Option<Endpoint> {
+        self.activity.lock().endpoint
+    }
+
     fn flags(&self, activity: &Activity) -> &'static str {
         let unblock = self.unblock.lock();
         match activity {
@@ -166,8 +175,17 @@ impl ClientInfo {
     /// The client's line in `CLIENT LIST`, as in Redis.
     pub(crate) fn line(&self) -> String {
         let activity = *self.activity.lock();
-        let Activity { at, command, database, protocol, queued, subscriptions, input_bytes, memory_bytes } =
-            activity;
+        let Activity {
+            at,
+            command,
+            database,
+            protocol,
+            queued,
+            subscriptions,
+            input_bytes,
+            memory_bytes,
+            ..
+        } = activity;
         let [channels, patterns, shard_channels] = subscriptions;
         let labels = self.labels().clone();
         let text = |label: &Bytes| String::from_utf8_lossy(label).into_owned();

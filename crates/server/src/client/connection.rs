@@ -231,6 +231,7 @@ impl<'a> Connection<'a> {
             if reads {
                 self.input.make_room();
             }
+            let push_at = self.push_at();
             let host = &mut self.host;
             tokio::select! {
                 biased;
@@ -254,6 +255,7 @@ impl<'a> Connection<'a> {
                 () = wait(self.notices.stop_at.map(sleep_until)), if !self.machine.is_stopping() => {
                     self.on_stop(next, &mut reader).await?;
                 }
+                () = wait(push_at.map(sleep_until)) => self.push_successor(),
                 () = self.woken.0.notified(), if self.machine.has_task() || host.state.subscription.is_some() => {}
                 () = wait(self.machine.wake_at().map(|at| sleep_until(at.into()))) => {}
                 () = std::future::ready(()), if next == Next::Turn => {}

@@ -14,6 +14,7 @@
 //! - `state` is the state of one connection, and `service` the state that all of them share.
 //! - `clients` lists all connections, for `CLIENT LIST`.
 //! - `memory` bounds the memory of all connections together.
+//! - `moving` sends clients to another server before a planned stop.
 //! - `access_log` records refused logins and requests, for `ACL LOG`.
 
 mod access_log;
@@ -23,6 +24,7 @@ mod connection;
 pub(crate) mod first_users;
 mod listener;
 mod memory;
+mod moving;
 mod service;
 mod state;
 mod statistics;
@@ -32,4 +34,5 @@ use pontoon_connection::reply;
 
 pub(crate) use command::announce_leaders;
 pub use listener::{BindError, Listener, REOPEN_TIME};
+pub(crate) use moving::move_clients;
 pub use service::Service;

@@ -17,7 +17,8 @@ use tokio::{sync::watch, time::Instant};
 
 use super::{
     clients::{Activity, ClientInfo},
-    command::Reject,
+    command::{Reject, is_subscriber},
+    moving::Endpoint,
     service::Service,
 };
 
@@ -54,6 +55,17 @@ pub(crate) struct ConnectionState {
     pub(crate) command: &'static Spec,
     /// Size of the last request plus the input that has arrived after it.
     pub(crate) input_bytes: usize,
+    /// Set while the client wants to be moved to another server before this one stops.
+    pub(crate) maintenance: Option<Maintenance>,
+}
+
+/// A client's `CLIENT MAINT_NOTIFICATIONS ON`, and the connection's state at that time.
+#[derive(Debug)]
+pub(crate) struct Maintenance {
+    pub(crate) at: Instant,
+    endpoint: Endpoint,
+    database: Database,
+    user: Option<Bytes>,
 }
 
 /// A login that this server may have accepted under outdated rules.
@@ -108,6 +120,7 @@ impl ConnectionState {
             replies: Replies::On,
             command: &NO_COMMAND,
             input_bytes: 0,
+            maintenance: None,
         }
     }
 
@@ -195,6 +208,24 @@ impl ConnectionState {
         self.subscription.get_or_insert_with(|| Subscription::new(self.service.core.subscribers().clone()))
     }
 
+    pub(crate) fn want_maintenance_notifications(&mut self, endpoint: Endpoint) {
+        let user = self.user.as_ref().map(|user| user.name().clone());
+        self.maintenance = Some(Maintenance { at: Instant::now(), endpoint, database: self.database, user });
+    }
+
+    /// The kind of address that the client wants, if it can move to another server. A library
+    /// repeats its handshake there, but may not repeat a later `SUBSCRIBE`, `SELECT` or `AUTH`.
+    pub(crate) fn endpoint(&self) -> Option<Endpoint> {
+        let wanted = self.maintenance.as_ref()?;
+        // In redis-py's handshake, `SELECT` comes after the request for notifications.
+        let keeps_database =
+            wanted.database == self.database || self.client.labels().library.starts_with(b"redis-py");
+        let keeps_user = wanted.user.as_ref() == self.user.as_ref().map(|user| user.name());
+        let can_move =
+            self.protocol == Protocol::Resp3 && keeps_database && keeps_user && !is_subscriber(self);
+        can_move.then_some(wanted.endpoint)
+    }
+
     /// Updates the client's line in `CLIENT LIST`.
     pub(crate) fn publish(&self, now: Instant, memory_bytes: usize) {
         self.client.publish(Activity {
@@ -206,6 +237,7 @@ impl ConnectionState {
             subscriptions: self.subscription.as_ref().map_or([0; 3], Subscription::counts),
             input_bytes: self.input_bytes,
             memory_bytes,
+            endpoint: self.endpoint(),
         });
     }
 }

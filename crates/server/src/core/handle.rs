@@ -49,6 +49,17 @@ pub enum SubmitError {
 pub struct Notice {
     /// See [`pontoon_replica::Replica::is_out_of_service`].
     pub is_out_of_service: bool,
+    /// Set shortly before a planned stop.
+    pub successor: Option<Successor>,
+}
+
+/// The server to which clients move before this one stops.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Successor {
+    /// Tells this stop from earlier ones.
+    pub number: u64,
+    /// The server's address for clients, `host:port`.
+    pub address: String,
 }
 
 /// A handle on the core that is cheap to clone. Connections use it to send requests and get

@@ -16,6 +16,6 @@ pub(crate) use self::{
     inbox::CoreLoop,
 };
 pub use self::{
-    handle::{CoreHandle, Notice, SubmitError},
+    handle::{CoreHandle, Notice, SubmitError, Successor},
     inbox::{Event, Inbox},
 };

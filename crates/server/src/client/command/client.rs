@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use pontoon_kv::registry::*;
-use pontoon_wire::resp::Value;
+use pontoon_wire::resp::{Protocol, Value};
 use tokio::time::Instant;
 
 use super::{Handler, Reject, ServerCommand, bulk, command, container, help, integer, text};
 use crate::client::{
     clients::ClientInfo,
+    moving::Endpoint,
     service::Service,
     state::{ConnectionState, Replies},
 };
@@ -34,6 +35,9 @@ const SUBCOMMANDS: &[ServerCommand] = &[
     command("client|list", -2, ALL, Handler::All(list, join))
         .takes("[TYPE type] [ID id...]")
         .summary("Describes the connections of all servers"),
+    command("client|maint_notifications", -3, OWN, Handler::Value(maintenance_notifications))
+        .takes("ON|OFF [moving-endpoint-type <type>]")
+        .summary("Asks for the push MOVING, which names another server before this one stops"),
     command("client|no-evict", 3, ALL, Handler::Value(switch))
         .takes("ON|OFF")
         .summary("Changes nothing: every connection may be closed if clients use too much memory"),
@@ -214,6 +218,31 @@ fn on(word: &[u8]) -> Result<bool, Reject> {
 
 fn switch(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
     on(&words[2]).map(|_| Value::OK)
+}
+
+fn maintenance_notifications(
+    words: &[Bytes],
+    state: &mut ConnectionState,
+    service: &Service,
+) -> Result<Value, Reject> {
+    let endpoint = match &words[3..] {
+        [] => Endpoint::Any,
+        [option, kind] if text(option) == "moving-endpoint-type" => match &*text(kind) {
+            "internal-ip" | "external-ip" => Endpoint::Any,
+            "internal-fqdn" | "external-fqdn" => Endpoint::Name,
+            "none" => Endpoint::None,
+            _ => return Err(Reject::Syntax),
+        },
+        _ => return Err(Reject::Syntax),
+    };
+    let refuse = |reason: &str| Err(Reject::Other(format!("ERR not executed: {reason}")));
+    match on(&words[2])? {
+        false => state.maintenance = None,
+        true if !service.settings.moves_clients => return refuse("this server runs with --no-moving"),
+        true if state.protocol == Protocol::Resp2 => return refuse("pushes need RESP3: send HELLO 3 first"),
+        true => state.want_maintenance_notifications(endpoint),
+    }
+    Ok(Value::OK)
 }
 
 fn reply(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {

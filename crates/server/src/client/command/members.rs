@@ -17,7 +17,7 @@ const OPERATES: Class = class(&[ADMIN, NOSCRIPT]);
 const SHOWS: Class = class(&[LOADING, STALE, FAST]);
 
 pub(super) const COMMANDS: &[ServerCommand] = &[container("pontoon", PONTOON).summary(
-    "Operates the cluster: PONTOON BACKUP | HEALTH | MEMBERS | REMOVE | RESET-CLOCK | TRANSFER | UPGRADE",
+    "Operates the cluster: PONTOON BACKUP | HEALTH | MEMBERS | READY | REMOVE | RESET-CLOCK | TRANSFER | UPGRADE",
 )];
 
 const PONTOON: &[ServerCommand] = &[
@@ -28,6 +28,8 @@ const PONTOON: &[ServerCommand] = &[
         .summary("Tells whether all servers work, and how many failures the cluster survives"),
     command("pontoon|members", 2, SHOWS, Handler::Value(members))
         .summary("Lists the servers of the cluster: id, role, address for clients, address for members"),
+    command("pontoon|ready", 2, SHOWS, Handler::All(ready, concatenate))
+        .summary("Lists the addresses of the servers that serve clients now, and aren't about to stop"),
     command("pontoon|remove", 3, OPERATES.and(WRITE), Handler::Action(remove))
         .takes("<id>")
         .audited()
@@ -80,6 +82,20 @@ fn members(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Va
         ])
     });
     Ok(Value::Array(rows.collect()))
+}
+
+/// Returns a list with this server's address for clients, or an empty one if they shouldn't use it.
+fn ready(_: &[Bytes], _: Option<&mut ConnectionState>, service: &Service) -> Result<Value, Reject> {
+    let (status, members) = (service.core.status(), service.core.members());
+    let is_ready = !status.is_draining && !service.core.notices().borrow().is_out_of_service;
+    let own = members.get(service.settings.node).filter(|own| is_ready && !own.leaving);
+    let address = own.map(|own| own.addresses.client.clone()).filter(|address| !address.is_empty());
+    Ok(Value::Array(address.into_iter().map(bulk).collect()))
+}
+
+fn concatenate(answers: Vec<Value>) -> Value {
+    let list = |answer| if let Value::Array(list) = answer { list } else { Vec::new() };
+    Value::Array(answers.into_iter().flat_map(list).collect())
 }
 
 fn role(membership: &ConfState, node: NodeId) -> &'static str {

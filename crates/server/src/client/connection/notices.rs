@@ -1,11 +1,12 @@
-//! Sends the client away while the server is out of service.
+//! Sends the client away while the server is out of service, or before it stops.
 //!
-//! A subscriber, a client that waits for data, and one whose request fails leave at once. An idle
-//! client loses nothing in a short outage, so it may stay for one more request timeout.
+//! In an outage, a subscriber, a client that waits for data, and one whose request fails leave at
+//! once. An idle client loses nothing in a short outage, so it may stay for a request timeout.
 
 use std::time::Duration;
 
 use pontoon_kv::registry::{FOR_SUBSCRIBERS, PUBSUB};
+use pontoon_wire::resp::{Protocol, encode};
 use tokio::{sync::watch, time::Instant};
 
 use super::Connection;
@@ -15,17 +16,23 @@ use crate::{client::command::is_subscriber, core::Notice};
 /// enough for an operator's command.
 const VISIT_TIME: Duration = Duration::from_secs(1);
 
+/// A client gets `MOVING` at the earliest this long after it has asked for it. A library can't move
+/// a connection before its handshake has ended.
+const HANDSHAKE_TIME: Duration = Duration::from_millis(200);
+
 /// A connection's view of its server's [`Notice`].
 pub(super) struct Notices {
     receiver: watch::Receiver<Notice>,
     /// The time at which the connection stops. Set while the server is out of service.
     pub(super) stop_at: Option<Instant>,
+    /// Whether the notice has a successor that the client doesn't know yet.
+    has_successor: bool,
 }
 
 impl Notices {
     pub(super) fn new(receiver: watch::Receiver<Notice>) -> Notices {
         let stop_at = receiver.borrow().is_out_of_service.then(|| Instant::now() + VISIT_TIME);
-        Notices { receiver, stop_at }
+        Notices { receiver, stop_at, has_successor: false }
     }
 
     /// Returns a future that ends when there's an unseen notice. One such future lasts for many
@@ -39,16 +46,35 @@ impl Notices {
 impl Connection<'_> {
     /// Applies the server's notice, if it has changed.
     pub(super) fn check_notice(&mut self) {
-        let Notices { receiver, stop_at } = &mut self.notices;
+        let Notices { receiver, stop_at, has_successor } = &mut self.notices;
         if !receiver.has_changed().unwrap_or(false) {
             return;
         }
-        let is_out = receiver.borrow_and_update().is_out_of_service;
+        let Notice { is_out_of_service: is_out, successor } = receiver.borrow_and_update().clone();
+        *has_successor = successor.is_some();
         *stop_at =
             is_out.then(|| stop_at.unwrap_or(Instant::now() + self.host.service.settings.request_timeout));
         self.machine.set_out_of_service(is_out);
         if is_out && is_subscriber(&self.host.state) {
             self.machine.stop();
+        }
+    }
+
+    /// The time at which [`Connection::push_successor`] must be called.
+    pub(super) fn push_at(&self) -> Option<Instant> {
+        let state = &self.host.state;
+        let is_due = self.notices.has_successor && !self.machine.is_closing() && state.endpoint().is_some();
+        state.maintenance.as_ref().filter(|_| is_due).map(|wanted| wanted.at + HANDSHAKE_TIME)
+    }
+
+    /// Tells the client to move to another server.
+    pub(super) fn push_successor(&mut self) {
+        self.notices.has_successor = false;
+        let successor = self.notices.receiver.borrow().successor.clone();
+        if let Some(push) =
+            self.host.state.endpoint().zip(successor).and_then(|(wanted, to)| wanted.push(&to))
+        {
+            encode(&push, Protocol::Resp3, &mut self.host.output);
         }
     }
 

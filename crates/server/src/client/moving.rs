@@ -1,0 +1,112 @@
+//! Moves clients to another server before this one stops, so that they see no error.
+//!
+//! Newer libraries ask for this with `CLIENT MAINT_NOTIFICATIONS`, a command of Redis Software. The
+//! server pushes `MOVING <number> <seconds> <host:port>`. The library then opens a connection to
+//! that address, awaits its last replies from this server, and closes the old connection.
+
+use std::{
+    net::{Ipv4Addr, SocketAddr},
+    sync::Arc,
+    time::{Duration, UNIX_EPOCH},
+};
+
+use bytes::Bytes;
+use pontoon_wire::resp::Value;
+use tokio::time::{Instant, sleep};
+
+use super::service::Service;
+use crate::core::Successor;
+
+/// The server waits at most this long until the clients have left. An idle client of redis-py
+/// never does: it reads the push before its next request.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time between two checks whether the clients have left.
+const CHECK_PERIOD: Duration = Duration::from_millis(20);
+
+/// The time in a push with an address. redis-py uses that address for new connections only so long,
+/// so the time includes a restart of this server.
+const SECONDS_WITH_ADDRESS: i64 = 15;
+
+/// The kind of address that a client wants in a push (`moving-endpoint-type`).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Endpoint {
+    /// An IP address or a name.
+    Any,
+    /// A name, because the client checks the server's certificate.
+    Name,
+    /// No address: the client connects to its own again, after half of the time in the push.
+    None,
+}
+
+impl Endpoint {
+    /// Returns the push for such a client, unless the client couldn't use the successor's address.
+    pub(crate) fn push(self, successor: &Successor) -> Option<Value> {
+        let host = successor.address.rsplit_once(':')?.0;
+        let (seconds, address) = match self {
+            Endpoint::None => (MOVE_TIMEOUT.as_secs().cast_signed(), Value::Null),
+            // The libraries can't parse an IPv6 address.
+            _ if host.contains(':') => return None,
+            Endpoint::Name if host.parse::<Ipv4Addr>().is_ok() => return None,
+            _ => (SECONDS_WITH_ADDRESS, Value::Bulk(successor.address.clone().into())),
+        };
+        let number = Value::Integer(successor.number.cast_signed());
+        Some(Value::Push(vec![Value::Simple("MOVING".into()), number, Value::Integer(seconds), address]))
+    }
+}
+
+/// Names another server to the clients that have asked for it, and waits until they have left.
+/// Returns at once if there's no such client, or no other server is ready.
+pub(crate) async fn move_clients(service: Arc<Service>) {
+    let endpoints = || service.clients.list().into_iter().filter_map(|client| client.endpoint());
+    if endpoints().next().is_none() {
+        return;
+    }
+    let ready = service.members.ask(["PONTOON", "READY"].map(Bytes::from).to_vec()).await;
+    let Some(address) = choose(&ready, service.listen) else { return };
+    tracing::info!(to = address, "moving clients");
+    // redis-py ignores a push with the same number and address as an earlier one.
+    let successor = Successor { number: UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs()), address };
+    service.core.update_notice(|notice| notice.successor = Some(successor.clone()));
+    let end = Instant::now() + MOVE_TIMEOUT;
+    while endpoints().any(|endpoint| endpoint.push(&successor).is_some()) && Instant::now() < end {
+        sleep(CHECK_PERIOD).await;
+    }
+}
+
+/// Chooses an address among the answers to `PONTOON READY`. Prefers one with this server's port,
+/// because redis-py changes only the host.
+fn choose(answers: &[Value], own: SocketAddr) -> Option<String> {
+    let addresses = answers.iter().filter_map(|answer| match answer {
+        Value::Array(list) if let [Value::Bulk(address)] = &list[..] => {
+            String::from_utf8(address.to_vec()).ok()
+        }
+        _ => None,
+    });
+    let port = format!(":{}", own.port());
+    addresses.min_by_key(|address| !address.ends_with(&port))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_client_gets_only_an_address_that_it_can_use() {
+        let gets = |endpoint: Endpoint| {
+            let successor = |address: &str| Successor { number: 1, address: address.to_string() };
+            ["10.0.0.2:7001", "two.example:7001", "[fd00::2]:7001"]
+                .map(|to| endpoint.push(&successor(to)).is_some())
+        };
+        assert_eq!(gets(Endpoint::Any), [true, true, false]);
+        assert_eq!(gets(Endpoint::Name), [false, true, false]);
+        assert_eq!(gets(Endpoint::None), [true; 3]);
+    }
+
+    #[test]
+    fn a_successor_has_the_same_port_if_possible() {
+        let answer = |address: &'static str| Value::Array(vec![Value::Bulk(address.into())]);
+        let answers = [Value::Array(Vec::new()), answer("a:17001"), answer("b:7001")];
+        let from = |port: u16| choose(&answers, ([10, 0, 0, 1], port).into());
+        assert_eq!([7001, 7002].map(from), ["b:7001", "a:17001"].map(|address| Some(address.to_string())));
+    }
+}
