@@ -98,6 +98,7 @@ pub use machine::{
 pub use redis::{
     glob, numbers,
     reply::{CommandError, Double, Reply},
+    slot::key_slot,
 };
 pub use store::{
     Applied, ConfState, Reader, Store, StoreError, WriteBatch,

@@ -226,6 +226,7 @@ fn what_missing_settings_stand_for() {
         ("reply-bytes-max", "67108864"),
         ("chunks-freed-max", "4096"),
         ("write-steps-max", "1048576"),
+        ("cluster-mode", "0"),
     ];
     let settings = settings.map(|(name, text)| (bytes(name), bytes(text)));
     assert_eq!(Group::new().machine.limits().settings(), settings);

@@ -87,6 +87,7 @@ async fn requests_that_are_answered_without_the_core() {
         ("WAITAOF 2 0 0", "-ERR value is out of range, value must between 0 and 1"),
         ("READONLY", "-ERR This instance has cluster support disabled"),
         ("CLUSTER NODES", "-ERR This instance has cluster support disabled"),
+        ("COMMAND GETKEYS ONCE 1 1 1 INCR k", "*1\r\n$1\r\nk"),
         ("SLOWLOG GET -2", "-ERR count should be greater than or equal to -1"),
         ("SLOWLOG LEN", ":0"),
         ("LATENCY LATEST", "*0"),

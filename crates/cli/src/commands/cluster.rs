@@ -166,12 +166,12 @@ pub fn config(args: ConfigArgs) -> Result<(), Failure> {
     for setting in settings {
         if let Some(value) = &args.value {
             let value = parse_setting(setting, value).map_err(Failure::new)?;
-            cluster.call(&["CONFIG", "SET", setting.name(), &value.to_string()])?;
+            cluster.call(&["CONFIG", "SET", setting.name(), &setting.to_config(value)])?;
         }
         // A server of an older version may not know the setting.
         if let Value::Array(pair) = cluster.call(&["CONFIG", "GET", setting.name()])?
             && let [_, Value::Bulk(value)] = &pair[..]
-            && let Ok(value) = String::from_utf8_lossy(value).parse()
+            && let Some(value) = setting.parse_config(&String::from_utf8_lossy(value))
         {
             text += &format!("{} = {}\n", setting.name(), setting.format(value));
         }

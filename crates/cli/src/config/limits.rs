@@ -51,6 +51,9 @@ pub fn parse_setting(setting: Setting, text: &str) -> Result<u64, String> {
         Unit::Count => text.parse().map_err(|_| format!("{text:?} isn't a number: use only digits")),
         Unit::Bytes => text.parse().map(|size: ByteSize| size.0),
         Unit::Milliseconds => text.parse().map(|span: HumanDuration| span.0.as_millis() as u64),
+        // A configuration file may have a Boolean.
+        Unit::Switch => (text.parse::<bool>().ok().map(u64::from).or(setting.parse_config(text)))
+            .ok_or_else(|| format!("{text:?} is neither yes nor no")),
     };
     let value = value.map_err(|error| format!("{name}: {error}"))?;
     if !setting.range().contains(&value) {
@@ -70,6 +73,7 @@ fn flag(setting: Setting) -> Arg {
             Unit::Count => "N",
             Unit::Bytes => "SIZE",
             Unit::Milliseconds => "TIME",
+            Unit::Switch => "yes|no",
         })
         .value_parser(move |text: &str| parse_setting(setting, text))
         .help(format!("{} [default: {}]", setting.help(), setting.format(Limits::DEFAULT.get(setting))))

@@ -32,7 +32,7 @@ impl ScanPosition {
 }
 
 /// Number of the key slot: CRC16 of the key, or of its `{tag}`, modulo 16,384.
-fn key_slot(key: &[u8]) -> u16 {
+pub fn key_slot(key: &[u8]) -> u16 {
     CRC16.checksum(tag(key).unwrap_or(key)) % 16_384
 }
 

@@ -92,6 +92,9 @@ settings! {
     /// Maximum work of a write, a script or a transaction. A step reads or changes about one
     /// record. Other writes wait meanwhile: for up to about four seconds with the default.
     write_steps_max: u32 = "write-steps-max", Count, 1 << 20, 1 << 17, 1 << 26, 1;
+    /// Whether the servers answer like a Redis Cluster with one shard, for clients in cluster mode.
+    /// Other clients work as before, unless they switch to cluster mode by themselves.
+    cluster_mode: u8 = "cluster-mode", Switch, 0, 0, 1, 1;
 }
 
 /// The description of one setting of the cluster. [`Limits`] has the values.
@@ -110,7 +113,12 @@ pub enum Unit {
     Count,
     Bytes,
     Milliseconds,
+    /// 0 or 1. People and clients see `no` or `yes`.
+    Switch,
 }
+
+/// The words for the values of a [`Unit::Switch`].
+const SWITCH: [&str; 2] = ["no", "yes"];
 
 impl Setting {
     /// The setting with this name, in lower case.
@@ -142,10 +150,26 @@ impl Setting {
         self.help.trim_start()
     }
 
-    /// Formats a value exactly, as the command line accepts it: `64MiB`, `5m`, `256`.
+    /// Formats a value for `CONFIG`: as a plain number, or as `yes` or `no`.
+    pub fn to_config(self, value: u64) -> String {
+        if self.unit == Unit::Switch { self.format(value) } else { value.to_string() }
+    }
+
+    /// Parses a text of [`Setting::to_config`]. The value may be out of range.
+    pub fn parse_config(self, text: &str) -> Option<u64> {
+        match self.unit {
+            Unit::Switch => {
+                (0..).zip(SWITCH).find(|(_, word)| word.eq_ignore_ascii_case(text)).map(|(value, _)| value)
+            }
+            _ => text.parse().ok().filter(|value: &u64| value.to_string() == text),
+        }
+    }
+
+    /// Formats a value exactly, as the command line accepts it: `64MiB`, `5m`, `256`, `yes`.
     pub fn format(self, value: u64) -> String {
         let units: &[(&str, u64)] = match self.unit {
-            Unit::Count => &[],
+            Unit::Switch if value < 2 => return SWITCH[value as usize].to_string(),
+            Unit::Count | Unit::Switch => &[],
             Unit::Bytes => &[("MiB", 1 << 20), ("KiB", 1 << 10)],
             Unit::Milliseconds => {
                 &[("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)]

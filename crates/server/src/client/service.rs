@@ -104,6 +104,16 @@ impl Service {
         }
     }
 
+    /// Whether this server answers like a Redis Cluster.
+    pub(crate) fn is_cluster_mode(&self) -> bool {
+        self.core.limits().cluster_mode == 1
+    }
+
+    /// Redis's name for the mode of this server.
+    pub(crate) fn mode(&self) -> &'static str {
+        if self.is_cluster_mode() { "cluster" } else { "standalone" }
+    }
+
     /// The users, as of the entries that this server has applied. Until the cluster has stored a
     /// password for the user `default`, the password in this server's settings is valid.
     pub(crate) fn users(&self) -> Arc<Users> {

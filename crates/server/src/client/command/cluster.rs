@@ -1,54 +1,157 @@
-//! Commands about replication and Redis Cluster. To a client, each server is a master without
-//! replicas that doesn't belong to a Redis Cluster.
+//! `CLUSTER`: with the setting `cluster-mode`, the servers are a Redis Cluster with one shard.
+//!
+//! The leader is the shard's only master, because clients add up the keys of all masters. The other
+//! members are its replicas. All of them still take every command, so no client is ever redirected.
+//! The replies come from memory and cover all slots, even in an election: a client that finds a gap
+//! gives up.
 
 use bytes::Bytes;
-use pontoon_kv::registry::*;
+use pontoon_kv::{Member, NodeId, key_slot, registry::*};
 use pontoon_wire::resp::Value;
 
-use super::{Handler, Reject, ServerCommand, bulk, command, integer};
+use super::{
+    Handler, Reject, ServerCommand, bulk, command, container, help, sentinel::host_and_port, verbatim,
+};
 use crate::client::{service::Service, state::ConnectionState};
 
+const LAST_SLOT: i64 = 16_383;
+
 const MODE: Class = class(&[LOADING, STALE, FAST]).of(Categories::CONNECTION);
-const WAITS: Class = class(&[NOSCRIPT]).of(Categories::CONNECTION);
+const SHOWS: Class = class(&[LOADING, STALE]);
 
 pub(super) const COMMANDS: &[ServerCommand] = &[
-    command("asking", 1, class(&[FAST]).of(Categories::CONNECTION), Handler::Value(disabled))
-        .summary("Refuses: this is no Redis Cluster"),
-    command("cluster", -2, class(&[STALE]), Handler::Value(disabled))
-        .summary("Refuses: this is no Redis Cluster"),
-    command("readonly", 1, MODE, Handler::Value(disabled)).summary("Refuses: this is no Redis Cluster"),
-    command("readwrite", 1, MODE, Handler::Value(disabled)).summary("Refuses: this is no Redis Cluster"),
-    command("role", 1, class(&[ADMIN, NOSCRIPT, LOADING, STALE, FAST]), Handler::Value(role))
-        .summary("Returns master, because every server takes writes"),
-    command("wait", 3, WAITS, Handler::Value(wait))
-        .summary("Returns how many other servers certainly have all acknowledged writes"),
-    command("waitaof", 4, WAITS, Handler::Value(waitaof))
-        .summary("Returns 1 for this server's disk, and the number that WAIT returns"),
+    command("asking", 1, class(&[FAST]).of(Categories::CONNECTION), Handler::Value(accept))
+        .summary("Changes nothing: no slot ever moves"),
+    container("cluster", SUBCOMMANDS).summary("Describes the servers to clients of Redis Cluster"),
+    command("readonly", 1, MODE, Handler::Value(accept)).summary("Changes nothing: every server takes reads"),
+    command("readwrite", 1, MODE, Handler::Value(accept))
+        .summary("Changes nothing: every server takes writes"),
 ];
 
-fn disabled(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
-    Err(Reject::Other("ERR This instance has cluster support disabled".to_string()))
+const SUBCOMMANDS: &[ServerCommand] = &[
+    help("cluster|help"),
+    command("cluster|info", 2, SHOWS, Handler::Value(info)).summary("Describes the state of the cluster"),
+    command("cluster|keyslot", 3, SHOWS, Handler::Value(slot))
+        .takes("<key>")
+        .summary("Returns the slot of a key"),
+    command("cluster|myid", 2, SHOWS, Handler::Value(own_id)).summary("Returns the id of this server"),
+    command("cluster|nodes", 2, SHOWS, Handler::Value(nodes))
+        .summary("Describes the servers, one on each line"),
+    command("cluster|shards", 2, SHOWS, Handler::Value(shards)).summary("Describes the only shard"),
+    command("cluster|slots", 2, SHOWS, Handler::Value(slots))
+        .summary("Returns the servers that have all slots"),
+];
+
+/// A server, as clients of Redis Cluster know it.
+struct Node {
+    /// 40 hexadecimal digits.
+    id: String,
+    host: String,
+    port: i64,
+    is_own: bool,
 }
 
-fn role(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
-    let applied = service.core.status().replica.applied.0;
-    Ok(Value::Array(vec![bulk("master"), Value::Integer(applied.cast_signed()), Value::Array(Vec::new())]))
-}
-
-fn waitaof(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
-    if !matches!(integer::<i64>(&words[1])?, 0 | 1) {
-        return Err(Reject::Other("ERR value is out of range, value must between 0 and 1".to_string()));
+impl Node {
+    fn new(node: NodeId, member: Option<&Member>, address: &str, own: NodeId) -> Node {
+        // The folder's id tells apart servers of different clusters.
+        let id = format!("{:032x}{:08x}", member.map_or(0, |member| member.folder.0), node.0 as u32);
+        let (host, port) = host_and_port(address);
+        Node { id, host: host.to_string(), port: port.parse().unwrap_or(0), is_own: node == own }
     }
-    Ok(Value::Array(vec![Value::Integer(1), wait(&words[1..], state, service)?]))
 }
 
-/// Answers immediately: an acknowledged write is already on the disks of a majority.
-fn wait(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
-    integer::<i64>(&words[1])?;
-    let timeout = integer::<i64>(&words[2])
-        .map_err(|_| Reject::Other("ERR timeout is not an integer or out of range".to_string()))?;
-    if timeout < 0 {
-        return Err(Reject::Other("ERR timeout is negative".to_string()));
+/// Returns the master, and then its replicas.
+fn shard(state: &ConnectionState, service: &Service) -> Result<Vec<Node>, Reject> {
+    check_mode(service)?;
+    let (replica, members, own) =
+        (service.core.status().replica, service.core.members(), service.settings.node);
+    let is_listed = |(node, member): &(NodeId, &Member)| {
+        let takes_part = !member.leaving && replica.membership.nodes().any(|known| known == *node);
+        !member.addresses.client.is_empty() && (takes_part || *node == own)
+    };
+    let describe = |(node, member): (NodeId, &Member)| {
+        (node, Node::new(node, Some(member), &member.addresses.client, own))
+    };
+    let mut nodes: Vec<_> = members.iter().filter(is_listed).map(describe).collect();
+    if nodes.iter().all(|(node, _)| *node != own) {
+        // The cluster doesn't know this server's address yet.
+        nodes.push((own, Node::new(own, members.get(own), &state.client.local_address.to_string(), own)));
     }
-    Ok(Value::Integer(service.core.status().replica.membership.voters.len() as i64 / 2))
+    // Without a leader, this server is the only one that certainly runs.
+    let is_out = service.core.notices().borrow().is_out_of_service;
+    nodes.sort_by_key(|(node, _)| (is_out && *node == own, Some(*node) != replica.leader, *node != own));
+    Ok(nodes.into_iter().map(|(_, node)| node).collect())
+}
+
+fn check_mode(service: &Service) -> Result<(), Reject> {
+    // Libraries look for Redis's text.
+    let disabled = || Reject::Other("ERR This instance has cluster support disabled".to_string());
+    service.is_cluster_mode().then_some(()).ok_or_else(disabled)
+}
+
+fn accept(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+    check_mode(service).map(|()| Value::OK)
+}
+
+fn slot(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+    check_mode(service).map(|()| Value::Integer(key_slot(&words[2]).into()))
+}
+
+fn own_id(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+    let own = shard(state, service)?.into_iter().find(|node| node.is_own);
+    Ok(bulk(own.expect("a server lists itself").id))
+}
+
+fn info(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+    let (nodes, slots) = (shard(state, service)?.len(), LAST_SLOT + 1);
+    let health = if service.core.notices().borrow().is_out_of_service { "fail" } else { "ok" };
+    let epoch = service.core.status().replica.term;
+    Ok(verbatim(format!(
+        "cluster_state:{health}\r\ncluster_slots_assigned:{slots}\r\ncluster_slots_ok:{slots}\r\n\
+         cluster_slots_pfail:0\r\ncluster_slots_fail:0\r\ncluster_known_nodes:{nodes}\r\ncluster_size:1\r\n\
+         cluster_current_epoch:{epoch}\r\ncluster_my_epoch:{epoch}\r\n"
+    )))
+}
+
+fn slots(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+    let describe = |Node { id, host, port, .. }| {
+        Value::Array(vec![bulk(host), Value::Integer(port), bulk(id), Value::Map(Vec::new())])
+    };
+    let nodes = shard(state, service)?.into_iter().map(describe);
+    let range = [0, LAST_SLOT].map(Value::Integer).into_iter().chain(nodes);
+    Ok(Value::Array(vec![Value::Array(range.collect())]))
+}
+
+fn nodes(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+    let (nodes, epoch) = (shard(state, service)?, service.core.status().replica.term);
+    let line = |(at, Node { id, host, port, is_own }): (usize, &Node)| {
+        let own = if *is_own { "myself," } else { "" };
+        // The port after `@` would be that of Redis's cluster bus.
+        match at {
+            0 => format!("{id} {host}:{port}@0 {own}master - 0 0 {epoch} connected 0-{LAST_SLOT}\n"),
+            _ => format!("{id} {host}:{port}@0 {own}slave {} 0 0 {epoch} connected\n", nodes[0].id),
+        }
+    };
+    Ok(verbatim(nodes.iter().enumerate().map(line).collect::<String>()))
+}
+
+fn shards(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+    let applied = service.core.status().replica.applied.0.cast_signed();
+    let describe = |(at, Node { id, host, port, .. }): (usize, Node)| {
+        let mut fields = vec![(bulk("id"), bulk(id)), (bulk("port"), Value::Integer(port))];
+        // A server has one port for clients with and without TLS.
+        fields.extend(service.tls.as_ref().map(|_| (bulk("tls-port"), Value::Integer(port))));
+        fields.extend([
+            (bulk("ip"), bulk(host.clone())),
+            (bulk("endpoint"), bulk(host)),
+            (bulk("role"), bulk(if at == 0 { "master" } else { "replica" })),
+            (bulk("replication-offset"), Value::Integer(applied)),
+            (bulk("health"), bulk("online")),
+        ]);
+        Value::Map(fields)
+    };
+    let nodes = shard(state, service)?.into_iter().enumerate().map(describe).collect();
+    let slots = [0, LAST_SLOT].map(Value::Integer).to_vec();
+    let shard = vec![(bulk("slots"), Value::Array(slots)), (bulk("nodes"), Value::Array(nodes))];
+    Ok(Value::Array(vec![Value::Map(shard)]))
 }

@@ -9,7 +9,7 @@ use pontoon_kv::{
 use pontoon_wire::resp::Value;
 
 use super::{
-    Handler, Reject, SERVER_COMMANDS, ServerCommand, bulk, command, find_server_command, help, text,
+    Handler, Reject, SERVER_COMMANDS, ServerCommand, bulk, command, find_server_command, help, session, text,
 };
 use crate::client::{service::Service, state::ConnectionState};
 
@@ -122,7 +122,7 @@ fn get_keys(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Val
         let text = "ERR Invalid number of arguments specified for command";
         return Err(Reject::Other(text.to_string()));
     }
-    let command = Command::parse(Database::default(), words);
+    let command = Command::parse(Database::default(), session::unwrapped(spec, words));
     let parts = command.iter().flat_map(Command::parts);
     let keys = parts.flat_map(|part| part.spec().named_keys(part.args()));
     let keys: Vec<_> = keys.cloned().map(Value::Bulk).collect();

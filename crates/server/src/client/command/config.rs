@@ -89,15 +89,15 @@ fn check_settings(settings: Vec<(Setting, &Bytes)>, limits: &Limits) -> Result<C
     let mut changes = Vec::new();
     for (setting, value) in settings {
         limits.check_level(setting.name(), setting.since())?;
-        let number: Option<u64> = integer(value).ok().filter(|number| setting.range().contains(number));
+        let number = setting.parse_config(&text(value)).filter(|number| setting.range().contains(number));
         let (min, max) = setting.range().into_inner();
-        let unit = match setting.unit() {
-            Unit::Count => "a number",
-            Unit::Bytes => "a number of bytes",
-            Unit::Milliseconds => "a number of milliseconds",
+        let valid = match setting.unit() {
+            Unit::Count => format!("a number from {min} to {max}"),
+            Unit::Bytes => format!("a number of bytes from {min} to {max}"),
+            Unit::Milliseconds => format!("a number of milliseconds from {min} to {max}"),
+            Unit::Switch => "yes or no".to_string(),
         };
-        let number = number
-            .ok_or_else(|| failed(setting.name(), &format!("it must be {unit} from {min} to {max}")))?;
+        let number = number.ok_or_else(|| failed(setting.name(), &format!("it must be {valid}")))?;
         changes.push((setting.name().into(), number.to_string().into()));
     }
     Ok(Change::Set { settings: changes })
@@ -199,7 +199,9 @@ fn settings(service: &Service) -> Vec<(String, String)> {
         ("snapshot-log-bytes", log_bytes),
     ];
     let mut found: Vec<_> = fixed.into_iter().map(|(name, value)| (name.to_string(), value)).collect();
-    found.extend(Setting::ALL.map(|setting| (setting.name().to_string(), limits.get(setting).to_string())));
+    found.extend(
+        Setting::ALL.map(|setting| (setting.name().to_string(), setting.to_config(limits.get(setting)))),
+    );
     for (name, value) in &*service.adjustable.0.lock() {
         found.push((name.to_string(), value.to_string()));
         // Earlier versions of Redis say `ziplist`.

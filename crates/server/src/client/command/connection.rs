@@ -177,7 +177,7 @@ fn greeting(state: &ConnectionState) -> Value {
         (bulk("version"), bulk(REDIS_VERSION)),
         (bulk("proto"), Value::Integer(version)),
         (bulk("id"), Value::Integer(state.client.id.cast_signed())),
-        (bulk("mode"), bulk("standalone")),
+        (bulk("mode"), bulk(state.service.mode())),
         // Every server takes writes.
         (bulk("role"), bulk("master")),
         (bulk("modules"), Value::Array(Vec::new())),

@@ -105,7 +105,7 @@ fn server(service: &Service) -> Fields {
     let now = UNIX_EPOCH.elapsed().unwrap_or_default();
     vec![
         field("redis_version", REDIS_VERSION),
-        field("redis_mode", "standalone"),
+        field("redis_mode", service.mode()),
         field("pontoon_version", &service.settings.program.version),
         field("os", std::env::consts::OS),
         field("arch_bits", usize::BITS),
@@ -164,8 +164,8 @@ fn replication(service: &Service) -> Fields {
     ]
 }
 
-fn cluster(_: &Service) -> Fields {
-    vec![field("cluster_enabled", 0)]
+fn cluster(service: &Service) -> Fields {
+    vec![field("cluster_enabled", u8::from(service.is_cluster_mode()))]
 }
 
 fn cpu(_: &Service) -> Fields {

@@ -15,6 +15,7 @@ pub(crate) mod info;
 pub(crate) mod member_queries;
 mod members;
 mod pubsub;
+mod replication;
 mod sentinel;
 mod server;
 mod session;
@@ -169,7 +170,7 @@ impl CommandTree for ServerCommand {
     }
 }
 
-static SERVER_COMMANDS: [&[ServerCommand]; 13] = [
+static SERVER_COMMANDS: [&[ServerCommand]; 14] = [
     acl::COMMANDS,
     client::COMMANDS,
     cluster::COMMANDS,
@@ -179,6 +180,7 @@ static SERVER_COMMANDS: [&[ServerCommand]; 13] = [
     members::COMMANDS,
     pubsub::COMMANDS,
     command_info::COMMANDS,
+    replication::COMMANDS,
     sentinel::COMMANDS,
     server::COMMANDS,
     session::COMMANDS,

@@ -27,13 +27,14 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
         .on(NO_KEYS, SubscribesToPatterns)
         .summary("Subscribes to all channels that match a pattern"),
     command("ssubscribe", -2, OWN, Handler::Action(ssubscribe))
-        .on(NO_KEYS, Subscribes)
+        .on(ALL, Subscribes)
         .summary("Subscribes to shard channels"),
     command("unsubscribe", -1, OWN, Handler::Action(unsubscribe))
         .summary("Ends subscriptions to channels, or all of them"),
     command("punsubscribe", -1, OWN, Handler::Action(punsubscribe))
         .summary("Ends subscriptions to patterns, or all of them"),
     command("sunsubscribe", -1, OWN, Handler::Action(sunsubscribe))
+        .on(ALL, Inspects)
         .summary("Ends subscriptions to shard channels, or all of them"),
     container("pubsub", SUBCOMMANDS).summary("Shows the subscriptions of all servers' clients"),
 ];

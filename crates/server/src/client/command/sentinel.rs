@@ -104,7 +104,12 @@ fn leader(service: &Service) -> Option<(NodeId, Member)> {
 
 /// The host and the port at which clients reach a server.
 fn address(member: &Member) -> (&str, &str) {
-    let (host, port) = member.addresses.client.rsplit_once(':').unwrap_or_default();
+    host_and_port(&member.addresses.client)
+}
+
+/// Splits `host:port`. An IPv6 address loses its brackets.
+pub(super) fn host_and_port(address: &str) -> (&str, &str) {
+    let (host, port) = address.rsplit_once(':').unwrap_or_default();
     (host.trim_start_matches('[').trim_end_matches(']'), port)
 }
 

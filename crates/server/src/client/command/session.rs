@@ -43,3 +43,8 @@ fn once(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Act
     let command = state.permit(Command::parse(state.database, &words[4..])?)?;
     Ok(Action::Request(Request::Once { session, seq, ack, command }))
 }
+
+/// Returns the words of the command that a request executes: those inside a `ONCE`, or else all.
+pub(super) fn unwrapped<'a>(spec: &Spec, words: &'a [Bytes]) -> &'a [Bytes] {
+    if *spec == COMMANDS[1].spec { &words[4..] } else { words }
+}

@@ -1,0 +1,76 @@
+//! With the setting `cluster-mode`, the servers answer like a Redis Cluster with one shard.
+
+mod support;
+
+use std::process::Command;
+
+use pontoon_wire::resp::Value;
+use support::{Cluster, bulk, eventually};
+
+fn text(reply: Value) -> String {
+    let Value::Bulk(text) = reply else { panic!("no text: {reply:?}") };
+    String::from_utf8(text.to_vec()).unwrap()
+}
+
+/// The ports that a server names in `CLUSTER SLOTS`, that of the master first.
+fn ports(cluster: &Cluster, id: usize) -> Option<Vec<u16>> {
+    let Value::Array(ranges) = cluster.connect(id).try_call(&["CLUSTER", "SLOTS"])? else { return None };
+    let [Value::Array(range)] = &ranges[..] else { panic!("not one range: {ranges:?}") };
+    assert_eq!(range[..2], [0, 16_383].map(Value::Integer));
+    let port = |node: &Value| match node {
+        Value::Array(node) if let [host, Value::Integer(port), Value::Bulk(id), _] = &node[..] => {
+            assert_eq!((host, id.len()), (&bulk("127.0.0.1"), 40));
+            *port as u16
+        }
+        other => panic!("no server: {other:?}"),
+    };
+    Some(range[2..].iter().map(port).collect())
+}
+
+#[test]
+fn each_new_leader_is_the_master_of_all_slots() {
+    let mut cluster = Cluster::start(3, &["--cluster-mode", "yes"]);
+    for _ in 0..2 {
+        for id in cluster.ids().into_iter().filter(|id| cluster.runs(*id)) {
+            let is_right =
+                |ports: &Vec<u16>| ports.len() == 3 && ports[0] == cluster.port(cluster.await_leader());
+            eventually(|| ports(&cluster, id).filter(is_right)).expect("the server names the leader first");
+        }
+        cluster.kill(cluster.await_leader());
+    }
+    let last = cluster.ids().into_iter().find(|id| cluster.runs(*id)).expect("one server is left");
+    let fails = || {
+        let info = cluster.connect(last).try_call(&["CLUSTER", "INFO"])?;
+        text(info).starts_with("cluster_state:fail").then_some(())
+    };
+    eventually(fails).expect("the server is out of service");
+    let ports = eventually(|| ports(&cluster, last)).expect("the server still answers");
+    assert_ne!(ports[0], cluster.port(last), "clients must try another server");
+}
+
+#[test]
+fn the_mode_is_off_until_an_operator_sets_it() {
+    let cluster = Cluster::start(1, &[]);
+    let mut client = cluster.connect(1);
+    assert!(matches!(client.call(&["CLUSTER", "SLOTS"]), Value::Error(_)));
+    assert!(matches!(client.call(&["CONFIG", "SET", "cluster-mode", "1"]), Value::Error(_)));
+    let mut config = Command::new(env!("CARGO_BIN_EXE_pontoon"));
+    let output =
+        config.args(["config", "cluster-mode", "yes", "--servers", &cluster.addresses()[0]]).output();
+    assert_eq!(output.unwrap().stdout, b"cluster-mode = yes\n");
+
+    let info = text(client.call(&["INFO"]));
+    assert!(info.contains("redis_mode:cluster\r") && info.contains("cluster_enabled:1\r"), "{info}");
+    assert!(text(client.call(&["CLUSTER", "INFO"])).starts_with("cluster_state:ok\r\n"));
+    assert_eq!(client.call(&["CLUSTER", "KEYSLOT", "{user1000}.following"]), Value::Integer(3443));
+    let has_own_line = || {
+        let id = text(client.call(&["CLUSTER", "MYID"]));
+        let line = text(client.call(&["CLUSTER", "NODES"]));
+        let start = format!("{id} {}@0 myself,master - ", cluster.addresses()[0]);
+        (line.starts_with(&start) && line.ends_with(" connected 0-16383\n")).then_some(())
+    };
+    eventually(has_own_line).expect("the server is the master");
+    for request in [&["READONLY"][..], &["ASKING"], &["SELECT", "3"], &["MSET", "a", "1", "b", "2"]] {
+        assert_eq!(client.call(request), Value::OK, "{request:?}");
+    }
+}

@@ -1,0 +1,42 @@
+//! Commands about replication. To a client, each server is a master without replicas.
+
+use bytes::Bytes;
+use pontoon_kv::registry::*;
+use pontoon_wire::resp::Value;
+
+use super::{Handler, Reject, ServerCommand, bulk, command, integer};
+use crate::client::{service::Service, state::ConnectionState};
+
+const WAITS: Class = class(&[NOSCRIPT]).of(Categories::CONNECTION);
+
+pub(super) const COMMANDS: &[ServerCommand] = &[
+    command("role", 1, class(&[ADMIN, NOSCRIPT, LOADING, STALE, FAST]), Handler::Value(role))
+        .summary("Returns master, because every server takes writes"),
+    command("wait", 3, WAITS, Handler::Value(wait))
+        .summary("Returns how many other servers certainly have all acknowledged writes"),
+    command("waitaof", 4, WAITS, Handler::Value(waitaof))
+        .summary("Returns 1 for this server's disk, and the number that WAIT returns"),
+];
+
+fn role(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+    let applied = service.core.status().replica.applied.0;
+    Ok(Value::Array(vec![bulk("master"), Value::Integer(applied.cast_signed()), Value::Array(Vec::new())]))
+}
+
+fn waitaof(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+    if !matches!(integer::<i64>(&words[1])?, 0 | 1) {
+        return Err(Reject::Other("ERR value is out of range, value must between 0 and 1".to_string()));
+    }
+    Ok(Value::Array(vec![Value::Integer(1), wait(&words[1..], state, service)?]))
+}
+
+/// Answers immediately: an acknowledged write is already on the disks of a majority.
+fn wait(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+    integer::<i64>(&words[1])?;
+    let timeout = integer::<i64>(&words[2])
+        .map_err(|_| Reject::Other("ERR timeout is not an integer or out of range".to_string()))?;
+    if timeout < 0 {
+        return Err(Reject::Other("ERR timeout is negative".to_string()));
+    }
+    Ok(Value::Integer(service.core.status().replica.membership.voters.len() as i64 / 2))
+}
