@@ -29,6 +29,7 @@
 #![forbid(unsafe_code)]
 
 mod encode;
+mod frame;
 mod inline;
 mod numbers;
 mod reply;
@@ -39,6 +40,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 
 pub use encode::{Sink, encode, encode_request};
+pub use frame::FrameParser;
 pub use numbers::{format_double, parse_integer};
 pub use reply::{ReplyLimits, ReplyParser};
 pub use request::{BULK_BYTES_HARD_MAX, Parsed, RequestLimits, RequestParser};

@@ -2,7 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 use pontoon_random::{Rng, for_seeds};
-use pontoon_resp::{Protocol, ProtocolError, ReplyLimits, ReplyParser, Value, encode};
+use pontoon_resp::{FrameParser, Protocol, ProtocolError, ReplyLimits, ReplyParser, Value, encode};
 
 fn encoded(value: &Value, protocol: Protocol) -> BytesMut {
     let mut out = BytesMut::new();
@@ -54,6 +54,21 @@ fn each_type_has_its_bytes_in_each_protocol() {
 fn a_text_cannot_forge_a_second_reply() {
     let forged = Value::Error("ERR unknown command 'x\r\n+OK'".into());
     assert_eq!(encoded(&forged, Protocol::Resp2), &b"-ERR unknown command 'x  +OK'\r\n"[..]);
+}
+
+#[test]
+fn frames_keep_their_bytes_at_any_split() {
+    for_seeds(0..500, |seed| {
+        let random = &mut Rng::new(seed);
+        let protocol = *random.pick(&[Protocol::Resp2, Protocol::Resp3]);
+        let sent: Vec<Bytes> = (0..4).map(|_| encoded(&value(random, 4), protocol).freeze()).collect();
+        let (mut parser, mut buf, mut received) = (FrameParser::default(), BytesMut::new(), Vec::new());
+        for packet in sent.concat().chunks(1 + random.index(20)) {
+            buf.extend_from_slice(packet);
+            received.extend(std::iter::from_fn(|| parser.parse(&mut buf).expect("well-formed")));
+        }
+        assert_eq!(received, sent);
+    });
 }
 
 #[test]

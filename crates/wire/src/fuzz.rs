@@ -60,6 +60,10 @@ pub fn resp_reply(data: &[u8]) {
             Ok::<_, ProtocolError>(value.map(|value| format!("{value:?}")))
         }
     });
+    check_packets(data, || {
+        let mut parser = pontoon_resp::FrameParser::default();
+        move |buf: &mut BytesMut| parser.parse(buf)
+    });
 }
 
 /// Checks that a reply survives encoding. Compares encodings, because a status loses its line ends

@@ -1,0 +1,59 @@
+//! Splits replies without decoding them, for proxies.
+
+use bytes::{Bytes, BytesMut};
+
+use crate::{ProtocolError, parse_integer};
+
+/// Removes replies from the front of a buffer, and returns their bytes unchanged. Understands RESP2
+/// and RESP3 without attributes. An incomplete reply stays in the buffer, so the caller must limit
+/// that. After an error, close the connection.
+#[derive(Debug, Default)]
+pub struct FrameParser {
+    /// Start of the next line. This may be behind the end of the buffer, while a string arrives.
+    at: usize,
+    /// Number of bytes from `at` on that contain no line end.
+    scanned: usize,
+    /// Number of values of the current reply from `at` on.
+    left: usize,
+}
+
+impl FrameParser {
+    /// Removes the first reply from `buf`. Call this until it returns `None`: then `buf` contains
+    /// no complete reply.
+    ///
+    /// # Errors
+    ///
+    /// The bytes are no RESP.
+    pub fn parse(&mut self, buf: &mut BytesMut) -> Result<Option<Bytes>, ProtocolError> {
+        self.left += usize::from(self.at == 0 && self.left == 0);
+        while self.left > 0 {
+            let Some(rest) = buf.get(self.at..) else { return Ok(None) };
+            let Some(end) = rest[self.scanned..].iter().position(|&byte| byte == b'\n') else {
+                self.scanned = rest.len();
+                return Ok(None);
+            };
+            let line = &rest[..=self.scanned + end];
+            let (bytes, values) = announced(line)?;
+            self.at = self.at.saturating_add(line.len()).saturating_add(bytes);
+            (self.scanned, self.left) = (0, (self.left - 1).saturating_add(values));
+        }
+        Ok((buf.len() >= self.at).then(|| buf.split_to(std::mem::take(&mut self.at)).freeze()))
+    }
+}
+
+/// Returns the number of bytes and the number of values that belong to a line, and follow it.
+fn announced(line: &[u8]) -> Result<(usize, usize), ProtocolError> {
+    let [kind, text @ .., b'\r', b'\n'] = line else { return Err(ProtocolError::Malformed("line")) };
+    let length = || {
+        let length = parse_integer(text).and_then(|length| usize::try_from(length).ok());
+        length.ok_or(ProtocolError::Malformed("length"))
+    };
+    match kind {
+        b'+' | b'-' | b':' | b'_' | b'#' | b',' | b'(' => Ok((0, 0)),
+        b'$' | b'*' if text == b"-1" => Ok((0, 0)),
+        b'$' | b'!' | b'=' => Ok((length()?.saturating_add(2), 0)),
+        b'*' | b'~' | b'>' => Ok((0, length()?)),
+        b'%' => Ok((0, length()?.saturating_mul(2))),
+        other => Err(ProtocolError::UnknownReplyType(*other)),
+    }
+}
