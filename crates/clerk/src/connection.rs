@@ -4,30 +4,17 @@ use std::{io, net::SocketAddr, sync::Arc};
 
 use bytes::{Buf, Bytes, BytesMut};
 use pontoon_resp::{ReplyLimits, ReplyParser, Value, encode_request};
-use rustls::pki_types::ServerName;
 use tokio::{
-    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
-    net::TcpStream,
+    io::{AsyncReadExt, AsyncWriteExt},
     sync::mpsc,
 };
-use tokio_rustls::TlsConnector;
 use tracing::debug;
 
-use crate::{ClerkOptions, machine::ConnectionId};
-
-#[derive(Debug)]
-pub(crate) enum Event {
-    /// The connection to this address is open and authenticated.
-    Connected(SocketAddr),
-    /// The server refused the password. `Lost` follows.
-    AuthFailed(String),
-    /// A part of a long request was sent, or a part of a long reply has arrived.
-    Progress,
-    /// Replies, in the order of the requests.
-    Replies(Vec<Value>),
-    /// The connection has ended, or could not be opened. This is its last event.
-    Lost(String),
-}
+use crate::{
+    ClerkOptions,
+    machine::{ConnectionId, Input},
+    transport::{self, Writer},
+};
 
 const READ_BYTES: usize = 64 << 10;
 
@@ -40,7 +27,7 @@ pub(crate) async fn run(
     server: String,
     connection: ConnectionId,
     packets: mpsc::UnboundedReceiver<Bytes>,
-    events: mpsc::Sender<(ConnectionId, Event)>,
+    events: mpsc::Sender<Vec<Input>>,
 ) {
     let events = Events { connection, events };
     let reason = match open(&options, &server).await {
@@ -49,11 +36,11 @@ pub(crate) async fn run(
         {
             Err(error) => error,
             Ok(Err(refusal)) => {
-                events.send(Event::AuthFailed(refusal.clone())).await;
+                events.send(vec![Input::AuthFailed(connection, refusal.clone())]).await;
                 io::Error::other(refusal)
             }
             Ok(Ok(())) => {
-                events.send(Event::Connected(address)).await;
+                events.send(vec![Input::Connected(connection, address.to_string())]).await;
                 tokio::select! {
                     error = write(packets, &mut writer, &events) => error,
                     error = read(&mut reader, &events) => error,
@@ -62,48 +49,29 @@ pub(crate) async fn run(
         },
     };
     debug!(server, %reason, "connection ended");
-    events.send(Event::Lost(reason.to_string())).await;
+    events.send(vec![Input::Lost(connection, reason.to_string())]).await;
 }
 
 struct Events {
     connection: ConnectionId,
-    events: mpsc::Sender<(ConnectionId, Event)>,
+    events: mpsc::Sender<Vec<Input>>,
 }
 
 impl Events {
-    async fn send(&self, event: Event) {
+    async fn send(&self, inputs: Vec<Input>) {
         // An error means that the driver has ended.
-        let _ = self.events.send((self.connection, event)).await;
+        let _ = self.events.send(inputs).await;
     }
 }
 
-/// The sending side of a connection, with TLS or without.
-type Writer = Box<dyn AsyncWrite + Send + Unpin>;
-
 struct Reader {
-    socket: Box<dyn AsyncRead + Send + Unpin>,
+    socket: transport::Reader,
     parser: ReplyParser,
     buffer: BytesMut,
 }
 
 async fn open(options: &ClerkOptions, server: &str) -> io::Result<(SocketAddr, Reader, Writer)> {
-    let socket = TcpStream::connect(server).await?;
-    let address = socket.peer_addr()?;
-    // The driver batches requests itself. Nagle's algorithm would only delay them.
-    socket.set_nodelay(true)?;
-    let (socket, writer): (Box<dyn AsyncRead + Send + Unpin>, Writer) = match &options.tls {
-        None => {
-            let (reader, writer) = socket.into_split();
-            (Box::new(reader), Box::new(writer))
-        }
-        Some(config) => {
-            let host = server.rsplit_once(':').map_or(server, |(host, _)| host).trim_matches(['[', ']']);
-            let name = ServerName::try_from(host.to_string()).map_err(io::Error::other)?;
-            let stream = TlsConnector::from(config.clone()).connect(name, socket).await?;
-            let (reader, writer) = tokio::io::split(stream);
-            (Box::new(reader), Box::new(writer))
-        }
-    };
+    let (address, socket, writer) = transport::open(options, server, server).await?;
     let limits = ReplyLimits {
         bulk_bytes_max: options.reply_bytes_max,
         reply_bytes_max: options.reply_bytes_max,
@@ -156,7 +124,7 @@ async fn write(
                 return error;
             }
             if !is_first {
-                events.send(Event::Progress).await;
+                events.send(vec![Input::Progress(events.connection)]).await;
             }
             is_first = false;
         }
@@ -172,15 +140,15 @@ async fn read(reader: &mut Reader, events: &Events) -> io::Error {
         if let Err(error) = reader.receive().await {
             return error;
         }
-        let mut values = Vec::new();
+        let mut inputs = Vec::new();
         let error = loop {
             match reader.parsed() {
-                Ok(Some(value)) => values.push(value),
+                Ok(Some(value)) => inputs.push(Input::Reply(events.connection, value)),
                 Ok(None) => break None,
                 Err(error) => break Some(error),
             }
         };
-        events.send(if values.is_empty() { Event::Progress } else { Event::Replies(values) }).await;
+        events.send(if inputs.is_empty() { vec![Input::Progress(events.connection)] } else { inputs }).await;
         if let Some(error) = error {
             return error;
         }

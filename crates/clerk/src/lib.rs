@@ -60,6 +60,7 @@ mod driver;
 mod error;
 pub mod machine;
 mod options;
+pub mod transport;
 
 pub use bytes::Bytes;
 pub use clerk::Clerk;

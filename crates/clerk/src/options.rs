@@ -115,7 +115,12 @@ impl ClerkOptions {
         self
     }
 
-    pub(crate) fn check(&self) -> Result<(), OptionsError> {
+    /// Checks the options, as [`Clerk::connect`](crate::Clerk::connect) does.
+    ///
+    /// # Errors
+    ///
+    /// There is no server, an address is malformed, or a time or limit is zero.
+    pub fn check(&self) -> Result<(), OptionsError> {
         if self.servers.is_empty() {
             return Err(OptionsError::NoServers);
         }

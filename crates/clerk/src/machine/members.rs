@@ -36,7 +36,8 @@ fn parse(reply: &Value) -> Vec<Member> {
 
 impl ClerkMachine {
     /// Asks a server for the members, unless the Clerk may use only the servers in its options.
-    pub(super) fn ask_for_members(&mut self, connection: ConnectionId) {
+    /// The machine does that by itself on each new connection.
+    pub fn ask_for_members(&mut self, connection: ConnectionId) {
         if self.phase == Phase::Serving
             && self.options.members_max > 0
             && let Some(server) = self.servers.server_of(connection)

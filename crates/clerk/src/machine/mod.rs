@@ -49,8 +49,9 @@ use backoff::Backoff;
 use calls::{Call, Queues};
 use servers::{Choice, RequestId, Servers, Timeout};
 use session::Session;
-use verdict::Verdict;
 
+pub use servers::Endpoint;
+pub use verdict::Verdict;
 pub use wire_request::WireRequest;
 
 /// Identifies a call. The driver chooses a new id for each call.
@@ -245,6 +246,18 @@ impl ClerkMachine {
     /// because another server may get the same number.
     pub fn address(&self, server: usize) -> &str {
         self.servers.address(server)
+    }
+
+    /// Sends new requests to the server with this [name](Endpoint::name) first, unless it's silent
+    /// or has just failed.
+    pub fn prefer(&mut self, name: &str) {
+        self.servers.prefer(name);
+    }
+
+    /// Returns the server at the other end of a connection, unless the connection was given up.
+    pub fn endpoint(&self, connection: ConnectionId) -> Option<Endpoint> {
+        let server = &self.servers.servers[self.servers.server_of(connection)?];
+        Some(Endpoint { name: server.address.clone(), address: server.ip_address.clone() })
     }
 
     /// Returns the time of the next [`Input::Tick`], unless another event comes first. Every step

@@ -6,6 +6,15 @@ use std::{collections::VecDeque, time::Duration};
 use super::{CallId, ConnectionId};
 use crate::ClerkOptions;
 
+/// A server that the Clerk has reached.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Endpoint {
+    /// `host:port`, as in [`ClerkOptions::servers`] or in the list of members.
+    pub name: String,
+    /// The IP address and port that the name has led to.
+    pub address: String,
+}
+
 #[derive(Debug)]
 pub(super) struct Servers {
     /// The servers in the options, then those learned from the cluster.
@@ -133,6 +142,11 @@ impl Servers {
 
     fn is_connecting_to_learned(&self) -> bool {
         self.servers[self.given..].iter().any(|server| matches!(server.state, State::Connecting { .. }))
+    }
+
+    pub(super) fn prefer(&mut self, address: &str) {
+        let found = self.servers.iter().position(|server| server.address == address);
+        self.preferred = found.unwrap_or(self.preferred);
     }
 
     /// Prefers the next server if this one was preferred.

@@ -4,7 +4,7 @@ use pontoon_resp::Value;
 
 /// The meaning of a reply for its attempt, and for other attempts of the same request.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum Verdict {
+pub enum Verdict {
     /// The request was executed, now or by an earlier attempt. This is its result.
     Result(Value),
     /// The request is wrong and changed nothing. Every server rejects it.
@@ -14,8 +14,13 @@ pub(super) enum Verdict {
     Refused(String),
     /// This attempt was not executed: the server refuses our password. Other servers may accept it.
     AuthFailed(String),
-    /// This attempt was not executed. A later attempt may succeed. `elsewhere`: try another server.
-    Retry { reason: String, elsewhere: bool },
+    /// This attempt was not executed. A later attempt may succeed.
+    Retry {
+        /// The server's error.
+        reason: String,
+        /// Whether another server may accept the request now.
+        elsewhere: bool,
+    },
     /// The session has expired. Neither this attempt nor a later one is executed in it.
     SessionExpired(String),
     /// The Clerk has given up this write's seq. Neither this attempt nor a later one is executed.
@@ -27,7 +32,8 @@ pub(super) enum Verdict {
 }
 
 impl Verdict {
-    pub(super) fn of(reply: Value) -> Verdict {
+    /// Judges a reply. An error counts as the server's own, although a script can return any text.
+    pub fn of(reply: Value) -> Verdict {
         let error = match reply {
             Value::Error(error) => error.into_owned(),
             result => return Verdict::Result(result),
