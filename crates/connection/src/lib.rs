@@ -17,6 +17,7 @@
 //!   [`transaction`] and [`pubsub`] have such requests.
 //! - [`notify`] lists the clients that wait for data or messages. The connections of a server share
 //!   these lists with the thread that applies the log, so the lists have locks.
+//! - [`proxy`] has the requests and notices by which a proxy moves its client to another server.
 //! - [`reply`] converts the core's answers to replies.
 
 #![warn(clippy::missing_errors_doc)]
@@ -26,6 +27,7 @@ mod machine;
 pub mod notify;
 mod order;
 mod pipeline;
+pub mod proxy;
 pub mod pubsub;
 pub mod reply;
 mod task;
@@ -34,5 +36,13 @@ pub mod transaction;
 mod window;
 
 pub use machine::{ConnectionMachine, Host, REQUEST_TIMEOUT_DEFAULT};
+pub use order::is_quick;
 pub use task::{Action, Progress, Task, Wakeup};
 pub use timer::{RequestTimer, copies};
+
+/// Whether a request is a line of HTTP. A web page can make a browser send a `POST` to any address
+/// that the browser reaches, with Redis commands in the body. Redis closes the connection at the
+/// same two words.
+pub fn is_http(words: &[bytes::Bytes]) -> bool {
+    [&b"post"[..], b"host:"].iter().any(|word| words[0].eq_ignore_ascii_case(word))
+}

@@ -12,6 +12,7 @@ use pontoon_resp::{Protocol, Sink, Value};
 use crate::{
     Action, Progress, RequestTimer, Task, Wakeup,
     pipeline::Pipeline,
+    proxy::Notice,
     reply::{self, Outcome},
     window::Window,
 };
@@ -144,6 +145,7 @@ impl<S> ConnectionMachine<S> {
                 self.reply(reply, host);
             }
             Action::Replies(replies) => self.end(&timer, Some(Duration::ZERO), replies, host),
+            Action::Notices(notices) => self.notify(notices),
             Action::Queued => {
                 host.on_end(&timer, None, Outcome::Done);
                 self.reply(Value::Simple("QUEUED".into()), host);
@@ -165,6 +167,11 @@ impl<S> ConnectionMachine<S> {
         // As in Redis, confirmations of subscriptions are sent in any case.
         let protocol = reply_protocol(host).or(matches!(reply, Value::Push(_)).then(|| host.protocol()));
         self.pipeline.complete(reply, protocol);
+    }
+
+    /// Sends notices to a proxy, after the replies to all earlier requests.
+    pub fn notify(&mut self, notices: impl IntoIterator<Item = Notice>) {
+        notices.into_iter().for_each(|notice| self.pipeline.complete(notice.into(), Some(Protocol::Resp3)));
     }
 
     /// Takes the core's answer to a request.
@@ -353,6 +360,7 @@ impl<S> ConnectionMachine<S> {
                 self.task = Some(running);
             }
             Progress::Replies(replies) => self.end(&running.timer, time, replies, host),
+            Progress::Notices(notices) => self.notify(notices),
             Progress::Answer(answer) => {
                 self.refuse_after(&answer);
                 host.on_end(&running.timer, time, reply::outcome(&answer).0);

@@ -6,7 +6,7 @@
 //! for their answers.
 //!
 //! A mixed pipeline would change paths at each request. Therefore a quick read behind a write
-//! becomes a [`Request::LoggedRead`], and stays on the path of the writes. Requests in sessions
+//! becomes a [`Request::LoggedRead`], and stays on the path of the writes. Requests with `ONCE`
 //! have no order.
 
 use pontoon_kv::{
@@ -43,10 +43,14 @@ pub(crate) enum Access {
 impl Order {
     /// Returns how a request can be submitted now, or `None` if it must wait for earlier requests.
     pub(crate) fn access(&self, request: &Request) -> Option<Access> {
-        let Request::Plain(command) = request else { return Some(Access::Unordered) };
-        if !command.is_read() {
-            return (self.reads == 0).then_some(Access::Write);
+        match request {
+            Request::Plain(command) if command.is_read() => self.read_access(command),
+            Request::Plain(_) | Request::Proxied(..) => (self.reads == 0).then_some(Access::Write),
+            _ => Some(Access::Unordered),
         }
+    }
+
+    fn read_access(&self, command: &Command) -> Option<Access> {
         if self.writes == 0 || planted(Mutant::PipelineOrderedByKey) {
             // If this read followed the logged reads into the log, one write could send an endless
             // stream of reads there.
@@ -82,6 +86,6 @@ impl Order {
 }
 
 /// Whether a read is cheap, whatever the data is.
-fn is_quick(read: &Command) -> bool {
+pub fn is_quick(read: &Command) -> bool {
     read.spec().has(FAST) && read.args().len() <= QUICK_ARGUMENTS_MAX && read.only_key().is_some()
 }

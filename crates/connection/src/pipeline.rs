@@ -170,6 +170,7 @@ impl Pipeline {
         let (request, read) = match (request, access) {
             // A logged read is never postponed. Submitted again, it would see later writes.
             (Request::Plain(command), Access::LoggedRead) => (Request::LoggedRead(command), None),
+            (request, Access::Write) => (request, None),
             (request, _) => {
                 let read = request.command().is_some_and(Command::is_read).then(|| Box::new(request.clone()));
                 (request, read)

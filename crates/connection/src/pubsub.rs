@@ -8,7 +8,7 @@ use pontoon_resp::{Protocol, Sink, Value};
 
 use crate::{
     Action, Task, copies,
-    notify::{MAILBOX_BYTES_MAX, Subscription, Topic},
+    notify::{Delivery, MAILBOX_BYTES_MAX, Position, Subscription, Topic},
     reply,
 };
 
@@ -17,7 +17,7 @@ use crate::{
 const NAME_BYTES_MAX: usize = 4096;
 
 /// Returns a connection's subscriptions if the client may add these names, or else an error reply.
-pub type Permit<S> = for<'a> fn(&'a mut S, &[Bytes]) -> Result<&'a mut Subscription, Value>;
+pub type Permit<S> = for<'a> fn(&'a mut S, Topic, &[Bytes]) -> Result<&'a mut Subscription, Value>;
 
 /// Handles `SUBSCRIBE`, `PSUBSCRIBE` or `SSUBSCRIBE`.
 ///
@@ -31,7 +31,28 @@ pub fn subscribe<S: 'static>(topic: Topic, names: &[Bytes], permit: Permit<S>) -
     let (bytes, names) = (names.iter().map(Bytes::len).sum(), copies(names));
     let task = Task::after_reply(Command::exists([Bytes::new()]), move |state, reply| match reply {
         Reply::Error(_) => vec![reply::executed(reply)],
-        _ => permit(state, &names).map_or_else(|error| vec![error], |own| add(topic, names, own)),
+        _ => permit(state, topic, &names).map_or_else(|error| vec![error], |own| add(topic, names, own)),
+    });
+    Action::Task(task.holding(bytes))
+}
+
+/// Continues the subscriptions that a proxy's client had on another server, with the messages after
+/// `position`. The reply is `OK`, or an error if the client would miss messages.
+pub fn renew<S: 'static>(position: Position, names: Vec<(Topic, Bytes)>, permit: Permit<S>) -> Action<S> {
+    let bytes = names.iter().map(|(_, name)| name.len()).sum();
+    let renew = move |state: &mut S| {
+        for (topic, name) in &names {
+            permit(state, *topic, std::slice::from_ref(name))?;
+        }
+        let is_short = names.iter().all(|(_, name)| name.len() <= NAME_BYTES_MAX);
+        match is_short && permit(state, Topic::Channel, &[])?.renew(&names, position) {
+            true => Ok(Value::OK),
+            false => Err(reply::error("ERR the subscriber may have missed messages")),
+        }
+    };
+    let task = Task::after_reply(Command::exists([Bytes::new()]), move |state, reply| match reply {
+        Reply::Error(_) => vec![reply::executed(reply)],
+        _ => vec![renew(state).unwrap_or_else(|error| error)],
     });
     Action::Task(task.holding(bytes))
 }
@@ -83,9 +104,18 @@ pub fn encode_messages<O: Sink>(
     output: &mut O,
     output_bytes: fn(&O) -> usize,
 ) -> Result<(), &'static str> {
-    let deliveries = subscription.take_deliveries(waker)?.into_iter();
+    encode_deliveries(subscription.take_deliveries(waker)?, subscription, protocol, output, output_bytes)
+}
+
+pub(crate) fn encode_deliveries<O: Sink>(
+    deliveries: Vec<Delivery>,
+    subscription: &Subscription,
+    protocol: Protocol,
+    output: &mut O,
+    output_bytes: impl Fn(&O) -> usize,
+) -> Result<(), &'static str> {
     // After `UNSUBSCRIBE`, the client would take a late message for the reply to a later request.
-    for (pattern, message) in deliveries.filter(|delivery| subscription.wants(delivery)) {
+    for (pattern, message) in deliveries.into_iter().filter(|delivery| subscription.wants(delivery)) {
         let word = match pattern {
             Some(_) => "pmessage",
             None if message.audience == Audience::ShardChannel => "smessage",

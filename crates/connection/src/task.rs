@@ -9,12 +9,16 @@ use pontoon_kv::{Command, Reply};
 use pontoon_replica::{Answer, Request};
 use pontoon_resp::Value;
 
+use crate::proxy::Notice;
+
 /// The meaning of a client's request. `S` is the driver's state of the connection.
 pub enum Action<S> {
     /// Send this reply.
     Reply(Value),
     /// Send these replies to one request.
     Replies(Vec<Value>),
+    /// Send these notices to a proxy, in place of a reply.
+    Notices(Vec<Notice>),
     /// The command is part of a transaction now.
     Queued,
     /// Submit this request to the core, whose answer is the reply. Later requests needn't wait.
@@ -58,6 +62,8 @@ pub enum Progress {
     Wait(Option<Instant>),
     /// The task ends with these replies.
     Replies(Vec<Value>),
+    /// The task ends with these notices for a proxy.
+    Notices(Vec<Notice>),
     /// The task ends as a plain request with this answer would.
     Answer(Answer),
     /// The task ends without a reply, and the connection closes for this reason.
@@ -70,7 +76,7 @@ impl<S> Action<S> {
         match self {
             Action::Request(request) => Some(request),
             Action::Task(task) => task.request.as_ref(),
-            Action::Reply(_) | Action::Replies(_) | Action::Queued => None,
+            Action::Reply(_) | Action::Replies(_) | Action::Notices(_) | Action::Queued => None,
         }
     }
 }

@@ -160,6 +160,20 @@ impl Transaction {
         Value::OK
     }
 
+    /// The watched keys, each with its database and its revision.
+    pub(crate) fn watched(&self) -> impl Iterator<Item = (Database, &Bytes, i64)> {
+        self.watched.iter().map(|((database, key), revision)| (*database, key, *revision))
+    }
+
+    /// Watches a key since it had this revision, on any server.
+    pub fn watch_since(&mut self, database: Database, key: &Bytes, revision: i64) -> Value {
+        self.on_watched(
+            database,
+            vec![Bytes::copy_from_slice(key)],
+            Reply::Array(vec![Reply::Integer(revision)]),
+        )
+    }
+
     /// Forgets all watched keys.
     pub fn unwatch(&mut self) {
         *self = Transaction { queue: self.queue.take(), ..Transaction::default() };

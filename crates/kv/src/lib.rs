@@ -89,7 +89,7 @@ pub use machine::{
     prefetch::Prefetch,
     proposal::{
         self, CallId, Change, Entry, Outcome, Proposal, Proposals, ProposalsBuilder, Proposer, Refusal,
-        SessionKind, WaitKey,
+        SessionKind, Slot, WaitKey,
     },
     session,
     system::ClusterRecord,

@@ -333,7 +333,7 @@ impl<S: Store> Machine<S> {
         state.damage.take().into_iter().for_each(|damage| damage.add_to(&mut self.damage));
         let (batch, messages) = state.finish();
         if let Some(observer) = &self.observer {
-            observer.on_entries(&batch, messages);
+            observer.on_entries(self.applied.index, &batch, messages);
         }
         self.store.write(self.applied.index, batch)?;
         Ok(outcomes)
@@ -385,7 +385,7 @@ mod tests {
                 0 | 1 => Proposal::Open { call, kind, random: index },
                 2 => Proposal::KeepAlive { call, kind, session },
                 3 => Proposal::Close { call, kind, session },
-                4 | 5 => Proposal::Server { session, seq, ack, attempt: 1, command },
+                4 | 5 => Proposal::Server { session, seq, ack, attempt: 1, slot: None, command },
                 6 => Proposal::Admin { call, change },
                 _ => Proposal::Once { session, seq, ack, command },
             };

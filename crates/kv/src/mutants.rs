@@ -149,6 +149,18 @@ pub enum Mutant {
     PopHasDeadline,
     /// A connection closes while the attempt of its blocking command is in the log.
     ClosesDuringPop,
+    /// A proxy's write is executed although a later one has been, or an earlier one hasn't.
+    SlotsUnordered,
+    /// A proxy gives a write a new number when it sends the write again.
+    ProxyRenumbers,
+    /// A proxy sends a write before it has the replies to the reads in front of it.
+    ProxyWritesPassReads,
+    /// A proxy waits for data on another server without asking for the outcome of the last attempt.
+    ProxyForgetsPop,
+    /// A proxy doesn't tell the next server which keys its client watches.
+    ProxyForgetsWatch,
+    /// A server renews a subscription without the messages that the subscriber has missed.
+    RenewalSkipsMessages,
     /// Clients get one another's replies.
     RepliesCrossed,
     /// Entries are acknowledged although the sync failed.

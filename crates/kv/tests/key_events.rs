@@ -143,7 +143,7 @@ XGROUP CREATE new g $ MKSTREAM = new xgroup-create";
 struct Subscriber(Arc<Mutex<Vec<String>>>);
 
 impl Observer for Subscriber {
-    fn on_entries(&self, _: &WriteBatch, messages: Vec<Message>) {
+    fn on_entries(&self, _: pontoon_kv::Index, _: &WriteBatch, messages: Vec<Message>) {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let events = messages.iter().filter_map(|message| {
             let key = message.channel.strip_prefix(b"__keyspace@0__:")?;

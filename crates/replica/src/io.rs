@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use pontoon_kv::{
     Applied, Change, ClusterTime, Command, Entry, Index, Members, NodeId, Outcome, Refusal, Reply, Seq,
-    SessionId, Term, WaitKey,
+    SessionId, Slot, Term, WaitKey,
 };
 
 use crate::message::{HardState, Message, SnapshotMeta};
@@ -27,6 +27,9 @@ pub enum Request {
     /// unless the client gets the reply. So once the write is proposed, it has no deadline until
     /// [`Input::ClientLeft`].
     Take(Command),
+    /// A write of a proxy, or a read between its writes. It's proposed like a plain write, but
+    /// takes effect only once, however many servers get it.
+    Proxied(Slot, Command),
     /// A `ONCE` command. It takes effect exactly once in the client's session, even if the client
     /// repeats it. Reads are executed outside of the session, because reading twice is harmless.
     Once {
@@ -54,6 +57,7 @@ impl Request {
             Request::Plain(command)
             | Request::LoggedRead(command)
             | Request::Take(command)
+            | Request::Proxied(_, command)
             | Request::Once { command, .. } => Some(command),
             _ => None,
         }

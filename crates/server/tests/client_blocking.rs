@@ -162,7 +162,7 @@ async fn a_failed_attempt_does_not_end_the_wait() {
     server.answer(ticket, Reply::NullArray);
 
     let changes = [(pontoon_kv::sole_key(&command("LLEN k")).expect("one key"), None)];
-    server.core.notifier().on_entries(&changes.into(), Vec::new());
+    server.core.notifier().on_entries(pontoon_kv::Index(1), &changes.into(), Vec::new());
     let (ticket, _) = next(&server).await;
     server.core.answer(vec![(ticket, Answer::NotExecuted(NotExecuted::NoMajority))]);
     pass(Duration::from_secs(1)).await;
@@ -243,9 +243,14 @@ async fn no_message_comes_after_the_end_of_its_subscription() {
     let mut subscriber = server.connect().await;
     subscriber.ask(&["SUBSCRIBE", "c"], "*3\r\n$9\r\nsubscribe\r\n$1\r\nc\r\n:1\r\n").await;
     subscriber.send("UNSUBSCRIBE c\r\n").await;
-    let message = Message { audience: Audience::Channel, channel: "c".into(), text: "late".into() };
+    let message = Message {
+        index: pontoon_kv::Index(1),
+        audience: Audience::Channel,
+        channel: "c".into(),
+        text: "late".into(),
+    };
     // The connection hasn't read the request yet: no other task has run.
-    server.core.notifier().on_entries(&WriteBatch::new(), vec![message]);
+    server.core.notifier().on_entries(pontoon_kv::Index(1), &WriteBatch::new(), vec![message]);
     let end = "*3\r\n$11\r\nunsubscribe\r\n$1\r\nc\r\n:0\r\n";
     subscriber.send("PING\r\n").await;
     let mut got = String::new();
@@ -357,7 +362,7 @@ async fn a_client_waits_for_new_entries_from_its_first_look_on() {
     server.answer(next(&server).await.0, Reply::Array(vec![Reply::Bytes("0-0".into())]));
     server.answer(next(&server).await.0, Reply::Error(CommandError::WRONG_TYPE));
     let changes: WriteBatch = [(pontoon_kv::sole_key(&command("XLEN k")).expect("one key"), None)].into();
-    server.core.notifier().on_entries(&changes, Vec::new());
+    server.core.notifier().on_entries(pontoon_kv::Index(1), &changes, Vec::new());
     server.answer(next(&server).await.0, Reply::Array(Vec::new()));
     client.expect("*0\r\n").await;
 }
@@ -454,7 +459,7 @@ async fn a_client_goes_on_waiting_if_its_key_gets_another_type() {
     let changes: WriteBatch = [(pontoon_kv::sole_key(&command("XLEN k")).expect("one key"), None)].into();
     for reply in [Reply::NullArray, Reply::Error(CommandError::WRONG_TYPE)] {
         server.answer(next(&server).await.0, reply);
-        server.core.notifier().on_entries(&changes, Vec::new());
+        server.core.notifier().on_entries(pontoon_kv::Index(1), &changes, Vec::new());
     }
     server.answer(next(&server).await.0, Reply::Array(Vec::new()));
     client.expect("*0\r\n").await;

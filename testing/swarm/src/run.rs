@@ -144,7 +144,8 @@ impl Run {
     fn write(&mut self, command: &Command) -> Reply {
         self.writes += 1;
         let (session, seq) = (self.session, Seq(self.writes));
-        let proposal = Proposal::Server { session, seq, ack: seq, attempt: 1, command: command.clone() };
+        let proposal =
+            Proposal::Server { session, seq, ack: seq, attempt: 1, slot: None, command: command.clone() };
         match self.apply(&[proposal]) {
             Some(Outcome::Reply(reply)) => reply,
             outcome => panic!("the outcome is {outcome:?}"),

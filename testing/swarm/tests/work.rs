@@ -178,7 +178,8 @@ fn filled_machine() -> Machine<MemStore> {
         let form: Vec<_> = line.split(' ').collect();
         let words = Arguments { machine, family, first: size, others: size }.request(&form, number);
         let (command, seq) = (Command::parse(Database::FIRST, &words).unwrap(), seqs.next().unwrap());
-        let outcome = apply(machine, Proposal::Server { session, seq, ack: seq, attempt: 1, command });
+        let outcome =
+            apply(machine, Proposal::Server { session, seq, ack: seq, attempt: 1, slot: None, command });
         assert!(
             matches!(&outcome, Outcome::Reply(reply) if !matches!(reply, Reply::Error(_))),
             "{outcome:?}"

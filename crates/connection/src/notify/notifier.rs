@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use pontoon_kv::{Message, Observer, WriteBatch};
+use pontoon_kv::{Index, Message, Observer, WriteBatch};
 
 use super::{BlockedClients, Subscribers};
 
@@ -27,12 +27,13 @@ impl Notifier {
 }
 
 impl Observer for Notifier {
-    fn on_entries(&self, changes: &WriteBatch, mut messages: Vec<Message>) {
+    fn on_entries(&self, last: Index, changes: &WriteBatch, mut messages: Vec<Message>) {
         self.blocked.on_changes(changes);
         // Clients that use Sentinel trust this channel. So messages that clients `PUBLISH` there
         // aren't delivered, only those of the servers themselves.
         messages.retain(|message| message.channel != SWITCH_MASTER);
         self.subscribers.deliver(messages);
+        self.subscribers.on_applied(last);
     }
 
     fn receivers(&self, message: &Message) -> u64 {

@@ -14,12 +14,21 @@ use std::{
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
-use pontoon_kv::{Audience, Message, glob::matches_within};
+use pontoon_kv::{
+    Audience, Index, Message,
+    glob::matches_within,
+    mutants::{Mutant, planted},
+};
+
+use super::{
+    SWITCH_MASTER,
+    backlog::{Backlog, Position},
+};
 
 /// Maximum size of the messages that a subscriber hasn't taken yet, in bytes. A subscriber with
 /// more is disconnected.
 pub(crate) const MAILBOX_BYTES_MAX: usize = 32 << 20;
-const MESSAGE_OVERHEAD_BYTES: usize = 128;
+pub(super) const MESSAGE_OVERHEAD_BYTES: usize = 128;
 
 /// Prefix of the channels for keyspace notifications: `__keyspace@` and `__keyevent@`.
 const KEY_EVENTS: &[u8] = b"__key";
@@ -52,6 +61,11 @@ pub enum Topic {
     ShardChannel,
 }
 
+impl Topic {
+    /// All kinds, in the order of their numbers.
+    pub const ALL: [Topic; 3] = [Topic::Channel, Topic::Pattern, Topic::ShardChannel];
+}
+
 impl From<Audience> for Topic {
     fn from(audience: Audience) -> Topic {
         match audience {
@@ -64,6 +78,8 @@ impl From<Audience> for Topic {
 /// All subscriptions of a server's clients.
 #[derive(Debug, Default)]
 pub struct Subscribers {
+    /// Locked before the mailboxes, for the delivery of each message.
+    backlog: Mutex<Backlog>,
     mailboxes: RwLock<Mailboxes>,
     /// Whether there are any subscriptions.
     exist: AtomicBool,
@@ -105,16 +121,16 @@ pub struct Subscription {
 impl Subscribers {
     /// Puts messages into the mailboxes of their subscribers.
     pub fn deliver(&self, messages: Vec<Message>) {
-        if messages.is_empty() || !self.exist() {
-            return;
-        }
         for message in messages {
-            // The lock is taken for each message separately, so that clients can subscribe in
+            // The locks are taken for each message separately, so that clients can subscribe in
             // between.
-            let mailboxes = self.mailboxes.read();
+            let (mut backlog, mailboxes) = (self.backlog.lock(), self.mailboxes.read());
             // The message is a slice of its log entry. A copy lets the entry's memory be freed.
             let [channel, text] = [&message.channel, &message.text].map(|part| Bytes::copy_from_slice(part));
             let message = Arc::new(Message { channel, text, ..message });
+            if !is_local(&message.channel) {
+                backlog.push(message.clone());
+            }
             let topic = (message.audience.into(), message.channel.clone());
             for mailbox in mailboxes.get(&topic).into_iter().flatten() {
                 mailbox.push((None, message.clone()));
@@ -126,6 +142,11 @@ impl Subscribers {
                 subscribers.iter().for_each(|to| to.push((Some(pattern.clone()), message.clone())));
             }
         }
+    }
+
+    /// Records that the messages of all entries up to this one are delivered.
+    pub(crate) fn on_applied(&self, last: Index) {
+        self.backlog.lock().on_applied(last);
     }
 
     /// Number of subscriptions of this server's clients that match a message.
@@ -153,6 +174,7 @@ impl Subscribers {
 
     /// Disconnects all subscribers, because they have missed messages.
     pub(crate) fn disconnect_all(&self) {
+        self.backlog.lock().on_gap();
         for mailbox in self.mailboxes.read().values().flatten() {
             mailbox.fail("the server has skipped messages, because it was too far behind");
         }
@@ -179,6 +201,12 @@ impl Subscribers {
         let want_key_events = key_events(Topic::Channel) || key_events(Topic::Pattern);
         self.want_key_events.store(want_key_events, Ordering::Relaxed);
     }
+}
+
+/// Whether a server makes the messages of this channel or pattern itself, so that other servers
+/// don't have them.
+fn is_local(name: &[u8]) -> bool {
+    name.starts_with(KEY_EVENTS) || name == SWITCH_MASTER.as_bytes()
 }
 
 fn patterns(mailboxes: &Mailboxes) -> impl Iterator<Item = (&(Topic, Bytes), &Vec<Arc<Mailbox>>)> {
@@ -273,6 +301,37 @@ impl Subscription {
         }
     }
 
+    /// Begins subscriptions as if they had existed since a position. Returns false if that would
+    /// leave out messages, or take too long. Then the subscriptions may or may not exist.
+    pub(crate) fn renew(&mut self, names: &[(Topic, Bytes)], position: Position) -> bool {
+        const COMPARED_MAX: u64 = 16 * COMPARED_MIN;
+        let is_pattern = |(topic, _): &&(Topic, Bytes)| *topic == Topic::Pattern;
+        let patterns: Vec<Bytes> = names.iter().filter(is_pattern).map(|(_, name)| name.clone()).collect();
+        if names.iter().any(|(_, name)| is_local(name)) || !self.has_room_for(&patterns) {
+            return false;
+        }
+        let subscribers = self.subscribers.clone();
+        let backlog = subscribers.backlog.lock();
+        let Some(missed) = backlog.after(position) else { return false };
+        names.iter().for_each(|(topic, name)| self.add(*topic, name));
+        let mut compared = 0;
+        for message in missed.filter(|_| !planted(Mutant::RenewalSkipsMessages)) {
+            if self.wants(&(None, message.clone())) {
+                self.mailbox.push((None, message.clone()));
+            }
+            for pattern in self.names(Topic::Pattern).filter(|_| message.audience == Audience::Channel) {
+                compared += 1;
+                if matches_within(pattern, &message.channel, &mut compared, COMPARED_MAX) {
+                    self.mailbox.push((Some(pattern.clone()), message.clone()));
+                }
+            }
+            if compared > COMPARED_MAX {
+                return false;
+            }
+        }
+        true
+    }
+
     pub(crate) fn remove(&mut self, topic: Topic, name: &Bytes) {
         let name = (topic, name.clone());
         if self.names.remove(&name) {
@@ -343,6 +402,13 @@ impl Subscription {
         state.bytes = 0;
         Ok(std::mem::take(&mut state.deliveries))
     }
+
+    /// Like [`take_deliveries`](Self::take_deliveries), and returns the position up to which the
+    /// client has all its messages with these.
+    pub(crate) fn take_up_to(&self, waker: &Waker) -> Result<(Vec<Delivery>, Position), &'static str> {
+        let backlog = self.subscribers.backlog.lock();
+        Ok((self.take_deliveries(waker)?, backlog.end))
+    }
 }
 
 impl Drop for Subscription {
@@ -367,6 +433,7 @@ mod tests {
         let usual = subscribe(&subscribers, ["a*", "z*"].map(str::to_string).into_iter());
         let hostile = subscribe(&subscribers, (0..300).map(|number| format!("*{}{number}", "a".repeat(30))));
         let message = |channel: String| Message {
+            index: Index(1),
             audience: Audience::Channel,
             channel: channel.into(),
             text: Bytes::new(),
@@ -387,7 +454,12 @@ mod tests {
         let count = (COMPARED_MIN + COMPARED_PER_BYTE * 1_000) / 1_000;
         let hostile = subscribe(&subscribers, (0..count).map(|number| format!("*b{number}")));
         let usual = subscribe(&subscribers, [format!("{channel}*")].into_iter());
-        let message = Message { audience: Audience::Channel, channel: channel.into(), text: Bytes::new() };
+        let message = Message {
+            index: Index(1),
+            audience: Audience::Channel,
+            channel: channel.into(),
+            text: Bytes::new(),
+        };
         subscribers.deliver(vec![message]);
         assert!(hostile.mailbox.has_failed() && !usual.mailbox.has_failed());
         assert_eq!(usual.mailbox.state.lock().deliveries.len(), 1);

@@ -34,9 +34,14 @@ pub fn block(
         SessionKind::Client => {
             Proposal::Once { session, seq: Seq(seq), ack: Seq(first), command: command(seq) }
         }
-        SessionKind::Server => {
-            Proposal::Server { session, seq: Seq(seq), ack: Seq(first), attempt: 1, command: command(seq) }
-        }
+        SessionKind::Server => Proposal::Server {
+            session,
+            seq: Seq(seq),
+            ack: Seq(first),
+            attempt: 1,
+            slot: None,
+            command: command(seq),
+        },
     };
     (first..first + REQUESTS as u64).map(request).collect()
 }

@@ -1,7 +1,7 @@
 //! Messages to subscribers. They travel through the log, so all subscribers get them in the same
 //! order.
 
-use crate::{Audience, Call, Failure, Message, Reply, exec::spec::*};
+use crate::{Audience, Call, Failure, Reply, exec::spec::*};
 
 const FLAGS: Class = class(&[PUBSUB, LOADING, STALE, FAST]);
 
@@ -17,6 +17,6 @@ pub(crate) const SPECS: &[Spec] = &[
 /// of subscribers on the client's server, unless the command is part of a transaction or a script.
 fn send(call: &mut Call, audience: Audience) -> Result<Reply, Failure> {
     let [channel, text] = call.args() else { return Err(call.spec().arity_error().into()) };
-    call.send(Message { audience, channel: channel.clone(), text: text.clone() })?;
+    call.send(audience, channel.clone(), text.clone())?;
     Ok(Reply::Integer(0))
 }

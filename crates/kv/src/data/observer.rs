@@ -4,7 +4,7 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use crate::WriteBatch;
+use crate::{Index, WriteBatch};
 
 /// Kind of a message's receivers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -18,6 +18,8 @@ pub enum Audience {
 /// Message for the subscribers of a channel. All servers get it from the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Message {
+    /// The log entry that has sent the message.
+    pub index: Index,
     pub audience: Audience,
     pub channel: Bytes,
     pub text: Bytes,
@@ -26,9 +28,9 @@ pub struct Message {
 /// Receives the changes and messages of the entries that a [`Machine`](crate::Machine) applies. The
 /// methods run on the thread that applies the entries, so they must not wait.
 pub trait Observer: fmt::Debug + Send {
-    /// Called before the `changes` of some committed entries are written to the store. `messages`
-    /// are in the order of the log.
-    fn on_entries(&self, changes: &WriteBatch, messages: Vec<Message>);
+    /// Called before the `changes` of the committed entries up to `last` are written to the store.
+    /// `messages` are in the order of the log.
+    fn on_entries(&self, last: Index, changes: &WriteBatch, messages: Vec<Message>);
 
     /// Number of subscriptions of this server's clients that match a message.
     fn receivers(&self, message: &Message) -> u64;

@@ -200,6 +200,6 @@ const SHORT: Class = class(&[FAST, SHORT_REPLY]).of(Categories::CONNECTION);
 const MANAGES: Class = class(&[ADMIN, NOSCRIPT, LOADING, STALE]);
 
 /// Whether a server answers this command itself, without the state machine. Ignores case.
-pub(crate) fn is_of_server(name: &[u8]) -> bool {
+pub fn is_of_server(name: &[u8]) -> bool {
     OF_SERVER.iter().any(|own| own.as_bytes().eq_ignore_ascii_case(name))
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::{
     CallId, Change, ClusterTime, Command, Database, Entry, Index, Limits, NodeId, Proposal, Proposals, Seq,
-    SessionId, SessionKind, Term,
+    SessionId, SessionKind, Slot, Term,
 };
 
 /// Limits so small that short logs reach them. The first entry of a log sets them.
@@ -151,8 +151,23 @@ impl<'a> Author<'a> {
             (SessionKind::Client, false) | (SessionKind::Server, true) => {
                 Proposal::Once { session, seq, ack, command }
             }
-            _ => Proposal::Server { session, seq, ack, attempt, command },
+            _ => Proposal::Server { session, seq, ack, attempt, slot: self.slot(), command },
         }
+    }
+
+    /// Sometimes draws the slot of a proxy's write, in a session of any kind.
+    fn slot(&mut self) -> Option<Slot> {
+        if self.sessions.is_empty() || !self.choices.one_in(3) {
+            return None;
+        }
+        let at = self.choices.below(self.sessions.len() as u64) as usize;
+        let (session, kind, last) = self.sessions[at];
+        let seq = (last + 2).saturating_sub(self.choices.below(4));
+        if kind == SessionKind::Client {
+            self.sessions[at].2 = last.max(seq);
+        }
+        let [ack, after] = [12, 4].map(|behind| Seq(seq.saturating_sub(self.choices.below(behind))));
+        Some(Slot { session, seq: Seq(seq), ack, after, is_attempt: self.choices.one_in(4) })
     }
 
     fn seq(&mut self, last: u64) -> u64 {

@@ -233,7 +233,8 @@ impl Log {
         let read = (command.is_read() && !(may_lag && has_revision)).then(|| self.read(command));
         let (session, seq) = (self.session, Seq(self.next));
         self.next += 1;
-        let proposal = Proposal::Server { session, seq, ack: seq, attempt: 1, command: command.clone() };
+        let proposal =
+            Proposal::Server { session, seq, ack: seq, attempt: 1, slot: None, command: command.clone() };
         let Some(Outcome::Reply(reply)) = self.apply(&[proposal]) else { panic!("{command:?} has no reply") };
         if let Some(read) = read.filter(|read| is_certain(command) && !has_error(read) && !has_error(&reply))
         {

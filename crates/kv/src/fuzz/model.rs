@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use crate::{
     Change, Command, CommandError, Entry, Limits, Outcome, Proposal, Refusal, Reply, SessionId, SessionKind,
+    Slot,
 };
 
 /// The expected behavior of the machine.
@@ -128,7 +129,7 @@ impl Model {
                 session.replies.retain(|seq, _| *seq >= session.floor);
                 outcome
             }
-            Proposal::Server { seq, ack, attempt, command, .. } => {
+            Proposal::Server { seq, ack, attempt, slot, command, .. } => {
                 session.floor = session.floor.max(ack.0);
                 if seq.0 < session.floor || seq.0 == u64::MAX {
                     Outcome::Refused(Refusal::Stale)
@@ -136,9 +137,36 @@ impl Model {
                     Outcome::Refused(Refusal::Gap { attempt: *attempt })
                 } else {
                     session.floor += 1;
-                    Outcome::Reply(self.execute(command))
+                    match slot {
+                        None => Outcome::Reply(self.execute(command)),
+                        Some(slot) => Outcome::Reply(self.in_slot(*slot, command)),
+                    }
                 }
             }
+        }
+    }
+
+    fn in_slot(&mut self, slot: Slot, command: &Command) -> Reply {
+        let Slot { session: id, seq, ack, after, is_attempt } = slot;
+        let session = self.sessions.get(&id).filter(|session| session.kind == SessionKind::Client);
+        let Some(Session { replies, floor, .. }) = session else {
+            return slot.refusal(Refusal::SessionUnknown);
+        };
+        let is_new = !replies.contains_key(&seq.0);
+        if is_new && replies.keys().any(|recorded| *recorded > seq.0) {
+            return slot.refusal(Refusal::Stale);
+        }
+        if is_new && after.0 >= ack.0.max(*floor) && !replies.contains_key(&after.0) {
+            return slot.refusal(Refusal::OutsideWindow);
+        }
+        match self.proposal(0, &Proposal::Once { session: id, seq, ack, command: command.clone() }) {
+            Outcome::Reply(Reply::Nil) if is_new && is_attempt => {
+                self.sessions.get_mut(&id).expect("it was there").replies.remove(&seq.0);
+                Reply::Nil
+            }
+            Outcome::Reply(reply) => reply,
+            Outcome::Refused(refusal) => slot.refusal(refusal),
+            other => unreachable!("a write ends with {other:?}"),
         }
     }
 

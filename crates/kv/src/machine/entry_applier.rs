@@ -187,7 +187,6 @@ impl EntryApplier<'_, '_> {
     ) -> Result<Outcome, StoreError> {
         let now = self.applied.session_time;
         let limits = self.members.limits;
-        let mut budget = Budget::new(limits.write_reply_bytes_max(), wanted);
         match *proposal {
             Proposal::Open { kind, random, .. } => {
                 let session = SessionId::new(random, self.applied.index, position);
@@ -198,6 +197,7 @@ impl EntryApplier<'_, '_> {
             Proposal::Once { .. } if must_wait => Ok(Outcome::Refused(Refusal::EntryFull)),
             Proposal::Once { session, seq, ack, ref command } => {
                 let request = Use { session, seq, ack, now };
+                let mut budget = Budget::new(limits.write_reply_bytes_max(), true);
                 if mutants::is_any_planted()
                     && let Some(outcome) = self.mutated_once(request, command, &mut budget)?
                 {
@@ -215,12 +215,22 @@ impl EntryApplier<'_, '_> {
             // Refuse the request as if an earlier one were missing, so that the server proposes it
             // again.
             Proposal::Server { attempt, .. } if must_wait => Ok(Outcome::Refused(Refusal::Gap { attempt })),
-            Proposal::Server { session, seq, ack, attempt, ref command } => {
-                let request = Use { session, seq, ack, now };
-                let execute = |state: &mut _| execute(state, command, &limits, &mut budget);
-                let outcome = self.sessions.server(request, attempt, self.state, execute)?;
-                self.value_bytes += budget.value_bytes;
-                let counts = wanted && command.spec().has(PUBSUB);
+            Proposal::Server { session, seq, ack, attempt, slot, ref command } => {
+                if let Err(refusal) = self.sessions.server(Use { session, seq, ack, now }, attempt) {
+                    return Ok(Outcome::Refused(refusal));
+                }
+                // All replicas record the reply to a proxy's write.
+                let mut budget = Budget::new(limits.write_reply_bytes_max(), wanted || slot.is_some());
+                let messages_before = self.state.messages.len();
+                let mut execute = |state: &mut _| execute(state, command, &limits, &mut budget);
+                let reply = match slot {
+                    Some(slot) => self.sessions.in_slot(slot, now, self.state, execute)?,
+                    None => execute(self.state)?,
+                };
+                self.value_bytes += slot.map_or(0, |_| reply.value_bytes()).max(budget.value_bytes);
+                let counts =
+                    wanted && command.spec().has(PUBSUB) && self.state.messages.len() > messages_before;
+                let outcome = Outcome::Reply(reply);
                 Ok(if counts { self.count_receivers(outcome) } else { outcome })
             }
             Proposal::Admin { ref change, .. } => {

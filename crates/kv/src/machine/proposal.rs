@@ -59,6 +59,21 @@ pub enum SessionKind {
     Server,
 }
 
+/// The place of a proxy's write in a client's session. [`crate::machine::session`] has the rules.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Slot {
+    pub session: SessionId,
+    /// The write's number. Numbers ascend, and may have gaps.
+    pub seq: Seq,
+    /// The lowest number to which the proxy has no reply yet.
+    pub ack: Seq,
+    /// The number of the write that must have been executed before this one. 0: none.
+    pub after: Seq,
+    /// Whether this is an attempt of a blocking command. An attempt that finds no data isn't
+    /// recorded, so the next attempt can use the same slot.
+    pub is_attempt: bool,
+}
+
 /// One request in a log entry. Applying it gives an [`Outcome`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Proposal {
@@ -74,8 +89,9 @@ pub enum Proposal {
     /// Executes a command exactly once and in order in a server's session. `ack` is the lowest seq
     /// that the server still waits for. Requests below `ack` that weren't executed never will be.
     /// After a lost proposal, the server proposes the rest again with the next `attempt`, and
-    /// ignores refusals of earlier attempts.
-    Server { session: SessionId, seq: Seq, ack: Seq, attempt: u32, command: Command },
+    /// ignores refusals of earlier attempts. With a `slot`, the command comes from a proxy, which
+    /// may also have sent it to other servers.
+    Server { session: SessionId, seq: Seq, ack: Seq, attempt: u32, slot: Option<Slot>, command: Command },
     /// Changes the cluster's members, users, settings or feature level.
     Admin { call: CallId, change: Change },
 }

@@ -32,6 +32,14 @@
 //! 3. seq > next: `Gap`.
 //! 4. Otherwise, the request is executed, and next = seq + 1.
 //!
+//! **A proxy's write** is in two sessions. The session of the server that proposes it keeps it in
+//! order with that server's other writes. Its [`Slot`] in a client's session recognizes the copies
+//! that other servers propose. Unless seq is recorded, two rules come before those of a client's
+//! session. With them, the writes of a connection take effect in order or never:
+//!
+//! 1. A higher seq is recorded: `Stale`.
+//! 2. `after` is neither recorded nor acknowledged: `OutsideWindow`.
+//!
 //! A proposal for one kind of session that names a session of the other kind is refused, as if
 //! there were no such session.
 
@@ -44,7 +52,7 @@ use bytes::Bytes;
 pub(crate) use table::{Sessions, Use};
 
 use crate::{
-    ClusterTime, CommandError, Index, Proposals, Reader, Refusal, Reply, Seq, SessionId, SessionKind,
+    ClusterTime, CommandError, Index, Proposals, Reader, Refusal, Reply, Seq, SessionId, SessionKind, Slot,
     StoreError,
     codec::Encoding,
     data::{overlay::Overlay, record::Chunked},
@@ -81,6 +89,25 @@ impl SessionId {
         const { assert!(Proposals::PROPOSALS_MAX <= 1 << SessionId::POSITION_BITS) };
         let place = index.0 << SessionId::POSITION_BITS | position as u64;
         SessionId((random ^ place) & i64::MAX.cast_unsigned())
+    }
+}
+
+impl Slot {
+    /// The reply to a write that the slot's session refuses. A script can't forge the text about an
+    /// expired session, because it doesn't know the session's id.
+    pub fn refusal(self, refusal: Refusal) -> Reply {
+        Reply::Error(match refusal {
+            Refusal::SessionUnknown => {
+                format!("SESSIONEXPIRED not executed by this attempt: session {} has ended", self.session)
+                    .into()
+            }
+            Refusal::Stale => {
+                CommandError::new("NOTREADY not executed: a later write of the connection came first")
+            }
+            _ => CommandError::new(
+                "OUTSIDEWINDOW not executed by this attempt: earlier writes must come first",
+            ),
+        })
     }
 }
 
@@ -167,6 +194,16 @@ impl Client {
             return Verdict::Refused(Refusal::OutsideWindow);
         }
         Verdict::Execute
+    }
+
+    /// Refuses a proxy's write that would take effect out of order.
+    fn check_order(&self, slot: Slot) -> Result<(), Refusal> {
+        match self.position(slot.seq) {
+            Ok(_) => Ok(()),
+            Err(at) if at < self.records.len() => Err(Refusal::Stale),
+            Err(_) if slot.after < self.floor.max(slot.ack) || self.position(slot.after).is_ok() => Ok(()),
+            Err(_) => Err(Refusal::OutsideWindow),
+        }
     }
 
     /// Cost of the replies that remain after this acknowledgement.

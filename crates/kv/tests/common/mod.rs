@@ -168,7 +168,7 @@ pub fn once(session: SessionId, seq: u64, ack: u64, command: Command) -> Proposa
 }
 
 pub fn server_request(session: SessionId, seq: u64, ack: u64, attempt: u32, command: Command) -> Proposal {
-    Proposal::Server { session, seq: Seq(seq), ack: Seq(ack), attempt, command }
+    Proposal::Server { session, seq: Seq(seq), ack: Seq(ack), attempt, slot: None, command }
 }
 
 pub fn opening(kind: SessionKind) -> Proposal {

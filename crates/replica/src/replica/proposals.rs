@@ -52,14 +52,17 @@ impl Replica {
                 return self.read_index.reads.push(ticket, command, deadline);
             }
             Request::Plain(command) | Request::LoggedRead(command) => {
-                return self.server_session.push(ticket, command, bytes, deadline);
+                return self.server_session.push(ticket, None, command, bytes, deadline);
+            }
+            Request::Proxied(slot, command) => {
+                return self.server_session.push(ticket, Some(slot), command, bytes, deadline);
             }
             // A removed member gets no more entries, so it wouldn't learn the outcome.
             Request::Take(_) if self.is_about_to_be_removed() => {
                 return self.answers.push((ticket, Answer::NotExecuted(NotExecuted::Stopping)));
             }
             Request::Take(command) => {
-                self.server_session.push(ticket, command, bytes, deadline);
+                self.server_session.push(ticket, None, command, bytes, deadline);
                 return self.server_session.set_needs_outcome(ticket, true);
             }
             Request::Once { session, seq, ack, command } => Proposal::Once { session, seq, ack, command },
@@ -77,7 +80,7 @@ impl Replica {
         for (ticket, command) in reads {
             if let Some(deadline) = self.read_index.reads.take_executing(ticket) {
                 let bytes = command.bytes();
-                self.server_session.push(ticket, command, bytes, deadline);
+                self.server_session.push(ticket, None, command, bytes, deadline);
             }
         }
     }

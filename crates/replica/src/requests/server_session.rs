@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use pontoon_kv::{CallId, Command, Outcome, Proposal, Refusal, Seq, SessionId, SessionKind};
+use pontoon_kv::{CallId, Command, Outcome, Proposal, Refusal, Seq, SessionId, SessionKind, Slot};
 
 use super::{Answers, GiveUp, RetryTimeout, Waiter};
 use crate::io::Ticket;
@@ -39,6 +39,7 @@ pub(crate) struct ServerSession {
 struct Write {
     /// The write's number in the session. 0: none yet.
     seq: u64,
+    slot: Option<Slot>,
     command: Command,
     waiter: Waiter,
 }
@@ -115,9 +116,16 @@ impl ServerSession {
         }
     }
 
-    pub(crate) fn push(&mut self, ticket: Ticket, command: Command, bytes: u64, deadline: u64) {
+    pub(crate) fn push(
+        &mut self,
+        ticket: Ticket,
+        slot: Option<Slot>,
+        command: Command,
+        bytes: u64,
+        deadline: u64,
+    ) {
         self.bytes += bytes;
-        self.writes.push_back(Write { seq: 0, command, waiter: Waiter::new(ticket, bytes, deadline) });
+        self.writes.push_back(Write { seq: 0, slot, command, waiter: Waiter::new(ticket, bytes, deadline) });
     }
 
     /// Sets whether a write waits for its outcome beyond its deadline, once it's proposed.
@@ -143,6 +151,7 @@ impl ServerSession {
             seq: Seq(write.seq),
             ack,
             attempt,
+            slot: write.slot,
             command: write.command.clone(),
         })
     }
@@ -281,7 +290,7 @@ mod tests {
     }
 
     fn push(session: &mut ServerSession, ticket: u64) {
-        session.push(Ticket(ticket), Command::incrby("k", 1), 1, 100 * ticket);
+        session.push(Ticket(ticket), None, Command::incrby("k", 1), 1, 100 * ticket);
     }
 
     /// Proposes all writes that are due. Returns seq, ack and attempt of each.
@@ -389,7 +398,7 @@ mod tests {
     #[test]
     fn a_request_ends_at_its_deadline_before_older_ones() {
         let (mut session, mut answers) = (session_with(1), Vec::new());
-        session.push(Ticket(2), Command::get("k"), 1, 50);
+        session.push(Ticket(2), None, Command::get("k"), 1, 50);
         push(&mut session, 3);
         propose(&mut session, 0);
         session.give_up(GiveUp::TimedOut { now: 50 }, &mut answers);

@@ -28,12 +28,15 @@ use std::{
     time::Duration,
 };
 
-use pontoon_connection::ConnectionMachine;
+use pontoon_connection::{
+    ConnectionMachine,
+    proxy::{Notice, POSITION_INTERVAL},
+};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite},
     net::TcpStream,
     sync::{Notify, watch},
-    time::{Instant, sleep_until},
+    time::{Instant, sleep, sleep_until},
 };
 
 use self::{host::ServerHost, input::Input, notices::Notices, output::Output, time_slice::TimeSlice};
@@ -224,6 +227,10 @@ impl<'a> Connection<'a> {
                 self.machine.close();
                 continue;
             }
+            if self.is_ejected && !is_blocked && self.host.state.proxy.take().is_some() {
+                Notice::Killed.encode(&mut self.host.output);
+            }
+            let sends_positions = self.host.state.proxy.is_some() && self.host.state.subscription.is_some();
             let stalled_since = self.stalled_since(next);
             let reads = next == Next::Bytes
                 || (stalled_since.is_some() && self.may_read_ahead())
@@ -258,6 +265,7 @@ impl<'a> Connection<'a> {
                 () = wait(push_at.map(sleep_until)) => self.push_successor(),
                 () = self.woken.0.notified(), if self.machine.has_task() || host.state.subscription.is_some() => {}
                 () = wait(self.machine.wake_at().map(|at| sleep_until(at.into()))) => {}
+                () = wait(sends_positions.then(|| sleep(POSITION_INTERVAL))) => {}
                 () = std::future::ready(()), if next == Next::Turn => {}
                 never = self.time_slice.pause() => match never {},
             }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use pontoon_connection::{
     notify::{Subscription, Topic},
+    proxy::Proxied,
     transaction::Transaction,
 };
 use pontoon_kv::{
@@ -52,6 +53,8 @@ pub(crate) struct ConnectionState {
     /// Channels and patterns, if the client has subscribed to some.
     pub(crate) subscription: Option<Subscription>,
     pub(crate) replies: Replies,
+    /// Set if a proxy has opened the connection for its client.
+    pub(crate) proxy: Option<Box<Proxied>>,
     pub(crate) command: &'static Spec,
     /// Size of the last request plus the input that has arrived after it.
     pub(crate) input_bytes: usize,
@@ -118,6 +121,7 @@ impl ConnectionState {
             transaction: Transaction::default(),
             subscription: None,
             replies: Replies::On,
+            proxy: None,
             command: &NO_COMMAND,
             input_bytes: 0,
             maintenance: None,
@@ -127,7 +131,9 @@ impl ConnectionState {
     /// `RESET`: returns the client to the state after connecting.
     pub(crate) fn reset(&mut self) {
         self.client.labels().name.clear();
-        *self = ConnectionState::new(self.client.clone(), self.service.clone());
+        let mut proxy = self.proxy.take();
+        proxy.iter_mut().for_each(|proxy| proxy.login = Some(Vec::new()));
+        *self = ConnectionState { proxy, ..ConnectionState::new(self.client.clone(), self.service.clone()) };
     }
 
     pub(crate) fn is_authenticated(&self) -> bool {
@@ -136,9 +142,12 @@ impl ConnectionState {
 
     /// Returns false if the name or the password is wrong.
     pub(crate) fn authenticate(&mut self, name: &[u8], password: &[u8], service: &Service) -> bool {
-        let (users, password) = (service.users(), hash_password(password));
-        let Some(user) = users.get(name).filter(|user| user.accepts(&password)) else { return false };
-        self.unconfirmed = Some(Login::new(Some(password)));
+        let (users, hash) = (service.users(), hash_password(password));
+        let Some(user) = users.get(name).filter(|user| user.accepts(&hash)) else { return false };
+        if let Some(proxy) = &mut self.proxy {
+            proxy.login = Some([b"AUTH", name, password].map(Bytes::copy_from_slice).into());
+        }
+        self.unconfirmed = Some(Login::new(Some(hash)));
         self.client.labels().user = user.name().clone();
         self.user = Some(user.clone());
         true
@@ -201,6 +210,13 @@ impl ConnectionState {
             Replies::Skip => Replies::On,
             replies => replies,
         };
+    }
+
+    /// Refuses a command whose effect on the connection a proxy can't pass on.
+    pub(crate) fn check_direct(&self, advice: &str) -> Result<(), Reject> {
+        let refusal =
+            || Reject::Other(format!("ERR not executed: this doesn't work through a proxy; {advice}"));
+        self.proxy.as_ref().map_or(Ok(()), |_| Err(refusal()))
     }
 
     /// The client's subscriptions, which may be none.

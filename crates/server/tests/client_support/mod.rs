@@ -128,7 +128,8 @@ impl Server {
                     let reply = if command.is_read() {
                         machine.read(&command).expect("the store works")
                     } else {
-                        let proposal = Proposal::Server { session, seq, ack: seq, attempt: 1, command };
+                        let proposal =
+                            Proposal::Server { session, seq, ack: seq, attempt: 1, slot: None, command };
                         seq.0 += 1;
                         match apply(&mut machine, proposal) {
                             Outcome::Reply(reply) => reply,

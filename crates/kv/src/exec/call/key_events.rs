@@ -44,7 +44,12 @@ impl Overlay<'_> {
             (format!("__keyevent@{database}__:{event}").into_bytes(), key),
         ] {
             let text = text.to_vec().into();
-            self.messages.push(Message { audience: Audience::Channel, channel: channel.into(), text });
+            self.messages.push(Message {
+                index: self.index(),
+                audience: Audience::Channel,
+                channel: channel.into(),
+                text,
+            });
         }
     }
 }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::Call;
 use crate::{
-    ClusterTime, CommandError, Database, Failure, Message,
+    Audience, ClusterTime, CommandError, Database, Failure, Message,
     data::record::{Head, Stored, Value},
     store::layout::{CHUNK_BYTES, database_of},
 };
@@ -41,17 +41,18 @@ const CHANNEL_BYTES_MAX: usize = 4096;
 
 impl Call<'_, '_> {
     /// Sends a message to subscribers, unless the command is undone.
-    pub(crate) fn send(&mut self, message: Message) -> Result<(), Failure> {
+    pub(crate) fn send(&mut self, audience: Audience, channel: Bytes, text: Bytes) -> Result<(), Failure> {
         const CHANNEL: CommandError =
             CommandError::new("ERR not executed: a channel's name may have up to 4096 bytes");
-        if message.channel.len() > CHANNEL_BYTES_MAX {
+        if channel.len() > CHANNEL_BYTES_MAX {
             return Err(CHANNEL.into());
         }
         // A message counts as a part of the reply, because it also takes memory on all servers
         // until the batch is complete.
-        self.budget.take(message.text.len() as u64, 1)?;
-        self.spend(1 + message.text.len() as u64 / CHUNK_BYTES as u64)?;
-        self.log().messages.push(message);
+        self.budget.take(text.len() as u64, 1)?;
+        self.spend(1 + text.len() as u64 / CHUNK_BYTES as u64)?;
+        let log = self.log();
+        log.messages.push(Message { index: log.index(), audience, channel, text });
         Ok(())
     }
 

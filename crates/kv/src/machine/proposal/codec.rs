@@ -2,7 +2,7 @@
 
 use crate::{
     Addresses, CallId, Change, ClockState, Command, FeatureLevel, FolderId, Levels, NodeId, Proposal, Seq,
-    SessionId, SessionKind,
+    SessionId, SessionKind, Slot,
     codec::{DecodeError, Decoder, Encoding, put_bytes, put_list, put_varint},
     exec::acl::{UserChange, UserId},
 };
@@ -32,9 +32,13 @@ impl Encoding for Proposal {
                 put_request(out, 4, *session, *seq, *ack);
                 command.write(out);
             }
-            Proposal::Server { session, seq, ack, attempt, command } => {
-                put_request(out, 5, *session, *seq, *ack);
+            Proposal::Server { session, seq, ack, attempt, slot, command } => {
+                let tag = slot.map_or(5, |slot| 7 + u8::from(slot.is_attempt));
+                put_request(out, tag, *session, *seq, *ack);
                 put_varint(out, u64::from(*attempt));
+                if let Some(Slot { session, seq, ack, after, .. }) = slot {
+                    [session.0, seq.0, ack.0, after.0].into_iter().for_each(|number| put_varint(out, number));
+                }
                 command.write(out);
             }
             Proposal::Admin { call, change } => {
@@ -67,11 +71,12 @@ impl Encoding for Proposal {
                 ack: Seq(from.varint()?),
                 command: Command::read(from)?,
             },
-            5 => Proposal::Server {
+            tag @ (5 | 7 | 8) => Proposal::Server {
                 session: SessionId(from.varint()?),
                 seq: Seq(from.varint()?),
                 ack: Seq(from.varint()?),
                 attempt: from.varint_u32()?,
+                slot: if tag == 5 { None } else { Some(read_slot(from, tag == 8)?) },
                 command: Command::read(from)?,
             },
             6 => Proposal::Admin { call: read_call(from)?, change: Change::read(from)? },
@@ -225,4 +230,15 @@ fn put_request(out: &mut Vec<u8>, tag: u8, session: SessionId, seq: Seq, ack: Se
     put_varint(out, session.0);
     put_varint(out, seq.0);
     put_varint(out, ack.0);
+}
+
+fn read_slot(from: &mut Decoder, is_attempt: bool) -> Result<Slot, DecodeError> {
+    let session = SessionId(from.varint()?);
+    Ok(Slot {
+        session,
+        seq: Seq(from.varint()?),
+        ack: Seq(from.varint()?),
+        after: Seq(from.varint()?),
+        is_attempt,
+    })
 }

@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
 use super::{Client, Kind, Recorded, Server, Session, Verdict};
 use crate::{
-    ClusterTime, Limits, Outcome, Reader, Refusal, Reply, Seq, SessionId, SessionKind, StoreError,
+    ClusterTime, Limits, Outcome, Reader, Refusal, Reply, Seq, SessionId, SessionKind, Slot, StoreError,
     codec::Encoding,
     data::{overlay::Overlay, record::Chunked},
+    exec::blocking::found_nothing,
     mutants::{Mutant, planted},
     store::{
         layout::{SESSION, damaged, session_key},
@@ -155,6 +156,39 @@ impl Sessions {
         state: &mut Overlay<'s>,
         execute: impl FnOnce(&mut Overlay<'s>) -> Result<Reply, StoreError>,
     ) -> Result<Outcome, StoreError> {
+        self.execute_once(request, false, state, execute)
+    }
+
+    /// Processes a proxy's write. Calls `execute` if the write is new, and it's its turn. A refusal
+    /// is an error reply, because the server's session has accepted the write.
+    pub(crate) fn in_slot<'s>(
+        &mut self,
+        slot: Slot,
+        now: ClusterTime,
+        state: &mut Overlay<'s>,
+        execute: impl FnOnce(&mut Overlay<'s>) -> Result<Reply, StoreError>,
+    ) -> Result<Reply, StoreError> {
+        let Slot { session, seq, ack, is_attempt, .. } = slot;
+        if let Some(Kind::Client(client)) = self.by_id.get(&session).map(|session| &session.kind)
+            && let Err(refusal) = client.check_order(slot)
+            && !planted(Mutant::SlotsUnordered)
+        {
+            return Ok(slot.refusal(refusal));
+        }
+        Ok(match self.execute_once(Use { session, seq, ack, now }, is_attempt, state, execute)? {
+            Outcome::Reply(reply) => reply,
+            Outcome::Refused(refusal) => slot.refusal(refusal),
+            Outcome::Opened(_) | Outcome::Done => unreachable!("a write has a reply or a refusal"),
+        })
+    }
+
+    fn execute_once<'s>(
+        &mut self,
+        request: Use,
+        is_attempt: bool,
+        state: &mut Overlay<'s>,
+        execute: impl FnOnce(&mut Overlay<'s>) -> Result<Reply, StoreError>,
+    ) -> Result<Outcome, StoreError> {
         let Some(session) = self.by_id.get_mut(&request.session) else { return Ok(UNKNOWN) };
         let before = session.replies();
         let Kind::Client(client) = &mut session.kind else { return Ok(UNKNOWN) };
@@ -170,7 +204,7 @@ impl Sessions {
             }
             Verdict::Execute => {
                 let reply = execute(state)?;
-                if request.seq >= request.ack {
+                if request.seq >= request.ack && !(is_attempt && found_nothing(&reply)) {
                     client.record(request.seq, Recorded::keep(&reply, state));
                 }
                 changed = true;
@@ -205,26 +239,16 @@ impl Sessions {
         }
     }
 
-    /// Processes a request in a server's session. Calls `execute` if the request is the next one in
-    /// order.
-    pub(crate) fn server<'s>(
-        &mut self,
-        request: Use,
-        attempt: u32,
-        state: &mut Overlay<'s>,
-        execute: impl FnOnce(&mut Overlay<'s>) -> Result<Reply, StoreError>,
-    ) -> Result<Outcome, StoreError> {
-        let Some(session) = self.by_id.get_mut(&request.session) else { return Ok(UNKNOWN) };
-        let Kind::Server(server) = &mut session.kind else { return Ok(UNKNOWN) };
+    /// Counts a request in a server's session as executed, if it's the next one in order.
+    pub(crate) fn server(&mut self, request: Use, attempt: u32) -> Result<(), Refusal> {
+        let Some(session) = self.by_id.get_mut(&request.session) else { return Err(Refusal::SessionUnknown) };
+        let Kind::Server(server) = &mut session.kind else { return Err(Refusal::SessionUnknown) };
         let (verdict, rose) = server.judge(request.seq, request.ack, attempt);
         if rose {
             mark(request.session, &mut session.dirty, &mut self.dirty);
         }
         touch(request.session, session, request.now, &mut self.by_active, &mut self.dirty);
-        match verdict {
-            Ok(()) => execute(state).map(Outcome::Reply),
-            Err(refusal) => Ok(Outcome::Refused(refusal)),
-        }
+        verdict
     }
 
     /// Adds the records of all changed sessions to the batch.

@@ -246,6 +246,7 @@ fn maintenance_notifications(
 }
 
 fn reply(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
+    state.check_direct("send it outside of the transaction")?;
     state.replies = match &*text(&words[2]) {
         "on" => Replies::On,
         "off" => Replies::Off,

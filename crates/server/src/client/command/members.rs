@@ -49,6 +49,7 @@ const PONTOON: &[ServerCommand] = &[
 
 /// The connection sends the backup after the replies to all earlier requests.
 fn backup(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
+    state.check_direct("connect to a server")?;
     state.wants_backup = true;
     state.leaving = true;
     Ok(Action::Replies(Vec::new()))

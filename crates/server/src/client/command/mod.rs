@@ -14,6 +14,7 @@ mod diagnosis;
 pub(crate) mod info;
 pub(crate) mod member_queries;
 mod members;
+mod proxy;
 mod pubsub;
 mod replication;
 mod sentinel;
@@ -24,10 +25,17 @@ mod transaction;
 use std::{
     pin::Pin,
     task::{Context, Poll},
+    time::Duration,
 };
 
 use bytes::Bytes;
-use pontoon_connection::{Progress, Task, Wakeup, blocking::wait_for_data, copies, reply::Outcome};
+use pontoon_connection::{
+    Progress, Task, Wakeup,
+    blocking::wait_for_data,
+    copies,
+    proxy::{Control, Envelope, read_nothing},
+    reply::Outcome,
+};
 use pontoon_kv::{
     Change, Command, CommandError, LimitExceeded,
     acl::Denied,
@@ -187,23 +195,40 @@ static SERVER_COMMANDS: [&[ServerCommand]; 14] = [
     transaction::COMMANDS,
 ];
 
-/// Whether a request is a line of HTTP. A web page can make a browser send a `POST` to any address
-/// that the browser reaches, with Redis commands in the body. Redis closes the connection at the
-/// same two words.
-pub(crate) fn is_http(words: &[Bytes]) -> bool {
-    [&b"post"[..], b"host:"].iter().any(|word| words[0].eq_ignore_ascii_case(word))
+/// Interprets a request, and removes the envelope in which a proxy has sent it. Also returns the
+/// command that the request counts for.
+pub(crate) fn interpret(
+    words: &mut Vec<Bytes>,
+    state: &mut ConnectionState,
+    service: &Service,
+) -> (Result<Action, Reject>, &'static Spec) {
+    if let Some(control) = Control::parse(words) {
+        words.clear();
+        return (proxy::execute(control, state), &NO_COMMAND);
+    }
+    state.command = &NO_COMMAND;
+    let envelope = if state.proxy.is_some() { Envelope::open(words) } else { Envelope::default() };
+    let action = match words.is_empty() {
+        true => state.user.as_ref().map(|_| read_nothing()).ok_or(Reject::NoAuth),
+        false => queue_or_execute(words, envelope.age, state, service),
+    };
+    match &mut state.proxy {
+        Some(proxy) => (action.map(|action| proxy.in_slot(envelope, action)), state.command),
+        None => (action, state.command),
+    }
 }
 
-pub(crate) fn interpret(
+/// `age` is that of a request which a proxy has sent to another server before.
+fn queue_or_execute(
     words: &[Bytes],
+    age: Option<Duration>,
     state: &mut ConnectionState,
     service: &Service,
 ) -> Result<Action, Reject> {
-    state.command = &NO_COMMAND;
     let is_queueing = state.transaction.queued().is_some();
     let action = match transaction::queue(words, state, service) {
         Some(queued) => queued,
-        None => execute(words, state, service),
+        None => execute(words, age, state, service),
     };
     if let Err(Reject::Denied(denied)) = &action {
         service.access_log.on_denied(denied, is_queueing, state);
@@ -211,7 +236,12 @@ pub(crate) fn interpret(
     action
 }
 
-fn execute(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
+fn execute(
+    words: &[Bytes],
+    age: Option<Duration>,
+    state: &mut ConnectionState,
+    service: &Service,
+) -> Result<Action, Reject> {
     pubsub::check(words, state)?;
     let command = match registry::find(&words[0]) {
         Some(spec) if state.is_authenticated() => {
@@ -220,7 +250,7 @@ fn execute(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> R
             state.command = command.spec();
             let command = state.permit(command)?;
             if spec.has(BLOCKING) {
-                return block(command, service);
+                return block(command, age.unwrap_or_default(), service);
             }
             return Ok(Action::Request(Request::Plain(command)));
         }
@@ -230,6 +260,12 @@ fn execute(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> R
         }
         None => resolve(words)?,
     };
+    // No session protects these commands. A repeated `SHUTDOWN` would stop one server after another.
+    if command.is_audited && age.is_some() {
+        let text =
+            "UNKNOWN the proxy has lost its server: the command may have been executed; look at its effect";
+        return Err(Reject::Other(text.to_string()));
+    }
     let action = state.check(&command.spec, &words[1..]).and_then(|()| start(command, words, state, service));
     // If the cluster must agree on the command, an `AuditRecord` logs the outcome later.
     if command.is_audited && !action.as_ref().is_ok_and(|action| action.request().is_some()) {
@@ -275,14 +311,17 @@ fn change(change: Change, state: &mut ConnectionState) -> Action {
 
 /// Starts a command that waits for data. A command that has a blocking option but doesn't use it,
 /// such as `XREAD` without `BLOCK`, becomes an ordinary request.
-fn block(command: Command, service: &Service) -> Result<Action, Reject> {
+fn block(command: Command, waited: Duration, service: &Service) -> Result<Action, Reject> {
     /// Maximum number of keys that a command may wait for. A write that wakes a client updates the
     /// queues of all these keys, so this limits the cost of a write.
     const KEYS_MAX: usize = 1024;
     command.check(&service.limits())?;
     // Without copies, a waiting command would keep the client's whole input in memory.
     let command = Command::new(command.spec(), command.database(), &copies(command.args()))?;
-    let Some(call) = command.blocking_call()? else { return Ok(Action::Request(Request::Plain(command))) };
+    let Some(mut call) = command.blocking_call()? else {
+        return Ok(Action::Request(Request::Plain(command)));
+    };
+    call.timeout_ms = call.timeout_ms.map(|ms| ms.saturating_sub(waited.as_millis() as u64));
     if call.sources.iter().map(|source| source.store_keys.len()).sum::<usize>() > KEYS_MAX {
         return Err(Reject::Other(format!("ERR not executed: wait for up to {KEYS_MAX} keys at once")));
     }

@@ -19,6 +19,7 @@ use crate::client::{reply, service::Service, state::ConnectionState};
 const FLAGS: Class = class(&[PUBSUB, LOADING, STALE]);
 const OWN: Class = FLAGS.and(NOSCRIPT).and(FOR_SUBSCRIBERS);
 
+/// The first three commands are in the order of [`Topic::ALL`].
 pub(super) const COMMANDS: &[ServerCommand] = &[
     command("subscribe", -2, OWN, Handler::Action(subscribe))
         .on(NO_KEYS, Subscribes)
@@ -90,8 +91,14 @@ fn ssubscribe(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<A
 }
 
 /// Checks the user's rights again, which may have changed while this server caught up.
-fn permit<'a>(state: &'a mut ConnectionState, names: &[Bytes]) -> Result<&'a mut Subscription, Value> {
-    state.check(state.command, names).map_err(reply::error)?;
+pub(super) fn permit<'a>(
+    state: &'a mut ConnectionState,
+    topic: Topic,
+    names: &[Bytes],
+) -> Result<&'a mut Subscription, Value> {
+    if !names.is_empty() {
+        state.check(&COMMANDS[topic as usize].spec, names).map_err(reply::error)?;
+    }
     Ok(state.subscription())
 }
 

@@ -149,6 +149,7 @@ pub(crate) async fn announce_leaders(service: Arc<Service>) {
         if let Some(old) = known.replace(new.clone()).filter(|old| old.0 != new.0) {
             let [(old_host, old_port), (host, port)] = [&old.1, &new.1].map(address);
             let message = |name: &str| Message {
+                index: Default::default(),
                 audience: Audience::Channel,
                 channel: SWITCH_MASTER.into(),
                 text: format!("{name} {old_host} {old_port} {host} {port}").into(),

@@ -16,15 +16,17 @@ const SLOW: Class = class(&[NOSCRIPT, LOADING, STALE]).of(Categories::TRANSACTIO
 const FLAGS: Class = SLOW.and(FAST).and(ALLOW_BUSY);
 const AT_ONCE: Class = FLAGS.and(NOT_QUEUED);
 
+pub(super) const WATCH: Spec = Spec::of_server("watch", -2, AT_ONCE)
+    .on(ALL, Inspects)
+    .summary("Lets the next EXEC do nothing if one of the keys changes");
+
 pub(super) const COMMANDS: &[ServerCommand] = &[
     command("multi", 1, AT_ONCE, Handler::Action(multi)).summary("Begins a transaction"),
     command("exec", -1, SLOW.and(NOT_QUEUED).and(BATCH), Handler::Action(exec))
         .summary("Executes the transaction as one step"),
     command("discard", 1, AT_ONCE, Handler::Action(discard))
         .summary("Ends the transaction without executing it"),
-    command("watch", -2, AT_ONCE, Handler::Action(watch))
-        .on(ALL, Inspects)
-        .summary("Lets the next EXEC do nothing if one of the keys changes"),
+    ServerCommand::new(WATCH, Handler::Action(watch)),
     command("unwatch", 1, FLAGS, Handler::Value(unwatch)).summary("Forgets all watched keys"),
 ];
 

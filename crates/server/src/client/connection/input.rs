@@ -1,6 +1,7 @@
 //! Bytes that a client has sent, on their way to the parser.
 
 use bytes::BytesMut;
+use pontoon_connection::proxy::ENVELOPE_WORDS_MAX;
 use pontoon_kv::{Limits, limits::COMMAND_PARTS_MAX};
 use pontoon_wire::resp::{Parsed, ProtocolError, RequestLimits, RequestParser};
 
@@ -17,6 +18,8 @@ pub(crate) struct Input {
     pub(crate) limits: Limits,
     /// Whether the parser has the limits for an authenticated client.
     pub(crate) is_authenticated: bool,
+    /// Whether the requests come from a proxy, which adds words to them.
+    pub(crate) has_envelopes: bool,
     parser: RequestParser,
     pub(crate) buffer: BytesMut,
     read_bytes: usize,
@@ -29,6 +32,7 @@ impl Input {
         Input {
             limits,
             is_authenticated: authenticated,
+            has_envelopes: false,
             parser: RequestParser::new(request_limits(&limits, authenticated)),
             buffer: BytesMut::new(),
             read_bytes: READ_BYTES_MIN,
@@ -39,7 +43,9 @@ impl Input {
     /// Sets the limits of the requests that are parsed from now on.
     pub(crate) fn set_limits(&mut self, limits: Limits, authenticated: bool) {
         (self.limits, self.is_authenticated) = (limits, authenticated);
-        self.parser.set_limits(request_limits(&limits, authenticated));
+        let mut limits = request_limits(&limits, authenticated);
+        limits.arguments_max += if self.has_envelopes { ENVELOPE_WORDS_MAX } else { 0 };
+        self.parser.set_limits(limits);
     }
 
     /// Returns the next complete request and its length on the wire.

@@ -2,7 +2,7 @@
 
 use std::{mem, time::Duration};
 
-use pontoon_connection::{Host, RequestTimer, copies, pubsub};
+use pontoon_connection::{Host, RequestTimer, copies, is_http, proxy::Notice, pubsub};
 use pontoon_kv::CommandError;
 use pontoon_replica::{Answer, NotExecuted};
 use pontoon_wire::resp::Parsed;
@@ -55,6 +55,9 @@ impl Connection<'_> {
                     self.on_request(parsed);
                     is_over = self.time_slice.is_over_after(bytes);
                 }
+                Ok(None) if self.host.state.leaving && self.host.state.proxy.take().is_some() => {
+                    self.machine.notify([Notice::Killed]);
+                }
                 Ok(None) if self.host.state.leaving || self.machine.is_stopping() || self.input.has_ended => {
                     self.machine.close();
                 }
@@ -88,16 +91,16 @@ impl Connection<'_> {
                 return machine.reply(reply::too_large(bytes, &self.input.limits), host);
             }
         };
-        if command::is_http(&words) {
+        if is_http(&words) {
             host.on_disconnect("the client speaks HTTP, perhaps for a web page");
             return machine.close();
         }
-        let words = if is_copied { copies(&words) } else { words };
-        let action = command::interpret(&words, &mut host.state, host.service);
+        let mut words = if is_copied { copies(&words) } else { words };
+        let (action, spec) = command::interpret(&mut words, &mut host.state, host.service);
         if self.subscribes_out_of_service() {
             return self.machine.close();
         }
-        let timer = RequestTimer::new(self.host.state.command, slow_log::first_words(words));
+        let timer = RequestTimer::new(spec, slow_log::first_words(words));
         let timer = if is_copied { timer.detached() } else { timer };
         match action.and_then(|action| self.check(action)) {
             Ok(action) => self.machine.on_request(action, timer, &mut self.host),
@@ -127,8 +130,12 @@ impl Connection<'_> {
         self.oldest.is_some_and(|(_, since)| now.duration_since(since) >= COPY_AFTER)
     }
 
-    /// Adapts the connection's limits if the client has just logged in or out.
+    /// Adapts the connection's limits if the client has just logged in or out, or is a proxy.
     fn on_login(&mut self) {
+        if self.host.state.proxy.is_some() && !self.input.has_envelopes {
+            self.input.has_envelopes = true;
+            self.input.set_limits(self.input.limits, self.input.is_authenticated);
+        }
         if self.host.state.is_authenticated() != self.input.is_authenticated {
             self.unauthenticated = None;
             self.input.set_limits(self.input.limits, self.host.state.is_authenticated());
@@ -181,11 +188,17 @@ impl Connection<'_> {
 
     /// Encodes a subscriber's messages. Returns false if the subscriber is ejected instead.
     fn encode_messages(&mut self) -> bool {
-        let (state, output) = (&self.host.state, &mut self.host.output);
+        let (state, output) = (&mut self.host.state, &mut self.host.output);
         let Some(subscription) = state.subscription.as_ref().filter(|_| !self.is_ejected) else {
             return true;
         };
-        let encoded = pubsub::encode_messages(subscription, &self.waker, state.protocol, output, Output::len);
+        let encoded = match &mut state.proxy {
+            None => pubsub::encode_messages(subscription, &self.waker, state.protocol, output, Output::len),
+            Some(proxy) => {
+                let messages = proxy.messages(subscription, &self.waker, state.protocol, output.len());
+                messages.map(|messages| messages.into_iter().for_each(|notice| notice.encode(output)))
+            }
+        };
         encoded.inspect_err(|reason| self.eject(Some(reason))).is_ok()
     }
 

@@ -1,0 +1,97 @@
+//! The latest published messages. With them, a subscriber that a proxy moves to this server misses
+//! none. All servers get the same messages from the log, so a position means the same on each.
+
+use std::{collections::VecDeque, sync::Arc};
+
+use pontoon_kv::{Index, Message};
+
+use super::subscribers::MESSAGE_OVERHEAD_BYTES;
+
+/// Maximum memory of the backlog, in bytes.
+const BYTES_MAX: usize = 8 << 20;
+
+/// A place in the sequence of all published messages: a log index in the upper 64 bits, and the
+/// number of a message of that entry in the lower ones.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Position(pub u128);
+
+impl Position {
+    fn start_of(index: Index) -> Position {
+        Position(u128::from(index.0) << 64)
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Backlog {
+    messages: VecDeque<(Position, Arc<Message>)>,
+    bytes: usize,
+    /// The backlog has all messages after this position. `None`: no entry has been applied since the
+    /// start or the last snapshot.
+    start: Option<Position>,
+    /// All messages up to this position are delivered.
+    pub(super) end: Position,
+}
+
+impl Backlog {
+    pub(super) fn push(&mut self, message: Arc<Message>) {
+        self.end = Position(self.end.max(Position::start_of(message.index)).0 + 1);
+        self.bytes += bytes(&message);
+        self.messages.push_back((self.end, message));
+        while self.bytes > BYTES_MAX
+            && let Some((position, oldest)) = self.messages.pop_front()
+        {
+            self.bytes -= bytes(&oldest);
+            self.start = self.start.map(|start| start.max(position));
+        }
+    }
+
+    /// Records that all messages up to this entry are delivered.
+    pub(super) fn on_applied(&mut self, last: Index) {
+        self.end = Position::start_of(Index(last.0 + 1));
+        self.start.get_or_insert(self.end);
+    }
+
+    /// Records that a snapshot has replaced entries, with their messages.
+    pub(super) fn on_gap(&mut self) {
+        self.start = None;
+    }
+
+    /// Returns the messages after a position, unless some are missing.
+    pub(super) fn after(&self, position: Position) -> Option<impl Iterator<Item = &Arc<Message>>> {
+        let first = self.messages.partition_point(|(own, _)| *own <= position);
+        let is_complete = (self.start?..=self.end).contains(&position);
+        is_complete.then(|| self.messages.range(first..).map(|(_, message)| message))
+    }
+}
+
+fn bytes(message: &Message) -> usize {
+    message.channel.len() + message.text.len() + MESSAGE_OVERHEAD_BYTES
+}
+
+#[cfg(test)]
+mod tests {
+    use pontoon_kv::Audience;
+
+    use super::*;
+
+    fn publish(backlog: &mut Backlog, index: u64, bytes: usize) -> Position {
+        let (channel, text) = ("c".into(), vec![0; bytes].into());
+        backlog.push(Arc::new(Message { index: Index(index), audience: Audience::Channel, channel, text }));
+        backlog.end
+    }
+
+    #[test]
+    fn a_backlog_with_a_gap_returns_no_messages() {
+        let mut backlog = Backlog::default();
+        let count = |backlog: &Backlog, position| backlog.after(position).map(Iterator::count);
+        let before_start = publish(&mut backlog, 5, 1);
+        backlog.on_applied(Index(5));
+        let [first, second] = [1, BYTES_MAX / 2].map(|bytes| publish(&mut backlog, 6, bytes));
+        assert_eq!([before_start, first, second].map(|at| count(&backlog, at)), [None, Some(1), Some(0)]);
+        publish(&mut backlog, 7, BYTES_MAX / 2);
+        assert_eq!([first, second].map(|at| count(&backlog, at)), [None, Some(1)]);
+        backlog.on_gap();
+        backlog.on_applied(Index(20));
+        assert_eq!(count(&backlog, second), None);
+    }
+}

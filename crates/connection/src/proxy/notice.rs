@@ -1,0 +1,87 @@
+//! Notices: RESP3 pushes for a proxy, whatever the protocol of its client is. No reply and no
+//! message begins as they do, so clients and scripts can't forge them.
+
+use bytes::{Bytes, BytesMut};
+use pontoon_resp::{Protocol, ReplyLimits, ReplyParser, Sink, Value};
+
+use super::number;
+use crate::notify::Position;
+
+/// The first bytes of each notice.
+const START: &[u8] = b">2\r\n+proxy\r\n";
+
+/// A server's message to the proxy itself.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Notice {
+    /// A subscriber's messages up to a position, encoded for the client. There may be none.
+    Messages(Position, Bytes),
+    /// The reply to `PROXY STATE`.
+    State(State),
+    /// The server closes the connection on purpose, as after `CLIENT KILL`. So must the proxy.
+    Killed,
+}
+
+/// The state of a connection, in the form in which a proxy passes it to the next server.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct State {
+    /// The request that logs the client in, if that has changed since the last notice. An empty
+    /// request: the client hasn't logged in.
+    pub login: Option<Vec<Bytes>>,
+    /// Requests that restore the protocol, the database, the names and the watched keys.
+    pub requests: Vec<Vec<Bytes>>,
+    /// The arguments of `PROXY RENEW` after the position. Empty: the client has no subscription.
+    pub subscriptions: Vec<Bytes>,
+    /// Set between `MULTI` and `EXEC`: whether all commands so far were accepted.
+    pub transaction: Option<bool>,
+}
+
+impl From<Notice> for Value {
+    fn from(notice: Notice) -> Value {
+        let list = |words: Vec<Bytes>| Value::Array(words.into_iter().map(Value::Bulk).collect());
+        let fields = match notice {
+            Notice::Messages(position, encoded) => {
+                vec![Value::Bulk(position.0.to_string().into()), Value::Bulk(encoded)]
+            }
+            Notice::State(State { login, requests, subscriptions, transaction }) => vec![
+                login.map_or(Value::Null, list),
+                Value::Array(requests.into_iter().map(list).collect()),
+                list(subscriptions),
+                transaction.map_or(Value::Null, Value::Boolean),
+            ],
+            Notice::Killed => Vec::new(),
+        };
+        Value::Push(vec![Value::Simple("proxy".into()), Value::Array(fields)])
+    }
+}
+
+impl Notice {
+    /// Appends the notice to a connection's output.
+    pub fn encode(self, output: &mut impl Sink) {
+        pontoon_resp::encode(&self.into(), Protocol::Resp3, output);
+    }
+
+    /// Decodes a frame from a server. Returns `None` for replies, and for other pushes.
+    pub fn decode(frame: &[u8]) -> Option<Notice> {
+        let mut fields = BytesMut::from(frame.strip_prefix(START)?);
+        let limits = ReplyLimits { elements_max: frame.len(), ..ReplyLimits::default() };
+        let Value::Array(fields) = ReplyParser::new(limits).parse(&mut fields).ok()?? else { return None };
+        Some(match &fields[..] {
+            [] => Notice::Killed,
+            [Value::Bulk(position), Value::Bulk(encoded)] => {
+                Notice::Messages(Position(number(position)?), encoded.clone())
+            }
+            [login, Value::Array(requests), subscriptions, transaction] => Notice::State(State {
+                login: words(login),
+                requests: requests.iter().map(words).collect::<Option<_>>()?,
+                subscriptions: words(subscriptions)?,
+                transaction: if let Value::Boolean(is_sound) = transaction { Some(*is_sound) } else { None },
+            }),
+            _ => return None,
+        })
+    }
+}
+
+fn words(list: &Value) -> Option<Vec<Bytes>> {
+    let Value::Array(words) = list else { return None };
+    words.iter().map(|word| if let Value::Bulk(word) = word { Some(word.clone()) } else { None }).collect()
+}

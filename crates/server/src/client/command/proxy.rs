@@ -1,0 +1,69 @@
+//! The requests that a proxy makes itself. [`pontoon_connection::proxy`] explains them.
+
+use bytes::Bytes;
+use pontoon_connection::{
+    Progress, Task,
+    proxy::{Control, Notice, Proxied, read_nothing},
+    pubsub::renew,
+};
+use pontoon_kv::Database;
+use pontoon_wire::resp::{Protocol, Value};
+
+use super::{Action, Reject, pubsub, transaction::WATCH};
+use crate::client::state::ConnectionState;
+
+pub(super) fn execute(control: Control, state: &mut ConnectionState) -> Result<Action, Reject> {
+    Ok(match control {
+        Control::Begin => {
+            state.proxy.get_or_insert_default();
+            Action::Reply(Value::OK)
+        }
+        Control::State if state.proxy.is_none() => return Err(Reject::Syntax),
+        Control::State if pubsub::is_subscriber(state) => Action::Task(Task::new(describe_subscriber)),
+        Control::State => Action::Notices(vec![describe(state)]),
+        _ if !state.is_authenticated() => return Err(Reject::NoAuth),
+        Control::Ping => read_nothing(),
+        Control::Abort => {
+            state.transaction.refuse_command();
+            Action::Reply(Value::OK)
+        }
+        Control::Watch(database, revision, key) => {
+            state.check(&WATCH, std::slice::from_ref(&key))?;
+            Action::Reply(state.transaction.watch_since(database, &key, revision))
+        }
+        Control::Renew(position, names) => renew(position, names, pubsub::permit),
+    })
+}
+
+/// Sends the position with the subscriptions. Otherwise the proxy could renew a new subscription
+/// from before its beginning.
+fn describe_subscriber(state: &mut ConnectionState, wakeup: pontoon_connection::Wakeup<'_>) -> Progress {
+    let (Some(proxy), Some(subscription)) = (&mut state.proxy, &state.subscription) else {
+        unreachable!("no request runs between the creation of a task and its end")
+    };
+    match proxy.messages(subscription, wakeup.waker, state.protocol, 0) {
+        Ok(messages) => Progress::Notices(messages.into_iter().chain([describe(state)]).collect()),
+        Err(reason) => Progress::Disconnect(reason),
+    }
+}
+
+fn describe(state: &mut ConnectionState) -> Notice {
+    let mut requests: Vec<Vec<Bytes>> = Vec::new();
+    let labels = state.client.labels();
+    if state.is_authenticated() {
+        // Unlike `CLIENT SETNAME`, `HELLO` needs no right.
+        let version = if state.protocol == Protocol::Resp3 { "3" } else { "2" };
+        requests.push(vec!["HELLO".into(), version.into(), "SETNAME".into(), labels.name.clone()]);
+    }
+    for (name, value) in [("LIB-NAME", &labels.library), ("LIB-VER", &labels.library_version)] {
+        if !value.is_empty() && state.is_authenticated() {
+            requests.push(vec!["CLIENT".into(), "SETINFO".into(), name.into(), value.clone()]);
+        }
+    }
+    drop(labels);
+    if state.database != Database::FIRST {
+        requests.push(vec!["SELECT".into(), state.database.to_string().into()]);
+    }
+    let proxy: &mut Proxied = state.proxy.as_mut().expect("only a proxy asks for the state");
+    proxy.state(requests, &state.transaction, state.subscription.as_ref())
+}
