@@ -2,6 +2,7 @@
 
 pub mod bench;
 mod folders;
+mod proxy;
 
 use std::{ffi::OsString, path::PathBuf, process::ExitCode};
 
@@ -12,6 +13,7 @@ use clap::{
 
 use self::bench::BenchArgs;
 pub use self::folders::{BackupArgs, InspectArgs, RecoverArgs, RestoreArgs, VerifyArgs};
+pub use self::proxy::ProxyArgs;
 use crate::{
     config::{self, RawSettings},
     login::PasswordArgs,
@@ -32,8 +34,8 @@ pub struct Cli {
 
 const START_HERE: &str = "\
 Start here:
-  pontoon up                             start three servers on this machine
-  redis-cli -p 7001 set greeting hello   write to one of them
+  pontoon up                             start three servers and a proxy on this machine
+  redis-cli -p 7000 set greeting hello   write through the proxy
   pontoon get greeting                   read the value from the cluster
   pontoon status                         see which server leads
 
@@ -53,6 +55,8 @@ pub enum Command {
     Init(InitArgs),
     /// Start one server
     Serve(Box<ServeArgs>),
+    /// Let any Redis client survive a failed server, and write exactly once
+    Proxy(ProxyArgs),
     /// Set a key
     Put(WriteArgs),
     /// Append to a key's value, and print the new length in bytes
@@ -118,6 +122,9 @@ pub struct UpArgs {
     /// Peer port of the first server. The other servers get the next ports [default: --port + 1000]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub peer_port: Option<u16>,
+    /// Port of the proxy, for applications [default: --port - 1, or any free port]
+    #[arg(long, value_name = "PORT")]
+    pub proxy_port: Option<u16>,
     /// Don't restart servers that die
     #[arg(long)]
     pub no_restart: bool,

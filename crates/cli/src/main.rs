@@ -24,7 +24,7 @@ mod up;
 use std::process::ExitCode;
 
 use args::Command;
-use commands::{backup, client, clock, cluster, folders, reference, serve, status};
+use commands::{backup, client, clock, cluster, folders, proxy, reference, serve, status};
 use nix::sys::stat::{Mode, umask};
 use process::allocator;
 
@@ -45,6 +45,7 @@ fn main() -> ExitCode {
         Command::Up(args) => up::run(args),
         Command::Init(args) => folders::init(args),
         Command::Serve(args) => serve::run(*args),
+        Command::Proxy(args) => proxy::run(args),
         Command::Put(args) => client::put(args),
         Command::Append(args) => client::append(args),
         Command::Get(args) => client::get(args),

@@ -5,12 +5,14 @@
 //!   folder       the cluster's size, name and secret, kept between two runs
 //!   supervisor   the servers' processes: starts, restarts and stops them
 //!   monitor      asks each server for its state, on a separate thread for each
+//!   proxy        the address for applications, on a thread of this process
 //!   report       prints changes for the user
 //! ```
 
 mod folder;
 mod monitor;
 mod plan;
+mod proxy;
 mod report;
 mod supervisor;
 
@@ -36,11 +38,12 @@ pub fn run(args: UpArgs) -> Result<(), Failure> {
     let mut plan = Plan::new(&args).map_err(Failure::new)?;
     plan.check_ports().map_err(Failure::new)?;
     plan.add_admin_ports();
+    let proxy = proxy::start(&plan, args.proxy_port)?;
     let mut folder = Folder::open(&args.dir, args.size).map_err(Failure::new)?;
 
     let mut supervisor = Supervisor::start(&plan, &mut folder, !args.no_restart).map_err(Failure::new)?;
     let observations = monitor::start(&plan)?;
-    let mut report = Report::new(&plan, Instant::now());
+    let mut report = Report::new(&plan, proxy, Instant::now());
     output::print_line(format_args!("starting {} in {}", servers(args.size), args.dir.display()));
     let end = loop {
         select! {

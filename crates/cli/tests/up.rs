@@ -34,6 +34,7 @@ impl Up {
     fn start(dir: &Path, port: u16) -> Up {
         let mut up = Up::spawn(dir, port);
         up.expect("ready: ");
+        up.expect(&format!("  proxy     127.0.0.1:{}", port - 1));
         for node in 1..=3 {
             let line = up.expect(&format!("  server {node}  "));
             let pid =
@@ -103,14 +104,14 @@ fn printed(text: &str) -> (i32, String) {
     (0, format!("{text}\n"))
 }
 
-/// Returns the first of three consecutive free ports. The peer ports, 1000 higher, are free, too.
-/// Each test has its own range below the ports of outgoing connections.
+/// Returns the first of three consecutive free ports. The proxy's port and the peer ports are free,
+/// too. Each test has its own range below the ports of outgoing connections.
 fn free_ports(test: u16) -> u16 {
     let is_free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
     let seed = std::process::id() as u16 % 900;
     (0..900)
         .map(|attempt| 12_000 + 4_000 * test + (seed + 3 * attempt) % 900)
-        .find(|first| (*first..first + 3).all(|port| is_free(port) && is_free(port + 1000)))
+        .find(|first| (first - 1..first + 3).all(|port| is_free(port) && is_free(port + 1000)))
         .expect("some ports are free")
 }
 
@@ -152,6 +153,9 @@ fn a_cluster_survives_a_kill_and_a_restart() {
     assert_eq!(client(port, &["status"]).0, 0);
 
     kill(Pid::from_raw(up.pids[0]), Signal::SIGKILL).unwrap();
+    let through_proxy =
+        pontoon(&["get", "greeting", "--servers", &format!("127.0.0.1:{}", port - 1)]).output();
+    assert_eq!(through_proxy.unwrap().stdout, b"hello, world\n");
     up.expect("server 1 died (killed by SIGKILL)");
     up.expect("server 1 is back");
 

@@ -58,15 +58,7 @@ fn with_clerk<T>(
     args: CallArgs,
     call: impl AsyncFnOnce(&Clerk) -> Result<T, ClerkError>,
 ) -> Result<Result<T, ClerkError>, Failure> {
-    let access = args.client.access()?;
-    let options = ClerkOptions {
-        user: args.client.user,
-        password: access.login.map(|login| login.password),
-        tls: access.tls,
-        deadline: args.timeout.0,
-        inflight_max: 1,
-        ..ClerkOptions::new(args.client.servers)
-    };
+    let options = ClerkOptions { deadline: args.timeout.0, inflight_max: 1, ..args.client.clerk_options()? };
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()

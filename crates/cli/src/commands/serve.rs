@@ -100,7 +100,7 @@ fn wait(signals: &Receiver<Signal>, parent: Option<Receiver<()>>, server: &Serve
 }
 
 /// Returns a channel that is disconnected at the end of stdin.
-fn stdin_end() -> Result<Receiver<()>, Failure> {
+pub fn stdin_end() -> Result<Receiver<()>, Failure> {
     let (open, closed) = bounded(0);
     let drain = move || {
         // Ignores the input. A read error counts as the end, too.

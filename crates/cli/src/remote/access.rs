@@ -2,6 +2,7 @@
 
 use std::{fs, path::Path, sync::Arc};
 
+use pontoon_clerk::ClerkOptions;
 use pontoon_wire::tls;
 use rustls::ClientConfig;
 
@@ -16,6 +17,13 @@ pub struct Access {
 }
 
 impl ClientArgs {
+    /// Returns the default options of a Clerk with these servers, this login and these certificates.
+    pub fn clerk_options(self) -> Result<ClerkOptions, Failure> {
+        let Access { login, tls } = self.access()?;
+        let password = login.map(|login| login.password);
+        Ok(ClerkOptions { user: self.user, password, tls, ..ClerkOptions::new(self.servers) })
+    }
+
     /// Returns the login and the TLS settings. Reads the certificates that the flags name.
     pub fn access(&self) -> Result<Access, Failure> {
         let own = match (&self.tls_cert_file, &self.tls_key_file) {

@@ -6,6 +6,7 @@ use std::{
     io,
     net::{Ipv4Addr, TcpListener},
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use clap::Parser;
@@ -25,6 +26,8 @@ pub struct Plan {
     admin_port: Option<u16>,
     pub dir: PathBuf,
     pub password: Option<String>,
+    /// The servers' `--request-timeout`, if the user has set it.
+    pub request_timeout: Option<Duration>,
     serve_options: Vec<OsString>,
 }
 
@@ -33,13 +36,14 @@ impl Plan {
     /// user.
     pub fn new(args: &UpArgs) -> Result<Plan, String> {
         let peer_port = args.peer_port.map_or(u32::from(args.port) + 1000, u32::from);
-        let plan = Plan {
+        let mut plan = Plan {
             size: args.size,
             port: first_port(args.port.into(), args.size, "--port")?,
             peer_port: first_port(peer_port, args.size, "--peer-port")?,
             admin_port: None,
             dir: args.dir.clone(),
             password: args.password.password(),
+            request_timeout: None,
             serve_options: args.serve_options.clone(),
         };
         if plan.port.abs_diff(plan.peer_port) < plan.size {
@@ -55,7 +59,11 @@ impl Plan {
         }
         let example = plan.serve_args(1, "local", Path::new("secret"), Entrance::Joins);
         let line = [OsString::from("pontoon")].into_iter().chain(example);
-        Cli::try_parse_from(line).map_err(|error| format!("after `--`: {}", args::usage_error(&error)))?;
+        let parsed = Cli::try_parse_from(line)
+            .map_err(|error| format!("after `--`: {}", args::usage_error(&error)))?;
+        if let args::Command::Serve(serve) = parsed.command {
+            plan.request_timeout = serve.settings.request_timeout.map(|timeout| timeout.0);
+        }
         Ok(plan)
     }
 

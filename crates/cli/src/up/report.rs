@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     env,
+    net::SocketAddr,
     time::{Duration, Instant},
 };
 
@@ -24,6 +25,7 @@ const LEADERLESS_MAX: Duration = Duration::from_secs(3);
 #[derive(Debug)]
 pub struct Report<'a> {
     plan: &'a Plan,
+    proxy: SocketAddr,
     /// The latest state of each server that replies.
     infos: BTreeMap<u64, Info>,
     /// Servers that were restarted and don't work yet.
@@ -41,9 +43,10 @@ pub struct Report<'a> {
 }
 
 impl<'a> Report<'a> {
-    pub fn new(plan: &'a Plan, now: Instant) -> Report<'a> {
+    pub fn new(plan: &'a Plan, proxy: SocketAddr, now: Instant) -> Report<'a> {
         Report {
             plan,
+            proxy,
             infos: BTreeMap::new(),
             returning: BTreeSet::new(),
             ready: false,
@@ -188,14 +191,15 @@ impl<'a> Report<'a> {
     fn welcome(&self, leader: u64, term: u64, supervisor: &Supervisor) -> String {
         let program = env::args().next().unwrap_or_else(|| "pontoon".to_string());
         let options = self.plan.client_options();
-        let (first, auth) =
-            (self.plan.port(1), if self.plan.password.is_some() { " -a PASSWORD" } else { "" });
+        let (proxy, port, auth) =
+            (self.proxy, self.proxy.port(), if self.plan.password.is_some() { " -a PASSWORD" } else { "" });
         let servers: String = self.plan.ids().map(|node| self.server_line(node, supervisor)).collect();
         let leader_pid = supervisor.pid(leader).map_or("PID".to_string(), |pid| pid.to_string());
         format!(
-            "ready: server {leader} leads (term {term})\n\n{servers}\n\
+            "ready: server {leader} leads (term {term})\n\n  \
+               proxy     {proxy}  for applications: it survives the failure of any server\n{servers}\n\
              Try this in another terminal:\n  \
-               redis-cli -p {first}{auth} set greeting hello\n  \
+               redis-cli -p {port}{auth} set greeting hello\n  \
                {program} get greeting{options}\n  \
                {program} status{options}\n  \
                kill -9 {leader_pid}    # the leader: another server takes over\n\n\

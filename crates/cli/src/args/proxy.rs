@@ -1,0 +1,63 @@
+//! The options of `pontoon proxy`.
+
+use clap::Args;
+use pontoon_proxy::Settings;
+
+use super::ClientArgs;
+use crate::{
+    process::logging::{self, LogFormat},
+    terminal::units::{ByteSize, HumanDuration},
+};
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Run a proxy next to each application, and let the application connect to it as to Redis. When a \
+server fails, the proxy moves its clients to another one, and sends their writes again. Each write \
+takes effect once.
+
+Clients log in as their own users. --user and the password are the proxy's own: it needs the \
+rights +session and +pontoon|members.
+
+Examples:
+  pontoon proxy --servers db1:7001,db2:7001,db3:7001
+  pontoon proxy --listen /run/shop/redis.sock --servers db1:7001 --password-file proxy.password
+
+On SIGTERM or SIGINT, the proxy replies to the requests in flight, and exits.")]
+pub struct ProxyArgs {
+    /// Address for clients, or the path of a Unix socket. Clients connect without TLS
+    #[arg(
+        long,
+        value_name = "HOST:PORT|PATH",
+        env = "PONTOON_PROXY_LISTEN",
+        default_value = "127.0.0.1:6379"
+    )]
+    pub listen: String,
+    #[command(flatten)]
+    pub client: ClientArgs,
+    /// Time after which a request gets an error while no server can serve it. Keep it below the
+    /// clients' own timeout
+    #[arg(long, value_name = "TIME", default_value = "4500ms")]
+    pub request_timeout: HumanDuration,
+    /// Maximum number of clients
+    #[arg(long, value_name = "N", default_value_t = Settings::CONNECTIONS_MAX)]
+    pub connections_max: usize,
+    /// Maximum memory of all requests and replies. Above that, the largest client is disconnected
+    #[arg(long, value_name = "SIZE", default_value_t = ByteSize(Settings::MEMORY_BYTES as u64))]
+    pub memory_bytes: ByteSize,
+    /// Log level (error, warn, info, debug, trace, off), or a filter. Logs go to stderr
+    #[arg(long, value_name = "FILTER", env = "PONTOON_LOG", default_value = logging::DEFAULT)]
+    pub log_level: String,
+    /// Format of the log
+    #[arg(
+        long,
+        value_enum,
+        hide_possible_values = true,
+        value_name = "text|json",
+        env = "PONTOON_LOG_FORMAT",
+        default_value = "text"
+    )]
+    pub log_format: LogFormat,
+    /// Stop at the end of stdin, so that the proxy doesn't outlive its parent process
+    #[arg(long, hide = true)]
+    pub stop_on_stdin_eof: bool,
+}

@@ -1,0 +1,74 @@
+//! `pontoon proxy`, from its options to its end.
+
+use std::{io, time::Duration};
+
+use crossbeam_channel::{never, select};
+use pontoon_proxy::{Listener, Proxy, Settings};
+use tokio::sync::oneshot;
+use tracing::{info, warn};
+
+use super::serve::stdin_end;
+use crate::{
+    args::ProxyArgs,
+    process::{
+        logging, open_files,
+        service_manager::{NotifyState, notify},
+        signals, threads,
+    },
+    terminal::{
+        failure::{FAILED, Failure, TEMPORARY},
+        output,
+    },
+};
+
+pub fn run(args: ProxyArgs) -> Result<(), Failure> {
+    let ProxyArgs { listen, request_timeout, .. } = args;
+    if !(Duration::from_millis(100)..=Duration::from_secs(3600)).contains(&request_timeout.0) {
+        return Err(Failure::new("--request-timeout must be between 100ms and 1h"));
+    }
+    if args.connections_max == 0 || args.memory_bytes.0 < 1 << 20 {
+        return Err(Failure::new("--connections-max must be at least 1, and --memory-bytes at least 1MiB"));
+    }
+    let settings = Settings {
+        request_timeout: request_timeout.0,
+        connections_max: connections_max(args.connections_max),
+        memory_bytes: usize::try_from(args.memory_bytes.0).unwrap_or(usize::MAX),
+        ..Settings::new(args.client.clerk_options()?)
+    };
+    let listener = bind(&listen, "--listen")?;
+    let (signals, (signaled, stop)) = (signals::listen()?, oneshot::channel::<()>());
+    let parent = args.stop_on_stdin_eof.then(stdin_end).transpose()?.unwrap_or_else(never);
+    threads::spawn("pontoon-stop", move || {
+        select! { recv(signals) -> _ => {}, recv(parent) -> _ => {} }
+        drop(signaled);
+    })?;
+    let log = logging::start(&args.log_level, args.log_format)?;
+    if listener.address().is_some_and(|address| !address.ip().is_loopback()) {
+        warn!("other machines can connect, without TLS: prefer a proxy on each application's machine");
+    }
+    let address = listener.address().map_or(listen, |address| address.to_string());
+    output::print_line(format_args!("ready: the proxy listens on {address}"));
+    notify(NotifyState::Ready);
+    let served = Proxy::run(listener, settings, async { stop.await.unwrap_or_default() });
+    info!("stopped");
+    log.finish("");
+    served.map_err(|error| Failure::new(format_args!("cannot start the proxy: {error}")))
+}
+
+/// Opens the proxy's socket. An error names `flag`.
+pub fn bind(address: &str, flag: &str) -> Result<Listener, Failure> {
+    Listener::bind(address).map_err(|error| match error.kind() {
+        io::ErrorKind::AddrInUse => Failure::with_code(
+            TEMPORARY,
+            format!("{address} is in use: stop the other program, or choose another {flag}"),
+        ),
+        _ => {
+            Failure::with_code(FAILED, format!("cannot listen on {address}: {error}; choose another {flag}"))
+        }
+    })
+}
+
+/// Raises the limit of open files, and returns how many clients it allows. Each takes two.
+pub fn connections_max(wanted: usize) -> usize {
+    open_files::raise_limit(wanted.min(1 << 30) * 2) / 2
+}

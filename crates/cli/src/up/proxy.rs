@@ -1,0 +1,39 @@
+//! The proxy of `pontoon up`.
+
+use std::{future::pending, net::SocketAddr};
+
+use pontoon_clerk::ClerkOptions;
+use pontoon_proxy::{Proxy, Settings};
+
+use super::plan::Plan;
+use crate::{
+    commands::proxy::{bind, connections_max},
+    process::threads,
+    terminal::{failure::Failure, output},
+};
+
+/// Starts a proxy that ends with this process, and returns its address.
+pub fn start(plan: &Plan, port: Option<u16>) -> Result<SocketAddr, Failure> {
+    let listen = |port: u16| bind(&format!("127.0.0.1:{port}"), "--proxy-port");
+    let listener = port.map_or_else(|| listen(plan.port(1) - 1).or_else(|_| listen(0)), listen)?;
+    let address = listener.address().expect("a port has an address");
+    let clerk = ClerkOptions {
+        password: plan.password.clone(),
+        ..ClerkOptions::new(plan.ids().map(|node| plan.address(node)))
+    };
+    let request_timeout =
+        plan.request_timeout.map_or(Settings::REQUEST_TIMEOUT, |timeout| timeout + timeout / 8);
+    // Unless the proxy is used, the servers' statistics show only the user's own requests.
+    let settings = Settings {
+        is_lazy: true,
+        request_timeout,
+        connections_max: connections_max(Settings::CONNECTIONS_MAX),
+        ..Settings::new(clerk)
+    };
+    threads::spawn("pontoon-proxy", move || {
+        if let Err(error) = Proxy::run(listener, settings, pending()) {
+            output::print_line(format_args!("cannot start the proxy: {error}"));
+        }
+    })?;
+    Ok(address)
+}

@@ -1,0 +1,287 @@
+//! `pontoon proxy` in front of real servers.
+
+mod support;
+
+use std::{
+    fs,
+    io::{Read, Write},
+    os::unix::net::UnixStream,
+};
+
+use pontoon_wire::resp::Value;
+use rcgen::{CertifiedKey, generate_simple_self_signed};
+use support::{Cluster, Connection, bulk, eventually, proxy::Proxy};
+
+fn call(client: &mut Connection, request: &str) -> Value {
+    client.send(format!("{request}\r\n").as_bytes()).unwrap();
+    client.receive().unwrap_or_else(|| panic!("no reply to {request}"))
+}
+
+fn error(client: &mut Connection, request: &str) -> String {
+    match call(client, request) {
+        Value::Error(text) => text.into_owned(),
+        other => panic!("{request} gets {other:?}"),
+    }
+}
+
+/// Returns the server that the proxy uses.
+fn route(cluster: &Cluster, proxy: &Proxy) -> usize {
+    let Value::Bulk(info) = call(&mut proxy.connect(), "CLIENT INFO") else { panic!("CLIENT INFO fails") };
+    let info = String::from_utf8_lossy(&info).into_owned();
+    let is_used = |id: &usize| info.contains(&format!("laddr=127.0.0.1:{} ", cluster.port(*id)));
+    cluster.ids().into_iter().find(is_used).expect("a server has answered")
+}
+
+/// Returns the server on which a client waits for data.
+fn await_blocked(cluster: &Cluster) -> usize {
+    let info = |id: &usize| format!("{:?}", cluster.connect(*id).call(&["INFO", "clients"]));
+    eventually(|| cluster.ids().into_iter().find(|id| info(id).contains("blocked_clients:1")))
+        .expect("it waits")
+}
+
+/// Waits until each server has executed a write. By then, it has announced its address, and keeps
+/// the published messages.
+fn await_all(cluster: &Cluster) {
+    for id in cluster.ids() {
+        eventually(|| (call(&mut cluster.connect(id), "DEL a") == Value::Integer(0)).then_some(()))
+            .expect("it serves");
+        let members = || format!("{:?}", call(&mut cluster.connect(id), "PONTOON MEMBERS"));
+        eventually(|| cluster.addresses().iter().all(|own| members().contains(own)).then_some(()))
+            .expect("all are known");
+    }
+}
+
+#[test]
+fn a_pipeline_survives_each_way_to_lose_a_server() {
+    const ROUNDS: i64 = 300;
+    let mut cluster = Cluster::start(3, &[]);
+    await_all(&cluster);
+    // The proxy finds the other members.
+    let proxy = Proxy::start(&cluster, &["--servers", &cluster.addresses()[0]]);
+    let mut client = proxy.connect();
+    assert_eq!(call(&mut client, "SELECT 3"), Value::OK);
+    let pipeline =
+        "INCR n\r\nGET n\r\nMULTI\r\nRPUSH l x\r\nEXEC\r\nLRANGE l 0 0\r\n".repeat(ROUNDS as usize);
+    for fault in 0..3 {
+        let id = route(&cluster, &proxy);
+        client.send(pipeline.as_bytes()).unwrap();
+        for count in fault * ROUNDS + 1..=(fault + 1) * ROUNDS {
+            let replies: Vec<Value> = (0..6).map(|_| client.receive().expect("a reply")).collect();
+            assert_eq!(replies[..2], [Value::Integer(count), bulk(&count.to_string())]);
+            assert_eq!(replies[4], Value::Array(vec![Value::Integer(count)]));
+            match (count % ROUNDS, fault) {
+                (10, 0) => cluster.kill(id),
+                (10, 1) => drop(cluster.terminate(id)),
+                (10, _) => cluster.pause(id),
+                _ => {}
+            }
+        }
+        if fault < 2 {
+            cluster.restart(id)
+        } else {
+            cluster.resume(id)
+        }
+        cluster.await_caught_up(id);
+    }
+    assert_eq!(call(&mut client, "LLEN l"), Value::Integer(3 * ROUNDS));
+    assert_eq!(call(&mut proxy.connect(), "EXISTS n l"), Value::Integer(0), "all was in database 3");
+}
+
+#[test]
+fn the_state_of_a_connection_moves_with_it() {
+    let mut cluster = Cluster::start(3, &[]);
+    let proxy = Proxy::start(&cluster, &[]);
+    let [mut named, mut unchanged, mut changed, mut broken, mut other] = [(); 5].map(|()| proxy.connect());
+    call(&mut named, "HELLO 3 SETNAME ann");
+    for (client, requests) in [
+        (&mut unchanged, ["WATCH a", "MULTI", "SELECT 1", "INCR n"]),
+        (&mut changed, ["WATCH b", "MULTI", "PING", "INCR n"]),
+        (&mut broken, ["PING", "MULTI", "INCR", "INCR n"]),
+    ] {
+        requests.into_iter().for_each(|request| drop(call(client, request)));
+    }
+    call(&mut other, "SET b 1");
+    cluster.kill(route(&cluster, &proxy));
+
+    assert_eq!(call(&mut named, "CLIENT GETNAME"), bulk("ann"));
+    assert_eq!(call(&mut named, "HGETALL nothing"), Value::Map(Vec::new()));
+    assert_eq!(call(&mut unchanged, "EXEC"), Value::Array(vec![Value::OK, Value::Integer(1)]));
+    assert_eq!(call(&mut unchanged, "GET n"), bulk("1"));
+    assert_eq!(call(&mut changed, "EXEC"), Value::Null);
+    assert!(error(&mut broken, "EXEC").starts_with("EXECABORT"));
+    assert_eq!(call(&mut other, "GET n"), Value::Null);
+}
+
+#[test]
+fn workers_and_subscribers_miss_nothing() {
+    let cluster = Cluster::start(3, &[]);
+    let proxy = Proxy::start(&cluster, &[]);
+    let [mut worker, mut subscriber, mut of_keys, mut other] = [(); 4].map(|()| proxy.connect());
+    await_all(&cluster);
+    call(&mut subscriber, "PSUBSCRIBE news.*");
+    call(&mut of_keys, "SUBSCRIBE __keyspace@0__:jobs");
+    worker.send(b"BRPOP jobs 0\r\n").unwrap();
+    let id = await_blocked(&cluster);
+    cluster.pause(id);
+
+    for text in ["1", "2"] {
+        call(&mut other, &format!("PUBLISH news.today {text}"));
+    }
+    for text in ["1", "2"] {
+        let message = ["pmessage", "news.*", "news.today", text].map(bulk);
+        assert_eq!(subscriber.receive(), Some(Value::Array(message.into())));
+    }
+    assert_eq!(of_keys.receive(), None, "no other server has made these messages");
+    call(&mut other, "LPUSH jobs first second");
+    assert_eq!(worker.receive(), Some(Value::Array(vec![bulk("jobs"), bulk("first")])));
+    // The old server still waits for the worker, but takes nothing.
+    cluster.resume(id);
+    cluster.await_caught_up(id);
+    assert_eq!(call(&mut worker, "BRPOP jobs 0"), Value::Array(vec![bulk("jobs"), bulk("second")]));
+}
+
+#[test]
+fn each_client_has_its_own_rights_on_each_server() {
+    let folder = tempfile::tempdir().unwrap();
+    let [certificate, key, password, socket] = ["certificate", "key", "password", "socket"]
+        .map(|name| folder.path().join(name).display().to_string());
+    let CertifiedKey { cert, signing_key } = generate_simple_self_signed(["127.0.0.1".to_string()]).unwrap();
+    fs::write(&certificate, cert.pem()).unwrap();
+    fs::write(&key, signing_key.serialize_pem()).unwrap();
+    fs::write(&password, "sesame").unwrap();
+    let mut cluster = Cluster::start(
+        3,
+        &["--request-timeout", "60s", "--tls-cert-file", &certificate, "--tls-key-file", &key],
+    );
+    let mut admin = cluster.connect(cluster.await_leader());
+    for rules in
+        ["proxy on >sesame +session +pontoon|members", "shop on >secret ~shop:* +incr", "default >root"]
+    {
+        assert_eq!(call(&mut admin, &format!("ACL SETUSER {rules}")), Value::OK);
+    }
+    let login = ["--tls-ca-cert-file", &certificate, "--user", "proxy", "--password-file", &password];
+    let proxy = Proxy::start(&cluster, &login);
+
+    let [mut shop, mut root] = [(); 2].map(|()| proxy.connect());
+    assert!(error(&mut shop, "SET shop:n 1 EX 10 NX GET").starts_with("NOAUTH"));
+    assert_eq!(call(&mut shop, "AUTH shop secret"), Value::OK);
+    assert_eq!(call(&mut root, "AUTH root"), Value::OK);
+    assert_eq!(call(&mut shop, "INCR shop:n"), Value::Integer(1));
+    let Value::Integer(id) = call(&mut root, "CLIENT ID") else { panic!("CLIENT ID fails") };
+    cluster.kill((id >> 40) as usize);
+    assert_eq!(call(&mut root, "GET shop:n"), bulk("1"));
+    assert_eq!(call(&mut shop, "INCR shop:n"), Value::Integer(2));
+    assert!(error(&mut shop, "INCR other").starts_with("NOPERM"));
+    assert!(error(&mut shop, "GET shop:n").starts_with("NOPERM"));
+    assert!(error(&mut shop, "PROXY STATE").starts_with("ERR unknown command"));
+    call(&mut root, "ACL DELUSER shop");
+    eventually(|| shop.try_call(&["PING"]).is_none().then_some(())).expect("the connection closes");
+
+    let _local = Proxy::start(&cluster, &[&login[..], &["--listen", &socket]].concat());
+    let (mut stream, mut replies) = (UnixStream::connect(&socket).unwrap(), String::new());
+    stream.write_all(b"AUTH root\r\nINCR shop:n\r\nQUIT\r\nINCR shop:n\r\n").unwrap();
+    stream.read_to_string(&mut replies).unwrap();
+    assert_eq!(replies, "+OK\r\n:3\r\n+OK\r\n");
+}
+
+#[test]
+fn without_a_majority_an_error_tells_what_happened() {
+    let mut cluster = Cluster::start(3, &[]);
+    let proxy = Proxy::start(&cluster, &["--request-timeout", "2s"]);
+    let mut client = proxy.connect();
+    eventually(|| (call(&mut client, "SET n 0") == Value::OK).then_some(())).expect("the proxy serves");
+    cluster.ids().into_iter().for_each(|id| cluster.pause(id));
+    let first = error(&mut client, "INCR n");
+    assert!(first.starts_with("UNKNOWN") || first.starts_with("NOREPLICAS not executed"), "{first}");
+    assert!(error(&mut client, "INCRBY n 10").starts_with("NOREPLICAS not executed"), "no link is ready");
+    let mut selecting = proxy.connect();
+    assert!(error(&mut selecting, "SELECT 1").starts_with("NOREPLICAS not executed"));
+    assert_eq!(selecting.receive(), None, "its next write would go to another database");
+
+    cluster.kill(1);
+    [2, 3].into_iter().for_each(|id| cluster.resume(id));
+    let count =
+        eventually(|| if let Value::Bulk(count) = call(&mut client, "GET n") { Some(count) } else { None });
+    assert!(matches!(count.as_deref(), Some(b"0" | b"1")), "{count:?}");
+}
+
+#[test]
+fn many_short_connections_share_few_sessions() {
+    let cluster = Cluster::start(1, &[]);
+    let mut proxy = Proxy::start(&cluster, &[]);
+    let mut idle = Vec::new();
+    for count in 1..=200 {
+        idle.push(proxy.connect());
+        assert_eq!(call(idle.last_mut().unwrap(), "INCR n"), Value::Integer(count));
+    }
+    let sessions = || cluster.figure(1, "raft_sessions").unwrap();
+    assert!(sessions() < 20, "{} sessions", sessions());
+    drop(idle);
+    assert!(proxy.stop().success());
+}
+
+#[test]
+fn limits_of_sessions_cost_no_error() {
+    let cluster = Cluster::start(1, &["--session-window", "4"]);
+    let proxy = Proxy::start(&cluster, &[]);
+    let mut client = proxy.connect();
+    client.send("INCR n\r\n".repeat(50).as_bytes()).unwrap();
+    (1..=50).for_each(|count| assert_eq!(client.receive(), Some(Value::Integer(count))));
+    assert_eq!(call(&mut cluster.connect(1), "CONFIG SET session-ttl 2000"), Value::OK);
+    eventually(|| (cluster.figure(1, "raft_sessions") == Some(1)).then_some(()))
+        .expect("the sessions expire");
+    assert_eq!(call(&mut client, "INCR n"), Value::Integer(51));
+}
+
+#[test]
+fn a_script_that_fails_like_a_server_runs_once() {
+    let cluster = Cluster::start(1, &[]);
+    let proxy = Proxy::start(&cluster, &[]);
+    let mut client = proxy.connect();
+    let script = "redis.call('INCR', 'n') return redis.error_reply(ARGV[1])";
+    for text in
+        ["SESSIONEXPIRED not executed by this attempt: session 1 has ended", "UNKNOWN job", "TRYAGAIN"]
+    {
+        assert!(matches!(client.call(&["EVAL", script, "0", text]), Value::Error(own) if own.contains(text)));
+    }
+    assert_eq!(call(&mut client, "GET n"), bulk("3"));
+}
+
+#[test]
+fn client_kill_and_shutdown_act_once() {
+    let mut cluster = Cluster::start(3, &[]);
+    let proxy = Proxy::start(&cluster, &[]);
+    let [mut victim, mut admin] = [(); 2].map(|()| proxy.connect());
+    call(&mut victim, "SUBSCRIBE news");
+    let mut kill = || matches!(call(&mut admin, "CLIENT KILL TYPE pubsub"), Value::Integer(1..));
+    eventually(|| kill().then_some(())).expect("a server has the subscriber");
+    assert_eq!(victim.receive(), None);
+
+    admin.try_call(&["SHUTDOWN"]);
+    eventually(|| cluster.ids().into_iter().find_map(|id| cluster.try_end(id))).expect("a server stops");
+    assert_eq!(call(&mut proxy.connect(), "INCR n"), Value::Integer(1), "the other servers run");
+}
+
+#[test]
+fn the_client_with_the_most_memory_is_closed() {
+    let cluster = Cluster::start(1, &[]);
+    let proxy = Proxy::start(&cluster, &["--memory-bytes", "4MiB"]);
+    let [mut greedy, mut modest] = [(); 2].map(|()| proxy.connect());
+    assert_eq!(modest.call(&["SET", "k", &"v".repeat(1 << 20)]), Value::OK);
+    greedy.send("GET k\r\n".repeat(100).as_bytes()).unwrap();
+    // Writing fails once the proxy has closed the connection.
+    eventually(|| greedy.send(b"PING\r\n").is_err().then_some(())).expect("the connection closes");
+    assert_eq!(call(&mut modest, "STRLEN k"), Value::Integer(1 << 20));
+}
+
+#[test]
+fn the_proxy_refuses_clients_above_its_limit() {
+    let cluster = Cluster::start(1, &[]);
+    let proxy = Proxy::start(&cluster, &["--connections-max", "1"]);
+    let mut first = proxy.connect();
+    assert_eq!(call(&mut first, "INCR n"), Value::Integer(1));
+    assert_eq!(proxy.connect().receive(), Some(Value::Error("ERR max number of clients reached".into())));
+    drop(first);
+    eventually(|| proxy.connect().try_call(&["GET", "n"]).filter(|reply| *reply == bulk("1")))
+        .expect("it has room");
+}

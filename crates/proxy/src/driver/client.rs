@@ -1,0 +1,200 @@
+//! The task of one client: it moves bytes between a [`Relay`] and two sockets.
+
+use std::{
+    future::pending,
+    io,
+    pin::{Pin, pin},
+    rc::Rc,
+    time::Duration,
+};
+
+use bytes::BytesMut;
+use pontoon_clerk::transport::{self, Reader, Writer};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    time::{sleep_until, timeout},
+};
+use tracing::{debug, warn};
+
+use super::Proxy;
+use crate::Relay;
+
+/// Size of a read into an empty buffer. Reads grow with the buffer.
+const READ_BYTES: usize = 4 << 10;
+
+/// An empty buffer with more memory than this is freed.
+const IDLE_BYTES_MAX: usize = 64 << 10;
+
+/// Time for which input is discarded before a connection closes. Unread input would reset the
+/// connection, and the client could lose its last replies.
+const LINGER: Duration = Duration::from_millis(250);
+
+/// The sockets of the relay's link.
+enum Link<'a> {
+    None,
+    Opening(Pin<Box<dyn Future<Output = Opened> + 'a>>),
+    Open(Reader, Sender),
+}
+
+type Opened = io::Result<(Reader, Writer)>;
+
+/// The sending side of a link.
+struct Sender {
+    writer: Writer,
+    /// Whether TLS may have bytes that the socket hasn't taken.
+    needs_flush: bool,
+    is_shut_down: bool,
+}
+
+/// Serves a client until it leaves, or its relay ends.
+pub(super) async fn serve(proxy: Rc<Proxy>, mut reader: Reader, mut writer: Writer) {
+    let mut relay = Relay::new(proxy.settings.request_timeout);
+    let has_memory = relay_bytes(&proxy, &mut relay, &mut reader, &mut writer).await;
+    relay.end(&mut proxy.monitor.borrow_mut());
+    if !has_memory {
+        return warn!(
+            bytes = relay.bytes(),
+            "closing the largest client: raise --memory-bytes, or read replies sooner"
+        );
+    }
+    drop(relay);
+    if writer.shutdown().await.is_ok() {
+        drop(timeout(LINGER, tokio::io::copy(&mut reader, &mut tokio::io::sink())).await);
+    }
+}
+
+/// Returns false if the client uses too much memory.
+async fn relay_bytes(proxy: &Proxy, relay: &mut Relay, reader: &mut Reader, writer: &mut Writer) -> bool {
+    let (share, mut link, mut link_id, mut is_gone) = (proxy.memory.share(), Link::None, None, false);
+    let (mut evicted, mut changed) = (pin!(share.evicted()), pin!(proxy.changed.notified()));
+    let (mut timer, mut has_timer) = (pin!(sleep_until(proxy.start)), false);
+    loop {
+        let now = proxy.start.elapsed();
+        if proxy.is_stopping.get() {
+            relay.stop();
+        }
+        relay.advance(now, &mut proxy.monitor.borrow_mut());
+        if is_gone {
+            relay.to_client.clear();
+        }
+        if relay.link().map(|(id, _)| id) != link_id {
+            (link, link_id) = (Link::of(relay, proxy), relay.link().map(|(id, _)| id));
+        }
+        if !share.set(relay.bytes()) || relay.is_done() && relay.to_client.is_empty() {
+            return relay.is_done();
+        }
+        // A timer that fires too early costs less than setting it for each request.
+        if let Some(at) =
+            relay.wake_at(now).map(|at| proxy.start + at).filter(|at| !has_timer || *at < timer.deadline())
+        {
+            timer.as_mut().reset(at);
+            has_timer = true;
+        }
+        let (takes_requests, takes_replies) = (relay.takes_requests(), relay.takes_replies());
+        let (has_left, lacks_session) = (relay.has_client_left(), relay.lacks_session());
+        if lacks_session {
+            proxy.needed.notify_one();
+        }
+        let Relay { from_client, to_client, from_server, to_server, .. } = relay;
+        let has_replies = !to_client.is_empty();
+        tokio::select! {
+            biased;
+            written = write(writer, to_client), if has_replies => is_gone = written.is_err(),
+            passed = link.transfer(to_server, has_left, from_server, takes_replies) => {
+                if let Err(error) = passed {
+                    debug!(%error, "link lost");
+                    relay.on_link_lost(proxy.start.elapsed());
+                }
+            }
+            received = read(reader, from_client), if takes_requests => received.unwrap_or_else(|_| relay.on_input_ended()),
+            () = &mut timer, if has_timer => has_timer = false,
+            () = &mut changed => changed.set(proxy.changed.notified()),
+            () = proxy.stepped.notified(), if lacks_session => {}
+            () = &mut evicted => return false,
+        }
+    }
+}
+
+impl<'a> Link<'a> {
+    fn of(relay: &Relay, proxy: &'a Proxy) -> Link<'a> {
+        let Some((_, server)) = relay.link() else { return Link::None };
+        let server = server.clone();
+        Link::Opening(Box::pin(async move {
+            let opened = transport::open(&proxy.settings.clerk, &server.name, &server.address).await;
+            opened.map(|(_, reader, writer)| (reader, writer))
+        }))
+    }
+
+    /// Waits until the link is open, or bytes have passed. Cancelling the wait loses no bytes.
+    /// `is_last` closes the sending side after `output`.
+    async fn transfer(
+        &mut self,
+        output: &mut BytesMut,
+        is_last: bool,
+        input: &mut BytesMut,
+        reads: bool,
+    ) -> io::Result<()> {
+        match self {
+            Link::None => pending().await,
+            Link::Opening(opening) => {
+                let (reader, writer) = opening.await?;
+                *self = Link::Open(reader, Sender { writer, needs_flush: false, is_shut_down: false });
+                Ok(())
+            }
+            Link::Open(reader, sender) => tokio::select! {
+                biased;
+                // After an error, the server's last replies may still wait. The read ends the link.
+                Ok(()) = sender.send(output, is_last) => Ok(()),
+                received = read(reader, input), if reads => received,
+                else => pending().await,
+            },
+        }
+    }
+}
+
+impl Sender {
+    async fn send(&mut self, output: &mut BytesMut, is_last: bool) -> io::Result<()> {
+        if output.is_empty() && !self.needs_flush {
+            if !is_last || self.is_shut_down {
+                return pending().await;
+            }
+            self.writer.shutdown().await?;
+            self.is_shut_down = true;
+            return Ok(());
+        }
+        self.needs_flush = true;
+        while !output.is_empty() {
+            write(&mut self.writer, output).await?;
+        }
+        self.writer.flush().await?;
+        self.needs_flush = false;
+        Ok(())
+    }
+}
+
+/// Appends some bytes to the buffer. The end of the input is an error.
+async fn read(reader: &mut Reader, buffer: &mut BytesMut) -> io::Result<()> {
+    shrink(buffer);
+    if buffer.capacity() - buffer.len() < READ_BYTES / 4 {
+        buffer.reserve(READ_BYTES);
+    }
+    match reader.read_buf(buffer).await? {
+        0 => Err(io::ErrorKind::UnexpectedEof.into()),
+        _ => Ok(()),
+    }
+}
+
+/// Sends some of the buffer's bytes, and removes them.
+async fn write(writer: &mut Writer, buffer: &mut BytesMut) -> io::Result<()> {
+    if writer.write_buf(buffer).await? == 0 {
+        return Err(io::ErrorKind::WriteZero.into());
+    }
+    shrink(buffer);
+    Ok(())
+}
+
+fn shrink(buffer: &mut BytesMut) {
+    if buffer.is_empty() && buffer.try_reclaim(IDLE_BYTES_MAX) {
+        *buffer = BytesMut::new();
+    }
+}

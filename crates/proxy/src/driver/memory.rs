@@ -1,0 +1,81 @@
+//! The limit on the memory of all clients.
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    rc::Rc,
+};
+
+use tokio::sync::Notify;
+
+pub(super) struct Memory {
+    bytes_max: usize,
+    /// The sum over `clients`.
+    bytes: Cell<usize>,
+    /// The clients that aren't evicted, by their numbers.
+    clients: RefCell<BTreeMap<u64, Rc<Client>>>,
+    next_number: Cell<u64>,
+}
+
+#[derive(Default)]
+struct Client {
+    bytes: Cell<usize>,
+    is_evicted: Cell<bool>,
+    evicted: Notify,
+}
+
+/// One client's part of the memory. Dropping it frees that part.
+pub(super) struct Share<'a> {
+    memory: &'a Memory,
+    number: u64,
+    client: Rc<Client>,
+}
+
+impl Memory {
+    pub(super) fn new(bytes_max: usize) -> Memory {
+        Memory { bytes_max, bytes: Cell::new(0), clients: RefCell::default(), next_number: Cell::new(0) }
+    }
+
+    pub(super) fn share(&self) -> Share<'_> {
+        let (number, client) =
+            (self.next_number.replace(self.next_number.get() + 1), Rc::<Client>::default());
+        self.clients.borrow_mut().insert(number, client.clone());
+        Share { memory: self, number, client }
+    }
+
+    fn remove(&self, number: u64) {
+        if let Some(client) = self.clients.borrow_mut().remove(&number) {
+            self.bytes.set(self.bytes.get() - client.bytes.get());
+            client.is_evicted.set(true);
+            client.evicted.notify_one();
+        }
+    }
+}
+
+impl Share<'_> {
+    /// Sets the client's memory, and evicts the largest clients until all others fit. Returns false
+    /// if this client is evicted.
+    pub(super) fn set(&self, bytes: usize) -> bool {
+        let Memory { bytes: total, bytes_max, clients, .. } = self.memory;
+        if !self.client.is_evicted.get() {
+            total.set(total.get() - self.client.bytes.replace(bytes) + bytes);
+        }
+        while total.get() > *bytes_max {
+            let largest =
+                clients.borrow().iter().max_by_key(|(_, client)| client.bytes.get()).map(|(at, _)| *at);
+            self.memory.remove(largest.expect("the memory belongs to clients"));
+        }
+        !self.client.is_evicted.get()
+    }
+
+    /// Waits until the client is evicted.
+    pub(super) async fn evicted(&self) {
+        self.client.evicted.notified().await;
+    }
+}
+
+impl Drop for Share<'_> {
+    fn drop(&mut self) {
+        self.memory.remove(self.number);
+    }
+}
