@@ -34,6 +34,9 @@ struct Args {
     /// Replace most clients with applications: pipelines, blocking pops and subscriptions
     #[arg(long)]
     applications: bool,
+    /// Like --applications, and they use a proxy
+    #[arg(long)]
+    proxy: bool,
     /// Print every event
     #[arg(long, requires = "seed")]
     trace: bool,
@@ -118,12 +121,17 @@ const COMMAND: &str = "cargo run --release -p pontoon-sim --";
 
 fn draw(seed: u64, args: &Args) -> Scenario {
     let scenario = Scenario::from_seed(seed);
-    if args.applications { scenario.with_applications() } else { scenario }
+    match (args.proxy, args.applications) {
+        (true, _) => scenario.with_proxy(),
+        (false, true) => scenario.with_applications(),
+        (false, false) => scenario,
+    }
 }
 
 /// The options that repeat a seed's run with its trace.
 fn repeat(seed: u64, scenario: &Scenario) -> String {
-    format!("--seed {seed} --trace{}", if scenario.applications { " --applications" } else { "" })
+    let clients = if scenario.proxy { " --proxy" } else { " --applications" };
+    format!("--seed {seed} --trace{}", if scenario.applications { clients } else { "" })
 }
 
 fn replay(seed: u64, scenario: &Scenario) -> String {

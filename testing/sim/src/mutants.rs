@@ -10,6 +10,8 @@ pub enum Test {
     Seeds,
     /// Random runs with applications.
     Applications,
+    /// Random runs with applications behind a proxy.
+    Proxy,
     Row(&'static str),
     Script(Script),
 }
@@ -54,6 +56,12 @@ pub const CASES: &[(Mutant, Test, u64)] = &[
     (PipelineOrderedByKey, Test::Applications, 20),
     (PopHasDeadline, Test::Applications, 100),
     (ClosesDuringPop, Test::Applications, 20),
+    (SlotsUnordered, Test::Proxy, 100),
+    (ProxyRenumbers, Test::Proxy, 20),
+    (ProxyWritesPassReads, Test::Proxy, 20),
+    (ProxyForgetsPop, Test::Proxy, 20),
+    (ProxyForgetsWatch, Test::Proxy, 20),
+    (RenewalSkipsMessages, Test::Proxy, 20),
     (RepliesCrossed, Test::Row("Concurrent"), 1),
     (LeadsWithoutDisk, Test::Script(Script::HangingDisk), 1),
     (WaitKeyShared, Test::Seeds, 100),
@@ -92,6 +100,7 @@ impl Test {
             Test::Applications => {
                 Scenario::from_seed(seed).with_applications().run(trace).violation.map_or(Ok(()), Err)
             }
+            Test::Proxy => Scenario::from_seed(seed).with_proxy().run(trace).violation.map_or(Ok(()), Err),
             Test::Row(name) => Row::find(name).expect("the row exists").simulate(seed, trace).map(drop),
             Test::Script(script) => script.run(seed, trace),
         }

@@ -45,6 +45,7 @@ pub(super) fn hunt(names: &[String]) -> bool {
         let (last, found_by) = found.clone().unwrap_or((seeds_max, "NOT FOUND".to_string()));
         let test = match test {
             Test::Seeds => format!("random runs, {} seeds", seeds_max),
+            Test::Proxy => format!("proxy, {seeds_max} seeds"),
             Test::Applications => format!("applications, {seeds_max} seeds"),
             Test::Row(name) => name.chars().take(40).collect(),
             Test::Script(script) => format!("{script:?}"),

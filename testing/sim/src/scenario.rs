@@ -31,6 +31,8 @@ pub struct Scenario {
     pub swarm: bool,
     /// Whether there are applications, which use the servers' connections.
     pub applications: bool,
+    /// Whether the applications use a proxy.
+    pub proxy: bool,
     pub workload: Workload,
     pub faults: FaultPlan,
     pub faults_for_us: u64,
@@ -100,12 +102,27 @@ impl Scenario {
             setup.drift_percent = 0;
             faults.kinds.retain(|kind| ![FaultKind::ClockJump, FaultKind::ClocksAhead].contains(kind));
         }
-        Scenario { setup, clerks, plain_clients, swarm, applications: false, workload, faults, faults_for_us }
+        Scenario {
+            setup,
+            clerks,
+            plain_clients,
+            swarm,
+            applications: false,
+            proxy: false,
+            workload,
+            faults,
+            faults_for_us,
+        }
     }
 
     /// Replaces most clients with applications.
     pub fn with_applications(self) -> Scenario {
         Scenario { clerks: 1, plain_clients: 0, swarm: false, applications: true, ..self }
+    }
+
+    /// Replaces most clients with applications behind a proxy.
+    pub fn with_proxy(self) -> Scenario {
+        Scenario { proxy: true, ..self.with_applications() }
     }
 
     pub fn run(&self, trace: Trace) -> Report {
@@ -126,6 +143,9 @@ impl Scenario {
         }
         if self.swarm {
             world.add_swarm_client(&self.workload);
+        }
+        if self.proxy {
+            world.add_proxy();
         }
         if self.applications {
             world.add_applications();

@@ -31,6 +31,7 @@ mod mutants;
 mod network;
 mod node;
 mod outputs;
+mod proxy;
 mod queues;
 mod routes;
 mod swarm;
@@ -158,6 +159,7 @@ pub struct World {
     clients: Vec<SimClient>,
     applications: Applications,
     connections: Connections,
+    proxy: Option<proxy::Proxy>,
     history: History,
     jobs: JobDelivery,
     /// Texts of the scripts that all servers know.
@@ -201,6 +203,7 @@ impl World {
             clients: Vec::new(),
             applications: Applications::default(),
             connections: Connections::default(),
+            proxy: None,
             history: History::default(),
             jobs: JobDelivery::default(),
             known_scripts: BTreeSet::new(),
@@ -316,6 +319,7 @@ impl World {
             Event::Wake(client) => self.on_wake(client),
             Event::Load(client) => self.on_load(client),
             Event::Application(id) => self.step_application(id),
+            Event::Proxy(event) => self.on_proxy_event(event),
             Event::Start(server) => self.boot(server),
             Event::Join(folder) => self.on_join(folder),
             Event::Resume(server, incarnation) => {

@@ -19,16 +19,27 @@ fn some_seeds_pass() {
 
 #[test]
 fn some_seeds_pass_with_applications() {
+    run_applications(Scenario::with_applications, "--applications");
+}
+
+#[test]
+fn some_seeds_pass_with_a_proxy() {
+    let total = run_applications(Scenario::with_proxy, "--proxy");
+    assert!(total.get("repetitions of the proxy") > 200 && total.get("moves of the proxy") > 40, "{total}");
+}
+
+fn run_applications(change: fn(Scenario) -> Scenario, flag: &str) -> Counts {
     let mut total = Counts::default();
     for seed in WITH_APPLICATIONS {
-        let report = Scenario::from_seed(seed).with_applications().run(Trace::Off);
-        let replay = format!("cargo run --release -p pontoon-sim -- --seed {seed} --trace --applications");
+        let report = change(Scenario::from_seed(seed)).run(Trace::Off);
+        let replay = format!("cargo run --release -p pontoon-sim -- --seed {seed} --trace {flag}");
         assert_eq!(report.violation, None, "seed {seed}, replay: {replay}");
         total.merge(&report.counts);
     }
     for checked in ["ordered replies in pipelines", "jobs for blocked workers", "messages for subscribers"] {
         assert!(total.get(checked) > 1_000, "too few {checked}:\n{total}");
     }
+    total
 }
 
 #[test]
@@ -42,7 +53,11 @@ fn the_same_seed_gives_the_same_run() {
 
 fn run_twice(seed: u64) {
     let scenario = Scenario::from_seed(seed);
-    let scenario = if seed.is_multiple_of(10) { scenario.with_applications() } else { scenario };
+    let scenario = match seed % 20 {
+        0 => scenario.with_applications(),
+        10 => scenario.with_proxy(),
+        _ => scenario,
+    };
     let run = || scenario.run(Trace::Kept(String::new())).trace;
     let (first, second) = (run(), run());
     assert!(first.len() > 10_000, "seed {seed} has a trace");

@@ -1,5 +1,5 @@
 //! Applications: Redis clients that send pipelines, transactions, blocking pops and subscriptions
-//! over [connections](super::connections).
+//! over [connections](super::connections), directly or through a [proxy](super::proxy).
 //!
 //! The keys `left` and `right` are counters that only *ticks* change: transactions that increment
 //! both, and publish a message. So each reply with one of their values tells when its request took
@@ -12,13 +12,16 @@ use pontoon_kv::Reply;
 use pontoon_swarm::Rng;
 use pontoon_wire::resp::{ReplyParser, Value, parse_integer};
 
-use super::{Event, World, connections::ConnectionId};
+use super::{
+    Event, World,
+    connections::{ConnectionId, Peer},
+};
 use crate::{
     check::{JobDelivery, MessageOrder, ProgramOrder, Queue, Violation, ensure},
     cluster::{Cluster, Server},
     command::words,
     history::Outcome,
-    time::MS,
+    time::{MS, SECOND},
     trace::trace,
 };
 
@@ -48,6 +51,10 @@ struct Application {
     order: ProgramOrder,
     /// The number of the subscription on this connection, if the application has asked for one.
     subscription: Option<usize>,
+    /// Whether the next tick follows a `WATCH`.
+    watches: bool,
+    /// Whether the server has confirmed that `WATCH`, and the value of `left` after it.
+    watched: (bool, Option<i64>),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,6 +73,9 @@ enum Role {
 enum Expected {
     Any,
     Counter,
+    Watched,
+    /// The counter after a `WATCH`.
+    WatchedCounter,
     /// The reply to `EXEC`, for the tick with this name.
     Tick(Bytes),
     Pushed(Bytes),
@@ -82,7 +92,7 @@ impl Applications {
 
     /// Draws the next requests of an application.
     fn draw(&mut self, id: usize) -> Vec<(String, Expected)> {
-        let Application { role, rng, expected, subscription, .. } = &mut self.all[id];
+        let Application { role, rng, expected, subscription, watches, .. } = &mut self.all[id];
         let observe = |rng: &mut Rng| {
             let request =
                 rng.pick(&["INCRBY left 0", "INCRBY left 0", "GET right", "GET right", "MGET right right"]);
@@ -97,10 +107,17 @@ impl Applications {
                 self.jobs.on_push(name.clone().into(), Queue::PoppedList);
                 vec![(format!("RPUSH awaited-{} {name}", rng.below(2)), Expected::Pushed(name.into()))]
             }
+            Role::Producer if !*watches && rng.chance(0.5) => {
+                *watches = true;
+                vec![
+                    ("WATCH left".to_string(), Expected::Watched),
+                    ("GET left".to_string(), Expected::WatchedCounter),
+                ]
+            }
             Role::Producer => {
-                let tick =
-                    ["WATCH left", "MULTI", "INCR left", "INCR right", &format!("PUBLISH ticks {name}")];
-                let tick = tick[rng.below(2) as usize..].iter().map(|text| (text.to_string(), Expected::Any));
+                *watches = false;
+                let tick = ["MULTI", "INCR left", "INCR right", &format!("PUBLISH ticks {name}")];
+                let tick = tick.iter().map(|text| (text.to_string(), Expected::Any));
                 tick.chain([("EXEC".to_string(), Expected::Tick(name.clone().into()))]).collect()
             }
             Role::Worker if expected.is_empty() => {
@@ -118,10 +135,18 @@ impl Applications {
 
     /// Checks a reply or a message. Returns the name of the counter for it.
     fn on_reply(&mut self, id: usize, reply: Value) -> Result<&'static str, Violation> {
-        let Application { expected, order, subscription, .. } = &mut self.all[id];
+        let Application { expected, order, subscription, watched, .. } = &mut self.all[id];
         let parts = if let Value::Array(parts) = &reply { &parts[..] } else { &[] };
         let error = if let Value::Error(text) = &reply { Some(text) } else { None };
+        let before =
+            if let Some(Expected::Tick(_)) = expected.front() { std::mem::take(watched).1 } else { None };
         match (expected.pop_front(), parts, error) {
+            (Some(Expected::Watched), ..) => *watched = (error.is_none(), None),
+            (Some(Expected::WatchedCounter), ..) => watched.1 = counter(&reply).filter(|_| watched.0),
+            // Only the end of its session makes the proxy give up a pop.
+            (Some(Expected::Popped(_)), _, Some(error)) if error.starts_with("UNKNOWN") => {
+                self.jobs.on_lost_take(Queue::PoppedList);
+            }
             (None, [_, _, Value::Bulk(name)], _) if let Some(subscription) = subscription => {
                 self.messages.on_message(*subscription, name.clone());
                 return Ok("messages for subscribers");
@@ -135,6 +160,8 @@ impl Applications {
             (Some(Expected::Tick(_) | Expected::Popped(_)), ..) if reply == Value::Null => {}
             (Some(Expected::Tick(name)), [Value::Integer(left), Value::Integer(right), _], _) => {
                 ensure!(left == right, "a transaction is one step", "a{id} gets {reply:?}");
+                let is_unchanged = before.is_none_or(|before| *left == before + 1);
+                ensure!(is_unchanged, "a watched key is unchanged", "a{id} gets {left} after {before:?}");
                 order.on_counter(id, *left)?;
                 self.messages.on_published(name, *left);
             }
@@ -180,6 +207,8 @@ impl World {
                     expected: VecDeque::new(),
                     order: ProgramOrder::default(),
                     subscription: None,
+                    watches: false,
+                    watched: (false, None),
                 });
             }
         }
@@ -195,21 +224,29 @@ impl World {
             (rng.below(*pause_us_max), *rng.pick(&self.known_to_clients), rng.chance(0.01));
         let connection = *connection;
         match connection {
+            None if self.proxy.is_some() => {
+                self.use_proxy(id);
+                self.send_requests(id, |world, words| world.send_to_proxy(id, &words));
+            }
             None if self.is_running(server) => {
-                self.applications.all[id].connection = Some(self.connect_to(server, id))
+                self.applications.all[id].connection = Some(self.connect_to(server, Peer::Application(id)))
             }
             None => {}
             // As after `CLIENT KILL`, or a change of the client's rights.
             Some(connection) if is_killed => self.change_connection(connection, |open| open.machine.close()),
-            Some(connection) => {
-                for (request, expected) in self.applications.draw(id) {
-                    trace!(self, "a{id} sends {request}");
-                    self.applications.all[id].expected.push_back(expected);
-                    self.change_connection(connection, |open| open.input.push_back(words(&request)));
-                }
-            }
+            Some(connection) => self.send_requests(id, |world, words| {
+                world.change_connection(connection, |open| open.input.push_back(words));
+            }),
         }
         self.schedule(pause, Event::Application(id));
+    }
+
+    fn send_requests(&mut self, id: usize, send: impl Fn(&mut World, Vec<Bytes>)) {
+        for (request, expected) in self.applications.draw(id) {
+            trace!(self, "a{id} sends {request}");
+            self.applications.all[id].expected.push_back(expected);
+            send(self, words(&request));
+        }
     }
 
     pub(super) fn on_replies(&mut self, id: usize, bytes: &mut BytesMut) {
@@ -224,6 +261,7 @@ impl World {
         trace!(self, "a{id} has lost its connection");
         let application = &mut self.applications.all[id];
         (application.connection, application.subscription) = (None, None);
+        (application.watches, application.watched) = (false, (false, None));
         application.expected.clear();
     }
 
@@ -236,9 +274,26 @@ impl World {
         if self.applications.all.is_empty() {
             return Ok(());
         }
+        if self.proxy.is_some() {
+            // The monitor may have to wait for several silent servers.
+            self.run_for(15 * SECOND)?;
+        }
         let reads = [0, 1].map(|list| format!("LRANGE awaited-{list} 0 -1"));
         let jobs = self.read_all(members[0], &reads)?.concat();
-        for (id, open) in self.connections.open.iter().filter(|(_, open)| members.contains(&open.server)) {
+        let has_proxy = self.proxy.take().is_some();
+        for (id, Application { expected, .. }) in
+            self.applications.all.iter().enumerate().filter(|_| has_proxy)
+        {
+            let may_wait = matches!(expected.front(), Some(Expected::Popped(_))) && jobs.is_empty();
+            ensure!(
+                expected.is_empty() || may_wait,
+                "the proxy answers each request",
+                "a{id} lacks {expected:?}"
+            );
+        }
+        for (id, open) in
+            self.connections.open.iter().filter(|(_, open)| !has_proxy && members.contains(&open.server))
+        {
             let may_wait = open.machine.is_blocked() && open.machine.wake_at().is_none() && jobs.is_empty();
             let is_done = !open.machine.is_busy() && open.input.is_empty();
             ensure!(

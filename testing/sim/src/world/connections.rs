@@ -14,15 +14,16 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use pontoon_connection::{
-    Action, ConnectionMachine, Host, RequestTimer,
+    Action, ConnectionMachine, Host, Progress, RequestTimer, Task,
     blocking::wait_for_data,
     notify::{BlockedClients, Subscription, Topic},
+    proxy::{Control, Envelope, Proxied, read_nothing},
     pubsub,
     transaction::Transaction,
 };
-use pontoon_kv::{Database, Limits, acl::Users, registry};
+use pontoon_kv::{Database, Limits, SessionId, acl::Users, registry};
 use pontoon_replica::{Answer, Request, Unknown};
-use pontoon_wire::resp::{Protocol, Sink};
+use pontoon_wire::resp::{Protocol, Sink, Value, parse_integer};
 
 use super::{ProcessEvent, World, node_id};
 use crate::{
@@ -47,9 +48,16 @@ pub(super) struct Connections {
     epoch: Instant,
 }
 
+/// The other end of a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Peer {
+    Application(usize),
+    Proxy,
+}
+
 pub(super) struct Connection {
     pub(super) server: Server,
-    application: usize,
+    pub(super) peer: Peer,
     pub(super) machine: ConnectionMachine<State>,
     host: SimHost,
     /// Requests that have arrived.
@@ -70,6 +78,7 @@ pub(super) struct State {
     transaction: Transaction,
     subscription: Subscription,
     blocked: Arc<BlockedClients>,
+    proxy: Option<Proxied>,
 }
 
 #[derive(Default)]
@@ -84,6 +93,13 @@ impl Wake for Woken {
 impl Default for Connections {
     fn default() -> Connections {
         Connections { open: BTreeMap::new(), last_id: 0, epoch: Instant::now() }
+    }
+}
+
+impl Connections {
+    pub(super) fn new_id(&mut self) -> ConnectionId {
+        self.last_id += 1;
+        self.last_id
     }
 }
 
@@ -118,9 +134,56 @@ impl Host for SimHost {
 }
 
 impl State {
-    fn interpret(&mut self, words: &[Bytes], limits: &Limits) -> Action<State> {
+    fn interpret(&mut self, mut words: Vec<Bytes>, limits: &Limits) -> Action<State> {
+        if let Some(control) = Control::parse(&words) {
+            return self.control(control);
+        }
+        let envelope = Envelope::open(&mut words);
+        let waited_ms = envelope.age.unwrap_or_default().as_millis() as u64;
+        let action = if words.is_empty() { read_nothing() } else { self.command(&words, waited_ms, limits) };
+        match &mut self.proxy {
+            Some(proxy) => proxy.in_slot(envelope, action),
+            None => action,
+        }
+    }
+
+    fn control(&mut self, control: Control) -> Action<State> {
+        match control {
+            Control::Begin => self.proxy = Some(Proxied::default()),
+            Control::Abort => self.transaction.refuse_command(),
+            Control::Watch(database, revision, key) => {
+                drop(self.transaction.watch_since(database, &key, revision))
+            }
+            Control::Ping => return read_nothing(),
+            Control::Renew(position, names) => {
+                return pubsub::renew(position, names, |own, _, _| Ok(&mut own.subscription));
+            }
+            Control::State if self.subscription.is_empty() => {
+                let proxy = self.proxy.as_mut().expect("the proxy has begun");
+                return Action::Notices(vec![proxy.state(Vec::new(), &self.transaction, None)]);
+            }
+            Control::State => {
+                return Action::Task(Task::new(|State { proxy, subscription, transaction, .. }, wakeup| {
+                    let proxy = proxy.as_mut().expect("the proxy has begun");
+                    let messages = proxy.messages(subscription, wakeup.waker, Protocol::Resp2, 0);
+                    let state = proxy.state(Vec::new(), transaction, Some(subscription));
+                    let notices = messages.map(|messages| messages.into_iter().chain([state]).collect());
+                    notices.map_or_else(Progress::Disconnect, Progress::Notices)
+                }));
+            }
+        }
+        Action::Reply(Value::OK)
+    }
+
+    fn command(&mut self, words: &[Bytes], waited_ms: u64, limits: &Limits) -> Action<State> {
+        let session = || SessionId(parse_integer(&words[2]).expect("an id is a number").cast_unsigned());
         let transaction = &mut self.transaction;
         match (&words[0][..], &mut transaction.queue) {
+            (b"SESSION", _) => Action::Request(match &words[1][..] {
+                b"OPEN" => Request::OpenSession { random: 0 },
+                b"KEEPALIVE" => Request::KeepAliveSession(session()),
+                _ => Request::CloseSession(session()),
+            }),
             (b"MULTI", _) => Action::Reply(transaction.begin(Database::FIRST)),
             (b"WATCH", _) => transaction.watch(Database::FIRST, &words[1..], |own| &mut own.transaction),
             (b"EXEC", _) => {
@@ -128,14 +191,15 @@ impl State {
                 transaction.exec(Users::default().default_user(), answer).expect("the user has all rights")
             }
             (b"SUBSCRIBE", _) => {
-                pubsub::subscribe(Topic::Channel, &words[1..], |own, _| Ok(&mut own.subscription))
+                pubsub::subscribe(Topic::Channel, &words[1..], |own, _, _| Ok(&mut own.subscription))
             }
             (_, Some(queue)) => {
                 queue.add(parse(words), limits).expect("transactions are small");
                 Action::Queued
             }
             (b"BLPOP", None) => {
-                let call = parse(words).blocking_call().ok().flatten().expect("the request is valid");
+                let mut call = parse(words).blocking_call().ok().flatten().expect("the request is valid");
+                call.timeout_ms = call.timeout_ms.map(|ms| ms.saturating_sub(waited_ms));
                 Action::Task(wait_for_data(call, self.blocked.clone(), |_, _| None))
             }
             (_, None) => Action::Request(Request::Plain(parse(words))),
@@ -151,17 +215,23 @@ impl Connection {
             match self.input.pop_front() {
                 Some(words) => {
                     let timer = RequestTimer::new(&registry::PING, Vec::new());
-                    machine.on_request(host.state.interpret(&words, limits), timer, host);
+                    machine.on_request(host.state.interpret(words, limits), timer, host);
                 }
                 None if machine.is_stopping() => machine.close(),
                 None => break,
             }
         }
         machine.end_refusal();
-        let (subscription, waker) = (&host.state.subscription, self.woken.clone().into());
-        if pubsub::encode_messages(subscription, &waker, Protocol::Resp2, &mut host.output, BytesMut::len)
-            .is_err()
-        {
+        let (subscription, waker, output) =
+            (&host.state.subscription, self.woken.clone().into(), &mut host.output);
+        let encoded = match &mut host.state.proxy {
+            None => pubsub::encode_messages(subscription, &waker, Protocol::Resp2, output, BytesMut::len),
+            Some(proxy) => {
+                let messages = proxy.messages(subscription, &waker, Protocol::Resp2, 0);
+                messages.map(|messages| messages.into_iter().for_each(|notice| notice.encode(output)))
+            }
+        };
+        if encoded.is_err() {
             machine.close();
         }
     }
@@ -169,17 +239,18 @@ impl Connection {
 
 impl World {
     /// Opens a connection to a running server.
-    pub(super) fn connect_to(&mut self, server: Server, application: usize) -> ConnectionId {
+    pub(super) fn connect_to(&mut self, server: Server, peer: Peer) -> ConnectionId {
         let notifier = &self.nodes[server].running().notifier;
         let state = State {
             transaction: Transaction::default(),
             subscription: Subscription::new(notifier.subscribers.clone()),
             blocked: notifier.blocked.clone(),
+            proxy: None,
         };
         let woken = Arc::<Woken>::default();
         let connection = Connection {
             server,
-            application,
+            peer,
             machine: ConnectionMachine::new(Waker::from(woken.clone())),
             host: SimHost { state, output: BytesMut::new(), batch: Vec::new() },
             input: VecDeque::new(),
@@ -187,9 +258,8 @@ impl World {
             pop: None,
             woken,
         };
-        self.connections.last_id += 1;
-        let id = self.connections.last_id;
-        trace!(self, "a{application} opens connection {id} to n{}", node_id(server));
+        let id = self.connections.new_id();
+        trace!(self, "{peer:?} opens connection {id} to n{}", node_id(server));
         self.connections.open.insert(id, connection);
         id
     }
@@ -233,16 +303,22 @@ impl World {
         }
         connection.process_requests(now, &self.setup.config.limits);
         for (number, request) in mem::take(&mut connection.host.batch) {
-            if connection.machine.attempt() == Some(number)
+            // The proxy learns the outcome from another server.
+            if connection.peer != Peer::Proxy
+                && connection.machine.attempt() == Some(number)
                 && request.command().is_some_and(|own| !own.is_read())
             {
                 connection.pop = Some(number);
             }
             self.on_request(server, CONNECTED, u64::from(id) << 32 | u64::from(number), request, true);
         }
-        self.on_replies(connection.application, &mut connection.host.output);
+        match connection.peer {
+            Peer::Application(application) => self.on_replies(application, &mut connection.host.output),
+            Peer::Proxy if connection.host.output.is_empty() => {}
+            Peer::Proxy => self.reply_to_proxy(id, Some(connection.host.output.split().freeze())),
+        }
         if connection.machine.is_closing() && !connection.machine.is_busy() {
-            return self.on_closed(connection.application);
+            return self.on_ended(id, connection.peer);
         }
         if let Some(at) = connection.machine.wake_at().filter(|at| Some(*at) != timer) {
             self.schedule_in_process(server, (at - now).as_micros() as u64, ProcessEvent::Serve(id));
@@ -273,11 +349,18 @@ impl World {
     /// Breaks the connections of a server. The job of a pop in flight may be lost.
     pub(super) fn break_connections(&mut self, server: Server) {
         let broken: Vec<_> = self.connections.open.extract_if(.., |_, open| open.server == server).collect();
-        for (_, connection) in broken {
+        for (id, connection) in broken {
             if connection.pop.is_some() {
                 self.applications.on_lost_pop();
             }
-            self.on_closed(connection.application);
+            self.on_ended(id, connection.peer);
+        }
+    }
+
+    fn on_ended(&mut self, id: ConnectionId, peer: Peer) {
+        match peer {
+            Peer::Application(application) => self.on_closed(application),
+            Peer::Proxy => self.reply_to_proxy(id, None),
         }
     }
 }

@@ -44,6 +44,7 @@ pub(crate) enum Event {
     Load(ClientId),
     /// An application connects, or sends its next requests.
     Application(usize),
+    Proxy(super::proxy::ProxyEvent),
     /// A server starts, unless it runs.
     Start(Server),
     /// A new server with this data folder asks to join the cluster.
