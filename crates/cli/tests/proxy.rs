@@ -59,7 +59,9 @@ fn a_pipeline_survives_each_way_to_lose_a_server() {
     // The proxy finds the other members.
     let proxy = Proxy::start(&cluster, &["--servers", &cluster.addresses()[0]]);
     let mut client = proxy.connect();
+    call(&mut client, "HELLO 3");
     assert_eq!(call(&mut client, "SELECT 3"), Value::OK);
+    assert_eq!(call(&mut client, "CLIENT MAINT_NOTIFICATIONS ON"), Value::OK, "no push may come");
     let pipeline =
         "INCR n\r\nGET n\r\nMULTI\r\nRPUSH l x\r\nEXEC\r\nLRANGE l 0 0\r\n".repeat(ROUNDS as usize);
     for fault in 0..3 {

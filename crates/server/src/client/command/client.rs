@@ -238,6 +238,8 @@ fn maintenance_notifications(
     let refuse = |reason: &str| Err(Reject::Other(format!("ERR not executed: {reason}")));
     match on(&words[2])? {
         false => state.maintenance = None,
+        // The proxy moves its client itself. After a push, the client would bypass the proxy.
+        true if state.proxy.is_some() => {}
         true if !service.settings.moves_clients => return refuse("this server runs with --no-moving"),
         true if state.protocol == Protocol::Resp2 => return refuse("pushes need RESP3: send HELLO 3 first"),
         true => state.want_maintenance_notifications(endpoint),
