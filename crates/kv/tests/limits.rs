@@ -122,25 +122,23 @@ fn a_script_over_1_mib_runs_but_is_not_known() {
     assert_eq!(run(&["EVAL", &long, "0"]), Reply::Integer(1));
     let Reply::Error(error) = run(&["SCRIPT", "LOAD", &long]) else { panic!("it is known") };
     assert_eq!(error.text(), "ERR not executed: a known script has up to 1 MiB: use EVAL");
-    assert_eq!(group.pairs(6).len(), 2, "a script, and the number of scripts");
+    assert_eq!(group.pairs(6).len(), 2, "a script, and its directory");
 }
 
 #[test]
-fn up_to_1000_scripts_can_be_loaded() {
+fn script_load_keeps_its_newest_1000_scripts() {
+    // Some applications build a text for each call: redis/redis issue 13108. Redis 8.8 loads them all.
     let mut group = Group::new();
-    let session = group.open();
-    let mut load = |number: u64| {
-        let load = command(&format!("SCRIPT LOAD \"return {number}\""));
-        match group.once(session, number + 1, number + 1, load) {
-            Outcome::Reply(reply) => reply,
-            other => panic!("{other:?}"),
-        }
+    for number in (0..1000).chain([1]).chain(1000..1002) {
+        let reply = group.execute(command(&format!("SCRIPT LOAD \"return {number}\"")));
+        assert!(matches!(reply, Reply::Bytes(_)), "{reply:?}");
+    }
+    let is_known = |number: &i64| {
+        let digest = pontoon_lua::sha1_hex(format!("return {number}").as_bytes());
+        group.execute(command(&format!("EVALSHA {digest} 0"))) == Reply::Integer(*number)
     };
-    assert!((0..1000).all(|number| matches!(load(number), Reply::Bytes(_))));
-    let error = CommandError::new("ERR not executed: there are 1,000 scripts: use SCRIPT FLUSH");
-    assert_eq!(load(1000), Reply::Error(error));
-    assert_eq!(group.execute(command("EVAL \"return 1000\" 0")), Reply::Integer(1000));
-    assert_eq!(group.pairs(6).len(), 1002, "the scripts, and their directory");
+    assert_eq!([0, 1, 2, 3, 1001].into_iter().filter(is_known).collect::<Vec<_>>(), [1, 3, 1001]);
+    assert_eq!(group.pairs(6).len(), 1001, "the scripts, and their directory");
     assert_eq!(group.execute(command("SCRIPT FLUSH")), Reply::Ok);
     assert_eq!(group.pairs(6).len(), 1, "the count of slow steps");
 }

@@ -1,8 +1,11 @@
 //! The script cache: the texts that `EVALSHA` can run.
 //!
-//! A *loaded* script comes from `SCRIPT LOAD`, and stays until `SCRIPT FLUSH`. An *evaluated*
-//! script comes from `EVAL`, and newer ones evict it. So an application that builds a new text for
-//! each call can't keep others from loading their scripts.
+//! A *loaded* script comes from `SCRIPT LOAD`, and an *evaluated* one from `EVAL`. Each kind has a
+//! directory, in which newer scripts evict the oldest one. So an application that builds a new text
+//! for each call can't keep others from running their scripts.
+//!
+//! A script is evicted even if it's in use, because tracking its use would cost each call a write.
+//! Clients send the text again after `NOSCRIPT`, as they do after a restart of Redis.
 
 use bytes::Bytes;
 use pontoon_lua::sha1_hex;
@@ -13,27 +16,28 @@ use crate::{
     store::layout::{SCRIPT, SCRIPT_DIRECTORY, damaged},
 };
 
-const LOADED_MAX: u32 = 1_000;
-/// Maximum number of evaluated scripts. The oldest one is evicted even if it's in use, because
-/// tracking its use would cost each call a write. Clients send the text again after `NOSCRIPT`.
-const EVALUATED_MAX: usize = 500;
+const LOADED: Kind = Kind { name: b"load", scripts_max: 1_000 };
+const EVALUATED: Kind = Kind { name: b"eval", scripts_max: 500 };
 
 const TOO_LONG: CommandError =
     CommandError::new("ERR not executed: a known script has up to 1 MiB: use EVAL");
-const TOO_MANY: CommandError =
-    CommandError::new("ERR not executed: there are 1,000 scripts: use SCRIPT FLUSH");
 
 /// The SHA-1 of a script's text, in hexadecimal digits.
 type Digest = [u8; 40];
 
-/// A summary of the cache. It has its own record, because a scan of the scripts would read all
-/// texts.
-#[derive(Default)]
+#[derive(Clone, Copy)]
+struct Kind {
+    /// Name of the directory's record.
+    name: &'static [u8],
+    scripts_max: usize,
+}
+
+/// The scripts of one kind. The list has its own record, because a scan of the scripts would read
+/// all texts.
 struct Directory {
-    /// Number of loaded scripts.
-    loaded: u32,
-    /// Evaluated scripts, the oldest first.
-    evaluated: Vec<Digest>,
+    kind: Kind,
+    /// The oldest script comes first.
+    digests: Vec<Digest>,
 }
 
 /// Caches the script of an `EVAL`, unless it's too long.
@@ -48,12 +52,7 @@ pub(super) fn add_evaluated(call: &mut Call, text: &Bytes) -> Result<(), Failure
     if call.system_record(SCRIPT, &digest)?.is_some() {
         return Ok(());
     }
-    let mut directory = Directory::read(call)?;
-    if directory.evaluated.len() >= EVALUATED_MAX {
-        call.put_system_record(SCRIPT, &directory.evaluated.remove(0), None);
-    }
-    directory.evaluated.push(digest);
-    directory.write(call);
+    Directory::read(call, EVALUATED)?.push(call, digest);
     call.put_system_record(SCRIPT, &digest, Some(text.clone()));
     Ok(())
 }
@@ -63,17 +62,21 @@ pub(super) fn add_loaded(call: &mut Call, text: &Bytes) -> Result<(), Failure> {
     if text.len() > TEXT_BYTES_MAX {
         return Err(TOO_LONG.into());
     }
-    let (digest, mut directory) = (digest_of(text), Directory::read(call)?);
-    if call.system_record(SCRIPT, &digest)?.is_some() && !directory.evaluated.contains(&digest) {
-        return Ok(());
+    let (digest, mut loaded) = (digest_of(text), Directory::read(call, LOADED)?);
+    match loaded.position(&digest) {
+        // An old script becomes the newest one, so that it outlasts the `EVALSHA` that follows.
+        Some(at) if loaded.digests.len() - at > LOADED.scripts_max / 2 => _ = loaded.digests.remove(at),
+        Some(_) => return Ok(()),
+        None => {
+            let mut evaluated = Directory::read(call, EVALUATED)?;
+            if let Some(at) = evaluated.position(&digest) {
+                evaluated.digests.remove(at);
+                evaluated.write(call);
+            }
+            call.put_system_record(SCRIPT, &digest, Some(text.clone()));
+        }
     }
-    if directory.loaded >= LOADED_MAX {
-        return Err(TOO_MANY.into());
-    }
-    directory.loaded += 1;
-    directory.evaluated.retain(|evaluated| *evaluated != digest);
-    directory.write(call);
-    call.put_system_record(SCRIPT, &digest, Some(text.clone()));
+    loaded.push(call, digest);
     Ok(())
 }
 
@@ -85,7 +88,9 @@ pub(super) fn flush(call: &mut Call) -> Result<Reply, Failure> {
     for digest in call.system_names(SCRIPT)? {
         call.put_system_record(SCRIPT, &digest, None);
     }
-    call.put_system_record(SCRIPT_DIRECTORY, b"", None);
+    for kind in [LOADED, EVALUATED] {
+        call.put_system_record(SCRIPT_DIRECTORY, kind.name, None);
+    }
     Ok(Reply::Ok)
 }
 
@@ -94,20 +99,29 @@ fn digest_of(text: &[u8]) -> Digest {
 }
 
 impl Directory {
-    fn read(call: &mut Call) -> Result<Directory, Failure> {
-        let Some(record) = call.system_record(SCRIPT_DIRECTORY, b"")? else {
-            return Ok(Directory::default());
-        };
-        match record.split_first_chunk().map(|(loaded, digests)| (loaded, digests.as_chunks())) {
-            Some((loaded, (evaluated, []))) => {
-                Ok(Directory { loaded: u32::from_be_bytes(*loaded), evaluated: evaluated.to_vec() })
-            }
-            _ => Err(damaged("the directory of scripts", "its length is wrong").into()),
+    fn read(call: &mut Call, kind: Kind) -> Result<Directory, Failure> {
+        let record = call.system_record(SCRIPT_DIRECTORY, kind.name)?.unwrap_or_default();
+        match record.as_chunks() {
+            (digests, []) => Ok(Directory { kind, digests: digests.to_vec() }),
+            _ => Err(damaged("a directory of scripts", "its length is wrong").into()),
         }
     }
 
+    fn position(&self, digest: &Digest) -> Option<usize> {
+        self.digests.iter().position(|known| known == digest)
+    }
+
+    /// Adds the newest script, and evicts the oldest one if the directory is full.
+    fn push(mut self, call: &mut Call, digest: Digest) {
+        if self.digests.len() >= self.kind.scripts_max {
+            call.put_system_record(SCRIPT, &self.digests.remove(0), None);
+        }
+        self.digests.push(digest);
+        self.write(call);
+    }
+
     fn write(&self, call: &mut Call) {
-        let record = [&self.loaded.to_be_bytes(), self.evaluated.as_flattened()].concat();
-        call.put_system_record(SCRIPT_DIRECTORY, b"", Some(record.into()));
+        let record = (!self.digests.is_empty()).then(|| Bytes::copy_from_slice(self.digests.as_flattened()));
+        call.put_system_record(SCRIPT_DIRECTORY, self.kind.name, record);
     }
 }
