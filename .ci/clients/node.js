@@ -63,7 +63,7 @@ async function withFewRights([root]) {
   const items = Array.from({ length: 500 }, (_, number) => `${number} ${"x".repeat(1000)}`);
   assert.equal(await shop.rpush("cart:1", ...items), 500);
   assert.deepEqual(await shop.lrange("cart:1", 0, -1), items);
-  await assert.rejects(shop.get("order:1"), /NOPERM .* keys/);
+  await assert.rejects(shop.get("order:1"), /NOPERM .* key/);
   await assert.rejects(shop.flushall(), /NOPERM .* 'flushall'/);
   assert.equal(await root.acl("DELUSER", "shop"), 1);
   shop.disconnect();

@@ -57,6 +57,34 @@ fn a_client_of_sentinels_finds_each_new_leader() {
     assert_eq!(cluster.connect(follower).call(&find), address(&cluster, next));
 }
 
+/// Nchan 1.3 refuses a server without a `run_id`. Other programs read it in a script.
+#[test]
+fn all_servers_and_their_scripts_report_one_run_id() {
+    let (cluster, other) = (Cluster::start(3, &[]), Cluster::start(1, &[]));
+    let run_id = |cluster: &Cluster, server, request: &[&str]| {
+        let Value::Bulk(text) = cluster.connect(server).call(request) else { return None };
+        String::from_utf8_lossy(&text)
+            .lines()
+            .find_map(|line| Some(line.strip_prefix("run_id:")?.to_string()))
+    };
+    let (info, script) = (["INFO", "server"], ["EVAL", "return redis.call('INFO', 'server')", "0"]);
+    let agree = |id: &String| (1..=3).all(|server| run_id(&cluster, server, &info).as_ref() == Some(id));
+    let id = eventually(|| run_id(&cluster, 2, &script).filter(agree)).expect("all servers agree");
+    assert_eq!(id.len(), 40);
+    eventually(|| run_id(&other, 1, &script).filter(|other| *other != id)).expect("another cluster differs");
+}
+
+#[test]
+fn client_kill_maxage_closes_old_connections() {
+    let cluster = Cluster::start(1, &[]);
+    let (mut old, mut operator) = (cluster.connect(1), cluster.connect(1));
+    let Value::Integer(id) = old.call(&["CLIENT", "ID"]) else { panic!("no id") };
+    let mut kill = |seconds| operator.call(&["CLIENT", "KILL", "ID", &id.to_string(), "MAXAGE", seconds]);
+    assert_eq!(kill("3600"), Value::Integer(0));
+    eventually(|| (kill("1") == Value::Integer(1)).then_some(())).expect("the connection gets old");
+    assert_eq!(old.receive(), None);
+}
+
 #[test]
 fn the_clients_of_all_servers_are_counted_and_listed() {
     let cluster = Cluster::start(3, &[]);

@@ -26,3 +26,5 @@ pub(crate) mod streams;
 pub(crate) mod strings;
 mod subcommands;
 pub(crate) mod transactions;
+
+pub(crate) use self::scripts::server_commands::run_id;

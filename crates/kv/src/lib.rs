@@ -95,6 +95,7 @@ pub use machine::{
     system::ClusterRecord,
     verify::{Findings, find_damage, verify},
 };
+pub use pontoon_lua::REDIS_VERSION;
 pub use redis::{
     glob, numbers,
     reply::{CommandError, Double, Reply},

@@ -298,13 +298,15 @@ fn a_script_has_the_rights_of_its_caller() {
     let mut group = Group::new();
     set_user(&mut group, "anna on nopass ~a +eval +get +set +publish");
     let text = |line: &str| command(&format!("EVAL \"return redis.pcall({line})\" 0"));
-    let denied = |what: &str| format!("ERR The user executing the script can't {what}");
+    let denied = |what: &str| format!("ERR ACL failure in script: {what}");
+    let cannot_run =
+        |name: &str| denied(&format!("User anna has no permissions to run the '{name}' command"));
     assert_eq!(run(&mut group, "anna", text("'set', 'a', 'x'")), Reply::Ok);
     for (line, error) in [
-        ("'get', 'b'", denied("access at least one of the keys mentioned in the command arguments")),
-        ("'del', 'a'", denied("run this command or subcommand")),
-        ("'publish', 'c', 'x'", denied("publish to the channel mentioned in the command")),
-        ("'select', '3'", denied("run this command or subcommand")),
+        ("'get', 'b'", denied("No permissions to access a key")),
+        ("'del', 'a'", cannot_run("del")),
+        ("'publish', 'c', 'x'", denied("No permissions to access a channel")),
+        ("'select', '3'", cannot_run("select")),
     ] {
         assert_eq!(run(&mut group, "anna", text(line)), Reply::Error(error.into()), "{line}");
     }
@@ -324,18 +326,20 @@ fn a_script_obeys_the_rights_at_its_log_entry() {
     let late = permit(&group, "BATCH 1 3 EVAL \"return redis.pcall('set', 'a', 'x')\" 0");
     let read = permit(&group, "EVAL_RO \"return redis.pcall('get', 'a')\" 0");
     set_user(&mut group, "anna -set -get");
-    let refused = Reply::Error(
-        "ERR The user executing the script can't run this command or subcommand".to_string().into(),
-    );
+    let refused = |name: &str| {
+        let text =
+            format!("ERR ACL failure in script: User anna has no permissions to run the '{name}' command");
+        Reply::Error(text.into())
+    };
     let outcome = group.once(session, 1, 1, late.clone());
-    assert_eq!(outcome, Outcome::Reply(Reply::Array(vec![refused.clone()])));
-    assert_eq!(group.machine.read(&read).unwrap(), refused);
+    assert_eq!(outcome, Outcome::Reply(Reply::Array(vec![refused("set")])));
+    assert_eq!(group.machine.read(&read).unwrap(), refused("get"));
     delete(&mut group, "anna");
     let outcome = group.once(session, 2, 1, late.clone());
-    assert_eq!(outcome, Outcome::Reply(Reply::Array(vec![refused.clone()])));
+    assert_eq!(outcome, Outcome::Reply(Reply::Array(vec![refused("set")])));
     set_user(&mut group, "anna on nopass ~* +@all");
     let outcome = group.once(session, 3, 1, late);
-    assert_eq!(outcome, Outcome::Reply(Reply::Array(vec![refused])), "another user has that name");
+    assert_eq!(outcome, Outcome::Reply(Reply::Array(vec![refused("set")])), "another user has that name");
 }
 
 #[test]

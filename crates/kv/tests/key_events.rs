@@ -52,6 +52,7 @@ LINSERT l BEFORE a q = l linsert
 LSET l 0 r = l lset
 LREM l 0 b = l lrem
 LTRIM l 0 3 = l ltrim
+LTRIM l 0 -1 = l ltrim
 LTRIM l 5 4 = l ltrim, l del
 RPUSH l a b c d e f = l rpush
 LPOP l = l lpop

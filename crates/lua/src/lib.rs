@@ -48,10 +48,12 @@
 //! as `<` for long strings that begin alike, can contain a long loop. Each step of such a loop adds
 //! to the cost, too (`luai_work` in `build.rs`).
 //!
-//! **Differences from Redis 7.0.15.** There is no `cjson.new`, and settings of `cjson` last until
-//! the end of the script. Replies nest at most [`REPLY_DEPTH_MAX`] deep. A Redis function (`FCALL`)
-//! never sees changes that earlier calls made to the variables of its library. As in Redis since
-//! the security update for CVE-2025-46818, there is no `newproxy`, `getfenv` or `setfenv`.
+//! **Differences from Redis 8.8.** There is no `os.clock`, `cjson.new` or
+//! `cjson.decode_array_with_array_mt`, and settings of `cjson` last until the end of the script.
+//! As in Valkey, `server` is another name of `redis`. Replies nest at most [`REPLY_DEPTH_MAX`]
+//! deep. A Redis function (`FCALL`) never sees changes that earlier calls made to the variables of
+//! its library. As in Redis since the security update for CVE-2025-46818, there is no `newproxy`,
+//! `getfenv` or `setfenv`.
 
 #![warn(clippy::missing_errors_doc)]
 
@@ -67,5 +69,8 @@ mod value;
 pub use bounds::{Bound, Bounds};
 pub use engine::{Failure, Interpreter, Script};
 pub use flags::{Flags, library_name};
-pub use libraries::{functions::Function, redis::sha1_hex};
+pub use libraries::{
+    functions::Function,
+    redis::{REDIS_VERSION, sha1_hex},
+};
 pub use value::{Host, LogLevel, Protocol, REPLY_DEPTH_MAX, Stopped, Value};

@@ -58,7 +58,14 @@ pub(crate) fn open(frame: &mut Frame<'_>) {
         }
         frame.set_field(globals, name);
     }
+    add_server_alias(frame, globals);
     protect_globals(frame, globals);
+}
+
+/// Gives the library `redis` the name that it has in Valkey, too.
+fn add_server_alias(frame: &mut Frame<'_>, globals: i32) {
+    frame.get_field(globals, "redis");
+    frame.set_field(globals, "server");
 }
 
 fn set_functions(frame: &mut Frame<'_>, functions: &Functions) {

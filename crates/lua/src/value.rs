@@ -75,6 +75,12 @@ pub trait Host {
     /// Whether the script's user may execute a command, or `None` if there is no such command.
     fn permits(&mut self, command: &[&[u8]]) -> Option<bool>;
 
+    /// Converts a number in a command's arguments, or in its reply in RESP2. The text must read
+    /// back as the number.
+    fn format_number(&self, number: f64) -> String {
+        number.to_string()
+    }
+
     /// Receives a message of `redis.log`.
     fn log(&mut self, level: LogLevel, message: &[u8]) {
         let _ = (level, message);

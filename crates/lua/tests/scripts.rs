@@ -1,4 +1,4 @@
-//! Scripts have the replies that `redis-server` 7.0.15 gave. `tests/scripts` contains them.
+//! Scripts have the replies that `redis-server` 8.8.0 gave. `tests/scripts` contains them.
 
 mod common;
 

@@ -3,8 +3,6 @@
 //! Pontoon's state machine uses these functions, too. If a result changes, replicas of different
 //! versions compute different states.
 
-use std::fmt::Write;
-
 /// Parses a decimal integer in its only canonical form, as Redis's `string2ll` does: without plus
 /// sign, leading zeros, spaces, or `-0`.
 #[inline]
@@ -30,39 +28,29 @@ pub fn parse_integer(digits: &[u8]) -> Option<i64> {
     if negative { Some(value) } else { value.checked_neg() }
 }
 
-/// Prints a double with 17 significant digits, like C's `%.17g` and all replies of Redis 7.0.
+/// Prints a double with the fewest digits that read back as the same number, in the notation of
+/// Redis since 7.2: `0.1`, `100000000000000000`, `1e-7`, `1.7982356278531234e+9`.
+///
+/// For about one number in a hundred, Redis chooses other last digits. Both texts read back alike.
 pub fn format_double(number: f64) -> String {
+    const INTEGER_MAX: f64 = (1_u64 << 62) as f64;
     if !number.is_finite() {
         let infinite = if number > 0.0 { "inf" } else { "-inf" };
         return if number.is_nan() { "nan" } else { infinite }.to_string();
     }
-    // One digit before the point and 16 after it, correctly rounded.
-    let scientific = format!("{:.16e}", number.abs());
+    if number.abs() <= INTEGER_MAX && number.fract() == 0.0 {
+        return format!("{number:.0}");
+    }
+    let scientific = format!("{number:e}");
     let (mantissa, exponent) = scientific.split_once('e').expect("the form has an exponent");
     let exponent: i32 = exponent.parse().expect("the exponent is an integer");
-    let digits = mantissa.replace('.', "");
-    let digits = digits.trim_end_matches('0');
-    let mut text = if number.is_sign_negative() { "-".to_string() } else { String::new() };
-    // Number of digits in the integer part.
-    let integer = exponent + 1;
-    match integer {
-        _ if digits.is_empty() => text.push('0'),
-        ..=-4 | 18.. => {
-            let (first, rest) = digits.split_at(1);
-            let point = if rest.is_empty() { "" } else { "." };
-            let sign = if exponent < 0 { '-' } else { '+' };
-            write!(text, "{first}{point}{rest}e{sign}{:02}", exponent.abs()).expect("a string takes all");
-        }
-        ..=0 => write!(text, "0.{}{digits}", "0".repeat(-integer as usize)).expect("a string takes all"),
-        _ if digits.len() <= integer as usize => {
-            write!(text, "{digits:0<width$}", width = integer as usize).expect("a string takes all");
-        }
-        _ => {
-            let (integer, fraction) = digits.split_at(integer as usize);
-            write!(text, "{integer}.{fraction}").expect("a string takes all");
-        }
+    let digits = mantissa.bytes().filter(u8::is_ascii_digit).count() as i32;
+    // The power of ten of the last digit.
+    let last = exponent + 1 - digits;
+    match (-6..=7).contains(&last) || last < 0 && exponent.abs() < 4 {
+        true => number.to_string(),
+        false => format!("{mantissa}e{exponent:+}"),
     }
-    text
 }
 
 #[cfg(test)]
@@ -84,21 +72,24 @@ mod tests {
     }
 
     #[test]
-    fn doubles_have_17_digits_as_in_redis_7_0() {
+    fn doubles_are_printed_as_in_redis_8_8() {
         for (number, text) in [
             (0.0, "0"),
             (-0.0, "-0"),
             (3.0, "3"),
             (-1.5, "-1.5"),
-            (0.1, "0.10000000000000001"),
+            (0.1, "0.1"),
             (0.1 + 0.2, "0.30000000000000004"),
-            (0.0001, "0.0001"),
-            (0.00001, "1.0000000000000001e-05"),
-            (7_362_560_882_634_753.0, "7362560882634753"),
-            (1e16, "10000000000000000"),
-            (1e17, "1e+17"),
+            (0.000_001, "0.000001"),
+            (1e-7, "1e-7"),
+            (0.000_123_456_78, "1.2345678e-4"),
+            (1_798_235_627.853_123_4, "1.7982356278531234e+9"),
+            (1e17, "100000000000000000"),
+            (-(2.0_f64.powi(62)), "-4611686018427387904"),
+            (2.0_f64.powi(63), "9223372036854776000"),
+            (9e18, "9e+18"),
             (1e100, "1e+100"),
-            (2.0_f64.powi(-25), "2.9802322387695312e-08"),
+            (1e-310, "1e-310"),
             (f64::INFINITY, "inf"),
             (f64::NEG_INFINITY, "-inf"),
             (f64::NAN, "nan"),

@@ -1,4 +1,4 @@
-//! Transcripts of requests and replies. Error texts are those of Redis 7.0.
+//! Transcripts of requests and replies. Error texts are those of Redis 8.8.
 
 mod client_support;
 
@@ -20,7 +20,7 @@ async fn requests_that_are_answered_without_the_core() {
         ("ECHO hello", "$5\r\nhello"),
         ("ECHO", "-ERR wrong number of arguments for 'echo' command"),
         ("foo a b", "-ERR unknown command 'foo', with args beginning with: 'a' 'b' "),
-        ("foo", "-ERR unknown command 'foo', with args beginning with: "),
+        ("foo", "-ERR unknown command 'foo'"),
         ("SELECT 0", "+OK"),
         ("SELECT 16", "-ERR DB index is out of range"),
         ("SELECT x", "-ERR value is not an integer or out of range"),
@@ -52,6 +52,13 @@ async fn requests_that_are_answered_without_the_core() {
         ("CLIENT KILL USER wrong", "-ERR No such user 'wrong'"),
         ("CLIENT KILL SKIPME wrong", "-ERR syntax error"),
         ("CLIENT KILL TYPE pubsub", ":0"),
+        ("CLIENT KILL MAXAGE 0", "-ERR maxage should be greater than 0"),
+        ("CLIENT KILL MAXAGE old", "-ERR maxage is not an integer or out of range"),
+        ("CLIENT KILL MAXAGE 3600 SKIPME NO", ":0"),
+        ("MODULE LIST", "*0"),
+        ("LASTSAVE", ":0"),
+        ("CONFIG SET set-max-listpack-entries 5 set-max-listpack-value 5", "+OK"),
+        ("CONFIG SET maxmemory-policy NOEVICTION latency-monitor-threshold 0", "+OK"),
         ("CONFIG GET save", "*2\r\n$4\r\nsave\r\n$0\r\n"),
         ("CONFIG GET foo", "*0"),
         (
@@ -99,7 +106,7 @@ async fn requests_that_are_answered_without_the_core() {
         ("COMMAND LIST FILTERBY PATTERN script|k*", "*1\r\n$11\r\nscript|kill"),
         ("COMMAND LIST FILTERBY foo", "-ERR syntax error"),
         ("COMMAND INFO xlastid", "*1\r\n$-1"),
-        ("XLASTID", "-ERR unknown command 'XLASTID', with args beginning with: "),
+        ("XLASTID", "-ERR unknown command 'XLASTID'"),
         ("XGROUP foo", "-ERR unknown subcommand 'foo'. Try XGROUP HELP."),
         ("COMMAND INFO get|key", "*1\r\n$-1"),
         ("COMMAND GETKEYS EVAL x 1 a b", "*1\r\n$1\r\na"),
@@ -359,7 +366,7 @@ async fn without_the_password_nothing_is_done() {
         client.ask(request, required).await;
     }
     for (request, reply) in [
-        (&["foo"][..], "-ERR unknown command 'foo', with args beginning with: \r\n"),
+        (&["foo"][..], "-ERR unknown command 'foo'\r\n"),
         (&["AUTH", "wrong"], wrong),
         (&["AUTH", "secre"], wrong),
         (&["AUTH", "root", "secret"], wrong),

@@ -94,12 +94,12 @@ async fn the_acl_log_remembers_the_latest_128_refusals() {
     users.set(&"default".into(), &["resetkeys".into()]).expect("the rule is valid");
     server.core.publish_users(&Arc::new(users));
     let mut client = server.connect().await;
-    let denied = "-NOPERM this user has no permissions to access one of the keys used as arguments\r\n";
+    let denied = "-NOPERM No permissions to access a key\r\n";
     for key in 0..130 {
         client.ask(&["GET", &key.to_string()], denied).await;
     }
     client.send("ACL LOG 1000\r\n").await;
-    client.expect("*128\r\n*14\r\n$5\r\ncount\r\n:1\r\n").await;
+    client.expect("*128\r\n*20\r\n$5\r\ncount\r\n:1\r\n").await;
     client.expect("$6\r\nreason\r\n$3\r\nkey\r\n$7\r\ncontext\r\n$8\r\ntoplevel\r\n").await;
     client.expect("$6\r\nobject\r\n$3\r\n129\r\n").await;
     server.assert_nothing_submitted();

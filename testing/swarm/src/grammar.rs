@@ -10,7 +10,7 @@
 //! | `-` | The command makes its key shrink a little. |
 //! | `@` | The reply or the effect depends on the time. |
 //! | `?` | Two correct servers may reply differently, or change their data differently. |
-//! | `!` | The command or an option is newer than Redis 7.0, so it isn't compared with that. |
+//! | `!` | Redis 8.8 lacks the command or an option, or differs. It isn't compared with Redis. |
 
 use std::sync::LazyLock;
 

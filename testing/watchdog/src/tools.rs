@@ -10,17 +10,27 @@ use std::{
 };
 
 /// The version of Redis whose replies Pontoon gives. Other versions reply differently.
-const REDIS_VERSION: &str = "7.0.15";
+const REDIS_VERSION: &str = "8.8.0";
 
-/// Whether `redis-server` is installed in the version whose replies Pontoon gives.
+/// Path of `redis-server` in the version whose replies Pontoon gives: the one that `.ci/install`
+/// has installed, or the one in `PATH`. The variable `PONTOON_REDIS_SERVER` names another one.
 ///
 /// # Panics
 ///
-/// If it isn't, and `CI` is `true`.
+/// If there is none, and `CI` is `true`.
 #[must_use]
-pub fn has_redis_server() -> bool {
-    let is_right = version("redis-server").is_some_and(|text| text.contains(&format!(" v={REDIS_VERSION} ")));
-    has(&format!("redis-server in version {REDIS_VERSION}, as in Debian 12"), is_right)
+pub fn redis_server() -> Option<String> {
+    const INSTALLED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/tools/redis/bin/redis-server");
+    let programs = match env::var("PONTOON_REDIS_SERVER") {
+        Ok(program) => vec![program],
+        Err(_) => vec![INSTALLED.to_string(), "redis-server".to_string()],
+    };
+    let is_right = |program: &String| {
+        version(program).is_some_and(|text| text.contains(&format!(" v={REDIS_VERSION} ")))
+    };
+    let found = programs.into_iter().find(is_right);
+    let tool = format!("redis-server in version {REDIS_VERSION} (`.ci/install redis` installs it)");
+    if has(&tool, found.is_some()) { found } else { None }
 }
 
 /// Whether a program is installed, in any version. The program must know `--version`.
@@ -64,12 +74,15 @@ mod tests {
     fn a_missing_tool_is_reported_and_fails_in_ci() {
         const IS_CHILD: &str = "PONTOON_TEST_LACKS_TOOL";
         if env::var_os(IS_CHILD).is_some() {
-            return assert!(!has_redis_server());
+            return assert_eq!(redis_server(), None);
         }
         let run = |ci| {
             let mut child = Command::new(env::current_exe().expect("a test is a program"));
             child.args(["--exact", "tools::tests::a_missing_tool_is_reported_and_fails_in_ci"]);
-            child.envs([(IS_CHILD, "1"), ("PATH", "/nowhere"), ("CI", ci)]).output().expect("it starts")
+            child
+                .envs([(IS_CHILD, "1"), ("PONTOON_REDIS_SERVER", "/nowhere"), ("CI", ci)])
+                .output()
+                .expect("it starts")
         };
         let (elsewhere, in_ci) = (run(""), run("true"));
         assert!(elsewhere.status.success());

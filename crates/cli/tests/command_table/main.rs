@@ -1,4 +1,4 @@
-//! `docs/commands.md` lists every command of Redis 7.2, and says whether it works.
+//! `docs/commands.md` lists every command of Redis 8.8 and Valkey 9.1, and says whether it works.
 //! `PONTOON_UPDATE=1` rewrites it.
 //!
 //! A server's `COMMAND` lists the commands that exist. `redis-7.txt` lists those of Redis, some
@@ -18,7 +18,8 @@ const DOCUMENT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/commands
 const INTRODUCTION: &str = "\
 # Commands
 
-Every command of Redis 7.2, the newer ones for the same types, and whether they work in Pontoon. Replies and errors are those of Redis 7.0, or of Redis 8.8 for what's newer.
+Every command of Redis 8.8 and Valkey 9.1, and whether it works in Pontoon. Where the two differ, replies and errors are those of Redis.
+The commands of modules, such as `JSON.*` and `FT.*`, don't exist.
 
 **Applications that use Redis run with Pontoon:** caches, web sessions, locks, rate limiters, counters, leaderboards, job queues, streams.
 Tested with BullMQ, RQ, Celery, Sidekiq, socket.io, Django's cache and sessions, django-redis, redlock, and the locks of redis-py.
@@ -26,7 +27,8 @@ Give redlock the address of only one server: they all have the same locks.
 
 **Pontoon never evicts a key.** There's no `maxmemory`: give the keys of a cache an expiry, or they [fill the disks](operations/disks.md#the-disk-is-full).
 
-Two differences apply to all commands: a request can end as [*unknown*](clients.md#replies), and keys expire by the clock of the whole cluster (`TIME`).
+Three differences apply to all commands: a request can end as [*unknown*](clients.md#replies), keys expire by the clock of the whole cluster (`TIME`),
+and a floating-point number may have other last digits than in Redis, which read back as the same number.
 ";
 
 #[test]

@@ -23,13 +23,11 @@ pub(crate) struct RedisServer {
 }
 
 impl RedisServer {
-    /// Starts one. None: the test is skipped, see [`tools::has_redis_server`].
+    /// Starts one. None: the test is skipped, see [`tools::redis_server`].
     pub(crate) fn start() -> Option<RedisServer> {
-        if !tools::has_redis_server() {
-            return None;
-        }
+        let program = tools::redis_server()?;
         let (folder, port) = (tempfile::tempdir().unwrap(), free_port());
-        let process = Command::new("redis-server")
+        let process = Command::new(program)
             .args(["--port", &port.to_string(), "--save", "", "--bind", "127.0.0.1"])
             .current_dir(folder.path())
             .stdout(Stdio::null())

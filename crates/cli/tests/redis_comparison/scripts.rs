@@ -38,9 +38,7 @@ fn arguments(generator: &mut Generator) -> String {
     loop {
         let request = generator.command();
         let is_left_out = is_one_of(&request, &NOT_IN_SCRIPTS) || is_unordered(&request);
-        // If a command that waits has another mistake, too, the servers may name different ones.
-        let waits = request.iter().any(|word| word.eq_ignore_ascii_case(b"BLOCK"));
-        if !is_left_out && !waits && is_comparable(&request) && request.len() <= ARGUMENTS_MAX {
+        if !is_left_out && is_comparable(&request) && request.len() <= ARGUMENTS_MAX {
             return request.iter().map(|argument| literal(argument)).collect::<Vec<_>>().join(", ");
         }
     }

@@ -2,6 +2,7 @@
 
 use std::fmt::Write;
 
+use pontoon_kv::numbers::format_double;
 use pontoon_swarm::{Syntax, Words};
 
 /// Commands that reply keys in any order: the lines of their replies are sorted before comparison.
@@ -36,16 +37,17 @@ pub(crate) fn is_comparable(request: &Words) -> bool {
         () if is_one_of(request, &["HRANDFIELD", "ZRANDMEMBER"]) => has("100000"),
         // With a single key, Redis keeps the estimate in the value.
         () if is_one_of(request, &["PFCOUNT"]) => request.len() != 2,
-        () => !may_be_newer(request),
+        () => !may_be_excluded(request),
     }
 }
 
-/// Whether the command has newer options than Redis 7.0, and the request is too long without them.
-fn may_be_newer(request: &Words) -> bool {
+/// Whether the command has forms that aren't compared, and the request is too long for the others.
+fn may_be_excluded(request: &Words) -> bool {
     let is_own = |syntax: &&Syntax| is_one_of(request, &[syntax.line.split(' ').next().unwrap()]);
-    let (newer, old): (Vec<&Syntax>, _) =
+    let (excluded, compared): (Vec<&Syntax>, _) =
         Syntax::all().iter().filter(is_own).partition(|own| own.has_mark('!'));
-    !newer.is_empty() && old.iter().flat_map(|own| own.forms(100)).all(|form| form.len() < request.len())
+    !excluded.is_empty()
+        && compared.iter().flat_map(|own| own.forms(100)).all(|form| form.len() < request.len())
 }
 
 /// Compares the replies. `is_tiny` says that all collections have a few short members.
@@ -55,8 +57,7 @@ pub(crate) fn are_alike(requests: &[Words], redis: &[Vec<u8>], pontoon: &[Vec<u8
         replies.take_while(|(request, (redis, pontoon))| !is_documented_difference(request, redis, pontoon));
     replies.all(|(request, (redis, pontoon))| match () {
         () if redis == pontoon => true,
-        // For a small sorted set, Redis prints large scores without an exponent.
-        () if is_one_of(request, &["ZSCAN"]) && String::from_utf8_lossy(pontoon).contains("e+") => true,
+        () if with_doubles_by_value(redis) == with_doubles_by_value(pontoon) => true,
         () if is_tiny && is_one_of(request, &ORDERED_IF_SMALL) => false,
         () if is_unordered(request) => sorted_lines(redis) == sorted_lines(pontoon),
         () if is_one_of(request, &DELIVERIES) => without_times(redis) == without_times(pontoon),
@@ -93,8 +94,27 @@ fn without_times(reply: &[u8]) -> Vec<&[u8]> {
     (0..lines.len()).filter(|at| !is_time(at)).map(|at| lines[at]).collect()
 }
 
-fn sorted_lines(reply: &[u8]) -> Vec<&[u8]> {
-    let mut lines: Vec<&[u8]> = reply.split(|byte| *byte == b'\n').collect();
+/// The lines of a reply, with long doubles in one notation. Redis doesn't always find the shortest
+/// or the nearest digits, and its `ZSCAN` of a large set prints 17.
+fn with_doubles_by_value(reply: &[u8]) -> Vec<Vec<u8>> {
+    let mut lines: Vec<Vec<u8>> = Vec::new();
+    for line in reply.split(|byte| *byte == b'\n') {
+        let text = str::from_utf8(line).unwrap_or_default().trim_end();
+        let is_long = text.len() > 15 && text.contains('.') || text.contains("e+");
+        match text.trim_start_matches(',').parse().ok().filter(|_| is_long).map(format_double) {
+            Some(double) if text.starts_with(',') => lines.push(format!(",{double}\r").into()),
+            Some(double) => {
+                lines.pop();
+                lines.extend([format!("${}\r", double.len()).into(), format!("{double}\r").into()]);
+            }
+            None => lines.push(line.to_vec()),
+        }
+    }
+    lines
+}
+
+fn sorted_lines(reply: &[u8]) -> Vec<Vec<u8>> {
+    let mut lines = with_doubles_by_value(reply);
     lines.sort();
     lines
 }

@@ -86,19 +86,16 @@ fn byte_at(call: &mut Call, value: &Stored, at: u64) -> Result<u8, Failure> {
 
 fn bitcount(call: &mut Call) -> Result<Reply, Failure> {
     let args = call.args();
-    let Some(value) = call.string(&args[0])? else { return Ok(Reply::Integer(0)) };
-    let bits = match args.len() {
-        1 => 0..value.len() * 8,
-        3 | 4 => {
-            let (start, end) = (integer(&args[1])?, integer(&args[2])?);
-            if start < 0 && end < 0 && start > end {
-                return Ok(Reply::Integer(0));
-            }
-            let unit = Unit::parse(args.get(3))?;
-            unit.bits(start, end, value.len())
-        }
+    let (start, end, unit) = match args.len() {
+        1 => (0, -1, Unit::Byte),
+        3 | 4 => (integer(&args[1])?, integer(&args[2])?, Unit::parse(args.get(3))?),
         _ => return Err(CommandError::SYNTAX.into()),
     };
+    let Some(value) = call.string(&args[0])? else { return Ok(Reply::Integer(0)) };
+    if start < 0 && end < 0 && start > end {
+        return Ok(Reply::Integer(0));
+    }
+    let bits = unit.bits(start, end, value.len());
     let mut ones = 0;
     call.visit_stored(&value, bits.start / 8..bits.end.div_ceil(8), &mut |_, base, text| {
         ones += text.iter().map(|byte| u64::from(byte.count_ones())).sum::<u64>();
@@ -118,16 +115,16 @@ fn bitpos(call: &mut Call) -> Result<Reply, Failure> {
         1 => true,
         _ => return Err(CommandError::new("ERR The bit argument must be 1 or 0.").into()),
     };
-    // A missing key is an endless array of zeros.
-    let Some(value) = call.string(&args[0])? else {
-        return Ok(Reply::Integer(if wanted { -1 } else { 0 }));
-    };
     if args.len() > 5 {
         return Err(CommandError::SYNTAX.into());
     }
     let start = args.get(2).map_or(Ok(0), |start| integer(start))?;
     let unit = Unit::parse(args.get(4))?;
     let end = args.get(3).map_or(Ok(-1), |end| integer(end))?;
+    // A missing key is an endless array of zeros.
+    let Some(value) = call.string(&args[0])? else {
+        return Ok(Reply::Integer(if wanted { -1 } else { 0 }));
+    };
     let bits = unit.bits(start, end, value.len());
     if bits.is_empty() {
         return Ok(Reply::Integer(-1));

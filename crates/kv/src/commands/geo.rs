@@ -10,7 +10,7 @@ use crate::{
     redis::{
         argv::{Options, Word},
         geohash::{Position, Shape},
-        numbers::{format_decimal, parse_double},
+        numbers::parse_double,
     },
     store::layout::damaged,
 };
@@ -90,8 +90,7 @@ fn distance_text(distance: f64) -> Bytes {
 }
 
 fn coordinates(position: Position) -> Reply {
-    let decimal = |angle| Reply::Decimal(format_decimal(angle).into());
-    Reply::Array(vec![decimal(position.longitude), decimal(position.latitude)])
+    Reply::Array([position.longitude, position.latitude].map(|angle| Reply::Double(angle.into())).into())
 }
 
 fn geoadd(call: &mut Call) -> Result<Reply, Failure> {

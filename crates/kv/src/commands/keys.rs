@@ -67,9 +67,11 @@ const OBJECT: &[Spec] = &[
         .takes("<key>")
         .summary("Refuses: the number of uses isn't known"),
     help(61, "object|help", READS),
-    spec(61, "object|idletime", 3, READS, SECOND, Inspects, |call| object(call, |_| Reply::Integer(0)))
-        .takes("<key>")
-        .summary("Returns 0: the last use of a key isn't known"),
+    spec(61, "object|idletime", 3, READS, SECOND, Inspects, |call| {
+        object(call, |_| Reply::Error(NO_IDLE_TIME))
+    })
+    .takes("<key>")
+    .summary("Refuses: the last use of a key isn't known"),
     spec(61, "object|refcount", 3, READS, SECOND, Inspects, |call| object(call, |_| Reply::Integer(1)))
         .takes("<key>")
         .summary("Returns 1"),
@@ -85,6 +87,11 @@ const MEMORY: &[Spec] = &[
 const NO_FREQUENCY: CommandError = CommandError::new(
     "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that when \
      switching between policies at runtime LRU and LFU data will take some time to adjust.",
+);
+
+const NO_IDLE_TIME: CommandError = CommandError::new(
+    "ERR idle times aren't known, because reads leave no trace: let unused keys expire, and renew the others \
+     with GETEX or EXPIRE",
 );
 
 const BAD_DATABASE: CommandError = CommandError::new("ERR DB index is out of range");
@@ -197,12 +204,15 @@ pub(super) fn parse_database(text: &[u8]) -> Result<Database, CommandError> {
 /// quicker, but then each read would have to look up the number.
 fn swapdb(call: &mut Call) -> Result<Reply, Failure> {
     const KEYS_MAX: usize = 50_000;
-    let database = |at: usize, error| match parse_integer(&call.args()[at]) {
-        Some(number) => u8::try_from(number).ok().and_then(Database::new).ok_or(BAD_DATABASE),
-        None => Err(CommandError::new(error)),
+    let number = |at: usize, error| {
+        let text = &call.args()[at];
+        parse_integer(text).and_then(|number| i32::try_from(number).ok()).ok_or(CommandError::new(error))
     };
-    let first = database(0, "ERR invalid first DB index")?;
-    let second = database(1, "ERR invalid second DB index")?;
+    let numbers = [number(0, "ERR invalid first DB index")?, number(1, "ERR invalid second DB index")?];
+    let [Some(first), Some(second)] = numbers.map(|number| u8::try_from(number).ok().and_then(Database::new))
+    else {
+        return Err(BAD_DATABASE.into());
+    };
     if first == second {
         return Ok(Reply::Ok);
     }

@@ -233,6 +233,9 @@ fn ltrim(call: &mut Call) -> Result<Reply, Failure> {
     let len = list.len();
     let (start, end) = parse_range(&args[1], &args[2], len)?;
     if end - start == len {
+        if opened.exists() {
+            call.notify(&args[0]);
+        }
         return Ok(Reply::Ok);
     }
     if end - start > len / 2 {
@@ -346,6 +349,11 @@ fn lpos(call: &mut Call) -> Result<Reply, Failure> {
                 rank = options.integer()?;
                 if rank == 0 {
                     return Err(BAD_RANK.into());
+                }
+                if rank == i64::MIN {
+                    let text =
+                        format!("ERR value is out of range, value must between -{0} and {0}", i64::MAX);
+                    return Err(CommandError::from(text).into());
                 }
             }
             "count" => count = Some(not_negative("ERR COUNT can't be negative")?),

@@ -68,12 +68,8 @@ impl<'a> Scan<'a> {
 
 /// Parses the cursor of `SCAN`, `HSCAN`, `SSCAN` or `ZSCAN`.
 pub(super) fn parse_cursor(text: &[u8]) -> Result<u64, CommandError> {
-    let cursor = str::from_utf8(text).ok();
-    // As in Redis, a negative cursor counts as a very large one, which comes after all keys.
-    let cursor = cursor.and_then(|text| match text {
-        "" => Some(0),
-        _ => text.parse().or(text.parse().map(i64::cast_unsigned)).ok(),
-    });
+    let cursor = str::from_utf8(text.trim_ascii_start()).ok();
+    let cursor = cursor.and_then(|text| if text == "-0" { Some(0) } else { text.parse().ok() });
     cursor.ok_or(CommandError::new("ERR invalid cursor"))
 }
 

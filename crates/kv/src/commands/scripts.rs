@@ -4,6 +4,7 @@
 //! contains the texts of scripts, so `EVALSHA` works on any server.
 
 mod cache;
+pub(super) mod server_commands;
 
 use std::{cell::RefCell, rc::Rc};
 
@@ -13,12 +14,16 @@ use pontoon_lua::{
     Value, sha1_hex,
 };
 
-use super::{keys::parse_database, registry::find, subcommands::help};
+use self::server_commands::ServerCommand;
+use super::{registry::find, subcommands::help};
 use crate::{
     Call, Command, CommandError, Database, Failure, Reply,
     exec::{acl::User, spec::*},
     mutants::{Mutant, planted},
-    redis::argv::{Word, integer},
+    redis::{
+        argv::{Word, integer},
+        numbers::format_double,
+    },
     store::layout::SCRIPT,
 };
 
@@ -55,22 +60,8 @@ const SUBCOMMANDS: &[Spec] = &[
         .summary("Adds a script to those that EVALSHA knows, and returns its SHA-1"),
 ];
 
-/// Answers a command about the connection. `None`: the number of arguments is wrong.
-type Answer = fn(&[Bytes], &mut Database) -> Option<Result<Value, CommandError>>;
-
-/// Connection commands that scripts can call.
-static OF_CONNECTION: [(Spec, Answer); 3] = [
-    (ECHO, |args, _| (args.len() == 1).then(|| Ok(Value::Bytes(args[0].clone())))),
-    (PING, |args, _| {
-        let reply = args.first().map_or(Value::Status("PONG".into()), |text| Value::Bytes(text.clone()));
-        (args.len() <= 1).then_some(Ok(reply))
-    }),
-    (SELECT, |args, database| {
-        let [number] = args else { return None };
-        Some(parse_database(number).map(|selected| *database = selected).map(|()| Value::Status("OK".into())))
-    }),
-];
-
+const WRONG_ARITY: CommandError =
+    CommandError::new("ERR Wrong number of args calling Redis command from script");
 const NO_SCRIPT: CommandError = CommandError::new("NOSCRIPT No matching script. Please use EVAL.");
 
 /// Maximum cost of a script, as the interpreter counts it, for each step that a write may take. By
@@ -217,9 +208,7 @@ impl Data<'_, '_, '_> {
                 false => CommandError::new("ERR Unknown Redis command called from script"),
             });
         };
-        if spec.check_arity(words.len() - 1).is_err() {
-            return Err(CommandError::new("ERR Wrong number of args calling Redis command from script"));
-        }
+        spec.check_arity(words.len() - 1).map_err(|_| WRONG_ARITY)?;
         if spec.has(NOSCRIPT | BATCH) {
             return Err(NOT_ALLOWED);
         }
@@ -229,10 +218,9 @@ impl Data<'_, '_, '_> {
         let args = copies(&words[1..]);
         self.check(spec, &args)?;
         let command = Command::new(spec, self.database, &args)?;
-        if matches!(spec.keys, Keys::Streams) && matches!(command.blocking_call(), Ok(Some(_))) {
-            let name = text_of(words[0]);
-            let text = format!("ERR {name} command is not allowed with BLOCK option from scripts");
-            return Err(CommandError::from(text));
+        // A script never waits, but the timeout must be valid.
+        if spec.has(BLOCKING) && !matches!(spec.keys, Keys::Streams) {
+            command.blocking_call()?;
         }
         Ok(command)
     }
@@ -244,23 +232,29 @@ impl Data<'_, '_, '_> {
         denied.map_or(Ok(()), |denied| Err(CommandError::from(denied.text_for_script())))
     }
 
-    /// Answers `PING`, `ECHO` and `SELECT`. Returns `None` for any other command, or for a wrong
-    /// number of arguments.
-    fn answer(&mut self, words: &[&[u8]]) -> Option<Result<Value, CommandError>> {
-        let (spec, answer) = find_of_connection(words[0])?;
-        let args = copies(&words[1..]);
-        if let Err(denied) = self.check(spec, &args) {
-            return Some(Err(denied));
-        }
-        answer(&args, &mut self.database)
+    /// Answers one of the [`server_commands`].
+    fn answer(&mut self, (spec, answer): &ServerCommand, args: &[Bytes]) -> Result<Value, Failure> {
+        spec.check_arity(args.len()).map_err(|_| WRONG_ARITY)?;
+        self.check(spec, args)?;
+        answer(args, self.call, &mut self.database)
+    }
+
+    fn stop(&mut self, failure: Failure) -> Stopped {
+        self.failure = Some(failure);
+        Stopped
     }
 }
 
 impl Host for Data<'_, '_, '_> {
     fn call(&mut self, words: &[&[u8]], protocol: Protocol) -> Result<Value, Stopped> {
         let error = |error: CommandError| Value::Error(error.text().to_owned().into());
-        if let Some(answer) = self.answer(words) {
-            return Ok(answer.unwrap_or_else(error));
+        if let Some(command) = server_commands::find(words[0]) {
+            let answered = self.answer(command, &copies(&words[1..])).or_else(|failure| match failure {
+                // A script can catch any error, except for the end of its steps.
+                Failure::Command(refusal) => self.call.spend(0).map(|()| error(refusal)),
+                failure => Err(failure),
+            });
+            return answered.map_err(|failure| self.stop(failure));
         }
         let command = match self.parse(words) {
             Ok(command) => command,
@@ -268,32 +262,28 @@ impl Host for Data<'_, '_, '_> {
         };
         // Redis refuses only a script's first write, because it can't undo the earlier ones.
         if self.call.are_disks_full() && command.stores_data() {
-            self.failure = Some(CommandError::DISK_FULL_IN_SCRIPT.into());
-            return Err(Stopped);
+            return Err(self.stop(CommandError::DISK_FULL_IN_SCRIPT.into()));
         }
         match self.call.execute(&command) {
             Ok(Reply::Streams(streams)) if protocol == Protocol::Resp3 => {
                 Ok(value_of(Reply::Map(streams), protocol))
             }
             Ok(reply) => Ok(value_of(reply, protocol)),
-            Err(failure) => {
-                self.failure = Some(failure);
-                Err(Stopped)
-            }
+            Err(failure) => Err(self.stop(failure)),
         }
     }
 
+    fn format_number(&self, number: f64) -> String {
+        format_double(number)
+    }
+
     fn permits(&mut self, words: &[&[u8]]) -> Option<bool> {
-        let Some(spec) = self.find(words).or_else(|| Some(&find_of_connection(words[0])?.0)) else {
+        let Some(spec) = self.find(words).or_else(|| Some(&server_commands::find(words[0])?.0)) else {
             return is_of_server(words[0]).then_some(self.user.is_none());
         };
         let args = copies(&words[1..]);
         Some(self.user.is_none() || spec.check_arity(args.len()).is_ok() && self.check(spec, &args).is_ok())
     }
-}
-
-fn find_of_connection(name: &[u8]) -> Option<&'static (Spec, Answer)> {
-    OF_CONNECTION.iter().find(|(spec, _)| spec.name.as_bytes().eq_ignore_ascii_case(name))
 }
 
 fn copies(words: &[&[u8]]) -> Vec<Bytes> {

@@ -163,7 +163,7 @@ impl<'a> Plan<'a> {
         if self.is_alphabetical {
             return Ok(Weight::Text(text));
         }
-        let number = text.map_or(Some(0.0), |text| parse_weight(&text));
+        let number = text.map_or(Some(0.0), |text| parse_double(&text));
         Ok(Weight::Number(number.ok_or(NOT_A_NUMBER)?))
     }
 }
@@ -191,17 +191,6 @@ fn compare(one: &(Weight, Bytes), other: &(Weight, Bytes)) -> Ordering {
         Weight::Number(_) => order.then_with(|| one.1.cmp(&other.1)),
         Weight::Text(_) => order,
     }
-}
-
-/// Parses a number like C's `strtod`, but refuses hexadecimal numbers. An empty text counts as 0.
-fn parse_weight(text: &[u8]) -> Option<f64> {
-    let text = text.split(|byte| *byte == 0).next().unwrap_or_default();
-    if text.is_empty() {
-        return Some(0.0);
-    }
-    let number = parse_double(text.trim_ascii_start())?;
-    // The word `inf` is valid, but a number that is too large for a float isn't.
-    (number.is_finite() || !text.iter().any(u8::is_ascii_digit)).then_some(number)
 }
 
 /// Pattern of `BY` and `GET`.

@@ -103,7 +103,7 @@ impl<'a> SetOptions<'a> {
         let (mut parsed, mut options) = (SetOptions::default(), call.options(first));
         let (mut time, mut condition): (Option<(Word, &Bytes)>, Option<Word>) = (None, None);
         while let Some(option) = options.next() {
-            let may_be_time = !parsed.keeps_deadline && time.is_none_or(|(unit, _)| *unit == *option);
+            let may_be_time = !parsed.keeps_deadline && may_follow(time.as_ref(), &option);
             match &*option {
                 "get" if is_single => parsed.returns_old = true,
                 "keepttl" if time.is_none() => parsed.keeps_deadline = true,
@@ -176,6 +176,11 @@ fn msetex(call: &mut Call) -> Result<Reply, Failure> {
     Ok(Reply::Integer(1))
 }
 
+/// Whether an option such as `EX` may follow the earlier one. As in Redis, it may be repeated.
+fn may_follow(earlier: Option<&(Word, &Bytes)>, option: &str) -> bool {
+    earlier.is_none_or(|(unit, _)| **unit == *option)
+}
+
 /// Parses the number after `EX`, `PX`, `EXAT` or `PXAT`, which must be positive.
 fn parse_deadline(call: &Call, unit: &str, text: &[u8]) -> Result<ClusterTime, CommandError> {
     let number = integer(text)?;
@@ -204,17 +209,16 @@ fn set_for(call: &mut Call, unit: &str) -> Result<Reply, Failure> {
 
 /// `GETEX key [EX seconds | PX ms | EXAT seconds | PXAT ms | PERSIST]`
 fn getex(call: &mut Call) -> Result<Reply, Failure> {
+    let (mut deadline, mut persists) = (None, false);
     let mut options = call.options(1);
-    let deadline = match options.next() {
-        None => None,
-        Some(option) => Some(match &*option {
-            "persist" => None,
-            "ex" | "px" | "exat" | "pxat" => Some((option, options.value()?)),
+    while let Some(option) = options.next() {
+        match &*option {
+            "persist" if deadline.is_none() => persists = true,
+            "ex" | "px" | "exat" | "pxat" if may_follow(deadline.as_ref(), &option) && !persists => {
+                deadline = Some((option, options.value()?));
+            }
             _ => return Err(CommandError::SYNTAX.into()),
-        }),
-    };
-    if options.len() > 0 {
-        return Err(CommandError::SYNTAX.into());
+        }
     }
     let opened = call.open(&call.args()[0])?;
     let value = call.value(opened.string()?.cloned())?;
@@ -222,10 +226,9 @@ fn getex(call: &mut Call) -> Result<Reply, Failure> {
         // As in Redis, an invalid time is no error if the key is missing.
         return Ok(value);
     }
-    let parse = |(unit, text): (Word, &Bytes)| parse_deadline(call, &unit, text);
-    match deadline.map(|deadline| deadline.map(parse).transpose()).transpose()? {
-        Some(deadline) if opened.deadline() != deadline => call.set_deadline(opened, deadline)?,
-        _ => {}
+    let deadline = deadline.map(|(unit, text)| parse_deadline(call, &unit, text)).transpose()?;
+    if (persists || deadline.is_some()) && opened.deadline() != deadline {
+        call.set_deadline(opened, deadline)?;
     }
     Ok(value)
 }

@@ -136,9 +136,9 @@ impl Collection {
     pub(crate) fn encoding(&self) -> &'static str {
         let is_small = self.pages.owned().is_none();
         match self.kind {
-            Kind::List => "quicklist",
             Kind::Hash if is_small && !self.rest.is_empty() => "listpackex",
-            Kind::Hash | Kind::SortedSet if is_small => "listpack",
+            Kind::Hash | Kind::List | Kind::Set | Kind::SortedSet if is_small => "listpack",
+            Kind::List => "quicklist",
             Kind::SortedSet => "skiplist",
             Kind::Hash | Kind::Set => "hashtable",
             Kind::Stream => "stream",

@@ -69,11 +69,11 @@ struct KeyPattern {
 /// Right that a user lacks for a request. The error's text is the reply to the request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Denied {
-    #[error("NOPERM this user has no permissions to run the '{0}' command")]
-    Command(String),
-    #[error("NOPERM this user has no permissions to access one of the keys used as arguments")]
+    #[error("NOPERM User {} has no permissions to run the '{command}' command", String::from_utf8_lossy(.user))]
+    Command { user: Bytes, command: &'static str },
+    #[error("NOPERM No permissions to access a key")]
     Key(Bytes),
-    #[error("NOPERM this user has no permissions to access one of the channels used as arguments")]
+    #[error("NOPERM No permissions to access a channel")]
     Channel(Bytes),
     /// A `BY` or `GET` pattern of `SORT`, which may read keys that the arguments don't name.
     #[error("ERR {0} option of SORT denied due to insufficient ACL permissions.")]
@@ -85,13 +85,10 @@ pub enum Denied {
 impl Denied {
     /// Error text for a script that calls a command without this right.
     pub(crate) fn text_for_script(&self) -> String {
-        let right = match self {
-            Denied::Command(_) => "run this command or subcommand",
-            Denied::Key(_) => "access at least one of the keys mentioned in the command arguments",
-            Denied::Channel(_) => "publish to the channel mentioned in the command",
-            Denied::SortOption(_) | Denied::TooLong => return self.to_string(),
-        };
-        format!("ERR The user executing the script can't {right}")
+        let text = self.to_string();
+        text.strip_prefix("NOPERM ")
+            .map(|reason| format!("ERR ACL failure in script: {reason}"))
+            .unwrap_or(text)
     }
 }
 
@@ -159,7 +156,7 @@ impl User {
             return Ok(command);
         }
         if command.spec().has(BATCH) && !self.may_run(command.spec(), &[]) {
-            return Err(Denied::Command(command.name().into()));
+            return Err(Denied::Command { user: self.name.clone(), command: command.spec().name });
         }
         let mut compared = 0;
         for part in command.parts() {
@@ -189,7 +186,7 @@ impl User {
             return Ok(());
         }
         if !self.may_run(spec, args) {
-            return Err(Denied::Command(spec.name.into()));
+            return Err(Denied::Command { user: self.name.clone(), command: spec.name });
         }
         let [first, others] = spec.effect.access(args);
         for (number, key) in spec.named_keys(args).enumerate() {

@@ -141,11 +141,13 @@ impl fmt::Debug for Spec {
 }
 
 /// Commands that a server answers without the state machine, in alphabetical order. Scripts can
-/// call only `ECHO`, `PING` and `SELECT`.
-pub const OF_SERVER: [&str; 39] = [
+/// call only those whose specs follow below.
+pub const OF_SERVER: &[&str] = &[
     "acl",
     "asking",
     "auth",
+    "bgrewriteaof",
+    "bgsave",
     "client",
     "cluster",
     "command",
@@ -156,7 +158,9 @@ pub const OF_SERVER: [&str; 39] = [
     "exec",
     "hello",
     "info",
+    "lastsave",
     "latency",
+    "module",
     "multi",
     "once",
     "ping",
@@ -169,6 +173,7 @@ pub const OF_SERVER: [&str; 39] = [
     "readwrite",
     "reset",
     "role",
+    "save",
     "select",
     "sentinel",
     "session",
@@ -185,13 +190,19 @@ pub const OF_SERVER: [&str; 39] = [
 ];
 
 // Commands that a server answers, but that the state machine also needs to know. Scripts can call
-// the first three. At least one user must always have the right to call the last one.
+// all except those of `ACL`.
 pub const ECHO: Spec =
     Spec::of_server("echo", 2, SHORT.and(LOADING).and(STALE)).summary("Returns its argument");
 pub const PING: Spec =
     Spec::of_server("ping", -1, SHORT.and(FOR_SUBSCRIBERS)).summary("Returns PONG, or its argument");
 pub const SELECT: Spec =
     Spec::of_server("select", 2, SHORT.and(LOADING).and(STALE)).summary("Selects a database, from 0 to 15");
+pub const INFO: Spec = Spec::of_server("info", -1, class(&[LOADING, STALE]).of(Categories::DANGEROUS))
+    .summary("Describes this server: INFO [server | clients | memory | replication | raft]...");
+pub const WAIT: Spec = Spec::of_server("wait", 3, class(&[]).of(Categories::CONNECTION))
+    .summary("Returns how many other servers certainly have all acknowledged writes");
+pub const WAITAOF: Spec = Spec::of_server("waitaof", 4, class(&[]).of(Categories::CONNECTION))
+    .summary("Returns 1 for this server's disk, and the number that WAIT returns");
 pub const ACL_SETUSER: Spec =
     Spec::of_server("acl|setuser", -3, MANAGES).summary("Creates a user, or changes its rights");
 pub const ACL_DELUSER: Spec =

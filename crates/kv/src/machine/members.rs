@@ -13,6 +13,7 @@ use crate::{
     Applied, ClockState, ClusterRecord, ConfState, DecodeError, FeatureLevel, FolderId, Levels, Limits,
     NodeId, Outcome, Reader, Refusal, Reply, StoreError,
     codec::{Decoder, Encoding, put_bytes, put_list, put_varint},
+    commands::run_id,
     data::overlay::Overlay,
     mutants::{Mutant, planted},
     store::{
@@ -106,6 +107,13 @@ impl Members {
 
     pub fn iter(&self) -> impl Iterator<Item = (NodeId, &Member)> {
         self.list.iter().map(|(node, member)| (*node, member))
+    }
+
+    /// The `run_id` of `INFO`: 40 hexadecimal digits that change whenever a member's record does.
+    pub fn run_id(&self) -> String {
+        // A founder has no record until it has announced itself.
+        let members = self.list.values().filter(|member| **member != Member::default());
+        run_id(&members.map(Member::encode).collect::<Vec<_>>())
     }
 
     pub fn len(&self) -> usize {

@@ -5,6 +5,8 @@
 
 use std::{cmp::Ordering, fmt, ops::Neg};
 
+use super::numbers::{hexadecimal_digits, parse_double};
+
 /// Maximum number of digits after the decimal point.
 const FRACTION_DIGITS: u32 = 17;
 const ONE: i128 = 10_i128.pow(FRACTION_DIGITS);
@@ -28,8 +30,11 @@ impl Default for Decimal {
 }
 
 impl Decimal {
-    /// Parses `-12.5`, `1e3`, `inf` and the like. Rounds to 17 digits after the decimal point.
+    /// Parses `-12.5`, `1e3`, `0x10`, `inf` and the like. Rounds to 17 digits after the point.
     pub(crate) fn parse(text: &[u8]) -> Option<Decimal> {
+        if hexadecimal_digits(text).is_some() {
+            return Decimal::parse(format!("{:e}", parse_double(text)?).as_bytes());
+        }
         let text = str::from_utf8(text).ok()?;
         let number: f64 = text.parse().ok()?;
         if number.is_nan() {
@@ -145,6 +150,7 @@ mod tests {
             ("0", "5e-18", "0.00000000000000001"),
             ("9999999999999999999", "0.5", "9999999999999999999.5"),
             ("3", "-3", "0"),
+            ("0x10", "-0x.8", "15.5"),
             (".5", "5.", "5.5"),
             ("1e25", "1", "10000000000000000905969664"),
         ] {
@@ -155,7 +161,7 @@ mod tests {
 
     #[test]
     fn other_texts_are_no_numbers() {
-        for text in ["", " 1", "1 ", "abc", "nan", "1.2.3", "0x10", "--1", "1e", "."] {
+        for text in ["", " 1", "1 ", "abc", "nan", "1.2.3", "0x", "--1", "1e", "."] {
             assert_eq!(Decimal::parse(text.as_bytes()), None, "{text:?}");
         }
     }

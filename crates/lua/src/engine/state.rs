@@ -208,7 +208,7 @@ impl<'a> State<'a> {
         if frame.kind(-1) == Kind::Table {
             frame.get_field(-1, "err");
             let text = frame.value_bytes(-1);
-            return text.unwrap_or(b"ERR a table without the field `err` was raised").to_vec();
+            return text.unwrap_or(b"ERR unknown error").to_vec();
         }
         match frame.value_bytes(-1) {
             Some(text) => [b"ERR ", text].concat(),

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::{
-    Functions, read_only,
+    Functions, add_server_alias, read_only,
     redis::{log, raise, set_constants},
     report_missing, set_functions,
 };
@@ -38,6 +38,7 @@ pub(crate) fn push_globals(frame: &mut Frame<'_>) {
     report_missing(frame, frame.top());
     read_only::protect(frame);
     frame.set_field(-2, "redis");
+    add_server_alias(frame, frame.top());
     report_missing(frame, frame.top());
 }
 

@@ -1,4 +1,4 @@
-//! The library `redis`, after `script_lua.c` of Redis 7.0.15.
+//! The library `redis`, after `script_lua.c` of Redis 8.8.
 
 use sha1::{Digest, Sha1};
 
@@ -6,7 +6,7 @@ use super::{Functions, reply::push_value};
 use crate::{
     LogLevel, Protocol, Value,
     engine::{Error, Frame, Kind, Returned, output::Output},
-    number::{general, to_i32},
+    number::to_i32,
 };
 
 pub(super) const FUNCTIONS: &Functions = &[
@@ -27,11 +27,11 @@ pub(super) const FUNCTIONS: &Functions = &[
 /// Cost of calling a command. The host counts the command's own work separately.
 const CALL_COST: usize = 20;
 
-/// Version of Redis that scripts see.
-const VERSION: [u8; 3] = [7, 0, 15];
+/// Version of Redis that scripts and clients see. Libraries choose their commands by it.
+pub const REDIS_VERSION: &str = "7.0.15";
 
 pub(super) fn set_constants(frame: &mut Frame<'_>) {
-    let [major, minor, patch] = VERSION;
+    let parts = REDIS_VERSION.split('.').map(|part| part.parse::<u32>().expect("a version has numbers"));
     let constants = [
         ("LOG_DEBUG", 0),
         ("LOG_VERBOSE", 1),
@@ -42,13 +42,13 @@ pub(super) fn set_constants(frame: &mut Frame<'_>) {
         ("REPL_SLAVE", 2),
         ("REPL_REPLICA", 2),
         ("REPL_ALL", 3),
-        ("REDIS_VERSION_NUM", u32::from_be_bytes([0, major, minor, patch])),
+        ("REDIS_VERSION_NUM", parts.fold(0, |number, part| number << 8 | part)),
     ];
     for (name, number) in constants {
         frame.push_number(number.into());
         frame.set_field(-2, name);
     }
-    frame.push_bytes(format!("{major}.{minor}.{patch}").as_bytes());
+    frame.push_bytes(REDIS_VERSION.as_bytes());
     frame.set_field(-2, "REDIS_VERSION");
 }
 
@@ -91,8 +91,9 @@ fn command<'a>(frame: &mut Frame<'a>) -> Result<Result<Vec<&'a [u8]>, &'static s
     let mut command = Vec::with_capacity(count as usize);
     for position in 1..=count {
         if frame.kind(position) == Kind::Number {
-            // Lua itself would print only 14 digits.
-            let text = general(frame.value_number(position), 17);
+            // Lua itself would print only 14 digits. Adding 0 turns -0 into 0, as in Redis.
+            let number = frame.value_number(position) + 0.0;
+            let text = frame.run.with_host(|host| Ok(host.format_number(number)))?;
             frame.set_number_text(position, text.as_bytes());
         }
         match frame.bytes(position) {
@@ -186,7 +187,7 @@ pub(super) fn log(frame: &mut Frame<'_>) -> Returned {
         1 => LogLevel::Verbose,
         2 => LogLevel::Notice,
         3 => LogLevel::Warning,
-        _ => return raise(frame, "Invalid debug level."),
+        _ => return raise(frame, "Invalid log level."),
     };
     let mut message = Output::new(frame.run);
     for position in 2..=frame.argument_count() {
@@ -220,7 +221,7 @@ fn setresp(frame: &mut Frame<'_>) -> Returned {
 /// Every replica runs the whole script, so this setting has no effect.
 fn set_repl(frame: &mut Frame<'_>) -> Returned {
     if frame.argument_count() != 1 {
-        return raise(frame, "redis.set_repl() requires two arguments.");
+        return raise(frame, "redis.set_repl() requires one argument.");
     }
     if !(0..=3).contains(&to_i32(frame.value_number(1))) {
         let text = "Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE.";

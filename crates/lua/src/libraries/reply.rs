@@ -5,7 +5,7 @@ use bytes::Bytes;
 use crate::{
     Protocol, REPLY_DEPTH_MAX, Value,
     engine::{Error, Frame, Kind},
-    number::{general, to_i64},
+    number::to_i64,
 };
 
 /// Cost of a table in a reply, in addition to its elements.
@@ -31,7 +31,10 @@ pub(super) fn push_value(frame: &mut Frame<'_>, value: &Value, protocol: Protoco
         Value::Double(number) if is_resp3 => {
             push_tagged(frame, "double", |frame| frame.push_number(*number));
         }
-        Value::Double(number) => frame.push_bytes(general(*number, 17).as_bytes()),
+        Value::Double(number) => {
+            let text = frame.run.with_host(|host| Ok(host.format_number(*number)))?;
+            frame.push_bytes(text.as_bytes());
+        }
         Value::BigNumber(digits) if is_resp3 => {
             push_tagged(frame, "big_number", |frame| frame.push_bytes(digits));
         }

@@ -87,6 +87,10 @@ impl Host for Data {
         COMMANDS.iter().any(|(known, _)| known.as_bytes() == name).then_some(true)
     }
 
+    fn format_number(&self, number: f64) -> String {
+        pontoon_resp::format_double(number)
+    }
+
     fn log(&mut self, level: LogLevel, message: &[u8]) {
         self.log.push((level, message.into()));
     }

@@ -13,7 +13,7 @@ use pontoon_lua::{Bounds, Failure, Host, Interpreter, Script, Value};
 pub(crate) const KEYS: [&str; 2] = ["k1", "k2"];
 pub(crate) const ARGV: [&str; 2] = ["a1", "10"];
 
-/// A script in a file, and the reply that `redis-server` 7.0.15 gives.
+/// A script in a file, and the reply that `redis-server` 8.8.0 gives.
 #[derive(Debug, Clone)]
 pub(crate) struct Case {
     pub(crate) script: String,

@@ -20,14 +20,12 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    /// Starts a server. None: the test is skipped, see [`tools::has_redis_server`].
+    /// Starts a server. None: the test is skipped, see [`tools::redis_server`].
     pub(crate) fn start() -> Option<Server> {
-        if !tools::has_redis_server() {
-            return None;
-        }
+        let program = tools::redis_server()?;
         let folder = tempfile::tempdir().unwrap();
         let socket = folder.path().join("socket");
-        let mut process = Command::new("redis-server")
+        let mut process = Command::new(program)
             .args(["--port", "0", "--save", "", "--enable-debug-command", "yes", "--unixsocket"])
             .arg(&socket)
             .arg("--dir")
@@ -75,8 +73,12 @@ impl Server {
 
     fn read(&mut self) -> Value {
         let mut line = Vec::new();
-        self.connection.read_until(b'\n', &mut line).unwrap();
-        let line = line.strip_suffix(b"\r\n").expect("the server answers");
+        while !line.ends_with(b"\r\n") {
+            assert!(self.connection.read_until(b'\n', &mut line).unwrap() > 0, "the server answers");
+        }
+        line.truncate(line.len() - 2);
+        // Pontoon replaces line ends in the text of an error.
+        let line: Vec<u8> = line.into_iter().map(|byte| if byte == b'\n' { b' ' } else { byte }).collect();
         let text = std::str::from_utf8(&line[1..]).unwrap_or("0");
         let count = || text.parse::<usize>().unwrap();
         match line[0] {

@@ -1,6 +1,11 @@
 //! Records refused logins and requests for `ACL LOG`, and writes the `audit` log.
 
-use std::{collections::VecDeque, net::SocketAddr, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    net::SocketAddr,
+    sync::atomic::{AtomicI64, Ordering},
+    time::{Duration, UNIX_EPOCH},
+};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -22,6 +27,9 @@ const GROUPING_TIME: Duration = Duration::from_secs(60);
 pub(crate) struct AccessLog {
     /// Refusals, the newest first.
     entries: Mutex<VecDeque<Entry>>,
+    next_entry_id: AtomicI64,
+    /// Number of refusals for each reason, since `CONFIG RESETSTAT`.
+    counts: Mutex<BTreeMap<&'static str, u64>>,
     login_throttle: LogThrottle,
     /// Limits the log lines about failed admin commands. `login_throttle` is separate, so that
     /// attackers with many failed logins can't suppress these lines.
@@ -30,7 +38,11 @@ pub(crate) struct AccessLog {
 
 struct Entry {
     refusal: Refusal,
+    id: i64,
     count: i64,
+    /// Unix times of the first and the latest refusal, in milliseconds.
+    created_ms: i64,
+    updated_ms: i64,
     /// Time of the latest refusal that this entry counts.
     at: Instant,
     /// The client's line in `CLIENT LIST` at the time of the latest refusal.
@@ -50,7 +62,7 @@ impl AccessLog {
     /// request was part of a transaction.
     pub(crate) fn on_denied(&self, denied: &Denied, is_queueing: bool, state: &ConnectionState) {
         let (reason, object) = match denied {
-            Denied::Command(name) => ("command", name.as_bytes()),
+            Denied::Command { command, .. } => ("command", command.as_bytes()),
             Denied::Key(key) => ("key", &key[..]),
             Denied::Channel(channel) => ("channel", &channel[..]),
             Denied::SortOption(option) => ("command", option.as_bytes()),
@@ -97,12 +109,18 @@ impl AccessLog {
     fn add(&self, [reason, context]: [&'static str; 2], names: [&[u8]; 2], state: &ConnectionState) {
         let [object, user] = names.map(|text| Bytes::copy_from_slice(cut(text)));
         let refusal = Refusal { reason, context, object, user };
-        let (at, client) = (Instant::now(), state.client.line().trim_end().to_string());
+        *self.counts.lock().entry(reason).or_default() += 1;
+        let (at, updated_ms) = (Instant::now(), UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as i64);
+        state.publish(at, state.input_bytes);
+        let client = state.client.line().trim_end().to_string();
         let mut entries = self.entries.lock();
         let is_same = |entry: &Entry| entry.refusal == refusal && at - entry.at <= GROUPING_TIME;
         let earlier = entries.iter().position(is_same).and_then(|position| entries.remove(position));
-        let count = 1 + earlier.map_or(0, |entry| entry.count);
-        entries.push_front(Entry { refusal, count, at, client });
+        let (id, count, created_ms) = match earlier {
+            Some(entry) => (entry.id, entry.count + 1, entry.created_ms),
+            None => (self.next_entry_id.fetch_add(1, Ordering::Relaxed), 1, updated_ms),
+        };
+        entries.push_front(Entry { refusal, id, count, created_ms, updated_ms, at, client });
         entries.truncate(ENTRIES_MAX);
     }
 
@@ -110,10 +128,19 @@ impl AccessLog {
         self.entries.lock().clear();
     }
 
+    /// Number of refusals with a reason of `ACL LOG`: `auth`, `command`, `key` or `channel`.
+    pub(crate) fn count(&self, reason: &str) -> u64 {
+        self.counts.lock().get(reason).copied().unwrap_or(0)
+    }
+
+    pub(crate) fn reset_counts(&self) {
+        self.counts.lock().clear();
+    }
+
     /// The newest entries, as `ACL LOG` returns them.
     pub(crate) fn entries(&self, count: usize) -> Vec<Value> {
         let bulk = |text: &'static str| Value::Bulk(text.into());
-        let describe = |Entry { refusal, count, at, client }: &Entry| {
+        let describe = |Entry { refusal, id, count, created_ms, updated_ms, at, client }: &Entry| {
             Value::Map(vec![
                 (bulk("count"), Value::Integer(*count)),
                 (bulk("reason"), bulk(refusal.reason)),
@@ -122,6 +149,9 @@ impl AccessLog {
                 (bulk("username"), Value::Bulk(refusal.user.clone())),
                 (bulk("age-seconds"), Value::Double(at.elapsed().as_secs_f64())),
                 (bulk("client-info"), Value::Bulk(client.clone().into())),
+                (bulk("entry-id"), Value::Integer(*id)),
+                (bulk("timestamp-created"), Value::Integer(*created_ms)),
+                (bulk("timestamp-last-updated"), Value::Integer(*updated_ms)),
             ])
         };
         self.entries.lock().iter().take(count).map(describe).collect()

@@ -27,7 +27,7 @@ pub(crate) struct ClientInfo {
     /// Address that the client has connected to.
     pub(crate) local_address: SocketAddr,
     file_descriptor: i32,
-    connected: Instant,
+    pub(crate) connected: Instant,
     killed: Notify,
     labels: Mutex<Labels>,
     activity: Mutex<Activity>,

@@ -10,7 +10,7 @@ use crate::{
     commands::lists::parse_range,
     data::collection::SortedSet,
     exec::spec::*,
-    redis::{argv::integer, numbers::parse_double},
+    redis::{argv::integer, numbers::parse_nearest_double},
     store::layout::damaged,
 };
 
@@ -114,8 +114,8 @@ fn parse_score_bound(text: &[u8]) -> Result<(f64, bool), CommandError> {
     if text.is_empty() {
         return Ok((0.0, included));
     }
-    let score =
-        parse_double(text.trim_ascii_start()).ok_or(CommandError::new("ERR min or max is not a float"))?;
+    let score = parse_nearest_double(text.trim_ascii_start())
+        .ok_or(CommandError::new("ERR min or max is not a float"))?;
     Ok((score, included))
 }
 

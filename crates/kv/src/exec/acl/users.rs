@@ -112,8 +112,9 @@ impl Users {
             UserChange::Set { .. } | UserChange::Create { .. } => &ACL_SETUSER,
             UserChange::Delete { .. } => &ACL_DELUSER,
         };
-        if author.is_some_and(|author| !self.may_run(author, spec)) {
-            return Some(Reply::Error(Denied::Command(spec.name.to_string()).to_string().into()));
+        if let Some(author) = author.filter(|author| !self.may_run(author, spec)) {
+            let denied = Denied::Command { user: author.name.clone(), command: spec.name };
+            return Some(Reply::Error(denied.to_string().into()));
         }
         match self.try_change(change, state) {
             Ok(reply) => reply,

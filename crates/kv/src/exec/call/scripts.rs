@@ -32,13 +32,22 @@ impl Call<'_, '_> {
     }
 
     pub(crate) fn system_names(&mut self, kind: u8) -> Result<Vec<Bytes>, Failure> {
-        let mut names = Vec::new();
-        try_scan(self.reader(), &[SYSTEM, kind], &[SYSTEM, kind + 1], |key, _| {
-            names.push(key.slice(2..));
+        self.scan_system(kind, |name, _| name)
+    }
+
+    /// Returns all system records of a kind that has few and short ones.
+    pub(crate) fn system_records(&mut self, kind: u8) -> Result<Vec<Bytes>, Failure> {
+        self.scan_system(kind, |_, record| record)
+    }
+
+    fn scan_system(&mut self, kind: u8, choose: fn(Bytes, Bytes) -> Bytes) -> Result<Vec<Bytes>, Failure> {
+        let mut found = Vec::new();
+        try_scan(self.reader(), &[SYSTEM, kind], &[SYSTEM, kind + 1], |key, record| {
+            found.push(choose(key.slice(2..), record));
             Ok(())
         })?;
-        self.spend(SYSTEM_SCAN_STEPS + names.len() as u64)?;
-        Ok(names)
+        self.spend(SYSTEM_SCAN_STEPS + found.len() as u64)?;
+        Ok(found)
     }
 
     /// Stores a system record, or removes it if `record` is `None`.

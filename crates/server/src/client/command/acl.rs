@@ -194,17 +194,12 @@ fn dry_run(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> R
         }
     };
     let shown = |name: &Bytes| String::from_utf8_lossy(name).into_owned();
+    let lacks = |right: String| bulk(format!("User {} has no permissions to {right}", name()));
     Ok(match checked {
         Ok(()) => Value::OK,
-        Err(Denied::Command(name)) => {
-            bulk(format!("This user has no permissions to run the '{name}' command"))
-        }
-        Err(Denied::Key(key)) => {
-            bulk(format!("This user has no permissions to access the '{}' key", shown(&key)))
-        }
-        Err(Denied::Channel(channel)) => {
-            bulk(format!("This user has no permissions to access the '{}' channel", shown(&channel)))
-        }
+        Err(Denied::Command { command, .. }) => lacks(format!("run the '{command}' command")),
+        Err(Denied::Key(key)) => lacks(format!("access the '{}' key", shown(&key))),
+        Err(Denied::Channel(channel)) => lacks(format!("access the '{}' channel", shown(&channel))),
         Err(denied @ (Denied::SortOption(_) | Denied::TooLong)) => bulk(denied.to_string()),
     })
 }

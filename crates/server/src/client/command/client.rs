@@ -1,6 +1,6 @@
 //! `CLIENT`: the client's own connection, and the connections of all servers.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use pontoon_kv::registry::*;
@@ -30,7 +30,7 @@ const SUBCOMMANDS: &[ServerCommand] = &[
     command("client|info", 2, OWN, Handler::Value(info)).summary("Describes the connection"),
     command("client|kill", -3, ALL, Handler::All(kill, add_killed))
         .audited()
-        .takes("<ip:port> | [ID id] [TYPE type] [USER name] [ADDR ip:port] [LADDR ip:port] [SKIPME YES|NO]")
+        .takes("<ip:port> | [ID id] [TYPE type] [USER name] [ADDR ip:port] [LADDR ip:port] [MAXAGE seconds] [SKIPME YES|NO]")
         .summary("Closes connections"),
     command("client|list", -2, ALL, Handler::All(list, join))
         .takes("[TYPE type] [ID id...]")
@@ -138,6 +138,7 @@ fn kill(words: &[Bytes], state: Option<&mut ConnectionState>, service: &Service)
     let (pairs, rest) = words[2..].as_chunks();
     let (mut id, mut address, mut local_address) = (None, None, None);
     let (mut kind, mut user, mut skips_caller) = (None, None, true);
+    let mut age_min = Duration::ZERO;
     for [option, value] in pairs {
         match &*text(option) {
             "id" => id = Some(client_id(value, "client-id should be greater than 0")?),
@@ -148,6 +149,7 @@ fn kill(words: &[Bytes], state: Option<&mut ConnectionState>, service: &Service)
             "user" => user = Some(value),
             "addr" => address = Some(value),
             "laddr" => local_address = Some(value),
+            "maxage" => age_min = age(value)?,
             "skipme" => skips_caller = yes(value)?,
             _ => return Err(Reject::Syntax),
         }
@@ -162,9 +164,18 @@ fn kill(words: &[Bytes], state: Option<&mut ConnectionState>, service: &Service)
             && id.is_none_or(|id| id == client.id)
             && address.is_none_or(|address| client.address.to_string().as_bytes() == address)
             && local_address.is_none_or(|address| client.local_address.to_string().as_bytes() == address)
+            && client.connected.elapsed() >= age_min
             && !(skips_caller && Some(client.id) == own_id)
     };
     Ok(Value::Integer(kill_all(is_meant, state, service)))
+}
+
+fn age(seconds: &[u8]) -> Result<Duration, Reject> {
+    match integer::<i64>(seconds) {
+        Ok(seconds @ 1..) => Ok(Duration::from_secs(seconds.cast_unsigned())),
+        Ok(_) => Err(Reject::Other("ERR maxage should be greater than 0".to_string())),
+        Err(_) => Err(Reject::Other("ERR maxage is not an integer or out of range".to_string())),
+    }
 }
 
 /// Closes the connections that `is_meant` selects. The caller's own connection closes after the

@@ -29,16 +29,16 @@ const SUBCOMMANDS: &[ServerCommand] = &[
 ];
 
 /// Redis settings that clients may change, with their defaults. Only those in [`SLOW_LOG`] have an
-/// effect.
+/// effect. The others describe Redis's memory layout, which changes no reply.
 const ADJUSTABLE: [(&str, i64); 14] = [
     ("hash-max-listpack-entries", 512),
     ("hash-max-listpack-value", 64),
     ("hll-sparse-max-bytes", 3000),
-    ("latency-monitor-threshold", 0),
     ("list-compress-depth", 0),
     ("list-max-listpack-size", -2),
-    ("lua-time-limit", 5000),
     ("set-max-intset-entries", 512),
+    ("set-max-listpack-entries", 128),
+    ("set-max-listpack-value", 64),
     ("slowlog-log-slower-than", 10_000),
     ("slowlog-max-len", 128),
     ("stream-node-max-bytes", 4096),
@@ -115,7 +115,8 @@ fn set_own(pairs: &[[Bytes; 2]], service: &Service) -> Result<(), Reject> {
         let name = text(name);
         let failed = |reason: &str| failed(&name, reason);
         let (_, now) = present.iter().find(|(present, _)| *present == name).ok_or_else(|| {
-            Reject::Other(format!("ERR Unknown option or number of arguments for CONFIG SET - '{name}'"))
+            let unknown = format!("ERR Unknown option or number of arguments for CONFIG SET - '{name}'");
+            advice(&name).map_or(Reject::Other(unknown), failed)
         })?;
         if name == "notify-keyspace-events" && value.iter().all(|flag| b"KEg$lshzxetdmnA".contains(flag)) {
             continue; // Subscribers get all events, whatever the setting is.
@@ -127,8 +128,9 @@ fn set_own(pairs: &[[Bytes; 2]], service: &Service) -> Result<(), Reject> {
             if *adjusted < min {
                 return Err(failed(&format!("argument must be between {min} and {} inclusive", i64::MAX)));
             }
-        } else if now.as_bytes() != value {
-            return Err(failed(&format!("can't set immutable config: {}", advice(&name))));
+        } else if !now.as_bytes().eq_ignore_ascii_case(value) {
+            let advice = advice(&name).unwrap_or("it can't have another value in Pontoon");
+            return Err(failed(&format!("can't set immutable config: {advice}")));
         }
     }
     service.slow_log.configure(changed[SLOW_LOG[0].0], changed[SLOW_LOG[1].0]);
@@ -137,8 +139,8 @@ fn set_own(pairs: &[[Bytes; 2]], service: &Service) -> Result<(), Reject> {
 }
 
 /// What to do instead of changing a setting that `CONFIG SET` can't change.
-fn advice(name: &str) -> &'static str {
-    match name {
+fn advice(name: &str) -> Option<&'static str> {
+    Some(match name {
         "maxmemory" | "maxmemory-policy" | "maxmemory-samples" => {
             "Pontoon keeps its data on disk and never evicts a key. Let keys expire, and size the caches with \
              --memory-bytes"
@@ -148,8 +150,13 @@ fn advice(name: &str) -> &'static str {
         "maxclients" | "connections-max" => "restart the server with another --connections-max",
         "request-timeout-ms" => "restart the server with another --request-timeout",
         "snapshot-log-bytes" => "restart the server with another --snapshot-log-bytes",
-        _ => "it can't have another value in Pontoon",
-    }
+        "lua-time-limit" | "busy-reply-threshold" => {
+            "a long script ends by itself, at the limit write-steps-max"
+        }
+        "latency-monitor-threshold" => "use SLOWLOG and slowlog-log-slower-than",
+        "requirepass" => "use ACL SETUSER default resetpass >password",
+        _ => return None,
+    })
 }
 
 fn failed(name: &str, reason: &str) -> Reject {
@@ -158,6 +165,7 @@ fn failed(name: &str, reason: &str) -> Reject {
 
 fn reset_stat(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
     service.statistics.reset(&service.core);
+    service.access_log.reset_counts();
     Ok(Value::OK)
 }
 
@@ -179,6 +187,7 @@ fn settings(service: &Service) -> Vec<(String, String)> {
         ("bind", settings.listen.rsplit_once(':').map_or("", |(host, _)| host).to_string()),
         ("daemonize", "no".to_string()),
         ("databases", Database::COUNT.to_string()),
+        ("latency-monitor-threshold", "0".to_string()),
         ("maxclients", settings.connections_max.to_string()),
         ("maxmemory", "0".to_string()),
         ("maxmemory-clients", settings.client_memory_bytes_max.to_string()),
@@ -205,7 +214,7 @@ fn settings(service: &Service) -> Vec<(String, String)> {
     for (name, value) in &*service.adjustable.0.lock() {
         found.push((name.to_string(), value.to_string()));
         // Earlier versions of Redis say `ziplist`.
-        if name.contains("listpack") {
+        if name.contains("listpack") && !name.starts_with("set-") {
             found.push((name.replace("listpack", "ziplist"), value.to_string()));
         }
     }

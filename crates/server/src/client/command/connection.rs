@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use pontoon_connection::Task;
-use pontoon_kv::{Database, acl::DEFAULT_USER, registry::*};
+use pontoon_kv::{Database, REDIS_VERSION, acl::DEFAULT_USER, registry::*};
 use pontoon_wire::resp::{Protocol, Value};
 use tokio::time::sleep;
 
 use super::{
-    Action, Handler, Reject, ServerCommand, bulk, client::rename, command, copies, info::REDIS_VERSION,
-    integer, pubsub::is_subscriber, text,
+    Action, Handler, Reject, ServerCommand, bulk, client::rename, command, copies, integer,
+    pubsub::is_subscriber, text,
 };
 use crate::client::{reply, service::Service, state::ConnectionState};
 
@@ -134,13 +134,11 @@ fn try_hello(arguments: &[Bytes], state: &mut ConnectionState, service: &Service
         }
     };
     let mut options = arguments.get(2..).unwrap_or_default();
-    let mut name = None;
+    let (mut login, mut name) = (None, None);
     while let [option, rest @ ..] = options {
         options = match (text(option).as_str(), rest) {
-            ("auth", [name, password, rest @ ..]) => {
-                if !state.authenticate(name, password, service) {
-                    return Err(Reject::WrongPassword(name.clone()));
-                }
+            ("auth", [user, password, rest @ ..]) => {
+                login = Some((user, password));
                 rest
             }
             ("setname", [given, rest @ ..]) => {
@@ -152,6 +150,11 @@ fn try_hello(arguments: &[Bytes], state: &mut ConnectionState, service: &Service
                 return Err(Reject::Other(format!("ERR Syntax error in HELLO option '{shown}'")));
             }
         };
+    }
+    if let Some((user, password)) = login
+        && !state.authenticate(user, password, service)
+    {
+        return Err(Reject::WrongPassword(user.clone()));
     }
     if !state.is_authenticated() {
         return Err(Reject::Other(

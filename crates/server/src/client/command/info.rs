@@ -8,15 +8,12 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use pontoon_kv::{Keyspace, Members, NodeId};
+use pontoon_kv::{Keyspace, Members, NodeId, REDIS_VERSION};
 
 use crate::{
     client::service::Service,
     stats::process::{self, ProcessorTime},
 };
-
-/// The version of Redis that the commands and replies follow. Some clients check this version.
-pub(crate) const REDIS_VERSION: &str = "7.0.15";
 
 type Fields = Vec<(Cow<'static, str>, String)>;
 
@@ -105,11 +102,14 @@ fn server(service: &Service) -> Fields {
     let now = UNIX_EPOCH.elapsed().unwrap_or_default();
     vec![
         field("redis_version", REDIS_VERSION),
+        // As in a Redis that was built from an archive.
+        field("redis_git_sha1", "00000000"),
         field("redis_mode", service.mode()),
         field("pontoon_version", &service.settings.program.version),
         field("os", std::env::consts::OS),
         field("arch_bits", usize::BITS),
         field("process_id", std::process::id()),
+        field("run_id", service.core.members().run_id()),
         field("tcp_port", service.listen.port()),
         field("server_time_usec", now.as_micros()),
         field("uptime_in_seconds", uptime),
@@ -122,6 +122,10 @@ fn clients(service: &Service) -> Fields {
         field("connected_clients", service.clients.len()),
         field("maxclients", service.settings.connections_max),
         field("blocked_clients", service.core.blocked_clients().count()),
+        field(
+            "pubsub_clients",
+            service.clients.list().iter().filter(|client| client.is_subscriber()).count(),
+        ),
     ]
 }
 
@@ -144,6 +148,7 @@ fn memory(_: &Service) -> Fields {
 fn persistence(service: &Service) -> Fields {
     vec![
         field("loading", 0),
+        field("async_loading", 0),
         field("rdb_changes_since_last_save", 0),
         field("rdb_bgsave_in_progress", 0),
         field("rdb_last_save_time", service.core.members().cluster.last_backup),

@@ -56,7 +56,7 @@ pub(crate) type Action = pontoon_connection::Action<ConnectionState>;
 /// Reason for not executing a request. If Redis has the same error, its text is the same, too.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Reject {
-    #[error("ERR unknown command '{name}', with args beginning with: {arguments}")]
+    #[error("ERR unknown command '{name}'{arguments}")]
     UnknownCommand { name: String, arguments: String },
     #[error("ERR wrong number of arguments for '{0}' command")]
     Arity(&'static str),
@@ -390,6 +390,9 @@ fn unknown_command(words: &[Bytes]) -> Reject {
             break;
         }
         rest = format!("{rest}'{}' ", shown(argument, SHOWN_BYTES_MAX - rest.len()));
+    }
+    if !rest.is_empty() {
+        rest.insert_str(0, ", with args beginning with: ");
     }
     Reject::UnknownCommand { name: shown(&words[0], SHOWN_BYTES_MAX), arguments: rest }
 }

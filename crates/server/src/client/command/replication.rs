@@ -7,15 +7,11 @@ use pontoon_wire::resp::Value;
 use super::{Handler, Reject, ServerCommand, bulk, command, integer};
 use crate::client::{service::Service, state::ConnectionState};
 
-const WAITS: Class = class(&[NOSCRIPT]).of(Categories::CONNECTION);
-
 pub(super) const COMMANDS: &[ServerCommand] = &[
     command("role", 1, class(&[ADMIN, NOSCRIPT, LOADING, STALE, FAST]), Handler::Value(role))
         .summary("Returns master, because every server takes writes"),
-    command("wait", 3, WAITS, Handler::Value(wait))
-        .summary("Returns how many other servers certainly have all acknowledged writes"),
-    command("waitaof", 4, WAITS, Handler::Value(waitaof))
-        .summary("Returns 1 for this server's disk, and the number that WAIT returns"),
+    ServerCommand::new(WAIT, Handler::Value(wait)),
+    ServerCommand::new(WAITAOF, Handler::Value(waitaof)),
 ];
 
 fn role(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {

@@ -1,4 +1,4 @@
-//! `INFO` and `SHUTDOWN`.
+//! `INFO`, `SHUTDOWN`, and the commands about Redis's files and modules.
 
 use std::{mem, time::Duration};
 
@@ -8,25 +8,45 @@ use pontoon_kv::registry::*;
 use pontoon_wire::resp::Value;
 use tokio::time::timeout;
 
-use super::{Action, Handler, Reject, ServerCommand, command, info, later, text, verbatim};
+use super::{Action, Handler, Reject, ServerCommand, command, container, help, info, later, text, verbatim};
 use crate::client::{service::Service, state::ConnectionState};
 
 /// Time limit for counting the keys for `INFO`.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(1);
 
+const MANAGES: Class = class(&[ADMIN, NOSCRIPT]);
+const SAVES_NOTHING: &str = "Refuses: `pontoon backup` copies the data";
+
 pub(super) const COMMANDS: &[ServerCommand] = &[
-    command(
-        "info",
-        -1,
-        class(&[LOADING, STALE]).of(Categories::DANGEROUS),
-        Handler::Slow(info, info_with_keyspace),
-    )
-    .summary("Describes this server: INFO [server | clients | memory | replication | raft]..."),
+    command("bgrewriteaof", 1, MANAGES, Handler::Value(save)).summary(SAVES_NOTHING),
+    command("bgsave", -1, MANAGES, Handler::Value(save)).summary(SAVES_NOTHING),
+    ServerCommand::new(INFO, Handler::Slow(info, info_with_keyspace)),
+    command("lastsave", 1, class(&[ADMIN, LOADING, STALE, FAST]), Handler::Value(last_save))
+        .summary("Returns the Unix time of the last backup, or 0"),
+    container("module", MODULE).summary("Shows that there are no modules"),
+    command("save", 1, MANAGES, Handler::Value(save)).summary(SAVES_NOTHING),
     command("shutdown", -1, class(&[ADMIN, NOSCRIPT, LOADING, STALE, ALLOW_BUSY]), Handler::Action(shutdown))
         .takes("[NOSAVE | SAVE] [NOW] [FORCE]")
         .audited()
         .summary("Stops this server, as SIGTERM does"),
 ];
+
+const MODULE: &[ServerCommand] = &[
+    help("module|help"),
+    command("module|list", 2, MANAGES, Handler::Value(|_, _, _| Ok(Value::Array(Vec::new()))))
+        .summary("Returns no modules: they run only inside a Redis server"),
+];
+
+/// Refuses to save. After an `OK`, a backup script would copy a dump file that doesn't exist.
+fn save(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
+    let text = "ERR not executed: Pontoon has no dump file, and every acknowledged write is on disks already. For a \
+                copy of all data, run `pontoon backup`";
+    Err(Reject::Other(text.to_string()))
+}
+
+fn last_save(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+    Ok(Value::Integer(service.core.members().cluster.last_backup.cast_signed()))
+}
 
 /// Stops the server. The options of Redis make no difference: there's nothing to save, and no
 /// replica to wait for.

@@ -23,6 +23,10 @@ pub(super) fn stats(service: &Service) -> Fields {
         field("keyspace_hits", hits),
         field("keyspace_misses", gets.map_or(0, |gets| gets.nil)),
         field("total_error_replies", requests.errors.values().sum::<u64>()),
+        field("acl_access_denied_auth", service.access_log.count("auth")),
+        field("acl_access_denied_cmd", service.access_log.count("command")),
+        field("acl_access_denied_key", service.access_log.count("key")),
+        field("acl_access_denied_channel", service.access_log.count("channel")),
         field("total_disk_written_bytes", process::disk_written_bytes()),
     ]
 }
