@@ -57,14 +57,17 @@ fn info(args: &[Bytes], call: &mut Call) -> Result<Value, Failure> {
         return Err(CommandError::from(text).into());
     }
     let members = call.system_records(MEMBER)?;
-    let server =
-        format!("redis_version:{REDIS_VERSION}\r\nredis_mode:standalone\r\nrun_id:{}", run_id(&members));
+    let (mode, cluster) = match call.is_cluster_mode() {
+        true => ("cluster", "cluster_enabled:1"),
+        false => ("standalone", "cluster_enabled:0"),
+    };
+    let server = format!("redis_version:{REDIS_VERSION}\r\nredis_mode:{mode}\r\nrun_id:{}", run_id(&members));
     let sections = [
         ("Server", &*server),
         ("Memory", "maxmemory:0\r\nmaxmemory_policy:noeviction"),
         ("Persistence", "loading:0\r\naof_enabled:1"),
         ("Replication", "role:master\r\nconnected_slaves:0"),
-        ("Cluster", "cluster_enabled:0"),
+        ("Cluster", cluster),
     ];
     let wants_all = names.is_empty() || ["all", "everything", "default"].into_iter().any(is_named);
     let mut text = String::new();

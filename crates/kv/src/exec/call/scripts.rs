@@ -60,6 +60,11 @@ impl Call<'_, '_> {
         matches!(&self.state, State::Log(state) if state.disks_full)
     }
 
+    /// Whether the servers describe themselves as a Redis Cluster.
+    pub(crate) fn is_cluster_mode(&self) -> bool {
+        self.limits.cluster_mode == 1
+    }
+
     /// Longest value that the script may write, in bytes.
     pub(crate) fn value_bytes_max(&self) -> usize {
         self.limits.value_bytes_max as usize
