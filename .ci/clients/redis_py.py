@@ -126,7 +126,7 @@ def users(port, protocol):
         assert pipe.execute() == [1] * 500
     assert shop.hgetall("cart:2") == {f"item {number}": "x" * 1000 for number in range(500)}
     expect(redis.exceptions.NoPermissionError, "key", lambda: shop.get("order:1"))
-    expect(redis.ResponseError, "can't access", lambda: shop.eval("return redis.call('GET', 'order:1')", 0))
+    expect(redis.ResponseError, "No permissions to access a key", lambda: shop.eval("return redis.call('GET', 'order:1')", 0))
     expect(redis.exceptions.NoPermissionError, "flushall", shop.flushall)
     assert root.acl_log()[0]["username"] == "shop"
     stranger = connect(port, protocol=protocol, username="shop", password="wrong", **tls)

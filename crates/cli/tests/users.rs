@@ -79,7 +79,7 @@ fn no_way_in_ignores_the_rights_of_a_user() {
         assert_denied(&mut anna, &["ONCE", &session, "1", "1", "SET", "other", "x"]);
         let script = "return redis.pcall('SET', 'other', 'x')";
         let reply = anna.call(&["ONCE", &session, "2", "1", "EVAL", script, "0"]);
-        assert!(matches!(&reply, Value::Error(text) if text.contains("can't access")), "{reply:?}");
+        assert!(matches!(&reply, Value::Error(text) if text.contains("No permissions")), "{reply:?}");
     }
     assert_eq!(root.call(&["EXISTS", "other"]), Value::Integer(0));
     cluster.await_voters(1, &[1, 2, 3]);

@@ -127,7 +127,7 @@ fn a_script_over_1_mib_runs_but_is_not_known() {
 
 #[test]
 fn script_load_keeps_its_newest_1000_scripts() {
-    // Some applications build a text for each call: redis/redis issue 13108. Redis 8.8 loads them all.
+    // Some applications load a new text for each call. Redis 8.8 refuses none of them.
     let mut group = Group::new();
     for number in (0..1000).chain([1]).chain(1000..1002) {
         let reply = group.execute(command(&format!("SCRIPT LOAD \"return {number}\"")));

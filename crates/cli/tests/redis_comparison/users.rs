@@ -31,7 +31,7 @@ fn assert_replies(port: u16) {
         let connect = || Connection::open(port).expect("the server accepts connections");
         let connection: &mut Connection = connections.entry(name).or_insert_with(connect);
         let reply = connection.try_call(&words(request)).map_or("closed".to_string(), |reply| show(&reply));
-        // Redis lists this flag for each user. Pontoon checks every payload, and has no flag for it.
+        // Redis lists this flag for each user. Pontoon checks every payload anyway.
         let reply = reply.replace(", \"sanitize-payload\"", "").replace(" sanitize-payload", "");
         let (expected, _) = lines.next().expect("a request has a reply");
         assert_eq!(reply, expected, "users.txt, line {number}: {line}");
