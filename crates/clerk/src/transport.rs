@@ -56,8 +56,8 @@ impl Transport {
         Transport { options: Arc::new(options), connections: BTreeMap::new(), sender, events }
     }
 
-    /// Performs an output of the machine's latest step. Returns the output instead if it isn't about
-    /// a connection. Requests wait for [`flush`](Self::flush).
+    /// Performs an output of the machine's latest step. Returns the output instead if it isn't
+    /// about a connection. Requests wait for [`flush`](Self::flush).
     pub fn perform(&mut self, output: Output, machine: &ClerkMachine) -> Option<Output> {
         match output {
             Output::Connect { connection, server } => {

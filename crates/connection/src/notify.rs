@@ -1,6 +1,6 @@
 //! Clients that wait: `blocked_clients` for data, and `subscribers` for messages. `notifier`
-//! informs both about applied log entries. `backlog` keeps the latest messages, for subscribers that
-//! come from another server.
+//! informs both about applied log entries. `backlog` keeps the latest messages, for subscribers
+//! that come from another server.
 
 mod backlog;
 mod blocked_clients;

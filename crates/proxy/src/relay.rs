@@ -2,12 +2,12 @@
 //!
 //! - A write gets a number in a session when it's first sent, and keeps that number. The session
 //!   executes the numbers in order, and each once.
-//! - A write isn't sent before the reads in front of it are answered. So a repeated read doesn't see
-//!   a later write. A quick read between writes gets a number instead.
+//! - A write isn't sent before the reads in front of it are answered. So a repeated read doesn't
+//!   see a later write. A quick read between writes gets a number instead.
 //! - A reply that changes the connection's state reaches the client only together with the
 //!   server's report of that state. So the [`Context`] always fits the replies.
-//! - If a link breaks, a server refuses a request, or the route changes, the relay gives up the link.
-//!   The next link gets the context, and then all unanswered requests.
+//! - If a link breaks, a server refuses a request, or the route changes, the relay gives up the
+//!   link. The next link gets the context, and then all unanswered requests.
 
 mod context;
 mod replies;
@@ -57,8 +57,9 @@ const PAUSE_MAX: Duration = Duration::from_millis(250);
 ///
 /// The driver moves bytes between the four buffers and the sockets. It calls
 /// [`advance`](Relay::advance) after each event, at [`wake_at`](Relay::wake_at), when the route has
-/// changed, and after each step of the monitor while the relay [lacks a session](Relay::lacks_session).
-/// Then it makes its connection to a server match [`link`](Relay::link).
+/// changed, and after each step of the monitor while the relay [lacks a
+/// session](Relay::lacks_session). Then it makes its connection to a server match
+/// [`link`](Relay::link).
 #[derive(Debug)]
 pub struct Relay {
     /// Bytes that the client has sent.

@@ -17,7 +17,8 @@ pub struct Access {
 }
 
 impl ClientArgs {
-    /// Returns the default options of a Clerk with these servers, this login and these certificates.
+    /// Returns the default options of a Clerk with these servers, this login and these
+    /// certificates.
     pub fn clerk_options(self) -> Result<ClerkOptions, Failure> {
         let Access { login, tls } = self.access()?;
         let password = login.map(|login| login.password);

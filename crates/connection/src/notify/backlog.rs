@@ -25,8 +25,8 @@ impl Position {
 pub(super) struct Backlog {
     messages: VecDeque<(Position, Arc<Message>)>,
     bytes: usize,
-    /// The backlog has all messages after this position. `None`: no entry has been applied since the
-    /// start or the last snapshot.
+    /// The backlog has all messages after this position. `None`: no entry has been applied since
+    /// the start or the last snapshot.
     start: Option<Position>,
     /// All messages up to this position are delivered.
     pub(super) end: Position,

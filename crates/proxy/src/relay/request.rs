@@ -34,7 +34,8 @@ pub(super) struct Request {
 pub(super) struct Class {
     /// Whether the request needs a number, because it may change data.
     pub(super) writes: bool,
-    /// Whether later writes wait for the reply. Otherwise a repetition of the request could see them.
+    /// Whether later writes wait for the reply. Otherwise a repetition of the request could see
+    /// them.
     pub(super) reads: bool,
     /// Whether the request is a read that may get a number, so that later writes needn't wait.
     pub(super) is_quick: bool,
@@ -104,7 +105,8 @@ fn class_of(words: &[Bytes]) -> Class {
             is_of_server: false,
         },
         None if is_of_server(&words[0]) => Class { reads: true, is_of_server: true, ..Class::default() },
-        // A newer server may know the command. The envelope also keeps clients from sending `PROXY`.
+        // A newer server may know the command. The envelope also keeps clients from sending
+        // `PROXY`.
         _ => Class { writes: true, reads: true, ..Class::default() },
     }
 }

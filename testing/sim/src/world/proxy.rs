@@ -1,5 +1,5 @@
-//! The real proxy's state machines, between the [applications](super::applications) and the servers'
-//! [connections](super::connections).
+//! The real proxy's state machines, between the [applications](super::applications) and the
+//! servers' [connections](super::connections).
 //!
 //! Bytes between the proxy and a server take time, may stall for seconds, and may be lost when the
 //! connection breaks. A server learns late that the proxy has left a connection. Until then, it

@@ -260,7 +260,8 @@ fn execute(
         }
         None => resolve(words)?,
     };
-    // No session protects these commands. A repeated `SHUTDOWN` would stop one server after another.
+    // No session protects these commands. A repeated `SHUTDOWN` would stop one server after
+    // another.
     if command.is_audited && age.is_some() {
         let text =
             "UNKNOWN the proxy has lost its server: the command may have been executed; look at its effect";
