@@ -287,3 +287,12 @@ fn the_proxy_refuses_clients_above_its_limit() {
     eventually(|| proxy.connect().try_call(&["GET", "n"]).filter(|reply| *reply == bulk("1")))
         .expect("it has room");
 }
+
+#[test]
+fn clients_learn_why_the_proxy_cannot_serve() {
+    let cluster = Cluster::start(1, &["--request-timeout", "60s"]);
+    assert_eq!(call(&mut cluster.connect(cluster.await_leader()), "ACL SETUSER default >root"), Value::OK);
+    let proxy = Proxy::start(&cluster, &["--request-timeout", "200ms"]);
+    let is_explained = |text: &String| text.starts_with("NOREPLICAS not executed") && text.contains("NOAUTH");
+    eventually(|| Some(error(&mut proxy.connect(), "GET k")).filter(is_explained)).expect("it lacks a login");
+}

@@ -46,7 +46,7 @@ pub(crate) fn answer(answer: Answer) -> Value {
 /// libraries repeat the whole pipeline. If that isn't safe, `may_repeat` is false, and the error
 /// begins with a word that no library recognizes. Sidekiq searches the whole text for the
 /// recognized words, so no other error may contain them.
-pub fn refusal(reason: &NotExecuted, may_repeat: bool) -> Value {
+pub(crate) fn refusal(reason: &NotExecuted, may_repeat: bool) -> Value {
     let (word, text) = match reason {
         NotExecuted::NoMajority => (
             "NOREPLICAS",

@@ -27,6 +27,10 @@ const SILENCE_MAX: Duration = Duration::from_secs(1);
 /// a stall of the whole cluster, any server may be the first to answer.
 const MISSES_MAX: u32 = 2;
 
+/// Time limit of a call. After it, [`Monitor::error`] has the reason, in time for the errors of
+/// clients.
+const CALL_TIMEOUT: Duration = Duration::from_secs(4);
+
 /// Interval at which the monitor asks for the members, so that it knows of new servers.
 const MEMBERS_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -49,7 +53,8 @@ pub struct Monitor {
     members_at: Duration,
     sweep_at: Duration,
     sweep_period: Duration,
-    call_timeout: Duration,
+    /// No session is opened before this time, because the last attempt has failed.
+    opens_at: Duration,
     calls: BTreeMap<CallId, Purpose>,
     next_call: u64,
     is_closing: bool,
@@ -74,7 +79,7 @@ impl Monitor {
     ///
     /// The options fail [`ClerkOptions::check`].
     pub fn new(options: ClerkOptions, seed: u64) -> Monitor {
-        let (sweep_period, call_timeout) = (options.session_ttl / 3, options.deadline);
+        let sweep_period = options.session_ttl / 3;
         Monitor {
             clerk: ClerkMachine::new(ClerkOptions { hedge_after: SILENCE_MAX, ..options }, seed),
             sessions: Sessions::default(),
@@ -85,7 +90,7 @@ impl Monitor {
             members_at: MEMBERS_INTERVAL,
             sweep_at: sweep_period,
             sweep_period,
-            call_timeout,
+            opens_at: Duration::ZERO,
             calls: BTreeMap::new(),
             next_call: 0,
             is_closing: false,
@@ -109,7 +114,8 @@ impl Monitor {
             self.route.iter().for_each(|route| self.clerk.prefer(&route.name));
             self.call(Purpose::Heartbeat, &[PROXY, "PING"], now);
         }
-        for _ in 0..self.sessions.start_opening() {
+        let wanted = if self.opens_at <= now { self.sessions.start_opening() } else { 0 };
+        for _ in 0..wanted {
             self.call(Purpose::Open, &["SESSION", "OPEN"], now);
         }
         if self.sweep_at <= now {
@@ -134,7 +140,7 @@ impl Monitor {
 
     /// Returns the time of the next [`Input::Tick`], which may have passed.
     pub fn wake_at(&self) -> Option<Duration> {
-        let own = if self.sessions.are_wanted() { Duration::ZERO } else { self.sweep_at };
+        let own = if self.sessions.are_wanted() { self.opens_at } else { self.sweep_at };
         [self.clerk.wake_at(), self.heartbeat_at, Some(own).filter(|_| !self.is_closing)]
             .into_iter()
             .flatten()
@@ -167,7 +173,7 @@ impl Monitor {
         self.calls.insert(call, purpose);
         let request =
             Request::Read(words.iter().map(|word| Bytes::copy_from_slice(word.as_bytes())).collect());
-        self.step_clerk(now, Input::Submit { call, request, deadline: now + self.call_timeout });
+        self.step_clerk(now, Input::Submit { call, request, deadline: now + CALL_TIMEOUT });
     }
 
     fn step_clerk(&mut self, now: Duration, input: Input) {
@@ -206,6 +212,7 @@ impl Monitor {
                 let id =
                     if let Ok(Value::Bulk(id)) = &outcome { pontoon_resp::parse_integer(id) } else { None };
                 self.sessions.on_opened(id.map(|id| SessionId(id.cast_unsigned())));
+                self.opens_at = if id.is_some() { now } else { now + HEARTBEAT_PAUSE };
                 self.errors[1] = error.map(|error| format!("no session: {error}"));
             }
             Purpose::KeepAlive(id) if error.is_some_and(|error| error.contains("SESSIONEXPIRED")) => {

@@ -156,7 +156,7 @@ impl Relay {
         }
         let is_served = self.link.as_ref().is_some_and(|link| link.restoring == 0) && !self.lacks_session;
         if self.deadline().is_some_and(|at| at <= now) && !(is_served && monitor.is_serving(now)) {
-            self.give_up(now);
+            self.give_up(now, monitor.error());
         }
         // Requests that need no server make room for others.
         while self.pass_own_replies(now) | self.receive_requests(now) {}

@@ -2,18 +2,20 @@
 
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use pontoon_clerk::machine::Verdict;
-use pontoon_connection::{proxy::Notice, reply};
+use pontoon_connection::proxy::Notice;
 use pontoon_kv::Seq;
-use pontoon_replica::NotExecuted;
-use pontoon_resp::{Protocol, Value};
+use pontoon_resp::Value;
 
 use super::{Relay, Request, request};
 use crate::Monitor;
 
 const UNKNOWN: &[u8] = b"-UNKNOWN the proxy got no result from the cluster: the request may have been \
     executed, or may be soon; look at the data before you repeat it\r\n";
+
+const NOT_READY: &[u8] = b"-NOTREADY not executed: the proxy got no result from the cluster; don't \
+    repeat the requests after this one\r\n";
 
 /// The meaning of a reply to the first request.
 enum Meaning {
@@ -73,13 +75,13 @@ impl Relay {
             Meaning::Final => self.finish(&[frame], now),
             Meaning::Refused => self.drop_link(now, |at, _| at > 0),
             Meaning::Unknown => self.drop_link(now, |_, _| true),
-            Meaning::Unknowable => self.give_up(now),
+            Meaning::Unknowable => self.give_up(now, None),
             Meaning::SessionExpired => {
                 // The session refuses the later writes of this link, too.
                 self.drop_link(now, |_, request| request.seq.is_none());
                 self.lease.take().into_iter().for_each(|lease| monitor.sessions.forget(lease.session));
                 if self.requests.iter().any(|request| request.is_uncertain && request.seq.is_some()) {
-                    self.give_up(now);
+                    self.give_up(now, None);
                 }
                 self.requests.iter_mut().for_each(|request| request.seq = None);
                 self.keeps_lease = false;
@@ -155,27 +157,30 @@ impl Relay {
         let is_told =
             |request: &Request| request.is_uncertain && request.class.writes && !request.class.blocks;
         self.requests.truncate(self.requests.iter().rposition(is_told).map_or(0, |last| last + 1));
-        self.give_up(now);
+        self.give_up(now, None);
         self.close();
     }
 
-    /// Ends all requests with an error that says whether they may have been executed.
-    pub(super) fn give_up(&mut self, now: Duration) {
+    /// Ends all requests with an error that says whether they may have been executed. `reason` is
+    /// the monitor's error.
+    pub(super) fn give_up(&mut self, now: Duration, reason: Option<&str>) {
         self.drop_link(now, |_, _| true);
         // After a failed `SELECT` or `MULTI`, later commands would do something else than intended.
         let changes_state = |request: &Request| request.class.is_of_server;
         self.is_closing |= self.requests.iter().any(changes_state);
         let last_unknown = self.requests.iter().rposition(Request::may_be_executed);
+        let reason = reason.unwrap_or("no server has answered in time").replace(['\r', '\n'], " ");
+        let refusal =
+            Bytes::from(format!("-NOREPLICAS not executed: try again; the proxy says: {reason}\r\n"));
         self.keeps_lease |= last_unknown.is_some();
         for (at, request) in self.requests.iter_mut().enumerate().filter(|(_, own)| own.reply.is_none()) {
-            let mut refusal = BytesMut::new();
+            // Some clients repeat a whole pipeline if they find `NOREPLICAS` in an error.
             let may_repeat = last_unknown.is_none_or(|last| last < at);
-            pontoon_resp::encode(
-                &reply::refusal(&NotExecuted::NoMajority, may_repeat),
-                Protocol::Resp2,
-                &mut refusal,
-            );
-            request.reply = Some(if request.may_be_executed() { UNKNOWN.into() } else { refusal.freeze() });
+            request.reply = Some(match request.may_be_executed() {
+                true => UNKNOWN.into(),
+                false if may_repeat => refusal.clone(),
+                false => NOT_READY.into(),
+            });
         }
         self.pass_own_replies(now);
     }
