@@ -120,7 +120,9 @@ fn workers_and_subscribers_miss_nothing() {
     let proxy = Proxy::start(&cluster, &[]);
     let [mut worker, mut subscriber, mut of_keys, mut other] = [(); 4].map(|()| proxy.connect());
     await_all(&cluster);
-    call(&mut subscriber, "PSUBSCRIBE news.*");
+    for request in ["SUBSCRIBE news.today", "PSUBSCRIBE news.*", "UNSUBSCRIBE"] {
+        call(&mut subscriber, request);
+    }
     call(&mut of_keys, "SUBSCRIBE __keyspace@0__:jobs");
     worker.send(b"BRPOP jobs 0\r\n").unwrap();
     let id = await_blocked(&cluster);

@@ -17,7 +17,7 @@ use pontoon_kv::{Command, Database, Seq, SessionId, Slot};
 use pontoon_replica::Request;
 use pontoon_resp::Protocol;
 
-pub use self::notice::{Notice, State};
+pub use self::notice::{Changes, Notice, State};
 use crate::{
     Action, Progress, Task, is_quick,
     notify::{Position, Subscription, Topic},
@@ -196,18 +196,19 @@ impl Proxied {
     /// For a subscriber, [`Proxied::messages`] must come first, in a task.
     pub fn state(
         &mut self,
-        mut requests: Vec<Vec<Bytes>>,
-        transaction: &Transaction,
-        subscription: Option<&Subscription>,
+        requests: Vec<Vec<Bytes>>,
+        transaction: &mut Transaction,
+        subscription: Option<&mut Subscription>,
     ) -> Notice {
         let text = |number: &dyn ToString| Bytes::from(number.to_string());
-        for (database, key, revision) in transaction.watched() {
-            requests.push(vec![PROXY.into(), "WATCH".into(), text(&database), text(&revision), key.clone()]);
-        }
-        let names = subscription.into_iter().flat_map(Subscription::all);
-        let subscriptions = names.flat_map(|(topic, name)| [text(&(*topic as u8)), name.clone()]).collect();
+        let (is_reset, keys) = transaction.take_new_watches();
+        let watch = |(database, key, revision)| (vec![text(&database), text(&revision), key], true);
+        let watched = Changes { is_reset, elements: keys.into_iter().map(watch).collect() };
+        let (is_reset, names) = subscription.map_or((true, Vec::new()), Subscription::take_changes);
+        let name = |((topic, name), is_in): ((Topic, Bytes), bool)| (vec![text(&(topic as u8)), name], is_in);
+        let subscriptions = Changes { is_reset, elements: names.into_iter().map(name).collect() };
         let transaction = transaction.queue.as_ref().map(|queue| !queue.is_broken);
-        Notice::State(State { login: self.login.take(), requests, subscriptions, transaction })
+        Notice::State(State { login: self.login.take(), requests, watched, subscriptions, transaction })
     }
 }
 

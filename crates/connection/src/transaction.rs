@@ -28,6 +28,8 @@ pub struct Transaction {
     /// Revision of each watched key.
     watched: BTreeMap<(Database, Bytes), i64>,
     watched_bytes: u64,
+    /// Keys that were watched since [`Transaction::take_new_watches`]. `None`: all are new.
+    new_watches: Option<Vec<(Database, Bytes, i64)>>,
 }
 
 /// The commands between `MULTI` and `EXEC`.
@@ -152,7 +154,8 @@ impl Transaction {
         for (key, revision) in keys.into_iter().zip(revisions) {
             let Reply::Integer(revision) = revision else { return reply::executed(revision) };
             let key_bytes = key.len() as u64;
-            self.watched.entry((database, key)).or_insert_with(|| {
+            self.watched.entry((database, key.clone())).or_insert_with(|| {
+                self.new_watches.iter_mut().for_each(|new| new.push((database, key.clone(), revision)));
                 self.watched_bytes += key_bytes + COMMAND_OVERHEAD_BYTES;
                 revision
             });
@@ -160,9 +163,12 @@ impl Transaction {
         Value::OK
     }
 
-    /// The watched keys, each with its database and its revision.
-    pub(crate) fn watched(&self) -> impl Iterator<Item = (Database, &Bytes, i64)> {
-        self.watched.iter().map(|((database, key), revision)| (*database, key, *revision))
+    /// Returns the keys that were watched since the last call, with their databases and revisions.
+    /// Also returns whether these are all watched keys.
+    pub(crate) fn take_new_watches(&mut self) -> (bool, Vec<(Database, Bytes, i64)>) {
+        let all =
+            || self.watched.iter().map(|((database, key), revision)| (*database, key.clone(), *revision));
+        self.new_watches.replace(Vec::new()).map_or_else(|| (true, all().collect()), |new| (false, new))
     }
 
     /// Watches a key since it had this revision, on any server.

@@ -116,6 +116,8 @@ pub struct Subscription {
     names: BTreeSet<(Topic, Bytes)>,
     counts: [usize; 3],
     bytes: usize,
+    /// Names that have come or gone since [`Subscription::take_changes`]. `None`: all are new.
+    changed: Option<BTreeSet<(Topic, Bytes)>>,
 }
 
 impl Subscribers {
@@ -286,6 +288,7 @@ impl Subscription {
             names: BTreeSet::new(),
             counts: [0; 3],
             bytes: 0,
+            changed: None,
         }
     }
 
@@ -293,6 +296,7 @@ impl Subscription {
     pub(crate) fn add(&mut self, topic: Topic, name: &Bytes) {
         let name = (topic, Bytes::copy_from_slice(name));
         if self.names.insert(name.clone()) {
+            self.on_toggled(&name);
             self.counts[topic as usize] += 1;
             self.bytes += name.1.len() + MESSAGE_OVERHEAD_BYTES;
             let mut mailboxes = self.subscribers.mailboxes.write();
@@ -335,10 +339,27 @@ impl Subscription {
     pub(crate) fn remove(&mut self, topic: Topic, name: &Bytes) {
         let name = (topic, name.clone());
         if self.names.remove(&name) {
+            self.on_toggled(&name);
             self.counts[topic as usize] -= 1;
             self.bytes -= name.1.len() + MESSAGE_OVERHEAD_BYTES;
             self.unregister(&name);
         }
+    }
+
+    fn on_toggled(&mut self, name: &(Topic, Bytes)) {
+        if let Some(changed) = &mut self.changed
+            && !changed.remove(name)
+        {
+            changed.insert(name.clone());
+        }
+    }
+
+    /// Returns the names that have come or gone since the last call, each with whether it has come.
+    /// Also returns whether these are all names.
+    pub(crate) fn take_changes(&mut self) -> (bool, Vec<((Topic, Bytes), bool)>) {
+        let changed = self.changed.replace(BTreeSet::new());
+        let names = changed.as_ref().unwrap_or(&self.names).iter();
+        (changed.is_none(), names.map(|name| (name.clone(), self.names.contains(name))).collect())
     }
 
     fn unregister(&self, name: &(Topic, Bytes)) {
@@ -418,50 +439,4 @@ impl Drop for Subscription {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn subscribe(subscribers: &Arc<Subscribers>, patterns: impl Iterator<Item = String>) -> Subscription {
-        let mut subscription = Subscription::new(subscribers.clone());
-        patterns.for_each(|pattern| subscription.add(Topic::Pattern, &pattern.into()));
-        subscription
-    }
-
-    #[test]
-    fn a_client_whose_patterns_take_too_long_is_disconnected() {
-        let subscribers = Arc::<Subscribers>::default();
-        let usual = subscribe(&subscribers, ["a*", "z*"].map(str::to_string).into_iter());
-        let hostile = subscribe(&subscribers, (0..300).map(|number| format!("*{}{number}", "a".repeat(30))));
-        let message = |channel: String| Message {
-            index: Index(1),
-            audience: Audience::Channel,
-            channel: channel.into(),
-            text: Bytes::new(),
-        };
-        subscribers.deliver(vec![message("a".repeat(100))]);
-        assert!(!usual.mailbox.has_failed() && !hostile.mailbox.has_failed(), "usual channels are short");
-        subscribers.deliver(vec![message("a".repeat(60_000))]);
-        assert!(!usual.mailbox.has_failed() && hostile.mailbox.has_failed());
-        assert_eq!(usual.mailbox.state.lock().deliveries.len(), 2);
-    }
-
-    #[test]
-    fn a_usual_pattern_misses_no_message_when_others_reach_the_limit() {
-        let subscribers = Arc::<Subscribers>::default();
-        let channel = "a".repeat(1_000);
-        // Each of these patterns takes 1,000 comparisons. The usual one comes last, and exceeds the
-        // limit.
-        let count = (COMPARED_MIN + COMPARED_PER_BYTE * 1_000) / 1_000;
-        let hostile = subscribe(&subscribers, (0..count).map(|number| format!("*b{number}")));
-        let usual = subscribe(&subscribers, [format!("{channel}*")].into_iter());
-        let message = Message {
-            index: Index(1),
-            audience: Audience::Channel,
-            channel: channel.into(),
-            text: Bytes::new(),
-        };
-        subscribers.deliver(vec![message]);
-        assert!(hostile.mailbox.has_failed() && !usual.mailbox.has_failed());
-        assert_eq!(usual.mailbox.state.lock().deliveries.len(), 1);
-    }
-}
+mod tests;

@@ -27,25 +27,42 @@ pub struct State {
     /// The request that logs the client in, if that has changed since the last notice. An empty
     /// request: the client hasn't logged in.
     pub login: Option<Vec<Bytes>>,
-    /// Requests that restore the protocol, the database, the names and the watched keys.
+    /// Requests that restore the protocol, the database and the names.
     pub requests: Vec<Vec<Bytes>>,
-    /// The arguments of `PROXY RENEW` after the position. Empty: the client has no subscription.
-    pub subscriptions: Vec<Bytes>,
+    /// For each watched key, the arguments of `PROXY WATCH`.
+    pub watched: Changes,
+    /// For each subscription, its two arguments of `PROXY RENEW`.
+    pub subscriptions: Changes,
     /// Set between `MULTI` and `EXEC`: whether all commands so far were accepted.
     pub transaction: Option<bool>,
+}
+
+/// The changes of a set since the last notice. The whole set could be large.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Changes {
+    /// Whether the set was emptied before these changes.
+    pub is_reset: bool,
+    /// Elements, each with whether the set has it now.
+    pub elements: Vec<(Vec<Bytes>, bool)>,
 }
 
 impl From<Notice> for Value {
     fn from(notice: Notice) -> Value {
         let list = |words: Vec<Bytes>| Value::Array(words.into_iter().map(Value::Bulk).collect());
+        let changes = |Changes { is_reset, elements }| {
+            let elements =
+                elements.into_iter().flat_map(|(words, is_in)| [list(words), Value::Boolean(is_in)]);
+            Value::Array([Value::Boolean(is_reset)].into_iter().chain(elements).collect())
+        };
         let fields = match notice {
             Notice::Messages(position, encoded) => {
                 vec![Value::Bulk(position.0.to_string().into()), Value::Bulk(encoded)]
             }
-            Notice::State(State { login, requests, subscriptions, transaction }) => vec![
+            Notice::State(State { login, requests, watched, subscriptions, transaction }) => vec![
                 login.map_or(Value::Null, list),
                 Value::Array(requests.into_iter().map(list).collect()),
-                list(subscriptions),
+                changes(watched),
+                changes(subscriptions),
                 transaction.map_or(Value::Null, Value::Boolean),
             ],
             Notice::Killed => Vec::new(),
@@ -70,10 +87,11 @@ impl Notice {
             [Value::Bulk(position), Value::Bulk(encoded)] => {
                 Notice::Messages(Position(number(position)?), encoded.clone())
             }
-            [login, Value::Array(requests), subscriptions, transaction] => Notice::State(State {
+            [login, Value::Array(requests), watched, subscriptions, transaction] => Notice::State(State {
                 login: words(login),
                 requests: requests.iter().map(words).collect::<Option<_>>()?,
-                subscriptions: words(subscriptions)?,
+                watched: changes(watched)?,
+                subscriptions: changes(subscriptions)?,
                 transaction: if let Value::Boolean(is_sound) = transaction { Some(*is_sound) } else { None },
             }),
             _ => return None,
@@ -84,4 +102,13 @@ impl Notice {
 fn words(list: &Value) -> Option<Vec<Bytes>> {
     let Value::Array(words) = list else { return None };
     words.iter().map(|word| if let Value::Bulk(word) = word { Some(word.clone()) } else { None }).collect()
+}
+
+fn changes(list: &Value) -> Option<Changes> {
+    let Value::Array(list) = list else { return None };
+    let (is_reset, elements) = list.split_first()?;
+    let is_true = |value: &Value| *value == Value::Boolean(true);
+    let elements =
+        elements.as_chunks().0.iter().map(|[element, is_in]| Some((words(element)?, is_true(is_in))));
+    Some(Changes { is_reset: is_true(is_reset), elements: elements.collect::<Option<_>>()? })
 }

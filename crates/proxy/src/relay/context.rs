@@ -1,74 +1,105 @@
 //! The state that a client expects of its connection, after the replies that it has got.
 
+use std::collections::BTreeSet;
+
 use bytes::{Bytes, BytesMut};
 use pontoon_connection::{
+    copies,
     notify::Position,
-    proxy::{PROXY, State},
+    proxy::{Changes, PROXY, State},
 };
 use pontoon_kv::mutants::{Mutant, planted};
 use pontoon_resp::encode_request;
 
 use super::request;
 
+/// The sum of the states that servers have reported. [`State`] describes most fields.
 #[derive(Debug, Default)]
 pub(super) struct Context {
-    /// The latest state that a server has reported, with the latest login.
-    state: State,
+    login: Vec<Bytes>,
+    requests: Vec<Vec<Bytes>>,
+    watched: Set,
+    subscriptions: Set,
+    transaction: Option<bool>,
     /// The commands of the open transaction.
     queued: Vec<Vec<Bytes>>,
     queued_bytes: usize,
-    state_bytes: usize,
     /// The position up to which a subscriber has its messages.
     pub(super) position: Position,
 }
 
+#[derive(Debug, Default)]
+struct Set {
+    elements: BTreeSet<Vec<Bytes>>,
+    bytes: usize,
+}
+
 impl Context {
     pub(super) fn on_state(&mut self, state: State) {
-        self.state = State { login: state.login.or(self.state.login.take()), ..state };
-        let lists = self.state.requests.iter().chain([&self.state.subscriptions]);
-        self.state_bytes = lists.map(|words| request::bytes(words)).sum();
-        if self.state.transaction != Some(true) {
+        if let Some(login) = state.login {
+            self.login = copies(&login);
+        }
+        (self.requests, self.transaction) = (state.requests, state.transaction);
+        self.watched.change(state.watched);
+        self.subscriptions.change(state.subscriptions);
+        if self.transaction != Some(true) {
             (self.queued, self.queued_bytes) = (Vec::new(), 0);
         }
     }
 
     /// Records the reply to a request, before the state that follows it.
-    pub(super) fn on_reply(&mut self, words: Vec<Bytes>, reply: &[u8]) {
-        if self.state.transaction != Some(true) {
+    pub(super) fn on_reply(&mut self, words: &[Bytes], reply: &[u8]) {
+        if self.transaction != Some(true) {
             return;
         }
         if reply == b"+QUEUED\r\n" {
-            self.queued_bytes += request::bytes(&words);
-            self.queued.push(words);
+            self.queued_bytes += request::bytes(words);
+            self.queued.push(copies(words));
         } else {
             // If this wasn't a refusal, the state corrects that.
-            self.state.transaction = Some(false);
+            self.transaction = Some(false);
         }
     }
 
     pub(super) fn is_subscriber(&self) -> bool {
-        !self.state.subscriptions.is_empty()
+        !self.subscriptions.elements.is_empty()
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.queued_bytes + self.state_bytes
+        self.queued_bytes + self.watched.bytes + self.subscriptions.bytes
     }
 
     /// Encodes the requests that give a new link this state, and returns their number.
     pub(super) fn restore(&self, out: &mut BytesMut) -> usize {
-        let State { login, requests, subscriptions, transaction } = &self.state;
-        let own = |name: &'static str| vec![Bytes::from(PROXY), Bytes::from(name)];
-        let renew = [&own("RENEW")[..], &[self.position.0.to_string().into()], subscriptions].concat();
-        let (begin, multi, abort) = (own("BEGIN"), vec![Bytes::from("MULTI")], own("ABORT"));
-        let is_kept = |words: &&Vec<Bytes>| !planted(Mutant::ProxyForgetsWatch) || words[0] != PROXY;
-        let all = [&begin]
+        let own =
+            |name: &'static str, arguments: &[Bytes]| [&[PROXY.into(), name.into()], arguments].concat();
+        let watched = self.watched.elements.iter().filter(|_| !planted(Mutant::ProxyForgetsWatch));
+        let names = self.subscriptions.elements.iter().flatten().cloned();
+        let renewal: Vec<Bytes> = [self.position.0.to_string().into()].into_iter().chain(names).collect();
+        let all = [own("BEGIN", &[]), self.login.clone()]
             .into_iter()
-            .chain(login.iter().filter(|login| !login.is_empty()))
-            .chain(requests.iter().filter(is_kept))
-            .chain(self.is_subscriber().then_some(&renew))
-            .chain(transaction.map(|_| &multi))
-            .chain(&self.queued)
-            .chain((*transaction == Some(false)).then_some(&abort));
+            .filter(|words| !words.is_empty())
+            .chain(self.requests.iter().cloned())
+            .chain(watched.map(|arguments| own("WATCH", arguments)))
+            .chain(self.is_subscriber().then(|| own("RENEW", &renewal)))
+            .chain(self.transaction.map(|_| vec!["MULTI".into()]))
+            .chain(self.queued.iter().cloned())
+            .chain((self.transaction == Some(false)).then(|| own("ABORT", &[])));
         all.inspect(|words| encode_request(words, out)).count()
+    }
+}
+
+impl Set {
+    fn change(&mut self, changes: Changes) {
+        if changes.is_reset {
+            *self = Set::default();
+        }
+        for (element, is_in) in changes.elements {
+            match is_in {
+                true if self.elements.insert(copies(&element)) => self.bytes += request::bytes(&element),
+                false if self.elements.remove(&element) => self.bytes -= request::bytes(&element),
+                _ => {}
+            }
+        }
     }
 }

@@ -141,7 +141,7 @@ impl Relay {
         (self.replied_at, self.failures) = (now, 0);
         self.request_bytes -= request::bytes(&request.words);
         self.acknowledge(request.seq);
-        self.context.on_reply(request.words, &frames[0]);
+        self.context.on_reply(&request.words, &frames[0]);
     }
 
     fn acknowledge(&mut self, seq: Option<Seq>) {

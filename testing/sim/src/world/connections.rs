@@ -160,7 +160,7 @@ impl State {
             }
             Control::State if self.subscription.is_empty() => {
                 let proxy = self.proxy.as_mut().expect("the proxy has begun");
-                return Action::Notices(vec![proxy.state(Vec::new(), &self.transaction, None)]);
+                return Action::Notices(vec![proxy.state(Vec::new(), &mut self.transaction, None)]);
             }
             Control::State => {
                 return Action::Task(Task::new(|State { proxy, subscription, transaction, .. }, wakeup| {

@@ -65,5 +65,5 @@ fn describe(state: &mut ConnectionState) -> Notice {
         requests.push(vec!["SELECT".into(), state.database.to_string().into()]);
     }
     let proxy: &mut Proxied = state.proxy.as_mut().expect("only a proxy asks for the state");
-    proxy.state(requests, &state.transaction, state.subscription.as_ref())
+    proxy.state(requests, &mut state.transaction, state.subscription.as_mut())
 }
