@@ -8,6 +8,7 @@ use std::{
     os::unix::net::UnixStream,
 };
 
+use nix::sys::signal::Signal;
 use pontoon_wire::resp::Value;
 use rcgen::{CertifiedKey, generate_simple_self_signed};
 use support::{Cluster, Connection, bulk, eventually, proxy::Proxy};
@@ -297,4 +298,18 @@ fn clients_learn_why_the_proxy_cannot_serve() {
     let proxy = Proxy::start(&cluster, &["--request-timeout", "200ms"]);
     let is_explained = |text: &String| text.starts_with("NOREPLICAS not executed") && text.contains("NOAUTH");
     eventually(|| Some(error(&mut proxy.connect(), "GET k")).filter(is_explained)).expect("it lacks a login");
+}
+
+#[test]
+fn a_reader_of_new_entries_skips_none_in_a_move() {
+    let mut cluster = Cluster::start(3, &["--request-timeout", "60s"]);
+    let proxy = Proxy::start(&cluster, &[]);
+    let mut reader = proxy.connect();
+    reader.send(b"XREAD BLOCK 0 STREAMS s $\r\n").unwrap();
+    let id = await_blocked(&cluster);
+    proxy.signal(Signal::SIGSTOP);
+    cluster.kill(id);
+    assert_eq!(call(&mut cluster.connect(id % 3 + 1), "XADD s 7-1 a b"), bulk("7-1"));
+    proxy.signal(Signal::SIGCONT);
+    assert!(format!("{:?}", reader.receive()).contains("7-1"));
 }

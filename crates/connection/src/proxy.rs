@@ -13,8 +13,8 @@ mod notice;
 use std::{str::FromStr, task::Waker, time::Duration};
 
 use bytes::{Bytes, BytesMut};
-use pontoon_kv::{Command, Database, Seq, SessionId, Slot};
-use pontoon_replica::Request;
+use pontoon_kv::{Command, Database, Reply, Seq, SessionId, Slot, blocking::BlockingCall};
+use pontoon_replica::{Answer, Request};
 use pontoon_resp::Protocol;
 
 pub use self::notice::{Changes, Notice, State};
@@ -216,6 +216,19 @@ impl Proxied {
 /// of an envelope without a request.
 pub fn read_nothing<S>() -> Action<S> {
     Action::Request(Request::Plain(Command::exists([Bytes::new()])))
+}
+
+/// Looks up the ids for which `$` stands in a call, and ends with [`Notice::Resolved`]. Otherwise
+/// the next server would skip the entries that are added during a move.
+pub fn resolve_ids<S>(mut call: BlockingCall, last_ids: Command) -> Action<S> {
+    Action::Task(Task::after_answer(Request::Plain(last_ids), move |_, answer| match answer {
+        Answer::Reply(ids @ Reply::Array(_)) => {
+            call.set_last_ids(&ids);
+            let command = &call.sources[0].attempt;
+            Progress::Notices(vec![Notice::Resolved([&[command.name().into()], command.args()].concat())])
+        }
+        answer => Progress::Answer(answer),
+    }))
 }
 
 fn number<T: FromStr>(word: &[u8]) -> Option<T> {

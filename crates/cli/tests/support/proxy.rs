@@ -5,6 +5,11 @@ use std::{
     process::{Child, Command, ExitStatus, Stdio},
 };
 
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+
 use super::{Cluster, Connection};
 
 /// Dropping the proxy kills it.
@@ -37,6 +42,10 @@ impl Proxy {
 
     pub fn connect(&self) -> Connection {
         Connection::open(self.port()).unwrap()
+    }
+
+    pub fn signal(&self, signal: Signal) {
+        kill(Pid::from_raw(self.process.id() as i32), signal).unwrap();
     }
 
     /// Stops the proxy as SIGTERM does.

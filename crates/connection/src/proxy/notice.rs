@@ -17,6 +17,9 @@ pub enum Notice {
     Messages(Position, Bytes),
     /// The reply to `PROXY STATE`.
     State(State),
+    /// The answer to a blocking command whose meaning depends on the moment, such as `XREAD` with
+    /// `$`. The proxy must send these words instead, now and after a move.
+    Resolved(Vec<Bytes>),
     /// The server closes the connection on purpose, as after `CLIENT KILL`. So must the proxy.
     Killed,
 }
@@ -65,6 +68,7 @@ impl From<Notice> for Value {
                 changes(subscriptions),
                 transaction.map_or(Value::Null, Value::Boolean),
             ],
+            Notice::Resolved(words) => vec![list(words)],
             Notice::Killed => Vec::new(),
         };
         Value::Push(vec![Value::Simple("proxy".into()), Value::Array(fields)])
@@ -84,6 +88,7 @@ impl Notice {
         let Value::Array(fields) = ReplyParser::new(limits).parse(&mut fields).ok()?? else { return None };
         Some(match &fields[..] {
             [] => Notice::Killed,
+            [request] => Notice::Resolved(words(request)?),
             [Value::Bulk(position), Value::Bulk(encoded)] => {
                 Notice::Messages(Position(number(position)?), encoded.clone())
             }

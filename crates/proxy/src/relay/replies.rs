@@ -105,6 +105,12 @@ impl Relay {
                 self.finish_held(now);
                 self.context.on_state(state);
             }
+            Notice::Resolved(words) if link.sent == 1 => {
+                (link.sent, link.reads) = (0, 0);
+                self.request_bytes += request::bytes(&words);
+                self.request_bytes -= request::bytes(&std::mem::replace(&mut self.requests[0].words, words));
+            }
+            Notice::Resolved(_) => self.on_link_lost(now),
             Notice::Killed => {
                 self.finish_held(now);
                 self.disconnect(now);

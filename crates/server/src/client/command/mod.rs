@@ -33,7 +33,7 @@ use pontoon_connection::{
     Progress, Task, Wakeup,
     blocking::wait_for_data,
     copies,
-    proxy::{Control, Envelope, read_nothing},
+    proxy::{Control, Envelope, read_nothing, resolve_ids},
     reply::Outcome,
 };
 use pontoon_kv::{
@@ -250,7 +250,7 @@ fn execute(
             state.command = command.spec();
             let command = state.permit(command)?;
             if spec.has(BLOCKING) {
-                return block(command, age.unwrap_or_default(), service);
+                return block(command, age.unwrap_or_default(), state);
             }
             return Ok(Action::Request(Request::Plain(command)));
         }
@@ -312,10 +312,11 @@ fn change(change: Change, state: &mut ConnectionState) -> Action {
 
 /// Starts a command that waits for data. A command that has a blocking option but doesn't use it,
 /// such as `XREAD` without `BLOCK`, becomes an ordinary request.
-fn block(command: Command, waited: Duration, service: &Service) -> Result<Action, Reject> {
+fn block(command: Command, waited: Duration, state: &ConnectionState) -> Result<Action, Reject> {
     /// Maximum number of keys that a command may wait for. A write that wakes a client updates the
     /// queues of all these keys, so this limits the cost of a write.
     const KEYS_MAX: usize = 1024;
+    let service = &state.service;
     command.check(&service.limits())?;
     // Without copies, a waiting command would keep the client's whole input in memory.
     let command = Command::new(command.spec(), command.database(), &copies(command.args()))?;
@@ -325,6 +326,9 @@ fn block(command: Command, waited: Duration, service: &Service) -> Result<Action
     call.timeout_ms = call.timeout_ms.map(|ms| ms.saturating_sub(waited.as_millis() as u64));
     if call.sources.iter().map(|source| source.store_keys.len()).sum::<usize>() > KEYS_MAX {
         return Err(Reject::Other(format!("ERR not executed: wait for up to {KEYS_MAX} keys at once")));
+    }
+    if let Some(last_ids) = call.last_ids.take_if(|_| state.proxy.is_some()) {
+        return Ok(resolve_ids(call, last_ids));
     }
     let mut receiver = None;
     let unblocked = move |state: &mut ConnectionState, wakeup: &Wakeup<'_>| {
