@@ -227,11 +227,14 @@ fn many_short_connections_share_few_sessions() {
 
 #[test]
 fn limits_of_sessions_cost_no_error() {
-    let cluster = Cluster::start(1, &["--session-window", "4"]);
+    let cluster = Cluster::start(1, &["--request-timeout", "60s"]);
+    assert_eq!(call(&mut cluster.connect(cluster.await_leader()), "CONFIG SET session-window 4"), Value::OK);
     let proxy = Proxy::start(&cluster, &[]);
     let mut client = proxy.connect();
+    let id = call(&mut client, "CLIENT ID");
     client.send("INCR n\r\n".repeat(50).as_bytes()).unwrap();
     (1..=50).for_each(|count| assert_eq!(client.receive(), Some(Value::Integer(count))));
+    assert_eq!(call(&mut client, "CLIENT ID"), id, "the server has refused no write");
     assert_eq!(call(&mut cluster.connect(1), "CONFIG SET session-ttl 2000"), Value::OK);
     eventually(|| (cluster.figure(1, "raft_sessions") == Some(1)).then_some(()))
         .expect("the sessions expire");

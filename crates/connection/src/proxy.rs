@@ -13,9 +13,9 @@ mod notice;
 use std::{str::FromStr, task::Waker, time::Duration};
 
 use bytes::{Bytes, BytesMut};
-use pontoon_kv::{Command, Database, Reply, Seq, SessionId, Slot, blocking::BlockingCall};
+use pontoon_kv::{Command, Database, Limits, Reply, Seq, SessionId, Slot, blocking::BlockingCall};
 use pontoon_replica::{Answer, Request};
-use pontoon_resp::Protocol;
+use pontoon_resp::{Protocol, Value};
 
 pub use self::notice::{Changes, Notice, State};
 use crate::{
@@ -39,7 +39,8 @@ pub const POSITION_INTERVAL: Duration = Duration::from_millis(500);
 pub enum Control {
     /// `PROXY BEGIN`: the connection is that of a proxy's client.
     Begin,
-    /// `PROXY PING`: a read, which shows that the server can serve.
+    /// `PROXY PING`: a read, which shows that the server can serve. The reply has `session-ttl` in
+    /// milliseconds, and `session-window`.
     Ping,
     /// `PROXY STATE`: asks for [`Notice::State`].
     State,
@@ -212,8 +213,16 @@ impl Proxied {
     }
 }
 
-/// A read that needs no rights, and whose reply is an integer: the action of [`Control::Ping`], and
-/// of an envelope without a request.
+/// The action of [`Control::Ping`].
+pub fn ping<S>(limits: &Limits) -> Action<S> {
+    let numbers = [limits.session_ttl_ms.cast_signed(), limits.session_window.into()].map(Value::Integer);
+    Action::Task(Task::after_reply(Command::exists([Bytes::new()]), |_, _| {
+        vec![Value::Array(numbers.into())]
+    }))
+}
+
+/// The action of an envelope without a request: a read that needs no rights, and whose reply is an
+/// integer.
 pub fn read_nothing<S>() -> Action<S> {
     Action::Request(Request::Plain(Command::exists([Bytes::new()])))
 }

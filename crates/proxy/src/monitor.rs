@@ -31,6 +31,9 @@ const MISSES_MAX: u32 = 2;
 /// clients.
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 
+/// Maximum interval at which unused sessions are closed, and the others are kept alive.
+const SWEEP_PERIOD_MAX: Duration = Duration::from_secs(20);
+
 /// Interval at which the monitor asks for the members, so that it knows of new servers.
 const MEMBERS_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -53,6 +56,8 @@ pub struct Monitor {
     members_at: Duration,
     sweep_at: Duration,
     sweep_period: Duration,
+    /// The cluster's `session-window`: the maximum number of a relay's unanswered writes.
+    pub(crate) window: u64,
     /// No session is opened before this time, because the last attempt has failed.
     opens_at: Duration,
     calls: BTreeMap<CallId, Purpose>,
@@ -79,7 +84,6 @@ impl Monitor {
     ///
     /// The options fail [`ClerkOptions::check`].
     pub fn new(options: ClerkOptions, seed: u64) -> Monitor {
-        let sweep_period = options.session_ttl / 3;
         Monitor {
             clerk: ClerkMachine::new(ClerkOptions { hedge_after: SILENCE_MAX, ..options }, seed),
             sessions: Sessions::default(),
@@ -88,8 +92,9 @@ impl Monitor {
             heard_at: Duration::ZERO,
             heartbeat_at: Some(Duration::ZERO),
             members_at: MEMBERS_INTERVAL,
-            sweep_at: sweep_period,
-            sweep_period,
+            sweep_at: SWEEP_PERIOD_MAX,
+            sweep_period: SWEEP_PERIOD_MAX,
+            window: 1,
             opens_at: Duration::ZERO,
             calls: BTreeMap::new(),
             next_call: 0,
@@ -203,7 +208,13 @@ impl Monitor {
         match self.calls.remove(&call).expect("a call has one outcome") {
             Purpose::Heartbeat => {
                 self.heartbeat_at = Some(now + HEARTBEAT_PAUSE).filter(|_| !self.is_closing);
-                if error.is_none() {
+                if let Ok(Value::Array(limits)) = &outcome
+                    && let [Value::Integer(ttl_ms @ 1..), Value::Integer(window @ 1..)] = limits[..]
+                {
+                    self.sweep_period =
+                        SWEEP_PERIOD_MAX.min(Duration::from_millis(ttl_ms.cast_unsigned()) / 3);
+                    self.sweep_at = self.sweep_at.min(now + self.sweep_period);
+                    self.window = window.cast_unsigned();
                     self.on_heartbeat(sender, now);
                 }
                 self.errors[0] = error;

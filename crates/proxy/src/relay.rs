@@ -23,7 +23,7 @@ use pontoon_connection::{
     proxy::{Envelope, PROXY},
 };
 use pontoon_kv::{
-    Limits, Seq,
+    Seq,
     limits::COMMAND_PARTS_MAX,
     mutants::{Mutant, planted},
 };
@@ -45,9 +45,6 @@ const REPLY_BYTES_MAX: usize = 16 << 20;
 /// While the relay takes no requests, it reads this many bytes ahead. So it notices if the client
 /// of a blocking command leaves.
 const READ_AHEAD_BYTES: usize = 64 << 10;
-
-/// Maximum number of unanswered writes: the default of `session-window`.
-const WINDOW: u64 = Limits::DEFAULT.session_window as u64;
 
 /// Pauses before the next link to the same server. The pause doubles with each failure.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
@@ -329,7 +326,7 @@ impl Relay {
                 self.lacks_session = self.lease.is_none();
                 let Some(Lease { session, ack, next }) = &mut self.lease else { return };
                 let seq = request.seq.unwrap_or(*next);
-                if seq.0 >= ack.0 + WINDOW {
+                if seq.0 >= ack.0 + monitor.window {
                     return;
                 }
                 (request.seq, *next) = (Some(seq), Seq(next.0.max(seq.0 + 1)));

@@ -46,11 +46,12 @@ impl Sessions {
         }
     }
 
-    /// Forgets a session that has expired.
+    /// Forgets a session that has expired, and the idle ones, which have probably expired with it.
     pub(crate) fn forget(&mut self, session: SessionId) {
-        self.open.remove(&session);
-        self.idle.retain(|lease| lease.session != session);
-        self.unused = self.unused.min(self.idle.len());
+        for id in self.idle.drain(..).map(|lease| lease.session).chain([session]) {
+            self.open.remove(&id);
+        }
+        self.unused = 0;
     }
 
     pub(crate) fn are_wanted(&self) -> bool {

@@ -17,7 +17,7 @@ use pontoon_connection::{
     Action, ConnectionMachine, Host, Progress, RequestTimer, Task,
     blocking::wait_for_data,
     notify::{BlockedClients, Subscription, Topic},
-    proxy::{Control, Envelope, Proxied, read_nothing},
+    proxy::{Control, Envelope, Proxied, ping, read_nothing},
     pubsub,
     transaction::Transaction,
 };
@@ -136,7 +136,7 @@ impl Host for SimHost {
 impl State {
     fn interpret(&mut self, mut words: Vec<Bytes>, limits: &Limits) -> Action<State> {
         if let Some(control) = Control::parse(&words) {
-            return self.control(control);
+            return self.control(control, limits);
         }
         let envelope = Envelope::open(&mut words);
         let waited_ms = envelope.age.unwrap_or_default().as_millis() as u64;
@@ -147,14 +147,14 @@ impl State {
         }
     }
 
-    fn control(&mut self, control: Control) -> Action<State> {
+    fn control(&mut self, control: Control, limits: &Limits) -> Action<State> {
         match control {
             Control::Begin => self.proxy = Some(Proxied::default()),
             Control::Abort => self.transaction.refuse_command(),
             Control::Watch(database, revision, key) => {
                 drop(self.transaction.watch_since(database, &key, revision))
             }
-            Control::Ping => return read_nothing(),
+            Control::Ping => return ping(limits),
             Control::Renew(position, names) => {
                 return pubsub::renew(position, names, |own, _, _| Ok(&mut own.subscription));
             }

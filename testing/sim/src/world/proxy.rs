@@ -65,7 +65,6 @@ impl World {
     pub fn add_proxy(&mut self) {
         // The names stand for the servers that clients know at the time of each connection.
         let options = ClerkOptions {
-            session_ttl: Duration::from_millis(self.setup.config.limits.session_ttl_ms),
             members_max: 0,
             ..ClerkOptions::new((1..=9).map(|server| format!("server{server}:7001")))
         };

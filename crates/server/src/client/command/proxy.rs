@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use pontoon_connection::{
     Progress, Task,
-    proxy::{Control, Notice, Proxied, read_nothing},
+    proxy::{Control, Notice, Proxied, ping},
     pubsub::renew,
 };
 use pontoon_kv::Database;
@@ -22,7 +22,7 @@ pub(super) fn execute(control: Control, state: &mut ConnectionState) -> Result<A
         Control::State if pubsub::is_subscriber(state) => Action::Task(Task::new(describe_subscriber)),
         Control::State => Action::Notices(vec![describe(state)]),
         _ if !state.is_authenticated() => return Err(Reject::NoAuth),
-        Control::Ping => read_nothing(),
+        Control::Ping => ping(&state.service.limits()),
         Control::Abort => {
             state.transaction.refuse_command();
             Action::Reply(Value::OK)
