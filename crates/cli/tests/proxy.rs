@@ -247,9 +247,11 @@ fn a_script_that_fails_like_a_server_runs_once() {
     let proxy = Proxy::start(&cluster, &[]);
     let mut client = proxy.connect();
     let script = "redis.call('INCR', 'n') return redis.error_reply(ARGV[1])";
-    for text in
-        ["SESSIONEXPIRED not executed by this attempt: session 1 has ended", "UNKNOWN job", "TRYAGAIN"]
-    {
+    for text in [
+        "SESSIONEXPIRED not executed by this attempt: session 1 has ended",
+        "UNKNOWN job",
+        "TRYAGAIN job not executed",
+    ] {
         assert!(matches!(client.call(&["EVAL", script, "0", text]), Value::Error(own) if own.contains(text)));
     }
     assert_eq!(call(&mut client, "GET n"), bulk("3"));
@@ -315,4 +317,25 @@ fn a_reader_of_new_entries_skips_none_in_a_move() {
     assert_eq!(call(&mut cluster.connect(id % 3 + 1), "XADD s 7-1 a b"), bulk("7-1"));
     proxy.signal(Signal::SIGCONT);
     assert!(format!("{:?}", reader.receive()).contains("7-1"));
+}
+
+#[test]
+fn a_pipeline_gets_the_replies_of_a_direct_connection() {
+    let cluster = Cluster::start(1, &["--request-timeout", "60s", "--key-bytes-max", "8"]);
+    let proxy = Proxy::start(&cluster, &[]);
+    eventually(|| (call(&mut proxy.connect(), "DEL q") == Value::Integer(0)).then_some(()))
+        .expect("it serves");
+    for pipeline in [
+        "SET a-long-key 1;INCR a;SET a-long-key 1;INCR a;INCR a;QUIT",
+        "RPUSH q 1;BLPOP q 1;BLPOP q 0.01;INCR a;QUIT;INCR a",
+        "CLIENT REPLY SKIP;INCR a;CLIENT REPLY OFF;INCR a;CLIENT REPLY ON;CLIENT REPLY SKIP;RESET;GET a;QUIT",
+        "MULTI;INCR a;BLPOP q 0;MULTI;SELECT 1;EXEC;GET a;NOTHING;BLPOP q 0.01;*1;+PING",
+    ] {
+        let [direct, proxied] = [cluster.port(1), proxy.port()].map(|port| {
+            let mut client = Connection::open(port).unwrap();
+            client.send(format!("FLUSHALL;{pipeline};").replace(';', "\r\n").as_bytes()).unwrap();
+            std::iter::from_fn(|| client.receive()).collect::<Vec<_>>()
+        });
+        assert_eq!(proxied, direct, "{pipeline}");
+    }
 }

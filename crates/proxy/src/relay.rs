@@ -186,7 +186,7 @@ impl Relay {
 
     /// Takes no more requests, because the proxy stops.
     pub fn stop(&mut self) {
-        self.is_closing = true;
+        (self.has_input_ended, self.is_closing) = (true, true);
     }
 
     /// Returns the relay's session to the monitor.
@@ -208,8 +208,8 @@ impl Relay {
     /// Whether to read from the client.
     pub fn takes_requests(&self) -> bool {
         // Many clients send a whole pipeline before they read the first reply.
-        let has_room = self.has_room() || self.from_client.len() < READ_AHEAD_BYTES || !self.takes_replies();
-        has_room && !self.has_input_ended && !self.is_closing
+        let has_room = !self.is_closing && (self.has_room() || !self.takes_replies());
+        (has_room || self.from_client.len() < READ_AHEAD_BYTES) && !self.has_input_ended
     }
 
     /// Whether to read from the link.
@@ -245,8 +245,7 @@ impl Relay {
     }
 
     fn is_abandoned(&self) -> bool {
-        (self.has_input_ended || self.is_closing)
-            && self.requests.front().is_some_and(|first| first.class.blocks)
+        self.has_input_ended && self.requests.front().is_some_and(|first| first.class.blocks)
     }
 
     fn has_room(&self) -> bool {
@@ -332,7 +331,9 @@ impl Relay {
                 (request.seq, *next) = (Some(seq), Seq(next.0.max(seq.0 + 1)));
                 envelope.write = Some((*session, seq, *ack));
             }
-            envelope.age = (request.is_uncertain || request.has_waited).then(|| now - request.received_at);
+            let is_repeated = request.is_uncertain || request.class.blocks;
+            envelope.age = request.sent_at.filter(|_| is_repeated).map(|at| now - at);
+            request.sent_at.get_or_insert(now);
             link.sent += 1;
             link.reads += usize::from(request.holds_writes());
             if request.reply.is_none() {
@@ -351,7 +352,6 @@ impl Relay {
         let Some(link) = self.link.take() else { return };
         for (at, request) in self.requests.iter_mut().enumerate().take(link.sent) {
             request.is_uncertain |= is_uncertain(at, request);
-            request.has_waited = request.class.blocks;
             let pops = request.class.blocks && planted(Mutant::ProxyForgetsPop);
             if pops || planted(Mutant::ProxyRenumbers) {
                 request.seq = None;

@@ -62,8 +62,18 @@ impl Relay {
         }
         let Some(first) = first else { return self.on_link_lost(now) };
         let session = self.lease.as_ref().map(|lease| lease.session);
-        match meaning(&frame, first, || session.map(|id| id.to_string())) {
-            Meaning::Final if first.class.is_of_server => link.held.push(frame),
+        let (mut frame, runs_script) = (frame, first.class.runs_script);
+        let meaning = meaning(&frame, first, || session.map(|id| id.to_string()));
+        if matches!(meaning, Meaning::Unknowable) {
+            (frame, self.keeps_lease) = (UNKNOWN.into(), true);
+        }
+        match meaning {
+            // The server closes the connection, without reporting its state.
+            Meaning::Final if frame.starts_with(b"-ERR Protocol error") && !runs_script => {
+                self.finish(&[frame], now);
+                self.disconnect(now);
+            }
+            Meaning::Final | Meaning::Unknowable if first.class.is_of_server => link.held.push(frame),
             // No blocking command replies with an integer. So the cancelled one has taken no data.
             Meaning::Final if first.is_cancelled() && frame[0] == b':' => {
                 (link.sent, link.reads) = (0, 0);
@@ -72,10 +82,10 @@ impl Relay {
                 let seq = first.seq.take();
                 self.acknowledge(seq);
             }
-            Meaning::Final => self.finish(&[frame], now),
-            Meaning::Refused => self.drop_link(now, |at, _| at > 0),
+            Meaning::Final | Meaning::Unknowable => self.finish(&[frame], now),
+            // A script may have returned that text after its writes.
+            Meaning::Refused => self.drop_link(now, |at, _| at > 0 || runs_script),
             Meaning::Unknown => self.drop_link(now, |_, _| true),
-            Meaning::Unknowable => self.give_up(now, None),
             Meaning::SessionExpired => {
                 // The session refuses the later writes of this link, too.
                 self.drop_link(now, |_, request| request.seq.is_none());
@@ -205,10 +215,11 @@ fn error(frame: &[u8]) -> Option<&str> {
 fn meaning(frame: &[u8], request: &Request, session: impl Fn() -> Option<String>) -> Meaning {
     // Scripts fail with codes of their own choice, but hardly with the words of a server. If one
     // does, its repetition gets the recorded error, until the deadline.
-    const WORDS: [&str; 4] = ["not executed", "may have been executed", "NOPERM ", "NOAUTH "];
-    let Some(text) = error(frame).filter(|text| WORDS.iter().any(|words| text.contains(words))) else {
-        return Meaning::Final;
+    let is_of_server = |text: &&str| match text.split_once(' ').unwrap_or_default() {
+        ("UNKNOWN", rest) => rest.contains("may have been executed"),
+        (code, rest) => rest.starts_with("not executed") || code == "NOPERM" || code == "NOAUTH",
     };
+    let Some(text) = error(frame).filter(is_of_server) else { return Meaning::Final };
     let is_numbered = request.seq.is_some();
     match verdict(frame) {
         // The session's own answer: a later write has come first, so no attempt is executed.

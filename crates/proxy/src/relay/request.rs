@@ -6,7 +6,7 @@ use bytes::Bytes;
 use pontoon_connection::is_quick;
 use pontoon_kv::{
     Command, Database, Seq,
-    registry::{self, BLOCKING, is_of_server},
+    registry::{self, BLOCKING, RUNS_SCRIPT, is_of_server},
 };
 
 /// Memory of a word in addition to its bytes.
@@ -26,8 +26,8 @@ pub(super) struct Request {
     pub(super) seq: Option<Seq>,
     /// Whether an earlier link may have executed the request.
     pub(super) is_uncertain: bool,
-    /// Whether the request is a blocking command that has waited on an earlier link.
-    pub(super) has_waited: bool,
+    /// The time at which the request was first sent.
+    pub(super) sent_at: Option<Duration>,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -41,6 +41,8 @@ pub(super) struct Class {
     pub(super) is_quick: bool,
     /// Whether the request may wait for data. It's sent alone.
     pub(super) blocks: bool,
+    /// Whether the request can fail with any text.
+    pub(super) runs_script: bool,
     /// Whether the request may change the connection's state, and may have any number of replies.
     /// `PROXY STATE` follows it.
     pub(super) is_of_server: bool,
@@ -63,7 +65,7 @@ impl Classifier {
         let is = |at: usize, name: &str| {
             words.get(at).is_some_and(|word| word.eq_ignore_ascii_case(name.as_bytes()))
         };
-        let is_skipped = std::mem::take(&mut self.skips_next_reply);
+        let mut is_skipped = std::mem::take(&mut self.skips_next_reply);
         let mut class = class_of(&words);
         // The proxy answers two commands itself, because it needs a server's reply to each request.
         let mode = ["on", "off", "skip"].into_iter().find(|mode| class.is_of_server && is(2, mode));
@@ -81,7 +83,7 @@ impl Classifier {
         } else if is(0, "discard") {
             self.transaction_writes = None;
         } else if is(0, "reset") && words.len() == 1 {
-            *self = Classifier::default();
+            (*self, is_skipped) = (Classifier::default(), false);
         } else if is(0, "quit") {
             self.has_quit = true;
         }
@@ -102,6 +104,7 @@ fn class_of(words: &[Bytes]) -> Class {
             reads: command.is_read(),
             is_quick: command.is_read() && is_quick(&command),
             blocks: command.spec().has(BLOCKING) && matches!(command.blocking_call(), Ok(Some(_))),
+            runs_script: command.spec().has(RUNS_SCRIPT),
             is_of_server: false,
         },
         None if is_of_server(&words[0]) => Class { reads: true, is_of_server: true, ..Class::default() },
@@ -121,7 +124,7 @@ impl Request {
             wants_reply: true,
             seq: None,
             is_uncertain: false,
-            has_waited: false,
+            sent_at: None,
         }
     }
 

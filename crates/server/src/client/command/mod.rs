@@ -195,12 +195,13 @@ static SERVER_COMMANDS: [&[ServerCommand]; 14] = [
     transaction::COMMANDS,
 ];
 
-/// Interprets a request, and removes the envelope in which a proxy has sent it. Also returns the
-/// command that the request counts for.
+/// Interprets a request, and removes the envelope in which a proxy has sent it. `check` may reject
+/// the action. Also returns the command that the request counts for.
 pub(crate) fn interpret(
     words: &mut Vec<Bytes>,
     state: &mut ConnectionState,
     service: &Service,
+    check: impl FnOnce(Action) -> Result<Action, Reject>,
 ) -> (Result<Action, Reject>, &'static Spec) {
     if let Some(control) = Control::parse(words) {
         words.clear();
@@ -210,7 +211,7 @@ pub(crate) fn interpret(
     let envelope = if state.proxy.is_some() { Envelope::open(words) } else { Envelope::default() };
     let action = match words.is_empty() {
         true => state.user.as_ref().map(|_| read_nothing()).ok_or(Reject::NoAuth),
-        false => queue_or_execute(words, envelope.age, state, service),
+        false => queue_or_execute(words, envelope.age, state, service).and_then(check),
     };
     match &mut state.proxy {
         Some(proxy) => (action.map(|action| proxy.in_slot(envelope, action)), state.command),

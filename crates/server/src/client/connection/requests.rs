@@ -3,7 +3,7 @@
 use std::{mem, time::Duration};
 
 use pontoon_connection::{Host, RequestTimer, copies, is_http, proxy::Notice, pubsub};
-use pontoon_kv::CommandError;
+use pontoon_kv::{CommandError, Limits};
 use pontoon_replica::{Answer, NotExecuted};
 use pontoon_wire::resp::Parsed;
 use tokio::time::Instant;
@@ -13,6 +13,7 @@ use crate::{
     client::{
         command::{self, Action, Reject},
         reply,
+        service::Service,
     },
     core::{SubmitError, admission::Permit},
     stats::slow_log,
@@ -96,30 +97,21 @@ impl Connection<'_> {
             return machine.close();
         }
         let mut words = if is_copied { copies(&words) } else { words };
-        let (action, spec) = command::interpret(&mut words, &mut host.state, host.service);
+        let (service, limits) = (host.service, &self.input.limits);
+        let (action, spec) =
+            command::interpret(&mut words, &mut host.state, service, |action| check(action, service, limits));
         if self.subscribes_out_of_service() {
             return self.machine.close();
         }
         let timer = RequestTimer::new(spec, slow_log::first_words(words));
         let timer = if is_copied { timer.detached() } else { timer };
-        match action.and_then(|action| self.check(action)) {
+        match action {
             Ok(action) => self.machine.on_request(action, timer, &mut self.host),
             Err(reject) => {
                 self.host.on_end(&timer, Some(Duration::ZERO), reject.outcome());
                 self.machine.reply(reply::error(reject), &mut self.host);
             }
         }
-    }
-
-    /// Rejects a request that the core would refuse because of its size, or because of full disks.
-    fn check(&self, action: Action) -> Result<Action, Reject> {
-        if let Some(request) = action.request() {
-            if self.host.service.core.is_disk_full() && request.stores_data() {
-                return Err(CommandError::DISK_FULL.into());
-            }
-            request.command().map_or(Ok(()), |command| command.check(&self.input.limits))?;
-        }
-        Ok(action)
     }
 
     /// Whether the oldest request has waited for its answer for at least [`COPY_AFTER`].
@@ -213,4 +205,15 @@ impl Connection<'_> {
         self.memory.set(bytes, self.host.output.stalled_since());
         bytes
     }
+}
+
+/// Rejects a request that the core would refuse because of its size, or because of full disks.
+fn check(action: Action, service: &Service, limits: &Limits) -> Result<Action, Reject> {
+    if let Some(request) = action.request() {
+        if service.core.is_disk_full() && request.stores_data() {
+            return Err(CommandError::DISK_FULL.into());
+        }
+        request.command().map_or(Ok(()), |command| command.check(limits))?;
+    }
+    Ok(action)
 }
