@@ -6,6 +6,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use pontoon_resp::{ReplyLimits, ReplyParser, Value, encode_request};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
     sync::mpsc,
 };
 use tracing::debug;
@@ -71,7 +72,9 @@ struct Reader {
 }
 
 async fn open(options: &ClerkOptions, server: &str) -> io::Result<(SocketAddr, Reader, Writer)> {
-    let (address, socket, writer) = transport::open(options, server, server).await?;
+    let socket = TcpStream::connect(server).await?;
+    let address = socket.peer_addr()?;
+    let (socket, writer) = transport::open(options, server, socket).await?;
     let limits = ReplyLimits {
         bulk_bytes_max: options.reply_bytes_max,
         reply_bytes_max: options.reply_bytes_max,

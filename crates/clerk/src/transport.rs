@@ -1,6 +1,6 @@
 //! The sockets of a [`ClerkMachine`], for drivers. Each connection has a task of its own.
 
-use std::{collections::BTreeMap, io, net::SocketAddr, sync::Arc};
+use std::{collections::BTreeMap, io, sync::Arc};
 
 use bytes::{Bytes, BytesMut};
 use rustls::pki_types::ServerName;
@@ -106,28 +106,21 @@ impl Transport {
     }
 }
 
-/// Opens a connection to `address`, and returns the IP address and port that it leads to. If the
-/// options ask for TLS, the server's certificate must be for the host of `name`. Both `name` and
-/// `address` are `host:port`.
+/// Prepares a new connection to the server with this `name`, which is `host:port`. If the options
+/// ask for TLS, the server's certificate must be for that host.
 ///
 /// # Errors
 ///
-/// The host is unknown, the server can't be reached, or the TLS handshake fails.
-pub async fn open(
-    options: &ClerkOptions,
-    name: &str,
-    address: &str,
-) -> io::Result<(SocketAddr, Reader, Writer)> {
-    let socket = TcpStream::connect(address).await?;
-    let address = socket.peer_addr()?;
+/// The connection has ended, or the TLS handshake fails.
+pub async fn open(options: &ClerkOptions, name: &str, socket: TcpStream) -> io::Result<(Reader, Writer)> {
     // Drivers batch requests themselves. Nagle's algorithm would only delay them.
     socket.set_nodelay(true)?;
     let Some(config) = &options.tls else {
         let (reader, writer) = socket.into_split();
-        return Ok((address, Box::new(reader), Box::new(writer)));
+        return Ok((Box::new(reader), Box::new(writer)));
     };
     let host = name.rsplit_once(':').map_or(name, |(host, _)| host).trim_matches(['[', ']']);
     let host = ServerName::try_from(host.to_string()).map_err(io::Error::other)?;
     let (reader, writer) = tokio::io::split(TlsConnector::from(config.clone()).connect(host, socket).await?);
-    Ok((address, Box::new(reader), Box::new(writer)))
+    Ok((Box::new(reader), Box::new(writer)))
 }

@@ -196,7 +196,9 @@ fn without_a_majority_an_error_tells_what_happened() {
     let mut client = proxy.connect();
     eventually(|| (call(&mut client, "SET n 0") == Value::OK).then_some(())).expect("the proxy serves");
     cluster.ids().into_iter().for_each(|id| cluster.pause(id));
-    let first = error(&mut client, "INCR n");
+    let first = error(&mut client, &format!("INCR n{}", "\r\nRPUSH l x".repeat(1500)));
+    let rest: Vec<String> = (0..1500).map(|_| format!("{:?}", client.receive())).collect();
+    assert!(rest[1499].contains("NOREPLICAS not executed"), "{}", rest[1499]);
     assert!(first.starts_with("UNKNOWN") || first.starts_with("NOREPLICAS not executed"), "{first}");
     assert!(error(&mut client, "INCRBY n 10").starts_with("NOREPLICAS not executed"), "no link is ready");
     let mut selecting = proxy.connect();

@@ -10,6 +10,7 @@
 //!   link. The next link gets the context, and then all unanswered requests.
 
 mod context;
+mod deadline;
 mod replies;
 mod request;
 
@@ -31,6 +32,7 @@ use pontoon_resp::{FrameParser, Parsed, RequestLimits, RequestParser, encode_req
 
 use self::{
     context::Context,
+    deadline::Deadline,
     request::{Classifier, Request},
 };
 use crate::{Monitor, sessions::Lease};
@@ -88,8 +90,10 @@ pub struct Relay {
     /// prevents the write from overtaking a later one.
     keeps_lease: bool,
     lacks_session: bool,
-    /// The time of the last reply.
-    replied_at: Duration,
+    deadline: Deadline,
+    /// The reply to new requests, from a failure until the client's input has run dry. Otherwise
+    /// the end of a long pipeline could be executed after its beginning was refused.
+    refusal: Option<Bytes>,
 }
 
 /// A connection to a server, open or not.
@@ -141,7 +145,8 @@ impl Relay {
             lease: None,
             keeps_lease: false,
             lacks_session: false,
-            replied_at: Duration::ZERO,
+            deadline: Deadline::default(),
+            refusal: None,
         }
     }
 
@@ -151,8 +156,7 @@ impl Relay {
         if self.link.as_ref().is_some_and(|link| Some(&link.server) != monitor.route()) {
             self.on_link_lost(now);
         }
-        let is_served = self.link.as_ref().is_some_and(|link| link.restoring == 0) && !self.lacks_session;
-        if self.deadline().is_some_and(|at| at <= now) && !(is_served && monitor.is_serving(now)) {
+        if self.is_late(now, monitor) {
             self.give_up(now, monitor.error());
         }
         // Requests that need no server make room for others.
@@ -182,6 +186,17 @@ impl Relay {
     /// Reports that the client sends no more bytes. Its requests so far are still executed.
     pub fn on_input_ended(&mut self) {
         self.has_input_ended = true;
+    }
+
+    /// Whether the relay has refused all requests so far, and goes on until
+    /// [`on_input_idle`](Relay::on_input_idle).
+    pub fn is_refusing(&self) -> bool {
+        self.refusal.is_some() && self.from_client.is_empty()
+    }
+
+    /// Reports that all bytes which the client has sent so far have been passed to the relay.
+    pub fn on_input_idle(&mut self) {
+        self.refusal = None;
     }
 
     /// Takes no more requests, because the proxy stops.
@@ -222,26 +237,12 @@ impl Relay {
         self.lacks_session
     }
 
-    /// The time of the next call of [`advance`](Relay::advance), unless an event comes first.
-    pub fn wake_at(&self, now: Duration) -> Option<Duration> {
-        // After its deadline, a request goes on only while the server serves.
-        let deadline = self.deadline().map(|at| if at > now { at } else { now + PAUSE_MAX });
-        let pause = self.pause.as_ref().map(|(_, until)| *until).filter(|until| *until > now);
-        [deadline, pause].into_iter().flatten().min()
-    }
-
     /// The memory of the relay's buffers and requests, in bytes.
     pub fn bytes(&self) -> usize {
         let buffers = [&self.from_client, &self.to_client, &self.from_server, &self.to_server];
         let held = self.link.iter().flat_map(|link| &link.held).map(Bytes::len);
         let bytes = buffers.map(BytesMut::len).into_iter().chain(held).sum::<usize>();
         bytes + self.parser.bytes() + self.request_bytes + self.context.bytes()
-    }
-
-    /// A blocking command has no deadline, because the data that it may have taken would be lost.
-    fn deadline(&self) -> Option<Duration> {
-        let first = self.requests.front().filter(|first| !first.class.blocks)?;
-        Some(first.received_at.max(self.replied_at) + self.timeout)
     }
 
     fn is_abandoned(&self) -> bool {
@@ -256,7 +257,7 @@ impl Relay {
     fn receive_requests(&mut self, now: Duration) -> bool {
         let before = self.requests.len();
         while self.has_room() && !self.is_closing {
-            let request = match self.parser.parse(&mut self.from_client) {
+            let mut request = match self.parser.parse(&mut self.from_client) {
                 Ok(Some(Parsed::Request(words))) if !is_http(&words) => self.classifier.request(words, now),
                 Ok(None) if !self.has_input_ended => break,
                 Ok(_) => {
@@ -272,6 +273,9 @@ impl Relay {
                 }
             };
             self.is_closing |= self.classifier.has_quit;
+            if let Some(refusal) = self.refusal.as_ref().filter(|_| request.reply.is_none()) {
+                request.refuse(refusal.clone(), &mut self.is_closing);
+            }
             self.request_bytes += request::bytes(&request.words);
             self.requests.push_back(request);
         }

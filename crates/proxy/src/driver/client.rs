@@ -1,7 +1,7 @@
 //! The task of one client: it moves bytes between a [`Relay`] and two sockets.
 
 use std::{
-    future::pending,
+    future::{pending, ready},
     io,
     pin::{Pin, pin},
     rc::Rc,
@@ -10,8 +10,10 @@ use std::{
 
 use bytes::BytesMut;
 use pontoon_clerk::transport::{self, Reader, Writer};
+use socket2::{SockRef, TcpKeepalive};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
     time::{sleep_until, timeout},
 };
 use tracing::{debug, warn};
@@ -28,6 +30,13 @@ const IDLE_BYTES_MAX: usize = 64 << 10;
 /// Time for which input is discarded before a connection closes. Unread input would reset the
 /// connection, and the client could lose its last replies.
 const LINGER: Duration = Duration::from_millis(250);
+
+/// A link is given up if the server's machine acknowledges nothing for this long. A firewall may
+/// have forgotten this one connection, which no heartbeat would show.
+const LINK_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Time after which TCP probes an idle link.
+const LINK_IDLE: Duration = Duration::from_secs(10);
 
 /// The sockets of the relay's link.
 enum Link<'a> {
@@ -95,6 +104,7 @@ async fn relay_bytes(proxy: &Proxy, relay: &mut Relay, reader: &mut Reader, writ
         if lacks_session {
             proxy.needed.notify_one();
         }
+        let is_refusing = relay.is_refusing();
         let Relay { from_client, to_client, from_server, to_server, .. } = relay;
         let has_replies = !to_client.is_empty();
         tokio::select! {
@@ -107,6 +117,7 @@ async fn relay_bytes(proxy: &Proxy, relay: &mut Relay, reader: &mut Reader, writ
                 }
             }
             received = read(reader, from_client), if takes_requests => received.unwrap_or_else(|_| relay.on_input_ended()),
+            () = ready(()), if is_refusing => relay.on_input_idle(),
             () = &mut timer, if has_timer => has_timer = false,
             () = &mut changed => changed.set(proxy.changed.notified()),
             () = proxy.stepped.notified(), if lacks_session => {}
@@ -120,8 +131,13 @@ impl<'a> Link<'a> {
         let Some((_, server)) = relay.link() else { return Link::None };
         let server = server.clone();
         Link::Opening(Box::pin(async move {
-            let opened = transport::open(&proxy.settings.clerk, &server.name, &server.address).await;
-            opened.map(|(_, reader, writer)| (reader, writer))
+            let socket = TcpStream::connect(&server.address).await?;
+            let options = SockRef::from(&socket);
+            options.set_tcp_keepalive(
+                &TcpKeepalive::new().with_time(LINK_IDLE).with_interval(LINK_TIMEOUT / 3),
+            )?;
+            options.set_tcp_user_timeout(Some(LINK_TIMEOUT))?;
+            transport::open(&proxy.settings.clerk, &server.name, socket).await
         }))
     }
 

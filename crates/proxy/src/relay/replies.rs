@@ -154,7 +154,8 @@ impl Relay {
         for frame in &frames[usize::from(!request.wants_reply)..] {
             self.to_client.extend_from_slice(frame);
         }
-        (self.replied_at, self.failures) = (now, 0);
+        self.deadline.on_reply(now);
+        self.failures = 0;
         self.request_bytes -= request::bytes(&request.words);
         self.acknowledge(request.seq);
         self.context.on_reply(&request.words, &frames[0]);
@@ -181,9 +182,6 @@ impl Relay {
     /// the monitor's error.
     pub(super) fn give_up(&mut self, now: Duration, reason: Option<&str>) {
         self.drop_link(now, |_, _| true);
-        // After a failed `SELECT` or `MULTI`, later commands would do something else than intended.
-        let changes_state = |request: &Request| request.class.is_of_server;
-        self.is_closing |= self.requests.iter().any(changes_state);
         let last_unknown = self.requests.iter().rposition(Request::may_be_executed);
         let reason = reason.unwrap_or("no server has answered in time").replace(['\r', '\n'], " ");
         let refusal =
@@ -192,12 +190,14 @@ impl Relay {
         for (at, request) in self.requests.iter_mut().enumerate().filter(|(_, own)| own.reply.is_none()) {
             // Some clients repeat a whole pipeline if they find `NOREPLICAS` in an error.
             let may_repeat = last_unknown.is_none_or(|last| last < at);
-            request.reply = Some(match request.may_be_executed() {
+            let error = match request.may_be_executed() {
                 true => UNKNOWN.into(),
                 false if may_repeat => refusal.clone(),
                 false => NOT_READY.into(),
-            });
+            };
+            request.refuse(error, &mut self.is_closing);
         }
+        self.refusal = Some(refusal);
         self.pass_own_replies(now);
     }
 }

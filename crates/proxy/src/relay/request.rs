@@ -128,6 +128,13 @@ impl Request {
         }
     }
 
+    /// Ends the request with an error. If it concerns the connection, that must close: after a
+    /// failed `SELECT` or `MULTI`, later commands would do something else than intended.
+    pub(super) fn refuse(&mut self, error: Bytes, must_close: &mut bool) {
+        *must_close |= self.class.is_of_server;
+        (self.reply, self.class) = (Some(error), Class::default());
+    }
+
     /// Whether the request may have changed something, although the relay has no reply.
     pub(super) fn may_be_executed(&self) -> bool {
         self.is_uncertain && (self.class.writes || self.class.is_of_server)

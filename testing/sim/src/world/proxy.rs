@@ -197,6 +197,7 @@ impl World {
         let Proxy { monitor, relays, wires, .. } = self.proxy();
         let Some((relay, wakes_at)) = relays.get_mut(&application) else { return };
         relay.advance(now, monitor);
+        relay.on_input_idle();
         let (mut replies, requests, is_done) =
             (relay.to_client.split(), relay.to_server.split(), relay.is_done());
         let link =
