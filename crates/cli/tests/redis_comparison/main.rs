@@ -2,7 +2,7 @@
 //!
 //! Each sequence draws its own commands and sizes: see the crate `swarm`. `PONTOON_SEEDS=100000`
 //! makes the test longer, and `PONTOON_SEED=17` repeats one sequence. When replies differ, the
-//! sequence is shrunk and printed as a transcript.
+//! sequence is shrunk and printed as a transcript. Every third sequence goes through the proxy.
 
 mod redis;
 mod rights;
@@ -15,7 +15,7 @@ mod users;
 use pontoon_swarm::{Generator, Shape, Target, Words, seeds};
 use redis::{Protocol, RedisServer, Session};
 use sequence::{is_comparable, is_one_of, shrink, transcript};
-use support::Cluster;
+use support::{Cluster, proxy::Proxy};
 
 /// Commands that aren't compared in transactions, besides those with replies in any order: they
 /// reply times that differ by some milliseconds.
@@ -29,14 +29,16 @@ const BYTES_MAX: usize = 200_000;
 fn replies_are_those_of_redis() {
     let Some(redis) = RedisServer::start() else { return };
     let pontoon = Cluster::start(1, &[]);
+    let proxy = Proxy::start(&pontoon, &[]);
     for seed in seeds(400) {
         pontoon.watchdog.reset();
         let mut generator = Generator::new(Shape::draw(seed, Target::Redis));
         let protocol = *generator.rng.pick(&[Protocol::Resp2, Protocol::Resp3]);
         let requests = draw_sequence(&mut generator);
+        let port = if seed % 3 == 0 { proxy.port() } else { pontoon.port(1) };
         let replies = |requests: &[Words]| {
             let redis = Session::open(redis.port(), protocol).replies(requests);
-            let pontoon = Session::open(pontoon.port(1), protocol).replies(requests);
+            let pontoon = Session::open(port, protocol).replies(requests);
             (redis, pontoon)
         };
         let differs = |requests: &[Words]| {
