@@ -1,107 +1,282 @@
 #!/usr/bin/env python3
-"""Counts acknowledged writes that a failover loses: Pontoon's, and those of a Redis primary with a replica.
+"""Shows what applications see when their server fails and stays away: errors, lost writes, repeated writes, pauses.
 
-Six clients push jobs to a list. Then the leader, or the primary, is killed with SIGKILL. For Redis, the replica
-becomes the new primary, as Sentinel would do it.
+Real clients with default settings write to three servers. Then a fault hits the server that gets their requests. That
+is the leader in the first round, a follower in the second if the clients stay with one, and so on. The script fails if
+Pontoon breaks a promise of docs/clients.md. It needs root, for network namespaces.
 
-    cargo build --profile dist && bench/failover.py --rounds 5
+    .ci/install network python-clients node-clients && apt-get install haproxy redis-server
+    cargo build --profile dist && bench/failover.py --rounds 10 proxy name:cut redis:kill
 """
 
+import argparse
+import collections
+import concurrent.futures
+import contextlib
+import json
+import math
 import os
-import signal
+import pathlib
 import subprocess
+import sys
 import tempfile
 import threading
 import time
 
-from support import Connection, argument_parser, eventually, info
+from machines import HOSTS, ISOLATED, NAME, PORT, Machines, Pontoon, Redis, hosts_in_use, wait_for
+from support import Connection, argument_parser
 
-CLIENTS = 6
+WAYS = {
+    "proxy": "`pontoon proxy` on the application's machine",
+    "name": "a DNS name with three addresses",
+    "address": "the address of one server",
+    "sentinel": "the servers as Sentinels",
+    "cluster": "cluster mode",
+    "balancer": "HAProxy, which checks `/readyz`",
+    "redis": "Redis with two replicas and Sentinel, instead of Pontoon",
+}
+FAULTS = {
+    "kill": "`kill -9`",
+    "silent": "the machine drops all packets",
+    "cut": "the server is cut off from the other servers",
+    "drain": "a planned stop, by SIGTERM",
+}
+ROLES = ["leader", "follower", "remote-leader"]
+LIBRARIES = ["redis-py", "ioredis", "node-redis", "coredis"]
+UNDERSTAND_MOVING = ["redis-py", "ioredis", "node-redis"]
+CLIENTS = [*LIBRARIES, "valkey-glide", "BullMQ", "BRPOP"]
 
-
-def push(ports, client, acknowledged, stop):
-    """Pushes jobs, each once, and notes those that were acknowledged."""
-    job = 0
-    connection = eventually(lambda: Connection(ports[client % len(ports)]))
-    while not stop.is_set():
-        job += 1
-        try:
-            connection.call("RPUSH", "jobs", f"{client}:{job}")
-            acknowledged.append(f"{client}:{job}")
-        except OSError:
-            return
-
-
-def lost(ports, kill):
-    """Pushes for two seconds, kills a server, and returns how many acknowledged jobs there were and are lost."""
-    stop, acknowledged = threading.Event(), []
-    clients = [threading.Thread(target=push, args=(ports, client, acknowledged, stop)) for client in range(CLIENTS)]
-    [client.start() for client in clients]
-    time.sleep(2)
-    survivor = kill()
-    time.sleep(0.2)
-    stop.set()
-    [client.join() for client in clients]
-    jobs = eventually(lambda: Connection(survivor).call("LRANGE", "jobs", 0, -1))
-    return len(acknowledged), len(set(acknowledged) - {job.decode() for job in jobs})
-
-
-def with_pontoon(binary, port, folder):
-    command = [binary, "up", "--no-restart", "--dir", folder, "--port", str(port)]
-    up = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-    ports = [port, port + 1, port + 2]
-
-    def kill():
-        leader = next(port for port in ports if info(port)["raft_role"] == "leader")
-        os.kill(int(info(leader)["process_id"]), signal.SIGKILL)
-        return next(port for port in ports if port != leader)
-
-    try:
-        eventually(lambda: Connection(port).call("SET", "ready", "yes"))
-        return lost(ports, kill)
-    finally:
-        up.terminate()
-        up.wait()
+BENCH = pathlib.Path(__file__).resolve().parent
+TOOLS = BENCH.parent / "target/tools"
+PACE_SECONDS = 0.1
+# Just before the fault, the writers don't pause, so that the fault meets requests in flight.
+BURST_SECONDS = 0.3
+# Clients must work this long after the fault, or after the end of a drained server. That's beyond their timeouts.
+WATCH_SECONDS = 6
+TRIAL_SECONDS_MAX = 900
 
 
-def with_redis(port, folder):
-    options = ["--appendonly", "yes", "--appendfsync", "everysec", "--repl-diskless-sync-delay", "0"]
+class Application:
+    """A process whose four writers add unique ids to a list or a queue, and never repeat a call.
 
-    def start(port, *more):
-        os.makedirs(f"{folder}/{port}")
-        command = ["redis-server", "--port", str(port), "--dir", f"{folder}/{port}", *options, *more]
-        return subprocess.Popen(command, stdout=subprocess.DEVNULL)
+    Its arguments are the client, the mode (plain, sentinel, cluster) and the addresses. Each line of its input sets
+    the seconds between a writer's calls, and the end of its input stops it. Each line of its output is an event:
+    `[kind, worker, time, text]`. The kind is `acknowledged` or `received` with an id, or `error` with a message.
+    """
 
-    servers = [start(port), start(port + 1, "--replicaof", "127.0.0.1", str(port))]
+    def __init__(self, machines, client, mode, addresses):
+        self.client, self.events = client, []
+        self.workers = 4 + {"BullMQ": 1, "BRPOP": 2}.get(client, 0)
+        if client in ["ioredis", "node-redis", "BullMQ"]:
+            program = ["node", BENCH / "failover_client.js"]
+        else:
+            program = [TOOLS / "python-clients/bin/python", BENCH / "failover_client.py"]
+        environment = {**os.environ, "NODE_PATH": f"{TOOLS}/node-clients/node_modules"}
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
+        self.process = machines.start(client, [*program, client, mode, json.dumps(addresses)], env=environment, **pipes)
+        self.reader = threading.Thread(target=self.read, daemon=True)
+        self.reader.start()
+        self.set_pace(PACE_SECONDS)
 
-    def kill():
-        servers[0].kill()
-        Connection(port + 1).call("REPLICAOF", "NO", "ONE")
-        return port + 1
+    def read(self):
+        for line in open(self.process.stdout.fileno(), closefd=False):
+            self.events.append(json.loads(line))
 
-    try:
-        while b"master_link_status:up" not in eventually(lambda: Connection(port + 1).call("INFO", "replication")):
-            time.sleep(0.1)
-        return lost([port], kill)
-    finally:
-        [server.kill() for server in servers]
-        [server.wait() for server in servers]
+    def set_pace(self, seconds):
+        # A client that has crashed shows in the table as one that never goes on.
+        with contextlib.suppress(BrokenPipeError):
+            self.process.stdin.write(f"{seconds}\n".encode())
+
+    def successes(self):
+        """Returns the times of each worker's successful calls."""
+        events = [event for event in list(self.events) if event[0] != "error"]
+        return [[at for _, worker, at, _ in events if worker == number] for number in range(self.workers)]
+
+    def works_after(self, moment):
+        return all(times and times[-1] > moment for times in self.successes())
+
+    def stop(self, seconds):
+        self.process.stdin.close()
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self.process.wait(seconds)
+        self.process.kill()
+        self.reader.join()
+
+    def texts(self, wanted, since=0):
+        return [text for kind, _, at, text in self.events if kind == wanted and at >= since]
+
+    def stored(self, host):
+        """Returns an id for each write that took effect."""
+        call = Connection(PORT, host).call
+        if self.client == "BullMQ":
+            jobs = range(1, int(call("GET", "bull:{jobs}:id")) + 1)
+            return [call("HGET", f"bull:{{jobs}}:{job}", "name").decode() for job in jobs]
+        return [item.decode() for item in call("LRANGE", self.client, 0, -1)] + self.texts("received")
+
+    def outcome(self, stored, fault_time, went_on):
+        repeated = {item for items in (stored, self.texts("received")) for item, n in collections.Counter(items).items() if n > 1}
+        pauses = [end - start for times in self.successes() for start, end in zip(times, times[1:]) if end > fault_time]
+        return {
+            "acknowledged": len(self.texts("acknowledged")),
+            "errors": self.texts("error", since=fault_time),
+            "lost": len(set(self.texts("acknowledged")) - set(stored)),
+            "twice": len(repeated),
+            "pause": max(pauses) if went_on else math.inf,
+        }
+
+
+def connect(system, way):
+    """Prepares a way of connecting. Returns the clients' mode and addresses, and the process that relays, if any."""
+    if way in ["proxy", "balancer"]:
+        return "plain", [("127.0.0.1", PORT)], system.start_proxy() if way == "proxy" else system.start_balancer()
+    if way in ["sentinel", "redis"]:
+        return "sentinel", [(host, system.sentinel_port) for host in HOSTS], None
+    if way == "cluster":
+        system.enable_cluster_mode()
+        return "cluster", [(host, PORT) for host in HOSTS], None
+    return "plain", [(NAME if way == "name" else HOSTS[0], PORT)], None
+
+
+def find_victim(senders):
+    """Returns the host that most clients use, and those clients. `senders` has each client's process id."""
+    in_use = hosts_in_use()
+    if not all(sender in in_use for sender in senders.values()):
+        return None
+    [(victim, _)] = collections.Counter(in_use[sender] for sender in senders.values()).most_common(1)
+    return victim, [client for client, sender in senders.items() if in_use[sender] == victim]
+
+
+def trial(options, way, fault, role, folder):
+    """Causes one fault. Returns the outcome for each client that it has hit."""
+    machines = Machines(folder)
+    flags = ["--no-moving", "--drain-time", "2s"] if way == "balancer" else []
+    system = Redis(machines, options.redis) if way == "redis" else Pontoon(machines, options.pontoon, flags)
+    mode, addresses, relay = connect(system, way)
+    clients = [client for client in options.clients if client != "valkey-glide" or way == "cluster"]
+    applications = [Application(machines, client, mode, addresses) for client in clients]
+    for application in applications:
+        wait_for(application.client, lambda: application.works_after(0))
+
+    senders = {application.client: (relay or application.process).pid for application in applications}
+    victim, hit = wait_for("requests", lambda: find_victim(senders))
+    if mode == "plain" and (wait_for("a leader", system.leader) == victim) != (role == "leader"):
+        system.transfer(victim if role == "leader" else next(host for host in HOSTS if host != victim))
+        victim, hit = wait_for("requests", lambda: find_victim(senders))
+    leader = wait_for("a leader", system.leader)
+    victim = leader if role == "remote-leader" else victim
+    was_leader = victim == leader
+
+    [application.set_pace(0) for application in applications]
+    time.sleep(BURST_SECONDS)
+    fault_time = time.time()
+    getattr(machines, fault)(victim)
+    [application.set_pace(PACE_SECONDS) for application in applications]
+
+    if fault == "drain":
+        wait_for("the server's end", lambda: machines.has_stopped(victim))
+    watched_until = time.time() + WATCH_SECONDS
+    survivors = [host for host in HOSTS if host != victim]
+    wait_for("a new leader", lambda: system.leader(survivors))
+    watched_until = max(watched_until, time.time())
+    deadline = max(fault_time + options.patience, watched_until + 2)
+    while time.time() < deadline and not all(application.works_after(watched_until) for application in applications):
+        time.sleep(0.25)
+
+    went_on = {application: application.works_after(watched_until) for application in applications}
+    with concurrent.futures.ThreadPoolExecutor(len(applications)) as pool:
+        list(pool.map(lambda application: application.stop(options.patience if went_on[application] else 3), applications))
+    leader, outcomes = wait_for("a leader", lambda: system.leader(survivors)), {}
+    for application in (application for application in applications if application.client in hit):
+        [stored] = wait_for("the data", lambda: [application.stored(leader)])
+        outcomes[application.client] = {**application.outcome(stored, fault_time, went_on[application]), "leader": was_leader}
+    return outcomes
+
+
+def limits(way, fault, client):
+    """Returns Pontoon's promises, as the highest value of each figure. An infinite pause breaks any limit."""
+    if way == "proxy":
+        return {"errors": 0, "lost": 0, "twice": 0, "pause": 3}
+    # Without the proxy, an element is lost if the connection breaks between its removal and the reply.
+    promised = {} if way == "redis" or client == "BRPOP" else {"lost": 0}
+    if (way, fault) == ("name", "cut") and client in LIBRARIES:
+        promised["pause"] = 10
+    if way in ["name", "address"] and fault == "drain" and client in UNDERSTAND_MOVING:
+        promised.update(errors=0, pause=math.inf)
+    if (way, fault) == ("cluster", "kill"):
+        promised["pause"] = math.inf
+    return promised
+
+
+def broken_promises(options, way, fault, outcomes):
+    for client, outcome in outcomes.items():
+        figures = {**outcome, "errors": len(outcome["errors"])}
+        for name, limit in limits(way, fault, client).items():
+            is_excused = name == "pause" and options.any_pause
+            if figures[name] == math.inf or (figures[name] > limit and not is_excused):
+                yield f"{client}: {name} is {figures[name]:g}, and errors are {sorted(set(outcome['errors']))}"
+
+
+def isolated_trial(options, way, fault, role):
+    """Runs a trial in new namespaces. Returns its outcomes, and whether it ran and kept all promises."""
+    with tempfile.TemporaryDirectory() as folder:
+        command = [*ISOLATED, sys.executable, __file__, *sys.argv[1:], "--trial", way, fault, role, folder]
+        result = subprocess.run(command, stdout=subprocess.PIPE, timeout=TRIAL_SECONDS_MAX)
+        outcomes = {} if result.returncode else json.loads(result.stdout)
+        failures = list(broken_promises(options, way, fault, outcomes)) if outcomes else ["the trial didn't finish"]
+        lines = [f"{way}:{fault} at the {role}: {'FAILED' if failures else 'done'}", *failures]
+        for log in sorted(pathlib.Path(folder).glob("*.log")) if failures else []:
+            lines += [f"  {log.stem}: {line}" for line in log.read_text().splitlines()[-20:]]
+        print("\n".join(lines), file=sys.stderr)
+        return outcomes, not failures
+
+
+def print_table(options, rows):
+    print("| way | fault | client | faults (at the leader) | acknowledged | errors | lost | twice | longest pause, s |")
+    print(f"|{' --- |' * 9}")
+    for row, outcomes in rows.items():
+        leaders, acknowledged, lost, twice = (sum(one[name] for one in outcomes) for name in ["leader", "acknowledged", "lost", "twice"])
+        errors, pauses = sum(len(one["errors"]) for one in outcomes), [one["pause"] for one in outcomes]
+        stuck = pauses.count(math.inf)
+        pause = f"over {options.patience} in {stuck} of {len(pauses)}" if stuck else f"{max(pauses):.1f}"
+        cells = [*row, f"{len(outcomes)} ({leaders})", f"{acknowledged:,}", errors, lost, twice, pause]
+        print(f"| {' | '.join(map(str, cells))} |")
+
+
+def cases(text):
+    way, _, fault = text.partition(":")
+    if way not in WAYS or fault not in ["", *FAULTS]:
+        raise argparse.ArgumentTypeError(f"{text} isn't WAY or WAY:FAULT: see --help")
+    return [(way, fault) for fault in ([fault] if fault else FAULTS)]
 
 
 def main():
-    parser = argument_parser(__doc__, 18001)
-    parser.add_argument("--rounds", type=int, default=5)
-    options = parser.parse_args()
-    for name, measure in [
-        ("Pontoon", lambda folder: with_pontoon(options.pontoon, options.port, folder)),
-        ("Redis with a replica", lambda folder: with_redis(options.port + 500, folder)),
-    ]:
-        pushed = missing = 0
-        for _ in range(options.rounds):
-            with tempfile.TemporaryDirectory() as folder:
-                acknowledged, gone = measure(folder)
-                pushed, missing = pushed + acknowledged, missing + gone
-        print(f"{name}: {options.rounds} failovers, {pushed} acknowledged jobs, {missing} lost")
+    arguments = argument_parser(__doc__)
+    meanings = ["; ".join(f"{name} ({meaning})" for name, meaning in names.items()) for names in (WAYS, FAULTS)]
+    arguments.add_argument("cases", nargs="*", type=cases, metavar="WAY[:FAULT]", help="Ways: {}. Faults: {}.".format(*meanings))
+    arguments.add_argument("--clients", nargs="+", choices=CLIENTS, default=CLIENTS, help="valkey-glide runs only in cluster mode")
+    roles_help = "of the failing server, in turns. With remote-leader, the clients use a follower, and its leader fails"
+    arguments.add_argument("--roles", nargs="+", choices=ROLES, default=ROLES[:2], help=roles_help)
+    arguments.add_argument("--rounds", type=int, default=2)
+    arguments.add_argument("--jobs", type=int, default=1, help="trials at a time")
+    arguments.add_argument("--patience", type=int, default=30, help="seconds after which a client counts as stuck")
+    arguments.add_argument("--any-pause", action="store_true", help="for a busy machine: only a stuck client is too slow")
+    arguments.add_argument("--redis", default="redis-server", help="the program of Redis")
+    arguments.add_argument("--trial", nargs=4, help=argparse.SUPPRESS)
+    options = arguments.parse_args()
+    if options.trial:
+        return print(json.dumps(trial(options, *options.trial)))
+
+    chosen = [case for some in options.cases or map(cases, WAYS) for case in some]
+    trials = [(*case, options.roles[number % len(options.roles)]) for case in chosen for number in range(options.rounds)]
+    with concurrent.futures.ThreadPoolExecutor(options.jobs) as pool:
+        results = list(pool.map(lambda one: isolated_trial(options, *one), trials))
+    rows = collections.defaultdict(list)
+    for (way, fault, _), (outcomes, _) in zip(trials, results):
+        for client, outcome in outcomes.items():
+            rows[way, fault, client].append(outcome)
+    print_table(options, rows)
+    if not all(passed for _, passed in results):
+        sys.exit("FAILED: see the trials above")
 
 
 if __name__ == "__main__":

@@ -14,8 +14,8 @@ import time
 
 
 class Connection:
-    def __init__(self, port):
-        self.socket = socket.create_connection(("127.0.0.1", port), 60)
+    def __init__(self, port, host="127.0.0.1"):
+        self.socket = socket.create_connection((host, port), 60)
         self.replies = self.socket.makefile("rb")
 
     def call(self, *words):
@@ -44,9 +44,9 @@ def eventually(attempt):
             time.sleep(0.05)
 
 
-def info(port, *sections):
+def info(port, *sections, host="127.0.0.1"):
     """Returns the fields of a server's `INFO`."""
-    text = Connection(port).call("INFO", *sections).decode()
+    text = Connection(port, host).call("INFO", *sections).decode()
     return dict(line.split(":", 1) for line in text.split("\r\n") if ":" in line)
 
 
@@ -110,11 +110,12 @@ class Cluster:
         subprocess.run([self.binary, *command, "--servers", servers, "--timeout", "10m"], check=True, stdout=subprocess.DEVNULL)
 
 
-def argument_parser(documentation, port):
-    """Returns a parser for the path of the program, and the first port of its servers."""
+def argument_parser(documentation, port=None):
+    """Returns a parser for the path of the program, and the first port of its servers if they are on loopback."""
     parser = argparse.ArgumentParser(description=documentation.split("\n\n")[0])
     parser.add_argument("--pontoon", default="target/dist/pontoon")
-    parser.add_argument("--port", type=int, default=port)
+    if port:
+        parser.add_argument("--port", type=int, default=port)
     return parser
 
 
@@ -148,12 +149,12 @@ def both_systems(options):
         yield {"Pontoon": options.port, "Redis": port}
 
 
-def redis_benchmark(port, words, requests, keys=100_000):
-    """Returns the requests per second by test, with 50 clients and 16 requests in flight each.
+def redis_benchmark(port, words, requests, keys=100_000, in_flight=16):
+    """Returns the requests per second by test, with 50 clients and `in_flight` requests in flight each.
 
-    `words` is a command. Without one, redis-benchmark runs its own tests.
+    `words` is a command, or options. Without a command, redis-benchmark runs its own tests.
     """
-    options = ["-p", port, "-c", 50, "-P", 16, "-r", keys, "-n", requests, "--csv"]
+    options = ["-p", port, "-c", 50, "-P", in_flight, "-r", keys, "-n", requests, "--csv"]
     output = subprocess.check_output(["redis-benchmark", *map(str, options), *words], text=True)
     return {test[0]: float(test[1]) for test in list(csv.reader(output.splitlines()))[1:]}
 
@@ -161,7 +162,7 @@ def redis_benchmark(port, words, requests, keys=100_000):
 def compare(systems, rounds, measure):
     """Prints a table of medians, from rounds in which the systems take turns.
 
-    `measure` gets a value of `systems`, and returns figures by name.
+    `measure` gets a value of `systems`, and returns figures by name. Returns all figures, by name and system.
     """
     results = {}
     for _ in range(rounds):
@@ -171,6 +172,7 @@ def compare(systems, rounds, measure):
     print(f"| | {' | '.join(systems)} |\n| --- |{' --- |' * len(systems)}")
     for name, row in results.items():
         print(f"| {name} | {' | '.join(f'{statistics.median(figures):,.0f}' for figures in row.values())} |")
+    return results
 
 
 def store_megabytes(port, megabytes):

@@ -1,0 +1,77 @@
+// An application of failover.py, whose `Application` describes its arguments, input and output.
+
+const { once } = require("node:events");
+const { createInterface } = require("node:readline");
+const { setTimeout: sleep } = require("node:timers/promises");
+
+const [name, mode] = process.argv.slice(2);
+const nodes = JSON.parse(process.argv[4]).map(([host, port]) => ({ host, port }));
+const WRITERS = 4;
+const ERROR_PAUSE_MS = 100;
+// Seconds between the calls of a writer. `null` ends the program.
+let pace;
+
+const report = (kind, worker, text) => console.log(JSON.stringify([kind, worker, Date.now() / 1000, text]));
+// These events are about connections. Only a call that fails counts as an error.
+const logErrors = (emitter) => emitter.on("error", (error) => console.error(String(error)));
+
+const ioredisOptions = () => (mode === "sentinel" ? { sentinels: nodes, name: "mymaster" } : nodes[0]);
+
+function ioredis() {
+  const Redis = require("ioredis");
+  return logErrors(mode === "cluster" ? new Redis.Cluster(nodes) : new Redis(ioredisOptions()));
+}
+
+/** Each function connects, and returns a function that writes an id. */
+const clients = {
+  ioredis() {
+    const client = ioredis();
+    return (id) => client.lpush(name, id);
+  },
+
+  async "node-redis"() {
+    const { createClient, createCluster, createSentinel } = require("redis");
+    const create = {
+      plain: () => createClient({ socket: nodes[0] }),
+      sentinel: () => createSentinel({ name: "mymaster", sentinelRootNodes: nodes }),
+      cluster: () => createCluster({ rootNodes: nodes.map((socket) => ({ socket })) }),
+    };
+    const client = logErrors(create[mode]());
+    await client.connect();
+    return (id) => client.lPush(name, id);
+  },
+
+  BullMQ() {
+    const { Queue, Worker } = require("bullmq");
+    const options = () => ({ connection: mode === "cluster" ? ioredis() : ioredisOptions() });
+    const work = async (job) => report("received", WRITERS, job.name);
+    logErrors(new Worker("{jobs}", work, { ...options(), concurrency: 8 }));
+    const queue = logErrors(new Queue("{jobs}", options()));
+    return (id) => queue.add(id, {});
+  },
+};
+
+async function write(worker, call) {
+  for (let number = 0; pace !== null; number++) {
+    const id = `${worker}-${number}`;
+    try {
+      await call(id);
+      report("acknowledged", worker, id);
+      if (pace) await sleep(pace * 1000);
+    } catch (error) {
+      report("error", worker, String(error));
+      await sleep(ERROR_PAUSE_MS);
+    }
+  }
+}
+
+async function main() {
+  const input = createInterface({ input: process.stdin });
+  input.on("line", (line) => (pace = Number(line))).on("close", () => (pace = null));
+  await once(input, "line");
+  const call = await clients[name]();
+  await Promise.all(Array.from({ length: WRITERS }, (_, worker) => write(worker, call)));
+  process.stdout.write("", () => process.exit(0));
+}
+
+main();
