@@ -1,11 +1,11 @@
-// Works through a BullMQ queue while servers die: node bullmq.js PORT PORT PORT.
-// Every job whose addition was acknowledged runs: plain, delayed, prioritized and failing ones. A repeated job goes on.
+// Works through a BullMQ queue while servers die: node bullmq.js PROXY_PORT.
+// Every job succeeds once: plain, delayed, prioritized and failing ones. A repeated job goes on.
 
 const assert = require("node:assert/strict");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { Queue, Worker } = require("bullmq");
 
-const [producerPort, ...workerPorts] = process.argv.slice(2).map(Number);
+const connection = { port: Number(process.argv[2]) };
 const JOBS = 3000;
 const IDLE_SECONDS_MAX = 60;
 
@@ -19,7 +19,6 @@ async function reach(wanted, count) {
 
 /** Jobs that wait for a worker run in the order of their priorities. */
 async function checkPriorities() {
-  const connection = { port: producerPort, maxRetriesPerRequest: null };
   const queue = new Queue("ordered", { connection });
   for (const priority of [3, 1, 2]) await queue.add(`priority ${priority}`, {}, { priority });
   const names = [];
@@ -31,8 +30,7 @@ async function checkPriorities() {
 
 async function main() {
   await checkPriorities();
-  const queue = new Queue("jobs", { connection: { port: producerPort } });
-  queue.on("error", () => {}); // It reconnects by itself.
+  const queue = new Queue("jobs", { connection });
   const finished = new Map();
   const early = [];
   let ticks = 0;
@@ -42,28 +40,15 @@ async function main() {
     if (job.data.fails && job.attemptsMade < 2) throw new Error("try again");
     finished.set(job.name, (finished.get(job.name) ?? 0) + 1);
   };
-  const workers = workerPorts.map((port) => {
-    const connection = { port, maxRetriesPerRequest: null };
-    const worker = new Worker("jobs", work, { connection, concurrency: 20, stalledInterval: 2000, lockDuration: 4000 });
-    worker.on("error", () => {});
-    return worker;
-  });
-  // A job's id makes an addition repeatable: the second one changes nothing.
-  const add = async (name, data, options) => {
-    for (;;) {
-      try {
-        return await queue.add(name, data, { jobId: name, attempts: 10, ...options });
-      } catch {
-        await sleep(100);
-      }
-    }
-  };
+  const workers = [1, 2].map(() => new Worker("jobs", work, { connection, concurrency: 20 }));
+  const errors = [];
+  for (const emitter of [queue, ...workers]) emitter.on("error", (error) => errors.push(error));
   await queue.upsertJobScheduler("ticks", { every: 200 }, { name: "tick" });
   const kinds = [{}, { delay: 500 }, { priority: 2 }, { fails: true, backoff: 50 }];
   for (let first = 0; first < JOBS; first += 50) {
     const batch = Array.from({ length: 50 }, (_, at) => {
       const { fails, ...options } = kinds[(first + at) % kinds.length];
-      return add(`job-${first + at}`, { fails }, options);
+      return queue.add(`job-${first + at}`, { fails }, { attempts: 3, ...options });
     });
     await Promise.all(batch);
     await sleep(150);
@@ -75,10 +60,9 @@ async function main() {
   const before = ticks;
   await reach(before + 3, () => ticks);
   assert(ticks >= before + 3, "the repeated job goes on");
-  const repeated = [...finished.values()].filter((times) => times > 1).length;
-  console.log(`BullMQ: ${JOBS} jobs ran, ${repeated} of them more than once`);
-  await Promise.all(workers.map((worker) => worker.close(true)));
-  await queue.close();
+  assert.deepEqual([...finished].filter(([, times]) => times > 1), [], "no job runs twice");
+  assert.deepEqual(errors, []);
+  console.log(`BullMQ: each of ${JOBS} jobs ran once`);
 }
 
 main().then(() => process.exit(0), (error) => { console.error(error); process.exit(1); });

@@ -1,6 +1,6 @@
-"""Uses Django's cache and sessions while servers die: python3 django_cache.py PORT PORT PORT.
+"""Uses Django's cache and sessions while servers die: python3 django_cache.py PROXY_PORT.
 
-All that was acknowledged stays, with the backend of Django and with that of django-redis.
+No call fails and no session is lost, with the backend of Django and with that of django-redis.
 """
 
 import sys
@@ -10,33 +10,21 @@ import django
 from django.conf import settings
 from django.core.cache import caches
 
-URLS = [f"redis://127.0.0.1:{port}/3" for port in sys.argv[1:]]
+# On a busy machine, a call may take longer than the default of 5 seconds.
+URL = f"redis://127.0.0.1:{sys.argv[1]}/3?socket_timeout=60"
 VISITORS = 2000
 
 settings.configure(
     CACHES={
-        "django": {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": URLS, "KEY_PREFIX": "a"},
-        "django_redis": {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": URLS, "KEY_PREFIX": "b"},
+        "django": {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": URL, "KEY_PREFIX": "a"},
+        "django_redis": {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": URL, "KEY_PREFIX": "b"},
     },
     SESSION_ENGINE="django.contrib.sessions.backends.cache",
 )
 django.setup()
 
 
-def eventually(attempt):
-    """Repeats a call that may fail while there is no leader."""
-    deadline = time.monotonic() + 60
-    while True:
-        try:
-            return attempt()
-        except Exception:  # Each backend has its own.
-            if time.monotonic() > deadline:
-                raise
-            time.sleep(0.1)
-
-
 def check_calls(cache):
-    """Reads go to another server than writes."""
     cache.clear()
     assert cache.add("a", {"text": "héllo"}, 60) and not cache.add("a", 1)
     assert cache.get("a") == {"text": "héllo"} and cache.get("b", "none") == "none"
@@ -62,16 +50,15 @@ def check_sessions():
         cache = ["django", "django_redis"][visitor % 2]
         session = session_of(cache)
         session["visitor"] = visitor
-        eventually(session.create)
+        session.create()
         sessions.append((cache, session.session_key))
         time.sleep(0.003)
     for visitor, (cache, key) in enumerate(sessions):
-        eventually(lambda: visit(cache, key, visitor))
+        visit(cache, key, visitor)
 
 
 def visit(cache, key, visitor):
     session = session_of(cache, key)
-    # While there is no leader, Django takes a session for missing.
     assert session.get("visitor") == visitor, f"the session of visitor {visitor} is lost"
     session["visits"] = 2
     session.save()

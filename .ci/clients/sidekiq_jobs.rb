@@ -1,39 +1,25 @@
-# Works through a Sidekiq queue while servers die: ruby sidekiq_jobs.rb PORT PORT PORT.
-# Plain, delayed and failing jobs run.
-#
-# Sidekiq takes jobs with BRPOP. So a job is lost if the worker's own connection breaks in the moment between its
-# removal and the reply, with Redis as well. Pontoon loses no other.
+# Works through a Sidekiq queue while servers die: ruby sidekiq_jobs.rb PROXY_PORT.
+# Every job succeeds once: plain, delayed and failing ones.
 
 require "sidekiq"
 
 JOBS = 2000
-KILLS = 3
 THREADS = 2
-IDLE_SECONDS_MAX = 30
+IDLE_SECONDS_MAX = 60
 
 Sidekiq.logger.level = Logger::FATAL
 
-def connect_to(port)
-  { url: "redis://127.0.0.1:#{port}/2", reconnect_attempts: 100, reconnect_delay: 0.1, reconnect_delay_max: 0.5 }
-end
-
-# Repeats a call that may fail while there is no leader.
-def eventually
-  yield
-rescue Redis::BaseError
-  sleep 0.1
-  retry
-end
+# On a busy machine, a call may take longer than the default of 5 seconds.
+def connect_to(port) = { url: "redis://127.0.0.1:#{port}/2", network_timeout: IDLE_SECONDS_MAX }
 
 class Work
   include Sidekiq::Worker
-  sidekiq_options retry: 10
+  sidekiq_options retry: 1
   sidekiq_retry_in { 1 }
 
   def perform(job, fails)
-    first_time = eventually { Sidekiq.redis { |redis| redis.sadd?("tried", job) } }
-    raise "try again" if fails && first_time
-    eventually { Sidekiq.redis { |redis| redis.sadd?("finished", job) } }
+    raise "try again" if fails && Sidekiq.redis { |redis| redis.sadd?("tried", job) }
+    Sidekiq.redis { |redis| redis.rpush("finished", job) }
   end
 end
 
@@ -45,29 +31,26 @@ if Sidekiq.server?
   return
 end
 
-producer_port, worker_port, = ARGV
-Sidekiq.configure_client { |config| config.redis = connect_to(producer_port) }
-worker = spawn({ "SIDEKIQ_PORT" => worker_port }, "sidekiq", "-c", THREADS.to_s, "-r", File.expand_path(__FILE__))
+port, = ARGV
+Sidekiq.configure_client { |config| config.redis = connect_to(port) }
+worker = spawn({ "SIDEKIQ_PORT" => port }, "sidekiq", "-c", THREADS.to_s, "-r", File.expand_path(__FILE__))
 begin
   JOBS.times do |job|
-    eventually do
-      case job % 4
-      when 0 then Work.perform_in(1, job, false)
-      when 1 then Work.perform_async(job, true)
-      else Work.perform_async(job, false)
-      end
+    case job % 4
+    when 0 then Work.perform_in(1, job, false)
+    when 1 then Work.perform_async(job, true)
+    else Work.perform_async(job, false)
     end
     sleep 0.003
   end
-  finished, idle_since = 0, Time.now
-  while finished < JOBS && Time.now < idle_since + IDLE_SECONDS_MAX
+  finished, idle_since = [], Time.now
+  while finished.uniq.size < JOBS && Time.now < idle_since + IDLE_SECONDS_MAX
     sleep 0.5
-    now_finished = eventually { Sidekiq.redis { |redis| redis.scard("finished") } }
-    finished, idle_since = now_finished, Time.now if now_finished > finished
+    now_finished = Sidekiq.redis { |redis| redis.lrange("finished", 0, -1) }.map(&:to_i)
+    finished, idle_since = now_finished, Time.now if now_finished.size > finished.size
   end
-  lost = JOBS - finished
-  abort "#{lost} of #{JOBS} Sidekiq jobs are lost" if lost > KILLS * THREADS
-  puts "Sidekiq: #{JOBS - lost} jobs ran, #{lost} were interrupted"
+  abort "#{finished.size} runs of #{finished.uniq.size} jobs" if finished.sort != (0...JOBS).to_a
+  puts "Sidekiq: each of #{JOBS} jobs ran once"
 ensure
   Process.kill("TERM", worker)
   Process.wait(worker)
