@@ -8,14 +8,13 @@ use crate::{ClerkError, machine::Request};
 
 /// Commands that change nothing, so they need neither a session nor a log entry. A read that is
 /// missing here is sent like a write, which is slower but correct.
-const READS: &str = "bitcount bitfield_ro bitpos dbsize digest dump eval_ro evalsha_ro exists expiretime fcall_ro \
-    geodist geohash geopos geosearch get getbit getrange hexists hget hgetall hkeys hlen hmget hrandfield \
-    hexpiretime hpexpiretime hpttl httl \
-    hscan hstrlen hvals keys lcs lindex llen lpos lrange mget object pexpiretime pfcount pttl randomkey \
-    revision scan scard sdiff sinter sintercard sismember smembers smismember sort_ro srandmember sscan \
-    strlen sunion time ttl type xinfo xlen xpending xrange xread xrevrange zcard zcount zdiff zinter \
-    zintercard zlexcount zmscore zrandmember zrange zrangebylex zrangebyscore zrank zrevrange \
-    zrevrangebylex zrevrangebyscore zrevrank zscan zscore zunion";
+const READS: &str = "bitcount bitfield_ro bitpos dbsize digest dump eval_ro evalsha_ro exists expiretime \
+    fcall_ro geodist geohash geopos geosearch get getbit getrange hexists hexpiretime hget hgetall hkeys \
+    hlen hmget hpexpiretime hpttl hrandfield hscan hstrlen httl hvals keys lcs lindex llen lpos lrange mget \
+    object pexpiretime pfcount pttl randomkey revision scan scard sdiff sinter sintercard sismember smembers \
+    smismember sort_ro srandmember sscan strlen sunion time ttl type xinfo xlen xpending xrange xread \
+    xrevrange zcard zcount zdiff zinter zintercard zlexcount zmscore zrandmember zrange zrangebylex \
+    zrangebyscore zrank zrevrange zrevrangebylex zrevrangebyscore zrevrank zscan zscore zunion";
 
 /// Commands whose errors a script can choose freely.
 const SCRIPTS: &str = "eval evalsha fcall eval_ro evalsha_ro fcall_ro";
