@@ -15,10 +15,9 @@ use std::{
     vec,
 };
 
-use bytes::Bytes;
 use pontoon_kv::{
     Command, CommandError, Reply,
-    blocking::{BlockingCall, found_nothing},
+    blocking::{BlockingCall, delay_ms, found_nothing},
     mutants::{Mutant, planted},
 };
 use pontoon_replica::{Answer, NotExecuted, Request, Unknown};
@@ -27,7 +26,6 @@ use pontoon_resp::Value;
 use crate::{
     Progress, Task, Wakeup,
     notify::{BlockedClient, BlockedClients},
-    reply,
 };
 
 /// Pause between attempts to get data while the cluster can't execute them.
@@ -45,6 +43,8 @@ pub fn wait_for_data<S>(
     let counts = Vec::new().into_iter();
     let state = State::New;
     let mut wait = WaitForData {
+        must_attempt: call.sources.iter().any(|source| source.is_group),
+        due: None,
         call,
         blocked,
         client: None,
@@ -74,6 +74,10 @@ struct WaitForData {
     client: Option<BlockedClient>,
     /// The time at which the command's timeout passes.
     end: Option<Instant>,
+    /// The time at which a source has data without any write, as for `XREADGROUP` with `CLAIM`.
+    due: Option<Instant>,
+    /// Whether the next look makes an attempt without counting first.
+    must_attempt: bool,
     unblocked: Option<Value>,
     /// Whether a key of the wrong type makes the command fail. In later looks, `BLPOP` and the like
     /// skip such a key.
@@ -92,11 +96,6 @@ enum State {
     Counts,
     /// Takes or reads data from the source at this position.
     Attempts(usize),
-    /// Counts how many of the keys exist, after an attempt has returned an error.
-    ChecksStreams {
-        keys: i64,
-        error: CommandError,
-    },
     /// Waits for a write to one of the keys.
     Idle,
     /// Waits until this time, because the cluster didn't execute a request.
@@ -124,13 +123,16 @@ impl WaitForData {
             State::Counts if has_looked && is_over => timed_out(),
             State::Counts if has_looked => Progress::Wait(self.end),
             State::Idle | State::Paused(_) if is_over => timed_out(),
+            State::Idle if self.due.is_some_and(|due| due <= wakeup.now) => {
+                (self.due, self.must_attempt) = (None, true);
+                self.client().stop_idling();
+                self.look(wakeup)
+            }
             State::Idle if self.client().take_turn() => self.look(wakeup),
-            State::Idle => Progress::Wait(self.end),
+            State::Idle => Progress::Wait(self.end.into_iter().chain(self.due).min()),
             State::Paused(until) if until <= wakeup.now => self.look(wakeup),
             State::Paused(until) => Progress::Wait(Some(self.end.map_or(until, |end| end.min(until)))),
-            State::ReadsLastIds | State::Counts | State::Attempts(_) | State::ChecksStreams { .. } => {
-                Progress::Wait(None)
-            }
+            State::ReadsLastIds | State::Counts | State::Attempts(_) => Progress::Wait(None),
         }
     }
 
@@ -158,14 +160,6 @@ impl WaitForData {
             }
             (State::ReadsLastIds, None) => Progress::Disconnect("the ids of the last entries are unknown"),
             (State::Attempts(at), Some(reply)) => self.on_attempt(at, reply, wakeup),
-            (State::ChecksStreams { keys, error }, found) => {
-                let all = Reply::Integer(keys);
-                if found.is_some_and(|found| found != all) {
-                    stream_is_gone()
-                } else {
-                    end(Reply::Error(error))
-                }
-            }
             (State::Counts | State::Attempts(_), None) => {
                 self.end_look(State::Paused(wakeup.now + RETRY_PAUSE), wakeup)
             }
@@ -188,7 +182,7 @@ impl WaitForData {
         // entries.
         self.client.get_or_insert_with(|| self.blocked.enter(&self.call.sources, wakeup.waker.clone()));
         let counts: Vec<_> = self.call.sources.iter().filter_map(|source| source.available.clone()).collect();
-        match counts.is_empty() {
+        match counts.is_empty() || self.must_attempt {
             true => self.attempt(0, wakeup),
             false => self.submit(Command::batch(counts), State::Counts, wakeup),
         }
@@ -197,11 +191,16 @@ impl WaitForData {
     /// Makes an attempt at the first source that may have data, from this position on.
     fn attempt(&mut self, from: usize, wakeup: &Wakeup<'_>) -> Progress {
         for (at, source) in self.call.sources.iter().enumerate().skip(from) {
-            if source.available.is_some() {
+            if source.available.is_some() && !self.must_attempt {
                 match self.counts.next() {
                     Some(Reply::Integer(elements @ 1..)) => self.client().share(source, elements as usize),
-                    Some(error @ Reply::Error(_)) if self.is_first => return end(error),
-                    _ => continue,
+                    Some(error @ Reply::Error(_)) if self.is_first || source.is_group => return end(error),
+                    count => {
+                        let delay = count.as_ref().and_then(delay_ms).map(Duration::from_millis);
+                        let due = delay.and_then(|delay| wakeup.now.checked_add(delay));
+                        self.due = self.due.into_iter().chain(due).min();
+                        continue;
+                    }
                 }
             }
             return self.submit(source.attempt.clone(), State::Attempts(at), wakeup);
@@ -211,28 +210,13 @@ impl WaitForData {
     }
 
     fn on_attempt(&mut self, at: usize, reply: Reply, wakeup: &Wakeup<'_>) -> Progress {
-        let source = &self.call.sources[at];
+        self.must_attempt = false;
+        let only_reads = self.call.sources[at].attempt.is_read();
         match reply {
             reply if found_nothing(&reply) => self.attempt(at + 1, wakeup),
-            // The stream or the consumer group has changed while the client waited.
-            Reply::Error(error) if !self.is_first && source.available.is_none() => {
-                match (error == CommandError::WRONG_TYPE, &source.attempt) {
-                    // `XREAD` keeps waiting while one of its keys isn't a stream.
-                    (true, read) if read.is_read() => self.attempt(at + 1, wakeup),
-                    (true, _) => stream_is_gone(),
-                    // As in Redis, the text differs if the whole stream is gone.
-                    (false, read) => {
-                        let words: Vec<_> =
-                            [Bytes::from("exists")].into_iter().chain(read.keys().cloned()).collect();
-                        let exists =
-                            Command::parse(read.database(), &words).expect("a stream's reader has keys");
-                        self.submit(
-                            exists,
-                            State::ChecksStreams { keys: words.len() as i64 - 1, error },
-                            wakeup,
-                        )
-                    }
-                }
+            // `XREAD` keeps waiting while one of its keys isn't a stream.
+            Reply::Error(error) if !self.is_first && only_reads && error == CommandError::WRONG_TYPE => {
+                self.attempt(at + 1, wakeup)
             }
             reply => end(reply),
         }
@@ -267,10 +251,15 @@ impl WaitForData {
     }
 }
 
-fn end(reply: Reply) -> Progress {
-    Progress::Answer(Answer::Reply(reply))
+impl Drop for WaitForData {
+    /// The next client of the queue may not know when data is due, so it must look.
+    fn drop(&mut self) {
+        if let (Some(client), Some(_)) = (&self.client, self.due) {
+            client.stop_idling();
+        }
+    }
 }
 
-fn stream_is_gone() -> Progress {
-    Progress::Replies(vec![reply::error("UNBLOCKED the stream key no longer exists")])
+fn end(reply: Reply) -> Progress {
+    Progress::Answer(Answer::Reply(reply))
 }

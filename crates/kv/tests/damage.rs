@@ -247,6 +247,10 @@ const TYPES: [&[&str]; 7] = [
         "XPENDING bad g",
         "XREADGROUP GROUP g c STREAMS bad 0",
         "XGROUP DELCONSUMER bad g c",
+        "XADD bad IDMP p # * f @",
+        "XREADGROUP GROUP g d CLAIM 0 STREAMS bad >",
+        "XTRIM bad DELREF MAXLEN #",
+        "XTRIM bad ACKED MAXLEN #",
         "DUMP bad",
     ],
 ];

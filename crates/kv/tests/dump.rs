@@ -103,6 +103,9 @@ fn a_stream_survives_dump_and_restore() {
         XREADGROUP GROUP one bob COUNT 20 STREAMS stream >
         XREADGROUP GROUP one bob COUNT 20 STREAMS stream 0
         XACK stream one 3-1 20-1
+        XNACK stream one SILENT IDS 3 30-1 4-1 9-1
+        XADD stream IDMP p i * f v
+        XADD stream IDMPAUTO q * f v
         XGROUP CREATECONSUMER stream two carl";
     changes.lines().for_each(|line| assert!(!matches!(group.execute(command(line.trim())), Reply::Error(_))));
     let Reply::Bytes(payload) = group.machine.read(&command("DUMP stream")).unwrap() else {
@@ -114,6 +117,57 @@ fn a_stream_survives_dump_and_restore() {
             ["stream", "copy"].map(|key| group.machine.read(&command(&read.replace("KEY", key))).unwrap());
         assert_eq!(new, old, "{read}");
     }
+    for write in ["XREADGROUP GROUP one dora CLAIM 9 COUNT 3 STREAMS KEY >", "XADD KEY IDMP p i * f v"] {
+        let [old, new] =
+            ["stream", "copy"].map(|key| format!("{:?}", group.execute(command(&write.replace("KEY", key)))));
+        assert_eq!(new, old.replace("stream", "copy"), "{write}");
+    }
+}
+
+/// Valkey and older versions of Redis refuse the later types.
+#[test]
+fn a_stream_is_dumped_in_the_oldest_type_that_suffices() {
+    let mut group = Group::new();
+    for (line, type_of_value) in [
+        ("XADD s 1 f v", 19),
+        ("XGROUP CREATE s g 0", 19),
+        ("XREADGROUP GROUP g c STREAMS s >", 21),
+        ("XADD s IDMP p i * f v", 26),
+        ("XNACK s g FAIL IDS 1 1", 27),
+    ] {
+        group.execute(command(line));
+        let Reply::Bytes(payload) = group.execute(command("DUMP s")) else { panic!("the stream exists") };
+        assert_eq!(payload[0], type_of_value, "after {line}");
+        assert_eq!(group.execute(restore(line, &payload)), Reply::Ok);
+    }
+}
+
+/// The payload is from Redis 8.8.0, after `XADD s IDMPAUTO p * a 1 b 2`, `XADD s IDMP q i * f v`,
+/// `XREADGROUP GROUP g c STREAMS s >`, and an `XNACK` of the second entry.
+#[test]
+fn a_stream_of_redis_keeps_released_entries_and_ids() {
+    let payload = Bytes::from_static(
+        b"\x1b\x01\x10\0\0\x01\xa2\xb1\x57\xec\x57\0\0\0\0\0\0\0\0\x31\x31\0\0\0\x13\0\x02\x01\0\x01\x02\
+          \x01\x81\x61\x02\x81\x62\x02\0\x01\x02\x01\0\x01\0\x01\x01\x01\x02\x01\x05\x01\0\x01\0\x01\x01\
+          \x01\x01\x01\x81\x66\x02\x81\x76\x02\x06\x01\xff\x02\x81\0\0\x01\xa2\xb1\x57\xec\x57\x01\x81\0\
+          \0\x01\xa2\xb1\x57\xec\x57\0\0\0\x02\x01\x01\x67\x81\0\0\x01\xa2\xb1\x57\xec\x57\x01\x02\x02\0\
+          \0\x01\xa2\xb1\x57\xec\x57\0\0\0\0\0\0\0\0\x57\xec\x57\xb1\xa2\x01\0\0\x01\0\0\x01\xa2\xb1\x57\
+          \xec\x57\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\0\x01\x01\x01\x63\x57\xec\x57\xb1\xa2\x01\0\0\x57\xec\
+          \x57\xb1\xa2\x01\0\0\x01\0\0\x01\xa2\xb1\x57\xec\x57\0\0\0\0\0\0\0\0\x01\0\0\x01\xa2\xb1\x57\
+          \xec\x57\0\0\0\0\0\0\0\x01\x40\x64\x40\x64\x02\x01\x70\x01\x10\xc5\xb2\x82\x93\x5f\x77\xa5\x31\
+          \x23\xe1\xff\x7a\x30\x2a\x11\xf2\x81\0\0\x01\xa2\xb1\x57\xec\x57\0\x01\x71\x01\x01\x69\x81\0\0\
+          \x01\xa2\xb1\x57\xec\x57\x01\x02\0\x0e\0\xda\x6c\x57\x44\x77\x75\xd1\xdb",
+    );
+    let mut group = Group::new();
+    group.clock = 1_798_271_660_095;
+    assert_eq!(group.execute(restore("s", &payload)), Reply::Ok);
+    assert_eq!(group.execute(command("XADD s IDMPAUTO p * b 2 a 1")), value("1798271659095-0"));
+    assert_eq!(group.execute(command("XADD s IDMP q i * f v")), value("1798271659095-1"));
+    let claimed = Reply::Array(vec![value("1798271659095-1")]);
+    let reply = group.execute(command("XCLAIM s g d 100000 1798271659095-0 1798271659095-1 JUSTID"));
+    assert_eq!(reply, claimed);
+    group.pass(100_000);
+    assert_ne!(group.execute(command("XADD s IDMP q i * f v")), value("1798271659095-1"));
 }
 
 /// Later commands increase these counts.
@@ -171,12 +225,11 @@ fn a_stream_with_the_largest_counts_can_be_restored() {
     assert_eq!(group.execute(restore("copy", &payload)), Reply::Ok);
 }
 
+/// `XSETID` of Redis 7.0 can lower the last id below a deleted one.
 #[test]
 fn a_stream_whose_last_id_was_lowered_can_be_restored() {
-    let mut group = Group::new();
-    group.execute(command("XADD x 5-0 a b"));
-    group.execute(command("XDEL x 5-0"));
-    assert_eq!(group.execute(command("XSETID x 1-0")), Reply::Ok);
-    let Reply::Bytes(payload) = group.execute(command("DUMP x")) else { panic!("the stream exists") };
-    assert_eq!(group.execute(restore("copy", &payload)), Reply::Ok);
+    // No entries, the last id 1-0, the deleted id 5-0, one added entry, and no groups.
+    let mut payload = b"\x13\0\0\x01\0\0\0\x05\0\x01\0\x0a\0".to_vec();
+    payload.extend(Crc::<u64>::new(&CRC_64_REDIS).checksum(&payload).to_le_bytes());
+    assert_eq!(Group::new().execute(restore("copy", &payload.into())), Reply::Ok);
 }

@@ -129,6 +129,10 @@ XREADGROUP GROUP g c COUNT 1 STREAMS st > = -
 XREADGROUP GROUP g d COUNT 1 STREAMS st > = st xgroup-createconsumer
 XCLAIM st g e 0 2-1 = st xgroup-createconsumer
 XAUTOCLAIM st g e2 0 0 = st xgroup-createconsumer
+XREADGROUP GROUP g f CLAIM 100000 COUNT 1 STREAMS st > = st xgroup-createconsumer
+XCLAIM st g f2 0 9-9 = st xgroup-createconsumer
+XNACK st g FAIL IDS 1 2-1 = -
+XCFGSET st IDMP-MAXSIZE 5 = -
 XACK st g 2-1 = -
 XGROUP SETID st g 0 = st xgroup-setid
 XGROUP DELCONSUMER st g c = st xgroup-delconsumer
@@ -137,6 +141,15 @@ XGROUP DESTROY st g = st xgroup-destroy
 XDEL st 2-1 = st xdel
 XTRIM st MAXLEN 1 = st xtrim
 XSETID st 9-9 = st xsetid
+XADD st IDMP p i * a b = st xadd
+XADD st IDMP p i * a b = -
+XDELEX st IDS 1 4-1 = st xdel
+XDELEX st IDS 1 4-1 = -
+XADD queue 1 a b = queue xadd
+XGROUP CREATE queue g 0 = queue xgroup-create
+XACKDEL queue g IDS 1 1 = -
+XREADGROUP GROUP g c STREAMS queue > = queue xgroup-createconsumer
+XACKDEL queue g IDS 1 1 = queue xdel
 XGROUP CREATE new g $ MKSTREAM = new xgroup-create";
 
 /// Subscriber of `__keyspace@0__:*`.

@@ -104,7 +104,11 @@ fn all_commands() {
 /// A member without its end, or with a length that is too large, is an error.
 #[test]
 fn redis_values() {
-    let transcripts = [include_str!("transcripts/dump.txt"), include_str!("transcripts/fields.txt")];
+    let transcripts = [
+        include_str!("transcripts/dump.txt"),
+        include_str!("transcripts/fields.txt"),
+        include_str!("transcripts/stream_queues.txt"),
+    ];
     let payloads = transcripts.into_iter().flat_map(str::lines).filter_map(|line| {
         let payload = split(line.strip_prefix("> RESTORE ")?).swap_remove(2);
         let end = payload.len().checked_sub(10)?;

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use common::*;
-use pontoon_kv::{Command, Database, Limits, Reply};
+use pontoon_kv::{Command, CommandError, Database, Limits, Reply, blocking::delay_ms};
 
 fn run(group: &mut Group, line: &str) -> Reply {
     let command = command(line);
@@ -33,7 +33,36 @@ fn text(bytes: &Bytes) -> String {
     String::from_utf8(bytes.to_vec()).unwrap()
 }
 
-/// Names of any length and many groups have numbers of their own.
+/// Returns the value of a field of a map.
+fn field(map: &Reply, name: &str) -> Reply {
+    let Reply::Map(fields) = map else { panic!("{map:?} is no map") };
+    fields.iter().find(|(other, _)| *other == value(name)).expect("the map has this field").1.clone()
+}
+
+/// Ids of the entries that a read of one stream returns.
+fn delivered(reply: Reply) -> Vec<String> {
+    match reply {
+        Reply::Streams(mut streams) => first_elements(streams.remove(0).1),
+        Reply::NullArray => Vec::new(),
+        reply => panic!("{reply:?} has no streams"),
+    }
+}
+
+/// Adds the entries from 1 to `count` to the stream `s`, and creates its group `g`.
+fn fill(group: &mut Group, count: u64) {
+    let ids: Vec<_> = (1..=count).collect();
+    for ids in ids.chunks(2_000) {
+        let add: Vec<_> = ids.iter().map(|id| command(&format!("XADD s {id} f v"))).collect();
+        group.execute(Command::batch(add));
+    }
+    assert_eq!(run(group, "XGROUP CREATE s g 0"), Reply::Ok);
+}
+
+fn with_few_steps() -> Group {
+    Group::with(Limits { write_steps_max: 1 << 17, ..Limits::default() })
+}
+
+/// Names of any length and many groups have numbers of their own, and are listed in order.
 #[test]
 fn groups_and_consumers_keep_their_numbers_apart() {
     let (mut random, mut group) = (Rng::new(1), Group::new());
@@ -41,7 +70,7 @@ fn groups_and_consumers_keep_their_numbers_apart() {
     let mut names = BTreeSet::new();
     for step in 0..300 {
         let number = random.below(60);
-        let name = "n".repeat(if number.is_multiple_of(7) { 400 } else { 1 }) + &number.to_string();
+        let name = "n".repeat([1, 1, 207, 220, 400][number as usize % 5]) + &number.to_string();
         if names.remove(&name) {
             assert_eq!(run(&mut group, &format!("XPENDING s {name} - + 9 {name}")), Reply::Array(vec![]));
             assert_eq!(run(&mut group, &format!("XGROUP DESTROY s {name}")), Reply::Integer(1));
@@ -58,7 +87,7 @@ fn groups_and_consumers_keep_their_numbers_apart() {
     });
     let found =
         found.map(|name| if let Reply::Bytes(name) = name { text(&name) } else { panic!("{name:?}") });
-    assert_eq!(found.collect::<BTreeSet<_>>(), names);
+    assert_eq!(found.collect::<Vec<_>>(), Vec::from_iter(names));
 }
 
 /// A server that waits for entries repeats `XREAD`, and `$` must not move on meanwhile.
@@ -118,4 +147,118 @@ fn a_group_reads_as_many_entries_as_a_reply_can_have() {
         let Reply::Streams(mut streams) = reply else { panic!("no entries") };
         assert_eq!(first_elements(streams.remove(0).1).len(), expected);
     }
+}
+
+#[test]
+fn a_consumer_is_idle_and_inactive_since_different_times() {
+    let mut group = Group::new();
+    fill(&mut group, 2);
+    for (line, idle, inactive) in [
+        ("XREADGROUP GROUP g c COUNT 1 NOACK STREAMS s >", 10, -1),
+        ("XREADGROUP GROUP g c STREAMS s >", 10, 10),
+        ("XREADGROUP GROUP g c STREAMS s >", 10, 20),
+        ("XREADGROUP GROUP g c STREAMS s 0", 10, 30),
+        ("XGROUP CREATECONSUMER s g c", 20, 40),
+        ("XAUTOCLAIM s g c 1000 0", 10, 50),
+        ("XCLAIM s g c 0 2", 10, 10),
+        ("XREADGROUP GROUP g c CLAIM 10 NOACK STREAMS s >", 10, 10),
+    ] {
+        run(&mut group, line);
+        group.pass(10);
+        let Reply::Array(consumers) = group.execute(command("XINFO CONSUMERS s g")) else { panic!("{line}") };
+        let times = ["idle", "inactive"].map(|name| field(&consumers[0], name));
+        assert_eq!(times, [idle, inactive].map(Reply::Integer), "after {line}");
+    }
+}
+
+#[test]
+fn a_waiting_consumer_learns_when_an_entry_is_due() {
+    let mut group = Group::new();
+    fill(&mut group, 1);
+    let call = command("XREADGROUP GROUP g d CLAIM 100 BLOCK 0 STREAMS s >").blocking_call();
+    let source = call.unwrap().expect("it has BLOCK").sources.remove(0);
+    let count = |group: &Group| group.machine.read(source.available.as_ref().expect("it counts")).unwrap();
+    assert_eq!(count(&group), Reply::Integer(1));
+    run(&mut group, "XREADGROUP GROUP g c STREAMS s >");
+    group.pass(99);
+    assert!(delivered(group.execute(source.attempt.clone())).is_empty());
+    group.pass(1);
+    assert_eq!(delivered(group.execute(source.attempt.clone())), ["1-0"]);
+    group.pass(30);
+    group.apply(&[]);
+    assert_eq!(delay_ms(&count(&group)), Some(70));
+    run(&mut group, "XNACK s g FAIL IDS 1 1");
+    assert_eq!(count(&group), Reply::Integer(1));
+    run(&mut group, "XDEL s 1");
+    assert_eq!(count(&group), Reply::Integer(0));
+}
+
+/// Each call examines a bounded number of entries, so it must not meet the same ones again.
+#[test]
+fn a_claim_gets_past_any_number_of_deleted_entries() {
+    let mut group = with_few_steps();
+    fill(&mut group, 1_000);
+    run(&mut group, "XREADGROUP GROUP g c STREAMS s >");
+    run(&mut group, "XTRIM s MAXLEN 1");
+    let claims = [(); 4].map(|()| delivered(run(&mut group, "XREADGROUP GROUP g d CLAIM 0 STREAMS s >")));
+    assert_eq!(claims, [vec![], vec![], vec![], vec!["1000-0"]]);
+    assert_eq!(number(run(&mut group, "XGROUP DELCONSUMER s g c")), 999);
+}
+
+#[test]
+fn deliveries_and_trims_stay_within_the_steps_of_a_write() {
+    let mut group = with_few_steps();
+    fill(&mut group, 9_000);
+    while !delivered(run(&mut group, "XREADGROUP GROUP g c STREAMS s >")).is_empty() {}
+    assert_eq!(delivered(run(&mut group, "XREADGROUP GROUP g d CLAIM 0 STREAMS s >")).len(), 1_310);
+    assert!(matches!(run(&mut group, "XAUTOCLAIM s g e 0 0 COUNT 9000"), Reply::Array(_)));
+    run(&mut group, "XACK s g 5 8000 8001 8999");
+    assert_eq!(number(run(&mut group, "XTRIM s ACKED MAXLEN 8997")), 3);
+    assert_eq!(first_elements(run(&mut group, "XRANGE s 7999 8002")), ["7999-0", "8002-0"]);
+    assert_eq!(run(&mut group, "XTRIM s DELREF MAXLEN 0"), Reply::Error(CommandError::TOO_MANY_STEPS));
+    assert_eq!(run(&mut group, "XADD s DELREF MAXLEN 0 9001 f v"), value("9001-0"));
+    assert!((1..8_997).contains(&number(run(&mut group, "XLEN s"))));
+}
+
+#[test]
+fn a_stream_remembers_ids_for_a_time_and_up_to_a_number() {
+    let (mut random, mut group) = (Rng::new(1), Group::new());
+    run(&mut group, "XADD s 1 f v");
+    run(&mut group, "XCFGSET s IDMP-DURATION 1 IDMP-MAXSIZE 3");
+    // The producer, the name, the time and the entry of each id, from the oldest on.
+    let mut known: Vec<(u64, u64, u64, Reply)> = Vec::new();
+    for _ in 0..600 {
+        group.pass([0, 0, 0, 0, 0, 1, 50, 100, 100, 999][random.below(10) as usize]);
+        known.retain(|(_, _, added_ms, _)| added_ms + 1_000 > group.clock);
+        let (producer, name) = (random.below(3), random.below(6));
+        let long = |number: u64| number.to_string().repeat(if number == 0 { 300 } else { 1 });
+        let len = number(run(&mut group, "XLEN s"));
+        let entry = run(&mut group, &format!("XADD s IDMP {} {} * f v", long(producer), long(name)));
+        if let Some((.., old)) = known.iter().find(|id| (id.0, id.1) == (producer, name)) {
+            assert_eq!((&entry, number(run(&mut group, "XLEN s"))), (old, len));
+        } else {
+            assert_eq!(number(run(&mut group, "XLEN s")), len + 1);
+            known.push((producer, name, group.clock, entry));
+            if known.iter().filter(|id| id.0 == producer).count() > 3 {
+                known.remove(known.iter().position(|id| id.0 == producer).unwrap());
+            }
+        }
+        let info = run(&mut group, "XINFO STREAM s");
+        let producers: BTreeSet<_> = known.iter().map(|id| id.0).collect();
+        let counts = ["pids-tracked", "iids-tracked"].map(|name| number(field(&info, name)) as usize);
+        assert_eq!(counts, [producers.len(), known.len()]);
+    }
+}
+
+#[test]
+fn the_ids_of_producers_that_are_gone_free_their_space() {
+    let mut group = Group::new();
+    let add = |producer| command(&format!("XADD s MAXLEN 1 IDMP {producer} i * f v"));
+    let mut sizes = Vec::new();
+    for round in 0..4 {
+        group.execute(Command::batch((0..300).map(|number| add(300 * round + number)).collect::<Vec<_>>()));
+        sizes.push(number(run(&mut group, "MEMORY USAGE s")));
+        group.pass(100_000);
+    }
+    assert!(sizes[3] < 2 * sizes[0], "{sizes:?}");
 }

@@ -346,11 +346,22 @@ async fn readers_of_a_stream_and_one_consumer_get_a_new_entry() {
 }
 
 #[tokio::test]
+async fn a_consumer_with_claim_wakes_when_an_entry_is_due() {
+    let server = start().await;
+    let mut client = server.connect().await;
+    client.ask(&["XGROUP", "CREATE", "s", "g", "$", "MKSTREAM"], "+OK\r\n").await;
+    client.ask(&["XADD", "s", "1", "f", "v"], "$3\r\n1-0\r\n").await;
+    client.send("XCLAIM s g one 0 1 FORCE JUSTID\r\nXGROUP SETID s g $\r\n").await;
+    client.send("XREADGROUP GROUP g two CLAIM 10 BLOCK 0 STREAMS s >\r\n").await;
+    client.expect("*1\r\n$3\r\n1-0\r\n+OK\r\n*1\r\n*2\r\n$1\r\ns\r\n*1\r\n*4\r\n$3\r\n1-0\r\n").await;
+}
+
+#[tokio::test]
 async fn a_read_of_streams_that_is_wrong_does_not_wait() {
     let server = start().await;
     let mut client = server.connect().await;
     client.send("XREAD BLOCK 0 STREAMS s $ x\r\n").await;
-    assert!(client.line().await.starts_with("-ERR Unbalanced XREAD list of streams"));
+    assert!(client.line().await.starts_with("-ERR Unbalanced 'xread' list of streams"));
 }
 
 /// The key changed after the server had looked up its last id.
@@ -372,8 +383,8 @@ async fn a_consumer_learns_that_its_stream_or_group_is_gone() {
     let server = start().await;
     let mut writer = server.connect().await;
     for (change, error) in [
-        (&["DEL", "s"][..], "-UNBLOCKED the stream key no longer exists"),
-        (&["SET", "s", "x"], "-UNBLOCKED the stream key no longer exists"),
+        (&["DEL", "s"][..], "-NOGROUP No such key 's' or consumer group 'g'"),
+        (&["SET", "s", "x"], "-WRONGTYPE"),
         (&["XGROUP", "DESTROY", "s", "g"], "-NOGROUP No such key 's' or consumer group 'g'"),
     ] {
         writer.send("DEL s\r\nXGROUP CREATE s g $ MKSTREAM\r\n").await;

@@ -14,7 +14,7 @@ mod users;
 
 use pontoon_swarm::{Generator, Shape, Target, Words, seeds};
 use redis::{Protocol, RedisServer, Session};
-use sequence::{is_comparable, is_one_of, shrink, transcript};
+use sequence::{claims, is_comparable, is_one_of, shrink, transcript};
 use support::{Cluster, proxy::Proxy};
 
 /// Commands that aren't compared in transactions, besides those with replies in any order: they
@@ -63,8 +63,9 @@ fn draw_sequence(generator: &mut Generator) -> Vec<Words> {
         }
     }
     if requests.iter().any(|request| is_one_of(request, &["MULTI"])) {
-        requests
-            .retain(|request| !is_one_of(request, &NOT_IN_TRANSACTIONS) && !sequence::is_unordered(request));
+        requests.retain(|request| {
+            !is_one_of(request, &NOT_IN_TRANSACTIONS) && !claims(request) && !sequence::is_unordered(request)
+        });
     }
     requests
 }

@@ -5,7 +5,7 @@ use std::fmt::Write;
 
 use pontoon_swarm::{Generator, Rng, Words};
 
-use crate::sequence::{is_comparable, is_one_of, is_unordered};
+use crate::sequence::{claims, is_comparable, is_one_of, is_unordered};
 
 /// Commands that scripts don't execute, besides those with replies in any order: they are about the
 /// connection, reply times, or have subcommands, which Redis checks earlier there. Redis counts
@@ -37,7 +37,7 @@ pub(crate) fn eval(generator: &mut Generator) -> Words {
 fn arguments(generator: &mut Generator) -> String {
     loop {
         let request = generator.command();
-        let is_left_out = is_one_of(&request, &NOT_IN_SCRIPTS) || is_unordered(&request);
+        let is_left_out = is_one_of(&request, &NOT_IN_SCRIPTS) || is_unordered(&request) || claims(&request);
         if !is_left_out && is_comparable(&request) && request.len() <= ARGUMENTS_MAX {
             return request.iter().map(|argument| literal(argument)).collect::<Vec<_>>().join(", ");
         }

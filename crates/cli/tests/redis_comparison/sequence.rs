@@ -19,6 +19,11 @@ pub(crate) fn is_one_of(request: &Words, names: &[&str]) -> bool {
     names.iter().any(|name| request[0].eq_ignore_ascii_case(name.as_bytes()))
 }
 
+/// Whether the request may be an `XREADGROUP` with `CLAIM`, whose reply has idle times.
+pub(crate) fn claims(request: &Words) -> bool {
+    request.iter().any(|argument| argument.eq_ignore_ascii_case(b"CLAIM"))
+}
+
 /// Whether the parts of the reply may come in any order.
 pub(crate) fn is_unordered(request: &Words) -> bool {
     is_one_of(request, &UNORDERED) || is_one_of(request, &ORDERED_IF_SMALL)
@@ -60,7 +65,9 @@ pub(crate) fn are_alike(requests: &[Words], redis: &[Vec<u8>], pontoon: &[Vec<u8
         () if with_doubles_by_value(redis) == with_doubles_by_value(pontoon) => true,
         () if is_tiny && is_one_of(request, &ORDERED_IF_SMALL) => false,
         () if is_unordered(request) => sorted_lines(redis) == sorted_lines(pontoon),
-        () if is_one_of(request, &DELIVERIES) => without_times(redis) == without_times(pontoon),
+        () if is_one_of(request, &DELIVERIES) || claims(request) => {
+            without_times(redis) == without_times(pontoon)
+        }
         () if is_one_of(request, &REMAINING) => {
             let tolerance = if is_one_of(request, &["TTL"]) { 2 } else { 2_000 };
             let times = integer(redis).zip(integer(pontoon));
@@ -87,9 +94,15 @@ fn without_times(reply: &[u8]) -> Vec<&[u8]> {
         let is_named = *at > 0
             && matches!(
                 lines[at - 1],
-                b"idle\r" | b"seen-time\r" | b"radix-tree-keys\r" | b"radix-tree-nodes\r"
+                b"idle\r"
+                    | b"inactive\r"
+                    | b"seen-time\r"
+                    | b"active-time\r"
+                    | b"radix-tree-keys\r"
+                    | b"radix-tree-nodes\r"
             );
-        is_number(*at) && (is_named || is_number(at + 1))
+        // -1 stands for *never*.
+        is_number(*at) && lines[*at] != b":-1\r" && (is_named || is_number(at + 1))
     };
     (0..lines.len()).filter(|at| !is_time(at)).map(|at| lines[at]).collect()
 }

@@ -47,6 +47,9 @@ struct Client {
     /// Whether this client must check for data again. Its current check may have missed a write.
     has_turn: bool,
     is_idle: bool,
+    /// Whether this client gets its queues' turns even while it looks. Each call of a consumer
+    /// writes its stream, so a new consumer would otherwise overtake the one that it has woken.
+    keeps_turn: bool,
 }
 
 /// Clients in order of arrival.
@@ -86,7 +89,8 @@ impl BlockedClients {
             state.queues.entry(queue.clone()).or_default().clients.insert(number);
         }
         let queues = queues.into_iter().collect();
-        state.clients.insert(number, Client { queues, waker, has_turn: false, is_idle: false });
+        let keeps_turn = sources.iter().any(|source| source.is_group);
+        state.clients.insert(number, Client { queues, waker, has_turn: false, is_idle: false, keeps_turn });
         self.count.fetch_add(1, Ordering::SeqCst);
         BlockedClient { blocked: self.clone(), number }
     }
@@ -117,9 +121,11 @@ impl BlockedClients {
 
 impl State {
     /// Makes the first idle client of a queue check for data, and returns the client. If no client
-    /// is idle, the queue's first client checks again after its current check.
+    /// is idle, or the first one keeps its turn, that one checks again after its current check.
     fn give_turn(&mut self, queue: &QueueKey) -> Option<Number> {
-        let next = self.queues.get(queue).and_then(|queue| queue.idle.first().or(queue.clients.first()));
+        let Queue { clients, idle } = self.queues.get(queue)?;
+        let keeps_turn = clients.first().is_some_and(|first| self.clients[first].keeps_turn);
+        let next = idle.first().filter(|_| !keeps_turn).or(clients.first());
         next.copied().inspect(|number| self.look(*number))
     }
 
@@ -155,6 +161,11 @@ impl BlockedClient {
         let has_turn = std::mem::take(&mut state.client(self.number).has_turn);
         state.set_idle(self.number, !has_turn);
         has_turn
+    }
+
+    /// Counts the client as looking, so that the next client looks when this one leaves.
+    pub(crate) fn stop_idling(&self) {
+        self.blocked.state.lock().set_idle(self.number, false);
     }
 
     /// Makes more clients check for data: those that wait for the same source, up to one client per

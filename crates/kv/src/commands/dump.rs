@@ -3,7 +3,7 @@
 //!
 //! Unlike Redis, `DUMP` packs only the entries of streams, and not the elements of other small
 //! collections. Redis 7.0 and later versions can read the result. A hash whose fields have
-//! deadlines needs Redis 7.4.
+//! deadlines needs Redis 7.4, and a stream needs the version that has its features.
 
 mod elements;
 mod hashes;

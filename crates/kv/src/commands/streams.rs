@@ -3,8 +3,11 @@
 mod arguments;
 mod claims;
 mod groups;
+mod idempotence;
 pub(super) mod info;
 mod reads;
+mod removals;
+mod waiting;
 
 use std::ops::RangeInclusive;
 
@@ -14,7 +17,7 @@ use self::arguments::{NewId, Options, parse_id, parse_range};
 use crate::{
     Call, CommandError, Failure, Reply,
     data::{
-        collection::{Direction, Kind, Stream, StreamId},
+        collection::{Direction, Group, Kind, Stream, StreamId},
         record::Value,
     },
     exec::{call::OpenKey, spec::*},
@@ -37,10 +40,10 @@ pub(crate) const SPECS: &[Spec] = &[
     spec(278, "xsetid", -3, WRITES.and(DENYOOM).and(FAST), FIRST, Writes("xsetid"), xsetid)
         .summary("Sets the id that new entries must exceed"),
     spec(279, "xread", -4, RETURNS, Keys::Streams, Reads, reads::xread)
-        .blocks(reads::block)
+        .blocks(waiting::block)
         .summary("Returns the entries of several streams after an id"),
     spec(280, "xreadgroup", -7, WRITES.and(RETURNS_VALUES), Keys::Streams, Reads, reads::xreadgroup)
-        .blocks(reads::block)
+        .blocks(waiting::block)
         .summary("Returns entries that no other consumer of the group gets"),
     container(281, "xgroup", WRITES, groups::XGROUP)
         .summary("Manages consumer groups: XGROUP CREATE | SETID | DESTROY | CREATECONSUMER | DELCONSUMER"),
@@ -63,10 +66,21 @@ pub(crate) const SPECS: &[Spec] = &[
     container(286, "xinfo", READS, info::XINFO)
         .summary("Describes a stream: XINFO STREAM | GROUPS | CONSUMERS"),
     XLASTID,
+    XREADY,
+    spec(289, "xdelex", -5, WRITES.and(FAST), FIRST, Writes("xdel"), removals::xdelex)
+        .summary("Removes entries by id, with regard to the groups that need them"),
+    spec(290, "xackdel", -6, WRITES.and(FAST), FIRST, Writes("xdel"), removals::xackdel)
+        .summary("Acknowledges entries, and removes them"),
+    spec(291, "xnack", -7, WRITES.and(FAST), FIRST, Writes(BY_FUNCTION), claims::xnack)
+        .summary("Releases pending entries, so that any consumer can claim them at once"),
+    spec(292, "xcfgset", -2, WRITES.and(FAST), FIRST, Writes(BY_FUNCTION), idempotence::xcfgset)
+        .summary("Sets how many idempotent ids a stream remembers, and for how long"),
 ];
 
-const XLASTID: Spec = spec(287, "xlastid", -2, READS.and(FAST).and(INTERNAL), ALL, Reads, reads::xlastid)
+const XLASTID: Spec = spec(287, "xlastid", -2, READS.and(FAST).and(INTERNAL), ALL, Reads, waiting::xlastid)
     .summary("Returns the last id of each stream, which is what $ means in XREAD");
+const XREADY: Spec = spec(288, "xready", -7, READS.and(INTERNAL), Keys::Streams, Reads, waiting::xready)
+    .summary("Returns whether or when an XREADGROUP with these arguments finds entries");
 
 const NO_SUCH_KEY: CommandError = CommandError::new("ERR no such key");
 
@@ -92,6 +106,26 @@ fn no_such_group(key: &[u8], group: &[u8]) -> String {
     format!("NOGROUP No such key '{key}' or consumer group '{group}'")
 }
 
+/// Maximum number of entries that one command delivers or claims. Each delivery changes several
+/// pages, so more entries would be too much work for one command.
+fn delivered_max(call: &Call) -> u64 {
+    /// Upper bound for the steps of one delivery, in a group with millions of pending entries.
+    const DELIVERY_STEPS: u64 = 100;
+    (call.steps_max().0 / DELIVERY_STEPS).min(10_000)
+}
+
+/// Returns the group that an `XREADGROUP` names.
+fn group_of_read(
+    call: &mut Call,
+    stream: Option<&Stream>,
+    key: &[u8],
+    name: &[u8],
+) -> Result<Group, Failure> {
+    let group = stream.map_or(Ok(None), |stream| stream.group(call, name))?;
+    let missing = || format!("{} in XREADGROUP with GROUP option", no_such_group(key, name));
+    Ok(group.ok_or_else(|| CommandError::from(missing()))?)
+}
+
 fn id_reply(call: &mut Call, id: StreamId) -> Result<Reply, Failure> {
     call.text(id.to_string().into())
 }
@@ -102,7 +136,8 @@ fn entry_reply(call: &mut Call, id: StreamId, fields: Vec<Bytes>) -> Result<Repl
     Ok(Reply::Array(vec![id_reply(call, id)?, Reply::Array(fields?)]))
 }
 
-/// `XADD key [NOMKSTREAM] [MAXLEN|MINID [=|~] threshold [LIMIT count]] *|id field value...`
+/// `XADD key [NOMKSTREAM] [KEEPREF|DELREF|ACKED] [IDMPAUTO producer|IDMP producer name]
+/// [MAXLEN|MINID [=|~] threshold [LIMIT count]] *|id field value...`
 fn xadd(call: &mut Call) -> Result<Reply, Failure> {
     let args = call.args();
     let options = Options::parse(&args[1..], true)?;
@@ -117,8 +152,18 @@ fn xadd(call: &mut Call) -> Result<Reply, Failure> {
     if options.must_exist && !opened.exists() {
         return Ok(Reply::Nil);
     }
+    let idempotent_id = options.producer.map(|producer| producer.id(call, fields)).transpose()?;
+    if let Some(idempotent_id) = &idempotent_id
+        && let Some(id) = idempotence::find_duplicate(call, &mut stream, idempotent_id)?
+    {
+        call.save_unseen(opened, stream.close())?;
+        return Ok(Reply::Bytes(id.to_string().into()));
+    }
     let id = id.choose(stream.history.last_id, call.clock().unix_ms(call.now()))?;
     stream.add(call, id, fields)?;
+    if let Some(idempotent_id) = &idempotent_id {
+        idempotence::remember(call, &mut stream, idempotent_id, id)?;
+    }
     let trimmed = options.trim.map_or(Ok(0), |trim| trim.apply(call, &mut stream))?;
     call.save(opened, stream.close())?;
     if trimmed > 0 {
@@ -190,7 +235,7 @@ fn xdel(call: &mut Call) -> Result<Reply, Failure> {
     Ok(Reply::Integer(removed))
 }
 
-/// `XTRIM key MAXLEN|MINID [=|~] threshold [LIMIT count]`
+/// `XTRIM key MAXLEN|MINID [=|~] threshold [LIMIT count] [KEEPREF|DELREF|ACKED]`
 fn xtrim(call: &mut Call) -> Result<Reply, Failure> {
     let args = call.args();
     let options = Options::parse(&args[1..], false)?;
@@ -230,6 +275,10 @@ fn xsetid(call: &mut Call) -> Result<Reply, Failure> {
     let (opened, mut stream) = open(call, &args[0])?;
     if !opened.exists() {
         return Err(NO_SUCH_KEY.into());
+    }
+    if last_id < stream.history.max_deleted_id {
+        let text = "ERR The ID specified in XSETID is smaller than current max_deleted_entry_id";
+        return Err(CommandError::new(text).into());
     }
     if stream.end_id(call, Direction::Backward)?.is_some_and(|last| last_id < last) {
         let text = "ERR The ID specified in XSETID is smaller than the target stream top item";

@@ -13,12 +13,11 @@
 //! | stream | [`stream`] | fields and values, by id |
 //!
 //! If a sorted set has more than one page, a second tree maps each member to its score. A stream
-//! always has a second tree, with its consumer groups: [`groups`]. A hash has one while any of its
-//! fields has a deadline. A sparse string is a tree, too, but no collection: [`bitmap`].
+//! always has a second tree, with its consumer groups and idempotent ids. A hash has one while any
+//! of its fields has a deadline. A sparse string is a tree, too, but no collection: [`bitmap`].
 
 mod bitmap;
 mod check;
-mod groups;
 mod hash;
 mod list;
 mod member;
@@ -35,14 +34,13 @@ use bytes::{BufMut, Bytes};
 use self::check::{Check, Order};
 pub(crate) use self::{
     bitmap::{Bitmap, VisitPart},
-    groups::{Consumer, Group, Pending},
     hash::{FieldDeadlines, Hash},
     list::List,
     page::Entry,
     pages::Pages,
     records::{Record, Records},
     sorted_set::SortedSet,
-    stream::{History, Stream, StreamId, next_count},
+    stream::{Consumer, Group, History, Idempotence, IdempotentId, Pending, Stream, StreamId, next_count},
     table::Table,
     tree::Direction,
 };
@@ -99,8 +97,8 @@ pub(crate) struct Collection {
     /// Root page of the tree.
     pub(crate) root: Bytes,
     /// Sorted set: root page of the second tree, if there is one. Stream: history, and root page of
-    /// the tree with the consumer groups. Hash: [`FieldDeadlines`] and root page of the second
-    /// tree, if a field has a deadline. Other types: empty.
+    /// the second tree. Hash: [`FieldDeadlines`] and root page of the second tree, if a field has a
+    /// deadline. Other types: empty.
     pub(crate) rest: Bytes,
 }
 
@@ -184,7 +182,7 @@ impl Collection {
             return Err(damaged("a collection", "it is empty"));
         }
         if self.kind == Kind::Stream {
-            groups::verify(&mut check, &self.rest)?;
+            stream::verify(&mut check, &self.rest)?;
         } else if self.kind == Kind::Hash {
             hash::verify(&mut check, &self.rest, len)?;
         } else if !self.rest.is_empty() && check.tree(&self.rest, Order::Keys, &mut |_| ())? != len {

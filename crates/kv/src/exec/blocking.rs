@@ -2,8 +2,8 @@
 //!
 //! A command such as `BLPOP` never waits in the log. A log entry contains a single attempt, which
 //! replies nil if all keys are empty. The client's server does the waiting, as the command's
-//! [`BlockingCall`] describes. For lists and sorted sets, the server proposes an attempt only when
-//! a read has found elements. So a waiting client costs no log entries.
+//! [`BlockingCall`] describes. For lists, sorted sets and consumer groups, the server repeats an
+//! attempt only when a read has found elements. So waiting costs no log entries.
 
 use bytes::Bytes;
 
@@ -32,10 +32,14 @@ pub struct Source {
     /// queue, with an empty name. A stream has a queue for each consumer group. `None`: the client
     /// only reads, and needs no turn.
     pub queue: Option<Bytes>,
-    /// Command that counts the available elements. `None`: make the attempt at once.
+    /// Command that counts the available elements. If there are none, but time alone will bring
+    /// one, the reply has a [`delay_ms`] instead. `None`: make the attempt at once.
     pub available: Option<Command>,
     /// Command that takes or reads the data. Its reply is nil if another client was faster.
     pub attempt: Command,
+    /// Whether the client is a consumer of a group. Then its first attempt comes before any count,
+    /// because the group records it even without data. And any error of a count ends the wait.
+    pub is_group: bool,
 }
 
 impl BlockingCall {
@@ -74,11 +78,28 @@ impl Source {
     /// Elements of one key. `available` counts them, and `attempt` takes them.
     pub(crate) fn elements(available: Command, attempt: Command) -> Source {
         let store_key = sole_key(&available).expect("a command that counts elements reads one key");
-        Source { store_keys: vec![store_key], queue: Some(Bytes::new()), available: Some(available), attempt }
+        let (queue, available) = (Some(Bytes::new()), Some(available));
+        Source { store_keys: vec![store_key], queue, available, attempt, is_group: false }
     }
 }
 
 /// Whether an attempt has found no data.
 pub fn found_nothing(reply: &Reply) -> bool {
     matches!(reply, Reply::Nil | Reply::NullArray)
+}
+
+/// Returns the reply of [`Source::available`] that asks for an attempt in this many milliseconds.
+pub(crate) fn due_in(ms: u64) -> Reply {
+    Reply::Array(vec![Reply::length(ms)])
+}
+
+/// Milliseconds after which an attempt is due, if this reply of [`Source::available`] asks for one.
+pub fn delay_ms(count: &Reply) -> Option<u64> {
+    match count {
+        Reply::Array(parts) => match parts[..] {
+            [Reply::Integer(ms)] => u64::try_from(ms).ok(),
+            _ => None,
+        },
+        _ => None,
+    }
 }

@@ -37,11 +37,23 @@ const WORDS: &str = "\
     u8,i64,u63,LOAD,EXISTS,FLUSH,ENCODING,FREQ,*,[a-c]*,?\\,BY,#,*->a,LIMIT,ALPHA,DESC,\
     STORE,STOREDIST,FROMMEMBER,FROMLONLAT,BYRADIUS,BYBOX,km,ANY,WITHDIST,WITHHASH,WITHCOORD,\
     HYLL\x01\0\0\0\0\0\0\0\0\0\0\0\x7f\x7f,STREAMS,GROUP,MAXLEN,MINID,~,FORCE,JUSTID,$,-,+,\
-    IFEQ,IFNE,IFDEQ,IFDNE,BYINT,BYFLOAT,LBOUND,UBOUND,SATURATE,ENX,DIFF,DIFF1,ANDOR,ONE,FIELDS,FNX,FXX,NOVALUES";
+    IFEQ,IFNE,IFDEQ,IFDNE,BYINT,BYFLOAT,LBOUND,UBOUND,SATURATE,ENX,DIFF,DIFF1,ANDOR,ONE,FIELDS,FNX,FXX,NOVALUES,\
+    IDS,DELREF,ACKED,CLAIM,IDMP,IDMPAUTO,IDMP-MAXSIZE,IDMP-DURATION,SILENT,FATAL,RETRYCOUNT";
 
 /// Arguments of `XGROUP` that random choices would rarely combine.
 const GROUP: [&str; 5] = ["CREATE", "a", "b", "0", "MKSTREAM"];
 const READ_BY_GROUP: [&str; 6] = ["GROUP", "b", "c", "STREAMS", "a", ">"];
+
+/// Beginnings of other commands on the stream and the group above. Each ends with a number.
+const ON_STREAM: [(&str, &str); 7] = [
+    ("xadd", "a IDMPAUTO p ACKED MAXLEN 2 * f"),
+    ("xtrim", "a DELREF MAXLEN"),
+    ("xreadgroup", "GROUP b d CLAIM 1 STREAMS a a >"),
+    ("xdelex", "a DELREF IDS 1"),
+    ("xackdel", "a b ACKED IDS 1"),
+    ("xnack", "a b SILENT FORCE IDS 1"),
+    ("xcfgset", "a IDMP-MAXSIZE"),
+];
 
 /// A library whose function runs the command in its arguments.
 const LIBRARY: [&str; 3] = [
@@ -149,6 +161,11 @@ fn words(choices: &mut Choices<'_>, may_nest: bool) -> Vec<Bytes> {
             let count = 1 + choices.below(3);
             words.extend(["FIELDS".into(), count.to_string().into()]);
             words.extend((0..count << u8::from(spec.name == "hsetex")).map(|_| argument(choices, false)));
+        }
+        name if ON_STREAM.iter().any(|(own, _)| *own == name) && choices.below(2) == 0 => {
+            let own = ON_STREAM.iter().filter(|(own, _)| *own == name);
+            words.extend(own.flat_map(|(_, line)| line.split(' ')).map(Bytes::from));
+            words.push(choices.below(4).to_string().into());
         }
         _ => {
             let spec = match spec.subcommands() {

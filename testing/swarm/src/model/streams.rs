@@ -1,6 +1,6 @@
 //! Commands on streams and their consumer groups.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use pontoon_kv::Reply;
@@ -19,8 +19,8 @@ pub(super) struct Stream {
 #[derive(Debug, Clone, PartialEq)]
 struct Group {
     last_id: Id,
-    /// Consumer and number of deliveries of each pending entry.
-    pending: BTreeMap<Id, (Bytes, i64)>,
+    /// Consumer and number of deliveries of each pending entry. A released entry has no consumer.
+    pending: BTreeMap<Id, (Option<Bytes>, i64)>,
 }
 
 impl Call<'_> {
@@ -37,13 +37,22 @@ impl Call<'_> {
         };
         let most = self.option(3, "COUNT").map_or(Ok(usize::MAX), |most| parse(&most[0]));
         let is_pending = !self.has(3, "NOACK");
+        let (min_idle, reply) = (self.option(3, "CLAIM").and_then(<[_]>::first).cloned(), self.reply);
         let Some(Value::Stream(stream)) = self.keys().get_mut(key).map(|key| &mut key.value) else {
             return Err(NoReply::NoOpinion);
         };
         match (name, args) {
             ("xgroup", [subcommand, _, group, rest @ ..]) => stream.manage(subcommand, group, rest),
             ("xreadgroup", [_, group, consumer, ..]) if !matches!(most, Ok(0)) => {
-                let found = stream.deliver(group, is_pending.then_some(consumer), most?)?;
+                let most = most?;
+                let mut found = match &min_idle {
+                    None => Vec::new(),
+                    Some(ms) if ms == "0" => stream.claim(group, consumer, most, reply)?,
+                    Some(_) => return Err(NoReply::NoOpinion),
+                };
+                let new = stream.deliver(group, is_pending.then_some(consumer), most - found.len())?;
+                let numbers = if min_idle.is_some() { vec![count(0); 2] } else { Vec::new() };
+                found.extend(new.iter().map(|entry| Reply::Array([items(entry), &numbers[..]].concat())));
                 let streams = vec![(Reply::Bytes(key.clone()), Reply::Array(found.clone()))];
                 Ok(if found.is_empty() { Reply::NullArray } else { Reply::Streams(streams) })
             }
@@ -86,6 +95,41 @@ impl Stream {
                 self.entries.retain(|id, _| first.is_some_and(|first| *id >= first));
                 count(len - self.entries.len())
             }
+            ("xtrim", [option, by, threshold]) if is(by, "MAXLEN") || is(by, "MINID") => {
+                let (len_max, end) = match is(by, "MINID") {
+                    true => (0, parse_id(threshold, 0)?),
+                    false => (parse(threshold)?, (u64::MAX, u64::MAX)),
+                };
+                for id in self.entries.range(..end).map(|(id, _)| *id).collect::<Vec<_>>() {
+                    if self.entries.len() > len_max {
+                        self.remove(id, option);
+                    }
+                }
+                count(len - self.entries.len())
+            }
+            ("xdelex", [option, word, _, ids @ ..]) if is(word, "IDS") => Reply::Array(
+                parse_ids(ids)?.into_iter().map(|id| Reply::Integer(self.remove(id, option))).collect(),
+            ),
+            ("xackdel", [group, option, word, _, ids @ ..])
+                if is(word, "IDS") && self.groups.contains_key(group) =>
+            {
+                let replies = parse_ids(ids)?.into_iter().map(|id| {
+                    let was_pending = self.groups.get_mut(group).unwrap().pending.remove(&id).is_some();
+                    Reply::Integer(if was_pending { self.remove(id, option).abs() } else { -1 })
+                });
+                Reply::Array(replies.collect())
+            }
+            ("xnack", [group, mode, word, _, ids @ ..]) if is(word, "IDS") => {
+                let pending = &mut self.groups.get_mut(group).ok_or(NoReply::Error)?.pending;
+                let mut released = 0;
+                for id in parse_ids(ids)? {
+                    let Some((consumer, deliveries)) = pending.get_mut(&id) else { continue };
+                    let lowered = (*deliveries - i64::from(is(mode, "SILENT"))).max(0);
+                    (*consumer, *deliveries) = (None, if is(mode, "FATAL") { i64::MAX } else { lowered });
+                    released += 1;
+                }
+                count(released)
+            }
             ("xack", [group, ids @ ..]) => {
                 let pending = &mut self.groups.get_mut(group).ok_or(NoReply::NoOpinion)?.pending;
                 count(parse_ids(ids)?.iter().filter_map(|id| pending.remove(id)).count())
@@ -97,7 +141,7 @@ impl Stream {
                     if let (Some((_, deliveries)), Some(found)) =
                         (pending.remove(&id), self.entries.get_key_value(&id))
                     {
-                        pending.insert(id, (consumer.clone(), deliveries + 1));
+                        pending.insert(id, (Some(consumer.clone()), deliveries.saturating_add(1)));
                         claimed.push(entry(found));
                     }
                 }
@@ -105,6 +149,47 @@ impl Stream {
             }
             _ => return Err(NoReply::NoOpinion),
         })
+    }
+
+    /// Removes an entry as `XDELEX` does with this option, and returns its reply.
+    fn remove(&mut self, id: Id, option: &[u8]) -> i64 {
+        let is_needed = |group: &Group| group.last_id < id || group.pending.contains_key(&id);
+        if is(option, "ACKED") && self.groups.values().any(is_needed) {
+            return 2;
+        }
+        for group in self.groups.values_mut().filter(|_| is(option, "DELREF")) {
+            group.pending.remove(&id);
+        }
+        if self.entries.remove(&id).is_some() { 1 } else { -1 }
+    }
+
+    /// Gives up to `most` pending entries to a consumer, as `CLAIM 0` does. The model knows no
+    /// times of deliveries, so it takes the order and the idle times from the actual reply.
+    fn claim(
+        &mut self,
+        group: &Bytes,
+        consumer: &Bytes,
+        most: usize,
+        reply: &Reply,
+    ) -> Result<Vec<Reply>, NoReply> {
+        let pending = &mut self.groups.get_mut(group).ok_or(NoReply::Error)?.pending;
+        let mut left = pending.clone();
+        left.retain(|id, _| self.entries.contains_key(id));
+        let actual = if let Reply::Streams(streams) = reply { items(&streams[0].1) } else { &[] };
+        let mut claimed = Vec::new();
+        for at in 0..most.min(left.len()) {
+            let parts = items(actual.get(at).expect("CLAIM 0 takes any pending entry"));
+            let id = parse_id(bytes(&parts[0]), 0)?;
+            let (owner, deliveries) = left.remove(&id).expect("a claimed entry was pending");
+            assert!(
+                owner.is_none() || left.values().all(|(owner, _)| owner.is_some()),
+                "released come first"
+            );
+            pending.insert(id, (Some(consumer.clone()), deliveries.saturating_add(1)));
+            let numbers = [parts[2].clone(), Reply::Integer(deliveries)];
+            claimed.push(Reply::Array([items(&entry((&id, &self.entries[&id]))), &numbers[..]].concat()));
+        }
+        Ok(claimed)
     }
 
     /// `XGROUP subcommand key group args...`
@@ -117,7 +202,9 @@ impl Stream {
             }
             (Some(group), [id]) if is(subcommand, "SETID") => group.last_id = parse_id(id, 0)?,
             (Some(group), [consumer]) if is(subcommand, "DELCONSUMER") => {
-                return Ok(count(group.pending.extract_if(.., |_, (owner, _)| owner == consumer).count()));
+                return Ok(count(
+                    group.pending.extract_if(.., |_, (owner, _)| owner.as_ref() == Some(consumer)).count(),
+                ));
             }
             (_, []) if is(subcommand, "DESTROY") => return Ok(count(self.groups.remove(name).iter().len())),
             _ => return Err(NoReply::NoOpinion),
@@ -136,7 +223,7 @@ impl Stream {
         let found: Vec<_> = self.entries.iter().filter(|(id, _)| **id > group.last_id).take(most).collect();
         for (id, _) in &found {
             group.last_id = **id;
-            group.pending.extend(consumer.map(|consumer| (**id, (consumer.clone(), 1))));
+            group.pending.extend(consumer.map(|consumer| (**id, (Some(consumer.clone()), 1))));
         }
         Ok(found.into_iter().map(entry).collect())
     }
@@ -149,9 +236,14 @@ impl Stream {
             .map(items)
             .map(|entry| (id(&entry[0]), items(&entry[1]).iter().map(bytes).cloned().collect()));
         let groups = items(field(info, "groups")).iter().map(|group| {
+            let consumers = items(field(group, "consumers")).iter();
+            let owned: BTreeSet<Id> = consumers
+                .flat_map(|consumer| items(field(consumer, "pending")))
+                .map(|own| id(&items(own)[0]))
+                .collect();
             let pending = items(field(group, "pending")).iter().map(items).map(|pending| match pending {
                 [at, consumer, _, Reply::Integer(deliveries)] => {
-                    (id(at), (bytes(consumer).clone(), *deliveries))
+                    (id(at), (owned.contains(&id(at)).then(|| bytes(consumer).clone()), *deliveries))
                 }
                 _ => panic!("{pending:?} is no pending entry"),
             });

@@ -1,7 +1,7 @@
 //! Converts streams to and from payloads of `DUMP`: listpacks with entries, ids and counts of the
-//! whole stream, and consumer groups.
+//! whole stream, consumer groups, and idempotent ids.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
@@ -14,13 +14,25 @@ use super::{
 use crate::{
     Call, ClusterTime, CommandError, Failure,
     commands::streams::info::Positions,
-    data::collection::{Collection, Direction, History, Pending, Stream, StreamId},
+    data::collection::{
+        Collection, Direction, Group, History, Idempotence, IdempotentId, Pending, Stream, StreamId,
+    },
     redis::numbers::parse_integer,
 };
 
-/// Types of streams in Redis 5.0, 7.0 and 7.2.
-pub(super) const TYPES: [u8; 3] = [15, STREAM, 21];
-pub(super) const STREAM: u8 = 19;
+/// Types of streams, from that of Redis 5.0 on. Each adds something to the one before.
+pub(super) const TYPES: [u8; 5] = [15, WITH_COUNTS, WITH_ACTIVITY, WITH_PRODUCERS, WITH_RELEASED];
+/// Redis 7.0: the numbers of entries that were added and read.
+const WITH_COUNTS: u8 = 19;
+/// Redis 7.2: when each consumer last got entries.
+const WITH_ACTIVITY: u8 = 21;
+/// Redis 8.6: idempotent ids.
+const WITH_PRODUCERS: u8 = 26;
+/// Redis 8.8: released entries.
+const WITH_RELEASED: u8 = 27;
+
+/// Stands for the time of the last activity of a consumer that has had none.
+const NEVER: u64 = u64::MAX;
 
 /// Flag: the entry has the same field names as the first entry of its listpack.
 const SAME_FIELDS: i64 = 2;
@@ -42,12 +54,12 @@ pub(super) fn restore(call: &mut Call, type_of_value: u8, mut input: Input) -> R
     }
     let (len, last_id) = (input.length()? as u64, read_id(&mut input)?);
     let mut history = History { last_id, entries_added: len, max_deleted_id: StreamId::ZERO };
-    if type_of_value >= STREAM {
+    if type_of_value >= WITH_COUNTS {
         read_id(&mut input)?; // the first entry
         history.max_deleted_id = read_id(&mut input)?;
         history.entries_added = count(&mut input)?;
     }
-    // `max_deleted_id` may exceed `last_id`, because `XSETID` can lower the latter.
+    // `max_deleted_id` may exceed `last_id`, because `XSETID` of Redis 7.0 can lower that.
     if stream.len() != len || stream.history.last_id > last_id || history.entries_added < len {
         return Err(BAD_FORMAT.into());
     }
@@ -56,17 +68,20 @@ pub(super) fn restore(call: &mut Call, type_of_value: u8, mut input: Input) -> R
     for _ in 0..input.length()? {
         let (name, last_id) = (input.text(call)?, read_id(&mut input)?);
         let entries_read = match type_of_value {
-            STREAM.. => match input.length()? as u64 {
+            WITH_COUNTS.. => match input.length()? as u64 {
                 u64::MAX => None, // it's unknown
                 read => Some(checked_count(read)?),
             },
-            _ => positions.count_read(None, last_id),
+            _ => positions.count_to(last_id),
         };
         if stream.group(call, &name)?.is_some() {
             return Err(BAD_FORMAT.into());
         }
         stream.create_group(call, &name, last_id, entries_read)?;
         restore_consumers(call, &mut stream, &name, type_of_value, &mut input)?;
+    }
+    if type_of_value >= WITH_PRODUCERS {
+        restore_producers(call, &mut stream, &mut input)?;
     }
     input.finish()?;
     Ok(stream.close())
@@ -120,26 +135,79 @@ fn restore_consumers(
     input: &mut Input,
 ) -> Result<(), Failure> {
     let group = stream.group(call, group)?.expect("the group was created");
-    let mut deliveries = BTreeMap::new();
+    let (mut unowned, mut owned) = (BTreeMap::new(), BTreeMap::new());
     for _ in 0..input.length()? {
-        let id = StreamId(u128::from_be_bytes(input.array()?));
-        let delivered_ms = call.clock().cluster_time(u64::from_le_bytes(input.array()?)).min(call.now()).0;
-        deliveries.insert(id, (delivered_ms, count(input)?));
+        let id = read_key(input)?;
+        let delivered_ms = past_time(call, u64::from_le_bytes(input.array()?));
+        unowned.insert(id, Pending { consumer: None, delivered_ms, deliveries: count(input)? });
     }
     for _ in 0..input.length()? {
-        let name = input.text(call)?;
-        input.take(if type_of_value > STREAM { 16 } else { 8 })?; // when the consumer was active
+        let (name, seen) = (input.text(call)?, u64::from_le_bytes(input.array()?));
+        let active = if type_of_value >= WITH_ACTIVITY { u64::from_le_bytes(input.array()?) } else { seen };
         if stream.consumer(call, &group, &name)?.is_some() {
             return Err(BAD_FORMAT.into());
         }
-        let consumer = stream.create_consumer(call, &group, &name)?.number;
+        let (seen_ms, active_ms) =
+            (past_time(call, seen), (active != NEVER).then(|| past_time(call, active)));
+        let consumer = Some(stream.create_consumer(call, &group, &name, seen_ms, active_ms)?);
         for _ in 0..input.length()? {
-            let id = StreamId(u128::from_be_bytes(input.array()?));
-            let (delivered_ms, deliveries) = deliveries.remove(&id).ok_or(BAD_FORMAT)?;
-            stream.put_pending(call, &group, id, &Pending { consumer, delivered_ms, deliveries })?;
+            let (id, pending) = unowned.remove_entry(&read_key(input)?).ok_or(BAD_FORMAT)?;
+            owned.insert(id, Pending { consumer, ..pending });
         }
     }
-    if deliveries.is_empty() { Ok(()) } else { Err(BAD_FORMAT.into()) }
+    owned.iter().try_for_each(|(id, pending)| stream.put_pending(call, &group, *id, pending))?;
+    let released = if type_of_value >= WITH_RELEASED { input.length()? } else { 0 };
+    for _ in 0..released {
+        let (id, pending) = unowned.remove_entry(&read_key(input)?).ok_or(BAD_FORMAT)?;
+        stream.put_pending(call, &group, id, &Pending::released(pending.deliveries))?;
+    }
+    if unowned.is_empty() { Ok(()) } else { Err(BAD_FORMAT.into()) }
+}
+
+fn restore_producers(call: &mut Call, stream: &mut Stream, input: &mut Input) -> Result<(), Failure> {
+    let mut settings =
+        Idempotence { duration_s: count(input)?, ids_max: count(input)?, ..Idempotence::DEFAULT };
+    if !(1..=Idempotence::DURATION_S_MAX).contains(&settings.duration_s)
+        || !(1..=Idempotence::IDS_MAX).contains(&settings.ids_max)
+    {
+        return Err(BAD_FORMAT.into());
+    }
+    let mut producers = BTreeSet::new();
+    for _ in 0..input.length()? {
+        let (producer, mut ids) = (input.text(call)?, Vec::new());
+        call.spend_on_hash(&producer)?;
+        if !producers.insert(producer.clone()) {
+            return Err(BAD_FORMAT.into());
+        }
+        for _ in 0..input.length()? {
+            call.spend(1)?;
+            ids.push((input.text(call)?, read_id(input)?));
+        }
+        // The payload has no time of an `XADD` other than the entry's id.
+        ids.sort_by_key(|(_, entry)| *entry);
+        for (name, entry) in ids {
+            let added_ms = past_time(call, entry.ms());
+            stream.remember(
+                call,
+                &settings,
+                &IdempotentId { producer: producer.clone(), name },
+                entry,
+                added_ms,
+            )?;
+        }
+    }
+    (settings.added, settings.duplicates) = (count(input)?, count(input)?);
+    if settings == Idempotence::DEFAULT { Ok(()) } else { stream.put_idempotence(call, &settings) }
+}
+
+/// Converts a Unix time to a cluster time that isn't in the future.
+fn past_time(call: &Call, unix_ms: u64) -> u64 {
+    call.clock().cluster_time(unix_ms).min(call.now()).0
+}
+
+/// Reads an id of 16 bytes.
+fn read_key(input: &mut Input) -> Result<StreamId, CommandError> {
+    Ok(StreamId(u128::from_be_bytes(input.array()?)))
 }
 
 /// Reads a count, which must be low enough for commands to increase it.
@@ -172,7 +240,7 @@ fn texts(call: &mut Call, input: &mut Input, per_group: usize) -> Result<Vec<Byt
     Ok((0..count).map(|_| text(input)).collect::<Result<_, _>>()?)
 }
 
-/// Converts a stream to a payload, in the format of Redis 7.0.
+/// Converts a stream to a payload, in the oldest format that loses nothing.
 pub(super) fn dump(call: &mut Call, collection: &Collection) -> Result<Vec<u8>, Failure> {
     let stream = Stream::open(collection)?;
     let (mut listpacks, mut count, mut entries, mut bytes) = (Vec::new(), 0, Vec::new(), 0);
@@ -189,7 +257,9 @@ pub(super) fn dump(call: &mut Call, collection: &Collection) -> Result<Vec<u8>, 
         put_entries(call, &mut listpacks, &entries)?;
         count += 1;
     }
-    let mut out = vec![STREAM];
+    let idempotence = stream.idempotence(call)?;
+    let type_of_value = oldest_type(call, &stream, &idempotence)?;
+    let mut out = vec![type_of_value];
     put_length(&mut out, count);
     out.append(&mut listpacks);
     let History { last_id, entries_added, max_deleted_id } = stream.history;
@@ -200,30 +270,88 @@ pub(super) fn dump(call: &mut Call, collection: &Collection) -> Result<Vec<u8>, 
     put_length(&mut out, stream.count_groups(call)?);
     stream.visit_groups(call, &mut |call, name, group| {
         put_text(call, &mut out, &name)?;
-        put_id(&mut out, group.last_id);
-        put_length(&mut out, group.entries_read.unwrap_or(u64::MAX));
-        put_length(&mut out, stream.count_pending(call, &group, None)?);
-        stream.visit_pending(call, &group, None, StreamId::ZERO, &mut |call, id, pending| {
+        put_group(call, &mut out, &stream, &group, type_of_value)
+    })?;
+    if type_of_value >= WITH_PRODUCERS {
+        put_producers(call, &mut out, &stream, &idempotence)?;
+    }
+    Ok(out)
+}
+
+/// Chooses the type of a payload. Older types reach more servers: Valkey reads none above
+/// [`WITH_ACTIVITY`].
+fn oldest_type(call: &mut Call, stream: &Stream, idempotence: &Idempotence) -> Result<u8, Failure> {
+    let mut oldest = if *idempotence == Idempotence::DEFAULT { WITH_COUNTS } else { WITH_PRODUCERS };
+    for group in stream.groups(call)? {
+        if stream.count_released(call, &group)? > 0 {
+            return Ok(WITH_RELEASED);
+        }
+        if oldest < WITH_ACTIVITY && stream.count_consumers(call, &group)? > 0 {
+            oldest = WITH_ACTIVITY;
+        }
+    }
+    Ok(oldest)
+}
+
+fn put_group(
+    call: &mut Call,
+    out: &mut Vec<u8>,
+    stream: &Stream,
+    group: &Group,
+    type_of_value: u8,
+) -> Result<(), Failure> {
+    let clock = call.clock();
+    let unix_ms = |ms| clock.unix_ms(ClusterTime(ms));
+    put_id(out, group.last_id);
+    put_length(out, group.entries_read.unwrap_or(u64::MAX));
+    put_length(out, stream.count_pending(call, group, None)?);
+    stream.visit_pending(call, group, None, StreamId::ZERO, &mut |call, id, pending| {
+        check_room(call, out.len())?;
+        out.extend(id.0.to_be_bytes());
+        out.extend(pending.consumer.map_or(0, |_| unix_ms(pending.delivered_ms)).to_le_bytes());
+        put_length(out, pending.deliveries);
+        Ok(true)
+    })?;
+    put_length(out, stream.count_consumers(call, group)?);
+    stream.visit_consumers(call, group, &mut |call, consumer| {
+        put_text(call, out, &consumer.name)?;
+        out.extend(unix_ms(consumer.seen_ms).to_le_bytes());
+        out.extend(consumer.active_ms.map_or(NEVER, unix_ms).to_le_bytes());
+        let number = Some(consumer.number);
+        put_length(out, stream.count_pending(call, group, number)?);
+        stream.visit_pending(call, group, number, StreamId::ZERO, &mut |call, id, _| {
             check_room(call, out.len())?;
             out.extend(id.0.to_be_bytes());
-            out.extend(call.clock().unix_ms(ClusterTime(pending.delivered_ms)).to_le_bytes());
-            put_length(&mut out, pending.deliveries);
             Ok(true)
-        })?;
-        put_length(&mut out, stream.count_consumers(call, &group)?);
-        stream.visit_consumers(call, &group, &mut |call, consumer| {
-            put_text(call, &mut out, &consumer.name)?;
-            out.extend(call.clock().unix_ms(ClusterTime(consumer.seen_ms)).to_le_bytes());
-            let number = Some(consumer.number);
-            put_length(&mut out, stream.count_pending(call, &group, number)?);
-            stream.visit_pending(call, &group, number, StreamId::ZERO, &mut |call, id, _| {
-                check_room(call, out.len())?;
-                out.extend(id.0.to_be_bytes());
-                Ok(true)
-            })
         })
     })?;
-    Ok(out)
+    if type_of_value >= WITH_RELEASED {
+        let released = stream.released(call, group)?;
+        put_length(out, released.len() as u64);
+        out.extend(released.iter().flat_map(|id| id.0.to_be_bytes()));
+    }
+    Ok(())
+}
+
+fn put_producers(
+    call: &mut Call,
+    out: &mut Vec<u8>,
+    stream: &Stream,
+    settings: &Idempotence,
+) -> Result<(), Failure> {
+    let (producers, _) = stream.count_remembered(call, settings)?;
+    [settings.duration_s, settings.ids_max, producers].into_iter().for_each(|number| put_length(out, number));
+    stream.visit_producers(call, settings, |call, producer, ids| {
+        put_text(call, out, &producer)?;
+        put_length(out, ids.len() as u64);
+        for (name, entry) in ids {
+            put_text(call, out, &name)?;
+            put_id(out, entry);
+        }
+        Ok(())
+    })?;
+    [settings.added, settings.duplicates].into_iter().for_each(|number| put_length(out, number));
+    Ok(())
 }
 
 fn put_id(out: &mut Vec<u8>, id: StreamId) {

@@ -4,22 +4,24 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 
+use super::{
+    idempotence::Producer,
+    removals::{References, Threshold, Trim},
+};
 use crate::{
-    Call, CommandError, Failure,
-    data::collection::{Stream, StreamId},
+    CommandError,
+    data::collection::StreamId,
     redis::argv::{Word, integer},
 };
 
 const BAD_ID: CommandError = CommandError::new("ERR Invalid stream ID specified as stream command argument");
 const TWO_TRIMS: CommandError =
     CommandError::new("ERR syntax error, MAXLEN and MINID options at the same time are not compatible");
+const TWO_PRODUCERS: CommandError =
+    CommandError::new("ERR syntax error, IDMP/IDMPAUTO specified multiple times");
 
 /// Maximum number of entries that a trim with `~` removes, if the command has no `LIMIT`.
 const LIMIT: u64 = 10_000;
-/// Number of entries in a node of a Redis stream. As in Redis, a trim with `~` removes only whole
-/// nodes. Pontoon stores no such nodes, so it counts them from the first entry that the stream ever
-/// had.
-const NODE_LEN: u64 = 100;
 
 /// Parses `ms-seq` or `ms`. An id of the form `ms` gets the sequence number `seq`.
 pub(super) fn parse_id(text: &[u8], seq: u64) -> Result<StreamId, CommandError> {
@@ -107,51 +109,14 @@ impl NewId {
     }
 }
 
-/// Limit to which a stream is trimmed: `MAXLEN|MINID [=|~] threshold [LIMIT count]`.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Trim {
-    threshold: Threshold,
-    is_exact: bool,
-    /// Maximum number of entries that a trim with `~` removes.
-    count_max: u64,
-}
-
-#[derive(Debug, Clone, Copy)]
-enum Threshold {
-    /// `MAXLEN`
-    Length(u64),
-    /// `MINID`
-    Id(StreamId),
-}
-
-impl Trim {
-    /// Removes entries from the start of a stream, and returns their number.
-    pub(super) fn apply(&self, call: &mut Call, stream: &mut Stream) -> Result<u64, Failure> {
-        let len = stream.len();
-        let mut count = match self.threshold {
-            Threshold::Length(max) => len.saturating_sub(max),
-            Threshold::Id(min) => stream.rank(call, min)?,
-        };
-        if !self.is_exact {
-            count = count.min(self.count_max);
-            if count < len {
-                let removed = stream.history.entries_added.wrapping_sub(len);
-                count = count.saturating_sub(removed.wrapping_add(count) % NODE_LEN);
-            }
-        }
-        if count > 0 {
-            stream.trim(call, count)?;
-        }
-        Ok(count)
-    }
-}
-
 /// Options of `XADD` and `XTRIM`.
 #[derive(Debug)]
 pub(super) struct Options<'a> {
     /// `NOMKSTREAM`
     pub(super) must_exist: bool,
     pub(super) trim: Option<Trim>,
+    /// `IDMP` or `IDMPAUTO`
+    pub(super) producer: Option<Producer<'a>>,
     /// Requested id and fields of the new entry. `None` for `XTRIM`.
     pub(super) entry: Option<(NewId, &'a [Bytes])>,
 }
@@ -160,7 +125,7 @@ impl Options<'_> {
     pub(super) fn parse(args: &[Bytes], adds: bool) -> Result<Options<'_>, CommandError> {
         let (mut must_exist, mut threshold, mut is_exact, mut limit, mut entry) =
             (false, None, true, None, None);
-        let mut rest = args;
+        let (mut references, mut producer, mut rest) = (None, None, args);
         while let [option, after @ ..] = rest {
             rest = after;
             match (&*Word::new(option), after) {
@@ -188,6 +153,18 @@ impl Options<'_> {
                     rest = after;
                 }
                 ("nomkstream", _) if adds => must_exist = true,
+                ("idmp", [_, _, ..]) | ("idmpauto", [_, ..]) if producer.is_some() => {
+                    return Err(TWO_PRODUCERS);
+                }
+                ("idmp", [name, id, after @ ..]) if adds => {
+                    (producer, rest) = (Some(Producer::new(name, Some(id))?), after);
+                }
+                ("idmpauto", [name, after @ ..]) if adds => {
+                    (producer, rest) = (Some(Producer::new(name, None)?), after);
+                }
+                (word, _) if references.is_none() && References::parse(word).is_some() => {
+                    references = References::parse(word);
+                }
                 _ if adds => {
                     entry = Some((NewId::parse(option)?, after));
                     break;
@@ -196,17 +173,22 @@ impl Options<'_> {
             }
         }
         let error = match (threshold, limit) {
+            _ if producer.is_some() && matches!(entry, Some((NewId::At(_) | NewId::This(_), _))) => {
+                "IDMP/IDMPAUTO can be used only with auto-generated IDs"
+            }
             (None, Some(1..)) => "LIMIT cannot be used without specifying a trimming strategy",
             (None, _) if !adds => "XTRIM must be called with a trimming strategy",
             (_, Some(_)) if is_exact => "LIMIT cannot be used without the special ~ option",
             _ => {
                 let count_max = match limit {
-                    None => LIMIT,
-                    Some(0) => u64::MAX,
+                    None if !is_exact => LIMIT,
+                    None | Some(0) => u64::MAX,
                     Some(limit) => limit,
                 };
-                let trim = threshold.map(|threshold| Trim { threshold, is_exact, count_max });
-                return Ok(Options { must_exist, trim, entry });
+                let (references, may_stop) = (references.unwrap_or_default(), adds || !is_exact);
+                let trim =
+                    threshold.map(|threshold| Trim { threshold, is_exact, count_max, references, may_stop });
+                return Ok(Options { must_exist, trim, producer, entry });
             }
         };
         Err(CommandError::from(format!("ERR syntax error, {error}")))

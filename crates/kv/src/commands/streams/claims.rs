@@ -1,14 +1,15 @@
-//! `XCLAIM` and `XAUTOCLAIM`: transfer unacknowledged entries to another consumer.
+//! `XCLAIM` and `XAUTOCLAIM` transfer unacknowledged entries to another consumer. `XNACK` releases
+//! them.
 
 use bytes::Bytes;
 
 use super::{
     arguments::{parse_id, parse_range},
-    entry_reply, id_reply, no_such_group, open,
+    delivered_max, entry_reply, id_reply, no_such_group, open, parse_ids,
 };
 use crate::{
     Call, CommandError, Failure, Reply,
-    data::collection::{Consumer, Group, Pending, Stream, StreamId, next_count},
+    data::collection::{Group, Pending, Stream, StreamId, next_count},
     exec::call::OpenKey,
     redis::{
         argv,
@@ -17,18 +18,14 @@ use crate::{
     store::layout::damaged,
 };
 
-/// Maximum number of pending entries that an `XAUTOCLAIM` examines. The cursor in its reply says
-/// where the next `XAUTOCLAIM` should continue.
-const EXAMINED_MAX: u64 = 10_000;
-
 /// Maximum `COUNT` of an `XAUTOCLAIM`, as in Redis.
 const COUNT_MAX: u64 = i64::MAX as u64 / 16;
 
 /// Consumer that claims entries, and the new state of their deliveries.
 struct Claim<'a> {
     consumer_name: &'a Bytes,
-    /// Record of the consumer. `None` until the first entry is claimed.
-    consumer: Option<Consumer>,
+    /// Number of the consumer. `None` until the first entry is claimed.
+    consumer: Option<u32>,
     delivered_ms: u64,
     deliveries: Option<u64>,
     /// `JUSTID`: reply with ids only, and don't count the claim as a delivery.
@@ -45,22 +42,33 @@ impl Claim<'_> {
         id: StreamId,
         deliveries: u64,
     ) -> Result<Reply, Failure> {
-        let number = match &self.consumer {
-            Some(consumer) => consumer.number,
-            None => {
-                let key = &call.args()[0];
-                self.consumer.insert(stream.see_consumer(call, key, group, self.consumer_name)?).number
-            }
-        };
+        if self.consumer.is_none() {
+            self.consumer =
+                Some(stream.see_consumer(call, &call.args()[0], group, self.consumer_name, true)?);
+        }
         let deliveries =
             self.deliveries.unwrap_or(if self.only_ids { deliveries } else { next_count(deliveries) });
-        let pending = Pending { consumer: number, delivered_ms: self.delivered_ms, deliveries };
+        let pending = Pending { consumer: self.consumer, delivered_ms: self.delivered_ms, deliveries };
         stream.put_pending(call, group, id, &pending)?;
         if self.only_ids {
             return id_reply(call, id);
         }
         let fields = stream.get(call, id)?.ok_or_else(|| damaged("a stream", "an entry is missing"))?;
         entry_reply(call, id, fields)
+    }
+
+    /// Saves the stream. A consumer that has claimed nothing was seen nevertheless.
+    fn finish(
+        self,
+        call: &mut Call,
+        opened: OpenKey<'_>,
+        mut stream: Stream,
+        group: &Group,
+    ) -> Result<(), Failure> {
+        if self.consumer.is_none() {
+            stream.see_consumer(call, &call.args()[0], group, self.consumer_name, false)?;
+        }
+        call.save_unseen(opened, stream.close())
     }
 }
 
@@ -133,18 +141,16 @@ pub(super) fn xclaim(call: &mut Call) -> Result<Reply, Failure> {
     for id in ids {
         let pending = stream.pending(call, &group, id)?;
         if !stream.contains(call, id)? {
-            is_changed |= stream.remove_pending(call, &group, id)?;
+            stream.remove_pending(call, &group, id)?;
             continue;
         }
-        let is_idle = pending.map_or(creates, |pending| now.saturating_sub(pending.delivered_ms) >= min_idle);
+        let is_idle = pending.map_or(creates, |pending| pending.idle_ms(now) >= min_idle);
         if is_idle {
             let deliveries = pending.map_or(1, |pending| pending.deliveries);
             claimed.push(claim.apply(call, &mut stream, &group, id, deliveries)?);
         }
     }
-    if is_changed || !claimed.is_empty() {
-        call.save_unseen(opened, stream.close())?;
-    }
+    claim.finish(call, opened, stream, &group)?;
     Ok(Reply::Array(claimed))
 }
 
@@ -181,8 +187,9 @@ pub(super) fn xautoclaim(call: &mut Call) -> Result<Reply, Failure> {
     let (opened, mut stream, group) = open_group(call)?;
     let now = call.now().0;
     let (mut found, mut cursor) = (Vec::new(), StreamId::ZERO);
-    // As in Redis, the command examines up to ten times as many entries as it may claim.
-    let mut examined_left = count_max.saturating_mul(10).min(EXAMINED_MAX);
+    // As in Redis, the command examines up to ten times as many entries as it may claim. The
+    // cursor in the reply says where the next `XAUTOCLAIM` should continue.
+    let mut examined_left = count_max.saturating_mul(10).min(delivered_max(call));
     stream.visit_pending(call, &group, None, start, &mut |call, id, pending| {
         if examined_left == 0 || found.len() as u64 == count_max {
             cursor = id;
@@ -190,14 +197,14 @@ pub(super) fn xautoclaim(call: &mut Call) -> Result<Reply, Failure> {
         }
         examined_left -= 1;
         let exists = stream.contains(call, id)?;
-        if !exists || now.saturating_sub(pending.delivered_ms) >= min_idle {
+        if !exists || pending.idle_ms(now) >= min_idle {
             found.push((id, exists.then_some(pending.deliveries)));
         }
         Ok(true)
     })?;
     let mut claim =
         Claim { consumer_name: &args[2], consumer: None, delivered_ms: now, deliveries: None, only_ids };
-    let (mut claimed, mut removed, is_changed) = (Vec::new(), Vec::new(), !found.is_empty());
+    let (mut claimed, mut removed) = (Vec::new(), Vec::new());
     for (id, deliveries) in found {
         if let Some(deliveries) = deliveries {
             claimed.push(claim.apply(call, &mut stream, &group, id, deliveries)?);
@@ -206,8 +213,60 @@ pub(super) fn xautoclaim(call: &mut Call) -> Result<Reply, Failure> {
             removed.push(id_reply(call, id)?);
         }
     }
-    if is_changed {
+    claim.finish(call, opened, stream, &group)?;
+    Ok(Reply::Array(vec![id_reply(call, cursor)?, Reply::Array(claimed), Reply::Array(removed)]))
+}
+
+/// `XNACK key group SILENT|FAIL|FATAL IDS count id... [RETRYCOUNT count] [FORCE]`
+pub(super) fn xnack(call: &mut Call) -> Result<Reply, Failure> {
+    let args = call.args();
+    let (opened, mut stream, group) = open_group(call)?;
+    let count_deliveries: fn(u64) -> u64 = match &*argv::Word::new(&args[2]) {
+        "silent" => |deliveries| deliveries.saturating_sub(1),
+        "fail" => |deliveries| deliveries,
+        "fatal" => |_| i64::MAX as u64,
+        _ => return Err(CommandError::new("ERR mode must be SILENT, FAIL, or FATAL").into()),
+    };
+    let (mut ids, mut deliveries, mut creates, mut rest) = (None, None, false, &args[3..]);
+    while let [option, after @ ..] = rest {
+        rest = after;
+        match (&*argv::Word::new(option), after) {
+            ("force", _) => creates = true,
+            ("retrycount", [count, after @ ..]) => {
+                let negative = |_| CommandError::new("ERR Invalid RETRYCOUNT value, must be >= 0");
+                (deliveries, rest) = (Some(u64::try_from(argv::integer(count)?).map_err(negative)?), after);
+            }
+            ("ids", [count, after @ ..]) => {
+                let count = parse_integer(count).filter(|count| *count > 0);
+                let count = count.ok_or(CommandError::new("ERR numids must be a positive integer"))?;
+                let parts = after.split_at_checked(count as usize);
+                let (listed, after) =
+                    parts.ok_or(CommandError::new("ERR number of IDs doesn't match numids"))?;
+                (ids, rest) = (Some(listed), after);
+            }
+            _ => {
+                let option = String::from_utf8_lossy(option);
+                return Err(CommandError::from(format!("ERR Unrecognized XNACK option '{option}'")).into());
+            }
+        }
+    }
+    let mut released = 0;
+    for id in parse_ids(ids.ok_or(CommandError::new("ERR syntax error, expected IDS keyword"))?)? {
+        let old = match stream.pending(call, &group, id)? {
+            Some(pending) => pending.deliveries,
+            None if creates && stream.contains(call, id)? => 0,
+            None => continue,
+        };
+        stream.put_pending(
+            call,
+            &group,
+            id,
+            &Pending::released(deliveries.unwrap_or(count_deliveries(old))),
+        )?;
+        released += 1;
+    }
+    if released > 0 {
         call.save_unseen(opened, stream.close())?;
     }
-    Ok(Reply::Array(vec![id_reply(call, cursor)?, Reply::Array(claimed), Reply::Array(removed)]))
+    Ok(Reply::Integer(released))
 }

@@ -53,7 +53,7 @@ fn create(call: &mut Call) -> Result<Reply, Failure> {
     if stream.group(call, &args[2])?.is_some() {
         return Err(CommandError::new("BUSYGROUP Consumer Group name already exists").into());
     }
-    stream.create_group(call, &args[2], last_id, entries_read)?;
+    stream.create_group(call, &args[2], last_id, at_most_added(entries_read, &stream))?;
     if opened.exists() {
         call.notify(&args[1]);
     }
@@ -70,7 +70,7 @@ fn set_id(call: &mut Call) -> Result<Reply, Failure> {
         b"+" => StreamId::MAX,
         id => parse_last_id(id, &stream)?,
     };
-    group.entries_read = entries_read;
+    group.entries_read = at_most_added(entries_read, &stream);
     stream.put_group(call, &group)?;
     call.save_unseen(opened, stream.close())?;
     call.notify(&call.args()[1]);
@@ -95,6 +95,11 @@ fn parse_options(call: &Call, creates: bool) -> Result<(bool, Option<u64>), Comm
         }
     }
     Ok((creates_stream, entries_read))
+}
+
+/// Limits `ENTRIESREAD`: no group has read more entries than the stream ever had.
+fn at_most_added(entries_read: Option<u64>, stream: &Stream) -> Option<u64> {
+    entries_read.map(|read| read.min(stream.history.entries_added))
 }
 
 fn parse_last_id(text: &[u8], stream: &Stream) -> Result<StreamId, CommandError> {
@@ -136,7 +141,7 @@ fn create_consumer(call: &mut Call) -> Result<Reply, Failure> {
     if stream.consumer(call, &group, name)?.is_some() {
         return Ok(Reply::Integer(0));
     }
-    stream.see_consumer(call, &call.args()[1], &group, name)?;
+    stream.see_consumer(call, &call.args()[1], &group, name, false)?;
     call.save_unseen(opened, stream.close())?;
     Ok(Reply::Integer(1))
 }
@@ -170,9 +175,8 @@ pub(super) fn xpending(call: &mut Call) -> Result<Reply, Failure> {
     let [key, group_name, rest @ ..] = call.args() else { unreachable!("the arity was checked") };
     let (min_idle, range) = match rest {
         [] => (0, None),
-        [option, rest @ ..] if option.eq_ignore_ascii_case(b"idle") => {
-            let parts = rest.split_first().filter(|(_, range)| range.len() >= 3);
-            let (min_idle, range) = parts.ok_or(CommandError::SYNTAX)?;
+        _ if !(3..=6).contains(&rest.len()) => return Err(CommandError::SYNTAX.into()),
+        [option, min_idle, range @ ..] if option.eq_ignore_ascii_case(b"idle") => {
             (integer(min_idle)?, Some(range))
         }
         range => (0, Some(range)),
@@ -181,7 +185,7 @@ pub(super) fn xpending(call: &mut Call) -> Result<Reply, Failure> {
         None => None,
         // As in Redis, up to two arguments after the consumer are ignored, unless there's an
         // `IDLE`.
-        Some([start, end, count, consumer @ ..]) if rest.len() <= 6 => {
+        Some([start, end, count, consumer @ ..]) => {
             let count = integer(count)?;
             Some((parse_range(start, end)?, u64::try_from(count).unwrap_or(0), consumer.first()))
         }
@@ -203,8 +207,9 @@ pub(super) fn xpending(call: &mut Call) -> Result<Reply, Failure> {
         if found.len() as u64 >= count_max || id > *ids.end() {
             return Ok(false);
         }
-        let idle = Reply::length(now.saturating_sub(pending.delivered_ms));
-        if matches!(idle, Reply::Integer(idle) if idle >= min_idle) {
+        let idle_ms = pending.idle_ms(now);
+        if idle_ms >= u64::try_from(min_idle).unwrap_or(0) {
+            let idle = pending.consumer.map_or(Reply::Integer(-1), |_| Reply::length(idle_ms));
             let name = names.get(call, &stream, &group, pending.consumer)?;
             let (id, name) = (id_reply(call, id)?, call.text(name)?);
             found.push(Reply::Array(vec![id, name, idle, Reply::length(pending.deliveries)]));
@@ -238,13 +243,15 @@ fn summary(call: &mut Call, stream: &Stream, group: &Group) -> Result<Reply, Fai
 pub(super) struct Names(BTreeMap<u32, Bytes>);
 
 impl Names {
+    /// Returns the name of a pending entry's consumer, which is empty for a released entry.
     pub(super) fn get(
         &mut self,
         call: &mut Call,
         stream: &Stream,
         group: &Group,
-        consumer: u32,
+        consumer: Option<u32>,
     ) -> Result<Bytes, Failure> {
+        let Some(consumer) = consumer else { return Ok(Bytes::new()) };
         if let Some(name) = self.0.get(&consumer) {
             return Ok(name.clone());
         }

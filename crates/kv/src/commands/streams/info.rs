@@ -32,6 +32,9 @@ pub(super) const XINFO: &[Spec] = &[
 /// pending entries for each group and each consumer.
 const DETAILS: u64 = 10;
 
+/// Stands for the time of the last activity of a consumer that has had none.
+const NEVER: Reply = Reply::Integer(-1);
+
 /// Counts the entries that were ever added to a stream up to some id. Deletions can make that
 /// number unknown, in the same cases as in Redis.
 #[derive(Debug)]
@@ -54,7 +57,7 @@ impl Positions {
     }
 
     /// Number of entries that were ever added up to this id. `None`: the number is unknown.
-    fn count_to(&self, id: StreamId) -> Option<u64> {
+    pub(in crate::commands) fn count_to(&self, id: StreamId) -> Option<u64> {
         let History { last_id, entries_added, max_deleted_id } = self.history;
         let before_first = entries_added.wrapping_sub(self.len);
         match () {
@@ -69,19 +72,23 @@ impl Positions {
         }
     }
 
-    /// Returns how many entries a group has read after it reads the entry `id`. `read` is the
-    /// number before that. `None` stands for an unknown number.
-    pub(in crate::commands) fn count_read(&self, read: Option<u64>, id: StreamId) -> Option<u64> {
-        match read {
-            Some(read) if !self.has_gap_after(id) => Some(next_count(read)),
+    /// Moves a group on to the entry `id`, which is the next one that the stream has.
+    pub(super) fn advance(&self, group: &mut Group, id: StreamId) {
+        // Entries between the two ids may have been trimmed or deleted. They count as read.
+        let is_adjacent = group.last_id >= self.first_id && !self.has_gap_after(group.last_id);
+        group.entries_read = match group.entries_read {
+            Some(read) if is_adjacent => Some(next_count(read)),
             _ => self.count_to(id),
-        }
+        };
+        group.last_id = id;
     }
 
     /// Number of entries that a group has yet to read, or nil if the number is unknown.
     fn lag(&self, group: &Group) -> Reply {
+        if self.len == 0 || group.last_id.max(self.history.max_deleted_id) < self.first_id {
+            return Reply::length(self.len);
+        }
         let read = match group.entries_read {
-            _ if self.history.entries_added == 0 => Some(0),
             Some(read) if !self.has_gap_after(group.last_id) => Some(read),
             _ => self.count_to(group.last_id),
         };
@@ -118,6 +125,11 @@ fn is_word(argument: &[u8], word: &str) -> bool {
     argument.eq_ignore_ascii_case(word.as_bytes())
 }
 
+/// Replies with the Unix time of a cluster time, in ms.
+fn time_reply(call: &Call, ms: u64) -> Reply {
+    Reply::length(call.clock().unix_ms(ClusterTime(ms)))
+}
+
 /// Replies with a map from these names to their values.
 fn map(call: &mut Call, fields: Vec<(&'static str, Reply)>) -> Result<Reply, Failure> {
     call.reserve(fields.iter().map(|(name, _)| name.len()).sum(), fields.len())?;
@@ -130,6 +142,8 @@ fn describe(call: &mut Call, stream: &Stream, details: Option<u64>) -> Result<Re
     // node.
     let nodes = stream.len().div_ceil(100);
     let first_id = stream.end_id(call, Direction::Forward)?.unwrap_or_default();
+    let idempotence = stream.idempotence(call)?;
+    let (producers, ids) = stream.count_remembered(call, &idempotence)?;
     let mut fields = vec![
         ("length", Reply::length(stream.len())),
         ("radix-tree-keys", Reply::length(nodes)),
@@ -138,6 +152,12 @@ fn describe(call: &mut Call, stream: &Stream, details: Option<u64>) -> Result<Re
         ("max-deleted-entry-id", id_reply(call, stream.history.max_deleted_id)?),
         ("entries-added", Reply::length(stream.history.entries_added)),
         ("recorded-first-entry-id", id_reply(call, first_id)?),
+        ("idmp-duration", Reply::length(idempotence.duration_s)),
+        ("idmp-maxsize", Reply::length(idempotence.ids_max)),
+        ("pids-tracked", Reply::length(producers)),
+        ("iids-tracked", Reply::length(ids)),
+        ("iids-added", Reply::length(idempotence.added)),
+        ("iids-duplicates", Reply::length(idempotence.duplicates)),
     ];
     if let Some(count) = details {
         let count = if count == 0 { u64::MAX } else { count };
@@ -179,6 +199,7 @@ fn consumers(call: &mut Call, stream: &Stream, group: &Group) -> Result<Reply, F
             ("name", call.text(consumer.name)?),
             ("pending", Reply::length(pending)),
             ("idle", Reply::length(now.saturating_sub(consumer.seen_ms))),
+            ("inactive", consumer.active_ms.map_or(NEVER, |ms| Reply::length(now.saturating_sub(ms)))),
         ];
         consumers.push(map(call, fields)?);
         Ok(())
@@ -195,7 +216,8 @@ fn full_groups(call: &mut Call, stream: &Stream, count: u64) -> Result<Reply, Fa
         stream.visit_consumers(call, &group, &mut |call, consumer| {
             let fields = vec![
                 ("name", call.text(consumer.name.clone())?),
-                ("seen-time", Reply::length(call.clock().unix_ms(ClusterTime(consumer.seen_ms)))),
+                ("seen-time", time_reply(call, consumer.seen_ms)),
+                ("active-time", consumer.active_ms.map_or(NEVER, |ms| time_reply(call, ms))),
                 ("pel-count", Reply::length(stream.count_pending(call, &group, Some(consumer.number))?)),
                 ("pending", pending(call, stream, &group, Some(&consumer), count)?),
             ];
@@ -208,6 +230,7 @@ fn full_groups(call: &mut Call, stream: &Stream, count: u64) -> Result<Reply, Fa
             ("entries-read", group.entries_read.map_or(Reply::Nil, Reply::length)),
             ("lag", positions.lag(&group)),
             ("pel-count", Reply::length(stream.count_pending(call, &group, None)?)),
+            ("nacked-count", Reply::length(stream.count_released(call, &group)?)),
             ("pending", pending(call, stream, &group, None, count)?),
             ("consumers", Reply::Array(consumers)),
         ];
@@ -234,8 +257,9 @@ fn pending(
             let name = names.get(call, stream, group, pending.consumer)?;
             fields.push(call.text(name)?);
         }
-        let delivered_ms = call.clock().unix_ms(ClusterTime(pending.delivered_ms));
-        fields.extend([Reply::length(delivered_ms), Reply::length(pending.deliveries)]);
+        let delivered =
+            pending.consumer.map_or(Reply::Integer(0), |_| time_reply(call, pending.delivered_ms));
+        fields.extend([delivered, Reply::length(pending.deliveries)]);
         found.push(Reply::Array(fields));
         Ok((found.len() as u64) < count)
     })?;

@@ -5,37 +5,38 @@
 
 use bytes::Bytes;
 
-use super::{entry_reply, id_reply, info::Positions, load, no_such_group, open, parse_id};
+use super::{
+    delivered_max, entries, entry_reply, group_of_read, id_reply, info::Positions, load, open, parse_id,
+};
 use crate::{
-    Call, Command, CommandError, Failure, Reply,
-    data::collection::{Consumer, Direction, Group, Pending, Stream, StreamId, next_count},
-    exec::{
-        blocking::{BlockingCall, Source},
-        spec::{Spec, WRITE, option_of_read},
-    },
+    Call, CommandError, Failure, Reply,
+    data::collection::{Direction, Group, Pending, Stream, StreamId, next_count},
     mutants::{Mutant, planted},
-    redis::{
-        argv::Options,
-        numbers::{parse_integer, parse_unsigned},
-    },
-    store::layout::head_key,
+    redis::{argv::Options, numbers::parse_integer},
+    store::layout::damaged,
 };
 
+/// Number of deleted entries from which a `CLAIM` sets them aside, so that later ones needn't skip
+/// them again. A few stay in place, because `XSETID` lets a stream get their ids back.
+const SET_ASIDE_MIN: usize = 64;
+
 /// Arguments of an `XREAD`: `[COUNT count] [BLOCK ms] STREAMS key... id...`. An `XREADGROUP` also
-/// has `GROUP group consumer` and `[NOACK]`.
-struct Request<'a> {
+/// has `GROUP group consumer` and `[NOACK] [CLAIM min-idle-ms]`.
+pub(super) struct Request<'a> {
     /// Names of the group and the consumer.
-    group: Option<[&'a Bytes; 2]>,
+    pub(super) group: Option<[&'a Bytes; 2]>,
     no_ack: bool,
+    /// `CLAIM`: also deliver the pending entries that have been idle for this long.
+    pub(super) min_idle_ms: Option<u64>,
     /// Maximum number of entries of each stream.
-    count_max: u64,
-    keys: &'a [Bytes],
+    pub(super) count_max: u64,
+    pub(super) keys: &'a [Bytes],
     ids: &'a [Bytes],
 }
 
 impl<'a> Request<'a> {
-    fn parse(spec: &Spec, args: &'a [Bytes]) -> Result<Request<'a>, CommandError> {
-        let (mut group, mut no_ack, mut count_max) = (None, false, u64::MAX);
+    pub(super) fn parse(args: &'a [Bytes], has_group: bool) -> Result<Request<'a>, CommandError> {
+        let (mut group, mut no_ack, mut min_idle_ms, mut count_max) = (None, false, None, u64::MAX);
         let mut options = Options::new(args);
         while let Some(option) = options.next() {
             match (&*option, options.len()) {
@@ -44,7 +45,7 @@ impl<'a> Request<'a> {
                     let count = u64::try_from(options.integer()?).unwrap_or(0);
                     count_max = if count == 0 { u64::MAX } else { count };
                 }
-                (name @ "group", 2..) | (name @ "noack", _) if !spec.has(WRITE) => {
+                (name @ "group", 2..) | (name @ "claim", 1..) | (name @ "noack", _) if !has_group => {
                     return Err(CommandError::from(format!(
                         "ERR The {} option is only supported by XREADGROUP. You called XREAD instead.",
                         name.to_uppercase()
@@ -52,18 +53,21 @@ impl<'a> Request<'a> {
                 }
                 ("group", 2..) => group = Some([options.value()?, options.value()?]),
                 ("noack", _) => no_ack = true,
+                ("claim", 1..) => min_idle_ms = Some(parse_min_idle(options.value()?)?),
                 ("streams", 1..) => {
                     let (keys, ids) = options.rest().split_at(options.len() / 2);
                     if keys.len() != ids.len() {
-                        return Err(CommandError::new(
-                            "ERR Unbalanced XREAD list of streams: for each stream key an ID or '$' must be \
-                             specified.",
-                        ));
+                        let (name, ids) =
+                            if has_group { ("xreadgroup", " or '>'") } else { ("xread", ", '+', or '$'") };
+                        return Err(CommandError::from(format!(
+                            "ERR Unbalanced '{name}' list of streams: for each stream key an ID{ids} must be \
+                             specified."
+                        )));
                     }
-                    if group.is_none() && spec.has(WRITE) {
+                    if group.is_none() && has_group {
                         return Err(CommandError::new("ERR Missing GROUP option for XREADGROUP"));
                     }
-                    return Ok(Request { group, no_ack, count_max, keys, ids });
+                    return Ok(Request { group, no_ack, min_idle_ms, count_max, keys, ids });
                 }
                 _ => break,
             }
@@ -80,9 +84,11 @@ fn check_timeout(text: &[u8]) -> Result<(), CommandError> {
     }
 }
 
-/// Maximum number of entries that an `XREADGROUP` returns. Each delivery changes several pages, so
-/// more entries would be too much work for one command.
-const DELIVERED_MAX: u64 = 10_000;
+fn parse_min_idle(text: &[u8]) -> Result<u64, CommandError> {
+    let ms = parse_integer(text)
+        .ok_or(CommandError::new("ERR min-idle-time is not an integer or out of range"))?;
+    u64::try_from(ms).map_err(|_| CommandError::new("ERR min-idle-time must be a positive integer"))
+}
 
 /// Whether the reply has room for an entry with these fields. If not, the client's next command
 /// continues with this entry.
@@ -119,12 +125,19 @@ fn reply(streams: Vec<(Reply, Reply)>) -> Reply {
 }
 
 pub(super) fn xread(call: &mut Call) -> Result<Reply, Failure> {
-    let request = Request::parse(call.spec(), call.args())?;
+    let request = Request::parse(call.args(), false)?;
     let mut streams = Vec::new();
     for (key, id) in request.keys.iter().zip(request.ids) {
         let stream = load(call, key)?;
         let last_id = match &id[..] {
             b"$" => continue,
+            b"+" => {
+                let last = |stream| entries(call, &stream, StreamId::ALL, Direction::Backward, 1);
+                if let Some((_, entry)) = stream.map_or(Ok(Vec::new()), last)?.pop() {
+                    streams.push((Reply::Bytes(key.clone()), Reply::Array(vec![entry])));
+                }
+                continue;
+            }
             b">" => {
                 let text = "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> \
                             <consumer> option.";
@@ -143,68 +156,175 @@ pub(super) fn xread(call: &mut Call) -> Result<Reply, Failure> {
 }
 
 pub(super) fn xreadgroup(call: &mut Call) -> Result<Reply, Failure> {
-    let request = Request::parse(call.spec(), call.args())?;
+    let mut request = Request::parse(call.args(), true)?;
     let Some([group_name, consumer_name]) = request.group else { unreachable!("the parser checks this") };
-    let count_max = request.count_max.min((DELIVERED_MAX / request.keys.len() as u64).max(1));
+    request.count_max = request.count_max.min((delivered_max(call) / request.keys.len() as u64).max(1));
     let mut streams = Vec::new();
     for (key, id) in request.keys.iter().zip(request.ids) {
         let (opened, mut stream) = open(call, key)?;
-        let Some(mut group) = stream.group(call, group_name)? else {
-            let error = no_such_group(key, group_name);
-            return Err(CommandError::from(format!("{error} in XREADGROUP with GROUP option")).into());
-        };
+        let mut group = group_of_read(call, Some(&stream), key, group_name)?;
         let last_id = match &id[..] {
-            b"$" => {
-                let text = "ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the \
-                            history of this consumer by specifying a proper ID, or use the > ID to get new \
-                            messages. The $ ID would just return an empty result set.";
-                return Err(CommandError::new(text).into());
+            [sign @ (b'$' | b'+')] => {
+                let sign = char::from(*sign);
+                return Err(Failure::from(CommandError::from(format!(
+                    "ERR The {sign} ID is meaningless in the context of XREADGROUP: you want to read the \
+                     history of this consumer by specifying a proper ID, or use the > ID to get new \
+                     messages. The {sign} ID would just return an empty result set."
+                ))));
             }
             b">" => StreamId::MAX,
             id => parse_id(id, 0)?,
         };
         let found = if let Some(first) = last_id.next() {
-            let consumer = stream.see_consumer(call, key, &group, consumer_name)?;
-            deliver_again(call, &mut stream, &group, &consumer, first, count_max)?
+            let consumer = stream.see_consumer(call, key, &group, consumer_name, false)?;
+            Some(deliver_again(call, &mut stream, &group, consumer, first, request.count_max)?)
         } else {
-            let Some(first) = group.last_id.next() else { continue };
-            let found = next_entries(call, &stream, first, count_max, streams.is_empty())?;
-            // Without new entries, the state must not change, because a blocking call repeats the
-            // command.
-            if found.is_empty() {
-                continue;
-            }
-            let consumer = stream.see_consumer(call, key, &group, consumer_name)?;
-            let ids: Vec<_> = found.iter().map(|(id, _)| *id).collect();
+            let delivery = Delivery::choose(call, &stream, &group, &request, streams.is_empty())?;
             let is_pending = !request.no_ack && !planted(Mutant::DeliveryAcknowledges);
-            deliver(call, &mut stream, &mut group, &ids, is_pending.then_some(&consumer))?;
-            found.into_iter().map(|(_, entry)| entry).collect()
+            let is_active = !delivery.idle.found.is_empty() || is_pending && !delivery.new.is_empty();
+            let consumer = stream.see_consumer(call, key, &group, consumer_name, is_active)?;
+            delivery.record(call, &mut stream, &mut group, consumer, is_pending)?;
+            Some(delivery.replies).filter(|replies| !replies.is_empty())
         };
         call.save_unseen(opened, stream.close())?;
-        streams.push((Reply::Bytes(key.clone()), Reply::Array(found)));
+        streams.extend(found.map(|found| (Reply::Bytes(key.clone()), Reply::Array(found))));
     }
     Ok(reply(streams))
 }
 
-/// Records the delivery of new entries to a group. If there's a `consumer`, they become its pending
-/// entries.
-fn deliver(
-    call: &mut Call,
-    stream: &mut Stream,
-    group: &mut Group,
-    ids: &[StreamId],
-    consumer: Option<&Consumer>,
-) -> Result<(), Failure> {
-    let (positions, delivered_ms) = (Positions::of(call, stream)?, call.now().0);
-    for id in ids {
-        group.entries_read = positions.count_read(group.entries_read, *id);
-        if let Some(consumer) = consumer {
-            let pending = Pending { consumer: consumer.number, delivered_ms, deliveries: 1 };
-            stream.put_pending(call, group, *id, &pending)?;
-        }
-        group.last_id = *id;
+/// Pending entries that have been idle for long enough, from the longest idle on.
+#[derive(Default)]
+pub(super) struct IdleEntries {
+    pub(super) found: Vec<(StreamId, Pending)>,
+    /// Idle entries that the stream no longer has. As in Redis, they stay pending.
+    deleted: Vec<StreamId>,
+    /// Milliseconds until the next entry has been idle for long enough, if the search has reached
+    /// one.
+    pub(super) next_ms: Option<u64>,
+}
+
+impl IdleEntries {
+    /// Finds up to `count_max` entries, which must not be 0.
+    pub(super) fn find(
+        call: &mut Call,
+        stream: &Stream,
+        group: &Group,
+        min_idle_ms: u64,
+        count_max: u64,
+    ) -> Result<IdleEntries, Failure> {
+        let (mut idle, now, deleted_max) = (IdleEntries::default(), call.now().0, delivered_max(call) / 4);
+        stream.visit_longest_idle(call, group, &mut |call, id, pending| {
+            if pending.idle_ms(now) < min_idle_ms {
+                idle.next_ms = Some(min_idle_ms - pending.idle_ms(now));
+                return Ok(false);
+            }
+            match stream.contains(call, id)? {
+                true => idle.found.push((id, pending)),
+                false => idle.deleted.push(id),
+            }
+            Ok((idle.found.len() as u64) < count_max && (idle.deleted.len() as u64) < deleted_max)
+        })?;
+        Ok(idle)
     }
-    stream.put_group(call, group)
+
+    /// Whether the search has skipped so many deleted entries that they should be set aside.
+    pub(super) fn is_cluttered(&self) -> bool {
+        self.deleted.len() >= SET_ASIDE_MIN
+    }
+}
+
+/// The entries of one stream that an `XREADGROUP` with the id `>` delivers.
+#[derive(Default)]
+struct Delivery {
+    idle: IdleEntries,
+    new: Vec<StreamId>,
+    replies: Vec<Reply>,
+}
+
+impl Delivery {
+    /// Chooses as many entries as fit into the reply. If `must_return` is true, includes the first
+    /// entry even if the reply may have no room for it.
+    fn choose(
+        call: &mut Call,
+        stream: &Stream,
+        group: &Group,
+        request: &Request,
+        must_return: bool,
+    ) -> Result<Delivery, Failure> {
+        let (mut delivery, now) = (Delivery::default(), call.now());
+        if let Some(min_idle_ms) = request.min_idle_ms {
+            delivery.idle = IdleEntries::find(call, stream, group, min_idle_ms, request.count_max)?;
+        }
+        for (at, (id, pending)) in delivery.idle.found.clone().into_iter().enumerate() {
+            let fields = stream.get(call, id)?.ok_or_else(|| damaged("a stream", "an entry is missing"))?;
+            let is_needed = must_return && at == 0;
+            if !is_needed && !has_room(call, &fields) {
+                delivery.idle.found.truncate(at);
+                return Ok(delivery);
+            }
+            // As in Redis, a released entry has been idle since 1970.
+            let idle_ms = pending.consumer.map_or(call.clock().unix_ms(now), |_| pending.idle_ms(now.0));
+            let entry = entry_reply(call, id, fields)?;
+            delivery.replies.push(with_numbers(entry, idle_ms, pending.deliveries));
+        }
+        let count_max = request.count_max - delivery.replies.len() as u64;
+        let Some(first) = group.last_id.next().filter(|_| count_max > 0) else { return Ok(delivery) };
+        for (id, entry) in
+            next_entries(call, stream, first, count_max, must_return && delivery.replies.is_empty())?
+        {
+            delivery.new.push(id);
+            delivery.replies.push(if request.min_idle_ms.is_some() {
+                with_numbers(entry, 0, 0)
+            } else {
+                entry
+            });
+        }
+        Ok(delivery)
+    }
+
+    /// Gives the idle entries to the consumer, and moves the group past the new ones. If
+    /// `is_pending` is true, those become pending entries of the consumer, too.
+    fn record(
+        &self,
+        call: &mut Call,
+        stream: &mut Stream,
+        group: &mut Group,
+        consumer: u32,
+        is_pending: bool,
+    ) -> Result<(), Failure> {
+        let first = Pending { consumer: Some(consumer), delivered_ms: call.now().0, deliveries: 1 };
+        if self.idle.is_cluttered() {
+            self.idle.deleted.iter().try_for_each(|id| stream.set_aside(call, group, *id))?;
+        }
+        for (id, old) in &self.idle.found {
+            stream.put_pending(
+                call,
+                group,
+                *id,
+                &Pending { deliveries: next_count(old.deliveries), ..first },
+            )?;
+        }
+        if self.new.is_empty() {
+            return Ok(());
+        }
+        let positions = Positions::of(call, stream)?;
+        for id in &self.new {
+            positions.advance(group, *id);
+            if is_pending {
+                stream.put_pending(call, group, *id, &first)?;
+            }
+        }
+        stream.put_group(call, group)
+    }
+}
+
+/// Adds the two numbers of `CLAIM` to the reply for an entry: its idle time, and its earlier
+/// deliveries.
+fn with_numbers(mut entry: Reply, idle_ms: u64, deliveries: u64) -> Reply {
+    if let Reply::Array(parts) = &mut entry {
+        parts.extend([idle_ms, deliveries].map(Reply::length));
+    }
+    entry
 }
 
 /// Delivers a consumer's pending entries again, from the id `first` on.
@@ -212,12 +332,12 @@ fn deliver_again(
     call: &mut Call,
     stream: &mut Stream,
     group: &Group,
-    consumer: &Consumer,
+    consumer: u32,
     first: StreamId,
     count_max: u64,
 ) -> Result<Vec<Reply>, Failure> {
     let (mut own, mut found) = (Vec::new(), Vec::new());
-    stream.visit_pending(call, group, Some(consumer.number), first, &mut |call, id, pending| {
+    stream.visit_pending(call, group, Some(consumer), first, &mut |call, id, pending| {
         call.spend(1)?;
         own.push((id, pending));
         Ok((own.len() as u64) < count_max)
@@ -234,66 +354,4 @@ fn deliver_again(
         });
     }
     Ok(found)
-}
-
-pub(super) fn xlastid(call: &mut Call) -> Result<Reply, Failure> {
-    let mut ids = Vec::new();
-    for key in call.args() {
-        let last_id = load(call, key)?.map_or(StreamId::ZERO, |stream| stream.history.last_id);
-        ids.push(id_reply(call, last_id)?);
-    }
-    Ok(Reply::Array(ids))
-}
-
-/// Returns the blocking call of an `XREAD` or `XREADGROUP` with `BLOCK`. A single source covers all
-/// of its streams.
-pub(super) fn block(command: &Command) -> Result<Option<BlockingCall>, CommandError> {
-    let args = command.args();
-    let Some(timeout) = option_of_read(args, "block").and_then(|option| args.get(option + 1)) else {
-        return Ok(None);
-    };
-    // An invalid command must fail now, and not wait.
-    Request::parse(command.spec(), args)?;
-    let timeout_ms = parse_unsigned(timeout).filter(|ms| *ms > 0);
-    // The consumers of a group share its entries, so they wait in one queue.
-    let group = option_of_read(args, "group").and_then(|option| args.get(option + 1));
-    let source = Source {
-        store_keys: command.keys().map(|key| head_key(command.database(), key)).collect(),
-        queue: group.cloned(),
-        available: None,
-        attempt: command.clone(),
-    };
-    Ok(Some(BlockingCall { timeout_ms, sources: vec![source], last_ids: last_ids(command) }))
-}
-
-/// Returns the command that looks up the ids for which `$` stands in an `XREAD`. `None`: the
-/// `XREAD` has no `$`.
-fn last_ids(command: &Command) -> Option<Command> {
-    let keys: Vec<_> = command.last_id_positions().map(|(key, _)| command.args()[key].clone()).collect();
-    (!keys.is_empty())
-        .then(|| Command::new(&super::XLASTID, command.database(), &keys).expect("there is a key"))
-}
-
-impl Command {
-    /// Replaces each `$` of an `XREAD` with the id from `reply`. So the server can repeat the
-    /// command without missing an entry.
-    pub(crate) fn with_last_ids(&self, reply: &Reply) -> Command {
-        let mut args = self.args().to_vec();
-        if let Reply::Array(ids) = reply {
-            for ((_, at), id) in self.last_id_positions().zip(ids) {
-                if let Reply::Bytes(id) = id {
-                    args[at] = id.clone();
-                }
-            }
-        }
-        Command::new(self.spec(), self.database(), &args).expect("it has as many arguments as before")
-    }
-
-    /// Finds the keys whose id is `$`. Returns the index of each key, and the index of its `$`.
-    fn last_id_positions(&self) -> impl Iterator<Item = (usize, usize)> {
-        let args = if self.is_read() { self.args() } else { &[] };
-        let keys: Vec<_> = self.spec().keys.positions(args).collect();
-        let count = keys.len();
-        keys.into_iter().map(move |key| (key, key + count)).filter(|(_, id)| args[*id] == "$")
-    }
 }

@@ -55,6 +55,9 @@ pub(crate) trait Records {
     /// Refuses an element of this many bytes, if it's longer than a value may be.
     fn check_length(&self, len: u64) -> Result<(), CommandError>;
 
+    /// Fails if the command needs more memory for its work than its reply may take.
+    fn check_memory(&self, bytes: usize) -> Result<(), CommandError>;
+
     /// Current time of the cluster clock.
     fn now(&self) -> ClusterTime;
 

@@ -1,9 +1,23 @@
-//! Streams: entries by id, and their consumer groups.
+//! Streams: entries by id. A second tree has their consumer groups and idempotent ids.
 
-use std::{fmt, ops::RangeInclusive};
+mod groups;
+mod pending;
+mod producers;
+mod second_tree;
+
+use std::{
+    fmt,
+    ops::{Range, RangeInclusive},
+};
 
 use bytes::{BufMut, Bytes};
 
+pub(super) use self::second_tree::verify;
+pub(crate) use self::{
+    groups::{Consumer, Group},
+    pending::Pending,
+    producers::{Idempotence, IdempotentId},
+};
 use super::{
     Collection, Kind, Records,
     page::{At, Entry},
@@ -41,12 +55,12 @@ impl StreamId {
         self.0.checked_sub(1).map(StreamId)
     }
 
-    pub(super) fn key(self) -> [u8; 16] {
+    fn key(self) -> [u8; 16] {
         self.0.to_be_bytes()
     }
 
     /// Reads the id at the end of a key.
-    pub(super) fn of_key(key: &[u8]) -> Result<StreamId, Failure> {
+    fn of_key(key: &[u8]) -> Result<StreamId, Failure> {
         let id = key.last_chunk().ok_or_else(|| damaged("a stream", "an id is too short"))?;
         Ok(StreamId(u128::from_be_bytes(*id)))
     }
@@ -75,7 +89,7 @@ impl History {
         out.put_u128(self.max_deleted_id.0);
     }
 
-    pub(super) fn read(from: &mut Decoder) -> Result<History, DecodeError> {
+    fn read(from: &mut Decoder) -> Result<History, DecodeError> {
         let last_id = StreamId(u128::from_be_bytes(from.array()?));
         let entries_added = from.varint()?;
         Ok(History { last_id, entries_added, max_deleted_id: StreamId(u128::from_be_bytes(from.array()?)) })
@@ -88,34 +102,38 @@ type Visit<'v, R> = &'v mut dyn FnMut(&mut R, StreamId, Vec<Bytes>) -> Result<bo
 
 #[derive(Debug)]
 pub(crate) struct Stream {
-    pub(super) pages: Pages,
+    pages: Pages,
     entries: Tree,
-    pub(super) groups: Tree,
+    second: Tree,
     pub(crate) history: History,
+    /// The last result of [`Stream::next_turn`], with its prefix. Saves two searches for each
+    /// further entry that a command delivers.
+    last_turn: Option<(Vec<u8>, u64)>,
 }
 
 impl Stream {
     pub(crate) fn open(collection: &Collection) -> Result<Stream, Failure> {
         let mut rest = Decoder::new(collection.rest.clone());
         let history = History::read(&mut rest).map_err(|error| damaged("a stream", error))?;
-        let groups = collection.rest.slice(collection.rest.len() - rest.remaining()..);
+        let second = collection.rest.slice(collection.rest.len() - rest.remaining()..);
         Ok(Stream {
             pages: collection.pages,
             entries: Tree::open(&collection.root, true)?,
-            groups: Tree::open(&groups, true)?,
+            second: Tree::open(&second, true)?,
             history,
+            last_turn: None,
         })
     }
 
     pub(crate) fn new() -> Stream {
-        let [entries, groups] = [Tree::empty(true), Tree::empty(true)];
-        Stream { pages: Pages::default(), entries, groups, history: History::default() }
+        let [entries, second] = [Tree::empty(true), Tree::empty(true)];
+        Stream { pages: Pages::default(), entries, second, history: History::default(), last_turn: None }
     }
 
     pub(crate) fn close(self) -> Collection {
         let mut rest = Vec::new();
         self.history.write(&mut rest);
-        rest.put_slice(&self.groups.close());
+        rest.put_slice(&self.second.close());
         Collection { kind: Kind::Stream, pages: self.pages, root: self.entries.close(), rest: rest.into() }
     }
 
@@ -186,9 +204,23 @@ impl Stream {
         Ok(existed)
     }
 
-    /// Removes the first `count` entries.
-    pub(crate) fn trim(&mut self, records: &mut impl Records, count: u64) -> Result<(), Failure> {
-        self.entries.cut(records, &mut self.pages, 0..count)
+    /// Removes the entries at these positions.
+    pub(crate) fn trim(&mut self, records: &mut impl Records, positions: Range<u64>) -> Result<(), Failure> {
+        self.entries.cut(records, &mut self.pages, positions)
+    }
+
+    /// Returns the ids of the entries at these positions. The range must not be empty.
+    pub(crate) fn ids(
+        &self,
+        records: &mut impl Records,
+        positions: Range<u64>,
+    ) -> Result<Vec<StreamId>, Failure> {
+        let mut ids = Vec::new();
+        self.entries.visit(records, &self.pages, positions.start, Direction::Forward, &mut |_, entry| {
+            ids.push(StreamId::of_key(&entry.key)?);
+            Ok(positions.start + (ids.len() as u64) < positions.end)
+        })?;
+        Ok(ids)
     }
 
     /// Number of entries before an id.

@@ -132,6 +132,10 @@ impl Records for Reaping<'_, '_> {
         Ok(())
     }
 
+    fn check_memory(&self, _: usize) -> Result<(), CommandError> {
+        Ok(())
+    }
+
     fn count_deadline(&mut self) {}
 
     fn now(&self) -> ClusterTime {

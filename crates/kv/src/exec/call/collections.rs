@@ -240,6 +240,10 @@ impl Records for Call<'_, '_> {
         Call::check_length(self, len)
     }
 
+    fn check_memory(&self, bytes: usize) -> Result<(), CommandError> {
+        Call::check_memory(self, bytes)
+    }
+
     fn now(&self) -> ClusterTime {
         Call::now(self)
     }

@@ -101,7 +101,7 @@ pub(crate) fn option_of_read(args: &[Bytes], name: &str) -> Option<usize> {
         at += match &*word {
             word if word == name => return Some(at),
             "noack" => 1,
-            "count" | "block" => 2,
+            "count" | "block" | "claim" => 2,
             "group" => 3,
             _ => return None,
         };
@@ -128,7 +128,7 @@ mod tests {
             (Keys::CountedPairs, "2 a 1 b 2 NX", "a b"),
             (Keys::CountedPairs, "2 a 1 b", ""),
             (Keys::Streams, "COUNT 1 streams a b 0 0", "a b"),
-            (Keys::Streams, "GROUP streams streams NOACK STREAMS a >", "a"),
+            (Keys::Streams, "GROUP streams streams NOACK CLAIM 5 STREAMS a >", "a"),
             (Keys::Streams, "COUNT 1", ""),
             (Keys::Streams, "a b", ""),
             (Keys::Any, "a b", ""),

@@ -1,0 +1,185 @@
+//! The second tree of a stream: its keys, and access to them by their prefixes.
+//!
+//! `docs/formats.md` lists the keys under "Keys of the state store".
+
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::{History, Stream};
+use crate::{
+    Failure, StoreError,
+    codec::{DecodeError, Decoder},
+    data::collection::{
+        Records,
+        check::{Check, Order},
+        page::At,
+        tree::Direction,
+    },
+    store::layout::damaged,
+};
+
+/// First byte of the keys that map a group's name to its number.
+pub(super) const GROUP_NAMES: u8 = 0;
+/// First byte of the keys that map a group's number to its record.
+pub(super) const GROUPS: u8 = 1;
+/// First byte of the keys of a group's consumers and pending entries. The group's number follows,
+/// and then a byte for the kind of key, such as [`CONSUMERS`].
+pub(super) const PARTS: u8 = 2;
+/// Key of the settings and counters of idempotent `XADD`s.
+pub(super) const IDEMPOTENCE: u8 = 3;
+/// First bytes of the keys of idempotent ids, and of their producers.
+pub(super) const IDS: u8 = 4;
+pub(super) const IDS_BY_PRODUCER: u8 = 5;
+pub(super) const IDS_BY_TIME: u8 = 6;
+pub(super) const PRODUCERS: u8 = 7;
+
+pub(super) const CONSUMER_NAMES: u8 = 0;
+pub(super) const CONSUMERS: u8 = 1;
+pub(super) const PENDING: u8 = 2;
+pub(super) const PENDING_BY_CONSUMER: u8 = 3;
+pub(super) const PENDING_BY_TIME: u8 = 4;
+
+/// Size of the digests that stand for producers and idempotent ids in keys.
+pub(super) const DIGEST_BYTES: usize = 16;
+
+/// Callback for each key and its value. The key is without the prefix that all visited keys share.
+/// Returns false to stop.
+type Visit<'v, R> = &'v mut dyn FnMut(&mut R, Bytes, Bytes) -> Result<bool, Failure>;
+
+impl Stream {
+    pub(super) fn lookup(&self, records: &mut impl Records, key: &[u8]) -> Result<Option<Bytes>, Failure> {
+        let entry = self.second.get(records, &self.pages, At::Key(key))?;
+        entry.map(|entry| self.pages.read_value(records, &entry.value)).transpose()
+    }
+
+    /// Looks up a key to which another key refers.
+    pub(super) fn record(&self, records: &mut impl Records, key: &[u8]) -> Result<Bytes, Failure> {
+        Ok(self.lookup(records, key)?.ok_or_else(|| damaged("a stream", "a record is missing"))?)
+    }
+
+    pub(super) fn key_at(&self, records: &mut impl Records, position: u64) -> Result<Bytes, Failure> {
+        Ok(self.second.nth(records, &self.pages, position)?.key)
+    }
+
+    pub(super) fn put(
+        &mut self,
+        records: &mut impl Records,
+        key: &[u8],
+        value: &[u8],
+    ) -> Result<(), Failure> {
+        self.second.put(records, &mut self.pages, At::Key(key), key, value).map(drop)
+    }
+
+    pub(super) fn take(&mut self, records: &mut impl Records, key: &[u8]) -> Result<Option<Bytes>, Failure> {
+        self.second.remove(records, &mut self.pages, At::Key(key))
+    }
+
+    /// Removes all keys that begin with a prefix.
+    pub(super) fn cut(&mut self, records: &mut impl Records, prefix: &[u8]) -> Result<(), Failure> {
+        let range = self.range(records, prefix, &[])?;
+        self.second.cut(records, &mut self.pages, range)
+    }
+
+    /// Number of keys that begin with a prefix.
+    pub(super) fn count(&self, records: &mut impl Records, prefix: &[u8]) -> Result<u64, Failure> {
+        self.range(records, prefix, &[]).map(|range| range.end - range.start)
+    }
+
+    /// Positions of the keys that begin with a prefix. Skips keys whose part after the prefix is
+    /// below `from`.
+    pub(super) fn range(
+        &self,
+        records: &mut impl Records,
+        prefix: &[u8],
+        from: &[u8],
+    ) -> Result<Range<u64>, Failure> {
+        let start = self.second.rank(records, &self.pages, &[prefix, from].concat())?;
+        Ok(start..self.second.rank(records, &self.pages, &after(prefix))?.max(start))
+    }
+
+    /// Visits the keys of a [`Stream::range`] in order.
+    pub(super) fn visit_part<R: Records>(
+        &self,
+        records: &mut R,
+        prefix: &[u8],
+        from: &[u8],
+        visit: Visit<R>,
+    ) -> Result<(), Failure> {
+        let skip = self.second.rank(records, &self.pages, &[prefix, from].concat())?;
+        self.second.visit(records, &self.pages, skip, Direction::Forward, &mut |records, entry| {
+            if !entry.key.starts_with(prefix) {
+                return Ok(false);
+            }
+            let value = self.pages.read_value(records, &entry.value)?;
+            visit(records, entry.key.slice(prefix.len()..), value)
+        })
+    }
+
+    /// Returns a *turn*: a number that puts a new key after all others with this prefix. Prefixes
+    /// end with a time, so turns keep the order of events within a millisecond.
+    pub(super) fn next_turn(&mut self, records: &mut impl Records, prefix: Vec<u8>) -> Result<u64, Failure> {
+        let last = match self.last_turn.take() {
+            Some((known, turn)) if known == prefix => Some(turn),
+            _ => {
+                let end = self.second.rank(records, &self.pages, &after(&prefix))?;
+                let key = end.checked_sub(1).map(|last| self.key_at(records, last)).transpose()?;
+                key.and_then(|key| key.strip_prefix(&prefix[..])?.try_into().ok()).map(u64::from_be_bytes)
+            }
+        };
+        let turn = last.map_or(0, |last| last.saturating_add(1));
+        self.last_turn = Some((prefix, turn));
+        Ok(turn)
+    }
+}
+
+/// Returns the lowest key above all keys with this prefix.
+fn after(prefix: &[u8]) -> Vec<u8> {
+    let mut after = prefix.to_vec();
+    while after.last() == Some(&u8::MAX) {
+        after.pop();
+    }
+    *after.last_mut().expect("the first byte of a key is small") += 1;
+    after
+}
+
+pub(super) fn parse<T>(
+    record: Bytes,
+    read: impl FnOnce(&mut Decoder) -> Result<T, DecodeError>,
+) -> Result<T, Failure> {
+    Ok(read(&mut Decoder::new(record)).map_err(|error| damaged("a stream", error))?)
+}
+
+/// Checks a stream's history and second tree.
+pub(in crate::data::collection) fn verify(check: &mut Check, rest: &Bytes) -> Result<(), StoreError> {
+    let mut from = Decoder::new(rest.clone());
+    let root = History::read(&mut from).and_then(|_| from.slice(from.remaining()));
+    let root = root.map_err(|error| damaged("a stream", error))?;
+    // Numbers of keys by their first byte, and of the keys of groups by their part.
+    let (mut keys, mut parts) = ([0_u64; 256], [0_u64; 256]);
+    let (mut producers, mut last_producer) = (0, None);
+    check.tree(&root, Order::Keys, &mut |key| match *key {
+        [PARTS, _, _, _, _, part, ..] => parts[usize::from(part)] += 1,
+        [first, ref rest @ ..] => {
+            keys[usize::from(first)] += 1;
+            let producer = rest.first_chunk::<DIGEST_BYTES>().copied();
+            if first == IDS && producer != last_producer {
+                (producers, last_producer) = (producers + 1, producer);
+            }
+        }
+        [] => {}
+    })?;
+    let agree = |counts: &[u64; 256], kinds: &[u8]| {
+        kinds.iter().all(|kind| counts[usize::from(*kind)] == counts[usize::from(kinds[0])])
+    };
+    if !agree(&keys, &[GROUP_NAMES, GROUPS])
+        || !agree(&parts, &[CONSUMER_NAMES, CONSUMERS])
+        || !agree(&parts, &[PENDING, PENDING_BY_CONSUMER, PENDING_BY_TIME])
+    {
+        return Err(damaged("a consumer group", "its numbers of names or deliveries disagree"));
+    }
+    if !agree(&keys, &[IDS, IDS_BY_PRODUCER, IDS_BY_TIME]) || keys[usize::from(PRODUCERS)] != producers {
+        return Err(damaged("a stream", "its numbers of idempotent ids or producers disagree"));
+    }
+    Ok(())
+}
