@@ -15,6 +15,7 @@
 mod current;
 mod error;
 mod folder;
+mod gaps;
 mod generation;
 mod handle;
 mod keys;
@@ -40,6 +41,7 @@ use pontoon_kv::{GroupId, Index, Reader, Store, StoreError, WriteBatch};
 pub(crate) use self::stopped::view_stopped;
 use self::{
     current::Current,
+    gaps::{Gaps, Visit},
     generation::{Generation, ReadPoint},
     workers::Workers,
 };
@@ -97,6 +99,7 @@ pub type Notify = Arc<dyn Fn(Notice) + Send + Sync>;
 pub struct StateStore {
     shared: Arc<Shared>,
     generation: Arc<Generation>,
+    gaps: Gaps,
     /// Threads of the current generation, then the threads of replaced generations that are still
     /// running.
     workers: Vec<Workers>,
@@ -175,7 +178,7 @@ impl StateStore {
             next_generation: AtomicU64::new(current.generation + 1),
             _lock: lock,
         });
-        Ok(StateStore { shared, generation, workers })
+        Ok(StateStore { shared, generation, gaps: Gaps::default(), workers })
     }
 
     /// Returns the index of the last batch. Right after opening, that's the last durable batch.
@@ -250,7 +253,7 @@ impl StateStore {
         workers.append(&mut self.workers);
         workers.retain(|workers| !workers.have_ended());
         *self.shared.current.write() = next.clone();
-        Ok(StateStore { shared: self.shared.clone(), generation: next, workers })
+        Ok(StateStore { shared: self.shared.clone(), generation: next, gaps: Gaps::default(), workers })
     }
 }
 
@@ -258,6 +261,7 @@ impl Store for StateStore {
     type View = View;
 
     fn write(&mut self, index: Index, batch: WriteBatch) -> Result<(), StoreError> {
+        self.gaps.clear();
         self.generation.write(index, batch.into_iter().map(|(key, value)| (Slice::from(&*key), value)))
     }
 
@@ -277,7 +281,8 @@ impl Reader for StateStore {
         to: &[u8],
         visit: &mut dyn FnMut(Bytes, Bytes) -> bool,
     ) -> Result<(), StoreError> {
-        self.generation.scan(from, to, None, visit)
+        let scan = |from: &[u8], to: &[u8], visit: Visit<'_>| self.generation.scan(from, to, None, visit);
+        self.gaps.scan_around(from, to, scan, visit)
     }
 
     fn preload(&self, keys: &[&[u8]]) {

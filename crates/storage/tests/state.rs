@@ -93,6 +93,19 @@ fn many_removed_keys_are_flushed() {
     await_none(|| (store.durable() < Index(2)).then(|| "the removals aren't on the disk".into()));
 }
 
+/// The store remembers the ranges that a scan took long to cross.
+#[test]
+fn a_scan_finds_a_new_record_among_many_removed_ones() {
+    let folder = Folder::new();
+    let mut store =
+        StateStore::open(folder.path(), GROUP, StateOptions::default(), ignore_notices()).expect("it opens");
+    let removed = (0..5_000).map(|number| (format!("\x01key{number}").into(), None));
+    store.write(Index(1), removed.collect()).expect("the store accepts it");
+    assert_eq!(contents(&store), Model::new());
+    store.write(Index(2), put("key25", "new")).expect("the store accepts it");
+    assert_eq!(contents(&store).len(), 1);
+}
+
 #[test]
 fn a_reopened_state_is_that_of_an_earlier_batch() {
     let seed = pontoon_random::fresh_seed();

@@ -10,6 +10,7 @@ use super::{Generation, read_seqno};
 use crate::{
     AFTER_DAMAGE,
     state::{
+        gaps::Visit,
         keys::{self, POSITION_KEY, is_key},
         memtable::{Keys, Range},
         records::{Hold, NEWEST, Pair, Record},
@@ -22,9 +23,6 @@ const GATHERED_MIN: usize = 64;
 
 /// Maximum number of records that a scan takes from each memtable at a time.
 const GATHERED_MAX: usize = 4096;
-
-/// A callback that gets each key and its value. It returns false to end the scan.
-type Visit<'a> = &'a mut dyn FnMut(Bytes, Bytes) -> bool;
 
 /// All that a view needs to see the state after a batch, next to the tree as it was then.
 pub(in crate::state) struct ReadPoint {
