@@ -99,22 +99,17 @@ impl Records {
     /// Looks up a record and marks it as recently used. `None`: the key isn't in the table, or a
     /// batch after `last` has written it. `Some(None)`: the key has no record.
     pub(super) fn get(&self, key: &[u8], last: Index) -> Option<Option<Record>> {
-        self.find(key, last, Entry::use_record)
+        self.find(key, last, |entry| {
+            if !entry.referenced.load(Ordering::Relaxed) {
+                entry.referenced.store(true, Ordering::Relaxed);
+            }
+            entry.record.clone()
+        })
     }
 
     /// Looks up a record without marking it as recently used.
     pub(super) fn peek(&self, key: &[u8], last: Index) -> Option<Option<Record>> {
         self.find(key, last, |entry| entry.record.clone())
-    }
-
-    /// Works like [`Records::get`], for a caller that searches the record right away. The record's
-    /// parts then come from memory together, not one after another.
-    pub(super) fn get_loaded(&self, key: &[u8], last: Index) -> Option<Option<Record>> {
-        self.find(key, last, |entry| {
-            // The clone waits for the reference count, so the other loads must begin before it.
-            preload::preload(entry.record.as_deref());
-            entry.use_record()
-        })
     }
 
     fn find<T>(&self, key: &[u8], last: Index, look: impl FnOnce(&Entry) -> T) -> Option<T> {

@@ -58,7 +58,7 @@ impl Generation {
         view: Option<&ReadPoint>,
     ) -> Result<Option<Bytes>, StoreError> {
         let last = view.map_or(NEWEST, |view| view.hold.last);
-        if let Some(record) = self.records.get_loaded(key, last).or_else(|| view?.hold.get(key)) {
+        if let Some(record) = self.records.get(key, last).or_else(|| view?.hold.get(key)) {
             return Ok(record.map(Bytes::from_owner));
         }
         if !is_key(key) {

@@ -11,12 +11,12 @@ pub(in crate::state) const PRELOAD_MAX: usize = 64;
 /// Number of bytes that the processor loads at once.
 const CACHE_LINE_BYTES: usize = 64;
 
-/// Maximum number of bytes to preload from a record: a whole page of a collection. The processor
-/// detects a longer sequential read, and loads the rest by itself.
-const PRELOAD_BYTES_MAX: usize = 1024;
+/// Maximum number of bytes to preload from a record. The processor detects a longer sequential
+/// read, and loads the rest by itself.
+const PRELOAD_BYTES_MAX: usize = 512;
 
 /// Loads the given records into the processor's cache.
-pub(super) fn preload<'a>(records: impl IntoIterator<Item = &'a [u8]>) {
+fn preload<'a>(records: impl IntoIterator<Item = &'a [u8]>) {
     for record in records {
         let record = &record[..record.len().min(PRELOAD_BYTES_MAX)];
         for byte in record.iter().step_by(CACHE_LINE_BYTES).chain(record.last()) {

@@ -2,10 +2,7 @@
 
 use std::{
     mem,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, atomic::AtomicBool},
 };
 
 use bytes::Bytes;
@@ -191,14 +188,6 @@ impl Shard {
 impl Entry {
     fn new(key: Slice, record: Option<Record>, written: Index) -> Entry {
         Entry { key, record, written, is_from_tree: false, referenced: AtomicBool::new(false) }
-    }
-
-    /// Returns the record, and marks it as recently used.
-    pub(super) fn use_record(&self) -> Option<Record> {
-        if !self.referenced.load(Ordering::Relaxed) {
-            self.referenced.store(true, Ordering::Relaxed);
-        }
-        self.record.clone()
     }
 
     /// Replaces the record. Overwrites the old one in place if the length is the same and nothing
