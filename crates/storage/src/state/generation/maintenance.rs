@@ -111,6 +111,8 @@ impl Generation {
             return Ok(false);
         }
         self.tree.compact(Arc::new(strategy), self.gc_watermark())?;
+        // Otherwise the merged tables would stay during the next compaction.
+        self.drop_old_versions()?;
         self.update_tree_size();
         Ok(true)
     }
