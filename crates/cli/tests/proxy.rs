@@ -179,7 +179,10 @@ fn each_client_has_its_own_rights_on_each_server() {
     assert!(error(&mut shop, "INCR other").starts_with("NOPERM"));
     assert!(error(&mut shop, "GET shop:n").starts_with("NOPERM"));
     assert!(error(&mut shop, "PROXY STATE").starts_with("ERR unknown command"));
-    call(&mut root, "ACL DELUSER shop");
+    call(&mut root, "ACL SETUSER leaving on >x +@all");
+    call(&mut root, "AUTH leaving x");
+    call(&mut root, "ACL DELUSER shop leaving");
+    assert_eq!(root.receive(), None, "the reply has come first");
     eventually(|| shop.try_call(&["PING"]).is_none().then_some(())).expect("the connection closes");
 
     let _local = Proxy::start(&cluster, &[&login[..], &["--listen", &socket]].concat());

@@ -169,11 +169,6 @@ impl<S> ConnectionMachine<S> {
         self.pipeline.complete(reply, protocol);
     }
 
-    /// Sends notices to a proxy, after the replies to all earlier requests.
-    pub fn notify(&mut self, notices: impl IntoIterator<Item = Notice>) {
-        notices.into_iter().for_each(|notice| self.pipeline.complete(notice.into(), Some(Protocol::Resp3)));
-    }
-
     /// Takes the core's answer to a request.
     pub fn on_answer(&mut self, number: u32, answer: Answer, host: &mut impl Host, now: Instant) {
         let (outcome, error) = reply::outcome(&answer);
@@ -295,6 +290,10 @@ impl<S> ConnectionMachine<S> {
     fn may_begin(&self, host: &impl Host) -> bool {
         let fits = self.refusal().is_some() || self.window.has_room(self.pipeline.in_flight());
         fits && !self.is_closing && self.pipeline.has_room(host.output_bytes())
+    }
+
+    fn notify(&mut self, notices: Vec<Notice>) {
+        notices.into_iter().for_each(|notice| self.pipeline.complete(notice.into(), Some(Protocol::Resp3)));
     }
 
     fn is_idle(&self) -> bool {

@@ -28,10 +28,7 @@ use std::{
     time::Duration,
 };
 
-use pontoon_connection::{
-    ConnectionMachine,
-    proxy::{Notice, POSITION_INTERVAL},
-};
+use pontoon_connection::{ConnectionMachine, proxy::POSITION_INTERVAL};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite},
     net::TcpStream,
@@ -206,6 +203,7 @@ impl<'a> Connection<'a> {
             if self.machine.refusal().is_some() && !self.machine.is_stopping() {
                 next = self.refuse_arrived(&mut reader).await?;
             }
+            self.dismiss_proxy();
             if self.machine.is_closing()
                 && !self.is_ejected
                 && !self.machine.is_busy()
@@ -226,9 +224,6 @@ impl<'a> Connection<'a> {
                 self.machine.attempt().inspect(|number| self.host.core.leave(*number));
                 self.machine.close();
                 continue;
-            }
-            if self.is_ejected && !is_blocked && self.host.state.proxy.take().is_some() {
-                Notice::Killed.encode(&mut self.host.output);
             }
             let sends_positions = self.host.state.proxy.is_some() && self.host.state.subscription.is_some();
             let stalled_since = self.stalled_since(next);

@@ -3,7 +3,7 @@
 
 use std::{io, mem};
 
-use pontoon_connection::Host;
+use pontoon_connection::{Host, proxy::Notice};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use super::{Connection, backup};
@@ -31,7 +31,20 @@ impl Connection<'_> {
             self.machine.close();
         }
         if !may_stay {
+            self.host.state.leaving = true;
             self.machine.close();
+        }
+    }
+
+    /// Tells a proxy after the last reply that the connection closes on purpose. Otherwise the
+    /// proxy would open a new one.
+    pub(super) fn dismiss_proxy(&mut self) {
+        let is_over = match self.is_ejected {
+            true => !self.machine.is_blocked(),
+            false => self.host.state.leaving && !self.machine.is_busy(),
+        };
+        if is_over && self.host.state.proxy.take().is_some() {
+            Notice::Killed.encode(&mut self.host.output);
         }
     }
 

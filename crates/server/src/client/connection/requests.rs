@@ -2,7 +2,7 @@
 
 use std::{mem, time::Duration};
 
-use pontoon_connection::{Host, RequestTimer, copies, is_http, proxy::Notice, pubsub};
+use pontoon_connection::{Host, RequestTimer, copies, is_http, pubsub};
 use pontoon_kv::{CommandError, Limits};
 use pontoon_replica::{Answer, NotExecuted};
 use pontoon_wire::resp::Parsed;
@@ -55,9 +55,6 @@ impl Connection<'_> {
                     self.host.state.on_request(bytes + self.input.buffer.len());
                     self.on_request(parsed);
                     is_over = self.time_slice.is_over_after(bytes);
-                }
-                Ok(None) if self.host.state.leaving && self.host.state.proxy.take().is_some() => {
-                    self.machine.notify([Notice::Killed]);
                 }
                 Ok(None) if self.host.state.leaving || self.machine.is_stopping() || self.input.has_ended => {
                     self.machine.close();
