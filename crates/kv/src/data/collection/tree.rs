@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::{
     Record, Records,
-    page::{At, EMPTY_LEAF, Entry, HASH_BYTES, Node, items, overflows},
+    page::{At, EMPTY_LEAF, Entry, HASH_BYTES, Node, items},
     pages::Pages,
 };
 use crate::{Failure, store::layout::damaged};
@@ -101,7 +101,7 @@ impl Tree {
         pages: &Pages,
         at: At,
     ) -> Result<(u64, Option<Entry>), Failure> {
-        records.spend_on_elements(SEARCH_ELEMENTS + self.large_root_elements())?;
+        records.spend_on_elements(SEARCH_ELEMENTS + self.unsorted_elements())?;
         let mut node = self.root();
         while node.height > 0 {
             (node, _) = node.descend(&self.read(records, pages, node)?, at)?;
@@ -204,9 +204,10 @@ impl Tree {
         Node { number: Node::ROOT, height: self.root[0], start: 0, len: self.len }
     }
 
-    /// Additional work of a search in a root that is larger than other pages, in elements.
-    fn large_root_elements(&self) -> u64 {
-        if overflows(self.root.len()) { self.len / 8 } else { 0 }
+    /// Additional work of a search in a root that isn't sorted, in elements. Such a root may have
+    /// more entries than other pages, and a search for a missing key reads all of them.
+    fn unsorted_elements(&self) -> u64 {
+        if self.is_sorted() { 0 } else { self.len / 8 }
     }
 
     fn is_sorted(&self) -> bool {

@@ -95,7 +95,7 @@ impl Tree {
         at: At,
         new: &[u8],
     ) -> Result<Option<Entry>, Failure> {
-        records.spend_on_elements(CHANGE_ELEMENTS + 4 * self.large_root_elements())?;
+        records.spend_on_elements(CHANGE_ELEMENTS + 2 * self.unsorted_elements())?;
         let (old, changed) = self.edit_below(records, pages, self.root(), at, new)?;
         if let Some(changed) = changed {
             self.fit_root(records, pages, changed)?;
