@@ -19,7 +19,7 @@ use support::{Cluster, proxy::Proxy};
 
 /// Commands that aren't compared in transactions, besides those with replies in any order: they
 /// reply times that differ by some milliseconds.
-const NOT_IN_TRANSACTIONS: [&str; 4] = ["TTL", "PTTL", "XPENDING", "XINFO"];
+const NOT_IN_TRANSACTIONS: [&str; 6] = ["TTL", "PTTL", "HTTL", "HPTTL", "XPENDING", "XINFO"];
 
 const REQUESTS_MAX: u64 = 200;
 /// A sequence ends early once its requests have this many bytes.

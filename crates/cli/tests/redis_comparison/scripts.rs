@@ -10,9 +10,9 @@ use crate::sequence::{claims, is_comparable, is_one_of, is_unordered};
 /// Commands that scripts don't execute, besides those with replies in any order: they are about the
 /// connection, reply times, or have subcommands, which Redis checks earlier there. Redis counts
 /// `PFCOUNT` as a write there.
-const NOT_IN_SCRIPTS: [&str; 15] = [
-    "PING", "ECHO", "SELECT", "MULTI", "EXEC", "DISCARD", "WATCH", "UNWATCH", "TTL", "PTTL", "SCRIPT",
-    "XPENDING", "XINFO", "XGROUP", "PFCOUNT",
+const NOT_IN_SCRIPTS: [&str; 17] = [
+    "PING", "ECHO", "SELECT", "MULTI", "EXEC", "DISCARD", "WATCH", "UNWATCH", "TTL", "PTTL", "HTTL", "HPTTL",
+    "SCRIPT", "XPENDING", "XINFO", "XGROUP", "PFCOUNT",
 ];
 /// Lua can't compile a call with more arguments.
 const ARGUMENTS_MAX: usize = 200;

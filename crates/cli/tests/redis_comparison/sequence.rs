@@ -11,7 +11,9 @@ const UNORDERED: [&str; 9] =
 /// Commands whose replies have an order only while the hash or sorted set is small.
 const ORDERED_IF_SMALL: [&str; 5] = ["HGETALL", "HKEYS", "HVALS", "HSCAN", "ZSCAN"];
 /// Commands that reply a remaining time: it may differ by the time that the sequence takes.
-const REMAINING: [&str; 2] = ["TTL", "PTTL"];
+const REMAINING: [&str; 4] = ["TTL", "PTTL", "HTTL", "HPTTL"];
+/// Commands that can give a field a deadline. Redis then sorts a small hash by the deadlines.
+const EXPIRING_FIELDS: [&str; 6] = ["HEXPIRE", "HPEXPIRE", "HEXPIREAT", "HPEXPIREAT", "HSETEX", "HGETEX"];
 /// Commands that reply when entries of a stream were delivered: these numbers aren't compared.
 const DELIVERIES: [&str; 2] = ["XPENDING", "XINFO"];
 
@@ -42,8 +44,33 @@ pub(crate) fn is_comparable(request: &Words) -> bool {
         () if is_one_of(request, &["HRANDFIELD", "ZRANDMEMBER"]) => has("100000"),
         // With a single key, Redis keeps the estimate in the value.
         () if is_one_of(request, &["PFCOUNT"]) => request.len() != 2,
+        // Redis ignores a comparison that `NX` follows. Pontoon refuses that, as Valkey does.
+        () if is_one_of(request, &["SET"]) && has("NX") => {
+            !["IFEQ", "IFNE", "IFDEQ", "IFDNE"].into_iter().any(has)
+        }
+        // Only Valkey has this option.
+        () if is_one_of(request, &["HSETEX"]) && has("NX") => false,
+        () if is_one_of(request, &EXPIRING_FIELDS) => !has_odd_word_after_fields(request),
         () => !may_be_excluded(request),
     }
+}
+
+/// Whether a long or binary word follows the fields. Each server shortens it in its own way for the
+/// error.
+fn has_odd_word_after_fields(request: &Words) -> bool {
+    let width = if is_one_of(request, &["HSETEX"]) { 2 } else { 1 };
+    let after = request.iter().position(|word| word.eq_ignore_ascii_case(b"FIELDS")).and_then(|at| {
+        let count: usize = str::from_utf8(request.get(at + 1)?).ok()?.parse().ok()?;
+        request.get(at + 2 + width * count)
+    });
+    after.is_some_and(|word| word.len() > 100 || !word.iter().all(u8::is_ascii_graphic))
+}
+
+/// Whether a request or its script may give a field a deadline.
+fn expires_fields(request: &Words) -> bool {
+    let text =
+        request.iter().take(2).map(|word| String::from_utf8_lossy(word).to_uppercase()).collect::<String>();
+    EXPIRING_FIELDS.iter().any(|name| text.contains(name))
 }
 
 /// Whether the command has forms that aren't compared, and the request is too long for the others.
@@ -57,21 +84,27 @@ fn may_be_excluded(request: &Words) -> bool {
 
 /// Compares the replies. `is_tiny` says that all collections have a few short members.
 pub(crate) fn are_alike(requests: &[Words], redis: &[Vec<u8>], pontoon: &[Vec<u8>], is_tiny: bool) -> bool {
+    let has_order = is_tiny && !requests.iter().any(expires_fields);
     let replies = requests.iter().zip(redis.iter().zip(pontoon));
     let mut replies =
         replies.take_while(|(request, (redis, pontoon))| !is_documented_difference(request, redis, pontoon));
     replies.all(|(request, (redis, pontoon))| match () {
         () if redis == pontoon => true,
         () if with_doubles_by_value(redis) == with_doubles_by_value(pontoon) => true,
-        () if is_tiny && is_one_of(request, &ORDERED_IF_SMALL) => false,
+        () if has_order && is_one_of(request, &ORDERED_IF_SMALL) => false,
         () if is_unordered(request) => sorted_lines(redis) == sorted_lines(pontoon),
         () if is_one_of(request, &DELIVERIES) || claims(request) => {
             without_times(redis) == without_times(pontoon)
         }
         () if is_one_of(request, &REMAINING) => {
-            let tolerance = if is_one_of(request, &["TTL"]) { 2 } else { 2_000 };
-            let times = integer(redis).zip(integer(pontoon));
-            times.is_some_and(|(one, other)| one.abs_diff(other) <= tolerance && one.min(other) > 0)
+            let tolerance = if is_one_of(request, &["TTL", "HTTL"]) { 2 } else { 2_000 };
+            let [redis, pontoon] = [redis, pontoon].map(|reply| reply.split(|byte| *byte == b'\n'));
+            redis.zip(pontoon).all(|(redis, pontoon)| {
+                let times = integer(redis).zip(integer(pontoon));
+                redis == pontoon
+                    || times
+                        .is_some_and(|(one, other)| one.abs_diff(other) <= tolerance && one.min(other) > 0)
+            })
         }
         () => false,
     })
