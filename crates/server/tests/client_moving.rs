@@ -35,6 +35,15 @@ async fn a_client_learns_of_the_successor_once() {
     early.ask(&["PING"], "+PONG\r\n").await;
 }
 
+#[tokio::test]
+async fn without_tls_an_ip_address_serves_for_a_name() {
+    let server = Server::start().await;
+    let mut client = connect(&server).await;
+    client.ask(&[&ON[..4], &["internal-fqdn"]].concat(), "+OK\r\n").await;
+    name_successor(&server);
+    client.expect(">4\r\n+MOVING\r\n:7\r\n:15\r\n$13\r\n10.0.0.2:7001\r\n").await;
+}
+
 /// node-redis would go on without its subscriptions, or in the wrong database.
 #[tokio::test]
 async fn only_clients_in_the_state_of_their_handshake_are_moved() {

@@ -240,6 +240,8 @@ fn maintenance_notifications(
         [] => Endpoint::Any,
         [option, kind] if text(option) == "moving-endpoint-type" => match &*text(kind) {
             "internal-ip" | "external-ip" => Endpoint::Any,
+            // redis-py asks for a name whenever it has connected to one. Only TLS needs a name.
+            "internal-fqdn" | "external-fqdn" if service.tls.is_none() => Endpoint::Any,
             "internal-fqdn" | "external-fqdn" => Endpoint::Name,
             "none" => Endpoint::None,
             _ => return Err(Reject::Syntax),
