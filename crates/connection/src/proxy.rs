@@ -206,7 +206,7 @@ impl Proxied {
         let watch = |(database, key, revision)| (vec![text(&database), text(&revision), key], true);
         let watched = Changes { is_reset, elements: keys.into_iter().map(watch).collect() };
         let (is_reset, names) = subscription.map_or((true, Vec::new()), Subscription::take_changes);
-        let name = |((topic, name), is_in): ((Topic, Bytes), bool)| (vec![text(&(topic as u8)), name], is_in);
+        let name = |(topic, name, is_in): (Topic, Bytes, bool)| (vec![text(&(topic as u8)), name], is_in);
         let subscriptions = Changes { is_reset, elements: names.into_iter().map(name).collect() };
         let transaction = transaction.queue.as_ref().map(|queue| !queue.is_broken);
         Notice::State(State { login: self.login.take(), requests, watched, subscriptions, transaction })

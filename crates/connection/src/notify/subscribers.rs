@@ -356,10 +356,10 @@ impl Subscription {
 
     /// Returns the names that have come or gone since the last call, each with whether it has come.
     /// Also returns whether these are all names.
-    pub(crate) fn take_changes(&mut self) -> (bool, Vec<((Topic, Bytes), bool)>) {
+    pub(crate) fn take_changes(&mut self) -> (bool, Vec<(Topic, Bytes, bool)>) {
         let changed = self.changed.replace(BTreeSet::new());
         let names = changed.as_ref().unwrap_or(&self.names).iter();
-        (changed.is_none(), names.map(|name| (name.clone(), self.names.contains(name))).collect())
+        (changed.is_none(), names.map(|name| (name.0, name.1.clone(), self.names.contains(name))).collect())
     }
 
     fn unregister(&self, name: &(Topic, Bytes)) {
