@@ -222,6 +222,20 @@ fn an_empty_entry_removes_more_expired_keys() {
 }
 
 #[test]
+fn a_timer_does_not_wait_for_earlier_keys() {
+    let mut group = Group::with(Limits { chunks_freed_max: 80, ..Limits::default() });
+    let keys = (0..1000).map(|key| command(&format!("SET {key} v PX 50")));
+    group.execute(Command::batch(keys.chain([command("SET timer v PX 150")]).collect::<Vec<_>>()));
+    let has_timer = |group: &Group| group.pairs(EXPIRY).iter().any(|(key, _)| key.ends_with(b"timer"));
+    for is_due in [false, true] {
+        group.clock += 100;
+        group.apply(&[]);
+        assert_eq!(has_timer(&group), !is_due);
+    }
+    assert_eq!(group.machine.expired_keys(), 160);
+}
+
+#[test]
 fn an_expiry_record_goes_with_its_deadline() {
     for change in
         ["DEL k", "PERSIST k", "SET k v", "LPOP k", "RENAME other k", "FLUSHALL", "SORT none STORE k"]

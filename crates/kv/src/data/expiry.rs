@@ -65,26 +65,44 @@ impl Expiry {
 
     /// Removes expired keys, and returns their number. Looks at up to `keys_max` keys, and at one
     /// more for each deadline that the entry has set, so that the reaper keeps up.
-    pub(crate) fn reap(&mut self, state: &mut Overlay<'_>, keys_max: u64) -> Result<u64, StoreError> {
+    ///
+    /// If more are due, up to half of these are keys that have expired in the `elapsed_ms` since
+    /// the previous entry. So a timer doesn't wait for a mass of earlier keys.
+    pub(crate) fn reap(
+        &mut self,
+        state: &mut Overlay<'_>,
+        keys_max: u64,
+        elapsed_ms: u64,
+    ) -> Result<u64, StoreError> {
         let left = (keys_max + mem::take(&mut state.deadlines_set)).max(1) as usize;
         self.take_wakes(state);
         let after_ms = state.now.0 + 1;
         if self.next_ms() >= after_ms {
             return Ok(0);
         }
-        let (from, mut due) = (start_of(self.next_ms()).max(self.next.clone()), Vec::new());
-        state.scan(&from, &start_of(after_ms), &mut |key, _| {
-            due.push(key);
-            due.len() < left
-        })?;
+        let find = |from: Bytes, count: usize| {
+            let mut found = Vec::new();
+            state.scan(&from, &start_of(after_ms), &mut |key, _| {
+                found.push(key);
+                found.len() < count
+            })?;
+            Ok::<_, StoreError>(found)
+        };
+        let mut due = find(start_of(self.next_ms()).max(self.next.clone()), left)?;
+        let (is_behind, mut recent) = (due.len() == left, Vec::new());
+        let recent_from = start_of(after_ms.saturating_sub(elapsed_ms));
+        if is_behind && left > 1 && due[left - 1] < recent_from && elapsed_ms > 0 {
+            recent = find(recent_from, left / 2)?;
+            due.truncate(left - recent.len());
+        }
         let (mut removed, mut field_steps) = (0, left as u64 * FIELD_STEPS_PER_KEY);
-        for key in &due {
+        for key in recent.iter().chain(&due) {
             removed += u64::from(wake(state, key, &mut field_steps)?);
         }
         match due.pop() {
             // Many keys can have the same wake time. Start the next search at the last removed
             // record. From an earlier record, the store would have to step over all removed ones.
-            Some(last) if due.len() + 1 == left => self.next = last,
+            Some(last) if is_behind => self.next = last,
             _ => self.advance(&*state, after_ms)?,
         }
         self.take_wakes(state);

@@ -113,7 +113,7 @@ impl EntryApplier<'_, '_> {
         let share = reaper::share(elapsed_ms, &self.members.limits);
         // No client waits for an empty entry.
         let keys_max = if entry.data.is_empty() { share } else { share / RECORDS_PER_KEY };
-        *self.expired_keys += self.expiry.reap(self.state, keys_max)?;
+        *self.expired_keys += self.expiry.reap(self.state, keys_max, elapsed_ms)?;
         Databases::reap(self.state, share)?;
         self.reaper.run(share, self.state)
     }
