@@ -4,10 +4,11 @@ mod common;
 
 use bytes::Bytes;
 use common::{
-    Folder, Model, Rng, apply, contents,
-    state::{await_space, create_with_tiny_tables, open_with_tiny_tables, write_durably},
+    Folder, Model, Rng, apply, contents, ignore_notices,
+    state::{GROUP, await_space, create_with_tiny_tables, open_with_tiny_tables, small, write_durably},
 };
 use pontoon_kv::{Index, Reader, Store, WriteBatch};
+use pontoon_storage::{StateOptions, StateStore};
 
 const KEYS: u64 = 1000;
 const VALUE_BYTES: u64 = 1000;
@@ -32,6 +33,18 @@ fn a_large_state_gets_the_space_of_its_garbage_back() {
         drop(store);
         assert_eq!(contents(&open_with_tiny_tables(folder.path())), model);
     }
+}
+
+#[test]
+fn a_full_disk_gets_the_space_of_the_newest_file_back() {
+    let (folder, mut model) = (Folder::in_memory(), Model::new());
+    let options = StateOptions { table_bytes: 64 << 10, ..small() };
+    let mut store = StateStore::open(folder.path(), GROUP, options, ignore_notices()).expect("it opens");
+    write_durably(&mut store, &mut model, all_records(&mut Rng::new(1)));
+    let before = store.disk_bytes();
+    write_durably(&mut store, &mut model, (0..KEYS / 6).map(|number| (key(number), None)).collect());
+    await_space(&store, before * 9 / 10);
+    assert_eq!(contents(&store), model);
 }
 
 /// Scans find the newest record by its number, and lookups by the order of the tables.

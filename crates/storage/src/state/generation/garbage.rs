@@ -122,7 +122,9 @@ impl Generation {
             }
             has_removed |= self.compact_range(&range, percent)?;
         }
-        Ok(has_removed)
+        // No range has the newest files, and a full disk gets no writes that would compact them.
+        let is_stuck = is_disk_full && !has_removed && garbage * 100 < tree_bytes * percent;
+        Ok(has_removed || is_stuck && !self.has_old_view() && self.rewrite(&survey)?)
     }
 
     /// Rewrites the tree without its garbage. Returns false, and does nothing, if the live records
