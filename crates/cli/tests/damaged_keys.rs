@@ -118,8 +118,8 @@ fn a_damaged_key_is_reported_and_all_others_go_on() {
 /// Follows `docs/operations/request-stops-servers.md`.
 #[test]
 fn a_request_that_stops_all_servers_is_skipped() {
-    // Each new script reads the directory of scripts, which is no key's value.
-    let mut cluster = with_backup(|store| store.tamper(vec![6, 9].into(), Some("x".into())));
+    // Each new script reads the directory of evaluated scripts, which is no key's value.
+    let mut cluster = with_backup(|store| store.tamper(b"\x06\x09eval"[..].into(), Some("x".into())));
     expect(&cluster, "restore backup --data data-1", true, "");
     begin(&mut cluster);
     let mut client = cluster.connect(cluster.await_leader());
