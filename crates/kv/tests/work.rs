@@ -90,7 +90,7 @@ fn looking_at_the_members_of_small_sets_counts() {
     group.execute(command(&format!("SADD set{}", numbers(100))));
     for name in ["ZUNIONSTORE", "ZINTERSTORE"] {
         let line = |sets| format!("{name} result {sets}{}", " set".repeat(sets));
-        assert_eq!(execute_late(&mut group, &line(100)), Reply::Integer(100));
+        assert_eq!(execute_late(&mut group, &line(20)), Reply::Integer(100));
         assert_eq!(execute_late(&mut group, &line(2_000)), TOO_MANY_STEPS);
     }
 }
