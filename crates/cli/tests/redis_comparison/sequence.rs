@@ -48,6 +48,13 @@ pub(crate) fn is_comparable(request: &Words) -> bool {
         () if is_one_of(request, &["SET"]) && has("NX") => {
             !["IFEQ", "IFNE", "IFDEQ", "IFDNE"].into_iter().any(has)
         }
+        // Redis ignores `CLAIM` for all streams behind one with an explicit id: see `findings`.
+        () if is_one_of(request, &["XREADGROUP"]) && has("CLAIM") => {
+            request.iter().rev().nth(2).is_some_and(|word| word.eq_ignore_ascii_case(b"STREAMS"))
+                && !may_be_excluded(request)
+        }
+        // Redis saturates the lowest number to a field's highest one: see `findings`.
+        () if is_one_of(request, &["BITFIELD"]) && has("SAT") => !has(&i64::MIN.to_string()),
         // Only Valkey has this option.
         () if is_one_of(request, &["HSETEX"]) && has("NX") => false,
         () if is_one_of(request, &EXPIRING_FIELDS) => !has_odd_word_after_fields(request),
