@@ -64,7 +64,7 @@ const FAMILIES: [(&str, &str); 9] = [
 ];
 
 /// Subcommands that always reply with an error.
-const REFUSING: [&str; 3] = ["function|kill", "object|freq", "script|kill"];
+const REFUSING: [&str; 4] = ["function|kill", "object|freq", "object|idletime", "script|kill"];
 
 #[test]
 #[expect(clippy::print_stdout, reason = "a contributor wants to know how close the limit is")]
