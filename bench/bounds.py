@@ -93,7 +93,10 @@ def join(options):
     """Adds a fourth server while clients write at half of the top rate, with a log of only 4 MiB."""
     with Cluster(options.pontoon, options.port, "--snapshot-log-bytes", "4MiB") as cluster:
         cluster.start(1)
-        cluster.join(2), cluster.join(3)
+        for server in (2, 3):
+            cluster.join(server)
+            # The next server may join through this one.
+            cluster.info(server)
         cluster.await_voters()
         port = options.port + cluster.leader()
         store_megabytes(port, int(2000 * options.scale))
