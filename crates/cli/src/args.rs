@@ -3,6 +3,7 @@
 pub mod bench;
 mod folders;
 mod proxy;
+pub mod source;
 
 use std::{ffi::OsString, path::PathBuf, process::ExitCode};
 
@@ -14,6 +15,7 @@ use clap::{
 use self::bench::BenchArgs;
 pub use self::folders::{BackupArgs, InspectArgs, RecoverArgs, RestoreArgs, VerifyArgs};
 pub use self::proxy::ProxyArgs;
+pub use self::source::SourceArgs;
 use crate::{
     config::{self, RawSettings},
     login::PasswordArgs,

@@ -43,7 +43,7 @@ pub fn from_environment(variable: &str) -> Option<String> {
     std::env::var(variable).ok()
 }
 
-fn read_argument(path: &str) -> Result<String, String> {
+pub fn read_argument(path: &str) -> Result<String, String> {
     read(path.as_ref())
 }
 

@@ -17,6 +17,8 @@ mod remote;
 
 mod commands;
 
+mod migrate;
+
 mod bench;
 
 mod up;

@@ -1,5 +1,6 @@
-//! Input and output for people: messages, exit codes, and numbers with units.
+//! Input and output for people: messages, exit codes, progress, and numbers with units.
 
 pub mod failure;
 pub mod output;
+pub mod progress;
 pub mod units;

@@ -11,7 +11,7 @@ use std::{
 
 use bytes::{Buf, BufMut, Bytes};
 use pontoon_kv::{
-    Applied, Findings, GroupId, SnapshotError, SnapshotReader, StoreError,
+    Applied, Findings, GroupId, Reader, SnapshotError, SnapshotReader, StoreError,
     snapshot::{FRAME_BYTES, Part, block_len},
 };
 
@@ -203,16 +203,19 @@ pub struct Verified {
 ///
 /// Any [`Error`](enum@Error). Damaged keys are no error: see [`Verified::findings`].
 pub fn verify(path: &Path, group: GroupId) -> Result<Verified, Error> {
-    let mut backup = BackupReader::new(BufReader::new(File::open(path)?), group)?;
-    let mut places = Vec::new();
-    let mut offset = backup.offset;
-    while let Some(pairs) = backup.next_pairs()? {
-        // Copies the key, because a slice would keep the whole block in memory.
-        let first_key = pairs.first().map(|(key, _)| Bytes::copy_from_slice(key)).unwrap_or_default();
-        places.push(Place { first_key, offset, length: (backup.offset - offset) as usize });
-        offset = backup.offset;
-    }
-    let findings = pontoon_kv::find_damage(&BackupState::new(File::open(path)?, places))?;
+    verify_with(path, group, &|_| ())
+}
+
+/// Checks a backup like [`verify`], and reports the progress as a number that grows to about twice
+/// the length of the file.
+///
+/// # Errors
+///
+/// Any [`Error`](enum@Error).
+pub fn verify_with(path: &Path, group: GroupId, progress: &dyn Fn(u64)) -> Result<Verified, Error> {
+    let (backup, places) = index(path, group, progress)?;
+    let loaded = |bytes: u64| progress(backup.offset + bytes.min(backup.offset));
+    let findings = pontoon_kv::find_damage(&BackupState::new(File::open(path)?, places, &loaded))?;
     let state_hash = backup.snapshot.state_hash();
     Ok(Verified {
         header: backup.header,
@@ -221,4 +224,34 @@ pub fn verify(path: &Path, group: GroupId) -> Result<Verified, Error> {
         bytes: backup.offset,
         findings,
     })
+}
+
+/// Checks the bytes of a backup, and opens its state for reading. Reports the number of bytes that
+/// are checked to `progress`.
+///
+/// # Errors
+///
+/// Any [`Error`](enum@Error) except [`Error::State`].
+pub fn open(path: &Path, group: GroupId, progress: &dyn Fn(u64)) -> Result<impl Reader + use<>, Error> {
+    let (_, places) = index(path, group, progress)?;
+    Ok(BackupState::new(File::open(path)?, places, |_: u64| ()))
+}
+
+/// Reads a backup to its end, and returns the positions of its blocks.
+fn index(
+    path: &Path,
+    group: GroupId,
+    progress: &dyn Fn(u64),
+) -> Result<(BackupReader<BufReader<File>>, Vec<Place>), Error> {
+    let mut backup = BackupReader::new(BufReader::new(File::open(path)?), group)?;
+    let mut places = Vec::new();
+    let mut offset = backup.offset;
+    while let Some(pairs) = backup.next_pairs()? {
+        // Copies the key, because a slice would keep the whole block in memory.
+        let first_key = pairs.first().map(|(key, _)| Bytes::copy_from_slice(key)).unwrap_or_default();
+        places.push(Place { first_key, offset, length: (backup.offset - offset) as usize });
+        offset = backup.offset;
+        progress(offset);
+    }
+    Ok((backup, places))
 }

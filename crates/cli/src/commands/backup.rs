@@ -9,12 +9,10 @@ use std::{
 };
 
 use pontoon_kv::Findings;
-use pontoon_server::GROUP;
-use pontoon_storage::backup;
 use pontoon_wire::resp::Value;
 
 use super::{
-    folders::{check_findings, unusable},
+    folders::{check_findings, verify_backup},
     status,
 };
 use crate::{
@@ -27,6 +25,7 @@ use crate::{
     terminal::{
         failure::Failure,
         output,
+        progress::{Progress, Unit},
         units::{ByteSize, utc},
     },
 };
@@ -86,7 +85,7 @@ fn write_into(folder: &Path, backup: &mut Incoming, keep: usize) -> Result<u64, 
     let path = folder.join(&name);
     let mut findings = Findings::default();
     let bytes = write_file(&path, backup, |partial| {
-        findings = backup::verify(partial, GROUP).map_err(|error| unusable(partial, &error))?.findings;
+        findings = verify_backup(partial)?.findings;
         Ok(())
     })?;
     output::print_line(path.display());
@@ -216,12 +215,14 @@ impl Incoming {
 
     /// Writes the backup as it arrives. Returns its size in bytes.
     fn copy_to(&mut self, out: &mut impl Write, target: &str) -> Result<u64, Failure> {
+        let progress = Progress::new("receiving", None, Unit::Bytes);
         let mut bytes = 0;
         loop {
             let reason = match self.connection.receive(Instant::now() + SILENCE_MAX) {
                 Ok(Value::Bulk(part)) => {
                     out.write_all(&part).map_err(|error| cannot_write(target, &error))?;
                     bytes += part.len() as u64;
+                    progress.set(bytes);
                     continue;
                 }
                 Ok(Value::Simple(end)) if end == "OK" => {

@@ -19,7 +19,11 @@ use crate::{
         connection::{Connection, ConnectionError, while_refused},
         info::{self, Info, Probe},
     },
-    terminal::{failure::Failure, output},
+    terminal::{
+        failure::Failure,
+        output,
+        progress::{Progress, Unit},
+    },
 };
 
 /// Pause between two checks of the cluster.
@@ -372,6 +376,7 @@ impl Cluster {
     /// Waits until every member answers, knows the leader, and has caught up. The error is the
     /// first condition that isn't met.
     fn await_health(&mut self) -> Result<(), String> {
+        let progress = Progress::new("waiting", None, Unit::Items);
         let mut missing = String::new();
         loop {
             let reason = match self.members() {
@@ -388,8 +393,8 @@ impl Cluster {
                 return Err(reason);
             }
             if reason != missing {
-                // An error doesn't matter: stderr may be closed.
-                let _ = writeln!(io::stderr(), "waiting: {reason}");
+                progress.println(&format!("waiting: {reason}"));
+                progress.note(reason.as_str());
                 missing = reason;
             }
             thread::sleep(POLL_INTERVAL);

@@ -15,7 +15,7 @@ use pontoon_kv::{ConfState, Findings, Members, NodeId};
 use pontoon_server::GROUP;
 use pontoon_storage::{
     StoppedServer,
-    backup::{self, BackupReader},
+    backup::{self, BackupReader, Verified},
     new_cluster::{self, Founder},
 };
 
@@ -24,6 +24,7 @@ use crate::{
     terminal::{
         failure::Failure,
         output,
+        progress::{Progress, Unit},
         units::{ByteSize, utc},
     },
 };
@@ -43,8 +44,10 @@ pub fn init(args: InitArgs) -> Result<(), Failure> {
 pub fn verify(args: VerifyArgs) -> Result<(), Failure> {
     let path = args.path;
     if path.is_dir() {
+        let progress = Progress::new("verifying", None, Unit::Items);
         let server = StoppedServer::open(&path, GROUP).map_err(Failure::new)?;
         let (hash, findings) = server.verify().map_err(Failure::new)?;
+        drop(progress);
         check_findings(&findings, "start the server, and remove them with DEL")?;
         let (index, later) = (server.applied.index, server.last().1.0 - server.applied.index.0);
         output::print_line(format_args!(
@@ -59,7 +62,7 @@ pub fn verify(args: VerifyArgs) -> Result<(), Failure> {
             "cannot verify {path}: a backup is read twice, so write it to a file first"
         )));
     }
-    let backup = backup::verify(&path, GROUP).map_err(|error| unusable(&path, &error))?;
+    let backup = verify_backup(&path)?;
     check_findings(&backup.findings, "`pontoon restore --accept-damage` restores the backup with them")?;
     output::print_line(format_args!(
         "intact: backup of the cluster {:?} of {}, state {}:{:032x}, {}",
@@ -72,22 +75,32 @@ pub fn verify(args: VerifyArgs) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Checks a backup file, and shows the progress.
+pub fn verify_backup(path: &Path) -> Result<Verified, Failure> {
+    // The bytes are read first, and then the records in about the same time.
+    let progress = Progress::new("verifying", path.metadata().ok().map(|file| 2 * file.len()), Unit::Share);
+    backup::verify_with(path, GROUP, &|bytes| progress.set(bytes)).map_err(|error| unusable(path, &error))
+}
+
 pub fn restore(args: RestoreArgs) -> Result<(), Failure> {
     let input: Box<dyn Read> = match args.file.as_os_str() == "-" {
         true => Box::new(io::stdin().lock()),
         false => Box::new(File::open(&args.file).map_err(|error| unusable(&args.file, &error.into()))?),
     };
-    let input = io::BufReader::with_capacity(1 << 20, input);
+    let bytes = args.file.metadata().ok().filter(|file| file.is_file()).map(|file| file.len());
+    let progress = Progress::new("restoring", bytes, Unit::Bytes);
+    let input = io::BufReader::with_capacity(1 << 20, progress.reader(input));
     let backup = BackupReader::new(input, GROUP).map_err(|error| unusable(&args.file, &error))?;
     let (made, entry) = (utc(backup.header().time_ms / 1000), backup.applied().index);
     let accepts = |findings: &Findings| {
-        print_findings(findings);
+        progress.suspend(|| print_findings(findings));
         findings.keys.is_empty() || args.accept_damage
     };
     let founder = new_cluster::restore(backup, &args.data, GROUP, accepts).map_err(|error| match error {
         new_cluster::Error::Backup(error) => unusable(&args.file, &error),
         error => Failure::new(error),
     })?;
+    drop(progress);
     output::print_line(format_args!("restored the backup of {made}, log entry {entry}"));
     print_next_step(&founder, &args.data);
     output::print_line(format_args!("{OLD_CLUSTER_WARNING}."));

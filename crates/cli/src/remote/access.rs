@@ -43,7 +43,8 @@ impl ClientArgs {
     }
 }
 
-fn read<T>(flag: &str, file: &Path, parse: impl Fn(&[u8]) -> Result<T, String>) -> Result<T, Failure> {
+/// Reads the PEM file that a flag names.
+pub fn read<T>(flag: &str, file: &Path, parse: impl Fn(&[u8]) -> Result<T, String>) -> Result<T, Failure> {
     let parsed = fs::read(file).map_err(|error| error.to_string()).and_then(|pem| parse(&pem));
     parsed.map_err(|reason| Failure::new(format_args!("cannot use {flag} {}: {reason}", file.display())))
 }

@@ -1,4 +1,4 @@
-//! A blocking connection to a server, with one request at a time.
+//! A blocking connection to a Pontoon server, or to the source of a migration.
 
 use std::{
     io::{self, Read, Write},
@@ -34,6 +34,12 @@ pub enum ConnectionError {
     Refused(String),
     #[error("not a Pontoon server: {0}")]
     NotPontoon(String),
+    /// The source of a migration has refused the login. The text includes advice.
+    #[error("refused: {0}")]
+    RefusedBySource(String),
+    /// The source of a migration doesn't speak the Redis protocol.
+    #[error("not a Redis server: {0}")]
+    NotRedis(String),
 }
 
 impl ConnectionError {
@@ -42,8 +48,17 @@ impl ConnectionError {
     }
 }
 
+/// The kind of server at the other end of a connection. Errors name different flags for each.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Remote {
+    Pontoon,
+    /// The Redis server that data is imported from, or compared with.
+    Source,
+}
+
 #[derive(Debug)]
 pub struct Connection {
+    remote: Remote,
     stream: TcpStream,
     tls: Option<ClientConnection>,
     parser: ReplyParser,
@@ -53,14 +68,28 @@ pub struct Connection {
 impl Connection {
     /// Connects to `host:port` and authenticates, if a password is given.
     pub fn open(address: &str, access: &Access, deadline: Instant) -> Result<Connection, ConnectionError> {
+        Connection::open_to(Remote::Pontoon, address, access, deadline)
+    }
+
+    /// Connects to any kind of server, like [`open`](Connection::open).
+    pub fn open_to(
+        remote: Remote,
+        address: &str,
+        access: &Access,
+        deadline: Instant,
+    ) -> Result<Connection, ConnectionError> {
+        let unreachable = |error| remote.unreachable(error);
         let tls = access.tls.as_ref().map(|config| tls_connection(address, config)).transpose()?;
         let addresses = address.to_socket_addrs().map_err(unreachable)?;
         let mut last_error = ConnectionError::Unreachable("no such host".to_string());
         for address in addresses {
             match TcpStream::connect_timeout(&address, time_left(deadline)?) {
                 Ok(stream) => {
+                    // Otherwise, the second request of a pipeline waits for the first reply.
+                    stream.set_nodelay(true).map_err(unreachable)?;
                     let parser = ReplyParser::new(ReplyLimits::default());
-                    let mut connection = Connection { stream, tls, parser, received: BytesMut::new() };
+                    let mut connection =
+                        Connection { remote, stream, tls, parser, received: BytesMut::new() };
                     connection.authenticate(access.login.as_ref(), deadline)?;
                     return Ok(connection);
                 }
@@ -75,32 +104,47 @@ impl Connection {
         match self.call(&login.request(), deadline)? {
             // The server needs no password.
             Value::Error(error) if error.contains("without any password configured") => Ok(()),
-            Value::Error(error) => Err(ConnectionError::Refused(error.into_owned())),
+            Value::Error(error) => Err(self.remote.refused(&error)),
             _ => Ok(()),
         }
     }
 
-    pub fn call(&mut self, words: &[&str], deadline: Instant) -> Result<Value, ConnectionError> {
+    /// Sends a request, and waits for the next reply.
+    pub fn call(&mut self, words: &[impl AsRef<[u8]>], deadline: Instant) -> Result<Value, ConnectionError> {
+        self.send(words, deadline)?;
+        self.receive(deadline)
+    }
+
+    /// Sends a request without waiting for its reply.
+    pub fn send(&mut self, words: &[impl AsRef<[u8]>], deadline: Instant) -> Result<(), ConnectionError> {
         let mut request = BytesMut::new();
         resp::encode_request(words, &mut request);
+        self.send_encoded(&request, deadline)
+    }
+
+    /// Sends any number of encoded requests without waiting for their replies.
+    pub fn send_encoded(&mut self, requests: &[u8], deadline: Instant) -> Result<(), ConnectionError> {
+        let remote = self.remote;
+        let unreachable = |error| remote.unreachable(error);
         self.stream.set_write_timeout(Some(time_left(deadline)?)).map_err(unreachable)?;
         match &mut self.tls {
-            Some(tls) => rustls::Stream::new(tls, &mut self.stream).write_all(&request),
-            None => self.stream.write_all(&request),
+            Some(tls) => rustls::Stream::new(tls, &mut self.stream).write_all(requests),
+            None => self.stream.write_all(requests),
         }
-        .map_err(unreachable)?;
-        self.receive(deadline)
+        .map_err(unreachable)
     }
 
     /// Waits for the next reply. Some requests, such as `PONTOON BACKUP`, have several replies.
     pub fn receive(&mut self, deadline: Instant) -> Result<Value, ConnectionError> {
-        let mut chunk = [0; 16 << 10];
+        let remote = self.remote;
+        let unreachable = |error| remote.unreachable(error);
         loop {
             let reply = self.parser.parse(&mut self.received);
-            if let Some(reply) = reply.map_err(|error| ConnectionError::NotPontoon(error.to_string()))? {
+            if let Some(reply) = reply.map_err(|error| remote.stranger(error.to_string()))? {
                 return Ok(reply);
             }
             self.stream.set_read_timeout(Some(time_left(deadline)?)).map_err(unreachable)?;
+            let mut chunk = [0; 16 << 10];
             let read = match &mut self.tls {
                 Some(tls) => rustls::Stream::new(tls, &mut self.stream).read(&mut chunk),
                 None => self.stream.read(&mut chunk),
@@ -156,22 +200,50 @@ fn time_left(deadline: Instant) -> Result<Duration, ConnectionError> {
     if left.is_zero() { Err(timed_out()) } else { Ok(left) }
 }
 
-fn unreachable(error: io::Error) -> ConnectionError {
-    match error.kind() {
-        io::ErrorKind::ConnectionRefused => ConnectionError::NotListening,
-        io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => timed_out(),
-        io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe | io::ErrorKind::UnexpectedEof => {
-            ConnectionError::Closed
+impl Remote {
+    /// Returns the error for a server's refusal of a login or a request.
+    pub fn refused(self, refusal: &str) -> ConnectionError {
+        let advice = match () {
+            () if self == Remote::Pontoon => return ConnectionError::Refused(refusal.to_string()),
+            () if refusal.starts_with("NOAUTH") => " (set PONTOON_SOURCE_PASSWORD or --source-password-file)",
+            () if refusal.starts_with("WRONGPASS") => " (check --source-user and the source's password)",
+            () => "",
+        };
+        ConnectionError::RefusedBySource(format!("{refusal}{advice}"))
+    }
+
+    fn stranger(self, reason: String) -> ConnectionError {
+        match self {
+            Remote::Pontoon => ConnectionError::NotPontoon(reason),
+            Remote::Source => ConnectionError::NotRedis(reason),
         }
-        // The server's first bytes aren't a TLS record.
-        io::ErrorKind::InvalidData if error.to_string().contains("corrupt message") => {
-            ConnectionError::Unreachable("the server has no TLS: leave out --tls-ca-cert-file".to_string())
-        }
-        io::ErrorKind::InvalidData if error.to_string().contains("CertificateRequired") => {
-            let text = "the server needs a client certificate: set --tls-cert-file and --tls-key-file";
-            ConnectionError::Unreachable(text.to_string())
-        }
-        _ => ConnectionError::Unreachable(error.to_string()),
+    }
+
+    /// Returns the error for a failure of the socket or of TLS.
+    pub fn unreachable(self, error: io::Error) -> ConnectionError {
+        let (without_tls, certificate) = match self {
+            Remote::Pontoon => ("leave out --tls-ca-cert-file", "set --tls-cert-file and --tls-key-file"),
+            Remote::Source => ("use redis://", "set --source-cert-file and --source-key-file"),
+        };
+        let text = error.to_string();
+        ConnectionError::Unreachable(match error.kind() {
+            io::ErrorKind::ConnectionRefused => return ConnectionError::NotListening,
+            io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => return timed_out(),
+            io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe | io::ErrorKind::UnexpectedEof => {
+                return ConnectionError::Closed;
+            }
+            // The server's first bytes aren't a TLS record.
+            io::ErrorKind::InvalidData if text.contains("corrupt message") => {
+                format!("the server has no TLS: {without_tls}")
+            }
+            io::ErrorKind::InvalidData if text.contains("CertificateRequired") => {
+                format!("the server needs a client certificate: {certificate}")
+            }
+            io::ErrorKind::InvalidData if self == Remote::Source && text.contains("UnknownIssuer") => {
+                format!("{text}: name its authority with --source-ca-cert-file")
+            }
+            _ => text,
+        })
     }
 }
 

@@ -1,6 +1,12 @@
 //! Random access to the state in a backup file.
 
-use std::{cell::RefCell, collections::VecDeque, fs::File, os::unix::fs::FileExt, rc::Rc};
+use std::{
+    cell::{Cell, RefCell},
+    collections::VecDeque,
+    fs::File,
+    os::unix::fs::FileExt,
+    rc::Rc,
+};
 
 use bytes::Bytes;
 use pontoon_kv::{Reader, StoreError, snapshot::pairs_of};
@@ -18,17 +24,21 @@ pub(super) struct Place {
 }
 
 /// Reads the state in a backup. The backup's checksums must have been verified before.
-pub(super) struct BackupState {
+pub(super) struct BackupState<P> {
     file: File,
     /// The positions of all blocks, in key order.
     places: Vec<Place>,
     /// Recently used blocks with their numbers, in the order of their last use.
     recent: RefCell<VecDeque<(usize, Rc<Pairs>)>>,
+    /// Number of bytes read from the file so far. A block may be read several times.
+    loaded_bytes: Cell<u64>,
+    /// Gets `loaded_bytes` after each block.
+    progress: P,
 }
 
-impl BackupState {
-    pub(super) fn new(file: File, places: Vec<Place>) -> BackupState {
-        BackupState { file, places, recent: RefCell::default() }
+impl<P: Fn(u64)> BackupState<P> {
+    pub(super) fn new(file: File, places: Vec<Place>, progress: P) -> BackupState<P> {
+        BackupState { file, places, recent: RefCell::default(), loaded_bytes: Cell::new(0), progress }
     }
 
     /// Returns the number of the only block that can contain this key.
@@ -49,6 +59,8 @@ impl BackupState {
         let mut block = vec![0; place.length];
         self.file.read_exact_at(&mut block, place.offset).map_err(|error| failed(error.to_string()))?;
         let pairs = Rc::new(pairs_of(&block.into()).map_err(|error| failed(error.to_string()))?);
+        self.loaded_bytes.set(self.loaded_bytes.get() + place.length as u64);
+        (self.progress)(self.loaded_bytes.get());
         if recent.len() == RECENT_MAX {
             recent.pop_front();
         }
@@ -57,7 +69,7 @@ impl BackupState {
     }
 }
 
-impl Reader for BackupState {
+impl<P: Fn(u64)> Reader for BackupState<P> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         if self.places.is_empty() {
             return Ok(None);
