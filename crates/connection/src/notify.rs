@@ -11,7 +11,7 @@ pub use self::{
     backlog::Position,
     blocked_clients::BlockedClients,
     notifier::{Notifier, SWITCH_MASTER},
-    subscribers::{Subscribers, Subscription, Topic},
+    subscribers::{Subscribers, Subscription, Topic, may_get_key_events},
 };
 pub(crate) use self::{
     blocked_clients::BlockedClient,

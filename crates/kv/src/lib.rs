@@ -97,6 +97,7 @@ pub use machine::{
 };
 pub use pontoon_lua::REDIS_VERSION;
 pub use redis::{
+    event_flags::EventFlags,
     glob, numbers,
     reply::{CommandError, Double, Reply},
     slot::key_slot,

@@ -295,6 +295,7 @@ impl<S: Store> Machine<S> {
         let mut state = Overlay::new(&self.store, self.applied.index, self.databases, &mut self.arena);
         state.time_us = self.applied.time_us;
         state.clock = self.members.clock;
+        state.event_flags = self.members.limits.event_flags();
         state.has_key_subscribers =
             self.observer.as_ref().is_some_and(|observer| observer.wants_key_events());
         let mut applier = EntryApplier {

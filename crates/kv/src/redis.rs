@@ -3,6 +3,7 @@
 
 pub(crate) mod argv;
 pub(crate) mod decimal;
+pub(crate) mod event_flags;
 pub(crate) mod geohash;
 pub mod glob;
 pub(crate) mod hyperloglog;

@@ -227,6 +227,7 @@ fn what_missing_settings_stand_for() {
         ("chunks-freed-max", "4096"),
         ("write-steps-max", "1048576"),
         ("cluster-mode", "0"),
+        ("notify-keyspace-events", "0"),
     ];
     let settings = settings.map(|(name, text)| (bytes(name), bytes(text)));
     assert_eq!(Group::new().machine.limits().settings(), settings);

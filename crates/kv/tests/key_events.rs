@@ -1,11 +1,11 @@
-//! Keyspace notifications have the names and the order of Redis 7.0.15.
+//! Keyspace notifications have the names and the order of Redis 8.8.0.
 
 mod common;
 
 use std::sync::{Arc, Mutex};
 
 use common::{Group, bytes, command};
-use pontoon_kv::{Command, Database, Limits, Message, Observer, Reply, WriteBatch};
+use pontoon_kv::{Command, Database, EventFlags, Limits, Message, Observer, Reply, WriteBatch};
 
 /// Commands, and the events that Redis sends to `__keyspace@0__:*`.
 const EVENTS: &str = "\
@@ -152,6 +152,27 @@ XREADGROUP GROUP g c STREAMS queue > = queue xgroup-createconsumer
 XACKDEL queue g IDS 1 1 = queue xdel
 XGROUP CREATE new g $ MKSTREAM = new xgroup-create";
 
+fn limits(flags: &str) -> Limits {
+    Limits { keyspace_events: EventFlags::parse(flags).unwrap().0, ..Limits::default() }
+}
+
+fn group_with(flags: &str) -> Group {
+    Group::with(limits(flags))
+}
+
+/// Returns the events of all requests of [`EVENTS`] with these flags, as keys and names.
+fn events_with(flags: &str) -> Vec<(String, String)> {
+    let (mut group, subscriber) = (group_with(flags), Subscriber::default());
+    group.machine.set_observer(Box::new(subscriber.clone()));
+    EVENTS.lines().for_each(|line| drop(group.execute(command(line.split_once(" = ").unwrap().0))));
+    let events = subscriber.0.lock().unwrap();
+    events
+        .iter()
+        .map(|event| event.split_once(' ').unwrap())
+        .map(|(key, name)| (key.into(), name.into()))
+        .collect()
+}
+
 /// Subscriber of `__keyspace@0__:*`.
 #[derive(Debug, Default, Clone)]
 struct Subscriber(Arc<Mutex<Vec<String>>>);
@@ -179,7 +200,7 @@ impl Observer for Subscriber {
 
 #[test]
 fn subscribers_get_the_events_of_redis() {
-    let (mut group, subscriber) = (Group::new(), Subscriber::default());
+    let (mut group, subscriber) = (group_with("KA"), Subscriber::default());
     group.machine.set_observer(Box::new(subscriber.clone()));
     for line in EVENTS.lines() {
         let (request, expected) = line.split_once(" = ").unwrap();
@@ -192,7 +213,7 @@ fn subscribers_get_the_events_of_redis() {
 
 #[test]
 fn a_key_that_is_set_again_has_expired_once() {
-    let (mut group, subscriber) = (Group::new(), Subscriber::default());
+    let (mut group, subscriber) = (group_with("KA"), Subscriber::default());
     let session = group.open();
     group.once(session, 1, 1, command("SET k old PX 100"));
     group.machine.set_observer(Box::new(subscriber.clone()));
@@ -214,7 +235,7 @@ fn expired_fields_are_reported_once() {
         ("a b", "SET h v", &["h hexpired", "h del", "h set"]),
     ];
     for (fields, request, events) in cases {
-        let (mut group, subscriber) = (Group::new(), Subscriber::default());
+        let (mut group, subscriber) = (group_with("KA"), Subscriber::default());
         let session = group.open();
         group.execute(command("HSET h a 1 b 2"));
         group.execute(command(&format!("HPEXPIRE h 100 FIELDS {} {fields}", fields.split(' ').count())));
@@ -229,7 +250,7 @@ fn expired_fields_are_reported_once() {
 
 #[test]
 fn the_keys_of_an_emptied_database_do_not_expire() {
-    let mut group = Group::with(Limits { chunks_freed_max: 1, ..Limits::default() });
+    let mut group = Group::with(Limits { chunks_freed_max: 1, ..limits("KA") });
     for key in 0..20 {
         group.execute(command(&format!("SET {key} v EX 1")));
     }
@@ -245,7 +266,7 @@ fn the_keys_of_an_emptied_database_do_not_expire() {
 
 #[test]
 fn the_consumers_of_a_restored_stream_are_no_events() {
-    let (mut group, subscriber) = (Group::new(), Subscriber::default());
+    let (mut group, subscriber) = (group_with("KA"), Subscriber::default());
     for request in ["XGROUP CREATE stream g 0 MKSTREAM", "XGROUP CREATECONSUMER stream g c"] {
         group.execute(command(request));
     }
@@ -258,9 +279,51 @@ fn the_consumers_of_a_restored_stream_are_no_events() {
 
 #[test]
 fn the_events_of_a_batch_are_bounded_in_bytes() {
-    let (mut group, subscriber) = (Group::new(), Subscriber::default());
+    let (mut group, subscriber) = (group_with("KA"), Subscriber::default());
     group.machine.set_observer(Box::new(subscriber.clone()));
     let script = "for i = 1, 1000 do redis.call('set', ARGV[1], '') end";
     group.execute(command(&format!("EVAL \"{script}\" 0 {}", "k".repeat(1 << 16))));
     assert_eq!(subscriber.0.lock().unwrap().len(), 257, "the 257th key exceeds 16 MiB");
+}
+
+/// Listeners took each message for an expiry (redis/redis-rb #824, redis/redis #1855). The classes
+/// are those of Redis 8.8.0.
+#[test]
+fn the_flags_choose_the_events() {
+    let classes = [
+        ("", ""),
+        ("A", ""),
+        ("EA", ""),
+        ("Kxeda", ""),
+        ("Kg", "copy_to del expire move_from persist rename_from rename_to"),
+        ("K$", "append incrby incrbyfloat pfadd set setbit setrange"),
+        ("Kl", "linsert lpop lpush lrem lset ltrim rpop rpush sortstore"),
+        ("Ks", "sadd sdiffstore sinterstore spop srem sunionstore"),
+        ("Kh", "hdel hexpire hincrby hincrbyfloat hpersist hset"),
+        (
+            "Kz",
+            "georadiusstore geosearchstore zadd zincr zpopmax zpopmin zrangestore zrem zremrangebylex \
+             zremrangebyrank zremrangebyscore zunionstore",
+        ),
+        (
+            "Kt",
+            "xadd xdel xgroup-create xgroup-createconsumer xgroup-delconsumer xgroup-destroy xgroup-setid \
+             xsetid xtrim",
+        ),
+    ];
+    for (flags, expected) in classes {
+        let names: std::collections::BTreeSet<_> =
+            events_with(flags).into_iter().map(|(_, name)| name).collect();
+        assert_eq!(Vec::from_iter(names).join(" "), expected, "with {flags}");
+    }
+}
+
+#[test]
+fn new_keys_are_reported_as_by_redis_8_8() {
+    let keys: Vec<_> = events_with("Kn").into_iter().map(|(key, _)| key).collect();
+    assert_eq!(
+        keys.join(" "),
+        "a f i x y z w bits b2 a aa a c c l lc l l2 s s2 s t u u h h h m n z z zz geo g2 g3 hll \
+         hll2 sorted st queue new"
+    );
 }

@@ -401,12 +401,11 @@ async fn a_consumer_learns_that_its_stream_or_group_is_gone() {
 
 #[tokio::test]
 async fn subscribers_learn_of_changed_keys() {
-    let server = start().await;
-    let mut other = server.connect().await;
-    other.ask(&["PSUBSCRIBE", "*"], "*3\r\n$10\r\npsubscribe\r\n$1\r\n*\r\n:1\r\n").await;
+    let server = Server::start().await;
+    let keyspace_events = pontoon_kv::EventFlags::parse("EA").expect("the flags exist").0;
+    server.run_machine_with(Some(pontoon_kv::Limits { keyspace_events, ..Default::default() }));
     let mut subscriber = server.connect().await;
-    subscriber.send("PSUBSCRIBE __keyevent@0__:*\r\n").await;
-    subscriber.expect("*3\r\n$10\r\npsubscribe\r\n$16\r\n__keyevent@0__:*\r\n:1\r\n").await;
+    subscriber.ask(&["PSUBSCRIBE", "*"], "*3\r\n$10\r\npsubscribe\r\n$1\r\n*\r\n:1\r\n").await;
     let mut writer = server.connect().await;
     writer.ask(&["RPUSH", "k", "x"], ":1\r\n").await;
     writer.ask(&["LMOVE", "k", "m", "RIGHT", "LEFT"], "$1\r\nx\r\n").await;
@@ -427,12 +426,11 @@ async fn subscribers_learn_of_changed_keys() {
     ];
     for (event, key) in events {
         let channel = format!("__keyevent@0__:{event}");
-        let message =
-            format!("*4\r\n$8\r\npmessage\r\n$16\r\n__keyevent@0__:*\r\n${}\r\n{channel}\r\n", channel.len());
+        let message = format!("*4\r\n$8\r\npmessage\r\n$1\r\n*\r\n${}\r\n{channel}\r\n", channel.len());
         subscriber.expect(format!("{message}$1\r\n{key}\r\n")).await;
     }
     writer.ask(&["PUBLISH", "news", "x"], ":1\r\n").await;
-    other.expect("*4\r\n$8\r\npmessage\r\n$1\r\n*\r\n$4\r\nnews\r\n$1\r\nx\r\n").await;
+    subscriber.expect("*4\r\n$8\r\npmessage\r\n$1\r\n*\r\n$4\r\nnews\r\n$1\r\nx\r\n").await;
 }
 
 #[tokio::test]

@@ -170,7 +170,9 @@ pub fn config(args: ConfigArgs) -> Result<(), Failure> {
     for setting in settings {
         if let Some(value) = &args.value {
             let value = parse_setting(setting, value).map_err(Failure::new)?;
-            cluster.call(&["CONFIG", "SET", setting.name(), &setting.to_config(value)])?;
+            let is_flags = setting.unit() == pontoon_kv::Unit::Events;
+            let value = if is_flags { setting.format(value) } else { setting.to_config(value) };
+            cluster.call(&["CONFIG", "SET", setting.name(), &value])?;
         }
         // A server of an older version may not know the setting.
         if let Value::Array(pair) = cluster.call(&["CONFIG", "GET", setting.name()])?

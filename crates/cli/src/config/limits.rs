@@ -1,7 +1,7 @@
 //! Flags, variables and keys of the configuration file for the rows of [`Setting::ALL`].
 
 use clap::{Arg, ArgMatches, Command};
-use pontoon_kv::{Limits, Setting, Unit};
+use pontoon_kv::{EventFlags, Limits, Setting, Unit};
 
 use crate::terminal::units::{ByteSize, HumanDuration, flag_text};
 
@@ -54,6 +54,7 @@ pub fn parse_setting(setting: Setting, text: &str) -> Result<u64, String> {
         // A configuration file may have a Boolean.
         Unit::Switch => (text.parse::<bool>().ok().map(u64::from).or(setting.parse_config(text)))
             .ok_or_else(|| format!("{text:?} is neither yes nor no")),
+        Unit::Events => setting.parse_config(text).ok_or_else(|| format!("use {}", EventFlags::VALID)),
     };
     let value = value.map_err(|error| format!("{name}: {error}"))?;
     if !setting.range().contains(&value) {
@@ -66,6 +67,7 @@ pub fn parse_setting(setting: Setting, text: &str) -> Result<u64, String> {
 fn flag(setting: Setting) -> Arg {
     // clap wants a static name.
     let variable: &str = format!("PONTOON_{}", setting.name().to_uppercase().replace('-', "_")).leak();
+    let default = setting.format(Limits::DEFAULT.get(setting));
     Arg::new(setting.name())
         .long(setting.name())
         .env(variable)
@@ -74,9 +76,10 @@ fn flag(setting: Setting) -> Arg {
             Unit::Bytes => "SIZE",
             Unit::Milliseconds => "TIME",
             Unit::Switch => "yes|no",
+            Unit::Events => "FLAGS",
         })
         .value_parser(move |text: &str| parse_setting(setting, text))
-        .help(format!("{} [default: {}]", setting.help(), setting.format(Limits::DEFAULT.get(setting))))
+        .help(format!("{} [default: {}]", setting.help(), if default.is_empty() { "none" } else { &default }))
         .help_heading(HEADING)
 }
 

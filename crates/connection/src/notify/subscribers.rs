@@ -7,7 +7,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     task::Waker,
 };
@@ -83,7 +83,8 @@ pub struct Subscribers {
     mailboxes: RwLock<Mailboxes>,
     /// Whether there are any subscriptions.
     exist: AtomicBool,
-    want_key_events: AtomicBool,
+    /// Number of subscriptions that may get keyspace notifications.
+    of_key_events: AtomicUsize,
 }
 
 /// Mailboxes of the subscribers to each channel and pattern.
@@ -171,7 +172,7 @@ impl Subscribers {
     /// Whether a client has subscribed to keyspace notifications. Otherwise the notifications
     /// aren't created.
     pub(crate) fn want_key_events(&self) -> bool {
-        self.want_key_events.load(Ordering::Relaxed)
+        self.of_key_events.load(Ordering::Relaxed) > 0
     }
 
     /// Disconnects all subscribers, because they have missed messages.
@@ -194,15 +195,20 @@ impl Subscribers {
         names.take_while(|(of, _)| *of == topic).map(|(_, name)| name.clone()).collect()
     }
 
-    fn on_changed(&self, mailboxes: &Mailboxes) {
-        let key_events = |topic| {
-            let mut names = mailboxes.range((topic, Bytes::from_static(KEY_EVENTS))..).map(|(name, _)| name);
-            names.next().is_some_and(|(of, name)| *of == topic && name.starts_with(KEY_EVENTS))
-        };
+    /// Records that a subscription has begun or ended.
+    fn on_changed(&self, mailboxes: &Mailboxes, (topic, name): &(Topic, Bytes), has_begun: bool) {
         self.exist.store(!mailboxes.is_empty(), Ordering::Relaxed);
-        let want_key_events = key_events(Topic::Channel) || key_events(Topic::Pattern);
-        self.want_key_events.store(want_key_events, Ordering::Relaxed);
+        if may_get_key_events(*topic, name) {
+            let change = if has_begun { AtomicUsize::fetch_add } else { AtomicUsize::fetch_sub };
+            change(&self.of_key_events, 1, Ordering::Relaxed);
+        }
     }
+}
+
+/// Whether keyspace notifications may match a channel or a pattern.
+pub fn may_get_key_events(topic: Topic, name: &[u8]) -> bool {
+    let wildcard = name.iter().position(|byte| b"*?[\\".contains(byte)).filter(|_| topic == Topic::Pattern);
+    name.starts_with(KEY_EVENTS) || wildcard.is_some_and(|at| KEY_EVENTS.starts_with(&name[..at]))
 }
 
 /// Whether a server makes the messages of this channel or pattern itself, so that other servers
@@ -220,13 +226,10 @@ fn patterns(mailboxes: &Mailboxes) -> impl Iterator<Item = (&(Topic, Bytes), &Ve
 /// expensive pattern are disconnected.
 fn matching<'a>(mailboxes: &'a Mailboxes, channel: &[u8]) -> Vec<(&'a Bytes, &'a Vec<Arc<Mailbox>>)> {
     let compared_max = COMPARED_MIN + COMPARED_PER_BYTE * channel.len() as u64;
-    // A pattern such as `*` doesn't include keyspace notifications.
-    let is_key_event = channel.starts_with(KEY_EVENTS);
     let (mut found, mut compared, mut disconnected) = (Vec::new(), 0, 0);
     let mut most_expensive: (u64, &[Arc<Mailbox>]) = (0, &[]);
     for ((_, pattern), subscribers) in patterns(mailboxes) {
-        let is_unwanted = is_key_event && !pattern.starts_with(KEY_EVENTS);
-        if is_unwanted || disconnected > 0 && subscribers.iter().all(|mailbox| mailbox.has_failed()) {
+        if disconnected > 0 && subscribers.iter().all(|mailbox| mailbox.has_failed()) {
             continue;
         }
         if disconnected == DISCONNECTED_MAX {
@@ -300,8 +303,8 @@ impl Subscription {
             self.counts[topic as usize] += 1;
             self.bytes += name.1.len() + MESSAGE_OVERHEAD_BYTES;
             let mut mailboxes = self.subscribers.mailboxes.write();
-            mailboxes.entry(name).or_default().push(self.mailbox.clone());
-            self.subscribers.on_changed(&mailboxes);
+            mailboxes.entry(name.clone()).or_default().push(self.mailbox.clone());
+            self.subscribers.on_changed(&mailboxes, &name, true);
         }
     }
 
@@ -369,7 +372,7 @@ impl Subscription {
         if subscribers.is_empty() {
             mailboxes.remove(name);
         }
-        self.subscribers.on_changed(&mailboxes);
+        self.subscribers.on_changed(&mailboxes, name, false);
     }
 
     /// The client's channels or patterns.

@@ -188,7 +188,9 @@ fn restore(call: &mut Call) -> Result<Reply, Failure> {
             _ => return Err(CommandError::SYNTAX.into()),
         }
     }
-    let opened = call.open(&args[0])?;
+    let mut opened = call.open(&args[0])?;
+    // Redis removes the old key first.
+    opened.is_new = true;
     if opened.exists() && !replaces {
         return Err(CommandError::new("BUSYKEY Target key name already exists.").into());
     }

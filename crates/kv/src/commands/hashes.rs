@@ -70,8 +70,9 @@ fn save(call: &mut Call, opened: OpenKey, hash: Hash) -> Result<(), Failure> {
 }
 
 /// Saves a hash, and sends these events. There must be at least one.
-fn save_as(call: &mut Call, opened: OpenKey, hash: Hash, events: &[&'static str]) -> Result<(), Failure> {
+fn save_as(call: &mut Call, mut opened: OpenKey, hash: Hash, events: &[&'static str]) -> Result<(), Failure> {
     let (last, earlier) = events.split_last().expect("a change has an event");
+    call.notify_new(&mut opened);
     for event in hash.has_replaced_expired.then_some(&"hexpired").into_iter().chain(earlier) {
         call.notify_of(&call.args()[0], event);
     }

@@ -17,7 +17,8 @@ use super::{
     record::{Chunked, Head, Revision, Stored, Value},
 };
 use crate::{
-    ClockState, ClusterTime, Damage, Database, Encoding, Index, Message, Reader, StoreError, WriteBatch,
+    ClockState, ClusterTime, Damage, Database, Encoding, EventFlags, Index, Message, Reader, StoreError,
+    WriteBatch,
     store::{
         arena::Arena,
         layout::{CHUNK_BYTES, VALUE_COUNTER_BITS, ValueId, chunk_key, head_key_len, put_head_key},
@@ -68,6 +69,8 @@ pub(crate) struct Overlay<'a> {
     pub(crate) messages: Vec<Message>,
     /// Whether a client of this server has subscribed to keyspace notifications.
     pub(crate) has_key_subscribers: bool,
+    /// The value of `notify-keyspace-events` for the running request.
+    pub(crate) event_flags: EventFlags,
     /// Total length of the keys in the batch's keyspace notifications.
     pub(crate) notified_key_bytes: usize,
     /// Damaged values that the batch's commands have found.
@@ -121,6 +124,7 @@ impl<'a> Overlay<'a> {
             undo_databases: Vec::new(),
             messages: Vec::new(),
             has_key_subscribers: false,
+            event_flags: EventFlags::default(),
             notified_key_bytes: 0,
             damage: RefCell::default(),
         }

@@ -264,7 +264,7 @@ impl<'a, 's> Call<'a, 's> {
                 state.notify_expired(database, key, &gone);
             }
         }
-        Ok(OpenKey { key, store_key, head })
+        Ok(OpenKey { key, store_key, is_new: head.is_none(), head })
     }
 
     pub(crate) fn read(&mut self, value: &Stored, part: Range<u64>) -> Result<Bytes, Failure> {

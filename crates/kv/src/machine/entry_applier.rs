@@ -235,6 +235,7 @@ impl EntryApplier<'_, '_> {
             }
             Proposal::Admin { ref change, .. } => {
                 let outcome = system::change(change, self.members, self.users, self.state);
+                self.state.event_flags = self.members.limits.event_flags();
                 self.applied.level = self.members.limits.level;
                 self.known.check(self.applied.level).map(|()| outcome).map_err(StoreError::from)
             }

@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 
-use crate::FeatureLevel;
+use crate::{FeatureLevel, redis::event_flags::EventFlags};
 
 /// Defines [`Limits`] and [`Setting::ALL`] from rows of this form:
 ///
@@ -95,6 +95,9 @@ settings! {
     /// Whether the servers answer like a Redis Cluster with one shard, for clients in cluster mode.
     /// Other clients work as before, unless they switch to cluster mode by themselves.
     cluster_mode: u8 = "cluster-mode", Switch, 0, 0, 1, 1;
+    /// The keyspace notifications that subscribers get, as Redis's letters. With `Ex`, the channel
+    /// `__keyevent@0__:expired` names each key that expires. `KEA` turns most events on.
+    keyspace_events: u16 = "notify-keyspace-events", Events, 0, 0, EventFlags::MAX.0, 1;
 }
 
 /// The description of one setting of the cluster. [`Limits`] has the values.
@@ -115,6 +118,8 @@ pub enum Unit {
     Milliseconds,
     /// 0 or 1. People and clients see `no` or `yes`.
     Switch,
+    /// The bits of [`EventFlags`]. People and clients see their letters.
+    Events,
 }
 
 /// The words for the values of a [`Unit::Switch`].
@@ -150,9 +155,13 @@ impl Setting {
         self.help.trim_start()
     }
 
-    /// Formats a value for `CONFIG`: as a plain number, or as `yes` or `no`.
+    /// Formats a value for `CONFIG`: as a plain number, as `yes` or `no`, or as letters.
     pub fn to_config(self, value: u64) -> String {
-        if self.unit == Unit::Switch { self.format(value) } else { value.to_string() }
+        match self.unit {
+            Unit::Switch => self.format(value),
+            Unit::Events => EventFlags(value as u16).to_config(),
+            _ => value.to_string(),
+        }
     }
 
     /// Parses a text of [`Setting::to_config`]. The value may be out of range.
@@ -161,6 +170,7 @@ impl Setting {
             Unit::Switch => {
                 (0..).zip(SWITCH).find(|(_, word)| word.eq_ignore_ascii_case(text)).map(|(value, _)| value)
             }
+            Unit::Events => EventFlags::parse(text).map(|flags| flags.0.into()),
             _ => text.parse().ok().filter(|value: &u64| value.to_string() == text),
         }
     }
@@ -169,7 +179,8 @@ impl Setting {
     pub fn format(self, value: u64) -> String {
         let units: &[(&str, u64)] = match self.unit {
             Unit::Switch if value < 2 => return SWITCH[value as usize].to_string(),
-            Unit::Count | Unit::Switch => &[],
+            Unit::Events if self.range().contains(&value) => return EventFlags(value as u16).letters(),
+            Unit::Count | Unit::Switch | Unit::Events => &[],
             Unit::Bytes => &[("MiB", 1 << 20), ("KiB", 1 << 10)],
             Unit::Milliseconds => {
                 &[("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)]
@@ -212,6 +223,11 @@ impl Limits {
             true => Ok(()),
             false => Err(LimitExceeded::Level { name, since, level: self.level }),
         }
+    }
+
+    /// The value of `notify-keyspace-events`.
+    pub fn event_flags(&self) -> EventFlags {
+        EventFlags(self.keyspace_events)
     }
 
     /// Maximum length of an argument, in bytes. Long enough for the longest key that

@@ -109,6 +109,11 @@ impl Server {
 
     /// Executes all requests from now on, as a cluster of one server would.
     pub fn run_machine(&self) {
+        self.run_machine_with(None);
+    }
+
+    /// Like [`Server::run_machine`], with these settings of the cluster.
+    pub fn run_machine_with(&self, limits: Option<pontoon_kv::Limits>) {
         let (inbox, core) = (self.inbox.clone(), self.core.clone());
         std::thread::spawn(move || {
             let mut machine = Machine::open(MemStore::new(), Applied::default()).expect("an empty store");
@@ -116,6 +121,10 @@ impl Server {
             let call = CallId { node: NodeId(1), nonce: 1 };
             let opened = apply(&mut machine, Proposal::Open { call, kind: SessionKind::Server, random: 1 });
             let Outcome::Opened(session) = opened else { panic!("{opened:?}") };
+            if let Some(limits) = limits {
+                let change = pontoon_kv::Change::Set { settings: limits.settings() };
+                apply(&mut machine, Proposal::Admin { call, change });
+            }
             let mut seq = Seq(1);
             while let Ok(event) = inbox.recv_timeout(TIMEOUT) {
                 let Event::Requests(requests) = event else { continue };

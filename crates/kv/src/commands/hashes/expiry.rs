@@ -203,7 +203,9 @@ fn hsetex(call: &mut Call) -> Result<Reply, Failure> {
     match deadline {
         // Redis creates the key and removes it again.
         _ if has_passed && !opened.exists() => {
-            ["hset", "hdel", "del"].into_iter().for_each(|event| call.notify_of(&call.args()[0], event));
+            ["new", "hset", "hdel", "del"]
+                .into_iter()
+                .for_each(|event| call.notify_of(&call.args()[0], event));
         }
         _ if has_passed => save_as(call, opened, hash, &["hset", "hdel"])?,
         Some(Deadline::At(_)) => save_as(call, opened, hash, &["hset", "hexpire"])?,

@@ -68,12 +68,13 @@ impl Call<'_, '_> {
 
     fn save_sparse(
         &mut self,
-        opened: OpenKey<'_>,
+        mut opened: OpenKey<'_>,
         mut bitmap: Bitmap,
         deadline: Option<ClusterTime>,
     ) -> Result<(), Failure> {
         self.check_limits(opened.key, 0)?;
         self.prepare_save(&mut bitmap.pages);
+        self.notify_new(&mut opened);
         let value = Value::String(Stored::Sparse(bitmap));
         self.log().put_value(opened.store_key, opened.key, opened.head.as_ref(), value, deadline)?;
         self.notify(opened.key);

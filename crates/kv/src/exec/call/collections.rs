@@ -97,13 +97,16 @@ impl Call<'_, '_> {
 
     fn write_collection(
         &mut self,
-        opened: OpenKey<'_>,
+        mut opened: OpenKey<'_>,
         mut collection: Collection,
         deadline: Option<ClusterTime>,
         event: &'static str,
     ) -> Result<(), Failure> {
         self.check_limits(opened.key, 0)?;
         self.prepare_save(&mut collection.pages);
+        if collection.may_stay() {
+            self.notify_new(&mut opened);
+        }
         let state = self.log();
         let end = collection.field_deadlines().and_then(|deadlines| deadlines.end);
         if end.is_some_and(|end| end <= state.now) {
@@ -165,7 +168,8 @@ impl Call<'_, '_> {
         let (state, old) = (self.log(), to.head.as_ref());
         state.discard(old);
         state.put_value(to.store_key, to.key, old, copy, head.deadline)?;
-        self.log().notify(database, to.key, event);
+        state.notify(database, to.key, "new");
+        state.notify(database, to.key, event);
         self.check_steps()
     }
 

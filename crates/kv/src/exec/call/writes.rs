@@ -14,6 +14,8 @@ pub(crate) struct OpenKey<'a> {
     pub(super) key: &'a [u8],
     pub(super) store_key: Bytes,
     pub(super) head: Option<Head>,
+    /// Whether a write sends the event `new`.
+    pub(crate) is_new: bool,
 }
 
 impl OpenKey<'_> {
@@ -62,9 +64,10 @@ impl Call<'_, '_> {
     }
 
     /// Sets a key to a string, and keeps its deadline.
-    pub(crate) fn update(&mut self, opened: OpenKey<'_>, value: &Bytes) -> Result<(), Failure> {
+    pub(crate) fn update(&mut self, mut opened: OpenKey<'_>, value: &Bytes) -> Result<(), Failure> {
         self.check_limits(opened.key, value.len() as u64)?;
         let deadline = opened.deadline();
+        self.notify_new(&mut opened);
         self.log().set(opened.store_key, opened.key, opened.head.as_ref(), value, deadline)?;
         self.notify(opened.key);
         self.check_steps()
@@ -84,7 +87,7 @@ impl Call<'_, '_> {
     /// Like [`Call::write_until`], but keyspace notifications name exactly these events.
     pub(crate) fn write_as(
         &mut self,
-        opened: OpenKey<'_>,
+        mut opened: OpenKey<'_>,
         value: &Bytes,
         deadline: Option<ClusterTime>,
         events: &[&'static str],
@@ -93,6 +96,7 @@ impl Call<'_, '_> {
         if deadline.is_some_and(|deadline| deadline <= self.now()) {
             return self.remove(opened);
         }
+        self.notify_new(&mut opened);
         self.log().set(opened.store_key, opened.key, opened.head.as_ref(), value, deadline)?;
         events.iter().for_each(|event| self.notify_of(opened.key, event));
         self.check_steps()
@@ -137,6 +141,7 @@ impl Call<'_, '_> {
         state.unlink(from.store_key, &head)?;
         state.discard(to.head.as_ref());
         state.put_value(to.store_key, to.key, to.head.as_ref(), head.value, head.deadline)?;
+        state.notify(databases[1], to.key, "new");
         state.notify(databases[0], from.key, events[0]);
         state.notify(databases[1], to.key, events[1]);
         self.check_steps()
@@ -164,12 +169,18 @@ impl Call<'_, '_> {
 
     /// Writes bytes into a string at an offset, and returns the string's new length. A missing key
     /// is an empty string, and zeros fill a gap after its end.
-    pub(crate) fn patch(&mut self, opened: OpenKey<'_>, offset: u64, bytes: &Bytes) -> Result<u64, Failure> {
+    pub(crate) fn patch(
+        &mut self,
+        mut opened: OpenKey<'_>,
+        offset: u64,
+        bytes: &Bytes,
+    ) -> Result<u64, Failure> {
         if let Some(Stored::Sparse(_)) = opened.string()? {
             return self.patch_sparse(opened, &[(offset, bytes.clone())]);
         }
         let len = opened.string()?.map_or(0, Stored::len).max(offset.saturating_add(bytes.len() as u64));
         self.check_limits(opened.key, len)?;
+        self.notify_new(&mut opened);
         self.log().patch(opened.store_key, opened.key, opened.head.as_ref(), offset, bytes)?;
         self.notify(opened.key);
         self.check_steps()?;

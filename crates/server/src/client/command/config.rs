@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use pontoon_kv::{Change, Database, Limits, Setting, Unit, glob::matches, registry::*};
+use pontoon_kv::{Change, Database, EventFlags, Limits, Setting, Unit, glob::matches, registry::*};
 use pontoon_wire::resp::{BULK_BYTES_HARD_MAX, Value};
 
 use super::{Action, Handler, Reject, ServerCommand, bulk, change, command, container, help, integer, text};
@@ -89,13 +89,15 @@ fn check_settings(settings: Vec<(Setting, &Bytes)>, limits: &Limits) -> Result<C
     let mut changes = Vec::new();
     for (setting, value) in settings {
         limits.check_level(setting.name(), setting.since())?;
-        let number = setting.parse_config(&text(value)).filter(|number| setting.range().contains(number));
+        let number = setting.parse_config(&String::from_utf8_lossy(value));
+        let number = number.filter(|number| setting.range().contains(number));
         let (min, max) = setting.range().into_inner();
         let valid = match setting.unit() {
             Unit::Count => format!("a number from {min} to {max}"),
             Unit::Bytes => format!("a number of bytes from {min} to {max}"),
             Unit::Milliseconds => format!("a number of milliseconds from {min} to {max}"),
             Unit::Switch => "yes or no".to_string(),
+            Unit::Events => EventFlags::VALID.to_string(),
         };
         let number = number.ok_or_else(|| failed(setting.name(), &format!("it must be {valid}")))?;
         changes.push((setting.name().into(), number.to_string().into()));
@@ -118,9 +120,6 @@ fn set_own(pairs: &[[Bytes; 2]], service: &Service) -> Result<(), Reject> {
             let unknown = format!("ERR Unknown option or number of arguments for CONFIG SET - '{name}'");
             advice(&name).map_or(Reject::Other(unknown), failed)
         })?;
-        if name == "notify-keyspace-events" && value.iter().all(|flag| b"KEg$lshzxetdmnA".contains(flag)) {
-            continue; // Subscribers get all events, whatever the setting is.
-        }
         if let Some(adjusted) = changed.get_mut(&*name.replace("ziplist", "listpack")) {
             *adjusted = integer(value).map_err(|_| failed("argument couldn't be parsed into an integer"))?;
             let min =
@@ -193,7 +192,6 @@ fn settings(service: &Service) -> Vec<(String, String)> {
         ("maxmemory-clients", settings.client_memory_bytes_max.to_string()),
         ("maxmemory-policy", "noeviction".to_string()),
         ("maxmemory-samples", "5".to_string()),
-        ("notify-keyspace-events", "AKE".to_string()),
         ("port", service.listen.port().to_string()),
         ("proto-max-bulk-len", BULK_BYTES_HARD_MAX.to_string()),
         ("replica-read-only", "yes".to_string()),
