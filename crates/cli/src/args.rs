@@ -1,6 +1,7 @@
 //! The command line.
 
 pub mod bench;
+mod containers;
 mod folders;
 mod proxy;
 pub mod source;
@@ -13,6 +14,7 @@ use clap::{
 };
 
 use self::bench::BenchArgs;
+pub use self::containers::{ReadyArgs, SecretArgs};
 pub use self::folders::{BackupArgs, InspectArgs, RecoverArgs, RestoreArgs, VerifyArgs};
 pub use self::proxy::ProxyArgs;
 pub use self::source::SourceArgs;
@@ -83,6 +85,10 @@ pub enum Command {
     ResetClock(CallArgs),
     /// Wait until all servers answer and have caught up
     Wait(CallArgs),
+    /// Check that clients can use one server
+    Ready(ReadyArgs),
+    /// Write random secrets to files that don't exist yet
+    Secret(SecretArgs),
     /// Measure throughput and latency under load
     Bench(Box<BenchArgs>),
     /// Write all data of a running cluster to a file

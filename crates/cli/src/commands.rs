@@ -4,6 +4,7 @@ pub mod backup;
 pub mod client;
 pub mod clock;
 pub mod cluster;
+pub mod containers;
 pub mod folders;
 pub mod proxy;
 pub mod reference;

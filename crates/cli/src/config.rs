@@ -210,6 +210,26 @@ mod tests {
     }
 
     #[test]
+    fn peers_list_this_server_and_others_once_each() {
+        let load = |line: &str| load(flags(&format!("--data d --peers {line}")), None);
+        assert!(load("127.0.0.1:8001,127.0.0.1:8002").unwrap().settings.may_found);
+        let password = file("p");
+        for (line, advice) in [
+            ("127.0.0.1:8002,127.0.0.1:8003", "lacks this server's address 127.0.0.1:8001"),
+            ("127.0.0.1:8001", "two or more"),
+            ("a:1,b:1,b:1 --advertise a:1", "each server once"),
+            ("a:1,b:1 --advertise a:1 --id 1", "remove --join, --id"),
+            ("a:1,b:1 --advertise a:1 --listen 0.0.0.0:7001", "set --password-file"),
+            (
+                &format!("a:1,b:1 --advertise a:1 --password-file {}", password.path().display()),
+                "--secret-file",
+            ),
+        ] {
+            assert!(load(line).unwrap_err().to_string().contains(advice), "{line}");
+        }
+    }
+
+    #[test]
     fn a_cluster_of_one_can_have_any_id() {
         let settings = load(flags("--data d --id 7 --peer-listen 127.0.0.1:9"), None).unwrap().settings;
         assert_eq!(settings.node, NodeId(7));

@@ -26,7 +26,7 @@ mod up;
 use std::process::ExitCode;
 
 use args::Command;
-use commands::{backup, client, clock, cluster, folders, proxy, reference, serve, status};
+use commands::{backup, client, clock, cluster, containers, folders, proxy, reference, serve, status};
 use nix::sys::stat::{Mode, umask};
 use process::allocator;
 
@@ -59,6 +59,8 @@ fn main() -> ExitCode {
         Command::Upgrade(args) => cluster::upgrade(args.call),
         Command::ResetClock(args) => clock::reset(args),
         Command::Wait(args) => cluster::wait(args),
+        Command::Ready(args) => containers::ready(args),
+        Command::Secret(args) => containers::secret(args),
         Command::Status(args) => status::run(args),
         Command::Bench(args) => bench::run(*args),
         Command::Backup(args) => backup::run(args),

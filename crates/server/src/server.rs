@@ -2,10 +2,10 @@
 
 mod joining;
 mod recovery;
+mod start_error;
 
 use std::{
-    error::Error,
-    io, iter,
+    io,
     net::{SocketAddr, TcpListener},
     num::NonZero,
     sync::Arc,
@@ -17,13 +17,14 @@ use crossbeam_channel::{Receiver, bounded, unbounded};
 use pontoon_kv::{FolderId, Machine, keyspaces};
 use pontoon_replica::{Config, Input, Replica, Role};
 use pontoon_storage::{
-    DataFolder, FolderError, FolderWatch, Log, ProgressFile, StateStore,
+    DataFolder, FolderWatch, Log, ProgressFile, StateStore,
     state::{Notice, Notify},
 };
 use pontoon_wire::handshake::Identity;
 use tokio::{sync::watch, task::JoinHandle};
 
-use self::{joining::join, recovery::Recovered};
+pub use self::start_error::StartError;
+use self::{joining::Newcomer, recovery::Recovered, start_error::Cause};
 use crate::{
     Settings, Status,
     admin::AdminPort,
@@ -58,39 +59,6 @@ const LOG_BYTES_DEFAULT: u64 = 128 << 20;
 /// disconnecting clients, and closing files.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Failure to start a server. The text says what to do.
-#[derive(Debug, thiserror::Error)]
-#[error("{text}")]
-pub struct StartError {
-    text: String,
-    is_temporary: bool,
-}
-
-impl StartError {
-    pub(crate) fn new(error: impl Error + 'static) -> StartError {
-        let is_temporary = iter::successors(Some(&error as &(dyn Error + 'static)), |&error| error.source())
-            .any(|cause| {
-                let is_in_use = matches!(cause.downcast_ref(), Some(FolderError::Locked(_)));
-                is_in_use || cause.downcast_ref::<io::Error>().is_some_and(is_temporary)
-            });
-        StartError { text: error.to_string(), is_temporary }
-    }
-
-    /// Whether a later start with the same settings may succeed: a port or the data folder is in
-    /// use, the network isn't up yet, this machine is out of space or open files, or no member
-    /// answers.
-    pub fn is_temporary(&self) -> bool {
-        self.is_temporary
-    }
-}
-
-fn is_temporary(error: &io::Error) -> bool {
-    let is_about_address = matches!(error.kind(), io::ErrorKind::AddrInUse | io::ErrorKind::AddrNotAvailable);
-    // `io::ErrorKind` has no variant for a failed DNS lookup.
-    let needs_dns = || error.to_string().contains("Temporary failure in name resolution");
-    is_about_address || needs_dns() || pontoon_storage::has_run_out(error)
-}
-
 /// A running server, with its threads, its ports and its locked data folder.
 pub struct Server {
     core: CoreHandle,
@@ -116,10 +84,13 @@ impl Server {
     /// Opens the data folder, recovers its contents, and starts to serve. On return, clients can
     /// connect, but there may be no leader yet. Never call this within an async runtime.
     ///
+    /// A server without data may wait for other servers first. That wait ends with an error once
+    /// `is_canceled` returns true.
+    ///
     /// # Errors
     ///
     /// A port or the data folder can't be used, or joining fails. See [`StartError::is_temporary`].
-    pub fn start(mut settings: Settings) -> Result<Server, StartError> {
+    pub fn start(mut settings: Settings, is_canceled: impl Fn() -> bool) -> Result<Server, StartError> {
         let (inbox, events) = Inbox::new(INBOX_LEN_MAX);
         let network = Network::start(network_threads(), &inbox).map_err(StartError::new)?;
         let core = CoreHandle::new(network.reactors().to_vec());
@@ -137,7 +108,8 @@ impl Server {
             // Check the folder first: the members would keep the new server in their records even
             // if it couldn't start.
             DataFolder::prepare(&settings.data).map_err(StartError::new)?;
-            join(&mut settings, new_folder, &addresses, runtime)?;
+            let newcomer = Newcomer { settings: &settings, folder: new_folder, addresses: &addresses };
+            settings = runtime.block_on(newcomer.enter(&peer_listener, is_canceled))?;
         }
         let folder =
             DataFolder::open(&settings.data, &settings.owner(), new_folder).map_err(StartError::new)?;
@@ -153,10 +125,7 @@ impl Server {
         let (founders, progress) = (&settings.cluster.founders, ProgressFile::of(&settings.data));
         let peers = Peers::start(peer_listener, identity, founders, progress, runtime, sink, staged.clone());
         let peers = Arc::new(peers.map_err(StartError::new)?);
-        peers.set_contacts(settings.contacts(), {
-            let core = core.clone();
-            move || core.status().replica.leader.is_some()
-        });
+        peers.set_contacts(settings.contacts());
 
         let state = recovered.machine.store().handle();
         let digests = OnDemand::new({
@@ -313,7 +282,7 @@ fn check_advertised(address: &str) -> Result<(), StartError> {
     let text = format!(
         "no other server can connect to {address}: set --advertise to an address at which they reach this one"
     );
-    Err(StartError { text, is_temporary: false })
+    Err(StartError { text, cause: Cause::Permanent })
 }
 
 fn random_folder_id() -> Result<FolderId, StartError> {

@@ -1,7 +1,12 @@
 //! Settings of a server: validated, and complete with defaults. (`cli` reads them from flags, files
 //! and the environment.)
 
-use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    path::PathBuf,
+    time::Duration,
+};
 
 use pontoon_kv::{Addresses, FolderId, GroupId, Index, Limits, NodeId, Setting};
 use pontoon_replica::Config;
@@ -76,8 +81,11 @@ pub struct Settings {
     pub node: NodeId,
     pub cluster: ClusterSettings,
     /// Peer addresses of members of an existing cluster. If this server's data folder is new, the
-    /// server asks one of these members to add it to the cluster. Empty for a founder.
+    /// server asks one of these members to add it to the cluster.
     pub join: Vec<String>,
+    /// Whether `join` lists all servers, including this one. If none of them has data, they begin a
+    /// cluster together.
+    pub may_found: bool,
     /// The data folder. It's created if it doesn't exist.
     pub data: PathBuf,
     /// Address for clients, `host:port`.
@@ -151,6 +159,7 @@ impl Settings {
                 other_secrets: Vec::new(),
             },
             join: Vec::new(),
+            may_found: false,
             data,
             listen: "127.0.0.1:7001".to_string(),
             peer_listen: Settings::PEER_LISTEN_DEFAULT.to_string(),
@@ -226,11 +235,20 @@ impl Settings {
         Ok(true)
     }
 
+    /// The settings with which the server at the peer address `own` would begin a cluster with the
+    /// others in `join`. A founder's id is its place in that list. `None`: the server only joins.
+    pub(crate) fn as_founder(&self, own: &str) -> Option<Settings> {
+        let founders: BTreeMap<_, _> = (1..).map(NodeId).zip(self.join.iter().cloned()).collect();
+        let (&node, _) = founders.iter().find(|(_, address)| self.may_found && *address == own)?;
+        Some(Settings { node, cluster: ClusterSettings { founders, ..self.cluster.clone() }, ..self.clone() })
+    }
+
     /// The addresses of other members that the operator has named.
     pub(crate) fn contacts(&self) -> Vec<String> {
         let founders = self.cluster.founders.iter().filter(|(node, _)| **node != self.node);
         let addresses = self.join.iter().chain(founders.map(|(_, address)| address));
-        addresses.filter(|address| !address.is_empty()).cloned().collect()
+        let addresses: BTreeSet<_> = addresses.filter(|address| !address.is_empty()).cloned().collect();
+        addresses.into_iter().collect()
     }
 
     /// Takes over the node id and the cluster that this server got when it joined. Returns false if

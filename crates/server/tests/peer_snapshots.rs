@@ -212,6 +212,10 @@ impl PeerSink for Ends {
         Ok(())
     }
 
+    fn knows_leader(&self) -> bool {
+        true
+    }
+
     fn clients_need_password(&self) -> bool {
         false
     }

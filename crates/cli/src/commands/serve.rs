@@ -55,10 +55,19 @@ fn serve(mut settings: Settings, signals: &Receiver<Signal>, stop_on_stdin_eof: 
     settings.connections_max = connections_max(&settings);
     let drain_time = settings.drain_time;
 
-    let server = Server::start(settings).map_err(|error| {
-        let code = if error.is_temporary() { TEMPORARY } else { FAILED };
-        Failure::with_code(code, error)
-    })?;
+    let is_orphaned = |parent: &Receiver<()>| parent.try_recv().is_err_and(|error| error.is_disconnected());
+    let is_canceled = || !signals.is_empty() || parent.as_ref().is_some_and(is_orphaned);
+    let server = match Server::start(settings, is_canceled) {
+        Ok(server) => server,
+        Err(error) if error.is_canceled() => {
+            info!("stopped");
+            return Ok(());
+        }
+        Err(error) => {
+            let code = if error.is_temporary() { TEMPORARY } else { FAILED };
+            return Err(Failure::with_code(code, error));
+        }
+    };
     notify(NotifyState::Ready);
     match wait(signals, parent, &server) {
         End::Requested(reason) => {

@@ -1,7 +1,7 @@
 //! Validation of settings.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     ops::RangeInclusive,
     path::{Path, PathBuf},
     time::Duration,
@@ -59,6 +59,7 @@ pub fn check(raw: RawSettings) -> Result<Settings, String> {
              connect may read and change the data"
         ));
     }
+    let (join, advertise) = contacts(&raw, &peer_listen)?;
     let (heartbeat_ticks, election_ticks) = ticks(&raw, defaults.heartbeat_ticks, defaults.election_ticks)?;
     let secrets = cluster_secrets(&raw, &founders, &peer_listen, password.is_some())?;
     let mut secrets = secrets.lines().map(str::to_string);
@@ -72,13 +73,9 @@ pub fn check(raw: RawSettings) -> Result<Settings, String> {
             limits: raw.limits.limits(),
             given_limits: raw.limits.settings(),
         },
-        join: raw
-            .join
-            .unwrap_or_default()
-            .into_iter()
-            .map(|given| address("--join", given, false))
-            .collect::<Result<_, _>>()?,
-        advertise: raw.advertise.map(|given| address("--advertise", given, false)).transpose()?,
+        join,
+        may_found: raw.peers.is_some(),
+        advertise,
         program: if raw.as_next_release { Program::next_release() } else { Program::default() },
         fault_hang_file: raw.fault_hang_file.map(|file| data.join(file)),
         data,
@@ -187,6 +184,33 @@ fn founders(
     Ok((NodeId(id), members.into_iter().map(|(id, address)| (NodeId(id), address)).collect(), peer_listen))
 }
 
+/// Returns the addresses in `--join` or `--peers`, and the one that this server advertises.
+fn contacts(raw: &RawSettings, peer_listen: &str) -> Result<(Vec<String>, Option<String>), String> {
+    let list = |flag, given: &[String]| -> Result<Vec<String>, String> {
+        given.iter().map(|given| address(flag, given.clone(), false)).collect()
+    };
+    let advertise = raw.advertise.clone().map(|given| address("--advertise", given, false)).transpose()?;
+    let Some(peers) = &raw.peers else {
+        return Ok((list("--join", raw.join.as_deref().unwrap_or_default())?, advertise));
+    };
+    if raw.join.is_some() || raw.cluster.is_some() || raw.id.is_some() {
+        return Err(
+            "--peers decides how this server enters its cluster: remove --join, --id and --cluster".into()
+        );
+    }
+    let (peers, own) = (list("--peers", peers)?, advertise.unwrap_or_else(|| peer_listen.to_string()));
+    if !peers.contains(&own) {
+        return Err(format!(
+            "--peers lacks this server's address {own}: list all servers, or correct --advertise"
+        ));
+    }
+    // A single server couldn't tell a lost disk from its first start.
+    if peers.len() < 2 || peers.iter().collect::<BTreeSet<_>>().len() < peers.len() {
+        return Err("--peers needs two or more servers: list each server once".to_string());
+    }
+    Ok((peers, Some(own)))
+}
+
 /// Returns the cluster's secrets, one in each line. Without a secret, anyone who can reach a member
 /// could join the cluster and read all data. So a secret is required, unless all members are on
 /// loopback addresses and clients need no password.
@@ -209,7 +233,7 @@ fn cluster_secrets(
         (Some(given), _) => Ok(given),
         (None, None) if !has_password => Ok(String::new()),
         // Nobody else knows a random secret, so nobody can join.
-        (None, None) if members.len() == 1 && raw.join.is_none() => Ok(login::random_hex::<32>()),
+        (None, None) if members.len() == 1 && raw.join.is_none() && raw.peers.is_none() => Ok(login::random_hex::<32>()),
         (None, None) => Err(
             "without a secret, users of this machine can join the cluster and need no password: set --secret-file to a \
              file with the same secret on all members"

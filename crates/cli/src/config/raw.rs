@@ -76,6 +76,11 @@ pub struct RawSettings {
     /// them to find members that have moved
     #[arg(long, value_name = "HOST:PORT,...", env = "PONTOON_JOIN", value_delimiter = ',', help_heading = CLUSTER)]
     pub join: Option<Vec<String>>,
+    /// Peer addresses of all servers, including this one, in the same order on each. If none of
+    /// them has data, they begin a cluster once all of them run. Otherwise, a server without data
+    /// joins the others. Use this where all servers start the same way, as in Kubernetes
+    #[arg(long, value_name = "HOST:PORT,...", env = "PONTOON_PEERS", value_delimiter = ',', help_heading = CLUSTER)]
+    pub peers: Option<Vec<String>>,
     /// Address at which the other members reach this server, if it isn't --peer-listen
     #[arg(long, value_name = "HOST:PORT", env = "PONTOON_ADVERTISE", help_heading = CLUSTER)]
     pub advertise: Option<String>,
@@ -186,6 +191,7 @@ impl RawSettings {
             log_level: self.log_level.or(other.log_level),
             log_format: self.log_format.or(other.log_format),
             join: self.join.or(other.join),
+            peers: self.peers.or(other.peers),
             advertise: self.advertise.or(other.advertise),
             cluster: self.cluster.or(other.cluster),
             cluster_name: self.cluster_name.or(other.cluster_name),

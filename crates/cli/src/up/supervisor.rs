@@ -36,7 +36,7 @@ const LOG_TAIL_BYTES: u64 = 4096;
 const LOG_BYTES_MAX: u64 = 64 << 20;
 
 /// Environment variables that servers don't inherit, because `pontoon up` decides these settings.
-const ENVIRONMENT_OF_FLAGS: [&str; 12] = [
+const ENVIRONMENT_OF_FLAGS: [&str; 13] = [
     "PONTOON_CONFIG",
     "PONTOON_ID",
     "PONTOON_DATA",
@@ -46,6 +46,7 @@ const ENVIRONMENT_OF_FLAGS: [&str; 12] = [
     "PONTOON_CLUSTER",
     "PONTOON_CLUSTER_NAME",
     "PONTOON_JOIN",
+    "PONTOON_PEERS",
     "PONTOON_PASSWORD_FILE",
     "PONTOON_SECRET",
     "PONTOON_SECRET_FILE",

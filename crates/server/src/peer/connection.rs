@@ -5,7 +5,7 @@ use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 use bytes::BytesMut;
 use pontoon_kv::NodeId;
 use pontoon_wire::{
-    handshake::{Handshake, HandshakeError, Identity, Nonce, Peer, Purpose, Refusal, refusal},
+    handshake::{Admission, Handshake, HandshakeError, Identity, Nonce, Peer, Purpose, Refusal, refusal},
     peer::{Decoder, Frame, FrameError},
 };
 use socket2::{SockRef, TcpKeepalive};
@@ -140,8 +140,17 @@ impl Connection {
         context: &Arc<Context>,
         stream: TcpStream,
     ) -> Result<Connection, ConnectionError> {
+        Connection::respond(context.identity(), context.admission(), stream).await
+    }
+
+    /// Like [`accept`](Connection::accept), for a server that needn't be a member.
+    pub(super) async fn respond(
+        identity: Identity,
+        admits: Admission,
+        stream: TcpStream,
+    ) -> Result<Connection, ConnectionError> {
         set_options(&stream)?;
-        let handshake = Handshake::responder(context.identity(), nonce()).admitting(context.admission());
+        let handshake = Handshake::responder(identity, nonce()).admitting(admits);
         let shaken = async { shake_hands(Channel::accept(stream).await?, handshake).await };
         within(HANDSHAKE_TIMEOUT, "the handshake", shaken).await
     }

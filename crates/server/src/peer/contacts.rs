@@ -16,12 +16,12 @@ use super::{
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Exchanges addresses with the servers at `contacts` whenever this server has no leader.
-pub(super) async fn run(context: Arc<Context>, contacts: Vec<String>, has_leader: impl Fn() -> bool) {
+pub(super) async fn run(context: Arc<Context>, contacts: Vec<String>) {
     let own = context.identity.addresses.peer.clone();
     loop {
         tokio::time::sleep(RETRY_PAUSE).await;
         // The list may contain this server.
-        for contact in contacts.iter().filter(|contact| **contact != own && !has_leader()) {
+        for contact in contacts.iter().filter(|contact| **contact != own && !context.sink.knows_leader()) {
             match introduce(&context, contact).await {
                 Ok(peer) => context.set_route(peer.node, &peer.addresses.peer),
                 // The sender already logs members that it can't reach.

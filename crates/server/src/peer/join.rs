@@ -51,6 +51,11 @@ pub struct JoinError {
 }
 
 impl JoinError {
+    /// Whether the handshake was refused. Another attempt with the same settings would fail, too.
+    pub(crate) fn is_refusal(&self) -> bool {
+        matches!(self.reason, ConnectionError::Handshake(_))
+    }
+
     fn hint(&self) -> &'static str {
         match &self.reason {
             // The address may be that of a port for clients, which waits for the rest of a request.
@@ -90,12 +95,16 @@ pub(super) async fn serve(context: &Arc<Context>, connection: Connection) -> Res
     let result = async {
         check_secret(context)?;
         check_address(context, &addresses.peer).await?;
+        check_leader(context)?;
         add_member(context, folder, addresses, program.levels).await
     }
     .await;
     match &result {
         Ok(node) => tracing::info!(node = node.0, "a server joins the cluster"),
-        Err(reason) => tracing::warn!(reason, "a server can't join the cluster"),
+        Err(reason) if context.log_throttle.allows(reason) => {
+            tracing::warn!(reason, "a server can't join the cluster");
+        }
+        Err(_) => {}
     }
     let mut out = BytesMut::new();
     encode(&Frame { group: GroupId(0), body: Body::Joined(result) }, &mut out);
@@ -112,6 +121,15 @@ fn check_secret(context: &Context) -> Result<(), String> {
                 .to_string(),
         ),
         false => Ok(()),
+    }
+}
+
+/// Refuses new servers while there's no leader. The proposal would wait for one, and the server may
+/// start again meanwhile, with another folder id. The old proposal could then replace that server.
+fn check_leader(context: &Context) -> Result<(), String> {
+    match context.sink.knows_leader() {
+        true => Ok(()),
+        false => Err("this member knows no leader: a majority of the members must run".to_string()),
     }
 }
 

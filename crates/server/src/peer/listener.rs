@@ -21,9 +21,9 @@ use crate::net::unauthenticated::{ACCEPTS_PER_YIELD, Unauthenticated, Unauthenti
 
 /// Maximum number of unauthenticated connections. (Each member has up to three authenticated ones:
 /// a new connection replaces the previous one with the same purpose.)
-const UNAUTHENTICATED_MAX: usize = 256;
+pub(super) const UNAUTHENTICATED_MAX: usize = 256;
 /// Pause after the server couldn't accept a connection, probably for lack of file descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// Serves the listener. Dropping the future closes all accepted connections.
 pub(super) async fn run(context: Arc<Context>, listener: TcpListener) {

@@ -23,6 +23,7 @@ mod connection;
 mod contacts;
 mod join;
 mod listener;
+mod newcomer;
 mod progress;
 mod receiver;
 mod routes;
@@ -62,14 +63,15 @@ pub use self::{
     sink::PeerSink,
     snapshot_transfer::{SnapshotSink, SnapshotSource, SnapshotStage},
 };
+pub(crate) use self::{
+    newcomer::{NewcomerPort, Standing, ask_founder},
+    sink::GroupSink,
+    snapshot_transfer::{Block, read_ahead},
+};
 use self::{
     progress::PeerProgress,
     routes::{Route, Routes},
     snapshot_transfer::IncomingSnapshots,
-};
-pub(crate) use self::{
-    sink::GroupSink,
-    snapshot_transfer::{Block, read_ahead},
 };
 use crate::net::log_throttle::LogThrottle;
 
@@ -159,13 +161,9 @@ impl Peers {
     }
 
     /// Looks for members at these addresses whenever this server has no leader.
-    pub(crate) fn set_contacts(
-        &self,
-        contacts: Vec<String>,
-        has_leader: impl Fn() -> bool + Send + Sync + 'static,
-    ) {
+    pub(crate) fn set_contacts(&self, contacts: Vec<String>) {
         let context = &self.shared.context;
-        context.run_until_stop(contacts::run(context.clone(), contacts, has_leader));
+        context.run_until_stop(contacts::run(context.clone(), contacts));
     }
 
     /// Returns a channel that gets the reason when a member refuses this server, because the

@@ -21,6 +21,9 @@ pub trait PeerSink: Send + Sync + 'static {
 
     /// Whether clients need a password to read the data.
     fn clients_need_password(&self) -> bool;
+
+    /// Whether this server knows a leader. Without a majority, it soon knows none.
+    fn knows_leader(&self) -> bool;
 }
 
 /// Pause before an event is offered to a full sink again. The pause is short enough to add little
@@ -72,5 +75,9 @@ impl PeerSink for GroupSink {
 
     fn clients_need_password(&self) -> bool {
         !self.core.users().borrow().default_user().is_open()
+    }
+
+    fn knows_leader(&self) -> bool {
+        self.core.status().replica.leader.is_some()
     }
 }

@@ -1,41 +1,170 @@
-//! The first start of a server that joins an existing cluster.
+//! The first start of a server that has addresses of others: it joins their cluster, or begins one
+//! with them.
+//!
+//! A server that has lost its disk looks like one that has never run. So with `--peers`, a server
+//! becomes a founder only after *each* of the others has proved that it has no data either. A
+//! server that doesn't answer may have the data, so the others wait for it without a time limit.
+//! If any server has data, the only way in is to join, which needs a majority of the members.
+//!
+//! The first election then needs the pre-votes of all founders, too (`replica::founding`). So an
+//! outdated answer can't begin a second cluster.
+
+use std::{
+    net::TcpListener,
+    time::{Duration, Instant},
+};
 
 use pontoon_kv::{Addresses, FolderId, NodeId};
 use pontoon_wire::handshake::Identity;
-use tokio::runtime::Handle;
+use tokio::{task::JoinSet, time::sleep};
 
-use super::StartError;
-use crate::{Settings, peer};
+use super::{Cause, StartError};
+use crate::{
+    Settings,
+    net::log_throttle::LogThrottle,
+    peer::{self, NewcomerPort, Standing},
+};
 
-/// Asks the servers in `settings.join`, one after another, to add this server to their cluster.
-pub(super) fn join(
-    settings: &mut Settings,
-    folder: FolderId,
-    addresses: &Addresses,
-    runtime: &Handle,
-) -> Result<(), StartError> {
-    // A new server has no node id yet, and gets the cluster's name from the members.
-    let (node, cluster) = (NodeId(0), String::new());
-    let new = Identity { node, cluster, ..settings.identity(folder, addresses.clone()) };
-    let mut failure = "--join names no other server: add the address of a member".to_string();
-    // The list may contain this server.
-    for contact in settings.join.iter().filter(|contact| **contact != new.addresses.peer) {
-        match runtime.block_on(peer::join(contact, new.clone())) {
-            Ok(assignment) if settings.clone().adopt(&assignment) => {
-                tracing::info!(
-                    node = assignment.node.0,
-                    cluster = assignment.cluster,
-                    contact,
-                    "joined the cluster"
-                );
-                settings.adopt(&assignment);
-                return Ok(());
+/// Pause between two attempts.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// Time after which a server with `--join` makes no further attempt. Its operator may be waiting
+/// for the start, and should learn of a wrong address.
+const JOIN_TIME_MAX: Duration = Duration::from_secs(60);
+/// Pause between two checks whether the start is canceled.
+const CANCEL_PAUSE: Duration = Duration::from_millis(50);
+
+/// A server without data.
+pub(super) struct Newcomer<'a> {
+    pub(super) settings: &'a Settings,
+    /// All attempts use this id, so the members add the server only once.
+    pub(super) folder: FolderId,
+    pub(super) addresses: &'a Addresses,
+}
+
+/// The reasons why no contact has added this server.
+struct NotJoined {
+    reasons: Vec<String>,
+    /// Whether a contact has refused the handshake, for example because of a wrong secret.
+    is_refused: bool,
+}
+
+impl Newcomer<'_> {
+    /// Waits for a place in a cluster. Returns the settings with the server's id and its cluster.
+    pub(super) async fn enter(
+        &self,
+        listener: &TcpListener,
+        is_canceled: impl Fn() -> bool,
+    ) -> Result<Settings, StartError> {
+        let port = NewcomerPort::new(listener).map_err(StartError::new)?;
+        let entered = async {
+            match self.settings.as_founder(&self.addresses.peer) {
+                Some(founder) => Ok(self.join_or_found(founder, &port).await),
+                None => port.keep_silent_during(self.join_patiently()).await,
             }
-            Ok(assignment) => {
-                failure = format!("{contact} has a malformed cluster name {:?}", assignment.cluster)
+        };
+        let canceled = async {
+            while !is_canceled() {
+                sleep(CANCEL_PAUSE).await;
             }
-            Err(error) => failure = error.to_string(),
+        };
+        tokio::select! {
+            entered = entered => entered.map_err(|text| StartError { text, cause: Cause::Temporary }),
+            () = canceled => Err(StartError { text: "the start was canceled".into(), cause: Cause::Canceled }),
         }
     }
-    Err(StartError { text: failure, is_temporary: true })
+
+    async fn join_or_found(&self, founder: Settings, port: &NewcomerPort) -> Settings {
+        let identity = founder.identity(self.folder, self.addresses.clone());
+        let throttle = LogThrottle::default();
+        loop {
+            let (mut members, mut reasons) = (Vec::new(), Vec::new());
+            for (address, standing) in port.answer_during(&identity, survey(&founder, &identity)).await {
+                match standing {
+                    Standing::Empty => {}
+                    Standing::Established => members.push(address),
+                    Standing::Unknown(reason) => reasons.push(format!("no answer from {address}: {reason}")),
+                }
+            }
+            if members.is_empty() && reasons.is_empty() {
+                tracing::info!(node = founder.node.0, "none of the peers has data: beginning a new cluster");
+                return founder;
+            }
+            if !members.is_empty() {
+                match port.keep_silent_during(self.join(&members)).await {
+                    Ok(settings) => return settings,
+                    Err(failure) => reasons.extend(failure.reasons),
+                }
+            }
+            report_wait(&throttle, &reasons.join("; "));
+            port.answer_during(&identity, sleep(RETRY_PAUSE)).await;
+        }
+    }
+
+    async fn join_patiently(&self) -> Result<Settings, String> {
+        let mut contacts = self.settings.join.clone();
+        contacts.retain(|contact| *contact != self.addresses.peer);
+        if contacts.is_empty() {
+            return Err("--join names no other server: add the address of a member".to_string());
+        }
+        let (started, throttle) = (Instant::now(), LogThrottle::default());
+        loop {
+            let NotJoined { reasons, is_refused } = match self.join(&contacts).await {
+                Ok(settings) => return Ok(settings),
+                Err(failure) => failure,
+            };
+            if is_refused || started.elapsed() >= JOIN_TIME_MAX {
+                return Err(reasons.join("; "));
+            }
+            report_wait(&throttle, &reasons.join("; "));
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// Asks the contacts, one after another, to add this server to their cluster.
+    async fn join(&self, contacts: &[String]) -> Result<Settings, NotJoined> {
+        // A new server has no node id yet, and gets the cluster's name from the members.
+        let (node, cluster) = (NodeId(0), String::new());
+        let new = Identity { node, cluster, ..self.settings.identity(self.folder, self.addresses.clone()) };
+        let mut failure = NotJoined { reasons: Vec::new(), is_refused: false };
+        for contact in contacts {
+            let mut settings = self.settings.clone();
+            match peer::join(contact, new.clone()).await {
+                Ok(assignment) if settings.adopt(&assignment) => {
+                    let (node, cluster) = (assignment.node.0, assignment.cluster);
+                    tracing::info!(node, cluster, contact, "joined the cluster");
+                    return Ok(settings);
+                }
+                Ok(assignment) => {
+                    let name = assignment.cluster;
+                    failure.reasons.push(format!("{contact} has a malformed cluster name {name:?}"));
+                }
+                Err(error) => {
+                    failure.is_refused |= error.is_refusal();
+                    failure.reasons.push(error.to_string());
+                }
+            }
+        }
+        Err(failure)
+    }
+}
+
+/// Asks all other founders at once whether they have data. Returns their answers by address.
+async fn survey(founder: &Settings, identity: &Identity) -> Vec<(String, Standing)> {
+    let others = founder.cluster.founders.clone().into_iter().filter(|(node, _)| *node != founder.node);
+    let ask = |(node, address): (NodeId, String)| {
+        let identity = identity.clone();
+        async move {
+            let standing = peer::ask_founder(node, &address, identity).await;
+            (address, standing)
+        }
+    };
+    let mut answers = others.map(ask).collect::<JoinSet<_>>().join_all().await;
+    answers.sort_by(|one, other| one.0.cmp(&other.0));
+    answers
+}
+
+fn report_wait(throttle: &LogThrottle, reason: &str) {
+    if throttle.allows(reason) {
+        tracing::warn!(reason, "this server has no data, and waits for the others");
+    }
 }

@@ -96,6 +96,10 @@ impl PeerSink for TestSink {
         Ok(())
     }
 
+    fn knows_leader(&self) -> bool {
+        true
+    }
+
     fn clients_need_password(&self) -> bool {
         self.clients_need_password.load(Ordering::SeqCst)
     }

@@ -1,0 +1,74 @@
+//! Commands for containers, which have no other tools: `ready` and `secret`.
+
+use std::{
+    fs::{self, File},
+    io::{self, Read, Write},
+    net::TcpStream,
+    path::{self, Path},
+    time::Duration,
+};
+
+use crate::{
+    args::{ReadyArgs, SecretArgs},
+    login::random_hex,
+    terminal::{failure::Failure, output},
+};
+
+/// Time limit for the answer of `/readyz`, which itself waits for a second at most.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum length of that answer.
+const ANSWER_BYTES_MAX: u64 = 16 << 10;
+
+pub fn ready(args: ReadyArgs) -> Result<(), Failure> {
+    let address = args.admin_listen;
+    let answer = ask_readyz(&address).map_err(|error| {
+        Failure::new(format_args!("no answer from {address}: {error}; check that the server runs"))
+    })?;
+    match answer.split_once("\r\n\r\n") {
+        Some((head, text)) if head.split(' ').nth(1) == Some("200") => {
+            output::print_line(text.trim_end());
+            Ok(())
+        }
+        Some((_, text)) => Err(Failure::new(format_args!("not ready: {}", text.trim_end()))),
+        None => Err(Failure::new(format_args!("{address} isn't an admin port: correct --admin-listen"))),
+    }
+}
+
+fn ask_readyz(address: &str) -> io::Result<String> {
+    // On Linux, a connection to 0.0.0.0 reaches this machine.
+    let mut stream = TcpStream::connect(address)?;
+    stream.set_read_timeout(Some(ANSWER_TIMEOUT))?;
+    stream.write_all(b"GET /readyz HTTP/1.0\r\n\r\n")?;
+    io::read_to_string(stream.take(ANSWER_BYTES_MAX))
+}
+
+pub fn secret(args: SecretArgs) -> Result<(), Failure> {
+    for file in args.files {
+        let name = file.display();
+        let is_new = create_secret(&file)
+            .map_err(|error| Failure::new(format_args!("cannot create {name}: {error}")))?;
+        output::print_line(format_args!("{name} {}", if is_new { "is new" } else { "exists already" }));
+    }
+    Ok(())
+}
+
+/// Creates the file unless it exists, and returns whether it's new. The file appears complete or
+/// not at all, even after a power cut.
+fn create_secret(file: &Path) -> io::Result<bool> {
+    if file.try_exists()? {
+        return Ok(false);
+    }
+    let file = path::absolute(file)?;
+    let partial = file.with_extension(random_hex::<8>());
+    let mut written = File::create_new(&partial)?;
+    writeln!(written, "{}", random_hex::<32>())?;
+    written.sync_all()?;
+    // Unlike a rename, a link never replaces a secret that another process has just created.
+    let linked = fs::hard_link(&partial, &file);
+    fs::remove_file(&partial)?;
+    File::open(file.parent().unwrap_or(&file))?.sync_all()?;
+    match linked {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
+        linked => linked.map(|()| true),
+    }
+}

@@ -1,0 +1,157 @@
+//! Servers that all start with the same settings, as under an orchestrator.
+
+mod support;
+
+use std::{
+    fs,
+    os::unix::fs::PermissionsExt,
+    process::{Command, Output},
+};
+
+use pontoon_wire::resp::Value;
+use support::{Cluster, bulk, eventually};
+
+const WAITS: &str = "waits for the others";
+const BEGINS: &str = "beginning a new cluster";
+
+fn pontoon(args: &[&str]) -> Output {
+    Command::new(env!("CARGO_BIN_EXE_pontoon")).args(args).output().unwrap()
+}
+
+fn peer_address(cluster: &Cluster, id: usize) -> String {
+    format!("localhost:{}", cluster.peer_port(id))
+}
+
+/// Starts a server with the names of the first `count` servers.
+fn start(cluster: &mut Cluster, id: usize, count: usize) {
+    let peers: Vec<_> = (1..=count).map(|peer| peer_address(cluster, peer)).collect();
+    cluster.spawn(id, &["--peers", &peers.join(","), "--advertise", &peers[id - 1]]);
+}
+
+/// Returns a cluster of the first three of `total` servers, with one key.
+fn three_of(total: usize) -> Cluster {
+    let mut cluster = Cluster::stopped(3, total, &[]);
+    (1..=3).for_each(|id| start(&mut cluster, id, 3));
+    await_health(&cluster, 1);
+    assert_eq!(cluster.connect(1).call(&["SET", "key", "value"]), Value::OK);
+    (1..=3).for_each(|id| cluster.await_caught_up(id));
+    cluster
+}
+
+fn await_health(cluster: &Cluster, id: usize) {
+    let output = pontoon(&["wait", "--timeout", "1m", "--servers", &cluster.addresses()[id - 1]]);
+    assert!(output.status.success(), "{output:?}\n{}", cluster.logs());
+}
+
+/// Kills a server, and deletes its data and its log lines.
+fn lose(cluster: &mut Cluster, id: usize) {
+    cluster.kill(id);
+    cluster.delete_data(id);
+    fs::remove_file(cluster.folder.path().join(format!("server-{id}.log"))).unwrap();
+}
+
+fn await_line(cluster: &Cluster, id: usize, text: &str) {
+    let found = eventually(|| cluster.log(id).contains(text).then_some(()));
+    found.unwrap_or_else(|| panic!("server {id} doesn't say {text:?}\n{}", cluster.logs()));
+}
+
+fn has_identity(cluster: &Cluster, id: usize) -> bool {
+    cluster.folder.path().join(format!("data-{id}/identity")).exists()
+}
+
+fn is_ready(cluster: &Cluster, id: usize) -> bool {
+    pontoon(&["ready", "--admin-listen", &format!("0.0.0.0:{}", cluster.admin_port(id))]).status.success()
+}
+
+#[test]
+fn peers_begin_a_cluster_once_all_of_them_run() {
+    let mut cluster = Cluster::stopped(3, 3, &[]);
+    (1..=2).for_each(|id| start(&mut cluster, id, 3));
+    (1..=2).for_each(|id| await_line(&cluster, id, WAITS));
+    assert!(!is_ready(&cluster, 1) && !is_ready(&cluster, 3));
+    assert!(cluster.terminate(2).0.success(), "a server that waits can be stopped");
+    assert!(!has_identity(&cluster, 1) && !has_identity(&cluster, 2));
+    (2..=3).for_each(|id| start(&mut cluster, id, 3));
+    cluster.await_voters(1, &[1, 2, 3]);
+    eventually(|| is_ready(&cluster, 1).then_some(())).expect("the server is ready");
+}
+
+#[test]
+fn a_peer_without_its_data_waits_for_a_majority_and_joins() {
+    let mut cluster = three_of(3);
+    (2..=3).for_each(|id| cluster.kill(id));
+    lose(&mut cluster, 1);
+    start(&mut cluster, 1, 3);
+    await_line(&cluster, 1, WAITS);
+    start(&mut cluster, 2, 3);
+    await_line(&cluster, 1, "this member knows no leader");
+    assert!(!has_identity(&cluster, 1));
+    // The next process has another folder id. The earlier attempts must have left no proposal.
+    cluster.kill(1);
+    [1, 3].into_iter().for_each(|id| start(&mut cluster, id, 3));
+    cluster.await_voters(2, &[2, 3, 4]);
+    assert_eq!(cluster.connect(1).call(&["GET", "key"]), bulk("value"));
+}
+
+#[test]
+fn a_majority_without_data_begins_no_second_cluster() {
+    let mut cluster = three_of(3);
+    cluster.kill(3);
+    (1..=2).for_each(|id| lose(&mut cluster, id));
+    (1..=2).for_each(|id| start(&mut cluster, id, 3));
+    // The two have heard of each other when only the third is missing.
+    let reason = format!("\"no answer from {}", peer_address(&cluster, 3));
+    (1..=2).for_each(|id| await_line(&cluster, id, &reason));
+    start(&mut cluster, 3, 3);
+    (1..=2).for_each(|id| await_line(&cluster, id, "this member knows no leader"));
+    assert!((1..=2).all(|id| !has_identity(&cluster, id) && !cluster.log(id).contains(BEGINS)));
+}
+
+#[test]
+fn further_peers_join_and_outlive_all_founders() {
+    let mut cluster = three_of(5);
+    (4..=5).for_each(|id| start(&mut cluster, id, 5));
+    cluster.await_voters(1, &[1, 2, 3, 4, 5]);
+    (4..=5).for_each(|id| cluster.await_caught_up(id));
+    (1..=3).for_each(|id| lose(&mut cluster, id));
+    (1..=3).for_each(|id| start(&mut cluster, id, 5));
+    (1..=3).for_each(|id| await_line(&cluster, id, WAITS));
+    assert!((1..=3).all(|id| !has_identity(&cluster, id)));
+}
+
+#[test]
+fn a_server_that_joins_waits_for_its_contact() {
+    let mut cluster = Cluster::stopped(1, 2, &[]);
+    let contact = peer_address(&cluster, 1);
+    cluster.spawn(2, &["--join", &format!("not-yet.invalid:8001,{contact}")]);
+    await_line(&cluster, 2, WAITS);
+    cluster.restart(1);
+    await_line(&cluster, 2, "joined the cluster");
+}
+
+#[test]
+fn peers_with_different_secrets_begin_no_cluster() {
+    let mut cluster = Cluster::stopped(2, 2, &[]);
+    start(&mut cluster, 1, 2);
+    await_line(&cluster, 1, WAITS);
+    fs::write(cluster.folder.path().join("secret"), "fedcba9876543210").unwrap();
+    start(&mut cluster, 2, 2);
+    let is_reported = || cluster.logs().contains("set the same secret").then_some(());
+    eventually(is_reported).unwrap_or_else(|| panic!("{}", cluster.logs()));
+    assert!(!has_identity(&cluster, 1) && !has_identity(&cluster, 2));
+}
+
+#[test]
+fn a_secret_is_random_private_and_created_once() {
+    let folder = tempfile::tempdir().unwrap();
+    let files = ["secret", "password"].map(|name| folder.path().join(name).display().to_string());
+    let create = || {
+        assert!(pontoon(&["secret", &files[0], &files[1]]).status.success());
+        files.each_ref().map(|file| fs::read_to_string(file).unwrap())
+    };
+    let first = create();
+    assert!(first[0].len() == 65 && first[0] != first[1], "{first:?}");
+    assert_eq!(create(), first);
+    assert_eq!(fs::metadata(&files[0]).unwrap().permissions().mode() & 0o777, 0o600);
+    assert_eq!(folder.path().read_dir().unwrap().count(), 2);
+}

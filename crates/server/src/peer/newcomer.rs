@@ -1,0 +1,106 @@
+//! A server without data, which isn't a member of any cluster yet.
+//!
+//! Servers that all start with the same list of peers must find out whether their cluster exists.
+//! Each one introduces itself to the others as the founder that it would become. The handshake is
+//! the whole answer: it's authenticated, and has the end of the other server's log.
+
+use std::{convert::Infallible, io, net::TcpListener as StdListener};
+
+use pontoon_kv::{Index, NodeId};
+use pontoon_wire::handshake::{Identity, Peer, Purpose};
+use tokio::{
+    net::{TcpListener, TcpStream},
+    task::JoinSet,
+    time::{sleep, timeout},
+};
+
+use super::{
+    connection::{Connection, ConnectionError, HANDSHAKE_TIMEOUT},
+    listener::{ACCEPT_PAUSE, UNAUTHENTICATED_MAX},
+};
+
+/// The end of a founder's log before the first election.
+const FOUNDING_LOG_END: Index = Index(1);
+
+/// A newcomer's knowledge about one of the other founders.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Standing {
+    /// The server has proved that it has no log entries, and that it has the same list of founders.
+    Empty,
+    /// The server has data, or refuses the newcomer as a founder. It may be a member.
+    Established,
+    /// The server doesn't answer, for this reason. It may have data.
+    Unknown(String),
+}
+
+/// Asks the server at `address`, which would be the founder `node`, whether it has data.
+pub(crate) async fn ask_founder(node: NodeId, address: &str, identity: Identity) -> Standing {
+    match Connection::open_to(address, identity, Purpose::Introduction).await {
+        Ok(Connection { peer, .. }) if peer.node == node && peer.log_end <= FOUNDING_LOG_END => {
+            Standing::Empty
+        }
+        Ok(_) | Err(ConnectionError::Handshake(_)) => Standing::Established,
+        Err(error) => Standing::Unknown(error.to_string()),
+    }
+}
+
+/// The port for other members, while this server is a newcomer.
+pub(crate) struct NewcomerPort(TcpListener);
+
+impl NewcomerPort {
+    /// Shares the socket of `listener`. Call this within an async runtime.
+    pub(crate) fn new(listener: &StdListener) -> io::Result<NewcomerPort> {
+        listener.set_nonblocking(true)?;
+        TcpListener::from_std(listener.try_clone()?).map(NewcomerPort)
+    }
+
+    /// Runs `task`. Meanwhile, answers introductions with `identity`, and refuses all other
+    /// connections.
+    pub(crate) async fn answer_during<T>(&self, identity: &Identity, task: impl Future<Output = T>) -> T {
+        let answer = |stream| {
+            let admits = |peer: &Peer| match peer.purpose {
+                Purpose::Introduction => Ok(()),
+                _ => Err("this server has no data, and isn't a member yet".to_string().into()),
+            };
+            let identity = identity.clone();
+            async move { drop(Connection::respond(identity, Box::new(admits), stream).await) }
+        };
+        self.serve_during(answer, task).await
+    }
+
+    /// Runs `task`. Meanwhile, accepts connections and answers none. That's how a member recognizes
+    /// the address of a server that joins.
+    pub(crate) async fn keep_silent_during<T>(&self, task: impl Future<Output = T>) -> T {
+        // Connections that nobody accepts would fill the socket's queue during a long wait.
+        let ignore = |mut stream: TcpStream| async move {
+            drop(timeout(HANDSHAKE_TIMEOUT, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await);
+        };
+        self.serve_during(ignore, task).await
+    }
+
+    async fn serve_during<T, F>(&self, serve: impl Fn(TcpStream) -> F, task: impl Future<Output = T>) -> T
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        tokio::select! {
+            result = task => result,
+            never = self.accept(serve) => match never {},
+        }
+    }
+
+    async fn accept<F>(&self, serve: impl Fn(TcpStream) -> F) -> Infallible
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let mut connections = JoinSet::new();
+        loop {
+            tokio::select! {
+                accepted = self.0.accept(), if connections.len() < UNAUTHENTICATED_MAX => match accepted {
+                    Ok((stream, _)) => drop(connections.spawn(serve(stream))),
+                    Err(_) => sleep(ACCEPT_PAUSE).await,
+                },
+                Some(_) = connections.join_next() => {}
+            }
+        }
+    }
+}
