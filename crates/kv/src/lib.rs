@@ -65,7 +65,7 @@ mod machine;
 pub mod fuzz;
 
 pub use codec::{DecodeError, Encoding};
-pub use commands::registry;
+pub use commands::{dump::export, registry};
 pub use data::{
     clock::{ClockMode, ClockState},
     collection::SIZE_THRESHOLDS,
@@ -98,7 +98,9 @@ pub use machine::{
 pub use pontoon_lua::REDIS_VERSION;
 pub use redis::{
     event_flags::EventFlags,
-    glob, numbers,
+    glob,
+    hyperloglog::hyperloglog_registers,
+    numbers,
     reply::{CommandError, Double, Reply},
     slot::key_slot,
 };

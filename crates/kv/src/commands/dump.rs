@@ -6,8 +6,10 @@
 //! deadlines needs Redis 7.4, and a stream needs the version that has its features.
 
 mod elements;
+pub mod export;
 mod hashes;
 mod input;
+mod output;
 mod streams;
 
 use bytes::Bytes;
@@ -16,10 +18,7 @@ use crc::{CRC_64_REDIS, Crc};
 use self::{elements::Elements, input::Input};
 use crate::{
     Call, ClusterTime, CommandError, Failure, Reply,
-    data::{
-        collection::{Collection, Direction, Kind, List, SortedSet, Table},
-        record::Value,
-    },
+    data::collection::{Collection, Kind, List, SortedSet, Table},
     exec::spec::*,
     redis::argv::integer,
 };
@@ -46,34 +45,23 @@ const VERSION_WITH_DEADLINES: u16 = 12;
 const FOOTER_BYTES: usize = 10;
 static CRC64: Crc<u64> = Crc::<u64>::new(&CRC_64_REDIS);
 
-/// Types of values that this module writes.
+/// Types of a string, and of a library of functions.
 const STRING: u8 = 0;
-const LIST: u8 = 1;
-const SET: u8 = 2;
-const SORTED_SET: u8 = 5;
 const LIBRARY: u8 = 0xf5;
 
 const BAD_PAYLOAD: CommandError = CommandError::new("ERR DUMP payload version or checksum are wrong");
 const BAD_FORMAT: CommandError = CommandError::new("ERR Bad data format");
 
 fn dump(call: &mut Call) -> Result<Reply, Failure> {
-    let mut payload = match call.load(&call.args()[0])?.map(|head| head.value) {
-        None => return Ok(Reply::Nil),
-        Some(Value::String(value)) => {
-            let mut payload = vec![STRING];
-            let text = call.read(&value, 0..value.len())?;
-            put_text(call, &mut payload, &text)?;
-            payload
-        }
-        Some(Value::Collection(collection)) => dump_collection(call, &collection)?,
-    };
+    let Some(head) = call.load(&call.args()[0])? else { return Ok(Reply::Nil) };
+    let mut payload = output::payload(call, &head.value)?;
     seal(&mut payload);
     call.text(payload.into())
 }
 
 pub(super) fn put_library(call: &Call, payload: &mut Vec<u8>, text: &[u8]) -> Result<(), CommandError> {
     payload.push(LIBRARY);
-    put_text(call, payload, text)
+    output::append_text(call, payload, text)
 }
 
 /// Hands the text of each library in a payload to `load`.
@@ -98,71 +86,6 @@ pub(crate) fn seal(payload: &mut Vec<u8>) {
     let has_deadlines = payload.first() == Some(&hashes::WITH_DEADLINES);
     payload.extend(if has_deadlines { VERSION_WITH_DEADLINES } else { VERSION }.to_le_bytes());
     payload.extend(CRC64.checksum(payload).to_le_bytes());
-}
-
-fn dump_collection(call: &mut Call, collection: &Collection) -> Result<Vec<u8>, Failure> {
-    let mut payload = Vec::new();
-    match collection.kind {
-        Kind::Stream => return streams::dump(call, collection),
-        Kind::Hash => return hashes::dump(call, collection),
-        Kind::List => {
-            let list = List::open(collection)?;
-            payload.push(LIST);
-            put_length(&mut payload, list.len());
-            list.visit(call, 0, Direction::Forward, &mut |call, element| {
-                put_text(call, &mut payload, &element)?;
-                Ok(true)
-            })?;
-        }
-        Kind::SortedSet => {
-            let set = SortedSet::open(collection)?;
-            payload.push(SORTED_SET);
-            put_length(&mut payload, set.len());
-            set.visit(call, 0, Direction::Forward, &mut |call, member, score| {
-                put_text(call, &mut payload, &member)?;
-                payload.extend(score.to_le_bytes());
-                Ok(true)
-            })?;
-        }
-        Kind::Set => {
-            let table = Table::open(collection)?;
-            payload.push(SET);
-            put_length(&mut payload, table.len());
-            table.visit(call, &mut |call, entry| {
-                let member = table.member(call, entry)?;
-                put_text(call, &mut payload, &member)?;
-                Ok(true)
-            })?;
-        }
-    }
-    Ok(payload)
-}
-
-fn put_text(call: &Call, payload: &mut Vec<u8>, text: &[u8]) -> Result<(), CommandError> {
-    check_room(call, payload.len() + text.len())?;
-    put_length(payload, text.len() as u64);
-    payload.extend_from_slice(text);
-    Ok(())
-}
-
-/// Refuses a payload of this length if it's too large for the reply.
-fn check_room(call: &Call, payload_len: usize) -> Result<(), CommandError> {
-    if payload_len as u64 > call.reply_bytes_left() { Err(CommandError::REPLY_TOO_LARGE) } else { Ok(()) }
-}
-
-fn put_length(payload: &mut Vec<u8>, len: u64) {
-    match len {
-        0..0x40 => payload.push(len as u8),
-        0x40..0x4000 => payload.extend((len as u16 | 0x4000).to_be_bytes()),
-        0x4000..0x1_0000_0000 => {
-            payload.push(0x80);
-            payload.extend((len as u32).to_be_bytes());
-        }
-        _ => {
-            payload.push(0x81);
-            payload.extend(len.to_be_bytes());
-        }
-    }
 }
 
 /// `RESTORE key ttl payload [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]`

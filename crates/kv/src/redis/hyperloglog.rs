@@ -86,6 +86,12 @@ enum Registers {
     Sparse(Runs),
 }
 
+/// Returns the registers of a HyperLogLog, or `None` for any other string. Strings with the same
+/// registers count alike, even if their bytes differ.
+pub fn hyperloglog_registers(value: &[u8]) -> Option<Vec<u8>> {
+    Sketch::parse(value).ok().map(|sketch| sketch.values())
+}
+
 impl Sketch {
     pub(crate) fn new() -> Sketch {
         let mut header = [0; HEADER_BYTES];

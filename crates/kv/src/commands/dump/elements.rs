@@ -180,7 +180,7 @@ pub(super) fn next_of_listpack(input: &mut Input) -> Result<Option<Bytes>, Comma
 }
 
 /// Number of bytes that a listpack uses for the length of an element.
-pub(super) fn length_bytes(len: usize) -> usize {
+fn length_bytes(len: usize) -> usize {
     match len {
         0..128 => 1,
         128..16_383 => 2,

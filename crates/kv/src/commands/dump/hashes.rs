@@ -2,15 +2,13 @@
 
 use bytes::Bytes;
 
-use super::{BAD_FORMAT, elements::Elements, input::Input, put_length, put_text};
+use super::{BAD_FORMAT, elements::Elements, input::Input};
 use crate::{
     Call, ClusterTime, Failure,
     data::collection::{Collection, Hash},
     redis::numbers::parse_unsigned,
 };
 
-/// A hash without deadlines.
-const PLAIN: u8 = 4;
 /// Valkey's type: each field has a time, or -1.
 const OF_VALKEY: u8 = 22;
 /// Redis's type for large hashes: each field has its distance from the earliest time plus 1, or 0.
@@ -23,25 +21,6 @@ pub(super) const TYPES: [u8; 3] = [OF_VALKEY, WITH_DEADLINES, PACKED];
 
 /// A field, its value, and its deadline in Unix milliseconds.
 type Field = (Bytes, Bytes, Option<u64>);
-
-pub(super) fn dump(call: &mut Call, collection: &Collection) -> Result<Vec<u8>, Failure> {
-    let (hash, clock) = (Hash::open(collection)?, call.clock());
-    let earliest = collection.field_deadlines().map(|deadlines| clock.unix_ms(deadlines.first));
-    let mut payload = vec![if earliest.is_some() { WITH_DEADLINES } else { PLAIN }];
-    payload.extend(earliest.into_iter().flat_map(u64::to_le_bytes));
-    put_length(&mut payload, hash.len(call)?);
-    hash.visit(call, &mut |call, entry| {
-        if let Some(earliest) = earliest {
-            let distance = |deadline| clock.unix_ms(deadline).saturating_sub(earliest) + 1;
-            put_length(&mut payload, entry.deadline.map_or(0, distance));
-        }
-        let (field, value) = hash.pair(call, entry)?;
-        put_text(call, &mut payload, &field)?;
-        put_text(call, &mut payload, &value)?;
-        Ok(true)
-    })?;
-    Ok(payload)
-}
 
 /// Reads a hash, and leaves out the fields that have expired. So the result may be empty.
 pub(super) fn restore(call: &mut Call, type_of_value: u8, mut input: Input) -> Result<Collection, Failure> {

@@ -1,0 +1,178 @@
+//! Writes a whole state as an RDB file, which Redis or Valkey loads when it starts.
+//!
+//! `docs/formats.md` describes the bytes in the section "Formats of Redis".
+
+use bytes::Bytes;
+use crc::{CRC_64_REDIS, Crc, Digest, Table};
+
+use super::output::Output;
+use crate::{
+    Call, Command, Database, Failure, ReadContext, Reader, Reply, StoreError, data::record::Head,
+    exec::call::Budget, redis::slot::ScanPosition,
+};
+
+static CRC64: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
+
+/// Opcodes of the file.
+const DEADLINE: u8 = 0xfc;
+const SELECT: u8 = 0xfe;
+const END: u8 = 0xff;
+
+/// Length of the version and the checksum after a payload.
+const FOOTER_BYTES: usize = 10;
+
+/// Limits on the keys that are in memory together.
+const BATCH_KEYS_MAX: usize = 20_000;
+const BATCH_KEY_BYTES_MAX: usize = 16 << 20;
+
+/// The server that will load the file. No format with deadlines of fields suits both Redis and
+/// Valkey.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Target {
+    Redis70,
+    Redis88,
+    Valkey9,
+}
+
+/// A feature of a value that the target can't hold. The file has the value without it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Loss {
+    /// Fields of a hash lose their deadlines, and stay forever.
+    FieldDeadlines,
+    /// Entries that `XNACK` has released belong to the consumer with the empty name.
+    ReleasedEntries,
+    /// A stream loses its idempotent ids and their settings.
+    IdempotentIds,
+}
+
+/// Receives an export.
+pub trait Sink {
+    /// Takes the next bytes of the file. `false` ends the export with [`Error::Sink`].
+    fn write(&mut self, bytes: &[u8]) -> bool;
+
+    /// Is called after each key, with the features that the key has lost.
+    fn on_key(&mut self, database: Database, key: &[u8], losses: &[Loss]);
+}
+
+/// Reason why an export is incomplete.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// [`Sink::write`] has returned `false`.
+    #[error("the file can't be written")]
+    Sink,
+    #[error("the key \"{}\" in database {database} is damaged ({reason})", key.escape_ascii())]
+    DamagedKey { database: Database, key: Bytes, reason: String },
+    #[error("the state can't be read: {0}")]
+    State(Failure),
+}
+
+impl<E: Into<Failure>> From<E> for Error {
+    fn from(failure: E) -> Error {
+        match failure.into() {
+            Failure::Store(StoreError::Abandoned) => Error::Sink,
+            failure => Error::State(failure),
+        }
+    }
+}
+
+/// Writes the functions and all keys of a state, except those that had expired at its last log
+/// entry. Holds no whole value in memory.
+///
+/// # Errors
+///
+/// Any [`Error`](enum@Error).
+pub fn write(state: &dyn Reader, target: Target, sink: &mut dyn Sink) -> Result<(), Error> {
+    let context = ReadContext::default().on_view(state)?;
+    let mut checked = Checksummed { sink, checksum: CRC64.digest() };
+    let mut out = Output::of_export(target, &mut checked);
+    out.bytes.extend(match target {
+        Target::Redis70 => b"REDIS0010",
+        Target::Redis88 => b"REDIS0014",
+        Target::Valkey9 => b"VALKEY080",
+    });
+    // A payload has the libraries in the same form as a file.
+    let command = Command::parse(Database::FIRST, &["FUNCTION".into(), "DUMP".into()])?;
+    let mut budget = Budget::new(u64::MAX, true);
+    match Call::on_view(&command, &context, &mut budget, state).run()? {
+        Reply::Bytes(payload) => out.bytes.extend_from_slice(&payload[..payload.len() - FOOTER_BYTES]),
+        reply => return Err(StoreError::Damaged(format!("the functions are {reply:?}")).into()),
+    }
+    let mut call = Call::on_view(&command, &context, &mut budget, state);
+    for database in Database::all() {
+        put_database(&mut call, &mut out, database)?;
+    }
+    out.bytes.push(END);
+    out.flush()?;
+    let checksum = checked.checksum.finalize().to_le_bytes();
+    if checked.sink.write(&checksum) { Ok(()) } else { Err(Error::Sink) }
+}
+
+fn put_database(call: &mut Call, out: &mut Output, database: Database) -> Result<(), Error> {
+    let (mut batch, mut next) = next_batch(call, database, ScanPosition(0))?;
+    if !batch.is_empty() {
+        out.bytes.push(SELECT);
+        out.put_length(database.number().into());
+    }
+    loop {
+        for (key, head) in batch {
+            put_key(call, out, &key, &head).map_err(|failure| match failure {
+                Failure::Store(StoreError::Damaged(reason)) => {
+                    Error::DamagedKey { database, key: key.clone(), reason }
+                }
+                failure => failure.into(),
+            })?;
+            let losses = std::mem::take(&mut out.losses);
+            out.sink().on_key(database, &key, &losses);
+        }
+        let Some(from) = next else { return Ok(()) };
+        (batch, next) = next_batch(call, database, from)?;
+    }
+}
+
+/// Keys with their heads, and the position of the next key if there is one.
+type Batch = (Vec<(Bytes, Head)>, Option<ScanPosition>);
+
+fn next_batch(call: &mut Call, database: Database, from: ScanPosition) -> Result<Batch, Failure> {
+    let (mut keys, mut bytes, mut last, mut next) = (Vec::new(), 0, from, None);
+    call.scan(database, from, &mut |position, key, head| {
+        // Keys that share a position are in the same batch.
+        if position != last && (keys.len() >= BATCH_KEYS_MAX || bytes >= BATCH_KEY_BYTES_MAX) {
+            next = Some(position);
+            return false;
+        }
+        (bytes, last) = (bytes + key.len(), position);
+        keys.push((key, head));
+        true
+    })?;
+    // In this order, the chunks of all values are read in one pass over the state.
+    keys.sort_by_key(|(_, head)| head.chunks().map(|(id, _)| id));
+    Ok((keys, next))
+}
+
+fn put_key(call: &mut Call, out: &mut Output, key: &[u8], head: &Head) -> Result<(), Failure> {
+    if head.is_damaged {
+        return Err(StoreError::Damaged(Head::DAMAGED.to_owned()).into());
+    }
+    if let Some(deadline) = head.deadline {
+        out.bytes.push(DEADLINE);
+        out.bytes.extend(call.clock().unix_ms(deadline).to_le_bytes());
+    }
+    out.put_value(call, Some(key), &head.value)
+}
+
+/// Computes the checksum of the bytes that pass through it.
+struct Checksummed<'a> {
+    sink: &'a mut dyn Sink,
+    checksum: Digest<'static, u64, Table<16>>,
+}
+
+impl Sink for Checksummed<'_> {
+    fn write(&mut self, bytes: &[u8]) -> bool {
+        self.checksum.update(bytes);
+        self.sink.write(bytes)
+    }
+
+    fn on_key(&mut self, database: Database, key: &[u8], losses: &[Loss]) {
+        self.sink.on_key(database, key, losses);
+    }
+}

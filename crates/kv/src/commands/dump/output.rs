@@ -1,0 +1,217 @@
+//! Writes values in the format of Redis's snapshots, for `DUMP` and for exports.
+
+mod listpack;
+mod streams;
+
+use super::export::{Loss, Sink, Target};
+use crate::{
+    Call, CommandError, Failure, StoreError,
+    data::{
+        collection::{Collection, Direction, Hash, Kind, List, SortedSet, Stream, Table},
+        record::{Stored, Value},
+    },
+};
+
+/// Types of values. `docs/formats.md` describes their bytes.
+const STRING: u8 = 0;
+const LIST: u8 = 1;
+const SET: u8 = 2;
+const HASH: u8 = 4;
+const SORTED_SET: u8 = 5;
+const HASH_OF_VALKEY: u8 = 22;
+const HASH_WITH_DEADLINES: u8 = 24;
+
+/// An export hands its bytes to the sink once it has this many.
+const PIECE_BYTES: usize = 1 << 20;
+/// The latest deadline of a field that Redis loads, in Unix ms.
+const FIELD_DEADLINE_MS_MAX: u64 = (1 << 48) - 1;
+
+/// Returns the type and the bytes of a value, in the oldest format that loses nothing.
+pub(super) fn payload(call: &mut Call, value: &Value) -> Result<Vec<u8>, Failure> {
+    let mut out = Output { bytes: Vec::new(), export: None, losses: Vec::new() };
+    out.put_value(call, None, value)?;
+    Ok(out.bytes)
+}
+
+/// Appends a string to a payload, unless the payload would be too large for the reply.
+pub(super) fn append_text(call: &Call, payload: &mut Vec<u8>, text: &[u8]) -> Result<(), CommandError> {
+    check_room(call, payload.len() + text.len())?;
+    append_length(payload, text.len() as u64);
+    payload.extend_from_slice(text);
+    Ok(())
+}
+
+fn check_room(call: &Call, payload_len: usize) -> Result<(), CommandError> {
+    if payload_len as u64 > call.reply_bytes_left() { Err(CommandError::REPLY_TOO_LARGE) } else { Ok(()) }
+}
+
+fn append_length(payload: &mut Vec<u8>, len: u64) {
+    match len {
+        0..0x40 => payload.push(len as u8),
+        0x40..0x4000 => payload.extend((len as u16 | 0x4000).to_be_bytes()),
+        0x4000..0x1_0000_0000 => {
+            payload.push(0x80);
+            payload.extend((len as u32).to_be_bytes());
+        }
+        _ => {
+            payload.push(0x81);
+            payload.extend(len.to_be_bytes());
+        }
+    }
+}
+
+/// A payload in memory, or the latest bytes of an export.
+pub(super) struct Output<'a> {
+    pub(super) bytes: Vec<u8>,
+    export: Option<(Target, &'a mut dyn Sink)>,
+    /// The features that values had and the target lacks. The caller takes them after each key.
+    pub(super) losses: Vec<Loss>,
+}
+
+impl<'a> Output<'a> {
+    pub(super) fn of_export(target: Target, sink: &'a mut dyn Sink) -> Output<'a> {
+        Output { bytes: Vec::new(), export: Some((target, sink)), losses: Vec::new() }
+    }
+
+    pub(super) fn sink(&mut self) -> &mut dyn Sink {
+        self.export.as_mut().expect("only an export has a sink").1
+    }
+
+    fn target(&self) -> Option<Target> {
+        self.export.as_ref().map(|(target, _)| *target)
+    }
+
+    /// Hands all bytes of an export to its sink.
+    pub(super) fn flush(&mut self) -> Result<(), Failure> {
+        let Some((_, sink)) = &mut self.export else { return Ok(()) };
+        let is_written = sink.write(&self.bytes);
+        self.bytes.clear();
+        if is_written { Ok(()) } else { Err(StoreError::Abandoned.into()) }
+    }
+
+    /// Bounds the memory: a payload must fit into the reply, and an export is written in pieces.
+    fn bound(&mut self, call: &Call) -> Result<(), Failure> {
+        check_room(call, self.bytes.len())?;
+        if self.bytes.len() < PIECE_BYTES { Ok(()) } else { self.flush() }
+    }
+
+    pub(super) fn put_length(&mut self, len: u64) {
+        append_length(&mut self.bytes, len);
+    }
+
+    fn put_text(&mut self, call: &Call, text: &[u8]) -> Result<(), Failure> {
+        append_text(call, &mut self.bytes, text)?;
+        self.bound(call)
+    }
+
+    fn lose(&mut self, loss: Loss) {
+        if !self.losses.contains(&loss) {
+            self.losses.push(loss);
+        }
+    }
+
+    /// Appends the type of a value, then its key if the output is a file, then the value.
+    pub(super) fn put_value(
+        &mut self,
+        call: &mut Call,
+        key: Option<&[u8]>,
+        value: &Value,
+    ) -> Result<(), Failure> {
+        let collection = match value {
+            Value::String(value) => return self.put_string(call, key, value),
+            Value::Collection(collection) => collection,
+        };
+        match collection.kind {
+            Kind::Stream => self.put_stream(call, key, &Stream::open(collection)?),
+            Kind::Hash => self.put_hash(call, key, collection),
+            Kind::List => {
+                let list = List::open(collection)?;
+                self.begin(call, LIST, key)?;
+                self.put_length(list.len());
+                list.visit(call, 0, Direction::Forward, &mut |call, element| {
+                    self.put_text(call, &element).map(|()| true)
+                })
+            }
+            Kind::SortedSet => {
+                let set = SortedSet::open(collection)?;
+                self.begin(call, SORTED_SET, key)?;
+                self.put_length(set.len());
+                set.visit(call, 0, Direction::Forward, &mut |call, member, score| {
+                    self.put_text(call, &member)?;
+                    self.bytes.extend(score.to_le_bytes());
+                    Ok(true)
+                })
+            }
+            Kind::Set => {
+                let table = Table::open(collection)?;
+                self.begin(call, SET, key)?;
+                self.put_length(table.len());
+                table.visit(call, &mut |call, entry| {
+                    let member = table.member(call, entry)?;
+                    self.put_text(call, &member).map(|()| true)
+                })
+            }
+        }
+    }
+
+    fn begin(&mut self, call: &Call, type_of_value: u8, key: Option<&[u8]>) -> Result<(), Failure> {
+        self.bytes.push(type_of_value);
+        key.map_or(Ok(()), |key| self.put_text(call, key))
+    }
+
+    fn put_string(&mut self, call: &mut Call, key: Option<&[u8]>, value: &Stored) -> Result<(), Failure> {
+        self.begin(call, STRING, key)?;
+        if self.export.is_none() {
+            let text = call.read(value, 0..value.len())?;
+            return self.put_text(call, &text);
+        }
+        // A bitmap may have 512 MiB.
+        self.put_length(value.len());
+        for start in (0..value.len()).step_by(PIECE_BYTES) {
+            let piece = call.read(value, start..value.len().min(start + PIECE_BYTES as u64))?;
+            self.bytes.extend_from_slice(&piece);
+            self.bound(call)?;
+        }
+        Ok(())
+    }
+
+    fn put_hash(
+        &mut self,
+        call: &mut Call,
+        key: Option<&[u8]>,
+        collection: &Collection,
+    ) -> Result<(), Failure> {
+        let (hash, clock) = (Hash::open(collection)?, call.clock());
+        let earliest = collection.field_deadlines().map(|deadlines| clock.unix_ms(deadlines.first));
+        let (type_of_value, deadline_ms_max) = match self.target() {
+            _ if earliest.is_none() => (HASH, 0),
+            None => (HASH_WITH_DEADLINES, u64::MAX),
+            Some(Target::Redis70) => (HASH, 0),
+            Some(Target::Redis88) => (HASH_WITH_DEADLINES, FIELD_DEADLINE_MS_MAX),
+            Some(Target::Valkey9) => (HASH_OF_VALKEY, u64::MAX),
+        };
+        let earliest = earliest.unwrap_or_default().min(deadline_ms_max);
+        self.begin(call, type_of_value, key)?;
+        if type_of_value == HASH_WITH_DEADLINES {
+            self.bytes.extend(earliest.to_le_bytes());
+        }
+        self.put_length(hash.len(call)?);
+        hash.visit(call, &mut |call, entry| {
+            let deadline = entry.deadline.map(|deadline| clock.unix_ms(deadline));
+            if deadline.is_some_and(|ms| ms > deadline_ms_max) {
+                self.lose(Loss::FieldDeadlines);
+            }
+            let deadline = deadline.filter(|ms| *ms <= deadline_ms_max);
+            if type_of_value == HASH_WITH_DEADLINES {
+                self.put_length(deadline.map_or(0, |ms| ms.saturating_sub(earliest) + 1));
+            }
+            let (field, value) = hash.pair(call, entry)?;
+            self.put_text(call, &field)?;
+            self.put_text(call, &value)?;
+            if type_of_value == HASH_OF_VALKEY {
+                self.bytes.extend(deadline.map_or(-1, u64::cast_signed).to_le_bytes());
+            }
+            Ok(true)
+        })
+    }
+}
