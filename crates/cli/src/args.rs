@@ -3,6 +3,7 @@
 pub mod bench;
 mod containers;
 mod folders;
+mod migrate;
 mod proxy;
 pub mod source;
 
@@ -16,6 +17,7 @@ use clap::{
 use self::bench::BenchArgs;
 pub use self::containers::{ReadyArgs, SecretArgs};
 pub use self::folders::{BackupArgs, InspectArgs, RecoverArgs, RestoreArgs, VerifyArgs};
+pub use self::migrate::{CompareArgs, ExportArgs, ExportTarget};
 pub use self::proxy::ProxyArgs;
 pub use self::source::SourceArgs;
 use crate::{
@@ -97,6 +99,10 @@ pub enum Command {
     Verify(VerifyArgs),
     /// Begin a new cluster with the data of a backup
     Restore(RestoreArgs),
+    /// Find the keys in which a Redis server and the cluster differ
+    Compare(CompareArgs),
+    /// Write all data to a file that Redis or Valkey loads
+    Export(ExportArgs),
     /// Begin a new cluster with a surviving server's data, after a majority is permanently lost
     Recover(RecoverArgs),
     /// Show the cluster, the last log entry and the members that a stopped server knows

@@ -1,3 +1,8 @@
 //! Moves data between Redis or Valkey and Pontoon. `docs/move-from-redis.md` is the manual.
 
+pub mod compare;
+pub mod export;
+mod pages;
+mod reader;
+pub mod scan;
 pub mod source;

@@ -20,17 +20,51 @@ const REDIS_VERSION: &str = "8.8.0";
 /// If there is none, and `CI` is `true`.
 #[must_use]
 pub fn redis_server() -> Option<String> {
-    const INSTALLED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/tools/redis/bin/redis-server");
     let programs = match env::var("PONTOON_REDIS_SERVER") {
         Ok(program) => vec![program],
-        Err(_) => vec![INSTALLED.to_string(), "redis-server".to_string()],
+        Err(_) => places("redis", "redis-server"),
     };
-    let is_right = |program: &String| {
-        version(program).is_some_and(|text| text.contains(&format!(" v={REDIS_VERSION} ")))
-    };
+    find(programs, &format!("{REDIS_VERSION} "), "redis")
+}
+
+/// Path of Debian's Redis 7.0, the oldest target of an export.
+///
+/// # Panics
+///
+/// If there is none, and `CI` is `true`.
+#[must_use]
+pub fn redis_7_server() -> Option<String> {
+    find(places("redis-7", "redis-server"), "7.0.", "redis-7")
+}
+
+/// Path of Valkey 9.1.
+///
+/// # Panics
+///
+/// If there is none, and `CI` is `true`.
+#[must_use]
+pub fn valkey_server() -> Option<String> {
+    find(places("valkey", "valkey-server"), "9.1.", "valkey")
+}
+
+/// Returns the path at which `.ci/install TOOL` puts a program, and its name for a search in
+/// `PATH`.
+fn places(tool: &str, program: &str) -> Vec<String> {
+    vec![
+        format!("{}/../../target/tools/{tool}/bin/{program}", env!("CARGO_MANIFEST_DIR")),
+        program.to_string(),
+    ]
+}
+
+/// Returns the first of these servers whose version begins with `wanted`.
+fn find(programs: Vec<String>, wanted: &str, tool: &str) -> Option<String> {
+    let server = if tool == "valkey" { "valkey-server" } else { "redis-server" };
+    let is_right =
+        |program: &String| version(program).is_some_and(|text| text.contains(&format!(" v={wanted}")));
     let found = programs.into_iter().find(is_right);
-    let tool = format!("redis-server in version {REDIS_VERSION} (`.ci/install redis` installs it)");
-    if has(&tool, found.is_some()) { found } else { None }
+    let wanted = wanted.trim_end_matches([' ', '.']);
+    let needed = format!("{server} in version {wanted} (`.ci/install {tool}` installs it)");
+    if has(&needed, found.is_some()) { found } else { None }
 }
 
 /// Whether a program is installed, in any version. The program must know `--version`.

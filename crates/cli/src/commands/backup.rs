@@ -148,24 +148,45 @@ fn write_file(
     backup: &mut Incoming,
     check: impl FnOnce(&Path) -> Result<(), Failure>,
 ) -> Result<u64, Failure> {
-    // The temporary name is random, because another backup to the same file may be running.
-    let mut partial = path.as_os_str().to_owned();
-    partial.push(format!(".{}{PARTIAL}", random_hex::<4>()));
-    let partial = PathBuf::from(partial);
     let failed = |error| cannot_write(&path.display().to_string(), &error);
-    let mut file = File::options().write(true).create_new(true).mode(0o600).open(&partial).map_err(failed)?;
-    let written = backup.copy_to(&mut file, &partial.display().to_string()).and_then(|bytes| {
-        file.sync_all().map_err(failed)?;
-        check(&partial)?;
-        fs::rename(&partial, path).map_err(failed)?;
-        let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
-        File::open(folder.unwrap_or(Path::new("."))).and_then(|folder| folder.sync_all()).map_err(failed)?;
-        Ok(bytes)
-    });
-    if written.is_err() {
-        let _ = fs::remove_file(&partial);
+    let mut partial = PartialFile::create(path).map_err(failed)?;
+    let bytes = backup.copy_to(&mut partial.file, &partial.path.display().to_string())?;
+    check(&partial.path)?;
+    partial.complete().map_err(failed)?;
+    Ok(bytes)
+}
+
+/// A temporary file that replaces another one once it's complete. Dropping it removes it.
+pub struct PartialFile {
+    pub file: File,
+    pub path: PathBuf,
+    target: PathBuf,
+}
+
+impl PartialFile {
+    /// Creates a file next to `target`.
+    pub fn create(target: &Path) -> io::Result<PartialFile> {
+        // The name is random, because another command may be writing the same file.
+        let mut path = target.as_os_str().to_owned();
+        path.push(format!(".{}{PARTIAL}", random_hex::<4>()));
+        let file = File::options().write(true).create_new(true).mode(0o600).open(&path)?;
+        Ok(PartialFile { file, path: path.into(), target: target.to_owned() })
     }
-    written
+
+    /// Replaces the target, durably.
+    pub fn complete(self) -> io::Result<()> {
+        self.file.sync_all()?;
+        fs::rename(&self.path, &self.target)?;
+        let folder = self.target.parent().filter(|folder| !folder.as_os_str().is_empty());
+        File::open(folder.unwrap_or(Path::new(".")))?.sync_all()
+    }
+}
+
+impl Drop for PartialFile {
+    fn drop(&mut self) {
+        // This fails after `complete`, because the name is gone.
+        let _ = fs::remove_file(&self.path);
+    }
 }
 
 fn cannot_write(target: &str, error: &io::Error) -> Failure {
@@ -173,7 +194,7 @@ fn cannot_write(target: &str, error: &io::Error) -> Failure {
 }
 
 /// A backup that is being received from a server.
-struct Incoming {
+pub struct Incoming {
     server: String,
     cluster: String,
     /// Index of the last log entry in the backup.
@@ -183,7 +204,7 @@ struct Incoming {
 
 impl Incoming {
     /// Asks the servers one after the other, followers first, until one sends a backup.
-    fn begin(client: ClientArgs) -> Result<Incoming, Failure> {
+    pub fn begin(client: ClientArgs) -> Result<Incoming, Failure> {
         let access = client.access()?;
         let mut servers = status::ask(client.servers, &access);
         servers.sort_by_key(|(_, info)| preference(info));
@@ -208,13 +229,18 @@ impl Incoming {
         )))
     }
 
+    /// Closes the connection, and returns the index of the last log entry in the backup.
+    pub fn into_entry(self) -> String {
+        self.entry
+    }
+
     /// Tells the server that the backup is stored. If that fails, the backup is still complete.
     fn confirm(&mut self) {
         let _ = self.connection.call(&["STORED"], Instant::now() + CONFIRMATION_TIMEOUT);
     }
 
     /// Writes the backup as it arrives. Returns its size in bytes.
-    fn copy_to(&mut self, out: &mut impl Write, target: &str) -> Result<u64, Failure> {
+    pub fn copy_to(&mut self, out: &mut impl Write, target: &str) -> Result<u64, Failure> {
         let progress = Progress::new("receiving", None, Unit::Bytes);
         let mut bytes = 0;
         loop {

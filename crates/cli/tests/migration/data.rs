@@ -1,0 +1,115 @@
+//! Data for the tests: random sequences of the swarm test, and values that cross the thresholds of
+//! pages and pieces.
+
+use std::ops::Range;
+
+use bytes::{Bytes, BytesMut};
+use pontoon_swarm::{Generator, Shape, Syntax, Target, Words};
+use pontoon_wire::resp::{Value, encode_request};
+
+use crate::{server::Program, support::Connection};
+
+const REQUESTS_MAX: usize = 150;
+/// A sequence ends early once its requests have this many bytes.
+const BYTES_MAX: usize = 100_000;
+
+pub(crate) const LIBRARY: &str =
+    "#!lua name=library\nredis.register_function('one', function() return 1 end)";
+/// A Unix time in ms that no test reaches.
+pub(crate) const LATER: &str = "33177117420000";
+
+/// Runs commands that must succeed. Spaces separate the words, and `;` the commands.
+pub(crate) fn run(connection: &mut Connection, commands: &str) {
+    for command in commands.split(';').map(str::trim).filter(|command| !command.is_empty()) {
+        let reply = connection.call(&command.split(' ').collect::<Vec<_>>());
+        assert!(!matches!(reply, Value::Error(_)), "{command:.200}: {reply:?}");
+    }
+}
+
+fn pipeline(connection: &mut Connection, requests: &[Words]) -> Vec<Value> {
+    let mut encoded = BytesMut::new();
+    requests.iter().for_each(|request| encode_request(request, &mut encoded));
+    connection.send(&encoded).unwrap();
+    requests.iter().map(|_| connection.receive().expect("the server answers")).collect()
+}
+
+/// Runs a random sequence for each seed. It uses the databases 0 to 2, and then its keys move to a
+/// higher one, where later sequences can't hide a wrong result.
+pub(crate) fn write_random(port: u16, seeds: Range<u64>) {
+    for seed in seeds {
+        pipeline(&mut Connection::open(port).unwrap(), &sequence(seed));
+        let mut connection = Connection::open(port).unwrap();
+        for database in 0..3 {
+            run(&mut connection, &format!("SELECT {database}"));
+            let Value::Array(keys) = connection.call(&["KEYS", "*"]) else { panic!("KEYS fails") };
+            let moves = keys.into_iter().flat_map(|key| {
+                let Value::Bulk(key) = key else { panic!("a key is a string") };
+                let new = Bytes::from([format!("{seed}:{database}:").as_bytes(), &key].concat());
+                [
+                    vec!["RENAME".into(), key, new.clone()],
+                    vec!["MOVE".into(), new, (4 + seed % 12).to_string().into()],
+                ]
+            });
+            pipeline(&mut connection, &moves.collect::<Vec<_>>());
+        }
+    }
+}
+
+fn sequence(seed: u64) -> Vec<Words> {
+    let mut shape = Shape::draw(seed, Target::Redis);
+    // Only the results count here, so commands with random replies take part, too. Not those that
+    // wait, or whose results depend on the speed of this test.
+    let is_added = |syntax: &&Syntax| {
+        syntax.has_mark('?')
+            && !["soon-ms", "BL", "BR", "BZ"].iter().any(|word| syntax.line.contains(word))
+            && shape.commands.0.iter().any(|drawn| drawn.family == syntax.family)
+    };
+    let added: Vec<_> = Syntax::all().iter().filter(is_added).collect();
+    shape.commands.0.extend(added);
+    shape.commands.0.retain(|syntax| !syntax.line.contains("FLUSHALL") && !syntax.line.contains("BLOCK"));
+    let (mut generator, mut bytes) = (Generator::new(shape), 0);
+    let fits = |request: &Words| {
+        bytes += request.iter().map(Bytes::len).sum::<usize>();
+        bytes <= BYTES_MAX
+    };
+    (0..REQUESTS_MAX).map(|_| generator.command()).take_while(fits).collect()
+}
+
+/// Writes a library, and a value of each type that needs many pages, into database 3.
+pub(crate) fn write_large(port: u16, program: Program) {
+    const ELEMENTS: usize = 6000;
+    let connection = &mut Connection::open(port).unwrap();
+    connection.call(&["FUNCTION", "LOAD", LIBRARY]);
+    let all = |element: fn(usize) -> String| (0..ELEMENTS).map(element).collect::<Vec<_>>().join(" ");
+    run(connection, "SELECT 3; SET  empty-key; XGROUP CREATE no-entries g 7-7 MKSTREAM");
+    run(connection, &format!("SET text {}; PEXPIREAT text {LATER}", "0123456".repeat(200_000)));
+    run(connection, &format!("RPUSH list {}; PEXPIREAT list {LATER}", all(|n| format!("{}", n % 100))));
+    run(
+        connection,
+        &format!("SADD set {0}; PFADD registers {0}; PFCOUNT registers", all(|n| format!("m{n}"))),
+    );
+    run(connection, &format!("ZADD sorted -inf low {}", all(|n| format!("{n}.1 m{n}"))));
+    run(connection, &format!("HSET hash {}", all(|n| format!("f{n} {n}"))));
+    let entry = |n: usize| {
+        [format!("XADD stream {n}-1 n {n}")]
+            .map(|text| text.split(' ').map(|word| word.to_string().into()).collect())
+    };
+    pipeline(connection, &(1..=1500).flat_map(entry).collect::<Vec<Words>>());
+    // Versions differ in the bytes after an element of this length.
+    run(connection, &format!("XADD stream 18446744073709551615-1 long {}", "x".repeat(16_378)));
+    run(
+        connection,
+        "XGROUP CREATE stream g 0; XGROUP CREATE stream unread $; XGROUP CREATECONSUMER stream g idle;
+         XREADGROUP GROUP g first COUNT 900 STREAMS stream >; XREADGROUP GROUP g second COUNT 9 STREAMS stream >;
+         XCLAIM stream g second 0 20-1 RETRYCOUNT 7; XACK stream g 30-1; XTRIM stream MINID 4; XDEL stream 50-1 909-1",
+    );
+    if program != Program::Redis70 {
+        run(
+            connection,
+            &format!("HPEXPIREAT hash {LATER} FIELDS 2 f1 f5000; HPEXPIREAT hash 33177117420001 FIELDS 1 f2"),
+        );
+    }
+    if program == Program::Redis88 {
+        run(connection, "XNACK stream g FAIL IDS 2 61-1 60-1; XCFGSET stream IDMP-MAXSIZE 7");
+    }
+}

@@ -1,0 +1,92 @@
+//! Processes of Redis and Valkey.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::{Child, Command, Stdio},
+};
+
+use pontoon_watchdog::tools;
+use pontoon_wire::resp::Value;
+use tempfile::TempDir;
+
+use crate::support::{Connection, eventually, free_port};
+
+/// A program that data comes from and goes back to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Program {
+    Redis70,
+    Redis88,
+    Valkey9,
+}
+
+impl Program {
+    /// Its name in `pontoon export --for`.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Program::Redis70 => "redis-7.0",
+            Program::Redis88 => "redis-8.8",
+            Program::Valkey9 => "valkey-9",
+        }
+    }
+
+    /// Starts a server, with the data of an RDB file if there is one. `None`: the test is skipped,
+    /// see [`tools`].
+    pub(crate) fn start(self, file: Option<&Path>) -> Option<Server> {
+        let path = match self {
+            Program::Redis70 => tools::redis_7_server(),
+            Program::Redis88 => tools::redis_server(),
+            Program::Valkey9 => tools::valkey_server(),
+        }?;
+        let (folder, port) = (tempfile::tempdir().unwrap(), free_port());
+        if let Some(file) = file {
+            fs::copy(file, folder.path().join("dump.rdb")).unwrap();
+        }
+        let process = Command::new(path)
+            .args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", "", "--logfile", "log"])
+            .args(["--sanitize-dump-payload", "yes", "--repl-diskless-sync-delay", "0"])
+            .current_dir(folder.path())
+            .stdout(Stdio::null())
+            .spawn()
+            .unwrap();
+        let mut server = Server { process, port, folder };
+        let has_loaded = eventually(|| match server.process.try_wait().unwrap() {
+            Some(_) => Some(false),
+            None => (Connection::open(port).ok()?.try_call(&["PING"])? == Value::Simple("PONG".into()))
+                .then_some(true),
+        });
+        let log = fs::read_to_string(server.folder.path().join("log")).unwrap_or_default();
+        assert_eq!(has_loaded, Some(true), "{self:?} doesn't start:\n{log}");
+        Some(server)
+    }
+}
+
+/// A running server. Dropping it ends the process.
+pub(crate) struct Server {
+    process: Child,
+    pub(crate) port: u16,
+    folder: TempDir,
+}
+
+impl Server {
+    pub(crate) fn url(&self) -> String {
+        format!("redis://127.0.0.1:{}", self.port)
+    }
+
+    pub(crate) fn connect(&self) -> Connection {
+        Connection::open(self.port).unwrap()
+    }
+
+    /// Writes an RDB file, and returns its path.
+    pub(crate) fn save(&self) -> PathBuf {
+        assert_eq!(self.connect().call(&["SAVE"]), Value::OK);
+        self.folder.path().join("dump.rdb")
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
