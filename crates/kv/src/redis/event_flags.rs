@@ -1,0 +1,94 @@
+//! The flags of `notify-keyspace-events`, which choose the keyspace notifications. The letters and
+//! their order are those of Redis 8.8.
+
+/// The letter of each flag, from the lowest bit on. `d` and `a` stand for the events of modules and
+/// arrays, so they choose nothing here.
+const LETTERS: &str = "g$lshzxetdanKE";
+
+/// The flags for which the letter `A` stands.
+const ALL_CLASSES: u16 = (1 << 11) - 1;
+
+/// A set of flags.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct EventFlags(pub u16);
+
+impl EventFlags {
+    /// All flags.
+    pub const MAX: EventFlags = EventFlags((1 << LETTERS.len()) - 1);
+
+    /// Describes the valid texts, for error messages.
+    pub const VALID: &str = "letters of 'Ag$lshzxeKEtdna'. Pontoon has no events for misses (m), \
+                             overwritten keys (o), changed types (c) or fields (STIV)";
+
+    /// Parses letters in any order. `None`: a letter is unknown.
+    pub fn parse(text: &str) -> Option<EventFlags> {
+        let bits = |letter| LETTERS.find(letter).map(|at| 1 << at).or((letter == 'A').then_some(ALL_CLASSES));
+        text.chars().try_fold(0, |all, letter| Some(all | bits(letter)?)).map(EventFlags)
+    }
+
+    /// The shortest text that has exactly these flags.
+    pub fn letters(self) -> String {
+        let has_all = self.0 & ALL_CLASSES == ALL_CLASSES;
+        let rest = EventFlags(if has_all { self.0 & !ALL_CLASSES } else { self.0 });
+        has_all.then_some('A').into_iter().chain(LETTERS.chars().filter(|letter| rest.has(*letter))).collect()
+    }
+
+    /// The text of `CONFIG GET`. Redis leaves out `n` next to `A`, although `A` doesn't include it.
+    pub(crate) fn to_config(self) -> String {
+        self.letters().replace("An", "A")
+    }
+
+    /// Whether any notification can be sent.
+    pub fn are_on(self) -> bool {
+        (self.has('K') || self.has('E')) && (self.0 & ALL_CLASSES != 0 || self.has('n'))
+    }
+
+    pub(crate) fn has(self, letter: char) -> bool {
+        LETTERS.find(letter).is_some_and(|at| self.0 >> at & 1 == 1)
+    }
+
+    /// Whether the flags include the class of an event.
+    pub(crate) fn includes(self, event: &str) -> bool {
+        self.has(match event {
+            "new" => 'n',
+            "expired" => 'x',
+            "set" | "setrange" | "setbit" | "append" | "incrby" | "incrbyfloat" | "pfadd" => '$',
+            "rpush" | "rpop" | "sortstore" => 'l',
+            _ => match event.chars().next() {
+                Some(class @ ('l' | 's' | 'h' | 'z')) => class,
+                Some('g') => 'z',
+                Some('x') => 't',
+                _ => 'g',
+            },
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flags_are_shown_as_by_redis_8_8() {
+        let cases = [
+            ("", ""),
+            ("KA", "AK"),
+            ("EKg", "gKE"),
+            ("Ex", "xE"),
+            ("Kn", "nK"),
+            ("AnE", "AE"),
+            ("g$lshzxetd", "g$lshzxetd"),
+            ("g$lshzxetda", "A"),
+        ];
+        for (given, shown) in cases {
+            assert_eq!(EventFlags::parse(given).unwrap().to_config(), shown);
+        }
+    }
+
+    #[test]
+    fn flags_of_missing_events_are_refused() {
+        for letter in "mocSTIVQ".chars() {
+            assert_eq!(EventFlags::parse(&format!("KA{letter}")), None);
+        }
+    }
+}
