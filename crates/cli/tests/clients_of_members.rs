@@ -94,15 +94,16 @@ fn the_clients_of_all_servers_are_counted_and_listed() {
         subscriber.call(&["SUBSCRIBE", "news"]);
     }
     let mut client = cluster.connect(2);
-    // A member that is busy may answer too late.
+    // redis/ioredis #1936: as in Redis 8.8.0, each subscriber counts.
     let all = Value::Array(vec![bulk("news"), Value::Integer(3)]);
     assert!(eventually(|| (client.call(&["PUBSUB", "NUMSUB", "news"]) == all).then_some(())).is_some());
+    // A member that is busy may answer too late.
     let named = |list: Value| match list {
         Value::Bulk(list) => String::from_utf8_lossy(&list).matches("name=subscriber ").count(),
         other => panic!("no list: {other:?}"),
     };
     assert!(eventually(|| (named(client.call(&["CLIENT", "LIST"])) == 3).then_some(())).is_some());
-    assert_eq!(client.call(&["PUBLISH", "news", "x"]), Value::Integer(1));
+    assert_eq!(client.call(&["PUBLISH", "news", "x"]), Value::Integer(3));
     for subscriber in &mut subscribers {
         assert_eq!(subscriber.receive(), Some(array(&["message", "news", "x"])));
     }

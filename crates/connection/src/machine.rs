@@ -248,6 +248,12 @@ impl<S> ConnectionMachine<S> {
         self.pipeline.is_waiting() || self.running().is_some()
     }
 
+    /// Whether the core has a request whose reply must come before the messages that it publishes.
+    pub fn awaits_answer(&self) -> bool {
+        let is_awaiting = |running: &Running<S>| running.awaited.is_some() && !running.task.is_blocking;
+        !self.pipeline.is_empty() || self.running().is_some_and(is_awaiting)
+    }
+
     /// Whether the latest request is a task that hasn't ended.
     pub fn has_task(&self) -> bool {
         self.task.is_some()

@@ -1,13 +1,17 @@
 //! Begins and ends a connection's subscriptions, and encodes their messages.
+//!
+//! A change is confirmed after the server has [reported](crate::notify::Reporter) it. So any later
+//! `PUBLISH` has the right count.
 
-use std::task::Waker;
+use std::{mem, task::Waker};
 
 use bytes::Bytes;
 use pontoon_kv::{Audience, Command, Reply};
+use pontoon_replica::{Answer, Request};
 use pontoon_resp::{Protocol, Sink, Value};
 
 use crate::{
-    Action, Task, copies,
+    Action, Progress, REQUEST_TIMEOUT_DEFAULT, Task, copies,
     notify::{Delivery, MAILBOX_BYTES_MAX, Position, Subscription, Topic},
     reply,
 };
@@ -29,11 +33,49 @@ pub fn subscribe<S: 'static>(topic: Topic, names: &[Bytes], permit: Permit<S>) -
         return Action::Reply(reply::error(text));
     }
     let (bytes, names) = (names.iter().map(Bytes::len).sum(), copies(names));
-    let task = Task::after_reply(Command::exists([Bytes::new()]), move |state, reply| match reply {
-        Reply::Error(_) => vec![reply::executed(reply)],
-        _ => permit(state, topic, &names).map_or_else(|error| vec![error], |own| add(topic, names, own)),
+    let read = Request::Plain(Command::exists([Bytes::new()]));
+    let task = change(Some(read), permit, move |state| {
+        permit(state, topic, &names).map_or_else(|error| vec![error], |own| add(topic, names, own))
     });
     Action::Task(task.holding(bytes))
+}
+
+/// Creates a task that changes subscriptions after an optional read. It ends with the replies of
+/// `apply` once the change is reported, or else after a request timeout.
+fn change<S: 'static>(
+    read: Option<Request>,
+    permit: Permit<S>,
+    apply: impl FnOnce(&mut S) -> Vec<Value> + Send + 'static,
+) -> Task<S> {
+    let (reads, mut has_yielded) = (read.is_some(), false);
+    let (mut apply, mut replies, mut end) = (Some(apply), Vec::new(), None);
+    let task = Task::new(move |state, wakeup| {
+        match wakeup.answer {
+            Some(Answer::Reply(Reply::Integer(_))) => {}
+            Some(failure) => return Progress::Answer(failure),
+            None if apply.is_none() || has_yielded => {}
+            None if reads => return Progress::Wait(None),
+            // The driver must first send the messages of the client's earlier requests.
+            None => {
+                has_yielded = true;
+                wakeup.waker.wake_by_ref();
+                return Progress::Wait(None);
+            }
+        }
+        if let Some(apply) = apply.take() {
+            replies = apply(state);
+        }
+        let end = *end.get_or_insert(wakeup.now + REQUEST_TIMEOUT_DEFAULT);
+        match own(state, permit).settle(wakeup.waker, wakeup.is_closing || end <= wakeup.now) {
+            true => Progress::Replies(mem::take(&mut replies)),
+            false => Progress::Wait(Some(end)),
+        }
+    });
+    Task { request: read, ..task }
+}
+
+fn own<S>(state: &mut S, permit: Permit<S>) -> &mut Subscription {
+    permit(state, Topic::Channel, &[]).expect("no names need no rights")
 }
 
 /// Continues the subscriptions that a proxy's client had on another server, with the messages after
@@ -45,7 +87,7 @@ pub fn renew<S: 'static>(position: Position, names: Vec<(Topic, Bytes)>, permit:
             permit(state, *topic, std::slice::from_ref(name))?;
         }
         let is_short = names.iter().all(|(_, name)| name.len() <= NAME_BYTES_MAX);
-        match is_short && permit(state, Topic::Channel, &[])?.renew(&names, position) {
+        match is_short && own(state, permit).renew(&names, position) {
             true => Ok(Value::OK),
             false => Err(reply::error("ERR the subscriber may have missed messages")),
         }
@@ -70,17 +112,22 @@ fn add(topic: Topic, names: Vec<Bytes>, subscription: &mut Subscription) -> Vec<
 }
 
 /// Handles `UNSUBSCRIBE`, `PUNSUBSCRIBE` or `SUNSUBSCRIBE`. No names stand for all.
-pub fn unsubscribe<S>(topic: Topic, names: &[Bytes], subscription: &mut Subscription) -> Action<S> {
+pub fn unsubscribe<S: 'static>(topic: Topic, names: &[Bytes], permit: Permit<S>) -> Action<S> {
+    let (bytes, names) = (names.iter().map(Bytes::len).sum(), copies(names));
+    Action::Task(change(None, permit, move |state| remove(topic, names, own(state, permit))).holding(bytes))
+}
+
+fn remove(topic: Topic, names: Vec<Bytes>, subscription: &mut Subscription) -> Vec<Value> {
     const WORDS: [&str; 3] = ["unsubscribe", "punsubscribe", "sunsubscribe"];
-    let names = if names.is_empty() { subscription.names(topic).cloned().collect() } else { names.to_vec() };
+    let names = if names.is_empty() { subscription.names(topic).cloned().collect() } else { names };
     if names.is_empty() {
-        return Action::Reply(confirmation(WORDS, Value::Null, topic, subscription));
+        return vec![confirmation(WORDS, Value::Null, topic, subscription)];
     }
     let confirm = |name| {
         subscription.remove(topic, &name);
         confirmation(WORDS, Value::Bulk(name), topic, subscription)
     };
-    Action::Replies(names.into_iter().map(confirm).collect())
+    names.into_iter().map(confirm).collect()
 }
 
 /// Confirms that a subscription has begun or ended, with the client's new number of subscriptions.

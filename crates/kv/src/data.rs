@@ -13,3 +13,4 @@ pub(crate) mod overlay;
 pub mod reaper;
 pub(crate) mod record;
 pub(crate) mod removals;
+pub(crate) mod subscriptions;

@@ -72,6 +72,7 @@ pub use data::{
     failure::Failure,
     observer::{Audience, Message, Observer},
     reaper,
+    subscriptions::{SUBSCRIPTION_LEASE_MS, Topic},
 };
 pub use exec::{
     acl, blocking,

@@ -309,7 +309,6 @@ impl<S: Store> Machine<S> {
             slow_steps: &mut self.slow_steps,
             state: &mut state,
             is_served,
-            observer: self.observer.as_deref(),
             known: self.known,
             value_bytes: 0,
             steps_end: 0,

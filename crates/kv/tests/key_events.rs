@@ -187,10 +187,6 @@ impl Observer for Subscriber {
         self.0.lock().unwrap().extend(events);
     }
 
-    fn receivers(&self, _: &Message) -> u64 {
-        0
-    }
-
     fn wants_key_events(&self) -> bool {
         true
     }

@@ -268,8 +268,7 @@ async fn a_subscription_begins_after_the_replies_before_it() {
     let (ticket, _) = server.next_requests(1).await.remove(0);
     server.assert_nothing_submitted();
     server.answer(ticket, Reply::Ok);
-    let (ticket, _) = next(&server).await;
-    server.answer(ticket, Reply::Integer(0));
+    server.accept_subscription().await;
     client.expect("+OK\r\n*3\r\n$9\r\nsubscribe\r\n$1\r\nc\r\n:1\r\n").await;
 }
 

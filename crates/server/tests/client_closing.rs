@@ -60,7 +60,7 @@ impl Scene {
         let worker_id = worker.line().await.trim_start_matches(':').to_string();
         if end == End::MissedMessages {
             worker.send("HELLO 3\r\nSUBSCRIBE c\r\n").await;
-            server.answer(server.next().await[0].0, Reply::Integer(0));
+            server.accept_subscription().await;
             while worker.line().await != "c" {}
             worker.expect(":1\r\n").await;
         }
@@ -130,6 +130,12 @@ async fn a_connection_that_must_close_begins_no_further_attempt() {
         scene.end_wait().await;
         scene.server.answer(attempt, Reply::NullArray);
         scene.worker.expect_closed().await;
+        if end == End::MissedMessages {
+            assert!(
+                matches!(scene.server.next().await[..], [(_, Request::Plain(_))]),
+                "the subscription has ended"
+            );
+        }
         scene.server.assert_nothing_submitted();
     }
 }

@@ -210,8 +210,7 @@ async fn a_silenced_client_still_learns_of_its_subscriptions() {
     let server = Server::start().await;
     let mut client = server.connect().await;
     client.send("CLIENT REPLY OFF\r\nSUBSCRIBE c\r\n").await;
-    let batch = server.next().await;
-    server.answer(batch[0].0, Reply::Integer(0));
+    server.run_machine();
     client.expect("*3\r\n$9\r\nsubscribe\r\n$1\r\nc\r\n:1\r\n").await;
     client.send("UNSUBSCRIBE c\r\n").await;
     client.expect("*3\r\n$11\r\nunsubscribe\r\n$1\r\nc\r\n:0\r\n").await;

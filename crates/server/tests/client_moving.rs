@@ -5,7 +5,6 @@ mod client_support;
 use std::time::Duration;
 
 use client_support::{Client, Server, pass, settings};
-use pontoon_kv::Reply;
 use pontoon_server::{Settings, core::Successor};
 
 const ON: [&str; 5] = ["CLIENT", "MAINT_NOTIFICATIONS", "ON", "moving-endpoint-type", "internal-ip"];
@@ -56,7 +55,7 @@ async fn only_clients_in_the_state_of_their_handshake_are_moved() {
     selector.ask(&["SELECT", "3"], "+OK\r\n").await;
     subscriber.ask(&ON, "+OK\r\n").await;
     subscriber.send("SUBSCRIBE c\r\n").await;
-    server.answer(server.next().await[0].0, Reply::Integer(0));
+    server.accept_subscription().await;
     while subscriber.line().await != ":1" {}
     name_successor(&server);
     for client in [&mut subscriber, &mut selector, &mut other] {

@@ -60,7 +60,7 @@ async fn subscribers_leave_without_an_error() {
     let (server, mut late) = start().await;
     let mut subscriber = server.connect().await;
     subscriber.send("SUBSCRIBE c\r\n").await;
-    server.answer(server.next().await[0].0, Reply::Integer(0));
+    server.accept_subscription().await;
     subscriber.expect("*3\r\n$9\r\nsubscribe\r\n$1\r\nc\r\n:1\r\n").await;
     set_out_of_service(&server, true);
     subscriber.expect_closed().await;

@@ -36,10 +36,6 @@ impl Observer for Notifier {
         self.subscribers.on_applied(last);
     }
 
-    fn receivers(&self, message: &Message) -> u64 {
-        self.subscribers.receivers(message)
-    }
-
     fn wants_key_events(&self) -> bool {
         self.subscribers.want_key_events()
     }

@@ -15,7 +15,7 @@ use std::{
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use pontoon_kv::{
-    Audience, Index, Message,
+    Audience, Index, Message, Topic,
     glob::matches_within,
     mutants::{Mutant, planted},
 };
@@ -23,6 +23,7 @@ use pontoon_kv::{
 use super::{
     SWITCH_MASTER,
     backlog::{Backlog, Position},
+    reporter::Changes,
 };
 
 /// Maximum size of the messages that a subscriber hasn't taken yet, in bytes. A subscriber with
@@ -50,37 +51,14 @@ const PATTERNS_TOO_EXPENSIVE: &str = "the client's patterns take too long to com
 /// Memory that a pattern takes in addition to its text.
 const PATTERN_OVERHEAD_BYTES: usize = 64;
 
-/// Kind of a subscription.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Topic {
-    /// `SUBSCRIBE`
-    Channel,
-    /// `PSUBSCRIBE`: all channels whose names match.
-    Pattern,
-    /// `SSUBSCRIBE`
-    ShardChannel,
-}
-
-impl Topic {
-    /// All kinds, in the order of their numbers.
-    pub const ALL: [Topic; 3] = [Topic::Channel, Topic::Pattern, Topic::ShardChannel];
-}
-
-impl From<Audience> for Topic {
-    fn from(audience: Audience) -> Topic {
-        match audience {
-            Audience::Channel => Topic::Channel,
-            Audience::ShardChannel => Topic::ShardChannel,
-        }
-    }
-}
-
 /// All subscriptions of a server's clients.
 #[derive(Debug, Default)]
 pub struct Subscribers {
     /// Locked before the mailboxes, for the delivery of each message.
     backlog: Mutex<Backlog>,
     mailboxes: RwLock<Mailboxes>,
+    /// Locked after the mailboxes.
+    pub(super) changes: Mutex<Changes>,
     /// Whether there are any subscriptions.
     exist: AtomicBool,
     /// Number of subscriptions that may get keyspace notifications.
@@ -119,6 +97,10 @@ pub struct Subscription {
     bytes: usize,
     /// Names that have come or gone since [`Subscription::take_changes`]. `None`: all are new.
     changed: Option<BTreeSet<(Topic, Bytes)>>,
+    /// Number of the client's latest change among the [`Changes`] of all clients.
+    last_change: u64,
+    /// Whether the client waits for the confirmation of a change.
+    is_settling: bool,
 }
 
 impl Subscribers {
@@ -152,18 +134,6 @@ impl Subscribers {
         self.backlog.lock().on_applied(last);
     }
 
-    /// Number of subscriptions of this server's clients that match a message.
-    pub(crate) fn receivers(&self, message: &Message) -> u64 {
-        let mailboxes = self.mailboxes.read();
-        let topic = (message.audience.into(), message.channel.clone());
-        let direct = mailboxes.get(&topic).map_or(0, Vec::len);
-        let matching = match message.audience {
-            Audience::Channel => matching(&mailboxes, &message.channel),
-            Audience::ShardChannel => Vec::new(),
-        };
-        (direct + matching.iter().map(|(_, subscribers)| subscribers.len()).sum::<usize>()) as u64
-    }
-
     /// Whether any client has a subscription.
     pub fn exist(&self) -> bool {
         self.exist.load(Ordering::Relaxed)
@@ -188,20 +158,19 @@ impl Subscribers {
         self.mailboxes.read().get(&(topic, name.clone())).map_or(0, Vec::len)
     }
 
-    /// Channels or patterns with subscribers.
-    pub fn channels(&self, topic: Topic) -> Vec<Bytes> {
-        let mailboxes = self.mailboxes.read();
-        let names = mailboxes.range((topic, Bytes::new())..).map(|(name, _)| name);
-        names.take_while(|(of, _)| *of == topic).map(|(_, name)| name.clone()).collect()
+    /// All channels and patterns with subscribers.
+    pub(super) fn names(&self) -> BTreeSet<(Topic, Bytes)> {
+        self.mailboxes.read().keys().cloned().collect()
     }
 
-    /// Records that a subscription has begun or ended.
-    fn on_changed(&self, mailboxes: &Mailboxes, (topic, name): &(Topic, Bytes), has_begun: bool) {
+    /// Records that a subscription has begun or ended. Returns the number of that change.
+    fn on_changed(&self, mailboxes: &Mailboxes, (topic, name): &(Topic, Bytes), has_begun: bool) -> u64 {
         self.exist.store(!mailboxes.is_empty(), Ordering::Relaxed);
         if may_get_key_events(*topic, name) {
             let change = if has_begun { AtomicUsize::fetch_add } else { AtomicUsize::fetch_sub };
             change(&self.of_key_events, 1, Ordering::Relaxed);
         }
+        self.changes.lock().add(*topic, name)
     }
 }
 
@@ -292,6 +261,8 @@ impl Subscription {
             counts: [0; 3],
             bytes: 0,
             changed: None,
+            last_change: 0,
+            is_settling: false,
         }
     }
 
@@ -304,7 +275,7 @@ impl Subscription {
             self.bytes += name.1.len() + MESSAGE_OVERHEAD_BYTES;
             let mut mailboxes = self.subscribers.mailboxes.write();
             mailboxes.entry(name.clone()).or_default().push(self.mailbox.clone());
-            self.subscribers.on_changed(&mailboxes, &name, true);
+            self.last_change = self.subscribers.on_changed(&mailboxes, &name, true);
         }
     }
 
@@ -345,8 +316,25 @@ impl Subscription {
             self.on_toggled(&name);
             self.counts[topic as usize] -= 1;
             self.bytes -= name.1.len() + MESSAGE_OVERHEAD_BYTES;
-            self.unregister(&name);
+            self.last_change = self.unregister(&name);
         }
+    }
+
+    /// Whether the wait for the report of the client's changes is over. If not, `waker` is called
+    /// after that report.
+    pub(crate) fn settle(&mut self, waker: &Waker, gives_up: bool) -> bool {
+        self.is_settling = !gives_up && !self.subscribers.changes.lock().is_reported(self.last_change, waker);
+        !self.is_settling
+    }
+
+    /// Whether the client waits for a confirmation, which must come before any further message.
+    pub fn is_settling(&self) -> bool {
+        self.is_settling
+    }
+
+    /// Whether messages have arrived that the client hasn't taken.
+    pub fn has_messages(&self) -> bool {
+        !self.mailbox.state.lock().deliveries.is_empty()
     }
 
     fn on_toggled(&mut self, name: &(Topic, Bytes)) {
@@ -365,14 +353,14 @@ impl Subscription {
         (changed.is_none(), names.map(|name| (name.0, name.1.clone(), self.names.contains(name))).collect())
     }
 
-    fn unregister(&self, name: &(Topic, Bytes)) {
+    fn unregister(&self, name: &(Topic, Bytes)) -> u64 {
         let mut mailboxes = self.subscribers.mailboxes.write();
         let subscribers = mailboxes.get_mut(name).expect("a subscription is registered");
         subscribers.retain(|mailbox| !Arc::ptr_eq(mailbox, &self.mailbox));
         if subscribers.is_empty() {
             mailboxes.remove(name);
         }
-        self.subscribers.on_changed(&mailboxes, name, false);
+        self.subscribers.on_changed(&mailboxes, name, false)
     }
 
     /// The client's channels or patterns.
@@ -437,7 +425,9 @@ impl Subscription {
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        self.names.iter().for_each(|name| self.unregister(name));
+        for name in &self.names {
+            self.unregister(name);
+        }
     }
 }
 

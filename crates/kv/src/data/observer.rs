@@ -32,9 +32,6 @@ pub trait Observer: fmt::Debug + Send {
     /// `messages` are in the order of the log.
     fn on_entries(&self, last: Index, changes: &WriteBatch, messages: Vec<Message>);
 
-    /// Number of subscriptions of this server's clients that match a message.
-    fn receivers(&self, message: &Message) -> u64;
-
     /// Whether a client of this server has subscribed to keyspace notifications.
     fn wants_key_events(&self) -> bool;
 

@@ -8,6 +8,7 @@ mod damage;
 mod deadlines;
 mod key_events;
 mod scripts;
+mod subscriptions;
 mod writes;
 
 use std::ops::Range;

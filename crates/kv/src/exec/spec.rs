@@ -166,7 +166,6 @@ pub const OF_SERVER: &[&str] = &[
     "ping",
     "pontoon",
     "psubscribe",
-    "pubsub",
     "punsubscribe",
     "quit",
     "readonly",

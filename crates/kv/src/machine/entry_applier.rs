@@ -10,8 +10,8 @@ use super::{
     system,
 };
 use crate::{
-    Applied, ClusterTime, Command, ConfState, Database, DecodeError, Entry, Levels, Limits, Members,
-    Observer, Outcome, Proposal, Refusal, Reply, SessionId, StoreError, WaitKey,
+    Applied, ClusterTime, Command, ConfState, Database, DecodeError, Entry, Levels, Limits, Members, Outcome,
+    Proposal, Refusal, Reply, SessionId, StoreError, WaitKey,
     data::{
         databases::Databases,
         expiry::{Expiry, RECORDS_PER_KEY},
@@ -21,7 +21,6 @@ use crate::{
     exec::{
         acl::Users,
         call::{Budget, Call},
-        spec::PUBSUB,
     },
     mutants::{self, Mutant, planted},
 };
@@ -60,7 +59,6 @@ pub(crate) struct EntryApplier<'a, 's> {
     pub(crate) state: &'a mut Overlay<'s>,
     /// Whether the caller needs the outcomes of the requests in a server's session.
     pub(super) is_served: &'a dyn Fn(SessionId) -> bool,
-    pub(super) observer: Option<&'a dyn Observer>,
     pub(super) known: Levels,
     /// Total size of the values in the replies to this log entry, in bytes.
     pub(super) value_bytes: u64,
@@ -167,17 +165,6 @@ impl EntryApplier<'_, '_> {
             || self.state.used_id_quarters() > 0
     }
 
-    /// Replaces the reply to a `PUBLISH` with this server's number of subscribers. No other replica
-    /// needs the reply.
-    fn count_receivers(&self, outcome: Outcome) -> Outcome {
-        match (outcome, self.observer, self.state.messages.last()) {
-            (Outcome::Reply(Reply::Integer(_)), Some(observer), Some(message)) => {
-                Outcome::Reply(Reply::length(observer.receivers(message)))
-            }
-            (outcome, ..) => outcome,
-        }
-    }
-
     fn proposal(
         &mut self,
         position: usize,
@@ -221,17 +208,13 @@ impl EntryApplier<'_, '_> {
                 }
                 // All replicas record the reply to a proxy's write.
                 let mut budget = Budget::new(limits.write_reply_bytes_max(), wanted || slot.is_some());
-                let messages_before = self.state.messages.len();
                 let mut execute = |state: &mut _| execute(state, command, &limits, &mut budget);
                 let reply = match slot {
                     Some(slot) => self.sessions.in_slot(slot, now, self.state, execute)?,
                     None => execute(self.state)?,
                 };
                 self.value_bytes += slot.map_or(0, |_| reply.value_bytes()).max(budget.value_bytes);
-                let counts =
-                    wanted && command.spec().has(PUBSUB) && self.state.messages.len() > messages_before;
-                let outcome = Outcome::Reply(reply);
-                Ok(if counts { self.count_receivers(outcome) } else { outcome })
+                Ok(Outcome::Reply(reply))
             }
             Proposal::Admin { ref change, .. } => {
                 let outcome = system::change(change, self.members, self.users, self.state);

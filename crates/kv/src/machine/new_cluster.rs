@@ -8,7 +8,7 @@ use super::{Machine, entry_applier::unreadable};
 use crate::{
     Applied, ConfState, Entry, MemStore, Members, NodeId, Proposal, Proposals, Reader, Store, StoreError,
     codec::Encoding,
-    data::{overlay::Overlay, reaper},
+    data::{overlay::Overlay, reaper, subscriptions::SubscribingServers},
     store::layout::{APPLIED_KEY, FORMER_MEMBERS, MEMBER, SYSTEM},
 };
 
@@ -32,6 +32,7 @@ impl<S: Store> Machine<S> {
         for (session, kind, _) in sessions {
             self.sessions.close(session, kind, &mut state);
         }
+        SubscribingServers::clear(&mut state)?;
         let founder = Arc::make_mut(&mut self.members).begin_cluster(&mut state);
         self.applied.conf_state = ConfState::of_voters([founder]);
         self.reaper.run(reaper::share(0, &self.members.limits), &mut state)?;

@@ -9,13 +9,14 @@ use bytes::Bytes;
 
 use super::{session::Sessions, slow_steps::SlowSteps};
 use crate::{
-    Applied, Damage, Database, Encoding, Levels, Members, Reader, StoreError,
+    Applied, Damage, Database, Encoding, Levels, Members, Reader, StoreError, Topic,
     commands::functions::FunctionRecord,
     data::{
         counts::Counts,
         databases::Databases,
         reaper::Orphan,
         record::{Chunked, Head, Stored, Value},
+        subscriptions::{SubscribingServers, load_counts},
     },
     exec::acl::Users,
     store::{
@@ -68,6 +69,7 @@ pub fn find_damage(reader: &dyn Reader) -> Result<Findings, StoreError> {
     for chunked in Sessions::load(reader)?.chunked_replies() {
         owners.add(chunked.id, 0..chunked.count(), Some(chunked));
     }
+    check_subscriptions(reader, &mut owners)?;
     let (mut by_key, mut counts) = (BTreeMap::new(), [Counts::default(); Database::COUNT as usize]);
     scan_heads(reader, |key, head, _| {
         if head.revision >= databases[database_of(key)].at {
@@ -126,6 +128,19 @@ pub fn find_damage(reader: &dyn Reader) -> Result<Findings, StoreError> {
         Ok(())
     })?;
     Ok(Findings { leftover: unnamed.into_values().next().or(findings.leftover), ..findings })
+}
+
+fn check_subscriptions(reader: &dyn Reader, owners: &mut Owners) -> Result<(), StoreError> {
+    for server in SubscribingServers::load(reader)?.0 {
+        for topic in Topic::ALL {
+            let Some(table) = load_counts(reader, server.node, topic)? else { continue };
+            table.verify(reader)?;
+            if let Some((id, pages)) = table.pages.owned() {
+                owners.add(id, 1..pages.saturating_add(1), None);
+            }
+        }
+    }
+    Ok(())
 }
 
 fn check_functions(reader: &dyn Reader) -> Result<(), StoreError> {

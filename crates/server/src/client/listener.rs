@@ -108,6 +108,7 @@ impl Listener {
         let mut stopped = pin!(async move { drop(stop.wait_for(|stop| *stop).await) });
         let mut measuring = pin!(service.statistics.measure_rate(&service.core));
         let mut answering = pin!(member_queries::serve(service.clone()));
+        let mut reporting = pin!(super::command::report_subscriptions(&service));
         let mut following_files = pin!(wait(self.tls.map(Tls::follow_files)));
         let (mut port, mut notices) = (self.port, service.core.notices());
         loop {
@@ -133,6 +134,7 @@ impl Listener {
                 },
                 Some(ended) = connections.tasks.join_next() => log_panic(ended),
                 () = &mut answering => {}
+                () = &mut reporting => {}
                 () = &mut following_files => {}
                 () = &mut measuring => {}
                 () = &mut stopped => break,

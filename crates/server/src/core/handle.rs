@@ -142,12 +142,7 @@ impl CoreHandle {
     /// Submits a read of no data, and returns its answer. A server executes a read only after it
     /// has applied all entries that are committed now.
     pub(crate) async fn probe(&self) -> Answer {
-        let mut handle = self.connect();
-        if handle.submit(vec![(0, Request::Plain(Command::exists([Bytes::new()])), None)]).is_err() {
-            return Answer::NotExecuted(NotExecuted::Busy);
-        }
-        let answer = handle.answers.recv().await.and_then(|mut answers| answers.pop());
-        answer.expect("a handle gets answers until it's dropped").1
+        self.connect().ask(Request::Plain(Command::exists([Bytes::new()]))).await
     }
 
     /// Delivers answers to the connections that wait for them.
@@ -375,6 +370,15 @@ impl ClientHandle {
                 TrySendError::Disconnected(_) => SubmitError::Stopped,
             }
         })
+    }
+
+    /// Submits a request, and waits for its answer. No other request may be in flight.
+    pub(crate) async fn ask(&mut self, request: Request) -> Answer {
+        if self.submit(vec![(0, request, None)]).is_err() {
+            return Answer::NotExecuted(NotExecuted::Busy);
+        }
+        let answer = self.answers.recv().await.and_then(|mut answers| answers.pop());
+        answer.expect("a handle gets answers until it's dropped").1
     }
 
     /// Tells the core that nobody waits for the answer to this [`Request::Take`] any more. If the

@@ -184,6 +184,14 @@ impl Peers {
         self.shared.context.progress.store(progress.0, Ordering::Relaxed);
     }
 
+    /// The members to which this server has a connection for messages.
+    pub(crate) fn connected(&self) -> Vec<NodeId> {
+        let routes = self.shared.context.routes.all().into_iter();
+        let routes =
+            routes.filter(|route| route.link(pontoon_wire::handshake::Purpose::Messages).queue.is_open());
+        routes.map(|route| route.node).collect()
+    }
+
     /// Queues messages of a group, each for the member in its field `to`. Never waits: without a
     /// connection or room, messages are dropped and the member is reported as unreachable. Messages
     /// to one member keep their order, except that messages without entries may overtake messages

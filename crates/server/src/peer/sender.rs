@@ -137,6 +137,11 @@ impl SendQueue {
         }
     }
 
+    /// Whether there's a connection for the messages.
+    pub(super) fn is_open(&self) -> bool {
+        self.pending.lock().is_some()
+    }
+
     /// Accepts messages from now on.
     fn open(&self) {
         *self.pending.lock() = Some(Pending::default());

@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Status {
     pub replica: pontoon_replica::Status,
+    /// The other members to which this server had a connection at the last tick.
+    pub connected: Vec<pontoon_kv::NodeId>,
     pub sessions: u64,
     /// Size of the state on the disk, in bytes.
     pub state_bytes: u64,

@@ -170,6 +170,8 @@ impl Core {
         }
         if ticks > 0 {
             self.handle.publish_followers(self.replica.followers());
+            let connected = self.peers.connected();
+            self.handle.update_status(|status| status.connected = connected);
         }
     }
 

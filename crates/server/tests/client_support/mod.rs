@@ -103,6 +103,13 @@ impl Server {
         self.core.answer(vec![(ticket, Answer::Reply(reply))]);
     }
 
+    /// Answers the read and the report that a `SUBSCRIBE` waits for.
+    pub async fn accept_subscription(&self) {
+        self.answer(self.next().await[0].0, Reply::Integer(0));
+        // With 0, the server doesn't renew its lease, so it submits nothing more.
+        self.answer(self.next().await[0].0, Reply::Integer(0));
+    }
+
     pub fn assert_nothing_submitted(&self) {
         assert!(self.inbox.is_empty(), "{:?}", self.inbox.try_recv());
     }

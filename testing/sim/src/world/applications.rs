@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     check::{JobDelivery, MessageOrder, ProgramOrder, Queue, Violation, ensure},
-    cluster::{Cluster, Server},
+    cluster::{Cluster, Server, outcome},
     command::words,
     history::Outcome,
     time::{MS, SECOND},
@@ -265,6 +265,24 @@ impl World {
         application.expected.clear();
     }
 
+    /// Checks that the cluster counts exactly the subscribers that its members have, once the
+    /// leases of other processes have ended.
+    fn check_subscriber_count(&mut self, members: &[Server]) -> Result<(), Violation> {
+        let end = self.now + 60 * SECOND;
+        loop {
+            self.run_for(2 * SECOND)?;
+            // With a write, the clock of a log entry decides about the leases.
+            let found = outcome(self, members[0], "BATCH 2 2 DEL counted 3 PUBSUB NUMSUB ticks")?;
+            let count =
+                vec![Reply::Bytes("ticks".into()), Reply::Integer(self.subscriptions(members) as i64)];
+            let expected = Outcome::Reply(Reply::Array(vec![Reply::Integer(0), Reply::Array(count)]));
+            if found == expected {
+                return Ok(());
+            }
+            ensure!(self.now < end, "subscribers are counted", "{found:?} instead of {expected:?}");
+        }
+    }
+
     /// Checks the applications' requests, jobs and messages, after the cluster has come to rest.
     ///
     /// # Errors
@@ -278,6 +296,7 @@ impl World {
             // The monitor may have to wait for several silent servers.
             self.run_for(15 * SECOND)?;
         }
+        self.check_subscriber_count(members)?;
         let reads = [0, 1].map(|list| format!("LRANGE awaited-{list} 0 -1"));
         let jobs = self.read_all(members[0], &reads)?.concat();
         let has_proxy = self.proxy.take().is_some();

@@ -34,7 +34,8 @@ use crate::{
 };
 
 /// Client id of the requests of all connections. The attempt has the connection's id in its upper
-/// half, and the request's number in its lower half.
+/// half, and the request's number in its lower half. A server's reports have the id 0, and the
+/// server in place of the number.
 pub(super) const CONNECTED: ClientId = ClientId::MAX - 2;
 
 pub(super) type ConnectionId = u32;
@@ -97,6 +98,10 @@ impl Default for Connections {
 }
 
 impl Connections {
+    fn instant(&self, now_us: u64) -> Instant {
+        self.epoch + Duration::from_micros(now_us)
+    }
+
     pub(super) fn new_id(&mut self) -> ConnectionId {
         self.last_id += 1;
         self.last_id
@@ -225,6 +230,7 @@ impl Connection {
         let (subscription, waker, output) =
             (&host.state.subscription, self.woken.clone().into(), &mut host.output);
         let encoded = match &mut host.state.proxy {
+            _ if subscription.is_settling() || machine.awaits_answer() => Ok(()),
             None => pubsub::encode_messages(subscription, &waker, Protocol::Resp2, output, BytesMut::len),
             Some(proxy) => {
                 let messages = proxy.messages(subscription, &waker, Protocol::Resp2, 0);
@@ -273,7 +279,27 @@ impl World {
     }
 
     pub(super) fn on_connection_answer(&mut self, attempt: Attempt, answer: Answer) {
+        if attempt >> 32 == 0 {
+            let now = self.connections.instant(self.now);
+            return self.nodes[attempt as Server].process().reporter.on_answer(&answer, now);
+        }
         self.change_connection((attempt >> 32) as u32, |to| to.answers.push((attempt as u32, answer)));
+    }
+
+    /// Submits a server's next report, if one is due.
+    pub(super) fn report_subscriptions(&mut self, server: Server) {
+        let now = self.connections.instant(self.now);
+        let Some(process) = &mut self.nodes[server].process else { return };
+        if let Some(report) = process.reporter.next_request(now, Waker::noop()) {
+            self.counts.add("reports of subscriptions", 1);
+            self.on_request(server, CONNECTED, server as Attempt, report, true);
+        }
+    }
+
+    /// Number of subscriptions on the open connections of these servers.
+    pub(super) fn subscriptions(&self, servers: &[Server]) -> usize {
+        let open = self.connections.open.values().filter(|open| servers.contains(&open.server));
+        open.map(|open| open.host.state.subscription.all().count()).sum()
     }
 
     /// Schedules the connections whose wakers were called.
@@ -289,7 +315,7 @@ impl World {
     /// Runs a connection until it has to wait.
     pub(super) fn serve(&mut self, id: ConnectionId) {
         let Some(mut connection) = self.connections.open.remove(&id) else { return };
-        let now = self.connections.epoch + Duration::from_micros(self.now);
+        let now = self.connections.instant(self.now);
         let (server, timer) = (connection.server, connection.machine.wake_at());
         connection.machine.set_out_of_service(self.nodes[server].running().replica.is_out_of_service());
         for (number, answer) in mem::take(&mut connection.answers) {

@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use pontoon_connection::notify::Notifier;
+use pontoon_connection::notify::{Notifier, Reporter};
 use pontoon_kv::{Addresses, FolderId, Limits, Machine, MemStore, Members, NodeId, Store};
 use pontoon_replica::{
     Config, DiskSpace, Input, Message, Output, Persist, Replica, SnapshotMeta, Status, Ticket,
@@ -73,6 +73,7 @@ pub(crate) struct Process {
     pub(crate) machine: Machine<Damaged<MemStore>>,
     /// The clients that wait for data or messages.
     pub(super) notifier: Notifier,
+    pub(super) reporter: Reporter,
     pub(crate) inbox: Vec<Input>,
     iteration_is_due: bool,
     /// The log thread's queue.
@@ -214,6 +215,7 @@ impl World {
         node.process = Some(Process {
             replica: Replica::new(config, restored),
             machine,
+            reporter: Reporter::new(notifier.subscribers.clone(), node_id(server), self.now),
             notifier,
             inbox: Vec::new(),
             iteration_is_due: false,
@@ -358,6 +360,7 @@ impl World {
                     self.input(server, Input::Tick);
                 }
                 self.connect_to_others(server);
+                self.report_subscriptions(server);
             }
             ProcessEvent::Iteration => self.iterate(server),
             ProcessEvent::Serve(connection) => self.serve(connection),

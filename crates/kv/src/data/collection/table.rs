@@ -98,8 +98,18 @@ impl Table {
     /// Adds a member to a set. Returns whether the member is new.
     pub(crate) fn add(&mut self, records: &mut impl Records, member: &[u8]) -> Result<bool, Failure> {
         records.check_length(member.len() as u64)?;
+        self.put(records, member, &Bytes::new())
+    }
+
+    /// Sets the value of a member, whatever the limit on values is. Returns whether it's new.
+    pub(crate) fn put(
+        &mut self,
+        records: &mut impl Records,
+        member: &[u8],
+        value: &Bytes,
+    ) -> Result<bool, Failure> {
         let key = hashed_key(records, member)?;
-        let value = member_value(member, &Bytes::new());
+        let value = member_value(member, value);
         Ok(!self.tree.put(records, &mut self.pages, At::Key(&key), &key, &value)?)
     }
 

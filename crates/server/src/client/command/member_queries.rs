@@ -1,7 +1,7 @@
-//! Questions about the clients of all servers, such as `CLIENT LIST` and `PUBSUB NUMSUB`.
+//! Questions about the clients of all servers, such as `CLIENT LIST` and `CLIENT KILL`.
 //!
-//! Questions and answers travel on the connections between members. A member that doesn't answer
-//! within half a second is left out of the reply.
+//! Questions and answers travel on the connections between members. A member is left out of the
+//! reply if it has no connection, or doesn't answer within half a second.
 
 use std::{
     collections::HashMap,
@@ -53,13 +53,13 @@ impl MemberQueries {
         MemberQueries { core, node, unanswered: Mutex::default(), next: AtomicU64::new(first) }
     }
 
-    /// Whether there are other members.
+    /// Whether there are other members to ask.
     pub(crate) fn are_needed(&self) -> bool {
         !self.others().is_empty()
     }
 
     fn others(&self) -> Vec<NodeId> {
-        self.core.members().iter().map(|(node, _)| node).filter(|node| *node != self.node).collect()
+        self.core.status().connected
     }
 
     /// Makes all other members execute a command, and returns the replies that arrive in time.

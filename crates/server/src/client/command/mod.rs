@@ -44,7 +44,11 @@ use pontoon_kv::{
 use pontoon_replica::Request;
 use pontoon_wire::resp::Value;
 
-pub(crate) use self::{config::Adjustable, pubsub::is_subscriber, sentinel::announce_leaders};
+pub(crate) use self::{
+    config::Adjustable,
+    pubsub::{is_subscriber, report_subscriptions},
+    sentinel::announce_leaders,
+};
 use super::{
     access_log::AuditRecord,
     service::Service,

@@ -1,23 +1,27 @@
-//! Subscriptions to channels and patterns. `PUBLISH` itself is a command of the state machine.
+//! Subscriptions to channels and patterns. `PUBLISH` and `PUBSUB` belong to the state machine.
 
-use std::collections::BTreeSet;
+use std::{
+    future::poll_fn,
+    task::Poll,
+    time::{Instant, UNIX_EPOCH},
+};
 
 use bytes::Bytes;
 use pontoon_connection::{
-    notify::{Subscription, Topic},
+    notify::{Reporter, Subscription, Topic},
     pubsub,
 };
-use pontoon_kv::{
-    glob::{PATTERN_BYTES_MAX, matches_within},
-    registry::*,
-};
+use pontoon_kv::registry::{self, *};
 use pontoon_wire::resp::{Protocol, Value};
+use tokio::time::sleep_until;
 
-use super::{Action, Handler, Reject, ServerCommand, command, container, help, text};
-use crate::client::{reply, service::Service, state::ConnectionState};
+use super::{Action, Handler, Reject, ServerCommand, command};
+use crate::{
+    client::{reply, service::Service, state::ConnectionState},
+    net::future::wait,
+};
 
-const FLAGS: Class = class(&[PUBSUB, LOADING, STALE]);
-const OWN: Class = FLAGS.and(NOSCRIPT).and(FOR_SUBSCRIBERS);
+const OWN: Class = class(&[PUBSUB, LOADING, STALE, NOSCRIPT, FOR_SUBSCRIBERS]);
 
 /// The first three commands are in the order of [`Topic::ALL`].
 pub(super) const COMMANDS: &[ServerCommand] = &[
@@ -37,26 +41,27 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
     command("sunsubscribe", -1, OWN, Handler::Action(sunsubscribe))
         .on(ALL, Inspects)
         .summary("Ends subscriptions to shard channels, or all of them"),
-    container("pubsub", SUBCOMMANDS).summary("Shows the subscriptions of all servers' clients"),
 ];
 
-const SUBCOMMANDS: &[ServerCommand] = &[
-    command("pubsub|channels", -2, FLAGS, Handler::All(channels, union))
-        .takes("[<pattern>]")
-        .summary("Returns the channels with subscribers"),
-    help("pubsub|help"),
-    command("pubsub|numpat", 2, FLAGS, Handler::All(patterns, count_all))
-        .summary("Returns the number of patterns with subscribers"),
-    command("pubsub|numsub", -2, FLAGS, Handler::All(count_subscribers, add_up))
-        .takes("[<channel>...]")
-        .summary("Returns the number of subscribers of channels"),
-    command("pubsub|shardchannels", -2, FLAGS, Handler::All(shard_channels, union))
-        .takes("[<pattern>]")
-        .summary("Returns the shard channels with subscribers"),
-    command("pubsub|shardnumsub", -2, FLAGS, Handler::All(count_shard_subscribers, add_up))
-        .takes("[<channel>...]")
-        .summary("Returns the number of subscribers of shard channels"),
-];
+/// Reports the subscriptions of this server's clients to the cluster, as long as the server runs.
+pub(crate) async fn report_subscriptions(service: &Service) {
+    let process = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64);
+    let mut reporter = Reporter::new(service.core.subscribers().clone(), service.settings.node, process);
+    let now = || -> Instant { tokio::time::Instant::now().into_std() };
+    let mut handle = None;
+    loop {
+        let due = wait(reporter.wake_at().map(|at| sleep_until(at.into())));
+        let next = poll_fn(|context| {
+            reporter.next_request(now(), context.waker()).map_or(Poll::Pending, Poll::Ready)
+        });
+        let request = tokio::select! {
+            request = next => request,
+            () = due => continue,
+        };
+        let answer = handle.get_or_insert_with(|| service.core.connect()).ask(request).await;
+        reporter.on_answer(&answer, now());
+    }
+}
 
 /// Refuses most commands of a RESP2 client with subscriptions, because the client couldn't
 /// distinguish the replies from messages.
@@ -64,10 +69,15 @@ pub(super) fn check(words: &[Bytes], state: &ConnectionState) -> Result<(), Reje
     if !is_subscriber(state) || state.protocol == Protocol::Resp3 {
         return Ok(());
     }
-    if super::find_server_command(&words[0]).is_some_and(|found| found.spec.has(FOR_SUBSCRIBERS)) {
+    // As in Redis, an unknown command or a wrong number of arguments is reported first.
+    let spec = match registry::find(&words[0]) {
+        Some(spec) => spec.resolve(&words[1..])?,
+        None => &super::resolve(words)?.spec,
+    };
+    if spec.has(FOR_SUBSCRIBERS) {
         return Ok(());
     }
-    let name = text(&words[0]);
+    let name = spec.name;
     Err(Reject::Other(format!(
         "ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed \
          in this context"
@@ -102,104 +112,14 @@ pub(super) fn permit<'a>(
     Ok(state.subscription())
 }
 
-fn unsubscribe(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
-    Ok(pubsub::unsubscribe(Topic::Channel, &words[1..], state.subscription()))
+fn unsubscribe(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
+    Ok(pubsub::unsubscribe(Topic::Channel, &words[1..], permit))
 }
 
-fn punsubscribe(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
-    Ok(pubsub::unsubscribe(Topic::Pattern, &words[1..], state.subscription()))
+fn punsubscribe(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
+    Ok(pubsub::unsubscribe(Topic::Pattern, &words[1..], permit))
 }
 
-fn sunsubscribe(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
-    Ok(pubsub::unsubscribe(Topic::ShardChannel, &words[1..], state.subscription()))
-}
-
-fn channels(words: &[Bytes], _: Option<&mut ConnectionState>, service: &Service) -> Result<Value, Reject> {
-    list(Topic::Channel, words, service)
-}
-
-fn shard_channels(
-    words: &[Bytes],
-    _: Option<&mut ConnectionState>,
-    service: &Service,
-) -> Result<Value, Reject> {
-    list(Topic::ShardChannel, words, service)
-}
-
-fn list(topic: Topic, words: &[Bytes], service: &Service) -> Result<Value, Reject> {
-    let pattern = match &words[2..] {
-        [] => &b"*"[..],
-        [pattern] => pattern,
-        _ => return Err(Reject::Syntax),
-    };
-    /// Maximum number of byte comparisons. Each comparison keeps a network thread busy for about a
-    /// nanosecond.
-    const COMPARED_MAX: u64 = 1 << 24;
-    if pattern.len() > PATTERN_BYTES_MAX {
-        return Err(Reject::Other("ERR not executed: a pattern has up to 4,096 bytes".to_string()));
-    }
-    let mut compared = 0;
-    let mut channels = service.core.subscribers().channels(topic);
-    channels.retain(|channel| matches_within(pattern, channel, &mut compared, COMPARED_MAX));
-    if compared > COMPARED_MAX {
-        return Err(Reject::Other("ERR not executed: the pattern takes too long".to_string()));
-    }
-    Ok(Value::Array(channels.into_iter().map(Value::Bulk).collect()))
-}
-
-fn patterns(_: &[Bytes], _: Option<&mut ConnectionState>, service: &Service) -> Result<Value, Reject> {
-    let patterns = service.core.subscribers().channels(Topic::Pattern).into_iter();
-    Ok(Value::Array(patterns.map(Value::Bulk).collect()))
-}
-
-/// The names in all replies, without duplicates.
-fn union(replies: Vec<Value>) -> Value {
-    let names = replies.into_iter().flat_map(elements).filter_map(|name| match name {
-        Value::Bulk(name) => Some(name),
-        _ => None,
-    });
-    Value::Array(names.collect::<BTreeSet<_>>().into_iter().map(Value::Bulk).collect())
-}
-
-fn count_all(replies: Vec<Value>) -> Value {
-    Value::Integer(elements(union(replies)).len() as i64)
-}
-
-fn elements(reply: Value) -> Vec<Value> {
-    if let Value::Array(elements) = reply { elements } else { Vec::new() }
-}
-
-fn count_subscribers(
-    words: &[Bytes],
-    _: Option<&mut ConnectionState>,
-    service: &Service,
-) -> Result<Value, Reject> {
-    Ok(count(Topic::Channel, words, service))
-}
-
-fn count_shard_subscribers(
-    words: &[Bytes],
-    _: Option<&mut ConnectionState>,
-    service: &Service,
-) -> Result<Value, Reject> {
-    Ok(count(Topic::ShardChannel, words, service))
-}
-
-fn count(topic: Topic, words: &[Bytes], service: &Service) -> Value {
-    let subscribers = |name| Value::Integer(service.core.subscribers().count(topic, name) as i64);
-    Value::Array(words[2..].iter().flat_map(|name| [Value::Bulk(name.clone()), subscribers(name)]).collect())
-}
-
-/// Adds up the numbers of subscribers. All replies list the same channels.
-fn add_up(replies: Vec<Value>) -> Value {
-    let mut replies = replies.into_iter().map(elements);
-    let mut sums = replies.next().unwrap_or_default();
-    for reply in replies {
-        for pair in sums.iter_mut().zip(reply) {
-            if let (Value::Integer(sum), Value::Integer(count)) = pair {
-                *sum += count;
-            }
-        }
-    }
-    Value::Array(sums)
+fn sunsubscribe(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
+    Ok(pubsub::unsubscribe(Topic::ShardChannel, &words[1..], permit))
 }

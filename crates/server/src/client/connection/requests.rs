@@ -36,13 +36,15 @@ impl Connection<'_> {
             self.refuse_large_write(refusal);
         }
         let (had_task, mut commands, mut is_over) = (self.machine.has_task(), 0, false);
+        let mut is_open = true;
         let next = loop {
             // The time slice may have begun before the request was sent, so a timeout that counted
             // from then could pass too early.
             let time = if self.machine.has_task() { Instant::now() } else { now };
             let is_ready = self.machine.advance(&mut self.host, time.into_std());
             self.on_login();
-            if !is_ready || self.host.large_write.is_some() {
+            is_open &= self.encode_messages();
+            if !is_ready || !is_open || self.host.large_write.is_some() || self.holds_messages() {
                 break Next::Progress;
             }
             if is_over {
@@ -67,7 +69,6 @@ impl Connection<'_> {
             }
         };
         let is_submitted = self.submit();
-        let is_open = self.encode_messages();
         let bytes = self.count_memory();
         if commands > 0 || had_task && !self.machine.has_task() {
             self.host.core.reactor.counters.requests.add(commands);
@@ -175,10 +176,22 @@ impl Connection<'_> {
         }
     }
 
+    /// Whether messages wait for a reply. Then further requests wait, too, or the messages might
+    /// never get their turn.
+    fn holds_messages(&self) -> bool {
+        self.host
+            .state
+            .subscription
+            .as_ref()
+            .is_some_and(|own| self.machine.awaits_answer() && own.has_messages())
+    }
+
     /// Encodes a subscriber's messages. Returns false if the subscriber is ejected instead.
     fn encode_messages(&mut self) -> bool {
         let (state, output) = (&mut self.host.state, &mut self.host.output);
-        let Some(subscription) = state.subscription.as_ref().filter(|_| !self.is_ejected) else {
+        let may_send = !self.is_ejected && !self.machine.awaits_answer();
+        let Some(subscription) = state.subscription.as_ref().filter(|own| may_send && !own.is_settling())
+        else {
             return true;
         };
         let encoded = match &mut state.proxy {

@@ -1,0 +1,71 @@
+//! The replies to a subscriber and their order are those of Redis 8.8.0.
+
+mod client_support;
+
+use client_support::{Client, Server};
+use pontoon_kv::Reply;
+use pontoon_replica::{Answer, Request, Unknown};
+
+async fn subscriber(server: &Server, protocol: u8) -> Client {
+    server.run_machine();
+    let mut client = server.connect().await;
+    client.send(format!("HELLO {protocol}\r\nSUBSCRIBE c\r\n")).await;
+    while client.line().await != "c" {}
+    client.expect(":1\r\n").await;
+    client
+}
+
+#[tokio::test]
+async fn an_own_message_comes_between_its_reply_and_unsubscribe() {
+    const MESSAGE: &str = ">3\r\n$7\r\nmessage\r\n$1\r\nc\r\n$1\r\nx\r\n";
+    let server = Server::start().await;
+    let mut client = subscriber(&server, 3).await;
+    client.ask(&["PUBLISH", "c", "x"], &format!(":1\r\n{MESSAGE}")).await;
+    client.send("MULTI\r\nPING\r\nPUBLISH c x\r\nEXEC\r\n").await;
+    client.expect(format!("+OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n+PONG\r\n:1\r\n{MESSAGE}")).await;
+    client.send("PUBLISH c x\r\nUNSUBSCRIBE c\r\nPUBLISH c x\r\n").await;
+    client.expect(format!(":1\r\n{MESSAGE}>3\r\n$11\r\nunsubscribe\r\n$1\r\nc\r\n:0\r\n:0\r\n")).await;
+}
+
+#[tokio::test]
+async fn a_wrong_request_is_reported_before_the_subscriber_mode() {
+    let server = Server::start().await;
+    let mut client = subscriber(&server, 2).await;
+    for (request, error) in [
+        ("GET", "-ERR wrong number of arguments for 'get' command"),
+        ("foo a", "-ERR unknown command 'foo'"),
+        ("CLIENT foo", "-ERR unknown subcommand 'foo'. Try CLIENT HELP."),
+        ("CLIENT LIST", "-ERR Can't execute 'client|list': only"),
+        ("PUBSUB NUMSUB", "-ERR Can't execute 'pubsub|numsub': only"),
+    ] {
+        client.send(format!("{request}\r\n")).await;
+        assert!(client.line().await.starts_with(error), "{request}");
+    }
+}
+
+#[tokio::test]
+async fn counts_that_the_state_may_lack_are_reported_again() {
+    let server = Server::start().await;
+    let mut client = server.connect().await;
+    client.send("SUBSCRIBE c\r\n").await;
+    server.answer(server.next().await[0].0, Reply::Integer(0));
+    let number = |number| Answer::Reply(Reply::Integer(number));
+    let (first, renewal) = (&["1", "0", "c", "1"][..], &["0"][..]);
+    let unknown = Answer::Unknown(Unknown::TimedOut);
+    for (args, answer) in [(first, unknown), (first, number(1)), (renewal, number(0)), (first, number(1))] {
+        let (ticket, Request::Plain(report)) = server.next().await.remove(0) else { panic!("no report") };
+        assert_eq!(report.args()[2..], *args);
+        server.core.answer(vec![(ticket, answer)]);
+    }
+    client.expect("*3\r\n$9\r\nsubscribe\r\n$1\r\nc\r\n:1\r\n").await;
+}
+
+#[tokio::test]
+async fn thousands_of_channels_count_from_their_confirmation() {
+    let server = Server::start().await;
+    let mut client = subscriber(&server, 3).await;
+    let names: Vec<String> = (0..2000).map(|number| format!("n{number}")).collect();
+    client.send(format!("SUBSCRIBE {}\r\nPUBSUB NUMSUB n999\r\n", names.join(" "))).await;
+    while client.line().await != ":2001" {}
+    client.expect("*2\r\n$4\r\nn999\r\n:1\r\n").await;
+}
