@@ -9,15 +9,17 @@
 //! would look like a timeout.
 
 use std::{
+    collections::BTreeMap,
     mem,
     sync::Arc,
     time::{Duration, Instant},
     vec,
 };
 
+use bytes::Bytes;
 use pontoon_kv::{
-    Command, CommandError, Reply,
-    blocking::{BlockingCall, delay_ms, found_nothing},
+    Command, CommandError, NodeId, Reply,
+    blocking::{BlockingCall, HOLD_MS, delay_ms, found_nothing},
     mutants::{Mutant, planted},
 };
 use pontoon_replica::{Answer, NotExecuted, Request, Unknown};
@@ -31,11 +33,20 @@ use crate::{
 /// Pause between attempts to get data while the cluster can't execute them.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
+/// A client [claims](Command::claim) its queue after this many writes that have brought it nothing.
+/// Each element that another client gets makes two: its push and its pop.
+const LOSSES_MAX: u32 = 3;
+/// Minimum time between two claims of a client for the same queue.
+const CLAIM_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum duration of a claim.
+const CLAIM_TIME_MAX: Duration = Duration::from_secs(10);
+
 /// Creates the task of a command that waits until there's data, or until its timeout has passed.
 /// `unblocked` may end the wait with another reply, as `CLIENT UNBLOCK` does. That function is
 /// called each time that the task is resumed, until it has returned a reply.
 pub fn wait_for_data<S>(
     call: BlockingCall,
+    node: NodeId,
     blocked: Arc<BlockedClients>,
     mut unblocked: impl FnMut(&mut S, &Wakeup<'_>) -> Option<Value> + Send + 'static,
 ) -> Task<S> {
@@ -46,6 +57,9 @@ pub fn wait_for_data<S>(
         must_attempt: call.sources.iter().any(|source| source.is_group),
         due: None,
         call,
+        node,
+        losses: 0,
+        claims: BTreeMap::new(),
         blocked,
         client: None,
         end: None,
@@ -70,11 +84,17 @@ pub fn wait_for_data<S>(
 struct WaitForData {
     call: BlockingCall,
     blocked: Arc<BlockedClients>,
+    node: NodeId,
+    /// Number of writes that have brought the client nothing, since its last claim.
+    losses: u32,
+    /// The queues that the client has claimed, with the times of its latest claims.
+    claims: BTreeMap<Bytes, Instant>,
     /// The client's places in the queues, from its first look on.
     client: Option<BlockedClient>,
     /// The time at which the command's timeout passes.
     end: Option<Instant>,
-    /// The time at which a source has data without any write, as for `XREADGROUP` with `CLAIM`.
+    /// The time at which a source has data without any write, as for `XREADGROUP` with `CLAIM`, or
+    /// at the end of another client's claim.
     due: Option<Instant>,
     /// Whether the next look makes an attempt without counting first.
     must_attempt: bool,
@@ -96,6 +116,7 @@ enum State {
     Counts,
     /// Takes or reads data from the source at this position.
     Attempts(usize),
+    Claims,
     /// Waits for a write to one of the keys.
     Idle,
     /// Waits until this time, because the cluster didn't execute a request.
@@ -120,11 +141,11 @@ impl WaitForData {
         match self.state {
             State::New => self.begin(wakeup),
             // Without a majority, counting may take longer than the client wants to wait.
-            State::Counts if has_looked && is_over => timed_out(),
-            State::Counts if has_looked => Progress::Wait(self.end),
+            State::Counts | State::Claims if has_looked && is_over => timed_out(),
+            State::Counts | State::Claims if has_looked => Progress::Wait(self.end),
             State::Idle | State::Paused(_) if is_over => timed_out(),
             State::Idle if self.due.is_some_and(|due| due <= wakeup.now) => {
-                (self.due, self.must_attempt) = (None, true);
+                (self.due, self.must_attempt) = (None, self.call.sources[0].is_group);
                 self.client().stop_idling();
                 self.look(wakeup)
             }
@@ -132,7 +153,7 @@ impl WaitForData {
             State::Idle => Progress::Wait(self.end.into_iter().chain(self.due).min()),
             State::Paused(until) if until <= wakeup.now => self.look(wakeup),
             State::Paused(until) => Progress::Wait(Some(self.end.map_or(until, |end| end.min(until)))),
-            State::ReadsLastIds | State::Counts | State::Attempts(_) => Progress::Wait(None),
+            State::ReadsLastIds | State::Counts | State::Claims | State::Attempts(_) => Progress::Wait(None),
         }
     }
 
@@ -163,6 +184,7 @@ impl WaitForData {
             (State::Counts | State::Attempts(_), None) => {
                 self.end_look(State::Paused(wakeup.now + RETRY_PAUSE), wakeup)
             }
+            (State::Claims, _) => self.end_look(State::Idle, wakeup),
             (State::New | State::Idle | State::Paused(_), _) => unreachable!("there was no request"),
         }
     }
@@ -193,7 +215,11 @@ impl WaitForData {
         for (at, source) in self.call.sources.iter().enumerate().skip(from) {
             if source.available.is_some() && !self.must_attempt {
                 match self.counts.next() {
-                    Some(Reply::Integer(elements @ 1..)) => self.client().share(source, elements as usize),
+                    Some(Reply::Integer(elements @ 1..)) => {
+                        if !self.client().share(source, elements as usize) {
+                            continue;
+                        }
+                    }
                     Some(error @ Reply::Error(_)) if self.is_first || source.is_group => return end(error),
                     count => {
                         let delay = count.as_ref().and_then(delay_ms).map(Duration::from_millis);
@@ -203,15 +229,47 @@ impl WaitForData {
                     }
                 }
             }
-            return self.submit(source.attempt.clone(), State::Attempts(at), wakeup);
+            // Without a count, only the attempt can leave elements for the clients ahead.
+            let ahead = if self.must_attempt { self.client().ahead(source) } else { 0 };
+            let attempt = source.attempt_in_turn(self.waiter(), ahead, self.claims.keys().cloned());
+            return self.submit(attempt, State::Attempts(at), wakeup);
         }
         self.has_looked = true;
-        self.end_look(State::Idle, wakeup)
+        match self.claim(wakeup.now) {
+            Some(claim) => self.submit(claim, State::Claims, wakeup),
+            None => self.end_look(State::Idle, wakeup),
+        }
+    }
+
+    /// Counts a look without success. Returns a claim if others keep getting the client's data.
+    fn claim(&mut self, now: Instant) -> Option<Command> {
+        let queue = self.client().take_woken_in()?;
+        let source = self.call.sources.iter().find(|source| source.queue.as_ref() == Some(&queue))?;
+        self.losses = self.losses.saturating_add(1);
+        let has_claimed = self.claims.get(&queue).is_some_and(|at| now < *at + CLAIM_INTERVAL);
+        if self.losses < LOSSES_MAX || has_claimed || self.client().ahead(source) > 0 {
+            return None;
+        }
+        self.losses = 0;
+        self.claims.insert(queue.clone(), now);
+        let time =
+            self.end.map_or(CLAIM_TIME_MAX, |end| end.saturating_duration_since(now).min(CLAIM_TIME_MAX));
+        Some(Command::claim(queue, self.waiter(), time.as_millis() as u64))
+    }
+
+    /// Identifies the client in the cluster.
+    fn waiter(&self) -> Bytes {
+        format!("{}.{}", self.node.0, self.client().number()).into()
     }
 
     fn on_attempt(&mut self, at: usize, reply: Reply, wakeup: &Wakeup<'_>) -> Progress {
-        self.must_attempt = false;
         let only_reads = self.call.sources[at].attempt.is_read();
+        if reply == Reply::Nil && self.call.sources[at].queue.is_some() {
+            // The elements are left for other clients, which may be gone.
+            self.due = self.due.into_iter().chain([wakeup.now + Duration::from_millis(HOLD_MS)]).min();
+        } else {
+            self.must_attempt = false;
+        }
         match reply {
             reply if found_nothing(&reply) => self.attempt(at + 1, wakeup),
             // `XREAD` keeps waiting while one of its keys isn't a stream.
@@ -230,7 +288,7 @@ impl WaitForData {
     /// Submits a command, unless the wait must end.
     fn submit(&mut self, command: Command, state: State, wakeup: &Wakeup<'_>) -> Progress {
         self.state = state;
-        let has_deadline = command.is_read() || planted(Mutant::PopHasDeadline);
+        let has_deadline = !self.is_taking() || planted(Mutant::PopHasDeadline);
         let request = if has_deadline { Request::Plain(command) } else { Request::Take(command) };
         self.interruption(wakeup).unwrap_or(Progress::Submit(request))
     }

@@ -26,5 +26,6 @@ pub(crate) mod streams;
 pub(crate) mod strings;
 mod subcommands;
 pub(crate) mod transactions;
+pub(crate) mod turns;
 
 pub(crate) use self::scripts::server_commands::run_id;

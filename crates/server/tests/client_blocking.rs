@@ -158,7 +158,7 @@ async fn a_failed_attempt_does_not_end_the_wait() {
     let one = || Reply::Array(vec![Reply::Integer(1)]);
     server.answer(next(&server).await.0, one());
     let (ticket, attempt) = next(&server).await;
-    assert_eq!(attempt, command("BLPOP k 0"));
+    assert_eq!(attempt.parts().last(), Some(&command("BLPOP k 0")));
     server.answer(ticket, Reply::NullArray);
 
     let changes = [(pontoon_kv::sole_key(&command("LLEN k")).expect("one key"), None)];

@@ -3,7 +3,7 @@
 //! A client that waits for a key is in one of the key's queues. A client *looks* while it checks
 //! for data, and is *idle* otherwise. When a log entry writes the key, the first idle client of
 //! each queue looks. If that client leaves the queue, the next one looks, so no write goes
-//! unnoticed.
+//! unnoticed. A client that finds elements leaves one for each client ahead of it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,6 +17,9 @@ use std::{
 use bytes::Bytes;
 use parking_lot::Mutex;
 use pontoon_kv::{WriteBatch, blocking::Source};
+
+/// Maximum number of clients ahead of a client that are counted. This limits the cost of a look.
+const AHEAD_MAX: usize = 1024;
 
 /// All blocked clients of a server.
 #[derive(Debug, Default)]
@@ -50,6 +53,8 @@ struct Client {
     /// Whether this client gets its queues' turns even while it looks. Each call of a consumer
     /// writes its stream, so a new consumer would otherwise overtake the one that it has woken.
     keeps_turn: bool,
+    /// Name of the queue in which a write has last given this client a turn.
+    woken_in: Option<Bytes>,
 }
 
 /// Clients in order of arrival.
@@ -90,7 +95,8 @@ impl BlockedClients {
         }
         let queues = queues.into_iter().collect();
         let keeps_turn = sources.iter().any(|source| source.is_group);
-        state.clients.insert(number, Client { queues, waker, has_turn: false, is_idle: false, keeps_turn });
+        let client = Client { queues, waker, has_turn: false, is_idle: false, keeps_turn, woken_in: None };
+        state.clients.insert(number, client);
         self.count.fetch_add(1, Ordering::SeqCst);
         BlockedClient { blocked: self.clone(), number }
     }
@@ -105,7 +111,9 @@ impl BlockedClients {
             let queues = state.queues.range((key.clone(), Bytes::new())..).map(|(queue, _)| queue);
             let changed: Vec<_> = queues.take_while(|(of, _)| of == key).cloned().collect();
             for queue in &changed {
-                state.give_turn(queue);
+                if let Some(number) = state.give_turn(queue) {
+                    state.client(number).woken_in = Some(queue.1.clone());
+                }
             }
         }
     }
@@ -127,6 +135,13 @@ impl State {
         let keeps_turn = clients.first().is_some_and(|first| self.clients[first].keeps_turn);
         let next = idle.first().filter(|_| !keeps_turn).or(clients.first());
         next.copied().inspect(|number| self.look(*number))
+    }
+
+    /// The clients that came before this one, and want the same elements.
+    fn ahead(&self, number: Number, source: &Source) -> impl Iterator<Item = Number> {
+        let queue =
+            source.queue.as_ref().map(|name| &self.queues[&(source.store_keys[0].clone(), name.clone())]);
+        queue.into_iter().flat_map(move |queue| queue.clients.range(..number)).copied().take(AHEAD_MAX)
     }
 
     fn look(&mut self, number: Number) {
@@ -168,10 +183,31 @@ impl BlockedClient {
         self.blocked.state.lock().set_idle(self.number, false);
     }
 
+    /// Identifies the client among those of this process.
+    pub(crate) fn number(&self) -> u64 {
+        self.number
+    }
+
+    /// Number of clients that came earlier, and want the elements of the same source.
+    pub(crate) fn ahead(&self, source: &Source) -> usize {
+        self.blocked.state.lock().ahead(self.number, source).count()
+    }
+
+    /// Name of the queue in which a write has given this client a turn since the last call.
+    pub(crate) fn take_woken_in(&self) -> Option<Bytes> {
+        self.blocked.state.lock().client(self.number).woken_in.take()
+    }
+
     /// Makes more clients check for data: those that wait for the same source, up to one client per
-    /// element of the source.
-    pub(crate) fn share(&self, source: &Source, elements: usize) {
+    /// element of the source. Returns whether an element is left for this client.
+    pub(crate) fn share(&self, source: &Source, elements: usize) -> bool {
         let mut state = self.blocked.state.lock();
+        let ahead: Vec<Number> = state.ahead(self.number, source).take(elements).collect();
+        if ahead.len() == elements {
+            // Their current checks may have missed the elements.
+            ahead.into_iter().for_each(|number| state.look(number));
+            return false;
+        }
         let queues = state.clients[&self.number].queues.clone();
         for queue in queues.iter().filter(|(key, _)| source.store_keys.contains(key)) {
             let Queue { clients, idle } = &state.queues[queue];
@@ -179,6 +215,7 @@ impl BlockedClient {
             let more: Vec<Number> = idle.iter().take(elements.saturating_sub(looking)).copied().collect();
             more.into_iter().for_each(|number| state.look(number));
         }
+        true
     }
 }
 

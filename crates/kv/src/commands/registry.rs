@@ -55,11 +55,11 @@
 
 use super::{
     bits, blocking, dump, expiry, functions, geo, hashes, hyperloglog, keys, lists, pubsub, scripts, sets,
-    sort, sorted_sets, streams, strings, transactions,
+    sort, sorted_sets, streams, strings, transactions, turns,
 };
 pub use crate::exec::spec::*;
 
-const TABLES: [&[Spec]; 21] = [
+const TABLES: [&[Spec]; 22] = [
     strings::SPECS,
     bits::SPECS,
     keys::SPECS,
@@ -77,6 +77,7 @@ const TABLES: [&[Spec]; 21] = [
     sorted_sets::ranges::SPECS,
     sorted_sets::unions::SPECS,
     blocking::SPECS,
+    turns::SPECS,
     pubsub::SPECS,
     geo::SPECS,
     hyperloglog::SPECS,

@@ -6,9 +6,14 @@
 //! attempt only when a read has found elements. So waiting costs no log entries.
 
 use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_128;
 
 use super::read::sole_key;
 use crate::{Command, CommandError, Reply, redis::numbers::parse_double};
+
+/// Time for which an element is left for a client that has [claimed](Command::claim) it, in
+/// milliseconds. If that client is gone, the element waits this long.
+pub const HOLD_MS: u64 = 500;
 
 /// Command that waits until there's data.
 #[derive(Debug, Clone)]
@@ -28,9 +33,8 @@ pub struct Source {
     /// Store keys of the head records of all keys. Whenever one of these records is written, there
     /// may be data.
     pub store_keys: Vec<Bytes>,
-    /// Name of the queue in which clients wait for their turn. Each list or sorted set has a single
-    /// queue, with an empty name. A stream has a queue for each consumer group. `None`: the client
-    /// only reads, and needs no turn.
+    /// Name of the queue in which clients wait for their turn. All clients of a queue can take the
+    /// same elements. `None`: the client doesn't compete with others, and needs no turn.
     pub queue: Option<Bytes>,
     /// Command that counts the available elements. If there are none, but time alone will bring
     /// one, the reply has a [`delay_ms`] instead. `None`: make the attempt at once.
@@ -78,8 +82,15 @@ impl Source {
     /// Elements of one key. `available` counts them, and `attempt` takes them.
     pub(crate) fn elements(available: Command, attempt: Command) -> Source {
         let store_key = sole_key(&available).expect("a command that counts elements reads one key");
-        let (queue, available) = (Some(Bytes::new()), Some(available));
-        Source { store_keys: vec![store_key], queue, available, attempt, is_group: false }
+        let store_keys = vec![store_key];
+        let queue = Some(Source::queue_name(available.name().as_bytes(), &store_keys));
+        Source { store_keys, queue, available: Some(available), attempt, is_group: false }
+    }
+
+    /// Derives a short name for the queue of the clients that want this kind of data of these keys.
+    pub(crate) fn queue_name(kind: &[u8], store_keys: &[Bytes]) -> Bytes {
+        let sum = store_keys.iter().fold(0, |sum: u128, key| sum.wrapping_add(xxh3_128(key)));
+        xxh3_128(&[&sum.to_le_bytes(), kind].concat()).to_le_bytes().to_vec().into()
     }
 }
 

@@ -53,6 +53,7 @@ pub(crate) const SLOW_STEPS: u8 = 0x0c;
 pub(crate) const CLUSTER: u8 = 0x0d;
 pub(crate) const SUBSCRIBING_SERVERS: u8 = 0x10;
 pub(crate) const SUBSCRIPTIONS: u8 = 0x11;
+pub(crate) const CLAIMS: u8 = 0x12;
 
 /// Length of a head record's store key before the user key.
 const HEAD_PREFIX_BYTES: usize = 1 + 1 + 6;

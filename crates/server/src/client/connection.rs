@@ -199,6 +199,12 @@ impl<'a> Connection<'a> {
             if self.host.state.users.has_changed().unwrap_or(false) {
                 self.on_users_changed();
             }
+            if self.machine.is_blocked() && !has_left && self.has_stopped_sending(&mut reader).await? {
+                // The client may still read, so it gets the data that an attempt is taking.
+                has_left = true;
+                self.machine.attempt().inspect(|number| self.host.core.leave(*number));
+                self.machine.close();
+            }
             let mut next = self.process_requests();
             if self.machine.refusal().is_some() && !self.machine.is_stopping() {
                 next = self.refuse_arrived(&mut reader).await?;
@@ -219,10 +225,6 @@ impl<'a> Connection<'a> {
             }
             let is_blocked = self.machine.is_blocked();
             if is_blocked && self.input.has_ended && !has_left {
-                // The client may still read, so it gets the data that an attempt is taking.
-                has_left = true;
-                self.machine.attempt().inspect(|number| self.host.core.leave(*number));
-                self.machine.close();
                 continue;
             }
             let sends_positions = self.host.state.proxy.is_some() && self.host.state.subscription.is_some();

@@ -78,6 +78,7 @@ struct SimHost {
 pub(super) struct State {
     transaction: Transaction,
     subscription: Subscription,
+    node: pontoon_kv::NodeId,
     blocked: Arc<BlockedClients>,
     proxy: Option<Proxied>,
 }
@@ -205,7 +206,7 @@ impl State {
             (b"BLPOP", None) => {
                 let mut call = parse(words).blocking_call().ok().flatten().expect("the request is valid");
                 call.timeout_ms = call.timeout_ms.map(|ms| ms.saturating_sub(waited_ms));
-                Action::Task(wait_for_data(call, self.blocked.clone(), |_, _| None))
+                Action::Task(wait_for_data(call, self.node, self.blocked.clone(), |_, _| None))
             }
             (_, None) => Action::Request(Request::Plain(parse(words))),
         }
@@ -250,6 +251,7 @@ impl World {
         let state = State {
             transaction: Transaction::default(),
             subscription: Subscription::new(notifier.subscribers.clone()),
+            node: node_id(server),
             blocked: notifier.blocked.clone(),
             proxy: None,
         };
@@ -332,7 +334,7 @@ impl World {
             // The proxy learns the outcome from another server.
             if connection.peer != Peer::Proxy
                 && connection.machine.attempt() == Some(number)
-                && request.command().is_some_and(|own| !own.is_read())
+                && request.command().is_some_and(|own| !own.is_read() && own.keys().next().is_some())
             {
                 connection.pop = Some(number);
             }

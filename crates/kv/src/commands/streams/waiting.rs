@@ -65,15 +65,18 @@ pub(super) fn block(command: &Command) -> Result<Option<BlockingCall>, CommandEr
     // An invalid command must fail now, and not wait.
     let request = Request::parse(args, !command.is_read())?;
     let timeout_ms = parse_unsigned(timeout).filter(|ms| *ms > 0);
-    // Consumers that want the same entries wait in one queue.
+    let store_keys: Vec<_> = command.keys().map(|key| head_key(command.database(), key)).collect();
+    // Consumers that want the same entries wait in one queue. One that reads its pending entries
+    // gets them at once.
+    let wants_new = args.iter().rev().take(store_keys.len()).all(|id| id == ">");
     let queue = |[group, _]: [&Bytes; 2]| {
         let idle = request.min_idle_ms.map(|ms| ms.to_string()).unwrap_or_default();
-        Bytes::from([format!("group {idle} ").as_bytes(), group].concat())
+        Source::queue_name(&[format!("group {idle} ").as_bytes(), group].concat(), &store_keys)
     };
     let ready = |_| Command::new(&XREADY, command.database(), args).expect("the arities are the same");
     let source = Source {
-        store_keys: command.keys().map(|key| head_key(command.database(), key)).collect(),
-        queue: request.group.map(queue),
+        queue: request.group.filter(|_| wants_new).map(queue),
+        store_keys,
         available: request.group.map(ready),
         attempt: command.clone(),
         is_group: request.group.is_some(),

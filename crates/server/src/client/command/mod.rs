@@ -343,7 +343,12 @@ fn block(command: Command, waited: Duration, state: &ConnectionState) -> Result<
             Poll::Pending => None,
         }
     };
-    Ok(Action::Task(wait_for_data(call, service.core.blocked_clients().clone(), unblocked)))
+    Ok(Action::Task(wait_for_data(
+        call,
+        service.settings.node,
+        service.core.blocked_clients().clone(),
+        unblocked,
+    )))
 }
 
 /// Executes a command for a client of another server. Returns `None` if the command fails, or isn't

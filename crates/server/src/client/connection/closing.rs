@@ -4,9 +4,12 @@
 use std::{io, mem};
 
 use pontoon_connection::{Host, proxy::Notice};
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
+    task::unconstrained,
+};
 
-use super::{Connection, backup};
+use super::{BLOCKED_INPUT_BYTES_MAX, Connection, backup};
 use crate::client::state::rights;
 
 impl Connection<'_> {
@@ -17,6 +20,23 @@ impl Connection<'_> {
         self.is_ejected = true;
         self.machine.close();
         self.input.buffer = Default::default();
+    }
+
+    /// Whether the client has closed its side by now. Without this check, an answer that has
+    /// arrived at the same time could begin an attempt to take data.
+    pub(super) async fn has_stopped_sending(
+        &mut self,
+        reader: &mut (impl AsyncRead + Unpin),
+    ) -> io::Result<bool> {
+        while !self.input.has_ended && self.input.buffer.len() < BLOCKED_INPUT_BYTES_MAX {
+            self.input.make_room();
+            tokio::select! {
+                biased;
+                bytes = unconstrained(reader.read_buf(&mut self.input.buffer)) => self.on_read(bytes?),
+                () = std::future::ready(()) => break,
+            }
+        }
+        Ok(self.input.has_ended)
     }
 
     /// Applies changed rights to this open connection.

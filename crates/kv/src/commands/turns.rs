@@ -1,0 +1,163 @@
+//! Turns: keeps the waiting clients of one server from starving those of another.
+//!
+//! After a write, the servers race for the data, and the leader usually wins. So a client that has
+//! lost several races *claims* its queue, in the log. An attempt leaves one element for each
+//! earlier claim. A claim ends when its client gets data, at the client's timeout, or
+//! [`HOLD_MS`] after another client has first left an element for it.
+//!
+//! Listing all waiting clients in the state would give a strict order. But then each call would
+//! cost a log entry, also that of an idle job runner.
+
+use bytes::Bytes;
+
+use super::pubsub::{decimal, number};
+use crate::{
+    Call, ClusterTime, Command, CommandError, Database, DecodeError, Failure, Reply,
+    codec::{Decoder, Encoding, put_bytes, put_list, put_varint},
+    exec::{
+        blocking::{HOLD_MS, Source, found_nothing},
+        command::Args,
+        spec::*,
+    },
+    store::layout::{CLAIMS, damaged},
+};
+
+const OWN: Class = class(&[WRITE, INTERNAL]);
+
+pub(crate) const SPECS: &[Spec] = &[CLAIM, TURN, WAITER];
+
+const CLAIM: Spec = spec(189, "claim", 4, OWN, NO_KEYS, Writes(BY_FUNCTION), claim)
+    .summary("Reserves the next element of a queue for a waiting client");
+const TURN: Spec = spec(190, "turn", -1, OWN.and(BATCH), NO_KEYS, Writes(BY_FUNCTION), turn)
+    .summary("Makes an attempt, unless all elements are for other clients");
+const WAITER: Spec =
+    spec(191, "waiter", -4, OWN, NO_KEYS, Writes(BY_FUNCTION), |_| Err(CommandError::NOT_ON_DATA.into()))
+        .summary("Names the client of a turn");
+
+/// Maximum number of claims in a record. Only the first client of each server claims a queue.
+const CLAIMS_MAX: usize = 64;
+
+/// The claims of all queues whose names begin with the same two bytes, oldest first. So the claims
+/// that nobody removes take a bounded number of records.
+#[derive(Debug, Default)]
+struct Claims(Vec<Claim>);
+
+#[derive(Debug)]
+struct Claim {
+    queue: Bytes,
+    waiter: Bytes,
+    end: ClusterTime,
+}
+
+impl Command {
+    /// Creates the claim of a waiting client for a [queue](Source::queue), for up to `ms`
+    /// milliseconds. A client that has a claim keeps its place.
+    pub fn claim(queue: Bytes, waiter: Bytes, ms: u64) -> Command {
+        Command::new(&CLAIM, Database::FIRST, &[queue, waiter, decimal(ms)]).expect("it has three arguments")
+    }
+}
+
+impl Source {
+    /// Returns the attempt of a waiting client. It leaves elements for earlier claims, and for
+    /// `ahead` more clients. Its reply is [`Reply::Nil`] if it has left all elements, and
+    /// [`Reply::NullArray`] if there were none. A success ends the client's claims of `claimed`.
+    pub fn attempt_in_turn(
+        &self,
+        waiter: Bytes,
+        ahead: usize,
+        claimed: impl Iterator<Item = Bytes>,
+    ) -> Command {
+        let (Some(queue), Some(available)) = (&self.queue, &self.available) else {
+            return self.attempt.clone();
+        };
+        let args: Vec<_> =
+            [queue.clone(), waiter, decimal(ahead as u64)].into_iter().chain(claimed).collect();
+        let waiter = Command::new(&WAITER, Database::FIRST, &args).expect("it has enough arguments");
+        let parts = [waiter, available.clone(), self.attempt.clone()];
+        Command::from_parts(&TURN, Database::FIRST, Args::Commands(parts.into()))
+    }
+}
+
+/// `CLAIM queue waiter ms`
+fn claim(call: &mut Call) -> Result<Reply, Failure> {
+    let [queue, waiter, ms] = call.args() else { return Err(CommandError::SYNTAX.into()) };
+    let end = ClusterTime(call.now().0.saturating_add(number(ms)?));
+    let mut claims = Claims::load(call, queue)?;
+    if let Some(own) = claims.0.iter_mut().find(|claim| claim.queue == *queue && claim.waiter == *waiter) {
+        own.end = end;
+    } else if claims.0.len() < CLAIMS_MAX {
+        claims.0.push(Claim { queue: queue.clone(), waiter: waiter.clone(), end });
+    }
+    claims.save(call, queue);
+    Ok(Reply::Ok)
+}
+
+/// Executes the parts of [`Source::attempt_in_turn`].
+fn turn(call: &mut Call) -> Result<Reply, Failure> {
+    let [waiter, available, attempt] = call.commands() else { return Err(CommandError::SYNTAX.into()) };
+    let [queue, waiter, ahead, claimed @ ..] = waiter.args() else { return Err(CommandError::SYNTAX.into()) };
+    let mut claims = Claims::load(call, queue)?;
+    let of_queue = claims.0.iter_mut().filter(|claim| claim.queue == *queue);
+    let earlier: Vec<&mut Claim> = of_queue.take_while(|claim| claim.waiter != *waiter).collect();
+    // The claim of an earlier client of the same server may be in both numbers.
+    let ahead = number(ahead)?.max(earlier.len() as u64);
+    if ahead > 0
+        && let Reply::Integer(elements @ 1..) = call.execute(available)?
+        && elements as u64 <= ahead
+    {
+        let end = ClusterTime(call.now().0.saturating_add(HOLD_MS));
+        earlier.into_iter().take(elements as usize).for_each(|claim| claim.end = claim.end.min(end));
+        claims.save(call, queue);
+        return Ok(Reply::Nil);
+    }
+    let reply = call.execute(attempt)?;
+    if found_nothing(&reply) {
+        return Ok(Reply::NullArray);
+    }
+    for queue in claimed {
+        let mut claims = Claims::load(call, queue)?;
+        claims.0.retain(|claim| claim.queue != *queue || claim.waiter != *waiter);
+        claims.save(call, queue);
+    }
+    Ok(reply)
+}
+
+impl Claims {
+    /// Loads the record for a queue, without the claims that have ended.
+    fn load(call: &mut Call, queue: &[u8]) -> Result<Claims, Failure> {
+        let record = call.system_record(CLAIMS, Claims::name(queue))?;
+        let claims =
+            record.map(Claims::decode).transpose().map_err(|error| damaged("a list of claims", error))?;
+        let mut claims = claims.unwrap_or_default();
+        claims.0.retain(|claim| claim.end > call.now());
+        Ok(claims)
+    }
+
+    fn save(&self, call: &mut Call, queue: &[u8]) {
+        call.put_system_record(CLAIMS, Claims::name(queue), (!self.0.is_empty()).then(|| self.encode()));
+    }
+
+    fn name(queue: &[u8]) -> &[u8] {
+        &queue[..queue.len().min(2)]
+    }
+}
+
+impl Encoding for Claims {
+    const NAME: &'static str = "list of claims";
+    const VERSION: u8 = 1;
+
+    fn write(&self, out: &mut Vec<u8>) {
+        put_list(out, &self.0, |out, claim| {
+            put_bytes(out, &claim.queue);
+            put_bytes(out, &claim.waiter);
+            put_varint(out, claim.end.0);
+        });
+    }
+
+    fn read(from: &mut Decoder) -> Result<Claims, DecodeError> {
+        let claims = from.list(3, |from| {
+            Ok(Claim { queue: from.bytes()?, waiter: from.bytes()?, end: ClusterTime(from.varint()?) })
+        });
+        claims.map(Claims)
+    }
+}

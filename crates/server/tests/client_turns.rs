@@ -1,0 +1,99 @@
+//! Waiting clients get data in turn.
+
+mod client_support;
+
+use client_support::{Client, Server, command};
+use pontoon_kv::{Index, Observer, Reply, WriteBatch};
+use pontoon_replica::Request;
+use tokio::io::AsyncWriteExt;
+
+/// Sends a request on a new connection, and waits until it's the `count`th client that waits.
+async fn block(server: &Server, request: &str, count: usize) -> Client {
+    let (mut client, mut other) = (server.connect().await, server.connect().await);
+    client.send(request).await;
+    loop {
+        other.send("INFO clients\r\n").await;
+        if other.text().await.lines().any(|line| line == format!("blocked_clients:{count}")) {
+            return client;
+        }
+    }
+}
+
+fn on_write(server: &Server) {
+    let changes: WriteBatch = [(pontoon_kv::sole_key(&command("LLEN k")).expect("one key"), None)].into();
+    server.core.notifier().on_entries(Index(1), &changes, Vec::new());
+}
+
+fn count(elements: i64) -> Reply {
+    Reply::Array(vec![Reply::Integer(elements)])
+}
+
+/// Valkey 9.1 has the test "Unblock fairness is kept while pipelining", and Redis 8.8.0 passes it.
+#[tokio::test]
+async fn a_later_client_leaves_the_element_to_an_earlier_one() {
+    let server = Server::start().await;
+    let _first = block(&server, "BLPOP k 0\r\n", 1).await;
+    let slow_look = server.next().await[0].0;
+    let mut second = server.connect().await;
+    second.send("BLPOP k 0.001\r\n").await;
+    server.answer(server.next().await[0].0, count(1));
+    second.expect("*-1\r\n").await;
+    server.assert_nothing_submitted();
+    server.answer(slow_look, count(0));
+    server.answer(server.next().await[0].0, count(1));
+    assert!(matches!(server.next().await[0].1, Request::Take(_)));
+}
+
+#[tokio::test]
+async fn a_new_consumer_leaves_the_entry_to_a_waiting_one() {
+    let server = Server::start().await;
+    server.run_machine();
+    let mut second = server.connect().await;
+    second.ask(&["XGROUP", "CREATE", "s", "g", "$", "MKSTREAM"], "+OK\r\n").await;
+    let mut first = block(&server, "XREADGROUP GROUP g a BLOCK 0 STREAMS s >\r\n", 1).await;
+    second.send("XADD s 1 f v\r\nXREADGROUP GROUP g b BLOCK 0 STREAMS s >\r\n").await;
+    first.expect("*1\r\n*2\r\n$1\r\ns\r\n*1\r\n*2\r\n$3\r\n1-0\r\n").await;
+}
+
+#[tokio::test]
+async fn a_client_that_wants_another_type_holds_nobody_up() {
+    let server = Server::start().await;
+    server.run_machine();
+    let _of_set = block(&server, "BZPOPMIN k 0\r\n", 1).await;
+    let mut of_list = block(&server, "BLPOP k 0\r\n", 2).await;
+    server.connect().await.ask(&["RPUSH", "k", "x"], ":1\r\n").await;
+    of_list.expect("*2\r\n$1\r\nk\r\n$1\r\nx\r\n").await;
+}
+
+/// In fppt/jedis-mock #771, one of two waiting clients never got its turn.
+#[tokio::test]
+async fn a_client_that_keeps_losing_claims_its_queue() {
+    let server = Server::start().await;
+    let mut client = block(&server, "BLPOP k 0\r\n", 1).await;
+    for _ in 0..3 {
+        let look = server.next().await[0].0;
+        on_write(&server);
+        server.answer(look, count(0));
+    }
+    let (ticket, Request::Plain(claim)) = server.next().await.remove(0) else { panic!("no claim") };
+    assert_eq!(claim.name(), "claim");
+    server.answer(ticket, Reply::Ok);
+    // The element is left for an earlier claim, whose client is gone. No write follows.
+    for reply in [Reply::Nil, Reply::Integer(7)] {
+        server.answer(server.next().await[0].0, count(1));
+        server.answer(server.next().await[0].0, reply);
+    }
+    client.expect(":7\r\n").await;
+}
+
+#[tokio::test]
+async fn a_client_that_closes_its_side_at_once_takes_nothing() {
+    let server = Server::start().await;
+    let mut client = server.connect().await;
+    client.send("BLPOP k 0\r\n").await;
+    let look = server.next().await[0].0;
+    client.stream.shutdown().await.expect("half of it can be closed");
+    server.answer(look, count(1));
+    client.expect_closed().await;
+    assert!(server.inbox.try_iter().all(|event| !matches!(event, pontoon_server::core::Event::Requests(_))));
+}
