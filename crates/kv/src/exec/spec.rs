@@ -161,6 +161,7 @@ pub const OF_SERVER: &[&str] = &[
     "lastsave",
     "latency",
     "module",
+    "monitor",
     "multi",
     "once",
     "ping",

@@ -60,6 +60,7 @@ pub(crate) struct Activity {
     pub(crate) queued: Option<(usize, u64)>,
     /// Numbers of channels, patterns and shard channels.
     pub(crate) subscriptions: [usize; 3],
+    pub(crate) is_monitor: bool,
     /// Size of the last request plus the input that has arrived after it.
     pub(crate) input_bytes: usize,
     pub(crate) memory_bytes: usize,
@@ -90,6 +91,7 @@ impl Clients {
             protocol: Protocol::Resp2,
             queued: None,
             subscriptions: [0; 3],
+            is_monitor: false,
             input_bytes: 0,
             memory_bytes: 0,
             endpoint: None,
@@ -166,6 +168,7 @@ impl ClientInfo {
         let unblock = self.unblock.lock();
         match activity {
             _ if unblock.as_ref().is_some_and(|unblock| !unblock.is_closed()) => "b",
+            Activity { is_monitor: true, .. } => "O",
             Activity { queued: Some(_), .. } => "x",
             Activity { subscriptions: [0, 0, 0], .. } => "N",
             _ => "P",

@@ -260,7 +260,7 @@ impl<'a> Connection<'a> {
                     self.on_stop(next, &mut reader).await?;
                 }
                 () = wait(push_at.map(sleep_until)) => self.push_successor(),
-                () = self.woken.0.notified(), if self.machine.has_task() || host.state.subscription.is_some() => {}
+                () = self.woken.0.notified(), if self.machine.has_task() || host.state.subscription.is_some() || host.state.monitor.is_some() => {}
                 () = wait(self.machine.wake_at().map(|at| sleep_until(at.into()))) => {}
                 () = wait(sends_positions.then(|| sleep(POSITION_INTERVAL))) => {}
                 () = std::future::ready(()), if next == Next::Turn => {}

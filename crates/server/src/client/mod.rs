@@ -24,6 +24,7 @@ mod connection;
 pub(crate) mod first_users;
 mod listener;
 mod memory;
+mod monitors;
 mod moving;
 mod service;
 mod state;

@@ -14,6 +14,7 @@ use super::{
     clients::Clients,
     command::{Adjustable, member_queries::MemberQueries},
     memory::Memory,
+    monitors::Monitors,
     statistics::Statistics,
     tls::Tls,
 };
@@ -41,6 +42,7 @@ pub struct Service {
     pub(crate) tls: Option<Arc<Tls>>,
     pub(crate) statistics: Statistics,
     pub(crate) slow_log: SlowLog,
+    pub(crate) monitors: Arc<Monitors>,
     pub(crate) clients: Arc<Clients>,
     pub(crate) members: Arc<MemberQueries>,
     /// Settings that clients may change (`CONFIG SET`).
@@ -77,6 +79,7 @@ impl Service {
             keyspaces,
             statistics: Statistics::default(),
             slow_log: SlowLog::default(),
+            monitors: Arc::default(),
             clients: Arc::default(),
             access_log: AccessLog::default(),
             adjustable: Adjustable::default(),

@@ -19,6 +19,7 @@ use tokio::{sync::watch, time::Instant};
 use super::{
     clients::{Activity, ClientInfo},
     command::{Reject, is_subscriber},
+    monitors::Monitor,
     moving::Endpoint,
     service::Service,
 };
@@ -52,6 +53,10 @@ pub(crate) struct ConnectionState {
     pub(crate) transaction: Transaction,
     /// Channels and patterns, if the client has subscribed to some.
     pub(crate) subscription: Option<Subscription>,
+    /// Set after `MONITOR`.
+    pub(crate) monitor: Option<Monitor>,
+    /// Commands of the open transaction, which monitors see at its `EXEC`.
+    pub(crate) monitored: Vec<Vec<Bytes>>,
     pub(crate) replies: Replies,
     /// Set if a proxy has opened the connection for its client.
     pub(crate) proxy: Option<Box<Proxied>>,
@@ -120,6 +125,8 @@ impl ConnectionState {
             has_stopped_server: false,
             transaction: Transaction::default(),
             subscription: None,
+            monitor: None,
+            monitored: Vec::new(),
             replies: Replies::On,
             proxy: None,
             command: &NO_COMMAND,
@@ -251,6 +258,7 @@ impl ConnectionState {
             protocol: self.protocol,
             queued: self.transaction.queued(),
             subscriptions: self.subscription.as_ref().map_or([0; 3], Subscription::counts),
+            is_monitor: self.monitor.is_some(),
             input_bytes: self.input_bytes,
             memory_bytes,
             endpoint: self.endpoint(),

@@ -19,7 +19,7 @@ const BYTES_MAX: usize = 1 << 20;
 /// Approximate memory of an entry and of each of its words, besides their text.
 const OVERHEAD_BYTES: usize = 64;
 
-const REDACTED: &[u8] = b"(redacted)";
+pub(crate) const REDACTED: &[u8] = b"(redacted)";
 
 /// The latest slow requests of this server's clients.
 #[derive(Debug)]
@@ -136,7 +136,7 @@ fn shown(words: &[Bytes]) -> Vec<Bytes> {
 }
 
 /// Positions of the words that may be passwords.
-fn secrets(words: &[Bytes]) -> Vec<usize> {
+pub(crate) fn secrets(words: &[Bytes]) -> Vec<usize> {
     let is =
         |at: usize, name: &str| words.get(at).is_some_and(|word| word.eq_ignore_ascii_case(name.as_bytes()));
     let places = 1..words.len();

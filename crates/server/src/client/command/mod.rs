@@ -14,6 +14,7 @@ mod diagnosis;
 pub(crate) mod info;
 pub(crate) mod member_queries;
 mod members;
+mod monitor;
 mod proxy;
 mod pubsub;
 mod replication;
@@ -182,7 +183,7 @@ impl CommandTree for ServerCommand {
     }
 }
 
-static SERVER_COMMANDS: [&[ServerCommand]; 14] = [
+static SERVER_COMMANDS: [&[ServerCommand]; 15] = [
     acl::COMMANDS,
     client::COMMANDS,
     cluster::COMMANDS,
@@ -190,6 +191,7 @@ static SERVER_COMMANDS: [&[ServerCommand]; 14] = [
     connection::COMMANDS,
     diagnosis::COMMANDS,
     members::COMMANDS,
+    monitor::COMMANDS,
     pubsub::COMMANDS,
     command_info::COMMANDS,
     replication::COMMANDS,
@@ -238,6 +240,7 @@ fn queue_or_execute(
     if let Err(Reject::Denied(denied)) = &action {
         service.access_log.on_denied(denied, is_queueing, state);
     }
+    monitor::show(words, &action, state, service);
     action
 }
 

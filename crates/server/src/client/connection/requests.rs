@@ -5,13 +5,14 @@ use std::{mem, time::Duration};
 use pontoon_connection::{Host, RequestTimer, copies, is_http, pubsub};
 use pontoon_kv::{CommandError, Limits};
 use pontoon_replica::{Answer, NotExecuted};
-use pontoon_wire::resp::Parsed;
+use pontoon_wire::resp::{Parsed, Sink};
 use tokio::time::Instant;
 
 use super::{Connection, Next, output::Output};
 use crate::{
     client::{
         command::{self, Action, Reject},
+        monitors::MONITOR_BYTES_MAX,
         reply,
         service::Service,
     },
@@ -43,7 +44,7 @@ impl Connection<'_> {
             let time = if self.machine.has_task() { Instant::now() } else { now };
             let is_ready = self.machine.advance(&mut self.host, time.into_std());
             self.on_login();
-            is_open &= self.encode_messages();
+            is_open &= self.encode_messages() && self.encode_monitored();
             if !is_ready || !is_open || self.host.large_write.is_some() || self.holds_messages() {
                 break Next::Progress;
             }
@@ -202,6 +203,19 @@ impl Connection<'_> {
             }
         };
         encoded.inspect_err(|reason| self.eject(Some(reason))).is_ok()
+    }
+
+    /// Encodes the lines for a monitor. Returns false if the monitor is ejected instead.
+    fn encode_monitored(&mut self) -> bool {
+        let may_send = !self.is_ejected && !self.machine.awaits_answer();
+        let Some(monitor) = self.host.state.monitor.as_ref().filter(|_| may_send) else { return true };
+        let output = &mut self.host.output;
+        match monitor.take(&self.waker).filter(|lines| lines.is_empty() || output.len() <= MONITOR_BYTES_MAX)
+        {
+            Some(lines) => output.text().extend_from_slice(lines.as_bytes()),
+            None => self.eject(Some("the client reads the output of MONITOR too slowly")),
+        }
+        !self.is_ejected
     }
 
     /// Reports the connection's memory to the limit for all clients, and returns it in bytes.
