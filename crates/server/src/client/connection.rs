@@ -243,7 +243,13 @@ impl<'a> Connection<'a> {
                 () = &mut killed, if !self.is_ejected => self.eject(None),
                 written = host.output.write(&mut writer), if host.output.needs_socket() => self.on_written(written?)?,
                 () = std::future::ready(()), if self.is_ejected && !is_blocked => return Ok(()),
-                Some(answers) = host.core.answers.recv(), if self.machine.is_waiting() => self.on_answers(answers),
+                Some(answers) = host.core.answers.recv(), if self.machine.is_waiting() => {
+                    self.on_answers(answers);
+                    if is_blocked {
+                        // The runtime must first learn whether the client has closed its side.
+                        tokio::task::yield_now().await;
+                    }
+                }
                 bytes = reader.read_buf(&mut self.input.buffer), if reads => self.on_read(bytes?),
                 permit = wait(host.large_write.as_mut().map(|(.., permit)| permit)) => self.on_permit(permit),
                 Ok(()) = host.state.users.changed() => self.on_users_changed(),
