@@ -48,7 +48,7 @@
 //! as `<` for long strings that begin alike, can contain a long loop. Each step of such a loop adds
 //! to the cost, too (`luai_work` in `build.rs`).
 //!
-//! **Differences from Redis 8.8.** There is no `os.clock`, `cjson.new` or
+//! **Differences from Redis 8.8.** `os.clock` comes from the cost. There is no `cjson.new` or
 //! `cjson.decode_array_with_array_mt`, and settings of `cjson` last until the end of the script.
 //! As in Valkey, `server` is another name of `redis`. Replies nest at most [`REPLY_DEPTH_MAX`]
 //! deep. A Redis function (`FCALL`) never sees changes that earlier calls made to the variables of

@@ -11,6 +11,7 @@ pub(crate) mod functions;
 pub(crate) mod json;
 mod math;
 mod msgpack;
+mod os;
 mod pattern;
 mod read_only;
 pub(crate) mod redis;
@@ -27,12 +28,13 @@ type Functions = [(&'static str, Native)];
 /// Function that adds constants and other values to the library on top of the stack.
 type Constants = fn(&mut Frame<'_>);
 
-const LIBRARIES: [(&str, &Functions, Constants); 9] = [
+const LIBRARIES: [(&str, &Functions, Constants); 10] = [
     ("bit", bits::FUNCTIONS, |_| {}),
     ("cjson", json::FUNCTIONS, json::set_constants),
     ("cmsgpack", msgpack::FUNCTIONS, msgpack::set_constants),
     ("coroutine", &[], |frame| frame.set_coroutine_functions()),
     ("math", math::FUNCTIONS, math::set_constants),
+    ("os", os::FUNCTIONS, |_| {}),
     ("redis", redis::FUNCTIONS, redis::set_constants),
     ("string", strings::FUNCTIONS, |_| {}),
     ("struct", structs::FUNCTIONS, |_| {}),

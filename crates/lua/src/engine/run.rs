@@ -111,6 +111,10 @@ impl Run {
         self.cost.set(self.cost.get().saturating_add(cost));
     }
 
+    pub(crate) fn cost_so_far(&self) -> u64 {
+        self.counters().0
+    }
+
     pub(crate) fn charge(&self, cost: usize) -> Result<(), Stopping> {
         self.add_cost(cost);
         if self.cost.get() > self.bounds.get().cost_max {
