@@ -135,6 +135,21 @@ fn an_approximate_trim_removes_whole_nodes() {
 
 /// Otherwise a consumer with many new entries would get an error forever.
 #[test]
+fn an_approximate_trim_keeps_few_large_entries_too_many() {
+    // Redis 8.8.0 keeps 10 entries of 5,000 bytes, and up to 13 of 1,000 bytes.
+    for (bytes, len_max) in [(5_000, 10), (1_000, 14)] {
+        for limit in ["", "LIMIT 10"] {
+            let mut group = Group::new();
+            for added in 1..=150 {
+                run(&mut group, &format!("XADD s MAXLEN ~ 10 {limit} * f {}", "x".repeat(bytes)));
+                let len = number(run(&mut group, "XLEN s"));
+                assert!((added.min(10)..=len_max).contains(&len), "{len} entries of {bytes} bytes");
+            }
+        }
+    }
+}
+
+#[test]
 fn a_group_reads_as_many_entries_as_a_reply_can_have() {
     let limits = Limits { value_bytes_max: 100_000, reply_bytes_max: 500_000, ..Limits::default() };
     let mut group = Group::with(limits);

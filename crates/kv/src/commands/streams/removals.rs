@@ -14,6 +14,10 @@ use crate::{
 /// removes only whole nodes. Pontoon stores no such nodes, so it counts them from the first entry
 /// that the stream ever had.
 const NODE_LEN: u64 = 100;
+/// Size at which a node of a Redis stream ends before it has [`NODE_LEN`] entries.
+const NODE_BYTES: u64 = 4096;
+/// Approximate size of an entry in a node, in addition to its fields and values.
+const ENTRY_OVERHEAD_BYTES: u64 = 4;
 /// A trim compares entries with the groups' pending entries in rounds. This is the maximum number
 /// of entries times groups in a round.
 const ROUND_CHECKS: u64 = 1024;
@@ -84,8 +88,7 @@ impl Trim {
         };
         let mut count = excess.min(self.count_max);
         if !self.is_exact && self.references == References::Keep && count < len {
-            let removed = stream.history.entries_added.wrapping_sub(len);
-            count = count.saturating_sub(removed.wrapping_add(count) % NODE_LEN);
+            count = in_whole_nodes(call, stream, count)?;
         }
         if count == 0 {
             return Ok(0);
@@ -143,6 +146,20 @@ impl Trim {
         }
         Ok(removed)
     }
+}
+
+/// Returns how many of the first `count` entries make up whole nodes.
+fn in_whole_nodes(call: &mut Call, stream: &Stream, count: u64) -> Result<u64, Failure> {
+    let removed = stream.history.entries_added.wrapping_sub(stream.len());
+    let mut whole = count.saturating_sub(removed.wrapping_add(count) % NODE_LEN);
+    let mut bytes = 0;
+    for (end, size) in (whole + 1..).zip(stream.sizes(call, whole..count)?) {
+        bytes += size + ENTRY_OVERHEAD_BYTES;
+        if bytes >= NODE_BYTES {
+            (whole, bytes) = (end, 0);
+        }
+    }
+    Ok(whole)
 }
 
 /// Returns the indexes of those `ids` that are pending in a group. The ids must be sorted.

@@ -20,7 +20,7 @@ pub(crate) use self::{
 };
 use super::{
     Collection, Kind, Records,
-    page::{At, Entry},
+    page::{At, Entry, Value},
     pages::Pages,
     tree::{Direction, Tree},
 };
@@ -221,6 +221,31 @@ impl Stream {
             Ok(positions.start + (ids.len() as u64) < positions.end)
         })?;
         Ok(ids)
+    }
+
+    /// Returns the sizes in bytes of the entries at these positions, without reading long ones.
+    pub(crate) fn sizes(
+        &self,
+        records: &mut impl Records,
+        positions: Range<u64>,
+    ) -> Result<Vec<u64>, Failure> {
+        let mut sizes = Vec::new();
+        if !positions.is_empty() {
+            self.entries.visit(
+                records,
+                &self.pages,
+                positions.start,
+                Direction::Forward,
+                &mut |_, entry| {
+                    sizes.push(match &entry.value {
+                        Value::Short(bytes) => bytes.len() as u64,
+                        Value::Long { len, .. } => u64::from(*len),
+                    });
+                    Ok(positions.start + (sizes.len() as u64) < positions.end)
+                },
+            )?;
+        }
+        Ok(sizes)
     }
 
     /// Number of entries before an id.
