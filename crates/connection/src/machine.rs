@@ -340,7 +340,7 @@ impl<S> ConnectionMachine<S> {
         }
         running.has_begun = true;
         match running.task.is_blocking {
-            true => running.timer.words = Vec::new(),
+            true => running.task.bytes += running.timer.words.iter().map(|word| word.len()).sum::<usize>(),
             false => running.timer.start(now),
         }
         self.resume(running, host, now);
@@ -354,6 +354,10 @@ impl<S> ConnectionMachine<S> {
         let time = running.timer.time(now);
         match first.unwrap_or_else(|| (running.task.resume)(host.state(), wakeup)) {
             Progress::Submit(request) => {
+                // The time that a command waits for other clients says nothing about this server.
+                if running.task.is_blocking {
+                    running.timer.start(now);
+                }
                 let number = self.pipeline.skip();
                 running.awaited = Some((number, now));
                 host.submit(number, request);
@@ -363,6 +367,9 @@ impl<S> ConnectionMachine<S> {
             Progress::Wait(until) => {
                 running.wake_at = until;
                 self.task = Some(running);
+            }
+            Progress::Replies(replies) if running.task.is_blocking => {
+                self.end(&running.timer, None, replies, host);
             }
             Progress::Replies(replies) => self.end(&running.timer, time, replies, host),
             Progress::Notices(notices) => self.notify(notices),

@@ -131,8 +131,8 @@ impl<S> Task<S> {
         Task { bytes: self.bytes + bytes, ..self }
     }
 
-    /// Marks a task that may wait without end, unless [`Wakeup::is_closing`]. Its duration doesn't
-    /// count as latency.
+    /// Marks a task that may wait without end, unless [`Wakeup::is_closing`]. Only the request that
+    /// ends it counts as latency.
     pub fn blocking(self) -> Task<S> {
         Task { is_blocking: true, ..self }
     }

@@ -12,8 +12,7 @@ pub struct RequestTimer {
     pub command: &'static Spec,
     /// The first words of the request.
     pub words: Vec<Bytes>,
-    /// Time of the submission. `None` before the submission, and if the request waits for other
-    /// clients, so that its duration doesn't count.
+    /// Time of the submission. For a command that waits for data, that of its latest attempt.
     since: Option<Instant>,
 }
 
@@ -33,7 +32,7 @@ impl RequestTimer {
         self.since = Some(now);
     }
 
-    /// Time of the submission, unless the request waited for other clients.
+    /// Time of the submission, if there was one.
     pub(crate) fn submitted(&self) -> Option<Instant> {
         self.since
     }

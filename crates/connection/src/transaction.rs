@@ -56,6 +56,11 @@ impl Transaction {
         self.queue.as_ref().map(|queue| (queue.len(), queue.bytes))
     }
 
+    /// Number of watched keys.
+    pub fn watched_keys(&self) -> usize {
+        self.watched.len()
+    }
+
     /// Called when a command is refused. If a transaction has begun, its `EXEC` will return an
     /// error and execute nothing.
     pub fn refuse_command(&mut self) {

@@ -147,8 +147,8 @@ fn rules_describe_a_user_completely() {
         ("~a %R~b %W~b %R~c &d &d", "off ~a ~b %R~c resetchannels &d -@all"),
         ("%R~* ~b %W~*", "off ~* resetchannels -@all"),
         ("+get +SET|x -get +config|get +@Read", "off resetchannels -@all +set|x -get +config|get +@read"),
-        ("+@string -get -@string", "off resetchannels -@all"),
-        ("+@all +get", "off resetchannels +@all"),
+        ("+@string -get -@string", "off resetchannels -@all -get -@string"),
+        ("+@all +get", "off resetchannels +@all +get"),
         ("on ~a +@all reset", "off resetchannels -@all"),
         ("~a resetkeys &b resetchannels +get nocommands", "off resetchannels -@all"),
     ] {

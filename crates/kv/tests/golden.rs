@@ -265,9 +265,9 @@ fn the_pages_of_collections() {
     assert_eq!(
         hashes,
         [
-            "ec57024baae91f7b4cc280f8e82e53ec",
-            "c695737754b321bca01f5c986177a63a",
-            "113a6ade25514e733985540d36ed6787"
+            "bd7d5d473d03f43a8b9f7cda1a5b885a",
+            "c979466ad49b6f6d49f98ee0a050e697",
+            "a8688b8aface0712cceab96b7a3e5922"
         ]
     );
 }

@@ -3,7 +3,7 @@
 mod common;
 
 use common::*;
-use pontoon_kv::{Database, Keyspace, keyspaces};
+use pontoon_kv::{Database, Keyspace, Reply, keyspaces, read};
 
 fn counted(group: &Group) -> Vec<Keyspace> {
     keyspaces(group.machine.store(), &group.machine.read_context()).unwrap()
@@ -18,7 +18,8 @@ fn keys_are_counted_in_each_database() {
     }
     group.pass(100);
     group.apply(&[]);
-    let first = Keyspace { database: Database::FIRST, keys: 3, expires: 2, average_ttl_ms: 1900 };
+    let first =
+        Keyspace { database: Database::FIRST, keys: 3, expires: 2, average_ttl_ms: 1900, expiring_hashes: 0 };
     assert_eq!(counted(&group), [first]);
     assert_eq!(group.machine.expired_keys(), 1);
     group.execute(command("FLUSHDB"));
@@ -77,4 +78,38 @@ fn a_key_that_came_and_went_has_another_revision() {
             .for_each(|line| drop(group.execute(command(line))));
         assert_eq!(revision(&group), replies[1], "{way:?}");
     }
+}
+
+#[test]
+fn hashes_count_as_expiring_while_a_field_has_a_deadline() {
+    let mut group = Group::new();
+    for (line, hashes) in [
+        ("HSET h a 1 b 2", 0),
+        ("HPEXPIRE h 100 FIELDS 1 a", 1),
+        ("HSETEX other EX 100 FIELDS 1 a 1", 2),
+        ("COPY other copy", 3),
+        ("HPERSIST other FIELDS 1 a", 2),
+        ("SET copy text", 1),
+    ] {
+        group.execute(command(line));
+        assert_eq!(counted(&group)[0].expiring_hashes, hashes, "after {line}");
+    }
+    group.pass(100);
+    group.apply(&[]);
+    assert_eq!((counted(&group)[0].keys, counted(&group)[0].expiring_hashes), (3, 0));
+}
+
+#[test]
+fn no_listing_has_a_key_after_its_deadline() {
+    let mut group = Group::new();
+    group.execute(command("SET k v PX 100"));
+    let context = group.machine.read_context();
+    for line in ["SCAN 0", "KEYS *", "RANDOMKEY"] {
+        let at =
+            |ms| read(group.machine.store(), &command(line), &context.at_us((context.now.0 + ms) * 1000));
+        assert!(at(99).unwrap().is_some());
+        assert_eq!(at(100).unwrap(), None, "only the log can decide {line}");
+    }
+    group.pass(100);
+    assert_eq!(group.execute(command("KEYS *")), Reply::Array(Vec::new()));
 }

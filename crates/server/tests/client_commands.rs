@@ -85,6 +85,10 @@ async fn requests_that_are_answered_without_the_core() {
             "CONFIG SET timeout 0 timeout 0",
             "-ERR CONFIG SET failed (possibly related to argument 'timeout') - duplicate parameter",
         ),
+        (
+            "CONFIG SET sessions-max 5 SESSIONS-MAX 6",
+            "-ERR CONFIG SET failed (possibly related to argument 'sessions-max') - duplicate parameter",
+        ),
         ("CONFIG SET foo 1", "-ERR Unknown option or number of arguments for CONFIG SET - 'foo'"),
         ("CONFIG RESETSTAT", "+OK"),
         ("ROLE", "*3\r\n$6\r\nmaster\r\n:0\r\n*0"),
@@ -95,6 +99,8 @@ async fn requests_that_are_answered_without_the_core() {
         ("READONLY", "-ERR This instance has cluster support disabled"),
         ("CLUSTER NODES", "-ERR This instance has cluster support disabled"),
         ("COMMAND GETKEYS ONCE 1 1 1 INCR k", "*1\r\n$1\r\nk"),
+        ("COMMAND GETKEYS ONCE 1 1 1 EVAL x 0", "*0"),
+        ("COMMAND GETKEYSANDFLAGS ONCE 1 1 1 DEL k", "*1\r\n*2\r\n$1\r\nk\r\n*2\r\n+RM\r\n+delete"),
         ("SLOWLOG GET -2", "-ERR count should be greater than or equal to -1"),
         ("SLOWLOG LEN", ":0"),
         ("LATENCY LATEST", "*0"),
@@ -117,7 +123,10 @@ async fn requests_that_are_answered_without_the_core() {
         (
             "COMMAND INFO get nosuch",
             "*2\r\n*10\r\n$3\r\nget\r\n:2\r\n*2\r\n+readonly\r\n+fast\r\n:1\r\n:1\r\n:1\r\n\
-             *3\r\n+@read\r\n+@string\r\n+@fast\r\n*0\r\n*0\r\n*0\r\n$-1",
+             *3\r\n+@read\r\n+@string\r\n+@fast\r\n*0\r\n*1\r\n*6\r\n$5\r\nflags\r\n*2\r\n+RO\r\n+access\r\n\
+             $12\r\nbegin_search\r\n*4\r\n$4\r\ntype\r\n$5\r\nindex\r\n$4\r\nspec\r\n*2\r\n$5\r\nindex\r\n:1\r\n\
+             $9\r\nfind_keys\r\n*4\r\n$4\r\ntype\r\n$5\r\nrange\r\n$4\r\nspec\r\n\
+             *6\r\n$7\r\nlastkey\r\n:0\r\n$7\r\nkeystep\r\n:1\r\n$5\r\nlimit\r\n:0\r\n*0\r\n$-1",
         ),
         ("COMMAND GETKEYS SORT a LIMIT 0 1 BY store STORE b STORE c", "*2\r\n$1\r\na\r\n$1\r\nc"),
         ("COMMAND GETKEYS MSET a 1 b 2", "*2\r\n$1\r\na\r\n$1\r\nb"),

@@ -127,3 +127,28 @@ async fn the_slow_log_can_have_all_requests_or_none() {
     send_all(&mut client, &["DEBUG SLEEP 0.02"]).await;
     client.ask(&["SLOWLOG", "LEN"], ":0\r\n").await;
 }
+
+#[tokio::test]
+async fn info_shows_the_percentiles_that_are_set() {
+    let (_server, mut client) = connect().await;
+    client.ask(&["CONFIG", "SET", "latency-tracking-info-percentiles", "0.0 99.95"], "+OK\r\n").await;
+    let lines = info(&mut client, "latencystats").await;
+    assert!(lines[0].contains("config|set:p0=") && lines[0].contains(",p99.95="), "{lines:?}");
+    client.send("CONFIG SET latency-tracking-info-percentiles 101\r\n").await;
+    client.expect("-ERR CONFIG SET failed").await;
+    client.line().await;
+    send_all(&mut client, &["MULTI", "CONFIG SET latency-tracking no"]).await;
+    client.ask(&["EXEC"], "*1\r\n+OK\r\n").await;
+    assert!(info(&mut client, "latencystats").await.is_empty());
+}
+
+#[tokio::test]
+async fn info_counts_watched_keys() {
+    let (_server, mut client) = connect().await;
+    for (request, [clients, keys]) in [("WATCH a b a", [1, 2]), ("UNWATCH", [0, 0])] {
+        send_all(&mut client, &[request]).await;
+        let lines = info(&mut client, "clients").await;
+        assert!(lines.contains(&format!("watching_clients:{clients}")), "{lines:?}");
+        assert!(lines.contains(&format!("total_watched_keys:{keys}")), "{lines:?}");
+    }
+}

@@ -4,6 +4,7 @@
 //! makes the test longer, and `PONTOON_SEED=17` repeats one sequence. When replies differ, the
 //! sequence is shrunk and printed as a transcript. Every third sequence goes through the proxy.
 
+mod key_specs;
 mod redis;
 mod rights;
 mod scripts;
@@ -11,6 +12,8 @@ mod sequence;
 #[path = "../support/mod.rs"]
 mod support;
 mod users;
+
+use std::time::Instant;
 
 use pontoon_swarm::{Generator, Shape, Target, Words, seeds};
 use redis::{Protocol, RedisServer, Session};
@@ -30,6 +33,7 @@ fn replies_are_those_of_redis() {
     let Some(redis) = RedisServer::start() else { return };
     let pontoon = Cluster::start(1, &[]);
     let proxy = Proxy::start(&pontoon, &[]);
+    let (began, mut compared) = (Instant::now(), 0);
     for seed in seeds(400) {
         pontoon.watchdog.reset();
         let mut generator = Generator::new(Shape::draw(seed, Target::Redis));
@@ -45,12 +49,14 @@ fn replies_are_those_of_redis() {
             let (redis, pontoon) = replies(requests);
             !sequence::are_alike(requests, &redis, &pontoon, generator.shape.is_tiny())
         };
+        compared += requests.len();
         if differs(&requests) {
             let requests = shrink(requests, differs);
             let (redis, pontoon) = replies(&requests);
             panic!("PONTOON_SEED={seed}, {protocol:?}:\n{}", transcript(&requests, &redis, &pontoon));
         }
     }
+    println!("{compared} commands in {:.0?}", began.elapsed());
 }
 
 fn draw_sequence(generator: &mut Generator) -> Vec<Words> {

@@ -50,7 +50,7 @@ fn users() -> Vec<String> {
 }
 
 /// A request for each form of each command that Redis has. The keys are `k1`, `k2` and so on.
-fn requests() -> BTreeSet<String> {
+pub(crate) fn requests() -> BTreeSet<String> {
     let forms =
         Syntax::all().iter().filter(|syntax| !syntax.has_mark('!')).flat_map(|syntax| syntax.forms(2));
     let is_compared = |form: &Vec<&str>| {

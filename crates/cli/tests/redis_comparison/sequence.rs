@@ -73,11 +73,11 @@ fn has_odd_word_after_fields(request: &Words) -> bool {
     after.is_some_and(|word| word.len() > 100 || !word.iter().all(u8::is_ascii_graphic))
 }
 
-/// Whether a request or its script may give a field a deadline.
-fn expires_fields(request: &Words) -> bool {
+/// Whether a request or its script may call one of these commands.
+fn may_call(request: &Words, names: &[&str]) -> bool {
     let text =
         request.iter().take(2).map(|word| String::from_utf8_lossy(word).to_uppercase()).collect::<String>();
-    EXPIRING_FIELDS.iter().any(|name| text.contains(name))
+    names.iter().any(|name| text.contains(name))
 }
 
 /// Whether the command has forms that aren't compared, and the request is too long for the others.
@@ -91,14 +91,18 @@ fn may_be_excluded(request: &Words) -> bool {
 
 /// Compares the replies. `is_tiny` says that all collections have a few short members.
 pub(crate) fn are_alike(requests: &[Words], redis: &[Vec<u8>], pontoon: &[Vec<u8>], is_tiny: bool) -> bool {
-    let has_order = is_tiny && !requests.iter().any(expires_fields);
+    let calls = |names: &[&str]| requests.iter().any(|request| may_call(request, names));
+    // `SORT` converts a small sorted set of Redis to the form of a large one.
+    let (expires_fields, sorts) = (calls(&EXPIRING_FIELDS), calls(&["SORT"]));
+    let has_order =
+        |request| is_tiny && if is_one_of(request, &["ZSCAN"]) { !sorts } else { !expires_fields };
     let replies = requests.iter().zip(redis.iter().zip(pontoon));
     let mut replies =
         replies.take_while(|(request, (redis, pontoon))| !is_documented_difference(request, redis, pontoon));
     replies.all(|(request, (redis, pontoon))| match () {
         () if redis == pontoon => true,
         () if with_doubles_by_value(redis) == with_doubles_by_value(pontoon) => true,
-        () if has_order && is_one_of(request, &ORDERED_IF_SMALL) => false,
+        () if has_order(request) && is_one_of(request, &ORDERED_IF_SMALL) => false,
         () if is_unordered(request) => sorted_lines(redis) == sorted_lines(pontoon),
         () if is_one_of(request, &DELIVERIES) || claims(request) => {
             without_times(redis) == without_times(pontoon)

@@ -78,6 +78,20 @@ impl BlockedClients {
         self.count.load(Ordering::Relaxed)
     }
 
+    /// Number of keys that clients wait for, and of those among them that consumer groups wait for.
+    pub fn count_keys(&self) -> (usize, usize) {
+        let state = self.state.lock();
+        let (mut keys, mut of_groups) = ((0, None), (0, None));
+        // The queues of a key are neighbors.
+        for ((key, _), queue) in &state.queues {
+            let is_of_group = queue.clients.first().is_some_and(|first| state.clients[first].keeps_turn);
+            for (count, last) in [&mut keys].into_iter().chain(is_of_group.then_some(&mut of_groups)) {
+                *count += usize::from(last.replace(key) != Some(key));
+            }
+        }
+        (keys.0, of_groups.0)
+    }
+
     /// Adds a client to the queues of its sources. The client isn't idle until it calls
     /// [`BlockedClient::take_turn`].
     pub(crate) fn enter(self: &Arc<BlockedClients>, sources: &[Source], waker: Waker) -> BlockedClient {

@@ -31,7 +31,8 @@ pub(crate) const SPECS: &[Spec] = &[
         .summary("Finds the first 0 or 1: BITPOS key bit [start [end [BYTE | BIT]]]"),
     spec(36, "bitop", -4, WRITES, Keys::Range { first: 2, last: -1, step: 1 }, Stores("set"), bitop)
         .summary("Combines strings bit by bit: BITOP operator destination key..."),
-    spec(37, "bitfield", -2, WRITES, FIRST, Custom(access_of_bitfield, "setbit"), bitfield)
+    spec(37, "bitfield", -2, WRITES, FIRST, Varies(flags_of_bitfield, "setbit"), bitfield)
+        .changes(MODIFIES.union(KeyFlags::ACCESS))
         .summary("Reads and changes integers of any width within a string"),
     spec(38, "bitfield_ro", -2, READS.and(FAST), FIRST, Reads, bitfield_ro)
         .summary("Reads integers of any width within a string"),
@@ -412,7 +413,7 @@ fn parse_field_offset(text: &[u8], bits: u64) -> Result<u64, CommandError> {
 }
 
 /// `BITFIELD` needs the right to write only for `SET` and `INCRBY`.
-fn access_of_bitfield(args: &[Bytes]) -> [Access; 2] {
+fn flags_of_bitfield(args: &[Bytes]) -> KeyFlags {
     let writes = args[1..].iter().any(|word| matches!(&*Word::new(word), "set" | "incrby"));
-    [if writes { Access::BOTH } else { Access::READ }; 2]
+    if writes { MODIFIES | KeyFlags::ACCESS } else { REVEALS }
 }

@@ -35,6 +35,7 @@ pub(crate) const SPECS: &[Spec] = &[
         Writes("restore"),
         restore,
     )
+    .changes(REPLACES)
     .summary("Creates a key from the result of DUMP"),
 ];
 

@@ -23,7 +23,9 @@ const WRITES: Class = REMOVES.and(DENYOOM);
 pub(crate) const SPECS: &[Spec] = &[
     spec(128, "hset", -4, WRITES, FIRST, Writes("hset"), hset)
         .summary("Sets fields, and returns how many are new"),
-    spec(129, "hsetnx", 4, WRITES, FIRST, Writes("hset"), hsetnx).summary("Sets a field if it's missing"),
+    spec(129, "hsetnx", 4, WRITES, FIRST, Writes("hset"), hsetnx)
+        .changes(INSERTS)
+        .summary("Sets a field if it's missing"),
     spec(130, "hmset", -4, WRITES, FIRST, Writes("hset"), hmset).summary("Sets fields"),
     spec(131, "hget", 3, RETURNS.and(FAST), FIRST, Reads, hget).summary("Returns the value of a field"),
     spec(132, "hmget", -3, RETURNS.and(FAST), FIRST, Reads, hmget)
@@ -41,6 +43,7 @@ pub(crate) const SPECS: &[Spec] = &[
     spec(137, "hexists", 3, READS.and(FAST), FIRST, Inspects, hexists)
         .summary("Returns whether a field exists"),
     spec(138, "hdel", -3, REMOVES, FIRST, Writes("hdel"), hdel)
+        .changes(DELETES)
         .summary("Removes fields, and returns how many existed"),
     spec(139, "hincrby", 4, WRITES, FIRST, Updates("hincrby"), hincrby)
         .summary("Adds to the integer in a field"),
@@ -51,6 +54,7 @@ pub(crate) const SPECS: &[Spec] = &[
     spec(142, "hrandfield", -2, RETURNS, FIRST, Reads, hrandfield).summary("Returns random fields"),
     spec(143, "hscan", -3, RETURNS, FIRST, Reads, hscan).summary("Lists fields and values step by step"),
     spec(144, "hgetdel", -5, REMOVES.and(RETURNS_VALUES), FIRST, Updates("hdel"), hgetdel)
+        .changes(DELETES)
         .summary("Removes fields, and returns their values"),
 ];
 

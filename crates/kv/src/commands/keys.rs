@@ -24,17 +24,21 @@ const WRITES: Class = class(&[WRITE]).of(Categories::KEYSPACE);
 
 pub(crate) const SPECS: &[Spec] = &[
     spec(48, "del", -2, WRITES, ALL, Writes(BY_FUNCTION), del)
+        .changes(DROPS)
         .summary("Removes keys and returns their number"),
     spec(49, "exists", -2, READS.and(FAST), ALL, Inspects, exists)
         .summary("Returns how many of the keys exist"),
     spec(50, "unlink", -2, WRITES.and(FAST), ALL, Writes(BY_FUNCTION), del)
+        .changes(DROPS)
         .summary("Removes keys, as DEL does"),
     spec(51, "touch", -2, READS.and(FAST), ALL, Inspects, exists)
         .summary("Returns how many of the keys exist"),
     spec(52, "type", 2, READS.and(FAST), FIRST, Inspects, type_of).summary("Returns the type of a key"),
     spec(53, "rename", 3, WRITES, FIRST_TWO, Moves(BY_FUNCTION), rename)
+        .changes(REPLACES)
         .summary("Renames a key, and replaces the other"),
     spec(54, "renamenx", 3, WRITES.and(FAST), FIRST_TWO, Moves(BY_FUNCTION), renamenx)
+        .changes(CREATES)
         .summary("Renames a key if no other has the new name"),
     spec(55, "copy", -3, WRITES.and(DENYOOM), FIRST_TWO, Copies("copy_to"), copy).summary("Copies a key"),
     spec(56, "move", 3, WRITES.and(FAST), FIRST, Updates(BY_FUNCTION), move_key)

@@ -19,16 +19,22 @@ const POPS: Class = REMOVES.and(RETURNS_VALUES);
 
 pub(crate) const SPECS: &[Spec] = &[
     spec(160, "lpush", -3, WRITES.and(FAST), FIRST, Writes("lpush"), |call| push(call, End::Left, true))
+        .changes(INSERTS)
         .summary("Adds elements at the start of a list"),
     spec(161, "rpush", -3, WRITES.and(FAST), FIRST, Writes("rpush"), |call| push(call, End::Right, true))
+        .changes(INSERTS)
         .summary("Adds elements at the end of a list"),
     spec(162, "lpushx", -3, WRITES.and(FAST), FIRST, Writes("lpush"), |call| push(call, End::Left, false))
+        .changes(INSERTS)
         .summary("Adds elements at the start of a list that exists"),
     spec(163, "rpushx", -3, WRITES.and(FAST), FIRST, Writes("rpush"), |call| push(call, End::Right, false))
+        .changes(INSERTS)
         .summary("Adds elements at the end of a list that exists"),
     spec(164, "lpop", -2, POPS.and(FAST), FIRST, Updates(BY_FUNCTION), |call| pop(call, End::Left))
+        .changes(DELETES)
         .summary("Removes and returns the first elements"),
     spec(165, "rpop", -2, POPS.and(FAST), FIRST, Updates(BY_FUNCTION), |call| pop(call, End::Right))
+        .changes(DELETES)
         .summary("Removes and returns the last elements"),
     spec(166, "llen", 2, READS.and(FAST), FIRST, Inspects, llen).summary("Returns the length of a list"),
     spec(167, "lindex", 3, READS.and(RETURNS_VALUES), FIRST, Reads, lindex)
@@ -37,18 +43,25 @@ pub(crate) const SPECS: &[Spec] = &[
     spec(169, "lrange", 4, READS.and(RETURNS_VALUES), FIRST, Reads, lrange)
         .summary("Returns a part of a list"),
     spec(170, "ltrim", 4, REMOVES, FIRST, Writes("ltrim"), ltrim)
+        .changes(DELETES)
         .summary("Removes all elements outside of a range"),
-    spec(171, "lrem", 4, REMOVES, FIRST, Writes("lrem"), lrem).summary("Removes elements by their value"),
+    spec(171, "lrem", 4, REMOVES, FIRST, Writes("lrem"), lrem)
+        .changes(DELETES)
+        .summary("Removes elements by their value"),
     spec(172, "linsert", 5, WRITES, FIRST, Writes("linsert"), linsert)
+        .changes(INSERTS)
         .summary("Inserts an element before or after another"),
     spec(173, "lpos", -3, READS, FIRST, Reads, lpos).summary("Returns the index of an element"),
     spec(174, "lmove", 5, WRITES.and(RETURNS_VALUES), FIRST_TWO, Moves(BY_FUNCTION), lmove)
+        .changes(INSERTS)
         .summary("Moves an element from an end of a list to an end of another"),
     spec(175, "rpoplpush", 3, WRITES.and(RETURNS_VALUES), FIRST_TWO, Moves(BY_FUNCTION), rpoplpush)
+        .changes(INSERTS)
         .summary("Moves the last element of a list to the start of another"),
     spec(176, "lmpop", -4, POPS, Keys::Counted(1), Updates(BY_FUNCTION), |call| {
         pop_counted(call, call.args())
     })
+    .changes(DELETES)
     .summary("Removes and returns elements of the first list that has some"),
 ];
 

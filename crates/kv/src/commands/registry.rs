@@ -32,6 +32,8 @@
 //!   because replicas would refuse old log entries. `READONLY` commands are executed without a log
 //!   entry. Commands whose replies contain stored values also have the flag `RETURNS_VALUES`.
 //! - **[`Effect`]**: the rights that a user needs to the keys, and the name of the keyspace event.
+//!   A write that only adds, removes or replaces says so with `.changes(INSERTS)` or the like, for
+//!   its [`KeySpec`].
 //! - **Subcommands**: a `container` lists their specs: see [`CommandTree`].
 //! - **Feature level**: a command that is new since the last release has `.since(level)`.
 //!   [`crate::store::feature_level`] says which level.

@@ -112,7 +112,11 @@ fn bounds(call: &Call) -> Bounds {
 
 /// Loads a library, and returns the functions that it registers.
 pub(super) fn load_library(call: &mut Call, text: &[u8]) -> Result<Rc<[Function]>, Failure> {
-    prepare(call, |interpreter, bounds| interpreter.functions(text, bounds))
+    const TIMEOUT: &str = "ERR not executed: FUNCTION LOAD timeout: do the work inside of the functions";
+    prepare(call, |interpreter, bounds| match interpreter.functions(text, bounds) {
+        Err(ScriptFailure::Exceeded(Bound::Cost)) => Err(ScriptFailure::Error(TIMEOUT.into())),
+        result => result,
+    })
 }
 
 /// Compiles a script or a library. Fails if the text is invalid.

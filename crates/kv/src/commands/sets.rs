@@ -26,8 +26,10 @@ const RETURNS: Class = READS.and(RETURNS_VALUES);
 
 pub(crate) const SPECS: &[Spec] = &[
     spec(192, "sadd", -3, STORES.and(FAST), FIRST, Writes("sadd"), sadd)
+        .changes(INSERTS)
         .summary("Adds members, and returns how many are new"),
     spec(193, "srem", -3, REMOVES, FIRST, Writes("srem"), srem)
+        .changes(DELETES)
         .summary("Removes members, and returns how many existed"),
     spec(194, "sismember", 3, READS.and(FAST), FIRST, Inspects, sismember)
         .summary("Returns whether a member exists"),
@@ -36,9 +38,11 @@ pub(crate) const SPECS: &[Spec] = &[
     spec(196, "scard", 2, READS.and(FAST), FIRST, Inspects, scard).summary("Returns the number of members"),
     spec(197, "smembers", 2, RETURNS, FIRST, Reads, smembers).summary("Returns all members"),
     spec(198, "spop", -2, REMOVES.and(RETURNS_VALUES), FIRST, Updates("spop"), spop)
+        .changes(DELETES)
         .summary("Removes and returns random members"),
     spec(199, "srandmember", -2, RETURNS, FIRST, Reads, srandmember).summary("Returns random members"),
     spec(200, "smove", 4, REMOVES, FIRST_TWO, Moves(BY_FUNCTION), smove)
+        .changes(INSERTS)
         .summary("Moves a member to another set"),
     spec(201, "sinter", -2, RETURNS, ALL, Reads, |call| combined(call, Combine::Intersection))
         .summary("Returns the members that all sets have"),

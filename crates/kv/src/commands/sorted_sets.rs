@@ -29,6 +29,7 @@ pub(crate) const SPECS: &[Spec] = &[
     spec(225, "zincrby", 4, STORES.and(FAST), FIRST, Updates(BY_FUNCTION), zincrby)
         .summary("Adds to a score"),
     spec(226, "zrem", -3, REMOVES.and(FAST), FIRST, Writes("zrem"), zrem)
+        .changes(DELETES)
         .summary("Removes members, and returns how many existed"),
     spec(227, "zcard", 2, READS.and(FAST), FIRST, Inspects, zcard).summary("Returns the number of members"),
     spec(228, "zscore", 3, READS.and(FAST), FIRST, Reads, zscore).summary("Returns the score of a member"),
@@ -41,14 +42,17 @@ pub(crate) const SPECS: &[Spec] = &[
     spec(232, "zpopmin", -2, POPS.and(FAST), FIRST, Updates(BY_FUNCTION), |call| {
         pop(call, Direction::Forward)
     })
+    .changes(DELETES)
     .summary("Removes and returns the members with the lowest scores"),
     spec(233, "zpopmax", -2, POPS.and(FAST), FIRST, Updates(BY_FUNCTION), |call| {
         pop(call, Direction::Backward)
     })
+    .changes(DELETES)
     .summary("Removes and returns the members with the highest scores"),
     spec(234, "zmpop", -4, POPS, Keys::Counted(1), Updates(BY_FUNCTION), |call| {
         pop_counted(call, call.args())
     })
+    .changes(DELETES)
     .summary("Removes and returns members of the first sorted set that has some"),
     spec(235, "zrandmember", -2, RETURNS, FIRST, Reads, zrandmember).summary("Returns random members"),
     spec(236, "zscan", -3, RETURNS, FIRST, Reads, zscan).summary("Lists members and scores step by step"),

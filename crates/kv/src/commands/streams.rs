@@ -35,8 +35,12 @@ pub(crate) const SPECS: &[Spec] = &[
         .summary("Returns entries by id"),
     spec(275, "xrevrange", -4, RETURNS, FIRST, Reads, |call| range(call, Direction::Backward))
         .summary("Returns entries by id, from the last"),
-    spec(276, "xdel", -3, WRITES.and(FAST), FIRST, Writes("xdel"), xdel).summary("Removes entries by id"),
-    spec(277, "xtrim", -4, WRITES, FIRST, Writes("xtrim"), xtrim).summary("Removes the oldest entries"),
+    spec(276, "xdel", -3, WRITES.and(FAST), FIRST, Writes("xdel"), xdel)
+        .changes(DELETES)
+        .summary("Removes entries by id"),
+    spec(277, "xtrim", -4, WRITES, FIRST, Writes("xtrim"), xtrim)
+        .changes(DELETES)
+        .summary("Removes the oldest entries"),
     spec(278, "xsetid", -3, WRITES.and(DENYOOM).and(FAST), FIRST, Writes("xsetid"), xsetid)
         .summary("Sets the id that new entries must exceed"),
     spec(279, "xread", -4, RETURNS, Keys::Streams, Reads, reads::xread)
@@ -62,14 +66,17 @@ pub(crate) const SPECS: &[Spec] = &[
         Writes(BY_FUNCTION),
         claims::xautoclaim,
     )
+    .changes(DELETES)
     .summary("Gives entries that have been pending for long to another consumer"),
     container(286, "xinfo", READS, info::XINFO)
         .summary("Describes a stream: XINFO STREAM | GROUPS | CONSUMERS"),
     XLASTID,
     XREADY,
     spec(289, "xdelex", -5, WRITES.and(FAST), FIRST, Writes("xdel"), removals::xdelex)
+        .changes(DELETES)
         .summary("Removes entries by id, with regard to the groups that need them"),
     spec(290, "xackdel", -6, WRITES.and(FAST), FIRST, Writes("xdel"), removals::xackdel)
+        .changes(MODIFIES.union(DELETES))
         .summary("Acknowledges entries, and removes them"),
     spec(291, "xnack", -7, WRITES.and(FAST), FIRST, Writes(BY_FUNCTION), claims::xnack)
         .summary("Releases pending entries, so that any consumer can claim them at once"),

@@ -28,15 +28,19 @@ const TAKES: Class = REMOVES.and(RETURNS_VALUES);
 
 pub(crate) const SPECS: &[Spec] = &[
     spec(1, "get", 2, READS.and(FAST).and(RETURNS_VALUES), FIRST, Reads, get).summary("Returns a value"),
-    spec(2, "set", -3, WRITES.and(RETURNS_VALUES).and(OVERWRITES), FIRST, Custom(access_of_set, "set"), set)
+    spec(2, "set", -3, WRITES.and(RETURNS_VALUES).and(OVERWRITES), FIRST, Varies(flags_of_set, "set"), set)
+        .changes(MODIFIES.union(KeyFlags::ACCESS))
         .summary("Sets a value, on conditions and with a deadline if you like"),
     spec(3, "append", 3, WRITES.and(FAST), FIRST, Writes("append"), append)
+        .changes(INSERTS)
         .summary("Appends to a value, or creates it, and returns its length"),
     spec(4, "strlen", 2, READS.and(FAST), FIRST, Inspects, strlen)
         .summary("Returns the length of a value in bytes"),
     spec(5, "mget", -2, READS.and(FAST).and(RETURNS_VALUES), ALL, Reads, mget)
         .summary("Returns several values"),
-    spec(6, "mset", -3, WRITES, PAIRS, Writes("set"), mset).summary("Sets several keys atomically"),
+    spec(6, "mset", -3, WRITES, PAIRS, Writes("set"), mset)
+        .changes(REPLACES)
+        .summary("Sets several keys atomically"),
     spec(7, "incr", 2, WRITES.and(FAST), FIRST, Updates("incrby"), |call| add(call, 1))
         .summary("Adds 1 to an integer"),
     spec(8, "decr", 2, WRITES.and(FAST), FIRST, Updates("incrby"), |call| add(call, -1))
@@ -45,10 +49,12 @@ pub(crate) const SPECS: &[Spec] = &[
     spec(10, "decrby", 3, WRITES.and(FAST), FIRST, Updates("incrby"), decrby)
         .summary("Subtracts from an integer"),
     spec(11, "setnx", 3, WRITES.and(FAST), FIRST, Writes("set"), setnx)
+        .changes(CREATES)
         .summary("Sets a value if the key is missing"),
     spec(12, "getset", 3, WRITES.and(FAST).and(RETURNS_VALUES), FIRST, Updates("set"), getset)
         .summary("Sets a value and returns the old one"),
     spec(13, "getdel", 2, TAKES, FIRST, Updates(BY_FUNCTION), getdel)
+        .changes(DELETES)
         .summary("Removes a key and returns its value"),
     spec(14, "getrange", 4, READS, FIRST, Reads, getrange).summary("Returns a part of a value"),
     spec(15, "substr", 4, READS, FIRST, Reads, getrange)
@@ -58,21 +64,27 @@ pub(crate) const SPECS: &[Spec] = &[
     spec(17, "incrbyfloat", 3, WRITES.and(FAST), FIRST, Updates("incrbyfloat"), incrbyfloat)
         .summary("Adds to a decimal number"),
     spec(18, "msetnx", -3, WRITES, PAIRS, Writes("set"), msetnx)
+        .changes(CREATES)
         .summary("Sets several keys if all of them are missing"),
     spec(19, "lcs", -3, READS, FIRST_TWO, Reads, lcs)
         .summary("Finds the longest common subsequence of two values"),
     spec(20, "setex", 4, WRITES, FIRST, Writes("set"), |call| set_for(call, "ex"))
+        .changes(REPLACES)
         .summary("Sets a value that expires in seconds"),
     spec(21, "psetex", 4, WRITES, FIRST, Writes("set"), |call| set_for(call, "px"))
+        .changes(REPLACES)
         .summary("Sets a value that expires in milliseconds"),
     spec(22, "getex", -2, TAKES, FIRST, Updates(BY_FUNCTION), getex)
         .summary("Returns a value and changes when it expires"),
-    spec(23, "delex", -2, REMOVES, FIRST, Writes(BY_FUNCTION), delex)
+    spec(23, "delex", -2, REMOVES, FIRST, Varies(flags_of_delex, BY_FUNCTION), delex)
+        .changes(DELETES)
         .summary("Removes a key, on a condition about its value if you like"),
     spec(24, "delifeq", 3, REMOVES, FIRST, Writes(BY_FUNCTION), delifeq)
+        .changes(DELETES)
         .summary("Removes a key if it has this value"),
     spec(25, "digest", 2, READS.and(FAST), FIRST, Reads, digest).summary("Returns the hash of a value"),
     spec(26, "msetex", -4, WRITES, Keys::CountedPairs, Writes("set"), msetex)
+        .changes(REPLACES)
         .summary("Sets several keys atomically, on a condition and with a deadline if you like"),
     spec(27, "increx", -2, WRITES.and(FAST), FIRST, Updates(BY_FUNCTION), increx)
         .summary("Adds to a number within bounds, and changes when it expires"),
@@ -385,7 +397,15 @@ fn add(call: &mut Call, delta: i64) -> Result<Reply, Failure> {
 }
 
 /// `SET` needs the right to read only for its option `GET`.
-fn access_of_set(args: &[Bytes]) -> [Access; 2] {
-    let reads = args[2..].iter().any(|option| option.eq_ignore_ascii_case(b"get"));
-    [if reads { Access::BOTH } else { Access::WRITE }; 2]
+fn flags_of_set(args: &[Bytes]) -> KeyFlags {
+    let has = |name: &str| args[2..].iter().any(|option| option.eq_ignore_ascii_case(name.as_bytes()));
+    match () {
+        () if has("get") => MODIFIES | KeyFlags::ACCESS,
+        () if ["ifeq", "ifne", "ifdeq", "ifdne"].into_iter().any(has) => MODIFIES,
+        () => REPLACES,
+    }
+}
+
+fn flags_of_delex(args: &[Bytes]) -> KeyFlags {
+    if args.len() > 1 { DELETES } else { DROPS }
 }

@@ -5,6 +5,7 @@ use bytes::BufMut;
 use crate::{
     ClusterTime, Database, DecodeError, Reader, StoreError,
     codec::{Decoder, Encoding, put_varint},
+    data::record::Value,
     store::layout::{COUNTS, SYSTEM, damaged},
 };
 
@@ -16,6 +17,8 @@ pub(crate) struct Counts {
     pub(crate) expires: u64,
     /// Sum of all deadlines, for their average.
     pub(crate) deadlines_ms: u128,
+    /// Hashes in which a field has a deadline.
+    pub(crate) expiring_hashes: u64,
 }
 
 impl Counts {
@@ -28,9 +31,12 @@ impl Counts {
         Counts::decode(record).map_err(|error| damaged("the count of keys", error))
     }
 
-    /// Counts a key with this deadline: once more if `sign` is 1, and once less if it's -1. Counts
-    /// saturate, because a damaged head record can have lost its deadline.
-    pub(crate) fn add(&mut self, sign: i64, deadline: Option<ClusterTime>) {
+    /// Counts a key: once more if `sign` is 1, and once less if it's -1. Counts saturate, because a
+    /// damaged head record can have lost its deadlines.
+    pub(crate) fn add(&mut self, sign: i64, deadline: Option<ClusterTime>, value: &Value) {
+        if value.field_deadlines().is_some() {
+            self.expiring_hashes = self.expiring_hashes.saturating_add_signed(sign);
+        }
         self.keys = self.keys.saturating_add_signed(sign);
         if let Some(deadline) = deadline {
             self.expires = self.expires.saturating_add_signed(sign);
@@ -49,10 +55,12 @@ impl Encoding for Counts {
         put_varint(out, self.keys);
         put_varint(out, self.expires);
         out.put_u128_le(self.deadlines_ms);
+        put_varint(out, self.expiring_hashes);
     }
 
     fn read(from: &mut Decoder) -> Result<Counts, DecodeError> {
         let (keys, expires) = (from.varint()?, from.varint()?);
-        Ok(Counts { keys, expires, deadlines_ms: u128::from_le_bytes(from.array()?) })
+        let deadlines_ms = u128::from_le_bytes(from.array()?);
+        Ok(Counts { keys, expires, deadlines_ms, expiring_hashes: from.varint()? })
     }
 }

@@ -20,7 +20,7 @@ pub use self::{
     rules::{RuleError, hash_passwords},
     users::{UserChange, Users},
 };
-use super::spec::{Access, BATCH, Effect, KEY_PATTERNS, NO_AUTH, Spec};
+use super::spec::{Access, BATCH, Effect, KEY_PATTERNS, KeyFlags, NO_AUTH, Spec};
 use crate::{
     Command, Index,
     redis::glob::{matches, matches_counting},
@@ -45,7 +45,7 @@ pub struct User {
     keys: Vec<KeyPattern>,
     channels: Vec<Bytes>,
     /// Rules that permit or forbid commands. The last rule that matches a command decides. The
-    /// first rule matches all commands. The second rule, if any, is an exception to the first.
+    /// first rule matches all commands.
     commands: Vec<CommandRule>,
 }
 
@@ -188,7 +188,7 @@ impl User {
         if !self.may_run(spec, args) {
             return Err(Denied::Command { user: self.name.clone(), command: spec.name });
         }
-        let [first, others] = spec.effect.access(args);
+        let [first, others] = spec.key_flags(args).map(KeyFlags::rights);
         for (number, key) in spec.named_keys(args).enumerate() {
             let needed = if number == 0 { first } else { others };
             let usable = self.keys.iter().filter(|own| own.access.contains(needed));

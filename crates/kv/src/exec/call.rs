@@ -36,6 +36,9 @@ use crate::{
 const SCAN_STEPS: u64 = 1 << 12;
 /// Steps of a scan that goes on where the last one stopped. Such scans skip each record only once.
 const CONTINUED_SCAN_STEPS: u64 = 8;
+/// A scan that finds a key which may have just expired is repeated in the log, unless it has more
+/// steps than this. A longer one would hold up the writes.
+const LOGGED_SCAN_STEPS_MAX: u64 = SCAN_STEPS + 10_000;
 
 /// A command that is being executed: its arguments, and the state that it reads and changes.
 ///
@@ -356,8 +359,8 @@ impl<'a, 's> Call<'a, 's> {
         Ok(Counts::load(self.reader(), self.database())?.keys)
     }
 
-    /// Visits the keys of a database in scan order until `visit` returns false. Includes keys that
-    /// may have just expired.
+    /// Visits the keys of a database in scan order until `visit` returns false. Only a scan of more
+    /// than [`LOGGED_SCAN_STEPS_MAX`] steps includes keys that may have just expired.
     pub(crate) fn scan(
         &mut self,
         database: Database,
@@ -380,19 +383,23 @@ impl<'a, 's> Call<'a, 's> {
     ) -> Result<(), Failure> {
         let goes_on = self.budget.scanned.is_some_and(|(last, end)| last == database && end <= from);
         let mut steps = if goes_on { CONTINUED_SCAN_STEPS } else { SCAN_STEPS };
-        let (steps_left, mut stopped) = (self.steps_left(), None);
+        let (steps_left, mut stopped, mut is_undecided) = (self.steps_left(), None, false);
         scan_heads(self.reader(), database, from, &mut |store_key, record| {
             steps += 1;
             if steps > steps_left {
                 return false;
             }
             let (head, tail) = Head::of_scan(&store_key, record);
-            let is_gone = matches!(self.exists(database, &head), Ok(false));
-            let key = (!is_gone).then(|| (user_key(&store_key, &tail), head));
+            let exists = self.exists(database, &head);
+            is_undecided |= exists.is_err();
+            let key = exists.unwrap_or(true).then(|| (user_key(&store_key, &tail), head));
             let position = position_of(&store_key);
             stopped = (!visit(position, key)).then_some((database, position));
             stopped.is_none()
         })?;
+        if is_undecided && steps <= LOGGED_SCAN_STEPS_MAX {
+            return Err(Failure::Undecided);
+        }
         self.budget.scanned = stopped;
         self.spend(steps)
     }

@@ -11,6 +11,8 @@ pub struct Keyspace {
     pub expires: u64,
     /// Average remaining time to live in milliseconds, of keys that have a time to live.
     pub average_ttl_ms: u64,
+    /// Hashes in which a field has a time to live.
+    pub expiring_hashes: u64,
 }
 
 /// Reads the key counts of all databases: one record for each. An expired key counts until the
@@ -18,18 +20,20 @@ pub struct Keyspace {
 ///
 /// # Errors
 ///
-/// If the store fails, or a count is damaged.
-///
-/// # Errors
-///
 /// The reader fails or abandons the read, or a record is malformed.
 pub fn keyspaces(reader: &dyn Reader, context: &ReadContext) -> Result<Vec<Keyspace>, StoreError> {
     let mut keyspaces = Vec::new();
     for database in Database::all() {
-        let Counts { keys, expires, deadlines_ms } = Counts::load(reader, database)?;
+        let Counts { keys, expires, deadlines_ms, expiring_hashes } = Counts::load(reader, database)?;
         let average_ttl_ms =
             ((deadlines_ms / u128::from(expires.max(1))) as u64).saturating_sub(context.now.0);
-        keyspaces.extend((keys > 0).then_some(Keyspace { database, keys, expires, average_ttl_ms }));
+        keyspaces.extend((keys > 0).then_some(Keyspace {
+            database,
+            keys,
+            expires,
+            average_ttl_ms,
+            expiring_hashes,
+        }));
     }
     Ok(keyspaces)
 }

@@ -4,6 +4,7 @@
 mod class;
 mod effect;
 mod key_arguments;
+mod key_specs;
 mod tree;
 
 use std::fmt;
@@ -14,6 +15,7 @@ pub use self::{
     class::*,
     effect::{Access, BY_FUNCTION, Effect, Effect::*},
     key_arguments::*,
+    key_specs::*,
     tree::CommandTree,
 };
 use super::{blocking::BlockingCall, call::Call};
@@ -39,6 +41,8 @@ pub struct Spec {
     class: Class,
     pub keys: Keys,
     pub(crate) effect: Effect,
+    /// How the effect changes a key that it writes.
+    change: KeyFlags,
     /// The feature level that introduced the command. Below this level, the command doesn't exist.
     pub since: FeatureLevel,
     /// Description for `COMMAND DOCS`, in one sentence.
@@ -62,7 +66,21 @@ pub(crate) const fn spec(
 ) -> Spec {
     let class = if matches!(keys, Keys::Range { .. } | Keys::Any) { class } else { class.and(MOVABLEKEYS) };
     let (since, summary, arguments, subcommands, block) = (FeatureLevel::FIRST, "", "", &[], None);
-    Spec { number, name, arity, class, keys, effect, since, summary, arguments, subcommands, function, block }
+    Spec {
+        number,
+        name,
+        arity,
+        class,
+        keys,
+        effect,
+        change: MODIFIES,
+        since,
+        summary,
+        arguments,
+        subcommands,
+        function,
+        block,
+    }
 }
 
 /// Describes a command of the state machine that only has subcommands.
@@ -94,6 +112,11 @@ impl Spec {
     /// Names the keys or channels of a command that a server answers.
     pub const fn on(self, keys: Keys, effect: Effect) -> Spec {
         Spec { keys, effect, ..self }
+    }
+
+    /// Says how the command changes a key that it writes, such as [`INSERTS`].
+    pub(crate) const fn changes(self, change: KeyFlags) -> Spec {
+        Spec { change, ..self }
     }
 
     /// Lets a server wait until there's data for the command.

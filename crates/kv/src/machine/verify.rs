@@ -73,7 +73,7 @@ pub fn find_damage(reader: &dyn Reader) -> Result<Findings, StoreError> {
     let (mut by_key, mut counts) = (BTreeMap::new(), [Counts::default(); Database::COUNT as usize]);
     scan_heads(reader, |key, head, _| {
         if head.revision >= databases[database_of(key)].at {
-            counts[usize::from(database_of(key).number())].add(1, head.deadline);
+            counts[usize::from(database_of(key).number())].add(1, head.deadline, &head.value);
         }
         let is_late = head.value.field_deadlines().is_some_and(|fields| {
             head.wake.is_none_or(|wake| wake.0 > fields.first.0.max(applied.clock.0 + 1))

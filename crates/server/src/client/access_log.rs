@@ -17,7 +17,6 @@ use tokio::time::Instant;
 use super::{command::Reject, state::ConnectionState};
 use crate::net::log_throttle::LogThrottle;
 
-const ENTRIES_MAX: usize = 128;
 /// Maximum length of a recorded key or name, in bytes. Longer ones are truncated.
 const OBJECT_BYTES_MAX: usize = 256;
 /// Equal refusals share an entry if no more than this time passes between them.
@@ -113,6 +112,7 @@ impl AccessLog {
         let (at, updated_ms) = (Instant::now(), UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as i64);
         state.publish(at, state.input_bytes);
         let client = state.client.line().trim_end().to_string();
+        let len_max = state.service.adjustable.access_log_len_max();
         let mut entries = self.entries.lock();
         let is_same = |entry: &Entry| entry.refusal == refusal && at - entry.at <= GROUPING_TIME;
         let earlier = entries.iter().position(is_same).and_then(|position| entries.remove(position));
@@ -121,7 +121,7 @@ impl AccessLog {
             None => (self.next_entry_id.fetch_add(1, Ordering::Relaxed), 1, updated_ms),
         };
         entries.push_front(Entry { refusal, id, count, created_ms, updated_ms, at, client });
-        entries.truncate(ENTRIES_MAX);
+        entries.truncate(len_max);
     }
 
     pub(crate) fn reset(&self) {

@@ -58,6 +58,7 @@ pub(crate) struct Activity {
     pub(crate) protocol: Protocol,
     /// Number of commands since `MULTI`, and their size in bytes.
     pub(crate) queued: Option<(usize, u64)>,
+    pub(crate) watched_keys: usize,
     /// Numbers of channels, patterns and shard channels.
     pub(crate) subscriptions: [usize; 3],
     pub(crate) is_monitor: bool,
@@ -90,6 +91,7 @@ impl Clients {
             database: Database::FIRST,
             protocol: Protocol::Resp2,
             queued: None,
+            watched_keys: 0,
             subscriptions: [0; 3],
             is_monitor: false,
             input_bytes: 0,
@@ -160,6 +162,10 @@ impl ClientInfo {
         self.activity.lock().subscriptions != [0; 3]
     }
 
+    pub(crate) fn watched_keys(&self) -> usize {
+        self.activity.lock().watched_keys
+    }
+
     pub(crate) fn endpoint(&self) -> Option<Endpoint> {
         self.activity.lock().endpoint
     }
@@ -198,7 +204,7 @@ impl ClientInfo {
         };
         format!(
             "id={} addr={} laddr={} fd={} name={} age={} idle={} flags={} db={database} sub={channels} psub={patterns} ssub={shard_channels} \
-             multi={} qbuf={input_bytes} qbuf-free=0 argv-mem={input_bytes} multi-mem={} rbs=0 rbp=0 obl=0 oll=0 \
+             multi={} watch={} qbuf={input_bytes} qbuf-free=0 argv-mem={input_bytes} multi-mem={} rbs=0 rbp=0 obl=0 oll=0 \
              omem=0 tot-mem={memory_bytes} events=r cmd={command} user={} redir=-1 resp={resp} lib-name={} \
              lib-ver={}\n",
             self.id,
@@ -210,6 +216,7 @@ impl ClientInfo {
             at.elapsed().as_secs(),
             self.flags(&activity),
             queued.map_or(-1, |(commands, _)| commands as i64),
+            activity.watched_keys,
             queued.map_or(0, |(_, bytes)| bytes),
             text(&labels.user),
             text(&labels.library),

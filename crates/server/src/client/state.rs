@@ -257,6 +257,7 @@ impl ConnectionState {
             database: self.database,
             protocol: self.protocol,
             queued: self.transaction.queued(),
+            watched_keys: self.transaction.watched_keys(),
             subscriptions: self.subscription.as_ref().map_or([0; 3], Subscription::counts),
             is_monitor: self.monitor.is_some(),
             input_bytes: self.input_bytes,

@@ -44,12 +44,15 @@ pub(crate) const SPECS: &[Spec] = &[
     })
     .summary("Returns members by their bytes, from the last, if all scores are equal"),
     spec(246, "zremrangebyrank", 4, REMOVES, FIRST, Writes("zremrangebyrank"), |call| remove(call, By::Rank))
+        .changes(DELETES)
         .summary("Removes members by rank"),
     spec(247, "zremrangebyscore", 4, REMOVES, FIRST, Writes("zremrangebyscore"), |call| {
         remove(call, By::Score)
     })
+    .changes(DELETES)
     .summary("Removes members by score"),
     spec(248, "zremrangebylex", 4, REMOVES, FIRST, Writes("zremrangebylex"), |call| remove(call, By::Bytes))
+        .changes(DELETES)
         .summary("Removes members by their bytes, if all scores are equal"),
 ];
 

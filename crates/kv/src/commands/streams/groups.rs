@@ -25,15 +25,19 @@ const NO_STREAM: CommandError = CommandError::new(
 pub(super) const XGROUP: &[Spec] = &[
     spec(281, "xgroup|create", -5, WRITES.and(DENYOOM), SECOND, Writes("xgroup-create"), create)
         .takes("<key> <group> <id>|$ [MKSTREAM] [ENTRIESREAD <count>]")
+        .changes(INSERTS)
         .summary("Creates a group that gets the entries after this id"),
     spec(281, "xgroup|createconsumer", 5, WRITES.and(DENYOOM), SECOND, Writes(BY_FUNCTION), create_consumer)
         .takes("<key> <group> <consumer>")
+        .changes(INSERTS)
         .summary("Creates a consumer"),
     spec(281, "xgroup|delconsumer", 5, WRITES, SECOND, Writes("xgroup-delconsumer"), remove_consumer)
         .takes("<key> <group> <consumer>")
+        .changes(DELETES)
         .summary("Removes a consumer and its pending entries"),
     spec(281, "xgroup|destroy", 4, WRITES, SECOND, Writes("xgroup-destroy"), destroy)
         .takes("<key> <group>")
+        .changes(DELETES)
         .summary("Removes a group"),
     help(281, "xgroup|help", READS),
     spec(281, "xgroup|setid", -5, WRITES, SECOND, Writes("xgroup-setid"), set_id)

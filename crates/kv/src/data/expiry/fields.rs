@@ -36,8 +36,9 @@ pub(super) fn reap(
     match result {
         Ok(collection) => {
             state.close_savepoint();
-            let head =
-                Head { revision: state.current_revision(), value: Value::Collection(collection), ..head };
+            let value = Value::Collection(collection);
+            state.recount(database, Some(&head), head.deadline, &value)?;
+            let head = Head { revision: state.current_revision(), value, ..head };
             let due = state.due(head.deadline, &head.value);
             state.postpone(store_key, key, head, due);
             state.notify(database, key, "hexpired");

@@ -40,13 +40,8 @@ impl Overlay<'_> {
         value: Value,
         deadline: Option<ClusterTime>,
     ) -> Result<(), StoreError> {
-        if old.is_none_or(|old| old.deadline != deadline) {
-            self.deadlines_set += u64::from(deadline.is_some());
-            self.count(database_of(&store_key), |counts| {
-                old.inspect(|old| counts.add(-1, old.deadline));
-                counts.add(1, deadline);
-            })?;
-        }
+        self.deadlines_set += u64::from(deadline.is_some() && old.is_none_or(|old| old.deadline != deadline));
+        self.recount(database_of(&store_key), old, deadline, &value)?;
         // A later deadline keeps the expiry record, because many keys get one with each request.
         let due = self.due(deadline, &value);
         let wake = match old.and_then(|old| old.wake.filter(|_| !old.is_damaged)) {
@@ -96,7 +91,7 @@ impl Overlay<'_> {
     pub(crate) fn unlink(&mut self, store_key: Bytes, old: &Head) -> Result<(), StoreError> {
         let database = database_of(&store_key);
         if old.revision >= self.databases[database].at {
-            self.count(database, |counts| counts.add(-1, old.deadline))?;
+            self.count(database, |counts| counts.add(-1, old.deadline, &old.value))?;
         }
         let revision = match old.revision {
             Revision::UNKNOWN => self.revision(),
@@ -110,6 +105,24 @@ impl Overlay<'_> {
         self.move_expiry(&store_key, Some(old), None);
         self.put(store_key, None);
         Ok(())
+    }
+
+    /// Counts a key with a new deadline and value in place of `old`.
+    pub(crate) fn recount(
+        &mut self,
+        database: Database,
+        old: Option<&Head>,
+        deadline: Option<ClusterTime>,
+        value: &Value,
+    ) -> Result<(), StoreError> {
+        let has_fields = |value: &Value| value.field_deadlines().is_some();
+        if old.is_some_and(|old| old.deadline == deadline && has_fields(&old.value) == has_fields(value)) {
+            return Ok(());
+        }
+        self.count(database, |counts| {
+            old.inspect(|old| counts.add(-1, old.deadline, &old.value));
+            counts.add(1, deadline, value);
+        })
     }
 
     /// Changes the counts of a database. That costs no step: the batch has the record only once.

@@ -183,9 +183,7 @@ impl User {
     }
 
     pub(super) fn is_unrestricted(&self) -> bool {
-        matches!(self.commands[..], [CommandRule { permits: true, commands: Commands::All }])
-            && self.has_all_keys()
-            && self.has_all_channels()
+        self.commands.iter().all(|rule| rule.permits) && self.has_all_keys() && self.has_all_channels()
     }
 
     fn has_all_keys(&self) -> bool {
@@ -248,11 +246,6 @@ impl User {
     fn add_command_rule(&mut self, rule: CommandRule) {
         self.commands.retain(|earlier| !rule.replaces(earlier));
         self.commands.push(rule);
-        // Rules before the first exception only repeat the rule for all commands. They are removed,
-        // so that a new user with the same rules is equal to this one.
-        let all = self.commands[0].permits;
-        let repeated = self.commands[1..].iter().take_while(|rule| rule.permits == all).count();
-        self.commands.drain(1..=repeated);
     }
 
     /// Refuses a user with so many rules that checks would take too long.

@@ -4,6 +4,7 @@ use bitflags::bitflags;
 use bytes::Bytes;
 
 use self::Effect::*;
+use super::KeyFlags;
 
 /// Name of a keyspace notification, such as `hset`.
 type Event = &'static str;
@@ -12,7 +13,7 @@ type Event = &'static str;
 /// tools of [`Call`](crate::Call) do: `del`, `expire`, `persist`, `rename_to`...
 pub const BY_FUNCTION: Event = "";
 
-/// What a command does with its keys or channels. The rights are those of Redis 7.0's key specs.
+/// What a command does with its keys or channels. The rights are those of Redis's key specs.
 #[derive(Debug, Clone, Copy)]
 pub enum Effect {
     /// Reveals no more than whether a key or member exists, a type or a length. Any right will do.
@@ -29,8 +30,10 @@ pub enum Effect {
     Copies(Event),
     /// Updates the first key, and writes the others.
     Moves(Event),
-    /// The function returns the access to the first key and to the others, for these arguments.
-    Custom(fn(&[Bytes]) -> [Access; 2], Event),
+    /// Updates the first key, and reads the others.
+    Merges(Event),
+    /// The function returns the flags of the key for these arguments.
+    Varies(fn(&[Bytes]) -> KeyFlags, Event),
     /// Sends to the channel in the first argument.
     Publishes,
     /// Listens to the channels in all arguments.
@@ -50,26 +53,11 @@ bitflags! {
 }
 
 impl Effect {
-    /// Rights that a request needs to its first [named key](super::Spec::named_keys), and to the
-    /// others.
-    pub(crate) fn access(self, args: &[Bytes]) -> [Access; 2] {
-        match self {
-            Inspects | Publishes | Subscribes | SubscribesToPatterns => [Access::empty(); 2],
-            Reads => [Access::READ; 2],
-            Writes(_) => [Access::WRITE; 2],
-            Updates(_) => [Access::BOTH; 2],
-            Stores(_) => [Access::WRITE, Access::READ],
-            Copies(_) => [Access::READ, Access::WRITE],
-            Moves(_) => [Access::BOTH, Access::WRITE],
-            Custom(access, _) => access(args),
-        }
-    }
-
     pub(crate) fn event(self) -> Event {
         match self {
             Inspects | Reads | Publishes | Subscribes | SubscribesToPatterns => BY_FUNCTION,
             Writes(event) | Updates(event) | Stores(event) | Copies(event) | Moves(event) => event,
-            Custom(_, event) => event,
+            Merges(event) | Varies(_, event) => event,
         }
     }
 }

@@ -1,5 +1,7 @@
 //! `COMMAND`: descriptions of all commands, from their specs.
 
+use std::iter::{once, repeat};
+
 use bytes::Bytes;
 use pontoon_kv::{
     Command, Database,
@@ -26,6 +28,9 @@ const SUBCOMMANDS: &[ServerCommand] = &[
     command("command|getkeys", -3, FLAGS, Handler::Value(get_keys))
         .takes("<command> [<argument>...]")
         .summary("Returns the keys among the arguments"),
+    command("command|getkeysandflags", -3, FLAGS, Handler::Value(get_keys_and_flags))
+        .takes("<command> [<argument>...]")
+        .summary("Returns the keys among the arguments, and what the command does with each"),
     help("command|help"),
     command("command|info", -2, FLAGS, Handler::Value(info))
         .takes("[<command>...]")
@@ -116,48 +121,101 @@ pub(super) fn find(name: &[u8]) -> Option<&'static Spec> {
 }
 
 fn get_keys(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
-    let words = &words[2..];
-    let spec = find(&words[0]).ok_or_else(|| Reject::Other("ERR Invalid command specified".to_string()))?;
-    if spec.check_arity(words.len() - 1).is_err() {
-        let text = "ERR Invalid number of arguments specified for command";
-        return Err(Reject::Other(text.to_string()));
-    }
-    let command = Command::parse(Database::default(), session::unwrapped(spec, words));
-    let parts = command.iter().flat_map(Command::parts);
-    let keys = parts.flat_map(|part| part.spec().named_keys(part.args()));
-    let keys: Vec<_> = keys.cloned().map(Value::Bulk).collect();
-    if keys.is_empty() && !spec.has(RUNS_SCRIPT) {
-        let text = match spec.has(MOVABLEKEYS) {
-            true => "ERR Invalid arguments specified for command",
-            false => "ERR The command has no key arguments",
-        };
-        return Err(Reject::Other(text.to_string()));
-    }
-    Ok(Value::Array(keys))
+    Ok(Value::Array(keys(&words[2..])?.into_iter().map(|(key, _)| Value::Bulk(key)).collect()))
 }
 
-/// Describes a command in the ten fields of Redis 7. Tips and key specifications are empty.
-fn describe(spec: &'static Spec) -> Value {
-    let (first, last, step) = match spec.keys {
-        Keys::Range { first, last, step } => (first, last, step),
-        Keys::FirstAndCounted => (1, 1, 1),
-        Keys::Counted(_) | Keys::CountedPairs | Keys::Streams | Keys::Any | Keys::AnyAndNamed(_) => (0, 0, 0),
+fn get_keys_and_flags(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
+    let describe =
+        |(key, flags): (Bytes, KeyFlags)| Value::Array(vec![Value::Bulk(key), set_of(flags.names())]);
+    Ok(Value::Array(keys(&words[2..])?.into_iter().map(describe).collect()))
+}
+
+/// Returns the keys that a request names, with their flags.
+fn keys(words: &[Bytes]) -> Result<Vec<(Bytes, KeyFlags)>, Reject> {
+    let refuse = |text: &str| Err(Reject::Other(format!("ERR {text}")));
+    let (name, args) = (&words[0], &words[1..]);
+    let found = find(name).and_then(|spec| match args.first() {
+        Some(own) if subcommands(spec).next().is_some() => find(&[&name[..], b"|", own].concat()),
+        _ => Some(spec),
+    });
+    let Some(spec) = found.filter(|_| !name.contains(&b'|')) else {
+        return refuse("Invalid command specified");
     };
-    let names = |names: &mut dyn Iterator<Item = String>| {
-        Value::Set(names.map(|name| Value::Simple(name.into())).collect())
+    if spec.key_specs().iter().all(|key_spec| key_spec.flags == KeyFlags::NOT_KEY) {
+        return refuse("The command has no key arguments");
+    }
+    if spec.check_arity(args.len()).is_err() {
+        return refuse("Invalid number of arguments specified for command");
+    }
+    // A command of a server, such as `WATCH`, has no parts.
+    let command = Command::parse(Database::default(), session::unwrapped(spec, words));
+    let parts: Vec<_> = match &command {
+        Ok(command) => command.parts().iter().map(|part| (part.spec(), part.args())).collect(),
+        Err(_) => vec![(spec, args)],
+    };
+    let mut keys = Vec::new();
+    for (spec, args) in &parts {
+        let [first, others] = spec.key_flags(args);
+        keys.extend(spec.named_keys(args).cloned().zip(once(first).chain(repeat(others))));
+    }
+    if keys.is_empty() && !parts.iter().any(|(spec, _)| spec.has(RUNS_SCRIPT)) {
+        return refuse("Invalid arguments specified for command");
+    }
+    Ok(keys)
+}
+
+/// Describes a command in the ten fields of Redis. There are no tips for cluster clients, because
+/// each server has all keys.
+fn describe(spec: &'static Spec) -> Value {
+    let key_specs = spec.key_specs();
+    let (first, last, step) = match (spec.keys, key_specs.first()) {
+        (Keys::Range { first, last, step }, _) => (first, last, step),
+        (_, Some(&KeySpec { start: KeyStart::At(at), extent: KeyExtent::Range { .. }, .. })) => (at, at, 1),
+        _ => (0, 0, 0),
     };
     Value::Array(vec![
         bulk(spec.name),
         Value::Integer(spec.arity.into()),
-        names(&mut spec.flag_names()),
+        set_of(spec.flag_names()),
         Value::Integer(first.into()),
         Value::Integer(last.into()),
         Value::Integer(step.into()),
-        names(&mut spec.categories().names().map(|name| format!("@{name}"))),
-        Value::Array(Vec::new()),
-        Value::Array(Vec::new()),
+        set_of(spec.categories().names().map(|name| format!("@{name}"))),
+        Value::Set(Vec::new()),
+        Value::Set(key_specs.into_iter().map(describe_keys).collect()),
         Value::Array(subcommands(spec).map(describe).collect()),
     ])
+}
+
+fn describe_keys(KeySpec { flags, start, extent }: KeySpec) -> Value {
+    let map = |fields: Vec<(&'static str, Value)>| {
+        Value::Map(fields.into_iter().map(|(name, value)| (bulk(name), value)).collect())
+    };
+    let typed = |kind: &'static str, fields| map(vec![("type", bulk(kind)), ("spec", map(fields))]);
+    let number = |name: &'static str, number: i32| (name, Value::Integer(number.into()));
+    let range = |last, step, limit| {
+        typed("range", vec![number("lastkey", last), number("keystep", step), number("limit", limit)])
+    };
+    let start = match start {
+        KeyStart::At(at) => typed("index", vec![number("index", at)]),
+        KeyStart::After(word, from) => {
+            typed("keyword", vec![("keyword", bulk(word)), number("startfrom", from)])
+        }
+        KeyStart::Unknown => typed("unknown", Vec::new()),
+    };
+    let extent = match extent {
+        KeyExtent::Range { last, step } => range(last, step, 0),
+        KeyExtent::Half => range(-1, 1, 2),
+        KeyExtent::Counted { step } => {
+            typed("keynum", vec![number("keynumidx", 0), number("firstkey", 1), number("keystep", step)])
+        }
+        KeyExtent::Unknown => typed("unknown", Vec::new()),
+    };
+    map(vec![("flags", set_of(flags.names())), ("begin_search", start), ("find_keys", extent)])
+}
+
+fn set_of(names: impl Iterator<Item = String>) -> Value {
+    Value::Set(names.map(|name| Value::Simple(name.into())).collect())
 }
 
 fn document(spec: &'static Spec) -> (Value, Value) {

@@ -1,13 +1,16 @@
 //! `CONFIG`: settings that Redis tools and clients read, and settings of Pontoon.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod adjustable;
+
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use pontoon_kv::{Change, Database, EventFlags, Limits, Setting, Unit, glob::matches, registry::*};
 use pontoon_wire::resp::{BULK_BYTES_HARD_MAX, Value};
 
-use super::{Action, Handler, Reject, ServerCommand, bulk, change, command, container, help, integer, text};
+pub(crate) use self::adjustable::Adjustable;
+use self::adjustable::main_name;
+use super::{Action, Handler, Reject, ServerCommand, bulk, change, command, container, help, text};
 use crate::client::{service::Service, state::ConnectionState};
 
 pub(super) const COMMANDS: &[ServerCommand] = &[container("config", SUBCOMMANDS).summary("Shows settings")];
@@ -23,41 +26,13 @@ const SUBCOMMANDS: &[ServerCommand] = &[
         .summary("Sets the counters of INFO to 0"),
     command("config|rewrite", 2, FLAGS, Handler::Value(rewrite))
         .summary("Refuses: Pontoon never writes its configuration file"),
-    command("config|set", -4, FLAGS, Handler::Action(set)).takes("<name> <value>...").audited().summary(
-        "Changes the limits of the whole cluster. Accepts settings of Redis that make no difference here",
-    ),
+    command("config|set", -4, FLAGS, Handler::Slow(set_in_transaction, set))
+        .takes("<name> <value>...")
+        .audited()
+        .summary(
+            "Changes the limits of the whole cluster. Accepts settings of Redis that make no difference here",
+        ),
 ];
-
-/// Redis settings that clients may change, with their defaults. Only those in [`SLOW_LOG`] have an
-/// effect. The others describe Redis's memory layout, which changes no reply.
-const ADJUSTABLE: [(&str, i64); 14] = [
-    ("hash-max-listpack-entries", 512),
-    ("hash-max-listpack-value", 64),
-    ("hll-sparse-max-bytes", 3000),
-    ("list-compress-depth", 0),
-    ("list-max-listpack-size", -2),
-    ("set-max-intset-entries", 512),
-    ("set-max-listpack-entries", 128),
-    ("set-max-listpack-value", 64),
-    ("slowlog-log-slower-than", 10_000),
-    ("slowlog-max-len", 128),
-    ("stream-node-max-bytes", 4096),
-    ("stream-node-max-entries", 100),
-    ("zset-max-listpack-entries", 128),
-    ("zset-max-listpack-value", 64),
-];
-
-/// Settings of `SLOWLOG`, and the lowest value of each.
-const SLOW_LOG: [(&str, i64); 2] = [("slowlog-log-slower-than", -1), ("slowlog-max-len", 0)];
-
-/// Current values of the settings that clients may change.
-pub(crate) struct Adjustable(Mutex<BTreeMap<&'static str, i64>>);
-
-impl Default for Adjustable {
-    fn default() -> Adjustable {
-        Adjustable(Mutex::new(ADJUSTABLE.into()))
-    }
-}
 
 fn get(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
     let patterns: Vec<Vec<u8>> = words[2..].iter().map(|pattern| pattern.to_ascii_lowercase()).collect();
@@ -69,10 +44,7 @@ fn get(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Va
 /// Changes all given settings, or none. Cluster settings change through the log, at the same entry
 /// on all servers.
 fn set(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
-    let (pairs, rest) = words[2..].as_chunks();
-    if !rest.is_empty() {
-        return Err(Reject::Arity("config|set"));
-    }
+    let pairs = pairs(words)?;
     let of_cluster =
         pairs.iter().filter_map(|[name, value]| Some((Setting::find(text(name).as_bytes())?, value)));
     let of_cluster: Vec<_> = of_cluster.collect();
@@ -82,6 +54,24 @@ fn set(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Resul
             Ok(change(check_settings(of_cluster, &service.core.limits())?, state))
         }
         _ => Err(failed(of_cluster[0].0.name(), "cluster settings need a CONFIG SET of their own")),
+    }
+}
+
+fn set_in_transaction(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+    let pairs = pairs(words)?;
+    if let Some(setting) = pairs.iter().find_map(|[name, _]| Setting::find(text(name).as_bytes())) {
+        return Err(failed(setting.name(), "change cluster settings outside of a transaction"));
+    }
+    set_own(pairs, service).map(|()| Value::OK)
+}
+
+/// Returns the names and values of a `CONFIG SET`.
+fn pairs(words: &[Bytes]) -> Result<&[[Bytes; 2]], Reject> {
+    let (pairs, []) = words[2..].as_chunks() else { return Err(Reject::Arity("config|set")) };
+    let mut names = BTreeSet::new();
+    match pairs.iter().find(|[name, _]| !names.insert(main_name(&text(name)))) {
+        Some([name, _]) => Err(failed(&text(name), "duplicate parameter")),
+        None => Ok(pairs),
     }
 }
 
@@ -106,10 +96,6 @@ fn check_settings(settings: Vec<(Setting, &Bytes)>, limits: &Limits) -> Result<C
 }
 
 fn set_own(pairs: &[[Bytes; 2]], service: &Service) -> Result<(), Reject> {
-    let mut names = BTreeSet::new();
-    if let Some([name, _]) = pairs.iter().find(|[name, _]| !names.insert(text(name))) {
-        return Err(failed(&text(name), "duplicate parameter"));
-    }
     let present = settings(service);
     let mut adjustable = service.adjustable.0.lock();
     let mut changed = adjustable.clone();
@@ -120,19 +106,13 @@ fn set_own(pairs: &[[Bytes; 2]], service: &Service) -> Result<(), Reject> {
             let unknown = format!("ERR Unknown option or number of arguments for CONFIG SET - '{name}'");
             advice(&name).map_or(Reject::Other(unknown), failed)
         })?;
-        if let Some(adjusted) = changed.get_mut(&*name.replace("ziplist", "listpack")) {
-            *adjusted = integer(value).map_err(|_| failed("argument couldn't be parsed into an integer"))?;
-            let min =
-                SLOW_LOG.iter().find(|(slow_log, _)| *slow_log == name).map_or(i64::MIN, |(_, min)| *min);
-            if *adjusted < min {
-                return Err(failed(&format!("argument must be between {min} and {} inclusive", i64::MAX)));
-            }
-        } else if !now.as_bytes().eq_ignore_ascii_case(value) {
+        let is_adjusted = changed.set(&name, value).map_err(|reason| failed(&reason))?;
+        if !is_adjusted && !now.as_bytes().eq_ignore_ascii_case(value) {
             let advice = advice(&name).unwrap_or("it can't have another value in Pontoon");
             return Err(failed(&format!("can't set immutable config: {advice}")));
         }
     }
-    service.slow_log.configure(changed[SLOW_LOG[0].0], changed[SLOW_LOG[1].0]);
+    changed.configure(&service.slow_log);
     *adjustable = changed;
     Ok(())
 }
@@ -209,12 +189,6 @@ fn settings(service: &Service) -> Vec<(String, String)> {
     found.extend(
         Setting::ALL.map(|setting| (setting.name().to_string(), setting.to_config(limits.get(setting)))),
     );
-    for (name, value) in &*service.adjustable.0.lock() {
-        found.push((name.to_string(), value.to_string()));
-        // Earlier versions of Redis say `ziplist`.
-        if name.contains("listpack") && !name.starts_with("set-") {
-            found.push((name.replace("listpack", "ziplist"), value.to_string()));
-        }
-    }
+    found.extend(service.adjustable.0.lock().list());
     found
 }

@@ -67,8 +67,10 @@ pub(crate) fn wants_keyspace(names: &[String]) -> bool {
 /// Adds the section `Keyspace`, which takes a moment to compute.
 pub(crate) fn with_keyspace(mut text: String, keyspaces: &[Keyspace]) -> String {
     let line = |keyspace: &Keyspace| {
-        let Keyspace { database, keys, expires, average_ttl_ms } = keyspace;
-        field(format!("db{database}"), format!("keys={keys},expires={expires},avg_ttl={average_ttl_ms}"))
+        let Keyspace { database, keys, expires, average_ttl_ms, expiring_hashes } = keyspace;
+        let counts =
+            format!("keys={keys},expires={expires},avg_ttl={average_ttl_ms},subexpiry={expiring_hashes}");
+        field(format!("db{database}"), counts)
     };
     add_section(&mut text, "Keyspace", keyspaces.iter().map(line).collect());
     text
@@ -118,6 +120,8 @@ fn server(service: &Service) -> Fields {
 }
 
 fn clients(service: &Service) -> Fields {
+    let watched: Vec<usize> = service.clients.list().iter().map(|client| client.watched_keys()).collect();
+    let (blocking_keys, keys_of_groups) = service.core.blocked_clients().count_keys();
     vec![
         field("connected_clients", service.clients.len()),
         field("maxclients", service.settings.connections_max),
@@ -126,6 +130,10 @@ fn clients(service: &Service) -> Fields {
             "pubsub_clients",
             service.clients.list().iter().filter(|client| client.is_subscriber()).count(),
         ),
+        field("watching_clients", watched.iter().filter(|keys| **keys > 0).count()),
+        field("total_watched_keys", watched.iter().sum::<usize>()),
+        field("total_blocking_keys", blocking_keys),
+        field("total_blocking_keys_on_nokey", keys_of_groups),
     ]
 }
 

@@ -50,10 +50,11 @@ pub(super) fn error_stats(service: &Service) -> Fields {
 }
 
 pub(super) fn latency_stats(service: &Service) -> Fields {
+    let Some(percentiles) = service.adjustable.percentiles() else { return Fields::new() };
     let line = |(name, calls): (&'static str, Calls)| {
-        let [p50, p99, p999] = [50.0, 99.0, 99.9].map(|percent| calls.times.percentile_us(percent) as f64);
-        let value = format!("p50={p50:.3},p99={p99:.3},p99.9={p999:.3}");
-        field(format!("latency_percentiles_usec_{name}"), value)
+        let figure = |percent: &f64| format!("p{percent}={:.3}", calls.times.percentile_us(*percent) as f64);
+        let figures: Vec<String> = percentiles.iter().map(figure).collect();
+        field(format!("latency_percentiles_usec_{name}"), figures.join(","))
     };
     let commands = service.statistics.now(&service.core).requests.commands;
     commands.into_iter().filter(|(_, calls)| calls.times.count() > 0).map(line).collect()

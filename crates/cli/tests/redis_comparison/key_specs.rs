@@ -1,0 +1,67 @@
+//! `COMMAND` describes the keys of each command as Redis does.
+
+use std::collections::BTreeMap;
+
+use pontoon_wire::resp::Value;
+
+use crate::{
+    redis::RedisServer,
+    rights::requests,
+    support::{Cluster, Connection},
+};
+
+/// Pontoon's `PFCOUNT` only reads. That of Redis stores its result in the key.
+const ONLY_READS: &str = "pfcount";
+
+#[test]
+fn keys_are_described_as_in_redis() {
+    let Some(redis) = RedisServer::start() else { return };
+    let pontoon = Cluster::start(1, &[]);
+    let mut servers =
+        [redis.port(), pontoon.port(1)].map(|port| Connection::open(port).expect("a connection"));
+    let mut differences = Vec::new();
+
+    let [of_redis, of_pontoon] = servers.each_mut().map(|server| keys_by_command(&server.call(&["COMMAND"])));
+    let shared = of_pontoon.iter().filter_map(|(name, own)| Some((name, of_redis.get(name)?, own)));
+    assert!(shared.clone().count() > 250);
+    for (name, expected, actual) in shared.filter(|(name, ..)| *name != ONLY_READS) {
+        if expected != actual {
+            differences.push(format!("{name}: {expected:?} in Redis, but {actual:?}"));
+        }
+    }
+
+    let others = ["WATCH a b", "FCALL f 1 a", "EVAL x 0", "GET", "GET a b", "OBJECT", "OBJECT x", "nosuch"];
+    let others = others.into_iter().chain(["config|get a", "PING a b c", "ZUNION 3 a", "XGROUP CREATE"]);
+    for request in requests().into_iter().chain(others.map(String::from)) {
+        for subcommand in ["GETKEYS", "GETKEYSANDFLAGS"] {
+            pontoon.watchdog.reset();
+            let words: Vec<&str> = ["COMMAND", subcommand].into_iter().chain(request.split(' ')).collect();
+            let [expected, actual] = servers.each_mut().map(|server| server.call(&words));
+            let may_differ = subcommand != "GETKEYS" && words[2].eq_ignore_ascii_case(ONLY_READS);
+            if expected != actual && !may_differ {
+                differences.push(format!("{subcommand} {request}: {expected:?} in Redis, but {actual:?}"));
+            }
+        }
+    }
+    assert!(differences.is_empty(), "{}", differences.join("\n"));
+}
+
+/// The first key, last key, step and key specifications of each command and subcommand.
+fn keys_by_command(commands: &Value) -> BTreeMap<String, Vec<Value>> {
+    let mut found = BTreeMap::new();
+    for fields in parts(commands).iter().map(parts) {
+        let Value::Bulk(name) = &fields[0] else { panic!("{fields:?} has no name") };
+        // Only Redis's begin with notes for people.
+        let key_specs =
+            parts(&fields[8]).iter().map(parts).map(|spec| Value::Array(spec[spec.len() - 6..].into()));
+        found
+            .insert(name.escape_ascii().to_string(), fields[3..6].iter().cloned().chain(key_specs).collect());
+        found.extend(keys_by_command(&fields[9]));
+    }
+    found
+}
+
+fn parts(value: &Value) -> &[Value] {
+    let Value::Array(parts) = value else { panic!("{value:?} is no array") };
+    parts
+}
