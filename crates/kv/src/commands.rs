@@ -10,6 +10,7 @@ pub(crate) mod functions;
 pub(crate) mod geo;
 pub(crate) mod hashes;
 pub(crate) mod hyperloglog;
+pub(crate) mod import;
 pub(crate) mod keys;
 mod lcs;
 pub(crate) mod lists;

@@ -8,6 +8,7 @@ mod damaged_key;
 pub(crate) mod databases;
 pub(crate) mod expiry;
 pub(crate) mod failure;
+pub(crate) mod import;
 pub(crate) mod observer;
 pub(crate) mod overlay;
 pub mod reaper;

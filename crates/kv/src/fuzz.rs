@@ -22,9 +22,10 @@ pub use self::{
 };
 use crate::{
     Applied, Encoding, Member, Proposals, Reply,
-    data::{reaper::Orphan, record::Head},
+    data::{import::Import, reaper::Orphan, record::Head},
     exec::acl::UserRecord,
     machine::{session::Session, system::SettingRecord},
+    redis::rdb::StreamPart,
     store::{
         arena::Arena,
         layout::{USER_KEY_PREFIX_BYTES, key_tail},
@@ -55,6 +56,8 @@ pub fn store_record(data: &[u8]) {
     check::<Applied>(&record);
     check::<Session>(&record);
     check::<Orphan>(&record);
+    check::<Import>(&record);
+    check::<StreamPart>(&record);
     check::<Reply>(&record);
     check::<SettingRecord>(&record);
     check::<Member>(&record);

@@ -101,7 +101,7 @@ pub use redis::{
     event_flags::EventFlags,
     glob,
     hyperloglog::hyperloglog_registers,
-    numbers,
+    numbers, rdb,
     reply::{CommandError, Double, Reply},
     slot::key_slot,
 };

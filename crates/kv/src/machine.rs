@@ -21,7 +21,7 @@ use crate::{
     Applied, ClusterTime, Command, Damage, Entry, Levels, Limits, Members, Observer, Outcome, Prefetch,
     Reply, Seq, SessionId, SessionKind, Store, StoreError, WaitKey,
     codec::Encoding,
-    data::{databases::Databases, expiry::Expiry, overlay::Overlay, reaper::Reaper},
+    data::{databases::Databases, expiry::Expiry, import::Import, overlay::Overlay, reaper::Reaper},
     exec::{
         acl::Users,
         read::{ReadContext, read},
@@ -58,6 +58,8 @@ pub struct Machine<S> {
     users: Arc<Users>,
     sessions: Sessions,
     databases: Databases,
+    /// Whether an import is open.
+    is_importing: bool,
     expiry: Expiry,
     reaper: Reaper,
     slow_steps: SlowSteps,
@@ -96,6 +98,7 @@ impl<S: Store> Machine<S> {
         let users = Arc::new(Users::load(&store)?);
         let sessions = Sessions::load(&store)?;
         let databases = Databases::load(&store)?;
+        let is_importing = Import::is_open_in(&store)?;
         let expiry = Expiry::load(&store)?;
         let reaper = Reaper::load(&store)?;
         let slow_steps = SlowSteps::load(&store)?;
@@ -106,6 +109,7 @@ impl<S: Store> Machine<S> {
             users,
             sessions,
             databases,
+            is_importing,
             expiry,
             reaper,
             slow_steps,
@@ -157,7 +161,7 @@ impl<S: Store> Machine<S> {
     /// Whether the reaper has records to delete. The reaper only runs when a log entry is applied.
     /// So if there's nothing else to append, the leader should append an empty entry.
     pub fn has_work(&self) -> bool {
-        self.reaper.has_work() || self.databases.has_work() || self.expiry.next_ms() <= self.applied.clock.0
+        self.reaper.has_work() || self.databases.has_work() || self.next_expiry_ms() <= self.applied.clock.0
     }
 
     /// Cluster time at which [`Machine::has_work`] becomes true. `None`: no key will expire.
@@ -165,7 +169,11 @@ impl<S: Store> Machine<S> {
         if self.has_work() {
             return Some(self.applied.clock);
         }
-        Some(ClusterTime(self.expiry.next_ms())).filter(|next| next.0 < u64::MAX)
+        Some(ClusterTime(self.next_expiry_ms())).filter(|next| next.0 < u64::MAX)
+    }
+
+    fn next_expiry_ms(&self) -> u64 {
+        if self.is_importing { u64::MAX } else { self.expiry.next_ms() }
     }
 
     /// The limits, position and clock with which [`read()`] executes a command on this state.
@@ -295,6 +303,7 @@ impl<S: Store> Machine<S> {
         let mut state = Overlay::new(&self.store, self.applied.index, self.databases, &mut self.arena);
         state.time_us = self.applied.time_us;
         state.clock = self.members.clock;
+        state.is_importing = self.is_importing;
         state.event_flags = self.members.limits.event_flags();
         state.has_key_subscribers =
             self.observer.as_ref().is_some_and(|observer| observer.wants_key_events());
@@ -328,6 +337,7 @@ impl<S: Store> Machine<S> {
         }
         self.sessions.write_changed(&mut state);
         self.databases = state.databases;
+        self.is_importing = state.is_importing;
         self.applied.time_us = state.time_us;
         state.put(APPLIED_KEY.into(), Some(self.applied.encode()));
         state.damage.take().into_iter().for_each(|damage| damage.add_to(&mut self.damage));

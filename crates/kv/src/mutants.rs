@@ -84,6 +84,12 @@ pub enum Mutant {
     ClaimLeavesOwner,
     /// A read has no deadline while it waits for a disk that hangs.
     HangingReadWaits,
+    /// An import executes operations whatever their position is.
+    ImportPositionUnchecked,
+    /// The operations of an import see a key as expired, although the source has extended its life.
+    ImportLetsKeysExpire,
+    /// The reaper removes expired keys while an import is open.
+    ReaperRunsInImport,
 
     /// A late copy of a join adds a removed server again.
     RemovedFolderJoins,

@@ -1,5 +1,5 @@
 //! Parts of Redis's behavior that need no state: replies, numbers, patterns, key slots, and the
-//! formats of geo sets and HyperLogLogs.
+//! formats of geo sets, HyperLogLogs and snapshots.
 
 pub(crate) mod argv;
 pub(crate) mod decimal;
@@ -8,5 +8,6 @@ pub(crate) mod geohash;
 pub mod glob;
 pub(crate) mod hyperloglog;
 pub mod numbers;
+pub mod rdb;
 pub(crate) mod reply;
 pub(crate) mod slot;

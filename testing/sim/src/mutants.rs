@@ -90,6 +90,9 @@ pub const CASES: &[(Mutant, Test, u64)] = &[
     (DeliveryAcknowledges, Test::Seeds, 20),
     (ClaimLeavesOwner, Test::Seeds, 20),
     (HangingReadWaits, Test::Script(Script::HangingReads), 1),
+    (ImportPositionUnchecked, Test::Script(Script::Import), 3),
+    (ImportLetsKeysExpire, Test::Script(Script::Import), 1),
+    (ReaperRunsInImport, Test::Script(Script::Import), 1),
 ];
 
 impl Test {

@@ -4,6 +4,7 @@ mod clocks;
 mod figure_8;
 mod hanging_disk;
 mod hanging_reads;
+mod import;
 mod late_round;
 mod late_snapshot;
 mod long_snapshot;
@@ -44,6 +45,8 @@ pub enum Script {
     HangingDisk,
     /// A read that hangs in a server's disk ends at its deadline
     HangingReads,
+    /// An import writes each operation once, and lets no key expire, whatever fails
+    Import,
     /// The answer to an earlier ReadIndex round doesn't count for a later one
     LateRound,
     /// A learner's read doesn't confirm that a deposed leader still leads
@@ -73,7 +76,9 @@ impl Script {
         match self {
             // With one entry per message, the old entry arrives before the new leader's own entry.
             Script::Figure8 => setup.config.append_bytes_max = 1,
-            Script::LateSnapshot | Script::LongSnapshot => setup.config.log_bytes_max = Some(LOG_BYTES_MAX),
+            Script::Import | Script::LateSnapshot | Script::LongSnapshot => {
+                setup.config.log_bytes_max = Some(LOG_BYTES_MAX)
+            }
             // Syncs take long enough for a crash between two writes.
             Script::PowerCuts => setup.sync_us = (MS, 20 * MS),
             Script::HangingDisk => {
@@ -95,6 +100,7 @@ impl Script {
             Script::Figure8 => figure_8::run(world, leader),
             Script::HangingDisk => hanging_disk::run(world, leader),
             Script::HangingReads => hanging_reads::run(world, leader),
+            Script::Import => import::run(world, seed),
             Script::LateRound => late_round::run(world, leader),
             Script::LearnerReads => membership::learner_reads(world, leader),
             Script::LateSnapshot => late_snapshot::run(world, leader),

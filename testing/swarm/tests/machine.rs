@@ -52,7 +52,8 @@ fn a_write_that_runs_out_of_steps_anywhere_changes_nothing() {
 #[test]
 fn the_generator_knows_every_command() {
     let names = Syntax::all().iter().filter_map(|syntax| syntax.line.split(' ').next());
-    let known: BTreeSet<_> = names.chain(["BATCH"]).map(str::to_lowercase).collect();
+    // These two wrap other commands. `import.rs` sends random ones through `IMPORT`.
+    let known: BTreeSet<_> = names.chain(["BATCH", "IMPORT"]).map(str::to_lowercase).collect();
     let missing: Vec<_> = registry::specs().filter(|spec| !known.contains(spec.name)).collect();
     assert!(missing.is_empty(), "commands.txt lacks {missing:?}");
 }

@@ -102,6 +102,8 @@ fn no_command_takes_much_time_for_a_step() {
         [] => slice::from_ref(spec),
         subcommands => subcommands,
     });
+    // `IMPORT` needs an empty cluster. Its work is that of its operations, and of `RESTORE`.
+    let specs = specs.filter(|spec| spec.names().0 != "import");
     let missing: Vec<_> = specs.filter(|spec| !executed.contains(spec.name)).collect();
     assert!(missing.is_empty(), "no request gets past the errors of {missing:?}");
     let (step_ns, description, _) = measured.last().unwrap();

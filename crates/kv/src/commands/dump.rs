@@ -5,22 +5,21 @@
 //! collections. Redis 7.0 and later versions can read the result. A hash whose fields have
 //! deadlines needs Redis 7.4, and a stream needs the version that has its features.
 
-mod elements;
 pub mod export;
-mod hashes;
-mod input;
 mod output;
-mod streams;
+mod restore;
 
 use bytes::Bytes;
-use crc::{CRC_64_REDIS, Crc};
 
-use self::{elements::Elements, input::Input};
+pub(super) use self::restore::StreamBuilder;
+use self::restore::{Payload, Restored};
 use crate::{
     Call, ClusterTime, CommandError, Failure, Reply,
-    data::collection::{Collection, Kind, List, SortedSet, Table},
     exec::spec::*,
-    redis::argv::integer,
+    redis::{
+        argv::integer,
+        rdb::{self, Input, LIBRARY, Version},
+    },
 };
 
 pub(crate) const SPECS: &[Spec] = &[
@@ -40,16 +39,13 @@ pub(crate) const SPECS: &[Spec] = &[
 ];
 
 /// Version of the format in Redis 7.0.
-const VERSION: u16 = 10;
+const VERSION: Version = Version(10);
 /// Version of the format in Redis 7.4, the first with deadlines of fields.
-const VERSION_WITH_DEADLINES: u16 = 12;
-const FOOTER_BYTES: usize = 10;
-static CRC64: Crc<u64> = Crc::<u64>::new(&CRC_64_REDIS);
+const VERSION_WITH_DEADLINES: Version = Version(12);
+/// Type of a hash whose fields have deadlines.
+const HASH_WITH_DEADLINES: u8 = 24;
 
-/// Types of a string, and of a library of functions.
-const STRING: u8 = 0;
-const LIBRARY: u8 = 0xf5;
-
+pub(super) const BUSY_KEY: CommandError = CommandError::new("BUSYKEY Target key name already exists.");
 const BAD_PAYLOAD: CommandError = CommandError::new("ERR DUMP payload version or checksum are wrong");
 const BAD_FORMAT: CommandError = CommandError::new("ERR Bad data format");
 
@@ -71,22 +67,21 @@ pub(super) fn restore_libraries(
     payload: &Bytes,
     mut load: impl FnMut(&mut Call, Bytes) -> Result<(), Failure>,
 ) -> Result<Reply, Failure> {
-    let mut input = open_payload(payload)?;
-    while input.len() > 0 {
-        if input.byte()? != LIBRARY {
+    let mut payload = Payload::open(call, payload)?;
+    while !payload.rest.is_empty() {
+        if payload.byte()? != LIBRARY {
             return Err(BAD_FORMAT.into());
         }
-        let text = input.text(call)?;
-        load(call, text)?;
+        let text = payload.string()?;
+        load(payload.call, text)?;
     }
     Ok(Reply::Ok)
 }
 
 /// Appends the footer of a payload: the version of the format, and the checksum.
 pub(crate) fn seal(payload: &mut Vec<u8>) {
-    let has_deadlines = payload.first() == Some(&hashes::WITH_DEADLINES);
-    payload.extend(if has_deadlines { VERSION_WITH_DEADLINES } else { VERSION }.to_le_bytes());
-    payload.extend(CRC64.checksum(payload).to_le_bytes());
+    let has_deadlines = payload.first() == Some(&HASH_WITH_DEADLINES);
+    rdb::seal(payload, if has_deadlines { VERSION_WITH_DEADLINES } else { VERSION });
 }
 
 /// `RESTORE key ttl payload [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]`
@@ -116,26 +111,17 @@ fn restore(call: &mut Call) -> Result<Reply, Failure> {
     // Redis removes the old key first.
     opened.is_new = true;
     if opened.exists() && !replaces {
-        return Err(CommandError::new("BUSYKEY Target key name already exists.").into());
+        return Err(BUSY_KEY.into());
     }
     let ttl = integer(&args[1])?;
     let ttl = u64::try_from(ttl).map_err(|_| CommandError::new("ERR Invalid TTL value, must be >= 0"))?;
-    let mut input = open_payload(&args[2])?;
     let deadline = (ttl > 0).then(|| match is_absolute {
         true => call.clock().cluster_time(ttl),
         false => ClusterTime(call.now().0.saturating_add(ttl)),
     });
-    let type_of_value = input.byte()?;
-    if type_of_value == STRING {
-        let value = input.text(call)?;
-        input.finish()?;
-        call.write_until(opened, &value, deadline)?;
-        return Ok(Reply::Ok);
-    }
-    let collection = match streams::TYPES.contains(&type_of_value) {
-        true => streams::restore(call, type_of_value, input)?,
-        false if hashes::TYPES.contains(&type_of_value) => hashes::restore(call, type_of_value, input)?,
-        false => restore_collection(call, Elements::new(type_of_value, input)?)?,
+    let collection = match Payload::open(call, &args[2])?.restore()? {
+        Restored::String(value) => return call.write_until(opened, &value, deadline).map(|()| Reply::Ok),
+        Restored::Collection(collection) => collection,
     };
     // All fields of a hash may have expired.
     let stays = collection.may_stay();
@@ -145,46 +131,4 @@ fn restore(call: &mut Call) -> Result<Reply, Failure> {
         call.set_deadline(opened, deadline)?;
     }
     Ok(Reply::Ok)
-}
-
-/// Checks the footer of a payload, and returns the part before it.
-fn open_payload(payload: &Bytes) -> Result<Input, CommandError> {
-    let end = payload.len().checked_sub(FOOTER_BYTES).ok_or(BAD_PAYLOAD)?;
-    // The version isn't checked, because later versions of the format only add types of values.
-    if payload[end + 2..] != CRC64.checksum(&payload[..end + 2]).to_le_bytes() {
-        return Err(BAD_PAYLOAD);
-    }
-    Ok(Input::new(payload.slice(..end)))
-}
-
-fn restore_collection(call: &mut Call, mut elements: Elements) -> Result<Collection, Failure> {
-    let collection = match elements.kind() {
-        Kind::Stream => return Err(BAD_FORMAT.into()),
-        Kind::List => {
-            let mut list = Vec::new();
-            while let Some(element) = elements.next(call)? {
-                list.push(element);
-            }
-            List::build(call, list)?.close()
-        }
-        Kind::SortedSet => {
-            let mut members = Vec::new();
-            while let Some(member) = elements.next(call)? {
-                members.push((member, elements.score(call)?));
-            }
-            SortedSet::build(call, members)?.ok_or(BAD_FORMAT)?.close()
-        }
-        kind @ (Kind::Set | Kind::Hash) => {
-            let mut members = Vec::new();
-            while let Some(member) = elements.next(call)? {
-                let value = match kind {
-                    Kind::Hash => elements.next(call)?.ok_or(BAD_FORMAT)?,
-                    _ => Bytes::new(),
-                };
-                members.push((member, value, None));
-            }
-            Table::build(call, kind, members)?.ok_or(BAD_FORMAT)?.close()
-        }
-    };
-    if collection.is_empty() { Err(BAD_FORMAT.into()) } else { Ok(collection) }
 }

@@ -196,7 +196,7 @@ fn remove(call: &mut Call, library: &[u8], functions: &[Function]) {
     }
 }
 
-fn remove_all(call: &mut Call) -> Result<Reply, Failure> {
+pub(super) fn remove_all(call: &mut Call) -> Result<Reply, Failure> {
     for (library, functions) in libraries(call)? {
         remove(call, &library, &functions);
     }

@@ -56,12 +56,12 @@
 //! No code decides by a command's name. If a command needs special treatment, give it a flag.
 
 use super::{
-    bits, blocking, dump, expiry, functions, geo, hashes, hyperloglog, keys, lists, pubsub, scripts, sets,
-    sort, sorted_sets, streams, strings, transactions, turns,
+    bits, blocking, dump, expiry, functions, geo, hashes, hyperloglog, import, keys, lists, pubsub, scripts,
+    sets, sort, sorted_sets, streams, strings, transactions, turns,
 };
 pub use crate::exec::spec::*;
 
-const TABLES: [&[Spec]; 22] = [
+const TABLES: [&[Spec]; 23] = [
     strings::SPECS,
     bits::SPECS,
     keys::SPECS,
@@ -71,6 +71,7 @@ const TABLES: [&[Spec]; 22] = [
     scripts::SPECS,
     functions::SPECS,
     dump::SPECS,
+    import::SPECS,
     hashes::SPECS,
     hashes::expiry::SPECS,
     lists::SPECS,

@@ -147,7 +147,7 @@ fn entry_reply(call: &mut Call, id: StreamId, fields: Vec<Bytes>) -> Result<Repl
 /// [MAXLEN|MINID [=|~] threshold [LIMIT count]] *|id field value...`
 fn xadd(call: &mut Call) -> Result<Reply, Failure> {
     let args = call.args();
-    let options = Options::parse(&args[1..], true)?;
+    let options = Options::parse(&args[1..], true, call.is_imported())?;
     let (id, fields) = options.entry.unwrap_or((NewId::Any, &[]));
     if fields.is_empty() || fields.len() % 2 == 1 {
         return Err(call.spec().arity_error().into());
@@ -160,7 +160,9 @@ fn xadd(call: &mut Call) -> Result<Reply, Failure> {
         return Ok(Reply::Nil);
     }
     let idempotent_id = options.producer.map(|producer| producer.id(call, fields)).transpose()?;
+    // The source of an import sends only the entries that it has added.
     if let Some(idempotent_id) = &idempotent_id
+        && !call.is_imported()
         && let Some(id) = idempotence::find_duplicate(call, &mut stream, idempotent_id)?
     {
         call.save_unseen(opened, stream.close())?;
@@ -245,7 +247,7 @@ fn xdel(call: &mut Call) -> Result<Reply, Failure> {
 /// `XTRIM key MAXLEN|MINID [=|~] threshold [LIMIT count] [KEEPREF|DELREF|ACKED]`
 fn xtrim(call: &mut Call) -> Result<Reply, Failure> {
     let args = call.args();
-    let options = Options::parse(&args[1..], false)?;
+    let options = Options::parse(&args[1..], false, false)?;
     let (opened, mut stream) = open(call, &args[0])?;
     let removed = options.trim.map_or(Ok(0), |trim| trim.apply(call, &mut stream))?;
     if removed > 0 {

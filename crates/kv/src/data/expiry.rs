@@ -77,7 +77,7 @@ impl Expiry {
         let left = (keys_max + mem::take(&mut state.deadlines_set)).max(1) as usize;
         self.take_wakes(state);
         let after_ms = state.now.0 + 1;
-        if self.next_ms() >= after_ms {
+        if self.next_ms() >= after_ms || state.is_importing && !planted(Mutant::ReaperRunsInImport) {
             return Ok(0);
         }
         let find = |from: Bytes, count: usize| {
@@ -109,12 +109,15 @@ impl Expiry {
         Ok(removed)
     }
 
-    /// Notes the expiry records that the entry has written. Their wake times are in the future.
+    /// Notes the expiry records that the entry has written. Only an import writes wake times
+    /// that have passed.
     fn take_wakes(&mut self, state: &mut Overlay<'_>) {
         for wake_ms in state.wakes_ms.drain(..) {
-            assert!(wake_ms > state.now.0, "a key was written after its deadline");
+            if wake_ms <= state.now.0 {
+                self.next = start_of(0);
+            }
             self.last_ms = self.last_ms.max(wake_ms);
-            if wake_ms - state.now.0 < AHEAD_MS {
+            if (state.now.0 + 1..state.now.0 + AHEAD_MS).contains(&wake_ms) && !state.is_importing {
                 self.soon_ms.insert(wake_ms);
             } else {
                 self.later_ms = self.later_ms.min(wake_ms);

@@ -19,6 +19,7 @@ use super::{
 use crate::{
     ClockState, ClusterTime, Damage, Database, Encoding, EventFlags, Index, Message, Reader, StoreError,
     WriteBatch,
+    mutants::{Mutant, planted},
     store::{
         arena::Arena,
         layout::{CHUNK_BYTES, VALUE_COUNTER_BITS, ValueId, chunk_key, head_key_len, put_head_key},
@@ -38,6 +39,10 @@ pub(crate) struct Overlay<'a> {
     pub(crate) clock: ClockState,
     /// Whether the disks were full when the entry was proposed.
     pub(crate) disks_full: bool,
+    /// Whether an import is open.
+    pub(crate) is_importing: bool,
+    /// Whether the running command is an operation of the import.
+    pub(crate) holds_deadlines: bool,
     /// Databases with the changes so far.
     pub(crate) databases: Databases,
     /// Number of value ids that the entry has used. An undo doesn't give them back.
@@ -89,6 +94,7 @@ pub(crate) struct Savepoint {
     chunks_created: u64,
     databases: usize,
     messages: usize,
+    is_importing: bool,
 }
 
 impl<'a> Overlay<'a> {
@@ -107,6 +113,8 @@ impl<'a> Overlay<'a> {
             now: ClusterTime(0),
             clock: ClockState::default(),
             disks_full: false,
+            is_importing: false,
+            holds_deadlines: false,
             databases,
             values: 0,
             changes: 0,
@@ -148,6 +156,11 @@ impl<'a> Overlay<'a> {
 
     pub(crate) fn index(&self) -> Index {
         self.index
+    }
+
+    /// The latest deadline that has passed. For the operations of an import, none has.
+    pub(crate) fn expired_until(&self) -> ClusterTime {
+        if self.holds_deadlines && !planted(Mutant::ImportLetsKeysExpire) { ClusterTime(0) } else { self.now }
     }
 
     /// Revision of the keys that the running command changes.
@@ -193,6 +206,7 @@ impl<'a> Overlay<'a> {
             chunks_created: self.chunks_created,
             databases: self.undo_databases.len(),
             messages: self.messages.len(),
+            is_importing: self.is_importing,
         }
     }
 
@@ -215,6 +229,7 @@ impl<'a> Overlay<'a> {
         self.orphans.truncate(savepoint.orphans);
         self.messages.truncate(savepoint.messages);
         self.chunks_created = savepoint.chunks_created;
+        self.is_importing = savepoint.is_importing;
         self.close_savepoint();
     }
 

@@ -6,6 +6,7 @@ mod budget;
 mod collections;
 mod damage;
 mod deadlines;
+mod import;
 mod key_events;
 mod scripts;
 mod subscriptions;
@@ -115,7 +116,8 @@ impl<'a, 's> Call<'a, 's> {
             State::Log(state) => Some(state.open_savepoint()),
             State::View(..) | State::Record(..) => None,
         };
-        let result = (self.command.spec().function)(&mut self).and_then(|reply| self.check_saved(reply));
+        let result = self.check_import().and_then(|()| (self.command.spec().function)(&mut self));
+        let result = result.and_then(|reply| self.check_saved(reply));
         if let (State::Log(state), Some(savepoint)) = (&mut self.state, savepoint) {
             match &result {
                 Ok(_) => state.close_savepoint(),
@@ -264,7 +266,7 @@ impl<'a, 's> Call<'a, 's> {
             let state = self.log();
             state.remove(store_key.clone(), &gone)?;
             let was_emptied = gone.revision < state.databases[database].at;
-            if !was_emptied && gone.end().is_some_and(|end| end <= state.now) {
+            if !was_emptied && gone.end().is_some_and(|end| end <= state.expired_until()) {
                 state.notify_expired(database, key, &gone);
             }
         }

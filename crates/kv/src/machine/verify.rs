@@ -14,6 +14,7 @@ use crate::{
     data::{
         counts::Counts,
         databases::Databases,
+        import::Import,
         reaper::Orphan,
         record::{Chunked, Head, Stored, Value},
         subscriptions::{SubscribingServers, load_counts},
@@ -62,6 +63,7 @@ pub fn find_damage(reader: &dyn Reader) -> Result<Findings, StoreError> {
     Users::load(reader)?;
     let databases = Databases::load(reader)?;
     SlowSteps::load(reader)?;
+    Import::is_open_in(reader)?;
     check_functions(reader)?;
     let mut expiry_keys = BTreeSet::new();
     reader.scan(&[EXPIRY], &[EXPIRY + 1], &mut |key, _| expiry_keys.insert(key))?;

@@ -51,6 +51,7 @@ pub(crate) const REMOVAL: u8 = 0x0a;
 pub(crate) const CLOCK: u8 = 0x0b;
 pub(crate) const SLOW_STEPS: u8 = 0x0c;
 pub(crate) const CLUSTER: u8 = 0x0d;
+pub(crate) const IMPORT: u8 = 0x0e;
 pub(crate) const SUBSCRIBING_SERVERS: u8 = 0x10;
 pub(crate) const SUBSCRIPTIONS: u8 = 0x11;
 pub(crate) const CLAIMS: u8 = 0x12;

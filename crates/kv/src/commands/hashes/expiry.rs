@@ -76,7 +76,7 @@ fn expire(call: &mut Call, unit: &str) -> Result<Reply, Failure> {
             Some(entry) if !holds(entry.deadline) => REFUSED,
             Some(entry) => {
                 event = Some(change(call, &mut hash, field, entry, Some(deadline))?);
-                if deadline <= call.now() { REMOVED } else { CHANGED }
+                if deadline <= call.expired_until() { REMOVED } else { CHANGED }
             }
         });
     }
@@ -187,7 +187,7 @@ fn hsetex(call: &mut Call) -> Result<Reply, Failure> {
             return Ok(Reply::Integer(0));
         }
     }
-    let has_passed = matches!(deadline, Some(Deadline::At(time)) if time <= call.now());
+    let has_passed = matches!(deadline, Some(Deadline::At(time)) if time <= call.expired_until());
     for [field, value] in pairs {
         let deadline = match deadline {
             _ if has_passed => {
@@ -223,7 +223,7 @@ fn change(
     entry: Entry,
     deadline: Option<ClusterTime>,
 ) -> Result<&'static str, Failure> {
-    if deadline.is_some_and(|deadline| deadline <= call.now()) {
+    if deadline.is_some_and(|deadline| deadline <= call.expired_until()) {
         hash.remove(call, field)?;
         return Ok("hdel");
     }

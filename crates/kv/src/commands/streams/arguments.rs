@@ -122,7 +122,8 @@ pub(super) struct Options<'a> {
 }
 
 impl Options<'_> {
-    pub(super) fn parse(args: &[Bytes], adds: bool) -> Result<Options<'_>, CommandError> {
+    /// `is_imported`: the source of an import has chosen the id, so a producer may name it, too.
+    pub(super) fn parse(args: &[Bytes], adds: bool, is_imported: bool) -> Result<Options<'_>, CommandError> {
         let (mut must_exist, mut threshold, mut is_exact, mut limit, mut entry) =
             (false, None, true, None, None);
         let (mut references, mut producer, mut rest) = (None, None, args);
@@ -173,7 +174,10 @@ impl Options<'_> {
             }
         }
         let error = match (threshold, limit) {
-            _ if producer.is_some() && matches!(entry, Some((NewId::At(_) | NewId::This(_), _))) => {
+            _ if producer.is_some()
+                && !is_imported
+                && matches!(entry, Some((NewId::At(_) | NewId::This(_), _))) =>
+            {
                 "IDMP/IDMPAUTO can be used only with auto-generated IDs"
             }
             (None, Some(1..)) => "LIMIT cannot be used without specifying a trimming strategy",

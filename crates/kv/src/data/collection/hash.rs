@@ -97,7 +97,7 @@ impl Hash {
 
     /// Number of fields that haven't expired.
     pub(crate) fn len(&self, records: &mut impl Records) -> Result<u64, Failure> {
-        let now = records.now();
+        let now = records.expired_until();
         if self.first.is_none_or(|first| first > now) {
             return Ok(self.fields.len());
         }
@@ -210,7 +210,9 @@ impl Hash {
 
     /// Removes a field. Returns whether it existed. If not, nothing has changed.
     pub(crate) fn remove(&mut self, records: &mut impl Records, field: &[u8]) -> Result<bool, Failure> {
-        if self.first.is_some_and(|first| first <= records.now()) && self.find(records, field)?.is_none() {
+        if self.first.is_some_and(|first| first <= records.expired_until())
+            && self.find(records, field)?.is_none()
+        {
             return Ok(false);
         }
         let key = hashed_key(records, field)?;

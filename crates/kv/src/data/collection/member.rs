@@ -6,12 +6,12 @@
 
 use bytes::{BufMut, Bytes};
 use sha2::{Digest, Sha256};
-use xxhash_rust::xxh3::xxh3_64;
 
 use super::Records;
 use crate::{
     Failure,
     codec::{Decoder, put_bytes},
+    redis::rdb::member_hash,
 };
 
 /// Length in bytes from which a member counts as long. The key of a long member has exactly this
@@ -38,7 +38,7 @@ pub(super) fn member_key(records: &mut impl Records, prefix: &[u8], member: &[u8
 
 /// Returns the key of a member in a tree that is in the order of the members' hashes.
 pub(super) fn hashed_key(records: &mut impl Records, member: &[u8]) -> Result<Bytes, Failure> {
-    let hash = xxh3_64(member) as u32;
+    let hash = member_hash(member);
     member_key(records, &hash.to_be_bytes(), member)
 }
 

@@ -61,6 +61,9 @@ pub(crate) trait Records {
     /// Current time of the cluster clock.
     fn now(&self) -> ClusterTime;
 
+    /// The latest deadline that may have passed. That's [`Records::now`], except in an import.
+    fn expired_until(&self) -> ClusterTime;
+
     /// Whether a deadline has passed. Fails with [`Failure::Undecided`] if only a log entry can
     /// tell.
     fn has_passed(&self, deadline: ClusterTime) -> Result<bool, Failure>;

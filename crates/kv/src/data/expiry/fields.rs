@@ -143,6 +143,10 @@ impl Records for Reaping<'_, '_> {
         self.state.now
     }
 
+    fn expired_until(&self) -> ClusterTime {
+        self.state.now
+    }
+
     fn has_passed(&self, deadline: ClusterTime) -> Result<bool, Failure> {
         Ok(deadline <= self.state.now)
     }

@@ -63,7 +63,8 @@ impl Overlay<'_> {
     /// Time at which the reaper must look at a key with this deadline and value. Fields that have
     /// already expired get their turn in the next millisecond.
     pub(crate) fn due(&self, deadline: Option<ClusterTime>, value: &Value) -> Option<ClusterTime> {
-        let of_fields = value.field_deadlines().map(|fields| fields.first.max(ClusterTime(self.now.0 + 1)));
+        let of_fields =
+            value.field_deadlines().map(|fields| fields.first.max(ClusterTime(self.expired_until().0 + 1)));
         deadline.into_iter().chain(of_fields).min()
     }
 
@@ -95,7 +96,7 @@ impl Overlay<'_> {
         }
         let revision = match old.revision {
             Revision::UNKNOWN => self.revision(),
-            _ if old.has_expired_fields(self.now) => self.current_revision(),
+            _ if old.has_expired_fields(self.expired_until()) => self.current_revision(),
             revision => revision,
         };
         if Removal::load(self, &store_key)?.0 < revision {
@@ -147,6 +148,7 @@ impl Overlay<'_> {
             self.batch.put(expiry_key(old_wake.0, store_key), Change::Deleted);
         }
         if let Some(wake) = wake {
+            assert!(wake > self.expired_until(), "a key was written after its deadline");
             self.wakes_ms.push(wake.0);
             self.put(expiry_key(wake.0, store_key), Some(Bytes::new()));
         }

@@ -109,7 +109,7 @@ impl Call<'_, '_> {
         }
         let state = self.log();
         let end = collection.field_deadlines().and_then(|deadlines| deadlines.end);
-        if end.is_some_and(|end| end <= state.now) {
+        if end.is_some_and(|end| end <= state.expired_until()) {
             // The command has removed the last field that hadn't expired.
             if let Some((id, pages)) = collection.pages.owned() {
                 state.discard_pages(id, pages);
@@ -250,6 +250,10 @@ impl Records for Call<'_, '_> {
 
     fn now(&self) -> ClusterTime {
         Call::now(self)
+    }
+
+    fn expired_until(&self) -> ClusterTime {
+        Call::expired_until(self)
     }
 
     fn has_passed(&self, deadline: ClusterTime) -> Result<bool, Failure> {

@@ -18,7 +18,7 @@ impl Call<'_, '_> {
     pub(crate) fn revision(&mut self, key: &[u8]) -> Result<u64, Failure> {
         if let Some(head) = self.load(key)? {
             if let Value::Collection(hash) = &head.value
-                && head.has_expired_fields(self.now())
+                && head.has_expired_fields(self.expired_until())
             {
                 // Fails if a field may have just expired.
                 Hash::open(hash)?.len(self)?;
@@ -36,7 +36,7 @@ impl Call<'_, '_> {
     /// as changed just now. Otherwise, a transaction could act on a lease that has ended.
     fn revision_of(&self, head: &Head) -> Revision {
         let (applied, current) = match &self.state {
-            State::Log(state) => (state.now, state.current_revision()),
+            State::Log(state) => (state.expired_until(), state.current_revision()),
             State::View(_, context) | State::Record(_, context) => {
                 (context.applied, Revision::last_of(context.index))
             }
@@ -54,13 +54,21 @@ impl Call<'_, '_> {
         Ok(head.revision >= emptied && !head.end().map_or(Ok(false), |end| self.has_passed(end))?)
     }
 
+    /// The latest deadline that may have passed. That's [`Call::now`], except in an import.
+    pub(crate) fn expired_until(&self) -> ClusterTime {
+        match &self.state {
+            State::Log(state) => state.expired_until(),
+            State::View(_, context) | State::Record(_, context) => context.now,
+        }
+    }
+
     /// Whether a deadline has passed. Fails if it has only by this server's clock.
     pub(crate) fn has_passed(&self, deadline: ClusterTime) -> Result<bool, Failure> {
         let (applied, now) = match &self.state {
             State::Log(state) => {
                 let ahead_ms =
                     if planted(Mutant::OwnClockExpiresKeys) { mutants::clock_ahead_ms() } else { 0 };
-                let now = ClusterTime(state.now.0 + ahead_ms);
+                let now = ClusterTime(state.expired_until().0 + ahead_ms);
                 (now, now)
             }
             State::View(_, context) | State::Record(_, context) => (context.applied, context.now),

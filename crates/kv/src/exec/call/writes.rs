@@ -93,7 +93,7 @@ impl Call<'_, '_> {
         events: &[&'static str],
     ) -> Result<(), Failure> {
         self.check_limits(opened.key, value.len() as u64)?;
-        if deadline.is_some_and(|deadline| deadline <= self.now()) {
+        if deadline.is_some_and(|deadline| deadline <= self.expired_until()) {
             return self.remove(opened);
         }
         self.notify_new(&mut opened);
@@ -119,7 +119,7 @@ impl Call<'_, '_> {
         opened: OpenKey<'_>,
         deadline: Option<ClusterTime>,
     ) -> Result<(), Failure> {
-        if deadline.is_some_and(|deadline| deadline <= self.now()) {
+        if deadline.is_some_and(|deadline| deadline <= self.expired_until()) {
             return self.remove(opened);
         }
         let head = opened.head.expect("only a key that exists has a deadline");

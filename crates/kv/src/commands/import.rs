@@ -1,0 +1,215 @@
+//! `IMPORT` writes the data of another server, each operation exactly once and in order.
+//!
+//! The source decides when a key expires, and an importer is always behind. If the cluster used its
+//! own clock, a lease that the source has extended would be gone before the extension arrives. So
+//! while an import is open, no deadline has passed for its operations, the reaper removes no
+//! expired key, and all other writes are refused. Reads hide the keys that are due.
+//!
+//! Each change of the [`Import`] names its epoch. Beginning, continuing and ending an import raise
+//! the epoch, which locks out earlier importers and the late copies of their requests.
+
+use bytes::Bytes;
+
+use super::{dump::StreamBuilder, functions, keys::parse_database, subcommands::help};
+use crate::{
+    Call, Command, CommandError, Database, Encoding, Failure, Reply,
+    data::{
+        collection::{Kind, Stream},
+        import::{Import, Phase},
+    },
+    exec::spec::*,
+    mutants::{Mutant, planted},
+    redis::{numbers::parse_unsigned, rdb::StreamPart},
+    store::layout::{IMPORT, LIBRARY},
+};
+
+const CHANGES: Class = class(&[WRITE, ADMIN, NOSCRIPT]).of(Categories::KEYSPACE);
+const STORES: Class = CHANGES.and(DENYOOM).and(TAKES_DUMP);
+const READS: Class = class(&[READONLY, NOSCRIPT]).of(Categories::KEYSPACE);
+
+pub(crate) const SPECS: &[Spec] =
+    &[container(99, "import", class(&[]), SUBCOMMANDS).summary("Serves `pontoon import`")];
+
+const SUBCOMMANDS: &[Spec] = &[
+    spec(99, "import|abort", 3, CHANGES, Keys::Any, Writes(BY_FUNCTION), abort)
+        .takes("<epoch>")
+        .summary("Ends the import, and removes all keys and functions"),
+    spec(99, "import|apply", -6, STORES, Keys::Any, Writes(BY_FUNCTION), apply)
+        .takes("<epoch> <from> <offset> <position> [<database> <argc> <command> <arg> ...] ...")
+        .summary("Executes the operations after the first <from>, all or none, and only once"),
+    spec(99, "import|begin", 5, CHANGES, Keys::Any, Writes(BY_FUNCTION), begin)
+        .takes("<epoch> <id> <source>")
+        .summary("Begins an import into an empty cluster, or takes over the one with this id"),
+    spec(99, "import|cutover", 4, CHANGES, Keys::Any, Writes(BY_FUNCTION), cutover)
+        .takes("<epoch> <1|0>")
+        .summary("Asks the importer to finish, or takes that back"),
+    spec(99, "import|finish", 3, CHANGES, Keys::Any, Writes(BY_FUNCTION), finish)
+        .takes("<epoch>")
+        .summary("Ends the import after a CUTOVER: keys expire, and clients may write"),
+    help(99, "import|help", class(&[])),
+    spec(99, "import|status", 2, READS, Keys::Any, Inspects, status).summary("Describes the last import"),
+    spec(99, "import|stream", -4, STORES, SECOND, Writes("restore"), stream)
+        .takes("<key> <part> [<part> ...]")
+        .summary("As an operation of APPLY, adds parts to a stream that is too large for RESTORE"),
+];
+
+const FENCED: CommandError =
+    CommandError::new("FENCED not executed: the import has ended, or another importer has taken it over");
+
+fn status(call: &mut Call) -> Result<Reply, Failure> {
+    let Some(import) = load(call)? else { return Ok(Reply::Nil) };
+    let fields = [
+        ("state", Reply::Bytes(import.phase.name().into())),
+        ("source", call.text(import.source)?),
+        ("id", call.text(import.id)?),
+        ("epoch", Reply::length(import.epoch)),
+        ("operations", Reply::length(import.operations)),
+        ("offset", Reply::length(import.offset)),
+        ("position", call.text(import.position)?),
+    ];
+    Ok(Reply::Map(fields.map(|(name, value)| (Reply::Bytes(name.into()), value)).into()))
+}
+
+/// Replies like `IMPORT STATUS`. The epoch is 0 before the first import.
+fn begin(call: &mut Call) -> Result<Reply, Failure> {
+    let [epoch, id, source] = &call.args()[1..] else { unreachable!("the arity is checked") };
+    let (old, epoch) = (load_to_change(call)?, number(epoch)?);
+    if old.as_ref().map_or(0, |old| old.epoch) != epoch {
+        return Err(FENCED.into());
+    }
+    let (operations, offset, position) = match old.filter(|old| old.phase.is_open()) {
+        Some(old) if old.id == id => (old.operations, old.offset, old.position),
+        Some(_) => return Err(CommandError::new("ERR not executed: another import is open").into()),
+        None => check_empty(call).map(|()| (0, 0, Bytes::new()))?,
+    };
+    let (id, source) = (id.clone(), source.clone());
+    call.put_import(&Import {
+        phase: Phase::Open,
+        epoch: epoch + 1,
+        id,
+        source,
+        operations,
+        offset,
+        position,
+    });
+    status(call)
+}
+
+fn check_empty(call: &mut Call) -> Result<(), Failure> {
+    if call.has_keys()? || !call.system_names(LIBRARY)?.is_empty() {
+        return Err(CommandError::new("NOTEMPTY not executed: the cluster has keys or functions").into());
+    }
+    Ok(())
+}
+
+/// An operation without words does nothing, but moves the position. If an operation fails, the
+/// error is `FAILED`, its number in the request, and its own error.
+fn apply(call: &mut Call) -> Result<Reply, Failure> {
+    let (old, args) = (open(call)?, call.args());
+    let (from, offset, operations) = (number(&args[2])?, number(&args[3])?, parse_operations(&args[5..])?);
+    let to = from.saturating_add(operations.len() as u64);
+    if from != old.operations && !planted(Mutant::ImportPositionUnchecked) {
+        let gap = CommandError::new("ERR not executed: earlier operations of the import are missing");
+        return if to <= old.operations { Ok(Reply::Ok) } else { Err(gap.into()) };
+    }
+    call.holding_deadlines(|call| {
+        for (at, (database, words)) in operations.into_iter().enumerate() {
+            match execute(call, database, words) {
+                Err(Failure::Command(error)) => {
+                    return Err(CommandError::from(format!("FAILED {at} {error}")).into());
+                }
+                result => result?,
+            }
+        }
+        Ok(())
+    })?;
+    call.put_import(&Import { operations: to, offset, position: args[4].clone(), ..old });
+    Ok(Reply::Ok)
+}
+
+fn parse_operations(mut args: &[Bytes]) -> Result<Vec<(Database, &[Bytes])>, CommandError> {
+    let mut operations = Vec::new();
+    while let [database, argc, rest @ ..] = args {
+        let (words, rest) = rest.split_at_checked(number(argc)? as usize).ok_or(CommandError::SYNTAX)?;
+        operations.push((parse_database(database)?, words));
+        args = rest;
+    }
+    if args.is_empty() { Ok(operations) } else { Err(CommandError::SYNTAX) }
+}
+
+/// Executes an operation. As in a `BATCH`, an `UNCHANGED` is a condition.
+fn execute(call: &mut Call, database: Database, words: &[Bytes]) -> Result<(), Failure> {
+    if words.is_empty() {
+        return Ok(());
+    }
+    let command = Command::parse(database, words)?;
+    command.check(call.limits()).map_err(|error| CommandError::from(format!("ERR {error}")))?;
+    match call.execute(&command)? {
+        Reply::Error(error) => Err(error.into()),
+        Reply::Integer(0) if command.spec().has(CONDITION) => Err(super::dump::BUSY_KEY.into()),
+        _ => Ok(()),
+    }
+}
+
+fn stream(call: &mut Call) -> Result<Reply, Failure> {
+    if !call.is_imported() {
+        return Err(CommandError::new("ERR not executed: this is an operation of IMPORT APPLY").into());
+    }
+    let opened = call.open(&call.args()[1])?;
+    let mut builder = StreamBuilder::new(Stream::open(&opened.collection(Kind::Stream)?)?);
+    for part in &call.args()[2..] {
+        call.spend_on_copy(part.len())?;
+        builder.add(call, StreamPart::decode(part.clone()).map_err(|_| CommandError::SYNTAX)?)?;
+    }
+    call.save(opened, builder.stream.close())?;
+    Ok(Reply::Ok)
+}
+
+fn cutover(call: &mut Call) -> Result<Reply, Failure> {
+    let phase = if number(&call.args()[2])? == 0 { Phase::Open } else { Phase::Cutover };
+    let import = Import { phase, ..open(call)? };
+    call.put_import(&import);
+    Ok(Reply::Ok)
+}
+
+fn finish(call: &mut Call) -> Result<Reply, Failure> {
+    // `pontoon import --finish` may have given up, and told the operator that the import is open.
+    if open(call)?.phase != Phase::Cutover {
+        return Err(CommandError::new("ERR not executed: IMPORT CUTOVER must come first").into());
+    }
+    end(call, Phase::Finished)
+}
+
+fn abort(call: &mut Call) -> Result<Reply, Failure> {
+    end(call, Phase::Aborted)?;
+    Database::all().try_for_each(|database| call.empty(database))?;
+    functions::remove_all(call)
+}
+
+fn end(call: &mut Call, phase: Phase) -> Result<Reply, Failure> {
+    let old = open(call)?;
+    call.put_import(&Import { phase, epoch: old.epoch + 1, ..old });
+    Ok(Reply::Ok)
+}
+
+/// Returns the open import, if it has the epoch in the first argument.
+fn open(call: &mut Call) -> Result<Import, Failure> {
+    let epoch = number(&call.args()[1])?;
+    let import = load_to_change(call)?.filter(|import| import.phase.is_open() && import.epoch == epoch);
+    Ok(import.ok_or(FENCED)?)
+}
+
+fn load_to_change(call: &mut Call) -> Result<Option<Import>, Failure> {
+    if call.is_imported() {
+        return Err(CommandError::new("ERR not executed: an operation can't change its import").into());
+    }
+    load(call)
+}
+
+fn load(call: &mut Call) -> Result<Option<Import>, Failure> {
+    Ok(call.system_record(IMPORT, b"")?.map(Import::of_record).transpose()?)
+}
+
+fn number(text: &[u8]) -> Result<u64, CommandError> {
+    parse_unsigned(text).filter(|number| *number <= i64::MAX as u64).ok_or(CommandError::NOT_AN_INTEGER)
+}

@@ -1,0 +1,58 @@
+//! Tools for `IMPORT`, and the refusal of other writes while an import is open.
+
+use super::{Call, State};
+use crate::{
+    Command, CommandError, Database, Encoding, Failure, Limits,
+    data::{counts::Counts, import::Import},
+    exec::spec::{ADMIN, INTERNAL, RUNS_SCRIPT, WRITE},
+    store::layout::IMPORT,
+};
+
+/// Redis has this code while it loads its data, so many clients wait and try again.
+const IMPORTING: CommandError = CommandError::new(
+    "LOADING not executed: an import is open; writes are possible after `pontoon import --finish`",
+);
+
+impl Call<'_, '_> {
+    /// Refuses a client's write that isn't a part of the open import. A script is refused at its
+    /// first write.
+    pub(super) fn check_import(&self) -> Result<(), Failure> {
+        let is_refused =
+            |part: &Command| part.spec().has(WRITE) && !part.spec().has(ADMIN | INTERNAL | RUNS_SCRIPT);
+        let is_closed =
+            matches!(&self.state, State::Log(state) if state.is_importing && !state.holds_deadlines);
+        if is_closed && self.command.parts().iter().any(is_refused) { Err(IMPORTING.into()) } else { Ok(()) }
+    }
+
+    /// Whether the command is an operation of an import.
+    pub(crate) fn is_imported(&self) -> bool {
+        matches!(&self.state, State::Log(state) if state.holds_deadlines)
+    }
+
+    /// Executes the operations of an import. For them, no deadline has passed.
+    pub(crate) fn holding_deadlines(
+        &mut self,
+        execute: impl FnOnce(&mut Self) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        self.log().holds_deadlines = true;
+        let result = execute(self);
+        self.log().holds_deadlines = false;
+        result
+    }
+
+    pub(crate) fn put_import(&mut self, import: &Import) {
+        self.put_system_record(IMPORT, b"", Some(import.encode()));
+        self.log().is_importing = import.phase.is_open();
+    }
+
+    /// Whether any database has keys, or records of expired keys.
+    pub(crate) fn has_keys(&mut self) -> Result<bool, Failure> {
+        self.spend(Database::COUNT.into())?;
+        let counts = Database::all().map(|database| Ok(Counts::load(self.reader(), database)?.keys));
+        Ok(counts.sum::<Result<u64, Failure>>()? > 0)
+    }
+
+    pub(crate) fn limits(&self) -> &Limits {
+        self.limits
+    }
+}

@@ -1,0 +1,79 @@
+//! Reads the RDB format: the snapshot files of Redis 2 to 8.8 and of Valkey, and the payloads of
+//! `DUMP`. `RESTORE` and `pontoon import` share this parser. `docs/formats.md` describes the format
+//! in the section "Formats of Redis".
+//!
+//! The parser pulls bytes from an [`Input`], and hands out a value in [`Part`]s. So it holds only
+//! one string at a time, and the pending entries of one consumer group.
+
+mod file;
+mod input;
+mod packed;
+mod streams;
+mod values;
+
+use bytes::Bytes;
+use crc::{CRC_64_REDIS, Crc, Table};
+use xxhash_rust::xxh3::xxh3_64;
+
+pub(crate) use self::{file::LIBRARY, streams::NONE};
+pub use self::{
+    file::{Record, read_header, read_record},
+    input::Input,
+    streams::StreamPart,
+    values::{Part, read_value},
+};
+
+/// The checksum of files and payloads.
+pub static CRC64: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
+
+/// Length of a payload's footer: the version (u16) and the checksum (u64).
+const FOOTER_BYTES: usize = 10;
+
+/// The version in the header of a file, or in the footer of a payload.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Version(pub u16);
+
+impl Version {
+    /// Valkey 9. From here on, the type 22 has another layout than in Redis.
+    pub const VALKEY_9: Version = Version(80);
+    const REDIS_8_8: Version = Version(14);
+
+    /// Whether the parser knows all types of this version. Later versions mostly use the same ones.
+    pub fn is_known(self) -> bool {
+        (1..=Version::REDIS_8_8.0).contains(&self.0) || self == Version::VALKEY_9
+    }
+
+    fn is_of_valkey(self) -> bool {
+        self.0 >= Version::VALKEY_9.0
+    }
+}
+
+/// Bytes that no Redis has written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Malformed {
+    #[error("{0}")]
+    Bytes(&'static str),
+    /// The length of such a record is unknown, so nothing after it can be read.
+    #[error("the type {0} is unknown")]
+    Type(u8),
+}
+
+/// Appends the footer to a payload, which has a type and a value so far.
+pub fn seal(payload: &mut Vec<u8>, version: Version) {
+    payload.extend(version.0.to_le_bytes());
+    payload.extend(CRC64.checksum(payload).to_le_bytes());
+}
+
+/// Returns the part of a payload before its footer, and its version. `None`: the checksum is wrong.
+pub fn unseal(payload: &Bytes) -> Option<(Bytes, Version)> {
+    let end = payload.len().checked_sub(FOOTER_BYTES)?;
+    let version = Version(u16::from_le_bytes([payload[end], payload[end + 1]]));
+    let is_sound = payload[end + 2..] == CRC64.checksum(&payload[..end + 2]).to_le_bytes();
+    is_sound.then(|| (payload.slice(..end), version))
+}
+
+/// The hash that orders the members of a large set, and the fields of a large hash. Adding them in
+/// this order changes each page only once.
+pub fn member_hash(member: &[u8]) -> u32 {
+    xxh3_64(member) as u32
+}

@@ -1,0 +1,72 @@
+//! Reads the header and the records of a snapshot file.
+
+use bytes::Bytes;
+
+use super::{Input, Malformed, Version, values::skip_module_data};
+
+/// Precedes the text of a library, in a file and in the payload of `FUNCTION DUMP`.
+pub(crate) const LIBRARY: u8 = 245;
+
+/// The first version whose files end with a checksum.
+const WITH_CHECKSUM: u16 = 5;
+
+/// A record of a file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Record {
+    /// The value follows: read it with [`read_value`](super::read_value).
+    Key { key: Bytes, value_type: u8, deadline_ms: Option<u64> },
+    /// The following keys belong to this database.
+    Database(u64),
+    /// The text of a library of functions.
+    Library(Bytes),
+    /// A fact about the file: a name such as `redis-ver`, and a value.
+    Aux(Bytes, Bytes),
+    /// A module's data that belongs to no key, by the name of the module's type.
+    ModuleData(String),
+    /// The [checksum](super::CRC64) covers all bytes before itself. `None`: the file has none.
+    End { checksum: Option<u64> },
+}
+
+/// Reads the first nine bytes of a file.
+///
+/// # Errors
+///
+/// The input fails, or is no snapshot of Redis or Valkey.
+pub fn read_header<I: Input>(input: &mut I) -> Result<Version, I::Error> {
+    let header: [u8; 9] = input.array()?;
+    let digits = header.strip_prefix(b"REDIS").or_else(|| header.strip_prefix(b"VALKEY"));
+    let version = digits.and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
+    Ok(Version(version.ok_or(Malformed::Bytes("the header is not that of an RDB file"))?))
+}
+
+/// Reads the next record. Skips hints for Redis's memory: sizes, idle times and frequencies.
+///
+/// # Errors
+///
+/// The input fails, or the record is [`Malformed`].
+pub fn read_record<I: Input>(input: &mut I, version: Version) -> Result<Record, I::Error> {
+    let mut deadline_ms = None;
+    loop {
+        match input.byte()? {
+            // The number of a key slot, and its sizes.
+            244 => (0..3).try_for_each(|_| input.length().map(drop))?,
+            LIBRARY => return input.string().map(Record::Library),
+            247 => return skip_module_data(input).map(Record::ModuleData),
+            248 => input.length().map(drop)?,
+            249 => input.byte().map(drop)?,
+            250 => return Ok(Record::Aux(input.string()?, input.string()?)),
+            251 => (0..2).try_for_each(|_| input.length().map(drop))?,
+            252 => deadline_ms = Some(i64::from_le_bytes(input.array()?).max(0).cast_unsigned()),
+            253 => deadline_ms = Some(u64::from(u32::from_le_bytes(input.array()?)) * 1000),
+            254 => return input.length().map(Record::Database),
+            255 if version.0 < WITH_CHECKSUM => return Ok(Record::End { checksum: None }),
+            255 => {
+                let checksum = u64::from_le_bytes(input.array()?);
+                return Ok(Record::End { checksum: (checksum != 0).then_some(checksum) });
+            }
+            // No key follows these.
+            opcode @ 100.. => return Err(Malformed::Type(opcode).into()),
+            value_type => return Ok(Record::Key { key: input.string()?, value_type, deadline_ms }),
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! Reads lengths and strings.
+
+use bytes::{Buf, Bytes};
+
+use super::Malformed;
+
+/// Longest output of LZF for one byte of input: a reference of 3 bytes stands for up to 264.
+const LZF_RATIO_MAX: u64 = 88;
+
+/// A source of bytes for the parser.
+///
+/// The methods that have no body must fail if the input ends early, before they reserve memory.
+#[expect(clippy::missing_errors_doc, reason = "each method fails if the input fails or is malformed")]
+pub trait Input {
+    type Error: From<Malformed>;
+
+    /// Returns the next `len` bytes.
+    fn take(&mut self, len: u64) -> Result<Bytes, Self::Error>;
+
+    /// Returns the next `N` bytes.
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], Self::Error>;
+
+    /// Called before a string is decompressed to `len` bytes. May refuse that.
+    fn on_decompress(&mut self, _len: u64) -> Result<(), Self::Error> {
+        Ok(())
+    }
+
+    /// Called for each string, and for each element inside a packed string. May end the work.
+    fn on_element(&mut self) -> Result<(), Self::Error> {
+        Ok(())
+    }
+
+    /// Reads one byte.
+    fn byte(&mut self) -> Result<u8, Self::Error> {
+        self.array().map(|[byte]| byte)
+    }
+
+    /// Reads a number in the encoding of lengths.
+    fn length(&mut self) -> Result<u64, Self::Error> {
+        let first = self.byte()?;
+        length_after(self, first)
+    }
+
+    /// Reads a string, which may be stored as an integer, or compressed.
+    fn string(&mut self) -> Result<Bytes, Self::Error> {
+        self.on_element()?;
+        let number = match self.byte()? {
+            0xc0 => i32::from(i8::from_le_bytes(self.array()?)),
+            0xc1 => i32::from(i16::from_le_bytes(self.array()?)),
+            0xc2 => i32::from_le_bytes(self.array()?),
+            0xc3 => {
+                let (compressed_len, len) = (self.length()?, self.length()?);
+                let compressed = self.take(compressed_len)?;
+                self.on_decompress(len)?;
+                let text = decompress(&compressed, len);
+                return Ok(text.ok_or(Malformed::Bytes("a compressed string is damaged"))?.into());
+            }
+            first => {
+                let len = length_after(self, first)?;
+                return self.take(len);
+            }
+        };
+        Ok(number.to_string().into())
+    }
+}
+
+impl Input for Bytes {
+    type Error = Malformed;
+
+    fn take(&mut self, len: u64) -> Result<Bytes, Malformed> {
+        if len <= self.len() as u64 { Ok(self.split_to(len as usize)) } else { Err(ENDS_EARLY) }
+    }
+
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], Malformed> {
+        let bytes = *self.first_chunk().ok_or(ENDS_EARLY)?;
+        self.advance(N);
+        Ok(bytes)
+    }
+}
+
+const ENDS_EARLY: Malformed = Malformed::Bytes("a value ends early");
+
+fn length_after<I: Input + ?Sized>(input: &mut I, first: u8) -> Result<u64, I::Error> {
+    Ok(match first {
+        0..0x40 => first.into(),
+        0x40..0x80 => u64::from(first & 0x3f) << 8 | u64::from(input.byte()?),
+        0x80 => u32::from_be_bytes(input.array()?).into(),
+        0x81 => u64::from_be_bytes(input.array()?),
+        _ => return Err(Malformed::Bytes("a length has an unknown encoding").into()),
+    })
+}
+
+/// Decompresses LZF. Each control byte begins a run of literal bytes, or a reference to earlier
+/// output.
+fn decompress(mut input: &[u8], len: u64) -> Option<Vec<u8>> {
+    let len = usize::try_from(len).ok().filter(|_| len <= input.len() as u64 * LZF_RATIO_MAX)?;
+    let mut out = Vec::with_capacity(len);
+    while let [control, rest @ ..] = input {
+        let control = usize::from(*control);
+        if control < 32 {
+            let (literal, rest) = rest.split_at_checked(control + 1)?;
+            out.extend_from_slice(literal);
+            input = rest;
+        } else {
+            let (more, rest) = if control >> 5 == 7 { rest.split_first()? } else { (&0, rest) };
+            let (low, rest) = rest.split_first()?;
+            let distance = (control & 0x1f) << 8 | usize::from(*low);
+            let start = out.len().checked_sub(distance + 1)?;
+            // A reference may overlap its own output, which then repeats.
+            let end = out.len() + (control >> 5) + usize::from(*more) + 2;
+            while out.len() < end {
+                out.extend_from_within(start..out.len().min(start + end - out.len()));
+            }
+            input = rest;
+        }
+        if out.len() > len {
+            return None;
+        }
+    }
+    (out.len() == len).then_some(out)
+}

@@ -1,0 +1,283 @@
+//! Reads a stream: listpacks with entries, ids and counts of the whole stream, consumer groups, and
+//! idempotent ids.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    vec,
+};
+
+use bytes::{BufMut, Bytes};
+
+use super::{Input, Malformed, packed::Packing};
+use crate::{
+    codec::{DecodeError, Decoder, Encoding, put_bytes, put_list, put_varint},
+    redis::numbers::parse_integer,
+};
+
+/// Types of streams, from that of Redis 5.0 on. Each adds something to the one before.
+pub(super) const TYPES: [u8; 5] = [15, WITH_COUNTS, WITH_ACTIVITY, WITH_PRODUCERS, WITH_RELEASED];
+/// Redis 7.0: the numbers of entries that were added and read.
+const WITH_COUNTS: u8 = 19;
+/// Redis 7.2: when each consumer last got entries.
+const WITH_ACTIVITY: u8 = 21;
+/// Redis 8.6: idempotent ids.
+const WITH_PRODUCERS: u8 = 26;
+/// Redis 8.8: released entries.
+const WITH_RELEASED: u8 = 27;
+
+/// Stands for a count that is unknown, and for the time of something that has never happened.
+pub(crate) const NONE: u64 = u64::MAX;
+
+/// Flag: the entry has the same field names as the first entry of its listpack.
+const SAME_FIELDS: i64 = 2;
+/// Flag: the entry was deleted.
+const DELETED: i64 = 1;
+
+const DAMAGED: Malformed = Malformed::Bytes("a stream is damaged");
+
+/// A piece of a stream. They come in the order of these variants, and each group is followed by its
+/// consumers and pending entries. Ids have their milliseconds in the upper half. Times are Unix
+/// milliseconds.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum StreamPart {
+    /// Fields and values alternate.
+    Entry {
+        id: u128,
+        fields: Vec<Bytes>,
+    },
+    /// `len` is the number of entries that the stream claims to have.
+    History {
+        len: u64,
+        last_id: u128,
+        max_deleted_id: u128,
+        entries_added: u64,
+    },
+    /// `entries_read` is `None` before Redis 7.0, and `u64::MAX` if the number is unknown.
+    Group {
+        name: Bytes,
+        last_id: u128,
+        entries_read: Option<u64>,
+    },
+    /// `active_ms` is `u64::MAX` if the consumer has never got an entry.
+    Consumer {
+        group: Bytes,
+        name: Bytes,
+        seen_ms: u64,
+        active_ms: u64,
+    },
+    /// `consumer` is `None` if `XNACK` has released the entry.
+    Pending {
+        group: Bytes,
+        consumer: Option<Bytes>,
+        id: u128,
+        delivered_ms: u64,
+        deliveries: u64,
+    },
+    Idempotence {
+        duration_s: u64,
+        ids_max: u64,
+        added: u64,
+        duplicates: u64,
+    },
+    /// An idempotent id. Those of a producer come in the order of their entries.
+    Remembered {
+        producer: Bytes,
+        name: Bytes,
+        id: u128,
+    },
+}
+
+type Visit<'v, I> = &'v mut dyn FnMut(&mut I, StreamPart) -> Result<(), <I as Input>::Error>;
+
+/// Reads a stream. `value_type` is one of [`TYPES`].
+pub(super) fn read<I: Input>(input: &mut I, value_type: u8, visit: Visit<I>) -> Result<(), I::Error> {
+    for _ in 0..input.length()? {
+        read_entries(input, visit)?;
+    }
+    let (len, last_id) = (input.length()?, read_id(input)?);
+    // The first id is that of the first entry.
+    let (_, max_deleted_id, entries_added) = match value_type {
+        WITH_COUNTS.. => (read_id(input)?, read_id(input)?, input.length()?),
+        _ => (0, 0, len),
+    };
+    visit(input, StreamPart::History { len, last_id, max_deleted_id, entries_added })?;
+    for _ in 0..input.length()? {
+        read_group(input, value_type, visit)?;
+    }
+    if value_type >= WITH_PRODUCERS { read_producers(input, visit) } else { Ok(()) }
+}
+
+/// Reads the entries of a listpack. The listpack begins with the field names of its first entry,
+/// and all ids are relative to the id in front of it.
+fn read_entries<I: Input>(input: &mut I, visit: Visit<I>) -> Result<(), I::Error> {
+    let base = u128::from_be_bytes(input.string()?[..].try_into().map_err(|_| DAMAGED)?);
+    let elements = &mut Packing::Listpack.read(input)?.into_iter();
+    let [_entries, _deleted, names] = integers(elements)?;
+    let names = texts(elements, names)?;
+    let [_end_of_names] = integers(elements)?;
+    while elements.len() > 0 {
+        let [flags, ms, number] = integers(elements)?;
+        let id = id(((base >> 64) as u64).wrapping_add_signed(ms), (base as u64).wrapping_add_signed(number));
+        let fields = if flags & SAME_FIELDS != 0 {
+            let values = texts(elements, names.len() as i64)?;
+            names.iter().zip(values).flat_map(|(name, value)| [name.clone(), value]).collect()
+        } else {
+            let [pairs] = integers(elements)?;
+            texts(elements, pairs.saturating_mul(2))?
+        };
+        let [_for_reading_backward] = integers(elements)?;
+        if flags & DELETED == 0 {
+            visit(input, StreamPart::Entry { id, fields })?;
+        }
+    }
+    Ok(())
+}
+
+/// Reads a group. Its list of pending entries has no owners: each consumer lists its ids later.
+fn read_group<I: Input>(input: &mut I, value_type: u8, visit: Visit<I>) -> Result<(), I::Error> {
+    let (group, last_id) = (input.string()?, read_id(input)?);
+    let entries_read = (value_type >= WITH_COUNTS).then(|| input.length()).transpose()?;
+    visit(input, StreamPart::Group { name: group.clone(), last_id, entries_read })?;
+    let (mut pending, mut consumers) = (BTreeMap::new(), Vec::new());
+    for _ in 0..input.length()? {
+        input.on_element()?;
+        let id = u128::from_be_bytes(input.array()?);
+        pending.insert(id, (u64::from_le_bytes(input.array()?), input.length()?, None::<u32>));
+    }
+    for number in 0..u32::try_from(input.length()?).map_err(|_| DAMAGED)? {
+        let (name, seen_ms) = (input.string()?, u64::from_le_bytes(input.array()?));
+        let active_ms =
+            if value_type >= WITH_ACTIVITY { u64::from_le_bytes(input.array()?) } else { seen_ms };
+        consumers.push(name.clone());
+        visit(input, StreamPart::Consumer { group: group.clone(), name, seen_ms, active_ms })?;
+        for _ in 0..input.length()? {
+            let entry = pending.get_mut(&u128::from_be_bytes(input.array()?));
+            entry.filter(|(_, _, owner)| owner.is_none()).ok_or(DAMAGED)?.2 = Some(number);
+        }
+    }
+    let mut released = Vec::new();
+    for _ in 0..if value_type >= WITH_RELEASED { input.length()? } else { 0 } {
+        let entry = pending.remove_entry(&u128::from_be_bytes(input.array()?));
+        released.push(entry.filter(|(_, (_, _, owner))| owner.is_none()).ok_or(DAMAGED)?);
+    }
+    if pending.values().any(|(_, _, owner)| owner.is_none()) {
+        return Err(DAMAGED.into());
+    }
+    pending.into_iter().chain(released).try_for_each(|(id, (delivered_ms, deliveries, owner))| {
+        let consumer = owner.map(|number| consumers[number as usize].clone());
+        visit(input, StreamPart::Pending { group: group.clone(), consumer, id, delivered_ms, deliveries })
+    })
+}
+
+fn read_producers<I: Input>(input: &mut I, visit: Visit<I>) -> Result<(), I::Error> {
+    let (duration_s, ids_max) = (input.length()?, input.length()?);
+    let (mut producers, mut remembered) = (BTreeSet::new(), Vec::new());
+    for _ in 0..input.length()? {
+        let (producer, first) = (input.string()?, remembered.len());
+        if !producers.insert(producer.clone()) {
+            return Err(DAMAGED.into());
+        }
+        for _ in 0..input.length()? {
+            remembered.push((producer.clone(), input.string()?, read_id(input)?));
+        }
+        remembered[first..].sort_by_key(|(_, _, id)| *id);
+    }
+    let (added, duplicates) = (input.length()?, input.length()?);
+    visit(input, StreamPart::Idempotence { duration_s, ids_max, added, duplicates })?;
+    let mut parts =
+        remembered.into_iter().map(|(producer, name, id)| StreamPart::Remembered { producer, name, id });
+    parts.try_for_each(|part| visit(input, part))
+}
+
+fn id(ms: u64, number: u64) -> u128 {
+    u128::from(ms) << 64 | u128::from(number)
+}
+
+fn read_id<I: Input>(input: &mut I) -> Result<u128, I::Error> {
+    Ok(id(input.length()?, input.length()?))
+}
+
+fn integers<const N: usize>(elements: &mut vec::IntoIter<Bytes>) -> Result<[i64; N], Malformed> {
+    let mut numbers = [0; N];
+    for number in &mut numbers {
+        *number = elements.next().and_then(|text| parse_integer(&text)).ok_or(DAMAGED)?;
+    }
+    Ok(numbers)
+}
+
+fn texts(elements: &mut vec::IntoIter<Bytes>, count: i64) -> Result<Vec<Bytes>, Malformed> {
+    let count = usize::try_from(count).ok().filter(|count| *count <= elements.len()).ok_or(DAMAGED)?;
+    Ok(elements.by_ref().take(count).collect())
+}
+
+impl StreamPart {
+    /// The strings in this part.
+    pub fn strings(&self) -> impl Iterator<Item = &Bytes> {
+        let (many, first, second): (&[Bytes], _, _) = match self {
+            StreamPart::Entry { fields, .. } => (fields, None, None),
+            StreamPart::Group { name, .. } => (&[], Some(name), None),
+            StreamPart::Consumer { group, name, .. } => (&[], Some(group), Some(name)),
+            StreamPart::Pending { group, consumer, .. } => (&[], Some(group), consumer.as_ref()),
+            StreamPart::Remembered { producer, name, .. } => (&[], Some(producer), Some(name)),
+            StreamPart::History { .. } | StreamPart::Idempotence { .. } => (&[], None, None),
+        };
+        many.iter().chain(first).chain(second)
+    }
+}
+
+/// The form in `IMPORT STREAM`: a tag, and lists of the part's ids, numbers and strings.
+impl Encoding for StreamPart {
+    const NAME: &'static str = "part of a stream";
+    const VERSION: u8 = 1;
+
+    fn write(&self, out: &mut Vec<u8>) {
+        let (tag, ids, numbers): (u8, &[u128], &[u64]) = match *self {
+            StreamPart::Entry { id, .. } => (0, &[id], &[]),
+            StreamPart::History { len, last_id, max_deleted_id, entries_added } => {
+                (1, &[last_id, max_deleted_id], &[len, entries_added])
+            }
+            StreamPart::Group { last_id, ref entries_read, .. } => (2, &[last_id], entries_read.as_slice()),
+            StreamPart::Consumer { seen_ms, active_ms, .. } => (3, &[], &[seen_ms, active_ms]),
+            StreamPart::Pending { id, delivered_ms, deliveries, .. } => {
+                (4, &[id], &[delivered_ms, deliveries])
+            }
+            StreamPart::Idempotence { duration_s, ids_max, added, duplicates } => {
+                (5, &[], &[duration_s, ids_max, added, duplicates])
+            }
+            StreamPart::Remembered { id, .. } => (6, &[id], &[]),
+        };
+        out.push(tag);
+        put_list(out, ids, |out, id| out.put_u128(*id));
+        put_list(out, numbers, |out, number| put_varint(out, *number));
+        put_varint(out, self.strings().count() as u64);
+        self.strings().for_each(|text| put_bytes(out, text));
+    }
+
+    fn read(from: &mut Decoder) -> Result<StreamPart, DecodeError> {
+        let (tag, ids) = (from.byte()?, from.list(16, |from| from.array().map(u128::from_be_bytes))?);
+        let (numbers, strings) = (from.list(1, Decoder::varint)?, from.list(1, Decoder::bytes)?);
+        Ok(match (tag, &ids[..], &numbers[..], &strings[..]) {
+            (0, &[id], [], _) => StreamPart::Entry { id, fields: strings },
+            (1, &[last_id, max_deleted_id], &[len, entries_added], []) => {
+                StreamPart::History { len, last_id, max_deleted_id, entries_added }
+            }
+            (2, &[last_id], [] | [_], [name]) => {
+                StreamPart::Group { name: name.clone(), last_id, entries_read: numbers.first().copied() }
+            }
+            (3, [], &[seen_ms, active_ms], [group, name]) => {
+                StreamPart::Consumer { group: group.clone(), name: name.clone(), seen_ms, active_ms }
+            }
+            (4, &[id], &[delivered_ms, deliveries], [group] | [group, _]) => {
+                let (group, consumer) = (group.clone(), strings.get(1).cloned());
+                StreamPart::Pending { group, consumer, id, delivered_ms, deliveries }
+            }
+            (5, [], &[duration_s, ids_max, added, duplicates], []) => {
+                StreamPart::Idempotence { duration_s, ids_max, added, duplicates }
+            }
+            (6, &[id], [], [producer, name]) => {
+                StreamPart::Remembered { producer: producer.clone(), name: name.clone(), id }
+            }
+            _ => return Err(DecodeError::Tag { what: StreamPart::NAME, tag }),
+        })
+    }
+}

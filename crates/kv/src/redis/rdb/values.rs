@@ -1,0 +1,192 @@
+//! Reads a value of any type.
+
+use bytes::Bytes;
+
+use super::{
+    Input, Malformed, StreamPart, Version,
+    packed::{DAMAGED, Packing},
+    streams,
+};
+use crate::redis::numbers::{parse_double, parse_unsigned};
+
+/// A piece of a value. All parts of a value have the same variant.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Part {
+    /// A whole string.
+    String(Bytes),
+    /// The next element of a list.
+    Element(Bytes),
+    /// A member of a set.
+    Member(Bytes),
+    /// A field of a hash, its value, and its deadline in Unix milliseconds.
+    Field(Bytes, Bytes, Option<u64>),
+    /// A member of a sorted set, and its score, which is a number.
+    Scored(Bytes, f64),
+    Stream(StreamPart),
+    /// A whole value of a type that Pontoon lacks, by a description such as `an array`.
+    Foreign(String),
+}
+
+/// Reads the value that follows its type, and hands its parts to `visit`. An empty collection has
+/// no parts, unless it's a stream.
+///
+/// # Errors
+///
+/// The input or `visit` fails, or the value is [`Malformed`].
+pub fn read_value<I: Input>(
+    input: &mut I,
+    value_type: u8,
+    version: Version,
+    visit: &mut impl FnMut(&mut I, Part) -> Result<(), I::Error>,
+) -> Result<(), I::Error> {
+    let mut each = |input: &mut I, read: &dyn Fn(&mut I) -> Result<Part, I::Error>| {
+        (0..input.length()?).try_for_each(|_| read(input).and_then(|part| visit(input, part)))
+    };
+    match value_type {
+        0 => input.string().and_then(|text| visit(input, Part::String(text))),
+        1 => each(input, &|input| input.string().map(Part::Element)),
+        2 => each(input, &|input| input.string().map(Part::Member)),
+        3 => each(input, &|input| Ok(scored(input.string()?, score_of_text(input)?)?)),
+        4 => each(input, &|input| Ok(Part::Field(input.string()?, input.string()?, None))),
+        5 => each(input, &|input| Ok(scored(input.string()?, Some(f64::from_le_bytes(input.array()?)))?)),
+        7 => skip_module_data(input)
+            .and_then(|name| visit(input, Part::Foreign(format!("a value of the module type {name}")))),
+        9 => read_packed(input, Packing::Zipmap, field, visit),
+        10 => read_packed(input, Packing::Ziplist, element, visit),
+        11 => read_packed(input, Packing::Intset, member, visit),
+        12 => read_packed(input, Packing::Ziplist, scored_member, visit),
+        13 => read_packed(input, Packing::Ziplist, field, visit),
+        14 => (0..input.length()?).try_for_each(|_| read_packed(input, Packing::Ziplist, element, visit)),
+        16 => read_packed(input, Packing::Listpack, field, visit),
+        17 => read_packed(input, Packing::Listpack, scored_member, visit),
+        18 => (0..input.length()?).try_for_each(|_| match input.length()? {
+            1 => input.string().and_then(|text| visit(input, Part::Element(text))),
+            2 => read_packed(input, Packing::Listpack, element, visit),
+            _ => Err(DAMAGED.into()),
+        }),
+        20 => read_packed(input, Packing::Listpack, member, visit),
+        22 if version.is_of_valkey() => each(input, &valkey_field),
+        // 22 and 23 are the forms of 24 and 25 in the release candidates of Redis 7.4.
+        22 => each(input, &|input| redis_field(input, 1)),
+        23 => read_packed(input, Packing::Listpack, expiring_field, visit),
+        24 => {
+            let earliest_ms = u64::from_le_bytes(input.array()?);
+            each(input, &|input| redis_field(input, earliest_ms))
+        }
+        25 => input.array::<8>().and_then(|_| read_packed(input, Packing::Listpack, expiring_field, visit)),
+        28 => skip_array(input).and_then(|()| visit(input, Part::Foreign("an array".into()))),
+        _ if streams::TYPES.contains(&value_type) => {
+            streams::read(input, value_type, &mut |input, part| visit(input, Part::Stream(part)))
+        }
+        _ => Err(Malformed::Type(value_type).into()),
+    }
+}
+
+/// Reads a packed string in which `N` elements make a part.
+fn read_packed<I: Input, const N: usize>(
+    input: &mut I,
+    packing: Packing,
+    part: fn([Bytes; N]) -> Result<Part, Malformed>,
+    visit: &mut impl FnMut(&mut I, Part) -> Result<(), I::Error>,
+) -> Result<(), I::Error> {
+    let mut elements = packing.read(input)?.into_iter();
+    if !elements.len().is_multiple_of(N) {
+        return Err(DAMAGED.into());
+    }
+    while elements.len() > 0 {
+        visit(input, part([(); N].map(|()| elements.next().unwrap_or_default()))?)?;
+    }
+    Ok(())
+}
+
+fn element([element]: [Bytes; 1]) -> Result<Part, Malformed> {
+    Ok(Part::Element(element))
+}
+
+fn member([member]: [Bytes; 1]) -> Result<Part, Malformed> {
+    Ok(Part::Member(member))
+}
+
+fn field([field, value]: [Bytes; 2]) -> Result<Part, Malformed> {
+    Ok(Part::Field(field, value, None))
+}
+
+fn expiring_field([field, value, time]: [Bytes; 3]) -> Result<Part, Malformed> {
+    let time_ms = parse_unsigned(&time).ok_or(BAD_DEADLINE)?;
+    Ok(Part::Field(field, value, (time_ms > 0).then_some(time_ms)))
+}
+
+fn scored_member([member, score]: [Bytes; 2]) -> Result<Part, Malformed> {
+    scored(member, parse_double(&score))
+}
+
+fn scored(member: Bytes, score: Option<f64>) -> Result<Part, Malformed> {
+    let score = score.filter(|score| !score.is_nan()).ok_or(Malformed::Bytes("a score is no number"))?;
+    Ok(Part::Scored(member, score))
+}
+
+/// Reads a score as Redis wrote it before 4.0.
+fn score_of_text<I: Input>(input: &mut I) -> Result<Option<f64>, I::Error> {
+    Ok(match input.byte()? {
+        253 => None,
+        254 => Some(f64::INFINITY),
+        255 => Some(f64::NEG_INFINITY),
+        len => parse_double(&input.take(len.into())?),
+    })
+}
+
+const BAD_DEADLINE: Malformed = Malformed::Bytes("the deadline of a field is negative");
+
+/// Reads a field after its distance from the earliest deadline plus 1, or after 0.
+fn redis_field<I: Input>(input: &mut I, earliest_ms: u64) -> Result<Part, I::Error> {
+    let deadline_ms = input.length()?.checked_sub(1).map(|distance| earliest_ms.saturating_add(distance));
+    Ok(Part::Field(input.string()?, input.string()?, deadline_ms))
+}
+
+/// Reads a field, and then its deadline or -1.
+fn valkey_field<I: Input>(input: &mut I) -> Result<Part, I::Error> {
+    let (field, value) = (input.string()?, input.string()?);
+    let deadline_ms = match i64::from_le_bytes(input.array()?) {
+        -1 => None,
+        time_ms => Some(u64::try_from(time_ms).map_err(|_| BAD_DEADLINE)?),
+    };
+    Ok(Part::Field(field, value, deadline_ms))
+}
+
+/// Skips a module's value or its own data, and returns the name of its type.
+pub(super) fn skip_module_data<I: Input>(input: &mut I) -> Result<String, I::Error> {
+    const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+    let id = input.length()?;
+    loop {
+        input.on_element()?;
+        match input.length()? {
+            0 => {
+                return Ok((1..=9)
+                    .map(|at| char::from(LETTERS[(id >> (64 - 6 * at)) as usize % 64]))
+                    .collect());
+            }
+            1 | 2 => input.length().map(drop)?,
+            3 => input.array::<4>().map(drop)?,
+            4 => input.array::<8>().map(drop)?,
+            5 => input.string().map(drop)?,
+            _ => return Err(Malformed::Bytes("a module's data is damaged").into()),
+        }
+    }
+}
+
+fn skip_array<I: Input>(input: &mut I) -> Result<(), I::Error> {
+    let (len, has_cursor) = (input.length()?, input.length()? == 1);
+    if has_cursor {
+        input.length()?;
+    }
+    for _ in 0..len {
+        input.on_element()?;
+        // An element begins with its index and a tag.
+        match (input.length()?, input.length()?) {
+            (_, 1 | 2) => input.array::<8>().map(drop)?,
+            (_, 0 | 3) => input.string().map(drop)?,
+            _ => return Err(Malformed::Bytes("an array is damaged").into()),
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,137 @@
+//! `IMPORT`: the state of an import, and its operations.
+
+mod common;
+
+use common::*;
+use pontoon_kv::{Limits, Reply};
+
+/// Executes requests, and compares each reply with the start of its debug form.
+fn run(group: &mut Group, steps: &[(&str, &str)]) {
+    for (request, expected) in steps {
+        let reply = match group.execute(command(request)) {
+            Reply::Error(error) => error.to_string(),
+            Reply::Bytes(text) => text.escape_ascii().to_string(),
+            Reply::Integer(number) => number.to_string(),
+            reply => format!("{reply:?}"),
+        };
+        assert!(reply.starts_with(expected), "{request}: {reply}");
+        group.restart();
+    }
+}
+
+fn begun() -> Group {
+    let mut group = Group::new();
+    run(&mut group, &[("IMPORT STATUS", "Nil"), ("IMPORT BEGIN 0 id source", "Map")]);
+    group
+}
+
+#[test]
+fn an_operation_takes_effect_once_and_in_order() {
+    run(
+        &mut begun(),
+        &[
+            ("IMPORT APPLY 1 0 0 a 0 3 APPEND k a 0 0", "Ok"),
+            ("IMPORT APPLY 1 0 0 a 0 3 APPEND k a 0 0", "Ok"),
+            ("IMPORT APPLY 1 3 0 c 0 3 APPEND k c", "ERR not executed: earlier operations"),
+            ("IMPORT APPLY 1 1 0 c 0 0 0 3 APPEND k c", "ERR not executed: earlier operations"),
+            ("IMPORT APPLY 1 2 0 b 0 3 APPEND k b 0 2 INCR k", "FAILED 1 ERR value is not an integer"),
+            ("IMPORT APPLY 1 2 0 b 0 3 UNCHANGED k 0", "FAILED 0 BUSYKEY"),
+            ("IMPORT APPLY 1 2 0 b 0 3 IMPORT ABORT 1", "FAILED 0 ERR not executed: an operation can't"),
+            ("IMPORT APPLY 1 2 0 b 0 9 APPEND k b", "ERR syntax"),
+            ("IMPORT APPLY 1 2 0 b 0 3 APPEND k b 5 3 SET k other", "Ok"),
+            ("GET k", "ab"),
+        ],
+    );
+}
+
+#[test]
+fn a_later_importer_locks_out_the_earlier_one() {
+    run(
+        &mut begun(),
+        &[
+            ("IMPORT APPLY 1 0 0 a 0 3 APPEND k a", "Ok"),
+            ("IMPORT BEGIN 0 id source", "FENCED"),
+            ("IMPORT BEGIN 1 other source", "ERR not executed: another import"),
+            ("IMPORT BEGIN 1 id source", "Map"),
+            ("IMPORT APPLY 1 1 0 b 0 3 APPEND k x", "FENCED"),
+            ("IMPORT ABORT 1", "FENCED"),
+            ("IMPORT APPLY 2 1 0 b 0 3 APPEND k b", "Ok"),
+            ("IMPORT FINISH 2", "ERR not executed: IMPORT CUTOVER"),
+            ("IMPORT CUTOVER 2 1", "Ok"),
+            ("IMPORT FINISH 2", "Ok"),
+            ("IMPORT APPLY 2 2 0 c 0 3 APPEND k x", "FENCED"),
+            ("IMPORT ABORT 3", "FENCED"),
+            ("IMPORT BEGIN 3 id source", "NOTEMPTY"),
+            ("APPEND k c", "3"),
+        ],
+    );
+}
+
+#[test]
+fn other_clients_can_only_read_until_the_end() {
+    run(
+        &mut begun(),
+        &[
+            (
+                r##"IMPORT APPLY 1 0 0 a 0 3 SET k v 0 3 FUNCTION LOAD "#!lua name=l\nredis.register_function('f', function() end)""##,
+                "Ok",
+            ),
+            ("SET k other", "LOADING"),
+            ("FLUSHALL", "LOADING"),
+            ("FUNCTION FLUSH", "LOADING"),
+            ("BATCH 2 2 GET k 2 DEL k", "LOADING"),
+            (r#"EVAL "return redis.call('DEL', 'k')" 0"#, "LOADING"),
+            ("IMPORT STREAM s part", "ERR not executed"),
+            (r#"EVAL "return redis.call('GET', 'k')" 0"#, "v"),
+            ("BATCH 1 2 GET k", "Array"),
+            ("IMPORT ABORT 1", "Ok"),
+            ("DBSIZE", "0"),
+            ("FUNCTION LIST", "Array([])"),
+            ("IMPORT BEGIN 2 other source", "Map"),
+        ],
+    );
+}
+
+#[test]
+fn nothing_expires_until_the_import_has_finished() {
+    let mut group = Group::new();
+    // The reaper is left in the middle of the expiry records, after those that the import writes.
+    group.set_limits(Limits { chunks_freed_max: 1, ..Limits::default() });
+    run(&mut group, &[("MSETEX 3 a 1 b 1 c 1 PXAT 2000", "1")]);
+    group.clock = 5000;
+    group.apply(&[]);
+    while group.machine.has_work() {
+        group.apply(&[]);
+    }
+    let mut execute =
+        |request| assert!(!matches!(group.execute(command(request)), Reply::Error(_)), "{request}");
+    execute("IMPORT BEGIN 0 id source");
+    execute(
+        "IMPORT APPLY 1 0 0 a 0 5 SET lease 1 PXAT 10 0 5 SET gone 1 PXAT 10 0 10 HSETEX h PXAT 10 FIELDS 2 kept 1 gone 1",
+    );
+    execute("IMPORT APPLY 1 3 0 b 0 2 INCR lease 0 3 PEXPIREAT lease 9000 0 5 HPERSIST h FIELDS 1 kept");
+    assert_eq!(group.machine.next_work(), None);
+    assert_eq!([group.get("lease"), group.get("gone")], [value("2"), Reply::Nil]);
+    assert_eq!(group.execute(command("DBSIZE")), Reply::Integer(3));
+    group.execute(command("BATCH 2 4 IMPORT CUTOVER 1 1 3 IMPORT FINISH 1"));
+    for _ in 0..10 {
+        group.pass(1);
+        group.apply(&[]);
+    }
+    assert!(!group.machine.has_work());
+    run(&mut group, &[("DBSIZE", "2"), ("HLEN h", "1"), ("HGET h kept", "1")]);
+}
+
+/// Redis 8.8 sends `XADD` with the entry's id, and only if it has added the entry.
+#[test]
+fn an_imported_entry_keeps_its_idempotent_id() {
+    run(
+        &mut begun(),
+        &[
+            ("IMPORT APPLY 1 0 0 a 0 8 XADD s IDMP p i 1-1 f v 0 8 XADD s IDMP p i 2-2 f v", "Ok"),
+            ("BATCH 2 4 IMPORT CUTOVER 1 1 3 IMPORT FINISH 1", "Array([Ok, Ok])"),
+            ("XADD s IDMP p i * f v", "2-2"),
+            ("XLEN s", "2"),
+        ],
+    );
+}

@@ -1,0 +1,75 @@
+//! The operations of an import have the same effect, however late they are.
+
+use bytes::Bytes;
+use pontoon_kv::{
+    Applied, CallId, ClusterTime, Command, Database, Entry, Index, Machine, MemStore, NodeId, Outcome,
+    Proposal, Proposals, Reader, Reply, Seq, SessionKind, Term, verify,
+};
+use pontoon_swarm::{Generator, Shape, Syntax, Target, Words, seeds};
+
+/// A time after all deadlines of the generator.
+const LATE: ClusterTime = ClusterTime(1 << 45);
+/// Parts of a syntax whose effect depends on the time. A source sends no such command.
+const TIMED: [&str; 6] = ["seconds", "soon-ms", "SPOP", "BLOCK", "EVAL", "FCALL"];
+
+#[test]
+fn the_clock_has_no_effect_on_imported_commands() {
+    let mut deadlines = 0;
+    for seed in seeds(150) {
+        let mut shape = Shape::draw(seed, Target::Redis);
+        let has_deadline = |syntax: &&Syntax| ["time", "later"].iter().any(|word| syntax.line.contains(word));
+        shape.commands.0.extend(Syntax::all().iter().filter(has_deadline));
+        shape.commands.0.retain(|syntax| {
+            !["streams", "connection"].contains(&syntax.family)
+                && !TIMED.iter().any(|word| syntax.line.contains(word))
+        });
+        let mut generator = Generator::new(shape);
+        let requests: Vec<_> =
+            (0..60).map(|_| generator.command()).filter(|words| words.concat().len() < 50_000).collect();
+        let [early, late] = [ClusterTime(0), LATE].map(|clock| import(&requests, clock));
+        assert!(early == late, "seed {seed}");
+        deadlines += early.1.iter().filter(|(key, _)| key[0] == EXPIRY).count();
+    }
+    assert!(deadlines > 0, "no key has a deadline");
+}
+
+/// First bytes of the store keys of head records, and of expiry records. Chunks are in between.
+const HEAD: u8 = 2;
+const EXPIRY: u8 = 5;
+
+/// Returns the replies, and the records of the data.
+fn import(requests: &[Words], clock: ClusterTime) -> (Vec<Reply>, Vec<(Bytes, Bytes)>) {
+    let mut machine = Machine::open(MemStore::new(), Applied::default()).unwrap();
+    let mut apply = |proposal| {
+        let (index, data) = (Index(machine.applied().index.0 + 1), Proposals::encode(&[proposal]));
+        machine.apply(&[Entry { index, term: Term(1), clock, data }]).unwrap().remove(0).1
+    };
+    // The first entry takes the jump of the clock, in which the reaper may do more.
+    let open =
+        Proposal::Open { call: CallId { node: NodeId(1), nonce: 1 }, kind: SessionKind::Server, random: 0 };
+    let Outcome::Opened(session) = apply(open) else { panic!("no session") };
+    let mut seqs = (1..).map(Seq);
+    let mut execute = |head: String, words: &[Bytes]| {
+        let words: Words =
+            head.split(' ').map(|word| word.to_string().into()).chain(words.to_vec()).collect();
+        let (command, seq) = (Command::parse(Database::FIRST, &words).unwrap(), seqs.next().unwrap());
+        match apply(Proposal::Server { session, seq, ack: seq, attempt: 1, slot: None, command }) {
+            Outcome::Reply(reply) => reply,
+            outcome => panic!("{outcome:?}"),
+        }
+    };
+    execute("IMPORT BEGIN 0 id source".into(), &[]);
+    let (mut replies, mut done) = (Vec::new(), 0);
+    for words in requests {
+        replies.push(execute(format!("IMPORT APPLY 1 {done} 0 position 0 {}", words.len()), words));
+        done += u64::from(replies.last() == Some(&Reply::Ok));
+    }
+    verify(machine.store()).unwrap();
+    let mut records = Vec::new();
+    let mut add = |key, record| {
+        records.push((key, record));
+        true
+    };
+    machine.store().scan(&[HEAD], &[EXPIRY + 1], &mut add).unwrap();
+    (replies, records)
+}
