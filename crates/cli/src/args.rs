@@ -3,6 +3,7 @@
 pub mod bench;
 mod containers;
 mod folders;
+mod import;
 mod migrate;
 mod proxy;
 pub mod source;
@@ -17,6 +18,7 @@ use clap::{
 use self::bench::BenchArgs;
 pub use self::containers::{ReadyArgs, SecretArgs};
 pub use self::folders::{BackupArgs, InspectArgs, RecoverArgs, RestoreArgs, VerifyArgs};
+pub use self::import::ImportArgs;
 pub use self::migrate::{CompareArgs, ExportArgs, ExportTarget};
 pub use self::proxy::ProxyArgs;
 pub use self::source::SourceArgs;
@@ -99,6 +101,8 @@ pub enum Command {
     Verify(VerifyArgs),
     /// Begin a new cluster with the data of a backup
     Restore(RestoreArgs),
+    /// Move the data of Redis or Valkey into an empty cluster
+    Import(Box<ImportArgs>),
     /// Find the keys in which a Redis server and the cluster differ
     Compare(CompareArgs),
     /// Write all data to a file that Redis or Valkey loads

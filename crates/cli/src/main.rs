@@ -66,6 +66,7 @@ fn main() -> ExitCode {
         Command::Backup(args) => backup::run(args),
         Command::Verify(args) => folders::verify(args),
         Command::Restore(args) => folders::restore(args),
+        Command::Import(args) => migrate::import::run(*args),
         Command::Compare(args) => migrate::compare::run(args),
         Command::Export(args) => migrate::export::run(args),
         Command::Recover(args) => folders::recover(args),

@@ -2,6 +2,7 @@
 
 pub mod compare;
 pub mod export;
+pub mod import;
 mod pages;
 mod reader;
 pub mod scan;

@@ -2,4 +2,5 @@
 
 pub mod access;
 pub mod connection;
+pub mod import;
 pub mod info;

@@ -17,6 +17,7 @@ use crate::{
     remote::{
         access::Access,
         connection::{Connection, ConnectionError, while_refused},
+        import,
         info::{self, Info, Probe},
     },
     terminal::{
@@ -373,6 +374,14 @@ impl Cluster {
             Ok(_) => "unhealthy: a server's description of the cluster is malformed".to_string(),
             Err(failure) => failure.to_string().trim_start_matches("NOREPLICAS ").to_string(),
         }
+    }
+
+    /// Returns a line about the open import, or an empty text.
+    pub fn import_note(&mut self) -> String {
+        let open = self.call(&["IMPORT", "STATUS"]).ok().and_then(import::Status::from_reply);
+        open.filter(import::Status::is_open).map_or(String::new(), |open| {
+            format!("an import of {} is open: clients can't write, and no key expires\n", open.source)
+        })
     }
 
     /// Waits until every member answers, knows the leader, and has caught up. The error is the

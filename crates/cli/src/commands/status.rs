@@ -79,7 +79,7 @@ fn describe_cluster(mut rows: Vec<Row>, access: Access) -> String {
     let members = ask_cluster().members().unwrap_or_default();
     mark_removed(&mut rows, &members);
     rows.extend(ask(unlisted(&rows, &members), &access));
-    table(&rows) + &ask_cluster().health() + "\n"
+    table(&rows) + &ask_cluster().import_note() + &ask_cluster().health() + "\n"
 }
 
 /// Gives the role `removed` to servers that the leader doesn't list as members.

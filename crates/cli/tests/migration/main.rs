@@ -5,6 +5,8 @@
 mod compare;
 mod data;
 mod export;
+mod import_files;
+mod import_link;
 mod server;
 #[path = "../support/mod.rs"]
 mod support;

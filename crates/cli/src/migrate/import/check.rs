@@ -1,0 +1,330 @@
+//! Reads all files before the first write: finds damage, and names all that wouldn't fit.
+
+use std::{
+    collections::{BTreeMap, HashSet},
+    fmt,
+    ops::Range,
+    path::{Path, PathBuf},
+};
+
+use bytes::Bytes;
+use indicatif::HumanCount;
+use pontoon_kv::{
+    Command, Database, LimitExceeded, Limits,
+    rdb::{self, CRC64, Input, Record, Version},
+};
+
+use super::{
+    commands::{CommandReader, Translator},
+    files::Shard,
+    filter::Filter,
+    input::{Fault, FileInput},
+    values::{self, Measure},
+    writer::{Operation, escaped, shown},
+};
+use crate::terminal::{
+    failure::Failure,
+    progress::{Progress, Unit},
+};
+
+/// Number of keys that are remembered, to find a key that is in two shards. For further keys, only
+/// the cluster notices that.
+const REMEMBERED_KEYS_MAX: usize = 3 << 20;
+
+/// A part of a file. Before Redis 7.0, an append-only file has a snapshot and then commands.
+#[derive(Debug)]
+pub struct Section {
+    pub path: PathBuf,
+    /// The records, without a snapshot's header and end.
+    pub range: Range<u64>,
+    /// The version of a snapshot. `None`: the records are commands.
+    pub version: Option<Version>,
+}
+
+/// Files in which everything fits.
+#[derive(Debug, Default)]
+pub struct Checked {
+    pub sections: Vec<Section>,
+    /// Hash of the contents and the filter.
+    pub fingerprint: u64,
+    /// The database in which the replication stream continues after the snapshot.
+    pub stream_database: u64,
+    keys: BTreeMap<&'static str, u64>,
+    libraries: u64,
+    commands: u64,
+    skipped: u64,
+}
+
+/// Checks the files, and prints each problem and warning.
+pub fn run(shards: &[Shard], filter: &Filter, limits: &Limits) -> Result<Checked, Failure> {
+    let total = shards.iter().flatten().map(|path| path.metadata().map_or(0, |file| file.len())).sum();
+    let progress = Progress::new("checking", Some(total), Unit::Bytes);
+    let checked = Checked { fingerprint: filter.fingerprint(), ..Checked::default() };
+    let keys = (shards.len() > 1).then(HashSet::new);
+    let mut checker =
+        Checker { filter, limits, progress, checked, keys, problems: 0, done: 0, place: Place::default() };
+    for path in shards.iter().flatten() {
+        checker.place = Place { path: path.clone(), ..Place::default() };
+        checker
+            .file(path)
+            .map_err(|fault| fault.at(format_args!("nothing was written. {}", checker.place)))?;
+    }
+    match checker.problems {
+        0 => Ok(checker.checked),
+        count => {
+            Err(Failure::new(format_args!("nothing was written. The problems above are in the way: {count}")))
+        }
+    }
+}
+
+/// The record that is being read, for messages.
+#[derive(Debug, Default)]
+pub struct Place {
+    pub path: PathBuf,
+    pub offset: u64,
+    pub database: u64,
+    pub key: Option<Bytes>,
+}
+
+struct Checker<'a> {
+    filter: &'a Filter,
+    limits: &'a Limits,
+    progress: Progress,
+    checked: Checked,
+    /// Hashes of the keys so far. `None`: there's only one shard.
+    keys: Option<HashSet<u64>>,
+    problems: u64,
+    /// Total length of the earlier files.
+    done: u64,
+    place: Place,
+}
+
+impl Checker<'_> {
+    fn file(&mut self, path: &Path) -> Result<(), Fault> {
+        let input = &mut FileInput::open(path)?;
+        let start = input.take(input.len.min(4))?;
+        input.offset = 0;
+        let unfit = |reason: &str| Err(Fault::Unfit(reason.into()));
+        match start[..] {
+            [0x1f, 0x8b, ..] => return unfit("the file is compressed: unpack it with gunzip"),
+            [0x28, 0xb5, 0x2f, 0xfd] => return unfit("the file is compressed: unpack it with unzstd"),
+            // Only a part of an append-only file may be empty.
+            [] if path.extension().is_none_or(|extension| extension != "aof") => return Err(Fault::CutOff),
+            [] | [b'*' | b'#', ..] => {}
+            _ if b"REDI".starts_with(&start) || b"VALK".starts_with(&start) => self.snapshot(input)?,
+            _ => {
+                return unfit(
+                    "this is neither an RDB file nor an append-only file: use the dump.rdb of BGSAVE",
+                );
+            }
+        }
+        if input.offset < input.len {
+            self.commands(input)?;
+        }
+        self.done += input.len;
+        Ok(())
+    }
+
+    fn snapshot(&mut self, input: &mut FileInput) -> Result<(), Fault> {
+        let version = rdb::read_header(input)?;
+        if !version.is_known() {
+            self.warn(format_args!(
+                "version {} of the format is unknown, but most files use no new type",
+                version.0
+            ));
+        }
+        let start = input.offset;
+        loop {
+            (self.place.offset, self.place.key) = (input.offset, None);
+            match rdb::read_record(input, version)? {
+                Record::Key { key, value_type, .. } => self.key(input, key, value_type, version)?,
+                Record::Database(number) => self.place.database = number,
+                Record::Library(_) => self.checked.libraries += 1,
+                Record::Aux(name, value) if name == "repl-stream-db" => {
+                    let number = str::from_utf8(&value).ok().and_then(|number| number.parse().ok());
+                    self.checked.stream_database = number.unwrap_or(0);
+                }
+                Record::Aux(..) => {}
+                Record::ModuleData(name) => {
+                    self.warn(format_args!("the own data of the module {name} is left out"))
+                }
+                Record::End { checksum } => {
+                    let actual = self.checksum(input, 0..self.place.offset + 1)?;
+                    if checksum.is_some_and(|checksum| checksum != actual) {
+                        return Err(rdb::Malformed::Bytes("the checksum of the file is wrong").into());
+                    }
+                    self.add_section(start..self.place.offset, Some(version));
+                    return Ok(());
+                }
+            }
+        }
+    }
+
+    fn key(
+        &mut self,
+        input: &mut FileInput,
+        key: Bytes,
+        value_type: u8,
+        version: Version,
+    ) -> Result<(), Fault> {
+        let (database, mut measure) = (self.place.database, Measure::default());
+        self.place.key = Some(key.clone());
+        rdb::read_value(input, value_type, version, &mut |input, part| {
+            measure.add(&part);
+            if measure.weight.is_multiple_of(4096) {
+                self.progress.set(self.done + input.offset);
+            }
+            Ok(())
+        })?;
+        self.progress.set(self.done + input.offset);
+        if self.filter.skips(database, &key) {
+            self.checked.skipped += 1;
+            return Ok(());
+        }
+        if measure.weight == 0 {
+            self.warn("the collection is empty, and is left out as in Redis");
+            return Ok(());
+        }
+        *self.checked.keys.entry(measure.type_name).or_default() += 1;
+        if measure.is_miscounted {
+            self.warn("the stream's length is wrong in the file, and is counted again");
+        }
+        let (key_max, value_max) = (self.limits.key_bytes_max, self.limits.value_bytes_max);
+        if let Some(description) = &measure.foreign {
+            self.refuse(values::foreign(description));
+        } else if database >= Database::COUNT.into() {
+            self.refuse("Pontoon has the databases 0 to 15: choose some with --databases");
+        } else if key.len() > key_max as usize {
+            self.refuse(advice(LimitExceeded::Key { bytes: key.len(), max: key_max }));
+        } else if measure.type_name == "string" && measure.longest > Limits::LARGEST.value_bytes_max.into() {
+            self.warn("the string is too long to be read or set at once, and is stored as a bitmap");
+        } else if measure.longest > value_max.into() {
+            self.refuse(advice(LimitExceeded::Value { bytes: measure.longest as usize, max: value_max }));
+        }
+        if let Some(keys) = &mut self.keys {
+            let hash = CRC64
+                .checksum(&[&database.to_le_bytes()[..], &(key.len() as u64).to_le_bytes(), &key].concat());
+            if keys.contains(&hash) {
+                self.refuse(
+                    "an earlier file has this key, too: name each shard only once, and none of its replicas",
+                );
+            } else if keys.len() < REMEMBERED_KEYS_MAX {
+                keys.insert(hash);
+            }
+        }
+        Ok(())
+    }
+
+    fn commands(&mut self, input: &mut FileInput) -> Result<(), Fault> {
+        let (start, limits) = (input.offset, self.limits);
+        let mut reader = CommandReader::new(start);
+        let mut translator = Translator { filter: self.filter, database: 0, arrival_ms: 0 };
+        (self.place.offset, self.place.key) = (start, None);
+        if self.keys.is_some() {
+            let reason = "the commands of several shards have no common order: import their RDB files";
+            return Err(Fault::Unfit(reason.into()));
+        }
+        while input.offset < input.len {
+            reader.push(&input.take_some(input.len)?);
+            while let Some(record) = reader.next_record()? {
+                for words in record {
+                    self.place.database = translator.database;
+                    let mut problems = Vec::new();
+                    let result = translator.translate(words, &mut |operation| {
+                        self.checked.commands += 1;
+                        problems.extend(problem(&operation, limits));
+                        Ok(())
+                    });
+                    match result {
+                        Err(Fault::Unfit(reason)) => self.refuse(reason),
+                        result => result?,
+                    }
+                    problems.into_iter().for_each(|problem| self.refuse(problem));
+                }
+                self.place.offset = reader.offset();
+            }
+            self.progress.set(self.done + input.offset);
+        }
+        if !reader.is_at_end() {
+            let reason = "the last command is cut off: stop Redis before you copy the files, or run redis-check-aof --fix";
+            return Err(Fault::Unfit(reason.into()));
+        }
+        self.checksum(input, start..input.len)?;
+        self.add_section(start..input.len, None);
+        Ok(())
+    }
+
+    /// Returns the checksum of a part of the file, and adds it to the fingerprint.
+    fn checksum(&mut self, input: &mut FileInput, range: Range<u64>) -> Result<u64, Fault> {
+        let (offset, mut digest) = (std::mem::replace(&mut input.offset, range.start), CRC64.digest());
+        while input.offset < range.end {
+            digest.update(&input.take_some(range.end)?);
+        }
+        input.offset = offset;
+        let checksum = digest.finalize();
+        self.checked.fingerprint =
+            CRC64.checksum([self.checked.fingerprint, checksum].map(u64::to_le_bytes).as_flattened());
+        Ok(checksum)
+    }
+
+    fn add_section(&mut self, range: Range<u64>, version: Option<Version>) {
+        self.checked.sections.push(Section { path: self.place.path.clone(), range, version });
+    }
+
+    fn warn(&self, text: impl fmt::Display) {
+        self.progress.println(&format!("warning: {}: {text}", self.place));
+    }
+
+    fn refuse(&mut self, reason: impl fmt::Display) {
+        self.problems += 1;
+        self.progress.println(&format!("{}: {reason}", self.place));
+    }
+}
+
+/// Returns the reason why the cluster would refuse an operation, whatever its data is.
+fn problem(operation: &Operation, limits: &Limits) -> Option<String> {
+    let reason = match Command::parse(Database::default(), &operation.words) {
+        Ok(command) => advice(command.check(limits).err()?),
+        Err(error) => error.to_string(),
+    };
+    Some(format!("{}: {reason}", shown(&operation.words)))
+}
+
+/// Describes an exceeded limit, with the command that raises it.
+fn advice(exceeded: LimitExceeded) -> String {
+    let (name, bytes, highest) = match exceeded {
+        LimitExceeded::Key { bytes, .. } => ("key-bytes-max", bytes, Limits::LARGEST.key_bytes_max),
+        LimitExceeded::Value { bytes, .. } => ("value-bytes-max", bytes, Limits::LARGEST.value_bytes_max),
+        _ => return exceeded.to_string(),
+    };
+    match bytes <= highest as usize {
+        true => {
+            format!("{exceeded}: run `pontoon config {name} {}MiB`, or use --skip", bytes.div_ceil(1 << 20))
+        }
+        false => format!("{exceeded}, and than its highest value: leave the key out with --skip"),
+    }
+}
+
+impl fmt::Display for Place {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}, offset {}, database {}", self.path.display(), self.offset, self.database)?;
+        self.key.as_ref().map_or(Ok(()), |key| write!(f, ", key {}", escaped(key)))
+    }
+}
+
+/// A text such as `1,200 keys (200 hash, 1,000 string), 2 libraries`.
+impl fmt::Display for Checked {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let types: Vec<_> =
+            self.keys.iter().map(|(name, count)| format!("{} {name}", HumanCount(*count))).collect();
+        let keys = format!("{} keys ({})", HumanCount(self.keys.values().sum()), types.join(", "));
+        let others =
+            [(self.libraries, "libraries"), (self.commands, "commands"), (self.skipped, "keys left out")];
+        let others = others
+            .iter()
+            .filter(|(count, _)| *count > 0)
+            .map(|(count, name)| format!("{} {name}", HumanCount(*count)));
+        let parts: Vec<_> = (!types.is_empty()).then_some(keys).into_iter().chain(others).collect();
+        f.write_str(&if parts.is_empty() { "no keys".into() } else { parts.join(", ") })
+    }
+}

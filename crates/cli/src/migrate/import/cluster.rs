@@ -1,0 +1,233 @@
+//! The importer's connection to a cluster. After a failure, it tries the next server.
+
+use std::{
+    io::{self, Write},
+    thread,
+    time::{Duration, Instant},
+};
+
+use pontoon_kv::{Limits, Setting};
+use pontoon_wire::resp::Value;
+
+use crate::{
+    args::CallArgs,
+    login::with_advice,
+    remote::{
+        access::Access,
+        connection::{Connection, ConnectionError},
+        import::{Status, fields, text},
+    },
+    terminal::failure::Failure,
+};
+
+/// Time limit for a connection, and for a reply. A server answers each request within seconds.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(40);
+/// An importer that has begun gives up after this long without success.
+const PATIENCE: Duration = Duration::from_secs(600);
+/// Time between two attempts, and between two messages about them.
+const PAUSE: Duration = Duration::from_millis(50);
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Codes of the errors after which a request may succeed.
+const PASSING_ERRORS: [&str; 6] = ["TRYAGAIN", "UNKNOWN", "NOREPLICAS", "NOTREADY", "READONLY", "DISKFULL"];
+
+pub struct Cluster {
+    servers: Vec<String>,
+    access: Access,
+    connection: Option<Connection>,
+    /// Time after which [`Cluster::pause`] gives up.
+    pub patience: Duration,
+    /// Time of the first failure since the last success, and that of the last message.
+    failing: Option<(Instant, Instant)>,
+}
+
+/// A request without a usable reply.
+pub enum Setback {
+    /// The request may be sent again.
+    Passing(String),
+    Lasting(Failure),
+}
+
+impl Cluster {
+    pub fn new(args: &CallArgs) -> Result<Cluster, Failure> {
+        let (servers, access) = (args.client.servers.clone(), args.client.access()?);
+        Ok(Cluster { servers, access, connection: None, patience: args.timeout.0, failing: None })
+    }
+
+    pub fn status(&mut self) -> Result<Option<Status>, Failure> {
+        self.call(&["IMPORT", "STATUS"]).map(Status::from_reply)
+    }
+
+    /// Begins an import, or takes over the open one with this id.
+    pub fn begin(&mut self, id: &str, source: &str) -> Result<Status, Failure> {
+        let status = self.change(|last| {
+            ["BEGIN".into(), last.map_or(0, |last| last.epoch).to_string(), id.into(), source.into()].into()
+        })?;
+        self.patience = self.patience.max(PATIENCE);
+        Status::from_reply(status).ok_or_else(|| Failure::new("the cluster has sent no status of the import"))
+    }
+
+    /// Aborts the open import, if there is one.
+    pub fn abort(&mut self) -> Result<(), Failure> {
+        self.change(|last| match last.filter(|last| last.is_open()) {
+            Some(open) => vec!["ABORT".into(), open.epoch.to_string()],
+            None => vec!["STATUS".into()],
+        })
+        .map(drop)
+    }
+
+    /// Sends the subcommand that fits the current status. If that has changed meanwhile, perhaps by
+    /// an earlier copy of the request, tries again.
+    fn change(&mut self, subcommand: impl Fn(Option<&Status>) -> Vec<String>) -> Result<Value, Failure> {
+        for _ in 0..10 {
+            let words = [vec!["IMPORT".into()], subcommand(self.status()?.as_ref())].concat();
+            match self.try_call(&words)? {
+                Value::Error(error) if error.starts_with("FENCED") => {}
+                Value::Error(error) => return Err(refusal(&error)),
+                reply => return Ok(reply),
+            }
+        }
+        Err(Failure::new("another importer keeps changing the import: stop it"))
+    }
+
+    /// Whether the cluster seems to have no keys. Only `IMPORT BEGIN` knows for certain.
+    pub fn is_empty(&mut self) -> Result<bool, Failure> {
+        let info = text(self.call(&["INFO", "keyspace"])?);
+        Ok(!info.contains("keys="))
+    }
+
+    /// Returns the limits on keys and values. If `or_defaults` is set, the cluster needn't run.
+    pub fn limits(&mut self, or_defaults: bool) -> Result<Limits, Failure> {
+        let patience = self.patience;
+        self.patience = if or_defaults { CONNECT_TIMEOUT.min(patience) } else { patience };
+        let reply = self.call(&["CONFIG", "GET", "*-bytes-max"]);
+        self.patience = patience;
+        let fields = match reply {
+            Err(failure) if or_defaults => {
+                let _ = writeln!(io::stderr(), "checking against the default limits, because {failure}");
+                return Ok(Limits::default());
+            }
+            reply => fields(reply?),
+        };
+        let with = |limits: Limits, (name, value): (&String, &String)| {
+            limits.with_value(Setting::find(name.as_bytes())?, value.parse().ok()?)
+        };
+        Ok(fields.iter().fold(Limits::default(), |limits, field| with(limits, field).unwrap_or(limits)))
+    }
+
+    /// Like [`Cluster::try_call`], but an error reply is a failure.
+    pub fn call(&mut self, words: &[impl AsRef<[u8]>]) -> Result<Value, Failure> {
+        match self.try_call(words)? {
+            Value::Error(error) => Err(refusal(&error)),
+            reply => Ok(reply),
+        }
+    }
+
+    /// Sends a request until it gets a reply. It may be executed several times.
+    pub fn try_call(&mut self, words: &[impl AsRef<[u8]>]) -> Result<Value, Failure> {
+        loop {
+            match self
+                .with_connection(|connection, deadline| connection.send(words, deadline))
+                .and_then(|()| self.receive())
+            {
+                Ok(reply) => return Ok(reply),
+                Err(setback) => self.pause(setback)?,
+            }
+        }
+    }
+
+    pub fn send(&mut self, encoded: &[u8]) -> Result<(), Setback> {
+        self.with_connection(|connection, deadline| connection.send_encoded(encoded, deadline))
+    }
+
+    pub fn receive(&mut self) -> Result<Value, Setback> {
+        match self.with_connection(Connection::receive)? {
+            Value::Error(error) if PASSING_ERRORS.iter().any(|code| error.starts_with(code)) => {
+                // An operator may need any time to free space.
+                self.failing = self.failing.map(|(first, reported)| {
+                    (if error.starts_with("DISKFULL") { Instant::now() } else { first }, reported)
+                });
+                Err(Setback::Passing(error.into_owned()))
+            }
+            reply => {
+                self.failing = None;
+                Ok(reply)
+            }
+        }
+    }
+
+    /// Closes the connection, which discards the replies that are still due.
+    pub fn disconnect(&mut self) {
+        self.connection = None;
+    }
+
+    /// Prepares the next attempt, on the next server. Fails if there's no hope.
+    pub fn pause(&mut self, setback: Setback) -> Result<(), Failure> {
+        let reason = match setback {
+            Setback::Passing(reason) => format!("{}: {reason}", self.servers[0]),
+            Setback::Lasting(failure) => return Err(failure),
+        };
+        self.disconnect();
+        self.servers.rotate_left(1);
+        let (first, reported) = self.failing.get_or_insert((Instant::now(), Instant::now()));
+        if first.elapsed() > self.patience {
+            self.failing = None;
+            let advice = "check --servers and `pontoon status`, then run the same command again";
+            return Err(Failure::new(format_args!("the cluster doesn't answer ({reason}): {advice}")));
+        }
+        if reported.elapsed() > REPORT_INTERVAL {
+            *reported = Instant::now();
+            let _ = writeln!(io::stderr(), "waiting for the cluster ({reason})");
+        }
+        thread::sleep(PAUSE);
+        Ok(())
+    }
+
+    fn with_connection<T>(
+        &mut self,
+        action: impl FnOnce(&mut Connection, Instant) -> Result<T, ConnectionError>,
+    ) -> Result<T, Setback> {
+        let connection = match self.connection.take() {
+            Some(connection) => Ok(connection),
+            None => Connection::open(&self.servers[0], &self.access, Instant::now() + CONNECT_TIMEOUT),
+        };
+        let deadline = Instant::now() + REPLY_TIMEOUT.min(self.patience);
+        connection.and_then(|connection| action(self.connection.insert(connection), deadline)).map_err(
+            |error| match error {
+                ConnectionError::Refused(_) | ConnectionError::NotPontoon(_) => {
+                    Setback::Lasting(Failure::new(format_args!("{}: {error}", self.servers[0])))
+                }
+                error => Setback::Passing(error.to_string()),
+            },
+        )
+    }
+}
+
+/// The failure of an importer whose data or options aren't those of the open import.
+pub fn is_another(open: &Status) -> Failure {
+    Failure::new(format_args!(
+        "the open import of {} had other data or options: continue it with its own command, or use --restart",
+        open.source
+    ))
+}
+
+pub fn not_empty() -> Failure {
+    Failure::new(
+        "the cluster has keys or functions: import into a new one, or run FLUSHALL and FUNCTION FLUSH",
+    )
+}
+
+/// Returns the failure for an error reply.
+pub fn refusal(error: &str) -> Failure {
+    match error.split(' ').next() {
+        Some("NOTEMPTY") => not_empty(),
+        Some("FENCED") => {
+            Failure::new("the import has ended, or another importer has taken it over: see `pontoon status`")
+        }
+        _ if error.starts_with("ERR unknown command") => {
+            Failure::new("--servers must name the Pontoon cluster, and not the source")
+        }
+        _ => Failure::new(format_args!("the cluster has refused: {}", with_advice(error))),
+    }
+}

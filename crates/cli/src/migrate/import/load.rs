@@ -1,0 +1,147 @@
+//! Writes the records of files that were checked.
+
+use std::time::SystemTime;
+
+use indicatif::HumanCount;
+use pontoon_kv::rdb::{self, Record, Version};
+
+use super::{
+    check::{Checked, Place},
+    commands::{CommandReader, Translator},
+    filter::Filter,
+    input::{Fault, FileInput},
+    position::Position,
+    values::{self, Key},
+    writer::{Operation, Writer, escaped},
+};
+use crate::terminal::{
+    failure::Failure,
+    progress::{Progress, Unit},
+};
+
+/// Writes all records after the writer's position. Stops if `check_source` fails.
+pub fn run(
+    checked: &Checked,
+    filter: &Filter,
+    writer: &mut Writer,
+    check_source: &dyn Fn() -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let total = checked.sections.iter().map(|section| section.range.end).sum();
+    let progress = Progress::new("loading", Some(total), Unit::Bytes);
+    let mut loader = Loader { filter, writer, check_source, progress, done: 0, place: Place::default() };
+    for (number, section) in (0..).zip(&checked.sections) {
+        let at = loader.writer.position();
+        if number > at.section || number == at.section && at.offset < section.range.start {
+            loader.writer.end_record(Position {
+                section: number,
+                offset: section.range.start,
+                ..Position::START
+            });
+        }
+        if number >= at.section {
+            loader.place.path.clone_from(&section.path);
+            let input = FileInput::open(&section.path).map_err(Fault::from);
+            let loaded = input.and_then(|mut input| {
+                input.offset = loader.writer.position().offset;
+                match section.version {
+                    Some(version) => loader.snapshot(&mut input, section.range.end, version),
+                    None => loader.commands(&mut input, section.range.end),
+                }
+            });
+            loaded.map_err(|fault| fault.at(&loader.place))?;
+        }
+        loader.done += section.range.end;
+    }
+    loader.writer.flush()
+}
+
+/// The time of this machine, in Unix milliseconds.
+pub fn unix_ms() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64)
+}
+
+struct Loader<'a, 'c> {
+    filter: &'a Filter,
+    writer: &'a mut Writer<'c>,
+    check_source: &'a dyn Fn() -> Result<(), Failure>,
+    progress: Progress,
+    /// Total length of the earlier sections.
+    done: u64,
+    place: Place,
+}
+
+impl Loader<'_, '_> {
+    fn snapshot(&mut self, input: &mut FileInput, end: u64, version: Version) -> Result<(), Fault> {
+        while input.offset < end {
+            let mut database = self.begin_record()?;
+            match rdb::read_record(input, version)? {
+                Record::Key { key, value_type, .. } if self.filter.skips(database, &key) => {
+                    rdb::read_value(input, value_type, version, &mut |_, _| Ok(()))?;
+                }
+                Record::Key { key: name, value_type, deadline_ms } => {
+                    self.place.key = Some(name.clone());
+                    self.key(
+                        input,
+                        &Key { database, name, value_type, version, deadline_ms, replaces: false },
+                    )?;
+                }
+                Record::Database(number) => database = number,
+                // All shards have the same libraries.
+                Record::Library(text) => {
+                    let words = vec!["FUNCTION".into(), "LOAD".into(), "REPLACE".into(), text];
+                    self.writer.push(Operation::new(0, words))?;
+                }
+                Record::Aux(..) | Record::ModuleData(_) | Record::End { .. } => {}
+            }
+            self.end_record(input.offset, database);
+        }
+        Ok(())
+    }
+
+    fn key(&mut self, input: &mut FileInput, key: &Key) -> Result<(), Fault> {
+        let (mut pieces, mut elements) = (0_u64, 0);
+        values::operations(input, key, &mut |operation| {
+            (pieces, elements) = (pieces + 1, elements + operation.weight);
+            if pieces.is_multiple_of(16) {
+                self.progress.note(format!(
+                    "({}: about {} elements)",
+                    escaped(&key.name),
+                    HumanCount(elements)
+                ));
+            }
+            self.writer.push(operation)
+        })?;
+        if pieces >= 16 {
+            self.progress.note("");
+        }
+        Ok(())
+    }
+
+    fn commands(&mut self, input: &mut FileInput, end: u64) -> Result<(), Fault> {
+        let mut reader = CommandReader::new(input.offset);
+        while input.offset < end {
+            reader.push(&input.take_some(end)?);
+            while let Some(record) = reader.next_record()? {
+                let mut translator =
+                    Translator { filter: self.filter, database: self.begin_record()?, arrival_ms: unix_ms() };
+                for words in record {
+                    translator.translate(words, &mut |operation| self.writer.push(operation))?;
+                }
+                self.end_record(reader.offset(), translator.database);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the selected database.
+    fn begin_record(&mut self) -> Result<u64, Failure> {
+        let Position { offset, database, .. } = self.writer.position();
+        (self.place.offset, self.place.database, self.place.key) = (offset, database, None);
+        (self.check_source)().map(|()| database)
+    }
+
+    fn end_record(&mut self, offset: u64, database: u64) {
+        self.writer.end_record(Position { offset, database, done: 0, ..self.writer.position() });
+        self.progress.set(self.done + offset);
+    }
+}

@@ -1,0 +1,345 @@
+//! `pontoon import` of files. These tests need no Redis.
+
+use std::{
+    fs,
+    io::{self, Read},
+    net::{TcpListener, TcpStream},
+    path::Path,
+    process::Stdio,
+    thread,
+};
+
+use bytes::BytesMut;
+use pontoon_kv::rdb::CRC64;
+use pontoon_wire::resp::{Value, encode_request};
+
+use crate::{
+    Ended,
+    data::{LATER, run},
+    pontoon, start_cluster,
+    support::{Cluster, eventually},
+};
+
+/// Returns a reply as words with spaces between them.
+pub(crate) fn words(reply: Value) -> String {
+    match reply {
+        Value::Array(values) => values.into_iter().map(words).collect::<Vec<_>>().join(" "),
+        Value::Bulk(text) => text.escape_ascii().to_string(),
+        Value::Integer(number) => number.to_string(),
+        Value::Simple(text) | Value::Error(text) => text.into_owned(),
+        _ => "nil".into(),
+    }
+}
+
+#[track_caller]
+pub(crate) fn expect(cluster: &Cluster, steps: &[(&str, &str)]) {
+    let mut connection = cluster.connect(cluster.await_leader());
+    for (request, expected) in steps {
+        assert_eq!(words(connection.call(&request.split(' ').collect::<Vec<_>>())), *expected, "{request}");
+    }
+}
+
+fn length(len: usize) -> Vec<u8> {
+    if len < 64 { vec![len as u8] } else { [&[0x80][..], &(len as u32).to_be_bytes()].concat() }
+}
+
+fn string(text: impl AsRef<[u8]>) -> Vec<u8> {
+    [&length(text.as_ref().len()), text.as_ref()].concat()
+}
+
+fn key(value_type: u8, name: &str, value: &[u8]) -> Vec<u8> {
+    [&[value_type], &string(name)[..], value].concat()
+}
+
+/// Returns a value with a number, and a record for each.
+fn counted(count: usize, record: impl Fn(usize) -> Vec<u8>) -> Vec<u8> {
+    length(count).into_iter().chain((0..count).flat_map(record)).collect()
+}
+
+/// Returns a listpack of strings below 64 bytes. The parser ignores its header.
+fn listpack(elements: &[&str]) -> Vec<u8> {
+    let element =
+        |text: &&str| [&[0x80 | text.len() as u8], text.as_bytes(), &[1 + text.len() as u8]].concat();
+    string([vec![0; 6], elements.iter().flat_map(element).collect(), vec![0xff]].concat())
+}
+
+fn file(header: &str, records: &[Vec<u8>]) -> Vec<u8> {
+    let bytes = [header.as_bytes(), &records.concat(), &[0xff]].concat();
+    [&bytes[..], &CRC64.checksum(&bytes).to_le_bytes()].concat()
+}
+
+fn commands(text: &str) -> Vec<u8> {
+    let mut out = BytesMut::new();
+    text.split("; ").for_each(|command| encode_request(&command.split(' ').collect::<Vec<_>>(), &mut out));
+    out.to_vec()
+}
+
+fn write(cluster: &Cluster, name: &str, bytes: &[u8]) {
+    fs::write(cluster.folder.path().join(name), bytes).unwrap();
+}
+
+fn import(cluster: &Cluster, bytes: &[u8], options: &[&str]) -> Ended {
+    write(cluster, "dump.rdb", bytes);
+    pontoon(cluster, &[&["import", "dump.rdb"], options].concat())
+}
+
+/// `files/make.sh` has written these files. The other tests run Redis 7.0, 8.8 and Valkey 9.1.
+#[test]
+fn files_of_redis_6_2_and_7_4_and_8_6_are_imported() {
+    let (cluster, long) = (start_cluster(), "x".repeat(100));
+    for (version, deadlines) in
+        [("6.2.6", ["-1"; 2]), ("7.4.7", [LATER, "33177117420001"]), ("8.6.2", [LATER, "33177117420001"])]
+    {
+        let path =
+            Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/migration/files/redis-{version}.rdb"));
+        let bytes = fs::read(path).unwrap();
+        import(&cluster, &bytes, &[])
+            .expect(0, &["imported 11 keys (2 hash, 1 list, 2 set, 1 stream, 3 string, 2 zset)"]);
+        import(&cluster, &bytes, &[]).expect(0, &["has finished already"]);
+        expect(
+            &cluster,
+            &[
+                ("MGET string 7", &format!("{long} -70000")),
+                ("PEXPIRETIME string", LATER),
+                ("LRANGE list 0 -1", "a 1 -300"),
+                ("SMEMBERS numbers", "1 70000"),
+                ("SMEMBERS set", "a"),
+                ("HGETALL hash", "f v"),
+                ("HGETALL wide", &format!("f {long}")),
+                ("HPEXPIRETIME hash FIELDS 1 f", deadlines[0]),
+                ("HPEXPIRETIME wide FIELDS 1 f", deadlines[1]),
+                ("ZRANGE sorted 0 -1 WITHSCORES", "a 1.5"),
+                ("ZRANGE long 0 -1 WITHSCORES", &format!("{long} -inf")),
+                ("XPENDING stream g", "1 1-1 1-1 c 1"),
+                ("XREADGROUP GROUP g c STREAMS stream >", "stream 2-2 f w"),
+                ("SELECT 15", "OK"),
+                ("GET last", "key"),
+                ("FLUSHALL", "OK"),
+            ],
+        );
+    }
+}
+
+#[test]
+fn old_and_rare_records_are_imported() {
+    let (cluster, later) = (start_cluster(), LATER.parse::<u64>().unwrap());
+    let later_length = [&[0x81][..], &later.to_be_bytes()].concat();
+    // Redis 2: scores as text, a zipmap with an unused byte, seconds, and no checksum.
+    let old = [
+        b"REDIS0003".to_vec(),
+        key(3, "sorted", b"\x02\x01a\x032.5\x01b\xff"),
+        [&[253][..], &u32::MAX.to_le_bytes()].concat(),
+        key(9, "zipmap", &string(b"\x01\x01f\x01\x01v?\xff")),
+        vec![0xff],
+    ];
+    // The release candidates of Redis 7.4, its slot sizes and idle times, and an empty set. A
+    // stream claims one entry, and has two.
+    let entries = listpack(&["2", "0", "1", "f", "0", "2", "0", "1", "a", "4", "2", "0", "2", "b", "4"]);
+    let candidate = [
+        vec![244, 1, 1, 0, 248, 9],
+        key(22, "large", &[&[1], &later_length[..], b"\x01f\x01v"].concat()),
+        key(23, "small", &listpack(&["f", "v", LATER])),
+        key(2, "empty", &[0]),
+        key(15, "stream", &[&[1][..], &string([0; 16]), &entries, &[1, 0, 2, 0]].concat()),
+    ];
+    // Valkey 9 has another type 22. The file has no checksum, and a key that is due.
+    let valkey = [
+        b"VALKEY080".to_vec(),
+        key(22, "valkey", &[&b"\x01\x01f\x01v"[..], &later.to_le_bytes()].concat()),
+        [&[252][..], &0_u64.to_le_bytes()].concat(),
+        key(0, "due", &string("x")),
+        [&[0xff][..], &[0; 8]].concat(),
+    ];
+    write(&cluster, "old", &old.concat());
+    write(&cluster, "candidate", &file("REDIS0012", &candidate));
+    write(&cluster, "valkey", &valkey.concat());
+    write(&cluster, "future", &file("REDIS0015", &[key(0, "", &string("empty key"))]));
+    pontoon(&cluster, &["import", "old", "candidate", "valkey", "future"]).expect(
+        0,
+        &["key \"empty\": the collection is empty", "key \"stream\": the stream's length", "version 15"],
+    );
+    expect(
+        &cluster,
+        &[
+            ("ZRANGE sorted 0 -1 WITHSCORES", "b -inf a 2.5"),
+            ("HGETALL zipmap", "f v"),
+            ("EXPIRETIME zipmap", "4294967295"),
+            ("HPEXPIRETIME large FIELDS 1 f", LATER),
+            ("HPEXPIRETIME small FIELDS 1 f", LATER),
+            ("HPEXPIRETIME valkey FIELDS 1 f", LATER),
+            ("XRANGE stream - +", "0-1 f a 0-2 f b"),
+            ("EXISTS empty due", "0"),
+            ("GET ", "empty key"),
+        ],
+    );
+}
+
+#[test]
+fn a_bad_file_is_refused_before_the_first_write() {
+    let cluster = start_cluster();
+    let first = key(0, "first", &string("value"));
+    let sound = file("REDIS0012", &[first.clone(), key(1, "list", &counted(2, |_| string("element")))]);
+    let with = |record: &[u8]| file("REDIS0012", &[first.clone(), record.to_vec()]);
+    let mut flipped = sound.clone();
+    flipped[18] ^= 1;
+    for (bytes, reason) in [
+        (b"hello, world".to_vec(), "neither an RDB file"),
+        (vec![0x1f, 0x8b, 8, 0], "gunzip"),
+        (vec![0x28, 0xb5, 0x2f, 0xfd], "unzstd"),
+        (Vec::new(), "cut off"),
+        (sound[..sound.len() - 12].to_vec(), "offset 22, database 0, key \"list\": the data is cut off"),
+        (sound[..sound.len() - 1].to_vec(), "cut off"),
+        (flipped, "checksum"),
+        (with(&[107]), "offset 22, database 0: the type 107 is unknown"),
+        (with(&[243]), "the type 243 is unknown"),
+        (with(&key(29, "newer", &[])), "key \"newer\": the type 29 is unknown"),
+        (with(&key(0, "long", &[0x81, 1, 0, 0, 0, 0, 0, 0, 0])), "key \"long\": the data is cut off"),
+        (
+            with(&key(0, "packed", &[0xc3, 1, 0x81, 1, 0, 0, 0, 0, 0, 0, 0, 0])),
+            "compressed string is damaged",
+        ),
+        ([&sound[..], b"rest"].concat(), "no command"),
+        (commands("SET a 1; MULTI; SET b 1"), "the last command is cut off"),
+        (commands("SET a 1; JSON.SET doc . 1"), "JSON.SET \"doc\": Pontoon doesn't have this command"),
+    ] {
+        import(&cluster, &bytes, &[]).expect(1, &["nothing was written", reason]);
+    }
+    write(&cluster, "replica.rdb", &sound);
+    import(&cluster, &sound, &["replica.rdb"]).expect(1, &["key \"list\": an earlier file has this key"]);
+    expect(&cluster, &[("IMPORT STATUS", "nil"), ("SET own key", "OK")]);
+    import(&cluster, &sound, &[]).expect(1, &["the cluster has keys"]);
+    for option in ["--finish", "--abort"] {
+        pontoon(&cluster, &["import", option]).expect(1, &["no import is open"]);
+    }
+}
+
+#[test]
+fn a_check_names_all_that_would_not_fit() {
+    let cluster = start_cluster();
+    run(&mut cluster.connect(1), "CONFIG SET value-bytes-max 100 key-bytes-max 10");
+    let bytes = file(
+        "REDIS0014",
+        &[
+            key(1, "1234567890", &counted(1, |_| string([b'x'; 100]))),
+            key(1, "element", &counted(1, |_| string([b'x'; 101]))),
+            key(0, "1234567890x", &string("value")),
+            key(7, "no:vectors", b"\x81\xbd\xe7\x2d\xa2\xbb\x1e\xb4\x00\x02\x07\x05\x01x\x00"),
+            key(28, "no:array", b"\x01\x00\x05\x00\x01x"),
+            vec![254, 16],
+            key(0, "high", &string("value")),
+        ],
+    );
+    let problems = [
+        "key \"element\": a value of 101 bytes",
+        "pontoon config value-bytes-max 1MiB",
+        "pontoon config key-bytes-max 1MiB",
+        "module type vectorset",
+        "key \"no:array\": it's an array",
+        "database 16, key \"high\"",
+        "in the way: 5",
+    ];
+    import(&cluster, &bytes, &["--check"]).expect(1, &problems);
+    import(&cluster, &bytes, &[]).expect(1, &problems);
+    run(&mut cluster.connect(1), "CONFIG SET value-bytes-max 1048576 key-bytes-max 1048576");
+    let options = ["--skip", "no:*", "--databases", "0", "--check"];
+    import(&cluster, &bytes, &options).expect(0, &["everything fits: 3 keys", "3 keys left out"]);
+    expect(&cluster, &[("DBSIZE", "0")]);
+    import(&cluster, &bytes, &options[..4]).expect(0, &["imported 3 keys"]);
+    expect(&cluster, &[("DBSIZE", "3")]);
+}
+
+#[test]
+fn an_append_only_file_is_replayed_with_held_deadlines() {
+    let cluster = start_cluster();
+    fs::create_dir(cluster.folder.path().join("folder")).unwrap();
+    let manifest = "file a.2.incr.aof seq 2 type i startoffset 7\nfile a.1.base.rdb seq 1 type b\n\
+        file a.1.incr.aof seq 1 type h\nfile a.3.incr.aof seq 3 type i\nfile a.4.incr.aof seq 4 type i\n";
+    write(&cluster, "folder/a.manifest", manifest.as_bytes());
+    write(&cluster, "folder/a.1.base.rdb", &file("REDIS0012", &[key(0, "lease", &string("1"))]));
+    let first = commands(
+        "SELECT 0; PEXPIREAT lease 1; MULTI; INCR lease; SELECT 3; RPUSH list a; EXEC; RPUSH list b",
+    );
+    write(&cluster, "folder/a.2.incr.aof", &[b"#TS:1700000000\r\n", &first[..]].concat());
+    write(
+        &cluster,
+        "folder/a.3.incr.aof",
+        &commands("PERSIST lease; INCR list; SET after error; INCR after"),
+    );
+    write(&cluster, "folder/a.4.incr.aof", &[]);
+    pontoon(&cluster, &["import", "folder/a.2.incr.aof"]).expect(1, &["name its folder"]);
+    // The import stops in front of a command that fails.
+    for _ in 0..2 {
+        pontoon(&cluster, &["import", "folder"]).expect(1, &["database 0: INCR \"after\": ERR value is not"]);
+        expect(&cluster, &[("MGET lease list", "2 1"), ("SELECT 3", "OK"), ("LRANGE list 0 -1", "a b")]);
+    }
+    pontoon(&cluster, &["status"]).expect(0, &["an import of folder is open"]);
+    pontoon(&cluster, &["import", "--finish"]).expect(1, &["in the middle of its data"]);
+    pontoon(&cluster, &["import", "folder", "--skip", "after"]).expect(1, &["--restart"]);
+    pontoon(&cluster, &["import", "folder", "--skip", "after", "--restart"]).expect(0, &["imported"]);
+    expect(&cluster, &[("MGET lease list after", "2 1 nil"), ("FLUSHALL", "OK")]);
+    // Redis 6.2 has the snapshot and the commands in one file. It sends times to live to replicas.
+    let relative = "SET a 1 PX 100000; SET b 1; EXPIRE b 100; SETEX c 100 1; SCRIPT LOAD return; PUBLISH x y";
+    import(&cluster, &[file("REDIS0009", &[key(0, "d", &string("1"))]), commands(relative)].concat(), &[])
+        .expect(0, &[]);
+    let mut connection = cluster.connect(1);
+    let times = ["a", "b", "c", "d"].map(|key| connection.call(&["TTL", key]));
+    assert!(
+        matches!(
+            times,
+            [Value::Integer(1..=101), Value::Integer(1..=101), Value::Integer(1..=101), Value::Integer(-1)]
+        ),
+        "{times:?}"
+    );
+}
+
+#[test]
+fn an_import_continues_after_kills_inside_large_keys() {
+    const ELEMENTS: usize = 60_000;
+    let mut cluster = Cluster::start(3, &["--request-timeout", "30s"]);
+    let text: Vec<u8> = (0..3_000_000).map(|at| (at % 251) as u8).collect();
+    let records = [
+        [&[252][..], &LATER.parse::<u64>().unwrap().to_le_bytes()].concat(),
+        key(1, "list", &counted(ELEMENTS, |number| string(number.to_string()))),
+        key(4, "hash", &counted(ELEMENTS, |number| [string(format!("f{number}")), string("v")].concat())),
+        key(0, "text", &string(&text)),
+    ];
+    write(&cluster, "dump.rdb", &file("REDIS0012", &records));
+    // Each of these importers can send only so many bytes, and then waits until it's killed.
+    for (bytes_max, key) in [(400_000, "list"), (900_000, "hash"), (2_500_000, "text")] {
+        let leader = cluster.await_leader();
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut importer = std::process::Command::new(env!("CARGO_BIN_EXE_pontoon"));
+        importer.args([
+            "import",
+            "dump.rdb",
+            "--timeout",
+            "60s",
+            "--servers",
+            &listener.local_addr().unwrap().to_string(),
+        ]);
+        let mut importer = importer.current_dir(cluster.folder.path()).stderr(Stdio::null()).spawn().unwrap();
+        let (client, server) =
+            (listener.accept().unwrap().0, TcpStream::connect(("127.0.0.1", cluster.port(leader))).unwrap());
+        thread::scope(|scope| {
+            scope.spawn(|| io::copy(&mut (&client).take(bytes_max), &mut &server));
+            scope.spawn(|| io::copy(&mut &server, &mut &client));
+            let mut connection = cluster.connect(leader);
+            let has_begun =
+                eventually(|| (connection.call(&["EXISTS", key]) == Value::Integer(1)).then_some(()));
+            importer.kill().and_then(|()| importer.wait()).unwrap();
+            cluster.kill(leader);
+            assert!(has_begun.is_some(), "{key}");
+        });
+        cluster.restart(leader);
+    }
+    pontoon(&cluster, &["import", "dump.rdb"]).expect(0, &["imported 3 keys"]);
+    let mut connection = cluster.connect(cluster.await_leader());
+    let elements: Vec<_> = (0..ELEMENTS).map(|number| number.to_string()).collect();
+    let list = words(connection.call(&["LRANGE", "list", "0", "-1"]));
+    assert!(list == elements.join(" "), "{} bytes: {list:.200}", list.len());
+    assert!(connection.call(&["GET", "text"]) == Value::Bulk(text.into()));
+    expect(
+        &cluster,
+        &[("HLEN hash", &ELEMENTS.to_string()), ("HGET hash f777", "v"), ("PEXPIRETIME list", LATER)],
+    );
+}

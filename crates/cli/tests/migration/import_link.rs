@@ -1,0 +1,301 @@
+//! `pontoon import` of a running server: the commands of its stream, and failures on both sides.
+
+use std::{
+    fs::{self, File},
+    process::Child,
+    sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
+    thread,
+};
+
+use bytes::Bytes;
+use pontoon_wire::resp::Value;
+
+use crate::{
+    Ended, command,
+    data::{LATER, LIBRARY, run},
+    import_files::{expect, words},
+    pontoon,
+    server::{Program, Server},
+    start_cluster,
+    support::{Cluster, Connection, eventually},
+};
+
+/// A running `pontoon import`. Dropping it is a `kill -9`.
+struct Importer {
+    process: Child,
+    log: tempfile::NamedTempFile,
+}
+
+impl Importer {
+    fn start(cluster: &Cluster, url: &str, options: &[&str]) -> Importer {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let output = || File::options().append(true).open(log.path()).unwrap();
+        let mut command = command(cluster, &[&["import", url, "--timeout", "60s"], options].concat());
+        Importer { process: command.stdout(output()).stderr(output()).spawn().unwrap(), log }
+    }
+
+    /// Starts an importer, and waits until it follows the stream.
+    fn following(cluster: &Cluster, url: &str, options: &[&str]) -> Importer {
+        let importer = Importer::start(cluster, url, options);
+        let follows = eventually(|| importer.text().contains("To cut over").then_some(()));
+        assert!(follows.is_some(), "{}", importer.text());
+        importer
+    }
+
+    fn text(&self) -> String {
+        fs::read_to_string(self.log.path()).unwrap()
+    }
+
+    /// Waits until the cluster has all writes of a connection to the source.
+    fn await_writes(&self, source: &mut Connection) {
+        let has_all = eventually(|| (source.call(&["WAIT", "1", "100"]) == Value::Integer(1)).then_some(()));
+        assert!(has_all.is_some(), "{}", self.text());
+    }
+
+    fn end(mut self) -> Ended {
+        let status = eventually(|| self.process.try_wait().unwrap());
+        Ended { code: status.and_then(|status| status.code()).unwrap_or(-1), text: self.text() }
+    }
+
+    fn finish(self, cluster: &Cluster) {
+        let finished = pontoon(cluster, &["import", "--finish", "--timeout", "60s"]);
+        assert_eq!(finished.code, 0, "{}\n{}", finished.text, self.text());
+        self.end().expect(0, &["the cluster has all writes"]);
+    }
+}
+
+impl Drop for Importer {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+fn assert_equal(cluster: &Cluster, source: &Server) {
+    pontoon(cluster, &["compare", &source.url()]).expect(0, &[]);
+}
+
+/// Commands that reach a replica in another form, or that it must treat in a special way.
+const IN_ALL: &str = "SET a 1 EX 1000; SETEX b 1000 1; SET c 1; EXPIRE c 1000 NX; GETEX c EX 2000; SET d 1; GETDEL d;
+    SET e 1; EXPIRE e -1; SADD s 1 2 3; SPOP s; SADD t 1; SPOP t 5; INCRBYFLOAT a 0.1; GETSET b 2; GEOADD g 13.3 38.1 p;
+    RPUSH l 1 2 3 4 5; BLPOP l 1; LMPOP 1 l LEFT; BLMOVE l m LEFT RIGHT 1; ZADD z 1 a 2 b 3 c; BZPOPMIN z 1; ZMPOP 1 z MIN;
+    EVAL redis.call('SELECT',2)redis.call('INCR','n')redis.call('SELECT',3)redis.call('INCR','n') 0;
+    PFADD p a b; PFCOUNT p; PUBLISH channel message; SPUBLISH channel message; MOVE p 5; SWAPDB 5 6; MSETNX u 1 v 2;
+    HINCRBYFLOAT h f 0.5; XADD x MAXLEN ~ 1 LIMIT 9 * f v; XADD x * f v; XADD x MINID ~ 1 * f v; XTRIM x MAXLEN ~ 9 LIMIT 9;
+    XGROUP CREATE x g 0; XREADGROUP GROUP g c COUNT 2 STREAMS x >; XAUTOCLAIM x g d 0 0 COUNT 1";
+const IN_VALKEY_AND_REDIS_8: &str =
+    "SET k 1; SET k 2 IFEQ 1; SET k 3 IFEQ 2 EX 1000; MSETEX 2 i 1 j 2 NX EX 1000;
+    HSET h a 1 b 2 c 3 d 4; HGETDEL h FIELDS 1 a; HEXPIRE h 1000 FIELDS 2 b c; HGETEX h PERSIST FIELDS 1 b;
+    HINCRBY h c 1; HINCRBYFLOAT h c 0.5; HSETEX h FNX EX 1000 FIELDS 1 e 5; HPEXPIRE h 0 FIELDS 1 d";
+const IN_VALKEY: &str = "SET w 1; DELIFEQ w 1";
+const IN_REDIS_8: &str = "SET w 1 IFNE 2; DELEX w IFEQ 1; SET w 1 IFDNE 0000000000000000; DELEX w; INCREX r EX 1000;
+    XADD y 1-1 f v; XADD y 2-2 f v; XADD y 3-3 f v; XADD y IDMP p i * f v; XADD y IDMPAUTO p * f v; XGROUP CREATE y g 0;
+    XREADGROUP GROUP g c STREAMS y >; XACKDEL y g ACKED IDS 1 1-1; XDELEX y DELREF IDS 1 2-2; XNACK y g FAIL IDS 1 3-3;
+    XADD y ACKED MAXLEN 1 * f v; XCFGSET x IDMP-MAXSIZE 5; BITOP DIFF bits a b; ZUNIONSTORE sum 1 z AGGREGATE COUNT";
+
+fn follows_all_commands(program: Program, own: &[&str]) {
+    let Some(source) = program.start(None) else { return };
+    let (cluster, connection) = (start_cluster(), &mut source.connect());
+    run(connection, "SET flushed 1; ACL SETUSER mover on >secret +psync +replconf +ping +info");
+    let importer = Importer::following(&cluster, &source.url().replace("//", "//mover:secret@"), &[]);
+    // Until Redis has noticed the end of its snapshot, `FLUSHALL` would close the link.
+    importer.await_writes(connection);
+    run(connection, "FLUSHALL");
+    connection.call(&["FUNCTION", "LOAD", LIBRARY]);
+    [IN_ALL].iter().chain(own).for_each(|commands| run(connection, commands));
+    // A command and a stream that go in pieces. The entries of some pending ids are gone.
+    let numbers: Vec<_> = (0..10_000).map(|number| number.to_string()).collect();
+    run(connection, &format!("LPUSH long {0}; ZADD sorted NX CH {0}", numbers.join(" ")));
+    connection.call(&["EVAL", "for i = 1, 5000 do redis.call('XADD', 'from', i .. '-1', 'f', i) end", "0"]);
+    run(
+        connection,
+        "XGROUP CREATE from g 0; XREADGROUP GROUP g c COUNT 4500 STREAMS from >; XTRIM from MINID 10; XDEL from 70-1",
+    );
+    let Value::Bulk(payload) = connection.call(&["DUMP", "from"]) else { panic!("no payload") };
+    let restore = [Bytes::from("RESTORE"), "to".into(), "1000000".into(), payload];
+    assert_eq!(connection.try_call(&restore), Some(Value::OK));
+    importer.await_writes(connection);
+    expect(&cluster, &[("GET u", "1"), ("XPENDING to g", "4500 1-1 4500-1 c 4500")]);
+    assert!(words(cluster.connect(1).call(&["SET", "k", "v"])).starts_with("LOADING"));
+    importer.finish(&cluster);
+    assert_equal(&cluster, &source);
+    assert!(!cluster.folder.path().join("pontoon-spool").exists());
+}
+
+#[test]
+fn the_stream_of_redis_7_0_is_followed() {
+    follows_all_commands(Program::Redis70, &[]);
+}
+
+#[test]
+fn the_stream_of_redis_8_8_is_followed() {
+    follows_all_commands(Program::Redis88, &[IN_VALKEY_AND_REDIS_8, IN_REDIS_8]);
+}
+
+#[test]
+fn the_stream_of_valkey_9_1_is_followed() {
+    follows_all_commands(Program::Valkey9, &[IN_VALKEY_AND_REDIS_8, IN_VALKEY]);
+}
+
+#[test]
+fn leases_outlive_an_importer_that_is_late() {
+    let Some(source) = Program::Redis88.start(None) else { return };
+    let (cluster, connection) = (start_cluster(), &mut source.connect());
+    drop(Importer::following(&cluster, &source.url(), &[]));
+    run(
+        connection,
+        &format!(
+            "MULTI; SET lease 1 PX 50; INCR lease; PEXPIREAT lease {LATER}; HSETEX h PX 50 FIELDS 1 f v;
+             HPERSIST h FIELDS 1 f; SET short 1 PX 50; EXEC"
+        ),
+    );
+    eventually(|| (connection.call(&["EXISTS", "short"]) == Value::Integer(0)).then_some(())).unwrap();
+    pontoon(&cluster, &["import", "--finish", "--timeout", "1s"]).expect(1, &["run its command again"]);
+    Importer::following(&cluster, &source.url(), &[]).finish(&cluster);
+    expect(&cluster, &[("GET lease", "2"), ("HGET h f", "v"), ("SET short 1 NX PX 1", "OK")]);
+    eventually(|| (cluster.connect(1).call(&["DBSIZE"]) == Value::Integer(2)).then_some(())).unwrap();
+}
+
+#[test]
+fn each_write_arrives_once_whatever_is_killed() {
+    let Some(source) = Program::Redis88.start(None) else { return };
+    let (mut cluster, url) = (Cluster::start(3, &["--request-timeout", "30s"]), source.url());
+    let fill = "for i = 1, 60000 do redis.call('RPUSH', 'large', i) end";
+    source.connect().call(&["EVAL", fill, "0"]);
+    run(&mut source.connect(), "CONFIG SET repl-backlog-size 100mb");
+    let (written, must_stop) = (AtomicU64::new(0), AtomicBool::new(false));
+    let await_more_writes = || {
+        let before = written.load(SeqCst);
+        eventually(|| (written.load(SeqCst) > before + 20).then_some(())).unwrap();
+    };
+    let importer = thread::scope(|scope| {
+        scope.spawn(|| {
+            let connection = &mut source.connect();
+            run(connection, "SELECT 3");
+            while !must_stop.load(SeqCst) && written.fetch_add(1, SeqCst) < 100_000 {
+                run(connection, &format!("MULTI; INCR counter; RPUSH list {}; EXEC", written.load(SeqCst)));
+                // Without a replica, this only paces the writes.
+                connection.call(&["WAIT", "9", "2"]);
+            }
+        });
+        let _stop = Stop(&must_stop);
+        // At once, while it loads, and while it follows.
+        drop(Importer::start(&cluster, &url, &[]));
+        let importer = Importer::start(&cluster, &url, &[]);
+        eventually(|| (cluster.connect(1).call(&["EXISTS", "large"]) == Value::Integer(1)).then_some(()))
+            .unwrap();
+        drop(importer);
+        let first = Importer::following(&cluster, &url, &[]);
+        // A second importer has a spool of its own, and takes over.
+        Importer::start(&cluster, &url, &[]).end().expect(1, &["another importer is using"]);
+        let mut importer = Importer::following(&cluster, &url, &["--spool", "second"]);
+        first.end().expect(1, &["taken it over"]);
+        for _ in 0..2 {
+            await_more_writes();
+            let leader = cluster.await_leader();
+            cluster.kill(leader);
+            run(&mut source.connect(), "CLIENT KILL TYPE replica");
+            cluster.await_leader();
+            cluster.restart(leader);
+            await_more_writes();
+            drop(importer);
+            importer = Importer::following(&cluster, &url, &["--spool", "second"]);
+        }
+        importer
+    });
+    importer.finish(&cluster);
+    assert_equal(&cluster, &source);
+    expect(&cluster, &[("SELECT 3", "OK"), ("GET counter", &written.load(SeqCst).to_string())]);
+}
+
+/// Ends the writer of a test, also after a panic.
+struct Stop<'a>(&'a AtomicBool);
+
+impl Drop for Stop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, SeqCst);
+    }
+}
+
+/// A replica sends no `SELECT` after its snapshot, and gets a new id when it's promoted.
+#[test]
+fn a_replica_can_be_the_source_and_be_promoted() {
+    let Some((primary, replica)) = Program::Redis88.start(None).zip(Program::Redis88.start(None)) else {
+        return;
+    };
+    let (cluster, connection) = (start_cluster(), &mut primary.connect());
+    run(
+        &mut replica.connect(),
+        &format!("CONFIG SET repl-diskless-sync no; REPLICAOF 127.0.0.1 {}", primary.port),
+    );
+    let mut replicate = |commands| {
+        run(connection, commands);
+        eventually(|| (connection.call(&["WAIT", "1", "100"]) == Value::Integer(1)).then_some(())).unwrap();
+    };
+    replicate("SELECT 3; INCR n");
+    replicate("INCR n");
+    let importer = Importer::following(&cluster, &replica.url(), &[]);
+    replicate("INCR n");
+    let connection = &mut replica.connect();
+    run(connection, "REPLICAOF NO ONE; SELECT 3; INCR n");
+    importer.await_writes(connection);
+    drop(importer);
+    fs::remove_dir_all(cluster.folder.path().join("pontoon-spool")).unwrap();
+    run(connection, "INCR n");
+    Importer::following(&cluster, &replica.url(), &[]).finish(&cluster);
+    expect(&cluster, &[("DBSIZE", "0"), ("SELECT 3", "OK"), ("GET n", "5")]);
+}
+
+#[test]
+fn an_importer_stops_at_what_it_cannot_follow() {
+    let Some(source) = Program::Redis88.start(None) else { return };
+    let (cluster, connection, url) = (start_cluster(), &mut source.connect(), &source.url());
+    run(
+        connection,
+        "ACL SETUSER reader on >secret +@read +@connection +info; CONFIG SET repl-backlog-size 16kb",
+    );
+    pontoon(&cluster, &["import", &url.replace("//", "//reader:secret@")])
+        .expect(1, &["NOPERM", "+psync", "--scan"]);
+    // Types that Pontoon lacks, in the stream and then in the snapshot.
+    let importer = Importer::following(&cluster, url, &[]);
+    run(connection, "SET before 1; ARSET no:array 0 x; VADD no:vectors VALUES 2 1 1 element; SET after 1");
+    importer.end().expect(1, &["database 0: ARSET \"no:array\"", "--skip"]);
+    expect(&cluster, &[("MGET before after", "1 nil")]);
+    pontoon(&cluster, &["import", url, "--check"]).expect(1, &["an array", "vectorset"]);
+    let importer = Importer::following(&cluster, url, &["--restart", "--skip", "no:*"]);
+    run(connection, "ARSET no:array 1 x; DEL no:vectors before");
+    importer.await_writes(connection);
+    expect(&cluster, &[("KEYS *", "after")]);
+    // The source forgets writes while the importer is away.
+    drop(importer);
+    eventually(|| {
+        words(connection.call(&["INFO", "replication"])).contains("connected_slaves:0").then_some(())
+    })
+    .unwrap();
+    (0..100).for_each(|_| run(connection, &format!("SET missed {}", "x".repeat(20_000))));
+    pontoon(&cluster, &["import", url, "--skip", "no:*"])
+        .expect(1, &["no longer has the writes", "--restart"]);
+    pontoon(&cluster, &["import", "--finish", "--force"]).expect(0, &["are missing"]);
+    expect(&cluster, &[("KEYS *", "after"), ("FLUSHALL", "OK")]);
+    let importer = Importer::following(&cluster, url, &["--skip", "no:*"]);
+    pontoon(&cluster, &["import", "--abort"]).expect(0, &["the cluster is empty"]);
+    importer.end().expect(1, &["the import has ended"]);
+    expect(&cluster, &[("DBSIZE", "0"), ("SET own key", "OK")]);
+}
+
+#[test]
+fn there_is_no_cutover_while_the_source_takes_writes() {
+    let Some(source) = Program::Redis88.start(None) else { return };
+    let (cluster, connection) = (start_cluster(), &mut source.connect());
+    let importer = Importer::following(&cluster, &source.url(), &[]);
+    thread::scope(|scope| {
+        let finish = scope.spawn(|| pontoon(&cluster, &["import", "--finish", "--timeout", "60s"]));
+        while !finish.is_finished() {
+            run(connection, "INCR counter; WAIT 9 1");
+        }
+        finish.join().unwrap().expect(1, &["still open"]);
+    });
+    assert!(importer.text().contains("still takes writes"), "{}", importer.text());
+    importer.finish(&cluster);
+    assert_equal(&cluster, &source);
+}
