@@ -22,6 +22,7 @@ WRITERS = 4
 KEYS_PER_BATCH = 20_000
 FIELDS_PER_REQUEST = 1_000
 ROUNDS_BEFORE = 5
+REMOVAL_SECONDS_MAX = 1_800
 
 
 def write(port, keys, first_expiry):
@@ -80,6 +81,7 @@ def measure_fields(port, fields, seconds_left, requests):
     time.sleep(max(0, deadline - time.time()))
     rates = [rate()]
     while "subexpiry=0" not in info(port, "keyspace")["db0"]:
+        assert time.time() < deadline + REMOVAL_SECONDS_MAX, "the servers don't remove the fields"
         rates.append(rate())
     seconds, during = time.time() - deadline, statistics.harmonic_mean(rates)
     assert int(connection.call("HLEN", "leases")) == 1
