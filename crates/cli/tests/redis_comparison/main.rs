@@ -27,13 +27,15 @@ const NOT_IN_TRANSACTIONS: [&str; 6] = ["TTL", "PTTL", "HTTL", "HPTTL", "XPENDIN
 const REQUESTS_MAX: u64 = 200;
 /// A sequence ends early once its requests have this many bytes.
 const BYTES_MAX: usize = 200_000;
+/// A long run goes on after a difference, until it has found this many.
+const DIFFERENCES_MAX: u32 = 20;
 
 #[test]
 fn replies_are_those_of_redis() {
     let Some(redis) = RedisServer::start() else { return };
     let pontoon = Cluster::start(1, &[]);
     let proxy = Proxy::start(&pontoon, &[]);
-    let (began, mut compared) = (Instant::now(), 0);
+    let (began, mut compared, mut differences) = (Instant::now(), 0, 0);
     for seed in seeds(400) {
         pontoon.watchdog.reset();
         let mut generator = Generator::new(Shape::draw(seed, Target::Redis));
@@ -53,10 +55,13 @@ fn replies_are_those_of_redis() {
         if differs(&requests) {
             let requests = shrink(requests, differs);
             let (redis, pontoon) = replies(&requests);
-            panic!("PONTOON_SEED={seed}, {protocol:?}:\n{}", transcript(&requests, &redis, &pontoon));
+            println!("PONTOON_SEED={seed}, {protocol:?}:\n{}", transcript(&requests, &redis, &pontoon));
+            differences += 1;
+            assert!(differences < DIFFERENCES_MAX, "too many sequences differ");
         }
     }
     println!("{compared} commands in {:.0?}", began.elapsed());
+    assert_eq!(differences, 0, "sequences differ");
 }
 
 fn draw_sequence(generator: &mut Generator) -> Vec<Words> {
