@@ -44,6 +44,21 @@ async fn a_later_client_leaves_the_element_to_an_earlier_one() {
     assert!(matches!(server.next().await[0].1, Request::Take(_)));
 }
 
+/// As in Valkey's test "BLMPOP with multiple blocked clients".
+#[tokio::test]
+async fn a_later_client_with_a_count_leaves_enough_elements() {
+    for (earlier, later) in [(1, 10), (10, 1)] {
+        let server = Server::start().await;
+        let _first = block(&server, &format!("BLMPOP 0 1 k LEFT COUNT {earlier}\r\n"), 1).await;
+        server.next().await;
+        let mut second = server.connect().await;
+        second.send(format!("BLMPOP 0.001 1 k LEFT COUNT {later}\r\n")).await;
+        server.answer(server.next().await[0].0, count(5));
+        second.expect("*-1\r\n").await;
+        server.assert_nothing_submitted();
+    }
+}
+
 #[tokio::test]
 async fn a_new_consumer_leaves_the_entry_to_a_waiting_one() {
     let server = Server::start().await;

@@ -3,7 +3,7 @@
 //! A client that waits for a key is in one of the key's queues. A client *looks* while it checks
 //! for data, and is *idle* otherwise. When a log entry writes the key, the first idle client of
 //! each queue looks. If that client leaves the queue, the next one looks, so no write goes
-//! unnoticed. A client that finds elements leaves one for each client ahead of it.
+//! unnoticed. A client that finds elements leaves the clients ahead of it as many as they take.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -53,6 +53,8 @@ struct Client {
     /// Whether this client gets its queues' turns even while it looks. Each call of a consumer
     /// writes its stream, so a new consumer would otherwise overtake the one that it has woken.
     keeps_turn: bool,
+    /// Number of elements that this client takes at once: see [`Source::takes`].
+    takes: usize,
     /// Name of the queue in which a write has last given this client a turn.
     woken_in: Option<Bytes>,
 }
@@ -109,7 +111,9 @@ impl BlockedClients {
         }
         let queues = queues.into_iter().collect();
         let keeps_turn = sources.iter().any(|source| source.is_group);
-        let client = Client { queues, waker, has_turn: false, is_idle: false, keeps_turn, woken_in: None };
+        let takes = sources.iter().map(|source| source.takes).max().unwrap_or(1);
+        let client =
+            Client { takes, queues, waker, has_turn: false, is_idle: false, keeps_turn, woken_in: None };
         state.clients.insert(number, client);
         self.count.fetch_add(1, Ordering::SeqCst);
         BlockedClient { blocked: self.clone(), number }
@@ -213,11 +217,14 @@ impl BlockedClient {
     }
 
     /// Makes more clients check for data: those that wait for the same source, up to one client per
-    /// element of the source. Returns whether an element is left for this client.
+    /// element of the source. Returns whether this client may take its elements now.
     pub(crate) fn share(&self, source: &Source, elements: usize) -> bool {
         let mut state = self.blocked.state.lock();
         let ahead: Vec<Number> = state.ahead(self.number, source).take(elements).collect();
-        if ahead.len() == elements {
+        // Attempts may be executed in any order, so there must be enough for all of them.
+        let wanted =
+            ahead.iter().map(|number| state.clients[number].takes).fold(source.takes, usize::saturating_add);
+        if !ahead.is_empty() && wanted > elements {
             // Their current checks may have missed the elements.
             ahead.into_iter().for_each(|number| state.look(number));
             return false;

@@ -108,13 +108,13 @@ fn block_for_counted(command: &Command) -> Result<Option<BlockingCall>, CommandE
     let timeout_ms = BlockingCall::timeout_ms(&command.args()[0])?;
     let (keys, rest) = counted_keys(&command.args()[1..])?;
     let (end, options) = rest.split_first().ok_or(CommandError::SYNTAX)?;
-    lists::parse_count(options)?;
+    let takes = usize::try_from(lists::parse_count(options)?).unwrap_or(usize::MAX);
     match command.spec().is_in(Categories::LIST) {
         true => drop(End::parse(end)?),
         false => drop(parse_end(end)?),
     }
     let one_key = |key: &Bytes| [&["0".into(), "1".into(), key.clone()], rest].concat();
-    let sources = keys.iter().map(|key| source(command, key, &one_key(key)));
+    let sources = keys.iter().map(|key| Source { takes, ..source(command, key, &one_key(key)) });
     Ok(Some(BlockingCall { timeout_ms, sources: sources.collect(), last_ids: None }))
 }
 

@@ -41,6 +41,8 @@ pub struct Source {
     pub available: Option<Command>,
     /// Command that takes or reads the data. Its reply is nil if another client was faster.
     pub attempt: Command,
+    /// Number of elements that the attempt takes if there are enough. 1 for streams.
+    pub takes: usize,
     /// Whether the client is a consumer of a group. Then its first attempt comes before any count,
     /// because the group records it even without data. And any error of a count ends the wait.
     pub is_group: bool,
@@ -84,7 +86,7 @@ impl Source {
         let store_key = sole_key(&available).expect("a command that counts elements reads one key");
         let store_keys = vec![store_key];
         let queue = Some(Source::queue_name(available.name().as_bytes(), &store_keys));
-        Source { store_keys, queue, available: Some(available), attempt, is_group: false }
+        Source { store_keys, queue, available: Some(available), attempt, takes: 1, is_group: false }
     }
 
     /// Derives a short name for the queue of the clients that want this kind of data of these keys.

@@ -75,6 +75,7 @@ pub(super) fn block(command: &Command) -> Result<Option<BlockingCall>, CommandEr
     };
     let ready = |_| Command::new(&XREADY, command.database(), args).expect("the arities are the same");
     let source = Source {
+        takes: 1,
         queue: request.group.filter(|_| wants_new).map(queue),
         store_keys,
         available: request.group.map(ready),
