@@ -348,7 +348,7 @@ async fn hello_changes_the_protocol_from_its_own_reply_on() {
     }
     let greeting = |header: &str, protocol: u8| {
         format!(
-            "{header}\r\n$6\r\nserver\r\n$7\r\npontoon\r\n$7\r\nversion\r\n$6\r\n7.0.15\r\n$5\r\nproto\r\n:{protocol}\r\n$2\r\nid\r\n:1099511627777\r\n\
+            "{header}\r\n$6\r\nserver\r\n$5\r\nredis\r\n$7\r\nversion\r\n$5\r\n8.8.0\r\n$5\r\nproto\r\n:{protocol}\r\n$2\r\nid\r\n:1099511627777\r\n\
              $4\r\nmode\r\n$10\r\nstandalone\r\n$4\r\nrole\r\n$6\r\nmaster\r\n$7\r\nmodules\r\n*0\r\n"
         )
     };
@@ -433,7 +433,8 @@ async fn info_tells_of_the_server_in_sections() {
     let all = client.text().await;
     for line in [
         "# Server",
-        "redis_version:7.0.15",
+        "redis_version:8.8.0",
+        "server_name:pontoon",
         "maxmemory_policy:noeviction",
         "loading:0",
         "role:master",

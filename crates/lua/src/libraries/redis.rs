@@ -28,7 +28,7 @@ pub(super) const FUNCTIONS: &Functions = &[
 const CALL_COST: usize = 20;
 
 /// Version of Redis that scripts and clients see. Libraries choose their commands by it.
-pub const REDIS_VERSION: &str = "7.0.15";
+pub const REDIS_VERSION: &str = "8.8.0";
 
 pub(super) fn set_constants(frame: &mut Frame<'_>) {
     let parts = REDIS_VERSION.split('.').map(|part| part.parse::<u32>().expect("a version has numbers"));

@@ -176,7 +176,8 @@ fn greeting(state: &ConnectionState) -> Value {
         Protocol::Resp3 => 3,
     };
     Value::Map(vec![
-        (bulk("server"), bulk("pontoon")),
+        // redis-py and Jedis refuse to cache the keys of a server with another name.
+        (bulk("server"), bulk("redis")),
         (bulk("version"), bulk(REDIS_VERSION)),
         (bulk("proto"), Value::Integer(version)),
         (bulk("id"), Value::Integer(state.client.id.cast_signed())),

@@ -107,6 +107,7 @@ fn server(service: &Service) -> Fields {
         // As in a Redis that was built from an archive.
         field("redis_git_sha1", "00000000"),
         field("redis_mode", service.mode()),
+        field("server_name", "pontoon"),
         field("pontoon_version", &service.settings.program.version),
         field("os", std::env::consts::OS),
         field("arch_bits", usize::BITS),
