@@ -15,3 +15,4 @@ pub mod reaper;
 pub(crate) mod record;
 pub(crate) mod removals;
 pub(crate) mod subscriptions;
+pub(crate) mod touches;

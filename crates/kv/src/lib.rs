@@ -73,6 +73,7 @@ pub use data::{
     observer::{Audience, Message, Observer},
     reaper,
     subscriptions::{SUBSCRIPTION_LEASE_MS, Topic},
+    touches::Touch,
 };
 pub use exec::{
     acl, blocking,

@@ -307,6 +307,7 @@ impl<S: Store> Machine<S> {
         state.event_flags = self.members.limits.event_flags();
         state.has_key_subscribers =
             self.observer.as_ref().is_some_and(|observer| observer.wants_key_events());
+        state.touches.are_wanted = self.observer.as_ref().is_some_and(|observer| observer.wants_touches());
         let mut applier = EntryApplier {
             applied: &mut self.applied,
             members: &mut self.members,
@@ -341,6 +342,9 @@ impl<S: Store> Machine<S> {
         self.applied.time_us = state.time_us;
         state.put(APPLIED_KEY.into(), Some(self.applied.encode()));
         state.damage.take().into_iter().for_each(|damage| damage.add_to(&mut self.damage));
+        if let Some(observer) = self.observer.as_ref().filter(|_| state.touches.are_wanted) {
+            observer.on_touches(state.touches.take());
+        }
         let (batch, messages) = state.finish();
         if let Some(observer) = &self.observer {
             observer.on_entries(self.applied.index, &batch, messages);

@@ -167,6 +167,12 @@ pub enum Mutant {
     ProxyForgetsWatch,
     /// A server renews a subscription without the messages that the subscriber has missed.
     RenewalSkipsMessages,
+    /// An invalidation overtakes the replies to its connection's earlier reads.
+    InvalidationOvertakes,
+    /// A snapshot doesn't invalidate the caches of clients.
+    SnapshotKeepsCaches,
+    /// A proxy doesn't invalidate its client's cache when it loses a link.
+    ProxyKeepsCache,
     /// Clients get one another's replies.
     RepliesCrossed,
     /// Entries are acknowledged although the sync failed.

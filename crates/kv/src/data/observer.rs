@@ -4,7 +4,7 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use crate::{Index, WriteBatch};
+use crate::{Index, Touch, WriteBatch};
 
 /// Kind of a message's receivers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,6 +34,14 @@ pub trait Observer: fmt::Debug + Send {
 
     /// Whether a client of this server has subscribed to keyspace notifications.
     fn wants_key_events(&self) -> bool;
+
+    /// Whether a client of this server caches keys.
+    fn wants_touches(&self) -> bool {
+        false
+    }
+
+    /// Called before [`Observer::on_entries`], if the observer wanted touches when the batch began.
+    fn on_touches(&self, _touches: Vec<Touch>) {}
 
     /// Called after a snapshot has replaced the state. Subscribers miss the messages of the skipped
     /// entries.

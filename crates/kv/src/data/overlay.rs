@@ -15,6 +15,7 @@ use super::{
     databases::{Databases, Emptied, database_key},
     reaper::Orphan,
     record::{Chunked, Head, Revision, Stored, Value},
+    touches::Touches,
 };
 use crate::{
     ClockState, ClusterTime, Damage, Database, Encoding, EventFlags, Index, Message, Reader, StoreError,
@@ -78,6 +79,7 @@ pub(crate) struct Overlay<'a> {
     pub(crate) event_flags: EventFlags,
     /// Total length of the keys in the batch's keyspace notifications.
     pub(crate) notified_key_bytes: usize,
+    pub(crate) touches: Touches,
     /// Damaged values that the batch's commands have found.
     pub(crate) damage: RefCell<Vec<Damage>>,
 }
@@ -93,6 +95,7 @@ pub(crate) struct Savepoint {
     orphans: usize,
     chunks_created: u64,
     databases: usize,
+    touches: usize,
     messages: usize,
     is_importing: bool,
 }
@@ -134,6 +137,7 @@ impl<'a> Overlay<'a> {
             has_key_subscribers: false,
             event_flags: EventFlags::default(),
             notified_key_bytes: 0,
+            touches: Touches::default(),
             damage: RefCell::default(),
         }
     }
@@ -205,6 +209,7 @@ impl<'a> Overlay<'a> {
             orphans: self.orphans.len(),
             chunks_created: self.chunks_created,
             databases: self.undo_databases.len(),
+            touches: self.touches.list.len(),
             messages: self.messages.len(),
             is_importing: self.is_importing,
         }
@@ -226,6 +231,7 @@ impl<'a> Overlay<'a> {
         for (database, before) in self.undo_databases.drain(savepoint.databases..).rev() {
             self.databases[database] = before;
         }
+        self.touches.list.truncate(savepoint.touches);
         self.orphans.truncate(savepoint.orphans);
         self.messages.truncate(savepoint.messages);
         self.chunks_created = savepoint.chunks_created;
@@ -255,6 +261,7 @@ impl<'a> Overlay<'a> {
         let emptied = Emptied::at(self.revision());
         let before = mem::replace(&mut self.databases[database], emptied);
         self.undo_databases.push((database, before));
+        self.touches.add_all();
         self.put(database_key(database), Some(emptied.encode()));
         self.put(Counts::key(database).to_vec().into(), None);
     }

@@ -17,10 +17,10 @@ use std::ops::Range;
 use bytes::Bytes;
 
 pub(crate) use self::{budget::Budget, writes::OpenKey};
-use super::spec::{READONLY, Spec};
+use super::spec::{READONLY, RUNS_SCRIPT, Spec};
 use crate::{
     ClockState, ClusterTime, Command, CommandError, Database, Failure, FeatureLevel, Limits, ReadContext,
-    Reader, Reply, StoreError,
+    Reader, Reply, StoreError, Touch,
     data::{
         counts::Counts,
         databases::scan_heads,
@@ -153,7 +153,13 @@ impl<'a, 's> Call<'a, 's> {
     /// and only this command's changes are undone.
     pub(crate) fn execute(&mut self, command: &Command) -> Result<Reply, Failure> {
         let state = match &mut self.state {
-            State::Log(state) => State::Log(state),
+            State::Log(state) => {
+                let (outer, spec) = (self.command.spec(), command.spec());
+                if state.touches.are_wanted && outer.has(RUNS_SCRIPT) && spec.has(READONLY) {
+                    spec.named_keys(command.args()).for_each(|key| state.touches.add_key(Touch::Read, key));
+                }
+                State::Log(state)
+            }
             State::View(view, context) => {
                 view.on_progress()?;
                 State::View(*view, context)

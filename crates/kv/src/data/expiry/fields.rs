@@ -8,7 +8,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use crate::{
-    ClusterTime, CommandError, Damage, Failure, Reader, StoreError,
+    ClusterTime, CommandError, Damage, Failure, Reader, StoreError, Touch,
     data::{
         collection::{Collection, Hash, Record, Records},
         overlay::Overlay,
@@ -41,6 +41,7 @@ pub(super) fn reap(
             let head = Head { revision: state.current_revision(), value, ..head };
             let due = state.due(head.deadline, &head.value);
             state.postpone(store_key, key, head, due);
+            state.touches.add_key(Touch::Expiry, key);
             state.notify(database, key, "hexpired");
         }
         // A damaged value must not stop the replicas. It stays as it is until the key ends.

@@ -7,13 +7,13 @@ use bytes::Bytes;
 
 use super::{Overlay, batch::Change};
 use crate::{
-    ClusterTime, Database, Encoding, StoreError,
+    ClusterTime, Database, Encoding, StoreError, Touch,
     data::{
         counts::Counts,
         record::{Head, Revision, Value},
         removals::Removal,
     },
-    store::layout::{database_of, expiry_key},
+    store::layout::{database_of, expiry_key, has_tail, user_key},
 };
 
 impl Overlay<'_> {
@@ -49,6 +49,7 @@ impl Overlay<'_> {
             _ => self.move_expiry(&store_key, old, due),
         };
         let head = Head { revision: self.revision(), deadline, wake, value, is_damaged: false };
+        self.touches.add_key(self.touch_of(old), user_key);
         self.put_head(store_key, user_key, &head);
         Ok(())
     }
@@ -93,6 +94,7 @@ impl Overlay<'_> {
         let database = database_of(&store_key);
         if old.revision >= self.databases[database].at {
             self.count(database, |counts| counts.add(-1, old.deadline, &old.value))?;
+            self.touch_removed(&store_key, old);
         }
         let revision = match old.revision {
             Revision::UNKNOWN => self.revision(),
@@ -124,6 +126,22 @@ impl Overlay<'_> {
             old.inspect(|old| counts.add(-1, old.deadline, &old.value));
             counts.add(1, deadline, value);
         })
+    }
+
+    fn touch_removed(&mut self, store_key: &Bytes, old: &Head) {
+        if has_tail(store_key) {
+            // The store key doesn't tell the end of such a long key.
+            self.touches.add_all();
+        } else if self.touches.are_wanted {
+            self.touches.add_key(self.touch_of(Some(old)), &user_key(store_key, &[]));
+        }
+    }
+
+    /// The touch of a change. Even a client that ignores its own writes must learn of an expiry.
+    fn touch_of(&self, old: Option<&Head>) -> fn(Bytes) -> Touch {
+        let has_expired =
+            |old: &Head| old.end().is_some_and(|end| end <= self.now) || old.has_expired_fields(self.now);
+        if old.is_some_and(has_expired) { Touch::Expiry } else { Touch::Write }
     }
 
     /// Changes the counts of a database. That costs no step: the batch has the record only once.

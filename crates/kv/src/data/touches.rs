@@ -1,0 +1,75 @@
+//! The keys that a batch of log entries reads and changes, for clients that cache keys.
+//!
+//! The state doesn't depend on this list, so a server makes it only while it has such clients.
+//! Unlike keyspace notifications, it comes from the changes of head records. So no command can
+//! forget it, and no setting turns it off.
+
+use bytes::Bytes;
+
+use crate::Command;
+
+/// Maximum memory of a batch's touches, in bytes. Above that, they become one [`Touch::All`].
+const BYTES_MAX: usize = 32 << 20;
+
+/// An event that concerns the caches of clients. Keys have no database, as in Redis.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Touch {
+    /// A request is executed. The following reads and writes are its own.
+    Request(Command),
+    /// A script has called a read-only command with this key.
+    Read(Bytes),
+    /// The request has changed this key, in a way that `WATCH` notices.
+    Write(Bytes),
+    /// This key has expired, or some of its fields have.
+    Expiry(Bytes),
+    /// Any key may have changed.
+    All,
+}
+
+/// The touches of a batch, in the order of the log.
+#[derive(Debug, Default)]
+pub(crate) struct Touches {
+    pub(crate) are_wanted: bool,
+    pub(super) list: Vec<Touch>,
+    /// Memory of the touches, including undone ones.
+    bytes: usize,
+}
+
+impl Touches {
+    /// Adds a touch of a key. Doesn't copy the key unless touches are wanted.
+    pub(crate) fn add_key(&mut self, touch: fn(Bytes) -> Touch, key: &[u8]) {
+        self.add(key.len(), || touch(Bytes::copy_from_slice(key)));
+    }
+
+    pub(crate) fn add_request(&mut self, command: &Command) {
+        self.add(0, || Touch::Request(command.clone()));
+    }
+
+    pub(crate) fn add_all(&mut self) {
+        self.add(0, || Touch::All);
+    }
+
+    pub(crate) fn take(&mut self) -> Vec<Touch> {
+        if self.bytes > BYTES_MAX { vec![Touch::All] } else { std::mem::take(&mut self.list) }
+    }
+
+    fn add(&mut self, key_bytes: usize, touch: impl FnOnce() -> Touch) {
+        if self.are_wanted && self.bytes <= BYTES_MAX {
+            self.bytes += size_of::<Touch>() + key_bytes;
+            self.list.push(touch());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn too_many_touches_stand_for_all_keys() {
+        let mut touches = Touches { are_wanted: true, ..Touches::default() };
+        (0..BYTES_MAX >> 15).for_each(|_| touches.add_key(Touch::Write, &[0; 1 << 16]));
+        assert!(touches.list.len() <= BYTES_MAX >> 16);
+        assert_eq!(touches.take(), [Touch::All]);
+    }
+}
