@@ -344,3 +344,32 @@ fn a_pipeline_gets_the_replies_of_a_direct_connection() {
         assert_eq!(proxied, direct, "{pipeline}");
     }
 }
+
+#[test]
+fn a_move_empties_a_cache_and_ends_a_redirect() {
+    let mut cluster = Cluster::start(3, &[]);
+    await_all(&cluster);
+    let proxy = Proxy::start(&cluster, &[]);
+    let [mut caching, mut redirecting, mut target, mut writer] = [(); 4].map(|()| proxy.connect());
+    let invalidation = |keys| Some(Value::Push(vec![bulk("invalidate"), keys]));
+    call(&mut caching, "HELLO 3");
+    assert_eq!(call(&mut caching, "CLIENT TRACKING ON OPTIN"), Value::OK);
+    assert_eq!(call(&mut caching, "CLIENT CACHING YES"), Value::OK);
+    let Value::Integer(id) = call(&mut target, "CLIENT ID") else { panic!("CLIENT ID fails") };
+    assert_eq!(call(&mut redirecting, &format!("CLIENT TRACKING ON REDIRECT {id}")), Value::OK);
+    call(&mut target, "SUBSCRIBE __redis__:invalidate");
+    call(&mut redirecting, "PING");
+
+    cluster.kill(route(&cluster, &proxy));
+    assert_eq!(caching.receive(), invalidation(Value::Null));
+    assert_eq!((redirecting.receive(), target.receive()), (None, None));
+    caching.send(b"GET k\r\n").unwrap();
+    // The proxy may need several links.
+    assert_eq!(
+        std::iter::from_fn(|| caching.receive()).find(|push| !matches!(push, Value::Push(_))),
+        Some(Value::Null)
+    );
+    assert_eq!(call(&mut writer, "SET k 1"), Value::OK);
+    let (push, key) = (caching.receive(), Value::Array(vec![bulk("k")]));
+    assert!([invalidation(key), invalidation(Value::Null)].contains(&push), "{push:?}");
+}

@@ -17,6 +17,7 @@
 //!   [`transaction`] and [`pubsub`] have such requests.
 //! - [`notify`] lists the clients that wait for data or messages. The connections of a server share
 //!   these lists with the thread that applies the log, so the lists have locks.
+//! - [`tracking`] tells a client which keys of its cache have changed.
 //! - [`proxy`] has the requests and notices by which a proxy moves its client to another server.
 //! - [`reply`] converts the core's answers to replies.
 
@@ -32,6 +33,7 @@ pub mod pubsub;
 pub mod reply;
 mod task;
 mod timer;
+pub mod tracking;
 pub mod transaction;
 mod window;
 

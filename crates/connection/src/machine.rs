@@ -5,7 +5,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pontoon_kv::Command;
+use pontoon_kv::{
+    Command,
+    mutants::{Mutant, planted},
+    registry::{BATCH, READONLY},
+};
 use pontoon_replica::{Answer, NotExecuted, Request, Unknown};
 use pontoon_resp::{Protocol, Sink, Value};
 
@@ -14,6 +18,7 @@ use crate::{
     pipeline::Pipeline,
     proxy::Notice,
     reply::{self, Outcome},
+    tracking::{Recipient, Tracking},
     window::Window,
 };
 
@@ -41,6 +46,9 @@ pub trait Host {
 
     /// The protocol that the client has chosen.
     fn protocol(&self) -> Protocol;
+
+    /// Lends the connection's tracking of keys, and describes the client that gets the pushes.
+    fn tracking(&mut self) -> (&mut Tracking, Recipient);
 
     /// The time within which the core answers a request.
     fn request_timeout(&self) -> Duration {
@@ -84,6 +92,8 @@ pub struct ConnectionMachine<S> {
     /// Set after a request was refused or has timed out, until [`Self::end_refusal`].
     refusal: Option<NotExecuted>,
     is_out_of_service: bool,
+    /// Whether the client was told to empty its cache, because the server is out of service.
+    has_ended_tracking: bool,
     is_stopping: bool,
     is_closing: bool,
     waker: Waker,
@@ -109,6 +119,7 @@ impl<S> ConnectionMachine<S> {
             task: None,
             refusal: None,
             is_out_of_service: false,
+            has_ended_tracking: false,
             is_stopping: false,
             is_closing: false,
             waker,
@@ -119,6 +130,9 @@ impl<S> ConnectionMachine<S> {
     /// Returns whether the machine takes another request now.
     pub fn advance(&mut self, host: &mut impl Host<State = S>, now: Instant) -> bool {
         self.is_stopping |= self.is_out_of_service && self.refusal.is_some();
+        if self.is_out_of_service {
+            self.end_tracking(host.tracking().0);
+        }
         self.pipeline.encode(host.output());
         for (number, read) in self.pipeline.resume(host.output_bytes(), now) {
             host.submit(number, read);
@@ -132,6 +146,7 @@ impl<S> ConnectionMachine<S> {
             Some(running) => self.begin_task(running, host, now),
             None => {}
         }
+        self.deliver_invalidations(host);
         self.pipeline.encode(host.output());
         self.is_idle() && self.may_begin(host)
     }
@@ -150,7 +165,7 @@ impl<S> ConnectionMachine<S> {
                 host.on_end(&timer, None, Outcome::Done);
                 self.reply(Value::Simple("QUEUED".into()), host);
             }
-            Action::Request(request) => self.held = Some((request, timer)),
+            Action::Request(request) => self.held = Some((host.tracking().0.route(request), timer)),
             Action::Task(task) => {
                 let (timer, has_begun) = (timer.detached(), false);
                 let running = Running { task, timer, has_begun, awaited: None, answer: None, wake_at: None };
@@ -171,6 +186,7 @@ impl<S> ConnectionMachine<S> {
 
     /// Takes the core's answer to a request.
     pub fn on_answer(&mut self, number: u32, answer: Answer, host: &mut impl Host, now: Instant) {
+        host.tracking().0.on_answer(number, &answer);
         let (outcome, error) = reply::outcome(&answer);
         let is_executed = matches!(outcome, Outcome::Done | Outcome::Nil);
         if !self.pipeline.contains(number) {
@@ -208,7 +224,7 @@ impl<S> ConnectionMachine<S> {
 
     /// Tells whether the server is [out of service](pontoon_replica::Replica::is_out_of_service).
     /// While it is, a blocking command closes the connection unless it's taking data, and the first
-    /// request that fails [stops](Self::stop) the connection.
+    /// request that fails [stops](Self::stop) the connection. One that tracks keys stops at once.
     pub fn set_out_of_service(&mut self, is_out_of_service: bool) {
         self.is_out_of_service = is_out_of_service;
     }
@@ -298,6 +314,33 @@ impl<S> ConnectionMachine<S> {
         fits && !self.is_closing && self.pipeline.has_room(host.output_bytes())
     }
 
+    /// Sends away a client that caches keys, because this server may miss their changes.
+    fn end_tracking(&mut self, tracking: &Tracking) {
+        if tracking.options().is_some() && !std::mem::replace(&mut self.has_ended_tracking, true) {
+            tracking.invalidate_all();
+            self.stop();
+        }
+    }
+
+    fn deliver_invalidations(&mut self, host: &mut impl Host) {
+        // A task's request isn't in the pipeline. But an attempt to take data has no deadline.
+        let awaits = self.running().is_some_and(|running| running.awaited.is_some());
+        let must_wait = awaits && !(self.is_stopping && self.is_blocked());
+        let has_room = self.pipeline.has_room_for_replies(host.output_bytes());
+        let (tracking, recipient) = host.tracking();
+        if planted(Mutant::InvalidationOvertakes) {
+            let mut first = Pipeline::default();
+            tracking.deliver(&mut first, recipient, &self.waker);
+            return first.encode(host.output());
+        }
+        if has_room && !must_wait {
+            tracking.deliver(&mut self.pipeline, recipient, &self.waker);
+        }
+        if self.is_closing {
+            tracking.on_closing();
+        }
+    }
+
     fn notify(&mut self, notices: Vec<Notice>) {
         notices.into_iter().for_each(|notice| self.pipeline.complete(notice.into(), Some(Protocol::Resp3)));
     }
@@ -327,6 +370,7 @@ impl<S> ConnectionMachine<S> {
         timer.start(now);
         self.window.on_submit(self.pipeline.in_flight(), now, host.request_timeout());
         let (number, request) = self.pipeline.submit(request, access, reply_protocol(host), timer);
+        host.tracking().0.on_submit(number, &request, true);
         host.submit(number, request);
     }
 
@@ -358,7 +402,9 @@ impl<S> ConnectionMachine<S> {
                 if running.task.is_blocking {
                     running.timer.start(now);
                 }
-                let number = self.pipeline.skip();
+                let (number, (tracking, _)) = (self.pipeline.skip(), host.tracking());
+                let request = tracking.route(request);
+                tracking.on_submit(number, &request, running.timer.command.has(READONLY | BATCH));
                 running.awaited = Some((number, now));
                 host.submit(number, request);
                 // The task may also wait for a time.

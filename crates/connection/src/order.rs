@@ -46,6 +46,7 @@ impl Order {
         match request {
             Request::Plain(command) if command.is_read() => self.read_access(command),
             Request::Plain(_) | Request::Proxied(..) => (self.reads == 0).then_some(Access::Write),
+            Request::LoggedRead(_) => (self.reads == 0).then_some(Access::LoggedRead),
             _ => Some(Access::Unordered),
         }
     }

@@ -1,7 +1,7 @@
 //! Keeps the replies of a connection in the order of its requests, and bounds the requests in
 //! flight.
 
-use std::{collections::VecDeque, time::Instant};
+use std::{collections::VecDeque, sync::Arc, time::Instant};
 
 use pontoon_kv::Command;
 use pontoon_replica::{Answer, NotExecuted, Request};
@@ -11,6 +11,7 @@ use crate::{
     order::{Access, Order},
     reply,
     timer::RequestTimer,
+    tracking::{Invalidation, Mailbox},
 };
 
 /// Maximum number of unanswered requests of a connection.
@@ -83,6 +84,8 @@ enum State {
     /// reply is encoded.
     Refused(NotExecuted),
     Done(Value),
+    /// Invalidations for another connection, which wait for the earlier replies of this one.
+    Redirected(Arc<Mailbox>, Vec<Invalidation>),
 }
 
 #[derive(Debug)]
@@ -123,7 +126,7 @@ impl Pipeline {
             && self.has_room_for_replies(encoded_bytes)
     }
 
-    fn has_room_for_replies(&self, encoded_bytes: usize) -> bool {
+    pub(crate) fn has_room_for_replies(&self, encoded_bytes: usize) -> bool {
         encoded_bytes + self.reply_bytes + self.values * self.value_bytes < REPLY_BYTES_MAX
     }
 
@@ -170,7 +173,7 @@ impl Pipeline {
         let (request, read) = match (request, access) {
             // A logged read is never postponed. Submitted again, it would see later writes.
             (Request::Plain(command), Access::LoggedRead) => (Request::LoggedRead(command), None),
-            (request, Access::Write) => (request, None),
+            (request, Access::Write | Access::LoggedRead) => (request, None),
             (request, _) => {
                 let read = request.command().is_some_and(Command::is_read).then(|| Box::new(request.clone()));
                 (request, read)
@@ -205,6 +208,11 @@ impl Pipeline {
     /// Adds a request together with its reply.
     pub(crate) fn complete(&mut self, reply: Value, protocol: Option<Protocol>) {
         self.push_done(State::Done(reply), protocol);
+    }
+
+    /// Passes invalidations to another connection, once the replies so far are encoded.
+    pub(crate) fn redirect(&mut self, target: Arc<Mailbox>, invalidations: Vec<Invalidation>) {
+        self.push_done(State::Redirected(target, invalidations), None);
     }
 
     /// Adds a request that isn't executed.
@@ -324,6 +332,7 @@ impl Pipeline {
         while let Some(slot) = self.slots.front() {
             match &slot.state {
                 State::Waiting(_) | State::Postponed(_) => break,
+                State::Redirected(target, all) => all.iter().for_each(|one| target.push(one.clone())),
                 _ if slot.protocol.is_none() => {}
                 State::Done(reply) => resp::encode(reply, slot.protocol.unwrap_or_default(), out),
                 State::Refused(reason) => {
@@ -347,6 +356,7 @@ impl State {
             State::Waiting(_) | State::Postponed(_) => 0,
             State::Refused(_) => REPLY_OVERHEAD_BYTES,
             State::Done(reply) => size(reply),
+            State::Redirected(_, invalidations) => invalidations.iter().map(Invalidation::bytes).sum(),
         }
     }
 }

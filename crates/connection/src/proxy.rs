@@ -22,6 +22,7 @@ use crate::{
     Action, Progress, Task, is_quick,
     notify::{Position, Subscription, Topic},
     pubsub::encode_deliveries,
+    tracking::Tracking,
     transaction::Transaction,
 };
 
@@ -197,7 +198,9 @@ impl Proxied {
     /// For a subscriber, [`Proxied::messages`] must come first, in a task.
     pub fn state(
         &mut self,
-        requests: Vec<Vec<Bytes>>,
+        mut requests: Vec<Vec<Bytes>>,
+        protocol: Protocol,
+        tracking: &Tracking,
         transaction: &mut Transaction,
         subscription: Option<&mut Subscription>,
     ) -> Notice {
@@ -209,7 +212,10 @@ impl Proxied {
         let name = |(topic, name, is_in): (Topic, Bytes, bool)| (vec![text(&(topic as u8)), name], is_in);
         let subscriptions = Changes { is_reset, elements: names.into_iter().map(name).collect() };
         let transaction = transaction.queue.as_ref().map(|queue| !queue.is_broken);
-        Notice::State(State { login: self.login.take(), requests, watched, subscriptions, transaction })
+        requests.extend(tracking.requests());
+        let (login, has_cache) =
+            (self.login.take(), tracking.options().is_some() && protocol == Protocol::Resp3);
+        Notice::State(State { login, requests, watched, subscriptions, transaction, has_cache })
     }
 }
 

@@ -8,6 +8,8 @@
 //!   server's report of that state. So the [`Context`] always fits the replies.
 //! - If a link breaks, a server refuses a request, or the route changes, the relay gives up the
 //!   link. The next link gets the context, and then all unanswered requests.
+//! - A client that caches keys misses invalidations between two links. So it's told to empty its
+//!   cache when the old link ends, and again when the new one is ready.
 
 mod context;
 mod deadline;
@@ -85,6 +87,8 @@ pub struct Relay {
     failures: u32,
     /// The server of the last link, and the time before which it gets no new one.
     pause: Option<(Endpoint, Duration)>,
+    /// Whether a link has ended that no other can replace.
+    has_lost_pinned_link: bool,
     lease: Option<Lease>,
     /// Whether a write has ended as unknown. Then the relay keeps its session, because only that
     /// prevents the write from overtaking a later one.
@@ -112,6 +116,8 @@ struct Link {
     /// Replies to the first request, and messages behind them, that wait for the state.
     held: Vec<Bytes>,
     held_position: Option<Position>,
+    /// Whether the server has sent [`Notice::Pinned`](pontoon_connection::proxy::Notice::Pinned).
+    is_pinned: bool,
 }
 
 impl Relay {
@@ -142,6 +148,7 @@ impl Relay {
             links: 0,
             failures: 0,
             pause: None,
+            has_lost_pinned_link: false,
             lease: None,
             keeps_lease: false,
             lacks_session: false,
@@ -158,6 +165,9 @@ impl Relay {
         }
         if self.is_late(now, monitor) {
             self.give_up(now, monitor.error());
+        }
+        if std::mem::take(&mut self.has_lost_pinned_link) {
+            self.disconnect(now);
         }
         // Requests that need no server make room for others.
         while self.pass_own_replies(now) | self.receive_requests(now) {}
@@ -283,7 +293,8 @@ impl Relay {
     }
 
     fn open_link(&mut self, now: Duration, monitor: &Monitor) {
-        let is_needed = !self.requests.is_empty() || self.context.is_subscriber() && !self.is_closing;
+        let listens = self.context.is_subscriber() || self.context.has_cache;
+        let is_needed = !self.requests.is_empty() || listens && !self.is_closing;
         let Some(server) = monitor.route().filter(|_| is_needed && self.link.is_none()) else { return };
         if self.pause.as_ref().is_some_and(|(last, until)| last == server && now < *until) {
             return;
@@ -298,6 +309,7 @@ impl Relay {
             reads: 0,
             held: Vec::new(),
             held_position: None,
+            is_pinned: false,
         });
     }
 
@@ -361,9 +373,20 @@ impl Relay {
                 request.seq = None;
             }
         }
+        self.has_lost_pinned_link |= link.is_pinned;
+        if link.restoring == 0 {
+            self.invalidate_cache();
+        }
         (self.from_server, self.to_server) = (BytesMut::new(), BytesMut::new());
         self.pause = Some((link.server, now + PAUSE_MAX.min(PAUSE_MIN * (1 << self.failures.min(10)))));
         self.failures += 1;
+    }
+
+    /// Tells a client that caches keys to forget them all.
+    fn invalidate_cache(&mut self) {
+        if self.context.has_cache && !planted(Mutant::ProxyKeepsCache) {
+            self.to_client.extend_from_slice(b">2\r\n$10\r\ninvalidate\r\n_\r\n");
+        }
     }
 
     /// Ends the relay without further replies.

@@ -7,6 +7,7 @@ mod durable_majority;
 mod durable_promises;
 mod election_safety;
 mod exactly_once;
+mod fresh_cache;
 mod job_delivery;
 mod leader_completeness;
 mod log_continues;
@@ -33,6 +34,7 @@ use crate::{
 
 pub use bounded_memory::{Leftovers, check_sessions};
 pub use exactly_once::check_exactly_once;
+pub(crate) use fresh_cache::{CacheRequest, FreshCache};
 pub(crate) use job_delivery::{JobDelivery, Queue};
 pub(crate) use message_order::MessageOrder;
 pub(crate) use program_order::ProgramOrder;

@@ -15,6 +15,7 @@
 //! run.
 
 mod applications;
+mod caches;
 mod clients;
 mod clocks;
 mod cluster;

@@ -36,7 +36,12 @@ fn run_applications(change: fn(Scenario) -> Scenario, flag: &str) -> Counts {
         assert_eq!(report.violation, None, "seed {seed}, replay: {replay}");
         total.merge(&report.counts);
     }
-    for checked in ["ordered replies in pipelines", "jobs for blocked workers", "messages for subscribers"] {
+    for checked in [
+        "ordered replies in pipelines",
+        "jobs for blocked workers",
+        "messages for subscribers",
+        "invalidations of caches",
+    ] {
         assert!(total.get(checked) > 1_000, "too few {checked}:\n{total}");
     }
     total

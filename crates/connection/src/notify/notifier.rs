@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
-use pontoon_kv::{Index, Message, Observer, WriteBatch};
+use pontoon_kv::{Index, Message, Observer, Touch, WriteBatch};
 
 use super::{BlockedClients, Subscribers};
+use crate::tracking::Trackers;
 
 /// Channel on which Sentinel's clients learn of a new leader.
 pub const SWITCH_MASTER: &str = "+switch-master";
@@ -16,13 +17,15 @@ pub struct Notifier {
     pub blocked: Arc<BlockedClients>,
     /// Clients that wait for messages.
     pub subscribers: Arc<Subscribers>,
+    /// Clients that cache keys.
+    pub trackers: Arc<Trackers>,
 }
 
 impl Notifier {
-    /// Whether clients wait for data or messages. If so, the server must learn of commits
-    /// immediately.
+    /// Whether clients wait for data, messages or invalidations. If so, the server must learn of
+    /// commits immediately.
     pub fn has_listeners(&self) -> bool {
-        self.blocked.count() > 0 || self.subscribers.exist()
+        self.blocked.count() > 0 || self.subscribers.exist() || self.trackers.exist()
     }
 }
 
@@ -40,7 +43,16 @@ impl Observer for Notifier {
         self.subscribers.want_key_events()
     }
 
+    fn wants_touches(&self) -> bool {
+        self.trackers.exist()
+    }
+
+    fn on_touches(&self, touches: Vec<Touch>) {
+        self.trackers.on_touches(touches);
+    }
+
     fn on_snapshot(&self) {
+        self.trackers.on_snapshot();
         self.blocked.wake_all();
         self.subscribers.disconnect_all();
     }

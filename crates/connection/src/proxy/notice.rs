@@ -20,6 +20,11 @@ pub enum Notice {
     /// The answer to a blocking command whose meaning depends on the moment, such as `XREAD` with
     /// `$`. The proxy must send these words instead, now and after a move.
     Resolved(Vec<Bytes>),
+    /// A push about the client's cache, encoded for the client.
+    Invalidation(Bytes),
+    /// The connection is one end of a `REDIRECT`. That names a client of this server, so the proxy
+    /// must close the connection instead of moving it.
+    Pinned,
     /// The server closes the connection on purpose, as after `CLIENT KILL`. So must the proxy.
     Killed,
 }
@@ -30,7 +35,7 @@ pub struct State {
     /// The request that logs the client in, if that has changed since the last notice. An empty
     /// request: the client hasn't logged in.
     pub login: Option<Vec<Bytes>>,
-    /// Requests that restore the protocol, the database and the names.
+    /// Requests that restore the protocol, the database, the names and the tracking of keys.
     pub requests: Vec<Vec<Bytes>>,
     /// For each watched key, the arguments of `PROXY WATCH`.
     pub watched: Changes,
@@ -38,6 +43,8 @@ pub struct State {
     pub subscriptions: Changes,
     /// Set between `MULTI` and `EXEC`: whether all commands so far were accepted.
     pub transaction: Option<bool>,
+    /// Whether the client gets invalidations in RESP3. If so, it misses some when a link breaks.
+    pub has_cache: bool,
 }
 
 /// The changes of a set since the last notice. The whole set could be large.
@@ -61,14 +68,17 @@ impl From<Notice> for Value {
             Notice::Messages(position, encoded) => {
                 vec![Value::Bulk(position.0.to_string().into()), Value::Bulk(encoded)]
             }
-            Notice::State(State { login, requests, watched, subscriptions, transaction }) => vec![
+            Notice::State(State { login, requests, watched, subscriptions, transaction, has_cache }) => vec![
                 login.map_or(Value::Null, list),
                 Value::Array(requests.into_iter().map(list).collect()),
                 changes(watched),
                 changes(subscriptions),
                 transaction.map_or(Value::Null, Value::Boolean),
+                Value::Boolean(has_cache),
             ],
             Notice::Resolved(words) => vec![list(words)],
+            Notice::Invalidation(encoded) => vec![Value::Bulk(encoded)],
+            Notice::Pinned => vec![Value::Null],
             Notice::Killed => Vec::new(),
         };
         Value::Push(vec![Value::Simple("proxy".into()), Value::Array(fields)])
@@ -88,17 +98,26 @@ impl Notice {
         let Value::Array(fields) = ReplyParser::new(limits).parse(&mut fields).ok()?? else { return None };
         Some(match &fields[..] {
             [] => Notice::Killed,
+            [Value::Null] => Notice::Pinned,
+            [Value::Bulk(encoded)] => Notice::Invalidation(encoded.clone()),
             [request] => Notice::Resolved(words(request)?),
             [Value::Bulk(position), Value::Bulk(encoded)] => {
                 Notice::Messages(Position(number(position)?), encoded.clone())
             }
-            [login, Value::Array(requests), watched, subscriptions, transaction] => Notice::State(State {
-                login: words(login),
-                requests: requests.iter().map(words).collect::<Option<_>>()?,
-                watched: changes(watched)?,
-                subscriptions: changes(subscriptions)?,
-                transaction: if let Value::Boolean(is_sound) = transaction { Some(*is_sound) } else { None },
-            }),
+            [login, Value::Array(requests), watched, subscriptions, transaction, has_cache] => {
+                Notice::State(State {
+                    login: words(login),
+                    requests: requests.iter().map(words).collect::<Option<_>>()?,
+                    watched: changes(watched)?,
+                    subscriptions: changes(subscriptions)?,
+                    transaction: if let Value::Boolean(is_sound) = transaction {
+                        Some(*is_sound)
+                    } else {
+                        None
+                    },
+                    has_cache: *has_cache == Value::Boolean(true),
+                })
+            }
             _ => return None,
         })
     }

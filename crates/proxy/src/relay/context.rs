@@ -26,6 +26,7 @@ pub(super) struct Context {
     queued_bytes: usize,
     /// The position up to which a subscriber has its messages.
     pub(super) position: Position,
+    pub(super) has_cache: bool,
 }
 
 #[derive(Debug, Default)]
@@ -40,6 +41,7 @@ impl Context {
             self.login = copies(&login);
         }
         (self.requests, self.transaction) = (state.requests, state.transaction);
+        self.has_cache = state.has_cache;
         self.watched.change(state.watched);
         self.subscriptions.change(state.subscriptions);
         if self.transaction != Some(true) {

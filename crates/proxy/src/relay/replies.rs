@@ -50,6 +50,8 @@ impl Relay {
         if link.restoring > 0 {
             link.restoring -= 1;
             return match verdict(&frame) {
+                // With `BCAST`, other connections may have filled the cache meanwhile.
+                None if link.restoring == 0 => self.invalidate_cache(),
                 None => {}
                 Some(Verdict::Retry { .. } | Verdict::Unknown(_)) => self.on_link_lost(now),
                 // The client has lost its login, a right, or messages. A server would close, too.
@@ -110,6 +112,9 @@ impl Relay {
                 link.held.push(messages);
                 link.held_position = Some(position);
             }
+            Notice::Invalidation(push) if link.held.is_empty() => self.to_client.extend_from_slice(&push),
+            Notice::Invalidation(push) => link.held.push(push),
+            Notice::Pinned => link.is_pinned = true,
             Notice::State(_) if link.held.is_empty() => self.on_link_lost(now),
             Notice::State(state) => {
                 self.finish_held(now);
@@ -154,6 +159,10 @@ impl Relay {
         for frame in &frames[usize::from(!request.wants_reply)..] {
             self.to_client.extend_from_slice(frame);
         }
+        // The session may have recorded this reply before the present link tracked any key.
+        if request.is_uncertain && request.seq.is_some() {
+            self.invalidate_cache();
+        }
         self.deadline.on_reply(now);
         self.failures = 0;
         self.request_bytes -= request::bytes(&request.words);
@@ -169,7 +178,7 @@ impl Relay {
 
     /// Closes the client's connection. The client is told only about writes that may have been
     /// executed, because many clients repeat the unanswered ones.
-    fn disconnect(&mut self, now: Duration) {
+    pub(super) fn disconnect(&mut self, now: Duration) {
         self.drop_link(now, |_, _| true);
         let is_told =
             |request: &Request| request.is_uncertain && request.class.writes && !request.class.blocks;

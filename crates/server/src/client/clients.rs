@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, net::SocketAddr, ops::Deref, sync::Arc};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
+use pontoon_connection::tracking::Mailbox;
 use pontoon_kv::Database;
 use pontoon_wire::resp::{Protocol, Value};
 use tokio::{
@@ -28,6 +29,8 @@ pub(crate) struct ClientInfo {
     pub(crate) local_address: SocketAddr,
     file_descriptor: i32,
     pub(crate) connected: Instant,
+    /// Invalidations that clients have redirected to this one.
+    pub(crate) redirected: Arc<Mailbox>,
     killed: Notify,
     labels: Mutex<Labels>,
     activity: Mutex<Activity>,
@@ -67,6 +70,8 @@ pub(crate) struct Activity {
     pub(crate) memory_bytes: usize,
     /// Set if the client can move to another server.
     pub(crate) endpoint: Option<Endpoint>,
+    /// The flags of `CLIENT TRACKING`, and the reply to `CLIENT GETREDIR`.
+    pub(crate) tracking: (&'static str, i64),
 }
 
 /// Keeps a connection listed in [`Clients`] until this value is dropped.
@@ -97,6 +102,7 @@ impl Clients {
             input_bytes: 0,
             memory_bytes: 0,
             endpoint: None,
+            tracking: ("", -1),
         };
         let client = Arc::new(ClientInfo {
             id,
@@ -104,6 +110,7 @@ impl Clients {
             local_address,
             file_descriptor,
             connected: now,
+            redirected: Arc::default(),
             killed: Notify::new(),
             labels: Mutex::default(),
             activity: Mutex::new(activity),
@@ -115,6 +122,10 @@ impl Clients {
 
     pub(crate) fn len(&self) -> usize {
         self.by_id.lock().len()
+    }
+
+    pub(crate) fn get(&self, id: u64) -> Option<Arc<ClientInfo>> {
+        self.by_id.lock().get(&id).cloned()
     }
 
     /// All clients in the order of their ids.
@@ -196,6 +207,11 @@ impl ClientInfo {
             ..
         } = activity;
         let [channels, patterns, shard_channels] = subscriptions;
+        let (tracking, redirect) = activity.tracking;
+        let flags = match self.flags(&activity) {
+            "N" if !tracking.is_empty() => tracking.to_string(),
+            flags => format!("{flags}{tracking}"),
+        };
         let labels = self.labels().clone();
         let text = |label: &Bytes| String::from_utf8_lossy(label).into_owned();
         let resp = match protocol {
@@ -203,9 +219,9 @@ impl ClientInfo {
             Protocol::Resp3 => 3,
         };
         format!(
-            "id={} addr={} laddr={} fd={} name={} age={} idle={} flags={} db={database} sub={channels} psub={patterns} ssub={shard_channels} \
+            "id={} addr={} laddr={} fd={} name={} age={} idle={} flags={flags} db={database} sub={channels} psub={patterns} ssub={shard_channels} \
              multi={} watch={} qbuf={input_bytes} qbuf-free=0 argv-mem={input_bytes} multi-mem={} rbs=0 rbp=0 obl=0 oll=0 \
-             omem=0 tot-mem={memory_bytes} events=r cmd={command} user={} redir=-1 resp={resp} lib-name={} \
+             omem=0 tot-mem={memory_bytes} events=r cmd={command} user={} redir={redirect} resp={resp} lib-name={} \
              lib-ver={}\n",
             self.id,
             self.address,
@@ -214,7 +230,6 @@ impl ClientInfo {
             text(&labels.name),
             self.connected.elapsed().as_secs(),
             at.elapsed().as_secs(),
-            self.flags(&activity),
             queued.map_or(-1, |(commands, _)| commands as i64),
             activity.watched_keys,
             queued.map_or(0, |(_, bytes)| bytes),
@@ -242,6 +257,7 @@ impl Registration {
 
 impl Drop for Registration {
     fn drop(&mut self) {
+        self.client.redirected.close();
         // A killed client no longer has an entry, and a new client may have got the same id.
         let mut clients = self.clients.by_id.lock();
         if clients.get(&self.client.id).is_some_and(|listed| Arc::ptr_eq(listed, &self.client)) {

@@ -119,7 +119,7 @@ struct Connection<'a> {
     time_slice: TimeSlice,
     /// Number of the oldest request in the pipeline, and the time since which it's the oldest.
     oldest: Option<(u32, Instant)>,
-    /// Called when a task can continue, or a subscriber has messages. That notifies `woken`.
+    /// Called when a task can continue, or there are pushes. That notifies `woken`.
     waker: Waker,
     woken: Arc<Woken>,
     /// Whether the connection closes without waiting for the client: see [`Connection::eject`].
@@ -266,7 +266,7 @@ impl<'a> Connection<'a> {
                     self.on_stop(next, &mut reader).await?;
                 }
                 () = wait(push_at.map(sleep_until)) => self.push_successor(),
-                () = self.woken.0.notified(), if self.machine.has_task() || host.state.subscription.is_some() || host.state.monitor.is_some() => {}
+                () = self.woken.0.notified(), if self.machine.has_task() || host.state.may_get_pushes() => {}
                 () = wait(self.machine.wake_at().map(|at| sleep_until(at.into()))) => {}
                 () = wait(sends_positions.then(|| sleep(POSITION_INTERVAL))) => {}
                 () = std::future::ready(()), if next == Next::Turn => {}

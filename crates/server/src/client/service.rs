@@ -29,6 +29,9 @@ use crate::{
     workers::{OnDemand, PinView},
 };
 
+/// Default of `tracking-table-max-keys`, as in Redis.
+pub(crate) const TRACKED_KEYS_DEFAULT: i64 = 1_000_000;
+
 /// The parts of a server that its client connections use.
 pub struct Service {
     pub(crate) settings: Settings,
@@ -70,7 +73,7 @@ impl Service {
     ) -> Arc<Service> {
         let first_question = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64);
         let members = MemberQueries::new(core.clone(), settings.node, first_question);
-        Arc::new(Service {
+        let service = Arc::new(Service {
             admission: Admission::new(ADMITTED_BYTES_MAX, settings.request_timeout),
             members: Arc::new(members),
             core,
@@ -91,7 +94,14 @@ impl Service {
             started_at: SystemTime::now(),
             tls: listener.tls.clone(),
             listen: listener.address(),
-        })
+        });
+        service.limit_tracked_keys(TRACKED_KEYS_DEFAULT);
+        service
+    }
+
+    /// Limits the table of the keys that clients cache. With 0, only its memory is limited.
+    pub(crate) fn limit_tracked_keys(&self, keys_max: i64) {
+        self.core.trackers().set_limits(keys_max as usize, self.settings.client_memory_bytes_max / 4);
     }
 
     /// The limits that requests are checked against before they're proposed: the cluster's limits,

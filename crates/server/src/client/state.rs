@@ -6,6 +6,7 @@ use bytes::Bytes;
 use pontoon_connection::{
     notify::{Subscription, Topic},
     proxy::Proxied,
+    tracking::Tracking,
     transaction::Transaction,
 };
 use pontoon_kv::{
@@ -18,7 +19,7 @@ use tokio::{sync::watch, time::Instant};
 
 use super::{
     clients::{Activity, ClientInfo},
-    command::{Reject, is_subscriber},
+    command::{Reject, is_subscriber, tracking},
     monitors::Monitor,
     moving::Endpoint,
     service::Service,
@@ -57,6 +58,7 @@ pub(crate) struct ConnectionState {
     pub(crate) monitor: Option<Monitor>,
     /// Commands of the open transaction, which monitors see at its `EXEC`.
     pub(crate) monitored: Vec<Vec<Bytes>>,
+    pub(crate) tracking: Tracking,
     pub(crate) replies: Replies,
     /// Set if a proxy has opened the connection for its client.
     pub(crate) proxy: Option<Box<Proxied>>,
@@ -113,6 +115,7 @@ impl ConnectionState {
         let user = service.users().default_user().clone();
         client.labels().user = user.name().clone();
         ConnectionState {
+            tracking: Tracking::new(service.core.trackers().clone(), client.redirected.clone()),
             service,
             client,
             protocol: Protocol::Resp2,
@@ -231,6 +234,14 @@ impl ConnectionState {
         self.subscription.get_or_insert_with(|| Subscription::new(self.service.core.subscribers().clone()))
     }
 
+    /// Whether messages or invalidations may arrive for the client at any time.
+    pub(crate) fn may_get_pushes(&self) -> bool {
+        self.subscription.is_some()
+            || self.monitor.is_some()
+            || self.protocol == Protocol::Resp3
+            || self.tracking.options().is_some()
+    }
+
     pub(crate) fn want_maintenance_notifications(&mut self, endpoint: Endpoint) {
         let user = self.user.as_ref().map(|user| user.name().clone());
         self.maintenance = Some(Maintenance { at: Instant::now(), endpoint, database: self.database, user });
@@ -246,7 +257,8 @@ impl ConnectionState {
         let keeps_user = wanted.user.as_ref() == self.user.as_ref().map(|user| user.name());
         let can_move =
             self.protocol == Protocol::Resp3 && keeps_database && keeps_user && !is_subscriber(self);
-        can_move.then_some(wanted.endpoint)
+        // A library empties its cache when the connection closes, but perhaps not when it moves.
+        (can_move && self.tracking.options().is_none()).then_some(wanted.endpoint)
     }
 
     /// Updates the client's line in `CLIENT LIST`.
@@ -263,6 +275,7 @@ impl ConnectionState {
             input_bytes: self.input_bytes,
             memory_bytes,
             endpoint: self.endpoint(),
+            tracking: tracking::summary(&self.tracking),
         });
     }
 }

@@ -17,7 +17,10 @@ use std::{
 use bytes::Bytes;
 use crossbeam_channel::TrySendError;
 use parking_lot::{Mutex, RwLock};
-use pontoon_connection::notify::{BlockedClients, Notifier, Subscribers};
+use pontoon_connection::{
+    notify::{BlockedClients, Notifier, Subscribers},
+    tracking::Trackers,
+};
 use pontoon_kv::{Command, Limits, Members, Observer, ReadContext, acl::Users};
 use pontoon_replica::{Answer, Follower, Input, Message, NotExecuted, Request, Ticket};
 use tokio::sync::{
@@ -188,6 +191,10 @@ impl CoreHandle {
 
     pub(crate) fn subscribers(&self) -> &Arc<Subscribers> {
         &self.shared.notifier.subscribers
+    }
+
+    pub(crate) fn trackers(&self) -> &Arc<Trackers> {
+        &self.shared.notifier.trackers
     }
 
     /// Whether clients of this server wait for data or messages. If so, this server must learn of

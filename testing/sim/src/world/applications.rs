@@ -1,5 +1,6 @@
 //! Applications: Redis clients that send pipelines, transactions, blocking pops and subscriptions
-//! over [connections](super::connections), directly or through a [proxy](super::proxy).
+//! over [connections](super::connections), directly or through a [proxy](super::proxy). Some keep
+//! [caches](super::caches).
 //!
 //! The keys `left` and `right` are counters that only *ticks* change: transactions that increment
 //! both, and publish a message. So each reply with one of their values tells when its request took
@@ -13,11 +14,11 @@ use pontoon_swarm::Rng;
 use pontoon_wire::resp::{ReplyParser, Value, parse_integer};
 
 use super::{
-    Event, World,
+    Event, World, caches,
     connections::{ConnectionId, Peer},
 };
 use crate::{
-    check::{JobDelivery, MessageOrder, ProgramOrder, Queue, Violation, ensure},
+    check::{CacheRequest, FreshCache, JobDelivery, MessageOrder, ProgramOrder, Queue, Violation, ensure},
     cluster::{Cluster, Server, outcome},
     command::words,
     history::Outcome,
@@ -51,6 +52,8 @@ struct Application {
     order: ProgramOrder,
     /// The number of the subscription on this connection, if the application has asked for one.
     subscription: Option<usize>,
+    /// The cache of this connection, if the application has turned tracking on.
+    cache: Option<FreshCache>,
     /// Whether the next tick follows a `WATCH`.
     watches: bool,
     /// Whether the server has confirmed that `WATCH`, and the value of `left` after it.
@@ -67,6 +70,8 @@ enum Role {
     Worker,
     /// Subscribes to the messages of ticks.
     Subscriber,
+    /// Caches keys, with `CLIENT TRACKING`.
+    Cacher,
 }
 
 #[derive(Debug)]
@@ -82,6 +87,7 @@ enum Expected {
     /// The reply to the pop with this [number](JobDelivery::on_take).
     Popped(u64),
     Subscribed,
+    Cache(CacheRequest),
 }
 
 impl Applications {
@@ -92,7 +98,7 @@ impl Applications {
 
     /// Draws the next requests of an application.
     fn draw(&mut self, id: usize) -> Vec<(String, Expected)> {
-        let Application { role, rng, expected, subscription, watches, .. } = &mut self.all[id];
+        let Application { role, rng, expected, subscription, watches, cache, .. } = &mut self.all[id];
         let observe = |rng: &mut Rng| {
             let request =
                 rng.pick(&["INCRBY left 0", "INCRBY left 0", "GET right", "GET right", "MGET right right"]);
@@ -129,18 +135,31 @@ impl Applications {
                 *subscription = Some(self.messages.on_subscribe());
                 vec![("SUBSCRIBE ticks".to_string(), Expected::Subscribed)]
             }
+            Role::Cacher => {
+                let requests =
+                    if cache.is_some() { caches::draw(rng, &name) } else { caches::handshake(rng) };
+                cache.get_or_insert_default();
+                requests.into_iter().map(|(text, meaning)| (text, Expected::Cache(meaning))).collect()
+            }
             Role::Worker | Role::Subscriber => Vec::new(),
         }
     }
 
     /// Checks a reply or a message. Returns the name of the counter for it.
     fn on_reply(&mut self, id: usize, reply: Value) -> Result<&'static str, Violation> {
-        let Application { expected, order, subscription, watched, .. } = &mut self.all[id];
+        let Application { expected, order, subscription, watched, cache, .. } = &mut self.all[id];
+        if let (Some(cache), Value::Push(push)) = (&mut *cache, &reply) {
+            cache.on_invalidation(&push[1]);
+            return Ok("invalidations of caches");
+        }
         let parts = if let Value::Array(parts) = &reply { &parts[..] } else { &[] };
         let error = if let Value::Error(text) = &reply { Some(text) } else { None };
         let before =
             if let Some(Expected::Tick(_)) = expected.front() { std::mem::take(watched).1 } else { None };
         match (expected.pop_front(), parts, error) {
+            (Some(Expected::Cache(request)), ..) if let Some(cache) = cache => {
+                cache.on_reply(request, &reply, expected.len())?;
+            }
             (Some(Expected::Watched), ..) => *watched = (error.is_none(), None),
             (Some(Expected::WatchedCounter), ..) => watched.1 = counter(&reply).filter(|_| watched.0),
             // Only the end of its session makes the proxy give up a pop.
@@ -195,7 +214,7 @@ impl World {
     /// Adds one to three applications of each kind. They send requests until
     /// [`stop_clients`](Cluster::stop_clients).
     pub fn add_applications(&mut self) {
-        for role in [Role::Producer, Role::Observer, Role::Worker, Role::Subscriber] {
+        for role in [Role::Producer, Role::Observer, Role::Worker, Role::Subscriber, Role::Cacher] {
             for _ in 0..self.rng.within((1, 3)) {
                 self.schedule(0, Event::Application(self.applications.all.len()));
                 self.applications.all.push(Application {
@@ -207,6 +226,7 @@ impl World {
                     expected: VecDeque::new(),
                     order: ProgramOrder::default(),
                     subscription: None,
+                    cache: None,
                     watches: false,
                     watched: (false, None),
                 });
@@ -262,6 +282,7 @@ impl World {
         let application = &mut self.applications.all[id];
         (application.connection, application.subscription) = (None, None);
         (application.watches, application.watched) = (false, (false, None));
+        application.cache = None;
         application.expected.clear();
     }
 
@@ -283,11 +304,19 @@ impl World {
         }
     }
 
+    /// The caches of the applications that use the proxy, or one of these servers.
+    pub(super) fn caches(&self, servers: &[Server]) -> impl Iterator<Item = &FreshCache> {
+        let is_served = move |id| servers.contains(&self.connections.open[&id].server);
+        let served = self.applications.all.iter().filter(move |own| own.connection.is_none_or(is_served));
+        served.filter_map(|application| application.cache.as_ref())
+    }
+
     /// Checks the applications' requests, jobs and messages, after the cluster has come to rest.
     ///
     /// # Errors
     ///
-    /// A request on a member waits without a reason, or a job or a message is lost.
+    /// A request on a member waits without a reason, a job or a message is lost, or a cache is
+    /// stale.
     pub fn check_applications(&mut self, members: &[Server]) -> Result<(), Violation> {
         if self.applications.all.is_empty() {
             return Ok(());
@@ -297,6 +326,7 @@ impl World {
             self.run_for(15 * SECOND)?;
         }
         self.check_subscriber_count(members)?;
+        self.check_caches(members)?;
         let reads = [0, 1].map(|list| format!("LRANGE awaited-{list} 0 -1"));
         let jobs = self.read_all(members[0], &reads)?.concat();
         let has_proxy = self.proxy.take().is_some();

@@ -19,6 +19,7 @@ use pontoon_connection::{
     notify::{BlockedClients, Subscription, Topic},
     proxy::{Control, Envelope, Proxied, ping, read_nothing},
     pubsub,
+    tracking::{Options, Recipient, Tracking},
     transaction::Transaction,
 };
 use pontoon_kv::{Database, Limits, SessionId, acl::Users, registry};
@@ -79,6 +80,8 @@ pub(super) struct State {
     transaction: Transaction,
     subscription: Subscription,
     node: pontoon_kv::NodeId,
+    protocol: Protocol,
+    tracking: Tracking,
     blocked: Arc<BlockedClients>,
     proxy: Option<Proxied>,
 }
@@ -135,7 +138,12 @@ impl Host for SimHost {
     }
 
     fn protocol(&self) -> Protocol {
-        Protocol::Resp2
+        self.state.protocol
+    }
+
+    fn tracking(&mut self) -> (&mut Tracking, Recipient) {
+        let State { tracking, protocol, proxy, .. } = &mut self.state;
+        (tracking, Recipient { protocol: *protocol, is_subscriber: false, is_proxied: proxy.is_some() })
     }
 }
 
@@ -166,13 +174,18 @@ impl State {
             }
             Control::State if self.subscription.is_empty() => {
                 let proxy = self.proxy.as_mut().expect("the proxy has begun");
-                return Action::Notices(vec![proxy.state(Vec::new(), &mut self.transaction, None)]);
+                let hello = (self.protocol == Protocol::Resp3).then(|| vec!["HELLO".into(), "3".into()]);
+                let requests = hello.into_iter().collect();
+                let state = proxy.state(requests, self.protocol, &self.tracking, &mut self.transaction, None);
+                return Action::Notices(vec![state]);
             }
             Control::State => {
-                return Action::Task(Task::new(|State { proxy, subscription, transaction, .. }, wakeup| {
+                return Action::Task(Task::new(|state: &mut State, wakeup| {
+                    let State { proxy, subscription, transaction, tracking, .. } = state;
                     let proxy = proxy.as_mut().expect("the proxy has begun");
                     let messages = proxy.messages(subscription, wakeup.waker, Protocol::Resp2, 0);
-                    let state = proxy.state(Vec::new(), transaction, Some(subscription));
+                    let state =
+                        proxy.state(Vec::new(), Protocol::Resp2, tracking, transaction, Some(subscription));
                     let notices = messages.map(|messages| messages.into_iter().chain([state]).collect());
                     notices.map_or_else(Progress::Disconnect, Progress::Notices)
                 }));
@@ -190,6 +203,17 @@ impl State {
                 b"KEEPALIVE" => Request::KeepAliveSession(session()),
                 _ => Request::CloseSession(session()),
             }),
+            (b"HELLO", _) => {
+                self.protocol = Protocol::Resp3;
+                Action::Reply(Value::OK)
+            }
+            (b"CLIENT", _) => {
+                let [is_broadcast, skips_own_writes] =
+                    ["BCAST", "NOLOOP"].map(|flag| words.contains(&flag.into()));
+                let options = Options { is_broadcast, skips_own_writes, ..Options::default() };
+                self.tracking.turn_on(options).expect("a client turns tracking on once");
+                Action::Reply(Value::OK)
+            }
             (b"MULTI", _) => Action::Reply(transaction.begin(Database::FIRST)),
             (b"WATCH", _) => transaction.watch(Database::FIRST, &words[1..], |own| &mut own.transaction),
             (b"EXEC", _) => {
@@ -248,7 +272,11 @@ impl World {
     /// Opens a connection to a running server.
     pub(super) fn connect_to(&mut self, server: Server, peer: Peer) -> ConnectionId {
         let notifier = &self.nodes[server].running().notifier;
+        // Some servers have room for only two keys of their clients' caches.
+        notifier.trackers.set_limits([0, 2, 0][server % 3], usize::MAX);
         let state = State {
+            protocol: Protocol::Resp2,
+            tracking: Tracking::new(notifier.trackers.clone(), Arc::default()),
             transaction: Transaction::default(),
             subscription: Subscription::new(notifier.subscribers.clone()),
             node: node_id(server),

@@ -7,7 +7,7 @@ use pontoon_kv::registry::*;
 use pontoon_wire::resp::{Protocol, Value};
 use tokio::time::Instant;
 
-use super::{Handler, Reject, ServerCommand, bulk, command, container, help, integer, text};
+use super::{Handler, Reject, ServerCommand, command, container, help, integer, text, tracking};
 use crate::client::{
     clients::ClientInfo,
     moving::Endpoint,
@@ -21,10 +21,13 @@ pub(super) const COMMANDS: &[ServerCommand] =
 const OWN: Class = class(&[NOSCRIPT, LOADING, STALE]).of(Categories::CONNECTION);
 const ALL: Class = OWN.and(ADMIN);
 
-const SUBCOMMANDS: &[ServerCommand] = &[
+pub(super) const SUBCOMMANDS: &[ServerCommand] = &[
+    command("client|caching", 3, OWN, Handler::Action(tracking::caching))
+        .takes("YES|NO")
+        .summary("Chooses whether the keys of the next request are tracked, with OPTIN or OPTOUT"),
     command("client|getname", 2, OWN, Handler::Value(get_name)).summary("Returns the name of the connection"),
-    command("client|getredir", 2, OWN, Handler::Value(get_redirection))
-        .summary("Returns -1: no keys are tracked"),
+    command("client|getredir", 2, OWN, Handler::Value(tracking::redirection))
+        .summary("Returns the id of the client that gets the invalidations"),
     help("client|help"),
     command("client|id", 2, OWN, Handler::Value(id)).summary("Returns the id of the connection"),
     command("client|info", 2, OWN, Handler::Value(info)).summary("Describes the connection"),
@@ -53,11 +56,11 @@ const SUBCOMMANDS: &[ServerCommand] = &[
     command("client|setname", 3, OWN, Handler::Value(set_name))
         .takes("<name>")
         .summary("Names the connection"),
-    command("client|tracking", -3, OWN, Handler::Value(tracking))
-        .takes("ON|OFF")
-        .summary("Refuses to track keys: clients can't cache them"),
-    command("client|trackinginfo", 2, OWN, Handler::Value(tracking_info))
-        .summary("Returns that no keys are tracked"),
+    command("client|tracking", -3, OWN, Handler::Slow(tracking::switch_queued, tracking::switch))
+        .takes("ON|OFF [REDIRECT id] [BCAST] [PREFIX prefix]... [OPTIN] [OPTOUT] [NOLOOP]")
+        .summary("Asks for invalidations of the keys that the client caches"),
+    command("client|trackinginfo", 2, OWN, Handler::Value(tracking::info))
+        .summary("Returns the options of CLIENT TRACKING"),
     command("client|unblock", -3, ALL, Handler::All(unblock, add))
         .takes("<id> [TIMEOUT|ERROR]")
         .summary("Ends the wait of a client, as if its time were over"),
@@ -211,7 +214,7 @@ fn add(replies: Vec<Value>) -> Value {
     Value::Integer(numbers.sum())
 }
 
-fn yes(word: &[u8]) -> Result<bool, Reject> {
+pub(super) fn yes(word: &[u8]) -> Result<bool, Reject> {
     match &*text(word) {
         "yes" => Ok(true),
         "no" => Ok(false),
@@ -219,7 +222,7 @@ fn yes(word: &[u8]) -> Result<bool, Reject> {
     }
 }
 
-fn on(word: &[u8]) -> Result<bool, Reject> {
+pub(super) fn on(word: &[u8]) -> Result<bool, Reject> {
     match &*text(word) {
         "on" => Ok(true),
         "off" => Ok(false),
@@ -306,26 +309,6 @@ fn plain(value: &Bytes, what: &str) -> Result<Bytes, Reject> {
         )));
     }
     Ok(Bytes::copy_from_slice(value))
-}
-
-fn tracking(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
-    if on(&words[2])? {
-        let text = "ERR not executed: this server tracks no keys, so clients can't cache them";
-        return Err(Reject::Other(text.to_string()));
-    }
-    Ok(Value::OK)
-}
-
-fn tracking_info(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
-    Ok(Value::Map(vec![
-        (bulk("flags"), Value::Set(vec![bulk("off")])),
-        (bulk("redirect"), Value::Integer(-1)),
-        (bulk("prefixes"), Value::Array(Vec::new())),
-    ]))
-}
-
-fn get_redirection(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
-    Ok(Value::Integer(-1))
 }
 
 fn unblock(words: &[Bytes], _: Option<&mut ConnectionState>, service: &Service) -> Result<Value, Reject> {

@@ -112,7 +112,7 @@ fn set_own(pairs: &[[Bytes; 2]], service: &Service) -> Result<(), Reject> {
             return Err(failed(&format!("can't set immutable config: {advice}")));
         }
     }
-    changed.configure(&service.slow_log);
+    changed.configure(service);
     *adjustable = changed;
     Ok(())
 }

@@ -127,6 +127,7 @@ fn clients(service: &Service) -> Fields {
         field("connected_clients", service.clients.len()),
         field("maxclients", service.settings.connections_max),
         field("blocked_clients", service.core.blocked_clients().count()),
+        field("tracking_clients", service.core.trackers().counts().clients),
         field(
             "pubsub_clients",
             service.clients.list().iter().filter(|client| client.is_subscriber()).count(),

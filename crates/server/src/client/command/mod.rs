@@ -21,6 +21,7 @@ mod replication;
 mod sentinel;
 mod server;
 mod session;
+pub(crate) mod tracking;
 mod transaction;
 
 use std::{
@@ -213,6 +214,7 @@ pub(crate) fn interpret(
         words.clear();
         return (proxy::execute(control, state), &NO_COMMAND);
     }
+    tracking::on_request(state);
     state.command = &NO_COMMAND;
     let envelope = if state.proxy.is_some() { Envelope::open(words) } else { Envelope::default() };
     let action = match words.is_empty() {

@@ -73,5 +73,11 @@ fn describe(state: &mut ConnectionState) -> Notice {
         requests.push(vec!["SELECT".into(), state.database.to_string().into()]);
     }
     let proxy: &mut Proxied = state.proxy.as_mut().expect("only a proxy asks for the state");
-    proxy.state(requests, &mut state.transaction, state.subscription.as_mut())
+    proxy.state(
+        requests,
+        state.protocol,
+        &state.tracking,
+        &mut state.transaction,
+        state.subscription.as_mut(),
+    )
 }

@@ -2,13 +2,18 @@
 
 use std::time::{Duration, Instant};
 
-use pontoon_connection::{Host, RequestTimer, reply::Outcome};
+use pontoon_connection::{
+    Host, RequestTimer,
+    reply::Outcome,
+    tracking::{Recipient, Tracking},
+};
 use pontoon_replica::Request;
 use pontoon_wire::resp::{Protocol, Sink};
 
 use super::output::Output;
 use crate::{
     client::{
+        command::is_subscriber,
         service::Service,
         state::{ConnectionState, Replies},
     },
@@ -60,6 +65,12 @@ impl Host for ServerHost<'_> {
 
     fn protocol(&self) -> Protocol {
         self.state.protocol
+    }
+
+    fn tracking(&mut self) -> (&mut Tracking, Recipient) {
+        let state = &mut self.state;
+        let (is_subscriber, is_proxied) = (is_subscriber(state), state.proxy.is_some());
+        (&mut state.tracking, Recipient { protocol: state.protocol, is_subscriber, is_proxied })
     }
 
     fn request_timeout(&self) -> Duration {

@@ -225,6 +225,7 @@ impl Connection<'_> {
             + self.machine.bytes()
             + self.host.output.len()
             + state.transaction.bytes() as usize
+            + state.tracking.bytes()
             + state.subscription.as_ref().map_or(0, |subscription| subscription.bytes());
         self.memory.set(bytes, self.host.output.stalled_since());
         bytes

@@ -4,23 +4,28 @@ use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use parking_lot::Mutex;
 
-use crate::{client::command::integer, stats::slow_log::SlowLog};
+use crate::client::{
+    command::integer,
+    service::{Service, TRACKED_KEYS_DEFAULT},
+};
 
 const ANY: RangeInclusive<i64> = i64::MIN..=i64::MAX;
 
 const ACCESS_LOG_LEN_MAX: &str = "acllog-max-len";
 const SLOW_LOG_THRESHOLD: &str = "slowlog-log-slower-than";
 const SLOW_LOG_LEN_MAX: &str = "slowlog-max-len";
+const TRACKED_KEYS_MAX: &str = "tracking-table-max-keys";
 const LATENCY_TRACKING: &str = "latency-tracking";
 const PERCENTILES: &str = "latency-tracking-info-percentiles";
 
 /// Settings that are numbers, with their defaults and ranges. Those that can have [`ANY`] value
 /// describe Redis's memory layout, and have no effect.
-const NUMBERS: [(&str, i64, RangeInclusive<i64>); 15] = [
+const NUMBERS: [(&str, i64, RangeInclusive<i64>); 16] = [
     // Each refusal searches the whole log.
     (ACCESS_LOG_LEN_MAX, 128, 0..=10_000),
     (SLOW_LOG_THRESHOLD, 10_000, -1..=i64::MAX),
     (SLOW_LOG_LEN_MAX, 128, 0..=i64::MAX),
+    (TRACKED_KEYS_MAX, TRACKED_KEYS_DEFAULT, 0..=i64::MAX),
     ("hash-max-listpack-entries", 512, ANY),
     ("hash-max-listpack-value", 64, ANY),
     ("hll-sparse-max-bytes", 3000, ANY),
@@ -96,8 +101,9 @@ impl Values {
         Ok(true)
     }
 
-    pub(super) fn configure(&self, slow_log: &SlowLog) {
-        slow_log.configure(self.numbers[SLOW_LOG_THRESHOLD], self.numbers[SLOW_LOG_LEN_MAX]);
+    pub(super) fn configure(&self, service: &Service) {
+        service.limit_tracked_keys(self.numbers[TRACKED_KEYS_MAX]);
+        service.slow_log.configure(self.numbers[SLOW_LOG_THRESHOLD], self.numbers[SLOW_LOG_LEN_MAX]);
     }
 
     /// All names and values, for `CONFIG GET`.

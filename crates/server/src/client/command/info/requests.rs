@@ -11,6 +11,7 @@ pub(super) fn stats(service: &Service) -> Fields {
     // Hits and misses count only `GET`, because other replies don't tell whether the key existed.
     let gets = requests.commands.get("get");
     let hits = gets.map_or(0, |gets| gets.times.count().saturating_sub(gets.nil + gets.failed));
+    let tracked = service.core.trackers().counts();
     vec![
         field("total_connections_received", accepted),
         field("total_commands_processed", requests.requests),
@@ -22,6 +23,9 @@ pub(super) fn stats(service: &Service) -> Fields {
         field("evicted_keys", 0),
         field("keyspace_hits", hits),
         field("keyspace_misses", gets.map_or(0, |gets| gets.nil)),
+        field("tracking_total_keys", tracked.keys),
+        field("tracking_total_items", tracked.items),
+        field("tracking_total_prefixes", tracked.prefixes),
         field("total_error_replies", requests.errors.values().sum::<u64>()),
         field("acl_access_denied_auth", service.access_log.count("auth")),
         field("acl_access_denied_cmd", service.access_log.count("command")),

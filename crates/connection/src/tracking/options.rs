@@ -1,0 +1,93 @@
+//! The options of `CLIENT TRACKING ON`, and the rules for combining them. The errors have the texts
+//! of Redis.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::Mailbox;
+
+/// Maximum number of a client's prefixes, and the maximum length of each.
+const PREFIXES_MAX: usize = 1024;
+const PREFIX_BYTES_MAX: usize = 1024;
+
+/// The options of `CLIENT TRACKING ON`.
+#[derive(Debug, Clone, Default)]
+pub struct Options {
+    /// `BCAST`: the client learns of all keys with its prefixes, whether or not it has read them.
+    pub is_broadcast: bool,
+    /// `PREFIX`. A broadcast without prefixes has the empty one.
+    pub prefixes: Vec<Bytes>,
+    /// `OPTIN`: only reads after `CLIENT CACHING YES` count.
+    pub is_opt_in: bool,
+    /// `OPTOUT`: reads after `CLIENT CACHING NO` don't count.
+    pub is_opt_out: bool,
+    /// `NOLOOP`: the client doesn't learn of its own writes.
+    pub skips_own_writes: bool,
+    /// `REDIRECT`: the id of the client that gets the invalidations, and its mailbox.
+    pub redirect: Option<(u64, Arc<Mailbox>)>,
+}
+
+impl Options {
+    /// Checks the options, for a client that already has the `old` ones.
+    pub(super) fn check(&self, old: Option<&Options>) -> Result<(), String> {
+        const AGAIN: &str =
+            "before disabling tracking for this client, and then re-enabling it with a different mode.";
+        if !self.is_broadcast && !self.prefixes.is_empty() {
+            return Err("ERR PREFIX option requires BCAST mode to be enabled".to_string());
+        }
+        if old.is_some_and(|old| old.is_broadcast != self.is_broadcast) {
+            return Err(format!("ERR You can't switch BCAST mode on/off {AGAIN}"));
+        }
+        if self.is_broadcast && (self.is_opt_in || self.is_opt_out) {
+            return Err("ERR OPTIN and OPTOUT are not compatible with BCAST".to_string());
+        }
+        if self.is_opt_in && self.is_opt_out {
+            return Err("ERR You can't specify both OPTIN mode and OPTOUT mode".to_string());
+        }
+        if old.is_some_and(|old| self.is_opt_in && old.is_opt_out || self.is_opt_out && old.is_opt_in) {
+            return Err(format!("ERR You can't switch OPTIN/OPTOUT mode {AGAIN}"));
+        }
+        check_prefixes(&self.prefixes, old.map_or(&[], |old| &old.prefixes))
+    }
+
+    /// Returns the request that gives another connection these options, except for `REDIRECT`.
+    pub(super) fn request(&self) -> Vec<Bytes> {
+        let flags = [
+            (self.is_broadcast, "BCAST"),
+            (self.is_opt_in, "OPTIN"),
+            (self.is_opt_out, "OPTOUT"),
+            (self.skips_own_writes, "NOLOOP"),
+        ];
+        let flags = flags.into_iter().filter(|(is_set, _)| *is_set).map(|(_, word)| word);
+        let mut words: Vec<Bytes> =
+            ["CLIENT", "TRACKING", "ON"].into_iter().chain(flags).map(Bytes::from).collect();
+        // The empty prefix includes all others, and would count as an overlap.
+        if !self.prefixes.contains(&Bytes::new()) {
+            words.extend(self.prefixes.iter().flat_map(|prefix| ["PREFIX".into(), prefix.clone()]));
+        }
+        words
+    }
+}
+
+fn check_prefixes(new: &[Bytes], old: &[Bytes]) -> Result<(), String> {
+    if new.len() + old.len() > PREFIXES_MAX || new.iter().any(|prefix| prefix.len() > PREFIX_BYTES_MAX) {
+        return Err(format!(
+            "ERR not executed: a client may have {PREFIXES_MAX} prefixes of up to {PREFIX_BYTES_MAX} bytes"
+        ));
+    }
+    for (at, prefix) in new.iter().enumerate() {
+        for (others, kind) in [(old, "an existing"), (&new[at + 1..], "another provided")] {
+            if let Some(other) =
+                others.iter().find(|other| other.starts_with(prefix) || prefix.starts_with(other))
+            {
+                let [prefix, other] = [prefix, other].map(|text| String::from_utf8_lossy(text));
+                return Err(format!(
+                    "ERR Prefix '{prefix}' overlaps with {kind} prefix '{other}'. Prefixes for a single \
+                     client must not overlap."
+                ));
+            }
+        }
+    }
+    Ok(())
+}

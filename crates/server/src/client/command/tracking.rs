@@ -1,0 +1,136 @@
+//! The subcommands of `CLIENT` for caches. [`pontoon_connection::tracking`] explains how they work.
+
+use bytes::Bytes;
+use pontoon_connection::tracking::{Options, Tracking};
+use pontoon_wire::resp::Value;
+
+use super::{
+    Action, Reject, bulk,
+    client::{SUBCOMMANDS, on, yes},
+    integer, text,
+};
+use crate::client::{service::Service, state::ConnectionState};
+
+/// Returns a client's flags for `CLIENT LIST`, and its reply to `CLIENT GETREDIR`.
+pub(crate) fn summary(tracking: &Tracking) -> (&'static str, i64) {
+    let Some(options) = tracking.options() else { return ("", -1) };
+    let flags = match (tracking.is_redirect_broken(), options.is_broadcast) {
+        (false, false) => "t",
+        (false, true) => "tB",
+        (true, false) => "tR",
+        (true, true) => "tRB",
+    };
+    (flags, options.redirect.as_ref().map_or(0, |(id, _)| id.cast_signed()))
+}
+
+/// Ends the effect of `CLIENT CACHING` before a new request. As in Redis, it lasts through other
+/// subcommands of `CLIENT`, and then for one command or one transaction.
+pub(super) fn on_request(state: &mut ConnectionState) {
+    if state.tracking.is_exception()
+        && state.transaction.queue.is_none()
+        && !SUBCOMMANDS.iter().any(|subcommand| subcommand.spec == *state.command)
+    {
+        state.tracking.set_exception(false);
+    }
+}
+
+/// `CLIENT TRACKING ON|OFF [option...]`
+pub(super) fn switch(
+    words: &[Bytes],
+    state: &mut ConnectionState,
+    service: &Service,
+) -> Result<Action, Reject> {
+    set(words, &mut state.tracking, service).map(|()| Action::Reply(Value::OK))
+}
+
+/// Handles `CLIENT TRACKING` in a transaction. By then, its reads were executed without tracking.
+pub(super) fn switch_queued(
+    words: &[Bytes],
+    state: &mut ConnectionState,
+    service: &Service,
+) -> Result<Value, Reject> {
+    set(words, &mut state.tracking, service)?;
+    state.tracking.invalidate_all();
+    Ok(Value::OK)
+}
+
+fn set(words: &[Bytes], tracking: &mut Tracking, service: &Service) -> Result<(), Reject> {
+    let (mut options, mut rest) = (Options::default(), words[3..].iter());
+    while let Some(option) = rest.next() {
+        match &*text(option) {
+            "bcast" => options.is_broadcast = true,
+            "optin" => options.is_opt_in = true,
+            "optout" => options.is_opt_out = true,
+            "noloop" => options.skips_own_writes = true,
+            "prefix" => options.prefixes.push(Bytes::copy_from_slice(rest.next().ok_or(Reject::Syntax)?)),
+            "redirect" => {
+                let id = rest.next().ok_or(Reject::Syntax)?;
+                if options.redirect.is_some() {
+                    return Err(error("A client can only redirect to a single other client"));
+                }
+                // Other servers have clients, too.
+                let missing = || error("The client ID you want redirect to does not exist on this server");
+                let target = service.clients.get(integer::<i64>(id)?.cast_unsigned()).ok_or_else(missing)?;
+                options.redirect = Some((target.id, target.redirected.clone()));
+            }
+            _ => return Err(Reject::Syntax),
+        }
+    }
+    if on(&words[2])? {
+        return tracking.turn_on(options).map_err(Reject::Other);
+    }
+    tracking.turn_off();
+    Ok(())
+}
+
+/// `CLIENT CACHING YES|NO`
+pub(super) fn caching(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
+    let options = state.tracking.options().ok_or_else(|| {
+        error(
+            "CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode \
+             enabled",
+        )
+    })?;
+    let (is_valid, word, mode) = match yes(&words[2])? {
+        true => (options.is_opt_in, "YES", "OPTIN"),
+        false => (options.is_opt_out, "NO", "OPTOUT"),
+    };
+    if !is_valid {
+        return Err(error(&format!(
+            "CLIENT CACHING {word} is only valid when tracking is enabled in {mode} mode."
+        )));
+    }
+    state.tracking.set_exception(true);
+    Ok(Action::Reply(Value::OK))
+}
+
+/// `CLIENT GETREDIR`
+pub(super) fn redirection(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
+    Ok(Value::Integer(summary(&state.tracking).1))
+}
+
+/// `CLIENT TRACKINGINFO`
+pub(super) fn info(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
+    let tracking = &state.tracking;
+    let options = tracking.options().cloned().unwrap_or_default();
+    let flags = [
+        (true, if tracking.options().is_some() { "on" } else { "off" }),
+        (options.is_broadcast, "bcast"),
+        (options.is_opt_in, "optin"),
+        (options.is_opt_in && tracking.is_exception(), "caching-yes"),
+        (options.is_opt_out, "optout"),
+        (options.is_opt_out && tracking.is_exception(), "caching-no"),
+        (options.skips_own_writes, "noloop"),
+        (tracking.is_redirect_broken(), "broken_redirect"),
+    ];
+    let flags = flags.into_iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| bulk(flag));
+    Ok(Value::Map(vec![
+        (bulk("flags"), Value::Set(flags.collect())),
+        (bulk("redirect"), Value::Integer(summary(tracking).1)),
+        (bulk("prefixes"), Value::Array(options.prefixes.into_iter().map(Value::Bulk).collect())),
+    ]))
+}
+
+fn error(text: &str) -> Reject {
+    Reject::Other(format!("ERR {text}"))
+}

@@ -1,0 +1,91 @@
+//! Client-side caching: a cached value that has changed is invalidated.
+//!
+//! At the end of a run, each cache must have the values of the cluster. A lost connection empties a
+//! cache, and would hide most mistakes from that check. So a client also *probes* its cache, with a
+//! command that isn't tracked. If that finds another value, the invalidation must arrive before the
+//! reply to any request that is sent later.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use pontoon_wire::resp::Value;
+
+use super::{Violation, ensure};
+
+const PROPERTY: &str = "a cache doesn't stay stale";
+
+/// The cache of a client with `CLIENT TRACKING ON`, for the life of one connection.
+#[derive(Debug, Default)]
+pub(crate) struct FreshCache {
+    entries: BTreeMap<Bytes, Entry>,
+    replies: usize,
+}
+
+#[derive(Debug)]
+struct Entry {
+    value: Option<Bytes>,
+    /// Set if the value is stale: the number of the last reply that may precede the invalidation.
+    due: Option<usize>,
+}
+
+/// The meaning of a request for the cache.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum CacheRequest {
+    Read(&'static str),
+    Probe(&'static str),
+    /// With `NOLOOP`, the client must remove the key itself.
+    Write(&'static str),
+    Other,
+}
+
+impl FreshCache {
+    /// Takes the keys of an invalidation. Anything but an array stands for all keys.
+    pub(crate) fn on_invalidation(&mut self, keys: &Value) {
+        let Value::Array(keys) = keys else { return self.entries.clear() };
+        self.entries.retain(|key, _| !keys.contains(&Value::Bulk(key.clone())));
+    }
+
+    /// Takes a reply. `unanswered` counts the later requests that the client has already sent.
+    pub(crate) fn on_reply(
+        &mut self,
+        request: CacheRequest,
+        reply: &Value,
+        unanswered: usize,
+    ) -> Result<(), Violation> {
+        self.replies += 1;
+        for (key, entry) in &self.entries {
+            ensure!(entry.due.is_none_or(|due| self.replies <= due), PROPERTY, "{key:?} stays {entry:?}");
+        }
+        match (request, value(reply)) {
+            (CacheRequest::Read(key), Some(value)) => {
+                self.entries.entry(key.into()).or_insert(Entry { value, due: None });
+            }
+            (CacheRequest::Probe(key), Some(value)) => {
+                if let Some(entry) = self.entries.get_mut(key.as_bytes()).filter(|entry| entry.value != value)
+                {
+                    entry.due.get_or_insert(self.replies + unanswered);
+                }
+            }
+            (CacheRequest::Write(key), _) => drop(self.entries.remove(key.as_bytes())),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Checks a key against its value in a cluster that is at rest.
+    pub(crate) fn check(&self, key: &str, value: Option<&Bytes>) -> Result<(), Violation> {
+        let Some(entry) = self.entries.get(key.as_bytes()) else { return Ok(()) };
+        ensure!(entry.value.as_ref() == value, PROPERTY, "{key} is {value:?}, but stays {entry:?}");
+        Ok(())
+    }
+}
+
+/// The value in the reply to a `GET`, or to a transaction with one. `None`: the request has failed.
+fn value(reply: &Value) -> Option<Option<Bytes>> {
+    match reply {
+        Value::Null => Some(None),
+        Value::Bulk(value) => Some(Some(value.clone())),
+        Value::Array(replies) => value(replies.first()?),
+        _ => None,
+    }
+}
