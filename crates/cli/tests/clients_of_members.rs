@@ -16,6 +16,18 @@ fn array(words: &[&str]) -> Value {
     Value::Array(words.iter().map(|word| bulk(word)).collect())
 }
 
+/// One of two voters is never out of service, so it closes no connection.
+#[test]
+fn a_server_that_cannot_read_empties_the_caches() {
+    let mut cluster = Cluster::start(2, &["--request-timeout", "1s"]);
+    cluster.await_leader();
+    let mut caching = cluster.connect(1);
+    cluster.kill(2);
+    caching.call(&["HELLO", "3"]);
+    assert_eq!(caching.call(&["CLIENT", "TRACKING", "ON"]), Value::OK);
+    assert_eq!(caching.receive(), Some(Value::Push(vec![bulk("invalidate"), Value::Null])));
+}
+
 #[test]
 fn a_client_waits_through_a_change_of_leaders() {
     let mut cluster = Cluster::start(3, &[]);

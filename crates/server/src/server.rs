@@ -28,7 +28,7 @@ use self::{joining::Newcomer, recovery::Recovered, start_error::Cause};
 use crate::{
     Settings, Status,
     admin::AdminPort,
-    client::{Listener, Service, announce_leaders, first_users, move_clients},
+    client::{Listener, Service, announce_leaders, expire_caches, first_users, move_clients},
     core::{CoreHandle, Event, Inbox, reactor::Network},
     peer::{self, GroupSink, Peers},
     settings::GROUP,
@@ -168,6 +168,7 @@ impl Server {
             admin.open(service.clone());
         }
         runtime.spawn(announce_leaders(service.clone()));
+        runtime.spawn(expire_caches(service.clone()));
         let shared = service.clone();
         let served = runtime.spawn(async move {
             let listen = listener.address();

@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
-use pontoon_kv::{Index, Message, Observer, Touch, WriteBatch};
+use pontoon_kv::{
+    Index, Message, Observer, Touch, WriteBatch,
+    mutants::{Mutant, planted},
+};
 
 use super::{BlockedClients, Subscribers};
 use crate::tracking::Trackers;
@@ -52,7 +55,10 @@ impl Observer for Notifier {
     }
 
     fn on_snapshot(&self) {
-        self.trackers.on_snapshot();
+        // A snapshot doesn't say which keys have changed.
+        if !planted(Mutant::SnapshotKeepsCaches) {
+            self.trackers.invalidate_all();
+        }
         self.blocked.wake_all();
         self.subscribers.disconnect_all();
     }

@@ -13,10 +13,7 @@ use std::{
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use pontoon_kv::{
-    Command, Touch,
-    mutants::{Mutant, planted},
-};
+use pontoon_kv::{Command, Touch};
 
 use super::{Invalidation, Mailbox};
 
@@ -114,8 +111,13 @@ impl Trackers {
         }
     }
 
+    /// Tells all clients to empty their caches.
+    pub fn invalidate_all(&self) {
+        let _forgotten = self.table.lock().invalidate_all();
+    }
+
     /// Whether any client caches keys.
-    pub(crate) fn exist(&self) -> bool {
+    pub fn exist(&self) -> bool {
         self.exist.load(Ordering::SeqCst)
     }
 
@@ -139,13 +141,6 @@ impl Trackers {
         }
         for ((id, _), keys) in broadcasts {
             table.send(id, Invalidation::Keys(keys.into_iter().collect()));
-        }
-    }
-
-    /// Invalidates all keys, because a snapshot doesn't say which ones have changed.
-    pub(crate) fn on_snapshot(&self) {
-        if !planted(Mutant::SnapshotKeepsCaches) {
-            let _forgotten = self.table.lock().invalidate_all();
         }
     }
 

@@ -33,7 +33,7 @@ mod tls;
 
 use pontoon_connection::reply;
 
-pub(crate) use command::announce_leaders;
+pub(crate) use command::{announce_leaders, tracking::expire_caches};
 pub use listener::{BindError, Listener, REOPEN_TIME};
 pub(crate) use moving::move_clients;
 pub use service::Service;

@@ -1,8 +1,12 @@
 //! The subcommands of `CLIENT` for caches. [`pontoon_connection::tracking`] explains how they work.
 
+use std::{sync::Arc, time::Duration};
+
 use bytes::Bytes;
 use pontoon_connection::tracking::{Options, Tracking};
+use pontoon_replica::Answer;
 use pontoon_wire::resp::Value;
+use tokio::time::{Instant, sleep};
 
 use super::{
     Action, Reject, bulk,
@@ -10,6 +14,26 @@ use super::{
     integer, text,
 };
 use crate::client::{service::Service, state::ConnectionState};
+
+/// Pause between two checks that a server with caching clients has all committed entries.
+const PROBE_PAUSE: Duration = Duration::from_millis(500);
+
+/// Empties the caches of this server's clients whenever its reads have failed for a request
+/// timeout. A server that hears its leader stays in service, even if it gets no entries, or is far
+/// behind. Meanwhile, it can't tell which keys have changed.
+pub(crate) async fn expire_caches(service: Arc<Service>) {
+    let (trackers, mut fresh_at) = (service.core.trackers(), Instant::now());
+    loop {
+        sleep(PROBE_PAUSE).await;
+        let asked_at = Instant::now();
+        if !trackers.exist() || matches!(service.core.probe().await, Answer::Reply(_)) {
+            fresh_at = asked_at;
+        } else if fresh_at.elapsed() >= service.settings.request_timeout {
+            trackers.invalidate_all();
+            fresh_at = Instant::now();
+        }
+    }
+}
 
 /// Returns a client's flags for `CLIENT LIST`, and its reply to `CLIENT GETREDIR`.
 pub(crate) fn summary(tracking: &Tracking) -> (&'static str, i64) {
