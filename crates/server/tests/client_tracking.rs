@@ -126,7 +126,7 @@ async fn an_invalidation_waits_for_earlier_replies() {
 async fn noloop_hides_no_equal_write_of_another_client() {
     let server = Server::start().await;
     let mut client = track(&server, "BCAST NOLOOP").await;
-    let pop = Touch::Request(client_support::command("LPOP k"));
+    let pop = Touch::Request(client_support::command("LPOP k").fingerprint());
     let others = [pop.clone(), Touch::Write("k".into())];
     client.send("LPOP k\r\n").await;
     let ticket = server.next().await[0].0;

@@ -2,7 +2,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    hash::{DefaultHasher, Hash, Hasher},
     mem,
     ops::Bound,
     sync::{
@@ -24,8 +23,7 @@ const READER_BYTES: usize = 24;
 /// Identifies a client from `CLIENT TRACKING ON` to `OFF`. No id is used again.
 pub(super) type Id = u64;
 
-/// The hash of a request. The log doesn't say which connection has sent a request, so the table
-/// recognizes the requests of its clients by this.
+/// The [`Command::fingerprint`] of a request.
 pub(super) type Fingerprint = u64;
 
 /// All clients of a server that cache keys, and their keys.
@@ -80,8 +78,9 @@ pub(super) struct Interest {
 }
 
 /// A client's unanswered requests with one fingerprint.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Expected {
+    command: Command,
     interest: Interest,
     sent: u32,
     /// Number of executions that count as those of these requests. It's at most `sent`.
@@ -130,7 +129,7 @@ impl Trackers {
         let mut table = self.table.lock();
         for touch in touches {
             match touch {
-                Touch::Request(command) => (readers, writers) = table.recognize(&command, &mut broadcasts),
+                Touch::Request(request) => (readers, writers) = table.recognize(request, &mut broadcasts),
                 Touch::Read(key) => readers.iter().for_each(|id| table.add(&key, *id)),
                 Touch::Write(key) => table.invalidate(&key, |id| !writers.contains(&id), &mut broadcasts),
                 Touch::Expiry(key) => table.invalidate(&key, |_| true, &mut broadcasts),
@@ -188,10 +187,10 @@ impl Trackers {
 
     /// Announces a request that a client is about to submit.
     pub(super) fn expect(&self, id: Id, command: &Command, interest: Interest) -> Fingerprint {
-        let request = fingerprint(command);
+        let request = command.fingerprint();
+        let new = || Expected { command: command.clone(), interest, sent: 0, executed: 0 };
         let mut table = self.table.lock();
-        let expected =
-            table.expected.entry((request, id)).or_insert(Expected { interest, ..Expected::default() });
+        let expected = table.expected.entry((request, id)).or_insert_with(new);
         expected.sent += 1;
         expected.interest.reads |= interest.reads;
         expected.interest.skips_writes &= interest.skips_writes;
@@ -217,26 +216,23 @@ impl Trackers {
 
 impl Table {
     /// Returns the clients that cache the reads of a request, and those that skip its writes.
-    fn recognize(&mut self, command: &Command, broadcasts: &mut Broadcasts) -> (Vec<Id>, BTreeSet<Id>) {
-        let (mut readers, mut writers, mut mistaken) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
-        if self.expected.is_empty() {
-            return (readers, writers);
-        }
-        let request = fingerprint(command);
+    fn recognize(&mut self, request: Fingerprint, broadcasts: &mut Broadcasts) -> (Vec<Id>, BTreeSet<Id>) {
+        let (mut readers, mut writers, mut mistaken) = (Vec::new(), BTreeSet::new(), Vec::new());
         for ((_, id), expected) in self.expected.range_mut((request, Id::MIN)..=(request, Id::MAX)) {
             readers.extend(expected.interest.reads.then_some(*id));
             if expected.executed == expected.sent {
-                mistaken.insert(*id);
+                mistaken.push((*id, expected.command.clone()));
             } else if expected.interest.skips_writes {
                 expected.executed += 1;
                 writers.insert(*id);
             }
         }
         // Another client has sent an equal request, and its writes may have been skipped.
-        if command.touches_any_key() {
-            mistaken.iter().for_each(|id| self.send(*id, Invalidation::All));
-        } else if !mistaken.is_empty() {
-            command.keys().for_each(|key| self.invalidate(key, |id| mistaken.contains(&id), broadcasts));
+        for (id, command) in mistaken {
+            match command.touches_any_key() {
+                true => self.send(id, Invalidation::All),
+                false => command.keys().for_each(|key| self.invalidate(key, |told| told == id, broadcasts)),
+            }
         }
         (readers, writers)
     }
@@ -311,12 +307,4 @@ impl Table {
             mailbox.push(invalidation);
         }
     }
-}
-
-fn fingerprint(command: &Command) -> Fingerprint {
-    let mut hasher = DefaultHasher::new();
-    for part in command.parts() {
-        (part.spec().name, part.database().number(), part.args()).hash(&mut hasher);
-    }
-    hasher.finish()
 }

@@ -6,16 +6,15 @@
 
 use bytes::Bytes;
 
-use crate::Command;
-
 /// Maximum memory of a batch's touches, in bytes. Above that, they become one [`Touch::All`].
 const BYTES_MAX: usize = 32 << 20;
 
 /// An event that concerns the caches of clients. Keys have no database, as in Redis.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Touch {
-    /// A request is executed. The following reads and writes are its own.
-    Request(Command),
+    /// A request with this [fingerprint](crate::Command::fingerprint) is executed. The following
+    /// reads and writes are its own.
+    Request(u64),
     /// A script has called a read-only command with this key.
     Read(Bytes),
     /// The request has changed this key, in a way that `WATCH` notices.
@@ -41,8 +40,8 @@ impl Touches {
         self.add(key.len(), || touch(Bytes::copy_from_slice(key)));
     }
 
-    pub(crate) fn add_request(&mut self, command: &Command) {
-        self.add(0, || Touch::Request(command.clone()));
+    pub(crate) fn add_request(&mut self, fingerprint: impl FnOnce() -> u64) {
+        self.add(0, || Touch::Request(fingerprint()));
     }
 
     pub(crate) fn add_all(&mut self) {

@@ -4,6 +4,7 @@
 use std::{fmt, slice, sync::Arc};
 
 use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
     acl::{User, UserId},
@@ -146,6 +147,16 @@ impl Command {
     /// Whether the arguments are only keys and new values, and the old values don't matter.
     fn only_overwrites(&self) -> bool {
         self.spec.has(OVERWRITES) && self.args().len() == 2 * self.own_keys().count()
+    }
+
+    /// A hash of the names, databases and arguments. The log doesn't say which connection has sent
+    /// a command, so a server recognizes those of its clients by this.
+    pub fn fingerprint(&self) -> u64 {
+        self.parts().iter().fold(0, |hash, part| {
+            let start =
+                xxh3_64_with_seed(part.spec.name.as_bytes(), hash ^ u64::from(part.database.number()));
+            part.args().iter().fold(start, |hash, arg| xxh3_64_with_seed(arg, hash))
+        })
     }
 
     /// Bytes of all arguments: about the cost of keeping and sending the command.

@@ -43,7 +43,7 @@ pub(crate) fn execute(
     limits: &Limits,
     budget: &mut Budget,
 ) -> Result<Reply, StoreError> {
-    state.touches.add_request(command);
+    state.touches.add_request(|| command.fingerprint());
     Call::in_log(command, limits, budget, state).run()
 }
 
