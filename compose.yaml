@@ -1,0 +1,77 @@
+# Three servers and the proxy on one machine: docs/operations/compose.md
+#
+#   docker compose up --detach --wait
+#   export REDISCLI_AUTH=$(docker compose exec proxy cat /secrets/password)
+#   redis-cli -p 7000 incr visits
+name: pontoon
+
+x-container: &container
+  image: localhost/pontoon
+  pull_policy: never
+  read_only: true
+  cap_drop: [ALL]
+  security_opt: ["no-new-privileges:true"]
+
+x-service: &service
+  <<: *container
+  restart: unless-stopped
+  stop_grace_period: 1m
+  depends_on:
+    secrets: { condition: service_completed_successfully }
+
+x-client-settings: &client-settings
+  PONTOON_SERVERS: server-1:7001,server-2:7001,server-3:7001
+  PONTOON_PASSWORD_FILE: /secrets/password
+
+x-server-settings: &server-settings
+  <<: *client-settings
+  PONTOON_PEERS: server-1:8001,server-2:8001,server-3:8001
+  PONTOON_PEER_LISTEN: 0.0.0.0:8001
+  PONTOON_SECRET_FILE: /secrets/secret
+  # The console's port is published only for this machine, but a browser there looks like a remote one.
+  PONTOON_ADMIN_LOGIN_WITHOUT_TLS: "true"
+  # By default, each server would take a quarter of the machine's memory.
+  PONTOON_MEMORY_BYTES: ${PONTOON_MEMORY_BYTES:-512MiB}
+
+services:
+  # Builds the image for all services. Creates the servers' secret and the clients' password once.
+  secrets:
+    <<: *container
+    build: { context: ., dockerfile: Containerfile }
+    command: [secret, /secrets/secret, /secrets/password]
+    volumes: ["secrets:/secrets"]
+    healthcheck: { disable: true }
+
+  server-1:
+    <<: *service
+    environment: { <<: *server-settings, PONTOON_ADVERTISE: "server-1:8001" }
+    volumes: ["data-1:/data", "secrets:/secrets:ro"]
+    ports: ["127.0.0.1:9001:9001"]
+
+  server-2:
+    <<: *service
+    environment: { <<: *server-settings, PONTOON_ADVERTISE: "server-2:8001" }
+    volumes: ["data-2:/data", "secrets:/secrets:ro"]
+    ports: ["127.0.0.1:9002:9001"]
+
+  server-3:
+    <<: *service
+    environment: { <<: *server-settings, PONTOON_ADVERTISE: "server-3:8001" }
+    volumes: ["data-3:/data", "secrets:/secrets:ro"]
+    ports: ["127.0.0.1:9003:9001"]
+
+  proxy:
+    <<: *service
+    command: [proxy, --listen, "0.0.0.0:7000"]
+    environment: *client-settings
+    volumes: ["secrets:/secrets:ro"]
+    ports: ["127.0.0.1:${PONTOON_PORT:-7000}:7000"]
+    healthcheck:
+      # Any request that passes through the proxy would do.
+      test: [CMD, pontoon, config, session-ttl, --servers, "127.0.0.1:7000"]
+
+volumes:
+  secrets:
+  data-1:
+  data-2:
+  data-3:
