@@ -1,0 +1,44 @@
+{{- if .Values.example.enabled }}
+# An application with the proxy as its sidecar. Copy the container `proxy` and the volume into your own pods.
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ include "pontoon.name" . }}-example
+  labels: {{- include "pontoon.labels" . | nindent 4 }}
+spec:
+  selector:
+    matchLabels: &labels
+      {{- include "pontoon.labels" . | nindent 6 }}
+      app.kubernetes.io/component: example
+  template:
+    metadata:
+      labels: *labels
+    spec:
+      {{- include "pontoon.pod" . | nindent 6 }}
+      initContainers:
+        - name: proxy
+          # This makes it a sidecar, which starts before the application and stops after it.
+          restartPolicy: Always
+          args: [proxy, --listen, "127.0.0.1:6379"{{ if .Values.tls.existingSecret }}, --tls-ca-cert-file, /secrets/ca.crt{{ end }}]
+          {{- include "pontoon.container" . | nindent 10 }}
+          # The application starts after a request has passed through the proxy.
+          startupProbe:
+            exec:
+              command: [pontoon, config, session-ttl, --servers, "127.0.0.1:6379", --timeout, 4s]
+            periodSeconds: 1
+            timeoutSeconds: 5
+            failureThreshold: 300
+          volumeMounts:
+            - { name: secrets, mountPath: /secrets, readOnly: true }
+      containers:
+        - name: application
+          image: {{ .Values.example.image }}
+          command: [redis-cli, -r, "-1", -i, "1", incr, example:visits]
+          {{- include "pontoon.securityContext" . | nindent 10 }}
+          env:
+            - name: REDISCLI_AUTH
+              valueFrom:
+                secretKeyRef: { name: {{ include "pontoon.secretName" . }}, key: password }
+      volumes:
+        - {{- include "pontoon.secretsVolume" (list . false) | nindent 10 }}
+{{- end }}

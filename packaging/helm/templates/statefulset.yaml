@@ -1,0 +1,96 @@
+{{- $name := include "pontoon.name" . }}
+{{- $env := dict
+  "PONTOON_CLUSTER_NAME" $name
+  "PONTOON_PEER_LISTEN" "0.0.0.0:8001"
+  "PONTOON_ADVERTISE" (printf "$(POD_NAME).%s:8001" (include "pontoon.domain" .))
+  "PONTOON_SECRET_FILE" "/secrets/secret"
+  "PONTOON_DRAIN_TIME" (printf "%ds" (int .Values.stop.drainSeconds)) }}
+{{- if .Values.tls.existingSecret }}
+{{- $env = merge $env (dict
+  "PONTOON_TLS_CERT_FILE" "/secrets/tls.crt"
+  "PONTOON_TLS_KEY_FILE" "/secrets/tls.key"
+  "PONTOON_CA_CERT_FILE" "/secrets/ca.crt") }}
+{{- end }}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ $name }}
+  labels: {{- include "pontoon.serverLabels" . | nindent 4 }}
+spec:
+  serviceName: {{ $name }}-servers
+  replicas: {{ .Values.replicas }}
+  # No server is ready without a majority, so they can't start one after another.
+  podManagementPolicy: Parallel
+  minReadySeconds: {{ .Values.minReadySeconds }}
+  selector:
+    matchLabels: {{- include "pontoon.serverLabels" . | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- include "pontoon.serverLabels" . | nindent 8 }}
+      annotations: {{ toJson .Values.podAnnotations }}
+    spec:
+      {{- include "pontoon.pod" . | nindent 6 }}
+      {{- with .Values.priorityClassName }}
+      priorityClassName: {{ . }}
+      {{- end }}
+      terminationGracePeriodSeconds: {{ add .Values.stop.waitSeconds .Values.stop.drainSeconds 60 }}
+      affinity:
+        podAntiAffinity:
+          {{- $servers := dict "matchLabels" (include "pontoon.serverLabels" . | fromYaml) | toJson }}
+          {{- if eq .Values.antiAffinity "required" }}
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - { topologyKey: kubernetes.io/hostname, labelSelector: {{ $servers }} }
+          {{- end }}
+          preferredDuringSchedulingIgnoredDuringExecution:
+            {{- range list "kubernetes.io/hostname" "topology.kubernetes.io/zone" }}
+            - weight: 100
+              podAffinityTerm: { topologyKey: {{ . }}, labelSelector: {{ $servers }} }
+            {{- end }}
+      containers:
+        - name: server
+          args: [serve]
+          {{- include "pontoon.container" . | nindent 10 }}
+            - name: POD_NAME
+              valueFrom:
+                fieldRef: { fieldPath: metadata.name }
+            - name: PONTOON_PEERS
+              valueFrom:
+                configMapKeyRef: { name: {{ $name }}, key: peers }
+            {{- range $variable, $value := mergeOverwrite $env .Values.env }}
+            {{- /* Helm reads numbers as floats, and would print a million as 1e+06. */}}
+            - { name: {{ $variable }}, value: {{ ternary $value (toJson $value) (kindIs "string" $value) | quote }} }
+            {{- end }}
+          ports:
+            - { name: client, containerPort: 7001 }
+            - { name: peer, containerPort: 8001 }
+            - { name: admin, containerPort: 9001 }
+          resources: {{ toJson .Values.resources }}
+          # A server is alive while it recovers or waits for the others, so it needs no startup probe.
+          livenessProbe:
+            httpGet: { path: /livez, port: admin }
+            periodSeconds: 10
+            timeoutSeconds: 5
+          readinessProbe:
+            httpGet: { path: /readyz, port: admin }
+            periodSeconds: 2
+            timeoutSeconds: 3
+          lifecycle:
+            # A new member is ready before it votes. SIGTERM follows this command, and drains the server.
+            preStop:
+              exec:
+                command: [pontoon, wait, --timeout, {{ .Values.stop.waitSeconds }}s]
+          volumeMounts:
+            - { name: data, mountPath: /data }
+            - { name: secrets, mountPath: /secrets, readOnly: true }
+      volumes:
+        - {{- include "pontoon.secretsVolume" (list . true) | nindent 10 }}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.storage.className }}
+        storageClassName: {{ . }}
+        {{- end }}
+        resources:
+          requests: { storage: {{ .Values.storage.size }} }

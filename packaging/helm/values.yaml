@@ -1,0 +1,78 @@
+# docs/operations/kubernetes.md explains the tasks.
+
+# Build the image from the Containerfile, and push it to a registry that your nodes reach.
+image:
+  repository: localhost/pontoon
+  tag: "" # Default: the chart's appVersion.
+  pullPolicy: IfNotPresent
+  pullSecrets: [] # Such as [{ name: registry }].
+
+# Three servers survive the loss of one, and five the loss of two. Run `pontoon remove` before you lower this.
+replicas: 3
+
+# The volume of each server. Kubernetes doesn't allow changes after the installation.
+storage:
+  size: 10Gi
+  className: "" # Default: the cluster's default class.
+
+# A server uses a quarter of the memory limit. The kernel caches its files in the rest.
+resources:
+  requests: { cpu: 500m, memory: 1Gi }
+  limits: { memory: 1Gi }
+
+# More settings of `pontoon serve`, as environment variables: { PONTOON_LOG_FORMAT: json }
+env: {}
+
+# A Secret of your own, with the keys `password` (for clients) and `secret` (for servers, at least 16 characters).
+# Without it, the chart creates random ones. Set this if a tool renders the chart with `helm template`, as Argo CD does.
+existingSecret: ""
+
+tls:
+  # A Secret with the keys tls.crt, tls.key and ca.crt, as cert-manager writes it. Clients must then use TLS.
+  existingSecret: ""
+
+# required: never two servers on one node. preferred: only if there are too few nodes, as on a laptop.
+antiAffinity: required
+nodeSelector: {}
+tolerations: []
+podAnnotations: {}
+priorityClassName: ""
+
+# Where the platform assigns user ids, as OpenShift does, set the three ids to null.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: { type: RuntimeDefault }
+
+stop:
+  # Before a server stops, it waits at most this long until all servers answer, have caught up and vote.
+  waitSeconds: 60
+  # Then it fails its readiness probe, and still serves for this long.
+  drainSeconds: 5
+
+# Pause between two servers of a rolling restart. DNS servers may give out a pod's old address for this long.
+minReadySeconds: 30
+
+clusterDomain: cluster.local
+
+backup:
+  enabled: false
+  schedule: "17 3 * * *"
+  keep: 14
+  size: 50Gi
+  className: ""
+  existingClaim: "" # A volume of your own, instead of a new one.
+
+# Needs the Prometheus Operator.
+serviceMonitor:
+  enabled: false
+  interval: 10s
+  labels: {}
+
+# An application with the proxy as its sidecar, to try and to copy.
+example:
+  enabled: false
+  image: redis:8
