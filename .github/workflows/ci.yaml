@@ -1,0 +1,37 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  workflow_call:
+
+permissions:
+  contents: read
+
+jobs:
+  checks:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    # `.ci/install` needs Debian. Some checks create namespaces as root, and keep their data in memory.
+    container:
+      image: rust:1.95.0-bookworm
+      options: --init --privileged --shm-size=8g
+    steps:
+      - uses: actions/checkout@v4
+        with: { persist-credentials: false }
+      - uses: actions/setup-node@v4
+        with: { node-version: 22 }
+      - uses: mamba-org/setup-micromamba@v2
+        with: { init-shell: none }
+      - run: apt-get update && apt-get install --yes --no-install-recommends python3-venv
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: .ci/run
+
+  image:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+        with: { persist-credentials: false }
+      - run: .ci/image

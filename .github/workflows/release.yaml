@@ -1,0 +1,83 @@
+# For a tag such as v0.1.0: builds the files of a release, and attaches them to a draft. Run `just release` before you tag.
+name: Release
+
+on:
+  push:
+    tags: ["v*"]
+
+permissions:
+  contents: read
+
+jobs:
+  version:
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v4
+        with: { persist-credentials: false }
+      - name: The tag names the version in Cargo.toml
+        run: grep -xF "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
+
+  checks:
+    needs: version
+    uses: ./.github/workflows/ci.yaml
+
+  packages:
+    needs: version
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 90
+    # The program then runs with the C library of Debian 12, or a newer one.
+    container: rust:1.95.0-bookworm
+    steps:
+      - uses: actions/checkout@v4
+        with: { persist-credentials: false }
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: cargo install --locked cargo-deb
+      - run: |
+          mkdir files
+          cp "$(packaging/build)" files/
+          packaging/archive target/dist/pontoon files
+      - uses: actions/upload-artifact@v4
+        with:
+          name: packages-${{ matrix.runner }}
+          path: files/
+          if-no-files-found: error
+
+  image:
+    needs: version
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+        with: { persist-credentials: false }
+      - run: .ci/image dist
+      - shell: bash
+        run: |
+          version=${GITHUB_REF_NAME#v}
+          mkdir files
+          docker tag localhost/pontoon "localhost/pontoon:$version"
+          docker save "localhost/pontoon:$version" | gzip >"files/pontoon-$version-$(uname -m)-image.tar.gz"
+      - uses: actions/upload-artifact@v4
+        with:
+          name: image-${{ matrix.runner }}
+          path: files/
+          if-no-files-found: error
+
+  draft:
+    needs: [checks, packages, image]
+    runs-on: ubuntu-24.04
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/download-artifact@v4
+        with: { merge-multiple: true }
+      - run: sha256sum pontoon* >SHA256SUMS
+      - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." pontoon* SHA256SUMS
+        env:
+          GH_TOKEN: ${{ github.token }}
+          GH_REPO: ${{ github.repository }}
