@@ -24,9 +24,9 @@ def run(command, **options):
     return subprocess.run(command, shell=isinstance(command, str), check=True, stdout=subprocess.PIPE, text=True, **options).stdout
 
 
-def wait_for(description, attempt):
+def wait_for(description, attempt, seconds=SETUP_SECONDS_MAX):
     """Returns the first true result of `attempt`. An error of a connection counts as false."""
-    deadline, failure = time.monotonic() + SETUP_SECONDS_MAX, None
+    deadline, failure = time.monotonic() + seconds, None
     while time.monotonic() < deadline:
         try:
             if result := attempt():
@@ -34,7 +34,7 @@ def wait_for(description, attempt):
         except OSError as error:
             failure = error
         time.sleep(0.1)
-    raise TimeoutError(f"waited {SETUP_SECONDS_MAX} s for {description}") from failure
+    raise TimeoutError(f"waited {seconds} s for {description}") from failure
 
 
 def hosts_in_use():

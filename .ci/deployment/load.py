@@ -1,0 +1,53 @@
+"""Appends unique tokens to a list until stdin ends, and never repeats a write: load.py PORT KEY
+
+Then compares the list with the replies. Fails after any error, and for any write that is lost or was done twice.
+"""
+
+import collections
+import itertools
+import os
+import sys
+import threading
+import time
+
+from support import Connection
+
+CLIENTS = 4
+PAUSE_SECONDS = 0.02
+
+port, key = int(sys.argv[1]), sys.argv[2]
+acknowledged, errors, latencies, stopping = set(), [], [], threading.Event()
+
+
+def connect():
+    connection = Connection(port)
+    connection.call("AUTH", os.environ["REDISCLI_AUTH"])
+    return connection
+
+
+def write(client, connection):
+    for number in itertools.count():
+        token, began = f"{client}:{number}", time.monotonic()
+        try:
+            connection.call("RPUSH", key, token)
+            acknowledged.add(token)
+        except OSError as error:
+            errors.append(error)
+            print(token, error, file=sys.stderr)
+        latencies.append(time.monotonic() - began)
+        if stopping.wait(PAUSE_SECONDS):
+            return
+
+
+threads = [threading.Thread(target=write, args=(client, connect())) for client in range(CLIENTS)]
+for thread in threads:
+    thread.start()
+print("writing", flush=True)
+sys.stdin.read()
+stopping.set()
+for thread in threads:
+    thread.join()
+stored = collections.Counter(token.decode() for token in connect().call("LRANGE", key, 0, -1))
+lost, twice = len(acknowledged - stored.keys()), stored.total() - len(stored)
+print(f"{len(acknowledged)} writes: {len(errors)} errors, {lost} lost, {twice} twice, longest pause {max(latencies):.1f} s")
+sys.exit(bool(errors or lost or twice or not acknowledged))
