@@ -107,9 +107,10 @@ async fn begin(service: &Service) -> Result<(Index, Receiver<Block>), String> {
 }
 
 async fn write(socket: &mut (impl AsyncWrite + Unpin), value: &Value) -> io::Result<()> {
-    let mut output = Output::default();
+    // TLS keeps the bytes that a full socket doesn't take, until it's flushed.
+    let mut output = Output::for_buffered_writer();
     encode(value, Protocol::Resp2, &mut output);
-    while !output.is_empty() {
+    while output.needs_socket() {
         let written = timeout(STALL_TIMEOUT, output.write(socket)).await;
         let written = written
             .map_err(|_| io::Error::other("the client has taken nothing of its backup for a minute"))?;
@@ -120,9 +121,16 @@ async fn write(socket: &mut (impl AsyncWrite + Unpin), value: &Value) -> io::Res
 
 #[cfg(test)]
 mod tests {
-    use tokio::{net::TcpStream, time::Instant};
+    use tokio::{io::BufWriter, net::TcpStream, time::Instant};
 
     use super::*;
+
+    #[tokio::test]
+    async fn no_part_of_a_backup_stays_in_the_buffer_of_tls() {
+        let mut writer = BufWriter::new(Vec::new());
+        write(&mut writer, &Value::OK).await.expect("memory takes all bytes");
+        assert_eq!(writer.get_ref(), b"+OK\r\n");
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_client_that_takes_nothing_is_disconnected() {
