@@ -14,7 +14,7 @@ use pontoon_kv::{
 use pontoon_wire::resp::{ReplyLimits, ReplyParser, Value, parse_integer};
 
 use super::{
-    filter::Filter,
+    Filter,
     input::{Fault, FileInput},
     values::{self, Key, PIECE_BYTES, PIECE_WEIGHT},
     writer::{Emit, Operation, shown},
@@ -137,7 +137,15 @@ impl Translator<'_> {
         }
         match &name[..] {
             b"restore" | b"restore-asking" => return self.restore(&words, emit),
-            b"xadd" | b"xtrim" => remove_limit(&mut words),
+            b"xadd" | b"xtrim" => {
+                // The source names the id of each entry that it adds. Redis 8.8 also sends an XADD
+                // that it has recognized as a duplicate, and that one still has its `*`.
+                let id = remove_limit(&mut words);
+                let is_idempotent = |word: &Bytes| word.to_ascii_lowercase().starts_with(b"idmp");
+                if words.get(id).is_some_and(|id| id == "*") && words[2..id].iter().any(is_idempotent) {
+                    return Ok(());
+                }
+            }
             b"set" | b"setex" | b"psetex" | b"expire" | b"pexpire" => self.make_absolute(&name, &mut words),
             // The source sends it only if the condition has held.
             b"msetnx" => words[0] = "MSET".into(),
@@ -224,8 +232,8 @@ impl Translator<'_> {
 }
 
 /// Redis replaces `MAXLEN ~ n` by the exact length, but keeps a `LIMIT`, which it accepts only from
-/// its master.
-fn remove_limit(words: &mut Words) {
+/// its master. Returns the index of the first word after the options.
+fn remove_limit(words: &mut Words) -> usize {
     let (mut at, mut is_exact) = (2, true);
     while let [option, value, ..] = &words[at.min(words.len())..] {
         at += match &option.to_ascii_lowercase()[..] {
@@ -238,9 +246,10 @@ fn remove_limit(words: &mut Words) {
             b"idmp" => 3,
             b"limit" if is_exact => words.drain(at..at + 2).count() - 2,
             b"limit" => 2,
-            _ => return,
+            _ => break,
         };
     }
+    at
 }
 
 /// Splits a long command with a list of arguments into several.
