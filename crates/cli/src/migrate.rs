@@ -2,8 +2,9 @@
 
 pub mod compare;
 pub mod export;
+mod filter;
 pub mod import;
 mod pages;
 mod reader;
-pub mod scan;
+mod scan;
 pub mod source;

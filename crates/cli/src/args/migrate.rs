@@ -1,6 +1,6 @@
 //! Options of `pontoon compare` and `pontoon export`.
 
-use std::path::PathBuf;
+use std::{ffi::OsString, path::PathBuf};
 
 use clap::{Args, ValueEnum};
 
@@ -25,7 +25,7 @@ pub struct CompareArgs {
     pub url: String,
     /// Leave out the keys that match a pattern such as 'cache:*'. May be repeated
     #[arg(long, value_name = "PATTERN")]
-    pub skip: Vec<String>,
+    pub skip: Vec<OsString>,
     /// Compare only these databases [default: all]
     #[arg(long, value_name = "N,...", value_delimiter = ',')]
     pub databases: Vec<u64>,

@@ -1,23 +1,27 @@
 //! `pontoon compare`: finds the keys in which a Redis server and a cluster differ.
 //!
 //! A key whose [summaries](summary) differ is only a *suspect*: the source may have changed it
-//! between the two reads, or an import may be behind. It differs if several looks find the same two
-//! summaries, each after the import has caught up.
+//! between the two reads, or an import may be behind. So it gets another *look*: read it in the
+//! source, wait for the import, and read it in Pontoon. If its `REVISION` in Pontoon is the same
+//! before and after, no write was on its way, and the difference is real. Equal summaries in
+//! several looks wouldn't prove that: a flag may come and go in step with them.
 
 mod summary;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     mem, thread,
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
-use pontoon_kv::{Database, glob};
+use pontoon_kv::Database;
 use pontoon_wire::resp::Value;
 
 use self::summary::Summary;
 use super::{
+    filter::Filter,
+    import::replication_offset,
     reader::{Reader, on_key, quoted},
     source::Source,
 };
@@ -32,8 +36,11 @@ use crate::{
 
 /// Suspects are decided once there are this many, which bounds their memory.
 const SUSPECTS_MAX: usize = 5000;
-/// A suspect differs after this many equal looks in a row, and is undecided after `LOOKS_MAX`.
-const EQUAL_LOOKS: u32 = 3;
+/// A suspect differs after this many looks that find it unchanged. One isn't enough, because a scan
+/// of a collection may repeat elements.
+const STILL_LOOKS: u32 = 2;
+/// A suspect is undecided after this many looks that find it changed, or after this many in all.
+const CHANGED_LOOKS_MAX: u32 = 5;
 const LOOKS_MAX: u32 = 12;
 /// The pause before a look grows by this much. All pauses together outlast a key that is due.
 const LOOK_PAUSE: Duration = Duration::from_millis(80);
@@ -45,7 +52,7 @@ const STALL_MAX: Duration = Duration::from_secs(30);
 struct Comparison {
     source: Reader,
     own: Reader,
-    skip: Vec<String>,
+    filter: Filter,
     progress: Progress,
     database: u64,
     suspects: BTreeSet<Bytes>,
@@ -60,7 +67,8 @@ pub fn run(args: CompareArgs) -> Result<(), Failure> {
     let mut own = Reader::of_cluster(&args.client)?;
     let mut databases = own.databases()?;
     databases.extend(source.databases()?);
-    databases.retain(|database, _| args.databases.is_empty() || args.databases.contains(database));
+    let filter = Filter::new(&args.skip, &args.databases);
+    databases.retain(|database, _| !filter.skips_database(*database));
     if source.is_shard()? {
         databases.retain(|database, _| *database == 0 || source.select(*database).is_ok());
     }
@@ -69,7 +77,7 @@ pub fn run(args: CompareArgs) -> Result<(), Failure> {
     let mut comparison = Comparison {
         source,
         own,
-        skip: args.skip,
+        filter,
         progress,
         database: 0,
         suspects: BTreeSet::new(),
@@ -114,7 +122,7 @@ impl Comparison {
         let mut cursor = Some("0".to_string());
         while cursor.is_some() {
             let mut keys = self.source.scan(&mut cursor)?;
-            keys.retain(|key| !self.skips(key));
+            keys.retain(|key| !self.filter.skips(database, key));
             for (key, (source, own)) in keys.iter().zip(self.summaries(&keys)?) {
                 if source.difference(&own).or_else(|| source.remark(&own)).is_some() {
                     self.suspect(key)?;
@@ -127,7 +135,7 @@ impl Comparison {
         let mut cursor = Some("0".to_string());
         while cursor.is_some() {
             let mut keys = self.own.scan(&mut cursor)?;
-            keys.retain(|key| !self.skips(key));
+            keys.retain(|key| !self.filter.skips(database, key));
             let replies = self.source.replies(keys.iter().map(|key| on_key("EXISTS", key, &[])))?;
             for (key, reply) in keys.iter().zip(replies) {
                 match reply {
@@ -140,10 +148,6 @@ impl Comparison {
             }
         }
         self.decide()
-    }
-
-    fn skips(&self, key: &[u8]) -> bool {
-        self.skip.iter().any(|pattern| glob::matches(pattern.as_bytes(), key))
     }
 
     /// Reads keys on both sides at the same time: the source's summary, and Pontoon's.
@@ -164,63 +168,69 @@ impl Comparison {
 
     /// Looks at the suspects until each is equal, different or undecided.
     fn decide(&mut self) -> Result<(), Failure> {
-        let mut keys: Vec<Bytes> = mem::take(&mut self.suspects).into_iter().collect();
-        // For each key: the source's last summary, Pontoon's, and how often these were seen.
-        let mut earlier: BTreeMap<Bytes, (Summary, Summary, u32)> = BTreeMap::new();
-        for look in 0..LOOKS_MAX {
-            if keys.is_empty() {
+        // Each key with its numbers of looks that found it unchanged and changed.
+        let mut suspects: Vec<(Bytes, u32, u32)> =
+            mem::take(&mut self.suspects).into_iter().map(|key| (key, 0, 0)).collect();
+        for look in 1..=LOOKS_MAX {
+            if suspects.is_empty() {
                 break;
             }
-            thread::sleep(LOOK_PAUSE * look);
-            // In this order, Pontoon has at least the writes that the source had when it was read.
+            thread::sleep(LOOK_PAUSE * (look - 1));
+            let keys: Vec<Bytes> = suspects.iter().map(|(key, ..)| key.clone()).collect();
+            let before = self.revisions(&keys)?;
             let sources = summary::read(&mut self.source, &keys)?;
             self.await_import()?;
             let owns = summary::read(&mut self.own, &keys)?;
-            for ((key, source), own) in mem::take(&mut keys).into_iter().zip(sources).zip(owns) {
-                let (difference, remark) = (source.difference(&own), source.remark(&own));
-                let looks = match earlier.remove(&key).filter(|_| !source.is_due() && !own.is_due()) {
-                    Some((before, own_before, looks))
-                        if source.is_unchanged(&before) && own == own_before =>
-                    {
-                        looks + 1
+            let after = self.revisions(&keys)?;
+            for (index, (key, mut still, mut changed)) in mem::take(&mut suspects).into_iter().enumerate() {
+                let (source, own, has_changed) =
+                    (&sources[index], &owns[index], before[index] != after[index]);
+                changed += u32::from(has_changed);
+                still += u32::from(!has_changed && !source.is_due() && !own.is_due());
+                match (source.difference(own), source.remark(own)) {
+                    (None, Some(remark)) if !has_changed => {
+                        self.print_key(&key, &format!("equal, but {remark}"))
                     }
-                    _ => 1,
-                };
-                match (difference, remark) {
-                    (None, None) => {}
-                    (None, Some(remark)) => self.print_key(&key, &format!("equal, but {remark}")),
-                    (Some(difference), _) if looks == EQUAL_LOOKS => {
+                    (None, _) => {}
+                    (Some(difference), _) if still == STILL_LOOKS => {
                         self.differences += 1;
                         self.print_key(&key, &difference);
                     }
-                    (Some(_), _) => {
-                        keys.push(key.clone());
-                        earlier.insert(key, (source, own, looks));
+                    _ if changed == CHANGED_LOOKS_MAX || look == LOOKS_MAX => {
+                        self.undecided += 1;
+                        self.print_key(&key, "undecided, because it keeps changing");
                     }
+                    _ => suspects.push((key, still, changed)),
                 }
             }
         }
-        self.undecided += keys.len() as u64;
-        keys.iter().for_each(|key| self.print_key(key, "undecided, because it keeps changing"));
         Ok(())
+    }
+
+    fn revisions(&mut self, keys: &[Bytes]) -> Result<Vec<Value>, Failure> {
+        let replies = self.own.replies(keys.iter().map(|key| on_key("REVISION", key, &[])))?;
+        match replies.iter().find(|reply| matches!(reply, Value::Error(_))) {
+            Some(error) => Err(self.own.unexpected("REVISION", error)),
+            None => Ok(replies),
+        }
     }
 
     /// Waits until an open import has applied all writes that the source has now.
     fn await_import(&mut self) -> Result<(), Failure> {
-        let Some(mut applied) = self.own.import_offset()? else { return Ok(()) };
+        let Some(mut status) = self.own.open_import()? else { return Ok(()) };
         let wanted = self.source.info("replication")?.remove("master_repl_offset");
         let wanted = wanted.and_then(|offset| offset.parse().ok()).unwrap_or(0);
         let mut moved = Instant::now();
-        while applied < wanted {
+        while replication_offset(&status).is_none_or(|applied| applied < wanted) {
             if moved.elapsed() > STALL_MAX {
                 return Err(Failure::new(
                     "an import is open, but doesn't follow this source: run `pontoon import` until it says `following`",
                 ));
             }
             thread::sleep(POLL_INTERVAL);
-            let Some(now) = self.own.import_offset()? else { break };
-            if now != applied {
-                (applied, moved) = (now, Instant::now());
+            let Some(now) = self.own.open_import()? else { break };
+            if now.position != status.position {
+                (status, moved) = (now, Instant::now());
             }
         }
         Ok(())

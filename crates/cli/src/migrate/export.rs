@@ -53,7 +53,7 @@ pub fn run(args: ExportArgs) -> Result<(), Failure> {
         PartialFile::create(&path).map_err(cannot_write)?,
     );
     let mut cluster = Reader::of_cluster(&client)?;
-    if cluster.import_offset()?.is_some() {
+    if cluster.open_import()?.is_some() {
         return Err(Failure::new("an import is open: end it with `pontoon import --finish` or `--abort`"));
     }
     let keys = cluster.databases()?.values().sum();

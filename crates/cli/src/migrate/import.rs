@@ -16,7 +16,6 @@ mod cluster;
 mod commands;
 mod cutover;
 mod files;
-mod filter;
 mod follow;
 mod input;
 mod link;
@@ -34,11 +33,10 @@ use std::{
 use self::{
     check::Checked,
     cluster::{Cluster, is_another},
-    filter::Filter,
     spool::Spool,
     writer::Writer,
 };
-use super::{scan, source::Source};
+use super::{filter::Filter, scan, source::Source};
 use crate::{
     args::ImportArgs,
     remote::import::{State, Status},
@@ -46,6 +44,12 @@ use crate::{
 };
 
 const NOT_INCLUDED: &str = "Users, settings and cached scripts aren't imported: see docs/move-from-redis.md.";
+
+/// Returns the source's replication offset that an import has applied. `None`: the import is in a
+/// snapshot or a file.
+pub fn replication_offset(status: &Status) -> Option<u64> {
+    position::Position::parse(&status.position)?.replication_offset()
+}
 
 pub fn run(args: ImportArgs) -> Result<(), Failure> {
     let cluster = &mut Cluster::new(&args.call)?;
@@ -79,7 +83,7 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
     if open.is_none() {
         spool.clear()?;
         let mut file = BufWriter::new(spool.create(Spool::SCAN)?);
-        scan::copy(source, &mut file)?;
+        scan::copy(source, filter, &mut file)?;
         file.flush().and_then(|()| file.get_ref().sync_all()).map_err(|error| spool.failure(error))?;
     }
     import_files(cluster, &args, &[spool.path(Spool::SCAN)], &source.to_string(), filter)?;

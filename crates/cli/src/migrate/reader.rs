@@ -12,7 +12,10 @@ use super::source::Source;
 use crate::{
     args::ClientArgs,
     commands::status,
-    remote::connection::{Connection, ConnectionError},
+    remote::{
+        connection::{Connection, ConnectionError},
+        import::Status,
+    },
     terminal::failure::Failure,
 };
 
@@ -160,20 +163,9 @@ impl Reader {
         Ok([(0, 0)].into_iter().chain(self.info("keyspace")?.into_iter().filter_map(parse)).collect())
     }
 
-    /// Returns the source's replication offset that an import in progress has applied. It's 0 while
-    /// a snapshot loads. `None`: Pontoon has no such import.
-    pub fn import_offset(&mut self) -> Result<Option<u64>, Failure> {
-        let mut status = match self.try_call(words(&["IMPORT", "STATUS"]))? {
-            reply if is_unknown(&reply) => return Ok(None),
-            error @ Value::Error(_) => return Err(self.unexpected("IMPORT STATUS", &error)),
-            reply => fields(reply).unwrap_or_default(),
-        };
-        let is_open =
-            status.remove("state").and_then(text).is_some_and(|state| state == "open" || state == "cutover");
-        Ok(match status.remove("offset") {
-            Some(Value::Integer(offset)) if is_open => Some(offset.unsigned_abs()),
-            _ => None,
-        })
+    /// Returns Pontoon's import, if one is open.
+    pub fn open_import(&mut self) -> Result<Option<Status>, Failure> {
+        Ok(Status::from_reply(self.call(&["IMPORT", "STATUS"])?).filter(Status::is_open))
     }
 
     /// Whether the server is a part of a Redis Cluster.
@@ -287,7 +279,7 @@ pub fn scanned(reply: Value) -> Option<(Option<Bytes>, Vec<Bytes>)> {
 
 /// Returns a key for a message: in quotes, escaped, and shortened.
 pub fn quoted(key: &[u8]) -> String {
-    const BYTES_MAX: usize = 200;
+    const BYTES_MAX: usize = 100;
     let ellipsis = if key.len() > BYTES_MAX { "..." } else { "" };
     format!("\"{}\"{ellipsis}", key[..key.len().min(BYTES_MAX)].escape_ascii())
 }

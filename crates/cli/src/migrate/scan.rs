@@ -10,6 +10,7 @@ use bytes::{Bytes, BytesMut};
 use pontoon_wire::resp::{Value, encode_request};
 
 use super::{
+    filter::Filter,
     pages::{self, Part, Step},
     reader::{Head, Reader, Words, on_key, quoted, words},
     source::Source,
@@ -48,9 +49,9 @@ fn cannot_write(error: std::io::Error) -> Failure {
     Failure::new(format_args!("cannot write the copy of the source: {error}; choose another --spool"))
 }
 
-/// Writes commands that create all functions and keys of the source, like an append-only file. They
-/// may create a key twice. `out` should be buffered.
-pub fn copy(source: &Source, out: &mut impl Write) -> Result<(), Failure> {
+/// Writes commands that create the functions and the wanted keys of the source, like an append-only
+/// file. They may create a key twice. `out` should be buffered.
+pub fn copy(source: &Source, filter: &Filter, out: &mut impl Write) -> Result<(), Failure> {
     let mut reader = Reader::of_source(source)?;
     if reader.is_shard()? {
         let advice = "import the RDB files of all its shards together";
@@ -66,15 +67,16 @@ pub fn copy(source: &Source, out: &mut impl Write) -> Result<(), Failure> {
     for code in reader.libraries()?.into_values() {
         commands.put([words(&["FUNCTION", "LOAD", "REPLACE"]), vec![code]].concat())?;
     }
-    for database in databases.into_keys() {
+    for database in databases.into_keys().filter(|database| !filter.skips_database(*database)) {
         reader.select(database)?;
         commands.put(words(&["SELECT", &database.to_string()]))?;
         let mut cursor = Some("0".to_string());
         while cursor.is_some() {
-            let keys = reader.scan(&mut cursor)?;
+            let mut keys = reader.scan(&mut cursor)?;
             let mut batch =
                 Batch { reader: &mut reader, commands: &mut commands, progress: &progress, database };
             copied += keys.len() as u64;
+            keys.retain(|key| !filter.skips(database, key));
             batch.copy(keys)?;
             progress.set(copied);
         }

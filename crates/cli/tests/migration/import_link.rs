@@ -21,13 +21,13 @@ use crate::{
 };
 
 /// A running `pontoon import`. Dropping it is a `kill -9`.
-struct Importer {
+pub(crate) struct Importer {
     process: Child,
     log: tempfile::NamedTempFile,
 }
 
 impl Importer {
-    fn start(cluster: &Cluster, url: &str, options: &[&str]) -> Importer {
+    pub(crate) fn start(cluster: &Cluster, url: &str, options: &[&str]) -> Importer {
         let log = tempfile::NamedTempFile::new().unwrap();
         let output = || File::options().append(true).open(log.path()).unwrap();
         let mut command = command(cluster, &[&["import", url, "--timeout", "60s"], options].concat());
@@ -35,14 +35,18 @@ impl Importer {
     }
 
     /// Starts an importer, and waits until it follows the stream.
-    fn following(cluster: &Cluster, url: &str, options: &[&str]) -> Importer {
+    pub(crate) fn following(cluster: &Cluster, url: &str, options: &[&str]) -> Importer {
         let importer = Importer::start(cluster, url, options);
-        let follows = eventually(|| importer.text().contains("To cut over").then_some(()));
-        assert!(follows.is_some(), "{}", importer.text());
+        importer.await_following();
         importer
     }
 
-    fn text(&self) -> String {
+    pub(crate) fn await_following(&self) {
+        let follows = eventually(|| self.text().contains("To cut over").then_some(()));
+        assert!(follows.is_some(), "{}", self.text());
+    }
+
+    pub(crate) fn text(&self) -> String {
         fs::read_to_string(self.log.path()).unwrap()
     }
 
@@ -57,7 +61,7 @@ impl Importer {
         Ended { code: status.and_then(|status| status.code()).unwrap_or(-1), text: self.text() }
     }
 
-    fn finish(self, cluster: &Cluster) {
+    pub(crate) fn finish(self, cluster: &Cluster) {
         let finished = pontoon(cluster, &["import", "--finish", "--timeout", "60s"]);
         assert_eq!(finished.code, 0, "{}\n{}", finished.text, self.text());
         self.end().expect(0, &["the cluster has all writes"]);
@@ -90,6 +94,7 @@ const IN_VALKEY_AND_REDIS_8: &str =
 const IN_VALKEY: &str = "SET w 1; DELIFEQ w 1";
 const IN_REDIS_8: &str = "SET w 1 IFNE 2; DELEX w IFEQ 1; SET w 1 IFDNE 0000000000000000; DELEX w; INCREX r EX 1000;
     XADD y 1-1 f v; XADD y 2-2 f v; XADD y 3-3 f v; XADD y IDMP p i * f v; XADD y IDMPAUTO p * f v; XGROUP CREATE y g 0;
+    XADD y IDMP p i * f v; XADD y MAXLEN 9 IDMPAUTO p * f v;
     XREADGROUP GROUP g c STREAMS y >; XACKDEL y g ACKED IDS 1 1-1; XDELEX y DELREF IDS 1 2-2; XNACK y g FAIL IDS 1 3-3;
     XADD y ACKED MAXLEN 1 * f v; XCFGSET x IDMP-MAXSIZE 5; BITOP DIFF bits a b; ZUNIONSTORE sum 1 z AGGREGATE COUNT";
 

@@ -7,6 +7,7 @@ mod data;
 mod export;
 mod import_files;
 mod import_link;
+mod round_trip;
 mod server;
 #[path = "../support/mod.rs"]
 mod support;

@@ -38,7 +38,7 @@ impl Digest {
     }
 }
 
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Default)]
 pub struct Summary {
     /// The type. Empty if the key is missing.
     kind: String,
@@ -148,11 +148,6 @@ impl Summary {
             }
             _ => elements.chunks(2).for_each(|pair| digest.add(pair)),
         }
-    }
-
-    /// Whether a key hasn't changed since an earlier summary from the same server.
-    pub fn is_unchanged(&self, earlier: &Summary) -> bool {
-        self.has_deadline_of(earlier) && *self == Summary { deadline: self.deadline, ..earlier.clone() }
     }
 
     /// Whether the key or a field expires about now, so that it may be gone by the other server's

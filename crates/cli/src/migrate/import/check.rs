@@ -15,16 +15,19 @@ use pontoon_kv::{
 };
 
 use super::{
+    Filter,
     commands::{CommandReader, Translator},
     files::Shard,
-    filter::Filter,
     input::{Fault, FileInput},
     values::{self, Measure},
-    writer::{Operation, escaped, shown},
+    writer::{Operation, shown},
 };
-use crate::terminal::{
-    failure::Failure,
-    progress::{Progress, Unit},
+use crate::{
+    migrate::reader::quoted,
+    terminal::{
+        failure::Failure,
+        progress::{Progress, Unit},
+    },
 };
 
 /// Number of keys that are remembered, to find a key that is in two shards. For further keys, only
@@ -308,7 +311,7 @@ fn advice(exceeded: LimitExceeded) -> String {
 impl fmt::Display for Place {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}, offset {}, database {}", self.path.display(), self.offset, self.database)?;
-        self.key.as_ref().map_or(Ok(()), |key| write!(f, ", key {}", escaped(key)))
+        self.key.as_ref().map_or(Ok(()), |key| write!(f, ", key {}", quoted(key)))
     }
 }
 

@@ -10,11 +10,10 @@ use crossbeam_channel::{Receiver, bounded};
 use indicatif::HumanBytes;
 
 use super::{
-    NOT_INCLUDED, check,
+    Filter, NOT_INCLUDED, check,
     cluster::{Cluster, is_another, refusal},
     commands::{CommandReader, Translator},
     cutover,
-    filter::Filter,
     input::Fault,
     link::{Link, Shared, parse_cursor, source_cursor},
     load,

@@ -6,17 +6,20 @@ use indicatif::HumanCount;
 use pontoon_kv::rdb::{self, Record, Version};
 
 use super::{
+    Filter,
     check::{Checked, Place},
     commands::{CommandReader, Translator},
-    filter::Filter,
     input::{Fault, FileInput},
     position::Position,
     values::{self, Key},
-    writer::{Operation, Writer, escaped},
+    writer::{Operation, Writer},
 };
-use crate::terminal::{
-    failure::Failure,
-    progress::{Progress, Unit},
+use crate::{
+    migrate::reader::quoted,
+    terminal::{
+        failure::Failure,
+        progress::{Progress, Unit},
+    },
 };
 
 /// Writes all records after the writer's position. Stops if `check_source` fails.
@@ -105,7 +108,7 @@ impl Loader<'_, '_> {
             if pieces.is_multiple_of(16) {
                 self.progress.note(format!(
                     "({}: about {} elements)",
-                    escaped(&key.name),
+                    quoted(&key.name),
                     HumanCount(elements)
                 ));
             }

@@ -14,7 +14,7 @@ use super::{
     cluster::{Cluster, Setback, is_another, refusal},
     position::Position,
 };
-use crate::terminal::failure::Failure;
+use crate::{migrate::reader::quoted, terminal::failure::Failure};
 
 /// A request is full at this size, or at this weight. It then takes some tens of milliseconds.
 const REQUEST_BYTES: usize = 1 << 20;
@@ -247,17 +247,10 @@ fn put_words(out: &mut BytesMut, words: impl IntoIterator<Item = Bytes>) {
 pub fn shown(words: &[Bytes]) -> String {
     let Some((name, args)) = words.split_first() else { return String::new() };
     let is_container = registry::find(name).is_some_and(|spec| !spec.subcommands().is_empty());
-    let args = args.iter().take(if is_container { 2 } else { 1 }).map(|arg| escaped(arg));
-    [escaped(&name.to_ascii_uppercase()).replace('"', "")]
+    let args = args.iter().take(if is_container { 2 } else { 1 }).map(|arg| quoted(arg));
+    [quoted(&name.to_ascii_uppercase()).replace('"', "")]
         .into_iter()
         .chain(args)
         .collect::<Vec<_>>()
         .join(" ")
-}
-
-/// Shows a key in quotes, escaped and shortened.
-pub fn escaped(key: &[u8]) -> String {
-    const SHOWN_BYTES_MAX: usize = 100;
-    let rest = if key.len() > SHOWN_BYTES_MAX { "..." } else { "" };
-    format!("\"{}\"{rest}", key[..key.len().min(SHOWN_BYTES_MAX)].escape_ascii())
 }

@@ -1,4 +1,4 @@
-//! The keys and databases that an import leaves out.
+//! The keys and databases that an import or a comparison leaves out.
 
 use std::{ffi::OsString, os::unix::ffi::OsStrExt};
 
