@@ -11,8 +11,11 @@ const { io: connect } = require("socket.io-client");
 async function start(port) {
   const http = createServer().listen(0, "127.0.0.1");
   await once(http, "listening");
-  const publisher = new Redis(port);
-  return { io: new Server(http, { adapter: createAdapter(publisher, publisher.duplicate()) }), port: http.address().port };
+  const [publisher, subscriber] = [new Redis(port), new Redis(port)];
+  const io = new Server(http, { adapter: createAdapter(publisher, subscriber) });
+  // The adapter doesn't wait for its subscriptions. This reply follows their confirmations.
+  await subscriber.ping();
+  return { io, port: http.address().port };
 }
 
 async function main(ports) {
