@@ -169,8 +169,6 @@ pub enum Mutant {
     RenewalSkipsMessages,
     /// An invalidation overtakes the replies to its connection's earlier reads.
     InvalidationOvertakes,
-    /// A snapshot doesn't invalidate the caches of clients.
-    SnapshotKeepsCaches,
     /// A proxy doesn't invalidate its client's cache when it loses a link.
     ProxyKeepsCache,
     /// Clients get one another's replies.

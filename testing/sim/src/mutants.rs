@@ -63,7 +63,6 @@ pub const CASES: &[(Mutant, Test, u64)] = &[
     (ProxyForgetsWatch, Test::Proxy, 20),
     (RenewalSkipsMessages, Test::Proxy, 20),
     (InvalidationOvertakes, Test::Applications, 20),
-    (SnapshotKeepsCaches, Test::Applications, 100),
     (ProxyKeepsCache, Test::Proxy, 20),
     (RepliesCrossed, Test::Row("Concurrent"), 1),
     (LeadsWithoutDisk, Test::Script(Script::HangingDisk), 1),

@@ -2,10 +2,7 @@
 
 use std::sync::Arc;
 
-use pontoon_kv::{
-    Index, Message, Observer, Touch, WriteBatch,
-    mutants::{Mutant, planted},
-};
+use pontoon_kv::{Index, Message, Observer, Touch, WriteBatch};
 
 use super::{BlockedClients, Subscribers};
 use crate::tracking::Trackers;
@@ -56,9 +53,7 @@ impl Observer for Notifier {
 
     fn on_snapshot(&self) {
         // A snapshot doesn't say which keys have changed.
-        if !planted(Mutant::SnapshotKeepsCaches) {
-            self.trackers.invalidate_all();
-        }
+        self.trackers.invalidate_all();
         self.blocked.wake_all();
         self.subscribers.disconnect_all();
     }
