@@ -2,6 +2,7 @@
 
 pub mod bench;
 mod containers;
+mod diagnosis;
 mod folders;
 mod import;
 mod migrate;
@@ -17,6 +18,7 @@ use clap::{
 
 use self::bench::BenchArgs;
 pub use self::containers::{ReadyArgs, SecretArgs};
+pub use self::diagnosis::{DoctorArgs, SlowArgs};
 pub use self::folders::{BackupArgs, InspectArgs, RecoverArgs, RestoreArgs, VerifyArgs};
 pub use self::import::ImportArgs;
 pub use self::migrate::{CompareArgs, ExportArgs, ExportTarget};
@@ -75,6 +77,10 @@ pub enum Command {
     Del(DelArgs),
     /// Show each server's role and progress
     Status(StatusArgs),
+    /// Name the cluster's problems, each with a command that helps
+    Doctor(DoctorArgs),
+    /// Show the latest slow requests, and where each has spent its time
+    Slow(SlowArgs),
     /// Remove a server from the cluster
     Remove(RemoveArgs),
     /// Stop a server without an interruption for clients

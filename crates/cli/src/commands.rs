@@ -5,6 +5,7 @@ pub mod client;
 pub mod clock;
 pub mod cluster;
 pub mod containers;
+pub mod diagnosis;
 pub mod folders;
 pub mod proxy;
 pub mod reference;

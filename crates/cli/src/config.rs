@@ -127,6 +127,7 @@ mod tests {
         let (password, secret) = (password.path().display(), secret.path().display());
         let line = format!(
             "--password-file {password} --secret-file {secret} --id 2 --data d --listen 127.0.0.1:1 --peer-listen 127.0.0.1:2 --admin-listen 127.0.0.1:4 \
+             --admin-names a,b --admin-login-without-tls \
              --insecure --reset-default-user --log-level debug --log-format json \
             --cluster 1=127.0.0.1:3,2=127.0.0.1:2 --cluster-name c --key-bytes-max 1KiB --value-bytes-max 2KiB \
             --sessions-max 3 --session-window 4 --session-ttl 5s --connections-max 6 --request-timeout 7s \
@@ -134,6 +135,7 @@ mod tests {
             --disk-timeout 14s --drain-time 15s --no-moving --fault-hang-file hang --fault-fsync-delay-ms 13"
         );
         let text = "id = 2\ndata = 'd'\nlisten = '127.0.0.1:1'\npeer-listen = '127.0.0.1:2'\nadmin-listen = '127.0.0.1:4'\n\
+                    admin-names = ['a', 'b']\nadmin-login-without-tls = true\n\
              password = 'p'\ninsecure = true\nreset-default-user = true\nlog-level = 'debug'\nlog-format = 'json'\n\
             cluster-name = 'c'\nsecret = '0123456789abcdef'\nkey-bytes-max = 1024\nvalue-bytes-max = '2KiB'\nsessions-max = 3\nsession-window = 4\n\
             session-ttl = '5s'\nconnections-max = 6\nrequest-timeout = '7s'\nsnapshot-log-bytes = 8192\nmemory-bytes = '9GiB'\n\

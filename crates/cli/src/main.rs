@@ -26,7 +26,9 @@ mod up;
 use std::process::ExitCode;
 
 use args::Command;
-use commands::{backup, client, clock, cluster, containers, folders, proxy, reference, serve, status};
+use commands::{
+    backup, client, clock, cluster, containers, diagnosis, folders, proxy, reference, serve, status,
+};
 use nix::sys::stat::{Mode, umask};
 use process::allocator;
 
@@ -62,6 +64,8 @@ fn main() -> ExitCode {
         Command::Ready(args) => containers::ready(args),
         Command::Secret(args) => containers::secret(args),
         Command::Status(args) => status::run(args),
+        Command::Doctor(args) => diagnosis::doctor(args),
+        Command::Slow(args) => diagnosis::slow(args),
         Command::Bench(args) => bench::run(*args),
         Command::Backup(args) => backup::run(args),
         Command::Verify(args) => folders::verify(args),

@@ -100,7 +100,8 @@ fn a_damaged_key_is_reported_and_all_others_go_on() {
     cluster.assert_states_equal();
     let servers = cluster.addresses().join(",");
     let status = || pontoon(&["status", "--servers", &servers], cluster.folder.path()).1;
-    eventually(|| status().contains("damaged keys on").then_some(())).expect("the status reports the key");
+    eventually(|| status().contains("has found 1 damaged key").then_some(()))
+        .expect("the status reports the key");
     let backups = cluster.folder.path().join("backups");
     fs::create_dir(&backups).unwrap();
     fs::write(backups.join("pontoon-2026-01-01-00-00-00.backup"), "an old one").unwrap();

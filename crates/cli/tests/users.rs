@@ -38,7 +38,7 @@ fn each_subcommand_of_pontoon_has_its_own_right() {
     let mut clerk = log_in(cluster.port(1), "clerk", "sesame");
     assert!(matches!(clerk.call(&["PONTOON", "MEMBERS"]), Value::Array(_)));
     assert_denied(&mut clerk, &["PONTOON", "REMOVE", "1"]);
-    for subcommand in ["BACKUP", "HEALTH", "RESET-CLOCK", "TRANSFER", "UPGRADE"] {
+    for subcommand in ["BACKUP", "DOCTOR", "HEALTH", "RESET-CLOCK", "SLOW", "TRANSFER", "UPGRADE"] {
         assert_denied(&mut clerk, &["PONTOON", subcommand]);
     }
     let bare = root.call(&["REMOVE", "1"]);

@@ -28,7 +28,7 @@ use self::{joining::Newcomer, recovery::Recovered, start_error::Cause};
 use crate::{
     Settings, Status,
     admin::AdminPort,
-    client::{Listener, Service, announce_leaders, expire_caches, first_users, move_clients},
+    client::{Listener, Service, announce_leaders, expire_caches, first_users, move_clients, survey},
     core::{CoreHandle, Event, Inbox, reactor::Network},
     peer::{self, GroupSink, Peers},
     settings::GROUP,
@@ -149,6 +149,8 @@ impl Server {
         let is_new_member = !settings.cluster.founders.contains_key(&settings.node)
             && recovered.machine.applied().index.0 == 0;
 
+        let disks = &recovered.disks;
+        let sampler = survey::Sampler::new(disks.log.watch.clone(), disks.state.watch.clone());
         let config = settings.replica_config(recovered.seed, folder.id(), addresses);
         let builder = CoreBuilder {
             inbox: inbox.clone(),
@@ -169,6 +171,7 @@ impl Server {
         }
         runtime.spawn(announce_leaders(service.clone()));
         runtime.spawn(expire_caches(service.clone()));
+        runtime.spawn(survey::collect_samples(service.clone(), sampler));
         let shared = service.clone();
         let served = runtime.spawn(async move {
             let listen = listener.address();

@@ -93,8 +93,12 @@ pub struct Settings {
     /// Address for other members, `host:port`. If the default port is taken, a server without other
     /// members uses any free port.
     pub peer_listen: String,
-    /// Address for metrics and health checks, `host:port`. `None` disables them.
+    /// Address for the console, metrics and health checks, `host:port`. `None` disables them.
     pub admin_listen: Option<String>,
+    /// Further host names under which browsers may open the console.
+    pub admin_names: Vec<String>,
+    /// Whether browsers on other machines may use the console without TLS.
+    pub admin_login_without_tls: bool,
     /// Address at which other members reach this server, `host:port`, if it isn't `peer_listen`.
     pub advertise: Option<String>,
     /// The server's certificate, if clients can use TLS.
@@ -164,6 +168,8 @@ impl Settings {
             listen: "127.0.0.1:7001".to_string(),
             peer_listen: Settings::PEER_LISTEN_DEFAULT.to_string(),
             admin_listen: None,
+            admin_names: Vec::new(),
+            admin_login_without_tls: false,
             advertise: None,
             tls: None,
             password: None,

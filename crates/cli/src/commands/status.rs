@@ -1,23 +1,19 @@
 //! `pontoon status`: the role and progress of each server.
 
-use std::{
-    cmp::Reverse,
-    thread,
-    time::{Duration, SystemTime},
-};
+use std::{cmp::Reverse, thread, time::Duration};
 
 use serde_json::json;
 
 use super::{
-    clock,
     cluster::{Cluster, Member},
+    diagnosis,
 };
 use crate::{
     args::StatusArgs,
     remote::{
         access::Access,
         connection::ConnectionError,
-        info::{self, Info, Probe},
+        info::{Info, Probe},
     },
     terminal::{
         failure::{FAILED, Failure},
@@ -44,11 +40,6 @@ const HEADER: [&str; 13] = [
     "VERSION",
 ];
 
-/// `pontoon status` warns this long before a certificate expires, as does the alert
-/// `PontoonCertificateExpires`.
-const EXPIRY_NOTICE: Duration = Duration::from_secs(14 * DAY_SECONDS);
-const DAY_SECONDS: u64 = 24 * 3600;
-
 /// The address and reply of a server.
 pub type Row = (String, Result<Info, ConnectionError>);
 
@@ -61,7 +52,8 @@ pub fn run(args: StatusArgs) -> Result<(), Failure> {
     if is_healthy { Ok(()) } else { Err(Failure::silent(FAILED)) }
 }
 
-/// Returns a table of these servers and all other members, and a sentence about the cluster.
+/// Returns a table of these servers and all other members, the doctor's findings, and a sentence
+/// about the cluster.
 fn describe_cluster(mut rows: Vec<Row>, access: Access) -> String {
     if let Some(conflict) = conflict(&rows) {
         return table(&rows) + &format!("unhealthy: {conflict}\n");
@@ -79,7 +71,8 @@ fn describe_cluster(mut rows: Vec<Row>, access: Access) -> String {
     let members = ask_cluster().members().unwrap_or_default();
     mark_removed(&mut rows, &members);
     rows.extend(ask(unlisted(&rows, &members), &access));
-    table(&rows) + &ask_cluster().import_note() + &ask_cluster().health() + "\n"
+    let problems = diagnosis::current_problems(&mut ask_cluster());
+    table(&rows) + &problems + &ask_cluster().import_note() + &ask_cluster().health() + "\n"
 }
 
 /// Gives the role `removed` to servers that the leader doesn't list as members.
@@ -160,31 +153,7 @@ fn table(rows: &[Row]) -> String {
     // A server that has just started may not know the current feature level. The server that has
     // applied the most entries does.
     let infos = rows.iter().filter_map(|(_, info)| info.as_ref().ok());
-    text += &info::leader(infos.clone()).and_then(clock::warning).unwrap_or_default();
-    text += &infos.max_by_key(|info| info.applied_index).map(feature_level).unwrap_or_default();
-    text + &expiring_certificates(rows, SystemTime::now()) + &damaged_keys(rows)
-}
-
-/// Names the servers that have found damaged keys.
-fn damaged_keys(rows: &[Row]) -> String {
-    let line = |(server, info): &Row| {
-        let count = info.as_ref().ok()?.damaged_keys;
-        (count > 0)
-            .then(|| format!("damaged keys on {server}: {count}; its log names them, and DEL removes them\n"))
-    };
-    rows.iter().filter_map(line).collect()
-}
-
-/// Names the servers whose certificates expire soon. A server whose certificate has expired isn't
-/// named here, because it's unreachable.
-fn expiring_certificates(rows: &[Row], now: SystemTime) -> String {
-    let line = |(server, info): &Row| {
-        let left = info.as_ref().ok()?.certificate_expiry?.duration_since(now).unwrap_or_default();
-        let days = left.as_secs() / DAY_SECONDS;
-        (left < EXPIRY_NOTICE)
-            .then(|| format!("the certificate of {server} expires in {days} days: renew it\n"))
-    };
-    rows.iter().filter_map(line).collect()
+    text + &infos.max_by_key(|info| info.applied_index).map(feature_level).unwrap_or_default()
 }
 
 /// Says which feature level the cluster has, and how it can rise.
@@ -270,16 +239,6 @@ feature level 1
             |upgrade: &str| feature_level(&Info { upgrade: upgrade.to_string(), ..info(1, "leader", 3) });
         assert!(with("ready").contains("`pontoon upgrade`"));
         assert!(with("2,3").ends_with("start the new version on server 2,3\n"));
-    }
-
-    #[test]
-    fn a_certificate_is_named_two_weeks_before_it_expires() {
-        let after = |days| Some(SystemTime::UNIX_EPOCH + Duration::from_secs(days * DAY_SECONDS));
-        let row =
-            |days| ("a:1".to_string(), Ok(Info { certificate_expiry: after(days), ..info(1, "leader", 3) }));
-        let named = |days| expiring_certificates(&[row(days)], SystemTime::UNIX_EPOCH);
-        assert_eq!(named(13), "the certificate of a:1 expires in 13 days: renew it\n");
-        assert_eq!(named(14), "");
     }
 
     #[test]

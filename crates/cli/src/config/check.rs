@@ -83,6 +83,8 @@ pub fn check(raw: RawSettings) -> Result<Settings, String> {
         listen,
         peer_listen,
         admin_listen,
+        admin_names: raw.admin_names.unwrap_or_default(),
+        admin_login_without_tls: raw.admin_login_without_tls,
         password,
         resets_default_user: raw.reset_default_user,
         insecure: raw.insecure,

@@ -33,10 +33,18 @@ pub struct RawSettings {
     /// Address for the other members. Required with --cluster. [default: 127.0.0.1:8001]
     #[arg(long, value_name = "HOST:PORT", env = "PONTOON_PEER_LISTEN", help_heading = SERVER)]
     pub peer_listen: Option<String>,
-    /// Address for metrics (Prometheus) and health checks, over HTTP and without a login. [default:
-    /// none]
+    /// Address for the console, and for metrics (Prometheus) and health checks, which need no
+    /// login. [default: none]
     #[arg(long, value_name = "HOST:PORT", env = "PONTOON_ADMIN_LISTEN", help_heading = SERVER)]
     pub admin_listen: Option<String>,
+    /// Host names under which browsers may open the console. IP addresses, localhost, and this
+    /// server's hosts in --admin-listen, --advertise and --cluster always work
+    #[arg(long, value_name = "NAME,...", env = "PONTOON_ADMIN_NAMES", value_delimiter = ',', help_heading = SERVER)]
+    pub admin_names: Option<Vec<String>>,
+    /// Let browsers on other machines use the console without TLS. Passwords and data then cross
+    /// the network unencrypted
+    #[arg(long, env = "PONTOON_ADMIN_LOGIN_WITHOUT_TLS", help_heading = SERVER)]
+    pub admin_login_without_tls: bool,
     /// Text of the password, from the configuration file or the environment. There's no flag for
     /// the password, because the process list shows flags to all users.
     #[arg(skip = from_environment("PONTOON_PASSWORD"))]
@@ -181,6 +189,8 @@ impl RawSettings {
             listen: self.listen.or(other.listen),
             peer_listen: self.peer_listen.or(other.peer_listen),
             admin_listen: self.admin_listen.or(other.admin_listen),
+            admin_names: self.admin_names.or(other.admin_names),
+            admin_login_without_tls: self.admin_login_without_tls || other.admin_login_without_tls,
             password,
             password_file,
             reset_default_user: self.reset_default_user || other.reset_default_user,

@@ -5,7 +5,7 @@ use std::{
     net::{TcpStream, ToSocketAddrs},
     sync::Arc,
     thread,
-    time::{Duration, Instant, SystemTime},
+    time::{Duration, Instant},
 };
 
 use bytes::BytesMut;
@@ -157,12 +157,6 @@ impl Connection {
                 Ok(count) => self.received.extend_from_slice(&chunk[..count]),
             }
         }
-    }
-
-    /// Returns the time at which the server's certificate expires, if the connection uses TLS. The
-    /// time is known after the first reply.
-    pub fn certificate_expiry(&self) -> Option<SystemTime> {
-        tls::expiry(self.tls.as_ref()?.peer_certificates()?)
     }
 
     /// Returns the socket and its TLS state. Call this only after all replies have been read.

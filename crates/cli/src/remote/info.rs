@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     fmt,
-    time::{Duration, Instant, SystemTime},
+    time::{Duration, Instant},
 };
 
 use pontoon_wire::resp::Value;
@@ -49,9 +49,6 @@ pub struct Info {
     /// Whether the feature level can rise: `none`, `ready`, or the ids of the servers that need a
     /// newer version first.
     pub upgrade: String,
-    /// When the server's certificate expires, if the connection uses TLS.
-    #[serde(skip)]
-    pub certificate_expiry: Option<SystemTime>,
 }
 
 impl Info {
@@ -97,8 +94,7 @@ impl Probe {
             Some(connection) => connection,
             None => Connection::open(&self.address, &self.access, deadline)?,
         };
-        let mut info = Info::from_reply(connection.call(&["INFO", "raft"], deadline)?)?;
-        info.certificate_expiry = connection.certificate_expiry();
+        let info = Info::from_reply(connection.call(&["INFO", "raft"], deadline)?)?;
         self.connection = Some(connection);
         Ok(info)
     }
@@ -131,7 +127,6 @@ fn parse(text: &str) -> Result<Info, ConnectionError> {
         program_version: text("program_version")?.to_string(),
         feature_level: number("feature_level")?,
         upgrade: text("upgrade")?.to_string(),
-        certificate_expiry: None,
     })
 }
 
@@ -170,7 +165,6 @@ pub mod tests {
             program_version: "0.1.0".to_string(),
             feature_level: 1,
             upgrade: "none".to_string(),
-            certificate_expiry: None,
         }
     }
 

@@ -194,10 +194,15 @@ impl<'a> Report<'a> {
         let (proxy, port, auth) =
             (self.proxy, self.proxy.port(), if self.plan.password.is_some() { " -a PASSWORD" } else { "" });
         let servers: String = self.plan.ids().map(|node| self.server_line(node, supervisor)).collect();
+        // The page should stay alive when the user kills the leader.
+        let follower = self.plan.ids().find(|node| *node != leader).unwrap_or(leader);
+        let console =
+            self.plan.admin_address(follower).map(|address| format!("  console   http://{address}\n"));
+        let console = console.unwrap_or_default();
         let leader_pid = supervisor.pid(leader).map_or("PID".to_string(), |pid| pid.to_string());
         format!(
             "ready: server {leader} leads (term {term})\n\n  \
-               proxy     {proxy}  for applications: it survives the failure of any server\n{servers}\n\
+               proxy     {proxy}  for applications: it survives the failure of any server\n{console}{servers}\n\
              Try this in another terminal:\n  \
                redis-cli -p {port}{auth} set greeting hello\n  \
                {program} get greeting{options}\n  \
@@ -210,7 +215,7 @@ impl<'a> Report<'a> {
 
     fn server_line(&self, node: u64, supervisor: &Supervisor) -> String {
         let pid = supervisor.pid(node).map_or("not running".to_string(), |pid| format!("pid {pid}"));
-        let admin = self.plan.admin_address(node).map(|address| format!("  http://{address}/metrics"));
+        let admin = self.plan.admin_address(node).map(|address| format!("  http://{address}"));
         format!(
             "  server {node}  {}  {pid}  log {}{}\n",
             self.plan.address(node),

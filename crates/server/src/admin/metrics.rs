@@ -7,7 +7,7 @@ use pontoon_replica::Role;
 use crate::{
     client::Service,
     core::cluster_health::ClusterHealth,
-    stats::{Disk, Exposition, Times, command_counters::CommandKind, process},
+    stats::{Disk, Exposition, process},
 };
 
 pub(super) fn text(service: &Service) -> String {
@@ -22,14 +22,7 @@ pub(super) fn text(service: &Service) -> String {
 
 fn add_requests(exposition: &mut Exposition, service: &Service) {
     let totals = service.core.command_totals();
-    let [mut reads, mut writes] = [Times::default(), Times::default()];
-    for calls in totals.commands.values() {
-        match calls.kind {
-            CommandKind::Read => reads.add(&calls.times),
-            CommandKind::Write => writes.add(&calls.times),
-            CommandKind::Other => {}
-        }
-    }
+    let [reads, writes] = totals.read_and_write_times();
     let requests = totals.commands.iter().map(|(name, calls)| (format!("command=\"{name}\""), calls.count()));
     exposition.counters("pontoon_requests_total", "Executed requests of clients.", requests);
     exposition.histograms(

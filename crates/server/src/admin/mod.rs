@@ -1,15 +1,16 @@
-//! The admin port: metrics for Prometheus, and health checks, over HTTP.
+//! The admin port: the console, metrics for Prometheus, and health checks, over HTTP.
 //!
 //! The admin port has its own thread, which never waits for a disk. So it answers even if the rest
-//! of the server hangs. It needs no login, because it shows no data and changes nothing.
+//! of the server hangs. It changes nothing. Only the console shows data, and needs a login.
 
+mod console;
 mod health;
 mod metrics;
 
 use std::{
     convert::Infallible,
     io,
-    net::TcpListener,
+    net::{SocketAddr, TcpListener},
     sync::{Arc, OnceLock},
     thread::{self, JoinHandle},
     time::Duration,
@@ -26,6 +27,7 @@ use hyper::{
 };
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::{
+    io::{AsyncRead, AsyncWrite},
     net::TcpStream,
     runtime::Builder,
     sync::oneshot,
@@ -33,7 +35,12 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{client::Service, core::CoreHandle, net::unauthenticated::UnauthenticatedList};
+use self::console::{Sessions, Visitor};
+use crate::{
+    client::Service,
+    core::CoreHandle,
+    net::{tls::is_offered, unauthenticated::UnauthenticatedList},
+};
 
 /// Maximum number of open connections. Beyond that, each new connection replaces the oldest one.
 const CONNECTIONS_MAX: usize = 32;
@@ -44,7 +51,8 @@ const HEADER_BYTES_MAX: usize = 16 << 10;
 /// Pause after the server couldn't accept a connection, probably for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-const PATHS: &str = "/metrics  figures for Prometheus\n\
+const PATHS: &str = "/         the console\n\
+    /metrics  figures for Prometheus\n\
     /livez    200 if this server works\n\
     /readyz   200 if this server can serve clients\n\
     /clusterz 200 if all servers work, and the cluster survives a failure\n";
@@ -62,6 +70,7 @@ struct Pages {
     core: CoreHandle,
     /// Set after the server has recovered its data. Until then, most pages aren't available.
     service: OnceLock<Arc<Service>>,
+    sessions: Sessions,
 }
 
 type Page = (StatusCode, String);
@@ -84,7 +93,7 @@ impl AdminPort {
 
     fn serve(listener: TcpListener, core: CoreHandle) -> io::Result<AdminPort> {
         listener.set_nonblocking(true)?;
-        let pages = Arc::new(Pages { core, service: OnceLock::new() });
+        let pages = Arc::new(Pages::new(core));
         let (end, ended) = oneshot::channel::<()>();
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let served = pages.clone();
@@ -122,7 +131,7 @@ async fn accept(listener: TcpListener, pages: Arc<Pages>) {
                 let (pages, entry) = (pages.clone(), unauthenticated.enter());
                 tokio::spawn(async move {
                     tokio::select! {
-                        answered = timeout(CONNECTION_TIMEOUT, answer(stream, pages)) => {
+                        answered = timeout(CONNECTION_TIMEOUT, serve_connection(stream, address, pages)) => {
                             if let Ok(Err(error)) = answered {
                                 tracing::debug!(%address, %error, "admin connection lost");
                             }
@@ -139,10 +148,29 @@ async fn accept(listener: TcpListener, pages: Arc<Pages>) {
     }
 }
 
-async fn answer(stream: TcpStream, pages: Arc<Pages>) -> Result<(), hyper::Error> {
+/// Serves a connection, with TLS if the other side wants that and the server has a certificate.
+async fn serve_connection(stream: TcpStream, address: SocketAddr, pages: Arc<Pages>) -> io::Result<()> {
+    let visitor = Visitor { address, own: stream.local_addr()?, has_tls: false };
+    match pages.service.get().and_then(|service| service.tls.clone()) {
+        Some(tls) if is_offered(&stream).await? => {
+            answer(tls.acceptor().accept(stream).await?, Visitor { has_tls: true, ..visitor }, pages).await
+        }
+        _ => answer(stream, visitor, pages).await,
+    }
+}
+
+async fn answer(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    visitor: Visitor,
+    pages: Arc<Pages>,
+) -> io::Result<()> {
     let respond = |request: Request<Incoming>| {
         let pages = pages.clone();
         async move {
+            if console::has_path(request.uri().path()) {
+                let service = pages.service.get().map(Arc::as_ref);
+                return Ok(console::respond(request, visitor, service, &pages.sessions).await);
+            }
             let (status, text) = pages.page(request.method(), request.uri().path()).await;
             let mut response = Response::new(Full::new(Bytes::from(text)));
             *response.status_mut() = status;
@@ -157,9 +185,14 @@ async fn answer(stream: TcpStream, pages: Arc<Pages>) -> Result<(), hyper::Error
         .max_buf_size(HEADER_BYTES_MAX)
         .serve_connection(TokioIo::new(stream), service_fn(respond))
         .await
+        .map_err(io::Error::other)
 }
 
 impl Pages {
+    fn new(core: CoreHandle) -> Pages {
+        Pages { core, service: OnceLock::new(), sessions: Sessions::default() }
+    }
+
     async fn page(&self, method: &Method, path: &str) -> Page {
         if !matches!(*method, Method::GET | Method::HEAD) {
             return (StatusCode::METHOD_NOT_ALLOWED, "use GET\n".to_string());
@@ -195,7 +228,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         listener.set_nonblocking(true).expect("a socket");
         let address = listener.local_addr().expect("it is bound");
-        tokio::spawn(accept(listener, Arc::new(Pages { core, service: OnceLock::new() })));
+        tokio::spawn(accept(listener, Arc::new(Pages::new(core))));
         let mut idle = Vec::new();
         for _ in 0..CONNECTIONS_MAX {
             idle.push(TcpStream::connect(address).await.expect("a connection"));

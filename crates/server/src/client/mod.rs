@@ -16,6 +16,7 @@
 //! - `memory` bounds the memory of all connections together.
 //! - `moving` sends clients to another server before a planned stop.
 //! - `access_log` records refused logins and requests, for `ACL LOG`.
+//! - `survey` collects the figures of all members, and `rights` says which keys a user may see.
 
 mod access_log;
 mod clients;
@@ -26,14 +27,16 @@ mod listener;
 mod memory;
 mod monitors;
 mod moving;
+pub(crate) mod rights;
 mod service;
 mod state;
 mod statistics;
+pub(crate) mod survey;
 mod tls;
 
 use pontoon_connection::reply;
 
-pub(crate) use command::{announce_leaders, tracking::expire_caches};
+pub(crate) use command::{announce_leaders, check_rights, member_role, tracking::expire_caches};
 pub use listener::{BindError, Listener, REOPEN_TIME};
 pub(crate) use moving::move_clients;
 pub use service::Service;

@@ -25,7 +25,7 @@ use crate::{
         admission::{ADMITTED_BYTES_MAX, Admission},
     },
     net::{log_throttle::LogThrottle, unauthenticated::UnauthenticatedList},
-    stats::slow_log::SlowLog,
+    stats::{history::History, slow_log::SlowLog},
     workers::{OnDemand, PinView},
 };
 
@@ -46,6 +46,7 @@ pub struct Service {
     pub(crate) statistics: Statistics,
     pub(crate) slow_log: SlowLog,
     pub(crate) monitors: Arc<Monitors>,
+    pub(crate) history: History,
     pub(crate) clients: Arc<Clients>,
     pub(crate) members: Arc<MemberQueries>,
     /// Settings that clients may change (`CONFIG SET`).
@@ -83,6 +84,7 @@ impl Service {
             statistics: Statistics::default(),
             slow_log: SlowLog::default(),
             monitors: Arc::default(),
+            history: History::default(),
             clients: Arc::default(),
             access_log: AccessLog::default(),
             adjustable: Adjustable::default(),

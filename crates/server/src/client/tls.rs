@@ -83,6 +83,11 @@ impl Tls {
         self.current.lock().expiry
     }
 
+    /// Performs handshakes with the current certificate.
+    pub(crate) fn acceptor(&self) -> TlsAcceptor {
+        TlsAcceptor::from(self.current.lock().config.clone())
+    }
+
     /// Accepts a client with TLS, or a client on this machine without it.
     pub(super) async fn accept(&self, mut stream: TcpStream, address: SocketAddr) -> io::Result<Stream> {
         // In a container, the address of a forwarded connection may look like a local one. So if
@@ -92,8 +97,7 @@ impl Tls {
         // if the client may go without TLS.
         let limit = if may_be_plain { Duration::MAX } else { HANDSHAKE_TIMEOUT };
         if in_time(limit, is_offered(&stream)).await? {
-            let config = self.current.lock().config.clone();
-            let accepted = in_time(HANDSHAKE_TIMEOUT, TlsAcceptor::from(config).accept(stream)).await;
+            let accepted = in_time(HANDSHAKE_TIMEOUT, self.acceptor().accept(stream)).await;
             let accepted = accepted.map_err(|error| io::Error::other(format!("TLS: {error}")))?;
             return Ok(Stream::Tls(Box::new(accepted)));
         }

@@ -148,6 +148,21 @@ impl CoreHandle {
         self.connect().ask(Request::Plain(Command::exists([Bytes::new()]))).await
     }
 
+    /// Submits reads, and returns their answers in the same order.
+    pub(crate) async fn read(&self, reads: Vec<Command>) -> Vec<Answer> {
+        let (mut handle, count) = (self.connect(), reads.len());
+        let requests = reads.into_iter().zip(0..).map(|(read, number)| (number, Request::Plain(read), None));
+        if handle.submit(requests.collect()).is_err() {
+            return vec![Answer::NotExecuted(NotExecuted::Busy); count];
+        }
+        let mut answers = Vec::with_capacity(count);
+        while answers.len() < count {
+            answers.extend(handle.answers.recv().await.expect("a handle gets answers until it's dropped"));
+        }
+        answers.sort_by_key(|(number, _)| *number);
+        answers.into_iter().map(|(_, answer)| answer).collect()
+    }
+
     /// Delivers answers to the connections that wait for them.
     pub fn answer(&self, answers: Vec<(Ticket, Answer)>) {
         self.shared.permits.release(answers.iter().map(|(ticket, _)| *ticket));

@@ -147,6 +147,18 @@ impl CommandTotals {
         self.sent_bytes += thread.sent_bytes.get();
     }
 
+    /// The times of all reads, and those of all writes.
+    pub(crate) fn read_and_write_times(&self) -> [Times; 2] {
+        [CommandKind::Read, CommandKind::Write].map(|kind| {
+            let mut times = Times::default();
+            self.commands
+                .values()
+                .filter(|calls| calls.kind == kind)
+                .for_each(|calls| times.add(&calls.times));
+            times
+        })
+    }
+
     /// Subtracts the totals of an earlier time.
     pub(crate) fn subtract(&mut self, earlier: &CommandTotals) {
         for (name, then) in &earlier.commands {

@@ -1,15 +1,18 @@
-//! Figures of this server for operators: `INFO`, and the admin port's `/metrics`.
+//! Figures of this server for operators: `INFO`, the doctor, and the admin port.
 //!
 //! Each figure has only one writer at a time. So an update is a plain load and a plain store, which
 //! are much cheaper than a lock or an atomic addition.
 
 pub(crate) mod command_counters;
 pub(crate) mod damaged_keys;
+pub(crate) mod doctor;
 mod exposition;
 mod histogram;
+pub(crate) mod history;
 pub(crate) mod process;
 pub(crate) mod slow_log;
 pub(crate) mod status;
+pub(crate) mod timeline;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -34,6 +37,7 @@ pub(crate) struct Metrics {
     pub(crate) log_sync: Histogram,
     /// Delays of the core loop's ticks.
     pub(crate) core_late: Histogram,
+    pub(crate) timeline: timeline::Timeline,
     disk: Mutex<Option<Disk>>,
 }
 

@@ -4,11 +4,14 @@ use std::{
     collections::VecDeque,
     net::SocketAddr,
     sync::atomic::{AtomicI64, Ordering},
-    time::{Duration, UNIX_EPOCH},
+    time::{Duration, Instant, UNIX_EPOCH},
 };
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use pontoon_kv::registry::{BATCH, READONLY, Spec, WRITE};
+
+use super::timeline::{Stage, Stages, Timeline};
 
 /// Maximum number of words in an entry, as in Redis.
 const WORDS_MAX: usize = 32;
@@ -42,7 +45,11 @@ pub(crate) struct Entry {
     pub(crate) id: u64,
     /// Unix time in seconds.
     pub(crate) at: u64,
+    pub(crate) ended: Instant,
     pub(crate) time: Duration,
+    pub(crate) stages: Stages,
+    /// Whether the request went through the log.
+    pub(crate) is_write: bool,
     /// The command and its arguments, shortened, without passwords.
     pub(crate) words: Vec<Bytes>,
     pub(crate) address: SocketAddr,
@@ -62,11 +69,26 @@ impl SlowLog {
     }
 
     /// Adds a request, and removes the oldest requests if the log exceeds its limits.
-    pub(crate) fn add(&self, words: &[Bytes], time: Duration, address: SocketAddr, name: Bytes) {
+    pub(crate) fn add(
+        &self,
+        (command, words): (&Spec, &[Bytes]),
+        time: Duration,
+        timeline: &Timeline,
+        address: SocketAddr,
+        name: Bytes,
+    ) {
+        let ended = Instant::now();
+        // Only commands on data have a number.
+        let is_write = !command.has(READONLY) && (command.number != 0 || command.has(WRITE | BATCH));
+        let stages = match () {
+            () if is_write => timeline.of_write(time, ended),
+            () if command.has(READONLY) => timeline.of_read(time, ended),
+            () => Stages::only(Stage::Execution, time),
+        };
         let at = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs());
         let words = shown(words);
         let mut entries = self.entries.lock();
-        let entry = Entry { id: entries.next_id, at, time, words, address, name };
+        let entry = Entry { id: entries.next_id, at, ended, time, stages, is_write, words, address, name };
         entries.next_id += 1;
         entries.bytes += entry.bytes();
         entries.newest_first.push_front(entry);
@@ -165,7 +187,14 @@ mod tests {
     }
 
     fn add(log: &SlowLog, words: &[Bytes]) {
-        log.add(words, Duration::from_millis(20), ([127, 0, 0, 1], 1).into(), Bytes::new());
+        let set = pontoon_kv::registry::find(b"set").expect("a command");
+        log.add(
+            (set, words),
+            Duration::from_millis(20),
+            &Timeline::default(),
+            ([127, 0, 0, 1], 1).into(),
+            Bytes::new(),
+        );
     }
 
     #[test]

@@ -23,6 +23,7 @@ use super::{
 use crate::{
     core::{CoreHandle, CoreLoop, Event, handle::unix_ms},
     peer::Peers,
+    stats::timeline::Position,
 };
 
 /// Maximum number of clock ticks per iteration of the core loop. After a pause of this process or
@@ -131,6 +132,8 @@ impl Core {
             Event::Send(messages) => self.send(messages),
             Event::Applied { index, outcomes, next_work, slow_steps, bytes } => {
                 self.outcome_bytes += bytes;
+                // A connection may get its answer before this iteration ends.
+                self.handle.metrics().timeline.update(|position| position.applied = index.0);
                 self.replica.step(Input::Applied { index, outcomes, next_work, slow_steps });
             }
             Event::Input(input) => {
@@ -159,6 +162,7 @@ impl Core {
         let now = Instant::now();
         if self.next_tick <= now {
             self.handle.metrics().core_late.record(now - self.next_tick);
+            self.handle.metrics().timeline.on_tick(self.next_tick, now);
         }
         let mut ticks = 0;
         while self.next_tick <= now {
@@ -272,6 +276,16 @@ impl Core {
     fn publish_status(&self) {
         let now = self.replica.status();
         self.handle.publish_disk_full(now.disk_full);
+        self.handle.metrics().timeline.update(|position| {
+            *position = Position {
+                last: now.last.0,
+                persisted: now.persisted.0,
+                commit: now.commit.0,
+                applied: now.applied.0,
+                has_leader: now.leader.is_some(),
+                is_leader: now.role == Role::Leader,
+            };
+        });
         self.peers.set_progress(now.persisted, now.applied.min(now.persisted));
         let before = self.handle.update_status(|status| {
             status.core_due = Some(self.next_tick);

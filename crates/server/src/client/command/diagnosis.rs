@@ -84,7 +84,7 @@ fn set_active_expire(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> R
 }
 
 fn doctor(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
-    let text = "See INFO latencystats and SLOWLOG GET. If writes are slow, look at the disks: each write waits \
+    let text = "See PONTOON DOCTOR, PONTOON SLOW and INFO latencystats. If writes are slow, look at the disks: each write waits \
                 for those of a majority.";
     Ok(verbatim(text))
 }
@@ -105,7 +105,7 @@ fn slow_commands(words: &[Bytes], _: &mut ConnectionState, service: &Service) ->
         },
         _ => return Err(Reject::Syntax),
     };
-    let row = |Entry { id, at, time, words, address, name }: Entry| {
+    let row = |Entry { id, at, time, words, address, name, .. }: Entry| {
         Value::Array(vec![
             Value::Integer(id.cast_signed()),
             Value::Integer(at.cast_signed()),

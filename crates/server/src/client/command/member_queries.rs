@@ -9,7 +9,7 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use bytes::{Bytes, BytesMut};
@@ -23,7 +23,7 @@ use tokio::{
 };
 
 use crate::{
-    client::{command, service::Service},
+    client::{command, service::Service, survey},
     core::CoreHandle,
 };
 
@@ -64,7 +64,15 @@ impl MemberQueries {
 
     /// Makes all other members execute a command, and returns the replies that arrive in time.
     pub(crate) async fn ask(&self, words: Vec<Bytes>) -> Vec<Value> {
-        let others = self.others();
+        self.ask_timed(words).await.into_iter().map(|(reply, _)| reply).collect()
+    }
+
+    /// Like [`MemberQueries::ask`], and also returns the time that each reply took.
+    pub(crate) async fn ask_timed(&self, words: Vec<Bytes>) -> Vec<(Value, Duration)> {
+        let (others, asked) = (self.others(), Instant::now());
+        if others.is_empty() {
+            return Vec::new();
+        }
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         let (sender, mut answers) = unbounded_channel();
         self.unanswered.lock().insert(number, sender);
@@ -74,7 +82,7 @@ impl MemberQueries {
         let mut replies = Vec::new();
         let all_answers = async {
             while replies.len() < others.len() {
-                replies.extend(answers.recv().await);
+                replies.extend(answers.recv().await.map(|reply| (reply, asked.elapsed())));
             }
         };
         // After a timeout, earlier answers still count.
@@ -107,7 +115,9 @@ impl MemberQueries {
                     Value::Bulk(word) => word.clone(),
                     _ => Bytes::new(),
                 });
-                if let Some(reply) = command::answer_member(&words.collect::<Vec<_>>(), service) {
+                let words: Vec<Bytes> = words.collect();
+                let reply = survey::answer_member(&words, service);
+                if let Some(reply) = reply.or_else(|| command::answer_member(&words, service)) {
                     self.send(&[message.from], vec![ANSWER, number.clone(), reply]);
                 }
             }

@@ -7,9 +7,9 @@ use pontoon_kv::{Change, ConfState, NodeId, registry::*};
 use pontoon_replica::Input;
 use pontoon_wire::resp::Value;
 
-use super::{Action, Handler, Reject, ServerCommand, bulk, change, command, container, help, integer};
+use super::{Action, Handler, Reject, ServerCommand, bulk, change, command, container, help, integer, later};
 use crate::{
-    client::{reply, service::Service, state::ConnectionState},
+    client::{reply, service::Service, state::ConnectionState, survey},
     core::cluster_health::{ClusterHealth, Electorate},
 };
 
@@ -17,13 +17,15 @@ const OPERATES: Class = class(&[ADMIN, NOSCRIPT]);
 const SHOWS: Class = class(&[LOADING, STALE, FAST]);
 
 pub(super) const COMMANDS: &[ServerCommand] = &[container("pontoon", PONTOON).summary(
-    "Operates the cluster: PONTOON BACKUP | HEALTH | MEMBERS | READY | REMOVE | RESET-CLOCK | TRANSFER | UPGRADE",
+    "Operates the cluster: PONTOON BACKUP | DOCTOR | HEALTH | MEMBERS | READY | REMOVE | RESET-CLOCK | SLOW | TRANSFER | UPGRADE",
 )];
 
 const PONTOON: &[ServerCommand] = &[
     command("pontoon|backup", 2, OPERATES, Handler::Action(backup))
         .audited()
         .summary("Sends a backup of all data and closes the connection: use pontoon backup"),
+    command("pontoon|doctor", 2, SHOWS, Handler::Value(doctor))
+        .summary("Returns the problems of the last 15 minutes as JSON: use pontoon doctor"),
     command("pontoon|health", 2, SHOWS, Handler::All(health, describe_health))
         .summary("Tells whether all servers work, and how many failures the cluster survives"),
     command("pontoon|members", 2, SHOWS, Handler::Value(members))
@@ -37,6 +39,8 @@ const PONTOON: &[ServerCommand] = &[
     command("pontoon|reset-clock", 2, OPERATES.and(WRITE), Handler::Action(reset_clock))
         .audited()
         .summary("Sets the cluster's time back to that of the servers' clocks"),
+    command("pontoon|slow", 2, OPERATES, Handler::Action(slow))
+        .summary("Returns the slow requests of all servers and their causes as JSON: use pontoon slow"),
     command("pontoon|transfer", -2, OPERATES, Handler::Value(transfer))
         .takes("[id]")
         .audited()
@@ -53,6 +57,20 @@ fn backup(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Actio
     state.wants_backup = true;
     state.leaving = true;
     Ok(Action::Replies(Vec::new()))
+}
+
+fn doctor(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+    let frames = service.history.frames();
+    let problems = survey::problems(service, &frames);
+    let seconds = frames.first().map_or(0, |first| first.at.elapsed().as_secs());
+    let report =
+        serde_json::json!({ "server": service.settings.node.0, "seconds": seconds, "problems": problems });
+    Ok(survey::encode(&report))
+}
+
+fn slow(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
+    let (service, user) = (state.service.clone(), state.user.clone().ok_or(Reject::NoAuth)?);
+    Ok(later(async move { survey::encode(&survey::slow::of_cluster(&service, &user).await) }))
 }
 
 /// Returns the cluster's health, or the voters if this server isn't the leader.
@@ -99,7 +117,7 @@ fn concatenate(answers: Vec<Value>) -> Value {
     Value::Array(answers.into_iter().flat_map(list).collect())
 }
 
-fn role(membership: &ConfState, node: NodeId) -> &'static str {
+pub(crate) fn role(membership: &ConfState, node: NodeId) -> &'static str {
     // In a joint configuration, a majority of the old voters must agree, too. So a new voter is
     // shown as joining until that configuration ends.
     let voted = !membership.is_joint() || membership.voters_outgoing.contains(&node);

@@ -40,7 +40,7 @@ use pontoon_connection::{
 };
 use pontoon_kv::{
     Change, Command, CommandError, LimitExceeded,
-    acl::Denied,
+    acl::{Denied, User},
     registry::{self, *},
 };
 use pontoon_replica::Request;
@@ -48,6 +48,7 @@ use pontoon_wire::resp::Value;
 
 pub(crate) use self::{
     config::Adjustable,
+    members::role as member_role,
     pubsub::{is_subscriber, report_subscriptions},
     sentinel::announce_leaders,
 };
@@ -363,6 +364,11 @@ pub(crate) fn answer_member(words: &[Bytes], service: &Service) -> Option<Value>
         Handler::All(execute, _) => execute(words, None, service).ok(),
         _ => None,
     }
+}
+
+/// Checks whether a user may execute a command that the server answers itself.
+pub(crate) fn check_rights(user: &User, words: &[Bytes]) -> Result<(), Reject> {
+    Ok(user.check(&resolve(words)?.spec, &words[1..])?)
 }
 
 /// Finds the command or the subcommand of a request, and checks the number of its arguments.

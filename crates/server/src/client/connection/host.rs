@@ -88,7 +88,14 @@ impl Host for ServerHost<'_> {
             && !timer.words.is_empty()
         {
             let name = self.state.client.labels().name.clone();
-            self.service.slow_log.add(&timer.words, time, self.state.client.address, name);
+            let timeline = &self.service.core.metrics().timeline;
+            self.service.slow_log.add(
+                (timer.command, &timer.words),
+                time,
+                timeline,
+                self.state.client.address,
+                name,
+            );
         }
     }
 

@@ -66,8 +66,9 @@ impl Worker for ReadWorker {
         let bounds = if self.long_reads.is_some() { SHORT_READS } else { LONG_READS };
         let execute_job = |ReadJob { reads, since }| -> Result<(), StoreError> {
             let bounds = ReadBounds { until: Some(since + self.request_timeout), ..bounds };
-            let reads =
-                disk.run(|| execute(&view, context, reads, &bounds, self.replies))?.report(&self.core);
+            let executed = disk.run(|| execute(&view, context, reads, &bounds, self.replies))?;
+            self.core.metrics().timeline.on_read(since, Instant::now());
+            let reads = executed.report(&self.core);
             if !reads.is_empty() {
                 let _ = self.long_reads.as_ref().expect("no read is too long").send(ReadJob { reads, since });
             }

@@ -1,0 +1,32 @@
+//! Arguments of `pontoon doctor` and `pontoon slow`.
+
+use clap::Args;
+
+use super::CallArgs;
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Looks at the last 15 minutes of all servers for slow disks and links, write stalls, too little \
+processor time or memory, frequent elections, wrong clocks, damaged keys, disks that fill up, \
+expiring certificates and old backups.
+
+Exit codes: 0 no current problem; 1 a current problem, or no reply.")]
+pub struct DoctorArgs {
+    #[command(flatten)]
+    pub call: CallArgs,
+    /// Print a JSON object instead of sentences
+    #[arg(long)]
+    pub json: bool,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Shows the newest 50 requests of all servers that took longer than slowlog-log-slower-than (10 ms), \
+the newest last. Only a user who may read all keys sees their arguments.")]
+pub struct SlowArgs {
+    #[command(flatten)]
+    pub call: CallArgs,
+    /// Print a JSON object with all stages instead of lines
+    #[arg(long)]
+    pub json: bool,
+}

@@ -1,0 +1,309 @@
+//! The console's JSON, logins, rights and headers. `.ci/console` tests the page in a browser.
+
+mod support;
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    io::{Read, Write},
+    net::TcpStream,
+};
+
+use pontoon_wire::{resp::Value, tls};
+use rcgen::{CertifiedKey, generate_simple_self_signed};
+use serde_json::{Value as Json, json};
+use support::{Cluster, Connection, eventually};
+
+struct Response {
+    status: u16,
+    head: String,
+    body: String,
+}
+
+impl Response {
+    fn of(mut stream: impl Read + Write, request: &str) -> Response {
+        stream.write_all(request.as_bytes()).unwrap();
+        let mut text = String::new();
+        stream.read_to_string(&mut text).unwrap();
+        let (head, body) = text.split_once("\r\n\r\n").unwrap_or_else(|| panic!("no header in {text:?}"));
+        Response { status: head[9..12].parse().unwrap(), head: head.to_string(), body: body.to_string() }
+    }
+
+    fn header(&self, name: &str) -> &str {
+        self.head.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": ")).unwrap_or_default()
+    }
+
+    fn json(&self) -> Json {
+        assert_eq!(self.status, 200, "{}", self.body);
+        serde_json::from_str(&self.body).unwrap()
+    }
+}
+
+/// A browser with one cookie.
+#[derive(Clone)]
+struct Browser {
+    port: u16,
+    cookie: String,
+}
+
+impl Browser {
+    fn of(cluster: &Cluster, id: usize) -> Browser {
+        // Once a server answers clients, it has started.
+        cluster.connect(id).call(&["PING"]);
+        Browser { port: cluster.admin_port(id), cookie: String::new() }
+    }
+
+    fn socket(&self) -> TcpStream {
+        TcpStream::connect(("127.0.0.1", self.port)).unwrap()
+    }
+
+    fn request(&self, path: &str, body: Option<&Json>) -> String {
+        let (method, body) = body.map_or(("GET", String::new()), |body| ("POST", body.to_string()));
+        format!(
+            "{method} {path} HTTP/1.1\r\nHost: localhost\r\nCookie: other=1; {}\r\n\
+             Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
+            self.cookie,
+            body.len()
+        )
+    }
+
+    fn get(&self, path: &str) -> Response {
+        Response::of(self.socket(), &self.request(path, None))
+    }
+
+    fn post(&self, path: &str, body: Json) -> Response {
+        Response::of(self.socket(), &self.request(path, Some(&body)))
+    }
+
+    fn log_in(&self, user: &str, password: &str) -> Browser {
+        let response = self.post("/api/login", json!({ "user": user, "password": password }));
+        assert_eq!(response.status, 200, "{}", response.body);
+        Browser { port: self.port, cookie: response.header("set-cookie").split(';').next().unwrap().into() }
+    }
+
+    /// Follows the cursor of `/api/key` or `/api/keys`, and returns the rows of each page.
+    fn pages(&self, path: &str, key: &str, field: &str) -> Vec<Vec<Json>> {
+        let (mut pages, mut cursor) = (Vec::new(), Json::Null);
+        while pages.is_empty() || !cursor.is_null() {
+            let page = self.post(path, json!({ "key": key, "cursor": cursor })).json();
+            pages.push(page[field].as_array().unwrap().clone());
+            cursor = page["next"].clone();
+            assert!(pages.len() < 100, "the pages of {key} don't end");
+        }
+        pages
+    }
+
+    /// Asks for everything that the console can show.
+    fn all_routes(&self, key: &str) -> Vec<Response> {
+        let gets = ["/api/session", "/api/overview", "/api/slow", "/api/cluster"].map(|path| self.get(path));
+        let posts = [self.post("/api/keys", json!({})), self.post("/api/key", json!({ "key": key }))];
+        gets.into_iter().chain(posts).collect()
+    }
+}
+
+fn call(client: &mut Connection, line: &str) -> Value {
+    let reply = client.call(&line.split(' ').collect::<Vec<_>>());
+    assert!(!matches!(reply, Value::Error(_)), "{line}: {reply:?}");
+    reply
+}
+
+fn patient_server(flags: &[&str]) -> Cluster {
+    Cluster::start(1, &[flags, &["--request-timeout", "1m"]].concat())
+}
+
+#[test]
+fn the_console_has_strict_headers_and_knows_its_names() {
+    let cluster = patient_server(&["--admin-names", "db.example"]);
+    let browser = Browser::of(&cluster, 1);
+    for (path, media_type) in
+        [("/", "text/html"), ("/main.js", "text/javascript"), ("/api/none", "application/json")]
+    {
+        let response = browser.get(path);
+        assert!(response.header("content-type").starts_with(media_type), "{}", response.head);
+        assert!(response.header("content-security-policy").starts_with("default-src 'self';"));
+        assert_eq!(
+            ["x-content-type-options", "cache-control"].map(|name| response.header(name)),
+            ["nosniff", "no-store"]
+        );
+    }
+    let status = |host, path| {
+        Response::of(browser.socket(), &format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n")).status
+    };
+    assert_eq!(["/", "/api/overview", "/metrics"].map(|path| status("other.example", path)), [421, 421, 200]);
+    assert_eq!(["db.example:9001", "127.0.0.1"].map(|host| status(host, "/api/overview")), [200, 200]);
+    let form = browser.request("/api/keys", Some(&json!({}))).replace("application/json", "text/plain");
+    assert_eq!(Response::of(browser.socket(), &form).status, 404, "a form of another site gets nothing");
+    // With its frame of ten bytes, this body is one byte too long.
+    assert_eq!(browser.post("/api/key", json!({ "key": "k".repeat((512 << 10) - 9) })).status, 413);
+}
+
+#[test]
+fn a_session_ends_with_a_logout_its_password_or_its_user() {
+    let cluster = patient_server(&[]);
+    let (mut root, stranger) = (cluster.connect(1), Browser::of(&cluster, 1));
+    assert_eq!(
+        stranger.get("/api/session").json()["user"],
+        "default",
+        "without a password, there's no login"
+    );
+    call(&mut root, "ACL SETUSER default >sesame");
+    assert!(stranger.all_routes("k").iter().all(|response| response.status == 401));
+    let forged = Browser { cookie: format!("pontoon-{}={:032}", stranger.port, 0), ..stranger };
+    assert_eq!(forged.get("/api/session").status, 401);
+    let log_in = |password| stranger.post("/api/login", json!({ "user": "default", "password": password }));
+    let refused = log_in("wrong");
+    assert_eq!((refused.status, refused.header("set-cookie")), (401, ""));
+    assert!(
+        log_in("sesame")
+            .header("set-cookie")
+            .ends_with("Max-Age=43200; Path=/api; HttpOnly; SameSite=Strict")
+    );
+    for end in ["", "ACL SETUSER ada resetpass >other", "ACL SETUSER ada off", "ACL DELUSER ada"] {
+        call(&mut root, "ACL SETUSER ada on >lovelace");
+        let ada = stranger.log_in("ada", "lovelace");
+        assert_eq!(ada.get("/api/session").json()["user"], "ada");
+        match end {
+            "" => drop(ada.post("/api/logout", json!({}))),
+            command => drop(call(&mut root, command)),
+        }
+        assert_eq!(ada.get("/api/session").status, 401, "{end}");
+    }
+}
+
+#[test]
+fn a_user_without_rights_sees_no_key_by_any_route() {
+    let cluster = patient_server(&[]);
+    let (mut root, stranger) = (cluster.connect(1), Browser::of(&cluster, 1));
+    for line in ["CONFIG SET slowlog-log-slower-than 0", "SET hidden:key hidden-value", "SET own:key 1"] {
+        call(&mut root, line);
+    }
+    let shows_key = |text: &str| text.contains("hidden");
+    let showing: Vec<bool> =
+        stranger.all_routes("hidden:key").iter().map(|reply| shows_key(&reply.body)).collect();
+    assert_eq!(showing, [false, false, true, false, true, true], "a user with all rights sees the key");
+    for (rules, statuses) in [
+        ("-@all", [200, 403, 403, 200, 403, 403]),
+        ("~* -@all", [200, 403, 403, 200, 403, 403]),
+        ("+@all", [200, 200, 200, 200, 200, 403]),
+        ("+@all %W~*", [200, 200, 200, 200, 200, 403]),
+        ("+@all ~own:*", [200, 200, 200, 200, 200, 403]),
+    ] {
+        call(&mut root, &format!("ACL SETUSER ada reset on >lovelace {rules}"));
+        let responses = stranger.log_in("ada", "lovelace").all_routes("hidden:key");
+        assert_eq!(responses.iter().map(|response| response.status).collect::<Vec<_>>(), statuses, "{rules}");
+        responses
+            .iter()
+            .for_each(|response| assert!(!shows_key(&response.body), "{rules}: {}", response.body));
+        assert_eq!(responses[4].body.contains("own:key"), rules.contains("own"), "{rules}");
+        assert_eq!(responses[3].json()["users"].is_null(), rules.contains("-@all"), "{rules}");
+        let mut ada = cluster.connect(1);
+        call(&mut ada, "AUTH ada lovelace");
+        for subcommand in ["SLOW", "DOCTOR"] {
+            assert!(!shows_key(&format!("{:?}", ada.call(&["PONTOON", subcommand]))), "{rules}");
+        }
+    }
+    call(&mut root, "ACL SETUSER ada reset on >lovelace ~* +@all -getrange");
+    assert_eq!(
+        stranger.log_in("ada", "lovelace").post("/api/key", json!({ "key": "hidden:key" })).status,
+        403
+    );
+}
+
+#[test]
+fn the_pages_of_each_type_have_each_element_once() {
+    let cluster = patient_server(&[]);
+    let (mut client, browser) = (cluster.connect(1), Browser::of(&cluster, 1));
+    let script = "for n = 1, 600 do \
+        redis.call('RPUSH', 'list', n) redis.call('SADD', 'set', n) redis.call('HSET', 'hash', n, 'v') \
+        redis.call('ZADD', 'zset', n, n) redis.call('XADD', 'stream', n .. '-0', 'f', 'v') \
+        redis.call('SET', 'p*:' .. n, 'v', 'EX', 9999) end \
+        redis.call('SET', 'string', string.rep('€', 3000)) redis.call('SET', '\\255\\\\', '\\0<b>')";
+    assert_eq!(client.call(&["EVAL", script, "0"]), Value::Null);
+    for (key, column) in [("list", 1), ("set", 0), ("hash", 0), ("zset", 1), ("stream", 0)] {
+        let pages = browser.pages("/api/key", key, "rows");
+        let elements: Vec<String> = pages.iter().flatten().map(|row| row[column].to_string()).collect();
+        assert!(pages.len() > 1, "{key}");
+        assert_eq!((elements.len(), elements.iter().collect::<BTreeSet<_>>().len()), (600, 600), "{key}");
+    }
+    let pages = browser.pages("/api/key", "string", "rows");
+    assert_eq!(pages.iter().map(|rows| rows[0][1].as_str().unwrap()).collect::<String>(), "€".repeat(3000));
+    assert_eq!(browser.pages("/api/key", r"\xff\\", "rows"), [[json!([0, r"\x00<b>"])]]);
+
+    let keys = browser.pages("/api/keys", "p*:", "keys").concat();
+    assert_eq!(keys.iter().map(|row| row["key"].to_string()).collect::<BTreeSet<_>>().len(), 600);
+    assert!(
+        keys.iter()
+            .all(|row| row["type"] == "string" && row["size"] == 1 && row["ttl_ms"].as_i64() > Some(0))
+    );
+    assert!(browser.pages("/api/keys", "*", "keys").concat().is_empty(), "a prefix is no pattern");
+    assert_eq!(browser.post("/api/key", json!({ "key": "list", "database": 1 })).status, 404);
+
+    call(&mut client, "XGROUP CREATE stream workers 0");
+    call(&mut client, "XREADGROUP GROUP workers ada COUNT 2 STREAMS stream >");
+    let group = &browser.post("/api/key", json!({ "key": "stream" })).json()["groups"][0];
+    assert_eq!(
+        [&group["pending"], &group["lag"], &group["oldest_pending"][1][0]],
+        [&json!(2), &json!(598), &json!("2-0")]
+    );
+}
+
+#[test]
+fn the_cluster_page_has_settings_users_and_the_import() {
+    let cluster = patient_server(&[]);
+    let (mut client, browser) = (cluster.connect(1), Browser::of(&cluster, 1));
+    call(&mut client, "CONFIG SET key-bytes-max 1024");
+    call(&mut client, "ACL SETUSER ada on >lovelace ~a:*");
+    call(&mut client, "IMPORT BEGIN 0 first 10.0.0.9:6379");
+    let page =
+        eventually(|| Some(browser.get("/api/cluster").json()).filter(|page| !page["import"].is_null()));
+    let page = page.expect("the import is shown");
+    assert_eq!([&page["import"]["state"], &page["import"]["source"]], ["open", "10.0.0.9:6379"]);
+    assert_eq!([&page["settings"][0]["value"], &page["settings"][0]["default"]], ["1KiB", "64KiB"]);
+    let ada = json!({ "name": "ada", "is_on": true, "has_password": true, "rules": ["~a:*", "-@all"] });
+    assert_eq!(page["users"][0], ada, "no hash of a password is shown");
+}
+
+#[test]
+fn the_overview_shows_all_members_also_without_a_leader() {
+    let mut cluster = Cluster::start(3, &[]);
+    let browser = Browser::of(&cluster, 1);
+    let await_overview = |holds: &dyn Fn(&Json) -> bool| {
+        let overview = || browser.get("/api/overview").json();
+        eventually(|| Some(overview()).filter(holds)).unwrap_or_else(|| panic!("{}", overview()))
+    };
+    let overview = await_overview(&|overview| {
+        let mut members = overview["members"].as_array().unwrap().iter();
+        overview["health"].as_str().is_some_and(|health| health.starts_with("healthy"))
+            && members.all(|member| member["sample"]["version"] == env!("CARGO_PKG_VERSION"))
+    });
+    let after = overview["points"].as_array().unwrap().last().unwrap()["at_ms"].as_u64();
+    let later = browser.get(&format!("/api/overview?after={}", after.unwrap())).json();
+    assert!(later["points"].as_array().unwrap().iter().all(|point| point["at_ms"].as_u64() > after));
+    (2..=3).for_each(|id| cluster.kill(id));
+    let overview = await_overview(&|overview| overview["problems"].to_string().contains("no-leader"));
+    let members = overview["members"].as_array().unwrap();
+    assert_eq!(
+        members.iter().map(|member| member["is_up"] == true).collect::<Vec<_>>(),
+        [true, false, false]
+    );
+    assert_eq!(members[2]["sample"]["admin_address"], format!("127.0.0.1:{}", cluster.admin_port(3)));
+}
+
+#[test]
+fn with_a_certificate_the_console_speaks_tls() {
+    let folder = tempfile::tempdir().unwrap();
+    let [certificate, key] =
+        ["certificate.pem", "key.pem"].map(|name| folder.path().join(name).display().to_string());
+    let CertifiedKey { cert, signing_key } = generate_simple_self_signed(["localhost".to_string()]).unwrap();
+    fs::write(&certificate, cert.pem()).unwrap();
+    fs::write(&key, signing_key.serialize_pem()).unwrap();
+    let cluster = patient_server(&["--tls-cert-file", &certificate, "--tls-key-file", &key]);
+    let browser = Browser::of(&cluster, 1);
+    let config = tls::client_config(tls::authorities(cert.pem().as_bytes()).unwrap(), None).unwrap();
+    let connection = rustls::ClientConnection::new(config, "localhost".try_into().unwrap());
+    let stream = rustls::StreamOwned::new(connection.unwrap(), browser.socket());
+    let login = json!({ "user": "default", "password": "" });
+    let response = Response::of(stream, &browser.request("/api/login", Some(&login)));
+    assert!(response.header("set-cookie").ends_with("; Secure"), "{}", response.head);
+    assert_eq!(browser.get("/metrics").status, 200);
+}

@@ -1,0 +1,39 @@
+//! `pontoon doctor` and `pontoon slow`. A busy machine may have further problems, so these tests
+//! look only for the planted one.
+
+mod support;
+
+use std::process::Command;
+
+use support::{Cluster, eventually};
+
+/// Runs a command at one server, and returns its exit code and its output.
+fn pontoon(cluster: &Cluster, id: usize, command: &str) -> (Option<i32>, String) {
+    let mut pontoon = Command::new(env!("CARGO_BIN_EXE_pontoon"));
+    let output = pontoon.args([command, "--servers", &cluster.addresses()[id - 1]]).output().unwrap();
+    (output.status.code(), String::from_utf8(output.stdout).unwrap())
+}
+
+/// Writes at server `at`, until the command's output at server `asked` has a line with all parts.
+fn await_line(cluster: &Cluster, [at, asked]: [usize; 2], command: &str, parts: &[&str]) -> Option<i32> {
+    let found = eventually(|| {
+        cluster.connect(at).try_call(&["SET", &format!("cart:{at}"), "x"]);
+        let (code, text) = pontoon(cluster, asked, command);
+        text.lines().any(|line| parts.iter().all(|part| line.contains(part))).then_some(code)
+    });
+    found.unwrap_or_else(|| panic!("no {parts:?} in {:?}", pontoon(cluster, asked, command)))
+}
+
+#[test]
+fn slow_disks_are_named_with_their_servers() {
+    let mut cluster = Cluster::stopped(3, 3, &[]);
+    cluster.restart(1);
+    cluster.set_flags(&["--fault-fsync-delay-ms", "100"]);
+    (2..=3).for_each(|id| cluster.restart(id));
+    cluster.await_leader();
+    assert_eq!(await_line(&cluster, [1, 1], "doctor", &["Server 3 has a slow disk"]), Some(1));
+    await_line(&cluster, [1, 2], "status", &["Server 3 has a slow disk"]);
+    // Each majority has a slow disk. A server blames its own, or finds those of the others.
+    await_line(&cluster, [2, 1], "slow", &["SET cart:2 x: ", "ms fsync on server 2"]);
+    await_line(&cluster, [1, 3], "slow", &["SET cart:1 x: ", "ms fsync on server 2, 3"]);
+}

@@ -1,0 +1,201 @@
+//! The console: a web page that shows the cluster, and changes nothing.
+//!
+//! The page is in `console/assets`, and needs no build step. It gets its figures as JSON:
+//!
+//! | request | reply | right |
+//! | --- | --- | --- |
+//! | `POST /api/login`, `POST /api/logout` | a cookie | |
+//! | `GET /api/session` | the user and the cluster's name | |
+//! | `GET /api/overview?after=MS` | health, problems, members, samples | `pontoon\|doctor` |
+//! | `GET /api/slow` | the reply to `PONTOON SLOW` | `pontoon\|slow` |
+//! | `GET /api/cluster` | settings, users, an import | one for each part |
+//! | `POST /api/keys`, `POST /api/key` | a page of keys, or of a value | those of the commands |
+//!
+//! Keys travel in the body of a request, so that they appear in no log of a proxy. An error is
+//! `{"error": sentence}`. `access` decides who may ask.
+
+mod access;
+mod cluster;
+mod keys;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::{
+    Method, Request, Response, StatusCode,
+    body::Incoming,
+    header::{CONTENT_TYPE, HOST, HeaderValue, SET_COOKIE},
+};
+use pontoon_kv::acl::User;
+use serde::de::DeserializeOwned;
+use serde_json::{Value as Json, json};
+
+pub(super) use self::access::{Sessions, Visitor};
+use crate::client::{Service, check_rights, survey::slow};
+
+/// Maximum length of a request's body. An escaped key takes up to five times its length.
+const BODY_BYTES_MAX: usize = 512 << 10;
+
+const SCRIPT: &str = "text/javascript; charset=utf-8";
+/// Path, media type and contents of the page's files.
+const ASSETS: [(&str, &str, &str); 10] = [
+    ("/", "text/html; charset=utf-8", include_str!("console/assets/index.html")),
+    ("/style.css", "text/css; charset=utf-8", include_str!("console/assets/style.css")),
+    ("/icon.svg", "image/svg+xml", include_str!("console/assets/icon.svg")),
+    ("/main.js", SCRIPT, include_str!("console/assets/main.js")),
+    ("/view.js", SCRIPT, include_str!("console/assets/view.js")),
+    ("/chart.js", SCRIPT, include_str!("console/assets/chart.js")),
+    ("/overview.js", SCRIPT, include_str!("console/assets/overview.js")),
+    ("/slow.js", SCRIPT, include_str!("console/assets/slow.js")),
+    ("/keys.js", SCRIPT, include_str!("console/assets/keys.js")),
+    ("/cluster.js", SCRIPT, include_str!("console/assets/cluster.js")),
+];
+
+const HEADERS: [(&str, &str); 6] = [
+    (
+        "content-security-policy",
+        "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
+         require-trusted-types-for 'script'",
+    ),
+    ("x-content-type-options", "nosniff"),
+    ("referrer-policy", "no-referrer"),
+    ("cross-origin-resource-policy", "same-origin"),
+    ("x-frame-options", "DENY"),
+    ("cache-control", "no-store"),
+];
+
+/// A request that isn't answered, with a sentence for the user.
+#[derive(Debug, PartialEq, Eq)]
+struct Refusal(StatusCode, String);
+
+impl Refusal {
+    fn forbidden(reason: impl ToString) -> Refusal {
+        Refusal(StatusCode::FORBIDDEN, reason.to_string())
+    }
+}
+
+/// Whether the path belongs to the console.
+pub(super) fn has_path(path: &str) -> bool {
+    path.starts_with("/api/") || ASSETS.iter().any(|(own, ..)| *own == path)
+}
+
+/// Answers a request. `service` is `None` while the server is starting.
+pub(super) async fn respond(
+    request: Request<Incoming>,
+    visitor: Visitor,
+    service: Option<&Service>,
+    sessions: &Sessions,
+) -> Response<Full<Bytes>> {
+    let mut response =
+        route(request, visitor, service, sessions).await.unwrap_or_else(|Refusal(status, error)| {
+            let mut response = json_response(&json!({ "error": error }));
+            *response.status_mut() = status;
+            response
+        });
+    for (name, value) in HEADERS {
+        response.headers_mut().insert(name, HeaderValue::from_static(value));
+    }
+    response
+}
+
+async fn route(
+    request: Request<Incoming>,
+    visitor: Visitor,
+    service: Option<&Service>,
+    sessions: &Sessions,
+) -> Result<Response<Full<Bytes>>, Refusal> {
+    let starting = || Refusal(StatusCode::SERVICE_UNAVAILABLE, "This server is starting.".into());
+    let service = service.ok_or_else(starting)?;
+    let (head, body) = request.into_parts();
+    access::check_host(head.headers.get(HOST), &service.settings)?;
+    let (path, is_get) = (head.uri.path(), matches!(head.method, Method::GET | Method::HEAD));
+    if let Some((_, media_type, text)) = ASSETS.iter().find(|(own, ..)| *own == path && is_get) {
+        return Ok(response(media_type, Bytes::from_static(text.as_bytes())));
+    }
+    // Until clients may connect, the server may not know the cluster's passwords.
+    if !service.core.status().accepts_clients {
+        return Err(starting());
+    }
+    visitor.check_connection(service)?;
+    // A page of another origin can't send this type without a permission, which it never gets.
+    let is_json = head.headers.get(CONTENT_TYPE).is_some_and(|media_type| media_type == "application/json");
+    let is_post = head.method == Method::POST && is_json;
+    let user = || sessions.user(&head.headers, visitor, service);
+    let reply = match path {
+        "/api/login" if is_post => {
+            return Ok(with_cookie(sessions.log_in(parse(body).await?, visitor, service).await?));
+        }
+        "/api/logout" if is_post => return Ok(with_cookie(sessions.log_out(&head.headers, visitor))),
+        "/api/session" if is_get => {
+            cluster::session(service, &*user()?, sessions.has(&head.headers, visitor))
+        }
+        "/api/overview" if is_get => {
+            require(&*user()?, &["pontoon", "doctor"])?;
+            let after_ms = head.uri.query().and_then(|query| query.strip_prefix("after=")?.parse().ok());
+            cluster::overview(service, after_ms)
+        }
+        "/api/slow" if is_get => {
+            let user = user()?;
+            require(&user, &["pontoon", "slow"])?;
+            json!(slow::of_cluster(service, &user).await)
+        }
+        "/api/cluster" if is_get => cluster::configuration(service, &*user()?).await,
+        "/api/keys" | "/api/key" if is_post => {
+            let before = user()?;
+            let browser = keys::Browser::new(&service.core, &before, parse(body).await?)?;
+            let page = if path == "/api/keys" { browser.list().await } else { browser.value().await }?;
+            // After a read, this server knows all changes of the users that were made before it.
+            if user()? != before {
+                return Err(Refusal::forbidden("Your rights have just changed. Try again."));
+            }
+            page
+        }
+        _ => return Err(Refusal(StatusCode::NOT_FOUND, "The console has no such request.".into())),
+    };
+    Ok(json_response(&reply))
+}
+
+/// Refuses a user who may not run this command of the server.
+fn require(user: &User, words: &[&'static str]) -> Result<(), Refusal> {
+    let words: Vec<Bytes> = words.iter().map(|word| Bytes::from_static(word.as_bytes())).collect();
+    check_rights(user, &words).map_err(Refusal::forbidden)
+}
+
+async fn parse<T: DeserializeOwned>(body: Incoming) -> Result<T, Refusal> {
+    let body = Limited::new(body, BODY_BYTES_MAX).collect().await;
+    let body = body.map_err(|_| Refusal(StatusCode::PAYLOAD_TOO_LARGE, "The request is too long.".into()))?;
+    // The parser's error may quote a password.
+    let malformed = |_| Refusal(StatusCode::BAD_REQUEST, "The request is malformed.".into());
+    serde_json::from_slice(&body.to_bytes()).map_err(malformed)
+}
+
+fn with_cookie(cookie: HeaderValue) -> Response<Full<Bytes>> {
+    let mut response = json_response(&json!({}));
+    response.headers_mut().insert(SET_COOKIE, cookie);
+    response
+}
+
+fn json_response(json: &Json) -> Response<Full<Bytes>> {
+    response("application/json", json.to_string().into())
+}
+
+fn response(media_type: &'static str, body: Bytes) -> Response<Full<Bytes>> {
+    let mut response = Response::new(Full::new(body));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(media_type));
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_page_is_small_and_never_parses_text_as_markup() {
+        assert!(ASSETS.iter().map(|(.., text)| text.len()).sum::<usize>() < 100_000);
+        for (path, _, text) in ASSETS {
+            assert!(
+                !["innerHTML", "outerHTML", "insertAdjacentHTML"].iter().any(|way| text.contains(way)),
+                "{path}"
+            );
+        }
+    }
+}

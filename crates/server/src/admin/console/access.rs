@@ -1,0 +1,290 @@
+//! Decides who may use the console, and as which user.
+
+use std::{
+    collections::VecDeque,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use hyper::{
+    HeaderMap, StatusCode,
+    header::{COOKIE, HeaderValue},
+};
+use parking_lot::Mutex;
+use pontoon_kv::acl::{PasswordHash, User, UserId, hash_password};
+use serde::Deserialize;
+
+use super::Refusal;
+use crate::{
+    Settings,
+    client::Service,
+    net::{log_throttle::LogThrottle, tls::is_local},
+};
+
+const SESSION_TIME: Duration = Duration::from_secs(12 * 3600);
+/// Maximum number of sessions. Beyond that, a login ends the oldest session.
+const SESSIONS_MAX: usize = 1024;
+/// Pause before a login is refused, as on the port for clients.
+const WRONG_PASSWORD_PAUSE: Duration = Duration::from_millis(500);
+
+/// The connection of a browser.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Visitor {
+    pub(crate) address: SocketAddr,
+    /// The address of the admin port.
+    pub(crate) own: SocketAddr,
+    pub(crate) has_tls: bool,
+}
+
+impl Visitor {
+    /// Refuses a connection that may not carry passwords and data.
+    pub(super) fn check_connection(&self, service: &Service) -> Result<(), Refusal> {
+        self.check_transport(&service.settings, service.users().default_user().is_open())
+    }
+
+    fn check_transport(&self, settings: &Settings, is_open: bool) -> Result<(), Refusal> {
+        let is_allowed = settings.admin_login_without_tls || settings.insecure && is_open;
+        match () {
+            () if self.has_tls => Ok(()),
+            () if needs_certificate(settings) => Err(Refusal::forbidden(
+                "This server needs a client certificate. Open the console with https://.",
+            )),
+            () if is_allowed || is_local(self.address, self.own) => Ok(()),
+            () if settings.tls.is_some() => Err(Refusal::forbidden("Open the console with https://.")),
+            () => Err(Refusal::forbidden(
+                "Without TLS, your password and your data would cross the network unencrypted. Use a tunnel \
+                 (ssh -L), or start the server with --tls-cert-file or --admin-login-without-tls.",
+            )),
+        }
+    }
+
+    /// Whether the visitor may act as a user that has no password. The port for clients may be on
+    /// loopback while the admin port isn't, so the server's start doesn't ensure this.
+    fn needs_no_password(&self, settings: &Settings) -> bool {
+        is_local(self.address, self.own) || settings.insecure || needs_certificate(settings)
+    }
+
+    /// Browsers send a host's cookies to all its ports, so each port has its own name.
+    fn cookie_name(&self) -> String {
+        format!("pontoon-{}", self.own.port())
+    }
+
+    fn cookie(&self, token: &str, time: Duration) -> HeaderValue {
+        let (name, seconds, secure) =
+            (self.cookie_name(), time.as_secs(), if self.has_tls { "; Secure" } else { "" });
+        let cookie =
+            format!("{name}={token}; Max-Age={seconds}; Path=/api; HttpOnly; SameSite=Strict{secure}");
+        cookie.try_into().expect("the text is ASCII")
+    }
+
+    /// The hash of the token in the request's cookie.
+    fn token(&self, headers: &HeaderMap) -> Option<PasswordHash> {
+        let cookies = headers.get_all(COOKIE).iter().filter_map(|header| header.to_str().ok());
+        let mut cookies =
+            cookies.flat_map(|header| header.split(';')).filter_map(|pair| pair.trim().split_once('='));
+        cookies
+            .find(|(name, _)| *name == self.cookie_name())
+            .map(|(_, token)| hash_password(token.as_bytes()))
+    }
+}
+
+fn needs_certificate(settings: &Settings) -> bool {
+    settings.tls.as_ref().is_some_and(|files| files.client_authorities.is_some())
+}
+
+/// Refuses a host name that the operator hasn't configured. Otherwise any web site could point its
+/// own name at this server, and read the console through a visitor's browser (DNS rebinding).
+pub(super) fn check_host(header: Option<&HeaderValue>, settings: &Settings) -> Result<(), Refusal> {
+    let host = host_of(header.and_then(|header| header.to_str().ok()).unwrap_or_default());
+    let own = [&settings.admin_listen, &settings.advertise].into_iter().flatten();
+    let own = own.chain(settings.cluster.founders.get(&settings.node));
+    let mut names = own.chain(&settings.admin_names).map(|name| host_of(name)).chain(["localhost"]);
+    if host.parse::<IpAddr>().is_ok() || names.any(|name| !name.is_empty() && name.eq_ignore_ascii_case(host))
+    {
+        return Ok(());
+    }
+    let text = "This server doesn't know the name in your address. Use its IP address, or add the name to --admin-names.";
+    Err(Refusal(StatusCode::MISDIRECTED_REQUEST, text.into()))
+}
+
+/// Removes the port, and the brackets of an IPv6 address.
+fn host_of(address: &str) -> &str {
+    let is_port = |(_, port): &(&str, &str)| port.bytes().all(|digit| digit.is_ascii_digit());
+    let host = address.rsplit_once(':').filter(is_port).map_or(address, |(host, _)| host);
+    host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host)
+}
+
+#[derive(Deserialize)]
+pub(super) struct Login {
+    user: String,
+    password: String,
+}
+
+/// The logins at this server. A restart ends them.
+#[derive(Default)]
+pub(crate) struct Sessions {
+    oldest_first: Mutex<VecDeque<Session>>,
+    throttle: LogThrottle,
+}
+
+struct Session {
+    /// The hash of the cookie's token. Comparing hashes takes no time that reveals the token.
+    token: PasswordHash,
+    user: UserId,
+    /// The session ends when its user no longer has this password.
+    password: PasswordHash,
+    ends: Instant,
+}
+
+impl Sessions {
+    /// Checks a name and a password, and returns the cookie of a new session.
+    pub(super) async fn log_in(
+        &self,
+        login: Login,
+        visitor: Visitor,
+        service: &Service,
+    ) -> Result<HeaderValue, Refusal> {
+        let (users, password) = (service.users(), hash_password(login.password.as_bytes()));
+        let user = users.get(login.user.as_bytes());
+        let Some(user) = user.filter(|user| accepts(user, &password, visitor, &service.settings)) else {
+            let (user, address) = (login.user.chars().take(256).collect::<String>(), visitor.address);
+            if self.throttle.allows(&format!("{user} {}", address.ip())) {
+                tracing::warn!(target: "audit", ?user, %address, outcome = "refused", "console login");
+            }
+            tokio::time::sleep(WRONG_PASSWORD_PAUSE).await;
+            return Err(Refusal(
+                StatusCode::UNAUTHORIZED,
+                "Wrong name or password, or the user is disabled.".into(),
+            ));
+        };
+        let mut random = [0; 16];
+        getrandom::fill(&mut random)
+            .map_err(|error| Refusal(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
+        let token = format!("{:032x}", u128::from_le_bytes(random));
+        let ends = Instant::now() + SESSION_TIME;
+        self.add(Session { token: hash_password(token.as_bytes()), user: user.id(), password, ends });
+        Ok(visitor.cookie(&token, SESSION_TIME))
+    }
+
+    /// Ends the request's session, and returns a cookie that deletes the browser's.
+    pub(super) fn log_out(&self, headers: &HeaderMap, visitor: Visitor) -> HeaderValue {
+        let token = visitor.token(headers);
+        self.oldest_first.lock().retain(|session| Some(session.token) != token);
+        visitor.cookie("", Duration::ZERO)
+    }
+
+    /// Whether the request belongs to a session.
+    pub(super) fn has(&self, headers: &HeaderMap, visitor: Visitor) -> bool {
+        self.find(visitor.token(headers), Instant::now()).is_some()
+    }
+
+    /// The request's user, with the user's current rights.
+    pub(super) fn user(
+        &self,
+        headers: &HeaderMap,
+        visitor: Visitor,
+        service: &Service,
+    ) -> Result<Arc<User>, Refusal> {
+        let (users, settings) = (service.users(), &service.settings);
+        let logged_in = self.find(visitor.token(headers), Instant::now()).and_then(|(id, password)| {
+            users.get(&id.name).filter(|user| user.id() == id && accepts(user, &password, visitor, settings))
+        });
+        let default =
+            Some(users.default_user()).filter(|user| user.is_open() && visitor.needs_no_password(settings));
+        logged_in.or(default).cloned().ok_or_else(|| Refusal(StatusCode::UNAUTHORIZED, "Log in.".into()))
+    }
+
+    fn add(&self, session: Session) {
+        let mut sessions = self.oldest_first.lock();
+        if sessions.len() == SESSIONS_MAX {
+            sessions.pop_front();
+        }
+        sessions.push_back(session);
+    }
+
+    fn find(&self, token: Option<PasswordHash>, now: Instant) -> Option<(UserId, PasswordHash)> {
+        let sessions = self.oldest_first.lock();
+        let session = sessions.iter().find(|session| Some(session.token) == token && now < session.ends)?;
+        Some((session.user.clone(), session.password))
+    }
+}
+
+fn accepts(user: &User, password: &PasswordHash, visitor: Visitor, settings: &Settings) -> bool {
+    user.accepts(password) && (!user.needs_no_password() || visitor.needs_no_password(settings))
+}
+
+#[cfg(test)]
+mod tests {
+    use pontoon_kv::{NodeId, acl::Users};
+
+    use super::*;
+    use crate::TlsFiles;
+
+    fn settings() -> Settings {
+        Settings::new(NodeId(1), "unused".into())
+    }
+
+    fn visitor(ip: [u8; 4]) -> Visitor {
+        Visitor { address: (ip, 5).into(), own: ([10, 0, 0, 1], 9001).into(), has_tls: false }
+    }
+
+    #[test]
+    fn only_addresses_and_configured_names_are_hosts() {
+        let settings = Settings { admin_names: vec!["db.example".into()], ..settings() };
+        let is_known = |host| check_host(Some(&HeaderValue::from_static(host)), &settings).is_ok();
+        for host in ["10.0.0.1:9001", "10.0.0.1", "[::1]:9001", "[::1]", "localhost:1", "DB.example:9001"] {
+            assert!(is_known(host), "{host}");
+        }
+        for host in
+            ["", "other.example", "10.0.0.1.other.example:1", "localhost.other.example", "db.example:x"]
+        {
+            assert!(!is_known(host), "{host}");
+        }
+        assert!(check_host(None, &settings).is_err());
+    }
+
+    #[test]
+    fn other_machines_need_tls_unless_the_operator_allows_it() {
+        let (local, remote) = (visitor([127, 0, 0, 1]), visitor([10, 0, 0, 9]));
+        let visitors = [local, remote, Visitor { has_tls: true, ..remote }];
+        let admitted =
+            |settings: Settings| visitors.map(|visitor| visitor.check_transport(&settings, false).is_ok());
+        assert_eq!(admitted(settings()), [true, false, true]);
+        assert_eq!(admitted(Settings { insecure: true, ..settings() }), [true, false, true]);
+        let allowing = Settings { admin_login_without_tls: true, ..settings() };
+        assert_eq!(admitted(allowing.clone()), [true; 3]);
+        let files =
+            TlsFiles { certificate: "c".into(), key: "k".into(), client_authorities: Some("a".into()) };
+        assert_eq!(admitted(Settings { tls: Some(files), ..allowing }), [false, false, true]);
+    }
+
+    #[test]
+    fn no_other_machine_logs_in_as_a_user_without_a_password() {
+        let (users, any) = (Users::default(), hash_password(b"any"));
+        let logs_in = |ip, settings| accepts(users.default_user(), &any, visitor(ip), &settings);
+        assert!(logs_in([127, 0, 0, 1], settings()));
+        assert!(!logs_in([10, 0, 0, 9], Settings { admin_login_without_tls: true, ..settings() }));
+        assert!(logs_in([10, 0, 0, 9], Settings { insecure: true, ..settings() }));
+    }
+
+    #[test]
+    fn sessions_are_bounded_in_number_and_time() {
+        let (sessions, now) = (Sessions::default(), Instant::now());
+        let token = |number: usize| hash_password(&number.to_le_bytes());
+        for number in 0..=SESSIONS_MAX {
+            let user = Users::default().default_user().id();
+            sessions.add(Session {
+                token: token(number),
+                user,
+                password: token(0),
+                ends: now + SESSION_TIME,
+            });
+        }
+        let is_valid = |number, time| sessions.find(Some(token(number)), time).is_some();
+        assert_eq!(
+            [is_valid(0, now), is_valid(1, now), is_valid(1, now + SESSION_TIME)],
+            [false, true, false]
+        );
+    }
+}

@@ -1,0 +1,62 @@
+// The fourth page: members, backups, settings and users.
+
+import { role, serverName } from "./overview.js";
+import { bytes, command, count, empty, h, notice, section, span, table } from "./view.js";
+
+/** The step of a change of the members, by the member's role. */
+const STEPS = {
+  joining: "is joining: it receives a copy of the data.",
+  learner: "is a learner: it keeps a copy, and gets a vote when the cluster needs one.",
+  leaving: "is leaving: it hands its vote over, and is then removed.",
+};
+
+export function clusterPage({ session, overview, cluster }) {
+  return [
+    h("h1", `Cluster ${session.cluster}`),
+    h("div", ["open", "cutover"].includes(cluster?.import?.state) && openImport(cluster.import)),
+    h("div", overview && [members(overview, session), backup(overview)]),
+    cluster && [settings(cluster.settings), users(cluster.users)],
+  ];
+}
+
+/** A link to another server's console, or null if that has none. */
+export function consoleLink({ sample }, text) {
+  return sample?.admin_address ? h("a", { href: `${location.protocol}//${sample.admin_address}/` }, text ?? sample.admin_address) : null;
+}
+
+function members({ members, feature_level }, session) {
+  const row = member => [
+    serverName(member), role(member), member.peer_address, member.id === session.server ? "this page" : consoleLink(member) ?? "none",
+    member.sample?.disk_size_bytes ? bytes(member.sample.disk_free_bytes) : "–", member.sample?.version ?? "–",
+  ];
+  const columns = [["Server"], ["Role"], ["Address for members", "wide"], ["Console", "medium"], ["Free space", "number.wide"], ["Version", "number"]];
+  const changing = members.filter(member => STEPS[member.role]);
+  return section("Members", `feature level ${feature_level}`, table(columns, members.map(row)),
+    changing.map(member => notice("past", `Server ${member.id} ${STEPS[member.role]}`)));
+}
+
+function openImport({ state, source, offset }) {
+  const step = state === "cutover" ? "is in its cutover" : offset ? `follows its source, at offset ${count(offset)}` : "copies the data";
+  return section("Import", null, notice("past", "The import from ", h("code", source), ` ${step}. Until it ends, clients can only read.`));
+}
+
+const backup = ({ backup_age_s }) =>
+  section("Backup", null, h("div.backup",
+    h("p", backup_age_s === null ? "The cluster has never had a backup." : `The last backup was made ${span(backup_age_s)} ago.`),
+    command("pontoon backup pontoon.backup")));
+
+function settings(all) {
+  const row = setting => [
+    [h("code", setting.name), h("span.cause", setting.help.split("`").map((text, at) => (at % 2 ? h("code", text) : text)))],
+    h(setting.value === setting.default ? "span" : "b.changed", setting.value || "none"), setting.default || "none",
+  ];
+  return section("Settings", all && ["change them with ", h("code", "pontoon config NAME VALUE")],
+    all ? h("div.settings", table([["Setting", "rest"], ["Value", "number"], ["Default", "number.quiet"]], all.map(row))) : empty("You need the right to CONFIG GET."));
+}
+
+function users(all) {
+  const login = user => (!user.is_on ? "disabled" : user.has_password ? "password" : "no password");
+  const row = user => [user.name, login(user), user.rules.join(" ")];
+  return section("Users", all && ["change them with ", h("code", "ACL SETUSER")],
+    all ? table([["User", "data.id"], ["Login", "id"], ["Rights", "data.rest"]], all.map(row)) : empty("You need the right to ACL LIST."));
+}

@@ -1,0 +1,63 @@
+// The second page: which requests are slow, and why?
+
+import { bar, command, count, empty, h, legend, micros, notice, problemList, section, span, table } from "./view.js";
+
+/** The stages of a request in their order, with their labels. */
+const STAGES = {
+  queue: "queue", election: "no leader", fsync: "own fsync", replication: "other servers",
+  apply: "apply", execution: "execution", processor: "processor",
+};
+
+export function slowPage({ overview, slow, errors }) {
+  return [
+    h("h1", "Problems and slow requests"),
+    overview && doctor(overview),
+    overview && typicalWrite(overview.points),
+    slow ? [requests(slow), commands(slow.commands)] : errors.slow && notice("warning", errors.slow.message),
+  ];
+}
+
+const doctor = ({ problems }) =>
+  section("Doctor", "the last 15 minutes",
+    problems.length ? problemList(problems) : notice("good", "No problems with disks, links, memory, processors or clocks."));
+
+function typicalWrite(points) {
+  const entries = points.slice(-60).map(point => point.entry_us).filter(Boolean);
+  const median = at => entries.map(entry => entry[at]).sort((one, two) => one - two)[entries.length >> 1];
+  const parts = ["fsync", "replication", "apply"].map((stage, at) => [stage, median(at)]);
+  return section("Stages of a write", "on the leader, median of the last minute", entries.length
+    ? h("div.stages", bar(parts), legend(parts.map(([stage, us]) => [stage, STAGES[stage], micros(us)])))
+    : empty("There were no writes in the last minute."));
+}
+
+function requests({ requests, silent }) {
+  const stages = Object.keys(STAGES).filter(stage => requests.some(request => request.stages_us[stage]));
+  const row = request => [
+    micros(request.time_us),
+    [h("code.request", h("b", request.command), ` ${request.arguments?.join(" ") ?? ""}`),
+      h("span.cause", `${micros(request.cause_us)} ${request.cause}`)],
+    bar(stages.map(stage => [stage, request.stages_us[stage] ?? 0])),
+    `${request.server}`,
+    `${span(request.age_ms / 1000)} ago`,
+  ];
+  const columns = [["Time", "number.first"], ["Request and cause", "rest"], ["Stages", "graph.medium"], ["Server", "number.wide"], ["When", "number.medium"]];
+  return h("section",
+    h("div.heading", h("h2", "Slow requests"), h("p", "of all servers, the newest first"), h("div.medium", legend(stages.map(stage => [stage, STAGES[stage]])))),
+    h("div", silent.length > 0 && notice("warning", `Server ${silent.join(", ")} didn't answer, so some requests may be missing.`),
+      requests.some(request => !request.arguments) && empty("Only a user who may read all keys sees the arguments.")),
+    requests.length
+      ? h("div.scrolls", { tabindex: 0, role: "group", "aria-label": "Slow requests" }, table(columns, requests.map(row)))
+      : [empty("No request was slow. This command lowers a server's threshold to 2 ms:"), command("redis-cli CONFIG SET slowlog-log-slower-than 2000")]);
+}
+
+function commands(all) {
+  const sorted = Object.entries(all).sort(([, one], [, two]) => two[1] - one[1]);
+  const total = sorted.reduce((sum, [, [, us]]) => sum + us, 0);
+  const row = ([name, [calls, us]]) => [
+    h("code", h("b", name.toUpperCase().replace("|", " "))), count(calls), micros(us / calls),
+    `${Math.round((100 * us) / total)}%`, bar([["writes", us]], total),
+  ];
+  const columns = [["Command"], ["Calls", "number"], ["Mean", "number"], ["Share", "number"], ["Share of all time", "graph.medium"]];
+  return section("Commands that take the most time", "since the servers started",
+    sorted.length ? table(columns, sorted.slice(0, 10).map(row)) : empty("There were no requests yet."));
+}

@@ -1,0 +1,131 @@
+// Elements, numbers and requests, for all pages. Text from the cluster only ever becomes a text node.
+
+const SVG_TAGS = new Set(["svg", "g", "path", "rect", "line", "circle", "text"]);
+const HANDLERS = ["onclick", "onsubmit", "onchange", "onkeydown", "onpointermove", "onpointerleave", "onblur"];
+
+/** Creates an element: h("td.number.wide", { title }, ...children). Children that are false or null are left out. */
+export function h(selector, ...children) {
+  const [tag, ...classes] = selector.split(".");
+  const element = SVG_TAGS.has(tag) ? document.createElementNS("http://www.w3.org/2000/svg", tag) : document.createElement(tag);
+  if (classes.length) element.classList.add(...classes.filter(Boolean));
+  const attributes = children[0]?.constructor === Object ? children.shift() : {};
+  for (const [name, value] of Object.entries(attributes)) {
+    if (HANDLERS.includes(name)) element[name] = value;
+    else if (value !== false && value != null) element.setAttribute(name, value);
+  }
+  element.append(...present(children));
+  return element;
+}
+
+const present = children => children.flat(Infinity).filter(child => child !== false && child != null);
+
+/** Gives an element these children. Reuses its nodes, so that focus, selection and typed text survive. */
+export function patch(parent, ...children) {
+  const wanted = present(children);
+  wanted.forEach((node, at) => {
+    const old = parent.childNodes[at];
+    if (!old) parent.append(node);
+    else if (old.nodeName !== node.nodeName) old.replaceWith(node);
+    else if (old.nodeType === Node.TEXT_NODE) old.data !== node.data && (old.data = node.data);
+    else {
+      for (const name of old.getAttributeNames()) if (!node.hasAttribute(name)) old.removeAttribute(name);
+      for (const { name, value } of node.attributes) if (old.getAttribute(name) !== value) old.setAttribute(name, value);
+      for (const name of HANDLERS) old[name] = node[name];
+      patch(old, [...node.childNodes]);
+    }
+  });
+  while (parent.childNodes.length > wanted.length) parent.lastChild.remove();
+}
+
+/** Asks the page to draw itself again. */
+export const redraw = () => dispatchEvent(new Event("redraw"));
+
+/** Returns the server's JSON. An error has the HTTP status, which is 0 if the server doesn't answer. */
+export async function api(path, body) {
+  const post = body && { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) };
+  let response, json;
+  try {
+    response = await fetch(`api/${path}`, { ...post, signal: AbortSignal.timeout(body ? 10_000 : 4_000) });
+    json = await response.json();
+  } catch {
+    throw Object.assign(new Error("This server doesn't answer."), { status: 0 });
+  }
+  if (response.ok) return json;
+  if (response.status === 401 && path !== "login") dispatchEvent(new Event("loggedout"));
+  throw Object.assign(new Error(json.error), { status: response.status });
+}
+
+export const count = number => Math.round(number).toLocaleString("en-US");
+export const plural = (number, noun, nouns = `${noun}s`) => `${count(number)} ${number === 1 ? noun : nouns}`;
+const rounded = number => (number < 9.95 ? number.toFixed(1) : count(number));
+
+export function micros(us) {
+  if (us < 95) return `${Math.round(us)} µs`;
+  return us < 999_500 ? `${rounded(us / 1e3)} ms` : `${rounded(us / 1e6)} s`;
+}
+
+export function span(seconds) {
+  const [length, unit] = [[86_400, "d"], [3_600, "h"], [60, "min"]].find(([length]) => seconds >= 2 * length) ?? [1, "s"];
+  return `${count(seconds / length)} ${unit}`;
+}
+
+export function bytes(number) {
+  const power = Math.min(4, Math.floor(Math.log2(Math.max(number, 1)) / 10));
+  return power ? `${rounded(number / 1024 ** power)} ${"KMGT"[power - 1]}iB` : `${number} B`;
+}
+
+export const clock = (unixMs, hasSeconds = true) => new Date(unixMs).toTimeString().slice(0, hasSeconds ? 8 : 5);
+
+const SHAPES = {
+  good: ["M8 0a8 8 0 1 0 0 16A8 8 0 0 0 8 0", "M4.6 8.3l2.3 2.3 4.5-5"],
+  warning: ["M6.7 1.3a1.5 1.5 0 0 1 2.6 0l6.5 11.9a1.5 1.5 0 0 1-1.3 2.2h-13a1.5 1.5 0 0 1-1.3-2.2z", "M8 5.5v4M8 12.4v0"],
+  bad: ["M4.7 0h6.6L16 4.7v6.6L11.3 16H4.7L0 11.3V4.7z", "M5.4 5.4l5.2 5.2m0-5.2l-5.2 5.2"],
+  past: ["M8 0a8 8 0 1 0 0 16A8 8 0 0 0 8 0", "M8 4v4.3l2.6 1.6"],
+};
+
+/** A state has its own shape, so that nobody depends on its color. */
+export const sign = state =>
+  h(`svg.sign.${state}`, { viewBox: "0 0 16 16", "aria-hidden": "true" }, SHAPES[state].map(d => h("path", { d })));
+
+export const section = (title, note, ...children) =>
+  h("section", h("div.heading", h("h2", title), note && h("p", note)), children);
+
+export const notice = (state, ...text) => h("p.notice", { role: state === "bad" && "alert" }, sign(state), h("span", text));
+export const empty = text => h("p.empty", text);
+
+/** `columns` are pairs of a title and classes. A row has the contents of its cells. */
+export function table(columns, rows) {
+  const cells = (tag, row) => h("tr", row.map((cell, at) => h(`${tag}.${columns[at][1] ?? ""}`, [cell])));
+  return h("table", h("thead", cells("th", columns.map(([title]) => title))), h("tbody", rows.map(row => cells("td", row))));
+}
+
+/** A horizontal bar from pairs of a class and a size. `whole` is the size that fills it. */
+export function bar(parts, whole = parts.reduce((sum, [, size]) => sum + size, 0)) {
+  let x = 0;
+  const rectangles = parts.map(([name, size]) => {
+    const width = (100 * size) / (whole || 1);
+    x += width;
+    return h(`rect.${name}`, { x: `${x - width}%`, width: `${width}%`, height: "100%" });
+  });
+  return h("svg.bar", { "aria-hidden": "true" }, rectangles);
+}
+
+export const legend = items =>
+  h("ul.legend", items.map(([name, label, value]) => h("li", h(`i.${name}`), label, value && h("b", value))));
+
+let copied;
+
+/** A command for the operator's terminal. The console itself changes nothing. */
+export function command(text) {
+  async function onclick({ currentTarget }) {
+    // Without TLS, browsers offer no clipboard. The selection still helps.
+    getSelection().selectAllChildren(currentTarget.previousSibling);
+    await navigator.clipboard?.writeText(text).then(() => (copied = text), () => {});
+    redraw();
+  }
+  return h("div.command", h("code", text), h("button", { onclick, "aria-label": `Copy ${text}` }, copied === text ? "Copied" : "Copy"));
+}
+
+export const problemList = problems =>
+  h("ul.problems", problems.map(({ is_past, cause, sentence, command: text }) =>
+    h("li", sign(is_past ? "past" : cause === "no-leader" ? "bad" : "warning"), h("p", sentence), command(text))));

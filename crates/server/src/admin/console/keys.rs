@@ -1,0 +1,288 @@
+//! The key browser: pages of keys and of values, read with the rights of the console's user.
+
+use bytes::Bytes;
+use hyper::StatusCode;
+use pontoon_connection::reply;
+use pontoon_kv::{Command, Database, acl::User, glob::matches, registry};
+use pontoon_replica::Answer;
+use pontoon_wire::resp::Value;
+use serde::Deserialize;
+use serde_json::{Value as Json, json};
+
+use super::Refusal;
+use crate::{
+    client::rights,
+    core::CoreHandle,
+    net::text::{escape, unescape},
+};
+
+/// Number of keys or elements on a page. A scan may return a few more.
+const PAGE_LEN: usize = 100;
+/// A search for a rare prefix returns after this many `SCAN`s, each of at most this many keys.
+const SCANS_MAX: usize = 20;
+const SCAN_COUNT_MAX: usize = 1_000;
+/// Length of a page of a string. Longer elements of other types are cut to this length.
+const TEXT_BYTES_MAX: usize = 4_096;
+
+/// The body of a request. Texts are [escaped](escape).
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Query {
+    database: u8,
+    /// The key, or the prefix of the keys to list.
+    key: String,
+    /// The `next` of the previous page. `None` for the first page.
+    cursor: Option<String>,
+}
+
+pub(super) struct Browser<'a> {
+    core: &'a CoreHandle,
+    user: &'a User,
+    database: Database,
+    key: Bytes,
+    cursor: Option<String>,
+}
+
+impl<'a> Browser<'a> {
+    pub(super) fn new(core: &'a CoreHandle, user: &'a User, query: Query) -> Result<Browser<'a>, Refusal> {
+        let database = Database::new(query.database).ok_or_else(|| malformed("There's no such database."))?;
+        Ok(Browser { core, user, database, key: unescape(&query.key).into(), cursor: query.cursor })
+    }
+
+    /// Returns the next keys that have the prefix, and that the user may read.
+    pub(super) async fn list(&self) -> Result<Json, Refusal> {
+        let literal = self.key.iter().flat_map(|byte| [b'\\', *byte]);
+        let pattern: Bytes = literal.chain([b'*']).collect();
+        let readable = rights::readable_patterns(self.user);
+        let mut cursor = self.cursor.clone().unwrap_or_else(|| "0".into());
+        let (mut keys, mut scanned) = (Vec::new(), 0);
+        for _ in 0..SCANS_MAX {
+            // The more keys were skipped so far, the more are needed to fill the page.
+            let count = ((PAGE_LEN - keys.len()) * (scanned + 1) / (keys.len() + 1)).min(SCAN_COUNT_MAX);
+            let words =
+                [cursor.into(), "MATCH".into(), pattern.clone(), "COUNT".into(), count.to_string().into()];
+            let (next, found) = split_scan(self.read(self.command("scan", &words)?).await?);
+            let found =
+                found.into_iter().filter_map(|key| if let Value::Bulk(key) = key { Some(key) } else { None });
+            keys.extend(found.filter(|key| readable.iter().any(|pattern| matches(pattern, key))));
+            (cursor, scanned) = (next, scanned + count);
+            if cursor == "0" || keys.len() >= PAGE_LEN {
+                break;
+            }
+        }
+        keys.sort();
+        let types = self.read_each(keys.iter().map(|key| ("type", key))).await?;
+        let lifetimes = self.read_each(keys.iter().map(|key| ("pttl", key))).await?;
+        let sizes = self.read_each(types.iter().map(size_command).zip(&keys)).await?;
+        let row = |(at, key): (usize, &Bytes)| json!({ "key": escape(key), "type": types[at], "ttl_ms": lifetimes[at], "size": sizes[at] });
+        let rows: Json = keys.iter().enumerate().map(row).collect();
+        Ok(json!({ "keys": rows, "next": (cursor != "0").then_some(cursor) }))
+    }
+
+    /// Returns a page of the key's value, as `rows` of texts.
+    pub(super) async fn value(&self) -> Result<Json, Refusal> {
+        if !rights::readable_patterns(self.user).iter().any(|pattern| matches(pattern, &self.key)) {
+            return Err(Refusal::forbidden("You may not read this key."));
+        }
+        let kind = to_json(self.on_key("type", &[]).await?);
+        let [ttl_ms, size] = ["pttl", size_command(&kind)].map(|name| (name, &self.key));
+        let figures = self.read_each([ttl_ms, size].into_iter()).await?;
+        let (rows, next) = match kind.as_str().unwrap_or_default() {
+            "string" => self.string().await?,
+            "list" => self.range("lrange", &[]).await?,
+            "zset" => self.range("zrange", &["WITHSCORES"]).await?,
+            "hash" => self.scan("hscan", 2).await?,
+            "set" => self.scan("sscan", 1).await?,
+            "stream" => self.stream().await?,
+            _ => return Err(Refusal(StatusCode::NOT_FOUND, "There's no such key.".into())),
+        };
+        let groups = if kind == "stream" { self.groups().await } else { None };
+        Ok(
+            json!({ "type": kind, "ttl_ms": figures[0], "size": figures[1], "rows": rows, "next": next, "groups": groups }),
+        )
+    }
+
+    async fn string(&self) -> Result<(Vec<Json>, Option<String>), Refusal> {
+        let start = self.offset()?;
+        let range = [start, start + TEXT_BYTES_MAX].map(|offset| offset.to_string());
+        let Value::Bulk(mut text) = self.on_key("getrange", &[&range[0], &range[1]]).await? else {
+            return Ok((Vec::new(), None));
+        };
+        // The page ends before a character of UTF-8, not inside of it.
+        let begins_character = |at: &usize| text.get(*at).is_some_and(|byte| byte & 0xc0 != 0x80);
+        let end = (TEXT_BYTES_MAX - 3..=TEXT_BYTES_MAX).rfind(begins_character).unwrap_or(TEXT_BYTES_MAX);
+        let next = (text.len() > TEXT_BYTES_MAX).then(|| {
+            text.truncate(end);
+            (start + end).to_string()
+        });
+        Ok((vec![json!([start, escape(&text)])], next))
+    }
+
+    /// Reads elements by their position. Each row begins with that position.
+    async fn range(&self, name: &str, options: &[&str]) -> Result<(Vec<Json>, Option<String>), Refusal> {
+        let start = self.offset()?;
+        let range = [start, start + PAGE_LEN].map(|offset| offset.to_string());
+        let words = [&[range[0].as_str(), range[1].as_str()][..], options].concat();
+        let elements = flatten(self.on_key(name, &words).await?);
+        let mut rows = rows(elements, 1 + options.len());
+        let next = (rows.len() > PAGE_LEN).then(|| (start + PAGE_LEN).to_string());
+        rows.truncate(PAGE_LEN);
+        let numbered =
+            rows.into_iter().zip(start..).map(|(row, at)| [json!(at)].into_iter().chain(row).collect());
+        Ok((numbered.collect(), next))
+    }
+
+    async fn scan(&self, name: &str, width: usize) -> Result<(Vec<Json>, Option<String>), Refusal> {
+        let words = [self.cursor.as_deref().unwrap_or("0"), "COUNT", &PAGE_LEN.to_string()];
+        let (next, elements) = split_scan(self.on_key(name, &words).await?);
+        Ok((rows(elements, width).into_iter().map(Json::Array).collect(), (next != "0").then_some(next)))
+    }
+
+    /// Reads entries, the newest first. A row has the id, and a list of fields and values.
+    async fn stream(&self) -> Result<(Vec<Json>, Option<String>), Refusal> {
+        let words = [self.cursor.as_deref().unwrap_or("+"), "-", "COUNT", &(PAGE_LEN + 1).to_string()];
+        let mut rows: Vec<Json> =
+            flatten(self.on_key("xrevrange", &words).await?).into_iter().map(to_json).collect();
+        let next = rows.get(PAGE_LEN).and_then(|row| row[0].as_str()).map(str::to_string);
+        rows.truncate(PAGE_LEN);
+        Ok((rows, next))
+    }
+
+    /// The first groups of a stream, each with its oldest pending entries. `None`: the user may not
+    /// see them.
+    async fn groups(&self) -> Option<Vec<Json>> {
+        const SHOWN_MAX: usize = 20;
+        let command = self.command("xinfo", &["GROUPS".into(), self.key.clone()]).ok()?;
+        let mut groups = Vec::new();
+        for group in flatten(self.read(command).await.ok()?).into_iter().take(SHOWN_MAX) {
+            let fields = flatten(group);
+            let Some(Value::Bulk(name)) = fields.get(1).cloned() else { continue };
+            let words = [self.key.clone(), name, "-".into(), "+".into(), SHOWN_MAX.to_string().into()];
+            let pending = match self.command("xpending", &words) {
+                Ok(command) => self.read(command).await.ok().map(to_json),
+                Err(_) => None,
+            };
+            let mut group = object(fields);
+            group["oldest_pending"] = json!(pending);
+            groups.push(group);
+        }
+        Some(groups)
+    }
+
+    fn offset(&self) -> Result<usize, Refusal> {
+        let offset = self.cursor.as_deref().unwrap_or("0").parse::<u32>();
+        offset.map(|offset| offset as usize).map_err(|_| malformed("The cursor is invalid."))
+    }
+
+    /// Creates a read, if the user may execute it.
+    fn command(&self, name: &str, arguments: &[Bytes]) -> Result<Command, Refusal> {
+        let spec = registry::find(name.as_bytes()).expect("the browser uses only commands that exist");
+        let command = Command::new(spec, self.database, arguments).map_err(malformed)?;
+        command.check(&self.core.limits()).map_err(malformed)?;
+        assert!(command.is_read(), "the console changes nothing");
+        self.user.permit(command).map_err(Refusal::forbidden)
+    }
+
+    async fn on_key(&self, name: &str, words: &[&str]) -> Result<Value, Refusal> {
+        let words = words.iter().map(|word| Bytes::copy_from_slice(word.as_bytes()));
+        self.read(self.command(name, &[self.key.clone()].into_iter().chain(words).collect::<Vec<_>>())?).await
+    }
+
+    async fn read(&self, command: Command) -> Result<Value, Refusal> {
+        match executed(self.core.read(vec![command]).await.remove(0))? {
+            Value::Error(error) => Err(malformed(error)),
+            value => Ok(value),
+        }
+    }
+
+    /// Executes commands that take only a key. The result of a command is `null` if the user may
+    /// not execute it, or if the key has changed its type meanwhile.
+    async fn read_each(
+        &self,
+        reads: impl Iterator<Item = (&'static str, &Bytes)>,
+    ) -> Result<Vec<Json>, Refusal> {
+        let commands: Vec<_> =
+            reads.map(|(name, key)| self.command(name, std::slice::from_ref(key)).ok()).collect();
+        let mut answers = self.core.read(commands.iter().flatten().cloned().collect()).await.into_iter();
+        let result = |command: &Option<Command>| match command.as_ref().and_then(|_| answers.next()) {
+            Some(answer) => executed(answer).map(to_json),
+            None => Ok(Json::Null),
+        };
+        commands.iter().map(result).collect()
+    }
+}
+
+/// The reply to `IMPORT STATUS`. `None`: there was no import, or the user may not see it.
+pub(super) async fn last_import(core: &CoreHandle, user: &User) -> Option<Json> {
+    let browser = Browser::new(core, user, Query::default()).ok()?;
+    let fields = flatten(browser.read(browser.command("import", &["STATUS".into()]).ok()?).await.ok()?);
+    (!fields.is_empty()).then(|| object(fields))
+}
+
+/// The command that returns the length of a value of this type.
+fn size_command(kind: &Json) -> &'static str {
+    match kind.as_str().unwrap_or_default() {
+        "hash" => "hlen",
+        "list" => "llen",
+        "set" => "scard",
+        "zset" => "zcard",
+        "stream" => "xlen",
+        _ => "strlen",
+    }
+}
+
+fn executed(answer: Answer) -> Result<Value, Refusal> {
+    let Answer::Reply(reply) = answer else {
+        let text = "This server can't read now: it's busy, or reaches no majority. Try again, or use another server.";
+        return Err(Refusal(StatusCode::SERVICE_UNAVAILABLE, text.into()));
+    };
+    Ok(reply::executed(reply))
+}
+
+fn malformed(reason: impl ToString) -> Refusal {
+    Refusal(StatusCode::BAD_REQUEST, reason.to_string())
+}
+
+/// Splits the reply of a scan into the next cursor and the elements.
+fn split_scan(reply: Value) -> (String, Vec<Value>) {
+    let mut parts = flatten(reply).into_iter();
+    let cursor = parts.next().map(to_json).and_then(|cursor| cursor.as_str().map(str::to_string));
+    (cursor.unwrap_or_else(|| "0".into()), parts.next().map(flatten).unwrap_or_default())
+}
+
+/// The elements of a reply, as in RESP2.
+fn flatten(reply: Value) -> Vec<Value> {
+    match reply {
+        Value::Array(elements) | Value::Set(elements) => elements,
+        Value::Map(pairs) | Value::Pairs(pairs) => pairs.into_iter().flat_map(<[Value; 2]>::from).collect(),
+        _ => Vec::new(),
+    }
+}
+
+fn rows(elements: Vec<Value>, width: usize) -> Vec<Vec<Json>> {
+    let elements: Vec<Json> = elements.into_iter().map(to_json).collect();
+    elements.chunks_exact(width).map(<[Json]>::to_vec).collect()
+}
+
+/// Turns a list of names and values into an object.
+fn object(fields: Vec<Value>) -> Json {
+    let field = |pair: Vec<Json>| (pair[0].as_str().unwrap_or_default().to_string(), pair[1].clone());
+    rows(fields, 2).into_iter().map(field).collect()
+}
+
+fn to_json(value: Value) -> Json {
+    match value {
+        Value::Integer(number) => number.into(),
+        Value::Simple(text) | Value::Decimal(text) => text.into(),
+        Value::Double(number) => number.to_string().into(),
+        Value::Bulk(text) if text.len() > TEXT_BYTES_MAX => {
+            format!("{}... ({} more bytes)", escape(&text[..TEXT_BYTES_MAX]), text.len() - TEXT_BYTES_MAX)
+                .into()
+        }
+        Value::Bulk(text) => escape(&text).into(),
+        Value::Array(_) | Value::Set(_) | Value::Map(_) | Value::Pairs(_) => {
+            flatten(value).into_iter().take(2 * PAGE_LEN).map(to_json).collect()
+        }
+        _ => Json::Null,
+    }
+}

@@ -1,0 +1,89 @@
+//! Surveys the whole cluster, for `PONTOON DOCTOR`, `PONTOON SLOW` and the console.
+//!
+//! Each server takes a sample of itself every second, and asks the other members for theirs. So
+//! any server can tell the last 15 minutes of all, also without a leader.
+
+mod sampler;
+pub(crate) mod slow;
+
+use std::{collections::BTreeMap, sync::Arc, time::Instant};
+
+use bytes::Bytes;
+use pontoon_wire::resp::Value;
+use serde::{Serialize, de::DeserializeOwned};
+use tokio::time::{MissedTickBehavior, interval};
+
+pub(crate) use self::sampler::Sampler;
+use super::Service;
+use crate::{
+    core::handle::unix_ms,
+    stats::{
+        doctor::{self, Problem},
+        history::{Frame, SAMPLE_INTERVAL, Sample},
+    },
+};
+
+/// Questions between members. They aren't commands, so no client can ask them.
+const SAMPLE: Bytes = Bytes::from_static(b"?sample");
+const SLOW: Bytes = Bytes::from_static(b"?slow");
+
+/// Fills the server's history, as long as the server runs.
+pub(crate) async fn collect_samples(service: Arc<Service>, mut sampler: Sampler) {
+    let mut ticks = interval(SAMPLE_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    ticks.tick().await;
+    loop {
+        ticks.tick().await;
+        let own = sampler.take(&service);
+        *service.history.own.lock() = Some(own.clone());
+        // Until then, the server reads no answers of other members.
+        if !service.core.status().accepts_clients {
+            continue;
+        }
+        let (at, asked_ms) = (Instant::now(), unix_ms());
+        let mut members: BTreeMap<_, _> =
+            service.core.members().iter().map(|(node, _)| (node.0, None)).collect();
+        for (answer, round_trip) in service.members.ask_timed(vec![SAMPLE]).await {
+            let Some(mut sample) = decode::<Sample>(&answer) else { continue };
+            let answered_ms = asked_ms + round_trip.as_millis() as u64 / 2;
+            sample.round_trip_us = round_trip.as_micros() as u64;
+            sample.clock_offset_ms = sample.clock_ms.wrapping_sub(answered_ms).cast_signed();
+            members.entry(sample.server).and_modify(|known| *known = Some(sample));
+        }
+        members.insert(own.server, Some(own));
+        service.history.add(Frame { at, members });
+    }
+}
+
+/// The cluster's problems, as far as these frames of this server show them.
+pub(crate) fn problems(service: &Service, frames: &[Arc<Frame>]) -> Vec<Problem> {
+    doctor::examine(service.settings.node.0, frames, backup_age_s(service))
+}
+
+/// Time since the last backup by the cluster's clock, or `None` if there was none.
+pub(crate) fn backup_age_s(service: &Service) -> Option<u64> {
+    let context = service.core.read_context();
+    let last_backup = Some(service.core.members().cluster.last_backup).filter(|time| *time > 0)?;
+    Some((context.clock.unix_ms(context.now) / 1000).saturating_sub(last_backup))
+}
+
+/// Answers the question of another member's survey. Returns `None` for any other question.
+pub(super) fn answer_member(words: &[Bytes], service: &Service) -> Option<Value> {
+    match words {
+        [question] if *question == SAMPLE => {
+            let own = service.history.own.lock().clone();
+            Some(own.map_or(Value::Null, |own| encode(&Sample { clock_ms: unix_ms(), ..own })))
+        }
+        [question] if *question == SLOW => Some(encode(&slow::own(service))),
+        _ => None,
+    }
+}
+
+pub(super) fn encode(value: &impl Serialize) -> Value {
+    Value::Bulk(serde_json::to_vec(value).expect("all keys of maps are texts or numbers").into())
+}
+
+fn decode<T: DeserializeOwned>(answer: &Value) -> Option<T> {
+    let Value::Bulk(json) = answer else { return None };
+    serde_json::from_slice(json).ok()
+}

@@ -1,0 +1,152 @@
+//! Turns this server's counters into a [`Sample`].
+
+use std::{
+    net::IpAddr,
+    sync::Arc,
+    time::{Duration, Instant, SystemTime},
+};
+
+use pontoon_replica::Follower;
+use pontoon_storage::DiskWatch;
+
+use crate::{
+    client::Service,
+    core::{cluster_health::ClusterHealth, handle::unix_ms},
+    stats::{
+        Times,
+        history::{Leadership, SAMPLE_INTERVAL, Sample},
+        timeline::Stage,
+    },
+};
+
+/// Remembers the counters at the time of the previous sample.
+pub(crate) struct Sampler {
+    log_disk: Arc<DiskWatch>,
+    state_disk: Arc<DiskWatch>,
+    before: Counters,
+}
+
+#[derive(Clone, Default)]
+struct Counters {
+    uptime: Duration,
+    reads: Times,
+    writes: Times,
+    fsyncs: Times,
+    ticks: Times,
+    disk_reads: u64,
+    applied: u64,
+}
+
+impl Sampler {
+    pub(crate) fn new(log_disk: Arc<DiskWatch>, state_disk: Arc<DiskWatch>) -> Sampler {
+        Sampler { log_disk, state_disk, before: Counters::default() }
+    }
+
+    /// Describes the time since the previous call.
+    pub(super) fn take(&mut self, service: &Service) -> Sample {
+        let (core, settings) = (&service.core, &service.settings);
+        let (status, disk, new) = (core.status(), core.metrics().disk(), self.growth(service));
+        let per_second = |count: u64| (count as f64 / new.uptime.as_secs_f64()).ceil() as u64;
+        let percentiles = |times: &Times| [50.0, 99.0, 99.9].map(|percent| times.percentile_us(percent));
+        // An fsync that hangs appears in no histogram.
+        let hanging_us =
+            Some(self.log_disk.stalled_for()).filter(|time| *time > SAMPLE_INTERVAL / 2).map(micros);
+        let applied = status.replica.applied.0;
+        let unapplied_since = core.metrics().timeline.since(|position| position.commit > applied);
+        let address =
+            core.members().get(settings.node).map(|own| own.addresses.client.clone()).unwrap_or_default();
+        let expiry = service.tls.as_ref().and_then(|tls| tls.expiry());
+        Sample {
+            server: settings.node.0,
+            version: settings.program.version.to_string(),
+            admin_address: settings.admin_listen.as_ref().and_then(|listen| reachable(listen, &address)),
+            address,
+            uptime_s: service.started.elapsed().as_secs(),
+            clients: service.clients.len() as u64,
+            reads: per_second(new.reads.count()),
+            writes: per_second(new.writes.count()),
+            read_us: percentiles(&new.reads),
+            write_us: percentiles(&new.writes),
+            fsync_us: (new.fsyncs.count() > 0).then(|| new.fsyncs.percentile_us(50.0)).max(hanging_us),
+            fsync_us_max: new.fsyncs.percentile_us(100.0).max(hanging_us.unwrap_or(0)),
+            late_us: new.ticks.sum_us / new.ticks.count().max(1),
+            apply_wait_us: unapplied_since.map_or(0, |since| micros(since.elapsed())),
+            disk_reads: per_second(new.disk_reads),
+            state_bytes: status.state_bytes,
+            store_bytes: settings.store_bytes,
+            disk_free_bytes: disk.map_or(0, |disk| disk.free_bytes),
+            disk_size_bytes: disk.map_or(0, |disk| disk.size_bytes),
+            is_disk_full: disk.is_some_and(|disk| disk.is_full),
+            damaged_keys: core.damaged_keys().count() as u64,
+            certificate_left_s: expiry
+                .map(|time| time.duration_since(SystemTime::now()).unwrap_or_default().as_secs()),
+            last: status.replica.last.0,
+            clock_ms: unix_ms(),
+            round_trip_us: 0,
+            clock_offset_ms: 0,
+            leadership: leadership(service, &status.replica, new.applied > 0),
+        }
+    }
+
+    /// The growth of the counters since the previous call.
+    fn growth(&mut self, service: &Service) -> Counters {
+        let metrics = service.core.metrics();
+        let [reads, writes] = service.core.command_totals().read_and_write_times();
+        let mut now = Counters {
+            uptime: service.started.elapsed(),
+            reads,
+            writes,
+            fsyncs: metrics.log_sync.get(),
+            ticks: metrics.core_late.get(),
+            disk_reads: self.state_disk.slow_reads(),
+            applied: service.core.status().replica.applied.0,
+        };
+        let before = std::mem::replace(&mut self.before, now.clone());
+        now.uptime -= before.uptime;
+        now.reads.subtract(&before.reads);
+        now.writes.subtract(&before.writes);
+        now.fsyncs.subtract(&before.fsyncs);
+        now.ticks.subtract(&before.ticks);
+        now.disk_reads -= before.disk_reads;
+        now.applied = now.applied.saturating_sub(before.applied);
+        now
+    }
+}
+
+fn leadership(service: &Service, replica: &pontoon_replica::Status, has_applied: bool) -> Option<Leadership> {
+    // The list of followers may be a tick older than the status.
+    let followers = service.core.followers().filter(|_| replica.leader == Some(service.settings.node))?;
+    let (timeline, frames) = (&service.core.metrics().timeline, service.history.frames());
+    let lag = |follower: &Follower| {
+        let matched = follower.matched.0;
+        // Under load, the timeline covers less than a second.
+        let in_history = frames
+            .iter()
+            .rev()
+            .take_while(|frame| frame.get(service.settings.node.0).is_some_and(|own| own.last > matched));
+        let since = in_history.last().map(|frame| frame.at).into_iter();
+        let since: Option<Instant> = since.chain(timeline.since(|position| position.last > matched)).min();
+        let lag = since.map_or(Duration::ZERO, |since| since.elapsed().saturating_sub(service.settings.tick));
+        (follower.node.0, lag.as_millis() as u64)
+    };
+    let entry = timeline.of_latest_entry().filter(|_| has_applied);
+    let stages = [Stage::Fsync, Stage::Replication, Stage::Apply];
+    Some(Leadership {
+        term: replica.term.0,
+        health: ClusterHealth::now(&service.core)?.to_string(),
+        lag_ms: followers.iter().filter(|follower| follower.is_responsive).map(lag).collect(),
+        clock_ahead_ms: replica.clock_ahead_ms,
+        entry_us: entry.map(|entry| stages.map(|stage| micros(entry.get(stage)))),
+    })
+}
+
+/// The address of a port that listens at `listen`. The host of `other` replaces `0.0.0.0`.
+fn reachable(listen: &str, other: &str) -> Option<String> {
+    let (host, port) = listen.rsplit_once(':')?;
+    let is_unspecified = host.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
+    Some(format!("{}:{port}", if is_unspecified { other.rsplit_once(':')?.0 } else { host }))
+}
+
+fn micros(time: Duration) -> u64 {
+    time.as_micros() as u64
+}

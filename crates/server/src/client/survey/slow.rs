@@ -1,0 +1,162 @@
+//! The slow requests of all servers, each with its cause.
+
+use std::{cmp::Reverse, collections::BTreeMap, sync::Arc, time::Duration};
+
+use pontoon_kv::{NodeId, acl::User};
+use serde::{Deserialize, Serialize};
+
+use super::{SLOW, decode};
+use crate::{
+    client::{Service, rights},
+    net::text::escape,
+    stats::{
+        history::{Frame, SAMPLE_INTERVAL},
+        slow_log::Entry,
+        timeline::Stage,
+    },
+};
+
+/// Maximum number of requests in a report, and of arguments in each.
+const REQUESTS_MAX: usize = 50;
+const ARGUMENTS_MAX: usize = 5;
+
+/// The reply to `PONTOON SLOW`, as JSON.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Report {
+    /// The newest first.
+    requests: Vec<SlowRequest>,
+    /// For each command: its calls, and the sum of their times in microseconds.
+    commands: BTreeMap<String, (u64, u64)>,
+    /// Members whose requests are missing, because they didn't answer in time.
+    silent: Vec<u64>,
+    /// The server that has made this report.
+    server: u64,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+struct SlowRequest {
+    /// The client's server.
+    server: u64,
+    age_ms: u64,
+    time_us: u64,
+    command: String,
+    /// The first arguments, escaped. `None`: the user may not see them.
+    arguments: Option<Vec<String>>,
+    stages_us: BTreeMap<String, u64>,
+    /// The longest stage, and the servers that it has waited for.
+    cause: String,
+    cause_us: u64,
+}
+
+/// Asks all members for their slow requests. Only a user who may read all keys gets the arguments:
+/// the slow log cuts long words, so nobody can tell whose keys they were.
+pub(crate) async fn of_cluster(service: &Service, user: &User) -> Report {
+    let mut report = own(service);
+    let members = service.core.members();
+    report.silent = members.iter().map(|(node, _)| node.0).filter(|node| *node != report.server).collect();
+    for other in service.members.ask(vec![SLOW]).await.iter().filter_map(decode::<Report>) {
+        report.silent.retain(|node| *node != other.server);
+        report.requests.extend(other.requests);
+        for (name, (calls, time_us)) in other.commands {
+            let sum = report.commands.entry(name).or_default();
+            *sum = (sum.0.saturating_add(calls), sum.1.saturating_add(time_us));
+        }
+    }
+    report.requests.sort_by_key(|request| (request.age_ms, Reverse(request.time_us)));
+    report.requests.truncate(REQUESTS_MAX);
+    if !rights::may_read_all_keys(user) {
+        report.requests.iter_mut().for_each(|request| request.arguments = None);
+    }
+    report
+}
+
+/// The report about this server's own clients.
+pub(super) fn own(service: &Service) -> Report {
+    let (server, frames) = (service.settings.node.0, service.history.frames());
+    let membership = service.core.status().replica.membership;
+    let describe = |entry: Entry| {
+        let stages =
+            Stage::ALL.into_iter().map(|(stage, name)| (name, entry.stages.get(stage).as_micros() as u64));
+        let mut arguments: Vec<String> =
+            entry.words.iter().skip(1).take(ARGUMENTS_MAX).map(|word| escape(word)).collect();
+        arguments.extend((entry.words.len() > 1 + ARGUMENTS_MAX).then(|| "...".to_string()));
+        SlowRequest {
+            server,
+            age_ms: entry.ended.elapsed().as_millis() as u64,
+            time_us: entry.time.as_micros() as u64,
+            command: entry.words.first().map(|name| escape(name).to_uppercase()).unwrap_or_default(),
+            arguments: Some(arguments),
+            stages_us: stages.filter(|(_, us)| *us > 0).map(|(name, us)| (name.to_string(), us)).collect(),
+            cause: cause(&entry, server, &membership.voters, &frames),
+            cause_us: entry.stages.get(entry.stages.longest()).as_micros() as u64,
+        }
+    };
+    let commands = service.statistics.now(&service.core).requests.commands.into_iter();
+    let commands = commands.filter(|(_, calls)| calls.times.sum_us > 0);
+    Report {
+        requests: service.slow_log.newest(REQUESTS_MAX).into_iter().map(describe).collect(),
+        commands: commands
+            .map(|(name, calls)| (name.into(), (calls.times.count(), calls.times.sum_us)))
+            .collect(),
+        silent: Vec::new(),
+        server,
+    }
+}
+
+fn cause(entry: &Entry, server: u64, voters: &[NodeId], frames: &[Arc<Frame>]) -> String {
+    match entry.stages.longest() {
+        Stage::Queue => format!("in the queue of server {server}"),
+        Stage::Election => format!("without a leader on server {server}"),
+        Stage::Processor => format!("waiting for a processor on server {server}"),
+        Stage::Fsync => format!("fsync on server {server}"),
+        Stage::Apply => format!("applying writes on server {server}"),
+        Stage::Execution => format!("execution on server {server}"),
+        Stage::Replication => {
+            // Another server's sample arrives up to two intervals after its fsync.
+            let index_of = |time| frames.partition_point(|frame| frame.at < time);
+            let around = &frames[index_of(entry.ended)..index_of(entry.ended + SAMPLE_INTERVAL * 5 / 2)];
+            match slow_disks(entry.stages.get(Stage::Replication), server, voters, around) {
+                Some(servers) if entry.is_write => format!("fsync on server {servers}"),
+                _ => format!("waiting for a majority on server {server}"),
+            }
+        }
+    }
+}
+
+/// The other voters whose fsyncs explain a wait for a majority. Returns `None` if the remaining
+/// voters are a majority, because no write waits for the slow ones then.
+fn slow_disks(wait: Duration, server: u64, voters: &[NodeId], frames: &[Arc<Frame>]) -> Option<String> {
+    let longest_fsync = |voter| frames.iter().filter_map(|frame| Some(frame.get(voter)?.fsync_us_max)).max();
+    let (mut slow, mut fast) = (Vec::new(), 0);
+    for NodeId(voter) in voters {
+        match longest_fsync(*voter).map(Duration::from_micros) {
+            // With group commit, a write may wait for two fsyncs.
+            Some(fsync) if *voter != server && fsync >= wait / 2 => slow.push(voter.to_string()),
+            Some(_) => fast += 1,
+            None => {}
+        }
+    }
+    (!slow.is_empty() && fast <= voters.len() / 2).then(|| slow.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::stats::history::tests::{frames, sample};
+
+    #[test]
+    fn a_slow_disk_is_blamed_only_if_each_majority_needs_one() {
+        let blamed = |change: fn(&mut Frame)| {
+            let frames = frames(2, |_, frame| {
+                sample(frame, 3).fsync_us_max = 60_000;
+                change(frame);
+            });
+            slow_disks(Duration::from_millis(100), 1, &[1, 2, 3].map(NodeId), &frames)
+        };
+        assert_eq!(blamed(|_| {}), None);
+        assert_eq!(blamed(|frame| sample(frame, 2).fsync_us_max = 90_000).as_deref(), Some("2, 3"));
+        assert_eq!(blamed(|frame| drop(frame.members.insert(2, None))).as_deref(), Some("3"));
+    }
+}

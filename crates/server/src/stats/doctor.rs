@@ -1,0 +1,275 @@
+//! Finds the problems of a cluster, for `pontoon doctor`, `pontoon status` and the console.
+//!
+//! A figure such as the time of an fsync is a problem only if it's bad in [`STREAK`] samples in a
+//! row. Every machine has a bad second now and then.
+
+use std::{sync::Arc, time::Duration};
+
+use serde::Serialize;
+
+use super::history::{self, Event, Frame, SILENT_FRAMES, Sample};
+
+const STREAK: usize = 5;
+/// A problem that was last seen this long ago is reported as a past one.
+const PAST_AFTER: Duration = Duration::from_secs(15);
+
+const FSYNC_US_MAX: u64 = 20_000;
+const LATE_US_MAX: u64 = 25_000;
+const ROUND_TRIP_US_MAX: u64 = 100_000;
+const APPLY_WAIT_US_MAX: u64 = 250_000;
+const DISK_READS_MAX: u64 = 100;
+const CLOCK_OFFSET_MS_MAX: u64 = 1_000;
+/// A rolling restart of three servers needs up to three elections.
+const ELECTIONS_MAX: usize = 4;
+/// The next three limits are those of the alerts in `packaging/alerts.yaml`.
+const CLOCK_AHEAD_MS_MAX: u64 = 10_000;
+const BACKUP_AGE_S_MAX: u64 = 26 * 3600;
+const CERTIFICATE_LEFT_S_MIN: u64 = 14 * DAY_S;
+const DAY_S: u64 = 24 * 3600;
+
+/// A problem, with a command that helps.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub(crate) struct Problem {
+    /// A fixed name for programs, such as `slow-disk`.
+    pub(crate) cause: &'static str,
+    /// `None`: the problem concerns the whole cluster.
+    pub(crate) server: Option<u64>,
+    pub(crate) sentence: String,
+    pub(crate) command: String,
+    /// Whether the problem was seen in the last 15 minutes, but not lately.
+    pub(crate) is_past: bool,
+}
+
+/// Returns the problems that the frames of server `own` show, the current ones first.
+/// `backup_age_s` is `None` if the cluster has never had a backup.
+pub(crate) fn examine(own: u64, frames: &[Arc<Frame>], backup_age_s: Option<u64>) -> Vec<Problem> {
+    let Some(latest) = frames.last() else { return Vec::new() };
+    let mut problems = of_cluster(frames, latest, backup_age_s);
+    for &server in latest.members.keys() {
+        let patient = Patient { own, server, frames, latest };
+        let rules = [
+            Patient::silent,
+            Patient::slow_disk,
+            Patient::little_memory,
+            Patient::little_processor_time,
+            Patient::slow_link,
+            Patient::write_stalls,
+            Patient::wrong_clock,
+            Patient::damaged_keys,
+            Patient::filling_disk,
+            Patient::expiring_certificate,
+        ];
+        problems.extend(rules.iter().filter_map(|rule| rule(&patient)));
+    }
+    problems.sort_by_key(|problem| problem.is_past);
+    problems
+}
+
+fn of_cluster(frames: &[Arc<Frame>], latest: &Frame, backup_age_s: Option<u64>) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    let mut add = |cause, sentence, command: &str| {
+        problems.push(Problem { cause, server: None, sentence, command: command.into(), is_past: false });
+    };
+    if frames.iter().rev().take_while(|frame| frame.leader().is_none()).count() >= SILENT_FRAMES {
+        let sentence = "No leader answers, so requests fail until a majority of the servers is connected.";
+        add("no-leader", sentence.into(), "pontoon status");
+    }
+    let events = history::events(frames);
+    let elections = events.iter().filter(|(_, event)| matches!(event, Event::Leads { .. })).count();
+    if elections > ELECTIONS_MAX {
+        let sentence = format!("The leader has changed {elections} times in 15 minutes: the logs say why.");
+        add("elections", sentence, "journalctl -u pontoon --since -15min");
+    }
+    if let Some((_, leader)) =
+        latest.leader().filter(|(_, leader)| leader.clock_ahead_ms >= CLOCK_AHEAD_MS_MAX)
+    {
+        let ahead = span(Duration::from_millis(leader.clock_ahead_ms));
+        let sentence = format!(
+            "The cluster's time is {ahead} ahead of the servers' clocks: if these are right, reset it."
+        );
+        add("time-ahead", sentence, "pontoon reset-clock");
+    }
+    let uptime_s = latest.samples().map(|sample| sample.uptime_s).max().unwrap_or(0);
+    if backup_age_s.unwrap_or(uptime_s) > BACKUP_AGE_S_MAX {
+        let sentence = match backup_age_s {
+            Some(age_s) => format!("The last backup is {} old.", span(Duration::from_secs(age_s))),
+            None => "The cluster has never had a backup.".into(),
+        };
+        add("old-backup", sentence, "pontoon backup pontoon.backup");
+    }
+    problems
+}
+
+/// One server under examination.
+struct Patient<'a> {
+    /// The server that has collected the frames.
+    own: u64,
+    server: u64,
+    frames: &'a [Arc<Frame>],
+    latest: &'a Frame,
+}
+
+/// The latest [`STREAK`] of bad figures.
+struct Streak {
+    median: u64,
+    /// Time since the last of the figures.
+    age: Duration,
+}
+
+impl Patient<'_> {
+    fn silent(&self) -> Option<Problem> {
+        let is_silent =
+            |frame: &&Arc<Frame>| frame.members.contains_key(&self.server) && !frame.is_up(self.server);
+        let frames = self.frames.iter().rev().take_while(is_silent).count();
+        let text = format!("Server {} doesn't answer: start it, or replace it", self.server);
+        (frames >= SILENT_FRAMES).then(|| self.problem("silent", text, "systemctl status pontoon", None))
+    }
+
+    fn slow_disk(&self) -> Option<Problem> {
+        let streak = self.streak(FSYNC_US_MAX, |sample, _| sample.fsync_us)?;
+        let time = span(Duration::from_micros(streak.median));
+        let text = format!("Server {} has a slow disk: an fsync takes {time}", self.server);
+        Some(self.problem("slow-disk", text, "iostat -x 1", Some(streak)))
+    }
+
+    fn little_memory(&self) -> Option<Problem> {
+        // With little data, reads wait for other reasons, or only while the caches fill.
+        let is_large = |sample: &Sample| sample.state_bytes > sample.store_bytes / 2;
+        let streak =
+            self.streak(DISK_READS_MAX, |sample, _| Some(sample.disk_reads).filter(|_| is_large(sample)))?;
+        let sample = self.frames.iter().rev().find_map(|frame| frame.get(self.server))?;
+        let text = format!(
+            "Server {} has too little memory for the data in use: {} reads per second wait for its disk",
+            self.server, streak.median
+        );
+        // The state store gets at least half of a server's memory.
+        let gibibytes = sample.state_bytes.max(2 * sample.store_bytes).div_ceil(1 << 29);
+        let command = format!("pontoon serve --memory-bytes {gibibytes}GiB ...");
+        Some(self.problem("little-memory", text, &command, Some(streak)))
+    }
+
+    fn little_processor_time(&self) -> Option<Problem> {
+        let streak = self.streak(LATE_US_MAX, |sample, _| Some(sample.late_us))?;
+        let time = span(Duration::from_micros(streak.median));
+        let text =
+            format!("Server {} gets too little processor time: its work starts {time} late", self.server);
+        Some(self.problem("little-processor-time", text, "top", Some(streak)))
+    }
+
+    fn slow_link(&self) -> Option<Problem> {
+        // A busy server answers late over any link. Four threads take part in a round trip.
+        let streak = self.streak(ROUND_TRIP_US_MAX, |sample, frame| {
+            let late_us = sample.late_us.saturating_add(frame.get(self.own)?.late_us);
+            Some(sample.round_trip_us.saturating_sub(late_us.saturating_mul(2)))
+        })?;
+        let (own, server, time) = (self.own, self.server, span(Duration::from_micros(streak.median)));
+        let text =
+            format!("The link from server {own} to server {server} is slow: a round trip takes {time}");
+        let address = &self.frames.iter().rev().find_map(|frame| frame.get(server))?.address;
+        let host = address.rsplit_once(':').map_or("HOST", |(host, _)| host.trim_matches(['[', ']']));
+        Some(self.problem("slow-link", text, &format!("ping {host}"), Some(streak)))
+    }
+
+    fn write_stalls(&self) -> Option<Problem> {
+        let streak = self.streak(APPLY_WAIT_US_MAX, |sample, _| Some(sample.apply_wait_us))?;
+        let text = format!(
+            "Writes stall on server {}: they wait {} for slow commands, or for the disk with the data",
+            self.server,
+            span(Duration::from_micros(streak.median))
+        );
+        Some(self.problem("write-stalls", text, "pontoon slow", Some(streak)))
+    }
+
+    /// A clock is wrong if it agrees with no majority of the clocks that are known.
+    fn wrong_clock(&self) -> Option<Problem> {
+        let own = self.latest.get(self.server)?;
+        let differs = |other: &&Sample| {
+            let doubt_ms = own.round_trip_us.saturating_add(other.round_trip_us) / 1_000;
+            own.clock_offset_ms.abs_diff(other.clock_offset_ms) > CLOCK_OFFSET_MS_MAX + doubt_ms
+        };
+        let mut others: Vec<i64> =
+            self.latest.samples().filter(differs).map(|other| other.clock_offset_ms).collect();
+        if 2 * others.len() < self.latest.samples().count() {
+            return None;
+        }
+        others.sort_unstable();
+        let median = others[others.len() / 2];
+        let direction = if own.clock_offset_ms > median { "ahead of" } else { "behind" };
+        let time = span(Duration::from_millis(own.clock_offset_ms.abs_diff(median)));
+        let text = format!("The clock of server {} is {time} {direction} the others", self.server);
+        Some(self.problem("wrong-clock", text, "timedatectl set-ntp true", None))
+    }
+
+    fn damaged_keys(&self) -> Option<Problem> {
+        let keys = match self.latest.get(self.server)?.damaged_keys {
+            0 => return None,
+            1 => "1 damaged key".to_string(),
+            count => format!("{count} damaged keys"),
+        };
+        let text =
+            format!("Server {} has found {keys}: its log has the names, and DEL removes them", self.server);
+        Some(self.problem("damaged-keys", text, "journalctl -u pontoon --grep damaged", None))
+    }
+
+    fn filling_disk(&self) -> Option<Problem> {
+        /// Compactions take and free much space within minutes, so a trend needs longer.
+        const TREND_TIME: Duration = Duration::from_secs(10 * 60);
+        let now = self.latest.get(self.server).filter(|sample| sample.disk_size_bytes > 0)?;
+        let measured = |frame: &Arc<Frame>| {
+            let then = frame.get(self.server).filter(|sample| sample.disk_size_bytes > 0)?;
+            Some((self.latest.at - frame.at, then.disk_free_bytes.saturating_sub(now.disk_free_bytes)))
+        };
+        let (time, used_bytes) = self.frames.iter().find_map(measured)?;
+        let left_s = now.disk_free_bytes.saturating_mul(time.as_secs()).checked_div(used_bytes);
+        let state = match left_s.filter(|left_s| time >= TREND_TIME && *left_s < 3600) {
+            _ if now.is_disk_full || now.disk_free_bytes < now.disk_size_bytes / 20 => {
+                "is nearly full".to_string()
+            }
+            Some(left_s) => format!("will be full in {}", span(Duration::from_secs(left_s))),
+            None => return None,
+        };
+        let text = format!("The disk of server {} {state}: add space, or delete data", self.server);
+        Some(self.problem("filling-disk", text, "df -h", None))
+    }
+
+    fn expiring_certificate(&self) -> Option<Problem> {
+        let left_s = self.latest.get(self.server)?.certificate_left_s?;
+        let text =
+            format!("The certificate of server {} expires in {} days: renew it", self.server, left_s / DAY_S);
+        let command = "openssl x509 -noout -enddate -in CERTIFICATE";
+        (left_s < CERTIFICATE_LEFT_S_MIN).then(|| self.problem("expiring-certificate", text, command, None))
+    }
+
+    /// Finds the latest streak of figures above `max`. Samples without the figure are skipped.
+    fn streak(&self, max: u64, figure: impl Fn(&Sample, &Frame) -> Option<u64>) -> Option<Streak> {
+        let figures =
+            self.frames.iter().filter_map(|frame| Some((frame.at, figure(frame.get(self.server)?, frame)?)));
+        let figures: Vec<_> = figures.collect();
+        let streak =
+            figures.windows(STREAK).rfind(|streak| streak.iter().all(|(_, figure)| *figure > max))?;
+        let mut sorted: Vec<u64> = streak.iter().map(|(_, figure)| *figure).collect();
+        sorted.sort_unstable();
+        Some(Streak { median: sorted[STREAK / 2], age: self.latest.at - streak[STREAK - 1].0 })
+    }
+
+    fn problem(&self, cause: &'static str, text: String, command: &str, streak: Option<Streak>) -> Problem {
+        let age = streak.map(|streak| streak.age).filter(|age| *age >= PAST_AFTER);
+        let end = age.map(|age| format!(" (last seen {} ago)", span(age))).unwrap_or_default();
+        let (server, sentence) = (Some(self.server), format!("{text}{end}."));
+        Problem { cause, server, sentence, command: command.into(), is_past: age.is_some() }
+    }
+}
+
+/// Formats a time for a sentence: `40 ms`, `3 min`.
+fn span(time: Duration) -> String {
+    match time.as_secs() {
+        ..2 => format!("{} ms", time.as_millis()),
+        ..120 => format!("{:.0} s", time.as_secs_f64()),
+        ..7_200 => format!("{:.0} min", time.as_secs_f64() / 60.0),
+        seconds @ ..172_800 => format!("{} hours", seconds / 3_600),
+        seconds => format!("{} days", seconds / DAY_S),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,87 @@
+use super::*;
+use crate::stats::history::{
+    Leadership,
+    tests::{frames, sample},
+};
+
+fn causes(frames: &[Arc<Frame>]) -> Vec<(&'static str, Option<u64>)> {
+    examine(1, frames, None).into_iter().map(|problem| (problem.cause, problem.server)).collect()
+}
+
+#[test]
+fn each_fault_is_named_with_its_server_and_no_other() {
+    type Fault = fn(&mut Sample);
+    let faults: [(&str, Fault); 10] = [
+        ("slow-disk", |sample| sample.fsync_us = Some(40_000)),
+        ("little-memory", |sample| (sample.disk_reads, sample.state_bytes) = (900, 1 << 30)),
+        ("little-processor-time", |sample| (sample.late_us, sample.round_trip_us) = (90_000, 200_000)),
+        ("slow-link", |sample| sample.round_trip_us = 200_000),
+        ("write-stalls", |sample| sample.apply_wait_us = 900_000),
+        ("wrong-clock", |sample| sample.clock_offset_ms = -5_000),
+        ("damaged-keys", |sample| sample.damaged_keys = 2),
+        ("filling-disk", |sample| sample.is_disk_full = true),
+        ("filling-disk", |sample| sample.disk_free_bytes = 4 << 30),
+        ("expiring-certificate", |sample| sample.certificate_left_s = Some(13 * DAY_S)),
+    ];
+    for (cause, fault) in faults {
+        assert_eq!(causes(&frames(10, |_, frame| fault(sample(frame, 2)))), [(cause, Some(2))]);
+    }
+    assert_eq!(causes(&frames(10, |_, frame| drop(frame.members.insert(2, None)))), [("silent", Some(2))]);
+}
+
+#[test]
+fn a_few_bad_seconds_are_no_problem() {
+    let frames = frames(900, |number, frame| {
+        let sample = sample(frame, 2);
+        (sample.disk_reads, sample.certificate_left_s) = (900, Some(14 * DAY_S));
+        if number % 5 != 0 {
+            (sample.fsync_us, sample.late_us, sample.apply_wait_us) = (Some(900_000), 900_000, 900_000);
+        }
+    });
+    assert_eq!(causes(&frames), []);
+    assert_eq!(causes(&[]), []);
+}
+
+#[test]
+fn a_past_problem_is_named_with_its_age() {
+    let frames = frames(190, |number, frame| sample(frame, 3).fsync_us = (number < 10).then_some(40_000));
+    let [problem] = &examine(1, &frames, None)[..] else { panic!("one problem") };
+    assert_eq!(problem.sentence, "Server 3 has a slow disk: an fsync takes 40 ms (last seen 3 min ago).");
+    assert!(problem.is_past);
+}
+
+#[test]
+fn a_server_finds_that_its_own_clock_is_the_wrong_one() {
+    let frames =
+        frames(1, |_, frame| (2..=3).for_each(|other| sample(frame, other).clock_offset_ms = -60_000));
+    let sentences: Vec<_> = examine(1, &frames, None).into_iter().map(|problem| problem.sentence).collect();
+    assert_eq!(sentences, ["The clock of server 1 is 60 s ahead of the others."]);
+}
+
+#[test]
+fn a_disk_is_named_an_hour_before_it_is_full() {
+    let filling = |mebibytes_per_s: u64| {
+        let used_bytes = |number| (u64::from(number) * mebibytes_per_s) << 20;
+        causes(&frames(700, |number, frame| sample(frame, 3).disk_free_bytes -= used_bytes(number)))
+    };
+    assert_eq!((filling(5), filling(20)), (vec![], vec![("filling-disk", Some(3))]));
+}
+
+#[test]
+fn problems_of_the_whole_cluster_name_no_server() {
+    let with = |leadership: fn(u64) -> Option<Leadership>| {
+        causes(&frames(10, |number, frame| sample(frame, 1).leadership = leadership(number.into())))
+    };
+    assert_eq!(with(|_| None), [("no-leader", None)]);
+    assert_eq!(with(|term| Some(Leadership { term, ..Leadership::default() })), [("elections", None)]);
+    assert_eq!(with(|number| Some(Leadership { term: number / 3, ..Leadership::default() })), []);
+    let ahead = with(|_| Some(Leadership { clock_ahead_ms: 10_000, ..Leadership::default() }));
+    assert_eq!(ahead, [("time-ahead", None)]);
+}
+
+#[test]
+fn a_backup_is_due_after_26_hours() {
+    let old = frames(1, |_, frame| sample(frame, 1).uptime_s = 2 * DAY_S);
+    let count = |backup_age_s| examine(1, &old, backup_age_s).len();
+    assert_eq!([None, Some(DAY_S), Some(2 * DAY_S)].map(count), [1, 0, 1]);
+}
