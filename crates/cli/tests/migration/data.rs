@@ -72,7 +72,17 @@ fn sequence(seed: u64) -> Vec<Words> {
         bytes += request.iter().map(Bytes::len).sum::<usize>();
         bytes <= BYTES_MAX
     };
-    (0..REQUESTS_MAX).map(|_| generator.command()).take_while(fits).collect()
+    (0..REQUESTS_MAX).map(|_| generator.command()).take_while(fits).filter(is_replicable).collect()
+}
+
+/// Whether the source's stream determines the result of a request.
+fn is_replicable(request: &Words) -> bool {
+    let has = |word: &str| request.iter().any(|argument| argument.eq_ignore_ascii_case(word.as_bytes()));
+    // The result is undefined if the scores differ.
+    let is_undefined = has("ZREMRANGEBYLEX");
+    // See `findings` for these two.
+    let is_fault_of_redis = has("XDELEX") && has("DELREF") || has("SAT") && has(&i64::MIN.to_string());
+    !is_undefined && !is_fault_of_redis
 }
 
 /// Writes a library, and a value of each type that needs many pages, into database 3.
