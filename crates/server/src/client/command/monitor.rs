@@ -41,6 +41,10 @@ pub(super) fn show(
     if !service.monitors.exist() || state.command.has(ADMIN) || *state.command == NO_COMMAND {
         return;
     }
+    // `pontoon up` and `pontoon status` keep sending this request.
+    if *state.command == INFO && matches!(words, [_, section] if section == "raft") {
+        return;
+    }
     match action {
         Ok(Action::Queued) if has_ended => return,
         Ok(Action::Queued) => return state.monitored.push(copies(words)),
