@@ -136,9 +136,10 @@ fn an_approximate_trim_removes_whole_nodes() {
 /// Otherwise a consumer with many new entries would get an error forever.
 #[test]
 fn an_approximate_trim_keeps_few_large_entries_too_many() {
-    // Redis 8.8.0 keeps 10 entries of 5,000 bytes, and up to 13 of 1,000 bytes.
-    for (bytes, len_max) in [(5_000, 10), (1_000, 14)] {
-        for limit in ["", "LIMIT 10"] {
+    // Redis 8.8.0 trims with each of these limits.
+    for (bytes, node_len) in [(5_000, 1), (3_000, 1), (1_500, 2), (1_000, 4), (60, 60)] {
+        let len_max = 10 + node_len - 1;
+        for limit in [String::new(), format!("LIMIT {node_len}")] {
             let mut group = Group::new();
             for added in 1..=150 {
                 run(&mut group, &format!("XADD s MAXLEN ~ 10 {limit} * f {}", "x".repeat(bytes)));

@@ -16,8 +16,9 @@ use crate::{
 const NODE_LEN: u64 = 100;
 /// Size at which a node of a Redis stream ends before it has [`NODE_LEN`] entries.
 const NODE_BYTES: u64 = 4096;
-/// Approximate size of an entry in a node, in addition to its fields and values.
-const ENTRY_OVERHEAD_BYTES: u64 = 4;
+/// Size of an entry in a node, in addition to its fields and values. It's a little more than in
+/// Redis, so that a `LIMIT` that is enough for a node there is enough here.
+const ENTRY_OVERHEAD_BYTES: u64 = 12;
 /// A trim compares entries with the groups' pending entries in rounds. This is the maximum number
 /// of entries times groups in a round.
 const ROUND_CHECKS: u64 = 1024;
@@ -148,16 +149,18 @@ impl Trim {
     }
 }
 
-/// Returns how many of the first `count` entries make up whole nodes.
+/// Returns how many of the first `count` entries make up whole nodes. The stream has more.
 fn in_whole_nodes(call: &mut Call, stream: &Stream, count: u64) -> Result<u64, Failure> {
     let removed = stream.history.entries_added.wrapping_sub(stream.len());
     let mut whole = count.saturating_sub(removed.wrapping_add(count) % NODE_LEN);
     let mut bytes = 0;
-    for (end, size) in (whole + 1..).zip(stream.sizes(call, whole..count)?) {
-        bytes += size + ENTRY_OVERHEAD_BYTES;
-        if bytes >= NODE_BYTES {
-            (whole, bytes) = (end, 0);
+    let positions = if whole < count { whole..count + 1 } else { 0..0 };
+    for (position, size) in positions.clone().zip(stream.sizes(call, positions)?) {
+        // An entry that doesn't fit begins the next node.
+        if bytes + size >= NODE_BYTES {
+            (whole, bytes) = (position, 0);
         }
+        bytes += size + ENTRY_OVERHEAD_BYTES;
     }
     Ok(whole)
 }
