@@ -333,6 +333,8 @@ fn an_import_continues_after_kills_inside_large_keys() {
         cluster.restart(leader);
     }
     pontoon(&cluster, &["import", "dump.rdb"]).expect(0, &["imported 3 keys"]);
+    // A server refuses reads while it executes its log again.
+    cluster.assert_states_equal();
     let mut connection = cluster.connect(cluster.await_leader());
     let elements: Vec<_> = (0..ELEMENTS).map(|number| number.to_string()).collect();
     let list = words(connection.call(&["LRANGE", "list", "0", "-1"]));
