@@ -122,7 +122,7 @@ fn nothing_expires_until_the_import_has_finished() {
     run(&mut group, &[("DBSIZE", "2"), ("HLEN h", "1"), ("HGET h kept", "1")]);
 }
 
-/// Redis 8.8 sends `XADD` with the entry's id, and only if it has added the entry.
+/// Redis 8.8 sends `XADD` with the entry's id if it has added the entry.
 #[test]
 fn an_imported_entry_keeps_its_idempotent_id() {
     run(

@@ -26,8 +26,10 @@ mod values;
 mod writer;
 
 use std::{
+    fs,
     io::{BufWriter, Write},
     path::PathBuf,
+    time::Duration,
 };
 
 use self::{
@@ -54,7 +56,7 @@ pub fn replication_offset(status: &Status) -> Option<u64> {
 pub fn run(args: ImportArgs) -> Result<(), Failure> {
     let cluster = &mut Cluster::new(&args.call)?;
     if args.finish {
-        return cutover::finish(cluster, args.force);
+        return cutover::finish(cluster, args.force.then_some(&args.spool));
     }
     if args.abort {
         return cutover::abort(cluster, &args.spool);
@@ -74,20 +76,52 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
         ));
     }
     let source = &Source::new(url, &args.source)?;
-    let open = if args.check { None } else { prepare(cluster, args.restart)? };
+    if args.check {
+        // The spool itself may belong to an import that was interrupted.
+        let spool = Spool::open(&args.spool.join("check"))?;
+        let result = import_server(cluster, &args, source, &spool, filter, None);
+        spool.remove()?;
+        let _ = fs::remove_dir(&args.spool);
+        return result;
+    }
+    let Start::At(open) = prepare(cluster, args.restart, |last| last.source == source.to_string())? else {
+        return Ok(());
+    };
     let spool = Spool::open(&args.spool)?;
+    let result = import_server(cluster, &args, source, &spool, filter, open);
+    // An open import needs the spool. So may an operator, if somebody else has finished it early.
+    cluster.patience = Duration::from_secs(2);
+    let is_needed = |last: Status| last.is_open() || last.state == State::Finished && spool.has_stream();
+    if result.is_ok() || cluster.status().is_ok_and(|last| !last.is_some_and(is_needed)) {
+        spool.remove()?;
+    }
+    result
+}
+
+/// Imports a running server. `open` is the import that this one continues.
+fn import_server(
+    cluster: &mut Cluster,
+    args: &ImportArgs,
+    source: &Source,
+    spool: &Spool,
+    filter: &Filter,
+    open: Option<Status>,
+) -> Result<(), Failure> {
     if !args.scan {
-        return follow::run(cluster, source, spool, filter, open, args.check);
+        return follow::run(cluster, args, source, spool, filter, open);
     }
-    // The file is complete once an import is open, and only that very file can continue it.
-    if open.is_none() {
-        spool.clear()?;
-        let mut file = BufWriter::new(spool.create(Spool::SCAN)?);
-        scan::copy(source, filter, &mut file)?;
-        file.flush().and_then(|()| file.get_ref().sync_all()).map_err(|error| spool.failure(error))?;
+    let path = spool.path(Spool::SCAN);
+    match open {
+        // The file is complete once an import is open, and only that very file can continue it.
+        Some(_) if path.exists() => {}
+        Some(open) => return Err(is_another(&open)),
+        None => {
+            let mut file = BufWriter::new(spool.create(Spool::SCAN)?);
+            scan::copy(source, filter, &mut file)?;
+            file.flush().and_then(|()| file.get_ref().sync_all()).map_err(|error| spool.failure(error))?;
+        }
     }
-    import_files(cluster, &args, &[spool.path(Spool::SCAN)], &source.to_string(), filter)?;
-    spool.remove()
+    import_files(cluster, args, &[path], &source.to_string(), filter)
 }
 
 fn import_files(
@@ -102,17 +136,12 @@ fn import_files(
         return report_check(&checked);
     }
     let id = format!("files {:016x}", checked.fingerprint);
-    if cluster.status()?.is_some_and(|last| last.id == id && last.state == State::Finished)
-        && !cluster.is_empty()?
-    {
-        print_line(format_args!("the import of {source} has finished already"));
-        return Ok(());
+    match prepare(cluster, args.restart, |last| last.id == id)? {
+        Start::Finished => return Ok(()),
+        Start::At(Some(open)) if open.id != id => return Err(is_another(&open)),
+        Start::At(_) => {}
     }
-    let open = prepare(cluster, args.restart)?;
-    if let Some(open) = open.filter(|open| open.id != id) {
-        return Err(is_another(&open));
-    }
-    let mut writer = Writer::begin(cluster, &id, source)?;
+    let mut writer = Writer::begin(cluster, &id, source, args.restart)?;
     load::run(&checked, filter, &mut writer, &|| Ok(()))?;
     let epoch = writer.epoch();
     cutover::finish_now(cluster, epoch)?;
@@ -125,12 +154,27 @@ fn report_check(checked: &Checked) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns the open import. Without one, or after `--restart` has aborted it, the cluster must be
-/// empty.
-fn prepare(cluster: &mut Cluster, restarts: bool) -> Result<Option<Status>, Failure> {
-    match cluster.status()?.filter(Status::is_open) {
-        Some(_) if restarts => cluster.abort().map(|()| None),
-        None if !cluster.is_empty()? => Err(cluster::not_empty()),
-        open => Ok(open),
+enum Start {
+    /// The import continues the open one, or begins.
+    At(Option<Status>),
+    /// The same command has run to its end before.
+    Finished,
+}
+
+/// Decides where an import starts. Changes nothing, because `--restart` must not remove the old
+/// data before the new data has passed its check.
+fn prepare(
+    cluster: &mut Cluster,
+    restarts: bool,
+    is_same: impl Fn(&Status) -> bool,
+) -> Result<Start, Failure> {
+    match cluster.status()? {
+        Some(open) if open.is_open() => Ok(Start::At((!restarts).then_some(open))),
+        _ if cluster.is_empty()? => Ok(Start::At(None)),
+        Some(last) if last.state == State::Finished && is_same(&last) && !restarts => {
+            print_line(format_args!("the import of {} has finished already", last.source));
+            Ok(Start::Finished)
+        }
+        _ => Err(cluster::not_empty()),
     }
 }

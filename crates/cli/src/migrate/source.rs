@@ -90,6 +90,11 @@ impl Source {
             Err(ConnectionError::Closed) if self.access.tls.is_none() => Err(ConnectionError::Unreachable(
                 "the server closed the connection: if it needs TLS, use rediss://".to_string(),
             )),
+            Err(ConnectionError::Unreachable(reason))
+                if self.access.tls.is_some() && Instant::now() >= deadline =>
+            {
+                Err(ConnectionError::Unreachable(format!("{reason}: if the server has no TLS, use redis://")))
+            }
             reply => reply.map(|_| connection),
         }
     }

@@ -127,6 +127,10 @@ impl Connection {
         let remote = self.remote;
         let unreachable = |error| remote.unreachable(error);
         self.stream.set_write_timeout(Some(time_left(deadline)?)).map_err(unreachable)?;
+        // The first write includes the handshake of TLS, which also reads.
+        if self.tls.as_ref().is_some_and(|tls| tls.is_handshaking()) {
+            self.stream.set_read_timeout(Some(time_left(deadline)?)).map_err(unreachable)?;
+        }
         match &mut self.tls {
             Some(tls) => rustls::Stream::new(tls, &mut self.stream).write_all(requests),
             None => self.stream.write_all(requests),
@@ -243,4 +247,23 @@ impl Remote {
 
 fn timed_out() -> ConnectionError {
     ConnectionError::Unreachable("no reply in time".to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use super::*;
+
+    #[test]
+    fn a_silent_server_ends_the_handshake_of_tls() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let access =
+            Access { login: None, tls: tls::client_config(rustls::RootCertStore::empty(), None).ok() };
+        assert!(access.tls.is_some());
+        let address = listener.local_addr().unwrap().to_string();
+        let mut connection =
+            Connection::open(&address, &access, Instant::now() + Duration::from_secs(60)).unwrap();
+        assert!(connection.call(&["PING"], Instant::now() + Duration::from_millis(50)).is_err());
+    }
 }

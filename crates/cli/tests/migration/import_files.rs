@@ -190,6 +190,7 @@ fn a_bad_file_is_refused_before_the_first_write() {
         (sound[..sound.len() - 12].to_vec(), "offset 22, database 0, key \"list\": the data is cut off"),
         (sound[..sound.len() - 1].to_vec(), "cut off"),
         (flipped, "checksum"),
+        (with(&[&[245][..], &string("no library")].concat()), "a library doesn't load"),
         (with(&[107]), "offset 22, database 0: the type 107 is unknown"),
         (with(&[243]), "the type 243 is unknown"),
         (with(&key(29, "newer", &[])), "key \"newer\": the type 29 is unknown"),
@@ -278,7 +279,7 @@ fn an_append_only_file_is_replayed_with_held_deadlines() {
     pontoon(&cluster, &["import", "folder", "--skip", "after", "--restart"]).expect(0, &["imported"]);
     expect(&cluster, &[("MGET lease list after", "2 1 nil"), ("FLUSHALL", "OK")]);
     // Redis 6.2 has the snapshot and the commands in one file. It sends times to live to replicas.
-    let relative = "SET a 1 PX 100000; SET b 1; EXPIRE b 100; SETEX c 100 1; SCRIPT LOAD return; PUBLISH x y";
+    let relative = "SET a 1 PX 100000; SET b 1; EXPIRE b 100; SETEX c 100 1; SCRIPT LOAD return; PUBLISH x y; XADD s 1-1 f v; XIDMPRECORD s p i 1-1";
     import(&cluster, &[file("REDIS0009", &[key(0, "d", &string("1"))]), commands(relative)].concat(), &[])
         .expect(0, &[]);
     let mut connection = cluster.connect(1);

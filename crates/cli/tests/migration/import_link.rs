@@ -124,6 +124,7 @@ fn follows_all_commands(program: Program, own: &[&str]) {
     assert!(words(cluster.connect(1).call(&["SET", "k", "v"])).starts_with("LOADING"));
     importer.finish(&cluster);
     assert_equal(&cluster, &source);
+    pontoon(&cluster, &["import", &source.url()]).expect(0, &["has finished already"]);
     assert!(!cluster.folder.path().join("pontoon-spool").exists());
 }
 
@@ -266,7 +267,12 @@ fn an_importer_stops_at_what_it_cannot_follow() {
     run(connection, "SET before 1; ARSET no:array 0 x; VADD no:vectors VALUES 2 1 1 element; SET after 1");
     importer.end().expect(1, &["database 0: ARSET \"no:array\"", "--skip"]);
     expect(&cluster, &[("MGET before after", "1 nil")]);
+    // Neither a check nor a restart that fails removes anything.
     pontoon(&cluster, &["import", url, "--check"]).expect(1, &["an array", "vectorset"]);
+    pontoon(&cluster, &["import", "redis://127.0.0.1:1", "--restart"]).expect(1, &["refused"]);
+    pontoon(&cluster, &["import", url, "--scan"]).expect(1, &["its own command"]);
+    pontoon(&cluster, &["import", "--finish", "--force"]).expect(1, &["has writes that the cluster lacks"]);
+    expect(&cluster, &[("GET before", "1")]);
     let importer = Importer::following(&cluster, url, &["--restart", "--skip", "no:*"]);
     run(connection, "ARSET no:array 1 x; DEL no:vectors before");
     importer.await_writes(connection);
@@ -293,13 +299,19 @@ fn there_is_no_cutover_while_the_source_takes_writes() {
     let Some(source) = Program::Redis88.start(None) else { return };
     let (cluster, connection) = (start_cluster(), &mut source.connect());
     let importer = Importer::following(&cluster, &source.url(), &[]);
-    thread::scope(|scope| {
-        let finish = scope.spawn(|| pontoon(&cluster, &["import", "--finish", "--timeout", "60s"]));
-        while !finish.is_finished() {
-            run(connection, "INCR counter; WAIT 9 1");
-        }
-        finish.join().unwrap().expect(1, &["still open"]);
-    });
+    // A client's `DEL` looks like that of an expired key.
+    let mut keys = (0..10_000).map(|number| format!("key{number}"));
+    connection.call(&["EVAL", "for i = 0, 9999 do redis.call('SET', 'key' .. i, 1) end", "0"]);
+    importer.await_writes(connection);
+    for command in ["INCR", "DEL"] {
+        thread::scope(|scope| {
+            let finish = scope.spawn(|| pontoon(&cluster, &["import", "--finish", "--timeout", "60s"]));
+            while !finish.is_finished() {
+                run(connection, &format!("{command} {}; WAIT 9 10", keys.next().unwrap()));
+            }
+            finish.join().unwrap().expect(1, &["still open"]);
+        });
+    }
     assert!(importer.text().contains("still takes writes"), "{}", importer.text());
     importer.finish(&cluster);
     assert_equal(&cluster, &source);

@@ -160,7 +160,7 @@ fn xadd(call: &mut Call) -> Result<Reply, Failure> {
         return Ok(Reply::Nil);
     }
     let idempotent_id = options.producer.map(|producer| producer.id(call, fields)).transpose()?;
-    // The source of an import sends only the entries that it has added.
+    // An importer sends only the entries that its source has added.
     if let Some(idempotent_id) = &idempotent_id
         && !call.is_imported()
         && let Some(id) = idempotence::find_duplicate(call, &mut stream, idempotent_id)?

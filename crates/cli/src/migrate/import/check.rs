@@ -10,7 +10,8 @@ use std::{
 use bytes::Bytes;
 use indicatif::HumanCount;
 use pontoon_kv::{
-    Command, Database, LimitExceeded, Limits,
+    Applied, CallId, ClusterTime, Command, CommandError, Database, Entry, Index, LimitExceeded, Limits,
+    Machine, MemStore, NodeId, Outcome, Proposal, Proposals, Reply, Seq, SessionKind, Term,
     rdb::{self, CRC64, Input, Record, Version},
 };
 
@@ -142,7 +143,12 @@ impl Checker<'_> {
             match rdb::read_record(input, version)? {
                 Record::Key { key, value_type, .. } => self.key(input, key, value_type, version)?,
                 Record::Database(number) => self.place.database = number,
-                Record::Library(_) => self.checked.libraries += 1,
+                Record::Library(text) => {
+                    self.checked.libraries += 1;
+                    if let Some(error) = library_error(text) {
+                        self.refuse(format_args!("a library doesn't load: {error}. Delete it in the source"));
+                    }
+                }
                 Record::Aux(name, value) if name == "repl-stream-db" => {
                     let number = str::from_utf8(&value).ok().and_then(|number| number.parse().ok());
                     self.checked.stream_database = number.unwrap_or(0);
@@ -291,6 +297,22 @@ fn problem(operation: &Operation, limits: &Limits) -> Option<String> {
         Err(error) => error.to_string(),
     };
     Some(format!("{}: {reason}", shown(&operation.words)))
+}
+
+/// Loads a library into an empty state machine, and returns its error.
+fn library_error(text: Bytes) -> Option<CommandError> {
+    let mut machine = Machine::open(MemStore::new(), Applied::default()).ok()?;
+    let mut apply = |proposal| {
+        let (index, data) = (Index(machine.applied().index.0 + 1), Proposals::encode(&[proposal]));
+        Some(machine.apply(&[Entry { index, term: Term(1), clock: ClusterTime(0), data }]).ok()?.pop()?.1)
+    };
+    let (call, kind) = (CallId { node: NodeId(1), nonce: 1 }, SessionKind::Client);
+    let Outcome::Opened(session) = apply(Proposal::Open { call, kind, random: 0 })? else { return None };
+    let command = Command::parse(Database::default(), &["FUNCTION".into(), "LOAD".into(), text]).ok()?;
+    match apply(Proposal::Once { session, seq: Seq(1), ack: Seq(1), command })? {
+        Outcome::Reply(Reply::Error(error)) => Some(error),
+        _ => None,
+    }
 }
 
 /// Describes an exceeded limit, with the command that raises it.

@@ -213,9 +213,7 @@ pub fn is_another(open: &Status) -> Failure {
 }
 
 pub fn not_empty() -> Failure {
-    Failure::new(
-        "the cluster has keys or functions: import into a new one, or run FLUSHALL and FUNCTION FLUSH",
-    )
+    Failure::new("the cluster has keys or functions, and an import needs an empty one: check --servers")
 }
 
 /// Returns the failure for an error reply.

@@ -7,8 +7,8 @@ use std::mem;
 
 use bytes::{Buf, Bytes, BytesMut};
 use pontoon_kv::{
-    Database,
-    rdb::{self, Input, Malformed},
+    Database, Encoding,
+    rdb::{self, Input, Malformed, StreamPart},
     registry,
 };
 use pontoon_wire::resp::{ReplyLimits, ReplyParser, Value, parse_integer};
@@ -114,7 +114,7 @@ impl Translator<'_> {
     pub fn translate(&mut self, mut words: Words, emit: Emit) -> Result<(), Fault> {
         let name = words[0].to_ascii_lowercase();
         match (&name[..], &words[1..]) {
-            (b"ping" | b"replconf" | b"publish" | b"spublish", _) => return Ok(()),
+            (b"ping" | b"replconf" | b"publish" | b"spublish" | b"pfdebug", _) => return Ok(()),
             (b"select", [number]) => return unsigned(number).map(|number| self.database = number),
             // These concern no single database.
             (b"flushall" | b"function" | b"script", _) => return Ok(emit(Operation::new(0, words))?),
@@ -146,6 +146,7 @@ impl Translator<'_> {
                     return Ok(());
                 }
             }
+            b"xidmprecord" => words = remembered(&words).ok_or(NO_COMMAND)?,
             b"set" | b"setex" | b"psetex" | b"expire" | b"pexpire" => self.make_absolute(&name, &mut words),
             // The source sends it only if the condition has held.
             b"msetnx" => words[0] = "MSET".into(),
@@ -250,6 +251,16 @@ fn remove_limit(words: &mut Words) -> usize {
         };
     }
     at
+}
+
+/// Converts `XIDMPRECORD key producer name id`, with which a rewritten append-only file restores an
+/// idempotent id.
+fn remembered(words: &Words) -> Option<Words> {
+    let [_, key, producer, name, id] = &words[..] else { return None };
+    let (ms, number) = str::from_utf8(id).ok()?.split_once('-')?;
+    let id = u128::from(ms.parse::<u64>().ok()?) << 64 | u128::from(number.parse::<u64>().ok()?);
+    let part = StreamPart::Remembered { producer: producer.clone(), name: name.clone(), id };
+    Some(vec!["IMPORT".into(), "STREAM".into(), key.clone(), part.encode()])
 }
 
 /// Splits a long command with a list of arguments into several.

@@ -4,7 +4,7 @@
 //! cluster, and waits.
 
 use std::{
-    path::Path,
+    path::{Path, PathBuf},
     thread,
     time::{Duration, Instant},
 };
@@ -13,8 +13,9 @@ use pontoon_wire::resp::Value;
 
 use super::{
     cluster::{Cluster, refusal},
+    commands::CommandReader,
     position::Position,
-    spool::Spool,
+    spool::{Cursor, Spool, SpoolReader},
 };
 use crate::{
     remote::import::{State, Status},
@@ -27,16 +28,18 @@ use crate::{
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-pub fn finish(cluster: &mut Cluster, is_forced: bool) -> Result<(), Failure> {
+/// Finishes the import. `forced` is the spool, if that must happen without the importer.
+pub fn finish(cluster: &mut Cluster, forced: Option<&PathBuf>) -> Result<(), Failure> {
     let first = cluster.status()?.filter(|last| last.state != State::Aborted).ok_or_else(none_open)?;
     let at = Position::parse(&first.position).unwrap_or(Position::START);
-    if first.is_open() && (at.section != Position::STREAM || is_forced && at.done > 0) {
+    if first.is_open() && (at.section != Position::STREAM || forced.is_some() && at.done > 0) {
         return Err(Failure::new(format_args!(
             "the import of {} is in the middle of its data: let its command go on, or run it again",
             first.source
         )));
     }
-    if first.is_open() && is_forced {
+    if let Some(spool) = forced.filter(|_| first.is_open()) {
+        check_spool(spool, at)?;
         // Taking the import over stops an importer that still runs, perhaps inside a transaction.
         let own = cluster.begin(&first.id, &first.source)?;
         if Position::parse(&own.position).is_none_or(|at| at.done > 0) {
@@ -51,6 +54,30 @@ pub fn finish(cluster: &mut Cluster, is_forced: bool) -> Result<(), Failure> {
         "the import of {} has finished: keys expire, and clients may write",
         first.source
     ));
+    Ok(())
+}
+
+/// Refuses to finish while the spool has writes that the cluster lacks.
+fn check_spool(folder: &Path, at: Position) -> Result<(), Failure> {
+    if !folder.is_dir() {
+        print_line(format_args!("there is no spool {}, which might have had later writes", folder.display()));
+        return Ok(());
+    }
+    let spool = Spool::open(folder)?;
+    let Some(end) = spool.recover(Cursor { id: at.replication_id, offset: at.offset })? else {
+        return Ok(());
+    };
+    let (mut stream, mut commands) = (SpoolReader::new(&spool, at.offset)?, CommandReader::new(at.offset));
+    while let Some(chunk) = stream.read(end.offset)? {
+        commands.push(&chunk.data);
+        if !matches!(commands.next_record(), Ok(None)) {
+            return Err(Failure::new(format_args!(
+                "{0} has writes that the cluster lacks: run the import's command until it's 0 B behind, stop it, \
+                 and try again. To give them up, delete {0}",
+                folder.display()
+            )));
+        }
+    }
     Ok(())
 }
 

@@ -20,7 +20,8 @@ pub fn list(paths: &[PathBuf]) -> Result<Vec<Shard>, Failure> {
 
 fn shard(path: &Path) -> Result<Shard, String> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    let manifest = if path.metadata().map_err(|error| error.to_string())?.is_dir() {
+    let missing = |error| format!("{error}. Name a file, a folder, or a server as redis://HOST:PORT");
+    let manifest = if path.metadata().map_err(missing)?.is_dir() {
         let manifest = find_manifest(path).or_else(|| find_manifest(&path.join("appendonlydir")));
         manifest
             .ok_or("the folder doesn't have exactly one manifest of an append-only file: name an RDB file")?

@@ -1,6 +1,7 @@
 //! Imports a running server: loads its snapshot, and follows its writes until the cutover.
 
 use std::{
+    ops::Range,
     sync::atomic::Ordering::SeqCst,
     thread,
     time::{Duration, Instant},
@@ -10,12 +11,13 @@ use crossbeam_channel::{Receiver, bounded};
 use indicatif::HumanBytes;
 
 use super::{
-    Filter, NOT_INCLUDED, check,
+    Filter, NOT_INCLUDED,
+    check::{self, Checked},
     cluster::{Cluster, is_another, refusal},
     commands::{CommandReader, Translator},
     cutover,
     input::Fault,
-    link::{Link, Shared, parse_cursor, source_cursor},
+    link::{Link, Shared, SourceState, parse_cursor},
     load,
     position::Position,
     report_check,
@@ -23,6 +25,7 @@ use super::{
     writer::Writer,
 };
 use crate::{
+    args::ImportArgs,
     migrate::source::Source,
     remote::import::{State, Status},
     terminal::{
@@ -36,48 +39,52 @@ use crate::{
 const ROUND: Duration = Duration::from_millis(100);
 /// At the cutover, the source must take no write for this long.
 const QUIET: Duration = Duration::from_millis(500);
-/// Commands that a source also sends if no client writes: for expired keys and fields, for example.
-const SENT_WHILE_QUIET: [&[u8]; 8] =
-    [b"ping", b"replconf", b"select", b"del", b"unlink", b"hdel", b"publish", b"spublish"];
+/// Commands that a source sends although no client writes data.
+const NO_WRITES: [&[u8]; 5] = [b"ping", b"replconf", b"select", b"publish", b"spublish"];
+/// Commands that it sends for a client's write, or for expired keys and fields.
+const REMOVALS: [&[u8]; 3] = [b"del", b"unlink", b"hdel"];
 
 /// Imports the source. `open` is the import that this one continues.
 pub fn run(
     cluster: &mut Cluster,
+    args: &ImportArgs,
     source: &Source,
-    spool: Spool,
+    spool: &Spool,
     filter: &Filter,
     open: Option<Status>,
-    only_checks: bool,
 ) -> Result<(), Failure> {
+    // The id has the filter, the start of the stream, and the fingerprint of the snapshot.
     let prefix = format!("link {:016x} ", filter.fingerprint());
-    let limits = cluster.limits(only_checks)?;
-    let (link, start, end, is_loaded) = match &open {
+    let limits = cluster.limits(args.check)?;
+    let (link, start, end, loaded_id) = match &open {
         Some(open) => {
-            let start = open.id.strip_prefix(&prefix).and_then(|rest| rest.split_once(' '));
-            let start = start.and_then(|(id, offset)| parse_cursor(id, offset));
+            let words = open.id.strip_prefix(&prefix).map(|rest| rest.split(' '));
+            let start = words.and_then(|mut words| parse_cursor(words.next()?, words.next()?));
             let (start, at) = start.zip(Position::parse(&open.position)).ok_or_else(|| is_another(open))?;
-            (None, start, recover(&spool, start, at)?, at.section == Position::STREAM)
+            (None, start, recover(spool, start, at)?, at.replication_offset().map(|_| open.id.clone()))
         }
-        None => {
-            spool.clear()?;
-            let (link, start) = Link::full_sync(source, &spool).inspect_err(|_| drop(spool.remove()))?;
-            (Some(link), start, start, false)
-        }
+        None => Link::full_sync(source, spool).map(|(link, start)| (Some(link), start, start, None))?,
     };
-    let id = format!("{prefix}{} {}", String::from_utf8_lossy(&start.id), start.offset);
     let (shared, (sender, news)) = (&Shared::default(), bounded(1));
     shared.received.store(end.offset, SeqCst);
-    let (spool_writer, mut has_begun) = (SpoolWriter::new(&spool, end)?, open.is_some());
-    let result = thread::scope(|scope| {
+    let spool_writer = SpoolWriter::new(spool, end)?;
+    thread::scope(|scope| {
         scope.spawn(move || Link::follow(link, source, spool_writer, shared, sender));
         let import = || {
             let snapshot = [vec![spool.path(Spool::SNAPSHOT)]];
-            let checked = (!is_loaded).then(|| check::run(&snapshot, filter, &limits)).transpose()?;
-            if let (Some(checked), true) = (&checked, only_checks) {
-                return report_check(checked);
-            }
-            let mut writer = Writer::begin(cluster, &id, &source.to_string())?;
-            has_begun = true;
+            let checked = loaded_id.is_none().then(|| check::run(&snapshot, filter, &limits)).transpose()?;
+            let id = match &checked {
+                Some(checked) if args.check => return report_check(checked),
+                Some(Checked { fingerprint, .. }) => {
+                    format!(
+                        "{prefix}{} {} {fingerprint:016x}",
+                        String::from_utf8_lossy(&start.id),
+                        start.offset
+                    )
+                }
+                None => loaded_id.unwrap_or_default(),
+            };
+            let mut writer = Writer::begin(cluster, &id, &source.to_string(), args.restart)?;
             if let Some(checked) = checked.filter(|_| writer.position().section != Position::STREAM) {
                 load::run(&checked, filter, &mut writer, &|| check_link(shared))?;
                 let (section, database) = (Position::STREAM, checked.stream_database);
@@ -92,21 +99,12 @@ pub fn run(
                 print_line(format_args!("loaded {checked}"));
             }
             spool.delete(Spool::SNAPSHOT)?;
-            Follower::new(source, &spool, filter, writer, shared, news)?.run()
+            Follower::new(source, spool, filter, writer, shared, news)?.run()
         };
         let result = { import }();
         shared.must_stop.store(true, SeqCst);
         result
-    });
-    // Only an open import needs the spool.
-    cluster.patience = Duration::from_secs(2);
-    if result.is_ok()
-        || !has_begun
-        || cluster.status().is_ok_and(|last| !last.is_some_and(|last| last.is_open()))
-    {
-        spool.remove()?;
-    }
-    result
+    })
 }
 
 /// Returns the place from which the source must send its stream, for an import that has begun at
@@ -139,8 +137,11 @@ struct Follower<'a> {
     news: Receiver<()>,
     stream: SpoolReader<'a>,
     commands: CommandReader,
-    /// Offset after the last write of a client.
+    /// Offset after the last write that was no removal.
     last_write: u64,
+    /// The offsets of the last quiet time, and the number of removals in it.
+    quiet: Range<u64>,
+    removals: u64,
     progress: Progress,
 }
 
@@ -169,6 +170,8 @@ impl<'a> Follower<'a> {
             stream,
             commands,
             last_write: 0,
+            quiet: 0..0,
+            removals: 0,
             progress,
         })
     }
@@ -190,7 +193,10 @@ impl<'a> Follower<'a> {
             }
         }
         drop(self.progress);
-        print_line(format_args!("finished: the cluster has all writes of {}\n{NOT_INCLUDED}", self.source));
+        print_line(format_args!(
+            "finished: the cluster has all writes of {} until now\n{NOT_INCLUDED}",
+            self.source
+        ));
         Ok(())
     }
 
@@ -236,7 +242,11 @@ impl<'a> Follower<'a> {
             let mut apply_record = || {
                 let Some(record) = self.commands.next_record()? else { return Ok(false) };
                 for words in record {
-                    if !SENT_WHILE_QUIET.iter().any(|name| words[0].eq_ignore_ascii_case(name)) {
+                    let is_among =
+                        |names: &[&[u8]]| names.iter().any(|name| words[0].eq_ignore_ascii_case(name));
+                    if is_among(&REMOVALS) {
+                        self.removals += u64::from(self.quiet.contains(&at.offset));
+                    } else if !is_among(&NO_WRITES) {
                         self.last_write = self.commands.offset();
                     }
                     translator.translate(words, &mut |operation| self.writer.push(operation))?;
@@ -266,25 +276,28 @@ impl<'a> Follower<'a> {
     /// The source's offset never stands still, because pings and expired keys move it. So this
     /// reads it twice, and looks for a client's write in between.
     fn catch_up(&mut self) -> Result<Result<(), String>, Failure> {
-        let cursors = source_cursor(self.source).and_then(|first| {
+        let states = SourceState::read(self.source).and_then(|first| {
             thread::sleep(QUIET);
-            Ok((first, source_cursor(self.source)?))
+            Ok((first, SourceState::read(self.source)?))
         });
-        let (first, last) = match cursors {
-            Ok(cursors) => cursors,
+        let (first, last) = match states {
+            Ok(states) => states,
             Err(failure) => return Ok(Err(failure.to_string())),
         };
+        (self.quiet, self.removals) = (first.end.offset..last.end.offset, 0);
         loop {
             if self.round()?.state != State::Cutover {
                 return Ok(Err("--finish has stopped waiting".into()));
             }
-            if self.last_write > first.offset {
+            if self.last_write > first.end.offset
+                || self.removals > last.expired.saturating_sub(first.expired)
+            {
                 let advice =
                     "stop them, for example with `CLIENT PAUSE 600000 WRITE`, and run --finish again";
                 return Ok(Err(format!("{} still takes writes: {advice}", self.source)));
             }
             // A source that has restarted meanwhile counts its offsets in another stream.
-            if self.writer.position().offset >= last.offset && self.shared.id() == Some(last.id) {
+            if self.writer.position().offset >= last.end.offset && self.shared.id() == Some(last.end.id) {
                 return Ok(Ok(()));
             }
         }

@@ -82,24 +82,39 @@ enum Sync {
     Refused(String),
 }
 
-/// Returns the end of the source's stream. Refuses a node of a Redis Cluster.
-pub fn source_cursor(source: &Source) -> Result<Cursor, Failure> {
-    let failure = |reason: &dyn std::fmt::Display| Failure::new(format_args!("{source}: {reason}"));
-    let reply =
-        source.connect().and_then(|mut connection| connection.call(&["INFO"], Instant::now() + CALL_TIMEOUT));
-    let info = match reply.map_err(|error| failure(&error))? {
-        Value::Error(error) => return Err(failure(&format_args!("{error}. {OTHER_WAYS}"))),
-        reply => text(reply),
-    };
-    let field = |name| info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-    if field("cluster_enabled") == Some("1") {
-        let advice = "stop all writes, save each shard with BGSAVE, and run `pontoon import` with all of these RDB files";
-        return Err(failure(&format_args!("a Redis Cluster can't be followed: {advice}")));
+/// The figures in the source's `INFO`.
+pub struct SourceState {
+    /// The end of its stream.
+    pub end: Cursor,
+    /// Number of keys and fields that it has removed by itself.
+    pub expired: u64,
+}
+
+impl SourceState {
+    /// Refuses a node of a Redis Cluster.
+    pub fn read(source: &Source) -> Result<SourceState, Failure> {
+        let failure = |reason: &dyn std::fmt::Display| Failure::new(format_args!("{source}: {reason}"));
+        let reply = source
+            .connect()
+            .and_then(|mut connection| connection.call(&["INFO"], Instant::now() + CALL_TIMEOUT));
+        let info = match reply.map_err(|error| failure(&error))? {
+            Value::Error(error) => return Err(failure(&format_args!("{error}. {OTHER_WAYS}"))),
+            reply => text(reply),
+        };
+        let field = |name| info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+        if field("cluster_enabled") == Some("1") {
+            let advice = "stop all writes, save each shard with BGSAVE, and run `pontoon import` with all of these RDB files";
+            return Err(failure(&format_args!("a Redis Cluster can't be followed: {advice}")));
+        }
+        let cursor = field("master_replid")
+            .zip(field("master_repl_offset"))
+            .and_then(|(id, offset)| parse_cursor(id, offset));
+        let counters = ["expired_keys", "expired_subkeys", "expired_fields", "evicted_keys"];
+        let expired = counters.into_iter().filter_map(|name| field(name)?.parse::<u64>().ok()).sum();
+        cursor.map(|end| SourceState { end, expired }).ok_or_else(|| {
+            failure(&"it has no replication stream of Redis: import an RDB file, or use --scan")
+        })
     }
-    let cursor = field("master_replid")
-        .zip(field("master_repl_offset"))
-        .and_then(|(id, offset)| parse_cursor(id, offset));
-    cursor.ok_or_else(|| failure(&"it has no replication stream of Redis: import an RDB file, or use --scan"))
 }
 
 pub fn parse_cursor(id: &str, offset: &str) -> Option<Cursor> {
@@ -113,7 +128,7 @@ fn parse_id(text: &str) -> Option<ReplicationId> {
 impl Link {
     /// Copies a new snapshot into the spool. Returns the link, and the start of its stream.
     pub fn full_sync(source: &Source, spool: &Spool) -> Result<(Link, Cursor), Failure> {
-        source_cursor(source)?;
+        SourceState::read(source)?;
         let broken = |error| {
             Failure::new(format_args!("nothing was written. {source}: {error}: run the same command again"))
         };
@@ -128,6 +143,7 @@ impl Link {
         };
         let header = link.line().map_err(broken)?;
         drop(waiting);
+        spool.clear()?;
         let mut file = spool.create(Spool::SNAPSHOT)?;
         let len = copy_snapshot(&header, &mut link.stream, &mut |bytes| {
             file.write_all(bytes).map_err(|error| spool.failure(error))
@@ -205,6 +221,9 @@ impl Link {
             }
             // A new snapshot on top of the old data would keep the keys that were deleted
             // meanwhile.
+            Ok((_, Sync::Full(new))) if new.id != spool.end.id => Err(Failure::new(format_args!(
+                "{source} has restarted or was replaced, and can't continue its stream: begin again with --restart"
+            ))),
             Ok((_, Sync::Full(_))) => Err(Failure::new(format_args!(
                 "{source} no longer has the writes after offset {}: raise its repl-backlog-size, and begin again with --restart",
                 spool.end.offset

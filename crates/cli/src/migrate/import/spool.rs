@@ -98,6 +98,10 @@ impl Spool {
         self.clear().map(|()| drop(fs::remove_dir(&self.folder)))
     }
 
+    pub fn has_stream(&self) -> bool {
+        self.segments().is_ok_and(|segments| !segments.is_empty())
+    }
+
     /// Deletes the segments that end at or before this offset.
     pub fn trim(&self, offset: u64) -> Result<(), Failure> {
         let segments = self.segments()?;

@@ -47,7 +47,7 @@ pub struct Measure {
     /// About the number of elements.
     pub weight: u64,
     bytes: u64,
-    /// Length of the longest string.
+    /// Length of the longest string or entry.
     pub longest: u64,
     /// A description, if Pontoon lacks the type.
     pub foreign: Option<String>,
@@ -71,7 +71,12 @@ impl Measure {
             Part::Foreign(description) => self.foreign = Some(description.clone()),
         }
         match part {
-            Part::Stream(StreamPart::Entry { .. }) => self.entries += 1,
+            Part::Stream(StreamPart::Entry { fields, .. }) => {
+                self.entries += 1;
+                // In a piece, the whole entry is one argument, with its id and lengths.
+                self.longest =
+                    self.longest.max(fields.iter().map(|text| text.len() as u64 + 5).sum::<u64>() + 32);
+            }
             Part::Stream(StreamPart::History { len, .. }) => self.is_miscounted = *len != self.entries,
             _ => {}
         }

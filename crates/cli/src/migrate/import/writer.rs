@@ -76,8 +76,16 @@ struct Mark {
 
 impl<'c> Writer<'c> {
     /// Begins an import, or continues it. The caller must go on with the record at
-    /// [`Writer::position`].
-    pub fn begin(cluster: &'c mut Cluster, id: &str, source: &str) -> Result<Writer<'c>, Failure> {
+    /// [`Writer::position`]. If `restarts` is set, aborts the open import first.
+    pub fn begin(
+        cluster: &'c mut Cluster,
+        id: &str,
+        source: &str,
+        restarts: bool,
+    ) -> Result<Writer<'c>, Failure> {
+        if restarts {
+            cluster.abort()?;
+        }
         let status = cluster.begin(id, source)?;
         let position = Position::parse(&status.position).ok_or_else(|| is_another(&status))?;
         Ok(Writer {
