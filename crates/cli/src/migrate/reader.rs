@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    thread,
     time::{Duration, Instant, UNIX_EPOCH},
 };
 
@@ -13,7 +14,8 @@ use crate::{
     args::ClientArgs,
     commands::status,
     remote::{
-        connection::{Connection, ConnectionError},
+        access::Access,
+        connection::{Connection, is_passing},
         import::Status,
     },
     terminal::failure::Failure,
@@ -21,6 +23,7 @@ use crate::{
 
 /// Time limit for each reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// A pipeline ends after this many bytes of requests. They must fit into the sockets' buffers,
 /// because a server may stop reading until its replies are read.
 const PIPELINE_BYTES: usize = 32 << 10;
@@ -35,6 +38,8 @@ pub struct Reader {
     /// The server's name in messages.
     pub name: String,
     connection: Connection,
+    /// The servers of the cluster, to go on after a failure. `None`: this is the source.
+    cluster: Option<(Vec<String>, Access)>,
     database: u64,
     /// Whether the server knows `PEXPIRETIME` (Redis 7.0). Otherwise, deadlines are estimates.
     pub has_exact_deadlines: bool,
@@ -70,7 +75,10 @@ impl Reader {
         let mut reasons = Vec::new();
         for (server, info) in servers {
             match info.and_then(|_| Connection::open(&server, &access, Instant::now() + REPLY_TIMEOUT)) {
-                Ok(connection) => return Ok(Reader::new("Pontoon".to_string(), connection)),
+                Ok(connection) => {
+                    let cluster = Some((client.servers.clone(), access));
+                    return Ok(Reader { cluster, ..Reader::new("Pontoon".to_string(), connection) });
+                }
                 Err(error) => reasons.push(format!("{server}: {error}")),
             }
         }
@@ -79,7 +87,14 @@ impl Reader {
     }
 
     fn new(name: String, connection: Connection) -> Reader {
-        Reader { name, connection, database: 0, has_exact_deadlines: true, has_field_deadlines: true }
+        Reader {
+            name,
+            connection,
+            cluster: None,
+            database: 0,
+            has_exact_deadlines: true,
+            has_field_deadlines: true,
+        }
     }
 
     /// Sends all requests, and hands each reply to `take` with the request's index.
@@ -88,26 +103,61 @@ impl Reader {
         requests: impl IntoIterator<Item = Words>,
         mut take: impl FnMut(usize, Value) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
-        let lost = |error: ConnectionError| {
-            Failure::new(format_args!("lost the connection to {}: run this again ({error})", self.name))
-        };
-        let (mut requests, mut encoded, mut answered) = (requests.into_iter().peekable(), BytesMut::new(), 0);
+        let (mut requests, mut index) = (requests.into_iter().peekable(), 0);
         while requests.peek().is_some() {
-            let mut sent = answered;
-            encoded.clear();
+            let (mut encoded, mut starts) = (BytesMut::new(), Vec::new());
             while encoded.len() < PIPELINE_BYTES
                 && let Some(request) = requests.next()
             {
+                starts.push(encoded.len());
                 encode_request(&request, &mut encoded);
-                sent += 1;
             }
-            self.connection.send_encoded(&encoded, Instant::now() + REPLY_TIMEOUT).map_err(lost)?;
-            for index in answered..sent {
-                take(index, self.connection.receive(Instant::now() + REPLY_TIMEOUT).map_err(lost)?)?;
+            for (at, start) in starts.into_iter().enumerate() {
+                take(index, self.receive(&encoded[start..], at > 0)?)?;
+                index += 1;
             }
-            answered = sent;
         }
         Ok(())
+    }
+
+    /// Returns the reply to the first of these requests. If a Pontoon server fails, sends all of
+    /// them to the next one, which is safe because they are reads.
+    fn receive(&mut self, unanswered: &[u8], mut are_sent: bool) -> Result<Value, Failure> {
+        let deadline = Instant::now() + REPLY_TIMEOUT;
+        loop {
+            let sent = if are_sent { Ok(()) } else { self.connection.send_encoded(unanswered, deadline) };
+            let reason = match sent.and_then(|()| self.connection.receive(deadline)) {
+                Ok(Value::Error(error)) if self.cluster.is_some() && is_passing(&error) => error.into_owned(),
+                Ok(reply) => return Ok(reply),
+                Err(error) => error.to_string(),
+            };
+            if !self.reconnect(deadline) {
+                return Err(Failure::new(format_args!(
+                    "lost the connection to {}: run this again ({reason})",
+                    self.name
+                )));
+            }
+            are_sent = false;
+        }
+    }
+
+    /// Connects to the next server of the cluster that answers. Returns whether there is one.
+    fn reconnect(&mut self, deadline: Instant) -> bool {
+        let Some((servers, access)) = &mut self.cluster else { return false };
+        while Instant::now() < deadline {
+            thread::sleep(RETRY_PAUSE);
+            servers.rotate_left(1);
+            let deadline = deadline.min(Instant::now() + REPLY_TIMEOUT / 10);
+            if let Ok(mut connection) = Connection::open(&servers[0], access, deadline)
+                && connection
+                    .call(&["SELECT", &self.database.to_string()], deadline)
+                    .is_ok_and(|reply| reply == Value::OK)
+            {
+                self.connection = connection;
+                return true;
+            }
+        }
+        false
     }
 
     /// Returns the replies to requests whose replies are short.

@@ -169,6 +169,13 @@ impl Connection {
     }
 }
 
+/// Whether a request may succeed later, or on another server, after this error of Pontoon.
+pub fn is_passing(error: &str) -> bool {
+    ["TRYAGAIN", "UNKNOWN", "NOREPLICAS", "NOTREADY", "READONLY", "DISKFULL"]
+        .iter()
+        .any(|code| error.starts_with(code))
+}
+
 /// Repeats an attempt while its error is a refused connection, for up to [`REOPEN_TIME`]. A server
 /// that is out of service opens its port only for moments.
 pub fn while_refused<T, E>(

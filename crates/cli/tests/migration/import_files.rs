@@ -191,6 +191,7 @@ fn a_bad_file_is_refused_before_the_first_write() {
         (sound[..sound.len() - 1].to_vec(), "cut off"),
         (flipped, "checksum"),
         (with(&[&[245][..], &string("no library")].concat()), "a library doesn't load"),
+        (commands("EVAL return 0"), "a script can't be repeated"),
         (with(&[107]), "offset 22, database 0: the type 107 is unknown"),
         (with(&[243]), "the type 243 is unknown"),
         (with(&key(29, "newer", &[])), "key \"newer\": the type 29 is unknown"),

@@ -243,6 +243,11 @@ fn a_replica_can_be_the_source_and_be_promoted() {
     let importer = Importer::following(&cluster, &replica.url(), &[]);
     replicate("INCR n");
     let connection = &mut replica.connect();
+    // Without its master, the replica may lack writes.
+    drop(primary);
+    eventually(|| words(connection.call(&["INFO"])).contains("master_link_status:down").then_some(()))
+        .unwrap();
+    pontoon(&cluster, &["import", "--finish", "--timeout", "60s"]).expect(1, &["still open"]);
     run(connection, "REPLICAOF NO ONE; SELECT 3; INCR n");
     importer.await_writes(connection);
     drop(importer);

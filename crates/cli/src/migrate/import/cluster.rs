@@ -14,7 +14,7 @@ use crate::{
     login::with_advice,
     remote::{
         access::Access,
-        connection::{Connection, ConnectionError},
+        connection::{Connection, ConnectionError, is_passing},
         import::{Status, fields, text},
     },
     terminal::failure::Failure,
@@ -28,9 +28,6 @@ const PATIENCE: Duration = Duration::from_secs(600);
 /// Time between two attempts, and between two messages about them.
 const PAUSE: Duration = Duration::from_millis(50);
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
-
-/// Codes of the errors after which a request may succeed.
-const PASSING_ERRORS: [&str; 6] = ["TRYAGAIN", "UNKNOWN", "NOREPLICAS", "NOTREADY", "READONLY", "DISKFULL"];
 
 pub struct Cluster {
     servers: Vec<String>,
@@ -143,7 +140,7 @@ impl Cluster {
 
     pub fn receive(&mut self) -> Result<Value, Setback> {
         match self.with_connection(Connection::receive)? {
-            Value::Error(error) if PASSING_ERRORS.iter().any(|code| error.starts_with(code)) => {
+            Value::Error(error) if is_passing(&error) => {
                 // An operator may need any time to free space.
                 self.failing = self.failing.map(|(first, reported)| {
                     (if error.starts_with("DISKFULL") { Instant::now() } else { first }, reported)

@@ -148,6 +148,14 @@ impl Translator<'_> {
             }
             b"xidmprecord" => words = remembered(&words).ok_or(NO_COMMAND)?,
             b"set" | b"setex" | b"psetex" | b"expire" | b"pexpire" => self.make_absolute(&name, &mut words),
+            // A script has other random numbers and another time here. Redis 5.0 and later send its
+            // effects.
+            b"eval" | b"evalsha" => {
+                return Err(unfit(
+                    &words[..1],
+                    "a script can't be repeated exactly: set lua-replicate-commands yes, or use an RDB file",
+                ));
+            }
             // The source sends it only if the condition has held.
             b"msetnx" => words[0] = "MSET".into(),
             _ if registry::find(&name).is_none() => {
@@ -175,6 +183,10 @@ impl Translator<'_> {
         }
         if is_left_out || !self.filter.has_patterns() {
             return Ok(is_left_out);
+        }
+        // The patterns of `SORT` may name any key.
+        if name == b"sort" && args.iter().skip(1).any(|word| word.contains(&b'*')) {
+            return Err(mixed(words));
         }
         // The commands of modules begin with their key.
         let keys: Vec<_> =
@@ -297,12 +309,9 @@ fn unsigned(text: &[u8]) -> Result<u64, Fault> {
 }
 
 fn mixed(words: &Words) -> Fault {
-    unfit(
-        words,
-        "it joins data that is imported and data that is left out: change --skip or --databases, and use --restart",
-    )
+    unfit(words, "it joins data that is imported and data that is left out: change --skip or --databases")
 }
 
-fn unfit(words: &Words, reason: &str) -> Fault {
+fn unfit(words: &[Bytes], reason: &str) -> Fault {
     Fault::Unfit(format!("{}: {reason}", shown(words)))
 }

@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     migrate::source::Source,
-    remote::import::text,
+    remote::{connection::ConnectionError, import::text},
     terminal::{
         failure::Failure,
         progress::{Progress, Unit},
@@ -91,7 +91,7 @@ pub struct SourceState {
 }
 
 impl SourceState {
-    /// Refuses a node of a Redis Cluster.
+    /// Refuses a node of a Redis Cluster, and a replica that may lack writes.
     pub fn read(source: &Source) -> Result<SourceState, Failure> {
         let failure = |reason: &dyn std::fmt::Display| Failure::new(format_args!("{source}: {reason}"));
         let reply = source
@@ -109,6 +109,11 @@ impl SourceState {
         let cursor = field("master_replid")
             .zip(field("master_repl_offset"))
             .and_then(|(id, offset)| parse_cursor(id, offset));
+        if field("master_link_status") == Some("down") {
+            return Err(failure(
+                &"it's a replica that has lost its master: mend that link, or run REPLICAOF NO ONE",
+            ));
+        }
         let counters = ["expired_keys", "expired_subkeys", "expired_fields", "evicted_keys"];
         let expired = counters.into_iter().filter_map(|name| field(name)?.parse::<u64>().ok()).sum();
         cursor.map(|end| SourceState { end, expired }).ok_or_else(|| {
@@ -232,6 +237,14 @@ impl Link {
                 if !["LOADING", "NOMASTERLINK", "BUSY"].iter().any(|code| error.starts_with(code)) =>
             {
                 Err(Failure::new(format_args!("{source}: {error}. {OTHER_WAYS}")))
+            }
+            Err(error)
+                if matches!(
+                    error.get_ref().and_then(|error| error.downcast_ref()),
+                    Some(ConnectionError::RefusedBySource(_))
+                ) =>
+            {
+                Err(Failure::new(format_args!("{source}: {error}")))
             }
             Ok((_, Sync::Refused(_))) | Err(_) => Ok(None),
         }

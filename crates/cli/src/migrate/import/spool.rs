@@ -20,7 +20,7 @@ use super::{load::unix_ms, position::ReplicationId};
 use crate::terminal::failure::Failure;
 
 /// A segment ends at this size, so that it can be deleted.
-const SEGMENT_BYTES: u64 = 32 << 20;
+const SEGMENT_BYTES: u64 = 4 << 20;
 const SEGMENT_PREFIX: &str = "stream-";
 const HEADER_BYTES: usize = 3 * 8 + size_of::<ReplicationId>();
 pub const CHUNK_BYTES_MAX: usize = 256 << 10;
