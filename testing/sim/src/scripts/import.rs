@@ -23,7 +23,7 @@ fn operation(number: u64) -> String {
         1 => "0 8 HSETEX leases PXAT 1 FIELDS 1 field 0".into(),
         _ if number == OPERATIONS - 2 => "0 2 PERSIST lease".into(),
         _ if number == OPERATIONS - 1 => "0 5 HPERSIST leases FIELDS 1 field".into(),
-        _ if number % 4 == 0 => format!("0 3 PEXPIREAT lease {number}"),
+        _ if number.is_multiple_of(4) => format!("0 3 PEXPIREAT lease {number}"),
         _ if number % 4 == 1 => format!("0 6 HPEXPIREAT leases {number} FIELDS 1 field"),
         _ => format!("0 3 APPEND tokens {number};"),
     }
