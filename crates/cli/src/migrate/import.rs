@@ -157,7 +157,7 @@ fn report_check(checked: &Checked) -> Result<(), Failure> {
 enum Start {
     /// The import continues the open one, or begins.
     At(Option<Status>),
-    /// The same command has run to its end before.
+    /// This command has run to its end before.
     Finished,
 }
 
