@@ -33,6 +33,8 @@ fn claims_are_served_in_order_before_other_clients() {
         ["c", "b", "a"].map(|waiter| attempt(&mut group, waiter)),
         [Reply::Nil, Reply::Nil, value("1")]
     );
+    // The claim of b outlasts the time for which the element was left for a.
+    group.clock += 2 * HOLD_MS;
     group.execute(command("RPUSH k 2 3"));
     assert_eq!(
         ["c", "a", "b"].map(|waiter| attempt(&mut group, waiter)),
@@ -45,7 +47,9 @@ fn claims_are_served_in_order_before_other_clients() {
 fn the_claim_of_a_client_that_is_gone_ends_soon() {
     for (claim_ms, held_ms) in [(10_000, HOLD_MS), (20, 20)] {
         let mut group = Group::new();
-        claim(&mut group, "gone", claim_ms);
+        for waiter in ["gone", "also gone"] {
+            claim(&mut group, waiter, claim_ms);
+        }
         group.execute(command("RPUSH k 1"));
         for (ms, reply) in [(0, Reply::Nil), (held_ms - 1, Reply::Nil), (1, value("1"))] {
             group.clock += ms;

@@ -2,8 +2,9 @@
 //!
 //! After a write, the servers race for the data, and the leader usually wins. So a client that has
 //! lost several races *claims* its queue, in the log. An attempt leaves one element for each
-//! earlier claim. A claim ends when its client gets data, at the client's timeout, or
-//! [`HOLD_MS`] after another client has first left an element for it.
+//! earlier claim. A claim ends when its client gets data, or at the client's timeout. If elements
+//! are left and no claiming client takes one within [`HOLD_MS`], all those claims end together.
+//! So any number of clients that are gone delay an element only once.
 //!
 //! Listing all waiting clients in the state would give a strict order. But then each call would
 //! cost a log entry, also that of an idle job runner.
@@ -47,6 +48,8 @@ struct Claim {
     queue: Bytes,
     waiter: Bytes,
     end: ClusterTime,
+    /// An earlier end, while an element is left for this claim or for one before it.
+    hold_end: ClusterTime,
 }
 
 impl Command {
@@ -84,9 +87,9 @@ fn claim(call: &mut Call) -> Result<Reply, Failure> {
     let end = ClusterTime(call.now().0.saturating_add(number(ms)?));
     let mut claims = Claims::load(call, queue)?;
     if let Some(own) = claims.0.iter_mut().find(|claim| claim.queue == *queue && claim.waiter == *waiter) {
-        own.end = end;
+        (own.end, own.hold_end) = (end, end);
     } else if claims.0.len() < CLAIMS_MAX {
-        claims.0.push(Claim { queue: queue.clone(), waiter: waiter.clone(), end });
+        claims.0.push(Claim { queue: queue.clone(), waiter: waiter.clone(), end, hold_end: end });
     }
     claims.save(call, queue);
     Ok(Reply::Ok)
@@ -106,7 +109,7 @@ fn turn(call: &mut Call) -> Result<Reply, Failure> {
         && elements as u64 <= ahead
     {
         let end = ClusterTime(call.now().0.saturating_add(HOLD_MS));
-        earlier.into_iter().take(elements as usize).for_each(|claim| claim.end = claim.end.min(end));
+        earlier.into_iter().for_each(|claim| claim.hold_end = claim.hold_end.min(end));
         claims.save(call, queue);
         return Ok(Reply::Nil);
     }
@@ -117,6 +120,11 @@ fn turn(call: &mut Call) -> Result<Reply, Failure> {
     for queue in claimed {
         let mut claims = Claims::load(call, queue)?;
         claims.0.retain(|claim| claim.queue != *queue || claim.waiter != *waiter);
+        claims
+            .0
+            .iter_mut()
+            .filter(|claim| claim.queue == *queue)
+            .for_each(|claim| claim.hold_end = claim.end);
         claims.save(call, queue);
     }
     Ok(reply)
@@ -129,7 +137,7 @@ impl Claims {
         let claims =
             record.map(Claims::decode).transpose().map_err(|error| damaged("a list of claims", error))?;
         let mut claims = claims.unwrap_or_default();
-        claims.0.retain(|claim| claim.end > call.now());
+        claims.0.retain(|claim| claim.hold_end > call.now());
         Ok(claims)
     }
 
@@ -151,12 +159,19 @@ impl Encoding for Claims {
             put_bytes(out, &claim.queue);
             put_bytes(out, &claim.waiter);
             put_varint(out, claim.end.0);
+            put_varint(out, claim.hold_end.0);
         });
     }
 
     fn read(from: &mut Decoder) -> Result<Claims, DecodeError> {
-        let claims = from.list(3, |from| {
-            Ok(Claim { queue: from.bytes()?, waiter: from.bytes()?, end: ClusterTime(from.varint()?) })
+        let claims = from.list(4, |from| {
+            let (queue, waiter) = (from.bytes()?, from.bytes()?);
+            Ok(Claim {
+                queue,
+                waiter,
+                end: ClusterTime(from.varint()?),
+                hold_end: ClusterTime(from.varint()?),
+            })
         });
         claims.map(Claims)
     }
