@@ -154,7 +154,7 @@ fn count_by_patterns(call: &mut Call, node: NodeId, channel: &[u8]) -> Result<u6
         }
         Ok(compared <= compared_max)
     })?;
-    call.spend_on_elements(table.len() + compared / 8)?;
+    call.spend_on_elements(4 * table.len() + compared / 8)?;
     Ok(receivers)
 }
 
