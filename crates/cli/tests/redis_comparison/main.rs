@@ -31,6 +31,7 @@ const BYTES_MAX: usize = 200_000;
 const DIFFERENCES_MAX: u32 = 20;
 
 #[test]
+#[expect(clippy::print_stdout, reason = "a long run shows its differences and its number of commands")]
 fn replies_are_those_of_redis() {
     let Some(redis) = RedisServer::start() else { return };
     let pontoon = Cluster::start(1, &[]);
