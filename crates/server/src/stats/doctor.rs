@@ -264,9 +264,9 @@ impl Patient<'_> {
 fn span(time: Duration) -> String {
     match time.as_secs() {
         ..2 => format!("{} ms", time.as_millis()),
-        ..120 => format!("{:.0} s", time.as_secs_f64()),
-        ..7_200 => format!("{:.0} min", time.as_secs_f64() / 60.0),
-        seconds @ ..172_800 => format!("{} hours", seconds / 3_600),
+        2..120 => format!("{:.0} s", time.as_secs_f64()),
+        120..7_200 => format!("{:.0} min", time.as_secs_f64() / 60.0),
+        seconds @ 7_200..172_800 => format!("{} hours", seconds / 3_600),
         seconds => format!("{} days", seconds / DAY_S),
     }
 }

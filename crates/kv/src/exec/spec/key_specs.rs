@@ -36,7 +36,7 @@ bitflags! {
 
 /// Reveals data of a key.
 pub const REVEALS: KeyFlags = KeyFlags::RO.union(KeyFlags::ACCESS);
-/// Changes data in a key. Unless a spec [says otherwise](Spec::changes), each write does.
+/// Changes data in a key. Unless a spec says otherwise, each write does.
 pub const MODIFIES: KeyFlags = KeyFlags::RW.union(KeyFlags::UPDATE);
 /// Adds data to a key.
 pub const INSERTS: KeyFlags = KeyFlags::RW.union(KeyFlags::INSERT);
