@@ -65,10 +65,9 @@ impl Aggregate {
         }
     }
 
-    /// The share of one set in a member's score.
+    /// The share of one set in a member's score. For an infinity with the weight 0, it's NaN.
     fn weighted(self, score: f64, weight: f64) -> f64 {
-        let product = if matches!(self, Aggregate::Count) { weight } else { score * weight };
-        if product.is_nan() { 0.0 } else { product }
+        if matches!(self, Aggregate::Count) { weight } else { score * weight }
     }
 }
 
@@ -178,7 +177,11 @@ impl Plan {
         let visited = if how == Combine::Union { self.sources.len() } else { 1 };
         for (source, weight) in &self.sources[..visited] {
             source.visit(call, &mut |call, member, score| {
-                let mut score = self.aggregate.weighted(score, *weight);
+                // As in Redis 8.8, only this NaN counts as 0. One from a later set of an
+                // intersection makes a sum 0, and changes no minimum or maximum.
+                let mut score = Some(self.aggregate.weighted(score, *weight))
+                    .filter(|score| !score.is_nan())
+                    .unwrap_or(0.0);
                 if how != Combine::Union {
                     for (other, weight) in &self.sources[1..] {
                         match (other.score(call, &member)?, how) {
