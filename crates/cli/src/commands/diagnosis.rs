@@ -110,7 +110,7 @@ fn describe_report(report: &SlowReport) -> String {
 fn age(seconds: u64) -> String {
     match seconds {
         ..120 => format!("{seconds} s"),
-        ..7_200 => format!("{} min", (seconds + 30) / 60),
+        120..7_200 => format!("{} min", (seconds + 30) / 60),
         _ => format!("{} h", seconds / 3_600),
     }
 }
