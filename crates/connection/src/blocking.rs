@@ -199,9 +199,6 @@ impl WaitForData {
     }
 
     fn look(&mut self, wakeup: &Wakeup<'_>) -> Progress {
-        // From now on, `INFO` counts the client as blocked, so other programs can expect that the
-        // client gets new data. Before this point, an `XREAD` with the id `$` could still miss new
-        // entries.
         self.client.get_or_insert_with(|| self.blocked.enter(&self.call.sources, wakeup.waker.clone()));
         let counts: Vec<_> = self.call.sources.iter().filter_map(|source| source.available.clone()).collect();
         match counts.is_empty() || self.must_attempt {
@@ -275,6 +272,13 @@ impl WaitForData {
             // `XREAD` keeps waiting while one of its keys isn't a stream.
             Reply::Error(error) if !self.is_first && only_reads && error == CommandError::WRONG_TYPE => {
                 self.attempt(at + 1, wakeup)
+            }
+            // The key has changed since the count.
+            Reply::Array(mut parts) if matches!(parts[..], [Reply::Error(_)]) => {
+                match self.is_first || self.call.sources[at].is_group {
+                    true => end(parts.remove(0)),
+                    false => self.attempt(at + 1, wakeup),
+                }
             }
             reply => end(reply),
         }

@@ -4,7 +4,7 @@ mod common;
 
 use common::{Group, bytes, command, value};
 use pontoon_kv::{
-    Command, Reply,
+    Command, CommandError, Reply,
     blocking::{HOLD_MS, Source},
 };
 
@@ -56,4 +56,15 @@ fn the_claim_of_a_client_that_is_gone_ends_soon() {
             assert_eq!(attempt(&mut group, "other"), reply);
         }
     }
+}
+
+/// In Redis, a client goes on waiting if its source gets another type, unlike its destination.
+#[test]
+fn an_error_of_the_source_differs_from_one_of_the_destination() {
+    let (mut group, error) = (Group::new(), Reply::Error(CommandError::WRONG_TYPE));
+    group.execute(command("RPUSH k 1"));
+    group.execute(command("SET taken x"));
+    assert_eq!(attempt(&mut group, "a"), error);
+    group.execute(command("SET k x"));
+    assert_eq!(attempt(&mut group, "a"), Reply::Array(vec![error]));
 }

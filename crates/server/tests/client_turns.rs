@@ -3,20 +3,27 @@
 mod client_support;
 
 use client_support::{Client, Server, command};
-use pontoon_kv::{Index, Observer, Reply, WriteBatch};
+use pontoon_kv::{CommandError, Index, Observer, Reply, WriteBatch};
 use pontoon_replica::Request;
 use tokio::io::AsyncWriteExt;
 
 /// Sends a request on a new connection, and waits until it's the `count`th client that waits.
 async fn block(server: &Server, request: &str, count: usize) -> Client {
-    let (mut client, mut other) = (server.connect().await, server.connect().await);
+    let client = send(server, request).await;
+    while !counts_as_blocked(server, count).await {}
+    client
+}
+
+async fn counts_as_blocked(server: &Server, count: usize) -> bool {
+    let info = send(server, "INFO clients\r\n").await.text().await;
+    info.lines().any(|line| line == format!("blocked_clients:{count}"))
+}
+
+/// Sends a request on a new connection.
+async fn send(server: &Server, request: &str) -> Client {
+    let mut client = server.connect().await;
     client.send(request).await;
-    loop {
-        other.send("INFO clients\r\n").await;
-        if other.text().await.lines().any(|line| line == format!("blocked_clients:{count}")) {
-            return client;
-        }
-    }
+    client
 }
 
 fn on_write(server: &Server) {
@@ -32,7 +39,7 @@ fn count(elements: i64) -> Reply {
 #[tokio::test]
 async fn a_later_client_leaves_the_element_to_an_earlier_one() {
     let server = Server::start().await;
-    let _first = block(&server, "BLPOP k 0\r\n", 1).await;
+    let _first = send(&server, "BLPOP k 0\r\n").await;
     let slow_look = server.next().await[0].0;
     let mut second = server.connect().await;
     second.send("BLPOP k 0.001\r\n").await;
@@ -49,7 +56,7 @@ async fn a_later_client_leaves_the_element_to_an_earlier_one() {
 async fn a_later_client_with_a_count_leaves_enough_elements() {
     for (earlier, later) in [(1, 10), (10, 1)] {
         let server = Server::start().await;
-        let _first = block(&server, &format!("BLMPOP 0 1 k LEFT COUNT {earlier}\r\n"), 1).await;
+        let _first = send(&server, &format!("BLMPOP 0 1 k LEFT COUNT {earlier}\r\n")).await;
         server.next().await;
         let mut second = server.connect().await;
         second.send(format!("BLMPOP 0.001 1 k LEFT COUNT {later}\r\n")).await;
@@ -84,7 +91,7 @@ async fn a_client_that_wants_another_type_holds_nobody_up() {
 #[tokio::test]
 async fn a_client_that_keeps_losing_claims_its_queue() {
     let server = Server::start().await;
-    let mut client = block(&server, "BLPOP k 0\r\n", 1).await;
+    let mut client = send(&server, "BLPOP k 0\r\n").await;
     for _ in 0..3 {
         let look = server.next().await[0].0;
         on_write(&server);
@@ -111,4 +118,33 @@ async fn a_client_that_closes_its_side_at_once_takes_nothing() {
     server.answer(look, count(1));
     client.expect_closed().await;
     assert!(server.inbox.try_iter().all(|event| !matches!(event, pontoon_server::core::Event::Requests(_))));
+}
+
+/// Otherwise, a `SET` that follows the `INFO` could make the command fail.
+#[tokio::test]
+async fn a_client_counts_as_blocked_only_after_its_first_look() {
+    let server = Server::start().await;
+    let _client = send(&server, "BLPOP k 0\r\n").await;
+    let look = server.next().await[0].0;
+    assert!(counts_as_blocked(&server, 0).await);
+    server.answer(look, count(0));
+    while !counts_as_blocked(&server, 1).await {}
+}
+
+#[tokio::test]
+async fn a_key_that_is_replaced_before_the_attempt_fails_only_a_first_look() {
+    let replaced = || Reply::Array(vec![Reply::Error(CommandError::WRONG_TYPE)]);
+    for (replies, expected) in [
+        (vec![count(1), replaced()], "-WRONGTYPE"),
+        (vec![count(0), count(1), replaced(), count(1), Reply::Integer(7)], ":7"),
+    ] {
+        let server = Server::start().await;
+        let mut client = send(&server, "BLPOP k 0\r\n").await;
+        for reply in replies {
+            let ticket = server.next().await[0].0;
+            on_write(&server);
+            server.answer(ticket, reply);
+        }
+        assert!(client.line().await.starts_with(expected));
+    }
 }

@@ -25,7 +25,7 @@ const AHEAD_MAX: usize = 1024;
 #[derive(Debug, Default)]
 pub struct BlockedClients {
     state: Mutex<State>,
-    /// Number of blocked clients. While there are none, writes don't take the lock.
+    /// Number of clients in the queues. While there are none, writes don't take the lock.
     count: AtomicUsize,
 }
 
@@ -50,6 +50,8 @@ struct Client {
     /// Whether this client must check for data again. Its current check may have missed a write.
     has_turn: bool,
     is_idle: bool,
+    /// Whether this client has finished its first look.
+    has_looked: bool,
     /// Whether this client gets its queues' turns even while it looks. Each call of a consumer
     /// writes its stream, so a new consumer would otherwise overtake the one that it has woken.
     keeps_turn: bool,
@@ -75,9 +77,15 @@ pub(crate) struct BlockedClient {
 }
 
 impl BlockedClients {
-    /// Number of clients that wait for data.
+    /// Number of clients that have looked for data, and wait for it. As in Redis, a write that
+    /// begins after a client is counted comes after that client's command.
     pub fn count(&self) -> usize {
-        self.count.load(Ordering::Relaxed)
+        self.state.lock().clients.values().filter(|client| client.has_looked).count()
+    }
+
+    /// Whether any client needs to know of writes.
+    pub(crate) fn exist(&self) -> bool {
+        self.count.load(Ordering::SeqCst) > 0
     }
 
     /// Number of keys that clients wait for, and of those among them that consumer groups wait for.
@@ -112,8 +120,9 @@ impl BlockedClients {
         let queues = queues.into_iter().collect();
         let keeps_turn = sources.iter().any(|source| source.is_group);
         let takes = sources.iter().map(|source| source.takes).max().unwrap_or(1);
+        let (has_turn, is_idle, has_looked) = (false, false, false);
         let client =
-            Client { takes, queues, waker, has_turn: false, is_idle: false, keeps_turn, woken_in: None };
+            Client { takes, queues, waker, has_turn, is_idle, has_looked, keeps_turn, woken_in: None };
         state.clients.insert(number, client);
         self.count.fetch_add(1, Ordering::SeqCst);
         BlockedClient { blocked: self.clone(), number }
@@ -121,7 +130,7 @@ impl BlockedClients {
 
     /// For each queue of a changed key, makes the first idle client check for data.
     pub(crate) fn on_changes(&self, changes: &WriteBatch) {
-        if self.count.load(Ordering::SeqCst) == 0 {
+        if !self.exist() {
             return;
         }
         let mut state = self.state.lock();
@@ -191,7 +200,9 @@ impl BlockedClient {
     /// is called.
     pub(crate) fn take_turn(&self) -> bool {
         let mut state = self.blocked.state.lock();
-        let has_turn = std::mem::take(&mut state.client(self.number).has_turn);
+        let client = state.client(self.number);
+        client.has_looked = true;
+        let has_turn = std::mem::take(&mut client.has_turn);
         state.set_idle(self.number, !has_turn);
         has_turn
     }

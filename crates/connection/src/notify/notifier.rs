@@ -25,7 +25,7 @@ impl Notifier {
     /// Whether clients wait for data, messages or invalidations. If so, the server must learn of
     /// commits immediately.
     pub fn has_listeners(&self) -> bool {
-        self.blocked.count() > 0 || self.subscribers.exist() || self.trackers.exist()
+        self.blocked.exist() || self.subscribers.exist() || self.trackers.exist()
     }
 }
 

@@ -63,7 +63,8 @@ impl Command {
 impl Source {
     /// Returns the attempt of a waiting client. It leaves elements for earlier claims, and for
     /// `ahead` more clients. Its reply is [`Reply::Nil`] if it has left all elements, and
-    /// [`Reply::NullArray`] if there were none. A success ends the client's claims of `claimed`.
+    /// [`Reply::NullArray`] if there were none. An error of the source, unlike one of a move's
+    /// destination, comes in an array. A success ends the client's claims of `claimed`.
     pub fn attempt_in_turn(
         &self,
         waiter: Bytes,
@@ -116,6 +117,9 @@ fn turn(call: &mut Call) -> Result<Reply, Failure> {
     let reply = call.execute(attempt)?;
     if found_nothing(&reply) {
         return Ok(Reply::NullArray);
+    }
+    if matches!(reply, Reply::Error(_)) && matches!(call.execute(available)?, Reply::Error(_)) {
+        return Ok(Reply::Array(vec![reply]));
     }
     for queue in claimed {
         let mut claims = Claims::load(call, queue)?;
