@@ -19,7 +19,16 @@ pub fn find() -> Result<PathBuf, String> {
             true => &["build", "--release", "--package", "pontoon-cli"],
             false => &["test", "--no-run", "--workspace", "--test", "bad_input"],
         };
-        let built = Command::new(cargo)
+        let mut cargo = Command::new(cargo);
+        // Cargo has set these variables for this program. The build script of `ring` watches them,
+        // so they would make this build and the next one compile most crates again.
+        for (name, _) in env::vars_os() {
+            if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|start| name.to_string_lossy().starts_with(start))
+            {
+                cargo.env_remove(name);
+            }
+        }
+        let built = cargo
             .args(build)
             .arg("--quiet")
             .args(["--manifest-path", concat!(env!("CARGO_MANIFEST_DIR"), "/../../crates/cli/Cargo.toml")])
