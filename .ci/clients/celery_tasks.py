@@ -8,7 +8,7 @@ import time
 import redis
 from celery import Celery, chord
 
-TASKS = 2000
+TASKS = int(os.environ.get("PONTOON_CI_JOBS", 2000))
 IDLE_SECONDS_MAX = 60
 URL = os.environ.get("CELERY_URL") or f"redis://127.0.0.1:{sys.argv[1]}/1"
 

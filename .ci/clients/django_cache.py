@@ -3,6 +3,7 @@
 No call fails and no session is lost, with the backend of Django and with that of django-redis.
 """
 
+import os
 import sys
 import time
 
@@ -12,7 +13,7 @@ from django.core.cache import caches
 
 # On a busy machine, a call may take longer than the default of 5 seconds.
 URL = f"redis://127.0.0.1:{sys.argv[1]}/3?socket_timeout=60"
-VISITORS = 2000
+VISITORS = int(os.environ.get("PONTOON_CI_JOBS", 2000))
 
 settings.configure(
     CACHES={

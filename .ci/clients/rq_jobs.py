@@ -1,5 +1,6 @@
 """Works through an RQ queue while servers die: python3 rq_jobs.py PROXY_PORT. Every job runs once."""
 
+import os
 import sys
 import threading
 import time
@@ -7,7 +8,7 @@ import time
 import redis
 from rq import Queue, SimpleWorker, timeouts
 
-JOBS = 2000
+JOBS = int(os.environ.get("PONTOON_CI_JOBS", 2000))
 WORKERS = 2
 IDLE_SECONDS_MAX = 60
 FINISHED = []

@@ -3,7 +3,7 @@
 
 require "sidekiq"
 
-JOBS = 2000
+JOBS = Integer(ENV.fetch("PONTOON_CI_JOBS", 2000))
 THREADS = 2
 IDLE_SECONDS_MAX = 60
 
