@@ -1,8 +1,8 @@
 //! Each version reads the data of earlier ones.
 //!
 //! `compatibility/<level>.tgz` has a data folder and a backup of the version that introduced this
-//! feature level. Until that version is released, write them again after a change of formats:
-//! `PONTOON_UPDATE=1 cargo test -p pontoon-cli --test compatibility`. Never change them afterwards.
+//! feature level. `PONTOON_UPDATE=1 cargo test -p pontoon-cli --test compatibility` writes the
+//! archive of a new level. That of a released version never changes.
 
 mod support;
 
@@ -14,10 +14,11 @@ use std::{
 
 use pontoon_kv::Levels;
 use pontoon_watchdog::Watchdog;
+use pontoon_wire::resp::Value;
 use support::{SingleServer, bulk};
 
 /// Commands that write values of all types, and reads of them. Tabs don't separate arguments.
-const VALUES: [(&str, &str); 15] = [
+const VALUES: [(&str, &str); 24] = [
     ("SET string text", "GET string"),
     ("SETRANGE long 9000 end", "GETRANGE long 8999 -1"),
     ("SET key value EXAT 9000000000", "EXPIRETIME key"),
@@ -29,6 +30,15 @@ const VALUES: [(&str, &str); 15] = [
     ("XGROUP CREATE stream group 0", "XINFO GROUPS stream"),
     ("PFADD visitors a b c", "PFCOUNT visitors"),
     ("EVAL for\ti=1,500\tdo\tredis.call('ZADD','pages',i,i)end 0", "ZRANK pages 400"),
+    ("EVAL for\ti=1,500\tdo\tredis.call('HSET','fields',i,i)end 0", "HMGET fields 1 250 500"),
+    ("EVAL for\ti=1,500\tdo\tredis.call('SADD','members',i)end 0", "SMISMEMBER members 0 1 500"),
+    ("EVAL for\ti=1,3000\tdo\tredis.call('RPUSH','jobs',i)end 0", "LRANGE jobs 1499 1501"),
+    ("EVAL for\ti=1,900\tdo\tredis.call('XADD','events',i,'f',i)end 0", "XRANGE events 449 451"),
+    ("HEXPIREAT fields 9000000000 FIELDS 1 250", "HEXPIRETIME fields FIELDS 2 1 250"),
+    ("XGROUP CREATE events workers 0", "XLEN events"),
+    ("XREADGROUP GROUP workers ann COUNT 300 STREAMS events >", "XPENDING events workers"),
+    ("COPY string string DB 3", "EVAL redis.call('SELECT',3)return\tredis.call('GET','string') 0"),
+    ("CONFIG SET notify-keyspace-events Ex", "CONFIG GET notify-keyspace-events"),
     ("SCRIPT LOAD return(1)", "EVALSHA 930269f31393d0be681588b6ab08dccee7d6bb67 0"),
     ("EVAL return(2) 0", "EVALSHA 572625a1039fb30b308c236ab7091a2bd7724d22 0"),
     ("FUNCTION LOAD #!lua\tname=l\nredis.register_function('f',function()return(3)end)", "FCALL f 0"),
@@ -48,15 +58,18 @@ fn run(program: &str, args: &[&str], folder: &Path) {
     assert!(output.status.success(), "{program} {args:?}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
-fn archives() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/compatibility")
+fn archive(level: u32) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/compatibility/{level}.tgz"))
 }
 
 /// Writes the archive of the present version.
 fn write_archive() {
     let (pontoon, folder) = (env!("CARGO_BIN_EXE_pontoon"), tempfile::tempdir().unwrap());
     let server = SingleServer::start(&folder.path().join("first"), &[]);
-    VALUES.iter().for_each(|(write, _)| drop(server.call(&words(write))));
+    for (write, _) in VALUES {
+        let reply = server.call(&words(write));
+        assert!(!matches!(reply, Value::Error(_)), "{write}: {reply:?}");
+    }
     let address = format!("127.0.0.1:{}", server.port);
     run(pontoon, &["backup", "backup", "--servers", &address], folder.path());
     server.stop();
@@ -66,8 +79,7 @@ fn write_archive() {
     server.call(&["SET", "last", "entry"]);
     fs::write(folder.path().join("replies"), replies(&server)).unwrap();
     server.stop();
-    fs::create_dir_all(archives()).unwrap();
-    let archive = archives().join(format!("{}.tgz", Levels::KNOWN.highest));
+    let archive = archive(Levels::KNOWN.highest.0);
     run(
         "tar",
         &["-czf", archive.to_str().unwrap(), "--exclude=spare", "data", "backup", "replies"],
@@ -78,13 +90,12 @@ fn write_archive() {
 #[test]
 fn data_of_all_known_feature_levels_is_readable() {
     let _watchdog = Watchdog::start();
-    if std::env::var_os("PONTOON_UPDATE").is_some() {
+    if std::env::var_os("PONTOON_UPDATE").is_some() && !archive(Levels::KNOWN.highest.0).exists() {
         write_archive();
     }
     for level in Levels::KNOWN.lowest.0..=Levels::KNOWN.highest.0 {
         let folder = tempfile::tempdir().unwrap();
-        let archive = archives().join(format!("{level}.tgz"));
-        run("tar", &["-xzf", archive.to_str().unwrap()], folder.path());
+        run("tar", &["-xzf", archive(level).to_str().unwrap()], folder.path());
         let (pontoon, data) = (env!("CARGO_BIN_EXE_pontoon"), folder.path().join("data"));
         run(pontoon, &["verify", "backup"], folder.path());
         run(pontoon, &["verify", "data"], folder.path());

@@ -121,21 +121,21 @@ fn reseal(header: &mut [u8]) {
 }
 
 /// `compatibility/protocol-<version>` has a Hello and frames, as the first program with this
-/// version of the peer protocol sends them. Until that program is released, write them again after
-/// a change of formats: `PONTOON_UPDATE=1 cargo test -p pontoon-wire --test peer_frames`.
+/// version of the peer protocol sends them. That of a released version never changes. This writes
+/// the file of a new version: `PONTOON_UPDATE=1 cargo test -p pontoon-wire --test peer_frames`.
 #[test]
 fn what_earlier_programs_send_is_understood() {
     const FRAMES: usize = 40;
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/compatibility");
     let protocols = Program::default().protocols;
-    if std::env::var_os("PONTOON_UPDATE").is_some() {
+    let newest = folder.join(format!("protocol-{}", protocols.end()));
+    if std::env::var_os("PONTOON_UPDATE").is_some() && !newest.exists() {
         let (mut random, mut sent) = (Rng::new(1), BytesMut::new());
         let identity = Identity { node: NodeId(1), ..Identity::default() };
         let mut handshake = Handshake::initiator(identity, NodeId(2), Purpose::Messages, [1; 32]);
         handshake.step(&mut BytesMut::new(), &mut sent).unwrap();
         (0..FRAMES).for_each(|_| encode(&frame(&mut random), &mut sent));
-        fs::create_dir_all(&folder).unwrap();
-        fs::write(folder.join(format!("protocol-{}", protocols.end())), sent).unwrap();
+        fs::write(newest, sent).unwrap();
     }
     for protocol in protocols {
         let sent = fs::read(folder.join(format!("protocol-{protocol}"))).unwrap();
