@@ -96,14 +96,14 @@ def main():
     arguments.add_argument("--keys", type=int, default=10_000_000)
     arguments.add_argument("--fields", type=int, help="fields of a hash that expire in place of the keys")
     arguments.add_argument("--requests", type=int, default=300_000, help="SETs in each round, with --fields")
-    arguments.add_argument("--seconds-left", type=int, help="time until the first expiry: 300, or 60 with --fields")
+    arguments.add_argument("--seconds-left", type=int, help="time until the first expiry: 60, and one more for each 15,000 keys")
     options = arguments.parse_args()
     ports = [options.port + number for number in range(3)]
     with pontoon_cluster(options) as folder:
         if options.fields:
             measure_fields(ports[0], options.fields, options.seconds_left or 60, options.requests)
         else:
-            measure(ports, folder, options.keys, options.seconds_left or 300)
+            measure(ports, folder, options.keys, options.seconds_left or 60 + options.keys // 15_000)
 
 
 if __name__ == "__main__":
