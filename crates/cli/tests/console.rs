@@ -248,6 +248,26 @@ fn the_pages_of_each_type_have_each_element_once() {
 }
 
 #[test]
+fn a_page_of_large_elements_is_short_and_says_what_is_cut() {
+    let cluster = patient_server(&[]);
+    let (mut client, browser) = (cluster.connect(1), Browser::of(&cluster, 1));
+    let script = "local fields = {} \
+        for n = 1, 260 do fields[n] = string.rep('x', 500) end \
+        for n = 1, 12 do redis.call('XADD', 'stream', n .. '-0', unpack(fields)) end \
+        redis.call('XADD', 'stream', '13-0', 'f', 'v') \
+        for n = 1, 12 do redis.call('RPUSH', 'list', string.rep('x', 20000)) end \
+        redis.call('SET', string.rep('k', 5000), 'v')";
+    assert_eq!(client.call(&["EVAL", script, "0"]), Value::Null);
+    let lengths = |pages: &[Vec<Json>]| pages.iter().map(Vec::len).collect::<Vec<_>>();
+    assert_eq!(lengths(&browser.pages("/api/key", "list", "rows")), [10, 2]);
+    let pages = browser.pages("/api/key", "stream", "rows");
+    assert_eq!(lengths(&pages), [1; 13], "the newest entry is small, but the next nine aren't");
+    assert_eq!(pages[1][0][1][201], "(30 more fields)");
+    let key = &browser.post("/api/keys", json!({ "key": "k" })).json()["keys"][0];
+    assert!(key["is_cut"] == true && key["key"].as_str().unwrap().ends_with("k... (904 more bytes)"));
+}
+
+#[test]
 fn the_cluster_page_has_settings_users_and_the_import() {
     let cluster = patient_server(&[]);
     let (mut client, browser) = (cluster.connect(1), Browser::of(&cluster, 1));

@@ -18,6 +18,8 @@ mod access;
 mod cluster;
 mod keys;
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::{
@@ -28,12 +30,16 @@ use hyper::{
 use pontoon_kv::acl::User;
 use serde::de::DeserializeOwned;
 use serde_json::{Value as Json, json};
+use tokio::{sync::Mutex, time::timeout};
 
-pub(super) use self::access::{Sessions, Visitor};
+use self::access::Sessions;
+pub(super) use self::access::Visitor;
 use crate::client::{Service, check_rights, survey::slow};
 
 /// Maximum length of a request's body. An escaped key takes up to five times its length.
 const BODY_BYTES_MAX: usize = 512 << 10;
+/// Maximum wait for the other requests of the key browser.
+const TURN_TIMEOUT: Duration = Duration::from_secs(3);
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 /// Path, media type and contents of the page's files.
@@ -63,6 +69,15 @@ const HEADERS: [(&str, &str); 6] = [
     ("cache-control", "no-store"),
 ];
 
+/// The state that all requests share.
+#[derive(Default)]
+pub(super) struct Console {
+    pub(super) sessions: Sessions,
+    /// The key browser answers one request at a time, because no limit on the memory of clients
+    /// covers its reads.
+    turn: Mutex<()>,
+}
+
 /// A request that isn't answered, with a sentence for the user.
 #[derive(Debug, PartialEq, Eq)]
 struct Refusal(StatusCode, String);
@@ -83,10 +98,10 @@ pub(super) async fn respond(
     request: Request<Incoming>,
     visitor: Visitor,
     service: Option<&Service>,
-    sessions: &Sessions,
+    console: &Console,
 ) -> Response<Full<Bytes>> {
     let mut response =
-        route(request, visitor, service, sessions).await.unwrap_or_else(|Refusal(status, error)| {
+        route(request, visitor, service, console).await.unwrap_or_else(|Refusal(status, error)| {
             let mut response = json_response(&json!({ "error": error }));
             *response.status_mut() = status;
             response
@@ -101,7 +116,7 @@ async fn route(
     request: Request<Incoming>,
     visitor: Visitor,
     service: Option<&Service>,
-    sessions: &Sessions,
+    Console { sessions, turn }: &Console,
 ) -> Result<Response<Full<Bytes>>, Refusal> {
     let starting = || Refusal(StatusCode::SERVICE_UNAVAILABLE, "This server is starting.".into());
     let service = service.ok_or_else(starting)?;
@@ -142,6 +157,7 @@ async fn route(
         "/api/keys" | "/api/key" if is_post => {
             let before = user()?;
             let browser = keys::Browser::new(&service.core, &before, parse(body).await?)?;
+            let _turn = timeout(TURN_TIMEOUT, turn.lock()).await.map_err(|_| keys::busy())?;
             let page = if path == "/api/keys" { browser.list().await } else { browser.value().await }?;
             // After a read, this server knows all changes of the users that were made before it.
             if user()? != before {

@@ -35,7 +35,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use self::console::{Sessions, Visitor};
+use self::console::{Console, Visitor};
 use crate::{
     client::Service,
     core::CoreHandle,
@@ -70,7 +70,7 @@ struct Pages {
     core: CoreHandle,
     /// Set after the server has recovered its data. Until then, most pages aren't available.
     service: OnceLock<Arc<Service>>,
-    sessions: Sessions,
+    console: Console,
 }
 
 type Page = (StatusCode, String);
@@ -169,7 +169,7 @@ async fn answer(
         async move {
             if console::has_path(request.uri().path()) {
                 let service = pages.service.get().map(Arc::as_ref);
-                return Ok(console::respond(request, visitor, service, &pages.sessions).await);
+                return Ok(console::respond(request, visitor, service, &pages.console).await);
             }
             let (status, text) = pages.page(request.method(), request.uri().path()).await;
             let mut response = Response::new(Full::new(Bytes::from(text)));
@@ -190,7 +190,7 @@ async fn answer(
 
 impl Pages {
     fn new(core: CoreHandle) -> Pages {
-        Pages { core, service: OnceLock::new(), sessions: Sessions::default() }
+        Pages { core, service: OnceLock::new(), console: Console::default() }
     }
 
     async fn page(&self, method: &Method, path: &str) -> Page {

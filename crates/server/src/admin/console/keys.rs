@@ -18,10 +18,12 @@ use crate::{
 
 /// Number of keys or elements on a page. A scan may return a few more.
 const PAGE_LEN: usize = 100;
+/// A page has fewer elements if they would be larger than this together.
+const PAGE_BYTES_MAX: usize = 1 << 20;
 /// A search for a rare prefix returns after this many `SCAN`s, each of at most this many keys.
 const SCANS_MAX: usize = 20;
 const SCAN_COUNT_MAX: usize = 1_000;
-/// Length of a page of a string. Longer elements of other types are cut to this length.
+/// Length of a page of a string. Longer names of keys and elements are cut to this length.
 const TEXT_BYTES_MAX: usize = 4_096;
 
 /// The body of a request. Texts are [escaped](escape).
@@ -41,6 +43,19 @@ pub(super) struct Browser<'a> {
     database: Database,
     key: Bytes,
     cursor: Option<String>,
+}
+
+/// A part of a value. Each row is an array.
+struct Page {
+    rows: Vec<Value>,
+    /// The cursor of the next page.
+    next: Option<String>,
+}
+
+impl Page {
+    fn bytes(&self) -> usize {
+        self.rows.iter().map(bytes_of).sum()
+    }
 }
 
 impl<'a> Browser<'a> {
@@ -74,7 +89,15 @@ impl<'a> Browser<'a> {
         let types = self.read_each(keys.iter().map(|key| ("type", key))).await?;
         let lifetimes = self.read_each(keys.iter().map(|key| ("pttl", key))).await?;
         let sizes = self.read_each(types.iter().map(size_command).zip(&keys)).await?;
-        let row = |(at, key): (usize, &Bytes)| json!({ "key": escape(key), "type": types[at], "ttl_ms": lifetimes[at], "size": sizes[at] });
+        let row = |(at, key): (usize, &Bytes)| {
+            json!({
+                "key": to_json(Value::Bulk(key.clone())),
+                "is_cut": key.len() > TEXT_BYTES_MAX,
+                "type": types[at],
+                "ttl_ms": lifetimes[at],
+                "size": sizes[at],
+            })
+        };
         let rows: Json = keys.iter().enumerate().map(row).collect();
         Ok(json!({ "keys": rows, "next": (cursor != "0").then_some(cursor) }))
     }
@@ -87,26 +110,49 @@ impl<'a> Browser<'a> {
         let kind = to_json(self.on_key("type", &[]).await?);
         let [ttl_ms, size] = ["pttl", size_command(&kind)].map(|name| (name, &self.key));
         let figures = self.read_each([ttl_ms, size].into_iter()).await?;
-        let (rows, next) = match kind.as_str().unwrap_or_default() {
+        let Page { rows, next } = match kind.as_str().unwrap_or_default() {
             "string" => self.string().await?,
-            "list" => self.range("lrange", &[]).await?,
-            "zset" => self.range("zrange", &["WITHSCORES"]).await?,
-            "hash" => self.scan("hscan", 2).await?,
-            "set" => self.scan("sscan", 1).await?,
-            "stream" => self.stream().await?,
-            _ => return Err(Refusal(StatusCode::NOT_FOUND, "There's no such key.".into())),
+            kind => self.longest_page(kind).await?,
         };
+        let rows: Json = rows.into_iter().map(to_json).collect();
         let groups = if kind == "stream" { self.groups().await } else { None };
         Ok(
             json!({ "type": kind, "ttl_ms": figures[0], "size": figures[1], "rows": rows, "next": next, "groups": groups }),
         )
     }
 
-    async fn string(&self) -> Result<(Vec<Json>, Option<String>), Refusal> {
+    /// Reads as many elements as fit on a page. Their sizes aren't known, and 100 of them may
+    /// take gigabytes. So each attempt reads ten times as many as the one before.
+    async fn longest_page(&self, kind: &str) -> Result<Page, Refusal> {
+        let mut page = self.page(kind, 1).await?;
+        for len in [PAGE_LEN / 10, PAGE_LEN] {
+            if page.next.is_none() || 10 * page.bytes() > PAGE_BYTES_MAX {
+                break;
+            }
+            match self.page(kind, len).await {
+                Ok(longer) if longer.bytes() <= PAGE_BYTES_MAX => page = longer,
+                _ => break,
+            }
+        }
+        Ok(page)
+    }
+
+    async fn page(&self, kind: &str, len: usize) -> Result<Page, Refusal> {
+        match kind {
+            "list" => self.range("lrange", &[], len).await,
+            "zset" => self.range("zrange", &["WITHSCORES"], len).await,
+            "hash" => self.scan("hscan", 2, len).await,
+            "set" => self.scan("sscan", 1, len).await,
+            "stream" => self.stream(len).await,
+            _ => Err(Refusal(StatusCode::NOT_FOUND, "There's no such key.".into())),
+        }
+    }
+
+    async fn string(&self) -> Result<Page, Refusal> {
         let start = self.offset()?;
         let range = [start, start + TEXT_BYTES_MAX].map(|offset| offset.to_string());
         let Value::Bulk(mut text) = self.on_key("getrange", &[&range[0], &range[1]]).await? else {
-            return Ok((Vec::new(), None));
+            return Ok(Page { rows: Vec::new(), next: None });
         };
         // The page ends before a character of UTF-8, not inside of it.
         let begins_character = |at: &usize| text.get(*at).is_some_and(|byte| byte & 0xc0 != 0x80);
@@ -115,37 +161,34 @@ impl<'a> Browser<'a> {
             text.truncate(end);
             (start + end).to_string()
         });
-        Ok((vec![json!([start, escape(&text)])], next))
+        Ok(Page { rows: vec![Value::Array(vec![Value::Integer(start as i64), Value::Bulk(text)])], next })
     }
 
     /// Reads elements by their position. Each row begins with that position.
-    async fn range(&self, name: &str, options: &[&str]) -> Result<(Vec<Json>, Option<String>), Refusal> {
+    async fn range(&self, name: &str, options: &[&str], len: usize) -> Result<Page, Refusal> {
         let start = self.offset()?;
-        let range = [start, start + PAGE_LEN].map(|offset| offset.to_string());
+        let range = [start, start + len].map(|offset| offset.to_string());
         let words = [&[range[0].as_str(), range[1].as_str()][..], options].concat();
         let elements = flatten(self.on_key(name, &words).await?);
-        let mut rows = rows(elements, 1 + options.len());
-        let next = (rows.len() > PAGE_LEN).then(|| (start + PAGE_LEN).to_string());
-        rows.truncate(PAGE_LEN);
-        let numbered =
-            rows.into_iter().zip(start..).map(|(row, at)| [json!(at)].into_iter().chain(row).collect());
-        Ok((numbered.collect(), next))
+        let rows = elements.chunks_exact(1 + options.len());
+        let next = (rows.len() > len).then(|| (start + len).to_string());
+        let numbered = |(row, at): (&[Value], i64)| Value::Array([&[Value::Integer(at)], row].concat());
+        Ok(Page { rows: rows.take(len).zip(start as i64..).map(numbered).collect(), next })
     }
 
-    async fn scan(&self, name: &str, width: usize) -> Result<(Vec<Json>, Option<String>), Refusal> {
-        let words = [self.cursor.as_deref().unwrap_or("0"), "COUNT", &PAGE_LEN.to_string()];
+    async fn scan(&self, name: &str, width: usize, len: usize) -> Result<Page, Refusal> {
+        let words = [self.cursor.as_deref().unwrap_or("0"), "COUNT", &len.to_string()];
         let (next, elements) = split_scan(self.on_key(name, &words).await?);
-        Ok((rows(elements, width).into_iter().map(Json::Array).collect(), (next != "0").then_some(next)))
+        let rows = elements.chunks_exact(width).map(|row| Value::Array(row.to_vec())).collect();
+        Ok(Page { rows, next: (next != "0").then_some(next) })
     }
 
     /// Reads entries, the newest first. A row has the id, and a list of fields and values.
-    async fn stream(&self) -> Result<(Vec<Json>, Option<String>), Refusal> {
-        let words = [self.cursor.as_deref().unwrap_or("+"), "-", "COUNT", &(PAGE_LEN + 1).to_string()];
-        let mut rows: Vec<Json> =
-            flatten(self.on_key("xrevrange", &words).await?).into_iter().map(to_json).collect();
-        let next = rows.get(PAGE_LEN).and_then(|row| row[0].as_str()).map(str::to_string);
-        rows.truncate(PAGE_LEN);
-        Ok((rows, next))
+    async fn stream(&self, len: usize) -> Result<Page, Refusal> {
+        let words = [self.cursor.as_deref().unwrap_or("+"), "-", "COUNT", &(len + 1).to_string()];
+        let mut rows = flatten(self.on_key("xrevrange", &words).await?);
+        let next = if rows.len() > len { rows.pop() } else { None };
+        Ok(Page { rows, next: next.and_then(|entry| text_of(flatten(entry).into_iter().next()?)) })
     }
 
     /// The first groups of a stream, each with its oldest pending entries. `None`: the user may not
@@ -232,11 +275,14 @@ fn size_command(kind: &Json) -> &'static str {
 }
 
 fn executed(answer: Answer) -> Result<Value, Refusal> {
-    let Answer::Reply(reply) = answer else {
-        let text = "This server can't read now: it's busy, or reaches no majority. Try again, or use another server.";
-        return Err(Refusal(StatusCode::SERVICE_UNAVAILABLE, text.into()));
-    };
+    let Answer::Reply(reply) = answer else { return Err(busy()) };
     Ok(reply::executed(reply))
+}
+
+pub(super) fn busy() -> Refusal {
+    let text =
+        "This server can't read now: it's busy, or reaches no majority. Try again, or use another server.";
+    Refusal(StatusCode::SERVICE_UNAVAILABLE, text.into())
 }
 
 fn malformed(reason: impl ToString) -> Refusal {
@@ -246,7 +292,7 @@ fn malformed(reason: impl ToString) -> Refusal {
 /// Splits the reply of a scan into the next cursor and the elements.
 fn split_scan(reply: Value) -> (String, Vec<Value>) {
     let mut parts = flatten(reply).into_iter();
-    let cursor = parts.next().map(to_json).and_then(|cursor| cursor.as_str().map(str::to_string));
+    let cursor = parts.next().and_then(text_of);
     (cursor.unwrap_or_else(|| "0".into()), parts.next().map(flatten).unwrap_or_default())
 }
 
@@ -259,15 +305,27 @@ fn flatten(reply: Value) -> Vec<Value> {
     }
 }
 
-fn rows(elements: Vec<Value>, width: usize) -> Vec<Vec<Json>> {
-    let elements: Vec<Json> = elements.into_iter().map(to_json).collect();
-    elements.chunks_exact(width).map(<[Json]>::to_vec).collect()
+/// The memory that a reply takes, approximately.
+fn bytes_of(value: &Value) -> usize {
+    size_of::<Value>()
+        + match value {
+            Value::Bulk(text) => text.len(),
+            Value::Array(elements) | Value::Set(elements) => elements.iter().map(bytes_of).sum(),
+            Value::Map(pairs) | Value::Pairs(pairs) => {
+                pairs.iter().map(|(name, value)| bytes_of(name) + bytes_of(value)).sum()
+            }
+            _ => 0,
+        }
 }
 
 /// Turns a list of names and values into an object.
 fn object(fields: Vec<Value>) -> Json {
-    let field = |pair: Vec<Json>| (pair[0].as_str().unwrap_or_default().to_string(), pair[1].clone());
-    rows(fields, 2).into_iter().map(field).collect()
+    let mut fields = fields.into_iter();
+    std::iter::from_fn(|| Some((text_of(fields.next()?)?, to_json(fields.next()?)))).collect()
+}
+
+fn text_of(value: Value) -> Option<String> {
+    to_json(value).as_str().map(str::to_string)
 }
 
 fn to_json(value: Value) -> Json {
@@ -281,7 +339,11 @@ fn to_json(value: Value) -> Json {
         }
         Value::Bulk(text) => escape(&text).into(),
         Value::Array(_) | Value::Set(_) | Value::Map(_) | Value::Pairs(_) => {
-            flatten(value).into_iter().take(2 * PAGE_LEN).map(to_json).collect()
+            // Only the fields and values of a stream's entry can be more than that.
+            let elements = flatten(value);
+            let more = (elements.len() / 2).saturating_sub(PAGE_LEN);
+            let end = (more > 0).then(|| [json!("..."), json!(format!("({more} more fields)"))]);
+            elements.into_iter().take(2 * PAGE_LEN).map(to_json).chain(end.into_iter().flatten()).collect()
         }
         _ => Json::Null,
     }

@@ -5,6 +5,8 @@ import { api, bytes, count, empty, h, notice, plural, redraw, span, table } from
 const DATABASES = 16;
 /** A search continues by itself for this many requests that find nothing. */
 const EMPTY_PAGES_MAX = 10;
+/** The server sends no more groups of a stream. */
+const GROUPS_MAX = 20;
 
 /** For each type: the unit of its size, and the columns of its rows. */
 const TYPES = {
@@ -99,7 +101,8 @@ const badge = type => h("span.type", type ?? "hidden");
 function list() {
   const { keys, next, isBusy, error } = search;
   const row = entry => [
-    h("button.key", { onclick: () => open(entry.key), "aria-current": entry.key === shown?.key && "true" }, entry.key || "(empty name)"),
+    entry.is_cut ? h("span.key", entry.key)
+      : h("button.key", { onclick: () => open(entry.key), "aria-current": entry.key === shown?.key && "true" }, entry.key || "(empty name)"),
     badge(entry.type), size(entry), lifetime(entry),
   ];
   const columns = [["Key", "rest"], ["Type"], ["Size", "number.medium"], ["Expires", "number.wide"]];
@@ -138,6 +141,7 @@ function groups(all) {
     (oldest_pending ?? []).map(([id, consumer, idleMs, deliveries]) => [id, `${name} / ${consumer}`, span(idleMs / 1000), count(deliveries)]));
   return h("div.groups",
     table([["Group", "data.rest"], ["Consumers", "number"], ["Pending", "number"], ["Lag", "number"]], all.map(group)),
+    all.length === GROUPS_MAX && empty(`These are the first ${GROUPS_MAX} groups. XINFO GROUPS shows all.`),
     pending.length > 0 && h("div.scrolls", { tabindex: 0, role: "group", "aria-label": "Pending entries" },
       table([["Oldest pending", "data.id"], ["Consumer", "data.rest"], ["Idle", "number"], ["Deliveries", "number.medium"]], pending)));
 }
