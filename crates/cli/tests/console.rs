@@ -153,6 +153,7 @@ fn a_session_ends_with_a_logout_its_password_or_its_user() {
     let log_in = |password| stranger.post("/api/login", json!({ "user": "default", "password": password }));
     let refused = log_in("wrong");
     assert_eq!((refused.status, refused.header("set-cookie")), (401, ""));
+    assert!(format!("{:?}", call(&mut root, "ACL LOG")).contains("console"));
     assert!(
         log_in("sesame")
             .header("set-cookie")
@@ -167,6 +168,8 @@ fn a_session_ends_with_a_logout_its_password_or_its_user() {
             command => drop(call(&mut root, command)),
         }
         assert_eq!(ada.get("/api/session").status, 401, "{end}");
+        call(&mut root, "ACL SETUSER ada on >lovelace");
+        assert_eq!(ada.get("/api/session").status, 401, "the session doesn't return after {end}");
     }
 }
 
@@ -184,6 +187,7 @@ fn a_user_without_rights_sees_no_key_by_any_route() {
     for (rules, statuses) in [
         ("-@all", [200, 403, 403, 200, 403, 403]),
         ("~* -@all", [200, 403, 403, 200, 403, 403]),
+        ("~* +pontoon|slow", [200, 403, 200, 200, 403, 403]),
         ("+@all", [200, 200, 200, 200, 200, 403]),
         ("+@all %W~*", [200, 200, 200, 200, 200, 403]),
         ("+@all ~own:*", [200, 200, 200, 200, 200, 403]),
@@ -195,7 +199,7 @@ fn a_user_without_rights_sees_no_key_by_any_route() {
             .iter()
             .for_each(|response| assert!(!shows_key(&response.body), "{rules}: {}", response.body));
         assert_eq!(responses[4].body.contains("own:key"), rules.contains("own"), "{rules}");
-        assert_eq!(responses[3].json()["users"].is_null(), rules.contains("-@all"), "{rules}");
+        assert_eq!(responses[3].json()["users"].is_null(), !rules.contains("+@all"), "{rules}");
         let mut ada = cluster.connect(1);
         call(&mut ada, "AUTH ada lovelace");
         for subcommand in ["SLOW", "DOCTOR"] {

@@ -22,7 +22,7 @@ pub struct DoctorArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Shows the newest 50 requests of all servers that took longer than slowlog-log-slower-than (10 ms), \
-the newest last. Only a user who may read all keys sees their arguments.")]
+the newest last. Only a user who may read all keys and run SLOWLOG GET sees their arguments.")]
 pub struct SlowArgs {
     #[command(flatten)]
     pub call: CallArgs,

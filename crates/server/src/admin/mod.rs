@@ -101,7 +101,8 @@ impl AdminPort {
             runtime.block_on(async {
                 tokio::select! {
                     _ = ended => {}
-                    () = accept(listener, served) => {}
+                    () = follow_users(&served) => {}
+                    () = accept(listener, served.clone()) => {}
                 }
             });
         })?;
@@ -116,6 +117,15 @@ impl AdminPort {
     pub(crate) fn stop(self) {
         drop(self.end);
         let _ = self.thread.join();
+    }
+}
+
+async fn follow_users(pages: &Pages) {
+    let mut users = pages.core.users();
+    while users.changed().await.is_ok() {
+        if let Some(service) = pages.service.get() {
+            pages.console.sessions.end_revoked(&service.users());
+        }
     }
 }
 

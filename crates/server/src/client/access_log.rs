@@ -14,7 +14,7 @@ use pontoon_replica::Answer;
 use pontoon_wire::resp::Value;
 use tokio::time::Instant;
 
-use super::{command::Reject, state::ConnectionState};
+use super::{command::Reject, service::Service, state::ConnectionState};
 use crate::net::log_throttle::LogThrottle;
 
 /// Maximum length of a recorded key or name, in bytes. Longer ones are truncated.
@@ -69,12 +69,21 @@ impl AccessLog {
         };
         let context = if is_queueing { "multi" } else { "toplevel" };
         let user = state.client.labels().user.clone();
-        self.add([reason, context], [object, &user], state);
+        self.add([reason, context], [object, &user], describe(state), &state.service);
     }
 
     pub(crate) fn on_refused_login(&self, command: &[u8], user: &[u8], state: &ConnectionState) {
-        self.add(["auth", "toplevel"], [command, user], state);
-        let (user, address) = (String::from_utf8_lossy(cut(user)), state.client.address);
+        self.add(["auth", "toplevel"], [command, user], describe(state), &state.service);
+        self.audit_refused_login(user, state.client.address);
+    }
+
+    pub(crate) fn on_refused_console_login(&self, user: &[u8], address: SocketAddr, service: &Service) {
+        self.add(["auth", "toplevel"], [b"console", user], format!("addr={address}"), service);
+        self.audit_refused_login(user, address);
+    }
+
+    fn audit_refused_login(&self, user: &[u8], address: SocketAddr) {
+        let user = String::from_utf8_lossy(cut(user));
         if self.login_throttle.allows(&format!("{user} {}", address.ip())) {
             tracing::warn!(target: "audit", ?user, %address, outcome = "refused", "login");
         }
@@ -105,14 +114,18 @@ impl AccessLog {
         }
     }
 
-    fn add(&self, [reason, context]: [&'static str; 2], names: [&[u8]; 2], state: &ConnectionState) {
+    fn add(
+        &self,
+        [reason, context]: [&'static str; 2],
+        names: [&[u8]; 2],
+        client: String,
+        service: &Service,
+    ) {
         let [object, user] = names.map(|text| Bytes::copy_from_slice(cut(text)));
         let refusal = Refusal { reason, context, object, user };
         *self.counts.lock().entry(reason).or_default() += 1;
         let (at, updated_ms) = (Instant::now(), UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as i64);
-        state.publish(at, state.input_bytes);
-        let client = state.client.line().trim_end().to_string();
-        let len_max = state.service.adjustable.access_log_len_max();
+        let len_max = service.adjustable.access_log_len_max();
         let mut entries = self.entries.lock();
         let is_same = |entry: &Entry| entry.refusal == refusal && at - entry.at <= GROUPING_TIME;
         let earlier = entries.iter().position(is_same).and_then(|position| entries.remove(position));
@@ -156,6 +169,12 @@ impl AccessLog {
         };
         self.entries.lock().iter().take(count).map(describe).collect()
     }
+}
+
+/// The client's current line in `CLIENT LIST`.
+fn describe(state: &ConnectionState) -> String {
+    state.publish(Instant::now(), state.input_bytes);
+    state.client.line().trim_end().to_string()
 }
 
 /// Log record of an admin command, written when this value is dropped. So the command is logged

@@ -6,6 +6,8 @@
 use bytes::Bytes;
 use pontoon_kv::acl::User;
 
+use super::check_rights;
+
 /// The patterns of the keys that the user may read.
 pub(crate) fn readable_patterns(user: &User) -> Vec<Bytes> {
     let readable = |rule: Bytes| {
@@ -15,8 +17,11 @@ pub(crate) fn readable_patterns(user: &User) -> Vec<Bytes> {
     user.key_rules().filter_map(readable).collect()
 }
 
-pub(crate) fn may_read_all_keys(user: &User) -> bool {
-    readable_patterns(user).iter().any(|pattern| pattern == "*")
+/// Whether the user may see the arguments of other clients' requests. They contain values, so the
+/// right to all keys isn't enough: it may come without any command that reads them.
+pub(crate) fn may_see_arguments(user: &User) -> bool {
+    let slow_log = ["slowlog", "get"].map(Bytes::from);
+    readable_patterns(user).iter().any(|pattern| pattern == "*") && check_rights(user, &slow_log).is_ok()
 }
 
 #[cfg(test)]
@@ -26,10 +31,10 @@ mod tests {
     #[test]
     fn a_right_to_write_shows_no_key() {
         let mut user = User::new("ada".into());
-        for rule in ["~a:*", "%R~b:*", "%RW~c:*", "%W~*"] {
+        for rule in ["~a:*", "%R~b:*", "%RW~c:*", "%W~*", "+@all"] {
             user.change(rule.as_bytes()).expect("a valid rule");
         }
         assert_eq!(readable_patterns(&user), ["a:*", "b:*", "c:*"]);
-        assert!(!may_read_all_keys(&user));
+        assert!(!may_see_arguments(&user));
     }
 }

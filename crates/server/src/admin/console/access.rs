@@ -12,15 +12,11 @@ use hyper::{
     header::{COOKIE, HeaderValue},
 };
 use parking_lot::Mutex;
-use pontoon_kv::acl::{PasswordHash, User, UserId, hash_password};
+use pontoon_kv::acl::{PasswordHash, User, UserId, Users, hash_password};
 use serde::Deserialize;
 
 use super::Refusal;
-use crate::{
-    Settings,
-    client::Service,
-    net::{log_throttle::LogThrottle, tls::is_local},
-};
+use crate::{Settings, client::Service, net::tls::is_local};
 
 const SESSION_TIME: Duration = Duration::from_secs(12 * 3600);
 /// Maximum number of sessions. Beyond that, a login ends the oldest session.
@@ -125,7 +121,6 @@ pub(super) struct Login {
 #[derive(Default)]
 pub(crate) struct Sessions {
     oldest_first: Mutex<VecDeque<Session>>,
-    throttle: LogThrottle,
 }
 
 struct Session {
@@ -148,10 +143,7 @@ impl Sessions {
         let (users, password) = (service.users(), hash_password(login.password.as_bytes()));
         let user = users.get(login.user.as_bytes());
         let Some(user) = user.filter(|user| accepts(user, &password, visitor, &service.settings)) else {
-            let (user, address) = (login.user.chars().take(256).collect::<String>(), visitor.address);
-            if self.throttle.allows(&format!("{user} {}", address.ip())) {
-                tracing::warn!(target: "audit", ?user, %address, outcome = "refused", "console login");
-            }
+            service.access_log.on_refused_console_login(login.user.as_bytes(), visitor.address, service);
             tokio::time::sleep(WRONG_PASSWORD_PAUSE).await;
             return Err(Refusal(
                 StatusCode::UNAUTHORIZED,
@@ -172,6 +164,15 @@ impl Sessions {
         let token = visitor.token(headers);
         self.oldest_first.lock().retain(|session| Some(session.token) != token);
         visitor.cookie("", Duration::ZERO)
+    }
+
+    /// Ends the sessions of users who are disabled, or have lost the password. Otherwise, a stolen
+    /// cookie would work again when its user is enabled.
+    pub(crate) fn end_revoked(&self, users: &Users) {
+        let is_valid = |session: &Session| {
+            users.get(&session.user.name).is_some_and(|user| user.accepts(&session.password))
+        };
+        self.oldest_first.lock().retain(is_valid);
     }
 
     /// Whether the request belongs to a session.
@@ -216,7 +217,7 @@ fn accepts(user: &User, password: &PasswordHash, visitor: Visitor, settings: &Se
 
 #[cfg(test)]
 mod tests {
-    use pontoon_kv::{NodeId, acl::Users};
+    use pontoon_kv::NodeId;
 
     use super::*;
     use crate::TlsFiles;

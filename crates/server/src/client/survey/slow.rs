@@ -66,7 +66,7 @@ pub(crate) async fn of_cluster(service: &Service, user: &User) -> Report {
     }
     report.requests.sort_by_key(|request| (request.age_ms, Reverse(request.time_us)));
     report.requests.truncate(REQUESTS_MAX);
-    if !rights::may_read_all_keys(user) {
+    if !rights::may_see_arguments(user) {
         report.requests.iter_mut().for_each(|request| request.arguments = None);
     }
     report

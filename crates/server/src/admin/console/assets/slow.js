@@ -44,7 +44,7 @@ function requests({ requests, silent }) {
   return h("section",
     h("div.heading", h("h2", "Slow requests"), h("p", "of all servers, the newest first"), h("div.medium", legend(stages.map(stage => [stage, STAGES[stage]])))),
     h("div", silent.length > 0 && notice("warning", `Server ${silent.join(", ")} didn't answer, so some requests may be missing.`),
-      requests.some(request => !request.arguments) && empty("Only a user who may read all keys sees the arguments.")),
+      requests.some(request => !request.arguments) && empty("Only a user who may read all keys and run SLOWLOG GET sees the arguments.")),
     requests.length
       ? h("div.scrolls", { tabindex: 0, role: "group", "aria-label": "Slow requests" }, table(columns, requests.map(row)))
       : [empty("No request was slow. This command lowers a server's threshold to 2 ms:"), command("redis-cli CONFIG SET slowlog-log-slower-than 2000")]);
