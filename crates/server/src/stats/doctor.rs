@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 
 use serde::Serialize;
 
-use super::history::{self, Event, Frame, SILENT_FRAMES, Sample};
+use super::history::{self, Event, Frame, Leadership, SILENT_FRAMES, Sample};
 
 const STREAK: usize = 5;
 /// A problem that was last seen this long ago is reported as a past one.
@@ -17,10 +17,11 @@ const FSYNC_US_MAX: u64 = 20_000;
 const LATE_US_MAX: u64 = 25_000;
 const ROUND_TRIP_US_MAX: u64 = 100_000;
 const APPLY_WAIT_US_MAX: u64 = 250_000;
+const LAG_MS_MAX: u64 = 5_000;
 const DISK_READS_MAX: u64 = 100;
 const CLOCK_OFFSET_MS_MAX: u64 = 1_000;
-/// A rolling restart of three servers needs up to three elections.
-const ELECTIONS_MAX: usize = 4;
+/// Frequent elections are a past problem after this time without one.
+const ELECTIONS_PAST_AFTER: Duration = Duration::from_secs(5 * 60);
 /// The next three limits are those of the alerts in `packaging/alerts.yaml`.
 const CLOCK_AHEAD_MS_MAX: u64 = 10_000;
 const BACKUP_AGE_S_MAX: u64 = 26 * 3600;
@@ -44,11 +45,13 @@ pub(crate) struct Problem {
 /// `backup_age_s` is `None` if the cluster has never had a backup.
 pub(crate) fn examine(own: u64, frames: &[Arc<Frame>], backup_age_s: Option<u64>) -> Vec<Problem> {
     let Some(latest) = frames.last() else { return Vec::new() };
-    let mut problems = of_cluster(frames, latest, backup_age_s);
+    let mut problems = of_cluster(own, frames, latest, backup_age_s);
     for &server in latest.members.keys() {
         let patient = Patient { own, server, frames, latest };
         let rules = [
             Patient::silent,
+            Patient::cut_off,
+            Patient::behind,
             Patient::slow_disk,
             Patient::little_memory,
             Patient::little_processor_time,
@@ -65,20 +68,31 @@ pub(crate) fn examine(own: u64, frames: &[Arc<Frame>], backup_age_s: Option<u64>
     problems
 }
 
-fn of_cluster(frames: &[Arc<Frame>], latest: &Frame, backup_age_s: Option<u64>) -> Vec<Problem> {
+fn of_cluster(own: u64, frames: &[Arc<Frame>], latest: &Frame, backup_age_s: Option<u64>) -> Vec<Problem> {
     let mut problems = Vec::new();
-    let mut add = |cause, sentence, command: &str| {
-        problems.push(Problem { cause, server: None, sentence, command: command.into(), is_past: false });
+    let mut add = |cause, sentence, command, is_past| {
+        problems.push(Problem { cause, server: None, sentence, command, is_past });
     };
+    let pontoon = |arguments| pontoon_at(latest.get(own), arguments);
     if frames.iter().rev().take_while(|frame| frame.leader().is_none()).count() >= SILENT_FRAMES {
-        let sentence = "No leader answers, so requests fail until a majority of the servers is connected.";
-        add("no-leader", sentence.into(), "pontoon status");
+        let sentence = format!(
+            "Server {own} finds no leader: its requests fail until it reaches a majority of the servers."
+        );
+        add("no-leader", sentence, pontoon("status"), false);
     }
-    let events = history::events(frames);
-    let elections = events.iter().filter(|(_, event)| matches!(event, Event::Leads { .. })).count();
-    if elections > ELECTIONS_MAX {
-        let sentence = format!("The leader has changed {elections} times in 15 minutes: the logs say why.");
-        add("elections", sentence, "journalctl -u pontoon --since -15min");
+    let mut elections = history::events(frames);
+    elections.retain(|(_, event)| matches!(event, Event::Leads { .. }));
+    // A rolling restart needs up to one election for each server.
+    if let Some((last, _)) = elections.last().filter(|_| elections.len() > latest.members.len().max(3) + 1) {
+        let (count, age) = (elections.len(), latest.at - *last);
+        let sentence =
+            format!("There were {count} elections, the last one {} ago: the logs say why.", span(age));
+        add(
+            "elections",
+            sentence,
+            "journalctl -u pontoon --since -15min".into(),
+            age >= ELECTIONS_PAST_AFTER,
+        );
     }
     if let Some((_, leader)) =
         latest.leader().filter(|(_, leader)| leader.clock_ahead_ms >= CLOCK_AHEAD_MS_MAX)
@@ -87,7 +101,7 @@ fn of_cluster(frames: &[Arc<Frame>], latest: &Frame, backup_age_s: Option<u64>) 
         let sentence = format!(
             "The cluster's time is {ahead} ahead of the servers' clocks: if these are right, reset it."
         );
-        add("time-ahead", sentence, "pontoon reset-clock");
+        add("time-ahead", sentence, pontoon("reset-clock"), false);
     }
     let uptime_s = latest.samples().map(|sample| sample.uptime_s).max().unwrap_or(0);
     if backup_age_s.unwrap_or(uptime_s) > BACKUP_AGE_S_MAX {
@@ -95,9 +109,18 @@ fn of_cluster(frames: &[Arc<Frame>], latest: &Frame, backup_age_s: Option<u64>) 
             Some(age_s) => format!("The last backup is {} old.", span(Duration::from_secs(age_s))),
             None => "The cluster has never had a backup.".into(),
         };
-        add("old-backup", sentence, "pontoon backup pontoon.backup");
+        add("old-backup", sentence, pontoon("backup pontoon.backup"), false);
     }
     problems
+}
+
+/// A command of `pontoon` for this cluster. Without `--servers`, it would go to whatever runs on
+/// the default ports of the operator's machine.
+fn pontoon_at(server: Option<&Sample>, arguments: &str) -> String {
+    match server.filter(|server| !server.address.is_empty()) {
+        Some(server) => format!("pontoon {arguments} --servers {}", server.address),
+        None => format!("pontoon {arguments}"),
+    }
 }
 
 /// One server under examination.
@@ -121,8 +144,37 @@ impl Patient<'_> {
         let is_silent =
             |frame: &&Arc<Frame>| frame.members.contains_key(&self.server) && !frame.is_up(self.server);
         let frames = self.frames.iter().rev().take_while(is_silent).count();
-        let text = format!("Server {} doesn't answer: start it, or replace it", self.server);
+        let (own, server) = (self.own, self.server);
+        let text = match self.latest.leader() {
+            Some(_) => format!("Server {server} doesn't answer: start it, or replace it"),
+            // The others may be well, and only this server cut off.
+            None => format!("Server {server} doesn't answer server {own}: start it, or check the network"),
+        };
         (frames >= SILENT_FRAMES).then(|| self.problem("silent", text, "systemctl status pontoon", None))
+    }
+
+    /// Finds a server that answers this one, but not the leader.
+    fn cut_off(&self) -> Option<Problem> {
+        let is_cut_off = |frame: &&Arc<Frame>| {
+            let is_missed = |(id, leader): (u64, &Leadership)| {
+                id != self.server && !leader.lag_ms.contains_key(&self.server)
+            };
+            frame.get(self.server).is_some() && frame.leader().is_some_and(is_missed)
+        };
+        if self.frames.iter().rev().take_while(is_cut_off).count() < STREAK {
+            return None;
+        }
+        let (server, (leader, _)) = (self.server, self.latest.leader()?);
+        let text = format!("Server {server} runs, but server {leader}, which leads, gets no answer from it");
+        Some(self.problem("cut-off", text, &self.ping(leader), None))
+    }
+
+    fn behind(&self) -> Option<Problem> {
+        let streak =
+            self.streak(LAG_MS_MAX, |_, frame| frame.leader()?.1.lag_ms.get(&self.server).copied())?;
+        let (server, time) = (self.server, span(Duration::from_millis(streak.median)));
+        let text = format!("Server {server} is {time} behind: its clients wait until it has caught up");
+        Some(self.problem("behind", text, &self.pontoon("status"), Some(streak)))
     }
 
     fn slow_disk(&self) -> Option<Problem> {
@@ -137,7 +189,7 @@ impl Patient<'_> {
         let is_large = |sample: &Sample| sample.state_bytes > sample.store_bytes / 2;
         let streak =
             self.streak(DISK_READS_MAX, |sample, _| Some(sample.disk_reads).filter(|_| is_large(sample)))?;
-        let sample = self.frames.iter().rev().find_map(|frame| frame.get(self.server))?;
+        let sample = self.last_sample(self.server)?;
         let text = format!(
             "Server {} has too little memory for the data in use: {} reads per second wait for its disk",
             self.server, streak.median
@@ -165,9 +217,7 @@ impl Patient<'_> {
         let (own, server, time) = (self.own, self.server, span(Duration::from_micros(streak.median)));
         let text =
             format!("The link from server {own} to server {server} is slow: a round trip takes {time}");
-        let address = &self.frames.iter().rev().find_map(|frame| frame.get(server))?.address;
-        let host = address.rsplit_once(':').map_or("HOST", |(host, _)| host.trim_matches(['[', ']']));
-        Some(self.problem("slow-link", text, &format!("ping {host}"), Some(streak)))
+        Some(self.problem("slow-link", text, &self.ping(server), Some(streak)))
     }
 
     fn write_stalls(&self) -> Option<Problem> {
@@ -177,7 +227,7 @@ impl Patient<'_> {
             self.server,
             span(Duration::from_micros(streak.median))
         );
-        Some(self.problem("write-stalls", text, "pontoon slow", Some(streak)))
+        Some(self.problem("write-stalls", text, &self.pontoon("slow"), Some(streak)))
     }
 
     /// A clock is wrong if it agrees with no majority of the clocks that are known.
@@ -196,7 +246,12 @@ impl Patient<'_> {
         let median = others[others.len() / 2];
         let direction = if own.clock_offset_ms > median { "ahead of" } else { "behind" };
         let time = span(Duration::from_millis(own.clock_offset_ms.abs_diff(median)));
-        let text = format!("The clock of server {} is {time} {direction} the others", self.server);
+        // Of two clocks, either one may be the wrong one.
+        let reference = match self.latest.samples().find(differs).filter(|_| others.len() == 1) {
+            Some(other) => format!("that of server {}", other.server),
+            None => "the others".to_string(),
+        };
+        let text = format!("The clock of server {} is {time} {direction} {reference}", self.server);
         Some(self.problem("wrong-clock", text, "timedatectl set-ntp true", None))
     }
 
@@ -215,12 +270,16 @@ impl Patient<'_> {
         /// Compactions take and free much space within minutes, so a trend needs longer.
         const TREND_TIME: Duration = Duration::from_secs(10 * 60);
         let now = self.latest.get(self.server).filter(|sample| sample.disk_size_bytes > 0)?;
-        let measured = |frame: &Arc<Frame>| {
-            let then = frame.get(self.server).filter(|sample| sample.disk_size_bytes > 0)?;
-            Some((self.latest.at - frame.at, then.disk_free_bytes.saturating_sub(now.disk_free_bytes)))
+        let measured = self.frames.iter().filter_map(|frame| Some((frame.at, frame.get(self.server)?)));
+        let measured: Vec<_> = measured.filter(|(_, sample)| sample.disk_size_bytes > 0).collect();
+        // The slowest third counts, so that a snapshot or a backup makes no trend.
+        let borders = [0, 1, 2, 3].map(|third| measured[(measured.len() - 1) * third / 3]);
+        let bytes_per_s = |third: usize| {
+            let ((start, before), (end, after)) = (borders[third], borders[third + 1]);
+            before.disk_free_bytes.saturating_sub(after.disk_free_bytes) / (end - start).as_secs().max(1)
         };
-        let (time, used_bytes) = self.frames.iter().find_map(measured)?;
-        let left_s = now.disk_free_bytes.saturating_mul(time.as_secs()).checked_div(used_bytes);
+        let left_s = now.disk_free_bytes.checked_div((0..3).map(bytes_per_s).min()?);
+        let time = self.latest.at - borders[0].0;
         let state = match left_s.filter(|left_s| time >= TREND_TIME && *left_s < 3600) {
             _ if now.is_disk_full || now.disk_free_bytes < now.disk_size_bytes / 20 => {
                 "is nearly full".to_string()
@@ -234,8 +293,11 @@ impl Patient<'_> {
 
     fn expiring_certificate(&self) -> Option<Problem> {
         let left_s = self.latest.get(self.server)?.certificate_left_s?;
-        let text =
-            format!("The certificate of server {} expires in {} days: renew it", self.server, left_s / DAY_S);
+        let state = match left_s {
+            0 => "has expired".to_string(),
+            _ => format!("expires in {}", span(Duration::from_secs(left_s))),
+        };
+        let text = format!("The certificate of server {} {state}: renew it", self.server);
         let command = "openssl x509 -noout -enddate -in CERTIFICATE";
         (left_s < CERTIFICATE_LEFT_S_MIN).then(|| self.problem("expiring-certificate", text, command, None))
     }
@@ -250,6 +312,19 @@ impl Patient<'_> {
         let mut sorted: Vec<u64> = streak.iter().map(|(_, figure)| *figure).collect();
         sorted.sort_unstable();
         Some(Streak { median: sorted[STREAK / 2], age: self.latest.at - streak[STREAK - 1].0 })
+    }
+
+    fn last_sample(&self, server: u64) -> Option<&Sample> {
+        self.frames.iter().rev().find_map(|frame| frame.get(server))
+    }
+
+    fn ping(&self, server: u64) -> String {
+        let address = self.last_sample(server).and_then(|sample| sample.address.rsplit_once(':'));
+        format!("ping {}", address.map_or("HOST", |(host, _)| host.trim_matches(['[', ']'])))
+    }
+
+    fn pontoon(&self, arguments: &str) -> String {
+        pontoon_at(self.latest.get(self.own), arguments)
     }
 
     fn problem(&self, cause: &'static str, text: String, command: &str, streak: Option<Streak>) -> Problem {

@@ -197,6 +197,13 @@ pub(crate) mod tests {
             let members = (1..=3).map(|server| (server, Some(sample(server)))).collect();
             let mut frame = Frame { at: start + SAMPLE_INTERVAL * number, members };
             change(number, &mut frame);
+            // By default, the leader hears all servers that have a sample.
+            let heard: BTreeMap<_, _> = frame.samples().map(|sample| (sample.server, 0)).collect();
+            let leaders =
+                frame.members.values_mut().flatten().filter_map(|sample| sample.leadership.as_mut());
+            for leader in leaders.filter(|leader| leader.lag_ms.is_empty()) {
+                leader.lag_ms.clone_from(&heard);
+            }
             Arc::new(frame)
         };
         (0..count).map(frame).collect()

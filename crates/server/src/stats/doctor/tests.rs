@@ -1,11 +1,14 @@
 use super::*;
-use crate::stats::history::{
-    Leadership,
-    tests::{frames, sample},
-};
+use crate::stats::history::tests::{frames, sample};
 
 fn causes(frames: &[Arc<Frame>]) -> Vec<(&'static str, Option<u64>)> {
     examine(1, frames, None).into_iter().map(|problem| (problem.cause, problem.server)).collect()
+}
+
+/// The sentence and the command of each problem.
+fn advice(frames: &[Arc<Frame>]) -> Vec<String> {
+    let line = |problem: Problem| format!("{} $ {}", problem.sentence, problem.command);
+    examine(1, frames, None).into_iter().map(line).collect()
 }
 
 #[test]
@@ -84,4 +87,81 @@ fn a_backup_is_due_after_26_hours() {
     let old = frames(1, |_, frame| sample(frame, 1).uptime_s = 2 * DAY_S);
     let count = |backup_age_s| examine(1, &old, backup_age_s).len();
     assert_eq!([None, Some(DAY_S), Some(2 * DAY_S)].map(count), [1, 0, 1]);
+}
+
+#[test]
+fn a_follower_that_lags_or_misses_the_leader_is_named() {
+    let with = |lag_ms: &[(u64, u64)]| {
+        let leadership = Leadership { lag_ms: lag_ms.iter().copied().collect(), ..Leadership::default() };
+        advice(&frames(10, |_, frame| sample(frame, 1).leadership = Some(leadership.clone())))
+    };
+    assert_eq!(
+        with(&[(2, 0), (3, 40_000)]),
+        [
+            "Server 3 is 40 s behind: its clients wait until it has caught up. $ pontoon status --servers 10.0.0.1:7001"
+        ]
+    );
+    assert_eq!(
+        with(&[(2, 0)]),
+        ["Server 3 runs, but server 1, which leads, gets no answer from it. $ ping 10.0.0.1"]
+    );
+}
+
+#[test]
+fn a_member_that_receives_its_first_snapshot_is_no_problem() {
+    let frames = frames(60, |_, frame| {
+        frame.members.insert(4, None);
+        sample(frame, 1).leadership.as_mut().unwrap().lag_ms = [(2, 0), (3, 0), (4, 900_000)].into();
+    });
+    assert_eq!(causes(&frames), []);
+}
+
+#[test]
+fn an_isolated_server_advises_no_replacement_of_the_others() {
+    let advice = advice(&frames(10, |_, frame| {
+        sample(frame, 1).leadership = None;
+        frame.members.extend([(2, None), (3, None)]);
+    }));
+    assert!(advice[0].starts_with("Server 1 finds no leader"), "{advice:?}");
+    assert!(advice[1].starts_with("Server 2 doesn't answer server 1: start it, or check the network."));
+}
+
+#[test]
+fn of_two_clocks_neither_is_called_the_others() {
+    let advice = advice(&frames(1, |_, frame| {
+        frame.members.remove(&3);
+        sample(frame, 2).clock_offset_ms = 60_000;
+    }));
+    assert!(advice[0].starts_with("The clock of server 1 is 60 s behind that of server 2."), "{advice:?}");
+}
+
+#[test]
+fn one_large_file_is_no_trend_of_a_disk() {
+    let after = |second: u32| {
+        causes(&frames(700, |number, frame| {
+            sample(frame, 3).disk_free_bytes -= u64::from(number.saturating_sub(second).min(60)) << 29;
+        }))
+    };
+    assert_eq!([0, 320, 630].map(after), [[], [], []]);
+}
+
+#[test]
+fn a_rolling_restart_and_old_elections_are_no_current_problem() {
+    let are_past = |seconds, servers: u64| {
+        let frames = frames(seconds, |number, frame| {
+            sample(frame, 1).leadership.as_mut().unwrap().term = number.min(5).into();
+            frame
+                .members
+                .extend((4..=servers).map(|server| (server, Some(Sample { server, ..Sample::default() }))));
+        });
+        examine(1, &frames, None).into_iter().map(|problem| problem.is_past).collect::<Vec<_>>()
+    };
+    assert_eq!([are_past(10, 5), are_past(10, 3), are_past(400, 3)], [vec![], vec![false], vec![true]]);
+}
+
+#[test]
+fn an_expired_certificate_is_called_expired() {
+    let with =
+        |left_s| advice(&frames(1, |_, frame| sample(frame, 2).certificate_left_s = Some(left_s))).concat();
+    assert!(with(0).contains("has expired") && with(DAY_S / 2).contains("expires in 12 hours"));
 }
