@@ -25,7 +25,7 @@ run({ viewport: { width: 1280, height: 900 } }, async page => {
   page.on("pageerror", error => faults.push(error.message));
   // Refused and failed requests are part of the test. Other errors aren't, such as a breach of the content security policy.
   page.on("console", message => message.type() === "error" && !message.text().startsWith("Failed to load") && faults.push(message.text()));
-  for (const step of [logsIn, findsSlowDisk, pagesThroughKeys, isAccessible, refusesKey, showsNewServer, showsFailover]) {
+  for (const step of [logsIn, showsImport, findsSlowDisk, pagesThroughKeys, isAccessible, refusesKey, showsNewServer, showsFailover]) {
     console.log(`${step.name} (after ${process.uptime().toFixed()} s)`);
     await step(page);
     assert.deepEqual(faults, []);
@@ -53,6 +53,17 @@ async function logsIn(page) {
   await inspect(page, "login");
   await logIn(page);
   await see(page, "Healthy:");
+}
+
+async function showsImport(page) {
+  call(1, "IMPORT", "BEGIN", 0, "first", "old:6379");
+  await press(page, "link", "Cluster");
+  await see(page, `pontoon backup pontoon.backup --servers 127.0.0.1:${port(1)}`);
+  await press(page, "link", "Overview");
+  await see(page, "Requests per second");
+  await see(page, "An import of old:6379 is open");
+  if (pictures) await inspect(page, "import");
+  call(1, "IMPORT", "ABORT", 1);
 }
 
 async function findsSlowDisk(page) {
@@ -161,6 +172,7 @@ async function showsFailover(page) {
   kill(own);
   await see(page, "These figures are");
   assert.equal(await page.getByRole("link", { name: "server 4" }).getAttribute("href"), consoleOf(4));
+  assert.equal(await page.getByRole("link", { name: `server ${old}` }).count(), 0);
   assert.equal(await page.locator(".stale .servers tbody tr").count(), 4);
   if (pictures) await inspect(page, "stale");
 }

@@ -25,6 +25,13 @@ fn await_line(cluster: &Cluster, [at, asked]: [usize; 2], command: &str, parts: 
 }
 
 #[test]
+fn the_doctor_mentions_an_open_import() {
+    let cluster = Cluster::start(1, &["--request-timeout", "1m"]);
+    cluster.connect(1).call(&["IMPORT", "BEGIN", "0", "first", "old:6379"]);
+    await_line(&cluster, [1, 1], "doctor", &["an import of old:6379 is open"]);
+}
+
+#[test]
 fn slow_disks_are_named_with_their_servers() {
     let mut cluster = Cluster::stopped(3, 3, &[]);
     cluster.restart(1);

@@ -308,6 +308,11 @@ impl Cluster {
         Cluster { servers, access, deadline: Instant::now() + timeout, connection: None }
     }
 
+    /// Shortens the time that is left.
+    pub fn within(self, timeout: Duration) -> Cluster {
+        Cluster { deadline: self.deadline.min(Instant::now() + timeout), ..self }
+    }
+
     /// Sends a command to the first server that can execute it. If a connection breaks, the command
     /// may be executed twice. All commands in this module can be repeated without harm.
     pub fn call(&mut self, words: &[&str]) -> Result<Value, Failure> {

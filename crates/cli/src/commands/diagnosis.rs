@@ -1,5 +1,7 @@
 //! `pontoon doctor` and `pontoon slow`. The servers find the problems and causes.
 
+use std::time::Duration;
+
 use pontoon_wire::resp::Value;
 use serde::{Deserialize, de::DeserializeOwned};
 
@@ -46,7 +48,10 @@ struct SlowRequest {
 }
 
 pub fn doctor(args: DoctorArgs) -> Result<(), Failure> {
-    let (json, diagnosis) = ask::<Diagnosis>(&mut Cluster::new(args.call)?, "DOCTOR")?;
+    /// Without a leader, no server tells whether an import is open.
+    const IMPORT_TIMEOUT: Duration = Duration::from_secs(2);
+    let mut cluster = Cluster::new(args.call)?;
+    let (json, diagnosis) = ask::<Diagnosis>(&mut cluster, "DOCTOR")?;
     let Diagnosis { server, seconds, problems } = &diagnosis;
     let text = match &problems[..] {
         _ if args.json => json + "\n",
@@ -54,6 +59,9 @@ pub fn doctor(args: DoctorArgs) -> Result<(), Failure> {
         problems => problems.iter().map(describe_problem).collect(),
     };
     output::write_result(&[text.as_bytes()])?;
+    if !args.json {
+        output::write_result(&[cluster.within(IMPORT_TIMEOUT).import_note().as_bytes()])?;
+    }
     if problems.iter().all(|problem| problem.is_past) { Ok(()) } else { Err(Failure::silent(FAILED)) }
 }
 

@@ -172,8 +172,10 @@ async fn route(
 
 /// Refuses a user who may not run this command of the server.
 fn require(user: &User, words: &[&'static str]) -> Result<(), Refusal> {
+    let missing =
+        |_| Refusal::forbidden(format!("To see this, your user needs the right +{}.", words.join("|")));
     let words: Vec<Bytes> = words.iter().map(|word| Bytes::from_static(word.as_bytes())).collect();
-    check_rights(user, &words).map_err(Refusal::forbidden)
+    check_rights(user, &words).map_err(missing)
 }
 
 async fn parse<T: DeserializeOwned>(body: Incoming) -> Result<T, Refusal> {

@@ -18,6 +18,8 @@ use crate::{
 
 /// Maximum number of events in the overview.
 const EVENTS_MAX: usize = 50;
+/// An older frame says nothing about the cluster's health.
+const FRAME_AGE_S_MAX: u64 = 5;
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) fn session(service: &Service, user: &User, has_logged_in: bool) -> Json {
@@ -45,12 +47,9 @@ pub(super) fn overview(service: &Service, after_ms: Option<u64>) -> Json {
         };
         json!({ "at_ms": ms(*at), "kind": kind, "text": text })
     });
-    let health = frames
-        .last()
-        .map(|frame| frame.leader().map_or("unhealthy: no leader answers", |(_, leader)| &leader.health));
     json!({
         "now_ms": ms(Instant::now()),
-        "health": health,
+        "health": frames.last().map(|latest| health(latest, Instant::now())),
         "problems": survey::problems(service, &frames),
         "members": members(service, &frames),
         "points": new.map(|frame| point(frame, ms(frame.at))).collect::<Json>(),
@@ -58,6 +57,17 @@ pub(super) fn overview(service: &Service, after_ms: Option<u64>) -> Json {
         "backup_age_s": survey::backup_age_s(service),
         "feature_level": service.core.limits().level.0,
     })
+}
+
+fn health(latest: &Frame, now: Instant) -> String {
+    match ((now - latest.at).as_secs(), latest.leader()) {
+        // The admin port answers even if the rest of the server hangs.
+        (seconds @ FRAME_AGE_S_MAX.., _) => {
+            format!("unknown: this server has taken no figures for {seconds} s")
+        }
+        (_, Some((_, leader))) => leader.health.clone(),
+        (_, None) => "unhealthy: no leader answers".into(),
+    }
 }
 
 /// The whole cluster at one time. Percentiles can't be added, so they're the slowest server's.
@@ -125,4 +135,18 @@ pub(super) async fn configuration(service: &Service, user: &User) -> Json {
         "users": may(&["acl", "list"]).then(|| users.iter().map(describe).collect::<Json>()),
         "import": import,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::stats::history::tests::{frames, sample};
+
+    #[test]
+    fn a_server_that_hangs_does_not_repeat_its_last_health() {
+        let frames =
+            frames(1, |_, frame| sample(frame, 1).leadership.as_mut().unwrap().health = "healthy".into());
+        let after = |seconds| health(&frames[0], frames[0].at + Duration::from_secs(seconds));
+        assert_eq!([2, 9].map(after), ["healthy", "unknown: this server has taken no figures for 9 s"]);
+    }
 }

@@ -46,7 +46,7 @@ impl Sampler {
     pub(super) fn take(&mut self, service: &Service) -> Sample {
         let (core, settings) = (&service.core, &service.settings);
         let (status, disk, new) = (core.status(), core.metrics().disk(), self.growth(service));
-        let per_second = |count: u64| (count as f64 / new.uptime.as_secs_f64()).ceil() as u64;
+        let per_second = |count: u64| (count as f64 / new.uptime.as_secs_f64()).round() as u64;
         let percentiles = |times: &Times| [50.0, 99.0, 99.9].map(|percent| times.percentile_us(percent));
         // An fsync that hangs appears in no histogram.
         let hanging_us =

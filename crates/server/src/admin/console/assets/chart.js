@@ -76,8 +76,8 @@ function latency(axis, time) {
     heading("Latency", time ?? "of the slowest server", [
       ["reads", "read p99", value("read_us", 1)],
       ["writes", "write p50", value("write_us", 0)],
-      ["band", "to p99", value("write_us", 1)],
-      ["tail", "p99.9", value("write_us", 2)],
+      ["band", "write p99", value("write_us", 1)],
+      ["tail", "write p99.9", value("write_us", 2)],
     ]),
     plot(axis, "Latency of reads and writes, on a logarithmic scale", powers.map(us => [y(us), micros(us).replace(".0", "")]), [
       h("path.area.writes", { d: area(axis, p99, p50) }),

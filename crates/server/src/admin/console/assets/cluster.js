@@ -1,7 +1,7 @@
 // The fourth page: members, backups, settings and users.
 
 import { role, serverName } from "./overview.js";
-import { bytes, command, count, empty, h, notice, section, span, table } from "./view.js";
+import { bytes, command, empty, h, importNotice, notice, ownAddress, section, span, table } from "./view.js";
 
 /** The step of a change of the members, by the member's role. */
 const STEPS = {
@@ -10,11 +10,11 @@ const STEPS = {
   leaving: "is leaving: it hands its vote over, and is then removed.",
 };
 
-export function clusterPage({ session, overview, cluster }) {
+export function clusterPage({ session, overview, cluster, errors }) {
   return [
-    h("h1", `Cluster ${session.cluster}`),
-    h("div", ["open", "cutover"].includes(cluster?.import?.state) && openImport(cluster.import)),
-    h("div", overview && [members(overview, session), backup(overview)]),
+    h("div", h("h1", `Cluster ${session.cluster}`), importNotice(cluster)),
+    h("div", overview ? [members(overview, session), backup(overview, ownAddress({ session, overview }))]
+      : errors.overview && section("Members", null, empty(errors.overview.message))),
     cluster && [settings(cluster.settings), users(cluster.users)],
   ];
 }
@@ -35,15 +35,10 @@ function members({ members, feature_level }, session) {
     changing.map(member => notice("past", `Server ${member.id} ${STEPS[member.role]}`)));
 }
 
-function openImport({ state, source, offset }) {
-  const step = state === "cutover" ? "is in its cutover" : offset ? `follows its source, at offset ${count(offset)}` : "copies the data";
-  return section("Import", null, notice("past", "The import from ", h("code", source), ` ${step}. Until it ends, clients can only read.`));
-}
-
-const backup = ({ backup_age_s }) =>
+const backup = ({ backup_age_s }, address) =>
   section("Backup", null, h("div.backup",
     h("p", backup_age_s === null ? "The cluster has never had a backup." : `The last backup was made ${span(backup_age_s)} ago.`),
-    command("pontoon backup pontoon.backup")));
+    command(`pontoon backup pontoon.backup${address ? ` --servers ${address}` : ""}`)));
 
 function settings(all) {
   const row = setting => [

@@ -10,7 +10,7 @@ const POLL_MS = 1_000;
 const HISTORY_MS = 900_000;
 /** `source` is a request of the page, besides the overview. It's repeated after `polls` polls. */
 const PAGES = {
-  overview: { title: "Overview", draw: overviewPage },
+  overview: { title: "Overview", draw: overviewPage, source: "cluster", polls: 5 },
   slow: { title: "Slow", draw: slowPage, source: "slow", polls: 3 },
   keys: { title: "Keys", draw: keysPage },
   cluster: { title: "Cluster", draw: clusterPage, source: "cluster", polls: 5 },
@@ -52,7 +52,9 @@ async function update(polls) {
   if (!state.session && !state.needsLogin) await refresh("session");
   if (!state.session) return;
   const { source, polls: interval } = PAGES[currentPage()];
-  await Promise.all([refresh("overview"), source && polls % interval === 0 && refresh(source)]);
+  // Without a leader, the page's own request takes seconds, and the overview must not wait for it.
+  if (source && polls % interval === 0) refresh(source);
+  await refresh("overview");
 }
 
 function reset(needsLogin) {
@@ -83,7 +85,8 @@ function banner(current) {
   const { session } = state;
   const link = ([name, { title }]) => h("a", { href: `#${name}`, "aria-current": name === current && "page" }, title);
   async function onclick() {
-    await api("logout", {});
+    // The data must leave the screen even if the server doesn't answer.
+    await api("logout", {}).catch(() => {});
     reset(false);
     update(0);
   }
@@ -96,7 +99,9 @@ function banner(current) {
 function staleness() {
   const { session, overview } = state;
   const others = overview.members.filter(member => member.id !== session.server);
-  const links = others.map(member => consoleLink(member, `server ${member.id}`)).filter(Boolean);
+  // If this server has heard nobody, it may have been the one that was cut off.
+  const answering = others.filter(({ id }) => !overview.problems.some(({ cause, server }) => cause === "silent" && server === id));
+  const links = (answering.length ? answering : others).map(member => consoleLink(member, `server ${member.id}`)).filter(Boolean);
   return h("div.outage", notice("warning", h("b", { role: "alert" }, `Server ${session.server} doesn't answer.`),
     ` These figures are ${span((Date.now() - overview.receivedAt) / 1000)} old. `,
     links.length > 0 && ["Open the console of ", links.map((link, at) => [at > 0 && " or ", link]), "."]));

@@ -1,16 +1,16 @@
 // The first page: is the cluster healthy, and how busy is it?
 
 import { charts, eventShape } from "./chart.js";
-import { clock, count, h, micros, problemList, section, sign, span, table } from "./view.js";
+import { clock, count, h, importNotice, micros, problemList, section, sign, span, table } from "./view.js";
 
 const STATES = { healthy: "good", unhealthy: "bad" };
 /** The left end of the lag's scale is 10^4 ms. */
 const LAG_DECADES = 4;
 
-export function overviewPage({ overview }, width) {
+export function overviewPage({ overview, cluster }, width) {
   const problems = overview.problems.filter(problem => !problem.is_past);
   return [
-    h("div", health(overview.health), problems.length > 0 && problemList(problems)),
+    h("div", health(overview.health), problems.length > 0 && problemList(problems), importNotice(cluster)),
     figures(overview),
     servers(overview.members),
     h("section", charts(overview, width), events(overview)),
@@ -30,7 +30,7 @@ function figures({ points, members }) {
   const rate = field => count(latest.reduce((sum, point) => sum + point[field], 0) / (latest.length || 1));
   const p99 = field => Math.max(0, ...latest.map(point => point[field][1]));
   const time = field => (p99(field) ? micros(p99(field)) : "–");
-  const disk = Math.max(0, ...members.map(member => diskPercent(member.sample) ?? 0));
+  const disk = Math.max(-1, ...members.map(member => diskPercent(member.sample) ?? -1));
   const figure = ([label, text]) => {
     const [number, unit] = text.split(" ");
     return h("div", h("dt", label), h("dd", number, unit && h("small", ` ${unit}`)));
@@ -40,7 +40,7 @@ function figures({ points, members }) {
     ["writes per second", rate("writes")],
     ["read p99", time("read_us")],
     ["write p99", time("write_us")],
-    ["fullest disk", disk ? `${disk} %` : "–"],
+    ["fullest disk", disk >= 0 ? `${disk} %` : "–"],
   ].map(figure));
 }
 

@@ -1,6 +1,6 @@
 // The second page: which requests are slow, and why?
 
-import { bar, command, count, empty, h, legend, micros, notice, problemList, section, span, table } from "./view.js";
+import { bar, command, count, empty, h, legend, micros, notice, ownAddress, problemList, section, span, table } from "./view.js";
 
 /** The stages of a request in their order, with their labels. */
 const STAGES = {
@@ -8,17 +8,17 @@ const STAGES = {
   apply: "apply", execution: "execution", processor: "processor",
 };
 
-export function slowPage({ overview, slow, errors }) {
+export function slowPage({ session, overview, slow, errors }) {
   return [
     h("h1", "Problems and slow requests"),
     overview && doctor(overview),
     overview && typicalWrite(overview.points),
-    slow ? [requests(slow), commands(slow.commands)] : errors.slow && notice("warning", errors.slow.message),
+    slow ? [requests(slow, ownAddress({ session, overview })), commands(slow.commands)] : errors.slow && notice("warning", errors.slow.message),
   ];
 }
 
-const doctor = ({ problems }) =>
-  section("Doctor", "the last 15 minutes",
+const doctor = ({ problems, points, now_ms }) =>
+  section("Doctor", `the last ${span((now_ms - (points[0]?.at_ms ?? now_ms)) / 1000)}`,
     problems.length ? problemList(problems) : notice("good", "No problems with disks, links, memory, processors or clocks."));
 
 function typicalWrite(points) {
@@ -30,7 +30,7 @@ function typicalWrite(points) {
     : empty("There were no writes in the last minute."));
 }
 
-function requests({ requests, silent }) {
+function requests({ requests, silent }, address) {
   const stages = Object.keys(STAGES).filter(stage => requests.some(request => request.stages_us[stage]));
   const row = request => [
     micros(request.time_us),
@@ -43,11 +43,12 @@ function requests({ requests, silent }) {
   const columns = [["Time", "number.first"], ["Request and cause", "rest"], ["Stages", "graph.medium"], ["Server", "number.wide"], ["When", "number.medium"]];
   return h("section",
     h("div.heading", h("h2", "Slow requests"), h("p", "of all servers, the newest first"), h("div.medium", legend(stages.map(stage => [stage, STAGES[stage]])))),
-    h("div", silent.length > 0 && notice("warning", `Server ${silent.join(", ")} didn't answer, so some requests may be missing.`),
+    h("div", silent.length > 0 && notice("warning", `No answer from server ${silent.join(", ")}, so some requests may be missing.`),
       requests.some(request => !request.arguments) && empty("Only a user who may read all keys and run SLOWLOG GET sees the arguments.")),
     requests.length
       ? h("div.scrolls", { tabindex: 0, role: "group", "aria-label": "Slow requests" }, table(columns, requests.map(row)))
-      : [empty("No request was slow. This command lowers a server's threshold to 2 ms:"), command("redis-cli CONFIG SET slowlog-log-slower-than 2000")]);
+      : [empty("No request was slow. This command lowers this server's threshold to 2 ms:"),
+        command(`redis-cli ${address?.replace(/^\[?(.*?)]?:(\d+)$/, "-h $1 -p $2 ") ?? ""}CONFIG SET slowlog-log-slower-than 2000`)]);
 }
 
 function commands(all) {

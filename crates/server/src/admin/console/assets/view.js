@@ -126,6 +126,16 @@ export function command(text) {
   return h("div.command", h("code", text), h("button", { onclick, "aria-label": `Copy ${text}` }, copied === text ? "Copied" : "Copy"));
 }
 
+/** The address for clients of the console's own server, or undefined. */
+export const ownAddress = ({ session, overview }) => overview?.members.find(member => member.id === session.server)?.address || undefined;
+
+/** An open import refuses the writes of clients, however healthy the cluster is. */
+export function importNotice(cluster) {
+  const { state, source, operations } = cluster?.import ?? {};
+  return ["open", "cutover"].includes(state) && notice("warning", "An import of ", h("code", source),
+    ` is ${state === "open" ? "open" : "in its cutover"}, after ${plural(operations, "operation")}: clients can't write, and no key expires.`);
+}
+
 export const problemList = problems =>
   h("ul.problems", problems.map(({ is_past, cause, sentence, command: text }) =>
     h("li", sign(is_past ? "past" : cause === "no-leader" ? "bad" : "warning"), h("p", sentence), command(text))));
