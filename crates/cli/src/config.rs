@@ -214,7 +214,7 @@ mod tests {
     #[test]
     fn peers_list_this_server_and_others_once_each() {
         let load = |line: &str| load(flags(&format!("--data d --peers {line}")), None);
-        assert!(load("127.0.0.1:8001,127.0.0.1:8002").unwrap().settings.may_found);
+        assert!(load("127.0.0.1:8001,127.0.0.1:8002").unwrap().settings.join_lists_all);
         let password = file("p");
         for (line, advice) in [
             ("127.0.0.1:8002,127.0.0.1:8003", "lacks this server's address 127.0.0.1:8001"),

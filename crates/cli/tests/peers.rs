@@ -120,6 +120,16 @@ fn further_peers_join_and_outlive_all_founders() {
 }
 
 #[test]
+fn an_outdated_name_leads_no_peer_into_another_cluster() {
+    let mut cluster = Cluster::start_some(1, 2, &[]);
+    // Server 1 advertises its IP address. So it isn't the server that this name stands for.
+    start(&mut cluster, 2, 2);
+    await_line(&cluster, 2, &format!("advertises 127.0.0.1:{}", cluster.peer_port(1)));
+    assert!(!has_identity(&cluster, 2));
+    cluster.await_voters(1, &[1]);
+}
+
+#[test]
 fn a_server_that_joins_waits_for_its_contact() {
     let mut cluster = Cluster::stopped(1, 2, &[]);
     let contact = peer_address(&cluster, 1);

@@ -83,9 +83,8 @@ pub struct Settings {
     /// Peer addresses of members of an existing cluster. If this server's data folder is new, the
     /// server asks one of these members to add it to the cluster.
     pub join: Vec<String>,
-    /// Whether `join` lists all servers, including this one. If none of them has data, they begin a
-    /// cluster together.
-    pub may_found: bool,
+    /// Whether `join` lists all servers, including this one, by the addresses that they advertise.
+    pub join_lists_all: bool,
     /// The data folder. It's created if it doesn't exist.
     pub data: PathBuf,
     /// Address for clients, `host:port`.
@@ -163,7 +162,7 @@ impl Settings {
                 other_secrets: Vec::new(),
             },
             join: Vec::new(),
-            may_found: false,
+            join_lists_all: false,
             data,
             listen: "127.0.0.1:7001".to_string(),
             peer_listen: Settings::PEER_LISTEN_DEFAULT.to_string(),
@@ -245,7 +244,7 @@ impl Settings {
     /// others in `join`. A founder's id is its place in that list. `None`: the server only joins.
     pub(crate) fn as_founder(&self, own: &str) -> Option<Settings> {
         let founders: BTreeMap<_, _> = (1..).map(NodeId).zip(self.join.iter().cloned()).collect();
-        let (&node, _) = founders.iter().find(|(_, address)| self.may_found && *address == own)?;
+        let (&node, _) = founders.iter().find(|(_, address)| self.join_lists_all && *address == own)?;
         Some(Settings { node, cluster: ClusterSettings { founders, ..self.cluster.clone() }, ..self.clone() })
     }
 

@@ -121,6 +121,12 @@ pub enum HandshakeError {
         /// Member that the initiator reached.
         found: NodeId,
     },
+    /// The responder isn't the one in [`Handshake::expecting`].
+    #[error(
+        "the server at {wanted} advertises {found}: wait if its name is out of date, or list each server \
+         by the address that it advertises"
+    )]
+    WrongAddress { wanted: String, found: String },
     /// Two members have the same id, or a member connected to itself.
     #[error("the other side is also member {0}: give each member its own id and address")]
     SameMember(NodeId),
@@ -208,6 +214,8 @@ pub struct Handshake {
     state: State,
     admits: Option<Admission>,
     binding: Option<ChannelBinding>,
+    /// The peer address that the responder must advertise. `None`: any.
+    expected: Option<String>,
 }
 
 /// Decides whether to admit an authenticated member.
@@ -247,18 +255,25 @@ impl Handshake {
             cluster: identity.cluster.clone(),
             unknown: Bytes::new(),
         };
-        Handshake { identity, state: State::Start { hello }, admits: None, binding: None }
+        Handshake { identity, state: State::Start { hello }, admits: None, binding: None, expected: None }
     }
 
     /// Creates the side that accepted the connection.
     pub fn responder(identity: Identity, nonce: Nonce) -> Handshake {
-        Handshake { identity, state: State::AwaitInitiator { nonce }, admits: None, binding: None }
+        let state = State::AwaitInitiator { nonce };
+        Handshake { identity, state, admits: None, binding: None, expected: None }
     }
 
     /// Lets `admits` decide whether to admit the other side. Without this, every authenticated
     /// member is admitted.
     pub fn admitting(self, admits: Admission) -> Handshake {
         Handshake { admits: Some(admits), ..self }
+    }
+
+    /// Makes an initiator refuse a responder that advertises another peer address. The initiator
+    /// then sends no Proof, so the responder doesn't act on the connection.
+    pub fn expecting(self, address: &str) -> Handshake {
+        Handshake { expected: Some(address.to_string()), ..self }
     }
 
     /// Binds the Proofs to an encrypted connection, so that they fail if somebody in between
@@ -329,6 +344,10 @@ impl Handshake {
                 self.check_hello(&theirs, Role::Responder)?;
                 if ours.purpose.names_responder() && theirs.from != ours.to {
                     return Err(HandshakeError::WrongMember { wanted: ours.to, found: theirs.from });
+                }
+                if let Some(wanted) = self.expected.take_if(|wanted| *wanted != theirs.addresses.peer) {
+                    let found = codec::printable(&theirs.addresses.peer);
+                    return Err(HandshakeError::WrongAddress { wanted, found });
                 }
                 if theirs.purpose != ours.purpose || theirs.nonce == ours.nonce {
                     return Err(HandshakeError::Malformed("its hello doesn't answer ours"));

@@ -74,7 +74,7 @@ pub fn check(raw: RawSettings) -> Result<Settings, String> {
             given_limits: raw.limits.settings(),
         },
         join,
-        may_found: raw.peers.is_some(),
+        join_lists_all: raw.peers.is_some(),
         advertise,
         program: if raw.as_next_release { Program::next_release() } else { Program::default() },
         fault_hang_file: raw.fault_hang_file.map(|file| data.join(file)),

@@ -105,6 +105,19 @@ impl Connection {
         .await
     }
 
+    /// Like [`open_to`](Connection::open_to), but the server must advertise this very address. An
+    /// outdated name may lead to a server of another cluster, which may have the same secret.
+    pub(super) async fn open_to_advertised(
+        address: &str,
+        identity: Identity,
+        purpose: Purpose,
+    ) -> Result<Connection, ConnectionError> {
+        Connection::initiate(address, identity, |identity| {
+            Handshake::initiator(identity, NodeId(0), purpose, nonce()).expecting(address)
+        })
+        .await
+    }
+
     /// Opens a connection. Tries each secret until the other side accepts one.
     async fn initiate(
         address: &str,

@@ -75,8 +75,20 @@ impl JoinError {
 /// The member can't be reached, refuses, or gives no answer in time. Without an answer, the server
 /// may still have been added.
 pub async fn join(contact: &str, identity: Identity) -> Result<Assignment, JoinError> {
+    await_assignment(contact, Connection::open_to(contact, identity, Purpose::Join).await).await
+}
+
+/// Like [`join`], but only through a member that advertises the address `contact`.
+pub(crate) async fn join_advertised(contact: &str, identity: Identity) -> Result<Assignment, JoinError> {
+    await_assignment(contact, Connection::open_to_advertised(contact, identity, Purpose::Join).await).await
+}
+
+async fn await_assignment(
+    contact: &str,
+    opened: Result<Connection, ConnectionError>,
+) -> Result<Assignment, JoinError> {
     let ask = async {
-        let connection = Connection::open_to(contact, identity, Purpose::Join).await?;
+        let connection = opened?;
         let cluster = connection.peer.cluster.clone();
         let (mut frames, _write_half) = connection.into_frames(Decoder::new(FRAME_BYTES_MAX));
         match within(2 * AGREE_TIMEOUT, "the members' agreement", frames.next()).await?.body {

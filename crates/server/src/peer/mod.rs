@@ -58,15 +58,16 @@ use tokio::{
     time::timeout,
 };
 
+pub(crate) use self::{
+    join::join_advertised,
+    newcomer::{NewcomerPort, Standing, ask_founder},
+    sink::GroupSink,
+    snapshot_transfer::{Block, read_ahead},
+};
 pub use self::{
     join::{Assignment, JoinError, join},
     sink::PeerSink,
     snapshot_transfer::{SnapshotSink, SnapshotSource, SnapshotStage},
-};
-pub(crate) use self::{
-    newcomer::{NewcomerPort, Standing, ask_founder},
-    sink::GroupSink,
-    snapshot_transfer::{Block, read_ahead},
 };
 use self::{
     progress::PeerProgress,

@@ -35,7 +35,7 @@ pub(crate) enum Standing {
 
 /// Asks the server at `address`, which would be the founder `node`, whether it has data.
 pub(crate) async fn ask_founder(node: NodeId, address: &str, identity: Identity) -> Standing {
-    match Connection::open_to(address, identity, Purpose::Introduction).await {
+    match Connection::open_to_advertised(address, identity, Purpose::Introduction).await {
         Ok(Connection { peer, .. }) if peer.node == node && peer.log_end <= FOUNDING_LOG_END => {
             Standing::Empty
         }

@@ -128,7 +128,11 @@ impl Newcomer<'_> {
         let mut failure = NotJoined { reasons: Vec::new(), is_refused: false };
         for contact in contacts {
             let mut settings = self.settings.clone();
-            match peer::join(contact, new.clone()).await {
+            let joined = match settings.join_lists_all {
+                true => peer::join_advertised(contact, new.clone()).await,
+                false => peer::join(contact, new.clone()).await,
+            };
+            match joined {
                 Ok(assignment) if settings.adopt(&assignment) => {
                     let (node, cluster) = (assignment.node.0, assignment.cluster);
                     tracing::info!(node, cluster, contact, "joined the cluster");
