@@ -108,6 +108,14 @@ fn a_majority_without_data_begins_no_second_cluster() {
 }
 
 #[test]
+fn with_no_new_cluster_peers_without_data_wait() {
+    let mut cluster = Cluster::stopped(2, 2, &["--no-new-cluster"]);
+    (1..=2).for_each(|id| start(&mut cluster, id, 2));
+    (1..=2).for_each(|id| await_line(&cluster, id, "restore a backup"));
+    assert!((1..=2).all(|id| !has_identity(&cluster, id) && !is_ready(&cluster, id)));
+}
+
+#[test]
 fn further_peers_join_and_outlive_all_founders() {
     let mut cluster = three_of(5);
     (4..=5).for_each(|id| start(&mut cluster, id, 5));

@@ -85,6 +85,8 @@ pub struct Settings {
     pub join: Vec<String>,
     /// Whether `join` lists all servers, including this one, by the addresses that they advertise.
     pub join_lists_all: bool,
+    /// Whether the servers of such a list begin a cluster together if none of them has data.
+    pub may_found: bool,
     /// The data folder. It's created if it doesn't exist.
     pub data: PathBuf,
     /// Address for clients, `host:port`.
@@ -163,6 +165,7 @@ impl Settings {
             },
             join: Vec::new(),
             join_lists_all: false,
+            may_found: true,
             data,
             listen: "127.0.0.1:7001".to_string(),
             peer_listen: Settings::PEER_LISTEN_DEFAULT.to_string(),

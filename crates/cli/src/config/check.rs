@@ -75,6 +75,7 @@ pub fn check(raw: RawSettings) -> Result<Settings, String> {
         },
         join,
         join_lists_all: raw.peers.is_some(),
+        may_found: !raw.no_new_cluster,
         advertise,
         program: if raw.as_next_release { Program::next_release() } else { Program::default() },
         fault_hang_file: raw.fault_hang_file.map(|file| data.join(file)),
@@ -193,6 +194,9 @@ fn contacts(raw: &RawSettings, peer_listen: &str) -> Result<(Vec<String>, Option
     };
     let advertise = raw.advertise.clone().map(|given| address("--advertise", given, false)).transpose()?;
     let Some(peers) = &raw.peers else {
+        if raw.no_new_cluster {
+            return Err("--no-new-cluster works only with --peers: remove it, or list the peers".to_string());
+        }
         return Ok((list("--join", raw.join.as_deref().unwrap_or_default())?, advertise));
     };
     if raw.join.is_some() || raw.cluster.is_some() || raw.id.is_some() {

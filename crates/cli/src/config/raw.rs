@@ -89,6 +89,10 @@ pub struct RawSettings {
     /// joins the others. Use this where all servers start the same way, as in Kubernetes
     #[arg(long, value_name = "HOST:PORT,...", env = "PONTOON_PEERS", value_delimiter = ',', help_heading = CLUSTER)]
     pub peers: Option<Vec<String>>,
+    /// With --peers: if none of them has data, wait instead of beginning an empty cluster. Set this
+    /// once the cluster runs, so that the loss of all disks can't go unnoticed
+    #[arg(long, env = "PONTOON_NO_NEW_CLUSTER", help_heading = CLUSTER)]
+    pub no_new_cluster: bool,
     /// Address at which the other members reach this server, if it isn't --peer-listen
     #[arg(long, value_name = "HOST:PORT", env = "PONTOON_ADVERTISE", help_heading = CLUSTER)]
     pub advertise: Option<String>,
@@ -202,6 +206,7 @@ impl RawSettings {
             log_format: self.log_format.or(other.log_format),
             join: self.join.or(other.join),
             peers: self.peers.or(other.peers),
+            no_new_cluster: self.no_new_cluster || other.no_new_cluster,
             advertise: self.advertise.or(other.advertise),
             cluster: self.cluster.or(other.cluster),
             cluster_name: self.cluster_name.or(other.cluster_name),

@@ -8,6 +8,9 @@
 //!
 //! The first election then needs the pre-votes of all founders, too (`replica::founding`). So an
 //! outdated answer can't begin a second cluster.
+//!
+//! If all servers lose their disks, only the operator knows that this isn't their first start, and
+//! says so with `--no-new-cluster`.
 
 use std::{
     net::TcpListener,
@@ -32,6 +35,9 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 const JOIN_TIME_MAX: Duration = Duration::from_secs(60);
 /// Pause between two checks whether the start is canceled.
 const CANCEL_PAUSE: Duration = Duration::from_millis(50);
+
+const ALL_EMPTY: &str = "none of the peers has data: bring back their disks, restore a backup, or restart all of \
+                         them without --no-new-cluster to begin an empty cluster";
 
 /// A server without data.
 pub(super) struct Newcomer<'a> {
@@ -86,8 +92,14 @@ impl Newcomer<'_> {
                 }
             }
             if members.is_empty() && reasons.is_empty() {
-                tracing::info!(node = founder.node.0, "none of the peers has data: beginning a new cluster");
-                return founder;
+                if founder.may_found {
+                    tracing::info!(
+                        node = founder.node.0,
+                        "none of the peers has data: beginning a new cluster"
+                    );
+                    return founder;
+                }
+                reasons.push(ALL_EMPTY.to_string());
             }
             if !members.is_empty() {
                 match port.keep_silent_during(self.join(&members)).await {
