@@ -148,6 +148,15 @@ fn a_server_that_joins_waits_for_its_contact() {
 }
 
 #[test]
+fn a_name_too_long_for_the_handshake_is_refused() {
+    let mut cluster = Cluster::stopped(1, 1, &[]);
+    let own = format!("{}host:8001", "a.".repeat(60));
+    cluster.spawn(1, &["--peers", &format!("{own},other.invalid:8001"), "--advertise", &own]);
+    assert_eq!(cluster.await_end(1).code(), Some(1));
+    assert!(cluster.log(1).contains("has more than 128 bytes"), "{}", cluster.logs());
+}
+
+#[test]
 fn peers_with_different_secrets_begin_no_cluster() {
     let mut cluster = Cluster::stopped(2, 2, &[]);
     start(&mut cluster, 1, 2);

@@ -14,13 +14,13 @@ use std::{
 };
 
 use crossbeam_channel::{Receiver, bounded, unbounded};
-use pontoon_kv::{FolderId, Machine, keyspaces};
+use pontoon_kv::{Addresses, FolderId, Machine, keyspaces};
 use pontoon_replica::{Config, Input, Replica, Role};
 use pontoon_storage::{
     DataFolder, FolderWatch, Log, ProgressFile, StateStore,
     state::{Notice, Notify},
 };
-use pontoon_wire::handshake::Identity;
+use pontoon_wire::handshake::{Identity, TEXT_BYTES_MAX};
 use tokio::{sync::watch, task::JoinHandle};
 
 pub use self::start_error::StartError;
@@ -102,7 +102,7 @@ impl Server {
         let admin = settings.admin_listen.as_ref().map(|address| AdminPort::start(address, core.clone()));
         let admin = admin.transpose().map_err(StartError::new)?;
         let addresses = settings.addresses(listener.address(), peer_address);
-        check_advertised(&addresses.peer)?;
+        check_advertised(&addresses)?;
         let new_folder = random_folder_id()?;
         if !settings.join.is_empty() && !settings.adopt_folder().map_err(StartError::new)? {
             // Check the folder first: the members would keep the new server in their records even
@@ -278,14 +278,18 @@ fn bind_peer_port(settings: &Settings) -> Result<TcpListener, StartError> {
     }
 }
 
-/// Refuses to advertise `0.0.0.0`: other members would connect to themselves there.
-fn check_advertised(address: &str) -> Result<(), StartError> {
-    if !address.parse().is_ok_and(|address: SocketAddr| address.ip().is_unspecified()) {
+/// Refuses to advertise `0.0.0.0`, where other members would connect to themselves, and addresses
+/// that they wouldn't accept in a handshake.
+fn check_advertised(Addresses { peer, client }: &Addresses) -> Result<(), StartError> {
+    let text = if peer.parse().is_ok_and(|address: SocketAddr| address.ip().is_unspecified()) {
+        format!(
+            "no other server can connect to {peer}: set --advertise to an address at which they reach this one"
+        )
+    } else if let Some(long) = [peer, client].into_iter().find(|address| address.len() > TEXT_BYTES_MAX) {
+        format!("this server's address {long} has more than {TEXT_BYTES_MAX} bytes: use a shorter host name")
+    } else {
         return Ok(());
-    }
-    let text = format!(
-        "no other server can connect to {address}: set --advertise to an address at which they reach this one"
-    );
+    };
     Err(StartError { text, cause: Cause::Permanent })
 }
 
