@@ -67,8 +67,7 @@ services:
     volumes: ["secrets:/secrets:ro"]
     ports: ["127.0.0.1:${PONTOON_PORT:-7000}:7000"]
     healthcheck:
-      # Any request that passes through the proxy would do.
-      test: [CMD, pontoon, config, session-ttl, --servers, "127.0.0.1:7000"]
+      test: [CMD, pontoon, ready, --proxy, "127.0.0.1:7000"]
 
 volumes:
   secrets:

@@ -95,7 +95,7 @@ pub enum Command {
     ResetClock(CallArgs),
     /// Wait until all servers answer and have caught up
     Wait(CallArgs),
-    /// Check that clients can use one server
+    /// Check that clients can use one server, or a proxy
     Ready(ReadyArgs),
     /// Write random secrets to files that don't exist yet
     Secret(SecretArgs),

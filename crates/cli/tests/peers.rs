@@ -9,7 +9,7 @@ use std::{
 };
 
 use pontoon_wire::resp::Value;
-use support::{Cluster, bulk, eventually};
+use support::{Cluster, bulk, eventually, proxy::Proxy};
 
 const WAITS: &str = "waits for the others";
 const BEGINS: &str = "beginning a new cluster";
@@ -166,6 +166,21 @@ fn peers_with_different_secrets_begin_no_cluster() {
     let is_reported = || cluster.logs().contains("set the same secret").then_some(());
     eventually(is_reported).unwrap_or_else(|| panic!("{}", cluster.logs()));
     assert!(!has_identity(&cluster, 1) && !has_identity(&cluster, 2));
+}
+
+#[test]
+fn the_check_of_a_proxy_needs_only_the_rights_of_the_proxy() {
+    let mut cluster = Cluster::start(1, &[]);
+    let user = ["ACL", "SETUSER", "proxy", "on", ">sesame", "+session", "+pontoon|members"];
+    assert_eq!(cluster.connect(1).call(&user), Value::OK);
+    let password = cluster.folder.path().join("password");
+    fs::write(&password, "sesame").unwrap();
+    let login = ["--user", "proxy", "--password-file", password.to_str().unwrap()];
+    let proxy = Proxy::start(&cluster, &[&login[..], &["--request-timeout", "500ms"]].concat());
+    let check = || pontoon(&[&["ready", "--proxy", &proxy.address][..], &login].concat());
+    eventually(|| check().status.success().then_some(())).unwrap_or_else(|| panic!("{:?}", check()));
+    cluster.kill(1);
+    assert_eq!(check().status.code(), Some(1));
 }
 
 #[test]

@@ -24,9 +24,9 @@ spec:
           # The application starts after a request has passed through the proxy.
           startupProbe:
             exec:
-              command: [pontoon, config, session-ttl, --servers, "127.0.0.1:6379", --timeout, 4s]
+              command: [pontoon, ready, --proxy, "127.0.0.1:6379"]
             periodSeconds: 1
-            timeoutSeconds: 5
+            timeoutSeconds: 10
             failureThreshold: 300
           volumeMounts:
             - { name: secrets, mountPath: /secrets, readOnly: true }

@@ -4,16 +4,29 @@ use std::path::PathBuf;
 
 use clap::Args;
 
+use crate::login::PasswordArgs;
+
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Asks the page /readyz of the server's admin port, and needs no password. This is the health check of \
 the container image.
 
-Exit codes: 0 clients can use the server; 1 otherwise.")]
+With --proxy, checks instead that a request passes through that proxy to a server. The proxy's own \
+user has the rights for this request.
+
+Exit codes: 0 clients can use the server or the proxy; 1 otherwise.")]
 pub struct ReadyArgs {
     /// The server's admin port
-    #[arg(long, value_name = "HOST:PORT", env = "PONTOON_ADMIN_LISTEN")]
-    pub admin_listen: String,
+    #[arg(long, value_name = "HOST:PORT", env = "PONTOON_ADMIN_LISTEN", required_unless_present = "proxy")]
+    pub admin_listen: Option<String>,
+    /// The address of a proxy, to check instead of a server
+    #[arg(long, value_name = "HOST:PORT")]
+    pub proxy: Option<String>,
+    /// With --proxy: user that the password belongs to. [default: default]
+    #[arg(long, value_name = "NAME", env = "PONTOON_USER")]
+    pub user: Option<String>,
+    #[command(flatten)]
+    pub password: PasswordArgs,
 }
 
 #[derive(Debug, Args)]

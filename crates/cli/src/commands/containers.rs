@@ -8,20 +8,32 @@ use std::{
     time::Duration,
 };
 
+use super::cluster::Cluster;
 use crate::{
     args::{ReadyArgs, SecretArgs},
-    login::random_hex,
+    login::{Login, random_hex},
+    remote::access::Access,
     terminal::{failure::Failure, output},
 };
 
-/// Time limit for the answer of `/readyz`, which itself waits for a second at most.
+/// Time limit for the answer of a proxy, or of `/readyz`, which itself waits for a second at most.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum length of that answer.
 const ANSWER_BYTES_MAX: u64 = 16 << 10;
 
 pub fn ready(args: ReadyArgs) -> Result<(), Failure> {
-    let address = args.admin_listen;
-    let answer = ask_readyz(&address).map_err(|error| {
+    let Some(proxy) = args.proxy else {
+        return check_server(&args.admin_listen.expect("it's required without --proxy"));
+    };
+    let login = args.password.password().map(|password| Login { user: args.user, password });
+    let mut cluster = Cluster::of(vec![proxy.clone()], Access { login, tls: None }, ANSWER_TIMEOUT);
+    cluster.members().map_err(|reason| Failure::new(format_args!("{proxy} isn't ready: {reason}")))?;
+    output::print_line("ready");
+    Ok(())
+}
+
+fn check_server(address: &str) -> Result<(), Failure> {
+    let answer = ask_readyz(address).map_err(|error| {
         Failure::new(format_args!("no answer from {address}: {error}; check that the server runs"))
     })?;
     match answer.split_once("\r\n\r\n") {
