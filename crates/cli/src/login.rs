@@ -56,12 +56,13 @@ pub fn read(path: &Path) -> Result<String, String> {
     read.map(|_| text.trim_end_matches(['\r', '\n']).to_string())
 }
 
-/// Adds advice to a server's refusal.
+/// Adds advice to the refusal of a request or a connection.
 pub fn with_advice(refusal: &str) -> String {
     let advice = match () {
         () if refusal.contains("NOAUTH this server needs TLS") => " (set --tls-ca-cert-file)",
         () if refusal.contains("NOAUTH") => " (set PONTOON_PASSWORD or --password-file)",
         () if refusal.contains("WRONGPASS") => " (check --user and the password)",
+        () if refusal.contains("Connection refused") => " (start the servers, or name others with --servers)",
         () => "",
     };
     format!("{refusal}{advice}")

@@ -211,6 +211,8 @@ fn without_a_cluster_client_commands_change_nothing() {
     for args in [vec!["put", "k", "v"], vec!["get", "k"], vec!["append", "k", "v"], vec!["del", "k"]] {
         let message = refusal(pontoon(&args).args(["--servers", &servers, "--timeout", "300ms"]));
         assert!(!message.is_empty());
+        let is_explained = message.contains("--servers") || !message.contains("refused");
+        assert!(is_explained, "{message}");
     }
 }
 

@@ -210,7 +210,10 @@ pub fn is_another(open: &Status) -> Failure {
 }
 
 pub fn not_empty() -> Failure {
-    Failure::new("the cluster has keys or functions, and an import needs an empty one: check --servers")
+    Failure::new(
+        "the cluster has keys or functions, and an import needs an empty one: check --servers, or delete all its data \
+         with FLUSHALL and FUNCTION FLUSH",
+    )
 }
 
 /// Returns the failure for an error reply.
