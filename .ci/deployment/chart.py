@@ -1,5 +1,6 @@
 """Installs the Helm chart, and performs the tasks of docs/operations/kubernetes.md: chart.py PROGRAM [--short]"""
 
+import subprocess
 import sys
 from pathlib import Path
 
@@ -19,6 +20,11 @@ def kubectl(*words, **options):
 
 def upgrade(values):
     run("helm", "upgrade", "pontoon", CHART, "--reuse-values", "--set", values)
+
+
+def assert_refused(reason, *command, **options):
+    done = subprocess.run(command, capture_output=True, text=True, **options)
+    assert done.returncode and reason in done.stderr, done
 
 
 def server(number):
@@ -81,13 +87,24 @@ def prepare():
 
 def install():
     step("Kubernetes: the API server accepts the chart with its defaults, and with other options")
-    run("helm", "install", "default", CHART, "--namespace", "kube-public")
+    run("helm", "install", "default", CHART, "--namespace", "kube-public", "--set", "replicas=4")
     rendered = run("helm", "template", "other", CHART, "--set", f"{ALL_OPTIONS},{OTHER_OPTIONS}")
     kubectl("apply", "--dry-run=server", "--warnings-as-errors", "--filename", "-", input=rendered)
+
+    step("Kubernetes: fewer replicas than members, long names, and a second rendering of the secrets are refused")
+    # No pod of this namespace runs, so nothing else changes the status.
+    ready = {"status": {"conditions": [{"type": "Ready", "status": "True"}]}}
+    wait_for("pod 3", lambda: api.call("PATCH", "/api/v1/namespaces/kube-public/pods/default-pontoon-3/status", ready))
+    assert_refused("is still a member", "helm", "upgrade", "default", CHART, "--namespace", "kube-public", "--set", "replicas=3")
+    assert_refused("more than 128 characters", "helm", "template", "r" * 30, CHART, "--namespace", "n" * 30)
+    secret = lambda: run("helm", "template", "rendered", CHART, "--show-only", "templates/secret.yaml")
+    kubectl("apply", "--filename", "-", input=secret())
+    assert_refused("immutable", "kubectl", "apply", "--filename", "-", input=secret())
 
     step("Kubernetes: the first start, with all options")
     run("helm", "install", "pontoon", CHART, "--set", f"{ALL_OPTIONS},{SHORT_PAUSES}" if IS_SHORT else ALL_OPTIONS)
     await_members(1, 2, 3)
+    assert not api.get("secrets/pontoon").get("immutable"), "nobody could change the password"
     server(0).container.output("pontoon", "put", "greeting", "hello", "--timeout", "1m")
     monitor = api.get("servicemonitors/pontoon", "apis/monitoring.coreos.com/v1")["spec"]
     selector = ",".join(f"{label}={value}" for label, value in monitor["selector"]["matchLabels"].items())
@@ -129,6 +146,7 @@ def scale_up_and_down():
     step("Kubernetes: back to three")
     for name in "pontoon-4", "pontoon-3":
         server(0).container.output("pontoon", "remove", ids[name], "--timeout", "2m")
+    kubectl("wait", "--for=condition=Ready=false", "--timeout=4m", "pod/pontoon-3", "pod/pontoon-4")
     upgrade("replicas=3")
     await_members(4, 2, 3)
     kubectl("delete", "pvc", "data-pontoon-3", "data-pontoon-4", "--wait=false")

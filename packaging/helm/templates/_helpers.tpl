@@ -15,7 +15,23 @@
 {{- $root := first . }}
 {{- $port := last . }}
 {{- range $number := until (int $root.Values.replicas) }}
-{{- if $number }},{{ end }}{{ include "pontoon.name" $root }}-{{ $number }}.{{ include "pontoon.domain" $root }}:{{ $port }}
+{{- $address := printf "%s-%d.%s:%d" (include "pontoon.name" $root) $number (include "pontoon.domain" $root) $port }}
+{{- if gt (len $address) 128 }}{{ fail (printf "%s has more than 128 characters: choose a shorter release name or namespace" $address) }}{{ end }}
+{{- if $number }},{{ end }}{{ $address }}
+{{- end }}
+{{- end }}
+
+{{/* Fails if `replicas` drops a pod that is still a member. The pod of a removed server isn't ready. */}}
+{{- define "pontoon.checkScaleDown" -}}
+{{- $name := include "pontoon.name" . }}
+{{- $before := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "spec" "replicas" 0 }}
+{{- range $number := untilStep (int .Values.replicas) (int $before) 1 }}
+{{- $pod := printf "%s-%d" $name $number }}
+{{- range lookup "v1" "Pod" $.Release.Namespace $pod | dig "status" "conditions" list }}
+{{- if and (eq .type "Ready") (eq .status "True") }}
+{{- fail (printf "%s is still a member: keep replicas=%d, or run `pontoon remove` for it and wait until it isn't ready" $pod (int $before)) }}
+{{- end }}
+{{- end }}
 {{- end }}
 {{- end }}
 

@@ -8,6 +8,10 @@ metadata:
   annotations:
     # The volumes outlive `helm uninstall`, and the data in them needs this password.
     helm.sh/resource-policy: keep
+{{- if not (or $known (lookup "v1" "Secret" .Release.Namespace "")) }}
+# Rendered without access to Kubernetes, so the next rendering has other secrets. They must not replace these.
+immutable: true
+{{- end }}
 data:
   password: {{ $known.password | default (randAlphaNum 32 | b64enc) | quote }}
   secret: {{ $known.secret | default (randAlphaNum 48 | b64enc) | quote }}

@@ -1,3 +1,4 @@
+{{- include "pontoon.checkScaleDown" . }}
 {{- $name := include "pontoon.name" . }}
 {{- $env := dict
   "PONTOON_CLUSTER_NAME" $name
