@@ -5,12 +5,13 @@ import sys
 from pathlib import Path
 
 from containers import WORK, Image, Load, Network, members, run, step, wait_for
-from kubelet import DNS_CACHE_SECONDS, Api, Kubelet
+from kubelet import DNS_CACHE_SECONDS, MISSING_TAG, Api, Kubelet
 
 CHART = "packaging/helm"
 ALL_OPTIONS = "tls.existingSecret=tls,backup.enabled=true,serviceMonitor.enabled=true,example.enabled=true,env.PONTOON_SESSIONS_MAX=1000000"
 OTHER_OPTIONS = "existingSecret=own,antiAffinity=preferred,storage.className=fast,backup.existingClaim=own,priorityClassName=high"
 SHORT_PAUSES = f"stop.drainSeconds=0,minReadySeconds={2 * DNS_CACHE_SECONDS}"
+SERVERS = "app.kubernetes.io/instance=pontoon,app.kubernetes.io/component=server"
 IS_SHORT = "--short" in sys.argv
 
 
@@ -60,6 +61,10 @@ def lose_volume(number):
     await_successor(pod)
 
 
+def await_line(number, text):
+    wait_for(f"pod {number} to say {text!r}", lambda: text in (WORK / f"pontoon-{number}.log").read_text())
+
+
 def await_job(name):
     wait_for(f"the job {name}", lambda: api.get(f"jobs/{name}", "apis/batch/v1")["status"].get("succeeded"))
 
@@ -102,7 +107,9 @@ def install():
     assert_refused("immutable", "kubectl", "apply", "--filename", "-", input=secret())
 
     step("Kubernetes: the first start, with all options")
-    run("helm", "install", "pontoon", CHART, "--set", f"{ALL_OPTIONS},{SHORT_PAUSES}" if IS_SHORT else ALL_OPTIONS)
+    run("helm", "install", "pontoon", CHART, "--set", ALL_OPTIONS, "--set", SHORT_PAUSES if IS_SHORT else f"image.tag={MISSING_TAG}")
+    if not IS_SHORT:
+        correct_image()
     await_members(1, 2, 3)
     assert not api.get("secrets/pontoon").get("immutable"), "nobody could change the password"
     server(0).container.output("pontoon", "put", "greeting", "hello", "--timeout", "1m")
@@ -114,10 +121,19 @@ def install():
     wait_for("a budget of one", lambda: (budget()["expectedPods"], budget()["disruptionsAllowed"]) == (3, 1))
 
 
+def correct_image():
+    step("Kubernetes: the image was wrong, and the rollout of the right one stops at the first pod")
+    wait_for("three pods", lambda: len(api.get(f"pods?labelSelector={SERVERS}")["items"]) == 3)
+    upgrade("image.tag=right")
+    await_line(2, "waits for the others")
+    assert "pontoon-1" not in kubelet.pods
+    kubectl("delete", "pod", "--selector", SERVERS)
+
+
 def restart_one_by_one():
     step("Kubernetes: a rolling restart")
     before = [server(number).host.address for number in range(3)]
-    upgrade("podAnnotations.restarted=once")
+    upgrade("podAnnotations.restarted=once,newCluster=false")
     await_members(1, 2, 3)
     assert all(server(number).host.address not in before for number in range(3))
 
@@ -157,20 +173,21 @@ def back_up():
     step("Kubernetes: the backup job")
     kubectl("create", "job", "backup-now", "--from=cronjob/pontoon-backup")
     await_job("backup-now")
+    assert api.get("jobs/backup-now", "apis/batch/v1")["spec"]["activeDeadlineSeconds"] < 24 * 3600
     (backup,) = (WORK / api.get("persistentvolumeclaims/pontoon-backup")["metadata"]["uid"]).glob("*.backup")
     return backup.name
 
 
 def lose_volume_while_alone():
     step("Kubernetes: all machines die, and pod 0 comes back first, without its volume")
-    others, log = [server(1), server(2)], WORK / "pontoon-0.log"
+    others = [server(1), server(2)]
     kubelet.held = {pod.name for pod in others}
     for pod in others:
         pod.die()
     kubectl("delete", "pod", *kubelet.held, "--wait=false")
-    log.unlink()
+    (WORK / "pontoon-0.log").unlink()
     lose_volume(0)
-    wait_for("pod 0 to wait", lambda: "waits for the others" in log.read_text())
+    await_line(0, "waits for the others")
     assert server(0).probe("livenessProbe") and not server(0).probe("readinessProbe")
     kubelet.held = set()
     wait_for("the new member", lambda: server(0).is_ready)
@@ -179,17 +196,58 @@ def lose_volume_while_alone():
     wait_for("the proxy to find the servers", lambda: application.probe("startupProbe"))
 
 
-def restore(backup):
-    step("Kubernetes: a restore")
-    server(0).container.output("pontoon", "put", "greeting", "too late", "--timeout", "1m")
-    kubectl("delete", "statefulset", "pontoon")
-    kubectl("delete", "pvc", "--selector", "app.kubernetes.io/instance=pontoon,app.kubernetes.io/component=server")
-    kubectl("apply", "--filename", "-", input=Path(f"{CHART}/examples/restore.yaml").read_text().replace("NAME.backup", backup))
-    await_job("pontoon-restore")
-    kubectl("delete", "job", "pontoon-restore")
-    upgrade("")
+def lose_volumes(*numbers):
+    for number in numbers:
+        server(number).die()
+        (WORK / f"pontoon-{number}.log").unlink()
+    for number in numbers:
+        lose_volume(number)
+
+
+def delete_servers():
+    # Otherwise each pod would wait a minute for a healthy cluster.
+    for number in range(3):
+        server(number).die()
+    kubectl("delete", "statefulset", "pontoon", "--cascade=foreground")
+
+
+def run_example(name, backup=""):
+    kubectl("apply", "--filename", "-", input=Path(f"{CHART}/examples/{name}.yaml").read_text().replace("NAME.backup", backup))
+    await_job(f"pontoon-{name}")
+    kubectl("delete", "job", f"pontoon-{name}")
+
+
+def start_servers():
+    upgrade("newCluster=false")
     await_rollout(3)
     members(server(0).container, 3)
+
+
+def recover():
+    step("Kubernetes: two of three volumes are lost, and the third one is recovered")
+    survivor = server(2).container
+    # A survivor may lack writes, but not those that it has answered itself.
+    survivor.output("pontoon", "put", "greeting", "after the backup", "--timeout", "1m", "--servers", survivor.environment["PONTOON_SERVERS"].split(",")[2])
+    lose_volumes(0, 1)
+    await_line(0, "this member knows no leader")
+    delete_servers()
+    kubectl("delete", "pvc", "data-pontoon-0", "data-pontoon-1")
+    run_example("recover")
+    kubectl("delete", "pvc", "data-pontoon-2")
+    start_servers()
+    assert greeting() == "after the backup"
+
+
+def restore(backup):
+    step("Kubernetes: all volumes are lost, and no empty cluster begins")
+    lose_volumes(0, 1, 2)
+    for number in range(3):
+        await_line(number, "restore a backup")
+    step("Kubernetes: a restore")
+    delete_servers()
+    kubectl("delete", "pvc", "--selector", SERVERS)
+    run_example("restore", backup)
+    start_servers()
     assert greeting() == "hello"
 
 
@@ -209,5 +267,6 @@ with Load(application.host, 6379, api.secret("pontoon", "password")):
 assert api.get("secrets/pontoon")["data"] == secret, "an upgrade has changed the secrets"
 lose_volume_while_alone()
 if not IS_SHORT:
+    recover()
     restore(backup)
 step("Kubernetes: passed")

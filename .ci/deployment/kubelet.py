@@ -21,6 +21,8 @@ CONTROLLERS = "statefulset,deployment,replicaset,job,endpointslice,disruption,ga
 # DNS gives out a pod's old address for this long.
 DNS_CACHE_SECONDS = 1
 POLL_SECONDS = 0.25
+# Pods whose image has this tag stay pending.
+MISSING_TAG = "missing"
 
 
 class Api:
@@ -81,10 +83,15 @@ class Kubelet:
                 if pod and pod.uid == uid:
                     if "deletionTimestamp" in found["metadata"]:
                         pod.is_deleted.set()
-                elif name not in self.held and "deletionTimestamp" not in found["metadata"] and self.has_volumes(found):
+                elif self.can_start(found) and self.has_volumes(found):
                     self.pods[name] = Pod(self, found)
                     in_background(self.pods[name].run)
             time.sleep(POLL_SECONDS)
+
+    def can_start(self, pod):
+        containers = pod["spec"].get("initContainers", []) + pod["spec"]["containers"]
+        has_images = not any(container["image"].endswith(f":{MISSING_TAG}") for container in containers)
+        return has_images and pod["metadata"]["name"] not in self.held and "deletionTimestamp" not in pod["metadata"]
 
     def has_volumes(self, pod):
         claims = [claim["metadata"] for claim in self.api.get("persistentvolumeclaims")["items"]]

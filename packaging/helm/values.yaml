@@ -10,7 +10,11 @@ image:
 # Three servers survive the loss of one, and five the loss of two. Run `pontoon remove` before you lower this.
 replicas: 3
 
+# Whether the servers begin an empty cluster if none of them has data. Set this to false once the cluster runs.
+newCluster: true
+
 # The volume of each server. Kubernetes doesn't allow changes after the installation.
+# Writes fail when less than 1 GiB is free.
 storage:
   size: 10Gi
   className: "" # Default: the cluster's default class.

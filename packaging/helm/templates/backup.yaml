@@ -11,6 +11,8 @@ spec:
   jobTemplate:
     spec:
       backoffLimit: 2
+      # A job whose pod can't start would keep all later ones from running.
+      activeDeadlineSeconds: 72000
       template:
         metadata:
           labels:

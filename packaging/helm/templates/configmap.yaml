@@ -1,4 +1,4 @@
-# The lists of servers aren't in the pods' template, so a change of `replicas` restarts no server.
+# These settings aren't in the pods' template, so a change of `replicas` or `newCluster` restarts no server.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -7,3 +7,4 @@ metadata:
 data:
   servers: {{ include "pontoon.addresses" (list . 7001) | quote }}
   peers: {{ include "pontoon.addresses" (list . 8001) | quote }}
+  no-new-cluster: {{ not .Values.newCluster | quote }}

@@ -57,6 +57,9 @@ spec:
             - name: PONTOON_PEERS
               valueFrom:
                 configMapKeyRef: { name: {{ $name }}, key: peers }
+            - name: PONTOON_NO_NEW_CLUSTER
+              valueFrom:
+                configMapKeyRef: { name: {{ $name }}, key: no-new-cluster }
             {{- range $variable, $value := mergeOverwrite $env .Values.env }}
             {{- /* Helm reads numbers as floats, and would print a million as 1e+06. */}}
             - { name: {{ $variable }}, value: {{ ternary $value (toJson $value) (kindIs "string" $value) | quote }} }
