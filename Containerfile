@@ -14,6 +14,8 @@ RUN cargo build --locked --profile "$PROFILE" -p pontoon-cli \
 
 FROM debian:bookworm-slim
 COPY --from=build /pontoon /usr/local/bin/pontoon
+# `pontoon import rediss://...` checks the certificate of a managed Redis with these authorities.
+COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 COPY packaging/debian/copyright /usr/share/doc/pontoon/copyright
 # A new volume gets the owner of the folder at which it's mounted.
 RUN install --directory --owner=10001 --group=10001 --mode=700 /data /secrets /backups

@@ -1,7 +1,7 @@
 # Three servers and the proxy on one machine: docs/operations/compose.md
 #
 #   docker compose up --detach --wait
-#   export REDISCLI_AUTH=$(docker compose exec proxy cat /secrets/password)
+#   export REDISCLI_AUTH=$(docker compose exec -T proxy cat /secrets/password)
 #   redis-cli -p 7000 incr visits
 name: pontoon
 
