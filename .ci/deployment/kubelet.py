@@ -206,6 +206,9 @@ class Pod:
             return folder
         folder = WORK / f"{self.uid}-{volume['name']}"
         folder.mkdir()
+        if "emptyDir" in volume:
+            folder.chmod(0o777)
+            return folder
         for source in volume["projected"]["sources"]:
             for item in source["secret"]["items"]:
                 file = folder / item["path"]

@@ -30,6 +30,8 @@ spec:
           volumeMounts:
             - { name: data, mountPath: /data }
             - { name: survivor, mountPath: /survivor }
+            - { name: temporary, mountPath: /tmp }
       volumes:
         - { name: data, persistentVolumeClaim: { claimName: data-pontoon-0 } }
         - { name: survivor, persistentVolumeClaim: { claimName: data-pontoon-2 } }
+        - { name: temporary, emptyDir: {} }
