@@ -180,7 +180,7 @@ impl World {
                     let client = &mut self.clients[id];
                     client.in_flight -= 1;
                     if let Some(swarm) = &mut client.swarm {
-                        let checked = swarm.check(&outcome);
+                        let checked = swarm.check(&outcome, self.counts.get("new-limits") > 0);
                         self.counts.add("replies to random commands", u64::from(checked == Ok(true)));
                         self.record(checked.map(drop));
                         self.history.end(op, outcome);

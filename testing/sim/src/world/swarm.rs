@@ -51,7 +51,8 @@ impl World {
 
 impl SwarmClient {
     /// Checks the outcome of the request in flight. Returns whether a reply was compared.
-    pub(super) fn check(&mut self, outcome: &Outcome) -> Result<bool, Violation> {
+    /// `has_new_limits`: whether the cluster's limits may differ from those of the reference.
+    pub(super) fn check(&mut self, outcome: &Outcome, has_new_limits: bool) -> Result<bool, Violation> {
         let (command, is_well_formed) = self.pending.take().expect("a request is in flight");
         let reply: &Reply = match outcome {
             Outcome::NotExecuted => return Ok(false),
@@ -65,11 +66,28 @@ impl SwarmClient {
             }
         };
         let expected = as_received(self.reference.execute(&command, is_well_formed));
+        // A read of streams returns only the entries that fit into a reply.
+        if has_new_limits && reads_streams(&command) && leaves(reply) < leaves(&expected) {
+            self.is_in_step = false;
+            return Ok(false);
+        }
         ensure!(
             *reply == expected,
             "a cluster replies like one server",
             "{command:?}: {reply:?}, not {expected:?}"
         );
         Ok(true)
+    }
+}
+
+fn reads_streams(batch: &Command) -> bool {
+    batch.parts().iter().any(|command| matches!(command.name(), "xread" | "xreadgroup"))
+}
+
+/// Number of the parts of a reply that aren't arrays.
+fn leaves(reply: &Reply) -> usize {
+    match reply {
+        Reply::Array(parts) => parts.iter().map(leaves).sum(),
+        _ => 1,
     }
 }
