@@ -38,19 +38,19 @@ struct Args {
     #[arg(long)]
     proxy: bool,
     /// Print every event
-    #[arg(long, requires = "seed")]
+    #[arg(long, requires = "seed", conflicts_with = "seeds")]
     trace: bool,
     /// Inject only these kinds of faults, or none
-    #[arg(long, requires = "seed", value_enum, value_delimiter = ',', num_args = 0..)]
+    #[arg(long, requires = "seed", conflicts_with = "seeds", value_enum, value_delimiter = ',', num_args = 0..)]
     faults: Option<Vec<FaultKind>>,
     /// Change the number of clerks
-    #[arg(long, requires = "seed")]
+    #[arg(long, requires = "seed", conflicts_with = "seeds")]
     clerks: Option<usize>,
     /// Change the number of plain clients
-    #[arg(long, requires = "seed")]
+    #[arg(long, requires = "seed", conflicts_with = "seeds")]
     plain_clients: Option<usize>,
     /// Change the duration of the faults, in microseconds
-    #[arg(long, requires = "seed")]
+    #[arg(long, requires = "seed", conflicts_with = "seeds")]
     faults_for_us: Option<u64>,
 }
 
