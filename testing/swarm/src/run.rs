@@ -36,7 +36,9 @@ pub fn seeds(count: u64) -> Range<u64> {
 /// Whether the reply, or a part of it, is the error of a limit.
 pub fn exceeds_limit(reply: &Reply) -> bool {
     match reply {
-        Reply::Error(error) => error.text().contains("exceeds maximum allowed size"),
+        Reply::Error(error) => ["exceeds maximum allowed size", "BITOP reads too much"]
+            .iter()
+            .any(|text| error.text().contains(text)),
         Reply::Array(replies) => replies.iter().any(exceeds_limit),
         _ => false,
     }
