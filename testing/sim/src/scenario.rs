@@ -121,7 +121,11 @@ impl Scenario {
     }
 
     /// Replaces most clients with applications behind a proxy.
-    pub fn with_proxy(self) -> Scenario {
+    pub fn with_proxy(mut self) -> Scenario {
+        // The proxy renews all its sessions at once. A leader that queues only one forwarded entry
+        // would accept one renewal per retry, which takes longer than the cluster has to rest.
+        let bytes_max = &mut self.setup.config.uncommitted_bytes_max;
+        *bytes_max = (*bytes_max).max(2_000);
         Scenario { proxy: true, ..self.with_applications() }
     }
 
