@@ -3,9 +3,10 @@
 //! The clock never goes back. While only a minority of the servers' clocks is wrong, it also never
 //! gains on real time after a key has got its deadline. So one wrong clock can't shorten a lock.
 //!
-//! Members report their clocks when they vote and when they answer heartbeats. The true time is
-//! within the [`Bounds`] that a majority's reports give. The cluster clock advances by measured
-//! uptime, and the bounds correct it:
+//! Members report their clocks when they vote and when they answer heartbeats. As in NTP (RFC 5905,
+//! section 8), a report is only as exact as its round trip is short. The true time is within the
+//! [`Bounds`] that a majority's reports give. The cluster clock advances by measured uptime, and
+//! the bounds correct it:
 //!
 //! - A new leader jumps to the lower bound, so that keys expire during an outage.
 //! - If the upper bound is later than that, the leader can't tell which clock is right. It records
@@ -18,15 +19,16 @@
 use std::collections::BTreeMap;
 
 use pontoon_kv::{
-    ClockMode, ClockState, ClusterTime, NodeId,
+    ClockMode, ClockState, ClusterTime, NodeId, Term,
     mutants::{Mutant, planted},
 };
+
+use crate::{Message, MessageKind};
 
 /// Clocks that differ by up to this many milliseconds count as equal.
 const TOLERANCE_MS: u64 = 250;
 
-/// A report counts for this many milliseconds. One that arrived late makes its sender's clock seem
-/// slow, so the cluster clock slows down only after it has been ahead for longer than this.
+/// A report counts for this many milliseconds.
 const REPORT_MS: u64 = 2_000;
 
 #[derive(Debug, Default)]
@@ -37,13 +39,20 @@ pub(crate) struct ClusterClock {
     unix_ms: u64,
     /// `None` until the first update.
     uptime_ms: Option<u64>,
-    /// The last report of each other member: its clock, and this server's uptime when the report
-    /// arrived.
-    reports: BTreeMap<NodeId, (u64, u64)>,
+    /// The last report of each other member.
+    reports: BTreeMap<NodeId, Report>,
+    /// The term and the origin of each other member's latest request for a report.
+    origins: BTreeMap<NodeId, (Term, u64)>,
     /// The bounds when this leader last advanced the clock. `None`: it knew no majority's clocks.
     bounds: Option<Bounds>,
-    /// For how long the clock has been ahead of the upper bound.
-    ahead_for_ms: u64,
+}
+
+/// A member's Unix time at some moment between two uptimes of this server.
+#[derive(Debug, Clone, Copy)]
+struct Report {
+    unix_ms: u64,
+    asked_ms: u64,
+    arrived_ms: u64,
 }
 
 /// The range of Unix times that a majority of the voters' clocks allows.
@@ -64,19 +73,45 @@ impl ClusterClock {
         ClusterTime(self.now_ms)
     }
 
-    /// Returns this server's own clock, for reports to other members.
-    pub(crate) fn own(&self) -> ClusterTime {
-        ClusterTime(self.unix_ms)
-    }
-
     /// Updates this server's Unix time and uptime. Returns the milliseconds since the last update.
     pub(crate) fn on_clocks(&mut self, unix_ms: u64, uptime_ms: u64) -> u64 {
         self.unix_ms = unix_ms;
         self.uptime_ms.replace(uptime_ms).map_or(0, |before| uptime_ms.saturating_sub(before))
     }
 
-    pub(crate) fn on_report(&mut self, member: NodeId, clock: ClusterTime) {
-        self.reports.insert(member, (clock.0, self.uptime_ms.unwrap_or_default()));
+    /// Asks for a report in a heartbeat or a vote request, or gives one in a response.
+    pub(crate) fn fill_in(&self, message: &mut Message) {
+        match message.kind {
+            MessageKind::Heartbeat | MessageKind::RequestVote => message.origin_ms = self.uptime_ms(),
+            MessageKind::HeartbeatResponse | MessageKind::RequestVoteResponse => {
+                message.clock = ClusterTime(self.unix_ms);
+                message.origin_ms = self.origins.get(&message.to).map_or(0, |(_, origin_ms)| *origin_ms);
+            }
+            _ => {}
+        }
+    }
+
+    /// Takes note of a report, or of a request for one. `own_term` is the term in which this member
+    /// campaigns or leads. A report of another term may answer an earlier process of this server,
+    /// whose uptime means nothing now.
+    pub(crate) fn on_message(&mut self, message: &Message, own_term: Option<Term>) {
+        match message.kind {
+            MessageKind::Heartbeat | MessageKind::RequestVote => {
+                let latest = self.origins.entry(message.from).or_default();
+                *latest = (message.term, message.origin_ms).max(*latest);
+            }
+            MessageKind::HeartbeatResponse | MessageKind::RequestVoteResponse
+                if own_term == Some(message.term) && message.clock != ClusterTime(0) =>
+            {
+                let (unix_ms, asked_ms) = (message.clock.0, message.origin_ms);
+                self.reports.insert(message.from, Report { unix_ms, asked_ms, arrived_ms: self.uptime_ms() });
+            }
+            _ => {}
+        }
+    }
+
+    fn uptime_ms(&self) -> u64 {
+        self.uptime_ms.unwrap_or_default()
     }
 
     /// On a follower, sets the clock to the time in the newest log entry or snapshot.
@@ -91,7 +126,7 @@ impl ClusterClock {
 
     /// Sets a new leader's clock, before it stamps its first entry.
     pub(crate) fn begin_term(&mut self, own: NodeId, voters: &[NodeId], state: ClockState) {
-        (self.bounds, self.ahead_for_ms) = (self.bounds(own, voters), 0);
+        self.bounds = self.bounds(own, voters);
         self.catch_up(state, u64::MAX);
     }
 
@@ -99,12 +134,9 @@ impl ClusterClock {
     pub(crate) fn advance(&mut self, own: NodeId, voters: &[NodeId], state: ClockState, elapsed_ms: u64) {
         self.bounds = self.bounds(own, voters);
         let next_ms = state.unix_ms(ClusterTime(self.now_ms + elapsed_ms));
-        let was_ahead_for_ms = self.ahead_for_ms;
-        let is_ahead = self.bounds.is_some_and(|bounds| bounds.upper_ms < next_ms);
-        self.ahead_for_ms = if is_ahead { was_ahead_for_ms + elapsed_ms } else { 0 };
-        self.now_ms += match is_ahead && was_ahead_for_ms > REPORT_MS {
-            // Halving the sums loses no odd milliseconds.
-            true => self.ahead_for_ms / 2 - was_ahead_for_ms / 2,
+        self.now_ms += match self.bounds.is_some_and(|bounds| bounds.upper_ms < next_ms) {
+            // Halving the uptimes loses no odd milliseconds.
+            true => self.uptime_ms() / 2 - (self.uptime_ms() - elapsed_ms) / 2,
             false => elapsed_ms,
         };
         self.catch_up(state, if planted(Mutant::ClockCatchesUp) { u64::MAX } else { TOLERANCE_MS });
@@ -120,19 +152,21 @@ impl ClusterClock {
     }
 
     fn bounds(&self, own: NodeId, voters: &[NodeId]) -> Option<Bounds> {
+        let since = |uptime_ms| self.uptime_ms().saturating_sub(uptime_ms);
         let clock = |voter: &NodeId| {
             if *voter == own {
-                return Some(self.unix_ms);
+                return Some((self.unix_ms, self.unix_ms));
             }
-            let (unix_ms, at_ms) = self.reports.get(voter)?;
-            let age_ms = self.uptime_ms?.saturating_sub(*at_ms);
-            (age_ms <= REPORT_MS).then_some(unix_ms.saturating_add(age_ms))
+            let report = self.reports.get(voter).filter(|report| since(report.arrived_ms) <= REPORT_MS)?;
+            let aged = |uptime_ms| report.unix_ms.saturating_add(since(uptime_ms));
+            Some((aged(report.arrived_ms), aged(report.asked_ms)))
         };
-        let mut clocks: Vec<u64> = voters.iter().filter_map(clock).collect();
-        clocks.sort_unstable();
+        let (mut earliest, mut latest): (Vec<u64>, Vec<u64>) = voters.iter().filter_map(clock).unzip();
+        earliest.sort_unstable();
+        latest.sort_unstable();
         let majority = voters.len() / 2 + 1;
-        let lower_ms = clocks[clocks.len().checked_sub(majority)?];
-        Some(Bounds { lower_ms, upper_ms: clocks[majority - 1] })
+        let lower_ms = earliest[earliest.len().checked_sub(majority)?];
+        Some(Bounds { lower_ms, upper_ms: latest[majority - 1] })
     }
 
     /// Returns the state that a leader must append to its log before any other proposal, or `None`
@@ -172,6 +206,7 @@ mod tests {
 
     const VOTERS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
     const START_MS: u64 = 1_000_000;
+    const TERM: Term = Term(2);
 
     /// The errors of the voters' clocks. The first is the leader's. `None`: the voter is away.
     type Errors = [Option<i64>; 3];
@@ -196,7 +231,8 @@ mod tests {
             let clocks = errors.map(|error| error.map(|error| self.real_ms.saturating_add_signed(error)));
             self.clock.on_clocks(clocks[0].expect("a leader knows its clock"), self.real_ms);
             for (member, clock) in VOTERS.into_iter().zip(clocks).skip(1) {
-                clock.into_iter().for_each(|clock| self.clock.on_report(member, ClusterTime(clock)));
+                let report = clock.map(|clock| report(member, clock, self.real_ms));
+                report.iter().for_each(|report| self.clock.on_message(report, Some(TERM)));
             }
         }
 
@@ -220,6 +256,11 @@ mod tests {
         fn error_ms(&self) -> i64 {
             self.state.unix_ms(self.clock.now()).cast_signed() - self.real_ms.cast_signed()
         }
+    }
+
+    fn report(from: NodeId, unix_ms: u64, origin_ms: u64) -> Message {
+        let response = Message::new(MessageKind::HeartbeatResponse, from, VOTERS[0]);
+        Message { term: TERM, clock: ClusterTime(unix_ms), origin_ms, ..response }
     }
 
     const RIGHT: Errors = [Some(0); 3];
@@ -250,9 +291,44 @@ mod tests {
     }
 
     #[test]
+    fn a_late_report_is_no_second_slow_clock() {
+        for (outage_ms, late_ms) in [(1_000, 900), (12_000, 5_000), (12_000, 12_000)] {
+            let errors = [Some(-60_000), Some(0), None];
+            let mut leader = Leader::new(START_MS - outage_ms, ClockState::default(), errors);
+            let sent_ms = START_MS - late_ms;
+            leader.clock.on_message(&report(VOTERS[2], sent_ms, sent_ms), Some(TERM));
+            leader.clock.advance(VOTERS[0], &VOTERS, leader.state, 0);
+            leader.correct();
+            let next = Leader::new(leader.clock.now_ms, leader.state, RIGHT);
+            assert_eq!((next.clock.now_ms, next.error_ms()), (leader.clock.now_ms, 0), "{late_ms}");
+        }
+    }
+
+    #[test]
+    fn a_report_for_an_earlier_process_does_not_count() {
+        let mut clock = ClusterClock::new(0);
+        clock.on_clocks(START_MS, 10);
+        for own_term in [None, Some(Term(TERM.0 + 1))] {
+            clock.on_message(&report(VOTERS[1], START_MS - 900, 10), own_term);
+        }
+        assert!(clock.bounds(VOTERS[0], &VOTERS).is_none());
+    }
+
+    #[test]
+    fn a_report_returns_the_origin_of_the_latest_request() {
+        let mut clock = ClusterClock::new(0);
+        for (from, term, origin_ms) in [(2, 5, 70), (2, 5, 60), (2, 4, 9_000), (3, 6, 8_000)] {
+            let heartbeat = Message::new(MessageKind::Heartbeat, NodeId(from), VOTERS[0]);
+            clock.on_message(&Message { term: Term(term), origin_ms, ..heartbeat }, None);
+        }
+        let mut response = Message::new(MessageKind::HeartbeatResponse, VOTERS[0], NodeId(2));
+        clock.fill_in(&mut response);
+        assert_eq!(response.origin_ms, 70);
+    }
+
+    #[test]
     fn a_clock_that_is_ahead_runs_at_half_speed_until_a_reset() {
         let mut leader = Leader::new(START_MS + 100_000, ClockState::default(), RIGHT);
-        leader.run(RIGHT);
         assert_eq!(leader.run(RIGHT), 5_000);
         assert!(leader.clock.ahead_ms(leader.state) > 90_000);
         leader.state.mode = ClockMode::Reset;

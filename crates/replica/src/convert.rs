@@ -167,6 +167,7 @@ pub(crate) fn message_from_raft(mut raft: eraftpb::Message) -> Message {
         reject_hint: Index(raft.reject_hint),
         context: raft.context,
         clock: ClusterTime(0),
+        origin_ms: 0,
         listens: false,
         disk_full: false,
     }

@@ -43,15 +43,15 @@ pub enum MessageKind {
     /// The response to an append: `index` of the last entry that matches the leader's log, or
     /// `reject` with `reject_hint` and `log_term`; `commit`.
     AppendResponse = 3,
-    /// An AppendEntries without entries: `commit`, and the `context` of a ReadIndex round.
+    /// An AppendEntries without entries: `commit`, `origin_ms`, and a ReadIndex round's `context`.
     Heartbeat = 4,
-    /// The response to a heartbeat: the heartbeat's `context`, and the follower's `commit` and
-    /// `clock`.
+    /// The response to a heartbeat: the heartbeat's `context` and `origin_ms`, and the follower's
+    /// `commit` and `clock`.
     HeartbeatResponse = 5,
-    /// RequestVote (5.2): `index` and `log_term` of the last entry; `context` marks a leadership
-    /// transfer.
+    /// RequestVote (5.2): `index` and `log_term` of the last entry; `origin_ms`; `context` marks a
+    /// leadership transfer.
     RequestVote = 6,
-    /// The response to a vote request: `reject`, `commit`, `commit_term`, `clock`.
+    /// The response to a vote request: `reject`, `commit`, `commit_term`, `clock`, `origin_ms`.
     RequestVoteResponse = 7,
     /// Asks whether the receiver would vote for the sender in the next term (PreVote; thesis, 9.6).
     /// Neither member starts that term.
@@ -105,6 +105,9 @@ pub struct Message {
     pub context: Bytes,
     /// The sender's own clock, in Unix milliseconds.
     pub clock: ClusterTime,
+    /// In a heartbeat or a vote request: the sender's uptime in milliseconds. The response returns
+    /// it, which tells how old the response's `clock` can be.
+    pub origin_ms: u64,
     /// In a response to a heartbeat: the sender has clients that wait for other clients' writes, so
     /// it must hear of each commit at once.
     pub listens: bool,
@@ -132,6 +135,7 @@ impl Message {
             reject_hint: Index(0),
             context: Bytes::new(),
             clock: ClusterTime(0),
+            origin_ms: 0,
             listens: false,
             disk_full: false,
         }

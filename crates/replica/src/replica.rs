@@ -287,9 +287,7 @@ impl Replica {
                 MessageKind::Heartbeat => is_cluster_full,
                 _ => false,
             };
-            if matches!(message.kind, MessageKind::HeartbeatResponse | MessageKind::RequestVoteResponse) {
-                message.clock = self.clock.own();
-            }
+            self.clock.fill_in(message);
         }
     }
 

@@ -74,6 +74,7 @@ fn message(random: &mut Rng) -> Message {
         disk_full: random.index(2) == 0,
         context: data(random),
         clock: ClusterTime(random.magnitude()),
+        origin_ms: random.magnitude(),
     }
 }
 

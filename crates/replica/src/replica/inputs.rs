@@ -1,10 +1,10 @@
 //! Handlers for inputs other than requests.
 
 use pontoon_kv::{
-    ClusterTime, Index, NodeId,
+    Index, NodeId, Term,
     mutants::{Mutant, planted},
 };
-use raft::{ProgressState, SnapshotStatus, eraftpb::EntryType};
+use raft::{ProgressState, SnapshotStatus, StateRole, eraftpb::EntryType};
 
 use super::Replica;
 use crate::{
@@ -99,9 +99,8 @@ impl Replica {
         if message.kind != MessageKind::TransferLeader {
             self.heard_at.insert(message.from, self.now);
         }
-        if message.clock != ClusterTime(0) {
-            self.clock.on_report(message.from, message.clock);
-        }
+        let is_own_term = matches!(self.raft.raft.state, StateRole::Candidate | StateRole::Leader);
+        self.clock.on_message(&message, is_own_term.then_some(Term(self.raft.raft.term)));
         match message.kind {
             // A member that is installing a snapshot must not campaign.
             MessageKind::TimeoutNow if self.is_installing_snapshot() || self.would_lead_too_early() => return,

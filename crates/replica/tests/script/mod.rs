@@ -219,6 +219,7 @@ impl Script {
                 index: Index(index),
                 context,
                 clock: ClusterTime(self.clock_ms),
+                origin_ms: request.origin_ms,
                 ..response
             });
         }

@@ -12,7 +12,7 @@ const LISTENS: u8 = 4;
 const DISK_FULL: u8 = 8;
 
 /// Length of a message's fixed part: kind, flags, ten numbers and two lengths.
-const FIXED_BYTES: usize = 2 + 10 * 8 + 4 + 4;
+const FIXED_BYTES: usize = 2 + 11 * 8 + 4 + 4;
 const ENTRY_FIXED_BYTES: usize = 3 * 8 + 4;
 const SNAPSHOT_FIXED_BYTES: usize = 3 * 8 + 1 + 4 * 4;
 
@@ -42,6 +42,7 @@ pub(super) fn encode(message: &Message, out: &mut BytesMut) {
     out.put_u64_le(message.request_snapshot.0);
     out.put_u64_le(message.reject_hint.0);
     out.put_u64_le(message.clock.0);
+    out.put_u64_le(message.origin_ms);
     put_count(message.context.len(), out);
     out.put_slice(&message.context);
     put_count(message.entries.len(), out);
@@ -88,6 +89,7 @@ pub(super) fn decode(body: Bytes) -> Result<Message, FrameError> {
         request_snapshot: Index(reader.u64()?),
         reject_hint: Index(reader.u64()?),
         clock: ClusterTime(reader.u64()?),
+        origin_ms: reader.u64()?,
         context: reader.bytes()?,
         entries: entries(&mut reader)?,
         snapshot: if flags & SNAPSHOT != 0 { Some(snapshot(&mut reader)?) } else { None },
