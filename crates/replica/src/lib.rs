@@ -99,6 +99,7 @@ mod commit_notifier;
 mod config;
 mod convert;
 mod disk_space;
+mod empty_entries;
 pub mod io;
 mod log;
 pub mod message;

@@ -12,7 +12,7 @@ mod time;
 use std::{collections::BTreeMap, sync::Arc};
 
 use pontoon_kv::{
-    CallId, ClockState, ClusterTime, ConfState, Entry, Index, Members, NodeId, SessionId, Term,
+    CallId, ClockState, ConfState, Entry, Index, Members, NodeId, SessionId, Term,
     mutants::{Mutant, planted},
 };
 use raft::{RawNode, StateRole};
@@ -24,6 +24,7 @@ use crate::{
     clock::ClusterClock,
     commit_notifier::CommitNotifier,
     disk_space::ClusterSpace,
+    empty_entries::EmptyEntries,
     io::{Answer, DiskSpace, Input, Output, Ticket},
     log::{DiskProgress, LogWindow, SnapshotViews, Trim, WriteQueue},
     read_index::ReadIndex,
@@ -48,9 +49,7 @@ pub struct Replica {
     nonce: u64,
     /// The last term in which this member led and proposed its [`Config::limits`].
     limits_term: u64,
-    /// Cluster time at which the state machine will have data to remove. Data is removed only when
-    /// an entry is applied, so if no client writes, the leader then appends an empty entry.
-    next_work: Option<ClusterTime>,
+    empty_entries: EmptyEntries,
     /// Whether the server is about to stop. If so, the replica refuses new requests.
     stopping: bool,
     /// The tick at which another member last said that this server was removed from the cluster.
@@ -126,7 +125,7 @@ impl Replica {
             apply_lag: ApplyLag::default(),
             slow_steps: 0,
             limits_term: 0,
-            next_work: None,
+            empty_entries: EmptyEntries::default(),
             stopping: false,
             removed_at: None,
             listens: false,
@@ -167,7 +166,8 @@ impl Replica {
             Input::Persisted(number) => self.on_persisted(number),
             Input::Applied { index, outcomes, next_work, slow_steps } => {
                 self.on_applied(index, outcomes);
-                (self.next_work, self.slow_steps) = (next_work, slow_steps);
+                self.slow_steps = slow_steps;
+                self.empty_entries.on_next_work(next_work);
             }
             Input::ReadsBegun(reads) => self.read_index.reads.begin(reads),
             Input::ReadsDone(answers) => self.answers.extend(self.read_index.reads.finish(answers)),

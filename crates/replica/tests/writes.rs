@@ -178,3 +178,30 @@ fn no_voter_leaves_while_another_one_misses_heartbeats() {
     let outputs = leader.pass(check_ticks);
     assert!(outputs.iter().any(|line| line.contains("write")), "{outputs:?}");
 }
+
+#[test]
+fn a_leader_rests_for_as_long_as_an_empty_entry_took() {
+    let mut leader = Script::leader(3);
+    leader.applies_nothing = true;
+    let finish = |leader: &mut Script| {
+        let index = leader.replica.status().last;
+        leader.step(Input::Applied {
+            index,
+            outcomes: Vec::new(),
+            next_work: Some(ClusterTime(0)),
+            slow_steps: 0,
+        });
+    };
+    finish(&mut leader);
+    leader.pass(1);
+    assert_eq!(leader.last(), 1);
+    for (taken, rest) in [(0, 0), (4, 4), (100, 40)] {
+        let last = leader.last();
+        leader.pass(taken);
+        finish(&mut leader);
+        leader.pass(rest);
+        assert_eq!(leader.last(), last, "after {taken} ticks");
+        leader.pass(1);
+        assert_eq!(leader.last(), last + 1, "after {taken} ticks");
+    }
+}

@@ -14,11 +14,6 @@ use crate::{
     requests::Payloads,
 };
 
-/// Interval at which a leader without other proposals appends empty entries, while the state
-/// machine has data to remove. In milliseconds. The work of an entry grows with the time since the
-/// last one, and a new write has to wait for that work.
-const EMPTY_ENTRY_MS: u64 = 25;
-
 impl Replica {
     /// Whether the replica has room for this request. If not, it would answer the request as not
     /// executed.
@@ -220,14 +215,13 @@ impl Replica {
         }
     }
 
-    /// Appends an empty entry if the state machine has data to remove, such as expired keys. The
-    /// state machine does that only when it applies an entry, and there may be no writes.
+    /// On a leader, appends an [empty entry](crate::empty_entries) if one is due at this tick.
     pub(super) fn append_empty_entry(&mut self) {
-        let due = self.now.is_multiple_of((EMPTY_ENTRY_MS / self.config.tick_ms).max(1));
-        let wanted = self.next_work.is_some_and(|at| at <= self.clock.now());
-        let appends = wanted && due && self.leads() && !self.append_in_flight();
-        if appends && self.hand_to_raft(vec![eraftpb::Entry::default()]) {
-            self.next_work = None;
+        let log_end = Index(self.raft.raft.raft_log.last_index());
+        let is_due =
+            self.empty_entries.tick(self.now, self.config.tick_ms, self.clock.now(), self.applied, log_end);
+        if is_due && self.leads() && self.hand_to_raft(vec![eraftpb::Entry::default()]) {
+            self.empty_entries.on_appended(Index(log_end.0 + 1));
         }
     }
 
