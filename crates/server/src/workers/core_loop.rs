@@ -72,8 +72,7 @@ pub(crate) struct DiskThreads {
 
 impl CoreLoop for Core {
     fn run_once(&mut self, events_max: usize) -> Instant {
-        let uptime_ms = self.started.elapsed().as_millis() as u64;
-        self.replica.step(Input::Clock { unix_ms: unix_ms(), uptime_ms });
+        self.read_clocks();
         self.replica.step(Input::Listening(self.handle.has_listeners()));
         for _ in 0..events_max {
             let Ok(event) = self.events.try_recv() else { break };
@@ -102,6 +101,11 @@ impl Drop for Core {
 }
 
 impl Core {
+    fn read_clocks(&mut self) {
+        let uptime_ms = self.started.elapsed().as_millis() as u64;
+        self.replica.step(Input::Clock { unix_ms: unix_ms(), uptime_ms });
+    }
+
     fn on_event(&mut self, event: Event) {
         match event {
             Event::Requests(requests) => {
@@ -122,6 +126,9 @@ impl Core {
                 }
             }
             Event::Messages(messages) => {
+                // The messages may be newer than this iteration, if the thread was paused. An
+                // earlier time would falsify the reports of clocks that they ask for or give.
+                self.read_clocks();
                 for message in messages {
                     match message.kind {
                         MessageKind::ClientQuery => self.handle.deliver_about_clients(message),

@@ -11,7 +11,7 @@ const SNAPSHOT: u8 = 2;
 const LISTENS: u8 = 4;
 const DISK_FULL: u8 = 8;
 
-/// Length of a message's fixed part: kind, flags, ten numbers and two lengths.
+/// Length of a message's fixed part: kind, flags, eleven numbers and two lengths.
 const FIXED_BYTES: usize = 2 + 11 * 8 + 4 + 4;
 const ENTRY_FIXED_BYTES: usize = 3 * 8 + 4;
 const SNAPSHOT_FIXED_BYTES: usize = 3 * 8 + 1 + 4 * 4;
