@@ -110,7 +110,7 @@ impl ClusterClock {
         }
     }
 
-    fn uptime_ms(&self) -> u64 {
+    pub(crate) fn uptime_ms(&self) -> u64 {
         self.uptime_ms.unwrap_or_default()
     }
 

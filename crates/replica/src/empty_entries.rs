@@ -7,7 +7,7 @@ use pontoon_kv::{ClusterTime, Index};
 
 /// Shortest interval between empty entries, in milliseconds. The work of an entry grows with the
 /// time since the last one, and a new write has to wait for that work.
-const INTERVAL_MS: u64 = 25;
+pub(crate) const INTERVAL_MS: u64 = 25;
 
 /// Longest rest, in milliseconds. An entry may also have waited for a disk or for a majority.
 const REST_MS_MAX: u64 = 1_000;
@@ -21,39 +21,39 @@ const REST_MS_MAX: u64 = 1_000;
 pub(crate) struct EmptyEntries {
     /// Cluster time at which the state machine will have data to remove.
     next_work: Option<ClusterTime>,
-    /// The last empty entry that this member has appended.
-    last: Index,
-    rest_ms: u64,
+    /// The empty entry that isn't applied yet, and the uptime at which it was appended.
+    pending: Option<(Index, u64)>,
+    /// The uptime at which the rest ends.
+    rested_ms: u64,
 }
 
 impl EmptyEntries {
-    pub(crate) fn on_next_work(&mut self, at: Option<ClusterTime>) {
-        self.next_work = at;
+    pub(crate) fn on_appended(&mut self, index: Index, uptime_ms: u64) {
+        (self.next_work, self.pending) = (None, Some((index, uptime_ms)));
     }
 
-    pub(crate) fn on_appended(&mut self, index: Index) {
-        (self.next_work, self.last) = (None, index);
+    pub(crate) fn on_applied(&mut self, applied: Index, next_work: Option<ClusterTime>, uptime_ms: u64) {
+        self.next_work = next_work;
+        if let Some((_, appended_ms)) = self.pending.take_if(|(index, _)| *index <= applied) {
+            self.rested_ms = uptime_ms + uptime_ms.saturating_sub(appended_ms).min(REST_MS_MAX);
+        }
     }
 
-    /// Counts the tick with this number. Returns whether a leader should append an empty entry now.
-    /// `log_end` is the last index of the log, which a later leader may have shortened.
-    pub(crate) fn tick(
-        &mut self,
-        tick: u64,
-        tick_ms: u64,
-        now: ClusterTime,
-        applied: Index,
-        log_end: Index,
-    ) -> bool {
-        if applied < self.last.min(log_end) {
-            self.rest_ms = (self.rest_ms + tick_ms).min(REST_MS_MAX);
-            return false;
-        }
-        if self.rest_ms > 0 {
-            self.rest_ms = self.rest_ms.saturating_sub(tick_ms);
-            return false;
-        }
-        let has_work = self.next_work.is_some_and(|at| at <= now);
-        has_work && applied == log_end && tick.is_multiple_of((INTERVAL_MS / tick_ms).max(1))
+    /// Whether an idle leader should append an empty entry.
+    pub(crate) fn is_due(&self, now: ClusterTime, uptime_ms: u64) -> bool {
+        self.next_work.is_some_and(|at| at <= now) && self.rested_ms <= uptime_ms
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_entry_that_is_shorter_than_a_tick_earns_a_rest_too() {
+        let mut entries = EmptyEntries::default();
+        entries.on_appended(Index(1), 100);
+        entries.on_applied(Index(1), Some(ClusterTime(0)), 124);
+        assert_eq!([147, 148].map(|ms| entries.is_due(ClusterTime(0), ms)), [false, true]);
     }
 }

@@ -167,7 +167,7 @@ impl Replica {
             Input::Applied { index, outcomes, next_work, slow_steps } => {
                 self.on_applied(index, outcomes);
                 self.slow_steps = slow_steps;
-                self.empty_entries.on_next_work(next_work);
+                self.empty_entries.on_applied(index, next_work, self.clock.uptime_ms());
             }
             Input::ReadsBegun(reads) => self.read_index.reads.begin(reads),
             Input::ReadsDone(answers) => self.answers.extend(self.read_index.reads.finish(answers)),

@@ -195,11 +195,11 @@ fn a_leader_rests_for_as_long_as_an_empty_entry_took() {
     finish(&mut leader);
     leader.pass(1);
     assert_eq!(leader.last(), 1);
-    for (taken, rest) in [(0, 0), (4, 4), (100, 40)] {
+    for (taken, rest) in [(0, 1), (4, 4), (100, 40)] {
         let last = leader.last();
         leader.pass(taken);
         finish(&mut leader);
-        leader.pass(rest);
+        leader.pass(rest - 1);
         assert_eq!(leader.last(), last, "after {taken} ticks");
         leader.pass(1);
         assert_eq!(leader.last(), last + 1, "after {taken} ticks");

@@ -9,7 +9,7 @@ use raft::eraftpb;
 
 use super::{Replica, mix};
 use crate::{
-    convert,
+    convert, empty_entries,
     io::{Answer, NotExecuted, Request, Ticket},
     requests::Payloads,
 };
@@ -215,13 +215,14 @@ impl Replica {
         }
     }
 
-    /// On a leader, appends an [empty entry](crate::empty_entries) if one is due at this tick.
+    /// On a leader, appends an [empty entry](empty_entries) if one is due at this tick.
     pub(super) fn append_empty_entry(&mut self) {
-        let log_end = Index(self.raft.raft.raft_log.last_index());
-        let is_due =
-            self.empty_entries.tick(self.now, self.config.tick_ms, self.clock.now(), self.applied, log_end);
-        if is_due && self.leads() && self.hand_to_raft(vec![eraftpb::Entry::default()]) {
-            self.empty_entries.on_appended(Index(log_end.0 + 1));
+        let (last, uptime_ms) = (Index(self.raft.raft.raft_log.last_index()), self.clock.uptime_ms());
+        let is_turn = self.now.is_multiple_of((empty_entries::INTERVAL_MS / self.config.tick_ms).max(1));
+        let is_idle = self.leads() && self.applied == last;
+        let appends = is_turn && is_idle && self.empty_entries.is_due(self.clock.now(), uptime_ms);
+        if appends && self.hand_to_raft(vec![eraftpb::Entry::default()]) {
+            self.empty_entries.on_appended(Index(last.0 + 1), uptime_ms);
         }
     }
 
