@@ -69,7 +69,7 @@ pub const CASES: &[(Mutant, Test, u64)] = &[
     (WaitKeyShared, Test::Seeds, 100),
     (ServersSessionClosed, Test::Seeds, 100),
     (OwnLimits, Test::Seeds, 20),
-    (OtherMembersAccepted, Test::Seeds, 20),
+    (OtherMembersAccepted, Test::Seeds, 100),
     (RemovedFolderJoins, Test::Seeds, 400),
     (JoinsWithoutSnapshot, Test::Seeds, 20),
     (ChangeAppliedLate, Test::Seeds, 100),
