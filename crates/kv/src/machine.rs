@@ -38,9 +38,9 @@ pub const BATCH_BYTES_MAX: usize = 4 << 20;
 /// free thousands of chunks.
 const BATCH_RECORDS_MAX: usize = 64 << 10;
 
-/// A batch of log entries ends after this many steps (records that are read or written), which take
-/// some tenths of a second. If a batch took a minute, the server would think that its disk hangs.
-const BATCH_STEPS_MAX: u64 = 1 << 16;
+/// A batch of log entries ends at this [weight](EntryApplier::weight): some tenths of a second, or
+/// 32 MiB. If a batch took a minute, the server would think that its disk hangs.
+const BATCH_WEIGHT_MAX: u64 = 1 << 16;
 
 /// State machine of a Raft group on one replica. Its state depends only on the log entries that it
 /// has applied.
@@ -295,6 +295,7 @@ impl<S: Store> Machine<S> {
         if entries.is_empty() {
             return Ok(outcomes);
         }
+        self.store.wait_for_room()?;
         if planted(Mutant::OwnLimits)
             && let Some(bytes) = mutants::own_value_bytes_max()
         {
@@ -321,7 +322,8 @@ impl<S: Store> Machine<S> {
             is_served,
             known: self.known,
             value_bytes: 0,
-            steps_end: 0,
+            reply_steps: 0,
+            weight_end: 0,
         };
         let (mut entry_bytes, mut value_bytes) = (0, 0);
         for entry in entries {
@@ -331,7 +333,7 @@ impl<S: Store> Machine<S> {
             if entry_bytes >= BATCH_BYTES_MAX
                 || value_bytes > u64::from(applier.members.limits.reply_bytes_max)
                 || applier.state.len() >= BATCH_RECORDS_MAX
-                || applier.state.steps >= BATCH_STEPS_MAX
+                || applier.weight() >= BATCH_WEIGHT_MAX
             {
                 break;
             }

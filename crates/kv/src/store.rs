@@ -160,6 +160,16 @@ pub trait Store: Reader {
     /// A view that doesn't change while the writer continues.
     type View: Reader + Send + 'static;
 
+    /// Waits until earlier batches have left enough memory for another one. Call this before you
+    /// build a batch: one write can take more memory than the whole store.
+    ///
+    /// # Errors
+    ///
+    /// Like [`Store::write`].
+    fn wait_for_room(&self) -> Result<(), StoreError> {
+        Ok(())
+    }
+
     /// Applies a batch. `index` is the last log entry that the batch covers. It's higher than the
     /// index of any earlier batch. The batch contains the encoded [`Applied`] record of that index.
     ///

@@ -43,6 +43,27 @@ fn a_batch_ends_when_its_replies_exceed_their_bound() {
     assert_eq!((second.len(), group.machine.applied().index), (1, entries[2].index));
 }
 
+/// An entry is a part of one batch. Its requests could take 512 MiB before the last one began.
+#[test]
+fn an_entry_is_full_after_a_large_write_or_reply() {
+    let mut group = Group::new();
+    group.execute(command("SADD set \"\""));
+    let zeros = (0..4).map(|key| command(&format!("SETRANGE {key} 16000000 x")));
+    let empty_strings = [command("SRANDMEMBER set -600000"), set("k", "v")];
+    for large in [Command::batch(zeros.collect::<Vec<_>>()), Command::batch(empty_strings)] {
+        let session = group.open();
+        let outcomes = group.apply(&[once(session, 1, 1, large), once(session, 2, 1, set("k", "v"))]);
+        assert_eq!(outcomes[1], Outcome::Refused(Refusal::EntryFull));
+    }
+}
+
+#[test]
+fn the_channels_of_messages_count_toward_the_limit() {
+    let publish = command(&format!("PUBLISH {} \"\"", "c".repeat(4_000)));
+    let Reply::Array(replies) = group().execute(Command::batch(vec![publish; 4])) else { panic!("an array") };
+    assert_eq!(replies[2..], [Reply::Integer(0), Reply::Error(CommandError::REPLY_TOO_LARGE)]);
+}
+
 #[test]
 fn the_replies_of_scripts_count_toward_the_limit() {
     let mut group = group();

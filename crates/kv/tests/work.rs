@@ -162,6 +162,40 @@ fn a_short_value_does_not_keep_its_long_field_in_memory() {
 }
 
 #[test]
+fn the_short_parts_of_a_long_reply_keep_no_records() {
+    let mut group = Group::new();
+    group.execute(set("string", [b'x'; 4_000]));
+    group.execute(command(&format!("HSET hash f {}", "v".repeat(200))));
+    group.execute(set(&"k".repeat(60_000), "v"));
+    let long_key = format!("GET {}", "k".repeat(60_000));
+    for (line, times) in [("GETRANGE string 0 0", 2_000), ("HKEYS hash", 30_000), (&long_key, 1)] {
+        let mut reply = repeat(&mut group, line, times);
+        while let Reply::Array(mut parts) = reply {
+            reply = parts.pop().unwrap();
+        }
+        let Reply::Bytes(last) = reply else { panic!("no value") };
+        assert!(last.is_unique() && Vec::from(last).capacity() < 100, "{line:.20}");
+    }
+}
+
+/// The reaper rewrites a head record if its deadline was extended. It did so for as many keys as
+/// the entry had set deadlines, however long their records were.
+#[test]
+fn the_reaper_limits_its_work_in_a_large_entry() {
+    let mut group = Group::new();
+    let each = |count, call| command(&format!("EVAL \"for i = 1, {count} do redis.call({call}) end\" 0"));
+    group.execute(each(2_000, "'SET', i .. ('k'):rep(30000), 'v', 'PX', 10"));
+    group.execute(each(2_000, "'PEXPIRE', i .. ('k'):rep(30000), 100000"));
+    let session = group.open();
+    group.clock += 20;
+    group.once(session, 1, 1, each(2_000, "'SET', i, 'v', 'EX', 100"));
+    assert!(group.machine.has_work(), "32 MiB of the 60 MB are rewritten");
+    group.clock += 100;
+    (0..2).for_each(|_| drop(group.apply(&[])));
+    assert!(!group.machine.has_work());
+}
+
+#[test]
 fn the_memory_of_many_open_sets_counts() {
     let mut group =
         Group::with(Limits { value_bytes_max: 1_000, reply_bytes_max: 100_000, ..Limits::default() });

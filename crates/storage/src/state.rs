@@ -260,9 +260,24 @@ impl StateStore {
 impl Store for StateStore {
     type View = View;
 
+    fn wait_for_room(&self) -> Result<(), StoreError> {
+        self.generation.wait_while_stalled()
+    }
+
     fn write(&mut self, index: Index, batch: WriteBatch) -> Result<(), StoreError> {
+        /// Size from which a batch must not be in memory twice while the store copies it.
+        const LARGE_BYTES: usize = 16 << 20;
         self.gaps.clear();
-        self.generation.write(index, batch.into_iter().map(|(key, value)| (Slice::from(&*key), value)))
+        let bytes: usize = batch.values().flatten().map(Bytes::len).sum();
+        let writes = batch.into_iter().map(|(key, record)| (Slice::from(&*key), record));
+        if bytes < LARGE_BYTES {
+            return self.generation.write(index, writes);
+        }
+        // Records share allocations. In the order of their addresses, the batch's memory is freed
+        // as fast as the copies need it. In the order of their keys, it would all stay to the end.
+        let mut writes: Vec<_> = writes.collect();
+        writes.sort_unstable_by_key(|(_, record)| record.as_ref().map(|record| record.as_ptr()));
+        self.generation.write(index, writes.into_iter())
     }
 
     fn view(&self) -> View {

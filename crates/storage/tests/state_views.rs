@@ -14,7 +14,7 @@ use common::{
 };
 #[cfg(target_os = "linux")]
 use common::{await_durable, await_none, notices};
-use pontoon_kv::{GroupId, Index, Reader, Store};
+use pontoon_kv::{GroupId, Index, Reader, Store, WriteBatch};
 use pontoon_storage::{StateOptions, StateStore};
 
 #[test]
@@ -255,4 +255,26 @@ fn an_uncached_read_takes_a_few_blocks_from_a_large_table() {
     }
     let bytes_per_read = (bytes_read() - before) / RECORDS;
     assert!(bytes_per_read < 16 << 10, "{bytes_per_read} bytes for each record");
+}
+
+/// Otherwise, each backup and each long read could keep a batch of 500 MiB.
+#[test]
+fn a_view_keeps_no_large_batch_in_memory() {
+    let folder = Folder::new();
+    let (mut store, mut model) = (open(folder.path()), Model::new());
+    let key = |number: u32| Bytes::from(format!("\x01{number}"));
+    let large =
+        |byte| (0..1000).map(|number| (key(number), Some(vec![byte; 4000].into()))).collect::<WriteBatch>();
+    apply(&mut model, &large(1));
+    store.write(Index(1), large(1)).expect("the store accepts it");
+    let view = store.view();
+    store.wait_for_room().expect("the flush succeeds");
+    let keys: Vec<_> = (0..1000).map(key).collect();
+    assert!(store.handle().cached().get(&keys, Index(1)).iter().all(Option::is_none));
+    store.write(Index(2), large(2)).expect("the store accepts it");
+    store.wait_for_room().expect("the flush succeeds");
+    // A record that the view has kept would be at the same address each time.
+    let [first, second] = [(); 2].map(|()| view.get(&key(7)).expect("it can be read").expect("a record"));
+    assert_ne!(first.as_ptr(), second.as_ptr());
+    assert_eq!(contents(&view), model);
 }

@@ -16,7 +16,7 @@ use crate::{
     codec::{Decoder, Encoding, put_varint},
     redis::slot::ScanPosition,
     store::{
-        layout::{DATABASE, SYSTEM, damaged, position_key, position_of},
+        layout::{CHUNK_BYTES, DATABASE, SYSTEM, damaged, position_key, position_of, user_key},
         try_scan,
     },
 };
@@ -79,7 +79,7 @@ impl Databases {
     }
 
     /// Removes keys of emptied databases. Examines about `keys_max` keys of each database, but
-    /// always all keys of a scan position together.
+    /// always all keys of a scan position together. A long head record counts as several keys.
     pub(crate) fn reap(state: &mut Overlay<'_>, keys_max: u64) -> Result<(), StoreError> {
         for database in Database::all() {
             let Emptied { at, next } = state.databases[database];
@@ -92,18 +92,17 @@ impl Databases {
                 if seen >= keys_max && position != last {
                     return false;
                 }
-                (seen, last) = (seen + 1, position);
+                seen += 1 + (record.len() / CHUNK_BYTES) as u64;
+                last = position;
                 found.push((key, record));
                 true
             })?;
             for (key, record) in found {
-                let (head, _) = Head::of_scan(&key, record);
+                let (head, tail) = Head::of_scan(&key, record);
                 if head.revision < at || head.revision == Revision::UNKNOWN {
                     // The key no longer counts, even if its revision is unknown.
-                    state.remove(
-                        key,
-                        &Head { revision: head.revision.min(Revision(at.0.saturating_sub(1))), ..head },
-                    )?;
+                    let revision = head.revision.min(Revision(at.0.saturating_sub(1)));
+                    state.remove(key.clone(), &user_key(&key, &tail), &Head { revision, ..head })?;
                 }
             }
             let next = if seen < keys_max { ScanPosition::END } else { ScanPosition(last.0 + 1) };

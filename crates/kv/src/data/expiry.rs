@@ -15,7 +15,7 @@ use std::{collections::BTreeSet, mem};
 
 use bytes::Bytes;
 
-use super::{overlay::Overlay, record::Head};
+use super::{overlay::Overlay, reaper, record::Head};
 use crate::{
     Database, Reader, StoreError,
     mutants::{Mutant, planted},
@@ -64,7 +64,8 @@ impl Expiry {
     }
 
     /// Removes expired keys, and returns their number. Looks at up to `keys_max` keys, and at one
-    /// more for each deadline that the entry has set, so that the reaper keeps up.
+    /// more for each deadline that the entry has set, so that the reaper keeps up. Stops after
+    /// [`reaper::ENTRY_STEPS_MAX`].
     ///
     /// If more are due, up to half of these are keys that have expired in the `elapsed_ms` since
     /// the previous entry. So a timer doesn't wait for a mass of earlier keys.
@@ -74,7 +75,8 @@ impl Expiry {
         keys_max: u64,
         elapsed_ms: u64,
     ) -> Result<u64, StoreError> {
-        let left = (keys_max + mem::take(&mut state.deadlines_set)).max(1) as usize;
+        let left =
+            (keys_max + mem::take(&mut state.deadlines_set)).clamp(1, reaper::ENTRY_STEPS_MAX) as usize;
         self.take_wakes(state);
         let after_ms = state.now.0 + 1;
         if self.next_ms() >= after_ms || state.is_importing && !planted(Mutant::ReaperRunsInImport) {
@@ -96,14 +98,18 @@ impl Expiry {
             due.truncate(left - recent.len());
         }
         let (mut removed, mut field_steps) = (0, left as u64 * FIELD_STEPS_PER_KEY);
-        for key in recent.iter().chain(&due) {
+        let (steps_end, mut unseen) = (state.steps + reaper::ENTRY_STEPS_MAX, due.iter());
+        for key in recent.iter().chain(&mut unseen) {
             removed += u64::from(wake(state, key, &mut field_steps)?);
+            if state.steps > steps_end {
+                break;
+            }
         }
-        match due.pop() {
-            // Many keys can have the same wake time. Start the next search at the last removed
-            // record. From an earlier record, the store would have to step over all removed ones.
-            Some(last) if is_behind => self.next = last,
-            _ => self.advance(&*state, after_ms)?,
+        // Many keys can have the same wake time. The next search begins where this one has ended.
+        // From an earlier record, the store would have to step over all removed ones.
+        match unseen.next().or(if is_behind { due.last() } else { None }) {
+            Some(next) => self.next = next.clone(),
+            None => self.advance(&*state, after_ms)?,
         }
         self.take_wakes(state);
         Ok(removed)
@@ -150,7 +156,7 @@ fn wake(state: &mut Overlay<'_>, expiry_key: &Bytes, field_steps: &mut u64) -> R
     // If the key's database was emptied, the key was already gone, and doesn't count as expired.
     let was_emptied = head.revision < state.databases[database].at;
     if is_over || was_emptied && head.has_expired_fields(state.now) {
-        state.remove(head_key, &head)?;
+        state.remove(head_key, &key, &head)?;
         return Ok(!was_emptied && state.notify_expired(database, &key, &head));
     }
     if head.has_expired_fields(state.now) {

@@ -84,9 +84,9 @@ pub(crate) struct Overlay<'a> {
     pub(crate) damage: RefCell<Vec<Damage>>,
 }
 
-/// Writing a record costs one more step for each of this many bytes, because a batch keeps all
-/// versions of a record in memory.
-const BYTES_PER_STEP: u64 = 512;
+/// Number of bytes that a write can keep in memory for one step. Each version of a record counts,
+/// because a batch keeps them all.
+pub(crate) const BYTES_PER_STEP: u64 = 512;
 
 /// Point to which changes can be undone.
 #[derive(Debug)]

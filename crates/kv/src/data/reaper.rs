@@ -33,6 +33,10 @@ const SPAN_MS: u64 = 100;
 /// needs no [`Orphan`] record for the rest.
 const ENTRY_MS_MIN: u64 = 2;
 
+/// Maximum work that the reaper does to keep up with one entry, for chunks and for expired keys.
+/// Its changes take memory in the same batch as those of the entry's writes.
+pub(crate) const ENTRY_STEPS_MAX: u64 = 1 << 16;
+
 /// Number of records that an entry may free, `elapsed_ms` after the previous entry.
 pub(crate) fn share(elapsed_ms: u64, limits: &Limits) -> u64 {
     let span = elapsed_ms.clamp(ENTRY_MS_MIN, SPAN_MS);
@@ -120,7 +124,7 @@ impl Reaper {
     /// entry has created. Begins with the values that the entry has removed, and continues with the
     /// oldest orphan records.
     pub(crate) fn run(&mut self, chunks_max: u64, state: &mut Overlay<'_>) -> Result<(), StoreError> {
-        let mut left = state.chunks_created + chunks_max;
+        let mut left = state.chunks_created.min(ENTRY_STEPS_MAX) + chunks_max;
         for mut orphan in mem::take(&mut state.orphans) {
             left -= orphan.free(left, state);
             if orphan.chunks() > 0 {

@@ -225,13 +225,17 @@ impl Head {
         })
     }
 
-    /// Decodes a head record. Also returns the key's tail, which is empty unless the key is very
-    /// long.
+    /// Decodes a head record. Also returns the key's tail, which is empty unless the key is long.
     pub(crate) fn decode(record: Bytes) -> (Head, Bytes) {
         let mut from = Decoder::new(record);
         let Ok((form, head, tail)) = Head::read_prefix(&mut from) else {
             return (Head::damaged(Revision::UNKNOWN, None, None), Bytes::new());
         };
+        if tail.len() > CHUNK_BYTES {
+            // As a slice, a short value in a reply would keep the long tail in memory.
+            let value = from.slice(from.remaining()).unwrap_or_default();
+            from = Decoder::new(Bytes::copy_from_slice(&value));
+        }
         match Head::read_value(form, from) {
             Ok(value) => (Head { value, is_damaged: false, ..head }, tail),
             Err(_) => (head, tail),

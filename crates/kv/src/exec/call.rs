@@ -270,7 +270,7 @@ impl<'a, 's> Call<'a, 's> {
         self.spend(1)?;
         if let Some(gone) = head.take_if(|head| !matches!(self.exists(database, head), Ok(true))) {
             let state = self.log();
-            state.remove(store_key.clone(), &gone)?;
+            state.remove(store_key.clone(), key, &gone)?;
             let was_emptied = gone.revision < state.databases[database].at;
             if !was_emptied && gone.end().is_some_and(|end| end <= state.expired_until()) {
                 state.notify_expired(database, key, &gone);
@@ -282,7 +282,12 @@ impl<'a, 's> Call<'a, 's> {
     pub(crate) fn read(&mut self, value: &Stored, part: Range<u64>) -> Result<Bytes, Failure> {
         self.spend((part.end - part.start) / CHUNK_BYTES as u64)?;
         match value {
-            Stored::Inline(bytes) => Ok(bytes.slice(part.start as usize..part.end as usize)),
+            Stored::Inline(bytes) if self.budget.may_share(bytes.len()) => {
+                Ok(bytes.slice(part.start as usize..part.end as usize))
+            }
+            Stored::Inline(bytes) => {
+                Ok(Bytes::copy_from_slice(&bytes[part.start as usize..part.end as usize]))
+            }
             Stored::Chunked(chunked) => Ok(chunked.read(self.reader(), part)?),
             Stored::Sparse(_) if part.end - part.start > self.limits.write_reply_bytes_max() => {
                 Err(CommandError::VALUE_TOO_LARGE.into())

@@ -15,7 +15,7 @@ use crate::{
     data::{
         databases::Databases,
         expiry::{Expiry, RECORDS_PER_KEY},
-        overlay::Overlay,
+        overlay::{BYTES_PER_STEP, Overlay},
         reaper::{self, Reaper},
     },
     exec::{
@@ -25,9 +25,9 @@ use crate::{
     mutants::{self, Mutant, planted},
 };
 
-/// Number of steps after which an entry is full. A step is about one record that is read or
-/// written. The remaining requests move to a later entry.
-const ENTRY_STEPS_MAX: u64 = 1 << 20;
+/// [Weight](EntryApplier::weight) after which an entry is full. The remaining requests move to a
+/// later entry. An entry is a part of one batch, so it must not have two large writes.
+const ENTRY_WEIGHT_MAX: u64 = 1 << 17;
 
 /// Number of proposals whose head records are loaded into the processor's cache together.
 const PRELOADED_PROPOSALS: usize = 32;
@@ -63,8 +63,10 @@ pub(crate) struct EntryApplier<'a, 's> {
     pub(super) known: Levels,
     /// Total size of the values in the replies to this log entry, in bytes.
     pub(super) value_bytes: u64,
-    /// Value of `state.steps` at which the entry is full.
-    pub(super) steps_end: u64,
+    /// Memory of the batch's replies and messages in steps, on a replica that needs them all.
+    pub(super) reply_steps: u64,
+    /// Weight of the batch at which the entry is full.
+    pub(super) weight_end: u64,
 }
 
 impl EntryApplier<'_, '_> {
@@ -95,7 +97,7 @@ impl EntryApplier<'_, '_> {
         let elapsed_ms = self.applied.clock.0 - before.0;
         self.state.begin(entry.index, self.applied.clock);
         self.value_bytes = 0;
-        self.steps_end = self.state.steps + ENTRY_STEPS_MAX;
+        self.weight_end = self.weight() + ENTRY_WEIGHT_MAX;
         // An outage counts as at most half of the sessions' time to live, because clients can't
         // keep a session alive while the cluster is down.
         self.applied.session_time.0 += elapsed_ms.min(self.members.limits.session_ttl_ms / 2);
@@ -159,10 +161,24 @@ impl EntryApplier<'_, '_> {
         Ok(())
     }
 
+    /// The steps of the batch so far, and more for the memory of its replies. So the weight bounds
+    /// both the time and the memory of a batch. All replicas count the same weight for an entry.
+    pub(super) fn weight(&self) -> u64 {
+        self.state.steps + self.reply_steps
+    }
+
+    /// Counts the reply to a request. A reply that a session records takes memory even if the
+    /// request is a copy, which has used no budget.
+    fn count_reply(&mut self, budget: &Budget, recorded: Option<&Reply>) {
+        let used = self.members.limits.write_reply_bytes_max() - budget.left;
+        self.value_bytes += recorded.map_or(0, Reply::value_bytes).max(budget.value_bytes);
+        self.reply_steps += recorded.map_or(0, Reply::bytes).max(used) / BYTES_PER_STEP;
+    }
+
     /// Whether the entry's remaining requests must move to a later entry.
     fn is_full(&self) -> bool {
         self.value_bytes > u64::from(self.members.limits.reply_bytes_max)
-            || self.state.steps > self.steps_end
+            || self.weight() > self.weight_end
             || self.state.used_id_quarters() > 0
     }
 
@@ -194,9 +210,7 @@ impl EntryApplier<'_, '_> {
                 let execute = |state: &mut _| execute(state, command, &limits, &mut budget);
                 let outcome = self.sessions.once(request, self.state, execute)?;
                 if let Outcome::Reply(reply) = &outcome {
-                    // Recorded replies count, too, because each copy of a request reads its
-                    // recorded reply again.
-                    self.value_bytes += reply.value_bytes().max(budget.value_bytes);
+                    self.count_reply(&budget, Some(reply));
                 }
                 Ok(outcome)
             }
@@ -214,7 +228,7 @@ impl EntryApplier<'_, '_> {
                     Some(slot) => self.sessions.in_slot(slot, now, self.state, execute)?,
                     None => execute(self.state)?,
                 };
-                self.value_bytes += slot.map_or(0, |_| reply.value_bytes()).max(budget.value_bytes);
+                self.count_reply(&budget, slot.map(|_| &reply));
                 Ok(Outcome::Reply(reply))
             }
             Proposal::Admin { ref change, .. } => {

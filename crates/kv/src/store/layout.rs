@@ -1,8 +1,9 @@
 //! Keys of the state store, as described in `docs/formats.md`, section "Keys of the state store".
 //!
-//! The LSM tree limits a store key to [`STORE_KEY_BYTES_MAX`] bytes, and a user key can be longer.
-//! So the store key of a long user key contains only its first [`USER_KEY_PREFIX_BYTES`] bytes, and
-//! a hash of the remaining bytes. These remaining bytes, the *tail*, are in the head record.
+//! Store keys are short, because the indexes of the LSM tree keep some of them in memory, outside
+//! of any cache. So the store key of a long user key contains only its first
+//! [`USER_KEY_PREFIX_BYTES`] bytes, and a hash of the remaining bytes. These remaining bytes, the
+//! *tail*, are in the head record.
 //!
 //! A value id consists of a log index and a counter within that entry. So it's unique without a
 //! stored counter, and the same on every replica.
@@ -24,11 +25,9 @@ pub const STORE_KEY_BYTES_MAX: usize = u16::MAX as usize;
 /// is in its head record, and has no chunks.
 pub const CHUNK_BYTES: usize = 4096;
 
-/// Maximum number of bytes of a user key that its store key contains. The limit leaves room for the
-/// digest of the remaining bytes, and for the wake time of an expiry record.
-pub const USER_KEY_PREFIX_BYTES: usize = 65_400;
-const _: () =
-    assert!(8 + HEAD_PREFIX_BYTES + USER_KEY_PREFIX_BYTES + TAIL_DIGEST_BYTES <= STORE_KEY_BYTES_MAX);
+/// Maximum number of bytes of a user key that its store key contains. With the digest of the
+/// remaining bytes, a head record's store key has up to 256 bytes.
+pub const USER_KEY_PREFIX_BYTES: usize = 256 - HEAD_PREFIX_BYTES - TAIL_DIGEST_BYTES;
 
 pub(crate) const SESSION: u8 = 0x01;
 pub(crate) const HEAD: u8 = 0x02;
@@ -178,7 +177,7 @@ pub(crate) fn parse_expiry_key(key: &[u8]) -> Option<(u64, Bytes)> {
     Some((u64::from_be_bytes(*wake), [&[HEAD], head].concat().into()))
 }
 
-/// The end of a very long user key, which doesn't fit into its store key, and is in its head
+/// The end of a long user key, which doesn't fit into its store key, and is in its head
 /// record. Empty for all other keys.
 pub(crate) fn key_tail(user_key: &[u8]) -> &[u8] {
     split(user_key).1
@@ -218,14 +217,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_store_key_fits_the_tree_and_is_its_own() {
+    fn every_store_key_is_short_and_its_own() {
         let mut keys = BTreeSet::new();
-        for len in (USER_KEY_PREFIX_BYTES - 2)..=(64 << 10) {
+        for len in (1..400).chain([64 << 10, 1 << 20]) {
             let mut user_key = vec![b'k'; len];
             for last in [b'a', b'b'] {
                 user_key[len - 1] = last;
                 let key = head_key(Database::default(), &user_key);
-                assert!(key.len() <= STORE_KEY_BYTES_MAX, "{} bytes for a key of {len}", key.len());
+                assert!(key.len() <= 256, "{} bytes for a key of {len}", key.len());
                 assert!(keys.insert(key), "key of {len} bytes collides");
             }
         }

@@ -239,11 +239,11 @@ pub(super) fn open_tree(
     // generation could stay open and keep their disk space.
     let files = DescriptorTable::new(resources.open_files_max);
     // The filter and the index of a table have hundreds of KiB, and the cache holds only a few of
-    // them. With partitions, a read loads 4 KiB of each. Those of the first level stay in memory.
-    let below_first_level = || PartitioningPolicy::new([false, true]);
+    // them. With partitions, a read loads 4 KiB of each. The filters of the first level stay in
+    // memory. Its indexes don't, because they can have a sixteenth of the size of its tables.
     let config = Config::new(path, seqno.clone(), SequenceNumberCounter::default())
-        .filter_block_partitioning_policy(below_first_level())
-        .index_block_partitioning_policy(below_first_level())
+        .filter_block_partitioning_policy(PartitioningPolicy::new([false, true]))
+        .index_block_partitioning_policy(PartitioningPolicy::all(true))
         .use_cache(resources.cache.clone())
         .use_descriptor_table(Some(Arc::new(files)));
     match catch_unwind(AssertUnwindSafe(|| config.open())) {

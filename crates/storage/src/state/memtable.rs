@@ -68,7 +68,7 @@ pub(super) struct Sealed {
     pub(super) keys: Arc<Keys>,
     pub(super) hold: Arc<Hold>,
     /// Approximate memory of the records when the memtable was sealed.
-    bytes: u64,
+    pub(super) bytes: u64,
 }
 
 impl Sealed {

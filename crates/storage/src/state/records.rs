@@ -208,6 +208,19 @@ impl Records {
         }
     }
 
+    /// Frees the records of a flush at once, also those that views have held. No batch may have
+    /// followed the flushed ones: then the views of the last batch find its records in the tree.
+    ///
+    /// If the cache kept some of the records, they would pin most pages of the allocator.
+    pub(super) fn evict_last_flush(&self, keys: &[Slice]) {
+        let (holds, flushed) = (self.holds.read(), self.flushed());
+        holds.iter().filter(|hold| hold.last == flushed).for_each(|hold| hold.end());
+        for key in keys {
+            let hash = self.hash(key);
+            self.shard(hash).write().remove(hash, key, &holds);
+        }
+    }
+
     /// Evicts all records that are in the tree, now and from now on.
     pub(super) fn stop_caching(&self) {
         self.bytes_max.store(0, Ordering::Relaxed);

@@ -208,7 +208,8 @@ pub(super) fn read_value<E: From<StoreError>>(
         Value::Short(bytes) => return Ok(bytes),
         Value::Long { len, page } => (len as usize, page),
     };
-    let mut bytes = Vec::new();
+    // A damaged length must not take gigabytes.
+    let mut bytes = Vec::with_capacity(len.min(16 << 20));
     while next > 0 || bytes.len() < len {
         let expected = (len - bytes.len()).min(LONG_PAGE_BYTES);
         match &read_page(next)?[..] {

@@ -52,6 +52,12 @@ pub(crate) trait Records {
     /// Counts the work of keeping a copy of long data.
     fn spend_on_copy(&mut self, bytes: usize) -> Result<(), Failure>;
 
+    /// Whether entries may be slices of a page of this size. A slice needs no copy, but keeps the
+    /// whole page in memory, however little of it the command needs.
+    fn may_share(&mut self, _page_bytes: usize) -> bool {
+        false
+    }
+
     /// Refuses an element of this many bytes, if it's longer than a value may be.
     fn check_length(&self, len: u64) -> Result<(), CommandError>;
 

@@ -175,6 +175,9 @@ impl Tree {
         visit: Visit<R>,
     ) -> Result<bool, Failure> {
         let page = Bytes::from(self.read(records, pages, node)?);
+        let is_shared = records.may_share(page.len());
+        let bytes_of =
+            |part: &[u8]| if is_shared { page.slice_ref(part) } else { Bytes::copy_from_slice(part) };
         let mut items = node.items(&page)?;
         if direction == Direction::Backward {
             items.reverse();
@@ -191,7 +194,7 @@ impl Tree {
                 true
             } else {
                 records.spend_on_elements(1)?;
-                visit(records, &item.entry(|part| page.slice_ref(part))?)?
+                visit(records, &item.entry(bytes_of)?)?
             };
             if !goes_on {
                 return Ok(false);

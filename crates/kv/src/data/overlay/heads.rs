@@ -13,7 +13,7 @@ use crate::{
         record::{Head, Revision, Value},
         removals::Removal,
     },
-    store::layout::{database_of, expiry_key, has_tail, user_key},
+    store::layout::{database_of, expiry_key},
 };
 
 impl Overlay<'_> {
@@ -84,17 +84,17 @@ impl Overlay<'_> {
     }
 
     /// Removes a user key, and discards its value.
-    pub(crate) fn remove(&mut self, store_key: Bytes, old: &Head) -> Result<(), StoreError> {
+    pub(crate) fn remove(&mut self, store_key: Bytes, user_key: &[u8], old: &Head) -> Result<(), StoreError> {
         self.discard(Some(old));
-        self.unlink(store_key, old)
+        self.unlink(store_key, user_key, old)
     }
 
     /// Removes a user key, but keeps the chunks of its value.
-    pub(crate) fn unlink(&mut self, store_key: Bytes, old: &Head) -> Result<(), StoreError> {
+    pub(crate) fn unlink(&mut self, store_key: Bytes, user_key: &[u8], old: &Head) -> Result<(), StoreError> {
         let database = database_of(&store_key);
         if old.revision >= self.databases[database].at {
             self.count(database, |counts| counts.add(-1, old.deadline, &old.value))?;
-            self.touch_removed(&store_key, old);
+            self.touches.add_key(self.touch_of(Some(old)), user_key);
         }
         let revision = match old.revision {
             Revision::UNKNOWN => self.revision(),
@@ -126,15 +126,6 @@ impl Overlay<'_> {
             old.inspect(|old| counts.add(-1, old.deadline, &old.value));
             counts.add(1, deadline, value);
         })
-    }
-
-    fn touch_removed(&mut self, store_key: &Bytes, old: &Head) {
-        if has_tail(store_key) {
-            // The store key doesn't tell the end of such a long key.
-            self.touches.add_all();
-        } else if self.touches.are_wanted {
-            self.touches.add_key(self.touch_of(Some(old)), &user_key(store_key, &[]));
-        }
     }
 
     /// The touch of a change. Even a client that ignores its own writes must learn of an expiry.

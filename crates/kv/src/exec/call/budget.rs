@@ -6,16 +6,21 @@
 //! A command must count any other loop whose length isn't bounded by its own arguments. It must
 //! count before anything can fail: a script may repeat a failing command thousands of times.
 //! `testing/swarm/tests/work.rs` measures the time of a step for every command.
+//!
+//! Steps bound memory, too: a write pays one for each [`BYTES_PER_STEP`] that it keeps, unless they
+//! are a part of its reply. `docs/operations/memory.md` rests on that.
 
 use super::{Call, State};
-use crate::{CommandError, Database, Failure, Reply, redis::slot::ScanPosition};
+use crate::{
+    CommandError, Database, Failure, Reply, data::overlay::BYTES_PER_STEP, redis::slot::ScanPosition,
+};
 
 /// Number of elements that a command can look at in one step.
 const ELEMENTS_PER_STEP: u64 = 32;
 /// Number of bytes of a key or member that a command can hash in one step.
 const HASHED_BYTES_PER_STEP: usize = 4096;
-/// Number of bytes that a command can keep in memory for one step.
-const COPIED_BYTES_PER_STEP: usize = 512;
+/// Total size of the records of which a reply may contain slices. It gets copies of later ones.
+const SHARED_BYTES_MAX: usize = 4 << 20;
 /// Number of steps between two calls of [`Reader::on_progress`](crate::Reader::on_progress).
 const STEPS_PER_REPORT: u64 = 256;
 
@@ -23,7 +28,7 @@ const STEPS_PER_REPORT: u64 = 256;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Budget {
     /// Bytes that the rest of the reply may take.
-    pub(super) left: u64,
+    pub(crate) left: u64,
     /// Bytes of the values in the reply so far.
     pub(crate) value_bytes: u64,
     /// Whether a client of this server waits for the reply. If not, a command that changes no
@@ -37,6 +42,8 @@ pub(crate) struct Budget {
     unreported_steps: u64,
     /// Elements that the command has looked at, and that don't make a whole step yet.
     uncounted_elements: u64,
+    /// Size of the records of which the command may have kept slices.
+    shared_bytes: usize,
     /// Position at which the command's last scan was stopped.
     pub(super) scanned: Option<(Database, ScanPosition)>,
     /// Number of random seeds that a read has used so far.
@@ -55,10 +62,17 @@ impl Budget {
             trial_steps: None,
             unreported_steps: 0,
             uncounted_elements: 0,
+            shared_bytes: 0,
             scanned: None,
             seeds: 0,
             is_undecided: false,
         }
+    }
+
+    /// Whether the command may keep slices of a record of this size, instead of copies.
+    pub(super) fn may_share(&mut self, record_bytes: usize) -> bool {
+        self.shared_bytes += record_bytes;
+        self.shared_bytes <= SHARED_BYTES_MAX
     }
 
     /// Reserves room for this many replies, with values of this total length.
@@ -105,7 +119,7 @@ impl Call<'_, '_> {
 
     /// Counts the work of keeping a copy of long data. So the limit on steps bounds this memory.
     pub(crate) fn spend_on_copy(&mut self, bytes: usize) -> Result<(), Failure> {
-        self.spend((bytes / COPIED_BYTES_PER_STEP) as u64)
+        self.spend(bytes as u64 / BYTES_PER_STEP)
     }
 
     /// Returns the maximum number of steps of a write, and the lower number of a trial.

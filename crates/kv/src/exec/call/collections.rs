@@ -78,7 +78,7 @@ impl Call<'_, '_> {
     ) -> Result<(), Failure> {
         let (key, is_removed) = (opened.key, opened.exists() && !collection.may_stay());
         if let Some(old) = opened.head.take() {
-            self.log().remove(opened.store_key.clone(), &old)?;
+            self.log().remove(opened.store_key.clone(), key, &old)?;
         }
         self.write_collection(opened, collection, deadline, self.event())?;
         if is_removed {
@@ -122,7 +122,7 @@ impl Call<'_, '_> {
             state.put_value(opened.store_key, opened.key, opened.head.as_ref(), value, deadline)?;
             self.notify_of(opened.key, event);
         } else if let Some(old) = &opened.head {
-            state.unlink(opened.store_key, old)?;
+            state.unlink(opened.store_key, opened.key, old)?;
             self.notify_of(opened.key, event);
             self.notify_of(opened.key, "del");
         }
@@ -238,6 +238,10 @@ impl Records for Call<'_, '_> {
 
     fn spend_on_copy(&mut self, bytes: usize) -> Result<(), Failure> {
         Call::spend_on_copy(self, bytes)
+    }
+
+    fn may_share(&mut self, page_bytes: usize) -> bool {
+        self.budget.may_share(page_bytes)
     }
 
     fn check_length(&self, len: u64) -> Result<(), CommandError> {

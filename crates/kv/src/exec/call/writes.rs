@@ -51,7 +51,7 @@ impl Call<'_, '_> {
         }
         // A message counts as a part of the reply, because it also takes memory on all servers
         // until the batch is complete.
-        self.budget.take(text.len() as u64, 1)?;
+        self.budget.take((channel.len() + text.len()) as u64, 1)?;
         self.spend(1 + text.len() as u64 / CHUNK_BYTES as u64)?;
         let log = self.log();
         log.messages.push(Message { index: log.index(), audience, channel, text });
@@ -138,7 +138,7 @@ impl Call<'_, '_> {
             false => ["move_from", "move_to"],
         };
         let state = self.log();
-        state.unlink(from.store_key, &head)?;
+        state.unlink(from.store_key, from.key, &head)?;
         state.discard(to.head.as_ref());
         state.put_value(to.store_key, to.key, to.head.as_ref(), head.value, head.deadline)?;
         state.notify(databases[1], to.key, "new");
@@ -155,7 +155,7 @@ impl Call<'_, '_> {
                 (old, Some(new)) => {
                     state.put_value(to.store_key.clone(), to.key, old.as_ref(), new.value, new.deadline)?;
                 }
-                (Some(old), None) => state.unlink(to.store_key.clone(), old)?,
+                (Some(old), None) => state.unlink(to.store_key.clone(), to.key, old)?,
                 (None, None) => {}
             }
         }
@@ -190,7 +190,7 @@ impl Call<'_, '_> {
     /// Removes a key, if it exists.
     pub(crate) fn remove(&mut self, opened: OpenKey<'_>) -> Result<(), Failure> {
         let Some(head) = &opened.head else { return Ok(()) };
-        self.log().remove(opened.store_key, head)?;
+        self.log().remove(opened.store_key, opened.key, head)?;
         self.notify_of(opened.key, "del");
         self.check_steps()
     }

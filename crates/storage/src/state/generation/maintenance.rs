@@ -37,10 +37,16 @@ impl Generation {
         let flushing = self.flushing.lock();
         self.disk.run(|| {
             let Some(memtable) = self.memtables.lock().oldest_sealed() else { return Ok(false) };
-            let tables =
-                self.write_tables(self.values_of(&memtable, &memtable.keys.all()), memtable.hold.last)?;
+            let keys = memtable.keys.all();
+            let tables = self.write_tables(self.values_of(&memtable, &keys), memtable.hold.last)?;
             self.tree.register_tables(&tables, None, None, &[], self.gc_watermark())?;
-            self.memtables.lock().remove_flushed(&self.records);
+            let mut memtables = self.memtables.lock();
+            memtables.remove_flushed(&self.records);
+            if memtable.bytes >= self.unflushed_bytes_max() && memtable.hold.last == self.applied() {
+                // The writer has stalled for this memtable, and its next batch may be as large.
+                self.records.evict_last_flush(&keys);
+            }
+            drop(memtables);
             self.durable.store(memtable.hold.last.0, Ordering::Release);
             MutexGuard::unlock_fair(flushing);
             self.update_tree_size();

@@ -23,14 +23,14 @@ const DISK_TEST_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Generation {
     /// Waits until the flushes and compactions have caught up.
-    pub(super) fn wait_while_stalled(&self) -> Result<(), StoreError> {
+    pub(in crate::state) fn wait_while_stalled(&self) -> Result<(), StoreError> {
         let mut tested = None;
         loop {
             if let Some(failure) = self.failure() {
                 return Err(failure);
             }
             let mut memtables = self.memtables.lock();
-            if memtables.bytes() < 2 * self.memtable_bytes
+            if memtables.bytes() < self.unflushed_bytes_max()
                 && memtables.sealed_count() < SEALED_MEMTABLES_MAX
                 && self.level0_runs.load(Ordering::Relaxed) < LEVEL0_RUNS_MAX
             {
@@ -47,6 +47,11 @@ impl Generation {
             // value may have been stored last.
             self.level0_runs.store(self.tree.l0_run_count(), Ordering::Relaxed);
         }
+    }
+
+    /// Memory of the unflushed records at which the writer stalls.
+    pub(super) fn unflushed_bytes_max(&self) -> u64 {
+        2 * self.memtable_bytes
     }
 
     pub(super) fn wake_stalled_writer(&self) {

@@ -17,24 +17,32 @@ pub(in crate::state) struct Hold {
     /// The last batch before the range.
     pub(in crate::state) base: Index,
     pub(in crate::state) last: Index,
-    kept: Mutex<BTreeMap<Slice, Option<Record>>>,
+    /// `None`: the hold has ended.
+    kept: Mutex<Option<BTreeMap<Slice, Option<Record>>>>,
 }
 
 impl Hold {
     pub(super) fn new(base: Index, last: Index) -> Hold {
-        Hold { base, last, kept: Mutex::default() }
+        Hold { base, last, kept: Mutex::new(Some(BTreeMap::new())) }
     }
 
     /// Keeps a record that is about to leave the table, if a batch of the range wrote it.
     pub(super) fn keep(&self, entry: &Entry) {
-        if !entry.is_from_tree && self.base < entry.written && entry.written <= self.last {
-            self.kept.lock().insert(entry.key.clone(), entry.record.clone());
+        let is_held = !entry.is_from_tree && self.base < entry.written && entry.written <= self.last;
+        if is_held && let Some(kept) = &mut *self.kept.lock() {
+            kept.insert(entry.key.clone(), entry.record.clone());
         }
+    }
+
+    /// Drops the kept records, and keeps no more. Call this once the hold's view finds all of them
+    /// in the tree.
+    pub(super) fn end(&self) {
+        *self.kept.lock() = None;
     }
 
     /// Looks up a record that has left the table. Look into the table first: a record may move from
     /// there to here at any time.
     pub(in crate::state) fn get(&self, key: &[u8]) -> Option<Option<Record>> {
-        self.kept.lock().get(key).cloned()
+        self.kept.lock().as_ref()?.get(key).cloned()
     }
 }

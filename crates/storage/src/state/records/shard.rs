@@ -177,6 +177,15 @@ impl Shard {
         self.bytes > bytes_max
     }
 
+    /// Evicts the record of a key. The record must be in the tree.
+    pub(super) fn remove(&mut self, hash: u64, key: &[u8], holds: &[Arc<Hold>]) {
+        if let Ok(bucket) = self.table.find_entry(hash, |entry| *entry.key == *key) {
+            let (entry, _) = bucket.remove();
+            holds.iter().for_each(|hold| hold.keep(&entry));
+            self.bytes -= entry.bytes();
+        }
+    }
+
     /// Shrinks the table if it's less than a quarter full.
     pub(super) fn shrink(&mut self, seed: u64) {
         if self.table.len() < self.table.capacity() / 4 {
