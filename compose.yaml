@@ -19,6 +19,10 @@ x-service: &service
   depends_on:
     secrets: { condition: service_completed_successfully }
 
+x-server: &server
+  <<: *service
+  mem_limit: ${PONTOON_MEMORY_LIMIT:-2g}
+
 x-client-settings: &client-settings
   PONTOON_SERVERS: server-1:7001,server-2:7001,server-3:7001
   PONTOON_PASSWORD_FILE: /secrets/password
@@ -30,8 +34,8 @@ x-server-settings: &server-settings
   PONTOON_SECRET_FILE: /secrets/secret
   # The console's port is published only for this machine, but a browser there looks like a remote one.
   PONTOON_ADMIN_LOGIN_WITHOUT_TLS: "true"
-  # By default, each server would take a quarter of the machine's memory.
-  PONTOON_MEMORY_BYTES: ${PONTOON_MEMORY_BYTES:-512MiB}
+  # The limit must be twice this, plus 1.5 GiB: docs/operations/memory.md
+  PONTOON_MEMORY_BYTES: ${PONTOON_MEMORY_BYTES:-256MiB}
 
 services:
   # Builds the image for all services. Creates the servers' secret and the clients' password once.
@@ -43,19 +47,19 @@ services:
     healthcheck: { disable: true }
 
   server-1:
-    <<: *service
+    <<: *server
     environment: { <<: *server-settings, PONTOON_ADVERTISE: "server-1:8001" }
     volumes: ["data-1:/data", "secrets:/secrets:ro"]
     ports: ["127.0.0.1:9001:9001"]
 
   server-2:
-    <<: *service
+    <<: *server
     environment: { <<: *server-settings, PONTOON_ADVERTISE: "server-2:8001" }
     volumes: ["data-2:/data", "secrets:/secrets:ro"]
     ports: ["127.0.0.1:9002:9001"]
 
   server-3:
-    <<: *service
+    <<: *server
     environment: { <<: *server-settings, PONTOON_ADVERTISE: "server-3:8001" }
     volumes: ["data-3:/data", "secrets:/secrets:ro"]
     ports: ["127.0.0.1:9003:9001"]

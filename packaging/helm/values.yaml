@@ -19,10 +19,11 @@ storage:
   size: 10Gi
   className: "" # Default: the cluster's default class.
 
-# A server uses a quarter of the memory limit. The kernel caches its files in the rest.
+# A server sizes its caches by the memory limit, and leaves room for the largest requests. Below 2Gi, such requests
+# can get all servers killed at once: see docs/operations/memory.md.
 resources:
-  requests: { cpu: 500m, memory: 1Gi }
-  limits: { memory: 1Gi }
+  requests: { cpu: 500m, memory: 2Gi }
+  limits: { memory: 2Gi }
 
 # More settings of `pontoon serve`, as environment variables: { PONTOON_LOG_FORMAT: json }
 env: {}

@@ -94,7 +94,7 @@ impl ClerkOptions {
             silence_max: Duration::from_secs(12),
             backoff_min: Duration::from_millis(10),
             backoff_max: Duration::from_millis(500),
-            reply_bytes_max: 256 << 20,
+            reply_bytes_max: 1 << 30,
         }
     }
 

@@ -280,12 +280,13 @@ fn client_kill_and_shutdown_act_once() {
 #[test]
 fn the_client_with_the_most_memory_is_closed() {
     let cluster = Cluster::start(1, &[]);
-    let proxy = Proxy::start(&cluster, &["--memory-bytes", "4MiB"]);
+    let proxy = Proxy::start(&cluster, &["--memory-bytes", "256MiB"]);
     let [mut greedy, mut modest] = [(); 2].map(|()| proxy.connect());
     assert_eq!(modest.call(&["SET", "k", &"v".repeat(1 << 20)]), Value::OK);
     greedy.send("GET k\r\n".repeat(100).as_bytes()).unwrap();
     // Writing fails once the proxy has closed the connection.
-    eventually(|| greedy.send(b"PING\r\n").is_err().then_some(())).expect("the connection closes");
+    let pings = "PING\r\n".repeat(1 << 20);
+    assert!((0..100).any(|_| greedy.send(pings.as_bytes()).is_err()), "the connection closes");
     assert_eq!(call(&mut modest, "STRLEN k"), Value::Integer(1 << 20));
 }
 

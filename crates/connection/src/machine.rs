@@ -308,6 +308,11 @@ impl<S> ConnectionMachine<S> {
         self.pipeline.bytes() + held as usize + self.task.as_ref().map_or(0, |running| running.task.bytes)
     }
 
+    /// The part of [`bytes`](Self::bytes) that replies take.
+    pub fn reply_bytes(&self) -> usize {
+        self.pipeline.reply_bytes()
+    }
+
     /// Whether the next request may begin. A refusal needs no room in the window.
     fn may_begin(&self, host: &impl Host) -> bool {
         let fits = self.refusal().is_some() || self.window.has_room(self.pipeline.in_flight());

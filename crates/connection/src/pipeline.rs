@@ -134,6 +134,10 @@ impl Pipeline {
         self.reply_bytes + self.request_bytes as usize
     }
 
+    pub(crate) fn reply_bytes(&self) -> usize {
+        self.reply_bytes
+    }
+
     /// Whether all replies have been encoded.
     pub(crate) fn is_empty(&self) -> bool {
         self.slots.is_empty()

@@ -58,6 +58,8 @@ impl Settings {
     pub const CONNECTIONS_MAX: usize = 10_000;
     /// Default of `memory_bytes`.
     pub const MEMORY_BYTES: usize = 1 << 30;
+    /// With less memory, the largest request that a cluster permits by default wouldn't fit.
+    pub const MEMORY_BYTES_MIN: usize = 256 << 20;
 
     /// Creates the default settings for these servers.
     pub fn new(clerk: ClerkOptions) -> Settings {

@@ -32,6 +32,14 @@ fn unanswered_writes_of_all_clients_are_bounded_in_bytes() {
 }
 
 #[test]
+fn a_write_may_be_larger_than_the_limit_of_all_writes() {
+    let mut leader = Script::leader_with(Config { waiting_bytes_max: 10_000, ..config() }, 3);
+    let busy = |lines: Vec<String>| lines.iter().any(|line| line.contains("Busy"));
+    assert!(!busy(leader.request(1, Request::Plain(append_of(20_000)))));
+    assert!(busy(leader.request(2, Request::Plain(append_of(20_000)))));
+}
+
+#[test]
 fn entries_on_their_way_to_a_follower_are_bounded() {
     let mut leader = Script::leader(3);
     let to_n3 = |lines: Vec<String>| lines.into_iter().filter(|line| line.starts_with("n3 <")).count();

@@ -29,9 +29,9 @@ use crate::{
     Settings, Status,
     admin::AdminPort,
     client::{Listener, Service, announce_leaders, expire_caches, first_users, move_clients, survey},
-    core::{CoreHandle, Event, Inbox, reactor::Network},
+    core::{CoreHandle, Event, Inbox, memory::Pacer, reactor::Network},
     peer::{self, GroupSink, Peers},
-    settings::GROUP,
+    settings::{GROUP, LOG_BYTES_DEFAULT},
     workers::{
         Applier, Backlog, Core, DiskThreads, DiskTimeout, Disks, Fatal, LogFaults, LogReader, LogWriter,
         OnDemand, PinnedViews, Prefetcher, ReadScheduler, ReadWorker, SpaceWatch, StagedSnapshots, digest,
@@ -51,9 +51,6 @@ const LOW_PER_LOG: u64 = 8;
 /// When a disk's free space is below this many times the log's size limit, the server stores
 /// nothing more, unless the cluster can't commit without this server.
 const EXHAUSTED_PER_LOG: u64 = 4;
-/// Default size limit of the log. If the actual limit is lower, the thresholds for free disk space
-/// are computed from this one, because the state store needs the space.
-const LOG_BYTES_DEFAULT: u64 = 128 << 20;
 
 /// Time limit for each step of stopping: handing over leadership and answering requests,
 /// disconnecting clients, and closing files.
@@ -116,6 +113,9 @@ impl Server {
         let (fatal, failed) = bounded(1);
         let fatal = Fatal(fatal);
         let recovered = Recovered::open(&folder, &settings, GROUP, notifier(core.clone(), fatal.clone()))?;
+
+        let is_new = !recovered.machine.members().cluster.is_initialized;
+        settings.check_memory(if is_new { &settings.cluster.limits } else { recovered.machine.limits() });
 
         // Members refuse an old copy of a data folder, which they recognize by the end of its log.
         let identity =
@@ -341,6 +341,7 @@ impl CoreBuilder {
             disk_threads,
             read_scheduler: ReadScheduler::default(),
             outcome_bytes: 0,
+            read_replies: Vec::new(),
             received: Vec::new(),
             is_out_of_service: false,
             peers,
@@ -378,6 +379,7 @@ impl CoreBuilder {
             staged: self.staged.clone(),
             core: core(),
             prefetcher: Prefetcher::default(),
+            pacer: Pacer::default(),
             work_since_flush: Duration::ZERO,
         };
         let apply = spawner.spawn_worker("pontoon-apply", applier)?;
@@ -403,6 +405,7 @@ impl CoreBuilder {
         let log = spawner.spawn_worker("pontoon-log", writer)?;
 
         let (runs, core_runs) = bounded(0);
+        // A lower limit of the log doesn't count, because the state store needs the space.
         let log_bytes_max = settings.snapshot_log_bytes.unwrap_or_default().max(LOG_BYTES_DEFAULT);
         let space = SpaceWatch {
             folders: [disks.log.folder.clone(), disks.state.folder.clone()],

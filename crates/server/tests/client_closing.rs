@@ -88,9 +88,17 @@ impl Scene {
                 return other.expect_closed().await;
             }
             End::Eviction => {
-                other.send(frame(&["SET", "m", &"x".repeat(CLIENT_MEMORY_BYTES * 9 / 20)])).await;
-                server.answer(server.next().await[0].0, Reply::Ok);
-                other.expect("+OK\r\n").await;
+                // The largest client doesn't count, but it's evicted first.
+                let mut writers = Vec::new();
+                for _ in 0..3 {
+                    let mut writer = server.connect().await;
+                    writer.send(frame(&["SET", "m", &"x".repeat(CLIENT_MEMORY_BYTES * 7 / 20)])).await;
+                    writers.push((writer, server.next().await[0].0));
+                }
+                for (mut writer, ticket) in writers {
+                    server.answer(ticket, Reply::Ok);
+                    writer.expect("+OK\r\n").await;
+                }
             }
             End::OutOfService => server.core.update_notice(|notice| notice.is_out_of_service = true),
             End::MissedMessages => server.core.notifier().on_snapshot(),

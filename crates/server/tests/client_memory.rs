@@ -120,29 +120,6 @@ async fn clients_never_see_that_a_read_was_postponed() {
 }
 
 #[tokio::test]
-async fn clients_that_take_no_replies_make_room_for_others() {
-    let mut settings = settings();
-    settings.client_memory_bytes_max = 64 * MIB;
-    let server = Server::with(settings, 1024).await;
-    let value = Bytes::from(vec![b'x'; 16 * MIB]);
-    answer_all(&server, value.clone());
-    let mut lazy = Vec::new();
-    for _ in 0..3 {
-        let mut client = server.connect().await;
-        client.send(frame(&["GET", "k"])).await;
-        // The reply has begun to arrive.
-        client.stream.read_u8().await.expect("a reply");
-        lazy.push(client);
-    }
-    pass(Duration::from_secs(2)).await;
-    for _ in 0..3 {
-        let mut client = server.connect().await;
-        client.send(frame(&["GET", "k"]).repeat(3)).await;
-        read_replies(&mut client, 3, &value).await;
-    }
-}
-
-#[tokio::test]
 async fn the_parts_of_unfinished_requests_count_as_memory() {
     const ARGUMENTS: usize = 200_000;
     let mut settings = settings();
@@ -198,7 +175,8 @@ async fn watched_keys_count_as_memory() {
         }
     });
     let mut client = server.connect().await;
-    for round in 0..10 {
+    // One connection may exceed the limit by 100 MiB, for the largest request.
+    for round in 0..50 {
         let mut request = vec!["WATCH".to_string()];
         request.extend((0..KEYS).map(|number| format!("{round}-{number}")));
         // The server may have closed the connection already.

@@ -26,8 +26,8 @@ pub fn run(args: ProxyArgs) -> Result<(), Failure> {
     if !(Duration::from_millis(100)..=Duration::from_secs(3600)).contains(&request_timeout.0) {
         return Err(Failure::new("--request-timeout must be between 100ms and 1h"));
     }
-    if args.connections_max == 0 || args.memory_bytes.0 < 1 << 20 {
-        return Err(Failure::new("--connections-max must be at least 1, and --memory-bytes at least 1MiB"));
+    if args.connections_max == 0 || args.memory_bytes.0 < Settings::MEMORY_BYTES_MIN as u64 {
+        return Err(Failure::new("--connections-max must be at least 1, and --memory-bytes at least 256MiB"));
     }
     let settings = Settings {
         request_timeout: request_timeout.0,

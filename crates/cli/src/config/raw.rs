@@ -140,7 +140,8 @@ pub struct RawSettings {
     )]
     pub snapshot_log_bytes: Option<ByteBound>,
     /// Memory for caches, unflushed writes and the buffers of clients, at least 256MiB. The data
-    /// needn't fit into it. [default: a quarter of the memory of the machine or the container]
+    /// needn't fit into it. Large requests can make a server need twice this, plus 1.5GiB.
+    /// [default: up to a quarter of the memory of the machine or the container]
     #[arg(long, value_name = "SIZE", env = "PONTOON_MEMORY_BYTES", help_heading = RESOURCES)]
     pub memory_bytes: Option<ByteSize>,
     /// For experiments: the state store gets this much memory, instead of its share

@@ -89,7 +89,8 @@ async fn relay_bytes(proxy: &Proxy, relay: &mut Relay, reader: &mut Reader, writ
         if relay.link().map(|(id, _)| id) != link_id {
             (link, link_id) = (Link::of(relay, proxy), relay.link().map(|(id, _)| id));
         }
-        if !share.set(relay.bytes()) || relay.is_done() && relay.to_client.is_empty() {
+        let reply_bytes = relay.from_server.len() + relay.to_client.len();
+        if !share.set(relay.bytes(), reply_bytes) || relay.is_done() && relay.to_client.is_empty() {
             return relay.is_done();
         }
         // A timer that fires too early costs less than setting it for each request.

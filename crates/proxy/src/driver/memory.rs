@@ -1,4 +1,7 @@
 //! The limit on the memory of all clients.
+//!
+//! The replies of one client don't count. The cluster's settings decide how large a reply can be,
+//! and it may be that of an executed write.
 
 use std::{
     cell::{Cell, RefCell},
@@ -20,6 +23,8 @@ pub(super) struct Memory {
 #[derive(Default)]
 struct Client {
     bytes: Cell<usize>,
+    /// The part of `bytes` that replies take.
+    reply_bytes: Cell<usize>,
     is_evicted: Cell<bool>,
     evicted: Notify,
 }
@@ -55,12 +60,14 @@ impl Memory {
 impl Share<'_> {
     /// Sets the client's memory, and evicts the largest clients until all others fit. Returns false
     /// if this client is evicted.
-    pub(super) fn set(&self, bytes: usize) -> bool {
+    pub(super) fn set(&self, bytes: usize, reply_bytes: usize) -> bool {
         let Memory { bytes: total, bytes_max, clients, .. } = self.memory;
         if !self.client.is_evicted.get() {
             total.set(total.get() - self.client.bytes.replace(bytes) + bytes);
         }
-        while total.get() > *bytes_max {
+        self.client.reply_bytes.set(reply_bytes);
+        let exempt = || clients.borrow().values().map(|client| client.reply_bytes.get()).max().unwrap_or(0);
+        while total.get() > *bytes_max && total.get() - exempt() > *bytes_max {
             let largest =
                 clients.borrow().iter().max_by_key(|(_, client)| client.bytes.get()).map(|(at, _)| *at);
             self.memory.remove(largest.expect("the memory belongs to clients"));

@@ -20,7 +20,9 @@ impl Replica {
     pub fn has_room(&self, request: &Request) -> bool {
         let bytes = request.command().map_or(0, Command::bytes);
         let waiting_bytes = self.server_session.bytes() + self.client_sessions.bytes();
-        self.waiting() < self.config.waiting_max && waiting_bytes + bytes <= self.config.waiting_bytes_max
+        let bytes_max = self.config.waiting_bytes_max;
+        // `value-bytes-max` may permit a request that is larger than this limit.
+        self.waiting() < self.config.waiting_max && waiting_bytes + bytes.min(bytes_max / 2) <= bytes_max
     }
 
     /// Whether a new request would probably time out, because the state machine is behind. Requests

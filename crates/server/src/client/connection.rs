@@ -37,9 +37,9 @@ use tokio::{
 };
 
 use self::{host::ServerHost, input::Input, notices::Notices, output::Output, time_slice::TimeSlice};
-use super::{clients::Registration, memory::Share, service::Service, state::ConnectionState, tls::Stream};
+use super::{clients::Registration, service::Service, state::ConnectionState, tls::Stream};
 use crate::{
-    core::ClientHandle,
+    core::{ClientHandle, InTransit, memory::Share},
     net::{future::wait, unauthenticated::Unauthenticated},
 };
 
@@ -115,6 +115,10 @@ struct Connection<'a> {
     unauthenticated: Option<Unauthenticated>,
     input: Input,
     memory: Share<'a>,
+    /// The part of the unsent replies that counts as large replies of the core.
+    large_reply_bytes: usize,
+    /// Counts the latest replies until `memory` does.
+    in_transit: Vec<Arc<InTransit>>,
     notices: Notices,
     time_slice: TimeSlice,
     /// Number of the oldest request in the pipeline, and the time since which it's the oldest.
@@ -172,7 +176,9 @@ impl<'a> Connection<'a> {
                 batch: Vec::new(),
                 large_write: None,
             },
-            memory: service.memory.open(),
+            memory: service.core.memory().open(),
+            large_reply_bytes: 0,
+            in_transit: Vec::new(),
             notices: Notices::new(service.core.notices()),
             time_slice: TimeSlice::default(),
             oldest: None,

@@ -13,7 +13,6 @@
 //!   turns the others into commands for the core.
 //! - `state` is the state of one connection, and `service` the state that all of them share.
 //! - `clients` lists all connections, for `CLIENT LIST`.
-//! - `memory` bounds the memory of all connections together.
 //! - `moving` sends clients to another server before a planned stop.
 //! - `access_log` records refused logins and requests, for `ACL LOG`.
 //! - `survey` collects the figures of all members, and `rights` says which keys a user may see.
@@ -24,7 +23,6 @@ mod command;
 mod connection;
 pub(crate) mod first_users;
 mod listener;
-mod memory;
 mod monitors;
 mod moving;
 pub(crate) mod rights;

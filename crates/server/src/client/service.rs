@@ -13,7 +13,6 @@ use super::{
     access_log::AccessLog,
     clients::Clients,
     command::{Adjustable, member_queries::MemberQueries},
-    memory::Memory,
     monitors::Monitors,
     statistics::Statistics,
     tls::Tls,
@@ -51,7 +50,6 @@ pub struct Service {
     pub(crate) members: Arc<MemberQueries>,
     /// Settings that clients may change (`CONFIG SET`).
     pub(crate) adjustable: Adjustable,
-    pub(crate) memory: Memory,
     pub(crate) admission: Admission,
     pub(crate) access_log: AccessLog,
     /// Connections that haven't authenticated yet, by a certificate or a password.
@@ -74,6 +72,7 @@ impl Service {
     ) -> Arc<Service> {
         let first_question = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64);
         let members = MemberQueries::new(core.clone(), settings.node, first_question);
+        core.memory().set_share(settings.client_memory_bytes_max);
         let service = Arc::new(Service {
             admission: Admission::new(ADMITTED_BYTES_MAX, settings.request_timeout),
             members: Arc::new(members),
@@ -88,7 +87,6 @@ impl Service {
             clients: Arc::default(),
             access_log: AccessLog::default(),
             adjustable: Adjustable::default(),
-            memory: Memory::new(settings.client_memory_bytes_max),
             settings,
             unauthenticated: Arc::default(),
             log_throttle: LogThrottle::default(),

@@ -31,6 +31,7 @@ use tokio::sync::{
 use super::{
     Event,
     admission::{HeldPermits, Permit},
+    memory::{Memory, answer_bytes},
     reactor::{AnswerBatch, Reactor},
 };
 use crate::{
@@ -77,6 +78,7 @@ struct Shared {
     reactors: Vec<Arc<Reactor>>,
     last_connection: AtomicU32,
     permits: HeldPermits,
+    memory: Arc<Memory>,
     status: Mutex<Status>,
     metrics: Metrics,
     damaged_keys: DamagedKeys,
@@ -112,6 +114,7 @@ impl CoreHandle {
                 reactors,
                 last_connection: AtomicU32::new(0),
                 permits: HeldPermits::default(),
+                memory: Arc::default(),
                 status: Mutex::default(),
                 metrics: Metrics::default(),
                 damaged_keys: DamagedKeys::default(),
@@ -157,7 +160,8 @@ impl CoreHandle {
         }
         let mut answers = Vec::with_capacity(count);
         while answers.len() < count {
-            answers.extend(handle.answers.recv().await.expect("a handle gets answers until it's dropped"));
+            answers
+                .extend(handle.answers.recv().await.expect("a handle gets answers until it's dropped").list);
         }
         answers.sort_by_key(|(number, _)| *number);
         answers.into_iter().map(|(_, answer)| answer).collect()
@@ -166,9 +170,13 @@ impl CoreHandle {
     /// Delivers answers to the connections that wait for them.
     pub fn answer(&self, answers: Vec<(Ticket, Answer)>) {
         self.shared.permits.release(answers.iter().map(|(ticket, _)| *ticket));
+        let deliver = |reactor: &Reactor, answers: Vec<(Ticket, Answer)>| {
+            let bytes = answers.iter().map(|(_, answer)| answer_bytes(answer)).sum();
+            reactor.deliver(answers, self.memory().send(bytes));
+        };
         let reactors = &self.shared.reactors;
         if let [reactor] = &reactors[..] {
-            return reactor.deliver(answers);
+            return deliver(reactor, answers);
         }
         let mut by_thread: Vec<Vec<(Ticket, Answer)>> = reactors.iter().map(|_| Vec::new()).collect();
         for (ticket, answer) in answers {
@@ -176,7 +184,7 @@ impl CoreHandle {
         }
         for (reactor, answers) in reactors.iter().zip(by_thread) {
             if !answers.is_empty() {
-                reactor.deliver(answers);
+                deliver(reactor, answers);
             }
         }
     }
@@ -190,6 +198,11 @@ impl CoreHandle {
     /// not call this. After the core has ended, the event is dropped.
     pub(crate) fn blocking_submit(&self, event: impl Into<Event>) {
         self.shared.reactors[0].blocking_submit(event.into());
+    }
+
+    /// The memory of all client connections.
+    pub(crate) fn memory(&self) -> &Arc<Memory> {
+        &self.shared.memory
     }
 
     pub(crate) fn damaged_keys(&self) -> &DamagedKeys {
@@ -399,7 +412,7 @@ impl ClientHandle {
         if self.submit(vec![(0, request, None)]).is_err() {
             return Answer::NotExecuted(NotExecuted::Busy);
         }
-        let answer = self.answers.recv().await.and_then(|mut answers| answers.pop());
+        let answer = self.answers.recv().await.and_then(|mut answers| answers.list.pop());
         answer.expect("a handle gets answers until it's dropped").1
     }
 

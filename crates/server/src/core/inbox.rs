@@ -18,7 +18,9 @@ use std::{
 use crossbeam_channel::{Receiver, SendError, Sender, TrySendError, bounded};
 use parking_lot::Mutex;
 use pontoon_kv::{ClusterTime, Index, Outcome, WaitKey};
-use pontoon_replica::{Input, Message, Request, Ticket};
+use pontoon_replica::{Answer, Input, Message, Request, Ticket};
+
+use super::InTransit;
 
 /// Input for the core loop.
 #[derive(Debug)]
@@ -39,6 +41,8 @@ pub enum Event {
         slow_steps: u64,
         bytes: u64,
     },
+    /// A read thread has executed these reads.
+    ReadsDone(Vec<(Ticket, Answer)>, Option<InTransit>),
     /// Any other input for the replica. (Boxed, because every slot of the queue is as large as the
     /// largest event.)
     Input(Box<Input>),

@@ -3,12 +3,14 @@
 //! - `inbox` holds the events for the core loop, and decides which thread runs that loop.
 //! - `handle` connects the core with client connections, and with the threads that work for it.
 //! - [`reactor`] is the event loop of a network thread.
-//! - `admission` limits the large writes in flight, and `cluster_health` judges the cluster.
+//! - `admission` limits the large writes in flight, and `memory` the memory of all connections.
+//! - `cluster_health` judges the cluster.
 
 pub(crate) mod admission;
 pub(crate) mod cluster_health;
 pub(crate) mod handle;
 mod inbox;
+pub(crate) mod memory;
 pub mod reactor;
 
 pub(crate) use self::{
@@ -18,4 +20,5 @@ pub(crate) use self::{
 pub use self::{
     handle::{CoreHandle, Notice, SubmitError, Successor},
     inbox::{Event, Inbox},
+    memory::InTransit,
 };

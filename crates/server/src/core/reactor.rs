@@ -31,7 +31,7 @@ use tokio::{
     },
 };
 
-use super::{Event, Inbox, connection_of, number_of};
+use super::{Event, InTransit, Inbox, connection_of, number_of};
 use crate::stats::command_counters::CommandCounters;
 
 /// How long a stopping network thread waits for its blocking tasks, such as DNS lookups and writes
@@ -42,8 +42,21 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// the median `PING` during a flood of `GET`s took 8 ms. With 16, it takes 3 ms.)
 const TASKS_PER_POLL: u32 = 16;
 
-/// Answers to one connection, each with the number of its request.
-pub(crate) type AnswerBatch = Vec<(u32, Answer)>;
+/// Answers on their way to connections, each with the name of its request.
+pub(crate) struct Answers<T> {
+    pub(crate) list: Vec<(T, Answer)>,
+    /// Counts the memory of the replies. Empty if none of them is large.
+    pub(crate) in_transit: Vec<Arc<InTransit>>,
+}
+
+/// Answers to one connection, with the numbers of their requests.
+pub(crate) type AnswerBatch = Answers<u32>;
+
+impl<T> Default for Answers<T> {
+    fn default() -> Answers<T> {
+        Answers { list: Vec::new(), in_transit: Vec::new() }
+    }
+}
 
 /// Handle on the event loop of one network thread, for the thread's tasks and for the core.
 pub struct Reactor {
@@ -52,7 +65,7 @@ pub struct Reactor {
     /// Notified when there are events for the core, or answers from it.
     work: Notify,
     /// Answers from the core that haven't reached their connections yet.
-    answers: Mutex<Vec<(Ticket, Answer)>>,
+    answers: Mutex<Answers<Ticket>>,
     /// The connections on this thread, by id.
     connections: Mutex<HashMap<u32, UnboundedSender<AnswerBatch>>>,
     /// Counts the requests of the connections on this thread.
@@ -89,7 +102,7 @@ impl Reactor {
 
     /// Passes answers to their connections, in batches.
     fn distribute_answers(&self) {
-        let answers = std::mem::take(&mut *self.answers.lock());
+        let Answers { list: answers, in_transit } = std::mem::take(&mut *self.answers.lock());
         if answers.is_empty() {
             return;
         }
@@ -104,7 +117,7 @@ impl Reactor {
             }
             // A connection that has ended needs no answers.
             if let Some(connection) = connections.get(&connection) {
-                let _ = connection.send(batch);
+                let _ = connection.send(Answers { list: batch, in_transit: in_transit.clone() });
             }
         }
     }
@@ -130,8 +143,11 @@ impl Reactor {
     }
 
     /// Delivers the core's answers to connections of this thread.
-    pub(crate) fn deliver(&self, answers: Vec<(Ticket, Answer)>) {
-        self.answers.lock().extend(answers);
+    pub(crate) fn deliver(&self, answers: Vec<(Ticket, Answer)>, in_transit: Option<InTransit>) {
+        let mut queued = self.answers.lock();
+        queued.list.extend(answers);
+        queued.in_transit.extend(in_transit.map(Arc::new));
+        drop(queued);
         self.work.notify_one();
     }
 

@@ -54,6 +54,7 @@ pub(crate) fn examine(own: u64, frames: &[Arc<Frame>], backup_age_s: Option<u64>
             Patient::behind,
             Patient::slow_disk,
             Patient::little_memory,
+            Patient::low_memory_limit,
             Patient::little_processor_time,
             Patient::slow_link,
             Patient::write_stalls,
@@ -198,6 +199,21 @@ impl Patient<'_> {
         let gibibytes = sample.state_bytes.max(2 * sample.store_bytes).div_ceil(1 << 29);
         let command = format!("pontoon serve --memory-bytes {gibibytes}GiB ...");
         Some(self.problem("little-memory", text, &command, Some(streak)))
+    }
+
+    fn low_memory_limit(&self) -> Option<Problem> {
+        let sample = self.latest.get(self.server)?;
+        let (usable, peak) = (sample.usable_memory_bytes, sample.peak_memory_bytes);
+        let text = format!(
+            "Server {} may use {} MiB of memory, but large requests can make it need {} MiB: raise the limit of its \
+             container or machine, or lower --memory-bytes or write-steps-max",
+            self.server,
+            usable >> 20,
+            peak.div_ceil(1 << 20)
+        );
+        (1..peak)
+            .contains(&usable)
+            .then(|| self.problem("low-memory-limit", text, &self.pontoon("config"), None))
     }
 
     fn little_processor_time(&self) -> Option<Problem> {

@@ -14,7 +14,7 @@ use pontoon_replica::{Input, SnapshotMeta};
 use pontoon_storage::{StateStore, state::StateHandle};
 
 use super::{Backlog, PinnedViews, Prefetcher, StagedSnapshots, Worker};
-use crate::core::{CoreHandle, Event};
+use crate::core::{CoreHandle, Event, memory::Pacer};
 
 /// Maximum number of jobs in a batch.
 const JOBS_PER_BATCH_MAX: usize = 256;
@@ -51,6 +51,7 @@ pub(crate) struct Applier {
     pub(crate) staged: Arc<StagedSnapshots>,
     pub(crate) core: CoreHandle,
     pub(crate) prefetcher: Prefetcher,
+    pub(crate) pacer: Pacer,
     pub(crate) work_since_flush: Duration,
 }
 
@@ -90,6 +91,7 @@ impl Applier {
         let mut left = &entries[..];
         while !left.is_empty() {
             self.outcome_backlog.wait();
+            self.pacer.wait(self.core.memory(), self.machine.limits());
             let members = self.machine.members().clone();
             let started = Instant::now();
             let outcomes = self.state.disk().run(|| self.machine.apply_for(own_session, left))?;
@@ -111,6 +113,7 @@ impl Applier {
             });
             let bytes = outcome_bytes(&outcomes);
             self.outcome_backlog.add(bytes);
+            self.pacer.add(bytes as usize);
             let (next_work, slow_steps) = (self.machine.next_work(), self.machine.slow_steps());
             self.core.blocking_submit(Event::Applied { index, outcomes, next_work, slow_steps, bytes });
         }

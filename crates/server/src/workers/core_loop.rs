@@ -21,7 +21,7 @@ use super::{
     reads::{ReadBatch, ReadScheduler},
 };
 use crate::{
-    core::{CoreHandle, CoreLoop, Event, handle::unix_ms},
+    core::{CoreHandle, CoreLoop, Event, InTransit, handle::unix_ms},
     peer::Peers,
     stats::timeline::Position,
 };
@@ -44,6 +44,8 @@ pub(crate) struct Core {
     pub(crate) read_scheduler: ReadScheduler,
     /// Size of the outcomes that the current iteration has taken from the apply thread.
     pub(crate) outcome_bytes: u64,
+    /// Counts the replies that the current iteration has taken from the read threads.
+    pub(crate) read_replies: Vec<InTransit>,
     /// Received snapshots that the core has announced to the replica in the current iteration.
     pub(crate) received: Vec<SnapshotMeta>,
     pub(crate) peers: Arc<Peers>,
@@ -89,6 +91,7 @@ impl CoreLoop for Core {
         // The outcomes no longer belong to the backlog: the replica has turned them into answers,
         // which are on their way to the connections.
         self.disk_threads.outcome_backlog.remove(std::mem::take(&mut self.outcome_bytes));
+        self.read_replies.clear();
         self.next_tick
     }
 }
@@ -143,6 +146,12 @@ impl Core {
                 self.handle.metrics().timeline.update(|position| position.applied = index.0);
                 self.replica.step(Input::Applied { index, outcomes, next_work, slow_steps });
             }
+            Event::ReadsDone(answers, in_transit) => {
+                self.read_replies.extend(in_transit);
+                let next = self.read_scheduler.on_done(answers.iter().map(|(ticket, _)| *ticket));
+                self.submit_reads(next);
+                self.replica.step(Input::ReadsDone(answers));
+            }
             Event::Input(input) => {
                 match &*input {
                     Input::Members(members) => {
@@ -150,10 +159,6 @@ impl Core {
                         self.handle.publish_members(members.clone());
                     }
                     Input::SnapshotReceived(message) => self.received.extend(message.snapshot.clone()),
-                    Input::ReadsDone(answers) => {
-                        let next = self.read_scheduler.on_done(answers.iter().map(|(ticket, _)| *ticket));
-                        self.submit_reads(next);
-                    }
                     Input::ReadsUndecided(reads) => {
                         let next = self.read_scheduler.on_done(reads.iter().map(|(ticket, _)| *ticket));
                         self.submit_reads(next);

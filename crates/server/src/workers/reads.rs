@@ -24,6 +24,10 @@ const LOOKUPS_PER_BATCH: usize = 64;
 const SUBMITTED_BYTES_MAX: usize = 64 << 20;
 const READ_OVERHEAD_BYTES: usize = 128;
 
+/// Size of the replies after which the core loop leaves further reads to another thread, which can
+/// wait until clients have read the replies.
+const ANSWERED_BYTES_MAX: u64 = 16 << 20;
+
 /// Reads for another thread, in order.
 pub(crate) type ReadBatch = Vec<(Ticket, Command)>;
 
@@ -65,7 +69,7 @@ impl ReadScheduler {
     ) -> Scheduled {
         let mut scheduled = Scheduled { answers: Vec::with_capacity(reads.len()), ..Scheduled::default() };
         let mut unanswered_connections = HashSet::new();
-        let mut reads = reads.into_iter();
+        let (mut reads, mut answered_bytes) = (reads.into_iter(), 0);
         loop {
             let batch: Vec<Read> = reads.by_ref().take(LOOKUPS_PER_BATCH).collect();
             if batch.is_empty() {
@@ -84,11 +88,12 @@ impl ReadScheduler {
                 }
                 let is_next =
                     unanswered_connections.is_empty() || !unanswered_connections.contains(&connection);
-                let record = record.filter(|_| is_next);
+                let record = if is_next && answered_bytes < ANSWERED_BYTES_MAX { record } else { None };
                 context.seed = ticket.0;
                 if let Some(reply) =
                     record.and_then(|record| pontoon_kv::read_record(&command, record, &context))
                 {
+                    answered_bytes += reply.bytes();
                     scheduled.answers.push((ticket, Answer::Reply(reply)));
                 } else if self.submitted_bytes >= SUBMITTED_BYTES_MAX {
                     scheduled.answers.push((ticket, Answer::NotExecuted(NotExecuted::Busy)));

@@ -16,7 +16,12 @@ use crate::{
         reply,
         service::Service,
     },
-    core::{SubmitError, admission::Permit},
+    core::{
+        SubmitError,
+        admission::Permit,
+        memory::{LARGE_REPLY_BYTES, Usage, answer_bytes},
+        reactor::AnswerBatch,
+    },
     stats::slow_log,
 };
 
@@ -163,11 +168,21 @@ impl Connection<'_> {
     }
 
     /// Takes all answers that have arrived, so that their replies leave with one write.
-    pub(super) fn on_answers(&mut self, answers: Vec<(u32, Answer)>) {
-        self.answer(answers);
+    pub(super) fn on_answers(&mut self, answers: AnswerBatch) {
+        self.on_batch(answers);
         while let Ok(more) = self.host.core.answers.try_recv() {
-            self.answer(more);
+            self.on_batch(more);
         }
+    }
+
+    fn on_batch(&mut self, AnswerBatch { list, in_transit }: AnswerBatch) {
+        if in_transit.is_empty() {
+            return self.answer(list);
+        }
+        let sizes = list.iter().map(|(_, answer)| answer_bytes(answer));
+        self.large_reply_bytes += sizes.filter(|bytes| *bytes > LARGE_REPLY_BYTES).sum::<usize>();
+        self.in_transit.extend(in_transit);
+        self.answer(list);
     }
 
     fn answer(&mut self, answers: impl IntoIterator<Item = (u32, Answer)>) {
@@ -227,7 +242,11 @@ impl Connection<'_> {
             + state.transaction.bytes() as usize
             + state.tracking.bytes()
             + state.subscription.as_ref().map_or(0, |subscription| subscription.bytes());
-        self.memory.set(bytes, self.host.output.stalled_since());
+        let large_replies = self.large_reply_bytes.min(self.machine.reply_bytes() + self.host.output.len());
+        self.large_reply_bytes = large_replies;
+        let usage = Usage { buffers: bytes - large_replies, large_replies };
+        self.memory.set(usage, self.host.output.stalled_since(), &self.input.limits);
+        self.in_transit.clear();
         bytes
     }
 }

@@ -15,6 +15,7 @@ use crate::{
     stats::{
         Times,
         history::{Leadership, SAMPLE_INTERVAL, Sample},
+        process::usable_memory_bytes,
         timeline::Stage,
     },
 };
@@ -74,6 +75,8 @@ impl Sampler {
             disk_reads: per_second(new.disk_reads),
             state_bytes: status.state_bytes,
             store_bytes: settings.store_bytes,
+            peak_memory_bytes: settings.peak_memory_bytes(&core.limits()),
+            usable_memory_bytes: usable_memory_bytes(),
             disk_free_bytes: disk.map_or(0, |disk| disk.free_bytes),
             disk_size_bytes: disk.map_or(0, |disk| disk.size_bytes),
             is_disk_full: disk.is_some_and(|disk| disk.is_full),

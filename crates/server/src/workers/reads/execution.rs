@@ -12,20 +12,20 @@ use pontoon_replica::{Answer, Input, NotExecuted, Ticket};
 
 use super::ReadBatch;
 use crate::{
-    core::{CoreHandle, handle::connection_of},
+    core::{CoreHandle, Event, handle::connection_of},
     settings::Settings,
 };
 
 /// Limits on the memory of replies, in bytes.
 #[derive(Clone, Copy)]
 pub(crate) struct ReplyBounds {
-    /// Maximum size of one reply, in addition to the longest value. The connection would be closed
-    /// for a larger one, so the read fails before it has taken that memory.
+    /// Maximum size of one reply, in addition to the longest value. A read with a larger one fails
+    /// before it has taken that memory.
     one_bytes_max: u64,
-    /// Maximum size of the replies in one job. When it's exceeded, each connection gets only one
-    /// reply, and its remaining reads are postponed until the client has received some replies. (A
-    /// connection limits its reads in flight by the expected size of their values. This limit is
-    /// for values that are larger than expected, and for many connections.)
+    /// Size of the replies at which a job ends early. The remaining reads of a connection with a
+    /// reply are postponed until the client has received some replies. (A connection limits its
+    /// reads in flight by the expected size of their values. This limit is for values that are
+    /// larger than expected, and for many connections.)
     job_bytes_max: u64,
 }
 
@@ -40,8 +40,12 @@ impl ReplyBounds {
 
 pub(crate) struct Executed {
     pub(crate) answers: Vec<(Ticket, Answer)>,
+    /// Memory of the replies in `answers`, in bytes.
+    pub(crate) reply_bytes: u64,
     /// Reads for another thread.
     pub(crate) left: ReadBatch,
+    /// Reads for this thread, once there's room for more replies.
+    pub(crate) rest: ReadBatch,
     /// Reads of keys that expire at about this time. The replica repeats these reads as log
     /// entries, which have an exact time.
     pub(crate) undecided: ReadBatch,
@@ -50,16 +54,19 @@ pub(crate) struct Executed {
 }
 
 impl Executed {
-    /// Reports answers and undecided reads to the core, and returns the reads that are left.
-    pub(crate) fn report(self, core: &CoreHandle) -> ReadBatch {
+    /// Reports answers and undecided reads to the core. Returns `left` and `rest`.
+    pub(crate) fn report(self, core: &CoreHandle) -> (ReadBatch, ReadBatch) {
         core.damaged_keys().add(self.damage);
         if !self.answers.is_empty() {
-            core.blocking_submit(Input::ReadsDone(self.answers));
+            core.blocking_submit(Event::ReadsDone(
+                self.answers,
+                core.memory().send(self.reply_bytes as usize),
+            ));
         }
         if !self.undecided.is_empty() {
             core.blocking_submit(Input::ReadsUndecided(self.undecided));
         }
-        self.left
+        (self.left, self.rest)
     }
 }
 
@@ -86,8 +93,7 @@ impl ReadBounds {
     }
 }
 
-/// Executes reads on a view within these bounds, and returns the other reads, which another thread
-/// must execute.
+/// Executes reads on a view within these bounds, and returns the other reads, too.
 pub(crate) fn execute(
     view: &impl Reader,
     context: ReadContext,
@@ -98,12 +104,15 @@ pub(crate) fn execute(
     let (started, mut reply_bytes) = (Instant::now(), 0);
     let mut context = context.with_reply_memory(replies.one_bytes_max);
     let mut answers = Vec::with_capacity(reads.len());
-    let (mut left, mut undecided, mut damage) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut left, mut rest, mut undecided, mut damage) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     let mut connections: HashMap<u32, Usage> = HashMap::new();
     for (ticket, command) in reads {
         let usage = connections.entry(connection_of(ticket)).or_default();
-        if usage.has_reply && !usage.is_left && reply_bytes > replies.job_bytes_max {
-            answers.push((ticket, Answer::NotExecuted(NotExecuted::Postponed)));
+        if !usage.is_left && reply_bytes > replies.job_bytes_max {
+            match usage.has_reply {
+                true => answers.push((ticket, Answer::NotExecuted(NotExecuted::Postponed))),
+                false => rest.push((ticket, command)),
+            }
             continue;
         }
         usage.is_left |= command.only_key().is_none() && started.elapsed() > bounds.time_max;
@@ -134,7 +143,7 @@ pub(crate) fn execute(
             Err(error) => return Err(error),
         }
     }
-    Ok(Executed { answers, left, undecided, damage })
+    Ok(Executed { answers, reply_bytes, left, rest, undecided, damage })
 }
 
 /// The amount of work that one connection's reads have used in a job.
@@ -239,21 +248,22 @@ mod tests {
     }
 
     #[test]
-    fn a_job_with_large_replies_gives_each_connection_one() {
+    fn a_job_ends_early_when_its_replies_are_large() {
         let reads = [1 << 32, 1 << 32 | 1, 1 << 32 | 2, 2 << 32, 2 << 32 | 1]
             .map(|id| (Ticket(id), read_of(1, 60_000)));
-        let Executed { answers, .. } = execute(&MemStore::new(), reads.into(), &records(10));
+        let Executed { answers, rest, .. } = execute(&MemStore::new(), reads.into(), &records(10));
         let postponed =
             answers.iter().map(|(_, answer)| *answer == Answer::NotExecuted(NotExecuted::Postponed));
-        assert_eq!(postponed.collect::<Vec<_>>(), [false, false, true, false, true]);
+        assert_eq!(postponed.collect::<Vec<_>>(), [false, false, true]);
+        assert_eq!(rest.iter().map(|(ticket, _)| ticket.0).collect::<Vec<_>>(), [2 << 32, 2 << 32 | 1]);
     }
 
     #[test]
     fn a_reply_must_fit_into_the_memory_of_the_clients() {
-        let reads = vec![(Ticket(1 << 32), read_of(16, 1 << 20)), (Ticket(2 << 32), read_of(18, 1 << 20))];
+        let reads = vec![(Ticket(1 << 32), read_of(18, 1 << 20)), (Ticket(2 << 32), read_of(16, 1 << 20))];
         let Executed { answers, .. } = execute(&MemStore::new(), reads, &records(10));
         let too_large = Answer::Reply(pontoon_kv::Reply::Error(pontoon_kv::CommandError::REPLY_TOO_LARGE));
-        assert_eq!(answers.iter().map(|(_, answer)| *answer == too_large).collect::<Vec<_>>(), [false, true]);
+        assert_eq!(answers.iter().map(|(_, answer)| *answer == too_large).collect::<Vec<_>>(), [true, false]);
     }
 
     /// Executes `MGET`s, each given as (connection, number of keys), with a limit of 10 records per

@@ -12,7 +12,7 @@ use super::{
     execution::{ReadBounds, ReplyBounds, execute},
 };
 use crate::{
-    core::CoreHandle,
+    core::{CoreHandle, memory::Pacer},
     settings::Settings,
     workers::{Prefetcher, Worker},
 };
@@ -39,6 +39,7 @@ pub(crate) struct ReadWorker {
     /// The queue of the worker for long reads. `None` in that worker itself.
     long_reads: Option<UnboundedSender<ReadJob>>,
     prefetcher: Prefetcher,
+    pacer: Pacer,
     core: CoreHandle,
 }
 
@@ -50,7 +51,8 @@ impl ReadWorker {
         core: CoreHandle,
     ) -> ReadWorker {
         let (request_timeout, replies) = (settings.request_timeout, ReplyBounds::of(settings));
-        ReadWorker { state, request_timeout, replies, long_reads, prefetcher: Prefetcher::default(), core }
+        let (prefetcher, pacer) = Default::default();
+        ReadWorker { state, request_timeout, replies, long_reads, prefetcher, pacer, core }
     }
 }
 
@@ -64,20 +66,26 @@ impl Worker for ReadWorker {
         let view = self.state.view();
         let context = disk.run(|| context.on_view(&view))?;
         let bounds = if self.long_reads.is_some() { SHORT_READS } else { LONG_READS };
-        let execute_job = |ReadJob { reads, since }| -> Result<(), StoreError> {
+        let mut execute_job = |ReadJob { mut reads, since }| -> Result<(), StoreError> {
             let bounds = ReadBounds { until: Some(since + self.request_timeout), ..bounds };
-            let executed = disk.run(|| execute(&view, context, reads, &bounds, self.replies))?;
-            self.core.metrics().timeline.on_read(since, Instant::now());
-            let reads = executed.report(&self.core);
-            if !reads.is_empty() {
-                let _ = self.long_reads.as_ref().expect("no read is too long").send(ReadJob { reads, since });
+            while !reads.is_empty() {
+                self.pacer.wait(self.core.memory(), &context.limits);
+                let executed = disk.run(|| execute(&view, context, reads, &bounds, self.replies))?;
+                self.core.metrics().timeline.on_read(since, Instant::now());
+                self.pacer.add(executed.reply_bytes as usize);
+                let (left, rest) = executed.report(&self.core);
+                if !left.is_empty() {
+                    let long_reads = self.long_reads.as_ref().expect("no read is too long");
+                    let _ = long_reads.send(ReadJob { reads: left, since });
+                }
+                reads = rest;
             }
             Ok(())
         };
         // Prefetching may use the first half of a read's time. Older reads don't wait for it.
         let half_time = self.request_timeout / 2;
         let fresh = jobs.split_off(jobs.partition_point(|job| job.since.elapsed() > half_time));
-        jobs.into_iter().try_for_each(execute_job)?;
+        jobs.into_iter().try_for_each(&mut execute_job)?;
         let until = fresh.first().map(|job| job.since + half_time);
         let prefetches =
             fresh.iter().flat_map(|job| &job.reads).flat_map(|(_, read)| Prefetch::of_read(read));

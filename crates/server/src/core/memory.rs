@@ -1,0 +1,391 @@
+//! Bounds the memory of all client connections together.
+//!
+//! Each connection has its own limits, but ten thousand connections with half a large request each
+//! would still use too much memory. There are two common limits:
+//!
+//! - **Large replies** may be those of executed writes, so closing their connections loses data.
+//!   Above their limit, the threads that make replies [wait](Pacer) until clients have read some.
+//!   Only clients that read nothing, or too slowly, are evicted.
+//! - **Buffers** are everything else. Above their limit, connections are evicted at once.
+//!
+//! The cluster's [`Limits`] can't depend on one server's memory. So each limit is the clients'
+//! share of that memory, plus the largest reply or request that the cluster permits.
+
+use std::{
+    cmp::Reverse,
+    collections::HashMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
+    },
+    thread,
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use pontoon_kv::{Limits, limits::COMMAND_PARTS_MAX};
+use pontoon_replica::Answer;
+use tokio::{sync::Notify, time::Instant};
+
+/// Smaller changes of a connection's memory aren't counted, so that connections with small requests
+/// don't compete for the common counters.
+const STEP_BYTES: usize = 16 << 10;
+
+/// Size above which a reply is large. The core loop can't wait, and makes no such replies.
+pub(crate) const LARGE_REPLY_BYTES: usize = 128 << 10;
+
+/// If clients use too much memory, those that have read no replies for this long are evicted first.
+const STALLED_AFTER: Duration = Duration::from_secs(1);
+
+/// Maximum time for which a thread waits for clients that read. Other clients wait meanwhile.
+const WAIT_MAX: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// Size of the replies that a thread makes between two looks at the limit.
+const UNPACED_BYTES_MAX: usize = 1 << 20;
+
+/// The memory that all connections use.
+#[derive(Debug)]
+pub(crate) struct Memory {
+    share_bytes: AtomicUsize,
+    /// Sums over the holders. They change only under the lock of `holders`.
+    total: Counters,
+    /// Replies between the thread that has made them and their connections.
+    in_transit_bytes: AtomicUsize,
+    /// The connections, except evicted ones.
+    holders: Mutex<HashMap<u64, Arc<Holder>>>,
+    last_holder: AtomicU64,
+    started: Instant,
+}
+
+/// The memory of a connection, in bytes.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Usage {
+    pub(crate) buffers: usize,
+    pub(crate) large_replies: usize,
+}
+
+#[derive(Debug, Default)]
+struct Counters {
+    buffers: AtomicUsize,
+    large_replies: AtomicUsize,
+}
+
+/// A connection that uses memory.
+#[derive(Debug, Default)]
+struct Holder {
+    usage: Counters,
+    /// The time since which the client hasn't read its replies, in milliseconds after
+    /// [`Memory::started`]. `u64::MAX` if no replies wait for the client.
+    stalled_since: AtomicU64,
+    evicted: AtomicBool,
+    woken: Notify,
+}
+
+type Holders = HashMap<u64, Arc<Holder>>;
+
+/// The memory that one connection uses. Dropping this value makes the memory available to other
+/// connections.
+#[derive(Debug)]
+pub(crate) struct Share<'a> {
+    memory: &'a Memory,
+    id: u64,
+    holder: Arc<Holder>,
+}
+
+/// Counts replies that are on their way to their connections, until this value is dropped.
+#[derive(Debug)]
+pub struct InTransit {
+    memory: Arc<Memory>,
+    bytes: usize,
+}
+
+/// Slows a thread that makes replies down to the speed at which clients read them.
+#[derive(Debug, Default)]
+pub(crate) struct Pacer {
+    unpaced_bytes: usize,
+}
+
+/// The connection must be closed, because all connections together use too much memory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("clients use too much memory in total, and this one uses more than its share")]
+pub(crate) struct Evicted;
+
+/// The approximate memory of an answer, in bytes.
+pub(crate) fn answer_bytes(answer: &Answer) -> usize {
+    if let Answer::Reply(reply) = answer { reply.bytes() as usize } else { 0 }
+}
+
+/// The memory of the largest request: in a buffer that has doubled its size, with its words.
+fn request_bytes_max(limits: &Limits) -> usize {
+    2 * limits.command_bytes_max() as usize + 64 * COMMAND_PARTS_MAX
+}
+
+impl Default for Memory {
+    fn default() -> Memory {
+        Memory {
+            share_bytes: AtomicUsize::new(0),
+            total: Counters::default(),
+            in_transit_bytes: AtomicUsize::new(0),
+            holders: Mutex::default(),
+            last_holder: AtomicU64::new(0),
+            started: Instant::now(),
+        }
+    }
+}
+
+impl Memory {
+    /// Sets the clients' share of the server's memory.
+    pub(crate) fn set_share(&self, bytes: usize) {
+        self.share_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    pub(crate) fn open(&self) -> Share<'_> {
+        let id = self.last_holder.fetch_add(1, Ordering::Relaxed);
+        let holder = Arc::new(Holder { stalled_since: AtomicU64::new(u64::MAX), ..Holder::default() });
+        self.holders.lock().insert(id, holder.clone());
+        Share { memory: self, id, holder }
+    }
+
+    /// Counts replies of this total size until their connections do. `None`: they are too small.
+    pub(crate) fn send(self: &Arc<Memory>, bytes: usize) -> Option<InTransit> {
+        (bytes > LARGE_REPLY_BYTES).then(|| {
+            self.in_transit_bytes.fetch_add(bytes, Ordering::Relaxed);
+            InTransit { memory: self.clone(), bytes }
+        })
+    }
+
+    fn share_bytes(&self) -> usize {
+        self.share_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Evicts connections until the buffers fit. One connection's request doesn't count.
+    fn limit_buffers(&self, holders: &mut Holders, limits: &Limits) {
+        let fit = |holders: &Holders| {
+            let largest = holders.values().map(|holder| holder.usage.get().buffers).max().unwrap_or(0);
+            self.total.get().buffers - largest.min(request_bytes_max(limits)) <= self.share_bytes()
+        };
+        while !fit(holders) {
+            let (_, id) = self.victim(holders, |usage| usage.buffers).expect("the buffers have holders");
+            self.evict(holders, id);
+        }
+    }
+
+    /// Returns whether a thread that has waited for this time may make more replies. Evicts the
+    /// connections that it must not wait for.
+    fn make_room_for_replies(&self, waited: Duration, limits: &Limits) -> bool {
+        let bytes_max = self.share_bytes() + limits.write_reply_bytes_max() as usize;
+        let (mut holders, is_late) = (self.holders.lock(), waited >= WAIT_MAX);
+        while self.total.get().large_replies > bytes_max {
+            match self.victim(&holders, |usage| usage.large_replies) {
+                Some((is_stalled, id)) if is_stalled || is_late => self.evict(&mut holders, id),
+                _ => return false,
+            }
+        }
+        is_late || self.total.get().large_replies + self.in_transit_bytes.load(Ordering::Relaxed) <= bytes_max
+    }
+
+    /// Chooses the connection with the most of some memory, among the stalled ones if any has such
+    /// memory. Also returns whether it's stalled.
+    fn victim(&self, holders: &Holders, bytes: fn(Usage) -> usize) -> Option<(bool, u64)> {
+        let now = self.millis(Instant::now());
+        let rank = |(id, holder): (&u64, &Arc<Holder>)| {
+            let stalled = now.saturating_sub(holder.stalled_since.load(Ordering::Relaxed));
+            (u128::from(stalled) >= STALLED_AFTER.as_millis(), bytes(holder.usage.get()), Reverse(*id))
+        };
+        let (is_stalled, _, Reverse(id)) =
+            holders.iter().map(rank).filter(|(_, bytes, _)| *bytes > 0).max()?;
+        Some((is_stalled, id))
+    }
+
+    fn evict(&self, holders: &mut Holders, id: u64) {
+        if let Some(holder) = holders.remove(&id) {
+            self.total.replace(holder.usage.get(), Usage::default());
+            holder.evicted.store(true, Ordering::Relaxed);
+            holder.woken.notify_one();
+        }
+    }
+
+    fn millis(&self, instant: Instant) -> u64 {
+        instant.duration_since(self.started).as_millis() as u64
+    }
+}
+
+impl Counters {
+    fn get(&self) -> Usage {
+        Usage {
+            buffers: self.buffers.load(Ordering::Relaxed),
+            large_replies: self.large_replies.load(Ordering::Relaxed),
+        }
+    }
+
+    /// Replaces a part of the counted memory. Only one thread at a time may call this.
+    fn replace(&self, old: Usage, new: Usage) {
+        let own = self.get();
+        self.buffers.store(own.buffers - old.buffers + new.buffers, Ordering::Relaxed);
+        self.large_replies
+            .store(own.large_replies - old.large_replies + new.large_replies, Ordering::Relaxed);
+    }
+}
+
+impl Share<'_> {
+    /// Sets the memory that the connection uses. `stalled_since` is the time since which the client
+    /// has read none of the waiting replies, if there are any.
+    pub(crate) fn set(&mut self, usage: Usage, stalled_since: Option<Instant>, limits: &Limits) {
+        let Share { memory, holder, .. } = self;
+        let stalled_since = stalled_since.map_or(u64::MAX, |instant| memory.millis(instant));
+        holder.stalled_since.store(stalled_since, Ordering::Relaxed);
+        let before = holder.usage.get();
+        let change =
+            usage.buffers.abs_diff(before.buffers) + usage.large_replies.abs_diff(before.large_replies);
+        if change < STEP_BYTES {
+            return;
+        }
+        let mut holders = memory.holders.lock();
+        if holder.evicted.load(Ordering::Relaxed) {
+            return;
+        }
+        holder.usage.replace(before, usage);
+        memory.total.replace(before, usage);
+        if usage.buffers > before.buffers && memory.total.get().buffers > memory.share_bytes() {
+            memory.limit_buffers(&mut holders, limits);
+        }
+    }
+
+    /// Whether the buffers take less than half of the share, so that connections may read ahead.
+    pub(crate) fn is_ample(&self) -> bool {
+        self.memory.total.get().buffers < self.memory.share_bytes() / 2
+    }
+
+    /// Waits until the connection must be closed.
+    pub(crate) async fn evicted(&self) -> Evicted {
+        while !self.holder.evicted.load(Ordering::Relaxed) {
+            self.holder.woken.notified().await;
+        }
+        Evicted
+    }
+}
+
+impl Drop for Share<'_> {
+    fn drop(&mut self) {
+        self.memory.evict(&mut self.memory.holders.lock(), self.id);
+    }
+}
+
+impl Drop for InTransit {
+    fn drop(&mut self) {
+        self.memory.in_transit_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
+impl Pacer {
+    /// Notes that the thread has made replies of this total size.
+    pub(crate) fn add(&mut self, bytes: usize) {
+        self.unpaced_bytes += bytes;
+    }
+
+    /// Blocks until there's room for more replies, for at most [`WAIT_MAX`]. A thread with small
+    /// replies rarely waits for the large ones of other threads.
+    pub(crate) fn wait(&mut self, memory: &Memory, limits: &Limits) {
+        if self.unpaced_bytes <= UNPACED_BYTES_MAX {
+            return;
+        }
+        self.unpaced_bytes = 0;
+        let since = Instant::now();
+        while !memory.make_room_for_replies(since.elapsed(), limits) {
+            thread::sleep(POLL_INTERVAL);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+    /// The largest request takes 100 MiB, and the largest reply 80 MiB.
+    const LIMITS: &Limits = &Limits::DEFAULT;
+
+    fn memory() -> Arc<Memory> {
+        let memory = Arc::new(Memory::default());
+        memory.set_share(10 * MIB);
+        memory
+    }
+
+    fn buffers(mib: usize) -> Usage {
+        Usage { buffers: mib * MIB, large_replies: 0 }
+    }
+
+    fn replies(mib: usize) -> Usage {
+        Usage { buffers: 0, large_replies: mib * MIB }
+    }
+
+    fn is_evicted(share: &Share<'_>) -> bool {
+        share.holder.evicted.load(Ordering::Relaxed)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_largest_client_that_takes_no_replies_is_evicted_first() {
+        let memory = memory();
+        let [mut lazy, mut lazier, mut busy, mut busier, mut newcomer] = [(); 5].map(|()| memory.open());
+        let then = Instant::now();
+        lazy.set(buffers(2), Some(then), LIMITS);
+        lazier.set(buffers(3), Some(then), LIMITS);
+        tokio::time::advance(STALLED_AFTER).await;
+        busy.set(buffers(4), Some(Instant::now()), LIMITS);
+        busier.set(buffers(8), None, LIMITS);
+        assert!(!is_evicted(&lazier), "there is room for all");
+        newcomer.set(buffers(4), None, LIMITS);
+        assert_eq!([&lazy, &lazier, &busy, &busier].map(is_evicted), [false, true, false, false]);
+        lazier.evicted().await;
+        newcomer.set(buffers(6), None, LIMITS);
+        assert_eq!([&lazy, &busy, &busier].map(is_evicted), [true, false, false]);
+        newcomer.set(buffers(7), None, LIMITS);
+        assert_eq!([&busy, &busier, &newcomer].map(is_evicted), [false, true, false], "then the largest");
+    }
+
+    #[tokio::test]
+    async fn one_client_may_exceed_the_share_by_the_largest_request() {
+        let memory = memory();
+        let mut only = memory.open();
+        only.set(buffers(110), None, LIMITS);
+        assert!(!is_evicted(&only));
+        only.set(buffers(111), None, LIMITS);
+        assert!(is_evicted(&only));
+    }
+
+    #[tokio::test]
+    async fn memory_that_a_client_gives_back_is_free_for_others() {
+        let memory = memory();
+        let [mut first, mut second] = [(); 2].map(|()| memory.open());
+        first.set(buffers(90), None, LIMITS);
+        first.set(buffers(1), None, LIMITS);
+        second.set(buffers(90), None, LIMITS);
+        drop(second);
+        let mut third = memory.open();
+        third.set(buffers(90), None, LIMITS);
+        assert!(!is_evicted(&first) && !is_evicted(&third));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn new_replies_wait_for_clients_that_read_but_not_forever() {
+        let memory = memory();
+        let has_room = |waited| memory.make_room_for_replies(waited, LIMITS);
+        let [mut lazy, mut fast, mut slow] = [(); 3].map(|()| memory.open());
+        lazy.set(replies(80), Some(Instant::now()), LIMITS);
+        tokio::time::advance(WAIT_MAX).await;
+        assert!(has_room(Duration::ZERO) && !is_evicted(&lazy), "one reply may take its time");
+        let in_transit = memory.send(60 * MIB);
+        assert!(!has_room(Duration::ZERO));
+        fast.set(replies(60), None, LIMITS);
+        slow.set(replies(70), None, LIMITS);
+        drop(in_transit);
+        assert!(!has_room(Duration::ZERO));
+        assert_eq!([&lazy, &fast, &slow].map(is_evicted), [true, false, false]);
+        fast.set(replies(20), None, LIMITS);
+        assert!(has_room(Duration::ZERO));
+        fast.set(replies(60), None, LIMITS);
+        assert!(has_room(WAIT_MAX));
+        assert_eq!([&fast, &slow].map(is_evicted), [false, true]);
+    }
+}
