@@ -66,12 +66,12 @@ class Cluster:
             self.stop(server, signal.SIGKILL)
         shutil.rmtree(self.folder)
 
-    def start(self, server, *options, env=None):
+    def start(self, server, *options, **process_options):
         port = self.port + server
         command = [self.binary, "serve", "--data", f"{self.folder}/{server}", "--listen", f"127.0.0.1:{port}"]
         command += ["--peer-listen", f"127.0.0.1:{port + 1000}", *self.flags, *options]
         log = open(f"{self.folder}/{server}.log", "a")
-        self.processes[server] = subprocess.Popen(command, stderr=log, env=env)
+        self.processes[server] = subprocess.Popen(command, stderr=log, **process_options)
 
     def join(self, server):
         others = ",".join(f"127.0.0.1:{self.port + other + 1000}" for other in self.processes if other != server)

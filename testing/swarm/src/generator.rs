@@ -45,6 +45,8 @@ pub struct Generator {
     dump: Bytes,
     /// Whether the next command restores that dump.
     restores: bool,
+    /// Positions of the keys and members in the last command.
+    names: Vec<usize>,
 }
 
 impl Generator {
@@ -58,6 +60,7 @@ impl Generator {
             values: VecDeque::from([Bytes::new()]),
             dump: Bytes::new(),
             restores: false,
+            names: Vec::new(),
         }
     }
 
@@ -68,6 +71,11 @@ impl Generator {
             self.spoil(&mut words);
         }
         words
+    }
+
+    /// Draws a well-formed command. Also returns the positions of its keys and members.
+    pub(crate) fn command_with_names(&mut self) -> (Words, Vec<usize>) {
+        (self.well_formed(), mem::take(&mut self.names))
     }
 
     /// Draws a request that [`Command::parse`] accepts: a command, a script, or a `BATCH` of them.
@@ -109,6 +117,7 @@ impl Generator {
     }
 
     fn well_formed(&mut self) -> Words {
+        self.names.clear();
         if mem::take(&mut self.restores) {
             return vec!["RESTORE".into(), self.key(""), "0".into(), self.dump.clone(), "REPLACE".into()];
         }
@@ -137,6 +146,9 @@ impl Generator {
                     if kind == "value" {
                         self.values.push_front(word.clone());
                         self.values.truncate(4);
+                    }
+                    if ["key", "any-key", "member"].contains(&kind.as_str()) {
+                        self.names.push(words.len());
                     }
                     words.push(word);
                 }

@@ -9,6 +9,7 @@
 //!  seed ── Shape ── Generator ─┬─ Run: a state machine, checked by the model and by `verify`
 //!                              │    └─ its log ── a second replica, in memory or on disk
 //!                              ├─ a server and `redis-server`, whose replies are compared
+//!                              ├─ Repetition: a server at its limits, whose memory is checked
 //!                              └─ a client of the simulator, whose replies a Run checks
 //! ```
 //!
@@ -18,11 +19,13 @@
 mod generator;
 mod grammar;
 mod model;
+mod repetition;
 mod run;
 mod shape;
 
 pub use generator::{Generator, Words};
 pub use grammar::Syntax;
 pub use pontoon_random::Rng;
+pub use repetition::Repetition;
 pub use run::{Run, exceeds_limit, seeds};
 pub use shape::{Shape, Target};

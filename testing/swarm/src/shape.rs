@@ -16,6 +16,8 @@ const TYPES: [&str; 9] =
 /// Families with most of the code, and most of the thresholds.
 const COLLECTIONS: [&str; 5] = ["hashes", "lists", "sets", "sorted sets", "streams"];
 
+const KEY_PREFIX_BYTES: u64 = USER_KEY_PREFIX_BYTES as u64;
+
 /// Receiver of the requests. It decides which commands a run may have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Target {
@@ -27,6 +29,9 @@ pub enum Target {
     /// A cluster that has other clients, too: only commands whose replies depend on nothing but the
     /// keys that they name.
     Simulator,
+    /// A real server: a few keys and members with sizes up to its limits, and just above them. No
+    /// key expires during a run.
+    Server,
 }
 
 /// Parameters of a run. Shares are probabilities from 0 to 1.
@@ -62,7 +67,7 @@ pub struct Shape {
     pub(crate) malformed: f64,
     /// Share of requests that are transactions, and the same share are scripts.
     pub(crate) programs: f64,
-    pub(crate) limits: Limits,
+    pub limits: Limits,
     /// Maximum time between two log entries, in ms.
     pub(crate) pause_ms_max: u64,
     pub(crate) requests_max: u64,
@@ -83,8 +88,12 @@ impl Shape {
     pub fn draw(seed: u64, target: Target) -> Shape {
         let rng = &mut Rng::new(seed);
         let wide = Shape::wide(seed, target, rng);
-        // Only the state machine alone is fast enough for the long runs that a narrow shape needs.
-        if target == Target::Machine && rng.chance(0.6) { wide.narrow(rng) } else { wide }
+        match target {
+            // Only the state machine alone is fast enough for the long runs of a narrow shape.
+            Target::Machine if rng.chance(0.6) => wide.narrow(rng),
+            Target::Server => wide.heavy(rng),
+            _ => wide,
+        }
     }
 
     /// Draws each parameter by itself.
@@ -95,7 +104,11 @@ impl Shape {
         types.sort_unstable();
         types.dedup();
         let key_sizes = match rng.below(40) {
-            0 if target == Target::Machine => Sizes(vec![(0, 0), around(USER_KEY_PREFIX_BYTES as u64, 40)]),
+            0 if target == Target::Machine => Sizes(vec![
+                (0, 0),
+                around(KEY_PREFIX_BYTES, 40),
+                around(KEY_PREFIX_BYTES + CHUNK_BYTES as u64, 2),
+            ]),
             1..4 => Sizes(vec![(0, 0), (0, 300)]),
             _ => Sizes(vec![(0, 0)]),
         };
@@ -154,6 +167,33 @@ impl Shape {
         }
     }
 
+    /// Turns a shape into a few keys and members of any size that a server permits.
+    fn heavy(self, rng: &mut Rng) -> Shape {
+        let limits = Limits { write_steps_max: *rng.pick(&[1 << 17, 1 << 20, 1 << 20]), ..Limits::DEFAULT };
+        let mut sizes = |max: u32| {
+            let mut range = |_| match rng.below(8) {
+                0..2 => (0, 20),
+                2 => around(max.into(), 1),
+                _ => around(u64::from(max) / draw_count(rng, 10), 1),
+            };
+            Sizes((0..2).map(&mut range).collect())
+        };
+        Shape {
+            databases: 1,
+            keys: 2,
+            key_sizes: sizes(limits.key_bytes_max),
+            members: 2,
+            member_sizes: sizes(limits.value_bytes_max),
+            value_sizes: sizes(limits.value_bytes_max),
+            repeats_max: 2,
+            renewals: 0.0,
+            misses: 0.0,
+            special: 0.0,
+            limits,
+            ..self
+        }
+    }
+
     /// Whether all members and values are short, and no hash, set or sorted set has more than a
     /// few.
     pub fn is_tiny(&self) -> bool {
@@ -171,15 +211,18 @@ fn draw_commands(rng: &mut Rng, types: &[&str], target: Target) -> Commands {
         Target::Machine => (&["connection"], &[]),
         Target::Redis => (&[], &['?', '!']),
         Target::Simulator => (&["connection", "databases", "scripts"], &['?', '@']),
+        Target::Server => (&["connection"], &[]),
     };
     let (share, share_of_others) = (*rng.pick(&[0.0, 0.1, 0.3, 1.0]), *rng.pick(&[0.0, 0.0, 0.05, 0.3]));
     let growth = *rng.pick(&[1, 1, 1, 3, 10]);
+    // A run on a server has time for few commands. They need data, and must read it.
+    let (share, growth) = if target == Target::Server { (1.0, 10) } else { (share, growth) };
     let mut commands = Vec::new();
     for syntax in Syntax::all() {
         let is_allowed =
             !left_out.0.contains(&syntax.family) && !left_out.1.iter().any(|mark| syntax.has_mark(*mark));
         let times = match (types.contains(&syntax.family), TYPES.contains(&syntax.family)) {
-            _ if !is_allowed => 0,
+            _ if !is_allowed || target == Target::Server && syntax.line.contains("soon-ms") => 0,
             (true, _) if syntax.has_mark('+') => growth * rng.within((1, 4)),
             (true, _) if syntax.has_mark('-') && rng.chance(0.8) => rng.within((1, 6)),
             (true, _) if rng.chance(share) => rng.within((1, 4)),

@@ -381,7 +381,10 @@ impl Connection {
         let socket = TcpStream::connect_timeout(&address, Duration::from_secs(1))?;
         socket.set_nodelay(true)?;
         socket.set_read_timeout(Some(Duration::from_secs(30)))?;
-        Ok(Connection { socket, parser: ReplyParser::new(ReplyLimits::default()), buffer: BytesMut::new() })
+        // Errors quote keys and other names of any length.
+        let limits =
+            ReplyLimits { line_bytes_max: 128 << 20, elements_max: 1 << 24, ..ReplyLimits::default() };
+        Ok(Connection { socket, parser: ReplyParser::new(limits), buffer: BytesMut::new() })
     }
 
     pub fn call(&mut self, args: &[&str]) -> Value {

@@ -1,0 +1,98 @@
+//! Sizes at the limits of `docs/limits.md`, directly and through the proxy. No other limit may
+//! refuse a size that one permits, and the next size gets an error and changes nothing.
+
+use bytes::Bytes;
+use pontoon_kv::{Limits, limits::COMMAND_PARTS_MAX};
+use pontoon_swarm::Words;
+use pontoon_wire::resp::Value;
+
+use crate::{
+    MIB, call, check_peak, pipeline, start,
+    support::{Connection, proxy::Proxy},
+    take_turn, words,
+};
+
+/// A limit: the largest size that it permits, a part of its error, and a request of any size.
+type Case = (usize, &'static str, fn(usize) -> Words);
+
+const REQUESTS: [Case; 12] = [
+    (64 << 10, "key-bytes-max", |len| with("SET", [text(len), text(1)])),
+    (16 * MIB, "value-bytes-max", |len| with("SET k", [text(len)])),
+    (16 * MIB, "value-bytes-max", |len| with("HSET hash", [text(len), text(len)])),
+    (16 * MIB, "value-bytes-max", |len| with("ZADD zset 1", [text(len)])),
+    (16 * MIB, "value-bytes-max", |len| words(&format!("SETRANGE k {} x", len - 1))),
+    (16 * MIB, "value-bytes-max", |len| with("EVAL return\tredis.call('SET','k',ARGV[1]) 0", [text(len)])),
+    (34 * MIB, "split it", |len| with("RPUSH l", [text(16 * MIB), text(16 * MIB), text(len - 32 * MIB - 1)])),
+    (COMMAND_PARTS_MAX, "split it", |count| with("EXISTS", vec![text(68); count])),
+    (COMMAND_PARTS_MAX, "split it", |count| with("DEL", vec![text(68); count])),
+    (MIB, "up to 1 MiB", |len| with("SCRIPT LOAD", [format!("--{}", "x".repeat(len - 2)).into()])),
+    (4096, "4096 bytes", |len| with("PUBLISH", [text(len), text(16 * MIB)])),
+    (1024, "ERR", |count| with("BLPOP", [vec!["none".into(); count], vec!["0.01".into()]].concat())),
+];
+
+fn text(len: usize) -> Bytes {
+    vec![b'x'; len].into()
+}
+
+fn with(line: &str, arguments: impl IntoIterator<Item = Bytes>) -> Words {
+    words(line).into_iter().chain(arguments).collect()
+}
+
+fn error(reply: &Value) -> Option<&str> {
+    if let Value::Error(text) = reply { Some(text) } else { None }
+}
+
+fn len(reply: &Value) -> usize {
+    let Value::Array(elements) = reply else { panic!("no array, but the error {:?}", error(reply)) };
+    elements.len()
+}
+
+/// Runs a check on a server with the minimum of memory, directly and through such a proxy.
+fn check_both_ways(check: impl Fn(&mut Connection)) {
+    let _turn = take_turn();
+    let cluster = start(&Limits::DEFAULT);
+    let proxy = Proxy::start(&cluster, &["--memory-bytes", "256MiB"]);
+    for mut client in [cluster.connect(1), proxy.connect()] {
+        assert_eq!(client.call(&["FLUSHALL"]), Value::OK);
+        check(&mut client);
+        cluster.watchdog.reset();
+    }
+    check_peak(&cluster, &Limits::DEFAULT);
+}
+
+#[test]
+fn the_largest_permitted_requests_are_executed() {
+    check_both_ways(|client| {
+        for (number, (size, refusal, request)) in REQUESTS.into_iter().enumerate() {
+            assert_eq!(error(&call(client, request(size))), None, "case {number}");
+            let reply = call(client, request(size + 1));
+            assert!(error(&reply).is_some_and(|text| text.contains(refusal)), "case {number}: {reply:?}");
+        }
+    });
+}
+
+/// The limit of a reply is 80 MiB, and the clients' share of the memory only 64 MiB.
+#[test]
+fn the_largest_permitted_replies_are_delivered() {
+    check_both_ways(|client| {
+        for command in ["'RPUSH','list'", "'XADD','stream','*','f'"] {
+            call(
+                client,
+                with(&format!("EVAL for\ti=1,90\tdo\tredis.call({command},ARGV[1])end 0"), [text(MIB)]),
+            );
+        }
+        call(client, words("XGROUP CREATE stream group 0"));
+        for request in ["LRANGE list 0 79", "LPOP list 80"] {
+            assert!(error(&call(client, words(request))).is_some_and(|text| text.contains("reply exceeds")));
+            assert_eq!(client.call(&["LLEN", "list"]), Value::Integer(90));
+        }
+        let requests = ["LRANGE list 0 78", "LRANGE list 0 78", "LPOP list 79", "LPOP list 79"].map(words);
+        assert_eq!(pipeline(client, &requests).iter().map(len).collect::<Vec<_>>(), [79, 79, 79, 11]);
+        // These end their replies just below the limit.
+        for request in ["XREAD STREAMS stream 0", "XREADGROUP GROUP group c STREAMS stream >"] {
+            let Value::Array(streams) = call(client, words(request)) else { panic!("{request} has failed") };
+            let Value::Array(stream) = &streams[0] else { panic!("{request} has no stream") };
+            assert_eq!(len(&stream[1]), 79, "{request}");
+        }
+    });
+}

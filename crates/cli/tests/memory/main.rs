@@ -1,0 +1,84 @@
+//! Real servers with the minimum of memory: their peak, and requests at their limits.
+
+#![cfg(target_os = "linux")]
+
+mod limits;
+mod peak;
+#[path = "../support/mod.rs"]
+mod support;
+mod swarm;
+
+use std::{
+    fs,
+    sync::{Mutex, MutexGuard, PoisonError},
+};
+
+use bytes::{Bytes, BytesMut};
+use pontoon_kv::Limits;
+use pontoon_swarm::Words;
+use pontoon_wire::resp::{Value, encode_request};
+use support::{Cluster, Connection};
+
+const MIB: usize = 1 << 20;
+
+/// Lets one test run at a time. Each takes a gigabyte, and all the processor time that it gets.
+fn take_turn() -> MutexGuard<'static, ()> {
+    static TURN: Mutex<()> = Mutex::new(());
+    TURN.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Starts one server with the minimum of memory, and with time for slow requests.
+fn start(limits: &Limits) -> Cluster {
+    let steps = format!("--write-steps-max={}", limits.write_steps_max);
+    let cluster = Cluster::start(
+        1,
+        &["--memory-bytes=256MiB", "--store-bytes=128MiB", "--request-timeout=100s", &steps],
+    );
+    assert_eq!(cluster.connect(1).call(&["DEL", "k"]), Value::Integer(0));
+    cluster
+}
+
+/// A server's peak memory since its start, in MiB, without the pages of the program's file.
+fn peak_mib(cluster: &Cluster, id: usize) -> u64 {
+    let status = fs::read_to_string(format!("/proc/{}/status", cluster.pid(id))).unwrap();
+    let kib = |name| {
+        let text = status.lines().find_map(|line| line.strip_prefix(name)).expect("the server runs");
+        text.trim().trim_end_matches(" kB").parse::<u64>().unwrap()
+    };
+    (kib("VmHWM:") - kib("RssFile:")) / 1024
+}
+
+/// Checks the peak of a server from [`start`], and returns it. The bound has three terms of the
+/// formula in `docs/operations/memory.md`. The others are for full queues and a long log.
+fn check_peak(cluster: &Cluster, limits: &Limits) -> u64 {
+    let bytes = 768 * u64::from(limits.write_steps_max) + 16 * u64::from(limits.value_bytes_max);
+    let (peak, peak_max) = (peak_mib(cluster, 1), 256 + (bytes >> 20));
+    assert!(peak <= peak_max, "the server has needed {peak} MiB, not up to {peak_max}");
+    peak
+}
+
+/// Kills a server from [`start`], and waits until it has executed its log again.
+fn replay(cluster: &mut Cluster) {
+    let committed = cluster.figure(1, "raft_commit_index").unwrap();
+    cluster.kill(1);
+    cluster.restart(1);
+    cluster.await_applied(1, committed);
+}
+
+/// The words of a line. Tabs don't separate them.
+fn words(line: &str) -> Words {
+    line.split(' ').map(|word| Bytes::from(word.to_owned())).collect()
+}
+
+/// Sends requests at once, and returns their replies.
+fn pipeline(client: &mut Connection, requests: &[Words]) -> Vec<Value> {
+    let mut bytes = BytesMut::new();
+    requests.iter().for_each(|words| encode_request(words, &mut bytes));
+    client.send(&bytes).expect("the server takes the requests");
+    let receive = |at| client.receive().unwrap_or_else(|| panic!("request {at} has got no reply"));
+    (0..requests.len()).map(receive).collect()
+}
+
+fn call(client: &mut Connection, request: Words) -> Value {
+    pipeline(client, &[request]).remove(0)
+}

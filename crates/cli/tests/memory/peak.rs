@@ -1,0 +1,95 @@
+//! The peak memory of a server under the heaviest requests that are known.
+
+use std::thread;
+
+use pontoon_kv::Limits;
+use pontoon_wire::resp::Value;
+
+use crate::{MIB, call, check_peak, peak_mib, pipeline, replay, start, support::Cluster, take_turn, words};
+
+/// Number and size of the values in a reply of 20 MiB, to a command of about 200 bytes.
+const VALUES: usize = 20;
+const VALUE_BYTES: usize = 1 << 20;
+/// Together, the replies have 400 MiB.
+const COMMANDS: u64 = 20;
+
+/// Limit for a server that executes these commands from its log, in MiB. An idle server needs about
+/// 100.
+const MEMORY_MIB_MAX: u64 = 250;
+
+#[test]
+fn catching_up_with_large_replies_takes_bounded_memory() {
+    let _turn = take_turn();
+    let mut cluster = Cluster::start(3, &[]);
+    let leader = cluster.await_leader();
+    let follower = leader % 3 + 1;
+    let mut client = cluster.connect(leader);
+    let (keys, value) = ((0..VALUES).map(|key| format!("k{key}")), "x".repeat(VALUE_BYTES));
+    let keys: Vec<String> = keys.collect();
+    for key in &keys {
+        client.call(&["SET", key, &value]);
+    }
+    let written = cluster.figure(leader, "raft_commit_index").unwrap();
+    cluster.await_applied(follower, written);
+
+    cluster.pause(follower);
+    let count = (VALUES + 1).to_string();
+    let mut command = vec!["BATCH", "2", &count, "MGET"];
+    command.extend(keys.iter().map(String::as_str));
+    command.extend(["3", "SET", "t", "x"]);
+    for _ in 0..COMMANDS {
+        client.call(&command);
+    }
+    let committed = cluster.figure(leader, "raft_commit_index").unwrap();
+    cluster.resume(follower);
+    cluster.await_applied(follower, committed);
+    let peak = peak_mib(&cluster, follower);
+    assert!(peak < MEMORY_MIB_MAX, "the follower needed {peak} MiB to catch up");
+
+    cluster.ids().into_iter().for_each(|id| cluster.kill(id));
+    cluster.ids().into_iter().for_each(|id| cluster.restart(id));
+    for id in cluster.ids() {
+        cluster.await_applied(id, committed);
+        let peak = peak_mib(&cluster, id);
+        assert!(peak < MEMORY_MIB_MAX, "server {id} needed {peak} MiB to start");
+    }
+}
+
+/// Each of these scripts holds about 450 MiB. A server held up to four of them at once.
+#[test]
+fn a_server_never_holds_two_large_writes() {
+    let _turn = take_turn();
+    let mut cluster = start(&Limits::DEFAULT);
+    let bits = "for\ti=1,27\tdo\tredis.call('SETBIT',ARGV[1]..i,134217727,1)end";
+    let keys = "local\tv=('v'):rep(4090)for\ti=1,85000\tdo\tredis.call('SET',ARGV[1]..i,v,'EX',1000)end";
+    let requests = [(bits, 'a'), (bits, 'b'), (keys, 'c'), (bits, 'd')];
+    let requests = requests.map(|(script, tag)| words(&format!("EVAL {script} 0 {tag}")));
+    assert_eq!(pipeline(&mut cluster.connect(1), &requests), vec![Value::Null; 4]);
+    // That's the limit of a container in which this test's server would have been killed.
+    assert!(check_peak(&cluster, &Limits::DEFAULT) < 1024);
+    replay(&mut cluster);
+    assert!(check_peak(&cluster, &Limits::DEFAULT) < 1024);
+    assert_eq!(cluster.connect(1).call(&["DBSIZE"]), Value::Integer(3 * 27 + 85_000));
+}
+
+/// Together, the replies have four times the memory that the server may need.
+#[test]
+fn large_replies_wait_for_clients_that_read() {
+    let _turn = take_turn();
+    let limits = Limits { write_steps_max: 1 << 17, ..Limits::DEFAULT };
+    let cluster = start(&limits);
+    let value = Value::Bulk(vec![b'v'; 16 * MIB].into());
+    assert_eq!(call(&mut cluster.connect(1), words(&format!("SET k {}", "v".repeat(16 * MIB)))), Value::OK);
+    let mut lazy: Vec<_> = (0..12).map(|_| cluster.connect(1)).collect();
+    lazy.iter_mut().for_each(|client| client.send(b"GET k\r\n").unwrap());
+    thread::scope(|scope| {
+        for request in ["GET k", "GETEX k PERSIST"].repeat(24) {
+            let (mut client, value) = (cluster.connect(1), &value);
+            scope.spawn(move || {
+                assert!(pipeline(&mut client, &vec![words(request); 3]).iter().all(|reply| reply == value))
+            });
+        }
+    });
+    check_peak(&cluster, &limits);
+    assert!(lazy.iter_mut().any(|client| client.receive().is_none()), "clients that don't read make room");
+}
