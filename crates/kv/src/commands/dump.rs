@@ -8,11 +8,12 @@
 pub mod export;
 mod output;
 mod restore;
+mod streams;
 
 use bytes::Bytes;
 
-pub(super) use self::restore::StreamBuilder;
 use self::restore::{Payload, Restored};
+pub(super) use self::streams::StreamAppender;
 use crate::{
     Call, ClusterTime, CommandError, Failure, Reply,
     exec::spec::*,

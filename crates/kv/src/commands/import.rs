@@ -10,7 +10,7 @@
 
 use bytes::Bytes;
 
-use super::{dump::StreamBuilder, functions, keys::parse_database, subcommands::help};
+use super::{dump::StreamAppender, functions, keys::parse_database, subcommands::help};
 use crate::{
     Call, Command, CommandError, Database, Encoding, Failure, Reply,
     data::{
@@ -156,12 +156,12 @@ fn stream(call: &mut Call) -> Result<Reply, Failure> {
         return Err(CommandError::new("ERR not executed: this is an operation of IMPORT APPLY").into());
     }
     let opened = call.open(&call.args()[1])?;
-    let mut builder = StreamBuilder::new(Stream::open(&opened.collection(Kind::Stream)?)?);
+    let mut appender = StreamAppender::new(Stream::open(&opened.collection(Kind::Stream)?)?);
     for part in &call.args()[2..] {
         call.spend_on_copy(part.len())?;
-        builder.add(call, StreamPart::decode(part.clone()).map_err(|_| CommandError::SYNTAX)?)?;
+        appender.add(call, StreamPart::decode(part.clone()).map_err(|_| CommandError::SYNTAX)?)?;
     }
-    call.save(opened, builder.stream.close())?;
+    call.save(opened, appender.stream.close())?;
     Ok(Reply::Ok)
 }
 

@@ -34,14 +34,17 @@ use bytes::{BufMut, Bytes};
 use self::check::{Check, Order};
 pub(crate) use self::{
     bitmap::{Bitmap, VisitPart},
-    hash::{FieldDeadlines, Hash},
-    list::List,
+    hash::{FieldDeadlines, Hash, HashBuilder},
+    list::{List, ListBuilder},
     page::Entry,
     pages::Pages,
     records::{Record, Records},
-    sorted_set::SortedSet,
-    stream::{Consumer, Group, History, Idempotence, IdempotentId, Pending, Stream, StreamId, next_count},
-    table::Table,
+    sorted_set::{SortedSet, SortedSetBuilder},
+    stream::{
+        Consumer, Group, History, Idempotence, IdempotentId, Pending, Stream, StreamBuilder, StreamId,
+        next_count,
+    },
+    table::{Table, TableBuilder},
     tree::Direction,
 };
 use crate::{

@@ -15,7 +15,10 @@ use bytes::Bytes;
 use crc::{CRC_64_REDIS, Crc, Table};
 use xxhash_rust::xxh3::xxh3_64;
 
-pub(crate) use self::{file::LIBRARY, streams::NONE};
+pub(crate) use self::{
+    file::LIBRARY,
+    streams::{IDEMPOTENCE_S_MAX, IDEMPOTENT_IDS_MAX, NONE},
+};
 pub use self::{
     file::{Record, read_header, read_record},
     input::Input,

@@ -53,7 +53,7 @@ impl Bitmap {
             entries.push((Bytes::copy_from_slice(&key(number)), whole.into()));
         }
         let mut pages = Pages::default();
-        let root = Tree::build(records, &mut pages, &entries, true)?.close();
+        let root = Tree::build(records, &mut pages, &entries)?.close();
         Ok(Bitmap { len, pages, root })
     }
 

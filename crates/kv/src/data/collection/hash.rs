@@ -12,11 +12,11 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
-    Collection, Kind, Records, Table,
+    Collection, Kind, Records, Table, TableBuilder,
     check::{Check, Order},
     member::{hashed_key, member_value},
     page::{self, At, DEADLINE_BYTES, Entry},
-    tree::{Direction, Tree, Visit},
+    tree::{Direction, Sorter, Tree, Visit},
 };
 use crate::{ClusterTime, Failure, StoreError, store::layout::damaged};
 
@@ -56,6 +56,44 @@ pub(crate) struct Hash {
     pub(crate) has_replaced_expired: bool,
 }
 
+/// Creates a hash from its fields, and writes each page only once.
+#[derive(Debug, Default)]
+pub(crate) struct HashBuilder {
+    fields: TableBuilder,
+    by_deadline: Sorter,
+}
+
+impl HashBuilder {
+    /// Adds a field, unless its deadline has passed.
+    pub(crate) fn push(
+        &mut self,
+        records: &mut impl Records,
+        field: &[u8],
+        value: &Bytes,
+        deadline: Option<ClusterTime>,
+    ) -> Result<(), Failure> {
+        if deadline.is_some_and(|deadline| deadline <= records.expired_until()) {
+            return Ok(());
+        }
+        let key = self.fields.push(records, field, value, deadline)?;
+        let Some(deadline) = deadline else { return Ok(()) };
+        records.count_deadline();
+        self.by_deadline.push(records, &mut self.fields.pages, &index_key(deadline, &key), &[], None)
+    }
+
+    /// Returns `None` if a field occurs twice.
+    pub(crate) fn finish(self, records: &mut impl Records) -> Result<Option<Hash>, Failure> {
+        let Some(mut fields) = self.fields.finish(records, Kind::Hash)? else { return Ok(None) };
+        let by_deadline = self.by_deadline.finish(records, &mut fields.pages, true)?;
+        Ok(by_deadline.map(|by_deadline| Hash {
+            fields,
+            by_deadline,
+            first: None,
+            has_replaced_expired: false,
+        }))
+    }
+}
+
 impl Hash {
     pub(crate) fn open(collection: &Collection) -> Result<Hash, Failure> {
         let (first, by_deadline) = match FieldDeadlines::read(&collection.rest) {
@@ -65,25 +103,6 @@ impl Hash {
             }
         };
         Ok(Hash { fields: Table::open(collection)?, by_deadline, first, has_replaced_expired: false })
-    }
-
-    /// Creates a hash from all of its fields, values and deadlines at once. No deadline may have
-    /// passed. Returns `None` if a field occurs twice.
-    pub(crate) fn build(
-        records: &mut impl Records,
-        fields: Vec<(Bytes, Bytes, Option<ClusterTime>)>,
-    ) -> Result<Option<Hash>, Failure> {
-        let mut index = Vec::new();
-        for (field, _, deadline) in &fields {
-            if let Some(deadline) = *deadline {
-                index.push((Bytes::from(index_key(deadline, &hashed_key(records, field)?)), Bytes::new()));
-                records.count_deadline();
-            }
-        }
-        index.sort_unstable();
-        let Some(mut fields) = Table::build(records, Kind::Hash, fields)? else { return Ok(None) };
-        let by_deadline = Tree::build(records, &mut fields.pages, &index, true)?;
-        Ok(Some(Hash { fields, by_deadline, first: None, has_replaced_expired: false }))
     }
 
     pub(crate) fn close(self, records: &mut impl Records) -> Result<Collection, Failure> {

@@ -6,7 +6,7 @@ use super::{
     Collection, Kind, Records,
     page::At,
     pages::Pages,
-    tree::{Direction, Tree},
+    tree::{Builder, Direction, Tree},
 };
 use crate::Failure;
 
@@ -14,6 +14,13 @@ use crate::Failure;
 pub(crate) struct List {
     pages: Pages,
     tree: Tree,
+}
+
+/// Creates a list from its elements, and writes each page only once.
+#[derive(Debug, Default)]
+pub(crate) struct ListBuilder {
+    pages: Pages,
+    tree: Builder,
 }
 
 impl List {
@@ -32,7 +39,7 @@ impl List {
         }
         let entries: Vec<_> = elements.into_iter().map(|value| (Bytes::new(), value)).collect();
         let mut pages = Pages::default();
-        let tree = Tree::build(records, &mut pages, &entries, true)?;
+        let tree = Tree::build(records, &mut pages, &entries)?;
         Ok(List { pages, tree })
     }
 
@@ -83,5 +90,17 @@ impl List {
             let value = self.pages.read_value(records, &entry.value)?;
             visit(records, value)
         })
+    }
+}
+
+impl ListBuilder {
+    pub(crate) fn push(&mut self, records: &mut impl Records, element: &[u8]) -> Result<(), Failure> {
+        records.check_length(element.len() as u64)?;
+        self.tree.push(records, &mut self.pages, &[], element)
+    }
+
+    pub(crate) fn finish(mut self, records: &mut impl Records) -> Result<List, Failure> {
+        let tree = self.tree.finish(records, &mut self.pages)?;
+        Ok(List { pages: self.pages, tree })
     }
 }

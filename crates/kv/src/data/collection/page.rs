@@ -322,8 +322,8 @@ fn count(page: &[u8]) -> Result<u64, Fault> {
 }
 
 /// Appends the item of an entry whose value is in the leaf.
-pub(super) fn put_short(out: &mut Vec<u8>, key: &[u8], value: &[u8]) {
-    put_item(out, key, 0, value, None);
+pub(super) fn put_short(out: &mut Vec<u8>, key: &[u8], value: &[u8], deadline: Option<ClusterTime>) {
+    put_item(out, key, 0, value, deadline);
 }
 
 /// Appends the item of an entry whose value is already stored.
@@ -408,15 +408,19 @@ pub(super) fn fill(page: &[u8]) -> Result<Vec<Part>, Fault> {
     parts(page, |part, item| overflows(part.page.len() + item.range.len()))
 }
 
+/// Returns the shortest bound between two leaves, which lets their parent have more children.
+pub(super) fn bound<'k>(last: &[u8], first: &'k [u8]) -> &'k [u8] {
+    let common = iter::zip(last, first).take_while(|(one, other)| one == other).count();
+    first.get(..=common).unwrap_or(first)
+}
+
 /// Divides the items of a page. A new part begins with each item for which `ends` is true.
 fn parts(page: &[u8], ends: impl Fn(&Part, &Item) -> bool) -> Result<Vec<Part>, Fault> {
     let (height, mut parts, mut previous) = (page[0], Vec::<Part>::new(), &[][..]);
     for item in items(page) {
         let item = item?;
         if parts.last().is_none_or(|part| ends(part, &item)) {
-            // The shortest bound between two leaves lets their parent have more children.
-            let common = iter::zip(previous, item.key).take_while(|(one, other)| one == other).count();
-            let key = item.key.get(..=common).filter(|_| height == 0).unwrap_or(item.key);
+            let key = if height == 0 { bound(previous, item.key) } else { item.key };
             parts.push(Part { key: key.to_vec(), page: vec![height], len: 0 });
         }
         let part = parts.last_mut().expect("the first item has begun a part");

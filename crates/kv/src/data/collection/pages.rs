@@ -9,7 +9,7 @@ use super::{
     page::{self, Part, SHORT_BYTES_MAX, Value},
 };
 use crate::{
-    Failure, StoreError,
+    ClusterTime, Failure, StoreError,
     codec::{DecodeError, Decoder, put_varint},
     store::layout::{ValueId, damaged},
 };
@@ -132,10 +132,22 @@ impl Pages {
         key: &[u8],
         value: &[u8],
     ) -> Result<(), Failure> {
+        self.put_expiring(records, out, key, value, None)
+    }
+
+    /// Like [`Pages::put_entry`], for an entry that may have a deadline.
+    pub(super) fn put_expiring(
+        &mut self,
+        records: &mut impl Records,
+        out: &mut Vec<u8>,
+        key: &[u8],
+        value: &[u8],
+        deadline: Option<ClusterTime>,
+    ) -> Result<(), Failure> {
         if value.len() <= SHORT_BYTES_MAX {
-            page::put_short(out, key, value);
+            page::put_short(out, key, value, deadline);
         } else {
-            page::put_stored(out, key, &self.store_long(records, value)?, None);
+            page::put_stored(out, key, &self.store_long(records, value)?, deadline);
         }
         Ok(())
     }

@@ -18,7 +18,7 @@ use super::{
     member::{LONG_BYTES, are_unique, hashed_key, member_of, member_value},
     page::{At, Entry, KEY_BYTES_MAX},
     pages::{PAGES_SCANNED_AT_ONCE, Pages},
-    tree::{Direction, Tree, without_hash},
+    tree::{Builder, Direction, SORT_ELEMENTS, Sorter, Tree, without_hash},
 };
 use crate::{Failure, store::layout::damaged};
 
@@ -36,6 +36,49 @@ pub(crate) struct SortedSet {
     pages: Pages,
     by_score: Tree,
     by_member: Option<Tree>,
+}
+
+/// Creates a sorted set from its members. It needs much less memory for each member than
+/// [`SortedSet::build`].
+#[derive(Debug, Default)]
+pub(crate) struct SortedSetBuilder {
+    members: Vec<(Bytes, f64)>,
+}
+
+impl SortedSetBuilder {
+    pub(crate) fn push(&mut self, member: Bytes, score: f64) {
+        self.members.push((member, score));
+    }
+
+    /// Returns `None` if a member occurs twice.
+    pub(crate) fn finish(self, records: &mut impl Records) -> Result<Option<SortedSet>, Failure> {
+        let mut members = self.members;
+        let order = |one: &(Bytes, f64), other: &(Bytes, f64)| {
+            sortable(one.1).cmp(&sortable(other.1)).then_with(|| one.0.cmp(&other.0))
+        };
+        if !members.is_sorted_by(|one, next| order(one, next).is_le()) {
+            records.spend_on_elements(members.len() as u64 * SORT_ELEMENTS)?;
+            members.sort_unstable_by(order);
+        }
+        let (mut pages, mut by_score) = (Pages::default(), Builder::default());
+        for (member, score) in &members {
+            records.check_length(member.len() as u64)?;
+            by_score.push(records, &mut pages, &score_key(*score, member), split(member).1)?;
+        }
+        let by_score = by_score.finish(records, &mut pages)?;
+        if by_score.is_single() {
+            members.sort_unstable_by(|one, other| one.0.cmp(&other.0));
+            let is_unique = members.is_sorted_by(|one, next| one.0 != next.0);
+            return Ok(is_unique.then_some(SortedSet { pages, by_score, by_member: None }));
+        }
+        let mut index = Sorter::default();
+        for (member, score) in members {
+            let (key, value) = index_entry(records, &member, score)?;
+            index.push(records, &mut pages, &key, &value, None)?;
+        }
+        let by_member = index.finish(records, &mut pages, true)?;
+        Ok(by_member.map(|by_member| SortedSet { pages, by_score, by_member: Some(by_member) }))
+    }
 }
 
 impl SortedSet {
@@ -66,8 +109,8 @@ impl SortedSet {
             return Ok(None);
         }
         entries.sort_unstable();
-        let by_score = Tree::build(records, &mut pages, &entries, true)?;
-        let by_member = (!by_score.is_single()).then(|| Tree::build(records, &mut pages, &index, true));
+        let by_score = Tree::build(records, &mut pages, &entries)?;
+        let by_member = (!by_score.is_single()).then(|| Tree::build(records, &mut pages, &index));
         Ok(Some(SortedSet { by_member: by_member.transpose()?, by_score, pages }))
     }
 
@@ -203,7 +246,7 @@ impl SortedSet {
                 index.push(index_entry(records, &member, score)?);
             }
             index.sort_unstable();
-            self.by_member = Some(Tree::build(records, &mut self.pages, &index, true)?);
+            self.by_member = Some(Tree::build(records, &mut self.pages, &index)?);
         }
         Ok(())
     }

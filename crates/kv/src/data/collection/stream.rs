@@ -1,5 +1,6 @@
 //! Streams: entries by id. A second tree has their consumer groups and idempotent ids.
 
+mod build;
 mod groups;
 mod pending;
 mod producers;
@@ -14,6 +15,7 @@ use bytes::{BufMut, Bytes};
 
 pub(super) use self::second_tree::verify;
 pub(crate) use self::{
+    build::StreamBuilder,
     groups::{Consumer, Group},
     pending::Pending,
     producers::{Idempotence, IdempotentId},
@@ -185,10 +187,7 @@ impl Stream {
         fields: &[Bytes],
     ) -> Result<(), Failure> {
         assert!(id > self.history.last_id, "ids grow along a stream");
-        let len: usize = fields.iter().map(|field| varint_len(field.len() as u64) + field.len()).sum();
-        records.check_length(len as u64)?;
-        let mut value = Vec::with_capacity(len);
-        fields.iter().for_each(|field| put_bytes(&mut value, field));
+        let value = entry_value(records, fields)?;
         self.entries.put(records, &mut self.pages, At::Key(&id.key()), &id.key(), &value)?;
         self.history.last_id = id;
         self.history.entries_added = next_count(self.history.entries_added);
@@ -281,4 +280,13 @@ impl Stream {
 /// `DUMP` can contain.
 pub(crate) fn next_count(count: u64) -> u64 {
     count.saturating_add(1).min(i64::MAX as u64)
+}
+
+/// Returns the value of an entry in the tree.
+fn entry_value(records: &impl Records, fields: &[Bytes]) -> Result<Vec<u8>, Failure> {
+    let len: usize = fields.iter().map(|field| varint_len(field.len() as u64) + field.len()).sum();
+    records.check_length(len as u64)?;
+    let mut value = Vec::with_capacity(len);
+    fields.iter().for_each(|field| put_bytes(&mut value, field));
+    Ok(value)
 }

@@ -6,10 +6,10 @@ use bytes::Bytes;
 
 use super::{
     Collection, Kind, Records,
-    member::{are_unique, hashed_key, is_whole, member_of, member_value},
-    page::{self, At, EMPTY_LEAF, Entry},
+    member::{hashed_key, is_whole, member_of, member_value},
+    page::{At, Entry},
     pages::Pages,
-    tree::{Direction, Tree, Visit, without_hash},
+    tree::{Direction, Sorter, Tree, Visit, without_hash},
 };
 use crate::{ClusterTime, Failure, store::layout::damaged};
 
@@ -26,6 +26,13 @@ pub(crate) struct Table {
     pub(super) tree: Tree,
 }
 
+/// Creates a table from its members, and writes each page only once.
+#[derive(Debug, Default)]
+pub(crate) struct TableBuilder {
+    pub(super) pages: Pages,
+    entries: Sorter,
+}
+
 impl Table {
     pub(crate) fn open(collection: &Collection) -> Result<Table, Failure> {
         let Collection { kind, pages, ref root, .. } = *collection;
@@ -34,31 +41,6 @@ impl Table {
 
     pub(crate) fn new(kind: Kind) -> Table {
         Table { kind, pages: Pages::default(), tree: Tree::empty(false) }
-    }
-
-    /// Creates a table from all of its members, values and deadlines at once. Returns `None` if a
-    /// member occurs twice.
-    pub(crate) fn build(
-        records: &mut impl Records,
-        kind: Kind,
-        members: Vec<(Bytes, Bytes, Option<ClusterTime>)>,
-    ) -> Result<Option<Table>, Failure> {
-        let (mut pages, mut entries) = (Pages::default(), Vec::with_capacity(members.len()));
-        let mut deadlines = Vec::with_capacity(members.len());
-        for (member, value, deadline) in members {
-            deadlines.push(deadline);
-            records.check_length(member.len().max(value.len()) as u64)?;
-            entries.push((hashed_key(records, &member)?, member_value(&member, &value)));
-        }
-        if !are_unique(&entries) {
-            return Ok(None);
-        }
-        let (mut leaf, len) = (EMPTY_LEAF.to_vec(), entries.len() as u64);
-        for ((key, value), deadline) in entries.into_iter().zip(deadlines) {
-            page::put_stored(&mut leaf, &key, &pages.store_value(records, value)?, deadline);
-        }
-        let tree = Tree::of_leaf(records, &mut pages, leaf, len, false)?;
-        Ok(Some(Table { kind, pages, tree }))
     }
 
     pub(crate) fn close(self) -> Collection {
@@ -147,5 +129,27 @@ impl Table {
             })?;
         }
         Ok(is_small)
+    }
+}
+
+impl TableBuilder {
+    /// Adds a member, and returns its key in the tree.
+    pub(crate) fn push(
+        &mut self,
+        records: &mut impl Records,
+        member: &[u8],
+        value: &Bytes,
+        deadline: Option<ClusterTime>,
+    ) -> Result<Bytes, Failure> {
+        records.check_length(member.len().max(value.len()) as u64)?;
+        let key = hashed_key(records, member)?;
+        self.entries.push(records, &mut self.pages, &key, &member_value(member, value), deadline)?;
+        Ok(key)
+    }
+
+    /// Returns `None` if a member occurs twice.
+    pub(crate) fn finish(mut self, records: &mut impl Records, kind: Kind) -> Result<Option<Table>, Failure> {
+        let tree = self.entries.finish(records, &mut self.pages, false)?;
+        Ok(tree.map(|tree| Table { kind, pages: self.pages, tree }))
     }
 }

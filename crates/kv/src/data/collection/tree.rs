@@ -4,10 +4,12 @@
 //! takes as many steps as finding a key. The division into pages depends only on the previous pages
 //! and the change, so all replicas have the same pages.
 
+mod build;
 mod edit;
 
 use bytes::Bytes;
 
+pub(super) use self::build::{Builder, SORT_ELEMENTS, Sorter};
 use super::{
     Record, Records,
     page::{At, EMPTY_LEAF, Entry, HASH_BYTES, Node, items},

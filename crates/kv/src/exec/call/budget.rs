@@ -122,6 +122,11 @@ impl Call<'_, '_> {
         self.spend(bytes as u64 / BYTES_PER_STEP)
     }
 
+    /// Like [`Call::spend_on_copy`], for many small pieces of memory that add up.
+    pub(crate) fn spend_on_memory(&mut self, bytes: u64) -> Result<(), Failure> {
+        self.spend_on_elements(bytes.div_ceil(COPIED_BYTES_PER_STEP as u64 / ELEMENTS_PER_STEP))
+    }
+
     /// Returns the maximum number of steps of a write, and the lower number of a trial.
     pub(crate) fn steps_max(&self) -> (u64, Option<u64>) {
         (self.limits.write_steps_max.into(), self.budget.trial_steps)

@@ -30,6 +30,11 @@ pub trait Input {
         Ok(())
     }
 
+    /// Called before the parser keeps this many more bytes for its own lists. May refuse that.
+    fn on_hold(&mut self, _bytes: u64) -> Result<(), Self::Error> {
+        Ok(())
+    }
+
     /// Reads one byte.
     fn byte(&mut self) -> Result<u8, Self::Error> {
         self.array().map(|[byte]| byte)
@@ -51,9 +56,11 @@ pub trait Input {
             0xc3 => {
                 let (compressed_len, len) = (self.length()?, self.length()?);
                 let compressed = self.take(compressed_len)?;
+                if len > compressed_len * LZF_RATIO_MAX {
+                    return Err(BAD_COMPRESSION.into());
+                }
                 self.on_decompress(len)?;
-                let text = decompress(&compressed, len);
-                return Ok(text.ok_or(Malformed::Bytes("a compressed string is damaged"))?.into());
+                return Ok(decompress(&compressed, len).ok_or(BAD_COMPRESSION)?.into());
             }
             first => {
                 let len = length_after(self, first)?;
@@ -78,6 +85,7 @@ impl Input for Bytes {
     }
 }
 
+const BAD_COMPRESSION: Malformed = Malformed::Bytes("a compressed string is damaged");
 const ENDS_EARLY: Malformed = Malformed::Bytes("a value ends early");
 
 fn length_after<I: Input + ?Sized>(input: &mut I, first: u8) -> Result<u64, I::Error> {
@@ -93,7 +101,7 @@ fn length_after<I: Input + ?Sized>(input: &mut I, first: u8) -> Result<u64, I::E
 /// Decompresses LZF. Each control byte begins a run of literal bytes, or a reference to earlier
 /// output.
 fn decompress(mut input: &[u8], len: u64) -> Option<Vec<u8>> {
-    let len = usize::try_from(len).ok().filter(|_| len <= input.len() as u64 * LZF_RATIO_MAX)?;
+    let len = usize::try_from(len).ok()?;
     let mut out = Vec::with_capacity(len);
     while let [control, rest @ ..] = input {
         let control = usize::from(*control);

@@ -20,23 +20,44 @@ pub(super) enum Packing {
     Intset,
 }
 
-impl Packing {
-    /// Reads a packed string, and returns its elements. Integers become decimal text.
-    pub(super) fn read<I: Input>(self, input: &mut I) -> Result<Vec<Bytes>, I::Error> {
-        let (mut rest, mut elements) = (input.string()?, Vec::new());
-        let width = self.read_header(&mut rest)?;
-        loop {
-            let element = match self {
-                Packing::Intset if rest.is_empty() => return Ok(elements),
-                Packing::Intset => integer(&mut rest, width),
-                _ if rest[..] == [END] => return Ok(elements),
-                Packing::Listpack => next_of_listpack(&mut rest),
-                Packing::Ziplist => next_of_ziplist(&mut rest),
-                Packing::Zipmap => next_of_zipmap(&mut rest, elements.len() % 2 == 1),
-            };
-            input.on_element()?;
-            elements.push(element?);
+/// The unread elements of a packed string. A list of all would take many times the string's memory.
+pub(super) struct Elements {
+    packing: Packing,
+    rest: Bytes,
+    /// Width of an intset's integers, in bytes.
+    width: u64,
+    /// Number of elements that were read.
+    count: u64,
+}
+
+impl Elements {
+    pub(super) fn is_empty(&self) -> bool {
+        match self.packing {
+            Packing::Intset => self.rest.is_empty(),
+            _ => self.rest[..] == [END],
         }
+    }
+
+    /// Returns the next element, which must exist. An integer becomes decimal text.
+    pub(super) fn next<I: Input>(&mut self, input: &mut I) -> Result<Bytes, I::Error> {
+        input.on_element()?;
+        let rest = &mut self.rest;
+        self.count += 1;
+        Ok(match self.packing {
+            Packing::Intset => integer(rest, self.width),
+            Packing::Listpack => next_of_listpack(rest),
+            Packing::Ziplist => next_of_ziplist(rest),
+            Packing::Zipmap => next_of_zipmap(rest, self.count.is_multiple_of(2)),
+        }?)
+    }
+}
+
+impl Packing {
+    /// Reads a packed string.
+    pub(super) fn read<I: Input>(self, input: &mut I) -> Result<Elements, I::Error> {
+        let mut rest = input.string()?;
+        let width = self.read_header(&mut rest)?;
+        Ok(Elements { packing: self, rest, width, count: 0 })
     }
 
     /// Returns the width of an intset's integers, in bytes. The other headers have only sizes, and

@@ -3,12 +3,15 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    vec,
+    mem,
 };
 
 use bytes::{BufMut, Bytes};
 
-use super::{Input, Malformed, packed::Packing};
+use super::{
+    Input, Malformed,
+    packed::{Elements, Packing},
+};
 use crate::{
     codec::{DecodeError, Decoder, Encoding, put_bytes, put_list, put_varint},
     redis::numbers::parse_integer,
@@ -28,10 +31,17 @@ const WITH_RELEASED: u8 = 27;
 /// Stands for a count that is unknown, and for the time of something that has never happened.
 pub(crate) const NONE: u64 = u64::MAX;
 
+/// Highest settings of idempotent ids: seconds, and ids of each producer.
+pub(crate) const IDEMPOTENCE_S_MAX: u64 = 86_400;
+pub(crate) const IDEMPOTENT_IDS_MAX: u64 = 10_000;
+
 /// Flag: the entry has the same field names as the first entry of its listpack.
 const SAME_FIELDS: i64 = 2;
 /// Flag: the entry was deleted.
 const DELETED: i64 = 1;
+
+/// Memory of a string or a pending entry in one of the parser's lists, with the list's spare room.
+const HELD_BYTES: u64 = 96;
 
 const DAMAGED: Malformed = Malformed::Bytes("a stream is damaged");
 
@@ -91,8 +101,9 @@ type Visit<'v, I> = &'v mut dyn FnMut(&mut I, StreamPart) -> Result<(), <I as In
 
 /// Reads a stream. `value_type` is one of [`TYPES`].
 pub(super) fn read<I: Input>(input: &mut I, value_type: u8, visit: Visit<I>) -> Result<(), I::Error> {
+    let mut texts_max = 0;
     for _ in 0..input.length()? {
-        read_entries(input, visit)?;
+        read_entries(input, &mut texts_max, visit)?;
     }
     let (len, last_id) = (input.length()?, read_id(input)?);
     // The first id is that of the first entry.
@@ -109,23 +120,23 @@ pub(super) fn read<I: Input>(input: &mut I, value_type: u8, visit: Visit<I>) -> 
 
 /// Reads the entries of a listpack. The listpack begins with the field names of its first entry,
 /// and all ids are relative to the id in front of it.
-fn read_entries<I: Input>(input: &mut I, visit: Visit<I>) -> Result<(), I::Error> {
+fn read_entries<I: Input>(input: &mut I, texts_max: &mut u64, visit: Visit<I>) -> Result<(), I::Error> {
     let base = u128::from_be_bytes(input.string()?[..].try_into().map_err(|_| DAMAGED)?);
-    let elements = &mut Packing::Listpack.read(input)?.into_iter();
-    let [_entries, _deleted, names] = integers(elements)?;
-    let names = texts(elements, names)?;
-    let [_end_of_names] = integers(elements)?;
-    while elements.len() > 0 {
-        let [flags, ms, number] = integers(elements)?;
+    let elements = &mut Packing::Listpack.read(input)?;
+    let [_entries, _deleted, names] = integers(input, elements)?;
+    let names = texts(input, elements, names, texts_max)?;
+    let [_end_of_names] = integers(input, elements)?;
+    while !elements.is_empty() {
+        let [flags, ms, number] = integers(input, elements)?;
         let id = id(((base >> 64) as u64).wrapping_add_signed(ms), (base as u64).wrapping_add_signed(number));
         let fields = if flags & SAME_FIELDS != 0 {
-            let values = texts(elements, names.len() as i64)?;
+            let values = texts(input, elements, names.len() as i64, texts_max)?;
             names.iter().zip(values).flat_map(|(name, value)| [name.clone(), value]).collect()
         } else {
-            let [pairs] = integers(elements)?;
-            texts(elements, pairs.saturating_mul(2))?
+            let [pairs] = integers(input, elements)?;
+            texts(input, elements, pairs.saturating_mul(2), texts_max)?
         };
-        let [_for_reading_backward] = integers(elements)?;
+        let [_for_reading_backward] = integers(input, elements)?;
         if flags & DELETED == 0 {
             visit(input, StreamPart::Entry { id, fields })?;
         }
@@ -140,7 +151,7 @@ fn read_group<I: Input>(input: &mut I, value_type: u8, visit: Visit<I>) -> Resul
     visit(input, StreamPart::Group { name: group.clone(), last_id, entries_read })?;
     let (mut pending, mut consumers) = (BTreeMap::new(), Vec::new());
     for _ in 0..input.length()? {
-        input.on_element()?;
+        input.on_hold(HELD_BYTES)?;
         let id = u128::from_be_bytes(input.array()?);
         pending.insert(id, (u64::from_le_bytes(input.array()?), input.length()?, None::<u32>));
     }
@@ -148,6 +159,7 @@ fn read_group<I: Input>(input: &mut I, value_type: u8, visit: Visit<I>) -> Resul
         let (name, seen_ms) = (input.string()?, u64::from_le_bytes(input.array()?));
         let active_ms =
             if value_type >= WITH_ACTIVITY { u64::from_le_bytes(input.array()?) } else { seen_ms };
+        input.on_hold(size_of::<Bytes>() as u64)?;
         consumers.push(name.clone());
         visit(input, StreamPart::Consumer { group: group.clone(), name, seen_ms, active_ms })?;
         for _ in 0..input.length()? {
@@ -174,10 +186,12 @@ fn read_producers<I: Input>(input: &mut I, visit: Visit<I>) -> Result<(), I::Err
     let (mut producers, mut remembered) = (BTreeSet::new(), Vec::new());
     for _ in 0..input.length()? {
         let (producer, first) = (input.string()?, remembered.len());
+        input.on_hold(HELD_BYTES)?;
         if !producers.insert(producer.clone()) {
             return Err(DAMAGED.into());
         }
         for _ in 0..input.length()? {
+            input.on_hold(2 * HELD_BYTES)?;
             remembered.push((producer.clone(), input.string()?, read_id(input)?));
         }
         remembered[first..].sort_by_key(|(_, _, id)| *id);
@@ -197,20 +211,58 @@ fn read_id<I: Input>(input: &mut I) -> Result<u128, I::Error> {
     Ok(id(input.length()?, input.length()?))
 }
 
-fn integers<const N: usize>(elements: &mut vec::IntoIter<Bytes>) -> Result<[i64; N], Malformed> {
+fn integers<I: Input, const N: usize>(input: &mut I, elements: &mut Elements) -> Result<[i64; N], I::Error> {
     let mut numbers = [0; N];
     for number in &mut numbers {
-        *number = elements.next().and_then(|text| parse_integer(&text)).ok_or(DAMAGED)?;
+        *number = parse_integer(&elements.next(input)?).ok_or(DAMAGED)?;
     }
     Ok(numbers)
 }
 
-fn texts(elements: &mut vec::IntoIter<Bytes>, count: i64) -> Result<Vec<Bytes>, Malformed> {
-    let count = usize::try_from(count).ok().filter(|count| *count <= elements.len()).ok_or(DAMAGED)?;
-    Ok(elements.by_ref().take(count).collect())
+/// Reads the names or the values of an entry. Only one entry is in memory at a time, so memory
+/// grows only beyond `texts_max`, the highest count so far.
+fn texts<I: Input>(
+    input: &mut I,
+    elements: &mut Elements,
+    count: i64,
+    texts_max: &mut u64,
+) -> Result<Vec<Bytes>, I::Error> {
+    let read = |number| {
+        if number > *texts_max {
+            *texts_max = number;
+            input.on_hold(2 * HELD_BYTES)?;
+        }
+        elements.next(input)
+    };
+    (1..=u64::try_from(count).map_err(|_| DAMAGED)?).map(read).collect()
 }
 
 impl StreamPart {
+    /// Whether a stream whose last id is `last_id` can have this part. Advances that id.
+    pub fn is_sound_after(&self, last_id: &mut u128) -> bool {
+        // Redis never has a higher count, and increasing it could overflow.
+        let is_count = |count: u64| count <= i64::MAX as u64;
+        match *self {
+            StreamPart::Entry { id, ref fields } => {
+                mem::replace(last_id, id) < id && !fields.is_empty() && fields.len() % 2 == 0
+            }
+            // `max_deleted_id` may exceed the last id: `XSETID` of Redis 7.0 can lower that.
+            StreamPart::History { last_id: id, entries_added, .. } => {
+                mem::replace(last_id, id) <= id && is_count(entries_added)
+            }
+            StreamPart::Group { entries_read, .. } => {
+                entries_read.is_none_or(|read| read == NONE || is_count(read))
+            }
+            StreamPart::Pending { deliveries, .. } => is_count(deliveries),
+            StreamPart::Idempotence { duration_s, ids_max, added, duplicates } => {
+                (1..=IDEMPOTENCE_S_MAX).contains(&duration_s)
+                    && (1..=IDEMPOTENT_IDS_MAX).contains(&ids_max)
+                    && is_count(added.max(duplicates))
+            }
+            StreamPart::Consumer { .. } | StreamPart::Remembered { .. } => true,
+        }
+    }
+
     /// The strings in this part.
     pub fn strings(&self) -> impl Iterator<Item = &Bytes> {
         let (many, first, second): (&[Bytes], _, _) = match self {

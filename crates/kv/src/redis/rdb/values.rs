@@ -89,12 +89,13 @@ fn read_packed<I: Input, const N: usize>(
     part: fn([Bytes; N]) -> Result<Part, Malformed>,
     visit: &mut impl FnMut(&mut I, Part) -> Result<(), I::Error>,
 ) -> Result<(), I::Error> {
-    let mut elements = packing.read(input)?.into_iter();
-    if !elements.len().is_multiple_of(N) {
-        return Err(DAMAGED.into());
-    }
-    while elements.len() > 0 {
-        visit(input, part([(); N].map(|()| elements.next().unwrap_or_default()))?)?;
+    let mut elements = packing.read(input)?;
+    while !elements.is_empty() {
+        let mut texts = [const { Bytes::new() }; N];
+        for text in &mut texts {
+            *text = elements.next(input)?;
+        }
+        visit(input, part(texts)?)?;
     }
     Ok(())
 }

@@ -20,7 +20,7 @@ use crate::{
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Group {
-    number: u32,
+    pub(super) number: u32,
     /// Id of the last entry that was delivered to a consumer.
     pub(crate) last_id: StreamId,
     /// Number of entries that were ever added to the stream up to `last_id`. `None`: the number is
@@ -87,9 +87,8 @@ impl Stream {
     }
 
     pub(crate) fn put_group(&mut self, records: &mut impl Records, group: &Group) -> Result<(), Failure> {
-        let mut record = group.last_id.key().to_vec();
-        put_varint(&mut record, group.entries_read.map_or(0, |read| read + 1));
-        self.put(records, &numbered(&[GROUPS], group.number), &record)
+        let (key, record) = group_entry(group);
+        self.put(records, &key, &record)
     }
 
     pub(crate) fn remove_group(
@@ -188,11 +187,8 @@ impl Stream {
         group: &Group,
         consumer: &Consumer,
     ) -> Result<(), Failure> {
-        let mut record = Vec::with_capacity(consumer.name.len() + 20);
-        put_varint(&mut record, consumer.seen_ms);
-        put_varint(&mut record, consumer.active_ms.map_or(0, |ms| ms + 1));
-        record.put_slice(&consumer.name);
-        self.put(records, &numbered(&part(group, CONSUMERS), consumer.number), &record)
+        let (key, record) = consumer_entry(group, consumer);
+        self.put(records, &key, &record)
     }
 
     /// Removes a consumer and its pending entries. Returns the number of these entries.
@@ -218,7 +214,6 @@ impl Stream {
         numbers: &[u8],
         name: &[u8],
     ) -> Result<u32, Failure> {
-        records.check_length(name.len() as u64)?;
         let used = self.range(records, numbers, &[])?;
         let (mut low, mut high) = (0, (used.end - used.start) as u32);
         while low < high {
@@ -230,8 +225,7 @@ impl Stream {
                 high = middle;
             }
         }
-        let value = member_value(name, &Bytes::copy_from_slice(&low.to_be_bytes()));
-        let key = member_key(records, names, name)?;
+        let (key, value) = name_entry(records, names, name, low)?;
         self.put(records, &key, &value)?;
         Ok(low)
     }
@@ -283,6 +277,36 @@ pub(super) fn part(group: &Group, part: u8) -> [u8; 6] {
 
 pub(super) fn numbered(prefix: &[u8], number: u32) -> Vec<u8> {
     [prefix, &number.to_be_bytes()].concat()
+}
+
+/// Returns the key and the record of a group.
+pub(super) fn group_entry(group: &Group) -> (Vec<u8>, Vec<u8>) {
+    let mut record = group.last_id.key().to_vec();
+    put_varint(&mut record, group.entries_read.map_or(0, |read| read + 1));
+    (numbered(&[GROUPS], group.number), record)
+}
+
+/// Returns the key and the record of a consumer.
+pub(super) fn consumer_entry(group: &Group, consumer: &Consumer) -> (Vec<u8>, Vec<u8>) {
+    let mut record = Vec::with_capacity(consumer.name.len() + 20);
+    put_varint(&mut record, consumer.seen_ms);
+    put_varint(&mut record, consumer.active_ms.map_or(0, |ms| ms + 1));
+    record.put_slice(&consumer.name);
+    (numbered(&part(group, CONSUMERS), consumer.number), record)
+}
+
+/// Returns the entry that maps the name of a group or consumer to its number.
+pub(super) fn name_entry(
+    records: &mut impl Records,
+    names: &[u8],
+    name: &[u8],
+    number: u32,
+) -> Result<(Bytes, Bytes), Failure> {
+    records.check_length(name.len() as u64)?;
+    Ok((
+        member_key(records, names, name)?,
+        member_value(name, &Bytes::copy_from_slice(&number.to_be_bytes())),
+    ))
 }
 
 fn parse_group(number: u32, record: Bytes) -> Result<Group, Failure> {

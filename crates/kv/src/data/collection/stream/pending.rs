@@ -324,3 +324,19 @@ fn own_key(group: &Group, pending: &Pending, id: StreamId) -> Vec<u8> {
 fn time_prefix(group: &Group, section: u8, pending: &Pending) -> Vec<u8> {
     [&part(group, PENDING_BY_TIME)[..], &[section], &pending.delivered_ms.to_be_bytes()].concat()
 }
+
+/// Returns the keys and values of a new pending entry, in all three orders.
+pub(super) fn pending_entries(
+    group: &Group,
+    id: StreamId,
+    pending: Pending,
+    turn: u64,
+) -> [(Vec<u8>, Vec<u8>); 3] {
+    let section = if pending.consumer.is_some() { DELIVERED } else { RELEASED };
+    let placed = Placed { pending, section, turn };
+    [
+        (pending_key(group, id), placed.encode()),
+        (own_key(group, &pending, id), Vec::new()),
+        (placed.time_key(group), id.key().to_vec()),
+    ]
+}

@@ -11,7 +11,7 @@ use super::{
     Stream, StreamId,
     second_tree::{DIGEST_BYTES, IDEMPOTENCE, IDS, IDS_BY_PRODUCER, IDS_BY_TIME, PRODUCERS, parse},
 };
-use crate::{Failure, codec::put_varint, data::collection::Records, store::layout::damaged};
+use crate::{Failure, codec::put_varint, data::collection::Records, redis::rdb, store::layout::damaged};
 
 /// Maximum number of expired ids whose keys one new id removes. More than one, so that the keys of
 /// a burst go away.
@@ -46,11 +46,11 @@ impl Idempotence {
     pub(crate) const DEFAULT: Idempotence =
         Idempotence { duration_s: 100, ids_max: 100, added: 0, duplicates: 0 };
     /// Highest values of the settings, as in Redis. The lowest values are 1.
-    pub(crate) const DURATION_S_MAX: u64 = 86_400;
-    pub(crate) const IDS_MAX: u64 = 10_000;
+    pub(crate) const DURATION_S_MAX: u64 = rdb::IDEMPOTENCE_S_MAX;
+    pub(crate) const IDS_MAX: u64 = rdb::IDEMPOTENT_IDS_MAX;
 
     /// Lowest stamp of an id that hasn't expired.
-    fn oldest(&self, records: &impl Records) -> Stamp {
+    pub(super) fn oldest(&self, records: &impl Records) -> Stamp {
         stamp((records.now().0 + 1).saturating_sub(self.duration_s.saturating_mul(1000)), 0)
     }
 }
@@ -114,9 +114,9 @@ impl Stream {
         }
         let turn = self.next_turn(records, stamped(IDS_BY_TIME, &added_ms.to_be_bytes()))?;
         let stamp = stamp(added_ms, turn);
-        self.put(records, &key, &stamp)?;
-        self.put(records, &own_key(&producer, &stamp), &[&entry.key()[..], &id.name].concat())?;
-        self.put(records, &stamped(IDS_BY_TIME, &stamp), &producer)?;
+        for (key, value) in id_entries(key, &producer, &id.name, entry, &stamp) {
+            self.put(records, &key, &value)?;
+        }
         self.put(records, &stamped(PRODUCERS, &stamp), &id.producer)?;
         let all = self.range(records, &own, &[])?;
         if all.end - all.start > settings.ids_max {
@@ -186,7 +186,7 @@ impl Stream {
     }
 }
 
-fn stamp(ms: u64, turn: u64) -> Stamp {
+pub(super) fn stamp(ms: u64, turn: u64) -> Stamp {
     (u128::from(ms) << 64 | u128::from(turn)).to_be_bytes()
 }
 
@@ -195,17 +195,32 @@ fn ending(bytes: &[u8]) -> Result<[u8; 16], Failure> {
     Ok(*bytes.last_chunk().ok_or_else(|| damaged("a stream", "a stamp or a digest is too short"))?)
 }
 
-fn digest(records: &mut impl Records, name: &[u8]) -> Result<Digest, Failure> {
+pub(super) fn digest(records: &mut impl Records, name: &[u8]) -> Result<Digest, Failure> {
     records.spend_on_hash(name)?;
     Ok(*Sha256::digest(name).first_chunk().expect("SHA-256 has 32 bytes"))
 }
 
-fn stamped(first: u8, stamp: &[u8]) -> Vec<u8> {
+pub(super) fn stamped(first: u8, stamp: &[u8]) -> Vec<u8> {
     [&[first], stamp].concat()
 }
 
-fn id_key(records: &mut impl Records, producer: &Digest, name: &[u8]) -> Result<Vec<u8>, Failure> {
+pub(super) fn id_key(records: &mut impl Records, producer: &Digest, name: &[u8]) -> Result<Vec<u8>, Failure> {
     Ok([&[IDS][..], producer, &digest(records, name)?].concat())
+}
+
+/// Returns the keys and values of an idempotent id, in all three orders. `key` is its [`id_key`].
+pub(super) fn id_entries(
+    key: Vec<u8>,
+    producer: &Digest,
+    name: &[u8],
+    entry: StreamId,
+    stamp: &Stamp,
+) -> [(Vec<u8>, Vec<u8>); 3] {
+    [
+        (key, stamp.to_vec()),
+        (own_key(producer, stamp), [&entry.key()[..], name].concat()),
+        (stamped(IDS_BY_TIME, stamp), producer.to_vec()),
+    ]
 }
 
 fn own_key(producer: &Digest, stamp: &[u8]) -> Vec<u8> {

@@ -28,23 +28,22 @@ struct Changed {
 }
 
 impl Tree {
-    /// Creates a tree from all of its entries at once, so that each page is written only once. The
-    /// entries must be in order, unless `sorts_root` is false.
+    /// Creates a tree from all of its entries, which must be in order.
     pub(in crate::data::collection) fn build(
         records: &mut impl Records,
         pages: &mut Pages,
         entries: &[(Bytes, Bytes)],
-        sorts_root: bool,
     ) -> Result<Tree, Failure> {
         let mut root = EMPTY_LEAF.to_vec();
         for (key, value) in entries {
             pages.put_entry(records, &mut root, key, value)?;
         }
-        Tree::of_leaf(records, pages, root, entries.len() as u64, sorts_root)
+        Tree::of_page(records, pages, root, entries.len() as u64, true)
     }
 
-    /// Like [`Tree::build`], from a leaf of any size with `len` entries.
-    pub(in crate::data::collection) fn of_leaf(
+    /// Creates a tree from a page of any size that has `len` entries at or below it. They must be
+    /// in order, unless the page is a leaf and `sorts_root` is false.
+    pub(super) fn of_page(
         records: &mut impl Records,
         pages: &mut Pages,
         mut root: Vec<u8>,
@@ -281,7 +280,7 @@ impl Tree {
             let parts = page::split(&self.root, changed.edge)?;
             self.root = pages.store_all(records, page::parent_of(&self.root)?, parts)?.into();
         } else if page::overflows(changed.bytes) && !page::is_compact_leaf(&self.root) {
-            *self = Tree::of_leaf(records, pages, self.root.to_vec(), self.len, false)?;
+            *self = Tree::of_page(records, pages, self.root.to_vec(), self.len, false)?;
         }
         while !self.is_single() {
             let first = page::item_at(&self.root, HEIGHT_BYTES)?;
