@@ -116,6 +116,33 @@ fn the_state_of_a_connection_moves_with_it() {
 }
 
 #[test]
+fn a_dump_that_fits_into_a_request_is_restored() {
+    let cluster = Cluster::start(1, &["--request-timeout", "30s", "--value-bytes-max", "1000"]);
+    let proxy = Proxy::start(&cluster, &[]);
+    let mut direct = cluster.connect(cluster.await_leader());
+    let fill = "for i = 1, 2000 do redis.call('HSET', 'carts', i, string.rep('x', 1000)) end";
+    direct.call(&["EVAL", fill, "0"]);
+    let Value::Bulk(payload) = call(&mut direct, "DUMP carts") else { panic!("no payload") };
+    let restore = |client: &mut Connection, payload: &[u8]| {
+        client.try_call(&[&b"RESTORE"[..], b"copy", b"0", payload]).unwrap()
+    };
+    for client in [&mut direct, &mut proxy.connect()] {
+        assert_eq!(restore(client, &payload), Value::OK);
+        call(client, "MULTI");
+        call(client, "DEL copy");
+        restore(client, &payload);
+        assert_eq!(call(client, "EXEC"), Value::Array(vec![Value::Integer(1), Value::OK]));
+        assert_eq!(call(client, "HLEN copy"), Value::Integer(2000));
+        call(client, "DEL copy");
+        // Too long with its key, and too long by itself.
+        for len in [(2 << 20) + 2000, 3 << 20] {
+            let reply = restore(client, &vec![0; len]);
+            assert!(matches!(&reply, Value::Error(text) if text.contains("`pontoon import`")), "{reply:?}");
+        }
+    }
+}
+
+#[test]
 fn workers_and_subscribers_miss_nothing() {
     let cluster = Cluster::start(3, &[]);
     let proxy = Proxy::start(&cluster, &[]);

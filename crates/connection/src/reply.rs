@@ -79,7 +79,8 @@ pub fn error(text: impl std::fmt::Display) -> Value {
 pub fn too_large(bytes: u64, limits: &Limits) -> Value {
     error(format_args!(
         "ERR not executed by this attempt: the request has {bytes} bytes; a key may have key-bytes-max ({}), \
-         a value value-bytes-max ({}), and a whole request 2 MiB + twice value-bytes-max ({})",
+         a value value-bytes-max ({}), and a whole request 2 MiB + twice value-bytes-max ({}); \
+         move a larger key with `pontoon import`",
         limits.key_bytes_max,
         limits.value_bytes_max,
         limits.command_bytes_max(),

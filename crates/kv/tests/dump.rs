@@ -5,7 +5,7 @@ mod common;
 use bytes::Bytes;
 use common::*;
 use crc::{CRC_64_REDIS, Crc};
-use pontoon_kv::{Command, CommandError, Database, Limits, Reply};
+use pontoon_kv::{Command, CommandError, Database, Limits, Reply, rdb, verify};
 
 fn restore(key: &str, payload: &Bytes) -> Command {
     let words = [bytes("RESTORE"), bytes(key), bytes("0"), payload.clone()];
@@ -55,12 +55,124 @@ fn the_longest_value_can_be_restored() {
     let Reply::Bytes(payload) = group.machine.read(&command("DUMP k")).unwrap() else { panic!("no payload") };
     let command = restore("copy", &payload);
     assert_eq!(command.check(&limits), Ok(()));
-    assert!(payload.len() <= limits.argument_bytes_max() as usize);
     assert_eq!(group.execute(command), Reply::Ok);
     assert_eq!(group.get("copy"), group.get("k"));
-    // A lower limit refuses the value, not only the payload.
-    group.set_limits(Limits { value_bytes_max: 19_999, ..limits });
-    assert!(matches!(group.execute(restore("other", &payload)), Reply::Error(_)));
+}
+
+#[track_caller]
+fn dump(group: &Group, key: &str) -> Bytes {
+    match group.machine.read(&command(&format!("DUMP {key}"))).unwrap() {
+        Reply::Bytes(payload) => payload,
+        reply => panic!("{key}: {reply:?}"),
+    }
+}
+
+/// Dumps a key, and restores it as `copy` after the check of a server. Returns the payload.
+#[track_caller]
+fn copy(group: &mut Group, key: &str) -> Bytes {
+    let payload = dump(group, key);
+    let request = restore("copy", &payload);
+    assert_eq!(request.check(&group.limits), Ok(()), "{key}");
+    assert_eq!(group.execute(request), Reply::Ok, "{key}");
+    assert!(dump(group, "copy") == payload, "{key}");
+    verify(group.machine.store()).unwrap();
+    group.execute(del(&["copy"]));
+    payload
+}
+
+#[test]
+fn the_limit_on_values_applies_to_the_elements_of_a_payload() {
+    let limits = Limits { value_bytes_max: 300, ..Limits::default() };
+    let mut group = Group::with(limits);
+    for (key, add) in
+        [("l", "RPUSH l"), ("s", "SADD s"), ("h", "HSET h N"), ("z", "ZADD z 1"), ("x", "XADD x N f")]
+    {
+        group.set_limits(limits);
+        for number in 1..10 {
+            group.execute(command(&format!("{} {number:0290}", add.replace('N', &number.to_string()))));
+        }
+        let payload = copy(&mut group, key);
+        group.set_limits(Limits { value_bytes_max: 289, ..limits });
+        assert_eq!(group.execute(restore("copy", &payload)), Reply::Error(CommandError::VALUE_TOO_LARGE));
+    }
+    group.execute(command("SETBIT bitmap 100000 1"));
+    copy(&mut group, "bitmap");
+    // Only a payload may be that long.
+    let long = "x".repeat((1 << 20) + 1);
+    assert!(command(&format!("LREM l 0 {long}")).check(&limits).is_err());
+}
+
+fn sealed(parts: &[&[u8]]) -> Bytes {
+    let mut payload = parts.concat();
+    rdb::seal(&mut payload, rdb::Version(12));
+    payload.into()
+}
+
+fn length(len: usize) -> Vec<u8> {
+    [&[0x80][..], &(len as u32).to_be_bytes()].concat()
+}
+
+/// Returns a number, and as many records.
+fn counted(count: usize, record: impl Fn(usize) -> Vec<u8>) -> Vec<u8> {
+    length(count).into_iter().chain((0..count).flat_map(record)).collect()
+}
+
+/// The limits have the ratio of the defaults: 34 bytes of a request for each step.
+#[test]
+fn a_request_full_of_tiny_elements_is_restored() {
+    const STEPS: usize = 1 << 17;
+    const BYTES: usize = 34 * STEPS;
+    let name = |number: usize| [&[3], &number.to_be_bytes()[5..]].concat();
+    let id = |number: usize| (number as u128 + 1).to_be_bytes();
+    let named = |rest: &'static [u8]| move |number| [&name(number)[..], rest].concat();
+    // Each listpack has 100 entries with an empty field.
+    let entries = counted(BYTES / 1040, |number| {
+        let entries = (0..100).flat_map(|at| [2, 1, 0, 1, at, 1, 0x80, 1, 4, 1]);
+        let head = [0, 0, 0, 0, 0, 0, 100, 1, 0, 1, 1, 1, 0x80, 1, 0, 1];
+        let listpack: Vec<u8> = head.into_iter().chain(entries).chain([0xff]).collect();
+        [&[16], &id(100 * number)[..], &length(listpack.len()), &listpack].concat()
+    });
+    let history = |len| [length(len), vec![1, 0, 0, 0, 0, 0], length(len)].concat();
+    let group_head = [&[19, 0][..], &history(0), b"\x01\x01g\x01\x00\x00"].concat();
+    let pending = counted(BYTES / 41, |number| [&id(number)[..], &[0; 8], &[1]].concat());
+    let owned = counted(BYTES / 41, |number| id(number).to_vec());
+    let expiring = |number| [&length(number * 7919 % 1_000_003 + 1)[..], &name(number), b"\x03abc"].concat();
+    for (key, mut payload) in [
+        ("list", sealed(&[&[1], &length(BYTES), &vec![0; BYTES]])),
+        ("set", sealed(&[&[2], &counted(BYTES / 4, name)])),
+        ("hash", sealed(&[&[4], &counted(BYTES / 5, named(&[0]))])),
+        ("expiring", sealed(&[&[24], &(1_u64 << 45).to_le_bytes(), &counted(BYTES / 13, expiring)])),
+        ("sorted", sealed(&[&[5], &counted(BYTES / 12, named(&[0; 8]))])),
+        ("entries", sealed(&[&[19], &entries, &history(BYTES / 1040 * 100), &[0]])),
+        ("pending", sealed(&[&group_head, &pending, b"\x01\x01c", &[0; 8], &owned])),
+        ("consumers", sealed(&[&group_head, &[0], &counted(BYTES / 21, named(&[0; 9]))])),
+        ("groups", sealed(&[&[19, 0], &history(0), &counted(BYTES / 9, named(&[0; 5]))])),
+    ] {
+        let mut group = Group::new();
+        // Members in the order of a `DUMP` need no sorting.
+        if matches!(key, "set" | "hash") {
+            assert_eq!(group.execute(restore("unsorted", &payload)), Reply::Ok, "{key}");
+            payload = dump(&group, "unsorted");
+        }
+        group.set_limits(Limits { write_steps_max: STEPS as u32, ..Limits::default() });
+        assert_eq!(group.execute(restore(key, &payload)), Reply::Ok, "{key}");
+    }
+}
+
+#[test]
+fn only_the_steps_limit_a_compressed_payload() {
+    // A listpack of empty strings: the header and one element. Each reference adds 132 more.
+    let list = |references: usize| {
+        let repeats = [0xe0, 255, 1].repeat(references);
+        let compressed = [&[7, 0, 0, 0, 0, 0, 0, 0x80, 1][..], &repeats, &[0, 0xff]].concat();
+        sealed(&[&[18, 1, 2, 0xc3], &length(compressed.len()), &length(9 + 264 * references), &compressed])
+    };
+    let mut group =
+        Group::with(Limits { value_bytes_max: 100, write_steps_max: 1 << 17, ..Limits::default() });
+    assert_eq!(group.execute(restore("small", &list(100))), Reply::Ok);
+    assert_eq!(group.execute(command("LLEN small")), Reply::Integer(13_201));
+    let Reply::Error(error) = group.execute(restore("large", &list(300_000))) else { panic!("restored") };
+    assert!(error == CommandError::TOO_MANY_STEPS && error.text().contains("pontoon import"), "{error}");
 }
 
 /// Elements were added one by one, and each of them wrote a page. So one command could store about
@@ -108,9 +220,7 @@ fn a_stream_survives_dump_and_restore() {
         XADD stream IDMPAUTO q * f v
         XGROUP CREATECONSUMER stream two carl";
     changes.lines().for_each(|line| assert!(!matches!(group.execute(command(line.trim())), Reply::Error(_))));
-    let Reply::Bytes(payload) = group.machine.read(&command("DUMP stream")).unwrap() else {
-        panic!("no payload")
-    };
+    let payload = copy(&mut group, "stream");
     assert_eq!(group.execute(restore("copy", &payload)), Reply::Ok);
     for read in ["XRANGE KEY - +", "XINFO STREAM KEY FULL COUNT 0", "XPENDING KEY one - + 1000"] {
         let [old, new] =

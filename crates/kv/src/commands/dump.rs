@@ -16,6 +16,7 @@ use self::restore::{Payload, Restored};
 pub(super) use self::streams::StreamAppender;
 use crate::{
     Call, ClusterTime, CommandError, Failure, Reply,
+    data::collection::Bitmap,
     exec::spec::*,
     redis::{
         argv::integer,
@@ -120,13 +121,21 @@ fn restore(call: &mut Call) -> Result<Reply, Failure> {
         true => call.clock().cluster_time(ttl),
         false => ClusterTime(call.now().0.saturating_add(ttl)),
     });
-    let collection = match Payload::open(call, &args[2])?.restore()? {
+    let stays = match Payload::open(call, &args[2])?.restore()? {
+        // A bitmap may be longer than other values, and its payload is that of any string.
+        Restored::String(value) if call.needs_sparse(None, value.len() as u64) => {
+            let bitmap = Bitmap::of_text(call, &value)?;
+            call.write_sparse(opened, bitmap)?;
+            true
+        }
         Restored::String(value) => return call.write_until(opened, &value, deadline).map(|()| Reply::Ok),
-        Restored::Collection(collection) => collection,
+        Restored::Collection(collection) => {
+            // All fields of a hash may have expired.
+            let stays = collection.may_stay();
+            call.replace_until(opened, collection, None)?;
+            stays
+        }
     };
-    // All fields of a hash may have expired.
-    let stays = collection.may_stay();
-    call.replace_until(opened, collection, None)?;
     if deadline.is_some() && stays {
         let opened = call.open(&args[0])?;
         call.set_deadline(opened, deadline)?;

@@ -48,9 +48,17 @@ const SUBCOMMANDS: &[Spec] = &[
     spec(111, "function|load", -3, MANAGES.and(WRITE).and(DENYOOM), Keys::Any, Inspects, load)
         .takes("[REPLACE] <text>")
         .summary("Adds a library. Its first line is like #!lua name=carts"),
-    spec(111, "function|restore", -3, MANAGES.and(WRITE).and(DENYOOM), Keys::Any, Inspects, restore)
-        .takes("<payload> [APPEND|REPLACE|FLUSH]")
-        .summary("Adds the libraries of a DUMP"),
+    spec(
+        111,
+        "function|restore",
+        -3,
+        MANAGES.and(WRITE).and(DENYOOM).and(TAKES_DUMP),
+        Keys::Any,
+        Inspects,
+        restore,
+    )
+    .takes("<payload> [APPEND|REPLACE|FLUSH]")
+    .summary("Adds the libraries of a DUMP"),
     spec(111, "function|stats", 2, MANAGES, Keys::Any, Inspects, stats)
         .summary("Counts the libraries and functions"),
 ];

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     CommandError, Database, Limits,
-    store::limits::{COMMAND_PARTS_MAX, DUMP_BYTES, LimitExceeded},
+    store::limits::{COMMAND_PARTS_MAX, LimitExceeded},
 };
 
 /// A command that reads or writes data. It behaves like the Redis command of the same name.
@@ -202,14 +202,18 @@ impl Command {
         let stores = self.spec.has(DENYOOM);
         // Keys and values from before a limit was lowered can still be read and removed.
         let keys_max = if stores { limits } else { &Limits::LARGEST }.key_bytes_max;
-        let values_max = limits.value_bytes_max + if self.spec.has(TAKES_DUMP) { DUMP_BYTES } else { 0 };
+        let others_max = match stores {
+            _ if self.spec.has(TAKES_DUMP) => u32::MAX,
+            true => limits.value_bytes_max,
+            false => limits.argument_bytes_max(),
+        };
         let mut keys = self.spec.keys.positions(self.args()).peekable();
         for (at, arg) in self.args().iter().enumerate() {
             let (is_key, bytes) = (keys.next_if_eq(&at).is_some(), arg.len());
             if is_key && bytes > keys_max as usize {
                 return Err(LimitExceeded::Key { bytes, max: keys_max });
             }
-            if !is_key && stores && bytes > values_max as usize {
+            if !is_key && bytes > others_max as usize {
                 return Err(LimitExceeded::Value { bytes, max: limits.value_bytes_max });
             }
         }

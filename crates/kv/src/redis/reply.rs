@@ -130,7 +130,8 @@ impl CommandError {
         CommandError::new("ERR reply exceeds maximum allowed size; ask for fewer keys at once");
     /// The command would read or write too many records in one log entry.
     pub const TOO_MANY_STEPS: CommandError = CommandError::new(
-        "ERR command changes or reads too much at once; split it, or raise write-steps-max",
+        "ERR command changes or reads too much at once; split it, or raise write-steps-max \
+         (instead of RESTORE, use `pontoon import`)",
     );
     /// The command would use up the revisions or value ids of its log entry.
     pub const TOO_MANY_CHANGES: CommandError =

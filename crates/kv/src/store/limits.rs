@@ -230,10 +230,10 @@ impl Limits {
         EventFlags(self.keyspace_events)
     }
 
-    /// Maximum length of an argument, in bytes. Long enough for the longest key that
-    /// `key-bytes-max` can ever have allowed, so that each existing key can be named.
+    /// Maximum length of an argument other than a payload of `DUMP`, in bytes. Long enough for the
+    /// longest key that `key-bytes-max` can ever have allowed, so that each key can be named.
     pub fn argument_bytes_max(&self) -> u32 {
-        (self.value_bytes_max + DUMP_BYTES).max(Limits::LARGEST.key_bytes_max)
+        self.value_bytes_max.max(Limits::LARGEST.key_bytes_max)
     }
 
     /// Maximum total length of the keys and values of a command. This also bounds the size of a log
@@ -254,9 +254,6 @@ impl Limits {
     }
 }
 
-/// Bytes that `DUMP` adds to a string. `RESTORE` accepts them in addition to the longest value.
-pub(crate) const DUMP_BYTES: u32 = 16;
-
 /// Maximum number of arguments of a command. In a `BATCH`, the arguments of all commands count, and
 /// each command counts as one more.
 pub const COMMAND_PARTS_MAX: usize = 524_288;
@@ -274,7 +271,8 @@ pub enum LimitExceeded {
     #[error("a value of {bytes} bytes is longer than value-bytes-max ({max})")]
     Value { bytes: usize, max: u32 },
     #[error(
-        "arguments of {bytes} bytes are more than one request may carry: 2 MiB + twice value-bytes-max ({max}); split it"
+        "arguments of {bytes} bytes are more than one request may carry: 2 MiB + twice value-bytes-max ({max}); \
+         split it, or move a large key with `pontoon import`"
     )]
     Command { bytes: u64, max: u64 },
     #[error(

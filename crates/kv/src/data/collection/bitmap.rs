@@ -15,7 +15,7 @@ use super::{
     tree::{Direction, Tree},
 };
 use crate::{
-    Failure, Reader, StoreError,
+    CommandError, Failure, Reader, StoreError,
     codec::{DecodeError, Decoder, put_varint},
     store::layout::damaged,
 };
@@ -55,6 +55,15 @@ impl Bitmap {
         let mut pages = Pages::default();
         let root = Tree::build(records, &mut pages, &entries)?.close();
         Ok(Bitmap { len, pages, root })
+    }
+
+    /// Creates a string with these bytes.
+    pub(crate) fn of_text(records: &mut impl Records, text: &[u8]) -> Result<Bitmap, Failure> {
+        if text.len() as u64 > Bitmap::BYTES_MAX {
+            return Err(CommandError::VALUE_TOO_LARGE.into());
+        }
+        records.spend_on_copy(text.len())?;
+        Bitmap::build(records, text.len() as u64, (0..).zip(text.chunks(Bitmap::BLOCK_BYTES)))
     }
 
     /// Approximate size in the store, in bytes.

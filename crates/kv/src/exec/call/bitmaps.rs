@@ -45,9 +45,8 @@ impl Call<'_, '_> {
             Some(Stored::Sparse(bitmap)) => bitmap.clone(),
             old => {
                 let text = old.map(|old| self.read(old, 0..old.len())).transpose()?.unwrap_or_default();
-                self.spend_on_copy(text.len())?;
                 self.log().discard(opened.head.as_ref());
-                Bitmap::build(self, text.len() as u64, (0..).zip(text.chunks(Bitmap::BLOCK_BYTES)))?
+                Bitmap::of_text(self, &text)?
             }
         };
         for (offset, bytes) in parts {

@@ -55,7 +55,7 @@ flags! {
     RETURNS_VALUES = 19;
     /// Without options, the command replaces values and doesn't return them.
     OVERWRITES = 20;
-    /// An argument is the result of `DUMP`, which is a little longer than its value.
+    /// An argument is the result of `DUMP`, whose elements count as values, and not its length.
     TAKES_DUMP = 21;
     /// The options `BY` and `GET` have patterns, which read keys that the arguments don't name.
     KEY_PATTERNS = 22;

@@ -102,7 +102,8 @@ fn request_limits(limits: &Limits, authenticated: bool) -> RequestLimits {
     RequestLimits {
         // In a `BATCH`, even a command without arguments has two words.
         arguments_max: 2 * COMMAND_PARTS_MAX,
-        bulk_bytes_max: limits.argument_bytes_max() as usize,
+        // A payload of `DUMP` may fill a request. `Command::check` limits the other arguments.
+        bulk_bytes_max: limits.command_bytes_max() as usize,
         request_bytes_max: usize::try_from(limits.command_bytes_max() + framing).unwrap_or(usize::MAX),
         ..RequestLimits::default()
     }
