@@ -143,6 +143,22 @@ fn a_dump_that_fits_into_a_request_is_restored() {
 }
 
 #[test]
+fn a_request_for_a_snapshot_is_told_about_the_export() {
+    let cluster = Cluster::start(1, &[]);
+    let proxy = Proxy::start(&cluster, &[]);
+    for client in [&mut cluster.connect(cluster.await_leader()), &mut proxy.connect()] {
+        // `redis-cli --functions-rdb` gives up after the last one.
+        for request in ["SYNC", "psync ? -1", "REPLCONF rdb-filter-only functions"] {
+            let error = error(client, request);
+            assert!(
+                error.starts_with("ERR unknown command") && error.contains("`pontoon export`"),
+                "{error}"
+            );
+        }
+    }
+}
+
+#[test]
 fn workers_and_subscribers_miss_nothing() {
     let cluster = Cluster::start(3, &[]);
     let proxy = Proxy::start(&cluster, &[]);

@@ -65,6 +65,10 @@ pub(crate) type Action = pontoon_connection::Action<ConnectionState>;
 pub(crate) enum Reject {
     #[error("ERR unknown command '{name}'{arguments}")]
     UnknownCommand { name: String, arguments: String },
+    #[error(
+        "ERR unknown command '{0}': for an RDB file, run `pontoon export`; for a backup, `pontoon backup`"
+    )]
+    NoSnapshot(String),
     #[error("ERR wrong number of arguments for '{0}' command")]
     Arity(&'static str),
     #[error("ERR syntax error")]
@@ -410,6 +414,9 @@ fn unknown_command(words: &[Bytes]) -> Reject {
     const SHOWN_BYTES_MAX: usize = 128;
     let shown =
         |bytes: &[u8], max: usize| String::from_utf8_lossy(&bytes[..bytes.len().min(max)]).into_owned();
+    if replication::asks_for_snapshot(&words[0]) {
+        return Reject::NoSnapshot(shown(&words[0], SHOWN_BYTES_MAX));
+    }
     let mut rest = String::new();
     for argument in &words[1..] {
         if rest.len() >= SHOWN_BYTES_MAX {

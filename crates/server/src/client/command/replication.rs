@@ -14,6 +14,11 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
     ServerCommand::new(WAITAOF, Handler::Value(waitaof)),
 ];
 
+/// Whether this is a command with which replicas and `redis-cli --rdb` fetch a snapshot of Redis.
+pub(super) fn asks_for_snapshot(name: &[u8]) -> bool {
+    ["sync", "psync", "replconf"].iter().any(|known| name.eq_ignore_ascii_case(known.as_bytes()))
+}
+
 fn role(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
     let applied = service.core.status().replica.applied.0;
     Ok(Value::Array(vec![bulk("master"), Value::Integer(applied.cast_signed()), Value::Array(Vec::new())]))
