@@ -174,6 +174,28 @@ fn old_and_rare_records_are_imported() {
     );
 }
 
+/// A small hash is one `RESTORE`, and a large one goes in pieces.
+#[test]
+fn a_hash_of_any_size_keeps_deadlines_of_any_distance() {
+    let (cluster, mut records, mut reads) = (start_cluster(), Vec::new(), Vec::new());
+    for len in [1, 3 << 20] {
+        for ms in [(1 << 46) - 1, 1 << 46, 1 << 48, i64::MAX] {
+            let name = format!("{len}:{ms}");
+            let field = [string("f"), string(vec![b'v'; len]), ms.to_le_bytes().into()].concat();
+            records.extend([
+                [&[252][..], &ms.to_le_bytes()].concat(),
+                key(22, &name, &counted(1, |_| field.clone())),
+            ]);
+            reads.extend(
+                [format!("HPEXPIRETIME {name} FIELDS 1 f"), format!("PEXPIRETIME {name}")]
+                    .map(|read| (read, ms.to_string())),
+            );
+        }
+    }
+    import(&cluster, &file("VALKEY080", &records), &[]).expect(0, &["imported 8 keys"]);
+    expect(&cluster, &reads.iter().map(|(read, ms)| (&read[..], &ms[..])).collect::<Vec<_>>());
+}
+
 #[test]
 fn a_bad_file_is_refused_before_the_first_write() {
     let cluster = start_cluster();

@@ -318,7 +318,8 @@ fn parse_deadline(call: &Call, unit: &str, text: &[u8]) -> Result<ClusterTime, C
             (deadline, call.clock().unix_ms(deadline))
         }
     };
-    if unix_ms > UNIX_MS_MAX { Err(invalid_expire_time(call)) } else { Ok(deadline) }
+    // Valkey has no such bound, and an import keeps what its source has accepted.
+    if unix_ms > UNIX_MS_MAX && !call.is_imported() { Err(invalid_expire_time(call)) } else { Ok(deadline) }
 }
 
 fn unknown_argument(text: &[u8]) -> CommandError {
