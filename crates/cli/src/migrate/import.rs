@@ -150,7 +150,8 @@ fn import_files(
 }
 
 fn report_check(checked: &Checked) -> Result<(), Failure> {
-    print_line(format_args!("everything fits: {checked}"));
+    let verdict = if checked.losses == 0 { "everything fits" } else { "the rest fits" };
+    print_line(format_args!("{verdict}: {checked}"));
     Ok(())
 }
 

@@ -15,7 +15,7 @@ use pontoon_wire::resp::{Value, encode_request};
 
 use crate::{
     Ended,
-    data::{LATER, run},
+    data::{LATER, LIBRARY, run},
     pontoon, start_cluster,
     support::{Cluster, eventually},
 };
@@ -49,6 +49,15 @@ fn string(text: impl AsRef<[u8]>) -> Vec<u8> {
 
 fn key(value_type: u8, name: &str, value: &[u8]) -> Vec<u8> {
     [&[value_type], &string(name)[..], value].concat()
+}
+
+/// Returns an auxiliary field.
+fn field(name: &str, value: &str) -> Vec<u8> {
+    [vec![250], string(name), string(value)].concat()
+}
+
+fn deadline(unix_ms: &str) -> Vec<u8> {
+    [&[252][..], &unix_ms.parse::<u64>().unwrap().to_le_bytes()].concat()
 }
 
 /// Returns a value with a number, and a record for each.
@@ -174,6 +183,58 @@ fn old_and_rare_records_are_imported() {
     );
 }
 
+#[test]
+fn a_deadline_belongs_to_the_next_key_whatever_comes_first() {
+    let cluster = start_cluster();
+    let others = [
+        field("mvcc-tstamp", "1"),
+        vec![244, 1, 1, 0],
+        [vec![245], string(LIBRARY)].concat(),
+        vec![247, 1, 0],
+        vec![248, 9],
+        vec![249, 9],
+        vec![251, 1, 1],
+        vec![254, 0],
+    ];
+    let mut records = Vec::new();
+    for (number, other) in others.iter().enumerate() {
+        let key = |name| key(0, &format!("{name}{number}"), &string("v"));
+        records.extend([deadline(LATER), other.clone(), key("session"), key("plain")]);
+        records.extend([deadline("1"), other.clone(), key("expired")]);
+        records.extend([deadline("1"), other.clone(), key("skipped"), key("kept")]);
+    }
+    import(&cluster, &file("REDIS0009", &records), &["--skip", "skipped*"]).expect(0, &[]);
+    for number in 0..others.len() {
+        for (name, ms) in [("session", LATER), ("plain", "-1"), ("expired", "-2"), ("kept", "-1")] {
+            expect(&cluster, &[(&format!("PEXPIRETIME {name}{number}"), ms)]);
+        }
+    }
+}
+
+#[test]
+fn all_that_a_file_has_and_the_import_drops_is_named() {
+    let cluster = start_cluster();
+    let set = |name| {
+        let members = [field("keydb-subexpire-key", "m"), field("keydb-subexpire-when", LATER)].concat();
+        [key(2, name, &counted(1, |_| string("m"))), members.repeat(2)].concat()
+    };
+    let fields =
+        [field("redis-ver", "6.3.4"), field("lua", "return 1"), field("other", "1"), field("other", "2")];
+    let bytes =
+        [file("REDIS0009", &[fields.concat(), set("online"), set("skipped")]), vec![b'e'; 40]].concat();
+    let named = [
+        "key \"online\": the deadlines that KeyDB's EXPIREMEMBER has set are left out",
+        "cached scripts are left out",
+        "field \"other\" is unknown",
+        "40 bytes follow the end",
+        "4 warnings about data that is left out",
+    ];
+    let checked = import(&cluster, &bytes, &["--skip", "skipped", "--check"]);
+    assert!(!checked.expect(0, &named).text.contains("everything fits"), "{}", checked.text);
+    import(&cluster, &bytes, &["--skip", "skipped"]).expect(0, &named);
+    expect(&cluster, &[("SMEMBERS online", "m")]);
+}
+
 /// A small hash is one `RESTORE`, and a large one goes in pieces.
 #[test]
 fn a_hash_of_any_size_keeps_deadlines_of_any_distance() {
@@ -222,7 +283,10 @@ fn a_bad_file_is_refused_before_the_first_write() {
             with(&key(0, "packed", &[0xc3, 1, 0x81, 1, 0, 0, 0, 0, 0, 0, 0, 0])),
             "compressed string is damaged",
         ),
-        ([&sound[..], b"rest"].concat(), "no command"),
+        (with(&[246]), "release candidates of Redis 7.0: load the file with Redis 7.0"),
+        (with(&key(6, "module", &[])), "key \"module\": a module's value has the format of the release"),
+        ([with(&field("aof-preamble", "1")), b"rest".to_vec()].concat(), "no command"),
+        (sound.repeat(2), "a second RDB file follows"),
         (commands("SET a 1; MULTI; SET b 1"), "the last command is cut off"),
         (commands("SET a 1; JSON.SET doc . 1"), "JSON.SET \"doc\": Pontoon doesn't have this command"),
     ] {
@@ -322,7 +386,8 @@ fn an_import_continues_after_kills_inside_large_keys() {
     let mut cluster = Cluster::start(3, &["--request-timeout", "30s"]);
     let text: Vec<u8> = (0..3_000_000).map(|at| (at % 251) as u8).collect();
     let records = [
-        [&[252][..], &LATER.parse::<u64>().unwrap().to_le_bytes()].concat(),
+        deadline(LATER),
+        field("mvcc-tstamp", "1"),
         key(1, "list", &counted(ELEMENTS, |number| string(number.to_string()))),
         key(4, "hash", &counted(ELEMENTS, |number| [string(format!("f{number}")), string("v")].concat())),
         key(0, "text", &string(&text)),

@@ -20,7 +20,7 @@ use crate::{
     exec::spec::*,
     redis::{
         argv::integer,
-        rdb::{self, Input, LIBRARY, Version},
+        rdb::{self, CANDIDATE_LIBRARY, Input, LIBRARY, Version},
     },
 };
 
@@ -71,8 +71,12 @@ pub(super) fn restore_libraries(
 ) -> Result<Reply, Failure> {
     let mut payload = Payload::open(call, payload)?;
     while !payload.rest.is_empty() {
-        if payload.byte()? != LIBRARY {
-            return Err(BAD_FORMAT.into());
+        match payload.byte()? {
+            LIBRARY => {}
+            CANDIDATE_LIBRARY => {
+                return Err(CommandError::new("ERR Pre-GA function format not supported").into());
+            }
+            _ => return Err(BAD_FORMAT.into()),
         }
         let text = payload.string()?;
         load(payload.call, text)?;

@@ -16,7 +16,7 @@ use crc::{CRC_64_REDIS, Crc, Table};
 use xxhash_rust::xxh3::xxh3_64;
 
 pub(crate) use self::{
-    file::LIBRARY,
+    file::{CANDIDATE_LIBRARY, LIBRARY},
     streams::{IDEMPOTENCE_S_MAX, IDEMPOTENT_IDS_MAX, NONE},
 };
 pub use self::{
@@ -51,7 +51,7 @@ impl Version {
     }
 }
 
-/// Bytes that no Redis has written.
+/// Bytes that no release of Redis has written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Malformed {
     #[error("{0}")]
@@ -59,6 +59,11 @@ pub enum Malformed {
     /// The length of such a record is unknown, so nothing after it can be read.
     #[error("the type {0} is unknown")]
     Type(u8),
+    #[error("a library has the format of the release candidates of Redis 7.0")]
+    CandidateLibrary,
+    /// Only the module knows the length of such a value.
+    #[error("a module's value has the format of the release candidates of Redis 4.0")]
+    CandidateModuleValue,
 }
 
 /// Appends the footer to a payload, which has a type and a value so far.

@@ -35,6 +35,25 @@ use crate::{
 /// the cluster notices that.
 const REMEMBERED_KEYS_MAX: usize = 3 << 20;
 
+/// Auxiliary fields that describe a file or its server, and hold no data of an application.
+const NOTES: [&str; 13] = [
+    "redis-ver",
+    "valkey-ver",
+    "redis-bits",
+    "ctime",
+    "used-mem",
+    "repl-id",
+    "repl-offset",
+    "repl-stream-db",
+    "repl-masters",
+    "aof-preamble",
+    "aof-base",
+    "slot-info",
+    "mvcc-tstamp",
+];
+/// Number of different unknown fields after which no further ones are named.
+const NAMED_FIELDS_MAX: usize = 100;
+
 /// A part of a file. Before Redis 7.0, an append-only file has a snapshot and then commands.
 #[derive(Debug)]
 pub struct Section {
@@ -57,6 +76,8 @@ pub struct Checked {
     libraries: u64,
     commands: u64,
     skipped: u64,
+    /// Number of warnings about data that the import leaves out.
+    pub losses: u64,
 }
 
 /// Checks the files, and prints each problem and warning.
@@ -65,8 +86,17 @@ pub fn run(shards: &[Shard], filter: &Filter, limits: &Limits) -> Result<Checked
     let progress = Progress::new("checking", Some(total), Unit::Bytes);
     let checked = Checked { fingerprint: filter.fingerprint(), ..Checked::default() };
     let keys = (shards.len() > 1).then(HashSet::new);
-    let mut checker =
-        Checker { filter, limits, progress, checked, keys, problems: 0, done: 0, place: Place::default() };
+    let mut checker = Checker {
+        filter,
+        limits,
+        progress,
+        checked,
+        keys,
+        fields: HashSet::new(),
+        problems: 0,
+        done: 0,
+        place: Place::default(),
+    };
     for path in shards.iter().flatten() {
         checker.place = Place { path: path.clone(), ..Place::default() };
         checker
@@ -97,10 +127,21 @@ struct Checker<'a> {
     checked: Checked,
     /// Hashes of the keys so far. `None`: there's only one shard.
     keys: Option<HashSet<u64>>,
+    /// Names of the auxiliary fields that have caused a warning.
+    fields: HashSet<Vec<u8>>,
     problems: u64,
     /// Total length of the earlier files.
     done: u64,
     place: Place,
+}
+
+/// Facts of a snapshot that matter for its later records.
+#[derive(Default)]
+struct Snapshot {
+    /// The last key, until a warning has named it. `None` also if it's left out.
+    last_key: Option<Bytes>,
+    /// Whether the snapshot says that it's the beginning of an append-only file.
+    is_preamble: bool,
 }
 
 impl Checker<'_> {
@@ -137,11 +178,15 @@ impl Checker<'_> {
                 version.0
             ));
         }
-        let start = input.offset;
+        let (start, mut snapshot) = (input.offset, Snapshot::default());
         loop {
             (self.place.offset, self.place.key) = (input.offset, None);
             match rdb::read_record(input, version)? {
-                Record::Key { key, value_type, .. } => self.key(input, key, value_type, version)?,
+                Record::Key { key, value_type } => {
+                    snapshot.last_key = (!self.filter.skips(self.place.database, &key)).then(|| key.clone());
+                    self.key(input, key, value_type, version)?
+                }
+                Record::Deadline(_) => {}
                 Record::Database(number) => self.place.database = number,
                 Record::Library(text) => {
                     self.checked.libraries += 1;
@@ -149,13 +194,9 @@ impl Checker<'_> {
                         self.refuse(format_args!("a library doesn't load: {error}. Delete it in the source"));
                     }
                 }
-                Record::Aux(name, value) if name == "repl-stream-db" => {
-                    let number = str::from_utf8(&value).ok().and_then(|number| number.parse().ok());
-                    self.checked.stream_database = number.unwrap_or(0);
-                }
-                Record::Aux(..) => {}
+                Record::Aux(name, value) => self.field(&mut snapshot, &name, &value),
                 Record::ModuleData(name) => {
-                    self.warn(format_args!("the own data of the module {name} is left out"))
+                    self.lose(format_args!("the own data of the module {name} is left out"))
                 }
                 Record::End { checksum } => {
                     let actual = self.checksum(input, 0..self.place.offset + 1)?;
@@ -163,10 +204,54 @@ impl Checker<'_> {
                         return Err(rdb::Malformed::Bytes("the checksum of the file is wrong").into());
                     }
                     self.add_section(start..self.place.offset, Some(version));
-                    return Ok(());
+                    return if snapshot.is_preamble { Ok(()) } else { self.trailer(input) };
                 }
             }
         }
+    }
+
+    /// Reads an auxiliary field. Other products keep data in them, which Redis ignores.
+    fn field(&mut self, snapshot: &mut Snapshot, name: &[u8], value: &[u8]) {
+        match name {
+            b"repl-stream-db" => {
+                let number = str::from_utf8(value).ok().and_then(|number| number.parse().ok());
+                self.checked.stream_database = number.unwrap_or(0);
+            }
+            b"aof-preamble" => snapshot.is_preamble = value == b"1",
+            // These follow the key, once for each member that has a deadline.
+            b"keydb-subexpire-key" | b"keydb-subexpire-when" => {
+                self.place.key = snapshot.last_key.take();
+                if self.place.key.is_some() {
+                    self.lose(
+                        "the deadlines that KeyDB's EXPIREMEMBER has set are left out, so these members stay",
+                    );
+                }
+            }
+            _ if NOTES.iter().any(|note| note.as_bytes() == name) => {}
+            _ if self.fields.len() >= NAMED_FIELDS_MAX || !self.fields.insert(name.to_vec()) => {}
+            b"lua" => self.lose("cached scripts are left out: clients load them again"),
+            _ => self.lose(format_args!("the auxiliary field {} is unknown, and is left out", quoted(name))),
+        }
+    }
+
+    /// Skips the bytes after a snapshot as Redis does, unless they are commands.
+    fn trailer(&mut self, input: &mut FileInput) -> Result<(), Fault> {
+        let (start, len) = (input.offset, input.len - input.offset);
+        let first = input.take(len.min(6))?;
+        self.place.offset = start;
+        input.offset = match first[..] {
+            [] | [b'*' | b'#', ..] => start,
+            _ if first.starts_with(b"REDIS") || first.starts_with(b"VALKEY") => {
+                return Err(Fault::Unfit("a second RDB file follows: name each file by itself".into()));
+            }
+            _ => {
+                self.lose(format_args!(
+                    "{len} bytes follow the end of the snapshot, and are left out as in Redis"
+                ));
+                input.len
+            }
+        };
+        Ok(())
     }
 
     fn key(
@@ -284,6 +369,12 @@ impl Checker<'_> {
         self.progress.println(&format!("warning: {}: {text}", self.place));
     }
 
+    /// Warns about data that the import leaves out.
+    fn lose(&mut self, text: impl fmt::Display) {
+        self.checked.losses += 1;
+        self.warn(text);
+    }
+
     fn refuse(&mut self, reason: impl fmt::Display) {
         self.problems += 1;
         self.progress.println(&format!("{}: {reason}", self.place));
@@ -343,8 +434,12 @@ impl fmt::Display for Checked {
         let types: Vec<_> =
             self.keys.iter().map(|(name, count)| format!("{} {name}", HumanCount(*count))).collect();
         let keys = format!("{} keys ({})", HumanCount(self.keys.values().sum()), types.join(", "));
-        let others =
-            [(self.libraries, "libraries"), (self.commands, "commands"), (self.skipped, "keys left out")];
+        let others = [
+            (self.libraries, "libraries"),
+            (self.commands, "commands"),
+            (self.skipped, "keys left out"),
+            (self.losses, "warnings about data that is left out"),
+        ];
         let others = others
             .iter()
             .filter(|(count, _)| *count > 0)

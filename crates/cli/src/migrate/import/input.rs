@@ -50,6 +50,10 @@ fn advice(malformed: &Malformed) -> &'static str {
     match malformed {
         Malformed::Bytes(_) => "the data is damaged, so let Redis save it again",
         Malformed::Type(_) => "the data is damaged or from another product, so import the server with --scan",
+        Malformed::CandidateLibrary => "load the file with Redis 7.0, and save it again",
+        Malformed::CandidateModuleValue => {
+            "Pontoon has no modules, so delete the key in the source, or use --scan with --skip"
+        }
     }
 }
 

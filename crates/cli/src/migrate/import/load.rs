@@ -75,13 +75,17 @@ struct Loader<'a, 'c> {
 
 impl Loader<'_, '_> {
     fn snapshot(&mut self, input: &mut FileInput, end: u64, version: Version) -> Result<(), Fault> {
+        let (mut database, mut deadline_ms) = (self.writer.position().database, None);
         while input.offset < end {
-            let mut database = self.begin_record()?;
+            self.begin_record()?;
             match rdb::read_record(input, version)? {
-                Record::Key { key, value_type, .. } if self.filter.skips(database, &key) => {
+                Record::Deadline(ms) => deadline_ms = Some(ms),
+                Record::Key { key, value_type } if self.filter.skips(database, &key) => {
+                    deadline_ms = None;
                     rdb::read_value(input, value_type, version, &mut |_, _| Ok(()))?;
                 }
-                Record::Key { key: name, value_type, deadline_ms } => {
+                Record::Key { key: name, value_type } => {
+                    let deadline_ms = deadline_ms.take();
                     self.place.key = Some(name.clone());
                     self.key(
                         input,
@@ -96,7 +100,10 @@ impl Loader<'_, '_> {
                 }
                 Record::Aux(..) | Record::ModuleData(_) | Record::End { .. } => {}
             }
-            self.end_record(input.offset, database);
+            // An importer that continues must read a deadline together with its key.
+            if deadline_ms.is_none() {
+                self.end_record(input.offset, database);
+            }
         }
         Ok(())
     }

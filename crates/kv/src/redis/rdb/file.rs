@@ -6,6 +6,8 @@ use super::{Input, Malformed, Version, values::skip_module_data};
 
 /// Precedes the text of a library, in a file and in the payload of `FUNCTION DUMP`.
 pub(crate) const LIBRARY: u8 = 245;
+/// Precedes a library in the release candidates of Redis 7.0.
+pub(crate) const CANDIDATE_LIBRARY: u8 = 246;
 
 /// The first version whose files end with a checksum.
 const WITH_CHECKSUM: u16 = 5;
@@ -14,7 +16,9 @@ const WITH_CHECKSUM: u16 = 5;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Record {
     /// The value follows: read it with [`read_value`](super::read_value).
-    Key { key: Bytes, value_type: u8, deadline_ms: Option<u64> },
+    Key { key: Bytes, value_type: u8 },
+    /// The next key expires at this Unix time in ms. Other records may come first, as in KeyDB.
+    Deadline(u64),
     /// The following keys belong to this database.
     Database(u64),
     /// The text of a library of functions.
@@ -45,19 +49,19 @@ pub fn read_header<I: Input>(input: &mut I) -> Result<Version, I::Error> {
 ///
 /// The input fails, or the record is [`Malformed`].
 pub fn read_record<I: Input>(input: &mut I, version: Version) -> Result<Record, I::Error> {
-    let mut deadline_ms = None;
     loop {
         match input.byte()? {
             // The number of a key slot, and its sizes.
             244 => (0..3).try_for_each(|_| input.length().map(drop))?,
             LIBRARY => return input.string().map(Record::Library),
+            CANDIDATE_LIBRARY => return Err(Malformed::CandidateLibrary.into()),
             247 => return skip_module_data(input).map(Record::ModuleData),
             248 => input.length().map(drop)?,
             249 => input.byte().map(drop)?,
             250 => return Ok(Record::Aux(input.string()?, input.string()?)),
             251 => (0..2).try_for_each(|_| input.length().map(drop))?,
-            252 => deadline_ms = Some(i64::from_le_bytes(input.array()?).max(0).cast_unsigned()),
-            253 => deadline_ms = Some(u64::from(u32::from_le_bytes(input.array()?)) * 1000),
+            252 => return Ok(Record::Deadline(i64::from_le_bytes(input.array()?).max(0).cast_unsigned())),
+            253 => return Ok(Record::Deadline(u64::from(u32::from_le_bytes(input.array()?)) * 1000)),
             254 => return input.length().map(Record::Database),
             255 if version.0 < WITH_CHECKSUM => return Ok(Record::End { checksum: None }),
             255 => {
@@ -66,7 +70,7 @@ pub fn read_record<I: Input>(input: &mut I, version: Version) -> Result<Record, 
             }
             // No key follows these.
             opcode @ 100.. => return Err(Malformed::Type(opcode).into()),
-            value_type => return Ok(Record::Key { key: input.string()?, value_type, deadline_ms }),
+            value_type => return Ok(Record::Key { key: input.string()?, value_type }),
         }
     }
 }

@@ -49,6 +49,7 @@ pub fn read_value<I: Input>(
         3 => each(input, &|input| Ok(scored(input.string()?, score_of_text(input)?)?)),
         4 => each(input, &|input| Ok(Part::Field(input.string()?, input.string()?, None))),
         5 => each(input, &|input| Ok(scored(input.string()?, Some(f64::from_le_bytes(input.array()?)))?)),
+        6 => Err(Malformed::CandidateModuleValue.into()),
         7 => skip_module_data(input)
             .and_then(|name| visit(input, Part::Foreign(format!("a value of the module type {name}")))),
         9 => read_packed(input, Packing::Zipmap, field, visit),
