@@ -45,6 +45,19 @@ fn an_operation_takes_effect_once_and_in_order() {
 }
 
 #[test]
+fn an_exceeded_limit_has_a_code_of_its_own() {
+    let mut group = begun();
+    group.set_limits(Limits { value_bytes_max: 3, ..Limits::default() });
+    run(
+        &mut group,
+        &[
+            ("IMPORT APPLY 1 0 0 a 0 3 SET k abcd", "EXCEEDED 0 ERR"),
+            ("IMPORT APPLY 1 0 0 a 0 3 SET k abc 0 3 APPEND k d", "EXCEEDED 1 ERR"),
+        ],
+    );
+}
+
+#[test]
 fn a_later_importer_locks_out_the_earlier_one() {
     run(
         &mut begun(),

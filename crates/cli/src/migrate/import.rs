@@ -36,7 +36,7 @@ use self::{
     check::Checked,
     cluster::{Cluster, is_another},
     spool::Spool,
-    writer::Writer,
+    writer::{OnFailure, Writer},
 };
 use super::{filter::Filter, scan, source::Source};
 use crate::{
@@ -46,6 +46,8 @@ use crate::{
 };
 
 const NOT_INCLUDED: &str = "Users, settings and cached scripts aren't imported: see docs/move-from-redis.md.";
+const NOT_EXECUTED: &str = "The check doesn't execute commands on keys. If one fails, the import leaves it out with a \
+    warning, as Redis does. If one exceeds a limit, the import stops until you raise that.";
 
 /// Returns the source's replication offset that an import has applied. `None`: the import is in a
 /// snapshot or a file.
@@ -131,7 +133,9 @@ fn import_files(
     source: &str,
     filter: &Filter,
 ) -> Result<(), Failure> {
-    let checked = check::run(&files::list(paths)?, filter, &cluster.limits(args.check)?)?;
+    // The commands of a scan are the importer's own.
+    let on_failure = if args.scan { OnFailure::Stop } else { OnFailure::Skip };
+    let checked = check::run(&files::list(paths)?, filter, &cluster.limits(args.check)?, on_failure)?;
     if args.check {
         return report_check(&checked);
     }
@@ -142,16 +146,24 @@ fn import_files(
         Start::At(_) => {}
     }
     let mut writer = Writer::begin(cluster, &id, source, args.restart)?;
-    load::run(&checked, filter, &mut writer, &|| Ok(()))?;
+    let failed = load::run(&checked, filter, &mut writer, &|| Ok(()))?;
     let epoch = writer.epoch();
     cutover::finish_now(cluster, epoch)?;
     print_line(format_args!("imported {checked}\n{NOT_INCLUDED}"));
+    if failed > 0 {
+        print_line(format_args!(
+            "Commands that have failed, and were left out: {failed}. The warnings above name them."
+        ));
+    }
     Ok(())
 }
 
 fn report_check(checked: &Checked) -> Result<(), Failure> {
     let verdict = if checked.losses == 0 { "everything fits" } else { "the rest fits" };
     print_line(format_args!("{verdict}: {checked}"));
+    if checked.commands > 0 && checked.on_failure == OnFailure::Skip {
+        print_line(NOT_EXECUTED);
+    }
     Ok(())
 }
 

@@ -188,7 +188,9 @@ impl Batch<'_, '_> {
 fn put_part(commands: &mut Commands, key: &Bytes, kind: &str, part: Part) -> Result<(), Failure> {
     match (part, kind) {
         (Part::Text(0, bytes), _) => commands.put_all("SET", key, vec![bytes]),
-        (Part::Text(_, bytes), _) => commands.put_all("APPEND", key, vec![bytes]),
+        (Part::Text(offset, bytes), _) => {
+            commands.put_all("SETRANGE", key, vec![offset.to_string().into(), bytes])
+        }
         (Part::Elements(elements), "list") => commands.put_all("RPUSH", key, elements),
         (Part::Elements(members), "set") => commands.put_all("SADD", key, members),
         (Part::Elements(mut pairs), "zset") => {

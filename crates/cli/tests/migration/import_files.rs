@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::BytesMut;
-use pontoon_kv::rdb::CRC64;
+use pontoon_kv::rdb::{self, CRC64};
 use pontoon_wire::resp::{Value, encode_request};
 
 use crate::{
@@ -351,20 +351,29 @@ fn an_append_only_file_is_replayed_with_held_deadlines() {
     write(
         &cluster,
         "folder/a.3.incr.aof",
-        &commands("PERSIST lease; INCR list; SET after error; INCR after"),
+        &commands("PERSIST lease; INCR list; SETRANGE after 99 x; APPEND after y"),
     );
     write(&cluster, "folder/a.4.incr.aof", &[]);
     pontoon(&cluster, &["import", "folder/a.2.incr.aof"]).expect(1, &["name its folder"]);
-    // The import stops in front of a command that fails.
+    // The import stops in front of a command that exceeds a limit.
+    run(&mut cluster.connect(1), "CONFIG SET value-bytes-max 100");
     for _ in 0..2 {
-        pontoon(&cluster, &["import", "folder"]).expect(1, &["database 0: INCR \"after\": ERR value is not"]);
+        pontoon(&cluster, &["import", "folder"])
+            .expect(1, &["database 0: APPEND \"after\": ERR string exceeds", "Raise that limit"]);
         expect(&cluster, &[("MGET lease list", "2 1"), ("SELECT 3", "OK"), ("LRANGE list 0 -1", "a b")]);
     }
     pontoon(&cluster, &["status"]).expect(0, &["an import of folder is open"]);
     pontoon(&cluster, &["import", "--finish"]).expect(1, &["in the middle of its data"]);
     pontoon(&cluster, &["import", "folder", "--skip", "after"]).expect(1, &["--restart"]);
     pontoon(&cluster, &["import", "folder", "--skip", "after", "--restart"]).expect(0, &["imported"]);
-    expect(&cluster, &[("MGET lease list after", "2 1 nil"), ("FLUSHALL", "OK")]);
+    expect(
+        &cluster,
+        &[
+            ("MGET lease list after", "2 1 nil"),
+            ("FLUSHALL", "OK"),
+            ("CONFIG SET value-bytes-max 1000", "OK"),
+        ],
+    );
     // Redis 6.2 has the snapshot and the commands in one file. It sends times to live to replicas.
     let relative = "SET a 1 PX 100000; SET b 1; EXPIRE b 100; SETEX c 100 1; SCRIPT LOAD return; PUBLISH x y; XADD s 1-1 f v; XIDMPRECORD s p i 1-1";
     import(&cluster, &[file("REDIS0009", &[key(0, "d", &string("1"))]), commands(relative)].concat(), &[])
@@ -378,6 +387,85 @@ fn an_append_only_file_is_replayed_with_held_deadlines() {
         ),
         "{times:?}"
     );
+}
+
+fn payload(bytes: &[u8]) -> Vec<u8> {
+    let mut payload = bytes.to_vec();
+    rdb::seal(&mut payload, rdb::Version(10));
+    payload
+}
+
+fn command(words: &[&[u8]]) -> Vec<u8> {
+    let mut out = BytesMut::new();
+    encode_request(words, &mut out);
+    out.to_vec()
+}
+
+#[test]
+fn a_command_that_fails_is_named_and_left_out_as_in_redis() {
+    let cluster = start_cluster();
+    let bytes = [
+        commands("INCRBY a x; INCR a; LPUSH a 1; RENAME none b; MULTI; SADD a 1; INCR a; EXEC"),
+        command(&[b"FUNCTION", b"RESTORE", &payload(&[246])]),
+        commands("INCR a; HSET a f v"),
+    ];
+    import(&cluster, &bytes.concat(), &["--check"])
+        .expect(0, &["FUNCTION \"RESTORE\" fails, and is left out: ERR Pre-GA", "doesn't execute commands"]);
+    import(&cluster, &bytes.concat(), &[])
+        .expect(0, &["warning: dump.rdb, offset 51, database 0: LPUSH \"a\": WRONGTYPE", "were left out: 6"]);
+    expect(&cluster, &[("GET a", "3"), ("SET own key", "OK")]);
+}
+
+/// Each value is in a snapshot, and in a `RESTORE` of an append-only file.
+#[test]
+fn a_check_accepts_exactly_what_the_import_does() {
+    let cluster = start_cluster();
+    run(&mut cluster.connect(1), "CONFIG SET value-bytes-max 100");
+    let members =
+        |len: usize, name: fn(usize) -> usize| counted(3, |at| string(format!("{:0len$}", name(at))));
+    let stream = |ids: [&str; 2], value: &str, rest: &[u8]| {
+        let entry = |id| ["2", "0", id, value, value, "4"];
+        let entries =
+            listpack(&[&["2", "0", "2", "f", "g", "0"][..], &entry(ids[0]), &entry(ids[1])].concat());
+        [&[1][..], &string([0; 16]), &entries, &[2, 0, 2, 0, 0, 0, 0], rest].concat()
+    };
+    let (group, consumer) = (&b"\x01g\x00\x00\x00\x00"[..], &b"\x01c\0\0\0\0\0\0\0\0\0"[..]);
+    let mut sources = Vec::new();
+    for (value_type, value, problem) in [
+        (2, members(100, |at| at), None),
+        (2, members(101, |at| at), Some("a value of 101 bytes")),
+        (2, members(1, |at| at / 2), Some("the value is damaged")),
+        (19, stream(["1", "2"], &"v".repeat(47), &[2, 0]), None),
+        (19, stream(["1", "2"], &"v".repeat(48), &[2, 0]), Some("a value of 102 bytes")),
+        (19, stream(["1", "2"], "v", &[1, 0]), None),
+        (19, stream(["2", "1"], "v", &[2, 0]), Some("the value is damaged")),
+        (19, stream(["1", "2"], "v", &[&[2, 2], group, &[0], group, &[0]].concat()), Some("damaged")),
+        (19, stream(["1", "2"], "v", &[&[2, 1], group, &[2], consumer, consumer].concat()), Some("damaged")),
+    ] {
+        sources.push((file("REDIS0010", &[key(value_type, "k", &value)]), problem));
+        sources.push((
+            command(&[b"RESTORE", b"k", b"0", &payload(&[vec![value_type], value].concat())]),
+            problem,
+        ));
+    }
+    let library = |name| {
+        [vec![245], string(format!("#!lua name={name}\nredis.register_function('f', function() end)"))]
+            .concat()
+    };
+    sources.extend([
+        (file("REDIS0010", &[library("a"), library("b")]), Some("Function f already exists")),
+        (file("REDIS0010", &[key(0, "k", &string("v")).repeat(2)]), Some("has this key twice")),
+        (commands(&format!("XADD k 1 {0} {0}", "v".repeat(49))), None),
+        (commands(&format!("XADD k 1 {0} {0}", "v".repeat(50))), Some("a value of 102 bytes")),
+    ]);
+    for (bytes, problem) in sources {
+        if let Some(problem) = problem {
+            import(&cluster, &bytes, &["--check"]).expect(1, &[problem]);
+        } else {
+            import(&cluster, &bytes, &[]).expect(0, &["imported"]);
+            expect(&cluster, &[("DEL k", "1")]);
+        }
+    }
 }
 
 #[test]

@@ -103,7 +103,8 @@ fn check_empty(call: &mut Call) -> Result<(), Failure> {
 }
 
 /// An operation without words does nothing, but moves the position. If an operation fails, the
-/// error is `FAILED`, its number in the request, and its own error.
+/// error is a code, its number in the request, and its own error. The code is `EXCEEDED` for a
+/// limit of Pontoon, and otherwise `FAILED`.
 fn apply(call: &mut Call) -> Result<Reply, Failure> {
     let (old, args) = (open(call)?, call.args());
     let (from, offset, operations) = (number(&args[2])?, number(&args[3])?, parse_operations(&args[5..])?);
@@ -114,11 +115,8 @@ fn apply(call: &mut Call) -> Result<Reply, Failure> {
     }
     call.holding_deadlines(|call| {
         for (at, (database, words)) in operations.into_iter().enumerate() {
-            match execute(call, database, words) {
-                Err(Failure::Command(error)) => {
-                    return Err(CommandError::from(format!("FAILED {at} {error}")).into());
-                }
-                result => result?,
+            if !words.is_empty() {
+                execute(call, at, database, words)?;
             }
         }
         Ok(())
@@ -137,17 +135,18 @@ fn parse_operations(mut args: &[Bytes]) -> Result<Vec<(Database, &[Bytes])>, Com
     if args.is_empty() { Ok(operations) } else { Err(CommandError::SYNTAX) }
 }
 
-/// Executes an operation. As in a `BATCH`, an `UNCHANGED` is a condition.
-fn execute(call: &mut Call, database: Database, words: &[Bytes]) -> Result<(), Failure> {
-    if words.is_empty() {
-        return Ok(());
-    }
-    let command = Command::parse(database, words)?;
-    command.check(call.limits()).map_err(|error| CommandError::from(format!("ERR {error}")))?;
-    match call.execute(&command)? {
-        Reply::Error(error) => Err(error.into()),
-        Reply::Integer(0) if command.spec().has(CONDITION) => Err(super::dump::BUSY_KEY.into()),
-        _ => Ok(()),
+/// Executes the operation with the number `at`. As in a `BATCH`, an `UNCHANGED` is a condition.
+fn execute(call: &mut Call, at: usize, database: Database, words: &[Bytes]) -> Result<(), Failure> {
+    let failed = |error: CommandError| {
+        let code = if error.is_of_limit() { "EXCEEDED" } else { "FAILED" };
+        Failure::from(CommandError::from(format!("{code} {at} {error}")))
+    };
+    let command = Command::parse(database, words).map_err(failed)?;
+    command.check(call.limits()).map_err(|error| CommandError::from(format!("EXCEEDED {at} ERR {error}")))?;
+    match call.execute(&command) {
+        Ok(Reply::Error(error)) | Err(Failure::Command(error)) => Err(failed(error)),
+        Ok(Reply::Integer(0)) if command.spec().has(CONDITION) => Err(failed(super::dump::BUSY_KEY)),
+        result => result.map(drop),
     }
 }
 

@@ -167,6 +167,18 @@ impl CommandError {
     pub fn into_text(self) -> Cow<'static, str> {
         self.0
     }
+
+    /// Whether the command has exceeded a limit on sizes or work, which Redis doesn't have.
+    pub fn is_of_limit(&self) -> bool {
+        [
+            CommandError::KEY_TOO_LARGE,
+            CommandError::VALUE_TOO_LARGE,
+            CommandError::REPLY_TOO_LARGE,
+            CommandError::TOO_MANY_STEPS,
+            CommandError::TOO_MANY_CHANGES,
+        ]
+        .contains(self)
+    }
 }
 
 impl From<String> for CommandError {

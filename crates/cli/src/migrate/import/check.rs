@@ -1,5 +1,8 @@
 //! Reads all files before the first write: finds damage, and names all that wouldn't fit.
 
+mod fit;
+mod libraries;
+
 use std::{
     collections::{BTreeMap, HashSet},
     fmt,
@@ -10,18 +13,18 @@ use std::{
 use bytes::Bytes;
 use indicatif::HumanCount;
 use pontoon_kv::{
-    Applied, CallId, ClusterTime, Command, CommandError, Database, Entry, Index, LimitExceeded, Limits,
-    Machine, MemStore, NodeId, Outcome, Proposal, Proposals, Reply, Seq, SessionKind, Term,
+    Database, LimitExceeded, Limits,
     rdb::{self, CRC64, Input, Record, Version},
 };
 
+use self::{fit::Inspection, libraries::Libraries};
 use super::{
     Filter,
-    commands::{CommandReader, Translator},
+    commands::{CommandReader, Translator, Words, payload_of},
     files::Shard,
     input::{Fault, FileInput},
-    values::{self, Measure},
-    writer::{Operation, shown},
+    values,
+    writer::{OnFailure, shown},
 };
 use crate::{
     migrate::reader::quoted,
@@ -31,8 +34,8 @@ use crate::{
     },
 };
 
-/// Number of keys that are remembered, to find a key that is in two shards. For further keys, only
-/// the cluster notices that.
+/// Number of keys that are remembered, to find a key that occurs twice. For further keys, only the
+/// cluster notices that.
 const REMEMBERED_KEYS_MAX: usize = 3 << 20;
 
 /// Auxiliary fields that describe a file or its server, and hold no data of an application.
@@ -72,26 +75,34 @@ pub struct Checked {
     pub fingerprint: u64,
     /// The database in which the replication stream continues after the snapshot.
     pub stream_database: u64,
+    /// The response to a command of these files that fails.
+    pub on_failure: OnFailure,
     keys: BTreeMap<&'static str, u64>,
     libraries: u64,
-    commands: u64,
+    pub commands: u64,
     skipped: u64,
     /// Number of warnings about data that the import leaves out.
     pub losses: u64,
 }
 
 /// Checks the files, and prints each problem and warning.
-pub fn run(shards: &[Shard], filter: &Filter, limits: &Limits) -> Result<Checked, Failure> {
+pub fn run(
+    shards: &[Shard],
+    filter: &Filter,
+    limits: &Limits,
+    on_failure: OnFailure,
+) -> Result<Checked, Failure> {
     let total = shards.iter().flatten().map(|path| path.metadata().map_or(0, |file| file.len())).sum();
     let progress = Progress::new("checking", Some(total), Unit::Bytes);
-    let checked = Checked { fingerprint: filter.fingerprint(), ..Checked::default() };
-    let keys = (shards.len() > 1).then(HashSet::new);
+    let checked = Checked { fingerprint: filter.fingerprint(), on_failure, ..Checked::default() };
     let mut checker = Checker {
         filter,
         limits,
         progress,
         checked,
-        keys,
+        shards: shards.len(),
+        keys: HashSet::new(),
+        libraries: Libraries::new(),
         fields: HashSet::new(),
         problems: 0,
         done: 0,
@@ -125,8 +136,10 @@ struct Checker<'a> {
     limits: &'a Limits,
     progress: Progress,
     checked: Checked,
-    /// Hashes of the keys so far. `None`: there's only one shard.
-    keys: Option<HashSet<u64>>,
+    shards: usize,
+    /// Hashes of the keys so far.
+    keys: HashSet<u64>,
+    libraries: Libraries,
     /// Names of the auxiliary fields that have caused a warning.
     fields: HashSet<Vec<u8>>,
     problems: u64,
@@ -190,7 +203,7 @@ impl Checker<'_> {
                 Record::Database(number) => self.place.database = number,
                 Record::Library(text) => {
                     self.checked.libraries += 1;
-                    if let Some(error) = library_error(text) {
+                    if let Err(error) = self.libraries.execute(&values::load_library(text)) {
                         self.refuse(format_args!("a library doesn't load: {error}. Delete it in the source"));
                     }
                 }
@@ -261,11 +274,11 @@ impl Checker<'_> {
         value_type: u8,
         version: Version,
     ) -> Result<(), Fault> {
-        let (database, mut measure) = (self.place.database, Measure::default());
+        let (database, mut value) = (self.place.database, Inspection::default());
         self.place.key = Some(key.clone());
         rdb::read_value(input, value_type, version, &mut |input, part| {
-            measure.add(&part);
-            if measure.weight.is_multiple_of(4096) {
+            value.add(&part);
+            if value.measure.weight.is_multiple_of(4096) {
                 self.progress.set(self.done + input.offset);
             }
             Ok(())
@@ -275,6 +288,7 @@ impl Checker<'_> {
             self.checked.skipped += 1;
             return Ok(());
         }
+        let measure = &value.measure;
         if measure.weight == 0 {
             self.warn("the collection is empty, and is left out as in Redis");
             return Ok(());
@@ -283,58 +297,42 @@ impl Checker<'_> {
         if measure.is_miscounted {
             self.warn("the stream's length is wrong in the file, and is counted again");
         }
-        let (key_max, value_max) = (self.limits.key_bytes_max, self.limits.value_bytes_max);
-        if let Some(description) = &measure.foreign {
-            self.refuse(values::foreign(description));
+        let max = self.limits.key_bytes_max;
+        if let Some(problem) = value.problem(self.limits) {
+            self.refuse(problem);
         } else if database >= Database::COUNT.into() {
             self.refuse("Pontoon has the databases 0 to 15: choose some with --databases");
-        } else if key.len() > key_max as usize {
-            self.refuse(advice(LimitExceeded::Key { bytes: key.len(), max: key_max }));
-        } else if measure.type_name == "string" && measure.longest > Limits::LARGEST.value_bytes_max.into() {
+        } else if key.len() > max as usize {
+            self.refuse(fit::advice(LimitExceeded::Key { bytes: key.len(), max }));
+        } else if value.is_bitmap() {
             self.warn("the string is too long to be read or set at once, and is stored as a bitmap");
-        } else if measure.longest > value_max.into() {
-            self.refuse(advice(LimitExceeded::Value { bytes: measure.longest as usize, max: value_max }));
         }
-        if let Some(keys) = &mut self.keys {
-            let hash = CRC64
-                .checksum(&[&database.to_le_bytes()[..], &(key.len() as u64).to_le_bytes(), &key].concat());
-            if keys.contains(&hash) {
-                self.refuse(
-                    "an earlier file has this key, too: name each shard only once, and none of its replicas",
-                );
-            } else if keys.len() < REMEMBERED_KEYS_MAX {
-                keys.insert(hash);
-            }
+        let hash =
+            CRC64.checksum(&[&database.to_le_bytes()[..], &(key.len() as u64).to_le_bytes(), &key].concat());
+        if self.keys.contains(&hash) {
+            self.refuse(match self.shards {
+                1 => "the file has this key twice: let Redis save it again, or leave the key out with --skip",
+                _ => "an earlier file has this key, too: name each shard only once, and none of its replicas",
+            });
+        } else if self.keys.len() < REMEMBERED_KEYS_MAX {
+            self.keys.insert(hash);
         }
         Ok(())
     }
 
     fn commands(&mut self, input: &mut FileInput) -> Result<(), Fault> {
-        let (start, limits) = (input.offset, self.limits);
+        let start = input.offset;
         let mut reader = CommandReader::new(start);
         let mut translator = Translator { filter: self.filter, database: 0, arrival_ms: 0 };
         (self.place.offset, self.place.key) = (start, None);
-        if self.keys.is_some() {
+        if self.shards > 1 {
             let reason = "the commands of several shards have no common order: import their RDB files";
             return Err(Fault::Unfit(reason.into()));
         }
         while input.offset < input.len {
             reader.push(&input.take_some(input.len)?);
             while let Some(record) = reader.next_record()? {
-                for words in record {
-                    self.place.database = translator.database;
-                    let mut problems = Vec::new();
-                    let result = translator.translate(words, &mut |operation| {
-                        self.checked.commands += 1;
-                        problems.extend(problem(&operation, limits));
-                        Ok(())
-                    });
-                    match result {
-                        Err(Fault::Unfit(reason)) => self.refuse(reason),
-                        result => result?,
-                    }
-                    problems.into_iter().for_each(|problem| self.refuse(problem));
-                }
+                record.into_iter().try_for_each(|words| self.command(&mut translator, words))?;
                 self.place.offset = reader.offset();
             }
             self.progress.set(self.done + input.offset);
@@ -346,6 +344,49 @@ impl Checker<'_> {
         self.checksum(input, start..input.len)?;
         self.add_section(start..input.len, None);
         Ok(())
+    }
+
+    fn command(&mut self, translator: &mut Translator, words: Words) -> Result<(), Fault> {
+        self.place.database = translator.database;
+        let restored = payload_of(&words).map(|payload| (shown(&words), payload.clone()));
+        let (limits, on_failure, before) = (self.limits, self.checked.on_failure, self.checked.commands);
+        let result = translator.translate(words, &mut |operation| {
+            self.checked.commands += 1;
+            if let Some(problem) = fit::problem(&operation, limits, on_failure) {
+                self.refuse(problem);
+            } else if operation.words[0].eq_ignore_ascii_case(b"function") {
+                self.function(&operation.words);
+            }
+            Ok(())
+        });
+        match (result, restored) {
+            (Err(Fault::Unfit(reason)), _) => self.refuse(reason),
+            (Ok(()), Some((name, payload))) if self.checked.commands > before => {
+                let ((mut input, value_type, version), mut value) =
+                    (values::open_payload(&payload)?, Inspection::default());
+                rdb::read_value(&mut input, value_type, version, &mut |_, part| {
+                    value.add(&part);
+                    Ok(())
+                })?;
+                if let Some(problem) = value.problem(limits) {
+                    self.refuse(format_args!("{name}: {problem}"));
+                }
+            }
+            (result, _) => result?,
+        }
+        Ok(())
+    }
+
+    /// Executes a `FUNCTION` command, whose result depends on no key.
+    fn function(&mut self, words: &[Bytes]) {
+        let Err(error) = self.libraries.execute(words) else { return };
+        let name = shown(&words[..2]);
+        match self.checked.on_failure {
+            OnFailure::Skip => self.lose(format_args!("{name} fails, and is left out: {error}")),
+            OnFailure::Stop => {
+                self.refuse(format_args!("{name} fails: {error}. Delete the library in the source"))
+            }
+        }
     }
 
     /// Returns the checksum of a part of the file, and adds it to the fingerprint.
@@ -378,46 +419,6 @@ impl Checker<'_> {
     fn refuse(&mut self, reason: impl fmt::Display) {
         self.problems += 1;
         self.progress.println(&format!("{}: {reason}", self.place));
-    }
-}
-
-/// Returns the reason why the cluster would refuse an operation, whatever its data is.
-fn problem(operation: &Operation, limits: &Limits) -> Option<String> {
-    let reason = match Command::parse(Database::default(), &operation.words) {
-        Ok(command) => advice(command.check(limits).err()?),
-        Err(error) => error.to_string(),
-    };
-    Some(format!("{}: {reason}", shown(&operation.words)))
-}
-
-/// Loads a library into an empty state machine, and returns its error.
-fn library_error(text: Bytes) -> Option<CommandError> {
-    let mut machine = Machine::open(MemStore::new(), Applied::default()).ok()?;
-    let mut apply = |proposal| {
-        let (index, data) = (Index(machine.applied().index.0 + 1), Proposals::encode(&[proposal]));
-        Some(machine.apply(&[Entry { index, term: Term(1), clock: ClusterTime(0), data }]).ok()?.pop()?.1)
-    };
-    let (call, kind) = (CallId { node: NodeId(1), nonce: 1 }, SessionKind::Client);
-    let Outcome::Opened(session) = apply(Proposal::Open { call, kind, random: 0 })? else { return None };
-    let command = Command::parse(Database::default(), &["FUNCTION".into(), "LOAD".into(), text]).ok()?;
-    match apply(Proposal::Once { session, seq: Seq(1), ack: Seq(1), command })? {
-        Outcome::Reply(Reply::Error(error)) => Some(error),
-        _ => None,
-    }
-}
-
-/// Describes an exceeded limit, with the command that raises it.
-fn advice(exceeded: LimitExceeded) -> String {
-    let (name, bytes, highest) = match exceeded {
-        LimitExceeded::Key { bytes, .. } => ("key-bytes-max", bytes, Limits::LARGEST.key_bytes_max),
-        LimitExceeded::Value { bytes, .. } => ("value-bytes-max", bytes, Limits::LARGEST.value_bytes_max),
-        _ => return exceeded.to_string(),
-    };
-    match bytes <= highest as usize {
-        true => {
-            format!("{exceeded}: run `pontoon config {name} {}MiB`, or use --skip", bytes.div_ceil(1 << 20))
-        }
-        false => format!("{exceeded}, and than its highest value: leave the key out with --skip"),
     }
 }
 

@@ -8,14 +8,14 @@ use std::mem;
 use bytes::{Buf, Bytes, BytesMut};
 use pontoon_kv::{
     Database, Encoding,
-    rdb::{self, Input, Malformed, StreamPart},
+    rdb::{Malformed, StreamPart},
     registry,
 };
 use pontoon_wire::resp::{ReplyLimits, ReplyParser, Value, parse_integer};
 
 use super::{
     Filter,
-    input::{Fault, FileInput},
+    input::Fault,
     values::{self, Key, PIECE_BYTES, PIECE_WEIGHT},
     writer::{Emit, Operation, shown},
 };
@@ -205,15 +205,13 @@ impl Translator<'_> {
     /// The payload may be too large for one command, so it takes the path of a snapshot's key.
     fn restore(&self, words: &Words, emit: Emit) -> Result<(), Fault> {
         let [_, name, ttl, payload, options @ ..] = &words[..] else { return Err(NO_COMMAND.into()) };
-        let (payload, version) =
-            rdb::unseal(payload).ok_or(Malformed::Bytes("a payload has a wrong checksum"))?;
+        let (mut input, value_type, version) = values::open_payload(payload)?;
         let is_absolute = options.iter().any(|option| option.eq_ignore_ascii_case(b"absttl"));
         let base_ms = if is_absolute { 0 } else { self.arrival_ms };
         let deadline_ms = Some(unsigned(ttl)?).filter(|ttl| *ttl > 0).map(|ttl| ttl.saturating_add(base_ms));
-        let input = &mut FileInput::of_bytes(payload);
-        let (database, name, value_type) = (self.database, name.clone(), input.byte()?);
+        let (database, name) = (self.database, name.clone());
         let key = Key { database, name, value_type, version, deadline_ms, replaces: true };
-        values::operations(input, &key, emit).map_err(|fault| match fault {
+        values::operations(&mut input, &key, emit).map_err(|fault| match fault {
             Fault::Unfit(reason) => unfit(words, &reason),
             fault => fault,
         })
@@ -242,6 +240,19 @@ impl Translator<'_> {
             (words[at], words[time]) = (absolute.into(), deadline_ms.to_string().into());
         }
     }
+}
+
+/// Returns the payload, if the command is a `RESTORE`.
+pub fn payload_of(words: &[Bytes]) -> Option<&Bytes> {
+    let restores =
+        [&b"restore"[..], b"restore-asking"].iter().any(|name| words[0].eq_ignore_ascii_case(name));
+    words.get(3).filter(|_| restores)
+}
+
+/// Returns the fields and values of the new entry, if the translated command is an `XADD`.
+pub fn entry_of(words: &[Bytes]) -> Option<&[Bytes]> {
+    let id = words[0].eq_ignore_ascii_case(b"xadd").then(|| remove_limit(&mut words.to_vec()))?;
+    words.get(id + 1..)
 }
 
 /// Redis replaces `MAXLEN ~ n` by the exact length, but keeps a `LIMIT`, which it accepts only from

@@ -22,7 +22,7 @@ use super::{
     position::Position,
     report_check,
     spool::{Cursor, Spool, SpoolReader, SpoolWriter},
-    writer::Writer,
+    writer::{OnFailure, Writer},
 };
 use crate::{
     args::ImportArgs,
@@ -72,7 +72,10 @@ pub fn run(
         scope.spawn(move || Link::follow(link, source, spool_writer, shared, sender));
         let import = || {
             let snapshot = [vec![spool.path(Spool::SNAPSHOT)]];
-            let checked = loaded_id.is_none().then(|| check::run(&snapshot, filter, &limits)).transpose()?;
+            let checked = loaded_id
+                .is_none()
+                .then(|| check::run(&snapshot, filter, &limits, OnFailure::Stop))
+                .transpose()?;
             let id = match &checked {
                 Some(checked) if args.check => return report_check(checked),
                 Some(Checked { fingerprint, .. }) => {

@@ -7,12 +7,12 @@ use pontoon_kv::rdb::{self, Record, Version};
 
 use super::{
     Filter,
-    check::{Checked, Place},
+    check::{Checked, Place, Section},
     commands::{CommandReader, Translator},
     input::{Fault, FileInput},
     position::Position,
     values::{self, Key},
-    writer::{Operation, Writer},
+    writer::{OnFailure, Operation, Skipped, Writer},
 };
 use crate::{
     migrate::reader::quoted,
@@ -22,16 +22,26 @@ use crate::{
     },
 };
 
-/// Writes all records after the writer's position. Stops if `check_source` fails.
+/// Writes all records after the writer's position. Stops if `check_source` fails. Returns the
+/// number of commands that have failed, and were left out.
 pub fn run(
     checked: &Checked,
     filter: &Filter,
     writer: &mut Writer,
     check_source: &dyn Fn() -> Result<(), Failure>,
-) -> Result<(), Failure> {
+) -> Result<u64, Failure> {
     let total = checked.sections.iter().map(|section| section.range.end).sum();
     let progress = Progress::new("loading", Some(total), Unit::Bytes);
-    let mut loader = Loader { filter, writer, check_source, progress, done: 0, place: Place::default() };
+    let mut loader = Loader {
+        sections: &checked.sections,
+        filter,
+        writer,
+        check_source,
+        progress,
+        done: 0,
+        failed: 0,
+        place: Place::default(),
+    };
     for (number, section) in (0..).zip(&checked.sections) {
         let at = loader.writer.position();
         if number > at.section || number == at.section && at.offset < section.range.start {
@@ -43,6 +53,8 @@ pub fn run(
         }
         if number >= at.section {
             loader.place.path.clone_from(&section.path);
+            loader.writer.on_failure =
+                if section.version.is_none() { checked.on_failure } else { OnFailure::Stop };
             let input = FileInput::open(&section.path).map_err(Fault::from);
             let loaded = input.and_then(|mut input| {
                 input.offset = loader.writer.position().offset;
@@ -51,11 +63,14 @@ pub fn run(
                     None => loader.commands(&mut input, section.range.end),
                 }
             });
+            loader.report_skipped();
             loaded.map_err(|fault| fault.at(&loader.place))?;
         }
         loader.done += section.range.end;
     }
-    loader.writer.flush()
+    let flushed = loader.writer.flush();
+    loader.report_skipped();
+    flushed.map(|()| loader.failed)
 }
 
 /// The time of this machine, in Unix milliseconds.
@@ -64,12 +79,15 @@ pub fn unix_ms() -> u64 {
 }
 
 struct Loader<'a, 'c> {
+    sections: &'a [Section],
     filter: &'a Filter,
     writer: &'a mut Writer<'c>,
     check_source: &'a dyn Fn() -> Result<(), Failure>,
     progress: Progress,
     /// Total length of the earlier sections.
     done: u64,
+    /// Number of the commands that were left out.
+    failed: u64,
     place: Place,
 }
 
@@ -93,11 +111,7 @@ impl Loader<'_, '_> {
                     )?;
                 }
                 Record::Database(number) => database = number,
-                // All shards have the same libraries.
-                Record::Library(text) => {
-                    let words = vec!["FUNCTION".into(), "LOAD".into(), "REPLACE".into(), text];
-                    self.writer.push(Operation::new(0, words))?;
-                }
+                Record::Library(text) => self.writer.push(Operation::new(0, values::load_library(text)))?,
                 Record::Aux(..) | Record::ModuleData(_) | Record::End { .. } => {}
             }
             // An importer that continues must read a deadline together with its key.
@@ -153,5 +167,14 @@ impl Loader<'_, '_> {
     fn end_record(&mut self, offset: u64, database: u64) {
         self.writer.end_record(Position { offset, database, done: 0, ..self.writer.position() });
         self.progress.set(self.done + offset);
+        self.report_skipped();
+    }
+
+    fn report_skipped(&mut self) {
+        for Skipped { section, text } in self.writer.skipped.drain(..) {
+            let path = self.sections[section as usize].path.display();
+            self.progress.println(&format!("warning: {path}, {text}. The command is left out"));
+            self.failed += 1;
+        }
     }
 }

@@ -9,7 +9,7 @@ use std::mem;
 use bytes::Bytes;
 use pontoon_kv::{
     Encoding, Limits,
-    rdb::{self, Input, Part, StreamPart, Version},
+    rdb::{self, Input, Malformed, Part, StreamPart, Version},
 };
 
 use super::{
@@ -17,9 +17,10 @@ use super::{
     writer::{Emit, Operation},
 };
 
-/// Limits of a small value: its weight, and its bytes before and after decompression.
-const SMALL_WEIGHT_MAX: u64 = 32 << 10;
-const SMALL_BYTES_MAX: u64 = 2 << 20;
+/// Limits of a small value: its weight, and its bytes before and after decompression. With its key,
+/// it fits into a request whatever the settings are.
+pub const SMALL_WEIGHT_MAX: u64 = 32 << 10;
+const SMALL_BYTES_MAX: u64 = 1000 << 10;
 /// A piece ends at this weight, or at this many bytes.
 pub const PIECE_WEIGHT: u64 = 4 << 10;
 pub const PIECE_BYTES: usize = 512 << 10;
@@ -73,11 +74,11 @@ impl Measure {
         match part {
             Part::Stream(StreamPart::Entry { fields, .. }) => {
                 self.entries += 1;
-                // In a piece, the whole entry is one argument, with its id and lengths.
-                self.longest =
-                    self.longest.max(fields.iter().map(|text| text.len() as u64 + 5).sum::<u64>() + 32);
+                self.longest = self.longest.max(entry_bytes(fields));
             }
-            Part::Stream(StreamPart::History { len, .. }) => self.is_miscounted = *len != self.entries,
+            Part::Stream(StreamPart::History { len, entries_added, .. }) => {
+                self.is_miscounted = *len != self.entries || *entries_added < self.entries
+            }
             _ => {}
         }
         let weight;
@@ -98,6 +99,24 @@ fn describe(part: &Part) -> (&'static str, u64) {
         Part::Stream(_) => ("stream", 8),
         Part::Foreign(_) => ("other", 1),
     }
+}
+
+/// Returns the length that counts toward `value-bytes-max`: each field follows a varint.
+pub fn entry_bytes(fields: &[Bytes]) -> u64 {
+    fields.iter().map(|text| text.len() as u64 + u64::from(text.len().max(1).ilog2() / 7 + 1)).sum()
+}
+
+/// Returns the bytes of the value in a payload of `DUMP`, its type, and its version.
+pub fn open_payload(payload: &Bytes) -> Result<(FileInput, u8, Version), Fault> {
+    let (bytes, version) = rdb::unseal(payload).ok_or(Malformed::Bytes("a payload has a wrong checksum"))?;
+    let mut input = FileInput::of_bytes(bytes);
+    let value_type = input.byte()?;
+    Ok((input, value_type, version))
+}
+
+/// Returns the command for a library of a snapshot. It replaces, because all shards have the same.
+pub fn load_library(text: Bytes) -> Vec<Bytes> {
+    vec!["FUNCTION".into(), "LOAD".into(), "REPLACE".into(), text]
 }
 
 /// Returns the advice for a value of a type that Pontoon lacks.

@@ -42,8 +42,41 @@ impl Operation {
 /// Takes the operations of a record, in order.
 pub type Emit<'a, 'e> = &'a mut (dyn FnMut(Operation) -> Result<(), Failure> + 'e);
 
+/// The response to an operation that fails. One that exceeds a limit always stops the import,
+/// because the source has executed it, and a higher limit helps.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum OnFailure {
+    #[default]
+    Stop,
+    /// Leaves it out, as Redis does when it loads an append-only file.
+    Skip,
+}
+
+/// An operation that has failed, and was left out.
+pub struct Skipped {
+    /// Number of its [`Section`](super::check::Section).
+    pub section: u64,
+    /// Its place, its name and its error.
+    pub text: String,
+}
+
+/// The reason why the cluster hasn't executed a request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Cause {
+    /// An operation has failed.
+    Command,
+    /// An operation has exceeded a limit.
+    Limit,
+    /// A server has refused the request as a whole, usually because of its size.
+    Request,
+}
+
 pub struct Writer<'c> {
     pub cluster: &'c mut Cluster,
+    /// Applies to the operations that are pushed from now on.
+    pub on_failure: OnFailure,
+    /// The caller takes these, and reports them.
+    pub skipped: Vec<Skipped>,
     epoch: u64,
     /// Number of operations that the cluster has acknowledged.
     acknowledged: u64,
@@ -69,8 +102,10 @@ struct Request {
 struct Mark {
     bytes: usize,
     words: usize,
-    /// The offset of its record.
+    /// The section and the offset of its record.
+    section: u64,
     offset: u64,
+    on_failure: OnFailure,
     after: Position,
 }
 
@@ -90,6 +125,8 @@ impl<'c> Writer<'c> {
         let position = Position::parse(&status.position).ok_or_else(|| is_another(&status))?;
         Ok(Writer {
             cluster,
+            on_failure: OnFailure::Stop,
+            skipped: Vec::new(),
             epoch: status.epoch,
             acknowledged: status.operations,
             queue: VecDeque::new(),
@@ -120,7 +157,7 @@ impl<'c> Writer<'c> {
             self.send_until(WINDOW)?;
         }
         self.position.done += 1;
-        self.filling.add(operation, self.position);
+        self.filling.add(operation, self.position, self.on_failure);
         Ok(())
     }
 
@@ -129,7 +166,7 @@ impl<'c> Writer<'c> {
         self.position = next;
         match self.filling.marks.last_mut() {
             Some(last) => last.after = next,
-            None => self.filling.add(Operation::new(0, Vec::new()), next),
+            None => self.filling.add(Operation::new(0, Vec::new()), next, OnFailure::Stop),
         }
     }
 
@@ -161,40 +198,69 @@ impl<'c> Writer<'c> {
                 return Ok(());
             }
             let reply = self.cluster.receive()?;
-            let mut request = self.queue.pop_front().expect("the queue isn't empty");
+            let request = self.queue.pop_front().expect("the queue isn't empty");
             let Value::Error(error) = reply else {
                 self.acknowledged += request.marks.len() as u64;
                 self.sent -= 1;
                 continue;
             };
-            let failed = error.strip_prefix("FAILED ").and_then(|rest| rest.split_once(' '));
-            let (at, reason) = match failed.and_then(|(at, reason)| Some((at.parse().ok()?, reason))) {
-                Some(failed) => failed,
-                // A server refuses a request as a whole if an argument is above a limit.
-                None if error.starts_with("ERR") => (request.marks.len() / 2, &*error),
-                None => return Err(Setback::Lasting(refusal(&error))),
-            };
-            if !(1..request.marks.len()).contains(&at) {
-                return Err(Setback::Lasting(request.failure(reason)));
-            }
-            // Write the operations before it. It may then succeed, because it has more steps left.
-            self.queue.push_front(request.split_off(at));
-            self.queue.push_front(request);
+            self.on_error(request, &error).map_err(Setback::Lasting)?;
             self.cluster.disconnect();
             self.sent = 0;
         }
     }
+
+    /// Puts a request that wasn't executed back into the queue, in a form that may succeed.
+    fn on_error(&mut self, mut request: Request, error: &str) -> Result<(), Failure> {
+        let (code, rest) = error.split_once(' ').unwrap_or_default();
+        let numbered = rest.split_once(' ').and_then(|(at, reason)| Some((at.parse().ok()?, reason)));
+        let (cause, (at, reason)) = match (code, numbered) {
+            ("FAILED", Some(numbered)) => (Cause::Command, numbered),
+            ("EXCEEDED", Some(numbered)) => (Cause::Limit, numbered),
+            ("ERR", _) => (Cause::Request, (request.marks.len() / 2, error)),
+            _ => return Err(refusal(error)),
+        };
+        let Mark { section, on_failure, after, .. } = request.marks[0];
+        let rest = if (1..request.marks.len()).contains(&at) {
+            // Write the operations before it. It may then succeed, because it has more steps left.
+            request.split_off(at)
+        } else if cause == Cause::Command && on_failure == OnFailure::Skip {
+            self.skipped.push(Skipped { section, text: request.describe(reason) });
+            // An operation without words takes its place, so the later ones keep their numbers.
+            let rest = mem::take(&mut request).split_off(1);
+            request.add(Operation::new(0, Vec::new()), after, OnFailure::Stop);
+            rest
+        } else {
+            return Err(Failure::new(format_args!(
+                "{}. {}",
+                request.describe(reason),
+                advice(cause, reason)
+            )));
+        };
+        if !rest.marks.is_empty() {
+            self.queue.push_front(rest);
+        }
+        self.queue.push_front(request);
+        Ok(())
+    }
 }
 
 impl Request {
-    fn add(&mut self, Operation { database, words, weight }: Operation, after: Position) {
+    fn add(
+        &mut self,
+        Operation { database, words, weight }: Operation,
+        after: Position,
+        on_failure: OnFailure,
+    ) {
         let (start, count) = (self.bytes.len(), words.len());
         put_words(&mut self.bytes, [database, count as u64].map(|number| number.to_string().into()));
         put_words(&mut self.bytes, words);
         self.marks.push(Mark {
             bytes: self.bytes.len() - start,
             words: count + 2,
+            section: after.section,
             offset: after.offset,
+            on_failure,
             after,
         });
         self.weight += weight + OPERATION_WEIGHT;
@@ -221,29 +287,32 @@ impl Request {
     }
 
     /// Describes the failure of the first operation.
-    fn failure(&self, reason: &str) -> Failure {
+    fn describe(&self, reason: &str) -> String {
         let (mut bytes, mut parser) = (self.bytes.clone(), resp::ReplyParser::default());
         let word =
             |_| if let Ok(Some(Value::Bulk(word))) = parser.parse(&mut bytes) { word } else { Bytes::new() };
         let words: Vec<_> = (0..self.marks[0].words.min(5)).map(word).collect();
-        let advice = match reason {
-            _ if reason.starts_with("BUSYKEY") => {
-                "Two files have this key: name each shard only once, and use --restart"
-            }
-            _ if reason.contains("-max") => {
-                "Raise that limit with `pontoon config`, and run the same command again"
-            }
-            _ => {
-                "Nothing after it was written: use --restart, perhaps with --skip, or run `pontoon import --abort`"
-            }
-        };
-        Failure::new(format_args!(
-            "offset {}, database {}: {}: {}. {advice}",
+        format!(
+            "offset {}, database {}: {}: {}",
             self.marks[0].offset,
             String::from_utf8_lossy(&words[0]),
             shown(&words[2..]),
             reason.trim_end_matches('.')
-        ))
+        )
+    }
+}
+
+fn advice(cause: Cause, reason: &str) -> &'static str {
+    match cause {
+        Cause::Command if reason.starts_with("BUSYKEY") => {
+            "Two files have this key: name each shard only once, and use --restart"
+        }
+        Cause::Command => {
+            "Nothing after it was written: use --restart, perhaps with --skip, or run `pontoon import --abort`"
+        }
+        Cause::Limit | Cause::Request => {
+            "Raise that limit with `pontoon config`, and run the same command again"
+        }
     }
 }
 
