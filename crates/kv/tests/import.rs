@@ -3,7 +3,7 @@
 mod common;
 
 use common::*;
-use pontoon_kv::{Limits, Reply};
+use pontoon_kv::{Command, Database, Limits, Reply};
 
 /// Executes requests, and compares each reply with the start of its debug form.
 fn run(group: &mut Group, steps: &[(&str, &str)]) {
@@ -55,6 +55,15 @@ fn an_exceeded_limit_has_a_code_of_its_own() {
             ("IMPORT APPLY 1 0 0 a 0 3 SET k abc 0 3 APPEND k d", "EXCEEDED 1 ERR"),
         ],
     );
+}
+
+#[test]
+fn a_reservation_refuses_writes_and_yields_to_any_import() {
+    let mut group = Group::new();
+    let reserve = Command::parse(Database::default(), &["IMPORT", "BEGIN", "0", "", "source"].map(bytes));
+    assert!(matches!(group.execute(reserve.unwrap()), Reply::Map(_)));
+    run(&mut group, &[("SET k v", "LOADING"), ("IMPORT BEGIN 1 id source", "Map")]);
+    run(&mut group, &[("IMPORT ABORT 1", "FENCED"), ("SET k v", "LOADING")]);
 }
 
 #[test]

@@ -70,7 +70,12 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
             return Err(Failure::new("--scan reads a running server: name it as redis://HOST:PORT"));
         }
         let names: Vec<_> = args.sources.iter().map(|path| path.display().to_string()).collect();
-        return import_files(cluster, &args, &args.sources, &names.join(" "), filter);
+        let source = &names.join(" ");
+        if !args.check {
+            cluster.reserve(source)?;
+        }
+        return import_files(cluster, &args, &args.sources, source, filter)
+            .inspect_err(|_| cluster.release());
     };
     if args.sources.len() > 1 {
         return Err(Failure::new(
@@ -90,7 +95,10 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
         return Ok(());
     };
     let spool = Spool::open(&args.spool)?;
-    let result = import_server(cluster, &args, source, &spool, filter, open);
+    let result = cluster
+        .reserve(&source.to_string())
+        .and_then(|()| import_server(cluster, &args, source, &spool, filter, open));
+    cluster.release();
     // An open import needs the spool. So may an operator, if somebody else has finished it early.
     cluster.patience = Duration::from_secs(2);
     let is_needed = |last: Status| last.is_open() || last.state == State::Finished && spool.has_stream();
@@ -182,7 +190,7 @@ fn prepare(
     is_same: impl Fn(&Status) -> bool,
 ) -> Result<Start, Failure> {
     match cluster.status()? {
-        Some(open) if open.is_open() => Ok(Start::At((!restarts).then_some(open))),
+        Some(open) if open.has_begun() => Ok(Start::At((!restarts).then_some(open))),
         _ if cluster.is_empty()? => Ok(Start::At(None)),
         Some(last) if last.state == State::Finished && is_same(&last) && !restarts => {
             print_line(format_args!("the import of {} has finished already", last.source));

@@ -50,6 +50,11 @@ impl Status {
     pub fn is_open(&self) -> bool {
         matches!(self.state, State::Open | State::Cutover)
     }
+
+    /// Whether the import is open, and more than a reservation of an importer without data.
+    pub fn has_begun(&self) -> bool {
+        self.is_open() && !self.id.is_empty()
+    }
 }
 
 /// Converts a flat array of names and values.

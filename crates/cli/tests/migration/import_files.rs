@@ -294,7 +294,8 @@ fn a_bad_file_is_refused_before_the_first_write() {
     }
     write(&cluster, "replica.rdb", &sound);
     import(&cluster, &sound, &["replica.rdb"]).expect(1, &["key \"list\": an earlier file has this key"]);
-    expect(&cluster, &[("IMPORT STATUS", "nil"), ("SET own key", "OK")]);
+    assert!(words(cluster.connect(1).call(&["IMPORT", "STATUS"])).starts_with("state aborted"));
+    expect(&cluster, &[("DBSIZE", "0"), ("SET own key", "OK")]);
     import(&cluster, &sound, &[]).expect(1, &["the cluster has keys", "FLUSHALL"]);
     for option in ["--finish", "--abort"] {
         pontoon(&cluster, &["import", option]).expect(1, &["no import is open"]);

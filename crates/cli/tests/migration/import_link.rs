@@ -144,6 +144,33 @@ fn the_stream_of_valkey_9_1_is_followed() {
 }
 
 #[test]
+fn writes_are_refused_while_the_importer_awaits_a_snapshot() {
+    let Some(source) = Program::Redis88.start(None) else { return };
+    let (cluster, connection) = (start_cluster(), &mut source.connect());
+    let start = |connection: &mut Connection| {
+        run(connection, "CONFIG SET repl-diskless-sync-delay 1000; CLIENT KILL TYPE replica");
+        let importer = Importer::start(&cluster, &source.url(), &[]);
+        eventually(|| words(connection.call(&["INFO"])).contains("wait_bgsave").then_some(())).unwrap();
+        assert!(importer.text().contains("waiting for a snapshot"), "{}", importer.text());
+        assert!(words(cluster.connect(1).call(&["SET", "k", "v"])).starts_with("LOADING"));
+        importer
+    };
+    // An importer that gives up lets clients write again.
+    let importer = start(connection);
+    run(connection, "CLIENT KILL TYPE replica");
+    importer.end().expect(1, &["nothing was written"]);
+    expect(&cluster, &[("SET k v", "OK"), ("DEL k", "1")]);
+    // The next importer takes over from one that was killed, and obeys an abort.
+    drop(start(connection));
+    let importer = start(connection);
+    pontoon(&cluster, &["import", "--finish"]).expect(1, &["let its command go on"]);
+    pontoon(&cluster, &["import", "--abort"]).expect(0, &[]);
+    run(connection, "CONFIG SET repl-diskless-sync-delay 0");
+    importer.end().expect(1, &["the import has ended"]);
+    expect(&cluster, &[("SET k v", "OK")]);
+}
+
+#[test]
 fn leases_outlive_an_importer_that_is_late() {
     let Some(source) = Program::Redis88.start(None) else { return };
     let (cluster, connection) = (start_cluster(), &mut source.connect());

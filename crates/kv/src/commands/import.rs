@@ -70,7 +70,8 @@ fn status(call: &mut Call) -> Result<Reply, Failure> {
     Ok(Reply::Map(fields.map(|(name, value)| (Reply::Bytes(name.into()), value)).into()))
 }
 
-/// Replies like `IMPORT STATUS`. The epoch is 0 before the first import.
+/// Replies like `IMPORT STATUS`. The epoch is 0 before the first import. An import with an empty id
+/// only reserves the cluster while the importer gets its data, so any id may replace it.
 fn begin(call: &mut Call) -> Result<Reply, Failure> {
     let [epoch, id, source] = &call.args()[1..] else { unreachable!("the arity is checked") };
     let (old, epoch) = (load_to_change(call)?, number(epoch)?);
@@ -79,8 +80,10 @@ fn begin(call: &mut Call) -> Result<Reply, Failure> {
     }
     let (operations, offset, position) = match old.filter(|old| old.phase.is_open()) {
         Some(old) if old.id == id => (old.operations, old.offset, old.position),
-        Some(_) => return Err(CommandError::new("ERR not executed: another import is open").into()),
-        None => check_empty(call).map(|()| (0, 0, Bytes::new()))?,
+        Some(old) if !old.id.is_empty() => {
+            return Err(CommandError::new("ERR not executed: another import is open").into());
+        }
+        _ => check_empty(call).map(|()| (0, 0, Bytes::new()))?,
     };
     let (id, source) = (id.clone(), source.clone());
     call.put_import(&Import {

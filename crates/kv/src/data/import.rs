@@ -13,7 +13,8 @@ pub(crate) struct Import {
     pub(crate) phase: Phase,
     /// Grows when an import begins or ends, and when an importer takes it over.
     pub(crate) epoch: u64,
-    /// Identifies the data. Only an importer with the same id can continue.
+    /// Identifies the data. Only an importer with the same id can continue. Empty: the importer has
+    /// no data yet, and only reserves the cluster.
     pub(crate) id: Bytes,
     /// Names the source, for people.
     pub(crate) source: Bytes,

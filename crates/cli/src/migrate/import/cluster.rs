@@ -37,6 +37,8 @@ pub struct Cluster {
     pub patience: Duration,
     /// Time of the first failure since the last success, and that of the last message.
     failing: Option<(Instant, Instant)>,
+    /// The epoch of this importer's reservation, until its import begins.
+    reservation: Option<u64>,
 }
 
 /// A request without a usable reply.
@@ -49,19 +51,58 @@ pub enum Setback {
 impl Cluster {
     pub fn new(args: &CallArgs) -> Result<Cluster, Failure> {
         let (servers, access) = (args.client.servers.clone(), args.client.access()?);
-        Ok(Cluster { servers, access, connection: None, patience: args.timeout.0, failing: None })
+        Ok(Cluster {
+            servers,
+            access,
+            connection: None,
+            patience: args.timeout.0,
+            failing: None,
+            reservation: None,
+        })
     }
 
     pub fn status(&mut self) -> Result<Option<Status>, Failure> {
         self.call(&["IMPORT", "STATUS"]).map(Status::from_reply)
     }
 
-    /// Begins an import, or takes over the open one with this id.
-    pub fn begin(&mut self, id: &str, source: &str) -> Result<Status, Failure> {
+    /// Makes an empty cluster refuse writes while the importer gets and checks its data. Otherwise,
+    /// one early write of a client would end the import.
+    pub fn reserve(&mut self, source: &str) -> Result<(), Failure> {
+        if !self.status()?.is_some_and(|last| last.has_begun()) && self.is_empty()? {
+            self.reservation = Some(self.open("", source)?.epoch);
+        }
+        Ok(())
+    }
+
+    /// Ends the reservation of an import that hasn't begun. If the cluster doesn't answer, the
+    /// reservation stays until the next import, or until `--abort`.
+    pub fn release(&mut self) {
+        if let Some(epoch) = self.reservation.take() {
+            let _ = self.try_call(&["IMPORT", "ABORT", &epoch.to_string()]);
+        }
+    }
+
+    /// Begins an import, or takes over the open one with this id. If `restarts` is set, aborts the
+    /// open import first.
+    pub fn begin(&mut self, id: &str, source: &str, restarts: bool) -> Result<Status, Failure> {
+        let reservation = self.reservation;
+        match reservation {
+            Some(epoch) if self.status()?.is_none_or(|last| last.epoch != epoch) => {
+                return Err(refusal("FENCED"));
+            }
+            None if restarts => self.abort()?,
+            _ => {}
+        }
+        let status = self.open(id, source)?;
+        self.reservation = None;
+        self.patience = self.patience.max(PATIENCE);
+        Ok(status)
+    }
+
+    fn open(&mut self, id: &str, source: &str) -> Result<Status, Failure> {
         let status = self.change(|last| {
             ["BEGIN".into(), last.map_or(0, |last| last.epoch).to_string(), id.into(), source.into()].into()
         })?;
-        self.patience = self.patience.max(PATIENCE);
         Status::from_reply(status).ok_or_else(|| Failure::new("the cluster has sent no status of the import"))
     }
 

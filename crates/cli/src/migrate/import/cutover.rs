@@ -41,7 +41,7 @@ pub fn finish(cluster: &mut Cluster, forced: Option<&PathBuf>) -> Result<(), Fai
     if let Some(spool) = forced.filter(|_| first.is_open()) {
         check_spool(spool, at)?;
         // Taking the import over stops an importer that still runs, perhaps inside a transaction.
-        let own = cluster.begin(&first.id, &first.source)?;
+        let own = cluster.begin(&first.id, &first.source, false)?;
         if Position::parse(&own.position).is_none_or(|at| at.done > 0) {
             return Err(Failure::new("the importer was still writing: run its command again"));
         }

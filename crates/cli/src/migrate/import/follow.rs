@@ -63,7 +63,10 @@ pub fn run(
             let (start, at) = start.zip(Position::parse(&open.position)).ok_or_else(|| is_another(open))?;
             (None, start, recover(spool, start, at)?, at.replication_offset().map(|_| open.id.clone()))
         }
-        None => Link::full_sync(source, spool).map(|(link, start)| (Some(link), start, start, None))?,
+        None => {
+            print_line(format_args!("waiting for a snapshot of {source}. Redis may delay it by 5 s"));
+            Link::full_sync(source, spool).map(|(link, start)| (Some(link), start, start, None))?
+        }
     };
     let (shared, (sender, news)) = (&Shared::default(), bounded(1));
     shared.received.store(end.offset, SeqCst);

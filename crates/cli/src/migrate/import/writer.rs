@@ -118,10 +118,7 @@ impl<'c> Writer<'c> {
         source: &str,
         restarts: bool,
     ) -> Result<Writer<'c>, Failure> {
-        if restarts {
-            cluster.abort()?;
-        }
-        let status = cluster.begin(id, source)?;
+        let status = cluster.begin(id, source, restarts)?;
         let position = Position::parse(&status.position).ok_or_else(|| is_another(&status))?;
         Ok(Writer {
             cluster,
