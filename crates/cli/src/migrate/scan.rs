@@ -26,6 +26,9 @@ const DUMP_TEXT_BYTES_MAX: i64 = 64 << 10;
 /// A longer payload is dropped, and its key is read in pages.
 const PAYLOAD_BYTES_MAX: usize = 1 << 20;
 
+/// Fields with versions in the `INFO` of Redis, Valkey and Pontoon. Other products add their own.
+const KNOWN_VERSIONS: [&str; 4] = ["redis_version", "valkey_version", "pontoon_version", "gcc_version"];
+
 /// The file of commands.
 struct Commands<'a> {
     out: &'a mut dyn Write,
@@ -63,6 +66,12 @@ pub fn copy(source: &Source, filter: &Filter, out: &mut impl Write) -> Result<()
     let (databases, changes_before) = (reader.databases()?, changes(&mut reader)?);
     let progress =
         Progress::new("scanning", Some(databases.values().sum()).filter(|keys| *keys > 0), Unit::Items);
+    let trusts_dump = is_known_product(reader.info("server")?.keys());
+    if reader.info("keydb").is_ok_and(|fields| fields.contains_key("mvcc_depth")) {
+        progress.println(
+            "warning: a scan can't find the deadlines of KeyDB's EXPIREMEMBER, so such members stay",
+        );
+    }
     let (mut commands, mut copied) = (Commands { out, encoded: BytesMut::new() }, 0);
     for code in reader.libraries()?.into_values() {
         commands.put([words(&["FUNCTION", "LOAD", "REPLACE"]), vec![code]].concat())?;
@@ -73,8 +82,13 @@ pub fn copy(source: &Source, filter: &Filter, out: &mut impl Write) -> Result<()
         let mut cursor = Some("0".to_string());
         while cursor.is_some() {
             let mut keys = reader.scan(&mut cursor)?;
-            let mut batch =
-                Batch { reader: &mut reader, commands: &mut commands, progress: &progress, database };
+            let mut batch = Batch {
+                reader: &mut reader,
+                commands: &mut commands,
+                progress: &progress,
+                database,
+                trusts_dump,
+            };
             copied += keys.len() as u64;
             keys.retain(|key| !filter.skips(database, key));
             batch.copy(keys)?;
@@ -89,12 +103,22 @@ pub fn copy(source: &Source, filter: &Filter, out: &mut impl Write) -> Result<()
     commands.out.flush().map_err(cannot_write)
 }
 
+/// Whether the fields of `INFO server` are those of a product whose `DUMP` is exact. That of
+/// Kvrocks 2.14 turns the string `007` into the number 7.
+fn is_known_product(fields: impl IntoIterator<Item = impl AsRef<str>>) -> bool {
+    fields
+        .into_iter()
+        .all(|name| !name.as_ref().ends_with("_version") || KNOWN_VERSIONS.contains(&name.as_ref()))
+}
+
 /// Copies some keys of the selected database.
 struct Batch<'a, 'c> {
     reader: &'a mut Reader,
     commands: &'a mut Commands<'c>,
     progress: &'a Progress,
     database: u64,
+    /// If not set, all keys are read with ordinary commands.
+    trusts_dump: bool,
 }
 
 impl Batch<'_, '_> {
@@ -102,7 +126,8 @@ impl Batch<'_, '_> {
         let heads = self.reader.heads(&keys)?;
         let found: Vec<(Bytes, Head)> =
             keys.into_iter().zip(heads).filter_map(|(key, head)| Some((key, head?))).collect();
-        let (keys, heads): (Vec<Bytes>, Vec<Head>) = self.dump_small(found)?.into_iter().unzip();
+        let others = if self.trusts_dump { self.dump_small(found)? } else { found };
+        let (keys, heads): (Vec<Bytes>, Vec<Head>) = others.into_iter().unzip();
         keys.iter().try_for_each(|key| self.commands.put(on_key("DEL", key, &[])))?;
         let (mut steps, mut failures) = (Vec::new(), BTreeMap::new());
         for (index, (key, head)) in keys.iter().zip(&heads).enumerate() {
@@ -202,5 +227,16 @@ fn put_part(commands: &mut Commands, key: &Bytes, kind: &str, part: Part) -> Res
             commands.put(on_key("HPEXPIREAT", key, &[ms.to_string().as_bytes(), b"FIELDS", b"1", field]))
         }),
         (part, _) => unreachable!("only a stream has {part:?}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_product_with_a_version_of_its_own_is_unknown() {
+        assert!(is_known_product(["redis_version", "valkey_version", "gcc_version", "os"]));
+        assert!(!is_known_product(["redis_version", "kvrocks_version"]));
     }
 }
