@@ -9,13 +9,12 @@ use std::{
     thread,
 };
 
-use bytes::BytesMut;
-use pontoon_kv::rdb::{self, CRC64};
-use pontoon_wire::resp::{Value, encode_request};
+use pontoon_wire::resp::Value;
 
 use crate::{
     Ended,
     data::{LATER, LIBRARY, run},
+    encode::{command, commands, counted, deadline, field, file, key, listpack, payload, string},
     pontoon, start_cluster,
     support::{Cluster, eventually},
 };
@@ -37,50 +36,6 @@ pub(crate) fn expect(cluster: &Cluster, steps: &[(&str, &str)]) {
     for (request, expected) in steps {
         assert_eq!(words(connection.call(&request.split(' ').collect::<Vec<_>>())), *expected, "{request}");
     }
-}
-
-fn length(len: usize) -> Vec<u8> {
-    if len < 64 { vec![len as u8] } else { [&[0x80][..], &(len as u32).to_be_bytes()].concat() }
-}
-
-fn string(text: impl AsRef<[u8]>) -> Vec<u8> {
-    [&length(text.as_ref().len()), text.as_ref()].concat()
-}
-
-fn key(value_type: u8, name: &str, value: &[u8]) -> Vec<u8> {
-    [&[value_type], &string(name)[..], value].concat()
-}
-
-/// Returns an auxiliary field.
-fn field(name: &str, value: &str) -> Vec<u8> {
-    [vec![250], string(name), string(value)].concat()
-}
-
-fn deadline(unix_ms: &str) -> Vec<u8> {
-    [&[252][..], &unix_ms.parse::<u64>().unwrap().to_le_bytes()].concat()
-}
-
-/// Returns a value with a number, and a record for each.
-fn counted(count: usize, record: impl Fn(usize) -> Vec<u8>) -> Vec<u8> {
-    length(count).into_iter().chain((0..count).flat_map(record)).collect()
-}
-
-/// Returns a listpack of strings below 64 bytes. The parser ignores its header.
-fn listpack(elements: &[&str]) -> Vec<u8> {
-    let element =
-        |text: &&str| [&[0x80 | text.len() as u8], text.as_bytes(), &[1 + text.len() as u8]].concat();
-    string([vec![0; 6], elements.iter().flat_map(element).collect(), vec![0xff]].concat())
-}
-
-fn file(header: &str, records: &[Vec<u8>]) -> Vec<u8> {
-    let bytes = [header.as_bytes(), &records.concat(), &[0xff]].concat();
-    [&bytes[..], &CRC64.checksum(&bytes).to_le_bytes()].concat()
-}
-
-fn commands(text: &str) -> Vec<u8> {
-    let mut out = BytesMut::new();
-    text.split("; ").for_each(|command| encode_request(&command.split(' ').collect::<Vec<_>>(), &mut out));
-    out.to_vec()
 }
 
 fn write(cluster: &Cluster, name: &str, bytes: &[u8]) {
@@ -388,18 +343,6 @@ fn an_append_only_file_is_replayed_with_held_deadlines() {
         ),
         "{times:?}"
     );
-}
-
-fn payload(bytes: &[u8]) -> Vec<u8> {
-    let mut payload = bytes.to_vec();
-    rdb::seal(&mut payload, rdb::Version(10));
-    payload
-}
-
-fn command(words: &[&[u8]]) -> Vec<u8> {
-    let mut out = BytesMut::new();
-    encode_request(words, &mut out);
-    out.to_vec()
 }
 
 #[test]

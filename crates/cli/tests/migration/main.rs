@@ -4,6 +4,7 @@
 
 mod compare;
 mod data;
+mod encode;
 mod export;
 mod import_files;
 mod import_link;
