@@ -171,8 +171,12 @@ def scale_up_and_down():
 
 def back_up():
     step("Kubernetes: the backup job")
-    kubectl("create", "job", "backup-now", "--from=cronjob/pontoon-backup")
+    page = Path("docs/operations/kubernetes.md").read_text().splitlines()
+    create, wait = [line.split()[1:] for line in page if line.startswith("kubectl ") and "backup-now" in line][:2]
+    kubectl(*create)
     await_job("backup-now")
+    assert wait[0] == "wait", "a job has no log until its pod runs"
+    kubectl(*wait)
     assert api.get("jobs/backup-now", "apis/batch/v1")["spec"]["activeDeadlineSeconds"] < 24 * 3600
     (backup,) = (WORK / api.get("persistentvolumeclaims/pontoon-backup")["metadata"]["uid"]).glob("*.backup")
     return backup.name
