@@ -4,3 +4,4 @@ pub mod access;
 pub mod connection;
 pub mod import;
 pub mod info;
+pub mod servers;

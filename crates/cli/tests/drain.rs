@@ -4,13 +4,15 @@ mod support;
 
 use std::{
     io::{Read, Write},
-    net::TcpListener,
+    net::{SocketAddr, TcpListener, TcpStream},
     process::{Command, Output, Stdio},
     sync::atomic::{AtomicBool, Ordering},
     thread,
+    time::{Duration, Instant},
 };
 
 use pontoon_wire::resp::Value;
+use socket2::{Domain, Socket, Type};
 use support::{Cluster, Connection, SingleServer, eventually};
 
 fn drain(cluster: &Cluster, id: usize, timeout: &str) -> Output {
@@ -162,4 +164,25 @@ fn a_server_that_refuses_the_connection_has_not_stopped() {
         .unwrap();
     server.join().unwrap();
     assert!(!refused.status.success(), "{refused:?}");
+}
+
+#[test]
+fn a_dead_address_gets_no_share_of_a_long_timeout() {
+    let cluster = Cluster::start(1, &[]);
+    // Linux drops attempts to connect while a listener's queue is full.
+    let gone = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+    gone.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).unwrap();
+    gone.listen(0).unwrap();
+    let gone_address = gone.local_addr().unwrap().as_socket().unwrap();
+    let _queued = TcpStream::connect(gone_address).unwrap();
+    let hanging = TcpListener::bind("127.0.0.1:0").unwrap();
+    let servers = format!("{gone_address},{},{}", hanging.local_addr().unwrap(), cluster.addresses()[0]);
+    for command in [&["wait"][..], &["config", "key-bytes-max"]] {
+        let started = Instant::now();
+        let mut pontoon = Command::new(env!("CARGO_BIN_EXE_pontoon"));
+        let output = pontoon.args(command).args(["--servers", &servers, "--timeout", "2m"]).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        // The share of each address would be 40 s.
+        assert!(started.elapsed() < Duration::from_secs(30), "{command:?} took {:?}", started.elapsed());
+    }
 }

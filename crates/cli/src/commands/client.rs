@@ -13,6 +13,7 @@ use pontoon_clerk::{Clerk, ClerkError, ClerkOptions, Value};
 use crate::{
     args::{CallArgs, DelArgs, GetArgs, WriteArgs},
     login::with_advice,
+    remote::connection::DEAD_AFTER,
     terminal::{
         failure::{FAILED, Failure, NOT_FOUND, UNKNOWN},
         output,
@@ -58,7 +59,12 @@ fn with_clerk<T>(
     args: CallArgs,
     call: impl AsyncFnOnce(&Clerk) -> Result<T, ClerkError>,
 ) -> Result<Result<T, ClerkError>, Failure> {
-    let options = ClerkOptions { deadline: args.timeout.0, inflight_max: 1, ..args.client.clerk_options()? };
+    let options = ClerkOptions {
+        deadline: args.timeout.0,
+        hedge_after: DEAD_AFTER,
+        inflight_max: 1,
+        ..args.client.clerk_options()?
+    };
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()

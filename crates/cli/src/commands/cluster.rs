@@ -13,12 +13,12 @@ use super::status;
 use crate::{
     args::{CallArgs, ConfigArgs, DrainArgs, RemoveArgs, TransferArgs},
     config::parse_setting,
-    login::with_advice,
     remote::{
         access::Access,
-        connection::{Connection, ConnectionError, while_refused},
+        connection::{Connection, ConnectionError},
         import,
         info::{self, Info, Probe},
+        servers::{Patience, Servers},
     },
     terminal::{
         failure::Failure,
@@ -35,10 +35,6 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of entries by which a healthy server may lag: about as many as are committed between two
 /// heartbeats under load.
 const LAG_MAX: u64 = 1_000;
-
-/// Codes of errors after which another server may still execute the command. The server that
-/// replied is isolated, stopping, removed or busy.
-const RETRY_ELSEWHERE: [&str; 3] = ["NOREPLICAS", "READONLY", "TRYAGAIN"];
 
 /// Maximum time until the other servers know the version of a server that has just started.
 const ANNOUNCEMENT_TIME: Duration = Duration::from_secs(3);
@@ -110,8 +106,8 @@ pub fn drain(args: DrainArgs) -> Result<(), Failure> {
 fn stop(server: &Member, cluster: &Cluster) -> Result<(), Failure> {
     let id = server.id;
     let failed = |error| Failure::new(format_args!("server {id} at {}: {error}", server.client));
-    let open = || Connection::open(&server.client, &cluster.access, cluster.deadline);
-    let mut connection = while_refused(ConnectionError::is_not_listening, open).map_err(failed)?;
+    let connection = Connection::visit(&server.client, &cluster.servers.access, cluster.deadline);
+    let mut connection = connection.map_err(failed)?;
     // After `SHUTDOWN`, a closed connection means that the server has stopped. But a server with
     // too many clients closes new connections, too. The reply to this request proves that the
     // server has accepted the connection.
@@ -292,10 +288,8 @@ fn confirm(question: &str) -> Result<(), Failure> {
 
 /// A client of the whole cluster, which sends each command to a server that answers.
 pub struct Cluster {
-    servers: Vec<String>,
-    access: Access,
+    servers: Servers,
     deadline: Instant,
-    connection: Option<Connection>,
 }
 
 impl Cluster {
@@ -305,7 +299,7 @@ impl Cluster {
     }
 
     pub fn of(servers: Vec<String>, access: Access, timeout: Duration) -> Cluster {
-        Cluster { servers, access, deadline: Instant::now() + timeout, connection: None }
+        Cluster { servers: Servers::new(servers, access), deadline: Instant::now() + timeout }
     }
 
     /// Shortens the time that is left.
@@ -316,51 +310,15 @@ impl Cluster {
     /// Sends a command to the first server that can execute it. If a connection breaks, the command
     /// may be executed twice. All commands in this module can be repeated without harm.
     pub fn call(&mut self, words: &[&str]) -> Result<Value, Failure> {
-        while_refused(|(_, all_refuse): &(_, bool)| *all_refuse, || self.try_each(words))
-            .map_err(|(failure, _)| failure)
-    }
-
-    /// Tries each server once. An error also says whether all of them have refused the connection,
-    /// and there's time for another attempt.
-    fn try_each(&mut self, words: &[&str]) -> Result<Value, (Failure, bool)> {
-        let (mut failure, mut all_refuse) = (None, Instant::now() + POLL_INTERVAL < self.deadline);
-        let known = self.connection.take().map(Ok);
-        let servers: Vec<_> = known.into_iter().chain(self.servers.clone().into_iter().map(Err)).collect();
-        for (left, server) in (1..=servers.len() as u32).rev().zip(servers) {
-            // A server that hangs must leave time for the others.
-            let deadline = Instant::now() + self.deadline.saturating_duration_since(Instant::now()) / left;
-            let connection = match server {
-                Ok(connection) => Ok(connection),
-                Err(address) => {
-                    let opened = Connection::open(&address, &self.access, deadline);
-                    all_refuse &= opened.as_ref().is_err_and(ConnectionError::is_not_listening);
-                    opened
-                }
-            };
-            match connection.and_then(|mut open| Ok((open.call(words, deadline)?, open))) {
-                Ok((Value::Error(error), _)) => {
-                    let is_final = !RETRY_ELSEWHERE.iter().any(|code| error.starts_with(code));
-                    failure = Some(Failure::new(with_advice(&error)));
-                    if is_final {
-                        break;
-                    }
-                }
-                Ok((reply, connection)) => {
-                    self.connection = Some(connection);
-                    return Ok(reply);
-                }
-                Err(error) if failure.is_none() => {
-                    let text = format_args!("no server answers: {error}; name others with --servers");
-                    failure = Some(Failure::new(text));
-                }
-                Err(_) => {}
-            }
-        }
-        Err((failure.unwrap_or_else(|| Failure::new("no server is given: set --servers")), all_refuse))
+        self.servers.call(words, Patience::Request, self.deadline)
     }
 
     pub fn members(&mut self) -> Result<Vec<Member>, Failure> {
-        let reply = self.call(&["PONTOON", "MEMBERS"])?;
+        self.ask_for_members(Patience::Request)
+    }
+
+    fn ask_for_members(&mut self, patience: Patience) -> Result<Vec<Member>, Failure> {
+        let reply = self.servers.call(&["PONTOON", "MEMBERS"], patience, self.deadline)?;
         parse(&reply).ok_or_else(|| Failure::new("the server's list of members is malformed"))
     }
 
@@ -395,8 +353,8 @@ impl Cluster {
         let progress = Progress::new("waiting", None, Unit::Items);
         let mut missing = String::new();
         loop {
-            let reason = match self.members() {
-                Ok(members) => match unhealthy(&members, &self.access).or_else(|| self.conflict()) {
+            let reason = match self.ask_for_members(Patience::Poll) {
+                Ok(members) => match unhealthy(&members, &self.servers.access).or_else(|| self.conflict()) {
                     None => return Ok(()),
                     Some(reason) => reason,
                 },
@@ -419,7 +377,7 @@ impl Cluster {
 
     /// Returns an error message if the given servers belong to different clusters.
     fn conflict(&self) -> Option<String> {
-        status::conflict(&status::ask(self.servers.clone(), &self.access))
+        status::conflict(&status::ask(self.servers.promising(), &self.servers.access))
     }
 
     /// Waits until the next check. If no time is left for that check, fails with an error that

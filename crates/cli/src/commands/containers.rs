@@ -3,7 +3,7 @@
 use std::{
     fs::{self, File},
     io::{self, Read, Write},
-    net::TcpStream,
+    net::{TcpStream, ToSocketAddrs},
     path::{self, Path},
     time::Duration,
 };
@@ -12,7 +12,7 @@ use super::cluster::Cluster;
 use crate::{
     args::{ReadyArgs, SecretArgs},
     login::{Login, random_hex},
-    remote::access::Access,
+    remote::{access::Access, connection::DEAD_AFTER},
     terminal::{failure::Failure, output},
 };
 
@@ -48,7 +48,11 @@ fn check_server(address: &str) -> Result<(), Failure> {
 
 fn ask_readyz(address: &str) -> io::Result<String> {
     // On Linux, a connection to 0.0.0.0 reaches this machine.
-    let mut stream = TcpStream::connect(address)?;
+    let mut connected = Err(io::Error::other("no such host"));
+    for address in address.to_socket_addrs()? {
+        connected = connected.or_else(|_| TcpStream::connect_timeout(&address, DEAD_AFTER));
+    }
+    let mut stream = connected?;
     stream.set_read_timeout(Some(ANSWER_TIMEOUT))?;
     stream.write_all(b"GET /readyz HTTP/1.0\r\n\r\n")?;
     io::read_to_string(stream.take(ANSWER_BYTES_MAX))

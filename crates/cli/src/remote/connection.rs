@@ -19,6 +19,10 @@ use rustls::{ClientConfig, ClientConnection};
 use super::access::Access;
 use crate::login::{Login, with_advice};
 
+/// Time after which a server counts as dead if it has neither accepted a connection nor shown that
+/// it runs. That's enough to repeat a lost packet, which Linux does after a second.
+pub const DEAD_AFTER: Duration = Duration::from_millis(1_500);
+
 /// The reason why a server gave no usable reply.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectionError {
@@ -66,9 +70,15 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Connects to `host:port` and authenticates, if a password is given.
+    /// Connects to `host:port` and authenticates, if a password is given. Gives up an address that
+    /// doesn't accept the connection within [`DEAD_AFTER`].
     pub fn open(address: &str, access: &Access, deadline: Instant) -> Result<Connection, ConnectionError> {
         Connection::open_to(Remote::Pontoon, address, access, deadline)
+    }
+
+    /// Connects like [`open`](Connection::open), even to a server that is out of service.
+    pub fn visit(address: &str, access: &Access, deadline: Instant) -> Result<Connection, ConnectionError> {
+        while_refused(ConnectionError::is_not_listening, || Connection::open(address, access, deadline))
     }
 
     /// Connects to any kind of server, like [`open`](Connection::open).
@@ -83,7 +93,12 @@ impl Connection {
         let addresses = address.to_socket_addrs().map_err(unreachable)?;
         let mut last_error = ConnectionError::Unreachable("no such host".to_string());
         for address in addresses {
-            match TcpStream::connect_timeout(&address, time_left(deadline)?) {
+            let timeout = match remote {
+                Remote::Pontoon => time_left(deadline)?.min(DEAD_AFTER),
+                // A source may be far away, and no other server can take its place.
+                Remote::Source => time_left(deadline)?,
+            };
+            match TcpStream::connect_timeout(&address, timeout) {
                 Ok(stream) => {
                     // Otherwise, the second request of a pipeline waits for the first reply.
                     stream.set_nodelay(true).map_err(unreachable)?;
