@@ -1,5 +1,6 @@
 """Runs the services of compose.yaml, as `docker-compose config` reads them: compose.py PROGRAM"""
 
+import contextlib
 import json
 import os
 import shutil
@@ -13,6 +14,7 @@ SERVERS = ["server-1", "server-2", "server-3"]
 class Compose:
     def __init__(self, program):
         self.network, self.image, self.running = Network(), Image(program), {}
+        self.is_dns_stale = False
         self.services = json.loads(run("docker-compose", "config", "--format", "json"))["services"]
 
     def start(self, name):
@@ -46,12 +48,24 @@ class Compose:
         self.publish()
 
     def publish(self):
-        self.network.publish({name: container.host.address for name, container in self.running.items()})
+        if not self.is_dns_stale:
+            self.network.publish({name: container.host.address for name, container in self.running.items()})
+
+    @contextlib.contextmanager
+    def stale_dns(self):
+        """Names keep their addresses, as in a cache."""
+        self.is_dns_stale = True
+        yield
+        self.is_dns_stale = False
+        self.publish()
+
+    def await_check(self, name):
+        test = self.services[name].get("healthcheck", {}).get("test")
+        wait_for(f"a healthy {name}", lambda: self.running[name].execute(test[1:] if test else self.image.health_check))
 
     def await_health(self):
-        for name, container in self.running.items():
-            test = self.services[name].get("healthcheck", {}).get("test")
-            wait_for(f"a healthy {name}", lambda: container.execute(test[1:] if test else self.image.health_check))
+        for name in self.running:
+            self.await_check(name)
         return members(self.running["proxy"], len(SERVERS))
 
 
@@ -64,11 +78,20 @@ password = (WORK / "secrets/password").read_text().strip()
 proxy, port = compose.running["proxy"], compose.services["proxy"]["ports"][0]["target"]
 proxy.output("pontoon", "put", "greeting", "hello", "--servers", f"proxy:{port}", "--timeout", "1m")
 
-step("Compose: the first server loses its volume")
+step("Compose: a server gets a new address, which DNS doesn't know")
+with compose.stale_dns():
+    compose.stop("server-2")
+    compose.start("server-2")
+    compose.await_check("server-2")
+compose.await_health()
+
+step("Compose: the first server loses its volume, and joins before DNS knows its address")
 with Load(proxy.host, port, password):
-    compose.stop("server-1")
-    shutil.rmtree(WORK / "data-1")
-    compose.start("server-1")
+    with compose.stale_dns():
+        compose.stop("server-1")
+        shutil.rmtree(WORK / "data-1")
+        compose.start("server-1")
+        compose.await_check("server-1")
     assert compose.await_health() == dict(zip(SERVERS, [4, 2, 3]))
 
 step("Compose: all servers come back with new addresses, and the proxy finds them")

@@ -224,3 +224,18 @@ fn a_stopping_member_sends_its_queue_first() {
     assert_eq!(received(&events), [last]);
     two.stop();
 }
+
+#[test]
+fn a_member_is_reached_although_its_name_is_out_of_date() {
+    let mut settings = members(2);
+    let port = settings[1].peer_listen.rsplit_once(':').expect("it has a port").1.to_string();
+    // The system reads this name as 127.0.0.2, where the member doesn't listen.
+    let name = format!("127.2:{port}");
+    for member in &mut settings {
+        member.cluster.founders.insert(NodeId(2), name.clone());
+    }
+    let (one, two) = (Member::start(&settings[0]), Member::start(&settings[1]));
+    one.reaches(&two);
+    one.stop();
+    two.stop();
+}

@@ -1,6 +1,11 @@
 //! A connection between two members: socket options, handshake and frames.
 
-use std::{io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    io,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::BytesMut;
 use pontoon_kv::NodeId;
@@ -30,7 +35,9 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time limit for a handshake, so that an attacker can't hold a connection for longer.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time limit for connecting to a member, including the lookup of its address and the handshake.
+/// If a member's host name leads to no connection within this time, its source address is tried.
+const NAME_HEAD_START: Duration = Duration::from_millis(200);
+/// Time limit for connecting to an address, including its lookup and the handshake.
 pub(super) const ATTEMPT_TIMEOUT: Duration =
     LOOKUP_TIMEOUT.saturating_add(CONNECT_TIMEOUT).saturating_add(HANDSHAKE_TIMEOUT);
 /// A connection is closed after the other member has acknowledged nothing for this long.
@@ -82,15 +89,33 @@ pub(super) struct Connection {
 }
 
 impl Connection {
+    /// Opens a connection to a member, at its advertised address or at its [`source_address`].
+    ///
+    /// The advertised address goes first if it answers. Behind NAT, the source address is that of
+    /// a router. And if a copy of the member runs elsewhere, the copy must get no messages.
     pub(super) async fn open(
         context: &Arc<Context>,
         route: &Route,
         purpose: Purpose,
     ) -> Result<Connection, ConnectionError> {
-        Connection::initiate(&route.address(), context.identity(), |identity| {
-            Handshake::initiator(identity, route.node, purpose, nonce()).admitting(context.admission())
-        })
-        .await
+        let open_at = |address| {
+            Connection::initiate(address, context.identity(), move |identity| {
+                Handshake::initiator(identity, route.node, purpose, nonce()).admitting(context.admission())
+            })
+        };
+        let advertised = route.address();
+        let source = route.source.borrow().and_then(|ip| source_address(&advertised, ip));
+        let Some(source) = &source else { return open_at(&advertised).await };
+        let is_name_current =
+            matches!(timeout(NAME_HEAD_START, Connection::reaches(&advertised)).await, Ok(Ok(())));
+        if !is_name_current && let Ok(connection) = open_at(source).await {
+            return Ok(connection);
+        }
+        match open_at(&advertised).await {
+            // Another server may have got the member's old address.
+            Err(error) if is_name_current => open_at(source).await.map_err(|_| error),
+            result => result,
+        }
     }
 
     /// Opens a connection to the server at this address. Its node id needn't be known.
@@ -228,6 +253,17 @@ impl FrameReader {
             self.read().await?;
         }
     }
+}
+
+/// The IP address from which a server has connected, with the port that it advertises. DNS may give
+/// out the old address of a server that has moved for a long time. Returns `None` if the server
+/// advertises no host name.
+pub(super) fn source_address(advertised: &str, source: IpAddr) -> Option<String> {
+    if advertised.parse::<SocketAddr>().is_ok() {
+        return None;
+    }
+    let port = advertised.rsplit_once(':')?.1.parse().ok()?;
+    Some(SocketAddr::new(source.to_canonical(), port).to_string())
 }
 
 async fn connect(

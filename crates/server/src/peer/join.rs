@@ -9,7 +9,7 @@
 //!
 //! The cluster's leader then connects to the new server and sends it a snapshot.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{io, net::IpAddr, sync::Arc, time::Duration};
 
 use bytes::BytesMut;
 use pontoon_kv::{Addresses, Change, FolderId, GroupId, Levels, NodeId};
@@ -23,7 +23,7 @@ use tokio::time::timeout;
 
 use super::{
     Context, channel,
-    connection::{Connection, ConnectionError, within},
+    connection::{Connection, ConnectionError, source_address, within},
     sink::deliver,
 };
 
@@ -100,13 +100,17 @@ async fn await_assignment(
     ask.await.map_err(|reason| JoinError { contact: contact.to_string(), reason })
 }
 
-/// Answers a new server that asks to join.
-pub(super) async fn serve(context: &Arc<Context>, connection: Connection) -> Result<(), ConnectionError> {
+/// Answers a new server that asks to join. It has connected from `source`.
+pub(super) async fn serve(
+    context: &Arc<Context>,
+    connection: Connection,
+    source: IpAddr,
+) -> Result<(), ConnectionError> {
     let Peer { folder, addresses, program, .. } = connection.peer.clone();
     let (_frames, mut write) = connection.into_frames(Decoder::new(FRAME_BYTES_MAX));
     let result = async {
         check_secret(context)?;
-        check_address(context, &addresses.peer).await?;
+        check_address(context, &addresses.peer, source).await?;
         check_leader(context)?;
         add_member(context, folder, addresses, program.levels).await
     }
@@ -147,17 +151,22 @@ fn check_leader(context: &Context) -> Result<(), String> {
 
 /// Checks that this address belongs to the new server, and not to another member. A server that is
 /// joining accepts connections, but doesn't answer handshakes yet.
-async fn check_address(context: &Context, address: &str) -> Result<(), String> {
+async fn check_address(context: &Context, address: &str, source: IpAddr) -> Result<(), String> {
     const ADVICE: &str =
         "set the new server's --peer-listen or --advertise to an address that the members can reach";
-    let reached = Connection::reaches(address).await;
-    reached.map_err(|error| format!("this member can't connect to {address} ({error}): {ADVICE}"))?;
     let members = context.routes.members.borrow().clone();
     let is_known = members.iter().any(|(_, member)| member.addresses.peer == address);
+    let reached = match (Connection::reaches(address).await, source_address(address, source)) {
+        (Ok(()), _) => address.to_string(),
+        // The name may still lead to the member that this server replaces. An unknown name must
+        // work, because it may be mistyped.
+        (Err(_), Some(source)) if is_known && Connection::reaches(&source).await.is_ok() => source,
+        (Err(error), _) => return Err(format!("this member can't connect to {address} ({error}): {ADVICE}")),
+    };
     // If a member has the same address, the new server will replace that member. So give the member
     // more time to show that it still runs.
     let patience = if is_known { 6 * INTRODUCTION_TIMEOUT } else { INTRODUCTION_TIMEOUT };
-    let answer = Connection::open_to(address, context.identity(), Purpose::Introduction);
+    let answer = Connection::open_to(&reached, context.identity(), Purpose::Introduction);
     if address != context.identity.addresses.peer && timeout(patience, answer).await.is_err() {
         return Ok(());
     }

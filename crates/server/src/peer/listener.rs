@@ -79,7 +79,7 @@ async fn serve(context: Arc<Context>, stream: TcpStream, address: IpAddr, unauth
     let Peer { node, purpose, folder, addresses, program, .. } = connection.peer.clone();
     match purpose {
         Purpose::Join => {
-            let served = join::serve(&context, connection).await;
+            let served = join::serve(&context, connection, address).await;
             return served.unwrap_or_else(|error| refuse(&error.to_string()));
         }
         // The handshake has already exchanged the addresses.
@@ -100,6 +100,7 @@ async fn serve(context: Arc<Context>, stream: TcpStream, address: IpAddr, unauth
         let _ = deliver(&*context.sink, None, Input::Propose(change)).await;
     }
     let Some(route) = context.routes.get(node) else { return refuse("the member has no address") };
+    route.set_source(address);
     if purpose == Purpose::Snapshot {
         return snapshot_transfer::receive(&context, node, connection).await;
     }

@@ -3,7 +3,7 @@
 //! A route comes from a member record, or from a member that has connected and authenticated. The
 //! second kind helps a server with an old state, which doesn't know the newest members yet.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use parking_lot::{Mutex, RwLock};
 use pontoon_kv::{FolderId, GroupId, Members, NodeId};
@@ -16,7 +16,7 @@ use tokio::{
 
 use super::{
     Context, PeerSink,
-    connection::Connection,
+    connection::{Connection, source_address},
     receiver::ReceiverSlot,
     sender::{SendQueue, Sender},
 };
@@ -26,6 +26,8 @@ pub(super) struct Route {
     pub(super) node: NodeId,
     /// `host:port`, resolved again for each attempt to connect.
     address: Mutex<String>,
+    /// The IP address of the member's latest connection to this server, if `address` has a name.
+    pub(super) source: watch::Sender<Option<IpAddr>>,
     /// For heartbeats, votes and other short messages. They mustn't wait for a large entry.
     urgent: Link,
     bulk: Link,
@@ -59,6 +61,12 @@ impl Route {
             drop(known);
             self.links().iter().for_each(|link| link.reachable.notify_one());
         }
+    }
+
+    /// Records where an authenticated connection of the member has come from.
+    pub(super) fn set_source(&self, ip: IpAddr) {
+        let source = source_address(&self.address(), ip).map(|_| ip);
+        self.source.send_if_modified(|known| std::mem::replace(known, source) != source);
     }
 
     pub(super) fn link(&self, purpose: Purpose) -> &Link {
@@ -152,7 +160,8 @@ impl Context {
         let route = routes.entry(node).or_insert_with(|| {
             let link = |purpose| Link::new(SendQueue::new(node, purpose, self.frame_bytes_max));
             let address = Mutex::new(address.to_string());
-            Arc::new(Route { node, address, urgent: link(Purpose::Urgent), bulk: link(Purpose::Messages) })
+            let (urgent, bulk) = (link(Purpose::Urgent), link(Purpose::Messages));
+            Arc::new(Route { node, address, source: watch::channel(None).0, urgent, bulk })
         });
         for purpose in [Purpose::Urgent, Purpose::Messages] {
             let mut sender = route.link(purpose).sender.lock();

@@ -237,9 +237,11 @@ impl Sender {
         let mut backoff = BACKOFF_MIN;
         loop {
             let started = Instant::now();
-            let mut stop = self.stop.clone();
+            let (mut stop, mut source) = (self.stop.clone(), self.route.source.subscribe());
             let connection = tokio::select! {
                 connection = Connection::open(&self.context, &self.route, self.purpose) => connection,
+                // The member has moved, so this attempt probably waits for its old address.
+                Ok(()) = source.changed() => continue,
                 _ = stop.wait_for(|stop| *stop) => return,
             };
             let ended = match connection {
