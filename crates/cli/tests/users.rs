@@ -323,3 +323,49 @@ fn the_log_records_refused_logins_and_admin_commands() {
     }
     assert!(!cluster.log(1).contains("sesame"), "the log has no passwords");
 }
+
+#[test]
+fn each_server_logs_who_has_removed_the_data() {
+    let cluster = Cluster::start(3, &["--request-timeout", "1m"]);
+    let mut admin = cluster.connect(1);
+    admin.call(&["ACL", "SETUSER", "anna", "on", ">a", "~*", "&*", "+@all"]);
+    admin.call(&["ACL", "SETUSER", "bob", "on", ">b", "~*", "+@all", "-keys"]);
+    cluster.ids().into_iter().for_each(|id| cluster.await_caught_up(id));
+    let proxy = support::proxy::Proxy::start(&cluster, &[]);
+    let (mut anna, mut bob) = (proxy.connect(), cluster.connect(2));
+    assert_eq!([anna.call(&["AUTH", "anna", "a"]), bob.call(&["AUTH", "bob", "b"])], [Value::OK, Value::OK]);
+    let Value::Bulk(session) = bob.call(&["SESSION", "OPEN"]) else { panic!("no session") };
+    let once = ["ONCE", std::str::from_utf8(&session).unwrap(), "1", "0", "FLUSHDB"];
+
+    admin.call(&["FLUSHALL"]);
+    let mut sends = |lines: &[&[&str]]| lines.iter().for_each(|words| drop(anna.call(words)));
+    sends(&[&["FLUSHALL"], &["MULTI"], &["SELECT", "3"], &["FLUSHDB"], &["SWAPDB", "1", "2"], &["EXEC"]]);
+    sends(&[&["EVAL", "for i = 1, 9 do redis.call('flushall') end", "0"]]);
+    // These have no effect: one fails, and the other is undone.
+    sends(&[&["FLUSHALL", "NOW"], &["EVAL", "redis.call('flushdb') return string.rep('x', 2^30)", "0"]]);
+    assert_eq!([bob.call(&once), bob.call(&once)], [Value::OK, Value::OK]);
+    bob.call(&["EVAL", "redis.call('swapdb', 4, 5)", "0"]);
+    bob.call(&["FUNCTION", "FLUSH"]);
+
+    let expected = [
+        r#"user="default" command="flushall""#,
+        r#"user="anna" command="flushall""#,
+        r#"user="anna" command="flushdb" databases="3""#,
+        r#"user="anna" command="swapdb" databases="1,2""#,
+        r#"user="anna" command="flushall""#,
+        r#"user="bob" command="flushdb" databases="0""#,
+        r#"user="bob" command="swapdb" databases="4,5""#,
+        r#"user="bob" command="function|flush""#,
+    ];
+    let audits = cluster.ids().into_iter().map(|id| {
+        let log = eventually(|| Some(cluster.log(id)).filter(|log| log.contains("function|flush")));
+        let log = log.unwrap_or_else(|| panic!("{}", cluster.log(id)));
+        log.lines()
+            .filter_map(|line| Some(line.split_once("audit: destructive command ")?.1.to_string()))
+            .collect()
+    });
+    let audits: Vec<Vec<String>> = audits.collect();
+    let commands: Vec<&str> = audits[0].iter().map(|line| line.split_once(" entry=").unwrap().0).collect();
+    assert_eq!(commands, expected);
+    assert!(audits.iter().all(|lines| *lines == audits[0]), "{audits:#?}");
+}

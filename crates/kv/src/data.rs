@@ -1,6 +1,7 @@
 //! The users' data in the store: head records, collections and deadlines, and the reaper that frees
 //! their space. All changes go through an [`Overlay`](overlay::Overlay), which can undo them.
 
+pub(crate) mod audits;
 pub(crate) mod clock;
 pub(crate) mod collection;
 pub(crate) mod counts;

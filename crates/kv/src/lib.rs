@@ -67,6 +67,7 @@ pub mod fuzz;
 pub use codec::{DecodeError, Encoding};
 pub use commands::{dump::export, registry};
 pub use data::{
+    audits::Audit,
     clock::{ClockMode, ClockState},
     collection::SIZE_THRESHOLDS,
     failure::Failure,

@@ -18,8 +18,8 @@ pub(crate) use self::entry_applier::{EntryApplier, execute};
 pub use self::new_cluster::members_after;
 use self::{session::Sessions, slow_steps::SlowSteps};
 use crate::{
-    Applied, ClusterTime, Command, Damage, Entry, Levels, Limits, Members, Observer, Outcome, Prefetch,
-    Reply, Seq, SessionId, SessionKind, Store, StoreError, WaitKey,
+    Applied, Audit, ClusterTime, Command, Damage, Entry, Levels, Limits, Members, Observer, Outcome,
+    Prefetch, Reply, Seq, SessionId, SessionKind, Store, StoreError, WaitKey,
     codec::Encoding,
     data::{databases::Databases, expiry::Expiry, import::Import, overlay::Overlay, reaper::Reaper},
     exec::{
@@ -70,6 +70,7 @@ pub struct Machine<S> {
     expired_keys: u64,
     /// Damaged values that commands have found since the last call of `take_damage`.
     damage: Vec<Damage>,
+    audits: Vec<Audit>,
     /// Error of an earlier call of `apply`. Since then, the fields in memory are ahead of the
     /// store.
     failed: Option<StoreError>,
@@ -118,6 +119,7 @@ impl<S: Store> Machine<S> {
             known,
             expired_keys: 0,
             damage: Vec::new(),
+            audits: Vec::new(),
             failed: None,
         })
     }
@@ -192,6 +194,11 @@ impl<S: Store> Machine<S> {
     /// operators. Replicas can differ in this, because some read values that others skip.
     pub fn take_damage(&mut self) -> Vec<Damage> {
         mem::take(&mut self.damage)
+    }
+
+    /// Commands such as `FLUSHALL` in the latest batch of entries, for operators.
+    pub fn audits(&self) -> &[Audit] {
+        &self.audits
     }
 
     /// Total work of the slow writes in the applied entries, for [`Proposer`](crate::Proposer).
@@ -343,6 +350,7 @@ impl<S: Store> Machine<S> {
         self.is_importing = state.is_importing;
         self.applied.time_us = state.time_us;
         state.put(APPLIED_KEY.into(), Some(self.applied.encode()));
+        self.audits = mem::take(&mut state.audits.list);
         state.damage.take().into_iter().for_each(|damage| damage.add_to(&mut self.damage));
         if let Some(observer) = self.observer.as_ref().filter(|_| state.touches.are_wanted) {
             observer.on_touches(state.touches.take());

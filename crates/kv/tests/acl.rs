@@ -350,3 +350,15 @@ fn the_unrestricted_user_changes_no_request() {
     let names: Vec<&Bytes> = group.machine.users().iter().map(|user| user.name()).collect();
     assert_eq!(names, ["default"]);
 }
+
+#[test]
+fn an_audit_has_the_user_and_the_entry_of_its_command() {
+    let mut group = Group::new();
+    set_user(&mut group, "anna on nopass ~* &* +@all");
+    let anna = group.machine.users().get(b"anna").unwrap().clone();
+    assert_eq!(anna.permit(command("SET k v")), Ok(command("SET k v")), "other writes get no longer");
+    let session = group.open();
+    group.once(session, 1, 1, anna.permit(command("FLUSHALL")).unwrap());
+    let [audit] = group.machine.audits() else { panic!("{:?}", group.machine.audits()) };
+    assert_eq!((&audit.user[..], audit.entry), (&b"anna"[..], group.machine.applied().index));
+}

@@ -14,6 +14,8 @@ use crate::{
 /// Flag in the byte of the database. If it's set, the user whose rights apply is encoded after the
 /// arguments.
 const BY_USER: u8 = 0x80;
+/// Flag in the byte of the database. If it's set, the author's name is encoded after the arguments.
+const BY_AUTHOR: u8 = 0x40;
 
 /// Length of the shortest command: a number, a database, and no arguments.
 pub(crate) const COMMAND_BYTES_MIN: usize = 3;
@@ -24,13 +26,20 @@ impl Encoding for Command {
 
     fn write(&self, out: &mut Vec<u8>) {
         put_varint(out, u64::from(self.spec().number));
-        out.push(self.database().number() | if self.user().is_some() { BY_USER } else { 0 });
+        let flag = match &self.args {
+            Args::ByUser(..) => BY_USER,
+            Args::ByAuthor(..) => BY_AUTHOR,
+            _ => 0,
+        };
+        out.push(self.database().number() | flag);
         match &self.args {
             Args::Commands(commands) => put_list(out, commands, |out, command| command.write(out)),
             _ => put_list(out, self.args(), |out, arg| put_bytes(out, arg)),
         }
-        if let Some(user) = self.user() {
-            user.write(out);
+        match &self.args {
+            Args::ByUser(user, _) => user.write(out),
+            Args::ByAuthor(name, _) => put_bytes(out, name),
+            _ => {}
         }
     }
 
@@ -43,9 +52,13 @@ fn read(from: &mut Decoder, may_hold_commands: bool) -> Result<Command, DecodeEr
     let number = u16::try_from(from.varint()?).ok();
     let spec = number.and_then(by_number).ok_or(DecodeError::Invalid("a command's number is unknown"))?;
     let database = from.byte()?;
-    let is_by_user = database & BY_USER != 0 && spec.has(RUNS_SCRIPT);
-    let database = Database::new(if is_by_user { database & !BY_USER } else { database })
-        .ok_or(DecodeError::Invalid("a command's database is unknown"))?;
+    let flag = match database & (BY_USER | BY_AUTHOR) {
+        BY_USER if spec.has(RUNS_SCRIPT) => BY_USER,
+        BY_AUTHOR if !spec.has(BATCH) => BY_AUTHOR,
+        _ => 0,
+    };
+    let database =
+        Database::new(database & !flag).ok_or(DecodeError::Invalid("a command's database is unknown"))?;
     if spec.has(BATCH) {
         if !may_hold_commands {
             return Err(DecodeError::Invalid("a batch holds a batch"));
@@ -57,15 +70,16 @@ fn read(from: &mut Decoder, may_hold_commands: bool) -> Result<Command, DecodeEr
     if spec.check_arity(count).is_err() {
         return Err(DecodeError::Invalid("a command has a wrong number of arguments"));
     }
-    let args = match count {
-        0 => Args::Zero,
-        1 => Args::One(from.bytes()?),
-        2 if !is_by_user => Args::Two([from.bytes()?, from.bytes()?]),
+    let args = match (count, flag) {
+        (0, 0) => Args::Zero,
+        (1, 0) => Args::One(from.bytes()?),
+        (2, 0) => Args::Two([from.bytes()?, from.bytes()?]),
         _ => {
             let args = (0..count).map(|_| from.bytes()).collect::<Result<_, _>>()?;
-            match is_by_user {
-                true => Args::ByUser(UserId::read(from)?, args),
-                false => Args::Many(args),
+            match flag {
+                BY_USER => Args::ByUser(UserId::read(from)?, args),
+                BY_AUTHOR => Args::ByAuthor(from.bytes()?, args),
+                _ => Args::Many(args),
             }
         }
     };

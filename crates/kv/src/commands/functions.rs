@@ -140,6 +140,7 @@ fn dump(call: &mut Call) -> Result<Reply, Failure> {
 }
 
 fn flush(call: &mut Call) -> Result<Reply, Failure> {
+    call.audit(&[]);
     match &call.args()[1..] {
         [] => remove_all(call),
         [mode] if matches!(&*Word::new(mode), "sync" | "async") => remove_all(call),

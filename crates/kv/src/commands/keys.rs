@@ -220,6 +220,7 @@ fn swapdb(call: &mut Call) -> Result<Reply, Failure> {
     if first == second {
         return Ok(Reply::Ok);
     }
+    call.audit(&[first, second]);
     let (mut keys, mut bytes, bytes_max) = (BTreeSet::new(), 0, call.reply_bytes_left());
     for database in [first, second] {
         call.scan(database, ScanPosition(0), &mut |_, key, _| {
@@ -400,12 +401,14 @@ fn encoding(value: &Value) -> &'static str {
 
 fn flushdb(call: &mut Call) -> Result<Reply, Failure> {
     check_flush_options(call)?;
+    call.audit(&[call.database()]);
     call.empty(call.database())?;
     Ok(Reply::Ok)
 }
 
 fn flushall(call: &mut Call) -> Result<Reply, Failure> {
     check_flush_options(call)?;
+    call.audit(&[]);
     for database in Database::all() {
         call.empty(database)?;
     }

@@ -11,6 +11,7 @@ use bytes::Bytes;
 
 use self::batch::{Batch, Change};
 use super::{
+    audits::Audits,
     counts::Counts,
     databases::{Databases, Emptied, database_key},
     reaper::Orphan,
@@ -80,6 +81,7 @@ pub(crate) struct Overlay<'a> {
     /// Total length of the keys in the batch's keyspace notifications.
     pub(crate) notified_key_bytes: usize,
     pub(crate) touches: Touches,
+    pub(crate) audits: Audits,
     /// Damaged values that the batch's commands have found.
     pub(crate) damage: RefCell<Vec<Damage>>,
 }
@@ -96,6 +98,7 @@ pub(crate) struct Savepoint {
     chunks_created: u64,
     databases: usize,
     touches: usize,
+    audits: usize,
     messages: usize,
     is_importing: bool,
 }
@@ -138,6 +141,7 @@ impl<'a> Overlay<'a> {
             event_flags: EventFlags::default(),
             notified_key_bytes: 0,
             touches: Touches::default(),
+            audits: Audits::default(),
             damage: RefCell::default(),
         }
     }
@@ -210,6 +214,7 @@ impl<'a> Overlay<'a> {
             chunks_created: self.chunks_created,
             databases: self.undo_databases.len(),
             touches: self.touches.list.len(),
+            audits: self.audits.list.len(),
             messages: self.messages.len(),
             is_importing: self.is_importing,
         }
@@ -232,6 +237,7 @@ impl<'a> Overlay<'a> {
             self.databases[database] = before;
         }
         self.touches.list.truncate(savepoint.touches);
+        self.audits.list.truncate(savepoint.audits);
         self.orphans.truncate(savepoint.orphans);
         self.messages.truncate(savepoint.messages);
         self.chunks_created = savepoint.chunks_created;

@@ -146,14 +146,14 @@ impl User {
     }
 
     /// Checks the user's rights to a command. If the command runs a script, the returned command
-    /// restricts the script to those rights.
+    /// restricts the script to those rights. It also names the user for an [`Audit`](crate::Audit).
     ///
     /// # Errors
     ///
     /// The user may not use the command, or one of its keys or channels.
     pub fn permit(&self, command: Command) -> Result<Command, Denied> {
         if self.is_unrestricted() {
-            return Ok(command);
+            return Ok(command.run_by(self));
         }
         if command.spec().has(BATCH) && !self.may_run(command.spec(), &[]) {
             return Err(Denied::Command { user: self.name.clone(), command: command.spec().name });

@@ -1,6 +1,7 @@
 //! Execution of commands. A [`Call`] gives a command's function access to the arguments and the
 //! state.
 
+mod audit;
 mod bitmaps;
 mod budget;
 mod collections;
@@ -52,6 +53,8 @@ const LOGGED_SCAN_STEPS_MAX: u64 = SCAN_STEPS + 10_000;
 ///   record, the read is repeated on a view.
 pub struct Call<'a, 's> {
     command: &'a Command,
+    /// The [author](Command::author) of the command, or of the script that has called it.
+    author: Option<&'a Bytes>,
     limits: &'a Limits,
     budget: &'a mut Budget,
     state: State<'a, 's>,
@@ -76,7 +79,15 @@ impl<'a, 's> Call<'a, 's> {
         budget: &'a mut Budget,
         state: State<'a, 's>,
     ) -> Call<'a, 's> {
-        Call { command, limits, budget, state, unsaved: Vec::new(), reply_damage: None }
+        Call {
+            command,
+            author: command.author(),
+            limits,
+            budget,
+            state,
+            unsaved: Vec::new(),
+            reply_damage: None,
+        }
     }
 
     pub(crate) fn in_log(
@@ -166,7 +177,9 @@ impl<'a, 's> Call<'a, 's> {
             }
             State::Record(record, context) => State::Record(record.take(), context),
         };
-        let reply = Call::new(command, self.limits, self.budget, state).run()?;
+        let mut call = Call::new(command, self.limits, self.budget, state);
+        call.author = call.author.or(self.author);
+        let reply = call.run()?;
         self.check_steps()?;
         Ok(reply)
     }

@@ -7,9 +7,9 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
-    acl::{User, UserId},
+    acl::{DEFAULT_USER, User, UserId},
     blocking::BlockingCall,
-    spec::{DENYOOM, Keys, OVERWRITES, READONLY, RETURNS_VALUES, RUNS_SCRIPT, Spec, TAKES_DUMP},
+    spec::{DENYOOM, Keys, OVERWRITES, READONLY, RETURNS_VALUES, RUNS_SCRIPT, Spec, TAKES_DUMP, WRITE},
 };
 use crate::{
     CommandError, Database, Limits,
@@ -37,6 +37,9 @@ pub(crate) enum Args {
     Many(Arc<[Bytes]>),
     /// Arguments of a script that runs with a user's rights. Other scripts may do everything.
     ByUser(UserId, Arc<[Bytes]>),
+    /// Arguments of a command that may leave an audit, after the name of its user. The name
+    /// restricts nothing.
+    ByAuthor(Bytes, Arc<[Bytes]>),
     /// The commands of a `BATCH`. None of them is a `BATCH`.
     Commands(Arc<[Command]>),
 }
@@ -47,7 +50,7 @@ impl Args {
             Args::Zero | Args::Commands(_) => &[],
             Args::One(arg) => slice::from_ref(arg),
             Args::Two(args) => args,
-            Args::Many(args) | Args::ByUser(_, args) => args,
+            Args::Many(args) | Args::ByUser(_, args) | Args::ByAuthor(_, args) => args,
         }
     }
 }
@@ -83,15 +86,41 @@ impl Command {
         }
     }
 
-    /// Restricts the scripts in this command to the rights of a user.
+    /// The name of the user who has sent a command that may leave an audit. `None`: `default`.
+    pub(crate) fn author(&self) -> Option<&Bytes> {
+        match &self.args {
+            Args::ByUser(UserId { name, .. }, _) | Args::ByAuthor(name, _) => Some(name),
+            _ => None,
+        }
+    }
+
+    /// Restricts the scripts in this command to the rights of a user, and names the user in the
+    /// parts that may leave an audit.
     pub(crate) fn run_by(mut self, user: &User) -> Command {
-        if self.spec.has(RUNS_SCRIPT) {
+        if let Args::Commands(commands) = &self.args {
+            if commands.iter().any(|part| part.is_restricted_for(user) || part.names(user)) {
+                self.args = Args::Commands(commands.iter().map(|part| part.clone().run_by(user)).collect());
+            }
+        } else if self.is_restricted_for(user) {
             self.args = Args::ByUser(user.id(), self.args().into());
-        } else if let Args::Commands(commands) = &self.args {
-            let commands: Vec<_> = commands.iter().map(|command| command.clone().run_by(user)).collect();
-            self.args = Args::Commands(commands.into());
+        } else if self.names(user) {
+            self.args = Args::ByAuthor(user.id().name, self.args().into());
         }
         self
+    }
+
+    fn is_restricted_for(&self, user: &User) -> bool {
+        self.spec.has(RUNS_SCRIPT) && !user.is_unrestricted()
+    }
+
+    /// Whether the log needs the user's name. Only a write that may change any key can be or call
+    /// a command such as `FLUSHALL`.
+    fn names(&self, user: &User) -> bool {
+        let may_change_any_key = match self.spec.keys {
+            Keys::Any => self.spec.has(WRITE),
+            _ => self.spec.has(RUNS_SCRIPT) && !self.spec.has(READONLY),
+        };
+        may_change_any_key && user.name() != DEFAULT_USER
     }
 
     /// The commands of a `BATCH`. For any other command, the command itself.

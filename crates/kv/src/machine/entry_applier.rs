@@ -44,6 +44,7 @@ pub(crate) fn execute(
     budget: &mut Budget,
 ) -> Result<Reply, StoreError> {
     state.touches.add_request(|| command.fingerprint());
+    state.audits.begin_request();
     Call::in_log(command, limits, budget, state).run()
 }
 

@@ -7,7 +7,8 @@ use std::{
 };
 
 use pontoon_kv::{
-    BATCH_BYTES_MAX, Entry, GroupId, Machine, Members, NodeId, Outcome, SessionId, StoreError, WaitKey,
+    Audit, BATCH_BYTES_MAX, Entry, GroupId, Machine, Members, NodeId, Outcome, SessionId, StoreError,
+    WaitKey,
     snapshot::{Header, SnapshotWriter},
 };
 use pontoon_replica::{Input, SnapshotMeta};
@@ -96,6 +97,7 @@ impl Applier {
             let started = Instant::now();
             let outcomes = self.state.disk().run(|| self.machine.apply_for(own_session, left))?;
             self.limit_replay(started.elapsed());
+            self.machine.audits().iter().for_each(log_audit);
             self.core.damaged_keys().add(self.machine.take_damage());
             self.state.disk().run(|| self.core.damaged_keys().refresh(self.machine.store()))?;
             self.core.publish_read_context(self.machine.read_context());
@@ -197,6 +199,14 @@ impl Drop for Applier {
     fn drop(&mut self) {
         self.entry_backlog.close();
     }
+}
+
+/// Logs a command such as `FLUSHALL`. Each server does, so the line outlives the client's server.
+fn log_audit(Audit { entry, unix_ms, user, command, databases }: &Audit) {
+    let user = String::from_utf8_lossy(user);
+    let databases: Vec<String> = databases.iter().map(ToString::to_string).collect();
+    let databases = (!databases.is_empty()).then(|| databases.join(","));
+    tracing::info!(target: "audit", ?user, command, databases, entry = entry.0, unix_ms, "destructive command");
 }
 
 /// Converts a snapshot's header to the replica's type.

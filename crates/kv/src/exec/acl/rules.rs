@@ -182,7 +182,7 @@ impl User {
         Ok(())
     }
 
-    pub(super) fn is_unrestricted(&self) -> bool {
+    pub(crate) fn is_unrestricted(&self) -> bool {
         self.commands.iter().all(|rule| rule.permits) && self.has_all_keys() && self.has_all_channels()
     }
 

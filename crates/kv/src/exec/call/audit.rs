@@ -1,0 +1,22 @@
+//! Tools for commands that the `audit` log records.
+
+use bytes::Bytes;
+
+use super::Call;
+use crate::{Audit, Database, exec::acl::DEFAULT_USER};
+
+impl Call<'_, '_> {
+    /// Records this command for operators, unless it's undone later.
+    pub(crate) fn audit(&mut self, databases: &[Database]) {
+        let user = self.author.cloned().unwrap_or(Bytes::from_static(DEFAULT_USER));
+        let (command, unix_ms) = (self.spec().name, self.clock().unix_ms(self.now()));
+        let state = self.log();
+        state.audits.add(Audit {
+            entry: state.index(),
+            unix_ms,
+            user,
+            command,
+            databases: databases.to_vec(),
+        });
+    }
+}
