@@ -160,7 +160,8 @@ impl WaitForData {
     fn on_answer(&mut self, answer: Answer, wakeup: &Wakeup<'_>) -> Progress {
         let reply = match answer {
             Answer::Reply(reply) => Some(reply),
-            Answer::NotExecuted(NotExecuted::Stopping) | Answer::Unknown(Unknown::Stopping) => {
+            Answer::NotExecuted(NotExecuted::Stopping | NotExecuted::OutOfService(_))
+            | Answer::Unknown(Unknown::Stopping) => {
                 return Progress::Disconnect("the server is stopping");
             }
             Answer::Unknown(_) if self.is_taking() => {

@@ -10,7 +10,7 @@ use pontoon_kv::{
     mutants::{Mutant, planted},
     registry::{BATCH, READONLY},
 };
-use pontoon_replica::{Answer, NotExecuted, Request, Unknown};
+use pontoon_replica::{Answer, NotExecuted, Outage, Request, Unknown};
 use pontoon_resp::{Protocol, Sink, Value};
 
 use crate::{
@@ -91,10 +91,11 @@ pub struct ConnectionMachine<S> {
     task: Option<Box<Running<S>>>,
     /// Set after a request was refused or has timed out, until [`Self::end_refusal`].
     refusal: Option<NotExecuted>,
-    is_out_of_service: bool,
+    outage: Option<Outage>,
     /// Whether the client was told to empty its cache, because the server is out of service.
     has_ended_tracking: bool,
-    is_stopping: bool,
+    /// The reason for refusing all further requests, once the client must find another server.
+    dismissal: Option<NotExecuted>,
     is_closing: bool,
     waker: Waker,
 }
@@ -118,9 +119,9 @@ impl<S> ConnectionMachine<S> {
             held: None,
             task: None,
             refusal: None,
-            is_out_of_service: false,
+            outage: None,
             has_ended_tracking: false,
-            is_stopping: false,
+            dismissal: None,
             is_closing: false,
             waker,
         }
@@ -129,8 +130,10 @@ impl<S> ConnectionMachine<S> {
     /// Begins or continues the requests that needn't wait, and encodes the replies that are ready.
     /// Returns whether the machine takes another request now.
     pub fn advance(&mut self, host: &mut impl Host<State = S>, now: Instant) -> bool {
-        self.is_stopping |= self.is_out_of_service && self.refusal.is_some();
-        if self.is_out_of_service {
+        if self.outage.is_some() {
+            if self.refusal.is_some() {
+                self.stop();
+            }
             self.end_tracking(host.tracking().0);
         }
         self.pipeline.encode(host.output());
@@ -217,16 +220,17 @@ impl<S> ConnectionMachine<S> {
         self.is_closing = true;
     }
 
-    /// Refuses all requests that haven't begun, from now on, because the server is stopping.
+    /// Refuses all requests that haven't begun, from now on, because the server is out of service,
+    /// or else because it's stopping.
     pub fn stop(&mut self) {
-        self.is_stopping = true;
+        self.dismissal.get_or_insert(self.outage.map_or(NotExecuted::Stopping, NotExecuted::OutOfService));
     }
 
-    /// Tells whether the server is [out of service](pontoon_replica::Replica::is_out_of_service).
+    /// Tells whether the server is [out of service](pontoon_replica::Replica::outage).
     /// While it is, a blocking command closes the connection unless it's taking data, and the first
     /// request that fails [stops](Self::stop) the connection. One that tracks keys stops at once.
-    pub fn set_out_of_service(&mut self, is_out_of_service: bool) {
-        self.is_out_of_service = is_out_of_service;
+    pub fn set_outage(&mut self, outage: Option<Outage>) {
+        self.outage = outage;
     }
 
     /// The reason for refusing requests that haven't begun, if there is one.
@@ -236,7 +240,7 @@ impl<S> ConnectionMachine<S> {
     /// another. Or a write among them could be executed, and executed again when the client repeats
     /// its whole pipeline. Then the driver calls [`end_refusal`](Self::end_refusal).
     pub fn refusal(&self) -> Option<NotExecuted> {
-        if self.is_stopping { Some(NotExecuted::Stopping) } else { self.refusal.clone() }
+        self.dismissal.as_ref().or(self.refusal.as_ref()).cloned()
     }
 
     /// Accepts requests again, unless the server is stopping.
@@ -246,7 +250,7 @@ impl<S> ConnectionMachine<S> {
 
     /// Whether the server is stopping, or has answered that the client must find another server.
     pub fn is_stopping(&self) -> bool {
-        self.is_stopping
+        self.dismissal.is_some()
     }
 
     /// Whether the connection takes no more requests.
@@ -330,7 +334,7 @@ impl<S> ConnectionMachine<S> {
     fn deliver_invalidations(&mut self, host: &mut impl Host) {
         // A task's request isn't in the pipeline. But an attempt to take data has no deadline.
         let awaits = self.running().is_some_and(|running| running.awaited.is_some());
-        let must_wait = awaits && !(self.is_stopping && self.is_blocked());
+        let must_wait = awaits && !(self.is_stopping() && self.is_blocked());
         let has_room = self.pipeline.has_room_for_replies(host.output_bytes());
         let (tracking, recipient) = host.tracking();
         if planted(Mutant::InvalidationOvertakes) {
@@ -397,7 +401,7 @@ impl<S> ConnectionMachine<S> {
 
     fn resume(&mut self, mut running: Box<Running<S>>, host: &mut impl Host<State = S>, now: Instant) {
         let is_closing =
-            self.is_closing || self.is_stopping || (self.is_out_of_service && running.task.is_blocking);
+            self.is_closing || self.is_stopping() || (self.outage.is_some() && running.task.is_blocking);
         let wakeup = Wakeup { now, answer: running.answer.take(), is_closing, waker: &self.waker };
         let first = running.task.request.take().map(Progress::Submit);
         let time = running.timer.time(now);
@@ -460,11 +464,15 @@ impl<S> ConnectionMachine<S> {
     /// Begins to refuse requests if an answer shows that the server can't execute them now.
     fn refuse_after(&mut self, answer: &Answer) {
         match answer {
-            Answer::NotExecuted(reason @ (NotExecuted::NoMajority | NotExecuted::Busy)) => {
+            Answer::NotExecuted(
+                reason @ (NotExecuted::NoMajority | NotExecuted::TimedOut | NotExecuted::Busy),
+            ) => {
                 self.refusal = Some(reason.clone());
             }
-            Answer::Unknown(Unknown::TimedOut) => self.refusal = Some(NotExecuted::NoMajority),
-            Answer::NotExecuted(NotExecuted::Stopping) => self.stop(),
+            Answer::Unknown(Unknown::TimedOut) => self.refusal = Some(NotExecuted::TimedOut),
+            Answer::NotExecuted(reason @ (NotExecuted::Stopping | NotExecuted::OutOfService(_))) => {
+                self.dismissal = Some(reason.clone());
+            }
             _ => {}
         }
     }

@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 
 use pontoon_kv::{Limits, Refusal, Reply};
-use pontoon_replica::{Answer, NotExecuted, Unknown};
+use pontoon_replica::{Answer, NotExecuted, Outage, Unknown};
 use pontoon_resp::Value;
 
 /// Result of a request, for the counters.
@@ -46,28 +46,39 @@ pub(crate) fn answer(answer: Answer) -> Value {
 /// libraries repeat the whole pipeline. If that isn't safe, `may_repeat` is false, and the error
 /// begins with a word that no library recognizes. Sidekiq searches the whole text for the
 /// recognized words, so no other error may contain them.
-pub(crate) fn refusal(reason: &NotExecuted, may_repeat: bool) -> Value {
+pub fn refusal(reason: &NotExecuted, may_repeat: bool) -> Value {
     let (word, text) = match reason {
-        NotExecuted::NoMajority => (
+        NotExecuted::NoMajority => ("NOREPLICAS", outage(Outage::CutOff)),
+        NotExecuted::TimedOut => (
             "NOREPLICAS",
-            "this server reached no majority of the cluster in time, or its disk was too slow; \
-             try again, or use another server",
+            "this server couldn't confirm the request in time; try again, or use another server. \
+             `pontoon doctor` finds the cause",
         ),
         NotExecuted::Busy | NotExecuted::Postponed => (
             "TRYAGAIN",
             "this server has too many requests, is busy with a slow write, or has just started and executes its \
              log again; try again later, or use another server",
         ),
-        NotExecuted::Stopping => (
-            "READONLY",
-            "this server is stopping, reaches no majority, was removed, or has a full disk; use another server",
-        ),
+        NotExecuted::Stopping => ("READONLY", "this server is stopping; use another server"),
+        NotExecuted::OutOfService(cause) => ("READONLY", outage(*cause)),
         NotExecuted::Refused(refusal) => return Value::Error(Cow::Borrowed(refused(*refusal))),
     };
     if may_repeat {
         return error(format_args!("{word} not executed: {text}"));
     }
     error(format_args!("NOTREADY not executed: {text}; don't repeat the requests after this one"))
+}
+
+/// Says why a server is out of service, and what to do.
+pub fn outage(cause: Outage) -> &'static str {
+    match cause {
+        Outage::CutOff => {
+            "this server reaches no majority of the cluster; use another server, or start those that \
+             `pontoon status` names"
+        }
+        Outage::Removed => "this server was removed from the cluster; use another server",
+        Outage::DiskFull => "the disk of this server is full; use another server, and add space",
+    }
 }
 
 /// An error reply. `text` begins with the code.
@@ -188,9 +199,19 @@ pub(crate) fn outcome(answer: &Answer) -> (Outcome, Option<Cow<'static, str>>) {
 mod tests {
     use super::*;
 
+    const REASONS: [NotExecuted; 7] = [
+        NotExecuted::NoMajority,
+        NotExecuted::TimedOut,
+        NotExecuted::Busy,
+        NotExecuted::Stopping,
+        NotExecuted::OutOfService(Outage::CutOff),
+        NotExecuted::OutOfService(Outage::Removed),
+        NotExecuted::OutOfService(Outage::DiskFull),
+    ];
+
     #[test]
     fn a_refusal_has_no_gaps_in_its_text() {
-        for reason in [NotExecuted::NoMajority, NotExecuted::Busy, NotExecuted::Stopping] {
+        for reason in REASONS {
             let Value::Error(text) = refusal(&reason, true) else { panic!("a refusal is an error") };
             assert!(!text.contains("  "), "{text}");
         }
@@ -201,8 +222,7 @@ mod tests {
     fn only_refusals_contain_words_on_which_clients_repeat() {
         const WORDS: [&str; 3] = ["NOREPLICAS", "READONLY", "UNBLOCKED"];
         let unknown = [Unknown::TimedOut, Unknown::Missed, Unknown::Stopping].map(unknown);
-        let reasons = [NotExecuted::NoMajority, NotExecuted::Busy, NotExecuted::Stopping];
-        let refusals = reasons.map(|reason| refusal(&reason, false));
+        let refusals = REASONS.map(|reason| refusal(&reason, false));
         let refusals = refusals.iter().map(|refusal| match refusal {
             Value::Error(text) => &text[..],
             other => panic!("{other:?} is no error"),

@@ -293,16 +293,29 @@ pub enum DiskSpace {
 /// The reason why a request certainly had no effect.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NotExecuted {
-    /// No majority was reachable in time.
+    /// The request has timed out on a member without a leader.
     NoMajority,
+    /// The request has timed out for another or an unknown reason, such as a slow disk or link.
+    TimedOut,
     /// Too many requests are waiting on this server, or they have to wait for too long.
     Busy,
     /// The replies to the client's earlier reads take too much memory. The driver repeats the read
     /// once the client has received some of those replies. Clients never see this reason.
     Postponed,
     Stopping,
+    OutOfService(Outage),
     /// The state machine refused the request.
     Refused(Refusal),
+}
+
+/// The reason why a member is [out of service](crate::Replica::outage).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Outage {
+    /// The member has had no leader for a request timeout.
+    CutOff,
+    Removed,
+    /// The member drops entries, because its disk is full.
+    DiskFull,
 }
 
 /// The reason why the outcome of a request is unknown.

@@ -111,7 +111,7 @@ mod status;
 
 pub use config::{Config, Restored};
 pub use io::{
-    Answer, DiskSpace, Input, LogRead, NotExecuted, Output, Persist, Read, Request, Ticket, Unknown,
+    Answer, DiskSpace, Input, LogRead, NotExecuted, Outage, Output, Persist, Read, Request, Ticket, Unknown,
 };
 pub use log::flush_threshold;
 pub use message::{HardState, Message, MessageKind, SnapshotMeta};

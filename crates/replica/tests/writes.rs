@@ -153,8 +153,8 @@ fn a_removed_server_refuses_requests_until_it_hears_a_leader() {
         member.step(Input::Tick);
     }
     assert_eq!(member.client(2, "INCR n"), NOTHING, "the claim has expired");
-    assert_eq!(member.step(Input::Removed), ["2: not executed (Stopping)"]);
-    assert_eq!(member.client(3, "INCR n"), ["3: not executed (Stopping)"]);
+    assert_eq!(member.step(Input::Removed), ["2: not executed (OutOfService(Removed))"]);
+    assert_eq!(member.client(3, "INCR n"), ["3: not executed (OutOfService(Removed))"]);
     member.heartbeat(2, 5);
     assert_eq!(member.client(4, "INCR n"), ["n2 < propose 1"]);
 }

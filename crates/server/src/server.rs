@@ -343,7 +343,7 @@ impl CoreBuilder {
             outcome_bytes: 0,
             read_replies: Vec::new(),
             received: Vec::new(),
-            is_out_of_service: false,
+            outage: None,
             peers,
         };
         inbox.open(Box::new(core));

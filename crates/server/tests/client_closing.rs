@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use client_support::{Client, Server, TIMEOUT, frame, pass, patient_settings};
 use pontoon_kv::{Observer, Reply, acl::Users};
-use pontoon_replica::{Input, Request, Ticket};
+use pontoon_replica::{Input, Outage, Request, Ticket};
 use pontoon_server::{Settings, core::Event};
 use tokio::io::AsyncWriteExt;
 
@@ -100,7 +100,7 @@ impl Scene {
                     writer.expect("+OK\r\n").await;
                 }
             }
-            End::OutOfService => server.core.update_notice(|notice| notice.is_out_of_service = true),
+            End::OutOfService => server.core.update_notice(|notice| notice.outage = Some(Outage::CutOff)),
             End::MissedMessages => server.core.notifier().on_snapshot(),
         }
         // All tasks share one thread, so the worker's connection has seen the event after this.

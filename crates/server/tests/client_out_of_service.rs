@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use client_support::{Client, Server, pass, patient_settings};
 use pontoon_kv::Reply;
-use pontoon_replica::{Answer, NotExecuted, Unknown};
+use pontoon_replica::{Answer, NotExecuted, Outage, Unknown};
 use tokio::{net::TcpStream, time::sleep};
 
 /// Starts a server, and a client that it has accepted.
@@ -18,7 +18,7 @@ async fn start() -> (Server, Client) {
 }
 
 fn set_out_of_service(server: &Server, is_out_of_service: bool) {
-    server.core.update_notice(|notice| notice.is_out_of_service = is_out_of_service);
+    server.core.update_notice(|notice| notice.outage = is_out_of_service.then_some(Outage::CutOff));
 }
 
 /// Waits until the port accepts a connection, or until it refuses one.
@@ -92,4 +92,23 @@ async fn a_wait_without_a_successful_look_gets_no_empty_reply() {
     pass(Duration::from_secs(2)).await;
     server.core.answer(vec![(look, Answer::NotExecuted(NotExecuted::NoMajority))]);
     client.expect_closed().await;
+}
+
+#[tokio::test]
+async fn a_refusal_names_the_one_cause_of_the_outage() {
+    let causes =
+        [(Outage::CutOff, "no majority"), (Outage::Removed, "was removed"), (Outage::DiskFull, "is full")];
+    for (outage, cause) in causes {
+        let (server, mut client) = start().await;
+        // The write waits for the read, so the connection itself refuses it.
+        client.send("GET a\r\nINCR a\r\n").await;
+        let read = server.next().await[0].0;
+        server.core.update_notice(|notice| notice.outage = Some(outage));
+        server.core.answer(vec![(read, Answer::NotExecuted(NotExecuted::TimedOut))]);
+        client.line().await;
+        let refusal = client.line().await;
+        let named: Vec<_> =
+            causes.iter().map(|(_, text)| *text).filter(|text| refusal.contains(text)).collect();
+        assert!(named == [cause] && !refusal.contains("stopping"), "{refusal}");
+    }
 }

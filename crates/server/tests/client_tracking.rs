@@ -5,7 +5,7 @@ mod client_support;
 
 use client_support::{Client, Server, frame, patient_settings};
 use pontoon_kv::{Observer, Reply, Touch};
-use pontoon_replica::{Answer, Request, Unknown};
+use pontoon_replica::{Answer, Outage, Request, Unknown};
 use pontoon_server::Settings;
 
 const ALL: &str = ">2\r\n$10\r\ninvalidate\r\n_\r\n";
@@ -161,7 +161,7 @@ async fn a_snapshot_or_a_lost_leader_empties_the_cache() {
     let mut client = track(&server, "").await;
     server.core.notifier().on_snapshot();
     client.expect(ALL).await;
-    server.core.update_notice(|notice| notice.is_out_of_service = true);
+    server.core.update_notice(|notice| notice.outage = Some(Outage::CutOff));
     client.expect(ALL).await;
     client.expect_closed().await;
 }

@@ -46,12 +46,15 @@ impl Replica {
     fn time_out(&mut self) {
         let first = self.answers.len();
         self.give_up(GiveUp::TimedOut { now: self.last_due_deadline() });
-        if self.apply_lag.is_stalled(self.now) && self.leader().is_some() {
-            // The requests have waited for the state machine, not for a majority.
-            for (_, answer) in &mut self.answers[first..] {
-                if *answer == Answer::NotExecuted(NotExecuted::NoMajority) {
-                    *answer = Answer::NotExecuted(NotExecuted::Busy);
-                }
+        if self.leader().is_none() {
+            return;
+        }
+        // The requests haven't waited for a majority to return.
+        let cause =
+            if self.apply_lag.is_stalled(self.now) { NotExecuted::Busy } else { NotExecuted::TimedOut };
+        for (_, answer) in &mut self.answers[first..] {
+            if *answer == Answer::NotExecuted(NotExecuted::NoMajority) {
+                *answer = Answer::NotExecuted(cause.clone());
             }
         }
     }
@@ -285,7 +288,7 @@ impl Replica {
     pub(super) fn on_removed(&mut self) {
         self.removed_at = Some(self.now);
         if self.is_removed() {
-            self.give_up(GiveUp::Stopping);
+            self.give_up(GiveUp::Removed);
         }
     }
 

@@ -10,7 +10,7 @@ use raft::eraftpb;
 use super::{Replica, mix};
 use crate::{
     convert, empty_entries,
-    io::{Answer, NotExecuted, Request, Ticket},
+    io::{Answer, NotExecuted, Outage, Request, Ticket},
     requests::Payloads,
 };
 
@@ -33,8 +33,13 @@ impl Replica {
     }
 
     pub(super) fn on_request(&mut self, ticket: Ticket, request: Request) {
-        if self.stopping || self.is_removed() || self.drops_entries() {
+        if self.stopping {
             self.answers.push((ticket, Answer::NotExecuted(NotExecuted::Stopping)));
+            return;
+        }
+        // A member that is cut off may find a leader before the request's deadline.
+        if let Some(outage @ (Outage::Removed | Outage::DiskFull)) = self.outage() {
+            self.answers.push((ticket, Answer::NotExecuted(NotExecuted::OutOfService(outage))));
             return;
         }
         if !self.has_room(&request) || self.applies_late() {
@@ -56,7 +61,8 @@ impl Replica {
             }
             // A removed member gets no more entries, so it wouldn't learn the outcome.
             Request::Take(_) if self.is_about_to_be_removed() => {
-                return self.answers.push((ticket, Answer::NotExecuted(NotExecuted::Stopping)));
+                let refusal = NotExecuted::OutOfService(Outage::Removed);
+                return self.answers.push((ticket, Answer::NotExecuted(refusal)));
             }
             Request::Take(command) => {
                 self.server_session.push(ticket, None, command, bytes, deadline);

@@ -5,6 +5,7 @@
 //! majority. So it's out of service in both cases.
 
 use super::Replica;
+use crate::Outage;
 
 /// A member counts as cut off after a request timeout without a leader, but not before this many
 /// election timeouts. That leaves time for an election with two split votes.
@@ -14,10 +15,18 @@ const CUT_OFF_ELECTIONS_MIN: u64 = 6;
 const GIVE_UP_ELECTIONS: u64 = 2;
 
 impl Replica {
-    /// Whether clients should use other members: this one has had no leader for a request timeout,
-    /// was removed, or drops entries because its disk is full.
+    /// The reason why clients should use other members. `None`: this member is in service.
+    pub fn outage(&self) -> Option<Outage> {
+        match () {
+            () if self.is_removed() => Some(Outage::Removed),
+            () if self.drops_entries() => Some(Outage::DiskFull),
+            () => self.cut_off_ticks().map(|_| Outage::CutOff),
+        }
+    }
+
+    /// Whether there's an [outage](Replica::outage).
     pub fn is_out_of_service(&self) -> bool {
-        self.is_removed() || self.drops_entries() || self.cut_off_ticks().is_some()
+        self.outage().is_some()
     }
 
     /// Records the latest sign of life of a leader. Call this at each tick.

@@ -2,7 +2,7 @@
 
 use pontoon_kv::{Refusal, Reply};
 
-use crate::io::{Answer, NotExecuted, Ticket, Unknown};
+use crate::io::{Answer, NotExecuted, Outage, Ticket, Unknown};
 
 /// A client's request that waits for its outcome. The request may be proposed several times, so the
 /// log may contain several copies of it.
@@ -30,9 +30,12 @@ pub(crate) struct Waiter {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum GiveUp {
     /// The deadlines up to tick `now` have passed.
-    TimedOut { now: u64 },
+    TimedOut {
+        now: u64,
+    },
     /// The server stops.
     Stopping,
+    Removed,
 }
 
 impl GiveUp {
@@ -40,7 +43,7 @@ impl GiveUp {
     pub(crate) fn ends(self, deadline: u64) -> bool {
         match self {
             GiveUp::TimedOut { now } => deadline <= now,
-            GiveUp::Stopping => true,
+            GiveUp::Stopping | GiveUp::Removed => true,
         }
     }
 
@@ -49,13 +52,14 @@ impl GiveUp {
         Answer::NotExecuted(match self {
             GiveUp::TimedOut { .. } => NotExecuted::NoMajority,
             GiveUp::Stopping => NotExecuted::Stopping,
+            GiveUp::Removed => NotExecuted::OutOfService(Outage::Removed),
         })
     }
 
     fn unknown(self) -> Answer {
         Answer::Unknown(match self {
             GiveUp::TimedOut { .. } => Unknown::TimedOut,
-            GiveUp::Stopping => Unknown::Stopping,
+            GiveUp::Stopping | GiveUp::Removed => Unknown::Stopping,
         })
     }
 }

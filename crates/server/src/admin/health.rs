@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::StatusCode;
+use pontoon_connection::reply;
 use pontoon_kv::Reply;
 use pontoon_replica::{Answer, NotExecuted};
 use tokio::time::timeout;
@@ -43,6 +44,7 @@ pub(super) async fn readyz(service: &Service) -> Page {
     let reason = match timeout(READ_TIMEOUT, service.core.probe()).await {
         Ok(Answer::Reply(Reply::Integer(_))) => return ok("ready"),
         Ok(Answer::NotExecuted(NotExecuted::Stopping)) => "this server is stopping",
+        Ok(Answer::NotExecuted(NotExecuted::OutOfService(cause))) => reply::outage(cause),
         _ if service.core.status().replica.leader.is_none() => "this server knows no leader",
         _ => "this server is behind the others, or can't reach a majority",
     };

@@ -113,7 +113,7 @@ impl Listener {
         let (mut port, mut notices) = (self.port, service.core.notices());
         loop {
             tokio::select! {
-                Ok(()) = notices.changed() => port.set_out_of_service(notices.borrow().is_out_of_service),
+                Ok(()) = notices.changed() => port.set_out_of_service(notices.borrow().outage.is_some()),
                 () = wait(port.switch_at.map(sleep_until)) => {
                     if let Err(error) = port.switch(|stream, address| connections.serve(stream, address)) {
                         connections.log_failed_accept(&error);

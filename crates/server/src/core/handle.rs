@@ -51,8 +51,8 @@ pub enum SubmitError {
 /// The state of this server that makes its clients leave.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Notice {
-    /// See [`pontoon_replica::Replica::is_out_of_service`].
-    pub is_out_of_service: bool,
+    /// See [`pontoon_replica::Replica::outage`].
+    pub outage: Option<pontoon_replica::Outage>,
     /// Set shortly before a planned stop.
     pub successor: Option<Successor>,
 }

@@ -7,10 +7,11 @@ use std::{
 };
 
 use crossbeam_channel::{Receiver, Sender};
+use pontoon_connection::reply;
 use pontoon_kv::{Entry, GroupId};
 use pontoon_replica::{
-    Answer, Input, Message, MessageKind, NotExecuted, Output, Persist, Read, Replica, Role, SnapshotMeta,
-    Ticket,
+    Answer, Input, Message, MessageKind, NotExecuted, Outage, Output, Persist, Read, Replica, Role,
+    SnapshotMeta, Ticket,
 };
 use pontoon_storage::state::StateHandle;
 use tokio::sync::mpsc::UnboundedSender;
@@ -50,7 +51,7 @@ pub(crate) struct Core {
     pub(crate) received: Vec<SnapshotMeta>,
     pub(crate) peers: Arc<Peers>,
     /// The last value that the core has published in its [`Notice`](crate::core::Notice).
-    pub(crate) is_out_of_service: bool,
+    pub(crate) outage: Option<Outage>,
 }
 
 /// Job queues of the threads that do disk work for the core.
@@ -272,16 +273,14 @@ impl Core {
     }
 
     fn publish_service(&mut self) {
-        let is_out = self.replica.is_out_of_service();
-        if std::mem::replace(&mut self.is_out_of_service, is_out) == is_out {
+        let outage = self.replica.outage();
+        if std::mem::replace(&mut self.outage, outage) == outage {
             return;
         }
-        self.handle.update_notice(|notice| notice.is_out_of_service = is_out);
-        match is_out {
-            true => tracing::warn!(
-                "sending clients away: this server reaches no majority, was removed, or has a full disk"
-            ),
-            false => tracing::info!("serving clients again"),
+        self.handle.update_notice(|notice| notice.outage = outage);
+        match outage {
+            Some(cause) => tracing::warn!(reason = reply::outage(cause), "sending clients away"),
+            None => tracing::info!("serving clients again"),
         }
     }
 

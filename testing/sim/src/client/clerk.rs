@@ -181,9 +181,11 @@ fn value(answer: Answer) -> Value {
         Answer::Opened(session) => Value::Bulk(session.to_string().into()),
         Answer::Unknown(_) => error("UNKNOWN"),
         Answer::NotExecuted(reason) => error(match reason {
-            NotExecuted::NoMajority | NotExecuted::Refused(Refusal::SessionExists) => "NOREPLICAS",
+            NotExecuted::NoMajority
+            | NotExecuted::TimedOut
+            | NotExecuted::Refused(Refusal::SessionExists) => "NOREPLICAS",
             NotExecuted::Busy => "TRYAGAIN",
-            NotExecuted::Stopping => "READONLY",
+            NotExecuted::Stopping | NotExecuted::OutOfService(_) => "READONLY",
             NotExecuted::Refused(Refusal::SessionUnknown) => "SESSIONEXPIRED",
             NotExecuted::Refused(Refusal::Stale) => "STALE",
             NotExecuted::Refused(Refusal::OutsideWindow) => "OUTSIDEWINDOW",

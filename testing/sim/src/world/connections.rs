@@ -347,7 +347,7 @@ impl World {
         let Some(mut connection) = self.connections.open.remove(&id) else { return };
         let now = self.connections.instant(self.now);
         let (server, timer) = (connection.server, connection.machine.wake_at());
-        connection.machine.set_out_of_service(self.nodes[server].running().replica.is_out_of_service());
+        connection.machine.set_outage(self.nodes[server].running().replica.outage());
         for (number, answer) in mem::take(&mut connection.answers) {
             // Only a server that stops, or that skips log entries, may fail to learn the outcome.
             if connection.pop.take_if(|pop| *pop == number).is_some()

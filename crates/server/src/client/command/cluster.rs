@@ -78,7 +78,7 @@ fn shard(state: &ConnectionState, service: &Service) -> Result<Vec<Node>, Reject
         nodes.push((own, Node::new(own, members.get(own), &state.client.local_address.to_string(), own)));
     }
     // Without a leader, this server is the only one that certainly runs.
-    let is_out = service.core.notices().borrow().is_out_of_service;
+    let is_out = service.core.notices().borrow().outage.is_some();
     nodes.sort_by_key(|(node, _)| (is_out && *node == own, Some(*node) != replica.leader, *node != own));
     Ok(nodes.into_iter().map(|(_, node)| node).collect())
 }
@@ -104,7 +104,7 @@ fn own_id(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result
 
 fn info(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
     let (nodes, slots) = (shard(state, service)?.len(), LAST_SLOT + 1);
-    let health = if service.core.notices().borrow().is_out_of_service { "fail" } else { "ok" };
+    let health = if service.core.notices().borrow().outage.is_some() { "fail" } else { "ok" };
     let epoch = service.core.status().replica.term;
     Ok(verbatim(format!(
         "cluster_state:{health}\r\ncluster_slots_assigned:{slots}\r\ncluster_slots_ok:{slots}\r\n\

@@ -106,7 +106,7 @@ fn members(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Va
 /// Returns a list with this server's address for clients, or an empty one if they shouldn't use it.
 fn ready(_: &[Bytes], _: Option<&mut ConnectionState>, service: &Service) -> Result<Value, Reject> {
     let (status, members) = (service.core.status(), service.core.members());
-    let is_ready = !status.is_draining && !service.core.notices().borrow().is_out_of_service;
+    let is_ready = !status.is_draining && service.core.notices().borrow().outage.is_none();
     let own = members.get(service.settings.node).filter(|own| is_ready && !own.leaving);
     let address = own.map(|own| own.addresses.client.clone()).filter(|address| !address.is_empty());
     Ok(Value::Array(address.into_iter().map(bulk).collect()))

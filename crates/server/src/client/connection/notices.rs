@@ -31,7 +31,7 @@ pub(super) struct Notices {
 
 impl Notices {
     pub(super) fn new(receiver: watch::Receiver<Notice>) -> Notices {
-        let stop_at = receiver.borrow().is_out_of_service.then(|| Instant::now() + VISIT_TIME);
+        let stop_at = receiver.borrow().outage.map(|_| Instant::now() + VISIT_TIME);
         Notices { receiver, stop_at, has_successor: false }
     }
 
@@ -50,12 +50,12 @@ impl Connection<'_> {
         if !receiver.has_changed().unwrap_or(false) {
             return;
         }
-        let Notice { is_out_of_service: is_out, successor } = receiver.borrow_and_update().clone();
+        let Notice { outage, successor } = receiver.borrow_and_update().clone();
         *has_successor = successor.is_some();
         *stop_at =
-            is_out.then(|| stop_at.unwrap_or(Instant::now() + self.host.service.settings.request_timeout));
-        self.machine.set_out_of_service(is_out);
-        if is_out && is_subscriber(&self.host.state) {
+            outage.map(|_| stop_at.unwrap_or(Instant::now() + self.host.service.settings.request_timeout));
+        self.machine.set_outage(outage);
+        if outage.is_some() && is_subscriber(&self.host.state) {
             self.machine.stop();
         }
     }

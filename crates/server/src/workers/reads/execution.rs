@@ -134,7 +134,7 @@ pub(crate) fn execute(
             }
             Ok(None) => undecided.push((ticket, command)),
             Err(StoreError::Abandoned) if bounds.is_over(Instant::now()) => {
-                answers.push((ticket, Answer::NotExecuted(NotExecuted::NoMajority)));
+                answers.push((ticket, Answer::NotExecuted(NotExecuted::TimedOut)));
             }
             Err(StoreError::Abandoned) => {
                 usage.is_left = true;
@@ -293,7 +293,7 @@ mod tests {
         let reads = vec![(Ticket(1), script), (Ticket(2), Command::get("k"))];
         let bounds = ReadBounds { until: Some(Instant::now()), ..records(usize::MAX) };
         let Executed { answers, left, .. } = execute(&MemStore::new(), reads, &bounds);
-        let not_ready = |ticket| (ticket, Answer::NotExecuted(NotExecuted::NoMajority));
+        let not_ready = |ticket| (ticket, Answer::NotExecuted(NotExecuted::TimedOut));
         assert_eq!(answers, [not_ready(Ticket(1)), not_ready(Ticket(2))]);
         assert!(left.is_empty());
     }
@@ -306,7 +306,7 @@ mod tests {
         let reads = vec![(Ticket(1), Command::batch(vec![script; 2]))];
         let bounds = ReadBounds { until: Some(Instant::now()), ..records(usize::MAX) };
         let Executed { answers, .. } = execute(&MemStore::new(), reads, &bounds);
-        assert_eq!(answers, [(Ticket(1), Answer::NotExecuted(NotExecuted::NoMajority))]);
+        assert_eq!(answers, [(Ticket(1), Answer::NotExecuted(NotExecuted::TimedOut))]);
     }
 
     #[test]
