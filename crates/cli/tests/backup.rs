@@ -258,3 +258,23 @@ fn the_last_server_is_recovered_only_if_the_others_are_gone() {
     let restored = SingleServer::start(Path::new(new), &[]);
     assert_eq!(restored.call(&["GET", "key-9"]), bulk(&"9".repeat(20_000)));
 }
+
+#[test]
+fn a_survivor_is_backed_up_only_if_a_loss_is_accepted() {
+    let mut cluster = Cluster::start(3, &[]);
+    fill(&cluster, 3);
+    cluster.await_caught_up(1);
+    (2..=3).for_each(|id| cluster.kill(id));
+    eventually(|| cluster.log(1).contains("sending clients away").then_some(())).expect("its port closes");
+    let (file, data) = (path(&cluster, "a.backup"), path(&cluster, "restored"));
+    let [file, data] = [&file, &data].map(|path| path.to_str().unwrap());
+    let backup = ["backup", file, "--servers", &cluster.addresses()[0], "--accept-loss"];
+    // On a busy machine, a command may miss the moments in which the port is open.
+    let refusal =
+        eventually(|| Some(fail(&backup[..4])).filter(|error| !error.contains("connection refused")));
+    let refusal = refusal.expect("the command reaches the server");
+    assert!(refusal.contains("there's no majority") && refusal.contains("--accept-loss"), "{refusal}");
+    eventually(|| pontoon(&backup).status.success().then_some(())).expect("the server sends its data");
+    succeed(&["restore", file, "--data", data]);
+    assert_eq!(SingleServer::start(Path::new(data), &[]).call(&["GET", "key-2"]), bulk(&"2".repeat(20_000)));
+}

@@ -34,6 +34,9 @@ pub struct BackupArgs {
     /// Write a new file in FOLDER, then remove all but the newest N backups of this cluster
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     pub keep: Option<u16>,
+    /// Back up a server's data even without a majority. Acknowledged writes may be missing
+    #[arg(long, conflicts_with = "keep")]
+    pub accept_loss: bool,
     #[command(flatten)]
     pub client: ClientArgs,
 }

@@ -1,6 +1,7 @@
 //! `pontoon backup`: receives a backup from a server, and writes it to a file.
 
 use std::{
+    cmp::Reverse,
     fs::{self, File},
     io::{self, IsTerminal, Write},
     os::unix::fs::OpenOptionsExt,
@@ -13,12 +14,13 @@ use pontoon_wire::resp::Value;
 
 use super::{
     folders::{check_findings, verify_backup},
-    status,
+    status::{self, Row},
 };
 use crate::{
     args::{BackupArgs, ClientArgs},
     login::random_hex,
     remote::{
+        access::Access,
         connection::{Connection, ConnectionError},
         info::Info,
     },
@@ -41,9 +43,13 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
 const EXTENSION: &str = ".backup";
 const PARTIAL: &str = ".partial";
 
+/// Advice if no server answers, and if those that answer refuse.
+const NO_SERVER: &str = "start one, or correct --servers";
+const REFUSED: &str = "remove the cause, and run this again";
+
 pub fn run(args: BackupArgs) -> Result<(), Failure> {
     let started = Instant::now();
-    let BackupArgs { path, keep, client } = args;
+    let BackupArgs { path, keep, accept_loss, client } = args;
     let to_stdout = path.as_os_str() == "-" && keep.is_none();
     if to_stdout && io::stdout().is_terminal() {
         return Err(Failure::new("a backup isn't text: name a file, or redirect stdout"));
@@ -59,7 +65,7 @@ pub fn run(args: BackupArgs) -> Result<(), Failure> {
         let text = format_args!("{} isn't a file: name a file, or use `-` and redirect it", path.display());
         return Err(Failure::new(text));
     }
-    let mut backup = Incoming::begin(client)?;
+    let mut backup = if accept_loss { Incoming::begin_stale(client) } else { Incoming::begin(client) }?;
     let bytes = match keep {
         Some(keep) => write_into(&path, &mut backup, keep.into())?,
         None if to_stdout => backup.copy_to(&mut io::stdout().lock(), "stdout")?,
@@ -74,6 +80,10 @@ pub fn run(args: BackupArgs) -> Result<(), Failure> {
         backup.server,
         ByteSize(bytes)
     );
+    if accept_loss {
+        let _ =
+            writeln!(io::stderr(), "it lacks any writes that the cluster has acknowledged after that entry");
+    }
     Ok(())
 }
 
@@ -208,12 +218,39 @@ impl Incoming {
         let access = client.access()?;
         let mut servers = status::ask(client.servers, &access);
         servers.sort_by_key(|(_, info)| preference(info));
+        let infos = || servers.iter().filter_map(|(_, info)| info.as_ref().ok());
+        let advice = match infos().next() {
+            None => NO_SERVER,
+            Some(_) if infos().all(|info| info.leader.is_none()) => {
+                "there's no majority. Start the servers that `pontoon status` names, or copy the data of a \
+                 survivor with `pontoon backup --accept-loss`"
+            }
+            Some(_) => REFUSED,
+        };
+        Incoming::ask_each(servers, &access, &["PONTOON", "BACKUP"], advice)
+    }
+
+    /// Asks for a backup that needs no majority, first of the server that has applied the most.
+    fn begin_stale(client: ClientArgs) -> Result<Incoming, Failure> {
+        let access = client.access()?;
+        let mut servers = status::ask(client.servers, &access);
+        servers.sort_by_key(|(_, info)| Reverse(info.as_ref().ok().map(|info| info.applied_index)));
+        let advice = if servers.iter().any(|(_, info)| info.is_ok()) { REFUSED } else { NO_SERVER };
+        Incoming::ask_each(servers, &access, &["PONTOON", "BACKUP", "STALE"], advice)
+    }
+
+    fn ask_each(
+        servers: Vec<Row>,
+        access: &Access,
+        request: &[&str],
+        advice: &str,
+    ) -> Result<Incoming, Failure> {
         let mut reasons = Vec::new();
         for (server, info) in servers {
             let begun = info.and_then(|info| {
                 let deadline = Instant::now() + SILENCE_MAX;
-                let mut connection = Connection::open(&server, &access, deadline)?;
-                let reply = connection.call(&["PONTOON", "BACKUP"], deadline)?;
+                let mut connection = Connection::visit(&server, access, deadline)?;
+                let reply = connection.call(request, deadline)?;
                 Ok((connection, entry_of(reply)?, info.cluster_name))
             });
             match begun {
@@ -223,10 +260,7 @@ impl Incoming {
                 Err(error) => reasons.push(format!("{server}: {error}")),
             }
         }
-        let reasons = reasons.join("; ");
-        Err(Failure::new(format_args!(
-            "no server makes a backup: start one, or correct --servers ({reasons})"
-        )))
+        Err(Failure::new(format_args!("no server makes a backup: {advice} ({})", reasons.join("; "))))
     }
 
     /// Closes the connection, and returns the index of the last log entry in the backup.

@@ -74,7 +74,7 @@ impl Reader {
         servers.sort_by_key(|(_, info)| !info.as_ref().is_ok_and(|info| info.role == "leader"));
         let mut reasons = Vec::new();
         for (server, info) in servers {
-            match info.and_then(|_| Connection::open(&server, &access, Instant::now() + REPLY_TIMEOUT)) {
+            match info.and_then(|_| Connection::visit(&server, &access, Instant::now() + REPLY_TIMEOUT)) {
                 Ok(connection) => {
                     let cluster = Some((client.servers.clone(), access));
                     return Ok(Reader { cluster, ..Reader::new("Pontoon".to_string(), connection) });

@@ -48,7 +48,8 @@ pub(crate) struct ConnectionState {
     /// Whether the connection closes after this request, such as `QUIT` or `PONTOON BACKUP`. Later
     /// requests are ignored.
     pub(crate) leaving: bool,
-    pub(crate) wants_backup: bool,
+    /// Set if the client has asked for a backup.
+    pub(crate) backup: Option<Freshness>,
     /// Whether this client has stopped the server with `SHUTDOWN`.
     pub(crate) has_stopped_server: bool,
     pub(crate) transaction: Transaction,
@@ -107,6 +108,15 @@ pub(crate) enum Replies {
     Skip,
 }
 
+/// The writes that a backup must have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Freshness {
+    /// All that were acknowledged before the request. Only a majority can confirm that.
+    Current,
+    /// Those that this server has applied.
+    Stale,
+}
+
 impl ConnectionState {
     /// State of a client that has just connected.
     pub(crate) fn new(client: Arc<ClientInfo>, service: Arc<Service>) -> ConnectionState {
@@ -124,7 +134,7 @@ impl ConnectionState {
             unconfirmed: Some(Login::new(None)),
             users,
             leaving: false,
-            wants_backup: false,
+            backup: None,
             has_stopped_server: false,
             transaction: Transaction::default(),
             subscription: None,

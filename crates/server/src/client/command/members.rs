@@ -9,7 +9,12 @@ use pontoon_wire::resp::Value;
 
 use super::{Action, Handler, Reject, ServerCommand, bulk, change, command, container, help, integer, later};
 use crate::{
-    client::{reply, service::Service, state::ConnectionState, survey},
+    client::{
+        reply,
+        service::Service,
+        state::{ConnectionState, Freshness},
+        survey,
+    },
     core::cluster_health::{ClusterHealth, Electorate},
 };
 
@@ -21,7 +26,8 @@ pub(super) const COMMANDS: &[ServerCommand] = &[container("pontoon", PONTOON).su
 )];
 
 const PONTOON: &[ServerCommand] = &[
-    command("pontoon|backup", 2, OPERATES, Handler::Action(backup))
+    command("pontoon|backup", -2, OPERATES, Handler::Action(backup))
+        .takes("[STALE]")
         .audited()
         .summary("Sends a backup of all data and closes the connection: use pontoon backup"),
     command("pontoon|doctor", 2, SHOWS, Handler::Value(doctor))
@@ -52,9 +58,13 @@ const PONTOON: &[ServerCommand] = &[
 ];
 
 /// The connection sends the backup after the replies to all earlier requests.
-fn backup(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
+fn backup(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
     state.check_direct("connect to a server")?;
-    state.wants_backup = true;
+    state.backup = Some(match &words[2..] {
+        [] => Freshness::Current,
+        [option] if option.eq_ignore_ascii_case(b"stale") => Freshness::Stale,
+        _ => return Err(Reject::Syntax),
+    });
     state.leaving = true;
     Ok(Action::Replies(Vec::new()))
 }

@@ -10,15 +10,16 @@
 //! ```
 //!
 //! Once the client has stored the file, it sends the request `STORED`. Then the server records the
-//! time of this backup in the cluster's settings.
+//! time of this backup in the cluster's settings, unless the client has asked for a `STALE` one.
 
 use std::{
     io,
     time::{Duration, UNIX_EPOCH},
 };
 
+use pontoon_connection::reply::refusal;
 use pontoon_kv::{Change, Index, Reply};
-use pontoon_replica::{Answer, Input, NotExecuted};
+use pontoon_replica::{Answer, Input};
 use pontoon_storage::backup::Header;
 use pontoon_wire::resp::{Protocol, Value, encode};
 use tokio::{
@@ -31,7 +32,7 @@ use tokio::{
 
 use super::output::Output;
 use crate::{
-    client::{reply, service::Service},
+    client::{reply, service::Service, state::Freshness},
     core::{CoreHandle, reactor::Reactor},
     peer::{Block, read_ahead},
 };
@@ -45,9 +46,15 @@ const STORED: &[u8; 16] = b"*1\r\n$6\r\nSTORED\r\n";
 pub(super) async fn send(
     socket: &mut (impl AsyncWrite + Unpin),
     reader: &mut (impl AsyncRead + Unpin),
+    freshness: Freshness,
     service: &Service,
     reactor: &Reactor,
 ) -> io::Result<()> {
+    if freshness == Freshness::Current
+        && let Err(error) = catch_up(&service.core).await
+    {
+        return write(socket, &error).await;
+    }
     let (index, mut blocks) = match begin(service).await {
         Ok(pinned) => pinned,
         Err(reason) => return write(socket, &reply::error(reason)).await,
@@ -68,7 +75,10 @@ pub(super) async fn send(
                 write(socket, &Value::OK).await?;
                 // Only `pontoon backup` sends this confirmation. Other clients just disconnect.
                 let mut word = [0; STORED.len()];
-                if reader.read_exact(&mut word).await.is_ok() && word == *STORED {
+                if reader.read_exact(&mut word).await.is_ok()
+                    && word == *STORED
+                    && freshness == Freshness::Current
+                {
                     record_time(&service.core);
                 }
                 return Ok(());
@@ -88,17 +98,18 @@ fn record_time(core: &CoreHandle) {
     let _ = core.try_submit(Input::Propose(Change::RecordBackup { unix_seconds }).into());
 }
 
-/// Pins a view of the state that contains all acknowledged writes, and starts to read the view. On
-/// failure, returns the text of the error reply.
-async fn begin(service: &Service) -> Result<(Index, Receiver<Block>), String> {
-    match service.core.probe().await {
-        Answer::Reply(Reply::Error(error)) => return Err(format!("ERR no backup: {error}")),
-        Answer::Reply(_) => {}
-        Answer::NotExecuted(NotExecuted::Stopping) => {
-            return Err("ERR no backup: the server is stopping".to_string());
-        }
-        _ => return Err("NOREPLICAS no backup: this server can't reach a majority".to_string()),
+/// Waits until this server has applied all acknowledged writes. On failure, returns the reply.
+async fn catch_up(core: &CoreHandle) -> Result<(), Value> {
+    match core.probe().await {
+        Answer::Reply(Reply::Error(error)) => Err(reply::error(format_args!("ERR no backup: {error}"))),
+        Answer::Reply(_) => Ok(()),
+        Answer::NotExecuted(reason) => Err(refusal(&reason, true)),
+        _ => Err(reply::error("NOREPLICAS no backup: this server couldn't confirm that it's up to date")),
     }
+}
+
+/// Pins a view of the state, and starts to read it. On failure, returns the text of the reply.
+async fn begin(service: &Service) -> Result<(Index, Receiver<Block>), String> {
     let (pin, runtime) = (service.pin_view.clone(), Handle::current());
     // Dropping the view may delete files, so only threads that may wait for a disk own the view.
     let begun = spawn_blocking(move || pin().map(|(index, view)| (index, read_ahead(&runtime, view)))).await;

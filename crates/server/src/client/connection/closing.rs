@@ -78,9 +78,12 @@ impl Connection<'_> {
         if self.host.state.has_stopped_server {
             return Ok(());
         }
-        if self.host.state.wants_backup && !self.machine.is_stopping() {
+        if let Some(freshness) = self.host.state.backup
+            && !self.machine.is_stopping()
+        {
+            let (service, reactor) = (self.host.service, &self.host.core.reactor);
             tokio::select! {
-                sent = backup::send(&mut writer, &mut reader, self.host.service, &self.host.core.reactor) => sent?,
+                sent = backup::send(&mut writer, &mut reader, freshness, service, reactor) => sent?,
                 () = stopped => {}
             }
         }
