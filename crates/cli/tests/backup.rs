@@ -159,8 +159,7 @@ fn regular_backups_replace_the_oldest_ones() {
     let folder_name = folder.to_str().unwrap();
     let servers = cluster.addresses().join(",");
     let backup = ["backup", folder_name, "--keep", "1", "--servers", &servers];
-    assert!(fail(&backup).contains("isn't a folder: create it"));
-    fs::create_dir(&folder).unwrap();
+    fs::remove_file(succeed(&backup).trim_end()).expect("the folder is created");
     assert!(fail(&backup[..2]).contains("is a folder: name a file in it, or add --keep N"));
     fs::write(folder.join("pontoon-2026-01-01-00-00-00.backup"), "an old one").unwrap();
     let written = succeed(&backup);

@@ -31,7 +31,8 @@ pub struct BackupArgs {
     /// The new file. `-` writes to stdout. With --keep, the folder for the new file
     #[arg(value_name = "FILE|FOLDER")]
     pub path: PathBuf,
-    /// Write a new file in FOLDER, then remove all but the newest N backups of this cluster
+    /// Write a new file in FOLDER, which is created if needed, then
+    /// remove all but the newest N backups of this cluster
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     pub keep: Option<u16>,
     /// Back up a server's data even without a majority. Acknowledged writes may be missing

@@ -2,9 +2,9 @@
 
 use std::{
     cmp::Reverse,
-    fs::{self, File},
+    fs::{self, DirBuilder, File},
     io::{self, IsTerminal, Write},
-    os::unix::fs::OpenOptionsExt,
+    os::unix::fs::{DirBuilderExt, OpenOptionsExt},
     path::{Path, PathBuf},
     time::{Duration, Instant, UNIX_EPOCH},
 };
@@ -54,9 +54,14 @@ pub fn run(args: BackupArgs) -> Result<(), Failure> {
     if to_stdout && io::stdout().is_terminal() {
         return Err(Failure::new("a backup isn't text: name a file, or redirect stdout"));
     }
+    if keep.is_some() && path.as_os_str() != "-" && !path.exists() {
+        // Backups contain all data.
+        let created = DirBuilder::new().recursive(true).mode(0o700).create(&path);
+        created.map_err(|error| cannot_write(&path.display().to_string(), &error))?;
+    }
     if path.is_dir() != keep.is_some() {
         let (what, advice) = match keep {
-            Some(_) => ("isn't a folder", "create it, or leave out --keep"),
+            Some(_) => ("isn't a folder", "name one, or leave out --keep"),
             None => ("is a folder", "name a file in it, or add --keep N"),
         };
         return Err(Failure::new(format_args!("{} {what}: {advice}", path.display())));
