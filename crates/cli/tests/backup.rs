@@ -277,3 +277,18 @@ fn a_survivor_is_backed_up_only_if_a_loss_is_accepted() {
     succeed(&["restore", file, "--data", data]);
     assert_eq!(SingleServer::start(Path::new(data), &[]).call(&["GET", "key-2"]), bulk(&"2".repeat(20_000)));
 }
+
+#[test]
+fn a_backup_is_verified_from_a_pipe() {
+    let cluster = Cluster::start(1, &[]);
+    let temporary = tempfile::tempdir().unwrap();
+    let command = |args: &[&str]| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_pontoon"));
+        command.args(args).env("TMPDIR", temporary.path()).stdout(std::process::Stdio::piped());
+        command
+    };
+    let mut backup = command(&["backup", "-", "--servers", &cluster.addresses()[0]]).spawn().unwrap();
+    let verified = command(&["verify", "-"]).stdin(backup.stdout.take().unwrap()).output().unwrap();
+    assert!(backup.wait().unwrap().success() && verified.stdout.starts_with(b"intact"), "{verified:?}");
+    assert_eq!(fs::read_dir(temporary.path()).unwrap().count(), 0, "no copy of the data stays");
+}

@@ -148,7 +148,7 @@ fn a_secret_can_be_a_credential_of_systemd() {
 #[test]
 fn a_pipe_cannot_be_verified() {
     let message = refusal(pontoon(&["verify", "/dev/stdin"]).stdin(Stdio::piped()));
-    assert_contains(&message, &["/dev/stdin", "write it to a file first"]);
+    assert_contains(&message, &["/dev/stdin", "name a file, or use `-`"]);
 }
 
 #[test]

@@ -53,7 +53,8 @@ Examples:
 
 Exit codes: 0 intact; 1 damaged, or not checked.")]
 pub struct VerifyArgs {
-    /// A backup, or the data folder of a stopped server
+    /// A backup, or the data folder of a stopped server. `-` reads a backup from stdin, and keeps a
+    /// copy in TMPDIR meanwhile
     #[arg(value_name = "FILE|DIR")]
     pub path: PathBuf,
 }

@@ -2,8 +2,9 @@
 //! `restore`, `recover` and `inspect`.
 
 use std::{
+    env,
     fs::File,
-    io::{self, Read, Write},
+    io::{self, IsTerminal, Read, Write},
     net::{TcpStream, ToSocketAddrs},
     panic,
     path::Path,
@@ -19,6 +20,7 @@ use pontoon_storage::{
     new_cluster::{self, Founder},
 };
 
+use super::backup::PartialFile;
 use crate::{
     args::{InitArgs, InspectArgs, RecoverArgs, RestoreArgs, VerifyArgs},
     terminal::{
@@ -43,6 +45,9 @@ pub fn init(args: InitArgs) -> Result<(), Failure> {
 
 pub fn verify(args: VerifyArgs) -> Result<(), Failure> {
     let path = args.path;
+    if path.as_os_str() == "-" {
+        return verify_stdin();
+    }
     if path.is_dir() {
         let progress = Progress::new("verifying", None, Unit::Items);
         let server = StoppedServer::open(&path, GROUP).map_err(Failure::new)?;
@@ -59,10 +64,30 @@ pub fn verify(args: VerifyArgs) -> Result<(), Failure> {
     if path.metadata().is_ok_and(|found| !found.is_file()) {
         let path = path.display();
         return Err(Failure::new(format_args!(
-            "cannot verify {path}: a backup is read twice, so write it to a file first"
+            "cannot verify {path}: a backup is read twice, so name a file, or use `-`"
         )));
     }
-    let backup = verify_backup(&path)?;
+    report_backup(&verify_backup(&path)?)
+}
+
+/// Verifies a temporary copy of stdin, because a backup is read twice.
+fn verify_stdin() -> Result<(), Failure> {
+    if io::stdin().is_terminal() {
+        return Err(Failure::new("a backup isn't text: name a file, or redirect stdin"));
+    }
+    let folder = env::temp_dir();
+    let failed = |error| {
+        let folder = folder.display();
+        Failure::new(format_args!(
+            "cannot copy stdin to {folder}: {error}; set TMPDIR to a folder with space"
+        ))
+    };
+    let mut copy = PartialFile::create(&folder.join("pontoon-verify")).map_err(failed)?;
+    io::copy(&mut io::stdin().lock(), &mut copy.file).map_err(failed)?;
+    report_backup(&verify_named(&copy.path, Path::new("-"))?)
+}
+
+fn report_backup(backup: &Verified) -> Result<(), Failure> {
     check_findings(&backup.findings, "`pontoon restore --accept-damage` restores the backup with them")?;
     output::print_line(format_args!(
         "intact: backup of the cluster {:?} of {}, state {}:{:032x}, {}",
@@ -77,9 +102,13 @@ pub fn verify(args: VerifyArgs) -> Result<(), Failure> {
 
 /// Checks a backup file, and shows the progress.
 pub fn verify_backup(path: &Path) -> Result<Verified, Failure> {
+    verify_named(path, path)
+}
+
+fn verify_named(path: &Path, name: &Path) -> Result<Verified, Failure> {
     // The bytes are read first, and then the records in about the same time.
     let progress = Progress::new("verifying", path.metadata().ok().map(|file| 2 * file.len()), Unit::Share);
-    backup::verify_with(path, GROUP, &|bytes| progress.set(bytes)).map_err(|error| unusable(path, &error))
+    backup::verify_with(path, GROUP, &|bytes| progress.set(bytes)).map_err(|error| unusable(name, &error))
 }
 
 pub fn restore(args: RestoreArgs) -> Result<(), Failure> {
