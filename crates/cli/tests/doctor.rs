@@ -44,3 +44,25 @@ fn slow_disks_are_named_with_their_servers() {
     await_line(&cluster, [2, 1], "slow", &["SET cart:2 x: ", "ms fsync on server 2"]);
     await_line(&cluster, [1, 3], "slow", &["SET cart:1 x: ", "ms fsync on server 2, 3"]);
 }
+
+#[test]
+fn a_crash_and_its_election_are_named_but_no_orderly_stop() {
+    let mut cluster = Cluster::start(3, &[]);
+    let leader = cluster.await_leader();
+    let (asked, stopped) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    assert!(cluster.terminate(stopped).0.success());
+    cluster.restart(stopped);
+    cluster.await_caught_up(stopped);
+    // An election is a change between two samples.
+    let has_samples = || {
+        let report = format!("{:?}", cluster.connect(asked).call(&["PONTOON", "DOCTOR"]));
+        (3..100).any(|seconds| report.contains(&format!("seconds\\\":{seconds},"))).then_some(())
+    };
+    eventually(has_samples).expect("the server takes samples");
+    cluster.kill(leader);
+    cluster.restart(leader);
+    await_line(&cluster, [asked; 2], "doctor", &[&format!("Server {leader} crashed or was killed")]);
+    await_line(&cluster, [asked; 2], "doctor", &["elect", " ago"]);
+    let (_, findings) = pontoon(&cluster, asked, "doctor");
+    assert!(!findings.contains(&format!("Server {stopped} crashed")), "{findings}");
+}

@@ -31,7 +31,10 @@ fn a_server_without_a_majority_sends_its_clients_away() {
         let mut status = Command::new(env!("CARGO_BIN_EXE_pontoon"));
         let table = status.args(["status", "--servers", &cluster.addresses()[2]]).output().unwrap().stdout;
         let table = String::from_utf8(table).unwrap();
-        (table.contains("candidate") && table.contains("no leader answers")).then_some(())
+        (table.contains("candidate")
+            && table.contains("no leader answers")
+            && table.contains("$ pontoon recover"))
+        .then_some(())
     };
     eventually(names_the_others).expect("`pontoon status` reaches the server");
 

@@ -17,11 +17,14 @@ use crossbeam_channel::{Receiver, bounded, unbounded};
 use pontoon_kv::{Addresses, FolderId, Machine, keyspaces};
 use pontoon_replica::{Config, Input, Replica, Role};
 use pontoon_storage::{
-    DataFolder, FolderWatch, Log, ProgressFile, StateStore,
+    DataFolder, FolderWatch, Log, ProgressFile, RunMark, StateStore,
     state::{Notice, Notify},
 };
 use pontoon_wire::handshake::{Identity, TEXT_BYTES_MAX};
-use tokio::{sync::watch, task::JoinHandle};
+use tokio::{
+    sync::watch,
+    task::{JoinHandle, spawn_blocking},
+};
 
 pub use self::start_error::StartError;
 use self::{joining::Newcomer, recovery::Recovered, start_error::Cause};
@@ -66,6 +69,7 @@ pub struct Server {
     network: Network,
     threads: Threads,
     failed: Receiver<String>,
+    run_mark: RunMark,
     /// Keeps the folder locked until the last file is closed.
     _folder: DataFolder,
 }
@@ -150,7 +154,9 @@ impl Server {
             && recovered.machine.applied().index.0 == 0;
 
         let disks = &recovered.disks;
-        let sampler = survey::Sampler::new(disks.log.watch.clone(), disks.state.watch.clone());
+        let run_mark = RunMark::set(&folder);
+        let sampler =
+            survey::Sampler::new(disks.log.watch.clone(), disks.state.watch.clone(), run_mark.follows_crash);
         let config = settings.replica_config(recovered.seed, folder.id(), addresses);
         let builder = CoreBuilder {
             inbox: inbox.clone(),
@@ -181,7 +187,7 @@ impl Server {
             }
         });
         let clients = Clients { service: shared, stop, served };
-        Ok(Server { core, inbox, peers, clients, admin, network, threads, failed, _folder: folder })
+        Ok(Server { core, inbox, peers, clients, admin, network, threads, failed, run_mark, _folder: folder })
     }
 
     /// Returns a channel that gets the reason when this server can't continue, for example after a
@@ -210,6 +216,11 @@ impl Server {
     /// answers requests in flight, and closes connections and files.
     pub fn stop(self) {
         self.core.update_status(|status| status.is_draining = true);
+        // A disk that hangs must not keep the server from handing over.
+        let run_mark = self.run_mark.clone();
+        let cleared =
+            async { tokio::time::timeout(SHUTDOWN_TIMEOUT, spawn_blocking(|| run_mark.clear())).await };
+        let _ = self.network.reactors()[0].runtime().block_on(cleared);
         // A failure ends the drain time early.
         if self.failed.recv_timeout(self.clients.service.settings.drain_time).is_err() {
             self.network.reactors()[0].runtime().block_on(move_clients(self.clients.service.clone()));

@@ -8,6 +8,7 @@
 //! `log/`, then writes `identity`, and only then opens the log.
 
 mod progress;
+mod running;
 mod unfinished;
 
 use std::{
@@ -21,8 +22,11 @@ use std::{
 use bytes::{Buf, BufMut};
 use pontoon_kv::{FolderId, GroupId, NodeId};
 
-pub use self::progress::{Progress, ProgressFile};
 pub(crate) use self::unfinished::UnfinishedFolder;
+pub use self::{
+    progress::{Progress, ProgressFile},
+    running::RunMark,
+};
 use crate::{
     AFTER_DAMAGE,
     disk::{self, SealError},

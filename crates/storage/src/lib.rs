@@ -38,7 +38,7 @@ pub mod stopped;
 
 pub use disk::has_run_out;
 pub use disk_watch::DiskWatch;
-pub use folder::{DataFolder, FolderError, FolderWatch, Owner, Progress, ProgressFile};
+pub use folder::{DataFolder, FolderError, FolderWatch, Owner, Progress, ProgressFile, RunMark};
 pub use log::{Log, LogOptions, RestoredLog, WriteError};
 pub use state::{StateOptions, StateStore};
 pub use stopped::StoppedServer;

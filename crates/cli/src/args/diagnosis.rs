@@ -7,7 +7,7 @@ use super::CallArgs;
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Looks at the last 15 minutes of all servers for servers that are silent or behind, slow disks and links, write stalls, too little \
-processor time or memory, frequent elections, wrong clocks, damaged keys, disks that fill up, \
+processor time or memory, crashes, elections, wrong clocks, damaged keys, disks that fill up, \
 expiring certificates and old backups.
 
 Exit codes: 0 no current problem; 1 a current problem, or no reply.")]

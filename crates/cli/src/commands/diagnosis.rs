@@ -56,6 +56,10 @@ pub fn doctor(args: DoctorArgs) -> Result<(), Failure> {
     let text = match &problems[..] {
         _ if args.json => json + "\n",
         [] => format!("no problems in the last {}, as server {server} has seen them\n", age(*seconds)),
+        problems if problems.iter().all(|problem| problem.is_past) => {
+            let past: String = problems.iter().map(describe_problem).collect();
+            format!("no current problems. Earlier, as server {server} has seen it:\n{past}")
+        }
         problems => problems.iter().map(describe_problem).collect(),
     };
     output::write_result(&[text.as_bytes()])?;

@@ -3,11 +3,16 @@
 //! A figure such as the time of an fsync is a problem only if it's bad in [`STREAK`] samples in a
 //! row. Every machine has a bad second now and then.
 
+mod leadership;
+
 use std::{sync::Arc, time::Duration};
 
 use serde::Serialize;
 
-use super::history::{self, Event, Frame, Leadership, SILENT_FRAMES, Sample};
+use super::{
+    history::{Frame, HISTORY_TIME, Leadership, SILENT_FRAMES, Sample},
+    platform::Platform,
+};
 
 const STREAK: usize = 5;
 /// A problem that was last seen this long ago is reported as a past one.
@@ -20,8 +25,6 @@ const APPLY_WAIT_US_MAX: u64 = 250_000;
 const LAG_MS_MAX: u64 = 5_000;
 const DISK_READS_MAX: u64 = 100;
 const CLOCK_OFFSET_MS_MAX: u64 = 1_000;
-/// Frequent elections are a past problem after this time without one.
-const ELECTIONS_PAST_AFTER: Duration = Duration::from_secs(5 * 60);
 /// The next three limits are those of the alerts in `packaging/alerts.yaml`.
 const CLOCK_AHEAD_MS_MAX: u64 = 10_000;
 const BACKUP_AGE_S_MAX: u64 = 26 * 3600;
@@ -50,6 +53,7 @@ pub(crate) fn examine(own: u64, frames: &[Arc<Frame>], backup_age_s: Option<u64>
         let patient = Patient { own, server, frames, latest };
         let rules = [
             Patient::silent,
+            Patient::crashed,
             Patient::cut_off,
             Patient::behind,
             Patient::slow_disk,
@@ -71,30 +75,12 @@ pub(crate) fn examine(own: u64, frames: &[Arc<Frame>], backup_age_s: Option<u64>
 
 fn of_cluster(own: u64, frames: &[Arc<Frame>], latest: &Frame, backup_age_s: Option<u64>) -> Vec<Problem> {
     let mut problems = Vec::new();
+    problems.extend(leadership::no_leader(own, frames, latest));
+    problems.extend(leadership::elections(own, frames, latest));
     let mut add = |cause, sentence, command, is_past| {
         problems.push(Problem { cause, server: None, sentence, command, is_past });
     };
     let pontoon = |arguments| pontoon_at(latest.get(own), arguments);
-    if frames.iter().rev().take_while(|frame| frame.leader().is_none()).count() >= SILENT_FRAMES {
-        let sentence = format!(
-            "Server {own} finds no leader: its requests fail until it reaches a majority of the servers."
-        );
-        add("no-leader", sentence, pontoon("status"), false);
-    }
-    let mut elections = history::events(frames);
-    elections.retain(|(_, event)| matches!(event, Event::Leads { .. }));
-    // A rolling restart needs up to one election for each server.
-    if let Some((last, _)) = elections.last().filter(|_| elections.len() > latest.members.len().max(3) + 1) {
-        let (count, age) = (elections.len(), latest.at - *last);
-        let sentence =
-            format!("There were {count} elections, the last one {} ago: the logs say why.", span(age));
-        add(
-            "elections",
-            sentence,
-            "journalctl -u pontoon --since -15min".into(),
-            age >= ELECTIONS_PAST_AFTER,
-        );
-    }
     if let Some((_, leader)) =
         latest.leader().filter(|(_, leader)| leader.clock_ahead_ms >= CLOCK_AHEAD_MS_MAX)
     {
@@ -124,6 +110,11 @@ fn pontoon_at(server: Option<&Sample>, arguments: &str) -> String {
     }
 }
 
+/// The platform of a server, and its address for clients.
+fn home(server: Option<&Sample>) -> (Platform, &str) {
+    server.map_or((Platform::Other, ""), |server| (server.platform, &server.address))
+}
+
 /// One server under examination.
 struct Patient<'a> {
     /// The server that has collected the frames.
@@ -151,7 +142,31 @@ impl Patient<'_> {
             // The others may be well, and only this server cut off.
             None => format!("Server {server} doesn't answer server {own}: start it, or check the network"),
         };
-        (frames >= SILENT_FRAMES).then(|| self.problem("silent", text, "systemctl status pontoon", None))
+        let (platform, _) = home(self.last_sample(server).or(self.latest.get(own)));
+        (frames >= SILENT_FRAMES).then(|| self.problem("silent", text, platform.status_command(), None))
+    }
+
+    /// Finds a start after a crash. That's a past problem: while a server is down, it's silent.
+    fn crashed(&self) -> Option<Problem> {
+        let (mut count, mut last, mut uptime_s) = (0, None, u64::MAX);
+        for (at, sample) in self.frames.iter().filter_map(|frame| Some((frame.at, frame.get(self.server)?))) {
+            let is_new_run = sample.uptime_s < std::mem::replace(&mut uptime_s, sample.uptime_s);
+            let age = (self.latest.at - at).saturating_add(Duration::from_secs(sample.uptime_s));
+            if is_new_run && sample.follows_crash && age <= HISTORY_TIME {
+                count += 1;
+                last = Some((age, sample));
+            }
+        }
+        let (age, sample) = last?;
+        let times = if count > 1 { format!(" {count} times") } else { String::new() };
+        let text = format!(
+            "Server {} crashed or was killed{times}, and started again {} ago: if its log has no reason, \
+             see the kernel's",
+            self.server,
+            ago(age)
+        );
+        let command = sample.platform.crash_command(&sample.address);
+        Some(Problem { is_past: true, ..self.problem("crashed", text, &command, None) })
     }
 
     /// Finds a server that answers this one, but not the leader.
@@ -175,7 +190,7 @@ impl Patient<'_> {
             self.streak(LAG_MS_MAX, |_, frame| frame.leader()?.1.lag_ms.get(&self.server).copied())?;
         let (server, time) = (self.server, span(Duration::from_millis(streak.median)));
         let text = format!("Server {server} is {time} behind: its clients wait until it has caught up");
-        Some(self.problem("behind", text, &self.pontoon("status"), Some(streak)))
+        Some(self.problem("behind", text, &self.pontoon("wait --timeout 10m"), Some(streak)))
     }
 
     fn slow_disk(&self) -> Option<Problem> {
@@ -279,7 +294,8 @@ impl Patient<'_> {
         };
         let text =
             format!("Server {} has found {keys}: its log has the names, and DEL removes them", self.server);
-        Some(self.problem("damaged-keys", text, "journalctl -u pontoon --grep damaged", None))
+        let (platform, address) = home(self.latest.get(self.server));
+        Some(self.problem("damaged-keys", text, &platform.search_command(address, "damaged"), None))
     }
 
     fn filling_disk(&self) -> Option<Problem> {
@@ -349,6 +365,11 @@ impl Patient<'_> {
         let (server, sentence) = (Some(self.server), format!("{text}{end}."));
         Problem { cause, server, sentence, command: command.into(), is_past: age.is_some() }
     }
+}
+
+/// Formats the age of an event, which is known only to the second.
+fn ago(age: Duration) -> String {
+    if age.as_secs() < 2 { "a moment".to_string() } else { span(age) }
 }
 
 /// Formats a time for a sentence: `40 ms`, `3 min`.

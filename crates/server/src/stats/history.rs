@@ -9,8 +9,11 @@ use std::{
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use super::platform::Platform;
+
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-const FRAMES_MAX: usize = 15 * 60;
+pub(crate) const HISTORY_TIME: Duration = Duration::from_secs(15 * 60);
+const FRAMES_MAX: usize = (HISTORY_TIME.as_secs() / SAMPLE_INTERVAL.as_secs()) as usize;
 /// A member counts as gone after this many frames without its sample. A single sample may be late.
 pub(crate) const SILENT_FRAMES: usize = 3;
 
@@ -26,6 +29,9 @@ pub(crate) struct Sample {
     /// Address of the admin port, `host:port`.
     pub(crate) admin_address: Option<String>,
     pub(crate) uptime_s: u64,
+    /// Whether the server's previous run has ended without an orderly stop.
+    pub(crate) follows_crash: bool,
+    pub(crate) platform: Platform,
     pub(crate) clients: u64,
     /// Requests of this server's clients, per second.
     pub(crate) reads: u64,
@@ -189,6 +195,7 @@ pub(crate) mod tests {
         let sample = |server| Sample {
             server,
             address: format!("10.0.0.{server}:7001"),
+            platform: Platform::Systemd,
             fsync_us: Some(900),
             disk_free_bytes: 50 << 30,
             disk_size_bytes: 100 << 30,

@@ -9,6 +9,7 @@ pub(crate) mod doctor;
 mod exposition;
 mod histogram;
 pub(crate) mod history;
+pub(crate) mod platform;
 pub(crate) mod process;
 pub(crate) mod slow_log;
 pub(crate) mod status;

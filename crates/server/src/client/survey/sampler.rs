@@ -15,6 +15,7 @@ use crate::{
     stats::{
         Times,
         history::{Leadership, SAMPLE_INTERVAL, Sample},
+        platform::Platform,
         process::usable_memory_bytes,
         timeline::Stage,
     },
@@ -24,6 +25,8 @@ use crate::{
 pub(crate) struct Sampler {
     log_disk: Arc<DiskWatch>,
     state_disk: Arc<DiskWatch>,
+    follows_crash: bool,
+    platform: Platform,
     before: Counters,
 }
 
@@ -39,8 +42,14 @@ struct Counters {
 }
 
 impl Sampler {
-    pub(crate) fn new(log_disk: Arc<DiskWatch>, state_disk: Arc<DiskWatch>) -> Sampler {
-        Sampler { log_disk, state_disk, before: Counters::default() }
+    pub(crate) fn new(log_disk: Arc<DiskWatch>, state_disk: Arc<DiskWatch>, follows_crash: bool) -> Sampler {
+        Sampler {
+            log_disk,
+            state_disk,
+            follows_crash,
+            platform: Platform::detect(),
+            before: Counters::default(),
+        }
     }
 
     /// Describes the time since the previous call.
@@ -63,6 +72,8 @@ impl Sampler {
             admin_address: settings.admin_listen.as_ref().and_then(|listen| reachable(listen, &address)),
             address,
             uptime_s: service.started.elapsed().as_secs(),
+            follows_crash: self.follows_crash,
+            platform: self.platform,
             clients: service.clients.len() as u64,
             reads: per_second(new.reads.count()),
             writes: per_second(new.writes.count()),

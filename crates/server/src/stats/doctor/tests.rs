@@ -80,7 +80,10 @@ fn problems_of_the_whole_cluster_name_no_server() {
     };
     assert_eq!(with(|_| None), [("no-leader", None)]);
     assert_eq!(with(|term| Some(Leadership { term, ..Leadership::default() })), [("elections", None)]);
-    assert_eq!(with(|number| Some(Leadership { term: number / 3, ..Leadership::default() })), []);
+    assert_eq!(
+        with(|number| Some(Leadership { term: number / 3, ..Leadership::default() })),
+        [("elected", Some(1))]
+    );
     let ahead = with(|_| Some(Leadership { clock_ahead_ms: 10_000, ..Leadership::default() }));
     assert_eq!(ahead, [("time-ahead", None)]);
 }
@@ -101,7 +104,7 @@ fn a_follower_that_lags_or_misses_the_leader_is_named() {
     assert_eq!(
         with(&[(2, 0), (3, 40_000)]),
         [
-            "Server 3 is 40 s behind: its clients wait until it has caught up. $ pontoon status --servers 10.0.0.1:7001"
+            "Server 3 is 40 s behind: its clients wait until it has caught up. $ pontoon wait --timeout 10m --servers 10.0.0.1:7001"
         ]
     );
     assert_eq!(
@@ -125,7 +128,8 @@ fn an_isolated_server_advises_no_replacement_of_the_others() {
         sample(frame, 1).leadership = None;
         frame.members.extend([(2, None), (3, None)]);
     }));
-    assert!(advice[0].starts_with("Server 1 finds no leader"), "{advice:?}");
+    assert!(advice[0].starts_with("Server 1 finds no leader, and misses server 2, 3"), "{advice:?}");
+    assert!(advice[0].ends_with("$ pontoon recover --help"), "{advice:?}");
     assert!(advice[1].starts_with("Server 2 doesn't answer server 1: start it, or check the network."));
 }
 
@@ -159,7 +163,7 @@ fn a_rolling_restart_and_old_elections_are_no_current_problem() {
         });
         examine(1, &frames, None).into_iter().map(|problem| problem.is_past).collect::<Vec<_>>()
     };
-    assert_eq!([are_past(10, 5), are_past(10, 3), are_past(400, 3)], [vec![], vec![false], vec![true]]);
+    assert_eq!([are_past(10, 5), are_past(10, 3), are_past(400, 3)], [vec![true], vec![false], vec![true]]);
 }
 
 #[test]
@@ -167,4 +171,38 @@ fn an_expired_certificate_is_called_expired() {
     let with =
         |left_s| advice(&frames(1, |_, frame| sample(frame, 2).certificate_left_s = Some(left_s))).concat();
     assert!(with(0).contains("has expired") && with(DAY_S / 2).contains("expires in 12 hours"));
+}
+
+#[test]
+fn crashes_are_counted_for_fifteen_minutes() {
+    let with = |uptime_s: fn(u64) -> u64, follows_crash| {
+        advice(&frames(100, |number, frame| {
+            let sample = sample(frame, 2);
+            sample.uptime_s = uptime_s(number.into());
+            sample.follows_crash = follows_crash;
+        }))
+        .concat()
+    };
+    assert!(
+        with(|s| s % 40, true)
+            .starts_with("Server 2 crashed or was killed 3 times, and started again 19 s ago")
+    );
+    assert_eq!([with(|s| s % 40, false), with(|s| s + 850, true)], ["", ""]);
+}
+
+#[test]
+fn advice_has_the_commands_of_the_platform() {
+    let on = |platform| {
+        let frames = frames(10, |_, frame| {
+            (1..=3).for_each(|server| sample(frame, server).platform = platform);
+            frame.members.insert(3, None);
+            let sample = sample(frame, 2);
+            sample.address = "pontoon-1.pontoon-servers:7001".into();
+            sample.follows_crash = true;
+        });
+        examine(1, &frames, None).into_iter().map(|problem| problem.command).collect::<Vec<_>>()
+    };
+    assert_eq!(on(Platform::Systemd), ["systemctl status pontoon", "journalctl -u pontoon --since -15min"]);
+    assert_eq!(on(Platform::Kubernetes), ["kubectl get pods", "kubectl logs pontoon-1 --previous"]);
+    assert_eq!(on(Platform::Container), ["docker ps --all", "docker logs --since 15m CONTAINER"]);
 }
