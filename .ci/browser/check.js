@@ -77,6 +77,7 @@ async function findsSlowDisk(page) {
   call(1, "EVAL", FILL, 0, MARKUP);
   call(2, "DEBUG", "SLEEP", "0.1");
   await see(page, "execution on server 2");
+  await page.getByRole("group", { name: "Slowest requests" }).waitFor();
 }
 
 async function pagesThroughKeys(page) {

@@ -10,7 +10,8 @@ use support::{Cluster, eventually};
 /// Runs a command at one server, and returns its exit code and its output.
 fn pontoon(cluster: &Cluster, id: usize, command: &str) -> (Option<i32>, String) {
     let mut pontoon = Command::new(env!("CARGO_BIN_EXE_pontoon"));
-    let output = pontoon.args([command, "--servers", &cluster.addresses()[id - 1]]).output().unwrap();
+    let output =
+        pontoon.args(command.split(' ')).args(["--servers", &cluster.addresses()[id - 1]]).output().unwrap();
     (output.status.code(), String::from_utf8(output.stdout).unwrap())
 }
 
@@ -65,4 +66,16 @@ fn a_crash_and_its_election_are_named_but_no_orderly_stop() {
     await_line(&cluster, [asked; 2], "doctor", &["elect", " ago"]);
     let (_, findings) = pontoon(&cluster, asked, "doctor");
     assert!(!findings.contains(&format!("Server {stopped} crashed")), "{findings}");
+}
+
+#[test]
+fn the_slowest_request_is_found_behind_newer_ones() {
+    let cluster = Cluster::start(1, &[]);
+    let mut client = cluster.connect(1);
+    client.call(&["CONFIG", "SET", "slowlog-log-slower-than", "0"]);
+    client.call(&["DEBUG", "SLEEP", "0.2"]);
+    (0..200).for_each(|_| drop(client.call(&["ECHO", "x"])));
+    let [(_, newest), (_, slowest)] = ["slow", "slow --slowest"].map(|command| pontoon(&cluster, 1, command));
+    assert!(!newest.contains("DEBUG") && newest.contains("--slowest shows it"), "{newest}");
+    assert!(slowest.contains("DEBUG SLEEP 0.2"), "{slowest}");
 }

@@ -26,6 +26,9 @@ the newest last. Only a user who may read all keys and run SLOWLOG GET sees thei
 pub struct SlowArgs {
     #[command(flatten)]
     pub call: CallArgs,
+    /// Show the slowest 50 requests of the last 15 minutes instead, the slowest last
+    #[arg(long)]
+    pub slowest: bool,
     /// Print a JSON object with all stages instead of lines
     #[arg(long)]
     pub json: bool,

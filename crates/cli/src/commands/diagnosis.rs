@@ -34,6 +34,7 @@ struct Problem {
 #[derive(Deserialize)]
 struct SlowReport {
     requests: Vec<SlowRequest>,
+    slowest: Vec<SlowRequest>,
     silent: Vec<u64>,
 }
 
@@ -77,7 +78,7 @@ pub fn current_problems(cluster: &mut Cluster) -> String {
 
 pub fn slow(args: SlowArgs) -> Result<(), Failure> {
     let (json, report) = ask::<SlowReport>(&mut Cluster::new(args.call)?, "SLOW")?;
-    let text = if args.json { json + "\n" } else { describe_report(&report) };
+    let text = if args.json { json + "\n" } else { describe_report(&report, args.slowest) };
     output::write_result(&[text.as_bytes()])
 }
 
@@ -93,7 +94,7 @@ fn describe_problem(problem: &Problem) -> String {
     format!("{}\n  $ {}\n", problem.sentence, problem.command)
 }
 
-fn describe_report(report: &SlowReport) -> String {
+fn describe_report(report: &SlowReport, wants_slowest: bool) -> String {
     /// Longer requests are cut, so that the cause stays on the screen.
     const REQUEST_CHARS_MAX: usize = 48;
     let line = |request: &SlowRequest| {
@@ -106,9 +107,16 @@ fn describe_report(report: &SlowReport) -> String {
             (age(request.age_ms / 1000), request.time_us / 1000, request.cause_us / 1000);
         format!("{age:>7} ago {ms:>5} ms  {words}: {cause_ms} ms {}\n", request.cause)
     };
-    let mut text: String = report.requests.iter().rev().map(line).collect();
+    let shown = if wants_slowest { &report.slowest } else { &report.requests };
+    let mut text: String = shown.iter().rev().map(line).collect();
     if text.is_empty() {
         text.push_str("no slow requests\n");
+    }
+    if let Some(slowest) = report.slowest.first()
+        && shown.iter().all(|request| request.time_us < slowest.time_us)
+    {
+        let (age, ms) = (age(slowest.age_ms / 1000), slowest.time_us / 1000);
+        text.push_str(&format!("{age} ago, a request took {ms} ms: --slowest shows it\n"));
     }
     text.extend(
         report
@@ -133,10 +141,10 @@ mod tests {
 
     #[test]
     fn a_slow_request_is_one_line_with_its_cause() {
-        let json = r#"{"silent": [3], "requests": [{"age_ms": 4000, "time_us": 412000, "command": "SET",
+        let json = r#"{"silent": [3], "slowest": [], "requests": [{"age_ms": 4000, "time_us": 412000, "command": "SET",
             "arguments": ["cart:81", "x"], "cause": "fsync on server 1", "cause_us": 398000}]}"#;
         let expected = "    4 s ago   412 ms  SET cart:81 x: 398 ms fsync on server 1\n\
             server 3 didn't answer: its requests are missing\n";
-        assert_eq!(describe_report(&serde_json::from_str(json).unwrap()), expected);
+        assert_eq!(describe_report(&serde_json::from_str(json).unwrap(), false), expected);
     }
 }

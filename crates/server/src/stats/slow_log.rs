@@ -11,7 +11,10 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use pontoon_kv::registry::{BATCH, READONLY, Spec, WRITE};
 
-use super::timeline::{Stage, Stages, Timeline};
+use super::{
+    history::HISTORY_TIME,
+    timeline::{Stage, Stages, Timeline},
+};
 
 /// Maximum number of words in an entry, as in Redis.
 const WORDS_MAX: usize = 32;
@@ -19,6 +22,8 @@ const WORDS_MAX: usize = 32;
 const WORD_BYTES_MAX: usize = 128;
 /// Maximum size of all entries together.
 const BYTES_MAX: usize = 1 << 20;
+/// Number of the slowest requests that stay for [`HISTORY_TIME`], however many newer ones follow.
+const SLOWEST_MAX: usize = 50;
 /// Approximate memory of an entry and of each of its words, besides their text.
 const OVERHEAD_BYTES: usize = 64;
 
@@ -37,7 +42,9 @@ pub(crate) struct SlowLog {
 struct Entries {
     next_id: u64,
     newest_first: VecDeque<Entry>,
+    /// The size of `newest_first`.
     bytes: usize,
+    slowest_first: Vec<Entry>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -91,8 +98,9 @@ impl SlowLog {
         let entry = Entry { id: entries.next_id, at, ended, time, stages, is_write, words, address, name };
         entries.next_id += 1;
         entries.bytes += entry.bytes();
-        entries.newest_first.push_front(entry);
         let len_max = self.len_max.load(Ordering::Relaxed) as usize;
+        entries.rank(&entry, len_max.min(SLOWEST_MAX));
+        entries.newest_first.push_front(entry);
         while entries.newest_first.len() > len_max || entries.bytes > BYTES_MAX {
             let oldest = entries.newest_first.pop_back().expect("there are some");
             entries.bytes -= oldest.bytes();
@@ -101,6 +109,11 @@ impl SlowLog {
 
     pub(crate) fn newest(&self, count: usize) -> Vec<Entry> {
         self.entries.lock().newest_first.iter().take(count).cloned().collect()
+    }
+
+    /// The slowest requests of the last 15 minutes, the slowest first.
+    pub(crate) fn slowest(&self, now: Instant) -> Vec<Entry> {
+        self.entries.lock().slowest_first.iter().filter(|entry| entry.is_recent(now)).cloned().collect()
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -124,7 +137,23 @@ impl Default for SlowLog {
     }
 }
 
+impl Entries {
+    /// Adds a request to the slowest ones, if it's one of them.
+    fn rank(&mut self, entry: &Entry, len_max: usize) {
+        self.slowest_first.retain(|other| other.is_recent(entry.ended));
+        let place = self.slowest_first.partition_point(|other| other.time >= entry.time);
+        if place < len_max {
+            self.slowest_first.insert(place, entry.clone());
+        }
+        self.slowest_first.truncate(len_max);
+    }
+}
+
 impl Entry {
+    fn is_recent(&self, now: Instant) -> bool {
+        now.saturating_duration_since(self.ended) <= HISTORY_TIME
+    }
+
     fn bytes(&self) -> usize {
         let words = self.words.iter().map(|word| word.len() + OVERHEAD_BYTES);
         OVERHEAD_BYTES + self.name.len() + words.sum::<usize>()
@@ -220,6 +249,17 @@ mod tests {
         assert_eq!(entry.len(), WORDS_MAX);
         assert!(entry[0].ends_with(b"x... (7 more bytes)") && entry[0].len() < WORD_BYTES_MAX + 32);
         assert_eq!(entry[31], "... (9 more arguments)");
+    }
+
+    #[test]
+    fn the_slowest_requests_outlast_newer_ones() {
+        let (log, get) = (SlowLog::default(), pontoon_kv::registry::find(b"get").expect("a command"));
+        let (pause, address) = (Duration::from_secs(1), ([127, 0, 0, 1], 1).into());
+        log.add((get, &words("GET k")), pause, &Timeline::default(), address, Bytes::new());
+        (0..200).for_each(|_| add(&log, &words("SET k v")));
+        let slowest = log.slowest(Instant::now());
+        assert_eq!((slowest.len(), slowest[0].time), (SLOWEST_MAX, pause));
+        assert_eq!(log.slowest(Instant::now() + HISTORY_TIME + pause), []);
     }
 
     #[test]

@@ -1,6 +1,11 @@
 //! The slow requests of all servers, each with its cause.
 
-use std::{cmp::Reverse, collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    cmp::Reverse,
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use pontoon_kv::{NodeId, acl::User};
 use serde::{Deserialize, Serialize};
@@ -26,6 +31,8 @@ const ARGUMENTS_MAX: usize = 5;
 pub(crate) struct Report {
     /// The newest first.
     requests: Vec<SlowRequest>,
+    /// The slowest of the last 15 minutes, the slowest first.
+    slowest: Vec<SlowRequest>,
     /// For each command: its calls, and the sum of their times in microseconds.
     commands: BTreeMap<String, (u64, u64)>,
     /// Members whose requests are missing, because they didn't answer in time.
@@ -59,6 +66,7 @@ pub(crate) async fn of_cluster(service: &Service, user: &User) -> Report {
     for other in service.members.ask(vec![SLOW]).await.iter().filter_map(decode::<Report>) {
         report.silent.retain(|node| *node != other.server);
         report.requests.extend(other.requests);
+        report.slowest.extend(other.slowest);
         for (name, (calls, time_us)) in other.commands {
             let sum = report.commands.entry(name).or_default();
             *sum = (sum.0.saturating_add(calls), sum.1.saturating_add(time_us));
@@ -66,8 +74,10 @@ pub(crate) async fn of_cluster(service: &Service, user: &User) -> Report {
     }
     report.requests.sort_by_key(|request| (request.age_ms, Reverse(request.time_us)));
     report.requests.truncate(REQUESTS_MAX);
+    report.slowest.sort_by_key(|request| Reverse(request.time_us));
+    report.slowest.truncate(REQUESTS_MAX);
     if !rights::may_see_arguments(user) {
-        report.requests.iter_mut().for_each(|request| request.arguments = None);
+        report.requests.iter_mut().chain(&mut report.slowest).for_each(|request| request.arguments = None);
     }
     report
 }
@@ -97,6 +107,7 @@ pub(super) fn own(service: &Service) -> Report {
     let commands = commands.filter(|(_, calls)| calls.times.sum_us > 0);
     Report {
         requests: service.slow_log.newest(REQUESTS_MAX).into_iter().map(describe).collect(),
+        slowest: service.slow_log.slowest(Instant::now()).into_iter().map(describe).collect(),
         commands: commands
             .map(|(name, calls)| (name.into(), (calls.times.count(), calls.times.sum_us)))
             .collect(),

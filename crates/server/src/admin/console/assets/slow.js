@@ -8,12 +8,15 @@ const STAGES = {
   apply: "apply", execution: "execution", processor: "processor",
 };
 
+/** The page shows this many of the slowest requests. `pontoon slow --slowest` has more. */
+const SLOWEST_MAX = 5;
+
 export function slowPage({ session, overview, slow, errors }) {
   return [
     h("h1", "Problems and slow requests"),
     overview && doctor(overview),
     overview && typicalWrite(overview.points),
-    slow ? [requests(slow, ownAddress({ session, overview })), commands(slow.commands)] : errors.slow && notice("warning", errors.slow.message),
+    slow ? [slowest(slow), newest(slow, ownAddress({ session, overview })), commands(slow.commands)] : errors.slow && notice("warning", errors.slow.message),
   ];
 }
 
@@ -30,7 +33,17 @@ function typicalWrite(points) {
     : empty("There were no writes in the last minute."));
 }
 
-function requests({ requests, silent }, address) {
+const slowest = ({ slowest }) =>
+  slowest.length > 0 && requestSection("Slowest requests", "of the last 15 minutes", slowest.slice(0, SLOWEST_MAX));
+
+const newest = ({ requests, silent }, address) =>
+  requestSection("Slow requests", "of all servers, the newest first", requests,
+    h("div", silent.length > 0 && notice("warning", `No answer from server ${silent.join(", ")}, so some requests may be missing.`),
+      requests.some(request => !request.arguments) && empty("Only a user who may read all keys and run SLOWLOG GET sees the arguments.")),
+    requests.length === 0 && [empty("No request was slow. This command lowers this server's threshold to 2 ms:"),
+      command(`redis-cli ${address?.replace(/^\[?(.*?)]?:(\d+)$/, "-h $1 -p $2 ") ?? ""}CONFIG SET slowlog-log-slower-than 2000`)]);
+
+function requestSection(title, subtitle, requests, ...notes) {
   const stages = Object.keys(STAGES).filter(stage => requests.some(request => request.stages_us[stage]));
   const row = request => [
     micros(request.time_us),
@@ -42,13 +55,9 @@ function requests({ requests, silent }, address) {
   ];
   const columns = [["Time", "number.first"], ["Request and cause", "rest"], ["Stages", "graph.medium"], ["Server", "number.wide"], ["When", "number.medium"]];
   return h("section",
-    h("div.heading", h("h2", "Slow requests"), h("p", "of all servers, the newest first"), h("div.medium", legend(stages.map(stage => [stage, STAGES[stage]])))),
-    h("div", silent.length > 0 && notice("warning", `No answer from server ${silent.join(", ")}, so some requests may be missing.`),
-      requests.some(request => !request.arguments) && empty("Only a user who may read all keys and run SLOWLOG GET sees the arguments.")),
-    requests.length
-      ? h("div.scrolls", { tabindex: 0, role: "group", "aria-label": "Slow requests" }, table(columns, requests.map(row)))
-      : [empty("No request was slow. This command lowers this server's threshold to 2 ms:"),
-        command(`redis-cli ${address?.replace(/^\[?(.*?)]?:(\d+)$/, "-h $1 -p $2 ") ?? ""}CONFIG SET slowlog-log-slower-than 2000`)]);
+    h("div.heading", h("h2", title), h("p", subtitle), h("div.medium", legend(stages.map(stage => [stage, STAGES[stage]])))),
+    notes,
+    requests.length > 0 && h("div.scrolls", { tabindex: 0, role: "group", "aria-label": title }, table(columns, requests.map(row))));
 }
 
 function commands(all) {
