@@ -118,6 +118,7 @@ fn a_server_that_lost_its_disk_takes_a_new_place() {
     cluster.await_voters(1, &[1, 2, 4]);
     cluster.kill(2);
     assert_eq!(cluster.connect(3).call(&["GET", "key"]), support::bulk("value"));
+    assert!(!cluster.log(3).contains("also member"), "it has dialed itself\n{}", cluster.log(3));
 }
 
 #[test]

@@ -194,6 +194,14 @@ impl Members {
         Outcome::Reply(Reply::Integer(node.0 as i64))
     }
 
+    /// The server that has joined at the address of this leaving member, and so replaces it.
+    pub fn successor(&self, node: NodeId) -> Option<NodeId> {
+        let old = self.get(node).filter(|old| old.leaving && !old.addresses.peer.is_empty())?;
+        let is_successor =
+            |(id, new): &(NodeId, &Member)| *id > node && new.addresses.peer == old.addresses.peer;
+        self.iter().filter(is_successor).map(|(id, _)| id).max()
+    }
+
     /// Updates the addresses and feature levels of a member. A founding member's first announcement
     /// binds its id to its data folder.
     pub(crate) fn announce(

@@ -41,8 +41,10 @@ pub(crate) async fn collect_samples(service: Arc<Service>, mut sampler: Sampler)
             continue;
         }
         let (at, asked_ms) = (Instant::now(), unix_ms());
-        let mut members: BTreeMap<_, _> =
-            service.core.members().iter().map(|(node, _)| (node.0, None)).collect();
+        let records = service.core.members();
+        let mut members: BTreeMap<_, _> = records.iter().map(|(node, _)| (node.0, None)).collect();
+        let successors =
+            records.iter().filter_map(|(node, _)| Some((node.0, records.successor(node)?.0))).collect();
         for (answer, round_trip) in service.members.ask_timed(vec![SAMPLE]).await {
             let Some(mut sample) = decode::<Sample>(&answer) else { continue };
             let answered_ms = asked_ms + round_trip.as_millis() as u64 / 2;
@@ -51,7 +53,7 @@ pub(crate) async fn collect_samples(service: Arc<Service>, mut sampler: Sampler)
             members.entry(sample.server).and_modify(|known| *known = Some(sample));
         }
         members.insert(own.server, Some(own));
-        service.history.add(Frame { at, members });
+        service.history.add(Frame { at, members, successors });
     }
 }
 

@@ -197,11 +197,13 @@ impl Context {
         }
     }
 
-    /// Follows the member records: new members get a route, and removed ones lose theirs.
+    /// Follows the member records: new members get a route, and removed ones lose theirs. So do
+    /// replaced ones, whose addresses lead to their successors.
     pub(super) fn set_members(self: &Arc<Context>, members: &Arc<Members>) {
         self.peer_progress.set_members(members);
         let known = self.routes.members.send_replace(members.clone());
-        for (node, member) in members.iter() {
+        let is_replaced = |node| members.successor(node).is_some();
+        for (node, member) in members.iter().filter(|(node, _)| !is_replaced(*node)) {
             // An unchanged record may be older than the address that the member itself has
             // reported.
             if known.get(node).is_none_or(|known| known.addresses != member.addresses) {
@@ -209,7 +211,8 @@ impl Context {
             }
         }
         let mut routes = self.routes.routes.write();
-        for (_, removed) in routes.extract_if(.., |node, _| members.has_removed(*node)) {
+        for (_, removed) in routes.extract_if(.., |node, _| members.has_removed(*node) || is_replaced(*node))
+        {
             removed.links().iter().for_each(|link| link.receiver.close());
             removed.take_senders().for_each(|sender| sender.abort());
         }

@@ -137,6 +137,10 @@ impl Patient<'_> {
             |frame: &&Arc<Frame>| frame.members.contains_key(&self.server) && !frame.is_up(self.server);
         let frames = self.frames.iter().rev().take_while(is_silent).count();
         let (own, server) = (self.own, self.server);
+        if let Some(successor) = self.latest.successors.get(&server) {
+            let text = format!("Server {successor} replaces server {server}: stop no server until it votes");
+            return Some(self.problem("replaced", text, &self.pontoon("wait --timeout 10m"), None));
+        }
         let text = match self.latest.leader() {
             Some(_) => format!("Server {server} doesn't answer: start it, or replace it"),
             // The others may be well, and only this server cut off.

@@ -93,6 +93,8 @@ pub(crate) struct Frame {
     pub(crate) at: Instant,
     /// `None`: the member didn't answer in time.
     pub(crate) members: BTreeMap<u64, Option<Sample>>,
+    /// For each member that is being replaced: the server that has its address now.
+    pub(crate) successors: BTreeMap<u64, u64>,
 }
 
 impl Frame {
@@ -205,7 +207,8 @@ pub(crate) mod tests {
         };
         let frame = |number| {
             let members = (1..=3).map(|server| (server, Some(sample(server)))).collect();
-            let mut frame = Frame { at: start + SAMPLE_INTERVAL * number, members };
+            let mut frame =
+                Frame { at: start + SAMPLE_INTERVAL * number, members, successors: BTreeMap::new() };
             change(number, &mut frame);
             // By default, the leader hears all servers that have a sample.
             let heard: BTreeMap<_, _> = frame.samples().map(|sample| (sample.server, 0)).collect();

@@ -206,3 +206,12 @@ fn advice_has_the_commands_of_the_platform() {
     assert_eq!(on(Platform::Kubernetes), ["kubectl get pods", "kubectl logs pontoon-1 --previous"]);
     assert_eq!(on(Platform::Container), ["docker ps --all", "docker logs --since 15m CONTAINER"]);
 }
+
+#[test]
+fn nobody_is_told_to_start_a_replaced_server() {
+    let advice = advice(&frames(10, |_, frame| {
+        frame.members.extend([(3, None), (4, Some(Sample { server: 4, ..Sample::default() }))]);
+        frame.successors.insert(3, 4);
+    }));
+    assert!(advice.len() == 1 && advice[0].starts_with("Server 4 replaces server 3"), "{advice:?}");
+}
