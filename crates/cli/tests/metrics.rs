@@ -161,3 +161,33 @@ fn the_dashboard_and_the_alerts_use_existing_metrics() {
         assert!(unknown.is_empty(), "{file} uses {unknown:?}, which /metrics lacks");
     }
 }
+
+#[test]
+fn info_has_the_fields_that_agents_for_redis_read() {
+    const COLLECTD: &str = "uptime_in_seconds connected_clients blocked_clients used_memory used_memory_lua \
+        rdb_changes_since_last_save total_connections_received total_commands_processed \
+        instantaneous_ops_per_sec expired_keys evicted_keys pubsub_channels pubsub_patterns connected_slaves \
+        keyspace_hits keyspace_misses total_net_input_bytes total_net_output_bytes";
+    const TELEGRAF: &str = "total_system_memory instantaneous_input_kbps instantaneous_output_kbps sync_full \
+        aof_rewrite_scheduled rdb_current_bgsave_time_sec repl_backlog_active migrate_cached_sockets";
+    const DATADOG: &str = "active_defrag_running active_defrag_hits aof_current_size aof_last_rewrite_time_sec \
+        latest_fork_usec rdb_last_bgsave_time_sec repl_backlog_histlen used_cpu_sys_children";
+    const EXPORTER: &str = "client_recent_max_input_buffer mem_clients_normal used_memory_vm_total \
+        pubsubshard_channels evicted_clients second_repl_offset aof_delayed_fsync";
+    let cluster = Cluster::start(1, &["--request-timeout", "1m"]);
+    let (mut client, mut subscriber) = (cluster.connect(1), cluster.connect(1));
+    subscriber.call(&["PSUBSCRIBE", "a*"]);
+    subscriber.call(&["SUBSCRIBE", "b", "c"]);
+    client.call(&["EVAL", "return 1", "0"]);
+    let Value::Bulk(info) = client.call(&["INFO"]) else { panic!("no INFO") };
+    let info = String::from_utf8_lossy(&info);
+    let figure = |name: &str| -> f64 {
+        let value = info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')?.parse().ok());
+        value.unwrap_or_else(|| panic!("no number for {name} in {info}"))
+    };
+    for name in [COLLECTD, TELEGRAF, DATADOG, EXPORTER].iter().flat_map(|names| names.split(' ')) {
+        figure(name);
+    }
+    assert_eq!(["pubsub_channels", "pubsub_patterns", "pubsubshard_channels"].map(figure), [2.0, 1.0, 0.0]);
+    assert!(figure("used_memory_lua") > 0.0 && figure("total_system_memory") > figure("used_memory"));
+}

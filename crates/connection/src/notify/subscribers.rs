@@ -158,6 +158,12 @@ impl Subscribers {
         self.mailboxes.read().get(&(topic, name.clone())).map_or(0, Vec::len)
     }
 
+    /// Number of the channels or patterns that have subscribers.
+    pub fn count_names(&self, topic: Topic) -> usize {
+        let mailboxes = self.mailboxes.read();
+        mailboxes.range((topic, Bytes::new())..).take_while(|((own, _), _)| *own == topic).count()
+    }
+
     /// All channels and patterns with subscribers.
     pub(super) fn names(&self) -> BTreeSet<(Topic, Bytes)> {
         self.mailboxes.read().keys().cloned().collect()

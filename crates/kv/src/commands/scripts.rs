@@ -6,7 +6,10 @@
 mod cache;
 pub(super) mod server_commands;
 
-use std::{cell::RefCell, rc::Rc};
+use std::{
+    cell::{Cell, RefCell},
+    rc::Rc,
+};
 
 use bytes::Bytes;
 use pontoon_lua::{
@@ -73,6 +76,13 @@ pub(super) const TEXT_BYTES_MAX: usize = 1 << 20;
 
 thread_local! {
     static INTERPRETER: RefCell<Interpreter> = RefCell::new(Interpreter::new());
+    /// Separate from the interpreter, because asking that would create it.
+    static INTERPRETER_BYTES: Cell<usize> = const { Cell::new(0) };
+}
+
+/// The memory that this thread's interpreter has kept after its last script, for operators.
+pub fn interpreter_bytes() -> usize {
+    INTERPRETER_BYTES.get()
 }
 
 fn eval(call: &mut Call) -> Result<Reply, Failure> {
@@ -159,6 +169,7 @@ pub(super) fn run(call: &mut Call, text: &[u8], function: Option<&Function>) -> 
             None => interpreter.run(&script, bounds, &mut host),
             Some(function) => interpreter.run_function(&function.name, &script, bounds, &mut host),
         };
+        INTERPRETER_BYTES.set(interpreter.kept_bytes());
         (result, interpreter.cost())
     });
     let Data { failure, compared, .. } = host;

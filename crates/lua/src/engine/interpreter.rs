@@ -161,6 +161,11 @@ impl Interpreter {
         self.run.counters().0
     }
 
+    /// The memory that stays between runs, in bytes: the libraries, and the compiled scripts.
+    pub fn kept_bytes(&self) -> usize {
+        self.empty.bytes() + self.compiled_bytes
+    }
+
     /// Checks whether a text is a script, without running it.
     ///
     /// # Errors

@@ -173,6 +173,14 @@ impl ClientInfo {
         self.activity.lock().subscriptions != [0; 3]
     }
 
+    pub(crate) fn input_bytes(&self) -> usize {
+        self.activity.lock().input_bytes
+    }
+
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.activity.lock().memory_bytes
+    }
+
     pub(crate) fn watched_keys(&self) -> usize {
         self.activity.lock().watched_keys
     }

@@ -23,7 +23,7 @@ mod time_slice;
 use std::{
     io,
     pin::pin,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     task::{Wake, Waker},
     time::Duration,
 };
@@ -245,7 +245,10 @@ impl<'a> Connection<'a> {
             let host = &mut self.host;
             tokio::select! {
                 biased;
-                evicted = self.memory.evicted(), if !self.is_ejected => self.eject(Some(&evicted.to_string())),
+                evicted = self.memory.evicted(), if !self.is_ejected => {
+                    self.host.service.statistics.evicted_clients.fetch_add(1, Ordering::Relaxed);
+                    self.eject(Some(&evicted.to_string()));
+                }
                 () = &mut killed, if !self.is_ejected => self.eject(None),
                 written = host.output.write(&mut writer), if host.output.needs_socket() => self.on_written(written?)?,
                 () = std::future::ready(()), if self.is_ejected && !is_blocked => return Ok(()),

@@ -17,7 +17,17 @@ const RATE_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(crate) struct Statistics {
     at_reset: Mutex<Figures>,
-    requests_per_second: AtomicU64,
+    rates: Mutex<Rates>,
+    /// Connections that were closed because clients used too much memory, since the last reset.
+    pub(crate) evicted_clients: AtomicU64,
+}
+
+/// Traffic per second.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Rates {
+    pub(crate) requests: f64,
+    pub(crate) received_bytes: f64,
+    pub(crate) sent_bytes: f64,
 }
 
 /// Values of the counters at some time, or their growth since a reset.
@@ -45,21 +55,26 @@ impl Statistics {
     pub(crate) fn reset(&self, core: &CoreHandle) {
         let mut at_reset = self.at_reset.lock();
         *at_reset = Figures::since_start(core);
+        self.evicted_clients.store(0, Ordering::Relaxed);
     }
 
-    pub(crate) fn requests_per_second(&self) -> u64 {
-        self.requests_per_second.load(Ordering::Relaxed)
+    pub(crate) fn rates(&self) -> Rates {
+        *self.rates.lock()
     }
 
-    /// Measures the requests per second, as long as the server runs.
+    /// Measures the traffic per second, as long as the server runs.
     pub(crate) async fn measure_rate(&self, core: &CoreHandle) {
-        let (mut before, mut since) = (core.requests(), Instant::now());
+        let (mut before, mut since) = (core.command_totals(), Instant::now());
         loop {
             tokio::time::sleep(RATE_INTERVAL).await;
-            let (requests, now) = (core.requests(), Instant::now());
-            let rate = (requests - before) as f64 / now.duration_since(since).as_secs_f64();
-            self.requests_per_second.store(rate.round() as u64, Ordering::Relaxed);
-            (before, since) = (requests, now);
+            let (totals, now) = (core.command_totals(), Instant::now());
+            let rate = |count: u64| count as f64 / now.duration_since(since).as_secs_f64();
+            *self.rates.lock() = Rates {
+                requests: rate(totals.requests - before.requests),
+                received_bytes: rate(totals.received_bytes - before.received_bytes),
+                sent_bytes: rate(totals.sent_bytes - before.sent_bytes),
+            };
+            (before, since) = (totals, now);
         }
     }
 }

@@ -284,11 +284,6 @@ impl CoreHandle {
         &self.shared.metrics
     }
 
-    /// Number of client requests since the server started.
-    pub(crate) fn requests(&self) -> u64 {
-        self.shared.reactors.iter().map(|reactor| reactor.counters.requests.get()).sum()
-    }
-
     /// Client requests since the server started, by command.
     pub(crate) fn command_totals(&self) -> CommandTotals {
         let mut totals = CommandTotals::default();

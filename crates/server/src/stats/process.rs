@@ -28,11 +28,15 @@ pub(crate) fn peak_resident_bytes() -> u64 {
     figure_bytes("/proc/self/status", "VmHWM:")
 }
 
+pub(crate) fn machine_memory_bytes() -> u64 {
+    figure_bytes("/proc/meminfo", "MemTotal:")
+}
+
 /// The memory of the machine, or the limit of this process's control group if that's lower.
 pub(crate) fn usable_memory_bytes() -> u64 {
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let limit = group_limit_bytes(Path::new("/sys/fs/cgroup"), &groups);
-    figure_bytes("/proc/meminfo", "MemTotal:").min(limit.unwrap_or(u64::MAX))
+    machine_memory_bytes().min(limit.unwrap_or(u64::MAX))
 }
 
 /// The lowest memory limit of these control groups and their ancestors, in either version of the

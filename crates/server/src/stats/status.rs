@@ -15,6 +15,8 @@ pub struct Status {
     pub core_due: Option<Instant>,
     /// Expired keys that were removed since the server started.
     pub expired_keys: u64,
+    /// Memory of the interpreter for the scripts in the log, in bytes.
+    pub interpreter_bytes: usize,
     /// Whether clients can connect.
     pub accepts_clients: bool,
     /// Whether the server will stop soon. Until then, it works as usual.

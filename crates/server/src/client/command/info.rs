@@ -1,4 +1,8 @@
 //! `INFO`: figures of this server, in Redis's format.
+//!
+//! Monitoring agents read many fields about mechanisms that Pontoon lacks, such as forks. These
+//! fields have the values of a Redis server that has never used the mechanism. A field whose value
+//! would be a guess, such as `mem_fragmentation_ratio`, is left out.
 
 mod requests;
 
@@ -126,6 +130,10 @@ fn clients(service: &Service) -> Fields {
     vec![
         field("connected_clients", service.clients.len()),
         field("maxclients", service.settings.connections_max),
+        field(
+            "client_recent_max_input_buffer",
+            service.clients.list().iter().map(|client| client.input_bytes()).max().unwrap_or(0),
+        ),
         field("blocked_clients", service.core.blocked_clients().count()),
         field("tracking_clients", service.core.trackers().counts().clients),
         field(
@@ -139,7 +147,8 @@ fn clients(service: &Service) -> Fields {
     ]
 }
 
-fn memory(_: &Service) -> Fields {
+fn memory(service: &Service) -> Fields {
+    let (machine, lua) = (process::machine_memory_bytes(), service.core.status().interpreter_bytes as u64);
     let (resident, peak) = (process::resident_bytes(), process::peak_resident_bytes());
     vec![
         field("used_memory", resident),
@@ -148,9 +157,21 @@ fn memory(_: &Service) -> Fields {
         field("used_memory_rss_human", human(resident)),
         field("used_memory_peak", peak),
         field("used_memory_peak_human", human(peak)),
+        field("total_system_memory", machine),
+        field("total_system_memory_human", human(machine)),
+        field("used_memory_lua", lua),
+        field("used_memory_lua_human", human(lua)),
+        field("used_memory_vm_total", lua),
         field("maxmemory", 0),
         field("maxmemory_human", human(0)),
         field("maxmemory_policy", "noeviction"),
+        field("mem_clients_slaves", 0),
+        field(
+            "mem_clients_normal",
+            service.clients.list().iter().map(|client| client.memory_bytes()).sum::<usize>(),
+        ),
+        field("mem_replication_backlog", 0),
+        field("active_defrag_running", 0),
     ]
 }
 
@@ -163,9 +184,23 @@ fn persistence(service: &Service) -> Fields {
         field("rdb_bgsave_in_progress", 0),
         field("rdb_last_save_time", service.core.members().cluster.last_backup),
         field("rdb_last_bgsave_status", "ok"),
+        field("rdb_last_bgsave_time_sec", -1),
+        field("rdb_current_bgsave_time_sec", -1),
+        field("rdb_last_cow_size", 0),
         field("aof_enabled", 1),
         field("aof_rewrite_in_progress", 0),
+        field("aof_rewrite_scheduled", 0),
+        field("aof_last_rewrite_time_sec", -1),
+        field("aof_current_rewrite_time_sec", -1),
+        field("aof_last_bgrewrite_status", "ok"),
         field("aof_last_write_status", "ok"),
+        field("aof_last_cow_size", 0),
+        field("module_fork_in_progress", 0),
+        field("module_fork_last_cow_size", 0),
+        field("aof_current_size", service.core.status().replica.log_bytes),
+        field("aof_pending_rewrite", 0),
+        // No write is acknowledged before its fsync.
+        field("aof_delayed_fsync", 0),
     ]
 }
 
@@ -176,6 +211,11 @@ fn replication(service: &Service) -> Fields {
         field("role", "master"),
         field("connected_slaves", 0),
         field("master_repl_offset", service.core.status().replica.applied),
+        field("second_repl_offset", -1),
+        field("repl_backlog_active", 0),
+        field("repl_backlog_size", 0),
+        field("repl_backlog_first_byte_offset", 0),
+        field("repl_backlog_histlen", 0),
     ]
 }
 
@@ -186,7 +226,12 @@ fn cluster(service: &Service) -> Fields {
 fn cpu(_: &Service) -> Fields {
     let ProcessorTime { user, system } = process::processor_time();
     let seconds = |time: Duration| format!("{:.6}", time.as_secs_f64());
-    vec![field("used_cpu_sys", seconds(system)), field("used_cpu_user", seconds(user))]
+    vec![
+        field("used_cpu_sys", seconds(system)),
+        field("used_cpu_user", seconds(user)),
+        field("used_cpu_sys_children", seconds(Duration::ZERO)),
+        field("used_cpu_user_children", seconds(Duration::ZERO)),
+    ]
 }
 
 fn raft(service: &Service) -> Fields {

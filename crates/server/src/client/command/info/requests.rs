@@ -1,5 +1,9 @@
 //! Sections of `INFO` about requests: `stats`, `commandstats`, `errorstats` and `latencystats`.
 
+use std::sync::atomic::Ordering;
+
+use pontoon_kv::Topic;
+
 use super::{Fields, field};
 use crate::{
     client::{service::Service, statistics::Figures},
@@ -11,18 +15,39 @@ pub(super) fn stats(service: &Service) -> Fields {
     // Hits and misses count only `GET`, because other replies don't tell whether the key existed.
     let gets = requests.commands.get("get");
     let hits = gets.map_or(0, |gets| gets.times.count().saturating_sub(gets.nil + gets.failed));
-    let tracked = service.core.trackers().counts();
+    let (tracked, rates) = (service.core.trackers().counts(), service.statistics.rates());
+    let kibibytes = |bytes: f64| format!("{:.2}", bytes / 1024.0);
+    let names = |topic| service.core.subscribers().count_names(topic);
     vec![
         field("total_connections_received", accepted),
         field("total_commands_processed", requests.requests),
-        field("instantaneous_ops_per_sec", service.statistics.requests_per_second()),
+        field("instantaneous_ops_per_sec", rates.requests.round()),
         field("total_net_input_bytes", requests.received_bytes),
         field("total_net_output_bytes", requests.sent_bytes),
+        field("instantaneous_input_kbps", kibibytes(rates.received_bytes)),
+        field("instantaneous_output_kbps", kibibytes(rates.sent_bytes)),
         field("rejected_connections", refused),
+        field("sync_full", 0),
+        field("sync_partial_ok", 0),
+        field("sync_partial_err", 0),
         field("expired_keys", expired_keys),
         field("evicted_keys", 0),
+        field("evicted_clients", service.statistics.evicted_clients.load(Ordering::Relaxed)),
+        field("total_eviction_exceeded_time", 0),
+        field("current_eviction_exceeded_time", 0),
         field("keyspace_hits", hits),
         field("keyspace_misses", gets.map_or(0, |gets| gets.nil)),
+        field("pubsub_channels", names(Topic::Channel)),
+        field("pubsub_patterns", names(Topic::Pattern)),
+        field("pubsubshard_channels", names(Topic::ShardChannel)),
+        field("latest_fork_usec", 0),
+        field("total_forks", 0),
+        field("migrate_cached_sockets", 0),
+        field("slave_expires_tracked_keys", 0),
+        field("active_defrag_hits", 0),
+        field("active_defrag_misses", 0),
+        field("active_defrag_key_hits", 0),
+        field("active_defrag_key_misses", 0),
         field("tracking_total_keys", tracked.keys),
         field("tracking_total_items", tracked.items),
         field("tracking_total_prefixes", tracked.prefixes),
