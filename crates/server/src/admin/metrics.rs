@@ -136,7 +136,7 @@ fn add_disk(exposition: &mut Exposition, service: &Service) {
     );
     exposition.gauges(
         "pontoon_disk_size_bytes",
-        "Size of the data folder's disk.",
+        "Size of the data folder's disk, without reserved space.",
         disk(|disk| disk.size_bytes),
     );
     exposition.gauges(

@@ -87,8 +87,26 @@ impl SpaceWatch {
 }
 
 /// Returns the free space and the size of the folder's disk in bytes, or `None` if the system can't
-/// tell. Space that is reserved for the root user doesn't count as free.
+/// tell.
 fn measure(folder: &Path) -> Option<(u64, u64)> {
     let disk = statvfs(folder).ok()?;
-    Some((disk.blocks_available() * disk.fragment_size(), disk.blocks() * disk.fragment_size()))
+    let size = usable_blocks(disk.blocks(), disk.blocks_free(), disk.blocks_available());
+    Some((disk.blocks_available() * disk.fragment_size(), size * disk.fragment_size()))
+}
+
+/// The used blocks and the available ones. As for the percentage of `df`, blocks that are reserved,
+/// for example for the root user, count neither as free nor as used.
+fn usable_blocks(all: u64, free: u64, available: u64) -> u64 {
+    all.saturating_sub(free) + available
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reserved_blocks_do_not_count_as_used() {
+        let (all, used, available) = (252, 14, 78);
+        assert_eq!(100 - 100 * available / usable_blocks(all, all - used, available), 16);
+    }
 }
