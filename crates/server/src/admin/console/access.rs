@@ -1,7 +1,7 @@
 //! Decides who may use the console, and as which user.
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeMap, VecDeque},
     net::{IpAddr, SocketAddr},
     sync::Arc,
     time::{Duration, Instant},
@@ -19,7 +19,8 @@ use super::Refusal;
 use crate::{Settings, client::Service, net::tls::is_local};
 
 const SESSION_TIME: Duration = Duration::from_secs(12 * 3600);
-/// Maximum number of sessions. Beyond that, a login ends the oldest session.
+/// Maximum number of sessions. Beyond that, a login ends the oldest session of the user who has
+/// the most. So no user can end the few sessions of others.
 const SESSIONS_MAX: usize = 1024;
 /// Pause before a login is refused, as on the port for clients.
 const WRONG_PASSWORD_PAUSE: Duration = Duration::from_millis(500);
@@ -199,7 +200,13 @@ impl Sessions {
     fn add(&self, session: Session) {
         let mut sessions = self.oldest_first.lock();
         if sessions.len() == SESSIONS_MAX {
-            sessions.pop_front();
+            let mut counts = BTreeMap::<_, usize>::new();
+            for other in sessions.iter().chain([&session]) {
+                *counts.entry(&other.user.name).or_default() += 1;
+            }
+            let most = counts.values().max();
+            let oldest = sessions.iter().position(|other| counts.get(&other.user.name) == most);
+            sessions.remove(oldest.expect("a user with the most sessions has an old one"));
         }
         sessions.push_back(session);
     }
@@ -267,6 +274,22 @@ mod tests {
         assert!(logs_in([127, 0, 0, 1], settings()));
         assert!(!logs_in([10, 0, 0, 9], Settings { admin_login_without_tls: true, ..settings() }));
         assert!(logs_in([10, 0, 0, 9], Settings { insecure: true, ..settings() }));
+    }
+
+    #[test]
+    fn many_logins_end_no_session_of_another_user() {
+        let (sessions, now) = (Sessions::default(), Instant::now());
+        let token = |number: usize| hash_password(&number.to_le_bytes());
+        for number in 0..=2 * SESSIONS_MAX {
+            let user = User::new(if number == 0 { "ada" } else { "script" }.into()).id();
+            sessions.add(Session {
+                token: token(number),
+                user,
+                password: token(0),
+                ends: now + SESSION_TIME,
+            });
+        }
+        assert!(sessions.find(Some(token(0)), now).is_some());
     }
 
     #[test]
