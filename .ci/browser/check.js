@@ -164,6 +164,7 @@ async function showsFailover(page) {
   await open(page, own);
   await logIn(page);
   await page.locator(".role.leader").waitFor();
+  await page.locator(".role", { hasText: "follower" }).first().waitFor();
   kill(old);
   await see(page, `Server ${old} doesn't answer`);
   await see(page, /Degraded: no answer/);

@@ -50,7 +50,7 @@ export const serverName = member => h("span.server", h("b", `${member.id}`), h("
 
 export function role(member) {
   if (!member.is_up) return h("span.role.down", sign("bad"), "no answer");
-  return member.is_leader ? h("span.role.leader", "leader") : h("span.role", member.role);
+  return member.is_leader ? h("span.role.leader", "leader") : h("span.role", member.role === "voter" ? "follower" : member.role);
 }
 
 function servers(members) {
