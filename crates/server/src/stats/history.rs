@@ -81,6 +81,8 @@ pub(crate) struct Leadership {
     pub(crate) health: String,
     /// For each follower that answers: the age of the oldest entry that it lacks.
     pub(crate) lag_ms: BTreeMap<u64, u64>,
+    /// For each follower that is getting a snapshot: the bytes so far.
+    pub(crate) snapshot_bytes: BTreeMap<u64, u64>,
     /// Time by which the cluster's Unix time is ahead of most servers' clocks.
     pub(crate) clock_ahead_ms: u64,
     /// The latest entry's time for fsync, replication and apply. `None`: there was no new entry.

@@ -14,6 +14,7 @@ pub(crate) mod process;
 pub(crate) mod slow_log;
 pub(crate) mod status;
 pub(crate) mod timeline;
+pub(crate) mod transfers;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -39,6 +40,7 @@ pub(crate) struct Metrics {
     /// Delays of the core loop's ticks.
     pub(crate) core_late: Histogram,
     pub(crate) timeline: timeline::Timeline,
+    pub(crate) transfers: transfers::Transfers,
     disk: Mutex<Option<Disk>>,
 }
 

@@ -19,6 +19,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use super::{
     ApplyJob, Backlog, LogReadJob, PinnedViews, ReadJob,
     apply_thread::entry_bytes,
+    counted_source::CountedSource,
     reads::{ReadBatch, ReadScheduler},
 };
 use crate::{
@@ -258,7 +259,10 @@ impl Core {
         let to = message.to;
         let source = message.snapshot.as_ref().and_then(|meta| self.disk_threads.pinned.take(to, meta.index));
         match source {
-            Some(source) => self.peers.send_snapshot(self.group, message, source),
+            Some(source) => {
+                let bytes = self.handle.metrics().transfers.begin(to.0);
+                self.peers.send_snapshot(self.group, message, Box::new(CountedSource { source, bytes }));
+            }
             None => self.replica.step(Input::SnapshotSent { to, ok: false }),
         }
     }

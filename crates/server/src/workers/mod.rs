@@ -23,6 +23,7 @@ mod apply_thread;
 mod backlog;
 mod backups;
 mod core_loop;
+mod counted_source;
 mod disk_space;
 mod disk_timeout;
 mod log_thread;

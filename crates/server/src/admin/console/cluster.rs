@@ -100,6 +100,7 @@ fn members(service: &Service, frames: &[Arc<Frame>]) -> Json {
             "is_leader": is_leader,
             "is_up": latest.is_none_or(|frame| frame.is_up(node.0)),
             "lag_ms": if is_leader { Some(0) } else { lag_ms },
+            "snapshot_bytes": leader.and_then(|(_, leader)| leader.snapshot_bytes.get(&node.0)),
             "address": member.addresses.client,
             "peer_address": member.addresses.peer,
             // The latest sample, which is old if the member is down.

@@ -149,6 +149,7 @@ fn leadership(service: &Service, replica: &pontoon_replica::Status, has_applied:
         term: replica.term.0,
         health: ClusterHealth::now(&service.core)?.to_string(),
         lag_ms: followers.iter().filter(|follower| follower.is_responsive).map(lag).collect(),
+        snapshot_bytes: service.core.metrics().transfers.sent_bytes(),
         clock_ahead_ms: replica.clock_ahead_ms,
         entry_us: entry.map(|entry| stages.map(|stage| micros(entry.get(stage)))),
     })

@@ -1,6 +1,6 @@
 // The fourth page: members, backups, settings and users.
 
-import { role, serverName } from "./overview.js";
+import { role, serverName, snapshots } from "./overview.js";
 import { bytes, command, empty, h, importNotice, notice, ownAddress, section, span, table } from "./view.js";
 
 /** The step of a change of the members, by the member's role. */
@@ -32,7 +32,7 @@ function members({ members, feature_level }, session) {
   const columns = [["Server"], ["Role"], ["Address for members", "wide"], ["Console", "medium"], ["Free space", "number.wide"], ["Version", "number"]];
   const changing = members.filter(member => STEPS[member.role]);
   return section("Members", `feature level ${feature_level}`, table(columns, members.map(row)),
-    changing.map(member => notice("past", `Server ${member.id} ${STEPS[member.role]}`)));
+    changing.map(member => notice("past", `Server ${member.id} ${STEPS[member.role]}`)), snapshots(members));
 }
 
 const backup = ({ backup_age_s }, address) =>

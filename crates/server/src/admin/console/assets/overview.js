@@ -1,7 +1,7 @@
 // The first page: is the cluster healthy, and how busy is it?
 
 import { charts, eventShape } from "./chart.js";
-import { clock, count, h, importNotice, micros, problemList, section, sign, span, table } from "./view.js";
+import { bytes, clock, count, h, importNotice, micros, notice, problemList, section, sign, span, table } from "./view.js";
 
 const STATES = { healthy: "good", unhealthy: "bad" };
 /** The left end of the lag's scale is 10^4 ms. */
@@ -67,7 +67,14 @@ function servers(members) {
       sample ? count(sample.clients) : "–", sample ? span(sample.uptime_s) : "–",
     ];
   };
-  return section("Servers", "and how far each is behind the leader", h("div.servers", table(columns, members.map(row))));
+  return section("Servers", "and how far each is behind the leader", h("div.servers", table(columns, members.map(row))), snapshots(members));
+}
+
+/** A snapshot has no known size: the leader's files are compressed, and contain garbage. */
+export function snapshots(members) {
+  const stored = members.find(member => member.is_leader)?.sample?.state_bytes;
+  return members.filter(member => member.snapshot_bytes !== null).map(member => notice("past",
+    `Server ${member.id} is receiving a snapshot: ${bytes(member.snapshot_bytes)} so far.${stored ? ` The leader's data takes ${bytes(stored)} on its disk.` : ""}`));
 }
 
 /** The log as a lane from the past to now. The server's float is as far as its copy of the log. */
