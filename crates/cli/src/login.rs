@@ -62,7 +62,9 @@ pub fn with_advice(refusal: &str) -> String {
         () if refusal.contains("NOAUTH this server needs TLS") => " (set --tls-ca-cert-file)",
         () if refusal.contains("NOAUTH") => " (set PONTOON_PASSWORD or --password-file)",
         () if refusal.contains("WRONGPASS") => " (check --user and the password)",
-        () if refusal.contains("Connection refused") => " (start the servers, or name others with --servers)",
+        () if refusal.contains("Connection refused") => {
+            " (check --servers, and run `pontoon status`: without a majority, running servers refuse connections, too)"
+        }
         () => "",
     };
     format!("{refusal}{advice}")

@@ -5,7 +5,7 @@ mod support;
 use std::{io::ErrorKind, process::Command};
 
 use pontoon_wire::resp::Value;
-use support::{Cluster, Connection, eventually};
+use support::{Cluster, Connection, eventually, proxy::Proxy};
 
 #[test]
 fn a_server_without_a_majority_sends_its_clients_away() {
@@ -37,6 +37,14 @@ fn a_server_without_a_majority_sends_its_clients_away() {
         .then_some(())
     };
     eventually(names_the_others).expect("`pontoon status` reaches the server");
+
+    let proxy = Proxy::start(&cluster, &["--servers", &cluster.addresses()[2], "--request-timeout", "1s"]);
+    let names_a_cause = || match proxy.connect().try_call(&["GET", "k"])? {
+        Value::Error(error) if error.contains("the last error was") => Some(error),
+        _ => None,
+    };
+    let error = eventually(names_a_cause).expect("the proxy says why it has no server");
+    assert!(error.contains("run `pontoon status`") && !error.contains("says: not executed"), "{error}");
 
     (1..=2).for_each(|id| cluster.resume(id));
     let serves = || cluster.connect(3).try_call(&["SET", "k", "v"]).filter(|reply| *reply == Value::OK);

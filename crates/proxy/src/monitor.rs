@@ -204,7 +204,11 @@ impl Monitor {
         sender: Option<Endpoint>,
         now: Duration,
     ) {
-        let error = outcome.as_ref().err().map(ClerkError::to_string);
+        // Whether the monitor's own call was executed says nothing about a client's request.
+        let error = outcome.as_ref().err().map(|error| match error {
+            ClerkError::NotExecuted { reason } | ClerkError::Unknown { reason } => reason.clone(),
+            error => error.to_string(),
+        });
         match self.calls.remove(&call).expect("a call has one outcome") {
             Purpose::Heartbeat => {
                 self.heartbeat_at = Some(now + HEARTBEAT_PAUSE).filter(|_| !self.is_closing);

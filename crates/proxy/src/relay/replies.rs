@@ -193,8 +193,9 @@ impl Relay {
         self.drop_link(now, |_, _| true);
         let last_unknown = self.requests.iter().rposition(Request::may_be_executed);
         let reason = reason.unwrap_or("no server has answered in time").replace(['\r', '\n'], " ");
-        let refusal =
-            Bytes::from(format!("-NOREPLICAS not executed: try again; the proxy says: {reason}\r\n"));
+        let refusal = Bytes::from(format!(
+            "-NOREPLICAS not executed: try again, or run `pontoon status`; the proxy says: {reason}\r\n"
+        ));
         self.keeps_lease |= last_unknown.is_some();
         for (at, request) in self.requests.iter_mut().enumerate().filter(|(_, own)| own.reply.is_none()) {
             // Some clients repeat a whole pipeline if they find `NOREPLICAS` in an error.

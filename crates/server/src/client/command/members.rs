@@ -168,7 +168,9 @@ fn transfer(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Resu
         )));
     }
     if replica.leader.is_none() {
-        return Err(Reject::Other("NOREPLICAS not done: there is no leader now; try again".to_string()));
+        return Err(Reject::Other(
+            "NOREPLICAS not done: there is no leader now; try again, or run `pontoon status`".to_string(),
+        ));
     }
     let submitted = service.core.try_submit(Input::Transfer(to).into());
     submitted.map_err(|_| Reject::Other("TRYAGAIN not done: this server is busy; try again".to_string()))?;
