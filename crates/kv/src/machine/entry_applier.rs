@@ -129,6 +129,7 @@ impl EntryApplier<'_, '_> {
         let (proposer, proposals) =
             Proposals::decode_with_proposer(entry.data.clone()).map_err(|error| unreadable(entry, error))?;
         self.state.disks_full = proposer.is_some_and(|proposer| proposer.disks_full);
+        let seen = proposer.map(|proposer| self.slow_steps.seen_by(proposer));
         outcomes.reserve(proposals.len());
         for (position, proposal) in proposals.iter().enumerate() {
             Applying::at(Some(position));
@@ -141,7 +142,7 @@ impl EntryApplier<'_, '_> {
                 Proposal::Server { session, .. } => (self.is_served)(*session),
                 _ => true,
             };
-            let is_late = proposer.is_some_and(|proposer| self.slow_steps.is_late(proposer));
+            let is_late = seen.is_some_and(|seen| self.slow_steps.is_late(seen));
             let must_wait = match proposal {
                 _ if self.is_full() => true,
                 Proposal::Once { command, .. } | Proposal::Server { command, .. } if is_late => {

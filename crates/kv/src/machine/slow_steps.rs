@@ -6,6 +6,10 @@
 //! the slow work that was ahead of the payload in the log. If that's too much, the payload's slow
 //! requests aren't executed. Their server proposes them again, unless they have timed out
 //! meanwhile.
+//!
+//! A follower could lose that race each time. So a server whose oldest request was skipped proposes
+//! a [priority entry](Proposer::with_priority), for which only its own slow work counts. Exempting
+//! every skipped request would let a pipeline of slow writes fill the log at its second attempt.
 
 use super::execute;
 use crate::{
@@ -45,9 +49,15 @@ impl SlowSteps {
         }
     }
 
-    /// Whether the requests of this proposer have waited for too much slow work.
-    pub(crate) fn is_late(self, proposer: Proposer) -> bool {
-        self.0.saturating_sub(proposer.slow_steps) > WAITED_STEPS_MAX
+    /// Returns the count from which the requests of a payload wait. `self` is the count at the
+    /// start of the payload.
+    pub(crate) fn seen_by(self, proposer: Proposer) -> SlowSteps {
+        SlowSteps(self.0.min(proposer.slow_steps))
+    }
+
+    /// Whether a request has waited for too much slow work since the count `seen`.
+    pub(crate) fn is_late(self, seen: SlowSteps) -> bool {
+        self.0 - seen.0 > WAITED_STEPS_MAX
     }
 }
 

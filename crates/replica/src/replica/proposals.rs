@@ -141,9 +141,17 @@ impl Replica {
         // out as not executed. Each member decides that for its own clients, so a leader never
         // holds back forwarded proposals.
         let is_stalled = self.apply_lag.is_stalled(self.now);
-        let mut push = |proposal: &Proposal| !is_stalled && payloads.push(proposal);
-        let calls = self.client_sessions.unproposed().take_while(|proposal| push(proposal)).count();
-        let writes = self.server_session.unproposed().take_while(|proposal| push(proposal)).count();
+        let (mut calls, mut writes) = (0, 0);
+        if !is_stalled {
+            if self.client_sessions.has_priority() {
+                payloads.begin_priority_entry();
+            }
+            calls = self.client_sessions.unproposed().take_while(|proposal| payloads.push(proposal)).count();
+            if self.server_session.has_priority() {
+                payloads.begin_priority_entry();
+            }
+            writes = self.server_session.unproposed().take_while(|proposal| payloads.push(proposal)).count();
+        }
         if limits.is_none() && calls + writes + self.forwarded.entries().len() == 0 {
             return false;
         }

@@ -20,6 +20,9 @@ pub(crate) struct ClientSessions {
     requests: BTreeMap<WaitKey, Request>,
     unproposed: BTreeMap<u64, WaitKey>,
     deadlines: BTreeMap<u64, (u64, WaitKey)>,
+    /// Whether the state machine has skipped the request of the oldest client since the last
+    /// proposal.
+    has_priority: bool,
     next_number: u64,
     bytes: u64,
     retry_timeout: RetryTimeout,
@@ -43,6 +46,7 @@ impl ClientSessions {
             requests: BTreeMap::new(),
             unproposed: BTreeMap::new(),
             deadlines: BTreeMap::new(),
+            has_priority: false,
             next_number: 0,
             bytes: 0,
             retry_timeout,
@@ -111,6 +115,11 @@ impl ClientSessions {
         })
     }
 
+    /// Whether the next proposals go into a priority entry.
+    pub(crate) fn has_priority(&self) -> bool {
+        self.has_priority
+    }
+
     /// Returns the requests to propose, in order.
     pub(crate) fn unproposed(&self) -> impl Iterator<Item = &Proposal> + '_ {
         self.unproposed.values().map(|key| &self.requests[key].proposal)
@@ -118,6 +127,7 @@ impl ClientSessions {
 
     pub(crate) fn mark_proposed(&mut self, count: usize, now: u64) {
         for _ in 0..count {
+            self.has_priority = false;
             let (_, key) = self.unproposed.pop_first().expect("the caller has seen this many");
             let request = self.requests.get_mut(&key).expect("an unproposed request waits");
             request.first_proposed_at.get_or_insert(now);
@@ -168,10 +178,11 @@ impl ClientSessions {
     ) -> bool {
         let key = if planted(Mutant::WokenByIndex) { self.mistaken(key) } else { key };
         if let Outcome::Refused(Refusal::EntryFull) = outcome {
-            // The replies to this log entry take too much memory. A later entry will have room.
+            // The log entry was full, or has waited behind slow writes. A later one will have room.
             let Some(request) = self.requests.get_mut(&key) else { return false };
             if request.proposed_at.take().is_some() {
                 self.unproposed.insert(request.number, key);
+                self.has_priority |= self.deadlines.values().next().is_some_and(|(_, oldest)| *oldest == key);
             }
             return true;
         }

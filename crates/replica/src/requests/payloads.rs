@@ -33,6 +33,12 @@ impl Payloads {
         true
     }
 
+    /// Begins a [priority entry](Proposer::with_priority). The entries after it are ordinary ones.
+    pub(crate) fn begin_priority_entry(&mut self) {
+        self.seal();
+        self.payload = ProposalsBuilder::with_proposer(self.proposer.with_priority());
+    }
+
     fn seal(&mut self) {
         let payload = std::mem::replace(&mut self.payload, ProposalsBuilder::with_proposer(self.proposer));
         if !payload.is_empty() {

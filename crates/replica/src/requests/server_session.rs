@@ -28,6 +28,8 @@ pub(crate) struct ServerSession {
     proposed: usize,
     next_seq: u64,
     attempt: u32,
+    /// Whether the state machine has skipped the oldest write since that was last proposed.
+    has_priority: bool,
     bytes: u64,
     /// The tick of the last outcome or proposal.
     active_at: u64,
@@ -55,6 +57,7 @@ impl ServerSession {
             proposed: 0,
             next_seq: 1,
             attempt: 0,
+            has_priority: false,
             bytes: 0,
             active_at: 0,
             retry_timeout,
@@ -135,6 +138,11 @@ impl ServerSession {
         }
     }
 
+    /// Whether the next proposals go into a priority entry.
+    pub(crate) fn has_priority(&self) -> bool {
+        self.has_priority
+    }
+
     /// Returns the proposals that the present attempt hasn't made yet, in order. There are none
     /// without a session.
     pub(crate) fn unproposed(&mut self) -> impl Iterator<Item = Proposal> + '_ {
@@ -163,6 +171,7 @@ impl ServerSession {
         self.proposed += count;
         if count > 0 {
             self.active_at = now;
+            self.has_priority = false;
         }
     }
 
@@ -187,10 +196,11 @@ impl ServerSession {
         let Some(at) = self.position(seq) else { return };
         match outcome {
             Outcome::Reply(reply) => answers.push(self.finish(at, now).executed(reply)),
-            // An earlier write is missing. A gap in an older attempt says nothing about the present
-            // attempt.
+            // An earlier write is missing, or this one was skipped. A gap in an older attempt says
+            // nothing about the present attempt.
             Outcome::Refused(Refusal::Gap { attempt }) => {
                 if attempt == self.attempt {
+                    self.has_priority = at == 0;
                     self.propose_again(now);
                 }
             }

@@ -26,10 +26,19 @@ pub enum Proposals {}
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Proposer {
     /// [`Machine::slow_steps`](crate::Machine::slow_steps) after the entries that the server had
-    /// applied.
+    /// applied. A higher count stands for the count at the start of the payload.
     pub slow_steps: u64,
     /// Whether no majority of the voters had disk space for more data.
     pub disks_full: bool,
+}
+
+impl Proposer {
+    /// Returns the proposer of a *priority entry*, which no earlier entry can make late. A server
+    /// proposes one after its oldest request was skipped.
+    #[must_use]
+    pub fn with_priority(self) -> Proposer {
+        Proposer { slow_steps: u64::MAX, ..self }
+    }
 }
 
 impl Proposals {
