@@ -166,8 +166,9 @@ fn hexists(call: &mut Call) -> Result<Reply, Failure> {
 }
 
 fn hstrlen(call: &mut Call) -> Result<Reply, Failure> {
-    let value = load(call)?.get(call, &call.args()[1])?;
-    Ok(Reply::length(value.map_or(0, |value| value.len() as u64)))
+    let hash = load(call)?;
+    let Some(entry) = hash.find(call, &call.args()[1])? else { return Ok(Reply::Integer(0)) };
+    Ok(Reply::length(hash.value_len(call, &entry)? as u64))
 }
 
 fn hdel(call: &mut Call) -> Result<Reply, Failure> {
@@ -260,8 +261,12 @@ fn hrandfield(call: &mut Call) -> Result<Reply, Failure> {
         Ok(())
     })?;
     hash.select(call, &positions, &mut |call, entry| {
-        let (field, value) = hash.pair(call, entry)?;
-        let value = if with_values { call.text(value)? } else { Reply::Nil };
+        let (field, value) = if with_values {
+            let (field, value) = hash.pair(call, entry)?;
+            (field, call.text(value)?)
+        } else {
+            (hash.field(call, entry)?, Reply::Nil)
+        };
         pairs.push((call.text(field)?, value));
         Ok(())
     })?;
@@ -277,13 +282,13 @@ fn hscan(call: &mut Call) -> Result<Reply, Failure> {
     let hash = Hash::open(&collection)?;
     let (cursor, count, mut found) = (scan.cursor, scan.count, Vec::new());
     let next = hash.scan(call, cursor, count, &mut |call, entry| {
-        let (field, value) = match scan.with_values {
-            true => hash.pair(call, entry).map(|(field, value)| (field, Some(value)))?,
-            false => (hash.field(call, entry)?, None),
-        };
+        let field = hash.field(call, entry)?;
         if scan.wants(call, &field)? {
             found.push(call.text(field)?);
-            found.extend(value.map(|value| call.text(value)).transpose()?);
+            if scan.with_values {
+                let value = hash.value(call, entry)?;
+                found.push(call.text(value)?);
+            }
         }
         Ok(true)
     })?;

@@ -313,13 +313,13 @@ fn positions(
     compared_max: u64,
 ) -> Result<Vec<u64>, Failure> {
     let (mut compared, mut found) = (0, Vec::new());
-    list.visit(call, 0, direction, &mut |_, value| {
-        if value == *wanted {
+    list.compare(call, wanted, direction, &mut |is_equal| {
+        if is_equal {
             let from_end = (list.len() - 1).saturating_sub(compared);
             found.push(if direction == Direction::Forward { compared } else { from_end });
         }
         compared += 1;
-        Ok((found.len() as u64) < max && compared < compared_max)
+        (found.len() as u64) < max && compared < compared_max
     })?;
     Ok(found)
 }

@@ -149,6 +149,11 @@ impl Hash {
         self.pair(records, entry).map(|(_, value)| value)
     }
 
+    /// Length of a field's value in bytes.
+    pub(crate) fn value_len(&self, records: &mut impl Records, entry: &Entry) -> Result<usize, Failure> {
+        self.fields.value_len(records, entry)
+    }
+
     pub(crate) fn pair(&self, records: &mut impl Records, entry: &Entry) -> Result<(Bytes, Bytes), Failure> {
         self.fields.pair(records, entry)
     }

@@ -77,6 +77,21 @@ impl List {
         self.tree.remove(records, &mut self.pages, At::Entry(at))
     }
 
+    /// Tells `visit` for each element whether it equals `wanted`, until `visit` returns false.
+    /// Reads no long element that has another length.
+    pub(crate) fn compare(
+        &self,
+        records: &mut impl Records,
+        wanted: &[u8],
+        direction: Direction,
+        visit: &mut dyn FnMut(bool) -> bool,
+    ) -> Result<(), Failure> {
+        self.tree.visit(records, &self.pages, 0, direction, &mut |records, entry| {
+            let may_equal = entry.value.len() == wanted.len();
+            Ok(visit(may_equal && self.pages.read_value(records, &entry.value)? == wanted))
+        })
+    }
+
     /// Skips the first `skip` elements in a direction, and visits the others until `visit` returns
     /// false.
     pub(crate) fn visit<R: Records>(

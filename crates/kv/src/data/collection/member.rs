@@ -10,7 +10,7 @@ use sha2::{Digest, Sha256};
 use super::Records;
 use crate::{
     Failure,
-    codec::{Decoder, put_bytes},
+    codec::{Decoder, put_bytes, varint_len},
     redis::rdb::member_hash,
 };
 
@@ -73,4 +73,12 @@ pub(super) fn member_of(key: Bytes, value: Bytes) -> Option<(Bytes, Bytes)> {
     // A slice would keep the long tail in memory.
     let other = Bytes::copy_from_slice(&from.slice(from.remaining()).ok()?);
     Some(([&key[..LONG_BYTES - DIGEST_BYTES], &tail].concat().into(), other))
+}
+
+/// Returns the offset after the tail in the value of a long member's entry. `start` is the start of
+/// that value. `None`: it's too short to tell.
+pub(super) fn tail_end(start: &[u8]) -> Option<usize> {
+    const VARINT_BYTES_MAX: usize = 10;
+    let len = Decoder::new(Bytes::copy_from_slice(&start[..start.len().min(VARINT_BYTES_MAX)])).varint().ok()?;
+    usize::try_from(len).ok()?.checked_add(varint_len(len))
 }

@@ -217,6 +217,16 @@ impl Node {
     }
 }
 
+impl Value {
+    /// Length in bytes.
+    pub(super) fn len(&self) -> usize {
+        match self {
+            Value::Short(bytes) => bytes.len(),
+            Value::Long { len, .. } => *len as usize,
+        }
+    }
+}
+
 impl Entry {
     /// Whether the entry of a hash or set is compact: see [`COMPACT_BYTES_MAX`].
     pub(super) fn is_compact(&self) -> bool {

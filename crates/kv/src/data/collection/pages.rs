@@ -174,6 +174,16 @@ impl Pages {
         read_value(value.clone(), |number| self.read_page(records, number).map(Bytes::from))
     }
 
+    /// Returns the start of a value: its pages until `is_enough` accepts the bytes so far.
+    pub(super) fn read_start(
+        &self,
+        records: &mut impl Records,
+        value: &Value,
+        is_enough: impl Fn(&[u8]) -> bool,
+    ) -> Result<Bytes, Failure> {
+        read_start(value.clone(), |number| self.read_page(records, number).map(Bytes::from), is_enough)
+    }
+
     /// Returns the value of a removed entry, and frees its pages.
     pub(super) fn take_value(&mut self, records: &mut impl Records, value: Value) -> Result<Bytes, Failure> {
         read_value(value, |number| {
@@ -214,15 +224,22 @@ impl Pages {
 /// Returns the bytes of an entry's value. `read_page` supplies the pages of a long value.
 pub(super) fn read_value<E: From<StoreError>>(
     value: Value,
+    read_page: impl FnMut(u32) -> Result<Bytes, E>,
+) -> Result<Bytes, E> {
+    read_start(value, read_page, |_| false)
+}
+
+fn read_start<E: From<StoreError>>(
+    value: Value,
     mut read_page: impl FnMut(u32) -> Result<Bytes, E>,
+    is_enough: impl Fn(&[u8]) -> bool,
 ) -> Result<Bytes, E> {
     let (len, mut next) = match value {
         Value::Short(bytes) => return Ok(bytes),
         Value::Long { len, page } => (len as usize, page),
     };
-    // A damaged length must not take gigabytes.
-    let mut bytes = Vec::with_capacity(len.min(16 << 20));
-    while next > 0 || bytes.len() < len {
+    let mut bytes = Vec::new();
+    while (next > 0 || bytes.len() < len) && !is_enough(&bytes) {
         let expected = (len - bytes.len()).min(LONG_PAGE_BYTES);
         match &read_page(next)?[..] {
             &[LONG, a, b, c, d, ref part @ ..] if part.len() == expected && expected > 0 => {

@@ -22,7 +22,7 @@ pub(crate) use self::{
 };
 use super::{
     Collection, Kind, Records,
-    page::{At, Entry, Value},
+    page::{At, Entry},
     pages::Pages,
     tree::{Direction, Tree},
 };
@@ -236,10 +236,7 @@ impl Stream {
                 positions.start,
                 Direction::Forward,
                 &mut |_, entry| {
-                    sizes.push(match &entry.value {
-                        Value::Short(bytes) => bytes.len() as u64,
-                        Value::Long { len, .. } => u64::from(*len),
-                    });
+                    sizes.push(entry.value.len() as u64);
                     Ok(positions.start + (sizes.len() as u64) < positions.end)
                 },
             )?;

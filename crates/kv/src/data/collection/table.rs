@@ -6,12 +6,12 @@ use bytes::Bytes;
 
 use super::{
     Collection, Kind, Records,
-    member::{hashed_key, is_whole, member_of, member_value},
+    member::{hashed_key, is_whole, member_of, member_value, tail_end},
     page::{At, Entry},
     pages::Pages,
     tree::{Direction, Sorter, Tree, Visit, without_hash},
 };
-use crate::{ClusterTime, Failure, store::layout::damaged};
+use crate::{ClusterTime, Failure, StoreError, store::layout::damaged};
 
 /// A single `HSCAN` or `SSCAN` returns all entries of a hash or set that has up to this many
 /// entries, all of them compact. Redis does the same, and some applications rely on it.
@@ -66,15 +66,29 @@ impl Table {
         self.tree.nth(records, &self.pages, number)
     }
 
+    /// Returns the member of an entry, without reading the pages that only its value has.
     pub(crate) fn member(&self, records: &mut impl Records, entry: &Entry) -> Result<Bytes, Failure> {
         let key = without_hash(&entry.key)?;
-        if is_whole(&key) { Ok(key) } else { self.pair(records, entry).map(|(member, _)| member) }
+        if is_whole(&key) {
+            return Ok(key);
+        }
+        let has_tail = |start: &[u8]| tail_end(start).is_some_and(|end| end <= start.len());
+        let start = self.pages.read_start(records, &entry.value, has_tail)?;
+        Ok(member_of(key, start).ok_or_else(missing_tail)?.0)
     }
 
     pub(crate) fn pair(&self, records: &mut impl Records, entry: &Entry) -> Result<(Bytes, Bytes), Failure> {
         let value = self.pages.read_value(records, &entry.value)?;
-        let pair = member_of(without_hash(&entry.key)?, value);
-        Ok(pair.ok_or_else(|| damaged("a member", "its end is missing"))?)
+        Ok(member_of(without_hash(&entry.key)?, value).ok_or_else(missing_tail)?)
+    }
+
+    /// Length of an entry's value in bytes. Reads at most one page.
+    pub(super) fn value_len(&self, records: &mut impl Records, entry: &Entry) -> Result<usize, Failure> {
+        if is_whole(&without_hash(&entry.key)?) {
+            return Ok(entry.value.len());
+        }
+        let start = self.pages.read_start(records, &entry.value, |start| !start.is_empty())?;
+        Ok(tail_end(&start).and_then(|end| entry.value.len().checked_sub(end)).ok_or_else(missing_tail)?)
     }
 
     /// Adds a member to a set. Returns whether the member is new.
@@ -152,4 +166,8 @@ impl TableBuilder {
         let tree = self.entries.finish(records, &mut self.pages, false)?;
         Ok(tree.map(|tree| Table { kind, pages: self.pages, tree }))
     }
+}
+
+fn missing_tail() -> StoreError {
+    damaged("a member", "its end is missing")
 }
