@@ -118,7 +118,7 @@ fn report(call: &mut Call) -> Result<Reply, Failure> {
         }
         has_counts |= table.len() > 0;
         if changes().next().is_some() {
-            call.save_subscriber_counts(node, topic, table);
+            call.save_subscriber_counts(node, topic, table)?;
         }
     }
     if has_counts {

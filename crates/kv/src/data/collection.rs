@@ -22,6 +22,7 @@ mod hash;
 mod list;
 mod member;
 mod page;
+mod paged;
 mod pages;
 mod records;
 mod sorted_set;
@@ -31,12 +32,12 @@ mod tree;
 
 use bytes::{BufMut, Bytes};
 
-use self::check::{Check, Order};
 pub(crate) use self::{
     bitmap::{Bitmap, VisitPart},
     hash::{FieldDeadlines, Hash, HashBuilder},
     list::{List, ListBuilder},
     page::Entry,
+    paged::Paged,
     pages::Pages,
     records::{Record, Records},
     sorted_set::{SortedSet, SortedSetBuilder},
@@ -47,8 +48,12 @@ pub(crate) use self::{
     table::{Table, TableBuilder},
     tree::Direction,
 };
+use self::{
+    check::{Check, Order},
+    paged::Copier,
+};
 use crate::{
-    Reader, StoreError,
+    Failure, Reader, StoreError,
     codec::{DecodeError, Decoder, put_bytes},
     store::layout::damaged,
 };
@@ -127,10 +132,9 @@ impl Collection {
         FieldDeadlines::read(&self.rest).filter(|_| self.kind == Kind::Hash).map(|(deadlines, _)| deadlines)
     }
 
-    /// Approximate size in bytes. All pages except the roots count as full.
+    /// Approximate size in bytes. All pages in use count as full, except for the roots.
     pub(crate) fn bytes(&self) -> u64 {
-        let pages = self.pages.owned().map_or(0, |(_, pages)| u64::from(pages));
-        (self.root.len() + self.rest.len()) as u64 + pages * page::PAGE_BYTES as u64
+        (self.root.len() + self.rest.len()) as u64 + u64::from(self.pages.in_use()) * page::PAGE_BYTES as u64
     }
 
     /// Encoding that Redis would choose for a collection of this size.
@@ -192,5 +196,26 @@ impl Collection {
             return Err(damaged("a sorted set", "its trees have different lengths"));
         }
         check.finish()
+    }
+}
+
+impl Paged for Collection {
+    fn pages(&self) -> Pages {
+        self.pages
+    }
+
+    fn copy(&self, records: &mut impl Records) -> Result<Collection, Failure> {
+        let second_root = match self.kind {
+            Kind::Stream => Some(Stream::read_rest(&self.rest)?.1),
+            Kind::Hash => FieldDeadlines::read(&self.rest).map(|(_, root)| self.rest.slice_ref(root)),
+            Kind::List | Kind::Set | Kind::SortedSet => Some(self.rest.clone()).filter(|root| !root.is_empty()),
+        };
+        let mut copier = Copier::new(self.pages);
+        let (root, mut rest) = (copier.tree(records, &self.root)?, self.rest.to_vec());
+        if let Some(second_root) = second_root {
+            rest.truncate(rest.len() - second_root.len());
+            rest.extend(copier.tree(records, &second_root)?);
+        }
+        Ok(Collection { kind: self.kind, pages: copier.finish(), root, rest: rest.into() })
     }
 }

@@ -375,6 +375,13 @@ impl<'a, 's> Call<'a, 's> {
         }
     }
 
+    /// Steps that the command would have left if it weren't a trial. Optional work depends on this
+    /// number, so that a trial finds out whether that work makes the command slow.
+    pub(crate) fn spare_steps(&self) -> u64 {
+        let (steps_max, trial_steps) = self.steps_max();
+        self.steps_left().saturating_add(trial_steps.map_or(0, |steps| steps_max.saturating_sub(steps)))
+    }
+
     pub(crate) fn reply_bytes_left(&self) -> u64 {
         self.budget.left
     }

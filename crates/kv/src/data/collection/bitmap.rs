@@ -11,6 +11,7 @@ use super::{
     Records,
     check::{Check, Order},
     page::{At, EMPTY_LEAF, Entry, PAGE_BYTES, Value},
+    paged::{Copier, Paged},
     pages::Pages,
     tree::{Direction, Tree},
 };
@@ -68,7 +69,7 @@ impl Bitmap {
 
     /// Approximate size in the store, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
-        self.root.len() as u64 + u64::from(self.pages.len()) * PAGE_BYTES as u64
+        self.root.len() as u64 + u64::from(self.pages.in_use()) * PAGE_BYTES as u64
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
@@ -152,6 +153,18 @@ impl Bitmap {
         }
         (self.len, self.root) = (self.len.max(end), tree.close());
         Ok(())
+    }
+}
+
+impl Paged for Bitmap {
+    fn pages(&self) -> Pages {
+        self.pages
+    }
+
+    fn copy(&self, records: &mut impl Records) -> Result<Bitmap, Failure> {
+        let mut copier = Copier::new(self.pages);
+        let root = copier.tree(records, &self.root)?;
+        Ok(Bitmap { len: self.len, pages: copier.finish(), root })
     }
 }
 

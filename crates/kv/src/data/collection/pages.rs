@@ -29,7 +29,7 @@ pub(super) const PAGES_SCANNED_AT_ONCE: u32 = 256;
 ///
 /// The pages have the numbers 1 to `used`. Free pages form a linked list: `free` is the page that
 /// was freed last, and each free page contains the number of the page that was freed before it.
-/// When all pages are free, the collection gives up its value id, and the reaper removes the pages.
+/// When most pages are free, the collection [moves](super::Paged::shrink) to a new value id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Pages {
     id: Option<ValueId>,
@@ -66,21 +66,14 @@ impl Pages {
         self.used
     }
 
+    /// Number of pages that aren't free.
+    pub(super) fn in_use(&self) -> u32 {
+        self.used.saturating_sub(self.free_len)
+    }
+
     /// Value id and number of the pages. `None`: the head record contains the whole collection.
     pub(crate) fn owned(&self) -> Option<(ValueId, u32)> {
         self.id.map(|id| (id, self.used))
-    }
-
-    /// Returns the allocator for a copy of these pages, which has another value id.
-    pub(crate) fn with_id(self, id: ValueId) -> Pages {
-        Pages { id: Some(id), ..self }
-    }
-
-    /// Gives up the value id if all pages are free. Returns the id and the number of pages, for the
-    /// reaper.
-    pub(crate) fn take_unused(&mut self) -> Option<(ValueId, u32)> {
-        let is_unused = self.used == self.free_len;
-        self.owned().filter(|_| is_unused).inspect(|_| *self = Pages::default())
     }
 
     pub(super) fn id(&self) -> Result<ValueId, StoreError> {
@@ -199,7 +192,7 @@ impl Pages {
     }
 
     /// Writes a new page, and returns its number.
-    fn store(&mut self, records: &mut impl Records, page: Vec<u8>) -> Result<u32, Failure> {
+    pub(super) fn store(&mut self, records: &mut impl Records, page: Vec<u8>) -> Result<u32, Failure> {
         let number = self.allocate(records)?;
         records.put_page(self.id()?, number, page.into()).map(|()| number)
     }

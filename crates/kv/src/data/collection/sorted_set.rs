@@ -341,7 +341,7 @@ impl SortedSet {
         count: u64,
         visit: &mut dyn FnMut(&mut R, Bytes, f64) -> Result<bool, Failure>,
     ) -> Result<u64, Failure> {
-        let is_small = self.len() <= SCANNED_AT_ONCE && self.pages.len() <= PAGES_SCANNED_AT_ONCE;
+        let is_small = self.len() <= SCANNED_AT_ONCE && self.pages.in_use() <= PAGES_SCANNED_AT_ONCE;
         let Some(by_member) = self.by_member.as_ref().filter(|_| !is_small) else {
             self.visit(records, 0, Direction::Forward, visit)?;
             return Ok(0);

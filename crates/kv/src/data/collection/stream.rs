@@ -27,7 +27,7 @@ use super::{
     tree::{Direction, Tree},
 };
 use crate::{
-    Failure,
+    Failure, StoreError,
     codec::{DecodeError, Decoder, put_bytes, put_varint, varint_len},
     store::layout::damaged,
 };
@@ -115,9 +115,7 @@ pub(crate) struct Stream {
 
 impl Stream {
     pub(crate) fn open(collection: &Collection) -> Result<Stream, Failure> {
-        let mut rest = Decoder::new(collection.rest.clone());
-        let history = History::read(&mut rest).map_err(|error| damaged("a stream", error))?;
-        let second = collection.rest.slice(collection.rest.len() - rest.remaining()..);
+        let (history, second) = Stream::read_rest(&collection.rest)?;
         Ok(Stream {
             pages: collection.pages,
             entries: Tree::open(&collection.root, true)?,
@@ -125,6 +123,13 @@ impl Stream {
             history,
             last_turn: None,
         })
+    }
+
+    /// Splits the end of a stream's head record into the history and the root of the second tree.
+    pub(super) fn read_rest(rest: &Bytes) -> Result<(History, Bytes), StoreError> {
+        let mut from = Decoder::new(rest.clone());
+        let history = History::read(&mut from).map_err(|error| damaged("a stream", error))?;
+        Ok((history, rest.slice(rest.len() - from.remaining()..)))
     }
 
     pub(crate) fn new() -> Stream {

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use crate::{
     ClusterTime, CommandError, Damage, Failure, Reader, StoreError, Touch,
     data::{
-        collection::{Collection, Hash, Record, Records},
+        collection::{Collection, Hash, Paged, Record, Records},
         overlay::Overlay,
         record::{Head, Value},
     },
@@ -73,7 +73,7 @@ impl Reaping<'_, '_> {
         if collection.is_empty() || end.is_some_and(|end| end <= self.state.now) {
             return Err(damaged("a hash", "its head record has the wrong deadlines").into());
         }
-        if let Some((id, pages)) = collection.pages.take_unused() {
+        if let Some((id, pages)) = collection.shrink(&mut self, u64::MAX)? {
             self.state.discard_pages(id, pages);
         }
         Ok(collection)

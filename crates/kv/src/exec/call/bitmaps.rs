@@ -72,7 +72,7 @@ impl Call<'_, '_> {
         deadline: Option<ClusterTime>,
     ) -> Result<(), Failure> {
         self.check_limits(opened.key, 0)?;
-        self.prepare_save(&mut bitmap.pages);
+        self.prepare_save(&mut bitmap)?;
         self.notify_new(&mut opened);
         let value = Value::String(Stored::Sparse(bitmap));
         self.log().put_value(opened.store_key, opened.key, opened.head.as_ref(), value, deadline)?;

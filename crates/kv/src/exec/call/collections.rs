@@ -8,7 +8,7 @@ use super::{Call, OpenKey, State};
 use crate::{
     ClusterTime, CommandError, Failure, Reply,
     data::{
-        collection::{Collection, Kind, Pages, Record, Records},
+        collection::{Collection, Kind, Paged, Record, Records},
         record::{Head, Stored, Value},
     },
     store::layout::{ValueId, chunk_key, damaged, database_of},
@@ -63,7 +63,7 @@ impl Call<'_, '_> {
         mut collection: Collection,
     ) -> Result<(), Failure> {
         let Some(old) = &opened.head else { return self.save(opened, collection) };
-        self.prepare_save(&mut collection.pages);
+        self.prepare_save(&mut collection)?;
         let head = Head { value: Value::Collection(collection), ..*old };
         self.log().put_head(opened.store_key, opened.key, &head);
         self.check_steps()
@@ -103,7 +103,7 @@ impl Call<'_, '_> {
         event: &'static str,
     ) -> Result<(), Failure> {
         self.check_limits(opened.key, 0)?;
-        self.prepare_save(&mut collection.pages);
+        self.prepare_save(&mut collection)?;
         if collection.may_stay() {
             self.notify_new(&mut opened);
         }
@@ -141,14 +141,21 @@ impl Call<'_, '_> {
         }
     }
 
-    /// Prepares pages for their head record. Leaves them to the reaper, if all of them are free.
-    pub(super) fn prepare_save(&mut self, pages: &mut Pages) {
-        if let Some((id, _)) = pages.owned() {
-            self.unsaved.retain(|unsaved| *unsaved != id);
-        }
-        if let Some((id, pages)) = pages.take_unused() {
+    /// Prepares a value for its head record. Moves the value if most of its pages are free.
+    pub(super) fn prepare_save(&mut self, value: &mut impl Paged) -> Result<(), Failure> {
+        let steps_left = self.spare_steps();
+        if let Some((id, pages)) = value.shrink(self, steps_left)? {
+            self.mark_saved(id);
             self.log().discard_pages(id, pages);
         }
+        if let Some((id, _)) = value.pages().owned() {
+            self.mark_saved(id);
+        }
+        Ok(())
+    }
+
+    fn mark_saved(&mut self, id: ValueId) {
+        self.unsaved.retain(|unsaved| *unsaved != id);
     }
 
     /// Copies the value and the deadline of one key to another.
@@ -157,8 +164,8 @@ impl Call<'_, '_> {
         let (database, event) = (database_of(&to.store_key), self.event());
         let mut copy = head.value.clone();
         match &mut copy {
-            Value::String(Stored::Sparse(bitmap)) => self.copy_pages(&mut bitmap.pages)?,
-            Value::Collection(collection) => self.copy_pages(&mut collection.pages)?,
+            Value::String(Stored::Sparse(bitmap)) => self.copy_pages(bitmap)?,
+            Value::Collection(collection) => self.copy_pages(collection)?,
             Value::String(value) => {
                 let bytes = self.read(value, 0..value.len())?;
                 self.check_limits(to.key, value.len())?;
@@ -173,18 +180,10 @@ impl Call<'_, '_> {
         self.check_steps()
     }
 
-    /// Replaces pages by a copy of them, which is ready for its head record.
-    fn copy_pages(&mut self, pages: &mut Pages) -> Result<(), Failure> {
-        let Some((old, count)) = pages.owned() else { return Ok(()) };
-        let new = self.new_value_id();
-        for number in 1..=count {
-            let page = self.page(old, number)?.into();
-            self.count_new_page();
-            self.put_page(new, number, page)?;
-        }
-        *pages = pages.with_id(new);
-        self.prepare_save(pages);
-        Ok(())
+    /// Replaces a value by a copy of it, which is ready for its head record.
+    fn copy_pages(&mut self, value: &mut impl Paged) -> Result<(), Failure> {
+        *value = value.copy(self)?;
+        self.prepare_save(value)
     }
 }
 

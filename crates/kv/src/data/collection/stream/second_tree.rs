@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::{History, Stream};
+use super::Stream;
 use crate::{
     Failure, StoreError,
     codec::{DecodeError, Decoder},
@@ -152,9 +152,7 @@ pub(super) fn parse<T>(
 
 /// Checks a stream's history and second tree.
 pub(in crate::data::collection) fn verify(check: &mut Check, rest: &Bytes) -> Result<(), StoreError> {
-    let mut from = Decoder::new(rest.clone());
-    let root = History::read(&mut from).and_then(|_| from.slice(from.remaining()));
-    let root = root.map_err(|error| damaged("a stream", error))?;
+    let (_, root) = Stream::read_rest(rest)?;
     // Numbers of keys by their first byte, and of the keys of groups by their part.
     let (mut keys, mut parts) = ([0_u64; 256], [0_u64; 256]);
     let (mut producers, mut last_producer) = (0, None);

@@ -1,0 +1,95 @@
+//! Copies of values that have pages. A copy has no free pages, so a value that has shrunk moves
+//! into one, and leaves its old pages to the reaper.
+
+use bytes::Bytes;
+
+use super::{
+    Records,
+    page::{self, Node, Value},
+    pages::Pages,
+};
+use crate::{Failure, store::layout::ValueId};
+
+/// A value moves once it has this many free pages for each one in use. So the move costs a small
+/// part of the work that has freed them.
+const FREE_PER_PAGE: u32 = 8;
+/// Number of free pages that are never worth a move.
+const FREE_KEPT: u32 = 16;
+/// Maximum number of pages that a move copies, because other writes wait meanwhile. A larger value
+/// keeps its free pages for later growth. Each is a record of five bytes.
+const MOVED_PAGES_MAX: u32 = 1024;
+/// Steps that a command must have left for each page that it moves. That's several times the cost,
+/// so a move never makes its command fail.
+const STEPS_PER_PAGE: u64 = 64;
+
+/// A collection or a sparse string.
+pub(crate) trait Paged: Sized {
+    fn pages(&self) -> Pages;
+
+    /// Copies the pages that are in use, under a new value id.
+    fn copy(&self, records: &mut impl Records) -> Result<Self, Failure>;
+
+    /// Moves the value if most of its pages are free. Returns the old value id and the number of
+    /// its pages, for the reaper.
+    fn shrink(
+        &mut self,
+        records: &mut impl Records,
+        steps_left: u64,
+    ) -> Result<Option<(ValueId, u32)>, Failure> {
+        let old = self.pages();
+        let (in_use, free) = (old.in_use(), old.len() - old.in_use());
+        let is_quick = in_use <= MOVED_PAGES_MAX && u64::from(in_use) * STEPS_PER_PAGE <= steps_left;
+        let moves = is_quick && free > 0 && (in_use == 0 || free > FREE_KEPT + FREE_PER_PAGE * in_use);
+        if !moves {
+            return Ok(None);
+        }
+        *self = self.copy(records)?;
+        Ok(old.owned())
+    }
+}
+
+/// Copies the trees of a value, page for page.
+pub(super) struct Copier {
+    from: Pages,
+    to: Pages,
+}
+
+impl Copier {
+    pub(super) fn new(from: Pages) -> Copier {
+        Copier { from, to: Pages::default() }
+    }
+
+    /// Copies a tree, and returns its new root page.
+    pub(super) fn tree(&mut self, records: &mut impl Records, root: &[u8]) -> Result<Bytes, Failure> {
+        self.page(records, Node::of_root(root)?, root).map(Bytes::from)
+    }
+
+    pub(super) fn finish(self) -> Pages {
+        self.to
+    }
+
+    /// Copies the pages below a page. Returns that page with their new numbers.
+    fn page(&mut self, records: &mut impl Records, node: Node, page: &[u8]) -> Result<Vec<u8>, Failure> {
+        node.check_height(page)?;
+        let mut copy = Vec::with_capacity(page.len());
+        copy.push(node.height);
+        for (item, start) in node.items(page)? {
+            if node.height > 0 {
+                let child = node.child(&item, start)?;
+                let below = Bytes::from(self.from.read_page(records, child.number)?);
+                let below = self.page(records, child, &below)?;
+                page::put_child(&mut copy, item.key, self.to.store(records, below)?, child.len);
+                continue;
+            }
+            // The key and a short value stay in the item, so the entry needs no copy of them.
+            let entry = item.entry(|_| Bytes::new())?;
+            if let Value::Long { .. } = entry.value {
+                let value = self.from.read_value(records, &entry.value)?;
+                page::put_stored(&mut copy, item.key, &self.to.store_value(records, value)?, entry.deadline);
+            } else {
+                copy.extend_from_slice(&page[item.range]);
+            }
+        }
+        Ok(copy)
+    }
+}
