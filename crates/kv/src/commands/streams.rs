@@ -121,6 +121,13 @@ fn delivered_max(call: &Call) -> u64 {
     (call.steps_max().0 / DELIVERY_STEPS).min(10_000)
 }
 
+/// Returns a condition that holds while a command may remove leftovers, in place of the reaper.
+fn may_reap<'a, 's>(call: &Call<'a, 's>) -> impl Fn(&Call<'a, 's>) -> bool + use<'a, 's> {
+    // Most of the steps stay for the later commands of a script or transaction.
+    let (start, steps_max) = (call.steps_left(), call.reaping_steps().min(call.spare_steps() / 8));
+    move |call| start - call.steps_left() < steps_max
+}
+
 /// Returns the group that an `XREADGROUP` names.
 fn group_of_read(
     call: &mut Call,

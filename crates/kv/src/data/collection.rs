@@ -132,6 +132,11 @@ impl Collection {
         FieldDeadlines::read(&self.rest).filter(|_| self.kind == Kind::Hash).map(|(deadlines, _)| deadlines)
     }
 
+    /// Whether this is a stream with keys of removed groups, consumers or idempotent ids.
+    pub(crate) fn has_leftovers(&self) -> bool {
+        self.kind == Kind::Stream && stream::Rest::read(&self.rest).is_ok_and(|rest| rest.has_leftovers)
+    }
+
     /// Approximate size in bytes. All pages in use count as full, except for the roots.
     pub(crate) fn bytes(&self) -> u64 {
         (self.root.len() + self.rest.len()) as u64 + u64::from(self.pages.in_use()) * page::PAGE_BYTES as u64
@@ -206,7 +211,7 @@ impl Paged for Collection {
 
     fn copy(&self, records: &mut impl Records) -> Result<Collection, Failure> {
         let second_root = match self.kind {
-            Kind::Stream => Some(Stream::read_rest(&self.rest)?.1),
+            Kind::Stream => Some(stream::Rest::read(&self.rest)?.second_root),
             Kind::Hash => FieldDeadlines::read(&self.rest).map(|(_, root)| self.rest.slice_ref(root)),
             Kind::List | Kind::Set | Kind::SortedSet => Some(self.rest.clone()).filter(|root| !root.is_empty()),
         };

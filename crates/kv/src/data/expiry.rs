@@ -7,9 +7,10 @@
 //! names. That's the deadline, or an earlier deadline of the key. So extending the life of a key
 //! writes no expiry record. If the reaper comes too early, it moves the record to the deadline.
 //!
-//! The first deadline of a hash's fields wakes the reaper in the same way: see [`fields`].
+//! The first deadline of a hash's fields, and the leftovers of a stream, wake the reaper in the
+//! same way: see [`parts`].
 
-mod fields;
+mod parts;
 
 use std::{collections::BTreeSet, mem};
 
@@ -26,9 +27,9 @@ use crate::{
 /// be read, often from the disk, while writes wait.
 pub(crate) const RECORDS_PER_KEY: u64 = 8;
 
-/// Steps that the reaper may spend on expired fields in place of one key. They are enough for about
-/// two fields of a hash with a million.
-const FIELD_STEPS_PER_KEY: u64 = 16;
+/// Steps that the reaper may spend on the [parts] of collections in place of one key. They are
+/// enough for about two fields of a hash with a million.
+pub(crate) const PART_STEPS_PER_KEY: u64 = 16;
 
 /// Time for which the reaper plans ahead, in ms. Removed keys leave tombstones among the expiry
 /// records of the future. A search for the next record has to step over them, so it never looks
@@ -97,10 +98,10 @@ impl Expiry {
             recent = find(recent_from, left / 2)?;
             due.truncate(left - recent.len());
         }
-        let (mut removed, mut field_steps) = (0, left as u64 * FIELD_STEPS_PER_KEY);
+        let (mut removed, mut part_steps) = (0, left as u64 * PART_STEPS_PER_KEY);
         let (steps_end, mut unseen) = (state.steps + reaper::ENTRY_STEPS_MAX, due.iter());
         for key in recent.iter().chain(&mut unseen) {
-            removed += u64::from(wake(state, key, &mut field_steps)?);
+            removed += u64::from(wake(state, key, &mut part_steps)?);
             if state.steps > steps_end {
                 break;
             }
@@ -144,8 +145,8 @@ impl Expiry {
 }
 
 /// Removes an expiry record that is due, and its key if that has expired. Returns whether it has.
-/// The removal of expired fields uses up `field_steps`.
-fn wake(state: &mut Overlay<'_>, expiry_key: &Bytes, field_steps: &mut u64) -> Result<bool, StoreError> {
+/// The removal of parts uses up `part_steps`.
+fn wake(state: &mut Overlay<'_>, expiry_key: &Bytes, part_steps: &mut u64) -> Result<bool, StoreError> {
     let (_, head_key) =
         parse_expiry_key(expiry_key).ok_or_else(|| damaged("an expiry record", "its key is too short"))?;
     state.put(expiry_key.clone(), None);
@@ -155,15 +156,16 @@ fn wake(state: &mut Overlay<'_>, expiry_key: &Bytes, field_steps: &mut u64) -> R
     let is_over = head.end().is_some_and(|end| end <= state.now) || planted(Mutant::ReaperIgnoresDeadline);
     // If the key's database was emptied, the key was already gone, and doesn't count as expired.
     let was_emptied = head.revision < state.databases[database].at;
-    if is_over || was_emptied && head.has_expired_fields(state.now) {
+    let has_parts = head.value.reaped_from().is_some_and(|first| first <= state.now);
+    if is_over || was_emptied && has_parts {
         state.remove(head_key, &key, &head)?;
         return Ok(!was_emptied && state.notify_expired(database, &key, &head));
     }
-    if head.has_expired_fields(state.now) {
-        fields::reap(state, head_key, &key, head, field_steps)?;
+    if has_parts {
+        parts::reap(state, head_key, &key, head, part_steps)?;
     } else {
         let due = state.due(head.deadline, &head.value);
-        state.postpone(head_key, &key, head, due);
+        state.reschedule(head_key, &key, head, due);
     }
     Ok(false)
 }

@@ -59,8 +59,8 @@ pub(crate) struct Head {
     pub(crate) revision: Revision,
     /// Cluster time at which the key expires.
     pub(crate) deadline: Option<ClusterTime>,
-    /// Time of the key's expiry record, if it or a field has a deadline. It's never after the key's
-    /// deadline.
+    /// Time of the key's expiry record, if it or a field has a deadline, or if it has leftovers.
+    /// It's never after the key's deadline.
     pub(crate) wake: Option<ClusterTime>,
     pub(crate) value: Value,
     /// Whether the record is malformed. If so, `value` is an empty string that no command may see.
@@ -79,6 +79,14 @@ impl Value {
         match self {
             Value::String(_) => None,
             Value::Collection(collection) => collection.field_deadlines(),
+        }
+    }
+
+    /// Time from which the value has parts for the reaper: expired fields, or a stream's leftovers.
+    pub(crate) fn reaped_from(&self) -> Option<ClusterTime> {
+        match self {
+            Value::Collection(collection) if collection.has_leftovers() => Some(ClusterTime(0)),
+            _ => self.field_deadlines().map(|deadlines| deadlines.first),
         }
     }
 }

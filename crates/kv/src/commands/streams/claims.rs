@@ -21,6 +21,10 @@ use crate::{
 /// Maximum `COUNT` of an `XAUTOCLAIM`, as in Redis.
 const COUNT_MAX: u64 = i64::MAX as u64 / 16;
 
+/// Number of a removed consumer's entries that an `XAUTOCLAIM` may skip, for each entry that it may
+/// examine.
+const LEFTOVERS_PER_DELIVERY: u64 = 10;
+
 /// Consumer that claims entries, and the new state of their deliveries.
 struct Claim<'a> {
     consumer_name: &'a Bytes,
@@ -190,11 +194,17 @@ pub(super) fn xautoclaim(call: &mut Call) -> Result<Reply, Failure> {
     // As in Redis, the command examines up to ten times as many entries as it may claim. The
     // cursor in the reply says where the next `XAUTOCLAIM` should continue.
     let mut examined_left = count_max.saturating_mul(10).min(delivered_max(call));
-    stream.visit_pending(call, &group, None, start, &mut |call, id, pending| {
-        if examined_left == 0 || found.len() as u64 == count_max {
+    let mut skipped_left = delivered_max(call) * LEFTOVERS_PER_DELIVERY;
+    stream.visit_by_id(call, &group, start, &mut |call, id, pending| {
+        if pending.is_none() && skipped_left > 0 {
+            skipped_left -= 1;
+            return Ok(true);
+        }
+        let is_done = examined_left == 0 || found.len() as u64 == count_max;
+        let (Some(pending), false) = (pending, is_done) else {
             cursor = id;
             return Ok(false);
-        }
+        };
         examined_left -= 1;
         let exists = stream.contains(call, id)?;
         if !exists || pending.idle_ms(now) >= min_idle {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::{
     READS, WRITES,
     arguments::{parse_id, parse_range},
-    id_reply, load, no_such_group, open, parse_ids,
+    id_reply, load, may_reap, no_such_group, open, parse_ids,
 };
 use crate::{
     Call, CommandError, Failure, Reply,
@@ -133,7 +133,7 @@ fn destroy(call: &mut Call) -> Result<Reply, Failure> {
         return Err(NO_STREAM.into());
     }
     let Some(group) = stream.group(call, &args[2])? else { return Ok(Reply::Integer(0)) };
-    stream.remove_group(call, &args[2], &group)?;
+    stream.remove_group(call, &args[2], &group, &may_reap(call))?;
     call.save_unseen(opened, stream.close())?;
     call.notify(&args[1]);
     Ok(Reply::Integer(1))
@@ -154,7 +154,7 @@ fn remove_consumer(call: &mut Call) -> Result<Reply, Failure> {
     let (opened, mut stream, group) = open_group(call)?;
     let consumer = stream.consumer(call, &group, &call.args()[3])?;
     let Some(consumer) = consumer else { return Ok(Reply::Integer(0)) };
-    let pending = stream.remove_consumer(call, &group, &consumer)?;
+    let pending = stream.remove_consumer(call, &group, &consumer, &may_reap(call))?;
     call.save_unseen(opened, stream.close())?;
     call.notify(&call.args()[1]);
     Ok(Reply::length(pending))

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{NO_SUCH_KEY, open};
+use super::{NO_SUCH_KEY, may_reap, open};
 use crate::{
     Call, CommandError, Failure, Reply,
     data::collection::{Idempotence, IdempotentId, Stream, StreamId, next_count},
@@ -105,7 +105,7 @@ pub(super) fn xcfgset(call: &mut Call) -> Result<Reply, Failure> {
     let (duration_s, ids_max) = (duration_s.unwrap_or(old.duration_s), ids_max.unwrap_or(old.ids_max));
     let new = Idempotence { duration_s, ids_max, ..old };
     if new != old {
-        stream.forget_all(call)?;
+        stream.forget_all(call, &may_reap(call))?;
         stream.put_idempotence(call, &new)?;
         call.save_unseen(opened, stream.close())?;
     }

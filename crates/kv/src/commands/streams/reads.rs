@@ -196,7 +196,8 @@ pub(super) fn xreadgroup(call: &mut Call) -> Result<Reply, Failure> {
 #[derive(Default)]
 pub(super) struct IdleEntries {
     pub(super) found: Vec<(StreamId, Pending)>,
-    /// Idle entries that the stream no longer has. As in Redis, they stay pending.
+    /// Idle entries that the stream no longer has, which stay pending as in Redis, and the
+    /// leftovers of removed consumers.
     deleted: Vec<StreamId>,
     /// Milliseconds until the next entry has been idle for long enough, if the search has reached
     /// one.
@@ -214,13 +215,13 @@ impl IdleEntries {
     ) -> Result<IdleEntries, Failure> {
         let (mut idle, now, deleted_max) = (IdleEntries::default(), call.now().0, delivered_max(call) / 4);
         stream.visit_longest_idle(call, group, &mut |call, id, pending| {
-            if pending.idle_ms(now) < min_idle_ms {
-                idle.next_ms = Some(min_idle_ms - pending.idle_ms(now));
-                return Ok(false);
-            }
-            match stream.contains(call, id)? {
-                true => idle.found.push((id, pending)),
-                false => idle.deleted.push(id),
+            match pending {
+                Some(pending) if pending.idle_ms(now) < min_idle_ms => {
+                    idle.next_ms = Some(min_idle_ms - pending.idle_ms(now));
+                    return Ok(false);
+                }
+                Some(pending) if stream.contains(call, id)? => idle.found.push((id, pending)),
+                _ => idle.deleted.push(id),
             }
             Ok((idle.found.len() as u64) < count_max && (idle.deleted.len() as u64) < deleted_max)
         })?;

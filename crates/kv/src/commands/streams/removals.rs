@@ -174,8 +174,8 @@ fn pending_among(
 ) -> Result<Vec<usize>, Failure> {
     let (Some(first), Some(last)) = (ids.first(), ids.last()) else { return Ok(Vec::new()) };
     let mut found = Vec::new();
-    stream.visit_pending(call, group, None, *first, &mut |_, id, _| {
-        found.extend(ids.binary_search(&id).ok());
+    stream.visit_by_id(call, group, *first, &mut |_, id, pending| {
+        found.extend(pending.and(ids.binary_search(&id).ok()));
         Ok(id < *last)
     })?;
     Ok(found)

@@ -2,6 +2,7 @@
 
 mod build;
 mod groups;
+mod leftovers;
 mod pending;
 mod producers;
 mod second_tree;
@@ -98,6 +99,26 @@ impl History {
     }
 }
 
+/// Byte before the root of the second tree, if the stream has leftovers. No page begins with it.
+const HAS_LEFTOVERS: u8 = 0xff;
+
+/// The end of a stream's head record.
+pub(super) struct Rest {
+    history: History,
+    pub(super) has_leftovers: bool,
+    pub(super) second_root: Bytes,
+}
+
+impl Rest {
+    pub(super) fn read(rest: &Bytes) -> Result<Rest, StoreError> {
+        let mut from = Decoder::new(rest.clone());
+        let history = History::read(&mut from).map_err(|error| damaged("a stream", error))?;
+        let start = rest.len() - from.remaining();
+        let has_leftovers = rest.get(start) == Some(&HAS_LEFTOVERS);
+        Ok(Rest { history, has_leftovers, second_root: rest.slice(start + usize::from(has_leftovers)..) })
+    }
+}
+
 /// Callback for each entry, with its id and a list of alternating fields and values. Returns false
 /// to stop.
 type Visit<'v, R> = &'v mut dyn FnMut(&mut R, StreamId, Vec<Bytes>) -> Result<bool, Failure>;
@@ -108,6 +129,8 @@ pub(crate) struct Stream {
     entries: Tree,
     second: Tree,
     pub(crate) history: History,
+    /// Whether the second tree has marks: see [`leftovers`].
+    has_leftovers: bool,
     /// The last result of [`Stream::next_turn`], with its prefix. Saves two searches for each
     /// further entry that a command delivers.
     last_turn: Option<(Vec<u8>, u64)>,
@@ -115,31 +138,26 @@ pub(crate) struct Stream {
 
 impl Stream {
     pub(crate) fn open(collection: &Collection) -> Result<Stream, Failure> {
-        let (history, second) = Stream::read_rest(&collection.rest)?;
+        let Rest { history, has_leftovers, second_root } = Rest::read(&collection.rest)?;
         Ok(Stream {
             pages: collection.pages,
             entries: Tree::open(&collection.root, true)?,
-            second: Tree::open(&second, true)?,
+            second: Tree::open(&second_root, true)?,
             history,
+            has_leftovers,
             last_turn: None,
         })
     }
 
-    /// Splits the end of a stream's head record into the history and the root of the second tree.
-    pub(super) fn read_rest(rest: &Bytes) -> Result<(History, Bytes), StoreError> {
-        let mut from = Decoder::new(rest.clone());
-        let history = History::read(&mut from).map_err(|error| damaged("a stream", error))?;
-        Ok((history, rest.slice(rest.len() - from.remaining()..)))
-    }
-
     pub(crate) fn new() -> Stream {
         let [entries, second] = [Tree::empty(true), Tree::empty(true)];
-        Stream { pages: Pages::default(), entries, second, history: History::default(), last_turn: None }
+        Stream { pages: Pages::default(), entries, second, history: History::default(), has_leftovers: false, last_turn: None }
     }
 
     pub(crate) fn close(self) -> Collection {
         let mut rest = Vec::new();
         self.history.write(&mut rest);
+        rest.extend(self.has_leftovers.then_some(HAS_LEFTOVERS));
         rest.put_slice(&self.second.close());
         Collection { kind: Kind::Stream, pages: self.pages, root: self.entries.close(), rest: rest.into() }
     }

@@ -61,16 +61,15 @@ impl Overlay<'_> {
         self.put(store_key, Some(record));
     }
 
-    /// Time at which the reaper must look at a key with this deadline and value. Fields that have
-    /// already expired get their turn in the next millisecond.
+    /// Time at which the reaper must look at a key with this deadline and value. Leftovers, and
+    /// fields that have already expired, get their turn in the next millisecond.
     pub(crate) fn due(&self, deadline: Option<ClusterTime>, value: &Value) -> Option<ClusterTime> {
-        let of_fields =
-            value.field_deadlines().map(|fields| fields.first.max(ClusterTime(self.expired_until().0 + 1)));
-        deadline.into_iter().chain(of_fields).min()
+        let of_parts = value.reaped_from().map(|first| first.max(ClusterTime(self.expired_until().0 + 1)));
+        deadline.into_iter().chain(of_parts).min()
     }
 
-    /// Moves the expiry record of a key to a later time, and writes its head record.
-    pub(crate) fn postpone(
+    /// Moves the expiry record of a key to another time, and writes its head record.
+    pub(crate) fn reschedule(
         &mut self,
         store_key: Bytes,
         user_key: &[u8],

@@ -9,6 +9,7 @@ use crate::{
     ClusterTime, CommandError, Failure, Reply,
     data::{
         collection::{Collection, Kind, Paged, Record, Records},
+        expiry::PART_STEPS_PER_KEY,
         record::{Head, Stored, Value},
     },
     store::layout::{ValueId, chunk_key, damaged, database_of},
@@ -65,7 +66,13 @@ impl Call<'_, '_> {
         let Some(old) = &opened.head else { return self.save(opened, collection) };
         self.prepare_save(&mut collection)?;
         let head = Head { value: Value::Collection(collection), ..*old };
-        self.log().put_head(opened.store_key, opened.key, &head);
+        let state = self.log();
+        match state.due(head.deadline, &head.value) {
+            Some(due) if head.wake.is_none_or(|wake| wake > due) => {
+                state.reschedule(opened.store_key, opened.key, head, Some(due));
+            }
+            _ => state.put_head(opened.store_key, opened.key, &head),
+        }
         self.check_steps()
     }
 
@@ -152,6 +159,11 @@ impl Call<'_, '_> {
             self.mark_saved(id);
         }
         Ok(())
+    }
+
+    /// Steps that the reaper may spend on the parts of collections in one log entry.
+    pub(crate) fn reaping_steps(&self) -> u64 {
+        u64::from(self.limits.chunks_freed_max) * PART_STEPS_PER_KEY
     }
 
     fn mark_saved(&mut self, id: ValueId) {

@@ -121,7 +121,7 @@ impl StreamBuilder {
         producer: &Bytes,
         ids: &[(Bytes, StreamId, u64)],
     ) -> Result<(), Failure> {
-        let (oldest, mut names) = (settings.oldest(records), BTreeSet::new());
+        let (oldest, mut names) = (settings.unexpired(records), BTreeSet::new());
         let kept = ids.iter().rev().filter(|(name, _, ms)| stamp(*ms, 0) >= oldest && names.insert(name));
         let kept: Vec<_> = kept.take(settings.ids_max as usize).collect();
         let (own, mut newest) = (digest(records, producer)?, None);

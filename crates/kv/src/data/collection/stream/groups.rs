@@ -6,6 +6,7 @@ use bytes::{BufMut, Bytes};
 
 use super::{
     Stream, StreamId,
+    leftovers::{GoesOn, Mark},
     second_tree::{CONSUMER_NAMES, CONSUMERS, GROUP_NAMES, GROUPS, PARTS, parse},
 };
 use crate::{
@@ -44,19 +45,22 @@ impl Stream {
         self.group_at(records, number).map(Some)
     }
 
-    fn group_at(&self, records: &mut impl Records, number: u32) -> Result<Group, Failure> {
+    pub(super) fn group_at(&self, records: &mut impl Records, number: u32) -> Result<Group, Failure> {
         parse_group(number, self.record(records, &numbered(&[GROUPS], number))?)
     }
 
     pub(crate) fn count_groups(&self, records: &mut impl Records) -> Result<u64, Failure> {
-        self.count(records, &[GROUPS])
+        self.count(records, &[GROUP_NAMES])
     }
 
     /// Returns all groups, without reading their names.
     pub(crate) fn groups(&self, records: &mut impl Records) -> Result<Vec<Group>, Failure> {
         let mut groups = Vec::new();
-        self.visit_part(records, &[GROUPS], &[], &mut |_, key, record| {
-            groups.push(parse_group(parse(key, |from| from.array().map(u32::from_be_bytes))?, record)?);
+        self.visit_part(records, &[GROUPS], &[], &mut |records, key, record| {
+            let number = parse(key, |from| from.array().map(u32::from_be_bytes))?;
+            if !self.is_group_removed(records, number)? {
+                groups.push(parse_group(number, record)?);
+            }
             Ok(true)
         })?;
         Ok(groups)
@@ -91,16 +95,16 @@ impl Stream {
         self.put(records, &key, &record)
     }
 
-    pub(crate) fn remove_group(
+    pub(crate) fn remove_group<R: Records>(
         &mut self,
-        records: &mut impl Records,
+        records: &mut R,
         name: &[u8],
         group: &Group,
+        goes_on: GoesOn<R>,
     ) -> Result<(), Failure> {
-        self.cut(records, &numbered(&[PARTS], group.number))?;
-        self.take(records, &numbered(&[GROUPS], group.number))?;
         let key = member_key(records, &[GROUP_NAMES], name)?;
-        self.take(records, &key).map(drop)
+        self.take(records, &key)?;
+        self.discard(records, Mark::Group(group.number), goes_on)
     }
 
     pub(crate) fn consumer(
@@ -127,7 +131,7 @@ impl Stream {
     }
 
     pub(crate) fn count_consumers(&self, records: &mut impl Records, group: &Group) -> Result<u64, Failure> {
-        self.count(records, &part(group, CONSUMERS))
+        self.count(records, &part(group, CONSUMER_NAMES))
     }
 
     /// Visits the consumers of a group in the order of their names.
@@ -192,16 +196,17 @@ impl Stream {
     }
 
     /// Removes a consumer and its pending entries. Returns the number of these entries.
-    pub(crate) fn remove_consumer(
+    pub(crate) fn remove_consumer<R: Records>(
         &mut self,
-        records: &mut impl Records,
+        records: &mut R,
         group: &Group,
         consumer: &Consumer,
+        goes_on: GoesOn<R>,
     ) -> Result<u64, Failure> {
-        let count = self.remove_pending_of(records, group, consumer.number)?;
-        self.take(records, &numbered(&part(group, CONSUMERS), consumer.number))?;
+        let count = self.count_pending(records, group, Some(consumer.number))?;
         let key = member_key(records, &part(group, CONSUMER_NAMES), &consumer.name)?;
         self.take(records, &key)?;
+        self.discard(records, Mark::Consumer { group: group.number, number: consumer.number }, goes_on)?;
         Ok(count)
     }
 

@@ -1,5 +1,10 @@
 //! Pending entries of a consumer group, in three orders: by id, by consumer, and by the time of
 //! their delivery.
+//!
+//! The entries of a removed consumer may still be there, as [leftovers](super::leftovers). They
+//! aren't pending.
+
+use std::ops::Range;
 
 use bytes::Bytes;
 
@@ -25,6 +30,9 @@ const DELIVERED: u8 = 1;
 /// Section of entries that the stream no longer has: see [`Stream::set_aside`].
 const SET_ASIDE: u8 = 2;
 
+/// Number of leftovers that [`Stream::remove_some_pending`] finds with one search.
+const REMOVED_AT_ONCE: usize = 8;
+
 /// Last delivery of an entry that no consumer has acknowledged.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Pending {
@@ -46,6 +54,10 @@ struct Placed {
 /// Callback for each pending entry. Returns false to stop.
 type Visit<'v, R> = &'v mut dyn FnMut(&mut R, StreamId, Pending) -> Result<bool, Failure>;
 
+/// Like [`Visit`], but also called with `None` for each leftover. There can be millions of them in
+/// a row, so a write must be able to stop among them.
+type VisitAny<'v, R> = &'v mut dyn FnMut(&mut R, StreamId, Option<Pending>) -> Result<bool, Failure>;
+
 impl Pending {
     pub(crate) fn released(deliveries: u64) -> Pending {
         Pending { consumer: None, delivered_ms: 0, deliveries }
@@ -54,6 +66,11 @@ impl Pending {
     /// Milliseconds since the delivery. A released entry has been idle for longer than any limit.
     pub(crate) fn idle_ms(&self, now_ms: u64) -> u64 {
         self.consumer.map_or(u64::MAX, |_| now_ms.saturating_sub(self.delivered_ms))
+    }
+
+    /// Returns `None` if the consumer is one of these removed ones, whose numbers ascend.
+    fn unless_of(self, removed: &[u32]) -> Option<Pending> {
+        self.consumer.is_none_or(|number| removed.binary_search(&number).is_err()).then_some(self)
     }
 }
 
@@ -64,7 +81,8 @@ impl Stream {
         group: &Group,
         id: StreamId,
     ) -> Result<Option<Pending>, Failure> {
-        Ok(self.placed(records, group, id)?.map(|placed| placed.pending))
+        let Some(placed) = self.placed(records, group, id)? else { return Ok(None) };
+        Ok(placed.pending.unless_of(&self.removed_consumers(records, group)?))
     }
 
     /// Number of pending entries of a group, or of one consumer.
@@ -74,10 +92,14 @@ impl Stream {
         group: &Group,
         consumer: Option<u32>,
     ) -> Result<u64, Failure> {
-        match consumer {
-            None => self.count(records, &part(group, PENDING)),
-            Some(number) => self.count(records, &own_prefix(group, number)),
+        if let Some(number) = consumer {
+            return self.count(records, &own_prefix(group, number));
         }
+        let mut count = self.count(records, &part(group, PENDING))?;
+        for number in self.removed_consumers(records, group)? {
+            count = count.saturating_sub(self.count(records, &own_prefix(group, number))?);
+        }
+        Ok(count)
     }
 
     pub(crate) fn count_released(&self, records: &mut impl Records, group: &Group) -> Result<u64, Failure> {
@@ -106,12 +128,35 @@ impl Stream {
         records: &mut impl Records,
         group: &Group,
     ) -> Result<Option<(StreamId, StreamId)>, Failure> {
-        let range = self.range(records, &part(group, PENDING), &[])?;
-        if range.is_empty() {
-            return Ok(None);
+        let mut ends = None;
+        for range in self.runs_by_id(records, group)?.into_iter().filter(|range| !range.is_empty()) {
+            let mut id = |at| StreamId::of_key(&self.key_at(records, at)?);
+            let (first, last) = (id(range.start)?, id(range.end - 1)?);
+            ends = Some(ends.map_or((first, last), |(low, high)| (first.min(low), last.max(high))));
         }
-        let mut id = |at| StreamId::of_key(&self.key_at(records, at)?);
-        Ok(Some((id(range.start)?, id(range.end - 1)?)))
+        Ok(ends)
+    }
+
+    /// Returns ranges of positions that have all pending entries and no leftovers. Each range is in
+    /// the order of the ids.
+    fn runs_by_id(&self, records: &mut impl Records, group: &Group) -> Result<Vec<Range<u64>>, Failure> {
+        let (removed, mut runs) = (self.removed_consumers(records, group)?, Vec::new());
+        if removed.is_empty() {
+            runs.push(self.range(records, &part(group, PENDING), &[])?);
+            return Ok(runs);
+        }
+        let prefix = part(group, PENDING_BY_CONSUMER);
+        let mut left = self.range(records, &prefix, &[])?;
+        while !left.is_empty() {
+            let number = parse(self.key_at(records, left.start)?, |from| {
+                from.slice(prefix.len())?;
+                from.array().map(u32::from_be_bytes)
+            })?;
+            let end = self.range(records, &own_prefix(group, number), &[])?.end.max(left.start + 1);
+            runs.extend(removed.binary_search(&number).is_err().then_some(left.start..end));
+            left.start = end;
+        }
+        Ok(runs)
     }
 
     /// Visits the pending entries of a group, or of one consumer, from an id on.
@@ -124,9 +169,8 @@ impl Stream {
         visit: Visit<R>,
     ) -> Result<(), Failure> {
         let Some(number) = consumer else {
-            let prefix = part(group, PENDING);
-            return self.visit_part(records, &prefix, &from.key(), &mut |records, key, value| {
-                visit(records, StreamId::of_key(&key)?, Placed::parse(value)?.pending)
+            return self.visit_by_id(records, group, from, &mut |records, id, pending| {
+                pending.map_or(Ok(true), |pending| visit(records, id, pending))
             });
         };
         self.visit_part(records, &own_prefix(group, number), &from.key(), &mut |records, id, _| {
@@ -134,14 +178,31 @@ impl Stream {
         })
     }
 
+    /// Visits the pending entries and the leftovers of a group, from an id on.
+    pub(crate) fn visit_by_id<R: Records>(
+        &self,
+        records: &mut R,
+        group: &Group,
+        from: StreamId,
+        visit: VisitAny<R>,
+    ) -> Result<(), Failure> {
+        let removed = self.removed_consumers(records, group)?;
+        self.visit_part(records, &part(group, PENDING), &from.key(), &mut |records, key, value| {
+            visit(records, StreamId::of_key(&key)?, Placed::parse(value)?.pending.unless_of(&removed))
+        })
+    }
+
     /// Visits the released entries of a group in the order of their release, and then the other
-    /// pending entries in the order of their delivery. Skips entries that were set aside.
+    /// pending entries and the leftovers in the order of their delivery. Skips entries that were
+    /// set aside.
     pub(crate) fn visit_longest_idle<R: Records>(
         &self,
         records: &mut R,
         group: &Group,
-        visit: Visit<R>,
+        visit: VisitAny<R>,
     ) -> Result<(), Failure> {
+        let removed = self.removed_consumers(records, group)?;
+        let visit: Visit<R> = &mut |records, id, pending| visit(records, id, pending.unless_of(&removed));
         self.visit_part(records, &part(group, PENDING_BY_TIME), &[], &mut |records, key, id| {
             Ok(key.first() != Some(&SET_ASIDE) && self.visit_one(records, group, &id, visit)?)
         })
@@ -168,8 +229,8 @@ impl Stream {
         self.place(records, group, id, old, pending, section)
     }
 
-    /// Hides a pending entry from [`Stream::visit_longest_idle`], because the stream no longer has
-    /// it. Such entries would otherwise gather at the start of that order.
+    /// Hides a leftover, or a pending entry that the stream no longer has, from
+    /// [`Stream::visit_longest_idle`]. They would otherwise gather at the start of that order.
     pub(crate) fn set_aside(
         &mut self,
         records: &mut impl Records,
@@ -187,33 +248,32 @@ impl Stream {
         group: &Group,
         id: StreamId,
     ) -> Result<bool, Failure> {
+        if self.has_leftovers && self.pending(records, group, id)?.is_none() {
+            return Ok(false);
+        }
         let Some(old) = self.take_placed(records, group, id)? else { return Ok(false) };
         self.take(records, &own_key(group, &old.pending, id))?;
         Ok(true)
     }
 
-    /// Removes all pending entries of a consumer, and returns their number.
-    pub(super) fn remove_pending_of(
+    /// Removes a few leftovers of a consumer. Returns whether it had any.
+    pub(super) fn remove_some_pending(
         &mut self,
         records: &mut impl Records,
         group: &Group,
         consumer: u32,
-    ) -> Result<u64, Failure> {
-        let (own, count) = (own_prefix(group, consumer), self.count_pending(records, group, Some(consumer))?);
-        if count == self.count_pending(records, group, None)? {
-            self.cut(records, &part(group, PENDING))?;
-            self.cut(records, &part(group, PENDING_BY_TIME))?;
-        } else {
-            let mut ids = Vec::new();
-            self.visit_part(records, &own, &[], &mut |records, id, _| {
-                ids.push(StreamId::of_key(&id)?);
-                records.spend(1).map(|()| true)
-            })?;
-            for id in ids {
-                self.take_placed(records, group, id)?;
-            }
+    ) -> Result<bool, Failure> {
+        let (own, mut ids) = (own_prefix(group, consumer), Vec::new());
+        self.visit_part(records, &own, &[], &mut |_, id, _| {
+            ids.push(StreamId::of_key(&id)?);
+            Ok(ids.len() < REMOVED_AT_ONCE)
+        })?;
+        let start = self.second.rank(records, &self.pages, &own)?;
+        self.second.cut(records, &mut self.pages, start..start + ids.len() as u64)?;
+        for id in &ids {
+            self.take_placed(records, group, *id)?;
         }
-        self.cut(records, &own).map(|()| count)
+        Ok(!ids.is_empty())
     }
 
     fn placed(
@@ -279,8 +339,8 @@ impl Stream {
         visit: Visit<R>,
     ) -> Result<bool, Failure> {
         let id = StreamId::of_key(id)?;
-        let pending = self.pending(records, group, id)?;
-        visit(records, id, pending.ok_or_else(|| damaged("a consumer group", "a delivery is missing"))?)
+        let placed = self.placed(records, group, id)?;
+        visit(records, id, placed.ok_or_else(|| damaged("a consumer group", "a delivery is missing"))?.pending)
     }
 }
 

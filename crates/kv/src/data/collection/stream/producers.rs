@@ -9,6 +9,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::{
     Stream, StreamId,
+    leftovers::{GoesOn, Mark},
     second_tree::{DIGEST_BYTES, IDEMPOTENCE, IDS, IDS_BY_PRODUCER, IDS_BY_TIME, PRODUCERS, parse},
 };
 use crate::{Failure, codec::put_varint, data::collection::Records, redis::rdb, store::layout::damaged};
@@ -18,7 +19,7 @@ use crate::{Failure, codec::put_varint, data::collection::Records, redis::rdb, s
 const FORGOTTEN_MAX: usize = 4;
 
 /// A time in ms, and a turn. Both are big-endian.
-type Stamp = [u8; 16];
+pub(super) type Stamp = [u8; 16];
 type Digest = [u8; DIGEST_BYTES];
 
 /// Settings and counters of a stream's idempotent ids.
@@ -50,7 +51,7 @@ impl Idempotence {
     pub(crate) const IDS_MAX: u64 = rdb::IDEMPOTENT_IDS_MAX;
 
     /// Lowest stamp of an id that hasn't expired.
-    pub(super) fn oldest(&self, records: &impl Records) -> Stamp {
+    pub(super) fn unexpired(&self, records: &impl Records) -> Stamp {
         stamp((records.now().0 + 1).saturating_sub(self.duration_s.saturating_mul(1000)), 0)
     }
 }
@@ -86,7 +87,8 @@ impl Stream {
         let producer = digest(records, &id.producer)?;
         let key = id_key(records, &producer, &id.name)?;
         let stamp = self.lookup(records, &key)?.map(|stamp| ending(&stamp)).transpose()?;
-        let Some(stamp) = stamp.filter(|stamp| *stamp >= settings.oldest(records)) else { return Ok(None) };
+        let oldest = self.oldest(records, settings)?;
+        let Some(stamp) = stamp.filter(|stamp| *stamp >= oldest) else { return Ok(None) };
         let record = self.record(records, &own_key(&producer, &stamp))?;
         parse_id(record).map(|(_, entry)| Some(entry))
     }
@@ -113,24 +115,26 @@ impl Stream {
             self.forget(records, &ending(&expired)?)?;
         }
         let turn = self.next_turn(records, stamped(IDS_BY_TIME, &added_ms.to_be_bytes()))?;
-        let stamp = stamp(added_ms, turn);
+        // The keys of forgotten ids may be gone, so their turns may be free again.
+        let stamp = stamp(added_ms, turn).max(self.forgotten_end(records)?);
         for (key, value) in id_entries(key, &producer, &id.name, entry, &stamp) {
             self.put(records, &key, &value)?;
         }
         self.put(records, &stamped(PRODUCERS, &stamp), &id.producer)?;
-        let all = self.range(records, &own, &[])?;
-        if all.end - all.start > settings.ids_max {
-            let oldest = ending(&self.key_at(records, all.start)?)?;
-            self.forget(records, &oldest)?;
+        let oldest = self.oldest(records, settings)?;
+        let remembered = self.range(records, &own, &oldest)?;
+        if remembered.end - remembered.start > settings.ids_max {
+            let first = ending(&self.key_at(records, remembered.start)?)?;
+            self.forget(records, &first)?;
         }
-        self.forget_expired(records, settings)
+        self.forget_some(records, &oldest).map(drop)
     }
 
     /// Forgets the idempotent ids of all producers.
-    pub(crate) fn forget_all(&mut self, records: &mut impl Records) -> Result<(), Failure> {
-        [IDS, IDS_BY_PRODUCER, IDS_BY_TIME, PRODUCERS]
-            .into_iter()
-            .try_for_each(|first| self.cut(records, &[first]))
+    pub(crate) fn forget_all<R: Records>(&mut self, records: &mut R, goes_on: GoesOn<R>) -> Result<(), Failure> {
+        let Some(last) = self.range(records, &[IDS_BY_TIME], &[])?.next_back() else { return Ok(()) };
+        let last = u128::from_be_bytes(ending(&self.key_at(records, last)?)?);
+        self.discard(records, Mark::Ids(last.saturating_add(1).to_be_bytes()), goes_on)
     }
 
     /// Returns the number of producers with remembered ids, and the number of these ids.
@@ -139,7 +143,7 @@ impl Stream {
         records: &mut impl Records,
         settings: &Idempotence,
     ) -> Result<(u64, u64), Failure> {
-        let oldest = settings.oldest(records);
+        let oldest = self.oldest(records, settings)?;
         let mut count = |first| self.range(records, &[first], &oldest).map(|range| range.end - range.start);
         Ok((count(PRODUCERS)?, count(IDS_BY_TIME)?))
     }
@@ -151,7 +155,7 @@ impl Stream {
         settings: &Idempotence,
         mut visit: impl FnMut(&mut R, Bytes, Vec<(Bytes, StreamId)>) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
-        let oldest = settings.oldest(records);
+        let oldest = self.oldest(records, settings)?;
         self.visit_part(records, &[PRODUCERS], &oldest, &mut |records, _, producer| {
             let (own, mut ids, mut bytes) = (own_key(&digest(records, &producer)?, &[]), Vec::new(), 0);
             self.visit_part(records, &own, &oldest, &mut |records, _, record| {
@@ -164,14 +168,21 @@ impl Stream {
         })
     }
 
-    fn forget_expired(&mut self, records: &mut impl Records, settings: &Idempotence) -> Result<(), Failure> {
-        let (oldest, mut expired) = (settings.oldest(records), Vec::new());
+    /// Lowest stamp of an id that the stream remembers.
+    fn oldest(&self, records: &mut impl Records, settings: &Idempotence) -> Result<Stamp, Failure> {
+        Ok(self.forgotten_end(records)?.max(settings.unexpired(records)))
+    }
+
+    /// Removes the keys of a few ids whose stamps are below `end`. Returns whether there were any.
+    pub(super) fn forget_some(&mut self, records: &mut impl Records, end: &Stamp) -> Result<bool, Failure> {
+        let mut expired = Vec::new();
         self.visit_part(records, &[IDS_BY_TIME], &[], &mut |_, key, _| {
             let stamp = ending(&key)?;
-            expired.extend((stamp < oldest).then_some(stamp));
-            Ok(stamp < oldest && expired.len() < FORGOTTEN_MAX)
+            expired.extend((stamp < *end).then_some(stamp));
+            Ok(stamp < *end && expired.len() < FORGOTTEN_MAX)
         })?;
-        expired.iter().try_for_each(|stamp| self.forget(records, stamp))
+        expired.iter().try_for_each(|stamp| self.forget(records, stamp))?;
+        Ok(!expired.is_empty())
     }
 
     /// Removes the keys of an id. The key of a producer has the stamp of its newest id, so it goes

@@ -2,18 +2,18 @@
 //!
 //! `docs/formats.md` lists the keys under "Keys of the state store".
 
-use std::ops::Range;
+use std::{collections::BTreeMap, ops::Range};
 
 use bytes::Bytes;
 
-use super::Stream;
+use super::{Rest, Stream, leftovers::Mark};
 use crate::{
     Failure, StoreError,
     codec::{DecodeError, Decoder},
     data::collection::{
         Records,
         check::{Check, Order},
-        page::At,
+        page::{At, PAGE_BYTES},
         tree::Direction,
     },
     store::layout::damaged,
@@ -33,6 +33,8 @@ pub(super) const IDS: u8 = 4;
 pub(super) const IDS_BY_PRODUCER: u8 = 5;
 pub(super) const IDS_BY_TIME: u8 = 6;
 pub(super) const PRODUCERS: u8 = 7;
+/// First byte of the keys that mark removed parts: see [`super::leftovers`].
+pub(super) const MARKS: u8 = 8;
 
 pub(super) const CONSUMER_NAMES: u8 = 0;
 pub(super) const CONSUMERS: u8 = 1;
@@ -42,6 +44,9 @@ pub(super) const PENDING_BY_TIME: u8 = 4;
 
 /// Size of the digests that stand for producers and idempotent ids in keys.
 pub(super) const DIGEST_BYTES: usize = 16;
+
+/// Size of the keys and values after which [`Stream::cut_some`] stops.
+const CUT_BYTES: usize = 4 * PAGE_BYTES;
 
 /// Callback for each key and its value. The key is without the prefix that all visited keys share.
 /// Returns false to stop.
@@ -79,6 +84,20 @@ impl Stream {
     pub(super) fn cut(&mut self, records: &mut impl Records, prefix: &[u8]) -> Result<(), Failure> {
         let range = self.range(records, prefix, &[])?;
         self.second.cut(records, &mut self.pages, range)
+    }
+
+    /// Removes a few pages of the keys that begin with a prefix. Returns whether there were any.
+    pub(super) fn cut_some(&mut self, records: &mut impl Records, prefix: &[u8]) -> Result<bool, Failure> {
+        let start = self.second.rank(records, &self.pages, prefix)?;
+        let (mut end, mut bytes) = (start, 0);
+        self.second.visit(records, &self.pages, start, Direction::Forward, &mut |_, entry| {
+            let is_cut = entry.key.starts_with(prefix);
+            end += u64::from(is_cut);
+            bytes += entry.key.len() + entry.value.len();
+            Ok(is_cut && bytes < CUT_BYTES)
+        })?;
+        self.second.cut(records, &mut self.pages, start..end)?;
+        Ok(start < end)
     }
 
     /// Number of keys that begin with a prefix.
@@ -152,17 +171,30 @@ pub(super) fn parse<T>(
 
 /// Checks a stream's history and second tree.
 pub(in crate::data::collection) fn verify(check: &mut Check, rest: &Bytes) -> Result<(), StoreError> {
-    let (_, root) = Stream::read_rest(rest)?;
-    // Numbers of keys by their first byte, and of the keys of groups by their part.
-    let (mut keys, mut parts) = ([0_u64; 256], [0_u64; 256]);
+    let Rest { has_leftovers, second_root, .. } = Rest::read(rest)?;
+    // Numbers of keys by their first byte, and of each group's keys by their part. A mark counts in
+    // place of the name that was removed.
+    let (mut keys, mut groups) = ([0_u64; 256], BTreeMap::<u32, BTreeMap<u8, u64>>::new());
     let (mut producers, mut last_producer) = (0, None);
-    check.tree(&root, Order::Keys, &mut |key| match *key {
-        [PARTS, _, _, _, _, part, ..] => parts[usize::from(part)] += 1,
+    check.tree(&second_root, Order::Keys, &mut |key| match *key {
+        [PARTS, a, b, c, d, part, ..] => {
+            *groups.entry(u32::from_be_bytes([a, b, c, d])).or_default().entry(part).or_default() += 1;
+        }
         [first, ref rest @ ..] => {
             keys[usize::from(first)] += 1;
             let producer = rest.first_chunk::<DIGEST_BYTES>().copied();
             if first == IDS && producer != last_producer {
                 (producers, last_producer) = (producers + 1, producer);
+            }
+            match (first, Mark::of_key(rest)) {
+                (MARKS, Some(Mark::Group(number))) => {
+                    keys[usize::from(GROUP_NAMES)] += 1;
+                    groups.remove(&number);
+                }
+                (MARKS, Some(Mark::Consumer { group, .. })) => {
+                    *groups.entry(group).or_default().entry(CONSUMER_NAMES).or_default() += 1;
+                }
+                _ => {}
             }
         }
         [] => {}
@@ -170,11 +202,16 @@ pub(in crate::data::collection) fn verify(check: &mut Check, rest: &Bytes) -> Re
     let agree = |counts: &[u64; 256], kinds: &[u8]| {
         kinds.iter().all(|kind| counts[usize::from(*kind)] == counts[usize::from(kinds[0])])
     };
-    if !agree(&keys, &[GROUP_NAMES, GROUPS])
-        || !agree(&parts, &[CONSUMER_NAMES, CONSUMERS])
-        || !agree(&parts, &[PENDING, PENDING_BY_CONSUMER, PENDING_BY_TIME])
-    {
+    let is_sound = |parts: &BTreeMap<u8, u64>| {
+        [(CONSUMER_NAMES, CONSUMERS), (PENDING, PENDING_BY_CONSUMER), (PENDING, PENDING_BY_TIME)]
+            .iter()
+            .all(|(one, other)| parts.get(one) == parts.get(other))
+    };
+    if !agree(&keys, &[GROUP_NAMES, GROUPS]) || !groups.values().all(is_sound) {
         return Err(damaged("a consumer group", "its numbers of names or deliveries disagree"));
+    }
+    if has_leftovers != (keys[usize::from(MARKS)] > 0) {
+        return Err(damaged("a stream", "its head record and its marks disagree"));
     }
     if !agree(&keys, &[IDS, IDS_BY_PRODUCER, IDS_BY_TIME]) || keys[usize::from(PRODUCERS)] != producers {
         return Err(damaged("a stream", "its numbers of idempotent ids or producers disagree"));

@@ -1,7 +1,8 @@
-//! Removal of the expired fields of a hash, a bounded number in each log entry.
+//! Removal of parts of a collection, a bounded number in each log entry: the expired fields of a
+//! hash, and the leftovers of a stream.
 //!
-//! If expired fields remain, the hash's expiry record moves to the next millisecond. So a hash with
-//! a million of them doesn't hold up the keys that expire after it.
+//! If parts remain, the key's expiry record moves to the next millisecond. So a collection with a
+//! million of them doesn't hold up the keys that expire after it.
 
 use std::ops::Range;
 
@@ -10,7 +11,7 @@ use bytes::Bytes;
 use crate::{
     ClusterTime, CommandError, Damage, Failure, Reader, StoreError, Touch,
     data::{
-        collection::{Collection, Hash, Paged, Record, Records},
+        collection::{Collection, Hash, Kind, Paged, Record, Records, Stream},
         overlay::Overlay,
         record::{Head, Value},
     },
@@ -20,8 +21,8 @@ use crate::{
 /// Number of elements that the reaper can look at in one step.
 const ELEMENTS_PER_STEP: u64 = 32;
 
-/// Removes at least one expired field of a hash that has other fields, too. Subtracts the work from
-/// `steps_left`, and removes no more fields once that is 0.
+/// Removes at least one part of a collection that stays. Subtracts the work from `steps_left`, and
+/// removes no more parts once that is 0.
 pub(super) fn reap(
     state: &mut Overlay<'_>,
     store_key: Bytes,
@@ -29,27 +30,31 @@ pub(super) fn reap(
     head: Head,
     steps_left: &mut u64,
 ) -> Result<(), StoreError> {
-    let Value::Collection(collection) = &head.value else { unreachable!("only a hash has fields") };
+    let Value::Collection(collection) = &head.value else { unreachable!("only a collection has parts") };
     let (database, start, savepoint) = (database_of(&store_key), state.steps, state.open_savepoint());
     let result = Reaping { state: &mut *state, elements: 0 }.run(collection, start + *steps_left);
     *steps_left = steps_left.saturating_sub(state.steps - start);
     match result {
         Ok(collection) => {
             state.close_savepoint();
+            // No command can tell whether a stream has leftovers, so their removal is no change.
+            let is_changed = collection.kind == Kind::Hash;
             let value = Value::Collection(collection);
             state.recount(database, Some(&head), head.deadline, &value)?;
-            let head = Head { revision: state.current_revision(), value, ..head };
-            let due = state.due(head.deadline, &head.value);
-            state.postpone(store_key, key, head, due);
-            state.touches.add_key(Touch::Expiry, key);
-            state.notify(database, key, "hexpired");
+            let revision = if is_changed { state.current_revision() } else { head.revision };
+            let due = state.due(head.deadline, &value);
+            state.reschedule(store_key, key, Head { revision, value, ..head }, due);
+            if is_changed {
+                state.touches.add_key(Touch::Expiry, key);
+                state.notify(database, key, "hexpired");
+            }
         }
         // A damaged value must not stop the replicas. It stays as it is until the key ends.
         Err(Failure::Store(StoreError::Damaged(reason))) => {
             state.undo(savepoint);
             state.on_damage(Damage::of_key(database, key, Some(&head), reason));
             let end = head.end();
-            state.postpone(store_key, key, head, end);
+            state.reschedule(store_key, key, head, end);
         }
         Err(Failure::Store(error)) => return Err(error),
         Err(failure) => unreachable!("the reaper has no limits, and the clock of the log: {failure}"),
@@ -57,7 +62,7 @@ pub(super) fn reap(
     Ok(())
 }
 
-/// The reaper's access to the pages of a hash. It counts steps, but never runs out of them.
+/// The reaper's access to the pages of a collection. It counts steps, but never runs out of them.
 struct Reaping<'a, 's> {
     state: &'a mut Overlay<'s>,
     /// Elements that the reaper has looked at, and that don't make a whole step yet.
@@ -66,11 +71,18 @@ struct Reaping<'a, 's> {
 
 impl Reaping<'_, '_> {
     fn run(mut self, collection: &Collection, steps_end: u64) -> Result<Collection, Failure> {
-        let mut hash = Hash::open(collection)?;
-        hash.reap(&mut self, |reaping| reaping.state.steps < steps_end)?;
-        let mut collection = hash.close(&mut self)?;
+        let goes_on = |reaping: &Self| reaping.state.steps < steps_end;
+        let mut collection = if collection.kind == Kind::Stream {
+            let mut stream = Stream::open(collection)?;
+            stream.reap(&mut self, &goes_on)?;
+            stream.close()
+        } else {
+            let mut hash = Hash::open(collection)?;
+            hash.reap(&mut self, goes_on)?;
+            hash.close(&mut self)?
+        };
         let end = collection.field_deadlines().and_then(|deadlines| deadlines.end);
-        if collection.is_empty() || end.is_some_and(|end| end <= self.state.now) {
+        if !collection.may_stay() || end.is_some_and(|end| end <= self.state.now) {
             return Err(damaged("a hash", "its head record has the wrong deadlines").into());
         }
         if let Some((id, pages)) = collection.shrink(&mut self, u64::MAX)? {
@@ -121,7 +133,7 @@ impl Records for Reaping<'_, '_> {
         self.spend(elements / ELEMENTS_PER_STEP)
     }
 
-    // A removal hashes nothing, keeps no copy, and adds no element and no deadline.
+    // A removal hashes only what it has read, keeps no copy, and adds no element and no deadline.
     fn spend_on_hash(&mut self, _: &[u8]) -> Result<(), Failure> {
         Ok(())
     }
@@ -153,6 +165,6 @@ impl Records for Reaping<'_, '_> {
     }
 
     fn notify_of(&mut self, _: &[u8], event: &'static str) {
-        unreachable!("a hash sends no event such as {event} by itself")
+        unreachable!("a removal sends no event such as {event} by itself")
     }
 }
