@@ -128,6 +128,77 @@ fn a_removed_collection_gives_its_pages_back() {
     assert_eq!(group.pairs(3), []);
 }
 
+/// Each case has the commands that add an element, remove one, and read all.
+#[test]
+fn a_drained_collection_gives_its_pages_back() {
+    for (add, remove, read) in [
+        ("RPUSH k @", "LPOP k", "LRANGE k 0 -1"),
+        ("HSET k # @", "HDEL k #", "HGETALL k"),
+        ("HSET k # @", "HPEXPIRE k 1 FIELDS 1 #", "HGETALL k"),
+        ("HSETEX k EX 9999 FIELDS 1 # @", "HDEL k #", "HGETALL k"),
+        ("SADD k @", "SREM k @", "SMEMBERS k"),
+        ("ZADD k # @", "ZPOPMIN k", "ZRANGE k 0 -1"),
+        ("XADD k # f @", "XDEL k #", "XRANGE k - +"),
+        ("SETBIT k 2#0000 1", "SETBIT k 2#0000 0", "BITCOUNT k"),
+    ] {
+        let mut group = Group::new();
+        let mut repeat = |line: &str, count: usize| {
+            let text =
+                |number: usize| format!("{number:0>200}").repeat(if number % 20 == 0 { 25 } else { 1 });
+            let one = |number| {
+                command(&line.replace('@', &text(number)).replace('#', &(10_000 + number).to_string()))
+            };
+            group.execute(Command::batch((0..count).map(one).collect::<Vec<_>>()));
+        };
+        repeat(add, 2_000);
+        repeat(remove, 1_970);
+        for _ in 0..10 {
+            group.pass(100);
+            group.apply(&[]);
+        }
+        let usage = group.execute(command("MEMORY USAGE k"));
+        assert!(matches!(usage, Reply::Integer(4_000..60_000)), "{remove}: {usage:?}");
+        assert!(group.pairs(3).len() < 300, "{remove}: {} pages", group.pairs(3).len());
+        group.execute(command("COPY k copy"));
+        assert_eq!(group.execute(command(&read.replace(" k", " copy"))), group.execute(command(read)));
+    }
+}
+
+#[test]
+fn free_pages_are_neither_counted_nor_copied() {
+    let mut group = Group::new();
+    group.execute(command(&format!("RPUSH l{}", format!(" {}", "v".repeat(200)).repeat(1_000))));
+    group.execute(command("LPOP l 500"));
+    let (usage, pages) = (group.execute(command("MEMORY USAGE l")), group.pairs(3).len());
+    assert!(matches!(usage, Reply::Integer(100_000..120_000)), "{usage:?}");
+    group.execute(command("COPY l copy"));
+    assert!((100..110).contains(&(group.pairs(3).len() - pages)));
+}
+
+#[test]
+fn a_read_skips_long_values_that_it_does_not_need() {
+    let (mut group, long, field) = (Group::new(), "v".repeat(100_000), "f".repeat(5_000));
+    group.execute(command(&format!("HSET h a {long} {field} {long}")));
+    group.execute(command(&format!("RPUSH l {long} a")));
+    for (line, part) in [
+        ("HRANDFIELD h 2", value("a")),
+        ("HKEYS h", value(&field)),
+        ("HSCAN h 0 MATCH none", value("0")),
+        ("HSCAN h 0 NOVALUES", value("0")),
+        ("HSTRLEN h a", Reply::Integer(100_000)),
+        (&format!("HSTRLEN h {field}"), Reply::Integer(100_000)),
+        ("LPOS l a", Reply::Integer(1)),
+    ] {
+        let spy = Spy::on(group.machine.store().clone());
+        let reply = pontoon_kv::read(&spy, &command(line), &group.machine.read_context()).unwrap().unwrap();
+        assert!(
+            reply == part || matches!(&reply, Reply::Array(parts) if parts.contains(&part)),
+            "{line:.20}"
+        );
+        assert!(spy.asked.get() <= 3, "{line:.20} reads {} records", spy.asked.get());
+    }
+}
+
 /// A damaged state, whose heads and pages are from different times.
 struct Torn {
     heads: MemStore,

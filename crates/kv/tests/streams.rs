@@ -278,3 +278,68 @@ fn the_ids_of_producers_that_are_gone_free_their_space() {
     }
     assert!(sizes[3] < 2 * sizes[0], "{sizes:?}");
 }
+
+#[test]
+fn a_consumer_of_any_size_can_be_deleted() {
+    let mut group = with_few_steps();
+    fill(&mut group, 14_000);
+    run(&mut group, "XREADGROUP GROUP g live COUNT 1 STREAMS s >");
+    while !delivered(run(&mut group, "XREADGROUP GROUP g dead STREAMS s >")).is_empty() {}
+    run(&mut group, "XCLAIM s g live 0 14000");
+    let (size, pending) = (number(run(&mut group, "MEMORY USAGE s")), "XPENDING s g - + 9");
+    assert_eq!(run(&mut group, "XGROUP DELCONSUMER s g dead"), Reply::Integer(13_998));
+    assert_eq!(first_elements(run(&mut group, pending)), ["1-0", "14000-0"]);
+    let mut claims =
+        (0..50).map(|_| delivered(run(&mut group, "XREADGROUP GROUP g dead CLAIM 0 STREAMS s >")));
+    assert!(claims.any(|ids| ids.contains(&"14000-0".into())));
+    finish_work(&mut group);
+    assert_eq!(first_elements(run(&mut group, pending)), ["1-0", "14000-0"]);
+    assert!(number(run(&mut group, "MEMORY USAGE s")) < size / 4);
+}
+
+fn finish_work(group: &mut Group) {
+    while group.machine.has_work() || !group.pairs(5).is_empty() {
+        group.pass(100);
+        group.apply(&[]);
+    }
+}
+
+/// One machine removes everything at once, and the other one leaves almost all to the reaper.
+#[test]
+fn no_command_sees_what_the_reaper_has_yet_to_remove() {
+    let usual = "XADD s * f v;XADD s IDMP p% # * f v;XREADGROUP GROUP g% c% COUNT 9 STREAMS s >";
+    let others = "XGROUP CREATE s g% 0 MKSTREAM;XGROUP CREATE s g% 0 MKSTREAM;XGROUP SETID s g% 0;\
+        XGROUP DELCONSUMER s g% c%;XGROUP DELCONSUMER s g% c%;XGROUP DESTROY s g%;XCFGSET s IDMP-MAXSIZE 1%;\
+        XREADGROUP GROUP g% c% STREAMS s >;XREADGROUP GROUP g% c% COUNT 3 CLAIM 0 STREAMS s >;\
+        XREADGROUP GROUP g% c% STREAMS s 0;XAUTOCLAIM s g% c% 0 0 COUNT 2;XCLAIM s g% c% 0 1000-# FORCE;\
+        XACK s g% 1000-#;XNACK s g% FAIL IDS 1 1000-#;XACKDEL s g% ACKED IDS 1 1000-#;XPENDING s g%;\
+        XTRIM s ACKED MINID 1000-#;XINFO STREAM s FULL COUNT 0;XINFO GROUPS s;DUMP s;COPY s t REPLACE;DUMP t";
+    let lines: Vec<_> = [usual; 4].into_iter().chain([others]).flat_map(|lines| lines.split(';')).collect();
+    for_seeds(0..6, |seed| {
+        let mut random = Rng::new(seed);
+        let [mut eager, mut lazy] =
+            [4_096, 1].map(|chunks_freed_max| Group::with(Limits { chunks_freed_max, ..Limits::default() }));
+        for step in 0..600 {
+            let mut line = random.pick(&lines).replace('#', &random.below(40).to_string());
+            while line.contains('%') {
+                line = line.replacen('%', &random.below(2).to_string(), 1);
+            }
+            assert_eq!(run(&mut lazy, &line), run(&mut eager, &line), "{line}");
+            if step > 200 && random.one_in(30) {
+                eager.pass(1);
+                lazy.pass(1);
+                lazy.restart();
+                eager.apply(&[]);
+                lazy.apply(&[]);
+            }
+        }
+        for line in
+            ["XCFGSET s IDMP-MAXSIZE 1", "XGROUP DESTROY s g0", "XGROUP DESTROY s g1", "XTRIM s MAXLEN 0"]
+        {
+            run(&mut lazy, line);
+        }
+        run(&mut lazy, "DEL t");
+        finish_work(&mut lazy);
+        assert_eq!(lazy.pairs(3), []);
+    });
+}

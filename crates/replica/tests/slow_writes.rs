@@ -2,9 +2,9 @@
 
 mod script;
 
-use pontoon_kv::{Command, Reply};
+use pontoon_kv::{Command, Proposal, Reply, Seq, SessionId};
 use pontoon_replica::{Input, Request};
-use script::{NOTHING, Script, command, config};
+use script::{NOTHING, Script, command, config, once};
 
 /// Returns an `INCR` that counts as three eighths of the slowest write, but little time.
 fn slow_increment() -> Request {
@@ -88,4 +88,47 @@ fn a_member_tells_the_state_machine_that_disks_are_full() {
     leader.step(Input::DiskSpace(pontoon_replica::DiskSpace::Low));
     let lines = leader.client(1, "EVAL return(redis.call('INCR','n')) 0");
     assert!(lines.iter().any(|line| line.contains("DISKFULL")), "{lines:?}");
+}
+
+/// Before each attempt of the follower, the leader appends two slow writes of its own.
+#[test]
+fn a_followers_write_is_skipped_only_once() {
+    for has_session in [false, true] {
+        let mut follower = Script::follower();
+        let [own, other] = [8, 9].map(|ticket| {
+            follower.request(ticket, Request::OpenSession { random: 0 });
+            let session = SessionId((follower.replica.status().last.0 + 1) << 16);
+            follower.commit_forwarded();
+            session
+        });
+        let Request::Plain(slow) = slow_increment() else { unreachable!() };
+        follower.request(1, if has_session { once(own, 1, slow.clone()) } else { slow_increment() });
+        follower.client(2, "INCR quick");
+        let mut lines = Vec::new();
+        for seqs in [[1, 2], [3, 4]] {
+            for seq in seqs.map(Seq) {
+                follower.commit_proposal(Proposal::Once {
+                    session: other,
+                    seq,
+                    ack: seq,
+                    command: slow.clone(),
+                });
+            }
+            lines.extend(follower.commit_forwarded());
+        }
+        assert!(lines.contains(&"1: Array([Integer(5), Ok, Ok, Ok])".to_string()), "{lines:?}");
+        assert!(lines.contains(&"2: 1".to_string()), "{lines:?}");
+    }
+}
+
+#[test]
+fn a_second_attempt_adds_little_slow_work_to_the_log() {
+    let mut follower = Script::follower();
+    for ticket in 1..=9 {
+        follower.request(ticket, slow_increment());
+    }
+    for executed in ["2", "4", "6"] {
+        follower.commit_forwarded();
+        assert_eq!(count(&follower), Reply::Bytes(executed.into()));
+    }
 }

@@ -10,6 +10,7 @@ mod late_snapshot;
 mod long_snapshot;
 mod membership;
 mod sessions;
+mod slow_writes;
 
 use bytes::Bytes;
 use clap::ValueEnum;
@@ -61,6 +62,8 @@ pub enum Script {
     SlowClock,
     /// New servers don't stop writes before they have the data
     SlowLearners,
+    /// Slow writes on the leader don't starve the writes of followers
+    SlowWrites,
 }
 
 impl Script {
@@ -108,6 +111,7 @@ impl Script {
             Script::PowerCuts => membership::power_cuts(world, leader),
             Script::SlowClock => clocks::slow_clock(world, leader),
             Script::SlowLearners => membership::slow_learners(world, leader),
+            Script::SlowWrites => slow_writes::run(world, leader, seed),
         }?;
         settle(world).map(drop)
     }

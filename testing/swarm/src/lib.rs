@@ -22,6 +22,7 @@ mod model;
 mod repetition;
 mod run;
 mod shape;
+mod waste;
 
 pub use generator::{Generator, Words};
 pub use grammar::Syntax;

@@ -8,7 +8,7 @@ use pontoon_kv::{
     read, read_record, sole_key, state_hash, verify,
 };
 
-use crate::{Generator, Shape, model::Model};
+use crate::{Generator, Shape, model::Model, waste};
 
 const CALL: CallId = CallId { node: NodeId(1), nonce: 1 };
 /// Cluster time of the first entry: September 2001.
@@ -125,6 +125,9 @@ impl Run {
         self.model.check(command, is_well_formed, &reply, context.now.0, &state);
         if !self.machine.has_work() {
             self.model.unreaped = 0;
+            if is_logged && self.requests.is_multiple_of(8) {
+                waste::check_free_pages(store);
+            }
         }
         // Comparing whole values after each write would take most of the time.
         if !command.is_read() && (self.generator.rng.chance(0.05) || has_error(&reply)) {
@@ -164,6 +167,9 @@ impl Run {
             }]);
         }
         let reply = self.machine.read(command).unwrap();
+        if command.name().starts_with(['h', 'x']) && self.generator.shape.needs_only_returned_values() {
+            waste::check_read_pages(&self.machine, command);
+        }
         if let Some(key) = sole_key(command) {
             let record = self.machine.store().get(&key).unwrap();
             let quick = read_record(command, record, &self.machine.read_context());

@@ -200,6 +200,12 @@ impl Shape {
         self.special == 1.0
     }
 
+    /// Whether no read has a reason to look at a long value that it doesn't return. A long field
+    /// shares the pages of its value, and a full reply ends before a value that doesn't fit.
+    pub(crate) fn needs_only_returned_values(&self) -> bool {
+        !self.has_low_limits() && self.member_sizes.0.iter().all(|(_, max)| *max < 200)
+    }
+
     /// Whether a valid command may be refused for the size of its arguments or of its reply.
     pub(crate) fn has_low_limits(&self) -> bool {
         Limits { chunks_freed_max: Limits::default().chunks_freed_max, ..self.limits } != Limits::default()

@@ -11,8 +11,8 @@ use std::{
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Applied, CallId, ClusterTime, Command, CommandError, Database, Entry, Index, Machine, MemStore, NodeId,
-    Outcome, Proposal, Proposals, Reply, Seq, SessionKind, Term,
+    Applied, CallId, Change, ClusterTime, Command, CommandError, Database, Entry, Index, Machine, MemStore,
+    NodeId, Outcome, Proposal, Proposals, Reply, Seq, SessionKind, Term,
     fuzz::dry_run,
     registry::{self, CommandTree, Keys},
 };
@@ -71,7 +71,7 @@ const REFUSING: [&str; 4] = ["function|kill", "object|freq", "object|idletime", 
 fn no_command_takes_much_time_for_a_step() {
     let machine = filled_machine();
     let (mut measured, mut usual_ns, mut executed) = (Vec::new(), Vec::new(), BTreeSet::from(REFUSING));
-    for_each_command(&machine, |description, command| {
+    for_each_command(&machine, &CASES, |description, command| {
         let (reply, steps, step_ns) = measure(&machine, &command);
         if !matches!(&reply, Reply::Error(error) if *error != CommandError::TOO_MANY_STEPS) {
             executed.insert(command.spec().name);
@@ -110,6 +110,32 @@ fn no_command_takes_much_time_for_a_step() {
     assert!(*step_ns <= RATIO_MAX * median_ns, "{description} must count its work: see `Call::spend`");
 }
 
+/// A client can't split a write that fails for the size of its key.
+#[test]
+fn only_known_writes_grow_with_the_size_of_a_key() {
+    /// Writes that must read or copy all of their sources.
+    const COPYING: &str = "bitop copy delex function|restore georadius georadiusbymember geosearchstore \
+        sdiffstore set sinterstore sort sunionstore swapdb zdiffstore zinterstore zunionstore";
+    /// Writes with a range or a count that a client can lower, or with work for each group.
+    const SPLITTABLE: &str = "xackdel xadd xautoclaim xdelex xtrim";
+    /// Writes whose steps don't depend on a key.
+    const SCRIPTS: &str = "eval evalsha fcall script|flush";
+    const STEPS_MAX: u64 = 300;
+    let mut machine = filled_machine();
+    // This setting bounds the work that a command does in place of the reaper.
+    let change = Change::Set { settings: vec![("chunks-freed-max".into(), "1".into())] };
+    apply(&mut machine, Proposal::Admin { call: CallId { node: NodeId(1), nonce: 2 }, change });
+    let mut growing = BTreeSet::new();
+    for_each_command(&machine, &CASES[..1], |_, command| {
+        if !command.is_read() {
+            let (reply, steps) = dry_run(&machine, &command, 1 << 20);
+            let is_growing = steps > STEPS_MAX + command.bytes() + reply.bytes();
+            growing.extend(is_growing.then_some(command.spec().name));
+        }
+    });
+    assert_eq!(growing, [COPYING, SPLITTABLE, SCRIPTS].iter().flat_map(|names| names.split(' ')).collect());
+}
+
 /// Returns the reply, the steps that the command counts, and the processor time of a step in
 /// nanoseconds.
 fn measure(machine: &Machine<MemStore>, command: &Command) -> (Reply, u64, u64) {
@@ -130,7 +156,11 @@ fn thread_time_ns() -> u64 {
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
 
-fn for_each_command(machine: &Machine<MemStore>, mut visit: impl FnMut(String, Command)) {
+fn for_each_command(
+    machine: &Machine<MemStore>,
+    cases: &[(Size, Size, usize)],
+    mut visit: impl FnMut(String, Command),
+) {
     for syntax in Syntax::all().iter().filter(|syntax| syntax.family != "connection") {
         let has_own_keys = FAMILIES.iter().any(|(family, _)| *family == syntax.family);
         let is_used = |family: &str| match syntax.family {
@@ -139,7 +169,7 @@ fn for_each_command(machine: &Machine<MemStore>, mut visit: impl FnMut(String, C
             _ => family == "strings",
         };
         for (family, _) in FAMILIES.into_iter().filter(|(family, _)| is_used(family)) {
-            for (first, others, repeats) in CASES {
+            for &(first, others, repeats) in cases {
                 for (short, form) in iter::zip(syntax.forms(1), syntax.forms(repeats)) {
                     let words = Arguments { machine, family, first, others }.request(&form, 0);
                     let command = Command::parse(Database::FIRST, &words).unwrap();

@@ -213,7 +213,9 @@ impl Paged for Collection {
         let second_root = match self.kind {
             Kind::Stream => Some(stream::Rest::read(&self.rest)?.second_root),
             Kind::Hash => FieldDeadlines::read(&self.rest).map(|(_, root)| self.rest.slice_ref(root)),
-            Kind::List | Kind::Set | Kind::SortedSet => Some(self.rest.clone()).filter(|root| !root.is_empty()),
+            Kind::List | Kind::Set | Kind::SortedSet => {
+                Some(self.rest.clone()).filter(|root| !root.is_empty())
+            }
         };
         let mut copier = Copier::new(self.pages);
         let (root, mut rest) = (copier.tree(records, &self.root)?, self.rest.to_vec());

@@ -77,9 +77,10 @@ pub fn find_damage(reader: &dyn Reader) -> Result<Findings, StoreError> {
         if head.revision >= databases[database_of(key)].at {
             counts[usize::from(database_of(key).number())].add(1, head.deadline, &head.value);
         }
-        let is_late = head.value.reaped_from().is_some_and(|first| {
-            head.wake.is_none_or(|wake| wake.0 > first.0.max(applied.clock.0 + 1))
-        });
+        let is_late = head
+            .value
+            .reaped_from()
+            .is_some_and(|first| head.wake.is_none_or(|wake| wake.0 > first.0.max(applied.clock.0 + 1)));
         if head.wake.is_some_and(|wake| !expiry_keys.remove(&expiry_key(wake.0, key))) || is_late {
             by_key.insert(
                 Bytes::copy_from_slice(key),

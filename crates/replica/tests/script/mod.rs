@@ -239,6 +239,12 @@ impl Script {
         self.append_entries(vec![Entry { index: Index(index), data, ..Entry::default() }], commit)
     }
 
+    /// The leader n2 appends and commits a proposal of its own.
+    pub fn commit_proposal(&mut self, proposal: pontoon_kv::Proposal) -> Vec<String> {
+        let (index, data) = (self.last() + 1, Proposals::encode(&[proposal]));
+        self.append_entries(vec![Entry { index: Index(self.first + index), data, ..Entry::default() }], index)
+    }
+
     /// The leader n2 sends one entry with this membership. It's committed.
     pub fn commit_membership(&mut self, index: u64, membership: &ConfState) -> Vec<String> {
         let entry =

@@ -79,6 +79,7 @@ pub(super) fn member_of(key: Bytes, value: Bytes) -> Option<(Bytes, Bytes)> {
 /// that value. `None`: it's too short to tell.
 pub(super) fn tail_end(start: &[u8]) -> Option<usize> {
     const VARINT_BYTES_MAX: usize = 10;
-    let len = Decoder::new(Bytes::copy_from_slice(&start[..start.len().min(VARINT_BYTES_MAX)])).varint().ok()?;
+    let len =
+        Decoder::new(Bytes::copy_from_slice(&start[..start.len().min(VARINT_BYTES_MAX)])).varint().ok()?;
     usize::try_from(len).ok()?.checked_add(varint_len(len))
 }

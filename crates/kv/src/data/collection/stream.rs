@@ -151,7 +151,14 @@ impl Stream {
 
     pub(crate) fn new() -> Stream {
         let [entries, second] = [Tree::empty(true), Tree::empty(true)];
-        Stream { pages: Pages::default(), entries, second, history: History::default(), has_leftovers: false, last_turn: None }
+        Stream {
+            pages: Pages::default(),
+            entries,
+            second,
+            history: History::default(),
+            has_leftovers: false,
+            last_turn: None,
+        }
     }
 
     pub(crate) fn close(self) -> Collection {

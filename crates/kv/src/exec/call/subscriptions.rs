@@ -32,7 +32,12 @@ impl Call<'_, '_> {
         load_counts(self.reader(), node, topic)?.as_ref().map_or(Ok(Table::new(Kind::Hash)), Table::open)
     }
 
-    pub(crate) fn save_subscriber_counts(&mut self, node: NodeId, topic: Topic, table: Table) -> Result<(), Failure> {
+    pub(crate) fn save_subscriber_counts(
+        &mut self,
+        node: NodeId,
+        topic: Topic,
+        table: Table,
+    ) -> Result<(), Failure> {
         let mut table = table.close();
         self.prepare_save(&mut table)?;
         self.log().put(counts_key(node, topic), (!table.is_empty()).then(|| table.encode().into()));

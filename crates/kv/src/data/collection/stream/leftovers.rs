@@ -30,7 +30,10 @@ pub(super) enum Mark {
     /// The idempotent ids whose stamps are below this one.
     Ids(Stamp),
     Group(u32),
-    Consumer { group: u32, number: u32 },
+    Consumer {
+        group: u32,
+        number: u32,
+    },
 }
 
 impl Mark {

@@ -340,7 +340,11 @@ impl Stream {
     ) -> Result<bool, Failure> {
         let id = StreamId::of_key(id)?;
         let placed = self.placed(records, group, id)?;
-        visit(records, id, placed.ok_or_else(|| damaged("a consumer group", "a delivery is missing"))?.pending)
+        visit(
+            records,
+            id,
+            placed.ok_or_else(|| damaged("a consumer group", "a delivery is missing"))?.pending,
+        )
     }
 }
 

@@ -131,7 +131,11 @@ impl Stream {
     }
 
     /// Forgets the idempotent ids of all producers.
-    pub(crate) fn forget_all<R: Records>(&mut self, records: &mut R, goes_on: GoesOn<R>) -> Result<(), Failure> {
+    pub(crate) fn forget_all<R: Records>(
+        &mut self,
+        records: &mut R,
+        goes_on: GoesOn<R>,
+    ) -> Result<(), Failure> {
         let Some(last) = self.range(records, &[IDS_BY_TIME], &[])?.next_back() else { return Ok(()) };
         let last = u128::from_be_bytes(ending(&self.key_at(records, last)?)?);
         self.discard(records, Mark::Ids(last.saturating_add(1).to_be_bytes()), goes_on)
