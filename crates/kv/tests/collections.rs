@@ -143,8 +143,9 @@ fn a_drained_collection_gives_its_pages_back() {
     ] {
         let mut group = Group::new();
         let mut repeat = |line: &str, count: usize| {
-            let text =
-                |number: usize| format!("{number:0>200}").repeat(if number % 20 == 0 { 25 } else { 1 });
+            let text = |number: usize| {
+                format!("{number:0>200}").repeat(if number.is_multiple_of(20) { 25 } else { 1 })
+            };
             let one = |number| {
                 command(&line.replace('@', &text(number)).replace('#', &(10_000 + number).to_string()))
             };

@@ -124,7 +124,7 @@ impl Call<'_, '_> {
 
     /// Like [`Call::spend_on_copy`], for many small pieces of memory that add up.
     pub(crate) fn spend_on_memory(&mut self, bytes: u64) -> Result<(), Failure> {
-        self.spend_on_elements(bytes.div_ceil(COPIED_BYTES_PER_STEP as u64 / ELEMENTS_PER_STEP))
+        self.spend_on_elements(bytes.div_ceil(BYTES_PER_STEP / ELEMENTS_PER_STEP))
     }
 
     /// Returns the maximum number of steps of a write, and the lower number of a trial.
