@@ -267,7 +267,7 @@ fn the_pages_of_collections() {
         [
             "bd7d5d473d03f43a8b9f7cda1a5b885a",
             "c979466ad49b6f6d49f98ee0a050e697",
-            "a8688b8aface0712cceab96b7a3e5922"
+            "dd69a782e5cfc7225897b4434e043163"
         ]
     );
 }
