@@ -84,9 +84,9 @@ fn deleting_long_keys_starts_no_rewrite_that_fills_the_disk() {
     let Some(cluster) = cluster_on_small_disks(1) else { return };
     let padding = "k".repeat(8_000);
     store_keys(&cluster, 9_000, &padding);
-    await_tables(&cluster, 130 * MIB);
-    // The remaining keys have 46 MiB, but their tables would have three times as much.
-    set_free_space(&cluster, 1, 170 * MIB);
+    await_tables(&cluster, 68 * MIB);
+    // The remaining keys have 46 MiB, and the log takes 23 MiB for the `DEL`.
+    set_free_space(&cluster, 1, 70 * MIB);
     delete(&cluster, (1..=3_000).map(|number| format!("{number}{padding}")));
     await_declined_rewrite(&cluster);
     await_reply(&cluster, 1, &["EXISTS", &format!("9000{padding}")], "Integer(1)");

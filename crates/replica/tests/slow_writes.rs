@@ -117,6 +117,10 @@ fn a_followers_write_is_skipped_only_once() {
             lines.extend(follower.commit_forwarded());
         }
         assert!(lines.contains(&"1: Array([Integer(5), Ok, Ok, Ok])".to_string()), "{lines:?}");
+        if !has_session {
+            // The slow write has filled its entry, and the quick one is behind it.
+            lines.extend(follower.commit_forwarded());
+        }
         assert!(lines.contains(&"2: 1".to_string()), "{lines:?}");
     }
 }
@@ -127,7 +131,7 @@ fn a_second_attempt_adds_little_slow_work_to_the_log() {
     for ticket in 1..=9 {
         follower.request(ticket, slow_increment());
     }
-    for executed in ["2", "4", "6"] {
+    for executed in ["2", "3", "4"] {
         follower.commit_forwarded();
         assert_eq!(count(&follower), Reply::Bytes(executed.into()));
     }
