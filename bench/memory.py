@@ -41,7 +41,7 @@ WRITES = {
     "long-keys": loop(7000, "'SET', ARGV[1] .. i .. key, 1, 'EX', 1000", "local key = ('k'):rep(60000)"),
     "zeros": lambda tag: [["MULTI"], *(["SETRANGE", f"{tag}{key}", 16777215, "x"] for key in range(28)), ["EXEC"]],
     "copies": loop(25, "'COPY', 'value', ARGV[1] .. i"),
-    "heads": loop(92000, "'SET', ARGV[1] .. i, value", "local value = ('v'):rep(4090)"),
+    "heads": loop(78000, "'SET', ARGV[1] .. i, value", "local value = ('v'):rep(4090)"),
     "deadlines": loop(240000, "'SET', ARGV[1] .. i .. key, value, 'EX', 1000", "local key, value = ('k'):rep(220), ('v'):rep(200)"),
     "with-reply": lambda tag: [["MULTI"], LARGE_REPLY, *loop(27, "'SETBIT', ARGV[1] .. i, 134217727, 1", FULL_HEAP)(tag), ["EXEC"]],
 }

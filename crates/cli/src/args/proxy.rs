@@ -41,7 +41,8 @@ pub struct ProxyArgs {
     /// Maximum number of clients
     #[arg(long, value_name = "N", default_value_t = Settings::CONNECTIONS_MAX)]
     pub connections_max: usize,
-    /// Maximum memory of all requests and replies, at least 256MiB. Above that, the largest client is disconnected
+    /// Maximum memory of all requests and replies, at least 256MiB. Above that, the largest
+    /// client is disconnected
     #[arg(long, value_name = "SIZE", default_value_t = ByteSize(Settings::MEMORY_BYTES as u64))]
     pub memory_bytes: ByteSize,
     /// Log level (error, warn, info, debug, trace, off), or a filter. Logs go to stderr

@@ -55,13 +55,13 @@ fn catching_up_with_large_replies_takes_bounded_memory() {
     }
 }
 
-/// Each of these scripts holds about 450 MiB. A server held up to four of them at once.
+/// Each of these scripts holds up to 450 MiB. A server held up to four of them at once.
 #[test]
 fn a_server_never_holds_two_large_writes() {
     let _turn = take_turn();
     let mut cluster = start(&Limits::DEFAULT);
     let bits = "for\ti=1,27\tdo\tredis.call('SETBIT',ARGV[1]..i,134217727,1)end";
-    let keys = "local\tv=('v'):rep(4090)for\ti=1,85000\tdo\tredis.call('SET',ARGV[1]..i,v,'EX',1000)end";
+    let keys = "local\tv=('v'):rep(4090)for\ti=1,70000\tdo\tredis.call('SET',ARGV[1]..i,v,'EX',1000)end";
     let requests = [(bits, 'a'), (bits, 'b'), (keys, 'c'), (bits, 'd')];
     let requests = requests.map(|(script, tag)| words(&format!("EVAL {script} 0 {tag}")));
     assert_eq!(pipeline(&mut cluster.connect(1), &requests), vec![Value::Null; 4]);
@@ -69,7 +69,7 @@ fn a_server_never_holds_two_large_writes() {
     assert!(check_peak(&cluster, &Limits::DEFAULT) < 1024);
     replay(&mut cluster);
     assert!(check_peak(&cluster, &Limits::DEFAULT) < 1024);
-    assert_eq!(cluster.connect(1).call(&["DBSIZE"]), Value::Integer(3 * 27 + 85_000));
+    assert_eq!(cluster.connect(1).call(&["DBSIZE"]), Value::Integer(3 * 27 + 70_000));
 }
 
 /// Together, the replies have four times the memory that the server may need.

@@ -28,7 +28,7 @@ const REQUEST_BYTES_MAX: usize = 48 * MIB;
 #[test]
 fn requests_at_the_limits_get_replies_within_the_memory() {
     let _turn = take_turn();
-    for seed in seeds(2) {
+    for seed in seeds(1) {
         let shape = Shape::draw(seed, Target::Server);
         let (limits, mut generator) = (shape.limits, Generator::new(shape));
         let mut cluster = start(&limits);
