@@ -1,12 +1,12 @@
 //! The Clerk on real sockets, with small servers that speak RESP and have sessions.
 
-mod fake;
-
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use fake::{Cluster, Fault};
 use pontoon_clerk::{Clerk, ClerkError, ClerkOptions, OptionsError, Value};
+
+use crate::fake;
+use crate::fake::{Cluster, Fault};
 
 async fn clerk_of(servers: &[&fake::Server]) -> Clerk {
     Clerk::connect(ClerkOptions::new(servers.iter().map(|server| server.address.clone())))

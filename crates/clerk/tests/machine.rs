@@ -2,13 +2,12 @@
 //!
 //! The servers are a, b and c. `a < SET k v` sends a request to a, and `1: OK` ends call 1.
 
-mod script;
-
 use std::time::Duration;
 
 use pontoon_clerk::machine::Input;
 use pontoon_resp::Value;
-use script::{Script, options, session_id};
+
+use crate::script::{Script, options, session_id};
 
 const NOTHING: [&str; 0] = [];
 

@@ -1,12 +1,11 @@
 //! Servers that the machine learns from others: transcripts as in `machine.rs`.
 
-mod script;
-
 use std::collections::BTreeSet;
 
 use pontoon_clerk::ClerkOptions;
 use pontoon_resp::Value;
-use script::{Script, options};
+
+use crate::script::{Script, options};
 
 const NOTHING: [&str; 0] = [];
 

@@ -1,10 +1,9 @@
 //! Slow, silent and lost servers, and impatient callers: transcripts as in `machine.rs`.
 
-mod script;
-
 use pontoon_clerk::{ClerkOptions, machine::Input};
 use pontoon_resp::Value;
-use script::{Script, options, session_id};
+
+use crate::script::{Script, options, session_id};
 
 const NOTHING: [&str; 0] = [];
 

@@ -1,7 +1,5 @@
 //! Backups of running clusters, and new clusters that begin with old data.
 
-mod support;
-
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -15,7 +13,9 @@ use std::{
 };
 
 use pontoon_wire::resp::Value;
-use support::{Cluster, Connection, SingleServer, bulk, eventually};
+
+use crate::support;
+use crate::support::{Cluster, Connection, SingleServer, bulk, eventually};
 
 fn pontoon(args: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_pontoon")).args(args).output().unwrap()

@@ -1,11 +1,10 @@
 //! `pontoon bench` against a real cluster.
 
-mod support;
-
 use std::process::{Command, Output};
 
 use serde_json::Value;
-use support::{Cluster, free_port};
+
+use crate::support::{Cluster, free_port};
 
 /// Runs `pontoon bench` for a second on all servers.
 fn bench(cluster: &Cluster, flags: &str) -> Output {

@@ -1,7 +1,5 @@
 //! The Clerk with server processes: any command takes effect once, and each error tells the truth.
 
-mod support;
-
 use std::{
     io::{self, Read, Write},
     net::{Shutdown, TcpListener, TcpStream},
@@ -15,7 +13,8 @@ use std::{
 
 use pontoon_clerk::{Clerk, ClerkError, ClerkOptions, Value};
 use pontoon_kv::registry;
-use support::{Cluster, bulk, eventually};
+
+use crate::support::{Cluster, bulk, eventually};
 
 fn clerk(servers: Vec<String>) -> Clerk {
     let deadline = Duration::from_secs(60);

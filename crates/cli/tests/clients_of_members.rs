@@ -1,9 +1,8 @@
 //! Clients that wait on one server for those of another, and questions about the clients of all.
 
-mod support;
-
 use pontoon_wire::resp::{Value, encode_request};
-use support::{Cluster, Connection, bulk, eventually};
+
+use crate::support::{Cluster, Connection, bulk, eventually};
 
 /// Sends a request without waiting for its reply.
 fn begin(connection: &mut Connection, words: &[&str]) {

@@ -1,11 +1,10 @@
 //! With the setting `cluster-mode`, the servers answer like a Redis Cluster with one shard.
 
-mod support;
-
 use std::process::Command;
 
 use pontoon_wire::resp::Value;
-use support::{Cluster, bulk, eventually};
+
+use crate::support::{Cluster, bulk, eventually};
 
 fn text(reply: Value) -> String {
     let Value::Bulk(text) = reply else { panic!("no text: {reply:?}") };

@@ -1,10 +1,8 @@
 //! Each version reads the data of earlier ones.
 //!
 //! `compatibility/<level>.tgz` has a data folder and a backup of the version that introduced this
-//! feature level. `PONTOON_UPDATE=1 cargo test -p pontoon-cli --test compatibility` writes the
+//! feature level. `PONTOON_UPDATE=1 cargo test -p pontoon-cli compatibility::` writes the
 //! archive of a new level. That of a released version never changes.
-
-mod support;
 
 use std::{
     fs,
@@ -15,7 +13,8 @@ use std::{
 use pontoon_kv::Levels;
 use pontoon_watchdog::Watchdog;
 use pontoon_wire::resp::Value;
-use support::{SingleServer, bulk};
+
+use crate::support::{SingleServer, bulk};
 
 /// Commands that write values of all types, and reads of them. Tabs don't separate arguments.
 const VALUES: [(&str, &str); 24] = [

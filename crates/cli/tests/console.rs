@@ -1,7 +1,5 @@
 //! The console's JSON, logins, rights and headers. `.ci/console` tests the page in a browser.
 
-mod support;
-
 use std::{
     collections::BTreeSet,
     fs,
@@ -12,7 +10,8 @@ use std::{
 use pontoon_wire::{resp::Value, tls};
 use rcgen::{CertifiedKey, generate_simple_self_signed};
 use serde_json::{Value as Json, json};
-use support::{Cluster, Connection, eventually};
+
+use crate::support::{Cluster, Connection, eventually};
 
 struct Response {
     status: u16,

@@ -2,15 +2,13 @@
 
 #![allow(clippy::print_stderr, reason = "prints a table")]
 
-mod support;
-#[path = "support/tokens.rs"]
-mod tokens;
-
 use std::time::{Duration, Instant};
 
 use pontoon_clerk::Clerk;
 use pontoon_wire::resp::Value;
-use support::{Cluster, eventually, tables};
+
+use crate::support::tokens;
+use crate::support::{Cluster, eventually, tables};
 
 fn clerk(cluster: &Cluster) -> Clerk {
     tokens::clerk(cluster.addresses())
@@ -100,7 +98,7 @@ async fn a_server_that_caught_up_by_snapshot_completes_a_majority() {
     tokio::task::block_in_place(|| cluster.assert_states_equal());
 }
 
-/// `PONTOON_KILLS=20 cargo test --release -p pontoon-cli --test crashes outage -- --nocapture`
+/// `PONTOON_KILLS=20 cargo test --release -p pontoon-cli outage -- --nocapture`
 /// prints the times.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_median_outage_after_a_leaders_death_is_short() {

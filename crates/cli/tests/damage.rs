@@ -4,10 +4,6 @@
 //! continue. Once the file is restored, the server works again, as
 //! `docs/operations/damaged-files.md` says.
 
-mod support;
-#[path = "support/tokens.rs"]
-mod tokens;
-
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -15,7 +11,9 @@ use std::{
 
 use pontoon_clerk::Clerk;
 use pontoon_wire::resp::Value;
-use support::{Cluster, Connection, bulk, eventually, files, generation, tables};
+
+use crate::support::tokens;
+use crate::support::{Cluster, Connection, bulk, eventually, files, generation, tables};
 
 /// Starts a cluster, flushes tables to its disks, and stops a follower.
 async fn cluster_with_a_follower_down() -> (Cluster, Clerk, usize) {

@@ -1,7 +1,5 @@
 //! Clusters whose replicas all have the same damage, as a bug would leave it.
 
-mod support;
-
 use std::{
     fs,
     io::{Read, Write},
@@ -15,7 +13,8 @@ use pontoon_kv::{MemStore, Reader, SnapshotWriter};
 use pontoon_server::GROUP;
 use pontoon_storage::backup::BackupReader;
 use pontoon_wire::resp::Value;
-use support::{Cluster, bulk, eventually};
+
+use crate::support::{Cluster, bulk, eventually};
 
 /// Runs the program. Returns whether it succeeded, and its output.
 fn pontoon(args: &[&str], folder: &Path) -> (bool, String) {

@@ -1,11 +1,9 @@
 //! `pontoon doctor` and `pontoon slow`. A busy machine may have further problems, so these tests
 //! look only for the planted one.
 
-mod support;
-
 use std::process::Command;
 
-use support::{Cluster, eventually};
+use crate::support::{Cluster, eventually};
 
 /// Runs a command at one server, and returns its exit code and its output.
 fn pontoon(cluster: &Cluster, id: usize, command: &str) -> (Option<i32>, String) {

@@ -1,7 +1,5 @@
 //! `pontoon drain`: servers stop one after the other, and clients continue.
 
-mod support;
-
 use std::{
     io::{Read, Write},
     net::{SocketAddr, TcpListener, TcpStream},
@@ -13,7 +11,9 @@ use std::{
 
 use pontoon_wire::resp::Value;
 use socket2::{Domain, Socket, Type};
-use support::{Cluster, Connection, SingleServer, eventually};
+
+use crate::support;
+use crate::support::{Cluster, Connection, SingleServer, eventually};
 
 fn drain(cluster: &Cluster, id: usize, timeout: &str) -> Output {
     Command::new(env!("CARGO_BIN_EXE_pontoon"))

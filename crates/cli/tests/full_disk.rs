@@ -3,14 +3,13 @@
 //! Each server has its own tmpfs, in a private mount namespace. The tests are skipped where the
 //! system doesn't allow that, unless `CI` is `true`.
 
-mod support;
-
 use std::{env, fs, path::PathBuf, process::Command, thread};
 
 use nix::sys::statvfs::statvfs;
 use pontoon_watchdog::tools;
 use pontoon_wire::resp::Value;
-use support::{Cluster, Connection, bulk, eventually, tables};
+
+use crate::support::{Cluster, Connection, bulk, eventually, tables};
 
 const MIB: u64 = 1 << 20;
 /// Free space with which a server works normally.

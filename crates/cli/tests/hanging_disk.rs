@@ -1,14 +1,13 @@
 //! A hanging disk: the cluster continues without the server, and the server stops.
 
-mod support;
-
 use std::{
     fs::{self, File},
     time::Duration,
 };
 
 use pontoon_wire::resp::Value;
-use support::{Cluster, eventually};
+
+use crate::support::{Cluster, eventually};
 
 #[test]
 fn a_leader_whose_disk_hangs_hands_over_and_stops() {

@@ -1,7 +1,5 @@
 //! Hostile clients: others are still served, the leader stays, and memory is bounded.
 
-mod support;
-
 use std::{
     io::{ErrorKind, Write},
     net::TcpStream,
@@ -16,7 +14,8 @@ use nix::{
     unistd::Pid,
 };
 use pontoon_wire::resp::Value;
-use support::{Cluster, Connection, eventually};
+
+use crate::support::{Cluster, Connection, eventually};
 
 /// Time for measurements under attack.
 const ATTACK: Duration = Duration::from_secs(4);

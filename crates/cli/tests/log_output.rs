@@ -1,7 +1,5 @@
 //! Servers that can't write their logs.
 
-mod support;
-
 use std::{
     fs::File,
     io::{ErrorKind, Write},
@@ -15,7 +13,8 @@ use nix::{
 };
 use pontoon_watchdog::Watchdog;
 use pontoon_wire::resp::Value;
-use support::{Connection, eventually, free_port};
+
+use crate::support::{Connection, eventually, free_port};
 
 /// A server process. Dropping it kills the process.
 struct Server {

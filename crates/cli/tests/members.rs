@@ -1,15 +1,14 @@
 //! Servers join and leave a running cluster.
 
-mod support;
-#[path = "support/tokens.rs"]
-mod tokens;
-
 use std::process::Command;
 
 use pontoon_watchdog::Watchdog;
 use pontoon_wire::resp::{Value, encode_request};
-use support::{Cluster, SingleServer, eventually, free_port};
 use tokio::task::block_in_place;
+
+use crate::support;
+use crate::support::tokens;
+use crate::support::{Cluster, SingleServer, eventually, free_port};
 
 fn remove(cluster: &Cluster, member: usize, at: usize) {
     pontoon(cluster, &["remove", &member.to_string(), "--yes"], at);

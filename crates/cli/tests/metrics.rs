@@ -1,7 +1,5 @@
 //! The admin port: metrics, health checks, and the dashboard and alerts that use them.
 
-mod support;
-
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
@@ -14,7 +12,9 @@ use std::{
 
 use pontoon_wire::resp::Value;
 use rcgen::{CertificateParams, KeyPair, date_time_ymd};
-use support::{Cluster, eventually};
+
+use crate::support;
+use crate::support::{Cluster, eventually};
 
 /// The status and the text of a page.
 fn get(port: u16, path: &str) -> (u16, String) {

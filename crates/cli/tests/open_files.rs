@@ -1,12 +1,11 @@
 //! Servers with a low limit of open files.
 
-mod support;
-
 use std::process::{Child, Command, Stdio};
 
 use pontoon_watchdog::Watchdog;
 use pontoon_wire::resp::Value;
-use support::{Connection, bulk, eventually, free_port};
+
+use crate::support::{Connection, bulk, eventually, free_port};
 
 /// A server, started by a shell that sets the limits.
 struct Limited {

@@ -1,11 +1,10 @@
 //! A server that can't serve sends its clients away, and operators still reach it.
 
-mod support;
-
 use std::{io::ErrorKind, process::Command};
 
 use pontoon_wire::resp::Value;
-use support::{Cluster, Connection, eventually, proxy::Proxy};
+
+use crate::support::{Cluster, Connection, eventually, proxy::Proxy};
 
 #[test]
 fn a_server_without_a_majority_sends_its_clients_away() {

@@ -1,7 +1,5 @@
 //! Servers that all start with the same settings, as under an orchestrator.
 
-mod support;
-
 use std::{
     fs,
     os::unix::fs::PermissionsExt,
@@ -9,7 +7,8 @@ use std::{
 };
 
 use pontoon_wire::resp::Value;
-use support::{Cluster, bulk, eventually, proxy::Proxy};
+
+use crate::support::{Cluster, bulk, eventually, proxy::Proxy};
 
 const WAITS: &str = "waits for the others";
 const BEGINS: &str = "beginning a new cluster";

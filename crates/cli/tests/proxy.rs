@@ -1,7 +1,5 @@
 //! `pontoon proxy` in front of real servers.
 
-mod support;
-
 use std::{
     fs,
     io::{Read, Write},
@@ -11,7 +9,8 @@ use std::{
 use nix::sys::signal::Signal;
 use pontoon_wire::resp::Value;
 use rcgen::{CertifiedKey, generate_simple_self_signed};
-use support::{Cluster, Connection, bulk, eventually, proxy::Proxy};
+
+use crate::support::{Cluster, Connection, bulk, eventually, proxy::Proxy};
 
 fn call(client: &mut Connection, request: &str) -> Value {
     client.send(format!("{request}\r\n").as_bytes()).unwrap();

@@ -1,14 +1,13 @@
 //! Reads while writes go on.
 
-mod support;
-
 use std::{
     sync::atomic::{AtomicBool, Ordering},
     thread,
 };
 
 use pontoon_wire::resp::Value;
-use support::{Cluster, Connection};
+
+use crate::support::{Cluster, Connection};
 
 /// More keys than a short read may look at.
 const KEYS: usize = 3_000;

@@ -1,7 +1,5 @@
 //! Messages to the service manager that started the server, such as systemd.
 
-mod support;
-
 use std::{
     os::unix::net::UnixDatagram,
     process::{Command, Stdio},
@@ -13,7 +11,8 @@ use nix::{
     unistd::Pid,
 };
 use pontoon_watchdog::Watchdog;
-use support::{Connection, free_port};
+
+use crate::support::{Connection, free_port};
 
 #[test]
 fn the_service_manager_knows_whether_the_server_works() {

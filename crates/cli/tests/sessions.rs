@@ -1,9 +1,8 @@
 //! Sessions over RESP.
 
-mod support;
-
 use pontoon_wire::resp::Value;
-use support::{Cluster, Connection, bulk};
+
+use crate::support::{Cluster, Connection, bulk};
 
 fn open(connection: &mut Connection) -> String {
     let Value::Bulk(id) = connection.call(&["SESSION", "OPEN"]) else { panic!("no session") };

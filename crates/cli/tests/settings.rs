@@ -1,11 +1,10 @@
 //! Restarts with other settings of the cluster.
 
-mod support;
-
 use std::process::Command;
 
 use pontoon_wire::resp::Value;
-use support::{Cluster, bulk, eventually, free_port};
+
+use crate::support::{Cluster, bulk, eventually, free_port};
 
 const KIB: usize = 1 << 10;
 

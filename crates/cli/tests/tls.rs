@@ -1,12 +1,11 @@
 //! Client commands over TLS.
 
-mod support;
-
 use std::{fs, process::Command};
 
 use rcgen::{CertifiedKey, generate_simple_self_signed};
-use support::{Cluster, eventually};
 use tempfile::TempDir;
+
+use crate::support::{Cluster, eventually};
 
 #[test]
 fn client_commands_use_tls() {

@@ -1,14 +1,12 @@
 //! Servers with different versions work together. `--as-next-release` stands for a program that
 //! doesn't exist yet: it knows one more feature level, and one more version of the peer protocol.
 
-mod support;
-#[path = "support/tokens.rs"]
-mod tokens;
-
 use std::process::Command;
 
-use support::{Cluster, eventually};
 use tokio::task::block_in_place;
+
+use crate::support::tokens;
+use crate::support::{Cluster, eventually};
 
 const NEW: &[&str] = &["--as-next-release"];
 const OLD: &[&str] = &[];

@@ -1,11 +1,11 @@
 //! Users and passwords of a cluster: every server knows them, and no way in goes around them.
 
-mod support;
-
 use std::{fs, os::unix::fs::PermissionsExt};
 
 use pontoon_wire::resp::{Value, encode_request};
-use support::{Cluster, Connection, SingleServer, bulk, eventually, free_port};
+
+use crate::support;
+use crate::support::{Cluster, Connection, SingleServer, bulk, eventually, free_port};
 
 /// Connects to a server as a user, as soon as the server knows it. A server that is still catching
 /// up closes a connection whose login turns out to be outdated.

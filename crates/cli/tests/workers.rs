@@ -1,14 +1,13 @@
 //! Workers that wait in `BRPOP` get every job, while their server's cluster has trouble.
 
-mod support;
-
 use std::{
     sync::atomic::{AtomicBool, AtomicI64, Ordering},
     thread,
 };
 
 use pontoon_wire::resp::Value;
-use support::{Cluster, Connection, eventually};
+
+use crate::support::{Cluster, Connection, eventually};
 
 const JOBS: i64 = 20_000;
 const JOBS_PER_PUSH: usize = 500;

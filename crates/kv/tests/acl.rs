@@ -1,14 +1,13 @@
 //! Users and their rights.
 
-mod common;
-
 use ::bytes::Bytes;
-use common::*;
 use pontoon_kv::{
     Change, Command, Outcome, Proposal, Reply,
     acl::{DEFAULT_USER, Denied, User, UserChange, hash_password, hash_passwords},
     fuzz,
 };
+
+use crate::common::*;
 
 fn change(group: &mut Group, change: UserChange) -> Outcome {
     let outcome =

@@ -1,9 +1,8 @@
 //! Bitmaps that are longer than `value-bytes-max`, and so are stored sparsely.
 
-mod common;
-
-use common::*;
 use pontoon_kv::{CommandError, Limits, Reply};
+
+use crate::common::*;
 
 const CHUNK: u8 = 3;
 

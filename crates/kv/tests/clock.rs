@@ -1,9 +1,9 @@
 //! A correction of the time changes the Unix time that commands see, and nothing else.
 
-mod common;
-
-use common::{CALL, Group, command, value};
 use pontoon_kv::{Change, ClockState, Proposal, Reply};
+
+use crate::common;
+use crate::common::{CALL, Group, command, value};
 
 const YEAR_MS: u64 = 365 * 24 * 3_600_000;
 

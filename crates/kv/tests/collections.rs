@@ -1,13 +1,12 @@
 //! Collections of many pages. Each step checks the whole state, too. The crate `swarm` compares
 //! random commands with a model.
 
-mod common;
-
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use common::*;
 use pontoon_kv::{Command, Database, MemStore, Reader, Reply, StoreError};
+
+use crate::common::*;
 
 fn run(group: &mut Group, words: &[&[u8]]) -> Reply {
     let words: Vec<_> = words.iter().map(|word| Bytes::copy_from_slice(word)).collect();

@@ -1,14 +1,13 @@
 //! Properties of commands that a transcript can't show: limits, long keys, and their execution.
 
-mod common;
-
 use bytes::Bytes;
-use common::*;
 use pontoon_kv::{
     Command, CommandError, Database, Entry, Index, LimitExceeded, Limits, Outcome, ReadContext, Reader,
     Reply, SessionId, SessionKind, layout::USER_KEY_PREFIX_BYTES, limits::COMMAND_PARTS_MAX, read_record,
     sole_key,
 };
+
+use crate::common::*;
 
 #[test]
 fn a_value_does_not_outgrow_its_limit() {

@@ -1,16 +1,15 @@
 //! Damage inside a value fails the commands on its key, and nothing else. A request that stops the
 //! machine is named, and can be skipped.
 
-mod common;
-
 use std::{cell::RefCell, slice};
 
 use bytes::Bytes;
-use common::*;
 use pontoon_kv::{
     Command, Findings, Index, Machine, MemStore, Outcome, Reader, Reply, SessionId, SessionKind, Store,
     StoreError, WriteBatch, find_damage, sole_key, state_hash, verify,
 };
+
+use crate::common::*;
 
 const CHUNK: u8 = 3;
 

@@ -1,11 +1,10 @@
 //! `DUMP` and `RESTORE` of large values. The transcript `dump.txt` has the encodings of Redis.
 
-mod common;
-
 use bytes::Bytes;
-use common::*;
 use crc::{CRC_64_REDIS, Crc};
 use pontoon_kv::{Command, CommandError, Database, Limits, Reply, rdb, verify};
+
+use crate::common::*;
 
 fn restore(key: &str, payload: &Bytes) -> Command {
     let words = [bytes("RESTORE"), bytes(key), bytes("0"), payload.clone()];

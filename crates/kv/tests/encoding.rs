@@ -1,14 +1,13 @@
 //! Values survive encoding and decoding, and decoders refuse wrong bytes without a panic.
 
-mod common;
-
 use ::bytes::Bytes;
-use common::*;
 use pontoon_kv::{
     Addresses, Applied, CallId, Change, ClusterTime, Command, CommandError, ConfState, Database, DecodeError,
     Encoding, FeatureLevel, FolderId, Index, Levels, Limits, Member, NodeId, Proposal, Proposals,
     ProposalsBuilder, Reply, SessionId, SessionKind, Term,
 };
+
+use crate::common::*;
 
 const LEVELS: Levels = Levels { lowest: FeatureLevel(2), highest: FeatureLevel(300) };
 

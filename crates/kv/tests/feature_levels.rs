@@ -1,13 +1,12 @@
 //! The cluster's feature level says which commands and formats its members may use.
 
-mod common;
-
-use common::{CALL, bytes, members, set, split};
 use pontoon_kv::{
     Addresses, Applied, Change, Command, CommandError, Database, Entry, FeatureLevel, FolderId, Index,
     Levels, LimitExceeded, Limits, Machine, MemStore, NodeId, Outcome, Proposal, Proposals, Refusal, Reply,
     StoreError, Term,
 };
+
+use crate::common::{CALL, bytes, members, set, split};
 
 fn levels(lowest: u32, highest: u32) -> Levels {
     Levels { lowest: FeatureLevel(lowest), highest: FeatureLevel(highest) }

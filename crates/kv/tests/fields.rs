@@ -1,9 +1,8 @@
 //! Fields of hashes that expire. The transcript `fields.txt` has the replies of the commands.
 
-mod common;
-
-use common::*;
 use pontoon_kv::{Command, Database, Limits, Outcome, Reply, read};
+
+use crate::common::*;
 
 const HEAD: u8 = 2;
 const CHUNK: u8 = 3;

@@ -1,16 +1,15 @@
 //! The formats of docs/formats.md, byte for byte. Every version must stay readable, so a failing
 //! test asks for a new version, not for new bytes in the test.
 
-mod common;
-
 use std::fmt::Write;
 
-use common::*;
 use pontoon_kv::{
     Change, Command, GroupId, Limits, Outcome, Proposal, Proposals, SessionId, SessionKind, SnapshotWriter,
     acl::{User, UserChange},
     state_hash,
 };
+
+use crate::common::*;
 
 fn hex(bytes: impl AsRef<[u8]>) -> String {
     bytes.as_ref().iter().fold(String::new(), |mut text, byte| {

@@ -1,11 +1,10 @@
 //! HyperLogLogs of many elements have the bytes and the estimates of Redis 7.0.15.
 
-mod common;
-
 use bytes::Bytes;
-use common::*;
 use pontoon_kv::{Command, Database, Reply};
 use sha2::{Digest, Sha256};
+
+use crate::common::*;
 
 /// Length of a value in the dense form.
 const DENSE_BYTES: usize = 12_304;

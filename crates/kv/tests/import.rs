@@ -1,9 +1,8 @@
 //! `IMPORT`: the state of an import, and its operations.
 
-mod common;
-
-use common::*;
 use pontoon_kv::{Command, Database, Limits, Reply};
+
+use crate::common::*;
 
 /// Executes requests, and compares each reply with the start of its debug form.
 fn run(group: &mut Group, steps: &[(&str, &str)]) {

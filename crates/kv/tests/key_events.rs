@@ -1,11 +1,10 @@
 //! Keyspace notifications have the names and the order of Redis 8.8.0.
 
-mod common;
-
 use std::sync::{Arc, Mutex};
 
-use common::{Group, bytes, command};
 use pontoon_kv::{Command, Database, EventFlags, Limits, Message, Observer, Reply, WriteBatch};
+
+use crate::common::{Group, bytes, command};
 
 /// Commands, and the events that Redis sends to `__keyspace@0__:*`.
 const EVENTS: &str = "\

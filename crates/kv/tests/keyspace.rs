@@ -1,9 +1,8 @@
 //! The numbers of keys that `INFO` shows.
 
-mod common;
-
-use common::*;
 use pontoon_kv::{Database, Keyspace, Reply, keyspaces, read};
+
+use crate::common::*;
 
 fn counted(group: &Group) -> Vec<Keyspace> {
     keyspaces(group.machine.store(), &group.machine.read_context()).unwrap()

@@ -1,12 +1,11 @@
 //! The limits are a part of the state: log entries change them, and nothing else does.
 
-mod common;
-
-use common::*;
 use pontoon_kv::{
     Applied, CallId, Change, Command, CommandError, Database, Limits, Machine, NodeId, Outcome, Proposal,
     Refusal, Reply, Setting, state_hash,
 };
+
+use crate::common::*;
 
 fn low() -> Limits {
     Limits { key_bytes_max: 3, value_bytes_max: 10, ..Limits::default() }

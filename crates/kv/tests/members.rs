@@ -1,12 +1,11 @@
 //! Changes of the member records.
 
-mod common;
-
-use common::{CALL, members, open};
 use pontoon_kv::{
     Addresses, Change, ConfState, Entry, FolderId, Index, Levels, Machine, MemStore, NodeId, Outcome,
     Proposal, Proposals, Refusal, Reply, Term,
 };
+
+use crate::common::{CALL, members, open};
 
 /// The founding members are 1, 2 and 3.
 struct Cluster(Machine<MemStore>);

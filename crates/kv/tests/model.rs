@@ -1,13 +1,12 @@
 //! Random logs: the machine behaves like a naive model, wherever batches end and restarts happen.
 
-mod common;
-
-use common::*;
 use pontoon_kv::{
     Entry, Machine, MemStore, Outcome, Reply, Store, WaitKey,
     fuzz::{self, Author},
     state_hash, verify,
 };
+
+use crate::common::*;
 
 /// About 150 entries come of it.
 const LOG_BYTES: usize = 5000;

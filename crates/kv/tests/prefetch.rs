@@ -1,11 +1,10 @@
 //! Prefetches read the records that their commands will need.
 
-mod common;
-
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use common::{Group, Spy, command, once, open};
+
+use crate::common::{Group, Spy, command, once, open};
 
 /// Returns the store keys that a command's prefetches read, and those that the command reads.
 /// Leaves out system records such as the counts of keys, which all commands keep in the cache.

@@ -1,9 +1,9 @@
 //! The state machine takes the state of a block's proposer into account.
 
-mod common;
-
-use common::{Group, command, integer, once, value};
 use pontoon_kv::{Command, CommandError, Entry, Outcome, Proposals, Proposer, Refusal, Reply};
+
+use crate::common;
+use crate::common::{Group, command, integer, once, value};
 
 const FULL: Proposer = Proposer { slow_steps: 0, disks_full: true };
 const ROOMY: Proposer = Proposer { slow_steps: 0, disks_full: false };

@@ -1,12 +1,11 @@
 //! Lazy free: removing large values is cheap, and later entries free their chunks.
 
-mod common;
-
-use common::*;
 use pontoon_kv::{
     ClusterTime, Command, Database, Entry, Index, Limits, Machine, Proposal, Proposals, SessionId,
     SessionKind, layout::CHUNK_BYTES,
 };
+
+use crate::common::*;
 
 const HEAD: u8 = 2;
 const CHUNK: u8 = 3;

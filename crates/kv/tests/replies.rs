@@ -1,12 +1,11 @@
 //! Limits of replies: of a command, a log entry, a batch.
 
-mod common;
-
-use common::*;
 use pontoon_kv::{
     Command, CommandError, Entry, Index, Limits, Outcome, Proposal, Proposals, Refusal, Reply, SessionId,
     SessionKind,
 };
+
+use crate::common::*;
 
 /// Values in the replies of one entry, in bytes.
 const REPLY_BYTES_MAX: u32 = 10_000;

@@ -1,9 +1,8 @@
 //! Exactly once: each rule of `pontoon_kv::session` under its name.
 
-mod common;
-
-use common::*;
 use pontoon_kv::{Limits, Outcome, Proposal, Refusal, Reply, SessionId, SessionKind};
+
+use crate::common::*;
 
 /// Opens a client's session with these random bits.
 fn draw(random: u64) -> Proposal {

@@ -1,14 +1,13 @@
 //! Snapshots are complete, in order and as announced, or they are refused.
 
-mod common;
-
 use ::bytes::Bytes;
-use common::*;
 use pontoon_kv::{
     GroupId, MemStore, Reply, SnapshotError, SnapshotReader, SnapshotWriter, Store,
     snapshot::{BLOCK_BYTES, Part},
     state_hash,
 };
+
+use crate::common::*;
 
 const GROUP: GroupId = GroupId(1);
 

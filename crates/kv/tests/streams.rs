@@ -1,13 +1,12 @@
 //! Streams of many pages. Each step checks the whole state, too. The crate `swarm` compares random
 //! commands with a model.
 
-mod common;
-
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use common::*;
 use pontoon_kv::{Command, CommandError, Database, Limits, Reply, blocking::delay_ms};
+
+use crate::common::*;
 
 fn run(group: &mut Group, line: &str) -> Reply {
     let command = command(line);

@@ -1,9 +1,8 @@
 //! `PUBLISH` and `PUBSUB` count the subscribers that the servers have reported.
 
-mod common;
-
-use common::{Group, bytes, command, value};
 use pontoon_kv::{Command, Limits, NodeId, Reply, SUBSCRIPTION_LEASE_MS, Topic, verify};
+
+use crate::common::{Group, bytes, command, value};
 
 fn report(
     group: &mut Group,

@@ -6,12 +6,11 @@
 //! replies in the files are replaced by the actual ones. Compare them with Redis before you commit
 //! them.
 
-mod common;
-
 use std::{fmt::Write, fs};
 
-use common::*;
 use pontoon_kv::{Command, Database, Reader, Reply, numbers::format_double, read_record, sole_key};
+
+use crate::common::*;
 
 #[test]
 fn commands_reply_as_in_the_transcripts() {

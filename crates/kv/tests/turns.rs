@@ -1,12 +1,11 @@
 //! An attempt of a waiting client leaves elements for earlier claims.
 
-mod common;
-
-use common::{Group, bytes, command, value};
 use pontoon_kv::{
     Command, CommandError, Reply,
     blocking::{HOLD_MS, Source},
 };
+
+use crate::common::{Group, bytes, command, value};
 
 fn source() -> Source {
     command("BLMOVE k taken LEFT LEFT 0").blocking_call().unwrap().unwrap().sources.remove(0)

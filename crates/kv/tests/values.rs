@@ -1,9 +1,8 @@
 //! Values in chunks: their cost, and damage to them, which is never served.
 
-mod common;
-
-use common::*;
 use pontoon_kv::{Index, Reader, Reply, layout::CHUNK_BYTES, read_record, sole_key};
+
+use crate::common::*;
 
 const HEAD: u8 = 2;
 const CHUNK: u8 = 3;

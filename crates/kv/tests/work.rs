@@ -1,11 +1,10 @@
 //! All work of a command counts, also if it needs no record. Otherwise, one request could keep all
 //! replicas busy for hours, and again after each restart.
 
-mod common;
-
 use bytes::Bytes;
-use common::*;
 use pontoon_kv::{Command, CommandError, Limits, MemStore, Reader, Reply, StoreError};
+
+use crate::common::*;
 
 const TOO_MANY_STEPS: Reply = Reply::Error(CommandError::TOO_MANY_STEPS);
 

@@ -1,9 +1,8 @@
 //! A library of functions is loaded within bounds, and each call finds it as it was loaded.
 
-mod common;
-
-use common::{ARGV, KEYS, data::Data, run, show};
 use pontoon_lua::{Bounds, Failure, Interpreter, Script};
+
+use crate::common::{ARGV, KEYS, data::Data, run, show};
 
 /// Shows addresses, memory in use, random numbers, and traces of earlier calls.
 const CURIOUS: &str = "#!lua name=curious

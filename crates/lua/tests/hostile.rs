@@ -1,10 +1,9 @@
 //! Scripts that want too much end within their bounds, and nothing they do prevents it.
 
-mod common;
-
-use common::data::Data;
 use pontoon_lua::{Bound, Bounds, Failure, Interpreter, Script, Value};
 use pontoon_watchdog::Watchdog;
+
+use crate::common::data::Data;
 
 /// The default time, and little memory.
 const BOUNDS: Bounds = Bounds { cost_max: 100_000_000, heap_bytes_max: 16 << 20, block_bytes_max: 4 << 20 };

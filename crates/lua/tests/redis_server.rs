@@ -1,14 +1,13 @@
 //! The libraries do the same as those of a real `redis-server`.
 
-mod common;
-
 use std::fs;
 
-use common::{data::Data, files, run, server::Server, show};
 use pontoon_lua::Interpreter;
 use pontoon_random::Rng;
 
-/// After adding a script, `PONTOON_WRITE_REPLIES=1 cargo test -p pontoon-lua --test redis_server`
+use crate::common::{data::Data, files, run, server::Server, show};
+
+/// After adding a script, `PONTOON_WRITE_REPLIES=1 cargo test -p pontoon-lua redis_server::`
 /// writes its reply into the file.
 #[test]
 fn the_recorded_replies_are_those_of_redis() {

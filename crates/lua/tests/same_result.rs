@@ -1,9 +1,8 @@
 //! A script has the same result on every server, whichever scripts ran there before.
 
-mod common;
-
-use common::{data::Data, run, show};
 use pontoon_lua::{Bounds, Failure, Interpreter, Script};
+
+use crate::common::{data::Data, run, show};
 
 /// Shows addresses, the order of keys, memory in use and random numbers.
 const CURIOUS: &str = "

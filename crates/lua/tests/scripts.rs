@@ -1,9 +1,8 @@
 //! Scripts have the replies that `redis-server` 8.8.0 gave. `tests/scripts` contains them.
 
-mod common;
-
-use common::{data::Data, files, run, show};
 use pontoon_lua::Interpreter;
+
+use crate::common::{data::Data, files, run, show};
 
 #[test]
 fn scripts_answer_as_in_redis() {

@@ -1,10 +1,9 @@
 //! Clients and followers can't fill a member's memory. See [`script`] for the lines.
 
-mod script;
-
 use pontoon_kv::{Index, SessionId};
 use pontoon_replica::{Config, Input, Request};
-use script::{NOTHING, Script, append_of, config, once};
+
+use crate::script::{NOTHING, Script, append_of, config, once};
 
 /// A request in a client's session, with a value of this many bytes.
 fn append(seq: u64, bytes: usize) -> Request {

@@ -1,10 +1,9 @@
 //! A slow or hanging disk, as transcripts. See [`script`] for the lines.
 
-mod script;
-
 use pontoon_kv::SessionId;
 use pontoon_replica::{Config, DiskSpace, Input, Message, MessageKind};
-use script::{NOTHING, Script, append_of, config, message, once};
+
+use crate::script::{NOTHING, Script, append_of, config, message, once};
 
 #[test]
 fn a_follower_acknowledges_an_append_after_its_disk_has_it() {

@@ -1,10 +1,9 @@
 //! The first election of a cluster.
 
-mod script;
-
 use pontoon_kv::Term;
 use pontoon_replica::{Input, MessageKind};
-use script::{Script, config, message};
+
+use crate::script::{Script, config, message};
 
 /// Lets two election timeouts pass without answers, so that n1 asks for pre-votes. Then these
 /// members grant theirs. Returns whether n1 has begun an election.

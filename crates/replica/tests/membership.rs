@@ -1,13 +1,12 @@
 //! Changes of the members and their addresses, as transcripts. See [`script`] for the lines.
 
-mod script;
-
 use pontoon_kv::{
     Addresses, Applied, CallId, Change, ClusterTime, ConfState, Entry, FolderId, Index, Levels, Machine,
     MemStore, NodeId, Proposal, Proposals, Term,
 };
 use pontoon_replica::{Input, Message, MessageKind, Role, SnapshotMeta};
-use script::{Script, config, message};
+
+use crate::script::{Script, config, message};
 
 #[test]
 fn a_change_begins_after_the_previous_one_is_applied() {

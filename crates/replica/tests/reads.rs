@@ -1,10 +1,9 @@
 //! Linearizable reads (ReadIndex) as transcripts. See [`script`] for the lines.
 
-mod script;
-
 use pontoon_kv::NodeId;
 use pontoon_replica::{Input, Role, Ticket};
-use script::{NOTHING, Script, command, config};
+
+use crate::script::{NOTHING, Script, command, config};
 
 #[test]
 fn a_leader_reads_after_a_majority_has_confirmed_it() {

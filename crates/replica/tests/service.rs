@@ -1,9 +1,8 @@
 //! A member that can't serve clients says so. See [`script`] for the lines.
 
-mod script;
-
 use pontoon_replica::{Config, DiskSpace, Input, Request};
-use script::{Script, command, config};
+
+use crate::script::{Script, command, config};
 
 /// Lets ticks pass without a message from any other member. Returns the answers to clients.
 fn silence(member: &mut Script, ticks: u64) -> Vec<String> {

@@ -1,11 +1,10 @@
 //! Clients' sessions and the server's own, on a member that is its own majority. See [`script`] for
 //! the lines.
 
-mod script;
-
 use pontoon_kv::{Index, Outcome, Refusal, Seq, SessionId, WaitKey};
 use pontoon_replica::{Input, Request};
-use script::{NOTHING, Script, command, config, once};
+
+use crate::script::{NOTHING, Script, command, config, once};
 
 #[test]
 fn a_once_in_a_servers_session_leaves_its_writes_alone() {

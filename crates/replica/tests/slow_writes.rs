@@ -1,10 +1,9 @@
 //! Writes don't queue up behind slow ones. See [`script`] for the lines.
 
-mod script;
-
 use pontoon_kv::{Command, Proposal, Reply, Seq, SessionId};
 use pontoon_replica::{Input, Request};
-use script::{NOTHING, Script, command, config, once};
+
+use crate::script::{NOTHING, Script, command, config, once};
 
 /// Returns an `INCR` that counts as three eighths of the slowest write, but little time.
 fn slow_increment() -> Request {

@@ -1,10 +1,9 @@
 //! The size of the log, and snapshots for followers that need more, as transcripts. See [`script`]
 //! for the lines.
 
-mod script;
-
 use pontoon_replica::{Config, Input, Request};
-use script::{NOTHING, Script, append_of, config};
+
+use crate::script::{NOTHING, Script, append_of, config};
 
 /// The size of a write.
 const BYTES: usize = 100_000;

@@ -1,10 +1,9 @@
 //! Writes, from the client to the reply, as transcripts. See [`script`] for the lines.
 
-mod script;
-
 use pontoon_kv::{Change, ClusterTime, NodeId};
 use pontoon_replica::{Config, Input, MessageKind, Request, Ticket};
-use script::{NOTHING, Script, command, config, empty_entry, message};
+
+use crate::script::{NOTHING, Script, command, config, empty_entry, message};
 
 #[test]
 fn a_write_is_answered_once_a_majority_has_it() {

@@ -1,13 +1,13 @@
 //! Blocking commands, such as `BLPOP`, and subscriptions.
 
-mod client_support;
-
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use client_support::{Client, Server, command, pass};
 use pontoon_kv::{Audience, Command, CommandError, Message, Observer, Reply, WriteBatch, acl::Users};
 use pontoon_replica::{Answer, NotExecuted, Request, Ticket, Unknown};
+
+use crate::client_support;
+use crate::client_support::{Client, Server, command, pass};
 
 const ELEMENT: &str = "*2\r\n$1\r\nk\r\n$1\r\nx\r\n";
 

@@ -1,15 +1,15 @@
 //! Bounds of client connections: requests in flight, memory, time, number.
 
-mod client_support;
-
 use std::time::Duration;
 
 use bytes::Bytes;
-use client_support::{Server, TIMEOUT, frame, pass, patient_settings, settings};
 use pontoon_kv::{Limits, ReadContext, Reply};
 use pontoon_replica::{Answer, NotExecuted, Unknown};
 use pontoon_server::client::{BindError, Listener};
 use tokio::io::AsyncWriteExt;
+
+use crate::client_support;
+use crate::client_support::{Server, TIMEOUT, frame, pass, patient_settings, settings};
 
 #[tokio::test]
 async fn at_most_1024_requests_of_a_connection_are_in_flight() {

@@ -1,15 +1,14 @@
 //! A connection that must close loses no data that its blocking command is taking.
 
-mod client_support;
-
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use client_support::{Client, Server, TIMEOUT, frame, pass, patient_settings};
 use pontoon_kv::{Observer, Reply, acl::Users};
 use pontoon_replica::{Input, Outage, Request, Ticket};
 use pontoon_server::{Settings, core::Event};
 use tokio::io::AsyncWriteExt;
+
+use crate::client_support::{Client, Server, TIMEOUT, frame, pass, patient_settings};
 
 /// An event that ends a wait.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,13 +1,13 @@
 //! Transcripts of requests and replies. Error texts are those of Redis 8.8.
 
-mod client_support;
-
 use std::time::Duration;
 
-use client_support::{Server, command, frame, settings};
 use pontoon_kv::{CommandError, Refusal, Reply, SessionId};
 use pontoon_replica::{Answer, NotExecuted, Request, Unknown};
 use tokio::io::AsyncWriteExt;
+
+use crate::client_support;
+use crate::client_support::{Server, command, frame, settings};
 
 #[tokio::test]
 async fn requests_that_are_answered_without_the_core() {

@@ -1,7 +1,5 @@
 //! Memory that clients use: replies that they don't take, and requests that they don't finish.
 
-mod client_support;
-
 use std::{
     sync::{
         Arc,
@@ -11,11 +9,12 @@ use std::{
 };
 
 use bytes::Bytes;
-use client_support::{Client, Server, TIMEOUT, frame, pass, settings};
 use pontoon_kv::Reply;
 use pontoon_replica::{Answer, NotExecuted};
 use pontoon_server::core::Event;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use crate::client_support::{Client, Server, TIMEOUT, frame, pass, settings};
 
 const MIB: usize = 1 << 20;
 

@@ -1,8 +1,6 @@
 //! `MONITOR`.
 
-mod client_support;
-
-use client_support::{Client, Server, frame};
+use crate::client_support::{Client, Server, frame};
 
 async fn start() -> (Server, Client, Client) {
     let server = Server::start().await;

@@ -1,11 +1,10 @@
 //! `CLIENT MAINT_NOTIFICATIONS`, and the push `MOVING`.
 
-mod client_support;
-
 use std::time::Duration;
 
-use client_support::{Client, Server, pass, settings};
 use pontoon_server::{Settings, core::Successor};
+
+use crate::client_support::{Client, Server, pass, settings};
 
 const ON: [&str; 5] = ["CLIENT", "MAINT_NOTIFICATIONS", "ON", "moving-endpoint-type", "internal-ip"];
 

@@ -3,17 +3,17 @@
 // The seed of a failure is printed.
 #![allow(clippy::print_stderr)]
 
-mod client_support;
-
 use std::{collections::BTreeMap, num::NonZero};
 
 use bytes::BytesMut;
-use client_support::{Client, Rng, Server, TIMEOUT, execute, frame, settings};
 use pontoon_kv::{Command, Reply, Seq, SessionId};
 use pontoon_replica::{Answer, Request};
 use pontoon_server::core::{Inbox, reactor::Network};
 use pontoon_wire::resp::{self, Protocol, Value};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use crate::client_support;
+use crate::client_support::{Client, Rng, Server, TIMEOUT, execute, frame, settings};
 
 fn command(request: &Request) -> &Command {
     match request {

@@ -1,13 +1,12 @@
 //! The connections and the port of a server that is out of service.
 
-mod client_support;
-
 use std::time::Duration;
 
-use client_support::{Client, Server, pass, patient_settings};
 use pontoon_kv::Reply;
 use pontoon_replica::{Answer, NotExecuted, Outage, Unknown};
 use tokio::{net::TcpStream, time::sleep};
+
+use crate::client_support::{Client, Server, pass, patient_settings};
 
 /// Starts a server, and a client that it has accepted.
 async fn start() -> (Server, Client) {

@@ -1,8 +1,6 @@
 //! Counts of requests in `INFO`, and the slow log.
 
-mod client_support;
-
-use client_support::{Client, Server, frame};
+use crate::client_support::{Client, Server, frame};
 
 async fn connect() -> (Server, Client) {
     let server = Server::start().await;

@@ -1,10 +1,9 @@
 //! The replies to a subscriber and their order are those of Redis 8.8.0.
 
-mod client_support;
-
-use client_support::{Client, Server};
 use pontoon_kv::Reply;
 use pontoon_replica::{Answer, Request, Unknown};
+
+use crate::client_support::{Client, Server};
 
 async fn subscriber(server: &Server, protocol: u8) -> Client {
     server.run_machine();

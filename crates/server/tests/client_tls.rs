@@ -1,10 +1,7 @@
 //! TLS on the client port.
 
-mod client_support;
-
 use std::{fs, time::Duration};
 
-use client_support::{Server, frame, pass, settings};
 use pontoon_server::{
     TlsFiles,
     client::{BindError, Listener},
@@ -17,6 +14,8 @@ use tokio::{
     net::TcpStream,
 };
 use tokio_rustls::{TlsConnector, client::TlsStream};
+
+use crate::client_support::{Server, frame, pass, settings};
 
 #[tokio::test]
 async fn clients_may_use_tls_on_the_same_port() {

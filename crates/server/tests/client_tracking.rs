@@ -1,12 +1,12 @@
 //! `CLIENT TRACKING`. Valkey's suite has the modes and the errors. These are the cases that come
 //! from the log, and the limits.
 
-mod client_support;
-
-use client_support::{Client, Server, frame, patient_settings};
 use pontoon_kv::{Observer, Reply, Touch};
 use pontoon_replica::{Answer, Outage, Request, Unknown};
 use pontoon_server::Settings;
+
+use crate::client_support;
+use crate::client_support::{Client, Server, frame, patient_settings};
 
 const ALL: &str = ">2\r\n$10\r\ninvalidate\r\n_\r\n";
 

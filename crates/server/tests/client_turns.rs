@@ -1,11 +1,10 @@
 //! Waiting clients get data in turn.
 
-mod client_support;
-
-use client_support::{Client, Server, command};
 use pontoon_kv::{CommandError, Index, Observer, Reply, WriteBatch};
 use pontoon_replica::Request;
 use tokio::io::AsyncWriteExt;
+
+use crate::client_support::{Client, Server, command};
 
 /// Sends a request on a new connection, and waits until it's the `count`th client that waits.
 async fn block(server: &Server, request: &str, count: usize) -> Client {

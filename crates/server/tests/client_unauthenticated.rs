@@ -1,12 +1,11 @@
 //! Unwanted clients: web pages, and clients without the password or a right.
 
-mod client_support;
-
 use std::sync::Arc;
 
-use client_support::{Server, settings};
 use pontoon_kv::acl::Users;
 use pontoon_replica::{Answer, NotExecuted};
+
+use crate::client_support::{Server, settings};
 
 /// The request of Firefox when a page calls `fetch` with the method `POST` and the mode `no-cors`.
 const FROM_A_WEB_PAGE: &str = "POST / HTTP/1.1\r\nHost: 127.0.0.1:7001\r\nConnection: keep-alive\r\nContent-Length: 15\r\n\

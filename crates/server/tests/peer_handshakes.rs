@@ -1,7 +1,5 @@
 //! Only members of the cluster can connect to a member.
 
-mod peer_support;
-
 use std::{
     io::{Read, Write},
     net::{TcpListener, TcpStream},
@@ -10,7 +8,6 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use peer_support::*;
 use pontoon_kv::{
     Addresses, Applied, CallId, Change, ConfState, Entry, FolderId, Index, Levels, Machine, MemStore,
     Members, NodeId, Proposal, Proposals, Term,
@@ -24,6 +21,8 @@ use pontoon_wire::{
     handshake::{Handshake, Identity, Purpose, Refusal, RefusalCode},
     peer::{Body, Frame, encode, encode_message},
 };
+
+use crate::peer_support::*;
 
 /// Starts two members after a change to the settings of the second one. They must refuse each other
 /// with a log line that contains `named`.

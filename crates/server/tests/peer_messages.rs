@@ -1,7 +1,5 @@
 //! Messages between members: order, batches, bounds, lost and restored connections.
 
-mod peer_support;
-
 use std::{
     io::{Read, Write},
     net::{TcpListener, TcpStream},
@@ -9,11 +7,12 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use peer_support::*;
 use pontoon_kv::{Entry, NodeId};
 use pontoon_replica::{Message, MessageKind};
 use pontoon_server::Settings;
 use pontoon_wire::handshake::{Handshake, Purpose};
+
+use crate::peer_support::*;
 
 const MIB: usize = 1 << 20;
 

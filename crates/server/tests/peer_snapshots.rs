@@ -1,7 +1,5 @@
 //! Snapshots arrive complete or not at all, and don't delay messages.
 
-mod peer_support;
-
 use std::{
     sync::{Arc, mpsc},
     time::{Duration, Instant},
@@ -9,7 +7,6 @@ use std::{
 
 use bytes::Bytes;
 use crossbeam_channel::TrySendError;
-use peer_support::*;
 use pontoon_kv::{GroupId, Index};
 use pontoon_replica::{Input, Message, MessageKind};
 use pontoon_server::{
@@ -17,6 +14,8 @@ use pontoon_server::{
     peer::{PeerSink, SnapshotSource},
 };
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+
+use crate::peer_support::*;
 
 const BLOCK_BYTES: usize = 256 << 10;
 

@@ -3,8 +3,6 @@
 
 #![allow(clippy::print_stderr, reason = "shows the outcomes by kind of file")]
 
-mod common;
-
 use std::{
     collections::BTreeMap,
     ffi::OsStr,
@@ -13,13 +11,15 @@ use std::{
     path::Path,
 };
 
-use common::{
-    Folder, Model, Rng, await_durable, copy, files,
-    server::{GROUP, NODE, Server, advance, batch_of, entry_at, install, junk_at, reset, term_at},
-};
 use pontoon_kv::{Index, Reader, Store};
 use pontoon_replica::{HardState, Persist};
 use pontoon_storage::{AFTER_DAMAGE, RestoredLog};
+
+use crate::common;
+use crate::common::{
+    Folder, Model, Rng, await_durable, copy, files,
+    server::{GROUP, NODE, Server, advance, batch_of, entry_at, install, junk_at, reset, term_at},
+};
 
 /// Size of log files and memtables.
 const FILE_BYTES: u64 = 16 << 10;

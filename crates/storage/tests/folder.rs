@@ -1,16 +1,15 @@
 //! The data folder of another server is refused with one sentence, and isn't changed.
 
-mod common;
-
 use std::{collections::BTreeSet, fs, path::Path};
 
-use common::{
-    Folder, await_durable, files, flip,
-    server::{self, Server, batch_of, entry_at},
-};
 use pontoon_kv::{FolderId, GroupId, Index, NodeId, Store};
 use pontoon_replica::Persist;
 use pontoon_storage::{DataFolder, FolderError, Owner};
+
+use crate::common::{
+    Folder, await_durable, files, flip,
+    server::{self, Server, batch_of, entry_at},
+};
 
 const NODE: NodeId = NodeId(3);
 

@@ -2,8 +2,6 @@
 
 #![allow(clippy::print_stdout, reason = "shows a failing seed")]
 
-mod common;
-
 use std::{
     fs,
     ops::RangeInclusive,
@@ -11,11 +9,12 @@ use std::{
     thread,
 };
 
-use common::{Folder, copy, log::*};
 use pontoon_kv::{Entry, Index, Term};
 use pontoon_random::Rng;
 use pontoon_replica::Persist;
 use pontoon_storage::log::{Log, LogOptions};
+
+use crate::common::{Folder, copy, log::*};
 
 #[test]
 fn a_new_log_is_empty() {

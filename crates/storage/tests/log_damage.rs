@@ -1,13 +1,12 @@
 //! The log after a crash, or on a damaged disk: torn tails are truncated, and damage is refused.
 
-mod common;
-
 use std::fs;
 
-use common::{Folder, copy, files, flip, log::*};
 use pontoon_kv::Index;
 use pontoon_replica::Persist;
 use pontoon_storage::log::{Log, OpenError, WriteError};
+
+use crate::common::{Folder, copy, files, flip, log::*};
 
 #[test]
 fn a_torn_tail_is_truncated() {

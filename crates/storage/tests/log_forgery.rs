@@ -3,18 +3,17 @@
 //! The log stores values verbatim, and a recycled file keeps its old contents. So after a crash,
 //! such batches can be anywhere after the log's end.
 
-mod common;
-
 use std::fs;
 
-use common::{
+use pontoon_kv::Entry;
+use pontoon_replica::Persist;
+use pontoon_storage::Log;
+
+use crate::common::{
     Folder, copy, flip,
     forged::{forged_batch, forged_value},
     log::*,
 };
-use pontoon_kv::Entry;
-use pontoon_replica::Persist;
-use pontoon_storage::Log;
 
 /// An entry with forged batches for all log files of this test.
 fn forged_entry(index: u64) -> Entry {

@@ -1,14 +1,11 @@
 //! New clusters begin with the data of a backup, or of the last server of an old cluster.
 
-mod common;
-
 use std::{
     fs,
     path::{Path, PathBuf},
 };
 
 use bytes::Bytes;
-use common::{Folder, Model, contents, files, flip, ignore_notices};
 use pontoon_kv::{
     Applied, CallId, ClusterTime, Command, ConfState, Entry, FolderId, GroupId, Index, Levels, Machine,
     NodeId, Outcome, Proposal, Proposals, Seq, SessionId, SessionKind, SnapshotWriter, Term, state_hash,
@@ -19,6 +16,8 @@ use pontoon_storage::{
     backup::{self, BackupReader, Header},
     new_cluster::{self, Founder},
 };
+
+use crate::common::{Folder, Model, contents, files, flip, ignore_notices};
 
 const GROUP: GroupId = GroupId(1);
 const CALL: CallId = CallId { node: NodeId(1), nonce: 1 };

@@ -1,17 +1,16 @@
 //! The state store: whole batches, views, background flushes, and snapshots that replace the state.
 
-mod common;
-
 use std::{fs, path::Path, sync::Arc};
 
 use bytes::Bytes;
-use common::{
+use pontoon_kv::{Index, Reader, Store, WriteBatch};
+use pontoon_storage::{StateOptions, StateStore};
+
+use crate::common::{
     Folder, Model, Rng, apply, await_durable, await_none, contents, copy, files, ignore_notices, notices,
     random_batch, random_value,
     state::{GROUP, await_space, open, put, small},
 };
-use pontoon_kv::{Index, Reader, Store, WriteBatch};
-use pontoon_storage::{StateOptions, StateStore};
 
 fn pairs(model: &Model) -> Vec<(Bytes, Bytes)> {
     model.iter().map(|(key, value)| (key.clone(), value.clone())).collect()

@@ -1,18 +1,17 @@
 //! A state that is damaged, incomplete or in use: refused with the file's name, or detected on
 //! reading.
 
-mod common;
-
 use std::{fs, time::Duration};
 
-use common::{
-    Folder, Model, Rng, apply, await_durable, copy, files, flip, ignore_notices, notices, random_batch,
-    state::{GROUP, open, put, small},
-};
 use pontoon_kv::{GroupId, Index, Reader, Store};
 use pontoon_storage::{
     StateStore,
     state::{Notice, OpenError},
+};
+
+use crate::common::{
+    Folder, Model, Rng, apply, await_durable, copy, files, flip, ignore_notices, notices, random_batch,
+    state::{GROUP, open, put, small},
 };
 
 /// A closed folder with tables.

@@ -1,14 +1,13 @@
 //! A state that is too large for a rewrite removes its garbage range by range.
 
-mod common;
-
 use bytes::Bytes;
-use common::{
+use pontoon_kv::{Index, Reader, Store, WriteBatch};
+use pontoon_storage::{StateOptions, StateStore};
+
+use crate::common::{
     Folder, Model, Rng, apply, contents, ignore_notices,
     state::{GROUP, await_space, create_with_tiny_tables, open_with_tiny_tables, small, write_durably},
 };
-use pontoon_kv::{Index, Reader, Store, WriteBatch};
-use pontoon_storage::{StateOptions, StateStore};
 
 const KEYS: u64 = 1000;
 const VALUE_BYTES: u64 = 1000;

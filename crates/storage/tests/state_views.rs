@@ -1,21 +1,20 @@
 //! Reads on other threads in parallel with the writer.
 
-mod common;
-
 use std::{
     thread,
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
-use common::{
+#[cfg(target_os = "linux")]
+use pontoon_kv::{GroupId, Index, Reader, Store, WriteBatch};
+use pontoon_storage::{StateOptions, StateStore};
+
+use crate::common::{
     Folder, Model, Rng, apply, contents, ignore_notices, random_batch,
     state::{open, put},
 };
-#[cfg(target_os = "linux")]
-use common::{await_durable, await_none, notices};
-use pontoon_kv::{GroupId, Index, Reader, Store, WriteBatch};
-use pontoon_storage::{StateOptions, StateStore};
+use crate::common::{await_durable, await_none, notices};
 
 #[test]
 fn a_command_that_computes_is_no_hanging_disk() {

@@ -1,12 +1,11 @@
 //! Random commands on the real store, with flushes, restarts and snapshots. Each run draws its own
 //! commands and sizes: see the crate `swarm`.
 
-mod common;
-
-use common::{Folder, contents, ignore_notices, state::GROUP};
 use pontoon_kv::{Applied, Machine, Reader, state_hash, verify};
 use pontoon_storage::{StateOptions, StateStore};
 use pontoon_swarm::{Run, Shape, Target, seeds};
+
+use crate::common::{Folder, contents, ignore_notices, state::GROUP};
 
 #[test]
 fn the_real_store_has_the_same_state_as_a_map() {

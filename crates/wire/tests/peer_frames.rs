@@ -123,7 +123,7 @@ fn reseal(header: &mut [u8]) {
 
 /// `compatibility/protocol-<version>` has a Hello and frames, as the first program with this
 /// version of the peer protocol sends them. That of a released version never changes. This writes
-/// the file of a new version: `PONTOON_UPDATE=1 cargo test -p pontoon-wire --test peer_frames`.
+/// the file of a new version: `PONTOON_UPDATE=1 cargo test -p pontoon-wire peer_frames::`.
 #[test]
 fn what_earlier_programs_send_is_understood() {
     const FRAMES: usize = 40;

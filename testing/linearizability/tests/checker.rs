@@ -1,12 +1,11 @@
 //! Verdicts and reports of the checker.
 
-mod generator;
-
 use bytes::Bytes;
-use generator::{Fault, Shape, ambiguous, generate, plant};
 use pontoon_linearizability::{
     Action, Conflict, Operation, Outcome, Reason, Response, Verdict, check, check_within,
 };
+
+use crate::generator::{Fault, Shape, ambiguous, generate, plant};
 
 fn operation(client: u64, call: u64, action: Action, outcome: Outcome) -> Operation {
     Operation { client, key: "k".into(), call, action, outcome }

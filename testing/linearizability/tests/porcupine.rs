@@ -1,12 +1,11 @@
 //! Verdicts equal those of `porcupine-rs`, a checker that shares no code with this one.
 
-mod generator;
-
 use std::collections::BTreeMap;
 
-use generator::{Fault, Shape, ambiguous, generate, plant};
 use pontoon_linearizability::{Action, Operation, Outcome, Response, Verdict, check};
 use porcupine_rs::Model;
+
+use crate::generator::{Fault, Shape, ambiguous, generate, plant};
 
 /// The model of one key. Each operation comes with its response, or `None` if it never returned.
 #[derive(Clone)]

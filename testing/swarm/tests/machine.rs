@@ -7,9 +7,6 @@ use pontoon_kv::{
 };
 use pontoon_swarm::{Run, Shape, Syntax, Target, seeds};
 
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
 #[test]
 #[expect(clippy::print_stdout, reason = "a long run says how far it got")]
 fn random_commands_do_what_the_model_says() {

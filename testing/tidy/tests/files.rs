@@ -10,6 +10,20 @@ fn no_file_is_longer_than_500_lines() {
 }
 
 #[test]
+fn every_file_of_tests_belongs_to_a_program() {
+    let sources = sources();
+    for (path, _) in sources.iter().filter(|(path, _)| path.parent().unwrap().ends_with("tests")) {
+        let (folder, name) = (path.parent().unwrap(), path.file_stem().unwrap().to_str().unwrap());
+        let manifest = read(folder.with_file_name("Cargo.toml"));
+        let mut siblings = sources.iter().filter(|(other, _)| other.parent() == Some(folder));
+        let is_run = name == "main"
+            || manifest.contains(&format!("[[test]]\nname = \"{name}\" #"))
+            || siblings.any(|(_, text)| text.contains(&format!("\nmod {name};")));
+        assert!(is_run, "{} never runs: add it to the main.rs next to it", path.display());
+    }
+}
+
+#[test]
 fn nothing_is_left_unfinished() {
     let marks =
         [concat!("FIX", "ME"), concat!("XX", "X:"), concat!("todo", "!("), concat!("unimplemented", "!(")];

@@ -1,7 +1,7 @@
 //! A machine with its clock and connections. Each method is an event, and returns the machine's
 //! outputs as lines.
 
-#![allow(dead_code, unreachable_pub, reason = "each test file uses its part")]
+#![allow(unreachable_pub, reason = "a module of a test")]
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

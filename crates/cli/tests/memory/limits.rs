@@ -6,11 +6,8 @@ use pontoon_kv::{Limits, limits::COMMAND_PARTS_MAX};
 use pontoon_swarm::Words;
 use pontoon_wire::resp::Value;
 
-use crate::{
-    MIB, call, check_peak, pipeline, start,
-    support::{Connection, proxy::Proxy},
-    take_turn, words,
-};
+use super::{MIB, call, check_peak, pipeline, start, take_turn, words};
+use crate::support::{Connection, proxy::Proxy};
 
 /// A limit: the largest size that it permits, a part of its error, and a request of any size.
 type Case = (usize, &'static str, fn(usize) -> Words);

@@ -5,7 +5,8 @@ use std::thread;
 use pontoon_kv::Limits;
 use pontoon_wire::resp::Value;
 
-use crate::{MIB, call, check_peak, peak_mib, pipeline, replay, start, support::Cluster, take_turn, words};
+use super::{MIB, call, check_peak, peak_mib, pipeline, replay, start, take_turn, words};
+use crate::support::Cluster;
 
 /// Number and size of the values in a reply of 20 MiB, to a command of about 200 bytes.
 const VALUES: usize = 20;

@@ -12,11 +12,8 @@ use pontoon_kv::{Command, Database};
 use pontoon_swarm::{Generator, Repetition, Shape, Target, seeds};
 use pontoon_wire::resp::Value;
 
-use crate::{
-    MIB, call, check_peak, pipeline, replay, start,
-    support::{Connection, proxy::Proxy},
-    take_turn, words,
-};
+use super::{MIB, call, check_peak, pipeline, replay, start, take_turn, words};
+use crate::support::{Connection, proxy::Proxy};
 
 /// Commands that give the keys their first values, and commands that are taken to a limit.
 const FIRST_COMMANDS: usize = 20;

@@ -1,6 +1,6 @@
 //! `pontoon compare` finds each kind of difference, and no other.
 
-use crate::{
+use super::{
     data::{LATER, LIBRARY, run, write_large},
     pontoon,
     server::Program,

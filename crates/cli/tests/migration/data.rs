@@ -7,7 +7,8 @@ use bytes::{Bytes, BytesMut};
 use pontoon_swarm::{Generator, Shape, Syntax, Target, Words};
 use pontoon_wire::resp::{Value, encode_request};
 
-use crate::{server::Program, support::Connection};
+use super::server::Program;
+use crate::support::Connection;
 
 const REQUESTS_MAX: usize = 150;
 /// A sequence ends early once its requests have this many bytes.

@@ -4,13 +4,13 @@ use std::fs;
 
 use pontoon_wire::resp::Value;
 
-use crate::{
+use super::{
     data::{LATER, run, write_large, write_random},
     pontoon,
     server::Program,
     start_cluster,
-    support::{bulk, files},
 };
+use crate::support::{bulk, files};
 
 #[test]
 fn all_that_pontoon_holds_goes_back_to_redis() {

@@ -11,13 +11,13 @@ use std::{
 
 use pontoon_wire::resp::Value;
 
-use crate::{
+use super::{
     Ended,
     data::{LATER, LIBRARY, run},
     encode::{command, commands, counted, deadline, field, file, key, listpack, payload, string},
     pontoon, start_cluster,
-    support::{Cluster, eventually},
 };
+use crate::support::{Cluster, eventually};
 
 /// Returns a reply as words with spaces between them.
 pub(crate) fn words(reply: Value) -> String {

@@ -10,15 +10,15 @@ use std::{
 use bytes::Bytes;
 use pontoon_wire::resp::Value;
 
-use crate::{
+use super::{
     Ended, command,
     data::{LATER, LIBRARY, run},
     import_files::{expect, words},
     pontoon,
     server::{Program, Server},
     start_cluster,
-    support::{Cluster, Connection, eventually},
 };
+use crate::support::{Cluster, Connection, eventually};
 
 /// A running `pontoon import`. Dropping it is a `kill -9`.
 pub(crate) struct Importer {

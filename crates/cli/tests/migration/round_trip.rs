@@ -8,15 +8,15 @@ use std::{
 
 use pontoon_swarm::Rng;
 
-use crate::{
+use super::{
     Ended,
     data::{run, write_large, write_random},
     import_link::Importer,
     pontoon,
     server::{Program, Server},
     start_cluster,
-    support::Cluster,
 };
+use crate::support::Cluster;
 
 /// Number of random sequences before the import, while it begins, and while it follows.
 /// `PONTOON_SEEDS` changes it.

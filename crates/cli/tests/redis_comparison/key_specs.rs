@@ -4,11 +4,8 @@ use std::collections::BTreeMap;
 
 use pontoon_wire::resp::Value;
 
-use crate::{
-    redis::RedisServer,
-    rights::requests,
-    support::{Cluster, Connection},
-};
+use super::{redis::RedisServer, rights::requests};
+use crate::support::{Cluster, Connection};
 
 /// Pontoon's `PFCOUNT` only reads. That of Redis stores its result in the key.
 const ONLY_READS: &str = "pfcount";

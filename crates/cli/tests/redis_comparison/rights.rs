@@ -6,10 +6,8 @@ use bytes::Bytes;
 use pontoon_kv::registry::{self, Categories};
 use pontoon_swarm::{Syntax, Words};
 
-use crate::{
-    redis::{Protocol, RedisServer, Session},
-    support::Cluster,
-};
+use super::redis::{Protocol, RedisServer, Session};
+use crate::support::Cluster;
 
 #[test]
 fn commands_need_the_rights_that_they_need_in_redis() {

@@ -5,7 +5,7 @@ use std::fmt::Write;
 
 use pontoon_swarm::{Generator, Rng, Words};
 
-use crate::sequence::{claims, is_comparable, is_one_of, is_unordered};
+use super::sequence::{claims, is_comparable, is_one_of, is_unordered};
 
 /// Commands that scripts don't execute, besides those with replies in any order: they are about the
 /// connection, reply times, or have subcommands, which Redis checks earlier there. Redis counts

@@ -7,10 +7,8 @@ use std::collections::BTreeMap;
 
 use pontoon_wire::resp::Value;
 
-use crate::{
-    redis::RedisServer,
-    support::{Cluster, Connection},
-};
+use super::redis::RedisServer;
+use crate::support::{Cluster, Connection};
 
 const TRANSCRIPT: &str = include_str!("users.txt");
 

@@ -1,8 +1,9 @@
 //! Clusters of server processes, with temporary folders and free ports.
 
-#![allow(dead_code, unreachable_pub, reason = "each test file uses its part")]
+#![allow(unreachable_pub, reason = "a module of a test")]
 
 pub mod proxy;
+pub mod tokens;
 
 use std::{
     collections::BTreeMap,

@@ -3,8 +3,6 @@
 //! Acknowledged tokens must be there once and in order, unknown ones at most once, and refused ones
 //! not at all.
 
-#![allow(dead_code, unreachable_pub, reason = "a part of a test, not of a library")]
-
 use std::{
     sync::{
         Arc,

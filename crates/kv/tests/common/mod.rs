@@ -1,10 +1,5 @@
 //! Shared parts of the tests: a group with one machine, and random numbers from a seed.
-#![allow(
-    dead_code,
-    unreachable_pub,
-    unused_imports,
-    reason = "each test file is its own crate and uses a part of this"
-)]
+#![allow(dead_code, unreachable_pub, unused_imports, reason = "`mutations` uses only a part of this")]
 
 use std::{
     cell::{Cell, RefCell},

@@ -1,7 +1,5 @@
 //! Scripts with their replies, and data for them.
 
-#![allow(dead_code, reason = "each test file is its own crate and uses a part of this")]
-
 pub(crate) mod data;
 pub(crate) mod server;
 

@@ -14,7 +14,7 @@
 //! | `n2 < confirm a` | asks n2 to confirm the leader, for the ReadIndex round a |
 //! | `1: 42` | answers the client with ticket 1 |
 
-#![allow(dead_code, unreachable_pub, reason = "each test file uses a part of this")]
+#![allow(unreachable_pub, reason = "a module of a test")]
 
 use bytes::Bytes;
 use pontoon_kv::{

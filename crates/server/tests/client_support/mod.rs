@@ -2,7 +2,7 @@
 //! them.
 
 // Each test file uses a part of this one, and prints the seed of a failure.
-#![allow(dead_code, unreachable_pub, clippy::print_stderr)]
+#![allow(unreachable_pub, clippy::print_stderr)]
 
 use std::{
     collections::BTreeMap,

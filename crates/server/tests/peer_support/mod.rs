@@ -1,5 +1,4 @@
 //! Members on loopback addresses that keep the events and snapshots that they receive.
-#![allow(dead_code, reason = "each test file uses its part of it")]
 
 use std::{
     collections::BTreeMap,

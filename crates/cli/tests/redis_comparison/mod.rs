@@ -9,8 +9,6 @@ mod redis;
 mod rights;
 mod scripts;
 mod sequence;
-#[path = "../support/mod.rs"]
-mod support;
 mod users;
 
 use std::time::Instant;
@@ -18,7 +16,8 @@ use std::time::Instant;
 use pontoon_swarm::{Generator, Shape, Target, Words, seeds};
 use redis::{Protocol, RedisServer, Session};
 use sequence::{claims, is_comparable, is_one_of, shrink, transcript};
-use support::{Cluster, proxy::Proxy};
+
+use crate::support::{Cluster, proxy::Proxy};
 
 /// Commands that aren't compared in transactions, besides those with replies in any order: they
 /// reply times that differ by some milliseconds.

@@ -10,12 +10,10 @@ mod import_files;
 mod import_link;
 mod round_trip;
 mod server;
-#[path = "../support/mod.rs"]
-mod support;
 
 use std::process::Command;
 
-use support::Cluster;
+use crate::support::Cluster;
 
 /// The exit code of a command, and all that it has printed.
 #[derive(Debug)]

@@ -4,8 +4,6 @@
 
 mod limits;
 mod peak;
-#[path = "../support/mod.rs"]
-mod support;
 mod swarm;
 
 use std::{
@@ -17,7 +15,8 @@ use bytes::{Bytes, BytesMut};
 use pontoon_kv::Limits;
 use pontoon_swarm::Words;
 use pontoon_wire::resp::{Value, encode_request};
-use support::{Cluster, Connection};
+
+use crate::support::{Cluster, Connection};
 
 const MIB: usize = 1 << 20;
 

@@ -4,13 +4,11 @@
 //! A server's `COMMAND` lists the commands that exist. `redis-7.txt` lists those of Redis, some
 //! with a remark: `NAME... differs: how` for commands that exist, `NAME... no: why` for others.
 
-#[path = "../support/mod.rs"]
-mod support;
-
 use std::{collections::BTreeMap, fmt::Write, fs};
 
 use pontoon_wire::resp::Value;
-use support::Cluster;
+
+use crate::support::Cluster;
 
 const REDIS: &str = include_str!("redis-7.txt");
 const DOCUMENT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/commands.md");

@@ -1,0 +1,33 @@
+//! The crate's integration tests, with a module for each subject.
+
+mod acl;
+mod bitmaps;
+mod clock;
+mod collections;
+mod commands;
+mod common;
+mod damage;
+mod dump;
+mod encoding;
+mod feature_levels;
+mod fields;
+mod golden;
+mod hyperloglog;
+mod import;
+mod key_events;
+mod keyspace;
+mod limits;
+mod members;
+mod model;
+mod prefetch;
+mod proposer;
+mod reaper;
+mod replies;
+mod sessions;
+mod snapshot;
+mod streams;
+mod subscriptions;
+mod transcripts;
+mod turns;
+mod values;
+mod work;

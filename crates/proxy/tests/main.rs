@@ -1,0 +1,3 @@
+//! The crate's integration tests, with a module for each subject.
+
+mod deadlines;

@@ -1,0 +1,14 @@
+//! The crate's integration tests, with a module for each subject.
+
+mod bounds;
+mod disk;
+mod founding;
+mod membership;
+mod reads;
+mod reconciler;
+mod script;
+mod service;
+mod sessions;
+mod slow_writes;
+mod snapshots;
+mod writes;

@@ -1,0 +1,18 @@
+//! The crate's integration tests, with a module for each subject.
+
+mod client_blocking;
+mod client_bounds;
+mod client_closing;
+mod client_commands;
+mod client_memory;
+mod client_monitor;
+mod client_moving;
+mod client_order;
+mod client_out_of_service;
+mod client_statistics;
+mod client_subscribers;
+mod client_support;
+mod client_tls;
+mod client_tracking;
+mod client_turns;
+mod client_unauthenticated;

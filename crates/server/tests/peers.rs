@@ -1,0 +1,6 @@
+//! The tests of connections between members.
+
+mod peer_handshakes;
+mod peer_messages;
+mod peer_snapshots;
+mod peer_support;

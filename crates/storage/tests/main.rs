@@ -1,0 +1,14 @@
+//! The crate's integration tests, with a module for each subject.
+
+mod common;
+mod damage;
+mod folder;
+mod log;
+mod log_damage;
+mod log_forgery;
+mod new_cluster;
+mod state;
+mod state_damage;
+mod state_garbage;
+mod state_views;
+mod swarm;

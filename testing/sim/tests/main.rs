@@ -1,0 +1,6 @@
+//! The crate's integration tests, with a module for each subject.
+
+mod lab;
+mod lab_processes;
+mod scripts;
+mod seeds;

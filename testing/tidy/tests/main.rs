@@ -1,0 +1,8 @@
+//! The crate's integration tests, with a module for each subject.
+
+mod commands;
+mod comments;
+mod dependencies;
+mod files;
+mod layers;
+mod modules;
