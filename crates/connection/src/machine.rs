@@ -14,17 +14,12 @@ use pontoon_replica::{Answer, NotExecuted, Outage, Request, Unknown};
 use pontoon_resp::{Protocol, Sink, Value};
 
 use crate::{
-    Action, Progress, RequestTimer, Task, Wakeup,
-    pipeline::Pipeline,
-    proxy::Notice,
+    Action, Progress, REQUEST_TIMEOUT_DEFAULT, RequestTimer, Task, Wakeup,
+    pipeline::{Pipeline, Window},
+    protocol::Notice,
     reply::{self, Outcome},
     tracking::{Recipient, Tracking},
-    window::Window,
 };
-
-/// Default time within which the core answers a request. redis-py waits for 5 s, and then sends a
-/// write again, which could execute it twice.
-pub const REQUEST_TIMEOUT_DEFAULT: Duration = Duration::from_secs(4);
 
 /// The driver's side of a [`ConnectionMachine`]. No method may block.
 pub trait Host {

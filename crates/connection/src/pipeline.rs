@@ -1,17 +1,25 @@
 //! Keeps the replies of a connection in the order of its requests, and bounds the requests in
 //! flight.
 
+mod order;
+mod timer;
+mod window;
+
 use std::{collections::VecDeque, sync::Arc, time::Instant};
 
 use pontoon_kv::Command;
 use pontoon_replica::{Answer, NotExecuted, Request};
 use pontoon_resp::{self as resp, Protocol, Sink, Value};
 
+use self::order::{Access, Order};
+pub(crate) use self::window::Window;
+pub use self::{
+    order::is_quick,
+    timer::{RequestTimer, copies},
+};
 use crate::{
-    order::{Access, Order},
+    notify::{Invalidation, Mailbox},
     reply,
-    timer::RequestTimer,
-    tracking::{Invalidation, Mailbox},
 };
 
 /// Maximum number of unanswered requests of a connection.

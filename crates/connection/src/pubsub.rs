@@ -12,7 +12,8 @@ use pontoon_resp::{Protocol, Sink, Value};
 
 use crate::{
     Action, Progress, REQUEST_TIMEOUT_DEFAULT, Task, copies,
-    notify::{Delivery, MAILBOX_BYTES_MAX, Position, Subscription, Topic},
+    notify::{Delivery, MAILBOX_BYTES_MAX, Subscription, Topic},
+    protocol::Position,
     reply,
 };
 

@@ -9,7 +9,7 @@ use pontoon_kv::{Command, Reply};
 use pontoon_replica::{Answer, Request};
 use pontoon_resp::Value;
 
-use crate::proxy::Notice;
+use crate::protocol::Notice;
 
 /// The meaning of a client's request. `S` is the driver's state of the connection.
 pub enum Action<S> {

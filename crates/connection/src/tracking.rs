@@ -12,9 +12,7 @@
 //! A needless invalidation is harmless. So if the changed keys aren't known, or are too many, the
 //! client is told to empty its cache. A server that is out of service closes the connection, too.
 
-mod mailbox;
 mod options;
-mod table;
 
 use std::{collections::BTreeMap, mem, sync::Arc, task::Waker};
 
@@ -26,14 +24,12 @@ use pontoon_kv::{
 use pontoon_replica::{Answer, Request};
 use pontoon_resp::{Protocol, Value};
 
-pub(crate) use self::mailbox::Invalidation;
-use self::table::{Fingerprint, Id, Interest};
-pub use self::{
-    mailbox::Mailbox,
-    options::Options,
-    table::{Counts, Trackers},
+pub use self::options::Options;
+use crate::{
+    notify::{Fingerprint, Interest, Invalidation, Mailbox, TrackerId, Trackers},
+    pipeline::Pipeline,
+    protocol::Notice,
 };
-use crate::{pipeline::Pipeline, proxy::Notice};
 
 /// The channel in the messages for a RESP2 client.
 const CHANNEL: &str = "__redis__:invalidate";
@@ -56,7 +52,7 @@ pub struct Tracking {
 
 #[derive(Debug)]
 struct Tracker {
-    id: Id,
+    id: TrackerId,
     options: Options,
     mailbox: Arc<Mailbox>,
     /// The unanswered requests that the table expects, by their numbers.

@@ -11,7 +11,7 @@ use pontoon_clerk::{
     ClerkError, ClerkOptions, Value,
     machine::{CallId, ClerkMachine, Endpoint, Input, Output, Request},
 };
-use pontoon_connection::proxy::PROXY;
+use pontoon_connection::protocol::PROXY;
 use pontoon_kv::SessionId;
 
 use crate::sessions::Sessions;

@@ -22,8 +22,7 @@ use bytes::{Bytes, BytesMut};
 use pontoon_clerk::machine::Endpoint;
 use pontoon_connection::{
     is_http,
-    notify::Position,
-    proxy::{Envelope, PROXY},
+    protocol::{Envelope, PROXY, Position},
 };
 use pontoon_kv::{
     Seq,
@@ -116,7 +115,7 @@ struct Link {
     /// Replies to the first request, and messages behind them, that wait for the state.
     held: Vec<Bytes>,
     held_position: Option<Position>,
-    /// Whether the server has sent [`Notice::Pinned`](pontoon_connection::proxy::Notice::Pinned).
+    /// Whether the server has sent [`Notice::Pinned`](pontoon_connection::protocol::Notice::Pinned).
     is_pinned: bool,
 }
 

@@ -6,20 +6,10 @@ use std::{collections::VecDeque, sync::Arc};
 use pontoon_kv::{Index, Message};
 
 use super::subscribers::MESSAGE_OVERHEAD_BYTES;
+use crate::protocol::Position;
 
 /// Maximum memory of the backlog, in bytes.
 const BYTES_MAX: usize = 8 << 20;
-
-/// A place in the sequence of all published messages: a log index in the upper 64 bits, and the
-/// number of a message of that entry in the lower ones.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Position(pub u128);
-
-impl Position {
-    fn start_of(index: Index) -> Position {
-        Position(u128::from(index.0) << 64)
-    }
-}
 
 #[derive(Debug, Default)]
 pub(super) struct Backlog {

@@ -4,8 +4,7 @@ use std::sync::Arc;
 
 use pontoon_kv::{Index, Message, Observer, Touch, WriteBatch};
 
-use super::{BlockedClients, Subscribers};
-use crate::tracking::Trackers;
+use super::{BlockedClients, Subscribers, Trackers};
 
 /// Channel on which Sentinel's clients learn of a new leader.
 pub const SWITCH_MASTER: &str = "+switch-master";

@@ -20,11 +20,8 @@ use pontoon_kv::{
     mutants::{Mutant, planted},
 };
 
-use super::{
-    SWITCH_MASTER,
-    backlog::{Backlog, Position},
-    reporter::Changes,
-};
+use super::{SWITCH_MASTER, backlog::Backlog, reporter::Changes};
+use crate::protocol::Position;
 
 /// Maximum size of the messages that a subscriber hasn't taken yet, in bytes. A subscriber with
 /// more is disconnected.

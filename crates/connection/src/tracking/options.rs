@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::Mailbox;
+use crate::notify::Mailbox;
 
 /// Maximum number of a client's prefixes, and the maximum length of each.
 const PREFIXES_MAX: usize = 1024;

@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 use bytes::{Bytes, BytesMut};
 use pontoon_connection::{
     copies,
-    notify::Position,
-    proxy::{Changes, PROXY, State},
+    protocol::{Changes, PROXY, Position, State},
 };
 use pontoon_kv::mutants::{Mutant, planted};
 use pontoon_resp::encode_request;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use pontoon_clerk::machine::Verdict;
-use pontoon_connection::proxy::Notice;
+use pontoon_connection::protocol::Notice;
 use pontoon_kv::Seq;
 use pontoon_resp::Value;
 

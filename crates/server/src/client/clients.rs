@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, net::SocketAddr, ops::Deref, sync::Arc};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
-use pontoon_connection::tracking::Mailbox;
+use pontoon_connection::notify::Mailbox;
 use pontoon_kv::Database;
 use pontoon_wire::resp::{Protocol, Value};
 use tokio::{

@@ -28,7 +28,7 @@ use std::{
     time::Duration,
 };
 
-use pontoon_connection::{ConnectionMachine, proxy::POSITION_INTERVAL};
+use pontoon_connection::{ConnectionMachine, protocol::POSITION_INTERVAL};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite},
     net::TcpStream,

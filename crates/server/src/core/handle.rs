@@ -17,10 +17,7 @@ use std::{
 use bytes::Bytes;
 use crossbeam_channel::TrySendError;
 use parking_lot::{Mutex, RwLock};
-use pontoon_connection::{
-    notify::{BlockedClients, Notifier, Subscribers},
-    tracking::Trackers,
-};
+use pontoon_connection::notify::{BlockedClients, Notifier, Subscribers, Trackers};
 use pontoon_kv::{Command, Limits, Members, Observer, ReadContext, acl::Users};
 use pontoon_replica::{Answer, Follower, Input, Message, NotExecuted, Request, Ticket};
 use tokio::sync::{

@@ -35,7 +35,8 @@ use pontoon_connection::{
     Progress, Task, Wakeup,
     blocking::wait_for_data,
     copies,
-    proxy::{Control, Envelope, read_nothing, resolve_ids},
+    protocol::{Control, Envelope},
+    proxy::{read_nothing, resolve_ids},
     reply::Outcome,
 };
 use pontoon_kv::{

@@ -1,10 +1,11 @@
-//! The requests that a proxy makes itself. [`pontoon_connection::proxy`] explains them.
+//! The requests that a proxy makes itself. [`pontoon_connection::protocol`] explains them.
 
 use bytes::Bytes;
 use pontoon_connection::{
     Progress, Task,
     notify::may_get_key_events,
-    proxy::{Control, Notice, Proxied, ping},
+    protocol::{Control, Notice},
+    proxy::{Proxied, ping},
     pubsub::renew,
 };
 use pontoon_kv::Database;

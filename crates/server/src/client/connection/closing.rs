@@ -3,7 +3,7 @@
 
 use std::{io, mem};
 
-use pontoon_connection::{Host, proxy::Notice};
+use pontoon_connection::{Host, protocol::Notice};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     task::unconstrained,

@@ -1,7 +1,7 @@
 //! Bytes that a client has sent, on their way to the parser.
 
 use bytes::BytesMut;
-use pontoon_connection::proxy::ENVELOPE_WORDS_MAX;
+use pontoon_connection::protocol::ENVELOPE_WORDS_MAX;
 use pontoon_kv::{Limits, limits::COMMAND_PARTS_MAX};
 use pontoon_wire::resp::{Parsed, ProtocolError, RequestLimits, RequestParser};
 

@@ -7,7 +7,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::pipeline::REQUESTS_MAX;
+use super::REQUESTS_MAX;
 
 /// The window of a new connection, and of one that has been idle for a while.
 const REQUESTS_FIRST: usize = 128;

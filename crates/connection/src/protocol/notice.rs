@@ -4,8 +4,7 @@
 use bytes::{Bytes, BytesMut};
 use pontoon_resp::{Protocol, ReplyLimits, ReplyParser, Sink, Value};
 
-use super::number;
-use crate::notify::Position;
+use super::{Position, number};
 
 /// The first bytes of each notice.
 const START: &[u8] = b">2\r\n+proxy\r\n";

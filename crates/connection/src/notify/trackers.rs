@@ -21,10 +21,10 @@ const KEY_OVERHEAD_BYTES: usize = 320;
 const READER_BYTES: usize = 24;
 
 /// Identifies a client from `CLIENT TRACKING ON` to `OFF`. No id is used again.
-pub(super) type Id = u64;
+pub(crate) type Id = u64;
 
 /// The [`Command::fingerprint`] of a request.
-pub(super) type Fingerprint = u64;
+pub(crate) type Fingerprint = u64;
 
 /// All clients of a server that cache keys, and their keys.
 #[derive(Debug, Default)]
@@ -71,10 +71,10 @@ struct Keys {
 
 /// A client's interest in the execution of its own request.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Interest {
+pub(crate) struct Interest {
     /// Whether the client caches the keys that the request's scripts read.
-    pub(super) reads: bool,
-    pub(super) skips_writes: bool,
+    pub(crate) reads: bool,
+    pub(crate) skips_writes: bool,
 }
 
 /// A client's unanswered requests with one fingerprint.
@@ -143,7 +143,7 @@ impl Trackers {
         }
     }
 
-    pub(super) fn enter(&self, mailbox: Arc<Mailbox>) -> Id {
+    pub(crate) fn enter(&self, mailbox: Arc<Mailbox>) -> Id {
         let mut table = self.table.lock();
         table.last_id += 1;
         let id = table.last_id;
@@ -153,7 +153,7 @@ impl Trackers {
     }
 
     /// Removes a client, with its prefixes and its unanswered requests.
-    pub(super) fn leave(&self, id: Id, prefixes: &[Bytes], requests: impl Iterator<Item = Fingerprint>) {
+    pub(crate) fn leave(&self, id: Id, prefixes: &[Bytes], requests: impl Iterator<Item = Fingerprint>) {
         let mut table = self.table.lock();
         table.mailboxes.remove(&id);
         for request in requests {
@@ -173,20 +173,20 @@ impl Trackers {
         }
     }
 
-    pub(super) fn add_prefixes(&self, id: Id, prefixes: &[Bytes]) {
+    pub(crate) fn add_prefixes(&self, id: Id, prefixes: &[Bytes]) {
         let mut table = self.table.lock();
         for prefix in prefixes {
             table.prefixes.entry(prefix.clone()).or_default().insert(id);
         }
     }
 
-    pub(super) fn add_keys(&self, id: Id, keys: &[&Bytes]) {
+    pub(crate) fn add_keys(&self, id: Id, keys: &[&Bytes]) {
         let mut table = self.table.lock();
         keys.iter().for_each(|key| table.add(key, id));
     }
 
     /// Announces a request that a client is about to submit.
-    pub(super) fn expect(&self, id: Id, command: &Command, interest: Interest) -> Fingerprint {
+    pub(crate) fn expect(&self, id: Id, command: &Command, interest: Interest) -> Fingerprint {
         let request = command.fingerprint();
         let new = || Expected { command: command.clone(), interest, sent: 0, executed: 0 };
         let mut table = self.table.lock();
@@ -198,7 +198,7 @@ impl Trackers {
     }
 
     /// Reports the answer to a request that was announced.
-    pub(super) fn on_answer(&self, id: Id, request: Fingerprint, is_executed: bool) {
+    pub(crate) fn on_answer(&self, id: Id, request: Fingerprint, is_executed: bool) {
         let mut table = self.table.lock();
         let expected = table.expected.get_mut(&(request, id)).expect("the request was announced");
         // The skipped writes may have been those of another client with an equal request.

@@ -62,19 +62,19 @@ impl Mailbox {
         }
     }
 
-    pub(super) fn mark_as_target(&self) {
+    pub(crate) fn mark_as_target(&self) {
         let mut state = self.0.lock();
         state.is_target = true;
         state.waker.iter().for_each(Waker::wake_by_ref);
     }
 
-    pub(super) fn is_closed(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         self.0.lock().is_closed
     }
 
     /// Takes the invalidations, and returns whether the connection is the target of a `REDIRECT`.
     /// `waker` is called when more arrive.
-    pub(super) fn take(&self, waker: &Waker) -> (Vec<Invalidation>, bool) {
+    pub(crate) fn take(&self, waker: &Waker) -> (Vec<Invalidation>, bool) {
         let mut state = self.0.lock();
         state.waker.get_or_insert_with(|| waker.clone());
         state.bytes = 0;

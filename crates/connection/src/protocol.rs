@@ -1,0 +1,139 @@
+//! The protocol between a proxy and a server. `docs/proxy.md` describes it.
+//!
+//! A proxy opens a connection for each of its clients, and passes the requests on. So the server
+//! does for that client what it does for any other. In addition, the proxy can move its client to
+//! another server at any moment:
+//!
+//! - An [`Envelope`] gives a write a [`Slot`](pontoon_kv::Slot) in a session. So the proxy can send
+//!   it again.
+//! - [`Notice::State`] has the requests that give another connection the state of this one.
+//! - [`Notice::Messages`] says how far a subscriber has got, so that another server can continue.
+
+mod notice;
+
+use std::{str::FromStr, time::Duration};
+
+use bytes::{Bytes, BytesMut};
+use pontoon_kv::{Database, Index, Seq, SessionId, Topic};
+
+pub use self::notice::{Changes, Notice, State};
+
+/// The first word of all requests that a proxy makes itself, and of envelopes.
+pub const PROXY: &str = "PROXY";
+
+/// Maximum number of words that envelopes add to a request.
+pub const ENVELOPE_WORDS_MAX: usize = 8;
+
+/// Interval at which an idle subscriber's proxy learns its position.
+pub const POSITION_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A request that a proxy makes itself. None needs a right of its own.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Control {
+    /// `PROXY BEGIN`: the connection is that of a proxy's client.
+    Begin,
+    /// `PROXY PING`: a read, which shows that the server can serve. The reply has `session-ttl` in
+    /// milliseconds, and `session-window`.
+    Ping,
+    /// `PROXY STATE`: asks for [`Notice::State`].
+    State,
+    /// `PROXY ABORT`: a command of the open transaction was refused.
+    Abort,
+    /// `PROXY WATCH database revision key`: the client has watched a key on another server.
+    Watch(Database, i64, Bytes),
+    /// `PROXY RENEW position topic name...`: the client has subscribed on another server.
+    Renew(Position, Vec<(Topic, Bytes)>),
+}
+
+/// The words that a proxy puts in front of its client's request.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Envelope {
+    /// `PROXY AGAIN ms`: the request was first sent this long ago, and may have been executed.
+    pub age: Option<Duration>,
+    /// `PROXY WRITE session seq ack`. Without a request, this *cancels* the write: the reply is the
+    /// recorded one, or else an integer, and no other copy is executed later.
+    pub write: Option<(SessionId, Seq, Seq)>,
+}
+
+/// A place in the sequence of all published messages: a log index in the upper 64 bits, and the
+/// number of a message of that entry in the lower ones.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Position(pub u128);
+
+impl Control {
+    /// Returns `None` for all other requests.
+    pub fn parse(words: &[Bytes]) -> Option<Control> {
+        let [proxy, name, arguments @ ..] = words else { return None };
+        if proxy != PROXY {
+            return None;
+        }
+        Some(match (&name[..], arguments) {
+            (b"BEGIN", []) => Control::Begin,
+            (b"PING", []) => Control::Ping,
+            (b"STATE", []) => Control::State,
+            (b"ABORT", []) => Control::Abort,
+            (b"WATCH", [database, revision, key]) => {
+                Control::Watch(Database::new(number(database)?)?, number(revision)?, key.clone())
+            }
+            (b"RENEW", [position, names @ ..]) => {
+                let name = |[topic, name]: &[Bytes; 2]| {
+                    Some((*Topic::ALL.get(number::<usize>(topic)?)?, name.clone()))
+                };
+                let names: Option<_> = names.as_chunks().0.iter().map(name).collect();
+                Control::Renew(Position(number(position)?), names?)
+            }
+            _ => return None,
+        })
+    }
+}
+
+impl Envelope {
+    /// Removes the envelope from a request, which may have none.
+    pub fn open(words: &mut Vec<Bytes>) -> Envelope {
+        let mut envelope = Envelope::default();
+        if let [proxy, again, ms, _, ..] = &words[..]
+            && proxy == PROXY
+            && again == "AGAIN"
+            && let Some(ms) = number(ms)
+        {
+            envelope.age = Some(Duration::from_millis(ms));
+            words.drain(..3);
+        }
+        if let [proxy, write, session, seq, ack, ..] = &words[..]
+            && proxy == PROXY
+            && write == "WRITE"
+            && let [Some(session), Some(seq), Some(ack)] = [session, seq, ack].map(|word| number(word))
+        {
+            envelope.write = Some((SessionId(session), Seq(seq), Seq(ack)));
+            words.drain(..5);
+        }
+        envelope
+    }
+
+    /// Appends a request in this envelope to `out`.
+    pub fn encode(&self, words: &[Bytes], out: &mut BytesMut) {
+        let (mut ms, mut numbers) = (itoa::Buffer::new(), [itoa::Buffer::new(); 3]);
+        let mut all: Vec<&[u8]> = Vec::with_capacity(ENVELOPE_WORDS_MAX + words.len());
+        if let Some(age) = self.age {
+            all.extend([PROXY, "AGAIN", ms.format(age.as_millis())].map(str::as_bytes));
+        }
+        if let Some((session, seq, ack)) = self.write {
+            all.extend([PROXY, "WRITE"].map(str::as_bytes));
+            all.extend(
+                numbers.iter_mut().zip([session.0, seq.0, ack.0]).map(|(text, n)| text.format(n).as_bytes()),
+            );
+        }
+        all.extend(words.iter().map(|word| &word[..]));
+        pontoon_resp::encode_request(&all, out);
+    }
+}
+
+impl Position {
+    pub(crate) fn start_of(index: Index) -> Position {
+        Position(u128::from(index.0) << 64)
+    }
+}
+
+fn number<T: FromStr>(word: &[u8]) -> Option<T> {
+    std::str::from_utf8(word).ok()?.parse().ok()
+}
