@@ -23,7 +23,7 @@
 //! - [`Task`] is a request that doesn't end with one answer of the core. [`blocking`], [`pubsub`]
 //!   and [`transaction`] have such requests.
 //! - [`proxy`] is the server's side of a proxy's connection.
-//! - `machine` has [`ConnectionMachine`].
+//! - `machine` has [`ConnectionMachine`], with its phases and timers.
 
 #![warn(clippy::missing_errors_doc)]
 
@@ -44,7 +44,7 @@ pub mod proxy;
 
 mod machine;
 
-pub use machine::{ConnectionMachine, Host};
+pub use machine::{ConnectionMachine, End, Host};
 pub use pipeline::{RequestTimer, copies, is_quick};
 pub use task::{Action, Progress, Task, Wakeup};
 

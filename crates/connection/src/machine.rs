@@ -1,5 +1,10 @@
 //! The state machine of a connection.
 
+mod host;
+mod phase;
+mod running;
+mod timers;
+
 use std::{
     task::Waker,
     time::{Duration, Instant},
@@ -8,77 +13,38 @@ use std::{
 use pontoon_kv::{
     Command,
     mutants::{Mutant, planted},
-    registry::{BATCH, READONLY},
+    registry::{FOR_SUBSCRIBERS, PUBSUB},
 };
 use pontoon_replica::{Answer, NotExecuted, Outage, Request, Unknown};
-use pontoon_resp::{Protocol, Sink, Value};
+use pontoon_resp::{Protocol, Value};
 
+pub use self::{host::Host, phase::End};
+use self::{
+    phase::{Close, Phase},
+    running::Running,
+    timers::Timers,
+};
 use crate::{
-    Action, Progress, REQUEST_TIMEOUT_DEFAULT, RequestTimer, Task, Wakeup,
+    Action, Progress, RequestTimer,
     pipeline::{Pipeline, Window},
     protocol::Notice,
     reply::{self, Outcome},
-    tracking::{Recipient, Tracking},
 };
-
-/// The driver's side of a [`ConnectionMachine`]. No method may block.
-pub trait Host {
-    /// The driver's state of the connection, which tasks may change.
-    type State;
-
-    /// Lends the state to a task.
-    fn state(&mut self) -> &mut Self::State;
-
-    /// Takes a request for the core. The driver must submit the requests in this order, and pass
-    /// exactly one answer for each to [`ConnectionMachine::on_answer`].
-    fn submit(&mut self, number: u32, request: Request);
-
-    /// The buffer for encoded replies.
-    fn output(&mut self) -> &mut impl Sink;
-
-    /// Bytes in [`Host::output`] that the client hasn't taken.
-    fn output_bytes(&self) -> usize;
-
-    /// The protocol that the client has chosen.
-    fn protocol(&self) -> Protocol;
-
-    /// Lends the connection's tracking of keys, and describes the client that gets the pushes.
-    fn tracking(&mut self) -> (&mut Tracking, Recipient);
-
-    /// The time within which the core answers a request.
-    fn request_timeout(&self) -> Duration {
-        REQUEST_TIMEOUT_DEFAULT
-    }
-
-    /// Whether the client wants a reply to its latest request.
-    fn wants_reply(&self) -> bool {
-        true
-    }
-
-    /// Reports that a request has ended. `time` is `None` if its duration doesn't count.
-    fn on_end(&mut self, _timer: &RequestTimer, _time: Option<Duration>, _outcome: Outcome) {}
-
-    /// Reports the text of an error reply.
-    fn on_error(&mut self, _text: &str) {}
-
-    /// Reports that the cluster has executed a request that was submitted at this time.
-    fn on_executed(&mut self, _submitted: Instant) {}
-
-    /// Reports why a task closes the connection.
-    fn on_disconnect(&mut self, _reason: &str) {}
-}
 
 /// The requests of a connection, from their arrival until their replies are encoded.
 ///
 /// Call [`advance`](Self::advance) after each other call that changes the machine, when the client
 /// has taken replies, when the waker is called, and at [`wake_at`](Self::wake_at). Each time that
-/// it returns true, the machine takes one more request.
+/// it returns true, the machine takes one more request. Then write the output, and check
+/// [`end`](Self::end).
 ///
 /// Invariants:
 ///
 /// - There's a `held` request or a `task`, never both.
 /// - After a task has begun, the pipeline is empty until that task ends.
 pub struct ConnectionMachine<S> {
+    phase: Phase,
+    timers: Timers,
     pipeline: Pipeline,
     window: Window,
     /// The next request, while it waits for earlier ones.
@@ -86,38 +52,20 @@ pub struct ConnectionMachine<S> {
     task: Option<Box<Running<S>>>,
     /// Set after a request was refused or has timed out, until [`Self::end_refusal`].
     refusal: Option<NotExecuted>,
-    outage: Option<Outage>,
-    /// Whether the client was told to empty its cache, because the server is out of service.
-    has_ended_tracking: bool,
-    /// The reason for refusing all further requests, once the client must find another server.
-    dismissal: Option<NotExecuted>,
-    is_closing: bool,
     waker: Waker,
-}
-
-struct Running<S> {
-    task: Task<S>,
-    timer: RequestTimer,
-    has_begun: bool,
-    /// Number of the task's unanswered request, and the time of its submission.
-    awaited: Option<(u32, Instant)>,
-    answer: Option<Answer>,
-    wake_at: Option<Instant>,
 }
 
 impl<S> ConnectionMachine<S> {
     /// Creates the machine of a new connection. Other threads use `waker` to resume its tasks.
-    pub fn new(waker: Waker) -> ConnectionMachine<S> {
+    pub fn new(waker: Waker, outage: Option<Outage>, now: Instant) -> ConnectionMachine<S> {
         ConnectionMachine {
+            phase: Phase::new(outage, now),
+            timers: Timers::default(),
             pipeline: Pipeline::default(),
             window: Window::default(),
             held: None,
             task: None,
             refusal: None,
-            outage: None,
-            has_ended_tracking: false,
-            dismissal: None,
-            is_closing: false,
             waker,
         }
     }
@@ -125,12 +73,7 @@ impl<S> ConnectionMachine<S> {
     /// Begins or continues the requests that needn't wait, and encodes the replies that are ready.
     /// Returns whether the machine takes another request now.
     pub fn advance(&mut self, host: &mut impl Host<State = S>, now: Instant) -> bool {
-        if self.outage.is_some() {
-            if self.refusal.is_some() {
-                self.stop();
-            }
-            self.end_tracking(host.tracking().0);
-        }
+        self.phase.advance(self.refusal.is_some(), self.awaits_request(), host, now);
         self.pipeline.encode(host.output());
         for (number, read) in self.pipeline.resume(host.output_bytes(), now) {
             host.submit(number, read);
@@ -146,34 +89,47 @@ impl<S> ConnectionMachine<S> {
         }
         self.deliver_invalidations(host);
         self.pipeline.encode(host.output());
-        self.is_idle() && self.may_begin(host)
+        self.deliver_messages(host);
+        self.timers.advance_position(host, now);
+        self.timers.advance_moving(self.phase.is_closing(), host, now);
+        self.phase.finish(self.is_busy(), self.is_blocked(), host);
+        // Further requests wait for held messages, or those might never get their turn.
+        let is_ready =
+            self.is_idle() && self.may_begin(host) && !(self.awaits_answer() && host.has_messages());
+        if self.timers.advance_stall(!is_ready && !self.is_waiting(), host, now) {
+            host.on_disconnect("the client has taken no replies for a minute");
+            self.phase = Phase::Cut;
+        }
+        is_ready
     }
 
     /// Takes the client's next request.
     pub fn on_request(&mut self, action: Action<S>, timer: RequestTimer, host: &mut impl Host) {
         assert!(self.is_idle(), "a request came before the machine was ready");
+        self.phase.end_last_request();
+        // A library that renews its subscriptions after a reconnect has nobody to pass an error to.
+        if self.phase.outage().is_some() && timer.command.has(PUBSUB) && timer.command.has(FOR_SUBSCRIBERS) {
+            return self.close();
+        }
         match action {
             Action::Reply(reply) => {
                 host.on_end(&timer, Some(Duration::ZERO), Outcome::of(&reply));
                 self.reply(reply, host);
             }
-            Action::Replies(replies) => self.end(&timer, Some(Duration::ZERO), replies, host),
+            Action::Replies(replies) => self.end_request(&timer, Some(Duration::ZERO), replies, host),
             Action::Notices(notices) => self.notify(notices),
             Action::Queued => {
                 host.on_end(&timer, None, Outcome::Done);
                 self.reply(Value::Simple("QUEUED".into()), host);
             }
             Action::Request(request) => self.held = Some((host.tracking().0.route(request), timer)),
-            Action::Task(task) => {
-                let (timer, has_begun) = (timer.detached(), false);
-                let running = Running { task, timer, has_begun, awaited: None, answer: None, wake_at: None };
-                self.task = Some(Box::new(running));
-            }
+            Action::Task(task) => self.task = Some(Box::new(Running::new(task, timer))),
         }
     }
 
     /// Answers the client's next request, without reporting its end to the host.
     pub fn reply(&mut self, reply: Value, host: &mut impl Host) {
+        self.phase.end_last_request();
         if let Value::Error(text) = &reply {
             host.on_error(text);
         }
@@ -188,14 +144,11 @@ impl<S> ConnectionMachine<S> {
         let (outcome, error) = reply::outcome(&answer);
         let is_executed = matches!(outcome, Outcome::Done | Outcome::Nil);
         if !self.pipeline.contains(number) {
-            // Otherwise, the answer is for a task that has ended without it.
             if let Some(running) = &mut self.task
-                && let Some((_, submitted)) = running.awaited.take_if(|(awaited, _)| *awaited == number)
+                && let Some(submitted) = running.on_answer(number, answer)
+                && is_executed
             {
-                if is_executed {
-                    host.on_executed(submitted);
-                }
-                running.answer = Some(answer);
+                host.on_executed(submitted);
             }
             return;
         }
@@ -209,48 +162,100 @@ impl<S> ConnectionMachine<S> {
         }
     }
 
+    /// Reports that the machine is ready, but no further request has arrived. Returns whether that
+    /// closes the connection, because its client was sent away.
+    pub fn on_input_drained(&mut self) -> bool {
+        if let Phase::Refusing(_) = self.phase {
+            self.close();
+        }
+        self.is_closing()
+    }
+
+    /// Closes the connection, because the client has closed its side. Returns an
+    /// [attempt](Self::attempt) for [`Input::ClientLeft`](pontoon_replica::Input::ClientLeft), but
+    /// only once. The client may still read, so it gets the data that the attempt takes.
+    pub fn on_client_left(&mut self) -> Option<u32> {
+        self.close();
+        self.task.as_mut()?.abandon()
+    }
+
+    /// Sends the client away, because the server is stopping: requests that haven't begun are
+    /// refused, and the connection closes after the last reply.
+    pub fn on_stop(&mut self, host: &impl Host, now: Instant) {
+        self.phase.send_away(self.awaits_request(), host, now);
+    }
+
+    /// Reports a change of the server's [outage](pontoon_replica::Replica::outage).
+    ///
+    /// In an outage, a blocking command closes the connection unless it's taking data. A
+    /// subscriber, a client that caches keys, and one whose request fails are sent away at once.
+    /// Others may stay for a request timeout.
+    pub fn on_outage(&mut self, outage: Option<Outage>, host: &mut impl Host, now: Instant) {
+        if outage.is_some() {
+            host.tracking().0.invalidate_all();
+        }
+        self.phase.on_outage(outage, now + host.request_timeout());
+    }
+
+    /// Reports that the server has named a successor, to which the client may want to move.
+    pub fn on_successor(&mut self) {
+        self.timers.on_successor();
+    }
+
     /// Closes the connection after the replies to the requests that have begun. A blocking command
-    /// ends without a reply, unless it's taking data.
+    /// ends without a reply, unless it's taking data. A proxy may move its client.
     pub fn close(&mut self) {
-        self.is_closing = true;
+        self.phase.close(Close::Movable);
     }
 
-    /// Refuses all requests that haven't begun, from now on, because the server is out of service,
-    /// or else because it's stopping.
-    pub fn stop(&mut self) {
-        self.dismissal.get_or_insert(self.outage.map_or(NotExecuted::Stopping, NotExecuted::OutOfService));
+    /// Like [`close`](Self::close), but a proxy must close its client's connection, too.
+    pub fn dismiss(&mut self) {
+        self.phase.close(Close::Final);
     }
 
-    /// Tells whether the server is [out of service](pontoon_replica::Replica::outage).
-    /// While it is, a blocking command closes the connection unless it's taking data, and the first
-    /// request that fails [stops](Self::stop) the connection. One that tracks keys stops at once.
-    pub fn set_outage(&mut self, outage: Option<Outage>) {
-        self.outage = outage;
+    /// Like [`dismiss`](Self::dismiss), without waiting for answers or for the client. Only a
+    /// blocking command that is taking data gets its reply, because the data would be lost.
+    pub fn eject(&mut self) {
+        self.phase.close(Close::Abrupt);
+    }
+
+    /// Returns how the driver must end the connection, if it must do so now.
+    pub fn end(&self, host: &impl Host) -> Option<End> {
+        match self.phase {
+            Phase::Flushing if host.output_bytes() == 0 => Some(End::Orderly),
+            Phase::Cut => Some(End::Abrupt),
+            _ => None,
+        }
     }
 
     /// The reason for refusing requests that haven't begun, if there is one.
-    ///
-    /// After a request was refused or has timed out, the driver passes the requests that have
-    /// arrived behind it, before it writes any reply. Otherwise they could time out one after
-    /// another. Or a write among them could be executed, and executed again when the client repeats
-    /// its whole pipeline. Then the driver calls [`end_refusal`](Self::end_refusal).
     pub fn refusal(&self) -> Option<NotExecuted> {
-        self.dismissal.as_ref().or(self.refusal.as_ref()).cloned()
+        self.phase.refusal().or(self.refusal.as_ref()).cloned()
     }
 
-    /// Accepts requests again, unless the server is stopping.
+    /// Whether a request was refused or has timed out, and the connection goes on.
+    ///
+    /// If so, the driver passes the requests that have arrived behind it, before it writes any
+    /// reply. Otherwise they could time out one after another. Or a write among them could be
+    /// executed, and executed again when the client repeats its whole pipeline. Then the driver
+    /// calls [`end_refusal`](Self::end_refusal).
+    pub fn refuses_pipeline(&self) -> bool {
+        self.refusal.is_some() && !self.phase.is_ending()
+    }
+
+    /// Accepts requests again, unless the client was sent away.
     pub fn end_refusal(&mut self) {
         self.refusal = None;
     }
 
-    /// Whether the server is stopping, or has answered that the client must find another server.
-    pub fn is_stopping(&self) -> bool {
-        self.dismissal.is_some()
+    /// Whether the connection waits only for the client to read replies.
+    pub fn is_stalled(&self) -> bool {
+        self.timers.is_stalled()
     }
 
     /// Whether the connection takes no more requests.
     pub fn is_closing(&self) -> bool {
-        self.is_closing
+        self.phase.is_closing()
     }
 
     /// Whether a request has begun, and its reply isn't encoded yet.
@@ -263,32 +268,25 @@ impl<S> ConnectionMachine<S> {
         self.pipeline.is_waiting() || self.running().is_some()
     }
 
-    /// Whether the core has a request whose reply must come before the messages that it publishes.
-    pub fn awaits_answer(&self) -> bool {
-        let is_awaiting = |running: &Running<S>| running.awaited.is_some() && !running.task.is_blocking;
-        !self.pipeline.is_empty() || self.running().is_some_and(is_awaiting)
-    }
-
     /// Whether the latest request is a task that hasn't ended.
     pub fn has_task(&self) -> bool {
         self.task.is_some()
     }
 
-    /// Whether the latest request is a [blocking](Task::blocking) task, even if it hasn't begun.
+    /// Whether the latest request is a blocking task, even if it hasn't begun.
     pub fn has_blocking_task(&self) -> bool {
         self.task.as_ref().is_some_and(|running| running.task.is_blocking)
     }
 
-    /// Whether a [blocking](Task::blocking) task has begun. The connection must stay open until
-    /// that task ends, unless the client is gone. Otherwise data could be lost.
+    /// Whether a [blocking](crate::Task::blocking) task has begun. The connection must stay open
+    /// until that task ends, unless the client is gone. Otherwise data could be lost.
     pub fn is_blocked(&self) -> bool {
         self.running().is_some_and(|running| running.task.is_blocking)
     }
 
-    /// Number of a blocking task's unanswered request, which may have no deadline. If the client is
-    /// gone, report it with [`Input::ClientLeft`](pontoon_replica::Input::ClientLeft).
+    /// Number of a blocking task's unanswered request, which may have no deadline.
     pub fn attempt(&self) -> Option<u32> {
-        self.running().filter(|running| running.task.is_blocking)?.awaited.map(|(number, _)| number)
+        self.running()?.attempt()
     }
 
     /// Number of the oldest request in the pipeline, unless all are answered.
@@ -296,9 +294,10 @@ impl<S> ConnectionMachine<S> {
         self.pipeline.oldest()
     }
 
-    /// The time at which a task must be resumed.
+    /// The time at which the machine must advance, even if nothing else happens.
     pub fn wake_at(&self) -> Option<Instant> {
-        self.running()?.wake_at
+        let task_at = self.running().and_then(|running| running.wake_at);
+        [task_at, self.phase.until(), self.timers.wake_at()].into_iter().flatten().min()
     }
 
     /// Memory of the requests, and of the replies that aren't encoded yet.
@@ -315,21 +314,36 @@ impl<S> ConnectionMachine<S> {
     /// Whether the next request may begin. A refusal needs no room in the window.
     fn may_begin(&self, host: &impl Host) -> bool {
         let fits = self.refusal().is_some() || self.window.has_room(self.pipeline.in_flight());
-        fits && !self.is_closing && self.pipeline.has_room(host.output_bytes())
+        fits && !self.is_closing() && self.pipeline.has_room(host.output_bytes())
     }
 
-    /// Sends away a client that caches keys, because this server may miss their changes.
-    fn end_tracking(&mut self, tracking: &Tracking) {
-        if tracking.options().is_some() && !std::mem::replace(&mut self.has_ended_tracking, true) {
-            tracking.invalidate_all();
-            self.stop();
+    /// Whether the core has a request whose reply must come before the messages that it publishes.
+    fn awaits_answer(&self) -> bool {
+        let is_awaiting = |running: &Running<S>| running.awaited.is_some() && !running.task.is_blocking;
+        !self.pipeline.is_empty() || self.running().is_some_and(is_awaiting)
+    }
+
+    /// Whether the next step is the client's.
+    fn awaits_request(&self) -> bool {
+        self.is_idle() && !self.pipeline.is_waiting()
+    }
+
+    fn deliver_messages(&mut self, host: &mut impl Host) {
+        if self.phase.sends_messages()
+            && !self.awaits_answer()
+            && let Err(reason) = host.encode_messages(&self.waker)
+        {
+            host.on_disconnect(reason);
+            self.eject();
+            // A blocking task must learn of it.
+            self.waker.wake_by_ref();
         }
     }
 
     fn deliver_invalidations(&mut self, host: &mut impl Host) {
         // A task's request isn't in the pipeline. But an attempt to take data has no deadline.
         let awaits = self.running().is_some_and(|running| running.awaited.is_some());
-        let must_wait = awaits && !(self.is_stopping() && self.is_blocked());
+        let must_wait = awaits && !(self.phase.is_ending() && self.is_blocked());
         let has_room = self.pipeline.has_room_for_replies(host.output_bytes());
         let (tracking, recipient) = host.tracking();
         if planted(Mutant::InvalidationOvertakes) {
@@ -340,7 +354,7 @@ impl<S> ConnectionMachine<S> {
         if has_room && !must_wait {
             tracking.deliver(&mut self.pipeline, recipient, &self.waker);
         }
-        if self.is_closing {
+        if self.is_closing() {
             tracking.on_closing();
         }
     }
@@ -386,31 +400,17 @@ impl<S> ConnectionMachine<S> {
             self.task = Some(running);
             return;
         }
-        running.has_begun = true;
-        match running.task.is_blocking {
-            true => running.task.bytes += running.timer.words.iter().map(|word| word.len()).sum::<usize>(),
-            false => running.timer.start(now),
-        }
+        running.begin(now);
         self.resume(running, host, now);
     }
 
     fn resume(&mut self, mut running: Box<Running<S>>, host: &mut impl Host<State = S>, now: Instant) {
         let is_closing =
-            self.is_closing || self.is_stopping() || (self.outage.is_some() && running.task.is_blocking);
-        let wakeup = Wakeup { now, answer: running.answer.take(), is_closing, waker: &self.waker };
-        let first = running.task.request.take().map(Progress::Submit);
+            self.phase.is_ending() || (self.phase.outage().is_some() && running.task.is_blocking);
         let time = running.timer.time(now);
-        match first.unwrap_or_else(|| (running.task.resume)(host.state(), wakeup)) {
+        match running.resume(host.state(), is_closing, &self.waker, now) {
             Progress::Submit(request) => {
-                // The time that a command waits for other clients says nothing about this server.
-                if running.task.is_blocking {
-                    running.timer.start(now);
-                }
-                let (number, (tracking, _)) = (self.pipeline.skip(), host.tracking());
-                let request = tracking.route(request);
-                tracking.on_submit(number, &request, running.timer.command.has(READONLY | BATCH));
-                running.awaited = Some((number, now));
-                host.submit(number, request);
+                running.submit(self.pipeline.skip(), request, host, now);
                 // The task may also wait for a time.
                 self.resume(running, host, now);
             }
@@ -419,9 +419,9 @@ impl<S> ConnectionMachine<S> {
                 self.task = Some(running);
             }
             Progress::Replies(replies) if running.task.is_blocking => {
-                self.end(&running.timer, None, replies, host);
+                self.end_request(&running.timer, None, replies, host);
             }
-            Progress::Replies(replies) => self.end(&running.timer, time, replies, host),
+            Progress::Replies(replies) => self.end_request(&running.timer, time, replies, host),
             Progress::Notices(notices) => self.notify(notices),
             Progress::Answer(answer) => {
                 self.refuse_after(&answer);
@@ -437,7 +437,7 @@ impl<S> ConnectionMachine<S> {
         }
     }
 
-    fn end(
+    fn end_request(
         &mut self,
         timer: &RequestTimer,
         time: Option<Duration>,
@@ -466,7 +466,7 @@ impl<S> ConnectionMachine<S> {
             }
             Answer::Unknown(Unknown::TimedOut) => self.refusal = Some(NotExecuted::TimedOut),
             Answer::NotExecuted(reason @ (NotExecuted::Stopping | NotExecuted::OutOfService(_))) => {
-                self.dismissal = Some(reason.clone());
+                self.phase.refuse(reason.clone());
             }
             _ => {}
         }

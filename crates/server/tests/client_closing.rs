@@ -2,7 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
+use pontoon_connection::protocol::Notice;
 use pontoon_kv::{Observer, Reply, acl::Users};
 use pontoon_replica::{Input, Outage, Request, Ticket};
 use pontoon_server::{Settings, core::Event};
@@ -162,6 +163,22 @@ async fn a_client_that_only_stops_sending_gets_its_element() {
     server.answer(attempt, Reply::Array(vec![Reply::Bytes("k".into()), Reply::Bytes("x".into())]));
     worker.expect("*2\r\n$1\r\nk\r\n$1\r\nx\r\n").await;
     worker.expect_closed().await;
+}
+
+/// Otherwise the proxy would send the same bytes again on a new link.
+#[tokio::test]
+async fn a_proxy_is_dismissed_after_quit_or_a_protocol_error() {
+    let server = Server::start().await;
+    let mut killed = BytesMut::new();
+    Notice::Killed.encode(&mut killed);
+    for (request, reply) in [("QUIT\r\n", "+OK"), ("*1\r\n$x\r\n", "-ERR Protocol error")] {
+        let mut proxy = server.connect().await;
+        proxy.ask(&["PROXY", "BEGIN"], "+OK\r\n").await;
+        proxy.send(request).await;
+        assert!(proxy.line().await.starts_with(reply));
+        proxy.expect(&killed).await;
+        proxy.expect_closed().await;
+    }
 }
 
 async fn expect_client_left(server: &Server, attempt: Ticket) {

@@ -14,38 +14,37 @@ mod backup;
 mod closing;
 mod host;
 mod input;
-mod notices;
 mod output;
 mod refusal;
 mod requests;
+mod signals;
 mod time_slice;
 
-use std::{
-    io,
-    pin::pin,
-    sync::{Arc, atomic::Ordering},
-    task::{Wake, Waker},
-    time::Duration,
-};
+use std::{io, pin::pin, sync::Arc, time::Duration};
 
-use pontoon_connection::{ConnectionMachine, protocol::POSITION_INTERVAL};
+use pontoon_connection::{ConnectionMachine, End};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite},
     net::TcpStream,
-    sync::{Notify, watch},
-    time::{Instant, sleep, sleep_until},
+    sync::watch,
+    time::{Instant, sleep},
 };
 
-use self::{host::ServerHost, input::Input, notices::Notices, output::Output, time_slice::TimeSlice};
+use self::{
+    host::ServerHost,
+    input::Input,
+    output::Output,
+    signals::{Signals, Woken},
+    time_slice::TimeSlice,
+};
 use super::{clients::Registration, service::Service, state::ConnectionState, tls::Stream};
 use crate::{
     core::{ClientHandle, InTransit, memory::Share},
-    net::{future::wait, unauthenticated::Unauthenticated},
+    net::{
+        future::{if_ready, wait},
+        unauthenticated::Unauthenticated,
+    },
 };
-
-/// The connection closes after it has waited this long for only one thing: that the client reads
-/// its replies.
-const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Serves a client until it leaves or breaks the protocol. After `stop` turns true, requests in
 /// flight are still answered.
@@ -119,24 +118,10 @@ struct Connection<'a> {
     large_reply_bytes: usize,
     /// Counts the latest replies until `memory` does.
     in_transit: Vec<Arc<InTransit>>,
-    notices: Notices,
     time_slice: TimeSlice,
     /// Number of the oldest request in the pipeline, and the time since which it's the oldest.
     oldest: Option<(u32, Instant)>,
-    /// Called when a task can continue, or there are pushes. That notifies `woken`.
-    waker: Waker,
     woken: Arc<Woken>,
-    /// Whether the connection closes without waiting for the client: see [`Connection::eject`].
-    is_ejected: bool,
-}
-
-#[derive(Default)]
-struct Woken(Notify);
-
-impl Wake for Woken {
-    fn wake(self: Arc<Woken>) {
-        self.0.notify_one();
-    }
 }
 
 /// While a command waits for data, the connection reads ahead up to this many bytes. So it notices
@@ -163,9 +148,10 @@ impl<'a> Connection<'a> {
     ) -> Connection<'a> {
         let state = ConnectionState::new(client.client(), service.clone());
         let woken = Arc::<Woken>::default();
-        let waker = Waker::from(woken.clone());
+        let notices = service.core.notices();
+        let outage = notices.borrow().outage;
         Connection {
-            machine: ConnectionMachine::new(waker.clone()),
+            machine: ConnectionMachine::new(woken.clone().into(), outage, Instant::now().into_std()),
             unauthenticated: unauthenticated.filter(|_| !state.is_authenticated()),
             input: Input::new(service.limits(), state.is_authenticated()),
             host: ServerHost {
@@ -175,16 +161,14 @@ impl<'a> Connection<'a> {
                 output: Output::default(),
                 batch: Vec::new(),
                 large_write: None,
+                notices,
             },
             memory: service.core.memory().open(),
             large_reply_bytes: 0,
             in_transit: Vec::new(),
-            notices: Notices::new(service.core.notices()),
             time_slice: TimeSlice::default(),
             oldest: None,
-            waker,
             woken,
-            is_ejected: false,
         }
     }
 
@@ -192,66 +176,44 @@ impl<'a> Connection<'a> {
         &mut self,
         mut reader: impl AsyncRead + Unpin,
         mut writer: impl AsyncWrite + Unpin,
-        mut stop: watch::Receiver<bool>,
+        stop: watch::Receiver<bool>,
     ) -> io::Result<()> {
-        // An error means that the server has dropped the sender, which also means stop.
-        let mut stopped = pin!(async { drop(stop.wait_for(|stop| *stop).await) });
-        let client = self.host.state.client.clone();
-        let mut killed = pin!(client.killed());
-        let mut noticed = pin!(self.notices.changed());
-        let mut has_left = false;
-        loop {
-            self.check_notice();
-            if self.host.state.users.has_changed().unwrap_or(false) {
-                self.on_users_changed();
-            }
-            if self.machine.is_blocked() && !has_left && self.has_stopped_sending(&mut reader).await? {
-                // The client may still read, so it gets the data that an attempt is taking.
-                has_left = true;
-                self.machine.attempt().inspect(|number| self.host.core.leave(*number));
-                self.machine.close();
+        let mut signals = Signals::new(self, stop.clone());
+        let mut timer = pin!(sleep(Duration::ZERO));
+        let end = loop {
+            self.apply_signals(&mut signals, &mut reader).await?;
+            if self.machine.is_blocked() {
+                self.check_client(&mut reader).await?;
             }
             let mut next = self.process_requests();
-            if self.machine.refusal().is_some() && !self.machine.is_stopping() {
+            if self.machine.refuses_pipeline() {
                 next = self.refuse_arrived(&mut reader).await?;
             }
-            self.dismiss_proxy();
-            if self.machine.is_closing()
-                && !self.is_ejected
-                && !self.machine.is_busy()
-                && self.host.output.is_empty()
-            {
-                return tokio::select! {
-                    closed = self.shut_down(reader, writer, stopped) => closed,
-                    () = killed => Ok(()),
-                };
+            if let Some(end) = self.machine.end(&self.host) {
+                break end;
             }
             if self.time_slice.is_over() {
                 self.yield_to_others().await;
             }
             let is_blocked = self.machine.is_blocked();
-            if is_blocked && self.input.has_ended && !has_left {
+            if is_blocked && self.input.has_ended && !self.machine.is_closing() {
                 continue;
             }
-            let sends_positions = self.host.state.proxy.is_some() && self.host.state.subscription.is_some();
-            let stalled_since = self.stalled_since(next);
-            let reads = next == Next::Bytes
-                || (stalled_since.is_some() && self.may_read_ahead())
-                || (is_blocked && !has_left && self.input.buffer.len() < BLOCKED_INPUT_BYTES_MAX);
+            let reads = next == Next::Bytes || self.may_read_ahead();
             if reads {
                 self.input.make_room();
             }
-            let push_at = self.push_at();
+            // A timer that fires too early does no harm, so most changes need no new registration.
+            let wake_at = self.machine.wake_at().map(Instant::from);
+            if let Some(at) = wake_at
+                && (timer.is_elapsed() || at < timer.deadline())
+            {
+                timer.as_mut().reset(at);
+            }
             let host = &mut self.host;
             tokio::select! {
                 biased;
-                evicted = self.memory.evicted(), if !self.is_ejected => {
-                    self.host.service.statistics.evicted_clients.fetch_add(1, Ordering::Relaxed);
-                    self.eject(Some(&evicted.to_string()));
-                }
-                () = &mut killed, if !self.is_ejected => self.eject(None),
                 written = host.output.write(&mut writer), if host.output.needs_socket() => self.on_written(written?)?,
-                () = std::future::ready(()), if self.is_ejected && !is_blocked => return Ok(()),
                 Some(answers) = host.core.answers.recv(), if self.machine.is_waiting() => {
                     self.on_answers(answers);
                     if is_blocked {
@@ -261,36 +223,36 @@ impl<'a> Connection<'a> {
                 }
                 bytes = reader.read_buf(&mut self.input.buffer), if reads => self.on_read(bytes?),
                 permit = wait(host.large_write.as_mut().map(|(.., permit)| permit)) => self.on_permit(permit),
-                Ok(()) = host.state.users.changed() => self.on_users_changed(),
-                () = wait(stalled_since.map(|since| sleep_until(since + STALL_TIMEOUT))) => {
-                    return Err(io::Error::other("the client has taken no replies for a minute"));
-                }
-                () = wait(self.unauthenticated.as_ref().map(Unauthenticated::evicted)) => return Err(evicted()),
-                () = &mut stopped, if !self.machine.is_stopping() => self.on_stop(next, &mut reader).await?,
-                () = &mut noticed => {
-                    self.check_notice();
-                    noticed.set(self.notices.changed());
-                }
-                () = wait(self.notices.stop_at.map(sleep_until)), if !self.machine.is_stopping() => {
-                    self.on_stop(next, &mut reader).await?;
-                }
-                () = wait(push_at.map(sleep_until)) => self.push_successor(),
-                () = self.woken.0.notified(), if self.machine.has_task() || host.state.may_get_pushes() => {}
-                () = wait(self.machine.wake_at().map(|at| sleep_until(at.into()))) => {}
-                () = wait(sends_positions.then(|| sleep(POSITION_INTERVAL))) => {}
-                () = std::future::ready(()), if next == Next::Turn => {}
-                never = self.time_slice.pause() => match never {},
+                () = self.woken.wait() => {}
+                () = &mut timer, if wake_at.is_some() => {}
+                () = self.time_slice.pause_unless(next == Next::Turn) => {}
             }
+        };
+        // The end has a wait of its own for `CLIENT KILL`, which wakes only one.
+        drop(signals);
+        match end {
+            End::Orderly => self.shut_down(reader, writer, stop).await,
+            End::Abrupt => self.write_at_once(writer).await,
         }
     }
 
-    /// The time since which the connection has waited only for the client to read replies.
-    fn stalled_since(&mut self, next: Next) -> Option<Instant> {
-        self.host.output.stalled_since().filter(|_| next == Next::Progress && !self.machine.is_waiting())
+    /// Whether the connection reads although the machine takes no request.
+    fn may_read_ahead(&self) -> bool {
+        match &self.machine {
+            _ if self.input.has_ended => false,
+            machine if machine.is_blocked() => self.input.buffer.len() < BLOCKED_INPUT_BYTES_MAX,
+            machine => machine.is_stalled() && !machine.is_closing() && self.memory.is_ample(),
+        }
     }
 
-    fn may_read_ahead(&self) -> bool {
-        !self.machine.is_closing() && !self.input.has_ended && self.memory.is_ample()
+    /// Reads the bytes that have arrived, until the buffer has [`BLOCKED_INPUT_BYTES_MAX`].
+    async fn read_arrived(&mut self, reader: &mut (impl AsyncRead + Unpin)) -> io::Result<()> {
+        while !self.input.has_ended && self.input.buffer.len() < BLOCKED_INPUT_BYTES_MAX {
+            self.input.make_room();
+            let Some(bytes) = if_ready(reader.read_buf(&mut self.input.buffer)).await else { break };
+            self.on_read(bytes?);
+        }
+        Ok(())
     }
 
     /// Lets the other connections of this thread run.

@@ -45,13 +45,8 @@ pub(crate) struct ConnectionState {
     unconfirmed: Option<Login>,
     /// Receives the new list of users after each change.
     pub(crate) users: watch::Receiver<Arc<Users>>,
-    /// Whether the connection closes after this request, such as `QUIT` or `PONTOON BACKUP`. Later
-    /// requests are ignored.
-    pub(crate) leaving: bool,
-    /// Set if the client has asked for a backup.
-    pub(crate) backup: Option<Freshness>,
-    /// Whether this client has stopped the server with `SHUTDOWN`.
-    pub(crate) has_stopped_server: bool,
+    /// Set by a request that is the connection's last one. Later requests are ignored.
+    pub(crate) exit: Option<Exit>,
     pub(crate) transaction: Transaction,
     /// Channels and patterns, if the client has subscribed to some.
     pub(crate) subscription: Option<Subscription>,
@@ -108,6 +103,18 @@ pub(crate) enum Replies {
     Skip,
 }
 
+/// A request that ends its connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Exit {
+    /// `QUIT`, or a `CLIENT KILL` that includes the client itself.
+    Quit,
+    /// `PONTOON BACKUP`: the backup follows the last reply.
+    Backup(Freshness),
+    /// `SHUTDOWN`: the socket stays open until the process ends, so the client can tell when the
+    /// server has stopped.
+    Shutdown,
+}
+
 /// The writes that a backup must have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Freshness {
@@ -133,9 +140,7 @@ impl ConnectionState {
             user: Some(user).filter(|user| user.is_open()),
             unconfirmed: Some(Login::new(None)),
             users,
-            leaving: false,
-            backup: None,
-            has_stopped_server: false,
+            exit: None,
             transaction: Transaction::default(),
             subscription: None,
             monitor: None,
@@ -242,14 +247,6 @@ impl ConnectionState {
     /// The client's subscriptions, which may be none.
     pub(crate) fn subscription(&mut self) -> &mut Subscription {
         self.subscription.get_or_insert_with(|| Subscription::new(self.service.core.subscribers().clone()))
-    }
-
-    /// Whether messages or invalidations may arrive for the client at any time.
-    pub(crate) fn may_get_pushes(&self) -> bool {
-        self.subscription.is_some()
-            || self.monitor.is_some()
-            || self.protocol == Protocol::Resp3
-            || self.tracking.options().is_some()
     }
 
     pub(crate) fn want_maintenance_notifications(&mut self, endpoint: Endpoint) {

@@ -258,11 +258,14 @@ impl Share<'_> {
     }
 
     /// Waits until the connection must be closed.
-    pub(crate) async fn evicted(&self) -> Evicted {
-        while !self.holder.evicted.load(Ordering::Relaxed) {
-            self.holder.woken.notified().await;
+    pub(crate) fn evicted(&self) -> impl Future<Output = Evicted> + use<> {
+        let holder = self.holder.clone();
+        async move {
+            while !holder.evicted.load(Ordering::Relaxed) {
+                holder.woken.notified().await;
+            }
+            Evicted
         }
-        Evicted
     }
 }
 

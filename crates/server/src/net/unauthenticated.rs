@@ -57,8 +57,9 @@ impl UnauthenticatedList {
 
 impl Unauthenticated {
     /// Waits until this connection must be closed.
-    pub(crate) async fn evicted(&self) {
-        self.eviction.notified().await;
+    pub(crate) fn evicted(&self) -> impl Future<Output = ()> + use<> {
+        let eviction = self.eviction.clone();
+        async move { eviction.notified().await }
     }
 }
 

@@ -253,7 +253,12 @@ impl World {
             }
             None => {}
             // As after `CLIENT KILL`, or a change of the client's rights.
-            Some(connection) if is_killed => self.change_connection(connection, |open| open.machine.close()),
+            Some(connection) if is_killed => {
+                self.change_connection(connection, |open| match connection % 2 {
+                    0 => open.machine.eject(),
+                    _ => open.machine.close(),
+                })
+            }
             Some(connection) => self.send_requests(id, |world, words| {
                 world.change_connection(connection, |open| open.input.push_back(words));
             }),

@@ -23,7 +23,11 @@ use pontoon_connection::{
     tracking::{Options, Recipient, Tracking},
     transaction::Transaction,
 };
-use pontoon_kv::{Database, Limits, SessionId, acl::Users, registry};
+use pontoon_kv::{
+    Database, Limits, SessionId,
+    acl::Users,
+    registry::{FOR_SUBSCRIBERS, PING, PUBSUB, Spec, class},
+};
 use pontoon_replica::{Answer, Request, Unknown};
 use pontoon_wire::resp::{Protocol, Sink, Value, parse_integer};
 
@@ -39,6 +43,11 @@ use crate::{
 /// half, and the request's number in its lower half. A server's reports have the id 0, and the
 /// server in place of the number.
 pub(super) const CONNECTED: ClientId = ClientId::MAX - 2;
+
+/// The usual number of a server's connections.
+const PLACES: u64 = 10;
+
+static SUBSCRIBE: Spec = Spec::of_server("subscribe", -2, class(&[PUBSUB, FOR_SUBSCRIBERS]));
 
 pub(super) type ConnectionId = u32;
 
@@ -68,6 +77,8 @@ pub(super) struct Connection {
     answers: Vec<(u32, Answer)>,
     /// Number of the unanswered request that may pop a job.
     pop: Option<u32>,
+    /// The time of the latest turn that was scheduled for the machine's timers.
+    timer: Option<Instant>,
     woken: Arc<Woken>,
 }
 
@@ -75,6 +86,8 @@ struct SimHost {
     state: State,
     output: BytesMut,
     batch: Vec<(u32, Request)>,
+    id: ConnectionId,
+    request_timeout: Duration,
 }
 
 pub(super) struct State {
@@ -143,8 +156,35 @@ impl Host for SimHost {
     }
 
     fn tracking(&mut self) -> (&mut Tracking, Recipient) {
-        let State { tracking, protocol, proxy, .. } = &mut self.state;
-        (tracking, Recipient { protocol: *protocol, is_subscriber: false, is_proxied: proxy.is_some() })
+        let State { tracking, protocol, proxy, subscription, .. } = &mut self.state;
+        let (is_subscriber, is_proxied) = (!subscription.is_empty(), proxy.is_some());
+        (tracking, Recipient { protocol: *protocol, is_subscriber, is_proxied })
+    }
+
+    fn has_messages(&self) -> bool {
+        self.state.subscription.has_messages()
+    }
+
+    fn encode_messages(&mut self, waker: &Waker) -> Result<(), &'static str> {
+        let (subscription, output) = (&self.state.subscription, &mut self.output);
+        match &mut self.state.proxy {
+            _ if subscription.is_settling() => {}
+            None => pubsub::encode_messages(subscription, waker, Protocol::Resp2, output, BytesMut::len)?,
+            Some(proxy) => {
+                if let Some(notice) = proxy.messages(subscription, waker, Protocol::Resp2, 0)? {
+                    notice.encode(output);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn place(&self, places_max: u64) -> u64 {
+        u64::from(self.id) % places_max.min(PLACES)
+    }
+
+    fn request_timeout(&self) -> Duration {
+        self.request_timeout
     }
 }
 
@@ -239,32 +279,17 @@ impl State {
 }
 
 impl Connection {
-    /// Passes the requests that have arrived to the machine, and encodes replies and messages.
+    /// Passes the requests that have arrived to the machine.
     fn process_requests(&mut self, now: Instant, limits: &Limits) {
         let Connection { machine, host, .. } = self;
         while machine.advance(host, now) {
-            match self.input.pop_front() {
-                Some(words) => {
-                    let timer = RequestTimer::new(&registry::PING, Vec::new());
-                    machine.on_request(host.state.interpret(words, limits), timer, host);
-                }
-                None if machine.is_stopping() => machine.close(),
-                None => break,
+            if let Some(words) = self.input.pop_front() {
+                let command = if words[0] == "SUBSCRIBE" { &SUBSCRIBE } else { &PING };
+                let action = host.state.interpret(words, limits);
+                machine.on_request(action, RequestTimer::new(command, Vec::new()), host);
+            } else if !machine.on_input_drained() {
+                break;
             }
-        }
-        machine.end_refusal();
-        let (subscription, waker, output) =
-            (&host.state.subscription, self.woken.clone().into(), &mut host.output);
-        let encoded = match &mut host.state.proxy {
-            _ if subscription.is_settling() || machine.awaits_answer() => Ok(()),
-            None => pubsub::encode_messages(subscription, &waker, Protocol::Resp2, output, BytesMut::len),
-            Some(proxy) => {
-                let messages = proxy.messages(subscription, &waker, Protocol::Resp2, 0);
-                messages.map(|messages| messages.into_iter().for_each(|notice| notice.encode(output)))
-            }
-        };
-        if encoded.is_err() {
-            machine.close();
         }
     }
 }
@@ -284,18 +309,24 @@ impl World {
             blocked: notifier.blocked.clone(),
             proxy: None,
         };
-        let woken = Arc::<Woken>::default();
+        let (id, woken) = (self.connections.new_id(), Arc::<Woken>::default());
+        let (now, outage) =
+            (self.connections.instant(self.now), self.nodes[server].running().replica.outage());
+        let config = &self.setup.config;
+        let request_timeout = Duration::from_millis(config.tick_ms * config.request_timeout_ticks);
+        // The first turn sets the timer of a visit.
+        woken.wake_by_ref();
         let connection = Connection {
             server,
             peer,
-            machine: ConnectionMachine::new(Waker::from(woken.clone())),
-            host: SimHost { state, output: BytesMut::new(), batch: Vec::new() },
+            machine: ConnectionMachine::new(Waker::from(woken.clone()), outage, now),
+            host: SimHost { state, output: BytesMut::new(), batch: Vec::new(), id, request_timeout },
             input: VecDeque::new(),
             answers: Vec::new(),
             pop: None,
+            timer: None,
             woken,
         };
-        let id = self.connections.new_id();
         trace!(self, "{peer:?} opens connection {id} to n{}", node_id(server));
         self.connections.open.insert(id, connection);
         id
@@ -347,8 +378,7 @@ impl World {
     pub(super) fn serve(&mut self, id: ConnectionId) {
         let Some(mut connection) = self.connections.open.remove(&id) else { return };
         let now = self.connections.instant(self.now);
-        let (server, timer) = (connection.server, connection.machine.wake_at());
-        connection.machine.set_outage(self.nodes[server].running().replica.outage());
+        let server = connection.server;
         for (number, answer) in mem::take(&mut connection.answers) {
             // Only a server that stops, or that skips log entries, may fail to learn the outcome.
             if connection.pop.take_if(|pop| *pop == number).is_some()
@@ -359,6 +389,10 @@ impl World {
             connection.machine.on_answer(number, answer, &mut connection.host, now);
         }
         connection.process_requests(now, &self.setup.config.limits);
+        if connection.machine.refuses_pipeline() {
+            connection.process_requests(now, &self.setup.config.limits);
+            connection.machine.end_refusal();
+        }
         for (number, request) in mem::take(&mut connection.host.batch) {
             // The proxy learns the outcome from another server.
             if connection.peer != Peer::Proxy
@@ -374,31 +408,35 @@ impl World {
             Peer::Proxy if connection.host.output.is_empty() => {}
             Peer::Proxy => self.reply_to_proxy(id, Some(connection.host.output.split().freeze())),
         }
-        if connection.machine.is_closing() && !connection.machine.is_busy() {
+        if connection.machine.end(&connection.host).is_some() {
             return self.on_ended(id, connection.peer);
         }
-        if let Some(at) = connection.machine.wake_at().filter(|at| Some(*at) != timer) {
+        if let Some(at) = connection.machine.wake_at().filter(|at| Some(*at) != connection.timer) {
+            connection.timer = Some(at);
             self.schedule_in_process(server, (at - now).as_micros() as u64, ProcessEvent::Serve(id));
         }
         self.connections.open.insert(id, connection);
     }
 
-    /// Wakes the connections of a server that has gone out of service, and stops its subscribers.
-    pub(super) fn send_clients_away(&mut self, server: Server) {
-        trace!(self, "n{} sends its clients away", node_id(server));
-        self.counts.add("servers out of service", 1);
+    /// Tells the connections of a server that its outage has begun, changed or ended.
+    pub(super) fn report_outage(&mut self, server: Server) {
+        let (now, outage) =
+            (self.connections.instant(self.now), self.nodes[server].running().replica.outage());
+        trace!(self, "n{} has the outage {outage:?}", node_id(server));
+        if outage.is_some() {
+            self.counts.add("servers out of service", 1);
+        }
         for connection in self.connections.open.values_mut().filter(|open| open.server == server) {
-            if connection.host.state.subscription.counts() != [0; 3] {
-                connection.machine.stop();
-            }
+            connection.machine.on_outage(outage, &mut connection.host, now);
             connection.woken.wake_by_ref();
         }
     }
 
     /// Tells the connections of a server that it's stopping.
     pub(super) fn stop_connections(&mut self, server: Server) {
+        let now = self.connections.instant(self.now);
         for connection in self.connections.open.values_mut().filter(|open| open.server == server) {
-            connection.machine.stop();
+            connection.machine.on_stop(&connection.host, now);
             connection.woken.wake_by_ref();
         }
     }

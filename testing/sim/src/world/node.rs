@@ -416,7 +416,7 @@ impl World {
         let unix_ms = self.nodes[server].clock_ms(self.now, self.setup.config.tick_ms);
         let process = self.nodes[server].process();
         process.iteration_is_due = false;
-        let (before, was_in_service) = (process.replica.status(), !process.replica.is_out_of_service());
+        let (before, outage) = (process.replica.status(), process.replica.outage());
         process.replica.step(Input::Clock { unix_ms, uptime_ms: self.now / MS });
         process.replica.step(Input::Listening(process.notifier.has_listeners()));
         let mut offered = Vec::new();
@@ -429,8 +429,8 @@ impl World {
         let outputs = process.replica.outputs();
         process.drop_refused(offered, &outputs);
         let status = process.replica.status();
-        if was_in_service && process.replica.is_out_of_service() {
-            self.send_clients_away(server);
+        if process.replica.outage() != outage {
+            self.report_outage(server);
         }
         if (before.role, before.term, before.leader) != (status.role, status.term, status.leader) {
             let Status { role, term, leader, last, commit, applied, .. } = &status;

@@ -12,7 +12,7 @@ use crate::client::{
     clients::ClientInfo,
     moving::Endpoint,
     service::Service,
-    state::{ConnectionState, Replies},
+    state::{ConnectionState, Exit, Replies},
 };
 
 pub(super) const COMMANDS: &[ServerCommand] =
@@ -192,7 +192,7 @@ fn kill_all(
     for client in service.clients.list().iter().filter(|client| is_meant(client)) {
         killed += 1;
         match &mut state {
-            Some(state) if state.client.id == client.id => state.leaving = true,
+            Some(state) if state.client.id == client.id => state.exit = Some(Exit::Quit),
             _ => service.clients.kill(client),
         }
     }

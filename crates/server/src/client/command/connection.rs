@@ -12,7 +12,11 @@ use super::{
     Action, Handler, Reject, ServerCommand, bulk, client::rename, command, copies, integer,
     pubsub::is_subscriber, text,
 };
-use crate::client::{reply, service::Service, state::ConnectionState};
+use crate::client::{
+    reply,
+    service::Service,
+    state::{ConnectionState, Exit},
+};
 
 /// Pause before a refused login is tried again.
 const WRONG_PASSWORD_PAUSE: Duration = Duration::from_millis(500);
@@ -53,7 +57,7 @@ fn echo(arguments: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Val
 }
 
 fn quit(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
-    state.leaving = true;
+    state.exit = Some(Exit::Quit);
     Ok(Value::OK)
 }
 

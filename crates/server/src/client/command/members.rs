@@ -12,7 +12,7 @@ use crate::{
     client::{
         reply,
         service::Service,
-        state::{ConnectionState, Freshness},
+        state::{ConnectionState, Exit, Freshness},
         survey,
     },
     core::cluster_health::{ClusterHealth, Electorate},
@@ -60,12 +60,12 @@ const PONTOON: &[ServerCommand] = &[
 /// The connection sends the backup after the replies to all earlier requests.
 fn backup(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
     state.check_direct("connect to a server")?;
-    state.backup = Some(match &words[2..] {
+    let freshness = match &words[2..] {
         [] => Freshness::Current,
         [option] if option.eq_ignore_ascii_case(b"stale") => Freshness::Stale,
         _ => return Err(Reject::Syntax),
-    });
-    state.leaving = true;
+    };
+    state.exit = Some(Exit::Backup(freshness));
     Ok(Action::Replies(Vec::new()))
 }
 

@@ -1,6 +1,6 @@
 //! `INFO`, `SHUTDOWN`, and the commands about Redis's files and modules.
 
-use std::{mem, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 use pontoon_connection::{Progress, Task};
@@ -9,7 +9,10 @@ use pontoon_wire::resp::Value;
 use tokio::time::timeout;
 
 use super::{Action, Handler, Reject, ServerCommand, command, container, help, info, later, text, verbatim};
-use crate::client::{service::Service, state::ConnectionState};
+use crate::client::{
+    service::Service,
+    state::{ConnectionState, Exit},
+};
 
 /// Time limit for counting the keys for `INFO`.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -62,7 +65,7 @@ fn shutdown(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Act
     }
     // There's no reply. The connection closes when the server has stopped.
     let task = Task::new(|state: &mut ConnectionState, wakeup| {
-        if !mem::replace(&mut state.has_stopped_server, true) {
+        if state.exit.replace(Exit::Shutdown).is_none() {
             state.service.core.request_stop();
         }
         if wakeup.is_closing { Progress::Disconnect("the server is stopping") } else { Progress::Wait(None) }

@@ -1,24 +1,29 @@
 //! The server's side of a connection's state machine: the way to the core, and the counters.
 
-use std::time::{Duration, Instant};
+use std::{
+    task::Waker,
+    time::{Duration, Instant},
+};
 
 use pontoon_connection::{
-    Host, RequestTimer,
+    Host, RequestTimer, pubsub,
     reply::Outcome,
     tracking::{Recipient, Tracking},
 };
 use pontoon_replica::Request;
-use pontoon_wire::resp::{Protocol, Sink};
+use pontoon_wire::resp::{Protocol, Sink, encode};
+use tokio::sync::watch;
 
 use super::output::Output;
 use crate::{
     client::{
         command::is_subscriber,
+        monitors::MONITOR_BYTES_MAX,
         service::Service,
         state::{ConnectionState, Replies},
     },
     core::{
-        ClientHandle,
+        ClientHandle, Notice,
         admission::{Admission, Permit, PermitFuture},
     },
 };
@@ -32,6 +37,7 @@ pub(super) struct ServerHost<'a> {
     pub(super) batch: Vec<(u32, Request, Option<Permit>)>,
     /// A large write that waits for its permit. Meanwhile, no further request is parsed.
     pub(super) large_write: Option<(u32, Request, PermitFuture)>,
+    pub(super) notices: watch::Receiver<Notice>,
 }
 
 impl Host for ServerHost<'_> {
@@ -63,6 +69,10 @@ impl Host for ServerHost<'_> {
         self.output.len()
     }
 
+    fn stalled_since(&mut self) -> Option<Instant> {
+        self.output.stalled_since().map(Into::into)
+    }
+
     fn protocol(&self) -> Protocol {
         self.state.protocol
     }
@@ -71,6 +81,49 @@ impl Host for ServerHost<'_> {
         let state = &mut self.state;
         let (is_subscriber, is_proxied) = (is_subscriber(state), state.proxy.is_some());
         (&mut state.tracking, Recipient { protocol: state.protocol, is_subscriber, is_proxied })
+    }
+
+    fn has_messages(&self) -> bool {
+        self.state.subscription.as_ref().is_some_and(|subscription| subscription.has_messages())
+    }
+
+    fn encode_messages(&mut self, waker: &Waker) -> Result<(), &'static str> {
+        let (state, output) = (&mut self.state, &mut self.output);
+        if let Some(subscription) = state.subscription.as_ref().filter(|own| !own.is_settling()) {
+            match &mut state.proxy {
+                None => pubsub::encode_messages(subscription, waker, state.protocol, output, Output::len)?,
+                Some(proxy) => {
+                    if let Some(notice) = proxy.messages(subscription, waker, state.protocol, output.len())? {
+                        notice.encode(output);
+                    }
+                }
+            }
+        }
+        if let Some(monitor) = &state.monitor {
+            let lines =
+                monitor.take(waker).filter(|lines| lines.is_empty() || output.len() <= MONITOR_BYTES_MAX);
+            let lines = lines.ok_or("the client reads the output of MONITOR too slowly")?;
+            output.text().extend_from_slice(lines.as_bytes());
+        }
+        Ok(())
+    }
+
+    fn movable_since(&self) -> Option<Instant> {
+        self.state.endpoint()?;
+        self.state.maintenance.as_ref().map(|wanted| wanted.at.into())
+    }
+
+    fn push_successor(&mut self) {
+        if let Some(endpoint) = self.state.endpoint()
+            && let Some(successor) = &self.notices.borrow().successor
+            && let Some(push) = endpoint.push(successor)
+        {
+            encode(&push, Protocol::Resp3, &mut self.output);
+        }
+    }
+
+    fn place(&self, places_max: u64) -> u64 {
+        u64::from(self.core.id()) % (self.service.clients.len() as u64).clamp(1, places_max)
     }
 
     fn request_timeout(&self) -> Duration {

@@ -2,17 +2,16 @@
 
 use std::{mem, time::Duration};
 
-use pontoon_connection::{Host, RequestTimer, copies, is_http, pubsub};
+use pontoon_connection::{Host, RequestTimer, copies, is_http};
 use pontoon_kv::{CommandError, Limits};
 use pontoon_replica::{Answer, NotExecuted};
-use pontoon_wire::resp::{Parsed, Sink};
+use pontoon_wire::resp::Parsed;
 use tokio::time::Instant;
 
-use super::{Connection, Next, output::Output};
+use super::{Connection, Next};
 use crate::{
     client::{
         command::{self, Action, Reject},
-        monitors::MONITOR_BYTES_MAX,
         reply,
         service::Service,
     },
@@ -42,35 +41,35 @@ impl Connection<'_> {
             self.refuse_large_write(refusal);
         }
         let (had_task, mut commands, mut is_over) = (self.machine.has_task(), 0, false);
-        let mut is_open = true;
         let next = loop {
             // The time slice may have begun before the request was sent, so a timeout that counted
             // from then could pass too early.
             let time = if self.machine.has_task() { Instant::now() } else { now };
             let is_ready = self.machine.advance(&mut self.host, time.into_std());
             self.on_login();
-            is_open &= self.encode_messages() && self.encode_monitored();
-            if !is_ready || !is_open || self.host.large_write.is_some() || self.holds_messages() {
+            if !is_ready || self.host.large_write.is_some() {
                 break Next::Progress;
             }
             if is_over {
                 break Next::Turn;
             }
-            let request = if self.host.state.leaving { Ok(None) } else { self.input.next_request() };
-            match request {
+            if self.host.state.exit.is_some() {
+                self.machine.dismiss();
+                continue;
+            }
+            match self.input.next_request() {
                 Ok(Some((parsed, bytes))) => {
                     commands += 1;
                     self.host.state.on_request(bytes + self.input.buffer.len());
                     self.on_request(parsed);
                     is_over = self.time_slice.is_over_after(bytes);
                 }
-                Ok(None) if self.host.state.leaving || self.machine.is_stopping() || self.input.has_ended => {
-                    self.machine.close();
-                }
+                Ok(None) if self.input.has_ended => self.machine.close(),
+                Ok(None) if self.machine.on_input_drained() => {}
                 Ok(None) => break Next::Bytes,
                 Err(error) => {
                     self.machine.reply(reply::error(format_args!("ERR {error}")), &mut self.host);
-                    self.machine.close();
+                    self.machine.dismiss();
                 }
             }
         };
@@ -80,7 +79,7 @@ impl Connection<'_> {
             self.host.core.reactor.counters.requests.add(commands);
             self.host.state.publish(now, bytes);
         }
-        if is_submitted && is_open { next } else { Next::Turn }
+        if is_submitted { next } else { Next::Turn }
     }
 
     fn on_request(&mut self, parsed: Parsed) {
@@ -104,9 +103,6 @@ impl Connection<'_> {
         let (service, limits) = (host.service, &self.input.limits);
         let (action, spec) =
             command::interpret(&mut words, &mut host.state, service, |action| check(action, service, limits));
-        if self.subscribes_out_of_service() {
-            return self.machine.close();
-        }
         let timer = RequestTimer::new(spec, slow_log::first_words(words));
         let timer = if is_copied { timer.detached() } else { timer };
         match action {
@@ -190,47 +186,6 @@ impl Connection<'_> {
         for (number, answer) in answers {
             self.machine.on_answer(number, answer, &mut self.host, now);
         }
-    }
-
-    /// Whether messages wait for a reply. Then further requests wait, too, or the messages might
-    /// never get their turn.
-    fn holds_messages(&self) -> bool {
-        self.host
-            .state
-            .subscription
-            .as_ref()
-            .is_some_and(|own| self.machine.awaits_answer() && own.has_messages())
-    }
-
-    /// Encodes a subscriber's messages. Returns false if the subscriber is ejected instead.
-    fn encode_messages(&mut self) -> bool {
-        let (state, output) = (&mut self.host.state, &mut self.host.output);
-        let may_send = !self.is_ejected && !self.machine.awaits_answer();
-        let Some(subscription) = state.subscription.as_ref().filter(|own| may_send && !own.is_settling())
-        else {
-            return true;
-        };
-        let encoded = match &mut state.proxy {
-            None => pubsub::encode_messages(subscription, &self.waker, state.protocol, output, Output::len),
-            Some(proxy) => {
-                let messages = proxy.messages(subscription, &self.waker, state.protocol, output.len());
-                messages.map(|messages| messages.into_iter().for_each(|notice| notice.encode(output)))
-            }
-        };
-        encoded.inspect_err(|reason| self.eject(Some(reason))).is_ok()
-    }
-
-    /// Encodes the lines for a monitor. Returns false if the monitor is ejected instead.
-    fn encode_monitored(&mut self) -> bool {
-        let may_send = !self.is_ejected && !self.machine.awaits_answer();
-        let Some(monitor) = self.host.state.monitor.as_ref().filter(|_| may_send) else { return true };
-        let output = &mut self.host.output;
-        match monitor.take(&self.waker).filter(|lines| lines.is_empty() || output.len() <= MONITOR_BYTES_MAX)
-        {
-            Some(lines) => output.text().extend_from_slice(lines.as_bytes()),
-            None => self.eject(Some("the client reads the output of MONITOR too slowly")),
-        }
-        !self.is_ejected
     }
 
     /// Reports the connection's memory to the limit for all clients, and returns it in bytes.

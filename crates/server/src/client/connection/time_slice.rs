@@ -1,6 +1,6 @@
 //! Fairness between the connections of a thread.
 
-use std::{convert::Infallible, time::Duration};
+use std::time::Duration;
 
 use tokio::time::Instant;
 
@@ -47,10 +47,12 @@ impl TimeSlice {
         *self = TimeSlice::default();
     }
 
-    /// Ends the slice when this future is polled. Poll the future last in a `select!`: if nothing
-    /// else was ready, the connection pauses now.
-    pub(crate) async fn pause(&mut self) -> Infallible {
-        self.end();
-        std::future::pending().await
+    /// Ends the slice and waits forever, unless the connection has more to do. Poll this future
+    /// last in a `select!`: if nothing else was ready, the connection pauses now.
+    pub(crate) async fn pause_unless(&mut self, has_work: bool) {
+        if !has_work {
+            self.end();
+            std::future::pending().await
+        }
     }
 }

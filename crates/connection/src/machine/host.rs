@@ -1,0 +1,91 @@
+//! The interface between a connection's state machine and its driver.
+
+use std::{
+    task::Waker,
+    time::{Duration, Instant},
+};
+
+use pontoon_replica::Request;
+use pontoon_resp::{Protocol, Sink};
+
+use crate::{
+    REQUEST_TIMEOUT_DEFAULT, RequestTimer,
+    reply::Outcome,
+    tracking::{Recipient, Tracking},
+};
+
+/// The driver's side of a [`ConnectionMachine`](super::ConnectionMachine). No method may block.
+pub trait Host {
+    /// The driver's state of the connection, which tasks may change.
+    type State;
+
+    /// Lends the state to a task.
+    fn state(&mut self) -> &mut Self::State;
+
+    /// Takes a request for the core. The driver must submit the requests in this order, and pass
+    /// exactly one answer for each to [`on_answer`](super::ConnectionMachine::on_answer).
+    fn submit(&mut self, number: u32, request: Request);
+
+    /// The buffer for encoded replies.
+    fn output(&mut self) -> &mut impl Sink;
+
+    /// Bytes in [`Host::output`] that the client hasn't taken.
+    fn output_bytes(&self) -> usize;
+
+    /// The time since which the client has taken nothing of the output. `None`: it's empty.
+    fn stalled_since(&mut self) -> Option<Instant> {
+        None
+    }
+
+    /// The protocol that the client has chosen.
+    fn protocol(&self) -> Protocol;
+
+    /// Lends the connection's tracking of keys, and describes the client that gets the pushes.
+    fn tracking(&mut self) -> (&mut Tracking, Recipient);
+
+    /// Whether messages have arrived for a subscriber.
+    fn has_messages(&self) -> bool;
+
+    /// Appends the messages that have arrived to the output. `waker` is called when more arrive.
+    ///
+    /// # Errors
+    ///
+    /// The reason for ejecting the client: it reads too slowly, or has missed messages.
+    fn encode_messages(&mut self, waker: &Waker) -> Result<(), &'static str>;
+
+    /// The time at which the client has asked to learn of a successor, if it can move now.
+    fn movable_since(&self) -> Option<Instant> {
+        None
+    }
+
+    /// Appends the push that names the server's successor to the output.
+    fn push_successor(&mut self) {}
+
+    /// A number below `places_max` and below the number of the server's connections. As few
+    /// connections as possible should have the same one.
+    fn place(&self, _places_max: u64) -> u64 {
+        0
+    }
+
+    /// The time within which the core answers a request.
+    fn request_timeout(&self) -> Duration {
+        REQUEST_TIMEOUT_DEFAULT
+    }
+
+    /// Whether the client wants a reply to its latest request.
+    fn wants_reply(&self) -> bool {
+        true
+    }
+
+    /// Reports that a request has ended. `time` is `None` if its duration doesn't count.
+    fn on_end(&mut self, _timer: &RequestTimer, _time: Option<Duration>, _outcome: Outcome) {}
+
+    /// Reports the text of an error reply.
+    fn on_error(&mut self, _text: &str) {}
+
+    /// Reports that the cluster has executed a request that was submitted at this time.
+    fn on_executed(&mut self, _submitted: Instant) {}
+
+    /// Reports why the server closes the connection.
+    fn on_disconnect(&mut self, _reason: &str) {}
+}

@@ -1,0 +1,4 @@
+//! The crate's integration tests, with a module for each subject.
+
+mod phases;
+pub mod support;

@@ -1,0 +1,228 @@
+//! The phases and timers of a connection.
+
+use std::time::Duration;
+
+use pontoon_connection::{
+    Action, End, Progress, REQUEST_TIMEOUT_DEFAULT, Task,
+    protocol::{Notice, POSITION_INTERVAL},
+    tracking::Options,
+};
+use pontoon_kv::{
+    Command, Reply,
+    registry::{FOR_SUBSCRIBERS, PUBSUB, Spec, class},
+};
+use pontoon_replica::{Answer, NotExecuted, Outage, Request};
+use pontoon_resp::Value;
+
+use crate::support::Driver;
+
+const MS: Duration = Duration::from_millis(1);
+const CUT_OFF: Option<Outage> = Some(Outage::CutOff);
+const ONE: Answer = Answer::Reply(Reply::Integer(1));
+
+fn get() -> Action<()> {
+    Action::Request(Request::Plain(Command::get("k")))
+}
+
+/// A blocking command whose attempt is in flight.
+fn pop() -> Action<()> {
+    let attempt = Request::Take(Command::get("k"));
+    Action::Task(Task::after_answer(attempt, |_, answer| Progress::Answer(answer)).blocking())
+}
+
+fn killed() -> String {
+    let mut notice = bytes::BytesMut::new();
+    Notice::Killed.encode(&mut notice);
+    String::from_utf8_lossy(&notice).into_owned()
+}
+
+#[test]
+fn an_ordinary_request_sets_no_timer() {
+    let mut driver = Driver::proxied();
+    driver.request(get());
+    assert_eq!(driver.machine.wake_at(), None);
+    driver.answer(ONE);
+    assert_eq!((driver.machine.wake_at(), driver.end()), (None, None));
+}
+
+#[test]
+fn a_stopping_server_closes_idle_clients_one_by_one() {
+    for (place, time) in [(0, 100 * MS), (7, 107 * MS), (899, 999 * MS), (900, 100 * MS)] {
+        let mut driver = Driver::direct();
+        driver.host.place = place;
+        driver.stop();
+        assert_eq!(driver.end(), None);
+        assert_eq!((driver.sleep(), driver.end()), (time, Some(End::Orderly)));
+    }
+}
+
+#[test]
+fn the_last_request_of_an_idle_client_is_refused() {
+    let mut driver = Driver::direct();
+    driver.stop();
+    driver.request(get());
+    assert_eq!(driver.end(), None, "the client hasn't taken the refusal");
+    assert!(driver.read().contains("stopping") && driver.host.submitted.is_empty());
+    assert_eq!(driver.end(), Some(End::Orderly));
+}
+
+#[test]
+fn a_stopping_server_answers_and_lets_the_proxy_move() {
+    let mut driver = Driver::proxied();
+    driver.request(get());
+    driver.stop();
+    assert_eq!(driver.end(), None);
+    driver.answer(ONE);
+    assert_eq!((&*driver.read(), driver.end()), (":1\r\n", Some(End::Orderly)));
+}
+
+#[test]
+fn an_idle_client_stays_for_a_request_timeout_of_outage() {
+    let mut driver = Driver::direct();
+    driver.set_outage(CUT_OFF);
+    driver.now += 1000 * MS;
+    driver.set_outage(None);
+    assert_eq!(driver.machine.wake_at(), None);
+    driver.set_outage(CUT_OFF);
+    driver.now += 1000 * MS;
+    driver.set_outage(Some(Outage::DiskFull));
+    assert_eq!(driver.sleep(), REQUEST_TIMEOUT_DEFAULT - 1000 * MS);
+    driver.request(get());
+    assert!(driver.read().contains("is full"));
+    assert_eq!(driver.end(), Some(End::Orderly));
+}
+
+#[test]
+fn a_client_that_connects_in_an_outage_stays_for_a_second() {
+    let mut driver = Driver::during(CUT_OFF);
+    driver.set_outage(CUT_OFF);
+    driver.request(Action::Reply(Value::OK));
+    assert_eq!(driver.read(), "+OK\r\n");
+    assert_eq!([driver.sleep(), driver.sleep()], [1000 * MS, 100 * MS]);
+    assert_eq!(driver.end(), Some(End::Orderly));
+}
+
+#[test]
+fn a_failed_request_sends_its_client_away_only_in_an_outage() {
+    for (outage, end) in [(None, None), (CUT_OFF, Some(End::Orderly))] {
+        let mut driver = Driver::during(outage);
+        driver.request(get());
+        driver.answer(Answer::NotExecuted(NotExecuted::NoMajority));
+        driver.read();
+        assert_eq!(driver.end(), end);
+    }
+}
+
+#[test]
+fn subscribers_leave_an_outage_without_an_error() {
+    static SUBSCRIBE: Spec = Spec::of_server("subscribe", -2, class(&[PUBSUB, FOR_SUBSCRIBERS]));
+    let (mut early, mut late) = (Driver::direct(), Driver::during(CUT_OFF));
+    early.host.recipient.is_subscriber = true;
+    early.set_outage(CUT_OFF);
+    late.request_as(&SUBSCRIBE, get());
+    assert_eq!([early.end(), late.end()], [Some(End::Orderly); 2]);
+}
+
+#[test]
+fn an_outage_empties_a_cache_once_even_behind_an_attempt() {
+    for is_closing in [false, true] {
+        let mut driver = Driver::direct();
+        driver.host.tracking.turn_on(Options::default()).unwrap();
+        driver.request(pop());
+        if is_closing {
+            driver.machine.close();
+        }
+        driver.set_outage(CUT_OFF);
+        assert_eq!(driver.read(), ">2\r\n$10\r\ninvalidate\r\n_\r\n");
+        driver.answer(ONE);
+        assert_eq!((&*driver.read(), driver.end()), (":1\r\n", Some(End::Orderly)));
+    }
+}
+
+#[test]
+fn a_proxy_learns_of_a_dismissal_after_the_last_reply() {
+    let mut driver = Driver::proxied();
+    driver.request(get());
+    driver.machine.dismiss();
+    driver.machine.close();
+    driver.run();
+    assert_eq!(driver.read(), "");
+    driver.answer(ONE);
+    driver.machine.eject();
+    driver.run();
+    assert_eq!(driver.read(), format!(":1\r\n{}", killed()));
+}
+
+#[test]
+fn an_ejection_waits_only_for_an_attempt_to_take_data() {
+    let (mut reader, mut worker) = (Driver::proxied(), Driver::proxied());
+    for (driver, action) in [(&mut reader, get()), (&mut worker, pop())] {
+        driver.request(action);
+        driver.machine.eject();
+        driver.run();
+    }
+    assert_eq!((reader.end(), reader.read()), (Some(End::Abrupt), killed()));
+    assert_eq!(worker.end(), None);
+    worker.answer(ONE);
+    assert_eq!((worker.end(), worker.read()), (Some(End::Abrupt), format!(":1\r\n{}", killed())));
+}
+
+#[test]
+fn a_subscriber_that_has_missed_messages_is_ejected() {
+    let mut driver = Driver::proxied();
+    driver.host.failure = Some("missed");
+    driver.run();
+    assert_eq!((driver.end(), driver.read()), (Some(End::Abrupt), killed()));
+    assert_eq!(driver.host.disconnects, ["missed"]);
+}
+
+#[test]
+fn the_attempt_of_a_client_that_has_left_is_reported_once() {
+    let mut driver = Driver::direct();
+    driver.request(pop());
+    assert_eq!([(); 2].map(|()| driver.machine.on_client_left()), [Some(driver.host.submitted[0]), None]);
+    driver.answer(ONE);
+    assert_eq!((&*driver.read(), driver.end()), (":1\r\n", Some(End::Orderly)));
+}
+
+#[test]
+fn only_a_client_that_holds_up_its_connection_times_out() {
+    let mut driver = Driver::direct();
+    driver.host.stalled_since = Some(driver.now);
+    driver.request(Action::Reply(Value::OK));
+    assert_eq!(driver.machine.wake_at(), None, "the connection takes requests");
+    driver.request(get());
+    driver.machine.close();
+    driver.run();
+    assert_eq!(driver.machine.wake_at(), None, "the connection waits for the core");
+    driver.answer(ONE);
+    driver.host.stalled_since = Some(driver.now + 5000 * MS);
+    assert_eq!((driver.sleep(), driver.end()), (Duration::from_secs(60), None), "it has read some");
+    assert_eq!((driver.sleep(), driver.end()), (5000 * MS, Some(End::Abrupt)));
+    assert_eq!(driver.host.disconnects.len(), 1);
+}
+
+#[test]
+fn only_a_proxied_subscriber_wakes_for_its_position() {
+    let (mut direct, mut proxied) = (Driver::direct(), Driver::proxied());
+    for driver in [&mut direct, &mut proxied] {
+        driver.host.recipient.is_subscriber = true;
+        driver.run();
+    }
+    assert_eq!(direct.machine.wake_at(), None);
+    assert_eq!([proxied.sleep(), proxied.sleep()], [POSITION_INTERVAL; 2]);
+}
+
+#[test]
+fn the_successor_is_named_once_and_after_the_handshake() {
+    let mut driver = Driver::direct();
+    driver.machine.on_successor();
+    driver.run();
+    assert_eq!(driver.machine.wake_at(), None);
+    driver.host.movable_since = Some(driver.now);
+    driver.run();
+    assert_eq!(driver.read(), "");
+    assert_eq!((driver.sleep(), &*driver.read()), (200 * MS, "MOVING"));
+    driver.run();
+    assert_eq!((driver.machine.wake_at(), &*driver.read()), (None, ""));
+}
