@@ -292,3 +292,33 @@ fn a_backup_is_verified_from_a_pipe() {
     assert!(backup.wait().unwrap().success() && verified.stdout.starts_with(b"intact"), "{verified:?}");
     assert_eq!(fs::read_dir(temporary.path()).unwrap().count(), 0, "no copy of the data stays");
 }
+
+#[test]
+fn each_restore_and_recovery_renews_the_cluster_id() {
+    let id_of = |server: &SingleServer| {
+        assert_eq!(server.call(&["SET", "k", "v"]), Value::OK);
+        let Value::Array(ids) = server.call(&["PONTOON", "ID"]) else { panic!("no ids") };
+        let Value::Bulk(id) = &ids[0] else { panic!("no cluster id: {ids:?}") };
+        String::from_utf8(id.to_vec()).unwrap()
+    };
+    let folder = tempfile::tempdir().unwrap();
+    let [old, file, first, second, third] = ["old", "backup", "first", "second", "third"]
+        .map(|name| folder.path().join(name).to_str().unwrap().to_string());
+    succeed(&["init", "--data", &old]);
+    let server = SingleServer::start(Path::new(&old), &[]);
+    let mut ids = vec![id_of(&server)];
+    let address = format!("127.0.0.1:{}", server.port);
+    assert!(succeed(&["status", "--servers", &address]).contains(&ids[0]));
+    succeed(&["backup", &file, "--servers", &address]);
+    server.stop();
+
+    for (said, data) in [
+        (succeed(&["restore", &file, "--data", &first]), &first),
+        (succeed(&["restore", &file, "--data", &second]), &second),
+        (succeed(&["recover", &old, "--data", &third, "--accept-loss"]), &third),
+    ] {
+        let id = id_of(&SingleServer::start(Path::new(data), &[]));
+        assert!(said.contains(&id) && !ids.contains(&id), "{id} after {ids:?}: {said}");
+        ids.push(id);
+    }
+}

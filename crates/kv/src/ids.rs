@@ -1,6 +1,6 @@
 //! Ids, positions and times. Each meaning has its own type.
 
-use std::fmt;
+use std::{fmt, str::FromStr};
 
 macro_rules! number {
     ($(#[$doc:meta])* $name:ident) => {
@@ -59,6 +59,30 @@ impl fmt::Display for FolderId {
     }
 }
 
+/// Id of a cluster: 64 random bits, written as 16 lower-case hexadecimal digits. The first leader
+/// commits it, and a restore or a recovery renews it. So clients can tell their cluster from one
+/// that has taken over its addresses, its name and its users.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ClusterId(pub u64);
+
+impl fmt::Display for ClusterId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+impl FromStr for ClusterId {
+    type Err = &'static str;
+
+    /// Accepts only the form that `Display` writes, so two ids are equal only if their texts are.
+    fn from_str(text: &str) -> Result<ClusterId, Self::Err> {
+        match u64::from_str_radix(text, 16).map(ClusterId) {
+            Ok(id) if id.to_string() == text => Ok(id),
+            _ => Err("use the 16 lower-case hexadecimal digits that `pontoon status` shows"),
+        }
+    }
+}
+
 /// Number of a database, from 0 to 15. `SELECT` chooses one for a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Database(u8);
@@ -87,5 +111,18 @@ impl Database {
 impl fmt::Display for Database {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cluster_id_has_only_one_text() {
+        assert_eq!("00000000000000ab".parse(), Ok(ClusterId(0xab)));
+        for text in ["", "ab", "00000000000000AB", "+0000000000000ab", "000000000000000ab"] {
+            assert!(text.parse::<ClusterId>().is_err(), "{text}");
+        }
     }
 }

@@ -83,7 +83,7 @@ pub use exec::{
     key_counts::{Keyspace, keyspaces},
     read::{ReadContext, read, read_record, sole_key},
 };
-pub use ids::{ClusterTime, Database, FolderId, GroupId, Index, NodeId, Seq, SessionId, Term};
+pub use ids::{ClusterId, ClusterTime, Database, FolderId, GroupId, Index, NodeId, Seq, SessionId, Term};
 pub use machine::{
     BATCH_BYTES_MAX, Machine,
     applying::{ProposalId, applying},

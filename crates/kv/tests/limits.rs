@@ -1,8 +1,8 @@
 //! The limits are a part of the state: log entries change them, and nothing else does.
 
 use pontoon_kv::{
-    Applied, CallId, Change, Command, CommandError, Database, Limits, Machine, NodeId, Outcome, Proposal,
-    Refusal, Reply, Setting, state_hash,
+    Applied, CallId, Change, ClusterId, Command, CommandError, Database, Limits, Machine, NodeId, Outcome,
+    Proposal, Refusal, Reply, Setting, state_hash,
 };
 
 use crate::common::*;
@@ -188,9 +188,10 @@ fn only_the_first_initialization_has_an_effect() {
         (reopened.limits().sessions_max, reopened.members().cluster.last_backup)
     };
     let sessions = |text| vec![(bytes("sessions-max"), bytes(text))];
-    assert_eq!(apply(Change::Initialize { settings: sessions("7") }), (7, 0));
-    assert_eq!(apply(Change::Initialize { settings: sessions("8") }), (7, 0));
+    assert_eq!(apply(Change::Initialize { id: ClusterId(1), settings: sessions("7") }), (7, 0));
+    assert_eq!(apply(Change::Initialize { id: ClusterId(2), settings: sessions("8") }), (7, 0));
     assert_eq!(apply(Change::Set { settings: sessions("9") }), (9, 0));
     assert_eq!(apply(Change::RecordBackup { unix_seconds: 1_000 }), (9, 1_000));
-    assert_eq!(apply(Change::Initialize { settings: sessions("7") }), (9, 1_000));
+    assert_eq!(apply(Change::Initialize { id: ClusterId(3), settings: sessions("7") }), (9, 1_000));
+    assert_eq!(group.machine.members().cluster.id, Some(ClusterId(1)));
 }

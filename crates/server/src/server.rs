@@ -118,7 +118,7 @@ impl Server {
         let fatal = Fatal(fatal);
         let recovered = Recovered::open(&folder, &settings, GROUP, notifier(core.clone(), fatal.clone()))?;
 
-        let is_new = !recovered.machine.members().cluster.is_initialized;
+        let is_new = recovered.machine.members().cluster.id.is_none();
         settings.check_memory(if is_new { &settings.cluster.limits } else { recovered.machine.limits() });
 
         // Members refuse an old copy of a data folder, which they recognize by the end of its log.

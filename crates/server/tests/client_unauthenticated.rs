@@ -103,3 +103,13 @@ async fn the_acl_log_remembers_the_latest_128_refusals() {
     client.expect("$6\r\nobject\r\n$3\r\n129\r\n").await;
     server.assert_nothing_submitted();
 }
+
+#[tokio::test]
+async fn the_ids_need_no_login_and_no_core() {
+    let mut settings = settings();
+    settings.password = Some("sesame".to_string());
+    let reply = format!("*2\r\n$-1\r\n:{}\r\n", settings.node);
+    let server = Server::with(settings, 16).await;
+    server.connect().await.ask(&["PONTOON", "ID"], &reply).await;
+    server.assert_nothing_submitted();
+}

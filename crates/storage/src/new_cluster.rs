@@ -16,7 +16,9 @@ use std::{
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use pontoon_kv::{Applied, Entry, Findings, FolderId, GroupId, Index, Levels, Machine, StoreError};
+use pontoon_kv::{
+    Applied, ClusterId, Entry, Findings, FolderId, GroupId, Index, Levels, Machine, StoreError,
+};
 use pontoon_replica::{HardState, Persist};
 
 use crate::{
@@ -62,6 +64,8 @@ pub enum Error {
 #[derive(Debug)]
 pub struct Founder {
     pub owner: Owner,
+    /// `None`: the cluster has no data, and gets its id from its first leader.
+    pub cluster_id: Option<ClusterId>,
     /// Position at which the server's log begins.
     pub applied: Applied,
 }
@@ -156,6 +160,12 @@ fn copy_pairs(survivor: &StoppedServer, write: &mut WritePairs<'_>) -> Result<()
     write(pairs)
 }
 
+fn random<const BYTES: usize>() -> Result<[u8; BYTES], StoreError> {
+    let mut bytes = [0; BYTES];
+    getrandom::fill(&mut bytes).map_err(|error| StoreError::Failed(error.to_string()))?;
+    Ok(bytes)
+}
+
 type WritePairs<'a> = dyn FnMut(Vec<(Bytes, Bytes)>) -> Result<(), Error> + 'a;
 
 /// A data folder that is being written.
@@ -197,7 +207,8 @@ impl NewCluster {
 
     /// Turns the machine's state into that of a new cluster, and completes the folder.
     fn begin(self, mut machine: Machine<StateStore>, cluster: String) -> Result<Founder, Error> {
-        let node = machine.begin_cluster()?;
+        let node = machine.begin_cluster(ClusterId(u64::from_le_bytes(random()?)))?;
+        let cluster_id = machine.members().cluster.id;
         let applied = machine.applied().clone();
         machine.store().handle().request_flush();
         loop {
@@ -209,13 +220,11 @@ impl NewCluster {
         }
         drop(machine);
         let owner = Owner { node, founders: [node].into(), cluster };
-        let mut id = [0; 16];
-        getrandom::fill(&mut id).map_err(|error| StoreError::Failed(error.to_string()))?;
-        self.folder.set_owner(&owner, FolderId(u128::from_le_bytes(id)))?;
+        self.folder.set_owner(&owner, FolderId(u128::from_le_bytes(random()?)))?;
         let log = Log::open(&self.folder.log(), LogOptions::for_trim_bytes(Some(0)))?;
         log.write(&[(self.group, Persist::continue_state(&applied, HardState::default()))])?;
         drop(log);
         self.folder.finish()?;
-        Ok(Founder { owner, applied })
+        Ok(Founder { owner, cluster_id, applied })
     }
 }

@@ -153,6 +153,7 @@ fn a_new_cluster_has_one_member_and_the_highest_level() {
     assert_eq!(founder.owner, owner);
     let (machine, _folder) = start(&data, &founder);
     assert_eq!(machine.applied().level, Levels::KNOWN.highest);
+    assert_eq!(machine.members().cluster.id, None, "its first leader sets the id and the limits");
     assert_eq!(machine.applied().index, Index(1), "entry 1 is in no log, so others begin with a snapshot");
 }
 

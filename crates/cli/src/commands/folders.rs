@@ -227,6 +227,12 @@ fn print_next_step(founder: &Founder, data: &Path) {
         founder.owner.node,
         data.display()
     ));
+    if let Some(id) = founder.cluster_id {
+        output::print_line(format_args!(
+            "The cluster's new id is {id}. Running proxies and Clerks refuse it: restart them, and give \
+             the new id to those that have --cluster-id."
+        ));
+    }
 }
 
 /// Refuses to recover the data of `survivor` if that server and the members that still run are a

@@ -127,6 +127,7 @@ pub fn conflict(rows: &[Row]) -> Option<String> {
         infos.iter().enumerate().flat_map(|(at, one)| infos[at + 1..].iter().map(move |two| (one, two)));
     let are_apart = |one: &Info, two: &Info| {
         (&one.cluster_name, &one.founders) != (&two.cluster_name, &two.founders)
+            || matches!((&one.cluster_id, &two.cluster_id), (Some(one), Some(two)) if one != two)
             || one.node_id == two.node_id && one.folder_id != two.folder_id
     };
     let ((one, _), (two, _)) = pairs.into_iter().find(|((_, one), (_, two))| are_apart(one, two))?;
@@ -153,7 +154,11 @@ fn table(rows: &[Row]) -> String {
     // A server that has just started may not know the current feature level. The server that has
     // applied the most entries does.
     let infos = rows.iter().filter_map(|(_, info)| info.as_ref().ok());
-    text + &infos.max_by_key(|info| info.applied_index).map(feature_level).unwrap_or_default()
+    let Some(newest) = infos.max_by_key(|info| info.applied_index) else { return text };
+    if let Some(id) = &newest.cluster_id {
+        text.push_str(&format!("cluster id {id}, "));
+    }
+    text + &feature_level(newest)
 }
 
 /// Says which feature level the cluster has, and how it can rise.
@@ -228,7 +233,7 @@ SERVER          ID  ROLE      TERM  LEADER  COMMIT  APPLIED  LAST  TRIMMED  LOG 
 127.0.0.1:7001   1  leader       3    none       9        8    10        3       4096         2        0  0.1.0
 127.0.0.1:7002   2  follower     3       1       9        8    10        3       4096         2        0  0.1.0
 127.0.0.1:7003  unreachable: connection refused
-feature level 1
+cluster id 0123456789abcdef, feature level 1
 ";
         assert_eq!(table(&rows()), expected);
     }
@@ -248,7 +253,8 @@ feature level 1
         let own = Info { folder_id: "other".to_string(), ..one.clone() };
         let restored = Info { founders: "4".to_string(), ..info(4, "leader", 3) };
         let foreign = Info { cluster_name: "jobs".to_string(), ..info(2, "follower", 2) };
-        for other in [own, restored, foreign] {
+        let twin = Info { cluster_id: Some("f".repeat(16)), ..info(2, "follower", 2) };
+        for other in [own, restored, foreign, twin] {
             let text =
                 conflict(&[row("a:1", one.clone()), row("b:1", other)]).expect("there are two clusters");
             assert!(text.starts_with("a:1 and b:1 belong to different clusters"), "{text}");
@@ -263,6 +269,7 @@ feature level 1
         let lines: Vec<serde_json::Value> =
             text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
         assert_eq!(lines[1]["raft"]["leader"], 1);
+        assert_eq!(lines[1]["raft"]["cluster_id"], "0123456789abcdef");
         assert_eq!(lines[2]["reachable"], false);
         assert_eq!(lines[2]["error"], "connection refused");
     }

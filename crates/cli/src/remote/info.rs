@@ -19,6 +19,8 @@ use super::{
 pub struct Info {
     /// Name of the cluster.
     pub cluster_name: String,
+    /// `None`: the server hasn't applied the cluster's first entries.
+    pub cluster_id: Option<String>,
     /// Ids of the cluster's first members. A restored cluster has its old name, but a new founder.
     pub founders: String,
     pub node_id: u64,
@@ -108,6 +110,7 @@ fn parse(text: &str) -> Result<Info, ConnectionError> {
     let number = |name: &str| text(name)?.parse::<u64>().map_err(|_| missing(name));
     Ok(Info {
         cluster_name: text("cluster_name")?.to_string(),
+        cluster_id: Some(text("cluster_id")?.to_string()).filter(|id| !id.is_empty()),
         founders: text("founders")?.to_string(),
         node_id: number("node_id")?,
         folder_id: text("folder_id")?.to_string(),
@@ -147,6 +150,7 @@ pub mod tests {
     pub fn info(node_id: u64, role: &str, term: u64) -> Info {
         Info {
             cluster_name: "orders".to_string(),
+            cluster_id: Some("0123456789abcdef".to_string()),
             founders: "1,2,3".to_string(),
             node_id,
             folder_id: format!("f{node_id}"),
@@ -171,7 +175,7 @@ pub mod tests {
     const TEXT: &str = "# Raft\r\nraft_cluster_name:orders\r\nraft_founders:1,2,3\r\n\
         raft_node_id:2\r\nraft_folder_id:f2\r\nraft_role:follower\r\nraft_term:7\r\nraft_leader:1\r\nraft_commit_index:9\r\n\
         raft_applied_index:8\r\nraft_last_index:10\r\nraft_trimmed_index:3\r\nraft_log_bytes:4096\r\nraft_sessions:2\r\nraft_waiting:0\r\n\
-        raft_clock_ahead_ms:0\r\n\
+        raft_clock_ahead_ms:0\r\nraft_cluster_id:0123456789abcdef\r\n\
         raft_damaged_keys:0\r\nraft_program_version:0.1.0\r\nraft_feature_level:1\r\nraft_upgrade:none\r\n";
 
     #[test]

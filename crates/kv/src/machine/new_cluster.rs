@@ -6,7 +6,8 @@ use bytes::Bytes;
 
 use super::{Machine, entry_applier::unreadable};
 use crate::{
-    Applied, ConfState, Entry, MemStore, Members, NodeId, Proposal, Proposals, Reader, Store, StoreError,
+    Applied, ClusterId, ConfState, Entry, MemStore, Members, NodeId, Proposal, Proposals, Reader, Store,
+    StoreError,
     codec::Encoding,
     data::{overlay::Overlay, reaper, subscriptions::SubscribingServers},
     store::layout::{APPLIED_KEY, FORMER_MEMBERS, MEMBER, SYSTEM},
@@ -16,6 +17,9 @@ impl<S: Store> Machine<S> {
     /// Turns this state into that of a new cluster with the same data and a single member. Returns
     /// the member's id, which no server of the old cluster has had.
     ///
+    /// `id` replaces the old cluster's id. It must be random, so that two clusters which begin with
+    /// the same state differ.
+    ///
     /// The change takes the next log index and the next term, so ids that are derived from the
     /// index stay unique. All sessions end, because their clients can't know which of their
     /// requests the state contains.
@@ -23,7 +27,7 @@ impl<S: Store> Machine<S> {
     /// # Errors
     ///
     /// The store fails or is damaged. Discard the machine.
-    pub fn begin_cluster(&mut self) -> Result<NodeId, StoreError> {
+    pub fn begin_cluster(&mut self, id: ClusterId) -> Result<NodeId, StoreError> {
         let mut state = Overlay::new(&self.store, self.applied.index, self.databases, &mut self.arena);
         self.applied.index.0 += 1;
         self.applied.term.0 += 1;
@@ -33,7 +37,9 @@ impl<S: Store> Machine<S> {
             self.sessions.close(session, kind, &mut state);
         }
         SubscribingServers::clear(&mut state)?;
-        let founder = Arc::make_mut(&mut self.members).begin_cluster(&mut state);
+        let members = Arc::make_mut(&mut self.members);
+        let founder = members.begin_cluster(&mut state);
+        members.cluster.renew_id(id, &mut state);
         self.applied.conf_state = ConfState::of_voters([founder]);
         self.reaper.run(reaper::share(0, &self.members.limits), &mut state)?;
         state.put(APPLIED_KEY.into(), Some(self.applied.encode()));
@@ -95,6 +101,8 @@ mod tests {
         let change =
             Change::Join { folder: FolderId(9), addresses: Addresses::default(), levels: Levels::default() };
         apply(&mut machine, Proposal::Admin { call: CALL, change });
+        let change = Change::Initialize { id: ClusterId(1), settings: Vec::new() };
+        apply(&mut machine, Proposal::Admin { call: CALL, change });
         let open = Proposal::Open { call: CALL, kind: SessionKind::Client, random: 5 };
         let Outcome::Opened(session) = apply(&mut machine, open.clone()) else { panic!("no session") };
         let once = |seq, command| Proposal::Once { session, seq: Seq(seq), ack: Seq(1), command };
@@ -103,7 +111,8 @@ mod tests {
         apply(&mut machine, once(2, Command::get("k")));
         let before = machine.applied().clone();
 
-        assert_eq!(machine.begin_cluster().unwrap(), NodeId(5), "4 has joined before");
+        assert_eq!(machine.begin_cluster(ClusterId(2)).unwrap(), NodeId(5), "4 has joined before");
+        assert_eq!(machine.members.cluster.id, Some(ClusterId(2)));
         let Applied { index, term, ref conf_state, .. } = *machine.applied();
         assert_eq!((index, term), (Index(before.index.0 + 1), Term(before.term.0 + 1)));
         assert_eq!(*conf_state, ConfState::of_voters([NodeId(5)]));

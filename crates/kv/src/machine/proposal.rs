@@ -7,8 +7,8 @@ use bytes::Bytes;
 
 pub use self::payload::{Proposals, ProposalsBuilder, Proposer};
 use crate::{
-    Addresses, ClockState, ClusterTime, Command, ConfState, DecodeError, FeatureLevel, FolderId, Index,
-    Levels, NodeId, Reply, Seq, SessionId, Term,
+    Addresses, ClockState, ClusterId, ClusterTime, Command, ConfState, DecodeError, FeatureLevel, FolderId,
+    Index, Levels, NodeId, Reply, Seq, SessionId, Term,
     exec::acl::{UserChange, UserId},
     mutants::{Mutant, planted},
 };
@@ -119,8 +119,9 @@ pub enum Change {
     Set {
         settings: Vec<(Bytes, Bytes)>,
     },
-    /// Gives a new cluster its first settings. Only the first of these in the log has an effect.
+    /// Gives a new cluster its id and first settings. Only the first of these in the log counts.
     Initialize {
+        id: ClusterId,
         settings: Vec<(Bytes, Bytes)>,
     },
     /// Records that a client has stored a backup.

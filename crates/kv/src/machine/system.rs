@@ -9,8 +9,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::{
-    Change, ClockMode, ClockState, DecodeError, FeatureLevel, Limits, Members, Outcome, Reader, Refusal,
-    StoreError,
+    Change, ClockMode, ClockState, ClusterId, DecodeError, FeatureLevel, Limits, Members, Outcome, Reader,
+    Refusal, StoreError,
     codec::{Decoder, Encoding, put_bytes, put_varint},
     data::overlay::Overlay,
     exec::acl::Users,
@@ -59,8 +59,8 @@ impl Limits {
 /// Facts about the cluster that all servers report, and that no operator can set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ClusterRecord {
-    /// Whether the cluster has its first settings ([`Change::Initialize`]).
-    pub is_initialized: bool,
+    /// `None`: no leader has given the cluster its id and settings yet ([`Change::Initialize`]).
+    pub id: Option<ClusterId>,
     /// Unix time of the last backup, in seconds. 0: there was none.
     pub last_backup: u64,
 }
@@ -70,12 +70,29 @@ impl Encoding for ClusterRecord {
     const VERSION: u8 = 1;
 
     fn write(&self, out: &mut Vec<u8>) {
-        out.push(u8::from(self.is_initialized));
+        out.push(u8::from(self.id.is_some()));
+        if let Some(id) = self.id {
+            id.write(out);
+        }
         put_varint(out, self.last_backup);
     }
 
     fn read(from: &mut Decoder) -> Result<ClusterRecord, DecodeError> {
-        Ok(ClusterRecord { is_initialized: from.bool("initialized")?, last_backup: from.varint()? })
+        let id = if from.bool("has an id")? { Some(ClusterId::read(from)?) } else { None };
+        Ok(ClusterRecord { id, last_backup: from.varint()? })
+    }
+}
+
+impl Encoding for ClusterId {
+    const NAME: &'static str = "cluster id";
+    const VERSION: u8 = 1;
+
+    fn write(&self, out: &mut Vec<u8>) {
+        out.extend(self.0.to_le_bytes());
+    }
+
+    fn read(from: &mut Decoder) -> Result<ClusterId, DecodeError> {
+        Ok(ClusterId(u64::from_le_bytes(from.array()?)))
     }
 }
 
@@ -83,6 +100,13 @@ impl ClusterRecord {
     pub(crate) fn load(reader: &dyn Reader) -> Result<ClusterRecord, StoreError> {
         let Some(record) = reader.get(&[SYSTEM, CLUSTER])? else { return Ok(ClusterRecord::default()) };
         ClusterRecord::decode(record).map_err(|error| damaged("the cluster record", error))
+    }
+
+    /// Replaces the id. A cluster that has none gets it from its first leader, with its settings.
+    pub(crate) fn renew_id(&mut self, id: ClusterId, state: &mut Overlay<'_>) {
+        if self.id.is_some() {
+            self.set(ClusterRecord { id: Some(id), ..*self }, state);
+        }
     }
 
     fn set(&mut self, new: ClusterRecord, state: &mut Overlay<'_>) -> Outcome {
@@ -108,10 +132,10 @@ pub(crate) fn change(
         }
         Change::Remove { node } => Arc::make_mut(members).remove(*node, state),
         Change::Set { settings } => set(settings, &mut Arc::make_mut(members).limits, state),
-        Change::Initialize { .. } if members.cluster.is_initialized => Outcome::Done,
-        Change::Initialize { settings } => {
+        Change::Initialize { .. } if members.cluster.id.is_some() => Outcome::Done,
+        Change::Initialize { id, settings } => {
             let Members { limits, cluster, .. } = Arc::make_mut(members);
-            cluster.set(ClusterRecord { is_initialized: true, ..*cluster }, state);
+            cluster.set(ClusterRecord { id: Some(*id), ..*cluster }, state);
             set(settings, limits, state)
         }
         Change::RecordBackup { unix_seconds } => {

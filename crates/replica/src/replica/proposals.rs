@@ -2,7 +2,7 @@
 //! answer once the state machine has executed it.
 
 use pontoon_kv::{
-    Change, Command, Index, Outcome, Proposal, Proposer, SessionKind, WaitKey,
+    CallId, Change, ClusterId, Command, Index, Outcome, Proposal, Proposer, SessionKind, WaitKey,
     mutants::{Mutant, planted},
 };
 use raft::eraftpb;
@@ -96,8 +96,7 @@ impl Replica {
         let idle_ticks_max = self.members.limits.session_ttl_ms / 3 / self.config.tick_ms.max(1);
         if self.server_session.needs_call(self.now, idle_ticks_max) {
             let call = self.call_id();
-            // The seed is secret, so clients can't guess the session's id.
-            let random = mix(self.config.seed ^ mix(call.nonce));
+            let random = self.random(call);
             let proposal = self.server_session.start_call(call, random, self.now);
             self.client_sessions.push_own(proposal);
         }
@@ -242,14 +241,21 @@ impl Replica {
         }
     }
 
-    /// Returns the first proposal of a leader of a new cluster, which gives the cluster its first
-    /// settings. The state machine ignores it if an earlier leader's proposal is in the log.
+    /// Returns the first proposal of a leader of a new cluster, which gives the cluster its id and
+    /// first settings. The state machine ignores it if an earlier leader's proposal is in the log.
     fn limits_due(&mut self) -> Option<Proposal> {
-        if !self.leads() || self.limits_term == self.raft.raft.term || self.members.cluster.is_initialized {
+        if !self.leads() || self.limits_term == self.raft.raft.term || self.members.cluster.id.is_some() {
             return None;
         }
-        let change = Change::Initialize { settings: self.config.limits.settings() };
-        Some(Proposal::Admin { call: self.call_id(), change })
+        let call = self.call_id();
+        let change =
+            Change::Initialize { id: ClusterId(self.random(call)), settings: self.config.limits.settings() };
+        Some(Proposal::Admin { call, change })
+    }
+
+    /// Returns random bits for an id. The seed is secret, so clients can't guess them.
+    fn random(&self, call: CallId) -> u64 {
+        mix(self.config.seed ^ mix(call.nonce))
     }
 
     /// Writes the cluster clock into entries. Only a leader does that, when it appends them.

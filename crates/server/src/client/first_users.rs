@@ -118,7 +118,7 @@ pub(crate) async fn report_ignored_flags(cluster: ClusterSettings, core: CoreHan
     if cluster.given_limits.is_empty() {
         return;
     }
-    while !core.members().cluster.is_initialized {
+    while core.members().cluster.id.is_none() {
         sleep(RETRY_PAUSE).await;
     }
     catch_up(&core).await;

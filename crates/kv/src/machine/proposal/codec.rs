@@ -1,8 +1,10 @@
 //! Encodes proposals as described in `docs/formats.md`, section "Log entry payload".
 
+use bytes::Bytes;
+
 use crate::{
-    Addresses, CallId, Change, ClockState, Command, FeatureLevel, FolderId, Levels, NodeId, Proposal, Seq,
-    SessionId, SessionKind, Slot,
+    Addresses, CallId, Change, ClockState, ClusterId, Command, FeatureLevel, FolderId, Levels, NodeId,
+    Proposal, Seq, SessionId, SessionKind, Slot,
     codec::{DecodeError, Decoder, Encoding, put_bytes, put_list, put_varint},
     exec::acl::{UserChange, UserId},
 };
@@ -118,12 +120,14 @@ impl Encoding for Change {
                 }
                 change.write(out);
             }
-            Change::Set { settings } | Change::Initialize { settings } => {
-                out.push(if matches!(self, Change::Set { .. }) { 5 } else { 12 });
-                put_list(out, settings, |out, (name, text)| {
-                    put_bytes(out, name);
-                    put_bytes(out, text);
-                });
+            Change::Set { settings } => {
+                out.push(5);
+                put_settings(out, settings);
+            }
+            Change::Initialize { id, settings } => {
+                out.push(12);
+                id.write(out);
+                put_settings(out, settings);
             }
             Change::RaiseLevel { level } => {
                 out.push(7);
@@ -155,17 +159,28 @@ impl Encoding for Change {
                 levels: Levels::read(from)?,
             },
             3 => Change::Remove { node: NodeId(from.varint()?) },
-            5 => Change::Set { settings: from.list(2, |from| Ok((from.bytes()?, from.bytes()?)))? },
+            5 => Change::Set { settings: read_settings(from)? },
             6 => Change::Users { author: None, change: UserChange::read(from)? },
             7 => Change::RaiseLevel { level: FeatureLevel::read(from)? },
             8 => Change::Users { author: Some(UserId::read(from)?.into()), change: UserChange::read(from)? },
             10 => Change::SetClock(ClockState::read(from)?),
             11 => Change::ResetClock,
-            12 => Change::Initialize { settings: from.list(2, |from| Ok((from.bytes()?, from.bytes()?)))? },
+            12 => Change::Initialize { id: ClusterId::read(from)?, settings: read_settings(from)? },
             13 => Change::RecordBackup { unix_seconds: from.varint()? },
             tag => return Err(DecodeError::Tag { what: Change::NAME, tag }),
         })
     }
+}
+
+fn put_settings(out: &mut Vec<u8>, settings: &[(Bytes, Bytes)]) {
+    put_list(out, settings, |out, (name, text)| {
+        put_bytes(out, name);
+        put_bytes(out, text);
+    });
+}
+
+fn read_settings(from: &mut Decoder) -> Result<Vec<(Bytes, Bytes)>, DecodeError> {
+    from.list(2, |from| Ok((from.bytes()?, from.bytes()?)))
 }
 
 impl Encoding for UserChange {

@@ -242,6 +242,7 @@ fn raft(service: &Service) -> Fields {
     let leader_address = replica.leader.and_then(|leader| members.get(leader));
     vec![
         field("raft_cluster_name", &service.settings.cluster.name),
+        field("raft_cluster_id", members.cluster.id.map_or(String::new(), |id| id.to_string())),
         field("raft_founders", service.settings.cluster.founder_ids()),
         field("raft_node_id", service.settings.node),
         field("raft_folder_id", members.get(service.settings.node).map_or(0, |member| member.folder.0)),

@@ -22,7 +22,7 @@ const OPERATES: Class = class(&[ADMIN, NOSCRIPT]);
 const SHOWS: Class = class(&[LOADING, STALE, FAST]);
 
 pub(super) const COMMANDS: &[ServerCommand] = &[container("pontoon", PONTOON).summary(
-    "Operates the cluster: PONTOON BACKUP | DOCTOR | HEALTH | MEMBERS | READY | REMOVE | RESET-CLOCK | SLOW | TRANSFER | UPGRADE",
+    "Operates the cluster: PONTOON BACKUP | DOCTOR | HEALTH | ID | MEMBERS | READY | REMOVE | RESET-CLOCK | SLOW | TRANSFER | UPGRADE",
 )];
 
 const PONTOON: &[ServerCommand] = &[
@@ -34,6 +34,8 @@ const PONTOON: &[ServerCommand] = &[
         .summary("Returns the problems of the last 15 minutes as JSON: use pontoon doctor"),
     command("pontoon|health", 2, SHOWS, Handler::All(health, describe_health))
         .summary("Tells whether all servers work, and how many failures the cluster survives"),
+    command("pontoon|id", 2, SHOWS.and(NO_AUTH), Handler::Value(id))
+        .summary("Returns the id of the cluster, and that of this server"),
     command("pontoon|members", 2, SHOWS, Handler::Value(members))
         .summary("Lists the servers of the cluster: id, role, address for clients, address for members"),
     command("pontoon|ready", 2, SHOWS, Handler::All(ready, concatenate))
@@ -95,6 +97,13 @@ fn describe_health(answers: Vec<Value>) -> Value {
         Some(health) => bulk(health.to_string()),
         None => reply::error(format_args!("NOREPLICAS unhealthy: no leader answers{missing}")),
     }
+}
+
+/// Returns the cluster's id, or null until this server has applied it, and the server's own id. It
+/// needs no login, so that a client can check a server before it sends a password.
+fn id(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+    let cluster = service.core.members().cluster.id.map_or(Value::Null, |id| bulk(id.to_string()));
+    Ok(Value::Array(vec![cluster, Value::Integer(service.settings.node.0.cast_signed())]))
 }
 
 /// Lists the members, as of the entries that this server has applied.
