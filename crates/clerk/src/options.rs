@@ -11,6 +11,9 @@ use rustls::ClientConfig;
 pub struct ClerkOptions {
     /// Servers of one cluster, as `host:port`. At least one.
     pub servers: Vec<String>,
+    /// The cluster's id, as `pontoon status` shows it. The Clerk refuses servers with another one.
+    /// `None`: the Clerk pins the id that the given servers have at its start.
+    pub cluster_id: Option<String>,
     /// Maximum number of servers that the Clerk may learn from the cluster, in addition to
     /// `servers`. 0: the Clerk uses only `servers`.
     pub members_max: usize,
@@ -82,6 +85,7 @@ impl ClerkOptions {
     pub fn new(servers: impl IntoIterator<Item = impl Into<String>>) -> ClerkOptions {
         ClerkOptions {
             servers: servers.into_iter().map(Into::into).collect(),
+            cluster_id: None,
             members_max: 32,
             user: None,
             password: None,

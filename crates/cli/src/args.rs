@@ -1,6 +1,7 @@
 //! The command line.
 
 pub mod bench;
+mod client;
 mod containers;
 mod diagnosis;
 mod folders;
@@ -17,6 +18,7 @@ use clap::{
 };
 
 use self::bench::BenchArgs;
+pub use self::client::{CallArgs, ClientArgs};
 pub use self::containers::{ReadyArgs, SecretArgs};
 pub use self::diagnosis::{DoctorArgs, SlowArgs};
 pub use self::folders::{BackupArgs, InspectArgs, RecoverArgs, RestoreArgs, VerifyArgs};
@@ -27,7 +29,7 @@ pub use self::source::SourceArgs;
 use crate::{
     config::{self, RawSettings},
     login::PasswordArgs,
-    terminal::{failure::Failure, units::HumanDuration},
+    terminal::failure::Failure,
 };
 
 /// Default of `--servers`: the addresses of the servers that `pontoon up` starts.
@@ -210,47 +212,6 @@ pub struct InitArgs {
     /// Name of the cluster
     #[arg(long, value_name = "NAME", default_value = "pontoon", value_parser = config::cluster_name)]
     pub cluster_name: String,
-}
-
-/// Options of all commands that connect to a cluster.
-#[derive(Debug, Args)]
-pub struct ClientArgs {
-    /// Servers of the cluster, some or all
-    #[arg(
-        long,
-        value_name = "HOST:PORT,...",
-        env = "PONTOON_SERVERS",
-        value_delimiter = ',',
-        default_value = SERVERS_DEFAULT,
-        value_parser = server_address
-    )]
-    pub servers: Vec<String>,
-    /// User that the password belongs to. [default: default]
-    #[arg(long, value_name = "NAME", env = "PONTOON_USER")]
-    pub user: Option<String>,
-    #[command(flatten)]
-    pub password: PasswordArgs,
-    /// Connect with TLS. The PEM file has the authorities that sign the servers' certificates
-    // The variables of these three flags lack `TLS_`, because `serve` uses those names for its own
-    // files.
-    #[arg(long, value_name = "FILE", env = "PONTOON_CA_CERT_FILE")]
-    pub tls_ca_cert_file: Option<PathBuf>,
-    /// PEM file with this client's certificate, if the servers require one
-    #[arg(long, value_name = "FILE", env = "PONTOON_CERT_FILE", requires_all = ["tls_ca_cert_file", "tls_key_file"])]
-    pub tls_cert_file: Option<PathBuf>,
-    /// PEM file with the certificate's private key
-    #[arg(long, value_name = "FILE", env = "PONTOON_KEY_FILE", requires = "tls_cert_file")]
-    pub tls_key_file: Option<PathBuf>,
-}
-
-/// Options of client commands that have a time limit.
-#[derive(Debug, Args)]
-pub struct CallArgs {
-    #[command(flatten)]
-    pub client: ClientArgs,
-    /// Time limit of the command
-    #[arg(long, value_name = "TIME", default_value = "10s")]
-    pub timeout: HumanDuration,
 }
 
 #[derive(Debug, Args)]

@@ -4,4 +4,5 @@ pub mod access;
 pub mod connection;
 pub mod import;
 pub mod info;
+pub mod pin;
 pub mod servers;

@@ -322,3 +322,20 @@ fn each_restore_and_recovery_renews_the_cluster_id() {
         ids.push(id);
     }
 }
+
+#[test]
+fn a_backup_needs_servers_of_one_cluster_or_its_id() {
+    let [own, other] = [(); 2].map(|()| Cluster::start(1, &[]));
+    fill(&own, 1);
+    fill(&other, 1);
+    let id = own.raft_info(1).unwrap()["raft_cluster_id"].clone();
+    let both = format!("{},{}", other.addresses()[0], own.addresses()[0]);
+    let file = path(&own, "a.backup");
+    let backup = ["backup", file.to_str().unwrap(), "--servers", &both, "--cluster-id", &id];
+    for error in [fail(&backup[..4]), fail(&["remove", "1", "--servers", &both])] {
+        assert!(error.contains("different clusters") && error.contains(&id), "{error}");
+    }
+    succeed(&backup);
+    eventually(|| knows_of_a_backup(&mut own.connect(1)).then_some(())).expect("it has made the backup");
+    assert!(!knows_of_a_backup(&mut other.connect(1)));
+}

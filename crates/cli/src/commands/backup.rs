@@ -220,7 +220,7 @@ pub struct Incoming {
 impl Incoming {
     /// Asks the servers one after the other, followers first, until one sends a backup.
     pub fn begin(client: ClientArgs) -> Result<Incoming, Failure> {
-        let access = client.access()?;
+        let access = client.pinned_access()?;
         let mut servers = status::ask(client.servers, &access);
         servers.sort_by_key(|(_, info)| preference(info));
         let infos = || servers.iter().filter_map(|(_, info)| info.as_ref().ok());
@@ -237,7 +237,7 @@ impl Incoming {
 
     /// Asks for a backup that needs no majority, first of the server that has applied the most.
     fn begin_stale(client: ClientArgs) -> Result<Incoming, Failure> {
-        let access = client.access()?;
+        let access = client.pinned_access()?;
         let mut servers = status::ask(client.servers, &access);
         servers.sort_by_key(|(_, info)| Reverse(info.as_ref().ok().map(|info| info.applied_index)));
         let advice = if servers.iter().any(|(_, info)| info.is_ok()) { REFUSED } else { NO_SERVER };

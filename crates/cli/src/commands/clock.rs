@@ -12,12 +12,11 @@ const REMAINDER_MS: u64 = 1_000;
 
 /// Sets the cluster's time back, and waits until the leader has done that.
 pub fn reset(args: CallArgs) -> Result<(), Failure> {
-    let access = args.client.access()?;
     let mut cluster = Cluster::new(args)?;
     loop {
         cluster.call(&["PONTOON", "RESET-CLOCK"])?;
         let members = cluster.members()?.into_iter().map(|member| member.client).collect();
-        let rows = status::ask(members, &access);
+        let rows = status::ask(members, cluster.access());
         let leader = info::leader(rows.iter().filter_map(|(_, info)| info.as_ref().ok()));
         if leader.is_some_and(|leader| leader.clock_ahead_ms <= REMAINDER_MS) {
             break;

@@ -209,7 +209,7 @@ pub fn upgrade(args: CallArgs) -> Result<(), Failure> {
 
 /// Waits until every member answers, knows the leader, and has caught up.
 pub fn wait(args: CallArgs) -> Result<(), Failure> {
-    report_health(&mut Cluster::new(args)?)
+    report_health(&mut Cluster::observed(args)?)
 }
 
 fn report_health(cluster: &mut Cluster) -> Result<(), Failure> {
@@ -293,13 +293,24 @@ pub struct Cluster {
 }
 
 impl Cluster {
+    /// Creates the client of a command that changes the cluster. Its servers must agree on the id.
     pub fn new(args: CallArgs) -> Result<Cluster, Failure> {
+        let access = args.client.pinned_access()?;
+        Ok(Cluster::of(args.client.servers, access, args.timeout.0))
+    }
+
+    /// Creates the client of a command that only looks, and so works with any servers.
+    pub fn observed(args: CallArgs) -> Result<Cluster, Failure> {
         let access = args.client.access()?;
         Ok(Cluster::of(args.client.servers, access, args.timeout.0))
     }
 
     pub fn of(servers: Vec<String>, access: Access, timeout: Duration) -> Cluster {
         Cluster { servers: Servers::new(servers, access), deadline: Instant::now() + timeout }
+    }
+
+    pub fn access(&self) -> &Access {
+        &self.servers.access
     }
 
     /// Shortens the time that is left.

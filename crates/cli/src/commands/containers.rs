@@ -26,7 +26,7 @@ pub fn ready(args: ReadyArgs) -> Result<(), Failure> {
         return check_server(&args.admin_listen.expect("it's required without --proxy"));
     };
     let login = args.password.password().map(|password| Login { user: args.user, password });
-    let mut cluster = Cluster::of(vec![proxy.clone()], Access { login, tls: None }, ANSWER_TIMEOUT);
+    let mut cluster = Cluster::of(vec![proxy.clone()], Access { login, ..Access::default() }, ANSWER_TIMEOUT);
     cluster.members().map_err(|reason| Failure::new(format_args!("{proxy} isn't ready: {reason}")))?;
     output::print_line("ready");
     Ok(())

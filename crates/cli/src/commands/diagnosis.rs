@@ -51,7 +51,7 @@ struct SlowRequest {
 pub fn doctor(args: DoctorArgs) -> Result<(), Failure> {
     /// Without a leader, no server tells whether an import is open.
     const IMPORT_TIMEOUT: Duration = Duration::from_secs(2);
-    let mut cluster = Cluster::new(args.call)?;
+    let mut cluster = Cluster::observed(args.call)?;
     let (json, diagnosis) = ask::<Diagnosis>(&mut cluster, "DOCTOR")?;
     let Diagnosis { server, seconds, problems } = &diagnosis;
     let text = match &problems[..] {
@@ -77,7 +77,7 @@ pub fn current_problems(cluster: &mut Cluster) -> String {
 }
 
 pub fn slow(args: SlowArgs) -> Result<(), Failure> {
-    let (json, report) = ask::<SlowReport>(&mut Cluster::new(args.call)?, "SLOW")?;
+    let (json, report) = ask::<SlowReport>(&mut Cluster::observed(args.call)?, "SLOW")?;
     let text = if args.json { json + "\n" } else { describe_report(&report, args.slowest) };
     output::write_result(&[text.as_bytes()])
 }

@@ -23,6 +23,8 @@ use crate::{
 
 /// Time limit for each reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time for which a new cluster may lack a leader, and so an id.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// A pipeline ends after this many bytes of requests. They must fit into the sockets' buffers,
 /// because a server may stop reading until its replies are read.
@@ -69,12 +71,15 @@ impl Reader {
 
     /// Connects to the leader if possible, because its reads are the quickest.
     pub fn of_cluster(client: &ClientArgs) -> Result<Reader, Failure> {
-        let access = client.access()?;
+        let access = client.pinned_access()?;
         let mut servers = status::ask(client.servers.clone(), &access);
         servers.sort_by_key(|(_, info)| !info.as_ref().is_ok_and(|info| info.role == "leader"));
         let mut reasons = Vec::new();
         for (server, info) in servers {
-            match info.and_then(|_| Connection::visit(&server, &access, Instant::now() + REPLY_TIMEOUT)) {
+            let opened =
+                info.and_then(|_| Connection::visit(&server, &access, Instant::now() + REPLY_TIMEOUT));
+            match opened.and_then(|open| open.await_pin(&server, &access, Instant::now() + ELECTION_TIMEOUT))
+            {
                 Ok(connection) => {
                     let cluster = Some((client.servers.clone(), access));
                     return Ok(Reader { cluster, ..Reader::new("Pontoon".to_string(), connection) });

@@ -75,7 +75,7 @@ impl Source {
         let tls = has_tls.then(|| tls_config(args)).transpose()?;
         Ok(Source {
             address,
-            access: Access { login: password.map(|password| Login { user, password }), tls },
+            access: Access { login: password.map(|password| Login { user, password }), tls, pin: None },
         })
     }
 

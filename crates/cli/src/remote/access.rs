@@ -1,4 +1,4 @@
-//! Access to the servers of a cluster: user, password and certificates.
+//! Access to the servers of a cluster: user, password, certificates, and the cluster's id.
 
 use std::{fs, path::Path, sync::Arc};
 
@@ -6,6 +6,7 @@ use pontoon_clerk::ClerkOptions;
 use pontoon_wire::tls;
 use rustls::ClientConfig;
 
+use super::pin::Pin;
 use crate::{args::ClientArgs, login::Login, terminal::failure::Failure};
 
 /// Login and TLS settings with which a client connects to any server of a cluster.
@@ -14,18 +15,31 @@ pub struct Access {
     /// `None`: the servers need no password.
     pub login: Option<Login>,
     pub tls: Option<Arc<ClientConfig>>,
+    /// `None`: connections may lead to any cluster.
+    pub pin: Option<Arc<Pin>>,
 }
 
 impl ClientArgs {
     /// Returns the default options of a Clerk with these servers, this login and these
     /// certificates.
     pub fn clerk_options(self) -> Result<ClerkOptions, Failure> {
-        let Access { login, tls } = self.access()?;
+        let Access { login, tls, .. } = self.access()?;
         let password = login.map(|login| login.password);
-        Ok(ClerkOptions { user: self.user, password, tls, ..ClerkOptions::new(self.servers) })
+        let cluster_id = self.cluster_id.map(|id| id.to_string());
+        Ok(ClerkOptions { cluster_id, user: self.user, password, tls, ..ClerkOptions::new(self.servers) })
     }
 
-    /// Returns the login and the TLS settings. Reads the certificates that the flags name.
+    /// Returns the access for a command that changes or copies something, and so must stay within
+    /// one cluster. Fails if the servers belong to several, unless `--cluster-id` names one.
+    pub fn pinned_access(&self) -> Result<Access, Failure> {
+        let mut access = self.access()?;
+        if access.pin.is_none() {
+            access.pin = Some(Arc::new(Pin::agreed_by(&self.servers, &access)?));
+        }
+        Ok(access)
+    }
+
+    /// Returns the access that the flags describe. Reads the certificates that they name.
     pub fn access(&self) -> Result<Access, Failure> {
         let own = match (&self.tls_cert_file, &self.tls_key_file) {
             (Some(certificate), Some(key)) => Some((
@@ -39,7 +53,8 @@ impl ClientArgs {
             authorities.map(|file| read("--tls-ca-cert-file", file, tls::authorities)).transpose()?;
         let tls = authorities.map(|authorities| tls::client_config(authorities, own)).transpose();
         let login = self.password.password().map(|password| Login { user: self.user.clone(), password });
-        Ok(Access { login, tls: tls.map_err(Failure::new)? })
+        let pin = self.cluster_id.map(|id| Arc::new(Pin::new(Some(id))));
+        Ok(Access { login, tls: tls.map_err(Failure::new)?, pin })
     }
 }
 

@@ -9,6 +9,7 @@ use std::{
 };
 
 use bytes::BytesMut;
+use pontoon_kv::ClusterId;
 use pontoon_server::REOPEN_TIME;
 use pontoon_wire::{
     resp::{self, ReplyLimits, ReplyParser, Value},
@@ -38,6 +39,10 @@ pub enum ConnectionError {
     Refused(String),
     #[error("not a Pontoon server: {0}")]
     NotPontoon(String),
+    #[error("it belongs to the cluster {found}, and not to {pinned}")]
+    OtherCluster { found: ClusterId, pinned: ClusterId },
+    #[error("it doesn't know its cluster yet, because it's new or has found no leader")]
+    NoClusterId,
     /// The source of a migration has refused the login. The text includes advice.
     #[error("refused: {0}")]
     RefusedBySource(String),
@@ -70,8 +75,9 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Connects to `host:port` and authenticates, if a password is given. Gives up an address that
-    /// doesn't accept the connection within [`DEAD_AFTER`].
+    /// Connects to `host:port`, checks the server's cluster if the access has a pin, and
+    /// authenticates if it has a password. Gives up an address that doesn't accept the connection
+    /// within [`DEAD_AFTER`].
     pub fn open(address: &str, access: &Access, deadline: Instant) -> Result<Connection, ConnectionError> {
         Connection::open_to(Remote::Pontoon, address, access, deadline)
     }
@@ -92,19 +98,22 @@ impl Connection {
         let tls = access.tls.as_ref().map(|config| tls_connection(address, config)).transpose()?;
         let addresses = address.to_socket_addrs().map_err(unreachable)?;
         let mut last_error = ConnectionError::Unreachable("no such host".to_string());
-        for address in addresses {
+        for socket in addresses {
             let timeout = match remote {
                 Remote::Pontoon => time_left(deadline)?.min(DEAD_AFTER),
                 // A source may be far away, and no other server can take its place.
                 Remote::Source => time_left(deadline)?,
             };
-            match TcpStream::connect_timeout(&address, timeout) {
+            match TcpStream::connect_timeout(&socket, timeout) {
                 Ok(stream) => {
                     // Otherwise, the second request of a pipeline waits for the first reply.
                     stream.set_nodelay(true).map_err(unreachable)?;
                     let parser = ReplyParser::new(ReplyLimits::default());
                     let mut connection =
                         Connection { remote, stream, tls, parser, received: BytesMut::new() };
+                    if let Some(pin) = &access.pin {
+                        pin.check(address, connection.cluster_id(deadline)?)?;
+                    }
                     connection.authenticate(access.login.as_ref(), deadline)?;
                     return Ok(connection);
                 }
@@ -112,6 +121,45 @@ impl Connection {
             }
         }
         Err(last_error)
+    }
+
+    /// Waits until the access has pinned an id. A command that reconnects calls this before its
+    /// first request, because a server of a new cluster may have no id yet.
+    pub fn await_pin(
+        mut self,
+        address: &str,
+        access: &Access,
+        deadline: Instant,
+    ) -> Result<Connection, ConnectionError> {
+        const PAUSE: Duration = Duration::from_millis(20);
+        let Some(pin) = &access.pin else { return Ok(self) };
+        while !pin.is_set() {
+            if Instant::now() + 2 * PAUSE >= deadline {
+                return Err(ConnectionError::NoClusterId);
+            }
+            thread::sleep(PAUSE);
+            pin.check(address, self.cluster_id(deadline)?)?;
+        }
+        Ok(self)
+    }
+
+    /// Asks for the id of the server's cluster. `None`: the server doesn't know it yet.
+    pub fn cluster_id(&mut self, deadline: Instant) -> Result<Option<ClusterId>, ConnectionError> {
+        let not_pontoon =
+            || ConnectionError::NotPontoon("it has no cluster id: correct --servers".to_string());
+        match self.call(&["PONTOON", "ID"], deadline)? {
+            Value::Array(ids) => match ids.first() {
+                Some(Value::Null) => Ok(None),
+                Some(Value::Bulk(id)) => {
+                    String::from_utf8_lossy(id).parse().map(Some).map_err(|_| not_pontoon())
+                }
+                _ => Err(not_pontoon()),
+            },
+            Value::Error(error) if error.starts_with("ERR unknown command") => Err(not_pontoon()),
+            // For example, the server has too many clients, or needs TLS.
+            Value::Error(error) => Err(ConnectionError::Refused(error.into_owned())),
+            _ => Err(not_pontoon()),
+        }
     }
 
     fn authenticate(&mut self, login: Option<&Login>, deadline: Instant) -> Result<(), ConnectionError> {
@@ -280,8 +328,10 @@ mod tests {
     #[test]
     fn a_silent_server_ends_the_handshake_of_tls() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let access =
-            Access { login: None, tls: tls::client_config(rustls::RootCertStore::empty(), None).ok() };
+        let access = Access {
+            tls: tls::client_config(rustls::RootCertStore::empty(), None).ok(),
+            ..Access::default()
+        };
         assert!(access.tls.is_some());
         let address = listener.local_addr().unwrap().to_string();
         let mut connection =

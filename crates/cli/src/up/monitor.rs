@@ -31,7 +31,7 @@ pub fn start(plan: &Plan) -> Result<Receiver<Observation>, Failure> {
     let (sender, observations) = bounded(64);
     for node in plan.ids() {
         let login = plan.password.clone().map(|password| Login { user: None, password });
-        let mut probe = Probe::new(plan.address(node), Access { login, tls: None });
+        let mut probe = Probe::new(plan.address(node), Access { login, ..Access::default() });
         let sender = sender.clone();
         let observe = move || {
             loop {

@@ -2,7 +2,7 @@
 
 use std::{
     fs::{self, File},
-    process::Child,
+    process::{Child, Command},
     sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
     thread,
 };
@@ -18,7 +18,7 @@ use super::{
     server::{Program, Server},
     start_cluster,
 };
-use crate::support::{Cluster, Connection, eventually};
+use crate::support::{Cluster, Connection, SingleServer, eventually};
 
 /// A running `pontoon import`. Dropping it is a `kill -9`.
 pub(crate) struct Importer {
@@ -347,4 +347,33 @@ fn there_is_no_cutover_while_the_source_takes_writes() {
     assert!(importer.text().contains("still takes writes"), "{}", importer.text());
     importer.finish(&cluster);
     assert_equal(&cluster, &source);
+}
+
+#[test]
+fn the_importer_refuses_another_cluster_and_goes_on() {
+    let Some(source) = Program::Redis88.start(None) else { return };
+    let mut cluster = start_cluster();
+    let importer = Importer::following(&cluster, &source.url(), &[]);
+    cluster.kill(1);
+    let data = cluster.folder.path().join("stranger");
+    assert!(
+        Command::new(env!("CARGO_BIN_EXE_pontoon"))
+            .arg("init")
+            .arg("--data")
+            .arg(&data)
+            .status()
+            .unwrap()
+            .success()
+    );
+    let stranger = SingleServer::start_at("127.0.0.1", cluster.port(1), &data, &[]);
+    let mut writer = Connection::open(source.port).unwrap();
+    assert_eq!(writer.call(&["SET", "k", "v"]), Value::OK);
+    let refuses = eventually(|| importer.text().contains("not using 127.0.0.1").then_some(()));
+    assert!(refuses.is_some(), "{}", importer.text());
+    assert_eq!(stranger.call(&["DBSIZE"]), Value::Integer(0));
+    stranger.stop();
+    cluster.restart(1);
+    importer.await_writes(&mut writer);
+    importer.finish(&cluster);
+    expect(&cluster, &[("GET k", "v")]);
 }

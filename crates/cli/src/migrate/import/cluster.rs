@@ -1,4 +1,5 @@
-//! The importer's connection to a cluster. After a failure, it tries the next server.
+//! The importer's connection to a cluster. After a failure, it tries the next server. It uses
+//! only servers with the [pinned](crate::remote::pin) id.
 
 use std::{
     io::{self, Write},
@@ -50,7 +51,7 @@ pub enum Setback {
 
 impl Cluster {
     pub fn new(args: &CallArgs) -> Result<Cluster, Failure> {
-        let (servers, access) = (args.client.servers.clone(), args.client.access()?);
+        let (servers, access) = (args.client.servers.clone(), args.client.pinned_access()?);
         Ok(Cluster {
             servers,
             access,
@@ -228,11 +229,18 @@ impl Cluster {
     ) -> Result<T, Setback> {
         let connection = match self.connection.take() {
             Some(connection) => Ok(connection),
-            None => Connection::open(&self.servers[0], &self.access, Instant::now() + CONNECT_TIMEOUT),
+            None => {
+                let (server, deadline) = (&self.servers[0], Instant::now() + CONNECT_TIMEOUT);
+                Connection::open(server, &self.access, deadline)
+                    .and_then(|open| open.await_pin(server, &self.access, deadline))
+            }
         };
+        let is_pinned = self.access.pin.as_ref().is_some_and(|pin| pin.is_set());
         let deadline = Instant::now() + REPLY_TIMEOUT.min(self.patience);
         connection.and_then(|connection| action(self.connection.insert(connection), deadline)).map_err(
             |error| match error {
+                // Any program may take over the address of a lost server.
+                ConnectionError::NotPontoon(_) if is_pinned => Setback::Passing(error.to_string()),
                 ConnectionError::Refused(_) | ConnectionError::NotPontoon(_) => {
                     Setback::Lasting(Failure::new(format_args!("{}: {error}", self.servers[0])))
                 }
@@ -263,9 +271,6 @@ pub fn refusal(error: &str) -> Failure {
         Some("NOTEMPTY") => not_empty(),
         Some("FENCED") => {
             Failure::new("the import has ended, or another importer has taken it over: see `pontoon status`")
-        }
-        _ if error.starts_with("ERR unknown command") => {
-            Failure::new("--servers must name the Pontoon cluster, and not the source")
         }
         _ => Failure::new(format_args!("the cluster has refused: {}", with_advice(error))),
     }

@@ -1,0 +1,96 @@
+//! Keeps the connections of a command within one cluster, although another cluster may answer at
+//! some of the given addresses.
+
+use std::{
+    collections::BTreeSet,
+    io::{self, Write},
+    sync::{Mutex, OnceLock},
+    thread,
+    time::{Duration, Instant},
+};
+
+use pontoon_kv::ClusterId;
+
+use super::{
+    access::Access,
+    connection::{Connection, ConnectionError},
+};
+use crate::terminal::failure::Failure;
+
+/// Time limit for the servers' ids at the start. A slower server is checked when it's used.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The id of the cluster that a command uses. Unless it's given, the first server with an id
+/// decides.
+#[derive(Debug)]
+pub struct Pin {
+    id: OnceLock<ClusterId>,
+    /// The servers whose refusal has been logged.
+    refused: Mutex<BTreeSet<(String, ClusterId)>>,
+}
+
+impl Pin {
+    pub fn new(id: Option<ClusterId>) -> Pin {
+        Pin { id: id.map_or_else(OnceLock::new, OnceLock::from), refused: Mutex::default() }
+    }
+
+    /// Asks all servers at the same time, and pins their id. Fails if they disagree.
+    pub fn agreed_by(servers: &[String], access: &Access) -> Result<Pin, Failure> {
+        if servers.len() == 1 {
+            return Ok(Pin::new(None));
+        }
+        let anonymous = &Access { tls: access.tls.clone(), ..Access::default() };
+        let deadline = Instant::now() + SURVEY_TIMEOUT;
+        let ask = |server: &str| Connection::open(server, anonymous, deadline)?.cluster_id(deadline);
+        let ids: Vec<(&String, ClusterId)> = thread::scope(|scope| {
+            let asked: Vec<_> = servers.iter().map(|server| scope.spawn(move || ask(server))).collect();
+            let answers = asked.into_iter().map(|answer| answer.join().expect("asking does not panic"));
+            servers.iter().zip(answers).filter_map(|(server, id)| Some((server, id.ok()??))).collect()
+        });
+        let Some((server, id)) = ids.first() else { return Ok(Pin::new(None)) };
+        match ids.iter().find(|(_, other)| other != id) {
+            None => Ok(Pin::new(Some(*id))),
+            Some((other_server, other)) => Err(Failure::new(format_args!(
+                "{server} and {other_server} belong to different clusters, {id} and {other}: correct \
+                 --servers, or choose one with --cluster-id"
+            ))),
+        }
+    }
+
+    pub fn is_set(&self) -> bool {
+        self.id.get().is_some()
+    }
+
+    /// Checks the id that a server has reported. A server without one passes only while no id is
+    /// pinned.
+    pub fn check(&self, server: &str, found: Option<ClusterId>) -> Result<(), ConnectionError> {
+        let Some(found) = found else {
+            return if self.is_set() { Err(ConnectionError::NoClusterId) } else { Ok(()) };
+        };
+        let pinned = *self.id.get_or_init(|| found);
+        if found == pinned {
+            return Ok(());
+        }
+        let error = ConnectionError::OtherCluster { found, pinned };
+        if self.refused.lock().expect("no holder panics").insert((server.to_string(), found)) {
+            // An error doesn't matter: stderr may be closed.
+            let _ = writeln!(io::stderr(), "not using {server}: {error}");
+        }
+        Err(error)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_id_is_pinned_and_no_other_server_passes() {
+        let pin = Pin::new(None);
+        assert!(pin.check("new:1", None).is_ok() && !pin.is_set());
+        assert!(pin.check("a:1", Some(ClusterId(1))).is_ok());
+        assert!(matches!(pin.check("a:1", Some(ClusterId(2))), Err(ConnectionError::OtherCluster { .. })));
+        assert!(matches!(pin.check("new:1", None), Err(ConnectionError::NoClusterId)));
+        assert!(pin.check("b:1", Some(ClusterId(1))).is_ok());
+    }
+}
