@@ -30,7 +30,7 @@ groups:
           summary: "1% of the writes of {{ $labels.job }} take over {{ $value | humanizeDuration }}"
       - alert: PontoonErrors
         expr: >-
-          sum by (job) (rate(pontoon_errors_total{kind=~"UNKNOWN|NOREPLICAS|TRYAGAIN|READONLY|DISKFULL"}[5m]))
+          sum by (job) (rate(pontoon_errors_total{kind=~"UNKNOWN|NOREPLICAS|TRYAGAIN|READONLY|DISKFULL|DISKFULLSCRIPT"}[5m]))
           / sum by (job) (rate(pontoon_requests_total[5m])) > 0.01
         for: 5m
         labels: { severity: warning }

@@ -3,7 +3,7 @@
 use std::{io, net::SocketAddr, sync::Arc};
 
 use bytes::{Buf, Bytes, BytesMut};
-use pontoon_resp::{ReplyLimits, ReplyParser, Value, encode_request};
+use pontoon_resp::{ErrorCode, ReplyLimits, ReplyParser, Value, encode_request};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -107,7 +107,7 @@ async fn authenticate(
     };
     match reply {
         // While an operator introduces a password, some servers have none yet.
-        Value::Error(error) if error.contains("without any password configured") => Ok(Ok(())),
+        Value::Error(error) if ErrorCode::NoPassword.begins(&error) => Ok(Ok(())),
         Value::Error(error) => Ok(Err(error.into_owned())),
         _ => Ok(Ok(())),
     }

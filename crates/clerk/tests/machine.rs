@@ -172,7 +172,7 @@ fn a_refusal_leaves_an_earlier_attempt_unknown() {
 #[test]
 fn a_lowered_limit_leaves_an_earlier_attempt_unknown() {
     let mut script = Script::with_session();
-    let error = "ERR not executed by this attempt: a value is too long";
+    let error = "OVERLIMIT not executed by this attempt: a value is too long";
     script.write(1, "SET k 1");
     assert_eq!(script.error("a", error), [format!("1: rejected {error}")]);
     script.write(2, "SET k 2");
@@ -185,7 +185,8 @@ fn a_lowered_limit_leaves_an_earlier_attempt_unknown() {
 #[test]
 fn an_error_that_no_attempt_can_change_ends_the_call() {
     // Each error, and whether it also settles an earlier attempt with an unknown outcome.
-    for (error, settles) in [("NOGROUP", true), ("DAMAGED not executed", true), ("NEWCODE", false)] {
+    let recorded = ["NOGROUP", "DAMAGED", "DISKFULLSCRIPT", "ERR not executed"].map(|error| (error, true));
+    for (error, settles) in recorded.into_iter().chain([("NEWCODE", false)]) {
         let mut script = Script::with_session();
         script.write(1, "XACK k g 1");
         assert_eq!(script.error("a", error), [format!("1: rejected {error}")]);
@@ -198,7 +199,7 @@ fn an_error_that_no_attempt_can_change_ends_the_call() {
     }
     let mut script = Script::with_session();
     script.write(1, "INCR k");
-    assert_eq!(script.error("a", "DAMAGED the request was executed"), ["1: unknown"]);
+    assert_eq!(script.error("a", "REPLYLOST the request was executed"), ["1: unknown"]);
 }
 
 #[test]

@@ -4,6 +4,7 @@
 use std::{fs::File, io::Read, path::Path};
 
 use clap::Args;
+use pontoon_wire::resp::ErrorCode;
 
 /// Maximum length of a secret or password. This limit refuses wrong files, such as `/dev/zero`.
 pub const SECRET_BYTES_MAX: usize = 1024;
@@ -58,10 +59,12 @@ pub fn read(path: &Path) -> Result<String, String> {
 
 /// Adds advice to the refusal of a request or a connection.
 pub fn with_advice(refusal: &str) -> String {
+    // The Clerk's errors quote a server's error, after words of their own.
+    let quotes = |code: ErrorCode| refusal.contains(code.as_str());
     let advice = match () {
-        () if refusal.contains("NOAUTH this server needs TLS") => " (set --tls-ca-cert-file)",
-        () if refusal.contains("NOAUTH") => " (set PONTOON_PASSWORD or --password-file)",
-        () if refusal.contains("WRONGPASS") => " (check --user and the password)",
+        () if quotes(ErrorCode::NeedsTls) => " (set --tls-ca-cert-file)",
+        () if quotes(ErrorCode::NoAuth) => " (set PONTOON_PASSWORD or --password-file)",
+        () if quotes(ErrorCode::WrongPass) => " (check --user and the password)",
         () if refusal.contains("Connection refused") => {
             " (check --servers, and run `pontoon status`: without a majority, running servers refuse connections, too)"
         }

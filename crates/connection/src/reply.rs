@@ -7,7 +7,7 @@ use std::borrow::Cow;
 
 use pontoon_kv::{Limits, Refusal, Reply};
 use pontoon_replica::{Answer, NotExecuted, Outage, Unknown};
-use pontoon_resp::Value;
+use pontoon_resp::{ErrorCode, Value};
 
 /// Result of a request, for the counters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,19 +48,19 @@ pub(crate) fn answer(answer: Answer) -> Value {
 /// recognized words, so no other error may contain them.
 pub fn refusal(reason: &NotExecuted, may_repeat: bool) -> Value {
     let (word, text) = match reason {
-        NotExecuted::NoMajority => ("NOREPLICAS", outage(Outage::CutOff)),
+        NotExecuted::NoMajority => (ErrorCode::NoReplicas, outage(Outage::CutOff)),
         NotExecuted::TimedOut => (
-            "NOREPLICAS",
+            ErrorCode::NoReplicas,
             "this server couldn't confirm the request in time; try again, or use another server. \
              `pontoon doctor` finds the cause",
         ),
         NotExecuted::Busy | NotExecuted::Postponed => (
-            "TRYAGAIN",
+            ErrorCode::TryAgain,
             "this server has too many requests, is busy with a slow write, or has just started and executes its \
              log again; try again later, or use another server",
         ),
-        NotExecuted::Stopping => ("READONLY", "this server is stopping; use another server"),
-        NotExecuted::OutOfService(cause) => ("READONLY", outage(*cause)),
+        NotExecuted::Stopping => (ErrorCode::ReadOnly, "this server is stopping; use another server"),
+        NotExecuted::OutOfService(cause) => (ErrorCode::ReadOnly, outage(*cause)),
         NotExecuted::Refused(refusal) => return Value::Error(Cow::Borrowed(refused(*refusal))),
     };
     if may_repeat {
@@ -89,7 +89,7 @@ pub fn error(text: impl std::fmt::Display) -> Value {
 /// The reply to a request that was skipped because of its size, which is `bytes` on the wire.
 pub fn too_large(bytes: u64, limits: &Limits) -> Value {
     error(format_args!(
-        "ERR not executed by this attempt: the request has {bytes} bytes; a key may have key-bytes-max ({}), \
+        "OVERLIMIT not executed by this attempt: the request has {bytes} bytes; a key may have key-bytes-max ({}), \
          a value value-bytes-max ({}), and a whole request 2 MiB + twice value-bytes-max ({}); \
          move a larger key with `pontoon import`",
         limits.key_bytes_max,

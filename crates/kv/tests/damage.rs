@@ -186,7 +186,7 @@ fn a_damaged_recorded_reply_is_not_executed_again() {
     group.machine.store_mut().tamper(chunk, None);
     let copy = group.entry(&[once(session, 1, 1, command("GETSET k new"))]);
     let outcome = group.machine.apply(&[copy]).unwrap().remove(0).1;
-    assert!(format!("{outcome:?}").contains("DAMAGED the request was executed"), "{outcome:?}");
+    assert!(format!("{outcome:?}").contains("REPLYLOST the request was executed"), "{outcome:?}");
 }
 
 /// For each type: a write that adds an element, and other commands. `#` stands for a number.

@@ -29,6 +29,7 @@
 #![forbid(unsafe_code)]
 
 mod encode;
+mod error_code;
 mod frame;
 mod inline;
 mod numbers;
@@ -40,6 +41,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 
 pub use encode::{Sink, encode, encode_request};
+pub use error_code::ErrorCode;
 pub use frame::FrameParser;
 pub use numbers::{format_double, parse_integer};
 pub use reply::{ReplyLimits, ReplyParser};
@@ -60,7 +62,7 @@ pub enum Protocol {
 pub enum Value {
     /// A short status such as `OK`.
     Simple(Cow<'static, str>),
-    /// An error; its first word is its code, as in `ERR syntax error`.
+    /// An error; its first word is its [code](ErrorCode), as in `ERR syntax error`.
     Error(Cow<'static, str>),
     /// A count, a length, or another signed 64-bit number.
     Integer(i64),

@@ -341,7 +341,10 @@ async fn the_error_of_a_request_over_a_limit_names_the_limit() {
     ] {
         client.send([request, frame(&["PING"])].concat()).await;
         let error = client.line().await;
-        assert!(error.starts_with("-ERR not executed by this attempt: ") && error.contains(named), "{error}");
+        assert!(
+            error.starts_with("-OVERLIMIT not executed by this attempt: ") && error.contains(named),
+            "{error}"
+        );
         client.expect("+PONG\r\n").await;
     }
     server.assert_nothing_submitted();
@@ -360,7 +363,7 @@ async fn a_transaction_with_a_too_large_command_is_not_executed() {
     client.send("EXEC\r\n").await;
     client.expect("+OK\r\n+QUEUED\r\n").await;
     let error = client.line().await;
-    assert!(error.starts_with("-ERR not executed by this attempt: "), "{error}");
+    assert!(error.starts_with("-OVERLIMIT not executed by this attempt: "), "{error}");
     client.expect("-EXECABORT Transaction discarded because of previous errors.\r\n").await;
     server.assert_nothing_submitted();
 }

@@ -3,6 +3,7 @@
 mod commands;
 mod comments;
 mod dependencies;
+mod error_codes;
 mod files;
 mod layers;
 mod modules;

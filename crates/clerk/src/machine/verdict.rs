@@ -1,6 +1,6 @@
 //! The meaning of replies.
 
-use pontoon_resp::Value;
+use pontoon_resp::{ErrorCode, Value};
 
 /// The meaning of a reply for its attempt, and for other attempts of the same request.
 #[derive(Debug, Clone, PartialEq)]
@@ -34,38 +34,32 @@ pub enum Verdict {
 impl Verdict {
     /// Judges a reply. An error counts as the server's own, although a script can return any text.
     pub fn of(reply: Value) -> Verdict {
+        use ErrorCode::*;
         let error = match reply {
             Value::Error(error) => error.into_owned(),
             result => return Verdict::Result(result),
         };
-        // Redis has no error code for a server without free connections.
-        if error.starts_with("ERR max number of clients") {
-            return Verdict::Retry { reason: error, elsewhere: true };
-        }
-        // The server may say this before it looks at the session, so only about this attempt.
-        if error.starts_with("ERR not executed") {
-            return Verdict::Refused(error);
-        }
-        match error.split(' ').next().unwrap_or_default() {
-            // Errors of commands, which the session has recorded.
-            "ERR" | "WRONGTYPE" | "NOGROUP" | "BUSYGROUP" | "BUSYKEY" | "NOTBUSY" => Verdict::Rejected(error),
-            "DAMAGED" if error.starts_with("DAMAGED not executed") => Verdict::Rejected(error),
-            "DAMAGED" => Verdict::ReplyLost(error),
-            "NOAUTH" | "WRONGPASS" => Verdict::AuthFailed(error),
-            "NOREPLICAS" | "TRYAGAIN" | "READONLY" | "NOTREADY" => {
+        match ErrorCode::of(&error) {
+            // Errors of commands. The session has recorded them, or no server takes the request.
+            Some(
+                Err | WrongType | NoGroup | BusyGroup | BusyKey | NotBusy | Damaged | DiskFullScript
+                | NoPassword | Protocol | ReplyTooLarge | UnknownCommand,
+            ) => Verdict::Rejected(error),
+            Some(ReplyLost) => Verdict::ReplyLost(error),
+            Some(NoAuth | WrongPass | NeedsTls) => Verdict::AuthFailed(error),
+            Some(NoReplicas | TryAgain | ReadOnly | NotReady | MaxClients) => {
                 Verdict::Retry { reason: error, elsewhere: true }
             }
-            // The session has recorded this error, so a later attempt would get it, too.
-            "DISKFULL" if error.starts_with("DISKFULL script") => Verdict::Rejected(error),
             // The reason is the same on every server. A later attempt may succeed.
-            "OUTSIDEWINDOW" | "TOOMANYSESSIONS" | "DISKFULL" => {
+            Some(OutsideWindow | TooManySessions | DiskFull) => {
                 Verdict::Retry { reason: error, elsewhere: false }
             }
-            "SESSIONEXPIRED" => Verdict::SessionExpired(error),
-            "STALE" => Verdict::Stale(error),
-            "UNKNOWN" => Verdict::Unknown(error),
-            // `NOPERM`, or a code of a later version. No other error has changed anything, but the
-            // session may not have recorded it. So it says nothing about earlier attempts.
+            Some(SessionExpired) => Verdict::SessionExpired(error),
+            Some(Stale) => Verdict::Stale(error),
+            Some(Unknown) => Verdict::Unknown(error),
+            // `NOPERM`, `OVERLIMIT`, or a code of a later version. No other error has changed
+            // anything, but the session may not have recorded it. So it says nothing about earlier
+            // attempts.
             _ => Verdict::Refused(error),
         }
     }

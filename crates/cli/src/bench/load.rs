@@ -15,7 +15,7 @@ use nix::{
         timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags},
     },
 };
-use pontoon_wire::resp::Value;
+use pontoon_wire::resp::{ErrorCode, Value};
 
 use super::{
     pace::Pace,
@@ -230,7 +230,11 @@ fn connect(
     let mut connection = Connection::open(server, access, deadline).map_err(|error| failed(&error))?;
     // This call also completes the TLS handshake.
     match connection.call(&["PING"], deadline).map_err(|error| failed(&error))? {
-        Value::Error(error) if error.starts_with("NOAUTH") => return Err(failed(&with_advice(&error))),
+        Value::Error(error)
+            if matches!(ErrorCode::of(&error), Some(ErrorCode::NoAuth | ErrorCode::NeedsTls)) =>
+        {
+            return Err(failed(&with_advice(&error)));
+        }
         _ => {}
     }
     let (stream, tls) = connection.into_parts();

@@ -2,6 +2,7 @@
 
 use std::{collections::VecDeque, rc::Rc};
 
+use pontoon_wire::resp::ErrorCode;
 use rand_xoshiro::{
     Xoshiro256StarStar,
     rand_core::{Rng, SeedableRng},
@@ -134,7 +135,8 @@ impl EveryKey {
 
     fn on_reply(&mut self, error: Option<&[u8]>) -> bool {
         let key = self.inflight.pop_front().expect("a reply belongs to a request in flight");
-        let repeat = error.is_some_and(|line| line.starts_with(b"UNKNOWN ")) && self.repeats_left > 0;
+        let is_unknown = error.is_some_and(|line| ErrorCode::Unknown.begins(&String::from_utf8_lossy(line)));
+        let repeat = is_unknown && self.repeats_left > 0;
         if repeat {
             self.repeats_left -= 1;
             self.repeats.push(key);

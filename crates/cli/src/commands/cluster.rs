@@ -7,7 +7,7 @@ use std::{
 };
 
 use pontoon_kv::Setting;
-use pontoon_wire::resp::Value;
+use pontoon_wire::resp::{ErrorCode, Value};
 
 use super::status;
 use crate::{
@@ -346,7 +346,11 @@ impl Cluster {
         match self.call(&["PONTOON", "HEALTH"]) {
             Ok(Value::Bulk(text)) => String::from_utf8_lossy(&text).into_owned(),
             Ok(_) => "unhealthy: a server's description of the cluster is malformed".to_string(),
-            Err(failure) => failure.to_string().trim_start_matches("NOREPLICAS ").to_string(),
+            Err(failure) => failure
+                .to_string()
+                .trim_start_matches(ErrorCode::NoReplicas.as_str())
+                .trim_start()
+                .to_string(),
         }
     }
 

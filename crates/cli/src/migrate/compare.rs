@@ -16,7 +16,7 @@ use std::{
 
 use bytes::Bytes;
 use pontoon_kv::Database;
-use pontoon_wire::resp::Value;
+use pontoon_wire::resp::{ErrorCode, Value};
 
 use self::summary::Summary;
 use super::{
@@ -142,7 +142,7 @@ impl Comparison {
                     Value::Integer(0) => self.suspect(key)?,
                     Value::Integer(_) => {}
                     // Another shard has the key.
-                    Value::Error(error) if error.starts_with("MOVED") => {}
+                    Value::Error(error) if ErrorCode::Moved.begins(&error) => {}
                     reply => return Err(self.source.unexpected("EXISTS", &reply)),
                 }
             }

@@ -8,7 +8,7 @@ pub mod streams;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use pontoon_wire::resp::Value;
+use pontoon_wire::resp::{ErrorCode, Value};
 
 use self::streams::{Facts, Group, Pending, StreamId};
 use super::reader::{Reader, Words, array, on_key, scanned, text, texts};
@@ -231,7 +231,7 @@ pub fn read(
             let Task { key, ref step, count, is_first } = sent[index];
             let (part, next) = match reply {
                 // Pontoon limits the size of a reply.
-                Value::Error(error) if count > 1 && error.contains("exceeds maximum allowed size") => {
+                Value::Error(error) if count > 1 && ErrorCode::ReplyTooLarge.begins(&error) => {
                     tasks.push_back(Task { key, step: step.clone(), count: count / 2, is_first: false });
                     return Ok(());
                 }

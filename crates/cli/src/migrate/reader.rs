@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use pontoon_wire::resp::{Value, encode_request};
+use pontoon_wire::resp::{ErrorCode, Value, encode_request};
 
 use super::source::Source;
 use crate::{
@@ -191,7 +191,7 @@ impl Reader {
     pub fn unexpected(&self, command: &str, reply: &Value) -> Failure {
         let name = &self.name;
         Failure::new(match reply {
-            Value::Error(error) if error.starts_with("NOPERM") => {
+            Value::Error(error) if ErrorCode::NoPerm.begins(error) => {
                 format!(
                     "{name} refuses {command}: give the user +@read +@connection +info +function|list ~* ({error})"
                 )
@@ -281,7 +281,7 @@ impl Reader {
 }
 
 fn is_unknown(reply: &Value) -> bool {
-    matches!(reply, Value::Error(error) if error.to_lowercase().contains("unknown command"))
+    matches!(reply, Value::Error(error) if ErrorCode::UnknownCommand.begins(error))
 }
 
 /// Returns this machine's Unix time in ms.

@@ -7,7 +7,10 @@ use std::{
 };
 
 use percent_encoding::percent_decode_str;
-use pontoon_wire::{resp::Value, tls};
+use pontoon_wire::{
+    resp::{ErrorCode, Value},
+    tls,
+};
 use rustls::{ClientConfig, RootCertStore};
 
 use crate::{
@@ -84,7 +87,9 @@ impl Source {
         let deadline = Instant::now() + CONNECT_TIMEOUT;
         let mut connection = Connection::open_to(Remote::Source, &self.address, &self.access, deadline)?;
         match connection.call(&["PING"], deadline) {
-            Ok(Value::Error(error)) if error.starts_with("NOAUTH") || error.starts_with("DENIED") => {
+            Ok(Value::Error(error))
+                if matches!(ErrorCode::of(&error), Some(ErrorCode::NoAuth | ErrorCode::Denied)) =>
+            {
                 Err(Remote::Source.refused(&error))
             }
             Err(ConnectionError::Closed) if self.access.tls.is_none() => Err(ConnectionError::Unreachable(

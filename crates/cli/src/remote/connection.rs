@@ -12,7 +12,7 @@ use bytes::BytesMut;
 use pontoon_kv::ClusterId;
 use pontoon_server::REOPEN_TIME;
 use pontoon_wire::{
-    resp::{self, ReplyLimits, ReplyParser, Value},
+    resp::{self, ErrorCode, ReplyLimits, ReplyParser, Value},
     tls,
 };
 use rustls::{ClientConfig, ClientConnection};
@@ -155,7 +155,7 @@ impl Connection {
                 }
                 _ => Err(not_pontoon()),
             },
-            Value::Error(error) if error.starts_with("ERR unknown command") => Err(not_pontoon()),
+            Value::Error(error) if ErrorCode::UnknownCommand.begins(&error) => Err(not_pontoon()),
             // For example, the server has too many clients, or needs TLS.
             Value::Error(error) => Err(ConnectionError::Refused(error.into_owned())),
             _ => Err(not_pontoon()),
@@ -166,7 +166,7 @@ impl Connection {
         let Some(login) = login else { return Ok(()) };
         match self.call(&login.request(), deadline)? {
             // The server needs no password.
-            Value::Error(error) if error.contains("without any password configured") => Ok(()),
+            Value::Error(error) if ErrorCode::NoPassword.begins(&error) => Ok(()),
             Value::Error(error) => Err(self.remote.refused(&error)),
             _ => Ok(()),
         }
@@ -234,9 +234,11 @@ impl Connection {
 
 /// Whether a request may succeed later, or on another server, after this error of Pontoon.
 pub fn is_passing(error: &str) -> bool {
-    ["TRYAGAIN", "UNKNOWN", "NOREPLICAS", "NOTREADY", "READONLY", "DISKFULL"]
-        .iter()
-        .any(|code| error.starts_with(code))
+    use ErrorCode::*;
+    matches!(
+        ErrorCode::of(error),
+        Some(TryAgain | Unknown | NoReplicas | NotReady | ReadOnly | DiskFull | MaxClients)
+    )
 }
 
 /// Repeats an attempt while its error is a refused connection, for up to [`REOPEN_TIME`]. A server
@@ -271,11 +273,11 @@ fn time_left(deadline: Instant) -> Result<Duration, ConnectionError> {
 impl Remote {
     /// Returns the error for a server's refusal of a login or a request.
     pub fn refused(self, refusal: &str) -> ConnectionError {
-        let advice = match () {
-            () if self == Remote::Pontoon => return ConnectionError::Refused(refusal.to_string()),
-            () if refusal.starts_with("NOAUTH") => " (set PONTOON_SOURCE_PASSWORD or --source-password-file)",
-            () if refusal.starts_with("WRONGPASS") => " (check --source-user and the source's password)",
-            () => "",
+        let advice = match ErrorCode::of(refusal) {
+            _ if self == Remote::Pontoon => return ConnectionError::Refused(refusal.to_string()),
+            Some(ErrorCode::NoAuth) => " (set PONTOON_SOURCE_PASSWORD or --source-password-file)",
+            Some(ErrorCode::WrongPass) => " (check --source-user and the source's password)",
+            _ => "",
         };
         ConnectionError::RefusedBySource(format!("{refusal}{advice}"))
     }

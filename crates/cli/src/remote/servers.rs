@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use pontoon_wire::resp::Value;
+use pontoon_wire::resp::{ErrorCode, Value};
 
 use super::{
     access::Access,
@@ -12,7 +12,7 @@ use crate::{login::with_advice, terminal::failure::Failure};
 
 /// Codes of errors after which another server may still execute the command. The server that
 /// replied is isolated, stopping, removed or busy.
-const RETRY_ELSEWHERE: [&str; 3] = ["NOREPLICAS", "READONLY", "TRYAGAIN"];
+const RETRY_ELSEWHERE: [ErrorCode; 3] = [ErrorCode::NoReplicas, ErrorCode::ReadOnly, ErrorCode::TryAgain];
 
 /// With less time left, refused connections aren't tried again.
 const ATTEMPT_TIME_MIN: Duration = Duration::from_millis(200);
@@ -89,7 +89,7 @@ impl Servers {
             };
             match connection.and_then(|mut open| Ok((ask(&mut open)?, open))) {
                 Ok((Value::Error(error), _)) => {
-                    let is_final = !RETRY_ELSEWHERE.iter().any(|code| error.starts_with(code));
+                    let is_final = !RETRY_ELSEWHERE.iter().any(|code| code.begins(&error));
                     failure = Some(Failure::new(with_advice(&error)));
                     if is_final {
                         break;
@@ -122,7 +122,7 @@ fn call_if_alive(
     // Unlike `PING`, `HELLO` needs no right.
     match connection.call(&["HELLO"], alive_by)? {
         // For example, the server has too many clients, and closes the connection.
-        Value::Error(error) if !error.starts_with("NOAUTH") => Ok(Value::Error(error)),
+        Value::Error(error) if !ErrorCode::NoAuth.begins(&error) => Ok(Value::Error(error)),
         _ => connection.call(words, deadline),
     }
 }

@@ -9,6 +9,7 @@
 //! the epoch, which locks out earlier importers and the late copies of their requests.
 
 use bytes::Bytes;
+use pontoon_resp::ErrorCode;
 
 use super::{dump::StreamAppender, functions, keys::parse_database, subcommands::help};
 use crate::{
@@ -141,7 +142,7 @@ fn parse_operations(mut args: &[Bytes]) -> Result<Vec<(Database, &[Bytes])>, Com
 /// Executes the operation with the number `at`. As in a `BATCH`, an `UNCHANGED` is a condition.
 fn execute(call: &mut Call, at: usize, database: Database, words: &[Bytes]) -> Result<(), Failure> {
     let failed = |error: CommandError| {
-        let code = if error.is_of_limit() { "EXCEEDED" } else { "FAILED" };
+        let code = if error.is_of_limit() { ErrorCode::Exceeded } else { ErrorCode::Failed };
         Failure::from(CommandError::from(format!("{code} {at} {error}")))
     };
     let command = Command::parse(database, words).map_err(failed)?;

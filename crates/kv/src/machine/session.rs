@@ -309,7 +309,7 @@ impl Recorded {
     /// they must not stop.
     fn reply(&self, reader: &dyn Reader) -> Result<Reply, StoreError> {
         const LOST: CommandError =
-            CommandError::new("DAMAGED the request was executed, but its recorded reply is damaged");
+            CommandError::new("REPLYLOST the request was executed, but its recorded reply is damaged");
         match self.load(reader) {
             Err(StoreError::Damaged(_)) => Ok(Reply::Error(LOST)),
             result => result,

@@ -149,8 +149,8 @@ impl CommandError {
     );
     /// A script was undone, because it would store data while the disks are full.
     pub const DISK_FULL_IN_SCRIPT: CommandError = CommandError::new(
-        "DISKFULL script not executed: it stores data, and the disks of too many servers are nearly full; \
-         delete data (DEL and reads work), or add space",
+        "DISKFULLSCRIPT not executed: the script stores data, and the disks of too many servers are nearly \
+         full; delete data (DEL and reads work), or add space",
     );
 
     /// Creates an error from a text that starts with its code, such as `ERR`, without a `-`.

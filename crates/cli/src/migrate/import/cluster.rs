@@ -8,7 +8,7 @@ use std::{
 };
 
 use pontoon_kv::{Limits, Setting};
-use pontoon_wire::resp::Value;
+use pontoon_wire::resp::{ErrorCode, Value};
 
 use crate::{
     args::CallArgs,
@@ -89,7 +89,7 @@ impl Cluster {
         let reservation = self.reservation;
         match reservation {
             Some(epoch) if self.status()?.is_none_or(|last| last.epoch != epoch) => {
-                return Err(refusal("FENCED"));
+                return Err(refusal(ErrorCode::Fenced.as_str()));
             }
             None if restarts => self.abort()?,
             _ => {}
@@ -122,7 +122,7 @@ impl Cluster {
         for _ in 0..10 {
             let words = [vec!["IMPORT".into()], subcommand(self.status()?.as_ref())].concat();
             match self.try_call(&words)? {
-                Value::Error(error) if error.starts_with("FENCED") => {}
+                Value::Error(error) if ErrorCode::Fenced.begins(&error) => {}
                 Value::Error(error) => return Err(refusal(&error)),
                 reply => return Ok(reply),
             }
@@ -185,7 +185,7 @@ impl Cluster {
             Value::Error(error) if is_passing(&error) => {
                 // An operator may need any time to free space.
                 self.failing = self.failing.map(|(first, reported)| {
-                    (if error.starts_with("DISKFULL") { Instant::now() } else { first }, reported)
+                    (if ErrorCode::DiskFull.begins(&error) { Instant::now() } else { first }, reported)
                 });
                 Err(Setback::Passing(error.into_owned()))
             }
@@ -239,6 +239,7 @@ impl Cluster {
         let deadline = Instant::now() + REPLY_TIMEOUT.min(self.patience);
         connection.and_then(|connection| action(self.connection.insert(connection), deadline)).map_err(
             |error| match error {
+                ConnectionError::Refused(error) if is_passing(&error) => Setback::Passing(error),
                 // Any program may take over the address of a lost server.
                 ConnectionError::NotPontoon(_) if is_pinned => Setback::Passing(error.to_string()),
                 ConnectionError::Refused(_) | ConnectionError::NotPontoon(_) => {
@@ -267,9 +268,9 @@ pub fn not_empty() -> Failure {
 
 /// Returns the failure for an error reply.
 pub fn refusal(error: &str) -> Failure {
-    match error.split(' ').next() {
-        Some("NOTEMPTY") => not_empty(),
-        Some("FENCED") => {
+    match ErrorCode::of(error) {
+        Some(ErrorCode::NotEmpty) => not_empty(),
+        Some(ErrorCode::Fenced) => {
             Failure::new("the import has ended, or another importer has taken it over: see `pontoon status`")
         }
         _ => Failure::new(format_args!("the cluster has refused: {}", with_advice(error))),

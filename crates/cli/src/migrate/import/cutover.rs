@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pontoon_wire::resp::Value;
+use pontoon_wire::resp::{ErrorCode, Value};
 
 use super::{
     cluster::{Cluster, refusal},
@@ -118,7 +118,7 @@ fn await_importer(cluster: &mut Cluster, id: &str) -> Result<(), Failure> {
 /// Asks for the cutover, or takes that back. Returns false if the epoch is over.
 pub fn request(cluster: &mut Cluster, epoch: u64, is_wanted: bool) -> Result<bool, Failure> {
     match cluster.try_call(&["IMPORT", "CUTOVER", &epoch.to_string(), if is_wanted { "1" } else { "0" }])? {
-        Value::Error(error) if error.starts_with("FENCED") => Ok(false),
+        Value::Error(error) if ErrorCode::Fenced.begins(&error) => Ok(false),
         Value::Error(error) => Err(refusal(&error)),
         _ => Ok(true),
     }

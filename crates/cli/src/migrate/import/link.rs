@@ -13,7 +13,7 @@ use std::{
 
 use bytes::BytesMut;
 use crossbeam_channel::Sender;
-use pontoon_wire::resp::{self, Value};
+use pontoon_wire::resp::{self, ErrorCode, Value};
 
 use super::{
     position::ReplicationId,
@@ -234,7 +234,10 @@ impl Link {
                 spool.end.offset
             ))),
             Ok((_, Sync::Refused(error)))
-                if !["LOADING", "NOMASTERLINK", "BUSY"].iter().any(|code| error.starts_with(code)) =>
+                if !matches!(
+                    ErrorCode::of(&error),
+                    Some(ErrorCode::Loading | ErrorCode::NoMasterLink | ErrorCode::Busy)
+                ) =>
             {
                 Err(Failure::new(format_args!("{source}: {error}. {OTHER_WAYS}")))
             }

@@ -8,7 +8,7 @@ use std::{collections::VecDeque, mem};
 
 use bytes::{Bytes, BytesMut};
 use pontoon_kv::registry::{self, CommandTree};
-use pontoon_wire::resp::{self, Protocol, Value};
+use pontoon_wire::resp::{self, ErrorCode, Protocol, Value};
 
 use super::{
     cluster::{Cluster, Setback, is_another, refusal},
@@ -209,12 +209,14 @@ impl<'c> Writer<'c> {
 
     /// Puts a request that wasn't executed back into the queue, in a form that may succeed.
     fn on_error(&mut self, mut request: Request, error: &str) -> Result<(), Failure> {
-        let (code, rest) = error.split_once(' ').unwrap_or_default();
+        let (_, rest) = error.split_once(' ').unwrap_or_default();
         let numbered = rest.split_once(' ').and_then(|(at, reason)| Some((at.parse().ok()?, reason)));
-        let (cause, (at, reason)) = match (code, numbered) {
-            ("FAILED", Some(numbered)) => (Cause::Command, numbered),
-            ("EXCEEDED", Some(numbered)) => (Cause::Limit, numbered),
-            ("ERR", _) => (Cause::Request, (request.marks.len() / 2, error)),
+        let (cause, (at, reason)) = match (ErrorCode::of(error), numbered) {
+            (Some(ErrorCode::Failed), Some(numbered)) => (Cause::Command, numbered),
+            (Some(ErrorCode::Exceeded), Some(numbered)) => (Cause::Limit, numbered),
+            (Some(ErrorCode::OverLimit | ErrorCode::Err | ErrorCode::Protocol), _) => {
+                (Cause::Request, (request.marks.len() / 2, error))
+            }
             _ => return Err(refusal(error)),
         };
         let Mark { section, on_failure, after, .. } = request.marks[0];
@@ -301,7 +303,7 @@ impl Request {
 
 fn advice(cause: Cause, reason: &str) -> &'static str {
     match cause {
-        Cause::Command if reason.starts_with("BUSYKEY") => {
+        Cause::Command if ErrorCode::BusyKey.begins(reason) => {
             "Two files have this key: name each shard only once, and use --restart"
         }
         Cause::Command => {

@@ -85,7 +85,7 @@ pub(crate) enum Reject {
     NotInTransaction,
     /// The text says *by this attempt*, because an earlier attempt of a `ONCE` may have been
     /// executed under other limits.
-    #[error("ERR not executed by this attempt: {0}")]
+    #[error("OVERLIMIT not executed by this attempt: {0}")]
     Limit(#[from] LimitExceeded),
     /// Error that the command registry finds in a request. The state machine would return the same
     /// text.
