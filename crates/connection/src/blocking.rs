@@ -19,7 +19,7 @@ use std::{
 use bytes::Bytes;
 use pontoon_kv::{
     Command, CommandError, NodeId, Reply,
-    blocking::{BlockingCall, HOLD_MS, delay_ms, found_nothing},
+    blocking::{BlockingCall, HOLD_MS, Miss, Waiter, delay_ms},
     mutants::{Mutant, planted},
 };
 use pontoon_replica::{Answer, NotExecuted, Request, Unknown};
@@ -229,7 +229,7 @@ impl WaitForData {
             }
             // Without a count, only the attempt can leave elements for the clients ahead.
             let ahead = if self.must_attempt { self.client().ahead(source) } else { 0 };
-            let attempt = source.attempt_in_turn(self.waiter(), ahead, self.claims.keys().cloned());
+            let attempt = source.attempt_in_turn(self.waiter(), ahead, self.claims.keys().cloned().collect());
             return self.submit(attempt, State::Attempts(at), wakeup);
         }
         self.has_looked = true;
@@ -255,34 +255,28 @@ impl WaitForData {
         Some(Command::claim(queue, self.waiter(), time.as_millis() as u64))
     }
 
-    /// Identifies the client in the cluster.
-    fn waiter(&self) -> Bytes {
-        format!("{}.{}", self.node.0, self.client().number()).into()
+    fn waiter(&self) -> Waiter {
+        Waiter { node: self.node, client: self.client().number() }
     }
 
     fn on_attempt(&mut self, at: usize, reply: Reply, wakeup: &Wakeup<'_>) -> Progress {
-        let only_reads = self.call.sources[at].attempt.is_read();
-        if reply == Reply::Nil && self.call.sources[at].queue.is_some() {
-            // The elements are left for other clients, which may be gone.
-            self.due = self.due.into_iter().chain([wakeup.now + Duration::from_millis(HOLD_MS)]).min();
-        } else {
-            self.must_attempt = false;
-        }
-        match reply {
-            reply if found_nothing(&reply) => self.attempt(at + 1, wakeup),
-            // `XREAD` keeps waiting while one of its keys isn't a stream.
-            Reply::Error(error) if !self.is_first && only_reads && error == CommandError::WRONG_TYPE => {
-                self.attempt(at + 1, wakeup)
+        let source = &self.call.sources[at];
+        // `XREAD` needs no turn, and no session records it.
+        let is_unreadable = source.attempt.is_read() && reply == Reply::Error(CommandError::WRONG_TYPE);
+        let miss =
+            if is_unreadable { Some(Miss::SourceFailed(CommandError::WRONG_TYPE)) } else { Miss::of(&reply) };
+        match miss {
+            None => return end(reply),
+            Some(Miss::SourceFailed(error)) if self.is_first || source.is_group => {
+                return end(Reply::Error(error));
             }
-            // The key has changed since the count.
-            Reply::Array(mut parts) if matches!(parts[..], [Reply::Error(_)]) => {
-                match self.is_first || self.call.sources[at].is_group {
-                    true => end(parts.remove(0)),
-                    false => self.attempt(at + 1, wakeup),
-                }
+            Some(Miss::Empty | Miss::SourceFailed(_)) => self.must_attempt = false,
+            // Those clients may be gone.
+            Some(Miss::LeftForOthers) => {
+                self.due = self.due.into_iter().chain([wakeup.now + Duration::from_millis(HOLD_MS)]).min();
             }
-            reply => end(reply),
         }
+        self.attempt(at + 1, wakeup)
     }
 
     fn end_look(&mut self, state: State, wakeup: &Wakeup<'_>) -> Progress {

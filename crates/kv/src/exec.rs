@@ -8,3 +8,4 @@ pub mod command;
 pub(crate) mod key_counts;
 pub(crate) mod read;
 pub(crate) mod spec;
+pub(crate) mod turn;

@@ -1,43 +1,70 @@
 //! An attempt of a waiting client leaves elements for earlier claims.
 
 use pontoon_kv::{
-    Command, CommandError, Reply,
-    blocking::{HOLD_MS, Source},
+    Command, CommandError, NodeId, Outcome, Proposal, Reply, Seq, SessionKind, Slot,
+    blocking::{HOLD_MS, Miss, Source, Waiter},
 };
 
-use crate::common::{Group, bytes, command, value};
+use crate::common::{Group, command, value};
 
 fn source() -> Source {
     command("BLMOVE k taken LEFT LEFT 0").blocking_call().unwrap().unwrap().sources.remove(0)
 }
 
-fn claim(group: &mut Group, waiter: &str, ms: u64) {
-    group.execute(Command::claim(source().queue.unwrap(), bytes(waiter), ms));
+fn waiter(name: char) -> Waiter {
+    Waiter { node: NodeId(1), client: name.into() }
 }
 
-fn attempt(group: &mut Group, waiter: &str) -> Reply {
-    group.execute(source().attempt_in_turn(bytes(waiter), 0, source().queue.into_iter()))
+fn claim(group: &mut Group, name: char, ms: u64) {
+    group.execute(Command::claim(source().queue.unwrap(), waiter(name), ms));
+}
+
+fn turn(name: char) -> Command {
+    source().attempt_in_turn(waiter(name), 0, source().queue.into_iter().collect())
+}
+
+fn attempt(group: &mut Group, name: char) -> Result<Reply, Miss> {
+    let reply = group.execute(turn(name));
+    Miss::of(&reply).map_or(Ok(reply), Err)
+}
+
+/// The client of the leader comes first in each race.
+#[test]
+fn a_slower_client_starves_unless_it_claims() {
+    for (claims, expected) in [(false, 0), (true, 10)] {
+        let (mut group, mut taken) = (Group::new(), 0);
+        for _ in 0..10 {
+            if claims {
+                claim(&mut group, 's', 10_000);
+            }
+            group.execute(command("RPUSH k 1"));
+            let [fast, slow] = ['f', 's'].map(|name| attempt(&mut group, name).is_ok());
+            assert_ne!(fast, slow);
+            taken += u32::from(slow);
+        }
+        assert_eq!(taken, expected);
+    }
 }
 
 /// Redis 8.8.0 serves the client that has waited longest (dragonflydb/dragonfly #278).
 #[test]
 fn claims_are_served_in_order_before_other_clients() {
     let mut group = Group::new();
-    for waiter in ["a", "b", "a"] {
+    for waiter in ['a', 'b', 'a'] {
         claim(&mut group, waiter, 10_000);
     }
-    assert_eq!(attempt(&mut group, "c"), Reply::NullArray);
+    assert_eq!(attempt(&mut group, 'c'), Err(Miss::Empty));
     group.execute(command("RPUSH k 1"));
     assert_eq!(
-        ["c", "b", "a"].map(|waiter| attempt(&mut group, waiter)),
-        [Reply::Nil, Reply::Nil, value("1")]
+        ['c', 'b', 'a'].map(|waiter| attempt(&mut group, waiter)),
+        [Err(Miss::LeftForOthers), Err(Miss::LeftForOthers), Ok(value("1"))]
     );
     // The claim of b outlasts the time for which the element was left for a.
     group.clock += 2 * HOLD_MS;
     group.execute(command("RPUSH k 2 3"));
     assert_eq!(
-        ["c", "a", "b"].map(|waiter| attempt(&mut group, waiter)),
-        [value("2"), Reply::Nil, value("3")]
+        ['c', 'a', 'b'].map(|waiter| attempt(&mut group, waiter)),
+        [Ok(value("2")), Err(Miss::LeftForOthers), Ok(value("3"))]
     );
     assert!(group.pairs(6).iter().all(|(key, _)| key[1] != 0x12), "no claim is left");
 }
@@ -46,13 +73,15 @@ fn claims_are_served_in_order_before_other_clients() {
 fn the_claim_of_a_client_that_is_gone_ends_soon() {
     for (claim_ms, held_ms) in [(10_000, HOLD_MS), (20, 20)] {
         let mut group = Group::new();
-        for waiter in ["gone", "also gone"] {
+        for waiter in ['a', 'b'] {
             claim(&mut group, waiter, claim_ms);
         }
         group.execute(command("RPUSH k 1"));
-        for (ms, reply) in [(0, Reply::Nil), (held_ms - 1, Reply::Nil), (1, value("1"))] {
+        for (ms, reply) in
+            [(0, Err(Miss::LeftForOthers)), (held_ms - 1, Err(Miss::LeftForOthers)), (1, Ok(value("1")))]
+        {
             group.clock += ms;
-            assert_eq!(attempt(&mut group, "other"), reply);
+            assert_eq!(attempt(&mut group, 'c'), reply);
         }
     }
 }
@@ -60,10 +89,32 @@ fn the_claim_of_a_client_that_is_gone_ends_soon() {
 /// In Redis, a client goes on waiting if its source gets another type, unlike its destination.
 #[test]
 fn an_error_of_the_source_differs_from_one_of_the_destination() {
-    let (mut group, error) = (Group::new(), Reply::Error(CommandError::WRONG_TYPE));
+    let (mut group, error) = (Group::new(), CommandError::WRONG_TYPE);
     group.execute(command("RPUSH k 1"));
     group.execute(command("SET taken x"));
-    assert_eq!(attempt(&mut group, "a"), error);
+    assert_eq!(attempt(&mut group, 'a'), Ok(Reply::Error(error.clone())));
     group.execute(command("SET k x"));
-    assert_eq!(attempt(&mut group, "a"), Reply::Array(vec![error]));
+    assert_eq!(attempt(&mut group, 'a'), Err(Miss::SourceFailed(error)));
+}
+
+/// All attempts of a proxy's pop have one number.
+#[test]
+fn a_session_records_no_miss_of_any_kind() {
+    let mut group = Group::new();
+    let (server, client) = (group.open_kind(SessionKind::Server), group.open());
+    let slot = Slot { session: client, seq: Seq(1), ack: Seq(1), after: Seq(0), is_attempt: true };
+    claim(&mut group, 'b', 10_000);
+    let steps = [
+        ("DEL k", Miss::Empty.into()),
+        ("SET k text", Miss::SourceFailed(CommandError::WRONG_TYPE).into()),
+        ("BATCH 2 2 DEL k 3 RPUSH k 1", Miss::LeftForOthers.into()),
+        ("RPUSH k 2", value("1")),
+        ("RPUSH k 3", value("1")),
+    ];
+    for (seq, (write, reply)) in (1..).map(Seq).zip(steps) {
+        group.execute(command(write));
+        let (slot, command) = (Some(slot), turn('a'));
+        let proposal = Proposal::Server { session: server, seq, ack: seq, attempt: 0, slot, command };
+        assert_eq!(group.apply_one(proposal), Outcome::Reply(reply), "after {write}");
+    }
 }

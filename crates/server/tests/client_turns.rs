@@ -1,6 +1,6 @@
 //! Waiting clients get data in turn.
 
-use pontoon_kv::{CommandError, Index, Observer, Reply, WriteBatch};
+use pontoon_kv::{CommandError, Index, Observer, Reply, WriteBatch, blocking::Miss};
 use pontoon_replica::Request;
 use tokio::io::AsyncWriteExt;
 
@@ -100,7 +100,7 @@ async fn a_client_that_keeps_losing_claims_its_queue() {
     assert_eq!(claim.name(), "claim");
     server.answer(ticket, Reply::Ok);
     // The element is left for an earlier claim, whose client is gone. No write follows.
-    for reply in [Reply::Nil, Reply::Integer(7)] {
+    for reply in [Miss::LeftForOthers.into(), Reply::Integer(7)] {
         server.answer(server.next().await[0].0, count(1));
         server.answer(server.next().await[0].0, reply);
     }
@@ -132,7 +132,7 @@ async fn a_client_counts_as_blocked_only_after_its_first_look() {
 
 #[tokio::test]
 async fn a_key_that_is_replaced_before_the_attempt_fails_only_a_first_look() {
-    let replaced = || Reply::Array(vec![Reply::Error(CommandError::WRONG_TYPE)]);
+    let replaced = || Reply::from(Miss::SourceFailed(CommandError::WRONG_TYPE));
     for (replies, expected) in [
         (vec![count(1), replaced()], "-WRONGTYPE"),
         (vec![count(0), count(1), replaced(), count(1), Reply::Integer(7)], ":7"),

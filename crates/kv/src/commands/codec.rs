@@ -1,13 +1,19 @@
 //! Encodes commands as described in `docs/formats.md`, section "Log entry payload".
 
-use super::registry::by_number;
+use std::sync::Arc;
+
+use super::{
+    registry::by_number,
+    turns::{CLAIM, TURN},
+};
 use crate::{
     Command, Database,
     codec::{DecodeError, Decoder, Encoding, put_bytes, put_list, put_varint},
     exec::{
         acl::UserId,
         command::Args,
-        spec::{BATCH, CommandTree, RUNS_SCRIPT},
+        spec::{BATCH, CommandTree, RUNS_SCRIPT, Spec},
+        turn::{Claim, Turn, Waiter},
     },
 };
 
@@ -34,6 +40,18 @@ impl Encoding for Command {
         out.push(self.database().number() | flag);
         match &self.args {
             Args::Commands(commands) => put_list(out, commands, |out, command| command.write(out)),
+            Args::Claim(claim) => {
+                put_bytes(out, &claim.queue);
+                claim.waiter.write(out);
+                put_varint(out, claim.ms);
+            }
+            Args::Turn(turn) => {
+                put_bytes(out, &turn.queue);
+                turn.waiter.write(out);
+                put_varint(out, turn.ahead);
+                put_list(out, &turn.claimed, |out, queue| put_bytes(out, queue));
+                turn.commands.iter().for_each(|command| command.write(out));
+            }
             _ => put_list(out, self.args(), |out, arg| put_bytes(out, arg)),
         }
         match &self.args {
@@ -54,17 +72,16 @@ fn read(from: &mut Decoder, may_hold_commands: bool) -> Result<Command, DecodeEr
     let database = from.byte()?;
     let flag = match database & (BY_USER | BY_AUTHOR) {
         BY_USER if spec.has(RUNS_SCRIPT) => BY_USER,
-        BY_AUTHOR if !spec.has(BATCH) => BY_AUTHOR,
+        BY_AUTHOR if !spec.has(BATCH) && spec.number != CLAIM.number => BY_AUTHOR,
         _ => 0,
     };
     let database =
         Database::new(database & !flag).ok_or(DecodeError::Invalid("a command's database is unknown"))?;
-    if spec.has(BATCH) {
-        if !may_hold_commands {
-            return Err(DecodeError::Invalid("a batch holds a batch"));
-        }
-        let commands = from.list(COMMAND_BYTES_MIN, |from| read(from, false))?;
-        return Ok(Command::from_parts(spec, database, Args::Commands(commands.into())));
+    if spec.has(BATCH) && !may_hold_commands {
+        return Err(DecodeError::Invalid("a batch holds a batch"));
+    }
+    if let Some(args) = read_fields(spec, from)? {
+        return Ok(Command::from_parts(spec, database, args));
     }
     let count = from.count(1)?;
     if spec.check_arity(count).is_err() {
@@ -85,4 +102,26 @@ fn read(from: &mut Decoder, may_hold_commands: bool) -> Result<Command, DecodeEr
     };
     let spec = spec.resolve(args.as_slice()).map_err(|_| DecodeError::Invalid("a subcommand is invalid"))?;
     Ok(Command::from_parts(spec, database, args))
+}
+
+/// Reads the arguments of a command that has no words. `None`: this command has words.
+fn read_fields(spec: &Spec, from: &mut Decoder) -> Result<Option<Args>, DecodeError> {
+    Ok(Some(match spec.number {
+        number if number == CLAIM.number => Args::Claim(Arc::new(Claim {
+            queue: from.bytes()?,
+            waiter: Waiter::read(from)?,
+            ms: from.varint()?,
+        })),
+        number if number == TURN.number => Args::Turn(Arc::new(Turn {
+            queue: from.bytes()?,
+            waiter: Waiter::read(from)?,
+            ahead: from.varint()?,
+            claimed: from.list(1, |from| from.bytes())?,
+            commands: [read(from, false)?, read(from, false)?],
+        })),
+        _ if spec.has(BATCH) => {
+            Args::Commands(from.list(COMMAND_BYTES_MIN, |from| read(from, false))?.into())
+        }
+        _ => return Ok(None),
+    }))
 }

@@ -223,10 +223,10 @@ fn count(call: &mut Call, table: &Table, name: &[u8]) -> Result<u64, Failure> {
     Ok(number(&table.pair(call, &entry)?.1)?)
 }
 
-pub(super) fn decimal(number: u64) -> Bytes {
+fn decimal(number: u64) -> Bytes {
     number.to_string().into()
 }
 
-pub(super) fn number(digits: &[u8]) -> Result<u64, CommandError> {
+fn number(digits: &[u8]) -> Result<u64, CommandError> {
     parse_unsigned(digits).ok_or(CommandError::NOT_AN_INTEGER)
 }

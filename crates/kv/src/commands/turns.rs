@@ -9,31 +9,30 @@
 //! Listing all waiting clients in the state would give a strict order. But then each call would
 //! cost a log entry, also that of an idle job runner.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
-use super::pubsub::{decimal, number};
 use crate::{
     Call, ClusterTime, Command, CommandError, Database, DecodeError, Failure, Reply,
     codec::{Decoder, Encoding, put_bytes, put_list, put_varint},
     exec::{
-        blocking::{HOLD_MS, Source, found_nothing},
+        blocking::{HOLD_MS, Source},
         command::Args,
         spec::*,
+        turn::{Claim, Miss, Turn, Waiter},
     },
     store::layout::{CLAIMS, damaged},
 };
 
 const OWN: Class = class(&[WRITE, INTERNAL]);
 
-pub(crate) const SPECS: &[Spec] = &[CLAIM, TURN, WAITER];
+pub(crate) const SPECS: &[Spec] = &[CLAIM, TURN];
 
-const CLAIM: Spec = spec(189, "claim", 4, OWN, NO_KEYS, Writes(BY_FUNCTION), claim)
+pub(super) const CLAIM: Spec = spec(189, "claim", 1, OWN, NO_KEYS, Writes(BY_FUNCTION), claim)
     .summary("Reserves the next element of a queue for a waiting client");
-const TURN: Spec = spec(190, "turn", -1, OWN.and(BATCH), NO_KEYS, Writes(BY_FUNCTION), turn)
+pub(super) const TURN: Spec = spec(190, "turn", 1, OWN.and(BATCH), NO_KEYS, Writes(BY_FUNCTION), turn)
     .summary("Makes an attempt, unless all elements are for other clients");
-const WAITER: Spec =
-    spec(191, "waiter", -4, OWN, NO_KEYS, Writes(BY_FUNCTION), |_| Err(CommandError::NOT_ON_DATA.into()))
-        .summary("Names the client of a turn");
 
 /// Maximum number of claims in a record. Only the first client of each server claims a queue.
 const CLAIMS_MAX: usize = 64;
@@ -41,12 +40,12 @@ const CLAIMS_MAX: usize = 64;
 /// The claims of all queues whose names begin with the same two bytes, oldest first. So the claims
 /// that nobody removes take a bounded number of records.
 #[derive(Debug, Default)]
-struct Claims(Vec<Claim>);
+struct Claims(Vec<OpenClaim>);
 
 #[derive(Debug)]
-struct Claim {
+struct OpenClaim {
     queue: Bytes,
-    waiter: Bytes,
+    waiter: Waiter,
     end: ClusterTime,
     /// An earlier end, while an element is left for this claim or for one before it.
     hold_end: ClusterTime,
@@ -55,56 +54,48 @@ struct Claim {
 impl Command {
     /// Creates the claim of a waiting client for a [queue](Source::queue), for up to `ms`
     /// milliseconds. A client that has a claim keeps its place.
-    pub fn claim(queue: Bytes, waiter: Bytes, ms: u64) -> Command {
-        Command::new(&CLAIM, Database::FIRST, &[queue, waiter, decimal(ms)]).expect("it has three arguments")
+    pub fn claim(queue: Bytes, waiter: Waiter, ms: u64) -> Command {
+        Command::from_parts(&CLAIM, Database::FIRST, Args::Claim(Arc::new(Claim { queue, waiter, ms })))
     }
 }
 
 impl Source {
     /// Returns the attempt of a waiting client. It leaves elements for earlier claims, and for
-    /// `ahead` more clients. Its reply is [`Reply::Nil`] if it has left all elements, and
-    /// [`Reply::NullArray`] if there were none. An error of the source, unlike one of a move's
-    /// destination, comes in an array. A success ends the client's claims of `claimed`.
-    pub fn attempt_in_turn(
-        &self,
-        waiter: Bytes,
-        ahead: usize,
-        claimed: impl Iterator<Item = Bytes>,
-    ) -> Command {
+    /// `ahead` more clients. Its reply may be a [`Miss`]. Any other reply ends the client's claims
+    /// of `claimed`.
+    pub fn attempt_in_turn(&self, waiter: Waiter, ahead: usize, claimed: Vec<Bytes>) -> Command {
         let (Some(queue), Some(available)) = (&self.queue, &self.available) else {
             return self.attempt.clone();
         };
-        let args: Vec<_> =
-            [queue.clone(), waiter, decimal(ahead as u64)].into_iter().chain(claimed).collect();
-        let waiter = Command::new(&WAITER, Database::FIRST, &args).expect("it has enough arguments");
-        let parts = [waiter, available.clone(), self.attempt.clone()];
-        Command::from_parts(&TURN, Database::FIRST, Args::Commands(parts.into()))
+        let commands = [available.clone(), self.attempt.clone()];
+        let turn = Turn { queue: queue.clone(), waiter, ahead: ahead as u64, claimed, commands };
+        Command::from_parts(&TURN, Database::FIRST, Args::Turn(Arc::new(turn)))
     }
 }
 
-/// `CLAIM queue waiter ms`
 fn claim(call: &mut Call) -> Result<Reply, Failure> {
-    let [queue, waiter, ms] = call.args() else { return Err(CommandError::SYNTAX.into()) };
-    let end = ClusterTime(call.now().0.saturating_add(number(ms)?));
+    let Args::Claim(fields) = call.fields() else { return Err(CommandError::SYNTAX.into()) };
+    let Claim { queue, waiter, ms } = &**fields;
+    let end = ClusterTime(call.now().0.saturating_add(*ms));
     let mut claims = Claims::load(call, queue)?;
     if let Some(own) = claims.0.iter_mut().find(|claim| claim.queue == *queue && claim.waiter == *waiter) {
-        (own.end, own.hold_end) = (end, end);
+        own.end = end;
+        own.hold_end = end;
     } else if claims.0.len() < CLAIMS_MAX {
-        claims.0.push(Claim { queue: queue.clone(), waiter: waiter.clone(), end, hold_end: end });
+        claims.0.push(OpenClaim { queue: queue.clone(), waiter: *waiter, end, hold_end: end });
     }
     claims.save(call, queue);
     Ok(Reply::Ok)
 }
 
-/// Executes the parts of [`Source::attempt_in_turn`].
 fn turn(call: &mut Call) -> Result<Reply, Failure> {
-    let [waiter, available, attempt] = call.commands() else { return Err(CommandError::SYNTAX.into()) };
-    let [queue, waiter, ahead, claimed @ ..] = waiter.args() else { return Err(CommandError::SYNTAX.into()) };
+    let Args::Turn(fields) = call.fields() else { return Err(CommandError::SYNTAX.into()) };
+    let Turn { queue, waiter, ahead, claimed, commands: [available, attempt] } = &**fields;
     let mut claims = Claims::load(call, queue)?;
     let of_queue = claims.0.iter_mut().filter(|claim| claim.queue == *queue);
-    let earlier: Vec<&mut Claim> = of_queue.take_while(|claim| claim.waiter != *waiter).collect();
+    let earlier: Vec<&mut OpenClaim> = of_queue.take_while(|claim| claim.waiter != *waiter).collect();
     // The claim of an earlier client of the same server may be in both numbers.
-    let ahead = number(ahead)?.max(earlier.len() as u64);
+    let ahead = (*ahead).max(earlier.len() as u64);
     if ahead > 0
         && let Reply::Integer(elements @ 1..) = call.execute(available)?
         && elements as u64 <= ahead
@@ -112,23 +103,24 @@ fn turn(call: &mut Call) -> Result<Reply, Failure> {
         let end = ClusterTime(call.now().0.saturating_add(HOLD_MS));
         earlier.into_iter().for_each(|claim| claim.hold_end = claim.hold_end.min(end));
         claims.save(call, queue);
-        return Ok(Reply::Nil);
+        return Ok(Miss::LeftForOthers.into());
     }
     let reply = call.execute(attempt)?;
-    if found_nothing(&reply) {
-        return Ok(Reply::NullArray);
+    if let Some(miss) = Miss::of(&reply) {
+        return Ok(miss.into());
     }
-    if matches!(reply, Reply::Error(_)) && matches!(call.execute(available)?, Reply::Error(_)) {
-        return Ok(Reply::Array(vec![reply]));
+    // An error of a move's destination leaves the source countable.
+    if let Reply::Error(error) = &reply
+        && matches!(call.execute(available)?, Reply::Error(_))
+    {
+        return Ok(Miss::SourceFailed(error.clone()).into());
     }
     for queue in claimed {
         let mut claims = Claims::load(call, queue)?;
         claims.0.retain(|claim| claim.queue != *queue || claim.waiter != *waiter);
-        claims
-            .0
-            .iter_mut()
-            .filter(|claim| claim.queue == *queue)
-            .for_each(|claim| claim.hold_end = claim.end);
+        for claim in claims.0.iter_mut().filter(|claim| claim.queue == *queue) {
+            claim.hold_end = claim.end;
+        }
         claims.save(call, queue);
     }
     Ok(reply)
@@ -161,18 +153,17 @@ impl Encoding for Claims {
     fn write(&self, out: &mut Vec<u8>) {
         put_list(out, &self.0, |out, claim| {
             put_bytes(out, &claim.queue);
-            put_bytes(out, &claim.waiter);
+            claim.waiter.write(out);
             put_varint(out, claim.end.0);
             put_varint(out, claim.hold_end.0);
         });
     }
 
     fn read(from: &mut Decoder) -> Result<Claims, DecodeError> {
-        let claims = from.list(4, |from| {
-            let (queue, waiter) = (from.bytes()?, from.bytes()?);
-            Ok(Claim {
-                queue,
-                waiter,
+        let claims = from.list(5, |from| {
+            Ok(OpenClaim {
+                queue: from.bytes()?,
+                waiter: Waiter::read(from)?,
                 end: ClusterTime(from.varint()?),
                 hold_end: ClusterTime(from.varint()?),
             })

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::read::sole_key;
+pub use super::turn::{Miss, Waiter};
 use crate::{Command, CommandError, Reply, redis::numbers::parse_double};
 
 /// Time for which an element is left for a client that has [claimed](Command::claim) it, in
@@ -94,11 +95,6 @@ impl Source {
         let sum = store_keys.iter().fold(0, |sum: u128, key| sum.wrapping_add(xxh3_128(key)));
         xxh3_128(&[&sum.to_le_bytes(), kind].concat()).to_le_bytes().to_vec().into()
     }
-}
-
-/// Whether an attempt has found no data.
-pub fn found_nothing(reply: &Reply) -> bool {
-    matches!(reply, Reply::Nil | Reply::NullArray)
 }
 
 /// Returns the reply of [`Source::available`] that asks for an attempt in this many milliseconds.

@@ -18,7 +18,10 @@ use std::ops::Range;
 use bytes::Bytes;
 
 pub(crate) use self::{budget::Budget, writes::OpenKey};
-use super::spec::{READONLY, RUNS_SCRIPT, Spec};
+use super::{
+    command::Args,
+    spec::{READONLY, RUNS_SCRIPT, Spec},
+};
 use crate::{
     ClockState, ClusterTime, Command, CommandError, Database, Failure, FeatureLevel, Limits, ReadContext,
     Reader, Reply, StoreError, Touch,
@@ -199,6 +202,11 @@ impl<'a, 's> Call<'a, 's> {
     /// Arguments without the command's name. Their number fits the arity.
     pub(crate) fn args(&self) -> &'a [Bytes] {
         self.command.args()
+    }
+
+    /// The arguments of a command that has fields instead of words.
+    pub(crate) fn fields(&self) -> &'a Args {
+        &self.command.args
     }
 
     pub(crate) fn options(&self, first: usize) -> Options<'a> {

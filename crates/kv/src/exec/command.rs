@@ -10,6 +10,7 @@ use super::{
     acl::{DEFAULT_USER, User, UserId},
     blocking::BlockingCall,
     spec::{DENYOOM, Keys, OVERWRITES, READONLY, RETURNS_VALUES, RUNS_SCRIPT, Spec, TAKES_DUMP, WRITE},
+    turn::{Claim, Turn},
 };
 use crate::{
     CommandError, Database, Limits,
@@ -42,12 +43,14 @@ pub(crate) enum Args {
     ByAuthor(Bytes, Arc<[Bytes]>),
     /// The commands of a `BATCH`. None of them is a `BATCH`.
     Commands(Arc<[Command]>),
+    Claim(Arc<Claim>),
+    Turn(Arc<Turn>),
 }
 
 impl Args {
     pub(crate) fn as_slice(&self) -> &[Bytes] {
         match self {
-            Args::Zero | Args::Commands(_) => &[],
+            Args::Zero | Args::Commands(_) | Args::Claim(_) | Args::Turn(_) => &[],
             Args::One(arg) => slice::from_ref(arg),
             Args::Two(args) => args,
             Args::Many(args) | Args::ByUser(_, args) | Args::ByAuthor(_, args) => args,
@@ -123,10 +126,11 @@ impl Command {
         may_change_any_key && user.name() != DEFAULT_USER
     }
 
-    /// The commands of a `BATCH`. For any other command, the command itself.
+    /// The commands of a `BATCH` or of a turn. For any other command, the command itself.
     pub fn parts(&self) -> &[Command] {
         match &self.args {
             Args::Commands(commands) => commands,
+            Args::Turn(turn) => &turn.commands,
             _ => slice::from_ref(self),
         }
     }
@@ -181,7 +185,11 @@ impl Command {
     /// A hash of the names, databases and arguments. The log doesn't say which connection has sent
     /// a command, so a server recognizes those of its clients by this.
     pub fn fingerprint(&self) -> u64 {
-        self.parts().iter().fold(0, |hash, part| {
+        let sender = match &self.args {
+            Args::Turn(turn) => turn.waiter.node.0.rotate_left(32) ^ turn.waiter.client,
+            _ => 0,
+        };
+        self.parts().iter().fold(sender, |hash, part| {
             let start =
                 xxh3_64_with_seed(part.spec.name.as_bytes(), hash ^ u64::from(part.database.number()));
             part.args().iter().fold(start, |hash, arg| xxh3_64_with_seed(arg, hash))
@@ -191,7 +199,11 @@ impl Command {
     /// Bytes of all arguments: about the cost of keeping and sending the command.
     pub fn bytes(&self) -> u64 {
         let own = |part: &Command| part.args().iter().map(|arg| arg.len() as u64).sum::<u64>();
-        self.parts().iter().map(own).sum()
+        let claimed = match &self.args {
+            Args::Turn(turn) => turn.claimed.iter().map(|queue| queue.len() as u64).sum(),
+            _ => 0,
+        };
+        self.parts().iter().map(own).sum::<u64>() + claimed
     }
 
     /// Whether the command may need more disk space. Scripts don't count, because the state machine
@@ -266,6 +278,8 @@ impl fmt::Debug for Command {
         }
         match &self.args {
             Args::Commands(commands) => f.debug_list().entries(commands.iter()).finish(),
+            Args::Claim(claim) => write!(f, " {claim:?}"),
+            Args::Turn(turn) => write!(f, " {turn:?}"),
             _ => Ok(()),
         }
     }

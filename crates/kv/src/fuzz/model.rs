@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::{
     Change, Command, CommandError, Entry, Limits, Outcome, Proposal, Refusal, Reply, SessionId, SessionKind,
-    Slot,
+    Slot, blocking::Miss,
 };
 
 /// The expected behavior of the machine.
@@ -160,9 +160,9 @@ impl Model {
             return slot.refusal(Refusal::OutsideWindow);
         }
         match self.proposal(0, &Proposal::Once { session: id, seq, ack, command: command.clone() }) {
-            Outcome::Reply(Reply::Nil) if is_new && is_attempt => {
+            Outcome::Reply(reply) if is_new && is_attempt && Miss::of(&reply).is_some() => {
                 self.sessions.get_mut(&id).expect("it was there").replies.remove(&seq.0);
-                Reply::Nil
+                reply
             }
             Outcome::Reply(reply) => reply,
             Outcome::Refused(refusal) => slot.refusal(refusal),

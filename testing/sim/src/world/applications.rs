@@ -29,6 +29,10 @@ use crate::{
 /// An application sends nothing while it waits for this many replies.
 const UNANSWERED_MAX: usize = 16;
 
+/// Requests that follow each other so closely that a worker may count a list, and then find a
+/// string. Their key has no jobs, because they would be lost.
+const TYPE_CHANGES: [&str; 3] = ["RPUSH awaited-other bait", "SET awaited-other text", "DEL awaited-other"];
+
 #[derive(Debug, Default)]
 pub(super) struct Applications {
     all: Vec<Application>,
@@ -68,6 +72,8 @@ enum Role {
     Observer,
     /// Waits for jobs.
     Worker,
+    /// Makes an awaited key a list, then a string, and removes it. The number counts its requests.
+    TypeChanger(usize),
     /// Subscribes to the messages of ticks.
     Subscriber,
     /// Caches keys, with `CLIENT TRACKING`.
@@ -126,8 +132,14 @@ impl Applications {
                 let tick = tick.iter().map(|text| (text.to_string(), Expected::Any));
                 tick.chain([("EXEC".to_string(), Expected::Tick(name.clone().into()))]).collect()
             }
+            Role::TypeChanger(sent) => {
+                let request = TYPE_CHANGES[*sent % TYPE_CHANGES.len()];
+                *sent += 1;
+                vec![(request.to_string(), Expected::Any)]
+            }
             Role::Worker if expected.is_empty() => {
-                let pop = format!("BLPOP awaited-0 awaited-1 {}", rng.pick(&["0", "0", "0.02", "1"]));
+                let timeout = rng.pick(&["0", "0", "0.02", "1"]);
+                let pop = format!("BLPOP awaited-0 awaited-1 awaited-other {timeout}");
                 let pop = (pop, Expected::Popped(self.jobs.on_take()));
                 if rng.chance(0.2) { vec![observe(rng), pop, observe(rng)] } else { vec![pop] }
             }
@@ -184,6 +196,7 @@ impl Applications {
                 order.on_counter(id, *left)?;
                 self.messages.on_published(name, *left);
             }
+            (Some(Expected::Popped(_)), [Value::Bulk(key), _], _) if key == "awaited-other" => {}
             (Some(Expected::Popped(call)), [_, Value::Bulk(job)], _) => {
                 self.jobs.on_delivery(call, job)?;
                 return Ok("jobs for blocked workers");
@@ -211,11 +224,14 @@ fn counter(value: &Value) -> Option<i64> {
 }
 
 impl World {
-    /// Adds one to three applications of each kind. They send requests until
-    /// [`stop_clients`](Cluster::stop_clients).
+    /// Adds one to three applications of each kind, and sometimes one that changes the type of an
+    /// awaited key. They send requests until [`stop_clients`](Cluster::stop_clients).
     pub fn add_applications(&mut self) {
-        for role in [Role::Producer, Role::Observer, Role::Worker, Role::Subscriber, Role::Cacher] {
-            for _ in 0..self.rng.within((1, 3)) {
+        let always = [Role::Producer, Role::Observer, Role::Worker, Role::Subscriber, Role::Cacher];
+        for (role, count) in
+            always.map(|role| (role, (1, 3))).into_iter().chain([(Role::TypeChanger(0), (0, 1))])
+        {
+            for _ in 0..self.rng.within(count) {
                 self.schedule(0, Event::Application(self.applications.all.len()));
                 self.applications.all.push(Application {
                     role,
@@ -263,6 +279,10 @@ impl World {
                 world.change_connection(connection, |open| open.input.push_back(words));
             }),
         }
+        let pause = match self.applications.all[id].role {
+            Role::TypeChanger(sent) if !sent.is_multiple_of(TYPE_CHANGES.len()) => pause / 10,
+            _ => pause,
+        };
         self.schedule(pause, Event::Application(id));
     }
 

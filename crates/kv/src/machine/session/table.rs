@@ -7,7 +7,7 @@ use crate::{
     ClusterTime, Limits, Outcome, Reader, Refusal, Reply, Seq, SessionId, SessionKind, Slot, StoreError,
     codec::Encoding,
     data::{overlay::Overlay, record::Chunked},
-    exec::blocking::found_nothing,
+    exec::blocking::Miss,
     mutants::{Mutant, planted},
     store::{
         layout::{SESSION, damaged, session_key},
@@ -204,7 +204,7 @@ impl Sessions {
             }
             Verdict::Execute => {
                 let reply = execute(state)?;
-                if request.seq >= request.ack && !(is_attempt && found_nothing(&reply)) {
+                if request.seq >= request.ack && !(is_attempt && Miss::of(&reply).is_some()) {
                     client.record(request.seq, Recorded::keep(&reply, state));
                 }
                 changed = true;
