@@ -167,6 +167,8 @@ impl WaitForData {
             Answer::Unknown(_) if self.is_taking() => {
                 return Progress::Disconnect("the outcome of a command that waits is unknown");
             }
+            // The session of a proxy's slot has refused the attempt, and would refuse the next one.
+            Answer::NotExecuted(NotExecuted::Refused(_)) => return Progress::Answer(answer),
             Answer::NotExecuted(_) | Answer::Unknown(_) => None,
             Answer::Opened(_) | Answer::Done => unreachable!("the request was a command"),
         };

@@ -76,6 +76,9 @@ fn the_random_logs_reach_every_rule() {
     for rule in [
         "Stale",
         "OutsideWindow",
+        "SlotRefused(Stale)",
+        "SlotRefused(OutsideWindow)",
+        "SlotRefused(SessionUnknown)",
         "Gap",
         "EntryFull",
         "reply exceeds",

@@ -1,7 +1,7 @@
 //! Clients' sessions and the server's own, on a member that is its own majority. See [`script`] for
 //! the lines.
 
-use pontoon_kv::{Index, Outcome, Refusal, Seq, SessionId, WaitKey};
+use pontoon_kv::{Index, Outcome, Refusal, Seq, SessionId, Slot, WaitKey};
 use pontoon_replica::{Input, Request};
 
 use crate::script::{NOTHING, Script, command, config, once};
@@ -16,6 +16,28 @@ fn a_once_in_a_servers_session_leaves_its_writes_alone() {
         let outputs = leader.request(9, once(session, number, command("INCR n")));
         assert_eq!(outputs.last(), Some(&"9: not executed (Refused(SessionUnknown))".to_string()));
     }
+}
+
+/// The server must not take the refusal for one of its own session, which would end that session
+/// or make the write unknown.
+#[test]
+fn a_write_that_its_slot_refuses_is_not_executed() {
+    let mut leader = Script::leader(1);
+    let own = leader.replica.session();
+    leader.request(1, Request::OpenSession { random: 0 });
+    let session = SessionId(leader.replica.status().last.0 << 16);
+    for (session, seq, after, answer) in [
+        (session, 2, 0, "1"),
+        (session, 1, 0, "not executed (Refused(Stale))"),
+        (session, 4, 3, "not executed (Refused(OutsideWindow))"),
+        (SessionId(7), 3, 0, "not executed (Refused(SessionUnknown))"),
+        (session, 3, 2, "2"),
+    ] {
+        let slot = Slot { session, seq: Seq(seq), ack: Seq(1), after: Seq(after), is_attempt: false };
+        let outputs = leader.request(2, Request::Proxied(slot, command("INCR n")));
+        assert_eq!(outputs.last(), Some(&format!("2: {answer}")));
+    }
+    assert_eq!(leader.replica.session(), own);
 }
 
 #[test]

@@ -3,7 +3,9 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use pontoon_kv::{Audience, Command, CommandError, Message, Observer, Reply, WriteBatch, acl::Users};
+use pontoon_kv::{
+    Audience, Command, CommandError, Message, Observer, Refusal, Reply, WriteBatch, acl::Users,
+};
 use pontoon_replica::{Answer, NotExecuted, Request, Ticket, Unknown};
 
 use crate::client_support;
@@ -182,6 +184,18 @@ async fn an_unknown_outcome_closes_the_connection() {
     let unknown = Answer::Unknown(Unknown::Missed);
     server.core.answer(vec![(next(&server).await.0, unknown)]);
     client.expect_closed().await;
+}
+
+/// Only a proxy's attempts have a slot. Its session would refuse each further attempt, too.
+#[tokio::test]
+async fn a_refusal_by_the_slots_session_ends_the_wait() {
+    let server = Server::start().await;
+    let mut client = server.connect().await;
+    client.send("BLPOP k 0\r\n").await;
+    server.answer(next(&server).await.0, Reply::Array(vec![Reply::Integer(1)]));
+    let refused = Answer::NotExecuted(NotExecuted::Refused(Refusal::SessionUnknown));
+    server.core.answer(vec![(next(&server).await.0, refused)]);
+    assert!(client.line().await.starts_with("-SESSIONEXPIRED"));
 }
 
 #[tokio::test]

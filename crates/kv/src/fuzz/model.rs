@@ -139,34 +139,33 @@ impl Model {
                     session.floor += 1;
                     match slot {
                         None => Outcome::Reply(self.execute(command)),
-                        Some(slot) => Outcome::Reply(self.in_slot(*slot, command)),
+                        Some(slot) => self.in_slot(*slot, command),
                     }
                 }
             }
         }
     }
 
-    fn in_slot(&mut self, slot: Slot, command: &Command) -> Reply {
+    fn in_slot(&mut self, slot: Slot, command: &Command) -> Outcome {
         let Slot { session: id, seq, ack, after, is_attempt } = slot;
         let session = self.sessions.get(&id).filter(|session| session.kind == SessionKind::Client);
         let Some(Session { replies, floor, .. }) = session else {
-            return slot.refusal(Refusal::SessionUnknown);
+            return Outcome::SlotRefused(Refusal::SessionUnknown);
         };
         let is_new = !replies.contains_key(&seq.0);
         if is_new && replies.keys().any(|recorded| *recorded > seq.0) {
-            return slot.refusal(Refusal::Stale);
+            return Outcome::SlotRefused(Refusal::Stale);
         }
         if is_new && after.0 >= ack.0.max(*floor) && !replies.contains_key(&after.0) {
-            return slot.refusal(Refusal::OutsideWindow);
+            return Outcome::SlotRefused(Refusal::OutsideWindow);
         }
         match self.proposal(0, &Proposal::Once { session: id, seq, ack, command: command.clone() }) {
             Outcome::Reply(reply) if is_new && is_attempt && Miss::of(&reply).is_some() => {
                 self.sessions.get_mut(&id).expect("it was there").replies.remove(&seq.0);
-                reply
+                Outcome::Reply(reply)
             }
-            Outcome::Reply(reply) => reply,
-            Outcome::Refused(refusal) => slot.refusal(refusal),
-            other => unreachable!("a write ends with {other:?}"),
+            Outcome::Refused(refusal) => Outcome::SlotRefused(refusal),
+            outcome => outcome,
         }
     }
 

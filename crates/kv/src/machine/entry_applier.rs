@@ -226,12 +226,14 @@ impl EntryApplier<'_, '_> {
                 // All replicas record the reply to a proxy's write.
                 let mut budget = Budget::new(limits.write_reply_bytes_max(), wanted || slot.is_some());
                 let mut execute = |state: &mut _| execute(state, command, &limits, &mut budget);
-                let reply = match slot {
+                let outcome = match slot {
                     Some(slot) => self.sessions.in_slot(slot, now, self.state, execute)?,
-                    None => execute(self.state)?,
+                    None => Outcome::Reply(execute(self.state)?),
                 };
-                self.count_reply(&budget, slot.map(|_| &reply));
-                Ok(Outcome::Reply(reply))
+                if let Outcome::Reply(reply) = &outcome {
+                    self.count_reply(&budget, slot.map(|_| reply));
+                }
+                Ok(outcome)
             }
             Proposal::Admin { ref change, .. } => {
                 let outcome = system::change(change, self.members, self.users, self.state);

@@ -184,6 +184,10 @@ pub enum Outcome {
     Done,
     /// This copy of the request wasn't executed. Another copy may have been.
     Refused(Refusal),
+    /// The server's session has accepted the write, but the client's session of its [`Slot`] has
+    /// refused it: `SessionUnknown`, `Stale` or `OutsideWindow`. No copy of this proposal is ever
+    /// executed. Another proposal with the same slot may have been.
+    SlotRefused(Refusal),
 }
 
 /// The reason why a proposal wasn't executed. It's the same on every replica.

@@ -40,6 +40,10 @@
 //! 1. A higher seq is recorded: `Stale`.
 //! 2. `after` is neither recorded nor acknowledged: `OutsideWindow`.
 //!
+//! If the client's session refuses the write, the outcome is
+//! [`SlotRefused`](crate::Outcome::SlotRefused). The server's session has accepted the write by
+//! then, and goes on with the next one.
+//!
 //! A proposal for one kind of session that names a session of the other kind is refused, as if
 //! there were no such session.
 
@@ -89,25 +93,6 @@ impl SessionId {
         const { assert!(Proposals::PROPOSALS_MAX <= 1 << SessionId::POSITION_BITS) };
         let place = index.0 << SessionId::POSITION_BITS | position as u64;
         SessionId((random ^ place) & i64::MAX.cast_unsigned())
-    }
-}
-
-impl Slot {
-    /// The reply to a write that the slot's session refuses. A script can't forge the text about an
-    /// expired session, because it doesn't know the session's id.
-    pub fn refusal(self, refusal: Refusal) -> Reply {
-        Reply::Error(match refusal {
-            Refusal::SessionUnknown => {
-                format!("SESSIONEXPIRED not executed by this attempt: session {} has ended", self.session)
-                    .into()
-            }
-            Refusal::Stale => {
-                CommandError::new("NOTREADY not executed: a later write of the connection came first")
-            }
-            _ => CommandError::new(
-                "OUTSIDEWINDOW not executed by this attempt: earlier writes must come first",
-            ),
-        })
     }
 }
 

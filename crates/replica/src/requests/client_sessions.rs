@@ -195,7 +195,7 @@ impl ClientSessions {
                 Outcome::Reply(reply) => waiter.executed(reply.clone()),
                 Outcome::Opened(session) => waiter.done(Answer::Opened(*session)),
                 Outcome::Done => waiter.done(Answer::Done),
-                Outcome::Refused(refusal) => waiter.refused(*refusal),
+                Outcome::Refused(refusal) | Outcome::SlotRefused(refusal) => waiter.refused(*refusal),
             });
         }
         true

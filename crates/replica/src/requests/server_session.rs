@@ -209,6 +209,8 @@ impl ServerSession {
             // must have replaced the log entry.
             Outcome::Refused(Refusal::Stale) => answers.push(self.finish(at, now).missed()),
             Outcome::Refused(refusal) => answers.push(self.finish(at, now).refused(refusal)),
+            // This session has accepted the write only now, so no earlier copy has run unseen.
+            Outcome::SlotRefused(refusal) => answers.push(self.finish(at, now).not_executed(refusal)),
             Outcome::Opened(_) | Outcome::Done => {
                 panic!("a write has a reply or a refusal, not {outcome:?}")
             }

@@ -120,8 +120,13 @@ impl Waiter {
     pub(crate) fn refused(&self, refusal: Refusal) -> (Ticket, Answer) {
         match self.missed {
             true => self.missed(),
-            false => (self.ticket, Answer::NotExecuted(NotExecuted::Refused(refusal))),
+            false => self.not_executed(refusal),
         }
+    }
+
+    /// The answer to a refused request of which no copy can have been executed.
+    pub(crate) fn not_executed(&self, refusal: Refusal) -> (Ticket, Answer) {
+        (self.ticket, Answer::NotExecuted(NotExecuted::Refused(refusal)))
     }
 
     /// The answer to a request that was executed in entries that a snapshot replaced.

@@ -159,26 +159,24 @@ impl Sessions {
         self.execute_once(request, false, state, execute)
     }
 
-    /// Processes a proxy's write. Calls `execute` if the write is new, and it's its turn. A refusal
-    /// is an error reply, because the server's session has accepted the write.
+    /// Processes a proxy's write. Calls `execute` if the write is new, and it's its turn.
     pub(crate) fn in_slot<'s>(
         &mut self,
         slot: Slot,
         now: ClusterTime,
         state: &mut Overlay<'s>,
         execute: impl FnOnce(&mut Overlay<'s>) -> Result<Reply, StoreError>,
-    ) -> Result<Reply, StoreError> {
+    ) -> Result<Outcome, StoreError> {
         let Slot { session, seq, ack, is_attempt, .. } = slot;
         if let Some(Kind::Client(client)) = self.by_id.get(&session).map(|session| &session.kind)
             && let Err(refusal) = client.check_order(slot)
             && !planted(Mutant::SlotsUnordered)
         {
-            return Ok(slot.refusal(refusal));
+            return Ok(Outcome::SlotRefused(refusal));
         }
         Ok(match self.execute_once(Use { session, seq, ack, now }, is_attempt, state, execute)? {
-            Outcome::Reply(reply) => reply,
-            Outcome::Refused(refusal) => slot.refusal(refusal),
-            Outcome::Opened(_) | Outcome::Done => unreachable!("a write has a reply or a refusal"),
+            Outcome::Refused(refusal) => Outcome::SlotRefused(refusal),
+            outcome => outcome,
         })
     }
 
