@@ -130,7 +130,7 @@ impl Driver {
     fn step(&mut self, input: Input) {
         self.machine.step(self.start.elapsed(), input);
         for output in self.machine.outputs() {
-            match self.transport.perform(output, &self.machine) {
+            match self.transport.perform(output) {
                 Some(Output::Finish { call, outcome }) => {
                     if let Some(caller) = self.callers.remove(&call) {
                         // An error means that the caller is gone.

@@ -37,6 +37,11 @@
 //! Clones of a `Clerk` share one session and one connection to each server. Their calls run
 //! concurrently. To execute several commands as one atomic step, use [`Clerk::transaction`].
 //!
+//! # Servers
+//!
+//! A Clerk pins the id of its cluster, and refuses any server with another one. It learns the
+//! members that [`ClerkOptions::servers`] doesn't name.
+//!
 //! # Inside
 //!
 //! ```text

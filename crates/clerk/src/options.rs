@@ -47,7 +47,8 @@ pub struct ClerkOptions {
     /// session has been idle for a third of this time. Must not exceed the cluster's
     /// `session-ttl`.
     pub session_ttl: Duration,
-    /// Time limit for opening a connection. After that, the Clerk tries another server.
+    /// Time limit for opening and verifying a connection. The Clerk connects to all servers side by
+    /// side.
     pub connect_timeout: Duration,
     /// Time after which the unanswered requests of a *silent* server are also sent to another
     /// server. The first reply counts. A server is silent while it owes replies and no byte is sent

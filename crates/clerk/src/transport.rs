@@ -1,4 +1,4 @@
-//! The sockets of a [`ClerkMachine`], for drivers. Each connection has a task of its own.
+//! The sockets of a [`ClerkMachine`](crate::machine::ClerkMachine), for drivers. Each connection has a task of its own.
 
 use std::{collections::BTreeMap, io, sync::Arc};
 
@@ -14,7 +14,7 @@ use tokio_rustls::TlsConnector;
 
 use crate::{
     ClerkOptions, connection,
-    machine::{ClerkMachine, ConnectionId, Input, Output},
+    machine::{ConnectionId, Input, Output},
 };
 
 /// The receiving side of a connection, with TLS or without.
@@ -56,15 +56,15 @@ impl Transport {
         Transport { options: Arc::new(options), connections: BTreeMap::new(), sender, events }
     }
 
-    /// Performs an output of the machine's latest step. Returns the output instead if it isn't
+    /// Performs an output of the machine. Returns the output instead if it isn't
     /// about a connection. Requests wait for [`flush`](Self::flush).
-    pub fn perform(&mut self, output: Output, machine: &ClerkMachine) -> Option<Output> {
+    pub fn perform(&mut self, output: Output) -> Option<Output> {
         match output {
             Output::Connect { connection, server } => {
                 let (packets, queue) = mpsc::unbounded_channel();
-                let (options, name) = (self.options.clone(), machine.address(server).to_string());
+                let options = self.options.clone();
                 let task =
-                    tokio::spawn(connection::run(options, name, connection, queue, self.sender.clone()));
+                    tokio::spawn(connection::run(options, server, connection, queue, self.sender.clone()));
                 self.connections.insert(connection, Connection { unsent: BytesMut::new(), packets, task });
             }
             Output::Disconnect(connection) => drop(self.connections.remove(&connection)),

@@ -7,16 +7,15 @@ use std::time::Duration;
 use pontoon_clerk::machine::Input;
 use pontoon_resp::Value;
 
-use crate::script::{Script, options, session_id};
+use crate::script::{Listener, Script, options, session_id};
 
 const NOTHING: [&str; 0] = [];
 
 #[test]
 fn a_read_needs_no_session_and_nothing_is_sent_earlier() {
     let mut script = Script::new(options(), 0);
-    assert_eq!(script.pass(100_000), NOTHING);
-    assert_eq!(script.read(1, "GET k"), ["connect a"]);
-    assert_eq!(script.connected("a"), ["a < GET k"]);
+    assert_eq!((script.pass(100_000).len(), script.attempts.len()), (0, 0));
+    assert_eq!(script.read(1, "GET k"), ["a < GET k"]);
     assert_eq!(script.reply("a", Value::Null), ["1: Null"]);
     assert_eq!(script.machine.wake_at().map(|_| script.pass(100_000)).unwrap_or_default(), NOTHING);
 }
@@ -24,9 +23,8 @@ fn a_read_needs_no_session_and_nothing_is_sent_earlier() {
 #[test]
 fn the_first_write_opens_the_session_and_later_ones_share_it() {
     let mut script = Script::new(options(), 0);
-    assert_eq!(script.write(1, "SET k 1"), ["connect a"]);
+    assert_eq!(script.write(1, "SET k 1"), ["a < SESSION OPEN"]);
     assert_eq!(script.write(2, "SET k 2"), NOTHING);
-    assert_eq!(script.connected("a"), ["a < SESSION OPEN"]);
     assert_eq!(script.write(3, "SET k 3"), NOTHING);
     let sent = ["a < ONCE 7 1 1 SET k 1", "a < ONCE 7 2 1 SET k 2", "a < ONCE 7 3 1 SET k 3"];
     assert_eq!(script.reply("a", session_id(7)), sent);
@@ -35,7 +33,7 @@ fn the_first_write_opens_the_session_and_later_ones_share_it() {
 #[test]
 fn the_server_of_a_seed_is_asked_first() {
     let mut script = Script::new(options(), 4);
-    assert_eq!(script.read(1, "GET k"), ["connect b"]);
+    assert_eq!(script.read(1, "GET k"), ["b < GET k"]);
 }
 
 #[test]
@@ -43,8 +41,7 @@ fn after_a_lost_reply_another_server_gets_the_same_seq() {
     let mut script = Script::with_session();
     assert_eq!(script.write(1, "APPEND k x"), ["a < ONCE 7 2 2 APPEND k x"]);
     assert_eq!(script.lost("a"), NOTHING);
-    assert_eq!(script.pass(10), ["connect b"]);
-    assert_eq!(script.connected("b"), ["b < ONCE 7 2 2 APPEND k x"]);
+    assert_eq!(script.pass(10), ["b < ONCE 7 2 2 APPEND k x"]);
     assert_eq!(script.reply("b", Value::Integer(2)), ["1: Integer(2)"]);
 }
 
@@ -60,8 +57,7 @@ fn a_refused_request_is_sent_elsewhere() {
         let mut script = Script::with_session();
         assert_eq!(script.write(1, "SET k 1"), ["a < ONCE 7 2 2 SET k 1"]);
         assert_eq!(script.error("a", text), NOTHING);
-        assert_eq!(script.pass(10), ["connect b"]);
-        assert_eq!(script.connected("b"), ["b < ONCE 7 2 2 SET k 1"]);
+        assert_eq!(script.pass(10), ["b < ONCE 7 2 2 SET k 1"]);
         // No attempt was executed, so the call survives the session.
         assert_eq!(script.error("b", "SESSIONEXPIRED"), NOTHING);
         assert_eq!(script.pass(30), ["b < SESSION OPEN"]);
@@ -78,8 +74,7 @@ fn ack_is_the_lowest_seq_without_a_reply() {
     // Call 1 moves to b, so call 2 gets its reply first.
     assert_eq!(script.error("a", "TRYAGAIN"), NOTHING);
     assert_eq!(script.reply("a", Value::OK), ["2: OK"]);
-    assert_eq!(script.pass(10), ["connect b"]);
-    assert_eq!(script.connected("b"), ["b < ONCE 7 2 2 SET k 1"]);
+    assert_eq!(script.pass(10), ["b < ONCE 7 2 2 SET k 1"]);
     assert_eq!(script.write(3, "SET k 3"), ["b < ONCE 7 4 2 SET k 3"]);
     assert_eq!(script.reply("b", Value::OK), ["1: OK"]);
     assert_eq!(script.write(4, "SET k 4"), ["b < ONCE 7 5 4 SET k 4"]);
@@ -103,8 +98,8 @@ fn calls_beyond_the_window_wait_in_order() {
             "seq 6 is outside of the window from 2: {told:?}"
         );
     }
-    assert!(!script.pass(10).iter().any(|line| line.contains("ONCE")));
-    assert_eq!(script.connected("b"), ["b < ONCE 7 2 2 SET k v", "b < GET k"]);
+    assert_eq!(script.pass(10), ["b < ONCE 7 2 2 SET k v"]);
+    assert_eq!(script.reply("b", Value::Null), ["6: Null"]);
     assert_eq!(script.reply("b", Value::OK), ["1: OK", "b < ONCE 7 6 6 SET k 5"]);
 }
 
@@ -125,6 +120,7 @@ fn a_stream_of_reads_does_not_hold_up_a_write() {
 #[test]
 fn an_unsent_or_refused_write_ends_as_not_executed() {
     let mut script = Script::new(options(), 0);
+    script.set(&["a", "b", "c"], Listener::Dropping);
     script.write(1, "SET k 1");
     let told: Vec<String> = script.pass(10_000).into_iter().filter(|line| line.starts_with("1:")).collect();
     assert_eq!(told, ["1: not executed"]);
@@ -132,7 +128,7 @@ fn an_unsent_or_refused_write_ends_as_not_executed() {
     let mut script = Script::with_session();
     script.write(1, "SET k 1");
     script.error("a", "NOREPLICAS");
-    script.lost("a");
+    script.kill(&["a", "b", "c"]);
     let told: Vec<String> = script.pass(10_000).into_iter().filter(|line| line.starts_with("1:")).collect();
     assert_eq!(told, ["1: not executed"]);
 }
@@ -160,8 +156,7 @@ fn a_refusal_leaves_an_earlier_attempt_unknown() {
         let mut script = Script::with_session();
         script.write(1, "SET k 1");
         script.lost("a");
-        script.pass(10);
-        assert_eq!(script.connected("b"), ["b < ONCE 7 2 2 SET k 1"]);
+        assert_eq!(script.pass(10), ["b < ONCE 7 2 2 SET k 1"]);
         let mut told = script.error("b", refusal);
         told.extend(script.pass(10_000));
         let told: Vec<String> = told.into_iter().filter(|line| line.starts_with("1:")).collect();
@@ -177,8 +172,7 @@ fn a_lowered_limit_leaves_an_earlier_attempt_unknown() {
     assert_eq!(script.error("a", error), [format!("1: rejected {error}")]);
     script.write(2, "SET k 2");
     script.lost("a");
-    script.pass(10);
-    assert_eq!(script.connected("b"), ["b < ONCE 7 3 3 SET k 2"]);
+    assert_eq!(script.pass(10), ["b < ONCE 7 3 3 SET k 2"]);
     assert_eq!(script.error("b", error), ["2: unknown"]);
 }
 
@@ -193,7 +187,6 @@ fn an_error_that_no_attempt_can_change_ends_the_call() {
         script.write(2, "XACK k g 2");
         script.lost("a");
         script.pass(10);
-        script.connected("b");
         let outcome = if settles { format!("2: rejected {error}") } else { "2: unknown".to_string() };
         assert_eq!(script.error("b", error), [outcome]);
     }
@@ -208,7 +201,6 @@ fn a_result_settles_an_unknown_attempt() {
     script.write(1, "INCR k");
     script.error("a", "UNKNOWN");
     script.pass(10);
-    script.connected("b");
     assert_eq!(script.error("b", "ERR value is not an integer"), ["1: rejected ERR value is not an integer"]);
 }
 
@@ -216,15 +208,12 @@ fn a_result_settles_an_unknown_attempt() {
 fn ack_moves_past_a_call_that_was_given_up() {
     let mut script = Script::with_session();
     script.write(1, "SET k 1");
-    script.lost("a");
-    assert_eq!(script.pass(10), ["connect b"]);
-    script.lost("b");
-    let told = script.pass(10_000);
-    assert!(told.contains(&"1: unknown".to_string()), "{told:?}");
-    script.write(2, "SET k 2");
-    let latest = script.connections.iter().max_by_key(|(_, connection)| connection.0);
-    let server = latest.expect("it tries").0.clone();
-    assert_eq!(script.connected(&server), [format!("{server} < ONCE 7 3 3 SET k 2")]);
+    script.kill(&["a", "b", "c"]);
+    assert_eq!(script.pass(10_000), ["1: unknown"]);
+    script.set(&["b"], Listener::Of("ours"));
+    let mut sent = script.write(2, "SET k 2");
+    sent.extend(script.pass(500));
+    assert_eq!(sent, ["b < ONCE 7 3 3 SET k 2"]);
 }
 
 #[test]
@@ -234,7 +223,6 @@ fn a_late_reply_to_a_call_that_ended_is_dropped() {
     options.silence_max = Duration::from_secs(60);
     let mut script = Script::new(options, 0);
     script.write(1, "SET k 1");
-    script.connected("a");
     script.reply("a", session_id(7));
     assert_eq!(script.pass(10_000), ["1: unknown"]);
     assert_eq!(script.write(2, "GET k"), ["a < ONCE 7 2 2 GET k"]);
@@ -248,8 +236,6 @@ fn an_expired_session_is_replaced_for_calls_not_executed() {
     script.write(1, "SET k 1");
     script.write(2, "SET k 2");
     script.lost("a");
-    script.pass(10);
-    script.connected("b");
     script.pass(10);
     // Calls 1 and 2 may have been executed. The others are new.
     script.write(3, "SET k 3");
@@ -276,8 +262,7 @@ fn an_attempt_of_an_expired_session_is_never_repeated() {
     script.write(2, "SET k 2");
     assert_eq!(script.error("a", "SESSIONEXPIRED"), NOTHING);
     assert_eq!(script.lost("a"), ["2: unknown"]);
-    script.pass(10);
-    assert_eq!(script.connected("b"), ["b < SESSION OPEN"]);
+    assert_eq!(script.pass(10), ["b < SESSION OPEN"]);
     assert_eq!(script.reply("b", session_id(8)), ["b < ONCE 8 1 1 SET k 1"]);
 }
 
@@ -302,23 +287,19 @@ fn a_failed_keepalive_is_repeated_on_another_server() {
     let mut script = Script::with_session();
     script.pass(20_000);
     assert_eq!(script.lost("a"), NOTHING);
-    assert_eq!(script.pass(500), ["connect b"]);
-    assert_eq!(script.connected("b"), ["b < SESSION KEEPALIVE 7"]);
+    assert_eq!(script.pass(500), ["b < SESSION KEEPALIVE 7"]);
 }
 
 #[test]
 fn opening_a_session_is_repeated_until_it_works() {
     let mut script = Script::new(options(), 0);
     script.write(1, "SET k 1");
-    script.connected("a");
     assert_eq!(script.error("a", "TOOMANYSESSIONS"), NOTHING);
     assert_eq!(script.pass(10), ["a < SESSION OPEN"]);
     assert_eq!(script.error("a", "NOREPLICAS"), NOTHING);
-    assert_eq!(script.pass(20), ["connect b"]);
-    assert_eq!(script.connected("b"), ["b < SESSION OPEN"]);
+    assert_eq!(script.pass(20), ["b < SESSION OPEN"]);
     assert_eq!(script.lost("b"), NOTHING);
-    assert_eq!(script.pass(40), ["connect c"]);
-    assert_eq!(script.connected("c"), ["c < SESSION OPEN"]);
+    assert_eq!(script.pass(40), ["c < SESSION OPEN"]);
     assert_eq!(script.reply("c", session_id(9)), ["c < ONCE 9 1 1 SET k 1"]);
 }
 
@@ -326,7 +307,6 @@ fn opening_a_session_is_repeated_until_it_works() {
 fn a_server_without_sessions_is_reported_at_once() {
     let mut script = Script::new(options(), 0);
     script.write(1, "SET k 1");
-    script.connected("a");
     assert_eq!(
         script.error("a", "ERR unknown command 'SESSION'"),
         ["1: rejected ERR unknown command 'SESSION'"]
@@ -337,10 +317,8 @@ fn a_server_without_sessions_is_reported_at_once() {
 fn reads_are_repeated_freely_and_never_unknown() {
     let mut script = Script::new(options(), 0);
     script.read(1, "GET k");
-    script.connected("a");
     assert_eq!(script.lost("a"), NOTHING);
-    assert_eq!(script.pass(10), ["connect b"]);
-    assert_eq!(script.connected("b"), ["b < GET k"]);
+    assert_eq!(script.pass(10), ["b < GET k"]);
     assert_eq!(script.error("b", "UNKNOWN"), NOTHING);
     let told: Vec<String> = script.pass(10_000).into_iter().filter(|line| line.starts_with("1:")).collect();
     assert_eq!(told, ["1: not executed"]);
@@ -349,37 +327,22 @@ fn reads_are_repeated_freely_and_never_unknown() {
 #[test]
 fn pauses_between_attempts_to_connect_double() {
     let mut script = Script::new(options(), 0);
-    assert_eq!(script.read(1, "GET k"), ["connect a"]);
-    assert_eq!(script.lost("a"), ["connect b"]);
-    assert_eq!(script.lost("b"), ["connect c"]);
-    assert_eq!(script.lost("c"), NOTHING, "all have just failed");
-    let mut attempts = 0;
-    for _ in 0..9_900 {
-        let mut told = script.pass(1);
-        while let Some(line) = told.pop() {
-            let server = line.strip_prefix("connect ").expect("it only tries to connect");
-            attempts += 1;
-            told.extend(script.lost(server));
-        }
-    }
+    script.set(&["a", "b", "c"], Listener::Refusing);
+    script.read(1, "GET k");
+    assert_eq!(script.attempts, ["a", "b", "c"]);
+    script.pass(9_900);
+    let attempts = script.attempts.len();
     assert!((3 * 20..3 * 60).contains(&attempts), "{attempts} attempts in ten seconds on three servers");
-}
-
-#[test]
-fn a_server_that_does_not_accept_is_given_up() {
-    let mut script = Script::new(options(), 0);
-    assert_eq!(script.read(1, "GET k"), ["connect a"]);
-    assert_eq!(script.pass(999), NOTHING);
-    assert_eq!(script.pass(1), ["disconnect a", "connect b"]);
 }
 
 #[test]
 fn a_password_is_wrong_once_all_servers_refuse_it() {
     let mut script = Script::new(options(), 0);
-    script.write(1, "SET k 1");
-    assert_eq!(script.auth_failed("a", "WRONGPASS"), ["connect b"]);
-    assert_eq!(script.auth_failed("b", "WRONGPASS"), ["connect c"]);
-    assert_eq!(script.auth_failed("c", "WRONGPASS"), ["1: rejected WRONGPASS"]);
+    script.set(&["a", "b"], Listener::AuthFails("WRONGPASS"));
+    script.set(&["c"], Listener::Refusing);
+    assert_eq!(script.write(1, "SET k 1"), NOTHING);
+    script.set(&["c"], Listener::AuthFails("WRONGPASS"));
+    assert_eq!(script.pass(10), ["1: rejected WRONGPASS"]);
 }
 
 #[test]
@@ -387,23 +350,24 @@ fn a_missing_password_sends_a_call_to_another_server() {
     let mut script = Script::with_session();
     script.write(1, "SET k 1");
     assert_eq!(script.error("a", "NOAUTH"), NOTHING);
-    assert_eq!(script.pass(10), ["connect b"]);
-    assert_eq!(script.connected("b"), ["b < ONCE 7 2 2 SET k 1"]);
+    assert_eq!(script.pass(10), ["b < ONCE 7 2 2 SET k 1"]);
     assert_eq!(script.reply("b", Value::OK), ["1: OK"]);
 }
 
 #[test]
 fn a_full_server_does_not_refuse_the_password() {
     let mut script = Script::new(options(), 0);
-    script.read(1, "GET k");
-    assert_eq!(script.auth_failed("a", "ERR max number of clients reached"), ["connect b"]);
+    script.set(&["a", "b", "c"], Listener::AuthFails("ERR max number of clients reached"));
+    assert_eq!(script.read(1, "GET k"), NOTHING);
+    script.set(&["b"], Listener::Of("ours"));
+    assert_eq!(script.pass(10), ["b < GET k"]);
 }
 
 #[test]
 fn a_reply_without_a_request_ends_the_connection() {
     let mut script = Script::with_session();
     assert_eq!(script.reply("a", Value::OK), ["disconnect a"]);
-    assert_eq!(script.read(1, "GET k"), ["connect b"]);
+    assert_eq!(script.read(1, "GET k"), ["b < GET k"]);
 }
 
 #[test]
@@ -415,7 +379,7 @@ fn events_of_a_lost_connection_are_ignored() {
     assert_eq!(script.step(Input::Reply(old, Value::OK)), NOTHING);
     assert_eq!(script.step(Input::Lost(old, "again".to_string())), NOTHING);
     assert_eq!(script.step(Input::Connected(old, String::new())), NOTHING);
-    assert_eq!(script.pass(10), ["connect b"]);
+    assert_eq!(script.pass(10), ["b < ONCE 7 2 2 SET k 1"]);
 }
 
 #[test]

@@ -223,7 +223,7 @@ impl World {
         for output in self.machine.outputs() {
             match output {
                 Output::Connect { connection, server } => {
-                    self.learned += u64::from(server >= 3);
+                    self.learned += u64::from(server.starts_with("server-"));
                     self.connections.insert(connection, Line::default());
                 }
                 Output::Disconnect(connection) => self.cut(connection),
@@ -303,6 +303,7 @@ impl World {
     fn serve(&mut self, connection: ConnectionId, words: Vec<Bytes>, trouble: bool) {
         let error = |text: &'static str| Value::Error(text.into());
         let reply = match self.random.below(8) {
+            _ if words[..] == ["PONTOON", "ID"] => self.cluster.execute(&words),
             0 if trouble => error("NOREPLICAS no majority"),
             1 if trouble => error("TRYAGAIN"),
             2 | 3 if trouble => {
@@ -346,6 +347,7 @@ impl Cluster {
                 self.sessions.insert(self.next_sid, Session::default());
                 Value::Bulk(self.next_sid.to_string().into())
             }
+            ["PONTOON", "ID"] => Value::Array(vec![Value::Bulk("id".into()), Value::Integer(1)]),
             // Members come and go.
             ["PONTOON", "MEMBERS"] => {
                 let member = |id: u64| {

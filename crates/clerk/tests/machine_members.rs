@@ -1,11 +1,11 @@
-//! Servers that the machine learns from others: transcripts as in `machine.rs`.
+//! The cluster's id and its members: transcripts as in `machine.rs`.
 
 use std::collections::BTreeSet;
 
 use pontoon_clerk::ClerkOptions;
 use pontoon_resp::Value;
 
-use crate::script::{Script, options};
+use crate::script::{Listener, Script, options};
 
 const NOTHING: [&str; 0] = [];
 
@@ -18,139 +18,120 @@ fn members(members: &[(i64, &str)]) -> Value {
     Value::Array(members.iter().map(row).collect())
 }
 
-/// A machine that was given server a:1, is connected to it, and has this list of members.
+/// A machine that was given server a:1, and has got this list of members from it.
 fn script_with(reply: Value) -> Script {
     let given = vec!["a:1".to_string()];
     let mut script = Script::new(ClerkOptions { servers: given, members_max: 32, ..options() }, 0);
-    assert_eq!(script.read(0, "GET k"), ["connect a:1"]);
-    assert_eq!(script.connected("a:1"), ["a:1 < GET k", "a:1 < PONTOON MEMBERS"]);
-    assert_eq!(script.reply("a:1", Value::Null), ["0: Null"]);
-    assert_eq!(script.reply("a:1", reply), NOTHING);
+    list(&mut script, 0, reply);
     script
 }
 
-/// Connects to a server for a call, and answers both the call and `PONTOON MEMBERS`.
-fn use_server(script: &mut Script, server: &str, call: u64, reply: Value) {
-    assert_eq!(
-        script.connected(server),
-        [format!("{server} < GET k"), format!("{server} < PONTOON MEMBERS")]
-    );
-    assert_eq!(script.reply(server, Value::Null), [format!("{call}: Null")]);
-    assert_eq!(script.reply(server, reply), NOTHING);
+/// Makes a call on a:1, before which the machine asks for the members.
+fn list(script: &mut Script, call: u64, reply: Value) {
+    assert_eq!(script.read(call, "GET k"), ["a:1 < PONTOON MEMBERS", "a:1 < GET k"]);
+    assert_eq!(script.reply("a:1", reply), NOTHING);
+    assert_eq!(script.reply("a:1", Value::Null), [format!("{call}: Null")]);
 }
 
-/// Returns the servers to which the machine connects for a call while all are down.
-fn known(script: &mut Script) -> BTreeSet<String> {
-    let mut lines = script.read(1_000, "GET k");
-    let mut servers = BTreeSet::new();
-    for _ in 0..5_000 {
-        while let Some(line) = lines.pop() {
-            let server = line.strip_prefix("connect ").expect("it only tries to connect");
-            lines.extend(script.lost(server));
-            servers.insert(server.to_string());
-        }
-        lines = script.pass(1);
-    }
-    servers
+/// Returns the learned servers to which the machine connects for a call.
+fn learned(script: &mut Script) -> Vec<String> {
+    script.attempts.clear();
+    script.read(1_000, "GET k");
+    script.attempts.iter().cloned().collect::<BTreeSet<_>>().into_iter().collect()
 }
 
 #[test]
-fn members_are_asked_once_per_connection_after_the_calls() {
-    let mut script = script_with(members(&[(1, "a:1")]));
-    assert_eq!(script.read(1, "GET k"), ["a:1 < GET k"]);
-    assert_eq!(script.reply("a:1", Value::Null), ["1: Null"]);
-    script.lost("a:1");
+fn members_are_learned_behind_any_alias() {
+    let mut script = script_with(members(&[(1, "a.internal:1"), (2, "b:1")]));
+    script.set(&["a.internal:1"], Listener::Refusing);
+    script.kill(&["a:1"]);
+    assert_eq!(script.read(1, "GET k"), ["b:1 < PONTOON MEMBERS", "b:1 < GET k"]);
+}
+
+#[test]
+fn no_call_waits_for_a_dead_address() {
+    let mut script = Script::with_session();
+    script.kill(&["a", "b", "c"]);
+    script.set(&["a", "b"], Listener::Dropping);
+    script.set(&["c"], Listener::Of("ours"));
     script.pass(10);
-    assert_eq!(script.read(2, "GET k"), ["connect a:1"]);
-    assert_eq!(script.connected("a:1"), ["a:1 < GET k", "a:1 < PONTOON MEMBERS"]);
+    assert_eq!(script.read(1, "GET k"), ["c < GET k"]);
 }
 
 #[test]
-fn learned_servers_are_used_when_the_given_ones_fail() {
-    let mut script = script_with(members(&[(1, "a:1"), (2, "b:1"), (3, "c:1")]));
-    assert_eq!(script.lost("a:1"), NOTHING);
-    assert_eq!(script.read(1, "GET k"), ["connect b:1"]);
-    use_server(&mut script, "b:1", 1, members(&[(2, "b:1"), (3, "c:1")]));
-    assert_eq!(script.lost("b:1"), NOTHING);
-    assert_eq!(script.read(2, "GET k"), ["connect c:1"]);
+fn dead_addresses_delay_the_first_call_only_once() {
+    let mut script = Script::new(options(), 0);
+    script.set(&["a", "b"], Listener::Dropping);
+    assert_eq!(script.read(1, "GET k"), NOTHING, "they may belong to another cluster");
+    assert_eq!(script.pass(1_000), ["disconnect a", "disconnect b", "c < GET k"]);
 }
 
 #[test]
-fn no_call_waits_for_a_learned_server_that_is_unreachable() {
-    let mut script = script_with(members(&[(1, "a:1"), (2, "b:1"), (3, "c:1")]));
-    assert_eq!(script.lost("a:1"), NOTHING);
-    assert_eq!(script.read(1, "GET k"), ["connect b:1"]);
-    assert_eq!(script.pass(10), ["connect a:1"]);
-    use_server(&mut script, "a:1", 1, Value::Error("ERR".into()));
-    assert_eq!(script.read(2, "GET k"), ["a:1 < GET k"]);
-    assert_eq!(script.reply("a:1", Value::Null), ["2: Null"]);
-    assert_eq!(script.pass(1_000), ["disconnect b:1"]);
+fn a_server_of_another_cluster_gets_no_request() {
+    let mut script = Script::with_session();
+    script.kill(&["a", "b", "c"]);
+    script.set(&["a"], Listener::Of("staging"));
+    script.write(1, "SET k 1");
+    let told = script.pass(5_000);
+    assert!(!told.is_empty() && told.iter().all(|line| line == "disconnect a"), "{told:?}");
+    script.set(&["c"], Listener::Of("ours"));
+    assert!(script.pass(500).contains(&"c < ONCE 7 2 2 SET k 1".to_string()));
 }
 
 #[test]
-fn a_learned_server_replaces_a_given_one_that_is_silent() {
-    let mut script = script_with(members(&[(1, "a:1"), (2, "b:1")]));
-    assert_eq!(script.lost("a:1"), NOTHING);
-    assert_eq!(script.read(1, "GET k"), ["connect b:1"]);
-    assert_eq!(script.pass(10), ["connect a:1"]);
-    assert_eq!(script.connected("b:1"), ["b:1 < GET k", "b:1 < PONTOON MEMBERS"]);
+fn given_servers_that_disagree_never_serve() {
+    let mut script = Script::new(options(), 0);
+    script.set(&["c"], Listener::Of("staging"));
+    let error = "the given servers belong to different clusters (a to ours, b to ours, c to staging)";
+    assert!(script.read(1, "GET k").last().unwrap().starts_with(&format!("1: rejected {error}")));
+    script.set(&["a", "b"], Listener::Refusing);
+    script.pass(1_000);
+    assert!(script.read(2, "GET k")[0].starts_with(&format!("2: rejected {error}")));
+}
+
+#[test]
+fn an_id_in_the_options_chooses_the_cluster() {
+    let mut script = Script::new(ClerkOptions { cluster_id: Some("staging".to_string()), ..options() }, 0);
+    script.set(&["c"], Listener::Of("staging"));
+    assert_eq!(script.read(1, "GET k"), ["disconnect a", "disconnect b", "c < GET k"]);
+}
+
+#[test]
+fn servers_without_an_id_are_reported_at_once() {
+    let mut script = Script::new(options(), 0);
+    script.set(&["a", "b", "c"], Listener::Fails("ERR unknown command 'PONTOON'"));
+    assert!(script.read(1, "GET k").last().unwrap().ends_with("is it a Pontoon server?"));
 }
 
 #[test]
 fn a_reply_without_members_changes_nothing() {
     let rows = [Value::Integer(1), Value::Array(vec![Value::Integer(2)]), Value::Null];
     for reply in [
-        Value::Error("ERR unknown command 'PONTOON'".into()),
+        Value::Error("NOPERM".into()),
         Value::OK,
         Value::Array(rows.to_vec()),
         members(&[(1, "a:1"), (2, ""), (3, "host"), (4, ":1"), (5, &format!("{}:1", "h".repeat(254)))]),
     ] {
-        let mut script = script_with(reply);
-        script.lost("a:1");
-        assert_eq!(known(&mut script), ["a:1".to_string()].into());
+        assert_eq!(learned(&mut script_with(reply)), NOTHING);
     }
 }
 
 #[test]
-fn members_behind_a_proxy_are_not_learned() {
-    let mut script = script_with(members(&[(1, "10.0.0.9:7001"), (2, "b:1")]));
-    script.lost("a:1");
-    assert_eq!(known(&mut script), ["a:1".to_string()].into());
-}
-
-#[test]
-fn a_server_given_by_name_may_list_its_ip_address() {
-    let mut script = script_with(members(&[(1, "10.0.0.1:7001"), (2, "b:1")]));
-    script.lost("a:1");
-    assert_eq!(known(&mut script), ["a:1", "b:1", "10.0.0.1:7001"].map(String::from).into());
-}
-
-#[test]
-fn learned_servers_that_have_left_are_forgotten() {
-    let mut script = script_with(members(&[(1, "a:1"), (2, "b:1"), (3, "c:1")]));
-    script.lost("a:1");
-    script.read(1, "GET k");
-    use_server(&mut script, "b:1", 1, members(&[(2, "b:1"), (4, "d:1")]));
-    script.lost("b:1");
-    assert_eq!(known(&mut script), ["a:1", "b:1", "d:1"].map(String::from).into());
-}
-
-#[test]
-fn an_older_list_removes_no_server() {
-    let mut script = script_with(members(&[(1, "a:1"), (2, "b:1"), (3, "c:1")]));
-    script.lost("a:1");
-    script.read(1, "GET k");
-    use_server(&mut script, "b:1", 1, members(&[(1, "a:1"), (2, "b:1")]));
-    script.lost("b:1");
-    assert_eq!(known(&mut script), ["a:1", "b:1", "c:1"].map(String::from).into());
+fn only_a_current_list_removes_servers() {
+    let current = members(&[(1, "a:1"), (2, "b:1"), (4, "d:1")]);
+    for (reply, known) in [(current, ["b:1", "d:1"]), (members(&[(1, "a:1"), (2, "b:1")]), ["b:1", "c:1"])] {
+        let mut script = script_with(members(&[(1, "a:1"), (2, "b:1"), (3, "c:1")]));
+        script.set(&["b:1", "c:1", "d:1"], Listener::Refusing);
+        script.pass(5_000);
+        list(&mut script, 1, reply);
+        script.pass(1_000);
+        assert_eq!(learned(&mut script), known);
+    }
 }
 
 #[test]
 fn the_number_of_learned_servers_is_bounded() {
     let addresses: Vec<String> = (0..100).map(|number| format!("server-{number}:1")).collect();
-    let addresses = ["a:1"].into_iter().chain(addresses.iter().map(String::as_str));
-    let list: Vec<(i64, &str)> = (1..).zip(addresses).collect();
-    let mut script = script_with(members(&list));
-    script.lost("a:1");
-    assert_eq!(known(&mut script).len(), 1 + 32);
+    let list: Vec<(i64, &str)> = (1..).zip(addresses.iter().map(String::as_str)).collect();
+    assert_eq!(learned(&mut script_with(members(&list))).len(), 32);
 }

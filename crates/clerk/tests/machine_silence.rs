@@ -3,7 +3,7 @@
 use pontoon_clerk::{ClerkOptions, machine::Input};
 use pontoon_resp::Value;
 
-use crate::script::{Script, options, session_id};
+use crate::script::{Listener, Script, options, session_id};
 
 const NOTHING: [&str; 0] = [];
 
@@ -13,8 +13,7 @@ fn after_a_silence_another_server_gets_the_requests_too() {
     script.write(1, "SET k 1");
     script.read(2, "GET k");
     assert_eq!(script.pass(2_999), NOTHING);
-    assert_eq!(script.pass(1), ["connect b"]);
-    assert_eq!(script.connected("b"), ["b < ONCE 7 2 2 SET k 1", "b < GET k"]);
+    assert_eq!(script.pass(1), ["b < ONCE 7 2 2 SET k 1", "b < GET k"]);
     assert_eq!(script.reply("a", Value::OK), ["1: OK"], "the first answer counts");
     assert_eq!(script.reply("b", Value::OK), NOTHING);
     assert_eq!(script.reply("b", Value::Null), ["2: Null"]);
@@ -24,8 +23,7 @@ fn after_a_silence_another_server_gets_the_requests_too() {
 #[test]
 fn a_lone_slow_server_gets_each_request_once() {
     let mut script = Script::new(ClerkOptions { servers: vec!["a".to_string()], ..options() }, 0);
-    script.write(1, "SET k 1");
-    assert_eq!(script.connected("a"), ["a < SESSION OPEN"]);
+    assert_eq!(script.write(1, "SET k 1"), ["a < SESSION OPEN"]);
     assert_eq!(script.pass(4_000), NOTHING, "no second session");
     assert_eq!(script.reply("a", session_id(7)), ["a < ONCE 7 1 1 SET k 1"]);
     assert_eq!(script.pass(4_000), NOTHING, "no second attempt");
@@ -48,10 +46,9 @@ fn a_server_is_not_silent_while_bytes_pass() {
 fn a_server_that_was_silent_gets_no_request_twice() {
     let mut script = Script::with_session();
     script.write(1, "SET k 1");
-    assert_eq!(script.pass(3_000), ["connect b"]);
-    assert_eq!(script.progress("a"), NOTHING);
-    assert_eq!(script.lost("b"), ["connect c"]);
-    assert_eq!(script.lost("c"), NOTHING, "a has the request already");
+    script.kill(&["b", "c"]);
+    assert_eq!(script.pass(3_000), NOTHING);
+    assert_eq!(script.progress("a"), NOTHING, "a has the request already");
     assert_eq!(script.reply("a", Value::OK), ["1: OK"]);
 }
 
@@ -59,8 +56,7 @@ fn a_server_that_was_silent_gets_no_request_twice() {
 fn a_connection_that_stays_silent_is_given_up() {
     let mut script = Script::with_session();
     script.read(1, "GET k");
-    assert_eq!(script.pass(3_000), ["connect b"]);
-    assert_eq!(script.connected("b"), ["b < GET k"]);
+    assert_eq!(script.pass(3_000), ["b < GET k"]);
     assert_eq!(script.reply("b", Value::Null), ["1: Null"]);
     assert_eq!(script.pass(8_999), NOTHING);
     assert_eq!(script.pass(1), ["disconnect a"]);
@@ -70,9 +66,7 @@ fn a_connection_that_stays_silent_is_given_up() {
 fn a_second_session_is_closed() {
     let mut script = Script::new(options(), 0);
     script.write(1, "SET k 1");
-    script.connected("a");
-    assert_eq!(script.pass(3_000), ["connect b"]);
-    assert_eq!(script.connected("b"), ["b < SESSION OPEN"]);
+    assert_eq!(script.pass(3_000), ["b < SESSION OPEN"]);
     assert_eq!(script.reply("b", session_id(8)), ["b < ONCE 8 1 1 SET k 1"]);
     assert_eq!(script.reply("a", session_id(7)), ["a < SESSION CLOSE 7"]);
     assert_eq!(script.reply("b", Value::OK), ["1: OK"]);
@@ -84,12 +78,9 @@ fn a_second_session_is_closed() {
 fn a_refusal_stands_if_another_attempt_has_no_time() {
     let mut script = Script::with_session();
     script.write(1, "SET k 1");
-    assert_eq!(script.pass(3_000), ["connect b"]);
-    assert_eq!(script.lost("b"), ["connect c"]);
-    assert_eq!(script.lost("c"), NOTHING, "a is the last one");
-    assert_eq!(script.pass(2), NOTHING);
+    script.kill(&["b", "c"]);
     // The servers' request timeout is half of the deadline.
-    script.pass_while_down(1_998, &["b", "c"]);
+    assert_eq!(script.pass(5_000), NOTHING);
     assert_eq!(script.error("a", "NOREPLICAS no majority"), ["1: not executed"]);
 }
 
@@ -124,9 +115,11 @@ fn an_abandoned_write_gives_up_its_number() {
 #[test]
 fn an_abandoned_write_that_was_not_sent_is_dropped() {
     let mut script = Script::new(options(), 0);
+    script.set(&["a", "b", "c"], Listener::Refusing);
     script.write(1, "SET k old");
     assert_eq!(script.abandon(1), ["1: not executed"]);
-    assert_eq!(script.connected("a"), NOTHING);
+    script.set(&["a"], Listener::Of("ours"));
+    assert_eq!(script.pass(1_000), NOTHING);
 }
 
 #[test]

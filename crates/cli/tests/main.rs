@@ -26,6 +26,7 @@ mod open_files;
 mod out_of_service;
 mod peers;
 mod proxy;
+mod proxy_deployments;
 mod reads;
 mod redis_comparison;
 mod service_manager;

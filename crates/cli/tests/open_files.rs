@@ -71,3 +71,14 @@ fn the_soft_limit_of_open_files_is_raised_for_clients() {
 fn a_low_hard_limit_of_open_files_lowers_connections_max() {
     assert_works_with(&Limited::start("ulimit -n 400", "10000"), 200);
 }
+
+#[test]
+fn a_proxy_warns_if_fewer_clients_can_connect() {
+    let output = Command::new("sh")
+        .args(["-c", "ulimit -n 400; exec \"$@\"", "sh", env!("CARGO_BIN_EXE_pontoon"), "proxy"])
+        .args(["--stop-on-stdin-eof", "--listen", "127.0.0.1:0", "--servers", "127.0.0.1:1"])
+        .output()
+        .unwrap();
+    let log = String::from_utf8_lossy(&output.stderr);
+    assert!(log.contains("fewer clients can connect") && log.contains("connections_max=100"), "{log}");
+}

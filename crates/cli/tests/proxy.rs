@@ -12,12 +12,12 @@ use rcgen::{CertifiedKey, generate_simple_self_signed};
 
 use crate::support::{Cluster, Connection, bulk, eventually, proxy::Proxy};
 
-fn call(client: &mut Connection, request: &str) -> Value {
+pub(crate) fn call(client: &mut Connection, request: &str) -> Value {
     client.send(format!("{request}\r\n").as_bytes()).unwrap();
     client.receive().unwrap_or_else(|| panic!("no reply to {request}"))
 }
 
-fn error(client: &mut Connection, request: &str) -> String {
+pub(crate) fn error(client: &mut Connection, request: &str) -> String {
     match call(client, request) {
         Value::Error(text) => text.into_owned(),
         other => panic!("{request} gets {other:?}"),
@@ -25,7 +25,7 @@ fn error(client: &mut Connection, request: &str) -> String {
 }
 
 /// Returns the server that the proxy uses.
-fn route(cluster: &Cluster, proxy: &Proxy) -> usize {
+pub(crate) fn route(cluster: &Cluster, proxy: &Proxy) -> usize {
     let Value::Bulk(info) = call(&mut proxy.connect(), "CLIENT INFO") else { panic!("CLIENT INFO fails") };
     let info = String::from_utf8_lossy(&info).into_owned();
     let is_used = |id: &usize| info.contains(&format!("laddr=127.0.0.1:{} ", cluster.port(*id)));
@@ -41,7 +41,7 @@ fn await_blocked(cluster: &Cluster) -> usize {
 
 /// Waits until each server has executed a write. By then, it has announced its address, and keeps
 /// the published messages.
-fn await_all(cluster: &Cluster) {
+pub(crate) fn await_all(cluster: &Cluster) {
     for id in cluster.ids() {
         eventually(|| (call(&mut cluster.connect(id), "DEL a") == Value::Integer(0)).then_some(()))
             .expect("it serves");
@@ -298,10 +298,12 @@ fn a_script_that_fails_like_a_server_runs_once() {
         "SESSIONEXPIRED not executed by this attempt: session 1 has ended",
         "UNKNOWN job",
         "TRYAGAIN job not executed",
+        "NOREPLICAS not executed: quota",
+        "UNKNOWN it may have been executed",
     ] {
-        assert!(matches!(client.call(&["EVAL", script, "0", text]), Value::Error(own) if own.contains(text)));
+        assert!(matches!(client.call(&["EVAL", script, "0", text]), Value::Error(own) if own == text));
     }
-    assert_eq!(call(&mut client, "GET n"), bulk("3"));
+    assert_eq!(call(&mut client, "GET n"), bulk("5"));
 }
 
 #[test]

@@ -27,7 +27,7 @@ use self::{
 use crate::{
     Action, Progress, RequestTimer,
     pipeline::{Pipeline, Window},
-    protocol::Notice,
+    protocol::{Cause, Notice},
     reply::{self, Outcome},
 };
 
@@ -91,6 +91,7 @@ impl<S> ConnectionMachine<S> {
         self.pipeline.encode(host.output());
         self.deliver_messages(host);
         self.timers.advance_position(host, now);
+        self.timers.advance_status(self.is_waiting(), host, now);
         self.timers.advance_moving(self.phase.is_closing(), host, now);
         self.phase.finish(self.is_busy(), self.is_blocked(), host);
         // Further requests wait for held messages, or those might never get their turn.
@@ -138,6 +139,19 @@ impl<S> ConnectionMachine<S> {
         self.pipeline.complete(reply, protocol);
     }
 
+    /// Like [`reply`](Self::reply), with an error that depends on this server's limits, rights or
+    /// disks. So it says nothing about a proxy's earlier attempts.
+    pub fn reject(&mut self, error: Value, host: &mut impl Host) {
+        match error {
+            Value::Error(text) if host.is_proxied() => {
+                self.phase.end_last_request();
+                host.on_error(&text);
+                self.notify(vec![Notice::Refused(Cause::Rejected, text.into_owned().into())]);
+            }
+            error => self.reply(error, host),
+        }
+    }
+
     /// Takes the core's answer to a request.
     pub fn on_answer(&mut self, number: u32, answer: Answer, host: &mut impl Host, now: Instant) {
         host.tracking().0.on_answer(number, &answer);
@@ -153,8 +167,12 @@ impl<S> ConnectionMachine<S> {
             return;
         }
         self.refuse_after(&answer);
+        let timer = match host.is_proxied() {
+            true => self.pipeline.answer_proxy(number, answer),
+            false => self.pipeline.answer(number, answer),
+        };
         // Without a timer, the request is a postponed read, which will get another answer.
-        if let Some(timer) = self.pipeline.answer(number, answer) {
+        if let Some(timer) = timer {
             timer.submitted().inspect(|at| self.window.on_answer(*at, now, host.request_timeout()));
             timer.submitted().filter(|_| is_executed).inspect(|at| host.on_executed(*at));
             host.on_end(&timer, timer.time(now), outcome);
@@ -426,7 +444,10 @@ impl<S> ConnectionMachine<S> {
             Progress::Answer(answer) => {
                 self.refuse_after(&answer);
                 host.on_end(&running.timer, time, reply::outcome(&answer).0);
-                self.reply(reply::answer(answer), host);
+                match reply::notice(&answer) {
+                    Some(notice) if host.is_proxied() => self.notify(vec![notice]),
+                    _ => self.reply(reply::answer(answer), host),
+                }
             }
             Progress::Disconnect(reason) => {
                 if !is_closing {
@@ -453,7 +474,10 @@ impl<S> ConnectionMachine<S> {
             host.on_error(&text);
         }
         host.on_end(timer, None, Outcome::Rejected);
-        self.pipeline.refuse(refusal, reply_protocol(host));
+        match host.is_proxied() {
+            true => self.notify(reply::notice(&Answer::NotExecuted(refusal)).into_iter().collect()),
+            false => self.pipeline.refuse(refusal, reply_protocol(host)),
+        }
     }
 
     /// Begins to refuse requests if an answer shows that the server can't execute them now.

@@ -252,6 +252,16 @@ impl Pipeline {
         })
     }
 
+    /// Sets the core's answer to the request of a proxy, which may be a notice.
+    pub(crate) fn answer_proxy(&mut self, number: u32, answer: Answer) -> Option<RequestTimer> {
+        let Some(notice) = reply::notice(&answer) else { return self.answer(number, answer) };
+        if self.postpones(number, &answer) {
+            return None;
+        }
+        self.slots[number.wrapping_sub(self.first) as usize].protocol = Some(Protocol::Resp3);
+        Some(self.end(number, State::Done(notice.into())))
+    }
+
     /// Postpones a read if the core has postponed that read or an earlier one, or if the read has
     /// overtaken an earlier one. Returns whether the read is postponed.
     fn postpones(&mut self, number: u32, answer: &Answer) -> bool {

@@ -6,6 +6,8 @@
 //!
 //! - An [`Envelope`] gives a write a [`Slot`](pontoon_kv::Slot) in a session. So the proxy can send
 //!   it again.
+//! - [`Notice::Refused`] and [`Notice::Unknown`] replace errors about an attempt. So each ordinary
+//!   reply is final, whatever its text is.
 //! - [`Notice::State`] has the requests that give another connection the state of this one.
 //! - [`Notice::Messages`] says how far a subscriber has got, so that another server can continue.
 
@@ -16,10 +18,17 @@ use std::{str::FromStr, time::Duration};
 use bytes::{Bytes, BytesMut};
 use pontoon_kv::{Database, Index, Seq, SessionId, Topic};
 
-pub use self::notice::{Changes, Notice, State};
+pub use self::notice::{Cause, Changes, Notice, Role, State, Status, UnknownNotice};
 
 /// The first word of all requests that a proxy makes itself, and of envelopes.
 pub const PROXY: &str = "PROXY";
+
+/// The version of this protocol. Proxies and servers are upgraded apart, so a proxy names its
+/// version on each connection.
+pub const VERSION: u32 = 1;
+
+/// Interval of [`Notice::Status`], while a server owes replies to a proxy's router.
+pub const STATUS_INTERVAL: Duration = Duration::from_millis(40);
 
 /// Maximum number of words that envelopes add to a request.
 pub const ENVELOPE_WORDS_MAX: usize = 8;
@@ -30,11 +39,15 @@ pub const POSITION_INTERVAL: Duration = Duration::from_millis(500);
 /// A request that a proxy makes itself. None needs a right of its own.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Control {
-    /// `PROXY BEGIN`: the connection is that of a proxy's client.
-    Begin,
-    /// `PROXY PING`: a read, which shows that the server can serve. The reply has `session-ttl` in
-    /// milliseconds, and `session-window`.
+    /// `PROXY BEGIN version cluster`: the connection is a link of a proxy that has pinned the
+    /// cluster with this id.
+    Begin(Bytes),
+    /// `PROXY PING version`: a read, which shows that the server can serve. The reply has
+    /// `session-ttl` in milliseconds, and `session-window`. From now on, the connection gets
+    /// [`Notice::Status`].
     Ping,
+    /// One of these two requests names a version that this server doesn't know.
+    OtherVersion(u32),
     /// `PROXY STATE`: asks for [`Notice::State`].
     State,
     /// `PROXY ABORT`: a command of the open transaction was refused.
@@ -68,8 +81,11 @@ impl Control {
             return None;
         }
         Some(match (&name[..], arguments) {
-            (b"BEGIN", []) => Control::Begin,
-            (b"PING", []) => Control::Ping,
+            (b"BEGIN" | b"PING", [version, ..]) if number(version) != Some(VERSION) => {
+                Control::OtherVersion(number(version)?)
+            }
+            (b"BEGIN", [_, cluster]) => Control::Begin(cluster.clone()),
+            (b"PING", [_]) => Control::Ping,
             (b"STATE", []) => Control::State,
             (b"ABORT", []) => Control::Abort,
             (b"WATCH", [database, revision, key]) => {

@@ -4,14 +4,14 @@
 use std::task::Waker;
 
 use bytes::{Bytes, BytesMut};
-use pontoon_kv::{Command, Limits, Reply, Seq, SessionId, Slot, blocking::BlockingCall};
+use pontoon_kv::{ClusterId, Command, Limits, Reply, Seq, SessionId, Slot, blocking::BlockingCall};
 use pontoon_replica::{Answer, Request};
 use pontoon_resp::{Protocol, Value};
 
 use crate::{
     Action, Progress, Task, is_quick,
     notify::{Subscription, Topic},
-    protocol::{Changes, Envelope, Notice, Position, State},
+    protocol::{Changes, Envelope, Notice, Position, State, VERSION},
     pubsub::encode_deliveries,
     tracking::Tracking,
     transaction::Transaction,
@@ -103,6 +103,27 @@ impl Proxied {
             (self.login.take(), tracking.options().is_some() && protocol == Protocol::Resp3);
         Notice::State(State { login, requests, watched, subscriptions, transaction, has_cache })
     }
+}
+
+/// Checks that a new link has reached the cluster that its proxy has pinned.
+///
+/// # Errors
+///
+/// The text of the error reply.
+pub fn check_cluster(pinned: &[u8], own: Option<ClusterId>) -> Result<(), String> {
+    match own {
+        Some(own) if own.to_string().as_bytes() == pinned => Ok(()),
+        Some(own) => Err(format!("ERR this server belongs to cluster {own}, which isn't that of the proxy")),
+        None => Err("TRYAGAIN this server is starting, and doesn't know its cluster yet".to_string()),
+    }
+}
+
+/// The text of the error for a proxy that speaks this version of the protocol.
+pub fn other_version(version: u32) -> String {
+    let older = if version < VERSION { "proxy" } else { "servers" };
+    format!(
+        "NOPROTO the proxy speaks version {version} of its protocol, and this server {VERSION}: upgrade the {older}"
+    )
 }
 
 /// The action of [`Control::Ping`](crate::protocol::Control::Ping).

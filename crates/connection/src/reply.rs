@@ -9,6 +9,8 @@ use pontoon_kv::{Limits, Refusal, Reply};
 use pontoon_replica::{Answer, NotExecuted, Outage, Unknown};
 use pontoon_resp::{ErrorCode, Value};
 
+use crate::protocol::{Cause, Notice};
+
 /// Result of a request, for the counters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
@@ -38,6 +40,27 @@ pub(crate) fn answer(answer: Answer) -> Value {
         Answer::NotExecuted(reason) => refusal(&reason, true),
         Answer::Unknown(reason) => Value::Error(Cow::Borrowed(unknown(reason))),
     }
+}
+
+/// The notice that a proxy gets in place of the error for this answer, unless the answer is final.
+pub(crate) fn notice(answer: &Answer) -> Option<Notice> {
+    let reason = match answer {
+        Answer::Reply(_) | Answer::Opened(_) | Answer::Done => return None,
+        Answer::Unknown(reason) => return Some(Notice::Unknown(unknown(*reason).into())),
+        Answer::NotExecuted(reason) => reason,
+    };
+    let cause = match reason {
+        NotExecuted::Refused(Refusal::SessionUnknown) => Cause::SessionExpired,
+        NotExecuted::Refused(Refusal::OutsideWindow) => Cause::OutsideWindow,
+        NotExecuted::Refused(Refusal::Stale) => Cause::Overtaken,
+        NotExecuted::Refused(Refusal::Gap { .. } | Refusal::EntryFull | Refusal::SessionExists) => {
+            Cause::Unavailable
+        }
+        NotExecuted::Refused(_) => Cause::Rejected,
+        _ => Cause::Unavailable,
+    };
+    let Value::Error(text) = refusal(reason, true) else { unreachable!("a refusal is an error") };
+    Some(Notice::Refused(cause, text.into_owned().into()))
 }
 
 /// The reply to a request that was not executed.

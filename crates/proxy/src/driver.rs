@@ -1,12 +1,14 @@
-//! The proxy's thread: a task for the monitor, and one for each client.
+//! The proxy's thread: a task for the router, and one for each client.
 
+mod admin;
 mod client;
 mod listener;
 mod memory;
 
 use std::{
     cell::{Cell, RefCell},
-    io,
+    collections::BTreeMap,
+    io, net,
     pin::pin,
     rc::Rc,
     time::Duration,
@@ -27,7 +29,7 @@ use tracing::{info, warn};
 
 pub use self::listener::Listener;
 use self::memory::Memory;
-use crate::Monitor;
+use crate::{RelayId, Router, Woken};
 
 /// Time limit for closing the sessions. It's short, because they expire anyway.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -35,13 +37,18 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Pause after a connection couldn't be accepted, for example at the limit of open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
+/// A problem is logged once it has lasted for this many checks, at this interval.
+const CHECKS_MIN: u32 = 4;
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
 /// The servers and the limits of a proxy.
 #[derive(Debug, Clone)]
 pub struct Settings {
     /// The servers, TLS toward them, and the proxy's own user. Clients log in as their own users.
     pub clerk: ClerkOptions,
-    /// Time after which a request ends with an error, while no server serves.
-    pub request_timeout: Duration,
+    /// Time after which a request ends with an error, while no server serves. `None`: requests wait
+    /// until a majority is back.
+    pub request_timeout: Option<Duration>,
     /// Maximum number of clients.
     pub connections_max: usize,
     /// Maximum memory of all requests and replies. Above that, the largest client is disconnected.
@@ -65,7 +72,7 @@ impl Settings {
     pub fn new(clerk: ClerkOptions) -> Settings {
         Settings {
             clerk,
-            request_timeout: Settings::REQUEST_TIMEOUT,
+            request_timeout: Some(Settings::REQUEST_TIMEOUT),
             connections_max: Settings::CONNECTIONS_MAX,
             memory_bytes: Settings::MEMORY_BYTES,
             is_lazy: false,
@@ -78,40 +85,47 @@ pub struct Proxy {
     settings: Settings,
     /// Time zero of the machines' clock.
     start: Instant,
-    monitor: RefCell<Monitor>,
+    router: RefCell<Router>,
     memory: Memory,
     is_stopping: Cell<bool>,
-    /// Wakes all clients, when the route has changed or the proxy stops.
-    changed: Notify,
-    /// Wakes the clients that lack a session, when the monitor has made a step.
-    stepped: Notify,
-    /// Wakes the monitor, when a client lacks a session.
+    /// Wakes the task of each client.
+    wakers: RefCell<BTreeMap<RelayId, Rc<Notify>>>,
+    /// Wakes the router's task.
     needed: Notify,
 }
 
 impl Proxy {
-    /// Serves clients on the calling thread until `stop` ends. Then waits up to the request timeout
-    /// for the replies to the requests in flight.
+    /// Serves clients on the calling thread until `stop` ends, and metrics on the `admin` port.
+    /// Then waits up to the request timeout for the replies to the requests in flight.
     ///
     /// # Errors
     ///
     /// [`Settings::clerk`] is invalid, or the system has no resources for a runtime.
-    pub fn run(listener: Listener, settings: Settings, stop: impl Future<Output = ()>) -> io::Result<()> {
+    pub fn run(
+        listener: Listener,
+        admin: Option<net::TcpListener>,
+        settings: Settings,
+        stop: impl Future<Output = ()>,
+    ) -> io::Result<()> {
         settings.clerk.check().map_err(io::Error::other)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        // Without random numbers, all proxies begin with the same server.
-        let monitor = Monitor::new(settings.clerk.clone(), getrandom::u64().unwrap_or_default());
+        // Without random numbers, all proxies prefer the same servers.
+        let seed = getrandom::u64().unwrap_or_default();
         let proxy = Rc::new(Proxy {
+            router: RefCell::new(Router::new(settings.clerk.clone(), settings.request_timeout, seed)),
             memory: Memory::new(settings.memory_bytes),
             settings,
             start: Instant::now(),
-            monitor: RefCell::new(monitor),
             is_stopping: Cell::new(false),
-            changed: Notify::new(),
-            stepped: Notify::new(),
+            wakers: RefCell::default(),
             needed: Notify::new(),
         });
-        let served = LocalSet::new().block_on(&runtime, proxy.serve(listener, stop));
+        let served = LocalSet::new().block_on(&runtime, async {
+            if let Some(port) = admin {
+                spawn_local(admin::serve(admin::register(port)?, proxy.clone()));
+            }
+            proxy.serve(listener, stop).await
+        });
         // A lookup of a host name may hang.
         runtime.shutdown_background();
         served
@@ -120,22 +134,23 @@ impl Proxy {
     async fn serve(self: Rc<Proxy>, listener: Listener, stop: impl Future<Output = ()>) -> io::Result<()> {
         let (listener, mut stop, mut clients) = (listener.register()?, pin!(stop), JoinSet::new());
         let (close, closed) = oneshot::channel::<()>();
-        let mut unstarted = Some(self.clone().run_monitor(closed));
-        let mut monitor = unstarted.take_if(|_| !self.settings.is_lazy).map(spawn_local);
-        loop {
+        let mut unstarted = Some(self.clone().run_router(closed));
+        let mut router = unstarted.take_if(|_| !self.settings.is_lazy).map(spawn_local);
+        for id in (0..).map(RelayId) {
             let accepted = tokio::select! {
                 accepted = listener.accept() => accepted,
                 Some(_) = clients.join_next() => continue,
                 () = &mut stop => break,
             };
-            monitor = monitor.or_else(|| unstarted.take().map(spawn_local));
+            router = router.or_else(|| unstarted.take().map(spawn_local));
             match accepted {
                 Ok((reader, writer)) if clients.len() < self.settings.connections_max => {
-                    clients.spawn_local(client::serve(self.clone(), reader, writer));
+                    clients.spawn_local(client::serve(self.clone(), id, reader, writer));
                 }
-                // A new socket has room for a line. An error means that the client is gone.
                 Ok((_, mut writer)) => {
-                    drop(writer.write_all(b"-ERR max number of clients reached\r\n").await)
+                    self.router.borrow_mut().counts.refused_clients += 1;
+                    // A new socket has room for a line. An error means that the client is gone.
+                    drop(writer.write_all(b"-ERR max number of clients reached\r\n").await);
                 }
                 Err(error) => {
                     warn!(%error, "cannot accept a client");
@@ -145,62 +160,95 @@ impl Proxy {
         }
         drop(listener);
         self.is_stopping.set(true);
-        self.changed.notify_waiters();
+        self.wake(Woken::All);
         let all_done = async { while clients.join_next().await.is_some() {} };
-        if timeout(self.settings.request_timeout + CLOSE_TIMEOUT, all_done).await.is_err() {
+        let limit = self.settings.request_timeout.unwrap_or(Settings::REQUEST_TIMEOUT) + CLOSE_TIMEOUT;
+        if timeout(limit, all_done).await.is_err() {
             warn!(clients = clients.len(), "stopping although clients lack replies");
         }
         clients.shutdown().await;
         drop(close);
-        if let Some(monitor) = monitor {
-            drop(timeout(CLOSE_TIMEOUT, monitor).await);
+        if let Some(router) = router {
+            drop(timeout(CLOSE_TIMEOUT, router).await);
         }
         Ok(())
     }
 
-    /// Drives the monitor until `close` ends, and the sessions are closed.
-    async fn run_monitor(self: Rc<Proxy>, close: impl Future) {
+    /// Drives the router until `close` ends, and the sessions are closed.
+    async fn run_router(self: Rc<Proxy>, close: impl Future) {
         let (mut transport, mut close) = (Transport::new(self.settings.clerk.clone()), pin!(close));
         let mut is_closing = false;
+        spawn_local(self.clone().log_problems());
         loop {
-            let wake_at = self.monitor.borrow().wake_at();
+            let wake_at = self.router.borrow().wake_at();
             let inputs = tokio::select! {
+                // After a stall, the bytes that have arrived count before the timeouts.
+                biased;
                 inputs = transport.receive() => inputs,
-                () = sleep_until(self.start + wake_at.unwrap_or_default()), if wake_at.is_some() => vec![Input::Tick],
-                () = self.needed.notified() => vec![Input::Tick],
                 _ = &mut close, if !is_closing => vec![Input::Close],
+                () = self.needed.notified() => vec![Input::Tick],
+                () = sleep_until(self.start + wake_at) => vec![Input::Tick],
             };
+            let mut router = self.router.borrow_mut();
             for input in inputs {
                 is_closing |= matches!(input, Input::Close);
-                if !self.step_monitor(input, &mut transport) {
-                    return;
-                }
+                router.step(self.start.elapsed(), input);
+            }
+            self.wake(router.take_woken());
+            if router.outputs().into_iter().any(|output| transport.perform(output) == Some(Output::Closed)) {
+                return;
             }
             transport.flush();
         }
     }
 
-    /// Returns false once the monitor has closed.
-    fn step_monitor(&self, input: Input, transport: &mut Transport) -> bool {
-        let mut monitor = self.monitor.borrow_mut();
-        let (route, had_error) = (monitor.route().cloned(), monitor.error().is_some());
-        // A tick only asks for sessions. If that woke the clients, they would ask again at once.
-        if matches!(input, Input::Reply(..)) {
-            self.stepped.notify_waiters();
-        }
-        monitor.step(self.start.elapsed(), input);
-        if let Some(new) = monitor.route().filter(|new| Some(*new) != route.as_ref()) {
-            info!(server = new.name, "using server");
-            self.changed.notify_waiters();
-        }
-        match (monitor.error(), had_error) {
-            (Some(error), false) => {
-                warn!(error, "requests fail: check --servers, the login, and `pontoon status`")
+    /// Logs the beginning and the end of each problem that lasts.
+    async fn log_problems(self: Rc<Proxy>) {
+        let (mut failing, mut alone) = (0, 0);
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            let router = self.router.borrow();
+            match lasting(&mut failing, router.problem(self.start.elapsed())) {
+                Some(Some(error)) => {
+                    warn!(error, "requests fail: check --servers, the login, and `pontoon status`")
+                }
+                Some(None) => info!("the cluster serves again"),
+                None => {}
             }
-            (None, true) => info!("the cluster serves again"),
-            _ => {}
+            match lasting(&mut alone, router.failover_warning()) {
+                Some(Some(warning)) => warn!("{warning}"),
+                Some(None) => info!("the proxy can fail over again"),
+                None => {}
+            }
         }
-        let mut outputs = monitor.outputs().into_iter();
-        !outputs.any(|output| transport.perform(output, monitor.clerk()) == Some(Output::Closed))
     }
+
+    /// Lends the router to a relay, and wakes the tasks that this gives work.
+    fn with_router<T>(&self, work: impl FnOnce(&mut Router) -> T) -> T {
+        let mut router = self.router.borrow_mut();
+        let result = work(&mut router);
+        self.wake(router.take_woken());
+        if router.is_needed() {
+            self.needed.notify_one();
+        }
+        result
+    }
+
+    fn wake(&self, woken: Woken) {
+        let wakers = self.wakers.borrow();
+        match woken {
+            Woken::All => wakers.values().for_each(|waker| waker.notify_one()),
+            Woken::Only(ids) => {
+                ids.iter().filter_map(|id| wakers.get(id)).for_each(|waker| waker.notify_one())
+            }
+        }
+    }
+}
+
+/// Counts the consecutive `checks` that have found a problem. Returns the result of this check if
+/// the problem has just lasted long enough, or if it has ended after that.
+fn lasting(checks: &mut u32, problem: Option<String>) -> Option<Option<String>> {
+    let before = *checks;
+    *checks = if problem.is_some() { CHECKS_MIN.min(before + 1) } else { 0 };
+    ((before == CHECKS_MIN) != (*checks == CHECKS_MIN)).then_some(problem)
 }

@@ -2,30 +2,33 @@
 //! like one Redis that never fails.
 //!
 //! ```text
-//!   client ──► Relay ── link ──► the route's server ◄── heartbeats, sessions ── Monitor
-//!   client ──► Relay ── link ──►                                                (a Clerk)
+//!   client ──► Relay ── link ──► server 1 ◄── heartbeats, sessions ──┐
+//!   client ──► Relay ── link ──►                                     │
+//!                                server 2 ◄── heartbeats ────────────┼── Router
+//!                                server 3 ◄── heartbeats ────────────┘
 //! ```
 //!
-//! - The [`Monitor`] is a Clerk that finds the members, and sends heartbeats. It chooses the
-//!   **route**: the server that all clients use. It also opens the sessions.
+//! - The [`Router`] has a verified connection to each member. It chooses the **route**: the server
+//!   that clients use. It also opens the sessions.
 //! - Each client has a [`Relay`], with a connection of its own to that server: its **link**. So the
 //!   server checks the client's rights, queues its transactions, and waits for its data, as for any
 //!   other client. The relay numbers the writes in a session.
 //! - After any failure, a relay does the same: it opens a new link, restores the connection's state
-//!   there, and sends the unanswered requests again. [`pontoon_connection::proxy`] is the server's
-//!   side of this.
+//!   there, and sends the unanswered requests again. [`pontoon_connection::protocol`] has the
+//!   messages for this.
 //!
-//! `Monitor` and `Relay` have no sockets and no clock, so the simulator runs them, too. [`Proxy`]
+//! `Router` and `Relay` have no sockets and no clock, so the simulator runs them, too. [`Proxy`]
 //! drives them on one thread.
 
 #![deny(missing_docs, clippy::missing_errors_doc)]
 #![forbid(unsafe_code)]
 
 mod driver;
-mod monitor;
 mod relay;
+mod router;
 mod sessions;
 
 pub use driver::{Listener, Proxy, Settings};
-pub use monitor::Monitor;
-pub use relay::Relay;
+pub use relay::{Buffers, Relay};
+pub use router::{Counts, Router, Woken};
+pub use sessions::RelayId;

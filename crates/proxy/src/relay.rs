@@ -6,41 +6,42 @@
 //!   see a later write. A quick read between writes gets a number instead.
 //! - A reply that changes the connection's state reaches the client only together with the
 //!   server's report of that state. So the [`Context`] always fits the replies.
-//! - If a link breaks, a server refuses a request, or the route changes, the relay gives up the
-//!   link. The next link gets the context, and then all unanswered requests.
+//! - If a link breaks, a server refuses a request, or the router leaves the server, the relay gives
+//!   up the link. The next link gets the context, and then all unanswered requests.
 //! - A client that caches keys misses invalidations between two links. So it's told to empty its
 //!   cache when the old link ends, and again when the new one is ready.
 
 mod context;
 mod deadline;
+mod intake;
+mod link;
+mod queue;
 mod replies;
 mod request;
+mod session;
 
-use std::{collections::VecDeque, time::Duration};
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use pontoon_clerk::machine::Endpoint;
-use pontoon_connection::{
-    is_http,
-    protocol::{Envelope, PROXY, Position},
-};
-use pontoon_kv::{
-    Seq,
-    limits::COMMAND_PARTS_MAX,
-    mutants::{Mutant, planted},
-};
-use pontoon_resp::{FrameParser, Parsed, RequestLimits, RequestParser, encode_request};
+use pontoon_connection::protocol::{Envelope, PROXY, VERSION};
+use pontoon_kv::mutants::{Mutant, planted};
+use pontoon_resp::encode_request;
 
 use self::{
     context::Context,
     deadline::Deadline,
-    request::{Classifier, Request},
+    intake::{Admission, Intake},
+    link::Link,
+    queue::{Dispatch, Queue},
+    request::{Kind, Progress, Request},
+    session::Session,
 };
-use crate::{Monitor, sessions::Lease};
-
-/// Maximum number of unanswered requests, and their memory. Above that, the client has to wait.
-const REQUESTS_MAX: usize = 1024;
-const REQUEST_BYTES_MAX: usize = 16 << 20;
+use crate::{
+    Router,
+    router::Route,
+    sessions::{Need, RelayId},
+};
 
 /// With this many bytes that the client hasn't taken, the server has to wait.
 const REPLY_BYTES_MAX: usize = 16 << 20;
@@ -49,19 +50,38 @@ const REPLY_BYTES_MAX: usize = 16 << 20;
 /// of a blocking command leaves.
 const READ_AHEAD_BYTES: usize = 64 << 10;
 
-/// Pauses before the next link to the same server. The pause doubles with each failure.
-const PAUSE_MIN: Duration = Duration::from_millis(5);
-const PAUSE_MAX: Duration = Duration::from_millis(250);
+const UNKNOWN: Bytes = Bytes::from_static(
+    b"-UNKNOWN the proxy got no result from the cluster: the request may have been executed, or may be \
+      soon; look at the data before you repeat it\r\n",
+);
+
+const NOT_READY: Bytes = Bytes::from_static(
+    b"-NOTREADY not executed: the proxy got no result from the cluster; don't repeat the requests after \
+      this one\r\n",
+);
 
 /// The state machine of one client of the proxy. See the [crate](crate).
 ///
-/// The driver moves bytes between the four buffers and the sockets. It calls
-/// [`advance`](Relay::advance) after each event, at [`wake_at`](Relay::wake_at), when the route has
-/// changed, and after each step of the monitor while the relay [lacks a
-/// session](Relay::lacks_session). Then it makes its connection to a server match
+/// The driver moves bytes between the buffers and the sockets. It calls
+/// [`advance`](Relay::advance) after each event, at [`wake_at`](Relay::wake_at), and when the
+/// router has [woken](Router::take_woken) the relay. Then it makes its connection to a server match
 /// [`link`](Relay::link).
 #[derive(Debug)]
 pub struct Relay {
+    /// The bytes on their way from and to the sockets.
+    pub buffers: Buffers,
+    id: RelayId,
+    intake: Intake,
+    queue: Queue,
+    context: Context,
+    link: Link,
+    session: Session,
+    deadline: Deadline,
+}
+
+/// The bytes between a relay and its two sockets.
+#[derive(Debug, Default)]
+pub struct Buffers {
     /// Bytes that the client has sent.
     pub from_client: BytesMut,
     /// Bytes for the client.
@@ -70,327 +90,287 @@ pub struct Relay {
     pub from_server: BytesMut,
     /// Bytes for the present link, even if that isn't open yet.
     pub to_server: BytesMut,
-    timeout: Duration,
-    parser: RequestParser,
-    classifier: Classifier,
-    requests: VecDeque<Request>,
-    request_bytes: usize,
-    /// Whether the client sends no more bytes.
-    has_input_ended: bool,
-    /// Whether the relay takes no more requests, and ends after the replies to those that it has.
-    is_closing: bool,
-    context: Context,
-    link: Option<Link>,
-    links: u64,
-    /// Number of links that have failed since the last reply.
-    failures: u32,
-    /// The server of the last link, and the time before which it gets no new one.
-    pause: Option<(Endpoint, Duration)>,
-    /// Whether a link has ended that no other can replace.
-    has_lost_pinned_link: bool,
-    lease: Option<Lease>,
-    /// Whether a write has ended as unknown. Then the relay keeps its session, because only that
-    /// prevents the write from overtaking a later one.
-    keeps_lease: bool,
-    lacks_session: bool,
-    deadline: Deadline,
-    /// The reply to new requests, from a failure until the client's input has run dry. Otherwise
-    /// the end of a long pipeline could be executed after its beginning was refused.
-    refusal: Option<Bytes>,
-}
-
-/// A connection to a server, open or not.
-#[derive(Debug)]
-struct Link {
-    id: u64,
-    server: Endpoint,
-    frames: FrameParser,
-    /// Number of unanswered requests of the context. The client's requests wait for them, because
-    /// they must not run as another user or in another database.
-    restoring: usize,
-    /// Number of the relay's first requests that this link has sent, or that need no server.
-    sent: usize,
-    /// Number of those requests that later writes wait for.
-    reads: usize,
-    /// Replies to the first request, and messages behind them, that wait for the state.
-    held: Vec<Bytes>,
-    held_position: Option<Position>,
-    /// Whether the server has sent [`Notice::Pinned`](pontoon_connection::protocol::Notice::Pinned).
-    is_pinned: bool,
 }
 
 impl Relay {
-    /// Creates the relay of a new client. While no server serves, a request ends with an error
-    /// after `timeout`.
-    pub fn new(timeout: Duration) -> Relay {
-        // The server checks its own limits.
-        let limits = RequestLimits {
-            arguments_max: 2 * COMMAND_PARTS_MAX,
-            bulk_bytes_max: usize::MAX,
-            request_bytes_max: usize::MAX,
-            ..RequestLimits::default()
-        };
+    /// Creates the relay of a new client, with an id that no other relay of its router has.
+    pub fn new(id: RelayId) -> Relay {
         Relay {
-            from_client: BytesMut::new(),
-            to_client: BytesMut::new(),
-            from_server: BytesMut::new(),
-            to_server: BytesMut::new(),
-            timeout,
-            parser: RequestParser::new(limits),
-            classifier: Classifier::default(),
-            requests: VecDeque::new(),
-            request_bytes: 0,
-            has_input_ended: false,
-            is_closing: false,
+            buffers: Buffers::default(),
+            id,
+            intake: Intake::new(),
+            queue: Queue::default(),
             context: Context::default(),
-            link: None,
-            links: 0,
-            failures: 0,
-            pause: None,
-            has_lost_pinned_link: false,
-            lease: None,
-            keeps_lease: false,
-            lacks_session: false,
+            link: Link::Down(None),
+            session: Session::None,
             deadline: Deadline::default(),
-            refusal: None,
         }
     }
 
     /// Processes the bytes that have arrived, and fills the buffers for the client and the server.
-    pub fn advance(&mut self, now: Duration, monitor: &mut Monitor) {
-        self.receive_replies(now, monitor);
-        if self.link.as_ref().is_some_and(|link| Some(&link.server) != monitor.route()) {
-            self.on_link_lost(now);
+    pub fn advance(&mut self, now: Duration, router: &mut Router) {
+        self.receive_replies(now, router);
+        self.check_link(now, router);
+        if self.is_late(now, router) {
+            self.give_up(now, router);
         }
-        if self.is_late(now, monitor) {
-            self.give_up(now, monitor.error());
+        if self.context.is_pinned && self.link.stream().is_none() {
+            self.disconnect(now, router);
         }
-        if std::mem::take(&mut self.has_lost_pinned_link) {
-            self.disconnect(now);
-        }
-        // Requests that need no server make room for others.
-        while self.pass_own_replies(now) | self.receive_requests(now) {}
-        if self.is_abandoned() && self.link.is_none() && (self.failures > 0 || monitor.route().is_none()) {
+        self.receive_requests(now, router);
+        let has_lost_link =
+            matches!(self.link, Link::Down(pause) if pause.is_some() || router.route().is_none());
+        if self.is_abandoned() && has_lost_link {
             // On the next link, the command would take data that nobody receives.
-            self.close();
+            self.intake.close();
+            self.queue.truncate_after(|_| false);
         }
-        self.open_link(now, monitor);
-        self.send_requests(now, monitor);
-        if let Some(lease) = self.lease.take_if(|lease| lease.ack == lease.next && !self.keeps_lease) {
-            monitor.sessions.release(lease);
+        self.open_link(now, router);
+        let needs_session = self.send_requests(now, router);
+        if !needs_session && !self.session.has_writes_in_flight() && !matches!(self.session, Session::Kept(_))
+        {
+            self.session.end(router);
         }
+    }
+
+    /// The time of the next call of [`advance`](Relay::advance), unless an event comes first.
+    pub fn wake_at(&self, now: Duration, router: &Router) -> Option<Duration> {
+        let deadline = self.time_limit(router).map(|limit| self.deadline.wake_at(limit, now));
+        deadline.into_iter().chain(self.link.wake_at().filter(|at| *at > now)).min()
     }
 
     /// The id and the server of the connection that the relay needs. If the id changes, close the
     /// old connection, and ignore its bytes.
     pub fn link(&self) -> Option<(u64, &Endpoint)> {
-        self.link.as_ref().map(|link| (link.id, &link.server))
+        self.link.stream().map(|stream| (stream.id, &stream.server))
     }
 
-    /// Reports that the present link has ended, or can't be opened.
-    pub fn on_link_lost(&mut self, now: Duration) {
+    /// Reports that the present link has ended, or can't be opened, for this reason.
+    pub fn on_link_lost(&mut self, reason: &str, now: Duration, router: &mut Router) {
+        if let Link::Opening { stream, .. } = &self.link {
+            router.on_link_outcome(stream.route, Err(reason.to_string()), now);
+        }
         self.drop_link(now, |_, _| true);
     }
 
     /// Reports that the client sends no more bytes. Its requests so far are still executed.
     pub fn on_input_ended(&mut self) {
-        self.has_input_ended = true;
+        self.intake.has_ended = true;
     }
 
     /// Whether the relay has refused all requests so far, and goes on until
     /// [`on_input_idle`](Relay::on_input_idle).
     pub fn is_refusing(&self) -> bool {
-        self.refusal.is_some() && self.from_client.is_empty()
+        matches!(self.intake.admission, Admission::Refusing(_)) && self.buffers.from_client.is_empty()
     }
 
     /// Reports that all bytes which the client has sent so far have been passed to the relay.
     pub fn on_input_idle(&mut self) {
-        self.refusal = None;
+        if !self.intake.is_closed() {
+            self.intake.admission = Admission::Open;
+        }
     }
 
     /// Takes no more requests, because the proxy stops.
     pub fn stop(&mut self) {
-        (self.has_input_ended, self.is_closing) = (true, true);
+        self.intake.has_ended = true;
+        self.intake.close();
     }
 
-    /// Returns the relay's session to the monitor.
-    pub fn end(&mut self, monitor: &mut Monitor) {
-        self.lease.take().into_iter().for_each(|lease| monitor.sessions.release(lease));
+    /// Returns the relay's session to the router.
+    pub fn end(&mut self, router: &mut Router) {
+        self.session.end(router);
     }
 
     /// Whether the client has ended its input while its command waits for data. Close the sending
     /// side of the link: then the server ends the wait, unless it's taking data.
     pub fn has_client_left(&self) -> bool {
-        self.is_abandoned() && self.link.as_ref().is_some_and(|link| link.sent > 0)
+        self.is_abandoned() && self.queue.awaited().is_some()
     }
 
     /// Whether the client's connection must close, once the client has its bytes.
     pub fn is_done(&self) -> bool {
-        self.is_closing && self.requests.is_empty()
+        self.intake.is_closed() && self.queue.first().is_none()
     }
 
     /// Whether to read from the client.
     pub fn takes_requests(&self) -> bool {
         // Many clients send a whole pipeline before they read the first reply.
-        let has_room = !self.is_closing && (self.has_room() || !self.takes_replies());
-        (has_room || self.from_client.len() < READ_AHEAD_BYTES) && !self.has_input_ended
+        let has_room = !self.intake.is_closed() && (self.queue.has_room() || !self.takes_replies());
+        (has_room || self.buffers.from_client.len() < READ_AHEAD_BYTES) && !self.intake.has_ended
     }
 
     /// Whether to read from the link.
     pub fn takes_replies(&self) -> bool {
-        self.to_client.len() < REPLY_BYTES_MAX
-    }
-
-    /// Whether a write waits for the monitor to open a session.
-    pub fn lacks_session(&self) -> bool {
-        self.lacks_session
+        self.buffers.to_client.len() < REPLY_BYTES_MAX
     }
 
     /// The memory of the relay's buffers and requests, in bytes.
     pub fn bytes(&self) -> usize {
-        let buffers = [&self.from_client, &self.to_client, &self.from_server, &self.to_server];
-        let held = self.link.iter().flat_map(|link| &link.held).map(Bytes::len);
-        let bytes = buffers.map(BytesMut::len).into_iter().chain(held).sum::<usize>();
-        bytes + self.parser.bytes() + self.request_bytes + self.context.bytes()
+        let Buffers { from_client, to_client, from_server, to_server } = &self.buffers;
+        let buffers = from_client.len() + to_client.len() + from_server.len() + to_server.len();
+        buffers + self.link.bytes() + self.intake.bytes() + self.queue.bytes() + self.context.bytes()
     }
 
     fn is_abandoned(&self) -> bool {
-        self.has_input_ended && self.requests.front().is_some_and(|first| first.class.blocks)
+        self.intake.has_ended && self.queue.first().is_some_and(|first| first.kind.blocks())
     }
 
-    fn has_room(&self) -> bool {
-        self.requests.len() < REQUESTS_MAX && self.request_bytes < REQUEST_BYTES_MAX && self.takes_replies()
+    /// Whether a route suits this client. A cache is only as fresh as its server.
+    fn may_use(&self, route: &Route) -> bool {
+        route.allows_caches || !(self.context.has_cache || self.context.is_pinned)
     }
 
-    /// Returns whether a request has arrived.
-    fn receive_requests(&mut self, now: Duration) -> bool {
-        let before = self.requests.len();
-        while self.has_room() && !self.is_closing {
-            let mut request = match self.parser.parse(&mut self.from_client) {
-                Ok(Some(Parsed::Request(words))) if !is_http(&words) => self.classifier.request(words, now),
-                Ok(None) if !self.has_input_ended => break,
-                Ok(_) => {
-                    self.is_closing = true;
-                    break;
-                }
-                Err(error) => {
-                    self.is_closing = true;
-                    Request {
-                        reply: Some(format!("-ERR {error}\r\n").into()),
-                        ..Request::new(Vec::new(), now)
-                    }
-                }
-            };
-            self.is_closing |= self.classifier.has_quit;
-            if let Some(refusal) = self.refusal.as_ref().filter(|_| request.reply.is_none()) {
-                request.refuse(refusal.clone(), &mut self.is_closing);
-            }
-            self.request_bytes += request::bytes(&request.words);
-            self.requests.push_back(request);
+    /// Gives up a link that takes too long to open, or whose server the client must leave.
+    fn check_link(&mut self, now: Duration, router: &mut Router) {
+        let Some(stream) = self.link.stream() else { return };
+        if router.find_route(stream.route).is_none_or(|route| !self.may_use(route)) {
+            self.drop_link(now, |_, _| true);
+        } else if self.link.wake_at().is_some_and(|at| at <= now) {
+            self.on_link_lost("it did not answer a new connection in time", now, router);
         }
-        self.requests.len() > before
     }
 
-    fn open_link(&mut self, now: Duration, monitor: &Monitor) {
+    /// The arrival and the timeout of the first request, if it has one. A blocking command has none,
+    /// because the data that it may have taken would be lost, and errors make some workers exit.
+    fn time_limit(&self, router: &Router) -> Option<(Duration, Duration)> {
+        let first = self.queue.first()?;
+        let is_hopeless = matches!(self.session, Session::Wanted(_)) && router.is_refused_sessions();
+        (!first.kind.blocks() || is_hopeless).then_some((first.received_at, router.request_timeout?))
+    }
+
+    fn is_late(&mut self, now: Duration, router: &Router) -> bool {
+        let buffers = [self.buffers.from_server.len(), self.buffers.to_server.len()];
+        self.deadline.observe(!self.takes_replies(), buffers, now);
+        let Some(limit) = self.time_limit(router) else { return false };
+        let is_served = || match (&self.link, &self.session) {
+            (_, Session::Wanted(_)) => false,
+            (Link::Ready { stream, .. }, _) => {
+                router.find_route(stream.route).is_some_and(|it| it.is_serving(now))
+            }
+            _ => false,
+        };
+        self.deadline.has_passed(limit, is_served, now)
+    }
+
+    fn receive_requests(&mut self, now: Duration, router: &mut Router) {
+        // Requests that need no server make room for others.
+        self.pass_own_replies(now);
+        while self.queue.has_room()
+            && self.takes_replies()
+            && let Some(request) = self.intake.next(&mut self.buffers.from_client, now, router)
+        {
+            self.queue.push(request);
+            self.pass_own_replies(now);
+        }
+    }
+
+    fn open_link(&mut self, now: Duration, router: &mut Router) {
         let listens = self.context.is_subscriber() || self.context.has_cache;
-        let is_needed = !self.requests.is_empty() || listens && !self.is_closing;
-        let Some(server) = monitor.route().filter(|_| is_needed && self.link.is_none()) else { return };
-        if self.pause.as_ref().is_some_and(|(last, until)| last == server && now < *until) {
+        let is_needed = self.queue.first().is_some() || listens && !self.intake.is_closed();
+        let suits = |route: &Route| self.link.may_open(route.id, now) && self.may_use(route);
+        if !is_needed || !router.route().is_some_and(suits) {
             return;
         }
-        self.links += 1;
-        self.link = Some(Link {
-            id: self.links,
-            server: server.clone(),
-            frames: FrameParser::default(),
-            restoring: self.context.restore(&mut self.to_server),
-            sent: 0,
-            reads: 0,
-            held: Vec::new(),
-            held_position: None,
-            is_pinned: false,
-        });
+        let id = router.new_id();
+        let (route, cluster) = router.route().zip(router.cluster_id()).expect("a route is verified");
+        encode_request(&[PROXY, "BEGIN", &VERSION.to_string(), cluster], &mut self.buffers.to_server);
+        let requests = self.context.restore(&mut self.buffers.to_server);
+        self.link.open(id, route, requests, now);
     }
 
-    fn send_requests(&mut self, now: Duration, monitor: &mut Monitor) {
-        /// Number of requests behind a quick read among which a write makes it worth a number.
-        const LOOKAHEAD: usize = 16;
-        self.lacks_session = false;
-        let Some(link) = self.link.as_mut().filter(|link| link.restoring == 0) else { return };
-        while let Some(request) = self.requests.get(link.sent) {
-            // Behind another request, a blocking command would share that request's deadline.
-            if link.sent > 0 && (request.class.blocks || self.requests[0].class.blocks) {
-                return;
-            }
-            let is_between_writes = request.class.is_quick
-                && link.reads == 0
-                && self.lease.as_ref().is_some_and(|lease| lease.ack < lease.next)
-                && self
-                    .requests
-                    .range(link.sent..)
-                    .take(LOOKAHEAD)
-                    .any(|later| later.class.writes && later.seq.is_none());
-            let request = &mut self.requests[link.sent];
+    /// Sends the requests that needn't wait. Returns whether the next one needs the session.
+    fn send_requests(&mut self, now: Duration, router: &mut Router) -> bool {
+        while self.link.is_ready()
+            && let Some((request, dispatch)) = self.queue.next(self.session.has_writes_in_flight())
+        {
             let mut envelope = Envelope::default();
-            if request.class.writes || request.seq.is_some() || is_between_writes {
-                if link.reads > 0 && !planted(Mutant::ProxyWritesPassReads) {
-                    return;
+            if dispatch == Dispatch::Numbered {
+                let need = if request.kind == Kind::Pop { Need::Pop } else { Need::Write };
+                envelope.write = self.session.number(request.seq, (self.id, need), router);
+                if envelope.write.is_none() {
+                    return true;
                 }
-                self.lease = self.lease.take().or_else(|| monitor.sessions.lease());
-                self.lacks_session = self.lease.is_none();
-                let Some(Lease { session, ack, next }) = &mut self.lease else { return };
-                let seq = request.seq.unwrap_or(*next);
-                if seq.0 >= ack.0 + monitor.window {
-                    return;
-                }
-                (request.seq, *next) = (Some(seq), Seq(next.0.max(seq.0 + 1)));
-                envelope.write = Some((*session, seq, *ack));
             }
-            let is_repeated = request.is_uncertain || request.class.blocks;
-            envelope.age = request.sent_at.filter(|_| is_repeated).map(|at| now - at);
-            request.sent_at.get_or_insert(now);
-            link.sent += 1;
-            link.reads += usize::from(request.holds_writes());
-            if request.reply.is_none() {
-                envelope
-                    .encode(if request.is_cancelled() { &[] } else { &request.words }, &mut self.to_server);
-            }
-            if request.class.is_of_server {
-                encode_request(&[PROXY, "STATE"], &mut self.to_server);
+            let began_at = self.deadline.began_at(request.received_at);
+            let request = self.queue.send(envelope.write.map(|(_, seq, _)| seq), began_at);
+            envelope.age = match request.progress {
+                Progress::Answered(_) => continue,
+                Progress::Uncertain(at) => Some(now - at),
+                // The command's own timeout counts from then.
+                Progress::Tried(at) if request.kind.blocks() && at < now => Some(now - at),
+                Progress::Tried(_) | Progress::New => None,
+            };
+            router.counts.repeated_writes += u64::from(request.may_be_recorded() && request.kind.writes());
+            envelope.encode(
+                if request.is_cancelled() { &[] } else { &request.words },
+                &mut self.buffers.to_server,
+            );
+            if request.kind.is_of_server() {
+                encode_request(&[PROXY, "STATE"], &mut self.buffers.to_server);
             }
         }
+        false
     }
 
-    /// Gives up the link. `is_uncertain` says of each sent request, with its position, whether this
+    /// Gives up the link. `may_have_run` says of each sent request, with its position, whether this
     /// link may have executed it.
-    fn drop_link(&mut self, now: Duration, is_uncertain: impl Fn(usize, &Request) -> bool) {
-        let Some(link) = self.link.take() else { return };
-        for (at, request) in self.requests.iter_mut().enumerate().take(link.sent) {
-            request.is_uncertain |= is_uncertain(at, request);
-            let pops = request.class.blocks && planted(Mutant::ProxyForgetsPop);
-            if pops || planted(Mutant::ProxyRenumbers) {
-                request.seq = None;
-            }
-        }
-        self.has_lost_pinned_link |= link.is_pinned;
-        if link.restoring == 0 {
+    fn drop_link(&mut self, now: Duration, may_have_run: impl Fn(usize, &Request) -> bool) {
+        if self.link.is_ready() {
             self.invalidate_cache();
         }
-        (self.from_server, self.to_server) = (BytesMut::new(), BytesMut::new());
-        self.pause = Some((link.server, now + PAUSE_MAX.min(PAUSE_MIN * (1 << self.failures.min(10)))));
-        self.failures += 1;
+        self.link.close(now);
+        self.queue.rewind(may_have_run);
+        self.buffers.from_server = BytesMut::new();
+        self.buffers.to_server = BytesMut::new();
     }
 
     /// Tells a client that caches keys to forget them all.
     fn invalidate_cache(&mut self) {
         if self.context.has_cache && !planted(Mutant::ProxyKeepsCache) {
-            self.to_client.extend_from_slice(b">2\r\n$10\r\ninvalidate\r\n_\r\n");
+            self.buffers.to_client.extend_from_slice(b">2\r\n$10\r\ninvalidate\r\n_\r\n");
         }
     }
 
-    /// Ends the relay without further replies.
-    fn close(&mut self) {
-        (self.is_closing, self.request_bytes, self.link) = (true, 0, None);
-        self.requests.clear();
+    /// Closes the client's connection. The client is told only about writes that may have been
+    /// executed, because many clients repeat the unanswered ones.
+    fn disconnect(&mut self, now: Duration, router: &mut Router) {
+        self.drop_link(now, |_, _| true);
+        self.queue.truncate_after(|request| {
+            request.is_uncertain() && request.kind.writes() && !request.kind.blocks()
+        });
+        self.intake.close();
+        self.give_up(now, router);
+    }
+
+    /// Ends all requests with an error that says whether they may have been executed.
+    fn give_up(&mut self, now: Duration, router: &mut Router) {
+        self.drop_link(now, |_, _| true);
+        let reason = router.problem(now).unwrap_or_else(|| "no server has answered in time".to_string());
+        let refusal = Bytes::from(format!(
+            "-NOREPLICAS not executed: try again, or run `pontoon status`; the proxy says: {}\r\n",
+            reason.replace(['\r', '\n'], " ")
+        ));
+        let requests = self.queue.unsent();
+        let last_unknown = requests.iter().rposition(Request::may_be_executed);
+        for (at, request) in requests.iter_mut().enumerate().filter(|(_, request)| request.kind != Kind::Own)
+        {
+            let (error, count) = match request.may_be_executed() {
+                true => (UNKNOWN, &mut router.counts.unknown_requests),
+                // Some clients repeat a whole pipeline if they find `NOREPLICAS` in an error.
+                false if Some(at) < last_unknown => (NOT_READY, &mut router.counts.refused_requests),
+                false => (refusal.clone(), &mut router.counts.refused_requests),
+            };
+            *count += 1;
+            self.intake.fail(request, error);
+        }
+        self.session.acknowledge_all();
+        if last_unknown.is_some() {
+            self.session.keep();
+        }
+        if !self.intake.is_closed() {
+            self.intake.admission = Admission::Refusing(refusal);
+        }
+        self.pass_own_replies(now);
     }
 }

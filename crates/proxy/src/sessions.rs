@@ -1,13 +1,17 @@
-//! The pool of sessions. A relay leases one only while it has writes in flight, so the number of
+//! The sessions of a proxy. A relay leases one only while it has writes in flight, so the number of
 //! sessions follows that of concurrent writers, not that of connections.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use pontoon_kv::{Seq, SessionId};
 
-/// Maximum number of sessions that are being opened. Meanwhile, most leases end, so a crowd of
-/// clients shares a few sessions.
-const OPENING_MAX: usize = 16;
+/// Maximum number of sessions that are being opened for [`Need::Write`]. Meanwhile, most leases
+/// end, so a crowd of clients shares a few sessions.
+const SHARED_OPENING_MAX: usize = 16;
+
+/// Identifies a relay among those of its router.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RelayId(pub u64);
 
 /// The use of a session by one relay. Invariant: the writes from `ack` up to `next` are unanswered.
 #[derive(Debug)]
@@ -17,33 +21,99 @@ pub(crate) struct Lease {
     pub(crate) next: Seq,
 }
 
+/// The purpose of a lease.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Need {
+    /// The session comes back soon.
+    Write,
+    /// The session stays with a blocking command for any time.
+    Pop,
+}
+
+/// A relay's place among those that wait for a session. Writes come before pops.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Ticket(Need, u64);
+
+/// A request that the router must make.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Call {
+    Open,
+    KeepAlive(SessionId),
+    Close(SessionId),
+}
+
+/// Invariant: no session is idle while a relay waits.
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
-    /// All sessions, leased or idle.
+    /// All sessions: leased, granted or idle.
     open: BTreeSet<SessionId>,
     /// The latest released session comes last, and is leased first.
     idle: Vec<Lease>,
     /// Number of sessions at the start of `idle` that weren't leased since the last sweep.
     unused: usize,
-    /// Number of sessions that the monitor must open.
-    wanted: usize,
-    opening: usize,
+    /// The waiting relays for each [`Need`], by the numbers of their tickets.
+    waiting: [BTreeMap<u64, RelayId>; 2],
+    /// Sessions that waiting relays haven't fetched yet, by the numbers of their tickets.
+    granted: BTreeMap<u64, Lease>,
+    next_ticket: u64,
+    /// The relays that were granted a session since the router last took this list.
+    pub(crate) woken: Vec<RelayId>,
+    /// Calls other than [`Call::Open`] that are due.
+    calls: BTreeSet<Call>,
 }
 
 impl Sessions {
-    /// Takes a session. If none is idle, the monitor will open one.
-    pub(crate) fn lease(&mut self) -> Option<Lease> {
-        let lease = self.idle.pop();
-        self.unused = self.unused.min(self.idle.len());
-        self.wanted += usize::from(lease.is_none() && self.wanted + self.opening < OPENING_MAX);
-        lease
+    pub(crate) fn len(&self) -> usize {
+        self.open.len()
+    }
+
+    /// Number of relays that wait for a session.
+    pub(crate) fn waiting(&self) -> usize {
+        self.waiting.iter().map(BTreeMap::len).sum()
+    }
+
+    /// Takes an idle session. Otherwise the relay waits, and is woken when it may
+    /// [`fetch`](Self::fetch) one.
+    pub(crate) fn lease(&mut self, relay: RelayId, need: Need) -> Result<Lease, Ticket> {
+        if let Some(lease) = self.idle.pop() {
+            self.unused = self.unused.min(self.idle.len());
+            return Ok(lease);
+        }
+        self.next_ticket += 1;
+        self.waiting[need as usize].insert(self.next_ticket, relay);
+        Err(Ticket(need, self.next_ticket))
+    }
+
+    pub(crate) fn fetch(&mut self, ticket: Ticket) -> Result<Lease, Ticket> {
+        self.granted.remove(&ticket.1).ok_or(ticket)
+    }
+
+    /// Ends the wait of a relay that needs no session any more.
+    pub(crate) fn withdraw(&mut self, ticket: Ticket) {
+        match self.fetch(ticket) {
+            Ok(lease) => self.release(lease),
+            Err(Ticket(need, number)) => drop(self.waiting[need as usize].remove(&number)),
+        }
     }
 
     /// Returns a session. Its next write makes sure that no unanswered one is executed afterward.
     pub(crate) fn release(&mut self, lease: Lease) {
-        if self.open.contains(&lease.session) {
-            self.idle.push(Lease { ack: lease.next, ..lease });
+        if !self.open.contains(&lease.session) {
+            return;
         }
+        let lease = Lease { ack: lease.next, ..lease };
+        match self.waiting.iter_mut().find_map(BTreeMap::pop_first) {
+            Some((number, relay)) => {
+                self.granted.insert(number, lease);
+                self.woken.push(relay);
+            }
+            None => self.idle.push(lease),
+        }
+    }
+
+    pub(crate) fn on_opened(&mut self, session: SessionId) {
+        self.open.insert(session);
+        self.release(Lease { session, ack: Seq(1), next: Seq(1) });
     }
 
     /// Forgets a session that has expired, and the idle ones, which have probably expired with it.
@@ -54,37 +124,33 @@ impl Sessions {
         self.unused = 0;
     }
 
-    pub(crate) fn are_wanted(&self) -> bool {
-        self.wanted > 0
+    /// Takes the next call. `opening` counts the sessions that are being opened.
+    pub(crate) fn next_call(&mut self, opening: usize) -> Option<Call> {
+        let [writes, pops] = &self.waiting;
+        if opening < writes.len().min(SHARED_OPENING_MAX) + pops.len() {
+            return Some(Call::Open);
+        }
+        self.calls.pop_first()
     }
 
-    /// Returns the number of sessions to open now.
-    pub(crate) fn start_opening(&mut self) -> usize {
-        self.opening += self.wanted;
-        std::mem::take(&mut self.wanted)
+    pub(crate) fn on_call_failed(&mut self, call: Call) {
+        if matches!(call, Call::KeepAlive(session) if self.open.contains(&session)) {
+            self.calls.insert(call);
+        }
     }
 
-    /// Records the end of an attempt to open a session.
-    pub(crate) fn on_opened(&mut self, session: Option<SessionId>) {
-        self.opening -= 1;
-        self.open.extend(session);
-        self.idle.extend(session.map(|session| Lease { session, ack: Seq(1), next: Seq(1) }));
-    }
-
-    /// Returns the sessions to close, because nobody has used them since the last call, and the
-    /// sessions to keep alive.
-    pub(crate) fn sweep(&mut self) -> [Vec<SessionId>; 2] {
-        let unused: Vec<SessionId> = self.idle.drain(..self.unused).map(|lease| lease.session).collect();
-        for session in &unused {
-            self.open.remove(session);
+    /// Closes the sessions that nobody has used since the last sweep, and keeps the others alive.
+    pub(crate) fn sweep(&mut self) {
+        for Lease { session, .. } in self.idle.drain(..self.unused) {
+            self.open.remove(&session);
+            self.calls.insert(Call::Close(session));
         }
         self.unused = self.idle.len();
-        [unused, self.open.iter().copied().collect()]
+        self.calls.extend(self.open.iter().copied().map(Call::KeepAlive));
     }
 
-    /// Returns all sessions, to be closed.
-    pub(crate) fn take_all(&mut self) -> BTreeSet<SessionId> {
-        (self.idle, self.unused) = (Vec::new(), 0);
-        std::mem::take(&mut self.open)
+    pub(crate) fn close_all(&mut self) {
+        *self =
+            Sessions { calls: self.open.iter().copied().map(Call::Close).collect(), ..Sessions::default() };
     }
 }

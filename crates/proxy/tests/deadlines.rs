@@ -1,109 +1,99 @@
-//! When a relay gives up its requests, in virtual time.
+//! When a relay gives up its requests.
 
 use std::time::Duration;
 
-use pontoon_clerk::{
-    ClerkOptions, Value,
-    machine::{Input, Output},
-};
-use pontoon_proxy::{Monitor, Relay, Settings};
+use pontoon_connection::protocol::Role;
 
-/// A relay whose link is ready. The test plays its server.
-struct Fixture {
-    monitor: Monitor,
-    relay: Relay,
-    now: Duration,
-    /// Whether the server answers heartbeats.
-    serves: bool,
-}
+use crate::script::{NOTHING, Script, Server};
 
-impl Fixture {
-    fn with_requests(requests: &str) -> Fixture {
-        let monitor = Monitor::new(ClerkOptions { members_max: 0, ..ClerkOptions::new(["server:1"]) }, 0);
-        let mut relay = Relay::new(Settings::REQUEST_TIMEOUT);
-        relay.from_client.extend_from_slice(requests.as_bytes());
-        let mut fixture = Fixture { monitor, relay, now: Duration::ZERO, serves: true };
-        fixture.run(50);
-        fixture.reply(b"+OK\r\n");
-        fixture
-    }
+const ALL: [&str; 3] = ["a", "b", "c"];
 
-    fn run(&mut self, ms: u64) {
-        for _ in 0..ms / 50 {
-            self.now += Duration::from_millis(50);
-            self.relay.advance(self.now, &mut self.monitor);
-            self.step(Input::Tick);
-            self.relay.advance(self.now, &mut self.monitor);
-            self.relay.to_server.clear();
-        }
-    }
-
-    fn step(&mut self, input: Input) {
-        self.monitor.step(self.now, input);
-        for output in self.monitor.outputs() {
-            match output {
-                Output::Connect { connection, .. } => {
-                    self.step(Input::Connected(connection, "address".into()))
-                }
-                Output::Send { connection, .. } if self.serves => {
-                    self.step(Input::Reply(
-                        connection,
-                        Value::Array([60_000, 256].map(Value::Integer).into()),
-                    ));
-                }
-                _ => {}
-            }
-        }
-    }
-
-    fn reply(&mut self, bytes: &[u8]) {
-        self.relay.from_server.extend_from_slice(bytes);
-        self.relay.advance(self.now, &mut self.monitor);
-    }
-
-    fn errors(&self) -> usize {
-        self.relay.to_client[..].split(|byte| *byte == b'\n').filter(|line| line.starts_with(b"-")).count()
-    }
+fn with_requests(requests: &str) -> Script {
+    let mut script = Script::new();
+    script.connect(1);
+    script.send(1, requests);
+    script
 }
 
 #[test]
 fn a_whole_pipeline_ends_before_five_seconds() {
-    let mut fixture = Fixture::with_requests(&"GET k\r\n".repeat(3_000));
-    fixture.serves = false;
-    fixture.run(4_300);
-    assert_eq!(fixture.errors(), 0);
-    fixture.run(400);
-    assert_eq!(fixture.errors(), 3_000);
+    let mut script = with_requests(&["GET k"; 3_000].join(";"));
+    script.set(&ALL, Server::Silent);
+    assert_eq!(script.pass(4_400), NOTHING);
+    assert_eq!(script.pass(200), ["1 < -NOREPLICAS"; 3_000]);
+}
+
+#[test]
+fn each_error_says_whether_its_request_may_have_run() {
+    let mut script = with_requests("INCR n;HGETALL h;INCR m");
+    script.set(&ALL, Server::Silent);
+    assert_eq!(script.pass(4_600), ["1 < -UNKNOWN", "1 < -NOREPLICAS", "1 < -NOREPLICAS"]);
+    let counts = script.router.counts();
+    assert_eq!((counts.unknown_requests, counts.refused_requests), (1, 2));
 }
 
 #[test]
 fn a_slow_request_goes_on_while_its_server_serves() {
-    let mut fixture = Fixture::with_requests("GET k\r\n");
-    fixture.run(10_000);
-    assert_eq!(fixture.errors(), 0);
-    fixture.run(5_000);
-    assert_eq!(fixture.errors(), 1, "its link is silent");
+    let mut script = with_requests("GET k");
+    assert_eq!(script.pass(10_000), NOTHING);
+    assert_eq!(script.pass(5_000), ["1 < -NOREPLICAS"], "its link is silent");
 }
 
 #[test]
 fn a_stall_of_the_proxy_ends_no_request() {
-    let mut fixture = Fixture::with_requests("GET k\r\n");
-    fixture.now += Duration::from_secs(6);
-    fixture.run(1_000);
-    fixture.reply(b"$-1\r\n");
-    assert_eq!(fixture.relay.to_client, "$-1\r\n");
+    let mut script = with_requests("GET k");
+    script.now += Duration::from_secs(6);
+    let now = script.now;
+    let (relay, router) = script.parts(1);
+    relay.advance(now, router);
+    assert_eq!(script.pass(1_000), NOTHING);
+    assert_eq!(script.reply(1, "$-1"), ["1 < $-1"]);
 }
 
 #[test]
 fn the_time_of_a_client_that_reads_late_does_not_count() {
-    let mut fixture = Fixture::with_requests("GET k\r\nGET k\r\n");
-    fixture.reply(format!("${}\r\n{}\r\n", 16 << 20, "v".repeat(16 << 20)).as_bytes());
-    fixture.relay.on_link_lost(fixture.now);
-    fixture.run(10_000);
-    assert!(fixture.relay.to_client.ends_with(b"v\r\n"));
-    fixture.relay.to_client.clear();
-    fixture.run(1_000);
-    fixture.reply(b"+OK\r\n");
-    fixture.reply(b"$-1\r\n");
-    assert_eq!(fixture.relay.to_client, "$-1\r\n");
+    let mut script = with_requests("GET k;GET k");
+    let now = script.now;
+    let (relay, router) = script.parts(1);
+    relay
+        .buffers
+        .from_server
+        .extend_from_slice(format!("${}\r\n{}\r\n", 16 << 20, "v".repeat(16 << 20)).as_bytes());
+    for seconds in 0..20 {
+        relay.advance(now + Duration::from_secs(seconds), router);
+    }
+    assert!(relay.buffers.to_client.ends_with(b"v\r\n"));
+}
+
+#[test]
+fn a_pop_waits_for_a_session_without_a_majority() {
+    let mut script = Script::new();
+    script.connect(1);
+    script.set(&ALL, Server::Waits(Role::Leaderless));
+    assert_eq!(script.send(1, "BLPOP jobs 0"), NOTHING);
+    assert_eq!(script.pass(20_000), NOTHING);
+    script.set(&["a"], Server::Serves(Role::Leader));
+    assert_eq!(script.pass(5), ["a < AGAIN 20005 WRITE 1 1 1 BLPOP jobs 0"]);
+}
+
+#[test]
+fn a_pop_ends_if_the_cluster_refuses_sessions() {
+    let mut script = Script::new();
+    script.connect(1);
+    script.session_error = Some("TOOMANYSESSIONS");
+    script.send(1, "BLPOP jobs 0");
+    assert_eq!(script.pass(4_600), ["1 < -NOREPLICAS"]);
+}
+
+#[test]
+fn without_a_timeout_requests_wait_for_a_majority() {
+    let mut script = Script::with(&["a:1"], None);
+    script.pass(100);
+    script.connect(1);
+    script.send(1, "INCR n");
+    script.set(&ALL, Server::Silent);
+    assert_eq!(script.pass(100_000), NOTHING);
+    script.set(&["b"], Server::Serves(Role::Leader));
+    assert_eq!(script.pass(2_000), ["1 -> b"]);
+    assert_eq!(script.reply(1, "+OK"), ["b < AGAIN 102000 WRITE 1 1 1 INCR n"]);
 }

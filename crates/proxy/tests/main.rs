@@ -1,3 +1,6 @@
 //! The crate's integration tests, with a module for each subject.
 
 mod deadlines;
+mod relay;
+mod router;
+mod script;

@@ -172,8 +172,7 @@ async fn a_proxy_is_dismissed_after_quit_or_a_protocol_error() {
     let mut killed = BytesMut::new();
     Notice::Killed.encode(&mut killed);
     for (request, reply) in [("QUIT\r\n", "+OK"), ("*1\r\n$x\r\n", "-ERR Protocol error")] {
-        let mut proxy = server.connect().await;
-        proxy.ask(&["PROXY", "BEGIN"], "+OK\r\n").await;
+        let mut proxy = server.connect_proxy().await;
         proxy.send(request).await;
         assert!(proxy.line().await.starts_with(reply));
         proxy.expect(&killed).await;

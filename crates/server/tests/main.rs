@@ -9,6 +9,7 @@ mod client_monitor;
 mod client_moving;
 mod client_order;
 mod client_out_of_service;
+mod client_proxy;
 mod client_statistics;
 mod client_subscribers;
 mod client_support;

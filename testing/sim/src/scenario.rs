@@ -149,7 +149,7 @@ impl Scenario {
             world.add_swarm_client(&self.workload);
         }
         if self.proxy {
-            world.add_proxy();
+            world.add_random_proxy();
         }
         if self.applications {
             world.add_applications();

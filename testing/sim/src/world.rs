@@ -68,6 +68,7 @@ pub use self::{
     faults::{FaultKind, FaultPlan},
     idioms::Idioms,
     network::Links,
+    proxy::AddressFault,
 };
 use crate::{
     check::{Checks, JobDelivery, Leftovers, Violation},

@@ -2,5 +2,6 @@
 
 mod lab;
 mod lab_processes;
+mod proxy;
 mod scripts;
 mod seeds;

@@ -26,6 +26,10 @@ fn some_seeds_pass_with_applications() {
 fn some_seeds_pass_with_a_proxy() {
     let total = run_applications(Scenario::with_proxy, "--proxy");
     assert!(total.get("repetitions of the proxy") > 200 && total.get("moves of the proxy") > 40, "{total}");
+    assert!(
+        total.get("requests to another cluster") > 20 && total.get("connections to full servers") > 5,
+        "{total}"
+    );
 }
 
 fn run_applications(change: fn(Scenario) -> Scenario, flag: &str) -> Counts {

@@ -10,8 +10,7 @@ use bytes::Bytes;
 use pontoon_resp::Value;
 
 use super::{
-    CallId, ClerkMachine, Output, Phase, Request, Timer, WireRequest,
-    servers::RequestId,
+    CallId, ClerkMachine, ConnectionId, Output, Phase, Request, RequestId, Timer, WireRequest,
     session::{Session, Slot},
     verdict::Verdict,
 };
@@ -117,7 +116,7 @@ impl ClerkMachine {
         if self.phase != Phase::Serving {
             let reason = "the clerk is closed".to_string();
             let outcome = Err(ClerkError::NotExecuted { reason });
-            return self.outputs.push(Output::Finish { call: id, outcome });
+            return self.pool.push_output(Output::Finish { call: id, outcome });
         }
         let queue = match request {
             Request::Read(_) => &mut self.queues.reads,
@@ -180,7 +179,13 @@ impl ClerkMachine {
         }
     }
 
-    pub(super) fn on_call_reply(&mut self, id: CallId, server: usize, sent_at: Duration, value: Value) {
+    pub(super) fn on_call_reply(
+        &mut self,
+        id: CallId,
+        connection: ConnectionId,
+        sent_at: Duration,
+        value: Value,
+    ) {
         let verdict = Verdict::of(value);
         // The call may have ended at its deadline, or with another attempt.
         let Some(call) = self.calls.get_mut(&id) else { return };
@@ -205,13 +210,13 @@ impl ClerkMachine {
             // The server requires another password. The next server may accept ours.
             Verdict::AuthFailed(error) => {
                 self.retry_or_end(id, error.clone());
-                self.refuse_password(server, &error);
+                self.pool.on_password_refused(connection, error);
             }
             // This attempt was not executed. A later attempt may succeed.
             Verdict::Retry { reason, elsewhere } => {
                 call.refusal_time = call.refusal_time.max(self.now - sent_at);
                 if elsewhere {
-                    self.servers.avoid(server);
+                    self.pool.avoid(connection);
                 }
                 self.retry_or_end(id, reason);
             }
@@ -230,7 +235,7 @@ impl ClerkMachine {
             Verdict::ReplyLost(reason) => self.finish(id, Err(ClerkError::Unknown { reason })),
             // The server doesn't know the outcome of this attempt.
             Verdict::Unknown(reason) => {
-                self.servers.avoid(server);
+                self.pool.avoid(connection);
                 call.uncertain = true;
                 self.retry_or_end(id, reason);
             }
@@ -325,7 +330,7 @@ impl ClerkMachine {
 
     pub(super) fn on_deadline(&mut self, id: CallId) {
         let call = &self.calls[&id];
-        let error = self.servers.password_error().or(call.last_error.as_ref()).or(self.last_error.as_ref());
+        let error = self.pool.refusal().or(call.last_error.as_deref()).or(self.last_error.as_deref());
         let reason = match error {
             Some(error) => format!("no reply before the deadline; the last error was: {error}"),
             None => "no reply before the deadline".to_string(),
@@ -364,7 +369,7 @@ impl ClerkMachine {
                 _ => open.release(slot.seq),
             }
         }
-        self.outputs.push(Output::Finish { call: id, outcome });
+        self.pool.push_output(Output::Finish { call: id, outcome });
     }
 
     /// Changes a call's state, the number of active calls, and the retry timer.

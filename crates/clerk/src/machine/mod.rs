@@ -24,13 +24,12 @@
 //! - A call also ends at its deadline, or when its caller is gone. Then the write's seq is given
 //!   up: `ack` moves past it, and servers refuse late attempts. Until `ack` has moved, no other
 //!   write gets a seq. So servers never execute a given-up write after a newer one.
-//! - On each new connection, the machine asks for the members of the cluster. So it finds servers
-//!   that [`ClerkOptions::servers`] doesn't name.
+//!
+//! The [`Pool`] has the connections. It finds the members, and verifies each by the cluster's id.
 
 mod backoff;
 mod calls;
-mod members;
-mod servers;
+mod pool;
 mod session;
 mod verdict;
 mod wire_request;
@@ -47,10 +46,9 @@ use pontoon_resp::Value;
 use crate::{ClerkError, ClerkOptions};
 use backoff::Backoff;
 use calls::{Call, Queues};
-use servers::{Choice, RequestId, Servers, Timeout};
 use session::Session;
 
-pub use servers::Endpoint;
+pub use pool::{Endpoint, Event, Pool};
 pub use verdict::Verdict;
 pub use wire_request::WireRequest;
 
@@ -112,9 +110,8 @@ pub enum Output {
     Connect {
         /// The id for all events of this connection.
         connection: ConnectionId,
-        /// The server's number, for [`ClerkMachine::address`]. The servers in
-        /// [`ClerkOptions::servers`] have the first numbers.
-        server: usize,
+        /// The server, as `host:port`.
+        server: String,
     },
     /// Close the connection. The machine ignores the connection's later events.
     Disconnect(ConnectionId),
@@ -145,7 +142,7 @@ pub struct ClerkMachine {
     options: ClerkOptions,
     now: Duration,
     backoff: Backoff,
-    servers: Servers,
+    pool: Pool<RequestId>,
     session: Session,
     calls: BTreeMap<CallId, Call>,
     queues: Queues,
@@ -154,7 +151,6 @@ pub struct ClerkMachine {
     timers: BTreeSet<(Duration, Timer)>,
     phase: Phase,
     last_error: Option<String>,
-    outputs: Vec<Output>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -168,9 +164,17 @@ enum Phase {
 enum Timer {
     Deadline(CallId),
     Retry(CallId),
-    Server(usize),
     OpenSession,
     KeepAlive,
+}
+
+/// Identifies a request on a connection. A number is the id of a session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RequestId {
+    Call(CallId),
+    OpenSession,
+    KeepAlive(u64),
+    CloseSession(u64),
 }
 
 enum Next {
@@ -195,7 +199,7 @@ impl ClerkMachine {
         ClerkMachine {
             now: Duration::ZERO,
             backoff: Backoff::new(seed),
-            servers: Servers::new(&options, seed),
+            pool: Pool::new(options.clone(), seed),
             session: Session::None,
             calls: BTreeMap::new(),
             queues: Queues::default(),
@@ -203,7 +207,6 @@ impl ClerkMachine {
             timers: BTreeSet::new(),
             phase: Phase::Serving,
             last_error: None,
-            outputs: Vec::new(),
             options,
         }
     }
@@ -211,59 +214,51 @@ impl ClerkMachine {
     /// Processes an event. `now` is the time since any fixed moment.
     pub fn step(&mut self, now: Duration, input: Input) {
         self.now = self.now.max(now);
-        let mut new_connection = None;
         match input {
-            Input::Submit { call, request, deadline } => self.submit(call, request, deadline),
-            Input::Abandoned(call) => self.on_abandoned(call),
-            Input::Connected(connection, address) => {
-                self.servers.on_connected(connection, address, self.now);
-                new_connection = Some(connection);
+            Input::Submit { call, request, deadline } => {
+                self.pool.step(now, Input::Tick);
+                self.submit(call, request, deadline);
             }
-            Input::Progress(connection) => self.on_progress(connection),
-            Input::AuthFailed(connection, error) => self.on_auth_failed(connection, &error),
-            Input::Lost(connection, reason) => self.on_lost(connection, &reason),
-            Input::Reply(connection, value) => self.on_reply(connection, value),
-            Input::Tick => {}
-            Input::Close if self.phase == Phase::Serving => self.phase = Phase::Closing,
-            Input::Close => {}
+            Input::Abandoned(call) => {
+                self.pool.step(now, Input::Tick);
+                self.on_abandoned(call);
+            }
+            Input::Close if self.phase == Phase::Serving => {
+                self.pool.step(now, Input::Tick);
+                self.phase = Phase::Closing;
+            }
+            input => self.pool.step(now, input),
+        }
+        while let Some(event) = self.pool.next_event() {
+            match event {
+                Event::Reply { connection, request, sent_at, value } => {
+                    self.on_reply(connection, request, sent_at, value);
+                }
+                Event::Push(..) => {}
+                Event::Silent(pending) => self.hedge(pending),
+                Event::Lost(pending, reason) => self.on_lost(pending, reason),
+                Event::Refused(error) => self.reject_unsent(&error, |_| true),
+            }
+        }
+        if let Some(dispute) = self.pool.dispute().map(String::from) {
+            self.reject_unsent(&dispute, |_| true);
         }
         self.fire_timers();
         self.send_requests();
-        // Calls that waited for the connection go first.
-        if let Some(connection) = new_connection {
-            self.ask_for_members(connection);
-        }
         self.close_if_done();
         self.check();
     }
 
     /// Returns the actions that follow from all steps since the last call.
     pub fn outputs(&mut self) -> Vec<Output> {
-        std::mem::take(&mut self.outputs)
-    }
-
-    /// Returns the address of the server in an [`Output::Connect`]. Call this before the next step,
-    /// because another server may get the same number.
-    pub fn address(&self, server: usize) -> &str {
-        self.servers.address(server)
-    }
-
-    /// Sends new requests to the server with this [name](Endpoint::name) first, unless it's silent
-    /// or has just failed.
-    pub fn prefer(&mut self, name: &str) {
-        self.servers.prefer(name);
-    }
-
-    /// Returns the server at the other end of a connection, unless the connection was given up.
-    pub fn endpoint(&self, connection: ConnectionId) -> Option<Endpoint> {
-        let server = &self.servers.servers[self.servers.server_of(connection)?];
-        Some(Endpoint { name: server.address.clone(), address: server.ip_address.clone() })
+        self.pool.outputs()
     }
 
     /// Returns the time of the next [`Input::Tick`], unless another event comes first. Every step
     /// may change this time.
     pub fn wake_at(&self) -> Option<Duration> {
-        self.timers.first().map(|&(at, _)| at)
+        let own = self.timers.first().map(|&(at, _)| at);
+        own.into_iter().chain(self.pool.wake_at()).min().filter(|_| self.phase != Phase::Closed)
     }
 
     fn fire_timers(&mut self) {
@@ -272,7 +267,6 @@ impl ClerkMachine {
             match timer {
                 Timer::Deadline(call) => self.on_deadline(call),
                 Timer::Retry(call) => self.on_retry_due(call),
-                Timer::Server(server) => self.on_server_timer(server),
                 // `send_requests` opens the session.
                 Timer::OpenSession => {}
                 Timer::KeepAlive => self.arm_keepalive(),
@@ -280,18 +274,12 @@ impl ClerkMachine {
         }
     }
 
+    /// An idle Clerk opens no connection.
     fn send_requests(&mut self) {
         while let Some(next) = self.next() {
-            match self.servers.choose(self.now) {
-                Choice::Use { server, connection } => self.send(server, connection, next),
-                Choice::Connect(server) => {
-                    let timeout_at = self.now + self.options.connect_timeout;
-                    let connection = self.servers.start_connecting(server, timeout_at);
-                    self.outputs.push(Output::Connect { connection, server });
-                    self.arm_server_timer(server);
-                }
-                Choice::Wait => return,
-            }
+            self.pool.maintain();
+            let Some((connection, _)) = self.pool.usable().next() else { return };
+            self.send(connection, next);
         }
     }
 
@@ -325,11 +313,11 @@ impl ClerkMachine {
         }
     }
 
-    fn send(&mut self, server: usize, connection: ConnectionId, next: Next) {
+    fn send(&mut self, connection: ConnectionId, next: Next) {
         let (id, request) = match next {
             Next::Retry(call) => {
                 self.queues.retries.pop_front();
-                if self.servers.owes(server, RequestId::Call(call)) {
+                if self.pool.awaits(Some(connection), RequestId::Call(call)) {
                     return self.await_attempts(call);
                 }
                 self.start_attempt(call)
@@ -345,7 +333,7 @@ impl ClerkMachine {
             }
             Next::OpenSession => {
                 self.session.open_sent();
-                if self.servers.owes(server, RequestId::OpenSession) {
+                if self.pool.awaits(Some(connection), RequestId::OpenSession) {
                     return;
                 }
                 (RequestId::OpenSession, WireRequest::OpenSession)
@@ -359,120 +347,54 @@ impl ClerkMachine {
                 (RequestId::CloseSession(sid), WireRequest::CloseSession { sid })
             }
         };
-        self.transmit(server, connection, id, request);
+        self.pool.send(connection, id, request);
     }
 
-    fn transmit(&mut self, server: usize, connection: ConnectionId, id: RequestId, request: WireRequest) {
-        self.servers.add_pending(server, id, self.now);
-        self.arm_server_timer(server);
-        self.outputs.push(Output::Send { connection, request });
-    }
-
-    /// Handles a lost connection, and prefers other servers for a while. The outcomes of the
-    /// pending requests are unknown.
-    fn on_lost(&mut self, connection: ConnectionId, reason: &str) {
-        let Some(server) = self.servers.server_of(connection) else { return };
-        let pause = self.backoff.pause(&self.options, self.servers.failures(server));
-        let pending = self.servers.on_failure(server, self.now + pause);
-        self.arm_server_timer(server);
-        let reason = format!("{}: {reason}", self.address(server));
-        self.last_error = Some(reason.clone());
+    fn on_lost(&mut self, pending: Vec<RequestId>, reason: String) {
         for request in pending {
-            match request.id {
+            match request {
                 RequestId::Call(call) => self.on_attempt_lost(call, &reason),
-                RequestId::OpenSession if self.servers.any_owes(RequestId::OpenSession) => {}
+                RequestId::OpenSession if self.pool.awaits(None, RequestId::OpenSession) => {}
                 RequestId::OpenSession => self.on_open_failed(),
                 RequestId::KeepAlive(_) => self.on_keepalive_failed(),
-                RequestId::CloseSession(_) | RequestId::Members => {}
+                // Doesn't try another server: the session will expire.
+                RequestId::CloseSession(sid) if self.session.sid() == Some(sid) => self.close(),
+                RequestId::CloseSession(_) => {}
             }
         }
-        if self.phase == Phase::Closing && self.calls.is_empty() {
-            // Doesn't try another server: the session will expire.
+        self.last_error = Some(reason);
+        if self.phase == Phase::Closing && self.calls.is_empty() && self.pool.usable().next().is_none() {
             self.close();
         }
     }
 
-    fn on_auth_failed(&mut self, connection: ConnectionId, error: &str) {
-        let Some(server) = self.servers.server_of(connection) else { return };
-        self.on_lost(connection, error);
-        // Other errors, for example of a full server, say nothing about the password.
-        if let Verdict::AuthFailed(error) | Verdict::Rejected(error) =
-            Verdict::of(Value::Error(error.to_string().into()))
-        {
-            self.refuse_password(server, &error);
-        }
-    }
-
-    /// Rejects calls once all servers refuse the password. If only some servers refuse it, an
-    /// operator may be changing the password, one server after the other.
-    fn refuse_password(&mut self, server: usize, error: &str) {
-        if self.servers.refuse_password(server, error) {
-            self.reject_unsent(error, |_| true);
-        }
-    }
-
-    fn on_progress(&mut self, connection: ConnectionId) {
-        if let Some(server) = self.servers.server_of(connection) {
-            self.servers.on_progress(server, self.now);
-            self.arm_server_timer(server);
-        }
-    }
-
-    fn on_reply(&mut self, connection: ConnectionId, value: Value) {
-        let Some(server) = self.servers.server_of(connection) else { return };
-        let Some(pending) = self.servers.take_pending(server, self.now) else {
-            self.outputs.push(Output::Disconnect(connection));
-            return self.on_lost(connection, "it sent a reply without a request");
-        };
-        self.arm_server_timer(server);
-        match pending.id {
-            RequestId::Call(call) => self.on_call_reply(call, server, pending.sent_at, value),
-            RequestId::OpenSession => self.on_open_reply(server, connection, pending.sent_at, value),
-            RequestId::KeepAlive(sid) => self.on_keepalive_reply(sid, pending.sent_at, value),
+    fn on_reply(&mut self, connection: ConnectionId, request: RequestId, sent_at: Duration, value: Value) {
+        match request {
+            RequestId::Call(call) => self.on_call_reply(call, connection, sent_at, value),
+            RequestId::OpenSession => self.on_open_reply(connection, sent_at, value),
+            RequestId::KeepAlive(sid) => self.on_keepalive_reply(sid, sent_at, value),
             RequestId::CloseSession(sid) if self.session.sid() == Some(sid) => self.close(),
             RequestId::CloseSession(_) => {}
-            RequestId::Members => self.on_members(server, &value),
         }
-    }
-
-    fn on_server_timer(&mut self, server: usize) {
-        self.servers.on_timer(server);
-        match self.servers.timeout(server, self.now) {
-            Some(Timeout::GiveUp(connection, reason)) => {
-                self.outputs.push(Output::Disconnect(connection));
-                self.on_lost(connection, reason);
-            }
-            Some(Timeout::Hedge) => self.hedge(server),
-            None => {}
-        }
-        self.arm_server_timer(server);
     }
 
     /// Sends the pending requests of a silent server to another server, too.
-    fn hedge(&mut self, server: usize) {
-        for id in self.servers.mark_silent(server) {
-            match id {
+    fn hedge(&mut self, pending: Vec<RequestId>) {
+        for request in pending {
+            match request {
                 RequestId::Call(call) => self.hedge_call(call),
                 RequestId::OpenSession => self.hedge_open(),
                 RequestId::KeepAlive(_) => self.on_keepalive_failed(),
                 // Doesn't try another server: the session will expire.
                 RequestId::CloseSession(sid) if self.session.sid() == Some(sid) => self.close(),
-                RequestId::CloseSession(_) | RequestId::Members => {}
+                RequestId::CloseSession(_) => {}
             }
-        }
-    }
-
-    fn arm_server_timer(&mut self, server: usize) {
-        let (old, new) = self.servers.arm_timer(server, self.now);
-        if old != new {
-            old.map(|at| self.timers.remove(&(at, Timer::Server(server))));
-            new.map(|at| self.timers.insert((at, Timer::Server(server))));
         }
     }
 
     fn close_if_done(&mut self) {
         let done = self.phase == Phase::Closing && self.calls.is_empty();
-        if done && (!self.session.needs_closing() || self.servers.all_silent()) {
+        if done && (!self.session.needs_closing() || self.pool.is_silent()) {
             self.close();
         }
     }
@@ -482,7 +404,7 @@ impl ClerkMachine {
             self.phase = Phase::Closed;
             self.session = Session::None;
             self.timers.clear();
-            self.outputs.push(Output::Closed);
+            self.pool.push_output(Output::Closed);
         }
     }
 

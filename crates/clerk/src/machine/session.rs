@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use pontoon_resp::Value;
 
-use super::{CallId, ClerkMachine, ConnectionId, Timer, WireRequest, servers::RequestId, verdict::Verdict};
+use super::{CallId, ClerkMachine, ConnectionId, RequestId, Timer, WireRequest, verdict::Verdict};
 
 /// A write's place in a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -136,13 +136,7 @@ fn session_id(reply: &Value) -> Option<u64> {
 }
 
 impl ClerkMachine {
-    pub(super) fn on_open_reply(
-        &mut self,
-        server: usize,
-        connection: ConnectionId,
-        sent_at: Duration,
-        value: Value,
-    ) {
+    pub(super) fn on_open_reply(&mut self, connection: ConnectionId, sent_at: Duration, value: Value) {
         let verdict = Verdict::of(value);
         if !matches!(self.session, Session::Opening(_)) {
             // Another server replied earlier, so this session isn't needed.
@@ -150,7 +144,7 @@ impl ClerkMachine {
                 && let Some(sid) = session_id(&value)
             {
                 let (id, request) = (RequestId::CloseSession(sid), WireRequest::CloseSession { sid });
-                self.transmit(server, connection, id, request);
+                self.pool.send(connection, id, request);
             }
             return;
         }
@@ -174,7 +168,7 @@ impl ClerkMachine {
             // If the server has opened a session, its id is unknown. So the session is never used,
             // and expires.
             Verdict::Unknown(reason) | Verdict::Retry { reason, elsewhere: true } => {
-                self.servers.avoid(server);
+                self.pool.avoid(connection);
                 self.last_error = Some(reason);
                 self.on_open_failed();
             }
@@ -184,7 +178,7 @@ impl ClerkMachine {
             }
             Verdict::AuthFailed(error) => {
                 self.on_open_failed();
-                self.refuse_password(server, &error);
+                self.pool.on_password_refused(connection, error);
             }
             Verdict::Rejected(error)
             | Verdict::Refused(error)

@@ -35,6 +35,8 @@ pub enum WireRequest {
     },
     /// Asks for the servers of the cluster.
     Members,
+    /// Asks for the id of the cluster, and for that of the server in it.
+    Identify,
 }
 
 impl WireRequest {
@@ -55,6 +57,7 @@ impl WireRequest {
             }
             WireRequest::CloseSession { sid } => encode_request(&["SESSION", "CLOSE", &sid.to_string()], out),
             WireRequest::Members => encode_request(&["PONTOON", "MEMBERS"], out),
+            WireRequest::Identify => encode_request(&["PONTOON", "ID"], out),
         }
     }
 }

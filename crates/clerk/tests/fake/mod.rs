@@ -175,6 +175,8 @@ impl Cluster {
                 let reply = if words[0] == "AUTH" {
                     authenticated = self.lock().password.as_deref().map(str::as_bytes) == Some(&words[1]);
                     if authenticated { Value::OK } else { Value::Error("WRONGPASS invalid password".into()) }
+                } else if words == ["PONTOON", "ID"] {
+                    Value::Array(vec![Value::Bulk("id".into()), Value::Integer(1)])
                 } else if !authenticated {
                     Value::Error("NOAUTH Authentication required.".into())
                 } else if words == ["PONTOON", "MEMBERS"] {

@@ -1,9 +1,13 @@
 //! A machine with its clock and connections. Each method is an event, and returns the machine's
-//! outputs as lines.
+//! outputs as lines. Connections open and are verified by themselves, without lines.
 
 #![allow(unreachable_pub, reason = "a module of a test")]
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use pontoon_clerk::{
@@ -22,11 +26,28 @@ pub fn options() -> ClerkOptions {
     ClerkOptions { inflight_max: 4, members_max: 0, ..ClerkOptions::new(["a", "b", "c"]) }
 }
 
+/// The behavior of a server when the machine connects to it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Listener {
+    /// It belongs to the cluster with this id.
+    Of(&'static str),
+    Refusing,
+    Dropping,
+    /// It replies to the password with this error.
+    AuthFails(&'static str),
+    /// It replies to the question for its id with this error.
+    Fails(&'static str),
+}
+
 pub struct Script {
     pub machine: ClerkMachine,
     now: Duration,
     /// The latest connection to each server.
     pub connections: BTreeMap<String, ConnectionId>,
+    /// The servers that don't simply belong to the cluster `ours`.
+    listeners: BTreeMap<String, Listener>,
+    /// The server of each connection that the machine has begun.
+    pub attempts: Vec<String>,
 }
 
 impl Script {
@@ -35,14 +56,15 @@ impl Script {
             machine: ClerkMachine::new(options, seed),
             now: Duration::ZERO,
             connections: BTreeMap::new(),
+            listeners: BTreeMap::new(),
+            attempts: Vec::new(),
         }
     }
 
-    /// A machine that is connected to server a and has opened session 7 for call 0.
+    /// A machine that has opened session 7 on server a, for call 0.
     pub fn with_session() -> Script {
         let mut script = Script::new(options(), 0);
-        assert_eq!(script.write(0, "SET k 0"), ["connect a"]);
-        assert_eq!(script.connected("a"), ["a < SESSION OPEN"]);
+        assert_eq!(script.write(0, "SET k 0"), ["a < SESSION OPEN"]);
         assert_eq!(script.reply("a", session_id(7)), ["a < ONCE 7 1 1 SET k 0"]);
         assert_eq!(script.reply("a", Value::OK), ["0: OK"]);
         script
@@ -65,17 +87,15 @@ impl Script {
         self.step(Input::Abandoned(CallId(call)))
     }
 
-    pub fn connected(&mut self, server: &str) -> Vec<String> {
-        self.connected_to(server, "10.0.0.1:7001")
+    /// Sets how these servers treat new connections.
+    pub fn set(&mut self, servers: &[&str], listener: Listener) {
+        self.listeners.extend(servers.iter().map(|server| (server.to_string(), listener)));
     }
 
-    /// The server's name leads to this IP address.
-    pub fn connected_to(&mut self, server: &str, address: &str) -> Vec<String> {
-        self.step(Input::Connected(self.connections[server], address.to_string()))
-    }
-
-    pub fn auth_failed(&mut self, server: &str, error: &str) -> Vec<String> {
-        self.step(Input::AuthFailed(self.connections[server], error.to_string()))
+    /// Ends the connections to these servers, which refuse new ones.
+    pub fn kill(&mut self, servers: &[&str]) -> Vec<String> {
+        self.set(servers, Listener::Refusing);
+        servers.iter().flat_map(|server| self.lost(server)).collect()
     }
 
     pub fn lost(&mut self, server: &str) -> Vec<String> {
@@ -106,38 +126,46 @@ impl Script {
         outputs
     }
 
-    /// Lets time pass while these servers refuse connections.
-    pub fn pass_while_down(&mut self, ms: u64, down: &[&str]) -> Vec<String> {
-        let mut outputs = Vec::new();
-        for _ in 0..ms {
-            let mut told = self.pass(1);
-            while let Some(line) = told.pop() {
-                match line.strip_prefix("connect ").filter(|server| down.contains(server)) {
-                    Some(server) => told.extend(self.lost(server)),
-                    None => outputs.push(line),
+    pub fn step(&mut self, input: Input) -> Vec<String> {
+        let (mut inputs, mut lines) = (VecDeque::from([input]), Vec::new());
+        while let Some(input) = inputs.pop_front() {
+            self.machine.step(self.now, input);
+            for output in self.machine.outputs() {
+                match output {
+                    Output::Connect { connection, server } => inputs.extend(self.accept(connection, server)),
+                    Output::Send { request: WireRequest::Identify, .. } => {}
+                    output => lines.push(self.show(output)),
                 }
             }
         }
-        outputs
+        lines
     }
 
-    pub fn step(&mut self, input: Input) -> Vec<String> {
-        self.machine.step(self.now, input);
-        self.machine.outputs().into_iter().map(|output| self.show(output)).collect()
+    fn accept(&mut self, connection: ConnectionId, server: String) -> Vec<Input> {
+        let listener = self.listeners.get(&server).copied().unwrap_or(Listener::Of("ours"));
+        self.connections.insert(server.clone(), connection);
+        self.attempts.push(server);
+        let reply = |reply| {
+            vec![Input::Connected(connection, "10.0.0.1:7001".into()), Input::Reply(connection, reply)]
+        };
+        match listener {
+            Listener::Of(cluster) => {
+                reply(Value::Array(vec![Value::Bulk(cluster.into()), Value::Integer(1)]))
+            }
+            Listener::Fails(error) => reply(Value::Error(error.into())),
+            Listener::AuthFails(error) => vec![Input::AuthFailed(connection, error.to_string())],
+            Listener::Refusing => vec![Input::Lost(connection, "refused".to_string())],
+            Listener::Dropping => Vec::new(),
+        }
     }
 
-    fn show(&mut self, output: Output) -> String {
+    fn show(&self, output: Output) -> String {
         let name = |connection| {
             let mut connections = self.connections.iter();
             connections.find(|(_, known)| **known == connection).expect("a connection it asked for").0
         };
         match output {
-            Output::Connect { connection, server } => {
-                let address = self.machine.address(server).to_string();
-                let line = format!("connect {address}");
-                self.connections.insert(address, connection);
-                line
-            }
+            Output::Connect { .. } => unreachable!("`accept` has taken it"),
             Output::Disconnect(connection) => format!("disconnect {}", name(connection)),
             Output::Send { connection, request } => format!("{} < {}", name(connection), text(&request)),
             Output::Finish { call, outcome } => match outcome {

@@ -38,6 +38,13 @@ pub struct ProxyArgs {
     /// clients' own timeout
     #[arg(long, value_name = "TIME", default_value = "4500ms")]
     pub request_timeout: HumanDuration,
+    /// Let requests wait without a limit while no server can serve them, instead of getting an
+    /// error. For programs that drop or repeat a write after any error
+    #[arg(long, conflicts_with = "request_timeout", env = "PONTOON_PROXY_WAIT_FOR_MAJORITY")]
+    pub wait_for_majority: bool,
+    /// Address for /metrics, over HTTP
+    #[arg(long, value_name = "HOST:PORT", env = "PONTOON_PROXY_ADMIN_LISTEN")]
+    pub admin_listen: Option<String>,
     /// Maximum number of clients
     #[arg(long, value_name = "N", default_value_t = Settings::CONNECTIONS_MAX)]
     pub connections_max: usize,

@@ -8,6 +8,8 @@ use std::{
     time::Duration,
 };
 
+use pontoon_clerk::Value;
+
 use super::cluster::Cluster;
 use crate::{
     args::{ReadyArgs, SecretArgs},
@@ -29,6 +31,14 @@ pub fn ready(args: ReadyArgs) -> Result<(), Failure> {
     let mut cluster = Cluster::of(vec![proxy.clone()], Access { login, ..Access::default() }, ANSWER_TIMEOUT);
     cluster.members().map_err(|reason| Failure::new(format_args!("{proxy} isn't ready: {reason}")))?;
     output::print_line("ready");
+    // A proxy that couldn't fail over still serves, so its pod must stay ready.
+    if let Ok(Value::Array(warnings)) = cluster.call(&["PROXY", "WARNINGS"]) {
+        for warning in warnings {
+            if let Value::Bulk(text) = warning {
+                output::print_line(format_args!("warning: {}", String::from_utf8_lossy(&text)));
+            }
+        }
+    }
     Ok(())
 }
 

@@ -1,6 +1,6 @@
 //! `pontoon proxy`, from its options to its end.
 
-use std::{io, time::Duration};
+use std::{io, net::TcpListener, time::Duration};
 
 use crossbeam_channel::{never, select};
 use pontoon_proxy::{Listener, Proxy, Settings};
@@ -30,12 +30,16 @@ pub fn run(args: ProxyArgs) -> Result<(), Failure> {
         return Err(Failure::new("--connections-max must be at least 1, and --memory-bytes at least 256MiB"));
     }
     let settings = Settings {
-        request_timeout: request_timeout.0,
+        request_timeout: (!args.wait_for_majority).then_some(request_timeout.0),
         connections_max: connections_max(args.connections_max),
         memory_bytes: usize::try_from(args.memory_bytes.0).unwrap_or(usize::MAX),
         ..Settings::new(args.client.clerk_options()?)
     };
     let listener = bind(&listen, "--listen")?;
+    let admin = args
+        .admin_listen
+        .map(|at| TcpListener::bind(&at).map_err(|error| unusable(&at, "--admin-listen", &error)));
+    let admin = admin.transpose()?;
     let (signals, (signaled, stop)) = (signals::listen()?, oneshot::channel::<()>());
     let parent = args.stop_on_stdin_eof.then(stdin_end).transpose()?.unwrap_or_else(never);
     threads::spawn("pontoon-stop", move || {
@@ -46,10 +50,16 @@ pub fn run(args: ProxyArgs) -> Result<(), Failure> {
     if listener.address().is_some_and(|address| !address.ip().is_loopback()) {
         warn!("other machines can connect, without TLS: prefer a proxy on each application's machine");
     }
+    if settings.connections_max < args.connections_max {
+        open_files::warn_of_limit(settings.connections_max, args.connections_max);
+    }
+    if let Some(Ok(address)) = admin.as_ref().map(TcpListener::local_addr) {
+        info!(%address, "serving metrics");
+    }
     let address = listener.address().map_or(listen, |address| address.to_string());
     output::print_line(format_args!("ready: the proxy listens on {address}"));
     notify(NotifyState::Ready);
-    let served = Proxy::run(listener, settings, async { stop.await.unwrap_or_default() });
+    let served = Proxy::run(listener, admin, settings, async { stop.await.unwrap_or_default() });
     info!("stopped");
     log.finish("");
     served.map_err(|error| Failure::new(format_args!("cannot start the proxy: {error}")))
@@ -57,7 +67,11 @@ pub fn run(args: ProxyArgs) -> Result<(), Failure> {
 
 /// Opens the proxy's socket. An error names `flag`.
 pub fn bind(address: &str, flag: &str) -> Result<Listener, Failure> {
-    Listener::bind(address).map_err(|error| match error.kind() {
+    Listener::bind(address).map_err(|error| unusable(address, flag, &error))
+}
+
+fn unusable(address: &str, flag: &str, error: &io::Error) -> Failure {
+    match error.kind() {
         io::ErrorKind::AddrInUse => Failure::with_code(
             TEMPORARY,
             format!("{address} is in use: stop the other program, or choose another {flag}"),
@@ -65,7 +79,7 @@ pub fn bind(address: &str, flag: &str) -> Result<Listener, Failure> {
         _ => {
             Failure::with_code(FAILED, format!("cannot listen on {address}: {error}; choose another {flag}"))
         }
-    })
+    }
 }
 
 /// Raises the limit of open files, and returns how many clients it allows. Each takes two.

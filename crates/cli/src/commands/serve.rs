@@ -9,7 +9,7 @@ use std::{
 use crossbeam_channel::{Receiver, bounded, select};
 use nix::sys::signal::Signal;
 use pontoon_server::{Server, Settings};
-use tracing::{info, warn};
+use tracing::info;
 
 use crate::{
     args::ServeArgs,
@@ -142,11 +142,7 @@ fn abort_on_panic(log: Log) {
 fn connections_max(settings: &Settings) -> usize {
     let connections_max = open_files::raise_limit(settings.connections_max);
     if connections_max < settings.connections_max {
-        warn!(
-            connections_max,
-            wanted = settings.connections_max,
-            "fewer clients can connect: raise the hard limit of open files (ulimit -Hn, LimitNOFILE=), or lower --connections-max"
-        );
+        open_files::warn_of_limit(connections_max, settings.connections_max);
     }
     connections_max
 }

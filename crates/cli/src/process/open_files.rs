@@ -20,6 +20,15 @@ pub fn raise_limit(connections_max: usize) -> usize {
     connections_max.min(connections(allowed))
 }
 
+/// Logs that fewer clients can connect than `--connections-max` asks for.
+pub fn warn_of_limit(connections_max: usize, wanted: usize) {
+    tracing::warn!(
+        connections_max,
+        wanted,
+        "fewer clients can connect: raise the hard limit of open files (ulimit -Hn, LimitNOFILE=), or lower --connections-max"
+    );
+}
+
 /// Returns how many connections a limit of open files allows. If the limit is low, half of the
 /// files may be connections.
 fn connections(files: u64) -> usize {

@@ -26,12 +26,12 @@ pub fn start(plan: &Plan, port: Option<u16>) -> Result<SocketAddr, Failure> {
     // Unless the proxy is used, the servers' statistics show only the user's own requests.
     let settings = Settings {
         is_lazy: true,
-        request_timeout,
+        request_timeout: Some(request_timeout),
         connections_max: connections_max(Settings::CONNECTIONS_MAX),
         ..Settings::new(clerk)
     };
     threads::spawn("pontoon-proxy", move || {
-        if let Err(error) = Proxy::run(listener, settings, pending()) {
+        if let Err(error) = Proxy::run(listener, None, settings, pending()) {
             output::print_line(format_args!("cannot start the proxy: {error}"));
         }
     })?;

@@ -24,9 +24,12 @@ impl Proxy {
     pub fn start(cluster: &Cluster, extra: &[&str]) -> Proxy {
         let servers = cluster.addresses().join(",");
         let defaults = [["--listen", "127.0.0.1:0"], ["--servers", &servers], ["--request-timeout", "60s"]];
+        let is_given = |flag: &str| {
+            extra.contains(&flag) || flag == "--request-timeout" && extra.contains(&"--wait-for-majority")
+        };
         let mut process = Command::new(env!("CARGO_BIN_EXE_pontoon"))
             .args(["proxy", "--stop-on-stdin-eof", "--log-level", "off"])
-            .args(defaults.iter().filter(|[flag, _]| !extra.contains(flag)).flatten())
+            .args(defaults.iter().filter(|[flag, _]| !is_given(flag)).flatten())
             .args(extra)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

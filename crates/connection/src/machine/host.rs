@@ -10,6 +10,7 @@ use pontoon_resp::{Protocol, Sink};
 
 use crate::{
     REQUEST_TIMEOUT_DEFAULT, RequestTimer,
+    protocol::Status,
     reply::Outcome,
     tracking::{Recipient, Tracking},
 };
@@ -42,6 +43,14 @@ pub trait Host {
 
     /// Lends the connection's tracking of keys, and describes the client that gets the pushes.
     fn tracking(&mut self) -> (&mut Tracking, Recipient);
+
+    /// Whether the connection is a proxy's link.
+    fn is_proxied(&self) -> bool;
+
+    /// The server's status, if the connection is that of a proxy's router.
+    fn status(&self) -> Option<Status> {
+        None
+    }
 
     /// Whether messages have arrived for a subscriber.
     fn has_messages(&self) -> bool;

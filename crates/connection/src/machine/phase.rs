@@ -183,7 +183,7 @@ impl Phase {
             Close::Movable | Close::Final if !is_busy => Phase::Flushing,
             _ => return,
         };
-        if close != Close::Movable && host.tracking().1.is_proxied {
+        if close != Close::Movable && host.is_proxied() {
             Notice::Killed.encode(host.output());
         }
     }

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::Host;
-use crate::protocol::POSITION_INTERVAL;
+use crate::protocol::{Notice, POSITION_INTERVAL, STATUS_INTERVAL};
 
 /// The connection closes after it has waited this long for only one thing: that the client reads
 /// its replies.
@@ -19,6 +19,8 @@ pub(super) struct Timers {
     stall_at: Option<Instant>,
     /// The time at which a subscriber's proxy learns its position, even if there's no message.
     position_at: Option<Instant>,
+    /// The time at which a router that waits for replies gets the next status.
+    status_at: Option<Instant>,
     moving: Moving,
 }
 
@@ -64,6 +66,18 @@ impl Timers {
         };
     }
 
+    /// Tells a proxy's router that this server is alive, while it owes replies.
+    pub(super) fn advance_status(&mut self, is_waiting: bool, host: &mut impl Host, now: Instant) {
+        if !is_waiting {
+            self.status_at = None;
+        } else if self.status_at.is_none_or(|at| at <= now)
+            && let Some(status) = host.status()
+        {
+            Notice::Status(status).encode(host.output());
+            self.status_at = Some(now + STATUS_INTERVAL);
+        }
+    }
+
     /// Returns whether the client has stalled the connection for too long.
     pub(super) fn advance_stall(&mut self, awaits_client: bool, host: &mut impl Host, now: Instant) -> bool {
         let since = if awaits_client { host.stalled_since() } else { None };
@@ -77,6 +91,6 @@ impl Timers {
 
     pub(super) fn wake_at(&self) -> Option<Instant> {
         let moving_at = if let Moving::Due(at) = self.moving { Some(at) } else { None };
-        [self.stall_at, self.position_at, moving_at].into_iter().flatten().min()
+        [self.stall_at, self.position_at, self.status_at, moving_at].into_iter().flatten().min()
     }
 }

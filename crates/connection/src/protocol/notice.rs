@@ -1,10 +1,14 @@
 //! Notices: RESP3 pushes for a proxy, whatever the protocol of its client is. No reply and no
 //! message begins as they do, so clients and scripts can't forge them.
+//!
+//! A notice is a push of the status `proxy` and an array. The array begins with the notice's kind.
+
+use std::fmt;
 
 use bytes::{Bytes, BytesMut};
 use pontoon_resp::{Protocol, ReplyLimits, ReplyParser, Sink, Value};
 
-use super::{Position, number};
+use super::{Position, VERSION, number};
 
 /// The first bytes of each notice.
 const START: &[u8] = b">2\r\n+proxy\r\n";
@@ -12,6 +16,13 @@ const START: &[u8] = b">2\r\n+proxy\r\n";
 /// A server's message to the proxy itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Notice {
+    /// In place of a reply: this attempt wasn't executed. A direct client would get this error.
+    Refused(Cause, Bytes),
+    /// In place of a reply: this attempt may have been executed. A direct client would get this
+    /// error.
+    Unknown(Bytes),
+    /// Tells a proxy's router that the server is alive, although it owes replies.
+    Status(Status),
     /// A subscriber's messages up to a position, encoded for the client. There may be none.
     Messages(Position, Bytes),
     /// The reply to `PROXY STATE`.
@@ -27,6 +38,65 @@ pub enum Notice {
     /// The server closes the connection on purpose, as after `CLIENT KILL`. So must the proxy.
     Killed,
 }
+
+/// The reason for [`Notice::Refused`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Cause {
+    /// The server can't serve now. Another attempt may succeed.
+    Unavailable,
+    /// A limit, a missing right or a full disk would stop other attempts, too. The server hasn't
+    /// looked for an earlier attempt in the session.
+    Rejected,
+    /// The session has ended. No attempt is executed in it any more.
+    SessionExpired,
+    /// Earlier writes of the session must come first.
+    OutsideWindow,
+    /// A later write of the session has come first. So no attempt was or will be executed.
+    Overtaken,
+}
+
+/// The condition of a server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Status {
+    /// The server's part in its cluster.
+    pub role: Role,
+    /// Number of open client connections.
+    pub connections: u64,
+    /// The number at which the server refuses new ones.
+    pub connections_max: u64,
+}
+
+/// A server's part in its cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Role {
+    /// The server leads.
+    Leader,
+    /// The server knows the leader.
+    Follower,
+    /// There's an election, or the server is cut off.
+    Leaderless,
+    /// The server is about to stop, or is out of service.
+    Leaving,
+}
+
+/// The error of a notice that this version of the protocol doesn't have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct UnknownNotice;
+
+const CAUSES: [(Cause, &str); 5] = [
+    (Cause::Unavailable, "unavailable"),
+    (Cause::Rejected, "rejected"),
+    (Cause::SessionExpired, "session-expired"),
+    (Cause::OutsideWindow, "outside-window"),
+    (Cause::Overtaken, "overtaken"),
+];
+
+const ROLES: [(Role, &str); 4] = [
+    (Role::Leader, "leader"),
+    (Role::Follower, "follower"),
+    (Role::Leaderless, "leaderless"),
+    (Role::Leaving, "leaving"),
+];
 
 /// The state of a connection, in the form in which a proxy passes it to the next server.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -63,24 +133,35 @@ impl From<Notice> for Value {
                 elements.into_iter().flat_map(|(words, is_in)| [list(words), Value::Boolean(is_in)]);
             Value::Array([Value::Boolean(is_reset)].into_iter().chain(elements).collect())
         };
-        let fields = match notice {
-            Notice::Messages(position, encoded) => {
-                vec![Value::Bulk(position.0.to_string().into()), Value::Bulk(encoded)]
+        let (kind, fields) = match notice {
+            Notice::Refused(cause, error) => ("refused", vec![name(&CAUSES, cause), Value::Bulk(error)]),
+            Notice::Unknown(error) => ("unknown", vec![Value::Bulk(error)]),
+            Notice::Status(Status { role, connections, connections_max }) => {
+                let [open, max] =
+                    [connections, connections_max].map(|count| Value::Integer(count.cast_signed()));
+                ("status", vec![name(&ROLES, role), open, max])
             }
-            Notice::State(State { login, requests, watched, subscriptions, transaction, has_cache }) => vec![
-                login.map_or(Value::Null, list),
-                Value::Array(requests.into_iter().map(list).collect()),
-                changes(watched),
-                changes(subscriptions),
-                transaction.map_or(Value::Null, Value::Boolean),
-                Value::Boolean(has_cache),
-            ],
-            Notice::Resolved(words) => vec![list(words)],
-            Notice::Invalidation(encoded) => vec![Value::Bulk(encoded)],
-            Notice::Pinned => vec![Value::Null],
-            Notice::Killed => Vec::new(),
+            Notice::Messages(position, encoded) => {
+                ("messages", vec![Value::Bulk(position.0.to_string().into()), Value::Bulk(encoded)])
+            }
+            Notice::State(State { login, requests, watched, subscriptions, transaction, has_cache }) => {
+                let fields = vec![
+                    login.map_or(Value::Null, list),
+                    Value::Array(requests.into_iter().map(list).collect()),
+                    changes(watched),
+                    changes(subscriptions),
+                    transaction.map_or(Value::Null, Value::Boolean),
+                    Value::Boolean(has_cache),
+                ];
+                ("state", fields)
+            }
+            Notice::Resolved(words) => ("resolved", vec![list(words)]),
+            Notice::Invalidation(encoded) => ("invalidation", vec![Value::Bulk(encoded)]),
+            Notice::Pinned => ("pinned", Vec::new()),
+            Notice::Killed => ("killed", Vec::new()),
         };
-        Value::Push(vec![Value::Simple("proxy".into()), Value::Array(fields)])
+        let elements = [Value::Simple(kind.into())].into_iter().chain(fields).collect();
+        Value::Push(vec![Value::Simple("proxy".into()), Value::Array(elements)])
     }
 }
 
@@ -91,35 +172,64 @@ impl Notice {
     }
 
     /// Decodes a frame from a server. Returns `None` for replies, and for other pushes.
-    pub fn decode(frame: &[u8]) -> Option<Notice> {
-        let mut fields = BytesMut::from(frame.strip_prefix(START)?);
-        let limits = ReplyLimits { elements_max: frame.len(), ..ReplyLimits::default() };
-        let Value::Array(fields) = ReplyParser::new(limits).parse(&mut fields).ok()?? else { return None };
-        Some(match &fields[..] {
-            [] => Notice::Killed,
-            [Value::Null] => Notice::Pinned,
-            [Value::Bulk(encoded)] => Notice::Invalidation(encoded.clone()),
-            [request] => Notice::Resolved(words(request)?),
-            [Value::Bulk(position), Value::Bulk(encoded)] => {
+    pub fn decode(frame: &[u8]) -> Option<Result<Notice, UnknownNotice>> {
+        let mut array = BytesMut::from(frame.strip_prefix(START)?);
+        let (bytes, limits) = (frame.len(), ReplyLimits::default());
+        let limits =
+            ReplyLimits { elements_max: bytes, bulk_bytes_max: bytes, reply_bytes_max: bytes, ..limits };
+        let array = ReplyParser::new(limits).parse(&mut array).ok().flatten();
+        Some(array.as_ref().and_then(Notice::of_array).ok_or(UnknownNotice))
+    }
+
+    /// Converts the second element of a notice's push.
+    pub fn of_array(array: &Value) -> Option<Notice> {
+        use Value::{Array, Boolean, Bulk, Integer, Simple};
+        let Array(elements) = array else { return None };
+        let (Simple(kind), fields) = elements.split_first()? else { return None };
+        Some(match (&**kind, fields) {
+            ("refused", [cause, Bulk(error)]) => Notice::Refused(named(&CAUSES, cause)?, error.clone()),
+            ("unknown", [Bulk(error)]) => Notice::Unknown(error.clone()),
+            ("status", [role, Integer(open), Integer(max)]) => Notice::Status(Status {
+                role: named(&ROLES, role)?,
+                connections: open.cast_unsigned(),
+                connections_max: max.cast_unsigned(),
+            }),
+            ("messages", [Bulk(position), Bulk(encoded)]) => {
                 Notice::Messages(Position(number(position)?), encoded.clone())
             }
-            [login, Value::Array(requests), watched, subscriptions, transaction, has_cache] => {
+            ("state", [login, Array(requests), watched, subscriptions, transaction, Boolean(has_cache)]) => {
                 Notice::State(State {
                     login: words(login),
                     requests: requests.iter().map(words).collect::<Option<_>>()?,
                     watched: changes(watched)?,
                     subscriptions: changes(subscriptions)?,
-                    transaction: if let Value::Boolean(is_sound) = transaction {
-                        Some(*is_sound)
-                    } else {
-                        None
-                    },
-                    has_cache: *has_cache == Value::Boolean(true),
+                    transaction: if let Boolean(is_sound) = transaction { Some(*is_sound) } else { None },
+                    has_cache: *has_cache,
                 })
             }
+            ("resolved", [request]) => Notice::Resolved(words(request)?),
+            ("invalidation", [Bulk(encoded)]) => Notice::Invalidation(encoded.clone()),
+            ("pinned", []) => Notice::Pinned,
+            ("killed", []) => Notice::Killed,
             _ => return None,
         })
     }
+}
+
+impl fmt::Display for UnknownNotice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "it sends a notice that version {VERSION} of the proxy's protocol lacks: upgrade the proxy")
+    }
+}
+
+fn name<T: PartialEq>(names: &[(T, &'static str)], value: T) -> Value {
+    let (_, name) = names.iter().find(|(named, _)| *named == value).expect("each value has a name");
+    Value::Simple((*name).into())
+}
+
+fn named<T: Copy>(names: &[(T, &str)], name: &Value) -> Option<T> {
+    let Value::Simple(name) = name else { return None };
+    names.iter().find(|(_, known)| name == known).map(|(value, _)| *value)
 }
 
 fn words(list: &Value) -> Option<Vec<Bytes>> {

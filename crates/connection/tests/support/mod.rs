@@ -67,6 +67,10 @@ impl Host for TestHost {
         (&mut self.tracking, self.recipient)
     }
 
+    fn is_proxied(&self) -> bool {
+        self.recipient.is_proxied
+    }
+
     fn has_messages(&self) -> bool {
         false
     }

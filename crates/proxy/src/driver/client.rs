@@ -14,12 +14,13 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
+    sync::Notify,
     time::{sleep_until, timeout},
 };
 use tracing::{debug, warn};
 
 use super::Proxy;
-use crate::Relay;
+use crate::{Buffers, Relay, RelayId};
 
 /// Size of a read into an empty buffer. Reads grow with the buffer.
 const READ_BYTES: usize = 4 << 10;
@@ -56,11 +57,14 @@ struct Sender {
 }
 
 /// Serves a client until it leaves, or its relay ends.
-pub(super) async fn serve(proxy: Rc<Proxy>, mut reader: Reader, mut writer: Writer) {
-    let mut relay = Relay::new(proxy.settings.request_timeout);
-    let has_memory = relay_bytes(&proxy, &mut relay, &mut reader, &mut writer).await;
-    relay.end(&mut proxy.monitor.borrow_mut());
+pub(super) async fn serve(proxy: Rc<Proxy>, id: RelayId, mut reader: Reader, mut writer: Writer) {
+    let (mut relay, waker) = (Relay::new(id), Rc::new(Notify::new()));
+    proxy.wakers.borrow_mut().insert(id, waker.clone());
+    let has_memory = relay_bytes(&proxy, &mut relay, &waker, &mut reader, &mut writer).await;
+    proxy.wakers.borrow_mut().remove(&id);
+    proxy.with_router(|router| relay.end(router));
     if !has_memory {
+        proxy.router.borrow_mut().counts.refused_clients += 1;
         return warn!(
             bytes = relay.bytes(),
             "closing the largest client: raise --memory-bytes, or read replies sooner"
@@ -73,40 +77,45 @@ pub(super) async fn serve(proxy: Rc<Proxy>, mut reader: Reader, mut writer: Writ
 }
 
 /// Returns false if the client uses too much memory.
-async fn relay_bytes(proxy: &Proxy, relay: &mut Relay, reader: &mut Reader, writer: &mut Writer) -> bool {
+async fn relay_bytes(
+    proxy: &Proxy,
+    relay: &mut Relay,
+    waker: &Notify,
+    reader: &mut Reader,
+    writer: &mut Writer,
+) -> bool {
     let (share, mut link, mut link_id, mut is_gone) = (proxy.memory.share(), Link::None, None, false);
-    let (mut evicted, mut changed) = (pin!(share.evicted()), pin!(proxy.changed.notified()));
+    let (mut evicted, mut woken) = (pin!(share.evicted()), pin!(waker.notified()));
     let (mut timer, mut has_timer) = (pin!(sleep_until(proxy.start)), false);
     loop {
         let now = proxy.start.elapsed();
         if proxy.is_stopping.get() {
             relay.stop();
         }
-        relay.advance(now, &mut proxy.monitor.borrow_mut());
+        let wake_at = proxy.with_router(|router| {
+            relay.advance(now, router);
+            relay.wake_at(now, router)
+        });
         if is_gone {
-            relay.to_client.clear();
+            relay.buffers.to_client.clear();
         }
         if relay.link().map(|(id, _)| id) != link_id {
-            (link, link_id) = (Link::of(relay, proxy), relay.link().map(|(id, _)| id));
+            link = Link::of(relay, proxy);
+            link_id = relay.link().map(|(id, _)| id);
         }
-        let reply_bytes = relay.from_server.len() + relay.to_client.len();
-        if !share.set(relay.bytes(), reply_bytes) || relay.is_done() && relay.to_client.is_empty() {
+        let reply_bytes = relay.buffers.from_server.len() + relay.buffers.to_client.len();
+        if !share.set(relay.bytes(), reply_bytes) || relay.is_done() && relay.buffers.to_client.is_empty() {
             return relay.is_done();
         }
         // A timer that fires too early costs less than setting it for each request.
-        if let Some(at) =
-            relay.wake_at(now).map(|at| proxy.start + at).filter(|at| !has_timer || *at < timer.deadline())
+        if let Some(at) = wake_at.map(|at| proxy.start + at).filter(|at| !has_timer || *at < timer.deadline())
         {
             timer.as_mut().reset(at);
             has_timer = true;
         }
         let (takes_requests, takes_replies) = (relay.takes_requests(), relay.takes_replies());
-        let (has_left, lacks_session) = (relay.has_client_left(), relay.lacks_session());
-        if lacks_session {
-            proxy.needed.notify_one();
-        }
-        let is_refusing = relay.is_refusing();
-        let Relay { from_client, to_client, from_server, to_server, .. } = relay;
+        let (has_left, is_refusing) = (relay.has_client_left(), relay.is_refusing());
+        let Buffers { from_client, to_client, from_server, to_server } = &mut relay.buffers;
         let has_replies = !to_client.is_empty();
         tokio::select! {
             biased;
@@ -114,14 +123,13 @@ async fn relay_bytes(proxy: &Proxy, relay: &mut Relay, reader: &mut Reader, writ
             passed = link.transfer(to_server, has_left, from_server, takes_replies) => {
                 if let Err(error) = passed {
                     debug!(%error, "link lost");
-                    relay.on_link_lost(proxy.start.elapsed());
+                    proxy.with_router(|router| relay.on_link_lost(&error.to_string(), proxy.start.elapsed(), router));
                 }
             }
             received = read(reader, from_client), if takes_requests => received.unwrap_or_else(|_| relay.on_input_ended()),
             () = ready(()), if is_refusing => relay.on_input_idle(),
             () = &mut timer, if has_timer => has_timer = false,
-            () = &mut changed => changed.set(proxy.changed.notified()),
-            () = proxy.stepped.notified(), if lacks_session => {}
+            () = &mut woken => woken.set(waker.notified()),
             () = &mut evicted => return false,
         }
     }

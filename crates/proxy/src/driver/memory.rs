@@ -41,6 +41,10 @@ impl Memory {
         Memory { bytes_max, bytes: Cell::new(0), clients: RefCell::default(), next_number: Cell::new(0) }
     }
 
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes.get()
+    }
+
     pub(super) fn share(&self) -> Share<'_> {
         let (number, client) =
             (self.next_number.replace(self.next_number.get() + 1), Rc::<Client>::default());

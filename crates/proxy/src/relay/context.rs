@@ -26,6 +26,8 @@ pub(super) struct Context {
     /// The position up to which a subscriber has its messages.
     pub(super) position: Position,
     pub(super) has_cache: bool,
+    /// Whether the connection is one end of a `REDIRECT`, which no other link can restore.
+    pub(super) is_pinned: bool,
 }
 
 #[derive(Debug, Default)]
@@ -39,12 +41,14 @@ impl Context {
         if let Some(login) = state.login {
             self.login = copies(&login);
         }
-        (self.requests, self.transaction) = (state.requests, state.transaction);
+        self.requests = state.requests;
+        self.transaction = state.transaction;
         self.has_cache = state.has_cache;
         self.watched.change(state.watched);
         self.subscriptions.change(state.subscriptions);
         if self.transaction != Some(true) {
-            (self.queued, self.queued_bytes) = (Vec::new(), 0);
+            self.queued = Vec::new();
+            self.queued_bytes = 0;
         }
     }
 
@@ -77,7 +81,7 @@ impl Context {
         let watched = self.watched.elements.iter().filter(|_| !planted(Mutant::ProxyForgetsWatch));
         let names = self.subscriptions.elements.iter().flatten().cloned();
         let renewal: Vec<Bytes> = [self.position.0.to_string().into()].into_iter().chain(names).collect();
-        let all = [own("BEGIN", &[]), self.login.clone()]
+        let all: Vec<Vec<Bytes>> = [self.login.clone()]
             .into_iter()
             .filter(|words| !words.is_empty())
             .chain(self.requests.iter().cloned())
@@ -85,8 +89,12 @@ impl Context {
             .chain(self.is_subscriber().then(|| own("RENEW", &renewal)))
             .chain(self.transaction.map(|_| vec!["MULTI".into()]))
             .chain(self.queued.iter().cloned())
-            .chain((self.transaction == Some(false)).then(|| own("ABORT", &[])));
-        all.inspect(|words| encode_request(words, out)).count()
+            .chain((self.transaction == Some(false)).then(|| own("ABORT", &[])))
+            .collect();
+        for words in &all {
+            encode_request(words, out);
+        }
+        all.len()
     }
 }
 

@@ -1,251 +1,203 @@
-//! A relay's handling of the frames that come from its server.
+//! A relay's handling of the frames that come from its server. Only a notice can say that an
+//! attempt has failed. Each ordinary reply is final.
 
-use std::time::Duration;
+use std::{mem, time::Duration};
 
 use bytes::Bytes;
-use pontoon_clerk::machine::Verdict;
-use pontoon_connection::protocol::Notice;
-use pontoon_kv::Seq;
-use pontoon_resp::Value;
+use pontoon_connection::protocol::{Cause, Notice};
 
-use super::{Relay, Request, request};
-use crate::Monitor;
+use super::{
+    Relay, UNKNOWN,
+    link::{Held, Link},
+    request::Progress,
+};
+use crate::Router;
 
-const UNKNOWN: &[u8] = b"-UNKNOWN the proxy got no result from the cluster: the request may have been \
-    executed, or may be soon; look at the data before you repeat it\r\n";
-
-const NOT_READY: &[u8] = b"-NOTREADY not executed: the proxy got no result from the cluster; don't \
-    repeat the requests after this one\r\n";
-
-/// The meaning of a reply to the first request.
-enum Meaning {
-    /// The client gets the reply.
-    Final,
-    /// This attempt wasn't executed, and another one may succeed.
-    Refused,
-    /// This attempt may have been executed, and another one would tell.
-    Unknown,
-    /// This attempt wasn't executed, and no other would be. An earlier one may have been.
-    Unknowable,
-    SessionExpired,
-}
+const OVERTAKEN: Bytes =
+    Bytes::from_static(b"-NOTREADY not executed: a later write of the connection came first\r\n");
 
 impl Relay {
-    pub(super) fn receive_replies(&mut self, now: Duration, monitor: &mut Monitor) {
-        while let Some(link) = &mut self.link {
-            match link.frames.parse(&mut self.from_server) {
-                Ok(Some(frame)) => self.on_frame(frame, now, monitor),
+    pub(super) fn receive_replies(&mut self, now: Duration, router: &mut Router) {
+        while let Some(stream) = self.link.stream_mut() {
+            let route = stream.route;
+            let frame = match stream.frames.parse(&mut self.buffers.from_server) {
+                Ok(Some(frame)) => frame,
                 Ok(None) => return,
-                Err(_) => return self.on_link_lost(now),
+                Err(error) => return self.on_link_lost(&error.to_string(), now, router),
+            };
+            match Notice::decode(&frame) {
+                None if self.link.is_ready() => self.on_reply(frame, now),
+                None => self.on_restoring_reply(&frame, now, router),
+                Some(Ok(notice)) => self.on_notice(notice, now, router),
+                Some(Err(unknown)) => {
+                    router.on_link_outcome(route, Err(unknown.to_string()), now);
+                    self.drop_link(now, |_, _| true);
+                }
             }
             self.pass_own_replies(now);
         }
     }
 
-    fn on_frame(&mut self, frame: Bytes, now: Duration, monitor: &mut Monitor) {
-        if let Some(notice) = Notice::decode(&frame) {
-            return self.on_notice(notice, now);
-        }
-        let link = self.link.as_mut().expect("frames come from a link");
-        if link.restoring > 0 {
-            link.restoring -= 1;
-            return match verdict(&frame) {
-                // With `BCAST`, other connections may have filled the cache meanwhile.
-                None if link.restoring == 0 => self.invalidate_cache(),
-                None => {}
-                Some(Verdict::Retry { .. } | Verdict::Unknown(_)) => self.on_link_lost(now),
-                // The client has lost its login, a right, or messages. A server would close, too.
-                Some(_) => self.disconnect(now),
-            };
-        }
-        let first = self.requests.front().filter(|_| link.sent > 0);
-        if frame[0] == b'>' && !first.is_some_and(|first| first.class.is_of_server) {
-            return self.to_client.extend_from_slice(&frame);
-        }
-        let Some(first) = first else { return self.on_link_lost(now) };
-        let session = self.lease.as_ref().map(|lease| lease.session);
-        let (mut frame, runs_script) = (frame, first.class.runs_script);
-        let meaning = meaning(&frame, first, || session.map(|id| id.to_string()));
-        if matches!(meaning, Meaning::Unknowable) {
-            (frame, self.keeps_lease) = (UNKNOWN.into(), true);
-        }
-        match meaning {
-            // The server closes the connection, without reporting its state.
-            Meaning::Final if frame.starts_with(b"-ERR Protocol error") && !runs_script => {
-                self.finish(&[frame], now);
-                self.disconnect(now);
-            }
-            Meaning::Final | Meaning::Unknowable if first.class.is_of_server => link.held.push(frame),
-            // No blocking command replies with an integer. So the cancelled one has taken no data.
-            Meaning::Final if first.is_cancelled() && frame[0] == b':' => {
-                (link.sent, link.reads) = (0, 0);
-                let first = &mut self.requests[0];
-                first.is_uncertain = false;
-                let seq = first.seq.take();
-                self.acknowledge(seq);
-            }
-            Meaning::Final | Meaning::Unknowable => self.finish(&[frame], now),
-            // A script may have returned that text after its writes.
-            Meaning::Refused => self.drop_link(now, |at, _| at > 0 || runs_script),
-            Meaning::Unknown => self.drop_link(now, |_, _| true),
-            Meaning::SessionExpired => {
-                // The session refuses the later writes of this link, too.
-                self.drop_link(now, |_, request| request.seq.is_none());
-                self.lease.take().into_iter().for_each(|lease| monitor.sessions.forget(lease.session));
-                if self.requests.iter().any(|request| request.is_uncertain && request.seq.is_some()) {
-                    self.give_up(now, None);
-                }
-                self.requests.iter_mut().for_each(|request| request.seq = None);
-                self.keeps_lease = false;
-            }
+    /// Passes on the replies that need no server.
+    pub(super) fn pass_own_replies(&mut self, now: Duration) {
+        while let Some(Progress::Answered(reply)) = self.queue.first().map(|first| &first.progress) {
+            self.finish(&[reply.clone()], now);
         }
     }
 
-    fn on_notice(&mut self, notice: Notice, now: Duration) {
-        let link = self.link.as_mut().expect("frames come from a link");
+    fn on_restoring_reply(&mut self, frame: &[u8], now: Duration, router: &mut Router) {
+        match (&self.link, frame.strip_prefix(b"-")) {
+            // The server is full, belongs to another cluster, or has another version.
+            (Link::Opening { .. }, Some(error)) => {
+                return self.on_link_lost(String::from_utf8_lossy(error).trim_end(), now, router);
+            }
+            (Link::Opening { stream, .. }, None) => router.on_link_outcome(stream.route, Ok(()), now),
+            // The client has lost its login, a right, or messages. A server would close, too.
+            (_, Some(_)) => return self.disconnect(now, router),
+            (_, None) => {}
+        }
+        self.link.on_restored();
+        if self.link.is_ready() {
+            // With `BCAST`, other connections may have filled the cache meanwhile.
+            self.invalidate_cache();
+        }
+    }
+
+    fn on_reply(&mut self, frame: Bytes, now: Duration) {
+        match self.queue.awaited() {
+            Some(first) if first.kind.is_of_server() => self.held().frames.push(frame),
+            _ if frame[0] == b'>' => self.buffers.to_client.extend_from_slice(&frame),
+            // No blocking command replies with an integer. So the cancelled one has taken no data.
+            Some(first) if first.is_cancelled() && frame[0] == b':' => {
+                let seq = self.queue.restart_blocking(None);
+                self.session.acknowledge(seq);
+            }
+            Some(_) => self.finish(&[frame], now),
+            None => self.drop_link(now, |_, _| true),
+        }
+    }
+
+    fn on_notice(&mut self, notice: Notice, now: Duration, router: &mut Router) {
+        let is_holding = matches!(&self.link, Link::Ready { held, .. } if !held.frames.is_empty());
+        let first = self.queue.awaited();
         match notice {
-            Notice::Messages(position, messages) if link.held.is_empty() => {
-                self.to_client.extend_from_slice(&messages);
-                self.context.position = position;
+            Notice::Messages(position, messages) if is_holding => {
+                self.held().frames.push(messages);
+                self.held().position = Some(position);
             }
             Notice::Messages(position, messages) => {
-                link.held.push(messages);
-                link.held_position = Some(position);
+                self.buffers.to_client.extend_from_slice(&messages);
+                self.context.position = position;
             }
-            Notice::Invalidation(push) if link.held.is_empty() => self.to_client.extend_from_slice(&push),
-            Notice::Invalidation(push) => link.held.push(push),
-            Notice::Pinned => link.is_pinned = true,
-            Notice::State(_) if link.held.is_empty() => self.on_link_lost(now),
-            Notice::State(state) => {
+            Notice::Invalidation(push) if is_holding => self.held().frames.push(push),
+            Notice::Invalidation(push) => self.buffers.to_client.extend_from_slice(&push),
+            Notice::Pinned => self.context.is_pinned = true,
+            Notice::State(state) if is_holding => {
                 self.finish_held(now);
                 self.context.on_state(state);
             }
-            Notice::Resolved(words) if link.sent == 1 => {
-                (link.sent, link.reads) = (0, 0);
-                self.request_bytes += request::bytes(&words);
-                self.request_bytes -= request::bytes(&std::mem::replace(&mut self.requests[0].words, words));
+            Notice::Resolved(words) if first.is_some_and(|first| first.kind.blocks()) => {
+                let seq = self.queue.restart_blocking(Some(words));
+                self.session.acknowledge(seq);
             }
-            Notice::Resolved(_) => self.on_link_lost(now),
             Notice::Killed => {
-                self.finish_held(now);
-                self.disconnect(now);
+                if is_holding {
+                    self.finish_held(now);
+                }
+                self.disconnect(now, router);
+            }
+            // The context can't be restored.
+            Notice::Refused(Cause::Rejected, _) if !self.link.is_ready() => self.disconnect(now, router),
+            Notice::Refused(cause, error) if first.is_some() => self.on_refusal(cause, &error, now, router),
+            // No session protects this command, so it isn't repeated.
+            Notice::Unknown(error)
+                if first.is_some_and(|first| first.kind.is_of_server() && first.seq.is_none()) =>
+            {
+                self.on_reply(error_frame(&error), now);
+            }
+            // Another attempt will tell. The other notices don't fit the link's state.
+            Notice::Unknown(_)
+            | Notice::Refused(..)
+            | Notice::State(_)
+            | Notice::Resolved(_)
+            | Notice::Status(_) => {
+                self.drop_link(now, |_, _| true);
             }
         }
+    }
+
+    /// Handles the notice that the present attempt of the first request wasn't executed.
+    fn on_refusal(&mut self, cause: Cause, error: &[u8], now: Duration, router: &mut Router) {
+        let first = self.queue.awaited().expect("a refusal has a request");
+        match (cause, first.seq) {
+            (Cause::Unavailable, _) | (Cause::OutsideWindow, Some(_)) => {
+                router.counts.refused_attempts += 1;
+                self.drop_link(now, |at, _| at > 0);
+            }
+            (Cause::SessionExpired, Some(_)) => self.on_session_expired(now, router),
+            (Cause::Overtaken, Some(_)) => self.on_reply(OVERTAKEN, now),
+            // An earlier attempt may have been executed, and no attempt can tell.
+            (Cause::Rejected, Some(_)) if first.may_be_executed() => {
+                router.counts.unknown_requests += 1;
+                self.session.keep();
+                self.on_reply(UNKNOWN, now);
+            }
+            // Without a number, a refusal by a session is about one of the client's own.
+            (Cause::Rejected, Some(_)) | (_, None) => self.on_reply(error_frame(error), now),
+        }
+    }
+
+    /// Ends the writes that the expired session may have executed, because another session would
+    /// execute them again. The other requests go on.
+    fn on_session_expired(&mut self, now: Duration, router: &mut Router) {
+        // The session refuses the later writes of this link, too.
+        self.drop_link(now, |_, request| request.seq.is_none());
+        self.session.on_expired(router);
+        let is_lost = |request: &super::Request| request.may_be_recorded() && request.kind.writes();
+        // The connection closes after such a request, so nothing behind it may be executed.
+        if self.queue.unsent().iter().any(|request| is_lost(request) && request.kind.is_of_server()) {
+            return self.give_up(now, router);
+        }
+        for request in self.queue.unsent() {
+            if is_lost(request) {
+                router.counts.unknown_requests += 1;
+                request.answer(UNKNOWN);
+            }
+            request.seq = None;
+        }
+    }
+
+    fn held(&mut self) -> &mut Held {
+        let Link::Ready { held, .. } = &mut self.link else { unreachable!("only a ready link has requests") };
+        held
     }
 
     fn finish_held(&mut self, now: Duration) {
-        let Some(link) = self.link.as_mut().filter(|link| !link.held.is_empty()) else { return };
-        self.context.position = link.held_position.take().unwrap_or(self.context.position);
-        let frames = std::mem::take(&mut link.held);
+        let Held { frames, position } = mem::take(self.held());
+        self.context.position = position.unwrap_or(self.context.position);
         self.finish(&frames, now);
-    }
-
-    /// Passes on the replies that need no server. Returns whether there were any.
-    pub(super) fn pass_own_replies(&mut self, now: Duration) -> bool {
-        let before = self.requests.len();
-        while let Some(reply) = self.requests.front_mut().and_then(|first| first.reply.take()) {
-            self.finish(&[reply], now);
-        }
-        self.requests.len() < before
     }
 
     /// Ends the first request. `frames` has its reply, and then further replies and messages.
     fn finish(&mut self, frames: &[Bytes], now: Duration) {
-        let request = self.requests.pop_front().expect("a reply has a request");
-        if let Some(link) = self.link.as_mut().filter(|link| link.sent > 0) {
-            link.sent -= 1;
-            link.reads -= usize::from(request.holds_writes());
-        }
+        let request = self.queue.pop();
         for frame in &frames[usize::from(!request.wants_reply)..] {
-            self.to_client.extend_from_slice(frame);
+            self.buffers.to_client.extend_from_slice(frame);
         }
         // The session may have recorded this reply before the present link tracked any key.
-        if request.is_uncertain && request.seq.is_some() {
+        if request.may_be_recorded() {
             self.invalidate_cache();
         }
+        if let Some(stream) = self.link.stream_mut() {
+            stream.failures = 0;
+        }
         self.deadline.on_reply(now);
-        self.failures = 0;
-        self.request_bytes -= request::bytes(&request.words);
-        self.acknowledge(request.seq);
+        self.session.acknowledge(request.seq);
         self.context.on_reply(&request.words, &frames[0]);
     }
-
-    fn acknowledge(&mut self, seq: Option<Seq>) {
-        if let (Some(lease), Some(seq)) = (&mut self.lease, seq) {
-            lease.ack = Seq(seq.0 + 1);
-        }
-    }
-
-    /// Closes the client's connection. The client is told only about writes that may have been
-    /// executed, because many clients repeat the unanswered ones.
-    pub(super) fn disconnect(&mut self, now: Duration) {
-        self.drop_link(now, |_, _| true);
-        let is_told =
-            |request: &Request| request.is_uncertain && request.class.writes && !request.class.blocks;
-        self.requests.truncate(self.requests.iter().rposition(is_told).map_or(0, |last| last + 1));
-        self.give_up(now, None);
-        self.close();
-    }
-
-    /// Ends all requests with an error that says whether they may have been executed. `reason` is
-    /// the monitor's error.
-    pub(super) fn give_up(&mut self, now: Duration, reason: Option<&str>) {
-        self.drop_link(now, |_, _| true);
-        let last_unknown = self.requests.iter().rposition(Request::may_be_executed);
-        let reason = reason.unwrap_or("no server has answered in time").replace(['\r', '\n'], " ");
-        let refusal = Bytes::from(format!(
-            "-NOREPLICAS not executed: try again, or run `pontoon status`; the proxy says: {reason}\r\n"
-        ));
-        self.keeps_lease |= last_unknown.is_some();
-        for (at, request) in self.requests.iter_mut().enumerate().filter(|(_, own)| own.reply.is_none()) {
-            // Some clients repeat a whole pipeline if they find `NOREPLICAS` in an error.
-            let may_repeat = last_unknown.is_none_or(|last| last < at);
-            let error = match request.may_be_executed() {
-                true => UNKNOWN.into(),
-                false if may_repeat => refusal.clone(),
-                false => NOT_READY.into(),
-            };
-            request.refuse(error, &mut self.is_closing);
-        }
-        self.refusal = Some(refusal);
-        self.pass_own_replies(now);
-    }
 }
 
-/// Returns the Clerk's verdict on an error reply.
-fn verdict(frame: &[u8]) -> Option<Verdict> {
-    Some(Verdict::of(Value::Error(error(frame)?.to_string().into())))
-}
-
-fn error(frame: &[u8]) -> Option<&str> {
-    std::str::from_utf8(frame.strip_prefix(b"-")?).ok()
-}
-
-/// `session` returns the id of the relay's session.
-fn meaning(frame: &[u8], request: &Request, session: impl Fn() -> Option<String>) -> Meaning {
-    // Scripts fail with codes of their own choice, but hardly with the words of a server. If one
-    // does, its repetition gets the recorded error, until the deadline.
-    let is_of_server = |text: &&str| match text.split_once(' ').unwrap_or_default() {
-        ("UNKNOWN", rest) => rest.contains("may have been executed"),
-        (code, rest) => rest.starts_with("not executed") || code == "NOPERM" || code == "NOAUTH",
-    };
-    let Some(text) = error(frame).filter(is_of_server) else { return Meaning::Final };
-    let is_numbered = request.seq.is_some();
-    match verdict(frame) {
-        // The session's own answer: a later write has come first, so no attempt is executed.
-        _ if is_numbered && text.starts_with("NOTREADY not executed: a later write") => Meaning::Final,
-        Some(Verdict::Retry { elsewhere: true, .. }) => Meaning::Refused,
-        Some(Verdict::Retry { .. }) if is_numbered && text.starts_with("OUTSIDEWINDOW") => Meaning::Refused,
-        Some(Verdict::Unknown(_)) if is_numbered || !request.class.is_of_server => Meaning::Unknown,
-        Some(Verdict::SessionExpired(_)) if is_numbered && session().is_some_and(|id| text.contains(&id)) => {
-            Meaning::SessionExpired
-        }
-        // The server has said this before it looked at the session.
-        Some(Verdict::Refused(_) | Verdict::AuthFailed(_) | Verdict::Retry { .. })
-            if request.may_be_executed() && is_numbered =>
-        {
-            Meaning::Unknowable
-        }
-        _ => Meaning::Final,
-    }
+fn error_frame(error: &[u8]) -> Bytes {
+    let text = error.iter().map(|byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { *byte });
+    [b'-'].into_iter().chain(text).chain(*b"\r\n").collect()
 }

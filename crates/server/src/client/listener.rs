@@ -219,7 +219,7 @@ const NODE_SHIFT: u32 = 40;
 
 /// The limit that applies to a new connection. One percent of the connections is reserved for
 /// programs on this machine, such as `pontoon status`.
-fn connections_max(connections_max: usize, is_local: bool) -> usize {
+pub(super) fn connections_max(connections_max: usize, is_local: bool) -> usize {
     if is_local { connections_max } else { connections_max - connections_max / 100 }
 }
 

@@ -6,6 +6,7 @@ use std::{
     time::{Instant, SystemTime, UNIX_EPOCH},
 };
 
+use pontoon_connection::protocol::{Role, Status};
 use pontoon_kv::{Keyspace, Limits, acl::Users};
 
 use super::{
@@ -13,6 +14,7 @@ use super::{
     access_log::AccessLog,
     clients::Clients,
     command::{Adjustable, member_queries::MemberQueries},
+    listener::connections_max,
     monitors::Monitors,
     statistics::Statistics,
     tls::Tls,
@@ -135,6 +137,22 @@ impl Service {
             Some(password) if !users.has_default_record() => Arc::new(users.with_first_password(password)),
             _ => users,
         }
+    }
+
+    /// The figures by which proxies choose their servers.
+    pub(crate) fn status_for_proxies(&self) -> Status {
+        let status = self.core.status();
+        let is_leaving = self.core.members().get(self.settings.node).is_some_and(|own| own.leaving);
+        let role = match status.replica.leader {
+            _ if is_leaving || status.is_draining || self.core.notices().borrow().outage.is_some() => {
+                Role::Leaving
+            }
+            Some(leader) if leader == self.settings.node => Role::Leader,
+            Some(_) => Role::Follower,
+            None => Role::Leaderless,
+        };
+        let connections_max = connections_max(self.settings.connections_max, false) as u64;
+        Status { role, connections: self.clients.len() as u64, connections_max }
     }
 
     /// Logs the reason why the server closed a client's connection.

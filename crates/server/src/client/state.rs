@@ -58,6 +58,8 @@ pub(crate) struct ConnectionState {
     pub(crate) replies: Replies,
     /// Set if a proxy has opened the connection for its client.
     pub(crate) proxy: Option<Box<Proxied>>,
+    /// Whether a proxy sends its heartbeats on this connection.
+    pub(crate) is_router: bool,
     pub(crate) command: &'static Spec,
     /// Size of the last request plus the input that has arrived after it.
     pub(crate) input_bytes: usize,
@@ -147,6 +149,7 @@ impl ConnectionState {
             monitored: Vec::new(),
             replies: Replies::On,
             proxy: None,
+            is_router: false,
             command: &NO_COMMAND,
             input_bytes: 0,
             maintenance: None,

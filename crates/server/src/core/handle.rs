@@ -347,7 +347,7 @@ impl CoreHandle {
         self.shared.is_disk_full.store(is_full, Ordering::Relaxed);
     }
 
-    pub(crate) fn publish_members(&self, members: Arc<Members>) {
+    pub fn publish_members(&self, members: Arc<Members>) {
         *self.shared.members.write() = members;
     }
 

@@ -79,6 +79,17 @@ impl Server {
         Client { stream: TcpStream::connect(self.address).await.expect("the server accepts") }
     }
 
+    /// Gives the cluster an id, and opens a link as a proxy does.
+    pub async fn connect_proxy(&self) -> Client {
+        const CLUSTER_ID: &str = "00000000000000ab";
+        let mut members = pontoon_kv::Members::default();
+        members.cluster.id = CLUSTER_ID.parse().ok();
+        self.core.publish_members(Arc::new(members));
+        let mut link = self.connect().await;
+        link.ask(&["PROXY", "BEGIN", "1", CLUSTER_ID], "+OK\r\n").await;
+        link
+    }
+
     /// Waits for the next batch that a connection submits.
     pub async fn next(&self) -> Vec<(Ticket, Request)> {
         let inbox = self.inbox.clone();

@@ -54,8 +54,8 @@ impl ClerkClient {
             hedge_after: Duration::from_millis(rng.within((200, 3_000))),
             session_ttl: Duration::from_millis(session_ttl_ms),
             members_max: 0,
-            // `step` maps each address to a server when it handles `Output::Connect`.
-            ..ClerkOptions::new((1..=SERVERS).map(|server| format!("server{server}:7001")))
+            // `perform` maps each address to a server when it handles `Output::Connect`.
+            ..ClerkOptions::new((0..SERVERS).map(|server| server.to_string()))
         };
         ClerkClient {
             machine: ClerkMachine::new(options, rng.next()),
@@ -69,20 +69,11 @@ impl ClerkClient {
     }
 
     fn step(&mut self, now: u64, input: Input) {
-        self.machine.step(Duration::from_micros(now), input);
-        for output in self.machine.outputs() {
-            match output {
-                Output::Connect { connection, server } => {
-                    let server = self.servers[server % self.servers.len()];
-                    self.connections.insert(connection, Connection { server, pending: VecDeque::new() });
-                    self.step(now, Input::Connected(connection, String::new()));
-                }
-                Output::Disconnect(connection) => drop(self.connections.remove(&connection)),
-                Output::Send { connection, request } => self.send(connection, &request),
-                Output::Finish { call, outcome } => {
-                    self.effects.push_back(Effect::End(call.0 as Op, self::outcome(outcome)));
-                }
-                Output::Closed => {}
+        let mut inputs = VecDeque::from([input]);
+        while let Some(input) = inputs.pop_front() {
+            self.machine.step(Duration::from_micros(now), input);
+            for output in self.machine.outputs() {
+                inputs.extend(self.perform(output));
             }
         }
         if let Some(at) = self.machine.wake_at() {
@@ -94,6 +85,31 @@ impl ClerkClient {
                 self.effects.push_back(Effect::WakeAt(at));
             }
         }
+    }
+
+    /// Returns the input that follows at once: connections open and are verified without delay.
+    fn perform(&mut self, output: Output) -> Option<Input> {
+        match output {
+            Output::Connect { connection, server } => {
+                let number: usize = server.parse().expect("a name is a number");
+                let server = self.servers[number % self.servers.len()];
+                self.connections.insert(connection, Connection { server, pending: VecDeque::new() });
+                return Some(Input::Connected(connection, String::new()));
+            }
+            Output::Send { connection, request: WireRequest::Identify } => {
+                return Some(Input::Reply(
+                    connection,
+                    Value::Array(vec![Value::Bulk("id".into()), Value::Integer(0)]),
+                ));
+            }
+            Output::Disconnect(connection) => drop(self.connections.remove(&connection)),
+            Output::Send { connection, request } => self.send(connection, &request),
+            Output::Finish { call, outcome } => {
+                self.effects.push_back(Effect::End(call.0 as Op, self::outcome(outcome)));
+            }
+            Output::Closed => {}
+        }
+        None
     }
 
     fn lose(&mut self, now: u64, id: ConnectionId) {
@@ -167,7 +183,7 @@ fn request(sent: &WireRequest) -> Request {
         WireRequest::OpenSession => Request::OpenSession { random: 0 },
         WireRequest::KeepAlive { sid } => Request::KeepAliveSession(SessionId(*sid)),
         WireRequest::CloseSession { sid } => Request::CloseSession(SessionId(*sid)),
-        WireRequest::Members => unreachable!("this clerk learns no servers"),
+        WireRequest::Members | WireRequest::Identify => unreachable!("no server gets {sent:?}"),
     }
 }
 

@@ -347,8 +347,7 @@ impl World {
             return Ok(());
         }
         if self.proxy.is_some() {
-            // The monitor may have to wait for several silent servers.
-            self.run_for(15 * SECOND)?;
+            self.check_failovers(members)?;
         }
         self.check_subscriber_count(members)?;
         self.check_caches(members)?;

@@ -17,21 +17,24 @@ use pontoon_connection::{
     Action, ConnectionMachine, Host, Progress, RequestTimer, Task,
     blocking::wait_for_data,
     notify::{BlockedClients, Subscription, Topic},
-    protocol::{Control, Envelope},
-    proxy::{Proxied, ping, read_nothing},
+    protocol::{Control, Envelope, Status},
+    proxy::{Proxied, check_cluster, ping, read_nothing},
     pubsub,
     tracking::{Options, Recipient, Tracking},
     transaction::Transaction,
 };
 use pontoon_kv::{
-    Database, Limits, SessionId,
+    Database, Limits, Members, SessionId,
     acl::Users,
     registry::{FOR_SUBSCRIBERS, PING, PUBSUB, Spec, class},
 };
 use pontoon_replica::{Answer, Request, Unknown};
 use pontoon_wire::resp::{Protocol, Sink, Value, parse_integer};
 
-use super::{ProcessEvent, World, node_id};
+use super::{
+    ProcessEvent, World, node_id,
+    proxy::{identity, member_list},
+};
 use crate::{
     client::Attempt,
     cluster::{ClientId, Server},
@@ -98,6 +101,9 @@ pub(super) struct State {
     tracking: Tracking,
     blocked: Arc<BlockedClients>,
     proxy: Option<Proxied>,
+    members: Arc<Members>,
+    /// Set if this is the connection of a proxy's router.
+    status: Option<Status>,
 }
 
 #[derive(Default)]
@@ -161,6 +167,14 @@ impl Host for SimHost {
         (tracking, Recipient { protocol: *protocol, is_subscriber, is_proxied })
     }
 
+    fn is_proxied(&self) -> bool {
+        self.state.proxy.is_some()
+    }
+
+    fn status(&self) -> Option<Status> {
+        self.state.status
+    }
+
     fn has_messages(&self) -> bool {
         self.state.subscription.has_messages()
     }
@@ -204,7 +218,11 @@ impl State {
 
     fn control(&mut self, control: Control, limits: &Limits) -> Action<State> {
         match control {
-            Control::Begin => self.proxy = Some(Proxied::default()),
+            Control::Begin(cluster) => match check_cluster(&cluster, self.members.cluster.id) {
+                Ok(()) => self.proxy = Some(Proxied::default()),
+                Err(error) => return Action::Reply(Value::Error(error.into())),
+            },
+            Control::OtherVersion(_) => unreachable!("there's one version"),
             Control::Abort => self.transaction.refuse_command(),
             Control::Watch(database, revision, key) => {
                 drop(self.transaction.watch_since(database, &key, revision))
@@ -244,6 +262,10 @@ impl State {
                 b"KEEPALIVE" => Request::KeepAliveSession(session()),
                 _ => Request::CloseSession(session()),
             }),
+            (b"PONTOON", _) if words[1] == "ID" => {
+                Action::Reply(identity(self.members.cluster.id, self.node))
+            }
+            (b"PONTOON", _) => Action::Reply(member_list(&self.members)),
             (b"HELLO", _) => {
                 self.protocol = Protocol::Resp3;
                 Action::Reply(Value::OK)
@@ -308,6 +330,8 @@ impl World {
             node: node_id(server),
             blocked: notifier.blocked.clone(),
             proxy: None,
+            members: Arc::default(),
+            status: None,
         };
         let (id, woken) = (self.connections.new_id(), Arc::<Woken>::default());
         let (now, outage) =
@@ -379,6 +403,10 @@ impl World {
         let Some(mut connection) = self.connections.open.remove(&id) else { return };
         let now = self.connections.instant(self.now);
         let server = connection.server;
+        if connection.peer == Peer::Proxy {
+            connection.host.state.members = self.nodes[server].running().members.clone();
+            connection.host.state.status = self.status_for_router(id, server);
+        }
         for (number, answer) in mem::take(&mut connection.answers) {
             // Only a server that stops, or that skips log entries, may fail to learn the outcome.
             if connection.pop.take_if(|pop| *pop == number).is_some()

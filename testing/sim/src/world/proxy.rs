@@ -5,19 +5,30 @@
 //! connection breaks. A server learns late that the proxy has left a connection. Until then, it
 //! executes the requests that arrive, and takes data for a blocking command.
 
-use std::{collections::BTreeMap, time::Duration};
+mod addresses;
+mod failovers;
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
 
 use bytes::{Bytes, BytesMut};
 use pontoon_clerk::{
     ClerkOptions,
     machine::{self as clerk, Input, Output},
 };
-use pontoon_proxy::{Monitor, Relay, Settings};
+use pontoon_connection::protocol::{Role, Status};
+use pontoon_proxy::{Relay, RelayId, Router, Settings, Woken};
 use pontoon_wire::resp::{Parsed, ReplyParser, RequestLimits, RequestParser, encode_request};
 
+pub use self::addresses::AddressFault;
+pub(super) use self::addresses::{identity, member_list};
+use self::{addresses::Listener, failovers::PROBE};
 use super::{
     Event, World,
     connections::{ConnectionId, Peer},
+    node_id,
 };
 use crate::{
     cluster::Server,
@@ -27,25 +38,31 @@ use crate::{
 
 #[derive(Debug)]
 pub(super) struct Proxy {
-    monitor: Monitor,
-    /// The time of the monitor's next tick that is scheduled.
+    router: Router,
+    /// The time of the router's next tick that is scheduled.
     ticks_at: u64,
     /// The relay of each connected application, and the time of its next scheduled step.
     relays: BTreeMap<usize, (Relay, u64)>,
     /// The proxy's open connections to servers.
     wires: BTreeMap<ConnectionId, Wire>,
+    /// The fault of each address, and the time at which it ends.
+    faults: BTreeMap<String, (AddressFault, u64)>,
+    /// The replies for the [`PROBE`].
+    probed: BytesMut,
 }
 
 #[derive(Debug)]
 struct Wire {
     owner: Owner,
+    address: String,
+    listener: Listener,
     /// The arrival of the latest bytes at the server, and at the proxy.
     arrivals: [u64; 2],
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Owner {
-    Monitor(clerk::ConnectionId),
+    Router(clerk::ConnectionId),
     /// An application's relay, and the id of its link.
     Relay(usize, u64),
 }
@@ -54,6 +71,8 @@ enum Owner {
 pub(crate) enum ProxyEvent {
     Tick,
     Advance(usize),
+    /// An address gets a random fault.
+    Fault,
     /// Whole requests arrive at a server. `None`: the server learns that the proxy has left.
     Requests(ConnectionId, Option<Bytes>),
     /// Whole replies arrive at the proxy. `None`: the connection has ended.
@@ -61,16 +80,44 @@ pub(crate) enum ProxyEvent {
 }
 
 impl World {
-    /// Starts a proxy, which all applications use.
-    pub fn add_proxy(&mut self) {
-        // The names stand for the servers that clients know at the time of each connection.
-        let options = ClerkOptions {
-            members_max: 0,
-            ..ClerkOptions::new((1..=9).map(|server| format!("server{server}:7001")))
-        };
-        let monitor = Monitor::new(options, self.rng.next());
-        self.proxy = Some(Proxy { monitor, ticks_at: 0, relays: BTreeMap::new(), wires: BTreeMap::new() });
+    /// Starts a proxy with random settings, which all applications use. Its addresses have faults
+    /// until the applications stop.
+    pub fn add_random_proxy(&mut self) {
+        let (given, request_timeout) = (self.draw_given_servers(), self.rng.chance(0.75));
+        self.add_proxy(given, request_timeout.then_some(Settings::REQUEST_TIMEOUT));
+        if self.rng.chance(0.7) {
+            self.schedule(SECOND, Event::Proxy(ProxyEvent::Fault));
+        }
+    }
+
+    /// Starts a proxy with these names of servers: see [`World::address_of`].
+    pub fn add_proxy(&mut self, given: Vec<String>, request_timeout: Option<Duration>) {
+        trace!(self, "the proxy gets the servers {given:?}, and the timeout {request_timeout:?}");
+        self.proxy = Some(Proxy {
+            router: Router::new(ClerkOptions::new(given), request_timeout, self.rng.next()),
+            ticks_at: 0,
+            relays: BTreeMap::new(),
+            wires: BTreeMap::new(),
+            faults: BTreeMap::new(),
+            probed: BytesMut::new(),
+        });
         self.schedule(0, Event::Proxy(ProxyEvent::Tick));
+    }
+
+    /// The status that a connection sends, if it's that of the router.
+    pub(super) fn status_for_router(&self, id: ConnectionId, server: Server) -> Option<Status> {
+        let wire =
+            self.proxy.as_ref()?.wires.get(&id).filter(|wire| matches!(wire.owner, Owner::Router(_)))?;
+        let process = self.nodes[server].running();
+        let is_leaving = process.members.get(node_id(server)).is_some_and(|own| own.leaving);
+        let role = match process.replica.status().leader {
+            _ if is_leaving || process.replica.outage().is_some() => Role::Leaving,
+            Some(leader) if leader == node_id(server) => Role::Leader,
+            Some(_) => Role::Follower,
+            None => Role::Leaderless,
+        };
+        let is_full = self.fault_of(&wire.address).is_some_and(|(fault, _)| fault == AddressFault::Full);
+        Some(Status { role, connections: if is_full { 100 } else { 1 }, connections_max: 100 })
     }
 
     fn proxy(&mut self) -> &mut Proxy {
@@ -79,7 +126,7 @@ impl World {
 
     /// Connects an application to the proxy, unless it's connected. Sometimes breaks its link.
     pub(super) fn use_proxy(&mut self, application: usize) {
-        let new = || (Relay::new(Settings::REQUEST_TIMEOUT), 0);
+        let new = || (Relay::new(RelayId(application as u64)), 0);
         let link = self.proxy().relays.entry(application).or_insert_with(new).0.link().map(|(id, _)| id);
         if let Some(wire) = link.and_then(|link| self.wire_of(Owner::Relay(application, link)))
             && self.rng.chance(0.03)
@@ -91,7 +138,7 @@ impl World {
 
     pub(super) fn send_to_proxy(&mut self, application: usize, words: &[Bytes]) {
         if let Some((relay, _)) = self.proxy().relays.get_mut(&application) {
-            encode_request(words, &mut relay.from_client);
+            encode_request(words, &mut relay.buffers.from_client);
             self.schedule(0, Event::Proxy(ProxyEvent::Advance(application)));
         }
     }
@@ -117,7 +164,8 @@ impl World {
                 }
             }
             _ if self.proxy.is_none() => {}
-            ProxyEvent::Tick => self.step_monitor(Input::Tick),
+            ProxyEvent::Tick => self.step_router(Input::Tick),
+            ProxyEvent::Fault => self.inject_address_fault(),
             ProxyEvent::Advance(application) => self.advance_relay(application),
             ProxyEvent::Replies(id, bytes) => self.on_server_bytes(id, bytes),
         }
@@ -130,100 +178,111 @@ impl World {
         }
         let now = Duration::from_micros(self.now);
         match (owner, bytes) {
-            (Owner::Monitor(own), None) => self.step_monitor(Input::Lost(own, "it's lost".to_string())),
-            (Owner::Monitor(own), Some(bytes)) => {
+            (Owner::Router(own), None) => self.step_router(Input::Lost(own, "it's lost".to_string())),
+            (Owner::Router(own), Some(bytes)) => {
                 let mut bytes = BytesMut::from(bytes);
                 while let Some(reply) = ReplyParser::default().parse(&mut bytes).expect("replies are RESP") {
-                    self.step_monitor(Input::Reply(own, reply));
+                    self.step_router(Input::Reply(own, reply));
                 }
             }
             (Owner::Relay(application, _), bytes) => {
                 trace!(self, "the relay of a{application} gets {bytes:?} from connection {id}");
-                let (relay, _) = self.proxy().relays.get_mut(&application).expect("a link has a relay");
+                let Proxy { relays, router, .. } = self.proxy();
+                let (relay, _) = relays.get_mut(&application).expect("a link has a relay");
                 match bytes {
-                    Some(bytes) => relay.from_server.extend_from_slice(&bytes),
-                    None => relay.on_link_lost(now),
+                    Some(bytes) => relay.buffers.from_server.extend_from_slice(&bytes),
+                    None => relay.on_link_lost("it's lost", now, router),
                 }
                 self.advance_relay(application);
             }
         }
     }
 
-    fn step_monitor(&mut self, input: Input) {
-        let (now, is_reply) = (Duration::from_micros(self.now), matches!(input, Input::Reply(..)));
-        let monitor = &mut self.proxy().monitor;
-        let route = monitor.route().cloned();
-        monitor.step(now, input);
-        let (has_moved, mut opened) = (monitor.route() != route.as_ref(), Vec::new());
-        for output in monitor.outputs() {
-            match output {
-                Output::Connect { connection, server } => {
-                    let server = self.known_to_clients[server % self.known_to_clients.len()];
-                    self.open_wire(server, Owner::Monitor(connection));
-                    opened.push(Input::Connected(connection, server.to_string()));
+    fn step_router(&mut self, input: Input) {
+        let (now, mut inputs) = (Duration::from_micros(self.now), VecDeque::from([input]));
+        let before = self.proxy().router.server().cloned();
+        while let Some(input) = inputs.pop_front() {
+            self.proxy().router.step(now, input);
+            for output in self.proxy().router.outputs() {
+                match output {
+                    Output::Connect { connection, server } => {
+                        let address = self.resolve(&server);
+                        if self.open_wire(&address, Owner::Router(connection)) {
+                            inputs.push_back(Input::Connected(connection, address));
+                        }
+                    }
+                    Output::Disconnect(connection) => self.leave_wire(Owner::Router(connection)),
+                    Output::Send { connection, request } => {
+                        let mut bytes = BytesMut::new();
+                        request.encode(&mut bytes);
+                        self.send_on_wire(Owner::Router(connection), bytes);
+                    }
+                    Output::Finish { .. } | Output::Closed => {}
                 }
-                Output::Disconnect(connection) => self.leave_wire(Owner::Monitor(connection)),
-                Output::Send { connection, request } => {
-                    let mut bytes = BytesMut::new();
-                    request.encode(&mut bytes);
-                    self.send_on_wire(Owner::Monitor(connection), bytes);
-                }
-                Output::Finish { .. } | Output::Closed => {}
             }
         }
-        opened.into_iter().for_each(|input| self.step_monitor(input));
-        self.counts.add("moves of the proxy", u64::from(has_moved));
-        let woken = self
-            .proxy()
-            .relays
-            .iter()
-            .filter(|(_, (relay, _))| has_moved || is_reply && relay.lacks_session());
-        for application in woken.map(|(application, _)| *application).collect::<Vec<_>>() {
-            self.advance_relay(application);
+        if let Some(server) = self.proxy().router.server().cloned().filter(|new| before.as_ref() != Some(new))
+        {
+            trace!(self, "the proxy uses {server:?}");
+            self.counts.add("moves of the proxy", 1);
         }
-        self.schedule_tick();
+        self.schedule_proxy();
     }
 
-    fn schedule_tick(&mut self) {
+    /// Schedules the router's next tick, and the relays that it has woken.
+    fn schedule_proxy(&mut self) {
         let now = self.now;
-        let Proxy { monitor, ticks_at, .. } = self.proxy();
-        if let Some(at) = earlier(monitor.wake_at(), ticks_at, now) {
+        let Proxy { router, ticks_at, relays, .. } = self.proxy();
+        let woken = match router.take_woken() {
+            Woken::All => relays.keys().copied().collect(),
+            Woken::Only(ids) => ids.iter().map(|id| id.0 as usize).collect::<Vec<_>>(),
+        };
+        if let Some(at) = earlier(Some(router.wake_at()), ticks_at, now) {
             self.queue.push(at, Event::Proxy(ProxyEvent::Tick));
+        }
+        for application in woken {
+            self.schedule(0, Event::Proxy(ProxyEvent::Advance(application)));
         }
     }
 
     fn advance_relay(&mut self, application: usize) {
         let (now_us, now) = (self.now, Duration::from_micros(self.now));
-        let Proxy { monitor, relays, wires, .. } = self.proxy();
+        let Proxy { router, relays, wires, .. } = self.proxy();
         let Some((relay, wakes_at)) = relays.get_mut(&application) else { return };
-        relay.advance(now, monitor);
+        let repeated = router.counts().repeated_writes;
+        relay.advance(now, router);
         relay.on_input_idle();
-        let (mut replies, requests, is_done) =
-            (relay.to_client.split(), relay.to_server.split(), relay.is_done());
-        let link =
-            relay.link().filter(|_| !is_done).map(|(id, server)| (Owner::Relay(application, id), server));
-        let link =
-            link.map(|(owner, server)| (owner, server.address.parse().expect("an address is a number")));
+        let repeated = router.counts().repeated_writes - repeated;
+        let (mut replies, requests) = (relay.buffers.to_client.split(), relay.buffers.to_server.split());
+        let is_done = relay.is_done();
+        let link = relay.link().filter(|_| !is_done);
+        let link = link.map(|(id, server)| (Owner::Relay(application, id), server.address.clone()));
         let is_own = |owner: &Owner| matches!(owner, Owner::Relay(own, _) if *own == application);
         let old = wires.values().map(|wire| wire.owner).find(is_own);
-        let wake_at = earlier(relay.wake_at(now), wakes_at, now_us);
+        let wake_at = earlier(relay.wake_at(now, router), wakes_at, now_us);
         if is_done {
-            relay.end(monitor);
+            relay.end(router);
             relays.remove(&application);
         }
-        if old != link.map(|(owner, _)| owner) {
-            old.into_iter().for_each(|owner| self.leave_wire(owner));
-            link.into_iter().for_each(|(owner, server)| self.open_wire(server, owner));
+        if old != link.as_ref().map(|(owner, _)| *owner) {
+            if let Some(owner) = old {
+                self.leave_wire(owner);
+            }
+            if let Some((owner, address)) = &link {
+                self.open_wire(address, *owner);
+            }
         }
+        self.counts.add("repetitions of the proxy", repeated);
         if let Some((owner, _)) = link.filter(|_| !requests.is_empty()) {
-            self.counts
-                .add("repetitions of the proxy", u64::from(requests.windows(5).any(|word| word == b"AGAIN")));
             self.send_on_wire(owner, requests);
         }
-        wake_at
-            .into_iter()
-            .for_each(|at| self.queue.push(at, Event::Proxy(ProxyEvent::Advance(application))));
-        self.schedule_tick();
+        if let Some(at) = wake_at {
+            self.queue.push(at, Event::Proxy(ProxyEvent::Advance(application)));
+        }
+        self.schedule_proxy();
+        if application == PROBE {
+            return self.proxy().probed.unsplit(replies);
+        }
         self.on_replies(application, &mut replies);
         if is_done {
             self.on_closed(application);
@@ -234,20 +293,37 @@ impl World {
         self.proxy().wires.iter().find(|(_, wire)| wire.owner == owner).map(|(id, _)| *id)
     }
 
-    fn open_wire(&mut self, server: Server, owner: Owner) {
-        let id =
-            if self.is_up(server) { self.connect_to(server, Peer::Proxy) } else { self.connections.new_id() };
-        trace!(self, "connection {id} is that of {owner:?}");
-        self.proxy().wires.insert(id, Wire { owner, arrivals: [0; 2] });
-        if !self.is_up(server) {
-            self.schedule(MS, Event::Proxy(ProxyEvent::Replies(id, None)));
+    /// Returns whether somebody accepts the connection.
+    fn open_wire(&mut self, address: &str, owner: Owner) -> bool {
+        let listener = self.listener(address);
+        let id = match listener {
+            Listener::Member(server) => self.connect_to(server, Peer::Proxy),
+            _ => self.connections.new_id(),
+        };
+        trace!(self, "connection {id} is that of {owner:?}, to {listener:?} at {address}");
+        self.proxy()
+            .wires
+            .insert(id, Wire { owner, address: address.to_string(), listener, arrivals: [0; 2] });
+        if listener == Listener::Full {
+            self.counts.add("connections to full servers", 1);
+            self.reply_to_proxy(id, Some("-ERR max number of clients reached\r\n".into()));
         }
+        if matches!(listener, Listener::Full | Listener::Refusing) {
+            let at = self.arrival(id, 1);
+            self.queue.push(at, Event::Proxy(ProxyEvent::Replies(id, None)));
+        }
+        !matches!(listener, Listener::Dropping | Listener::Refusing)
     }
 
     fn send_on_wire(&mut self, owner: Owner, bytes: BytesMut) {
-        if let Some(id) = self.wire_of(owner) {
-            let at = self.arrival(id, 0);
-            self.queue.push(at, Event::Proxy(ProxyEvent::Requests(id, Some(bytes.freeze()))));
+        let Some(id) = self.wire_of(owner) else { return };
+        match self.proxy().wires[&id].listener {
+            Listener::Member(_) => {
+                let at = self.arrival(id, 0);
+                self.queue.push(at, Event::Proxy(ProxyEvent::Requests(id, Some(bytes.freeze()))));
+            }
+            Listener::OtherCluster => self.serve_other_cluster(id, bytes),
+            Listener::Dropping | Listener::Refusing | Listener::Full => {}
         }
     }
 
@@ -262,8 +338,13 @@ impl World {
     /// Draws the arrival of the next bytes in one direction of a connection.
     fn arrival(&mut self, id: ConnectionId, direction: usize) -> u64 {
         let longest = if self.rng.chance(0.002) { 2 * SECOND } else { *self.rng.pick(&[MS, MS, 10 * MS]) };
-        let at = self.now + self.rng.below(longest);
-        let Some(wire) = self.proxy.as_mut().and_then(|proxy| proxy.wires.get_mut(&id)) else { return at };
+        let mut at = self.now + self.rng.below(longest);
+        let Some(Proxy { wires, faults, .. }) = &mut self.proxy else { return at };
+        let Some(wire) = wires.get_mut(&id) else { return at };
+        // TCP sends lost packets again.
+        if let Some((AddressFault::Drops, until)) = faults.get(&wire.address) {
+            at = at.max(*until);
+        }
         wire.arrivals[direction] = at.max(wire.arrivals[direction] + 1);
         wire.arrivals[direction]
     }

@@ -106,6 +106,15 @@ impl Reject {
             _ => Outcome::Rejected,
         }
     }
+
+    /// Whether another server, or this one at another time, could have executed the request.
+    pub(crate) fn depends_on_server(&self) -> bool {
+        match self {
+            Reject::NoAuth | Reject::Denied(_) | Reject::Limit(_) => true,
+            Reject::Command(error) => *error == CommandError::DISK_FULL,
+            _ => false,
+        }
+    }
 }
 
 /// A command that this server answers, or turns into a request for the core.

@@ -5,7 +5,7 @@ use pontoon_connection::{
     Progress, Task,
     notify::may_get_key_events,
     protocol::{Control, Notice},
-    proxy::{Proxied, ping},
+    proxy::{Proxied, check_cluster, other_version, ping},
     pubsub::renew,
 };
 use pontoon_kv::Database;
@@ -16,7 +16,9 @@ use crate::client::state::ConnectionState;
 
 pub(super) fn execute(control: Control, state: &mut ConnectionState) -> Result<Action, Reject> {
     Ok(match control {
-        Control::Begin => {
+        Control::OtherVersion(version) => return Err(Reject::Other(other_version(version))),
+        Control::Begin(cluster) => {
+            check_cluster(&cluster, state.service.core.members().cluster.id).map_err(Reject::Other)?;
             state.proxy.get_or_insert_default();
             Action::Reply(Value::OK)
         }
@@ -24,7 +26,10 @@ pub(super) fn execute(control: Control, state: &mut ConnectionState) -> Result<A
         Control::State if pubsub::is_subscriber(state) => Action::Task(Task::new(describe_subscriber)),
         Control::State => Action::Notices(vec![describe(state)]),
         _ if !state.is_authenticated() => return Err(Reject::NoAuth),
-        Control::Ping => ping(&state.service.limits()),
+        Control::Ping => {
+            state.is_router = true;
+            ping(&state.service.limits())
+        }
         Control::Abort => {
             state.transaction.refuse_command();
             Action::Reply(Value::OK)

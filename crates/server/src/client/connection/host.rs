@@ -6,7 +6,9 @@ use std::{
 };
 
 use pontoon_connection::{
-    Host, RequestTimer, pubsub,
+    Host, RequestTimer,
+    protocol::Status,
+    pubsub,
     reply::Outcome,
     tracking::{Recipient, Tracking},
 };
@@ -81,6 +83,14 @@ impl Host for ServerHost<'_> {
         let state = &mut self.state;
         let (is_subscriber, is_proxied) = (is_subscriber(state), state.proxy.is_some());
         (&mut state.tracking, Recipient { protocol: state.protocol, is_subscriber, is_proxied })
+    }
+
+    fn is_proxied(&self) -> bool {
+        self.state.proxy.is_some()
+    }
+
+    fn status(&self) -> Option<Status> {
+        self.state.is_router.then(|| self.service.status_for_proxies())
     }
 
     fn has_messages(&self) -> bool {

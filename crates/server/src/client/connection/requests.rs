@@ -88,11 +88,11 @@ impl Connection<'_> {
         let words = match parsed {
             Parsed::Request(words) => words,
             Parsed::TooLarge { .. } if !host.state.is_authenticated() => {
-                return machine.reply(reply::error(Reject::NoAuth), host);
+                return machine.reject(reply::error(Reject::NoAuth), host);
             }
             Parsed::TooLarge { bytes } => {
                 host.state.transaction.refuse_command();
-                return machine.reply(reply::too_large(bytes, &self.input.limits), host);
+                return machine.reject(reply::too_large(bytes, &self.input.limits), host);
             }
         };
         if is_http(&words) {
@@ -109,7 +109,10 @@ impl Connection<'_> {
             Ok(action) => self.machine.on_request(action, timer, &mut self.host),
             Err(reject) => {
                 self.host.on_end(&timer, Some(Duration::ZERO), reject.outcome());
-                self.machine.reply(reply::error(reject), &mut self.host);
+                match reject.depends_on_server() {
+                    true => self.machine.reject(reply::error(reject), &mut self.host),
+                    false => self.machine.reply(reply::error(reject), &mut self.host),
+                }
             }
         }
     }

@@ -1,0 +1,333 @@
+//! The pool: a verified connection to each server of one cluster.
+//!
+//! - The pool connects to all servers side by side, so a dead address delays no other.
+//! - A connection is *ready* once its server has named the pinned cluster ([`identity`]).
+//! - The pool learns the [`members`] that its options don't name.
+//! - A server is *silent* while it owes replies, and no bytes have passed for
+//!   [`ClerkOptions::hedge_after`]. After [`ClerkOptions::silence_max`], its connection closes.
+
+mod identity;
+mod members;
+mod server;
+
+use std::{collections::VecDeque, time::Duration};
+
+use pontoon_resp::Value;
+
+use self::{
+    identity::Identity,
+    members::MemberList,
+    server::{Listing, Pending, Ready, Server, State},
+};
+use super::{ConnectionId, Input, Output, Verdict, WireRequest, backoff::Backoff};
+use crate::ClerkOptions;
+
+/// A server that belongs to the pool's cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Endpoint {
+    /// `host:port`, as in [`ClerkOptions::servers`] or in the list of members.
+    pub name: String,
+    /// The IP address and port that the name has led to.
+    pub address: String,
+    /// The server's id in its cluster. Several names may lead to the same member.
+    pub member: u64,
+}
+
+/// Something that the owner of a [`Pool`] must handle. `T` identifies the owner's requests.
+#[derive(Debug)]
+pub enum Event<T> {
+    /// A request has its reply.
+    Reply {
+        /// The connection that the request was sent on.
+        connection: ConnectionId,
+        /// The id from [`Pool::send`].
+        request: T,
+        /// The time of [`Pool::send`].
+        sent_at: Duration,
+        /// The reply.
+        value: Value,
+    },
+    /// A server has sent a RESP3 push with these elements.
+    Push(ConnectionId, Vec<Value>),
+    /// The server that owes these replies has fallen silent. They may still come.
+    Silent(Vec<T>),
+    /// A connection has ended, or couldn't be opened, for this reason. The outcomes of these
+    /// requests are unknown.
+    Lost(Vec<T>, String),
+    /// All given servers refuse this client, with an error such as this one.
+    Refused(String),
+}
+
+/// The connections of a Clerk or a proxy, without sockets or a clock.
+///
+/// Pass each [`Input`] to [`step`](Pool::step), handle the [events](Pool::next_event), and perform
+/// the [`outputs`](Pool::outputs). The pool connects only in [`maintain`](Pool::maintain).
+#[derive(Debug)]
+pub struct Pool<T> {
+    options: ClerkOptions,
+    seed: u64,
+    now: Duration,
+    backoff: Backoff,
+    /// The preferred server comes first.
+    servers: Vec<Server<T>>,
+    identity: Identity,
+    members: MemberList,
+    next_connection: u64,
+    events: VecDeque<Event<T>>,
+    outputs: Vec<Output>,
+}
+
+impl<T: Copy + PartialEq> Pool<T> {
+    /// Creates a pool without connections. The seed determines the order of the servers, which
+    /// spreads the load, and the exact length of pauses.
+    pub fn new(options: ClerkOptions, seed: u64) -> Pool<T> {
+        let given = shuffled(options.servers.clone(), seed);
+        Pool {
+            seed,
+            now: Duration::ZERO,
+            backoff: Backoff::new(!seed),
+            servers: given.into_iter().map(|name| Server::new(name, Listing::Given)).collect(),
+            identity: options.cluster_id.clone().map_or(Identity::Unknown, Identity::Pinned),
+            members: MemberList::default(),
+            next_connection: 1,
+            events: VecDeque::new(),
+            outputs: Vec::new(),
+            options,
+        }
+    }
+
+    /// Processes an event of a connection, and the timeouts. Any other input counts as a tick.
+    pub fn step(&mut self, now: Duration, input: Input) {
+        self.now = self.now.max(now);
+        match input {
+            Input::Connected(connection, address) if let Some(at) = self.position(connection) => {
+                self.servers[at].endpoint.address = address;
+                self.outputs.push(Output::Send { connection, request: WireRequest::Identify });
+            }
+            Input::Progress(connection) if let Some(at) = self.position(connection) => {
+                self.servers[at].on_bytes(self.now);
+            }
+            Input::AuthFailed(connection, error) => self.on_auth_failed(connection, error),
+            Input::Lost(connection, reason) if let Some(at) = self.position(connection) => {
+                self.on_failure(at, reason);
+            }
+            Input::Reply(connection, value) if let Some(at) = self.position(connection) => {
+                self.on_reply(at, connection, value);
+            }
+            _ => {}
+        }
+        let is_due =
+            |server: &Server<T>, options: &_, now| server.timeout_at(options).is_some_and(|at| at <= now);
+        while let Some(at) = self.servers.iter().position(|server| is_due(server, &self.options, self.now)) {
+            self.on_timeout(at);
+        }
+        self.pin();
+    }
+
+    /// Connects to each server that has neither a connection nor a pause, and asks for the members
+    /// if that's due.
+    pub fn maintain(&mut self) {
+        if !self.may_connect() {
+            return;
+        }
+        for server in &mut self.servers {
+            if matches!(server.state, State::Down { until } if until <= self.now) {
+                let connection = ConnectionId(self.next_connection);
+                self.next_connection += 1;
+                let timeout_at = self.now + self.options.connect_timeout;
+                server.state = State::Connecting { connection, timeout_at };
+                self.outputs.push(Output::Connect { connection, server: server.endpoint.name.clone() });
+            }
+        }
+        self.ask_for_members();
+    }
+
+    /// The connections that are ready and not silent, the preferred one first.
+    pub fn usable(&self) -> impl Iterator<Item = (ConnectionId, &Endpoint)> {
+        self.servers.iter().filter_map(|server| match &server.state {
+            State::Ready(ready) if !ready.is_silent => Some((ready.connection, &server.endpoint)),
+            _ => None,
+        })
+    }
+
+    /// Whether a connection is ready, even if its server is silent.
+    pub fn is_ready(&self, connection: ConnectionId) -> bool {
+        self.position(connection).is_some_and(|at| matches!(self.servers[at].state, State::Ready(_)))
+    }
+
+    /// Whether all servers are silent.
+    pub fn is_silent(&self) -> bool {
+        self.servers.iter().all(|server| matches!(server.state, State::Ready(Ready { is_silent: true, .. })))
+    }
+
+    /// Sends a request, whose `id` comes back in an [`Event`].
+    ///
+    /// # Panics
+    ///
+    /// The connection isn't ready.
+    pub fn send(&mut self, connection: ConnectionId, id: T, request: WireRequest) {
+        self.transmit(connection, Some(id), request);
+    }
+
+    /// Whether the reply to this request is outstanding: on this connection, or else on any.
+    pub fn awaits(&self, connection: Option<ConnectionId>, id: T) -> bool {
+        let is_meant = |server: &&Server<T>| connection.is_none() || server.connection() == connection;
+        self.servers.iter().filter(is_meant).any(|server| server.pending().any(|pending| pending == id))
+    }
+
+    /// Prefers all other servers to the one of this connection.
+    pub fn avoid(&mut self, connection: ConnectionId) {
+        if let Some(at) = self.position(connection) {
+            self.servers[at..].rotate_left(1);
+        }
+    }
+
+    /// Records that the server of a connection refuses the password.
+    pub fn on_password_refused(&mut self, connection: ConnectionId, error: String) {
+        if let Some(at) = self.position(connection) {
+            self.on_refusal(at, error);
+            self.avoid(connection);
+        }
+    }
+
+    /// The error of a server that refuses this client.
+    pub fn refusal(&self) -> Option<&str> {
+        self.servers.iter().find_map(|server| server.refusal.as_deref())
+    }
+
+    /// The name of each server that isn't usable, with the reason.
+    pub fn failures(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.servers.iter().filter_map(|server| {
+            let reason = match &server.state {
+                State::Ready(ready) => ready.is_silent.then_some("it is silent")?,
+                _ => server.failure.as_deref()?,
+            };
+            Some((&*server.endpoint.name, reason))
+        })
+    }
+
+    /// Takes the oldest event.
+    pub fn next_event(&mut self) -> Option<Event<T>> {
+        self.events.pop_front()
+    }
+
+    /// Adds an output of the pool's owner, so that the driver gets all outputs in order.
+    pub fn push_output(&mut self, output: Output) {
+        self.outputs.push(output);
+    }
+
+    /// Returns the actions since the last call.
+    pub fn outputs(&mut self) -> Vec<Output> {
+        std::mem::take(&mut self.outputs)
+    }
+
+    /// The time of the next timeout, or at which a pause ends.
+    pub fn wake_at(&self) -> Option<Duration> {
+        let wake_at = |server: &Server<T>| match server.state {
+            State::Down { until } => (until > self.now).then_some(until),
+            _ => server.timeout_at(&self.options),
+        };
+        self.servers.iter().filter_map(wake_at).min()
+    }
+
+    /// Finds the server of a connection, unless the connection was given up.
+    fn position(&self, connection: ConnectionId) -> Option<usize> {
+        self.servers.iter().position(|server| server.connection() == Some(connection))
+    }
+
+    /// `id` is `None` for the pool's own question about the members.
+    fn transmit(&mut self, connection: ConnectionId, id: Option<T>, request: WireRequest) {
+        let state = self.position(connection).map(|at| &mut self.servers[at].state);
+        let Some(State::Ready(ready)) = state else { panic!("connection {} isn't ready", connection.0) };
+        ready.pending.push_back(Pending { id, sent_at: self.now });
+        self.outputs.push(Output::Send { connection, request });
+    }
+
+    fn on_reply(&mut self, at: usize, connection: ConnectionId, value: Value) {
+        let server = &mut self.servers[at];
+        server.on_bytes(self.now);
+        let pending = match &mut server.state {
+            State::Connecting { .. } => return self.on_identity(at, connection, value),
+            State::Ready(_) if let Value::Push(elements) = value => {
+                return self.events.push_back(Event::Push(connection, elements));
+            }
+            State::Ready(ready) => ready.pending.pop_front(),
+            State::Identified { .. } | State::Down { .. } => None,
+        };
+        match pending {
+            Some(Pending { id: Some(request), sent_at }) => {
+                server.failures = 0;
+                self.events.push_back(Event::Reply { connection, request, sent_at, value });
+            }
+            Some(Pending { id: None, .. }) => self.on_members(&value),
+            None => self.disconnect(at, "it sent a reply without a request".to_string()),
+        }
+    }
+
+    fn on_auth_failed(&mut self, connection: ConnectionId, error: String) {
+        let Some(at) = self.position(connection) else { return };
+        // Other errors, for example of a full server, say nothing about the password.
+        if let Verdict::AuthFailed(_) | Verdict::Rejected(_) = Verdict::of(Value::Error(error.clone().into()))
+        {
+            self.on_refusal(at, error.clone());
+        }
+        self.on_failure(at, error);
+    }
+
+    /// Reports a refusal once all given servers have made one. If only some refuse the password, an
+    /// operator may be changing it. Learned servers may be unreachable, and never say anything.
+    fn on_refusal(&mut self, at: usize, error: String) {
+        self.servers[at].refusal = Some(error.clone());
+        if self.servers.iter().all(|server| server.refusal.is_some() || server.listing != Listing::Given) {
+            // The next call asks all servers again.
+            for server in &mut self.servers {
+                server.refusal = None;
+            }
+            self.events.push_back(Event::Refused(error));
+        }
+    }
+
+    fn on_timeout(&mut self, at: usize) {
+        let server = &mut self.servers[at];
+        match &mut server.state {
+            State::Ready(ready) if !ready.is_silent => {
+                ready.is_silent = true;
+                self.events.push_back(Event::Silent(server.pending().collect()));
+                self.servers[at..].rotate_left(1);
+            }
+            State::Ready(_) => self.disconnect(at, "it has been silent for too long".to_string()),
+            _ => self.disconnect(at, "it did not answer a new connection in time".to_string()),
+        }
+    }
+
+    fn disconnect(&mut self, at: usize, reason: String) {
+        self.outputs.extend(self.servers[at].connection().map(Output::Disconnect));
+        self.on_failure(at, reason);
+    }
+
+    /// Gives up a server's connection, and prefers all other servers.
+    fn on_failure(&mut self, at: usize, reason: String) {
+        let mut server = self.servers.remove(at);
+        let pending = server.pending().collect();
+        self.events.push_back(Event::Lost(pending, format!("{}: {reason}", server.endpoint.name)));
+        if matches!(server.state, State::Ready(_)) {
+            self.members.ask_again(self.now);
+        }
+        server.state = State::Down { until: self.now + self.backoff.pause(&self.options, server.failures) };
+        server.failures = server.failures.saturating_add(1);
+        server.failure = Some(reason);
+        if server.listing != Listing::Former {
+            self.servers.push(server);
+        }
+    }
+}
+
+/// Puts names into an order that depends on the seed. The seed 0 changes nothing.
+fn shuffled(mut names: Vec<String>, mut seed: u64) -> Vec<String> {
+    for at in 0..names.len() {
+        let choices = (names.len() - at) as u64;
+        names.swap(at, at + (seed % choices) as usize);
+        seed /= choices;
+    }
+    names
+}

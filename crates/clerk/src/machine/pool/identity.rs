@@ -1,0 +1,124 @@
+//! The cluster's id. Addresses outlive their servers, so a known address may lead to another
+//! cluster one day. The pool **pins** an id, and checks it on each connection.
+//!
+//! Unless the options name the id, the pool waits until each given server has answered or failed.
+//! If the answers differ, it never serves: asking again could pin whichever cluster is up then.
+
+use pontoon_resp::Value;
+use tracing::{error, warn};
+
+use super::{Pool, server::State};
+use crate::machine::{ConnectionId, Verdict};
+
+#[derive(Debug)]
+pub(super) enum Identity {
+    Unknown,
+    Pinned(String),
+    /// The given servers belong to different clusters, as this error says.
+    Disputed(String),
+}
+
+impl<T: Copy + PartialEq> Pool<T> {
+    /// The pinned id of the cluster. `None`: the given servers haven't answered yet, or disagree.
+    pub fn cluster_id(&self) -> Option<&str> {
+        if let Identity::Pinned(id) = &self.identity { Some(id) } else { None }
+    }
+
+    /// The reason why the pool never serves, if the given servers belong to different clusters.
+    pub fn dispute(&self) -> Option<&str> {
+        if let Identity::Disputed(error) = &self.identity { Some(error) } else { None }
+    }
+
+    /// Whether new connections may begin. They must not keep the first answers waiting forever.
+    pub(super) fn may_connect(&self) -> bool {
+        match self.identity {
+            Identity::Unknown => self.answers().next().is_none(),
+            Identity::Pinned(_) => true,
+            Identity::Disputed(_) => false,
+        }
+    }
+
+    /// Handles the reply to `PONTOON ID`.
+    pub(super) fn on_identity(&mut self, at: usize, connection: ConnectionId, reply: Value) {
+        let (cluster, member) = match Verdict::of(reply) {
+            Verdict::Result(Value::Array(ref ids))
+                if let [Value::Bulk(cluster), Value::Integer(member)] = &ids[..] =>
+            {
+                (String::from_utf8_lossy(cluster).into_owned(), member.cast_unsigned())
+            }
+            Verdict::Result(Value::Array(ids)) if ids.first() == Some(&Value::Null) => {
+                return self
+                    .disconnect(at, "it is starting, or its cluster has never had a majority".to_string());
+            }
+            Verdict::Retry { reason, .. } => return self.disconnect(at, reason),
+            _ => {
+                let error = "it does not know PONTOON ID: is it a Pontoon server?".to_string();
+                self.on_refusal(at, format!("{}: {error}", self.servers[at].endpoint.name));
+                return self.disconnect(at, error);
+            }
+        };
+        let server = &mut self.servers[at];
+        server.endpoint.member = member;
+        match &self.identity {
+            Identity::Pinned(id) if *id == cluster => {
+                server.on_verified(connection, self.now);
+                self.members.ask_again(self.now);
+            }
+            Identity::Pinned(id) => {
+                let reason = format!(
+                    "it belongs to cluster {cluster}, not to {id}; after a restore or a recovery, restart this client"
+                );
+                if server.failure.as_ref() != Some(&reason) {
+                    warn!(server = server.endpoint.name, reason, "refusing a server of another cluster");
+                }
+                self.disconnect(at, reason);
+            }
+            Identity::Unknown | Identity::Disputed(_) => {
+                server.state = State::Identified { connection, cluster }
+            }
+        }
+    }
+
+    /// Pins the id, once each given server has answered or failed.
+    pub(super) fn pin(&mut self) {
+        if !matches!(self.identity, Identity::Unknown)
+            || self.servers.iter().any(|server| matches!(server.state, State::Connecting { .. }))
+        {
+            return;
+        }
+        let Some((_, first)) = self.answers().next() else { return };
+        if self.answers().any(|(_, cluster)| cluster != first) {
+            return self.dispute_answers();
+        }
+        self.identity = Identity::Pinned(first.to_string());
+        self.members.ask_again(self.now);
+        for server in &mut self.servers {
+            if let State::Identified { connection, .. } = server.state {
+                server.on_verified(connection, self.now);
+            }
+        }
+    }
+
+    fn dispute_answers(&mut self) {
+        let mut answers: Vec<_> =
+            self.answers().map(|(name, cluster)| format!("{name} to {cluster}")).collect();
+        answers.sort();
+        let error = format!(
+            "the given servers belong to different clusters ({}): correct them, or name the cluster with --cluster-id",
+            answers.join(", ")
+        );
+        error!("{error}");
+        self.identity = Identity::Disputed(error);
+        while let Some(at) = self.servers.iter().position(|server| server.connection().is_some()) {
+            self.disconnect(at, "the given servers disagree".to_string());
+        }
+    }
+
+    /// The name and the cluster of each server that waits for the pin.
+    fn answers(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.servers.iter().filter_map(|server| match &server.state {
+            State::Identified { cluster, .. } => Some((&*server.endpoint.name, &**cluster)),
+            _ => None,
+        })
+    }
+}

@@ -1,0 +1,123 @@
+//! A server of the pool, and the states of its connection.
+
+use std::{collections::VecDeque, time::Duration};
+
+use super::Endpoint;
+use crate::{ClerkOptions, machine::ConnectionId};
+
+#[derive(Debug)]
+pub(super) struct Server<T> {
+    /// The address and the member are those of the latest connection.
+    pub(super) endpoint: Endpoint,
+    pub(super) listing: Listing,
+    pub(super) state: State<T>,
+    /// Number of failures since the last reply.
+    pub(super) failures: u32,
+    /// The reason for the latest failure, until a connection is ready.
+    pub(super) failure: Option<String>,
+    /// The error with which the server refuses this client.
+    pub(super) refusal: Option<String>,
+}
+
+/// The reason why the pool has a server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Listing {
+    /// The options name it. The pool never forgets it, because the addresses of members may be
+    /// unreachable for this client.
+    Given,
+    Member,
+    /// It has left the cluster. The pool forgets it when its connection ends.
+    Former,
+}
+
+#[derive(Debug)]
+pub(super) enum State<T> {
+    /// The server gets no connection before this time.
+    Down {
+        until: Duration,
+    },
+    /// The server hasn't named its cluster yet.
+    Connecting {
+        connection: ConnectionId,
+        timeout_at: Duration,
+    },
+    /// The server has named this cluster. The pool waits for the answers of the other servers.
+    Identified {
+        connection: ConnectionId,
+        cluster: String,
+    },
+    Ready(Ready<T>),
+}
+
+#[derive(Debug)]
+pub(super) struct Ready<T> {
+    pub(super) connection: ConnectionId,
+    /// Requests without a reply, oldest first.
+    pub(super) pending: VecDeque<Pending<T>>,
+    /// The time of the last byte sent or received.
+    pub(super) heard_at: Duration,
+    pub(super) is_silent: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Pending<T> {
+    /// `None`: the pool itself has asked for the members.
+    pub(super) id: Option<T>,
+    pub(super) sent_at: Duration,
+}
+
+impl<T: Copy> Server<T> {
+    pub(super) fn new(name: String, listing: Listing) -> Server<T> {
+        Server {
+            endpoint: Endpoint { name, ..Endpoint::default() },
+            listing,
+            state: State::Down { until: Duration::ZERO },
+            failures: 0,
+            failure: None,
+            refusal: None,
+        }
+    }
+
+    pub(super) fn connection(&self) -> Option<ConnectionId> {
+        match self.state {
+            State::Down { .. } => None,
+            State::Connecting { connection, .. }
+            | State::Identified { connection, .. }
+            | State::Ready(Ready { connection, .. }) => Some(connection),
+        }
+    }
+
+    /// The requests of the pool's owner that have no reply, oldest first.
+    pub(super) fn pending(&self) -> impl Iterator<Item = T> {
+        let pending = if let State::Ready(ready) = &self.state { Some(&ready.pending) } else { None };
+        pending.into_iter().flatten().filter_map(|pending| pending.id)
+    }
+
+    pub(super) fn on_verified(&mut self, connection: ConnectionId, now: Duration) {
+        let ready = Ready { connection, pending: VecDeque::new(), heard_at: now, is_silent: false };
+        self.state = State::Ready(ready);
+        self.failure = None;
+        self.refusal = None;
+    }
+
+    /// Records that bytes have passed, so the server is alive.
+    pub(super) fn on_bytes(&mut self, now: Duration) {
+        if let State::Ready(ready) = &mut self.state {
+            ready.is_silent = false;
+            ready.heard_at = now;
+        }
+    }
+
+    /// The time at which the server counts as silent, or loses its connection.
+    pub(super) fn timeout_at(&self, options: &ClerkOptions) -> Option<Duration> {
+        match &self.state {
+            State::Down { .. } | State::Identified { .. } => None,
+            State::Connecting { timeout_at, .. } => Some(*timeout_at),
+            State::Ready(ready) => {
+                let silent_since = ready.heard_at.max(ready.pending.front()?.sent_at);
+                let limit = if ready.is_silent { options.silence_max } else { options.hedge_after };
+                Some(silent_since + limit.min(options.silence_max))
+            }
+        }
+    }
+}

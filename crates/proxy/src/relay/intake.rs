@@ -1,0 +1,182 @@
+//! Turns a client's bytes into requests.
+
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use pontoon_connection::{is_http, protocol::PROXY};
+use pontoon_kv::limits::COMMAND_PARTS_MAX;
+use pontoon_resp::{Parsed, Protocol, RequestLimits, RequestParser, Value, encode};
+
+use super::request::{Kind, Request};
+use crate::Router;
+
+const OK: Bytes = Bytes::from_static(b"+OK\r\n");
+
+#[derive(Debug)]
+pub(super) struct Intake {
+    parser: RequestParser,
+    pub(super) admission: Admission,
+    /// Whether the client sends no more bytes.
+    pub(super) has_ended: bool,
+    /// Set from `MULTI` to `EXEC`: whether a write has come in between. The server may have refused
+    /// any of these requests, so only the time at which later writes are sent depends on this.
+    transaction_has_write: Option<bool>,
+    reply_mode: ReplyMode,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Admission {
+    Open,
+    /// New requests get this error, from a failure until the client's input has run dry. Otherwise
+    /// the end of a long pipeline could be executed after its beginning was refused.
+    Refusing(Bytes),
+    /// The relay ends after the replies to the requests that it has.
+    Closed,
+}
+
+/// The state of `CLIENT REPLY`. The proxy keeps it, because it needs a reply to each request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ReplyMode {
+    On,
+    Off,
+    Skip,
+}
+
+impl ReplyMode {
+    /// Counts a request, which may choose a mode. Returns whether the request gets its reply.
+    fn on_request(&mut self, chosen: Option<ReplyMode>) -> bool {
+        let before = *self;
+        *self = match (before, chosen) {
+            (ReplyMode::Off, None | Some(ReplyMode::Skip)) => ReplyMode::Off,
+            (_, chosen) => chosen.unwrap_or(ReplyMode::On),
+        };
+        chosen.unwrap_or(before) == ReplyMode::On
+    }
+}
+
+impl Intake {
+    pub(super) fn new() -> Intake {
+        // The server checks its own limits.
+        let limits = RequestLimits {
+            arguments_max: 2 * COMMAND_PARTS_MAX,
+            bulk_bytes_max: usize::MAX,
+            request_bytes_max: usize::MAX,
+            ..RequestLimits::default()
+        };
+        Intake {
+            parser: RequestParser::new(limits),
+            admission: Admission::Open,
+            has_ended: false,
+            transaction_has_write: None,
+            reply_mode: ReplyMode::On,
+        }
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        matches!(self.admission, Admission::Closed)
+    }
+
+    pub(super) fn close(&mut self) {
+        self.admission = Admission::Closed;
+    }
+
+    /// The memory of a request that has arrived in part.
+    pub(super) fn bytes(&self) -> usize {
+        self.parser.bytes()
+    }
+
+    /// Takes the next request out of the client's bytes.
+    pub(super) fn next(
+        &mut self,
+        input: &mut BytesMut,
+        now: Duration,
+        router: &mut Router,
+    ) -> Option<Request> {
+        if self.is_closed() {
+            return None;
+        }
+        let mut request = match self.parser.parse(input) {
+            Ok(Some(Parsed::Request(words))) if !is_http(&words) => self.classify(words, now, router),
+            Ok(None) if !self.has_ended => return None,
+            Ok(_) => {
+                self.close();
+                return None;
+            }
+            Err(error) => {
+                self.close();
+                let mut request = Request::new(Vec::new(), Kind::Own, now);
+                request.answer(format!("-ERR {error}\r\n").into());
+                request
+            }
+        };
+        if let Admission::Refusing(error) = &self.admission
+            && request.kind != Kind::Own
+        {
+            router.counts.refused_requests += 1;
+            self.fail(&mut request, error.clone());
+        }
+        Some(request)
+    }
+
+    /// Ends a request with an error. If it concerns the connection, that must close: after a failed
+    /// `SELECT` or `MULTI`, later commands would do something else than intended.
+    pub(super) fn fail(&mut self, request: &mut Request, error: Bytes) {
+        if request.kind.is_of_server() {
+            self.close();
+        }
+        request.answer(error);
+    }
+
+    fn classify(&mut self, words: Vec<Bytes>, now: Duration, router: &Router) -> Request {
+        let is = |at: usize, name: &str| words[at].eq_ignore_ascii_case(name.as_bytes());
+        let (mut kind, mut mode, mut reply) = (Kind::of(&words), None, None);
+        match (kind, words.len()) {
+            (Kind::OfServer, _) if is(0, "multi") => {
+                self.transaction_has_write.get_or_insert(false);
+                kind = Kind::Multi;
+            }
+            (Kind::OfServer, _) if is(0, "exec") => {
+                kind = Kind::Exec { has_write: self.transaction_has_write.take() == Some(true) };
+            }
+            (Kind::OfServer, _) if is(0, "discard") => self.transaction_has_write = None,
+            (Kind::OfServer, 1) if is(0, "reset") => {
+                self.transaction_has_write = None;
+                mode = Some(ReplyMode::On);
+            }
+            (Kind::OfServer, _) if is(0, "quit") => {
+                self.close();
+                reply = Some(OK);
+            }
+            (Kind::OfServer, 3)
+                if is(0, "client") && is(1, "reply") && self.transaction_has_write.is_none() =>
+            {
+                let modes = [("on", ReplyMode::On), ("off", ReplyMode::Off), ("skip", ReplyMode::Skip)];
+                mode = modes.into_iter().find(|(name, _)| is(2, name)).map(|(_, mode)| mode);
+                reply = mode.map(|_| OK);
+            }
+            (Kind::Unknown, 2)
+                if is(0, PROXY) && is(1, "warnings") && self.transaction_has_write.is_none() =>
+            {
+                reply = Some(warnings(router));
+            }
+            _ if let Some(has_write) = &mut self.transaction_has_write => *has_write |= kind.writes(),
+            _ => {}
+        }
+        // As in Redis, confirmations of subscriptions are sent in any case.
+        let wants_reply =
+            self.reply_mode.on_request(mode) || words[0].to_ascii_lowercase().ends_with(b"subscribe");
+        let mut request = Request { wants_reply, ..Request::new(words, kind, now) };
+        if let Some(reply) = reply {
+            request.answer(reply);
+        }
+        request
+    }
+}
+
+/// The reply to `PROXY WARNINGS`: a list of texts.
+fn warnings(router: &Router) -> Bytes {
+    let texts = router.failover_warning().into_iter().map(|text| Value::Bulk(text.into()));
+    let mut reply = BytesMut::new();
+    encode(&Value::Array(texts.collect()), Protocol::Resp2, &mut reply);
+    reply.freeze()
+}

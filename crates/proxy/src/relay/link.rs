@@ -1,0 +1,136 @@
+//! The states of a relay's connection to a server.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use pontoon_clerk::machine::Endpoint;
+use pontoon_connection::protocol::Position;
+use pontoon_resp::FrameParser;
+
+use crate::router::{Route, RouteId};
+
+/// Time limit for opening a link. TCP alone would wait longer and longer for its next attempt.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Pauses before the next link on the same route. The pause doubles with each failure.
+const PAUSE_MIN: Duration = Duration::from_millis(5);
+const PAUSE_MAX: Duration = Duration::from_millis(250);
+
+#[derive(Debug)]
+pub(super) enum Link {
+    /// The relay has no connection. The last one may have left a pause.
+    Down(Option<Pause>),
+    /// The server hasn't accepted the link yet. That many requests restore the context afterward.
+    Opening {
+        stream: Stream,
+        timeout_at: Duration,
+        requests: usize,
+    },
+    /// That many requests of the context are unanswered. The client's requests wait for them,
+    /// because they must not run as another user or in another database.
+    Restoring {
+        stream: Stream,
+        requests: usize,
+    },
+    Ready {
+        stream: Stream,
+        held: Held,
+    },
+}
+
+/// A connection to a server, open or not.
+#[derive(Debug)]
+pub(super) struct Stream {
+    pub(super) id: u64,
+    pub(super) route: RouteId,
+    pub(super) server: Endpoint,
+    pub(super) frames: FrameParser,
+    /// Number of links that have failed since the relay's last reply from a server.
+    pub(super) failures: u32,
+}
+
+/// The route of a link that has ended gets no new one before this time.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Pause {
+    route: RouteId,
+    until: Duration,
+    failures: u32,
+}
+
+/// Replies to the first request, and messages behind them, that wait for the server's report of the
+/// connection's state.
+#[derive(Debug, Default)]
+pub(super) struct Held {
+    pub(super) frames: Vec<Bytes>,
+    /// The position of a subscriber after these frames.
+    pub(super) position: Option<Position>,
+}
+
+impl Link {
+    pub(super) fn stream(&self) -> Option<&Stream> {
+        match self {
+            Link::Down(_) => None,
+            Link::Opening { stream, .. } | Link::Restoring { stream, .. } | Link::Ready { stream, .. } => {
+                Some(stream)
+            }
+        }
+    }
+
+    pub(super) fn stream_mut(&mut self) -> Option<&mut Stream> {
+        match self {
+            Link::Down(_) => None,
+            Link::Opening { stream, .. } | Link::Restoring { stream, .. } | Link::Ready { stream, .. } => {
+                Some(stream)
+            }
+        }
+    }
+
+    pub(super) fn is_ready(&self) -> bool {
+        matches!(self, Link::Ready { .. })
+    }
+
+    /// Whether the link is down, and may be opened on this route now.
+    pub(super) fn may_open(&self, route: RouteId, now: Duration) -> bool {
+        matches!(self, Link::Down(pause) if pause.is_none_or(|pause| pause.route != route || pause.until <= now))
+    }
+
+    pub(super) fn open(&mut self, id: u64, route: &Route, requests: usize, now: Duration) {
+        let failures = if let Link::Down(Some(pause)) = self { pause.failures } else { 0 };
+        let (route, server) = (route.id, route.endpoint.clone());
+        let stream = Stream { id, route, server, frames: FrameParser::default(), failures };
+        *self = Link::Opening { stream, timeout_at: now + OPEN_TIMEOUT, requests };
+    }
+
+    /// Counts a successful reply before the link is ready.
+    pub(super) fn on_restored(&mut self) {
+        *self = match std::mem::replace(self, Link::Down(None)) {
+            Link::Opening { stream, requests: 0, .. } | Link::Restoring { stream, requests: 1 } => {
+                Link::Ready { stream, held: Held::default() }
+            }
+            Link::Opening { stream, requests, .. } => Link::Restoring { stream, requests },
+            Link::Restoring { stream, requests } => Link::Restoring { stream, requests: requests - 1 },
+            Link::Down(_) | Link::Ready { .. } => unreachable!("the link restores nothing"),
+        };
+    }
+
+    pub(super) fn close(&mut self, now: Duration) {
+        if let Some(&Stream { route, failures, .. }) = self.stream() {
+            let until = now + PAUSE_MAX.min(PAUSE_MIN * (1 << failures.min(10)));
+            *self = Link::Down(Some(Pause { route, until, failures: failures.saturating_add(1) }));
+        }
+    }
+
+    /// The end of the pause, or of the time for opening.
+    pub(super) fn wake_at(&self) -> Option<Duration> {
+        match self {
+            Link::Down(pause) => pause.map(|pause| pause.until),
+            Link::Opening { timeout_at, .. } => Some(*timeout_at),
+            Link::Restoring { .. } | Link::Ready { .. } => None,
+        }
+    }
+
+    /// The memory of the frames that are held.
+    pub(super) fn bytes(&self) -> usize {
+        if let Link::Ready { held, .. } = self { held.frames.iter().map(Bytes::len).sum() } else { 0 }
+    }
+}

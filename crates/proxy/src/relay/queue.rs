@@ -1,0 +1,149 @@
+//! A relay's unanswered requests, and the rules for the order in which its link sends them.
+
+use std::{collections::VecDeque, time::Duration};
+
+use bytes::Bytes;
+use pontoon_kv::{
+    Seq,
+    mutants::{Mutant, planted},
+};
+
+use super::request::{self, Kind, Progress, Request};
+
+/// Maximum number of unanswered requests, and their memory. Above that, the client has to wait.
+const REQUESTS_MAX: usize = 1024;
+const REQUEST_BYTES_MAX: usize = 16 << 20;
+
+/// Number of requests behind a quick read among which a write makes it worth a number.
+const LOOKAHEAD: usize = 16;
+
+/// Invariants:
+///
+/// - The present link has sent the first `sent` requests, except for those that need no server.
+/// - `reads` counts those among them that [hold writes](Request::holds_writes).
+/// - `bytes` is the memory of all requests.
+#[derive(Debug, Default)]
+pub(super) struct Queue {
+    requests: VecDeque<Request>,
+    sent: usize,
+    reads: usize,
+    bytes: usize,
+}
+
+/// The way in which a request is sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Dispatch {
+    Plain,
+    /// With a number in the relay's session.
+    Numbered,
+}
+
+impl Queue {
+    pub(super) fn has_room(&self) -> bool {
+        self.requests.len() < REQUESTS_MAX && self.bytes < REQUEST_BYTES_MAX
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(super) fn first(&self) -> Option<&Request> {
+        self.requests.front()
+    }
+
+    /// The request that the link's next reply belongs to.
+    pub(super) fn awaited(&self) -> Option<&Request> {
+        if self.sent > 0 { self.first() } else { None }
+    }
+
+    pub(super) fn push(&mut self, request: Request) {
+        self.bytes += request::bytes(&request.words);
+        self.requests.push_back(request);
+    }
+
+    pub(super) fn pop(&mut self) -> Request {
+        let request = self.requests.pop_front().expect("a reply has a request");
+        self.bytes -= request::bytes(&request.words);
+        if self.sent > 0 {
+            self.sent -= 1;
+            self.reads -= usize::from(request.holds_writes());
+        }
+        request
+    }
+
+    /// Returns the next request, unless it must wait for replies. `has_writes_in_flight` says
+    /// whether the session has unanswered numbers.
+    pub(super) fn next(&self, has_writes_in_flight: bool) -> Option<(&Request, Dispatch)> {
+        let request = self.requests.get(self.sent)?;
+        // Behind another request, a blocking command would share that request's deadline.
+        if self.sent > 0 && (request.kind.blocks() || self.requests[0].kind.blocks()) {
+            return None;
+        }
+        let is_new_write = |later: &Request| later.kind.writes() && later.seq.is_none();
+        let is_between_writes = request.kind == Kind::QuickRead
+            && self.reads == 0
+            && has_writes_in_flight
+            && self.requests.range(self.sent..).take(LOOKAHEAD).any(is_new_write);
+        if !(request.kind.writes() || request.seq.is_some() || is_between_writes) {
+            return Some((request, Dispatch::Plain));
+        }
+        (self.reads == 0 || planted(Mutant::ProxyWritesPassReads)).then_some((request, Dispatch::Numbered))
+    }
+
+    /// Counts the next request as sent, with this number. `began_at` counts for its first attempt.
+    pub(super) fn send(&mut self, seq: Option<Seq>, began_at: Duration) -> &Request {
+        let request = &mut self.requests[self.sent];
+        request.seq = seq;
+        if request.progress == Progress::New {
+            request.progress = Progress::Tried(began_at);
+        }
+        self.sent += 1;
+        self.reads += usize::from(request.holds_writes());
+        request
+    }
+
+    /// Counts no request as sent, because the link has ended. `may_have_run` says of each sent
+    /// request, with its position, whether that link may have executed it.
+    pub(super) fn rewind(&mut self, may_have_run: impl Fn(usize, &Request) -> bool) {
+        for (at, request) in self.requests.iter_mut().enumerate().take(self.sent) {
+            if may_have_run(at, request) {
+                request.doubt();
+            }
+            if planted(Mutant::ProxyRenumbers) || request.kind.blocks() && planted(Mutant::ProxyForgetsPop) {
+                request.seq = None;
+            }
+        }
+        self.sent = 0;
+        self.reads = 0;
+    }
+
+    /// Lets the link send a blocking command again, which has had no effect so far. It may get other
+    /// words. Returns the number that it has had.
+    pub(super) fn restart_blocking(&mut self, words: Option<Vec<Bytes>>) -> Option<Seq> {
+        self.sent = 0;
+        self.reads = 0;
+        let first = &mut self.requests[0];
+        if let Some(words) = words {
+            self.bytes = self.bytes + request::bytes(&words) - request::bytes(&first.words);
+            first.words = words;
+        }
+        if let Progress::Uncertain(at) = first.progress {
+            first.progress = Progress::Tried(at);
+        }
+        first.seq.take()
+    }
+
+    /// Lends all requests while no link has them. Their words must not change.
+    pub(super) fn unsent(&mut self) -> &mut [Request] {
+        assert_eq!(self.sent, 0, "a link has requests");
+        self.requests.make_contiguous()
+    }
+
+    /// Removes the requests behind the last one that `stays`, while no link has them.
+    pub(super) fn truncate_after(&mut self, stays: impl Fn(&Request) -> bool) {
+        let len = self.unsent().iter().rposition(stays).map_or(0, |last| last + 1);
+        for request in self.requests.drain(len..) {
+            self.bytes -= request::bytes(&request.words);
+        }
+    }
+}

@@ -1,0 +1,272 @@
+//! The rules for choosing and leaving servers.
+//!
+//! A move empties caches, and closes the subscribers of keyspace events. So the router leaves a
+//! server only if it has had a [`Trouble`] for some time, during which another server has done
+//! better. After a stall of the proxy or of the whole cluster, any server may be the first to
+//! answer.
+
+use std::time::Duration;
+
+use pontoon_clerk::machine::{ConnectionId, Endpoint};
+use pontoon_connection::protocol::{Role, Status};
+use tracing::info;
+
+use super::{Router, probe::Probe};
+
+/// Time for which another server must do better than one that has failed.
+const PATIENCE: Duration = Duration::from_millis(125);
+
+/// Time for which another server must do better than one that is merely [late](Trouble::Late).
+/// Servers apply a slow write at different times.
+const PATIENCE_IF_LATE: Duration = Duration::from_millis(2500);
+
+/// Time for which a served heartbeat or a failed link says something about its server.
+const RECENT: Duration = Duration::from_secs(1);
+
+/// Identifies one period of a server's use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct RouteId(u64);
+
+/// A server in use.
+#[derive(Debug)]
+pub(crate) struct Route {
+    pub(crate) id: RouteId,
+    pub(crate) endpoint: Endpoint,
+    /// Whether the server has lately shown that it misses no write, so that clients may cache keys.
+    pub(crate) allows_caches: bool,
+    /// The time from which the lease of those caches counts.
+    confirmed_at: Duration,
+    /// The time of the latest reply to a heartbeat that the server has executed.
+    served_at: Option<Duration>,
+    /// The time and the reason of a failure to open a link, unless a link has opened since.
+    link_failure: Option<(Duration, String)>,
+    doubt: Option<Doubt>,
+}
+
+/// A reason for leaving a server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Trouble {
+    /// The server is silent, or has no connection.
+    Unreachable,
+    /// The server has no leader, or sends its clients away.
+    Unfit,
+    /// The server takes no new links. The open ones stay.
+    Full,
+    /// The server is alive, but executes no heartbeat: it's busy, or its disk hangs.
+    Late,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Doubt {
+    trouble: Trouble,
+    since: Duration,
+    /// The time since which another server has done better.
+    outdone_since: Option<Duration>,
+}
+
+impl Trouble {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Trouble::Unreachable => "unreachable",
+            Trouble::Unfit => "unfit",
+            Trouble::Full => "full",
+            Trouble::Late => "late",
+        }
+    }
+
+    /// Whether one trouble continues the other. A server that sends its clients away also closes
+    /// the router's connections.
+    fn continues(self, other: Trouble) -> bool {
+        let is_failure = |trouble| matches!(trouble, Trouble::Unreachable | Trouble::Unfit);
+        self == other || is_failure(self) && is_failure(other)
+    }
+}
+
+impl Route {
+    /// Whether the server has just shown that it can serve.
+    pub(crate) fn is_serving(&self, now: Duration) -> bool {
+        self.served_at.is_some_and(|at| now < at + RECENT)
+    }
+
+    pub(super) fn is_in_doubt(&self) -> bool {
+        self.doubt.is_some()
+    }
+
+    pub(super) fn link_failure(&self, now: Duration) -> Option<&str> {
+        self.link_failure.as_ref().filter(|(at, _)| now < *at + RECENT).map(|(_, reason)| &**reason)
+    }
+}
+
+impl Router {
+    /// The server for new links. `None`: no server has served yet.
+    pub fn server(&self) -> Option<&Endpoint> {
+        self.route().map(|route| &route.endpoint)
+    }
+
+    /// The route for new links.
+    pub(crate) fn route(&self) -> Option<&Route> {
+        self.routes.last()
+    }
+
+    /// Returns `None` if the links of this route must move.
+    pub(crate) fn find_route(&self, id: RouteId) -> Option<&Route> {
+        self.routes.iter().rfind(|route| route.id == id)
+    }
+
+    /// Records that a link has opened, or the reason why it hasn't.
+    pub(crate) fn on_link_outcome(&mut self, id: RouteId, outcome: Result<(), String>, now: Duration) {
+        self.counts.link_failures += u64::from(outcome.is_err());
+        if let Some(route) = self.routes.iter_mut().find(|route| route.id == id) {
+            route.link_failure = outcome.err().map(|reason| (now, reason));
+        }
+    }
+
+    /// The router's connection to a route's server, unless that server is silent.
+    pub(super) fn connection_of(&self, route: &Route) -> Option<ConnectionId> {
+        self.pool
+            .usable()
+            .find(|(_, endpoint)| **endpoint == route.endpoint)
+            .map(|(connection, _)| connection)
+    }
+
+    pub(super) fn probe_of(&self, route: &Route) -> Option<&Probe> {
+        self.probes.get(&self.connection_of(route)?)
+    }
+
+    pub(super) fn review_routes(&mut self, now: Duration) {
+        if self.routes.is_empty() {
+            self.choose_first_route(now);
+        }
+        for at in (0..self.routes.len()).rev() {
+            self.renew_cache_lease(at, now);
+            if let Some((trouble, better)) = self.review(at, now) {
+                return self.leave(at, trouble, better, now);
+            }
+        }
+    }
+
+    /// Chooses once a server has served, and each one that isn't silent has said something.
+    fn choose_first_route(&mut self, now: Duration) {
+        let has_spoken = |connection| {
+            self.probes
+                .get(&connection)
+                .is_some_and(|probe: &Probe| probe.status.is_some() || probe.error.is_some())
+        };
+        if self.probes.values().any(|probe| probe.served.is_some())
+            && self.pool.usable().all(|(connection, _)| has_spoken(connection))
+            && let Some(endpoint) = self.best_server(now, |_, _| true)
+        {
+            self.use_server(endpoint, now);
+        }
+    }
+
+    fn renew_cache_lease(&mut self, at: usize, now: Duration) {
+        let (served, lease) =
+            (self.probe_of(&self.routes[at]).and_then(|probe| probe.served), self.cache_lease());
+        let route = &mut self.routes[at];
+        if let Some(served) = served {
+            route.confirmed_at = route.confirmed_at.max(served.sent_at);
+            route.served_at = Some(served.answered_at);
+        }
+        let allows_caches = now < route.confirmed_at + lease;
+        self.wakes_all |= allows_caches != route.allows_caches;
+        route.allows_caches = allows_caches;
+    }
+
+    /// Updates the doubt about a route. Returns a better server if the router's patience is over.
+    fn review(&mut self, at: usize, now: Duration) -> Option<(Trouble, Endpoint)> {
+        let earlier = self.routes[at].doubt.take();
+        let trouble = self.trouble(at, now)?;
+        let mut doubt = match earlier {
+            Some(doubt) if trouble.continues(doubt.trouble) => Doubt { trouble, ..doubt },
+            _ => Doubt { trouble, since: now, outdone_since: None },
+        };
+        let own = &self.routes[at].endpoint;
+        let better = self
+            .best_server(now, |endpoint, probe| endpoint != own && self.outdoes(endpoint, probe, doubt, now));
+        doubt.outdone_since = better.as_ref().map(|_| doubt.outdone_since.unwrap_or(now));
+        self.routes[at].doubt = Some(doubt);
+        let patience = if trouble == Trouble::Late { PATIENCE_IF_LATE } else { PATIENCE };
+        if doubt.outdone_since? + patience <= now { Some((trouble, better?)) } else { None }
+    }
+
+    fn trouble(&self, at: usize, now: Duration) -> Option<Trouble> {
+        let route = &self.routes[at];
+        let Some(probe @ Probe { status: Some((status, _)), .. }) = self.probe_of(route) else {
+            return Some(Trouble::Unreachable);
+        };
+        let takes_new_links = at + 1 == self.routes.len();
+        match status.role {
+            Role::Leaderless | Role::Leaving => Some(Trouble::Unfit),
+            _ if takes_new_links && self.is_full(&route.endpoint, status, now) => Some(Trouble::Full),
+            _ => probe.is_late(now).then_some(Trouble::Late),
+        }
+    }
+
+    /// Whether a server has done better than one in doubt.
+    fn outdoes(&self, endpoint: &Endpoint, probe: &Probe, doubt: Doubt, now: Duration) -> bool {
+        let Some((status, heard_at)) = &probe.status else { return false };
+        let serves =
+            probe.served.is_some_and(|it| it.sent_at >= doubt.since && now < it.answered_at + RECENT);
+        match doubt.trouble {
+            // If the silent server is the leader, no other one serves before an election.
+            Trouble::Unreachable => *heard_at >= doubt.since,
+            Trouble::Unfit | Trouble::Late => serves,
+            Trouble::Full => serves && !self.is_full(endpoint, status, now),
+        }
+    }
+
+    fn is_full(&self, endpoint: &Endpoint, status: &Status, now: Duration) -> bool {
+        let refuses = |route: &Route| route.endpoint == *endpoint && route.link_failure(now).is_some();
+        status.connections >= status.connections_max || self.routes.iter().any(refuses)
+    }
+
+    /// Chooses among the servers that qualify. The leader saves each request a hop, but not all
+    /// proxies should crowd it. Among equals, the pool's random order decides.
+    fn best_server(&self, now: Duration, qualifies: impl Fn(&Endpoint, &Probe) -> bool) -> Option<Endpoint> {
+        let drawbacks = self.pool.usable().filter_map(|(connection, endpoint)| {
+            let probe = self.probes.get(&connection).filter(|probe| qualifies(endpoint, probe))?;
+            let (status, _) = probe.status.as_ref().filter(|(status, _)| status.role != Role::Leaving)?;
+            let drawbacks = [
+                status.role == Role::Leaderless,
+                self.is_full(endpoint, status, now),
+                probe.is_late(now),
+                status.connections >= status.connections_max / 2,
+                status.role != Role::Leader,
+            ];
+            Some((drawbacks, endpoint))
+        });
+        drawbacks.min_by_key(|(drawbacks, _)| *drawbacks).map(|(_, endpoint)| endpoint.clone())
+    }
+
+    fn leave(&mut self, at: usize, trouble: Trouble, better: Endpoint, now: Duration) {
+        let took_new_links = at + 1 == self.routes.len();
+        info!(server = self.routes[at].endpoint.name, reason = trouble.name(), "leaving server");
+        *self.counts.moves.entry(trouble.name()).or_default() += 1;
+        self.wakes_all = true;
+        if trouble != Trouble::Full {
+            self.routes.remove(at);
+        }
+        if took_new_links {
+            self.use_server(better, now);
+        }
+    }
+
+    fn use_server(&mut self, endpoint: Endpoint, now: Duration) {
+        info!(server = endpoint.name, "using server");
+        let route = match self.routes.iter().position(|route| route.endpoint == endpoint) {
+            Some(at) => self.routes.remove(at),
+            None => Route {
+                id: RouteId(self.new_id()),
+                endpoint,
+                allows_caches: true,
+                confirmed_at: now,
+                served_at: None,
+                link_failure: None,
+                doubt: None,
+            },
+        };
+        self.routes.push(route);
+        self.wakes_all = true;
+    }
+}

@@ -1,0 +1,130 @@
+//! The router's choice of servers.
+
+use pontoon_connection::protocol::Role;
+use pontoon_proxy::Settings;
+
+use crate::script::{NOTHING, Script, Server};
+
+fn started(given: &[&str]) -> Script {
+    let mut script = Script::with(given, Some(Settings::REQUEST_TIMEOUT));
+    script.pass(2_000);
+    script
+}
+
+/// Client 1 waits for a reply from server a.
+fn with_request() -> Script {
+    let mut script = Script::new();
+    script.connect(1);
+    script.send(1, "GET k");
+    script
+}
+
+#[test]
+fn the_leader_is_preferred_only_in_a_choice() {
+    let mut script = started(&["b:1", "c:1", "a:1"]);
+    assert_eq!(script.route(), "a");
+    script.set(&["a"], Server::Serves(Role::Follower));
+    script.set(&["c"], Server::Serves(Role::Leader));
+    script.pass(10_000);
+    assert_eq!(script.route(), "a");
+    script.set(&["a"], Server::Silent);
+    script.pass(400);
+    assert_eq!(script.route(), "c");
+}
+
+#[test]
+fn dead_addresses_do_not_delay_a_move() {
+    let mut script = started(&["a:1", "w:1", "x:1", "y:1", "z:1"]);
+    script.connect(1);
+    script.send(1, "GET k");
+    script.set(&["a"], Server::Silent);
+    // The others can't serve before an election.
+    script.set(&["b", "c"], Server::Waits(Role::Follower));
+    assert_eq!(script.pass(250), NOTHING);
+    assert_eq!(script.pass(150), ["1 -> b"]);
+}
+
+#[test]
+fn a_busy_server_is_left_only_after_a_long_time() {
+    let mut script = with_request();
+    script.set(&["a"], Server::Waits(Role::Leader));
+    assert_eq!(script.pass(2_500), NOTHING);
+    assert_eq!(script.pass(400), ["1 -> b"]);
+}
+
+#[test]
+fn a_server_that_is_cut_off_or_stops_is_left_quickly() {
+    for server in [Server::Waits(Role::Leaderless), Server::Serves(Role::Leaving)] {
+        let mut script = with_request();
+        script.set(&["a"], server);
+        assert_eq!(script.pass(350), ["1 -> b"]);
+    }
+}
+
+#[test]
+fn a_stall_of_all_servers_moves_nobody() {
+    for server in [Server::Waits(Role::Leaderless), Server::Waits(Role::Follower), Server::Silent] {
+        let mut script = with_request();
+        script.set(&["a", "b", "c"], server);
+        script.pass(1_500);
+        script.set(&["b"], Server::Serves(Role::Leader));
+        script.pass(50);
+        script.set(&["a", "c"], Server::Serves(Role::Follower));
+        assert_eq!(script.pass(1_000), NOTHING);
+    }
+}
+
+#[test]
+fn a_server_of_another_cluster_is_never_used() {
+    let mut script = with_request();
+    script.set(&["a", "b", "c"], Server::Silent);
+    script.pass(3_500);
+    script.set(&["b"], Server::OfOtherCluster);
+    assert_eq!(script.pass(5_000), ["1 < -NOREPLICAS"]);
+    assert!(script.router.problem(script.now).unwrap().contains("b:1: it belongs to cluster staging"));
+    script.set(&["c"], Server::Serves(Role::Leader));
+    script.pass(2_000);
+    assert_eq!(script.route(), "c");
+}
+
+#[test]
+fn given_servers_that_disagree_get_no_client() {
+    let mut script = Script::with(&["a:1", "b:1"], Some(Settings::REQUEST_TIMEOUT));
+    script.set(&["b"], Server::OfOtherCluster);
+    script.send(1, "SET k 1");
+    assert_eq!(script.pass(5_000), ["1 < -NOREPLICAS"]);
+    assert!(script.router.problem(script.now).unwrap().contains("--cluster-id"));
+}
+
+#[test]
+fn new_links_avoid_a_full_server_and_open_ones_stay() {
+    let mut script = with_request();
+    script.set(&["a", "b"], Server::Full);
+    assert_eq!(script.pass(400), NOTHING);
+    assert_eq!(script.send(2, "GET k"), ["2 -> c"]);
+    script.set(&["a"], Server::Silent);
+    assert_eq!(script.pass(400), ["1 -> c"], "the router still watches a");
+}
+
+#[test]
+fn a_refused_link_goes_to_another_server() {
+    let mut script = Script::new();
+    script.send(1, "GET k");
+    script.reply(1, "-ERR max number of clients reached");
+    assert_eq!(script.router.problem(script.now).unwrap(), "a:1: ERR max number of clients reached");
+    assert_eq!(script.pass(300), ["1 -> a"]);
+    assert_eq!(script.reply(1, "-ERR max number of clients reached"), ["1 -> b"]);
+}
+
+#[test]
+fn a_proxy_that_could_not_fail_over_says_so() {
+    let mut script = Script::with(&["a:1"], None);
+    script.set(&["b", "c"], Server::Silent);
+    script.pass(2_000);
+    let warning = script.router.failover_warning().unwrap();
+    assert!(warning.contains("b:1: it did not answer"), "{warning}");
+    assert!(script.send(1, "PROXY WARNINGS")[0].contains(&warning));
+    script.set(&["c"], Server::Serves(Role::Follower));
+    script.pass(2_000);
+    assert_eq!(script.send(1, "PROXY WARNINGS"), ["1 < *0"]);
+}

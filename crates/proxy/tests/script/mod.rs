@@ -1,0 +1,274 @@
+//! A router and its relays in virtual time. The servers a, b and c answer the router by themselves,
+//! and a is the leader. The test plays their part on the links.
+//!
+//! Each event returns the lines that follow from it: `1 -> a` is a new link of client 1,
+//! `a < GET k` is a request on a link, and `1 < +OK` is a reply to client 1.
+
+#![allow(unreachable_pub, reason = "a module of a test")]
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
+
+use bytes::{Bytes, BytesMut};
+use pontoon_clerk::{
+    ClerkOptions, Value,
+    machine::{ConnectionId, Input, Output, WireRequest},
+};
+use pontoon_connection::protocol::{Notice, Role, State, Status};
+use pontoon_proxy::{Relay, RelayId, Router, Settings, Woken};
+use pontoon_resp::{FrameParser, Parsed, RequestLimits, RequestParser};
+
+pub const NOTHING: [&str; 0] = [];
+
+const STEP: Duration = Duration::from_millis(5);
+
+/// The behavior of a server toward the router.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Server {
+    Serves(Role),
+    /// It sends its status, and answers nothing that needs the cluster.
+    Waits(Role),
+    Full,
+    Silent,
+    OfOtherCluster,
+}
+
+pub struct Script {
+    pub router: Router,
+    pub now: Duration,
+    servers: BTreeMap<String, Server>,
+    /// The router's connections, each with its server and its unanswered requests.
+    connections: BTreeMap<ConnectionId, (String, VecDeque<WireRequest>)>,
+    /// Number of sessions that the servers have opened.
+    pub sessions: u64,
+    /// The error with which the servers refuse sessions.
+    pub session_error: Option<&'static str>,
+    /// The relay of each client, and the id of its last link.
+    relays: BTreeMap<u64, (Relay, Option<u64>)>,
+    /// The time at which each relay must advance.
+    timers: BTreeMap<u64, Duration>,
+    /// Number of times that relays have advanced.
+    pub advances: u64,
+}
+
+impl Script {
+    /// A proxy with default settings that uses server a.
+    pub fn new() -> Script {
+        let mut script = Script::with(&["a:1", "b:1", "c:1"], Some(Settings::REQUEST_TIMEOUT));
+        script.pass(100);
+        script
+    }
+
+    /// A proxy that hasn't connected yet. Servers other than a, b and c are silent.
+    pub fn with(given: &[&str], request_timeout: Option<Duration>) -> Script {
+        let roles = [("a", Role::Leader), ("b", Role::Follower), ("c", Role::Follower)];
+        Script {
+            router: Router::new(ClerkOptions::new(given.iter().copied()), request_timeout, 0),
+            now: Duration::ZERO,
+            servers: roles.map(|(name, role)| (name.to_string(), Server::Serves(role))).into(),
+            connections: BTreeMap::new(),
+            sessions: 0,
+            session_error: None,
+            relays: BTreeMap::new(),
+            timers: BTreeMap::new(),
+            advances: 0,
+        }
+    }
+
+    pub fn set(&mut self, servers: &[&str], server: Server) {
+        self.servers.extend(servers.iter().map(|name| (name.to_string(), server)));
+    }
+
+    /// The server for new links.
+    pub fn route(&self) -> &str {
+        self.router.server().map_or("", |server| host(&server.name))
+    }
+
+    /// Lets a client connect to server a, which accepts its link.
+    pub fn connect(&mut self, client: u64) {
+        assert_eq!(self.send(client, "GET first"), [format!("{client} -> a")]);
+        assert_eq!(self.reply(client, "+OK"), ["a < GET first"]);
+        assert_eq!(self.reply(client, ":0"), [format!("{client} < :0")]);
+    }
+
+    /// Lets a client connect, and turn on the tracking of its cache.
+    pub fn connect_with_cache(&mut self, client: u64) {
+        self.connect(client);
+        self.send(client, "CLIENT TRACKING ON");
+        self.reply(client, "+OK");
+        self.notify(client, Notice::State(State { has_cache: true, ..State::default() }));
+    }
+
+    /// Passes on a client's requests, which `;` separates.
+    pub fn send(&mut self, client: u64, requests: &str) -> Vec<String> {
+        self.relay(client)
+            .buffers
+            .from_client
+            .extend(format!("{}\r\n", requests.replace(';', "\r\n")).bytes());
+        self.settle(client)
+    }
+
+    /// Passes on the replies on a client's link, which `;` separates.
+    pub fn reply(&mut self, client: u64, replies: &str) -> Vec<String> {
+        self.relay(client)
+            .buffers
+            .from_server
+            .extend(format!("{}\r\n", replies.replace(';', "\r\n")).bytes());
+        self.settle(client)
+    }
+
+    pub fn notify(&mut self, client: u64, notice: Notice) -> Vec<String> {
+        notice.encode(&mut self.relay(client).buffers.from_server);
+        self.settle(client)
+    }
+
+    pub fn lose_link(&mut self, client: u64) -> Vec<String> {
+        let (relay, _) = self.relays.get_mut(&client).expect("the client is connected");
+        relay.on_link_lost("reset", self.now, &mut self.router);
+        self.settle(client)
+    }
+
+    /// Lends a client's relay and the router, for steps without lines.
+    pub fn parts(&mut self, client: u64) -> (&mut Relay, &mut Router) {
+        (&mut self.relays.get_mut(&client).expect("the client is connected").0, &mut self.router)
+    }
+
+    fn relay(&mut self, client: u64) -> &mut Relay {
+        &mut self.relays.entry(client).or_insert_with(|| (Relay::new(RelayId(client)), None)).0
+    }
+
+    pub fn pass(&mut self, ms: u64) -> Vec<String> {
+        let (end, mut lines) = (self.now + Duration::from_millis(ms), Vec::new());
+        while self.now < end {
+            self.now += STEP;
+            let due: Vec<u64> =
+                self.timers.extract_if(.., |_, at| *at <= self.now).map(|(client, _)| client).collect();
+            lines.extend(self.run_router());
+            lines.extend(due.into_iter().flat_map(|client| self.advance(client)));
+        }
+        lines
+    }
+
+    fn settle(&mut self, client: u64) -> Vec<String> {
+        let mut lines = self.advance(client);
+        lines.extend(self.run_router());
+        lines
+    }
+
+    /// Steps the router with all that its servers say now, and advances the woken relays.
+    fn run_router(&mut self) -> Vec<String> {
+        let mut inputs = VecDeque::from([Input::Tick]);
+        for connection in self.connections.keys().copied().collect::<Vec<_>>() {
+            inputs.extend(self.answer(connection));
+        }
+        while let Some(input) = inputs.pop_front() {
+            self.router.step(self.now, input);
+            for output in self.router.outputs() {
+                match output {
+                    Output::Connect { connection, server } => {
+                        self.connections.insert(connection, (host(&server).to_string(), VecDeque::new()));
+                        inputs.push_back(Input::Connected(connection, server));
+                    }
+                    Output::Send { connection, request } => {
+                        self.connections.get_mut(&connection).expect("it's open").1.push_back(request);
+                        inputs.extend(self.answer(connection));
+                    }
+                    Output::Disconnect(connection) => drop(self.connections.remove(&connection)),
+                    Output::Finish { .. } | Output::Closed => {}
+                }
+            }
+        }
+        let woken: Vec<u64> = match self.router.take_woken() {
+            Woken::All => self.relays.keys().copied().collect(),
+            Woken::Only(ids) => ids.iter().map(|id| id.0).collect(),
+        };
+        woken.into_iter().flat_map(|client| self.advance(client)).collect()
+    }
+
+    fn answer(&mut self, connection: ConnectionId) -> Vec<Input> {
+        let (name, requests) = self.connections.get_mut(&connection).expect("it's open");
+        let server = self.servers.get(name).copied().unwrap_or(Server::Silent);
+        let (role, connections) = match server {
+            Server::Silent => return Vec::new(),
+            Server::Serves(role) | Server::Waits(role) => (role, 1),
+            Server::Full | Server::OfOtherCluster => (Role::Follower, 100),
+        };
+        let bulk = |text: &str| Value::Bulk(Bytes::copy_from_slice(text.as_bytes()));
+        let mut replies = Vec::new();
+        while let Some(request) = requests.front() {
+            if !matches!(request, WireRequest::Identify | WireRequest::Members) {
+                replies.push(Notice::Status(Status { role, connections, connections_max: 100 }).into());
+                if matches!(server, Server::Waits(_)) {
+                    break;
+                }
+            }
+            replies.push(match requests.pop_front().expect("it was just seen") {
+                WireRequest::Identify => {
+                    let cluster = if server == Server::OfOtherCluster { "staging" } else { "ours" };
+                    Value::Array(vec![bulk(cluster), Value::Integer(name.as_bytes()[0].into())])
+                }
+                WireRequest::Members => {
+                    let row = |(id, name)| Value::Array(vec![Value::Integer(id), Value::Null, bulk(name)]);
+                    Value::Array((1..).zip(["a:1", "b:1", "c:1"]).map(row).collect())
+                }
+                WireRequest::OpenSession if let Some(error) = self.session_error => {
+                    Value::Error(error.into())
+                }
+                WireRequest::OpenSession => {
+                    self.sessions += 1;
+                    bulk(&self.sessions.to_string())
+                }
+                WireRequest::Plain(_) => Value::Array([300_000, 256].map(Value::Integer).into()),
+                _ => Value::OK,
+            });
+        }
+        replies.into_iter().map(|reply| Input::Reply(connection, reply)).collect()
+    }
+
+    fn advance(&mut self, client: u64) -> Vec<String> {
+        let Some((relay, last_link)) = self.relays.get_mut(&client) else { return Vec::new() };
+        self.advances += 1;
+        relay.advance(self.now, &mut self.router);
+        if relay.is_refusing() {
+            relay.on_input_idle();
+        }
+        self.timers.remove(&client);
+        self.timers.extend(relay.wake_at(self.now, &self.router).map(|at| (client, at)));
+        let (mut lines, mut replies) = (Vec::new(), relay.buffers.to_client.split());
+        while let Some(frame) = FrameParser::default().parse(&mut replies).expect("replies are RESP") {
+            let text = String::from_utf8_lossy(&frame).replace("\r\n", " ");
+            let shown = match frame[0] {
+                b'-' => text.split(' ').next().expect("it has a code"),
+                b'>' => "invalidate",
+                _ => text.trim_end(),
+            };
+            lines.push(format!("{client} < {shown}"));
+        }
+        let mut requests: BytesMut = relay.buffers.to_server.split();
+        if let Some((id, server)) = relay.link() {
+            let server = host(&server.name);
+            while let Ok(Some(Parsed::Request(words))) =
+                RequestParser::new(RequestLimits::default()).parse(&mut requests)
+            {
+                let text = String::from_utf8(words.join(&b' ')).expect("requests are text");
+                match last_link.replace(id) == Some(id) {
+                    true => lines.push(format!("{server} < {}", text.replace("PROXY ", ""))),
+                    false if text == "PROXY BEGIN 1 ours" => lines.push(format!("{client} -> {server}")),
+                    false => panic!("a link begins with {text}"),
+                }
+            }
+        }
+        if relay.is_done() {
+            relay.end(&mut self.router);
+            self.relays.remove(&client);
+            lines.push(format!("{client} is closed"));
+        }
+        lines
+    }
+}
+
+fn host(name: &str) -> &str {
+    name.split(':').next().expect("a name has a host")
+}

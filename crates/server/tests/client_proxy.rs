@@ -1,0 +1,68 @@
+//! The server's side of the proxy's protocol.
+
+use pontoon_connection::protocol::{Cause, Notice};
+use pontoon_kv::{CommandError, Refusal, Reply};
+use pontoon_replica::{Answer, NotExecuted, Unknown};
+
+use crate::client_support::{Client, Server};
+
+/// Reads a notice that has that many lines.
+async fn notice(link: &mut Client, lines: usize) -> Notice {
+    let mut frame = String::new();
+    for _ in 0..lines {
+        frame += &format!("{}\r\n", link.line().await.trim_end());
+    }
+    Notice::decode(frame.as_bytes()).expect("a notice").expect("a known one")
+}
+
+#[tokio::test]
+async fn a_link_needs_this_version_and_this_cluster() {
+    let server = Server::start().await;
+    let mut early = server.connect().await;
+    early.send("PROXY BEGIN 1 00000000000000ab\r\n").await;
+    assert!(early.line().await.starts_with("-TRYAGAIN this server is starting"));
+    let mut link = server.connect_proxy().await;
+    for (request, error) in [
+        ("PROXY BEGIN 1 00000000000000cd", "-ERR this server belongs to cluster 00000000000000ab"),
+        ("PROXY BEGIN 2 any other words", "upgrade the servers"),
+        ("PROXY PING 0", "upgrade the proxy"),
+    ] {
+        link.send(&format!("{request}\r\n")).await;
+        let line = link.line().await;
+        assert!(line.contains(error), "{line}");
+    }
+}
+
+#[tokio::test]
+async fn only_an_error_about_the_attempt_is_a_notice() {
+    let server = Server::start().await;
+    for (reason, cause) in [
+        (NotExecuted::Busy, Cause::Unavailable),
+        (NotExecuted::Refused(Refusal::SessionUnknown), Cause::SessionExpired),
+        (NotExecuted::Refused(Refusal::OutsideWindow), Cause::OutsideWindow),
+        (NotExecuted::Refused(Refusal::Stale), Cause::Overtaken),
+    ] {
+        let mut link = server.connect_proxy().await;
+        link.send("PROXY WRITE 7 1 1 INCR n\r\n").await;
+        server.core.answer(vec![(server.next().await[0].0, Answer::NotExecuted(reason))]);
+        assert!(matches!(notice(&mut link, 7).await, Notice::Refused(seen, _) if seen == cause));
+    }
+    let mut link = server.connect_proxy().await;
+    link.send("PROXY WRITE 7 1 1 INCR n\r\nPROXY WRITE 7 2 1 INCR n\r\n").await;
+    let requests = server.next_requests(2).await;
+    server.answer(requests[0].0, Reply::Error(CommandError::new("NOREPLICAS not executed: quota")));
+    server.core.answer(vec![(requests[1].0, Answer::Unknown(Unknown::Missed))]);
+    link.expect("-NOREPLICAS not executed: quota\r\n").await;
+    assert!(matches!(notice(&mut link, 6).await, Notice::Unknown(_)));
+}
+
+#[tokio::test]
+async fn a_router_hears_from_a_server_that_owes_a_reply() {
+    let server = Server::start().await;
+    let mut router = server.connect().await;
+    router.send("PROXY PING 1\r\n").await;
+    server.next().await;
+    for _ in 0..3 {
+        assert!(matches!(notice(&mut router, 7).await, Notice::Status(status) if status.connections == 1));
+    }
+}

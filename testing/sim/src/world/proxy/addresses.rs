@@ -1,0 +1,174 @@
+//! The addresses that the proxy connects to: aliases, dead addresses, full servers, and a second
+//! cluster.
+
+use bytes::{Bytes, BytesMut};
+use pontoon_connection::{
+    protocol::{Control, Notice, Role, Status},
+    proxy::check_cluster,
+};
+use pontoon_kv::{ClusterId, Members, NodeId};
+use pontoon_wire::resp::{Parsed, Protocol, RequestLimits, RequestParser, Value, encode};
+
+use super::{ConnectionId, Event, ProxyEvent, World};
+use crate::{
+    check::Violation,
+    cluster::{Cluster, Server},
+    time::{MS, SECOND},
+    trace::trace,
+};
+
+/// A name that always leads to a member, as a service of Kubernetes does. Without it, all addresses
+/// that the proxy knows could be outdated at the end of a run.
+const SERVICE: &str = "service:7001";
+
+/// A name with this prefix leads to the address behind it.
+const ALIAS: &str = "alias-";
+
+/// Addresses with this prefix drop all packets.
+const DEAD: &str = "dead-";
+
+/// A fault between the proxy and an address. The servers don't notice it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AddressFault {
+    /// All packets get lost.
+    Drops,
+    /// The server refuses new connections.
+    Full,
+    /// A server of another cluster has the address.
+    TakenOver,
+}
+
+/// The other end of a new connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Listener {
+    Member(Server),
+    OtherCluster,
+    Full,
+    Refusing,
+    Dropping,
+}
+
+impl AddressFault {
+    pub(super) const ALL: [AddressFault; 3] =
+        [AddressFault::Drops, AddressFault::Full, AddressFault::TakenOver];
+}
+
+/// The reply to `PONTOON ID`.
+pub(in crate::world) fn identity(cluster: Option<ClusterId>, node: NodeId) -> Value {
+    let cluster = cluster.map_or(Value::Null, |id| Value::Bulk(id.to_string().into()));
+    Value::Array(vec![cluster, Value::Integer(node.0.cast_signed())])
+}
+
+/// The reply to `PONTOON MEMBERS`.
+pub(in crate::world) fn member_list(members: &Members) -> Value {
+    let rows = members.iter().map(|(node, member)| {
+        let address = Value::Bulk(member.addresses.client.clone().into());
+        Value::Array(vec![Value::Integer(node.0.cast_signed()), Value::Null, address])
+    });
+    Value::Array(rows.collect())
+}
+
+impl World {
+    /// A server's address for clients.
+    pub fn address_of(&self, server: Server) -> String {
+        self.nodes[server].addresses.client.clone()
+    }
+
+    /// That many addresses that drop all packets.
+    pub fn dead_addresses(count: u64) -> impl Iterator<Item = String> {
+        (0..count).map(|number| format!("{DEAD}{number}:7001"))
+    }
+
+    /// Gives an address a fault, for a time in microseconds.
+    pub fn break_address(&mut self, address: String, fault: AddressFault, duration_us: u64) {
+        trace!(self, "{address} has the fault {fault:?} for {duration_us} µs");
+        let until = self.now + duration_us;
+        let wires = self.proxy().wires.iter().filter(|(_, wire)| wire.address == address);
+        for id in wires.map(|(id, _)| *id).collect::<Vec<_>>() {
+            // The new owner of an address resets the connections of the old one.
+            if fault == AddressFault::TakenOver {
+                self.schedule(0, Event::Proxy(ProxyEvent::Replies(id, None)));
+            }
+        }
+        self.proxy().faults.insert(address, (fault, until));
+    }
+
+    /// Draws some of the founders, partly by aliases, and some dead addresses.
+    pub(super) fn draw_given_servers(&mut self) -> Vec<String> {
+        let mut given: Vec<String> = World::dead_addresses(*self.rng.pick(&[0, 0, 1, 4])).collect();
+        for server in self.servers().collect::<Vec<_>>() {
+            let address = self.address_of(server);
+            given.extend(self.rng.pick(&[None, Some(format!("{ALIAS}{address}")), Some(address)]).clone());
+        }
+        given.push(SERVICE.to_string());
+        given
+    }
+
+    pub(super) fn inject_address_fault(&mut self) {
+        if self.applications.are_stopped {
+            return;
+        }
+        // Before the first answers, nothing tells the two clusters apart.
+        if let Some(route) = self.proxy().router.server().map(|server| server.address.clone()) {
+            let other = *self.rng.pick(&self.known_to_clients);
+            let address = if self.rng.chance(0.5) { route } else { self.address_of(other) };
+            let (fault, duration_us) =
+                (*self.rng.pick(&AddressFault::ALL), self.rng.within((50 * MS, 6 * SECOND)));
+            self.break_address(address, fault, duration_us);
+        }
+        let pause = self.rng.below(3 * SECOND);
+        self.schedule(pause, Event::Proxy(ProxyEvent::Fault));
+    }
+
+    pub(super) fn fault_of(&self, address: &str) -> Option<(AddressFault, u64)> {
+        self.proxy.as_ref()?.faults.get(address).copied().filter(|(_, until)| self.now < *until)
+    }
+
+    pub(super) fn resolve(&self, name: &str) -> String {
+        match name {
+            SERVICE => self.address_of(self.known_to_clients[0]),
+            _ => name.trim_start_matches(ALIAS).to_string(),
+        }
+    }
+
+    pub(super) fn listener(&self, address: &str) -> Listener {
+        let server =
+            self.servers().filter(|server| self.is_up(*server) && self.address_of(*server) == address).last();
+        match (self.fault_of(address).map(|(fault, _)| fault), server) {
+            _ if address.starts_with(DEAD) => Listener::Dropping,
+            (Some(AddressFault::Drops), _) => Listener::Dropping,
+            (Some(AddressFault::TakenOver), _) => Listener::OtherCluster,
+            (Some(AddressFault::Full), Some(_)) => Listener::Full,
+            (None, Some(server)) => Listener::Member(server),
+            (_, None) => Listener::Refusing,
+        }
+    }
+
+    /// Answers like the healthy leader of another cluster, which would acknowledge any write.
+    pub(super) fn serve_other_cluster(&mut self, id: ConnectionId, mut requests: BytesMut) {
+        let cluster = Some("00000000000057a6".parse().expect("it's an id"));
+        let (mut parser, mut replies) = (RequestParser::new(RequestLimits::default()), BytesMut::new());
+        self.counts.add("requests to another cluster", 1);
+        while let Some(Parsed::Request(words)) = parser.parse(&mut requests).expect("requests are RESP") {
+            let reply = match Control::parse(&words) {
+                Some(Control::Begin(pinned)) if let Err(error) = check_cluster(&pinned, cluster) => {
+                    // The rest restores the connection's state.
+                    requests.clear();
+                    Value::Error(error.into())
+                }
+                Some(Control::Ping) => {
+                    Notice::Status(Status { role: Role::Leader, connections: 1, connections_max: 100 })
+                        .encode(&mut replies);
+                    Value::Array(vec![Value::Integer(300_000), Value::Integer(256)])
+                }
+                None if words[..] == ["PONTOON", "ID"] => identity(cluster, NodeId(1)),
+                _ => {
+                    let details = format!("another cluster gets {words:?}");
+                    return self.record(Err(Violation::new("a write is in the right cluster", details)));
+                }
+            };
+            encode(&reply, Protocol::Resp2, &mut replies);
+        }
+        self.reply_to_proxy(id, Some(Bytes::from(replies)));
+    }
+}

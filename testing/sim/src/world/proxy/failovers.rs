@@ -1,0 +1,86 @@
+//! Checks that a proxy which can reach a majority serves within a bound.
+
+use std::time::Duration;
+
+use pontoon_kv::{NodeId, Reply};
+use pontoon_wire::resp::{ReplyParser, Value};
+
+use super::{AddressFault, World};
+use crate::{
+    check::{Violation, ensure},
+    cluster::{Cluster, Server, outcome},
+    command::words,
+    history::Outcome,
+    time::{MS, SECOND},
+    world::server_of,
+};
+
+/// Stands for the application of a client that only these checks use.
+pub(super) const PROBE: usize = u32::MAX as usize;
+
+/// Time limit for a write while the cluster is healthy, and one address isn't. A move takes less
+/// than half a second, but the proxy's connections may stall for two, more than once.
+const SERVES_WITHIN_US: u64 = 8 * SECOND;
+
+impl World {
+    /// The server that new links of the proxy go to.
+    pub fn route_of_proxy(&mut self) -> Option<Server> {
+        self.proxy().router.server().map(|server| server_of(NodeId(server.member)))
+    }
+
+    /// Lets a new client write through the proxy until that succeeds. Returns the microseconds that
+    /// this has taken.
+    ///
+    /// # Errors
+    ///
+    /// It takes too long, or the cluster lacks the write.
+    pub fn write_through_proxy(&mut self) -> Result<u64, Violation> {
+        let start = self.now;
+        loop {
+            self.use_proxy(PROBE);
+            self.send_to_proxy(PROBE, &words(&format!("SET probe {start}")));
+            let mut reply = None;
+            while reply.is_none() && self.now < start + SERVES_WITHIN_US {
+                self.run_for(MS)?;
+                reply = ReplyParser::default().parse(&mut self.proxy().probed).expect("replies are RESP");
+            }
+            if reply == Some(Value::OK) {
+                break;
+            }
+            let now = Duration::from_micros(self.now);
+            let problem = self.proxy().router.problem(now);
+            ensure!(
+                self.now < start + SERVES_WITHIN_US,
+                "a proxy that reaches a majority serves",
+                "{problem:?}"
+            );
+        }
+        let (took_us, server) = (self.now - start, self.route_of_proxy().expect("the proxy has served"));
+        let found = outcome(self, server, "GET probe")?;
+        let is_there = found == Outcome::Reply(Reply::Bytes(start.to_string().into()));
+        ensure!(is_there, "a write is in the right cluster", "{found:?}");
+        Ok(took_us)
+    }
+
+    /// Takes the server in use away from the proxy, in a random way, while the cluster is healthy.
+    pub(in crate::world) fn check_failovers(&mut self, members: &[Server]) -> Result<(), Violation> {
+        // The last faults end, and the proxy learns of the last members.
+        self.run_for(10 * SECOND)?;
+        self.write_through_proxy()?;
+        if members.len() > 1 {
+            let address = self.proxy().router.server().expect("the proxy has served").address.clone();
+            let fault = *self.rng.pick(&AddressFault::ALL);
+            self.break_address(address, fault, SERVES_WITHIN_US);
+            self.end_probe();
+            self.write_through_proxy()?;
+        }
+        self.run_for(SERVES_WITHIN_US + SECOND)
+    }
+
+    fn end_probe(&mut self) {
+        if let Some((relay, _)) = self.proxy().relays.get_mut(&PROBE) {
+            relay.stop();
+            self.advance_relay(PROBE);
+        }
+    }
+}
