@@ -3,7 +3,7 @@
 
 The servers have their default settings, except for a long request timeout: otherwise they would refuse most of the
 requests. After each workload, all servers are killed, and execute their logs again. Prints the peaks of anonymous
-memory, and exits with 1 if the kernel has killed a server. It needs root, and 20 GB on the disk.
+memory, and exits with 1 if the kernel has killed a server or a write has failed. It needs root, and 20 GB on the disk.
 
     cargo build --release && bench/memory.py --pontoon target/release/pontoon
     bench/memory.py --count 3 bits together     # only these workloads, with three requests each
@@ -31,6 +31,12 @@ def loop(count, call, before=""):
     return script(f"{before} for i = 1, {count} do redis.call({call}) end")
 
 
+def long_keys(tag):
+    """One script would reach the limit on Lua's work first, so a transaction has two."""
+    half = loop(2500, "'SET', ARGV[1] .. i .. key, 1, 'EX', 1000", "local key = ('k'):rep(60000)")
+    return [["MULTI"], *half(f"{tag}a"), *half(f"{tag}b"), ["EXEC"]]
+
+
 # A table of 40 MiB, and a reply of 79 MiB.
 FULL_HEAP = "local heap = {} for i = 1, 40 do heap[i] = ('h'):rep(2^20) .. i end"
 LARGE_REPLY = ["SRANDMEMBER", "set", -79]
@@ -38,12 +44,12 @@ LARGE_REPLY = ["SRANDMEMBER", "set", -79]
 # Each returns the requests of one write, with nearly the most steps that it may take.
 WRITES = {
     "bits": loop(27, "'SETBIT', ARGV[1] .. i, 134217727, 1"),
-    "long-keys": loop(7000, "'SET', ARGV[1] .. i .. key, 1, 'EX', 1000", "local key = ('k'):rep(60000)"),
+    "long-keys": long_keys,
     "zeros": lambda tag: [["MULTI"], *(["SETRANGE", f"{tag}{key}", 16777215, "x"] for key in range(28)), ["EXEC"]],
     "copies": loop(25, "'COPY', 'value', ARGV[1] .. i"),
     "heads": loop(78000, "'SET', ARGV[1] .. i, value", "local value = ('v'):rep(4090)"),
     "deadlines": loop(240000, "'SET', ARGV[1] .. i .. key, value, 'EX', 1000", "local key, value = ('k'):rep(220), ('v'):rep(200)"),
-    "with-reply": lambda tag: [["MULTI"], LARGE_REPLY, *loop(27, "'SETBIT', ARGV[1] .. i, 134217727, 1", FULL_HEAP)(tag), ["EXEC"]],
+    "with-reply": lambda tag: [["MULTI"], LARGE_REPLY, *loop(26, "'SETBIT', ARGV[1] .. i, 134217727, 1", FULL_HEAP)(tag), ["EXEC"]],
 }
 
 
@@ -133,10 +139,17 @@ def run(options, name, groups):
             for server, group in zip(SERVERS, groups):
                 cluster.start(server, preexec_fn=group.enter)
 
+        def probe(server, group):
+            if group.kills():
+                return
+            if cluster.processes[server].poll() is not None:
+                sys.exit(f"server {server} has stopped:\n" + Path(f"{cluster.folder}/{server}.log").read_text()[-2000:])
+            Connection(options.port + server).call("DEL", "none")
+
         def settle():
             """Waits until all servers have executed all writes."""
             for server, group in zip(SERVERS, groups):
-                eventually(lambda: group.kills() or Connection(options.port + server).call("DEL", "none"))
+                eventually(lambda: probe(server, group))
 
         start()
         settle()
@@ -171,7 +184,7 @@ def main():
             for group in groups:
                 group.sample()
 
-    watcher = threading.Thread(target=watch)
+    watcher, failed = threading.Thread(target=watch), []
     watcher.start()
     try:
         print(f"| workload | executed | peak, of {limit // MIB:,} MiB | in the replay |\n| --- | --- | --- | --- |")
@@ -180,6 +193,10 @@ def main():
             print(f"| `{name}` | {executed} of {options.count} | {peak:,} | {replayed:,} |", flush=True)
             if any(group.kills() for group in groups):
                 sys.exit("the kernel has killed a server")
+            if executed < options.count:
+                failed.append(name)
+        if failed:
+            sys.exit(f"some writes have failed, so these peaks may be too low: {', '.join(failed)}")
     finally:
         stop.set()
         watcher.join()
