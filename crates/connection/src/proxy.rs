@@ -4,7 +4,7 @@
 use std::task::Waker;
 
 use bytes::{Bytes, BytesMut};
-use pontoon_kv::{ClusterId, Command, Limits, Reply, Seq, SessionId, Slot, blocking::BlockingCall};
+use pontoon_kv::{ClusterId, Command, Limits, Reply, Seq, SessionId, Slot, SlotKind, blocking::BlockingCall};
 use pontoon_replica::{Answer, Request};
 use pontoon_resp::{Protocol, Value};
 
@@ -34,11 +34,11 @@ impl Proxied {
     pub fn in_slot<S: 'static>(&mut self, envelope: Envelope, action: Action<S>) -> Action<S> {
         let Some((session, seq, ack)) = envelope.write else { return action };
         let after = self.latest.filter(|latest| latest.0 == session).map_or(Seq(0), |latest| latest.1);
-        let slot = Slot { session, seq, ack, after, is_attempt: false };
+        let slot = Slot { session, seq, ack, kind: SlotKind::Ordered { after } };
         let mut first = |request| match request {
             Request::Plain(command) if !command.is_read() || is_quick(&command) => {
                 self.latest = Some((session, seq));
-                Request::Proxied(slot, command)
+                Request::InSlot(slot, command)
             }
             request => request,
         };
@@ -46,9 +46,10 @@ impl Proxied {
             Action::Request(request) => Action::Request(first(request)),
             Action::Task(Task { request, mut resume, bytes, is_blocking }) => {
                 let task = Task::new(move |state, wakeup| match resume(state, wakeup) {
-                    Progress::Submit(Request::Take(command)) => {
-                        Progress::Submit(Request::Proxied(Slot { is_attempt: true, ..slot }, command))
-                    }
+                    Progress::Submit(Request::Take(command)) => Progress::Submit(Request::InSlot(
+                        Slot { kind: SlotKind::Attempt { after }, ..slot },
+                        command,
+                    )),
                     progress => progress,
                 });
                 Action::Task(Task { request: request.map(first), bytes, is_blocking, ..task })

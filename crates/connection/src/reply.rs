@@ -53,9 +53,7 @@ pub(crate) fn notice(answer: &Answer) -> Option<Notice> {
         NotExecuted::Refused(Refusal::SessionUnknown) => Cause::SessionExpired,
         NotExecuted::Refused(Refusal::OutsideWindow) => Cause::OutsideWindow,
         NotExecuted::Refused(Refusal::Stale) => Cause::Overtaken,
-        NotExecuted::Refused(Refusal::Gap { .. } | Refusal::EntryFull | Refusal::SessionExists) => {
-            Cause::Unavailable
-        }
+        NotExecuted::Refused(Refusal::Gap { .. } | Refusal::SessionExists) => Cause::Unavailable,
         NotExecuted::Refused(_) => Cause::Rejected,
         _ => Cause::Unavailable,
     };
@@ -167,7 +165,7 @@ fn refused(refusal: Refusal) -> &'static str {
             "OUTSIDEWINDOW not executed: its number is not below ack + session-window, or the session has large replies \
              without an ack; wait for earlier replies, then send it again with a higher ack"
         }
-        Refusal::Gap { .. } | Refusal::EntryFull => {
+        Refusal::Gap { .. } => {
             "NOREPLICAS not executed: an earlier request of this server was lost; try again"
         }
         Refusal::SessionExists => "NOREPLICAS not executed: the new session's id is taken; try again",

@@ -18,7 +18,7 @@ use std::{collections::BTreeMap, mem, sync::Arc, task::Waker};
 
 use bytes::{Bytes, BytesMut};
 use pontoon_kv::{
-    Command,
+    Command, Slot, SlotKind,
     registry::{CONDITION, READONLY, RUNS_SCRIPT},
 };
 use pontoon_replica::{Answer, Request};
@@ -166,7 +166,9 @@ impl Tracking {
     pub(crate) fn route(&self, request: Request) -> Request {
         let is_logged = |command: &Command| self.caches_reads() && command.is_read() && runs_script(command);
         match request {
-            Request::Plain(command) | Request::Once { command, .. } if is_logged(&command) => {
+            Request::Plain(command) | Request::InSlot(Slot { kind: SlotKind::Unordered, .. }, command)
+                if is_logged(&command) =>
+            {
                 Request::LoggedRead(command)
             }
             request => request,
@@ -191,7 +193,7 @@ impl Tracking {
         let reads = command.parts().iter().filter(is_cached);
         let keys: Vec<&Bytes> = reads.flat_map(|read| read.spec().named_keys(read.args())).collect();
         // A session may answer with the reply of an execution long ago.
-        let may_be_recorded = matches!(request, Request::Once { .. }) && !command.is_read();
+        let may_be_recorded = request.is_once() && !command.is_read();
         if keys.len() > KEYS_PER_REQUEST_MAX || may_be_recorded && (interest.reads || !keys.is_empty()) {
             tracker.mailbox.push(Invalidation::All);
         } else if !keys.is_empty() {

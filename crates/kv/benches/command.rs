@@ -3,13 +3,15 @@
 mod common;
 
 use bytes::Bytes;
-use common::{REQUESTS, block, set};
+use common::{REQUESTS, Sessions, block, set};
 use divan::{
     AllocProfiler, Bencher, black_box,
     counter::{BytesCount, ItemsCount},
 };
 use mimalloc::MiMalloc;
-use pontoon_kv::{Command, Encoding, Proposals, SessionId, SessionKind, codec::Decoder};
+use pontoon_kv::{Command, Encoding, Proposals, SessionId, codec::Decoder};
+
+const SESSIONS: Sessions = Sessions { server: SessionId(1 << 16), client: None };
 
 /// That of the server, counted.
 #[global_allocator]
@@ -43,7 +45,7 @@ fn decode_command(bencher: Bencher) {
 
 #[divan::bench]
 fn encode_block(bencher: Bencher) {
-    let proposals = block((SessionKind::Server, SessionId(1 << 16)), 1, set);
+    let proposals = block(SESSIONS, 1, set);
     let bytes = Proposals::encode(&proposals).len();
     bencher
         .counter(ItemsCount::new(REQUESTS))
@@ -53,7 +55,7 @@ fn encode_block(bencher: Bencher) {
 
 #[divan::bench]
 fn decode_block(bencher: Bencher) {
-    let bytes = Proposals::encode(&block((SessionKind::Server, SessionId(1 << 16)), 1, set));
+    let bytes = Proposals::encode(&block(SESSIONS, 1, set));
     bencher
         .counter(ItemsCount::new(REQUESTS))
         .counter(BytesCount::new(bytes.len()))

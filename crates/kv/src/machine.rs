@@ -266,7 +266,7 @@ impl<S: Store> Machine<S> {
     }
 
     /// Like [`Machine::apply`], but skips replies that only other servers need. `own` is the
-    /// session in which this server executes the writes of its plain Redis clients. For requests in
+    /// session in which this server executes the writes of its clients. For requests in
     /// other servers' sessions, returns no outcomes, and reads large values only for writes.
     ///
     /// # Errors
@@ -277,7 +277,7 @@ impl<S: Store> Machine<S> {
         own: Option<SessionId>,
         entries: &[Entry],
     ) -> Result<Vec<(WaitKey, Outcome)>, StoreError> {
-        self.apply_or_fail(entries, &|session| Some(session) == own)
+        self.apply_or_fail(entries, &|session| Some(session) == own || planted(Mutant::WokenByIndex))
     }
 
     fn apply_or_fail(
@@ -369,7 +369,7 @@ mod tests {
     use super::*;
     use crate::{
         Addresses, CallId, Change, ConfState, Database, FolderId, Index, MemStore, NodeId, Proposal,
-        Proposals, Term, fuzz::user_change,
+        Proposals, Slot, SlotKind, Term, fuzz::user_change,
     };
 
     #[test]
@@ -411,7 +411,11 @@ mod tests {
                 3 => Proposal::Close { call, kind, session },
                 4 | 5 => Proposal::Server { session, seq, ack, attempt: 1, slot: None, command },
                 6 => Proposal::Admin { call, change },
-                _ => Proposal::Once { session, seq, ack, command },
+                _ => {
+                    let slot = Some(Slot { session, seq, ack, kind: SlotKind::Unordered });
+                    let (session, seq) = (opened.last().copied().unwrap_or(session), Seq(index));
+                    Proposal::Server { session, seq, ack: seq, attempt: 1, slot, command }
+                }
             };
             let clock = ClusterTime(index * 50);
             let data = match index % 50 {

@@ -55,9 +55,6 @@ pub enum Mutant {
     QuestionConfirms,
     /// A leader commits entries of earlier terms by counting replicas (Raft paper, figure 8).
     CountsOlderTerms,
-    /// A client that names a server's session in its request can get the outcome of that server's
-    /// own write.
-    WaitKeyShared,
     /// A client can close the session that a server uses for plain Redis clients.
     ServersSessionClosed,
     /// A leader counts its own entries as acknowledged before they are on its disk.

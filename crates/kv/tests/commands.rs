@@ -187,10 +187,9 @@ fn bitop_with_too_many_large_sources_says_so() {
 #[test]
 fn each_command_gives_a_key_another_revision() {
     let mut group = Group::new();
-    let session = group.open();
+    let session = group.open_server();
     let commands = ["SET k 1", "BATCH 2 2 REVISION k 3 SET other x", "INCR k"].map(command);
-    let proposals: Vec<_> =
-        (1..).zip(commands).map(|(seq, command)| once(session, seq, 1, command)).collect();
+    let proposals: Vec<_> = (1..).zip(commands).map(|(seq, command)| plain(session, seq, command)).collect();
     let outcomes = group.apply(&proposals);
     let Outcome::Reply(Reply::Array(replies)) = &outcomes[1] else { panic!("{outcomes:?}") };
     let Reply::Integer(revision) = replies[0] else { panic!("{replies:?}") };
@@ -227,11 +226,11 @@ fn a_scan_in_the_log_stops_at_the_bound_of_steps() {
     };
     let keys = command("BATCH 2 2 KEYS none 3 SET k v");
     let commands = (0..KEYS).step_by(50_000).map(mset).chain([keys]);
-    let writes = (1..).zip(commands).map(|(seq, command)| once(session, seq, seq, command));
+    let writes = (1..).zip(commands).map(|(seq, command)| plain(session, seq, command));
     let mut outcomes = Vec::new();
     for (index, proposal) in (1..)
         .map(Index)
-        .zip([opening(SessionKind::Client), admin(FEW_STEPS.settings())].into_iter().chain(writes))
+        .zip([opening(SessionKind::Server), admin(FEW_STEPS.settings())].into_iter().chain(writes))
     {
         let data = pontoon_kv::Proposals::encode(&[proposal]);
         machine.store().visits.set(0);
@@ -249,8 +248,8 @@ fn a_scan_steps_over_few_keys_that_are_gone() {
     let mut machine = open(Spy::default());
     let gone = Command::mset((0..50_000).map(|number| (bytes(number.to_string()), Bytes::new())));
     let commands = [gone, command("FLUSHDB"), set("new", "v")];
-    let writes = (1..).zip(commands).map(|(seq, command)| once(SessionId(1 << 16), seq, seq, command));
-    for (index, proposal) in (1..).map(Index).zip([opening(SessionKind::Client)].into_iter().chain(writes)) {
+    let writes = (1..).zip(commands).map(|(seq, command)| plain(SessionId(1 << 16), seq, command));
+    for (index, proposal) in (1..).map(Index).zip([opening(SessionKind::Server)].into_iter().chain(writes)) {
         let data = pontoon_kv::Proposals::encode(&[proposal]);
         machine.apply(&[Entry { index, data, ..Entry::default() }]).unwrap();
     }
@@ -383,8 +382,8 @@ fn a_batch_ends_after_some_work() {
     let text = "a".repeat(4_000);
     let work = || command("BATCH 2 4 LCS a b LEN 3 SET k v");
     let commands = [command(&format!("MSET a {text} b {text}")), work(), work(), work()];
-    let writes = (1..).zip(commands).map(|(seq, command)| once(session, seq, seq, command));
-    let proposals = [opening(SessionKind::Client)].into_iter().chain(writes);
+    let writes = (1..).zip(commands).map(|(seq, command)| plain(session, seq, command));
+    let proposals = [opening(SessionKind::Server)].into_iter().chain(writes);
     let entry = |(index, proposal)| {
         let data = pontoon_kv::Proposals::encode(&[proposal]);
         Entry { index: Index(index), data, ..Entry::default() }

@@ -184,8 +184,9 @@ fn a_damaged_recorded_reply_is_not_executed_again() {
     group.once(session, 1, 1, command("GETSET k new"));
     let (chunk, _) = group.pairs(CHUNK).pop().unwrap();
     group.machine.store_mut().tamper(chunk, None);
-    let copy = group.entry(&[once(session, 1, 1, command("GETSET k new"))]);
-    let outcome = group.machine.apply(&[copy]).unwrap().remove(0).1;
+    let copy =
+        in_slots(group.machine.applied().index.0 + 1, [(slot(session, 1, 1), command("GETSET k new"))]);
+    let outcome = group.machine.apply(&[group.entry(&copy)]).unwrap().remove(1).1;
     assert!(format!("{outcome:?}").contains("REPLYLOST the request was executed"), "{outcome:?}");
 }
 
@@ -344,9 +345,8 @@ impl Store for Failing {
 #[test]
 fn a_failure_of_the_store_stops_the_machine() {
     let mut group = Group::new();
-    let session = group.open();
-    let requests =
-        [once(session, 1, 1, set("k", "v")), once(session, 2, 1, command("HSET bad field secret"))];
+    let session = group.open_server();
+    let requests = [plain(session, 1, set("k", "v")), plain(session, 2, command("HSET bad field secret"))];
     let entries = [group.entry(&requests)];
     let mut machine = open(Failing { store: group.machine.store().clone(), place: RefCell::default() });
     let assert_named = |store: &Failing| {
@@ -368,13 +368,13 @@ fn skipping_a_request_keeps_all_others_exactly_once() {
     let mut group = Group::new();
     let (server, client) = (group.open_kind(SessionKind::Server), group.open());
     let plain = |seq, key| server_request(server, seq, 1, 1, increment(key, 1));
-    let own = |seq, key| once(client, seq, 1, increment(key, 1));
-    let requests = [plain(1, "a"), plain(2, "bad"), plain(3, "a"), own(1, "bad"), own(2, "a")];
+    let own = |number, seq, key| in_slot(server, number, slot(client, seq, 1), increment(key, 1));
+    let requests = [plain(1, "a"), plain(2, "bad"), plain(3, "a"), own(4, 1, "bad"), own(5, 2, "a")];
     let mut entry = group.entry(&requests);
     assert_eq!(entry.skip(1).unwrap(), "INCRBY \"bad\" in database 0");
     assert!(entry.skip(3).is_some() && entry.skip(5).is_none());
     group.machine.apply(&[entry]).unwrap();
     group.apply(&requests);
-    group.apply(&[plain(4, "a")]);
+    group.apply(&[own(6, 1, "bad"), own(7, 2, "a"), plain(8, "a")]);
     assert_eq!((group.get("a"), group.get("bad")), (value("4"), Reply::Nil));
 }

@@ -4,7 +4,7 @@ use ::bytes::Bytes;
 use pontoon_kv::{
     Addresses, Applied, CallId, Change, ClusterTime, Command, CommandError, ConfState, Database, DecodeError,
     Encoding, FeatureLevel, FolderId, Index, Levels, Limits, Member, NodeId, Proposal, Proposals,
-    ProposalsBuilder, Reply, SessionId, SessionKind, Term,
+    ProposalsBuilder, Reply, Seq, SessionId, SessionKind, Slot, SlotKind, Term,
 };
 
 use crate::common::*;
@@ -74,7 +74,10 @@ fn proposals() -> Vec<Proposal> {
         change(Change::Remove { node: NodeId(1) }),
     ];
     for command in commands() {
-        proposals.push(once(session, 1, u64::MAX, command.clone()));
+        let after = Seq(300);
+        for kind in [SlotKind::Unordered, SlotKind::Ordered { after }, SlotKind::Attempt { after }] {
+            proposals.push(in_slot(session, 2, Slot { kind, ..slot(session, 1, u64::MAX) }, command.clone()));
+        }
         proposals.push(server_request(session, 1 << 40, 0, u32::MAX, command));
     }
     proposals
@@ -159,7 +162,7 @@ fn a_payload_round_trips_and_knows_its_size_while_it_is_built() {
 
 #[test]
 fn a_payload_holds_up_to_65535_proposals_and_not_none() {
-    let proposal = once(SessionId(1), 1, 1, get(""));
+    let proposal = plain(SessionId(1), 1, get(""));
     let full = vec![proposal; Proposals::PROPOSALS_MAX];
     assert_eq!(Proposals::decode(Proposals::encode(&full)).unwrap().len(), 65_535);
     assert!(Proposals::decode(Bytes::from_static(&[2, 0, 0])).is_err());
@@ -170,9 +173,9 @@ fn a_payload_holds_up_to_65535_proposals_and_not_none() {
 
 #[test]
 fn decoded_keys_and_values_are_slices_of_the_payload() {
-    let payload = Proposals::encode(&[once(SessionId(1), 1, 1, set("key", "value"))]);
+    let payload = Proposals::encode(&[plain(SessionId(1), 1, set("key", "value"))]);
     let within = payload.as_ptr_range();
-    let Proposal::Once { command, .. } = Proposals::decode(payload.clone()).unwrap().remove(0) else {
+    let Proposal::Server { command, .. } = Proposals::decode(payload.clone()).unwrap().remove(0) else {
         panic!("the proposal is of another kind");
     };
     assert_eq!(command.args(), ["key", "value"]);

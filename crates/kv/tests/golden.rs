@@ -23,14 +23,14 @@ fn group() -> Group {
     let mut group = Group::new();
     group.apply(&[opening(SessionKind::Client), opening(SessionKind::Server)]);
     let (client, server) = (SessionId(1 << 16), SessionId(1 << 16 | 1));
-    group.apply(&[
-        once(client, 1, 1, set("k", "v")),
-        once(client, 2, 1, append("k", "w")),
-        once(client, 4, 1, Command::batch([get("k"), get("none")])),
-        once(client, 5, 1, set("big", vec![b'x'; 4097])),
-        once(client, 6, 1, command("MGET big")),
-        server_request(server, 1, 1, 1, increment("n", -1)),
-    ]);
+    let writes = [
+        (slot(client, 1, 1), set("k", "v")),
+        (slot(client, 2, 1), append("k", "w")),
+        (slot(client, 4, 1), Command::batch([get("k"), get("none")])),
+        (slot(client, 5, 1), set("big", vec![b'x'; 4097])),
+        (slot(client, 6, 1), command("MGET big")),
+    ];
+    group.apply(&[in_slots(2, writes), vec![plain(server, 1, increment("n", -1))]].concat());
     group
 }
 
@@ -41,7 +41,7 @@ fn a_log_entry() {
         Proposal::Open { call: CALL, kind: SessionKind::Server, random: 300 },
         keep_alive(session),
         close(session),
-        once(session, 300, 299, set("k", "v")),
+        in_slot(session, 3, slot(session, 300, 299), set("k", "v")),
         server_request(session, 2, 1, 5, Command::batch([increment("n", -2), del(&["a", "b"])])),
         admin(vec![(bytes("sessions-max"), bytes("9"))]),
     ];
@@ -63,7 +63,11 @@ fn a_log_entry() {
         "0700000000000000",
         "00",
         "808004", // close: node, nonce, client, session
-        "04",
+        "09",
+        "808004",
+        "03",
+        "01",
+        "01", // server with an unordered slot: session, seq, ack, attempt
         "808004",
         "ac02",
         "ab02",
@@ -71,7 +75,7 @@ fn a_log_entry() {
         "00",
         "02",
         "016b",
-        "0176", // once: session, seq, ack; command: number, database, two arguments
+        "0176", // slot: session, seq, ack; command: number, database, two arguments
         "05",
         "808004",
         "02",
@@ -128,8 +132,9 @@ fn a_user_and_its_script() {
         "04616e6e61",
         "01",
         "026f6e", // admin: node, nonce, users; set: name, one rule
-        "04",
+        "05",
         "808004",
+        "01",
         "01",
         "01",
         "68",
@@ -138,9 +143,9 @@ fn a_user_and_its_script() {
         "0178",
         "0130",
         "04616e6e61",
-        "00", // once; eval: number, database and flag, two arguments, user and its creating entry
+        "00", // server; eval: number, database and flag, two arguments, user, creating entry
     );
-    assert_eq!(hex(Proposals::encode(&[change.clone(), once(SessionId(1 << 16), 1, 1, script)])), expected);
+    assert_eq!(hex(Proposals::encode(&[change.clone(), plain(SessionId(1 << 16), 1, script)])), expected);
     let mut group = Group::new();
     assert_eq!(group.apply_one(change), Outcome::Done);
     let records: Vec<_> = group.pairs(6).iter().map(|(key, record)| (hex(key), hex(record))).collect();

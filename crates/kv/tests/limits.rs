@@ -85,13 +85,13 @@ fn a_setting_takes_the_ends_of_its_range() {
 #[test]
 fn a_replay_from_any_point_obeys_the_limits_of_each_entry() {
     let mut group = Group::new();
-    let session = group.open();
+    let session = group.open_server();
     let mut proposals = Vec::new();
     for limits in [low(), Limits::default(), low()] {
         proposals.push(admin(limits.settings()));
         for _ in 0..3 {
             let seq = proposals.len() as u64 + 1;
-            proposals.push(once(session, seq, seq, append("k", "12345678")));
+            proposals.push(plain(session, seq, append("k", "12345678")));
         }
     }
     let (mut log, mut stores) = (Vec::new(), Vec::new());

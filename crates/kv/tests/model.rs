@@ -80,7 +80,6 @@ fn the_random_logs_reach_every_rule() {
         "SlotRefused(OutsideWindow)",
         "SlotRefused(SessionUnknown)",
         "Gap",
-        "EntryFull",
         "reply exceeds",
         "TooManySessions",
         "SessionUnknown",

@@ -53,8 +53,8 @@ fn blocks() {
         close(session),
         admin(vec![(bytes("session-window"), bytes("8"))]),
         Proposal::Admin { call: CALL, change },
-        once(session, 300, 299, append("key", "token")),
-        once(session, 301, 299, anna.permit(command("EVAL x 0")).unwrap()),
+        in_slot(session, 3, slot(session, 300, 299), append("key", "token")),
+        plain(session, 301, anna.permit(command("EVAL x 0")).unwrap()),
         server_request(session, 2, 1, 5, Command::batch(commands)),
     ];
     let examples = [Proposals::encode(&proposals).to_vec(), Proposals::encode(&proposals[3..4]).to_vec()];

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use crate::common::{Group, Spy, command, once, open};
+use crate::common::{Group, Spy, command, open, plain};
 
 /// Returns the store keys that a command's prefetches read, and those that the command reads.
 /// Leaves out system records such as the counts of keys, which all commands keep in the cache.
 fn prefetched_and_needed(group: &mut Group, line: &str) -> [BTreeSet<Bytes>; 2] {
-    let session = group.open();
-    let entries = [group.entry(&[once(session, 1, 1, command(line))])];
+    let session = group.open_server();
+    let entries = [group.entry(&[plain(session, 1, command(line))])];
     let mut machine = open(Spy::on(group.machine.store().clone()));
     machine.store().asked_keys.take();
     for prefetch in machine.prefetches(&entries) {

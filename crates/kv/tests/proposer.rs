@@ -3,13 +3,13 @@
 use pontoon_kv::{Command, CommandError, Entry, Outcome, Proposals, Proposer, Refusal, Reply};
 
 use crate::common;
-use crate::common::{Group, command, integer, once, value};
+use crate::common::{Group, command, integer, plain, value};
 
 const FULL: Proposer = Proposer { slow_steps: 0, disks_full: true };
 const ROOMY: Proposer = Proposer { slow_steps: 0, disks_full: false };
 
 fn execute(group: &mut Group, proposer: Proposer, command: Command) -> Outcome {
-    let proposals = [once(group.open(), 1, 1, command)];
+    let proposals = [plain(group.open_server(), 1, command)];
     let data = Proposals::encode_with_proposer(Some(proposer), &proposals);
     assert_eq!(Proposals::decode_with_proposer(data.clone()), Ok((Some(proposer), proposals.to_vec())));
     let entry = Entry { data, ..group.entry(&proposals) };
@@ -71,7 +71,7 @@ fn behind_slow_writes_only_slow_requests_are_refused() {
     let flushes = Command::batch([command("INCR n"), command("SCRIPT FLUSH")]);
     let computes = script("redis.call('INCR', 'n') for _ = 1, 1e6 do end return 0");
     for slow in [flushes, computes.clone()] {
-        assert_eq!(execute(&mut group, ROOMY, slow), Outcome::Refused(Refusal::EntryFull));
+        assert_eq!(execute(&mut group, ROOMY, slow), Outcome::Refused(Refusal::Gap { attempt: 1 }));
     }
     assert_eq!(execute(&mut group, ROOMY, command("INCR n")), integer(1));
     assert_eq!(execute(&mut group, ROOMY, script("return redis.call('INCR', 'n')")), integer(2));

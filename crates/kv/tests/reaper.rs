@@ -34,13 +34,15 @@ fn a_removal_costs_the_same_whatever_the_values_size() {
     for (name, removal, ack) in removals {
         let written = |chunks| {
             let mut machine = open(Spy::default());
-            let session = SessionId(2 << 16);
+            let (client, server) = (SessionId(2 << 16), SessionId(3 << 16));
+            let once = |seq, ack, command| in_slot(server, seq, slot(client, seq, ack), command);
             let log = [
                 admin(limits().settings()),
                 opening(SessionKind::Client),
-                once(session, 1, 1, set("k", large(chunks))),
-                once(session, 2, 2, read()),
-                once(session, 3, ack, removal.clone()),
+                opening(SessionKind::Server),
+                once(1, 1, set("k", large(chunks))),
+                once(2, 2, read()),
+                once(3, ack, removal.clone()),
             ];
             apply_all(&mut machine, log);
             machine.store().last.len()
@@ -83,10 +85,10 @@ fn a_change_of_a_whole_key_costs_the_same_at_any_size() {
             let session = SessionId(2 << 16);
             let limits = admin(limits().settings());
             let requests = [command("SET l v"), add_members(members), command("EXPIRE k 1000")];
-            let requests = (1..).zip(requests).map(|(seq, command)| once(session, seq, seq, command));
-            apply_all(&mut machine, [limits, opening(SessionKind::Client)].into_iter().chain(requests));
+            let requests = (1..).zip(requests).map(|(seq, command)| plain(session, seq, command));
+            apply_all(&mut machine, [limits, opening(SessionKind::Server)].into_iter().chain(requests));
             let asked = machine.store().asked.get();
-            apply_all(&mut machine, [once(session, 4, 4, command(change))]);
+            apply_all(&mut machine, [plain(session, 4, command(change))]);
             (machine.store().asked.get() - asked, machine.store().last.len())
         };
         assert_eq!(cost(1_000), cost(8_000), "records read and written by {change}");
@@ -144,10 +146,10 @@ fn chunks_are_freed_without_a_scan() {
     let session = SessionId(2 << 16);
     let log = [
         admin(limits().settings()),
-        opening(SessionKind::Client),
-        once(session, 1, 1, Command::mset(["a", "b"].map(|key| (bytes(key), large(25).into())))),
-        once(session, 2, 2, del(&["a", "b"])),
-        once(session, 3, 3, set("c", "short")),
+        opening(SessionKind::Server),
+        plain(session, 1, Command::mset(["a", "b"].map(|key| (bytes(key), large(25).into())))),
+        plain(session, 2, del(&["a", "b"])),
+        plain(session, 3, set("c", "short")),
     ];
     let scans = machine.store().scans.get();
     for (index, proposal) in (1..).map(Index).zip(log) {
@@ -180,9 +182,9 @@ fn more_chunks_are_freed_than_created() {
 #[test]
 fn a_batch_ends_when_it_has_many_records() {
     let mut group = Group::new();
-    let session = group.open();
+    let session = group.open_server();
     let pairs = (0..1_u32 << 16).map(|key| (key.to_be_bytes().to_vec().into(), bytes("v")));
-    let many = group.entry(&[once(session, 1, 1, Command::mset(pairs))]);
+    let many = group.entry(&[plain(session, 1, Command::mset(pairs))]);
     let next = Entry { index: Index(many.index.0 + 1), ..group.entry(&[]) };
     group.machine.apply(&[many.clone(), next]).unwrap();
     assert_eq!(group.machine.applied().index, many.index);

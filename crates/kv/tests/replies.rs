@@ -33,8 +33,8 @@ fn entries(group: &Group, proposals: &[Proposal]) -> Vec<Entry> {
 fn a_batch_ends_when_its_replies_exceed_their_bound() {
     let mut group = group();
     group.execute(set("k", [b'x'; 6_000]));
-    let session = group.open();
-    let read = |seq| once(session, seq, 1, Command::batch([get("k"), set("t", "x")]));
+    let session = group.open_server();
+    let read = |seq| plain(session, seq, Command::batch([get("k"), set("t", "x")]));
     let entries = entries(&group, &[read(1), read(2), read(3)]);
     let first = group.machine.apply(&entries).unwrap();
     assert_eq!((first.len(), group.machine.applied().index), (2, entries[1].index));
@@ -50,9 +50,9 @@ fn an_entry_is_full_after_a_large_write_or_reply() {
     let zeros = (0..4).map(|key| command(&format!("SETRANGE {key} 16000000 x")));
     let empty_strings = [command("SRANDMEMBER set -600000"), set("k", "v")];
     for large in [Command::batch(zeros.collect::<Vec<_>>()), Command::batch(empty_strings)] {
-        let session = group.open();
-        let outcomes = group.apply(&[once(session, 1, 1, large), once(session, 2, 1, set("k", "v"))]);
-        assert_eq!(outcomes[1], Outcome::Refused(Refusal::EntryFull));
+        let session = group.open_server();
+        let outcomes = group.apply(&[plain(session, 1, large), plain(session, 2, set("k", "v"))]);
+        assert_eq!(outcomes[1], Outcome::Refused(Refusal::Gap { attempt: 1 }));
     }
 }
 
@@ -91,9 +91,7 @@ fn in_shared_entries(group: &mut Group, mut left: Vec<Proposal>) -> (Vec<Outcome
     while !left.is_empty() {
         let outcomes = group.apply(&left);
         entries += 1;
-        let put_off = |outcome: &Outcome| {
-            matches!(outcome, Outcome::Refused(Refusal::EntryFull | Refusal::Gap { attempt: 1 }))
-        };
+        let put_off = |outcome: &Outcome| matches!(outcome, Outcome::Refused(Refusal::Gap { attempt: 1 }));
         let executed = outcomes.iter().position(put_off).unwrap_or(outcomes.len());
         assert!(outcomes[executed..].iter().all(put_off), "none is executed after one that is put off");
         replies.extend_from_slice(&outcomes[..executed]);
@@ -109,9 +107,9 @@ fn a_commands_result_is_the_same_alone_and_in_a_shared_entry() {
         let filled = || {
             let mut group = group();
             keys.iter().for_each(|key| drop(group.execute(set(key, [key.as_bytes()[1]; 6_000]))));
-            let session = group.open_kind(kind);
+            let (session, client) = (group.open_server(), group.open());
             let proposal = |(seq, key): (u64, &String)| match kind {
-                SessionKind::Client => once(session, seq, 1, swap(key)),
+                SessionKind::Client => in_slot(session, seq, slot(client, seq, 1), swap(key)),
                 SessionKind::Server => server_request(session, seq, 1, 1, swap(key)),
             };
             (group, (1..).zip(&keys).map(proposal).collect::<Vec<_>>())
@@ -131,10 +129,12 @@ fn a_commands_result_is_the_same_alone_and_in_a_shared_entry() {
 fn recorded_replies_count_like_new_ones() {
     let mut group = group();
     group.execute(set("k", [b'x'; 6_000]));
-    let session = group.open();
-    let copies: Vec<_> = (1..=4).map(|seq| once(session, seq, 1, command("MGET k"))).collect();
-    let (first, _) = in_shared_entries(&mut group, copies.clone());
-    assert_eq!(in_shared_entries(&mut group, copies), (first, 2));
+    let client = group.open();
+    let [first, second] = [group.open_server(), group.open_server()].map(|server| {
+        let copies = (1..=4).map(|seq| in_slot(server, seq, slot(client, seq, 1), command("MGET k")));
+        in_shared_entries(&mut group, copies.collect())
+    });
+    assert_eq!(second, (first.0, 2));
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Exactly once: each rule of `pontoon_kv::session` under its name.
 
-use pontoon_kv::{Limits, Outcome, Proposal, Refusal, Reply, SessionId, SessionKind};
+use pontoon_kv::{Entry, Index, Limits, Outcome, Proposal, Refusal, Reply, SessionId, SessionKind};
 
 use crate::common::*;
 
@@ -37,7 +37,7 @@ fn a_late_copy_of_an_open_never_brings_a_session_back() {
     group.once(session, 1, 1, append("k", "x"));
     group.apply_one(close(session));
     group.apply_one(open);
-    assert_eq!(group.once(session, 1, 1, append("k", "x")), refused(Refusal::SessionUnknown));
+    assert_eq!(group.once(session, 1, 1, append("k", "x")), slot_refused(Refusal::SessionUnknown));
     assert_eq!(group.get("k"), value("x"));
 }
 
@@ -45,7 +45,7 @@ fn a_late_copy_of_an_open_never_brings_a_session_back() {
 fn a_session_is_never_created_by_being_used() {
     let mut group = Group::new();
     let unknown = SessionId(77 << 16);
-    assert_eq!(group.once(unknown, 1, 1, set("k", "v")), refused(Refusal::SessionUnknown));
+    assert_eq!(group.once(unknown, 1, 1, set("k", "v")), slot_refused(Refusal::SessionUnknown));
     assert_eq!(group.server_request(unknown, 1, 1, 1, set("k", "v")), refused(Refusal::SessionUnknown));
     assert_eq!(group.apply_one(keep_alive(unknown)), refused(Refusal::SessionUnknown));
     assert_eq!(group.apply_one(close(unknown)), refused(Refusal::SessionUnknown));
@@ -67,18 +67,12 @@ fn a_repeated_request_gets_the_first_reply_and_changes_nothing() {
 fn a_copy_within_the_same_entry_or_batch_is_a_copy() {
     let mut group = Group::new();
     let session = group.open();
-    let copy = once(session, 1, 1, append("k", "x"));
-    assert_eq!(group.apply(&[copy.clone(), copy.clone()]), [integer(1), integer(1)]);
-    let mut entries = vec![
-        group.entry(&[once(session, 2, 1, append("k", "x"))]),
-        group.entry(&[once(session, 2, 1, append("k", "x"))]),
-    ];
-    entries[1].index.0 += 1;
+    let copy = |seq| (slot(session, seq, 1), append("k", "x"));
+    assert_eq!(group.apply_slots([copy(1), copy(1)]), [integer(1), integer(1)]);
+    let entries =
+        [3, 4].map(|index| Entry { index: Index(index), ..group.entry(&in_slots(index, [copy(2)])) });
     let outcomes = group.machine.apply(&entries).unwrap();
-    assert_eq!(
-        outcomes.into_iter().map(|(_, outcome)| outcome).collect::<Vec<_>>(),
-        [integer(2), integer(2)]
-    );
+    assert_eq!([&outcomes[1].1, &outcomes[4].1], [&integer(2); 2]);
     assert_eq!(group.get("k"), value("xx"));
 }
 
@@ -122,11 +116,11 @@ fn requests_of_a_window_are_executed_in_any_order_each_once() {
 fn the_window_reaches_from_the_floor_or_a_higher_ack() {
     let mut group = Group::with(Limits { session_window: 4, ..Limits::default() });
     let session = group.open();
-    assert_eq!(group.once(session, 5, 1, append("k", "5")), refused(Refusal::OutsideWindow));
+    assert_eq!(group.once(session, 5, 1, append("k", "5")), slot_refused(Refusal::OutsideWindow));
     assert_eq!(group.once(session, 4, 1, append("k", "4")), integer(1));
     assert_eq!(group.once(session, 5, 2, append("k", "5")), integer(2));
-    assert_eq!(group.once(session, 6, 2, append("k", "6")), refused(Refusal::OutsideWindow));
-    assert_eq!(group.once(session, u64::MAX, 2, append("k", "6")), refused(Refusal::OutsideWindow));
+    assert_eq!(group.once(session, 6, 2, append("k", "6")), slot_refused(Refusal::OutsideWindow));
+    assert_eq!(group.once(session, u64::MAX, 2, append("k", "6")), slot_refused(Refusal::OutsideWindow));
     assert_eq!(group.get("k"), value("45"));
 }
 
@@ -140,9 +134,9 @@ fn a_session_keeps_64_mib_of_replies_without_an_acknowledgement() {
         assert!(matches!(read(&mut group, seq, 1), Outcome::Reply(_)), "{seq}");
     }
     group.restart();
-    assert_eq!(read(&mut group, 4, 1), refused(Refusal::OutsideWindow));
+    assert_eq!(read(&mut group, 4, 1), slot_refused(Refusal::OutsideWindow));
     assert!(matches!(read(&mut group, 4, 2), Outcome::Reply(_)), "60 MiB are left");
-    assert_eq!(read(&mut group, 5, 2), refused(Refusal::OutsideWindow));
+    assert_eq!(read(&mut group, 5, 2), slot_refused(Refusal::OutsideWindow));
     assert!(matches!(read(&mut group, 5, 5), Outcome::Reply(_)), "the lowest number is always executed");
 }
 
@@ -153,7 +147,7 @@ fn below_the_floor_a_request_is_stale_whether_or_not_it_was_executed() {
     group.once(session, 1, 1, append("k", "1"));
     group.once(session, 3, 3, append("k", "3"));
     for seq in [0, 1, 2] {
-        assert_eq!(group.once(session, seq, seq, append("k", "late")), refused(Refusal::Stale));
+        assert_eq!(group.once(session, seq, seq, append("k", "late")), slot_refused(Refusal::Stale));
     }
     assert_eq!(group.get("k"), value("13"));
 }
@@ -179,7 +173,7 @@ fn a_copy_with_a_higher_ack_raises_the_floor() {
         group.once(session, seq, 1, append("k", "x"));
     }
     assert_eq!(group.once(session, 3, 3, append("k", "x")), integer(3));
-    assert_eq!(group.once(session, 2, 1, append("k", "x")), refused(Refusal::Stale));
+    assert_eq!(group.once(session, 2, 1, append("k", "x")), slot_refused(Refusal::Stale));
     assert_eq!(group.once(session, 3, 3, append("k", "x")), integer(3));
 }
 
@@ -188,7 +182,7 @@ fn a_request_below_its_own_ack_is_executed_once_and_leaves_no_record() {
     let mut group = Group::new();
     let session = group.open();
     assert_eq!(group.once(session, 2, 9, append("k", "x")), integer(1));
-    assert_eq!(group.once(session, 2, 9, append("k", "x")), refused(Refusal::Stale));
+    assert_eq!(group.once(session, 2, 9, append("k", "x")), slot_refused(Refusal::Stale));
     assert_eq!(group.get("k"), value("x"));
 }
 
@@ -267,7 +261,7 @@ fn what_a_server_session_has_acknowledged_past_never_executes() {
 fn a_request_in_a_session_of_the_other_kind_is_refused() {
     let mut group = Group::new();
     let (client, server) = (group.open(), group.open_kind(SessionKind::Server));
-    assert_eq!(group.once(server, 1, 1, set("k", "v")), refused(Refusal::SessionUnknown));
+    assert_eq!(group.once(server, 1, 1, set("k", "v")), slot_refused(Refusal::SessionUnknown));
     assert_eq!(group.server_request(client, 1, 1, 1, set("k", "v")), refused(Refusal::SessionUnknown));
     assert_eq!(group.get("k"), Reply::Nil);
 }
@@ -304,7 +298,7 @@ fn an_idle_session_expires_by_the_cluster_clock_at_any_entry() {
     group.pass(1);
     group.apply(&[]);
     assert_eq!((group.machine.sessions(), group.pairs(1).len()), (0, 0));
-    assert_eq!(group.once(session, 1, 1, set("k", "v")), refused(Refusal::SessionUnknown));
+    assert_eq!(group.once(session, 1, 1, set("k", "v")), slot_refused(Refusal::SessionUnknown));
     assert_eq!(group.get("k"), Reply::Nil);
 }
 
@@ -314,24 +308,24 @@ fn a_session_that_expires_with_the_entry_does_not_execute_in_it() {
     let session = group.open();
     group.once(session, 1, 1, append("k", "x"));
     group.pass(group.limits.session_ttl_ms);
-    assert_eq!(group.once(session, 1, 1, append("k", "x")), refused(Refusal::SessionUnknown));
+    assert_eq!(group.once(session, 1, 1, append("k", "x")), slot_refused(Refusal::SessionUnknown));
     assert_eq!(group.get("k"), value("x"));
 }
 
 #[test]
 fn every_use_keeps_a_session_alive() {
-    type Use = fn(SessionId) -> Proposal;
+    type Use = fn(&mut Group, SessionId) -> Outcome;
     let uses: [(&str, Use); 3] = [
-        ("keep-alive", keep_alive),
-        ("new request", |session| once(session, 2, 1, get("k"))),
-        ("copy", |session| once(session, 1, 1, get("k"))),
+        ("keep-alive", |group, session| group.apply_one(keep_alive(session))),
+        ("new request", |group, session| group.once(session, 2, 1, get("k"))),
+        ("copy", |group, session| group.once(session, 1, 1, get("k"))),
     ];
     for (name, of) in uses {
         let mut group = Group::new();
         let session = group.open();
         group.once(session, 1, 1, get("k"));
         group.pass(group.limits.session_ttl_ms - 1);
-        group.apply(&[of(session)]);
+        of(&mut group, session);
         group.restart();
         group.pass(group.limits.session_ttl_ms - 1);
         group.apply(&[]);
@@ -349,8 +343,8 @@ fn a_refused_request_changes_nothing_in_its_session() {
     group.once(session, 3, 3, append("k", "x"));
     group.pass(group.limits.session_ttl_ms - 1);
     let records = group.pairs(1);
-    assert_eq!(group.once(session, 2, 9, append("k", "y")), refused(Refusal::Stale));
-    assert_eq!(group.once(session, 1000, 9, append("k", "y")), refused(Refusal::OutsideWindow));
+    assert_eq!(group.once(session, 2, 9, append("k", "y")), slot_refused(Refusal::Stale));
+    assert_eq!(group.once(session, 1000, 9, append("k", "y")), slot_refused(Refusal::OutsideWindow));
     assert_eq!(group.pairs(1), records);
     group.pass(1);
     group.apply(&[]);
@@ -362,9 +356,10 @@ fn a_client_neither_closes_nor_keeps_alive_a_servers_session() {
     let mut group = Group::new();
     let session = group.open_kind(SessionKind::Server);
     group.pass(group.limits.session_ttl_ms - 1);
-    for proposal in [close(session), keep_alive(session), once(session, 1, 1, set("k", "v"))] {
+    for proposal in [close(session), keep_alive(session)] {
         assert_eq!(group.apply_one(proposal), refused(Refusal::SessionUnknown));
     }
+    assert_eq!(group.once(session, 1, 1, set("k", "v")), slot_refused(Refusal::SessionUnknown));
     assert_eq!(group.machine.sessions(), 1);
     group.pass(1);
     group.apply(&[]);
@@ -401,9 +396,10 @@ fn after_a_restart_a_copy_is_still_a_copy() {
 fn a_sessions_record_is_written_once_per_batch_however_often_it_is_used() {
     let mut machine = open(Spy::default());
     let group = Group::new();
-    let open = group.entry(&[opening(SessionKind::Client)]);
-    let session = SessionId(1 << 16);
-    let uses: Vec<_> = (1..=200).map(|seq| once(session, seq, seq, set("k", "v"))).collect();
+    let open = group.entry(&[opening(SessionKind::Client), opening(SessionKind::Server)]);
+    let (client, server) = (SessionId(1 << 16), SessionId(1 << 16 | 1));
+    let uses: Vec<_> =
+        (1..=200).map(|seq| in_slot(server, seq, slot(client, seq, seq), set("k", "v"))).collect();
     let entries: Vec<_> = std::iter::once(open)
         .chain((2..10).map(|index| {
             let mut entry = group.entry(&uses[(index as usize - 2) * 25..(index as usize - 1) * 25]);
@@ -414,7 +410,7 @@ fn a_sessions_record_is_written_once_per_batch_however_often_it_is_used() {
     machine.apply(&entries).unwrap();
     let batch = &machine.store().last;
     let keys: Vec<u8> = batch.keys().map(|key| key[0]).collect();
-    assert_eq!(keys, [0, 1, 2, 6], "applied record, session, head, counts: one write for 201 proposals");
+    assert_eq!(keys, [0, 1, 1, 2, 6], "applied record, sessions, head, counts: one write for 202 proposals");
 }
 
 /// Clients can't keep their sessions alive meanwhile, and must be able to repeat requests later.

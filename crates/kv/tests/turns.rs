@@ -102,7 +102,12 @@ fn an_error_of_the_source_differs_from_one_of_the_destination() {
 fn a_session_records_no_miss_of_any_kind() {
     let mut group = Group::new();
     let (server, client) = (group.open_kind(SessionKind::Server), group.open());
-    let slot = Slot { session: client, seq: Seq(1), ack: Seq(1), after: Seq(0), is_attempt: true };
+    let slot = Slot {
+        session: client,
+        seq: Seq(1),
+        ack: Seq(1),
+        kind: pontoon_kv::SlotKind::Attempt { after: Seq(0) },
+    };
     claim(&mut group, 'b', 10_000);
     let steps = [
         ("DEL k", Miss::Empty.into()),

@@ -49,10 +49,10 @@ fn appends_within_a_batch_see_one_another_and_end_in_the_same_state() {
     let parts: Vec<_> = pattern(30_000).chunks(3000).map(<[u8]>::to_vec).collect();
     let mut apart = Group::new();
     let mut together = Group::new();
-    let session = apart.open();
-    together.open();
+    let session = apart.open_server();
+    together.open_server();
     let proposals: Vec<_> =
-        (1..).zip(&parts).map(|(seq, part)| once(session, seq, 1, append("k", part))).collect();
+        (1..).zip(&parts).map(|(seq, part)| plain(session, seq, append("k", part))).collect();
     let entries: Vec<_> = (2..)
         .zip(&proposals)
         .map(|(index, proposal)| {
@@ -98,10 +98,10 @@ fn an_append_to_8_mib_writes_at_most_three_times_what_one_to_8_kib_writes() {
         let mut machine = open(Spy::default());
         let group = Group::new();
         let session = pontoon_kv::SessionId(1 << 16);
-        let open = opening(pontoon_kv::SessionKind::Client);
-        let appended = |seq| once(session, seq, seq, append("k", [b'a'; 64]));
+        let open = opening(pontoon_kv::SessionKind::Server);
+        let appended = |seq| plain(session, seq, append("k", [b'a'; 64]));
         let mut bytes_max = 0;
-        for (index, proposals) in [vec![open, once(session, 1, 1, set("k", pattern(len)))]]
+        for (index, proposals) in [vec![open, plain(session, 1, set("k", pattern(len)))]]
             .into_iter()
             .chain((2..200).map(|seq| vec![appended(seq)]))
             .enumerate()
@@ -184,8 +184,8 @@ fn a_damaged_head_record_is_refused() {
 #[test]
 fn an_entry_that_cannot_be_read_stops_the_machine_and_is_named() {
     let mut group = Group::new();
-    let session = group.open();
-    let mut entry = group.entry(&[once(session, 1, 1, set("k", "v"))]);
+    let session = group.open_server();
+    let mut entry = group.entry(&[plain(session, 1, set("k", "v"))]);
     entry.data = entry.data.slice(..entry.data.len() - 1);
     let error = group.machine.apply(&[entry]).unwrap_err();
     assert!(error.to_string().contains("entry 2"), "{error}");
@@ -218,9 +218,7 @@ fn no_record_holds_on_to_the_entry_that_it_came_in() {
     let mut group = Group::new();
     let session = group.open();
     let commands = [set("short", "value"), set("long", pattern(10_000)), append("long", pattern(10_000))];
-    let proposals: Vec<_> =
-        (1..).zip(commands).map(|(seq, command)| once(session, seq, 1, command)).collect();
-    let entry = group.entry(&proposals);
+    let entry = group.entry(&in_slots(2, (1..).map(|seq| slot(session, seq, 1)).zip(commands)));
     group.machine.apply(std::slice::from_ref(&entry)).unwrap();
     let records: Vec<_> = (0..=CHUNK).flat_map(|space| group.pairs(space)).collect();
     assert!(records.len() > 6, "heads, chunks, a session: {}", records.len());

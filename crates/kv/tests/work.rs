@@ -222,9 +222,9 @@ fn a_read_that_computes_for_long_checks_its_time() {
 fn a_write_that_computes_for_long_reports_its_progress() {
     let mut group = Group::with(FEW_STEPS);
     group.execute(command(&format!("SADD set{}", numbers(100))));
-    let session = group.open();
+    let session = group.open_server();
     let write = command(&format!("SINTERSTORE result{}", " set".repeat(100)));
-    let entry = group.entry(&[once(session, 1, 1, write)]);
+    let entry = group.entry(&[plain(session, 1, write)]);
     let mut machine = open(Spy::on(group.machine.store().clone()));
     machine.apply(&[entry]).unwrap();
     assert!(machine.store().reports.get() > 0);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use pontoon_kv::{
     Applied, Change, ClusterTime, Command, Entry, Index, Members, NodeId, Outcome, Refusal, Reply, Seq,
-    SessionId, Slot, Term, WaitKey,
+    SessionId, Slot, SlotKind, Term, WaitKey,
 };
 
 use crate::message::{HardState, Message, SnapshotMeta};
@@ -27,20 +27,12 @@ pub enum Request {
     /// unless the client gets the reply. So once the write is proposed, it has no deadline until
     /// [`Input::ClientLeft`].
     Take(Command),
-    /// A write of a proxy, or a read between its writes. It's proposed like a plain write, but
-    /// takes effect only once, however many servers get it.
-    Proxied(Slot, Command),
-    /// A `ONCE` command. It takes effect exactly once in the client's session, even if the client
-    /// repeats it. Reads are executed outside of the session, because reading twice is harmless.
-    Once {
-        /// The session, from [`Answer::Opened`].
-        session: SessionId,
-        /// The number of the request in its session, from 1.
-        seq: Seq,
-        /// The lowest request number whose answer the client still needs.
-        ack: Seq,
-        command: Command,
-    },
+    /// A `ONCE` command, a write of a proxy, or a read between that proxy's writes. It's proposed
+    /// like a plain write, but takes effect only once, however often the client sends it to any
+    /// server. The answer is about this request alone, not about others with the same slot.
+    ///
+    /// The read of a `ONCE` is executed outside of the session, because reading twice is harmless.
+    InSlot(Slot, Command),
     OpenSession {
         /// 63 random bits from the driver, so that the session's id can't be guessed.
         random: u64,
@@ -52,20 +44,29 @@ pub enum Request {
 }
 
 impl Request {
+    /// The request of `ONCE session seq ack command`.
+    pub fn once(session: SessionId, seq: Seq, ack: Seq, command: Command) -> Request {
+        Request::InSlot(Slot { session, seq, ack, kind: SlotKind::Unordered }, command)
+    }
+
+    /// Whether this is a `ONCE` command.
+    pub fn is_once(&self) -> bool {
+        matches!(self, Request::InSlot(Slot { kind: SlotKind::Unordered, .. }, _))
+    }
+
     pub fn command(&self) -> Option<&Command> {
         match self {
             Request::Plain(command)
             | Request::LoggedRead(command)
             | Request::Take(command)
-            | Request::Proxied(_, command)
-            | Request::Once { command, .. } => Some(command),
+            | Request::InSlot(_, command) => Some(command),
             _ => None,
         }
     }
 
     /// Whether the request takes disk space: for its data, or for its reply, which a session keeps.
     pub fn stores_data(&self) -> bool {
-        let keeps_reply = matches!(self, Request::Once { .. });
+        let keeps_reply = self.is_once();
         self.command().is_some_and(|command| {
             command.stores_data() || keeps_reply && !command.is_read() && command.values() > 0
         })

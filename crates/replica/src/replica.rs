@@ -28,7 +28,7 @@ use crate::{
     io::{Answer, DiskSpace, Input, Output, Ticket},
     log::{DiskProgress, LogWindow, SnapshotViews, Trim, WriteQueue},
     read_index::ReadIndex,
-    requests::{ClientSessions, Forwarded, RetryTimeout, ServerSession},
+    requests::{Calls, Forwarded, RetryTimeout, ServerSession},
 };
 
 /// A member of a Raft group. See the [crate] for how to drive it.
@@ -58,7 +58,7 @@ pub struct Replica {
     listens: bool,
     disk_space: ClusterSpace,
     server_session: ServerSession,
-    client_sessions: ClientSessions,
+    calls: Calls,
     forwarded: Forwarded,
     read_index: ReadIndex,
     commit_notifier: CommitNotifier,
@@ -131,7 +131,7 @@ impl Replica {
             listens: false,
             disk_space: ClusterSpace::default(),
             server_session: ServerSession::new(retry_timeout),
-            client_sessions: ClientSessions::new(retry_timeout),
+            calls: Calls::new(retry_timeout),
             read_index: ReadIndex::default(),
             writes,
             views: SnapshotViews::default(),
@@ -217,7 +217,7 @@ impl Replica {
         std::mem::take(&mut self.outputs)
     }
 
-    /// Returns the session in which this server proposes the writes of plain clients, for
+    /// Returns the session in which this server proposes the writes of its clients, for
     /// [`Machine::apply_for`](pontoon_kv::Machine::apply_for).
     pub fn session(&self) -> Option<SessionId> {
         self.server_session.id()
@@ -292,7 +292,7 @@ impl Replica {
     }
 
     fn waiting(&self) -> usize {
-        self.server_session.len() + self.client_sessions.len() + self.read_index.reads.len()
+        self.server_session.len() + self.calls.len() + self.read_index.reads.len()
     }
 
     fn call_id(&mut self) -> CallId {

@@ -1,7 +1,7 @@
 //! Clients' sessions and the server's own, on a member that is its own majority. See [`script`] for
 //! the lines.
 
-use pontoon_kv::{Index, Outcome, Refusal, Seq, SessionId, Slot, WaitKey};
+use pontoon_kv::{Index, Outcome, Refusal, Seq, SessionId, Slot, SlotKind, WaitKey};
 use pontoon_replica::{Input, Request};
 
 use crate::script::{NOTHING, Script, command, config, once};
@@ -33,11 +33,42 @@ fn a_write_that_its_slot_refuses_is_not_executed() {
         (SessionId(7), 3, 0, "not executed (Refused(SessionUnknown))"),
         (session, 3, 2, "2"),
     ] {
-        let slot = Slot { session, seq: Seq(seq), ack: Seq(1), after: Seq(after), is_attempt: false };
-        let outputs = leader.request(2, Request::Proxied(slot, command("INCR n")));
+        let slot =
+            Slot { session, seq: Seq(seq), ack: Seq(1), kind: SlotKind::Ordered { after: Seq(after) } };
+        let outputs = leader.request(2, Request::InSlot(slot, command("INCR n")));
         assert_eq!(outputs.last(), Some(&format!("2: {answer}")));
     }
     assert_eq!(leader.replica.session(), own);
+}
+
+#[test]
+fn a_once_that_waits_twice_is_executed_once() {
+    let mut follower = Script::follower();
+    follower.request(1, Request::OpenSession { random: 0 });
+    follower.commit_forwarded();
+    let session = SessionId(follower.replica.status().last.0 << 16);
+    for ticket in [2, 3] {
+        follower.request(ticket, once(session, 1, command("INCR n")));
+    }
+    let outputs = follower.commit_forwarded();
+    assert_eq!(outputs[outputs.len() - 2..], ["2: 1", "3: 1"]);
+}
+
+/// Otherwise the client would hear *not executed*, and nothing else, about a write in the log.
+#[test]
+fn a_proposed_once_ends_before_its_unproposed_repetition() {
+    let mut leader = Script::leader(1);
+    leader.disk_hangs = true;
+    assert_eq!(leader.request(1, once(SessionId(7), 1, command("INCR n"))), ["write 0+1"]);
+    assert_eq!(leader.request(2, once(SessionId(7), 1, command("INCR n"))), NOTHING);
+    assert_eq!(leader.step(Input::Abandon), ["1: unknown (Stopping)", "2: not executed (Stopping)"]);
+}
+
+#[test]
+fn a_once_of_a_read_stays_out_of_the_log() {
+    let mut leader = Script::leader(1);
+    leader.request(1, once(SessionId(7), 1, command("GET n")));
+    assert_eq!(leader.last(), 0);
 }
 
 #[test]

@@ -1,9 +1,9 @@
 //! Writes don't queue up behind slow ones. See [`script`] for the lines.
 
-use pontoon_kv::{Command, Proposal, Reply, Seq, SessionId};
+use pontoon_kv::{CallId, Command, NodeId, Proposal, Reply, SessionId, SessionKind};
 use pontoon_replica::{Input, Request};
 
-use crate::script::{NOTHING, Script, command, config, once};
+use crate::script::{NOTHING, Script, command, config, once, write};
 
 /// Returns an `INCR` that counts as three eighths of the slowest write, but little time.
 fn slow_increment() -> Request {
@@ -94,32 +94,26 @@ fn a_member_tells_the_state_machine_that_disks_are_full() {
 fn a_followers_write_is_skipped_only_once() {
     for has_session in [false, true] {
         let mut follower = Script::follower();
-        let [own, other] = [8, 9].map(|ticket| {
-            follower.request(ticket, Request::OpenSession { random: 0 });
-            let session = SessionId((follower.replica.status().last.0 + 1) << 16);
-            follower.commit_forwarded();
-            session
-        });
+        let latest = |follower: &Script| SessionId(follower.replica.status().last.0 << 16);
+        follower.request(8, Request::OpenSession { random: 0 });
+        follower.commit_forwarded();
+        let own = latest(&follower);
+        let call = CallId { node: NodeId(2), nonce: 1 };
+        follower.commit_proposal(Proposal::Open { call, kind: SessionKind::Server, random: 0 });
+        let leaders = latest(&follower);
         let Request::Plain(slow) = slow_increment() else { unreachable!() };
         follower.request(1, if has_session { once(own, 1, slow.clone()) } else { slow_increment() });
         follower.client(2, "INCR quick");
         let mut lines = Vec::new();
         for seqs in [[1, 2], [3, 4]] {
-            for seq in seqs.map(Seq) {
-                follower.commit_proposal(Proposal::Once {
-                    session: other,
-                    seq,
-                    ack: seq,
-                    command: slow.clone(),
-                });
+            for seq in seqs {
+                follower.commit_proposal(write(leaders, seq, slow.clone()));
             }
             lines.extend(follower.commit_forwarded());
         }
         assert!(lines.contains(&"1: Array([Integer(5), Ok, Ok, Ok])".to_string()), "{lines:?}");
-        if !has_session {
-            // The slow write has filled its entry, and the quick one is behind it.
-            lines.extend(follower.commit_forwarded());
-        }
+        // The slow write has filled its entry, and the quick one is behind it.
+        lines.extend(follower.commit_forwarded());
         assert!(lines.contains(&"2: 1".to_string()), "{lines:?}");
     }
 }

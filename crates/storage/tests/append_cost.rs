@@ -53,7 +53,7 @@ impl Server {
         };
         let call = CallId { node: NodeId(1), nonce: 1 };
         let Outcome::Opened(session) =
-            server.propose(Proposal::Open { call, kind: SessionKind::Client, random: 0 })
+            server.propose(Proposal::Open { call, kind: SessionKind::Server, random: 0 })
         else {
             panic!("the session is opened");
         };
@@ -75,7 +75,14 @@ impl Server {
     fn execute(&mut self, command: Command) -> Reply {
         self.seq += 1;
         let seq = Seq(self.seq);
-        match self.propose(Proposal::Once { session: self.session, seq, ack: seq, command }) {
+        match self.propose(Proposal::Server {
+            session: self.session,
+            seq,
+            ack: seq,
+            attempt: 0,
+            slot: None,
+            command,
+        }) {
             Outcome::Reply(reply) => reply,
             other => panic!("{other:?}"),
         }

@@ -48,7 +48,7 @@ impl Server {
         let continued = Persist::continue_state(&founding, HardState::default());
         log.write(&[(GROUP, continued)]).expect("the log is writable");
         let mut server = Server { log, machine, last: 1, session: SessionId(0), seq: 0, _folder: folder };
-        let open = Proposal::Open { call: CALL, kind: SessionKind::Client, random: 3 };
+        let open = Proposal::Open { call: CALL, kind: SessionKind::Server, random: 3 };
         let opened = server.commit(Proposals::encode(&[open]));
         let [Outcome::Opened(session)] = opened[..] else { panic!("no session: {opened:?}") };
         server.session = session;
@@ -73,7 +73,7 @@ impl Server {
         self.seq += 1;
         let command = Command::set(key.to_owned(), value);
         let (session, seq) = (self.session, Seq(self.seq));
-        Proposals::encode(&[Proposal::Once { session, seq, ack: seq, command }])
+        Proposals::encode(&[Proposal::Server { session, seq, ack: seq, attempt: 0, slot: None, command }])
     }
 
     /// Writes keys with short and with long values.

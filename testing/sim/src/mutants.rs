@@ -66,7 +66,6 @@ pub const CASES: &[(Mutant, Test, u64)] = &[
     (ProxyKeepsCache, Test::Proxy, 20),
     (RepliesCrossed, Test::Row("Concurrent"), 1),
     (LeadsWithoutDisk, Test::Script(Script::HangingDisk), 1),
-    (WaitKeyShared, Test::Seeds, 100),
     (ServersSessionClosed, Test::Seeds, 100),
     (OwnLimits, Test::Seeds, 20),
     (OtherMembersAccepted, Test::Seeds, 100),

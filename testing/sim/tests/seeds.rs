@@ -6,6 +6,7 @@ use pontoon_sim::{counts::Counts, scenario::Scenario, trace::Trace};
 
 const PASSING: RangeInclusive<u64> = 1..=60;
 const WITH_APPLICATIONS: RangeInclusive<u64> = 1..=20;
+const WITH_PROXY: RangeInclusive<u64> = 1..=30;
 const COMPARED: RangeInclusive<u64> = 1..=100;
 
 #[test]
@@ -19,12 +20,12 @@ fn some_seeds_pass() {
 
 #[test]
 fn some_seeds_pass_with_applications() {
-    run_applications(Scenario::with_applications, "--applications");
+    run_applications(WITH_APPLICATIONS, Scenario::with_applications, "--applications");
 }
 
 #[test]
 fn some_seeds_pass_with_a_proxy() {
-    let total = run_applications(Scenario::with_proxy, "--proxy");
+    let total = run_applications(WITH_PROXY, Scenario::with_proxy, "--proxy");
     assert!(total.get("repetitions of the proxy") > 200 && total.get("moves of the proxy") > 40, "{total}");
     assert!(
         total.get("requests to another cluster") > 20 && total.get("connections to full servers") > 5,
@@ -32,9 +33,9 @@ fn some_seeds_pass_with_a_proxy() {
     );
 }
 
-fn run_applications(change: fn(Scenario) -> Scenario, flag: &str) -> Counts {
+fn run_applications(seeds: RangeInclusive<u64>, change: fn(Scenario) -> Scenario, flag: &str) -> Counts {
     let mut total = Counts::default();
-    for seed in WITH_APPLICATIONS {
+    for seed in seeds {
         let report = change(Scenario::from_seed(seed)).run(Trace::Off);
         let replay = format!("cargo run --release -p pontoon-sim -- --seed {seed} --trace {flag}");
         assert_eq!(report.violation, None, "seed {seed}, replay: {replay}");

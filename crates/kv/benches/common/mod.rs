@@ -2,10 +2,12 @@
 
 #![allow(dead_code, unreachable_pub, reason = "each benchmark uses some of it")]
 
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use bytes::Bytes;
 use pontoon_kv::{
     Applied, CallId, ClusterTime, Command, Entry, Index, Machine, MemStore, NodeId, Outcome, Proposal,
-    Proposals, Seq, SessionId, SessionKind, Term,
+    Proposals, Seq, SessionId, SessionKind, Slot, SlotKind, Term,
 };
 
 /// Requests in an entry.
@@ -23,25 +25,22 @@ pub fn key(number: u64) -> Bytes {
     format!("key:{:012}", number * 617 % KEYS).into()
 }
 
+/// The sessions of the requests: a server's, and a client's if they have slots.
+#[derive(Clone, Copy)]
+pub struct Sessions {
+    pub server: SessionId,
+    pub client: Option<SessionId>,
+}
+
 /// The requests `first`, ... of a session, as one block.
-pub fn block(
-    session: (SessionKind, SessionId),
-    first: u64,
-    command: impl Fn(u64) -> Command,
-) -> Vec<Proposal> {
-    let (kind, session) = session;
-    let request = |seq| match kind {
-        SessionKind::Client => {
-            Proposal::Once { session, seq: Seq(seq), ack: Seq(first), command: command(seq) }
-        }
-        SessionKind::Server => Proposal::Server {
-            session,
-            seq: Seq(seq),
-            ack: Seq(first),
-            attempt: 1,
-            slot: None,
-            command: command(seq),
-        },
+pub fn block(sessions: Sessions, first: u64, command: impl Fn(u64) -> Command) -> Vec<Proposal> {
+    /// A server gives a client's repetition a new number in its own session.
+    static NEXT: AtomicU64 = AtomicU64::new(1);
+    let request = |seq| {
+        let (command, seq, ack) = (command(seq), Seq(seq), Seq(first));
+        let slot = sessions.client.map(|session| Slot { session, seq, ack, kind: SlotKind::Unordered });
+        let own = if slot.is_some() { Seq(NEXT.fetch_add(1, Ordering::Relaxed)) } else { seq };
+        Proposal::Server { session: sessions.server, seq: own, ack: own, attempt: 1, slot, command }
     };
     (first..first + REQUESTS as u64).map(request).collect()
 }
@@ -56,11 +55,15 @@ pub fn entry(index: u64, proposals: &[Proposal]) -> Entry {
     }
 }
 
-/// A machine with a session of this kind that has applied one entry.
-pub fn machine(kind: SessionKind) -> (Machine<MemStore>, (SessionKind, SessionId)) {
+/// A machine that has applied one entry, with the sessions for requests of this kind.
+pub fn machine(kind: SessionKind) -> (Machine<MemStore>, Sessions) {
     let mut machine = Machine::open(MemStore::new(), Applied::default()).unwrap();
     let call = CallId { node: NodeId(1), nonce: 1 };
-    let outcomes = machine.apply(&[entry(1, &[Proposal::Open { call, kind, random: 0 }])]).unwrap();
-    let Outcome::Opened(session) = outcomes[0].1 else { panic!("the session is opened") };
-    (machine, (kind, session))
+    let opens =
+        [SessionKind::Server, SessionKind::Client].map(|kind| Proposal::Open { call, kind, random: 0 });
+    let outcomes = machine.apply(&[entry(1, &opens)]).unwrap();
+    let [(_, Outcome::Opened(server)), (_, Outcome::Opened(client))] = outcomes[..] else {
+        panic!("the sessions are opened")
+    };
+    (machine, Sessions { server, client: (kind == SessionKind::Client).then_some(client) })
 }

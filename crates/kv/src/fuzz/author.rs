@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::{
     CallId, Change, ClusterTime, Command, Database, Entry, Index, Limits, NodeId, Proposal, Proposals, Seq,
-    SessionId, SessionKind, Slot, Term,
+    SessionId, SessionKind, Slot, SlotKind, Term,
 };
 
 /// Limits so small that short logs reach them. The first entry of a log sets them.
@@ -117,12 +117,7 @@ impl<'a> Author<'a> {
         }
         if self.sessions.is_empty() || self.choices.one_in(20) {
             let kind = if self.choices.one_in(2) { SessionKind::Client } else { SessionKind::Server };
-            // With only 8 different numbers, some session ids occur twice.
-            let random = self.choices.below(8) << 16;
-            // Remember the session even if the machine will refuse to open it, so that later
-            // requests name a session that never existed.
-            self.sessions.push((SessionId(random ^ id), kind, 0));
-            return Proposal::Open { call: CALL, kind, random };
+            return self.open(id, kind);
         }
         let at = self.choices.below(self.sessions.len() as u64) as usize;
         let (session, kind, last) = self.sessions[at];
@@ -149,10 +144,28 @@ impl<'a> Author<'a> {
         let command = self.command(true);
         match (kind, other_kind) {
             (SessionKind::Client, false) | (SessionKind::Server, true) => {
-                Proposal::Once { session, seq, ack, command }
+                self.once(id, Slot { session, seq, ack, kind: SlotKind::Unordered }, command)
             }
             _ => Proposal::Server { session, seq, ack, attempt, slot: self.slot(), command },
         }
+    }
+
+    fn open(&mut self, id: u64, kind: SessionKind) -> Proposal {
+        // With only 8 different numbers, some session ids occur twice.
+        let random = self.choices.below(8) << 16;
+        // Remember the session even if the machine will refuse to open it, so that later requests
+        // name a session that never existed.
+        self.sessions.push((SessionId(random ^ id), kind, 0));
+        Proposal::Open { call: CALL, kind, random }
+    }
+
+    /// Makes a `ONCE` the next write of the newest server's session, or else opens such a session.
+    fn once(&mut self, id: u64, slot: Slot, command: Command) -> Proposal {
+        let newest = self.sessions.iter_mut().rfind(|(_, kind, _)| *kind == SessionKind::Server);
+        let Some((session, _, last)) = newest else { return self.open(id, SessionKind::Server) };
+        *last += 1;
+        let seq = Seq(*last);
+        Proposal::Server { session: *session, seq, ack: seq, attempt: 0, slot: Some(slot), command }
     }
 
     /// Sometimes draws the slot of a proxy's write, in a session of any kind.
@@ -167,7 +180,9 @@ impl<'a> Author<'a> {
             self.sessions[at].2 = last.max(seq);
         }
         let [ack, after] = [12, 4].map(|behind| Seq(seq.saturating_sub(self.choices.below(behind))));
-        Some(Slot { session, seq: Seq(seq), ack, after, is_attempt: self.choices.one_in(4) })
+        let kind =
+            if self.choices.one_in(4) { SlotKind::Attempt { after } } else { SlotKind::Ordered { after } };
+        Some(Slot { session, seq: Seq(seq), ack, kind })
     }
 
     fn seq(&mut self, last: u64) -> u64 {

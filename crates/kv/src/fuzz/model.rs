@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::{
     Change, Command, CommandError, Entry, Limits, Outcome, Proposal, Refusal, Reply, SessionId, SessionKind,
-    Slot, blocking::Miss,
+    Slot, SlotKind, blocking::Miss,
 };
 
 /// The expected behavior of the machine.
@@ -61,7 +61,6 @@ impl Model {
         let clock = self.clock;
         let full = self.entry_reply_bytes > u64::from(self.limits.reply_bytes_max);
         let named = match proposal {
-            Proposal::Once { .. } if full => return Outcome::Refused(Refusal::EntryFull),
             Proposal::Server { attempt, .. } if full => {
                 return Outcome::Refused(Refusal::Gap { attempt: *attempt });
             }
@@ -82,7 +81,6 @@ impl Model {
             Proposal::KeepAlive { session, kind, .. } | Proposal::Close { session, kind, .. } => {
                 (session, *kind)
             }
-            Proposal::Once { session, .. } => (session, SessionKind::Client),
             Proposal::Server { session, .. } => (session, SessionKind::Server),
             Proposal::Admin { change: Change::Set { settings }, .. } => {
                 let mut limits = self.limits;
@@ -99,35 +97,13 @@ impl Model {
         };
         let found = self.sessions.get_mut(named.0).filter(|session| session.kind == named.1);
         let Some(session) = found else { return Outcome::Refused(Refusal::SessionUnknown) };
-        let active = std::mem::replace(&mut session.active, clock);
+        session.active = clock;
         match proposal {
             Proposal::Open { .. } | Proposal::Admin { .. } => unreachable!("answered above"),
             Proposal::KeepAlive { .. } => Outcome::Done,
             Proposal::Close { session, .. } => {
                 self.sessions.remove(session);
                 Outcome::Done
-            }
-            Proposal::Once { session: id, seq, ack, command } => {
-                let above = session.floor.max(ack.0).saturating_add(session.window);
-                let outcome = if seq.0 < session.floor {
-                    Outcome::Refused(Refusal::Stale)
-                } else if let Some(reply) = session.replies.get(&seq.0) {
-                    Outcome::Reply(reply.clone())
-                } else if seq.0 >= above {
-                    Outcome::Refused(Refusal::OutsideWindow)
-                } else {
-                    let reply = self.execute(command);
-                    self.sessions.get_mut(id).expect("it was there").replies.insert(seq.0, reply.clone());
-                    Outcome::Reply(reply)
-                };
-                let session = self.sessions.get_mut(id).expect("it was there");
-                if matches!(outcome, Outcome::Refused(_)) {
-                    session.active = active;
-                    return outcome;
-                }
-                session.floor = session.floor.max(ack.0);
-                session.replies.retain(|seq, _| *seq >= session.floor);
-                outcome
             }
             Proposal::Server { seq, ack, attempt, slot, command, .. } => {
                 session.floor = session.floor.max(ack.0);
@@ -147,26 +123,37 @@ impl Model {
     }
 
     fn in_slot(&mut self, slot: Slot, command: &Command) -> Outcome {
-        let Slot { session: id, seq, ack, after, is_attempt } = slot;
+        let Slot { session: id, seq, ack, kind } = slot;
         let session = self.sessions.get(&id).filter(|session| session.kind == SessionKind::Client);
-        let Some(Session { replies, floor, .. }) = session else {
+        let Some(&Session { ref replies, floor, window, .. }) = session else {
             return Outcome::SlotRefused(Refusal::SessionUnknown);
         };
-        let is_new = !replies.contains_key(&seq.0);
-        if is_new && replies.keys().any(|recorded| *recorded > seq.0) {
+        let recorded = replies.get(&seq.0).cloned();
+        if let SlotKind::Ordered { after } | SlotKind::Attempt { after } = kind
+            && recorded.is_none()
+        {
+            if replies.keys().any(|recorded| *recorded > seq.0) {
+                return Outcome::SlotRefused(Refusal::Stale);
+            }
+            if after.0 >= ack.0.max(floor) && !replies.contains_key(&after.0) {
+                return Outcome::SlotRefused(Refusal::OutsideWindow);
+            }
+        }
+        if seq.0 < floor {
             return Outcome::SlotRefused(Refusal::Stale);
         }
-        if is_new && after.0 >= ack.0.max(*floor) && !replies.contains_key(&after.0) {
+        if recorded.is_none() && seq.0 >= floor.max(ack.0).saturating_add(window) {
             return Outcome::SlotRefused(Refusal::OutsideWindow);
         }
-        match self.proposal(0, &Proposal::Once { session: id, seq, ack, command: command.clone() }) {
-            Outcome::Reply(reply) if is_new && is_attempt && Miss::of(&reply).is_some() => {
-                self.sessions.get_mut(&id).expect("it was there").replies.remove(&seq.0);
-                Outcome::Reply(reply)
-            }
-            Outcome::Refused(refusal) => Outcome::SlotRefused(refusal),
-            outcome => outcome,
+        let reply = recorded.unwrap_or_else(|| self.execute(command));
+        let session = self.sessions.get_mut(&id).expect("it was there");
+        if !(matches!(kind, SlotKind::Attempt { .. }) && Miss::of(&reply).is_some()) {
+            session.replies.insert(seq.0, reply.clone());
         }
+        session.active = self.clock;
+        session.floor = floor.max(ack.0);
+        session.replies.retain(|seq, _| *seq >= session.floor);
+        Outcome::Reply(reply)
     }
 
     /// The reply to a read that isn't in the log.

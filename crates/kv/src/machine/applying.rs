@@ -97,7 +97,7 @@ impl Entry {
         let proposal = proposals.get_mut(position)?;
         let description = describe(proposal);
         match proposal {
-            Proposal::Once { command, .. } | Proposal::Server { command, .. } => {
+            Proposal::Server { command, .. } => {
                 *command = Command::exists([Bytes::new()]);
             }
             Proposal::Open { call, .. }
@@ -116,7 +116,7 @@ impl Entry {
 /// Names the commands and keys of a proposal. Values and passwords stay out of logs.
 fn describe(proposal: &Proposal) -> String {
     let command = match proposal {
-        Proposal::Once { command, .. } | Proposal::Server { command, .. } => command,
+        Proposal::Server { command, .. } => command,
         Proposal::Admin { .. } => return "a change of members, users or settings".to_owned(),
         _ => return "a change of a session".to_owned(),
     };

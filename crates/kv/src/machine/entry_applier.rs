@@ -33,7 +33,7 @@ const ENTRY_WEIGHT_MAX: u64 = 1 << 17;
 const PRELOADED_PROPOSALS: usize = 32;
 
 fn only_key(proposal: &Proposal) -> Option<(Database, &[u8])> {
-    let (Proposal::Once { command, .. } | Proposal::Server { command, .. }) = proposal else { return None };
+    let Proposal::Server { command, .. } = proposal else { return None };
     Some((command.database(), command.only_key()?))
 }
 
@@ -145,14 +145,14 @@ impl EntryApplier<'_, '_> {
             let is_late = seen.is_some_and(|seen| self.slow_steps.is_late(seen));
             let must_wait = match proposal {
                 _ if self.is_full() => true,
-                Proposal::Once { command, .. } | Proposal::Server { command, .. } if is_late => {
+                Proposal::Server { command, .. } if is_late => {
                     is_slow(command, &self.members.limits, self.state)?
                 }
                 _ => false,
             };
             let steps_before = self.state.steps;
             let outcome = self.proposal(position, proposal, wanted, must_wait)?;
-            if let Proposal::Once { command, .. } | Proposal::Server { command, .. } = proposal {
+            if let Proposal::Server { command, .. } = proposal {
                 self.slow_steps.count(command, self.state.steps - steps_before, self.state);
             }
             if wanted {
@@ -200,22 +200,6 @@ impl EntryApplier<'_, '_> {
             }
             Proposal::KeepAlive { kind, session, .. } => Ok(self.sessions.keep_alive(session, kind, now)),
             Proposal::Close { kind, session, .. } => Ok(self.sessions.close(session, kind, self.state)),
-            Proposal::Once { .. } if must_wait => Ok(Outcome::Refused(Refusal::EntryFull)),
-            Proposal::Once { session, seq, ack, ref command } => {
-                let request = Use { session, seq, ack, now };
-                let mut budget = Budget::new(limits.write_reply_bytes_max(), true);
-                if mutants::is_any_planted()
-                    && let Some(outcome) = self.mutated_once(request, command, &mut budget)?
-                {
-                    return Ok(outcome);
-                }
-                let execute = |state: &mut _| execute(state, command, &limits, &mut budget);
-                let outcome = self.sessions.once(request, self.state, execute)?;
-                if let Outcome::Reply(reply) = &outcome {
-                    self.count_reply(&budget, Some(reply));
-                }
-                Ok(outcome)
-            }
             // Refuse the request as if an earlier one were missing, so that the server proposes it
             // again.
             Proposal::Server { attempt, .. } if must_wait => Ok(Outcome::Refused(Refusal::Gap { attempt })),
@@ -223,8 +207,14 @@ impl EntryApplier<'_, '_> {
                 if let Err(refusal) = self.sessions.server(Use { session, seq, ack, now }, attempt) {
                     return Ok(Outcome::Refused(refusal));
                 }
-                // All replicas record the reply to a proxy's write.
+                // All replicas record the reply to a write with a slot.
                 let mut budget = Budget::new(limits.write_reply_bytes_max(), wanted || slot.is_some());
+                if mutants::is_any_planted()
+                    && let Some(slot) = slot
+                    && let Some(outcome) = self.mutated_in_slot(slot, command, &mut budget)?
+                {
+                    return Ok(outcome);
+                }
                 let mut execute = |state: &mut _| execute(state, command, &limits, &mut budget);
                 let outcome = match slot {
                     Some(slot) => self.sessions.in_slot(slot, now, self.state, execute)?,

@@ -83,7 +83,8 @@ pub fn members_after(
 mod tests {
     use super::*;
     use crate::{
-        Addresses, CallId, Change, Command, FolderId, Index, Levels, Outcome, Seq, SessionKind, Term, verify,
+        Addresses, CallId, Change, Command, FolderId, Index, Levels, Outcome, Seq, SessionKind, Slot,
+        SlotKind, Term, verify,
     };
 
     const CALL: CallId = CallId { node: NodeId(1), nonce: 1 };
@@ -105,7 +106,13 @@ mod tests {
         apply(&mut machine, Proposal::Admin { call: CALL, change });
         let open = Proposal::Open { call: CALL, kind: SessionKind::Client, random: 5 };
         let Outcome::Opened(session) = apply(&mut machine, open.clone()) else { panic!("no session") };
-        let once = |seq, command| Proposal::Once { session, seq: Seq(seq), ack: Seq(1), command };
+        let open_server = Proposal::Open { call: CALL, kind: SessionKind::Server, random: 5 };
+        let Outcome::Opened(server) = apply(&mut machine, open_server) else { panic!("no session") };
+        let once = |seq, command| {
+            let (seq, ack) = (Seq(seq), Seq(1));
+            let slot = Some(Slot { session, seq, ack, kind: SlotKind::Unordered });
+            Proposal::Server { session: server, seq, ack, attempt: 0, slot, command }
+        };
         apply(&mut machine, once(1, Command::set("k", vec![b'v'; 10_000])));
         // The session stores this long reply in chunks.
         apply(&mut machine, once(2, Command::get("k")));

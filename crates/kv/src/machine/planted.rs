@@ -1,24 +1,24 @@
 //! Planted bugs of exactly-once execution. Normal builds never call this code.
 
-use super::{EntryApplier, execute, session::Use};
+use super::{EntryApplier, execute};
 use crate::{
-    Command, Outcome, Refusal, Reply, StoreError,
+    Command, Outcome, Refusal, Reply, Slot, StoreError,
     exec::call::Budget,
     mutants::{Mutant, planted},
 };
 
 impl EntryApplier<'_, '_> {
     /// Returns the outcome of a request in a client's session, if a planted bug changes it.
-    pub(crate) fn mutated_once(
+    pub(crate) fn mutated_in_slot(
         &mut self,
-        request: Use,
+        slot: Slot,
         command: &Command,
         budget: &mut Budget,
     ) -> Result<Option<Outcome>, StoreError> {
-        let known = self.sessions.recorded(request.session, request.seq);
+        let known = self.sessions.recorded(slot.session, slot.seq);
         let wrong = match known {
             Err(Refusal::SessionUnknown) => planted(Mutant::ExpiredSessionServed),
-            Err(_) => planted(Mutant::HighestNumberOnly) && self.sessions.is_below_highest(request),
+            Err(_) => planted(Mutant::HighestNumberOnly) && self.sessions.is_below_highest(slot),
             Ok(()) => {
                 planted(Mutant::NoDuplicateCheck)
                     || planted(Mutant::CopyAnsweredAnew)

@@ -52,9 +52,7 @@ impl Prefetch {
     pub(crate) fn of_entry(entry: &Entry) -> impl Iterator<Item = Prefetch> {
         let proposals = Proposals::decode(entry.data.clone()).unwrap_or_default();
         proposals.into_iter().enumerate().flat_map(move |(position, proposal)| match proposal {
-            Proposal::Once { command, .. } | Proposal::Server { command, .. } => {
-                Prefetch::of_command(&command, Some((entry, position)))
-            }
+            Proposal::Server { command, .. } => Prefetch::of_command(&command, Some((entry, position))),
             _ => Vec::new(),
         })
     }

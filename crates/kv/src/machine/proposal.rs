@@ -10,7 +10,6 @@ use crate::{
     Addresses, ClockState, ClusterId, ClusterTime, Command, ConfState, DecodeError, FeatureLevel, FolderId,
     Index, Levels, NodeId, Reply, Seq, SessionId, Term,
     exec::acl::{UserChange, UserId},
-    mutants::{Mutant, planted},
 };
 
 /// An entry of a group's log, in the form that the core, the disk and the network share.
@@ -54,24 +53,35 @@ pub enum SessionKind {
     /// A client's session. It executes the requests of a window in any order, and keeps each reply
     /// until the client has acknowledged it.
     Client,
-    /// A server's own session, for plain Redis clients. It executes requests strictly in order, and
-    /// keeps no replies, because the clients wait on that server.
+    /// A server's own session, for all commands that it proposes. It executes requests strictly in
+    /// order, and keeps no replies, because the clients wait on that server.
     Server,
 }
 
-/// The place of a proxy's write in a client's session. [`crate::machine::session`] has the rules.
+/// The place of a write in a client's session. [`crate::machine::session`] has the rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Slot {
     pub session: SessionId,
-    /// The write's number. Numbers ascend, and may have gaps.
+    /// The write's number, from 1. Numbers may have gaps.
     pub seq: Seq,
-    /// The lowest number to which the proxy has no reply yet.
+    /// The lowest number to which the client has no reply yet.
     pub ack: Seq,
-    /// The number of the write that must have been executed before this one. 0: none.
-    pub after: Seq,
-    /// Whether this is an attempt of a blocking command. An attempt that finds no data isn't
-    /// recorded, so the next attempt can use the same slot.
-    pub is_attempt: bool,
+    pub kind: SlotKind,
+}
+
+/// The order of a write among the others of its session, and whether its reply is always recorded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SlotKind {
+    /// A `ONCE` request. It may take effect before or after any other.
+    Unordered,
+    /// A proxy's write. It never takes effect after one with a higher number.
+    Ordered {
+        /// The number of the write that must have been executed before this one. 0: none.
+        after: Seq,
+    },
+    /// A proxy's attempt of a blocking command, which is ordered like its writes. An attempt that
+    /// finds no data isn't recorded, so the next attempt can use the same slot.
+    Attempt { after: Seq },
 }
 
 /// One request in a log entry. Applying it gives an [`Outcome`].
@@ -83,14 +93,11 @@ pub enum Proposal {
     KeepAlive { call: CallId, kind: SessionKind, session: SessionId },
     /// Ends a session of this kind.
     Close { call: CallId, kind: SessionKind, session: SessionId },
-    /// Executes a command exactly once in a client's session. `ack` is the lowest seq to which the
-    /// client has no reply yet.
-    Once { session: SessionId, seq: Seq, ack: Seq, command: Command },
     /// Executes a command exactly once and in order in a server's session. `ack` is the lowest seq
     /// that the server still waits for. Requests below `ack` that weren't executed never will be.
     /// After a lost proposal, the server proposes the rest again with the next `attempt`, and
-    /// ignores refusals of earlier attempts. With a `slot`, the command comes from a proxy, which
-    /// may also have sent it to other servers.
+    /// ignores refusals of earlier attempts. With a `slot`, the client may have sent the command
+    /// before, to any server.
     Server { session: SessionId, seq: Seq, ack: Seq, attempt: u32, slot: Option<Slot>, command: Command },
     /// Changes the cluster's members, users, settings or feature level.
     Admin { call: CallId, change: Change },
@@ -149,11 +156,7 @@ pub enum Change {
 pub enum WaitKey {
     /// The proposer of an `Open`, `KeepAlive`, `Close` or `Admin`.
     Call(CallId),
-    /// The client that sent this request in its own session. Copies of the request have the same
-    /// key.
-    Request(SessionId, Seq),
-    /// The server that proposed this write in its own session. A client that names the same session
-    /// waits under [`WaitKey::Request`], and never gets the outcome of the server's write.
+    /// The server that proposed this write in its own session.
     Server(SessionId, Seq),
 }
 
@@ -165,10 +168,6 @@ impl Proposal {
             | Proposal::KeepAlive { call, .. }
             | Proposal::Close { call, .. }
             | Proposal::Admin { call, .. } => WaitKey::Call(call),
-            Proposal::Once { session, seq, .. } => WaitKey::Request(session, seq),
-            Proposal::Server { session, seq, .. } if planted(Mutant::WaitKeyShared) => {
-                WaitKey::Request(session, seq)
-            }
             Proposal::Server { session, seq, .. } => WaitKey::Server(session, seq),
         }
     }
@@ -204,17 +203,14 @@ pub enum Refusal {
     /// client must acknowledge replies first.
     #[error("the request is outside of the session's window")]
     OutsideWindow,
-    /// An earlier request of a server's session hasn't been executed. The server proposes that
-    /// request and all later ones again.
+    /// An earlier request of a server's session hasn't been executed. Or this one was skipped,
+    /// because its log entry is full or has waited behind slow writes. The server proposes the
+    /// missing request and all later ones again.
     #[error("an earlier request of the server's session is missing")]
     Gap {
         /// Value of `attempt` in the refused [`Proposal::Server`].
         attempt: u32,
     },
-    /// The log entry is full: its replies are too large, or its commands did too much work. Or the
-    /// request has waited behind slow writes. The server proposes the request again.
-    #[error("the log entry has no room for another reply")]
-    EntryFull,
     /// The id of the new session is in use. With random ids, that practically never happens.
     #[error("a session with this id is open")]
     SessionExists,

@@ -32,10 +32,14 @@
 //! 3. seq > next: `Gap`.
 //! 4. Otherwise, the request is executed, and next = seq + 1.
 //!
-//! **A proxy's write** is in two sessions. The session of the server that proposes it keeps it in
-//! order with that server's other writes. Its [`Slot`] in a client's session recognizes the copies
-//! that other servers propose. Unless seq is recorded, two rules come before those of a client's
-//! session. With them, the writes of a connection take effect in order or never:
+//! **A write with a [`Slot`]** is in two sessions. The session of the server that proposes it
+//! recognizes that server's copies of the proposal, and keeps the write in order with the server's
+//! other writes. The client's session of the slot recognizes the client's repetitions, to any
+//! server. This is the only way into a client's session, for `ONCE` and for a proxy.
+//!
+//! A proxy's slots are [ordered](SlotKind::Ordered). Unless seq is recorded, two rules come before
+//! those of a client's session. With them, the writes of a connection take effect in order or
+//! never:
 //!
 //! 1. A higher seq is recorded: `Stale`.
 //! 2. `after` is neither recorded nor acknowledged: `OutsideWindow`.
@@ -57,7 +61,7 @@ pub(crate) use table::{Sessions, Use};
 
 use crate::{
     ClusterTime, CommandError, Index, Proposals, Reader, Refusal, Reply, Seq, SessionId, SessionKind, Slot,
-    StoreError,
+    SlotKind, StoreError,
     codec::Encoding,
     data::{overlay::Overlay, record::Chunked},
     mutants::{Mutant, planted},
@@ -183,10 +187,11 @@ impl Client {
 
     /// Refuses a proxy's write that would take effect out of order.
     fn check_order(&self, slot: Slot) -> Result<(), Refusal> {
+        let (SlotKind::Ordered { after } | SlotKind::Attempt { after }) = slot.kind else { return Ok(()) };
         match self.position(slot.seq) {
             Ok(_) => Ok(()),
             Err(at) if at < self.records.len() => Err(Refusal::Stale),
-            Err(_) if slot.after < self.floor.max(slot.ack) || self.position(slot.after).is_ok() => Ok(()),
+            Err(_) if after < self.floor.max(slot.ack) || self.position(after).is_ok() => Ok(()),
             Err(_) => Err(Refusal::OutsideWindow),
         }
     }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use pontoon_kv::{
     Applied, CallId, Change, ClusterTime, Command, ConfState, Database, Entry, Index, Limits, Machine,
     MemStore, NodeId, Outcome, Proposal, Proposals, Reader, Refusal, Reply, Seq, SessionId, SessionKind,
-    Store, StoreError, Term, WriteBatch,
+    Slot, SlotKind, Store, StoreError, Term, WriteBatch,
 };
 pub use pontoon_random::{Rng, for_seeds};
 
@@ -86,6 +86,10 @@ impl Group {
         self.open_kind(SessionKind::Client)
     }
 
+    pub fn open_server(&mut self) -> SessionId {
+        self.open_kind(SessionKind::Server)
+    }
+
     pub fn open_kind(&mut self, kind: SessionKind) -> SessionId {
         match self.apply_one(opening(kind)) {
             Outcome::Opened(session) => session,
@@ -93,8 +97,16 @@ impl Group {
         }
     }
 
+    /// Applies a `ONCE` in an entry of its own.
     pub fn once(&mut self, session: SessionId, seq: u64, ack: u64, command: Command) -> Outcome {
-        self.apply_one(once(session, seq, ack, command))
+        self.apply_slots([(slot(session, seq, ack), command)]).remove(0)
+    }
+
+    /// Applies one entry of [`in_slots`], and returns the outcomes of its writes.
+    pub fn apply_slots(&mut self, writes: impl IntoIterator<Item = (Slot, Command)>) -> Vec<Outcome> {
+        let mut outcomes = self.apply(&in_slots(self.machine.applied().index.0 + 1, writes));
+        outcomes.pop();
+        outcomes.split_off(1)
     }
 
     pub fn server_request(
@@ -158,8 +170,29 @@ pub fn pairs(reader: &dyn Reader, space: u8) -> Vec<(Bytes, Bytes)> {
     pairs
 }
 
-pub fn once(session: SessionId, seq: u64, ack: u64, command: Command) -> Proposal {
-    Proposal::Once { session, seq: Seq(seq), ack: Seq(ack), command }
+/// The slot of a `ONCE`.
+pub fn slot(session: SessionId, seq: u64, ack: u64) -> Slot {
+    Slot { session, seq: Seq(seq), ack: Seq(ack), kind: SlotKind::Unordered }
+}
+
+/// A write with a slot, as request `seq` of a server's session.
+pub fn in_slot(session: SessionId, seq: u64, slot: Slot, command: Command) -> Proposal {
+    Proposal::Server { session, seq: Seq(seq), ack: Seq(1), attempt: 1, slot: Some(slot), command }
+}
+
+/// The proposals of the entry at `index`: a server opens its session, proposes these writes, and
+/// closes the session. So the state has no trace of that session.
+pub fn in_slots(index: u64, writes: impl IntoIterator<Item = (Slot, Command)>) -> Vec<Proposal> {
+    let (kind, session) = (SessionKind::Server, SessionId(index << 16));
+    let mut proposals = vec![opening(kind)];
+    proposals.extend((1..).zip(writes).map(|(seq, (slot, command))| in_slot(session, seq, slot, command)));
+    proposals.push(Proposal::Close { call: CALL, kind, session });
+    proposals
+}
+
+/// A plain write in a server's session, which skips all missing writes before it.
+pub fn plain(session: SessionId, seq: u64, command: Command) -> Proposal {
+    server_request(session, seq, seq, 1, command)
 }
 
 pub fn server_request(session: SessionId, seq: u64, ack: u64, attempt: u32, command: Command) -> Proposal {
@@ -180,6 +213,10 @@ pub fn close(session: SessionId) -> Proposal {
 
 pub fn refused(refusal: Refusal) -> Outcome {
     Outcome::Refused(refusal)
+}
+
+pub fn slot_refused(refusal: Refusal) -> Outcome {
+    Outcome::SlotRefused(refusal)
 }
 
 pub fn integer(n: i64) -> Outcome {

@@ -35,7 +35,7 @@ impl Replica {
         // A leader has its proposals in its own log. Only forwarded proposals can get lost.
         if !self.leads() && !planted(Mutant::LeaderChangeUnnoticed) {
             self.server_session.retry(self.now);
-            self.client_sessions.retry(self.now);
+            self.calls.retry(self.now);
         }
         self.observe_leader();
         self.time_out();
@@ -242,7 +242,7 @@ impl Replica {
         // The snapshot may contain the effects of waiting requests, but not their outcomes. So the
         // requests are proposed again, and the state machine tells whether it has executed them.
         self.server_session.on_snapshot_installed(self.now);
-        self.client_sessions.on_snapshot_installed();
+        self.calls.on_snapshot_installed();
     }
 
     pub(super) fn on_stop(&mut self) {
@@ -309,7 +309,7 @@ impl Replica {
 
     fn give_up(&mut self, why: GiveUp) {
         self.server_session.give_up(why, &mut self.answers);
-        self.client_sessions.give_up(why, &mut self.answers);
+        self.calls.give_up(why, &mut self.answers);
         self.read_index.reads.give_up(why, &mut self.answers);
     }
 }

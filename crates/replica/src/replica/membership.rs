@@ -164,24 +164,24 @@ impl Replica {
     /// Adopts new member records, and withdraws the announcements that they already contain. All
     /// members announce a move, and their retries would compete with other proposals.
     pub(super) fn on_members(&mut self, members: Arc<Members>) {
-        self.client_sessions.withdraw_changes(|change| is_recorded(change, &members));
+        self.calls.withdraw_changes(|change| is_recorded(change, &members));
         self.members = members;
     }
 
     /// Proposes a change for which no client waits, unless the same change is still without an
     /// outcome.
     pub(super) fn propose_change(&mut self, change: Change) {
-        if self.client_sessions.has_change(&change) {
+        if self.calls.has_change(&change) {
             return;
         }
         if let Change::Announce { node, .. } = change {
             // A retry of an older announcement would bring back the member's old addresses.
-            self.client_sessions.withdraw_changes(
+            self.calls.withdraw_changes(
                 |older| matches!(older, Change::Announce { node: member, .. } if *member == node),
             );
         }
         let proposal = Proposal::Admin { call: self.call_id(), change };
-        self.client_sessions.push_own(proposal);
+        self.calls.push_own(proposal);
     }
 
     /// Hands leadership over if this disk is full and a majority has space.

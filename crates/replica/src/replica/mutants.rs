@@ -5,12 +5,11 @@ use pontoon_kv::{NodeId, WaitKey};
 use super::Replica;
 
 impl Replica {
-    /// Planted bug: mistakes a client's request that names this server's own session for the
-    /// server's write with the same number.
+    /// Planted bug: mistakes another server's write for the write that this server has lost.
     pub(super) fn taken_for_own(&self, key: WaitKey) -> WaitKey {
-        match key {
-            WaitKey::Request(session, seq) if Some(session) == self.server_session.id() => {
-                WaitKey::Server(session, seq)
+        match (key, self.server_session.id(), self.server_session.oldest_repeated()) {
+            (WaitKey::Server(session, _), Some(own), Some(seq)) if session != own => {
+                WaitKey::Server(own, seq)
             }
             _ => key,
         }

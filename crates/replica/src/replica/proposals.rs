@@ -2,7 +2,8 @@
 //! answer once the state machine has executed it.
 
 use pontoon_kv::{
-    CallId, Change, ClusterId, Command, Index, Outcome, Proposal, Proposer, SessionKind, WaitKey,
+    CallId, Change, ClusterId, Command, Index, Outcome, Proposal, Proposer, SessionKind, Slot, SlotKind,
+    WaitKey,
     mutants::{Mutant, planted},
 };
 use raft::eraftpb;
@@ -19,7 +20,7 @@ impl Replica {
     /// executed.
     pub fn has_room(&self, request: &Request) -> bool {
         let bytes = request.command().map_or(0, Command::bytes);
-        let waiting_bytes = self.server_session.bytes() + self.client_sessions.bytes();
+        let waiting_bytes = self.server_session.bytes();
         let bytes_max = self.config.waiting_bytes_max;
         // `value-bytes-max` may permit a request that is larger than this limit.
         self.waiting() < self.config.waiting_max && waiting_bytes + bytes.min(bytes_max / 2) <= bytes_max
@@ -50,13 +51,15 @@ impl Replica {
         let deadline = self.now + self.config.request_timeout_ticks;
         let kind = SessionKind::Client;
         let proposal = match request {
-            Request::Plain(command) | Request::Once { command, .. } if command.is_read() => {
+            Request::Plain(command) | Request::InSlot(Slot { kind: SlotKind::Unordered, .. }, command)
+                if command.is_read() =>
+            {
                 return self.read_index.reads.push(ticket, command, deadline);
             }
             Request::Plain(command) | Request::LoggedRead(command) => {
                 return self.server_session.push(ticket, None, command, bytes, deadline);
             }
-            Request::Proxied(slot, command) => {
+            Request::InSlot(slot, command) => {
                 return self.server_session.push(ticket, Some(slot), command, bytes, deadline);
             }
             // A removed member gets no more entries, so it wouldn't learn the outcome.
@@ -68,13 +71,12 @@ impl Replica {
                 self.server_session.push(ticket, None, command, bytes, deadline);
                 return self.server_session.set_needs_outcome(ticket, true);
             }
-            Request::Once { session, seq, ack, command } => Proposal::Once { session, seq, ack, command },
             Request::OpenSession { random } => Proposal::Open { call: self.call_id(), kind, random },
             Request::KeepAliveSession(session) => Proposal::KeepAlive { call: self.call_id(), kind, session },
             Request::CloseSession(session) => Proposal::Close { call: self.call_id(), kind, session },
             Request::Change(change) => Proposal::Admin { call: self.call_id(), change },
         };
-        self.client_sessions.push(ticket, proposal, bytes, deadline);
+        self.calls.push(ticket, proposal, deadline);
     }
 
     /// Proposes reads in the log, so that the clock of their log entry decides which keys have
@@ -98,7 +100,7 @@ impl Replica {
             let call = self.call_id();
             let random = self.random(call);
             let proposal = self.server_session.start_call(call, random, self.now);
-            self.client_sessions.push_own(proposal);
+            self.calls.push_own(proposal);
         }
     }
 
@@ -142,10 +144,7 @@ impl Replica {
         let is_stalled = self.apply_lag.is_stalled(self.now);
         let (mut calls, mut writes) = (0, 0);
         if !is_stalled {
-            if self.client_sessions.has_priority() {
-                payloads.begin_priority_entry();
-            }
-            calls = self.client_sessions.unproposed().take_while(|proposal| payloads.push(proposal)).count();
+            calls = self.calls.unproposed().take_while(|proposal| payloads.push(proposal)).count();
             if self.server_session.has_priority() {
                 payloads.begin_priority_entry();
             }
@@ -161,7 +160,7 @@ impl Replica {
             if limits.is_some() {
                 self.limits_term = self.raft.raft.term;
             }
-            self.client_sessions.mark_proposed(calls, self.now);
+            self.calls.mark_proposed(calls, self.now);
             self.server_session.mark_proposed(writes, self.now);
             for member in self.forwarded.members() {
                 self.commit_notifier.notify_at(Index(self.raft.raft.raft_log.last_index()), member);
@@ -197,23 +196,23 @@ impl Replica {
     }
 
     fn on_outcome(&mut self, key: WaitKey, outcome: Outcome) {
-        let key = if planted(Mutant::WaitKeyShared) { self.taken_for_own(key) } else { key };
+        let key = if planted(Mutant::WokenByIndex) { self.taken_for_own(key) } else { key };
         match key {
             // A write of another server, or of a session that this server has lost.
             WaitKey::Server(session, _) if Some(session) != self.server_session.id() => {}
-            // A write of a plain client.
+            // A write of this server's client.
             WaitKey::Server(_, seq) => {
                 self.server_session.on_outcome(seq, outcome, self.now, &mut self.answers);
             }
             // This server's session was opened or kept alive.
             WaitKey::Call(call) if self.server_session.is_pending_call(call) => {
-                self.client_sessions.on_outcome(key, &outcome, self.now, &mut self.answers);
+                self.calls.on_outcome(call, &outcome, self.now, &mut self.answers);
                 self.server_session.on_call_outcome(&outcome, self.now, &mut self.answers);
             }
-            // A request in a client's session, or a call that manages one.
-            _ => {
-                let waited = self.client_sessions.on_outcome(key, &outcome, self.now, &mut self.answers);
-                if let (WaitKey::Call(call), Outcome::Opened(session)) = (key, outcome)
+            // Any other call, of this server or another one.
+            WaitKey::Call(call) => {
+                let waited = self.calls.on_outcome(call, &outcome, self.now, &mut self.answers);
+                if let Outcome::Opened(session) = outcome
                     && !waited
                     && self.has_proposed(call)
                 {
@@ -224,7 +223,7 @@ impl Replica {
                         false => SessionKind::Client,
                     };
                     let call = self.call_id();
-                    self.client_sessions.push_own(Proposal::Close { call, kind, session });
+                    self.calls.push_own(Proposal::Close { call, kind, session });
                 }
             }
         }

@@ -26,7 +26,7 @@ impl Replica {
         let changed = leadership != self.leadership && raft.leader_id != raft::INVALID_ID;
         if changed && !planted(Mutant::LeaderChangeUnnoticed) {
             self.server_session.propose_again(self.now);
-            self.client_sessions.propose_again();
+            self.calls.propose_again();
             self.read_index.reads.ask_again(self.now);
         }
         if changed && self.leads() {

@@ -61,7 +61,14 @@ mod tests {
     fn an_entry_ends_with_the_request_that_fills_it() {
         let mut payloads = Payloads::new(1_000, usize::MAX, Proposer { slow_steps: 0, disks_full: false });
         let command = Command::append("k", vec![0; 100]);
-        let request = Proposal::Once { session: SessionId(1), seq: Seq(1), ack: Seq(1), command };
+        let request = Proposal::Server {
+            session: SessionId(1),
+            seq: Seq(1),
+            ack: Seq(1),
+            attempt: 0,
+            slot: None,
+            command,
+        };
         (0..100).for_each(|_| assert!(payloads.push(&request)));
         let sizes: Vec<_> = payloads.finish().iter().map(|entry| entry.data.len()).collect();
         let (last, full) = sizes.split_last().expect("there are entries");

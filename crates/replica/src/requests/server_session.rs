@@ -1,4 +1,4 @@
-//! The server's own session, in which it proposes the writes of plain Redis clients.
+//! The server's own session, in which it proposes the writes of all its clients.
 
 use std::collections::VecDeque;
 
@@ -7,12 +7,15 @@ use pontoon_kv::{CallId, Command, Outcome, Proposal, Refusal, Seq, SessionId, Se
 use super::{Answers, GiveUp, RetryTimeout, Waiter};
 use crate::io::Ticket;
 
-/// Writes of plain Redis clients that wait for their outcomes, in order of arrival.
+/// Writes that wait for their outcomes, in order of arrival.
 ///
 /// The state machine executes a server's session strictly in order
 /// ([`SessionKind::Server`](pontoon_kv::SessionKind::Server)). If a proposal is lost, the state
 /// machine refuses the later proposals because of the gap. Then the session starts another
 /// *attempt*: it proposes all waiting writes again.
+///
+/// A client's repetition of a write is a write of its own here. The state machine recognizes it by
+/// its [`Slot`], as it does if the repetition goes to another server.
 ///
 /// - In `writes`, numbered writes come first, in ascending order.
 /// - The present attempt has proposed the first `proposed` writes.
@@ -217,6 +220,14 @@ impl ServerSession {
         }
     }
 
+    /// For a planted bug: the oldest write, if it was proposed again after a timeout.
+    pub(crate) fn oldest_repeated(&self) -> Option<Seq> {
+        if self.retries == 0 || self.proposed == 0 {
+            return None;
+        }
+        Some(Seq(self.writes[0].seq))
+    }
+
     fn position(&self, seq: Seq) -> Option<usize> {
         let at = match self.writes.front() {
             Some(write) if write.seq == seq.0 => 0,
@@ -372,8 +383,8 @@ mod tests {
         assert_eq!(propose(&mut session, 150).len(), 1);
     }
 
-    /// If requests in clients' sessions counted as activity, the server wouldn't keep its own
-    /// session alive, and the next plain write would find it expired.
+    /// If calls counted as activity, the server wouldn't keep its own session alive, and the next
+    /// write would find it expired.
     #[test]
     fn only_its_own_writes_count_as_activity() {
         let mut session = session_with(0);

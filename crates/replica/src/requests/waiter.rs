@@ -69,11 +69,6 @@ impl Waiter {
         Waiter { ticket, deadline, bytes, proposed_at: None, missed: false, needs_outcome: false }
     }
 
-    /// Returns the waiter for a repetition of the same request, which shares all its proposals.
-    pub(crate) fn repeated(self, ticket: Ticket, deadline: u64) -> Waiter {
-        Waiter { ticket, deadline, ..self }
-    }
-
     pub(crate) fn deadline(&self) -> u64 {
         if self.needs_outcome && self.proposed_at.is_some() { u64::MAX } else { self.deadline }
     }
@@ -179,14 +174,5 @@ mod tests {
         let missed: [fn(&mut Waiter); 2] = [|it| it.on_proposed(7), Waiter::on_snapshot_installed];
         assert_eq!(answers(&missed)[2], MISSED);
         assert_eq!(answers(&[Waiter::on_snapshot_installed])[2], REFUSED, "no entry had a copy");
-    }
-
-    #[test]
-    fn a_repeated_request_shares_the_proposals_of_the_first() {
-        let mut first = Waiter::new(Ticket(1), 0, 100);
-        first.on_proposed(7);
-        let timed_out = Answer::Unknown(Unknown::TimedOut);
-        let why = GiveUp::TimedOut { now: 200 };
-        assert_eq!(first.repeated(Ticket(2), 200).give_up(why), (Ticket(2), timed_out));
     }
 }

@@ -68,7 +68,12 @@ pub fn append_of(bytes: usize) -> Command {
 }
 
 pub fn once(session: SessionId, seq: u64, command: Command) -> Request {
-    Request::Once { session, seq: Seq(seq), ack: Seq(1), command }
+    Request::once(session, Seq(seq), Seq(1), command)
+}
+
+/// A write in the session of another server.
+pub fn write(session: SessionId, seq: u64, command: Command) -> pontoon_kv::Proposal {
+    pontoon_kv::Proposal::Server { session, seq: Seq(seq), ack: Seq(seq), attempt: 0, slot: None, command }
 }
 
 impl Script {
@@ -232,9 +237,7 @@ impl Script {
 
     /// The leader n2 sends one entry of this size. It's committed up to `commit`.
     pub fn append(&mut self, index: u64, bytes: usize, commit: u64) -> Vec<String> {
-        let request = once(SessionId(1), 1, append_of(bytes));
-        let Request::Once { session, seq, ack, command } = request else { unreachable!() };
-        let data = Proposals::encode(&[pontoon_kv::Proposal::Once { session, seq, ack, command }]);
+        let data = Proposals::encode(&[write(SessionId(1), 1, append_of(bytes))]);
         let index = self.first + index;
         self.append_entries(vec![Entry { index: Index(index), data, ..Entry::default() }], commit)
     }

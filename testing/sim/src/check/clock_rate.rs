@@ -43,8 +43,7 @@ impl ClockRate {
                 "the clock has gained {gain_ms} ms from entry {earlier} to {index}"
             );
         }
-        let is_command =
-            |proposal: &Proposal| matches!(proposal, Proposal::Once { .. } | Proposal::Server { .. });
+        let is_command = |proposal: &Proposal| matches!(proposal, Proposal::Server { .. });
         if Proposals::decode(entry.data.clone()).is_ok_and(|proposals| proposals.iter().any(is_command)) {
             self.greatest = self.greatest.max(Some((lag_ms, entry.index)));
         }

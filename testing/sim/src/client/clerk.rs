@@ -178,7 +178,7 @@ fn request(sent: &WireRequest) -> Request {
         WireRequest::Plain(words) => Request::Plain(parse(words)),
         WireRequest::Once { sid, seq, ack, command } => {
             let (session, seq, ack) = (SessionId(*sid), Seq(*seq), Seq(*ack));
-            Request::Once { session, seq, ack, command: parse(command) }
+            Request::once(session, seq, ack, parse(command))
         }
         WireRequest::OpenSession => Request::OpenSession { random: 0 },
         WireRequest::KeepAlive { sid } => Request::KeepAliveSession(SessionId(*sid)),

@@ -48,7 +48,7 @@ fn append(
     expected: Answer,
 ) -> Result<(), Violation> {
     let command = parse(&words("APPEND k x;"));
-    let answer = world.request(server, Request::Once { session, seq: Seq(seq), ack: Seq(seq), command })?;
+    let answer = world.request(server, Request::once(session, Seq(seq), Seq(seq), command))?;
     ensure!(answer == expected, "an answer is as expected", "{answer:?}, not {expected:?}");
     Ok(())
 }

@@ -78,7 +78,7 @@ fn in_server_session(rng: &mut Rng, session: SessionId, next: Seq) -> Vec<Reques
 
 /// An append to a key of the other clients. If it takes effect, their histories show it.
 fn append(session: SessionId, seq: u64, ack: u64) -> Request {
-    Request::Once { session, seq: Seq(seq), ack: Seq(ack), command: parse(&words("APPEND k0 intruder;")) }
+    Request::once(session, Seq(seq), Seq(ack), parse(&words("APPEND k0 intruder;")))
 }
 
 /// A script whose result depends on all that could differ between two servers: random numbers, the

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::{
     Addresses, CallId, Change, ClockState, ClusterId, Command, FeatureLevel, FolderId, Levels, NodeId,
-    Proposal, Seq, SessionId, SessionKind, Slot,
+    Proposal, Seq, SessionId, SessionKind, Slot, SlotKind,
     codec::{DecodeError, Decoder, Encoding, put_bytes, put_list, put_varint},
     exec::acl::{UserChange, UserId},
 };
@@ -30,16 +30,17 @@ impl Encoding for Proposal {
                 kind.write(out);
                 put_varint(out, session.0);
             }
-            Proposal::Once { session, seq, ack, command } => {
-                put_request(out, 4, *session, *seq, *ack);
-                command.write(out);
-            }
             Proposal::Server { session, seq, ack, attempt, slot, command } => {
-                let tag = slot.map_or(5, |slot| 7 + u8::from(slot.is_attempt));
-                put_request(out, tag, *session, *seq, *ack);
+                out.push(match slot.map(|slot| slot.kind) {
+                    None => 5,
+                    Some(SlotKind::Ordered { .. }) => 7,
+                    Some(SlotKind::Attempt { .. }) => 8,
+                    Some(SlotKind::Unordered) => 9,
+                });
+                put_request(out, *session, *seq, *ack);
                 put_varint(out, u64::from(*attempt));
-                if let Some(Slot { session, seq, ack, after, .. }) = slot {
-                    [session.0, seq.0, ack.0, after.0].into_iter().for_each(|number| put_varint(out, number));
+                if let Some(slot) = slot {
+                    put_slot(out, slot);
                 }
                 command.write(out);
             }
@@ -67,18 +68,12 @@ impl Encoding for Proposal {
                 kind: SessionKind::read(from)?,
                 session: SessionId(from.varint()?),
             },
-            4 => Proposal::Once {
-                session: SessionId(from.varint()?),
-                seq: Seq(from.varint()?),
-                ack: Seq(from.varint()?),
-                command: Command::read(from)?,
-            },
-            tag @ (5 | 7 | 8) => Proposal::Server {
+            tag @ (5 | 7..=9) => Proposal::Server {
                 session: SessionId(from.varint()?),
                 seq: Seq(from.varint()?),
                 ack: Seq(from.varint()?),
                 attempt: from.varint_u32()?,
-                slot: if tag == 5 { None } else { Some(read_slot(from, tag == 8)?) },
+                slot: if tag == 5 { None } else { Some(read_slot(from, tag)?) },
                 command: Command::read(from)?,
             },
             6 => Proposal::Admin { call: read_call(from)?, change: Change::read(from)? },
@@ -240,20 +235,29 @@ fn read_call(from: &mut Decoder) -> Result<CallId, DecodeError> {
     Ok(CallId { node: NodeId(from.varint()?), nonce: u64::from_le_bytes(from.array()?) })
 }
 
-fn put_request(out: &mut Vec<u8>, tag: u8, session: SessionId, seq: Seq, ack: Seq) {
-    out.push(tag);
+fn put_request(out: &mut Vec<u8>, session: SessionId, seq: Seq, ack: Seq) {
     put_varint(out, session.0);
     put_varint(out, seq.0);
     put_varint(out, ack.0);
 }
 
-fn read_slot(from: &mut Decoder, is_attempt: bool) -> Result<Slot, DecodeError> {
-    let session = SessionId(from.varint()?);
+fn put_slot(out: &mut Vec<u8>, slot: &Slot) {
+    put_request(out, slot.session, slot.seq, slot.ack);
+    if let SlotKind::Ordered { after } | SlotKind::Attempt { after } = slot.kind {
+        put_varint(out, after.0);
+    }
+}
+
+/// Reads the slot of a proposal with this tag.
+fn read_slot(from: &mut Decoder, tag: u8) -> Result<Slot, DecodeError> {
     Ok(Slot {
-        session,
+        session: SessionId(from.varint()?),
         seq: Seq(from.varint()?),
         ack: Seq(from.varint()?),
-        after: Seq(from.varint()?),
-        is_attempt,
+        kind: match tag {
+            7 => SlotKind::Ordered { after: Seq(from.varint()?) },
+            8 => SlotKind::Attempt { after: Seq(from.varint()?) },
+            _ => SlotKind::Unordered,
+        },
     })
 }

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
 use super::{Client, Kind, Recorded, Server, Session, Verdict};
 use crate::{
-    ClusterTime, Limits, Outcome, Reader, Refusal, Reply, Seq, SessionId, SessionKind, Slot, StoreError,
+    ClusterTime, Limits, Outcome, Reader, Refusal, Reply, Seq, SessionId, SessionKind, Slot, SlotKind,
+    StoreError,
     codec::Encoding,
     data::{overlay::Overlay, record::Chunked},
     exec::blocking::Miss,
@@ -44,7 +45,7 @@ struct Replies {
 /// for each reply, and the work of a single log entry if all sessions expire at once.
 const REPLIES_MAX: Replies = Replies { count: 1 << 20, cost: 1 << 20 };
 
-/// A request in a session, at the session time `now`.
+/// A request in a server's session, at the session time `now`.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Use {
     pub(crate) session: SessionId,
@@ -149,17 +150,8 @@ impl Sessions {
         }
     }
 
-    /// Processes a request in a client's session. Calls `execute` if the request is new.
-    pub(crate) fn once<'s>(
-        &mut self,
-        request: Use,
-        state: &mut Overlay<'s>,
-        execute: impl FnOnce(&mut Overlay<'s>) -> Result<Reply, StoreError>,
-    ) -> Result<Outcome, StoreError> {
-        self.execute_once(request, false, state, execute)
-    }
-
-    /// Processes a proxy's write. Calls `execute` if the write is new, and it's its turn.
+    /// Processes a write in a client's session. Calls `execute` if the write is new, and it's its
+    /// turn.
     pub(crate) fn in_slot<'s>(
         &mut self,
         slot: Slot,
@@ -167,56 +159,41 @@ impl Sessions {
         state: &mut Overlay<'s>,
         execute: impl FnOnce(&mut Overlay<'s>) -> Result<Reply, StoreError>,
     ) -> Result<Outcome, StoreError> {
-        let Slot { session, seq, ack, is_attempt, .. } = slot;
-        if let Some(Kind::Client(client)) = self.by_id.get(&session).map(|session| &session.kind)
-            && let Err(refusal) = client.check_order(slot)
+        let refuse = |refusal| Ok(Outcome::SlotRefused(refusal));
+        let Some(session) = self.by_id.get_mut(&slot.session) else { return refuse(Refusal::SessionUnknown) };
+        let before = session.replies();
+        let Kind::Client(client) = &mut session.kind else { return refuse(Refusal::SessionUnknown) };
+        if let Err(refusal) = client.check_order(slot)
             && !planted(Mutant::SlotsUnordered)
         {
-            return Ok(Outcome::SlotRefused(refusal));
+            return refuse(refusal);
         }
-        Ok(match self.execute_once(Use { session, seq, ack, now }, is_attempt, state, execute)? {
-            Outcome::Refused(refusal) => Outcome::SlotRefused(refusal),
-            outcome => outcome,
-        })
-    }
-
-    fn execute_once<'s>(
-        &mut self,
-        request: Use,
-        is_attempt: bool,
-        state: &mut Overlay<'s>,
-        execute: impl FnOnce(&mut Overlay<'s>) -> Result<Reply, StoreError>,
-    ) -> Result<Outcome, StoreError> {
-        let Some(session) = self.by_id.get_mut(&request.session) else { return Ok(UNKNOWN) };
-        let before = session.replies();
-        let Kind::Client(client) = &mut session.kind else { return Ok(UNKNOWN) };
         let mut changed = false;
-        let outcome = match client.judge(request.seq, request.ack) {
-            Verdict::Refused(refusal) => return Ok(Outcome::Refused(refusal)),
-            Verdict::Recorded(recorded) => Outcome::Reply(recorded.reply(state)?),
+        let reply = match client.judge(slot.seq, slot.ack) {
+            Verdict::Refused(refusal) => return refuse(refusal),
+            Verdict::Recorded(recorded) => recorded.reply(state)?,
             // Above the limit for all sessions, each session may still record one reply.
-            Verdict::Execute
-                if self.replies.exceed(REPLIES_MAX) && request.seq > client.floor.max(request.ack) =>
-            {
-                return Ok(Outcome::Refused(Refusal::OutsideWindow));
+            Verdict::Execute if self.replies.exceed(REPLIES_MAX) && slot.seq > client.floor.max(slot.ack) => {
+                return refuse(Refusal::OutsideWindow);
             }
             Verdict::Execute => {
                 let reply = execute(state)?;
-                if request.seq >= request.ack && !(is_attempt && Miss::of(&reply).is_some()) {
-                    client.record(request.seq, Recorded::keep(&reply, state));
+                let stays_free = matches!(slot.kind, SlotKind::Attempt { .. }) && Miss::of(&reply).is_some();
+                if slot.seq >= slot.ack && !stays_free {
+                    client.record(slot.seq, Recorded::keep(&reply, state));
                 }
                 changed = true;
-                Outcome::Reply(reply)
+                reply
             }
         };
-        changed |= client.acknowledge(request.ack, state);
+        changed |= client.acknowledge(slot.ack, state);
         if changed {
-            mark(request.session, &mut session.dirty, &mut self.dirty);
+            mark(slot.session, &mut session.dirty, &mut self.dirty);
         }
-        touch(request.session, session, request.now, &mut self.by_active, &mut self.dirty);
-        let now = session.replies();
-        self.count(before, now);
-        Ok(outcome)
+        touch(slot.session, session, now, &mut self.by_active, &mut self.dirty);
+        let after = session.replies();
+        self.count(before, after);
+        Ok(Outcome::Reply(reply))
     }
 
     /// Whether a request of a client's session is recorded. If not, returns a refusal that the
@@ -230,9 +207,9 @@ impl Sessions {
     }
 
     /// Whether the session has recorded a request with a higher number.
-    pub(crate) fn is_below_highest(&self, request: Use) -> bool {
-        match self.by_id.get(&request.session).map(|session| &session.kind) {
-            Some(Kind::Client(client)) => client.records.iter().any(|record| record.seq > request.seq),
+    pub(crate) fn is_below_highest(&self, slot: Slot) -> bool {
+        match self.by_id.get(&slot.session).map(|session| &session.kind) {
+            Some(Kind::Client(client)) => client.records.iter().any(|record| record.seq > slot.seq),
             _ => false,
         }
     }
@@ -338,8 +315,8 @@ mod tests {
     fn once(sessions: &mut Sessions, seq: u64, ack: u64) -> Outcome {
         let (store, mut arena) = (MemStore::new(), Arena::default());
         let mut state = Overlay::new(&store, Index(0), Databases::default(), &mut arena);
-        let request = Use { session: ID, seq: Seq(seq), ack: Seq(ack), now: NOW };
-        sessions.once(request, &mut state, |_| Ok(Reply::Ok)).expect("memory works")
+        let slot = Slot { session: ID, seq: Seq(seq), ack: Seq(ack), kind: SlotKind::Unordered };
+        sessions.in_slot(slot, NOW, &mut state, |_| Ok(Reply::Ok)).expect("memory works")
     }
 
     fn recorded(sessions: &Sessions, id: SessionId) -> (usize, usize) {
@@ -367,7 +344,7 @@ mod tests {
     fn above_the_limit_each_session_keeps_one_reply() {
         let mut sessions = with_one_session();
         sessions.replies = REPLIES_MAX;
-        assert_eq!(once(&mut sessions, 2, 1), Outcome::Refused(Refusal::OutsideWindow));
+        assert_eq!(once(&mut sessions, 2, 1), Outcome::SlotRefused(Refusal::OutsideWindow));
         assert_eq!(once(&mut sessions, 1, 1), Outcome::Reply(Reply::Ok));
         assert_eq!(once(&mut sessions, 2, 2), Outcome::Reply(Reply::Ok));
     }

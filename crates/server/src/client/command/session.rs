@@ -41,7 +41,7 @@ fn once(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Act
     let session = SessionId(integer(&words[1])?);
     let (seq, ack) = (Seq(integer(&words[2])?), Seq(integer(&words[3])?));
     let command = state.permit(Command::parse(state.database, &words[4..])?)?;
-    Ok(Action::Request(Request::Once { session, seq, ack, command }))
+    Ok(Action::Request(Request::once(session, seq, ack, command)))
 }
 
 /// Returns the words of the command that a request executes: those inside a `ONCE`, or else all.

@@ -17,7 +17,7 @@ impl Libraries {
     pub fn new() -> Libraries {
         let mut machine = Machine::open(MemStore::new(), Applied::default()).expect("an empty store opens");
         let call = CallId { node: NodeId(1), nonce: 1 };
-        match apply(&mut machine, Proposal::Open { call, kind: SessionKind::Client, random: 0 }) {
+        match apply(&mut machine, Proposal::Open { call, kind: SessionKind::Server, random: 0 }) {
             Outcome::Opened(session) => Libraries { machine, session, requests: 0 },
             outcome => unreachable!("an empty state has room for a session: {outcome:?}"),
         }
@@ -28,7 +28,10 @@ impl Libraries {
         let command = Command::parse(Database::default(), words)?;
         self.requests += 1;
         let (session, seq) = (self.session, Seq(self.requests));
-        match apply(&mut self.machine, Proposal::Once { session, seq, ack: seq, command }) {
+        match apply(
+            &mut self.machine,
+            Proposal::Server { session, seq, ack: seq, attempt: 0, slot: None, command },
+        ) {
             Outcome::Reply(Reply::Error(error)) => Err(error),
             _ => Ok(()),
         }
