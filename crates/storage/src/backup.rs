@@ -19,7 +19,7 @@ use self::state::{BackupState, Place};
 use crate::disk::{self, SealError};
 
 const MAGIC: &[u8; 8] = b"PNTNBKUP";
-const VERSION: u32 = 3;
+const VERSION: u32 = 4;
 
 /// Lengths of the header before a sealed record's body, and of the checksum after it.
 const SEAL_BYTES: (usize, usize) = (16, 8);
