@@ -36,6 +36,11 @@ pub(crate) const REPLY_BYTES_MAX: usize = 32 << 20;
 /// reads in flight.
 const VALUE_BYTES_EXPECTED: usize = 1 << 20;
 
+/// A write that asks for more values is a **bulk write**: no request follows it before its answer.
+/// An estimate isn't enough here. The core can postpone a read that turns out to be large, but a
+/// write's reply is lost if it finds no room.
+const WRITE_VALUES_MAX: usize = REPLY_BYTES_MAX / VALUE_BYTES_EXPECTED;
+
 const REPLY_OVERHEAD_BYTES: usize = 64;
 
 const ARGUMENT_OVERHEAD_BYTES: u64 = 64;
@@ -53,6 +58,7 @@ const ARGUMENT_OVERHEAD_BYTES: u64 = 64;
 /// - `slots[i]` belongs to request number `first + i`.
 /// - `waiting`, `postponed`, `request_bytes`, `reply_bytes`, `values` and `order` are sums
 ///   over the slots.
+/// - `bulk_write` is the number of an unanswered request.
 /// - No slot before number `postponed_from` is postponed.
 #[derive(Debug)]
 pub(crate) struct Pipeline {
@@ -71,6 +77,8 @@ pub(crate) struct Pipeline {
     /// Expected size of each value in a reply: the size of the largest recent value, reduced by 1/8
     /// with each reply.
     value_bytes: usize,
+    /// Number of the unanswered [bulk write](WRITE_VALUES_MAX).
+    bulk_write: Option<u32>,
     order: Order,
 }
 
@@ -119,6 +127,7 @@ impl Default for Pipeline {
             reply_bytes: 0,
             values: 0,
             value_bytes: VALUE_BYTES_EXPECTED,
+            bulk_write: None,
             order: Order::default(),
         }
     }
@@ -130,6 +139,7 @@ impl Pipeline {
     pub(crate) fn has_room(&self, encoded_bytes: usize) -> bool {
         self.waiting < REQUESTS_MAX
             && self.postponed == 0
+            && self.bulk_write.is_none()
             && self.request_bytes < REQUEST_BYTES_MAX
             && self.has_room_for_replies(encoded_bytes)
     }
@@ -180,8 +190,14 @@ impl Pipeline {
         protocol: Option<Protocol>,
         timer: RequestTimer,
     ) -> (u32, Request) {
+        let number = self.first.wrapping_add(self.slots.len() as u32);
         let command = request.command();
-        let (bytes, values) = (command.map_or(0, memory_bytes), command.map_or(0, Command::values));
+        let (bytes, mut values) = (command.map_or(0, memory_bytes), command.map_or(0, Command::values));
+        if values > WRITE_VALUES_MAX && !command.is_some_and(Command::is_read) {
+            self.bulk_write = Some(number);
+            // The reply may have far fewer values, so it tells nothing about their size.
+            values = 0;
+        }
         let (request, read) = match (request, access) {
             // A logged read is never postponed. Submitted again, it would see later writes.
             (Request::Plain(command), Access::LoggedRead) => (Request::LoggedRead(command), None),
@@ -191,7 +207,6 @@ impl Pipeline {
                 (request, read)
             }
         };
-        let number = self.first.wrapping_add(self.slots.len() as u32);
         self.order.enter(access);
         self.request_bytes += bytes;
         self.values += values;
@@ -330,6 +345,7 @@ impl Pipeline {
             panic!("request {number} was answered twice");
         };
         self.order.leave(was.access);
+        self.bulk_write.take_if(|write| *write == number);
         self.request_bytes -= was.bytes;
         self.reply_bytes += reply_bytes;
         self.values -= was.values;

@@ -1,8 +1,8 @@
 //! Limits of replies: of a command, a log entry, a batch.
 
 use pontoon_kv::{
-    Command, CommandError, Entry, Index, Limits, Outcome, Proposal, Proposals, Refusal, Reply, SessionId,
-    SessionKind,
+    Command, CommandError, Database, Entry, Index, Limits, Outcome, Proposal, Proposals, Refusal, Reply,
+    SessionId, SessionKind,
 };
 
 use crate::common::*;
@@ -158,4 +158,36 @@ fn outcomes_of_other_servers_sessions_are_left_out() {
 /// The session that the latest entry opened.
 fn group_session(group: &Group) -> SessionId {
     SessionId(group.machine.applied().index.0 << 16)
+}
+
+#[test]
+fn a_write_tells_how_many_values_it_asks_for() {
+    for (line, values) in [
+        ("SET k get EX 5", 0),
+        ("SET k v GET", 1),
+        ("LPOP k", 1),
+        ("LPOP k 50", 50),
+        ("RPOP k 50", 50),
+        ("SPOP k 50", 50),
+        ("ZPOPMIN k 50", 50),
+        ("ZPOPMAX k 50", 50),
+        ("LMPOP 2 count 7 LEFT COUNT 50", 50),
+        ("ZMPOP 1 k MIN COUNT 50", 50),
+        ("BLMPOP 0 1 k LEFT COUNT 50", 50),
+        ("BZMPOP 0 2 a b MIN COUNT 50", 50),
+        ("HGETDEL fields FIELDS 2 fields 9", 2),
+        ("HGETEX k EX 5 FIELDS 2 a b", 2),
+        ("SORT k LIMIT 5 50", 50),
+        ("GEORADIUS k 1 1 5 km COUNT 50 ANY", 50),
+        ("GEORADIUSBYMEMBER k m 5 km COUNT 50", 50),
+        ("XREADGROUP GROUP count 7 COUNT 50 STREAMS a b > >", 100),
+        ("XREADGROUP GROUP g c STREAMS a b > >", usize::MAX),
+        ("XCLAIM k g c 0 1-1 2-1 IDLE 5", 2),
+        ("XAUTOCLAIM k g count 7 0", 100),
+        ("XAUTOCLAIM k g c 0 0 COUNT 5", 5),
+    ] {
+        let words: Vec<_> = line.split(' ').map(Into::into).collect();
+        let command = Command::parse(Database::default(), &words).unwrap();
+        assert_eq!(command.values(), values, "{line}");
+    }
 }

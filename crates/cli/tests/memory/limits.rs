@@ -1,6 +1,8 @@
 //! Sizes at the limits of `docs/limits.md`, directly and through the proxy. No other limit may
 //! refuse a size that one permits, and the next size gets an error and changes nothing.
 
+use std::{thread, time::Duration};
+
 use bytes::Bytes;
 use pontoon_kv::{Limits, limits::COMMAND_PARTS_MAX};
 use pontoon_swarm::Words;
@@ -90,6 +92,23 @@ fn the_largest_permitted_replies_are_delivered() {
             let Value::Array(streams) = call(client, words(request)) else { panic!("{request} has failed") };
             let Value::Array(stream) = &streams[0] else { panic!("{request} has no stream") };
             assert_eq!(len(&stream[1]), 79, "{request}");
+        }
+    });
+}
+
+/// Together, the replies have more than the 144 MiB that a server keeps for clients.
+#[test]
+fn a_slow_reader_gets_all_that_its_pipeline_has_popped() {
+    check_both_ways(|client| {
+        for _ in 0..5 {
+            call(client, with("EVAL for\ti=1,50\tdo\tredis.call('RPUSH','list',ARGV[1])end 0", [text(MIB)]));
+        }
+        // From these replies, the connection expects small values.
+        pipeline(client, &vec![words("LPOP empty"); 100]);
+        client.send("LPOP list 50\r\n".repeat(5).as_bytes()).unwrap();
+        thread::sleep(Duration::from_secs(5));
+        for _ in 0..5 {
+            assert_eq!(len(&client.receive().expect("the connection stays open")), 50);
         }
     });
 }

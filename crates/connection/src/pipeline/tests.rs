@@ -1,7 +1,7 @@
 //! Tests of the pipeline's bounds, and of postponed reads.
 
 use bytes::BytesMut;
-use pontoon_kv::Reply;
+use pontoon_kv::{Database, Reply};
 
 use super::*;
 
@@ -64,6 +64,23 @@ fn large_values_limit_the_reads_in_flight() {
     answer_all(100);
     assert_eq!(answer_all(4 << 20), REQUESTS_MAX, "small values: only their number counts");
     assert_eq!(answer_all(4 << 20), 8, "large values");
+}
+
+#[test]
+fn only_a_write_for_many_values_holds_up_later_requests() {
+    let pop = |count: &'static str| {
+        Command::parse(Database::default(), &["LPOP", "k", count].map(Into::into)).expect("a command")
+    };
+    let mut pipeline = Pipeline { value_bytes: 100, ..Pipeline::default() };
+    for _ in 0..100 {
+        submit(&mut pipeline, pop("32"));
+    }
+    assert!(pipeline.has_room(0));
+    let number = submit(&mut pipeline, pop("33"));
+    pipeline.answer(0, Answer::Reply(Reply::NullArray));
+    assert!(!pipeline.has_room(0), "although all values so far were small");
+    pipeline.answer(number, Answer::Reply(Reply::NullArray));
+    assert!(pipeline.has_room(0));
 }
 
 #[test]

@@ -43,6 +43,7 @@ pub(crate) const SPECS: &[Spec] = &[
     spec(181, "blmpop", -5, LISTS, Keys::Counted(2), Updates(BY_FUNCTION), blmpop)
         .blocks(block_for_counted)
         .changes(DELETES)
+        .returns(count_option)
         .summary("Like LMPOP, but waits until one of the lists has elements"),
     spec(256, "bzpopmin", -3, SETS.and(FAST), ALL_BUT_LAST, Updates(BY_FUNCTION), |call| {
         pop_member(call, Direction::Forward)
@@ -59,6 +60,7 @@ pub(crate) const SPECS: &[Spec] = &[
     spec(258, "bzmpop", -5, SETS, Keys::Counted(2), Updates(BY_FUNCTION), bzmpop)
         .blocks(block_for_counted)
         .changes(DELETES)
+        .returns(count_option)
         .summary("Like ZMPOP, but waits until one of the sorted sets has members"),
 ];
 

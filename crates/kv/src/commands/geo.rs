@@ -41,6 +41,7 @@ pub(crate) const SPECS: &[Spec] = &[
         Copies("georadiusstore"),
         |call| around_position(call, Form::Radius),
     )
+    .returns(count_option)
     .summary("Returns or stores the members around a position"),
     spec(311, "georadius_ro", -6, SEARCHES, FIRST, Reads, |call| around_position(call, Form::RadiusRead))
         .summary("Returns the members around a position"),
@@ -53,6 +54,7 @@ pub(crate) const SPECS: &[Spec] = &[
         Copies("georadiusstore"),
         |call| around_member(call, Form::Radius),
     )
+    .returns(count_option)
     .summary("Returns or stores the members around a member"),
     spec(313, "georadiusbymember_ro", -5, SEARCHES, FIRST, Reads, |call| {
         around_member(call, Form::RadiusRead)

@@ -55,6 +55,7 @@ pub(crate) const SPECS: &[Spec] = &[
     spec(143, "hscan", -3, RETURNS, FIRST, Reads, hscan).summary("Lists fields and values step by step"),
     spec(144, "hgetdel", -5, REMOVES.and(RETURNS_VALUES), FIRST, Updates("hdel"), hgetdel)
         .changes(DELETES)
+        .returns(count_of_fields)
         .summary("Removes fields, and returns their values"),
 ];
 

@@ -32,9 +32,11 @@ pub(crate) const SPECS: &[Spec] = &[
         .summary("Adds elements at the end of a list that exists"),
     spec(164, "lpop", -2, POPS.and(FAST), FIRST, Updates(BY_FUNCTION), |call| pop(call, End::Left))
         .changes(DELETES)
+        .returns(count_after_key)
         .summary("Removes and returns the first elements"),
     spec(165, "rpop", -2, POPS.and(FAST), FIRST, Updates(BY_FUNCTION), |call| pop(call, End::Right))
         .changes(DELETES)
+        .returns(count_after_key)
         .summary("Removes and returns the last elements"),
     spec(166, "llen", 2, READS.and(FAST), FIRST, Inspects, llen).summary("Returns the length of a list"),
     spec(167, "lindex", 3, READS.and(RETURNS_VALUES), FIRST, Reads, lindex)
@@ -62,6 +64,7 @@ pub(crate) const SPECS: &[Spec] = &[
         pop_counted(call, call.args())
     })
     .changes(DELETES)
+    .returns(count_option)
     .summary("Removes and returns elements of the first list that has some"),
 ];
 

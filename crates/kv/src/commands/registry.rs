@@ -31,6 +31,7 @@
 //!   the command's name, and a negative arity is a minimum. An arity must never become stricter,
 //!   because replicas would refuse old log entries. `READONLY` commands are executed without a log
 //!   entry. Commands whose replies contain stored values also have the flag `RETURNS_VALUES`.
+//!   A write whose arguments say how many also has `.returns(function)`.
 //! - **[`Effect`]**: the rights that a user needs to the keys, and the name of the keyspace event.
 //!   A write that only adds, removes or replaces says so with `.changes(INSERTS)` or the like, for
 //!   its [`KeySpec`].

@@ -39,6 +39,7 @@ pub(crate) const SPECS: &[Spec] = &[
     spec(197, "smembers", 2, RETURNS, FIRST, Reads, smembers).summary("Returns all members"),
     spec(198, "spop", -2, REMOVES.and(RETURNS_VALUES), FIRST, Updates("spop"), spop)
         .changes(DELETES)
+        .returns(count_after_key)
         .summary("Removes and returns random members"),
     spec(199, "srandmember", -2, RETURNS, FIRST, Reads, srandmember).summary("Returns random members"),
     spec(200, "smove", 4, REMOVES, FIRST_TWO, Moves(BY_FUNCTION), smove)

@@ -30,6 +30,7 @@ pub(crate) const SPECS: &[Spec] = &[
     spec(69, "sort", -2, SORTS.and(WRITE).and(DENYOOM), KEYS, Copies("sortstore"), |call| {
         execute(call, true)
     })
+    .returns(count_of_sort)
     .summary("Returns or stores the elements of a list, set or sorted set in another order"),
     spec(70, "sort_ro", -2, SORTS.and(READONLY), KEYS, Reads, |call| execute(call, false))
         .summary("Returns the elements of a list, set or sorted set in another order"),

@@ -43,16 +43,19 @@ pub(crate) const SPECS: &[Spec] = &[
         pop(call, Direction::Forward)
     })
     .changes(DELETES)
+    .returns(count_after_key)
     .summary("Removes and returns the members with the lowest scores"),
     spec(233, "zpopmax", -2, POPS.and(FAST), FIRST, Updates(BY_FUNCTION), |call| {
         pop(call, Direction::Backward)
     })
     .changes(DELETES)
+    .returns(count_after_key)
     .summary("Removes and returns the members with the highest scores"),
     spec(234, "zmpop", -4, POPS, Keys::Counted(1), Updates(BY_FUNCTION), |call| {
         pop_counted(call, call.args())
     })
     .changes(DELETES)
+    .returns(count_option)
     .summary("Removes and returns members of the first sorted set that has some"),
     spec(235, "zrandmember", -2, RETURNS, FIRST, Reads, zrandmember).summary("Returns random members"),
     spec(236, "zscan", -3, RETURNS, FIRST, Reads, zscan).summary("Lists members and scores step by step"),

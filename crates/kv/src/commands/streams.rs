@@ -48,6 +48,7 @@ pub(crate) const SPECS: &[Spec] = &[
         .summary("Returns the entries of several streams after an id"),
     spec(280, "xreadgroup", -7, WRITES.and(RETURNS_VALUES), Keys::Streams, Reads, reads::xreadgroup)
         .blocks(waiting::block)
+        .returns(count_of_xreadgroup)
         .summary("Returns entries that no other consumer of the group gets"),
     container(281, "xgroup", WRITES, groups::XGROUP)
         .summary("Manages consumer groups: XGROUP CREATE | SETID | DESTROY | CREATECONSUMER | DELCONSUMER"),
@@ -56,6 +57,7 @@ pub(crate) const SPECS: &[Spec] = &[
     spec(283, "xpending", -3, READS, FIRST, Reads, groups::xpending)
         .summary("Returns which entries aren't acknowledged yet"),
     spec(284, "xclaim", -6, WRITES.and(FAST).and(RETURNS_VALUES), FIRST, Writes(BY_FUNCTION), claims::xclaim)
+        .returns(count_of_xclaim)
         .summary("Gives pending entries to another consumer"),
     spec(
         285,
@@ -67,6 +69,7 @@ pub(crate) const SPECS: &[Spec] = &[
         claims::xautoclaim,
     )
     .changes(DELETES)
+    .returns(count_of_xautoclaim)
     .summary("Gives entries that have been pending for long to another consumer"),
     container(286, "xinfo", READS, info::XINFO)
         .summary("Describes a stream: XINFO STREAM | GROUPS | CONSUMERS"),

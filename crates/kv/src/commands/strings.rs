@@ -28,8 +28,9 @@ const TAKES: Class = REMOVES.and(RETURNS_VALUES);
 
 pub(crate) const SPECS: &[Spec] = &[
     spec(1, "get", 2, READS.and(FAST).and(RETURNS_VALUES), FIRST, Reads, get).summary("Returns a value"),
-    spec(2, "set", -3, WRITES.and(RETURNS_VALUES).and(OVERWRITES), FIRST, Varies(flags_of_set, "set"), set)
+    spec(2, "set", -3, WRITES.and(RETURNS_VALUES), FIRST, Varies(flags_of_set, "set"), set)
         .changes(MODIFIES.union(KeyFlags::ACCESS))
+        .returns(count_of_set)
         .summary("Sets a value, on conditions and with a deadline if you like"),
     spec(3, "append", 3, WRITES.and(FAST), FIRST, Writes("append"), append)
         .changes(INSERTS)

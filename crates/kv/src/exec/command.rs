@@ -9,7 +9,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::{
     acl::{DEFAULT_USER, User, UserId},
     blocking::BlockingCall,
-    spec::{DENYOOM, Keys, OVERWRITES, READONLY, RETURNS_VALUES, RUNS_SCRIPT, Spec, TAKES_DUMP, WRITE},
+    spec::{DENYOOM, Keys, READONLY, RETURNS_VALUES, RUNS_SCRIPT, Spec, TAKES_DUMP, WRITE},
     turn::{Claim, Turn},
 };
 use crate::{
@@ -174,12 +174,11 @@ impl Command {
     /// replies.
     pub fn values(&self) -> usize {
         let parts = self.parts().iter().filter(|part| part.spec.has(RETURNS_VALUES));
-        parts.filter(|part| !part.only_overwrites()).map(|part| part.own_keys().count().max(1)).sum()
-    }
-
-    /// Whether the arguments are only keys and new values, and the old values don't matter.
-    fn only_overwrites(&self) -> bool {
-        self.spec.has(OVERWRITES) && self.args().len() == 2 * self.own_keys().count()
+        let values = |part: &Command| match part.spec.value_count {
+            Some(count) => count(part.args()),
+            None => part.own_keys().count().max(1),
+        };
+        parts.map(values).fold(0, usize::saturating_add)
     }
 
     /// A hash of the names, databases and arguments. The log doesn't say which connection has sent

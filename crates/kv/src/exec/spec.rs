@@ -6,11 +6,13 @@ mod effect;
 mod key_arguments;
 mod key_specs;
 mod tree;
+mod value_counts;
 
 use std::fmt;
 
 use bytes::Bytes;
 
+pub(crate) use self::value_counts::*;
 pub use self::{
     class::*,
     effect::{Access, BY_FUNCTION, Effect, Effect::*},
@@ -27,6 +29,9 @@ pub(crate) type Function = fn(&mut Call) -> Result<Reply, Failure>;
 /// Function that returns the blocking call of a command. `None`: these arguments don't let the
 /// command wait.
 type BlockFunction = fn(&Command) -> Result<Option<BlockingCall>, CommandError>;
+
+/// Function that returns the number of stored values that a command's arguments ask for.
+type CountFunction = fn(&[Bytes]) -> usize;
 
 /// Description of a command.
 #[derive(Clone, Copy)]
@@ -52,6 +57,8 @@ pub struct Spec {
     subcommands: &'static [Spec],
     pub(crate) function: Function,
     pub(crate) block: Option<BlockFunction>,
+    /// `None`: with [`RETURNS_VALUES`], the reply has a value for each key.
+    pub(crate) value_count: Option<CountFunction>,
 }
 
 /// Describes a command of the state machine.
@@ -80,6 +87,7 @@ pub(crate) const fn spec(
         subcommands,
         function,
         block,
+        value_count: None,
     }
 }
 
@@ -122,6 +130,11 @@ impl Spec {
     /// Lets a server wait until there's data for the command.
     pub(crate) const fn blocks(self, block: BlockFunction) -> Spec {
         Spec { block: Some(block), class: self.class.and(BLOCKING), ..self }
+    }
+
+    /// Says how many values a write with [`RETURNS_VALUES`] returns, if not one for each key.
+    pub(crate) const fn returns(self, count: CountFunction) -> Spec {
+        Spec { value_count: Some(count), ..self }
     }
 
     /// The name of the command, and that of the subcommand.

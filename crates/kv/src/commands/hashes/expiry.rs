@@ -38,6 +38,7 @@ pub(crate) const SPECS: &[Spec] = &[
     spec(153, "hpersist", -5, REMOVES, FIRST, Writes(BY_FUNCTION), hpersist)
         .summary("Removes the deadlines of fields"),
     spec(154, "hgetex", -5, REMOVES.and(RETURNS_VALUES), FIRST, Updates(BY_FUNCTION), hgetex)
+        .returns(count_of_fields)
         .summary("Returns the values of fields, and changes when they expire"),
     spec(155, "hsetex", -6, WRITES, FIRST, Writes(BY_FUNCTION), hsetex)
         .summary("Sets fields, on a condition and with a deadline if you like"),

@@ -53,8 +53,6 @@ flags! {
     CONDITION = 18;
     /// The reply contains stored values, so a connection can have fewer such requests in flight.
     RETURNS_VALUES = 19;
-    /// Without options, the command replaces values and doesn't return them.
-    OVERWRITES = 20;
     /// An argument is the result of `DUMP`, whose elements count as values, and not its length.
     TAKES_DUMP = 21;
     /// The options `BY` and `GET` have patterns, which read keys that the arguments don't name.
