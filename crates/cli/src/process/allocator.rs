@@ -5,17 +5,41 @@
 //! heap would keep several unused megabytes. Blocks from the operating system are returned to it
 //! immediately, whichever thread frees them.
 //!
+//! The two allocators can't use each other's free memory. A write that makes large values would
+//! take new memory while the records of the previous write, freed by the flush thread, still fill
+//! the apply thread's heap. So a thread that takes many large blocks **trims** its heap.
+//!
 //! Transparent huge pages are off, as with Redis's `disable-thp`. Each heap touches parts of many
 //! pages of 2 MiB, so the process would need 20 to 40% more memory. Requests would not be
 //! measurably faster.
 
-use std::alloc::{GlobalAlloc, Layout, System};
+use std::{
+    alloc::{GlobalAlloc, Layout, System},
+    cell::Cell,
+};
 
 use mimalloc::MiMalloc;
 
 /// Blocks of at least this size come from the operating system. The limit is high, because new
 /// pages cost time: with a limit below 2 MiB, the throughput of reads of 2 MiB values fell to 60%.
 const LARGE_BYTES: usize = 4 << 20;
+
+/// A thread trims its heap each time that it has taken this much in large blocks. The page faults
+/// of these blocks cost more than the visit of each page of the heap.
+const TRIM_INTERVAL_BYTES: usize = 32 << 20;
+
+thread_local! {
+    /// Size of the large blocks that this thread has taken since it last trimmed its heap.
+    static UNTRIMMED_BYTES: Cell<usize> = const { Cell::new(0) };
+}
+
+#[expect(unsafe_code, reason = "a function of mimalloc that its crate links, but doesn't export")]
+// SAFETY: this is the signature in `mimalloc.h`. Any thread may call the function at any time.
+unsafe extern "C" {
+    /// Takes back the blocks of this thread's heap that other threads have freed. With `force`,
+    /// returns all free pages to the operating system at once.
+    safe fn mi_collect(force: bool);
+}
 
 pub struct Allocator;
 
@@ -40,6 +64,18 @@ impl Allocator {
     }
 }
 
+/// Returns the allocator of large blocks, for a thread that is about to take this many bytes.
+fn system_for(bytes: usize) -> System {
+    let untrimmed_bytes = UNTRIMMED_BYTES.get().saturating_add(bytes);
+    if untrimmed_bytes < TRIM_INTERVAL_BYTES {
+        UNTRIMMED_BYTES.set(untrimmed_bytes);
+    } else {
+        UNTRIMMED_BYTES.set(0);
+        mi_collect(true);
+    }
+    System
+}
+
 #[expect(
     unsafe_code,
     reason = "a global allocator: each call is passed on unchanged, to the allocator of its size"
@@ -49,7 +85,13 @@ impl Allocator {
 unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         // SAFETY: passed on unchanged.
-        unsafe { if layout.size() < LARGE_BYTES { MiMalloc.alloc(layout) } else { System.alloc(layout) } }
+        unsafe {
+            if layout.size() < LARGE_BYTES {
+                MiMalloc.alloc(layout)
+            } else {
+                system_for(layout.size()).alloc(layout)
+            }
+        }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
@@ -58,7 +100,7 @@ unsafe impl GlobalAlloc for Allocator {
             if layout.size() < LARGE_BYTES {
                 MiMalloc.alloc_zeroed(layout)
             } else {
-                System.alloc_zeroed(layout)
+                system_for(layout.size()).alloc_zeroed(layout)
             }
         }
     }
@@ -78,8 +120,11 @@ unsafe impl GlobalAlloc for Allocator {
         match (layout.size() < LARGE_BYTES, bytes < LARGE_BYTES) {
             // SAFETY: passed on unchanged. Both sizes belong to this allocator.
             (true, true) => return unsafe { MiMalloc.realloc(block, layout, bytes) },
-            // SAFETY: as above.
-            (false, false) => return unsafe { System.realloc(block, layout, bytes) },
+            (false, false) => {
+                let system = system_for(bytes.saturating_sub(layout.size()));
+                // SAFETY: as above.
+                return unsafe { system.realloc(block, layout, bytes) };
+            }
             _ => {}
         }
         // SAFETY: the caller guarantees that the new size and this alignment form a valid layout.

@@ -65,11 +65,18 @@ fn a_server_never_holds_two_large_writes() {
     let keys = "local\tv=('v'):rep(4090)for\ti=1,70000\tdo\tredis.call('SET',ARGV[1]..i,v,'EX',1000)end";
     let requests = [(bits, 'a'), (bits, 'b'), (keys, 'c'), (bits, 'd')];
     let requests = requests.map(|(script, tag)| words(&format!("EVAL {script} 0 {tag}")));
-    assert_eq!(pipeline(&mut cluster.connect(1), &requests), vec![Value::Null; 4]);
-    // That's the limit of a container in which this test's server would have been killed.
-    assert!(check_peak(&cluster, &Limits::DEFAULT) < 1024);
+    let mut client = cluster.connect(1);
+    assert_eq!(call(&mut client, requests[0].clone()), Value::Null);
+    // Later writes find the caches full, and a compaction may be running.
+    let peak_max = check_peak(&cluster, &Limits::DEFAULT) + 150;
+    let check = |cluster: &Cluster| {
+        let peak = check_peak(cluster, &Limits::DEFAULT);
+        assert!(peak <= peak_max, "the server has needed {peak} MiB, not up to {peak_max}");
+    };
+    assert_eq!(pipeline(&mut client, &requests[1..]), vec![Value::Null; 3]);
+    check(&cluster);
     replay(&mut cluster);
-    assert!(check_peak(&cluster, &Limits::DEFAULT) < 1024);
+    check(&cluster);
     assert_eq!(cluster.connect(1).call(&["DBSIZE"]), Value::Integer(3 * 27 + 70_000));
 }
 
