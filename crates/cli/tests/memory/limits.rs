@@ -112,3 +112,27 @@ fn a_slow_reader_gets_all_that_its_pipeline_has_popped() {
         }
     });
 }
+
+#[test]
+fn a_proxy_passes_the_largest_request_of_any_cluster() {
+    let _turn = take_turn();
+    let cluster = start(&Limits::DEFAULT);
+    let len = Limits::LARGEST.value_bytes_max as usize;
+    assert_eq!(cluster.connect(1).call(&["CONFIG", "SET", "value-bytes-max", &len.to_string()]), Value::OK);
+    let proxy = Proxy::start(&cluster, &["--memory-bytes", "256MiB", "--request-timeout", "100s"]);
+    let (mut client, value) = (proxy.connect(), text(len));
+    assert_eq!(call(&mut client, with("MSET", [text(1), value.clone(), text(2), value])), Value::OK);
+    assert_eq!(client.call(&["STRLEN", "xx"]), Value::Integer(len as i64));
+}
+
+/// The proxy keeps 256 MiB, and 288 MiB of one request.
+#[test]
+fn a_proxy_closes_a_client_whose_request_never_ends() {
+    let _turn = take_turn();
+    let cluster = start(&Limits::DEFAULT);
+    let proxy = Proxy::start(&cluster, &["--memory-bytes", "256MiB"]);
+    let (mut client, part) = (proxy.connect(), text(MIB));
+    client.send(b"*2\r\n$4\r\nAUTH\r\n$2000000000\r\n").unwrap();
+    let sent_mib = (0..1000).take_while(|_| client.send(&part).is_ok()).count();
+    assert!((256..600).contains(&sent_mib), "the proxy has taken {sent_mib} MiB");
+}

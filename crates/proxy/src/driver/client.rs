@@ -103,8 +103,7 @@ async fn relay_bytes(
             link = Link::of(relay, proxy);
             link_id = relay.link().map(|(id, _)| id);
         }
-        let reply_bytes = relay.buffers.from_server.len() + relay.buffers.to_client.len();
-        if !share.set(relay.bytes(), reply_bytes) || relay.is_done() && relay.buffers.to_client.is_empty() {
+        if !share.set(relay) || relay.is_done() && relay.buffers.to_client.is_empty() {
             return relay.is_done();
         }
         // A timer that fires too early costs less than setting it for each request.

@@ -1,7 +1,9 @@
 //! The limit on the memory of all clients.
 //!
-//! The replies of one client don't count. The cluster's settings decide how large a reply can be,
-//! and it may be that of an executed write.
+//! The cluster's settings decide how large a request or a reply can be, and the proxy doesn't know
+//! them. So one client's replies and its largest request are **exempt** from the limit. The servers
+//! bound the replies. Anyone can send a request, so that is exempt only up to the size that any
+//! cluster can permit.
 
 use std::{
     cell::{Cell, RefCell},
@@ -9,7 +11,10 @@ use std::{
     rc::Rc,
 };
 
+use pontoon_kv::{Limits, limits::COMMAND_PARTS_MAX};
 use tokio::sync::Notify;
+
+use crate::{Buffers, Relay};
 
 pub(super) struct Memory {
     bytes_max: usize,
@@ -23,8 +28,8 @@ pub(super) struct Memory {
 #[derive(Default)]
 struct Client {
     bytes: Cell<usize>,
-    /// The part of `bytes` that replies take.
-    reply_bytes: Cell<usize>,
+    /// The part of `bytes` that may be exempt.
+    exempt_bytes: Cell<usize>,
     is_evicted: Cell<bool>,
     evicted: Notify,
 }
@@ -64,13 +69,14 @@ impl Memory {
 impl Share<'_> {
     /// Sets the client's memory, and evicts the largest clients until all others fit. Returns false
     /// if this client is evicted.
-    pub(super) fn set(&self, bytes: usize, reply_bytes: usize) -> bool {
+    pub(super) fn set(&self, relay: &Relay) -> bool {
+        let bytes = relay.bytes();
         let Memory { bytes: total, bytes_max, clients, .. } = self.memory;
         if !self.client.is_evicted.get() {
             total.set(total.get() - self.client.bytes.replace(bytes) + bytes);
         }
-        self.client.reply_bytes.set(reply_bytes);
-        let exempt = || clients.borrow().values().map(|client| client.reply_bytes.get()).max().unwrap_or(0);
+        self.client.exempt_bytes.set(exempt_bytes(relay, bytes));
+        let exempt = || clients.borrow().values().map(|client| client.exempt_bytes.get()).max().unwrap_or(0);
         while total.get() > *bytes_max && total.get() - exempt() > *bytes_max {
             let largest =
                 clients.borrow().iter().max_by_key(|(_, client)| client.bytes.get()).map(|(at, _)| *at);
@@ -89,4 +95,16 @@ impl Drop for Share<'_> {
     fn drop(&mut self) {
         self.memory.remove(self.number);
     }
+}
+
+/// The part of a relay's `bytes` that may be exempt. A relay holds a request twice: for the present
+/// link, and to repeat it on the next one.
+fn exempt_bytes(relay: &Relay, bytes: usize) -> usize {
+    let request_bytes_max = Limits::LARGEST.command_bytes_max() as usize + 64 * COMMAND_PARTS_MAX;
+    let Buffers { from_client, to_client, from_server, to_server } = &relay.buffers;
+    let replies = from_server.len() + to_client.len();
+    // The input of a client that reads no replies isn't one request, but a pipeline of any length.
+    let waiting = if relay.takes_replies() { 0 } else { from_client.len() };
+    let kept = bytes - replies - to_server.len() - waiting;
+    replies + kept.min(request_bytes_max) + to_server.len().min(request_bytes_max)
 }
