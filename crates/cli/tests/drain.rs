@@ -186,3 +186,18 @@ fn a_dead_address_gets_no_share_of_a_long_timeout() {
         assert!(started.elapsed() < Duration::from_secs(30), "{command:?} took {:?}", started.elapsed());
     }
 }
+
+/// Each connection to the silent server stands for a wait of the command.
+#[test]
+fn a_command_waits_only_once_for_a_silent_server() {
+    let cluster = Cluster::start(1, &[]);
+    assert_eq!(cluster.connect(1).call(&["DEL", "k"]), Value::Integer(0));
+    for command in [&["import", "--abort"][..], &["config", "key-bytes-max"]] {
+        let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+        let servers = format!("{},{}", silent.local_addr().unwrap(), cluster.addresses()[0]);
+        let mut pontoon = Command::new(env!("CARGO_BIN_EXE_pontoon"));
+        let output = pontoon.args(command).args(["--servers", &servers]).output().unwrap();
+        silent.set_nonblocking(true).unwrap();
+        assert_eq!(silent.incoming().map_while(Result::ok).count(), 1, "{command:?}: {output:?}");
+    }
+}

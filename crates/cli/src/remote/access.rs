@@ -19,6 +19,17 @@ pub struct Access {
     pub pin: Option<Arc<Pin>>,
 }
 
+impl Access {
+    /// Puts the servers first that have answered already. Otherwise, a command would wait for a
+    /// dead address a second time.
+    pub fn live_first(&self, mut servers: Vec<String>) -> Vec<String> {
+        if let Some(pin) = &self.pin {
+            servers.sort_by_key(|server| !pin.is_witness(server));
+        }
+        servers
+    }
+}
+
 impl ClientArgs {
     /// Returns the default options of a Clerk with these servers, this login and these
     /// certificates.

@@ -18,20 +18,24 @@ use super::{
 use crate::terminal::failure::Failure;
 
 /// Time limit for the servers' ids at the start. A slower server is checked when it's used.
-const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
+/// A command may wait another second for the servers' status, and has 2 s for a dead address.
+const SURVEY_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// The id of the cluster that a command uses. Unless it's given, the first server with an id
 /// decides.
 #[derive(Debug)]
 pub struct Pin {
     id: OnceLock<ClusterId>,
+    /// The servers that have reported the id at the start.
+    witnesses: BTreeSet<String>,
     /// The servers whose refusal has been logged.
     refused: Mutex<BTreeSet<(String, ClusterId)>>,
 }
 
 impl Pin {
     pub fn new(id: Option<ClusterId>) -> Pin {
-        Pin { id: id.map_or_else(OnceLock::new, OnceLock::from), refused: Mutex::default() }
+        let id = id.map_or_else(OnceLock::new, OnceLock::from);
+        Pin { id, witnesses: BTreeSet::new(), refused: Mutex::default() }
     }
 
     /// Asks all servers at the same time, and pins their id. Fails if they disagree.
@@ -49,12 +53,20 @@ impl Pin {
         });
         let Some((server, id)) = ids.first() else { return Ok(Pin::new(None)) };
         match ids.iter().find(|(_, other)| other != id) {
-            None => Ok(Pin::new(Some(*id))),
+            None => {
+                let witnesses = ids.iter().map(|(server, _)| (*server).clone()).collect();
+                Ok(Pin { witnesses, ..Pin::new(Some(*id)) })
+            }
             Some((other_server, other)) => Err(Failure::new(format_args!(
                 "{server} and {other_server} belong to different clusters, {id} and {other}: correct \
                  --servers, or choose one with --cluster-id"
             ))),
         }
+    }
+
+    /// Whether this server has reported the id at the start.
+    pub fn is_witness(&self, server: &str) -> bool {
+        self.witnesses.contains(server)
     }
 
     pub fn is_set(&self) -> bool {

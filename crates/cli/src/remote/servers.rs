@@ -46,7 +46,7 @@ struct Unanswered {
 
 impl Servers {
     pub fn new(addresses: Vec<String>, access: Access) -> Servers {
-        Servers { addresses, access, failed: Vec::new(), connection: None }
+        Servers { addresses: access.live_first(addresses), access, failed: Vec::new(), connection: None }
     }
 
     /// The addresses, without those that have just given no reply.

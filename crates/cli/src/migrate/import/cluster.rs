@@ -15,14 +15,13 @@ use crate::{
     login::with_advice,
     remote::{
         access::Access,
-        connection::{Connection, ConnectionError, is_passing},
+        connection::{Connection, ConnectionError, DEAD_AFTER, is_passing},
         import::{Status, fields, text},
     },
     terminal::failure::Failure,
 };
 
-/// Time limit for a connection, and for a reply. A server answers each request within seconds.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time limit for a reply. A server answers each request within seconds.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(40);
 /// An importer that has begun gives up after this long without success.
 const PATIENCE: Duration = Duration::from_secs(600);
@@ -51,9 +50,9 @@ pub enum Setback {
 
 impl Cluster {
     pub fn new(args: &CallArgs) -> Result<Cluster, Failure> {
-        let (servers, access) = (args.client.servers.clone(), args.client.pinned_access()?);
+        let access = args.client.pinned_access()?;
         Ok(Cluster {
-            servers,
+            servers: access.live_first(args.client.servers.clone()),
             access,
             connection: None,
             patience: args.timeout.0,
@@ -139,7 +138,7 @@ impl Cluster {
     /// Returns the limits on keys and values. If `or_defaults` is set, the cluster needn't run.
     pub fn limits(&mut self, or_defaults: bool) -> Result<Limits, Failure> {
         let patience = self.patience;
-        self.patience = if or_defaults { CONNECT_TIMEOUT.min(patience) } else { patience };
+        self.patience = if or_defaults { DEAD_AFTER.min(patience) } else { patience };
         let reply = self.call(&["CONFIG", "GET", "*-bytes-max"]);
         self.patience = patience;
         let fields = match reply {
@@ -230,7 +229,7 @@ impl Cluster {
         let connection = match self.connection.take() {
             Some(connection) => Ok(connection),
             None => {
-                let (server, deadline) = (&self.servers[0], Instant::now() + CONNECT_TIMEOUT);
+                let (server, deadline) = (&self.servers[0], Instant::now() + DEAD_AFTER);
                 Connection::open(server, &self.access, deadline)
                     .and_then(|open| open.await_pin(server, &self.access, deadline))
             }
