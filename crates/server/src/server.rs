@@ -34,7 +34,7 @@ use crate::{
     client::{Listener, Service, announce_leaders, expire_caches, first_users, move_clients, survey},
     core::{CoreHandle, Event, Inbox, memory::Pacer, reactor::Network},
     peer::{self, GroupSink, Peers},
-    settings::{GROUP, LOG_BYTES_DEFAULT},
+    settings::{GROUP, LOG_BYTES_DEFAULT, MemoryCheck},
     workers::{
         Applier, Backlog, Core, DiskThreads, DiskTimeout, Disks, Fatal, LogFaults, LogReader, LogWriter,
         OnDemand, PinnedViews, Prefetcher, ReadScheduler, ReadWorker, SpaceWatch, StagedSnapshots, digest,
@@ -117,9 +117,6 @@ impl Server {
         let (fatal, failed) = bounded(1);
         let fatal = Fatal(fatal);
         let recovered = Recovered::open(&folder, &settings, GROUP, notifier(core.clone(), fatal.clone()))?;
-
-        let is_new = recovered.machine.members().cluster.id.is_none();
-        settings.check_memory(if is_new { &settings.cluster.limits } else { recovered.machine.limits() });
 
         // Members refuse an old copy of a data folder, which they recognize by the end of its log.
         let identity =
@@ -380,6 +377,10 @@ impl CoreBuilder {
         let outcome_backlog = Arc::new(Backlog::new(settings.queue_bytes_max()));
         let pinned = Arc::new(PinnedViews::new(self.fatal.clone()));
 
+        // The replay may get the server killed, so the warning must come first.
+        let (mut memory_check, is_new) = (MemoryCheck::new(settings), machine.members().cluster.id.is_none());
+        memory_check.run(if is_new { &settings.cluster.limits } else { machine.limits() });
+
         let applier = Applier {
             machine,
             group: GROUP,
@@ -391,6 +392,7 @@ impl CoreBuilder {
             core: core(),
             prefetcher: Prefetcher::default(),
             pacer: Pacer::default(),
+            memory_check,
             work_since_flush: Duration::ZERO,
         };
         let apply = spawner.spawn_worker("pontoon-apply", applier)?;

@@ -1,6 +1,8 @@
 //! Settings of a server: validated, and complete with defaults. (`cli` reads them from flags, files
 //! and the environment.)
 
+mod memory;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
@@ -13,7 +15,8 @@ use pontoon_replica::Config;
 use pontoon_storage::{DataFolder, FolderError, Owner};
 use pontoon_wire::handshake::{Identity, Program};
 
-use crate::{peer::Assignment, stats::process::usable_memory_bytes};
+pub(crate) use self::memory::MemoryCheck;
+use crate::peer::Assignment;
 
 /// The only Raft group so far. Messages between members and records of the log name their group.
 pub const GROUP: GroupId = GroupId(1);
@@ -200,34 +203,6 @@ impl Settings {
         .with_memory(Settings::memory_bytes_default(1))
     }
 
-    /// The memory of each of `servers` servers that share this machine or container, in bytes.
-    /// Together they get a quarter: the operating system needs the rest to cache their files. They
-    /// get less if their [peaks](Settings::peak_memory_bytes) wouldn't fit.
-    pub fn memory_bytes_default(servers: u64) -> u64 {
-        memory_bytes_within(usable_memory_bytes() / servers)
-    }
-
-    /// The most memory that the server can need, whatever its clients send, in bytes. This is the
-    /// formula of `docs/operations/memory.md`. `limits` are those of the cluster.
-    pub fn peak_memory_bytes(&self, limits: &Limits) -> u64 {
-        let memory_bytes = self.client_memory_bytes_max as u64 + self.queue_bytes + self.store_bytes;
-        2 * memory_bytes + extra_memory_bytes(limits, self.snapshot_log_bytes.unwrap_or(LOG_BYTES_DEFAULT))
-    }
-
-    /// Warns if the kernel could kill the server for its memory.
-    pub(crate) fn check_memory(&self, limits: &Limits) {
-        let (peak, usable) = (self.peak_memory_bytes(limits), usable_memory_bytes());
-        if (1..peak).contains(&usable) {
-            tracing::warn!(
-                "this server may use {} MiB of memory, but large requests can make it need {} MiB, and the kernel \
-                 would kill it: raise the limit of its container or machine, or lower --memory-bytes or \
-                 write-steps-max (docs/operations/memory.md)",
-                usable >> 20,
-                peak.div_ceil(1 << 20)
-            );
-        }
-    }
-
     /// Divides the server's memory. Clients get a quarter, up to 1 GiB. As much is left for the
     /// program and its queues, and the state store gets the rest.
     pub fn with_memory(self, bytes: u64) -> Settings {
@@ -341,51 +316,5 @@ impl Settings {
             false => client.to_string(),
         };
         Addresses { peer, client }
-    }
-}
-
-/// The part of a server's peak that doesn't depend on `--memory-bytes`: the largest write, copies
-/// of the largest requests and replies, the log at a start, and the program with its scripts.
-fn extra_memory_bytes(limits: &Limits, log_bytes: u64) -> u64 {
-    let (steps, value_bytes) = (u64::from(limits.write_steps_max), u64::from(limits.value_bytes_max));
-    768 * steps + 16 * value_bytes + 2 * log_bytes + (256 << 20)
-}
-
-/// The default of `--memory-bytes` for a server that may use this many bytes.
-fn memory_bytes_within(usable_bytes: u64) -> u64 {
-    let left = usable_bytes.saturating_sub(extra_memory_bytes(&Limits::DEFAULT, LOG_BYTES_DEFAULT));
-    (usable_bytes / 4).min(left / 2).max(Settings::MEMORY_BYTES_MIN)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn peak(memory_bytes: u64) -> u64 {
-        Settings::new(NodeId(1), PathBuf::new()).with_memory(memory_bytes).peak_memory_bytes(&Limits::DEFAULT)
-    }
-
-    /// The size in the first line of a file that has this text in front of it.
-    fn size_after(file: &str, text: &str) -> u64 {
-        let (_, rest) = file.split_once(text).unwrap_or_else(|| panic!("{text} is missing"));
-        let (number, unit) = rest.split_at(rest.find(char::is_alphabetic).expect("a unit"));
-        number.parse::<u64>().expect("a number") << if unit.starts_with('M') { 20 } else { 30 }
-    }
-
-    #[test]
-    fn the_default_memory_fits_each_limit_from_2_gib_on() {
-        for usable in (2048..20_000).step_by(128).map(|mib| mib << 20) {
-            assert!(peak(memory_bytes_within(usable)) <= usable, "{usable}");
-        }
-        assert_eq!(memory_bytes_within(16 << 30), 4 << 30);
-    }
-
-    #[test]
-    fn the_defaults_of_the_chart_and_of_compose_fit_their_limits() {
-        let limit = size_after(include_str!("../../../packaging/helm/values.yaml"), "limits: { memory: ");
-        assert!(peak(memory_bytes_within(limit)) <= limit);
-        let compose = include_str!("../../../compose.yaml");
-        let limit = size_after(compose, "PONTOON_MEMORY_LIMIT:-");
-        assert!(peak(size_after(compose, "PONTOON_MEMORY_BYTES:-")) <= limit);
     }
 }

@@ -5,6 +5,7 @@
 mod limits;
 mod peak;
 mod swarm;
+mod warning;
 
 use std::{
     fs,

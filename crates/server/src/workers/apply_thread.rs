@@ -7,7 +7,7 @@ use std::{
 };
 
 use pontoon_kv::{
-    Audit, BATCH_BYTES_MAX, Entry, GroupId, Machine, Members, NodeId, Outcome, SessionId, StoreError,
+    Audit, BATCH_BYTES_MAX, Entry, GroupId, Limits, Machine, Members, NodeId, Outcome, SessionId, StoreError,
     WaitKey,
     snapshot::{Header, SnapshotWriter},
 };
@@ -15,7 +15,10 @@ use pontoon_replica::{Input, SnapshotMeta};
 use pontoon_storage::{StateStore, state::StateHandle};
 
 use super::{Backlog, PinnedViews, Prefetcher, StagedSnapshots, Worker};
-use crate::core::{CoreHandle, Event, memory::Pacer};
+use crate::{
+    core::{CoreHandle, Event, memory::Pacer},
+    settings::MemoryCheck,
+};
 
 /// Maximum number of jobs in a batch.
 const JOBS_PER_BATCH_MAX: usize = 256;
@@ -53,6 +56,7 @@ pub(crate) struct Applier {
     pub(crate) core: CoreHandle,
     pub(crate) prefetcher: Prefetcher,
     pub(crate) pacer: Pacer,
+    pub(crate) memory_check: MemoryCheck,
     pub(crate) work_since_flush: Duration,
 }
 
@@ -103,6 +107,7 @@ impl Applier {
             self.core.publish_read_context(self.machine.read_context());
             self.core.publish_users(self.machine.users());
             self.report_members(&members);
+            self.check_memory(&members.limits);
             let index = self.machine.applied().index;
             let (applied, later) = left.split_at(left.partition_point(|entry| entry.index <= index));
             left = later;
@@ -152,6 +157,19 @@ impl Applier {
         }
     }
 
+    /// Checks the server's memory against the limits in force. `before` are the previous ones.
+    fn check_memory(&mut self, before: &Limits) {
+        // Until the cluster has an id, the state has the default limits, and not the cluster's.
+        if self.machine.members().cluster.id.is_none() {
+            return;
+        }
+        self.memory_check.run(self.machine.limits());
+        if self.memory_check.differ(before, self.machine.limits()) {
+            // The next start checks the limits of the flushed state.
+            self.state.request_flush();
+        }
+    }
+
     fn perform_one(&mut self, job: ApplyJob) -> Result<(), StoreError> {
         match job {
             ApplyJob::Apply { .. } => unreachable!("the caller collects entries"),
@@ -184,6 +202,7 @@ impl Applier {
         self.core.publish_read_context(self.machine.read_context());
         self.core.publish_users(self.machine.users());
         self.report_members(&members);
+        self.check_memory(&members.limits);
         assert_eq!(
             self.machine.applied().index,
             meta.index,

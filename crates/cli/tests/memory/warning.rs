@@ -1,0 +1,29 @@
+//! The warning of a server that has less memory than it can need.
+
+use pontoon_wire::resp::Value;
+
+use crate::support::{Cluster, eventually};
+
+/// The memory that each warning of the server asks for, in MiB.
+fn figures(cluster: &Cluster) -> Vec<u64> {
+    let figure = |line: &str| line.split_once("make it need ")?.1.split_once(' ')?.0.parse().ok();
+    cluster.log(1).lines().filter_map(figure).collect()
+}
+
+#[test]
+fn the_warning_follows_the_limits_in_force() {
+    // No machine has enough memory for such a log.
+    let mut cluster = Cluster::start(1, &["--memory-bytes=256MiB", "--snapshot-log-bytes=10000GiB"]);
+    assert_eq!(cluster.connect(1).call(&["CONFIG", "SET", "value-bytes-max", "33554432"]), Value::OK);
+    let first = figures(&cluster)[0];
+    let raised = first + 16 * 16;
+    eventually(|| (figures(&cluster) == [first, raised]).then_some(())).expect("it warns again");
+    let starts_with_new_limits = || {
+        cluster.kill(1);
+        let earlier = figures(&cluster).len();
+        cluster.restart(1);
+        assert_eq!(cluster.connect(1).call(&["DEL", "k"]), Value::Integer(0));
+        (figures(&cluster)[earlier..] == [raised]).then_some(())
+    };
+    eventually(starts_with_new_limits).expect("the new limits are flushed");
+}

@@ -1,0 +1,109 @@
+//! The formula for a server's peak memory, and the warning if the server has less.
+
+use pontoon_kv::Limits;
+
+use super::{LOG_BYTES_DEFAULT, Settings};
+use crate::stats::process::usable_memory_bytes;
+
+/// Warns if the kernel could kill the server for its memory, again for each new peak.
+#[derive(Debug)]
+pub(crate) struct MemoryCheck {
+    settings: Settings,
+    /// The peak at the last check, in bytes.
+    checked_bytes: Option<u64>,
+}
+
+impl MemoryCheck {
+    pub(crate) fn new(settings: &Settings) -> MemoryCheck {
+        MemoryCheck { settings: settings.clone(), checked_bytes: None }
+    }
+
+    /// Whether these limits of the cluster give the server different peaks.
+    pub(crate) fn differ(&self, old: &Limits, new: &Limits) -> bool {
+        self.settings.peak_memory_bytes(old) != self.settings.peak_memory_bytes(new)
+    }
+
+    /// Checks the cluster's limits, unless they give the same peak as the last ones.
+    pub(crate) fn run(&mut self, limits: &Limits) {
+        let peak = self.settings.peak_memory_bytes(limits);
+        if self.checked_bytes.replace(peak) == Some(peak) {
+            return;
+        }
+        let usable = usable_memory_bytes();
+        if (1..peak).contains(&usable) {
+            tracing::warn!(
+                "this server may use {} MiB of memory, but large requests can make it need {} MiB, and the kernel \
+                 would kill it: raise the limit of its container or machine, or lower --memory-bytes or \
+                 write-steps-max (docs/operations/memory.md)",
+                usable >> 20,
+                peak.div_ceil(1 << 20)
+            );
+        }
+    }
+}
+
+impl Settings {
+    /// The memory of each of `servers` servers that share this machine or container, in bytes.
+    /// Together they get a quarter: the operating system needs the rest to cache their files. They
+    /// get less if their [peaks](Settings::peak_memory_bytes) wouldn't fit.
+    pub fn memory_bytes_default(servers: u64) -> u64 {
+        memory_bytes_within(usable_memory_bytes() / servers)
+    }
+
+    /// The most memory that the server can need, whatever its clients send, in bytes. This is the
+    /// formula of `docs/operations/memory.md`. `limits` are those of the cluster.
+    pub fn peak_memory_bytes(&self, limits: &Limits) -> u64 {
+        let memory_bytes = self.client_memory_bytes_max as u64 + self.queue_bytes + self.store_bytes;
+        2 * memory_bytes + extra_memory_bytes(limits, self.snapshot_log_bytes.unwrap_or(LOG_BYTES_DEFAULT))
+    }
+}
+
+/// The part of a server's peak that doesn't depend on `--memory-bytes`: the largest write, copies
+/// of the largest requests and replies, the log at a start, and the program with its scripts.
+fn extra_memory_bytes(limits: &Limits, log_bytes: u64) -> u64 {
+    let (steps, value_bytes) = (u64::from(limits.write_steps_max), u64::from(limits.value_bytes_max));
+    768 * steps + 16 * value_bytes + 2 * log_bytes + (256 << 20)
+}
+
+/// The default of `--memory-bytes` for a server that may use this many bytes.
+fn memory_bytes_within(usable_bytes: u64) -> u64 {
+    let left = usable_bytes.saturating_sub(extra_memory_bytes(&Limits::DEFAULT, LOG_BYTES_DEFAULT));
+    (usable_bytes / 4).min(left / 2).max(Settings::MEMORY_BYTES_MIN)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::PathBuf;
+
+    use pontoon_kv::NodeId;
+
+    use super::*;
+
+    fn peak(memory_bytes: u64) -> u64 {
+        Settings::new(NodeId(1), PathBuf::new()).with_memory(memory_bytes).peak_memory_bytes(&Limits::DEFAULT)
+    }
+
+    /// The size in the first line of a file that has this text in front of it.
+    fn size_after(file: &str, text: &str) -> u64 {
+        let (_, rest) = file.split_once(text).unwrap_or_else(|| panic!("{text} is missing"));
+        let (number, unit) = rest.split_at(rest.find(char::is_alphabetic).expect("a unit"));
+        number.parse::<u64>().expect("a number") << if unit.starts_with('M') { 20 } else { 30 }
+    }
+
+    #[test]
+    fn the_default_memory_fits_each_limit_from_2_gib_on() {
+        for usable in (2048..20_000).step_by(128).map(|mib| mib << 20) {
+            assert!(peak(memory_bytes_within(usable)) <= usable, "{usable}");
+        }
+        assert_eq!(memory_bytes_within(16 << 30), 4 << 30);
+    }
+
+    #[test]
+    fn the_defaults_of_the_chart_and_of_compose_fit_their_limits() {
+        let limit = size_after(include_str!("../../../../packaging/helm/values.yaml"), "limits: { memory: ");
+        assert!(peak(memory_bytes_within(limit)) <= limit);
+        let compose = include_str!("../../../../compose.yaml");
+        let limit = size_after(compose, "PONTOON_MEMORY_LIMIT:-");
+        assert!(peak(size_after(compose, "PONTOON_MEMORY_BYTES:-")) <= limit);
+    }
+}
