@@ -138,6 +138,8 @@ pub struct Settings {
     pub store_bytes: u64,
     /// Memory for the program and its queues, in bytes. The large queues take shares of it.
     pub queue_bytes: u64,
+    /// Whether the memory has its default size, which grows with the limit of the container.
+    pub has_default_memory: bool,
     /// The server stops when a disk has made no progress for this time.
     pub disk_timeout: Duration,
     /// Time between the request to stop and the actual stop. Health checks fail meanwhile.
@@ -193,6 +195,7 @@ impl Settings {
             election_ticks: 16,
             store_bytes: 0,
             queue_bytes: 0,
+            has_default_memory: true,
             disk_timeout: Duration::from_secs(60),
             drain_time: Duration::ZERO,
             moves_clients: true,
@@ -200,12 +203,17 @@ impl Settings {
             fault_hang_file: None,
             fault_fsync_delay: Duration::ZERO,
         }
-        .with_memory(Settings::memory_bytes_default(1))
+        .divide_memory(Settings::memory_bytes_default(1))
+    }
+
+    /// Gives the server a fixed amount of memory, in bytes.
+    pub fn with_memory(self, bytes: u64) -> Settings {
+        Settings { has_default_memory: false, ..self.divide_memory(bytes) }
     }
 
     /// Divides the server's memory. Clients get a quarter, up to 1 GiB. As much is left for the
     /// program and its queues, and the state store gets the rest.
-    pub fn with_memory(self, bytes: u64) -> Settings {
+    fn divide_memory(self, bytes: u64) -> Settings {
         let share = (bytes / 4).min(1 << 30);
         Settings {
             client_memory_bytes_max: share as usize,

@@ -111,6 +111,7 @@ pub fn check(raw: RawSettings) -> Result<Settings, String> {
         election_ticks,
         store_bytes: size("--store-bytes", raw.store_bytes, defaults.store_bytes, 256 << 10..=u64::MAX)?,
         queue_bytes: defaults.queue_bytes,
+        has_default_memory: defaults.has_default_memory,
         disk_timeout: span("--disk-timeout", raw.disk_timeout, defaults.disk_timeout, 3_000..=3_600_000)?,
         drain_time: span("--drain-time", raw.drain_time, defaults.drain_time, 0..=600_000)?,
         moves_clients: !raw.no_moving,
@@ -124,9 +125,13 @@ pub fn check(raw: RawSettings) -> Result<Settings, String> {
 
 /// Returns the default settings for the given amount of memory.
 fn defaults(raw: &RawSettings, data: PathBuf) -> Result<Settings, String> {
+    let settings = Settings::new(NodeId(1), data);
+    if raw.memory_bytes.is_none() {
+        return Ok(settings);
+    }
     let range = Settings::MEMORY_BYTES_MIN..=1 << 46;
     let memory_bytes = size("--memory-bytes", raw.memory_bytes, Settings::memory_bytes_default(1), range)?;
-    Ok(Settings::new(NodeId(1), data).with_memory(memory_bytes))
+    Ok(settings.with_memory(memory_bytes))
 }
 
 fn tls_files(raw: &RawSettings) -> Result<Option<TlsFiles>, String> {

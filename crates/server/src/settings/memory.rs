@@ -32,11 +32,11 @@ impl MemoryCheck {
         let usable = usable_memory_bytes();
         if (1..peak).contains(&usable) {
             tracing::warn!(
-                "this server may use {} MiB of memory, but large requests can make it need {} MiB, and the kernel \
-                 would kill it: raise the limit of its container or machine, or lower --memory-bytes or \
-                 write-steps-max (docs/operations/memory.md)",
+                "this server may use {} MiB of memory, but large requests can make it need more, and the kernel \
+                 would kill it: raise the limit of its container or machine to {} MiB, or lower --memory-bytes \
+                 or write-steps-max (docs/operations/memory.md)",
                 usable >> 20,
-                peak.div_ceil(1 << 20)
+                self.settings.needed_memory_bytes(limits, usable).div_ceil(1 << 20)
             );
         }
     }
@@ -55,6 +55,22 @@ impl Settings {
     pub fn peak_memory_bytes(&self, limits: &Limits) -> u64 {
         let memory_bytes = self.client_memory_bytes_max as u64 + self.queue_bytes + self.store_bytes;
         2 * memory_bytes + extra_memory_bytes(limits, self.snapshot_log_bytes.unwrap_or(LOG_BYTES_DEFAULT))
+    }
+
+    /// The limit that the server's container needs, in bytes. That's the peak, unless the peak
+    /// exceeds `usable_bytes` and would grow with the limit, because the default memory does.
+    pub(crate) fn needed_memory_bytes(&self, limits: &Limits, usable_bytes: u64) -> u64 {
+        let peak = self.peak_memory_bytes(limits);
+        if !self.has_default_memory {
+            return peak;
+        }
+        let growth = |limit| memory_bytes_within(limit).saturating_sub(memory_bytes_within(usable_bytes));
+        let mut limit = peak;
+        // This ends, because the default memory is at most a quarter of a large limit.
+        while peak + 2 * growth(limit) > limit {
+            limit = (peak + 2 * growth(limit)).next_multiple_of(1 << 20);
+        }
+        limit
     }
 }
 
@@ -96,6 +112,24 @@ mod tests {
             assert!(peak(memory_bytes_within(usable)) <= usable, "{usable}");
         }
         assert_eq!(memory_bytes_within(16 << 30), 4 << 30);
+    }
+
+    #[test]
+    fn a_server_fits_into_the_limit_that_it_has_asked_for() {
+        let fixed = Settings::new(NodeId(1), PathBuf::new()).with_memory(Settings::MEMORY_BYTES_MIN);
+        let within =
+            |usable| Settings::new(NodeId(1), PathBuf::new()).divide_memory(memory_bytes_within(usable));
+        let with_steps = |write_steps_max| Limits { write_steps_max, ..Limits::DEFAULT };
+        for limits in [1 << 17, 1 << 20, (1 << 20) + 1, 2 << 20, 8 << 20].map(with_steps) {
+            for usable in (512..20_000).step_by(512).map(|mib| mib << 20) {
+                let needed = within(usable).needed_memory_bytes(&limits, usable);
+                assert_eq!(needed > usable, within(usable).peak_memory_bytes(&limits) > usable);
+                let limit = needed.max(usable);
+                assert!(within(limit).peak_memory_bytes(&limits) <= limit, "{usable}: {needed}");
+            }
+        }
+        let needed = |settings: Settings| settings.needed_memory_bytes(&with_steps(2 << 20), 2 << 30) >> 20;
+        assert_eq!([needed(within(2 << 30)), needed(fixed)], [4608, 2816]);
     }
 
     #[test]

@@ -222,15 +222,15 @@ impl Patient<'_> {
 
     fn low_memory_limit(&self) -> Option<Problem> {
         let sample = self.latest.get(self.server)?;
-        let (usable, peak) = (sample.usable_memory_bytes, sample.peak_memory_bytes);
+        let (usable, needed) = (sample.usable_memory_bytes, sample.needed_memory_bytes);
         let text = format!(
-            "Server {} may use {} MiB of memory, but large requests can make it need {} MiB: raise the limit of its \
-             container or machine, or lower --memory-bytes or write-steps-max",
+            "Server {} may use {} MiB of memory, but large requests can make it need more: raise the limit of its \
+             container or machine to {} MiB, or lower --memory-bytes or write-steps-max",
             self.server,
             usable >> 20,
-            peak.div_ceil(1 << 20)
+            needed.div_ceil(1 << 20)
         );
-        (1..peak)
+        (1..needed)
             .contains(&usable)
             .then(|| self.problem("low-memory-limit", text, &self.pontoon("config"), None))
     }

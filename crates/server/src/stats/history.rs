@@ -51,8 +51,8 @@ pub(crate) struct Sample {
     /// Size of the data on the disk, and the memory of the state store.
     pub(crate) state_bytes: u64,
     pub(crate) store_bytes: u64,
-    /// The memory that the server can need, and the memory of its container or machine.
-    pub(crate) peak_memory_bytes: u64,
+    /// The memory that the server's container or machine needs, and the memory that it has.
+    pub(crate) needed_memory_bytes: u64,
     pub(crate) usable_memory_bytes: u64,
     /// Both are 0 if the disk hasn't been measured.
     pub(crate) disk_free_bytes: u64,

@@ -66,6 +66,7 @@ impl Sampler {
         let address =
             core.members().get(settings.node).map(|own| own.addresses.client.clone()).unwrap_or_default();
         let expiry = service.tls.as_ref().and_then(|tls| tls.expiry());
+        let usable_bytes = usable_memory_bytes();
         Sample {
             server: settings.node.0,
             version: settings.program.version.to_string(),
@@ -86,8 +87,8 @@ impl Sampler {
             disk_reads: per_second(new.disk_reads),
             state_bytes: status.state_bytes,
             store_bytes: settings.store_bytes,
-            peak_memory_bytes: settings.peak_memory_bytes(&core.limits()),
-            usable_memory_bytes: usable_memory_bytes(),
+            needed_memory_bytes: settings.needed_memory_bytes(&core.limits(), usable_bytes),
+            usable_memory_bytes: usable_bytes,
             disk_free_bytes: disk.map_or(0, |disk| disk.free_bytes),
             disk_size_bytes: disk.map_or(0, |disk| disk.size_bytes),
             is_disk_full: disk.is_some_and(|disk| disk.is_full),

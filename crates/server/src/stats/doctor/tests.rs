@@ -16,7 +16,7 @@ fn each_fault_is_named_with_its_server_and_no_other() {
     type Fault = fn(&mut Sample);
     let faults: [(&str, Fault); 11] = [
         ("low-memory-limit", |sample| {
-            (sample.usable_memory_bytes, sample.peak_memory_bytes) = (1 << 30, 2 << 30)
+            (sample.usable_memory_bytes, sample.needed_memory_bytes) = (1 << 30, 2 << 30)
         }),
         ("slow-disk", |sample| sample.fsync_us = Some(40_000)),
         ("little-memory", |sample| (sample.disk_reads, sample.state_bytes) = (900, 1 << 30)),
