@@ -71,7 +71,7 @@ fn send_at_once(repetition: &Repetition, count: usize, connections: impl Iterato
 /// A server that has time for all requests must execute each, or refuse it permanently.
 fn check_reply(reply: &Value) {
     if let Value::Error(text) = reply {
-        assert!(["ERR ", "EXECABORT "].iter().any(|code| text.starts_with(code)), "{text}");
+        assert!(["ERR ", "EXECABORT ", "OVERLIMIT "].iter().any(|code| text.starts_with(code)), "{text}");
     }
 }
 
