@@ -1,4 +1,4 @@
-//! The sockets of a [`ClerkMachine`](crate::machine::ClerkMachine), for drivers. Each connection has a task of its own.
+//! The sockets of a [`Pool`](crate::machine::Pool), for drivers. Each connection has its own task.
 
 use std::{collections::BTreeMap, io, sync::Arc};
 

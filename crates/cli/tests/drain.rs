@@ -13,7 +13,10 @@ use pontoon_wire::resp::Value;
 use socket2::{Domain, Socket, Type};
 
 use crate::support;
-use crate::support::{Cluster, Connection, SingleServer, eventually};
+use crate::{
+    proxy::await_all,
+    support::{Cluster, Connection, SingleServer, eventually},
+};
 
 fn drain(cluster: &Cluster, id: usize, timeout: &str) -> Output {
     Command::new(env!("CARGO_BIN_EXE_pontoon"))
@@ -104,6 +107,7 @@ fn all_servers_are_drained_one_after_the_other() {
 #[test]
 fn a_server_without_which_requests_would_fail_keeps_running() {
     let mut cluster = Cluster::start(3, &[]);
+    await_all(&cluster);
     cluster.kill(3);
     let refused = drain(&cluster, 1, "3s");
     let error = String::from_utf8(refused.stderr).unwrap();
@@ -117,6 +121,7 @@ fn a_server_without_which_requests_would_fail_keeps_running() {
 #[test]
 fn a_server_at_the_address_of_another_is_not_stopped() {
     let mut cluster = Cluster::start(3, &[]);
+    await_all(&cluster);
     cluster.terminate(3);
     let other =
         SingleServer::start_at("127.0.0.1", cluster.port(3), &cluster.folder.path().join("other"), &[]);
@@ -128,7 +133,7 @@ fn a_server_at_the_address_of_another_is_not_stopped() {
             .output()
             .unwrap();
         let error = String::from_utf8(refused.stderr).unwrap();
-        assert!(error.contains("server 1 answers: restart server 3"), "{error}");
+        assert!(error.contains("server 3 at ") && error.contains("it belongs to the cluster"), "{error}");
     }
     assert_eq!(other.call(&["PING"]), Value::Simple("PONG".into()));
 }
@@ -148,13 +153,16 @@ fn a_server_that_hangs_does_not_keep_others_from_answering() {
 /// A server with TLS does that if it has too many clients.
 #[test]
 fn a_server_that_refuses_the_connection_has_not_stopped() {
+    let _watchdog = pontoon_watchdog::Watchdog::start();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let members = format!("*1\r\n*3\r\n:1\r\n$5\r\nvoter\r\n${}\r\n{address}\r\n", address.len());
     let server = thread::spawn(move || {
         let (mut known, _) = listener.accept().unwrap();
-        assert!(known.read(&mut [0; 100]).unwrap() > 0);
-        known.write_all(members.as_bytes()).unwrap();
+        for reply in ["*2\r\n$16\r\n00000000000000ab\r\n:1\r\n", &members] {
+            assert!(known.read(&mut [0; 100]).unwrap() > 0);
+            known.write_all(reply.as_bytes()).unwrap();
+        }
         drop(listener.accept().unwrap());
         known
     });

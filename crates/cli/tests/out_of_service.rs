@@ -39,7 +39,7 @@ fn a_server_without_a_majority_sends_its_clients_away() {
 
     let proxy = Proxy::start(&cluster, &["--servers", &cluster.addresses()[2], "--request-timeout", "1s"]);
     let names_a_cause = || match proxy.connect().try_call(&["GET", "k"])? {
-        Value::Error(error) if error.contains("the last error was") => Some(error),
+        Value::Error(error) if error.contains(&format!("says: {}: ", cluster.addresses()[2])) => Some(error),
         _ => None,
     };
     let error = eventually(names_a_cause).expect("the proxy says why it has no server");

@@ -118,7 +118,7 @@ impl<S> ConnectionMachine<S> {
                 self.reply(reply, host);
             }
             Action::Replies(replies) => self.end_request(&timer, Some(Duration::ZERO), replies, host),
-            Action::Notices(notices) => self.notify(notices),
+            Action::Notices(notices) => self.pipeline.notify(notices),
             Action::Queued => {
                 host.on_end(&timer, None, Outcome::Done);
                 self.reply(Value::Simple("QUEUED".into()), host);
@@ -146,7 +146,7 @@ impl<S> ConnectionMachine<S> {
             Value::Error(text) if host.is_proxied() => {
                 self.phase.end_last_request();
                 host.on_error(&text);
-                self.notify(vec![Notice::Refused(Cause::Rejected, text.into_owned().into())]);
+                self.pipeline.notify([Notice::Refused(Cause::Rejected, text.into_owned().into())]);
             }
             error => self.reply(error, host),
         }
@@ -377,10 +377,6 @@ impl<S> ConnectionMachine<S> {
         }
     }
 
-    fn notify(&mut self, notices: Vec<Notice>) {
-        notices.into_iter().for_each(|notice| self.pipeline.complete(notice.into(), Some(Protocol::Resp3)));
-    }
-
     fn is_idle(&self) -> bool {
         self.held.is_none() && self.task.is_none()
     }
@@ -440,12 +436,12 @@ impl<S> ConnectionMachine<S> {
                 self.end_request(&running.timer, None, replies, host);
             }
             Progress::Replies(replies) => self.end_request(&running.timer, time, replies, host),
-            Progress::Notices(notices) => self.notify(notices),
+            Progress::Notices(notices) => self.pipeline.notify(notices),
             Progress::Answer(answer) => {
                 self.refuse_after(&answer);
                 host.on_end(&running.timer, time, reply::outcome(&answer).0);
                 match reply::notice(&answer) {
-                    Some(notice) if host.is_proxied() => self.notify(vec![notice]),
+                    Some(notice) if host.is_proxied() => self.pipeline.notify([notice]),
                     _ => self.reply(reply::answer(answer), host),
                 }
             }
@@ -475,7 +471,7 @@ impl<S> ConnectionMachine<S> {
         }
         host.on_end(timer, None, Outcome::Rejected);
         match host.is_proxied() {
-            true => self.notify(reply::notice(&Answer::NotExecuted(refusal)).into_iter().collect()),
+            true => self.pipeline.notify(reply::notice(&Answer::NotExecuted(refusal))),
             false => self.pipeline.refuse(refusal, reply_protocol(host)),
         }
     }

@@ -19,6 +19,7 @@ pub use self::{
 };
 use crate::{
     notify::{Invalidation, Mailbox},
+    protocol::Notice,
     reply,
 };
 
@@ -235,6 +236,13 @@ impl Pipeline {
     /// Adds a request together with its reply.
     pub(crate) fn complete(&mut self, reply: Value, protocol: Option<Protocol>) {
         self.push_done(State::Done(reply), protocol);
+    }
+
+    /// Adds notices for a proxy.
+    pub(crate) fn notify(&mut self, notices: impl IntoIterator<Item = Notice>) {
+        for notice in notices {
+            self.complete(notice.into(), Some(Protocol::Resp3));
+        }
     }
 
     /// Passes invalidations to another connection, once the replies so far are encoded.

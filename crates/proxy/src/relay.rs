@@ -231,8 +231,8 @@ impl Relay {
         }
     }
 
-    /// The arrival and the timeout of the first request, if it has one. A blocking command has none,
-    /// because the data that it may have taken would be lost, and errors make some workers exit.
+    /// The arrival and the timeout of the first request, if it has one. A blocking command has
+    /// none: the data that it may have taken would be lost, and errors make some workers exit.
     fn time_limit(&self, router: &Router) -> Option<(Duration, Duration)> {
         let first = self.queue.first()?;
         let is_hopeless = matches!(self.session, Session::Wanted(_)) && router.is_refused_sessions();

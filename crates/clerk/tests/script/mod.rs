@@ -29,13 +29,13 @@ pub fn options() -> ClerkOptions {
 /// The behavior of a server when the machine connects to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Listener {
-    /// It belongs to the cluster with this id.
+    /// The server belongs to the cluster with this id.
     Of(&'static str),
     Refusing,
     Dropping,
-    /// It replies to the password with this error.
+    /// The server replies to the password with this error.
     AuthFails(&'static str),
-    /// It replies to the question for its id with this error.
+    /// The server replies to the question for its id with this error.
     Fails(&'static str),
 }
 

@@ -117,8 +117,8 @@ impl Queue {
         self.reads = 0;
     }
 
-    /// Lets the link send a blocking command again, which has had no effect so far. It may get other
-    /// words. Returns the number that it has had.
+    /// Lets the link send a blocking command again, which has had no effect so far. It may get
+    /// other words. Returns the number that it has had.
     pub(super) fn restart_blocking(&mut self, words: Option<Vec<Bytes>>) -> Option<Seq> {
         self.sent = 0;
         self.reads = 0;

@@ -28,7 +28,7 @@ const STEP: Duration = Duration::from_millis(5);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Server {
     Serves(Role),
-    /// It sends its status, and answers nothing that needs the cluster.
+    /// The server sends its status, and answers nothing that needs the cluster.
     Waits(Role),
     Full,
     Silent,

@@ -26,7 +26,7 @@ pub(super) enum Listing {
     /// unreachable for this client.
     Given,
     Member,
-    /// It has left the cluster. The pool forgets it when its connection ends.
+    /// The server has left the cluster. The pool forgets it when its connection ends.
     Former,
 }
 
