@@ -17,7 +17,7 @@ pub fn find() -> Result<PathBuf, String> {
         // features, cargo would compile every crate a second time.
         let build: &[&str] = match folder.ends_with("release") {
             true => &["build", "--release", "--package", "pontoon-cli"],
-            false => &["test", "--no-run", "--workspace", "--test", "bad_input"],
+            false => &["test", "--no-run", "--workspace", "--test", "cli"],
         };
         let mut cargo = Command::new(cargo);
         // Cargo has set these variables for this program. The build script of `ring` watches them,
