@@ -41,7 +41,8 @@ impl Relay {
     /// Passes on the replies that need no server.
     pub(super) fn pass_own_replies(&mut self, now: Duration) {
         while let Some(Progress::Answered(reply)) = self.queue.first().map(|first| &first.progress) {
-            self.finish(&[reply.clone()], now);
+            let reply = reply.clone();
+            self.finish(&[reply], now);
         }
     }
 
