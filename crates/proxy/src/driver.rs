@@ -215,7 +215,7 @@ impl Proxy {
                 Some(None) => info!("the cluster serves again"),
                 None => {}
             }
-            match lasting(&mut alone, router.failover_warning()) {
+            match lasting(&mut alone, router.failover_warning(self.start.elapsed())) {
                 Some(Some(warning)) => warn!("{warning}"),
                 Some(None) => info!("the proxy can fail over again"),
                 None => {}

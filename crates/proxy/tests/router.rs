@@ -53,6 +53,14 @@ fn a_busy_server_is_left_only_after_a_long_time() {
 }
 
 #[test]
+fn a_busy_server_is_named_before_dead_addresses() {
+    let mut script = started(&["0:1", "a:1"]);
+    script.set(&["a", "b", "c"], Server::Waits(Role::Follower));
+    script.pass(2_000);
+    assert!(script.router.problem(script.now).unwrap().starts_with("a:1: it is busy"));
+}
+
+#[test]
 fn a_server_that_is_cut_off_or_stops_is_left_quickly() {
     for server in [Server::Waits(Role::Leaderless), Server::Serves(Role::Leaving)] {
         let mut script = with_request();
@@ -121,7 +129,7 @@ fn a_proxy_that_could_not_fail_over_says_so() {
     let mut script = Script::with(&["a:1"], None);
     script.set(&["b", "c"], Server::Silent);
     script.pass(2_000);
-    let warning = script.router.failover_warning().unwrap();
+    let warning = script.router.failover_warning(script.now).unwrap();
     assert!(warning.contains("b:1: it did not answer"), "{warning}");
     assert!(script.send(1, "PROXY WARNINGS")[0].contains(&warning));
     script.set(&["c"], Server::Serves(Role::Follower));

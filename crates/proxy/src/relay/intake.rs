@@ -157,7 +157,7 @@ impl Intake {
             (Kind::Unknown, 2)
                 if is(0, PROXY) && is(1, "warnings") && self.transaction_has_write.is_none() =>
             {
-                reply = Some(warnings(router));
+                reply = Some(warnings(router, now));
             }
             _ if let Some(has_write) = &mut self.transaction_has_write => *has_write |= kind.writes(),
             _ => {}
@@ -174,8 +174,8 @@ impl Intake {
 }
 
 /// The reply to `PROXY WARNINGS`: a list of texts.
-fn warnings(router: &Router) -> Bytes {
-    let texts = router.failover_warning().into_iter().map(|text| Value::Bulk(text.into()));
+fn warnings(router: &Router, now: Duration) -> Bytes {
+    let texts = router.failover_warning(now).into_iter().map(|text| Value::Bulk(text.into()));
     let mut reply = BytesMut::new();
     encode(&Value::Array(texts.collect()), Protocol::Resp2, &mut reply);
     reply.freeze()

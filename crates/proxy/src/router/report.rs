@@ -54,7 +54,7 @@ impl Router {
             return Some(dispute.to_string());
         }
         let Some(route) = self.route().filter(|route| route.is_serving(now)) else {
-            return Some(self.failures().unwrap_or_else(|| "no server has answered in time".to_string()));
+            return Some(self.failures(now).unwrap_or_else(|| "no server has answered in time".to_string()));
         };
         if let Some(reason) = route.link_failure(now) {
             return Some(format!("{}: {reason}", route.endpoint.name));
@@ -64,12 +64,12 @@ impl Router {
     }
 
     /// The reason why the proxy couldn't leave its server, unless the cluster has no other.
-    pub fn failover_warning(&self) -> Option<String> {
+    pub fn failover_warning(&self, now: Duration) -> Option<String> {
         let server = &self.server()?.name;
         if self.standby_members() > 0 || self.pool.members() == Some(1) {
             return None;
         }
-        let reason = self.failures().unwrap_or_else(|| "it knows no other member".to_string());
+        let reason = self.failures(now).unwrap_or_else(|| "it knows no other member".to_string());
         Some(format!(
             "the proxy couldn't fail over from {server}: {reason}; name reachable members in --servers, and \
              check that its user has the right +pontoon|members"
@@ -136,13 +136,17 @@ impl Router {
         members.filter(|member| Some(*member) != used).collect::<BTreeSet<_>>().len()
     }
 
-    /// Lists the servers that don't serve, each with its reason.
-    fn failures(&self) -> Option<String> {
-        let refusals = self.pool.usable().filter_map(|(connection, endpoint)| {
-            Some((&*endpoint.name, self.probes.get(&connection)?.error.as_deref()?))
+    /// Lists the first servers that don't serve, each with its reason. Those that answer come
+    /// first, because dead addresses rarely are the cause.
+    fn failures(&self, now: Duration) -> Option<String> {
+        const SHOWN_MAX: usize = 5;
+        let answering = self.pool.usable().filter_map(|(connection, endpoint)| {
+            let probe = self.probes.get(&connection).filter(|probe| probe.is_late(now))?;
+            Some((&*endpoint.name, probe.error.as_deref().unwrap_or("it is busy, or reaches no majority")))
         });
-        let all: BTreeSet<_> = refusals.chain(self.pool.failures()).collect();
-        let all: Vec<_> = all.into_iter().map(|(name, reason)| format!("{name}: {reason}")).collect();
+        let all = [answering.collect::<BTreeSet<_>>(), self.pool.failures().collect()];
+        let all = all.into_iter().flatten().take(SHOWN_MAX);
+        let all: Vec<_> = all.map(|(name, reason)| format!("{name}: {reason}")).collect();
         (!all.is_empty()).then(|| all.join("; "))
     }
 }
