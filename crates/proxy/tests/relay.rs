@@ -84,6 +84,17 @@ fn a_command_of_an_operator_is_not_repeated() {
 }
 
 #[test]
+fn a_refused_state_says_nothing_about_its_request() {
+    let mut script = Script::new();
+    script.connect(1);
+    assert_eq!(script.send(1, "EXEC"), ["a < WRITE 1 1 1 EXEC", "a < STATE"]);
+    script.reply(1, "*0");
+    script.notify(1, refused(Cause::Unavailable));
+    script.set(&["a", "b", "c"], Server::Silent);
+    assert!(script.pass(5_000).contains(&"1 < -UNKNOWN".to_string()));
+}
+
+#[test]
 fn requests_wait_until_the_context_is_restored() {
     let mut script = Script::new();
     script.connect(1);

@@ -107,6 +107,8 @@ impl Relay {
                 }
                 self.disconnect(now, router);
             }
+            // The server has answered the request, and refuses only `PROXY STATE`.
+            Notice::Refused(..) | Notice::Unknown(_) if is_holding => self.drop_link(now, |_, _| true),
             // The context can't be restored.
             Notice::Refused(Cause::Rejected, _) if !self.link.is_ready() => self.disconnect(now, router),
             Notice::Refused(cause, error) if first.is_some() => self.on_refusal(cause, &error, now, router),
