@@ -75,6 +75,18 @@ fn a_write_of_an_expired_session_is_never_repeated() {
 }
 
 #[test]
+fn a_transaction_ends_with_the_session_of_its_writes() {
+    let mut script = Script::new();
+    script.connect(1);
+    script.send(1, "INCR n;MULTI;SET a 1;SMEMBERS s;SET b 1;EXEC");
+    script.lose_link(1);
+    script.pass(5);
+    script.reply(1, "+OK");
+    let lines = script.notify(1, refused(Cause::SessionExpired));
+    assert_eq!((lines.len(), &*lines[5], &*lines[6]), (7, "1 < -NOREPLICAS", "1 is closed"), "{lines:?}");
+}
+
+#[test]
 fn a_command_of_an_operator_is_not_repeated() {
     let mut script = Script::new();
     script.connect(1);

@@ -66,6 +66,10 @@ impl Context {
         }
     }
 
+    pub(super) fn is_in_transaction(&self) -> bool {
+        self.transaction.is_some()
+    }
+
     pub(super) fn is_subscriber(&self) -> bool {
         !self.subscriptions.elements.is_empty()
     }

@@ -151,14 +151,17 @@ impl Relay {
     }
 
     /// Ends the writes that the expired session may have executed, because another session would
-    /// execute them again. The other requests go on.
+    /// execute them again. Outside of transactions, the other requests go on.
     fn on_session_expired(&mut self, now: Duration, router: &mut Router) {
         // The session refuses the later writes of this link, too.
         self.drop_link(now, |_, request| request.seq.is_none());
         self.session.on_expired(router);
         let is_lost = |request: &super::Request| request.may_be_recorded() && request.kind.writes();
-        // The connection closes after such a request, so nothing behind it may be executed.
-        if self.queue.unsent().iter().any(|request| is_lost(request) && request.kind.is_of_server()) {
+        // A transaction must not go on without one of its commands.
+        let requests = self.queue.unsent();
+        let may_be_in_transaction =
+            self.context.is_in_transaction() || requests.iter().any(|request| request.kind.is_of_server());
+        if may_be_in_transaction && requests.iter().any(is_lost) {
             return self.give_up(now, router);
         }
         for request in self.queue.unsent() {

@@ -128,7 +128,12 @@ impl Applications {
             }
             Role::Producer => {
                 *watches = false;
-                let tick = ["MULTI", "INCR left", "INCR right", &format!("PUBLISH ticks {name}")];
+                let publish = format!("PUBLISH ticks {name}");
+                let mut tick = vec!["MULTI", "INCR left", "INCR right", &publish];
+                // A proxy sends the rest only after the reply to this read.
+                if rng.chance(0.3) {
+                    tick.insert(2, "MGET left right");
+                }
                 let tick = tick.iter().map(|text| (text.to_string(), Expected::Any));
                 tick.chain([("EXEC".to_string(), Expected::Tick(name.clone().into()))]).collect()
             }
@@ -189,7 +194,12 @@ impl Applications {
             (Some(Expected::Any | Expected::Subscribed), ..) | (Some(_), _, Some(_)) => {}
             (Some(Expected::Pushed(job)), ..) => self.jobs.on_push_end(&job, &Outcome::Reply(Reply::Ok)),
             (Some(Expected::Tick(_) | Expected::Popped(_)), ..) if reply == Value::Null => {}
-            (Some(Expected::Tick(name)), [Value::Integer(left), Value::Integer(right), _], _) => {
+            (
+                Some(Expected::Tick(name)),
+                [Value::Integer(left), Value::Integer(right), _]
+                | [Value::Integer(left), _, Value::Integer(right), _],
+                _,
+            ) => {
                 ensure!(left == right, "a transaction is one step", "a{id} gets {reply:?}");
                 let is_unchanged = before.is_none_or(|before| *left == before + 1);
                 ensure!(is_unchanged, "a watched key is unchanged", "a{id} gets {left} after {before:?}");
