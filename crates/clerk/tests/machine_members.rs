@@ -100,7 +100,7 @@ fn an_id_in_the_options_chooses_the_cluster() {
 fn servers_without_an_id_are_reported_at_once() {
     let mut script = Script::new(options(), 0);
     script.set(&["a", "b", "c"], Listener::Fails("ERR unknown command 'PONTOON'"));
-    assert!(script.read(1, "GET k").last().unwrap().ends_with("is it a Pontoon server?"));
+    assert!(script.read(1, "GET k").last().unwrap().ends_with("is it a Pontoon server of this version?"));
 }
 
 #[test]
@@ -114,6 +114,14 @@ fn a_reply_without_members_changes_nothing() {
     ] {
         assert_eq!(learned(&mut script_with(reply)), NOTHING);
     }
+}
+
+#[test]
+fn a_refused_question_for_the_members_is_repeated() {
+    let mut script = script_with(Value::Error("NOPERM".into()));
+    script.pass(5_000);
+    list(&mut script, 1, members(&[(1, "a:1"), (2, "b:1")]));
+    assert_eq!(learned(&mut script), ["b:1"]);
 }
 
 #[test]

@@ -52,7 +52,8 @@ impl<T: Copy + PartialEq> Pool<T> {
             }
             Verdict::Retry { reason, .. } => return self.disconnect(at, reason),
             _ => {
-                let error = "it does not know PONTOON ID: is it a Pontoon server?".to_string();
+                let error =
+                    "it does not know PONTOON ID: is it a Pontoon server of this version?".to_string();
                 self.on_refusal(at, format!("{}: {error}", self.servers[at].endpoint.name));
                 return self.disconnect(at, error);
             }

@@ -23,7 +23,7 @@ const INTERVAL_MIN: Duration = Duration::from_millis(200);
 /// The pool's knowledge of the list of members.
 #[derive(Debug, Default)]
 pub(super) struct MemberList {
-    /// The time of the next question. `None`: one is in flight, or the user may not ask.
+    /// The time of the next question. `None`: one is in flight.
     ask_at: Option<Duration>,
     /// The highest id in all lists so far.
     newest: i64,
@@ -54,11 +54,14 @@ impl<T: Copy + PartialEq> Pool<T> {
 
     /// Adds the members that aren't known yet, and forgets learned servers that have left.
     pub(super) fn on_members(&mut self, reply: &Value) {
+        // After an error, the user may get the right later.
+        self.members.ask_at = Some(self.now + INTERVAL);
         let members = parse(reply);
         let Some(newest) = members.iter().map(|(id, _)| *id).max() else { return };
         let names: Vec<String> = members.iter().filter_map(|(_, name)| name.clone()).collect();
-        self.members.ask_at =
-            Some(self.now + if names.len() < members.len() { INTERVAL_MIN } else { INTERVAL });
+        if names.len() < members.len() {
+            self.members.ask_at = Some(self.now + INTERVAL_MIN);
+        }
         // Ids only grow. So a list without the newest known member may be outdated, and a server
         // that's missing there may have joined since.
         let is_current = newest >= self.members.newest;
