@@ -215,9 +215,11 @@ impl Router {
     fn send_calls(&mut self, now: Duration) {
         let Some(connection) = self.route().and_then(|route| self.connection_of(route)) else { return };
         let probe = self.probes.entry(connection).or_default();
+        // Waiting clients must leave room for the renewal of the open sessions.
+        let opening_max = if self.session_refusal.is_some() { 1 } else { CALLS_MAX / 2 };
         while self.calls_at <= now
             && probe.calls < CALLS_MAX
-            && let Some(call) = self.sessions.next_call(probe.opening)
+            && let Some(call) = self.sessions.next_call(probe.opening, opening_max)
         {
             probe.calls += 1;
             probe.opening += usize::from(call == Call::Open);

@@ -125,9 +125,9 @@ impl Sessions {
     }
 
     /// Takes the next call. `opening` counts the sessions that are being opened.
-    pub(crate) fn next_call(&mut self, opening: usize) -> Option<Call> {
+    pub(crate) fn next_call(&mut self, opening: usize, opening_max: usize) -> Option<Call> {
         let [writes, pops] = &self.waiting;
-        if opening < writes.len().min(SHARED_OPENING_MAX) + pops.len() {
+        if opening < opening_max.min(writes.len().min(SHARED_OPENING_MAX) + pops.len()) {
             return Some(Call::Open);
         }
         self.calls.pop_first()

@@ -83,6 +83,20 @@ fn a_pop_ends_if_the_cluster_refuses_sessions() {
     script.session_error = Some("TOOMANYSESSIONS");
     script.send(1, "BLPOP jobs 0");
     assert_eq!(script.pass(4_600), ["1 < -NOREPLICAS"]);
+    assert!(script.send(1, "PROXY WARNINGS")[0].contains("no session: TOOMANYSESSIONS"));
+}
+
+#[test]
+fn sessions_are_renewed_while_many_clients_lack_one() {
+    let mut script = Script::with(&["a:1"], None);
+    script.pass(100);
+    for worker in 0..600 {
+        script.connect(worker);
+        script.send(worker, "BLPOP jobs 0");
+        script.session_error = Some("TOOMANYSESSIONS");
+    }
+    script.pass(21_000);
+    assert_eq!((script.sessions, script.renewals), (1, 1));
 }
 
 #[test]

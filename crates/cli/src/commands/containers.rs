@@ -27,6 +27,11 @@ pub fn ready(args: ReadyArgs) -> Result<(), Failure> {
     let Some(proxy) = args.proxy else {
         return check_server(&args.admin_listen.expect("it's required without --proxy"));
     };
+    if proxy.contains('/') {
+        return Err(Failure::new(format_args!(
+            "--proxy takes HOST:PORT: for a socket, run `redis-cli -s {proxy} PING`"
+        )));
+    }
     let login = args.password.password().map(|password| Login { user: args.user, password });
     let mut cluster = Cluster::of(vec![proxy.clone()], Access { login, ..Access::default() }, ANSWER_TIMEOUT);
     cluster.members().map_err(|reason| Failure::new(format_args!("{proxy} isn't ready: {reason}")))?;

@@ -175,7 +175,8 @@ impl Intake {
 
 /// The reply to `PROXY WARNINGS`: a list of texts.
 fn warnings(router: &Router, now: Duration) -> Bytes {
-    let texts = router.failover_warning(now).into_iter().map(|text| Value::Bulk(text.into()));
+    let texts = router.failover_warning(now).into_iter().chain(router.session_problem());
+    let texts = texts.map(|text| Value::Bulk(text.into()));
     let mut reply = BytesMut::new();
     encode(&Value::Array(texts.collect()), Protocol::Resp2, &mut reply);
     reply.freeze()

@@ -59,8 +59,16 @@ impl Router {
         if let Some(reason) = route.link_failure(now) {
             return Some(format!("{}: {reason}", route.endpoint.name));
         }
-        let refusal = self.session_refusal.as_ref().filter(|_| self.sessions.waiting() > 0)?;
-        Some(format!("no session: {refusal}"))
+        self.session_problem()
+    }
+
+    /// The reason why writes get no session, if they don't.
+    pub(crate) fn session_problem(&self) -> Option<String> {
+        let lacks_sessions = self.sessions.waiting() > 0 || self.sessions.len() == 0;
+        self.session_refusal
+            .as_ref()
+            .filter(|_| lacks_sessions)
+            .map(|refusal| format!("no session: {refusal}"))
     }
 
     /// The reason why the proxy couldn't leave its server, unless the cluster has no other.

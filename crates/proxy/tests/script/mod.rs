@@ -43,6 +43,8 @@ pub struct Script {
     connections: BTreeMap<ConnectionId, (String, VecDeque<WireRequest>)>,
     /// Number of sessions that the servers have opened.
     pub sessions: u64,
+    /// Number of times that they have kept one alive.
+    pub renewals: u64,
     /// The error with which the servers refuse sessions.
     pub session_error: Option<&'static str>,
     /// The relay of each client, and the id of its last link.
@@ -70,6 +72,7 @@ impl Script {
             servers: roles.map(|(name, role)| (name.to_string(), Server::Serves(role))).into(),
             connections: BTreeMap::new(),
             sessions: 0,
+            renewals: 0,
             session_error: None,
             relays: BTreeMap::new(),
             timers: BTreeMap::new(),
@@ -221,7 +224,10 @@ impl Script {
                     bulk(&self.sessions.to_string())
                 }
                 WireRequest::Plain(_) => Value::Array([300_000, 256].map(Value::Integer).into()),
-                _ => Value::OK,
+                request => {
+                    self.renewals += u64::from(matches!(request, WireRequest::KeepAlive { .. }));
+                    Value::OK
+                }
             });
         }
         replies.into_iter().map(|reply| Input::Reply(connection, reply)).collect()
