@@ -46,10 +46,14 @@ fn dead_addresses_do_not_delay_a_move() {
 
 #[test]
 fn a_busy_server_is_left_only_after_a_long_time() {
-    let mut script = with_request();
-    script.set(&["a"], Server::Waits(Role::Leader));
-    assert_eq!(script.pass(2_500), NOTHING);
-    assert_eq!(script.pass(400), ["1 -> b"]);
+    for (server, ms) in [(Server::Busy, 8_000), (Server::Waits(Role::Leader), 2_000)] {
+        let mut script = Script::new();
+        script.set(&["a"], server);
+        script.pass(ms);
+        assert_eq!(script.route(), "a");
+        script.pass(400);
+        assert_eq!(script.route(), "b");
+    }
 }
 
 #[test]

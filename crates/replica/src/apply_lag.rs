@@ -46,6 +46,11 @@ impl ApplyLag {
         self.ticks(now).min(now - self.progress_at) >= STALL_TICKS
     }
 
+    /// Whether committed entries wait for the state machine longer than usual.
+    pub(crate) fn is_behind(&self, now: u64) -> bool {
+        self.ticks(now) >= STALL_TICKS
+    }
+
     /// Number of ticks for which the oldest unapplied entry has waited.
     pub(crate) fn ticks(&self, now: u64) -> u64 {
         self.commits.front().map_or(0, |(since, _)| now - since)

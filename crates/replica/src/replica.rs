@@ -244,6 +244,7 @@ impl Replica {
             membership: self.membership.clone(),
             disk_full: self.is_cluster_full(),
             clock_ahead_ms: if self.leads() { self.clock.ahead_ms(self.clock_state()) } else { 0 },
+            is_busy: self.apply_lag.is_behind(self.now) && self.applied < self.writes.disk().written(),
             waiting: self.waiting() as u64,
             is_stopping: self.stopping,
             is_removed: self.is_removed(),

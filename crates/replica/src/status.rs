@@ -68,6 +68,9 @@ pub struct Status {
     /// On a leader: by how much the cluster's Unix time is ahead of the clocks of a majority of the
     /// voters. 0 on other members.
     pub clock_ahead_ms: u64,
+    /// Whether the log's disk has committed entries that have waited long for the state machine, as
+    /// during a slow write.
+    pub is_busy: bool,
     /// The number of requests without an answer.
     pub waiting: u64,
     /// Whether the member refuses new requests, because its server is about to stop.

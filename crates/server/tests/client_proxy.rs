@@ -63,6 +63,6 @@ async fn a_router_hears_from_a_server_that_owes_a_reply() {
     router.send("PROXY PING 1\r\n").await;
     server.next().await;
     for _ in 0..3 {
-        assert!(matches!(notice(&mut router, 7).await, Notice::Status(status) if status.connections == 1));
+        assert!(matches!(notice(&mut router, 8).await, Notice::Status(status) if status.connections == 1));
     }
 }

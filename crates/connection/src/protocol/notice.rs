@@ -60,6 +60,8 @@ pub enum Cause {
 pub struct Status {
     /// The server's part in its cluster.
     pub role: Role,
+    /// Whether the server is behind with executing its log, as during a slow write.
+    pub is_busy: bool,
     /// Number of open client connections.
     pub connections: u64,
     /// The number at which the server refuses new ones.
@@ -136,10 +138,10 @@ impl From<Notice> for Value {
         let (kind, fields) = match notice {
             Notice::Refused(cause, error) => ("refused", vec![name(&CAUSES, cause), Value::Bulk(error)]),
             Notice::Unknown(error) => ("unknown", vec![Value::Bulk(error)]),
-            Notice::Status(Status { role, connections, connections_max }) => {
+            Notice::Status(Status { role, is_busy, connections, connections_max }) => {
                 let [open, max] =
                     [connections, connections_max].map(|count| Value::Integer(count.cast_signed()));
-                ("status", vec![name(&ROLES, role), open, max])
+                ("status", vec![name(&ROLES, role), Value::Boolean(is_busy), open, max])
             }
             Notice::Messages(position, encoded) => {
                 ("messages", vec![Value::Bulk(position.0.to_string().into()), Value::Bulk(encoded)])
@@ -189,8 +191,9 @@ impl Notice {
         Some(match (&**kind, fields) {
             ("refused", [cause, Bulk(error)]) => Notice::Refused(named(&CAUSES, cause)?, error.clone()),
             ("unknown", [Bulk(error)]) => Notice::Unknown(error.clone()),
-            ("status", [role, Integer(open), Integer(max)]) => Notice::Status(Status {
+            ("status", [role, Boolean(is_busy), Integer(open), Integer(max)]) => Notice::Status(Status {
                 role: named(&ROLES, role)?,
+                is_busy: *is_busy,
                 connections: open.cast_unsigned(),
                 connections_max: max.cast_unsigned(),
             }),

@@ -70,7 +70,10 @@ impl Probe {
         };
         // A server that sends its clients away refuses at once, without a status.
         if ErrorCode::of(&error) == Some(ErrorCode::ReadOnly) {
-            self.status = Some((Status { role: Role::Leaving, connections: 0, connections_max: 0 }, now));
+            self.status = Some((
+                Status { role: Role::Leaving, is_busy: false, connections: 0, connections_max: 0 },
+                now,
+            ));
         }
         self.error = Some(error);
     }

@@ -29,7 +29,7 @@ pub struct Counts {
 
 impl Default for Counts {
     fn default() -> Counts {
-        let troubles = [Trouble::Unreachable, Trouble::Unfit, Trouble::Full, Trouble::Late];
+        let troubles = [Trouble::Unreachable, Trouble::Unfit, Trouble::Full, Trouble::Busy, Trouble::Late];
         Counts {
             moves: troubles.map(|trouble| (trouble.name(), 0)).into(),
             link_failures: 0,

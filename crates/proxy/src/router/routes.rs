@@ -13,13 +13,6 @@ use tracing::info;
 
 use super::{Router, probe::Probe};
 
-/// Time for which another server must do better than one that has failed.
-const PATIENCE: Duration = Duration::from_millis(125);
-
-/// Time for which another server must do better than one that is merely [late](Trouble::Late).
-/// Servers apply a slow write at different times.
-const PATIENCE_IF_LATE: Duration = Duration::from_millis(2500);
-
 /// Time for which a served heartbeat or a failed link says something about its server.
 const RECENT: Duration = Duration::from_secs(1);
 
@@ -52,7 +45,9 @@ pub(super) enum Trouble {
     Unfit,
     /// The server takes no new links. The open ones stay.
     Full,
-    /// The server is alive, but executes no heartbeat: it's busy, or its disk hangs.
+    /// The server executes no heartbeat, because it's behind with its log.
+    Busy,
+    /// The server executes no heartbeat for another reason, such as a disk that hangs.
     Late,
 }
 
@@ -70,8 +65,19 @@ impl Trouble {
             Trouble::Unreachable => "unreachable",
             Trouble::Unfit => "unfit",
             Trouble::Full => "full",
+            Trouble::Busy => "busy",
             Trouble::Late => "late",
         }
+    }
+
+    /// The time for which another server must do better.
+    fn patience(self) -> Duration {
+        Duration::from_millis(match self {
+            Trouble::Unreachable | Trouble::Unfit | Trouble::Full => 125,
+            Trouble::Late => 2_000,
+            // Servers can end the same slow write seconds apart.
+            Trouble::Busy => 8_000,
+        })
     }
 
     /// Whether one trouble continues the other. A server that sends its clients away also closes
@@ -186,8 +192,7 @@ impl Router {
             .best_server(now, |endpoint, probe| endpoint != own && self.outdoes(endpoint, probe, doubt, now));
         doubt.outdone_since = better.as_ref().map(|_| doubt.outdone_since.unwrap_or(now));
         self.routes[at].doubt = Some(doubt);
-        let patience = if trouble == Trouble::Late { PATIENCE_IF_LATE } else { PATIENCE };
-        if doubt.outdone_since? + patience <= now { Some((trouble, better?)) } else { None }
+        if doubt.outdone_since? + trouble.patience() <= now { Some((trouble, better?)) } else { None }
     }
 
     fn trouble(&self, at: usize, now: Duration) -> Option<Trouble> {
@@ -199,7 +204,9 @@ impl Router {
         match status.role {
             Role::Leaderless | Role::Leaving => Some(Trouble::Unfit),
             _ if takes_new_links && self.is_full(&route.endpoint, status, now) => Some(Trouble::Full),
-            _ => probe.is_late(now).then_some(Trouble::Late),
+            _ if !probe.is_late(now) => None,
+            _ if status.is_busy => Some(Trouble::Busy),
+            _ => Some(Trouble::Late),
         }
     }
 
@@ -211,7 +218,7 @@ impl Router {
         match doubt.trouble {
             // If the silent server is the leader, no other one serves before an election.
             Trouble::Unreachable => *heard_at >= doubt.since,
-            Trouble::Unfit | Trouble::Late => serves,
+            Trouble::Unfit | Trouble::Busy | Trouble::Late => serves,
             Trouble::Full => serves && !self.is_full(endpoint, status, now),
         }
     }

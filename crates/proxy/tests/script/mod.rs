@@ -30,6 +30,8 @@ pub enum Server {
     Serves(Role),
     /// The server sends its status, and answers nothing that needs the cluster.
     Waits(Role),
+    /// Like `Waits`, because the server executes a slow write.
+    Busy,
     Full,
     Silent,
     OfOtherCluster,
@@ -196,14 +198,23 @@ impl Script {
         let (role, connections) = match server {
             Server::Silent => return Vec::new(),
             Server::Serves(role) | Server::Waits(role) => (role, 1),
+            Server::Busy => (Role::Leader, 1),
             Server::Full | Server::OfOtherCluster => (Role::Follower, 100),
         };
         let bulk = |text: &str| Value::Bulk(Bytes::copy_from_slice(text.as_bytes()));
         let mut replies = Vec::new();
         while let Some(request) = requests.front() {
             if !matches!(request, WireRequest::Identify | WireRequest::Members) {
-                replies.push(Notice::Status(Status { role, connections, connections_max: 100 }).into());
-                if matches!(server, Server::Waits(_)) {
+                replies.push(
+                    Notice::Status(Status {
+                        role,
+                        is_busy: server == Server::Busy,
+                        connections,
+                        connections_max: 100,
+                    })
+                    .into(),
+                );
+                if matches!(server, Server::Waits(_) | Server::Busy) {
                     break;
                 }
             }

@@ -152,7 +152,12 @@ impl Service {
             None => Role::Leaderless,
         };
         let connections_max = connections_max(self.settings.connections_max, false) as u64;
-        Status { role, connections: self.clients.len() as u64, connections_max }
+        Status {
+            role,
+            is_busy: status.replica.is_busy,
+            connections: self.clients.len() as u64,
+            connections_max,
+        }
     }
 
     /// Logs the reason why the server closed a client's connection.

@@ -110,14 +110,20 @@ impl World {
             self.proxy.as_ref()?.wires.get(&id).filter(|wire| matches!(wire.owner, Owner::Router(_)))?;
         let process = self.nodes[server].running();
         let is_leaving = process.members.get(node_id(server)).is_some_and(|own| own.leaving);
-        let role = match process.replica.status().leader {
+        let status = process.replica.status();
+        let role = match status.leader {
             _ if is_leaving || process.replica.outage().is_some() => Role::Leaving,
             Some(leader) if leader == node_id(server) => Role::Leader,
             Some(_) => Role::Follower,
             None => Role::Leaderless,
         };
         let is_full = self.fault_of(&wire.address).is_some_and(|(fault, _)| fault == AddressFault::Full);
-        Some(Status { role, connections: if is_full { 100 } else { 1 }, connections_max: 100 })
+        Some(Status {
+            role,
+            is_busy: status.is_busy,
+            connections: if is_full { 100 } else { 1 },
+            connections_max: 100,
+        })
     }
 
     fn proxy(&mut self) -> &mut Proxy {

@@ -157,8 +157,13 @@ impl World {
                     Value::Error(error.into())
                 }
                 Some(Control::Ping) => {
-                    Notice::Status(Status { role: Role::Leader, connections: 1, connections_max: 100 })
-                        .encode(&mut replies);
+                    Notice::Status(Status {
+                        role: Role::Leader,
+                        is_busy: false,
+                        connections: 1,
+                        connections_max: 100,
+                    })
+                    .encode(&mut replies);
                     Value::Array(vec![Value::Integer(300_000), Value::Integer(256)])
                 }
                 None if words[..] == ["PONTOON", "ID"] => identity(cluster, NodeId(1)),
