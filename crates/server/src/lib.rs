@@ -17,6 +17,8 @@ pub mod settings;
 
 pub mod workers;
 
+mod diagnosis;
+
 pub mod client;
 
 mod admin;

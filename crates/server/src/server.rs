@@ -33,6 +33,7 @@ use crate::{
     admin::AdminPort,
     client::{Listener, Service, announce_leaders, expire_caches, first_users, move_clients, survey},
     core::{CoreHandle, Event, Inbox, memory::Pacer, reactor::Network},
+    diagnosis::sampler::Sampler,
     peer::{self, GroupSink, Peers},
     settings::{GROUP, LOG_BYTES_DEFAULT, MemoryCheck},
     workers::{
@@ -153,7 +154,7 @@ impl Server {
         let disks = &recovered.disks;
         let run_mark = RunMark::set(&folder);
         let sampler =
-            survey::Sampler::new(disks.log.watch.clone(), disks.state.watch.clone(), run_mark.follows_crash);
+            Sampler::new(disks.log.watch.clone(), disks.state.watch.clone(), run_mark.follows_crash);
         let config = settings.replica_config(recovered.seed, folder.id(), addresses);
         let builder = CoreBuilder {
             inbox: inbox.clone(),

@@ -34,7 +34,7 @@ use tokio::{sync::Mutex, time::timeout};
 
 use self::access::Sessions;
 pub(super) use self::access::Visitor;
-use crate::client::{Service, check_rights, survey::slow};
+use crate::client::{Service, check_rights, survey};
 
 /// Maximum length of a request's body. An escaped key takes up to five times its length.
 const BODY_BYTES_MAX: usize = 512 << 10;
@@ -151,7 +151,7 @@ async fn route(
         "/api/slow" if is_get => {
             let user = user()?;
             require(&user, &["pontoon", "slow"])?;
-            json!(slow::of_cluster(service, &user).await)
+            json!(survey::slow_requests(service, &user).await)
         }
         "/api/cluster" if is_get => cluster::configuration(service, &*user()?).await,
         "/api/keys" | "/api/key" if is_post => {

@@ -10,10 +10,7 @@ use pontoon_replica::{Answer, NotExecuted};
 use tokio::time::timeout;
 
 use super::Page;
-use crate::{
-    client::Service,
-    core::{CoreHandle, cluster_health::ClusterHealth},
-};
+use crate::{client::Service, core::CoreHandle, diagnosis::cluster_health::ClusterHealth};
 
 /// If the core loop is overdue by more than this, the server counts as stuck.
 const CORE_DELAY_MAX: Duration = Duration::from_secs(10);

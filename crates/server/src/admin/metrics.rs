@@ -6,7 +6,7 @@ use pontoon_replica::Role;
 
 use crate::{
     client::Service,
-    core::cluster_health::ClusterHealth,
+    diagnosis::cluster_health::ClusterHealth,
     stats::{Disk, Exposition, process},
 };
 

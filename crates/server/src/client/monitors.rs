@@ -16,7 +16,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::state::ConnectionState;
-use crate::stats::slow_log::{REDACTED, secrets};
+use crate::diagnosis::slow_log::{REDACTED, secrets};
 
 /// Maximum size of the lines that a monitor hasn't read, in bytes. A monitor with more is
 /// disconnected.

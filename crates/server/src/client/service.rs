@@ -25,8 +25,8 @@ use crate::{
         CoreHandle,
         admission::{ADMITTED_BYTES_MAX, Admission},
     },
+    diagnosis::{history::History, slow_log::SlowLog},
     net::{log_throttle::LogThrottle, unauthenticated::UnauthenticatedList},
-    stats::{history::History, slow_log::SlowLog},
     workers::{OnDemand, PinView},
 };
 

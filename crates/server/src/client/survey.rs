@@ -1,25 +1,25 @@
 //! Surveys the whole cluster, for `PONTOON DOCTOR`, `PONTOON SLOW` and the console.
 //!
 //! Each server takes a sample of itself every second, and asks the other members for theirs. So
-//! any server can tell the last 15 minutes of all, also without a leader.
-
-mod sampler;
-pub(crate) mod slow;
+//! any server can tell the last 15 minutes of all, also without a leader. [`crate::diagnosis`]
+//! takes the samples, and judges them.
 
 use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
 use bytes::Bytes;
+use pontoon_kv::acl::User;
 use pontoon_wire::resp::Value;
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::{MissedTickBehavior, interval};
 
-pub(crate) use self::sampler::Sampler;
-use super::Service;
+use super::{Service, rights};
 use crate::{
     core::handle::unix_ms,
-    stats::{
+    diagnosis::{
         doctor::{self, Problem},
         history::{Frame, SAMPLE_INTERVAL, Sample},
+        sampler::{ClientPort, Sampler},
+        slow::{self, Report},
     },
 };
 
@@ -34,7 +34,12 @@ pub(crate) async fn collect_samples(service: Arc<Service>, mut sampler: Sampler)
     ticks.tick().await;
     loop {
         ticks.tick().await;
-        let own = sampler.take(&service);
+        let port = ClientPort {
+            uptime: service.started.elapsed(),
+            clients: service.clients.len(),
+            certificate_expiry: service.tls.as_ref().and_then(|tls| tls.expiry()),
+        };
+        let own = sampler.take(&service.core, &service.settings, &service.history, &port);
         *service.history.own.lock() = Some(own.clone());
         // Until then, the server reads no answers of other members.
         if !service.core.status().accepts_clients {
@@ -69,6 +74,24 @@ pub(crate) fn backup_age_s(service: &Service) -> Option<u64> {
     Some((context.clock.unix_ms(context.now) / 1000).saturating_sub(last_backup))
 }
 
+/// Asks all members for their slow requests. Only a user who may read all keys gets the arguments:
+/// the slow log cuts long words, so nobody can tell whose keys they were.
+pub(crate) async fn slow_requests(service: &Service, user: &User) -> Report {
+    let mut report = own_slow_requests(service);
+    let members: Vec<_> = service.core.members().iter().map(|(node, _)| node).collect();
+    let answers = service.members.ask(vec![SLOW]).await;
+    report.merge(&members, answers.iter().filter_map(decode));
+    if !rights::may_see_arguments(user) {
+        report.hide_arguments();
+    }
+    report
+}
+
+fn own_slow_requests(service: &Service) -> Report {
+    let (frames, totals) = (service.history.frames(), service.statistics.now(&service.core).requests);
+    slow::own(service.settings.node.0, &service.core, &frames, &service.slow_log, totals)
+}
+
 /// Answers the question of another member's survey. Returns `None` for any other question.
 pub(super) fn answer_member(words: &[Bytes], service: &Service) -> Option<Value> {
     match words {
@@ -76,7 +99,7 @@ pub(super) fn answer_member(words: &[Bytes], service: &Service) -> Option<Value>
             let own = service.history.own.lock().clone();
             Some(own.map_or(Value::Null, |own| encode(&Sample { clock_ms: unix_ms(), ..own })))
         }
-        [question] if *question == SLOW => Some(encode(&slow::own(service))),
+        [question] if *question == SLOW => Some(encode(&own_slow_requests(service))),
         _ => None,
     }
 }

@@ -4,10 +4,8 @@
 //! - `handle` connects the core with client connections, and with the threads that work for it.
 //! - [`reactor`] is the event loop of a network thread.
 //! - `admission` limits the large writes in flight, and `memory` the memory of all connections.
-//! - `cluster_health` judges the cluster.
 
 pub(crate) mod admission;
-pub(crate) mod cluster_health;
 pub(crate) mod handle;
 mod inbox;
 pub(crate) mod memory;

@@ -5,13 +5,9 @@
 
 pub(crate) mod command_counters;
 pub(crate) mod damaged_keys;
-pub(crate) mod doctor;
 mod exposition;
 mod histogram;
-pub(crate) mod history;
-pub(crate) mod platform;
 pub(crate) mod process;
-pub(crate) mod slow_log;
 pub(crate) mod status;
 pub(crate) mod timeline;
 pub(crate) mod transfers;

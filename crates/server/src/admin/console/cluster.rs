@@ -12,8 +12,8 @@ use tokio::time::timeout;
 use super::{keys, require};
 use crate::{
     client::{Service, member_role, survey},
+    diagnosis::history::{self, Event, Frame, Sample},
     net::text::escape,
-    stats::history::{self, Event, Frame, Sample},
 };
 
 /// Maximum number of events in the overview.
@@ -141,7 +141,7 @@ pub(super) async fn configuration(service: &Service, user: &User) -> Json {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::stats::history::tests::{frames, sample};
+    use crate::diagnosis::history::tests::{frames, sample};
 
     #[test]
     fn a_server_that_hangs_does_not_repeat_its_last_health() {

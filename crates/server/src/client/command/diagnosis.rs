@@ -11,7 +11,8 @@ use super::{
 };
 use crate::{
     client::{reply, service::Service, state::ConnectionState},
-    stats::{Times, command_counters::Calls, slow_log::Entry},
+    diagnosis::slow_log::Entry,
+    stats::{Times, command_counters::Calls},
 };
 
 const FLAGS: Class = class(&[ADMIN, NOSCRIPT, LOADING, STALE]);

@@ -15,7 +15,7 @@ use crate::{
         state::{ConnectionState, Exit, Freshness},
         survey,
     },
-    core::cluster_health::{ClusterHealth, Electorate},
+    diagnosis::cluster_health::{ClusterHealth, Electorate},
 };
 
 const OPERATES: Class = class(&[ADMIN, NOSCRIPT]);
@@ -82,7 +82,7 @@ fn doctor(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Val
 
 fn slow(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
     let (service, user) = (state.service.clone(), state.user.clone().ok_or(Reject::NoAuth)?);
-    Ok(later(async move { survey::encode(&survey::slow::of_cluster(&service, &user).await) }))
+    Ok(later(async move { survey::encode(&survey::slow_requests(&service, &user).await) }))
 }
 
 /// Returns the cluster's health, or the voters if this server isn't the leader.

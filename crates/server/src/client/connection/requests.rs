@@ -21,7 +21,7 @@ use crate::{
         memory::{LARGE_REPLY_BYTES, Usage, answer_bytes},
         reactor::AnswerBatch,
     },
-    stats::slow_log,
+    diagnosis::slow_log,
 };
 
 /// If a request has waited this long for its answer, the arguments of later requests are copied.

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use super::{Problem, ago, home, pontoon_at};
-use crate::stats::history::{self, Event, Frame, SILENT_FRAMES};
+use crate::diagnosis::history::{self, Event, Frame, SILENT_FRAMES};
 
 /// Frequent elections are a past problem after this time without one.
 const ELECTIONS_PAST_AFTER: Duration = Duration::from_secs(5 * 60);

@@ -9,16 +9,15 @@ use std::{
 use pontoon_replica::Follower;
 use pontoon_storage::DiskWatch;
 
+use super::{
+    cluster_health::ClusterHealth,
+    history::{History, Leadership, SAMPLE_INTERVAL, Sample},
+    platform::Platform,
+};
 use crate::{
-    client::Service,
-    core::{cluster_health::ClusterHealth, handle::unix_ms},
-    stats::{
-        Times,
-        history::{Leadership, SAMPLE_INTERVAL, Sample},
-        platform::Platform,
-        process::usable_memory_bytes,
-        timeline::Stage,
-    },
+    core::{CoreHandle, handle::unix_ms},
+    settings::Settings,
+    stats::{Times, process::usable_memory_bytes, timeline::Stage},
 };
 
 /// Remembers the counters at the time of the previous sample.
@@ -28,6 +27,13 @@ pub(crate) struct Sampler {
     follows_crash: bool,
     platform: Platform,
     before: Counters,
+}
+
+/// The figures of a sample that the core doesn't know.
+pub(crate) struct ClientPort {
+    pub(crate) uptime: Duration,
+    pub(crate) clients: usize,
+    pub(crate) certificate_expiry: Option<SystemTime>,
 }
 
 #[derive(Clone, Default)]
@@ -53,9 +59,14 @@ impl Sampler {
     }
 
     /// Describes the time since the previous call.
-    pub(super) fn take(&mut self, service: &Service) -> Sample {
-        let (core, settings) = (&service.core, &service.settings);
-        let (status, disk, new) = (core.status(), core.metrics().disk(), self.growth(service));
+    pub(crate) fn take(
+        &mut self,
+        core: &CoreHandle,
+        settings: &Settings,
+        history: &History,
+        port: &ClientPort,
+    ) -> Sample {
+        let (status, disk, new) = (core.status(), core.metrics().disk(), self.growth(core, port.uptime));
         let per_second = |count: u64| (count as f64 / new.uptime.as_secs_f64()).round() as u64;
         let percentiles = |times: &Times| [50.0, 99.0, 99.9].map(|percent| times.percentile_us(percent));
         // An fsync that hangs appears in no histogram.
@@ -65,17 +76,16 @@ impl Sampler {
         let unapplied_since = core.metrics().timeline.since(|position| position.commit > applied);
         let address =
             core.members().get(settings.node).map(|own| own.addresses.client.clone()).unwrap_or_default();
-        let expiry = service.tls.as_ref().and_then(|tls| tls.expiry());
         let usable_bytes = usable_memory_bytes();
         Sample {
             server: settings.node.0,
             version: settings.program.version.to_string(),
             admin_address: settings.admin_listen.as_ref().and_then(|listen| reachable(listen, &address)),
             address,
-            uptime_s: service.started.elapsed().as_secs(),
+            uptime_s: port.uptime.as_secs(),
             follows_crash: self.follows_crash,
             platform: self.platform,
-            clients: service.clients.len() as u64,
+            clients: port.clients as u64,
             reads: per_second(new.reads.count()),
             writes: per_second(new.writes.count()),
             read_us: percentiles(&new.reads),
@@ -93,28 +103,29 @@ impl Sampler {
             disk_size_bytes: disk.map_or(0, |disk| disk.size_bytes),
             is_disk_full: disk.is_some_and(|disk| disk.is_full),
             damaged_keys: core.damaged_keys().count() as u64,
-            certificate_left_s: expiry
+            certificate_left_s: port
+                .certificate_expiry
                 .map(|time| time.duration_since(SystemTime::now()).unwrap_or_default().as_secs()),
             last: status.replica.last.0,
             clock_ms: unix_ms(),
             round_trip_us: 0,
             clock_offset_ms: 0,
-            leadership: leadership(service, &status.replica, new.applied > 0),
+            leadership: leadership(core, settings, history, &status.replica, new.applied > 0),
         }
     }
 
     /// The growth of the counters since the previous call.
-    fn growth(&mut self, service: &Service) -> Counters {
-        let metrics = service.core.metrics();
-        let [reads, writes] = service.core.command_totals().read_and_write_times();
+    fn growth(&mut self, core: &CoreHandle, uptime: Duration) -> Counters {
+        let metrics = core.metrics();
+        let [reads, writes] = core.command_totals().read_and_write_times();
         let mut now = Counters {
-            uptime: service.started.elapsed(),
+            uptime,
             reads,
             writes,
             fsyncs: metrics.log_sync.get(),
             ticks: metrics.core_late.get(),
             disk_reads: self.state_disk.slow_reads(),
-            applied: service.core.status().replica.applied.0,
+            applied: core.status().replica.applied.0,
         };
         let before = std::mem::replace(&mut self.before, now.clone());
         now.uptime -= before.uptime;
@@ -128,29 +139,35 @@ impl Sampler {
     }
 }
 
-fn leadership(service: &Service, replica: &pontoon_replica::Status, has_applied: bool) -> Option<Leadership> {
+fn leadership(
+    core: &CoreHandle,
+    settings: &Settings,
+    history: &History,
+    replica: &pontoon_replica::Status,
+    has_applied: bool,
+) -> Option<Leadership> {
     // The list of followers may be a tick older than the status.
-    let followers = service.core.followers().filter(|_| replica.leader == Some(service.settings.node))?;
-    let (timeline, frames) = (&service.core.metrics().timeline, service.history.frames());
+    let followers = core.followers().filter(|_| replica.leader == Some(settings.node))?;
+    let (timeline, frames) = (&core.metrics().timeline, history.frames());
     let lag = |follower: &Follower| {
         let matched = follower.matched.0;
         // Under load, the timeline covers less than a second.
         let in_history = frames
             .iter()
             .rev()
-            .take_while(|frame| frame.get(service.settings.node.0).is_some_and(|own| own.last > matched));
+            .take_while(|frame| frame.get(settings.node.0).is_some_and(|own| own.last > matched));
         let since = in_history.last().map(|frame| frame.at).into_iter();
         let since: Option<Instant> = since.chain(timeline.since(|position| position.last > matched)).min();
-        let lag = since.map_or(Duration::ZERO, |since| since.elapsed().saturating_sub(service.settings.tick));
+        let lag = since.map_or(Duration::ZERO, |since| since.elapsed().saturating_sub(settings.tick));
         (follower.node.0, lag.as_millis() as u64)
     };
     let entry = timeline.of_latest_entry().filter(|_| has_applied);
     let stages = [Stage::Fsync, Stage::Replication, Stage::Apply];
     Some(Leadership {
         term: replica.term.0,
-        health: ClusterHealth::now(&service.core)?.to_string(),
+        health: ClusterHealth::now(core)?.to_string(),
         lag_ms: followers.iter().filter(|follower| follower.is_responsive).map(lag).collect(),
-        snapshot_bytes: service.core.metrics().transfers.sent_bytes(),
+        snapshot_bytes: core.metrics().transfers.sent_bytes(),
         clock_ahead_ms: replica.clock_ahead_ms,
         entry_us: entry.map(|entry| stages.map(|stage| micros(entry.get(stage)))),
     })

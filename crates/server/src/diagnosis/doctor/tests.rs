@@ -1,5 +1,5 @@
 use super::*;
-use crate::stats::history::tests::{frames, sample};
+use crate::diagnosis::history::tests::{frames, sample};
 
 fn causes(frames: &[Arc<Frame>]) -> Vec<(&'static str, Option<u64>)> {
     examine(1, frames, None).into_iter().map(|problem| (problem.cause, problem.server)).collect()

@@ -9,7 +9,7 @@ use pontoon_replica::Follower;
 use pontoon_wire::resp::Value;
 
 pub(crate) use self::electorate::Electorate;
-use super::CoreHandle;
+use crate::core::CoreHandle;
 
 /// Health of the cluster, as its leader sees it. `Display` describes it in one sentence.
 #[derive(Debug, Default, PartialEq, Eq)]

@@ -7,18 +7,17 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pontoon_kv::{NodeId, acl::User};
+use pontoon_kv::NodeId;
 use serde::{Deserialize, Serialize};
 
-use super::{SLOW, decode};
+use super::{
+    history::{Frame, SAMPLE_INTERVAL},
+    slow_log::{Entry, SlowLog},
+};
 use crate::{
-    client::{Service, rights},
+    core::CoreHandle,
     net::text::escape,
-    stats::{
-        history::{Frame, SAMPLE_INTERVAL},
-        slow_log::Entry,
-        timeline::Stage,
-    },
+    stats::{command_counters::CommandTotals, timeline::Stage},
 };
 
 /// Maximum number of requests in a report, and of arguments in each.
@@ -57,35 +56,39 @@ struct SlowRequest {
     cause_us: u64,
 }
 
-/// Asks all members for their slow requests. Only a user who may read all keys gets the arguments:
-/// the slow log cuts long words, so nobody can tell whose keys they were.
-pub(crate) async fn of_cluster(service: &Service, user: &User) -> Report {
-    let mut report = own(service);
-    let members = service.core.members();
-    report.silent = members.iter().map(|(node, _)| node.0).filter(|node| *node != report.server).collect();
-    for other in service.members.ask(vec![SLOW]).await.iter().filter_map(decode::<Report>) {
-        report.silent.retain(|node| *node != other.server);
-        report.requests.extend(other.requests);
-        report.slowest.extend(other.slowest);
-        for (name, (calls, time_us)) in other.commands {
-            let sum = report.commands.entry(name).or_default();
-            *sum = (sum.0.saturating_add(calls), sum.1.saturating_add(time_us));
+impl Report {
+    /// Adds the reports of the other members. Those of `members` without one count as silent.
+    pub(crate) fn merge(&mut self, members: &[NodeId], others: impl Iterator<Item = Report>) {
+        self.silent = members.iter().map(|node| node.0).filter(|node| *node != self.server).collect();
+        for other in others {
+            self.silent.retain(|node| *node != other.server);
+            self.requests.extend(other.requests);
+            self.slowest.extend(other.slowest);
+            for (name, (calls, time_us)) in other.commands {
+                let sum = self.commands.entry(name).or_default();
+                *sum = (sum.0.saturating_add(calls), sum.1.saturating_add(time_us));
+            }
         }
+        self.requests.sort_by_key(|request| (request.age_ms, Reverse(request.time_us)));
+        self.requests.truncate(REQUESTS_MAX);
+        self.slowest.sort_by_key(|request| Reverse(request.time_us));
+        self.slowest.truncate(REQUESTS_MAX);
     }
-    report.requests.sort_by_key(|request| (request.age_ms, Reverse(request.time_us)));
-    report.requests.truncate(REQUESTS_MAX);
-    report.slowest.sort_by_key(|request| Reverse(request.time_us));
-    report.slowest.truncate(REQUESTS_MAX);
-    if !rights::may_see_arguments(user) {
-        report.requests.iter_mut().chain(&mut report.slowest).for_each(|request| request.arguments = None);
+
+    pub(crate) fn hide_arguments(&mut self) {
+        self.requests.iter_mut().chain(&mut self.slowest).for_each(|request| request.arguments = None);
     }
-    report
 }
 
 /// The report about this server's own clients.
-pub(super) fn own(service: &Service) -> Report {
-    let (server, frames) = (service.settings.node.0, service.history.frames());
-    let membership = service.core.status().replica.membership;
+pub(crate) fn own(
+    server: u64,
+    core: &CoreHandle,
+    frames: &[Arc<Frame>],
+    slow_log: &SlowLog,
+    totals: CommandTotals,
+) -> Report {
+    let membership = core.status().replica.membership;
     let describe = |entry: Entry| {
         let stages =
             Stage::ALL.into_iter().map(|(stage, name)| (name, entry.stages.get(stage).as_micros() as u64));
@@ -99,15 +102,14 @@ pub(super) fn own(service: &Service) -> Report {
             command: entry.words.first().map(|name| escape(name).to_uppercase()).unwrap_or_default(),
             arguments: Some(arguments),
             stages_us: stages.filter(|(_, us)| *us > 0).map(|(name, us)| (name.to_string(), us)).collect(),
-            cause: cause(&entry, server, &membership.voters, &frames),
+            cause: cause(&entry, server, &membership.voters, frames),
             cause_us: entry.stages.get(entry.stages.longest()).as_micros() as u64,
         }
     };
-    let commands = service.statistics.now(&service.core).requests.commands.into_iter();
-    let commands = commands.filter(|(_, calls)| calls.times.sum_us > 0);
+    let commands = totals.commands.into_iter().filter(|(_, calls)| calls.times.sum_us > 0);
     Report {
-        requests: service.slow_log.newest(REQUESTS_MAX).into_iter().map(describe).collect(),
-        slowest: service.slow_log.slowest(Instant::now()).into_iter().map(describe).collect(),
+        requests: slow_log.newest(REQUESTS_MAX).into_iter().map(describe).collect(),
+        slowest: slow_log.slowest(Instant::now()).into_iter().map(describe).collect(),
         commands: commands
             .map(|(name, calls)| (name.into(), (calls.times.count(), calls.times.sum_us)))
             .collect(),
@@ -155,7 +157,7 @@ fn slow_disks(wait: Duration, server: u64, voters: &[NodeId], frames: &[Arc<Fram
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::stats::history::tests::{frames, sample};
+    use crate::diagnosis::history::tests::{frames, sample};
 
     #[test]
     fn a_slow_disk_is_blamed_only_if_each_majority_needs_one() {

@@ -11,10 +11,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use pontoon_kv::registry::{BATCH, READONLY, Spec, WRITE};
 
-use super::{
-    history::HISTORY_TIME,
-    timeline::{Stage, Stages, Timeline},
-};
+use super::history::HISTORY_TIME;
+use crate::stats::timeline::{Stage, Stages, Timeline};
 
 /// Maximum number of words in an entry, as in Redis.
 const WORDS_MAX: usize = 32;
