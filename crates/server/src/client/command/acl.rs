@@ -1,6 +1,7 @@
 //! `ACL`: commands that manage users and their rights. `pontoon_kv::acl` defines both.
 
 use bytes::Bytes;
+use pontoon_connection::copies;
 use pontoon_kv::{
     Change, Command,
     acl::{Denied, RuleError, User, UserChange, Users, hash_passwords},
@@ -9,8 +10,10 @@ use pontoon_kv::{
 use pontoon_wire::resp::Value;
 
 use super::{
-    Action, Handler, Reject, ServerCommand, bulk, change, command, command_info, container, copies,
-    find_server_command, help, integer, resolve, text,
+    Action, Reject, command_info,
+    dispatch::change,
+    table::{Handler, ServerCommand, command, container, find_server_command, help, resolve},
+    words::{bulk, integer, text},
 };
 use crate::client::{first_users, service::Service, state::ConnectionState};
 

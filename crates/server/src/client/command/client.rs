@@ -7,7 +7,12 @@ use pontoon_kv::registry::*;
 use pontoon_wire::resp::{Protocol, Value};
 use tokio::time::Instant;
 
-use super::{Handler, Reject, ServerCommand, command, container, help, integer, text, tracking};
+use super::{
+    Reject,
+    table::{Handler, ServerCommand, command, container, help},
+    tracking,
+    words::{integer, text},
+};
 use crate::client::{
     clients::ClientInfo,
     moving::Endpoint,

@@ -10,7 +10,10 @@ use pontoon_kv::{Member, NodeId, key_slot, registry::*};
 use pontoon_wire::resp::Value;
 
 use super::{
-    Handler, Reject, ServerCommand, bulk, command, container, help, sentinel::host_and_port, verbatim,
+    Reject,
+    sentinel::host_and_port,
+    table::{Handler, ServerCommand, command, container, help},
+    words::{bulk, verbatim},
 };
 use crate::client::{service::Service, state::ConnectionState};
 

@@ -11,7 +11,9 @@ use pontoon_kv::{
 use pontoon_wire::resp::Value;
 
 use super::{
-    Handler, Reject, SERVER_COMMANDS, ServerCommand, bulk, command, find_server_command, help, session, text,
+    Reject, session,
+    table::{Handler, SERVER_COMMANDS, ServerCommand, command, find_server_command, help},
+    words::{bulk, text},
 };
 use crate::client::{service::Service, state::ConnectionState};
 

@@ -10,7 +10,12 @@ use pontoon_wire::resp::{BULK_BYTES_HARD_MAX, Value};
 
 pub(crate) use self::adjustable::Adjustable;
 use self::adjustable::main_name;
-use super::{Action, Handler, Reject, ServerCommand, bulk, change, command, container, help, text};
+use super::{
+    Action, Reject,
+    dispatch::change,
+    table::{Handler, ServerCommand, command, container, help},
+    words::{bulk, text},
+};
 use crate::client::{service::Service, state::ConnectionState};
 
 pub(super) const COMMANDS: &[ServerCommand] = &[container("config", SUBCOMMANDS).summary("Shows settings")];

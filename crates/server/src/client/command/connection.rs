@@ -3,14 +3,17 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use pontoon_connection::Task;
+use pontoon_connection::{Task, copies};
 use pontoon_kv::{Database, REDIS_VERSION, acl::DEFAULT_USER, registry::*};
 use pontoon_wire::resp::{Protocol, Value};
 use tokio::time::sleep;
 
 use super::{
-    Action, Handler, Reject, ServerCommand, bulk, client::rename, command, copies, integer,
-    pubsub::is_subscriber, text,
+    Action, Reject,
+    client::rename,
+    pubsub::is_subscriber,
+    table::{Handler, ServerCommand, command},
+    words::{bulk, integer, text},
 };
 use crate::client::{
     reply,

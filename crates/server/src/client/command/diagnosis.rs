@@ -7,7 +7,10 @@ use pontoon_kv::registry::*;
 use pontoon_wire::resp::Value;
 
 use super::{
-    Action, Handler, Reject, ServerCommand, bulk, command, container, help, integer, later, text, verbatim,
+    Action, Reject,
+    dispatch::later,
+    table::{Handler, ServerCommand, command, container, help},
+    words::{bulk, integer, text, verbatim},
 };
 use crate::{
     client::{reply, service::Service, state::ConnectionState},

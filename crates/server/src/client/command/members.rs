@@ -7,7 +7,12 @@ use pontoon_kv::{Change, ConfState, NodeId, registry::*};
 use pontoon_replica::Input;
 use pontoon_wire::resp::Value;
 
-use super::{Action, Handler, Reject, ServerCommand, bulk, change, command, container, help, integer, later};
+use super::{
+    Action, Reject,
+    dispatch::{change, later},
+    table::{Handler, ServerCommand, command, container, help},
+    words::{bulk, integer},
+};
 use crate::{
     client::{
         reply,

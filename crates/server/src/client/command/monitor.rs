@@ -3,11 +3,14 @@
 use std::mem;
 
 use bytes::Bytes;
-use pontoon_connection::reply::Outcome;
+use pontoon_connection::{copies, reply::Outcome};
 use pontoon_kv::registry::*;
 use pontoon_wire::resp::Value;
 
-use super::{Action, Handler, Reject, ServerCommand, command, copies};
+use super::{
+    Action, Reject,
+    table::{Handler, ServerCommand, command},
+};
 use crate::client::{
     service::Service,
     state::{ConnectionState, NO_COMMAND},

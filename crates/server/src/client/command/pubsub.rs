@@ -15,7 +15,10 @@ use pontoon_kv::registry::{self, *};
 use pontoon_wire::resp::{Protocol, Value};
 use tokio::time::sleep_until;
 
-use super::{Action, Handler, Reject, ServerCommand, command};
+use super::{
+    Action, Reject,
+    table::{Handler, ServerCommand, command, resolve},
+};
 use crate::{
     client::{reply, service::Service, state::ConnectionState},
     net::future::wait,
@@ -72,7 +75,7 @@ pub(super) fn check(words: &[Bytes], state: &ConnectionState) -> Result<(), Reje
     // As in Redis, an unknown command or a wrong number of arguments is reported first.
     let spec = match registry::find(&words[0]) {
         Some(spec) => spec.resolve(&words[1..])?,
-        None => &super::resolve(words)?.spec,
+        None => &resolve(words)?.spec,
     };
     if spec.has(FOR_SUBSCRIBERS) {
         return Ok(());

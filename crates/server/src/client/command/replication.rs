@@ -4,7 +4,11 @@ use bytes::Bytes;
 use pontoon_kv::registry::*;
 use pontoon_wire::resp::Value;
 
-use super::{Handler, Reject, ServerCommand, bulk, command, integer};
+use super::{
+    Reject,
+    table::{Handler, ServerCommand, command},
+    words::{bulk, integer},
+};
 use crate::client::{service::Service, state::ConnectionState};
 
 pub(super) const COMMANDS: &[ServerCommand] = &[

@@ -11,7 +11,11 @@ use pontoon_connection::notify::SWITCH_MASTER;
 use pontoon_kv::{Audience, Member, Message, NodeId, registry::*};
 use pontoon_wire::resp::Value;
 
-use super::{Handler, Reject, ServerCommand, bulk, command, container, help};
+use super::{
+    Reject,
+    table::{Handler, ServerCommand, command, container, help},
+    words::bulk,
+};
 use crate::client::{service::Service, state::ConnectionState};
 
 /// The name that most applications give to their master. They can also use the cluster's name.

@@ -8,7 +8,13 @@ use pontoon_kv::registry::*;
 use pontoon_wire::resp::Value;
 use tokio::time::timeout;
 
-use super::{Action, Handler, Reject, ServerCommand, command, container, help, info, later, text, verbatim};
+use super::{
+    Action, Reject,
+    dispatch::later,
+    info,
+    table::{Handler, ServerCommand, command, container, help},
+    words::{text, verbatim},
+};
 use crate::client::{
     service::Service,
     state::{ConnectionState, Exit},

@@ -4,7 +4,11 @@ use bytes::Bytes;
 use pontoon_kv::{Command, Seq, SessionId, registry::*};
 use pontoon_replica::Request;
 
-use super::{Action, Handler, Reject, ServerCommand, command, container, help, integer};
+use super::{
+    Action, Reject,
+    table::{Handler, ServerCommand, command, container, help},
+    words::integer,
+};
 use crate::client::{service::Service, state::ConnectionState};
 
 pub(super) const COMMANDS: &[ServerCommand] = &[

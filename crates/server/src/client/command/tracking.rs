@@ -9,9 +9,9 @@ use pontoon_wire::resp::Value;
 use tokio::time::{Instant, sleep};
 
 use super::{
-    Action, Reject, bulk,
+    Action, Reject,
     client::{SUBCOMMANDS, on, yes},
-    integer, text,
+    words::{bulk, integer, text},
 };
 use crate::client::{service::Service, state::ConnectionState};
 

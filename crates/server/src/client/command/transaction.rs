@@ -1,7 +1,10 @@
 //! The commands of transactions. [`pontoon_connection::transaction`] explains how they work.
 
 use bytes::Bytes;
-use pontoon_connection::transaction::{Queue, Transaction};
+use pontoon_connection::{
+    copies,
+    transaction::{Queue, Transaction},
+};
 use pontoon_kv::{
     Command, Limits,
     acl::User,
@@ -9,7 +12,11 @@ use pontoon_kv::{
 };
 use pontoon_wire::resp::Value;
 
-use super::{Action, Handler, Reject, ServerCommand, answer, command, connection, copies, resolve};
+use super::{
+    Action, Reject, connection,
+    dispatch::answer,
+    table::{Handler, ServerCommand, command, find_server_command, resolve},
+};
 use crate::client::{reply, service::Service, state::ConnectionState};
 
 const SLOW: Class = class(&[NOSCRIPT, LOADING, STALE]).of(Categories::TRANSACTION);
@@ -66,7 +73,7 @@ pub(super) fn queue(
     service: &Service,
 ) -> Option<Result<Action, Reject>> {
     let (queue, user) = (state.transaction.queue.as_mut()?, state.user.as_ref()?);
-    let is_executed = super::find_server_command(&words[0]).is_some_and(|found| found.spec.has(NOT_QUEUED));
+    let is_executed = find_server_command(&words[0]).is_some_and(|found| found.spec.has(NOT_QUEUED));
     // A wrong number of arguments breaks the transaction, even for commands that aren't queued,
     // such as `WATCH`.
     let result = match is_executed {

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, ops::RangeInclusive};
 use parking_lot::Mutex;
 
 use crate::client::{
-    command::integer,
+    command::words::integer,
     service::{Service, TRACKED_KEYS_DEFAULT},
 };
 

@@ -1,0 +1,51 @@
+//! Commands that wait for data, such as `BLPOP`.
+
+use std::{
+    pin::Pin,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use pontoon_connection::{Wakeup, blocking::wait_for_data, copies, proxy::resolve_ids};
+use pontoon_kv::Command;
+use pontoon_replica::Request;
+use pontoon_wire::resp::Value;
+
+use super::{Action, Reject};
+use crate::client::state::ConnectionState;
+
+/// Starts a command that waits for data. A command that has a blocking option but doesn't use it,
+/// such as `XREAD` without `BLOCK`, becomes an ordinary request.
+pub(super) fn block(command: Command, waited: Duration, state: &ConnectionState) -> Result<Action, Reject> {
+    /// Maximum number of keys that a command may wait for. A write that wakes a client updates the
+    /// queues of all these keys, so this limits the cost of a write.
+    const KEYS_MAX: usize = 1024;
+    let service = &state.service;
+    command.check(&service.limits())?;
+    // Without copies, a waiting command would keep the client's whole input in memory.
+    let command = Command::new(command.spec(), command.database(), &copies(command.args()))?;
+    let Some(mut call) = command.blocking_call()? else {
+        return Ok(Action::Request(Request::Plain(command)));
+    };
+    call.timeout_ms = call.timeout_ms.map(|ms| ms.saturating_sub(waited.as_millis() as u64));
+    if call.sources.iter().map(|source| source.store_keys.len()).sum::<usize>() > KEYS_MAX {
+        return Err(Reject::Other(format!("ERR not executed: wait for up to {KEYS_MAX} keys at once")));
+    }
+    if let Some(last_ids) = call.last_ids.take_if(|_| state.proxy.is_some()) {
+        return Ok(resolve_ids(call, last_ids));
+    }
+    let mut receiver = None;
+    let unblocked = move |state: &mut ConnectionState, wakeup: &Wakeup<'_>| {
+        let receiver = receiver.get_or_insert_with(|| state.client.on_blocked());
+        match Pin::new(receiver).poll(&mut Context::from_waker(wakeup.waker)) {
+            Poll::Ready(reply) => Some(reply.unwrap_or(Value::NullArray)),
+            Poll::Pending => None,
+        }
+    };
+    Ok(Action::Task(wait_for_data(
+        call,
+        service.settings.node,
+        service.core.blocked_clients().clone(),
+        unblocked,
+    )))
+}
