@@ -4,7 +4,7 @@
 use std::{fs::File, io::Read, path::Path};
 
 use clap::Args;
-use pontoon_wire::resp::ErrorCode;
+use pontoon_resp::ErrorCode;
 
 /// Maximum length of a secret or password. This limit refuses wrong files, such as `/dev/zero`.
 pub const SECRET_BYTES_MAX: usize = 1024;

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
 use crate::support;
 use crate::support::{Cluster, Connection, SingleServer, bulk, eventually};

@@ -1,6 +1,6 @@
 //! Clients that wait on one server for those of another, and questions about the clients of all.
 
-use pontoon_wire::resp::{Value, encode_request};
+use pontoon_resp::{Value, encode_request};
 
 use crate::support::{Cluster, Connection, bulk, eventually};
 

@@ -11,8 +11,8 @@ use std::{
 };
 
 use pontoon_kv::Levels;
+use pontoon_resp::Value;
 use pontoon_watchdog::Watchdog;
-use pontoon_wire::resp::Value;
 
 use crate::support::{SingleServer, bulk};
 

@@ -7,7 +7,8 @@ use std::{
     net::TcpStream,
 };
 
-use pontoon_wire::{resp::Value, tls};
+use pontoon_resp::Value;
+use pontoon_wire::tls;
 use rcgen::{CertifiedKey, generate_simple_self_signed};
 use serde_json::{Value as Json, json};
 

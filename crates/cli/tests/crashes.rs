@@ -5,7 +5,7 @@
 use std::time::{Duration, Instant};
 
 use pontoon_clerk::Clerk;
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
 use crate::support::tokens;
 use crate::support::{Cluster, eventually, tables};

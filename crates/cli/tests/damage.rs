@@ -10,7 +10,7 @@ use std::{
 };
 
 use pontoon_clerk::Clerk;
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
 use crate::support::tokens;
 use crate::support::{Cluster, Connection, bulk, eventually, files, generation, tables};

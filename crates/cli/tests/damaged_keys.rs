@@ -10,9 +10,9 @@ use std::{
 
 use bytes::Bytes;
 use pontoon_kv::{MemStore, Reader, SnapshotWriter};
+use pontoon_resp::Value;
 use pontoon_server::GROUP;
 use pontoon_storage::backup::BackupReader;
-use pontoon_wire::resp::Value;
 
 use crate::support::{Cluster, bulk, eventually};
 

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 use socket2::{Domain, Socket, Type};
 
 use crate::support;

@@ -6,8 +6,8 @@
 use std::{env, fs, path::PathBuf, process::Command, thread};
 
 use nix::sys::statvfs::statvfs;
+use pontoon_resp::Value;
 use pontoon_watchdog::tools;
-use pontoon_wire::resp::Value;
 
 use crate::support::{Cluster, Connection, bulk, eventually, tables};
 

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
 use crate::support::{Cluster, eventually};
 

@@ -13,7 +13,7 @@ use nix::{
     time::{ClockId, clock_getcpuclockid},
     unistd::Pid,
 };
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
 use crate::support::{Cluster, Connection, eventually};
 

@@ -11,8 +11,8 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
+use pontoon_resp::Value;
 use pontoon_watchdog::Watchdog;
-use pontoon_wire::resp::Value;
 
 use crate::support::{Connection, eventually, free_port};
 

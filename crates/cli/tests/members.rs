@@ -2,8 +2,8 @@
 
 use std::process::Command;
 
+use pontoon_resp::{Value, encode_request};
 use pontoon_watchdog::Watchdog;
-use pontoon_wire::resp::{Value, encode_request};
 use tokio::task::block_in_place;
 
 use crate::support;

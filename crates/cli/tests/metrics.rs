@@ -10,7 +10,7 @@ use std::{
     thread,
 };
 
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 use rcgen::{CertificateParams, KeyPair, date_time_ymd};
 
 use crate::support;

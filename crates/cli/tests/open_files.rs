@@ -2,8 +2,8 @@
 
 use std::process::{Child, Command, Stdio};
 
+use pontoon_resp::Value;
 use pontoon_watchdog::Watchdog;
-use pontoon_wire::resp::Value;
 
 use crate::support::{Connection, bulk, eventually, free_port};
 

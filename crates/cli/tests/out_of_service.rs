@@ -2,7 +2,7 @@
 
 use std::{io::ErrorKind, process::Command};
 
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
 use crate::support::{Cluster, Connection, eventually, proxy::Proxy};
 

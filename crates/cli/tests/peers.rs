@@ -6,7 +6,7 @@ use std::{
     process::{Command, Output},
 };
 
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
 use crate::support::{Cluster, bulk, eventually, proxy::Proxy};
 

@@ -7,7 +7,7 @@ use std::{
 };
 
 use nix::sys::signal::Signal;
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 use rcgen::{CertifiedKey, generate_simple_self_signed};
 
 use crate::support::{Cluster, Connection, bulk, eventually, proxy::Proxy};

@@ -6,7 +6,7 @@ use std::{
     process::Command,
 };
 
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
 use crate::{
     proxy::{await_all, call, error, route},

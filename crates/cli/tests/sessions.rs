@@ -1,6 +1,6 @@
 //! Sessions over RESP.
 
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
 use crate::support::{Cluster, Connection, bulk};
 

@@ -2,7 +2,7 @@
 
 use std::{fs, os::unix::fs::PermissionsExt};
 
-use pontoon_wire::resp::{Value, encode_request};
+use pontoon_resp::{Value, encode_request};
 
 use crate::support;
 use crate::support::{Cluster, Connection, SingleServer, bulk, eventually, free_port};

@@ -8,8 +8,8 @@ use std::{collections::BTreeMap, num::NonZero};
 use bytes::BytesMut;
 use pontoon_kv::{Command, Reply, Seq, SessionId};
 use pontoon_replica::{Answer, Request};
+use pontoon_resp::{Protocol, Value};
 use pontoon_server::core::{Inbox, reactor::Network};
-use pontoon_wire::resp::{self, Protocol, Value};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::client_support;
@@ -182,7 +182,7 @@ fn encode(reply: &Reply, out: &mut BytesMut) {
             other => unreachable!("none of these commands replies with {other:?}"),
         }
     }
-    resp::encode(&value(reply), Protocol::Resp2, out);
+    pontoon_resp::encode(&value(reply), Protocol::Resp2, out);
 }
 
 /// Sends requests in pieces of random length, and compares the replies with those of a model that

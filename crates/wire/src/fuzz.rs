@@ -8,14 +8,14 @@ use std::{fmt::Debug, slice::Chunks};
 
 use bytes::BytesMut;
 use pontoon_kv::NodeId;
+use pontoon_resp::{
+    Parsed, Protocol, ProtocolError, ReplyLimits, ReplyParser, RequestLimits, RequestParser, Value, encode,
+    encode_request,
+};
 
 use crate::{
     handshake::{Handshake, HandshakeError, Identity, Peer, Program, Purpose},
     peer::{self, HEADER_BYTES},
-    resp::{
-        Parsed, Protocol, ProtocolError, ReplyLimits, ReplyParser, RequestLimits, RequestParser, Value,
-        encode, encode_request,
-    },
 };
 
 /// Parses requests, with limits so small that short inputs exceed them.

@@ -1,17 +1,15 @@
-//! The bytes on the network, without sockets: RESP for clients, and the protocol between members.
+//! The bytes on the network, without sockets: the protocol between members, and TLS.
 //!
 //! This crate has no sockets, clocks, randomness or `async`: the caller fills a buffer with
 //! received bytes, and sends the buffer that an encoder fills.
 //!
-//! - [`resp`]: the Redis protocol, RESP2 and RESP3, for servers and for clients. It's a crate of
-//!   its own, because the Clerk needs nothing else.
 //! - [`handshake`]: two members authenticate each other, before any frame is parsed.
 //! - [`peer`]: frames with Raft messages, and with snapshots on connections of their own.
 //! - [`tls`]: settings of encrypted connections.
 //!
 //! Every parser accepts hostile input. It never panics, doesn't scan earlier bytes again when the
 //! next packet arrives, and allocates no memory for a declared length before the bytes arrive.
-//! Parsed requests share the memory of the input buffer ([`bytes::Bytes`]), so parsing doesn't copy
+//! Parsed messages share the memory of the input buffer ([`bytes::Bytes`]), so parsing doesn't copy
 //! their values.
 //!
 //! `docs/formats.md` describes the bytes.
@@ -23,5 +21,3 @@ pub mod fuzz;
 pub mod handshake;
 pub mod peer;
 pub mod tls;
-
-pub use pontoon_resp as resp;

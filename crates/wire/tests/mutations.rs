@@ -4,11 +4,11 @@ use bytes::{Bytes, BytesMut};
 use pontoon_fuzz_support::Target;
 use pontoon_kv::{ConfState, Entry, GroupId, Index, NodeId};
 use pontoon_replica::{Message, MessageKind, SnapshotMeta};
+use pontoon_resp::{Protocol, Value, encode, encode_request};
 use pontoon_wire::{
     fuzz,
     handshake::{Handshake, Identity, Program, Purpose},
     peer::{self, Body, Frame},
-    resp::{Protocol, Value, encode, encode_request},
 };
 
 #[test]

@@ -15,7 +15,7 @@ use nix::{
         timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags},
     },
 };
-use pontoon_wire::resp::{ErrorCode, Value};
+use pontoon_resp::{ErrorCode, Value};
 
 use super::{
     pace::Pace,

@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, rc::Rc};
 
-use pontoon_wire::resp::ErrorCode;
+use pontoon_resp::ErrorCode;
 use rand_xoshiro::{
     Xoshiro256StarStar,
     rand_core::{Rng, SeedableRng},
@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     fn words(bytes: &[u8]) -> Vec<Vec<u8>> {
-        use pontoon_wire::resp::{ReplyLimits, ReplyParser, Value};
+        use pontoon_resp::{ReplyLimits, ReplyParser, Value};
         let mut bytes = bytes.into();
         let mut parser = ReplyParser::new(ReplyLimits::default());
         let Some(Value::Array(values)) = parser.parse(&mut bytes).unwrap() else { panic!("an array") };

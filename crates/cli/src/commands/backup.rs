@@ -10,7 +10,7 @@ use std::{
 };
 
 use pontoon_kv::Findings;
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
 use super::{
     folders::{check_findings, verify_backup},

@@ -7,7 +7,7 @@ use std::{
 };
 
 use pontoon_kv::Setting;
-use pontoon_wire::resp::{ErrorCode, Value};
+use pontoon_resp::{ErrorCode, Value};
 
 use super::status;
 use crate::{

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 use serde::{Deserialize, de::DeserializeOwned};
 
 use super::cluster::Cluster;

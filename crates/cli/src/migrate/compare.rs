@@ -16,7 +16,7 @@ use std::{
 
 use bytes::Bytes;
 use pontoon_kv::Database;
-use pontoon_wire::resp::{ErrorCode, Value};
+use pontoon_resp::{ErrorCode, Value};
 
 use self::summary::Summary;
 use super::{

@@ -8,7 +8,7 @@ pub mod streams;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use pontoon_wire::resp::{ErrorCode, Value};
+use pontoon_resp::{ErrorCode, Value};
 
 use self::streams::{Facts, Group, Pending, StreamId};
 use super::reader::{Reader, Words, array, on_key, scanned, text, texts};

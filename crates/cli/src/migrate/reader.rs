@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use pontoon_wire::resp::{ErrorCode, Value, encode_request};
+use pontoon_resp::{ErrorCode, Value, encode_request};
 
 use super::source::Source;
 use crate::{

@@ -7,7 +7,7 @@ mod streams;
 use std::{collections::BTreeMap, io::Write};
 
 use bytes::{Bytes, BytesMut};
-use pontoon_wire::resp::{Value, encode_request};
+use pontoon_resp::{Value, encode_request};
 
 use super::{
     filter::Filter,

@@ -7,10 +7,8 @@ use std::{
 };
 
 use percent_encoding::percent_decode_str;
-use pontoon_wire::{
-    resp::{ErrorCode, Value},
-    tls,
-};
+use pontoon_resp::{ErrorCode, Value};
+use pontoon_wire::tls;
 use rustls::{ClientConfig, RootCertStore};
 
 use crate::{

@@ -10,11 +10,9 @@ use std::{
 
 use bytes::BytesMut;
 use pontoon_kv::ClusterId;
+use pontoon_resp::{ErrorCode, ReplyLimits, ReplyParser, Value};
 use pontoon_server::REOPEN_TIME;
-use pontoon_wire::{
-    resp::{self, ErrorCode, ReplyLimits, ReplyParser, Value},
-    tls,
-};
+use pontoon_wire::tls;
 use rustls::{ClientConfig, ClientConnection};
 
 use super::access::Access;
@@ -181,7 +179,7 @@ impl Connection {
     /// Sends a request without waiting for its reply.
     pub fn send(&mut self, words: &[impl AsRef<[u8]>], deadline: Instant) -> Result<(), ConnectionError> {
         let mut request = BytesMut::new();
-        resp::encode_request(words, &mut request);
+        pontoon_resp::encode_request(words, &mut request);
         self.send_encoded(&request, deadline)
     }
 

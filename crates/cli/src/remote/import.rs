@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum State {

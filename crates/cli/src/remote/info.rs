@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 use serde::Serialize;
 
 use super::{

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use pontoon_wire::resp::{ErrorCode, Value};
+use pontoon_resp::{ErrorCode, Value};
 
 use super::{
     access::Access,

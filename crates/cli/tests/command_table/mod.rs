@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, fmt::Write, fs};
 
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
 use crate::support::Cluster;
 

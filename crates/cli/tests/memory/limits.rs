@@ -5,8 +5,8 @@ use std::{thread, time::Duration};
 
 use bytes::Bytes;
 use pontoon_kv::{Limits, limits::COMMAND_PARTS_MAX};
+use pontoon_resp::Value;
 use pontoon_swarm::Words;
-use pontoon_wire::resp::Value;
 
 use super::{MIB, call, check_peak, pipeline, start, take_turn, words};
 use crate::support::{Connection, proxy::Proxy};

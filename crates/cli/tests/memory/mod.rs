@@ -14,8 +14,8 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use pontoon_kv::Limits;
+use pontoon_resp::{Value, encode_request};
 use pontoon_swarm::Words;
-use pontoon_wire::resp::{Value, encode_request};
 
 use crate::support::{Cluster, Connection};
 

@@ -3,7 +3,7 @@
 use std::thread;
 
 use pontoon_kv::Limits;
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
 use super::{MIB, call, check_peak, peak_mib, pipeline, replay, start, take_turn, words};
 use crate::support::Cluster;

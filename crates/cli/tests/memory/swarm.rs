@@ -9,8 +9,8 @@ use std::thread;
 
 use bytes::Bytes;
 use pontoon_kv::{Command, Database};
+use pontoon_resp::Value;
 use pontoon_swarm::{Generator, Repetition, Shape, Target, seeds};
-use pontoon_wire::resp::Value;
 
 use super::{MIB, call, check_peak, pipeline, replay, start, take_turn, words};
 use crate::support::{Connection, proxy::Proxy};

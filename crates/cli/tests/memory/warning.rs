@@ -1,6 +1,6 @@
 //! The warning of a server that has less memory than it can need.
 
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
 use crate::support::{Cluster, eventually};
 

@@ -4,8 +4,8 @@
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
+use pontoon_resp::{Value, encode_request};
 use pontoon_swarm::{Generator, Shape, Syntax, Target, Words};
-use pontoon_wire::resp::{Value, encode_request};
 
 use super::server::Program;
 use crate::support::Connection;

@@ -2,7 +2,7 @@
 
 use bytes::BytesMut;
 use pontoon_kv::rdb::{self, CRC64};
-use pontoon_wire::resp::encode_request;
+use pontoon_resp::encode_request;
 
 pub(crate) fn length(len: usize) -> Vec<u8> {
     if len < 64 { vec![len as u8] } else { [&[0x80][..], &(len as u32).to_be_bytes()].concat() }

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
 use super::{
     data::{LATER, run, write_large, write_random},

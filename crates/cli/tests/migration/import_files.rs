@@ -9,7 +9,7 @@ use std::{
     thread,
 };
 
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
 use super::{
     Ended,

@@ -6,8 +6,8 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
+use pontoon_resp::Value;
 use pontoon_watchdog::tools;
-use pontoon_wire::resp::Value;
 use tempfile::TempDir;
 
 use crate::support::{Connection, eventually, free_port};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
 use super::{redis::RedisServer, rights::requests};
 use crate::support::{Cluster, Connection};

@@ -8,9 +8,9 @@ use std::{
 };
 
 use bytes::BytesMut;
+use pontoon_resp::{ReplyLimits, ReplyParser, encode_request};
 use pontoon_swarm::Words;
 use pontoon_watchdog::tools;
-use pontoon_wire::resp::{ReplyLimits, ReplyParser, encode_request};
 use tempfile::TempDir;
 
 use crate::support::{eventually, free_port};

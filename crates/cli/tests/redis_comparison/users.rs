@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
 use super::redis::RedisServer;
 use crate::support::{Cluster, Connection};

@@ -24,8 +24,8 @@ use nix::{
     },
     unistd::Pid,
 };
+use pontoon_resp::{ReplyLimits, ReplyParser, Value, encode_request};
 use pontoon_watchdog::Watchdog;
-use pontoon_wire::resp::{ReplyLimits, ReplyParser, Value, encode_request};
 use socket2::{Domain, Socket, Type};
 use tempfile::TempDir;
 

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use pontoon_kv::{Reply, acl::Denied};
 use pontoon_replica::Answer;
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 use tokio::time::Instant;
 
 use super::{command::Reject, service::Service, state::ConnectionState};

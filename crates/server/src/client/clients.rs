@@ -6,7 +6,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use pontoon_connection::notify::Mailbox;
 use pontoon_kv::Database;
-use pontoon_wire::resp::{Protocol, Value};
+use pontoon_resp::{Protocol, Value};
 use tokio::{
     sync::{Notify, oneshot},
     time::Instant,

@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 use tokio::time::{Instant, sleep};
 
 use super::service::Service;

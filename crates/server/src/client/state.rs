@@ -14,7 +14,7 @@ use pontoon_kv::{
     acl::{PasswordHash, User, Users, hash_password},
     registry::{NO_AUTH, Spec, class},
 };
-use pontoon_wire::resp::Protocol;
+use pontoon_resp::Protocol;
 use tokio::{sync::watch, time::Instant};
 
 use super::{

@@ -6,7 +6,7 @@ use std::fmt;
 
 use pontoon_kv::{ConfState, NodeId};
 use pontoon_replica::Follower;
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
 pub(crate) use self::electorate::Electorate;
 use crate::core::CoreHandle;

@@ -308,7 +308,7 @@ pub async fn pass(time: Duration) {
 /// Encodes a request as an array of bulk strings.
 pub fn frame(arguments: &[impl AsRef<[u8]>]) -> Vec<u8> {
     let mut out = bytes::BytesMut::new();
-    pontoon_wire::resp::encode_request(arguments, &mut out);
+    pontoon_resp::encode_request(arguments, &mut out);
     out.to_vec()
 }
 

@@ -12,8 +12,8 @@ use pontoon_clerk::{
 };
 use pontoon_kv::{CommandError, Refusal, Reply, Seq, SessionId};
 use pontoon_replica::{Answer, NotExecuted, Request};
+use pontoon_resp::Value;
 use pontoon_swarm::Rng;
-use pontoon_wire::resp::Value;
 
 use super::{Attempt, Client, Effect};
 use crate::{

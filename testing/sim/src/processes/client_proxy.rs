@@ -7,7 +7,7 @@
 use std::{io, sync::Arc};
 
 use bytes::BytesMut;
-use pontoon_wire::resp::{
+use pontoon_resp::{
     Parsed, Protocol, ReplyLimits, ReplyParser, RequestLimits, RequestParser, encode, encode_request,
 };
 use tokio::{

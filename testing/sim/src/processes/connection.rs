@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::BytesMut;
-use pontoon_wire::resp::{ReplyLimits, ReplyParser, Value, encode_request};
+use pontoon_resp::{ReplyLimits, ReplyParser, Value, encode_request};
 
 use crate::{client::reply, history::Outcome};
 

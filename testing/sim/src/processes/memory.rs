@@ -9,7 +9,7 @@
 use std::fs;
 
 use bytes::Bytes;
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
 use super::{
     Processes,

@@ -10,8 +10,8 @@ use std::collections::VecDeque;
 
 use bytes::{Bytes, BytesMut};
 use pontoon_kv::Reply;
+use pontoon_resp::{ReplyParser, Value, parse_integer};
 use pontoon_swarm::Rng;
-use pontoon_wire::resp::{ReplyParser, Value, parse_integer};
 
 use super::{
     Event, World, caches,

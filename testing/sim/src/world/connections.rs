@@ -29,7 +29,7 @@ use pontoon_kv::{
     registry::{FOR_SUBSCRIBERS, PING, PUBSUB, Spec, class},
 };
 use pontoon_replica::{Answer, Request, Unknown};
-use pontoon_wire::resp::{Protocol, Sink, Value, parse_integer};
+use pontoon_resp::{Protocol, Sink, Value, parse_integer};
 
 use super::{
     ProcessEvent, World, node_id,

@@ -20,7 +20,7 @@ use pontoon_clerk::{
 };
 use pontoon_connection::protocol::{Role, Status};
 use pontoon_proxy::{Relay, RelayId, Router, Settings, Woken};
-use pontoon_wire::resp::{Parsed, ReplyParser, RequestLimits, RequestParser, encode_request};
+use pontoon_resp::{Parsed, ReplyParser, RequestLimits, RequestParser, encode_request};
 
 pub use self::addresses::AddressFault;
 pub(super) use self::addresses::{identity, member_list};

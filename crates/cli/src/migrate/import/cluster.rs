@@ -8,7 +8,7 @@ use std::{
 };
 
 use pontoon_kv::{Limits, Setting};
-use pontoon_wire::resp::{ErrorCode, Value};
+use pontoon_resp::{ErrorCode, Value};
 
 use crate::{
     args::CallArgs,

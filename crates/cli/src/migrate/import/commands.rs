@@ -11,7 +11,7 @@ use pontoon_kv::{
     rdb::{Malformed, StreamPart},
     registry,
 };
-use pontoon_wire::resp::{ReplyLimits, ReplyParser, Value, parse_integer};
+use pontoon_resp::{ReplyLimits, ReplyParser, Value, parse_integer};
 
 use super::{
     Filter,

@@ -13,7 +13,7 @@ use std::{
 
 use bytes::BytesMut;
 use crossbeam_channel::Sender;
-use pontoon_wire::resp::{self, ErrorCode, Value};
+use pontoon_resp::{ErrorCode, Value};
 
 use super::{
     position::ReplicationId,
@@ -285,7 +285,7 @@ impl Link {
 
     fn send(&mut self, words: &[&str]) -> io::Result<()> {
         let mut request = BytesMut::new();
-        resp::encode_request(words, &mut request);
+        pontoon_resp::encode_request(words, &mut request);
         self.stream.get_mut().write_all(&request).and_then(|()| self.stream.get_mut().flush())
     }
 

@@ -8,7 +8,7 @@ use std::{collections::VecDeque, mem};
 
 use bytes::{Bytes, BytesMut};
 use pontoon_kv::registry::{self, CommandTree};
-use pontoon_wire::resp::{self, ErrorCode, Protocol, Value};
+use pontoon_resp::{ErrorCode, Protocol, Value};
 
 use super::{
     cluster::{Cluster, Setback, is_another, refusal},
@@ -287,7 +287,7 @@ impl Request {
 
     /// Describes the failure of the first operation.
     fn describe(&self, reason: &str) -> String {
-        let (mut bytes, mut parser) = (self.bytes.clone(), resp::ReplyParser::default());
+        let (mut bytes, mut parser) = (self.bytes.clone(), pontoon_resp::ReplyParser::default());
         let word =
             |_| if let Ok(Some(Value::Bulk(word))) = parser.parse(&mut bytes) { word } else { Bytes::new() };
         let words: Vec<_> = (0..self.marks[0].words.min(5)).map(word).collect();
@@ -316,7 +316,7 @@ fn advice(cause: Cause, reason: &str) -> &'static str {
 }
 
 fn put_words(out: &mut BytesMut, words: impl IntoIterator<Item = Bytes>) {
-    words.into_iter().for_each(|word| resp::encode(&Value::Bulk(word), Protocol::Resp2, out));
+    words.into_iter().for_each(|word| pontoon_resp::encode(&Value::Bulk(word), Protocol::Resp2, out));
 }
 
 /// Shows the name of a command and its key. Values stay out of messages.

@@ -5,7 +5,7 @@ use hyper::StatusCode;
 use pontoon_connection::reply;
 use pontoon_kv::{Command, Database, acl::User, glob::matches, registry};
 use pontoon_replica::Answer;
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
 

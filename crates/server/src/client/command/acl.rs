@@ -7,7 +7,7 @@ use pontoon_kv::{
     acl::{Denied, RuleError, User, UserChange, Users, hash_passwords},
     registry::{self, *},
 };
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
 use super::{
     Action, Reject, command_info,

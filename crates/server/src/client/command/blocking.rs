@@ -9,7 +9,7 @@ use std::{
 use pontoon_connection::{Wakeup, blocking::wait_for_data, copies, proxy::resolve_ids};
 use pontoon_kv::Command;
 use pontoon_replica::Request;
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
 use super::{Action, Reject};
 use crate::client::state::ConnectionState;

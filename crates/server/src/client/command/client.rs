@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use pontoon_kv::registry::*;
-use pontoon_wire::resp::{Protocol, Value};
+use pontoon_resp::{Protocol, Value};
 use tokio::time::Instant;
 
 use super::{

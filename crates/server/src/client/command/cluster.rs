@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 use pontoon_kv::{Member, NodeId, key_slot, registry::*};
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
 use super::{
     Reject,

@@ -8,7 +8,7 @@ use pontoon_kv::{
     glob::matches,
     registry::{self, *},
 };
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
 use super::{
     Reject, session,

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use pontoon_kv::{Change, Database, EventFlags, Limits, Setting, Unit, glob::matches, registry::*};
-use pontoon_wire::resp::{BULK_BYTES_HARD_MAX, Value};
+use pontoon_resp::{BULK_BYTES_HARD_MAX, Value};
 
 pub(crate) use self::adjustable::Adjustable;
 use self::adjustable::main_name;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use pontoon_connection::{Task, copies};
 use pontoon_kv::{Database, REDIS_VERSION, acl::DEFAULT_USER, registry::*};
-use pontoon_wire::resp::{Protocol, Value};
+use pontoon_resp::{Protocol, Value};
 use tokio::time::sleep;
 
 use super::{

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use pontoon_kv::registry::*;
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
 use super::{
     Action, Reject,

@@ -13,7 +13,7 @@ use pontoon_kv::{
     registry::{self, *},
 };
 use pontoon_replica::Request;
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
 use super::{
     Action, Reject,

@@ -16,7 +16,7 @@ use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 use pontoon_kv::NodeId;
 use pontoon_replica::{Message, MessageKind};
-use pontoon_wire::resp::{Protocol, ReplyLimits, ReplyParser, Value, encode};
+use pontoon_resp::{Protocol, ReplyLimits, ReplyParser, Value, encode};
 use tokio::{
     sync::mpsc::{UnboundedSender, unbounded_channel},
     time::timeout,

@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use pontoon_kv::{Change, ConfState, NodeId, registry::*};
 use pontoon_replica::Input;
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
 use super::{
     Action, Reject,

@@ -5,7 +5,7 @@ use std::mem;
 use bytes::Bytes;
 use pontoon_connection::{copies, reply::Outcome};
 use pontoon_kv::registry::*;
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
 use super::{
     Action, Reject,

@@ -9,7 +9,7 @@ use pontoon_connection::{
     pubsub::renew,
 };
 use pontoon_kv::Database;
-use pontoon_wire::resp::{Protocol, Value};
+use pontoon_resp::{Protocol, Value};
 
 use super::{Action, Reject, pubsub, transaction::WATCH};
 use crate::client::state::ConnectionState;

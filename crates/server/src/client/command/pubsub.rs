@@ -12,7 +12,7 @@ use pontoon_connection::{
     pubsub,
 };
 use pontoon_kv::registry::{self, *};
-use pontoon_wire::resp::{Protocol, Value};
+use pontoon_resp::{Protocol, Value};
 use tokio::time::sleep_until;
 
 use super::{

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use pontoon_kv::registry::*;
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
 use super::{
     Reject,

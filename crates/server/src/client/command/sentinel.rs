@@ -9,7 +9,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use pontoon_connection::notify::SWITCH_MASTER;
 use pontoon_kv::{Audience, Member, Message, NodeId, registry::*};
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
 use super::{
     Reject,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use pontoon_connection::{Progress, Task};
 use pontoon_kv::registry::*;
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 use tokio::time::timeout;
 
 use super::{

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use pontoon_kv::{acl::User, registry::*};
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
 use super::{
     Action, Reject, acl, client, cluster, command_info, config, connection, diagnosis, members, monitor,

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use pontoon_connection::tracking::{Options, Tracking};
 use pontoon_replica::Answer;
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 use tokio::time::{Instant, sleep};
 
 use super::{

@@ -10,7 +10,7 @@ use pontoon_kv::{
     acl::User,
     registry::{self, *},
 };
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
 use super::{
     Action, Reject, connection,

@@ -1,7 +1,7 @@
 //! Parses the words of requests, and builds those of replies.
 
 use bytes::Bytes;
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
 use super::Reject;
 

@@ -20,8 +20,8 @@ use std::{
 use pontoon_connection::reply::refusal;
 use pontoon_kv::{Change, Index, Reply};
 use pontoon_replica::{Answer, Input};
+use pontoon_resp::{Protocol, Value, encode};
 use pontoon_storage::backup::Header;
-use pontoon_wire::resp::{Protocol, Value, encode};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite},
     runtime::Handle,

@@ -13,7 +13,7 @@ use pontoon_connection::{
     tracking::{Recipient, Tracking},
 };
 use pontoon_replica::Request;
-use pontoon_wire::resp::{Protocol, Sink, encode};
+use pontoon_resp::{Protocol, Sink, encode};
 use tokio::sync::watch;
 
 use super::output::Output;

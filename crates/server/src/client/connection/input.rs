@@ -3,7 +3,7 @@
 use bytes::BytesMut;
 use pontoon_connection::protocol::ENVELOPE_WORDS_MAX;
 use pontoon_kv::{Limits, limits::COMMAND_PARTS_MAX};
-use pontoon_wire::resp::{Parsed, ProtocolError, RequestLimits, RequestParser};
+use pontoon_resp::{Parsed, ProtocolError, RequestLimits, RequestParser};
 
 const READ_BYTES_MIN: usize = 4 << 10;
 /// Size of the largest read. Reads grow while they fill the buffer.

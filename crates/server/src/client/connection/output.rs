@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::{Buf, Bytes, BytesMut};
-use pontoon_wire::resp::Sink;
+use pontoon_resp::Sink;
 use tokio::{
     io::{AsyncWrite, AsyncWriteExt},
     time::Instant,
@@ -133,7 +133,7 @@ impl Output {
 
 #[cfg(test)]
 mod tests {
-    use pontoon_wire::resp::{Protocol, Value, encode};
+    use pontoon_resp::{Protocol, Value, encode};
 
     use super::*;
 

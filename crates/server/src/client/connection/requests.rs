@@ -5,7 +5,7 @@ use std::{mem, time::Duration};
 use pontoon_connection::{Host, RequestTimer, copies, is_http};
 use pontoon_kv::{CommandError, Limits};
 use pontoon_replica::{Answer, NotExecuted};
-use pontoon_wire::resp::Parsed;
+use pontoon_resp::Parsed;
 use tokio::time::Instant;
 
 use super::{Connection, Next};

@@ -2,7 +2,7 @@
 
 use pontoon_kv::{Index, NodeId};
 use pontoon_replica::Status;
-use pontoon_wire::resp::Value;
+use pontoon_resp::Value;
 
 use super::ids;
 

@@ -7,7 +7,7 @@ use pontoon_connection::{
     proxy::check_cluster,
 };
 use pontoon_kv::{ClusterId, Members, NodeId};
-use pontoon_wire::resp::{Parsed, Protocol, RequestLimits, RequestParser, Value, encode};
+use pontoon_resp::{Parsed, Protocol, RequestLimits, RequestParser, Value, encode};
 
 use super::{ConnectionId, Event, ProxyEvent, World};
 use crate::{

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pontoon_kv::{NodeId, Reply};
-use pontoon_wire::resp::{ReplyParser, Value};
+use pontoon_resp::{ReplyParser, Value};
 
 use super::{AddressFault, World};
 use crate::{
