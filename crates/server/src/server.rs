@@ -37,8 +37,8 @@ use crate::{
     peer::{self, GroupSink, Peers},
     settings::{GROUP, LOG_BYTES_DEFAULT, MemoryCheck},
     workers::{
-        Applier, Backlog, Core, DiskThreads, DiskTimeout, Disks, Fatal, LogFaults, LogReader, LogWriter,
-        OnDemand, PinnedViews, Prefetcher, ReadScheduler, ReadWorker, SpaceWatch, StagedSnapshots, digest,
+        Applier, Core, DiskThreads, DiskTimeout, Disks, Fatal, LogFaults, LogReader, LogWriter, OnDemand,
+        PinnedViews, Prefetcher, QueuedBytes, ReadScheduler, ReadWorker, SpaceWatch, StagedSnapshots, digest,
         pin_for_backups,
         threads::{Spawner, Threads},
     },
@@ -374,8 +374,8 @@ impl CoreBuilder {
         self.handle.publish_read_context(machine.read_context());
         let state = machine.store().handle();
         self.staged.open(state.clone());
-        let entry_backlog = Arc::new(Backlog::new(2 * settings.queue_bytes_max()));
-        let outcome_backlog = Arc::new(Backlog::new(settings.queue_bytes_max()));
+        let queued_entries = Arc::new(QueuedBytes::new(2 * settings.queue_bytes_max()));
+        let queued_outcomes = Arc::new(QueuedBytes::new(settings.queue_bytes_max()));
         let pinned = Arc::new(PinnedViews::new(self.fatal.clone()));
 
         // The replay may get the server killed, so the warning must come first.
@@ -386,8 +386,8 @@ impl CoreBuilder {
             machine,
             group: GROUP,
             state: state.clone(),
-            entry_backlog: entry_backlog.clone(),
-            outcome_backlog: outcome_backlog.clone(),
+            queued_entries: queued_entries.clone(),
+            queued_outcomes: queued_outcomes.clone(),
             pinned: pinned.clone(),
             staged: self.staged.clone(),
             core: core(),
@@ -408,7 +408,7 @@ impl CoreBuilder {
         let writer = LogWriter {
             log,
             reader: log_reader.clone(),
-            entry_backlog: entry_backlog.clone(),
+            queued_entries: queued_entries.clone(),
             disk: disks.log.watch.clone(),
             faults: LogFaults {
                 fsync_delay: settings.fault_fsync_delay,
@@ -439,8 +439,8 @@ impl CoreBuilder {
             apply,
             reads,
             state,
-            entry_backlog,
-            outcome_backlog,
+            queued_entries,
+            queued_outcomes,
             pinned,
             _runs: runs,
         })

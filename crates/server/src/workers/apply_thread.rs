@@ -14,7 +14,7 @@ use pontoon_kv::{
 use pontoon_replica::{Input, SnapshotMeta};
 use pontoon_storage::{StateStore, state::StateHandle};
 
-use super::{Backlog, PinnedViews, Prefetcher, StagedSnapshots, Worker};
+use super::{PinnedViews, Prefetcher, QueuedBytes, StagedSnapshots, Worker};
 use crate::{
     core::{CoreHandle, Event, memory::Pacer},
     settings::MemoryCheck,
@@ -48,9 +48,9 @@ pub(crate) struct Applier {
     pub(crate) group: GroupId,
     pub(crate) state: StateHandle,
     /// Counts the bytes of committed entries that aren't applied yet.
-    pub(crate) entry_backlog: Arc<Backlog>,
+    pub(crate) queued_entries: Arc<QueuedBytes>,
     /// Counts the bytes of outcomes that the core hasn't taken yet.
-    pub(crate) outcome_backlog: Arc<Backlog>,
+    pub(crate) queued_outcomes: Arc<QueuedBytes>,
     pub(crate) pinned: Arc<PinnedViews>,
     pub(crate) staged: Arc<StagedSnapshots>,
     pub(crate) core: CoreHandle,
@@ -95,7 +95,7 @@ impl Applier {
         self.prefetch(&entries);
         let mut left = &entries[..];
         while !left.is_empty() {
-            self.outcome_backlog.wait();
+            self.queued_outcomes.wait();
             self.pacer.wait(self.core.memory(), self.machine.limits());
             let members = self.machine.members().clone();
             let started = Instant::now();
@@ -111,7 +111,7 @@ impl Applier {
             let index = self.machine.applied().index;
             let (applied, later) = left.split_at(left.partition_point(|entry| entry.index <= index));
             left = later;
-            self.entry_backlog.remove(entry_bytes(applied));
+            self.queued_entries.remove(entry_bytes(applied));
             let (sessions, state_bytes) = (self.machine.sessions() as u64, self.state.disk_bytes());
             let expired_keys = self.machine.expired_keys();
             self.core.update_status(|status| {
@@ -120,7 +120,7 @@ impl Applier {
                 status.interpreter_bytes = pontoon_kv::interpreter_bytes();
             });
             let bytes = outcome_bytes(&outcomes);
-            self.outcome_backlog.add(bytes);
+            self.queued_outcomes.add(bytes);
             self.pacer.add(bytes as usize);
             let (next_work, slow_steps) = (self.machine.next_work(), self.machine.slow_steps());
             self.core.blocking_submit(Event::Applied { index, outcomes, next_work, slow_steps, bytes });
@@ -217,7 +217,7 @@ impl Applier {
 impl Drop for Applier {
     /// Releases the log thread, which may be waiting for entries to be applied.
     fn drop(&mut self) {
-        self.entry_backlog.close();
+        self.queued_entries.close();
     }
 }
 

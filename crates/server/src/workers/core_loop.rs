@@ -17,7 +17,7 @@ use pontoon_storage::state::StateHandle;
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::{
-    ApplyJob, Backlog, LogReadJob, PinnedViews, ReadJob,
+    ApplyJob, LogReadJob, PinnedViews, QueuedBytes, ReadJob,
     apply_thread::entry_bytes,
     counted_source::CountedSource,
     reads::{ReadBatch, ReadScheduler},
@@ -66,9 +66,9 @@ pub(crate) struct DiskThreads {
     pub(crate) reads: UnboundedSender<ReadJob>,
     pub(crate) state: StateHandle,
     /// Counts the bytes of committed entries that aren't applied yet.
-    pub(crate) entry_backlog: Arc<Backlog>,
+    pub(crate) queued_entries: Arc<QueuedBytes>,
     /// Counts the bytes of outcomes that the core hasn't taken yet.
-    pub(crate) outcome_backlog: Arc<Backlog>,
+    pub(crate) queued_outcomes: Arc<QueuedBytes>,
     pub(crate) pinned: Arc<PinnedViews>,
     /// Dropping this ends the thread that checks the free disk space.
     pub(crate) _runs: Sender<Infallible>,
@@ -90,9 +90,9 @@ impl CoreLoop for Core {
         }
         self.discard_unwanted_snapshots();
         self.publish_status();
-        // The outcomes no longer belong to the backlog: the replica has turned them into answers,
+        // The outcomes no longer count as queued: the replica has turned them into answers,
         // which are on their way to the connections.
-        self.disk_threads.outcome_backlog.remove(std::mem::take(&mut self.outcome_bytes));
+        self.disk_threads.queued_outcomes.remove(std::mem::take(&mut self.outcome_bytes));
         self.read_replies.clear();
         self.next_tick
     }
@@ -101,7 +101,7 @@ impl CoreLoop for Core {
 impl Drop for Core {
     /// Releases the apply thread, which may be waiting for the core to take outcomes.
     fn drop(&mut self) {
-        self.disk_threads.outcome_backlog.close();
+        self.disk_threads.queued_outcomes.close();
     }
 }
 
@@ -225,7 +225,7 @@ impl Core {
     }
 
     fn apply(&mut self, entries: Vec<Entry>) {
-        self.disk_threads.entry_backlog.add(entry_bytes(&entries));
+        self.disk_threads.queued_entries.add(entry_bytes(&entries));
         self.submit(ApplyJob::Apply { entries, session: self.replica.session() });
     }
 

@@ -13,7 +13,7 @@ use pontoon_kv::{GroupId, Index};
 use pontoon_replica::{Input, LogRead, Persist};
 use pontoon_storage::{DiskWatch, Log, WriteError};
 
-use super::{Backlog, Fatal, Worker};
+use super::{Fatal, QueuedBytes, Worker};
 use crate::core::CoreHandle;
 
 /// Maximum number of persists that share one fsync.
@@ -31,7 +31,7 @@ pub(crate) struct LogWriter {
     pub(crate) reader: Sender<LogReadJob>,
     /// Counts the bytes of committed entries that aren't applied yet. If there are too many, the
     /// log thread waits.
-    pub(crate) entry_backlog: Arc<Backlog>,
+    pub(crate) queued_entries: Arc<QueuedBytes>,
     pub(crate) disk: Arc<DiskWatch>,
     pub(crate) faults: LogFaults,
     pub(crate) core: CoreHandle,
@@ -43,7 +43,7 @@ impl Worker for LogWriter {
     const JOBS_MAX: usize = PERSISTS_PER_WRITE_MAX;
 
     fn perform(&mut self, persists: Vec<(GroupId, Persist)>) -> Result<(), WriteError> {
-        self.entry_backlog.wait();
+        self.queued_entries.wait();
         let began = Instant::now();
         self.disk.run(|| {
             self.faults.inject();

@@ -20,7 +20,6 @@
 //! one fsync and one message. Without load, a request is processed immediately.
 
 mod apply_thread;
-mod backlog;
 mod backups;
 mod core_loop;
 mod counted_source;
@@ -29,6 +28,7 @@ mod disk_timeout;
 mod log_thread;
 mod on_demand;
 mod prefetcher;
+mod queued_bytes;
 mod reads;
 mod snapshots;
 pub(crate) mod threads;
@@ -38,7 +38,6 @@ use crossbeam_channel::Sender;
 
 pub(crate) use self::{
     apply_thread::{Applier, ApplyJob},
-    backlog::Backlog,
     backups::pin_for_backups,
     core_loop::{Core, DiskThreads},
     disk_space::SpaceWatch,
@@ -46,6 +45,7 @@ pub(crate) use self::{
     log_thread::{LogFaults, LogReadJob, LogReader, LogWriter},
     on_demand::digest,
     prefetcher::Prefetcher,
+    queued_bytes::QueuedBytes,
     reads::{
         ReadScheduler,
         threads::{ReadJob, ReadWorker},

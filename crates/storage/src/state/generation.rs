@@ -13,12 +13,12 @@
 //! - A view holds the unflushed records, and reads the tree at its sequence number. So it doesn't
 //!   matter whether these records are replaced or flushed in the meantime.
 
+mod estimates;
 mod garbage;
 mod maintenance;
 mod ranges;
 mod reads;
 mod stall;
-mod survey;
 
 use std::{
     fs, io,
@@ -84,7 +84,7 @@ pub(super) struct Generation {
     tree_records: AtomicU64,
     disk_bytes: AtomicU64,
     /// Only the compaction thread uses this.
-    last_survey: Mutex<survey::Survey>,
+    last_estimates: Mutex<estimates::Estimates>,
     /// Held while tables are added to the first level. Locked before `memtables`.
     flushing: Mutex<()>,
     failure: Mutex<Option<StoreError>>,
@@ -138,7 +138,7 @@ impl Generation {
             applied: applied.0.into(),
             durable: applied.0.into(),
             memtables: Mutex::new(Memtables::new(applied)),
-            last_survey: Mutex::default(),
+            last_estimates: Mutex::default(),
             flushing: Mutex::default(),
             failure: Mutex::default(),
             signals: Signals::new(Pending { compact: true, ..Pending::default() }),

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 
 use lsm_tree::{AbstractTree, Guard, SeqNo};
 
-use super::{Generation, survey::Survey};
+use super::{Generation, estimates::Estimates};
 use crate::{disk, state::records::NEWEST};
 
 /// Share of garbage, in percent, from which a tree or a range is worth copying.
@@ -78,7 +78,7 @@ impl Generation {
     pub(in crate::state) fn remove_tombstones(&self) -> lsm_tree::Result<()> {
         let tombstones = self.tree.tombstone_count();
         if (self.is_much_removed(tombstones) || self.slows_scans(tombstones)) && !self.has_old_view() {
-            self.rewrite(&self.survey()?)?;
+            self.rewrite(&self.estimates()?)?;
         }
         let (removed, gone) = {
             let memtables = self.memtables.lock();
@@ -102,8 +102,8 @@ impl Generation {
         if tree_bytes <= garbage_min || self.has_old_view() {
             return Ok(false);
         }
-        let survey = self.survey()?;
-        let garbage = survey.garbage_bytes();
+        let estimates = self.estimates()?;
+        let garbage = estimates.garbage_bytes();
         let missing = garbage_min.saturating_sub(garbage).max(garbage_min / 4);
         let shrinkage = self.memtables.lock().shrinkage();
         if shrinkage > missing {
@@ -112,11 +112,11 @@ impl Generation {
         if garbage < garbage_min {
             return Ok(false);
         }
-        if garbage * 100 >= tree_bytes * percent && self.rewrite(&survey)? {
+        if garbage * 100 >= tree_bytes * percent && self.rewrite(&estimates)? {
             return Ok(true);
         }
         let mut has_removed = false;
-        for range in survey.ranges_with_garbage(percent) {
+        for range in estimates.ranges_with_garbage(percent) {
             if self.signals.is_stopping() || self.has_old_view() {
                 break;
             }
@@ -124,16 +124,16 @@ impl Generation {
         }
         // No range has the newest files, and a full disk gets no writes that would compact them.
         let is_stuck = is_disk_full && !has_removed && garbage * 100 < tree_bytes * percent;
-        Ok(has_removed || is_stuck && !self.has_old_view() && self.rewrite(&survey)?)
+        Ok(has_removed || is_stuck && !self.has_old_view() && self.rewrite(&estimates)?)
     }
 
     /// Rewrites the tree without its garbage. Returns false, and does nothing, if the live records
     /// are too many, or don't fit on the disk.
-    fn rewrite(&self, survey: &Survey) -> lsm_tree::Result<bool> {
-        if survey.live_bytes() > self.rewritten_bytes_max() {
+    fn rewrite(&self, estimates: &Estimates) -> lsm_tree::Result<bool> {
+        if estimates.live_bytes() > self.rewritten_bytes_max() {
             return Ok(false);
         }
-        if !self.live_records_fit(survey)? {
+        if !self.live_records_fit(estimates)? {
             tracing::info!("deleted data stays on the disk: removing all of it needs more free space");
             return Ok(false);
         }
@@ -143,13 +143,13 @@ impl Generation {
     }
 
     /// Whether a copy of the live records fits on the disk.
-    fn live_records_fit(&self, survey: &Survey) -> lsm_tree::Result<bool> {
+    fn live_records_fit(&self, estimates: &Estimates) -> lsm_tree::Result<bool> {
         let room = self.room_bytes()?;
         if KEY_COPIES_MAX * self.disk_bytes() <= room {
             return Ok(true);
         }
         // An estimate only saves the measurement. One that is too low must not start a rewrite.
-        if survey.live_bytes() > room {
+        if estimates.live_bytes() > room {
             return Ok(false);
         }
         let mut bytes = TableBytes::default();

@@ -16,9 +16,9 @@ use crate::state::keys::POSITION_KEY;
 /// Size of a table's sample. An estimate is then off by about a tenth of the table.
 const SAMPLED_RECORDS_MAX: usize = 32;
 
-/// The estimates for a version of the tree. A survey keeps no file alive.
+/// The estimates for a version of the tree. They keep no file alive.
 #[derive(Clone, Default)]
-pub(super) struct Survey {
+pub(super) struct Estimates {
     version: u64,
     tables: Arc<[Estimate]>,
 }
@@ -29,7 +29,7 @@ struct Estimate {
     garbage_bytes: u64,
 }
 
-impl Survey {
+impl Estimates {
     pub(super) fn garbage_bytes(&self) -> u64 {
         self.tables.iter().map(|table| table.garbage_bytes).sum()
     }
@@ -59,16 +59,16 @@ impl Survey {
 }
 
 impl Generation {
-    /// Returns the survey of the current tree. Reads nothing if the tree hasn't changed since the
-    /// last one.
-    pub(super) fn survey(&self) -> lsm_tree::Result<Survey> {
-        let (version, mut last) = (self.tree.current_version(), self.last_survey.lock());
+    /// Returns the estimates of the current tree. Reads nothing if the tree hasn't changed since
+    /// the last call.
+    pub(super) fn estimates(&self) -> lsm_tree::Result<Estimates> {
+        let (version, mut last) = (self.tree.current_version(), self.last_estimates.lock());
         if last.version != version.id() {
             let tables = version.iter_tables().take_while(|_| !self.signals.is_stopping());
             let tables: lsm_tree::Result<_> = tables.map(|table| estimate(&self.tree, table)).collect();
-            *last = Survey { version: version.id(), tables: tables? };
+            *last = Estimates { version: version.id(), tables: tables? };
         }
-        Ok(if self.signals.is_stopping() { Survey::default() } else { last.clone() })
+        Ok(if self.signals.is_stopping() { Estimates::default() } else { last.clone() })
     }
 }
 

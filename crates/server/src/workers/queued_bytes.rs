@@ -3,15 +3,14 @@
 use parking_lot::{Condvar, Mutex};
 
 /// Limits the bytes that are queued between two threads. While too many bytes are queued,
-/// [`Backlog::wait`] blocks. The core has two backlogs:
+/// [`QueuedBytes::wait`] blocks. The core counts two queues:
 ///
-/// - The *entry backlog* counts the entries that aren't applied yet. While it's full, the log
-///   thread waits. So a follower that applies slowly also acknowledges slowly, instead of filling
-///   its memory.
-/// - The *outcome backlog* counts the outcomes that the core hasn't taken yet. While it's full, the
-///   apply thread waits. This backlog has its own limit, because an entry of a few bytes may have a
-///   reply of many MiB.
-pub(crate) struct Backlog {
+/// - The entries that aren't applied yet. While they exceed their limit, the log thread waits. So a
+///   follower that applies slowly also acknowledges slowly, instead of filling its memory.
+/// - The outcomes that the core hasn't taken yet. While they exceed their limit, the apply thread
+///   waits. They have their own limit, because an entry of a few bytes may have a reply of many
+///   MiB.
+pub(crate) struct QueuedBytes {
     count: Mutex<Count>,
     drained: Condvar,
 }
@@ -21,10 +20,10 @@ struct Count {
     bytes_max: u64,
 }
 
-impl Backlog {
-    /// Creates an empty backlog. Threads wait while more than `bytes_max` bytes are queued.
-    pub(crate) fn new(bytes_max: u64) -> Backlog {
-        Backlog { count: Mutex::new(Count { bytes: 0, bytes_max }), drained: Condvar::new() }
+impl QueuedBytes {
+    /// Starts at 0 bytes. Threads wait while more than `bytes_max` bytes are queued.
+    pub(crate) fn new(bytes_max: u64) -> QueuedBytes {
+        QueuedBytes { count: Mutex::new(Count { bytes: 0, bytes_max }), drained: Condvar::new() }
     }
 
     pub(crate) fn add(&self, bytes: u64) {
@@ -67,17 +66,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wait_ends_when_the_backlog_is_short_or_closed() {
+    fn a_wait_ends_when_the_queue_is_short_or_closed() {
         let _watchdog = Watchdog::start();
-        let backlog = Arc::new(Backlog::new(100));
-        backlog.add(100);
-        backlog.wait();
-        let ends: [fn(&Backlog); 2] = [|backlog| backlog.remove(1), Backlog::close];
+        let queued = Arc::new(QueuedBytes::new(100));
+        queued.add(100);
+        queued.wait();
+        let ends: [fn(&QueuedBytes); 2] = [|queued| queued.remove(1), QueuedBytes::close];
         for end in ends {
-            backlog.add(1);
-            let waiting = backlog.clone();
+            queued.add(1);
+            let waiting = queued.clone();
             let waiting = thread::spawn(move || waiting.wait());
-            end(&backlog);
+            end(&queued);
             waiting.join().expect("no panic");
         }
     }
