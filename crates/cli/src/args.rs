@@ -1,14 +1,10 @@
 //! The command line.
 
 pub mod bench;
-mod client;
 mod containers;
 mod diagnosis;
 mod folders;
-mod import;
-mod migrate;
 mod proxy;
-pub mod source;
 
 use std::{ffi::OsString, path::PathBuf, process::ExitCode};
 
@@ -16,24 +12,19 @@ use clap::{
     Args, Parser, Subcommand,
     error::{ContextKind, ErrorKind},
 };
-
-use self::bench::BenchArgs;
-pub use self::client::{CallArgs, ClientArgs};
-pub use self::containers::{ReadyArgs, SecretArgs};
-pub use self::diagnosis::{DoctorArgs, SlowArgs};
-pub use self::folders::{BackupArgs, InspectArgs, RecoverArgs, RestoreArgs, VerifyArgs};
-pub use self::import::ImportArgs;
-pub use self::migrate::{CompareArgs, ExportArgs, ExportTarget};
-pub use self::proxy::ProxyArgs;
-pub use self::source::SourceArgs;
-use crate::{
-    config::{self, RawSettings},
+use pontoon_cli_support::{
+    args::{CallArgs, ClientArgs},
     login::PasswordArgs,
     terminal::failure::Failure,
 };
+use pontoon_migrate::args::{CompareArgs, ExportArgs, ImportArgs};
 
-/// Default of `--servers`: the addresses of the servers that `pontoon up` starts.
-pub const SERVERS_DEFAULT: &str = "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003";
+use self::bench::BenchArgs;
+pub use self::containers::{ReadyArgs, SecretArgs};
+pub use self::diagnosis::{DoctorArgs, SlowArgs};
+pub use self::folders::{BackupArgs, InspectArgs, RecoverArgs, RestoreArgs, VerifyArgs};
+pub use self::proxy::ProxyArgs;
+use crate::config::{self, RawSettings};
 
 /// A replicated key-value store that speaks the Redis protocol and never loses an acknowledged
 /// write.
@@ -424,13 +415,6 @@ pub fn usage_error(error: &clap::Error) -> String {
     let words: Vec<_> = message.trim_start_matches("error: ").split_whitespace().collect();
     let line = words.join(" ").replace(" tip: ", "; ");
     format!("{line}; see --help")
-}
-
-fn server_address(text: &str) -> Result<String, String> {
-    match config::port(text.trim()) {
-        Some(port) if port > 0 => Ok(text.trim().to_string()),
-        _ => Err("use HOST:PORT for each server, such as 127.0.0.1:7001".to_string()),
-    }
 }
 
 #[cfg(test)]

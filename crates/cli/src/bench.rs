@@ -33,15 +33,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::{
-    args::bench::BenchArgs,
-    terminal::{failure::Failure, output},
-};
 use load::Load;
 use pace::Pace;
+use pontoon_cli_support::terminal::{failure::Failure, output};
 use report::Report;
 use requests::Work;
 use stats::{Second, Stats, errors_text};
+
+use crate::args::bench::BenchArgs;
 
 /// Time limit of `--load`. Normally, `--load` ends when all keys are written.
 const LOADING_MAX: Duration = Duration::from_secs(24 * 3600);

@@ -1,4 +1,4 @@
-//! The subcommands of `pontoon`, except for `bench` and `up`.
+//! The subcommands of `pontoon`, except for `bench`, `up` and those of the crate `migrate`.
 
 pub mod backup;
 pub mod client;

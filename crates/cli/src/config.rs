@@ -16,22 +16,19 @@ mod limits;
 mod members;
 mod raw;
 
-pub use check::{check, cluster_name};
-pub use limits::parse_setting;
-pub use members::{Members, port};
-pub use raw::RawSettings;
-
 use std::{
     env,
     path::{Path, PathBuf},
 };
 
+use pontoon_cli_support::terminal::failure::Failure;
 use pontoon_server::Settings;
 
-use crate::{
-    process::logging::{self, LogFormat},
-    terminal::failure::Failure,
-};
+use crate::process::logging::{self, LogFormat};
+pub use check::{check, cluster_name};
+pub use limits::parse_setting;
+pub use members::Members;
+pub use raw::RawSettings;
 
 #[derive(Debug)]
 pub struct Config {

@@ -3,21 +3,13 @@
 #![allow(unreachable_pub, reason = "in a binary, `pub` marks the interface of a module for the others")]
 
 // Each module uses only those above it. `tidy` checks that.
-mod terminal;
-
 mod process;
-
-mod login;
 
 mod config;
 
 mod args;
 
-mod remote;
-
 mod commands;
-
-mod migrate;
 
 mod bench;
 
@@ -70,9 +62,9 @@ fn main() -> ExitCode {
         Command::Backup(args) => backup::run(args),
         Command::Verify(args) => folders::verify(args),
         Command::Restore(args) => folders::restore(args),
-        Command::Import(args) => migrate::import::run(*args),
-        Command::Compare(args) => migrate::compare::run(args),
-        Command::Export(args) => migrate::export::run(args),
+        Command::Import(args) => pontoon_migrate::import::run(*args),
+        Command::Compare(args) => pontoon_migrate::compare::run(args),
+        Command::Export(args) => pontoon_migrate::export::run(args, pontoon_server::GROUP),
         Command::Recover(args) => folders::recover(args),
         Command::Inspect(args) => folders::inspect(args),
         Command::Completions(args) => reference::completions(args),

@@ -19,16 +19,13 @@ mod supervisor;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::select;
-
-use crate::{
-    args::UpArgs,
-    process::signals,
-    terminal::{failure::Failure, output},
-};
 use folder::Folder;
 use plan::Plan;
+use pontoon_cli_support::terminal::{failure::Failure, output};
 use report::Report;
 use supervisor::Supervisor;
+
+use crate::{args::UpArgs, process::signals};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 

@@ -21,3 +21,9 @@ pub mod fuzz;
 pub mod handshake;
 pub mod peer;
 pub mod tls;
+
+use std::time::Duration;
+
+/// A server that is out of service opens its port for clients twice within this time. If the port
+/// refuses all connections for that long, no server runs there.
+pub const REOPEN_TIME: Duration = Duration::from_millis(1300);

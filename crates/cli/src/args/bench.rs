@@ -1,10 +1,8 @@
 //! Options of `pontoon bench`.
 
 use clap::{Args, ValueEnum};
+use pontoon_cli_support::{args::ClientArgs, terminal::units::ByteSize};
 use serde::Serialize;
-
-use super::ClientArgs;
-use crate::terminal::units::ByteSize;
 
 /// Maximum length of a value in Redis. Pontoon's own maximum is lower.
 const VALUE_BYTES_MAX: u64 = 512 << 20;

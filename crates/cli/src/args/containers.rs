@@ -3,8 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-
-use crate::login::PasswordArgs;
+use pontoon_cli_support::login::PasswordArgs;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\

@@ -1,8 +1,7 @@
 //! Arguments of `pontoon doctor` and `pontoon slow`.
 
 use clap::Args;
-
-use super::CallArgs;
+use pontoon_cli_support::args::CallArgs;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\

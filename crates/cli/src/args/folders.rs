@@ -3,9 +3,8 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use pontoon_cli_support::args::ClientArgs;
 use pontoon_kv::ProposalId;
-
-use super::ClientArgs;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\

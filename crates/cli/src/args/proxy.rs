@@ -1,13 +1,13 @@
 //! The options of `pontoon proxy`.
 
 use clap::Args;
-use pontoon_proxy::Settings;
-
-use super::ClientArgs;
-use crate::{
-    process::logging::{self, LogFormat},
+use pontoon_cli_support::{
+    args::ClientArgs,
     terminal::units::{ByteSize, HumanDuration},
 };
+use pontoon_proxy::Settings;
+
+use crate::process::logging::{self, LogFormat};
 
 #[derive(Debug, Args)]
 #[command(after_help = "\

@@ -15,6 +15,11 @@ use nix::{
         timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags},
     },
 };
+use pontoon_cli_support::{
+    login::with_advice,
+    remote::{access::Access, connection::Connection},
+    terminal::failure::Failure,
+};
 use pontoon_resp::{ErrorCode, Value};
 
 use super::{
@@ -24,12 +29,7 @@ use super::{
     socket::Socket,
     stats::{Second, Stats, errors_text},
 };
-use crate::{
-    args::bench::BenchArgs,
-    login::with_advice,
-    remote::{access::Access, connection::Connection},
-    terminal::failure::Failure,
-};
+use crate::args::bench::BenchArgs;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum wait for the last replies after a phase. This is longer than the default request timeout

@@ -9,16 +9,17 @@ use std::{
 
 use bytes::Bytes;
 use pontoon_clerk::{Clerk, ClerkError, ClerkOptions, Value};
-
-use crate::{
-    args::{CallArgs, DelArgs, GetArgs, WriteArgs},
+use pontoon_cli_support::{
+    args::{CallArgs, ClientArgs},
     login::with_advice,
-    remote::connection::DEAD_AFTER,
+    remote::{access::Access, connection::DEAD_AFTER},
     terminal::{
         failure::{FAILED, Failure, NOT_FOUND, UNKNOWN},
         output,
     },
 };
+
+use crate::args::{DelArgs, GetArgs, WriteArgs};
 
 /// Time limit for closing the session. It's short, because an open session expires anyway.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -63,7 +64,7 @@ fn with_clerk<T>(
         deadline: args.timeout.0,
         hedge_after: DEAD_AFTER,
         inflight_max: 1,
-        ..args.client.clerk_options()?
+        ..clerk_options(args.client)?
     };
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -105,4 +106,12 @@ fn value(arg: OsString) -> Result<Bytes, Failure> {
 
 fn bytes(text: OsString) -> Bytes {
     text.into_vec().into()
+}
+
+/// Returns the default options of a Clerk with these servers, this login and these certificates.
+pub fn clerk_options(client: ClientArgs) -> Result<ClerkOptions, Failure> {
+    let Access { login, tls, .. } = client.access()?;
+    let password = login.map(|login| login.password);
+    let cluster_id = client.cluster_id.map(|id| id.to_string());
+    Ok(ClerkOptions { cluster_id, user: client.user, password, tls, ..ClerkOptions::new(client.servers) })
 }

@@ -1,11 +1,12 @@
 //! `pontoon reset-clock`: sets the cluster's time back.
 
-use super::{cluster::Cluster, status};
-use crate::{
+use pontoon_cli_support::{
     args::CallArgs,
-    remote::info,
+    remote::info::{self, ask_all},
     terminal::{failure::Failure, output},
 };
+
+use super::cluster::Cluster;
 
 /// A reset is complete once the cluster's time is at most this far ahead.
 const REMAINDER_MS: u64 = 1_000;
@@ -16,7 +17,7 @@ pub fn reset(args: CallArgs) -> Result<(), Failure> {
     loop {
         cluster.call(&["PONTOON", "RESET-CLOCK"])?;
         let members = cluster.members()?.into_iter().map(|member| member.client).collect();
-        let rows = status::ask(members, cluster.access());
+        let rows = ask_all(members, cluster.access());
         let leader = info::leader(rows.iter().filter_map(|(_, info)| info.as_ref().ok()));
         if leader.is_some_and(|leader| leader.clock_ahead_ms <= REMAINDER_MS) {
             break;

@@ -6,18 +6,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pontoon_kv::Setting;
-use pontoon_resp::{ErrorCode, Value};
-
-use super::status;
-use crate::{
-    args::{CallArgs, ConfigArgs, DrainArgs, RemoveArgs, TransferArgs},
-    config::parse_setting,
+use pontoon_cli_support::{
+    args::CallArgs,
     remote::{
         access::Access,
         connection::{Connection, ConnectionError},
         import,
-        info::{self, Info, Probe},
+        info::{self, Info, Probe, ask_all},
         servers::{Patience, Servers},
     },
     terminal::{
@@ -25,6 +20,14 @@ use crate::{
         output,
         progress::{Progress, Unit},
     },
+};
+use pontoon_kv::Setting;
+use pontoon_resp::{ErrorCode, Value};
+
+use super::status;
+use crate::{
+    args::{ConfigArgs, DrainArgs, RemoveArgs, TransferArgs},
+    config::parse_setting,
 };
 
 /// Pause between two checks of the cluster.
@@ -392,7 +395,7 @@ impl Cluster {
 
     /// Returns an error message if the given servers belong to different clusters.
     fn conflict(&self) -> Option<String> {
-        status::conflict(&status::ask(self.servers.promising(), &self.servers.access))
+        status::conflict(&ask_all(self.servers.promising(), &self.servers.access))
     }
 
     /// Waits until the next check. If no time is left for that check, fails with an error that

@@ -9,14 +9,14 @@ use std::{
 };
 
 use pontoon_clerk::Value;
-
-use super::cluster::Cluster;
-use crate::{
-    args::{ReadyArgs, SecretArgs},
+use pontoon_cli_support::{
     login::{Login, random_hex},
     remote::{access::Access, connection::DEAD_AFTER},
     terminal::{failure::Failure, output},
 };
+
+use super::cluster::Cluster;
+use crate::args::{ReadyArgs, SecretArgs};
 
 /// Time limit for the answer of a proxy, or of `/readyz`, which itself waits for a second at most.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);

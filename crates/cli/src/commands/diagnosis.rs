@@ -2,17 +2,15 @@
 
 use std::time::Duration;
 
+use pontoon_cli_support::terminal::{
+    failure::{FAILED, Failure},
+    output,
+};
 use pontoon_resp::Value;
 use serde::{Deserialize, de::DeserializeOwned};
 
 use super::cluster::Cluster;
-use crate::{
-    args::{DoctorArgs, SlowArgs},
-    terminal::{
-        failure::{FAILED, Failure},
-        output,
-    },
-};
+use crate::args::{DoctorArgs, SlowArgs};
 
 /// The reply to `PONTOON DOCTOR`.
 #[derive(Deserialize)]

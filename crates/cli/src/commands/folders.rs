@@ -12,6 +12,15 @@ use std::{
     time::Duration,
 };
 
+use pontoon_cli_support::{
+    backup::{PartialFile, unusable},
+    terminal::{
+        failure::Failure,
+        output,
+        progress::{Progress, Unit},
+        units::{ByteSize, utc},
+    },
+};
 use pontoon_kv::{ConfState, Findings, Members, NodeId};
 use pontoon_server::GROUP;
 use pontoon_storage::{
@@ -20,16 +29,7 @@ use pontoon_storage::{
     new_cluster::{self, Founder},
 };
 
-use super::backup::PartialFile;
-use crate::{
-    args::{InitArgs, InspectArgs, RecoverArgs, RestoreArgs, VerifyArgs},
-    terminal::{
-        failure::Failure,
-        output,
-        progress::{Progress, Unit},
-        units::{ByteSize, utc},
-    },
-};
+use crate::args::{InitArgs, InspectArgs, RecoverArgs, RestoreArgs, VerifyArgs};
 
 /// Time limit for a connection to a member of the old cluster.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -114,7 +114,9 @@ fn verify_named(path: &Path, name: &Path) -> Result<Verified, Failure> {
 pub fn restore(args: RestoreArgs) -> Result<(), Failure> {
     let input: Box<dyn Read> = match args.file.as_os_str() == "-" {
         true => Box::new(io::stdin().lock()),
-        false => Box::new(File::open(&args.file).map_err(|error| unusable(&args.file, &error.into()))?),
+        false => Box::new(
+            File::open(&args.file).map_err(|error| unusable(&args.file, &backup::Error::from(error)))?,
+        ),
     };
     let bytes = args.file.metadata().ok().filter(|file| file.is_file()).map(|file| file.len());
     let progress = Progress::new("restoring", bytes, Unit::Bytes);
@@ -214,10 +216,6 @@ fn name_request_on_panic() {
             Failure::new(place).report();
         }
     }));
-}
-
-pub fn unusable(path: &Path, error: &backup::Error) -> Failure {
-    Failure::new(format_args!("cannot use the backup {}: {error}", path.display()))
 }
 
 fn print_next_step(founder: &Founder, data: &Path) {

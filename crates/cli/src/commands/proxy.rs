@@ -3,21 +3,21 @@
 use std::{io, net::TcpListener, time::Duration};
 
 use crossbeam_channel::{never, select};
+use pontoon_cli_support::terminal::{
+    failure::{FAILED, Failure, TEMPORARY},
+    output,
+};
 use pontoon_proxy::{Listener, Proxy, Settings};
 use tokio::sync::oneshot;
 use tracing::{info, warn};
 
-use super::serve::stdin_end;
+use super::{client::clerk_options, serve::stdin_end};
 use crate::{
     args::ProxyArgs,
     process::{
         logging, open_files,
         service_manager::{NotifyState, notify},
         signals, threads,
-    },
-    terminal::{
-        failure::{FAILED, Failure, TEMPORARY},
-        output,
     },
 };
 
@@ -33,7 +33,7 @@ pub fn run(args: ProxyArgs) -> Result<(), Failure> {
         request_timeout: (!args.wait_for_majority).then_some(request_timeout.0),
         connections_max: connections_max(args.connections_max),
         memory_bytes: usize::try_from(args.memory_bytes.0).unwrap_or(usize::MAX),
-        ..Settings::new(args.client.clerk_options()?)
+        ..Settings::new(clerk_options(args.client)?)
     };
     let listener = bind(&listen, "--listen")?;
     let admin = args

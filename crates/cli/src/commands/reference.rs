@@ -4,11 +4,9 @@
 use std::{fs, io};
 
 use clap::CommandFactory;
+use pontoon_cli_support::terminal::{failure::Failure, output};
 
-use crate::{
-    args::{Cli, CompletionsArgs, ManArgs},
-    terminal::{failure::Failure, output},
-};
+use crate::args::{Cli, CompletionsArgs, ManArgs};
 
 pub fn completions(args: CompletionsArgs) -> Result<(), Failure> {
     let mut script = Vec::new();

@@ -8,6 +8,10 @@ use std::{
 
 use crossbeam_channel::{Receiver, bounded, select};
 use nix::sys::signal::Signal;
+use pontoon_cli_support::terminal::{
+    failure::{FAILED, Failure, TEMPORARY},
+    output,
+};
 use pontoon_server::{Server, Settings};
 use tracing::info;
 
@@ -19,10 +23,6 @@ use crate::{
         open_files,
         service_manager::{NotifyState, SignsOfLife, notify},
         signals, threads,
-    },
-    terminal::{
-        failure::{FAILED, Failure, TEMPORARY},
-        output,
     },
 };
 

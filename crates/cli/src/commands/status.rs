@@ -1,28 +1,24 @@
 //! `pontoon status`: the role and progress of each server.
 
-use std::{cmp::Reverse, thread, time::Duration};
+use std::cmp::Reverse;
 
-use serde_json::json;
-
-use super::{
-    cluster::{Cluster, Member},
-    diagnosis,
-};
-use crate::{
-    args::StatusArgs,
+use pontoon_cli_support::{
     remote::{
         access::Access,
-        connection::ConnectionError,
-        info::{Info, Probe},
+        info::{ANSWER_TIMEOUT, Info, Row, ask_all},
     },
     terminal::{
         failure::{FAILED, Failure},
         output,
     },
 };
+use serde_json::json;
 
-/// Time limit for a server's answer. A slower server counts as unreachable.
-const TIMEOUT: Duration = Duration::from_secs(1);
+use super::{
+    cluster::{Cluster, Member},
+    diagnosis,
+};
+use crate::args::StatusArgs;
 
 const HEADER: [&str; 13] = [
     "SERVER",
@@ -40,12 +36,9 @@ const HEADER: [&str; 13] = [
     "VERSION",
 ];
 
-/// The address and reply of a server.
-pub type Row = (String, Result<Info, ConnectionError>);
-
 pub fn run(args: StatusArgs) -> Result<(), Failure> {
     let access = args.client.access()?;
-    let rows = ask(args.client.servers, &access);
+    let rows = ask_all(args.client.servers, &access);
     let is_healthy = is_healthy(&rows) && conflict(&rows).is_none();
     let text = if args.json { json_lines(&rows) } else { describe_cluster(rows, access) };
     output::write_result(&[text.as_bytes()])?;
@@ -66,11 +59,11 @@ fn describe_cluster(mut rows: Vec<Row>, access: Access) -> String {
     if answering.is_empty() {
         return table(&rows);
     }
-    let timeout = TIMEOUT * answering.len() as u32 + pontoon_server::REOPEN_TIME;
+    let timeout = ANSWER_TIMEOUT * answering.len() as u32 + pontoon_wire::REOPEN_TIME;
     let ask_cluster = || Cluster::of(answering.clone(), access.clone(), timeout);
     let members = ask_cluster().members().unwrap_or_default();
     mark_removed(&mut rows, &members);
-    rows.extend(ask(unlisted(&rows, &members), &access));
+    rows.extend(ask_all(unlisted(&rows, &members), &access));
     let problems = diagnosis::current_problems(&mut ask_cluster());
     table(&rows) + &problems + &ask_cluster().import_note() + &ask_cluster().health() + "\n"
 }
@@ -95,21 +88,6 @@ fn unlisted(rows: &[Row], members: &[Member]) -> Vec<String> {
     };
     let unlisted = members.iter().filter(|member| !member.client.is_empty() && !has_row(member));
     unlisted.map(|member| member.client.clone()).collect()
-}
-
-/// Asks all servers at the same time.
-pub fn ask(servers: Vec<String>, access: &Access) -> Vec<Row> {
-    let asked: Vec<_> = servers
-        .into_iter()
-        .map(|server| {
-            let mut probe = Probe::new(server.clone(), access.clone());
-            (server, thread::spawn(move || probe.info(TIMEOUT)))
-        })
-        .collect();
-    asked
-        .into_iter()
-        .map(|(server, answer)| (server, answer.join().expect("a probe does not panic")))
-        .collect()
 }
 
 /// Whether a majority of the servers replies, and there's a leader.
@@ -214,8 +192,34 @@ fn json_lines(rows: &[Row]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use pontoon_cli_support::remote::connection::ConnectionError;
+
     use super::*;
-    use crate::remote::info::tests::info;
+
+    fn info(node_id: u64, role: &str, term: u64) -> Info {
+        Info {
+            cluster_name: "orders".to_string(),
+            cluster_id: Some("0123456789abcdef".to_string()),
+            founders: "1,2,3".to_string(),
+            node_id,
+            folder_id: format!("f{node_id}"),
+            role: role.to_string(),
+            term,
+            leader: None,
+            commit_index: 9,
+            applied_index: 8,
+            last_index: 10,
+            trimmed_index: 3,
+            log_bytes: 4096,
+            sessions: 2,
+            waiting: 0,
+            damaged_keys: 0,
+            clock_ahead_ms: 0,
+            program_version: "0.1.0".to_string(),
+            feature_level: 1,
+            upgrade: "none".to_string(),
+        }
+    }
 
     fn rows() -> Vec<Row> {
         let down = || Err(ConnectionError::NotListening);

@@ -7,15 +7,16 @@ use std::{
     time::Duration,
 };
 
+use pontoon_cli_support::{
+    args::port,
+    login::{self, SECRET_BYTES_MAX},
+    terminal::units::{ByteSize, HumanDuration},
+};
 use pontoon_kv::NodeId;
 use pontoon_server::{ClusterSettings, Settings, TlsFiles};
 use pontoon_wire::handshake::Program;
 
 use super::{RawSettings, members};
-use crate::{
-    login::{self, SECRET_BYTES_MAX},
-    terminal::units::{ByteSize, HumanDuration},
-};
 
 /// Minimum length of a secret. Shorter secrets could be guessed: if a member connects to a
 /// stranger, for example at an outdated address, the stranger gets a MAC with which to test guesses
@@ -304,7 +305,7 @@ fn ticks(raw: &RawSettings, heartbeat: u32, election: u32) -> Result<(u32, u32),
 
 /// Validates a `host:port`. `any_port` allows port 0, with which the system chooses a free port.
 fn address(setting: &str, value: String, any_port: bool) -> Result<String, String> {
-    match members::port(&value) {
+    match port(&value) {
         Some(port) if port > 0 || any_port => Ok(value),
         _ => Err(format!("{setting} {value:?} isn't an address: use HOST:PORT, such as 127.0.0.1:7001")),
     }

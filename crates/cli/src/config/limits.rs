@@ -1,9 +1,8 @@
 //! Flags, variables and keys of the configuration file for the rows of [`Setting::ALL`].
 
 use clap::{Arg, ArgMatches, Command};
+use pontoon_cli_support::terminal::units::{ByteSize, HumanDuration, flag_text};
 use pontoon_kv::{EventFlags, Limits, Setting, Unit};
-
-use crate::terminal::units::{ByteSize, HumanDuration, flag_text};
 
 const HEADING: &str = "First settings of a new cluster (later, use `pontoon config`)";
 

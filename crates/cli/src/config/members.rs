@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, fmt, net::IpAddr, str::FromStr};
 
+use pontoon_cli_support::args::port;
 use serde::{Deserialize, Deserializer, de};
 
 /// Ids and peer addresses of all members, as in `1=10.0.0.1:8001,2=10.0.0.2:8001`.
@@ -88,19 +89,6 @@ impl<'de> de::Visitor<'de> for MembersVisitor {
         }
         Members::from_pairs(pairs).map_err(de::Error::custom)
     }
-}
-
-/// Returns the port of `host:port` (`[host]:port` for IPv6). `None`: the address has another form.
-pub fn port(address: &str) -> Option<u16> {
-    let (host, port) = address.rsplit_once(':')?;
-    let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
-    let well_formed = match bare {
-        Some(v6) => v6.parse::<std::net::Ipv6Addr>().is_ok(),
-        None => {
-            !host.is_empty() && !host.contains([':', '/', '[', ']']) && !host.contains(char::is_whitespace)
-        }
-    };
-    if well_formed { port.parse().ok() } else { None }
 }
 
 /// Whether only this machine can reach a `host:port`. Returns false for names other than

@@ -2,14 +2,14 @@
 
 use std::path::PathBuf;
 
+use pontoon_cli_support::{
+    login::from_environment,
+    terminal::units::{ByteBound, ByteSize, HumanDuration},
+};
 use serde::Deserialize;
 
 use super::{Members, limits::GivenLimits};
-use crate::{
-    login::from_environment,
-    process::logging::LogFormat,
-    terminal::units::{ByteBound, ByteSize, HumanDuration},
-};
+use crate::process::logging::LogFormat;
 
 const SERVER: &str = "This server";
 const CLUSTER: &str = "Cluster (the same on all members)";

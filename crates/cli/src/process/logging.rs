@@ -9,6 +9,7 @@ use std::{
 
 use clap::ValueEnum;
 use crossbeam_channel::{Receiver, Sender, bounded};
+use pontoon_cli_support::terminal::failure::Failure;
 use serde::Deserialize;
 use serde_json::json;
 use tracing_subscriber::{
@@ -20,7 +21,6 @@ use tracing_subscriber::{
 };
 
 use super::threads;
-use crate::terminal::failure::Failure;
 
 /// The default of `--log-level`.
 pub const DEFAULT: &str = "info";

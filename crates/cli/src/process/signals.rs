@@ -7,9 +7,9 @@ use std::{
 
 use crossbeam_channel::{Receiver, bounded};
 use nix::sys::signal::{SigSet, Signal};
+use pontoon_cli_support::terminal::failure::Failure;
 
 use super::threads;
-use crate::terminal::failure::Failure;
 
 /// Exit code of an interrupted process: 128 + SIGINT.
 const INTERRUPTED: i32 = 130;

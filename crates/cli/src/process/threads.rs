@@ -2,7 +2,7 @@
 
 use std::thread;
 
-use crate::terminal::failure::Failure;
+use pontoon_cli_support::terminal::failure::Failure;
 
 /// Starts a detached thread.
 pub fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> Result<(), Failure> {

@@ -17,9 +17,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use pontoon_cli_support::login::random_hex;
 use serde::{Deserialize, Serialize};
-
-use crate::login::random_hex;
 
 #[derive(Debug, thiserror::Error)]
 pub enum FolderError {

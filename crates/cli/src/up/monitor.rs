@@ -6,17 +6,17 @@ use std::{
 };
 
 use crossbeam_channel::{Receiver, bounded};
-
-use super::plan::Plan;
-use crate::{
+use pontoon_cli_support::{
     login::Login,
-    process::threads,
     remote::{
         access::Access,
         info::{Info, Probe},
     },
     terminal::failure::Failure,
 };
+
+use super::plan::Plan;
+use crate::process::threads;
 
 /// Interval at which each server is asked.
 const INTERVAL: Duration = Duration::from_millis(200);

@@ -10,10 +10,11 @@ use std::{
 };
 
 use clap::Parser;
+use pontoon_cli_support::args::SERVERS_DEFAULT;
 use pontoon_server::Settings;
 
 use super::folder::Entrance;
-use crate::args::{self, Cli, SERVERS_DEFAULT, UpArgs};
+use crate::args::{self, Cli, UpArgs};
 
 /// The layout of a cluster. Server `n` has the ports `port + n - 1` and `peer_port + n - 1`, and
 /// likewise an admin port.

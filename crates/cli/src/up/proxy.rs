@@ -3,13 +3,13 @@
 use std::{future::pending, net::SocketAddr};
 
 use pontoon_clerk::ClerkOptions;
+use pontoon_cli_support::terminal::{failure::Failure, output};
 use pontoon_proxy::{Proxy, Settings};
 
 use super::plan::Plan;
 use crate::{
     commands::proxy::{bind, connections_max},
     process::threads,
-    terminal::{failure::Failure, output},
 };
 
 /// Starts a proxy that ends with this process, and returns its address.

@@ -7,13 +7,14 @@ use std::{
     time::{Duration, Instant},
 };
 
+use pontoon_cli_support::{
+    remote::info::{self, Info},
+    terminal::output,
+};
+
 use super::{
     plan::Plan,
     supervisor::{Event, Supervisor},
-};
-use crate::{
-    remote::info::{self, Info},
-    terminal::output,
 };
 
 /// Time after which a message names the servers that haven't started.

@@ -18,9 +18,9 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
+use pontoon_cli_support::terminal::failure::FAILED;
 
 use super::{folder::Folder, plan::Plan};
-use crate::terminal::failure::FAILED;
 
 /// The pause before the first restart. The pause doubles after each start in which the server
 /// didn't reply.

@@ -19,7 +19,6 @@ use tokio::{
 };
 
 use self::port::Port;
-pub use self::port::REOPEN_TIME;
 use super::{
     command::member_queries,
     connection,

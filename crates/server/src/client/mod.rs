@@ -35,6 +35,6 @@ mod tls;
 use pontoon_connection::reply;
 
 pub(crate) use command::{announce_leaders, check_rights, member_role, tracking::expire_caches};
-pub use listener::{BindError, Listener, REOPEN_TIME};
+pub use listener::{BindError, Listener};
 pub(crate) use moving::move_clients;
 pub use service::Service;

@@ -9,6 +9,7 @@
 
 use std::{io, net::SocketAddr, time::Duration};
 
+use pontoon_wire::REOPEN_TIME;
 use socket2::{Domain, Socket, Type};
 use tokio::{
     net::{TcpListener, TcpStream},
@@ -26,9 +27,8 @@ const OPEN_TIME: Duration = Duration::from_millis(30);
 const CLOSED_MS_MIN: u64 = 400;
 const CLOSED_MS_MAX: u64 = 600;
 
-/// A server that is out of service opens its port for clients twice within this time. If the port
-/// refuses all connections for that long, no server runs there.
-pub const REOPEN_TIME: Duration = Duration::from_millis(2 * CLOSED_MS_MAX + 100);
+// Commands must see two openings before they give up.
+const _: () = assert!(2 * CLOSED_MS_MAX + 100 <= REOPEN_TIME.as_millis() as u64);
 
 #[derive(Debug)]
 pub(super) struct Port {

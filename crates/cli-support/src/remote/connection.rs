@@ -1,0 +1,340 @@
+//! A blocking connection to a Pontoon server, or to the source of a migration.
+
+use std::{
+    io::{self, Read, Write},
+    net::{TcpStream, ToSocketAddrs},
+    sync::Arc,
+    thread,
+    time::{Duration, Instant},
+};
+
+use bytes::BytesMut;
+use pontoon_kv::ClusterId;
+use pontoon_resp::{ErrorCode, ReplyLimits, ReplyParser, Value};
+use pontoon_wire::{REOPEN_TIME, tls};
+use rustls::{ClientConfig, ClientConnection};
+
+use super::access::Access;
+use crate::login::{Login, with_advice};
+
+/// Time after which a server counts as dead if it has neither accepted a connection nor shown that
+/// it runs. That's enough to repeat a lost packet, which Linux does after a second.
+pub const DEAD_AFTER: Duration = Duration::from_millis(1_500);
+
+/// The reason why a server gave no usable reply.
+#[derive(Debug, thiserror::Error)]
+pub enum ConnectionError {
+    /// The server can't be reached, or didn't reply in time.
+    #[error("{0}")]
+    Unreachable(String),
+    /// No server runs, or the server is out of service.
+    #[error("connection refused")]
+    NotListening,
+    #[error("the server closed the connection")]
+    Closed,
+    #[error("refused: {}", with_advice(.0))]
+    Refused(String),
+    #[error("not a Pontoon server: {0}")]
+    NotPontoon(String),
+    #[error("it belongs to the cluster {found}, and not to {pinned}")]
+    OtherCluster { found: ClusterId, pinned: ClusterId },
+    #[error("it doesn't know its cluster yet, because it's new or has found no leader")]
+    NoClusterId,
+    /// The source of a migration has refused the login. The text includes advice.
+    #[error("refused: {0}")]
+    RefusedBySource(String),
+    /// The source of a migration doesn't speak the Redis protocol.
+    #[error("not a Redis server: {0}")]
+    NotRedis(String),
+}
+
+impl ConnectionError {
+    pub fn is_not_listening(&self) -> bool {
+        matches!(self, ConnectionError::NotListening)
+    }
+}
+
+/// The kind of server at the other end of a connection. Errors name different flags for each.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Remote {
+    Pontoon,
+    /// The Redis server that data is imported from, or compared with.
+    Source,
+}
+
+#[derive(Debug)]
+pub struct Connection {
+    remote: Remote,
+    stream: TcpStream,
+    tls: Option<ClientConnection>,
+    parser: ReplyParser,
+    received: BytesMut,
+}
+
+impl Connection {
+    /// Connects to `host:port`, checks the server's cluster if the access has a pin, and
+    /// authenticates if it has a password. Gives up an address that doesn't accept the connection
+    /// within [`DEAD_AFTER`].
+    pub fn open(address: &str, access: &Access, deadline: Instant) -> Result<Connection, ConnectionError> {
+        Connection::open_to(Remote::Pontoon, address, access, deadline)
+    }
+
+    /// Connects like [`open`](Connection::open), even to a server that is out of service.
+    pub fn visit(address: &str, access: &Access, deadline: Instant) -> Result<Connection, ConnectionError> {
+        while_refused(ConnectionError::is_not_listening, || Connection::open(address, access, deadline))
+    }
+
+    /// Connects to any kind of server, like [`open`](Connection::open).
+    pub fn open_to(
+        remote: Remote,
+        address: &str,
+        access: &Access,
+        deadline: Instant,
+    ) -> Result<Connection, ConnectionError> {
+        let unreachable = |error| remote.unreachable(error);
+        let tls = access.tls.as_ref().map(|config| tls_connection(address, config)).transpose()?;
+        let addresses = address.to_socket_addrs().map_err(unreachable)?;
+        let mut last_error = ConnectionError::Unreachable("no such host".to_string());
+        for socket in addresses {
+            let timeout = match remote {
+                Remote::Pontoon => time_left(deadline)?.min(DEAD_AFTER),
+                // A source may be far away, and no other server can take its place.
+                Remote::Source => time_left(deadline)?,
+            };
+            match TcpStream::connect_timeout(&socket, timeout) {
+                Ok(stream) => {
+                    // Otherwise, the second request of a pipeline waits for the first reply.
+                    stream.set_nodelay(true).map_err(unreachable)?;
+                    let parser = ReplyParser::new(ReplyLimits::default());
+                    let mut connection =
+                        Connection { remote, stream, tls, parser, received: BytesMut::new() };
+                    if let Some(pin) = &access.pin {
+                        pin.check(address, connection.cluster_id(deadline)?)?;
+                    }
+                    connection.authenticate(access.login.as_ref(), deadline)?;
+                    return Ok(connection);
+                }
+                Err(error) => last_error = unreachable(error),
+            }
+        }
+        Err(last_error)
+    }
+
+    /// Waits until the access has pinned an id. A command that reconnects calls this before its
+    /// first request, because a server of a new cluster may have no id yet.
+    pub fn await_pin(
+        mut self,
+        address: &str,
+        access: &Access,
+        deadline: Instant,
+    ) -> Result<Connection, ConnectionError> {
+        const PAUSE: Duration = Duration::from_millis(20);
+        let Some(pin) = &access.pin else { return Ok(self) };
+        while !pin.is_set() {
+            if Instant::now() + 2 * PAUSE >= deadline {
+                return Err(ConnectionError::NoClusterId);
+            }
+            thread::sleep(PAUSE);
+            pin.check(address, self.cluster_id(deadline)?)?;
+        }
+        Ok(self)
+    }
+
+    /// Asks for the id of the server's cluster. `None`: the server doesn't know it yet.
+    pub fn cluster_id(&mut self, deadline: Instant) -> Result<Option<ClusterId>, ConnectionError> {
+        let not_pontoon =
+            || ConnectionError::NotPontoon("it has no cluster id: correct --servers".to_string());
+        match self.call(&["PONTOON", "ID"], deadline)? {
+            Value::Array(ids) => match ids.first() {
+                Some(Value::Null) => Ok(None),
+                Some(Value::Bulk(id)) => {
+                    String::from_utf8_lossy(id).parse().map(Some).map_err(|_| not_pontoon())
+                }
+                _ => Err(not_pontoon()),
+            },
+            Value::Error(error) if ErrorCode::UnknownCommand.begins(&error) => Err(not_pontoon()),
+            // For example, the server has too many clients, or needs TLS.
+            Value::Error(error) => Err(ConnectionError::Refused(error.into_owned())),
+            _ => Err(not_pontoon()),
+        }
+    }
+
+    fn authenticate(&mut self, login: Option<&Login>, deadline: Instant) -> Result<(), ConnectionError> {
+        let Some(login) = login else { return Ok(()) };
+        match self.call(&login.request(), deadline)? {
+            // The server needs no password.
+            Value::Error(error) if ErrorCode::NoPassword.begins(&error) => Ok(()),
+            Value::Error(error) => Err(self.remote.refused(&error)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Sends a request, and waits for the next reply.
+    pub fn call(&mut self, words: &[impl AsRef<[u8]>], deadline: Instant) -> Result<Value, ConnectionError> {
+        self.send(words, deadline)?;
+        self.receive(deadline)
+    }
+
+    /// Sends a request without waiting for its reply.
+    pub fn send(&mut self, words: &[impl AsRef<[u8]>], deadline: Instant) -> Result<(), ConnectionError> {
+        let mut request = BytesMut::new();
+        pontoon_resp::encode_request(words, &mut request);
+        self.send_encoded(&request, deadline)
+    }
+
+    /// Sends any number of encoded requests without waiting for their replies.
+    pub fn send_encoded(&mut self, requests: &[u8], deadline: Instant) -> Result<(), ConnectionError> {
+        let remote = self.remote;
+        let unreachable = |error| remote.unreachable(error);
+        self.stream.set_write_timeout(Some(time_left(deadline)?)).map_err(unreachable)?;
+        // The first write includes the handshake of TLS, which also reads.
+        if self.tls.as_ref().is_some_and(|tls| tls.is_handshaking()) {
+            self.stream.set_read_timeout(Some(time_left(deadline)?)).map_err(unreachable)?;
+        }
+        match &mut self.tls {
+            Some(tls) => rustls::Stream::new(tls, &mut self.stream).write_all(requests),
+            None => self.stream.write_all(requests),
+        }
+        .map_err(unreachable)
+    }
+
+    /// Waits for the next reply. Some requests, such as `PONTOON BACKUP`, have several replies.
+    pub fn receive(&mut self, deadline: Instant) -> Result<Value, ConnectionError> {
+        let remote = self.remote;
+        let unreachable = |error| remote.unreachable(error);
+        loop {
+            let reply = self.parser.parse(&mut self.received);
+            if let Some(reply) = reply.map_err(|error| remote.stranger(error.to_string()))? {
+                return Ok(reply);
+            }
+            self.stream.set_read_timeout(Some(time_left(deadline)?)).map_err(unreachable)?;
+            let mut chunk = [0; 16 << 10];
+            let read = match &mut self.tls {
+                Some(tls) => rustls::Stream::new(tls, &mut self.stream).read(&mut chunk),
+                None => self.stream.read(&mut chunk),
+            };
+            match read {
+                // A process that was suspended gets this error when it continues.
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(unreachable(error)),
+                Ok(0) => return Err(ConnectionError::Closed),
+                Ok(count) => self.received.extend_from_slice(&chunk[..count]),
+            }
+        }
+    }
+
+    /// Returns the socket and its TLS state. Call this only after all replies have been read.
+    pub fn into_parts(self) -> (TcpStream, Option<ClientConnection>) {
+        (self.stream, self.tls)
+    }
+}
+
+/// Whether a request may succeed later, or on another server, after this error of Pontoon.
+pub fn is_passing(error: &str) -> bool {
+    use ErrorCode::*;
+    matches!(
+        ErrorCode::of(error),
+        Some(TryAgain | Unknown | NoReplicas | NotReady | ReadOnly | DiskFull | MaxClients)
+    )
+}
+
+/// Repeats an attempt while its error is a refused connection, for up to [`REOPEN_TIME`]. A server
+/// that is out of service opens its port only for moments.
+pub fn while_refused<T, E>(
+    is_refused: impl Fn(&E) -> bool,
+    mut attempt: impl FnMut() -> Result<T, E>,
+) -> Result<T, E> {
+    const PAUSE: Duration = Duration::from_millis(10);
+    let end = Instant::now() + REOPEN_TIME;
+    loop {
+        match attempt() {
+            Err(error) if is_refused(&error) && Instant::now() < end => thread::sleep(PAUSE),
+            result => return result,
+        }
+    }
+}
+
+fn tls_connection(address: &str, config: &Arc<ClientConfig>) -> Result<ClientConnection, ConnectionError> {
+    let name = tls::server_name(address).map_err(ConnectionError::Unreachable)?;
+    let connection = ClientConnection::new(config.clone(), name);
+    connection.map_err(|error| ConnectionError::Unreachable(error.to_string()))
+}
+
+/// Returns the time until the deadline. Fails at the deadline, because a socket's timeout can't be
+/// zero.
+fn time_left(deadline: Instant) -> Result<Duration, ConnectionError> {
+    let left = deadline.saturating_duration_since(Instant::now());
+    if left.is_zero() { Err(timed_out()) } else { Ok(left) }
+}
+
+impl Remote {
+    /// Returns the error for a server's refusal of a login or a request.
+    pub fn refused(self, refusal: &str) -> ConnectionError {
+        let advice = match ErrorCode::of(refusal) {
+            _ if self == Remote::Pontoon => return ConnectionError::Refused(refusal.to_string()),
+            Some(ErrorCode::NoAuth) => " (set PONTOON_SOURCE_PASSWORD or --source-password-file)",
+            Some(ErrorCode::WrongPass) => " (check --source-user and the source's password)",
+            _ => "",
+        };
+        ConnectionError::RefusedBySource(format!("{refusal}{advice}"))
+    }
+
+    fn stranger(self, reason: String) -> ConnectionError {
+        match self {
+            Remote::Pontoon => ConnectionError::NotPontoon(reason),
+            Remote::Source => ConnectionError::NotRedis(reason),
+        }
+    }
+
+    /// Returns the error for a failure of the socket or of TLS.
+    pub fn unreachable(self, error: io::Error) -> ConnectionError {
+        let (without_tls, certificate) = match self {
+            Remote::Pontoon => ("leave out --tls-ca-cert-file", "set --tls-cert-file and --tls-key-file"),
+            Remote::Source => ("use redis://", "set --source-cert-file and --source-key-file"),
+        };
+        let text = error.to_string();
+        ConnectionError::Unreachable(match error.kind() {
+            io::ErrorKind::ConnectionRefused => return ConnectionError::NotListening,
+            io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => return timed_out(),
+            io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe | io::ErrorKind::UnexpectedEof => {
+                return ConnectionError::Closed;
+            }
+            // The server's first bytes aren't a TLS record.
+            io::ErrorKind::InvalidData if text.contains("corrupt message") => {
+                format!("the server has no TLS: {without_tls}")
+            }
+            io::ErrorKind::InvalidData if text.contains("CertificateRequired") => {
+                format!("the server needs a client certificate: {certificate}")
+            }
+            io::ErrorKind::InvalidData if self == Remote::Source && text.contains("UnknownIssuer") => {
+                format!("{text}: name its authority with --source-ca-cert-file")
+            }
+            _ => text,
+        })
+    }
+}
+
+fn timed_out() -> ConnectionError {
+    ConnectionError::Unreachable("no reply in time".to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use super::*;
+
+    #[test]
+    fn a_silent_server_ends_the_handshake_of_tls() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let access = Access {
+            tls: tls::client_config(rustls::RootCertStore::empty(), None).ok(),
+            ..Access::default()
+        };
+        assert!(access.tls.is_some());
+        let address = listener.local_addr().unwrap().to_string();
+        let mut connection =
+            Connection::open(&address, &access, Instant::now() + Duration::from_secs(60)).unwrap();
+        assert!(connection.call(&["PING"], Instant::now() + Duration::from_millis(50)).is_err());
+    }
+}

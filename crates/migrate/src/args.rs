@@ -1,0 +1,79 @@
+//! Options of `pontoon import`, `pontoon compare` and `pontoon export`.
+
+mod import;
+mod source;
+
+use std::{ffi::OsString, path::PathBuf};
+
+use clap::{Args, ValueEnum};
+use pontoon_cli_support::args::ClientArgs;
+
+pub use self::{import::ImportArgs, source::SourceArgs};
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Reads both sides with ordinary commands, and changes nothing. It compares all databases: keys, values, deadlines \
+(also of hash fields), consumer groups with their pending entries, and functions. Each key that differs gets a line. \
+While an import follows the source, a key that differs is read again after the import has caught up.
+
+For a Redis Cluster, compare each shard's master in turn.
+
+Examples:
+  pontoon compare redis://old:6379
+  pontoon compare rediss://old:6379 --source-user mover --source-password-file password
+
+Exit codes: 0 equal; 1 different, or not compared; 3 no difference was found, but some keys changed too often to tell.")]
+pub struct CompareArgs {
+    /// The Redis or Valkey server: redis://HOST:PORT, or rediss://HOST:PORT for TLS
+    #[arg(value_name = "URL")]
+    pub url: String,
+    /// Leave out the keys that match a pattern such as 'cache:*'. May be repeated
+    #[arg(long, value_name = "PATTERN")]
+    pub skip: Vec<OsString>,
+    /// Compare only these databases [default: all]
+    #[arg(long, value_name = "N,...", value_delimiter = ',')]
+    pub databases: Vec<u64>,
+    #[command(flatten)]
+    pub source: SourceArgs,
+    #[command(flatten)]
+    pub client: ClientArgs,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+The file has all keys and functions as they were at one moment, with every write that was acknowledged before the \
+command began. Clients continue meanwhile. It has no users, settings or cached scripts.
+
+The command needs room for a backup next to FILE. An existing FILE is replaced only when the export is complete.
+
+Examples:
+  pontoon export dump.rdb --for redis-8.8
+  redis-server --dir . --dbfilename dump.rdb --appendonly no --sanitize-dump-payload yes
+
+Exit codes: 0 the file is complete; 1 otherwise.")]
+pub struct ExportArgs {
+    /// The new RDB file
+    #[arg(value_name = "FILE")]
+    pub file: PathBuf,
+    /// The server that will load the file
+    #[arg(long = "for", value_name = "SERVER")]
+    pub target: ExportTarget,
+    /// Write the file even if keys lose a feature that this server lacks. They are named
+    #[arg(long)]
+    pub accept_loss: bool,
+    #[command(flatten)]
+    pub client: ClientArgs,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum ExportTarget {
+    /// Redis 7.0 to 8.6: no deadlines of hash fields, released entries or idempotent ids
+    #[value(name = "redis-7.0")]
+    Redis70,
+    /// Redis 8.8, which holds everything
+    #[value(name = "redis-8.8")]
+    Redis88,
+    /// Valkey 9.1: no released entries or idempotent ids
+    #[value(name = "valkey-9")]
+    Valkey9,
+}

@@ -1,0 +1,261 @@
+//! `pontoon compare`: finds the keys in which a Redis server and a cluster differ.
+//!
+//! A key whose summaries differ is only a *suspect*: the source may have changed it
+//! between the two reads, or an import may be behind. So it gets another *look*: read it in the
+//! source, wait for the import, and read it in Pontoon. If its `REVISION` in Pontoon is the same
+//! before and after, no write was on its way, and the difference is real. Equal summaries in
+//! several looks wouldn't prove that: a flag may come and go in step with them.
+
+mod summary;
+
+use std::{
+    collections::BTreeSet,
+    mem, thread,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use pontoon_cli_support::terminal::{
+    failure::{Failure, UNKNOWN},
+    output,
+    progress::{Progress, Unit},
+};
+use pontoon_kv::Database;
+use pontoon_resp::{ErrorCode, Value};
+
+use self::summary::Summary;
+use crate::{
+    args::CompareArgs,
+    filter::Filter,
+    import::replication_offset,
+    reader::{Reader, on_key, quoted},
+    source::Source,
+};
+
+/// Suspects are decided once there are this many, which bounds their memory.
+const SUSPECTS_MAX: usize = 5000;
+/// A suspect differs after this many looks that find it unchanged. One isn't enough, because a scan
+/// of a collection may repeat elements.
+const STILL_LOOKS: u32 = 2;
+/// A suspect is undecided after this many looks that find it changed, or after this many in all.
+const CHANGED_LOOKS_MAX: u32 = 5;
+const LOOKS_MAX: u32 = 12;
+/// The pause before a look grows by this much. All pauses together outlast a key that is due.
+const LOOK_PAUSE: Duration = Duration::from_millis(80);
+/// Pause between two checks of an import that is behind.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// An import that is behind counts as stopped after this time without progress.
+const STALL_MAX: Duration = Duration::from_secs(30);
+
+struct Comparison {
+    source: Reader,
+    own: Reader,
+    filter: Filter,
+    progress: Progress,
+    database: u64,
+    suspects: BTreeSet<Bytes>,
+    /// Numbers of the source's keys, of differences, and of undecided keys.
+    keys: u64,
+    differences: u64,
+    undecided: u64,
+}
+
+pub fn run(args: CompareArgs) -> Result<(), Failure> {
+    let mut source = Reader::of_source(&Source::new(&args.url, &args.source)?)?;
+    let mut own = Reader::of_cluster(&args.client)?;
+    let mut databases = own.databases()?;
+    databases.extend(source.databases()?);
+    let filter = Filter::new(&args.skip, &args.databases);
+    databases.retain(|database, _| !filter.skips_database(*database));
+    if source.is_shard()? {
+        databases.retain(|database, _| *database == 0 || source.select(*database).is_ok());
+    }
+    let progress =
+        Progress::new("comparing", Some(databases.values().sum()).filter(|keys| *keys > 0), Unit::Items);
+    let mut comparison = Comparison {
+        source,
+        own,
+        filter,
+        progress,
+        database: 0,
+        suspects: BTreeSet::new(),
+        keys: 0,
+        differences: 0,
+        undecided: 0,
+    };
+    comparison.await_import()?;
+    for (database, keys) in databases {
+        comparison.compare_database(database, keys)?;
+    }
+    comparison.compare_functions()?;
+    let Comparison { progress, keys, differences, undecided, .. } = comparison;
+    drop(progress);
+    if differences > 0 {
+        output::print_line(format_args!("different: {keys} keys in the source, differences: {differences}"));
+        return Err(Failure::new("the source and Pontoon hold different data"));
+    }
+    if undecided > 0 {
+        output::print_line(format_args!("undecided: {keys} keys in the source, differences: 0"));
+        let text =
+            format_args!("keys that changed too often: {undecided}; stop the writes, and compare again");
+        return Err(Failure::with_code(UNKNOWN, text));
+    }
+    output::print_line(format_args!("equal: {keys} keys in the source, differences: 0"));
+    Ok(())
+}
+
+impl Comparison {
+    fn compare_database(&mut self, database: u64, keys: u64) -> Result<(), Failure> {
+        self.database = database;
+        if database >= Database::COUNT.into() {
+            self.differences += keys;
+            self.print(&format!(
+                "database {database}: Pontoon has no such database, so {keys} keys are missing"
+            ));
+            return Ok(());
+        }
+        self.source.select(database)?;
+        self.own.select(database)?;
+        self.progress.note(format!("database {database}"));
+        let mut cursor = Some("0".to_string());
+        while cursor.is_some() {
+            let mut keys = self.source.scan(&mut cursor)?;
+            keys.retain(|key| !self.filter.skips(database, key));
+            for (key, (source, own)) in keys.iter().zip(self.summaries(&keys)?) {
+                if source.difference(&own).or_else(|| source.remark(&own)).is_some() {
+                    self.suspect(key)?;
+                }
+            }
+            self.keys += keys.len() as u64;
+            self.progress.set(self.keys);
+        }
+        self.progress.note(format!("database {database}: looking for keys that only Pontoon has"));
+        let mut cursor = Some("0".to_string());
+        while cursor.is_some() {
+            let mut keys = self.own.scan(&mut cursor)?;
+            keys.retain(|key| !self.filter.skips(database, key));
+            let replies = self.source.replies(keys.iter().map(|key| on_key("EXISTS", key, &[])))?;
+            for (key, reply) in keys.iter().zip(replies) {
+                match reply {
+                    Value::Integer(0) => self.suspect(key)?,
+                    Value::Integer(_) => {}
+                    // Another shard has the key.
+                    Value::Error(error) if ErrorCode::Moved.begins(&error) => {}
+                    reply => return Err(self.source.unexpected("EXISTS", &reply)),
+                }
+            }
+        }
+        self.decide()
+    }
+
+    /// Reads keys on both sides at the same time: the source's summary, and Pontoon's.
+    fn summaries(&mut self, keys: &[Bytes]) -> Result<Vec<(Summary, Summary)>, Failure> {
+        let (source, own) = thread::scope(|scope| {
+            let source = scope.spawn(|| summary::read(&mut self.source, keys));
+            let own = summary::read(&mut self.own, keys);
+            (source.join().expect("reading doesn't panic"), own)
+        });
+        Ok(source?.into_iter().zip(own?).collect())
+    }
+
+    fn suspect(&mut self, key: &[u8]) -> Result<(), Failure> {
+        // A copy, because a slice would keep the whole reply in memory.
+        self.suspects.insert(Bytes::copy_from_slice(key));
+        if self.suspects.len() < SUSPECTS_MAX { Ok(()) } else { self.decide() }
+    }
+
+    /// Looks at the suspects until each is equal, different or undecided.
+    fn decide(&mut self) -> Result<(), Failure> {
+        // Each key with its numbers of looks that found it unchanged and changed.
+        let mut suspects: Vec<(Bytes, u32, u32)> =
+            mem::take(&mut self.suspects).into_iter().map(|key| (key, 0, 0)).collect();
+        for look in 1..=LOOKS_MAX {
+            if suspects.is_empty() {
+                break;
+            }
+            thread::sleep(LOOK_PAUSE * (look - 1));
+            let keys: Vec<Bytes> = suspects.iter().map(|(key, ..)| key.clone()).collect();
+            let before = self.revisions(&keys)?;
+            let sources = summary::read(&mut self.source, &keys)?;
+            self.await_import()?;
+            let owns = summary::read(&mut self.own, &keys)?;
+            let after = self.revisions(&keys)?;
+            for (index, (key, mut still, mut changed)) in mem::take(&mut suspects).into_iter().enumerate() {
+                let (source, own, has_changed) =
+                    (&sources[index], &owns[index], before[index] != after[index]);
+                changed += u32::from(has_changed);
+                still += u32::from(!has_changed && !source.is_due() && !own.is_due());
+                match (source.difference(own), source.remark(own)) {
+                    (None, Some(remark)) if !has_changed => {
+                        self.print_key(&key, &format!("equal, but {remark}"))
+                    }
+                    (None, _) => {}
+                    (Some(difference), _) if still == STILL_LOOKS => {
+                        self.differences += 1;
+                        self.print_key(&key, &difference);
+                    }
+                    _ if changed == CHANGED_LOOKS_MAX || look == LOOKS_MAX => {
+                        self.undecided += 1;
+                        self.print_key(&key, "undecided, because it keeps changing");
+                    }
+                    _ => suspects.push((key, still, changed)),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn revisions(&mut self, keys: &[Bytes]) -> Result<Vec<Value>, Failure> {
+        let replies = self.own.replies(keys.iter().map(|key| on_key("REVISION", key, &[])))?;
+        match replies.iter().find(|reply| matches!(reply, Value::Error(_))) {
+            Some(error) => Err(self.own.unexpected("REVISION", error)),
+            None => Ok(replies),
+        }
+    }
+
+    /// Waits until an open import has applied all writes that the source has now.
+    fn await_import(&mut self) -> Result<(), Failure> {
+        let Some(mut status) = self.own.open_import()? else { return Ok(()) };
+        let wanted = self.source.info("replication")?.remove("master_repl_offset");
+        let wanted = wanted.and_then(|offset| offset.parse().ok()).unwrap_or(0);
+        let mut moved = Instant::now();
+        while replication_offset(&status).is_none_or(|applied| applied < wanted) {
+            if moved.elapsed() > STALL_MAX {
+                return Err(Failure::new(
+                    "an import is open, but doesn't follow this source: run `pontoon import` until it says `following`",
+                ));
+            }
+            thread::sleep(POLL_INTERVAL);
+            let Some(now) = self.own.open_import()? else { break };
+            if now.position != status.position {
+                (status, moved) = (now, Instant::now());
+            }
+        }
+        Ok(())
+    }
+
+    fn compare_functions(&mut self) -> Result<(), Failure> {
+        let source = self.source.libraries()?;
+        self.await_import()?;
+        let own = self.own.libraries()?;
+        for name in source.keys().chain(own.keys()).collect::<BTreeSet<_>>() {
+            let difference = match (source.get(name), own.get(name)) {
+                (source, own) if source == own => continue,
+                (None, _) => "it's only in Pontoon",
+                (_, None) => "it's missing in Pontoon",
+                _ => "the code differs",
+            };
+            self.differences += 1;
+            self.print(&format!("library {}: {difference}", quoted(name)));
+        }
+        Ok(())
+    }
+
+    fn print_key(&self, key: &[u8], text: &str) {
+        self.print(&format!("database {}, key {}: {text}", self.database, quoted(key)));
+    }
+
+    fn print(&self, line: &str) {
+        self.progress.suspend(|| output::print_line(line));
+    }
+}

@@ -1,0 +1,235 @@
+//! A short summary of a key, which is equal on two servers if they hold the same data.
+//!
+//! Payloads of `DUMP` can't serve: equal sets have different ones, even on one server.
+
+use std::fmt::Display;
+
+use bytes::Bytes;
+use pontoon_cli_support::terminal::failure::Failure;
+use pontoon_kv::hyperloglog_registers;
+use xxhash_rust::xxh3::{xxh3_128, xxh3_128_with_seed};
+
+use crate::{
+    pages::{self, Part, Step, streams::StreamId},
+    reader::{Head, Reader, now_ms},
+};
+
+/// By how much clocks and estimated deadlines may be wrong, in ms.
+const CLOCK_TOLERANCE_MS: u64 = 2000;
+/// Strings are hashed in blocks of this size, so that the size of their pages doesn't matter.
+const TEXT_BLOCK_BYTES: usize = 64 << 10;
+
+/// The hash of a multiset of elements, each of which has several strings.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct Digest {
+    count: u64,
+    sum: u128,
+}
+
+impl Digest {
+    fn add(&mut self, strings: impl IntoIterator<Item = impl AsRef<[u8]>>) {
+        let chain = |hash: u128, string: &[u8]| {
+            xxh3_128(&hash.to_le_bytes()) ^ xxh3_128_with_seed(string, hash as u64)
+        };
+        let hash = strings.into_iter().fold(0, |hash, string| chain(hash, string.as_ref()));
+        (self.count, self.sum) = (self.count + 1, self.sum.wrapping_add(hash));
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Summary {
+    /// The type. Empty if the key is missing.
+    kind: String,
+    deadline: Option<i64>,
+    is_deadline_exact: bool,
+    first_field_deadline: Option<i64>,
+    /// The reason why the value can't be read.
+    failure: Option<String>,
+    /// Length of a string. 0 for a HyperLogLog, which has several encodings.
+    bytes: u64,
+    elements: Digest,
+    field_deadlines: Digest,
+    last_id: Option<StreamId>,
+    max_deleted_id: Option<StreamId>,
+    entries_added: Option<i64>,
+    idempotence: Option<(i64, i64)>,
+    groups: Digest,
+    pending: Digest,
+    /// Redis doesn't send all changes of these three to its replicas.
+    consumers: Digest,
+    deliveries: Digest,
+    entries_read: Digest,
+}
+
+/// Reads the summaries of keys in the selected database.
+pub(crate) fn read(reader: &mut Reader, keys: &[Bytes]) -> Result<Vec<Summary>, Failure> {
+    let (mut summaries, mut steps) = (Vec::new(), Vec::new());
+    for (index, head) in reader.heads(keys)?.into_iter().enumerate() {
+        let Head { kind, deadline } = head.unwrap_or(Head { kind: String::new(), deadline: None });
+        steps.extend(Step::first(&kind).into_iter().map(|step| (index, step)));
+        let kind = if kind == "bitmap" { "string".to_string() } else { kind };
+        summaries.push(Summary {
+            kind,
+            deadline,
+            is_deadline_exact: reader.has_exact_deadlines,
+            ..Summary::default()
+        });
+    }
+    pages::read(reader, keys, steps, |index, part| {
+        summaries[index].add(part);
+        Ok(())
+    })?;
+    Ok(summaries)
+}
+
+impl Summary {
+    fn add(&mut self, part: Part) {
+        match part {
+            Part::Text(offset, bytes) => match (offset == 0).then(|| hyperloglog_registers(&bytes)).flatten()
+            {
+                Some(registers) => self.elements.add([registers]),
+                None => {
+                    self.bytes += bytes.len() as u64;
+                    for (block, number) in bytes.chunks(TEXT_BLOCK_BYTES).zip(offset / TEXT_BLOCK_BYTES..) {
+                        self.elements.add([&number.to_le_bytes(), block]);
+                    }
+                }
+            },
+            Part::Elements(elements) => self.add_elements(&elements),
+            Part::FieldDeadlines(fields) => {
+                self.first_field_deadline =
+                    fields.iter().map(|(_, ms)| *ms).chain(self.first_field_deadline).min();
+                fields
+                    .iter()
+                    .for_each(|(field, ms)| self.field_deadlines.add([&field[..], &ms.to_le_bytes()]));
+            }
+            Part::Entries(entries) => {
+                entries
+                    .into_iter()
+                    .for_each(|(id, fields)| self.elements.add([id.text()].into_iter().chain(fields)));
+            }
+            Part::Facts(facts) => {
+                (self.last_id, self.max_deleted_id) = (Some(facts.last_id), facts.max_deleted_id);
+                (self.entries_added, self.idempotence) = (facts.entries_added, facts.idempotence);
+            }
+            Part::Groups(groups) => {
+                for group in groups {
+                    self.groups.add([&group.name, &group.last_id.text()]);
+                    self.entries_read.add([&group.name[..], &group.entries_read.unwrap_or(-1).to_le_bytes()]);
+                }
+            }
+            Part::Consumers(group, names) => names.iter().for_each(|name| self.consumers.add([&group, name])),
+            Part::Pending(group, entries) => {
+                for pending in entries {
+                    let id = pending.id.text();
+                    self.pending.add([&group, &id, &pending.consumer]);
+                    self.deliveries.add([&group[..], &id, &pending.deliveries.to_le_bytes()]);
+                }
+            }
+            Part::Failed(reason) => self.failure = Some(reason),
+        }
+    }
+
+    fn add_elements(&mut self, elements: &[Bytes]) {
+        let digest = &mut self.elements;
+        match &*self.kind {
+            "list" => {
+                elements.iter().for_each(|element| digest.add([&digest.count.to_le_bytes(), &element[..]]))
+            }
+            "set" => elements.iter().for_each(|member| digest.add([member])),
+            "zset" => {
+                for pair in elements.chunks_exact(2) {
+                    // Servers print the same score in different ways. Adding 0 turns -0 into 0.
+                    let score = str::from_utf8(&pair[1]).ok().and_then(|text| text.parse::<f64>().ok());
+                    digest.add([&pair[0][..], &(score.unwrap_or(f64::NAN) + 0.0).to_le_bytes()]);
+                }
+            }
+            _ => elements.chunks(2).for_each(|pair| digest.add(pair)),
+        }
+    }
+
+    /// Whether the key or a field expires about now, so that it may be gone by the other server's
+    /// clock.
+    pub(crate) fn is_due(&self) -> bool {
+        let mut deadlines = self.deadline.into_iter().chain(self.first_field_deadline);
+        deadlines.any(|ms| ms.abs_diff(now_ms()) <= CLOCK_TOLERANCE_MS)
+    }
+
+    fn has_deadline_of(&self, other: &Summary) -> bool {
+        match self.deadline.zip(other.deadline) {
+            Some((one, other)) if !self.is_deadline_exact => one.abs_diff(other) <= CLOCK_TOLERANCE_MS,
+            _ => self.deadline == other.deadline,
+        }
+    }
+
+    /// Describes the first difference between this summary of the source and Pontoon's.
+    pub(crate) fn difference(&self, own: &Summary) -> Option<String> {
+        let text = |deadline: Option<i64>| deadline.map_or("none".to_string(), |ms| ms.to_string());
+        Some(match (&self.failure, &own.failure) {
+            _ if self.kind != own.kind && own.kind.is_empty() => {
+                format!("the {} is missing in Pontoon", self.kind)
+            }
+            _ if self.kind != own.kind && self.kind.is_empty() => {
+                format!("the {} is only in Pontoon", own.kind)
+            }
+            _ if self.kind != own.kind => both("the type", &self.kind, &own.kind),
+            (Some(reason), _) => format!("the source can't read it: {reason}"),
+            (_, Some(reason)) => format!("Pontoon can't read it: {reason}"),
+            _ if !self.has_deadline_of(own) => both("the deadline", text(self.deadline), text(own.deadline)),
+            _ if self.kind == "string" && self.elements != own.elements => match self.bytes == own.bytes {
+                true => "the values differ".to_string(),
+                false => format!("the values differ: {}", both("the length", self.bytes, own.bytes)),
+            },
+            _ => {
+                return self
+                    .elements
+                    .difference(own.elements, "elements")
+                    .or_else(|| self.field_deadlines.difference(own.field_deadlines, "deadlines of fields"))
+                    .or_else(|| known("the last id", self.last_id, own.last_id))
+                    .or_else(|| known("the greatest deleted id", self.max_deleted_id, own.max_deleted_id))
+                    .or_else(|| known("entries-added", self.entries_added, own.entries_added))
+                    .or_else(|| {
+                        known(
+                            "idmp-duration",
+                            self.idempotence.map(|it| it.0),
+                            own.idempotence.map(|it| it.0),
+                        )
+                    })
+                    .or_else(|| {
+                        known("idmp-maxsize", self.idempotence.map(|it| it.1), own.idempotence.map(|it| it.1))
+                    })
+                    .or_else(|| self.groups.difference(own.groups, "consumer groups"))
+                    .or_else(|| self.pending.difference(own.pending, "pending entries"));
+            }
+        })
+    }
+
+    /// Describes a difference that a replica of the source may have, too.
+    pub(crate) fn remark(&self, own: &Summary) -> Option<String> {
+        let remark = self.consumers.difference(own.consumers, "consumers");
+        remark
+            .or_else(|| self.deliveries.difference(own.deliveries, "delivery counts"))
+            .or_else(|| self.entries_read.difference(own.entries_read, "groups' counts of read entries"))
+    }
+}
+
+impl Digest {
+    fn difference(self, own: Digest, name: &str) -> Option<String> {
+        match () {
+            () if self.count != own.count => {
+                Some(both(&format!("the number of {name}"), self.count, own.count))
+            }
+            () if self.sum != own.sum => Some(format!("the {name} differ")),
+            () => None,
+        }
+    }
+}
+
+fn both(name: &str, source: impl Display, own: impl Display) -> String {
+    format!("{name} is {source} in the source, and {own} in Pontoon")
+}
+
+/// Describes the difference in a fact, if both servers have that fact.
+fn known<T: Display + PartialEq>(name: &str, source: Option<T>, own: Option<T>) -> Option<String> {
+    source.zip(own).filter(|(source, own)| source != own).map(|(source, own)| both(name, source, own))
+}

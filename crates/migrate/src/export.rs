@@ -1,0 +1,127 @@
+//! `pontoon export`: takes a backup, which is one moment of the cluster, and converts it to an RDB
+//! file.
+
+use std::{
+    fs::File,
+    io::{self, Write},
+    time::Instant,
+};
+
+use pontoon_cli_support::{
+    backup::{Incoming, PartialFile, unusable},
+    terminal::{
+        failure::Failure,
+        output,
+        progress::{Progress, Unit},
+        units::ByteSize,
+    },
+};
+use pontoon_kv::{
+    Database, GroupId,
+    export::{self, Loss, Sink, Target},
+};
+use pontoon_storage::backup;
+
+use crate::{
+    args::{ExportArgs, ExportTarget},
+    reader::{Reader, quoted},
+};
+
+/// Writes the file, and names the keys that lose something.
+struct Writer<'a> {
+    file: &'a File,
+    error: Option<io::Error>,
+    progress: Progress,
+    bytes: u64,
+    keys: u64,
+    keys_with_losses: u64,
+}
+
+/// Exports the data of the Raft group `group`.
+pub fn run(args: ExportArgs, group: GroupId) -> Result<(), Failure> {
+    let started = Instant::now();
+    let ExportArgs { file: path, target, accept_loss, client } = args;
+    let name = path.display();
+    if name.to_string() == "-" || path.exists() && !path.is_file() {
+        return Err(Failure::new(format_args!("{name} isn't a file: name a file, such as dump.rdb")));
+    }
+    let cannot_write =
+        |error: io::Error| Failure::new(format_args!("cannot write {name}: {error}; choose another file"));
+    let (mut copy, rdb) = (
+        PartialFile::create(&path).map_err(cannot_write)?,
+        PartialFile::create(&path).map_err(cannot_write)?,
+    );
+    let mut cluster = Reader::of_cluster(&client)?;
+    if cluster.open_import()?.is_some() {
+        return Err(Failure::new("an import is open: end it with `pontoon import --finish` or `--abort`"));
+    }
+    let keys = cluster.databases()?.values().sum();
+    let mut incoming = Incoming::begin(client)?;
+    // The server isn't told that the backup is stored: it can't restore the cluster later.
+    let bytes = incoming.copy_to(&mut copy.file, &copy.path.display().to_string())?;
+    let entry = incoming.into_entry();
+    let progress = Progress::new("checking", Some(bytes), Unit::Bytes);
+    let state = backup::open(&copy.path, group, &|bytes| progress.set(bytes))
+        .map_err(|error| unusable(&copy.path, &error))?;
+    // The open file stays readable, and leaves nothing behind if this process is killed.
+    drop((progress, copy));
+
+    let progress = Progress::new("exporting", Some(keys), Unit::Items);
+    let mut writer =
+        Writer { file: &rdb.file, error: None, progress, bytes: 0, keys: 0, keys_with_losses: 0 };
+    let target = match target {
+        ExportTarget::Redis70 => Target::Redis70,
+        ExportTarget::Redis88 => Target::Redis88,
+        ExportTarget::Valkey9 => Target::Valkey9,
+    };
+    let written = export::write(&state, target, &mut writer);
+    let Writer { error, progress, bytes, keys, keys_with_losses, .. } = writer;
+    drop(progress);
+    error.map_or(Ok(()), Err).map_err(cannot_write)?;
+    written.map_err(|error| match error {
+        export::Error::DamagedKey { .. } => {
+            Failure::new(format_args!("{error}: remove it with DEL, and export again"))
+        }
+        error => Failure::new(error),
+    })?;
+    if keys_with_losses > 0 && !accept_loss {
+        return Err(Failure::new(format_args!(
+            "nothing was written, because keys would lose something: {keys_with_losses}; choose another server with --for, or add --accept-loss"
+        )));
+    }
+    rdb.complete().map_err(cannot_write)?;
+    let seconds = started.elapsed().as_secs_f64();
+    output::print_line(format_args!(
+        "exported log entry {entry} to {name}: {keys} keys, {}, {seconds:.1} s",
+        ByteSize(bytes)
+    ));
+    output::print_line(
+        "Start the server with `appendonly no`. Otherwise, it ignores the file and starts empty.",
+    );
+    Ok(())
+}
+
+impl Sink for Writer<'_> {
+    fn write(&mut self, bytes: &[u8]) -> bool {
+        self.error = self.file.write_all(bytes).err();
+        self.bytes += bytes.len() as u64;
+        self.progress.note(ByteSize(self.bytes).to_string());
+        self.error.is_none()
+    }
+
+    fn on_key(&mut self, database: Database, key: &[u8], losses: &[Loss]) {
+        self.keys += 1;
+        self.keys_with_losses += u64::from(!losses.is_empty());
+        self.progress.set(self.keys);
+        for loss in losses {
+            let text = match loss {
+                Loss::FieldDeadlines => "fields lose their deadlines, and stay forever",
+                Loss::ReleasedEntries => "entries that XNACK has released go to the consumer \"\"",
+                Loss::IdempotentIds => "the stream forgets its idempotent ids and their settings",
+            };
+            self.progress.suspend(|| {
+                output::print_line(format_args!("database {database}, key {}: {text}", quoted(key)))
+            });
+        }
+    }
+}

@@ -1,0 +1,449 @@
+//! Reads all files before the first write: finds damage, and names all that wouldn't fit.
+
+mod fit;
+mod libraries;
+
+use std::{
+    collections::{BTreeMap, HashSet},
+    fmt,
+    ops::Range,
+    path::{Path, PathBuf},
+};
+
+use bytes::Bytes;
+use indicatif::HumanCount;
+use pontoon_cli_support::terminal::{
+    failure::Failure,
+    progress::{Progress, Unit},
+};
+use pontoon_kv::{
+    Database, LimitExceeded, Limits,
+    rdb::{self, CRC64, Input, Record, Version},
+};
+
+use self::{fit::Inspection, libraries::Libraries};
+use super::{
+    Filter,
+    commands::{CommandReader, Translator, Words, payload_of},
+    files::Shard,
+    input::{Fault, FileInput},
+    values,
+    writer::{OnFailure, shown},
+};
+use crate::reader::quoted;
+
+/// Number of keys that are remembered, to find a key that occurs twice. For further keys, only the
+/// cluster notices that.
+const REMEMBERED_KEYS_MAX: usize = 3 << 20;
+
+/// Auxiliary fields that describe a file or its server, and hold no data of an application.
+const NOTES: [&str; 13] = [
+    "redis-ver",
+    "valkey-ver",
+    "redis-bits",
+    "ctime",
+    "used-mem",
+    "repl-id",
+    "repl-offset",
+    "repl-stream-db",
+    "repl-masters",
+    "aof-preamble",
+    "aof-base",
+    "slot-info",
+    "mvcc-tstamp",
+];
+/// Number of different unknown fields after which no further ones are named.
+const NAMED_FIELDS_MAX: usize = 100;
+
+/// A part of a file. Before Redis 7.0, an append-only file has a snapshot and then commands.
+#[derive(Debug)]
+pub(crate) struct Section {
+    pub(crate) path: PathBuf,
+    /// The records, without a snapshot's header and end.
+    pub(crate) range: Range<u64>,
+    /// The version of a snapshot. `None`: the records are commands.
+    pub(crate) version: Option<Version>,
+}
+
+/// Files in which everything fits.
+#[derive(Debug, Default)]
+pub(crate) struct Checked {
+    pub(crate) sections: Vec<Section>,
+    /// Hash of the contents and the filter.
+    pub(crate) fingerprint: u64,
+    /// The database in which the replication stream continues after the snapshot.
+    pub(crate) stream_database: u64,
+    /// The response to a command of these files that fails.
+    pub(crate) on_failure: OnFailure,
+    keys: BTreeMap<&'static str, u64>,
+    libraries: u64,
+    pub(crate) commands: u64,
+    skipped: u64,
+    /// Number of warnings about data that the import leaves out.
+    pub(crate) losses: u64,
+}
+
+/// Checks the files, and prints each problem and warning.
+pub(crate) fn run(
+    shards: &[Shard],
+    filter: &Filter,
+    limits: &Limits,
+    on_failure: OnFailure,
+) -> Result<Checked, Failure> {
+    let total = shards.iter().flatten().map(|path| path.metadata().map_or(0, |file| file.len())).sum();
+    let progress = Progress::new("checking", Some(total), Unit::Bytes);
+    let checked = Checked { fingerprint: filter.fingerprint(), on_failure, ..Checked::default() };
+    let mut checker = Checker {
+        filter,
+        limits,
+        progress,
+        checked,
+        shards: shards.len(),
+        keys: HashSet::new(),
+        libraries: Libraries::new(),
+        fields: HashSet::new(),
+        problems: 0,
+        done: 0,
+        place: Place::default(),
+    };
+    for path in shards.iter().flatten() {
+        checker.place = Place { path: path.clone(), ..Place::default() };
+        checker
+            .file(path)
+            .map_err(|fault| fault.at(format_args!("nothing was written. {}", checker.place)))?;
+    }
+    match checker.problems {
+        0 => Ok(checker.checked),
+        count => {
+            Err(Failure::new(format_args!("nothing was written. The problems above are in the way: {count}")))
+        }
+    }
+}
+
+/// The record that is being read, for messages.
+#[derive(Debug, Default)]
+pub(crate) struct Place {
+    pub(crate) path: PathBuf,
+    pub(crate) offset: u64,
+    pub(crate) database: u64,
+    pub(crate) key: Option<Bytes>,
+}
+
+struct Checker<'a> {
+    filter: &'a Filter,
+    limits: &'a Limits,
+    progress: Progress,
+    checked: Checked,
+    shards: usize,
+    /// Hashes of the keys so far.
+    keys: HashSet<u64>,
+    libraries: Libraries,
+    /// Names of the auxiliary fields that have caused a warning.
+    fields: HashSet<Vec<u8>>,
+    problems: u64,
+    /// Total length of the earlier files.
+    done: u64,
+    place: Place,
+}
+
+/// Facts of a snapshot that matter for its later records.
+#[derive(Default)]
+struct Snapshot {
+    /// The last key, until a warning has named it. `None` also if it's left out.
+    last_key: Option<Bytes>,
+    /// Whether the snapshot says that it's the beginning of an append-only file.
+    is_preamble: bool,
+}
+
+impl Checker<'_> {
+    fn file(&mut self, path: &Path) -> Result<(), Fault> {
+        let input = &mut FileInput::open(path)?;
+        let start = input.take(input.len.min(4))?;
+        input.offset = 0;
+        let unfit = |reason: &str| Err(Fault::Unfit(reason.into()));
+        match start[..] {
+            [0x1f, 0x8b, ..] => return unfit("the file is compressed: unpack it with gunzip"),
+            [0x28, 0xb5, 0x2f, 0xfd] => return unfit("the file is compressed: unpack it with unzstd"),
+            // Only a part of an append-only file may be empty.
+            [] if path.extension().is_none_or(|extension| extension != "aof") => return Err(Fault::CutOff),
+            [] | [b'*' | b'#', ..] => {}
+            _ if b"REDI".starts_with(&start) || b"VALK".starts_with(&start) => self.snapshot(input)?,
+            _ => {
+                return unfit(
+                    "this is neither an RDB file nor an append-only file: use the dump.rdb of BGSAVE",
+                );
+            }
+        }
+        if input.offset < input.len {
+            self.commands(input)?;
+        }
+        self.done += input.len;
+        Ok(())
+    }
+
+    fn snapshot(&mut self, input: &mut FileInput) -> Result<(), Fault> {
+        let version = rdb::read_header(input)?;
+        if !version.is_known() {
+            self.warn(format_args!(
+                "version {} of the format is unknown, but most files use no new type",
+                version.0
+            ));
+        }
+        let (start, mut snapshot) = (input.offset, Snapshot::default());
+        loop {
+            (self.place.offset, self.place.key) = (input.offset, None);
+            match rdb::read_record(input, version)? {
+                Record::Key { key, value_type } => {
+                    snapshot.last_key = (!self.filter.skips(self.place.database, &key)).then(|| key.clone());
+                    self.key(input, key, value_type, version)?
+                }
+                Record::Deadline(_) => {}
+                Record::Database(number) => self.place.database = number,
+                Record::Library(text) => {
+                    self.checked.libraries += 1;
+                    if let Err(error) = self.libraries.execute(&values::load_library(text)) {
+                        self.refuse(format_args!("a library doesn't load: {error}. Delete it in the source"));
+                    }
+                }
+                Record::Aux(name, value) => self.field(&mut snapshot, &name, &value),
+                Record::ModuleData(name) => {
+                    self.lose(format_args!("the own data of the module {name} is left out"))
+                }
+                Record::End { checksum } => {
+                    let actual = self.checksum(input, 0..self.place.offset + 1)?;
+                    if checksum.is_some_and(|checksum| checksum != actual) {
+                        return Err(rdb::Malformed::Bytes("the checksum of the file is wrong").into());
+                    }
+                    self.add_section(start..self.place.offset, Some(version));
+                    return if snapshot.is_preamble { Ok(()) } else { self.trailer(input) };
+                }
+            }
+        }
+    }
+
+    /// Reads an auxiliary field. Other products keep data in them, which Redis ignores.
+    fn field(&mut self, snapshot: &mut Snapshot, name: &[u8], value: &[u8]) {
+        match name {
+            b"repl-stream-db" => {
+                let number = str::from_utf8(value).ok().and_then(|number| number.parse().ok());
+                self.checked.stream_database = number.unwrap_or(0);
+            }
+            b"aof-preamble" => snapshot.is_preamble = value == b"1",
+            // These follow the key, once for each member that has a deadline.
+            b"keydb-subexpire-key" | b"keydb-subexpire-when" => {
+                self.place.key = snapshot.last_key.take();
+                if self.place.key.is_some() {
+                    self.lose(
+                        "the deadlines that KeyDB's EXPIREMEMBER has set are left out, so these members stay",
+                    );
+                }
+            }
+            _ if NOTES.iter().any(|note| note.as_bytes() == name) => {}
+            _ if self.fields.len() >= NAMED_FIELDS_MAX || !self.fields.insert(name.to_vec()) => {}
+            b"lua" => self.lose("cached scripts are left out: clients load them again"),
+            _ => self.lose(format_args!("the auxiliary field {} is unknown, and is left out", quoted(name))),
+        }
+    }
+
+    /// Skips the bytes after a snapshot as Redis does, unless they are commands.
+    fn trailer(&mut self, input: &mut FileInput) -> Result<(), Fault> {
+        let (start, len) = (input.offset, input.len - input.offset);
+        let first = input.take(len.min(6))?;
+        self.place.offset = start;
+        input.offset = match first[..] {
+            [] | [b'*' | b'#', ..] => start,
+            _ if first.starts_with(b"REDIS") || first.starts_with(b"VALKEY") => {
+                return Err(Fault::Unfit("a second RDB file follows: name each file by itself".into()));
+            }
+            _ => {
+                self.lose(format_args!(
+                    "{len} bytes follow the end of the snapshot, and are left out as in Redis"
+                ));
+                input.len
+            }
+        };
+        Ok(())
+    }
+
+    fn key(
+        &mut self,
+        input: &mut FileInput,
+        key: Bytes,
+        value_type: u8,
+        version: Version,
+    ) -> Result<(), Fault> {
+        let (database, mut value) = (self.place.database, Inspection::default());
+        self.place.key = Some(key.clone());
+        rdb::read_value(input, value_type, version, &mut |input, part| {
+            value.add(&part);
+            if value.measure.weight.is_multiple_of(4096) {
+                self.progress.set(self.done + input.offset);
+            }
+            Ok(())
+        })?;
+        self.progress.set(self.done + input.offset);
+        if self.filter.skips(database, &key) {
+            self.checked.skipped += 1;
+            return Ok(());
+        }
+        let measure = &value.measure;
+        if measure.weight == 0 {
+            self.warn("the collection is empty, and is left out as in Redis");
+            return Ok(());
+        }
+        *self.checked.keys.entry(measure.type_name).or_default() += 1;
+        if measure.is_miscounted {
+            self.warn("the stream's length is wrong in the file, and is counted again");
+        }
+        let max = self.limits.key_bytes_max;
+        if let Some(problem) = value.problem(self.limits) {
+            self.refuse(problem);
+        } else if database >= Database::COUNT.into() {
+            self.refuse("Pontoon has the databases 0 to 15: choose some with --databases");
+        } else if key.len() > max as usize {
+            self.refuse(fit::advice(LimitExceeded::Key { bytes: key.len(), max }));
+        } else if value.is_bitmap() {
+            self.warn("the string is too long to be read or set at once, and is stored as a bitmap");
+        }
+        let hash =
+            CRC64.checksum(&[&database.to_le_bytes()[..], &(key.len() as u64).to_le_bytes(), &key].concat());
+        if self.keys.contains(&hash) {
+            self.refuse(match self.shards {
+                1 => "the file has this key twice: let Redis save it again, or leave the key out with --skip",
+                _ => "an earlier file has this key, too: name each shard only once, and none of its replicas",
+            });
+        } else if self.keys.len() < REMEMBERED_KEYS_MAX {
+            self.keys.insert(hash);
+        }
+        Ok(())
+    }
+
+    fn commands(&mut self, input: &mut FileInput) -> Result<(), Fault> {
+        let start = input.offset;
+        let mut reader = CommandReader::new(start);
+        let mut translator = Translator { filter: self.filter, database: 0, arrival_ms: 0 };
+        (self.place.offset, self.place.key) = (start, None);
+        if self.shards > 1 {
+            let reason = "the commands of several shards have no common order: import their RDB files";
+            return Err(Fault::Unfit(reason.into()));
+        }
+        while input.offset < input.len {
+            reader.push(&input.take_some(input.len)?);
+            while let Some(record) = reader.next_record()? {
+                record.into_iter().try_for_each(|words| self.command(&mut translator, words))?;
+                self.place.offset = reader.offset();
+            }
+            self.progress.set(self.done + input.offset);
+        }
+        if !reader.is_at_end() {
+            let reason = "the last command is cut off: stop Redis before you copy the files, or run redis-check-aof --fix";
+            return Err(Fault::Unfit(reason.into()));
+        }
+        self.checksum(input, start..input.len)?;
+        self.add_section(start..input.len, None);
+        Ok(())
+    }
+
+    fn command(&mut self, translator: &mut Translator, words: Words) -> Result<(), Fault> {
+        self.place.database = translator.database;
+        let restored = payload_of(&words).map(|payload| (shown(&words), payload.clone()));
+        let (limits, on_failure, before) = (self.limits, self.checked.on_failure, self.checked.commands);
+        let result = translator.translate(words, &mut |operation| {
+            self.checked.commands += 1;
+            if let Some(problem) = fit::problem(&operation, limits, on_failure) {
+                self.refuse(problem);
+            } else if operation.words[0].eq_ignore_ascii_case(b"function") {
+                self.function(&operation.words);
+            }
+            Ok(())
+        });
+        match (result, restored) {
+            (Err(Fault::Unfit(reason)), _) => self.refuse(reason),
+            (Ok(()), Some((name, payload))) if self.checked.commands > before => {
+                let ((mut input, value_type, version), mut value) =
+                    (values::open_payload(&payload)?, Inspection::default());
+                rdb::read_value(&mut input, value_type, version, &mut |_, part| {
+                    value.add(&part);
+                    Ok(())
+                })?;
+                if let Some(problem) = value.problem(limits) {
+                    self.refuse(format_args!("{name}: {problem}"));
+                }
+            }
+            (result, _) => result?,
+        }
+        Ok(())
+    }
+
+    /// Executes a `FUNCTION` command, whose result depends on no key.
+    fn function(&mut self, words: &[Bytes]) {
+        let Err(error) = self.libraries.execute(words) else { return };
+        let name = shown(&words[..2]);
+        match self.checked.on_failure {
+            OnFailure::Skip => self.lose(format_args!("{name} fails, and is left out: {error}")),
+            OnFailure::Stop => {
+                self.refuse(format_args!("{name} fails: {error}. Delete the library in the source"))
+            }
+        }
+    }
+
+    /// Returns the checksum of a part of the file, and adds it to the fingerprint.
+    fn checksum(&mut self, input: &mut FileInput, range: Range<u64>) -> Result<u64, Fault> {
+        let (offset, mut digest) = (std::mem::replace(&mut input.offset, range.start), CRC64.digest());
+        while input.offset < range.end {
+            digest.update(&input.take_some(range.end)?);
+        }
+        input.offset = offset;
+        let checksum = digest.finalize();
+        self.checked.fingerprint =
+            CRC64.checksum([self.checked.fingerprint, checksum].map(u64::to_le_bytes).as_flattened());
+        Ok(checksum)
+    }
+
+    fn add_section(&mut self, range: Range<u64>, version: Option<Version>) {
+        self.checked.sections.push(Section { path: self.place.path.clone(), range, version });
+    }
+
+    fn warn(&self, text: impl fmt::Display) {
+        self.progress.println(&format!("warning: {}: {text}", self.place));
+    }
+
+    /// Warns about data that the import leaves out.
+    fn lose(&mut self, text: impl fmt::Display) {
+        self.checked.losses += 1;
+        self.warn(text);
+    }
+
+    fn refuse(&mut self, reason: impl fmt::Display) {
+        self.problems += 1;
+        self.progress.println(&format!("{}: {reason}", self.place));
+    }
+}
+
+impl fmt::Display for Place {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}, offset {}, database {}", self.path.display(), self.offset, self.database)?;
+        self.key.as_ref().map_or(Ok(()), |key| write!(f, ", key {}", quoted(key)))
+    }
+}
+
+/// A text such as `1,200 keys (200 hash, 1,000 string), 2 libraries`.
+impl fmt::Display for Checked {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let types: Vec<_> =
+            self.keys.iter().map(|(name, count)| format!("{} {name}", HumanCount(*count))).collect();
+        let keys = format!("{} keys ({})", HumanCount(self.keys.values().sum()), types.join(", "));
+        let others = [
+            (self.libraries, "libraries"),
+            (self.commands, "commands"),
+            (self.skipped, "keys left out"),
+            (self.losses, "warnings about data that is left out"),
+        ];
+        let others = others
+            .iter()
+            .filter(|(count, _)| *count > 0)
+            .map(|(count, name)| format!("{} {name}", HumanCount(*count)));
+        let parts: Vec<_> = (!types.is_empty()).then_some(keys).into_iter().chain(others).collect();
+        f.write_str(&if parts.is_empty() { "no keys".into() } else { parts.join(", ") })
+    }
+}

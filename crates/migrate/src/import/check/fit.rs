@@ -1,0 +1,114 @@
+//! Finds the reasons for which the cluster would refuse a value or an operation.
+
+use std::{
+    collections::HashSet,
+    hash::{BuildHasher, Hash},
+};
+
+use bytes::Bytes;
+use pontoon_kv::{
+    Command, Database, LimitExceeded, Limits,
+    rdb::{Part, StreamPart},
+};
+
+use crate::import::{
+    commands::entry_of,
+    values::{self, Measure, PIECE_BYTES, SMALL_WEIGHT_MAX},
+    writer::{OnFailure, Operation, shown},
+};
+
+/// Length of the longest bitmap.
+const STRING_BYTES_MAX: u64 = 512 << 20;
+
+/// The size and the soundness of a value's parts so far.
+#[derive(Default)]
+pub(crate) struct Inspection {
+    pub(crate) measure: Measure,
+    /// Hashes of the groups, the consumers, and the members of a value that may be small. The
+    /// pieces of a large one may repeat a member.
+    names: HashSet<u64>,
+    last_id: u128,
+    is_contradictory: bool,
+}
+
+impl Inspection {
+    pub(crate) fn add(&mut self, part: &Part) {
+        self.measure.add(part);
+        let is_sound = match part {
+            Part::Member(name) | Part::Field(name, ..) | Part::Scored(name, _) => {
+                self.measure.weight > SMALL_WEIGHT_MAX || self.is_new(name)
+            }
+            Part::Stream(part) if !part.is_sound_after(&mut self.last_id) => false,
+            Part::Stream(StreamPart::Group { name, .. }) => self.is_new(name),
+            Part::Stream(StreamPart::Consumer { group, name, .. }) => self.is_new((group, name)),
+            _ => true,
+        };
+        self.is_contradictory |= !is_sound;
+    }
+
+    /// Whether the value is a string that no setting allows, which goes in pieces of a bitmap.
+    pub(crate) fn is_bitmap(&self) -> bool {
+        self.measure.type_name == "string" && self.measure.longest > Limits::LARGEST.value_bytes_max.into()
+    }
+
+    /// Returns the reason why the cluster would refuse the value.
+    pub(crate) fn problem(&self, limits: &Limits) -> Option<String> {
+        if let Some(description) = &self.measure.foreign {
+            return Some(values::foreign(description));
+        }
+        if self.is_contradictory {
+            let reason = "the value is damaged, because its parts repeat or contradict each other: leave it out with --skip";
+            return Some(reason.into());
+        }
+        match self.measure.longest {
+            ..=STRING_BYTES_MAX if self.is_bitmap() => too_long(PIECE_BYTES as u64, limits),
+            longest => too_long(longest, limits),
+        }
+    }
+
+    fn is_new(&mut self, name: impl Hash) -> bool {
+        self.names.insert(self.names.hasher().hash_one(name))
+    }
+}
+
+/// Returns the reason why the cluster would refuse an operation, whatever its data is.
+pub(crate) fn problem(operation: &Operation, limits: &Limits, on_failure: OnFailure) -> Option<String> {
+    let words = &operation.words;
+    let reason = match Command::parse(Database::default(), words).map(|command| command.check(limits)) {
+        Ok(Ok(())) => too_long(stored_bytes(words, on_failure)?, limits)?,
+        Ok(Err(exceeded)) => advice(exceeded),
+        Err(error) => error.to_string(),
+    };
+    Some(format!("{}: {reason}", shown(words)))
+}
+
+/// Returns the length of a value that a command stores, if that's more than any of its arguments.
+fn stored_bytes(words: &[Bytes], on_failure: OnFailure) -> Option<u64> {
+    match words {
+        // A scan copies a long string in pieces. In an append-only file, the key may be a bitmap.
+        [name, _, offset, piece] if name == "SETRANGE" && on_failure == OnFailure::Stop => {
+            Some(str::from_utf8(offset).ok()?.parse::<u64>().ok()? + piece.len() as u64)
+        }
+        _ => entry_of(words).map(values::entry_bytes),
+    }
+}
+
+fn too_long(bytes: u64, limits: &Limits) -> Option<String> {
+    let max = limits.value_bytes_max;
+    (bytes > max.into()).then(|| advice(LimitExceeded::Value { bytes: bytes as usize, max }))
+}
+
+/// Describes an exceeded limit, with the command that raises it.
+pub(crate) fn advice(exceeded: LimitExceeded) -> String {
+    let (name, bytes, highest) = match exceeded {
+        LimitExceeded::Key { bytes, .. } => ("key-bytes-max", bytes, Limits::LARGEST.key_bytes_max),
+        LimitExceeded::Value { bytes, .. } => ("value-bytes-max", bytes, Limits::LARGEST.value_bytes_max),
+        _ => return exceeded.to_string(),
+    };
+    match bytes <= highest as usize {
+        true => {
+            format!("{exceeded}: run `pontoon config {name} {}MiB`, or use --skip", bytes.div_ceil(1 << 20))
+        }
+        false => format!("{exceeded}, and than its highest value: leave the key out with --skip"),
+    }
+}

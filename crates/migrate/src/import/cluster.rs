@@ -1,0 +1,276 @@
+//! The importer's connection to a cluster. After a failure, it tries the next server. It uses
+//! only servers with the [pinned](pontoon_cli_support::remote::pin) id.
+
+use std::{
+    io::{self, Write},
+    thread,
+    time::{Duration, Instant},
+};
+
+use pontoon_cli_support::{
+    args::CallArgs,
+    login::with_advice,
+    remote::{
+        access::Access,
+        connection::{Connection, ConnectionError, DEAD_AFTER, is_passing},
+        import::{Status, fields, text},
+    },
+    terminal::failure::Failure,
+};
+use pontoon_kv::{Limits, Setting};
+use pontoon_resp::{ErrorCode, Value};
+
+/// Time limit for a reply. A server answers each request within seconds.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(40);
+/// An importer that has begun gives up after this long without success.
+const PATIENCE: Duration = Duration::from_secs(600);
+/// Time between two attempts, and between two messages about them.
+const PAUSE: Duration = Duration::from_millis(50);
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+
+pub(crate) struct Cluster {
+    servers: Vec<String>,
+    access: Access,
+    connection: Option<Connection>,
+    /// Time after which [`Cluster::pause`] gives up.
+    pub(crate) patience: Duration,
+    /// Time of the first failure since the last success, and that of the last message.
+    failing: Option<(Instant, Instant)>,
+    /// The epoch of this importer's reservation, until its import begins.
+    reservation: Option<u64>,
+}
+
+/// A request without a usable reply.
+pub(crate) enum Setback {
+    /// The request may be sent again.
+    Passing(String),
+    Lasting(Failure),
+}
+
+impl Cluster {
+    pub(crate) fn new(args: &CallArgs) -> Result<Cluster, Failure> {
+        let access = args.client.pinned_access()?;
+        Ok(Cluster {
+            servers: access.live_first(args.client.servers.clone()),
+            access,
+            connection: None,
+            patience: args.timeout.0,
+            failing: None,
+            reservation: None,
+        })
+    }
+
+    pub(crate) fn status(&mut self) -> Result<Option<Status>, Failure> {
+        self.call(&["IMPORT", "STATUS"]).map(Status::from_reply)
+    }
+
+    /// Makes an empty cluster refuse writes while the importer gets and checks its data. Otherwise,
+    /// one early write of a client would end the import.
+    pub(crate) fn reserve(&mut self, source: &str) -> Result<(), Failure> {
+        if !self.status()?.is_some_and(|last| last.has_begun()) && self.is_empty()? {
+            self.reservation = Some(self.open("", source)?.epoch);
+        }
+        Ok(())
+    }
+
+    /// Ends the reservation of an import that hasn't begun. If the cluster doesn't answer, the
+    /// reservation stays until the next import, or until `--abort`.
+    pub(crate) fn release(&mut self) {
+        if let Some(epoch) = self.reservation.take() {
+            let _ = self.try_call(&["IMPORT", "ABORT", &epoch.to_string()]);
+        }
+    }
+
+    /// Begins an import, or takes over the open one with this id. If `restarts` is set, aborts the
+    /// open import first.
+    pub(crate) fn begin(&mut self, id: &str, source: &str, restarts: bool) -> Result<Status, Failure> {
+        let reservation = self.reservation;
+        match reservation {
+            Some(epoch) if self.status()?.is_none_or(|last| last.epoch != epoch) => {
+                return Err(refusal(ErrorCode::Fenced.as_str()));
+            }
+            None if restarts => self.abort()?,
+            _ => {}
+        }
+        let status = self.open(id, source)?;
+        self.reservation = None;
+        self.patience = self.patience.max(PATIENCE);
+        Ok(status)
+    }
+
+    fn open(&mut self, id: &str, source: &str) -> Result<Status, Failure> {
+        let status = self.change(|last| {
+            ["BEGIN".into(), last.map_or(0, |last| last.epoch).to_string(), id.into(), source.into()].into()
+        })?;
+        Status::from_reply(status).ok_or_else(|| Failure::new("the cluster has sent no status of the import"))
+    }
+
+    /// Aborts the open import, if there is one.
+    pub(crate) fn abort(&mut self) -> Result<(), Failure> {
+        self.change(|last| match last.filter(|last| last.is_open()) {
+            Some(open) => vec!["ABORT".into(), open.epoch.to_string()],
+            None => vec!["STATUS".into()],
+        })
+        .map(drop)
+    }
+
+    /// Sends the subcommand that fits the current status. If that has changed meanwhile, perhaps by
+    /// an earlier copy of the request, tries again.
+    fn change(&mut self, subcommand: impl Fn(Option<&Status>) -> Vec<String>) -> Result<Value, Failure> {
+        for _ in 0..10 {
+            let words = [vec!["IMPORT".into()], subcommand(self.status()?.as_ref())].concat();
+            match self.try_call(&words)? {
+                Value::Error(error) if ErrorCode::Fenced.begins(&error) => {}
+                Value::Error(error) => return Err(refusal(&error)),
+                reply => return Ok(reply),
+            }
+        }
+        Err(Failure::new("another importer keeps changing the import: stop it"))
+    }
+
+    /// Whether the cluster seems to have no keys. Only `IMPORT BEGIN` knows for certain.
+    pub(crate) fn is_empty(&mut self) -> Result<bool, Failure> {
+        let info = text(self.call(&["INFO", "keyspace"])?);
+        Ok(!info.contains("keys="))
+    }
+
+    /// Returns the limits on keys and values. If `or_defaults` is set, the cluster needn't run.
+    pub(crate) fn limits(&mut self, or_defaults: bool) -> Result<Limits, Failure> {
+        let patience = self.patience;
+        self.patience = if or_defaults { DEAD_AFTER.min(patience) } else { patience };
+        let reply = self.call(&["CONFIG", "GET", "*-bytes-max"]);
+        self.patience = patience;
+        let fields = match reply {
+            Err(failure) if or_defaults => {
+                let _ = writeln!(io::stderr(), "checking against the default limits, because {failure}");
+                return Ok(Limits::default());
+            }
+            reply => fields(reply?),
+        };
+        let with = |limits: Limits, (name, value): (&String, &String)| {
+            limits.with_value(Setting::find(name.as_bytes())?, value.parse().ok()?)
+        };
+        Ok(fields.iter().fold(Limits::default(), |limits, field| with(limits, field).unwrap_or(limits)))
+    }
+
+    /// Like [`Cluster::try_call`], but an error reply is a failure.
+    pub(crate) fn call(&mut self, words: &[impl AsRef<[u8]>]) -> Result<Value, Failure> {
+        match self.try_call(words)? {
+            Value::Error(error) => Err(refusal(&error)),
+            reply => Ok(reply),
+        }
+    }
+
+    /// Sends a request until it gets a reply. It may be executed several times.
+    pub(crate) fn try_call(&mut self, words: &[impl AsRef<[u8]>]) -> Result<Value, Failure> {
+        loop {
+            match self
+                .with_connection(|connection, deadline| connection.send(words, deadline))
+                .and_then(|()| self.receive())
+            {
+                Ok(reply) => return Ok(reply),
+                Err(setback) => self.pause(setback)?,
+            }
+        }
+    }
+
+    pub(crate) fn send(&mut self, encoded: &[u8]) -> Result<(), Setback> {
+        self.with_connection(|connection, deadline| connection.send_encoded(encoded, deadline))
+    }
+
+    pub(crate) fn receive(&mut self) -> Result<Value, Setback> {
+        match self.with_connection(Connection::receive)? {
+            Value::Error(error) if is_passing(&error) => {
+                // An operator may need any time to free space.
+                self.failing = self.failing.map(|(first, reported)| {
+                    (if ErrorCode::DiskFull.begins(&error) { Instant::now() } else { first }, reported)
+                });
+                Err(Setback::Passing(error.into_owned()))
+            }
+            reply => {
+                self.failing = None;
+                Ok(reply)
+            }
+        }
+    }
+
+    /// Closes the connection, which discards the replies that are still due.
+    pub(crate) fn disconnect(&mut self) {
+        self.connection = None;
+    }
+
+    /// Prepares the next attempt, on the next server. Fails if there's no hope.
+    pub(crate) fn pause(&mut self, setback: Setback) -> Result<(), Failure> {
+        let reason = match setback {
+            Setback::Passing(reason) => format!("{}: {reason}", self.servers[0]),
+            Setback::Lasting(failure) => return Err(failure),
+        };
+        self.disconnect();
+        self.servers.rotate_left(1);
+        let (first, reported) = self.failing.get_or_insert((Instant::now(), Instant::now()));
+        if first.elapsed() > self.patience {
+            self.failing = None;
+            let advice = "check --servers and `pontoon status`, then run the same command again";
+            return Err(Failure::new(format_args!("the cluster doesn't answer ({reason}): {advice}")));
+        }
+        if reported.elapsed() > REPORT_INTERVAL {
+            *reported = Instant::now();
+            let _ = writeln!(io::stderr(), "waiting for the cluster ({reason})");
+        }
+        thread::sleep(PAUSE);
+        Ok(())
+    }
+
+    fn with_connection<T>(
+        &mut self,
+        action: impl FnOnce(&mut Connection, Instant) -> Result<T, ConnectionError>,
+    ) -> Result<T, Setback> {
+        let connection = match self.connection.take() {
+            Some(connection) => Ok(connection),
+            None => {
+                let (server, deadline) = (&self.servers[0], Instant::now() + DEAD_AFTER);
+                Connection::open(server, &self.access, deadline)
+                    .and_then(|open| open.await_pin(server, &self.access, deadline))
+            }
+        };
+        let is_pinned = self.access.pin.as_ref().is_some_and(|pin| pin.is_set());
+        let deadline = Instant::now() + REPLY_TIMEOUT.min(self.patience);
+        connection.and_then(|connection| action(self.connection.insert(connection), deadline)).map_err(
+            |error| match error {
+                ConnectionError::Refused(error) if is_passing(&error) => Setback::Passing(error),
+                // Any program may take over the address of a lost server.
+                ConnectionError::NotPontoon(_) if is_pinned => Setback::Passing(error.to_string()),
+                ConnectionError::Refused(_) | ConnectionError::NotPontoon(_) => {
+                    Setback::Lasting(Failure::new(format_args!("{}: {error}", self.servers[0])))
+                }
+                error => Setback::Passing(error.to_string()),
+            },
+        )
+    }
+}
+
+/// The failure of an importer whose data or options aren't those of the open import.
+pub(crate) fn is_another(open: &Status) -> Failure {
+    Failure::new(format_args!(
+        "the open import of {} had other data or options: continue it with its own command, or use --restart",
+        open.source
+    ))
+}
+
+pub(crate) fn not_empty() -> Failure {
+    Failure::new(
+        "the cluster has keys or functions, and an import needs an empty one: check --servers, or delete all its data \
+         with FLUSHALL and FUNCTION FLUSH",
+    )
+}
+
+/// Returns the failure for an error reply.
+pub(crate) fn refusal(error: &str) -> Failure {
+    match ErrorCode::of(error) {
+        Some(ErrorCode::NotEmpty) => not_empty(),
+        Some(ErrorCode::Fenced) => {
+            Failure::new("the import has ended, or another importer has taken it over: see `pontoon status`")
+        }
+        _ => Failure::new(format_args!("the cluster has refused: {}", with_advice(error))),
+    }
+}

@@ -1,0 +1,328 @@
+//! Turns the commands of a replication stream, or of an append-only file, into operations.
+//!
+//! Redis has already made them deterministic: it sends `SREM` for `SPOP`, and the effects of a
+//! script. So most stay as they are. `docs/formats.md` lists the others.
+
+use std::mem;
+
+use bytes::{Buf, Bytes, BytesMut};
+use pontoon_kv::{
+    Database, Encoding,
+    rdb::{Malformed, StreamPart},
+    registry,
+};
+use pontoon_resp::{ReplyLimits, ReplyParser, Value, parse_integer};
+
+use super::{
+    Filter,
+    input::Fault,
+    values::{self, Key, PIECE_BYTES, PIECE_WEIGHT},
+    writer::{Emit, Operation, shown},
+};
+
+pub(crate) type Words = Vec<Bytes>;
+
+const NO_COMMAND: Malformed = Malformed::Bytes("the next bytes are no command");
+
+/// Finds records in bytes that arrive in any pieces. A record is a command, or a transaction.
+pub(crate) struct CommandReader {
+    parser: ReplyParser,
+    buffer: BytesMut,
+    /// Offset after the buffer.
+    end: u64,
+    /// Whether the parser has a part of a command.
+    is_in_command: bool,
+    transaction: Option<Vec<Words>>,
+}
+
+impl CommandReader {
+    pub(crate) fn new(offset: u64) -> CommandReader {
+        let limits = ReplyLimits {
+            bulk_bytes_max: u32::MAX as usize,
+            reply_bytes_max: u32::MAX as usize,
+            elements_max: u32::MAX as usize,
+            ..ReplyLimits::default()
+        };
+        let (parser, buffer) = (ReplyParser::new(limits), BytesMut::new());
+        CommandReader { parser, buffer, end: offset, is_in_command: false, transaction: None }
+    }
+
+    pub(crate) fn push(&mut self, bytes: &[u8]) {
+        self.buffer.extend_from_slice(bytes);
+        self.end += bytes.len() as u64;
+    }
+
+    /// Offset after the bytes that have been parsed.
+    pub(crate) fn offset(&self) -> u64 {
+        self.end - self.buffer.len() as u64
+    }
+
+    /// Whether all bytes so far belong to whole records.
+    pub(crate) fn is_at_end(&self) -> bool {
+        self.buffer.is_empty() && !self.is_in_command && self.transaction.is_none()
+    }
+
+    /// Returns the commands of the next record, without `MULTI` and `EXEC`. `None`: bytes are
+    /// missing.
+    pub(crate) fn next_record(&mut self) -> Result<Option<Vec<Words>>, Fault> {
+        while let Some(words) = self.next_command()? {
+            match &mut self.transaction {
+                None if words[0].eq_ignore_ascii_case(b"multi") => self.transaction = Some(Vec::new()),
+                None => return Ok(Some(vec![words])),
+                Some(_) if words[0].eq_ignore_ascii_case(b"exec") => return Ok(self.transaction.take()),
+                Some(commands) => commands.push(words),
+            }
+        }
+        Ok(None)
+    }
+
+    fn next_command(&mut self) -> Result<Option<Words>, Fault> {
+        while !self.is_in_command {
+            match (self.buffer.first(), self.buffer.iter().take(1024).position(|byte| *byte == b'\n')) {
+                (Some(b'*'), _) => self.is_in_command = true,
+                // An append-only file may have lines such as `#TS:1700000000`.
+                (Some(b'#'), Some(end)) => self.buffer.advance(end + 1),
+                (None | Some(b'#'), None) if self.buffer.len() < 1024 => return Ok(None),
+                _ => return Err(NO_COMMAND.into()),
+            }
+        }
+        let Some(value) = self.parser.parse(&mut self.buffer).map_err(|_| NO_COMMAND)? else {
+            return Ok(None);
+        };
+        self.is_in_command = false;
+        let word = |value| if let Value::Bulk(word) = value { Ok(word) } else { Err(NO_COMMAND.into()) };
+        match value {
+            Value::Array(words) if !words.is_empty() => {
+                words.into_iter().map(word).collect::<Result<_, _>>().map(Some)
+            }
+            _ => Err(NO_COMMAND.into()),
+        }
+    }
+}
+
+/// Rewrites the commands of one source, in order.
+pub(crate) struct Translator<'a> {
+    pub(crate) filter: &'a Filter,
+    /// The selected database.
+    pub(crate) database: u64,
+    /// Unix time at which the command arrived, in milliseconds. Redis 6.2 sends relative times.
+    pub(crate) arrival_ms: u64,
+}
+
+impl Translator<'_> {
+    /// Emits the operations of a command, which has at least a name.
+    pub(crate) fn translate(&mut self, mut words: Words, emit: Emit) -> Result<(), Fault> {
+        let name = words[0].to_ascii_lowercase();
+        match (&name[..], &words[1..]) {
+            (b"ping" | b"replconf" | b"publish" | b"spublish" | b"pfdebug", _) => return Ok(()),
+            (b"select", [number]) => return unsigned(number).map(|number| self.database = number),
+            // These concern no single database.
+            (b"flushall" | b"function" | b"script", _) => return Ok(emit(Operation::new(0, words))?),
+            (b"swapdb", [first, second]) => {
+                let is_skipped = |number| unsigned(number).map(|number| self.filter.skips_database(number));
+                return match (is_skipped(first)?, is_skipped(second)?) {
+                    (true, true) => Ok(()),
+                    (false, false) => Ok(emit(Operation::new(0, words))?),
+                    _ => Err(mixed(&words)),
+                };
+            }
+            (b"restore-asking", _) => words[0] = "RESTORE".into(),
+            _ => {}
+        }
+        if self.is_skipped(&name, &words)? {
+            return Ok(());
+        }
+        if self.database >= Database::COUNT.into() {
+            return Err(unfit(&words, "Pontoon has the databases 0 to 15: choose some with --databases"));
+        }
+        match &name[..] {
+            b"restore" | b"restore-asking" => return self.restore(&words, emit),
+            b"xadd" | b"xtrim" => {
+                // The source names the id of each entry that it adds. Redis 8.8 also sends an XADD
+                // that it has recognized as a duplicate, and that one still has its `*`.
+                let id = remove_limit(&mut words);
+                let is_idempotent = |word: &Bytes| word.to_ascii_lowercase().starts_with(b"idmp");
+                if words.get(id).is_some_and(|id| id == "*") && words[2..id].iter().any(is_idempotent) {
+                    return Ok(());
+                }
+            }
+            b"xidmprecord" => words = remembered(&words).ok_or(NO_COMMAND)?,
+            b"set" | b"setex" | b"psetex" | b"expire" | b"pexpire" => self.make_absolute(&name, &mut words),
+            // A script has other random numbers and another time here. Redis 5.0 and later send its
+            // effects.
+            b"eval" | b"evalsha" => {
+                return Err(unfit(
+                    &words[..1],
+                    "a script can't be repeated exactly: set lua-replicate-commands yes, or use an RDB file",
+                ));
+            }
+            // The source sends it only if the condition has held.
+            b"msetnx" => words[0] = "MSET".into(),
+            _ if registry::find(&name).is_none() => {
+                return Err(unfit(
+                    &words,
+                    "Pontoon doesn't have this command: leave its key out with --skip",
+                ));
+            }
+            _ => {}
+        }
+        split(&name, words).try_for_each(|words| Ok(emit(Operation::new(self.database, words))?))
+    }
+
+    /// Whether the command concerns only keys that are left out. Fails if it concerns both kinds.
+    fn is_skipped(&self, name: &[u8], words: &Words) -> Result<bool, Fault> {
+        let (args, is_left_out) = (&words[1..], self.filter.skips_database(self.database));
+        let other_database = match name {
+            b"move" => args.get(1),
+            b"copy" => args.iter().skip(2).skip_while(|word| !word.eq_ignore_ascii_case(b"db")).nth(1),
+            _ => None,
+        };
+        let is_other_left_out = other_database.map(|number| unsigned(number)).transpose()?;
+        if is_other_left_out.is_some_and(|number| self.filter.skips_database(number) != is_left_out) {
+            return Err(mixed(words));
+        }
+        if is_left_out || !self.filter.has_patterns() {
+            return Ok(is_left_out);
+        }
+        // The patterns of `SORT` may name any key.
+        if name == b"sort" && args.iter().skip(1).any(|word| word.contains(&b'*')) {
+            return Err(mixed(words));
+        }
+        // The commands of modules begin with their key.
+        let keys: Vec<_> =
+            match registry::find(name).and_then(|spec| registry::CommandTree::resolve(spec, args).ok()) {
+                Some(spec) => spec.named_keys(args).collect(),
+                None => args.iter().take(1).collect(),
+            };
+        match keys.iter().filter(|key| self.filter.skips(self.database, key)).count() {
+            0 => Ok(false),
+            skipped if skipped == keys.len() => Ok(true),
+            _ if matches!(name, b"del" | b"unlink") => Ok(false),
+            _ => Err(mixed(words)),
+        }
+    }
+
+    /// The payload may be too large for one command, so it takes the path of a snapshot's key.
+    fn restore(&self, words: &Words, emit: Emit) -> Result<(), Fault> {
+        let [_, name, ttl, payload, options @ ..] = &words[..] else { return Err(NO_COMMAND.into()) };
+        let (mut input, value_type, version) = values::open_payload(payload)?;
+        let is_absolute = options.iter().any(|option| option.eq_ignore_ascii_case(b"absttl"));
+        let base_ms = if is_absolute { 0 } else { self.arrival_ms };
+        let deadline_ms = Some(unsigned(ttl)?).filter(|ttl| *ttl > 0).map(|ttl| ttl.saturating_add(base_ms));
+        let (database, name) = (self.database, name.clone());
+        let key = Key { database, name, value_type, version, deadline_ms, replaces: true };
+        values::operations(&mut input, &key, emit).map_err(|fault| match fault {
+            Fault::Unfit(reason) => unfit(words, &reason),
+            fault => fault,
+        })
+    }
+
+    /// Replaces a time to live by a deadline. It counts from the arrival of the command, because
+    /// the cluster may get it much later.
+    fn make_absolute(&self, name: &[u8], words: &mut Words) {
+        if let (b"setex" | b"psetex", [_, key, ttl, value]) = (name, &words[..]) {
+            let unit = if name == b"setex" { "EX" } else { "PX" };
+            *words = vec!["SET".into(), key.clone(), value.clone(), unit.into(), ttl.clone()];
+        }
+        // The place of the unit or of the command's name, that of the time, and the new word.
+        let (at, time, absolute) = match name {
+            b"expire" | b"pexpire" => (0, 2, "PEXPIREAT"),
+            _ if words.len() == 5 => (3, 4, "PXAT"),
+            _ => return,
+        };
+        let scale = match &words[at].to_ascii_lowercase()[..] {
+            b"ex" | b"expire" => 1000,
+            b"px" | b"pexpire" => 1,
+            _ => return,
+        };
+        if let Some(ttl) = words.get(time).and_then(|ttl| parse_integer(ttl)) {
+            let deadline_ms = ttl.saturating_mul(scale).saturating_add_unsigned(self.arrival_ms);
+            (words[at], words[time]) = (absolute.into(), deadline_ms.to_string().into());
+        }
+    }
+}
+
+/// Returns the payload, if the command is a `RESTORE`.
+pub(crate) fn payload_of(words: &[Bytes]) -> Option<&Bytes> {
+    let restores =
+        [&b"restore"[..], b"restore-asking"].iter().any(|name| words[0].eq_ignore_ascii_case(name));
+    words.get(3).filter(|_| restores)
+}
+
+/// Returns the fields and values of the new entry, if the translated command is an `XADD`.
+pub(crate) fn entry_of(words: &[Bytes]) -> Option<&[Bytes]> {
+    let id = words[0].eq_ignore_ascii_case(b"xadd").then(|| remove_limit(&mut words.to_vec()))?;
+    words.get(id + 1..)
+}
+
+/// Redis replaces `MAXLEN ~ n` by the exact length, but keeps a `LIMIT`, which it accepts only from
+/// its master. Returns the index of the first word after the options.
+fn remove_limit(words: &mut Words) -> usize {
+    let (mut at, mut is_exact) = (2, true);
+    while let [option, value, ..] = &words[at.min(words.len())..] {
+        at += match &option.to_ascii_lowercase()[..] {
+            b"nomkstream" | b"keepref" | b"delref" | b"acked" => 1,
+            b"maxlen" | b"minid" => {
+                is_exact = value != "~";
+                if value == "~" || value == "=" { 3 } else { 2 }
+            }
+            b"idmpauto" => 2,
+            b"idmp" => 3,
+            b"limit" if is_exact => words.drain(at..at + 2).count() - 2,
+            b"limit" => 2,
+            _ => break,
+        };
+    }
+    at
+}
+
+/// Converts `XIDMPRECORD key producer name id`, with which a rewritten append-only file restores an
+/// idempotent id.
+fn remembered(words: &Words) -> Option<Words> {
+    let [_, key, producer, name, id] = &words[..] else { return None };
+    let (ms, number) = str::from_utf8(id).ok()?.split_once('-')?;
+    let id = u128::from(ms.parse::<u64>().ok()?) << 64 | u128::from(number.parse::<u64>().ok()?);
+    let part = StreamPart::Remembered { producer: producer.clone(), name: name.clone(), id };
+    Some(vec!["IMPORT".into(), "STREAM".into(), key.clone(), part.encode()])
+}
+
+/// Splits a long command with a list of arguments into several.
+fn split(name: &[u8], mut words: Words) -> impl Iterator<Item = Words> + use<> {
+    let is_option = |word: &&Bytes| {
+        [b"nx", b"xx", b"gt", b"lt", b"ch"].iter().any(|option| word.eq_ignore_ascii_case(*option))
+    };
+    // The number of words that each command repeats, and that of the words that stay together.
+    let (head, width) = match name {
+        b"del" | b"unlink" => (1, 1),
+        b"mset" | b"msetnx" => (1, 2),
+        b"sadd" | b"srem" | b"hdel" | b"zrem" | b"pfadd" | b"xdel" => (2, 1),
+        b"lpush" | b"rpush" | b"lpushx" | b"rpushx" => (2, 1),
+        b"hset" | b"hmset" => (2, 2),
+        b"zadd" if words.len() > 16 => (2 + words.iter().skip(2).take_while(is_option).count(), 2),
+        b"xack" => (3, 1),
+        _ => (words.len(), 1),
+    };
+    let rest = words.split_off(head.min(words.len()));
+    let (mut commands, mut command, mut bytes) = (Vec::new(), words.clone(), 0);
+    for group in rest.chunks(width) {
+        if command.len() >= PIECE_WEIGHT as usize + head || bytes >= PIECE_BYTES {
+            commands.push(mem::replace(&mut command, words.clone()));
+            bytes = 0;
+        }
+        bytes += group.iter().map(Bytes::len).sum::<usize>();
+        command.extend_from_slice(group);
+    }
+    commands.into_iter().chain([command])
+}
+
+fn unsigned(text: &[u8]) -> Result<u64, Fault> {
+    Ok(parse_integer(text).and_then(|number| number.try_into().ok()).ok_or(NO_COMMAND)?)
+}
+
+fn mixed(words: &Words) -> Fault {
+    unfit(words, "it joins data that is imported and data that is left out: change --skip or --databases")
+}
+
+fn unfit(words: &[Bytes], reason: &str) -> Fault {
+    Fault::Unfit(format!("{}: {reason}", shown(words)))
+}

@@ -1,0 +1,158 @@
+//! The end of an import: `--finish` and `--abort`.
+//!
+//! Only the importer has the spool and the login to the source. So `--finish` asks it through the
+//! cluster, and waits.
+
+use std::{
+    path::{Path, PathBuf},
+    thread,
+    time::{Duration, Instant},
+};
+
+use pontoon_cli_support::{
+    remote::import::{State, Status},
+    terminal::{
+        failure::Failure,
+        output::print_line,
+        progress::{Progress, Unit},
+    },
+};
+use pontoon_resp::{ErrorCode, Value};
+
+use super::{
+    cluster::{Cluster, refusal},
+    commands::CommandReader,
+    position::Position,
+    spool::{Cursor, Spool, SpoolReader},
+};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Finishes the import. `forced` is the spool, if that must happen without the importer.
+pub(crate) fn finish(cluster: &mut Cluster, forced: Option<&PathBuf>) -> Result<(), Failure> {
+    let first = cluster.status()?.filter(|last| last.state != State::Aborted).ok_or_else(none_open)?;
+    let at = Position::parse(&first.position).unwrap_or(Position::START);
+    if first.is_open() && (at.section != Position::STREAM || forced.is_some() && at.done > 0) {
+        return Err(Failure::new(format_args!(
+            "the import of {} is in the middle of its data: let its command go on, or run it again",
+            first.source
+        )));
+    }
+    if let Some(spool) = forced.filter(|_| first.is_open()) {
+        check_spool(spool, at)?;
+        // Taking the import over stops an importer that still runs, perhaps inside a transaction.
+        let own = cluster.begin(&first.id, &first.source, false)?;
+        if Position::parse(&own.position).is_none_or(|at| at.done > 0) {
+            return Err(Failure::new("the importer was still writing: run its command again"));
+        }
+        finish_now(cluster, own.epoch)?;
+        print_line(format_args!("writes to {} after the offset {} are missing", own.source, own.offset));
+    } else {
+        await_importer(cluster, &first.id)?;
+    }
+    print_line(format_args!(
+        "the import of {} has finished: keys expire, and clients may write",
+        first.source
+    ));
+    Ok(())
+}
+
+/// Refuses to finish while the spool has writes that the cluster lacks.
+fn check_spool(folder: &Path, at: Position) -> Result<(), Failure> {
+    if !folder.is_dir() {
+        print_line(format_args!("there is no spool {}, which might have had later writes", folder.display()));
+        return Ok(());
+    }
+    let spool = Spool::open(folder)?;
+    let Some(end) = spool.recover(Cursor { id: at.replication_id, offset: at.offset })? else {
+        return Ok(());
+    };
+    let (mut stream, mut commands) = (SpoolReader::new(&spool, at.offset)?, CommandReader::new(at.offset));
+    while let Some(chunk) = stream.read(end.offset)? {
+        commands.push(&chunk.data);
+        if !matches!(commands.next_record(), Ok(None)) {
+            return Err(Failure::new(format_args!(
+                "{0} has writes that the cluster lacks: run the import's command until it's 0 B behind, stop it, \
+                 and try again. To give them up, delete {0}",
+                folder.display()
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Asks each importer for the cutover, until one has finished. Gives up if none makes progress.
+fn await_importer(cluster: &mut Cluster, id: &str) -> Result<(), Failure> {
+    let _progress = Progress::new("finishing", None, Unit::Share);
+    let (mut asked, mut operations, mut progressed) = (None, 0, Instant::now());
+    loop {
+        let status = cluster.status()?.filter(|status| status.id == id).ok_or_else(none_open)?;
+        if status.operations != operations {
+            (operations, progressed) = (status.operations, Instant::now());
+        }
+        match status.state {
+            State::Finished => return Ok(()),
+            State::Aborted => return Err(none_open()),
+            _ if asked != Some(status.epoch) => {
+                asked = request(cluster, status.epoch, true)?.then_some(status.epoch)
+            }
+            State::Open => {
+                return Err(Failure::new(format_args!(
+                    "the import is still open: {} takes writes, or doesn't answer. The importer says more",
+                    status.source
+                )));
+            }
+            State::Cutover
+                if progressed.elapsed() > cluster.patience && request(cluster, status.epoch, false)? =>
+            {
+                return Err(Failure::new(
+                    "the import is still open, and its importer doesn't go on: run its command again, then --finish. \
+                     If the source is gone for good, add --force",
+                ));
+            }
+            State::Cutover => thread::sleep(POLL_INTERVAL),
+        }
+    }
+}
+
+/// Asks for the cutover, or takes that back. Returns false if the epoch is over.
+pub(crate) fn request(cluster: &mut Cluster, epoch: u64, is_wanted: bool) -> Result<bool, Failure> {
+    match cluster.try_call(&["IMPORT", "CUTOVER", &epoch.to_string(), if is_wanted { "1" } else { "0" }])? {
+        Value::Error(error) if ErrorCode::Fenced.begins(&error) => Ok(false),
+        Value::Error(error) => Err(refusal(&error)),
+        _ => Ok(true),
+    }
+}
+
+/// Finishes the import, if the cutover is still wanted in this epoch. Returns whether it has.
+pub(crate) fn try_finish(cluster: &mut Cluster, epoch: u64) -> Result<bool, Failure> {
+    // The reply may be that to a second copy of the request.
+    cluster.try_call(&["IMPORT", "FINISH", &epoch.to_string()])?;
+    Ok(cluster.status()?.is_some_and(|status| status.state == State::Finished && status.epoch == epoch + 1))
+}
+
+pub(crate) fn finish_now(cluster: &mut Cluster, epoch: u64) -> Result<(), Failure> {
+    if request(cluster, epoch, true)? && try_finish(cluster, epoch)? {
+        Ok(())
+    } else {
+        Err(refusal("FENCED"))
+    }
+}
+
+pub(crate) fn abort(cluster: &mut Cluster, spool: &Path) -> Result<(), Failure> {
+    let open = cluster.status()?.filter(Status::is_open).ok_or_else(none_open)?;
+    cluster.abort()?;
+    if cluster.status()?.is_some_and(|last| last.state == State::Finished) {
+        return Err(Failure::new("the import has just finished, and its data stays"));
+    }
+    // A running importer has locked its spool, and removes it by itself.
+    if let Some(Ok(spool)) = spool.is_dir().then(|| Spool::open(spool)) {
+        spool.remove()?;
+    }
+    print_line(format_args!("the import of {} is aborted, and the cluster is empty", open.source));
+    Ok(())
+}
+
+fn none_open() -> Failure {
+    Failure::new("no import is open: `pontoon import SOURCE` begins one")
+}

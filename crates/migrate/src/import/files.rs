@@ -1,0 +1,62 @@
+//! Finds the files behind the names that an operator gives.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use pontoon_cli_support::terminal::failure::Failure;
+
+/// The files of one server, in the order in which Redis loads them.
+pub(crate) type Shard = Vec<PathBuf>;
+
+/// Returns a shard for each path: a file, or the parts of an append-only file in a folder.
+pub(crate) fn list(paths: &[PathBuf]) -> Result<Vec<Shard>, Failure> {
+    paths
+        .iter()
+        .map(|path| shard(path).map_err(|reason| Failure::new(format_args!("{}: {reason}", path.display()))))
+        .collect()
+}
+
+fn shard(path: &Path) -> Result<Shard, String> {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let missing = |error| format!("{error}. Name a file, a folder, or a server as redis://HOST:PORT");
+    let manifest = if path.metadata().map_err(missing)?.is_dir() {
+        let manifest = find_manifest(path).or_else(|| find_manifest(&path.join("appendonlydir")));
+        manifest
+            .ok_or("the folder doesn't have exactly one manifest of an append-only file: name an RDB file")?
+    } else if name.ends_with(".manifest") {
+        path.to_path_buf()
+    } else if [".base.rdb", ".base.aof", ".incr.aof"].iter().any(|ending| name.ends_with(ending)) {
+        return Err("this is only a part of an append-only file: name its folder".into());
+    } else {
+        return Ok(vec![path.to_path_buf()]);
+    };
+    let text = fs::read_to_string(&manifest).map_err(|error| error.to_string())?;
+    let names = parse_manifest(&text).ok_or("the manifest is damaged: let Redis save an RDB file instead")?;
+    Ok(names.into_iter().map(|name| manifest.with_file_name(name)).collect())
+}
+
+fn find_manifest(folder: &Path) -> Option<PathBuf> {
+    let paths = fs::read_dir(folder).ok()?.flatten().map(|entry| entry.path());
+    let mut manifests =
+        paths.filter(|path| path.extension().is_some_and(|extension| extension == "manifest"));
+    manifests.next().filter(|_| manifests.next().is_none())
+}
+
+/// Parses lines such as `file NAME seq 1 type b`. Returns the name of the base (`b`), and then
+/// those of the increments (`i`). Files of the type `h` are about to be deleted.
+fn parse_manifest(text: &str) -> Option<Vec<&str>> {
+    let mut names = Vec::new();
+    for line in text.lines().filter(|line| !line.starts_with('#')) {
+        let (name, rest) = line.strip_prefix("file ")?.rsplit_once(" seq ")?;
+        let name = Some(name.trim_matches('"')).filter(|name| !name.contains('/'))?;
+        match rest.split(' ').skip_while(|word| *word != "type").nth(1)? {
+            "b" => names.insert(0, name),
+            "i" => names.push(name),
+            "h" => {}
+            _ => return None,
+        }
+    }
+    (text.ends_with('\n') && !names.is_empty()).then_some(names)
+}

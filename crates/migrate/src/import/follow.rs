@@ -1,0 +1,310 @@
+//! Imports a running server: loads its snapshot, and follows its writes until the cutover.
+
+use std::{
+    ops::Range,
+    sync::atomic::Ordering::SeqCst,
+    thread,
+    time::{Duration, Instant},
+};
+
+use crossbeam_channel::{Receiver, bounded};
+use indicatif::HumanBytes;
+use pontoon_cli_support::{
+    remote::import::{State, Status},
+    terminal::{
+        failure::Failure,
+        output::print_line,
+        progress::{Progress, Unit},
+    },
+};
+
+use super::{
+    Filter, NOT_INCLUDED,
+    check::{self, Checked},
+    cluster::{Cluster, is_another, refusal},
+    commands::{CommandReader, Translator},
+    cutover,
+    input::Fault,
+    link::{Link, Shared, SourceState, parse_cursor},
+    load,
+    position::Position,
+    report_check,
+    spool::{Cursor, Spool, SpoolReader, SpoolWriter},
+    writer::{OnFailure, Writer},
+};
+use crate::{args::ImportArgs, source::Source};
+
+/// Time between two looks at the import's state.
+const ROUND: Duration = Duration::from_millis(100);
+/// At the cutover, the source must take no write for this long.
+const QUIET: Duration = Duration::from_millis(500);
+/// Commands that a source sends although no client writes data.
+const NO_WRITES: [&[u8]; 5] = [b"ping", b"replconf", b"select", b"publish", b"spublish"];
+/// Commands that it sends for a client's write, or for expired keys and fields.
+const REMOVALS: [&[u8]; 3] = [b"del", b"unlink", b"hdel"];
+
+/// Imports the source. `open` is the import that this one continues.
+pub(crate) fn run(
+    cluster: &mut Cluster,
+    args: &ImportArgs,
+    source: &Source,
+    spool: &Spool,
+    filter: &Filter,
+    open: Option<Status>,
+) -> Result<(), Failure> {
+    // The id has the filter, the start of the stream, and the fingerprint of the snapshot.
+    let prefix = format!("link {:016x} ", filter.fingerprint());
+    let limits = cluster.limits(args.check)?;
+    let (link, start, end, loaded_id) = match &open {
+        Some(open) => {
+            let words = open.id.strip_prefix(&prefix).map(|rest| rest.split(' '));
+            let start = words.and_then(|mut words| parse_cursor(words.next()?, words.next()?));
+            let (start, at) = start.zip(Position::parse(&open.position)).ok_or_else(|| is_another(open))?;
+            (None, start, recover(spool, start, at)?, at.replication_offset().map(|_| open.id.clone()))
+        }
+        None => {
+            print_line(format_args!("waiting for a snapshot of {source}. Redis may delay it by 5 s"));
+            Link::full_sync(source, spool).map(|(link, start)| (Some(link), start, start, None))?
+        }
+    };
+    let (shared, (sender, news)) = (&Shared::default(), bounded(1));
+    shared.received.store(end.offset, SeqCst);
+    let spool_writer = SpoolWriter::new(spool, end)?;
+    thread::scope(|scope| {
+        scope.spawn(move || Link::follow(link, source, spool_writer, shared, sender));
+        let import = || {
+            let snapshot = [vec![spool.path(Spool::SNAPSHOT)]];
+            let checked = loaded_id
+                .is_none()
+                .then(|| check::run(&snapshot, filter, &limits, OnFailure::Stop))
+                .transpose()?;
+            let id = match &checked {
+                Some(checked) if args.check => return report_check(checked),
+                Some(Checked { fingerprint, .. }) => {
+                    format!(
+                        "{prefix}{} {} {fingerprint:016x}",
+                        String::from_utf8_lossy(&start.id),
+                        start.offset
+                    )
+                }
+                None => loaded_id.unwrap_or_default(),
+            };
+            let mut writer = Writer::begin(cluster, &id, &source.to_string(), args.restart)?;
+            if let Some(checked) = checked.filter(|_| writer.position().section != Position::STREAM) {
+                load::run(&checked, filter, &mut writer, &|| check_link(shared))?;
+                let (section, database) = (Position::STREAM, checked.stream_database);
+                writer.end_record(Position {
+                    section,
+                    offset: start.offset,
+                    database,
+                    done: 0,
+                    replication_id: start.id,
+                });
+                writer.flush()?;
+                print_line(format_args!("loaded {checked}"));
+            }
+            spool.delete(Spool::SNAPSHOT)?;
+            Follower::new(source, spool, filter, writer, shared, news)?.run()
+        };
+        let result = { import }();
+        shared.must_stop.store(true, SeqCst);
+        result
+    })
+}
+
+/// Returns the place from which the source must send its stream, for an import that has begun at
+/// `start`, and has got as far as `at`.
+fn recover(spool: &Spool, start: Cursor, at: Position) -> Result<Cursor, Failure> {
+    let Some(offset) = at.replication_offset() else {
+        let snapshot = spool.path(Spool::SNAPSHOT);
+        return spool.recover(start)?.filter(|_| snapshot.exists()).ok_or_else(|| {
+            Failure::new(format_args!(
+                "{} isn't the snapshot of the open import: name its --spool, or use --restart",
+                snapshot.display()
+            ))
+        });
+    };
+    let cursor = Cursor { id: at.replication_id, offset };
+    spool.recover(cursor)?.map_or_else(|| spool.clear().map(|()| cursor), Ok)
+}
+
+fn check_link(shared: &Shared) -> Result<(), Failure> {
+    shared.failure.get().map_or(Ok(()), |reason| Err(Failure::new(reason)))
+}
+
+/// Applies the stream in the spool.
+struct Follower<'a> {
+    source: &'a Source,
+    spool: &'a Spool,
+    filter: &'a Filter,
+    writer: Writer<'a>,
+    shared: &'a Shared,
+    news: Receiver<()>,
+    stream: SpoolReader<'a>,
+    commands: CommandReader,
+    /// Offset after the last write that was no removal.
+    last_write: u64,
+    /// The offsets of the last quiet time, and the number of removals in it.
+    quiet: Range<u64>,
+    removals: u64,
+    progress: Progress,
+}
+
+impl<'a> Follower<'a> {
+    fn new(
+        source: &'a Source,
+        spool: &'a Spool,
+        filter: &'a Filter,
+        writer: Writer<'a>,
+        shared: &'a Shared,
+        news: Receiver<()>,
+    ) -> Result<Follower<'a>, Failure> {
+        print_line(format_args!(
+            "following {source}. To cut over, stop all writes to it, and run: pontoon import --finish"
+        ));
+        let offset = writer.position().offset;
+        let (stream, commands) = (SpoolReader::new(spool, offset)?, CommandReader::new(offset));
+        let progress = Progress::new("following", None, Unit::Share);
+        Ok(Follower {
+            source,
+            spool,
+            filter,
+            writer,
+            shared,
+            news,
+            stream,
+            commands,
+            last_write: 0,
+            quiet: 0..0,
+            removals: 0,
+            progress,
+        })
+    }
+
+    fn run(mut self) -> Result<(), Failure> {
+        loop {
+            let status = self.round()?;
+            if status.state != State::Cutover {
+                continue;
+            }
+            let epoch = status.epoch;
+            match self.catch_up()? {
+                Ok(()) if cutover::try_finish(self.writer.cluster, epoch)? => break,
+                Ok(()) => {}
+                Err(reason) => {
+                    self.progress.println(&format!("no cutover: {reason}"));
+                    cutover::request(self.writer.cluster, epoch, false)?;
+                }
+            }
+        }
+        drop(self.progress);
+        print_line(format_args!(
+            "finished: the cluster has all writes of {} until now\n{NOT_INCLUDED}",
+            self.source
+        ));
+        Ok(())
+    }
+
+    /// Applies the writes that arrive within a [`ROUND`]. Returns the import's status, which is
+    /// still this importer's.
+    fn round(&mut self) -> Result<Status, Failure> {
+        let end = Instant::now() + ROUND;
+        while Instant::now() < end {
+            // The link has written its last bytes before it reports a failure.
+            let link = check_link(self.shared);
+            if !self.apply_chunk()? {
+                self.commit()?;
+                link?;
+                let _ = self.news.recv_deadline(end);
+            }
+        }
+        let offset = self.commit()?;
+        self.spool.trim(offset)?;
+        let behind = HumanBytes(self.shared.received.load(SeqCst).saturating_sub(offset));
+        self.progress.note(match self.shared.id().is_some() {
+            true => format!("{behind} behind"),
+            false => format!("{} doesn't answer; trying again", self.source),
+        });
+        let status = self.writer.cluster.status()?;
+        status.filter(|status| status.epoch == self.writer.epoch()).ok_or_else(|| refusal("FENCED"))
+    }
+
+    /// Waits until the cluster has all whole records so far, and returns the offset after them.
+    fn commit(&mut self) -> Result<u64, Failure> {
+        self.writer.flush()?;
+        self.shared.committed.store(self.writer.position().offset, SeqCst);
+        Ok(self.writer.position().offset)
+    }
+
+    /// Hands the next bytes of the spool to the writer. Returns false if there are none.
+    fn apply_chunk(&mut self) -> Result<bool, Failure> {
+        let Some(chunk) = self.stream.read(self.shared.received.load(SeqCst))? else { return Ok(false) };
+        self.commands.push(&chunk.data);
+        loop {
+            let at = self.writer.position();
+            let mut translator =
+                Translator { filter: self.filter, database: at.database, arrival_ms: chunk.arrival_ms };
+            let mut apply_record = || {
+                let Some(record) = self.commands.next_record()? else { return Ok(false) };
+                for words in record {
+                    let is_among =
+                        |names: &[&[u8]]| names.iter().any(|name| words[0].eq_ignore_ascii_case(name));
+                    if is_among(&REMOVALS) {
+                        self.removals += u64::from(self.quiet.contains(&at.offset));
+                    } else if !is_among(&NO_WRITES) {
+                        self.last_write = self.commands.offset();
+                    }
+                    translator.translate(words, &mut |operation| self.writer.push(operation))?;
+                }
+                Ok::<_, Fault>(true)
+            };
+            match apply_record() {
+                Ok(true) => {}
+                Ok(false) => return Ok(true),
+                Err(Fault::Stopped(failure)) => return Err(failure),
+                Err(fault) => {
+                    self.writer.flush()?;
+                    let place =
+                        format!("{}, offset {}, database {}", self.source, at.offset, translator.database);
+                    return Err(Failure::new(format_args!(
+                        "{place}: {fault}. To change options, use --restart"
+                    )));
+                }
+            }
+            let (offset, database) = (self.commands.offset(), translator.database);
+            self.writer.end_record(Position { offset, database, done: 0, replication_id: chunk.id, ..at });
+        }
+    }
+
+    /// Applies all writes of the source. The inner error is the reason against a cutover.
+    ///
+    /// The source's offset never stands still, because pings and expired keys move it. So this
+    /// reads it twice, and looks for a client's write in between.
+    fn catch_up(&mut self) -> Result<Result<(), String>, Failure> {
+        let states = SourceState::read(self.source).and_then(|first| {
+            thread::sleep(QUIET);
+            Ok((first, SourceState::read(self.source)?))
+        });
+        let (first, last) = match states {
+            Ok(states) => states,
+            Err(failure) => return Ok(Err(failure.to_string())),
+        };
+        (self.quiet, self.removals) = (first.end.offset..last.end.offset, 0);
+        loop {
+            if self.round()?.state != State::Cutover {
+                return Ok(Err("--finish has stopped waiting".into()));
+            }
+            if self.last_write > first.end.offset
+                || self.removals > last.expired.saturating_sub(first.expired)
+            {
+                let advice =
+                    "stop them, for example with `CLIENT PAUSE 600000 WRITE`, and run --finish again";
+                return Ok(Err(format!("{} still takes writes: {advice}", self.source)));
+            }
+            // A source that has restarted meanwhile counts its offsets in another stream.
+            if self.writer.position().offset >= last.end.offset && self.shared.id() == Some(last.end.id) {
+                return Ok(Ok(()));
+            }
+        }
+    }
+}

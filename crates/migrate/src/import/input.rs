@@ -1,0 +1,116 @@
+//! Buffered reading of a file, for the parser.
+
+use std::{fs::File, io, os::unix::fs::FileExt, path::Path};
+
+use bytes::Bytes;
+use pontoon_cli_support::terminal::failure::Failure;
+use pontoon_kv::rdb::{Input, Malformed};
+
+/// Number of bytes that are read at once.
+pub(crate) const BUFFER_BYTES: u64 = 256 << 10;
+
+/// The reason why reading has ended early.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Fault {
+    #[error("{0}")]
+    Io(#[from] io::Error),
+    #[error("the data is cut off: copy the whole file again, after Redis has finished writing it")]
+    CutOff,
+    #[error("{0}: {advice}", advice = advice(.0))]
+    Malformed(#[from] Malformed),
+    /// The data is sound, but Pontoon can't hold it. The text has advice.
+    #[error("{0}")]
+    Unfit(String),
+    /// The importer must stop, for a reason other than the data.
+    #[error("{0}")]
+    Stopped(Failure),
+    /// A value must go in pieces. This ends only the attempt to measure it.
+    #[error("the value is large")]
+    Large,
+}
+
+impl From<Failure> for Fault {
+    fn from(failure: Failure) -> Fault {
+        Fault::Stopped(failure)
+    }
+}
+
+impl Fault {
+    /// Returns the failure of the import, if this fault has happened at a place in the data.
+    pub(crate) fn at(self, place: impl std::fmt::Display) -> Failure {
+        match self {
+            Fault::Stopped(failure) => failure,
+            fault => Failure::new(format_args!("{place}: {fault}")),
+        }
+    }
+}
+
+fn advice(malformed: &Malformed) -> &'static str {
+    match malformed {
+        Malformed::Bytes(_) => "the data is damaged, so let Redis save it again",
+        Malformed::Type(_) => "the data is damaged or from another product, so import the server with --scan",
+        Malformed::CandidateLibrary => "load the file with Redis 7.0, and save it again",
+        Malformed::CandidateModuleValue => {
+            "Pontoon has no modules, so delete the key in the source, or use --scan with --skip"
+        }
+    }
+}
+
+/// A file, or bytes in memory.
+#[derive(Debug)]
+pub(crate) struct FileInput {
+    file: Option<File>,
+    pub(crate) len: u64,
+    /// Offset of the next byte. It may be set to any offset up to the length.
+    pub(crate) offset: u64,
+    buffer: Bytes,
+    buffer_offset: u64,
+}
+
+impl FileInput {
+    pub(crate) fn open(path: &Path) -> io::Result<FileInput> {
+        // Opening a pipe would wait for its writer.
+        if !path.metadata()?.is_file() {
+            return Err(io::Error::other("it's read twice, so it must be a plain file"));
+        }
+        let file = File::open(path)?;
+        Ok(FileInput { len: file.metadata()?.len(), file: Some(file), ..FileInput::of_bytes(Bytes::new()) })
+    }
+
+    pub(crate) fn of_bytes(bytes: Bytes) -> FileInput {
+        FileInput { file: None, len: bytes.len() as u64, offset: 0, buffer: bytes, buffer_offset: 0 }
+    }
+
+    /// Returns the next bytes before the offset `end`: as many as the buffer holds.
+    pub(crate) fn take_some(&mut self, end: u64) -> Result<Bytes, Fault> {
+        self.take((end - self.offset).min(BUFFER_BYTES))
+    }
+
+    /// Moves past the next `len` bytes, and returns their start in the buffer.
+    fn advance(&mut self, len: u64) -> Result<usize, Fault> {
+        let left = self.len.checked_sub(self.offset).filter(|left| len <= *left).ok_or(Fault::CutOff)?;
+        if self.offset < self.buffer_offset
+            || self.offset + len > self.buffer_offset + self.buffer.len() as u64
+        {
+            let mut buffer = vec![0; len.max(BUFFER_BYTES).min(left) as usize];
+            self.file.as_ref().ok_or(Fault::CutOff)?.read_exact_at(&mut buffer, self.offset)?;
+            (self.buffer, self.buffer_offset) = (buffer.into(), self.offset);
+        }
+        self.offset += len;
+        Ok((self.offset - len - self.buffer_offset) as usize)
+    }
+}
+
+impl Input for FileInput {
+    type Error = Fault;
+
+    fn take(&mut self, len: u64) -> Result<Bytes, Fault> {
+        let start = self.advance(len)?;
+        Ok(self.buffer.slice(start..start + len as usize))
+    }
+
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], Fault> {
+        let start = self.advance(N as u64)?;
+        Ok(*self.buffer[start..].first_chunk().expect("the buffer has these bytes"))
+    }
+}

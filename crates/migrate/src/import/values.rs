@@ -1,0 +1,302 @@
+//! Turns a key of a snapshot into operations.
+//!
+//! A small value is a single `RESTORE`: its bytes in the file are a payload without the footer. A
+//! large one goes in pieces. The limits here are constants and not the cluster's settings, because
+//! an importer that continues must make the same pieces.
+
+use std::mem;
+
+use bytes::Bytes;
+use pontoon_kv::{
+    Encoding, Limits,
+    rdb::{self, Input, Malformed, Part, StreamPart, Version},
+};
+
+use super::{
+    input::{Fault, FileInput},
+    writer::{Emit, Operation},
+};
+
+/// Limits of a small value: its weight, and its bytes before and after decompression. With its key,
+/// it fits into a request whatever the settings are.
+pub(crate) const SMALL_WEIGHT_MAX: u64 = 32 << 10;
+const SMALL_BYTES_MAX: u64 = 1000 << 10;
+/// A piece ends at this weight, or at this many bytes.
+pub(crate) const PIECE_WEIGHT: u64 = 4 << 10;
+pub(crate) const PIECE_BYTES: usize = 512 << 10;
+/// Memory for members that are sorted together.
+const RUN_BYTES: usize = 64 << 20;
+
+/// A key whose value comes next in the input.
+#[derive(Debug)]
+pub(crate) struct Key {
+    pub(crate) database: u64,
+    pub(crate) name: Bytes,
+    pub(crate) value_type: u8,
+    pub(crate) version: Version,
+    /// Unix milliseconds.
+    pub(crate) deadline_ms: Option<u64>,
+    /// Whether the key may exist already. If not, that's an error.
+    pub(crate) replaces: bool,
+}
+
+/// The size of a value, or of its parts so far.
+#[derive(Debug, Default)]
+pub(crate) struct Measure {
+    /// Redis's name of the type. Empty if there was no part.
+    pub(crate) type_name: &'static str,
+    /// About the number of elements.
+    pub(crate) weight: u64,
+    bytes: u64,
+    /// Length of the longest string or entry.
+    pub(crate) longest: u64,
+    /// A description, if Pontoon lacks the type.
+    pub(crate) foreign: Option<String>,
+    entries: u64,
+    /// Whether a stream claims another number of entries than it has.
+    pub(crate) is_miscounted: bool,
+}
+
+impl Measure {
+    pub(crate) fn add(&mut self, part: &Part) {
+        let mut count = |text: &Bytes| {
+            self.bytes += text.len() as u64;
+            self.longest = self.longest.max(text.len() as u64);
+        };
+        match part {
+            Part::String(text) | Part::Element(text) | Part::Member(text) | Part::Scored(text, _) => {
+                count(text)
+            }
+            Part::Field(field, value, _) => [field, value].into_iter().for_each(count),
+            Part::Stream(part) => part.strings().for_each(count),
+            Part::Foreign(description) => self.foreign = Some(description.clone()),
+        }
+        match part {
+            Part::Stream(StreamPart::Entry { fields, .. }) => {
+                self.entries += 1;
+                self.longest = self.longest.max(entry_bytes(fields));
+            }
+            Part::Stream(StreamPart::History { len, entries_added, .. }) => {
+                self.is_miscounted = *len != self.entries || *entries_added < self.entries
+            }
+            _ => {}
+        }
+        let weight;
+        (self.type_name, weight) = describe(part);
+        self.weight += weight;
+    }
+}
+
+/// Returns the type that a part belongs to, and its weight.
+fn describe(part: &Part) -> (&'static str, u64) {
+    match part {
+        Part::String(_) => ("string", 1),
+        Part::Element(_) => ("list", 1),
+        Part::Member(_) => ("set", 1),
+        Part::Field(..) => ("hash", 1),
+        Part::Scored(..) => ("zset", 2),
+        Part::Stream(StreamPart::Entry { fields, .. }) => ("stream", 2 + fields.len() as u64 / 4),
+        Part::Stream(_) => ("stream", 8),
+        Part::Foreign(_) => ("other", 1),
+    }
+}
+
+/// Returns the length that counts toward `value-bytes-max`: each field follows a varint.
+pub(crate) fn entry_bytes(fields: &[Bytes]) -> u64 {
+    fields.iter().map(|text| text.len() as u64 + u64::from(text.len().max(1).ilog2() / 7 + 1)).sum()
+}
+
+/// Returns the bytes of the value in a payload of `DUMP`, its type, and its version.
+pub(crate) fn open_payload(payload: &Bytes) -> Result<(FileInput, u8, Version), Fault> {
+    let (bytes, version) = rdb::unseal(payload).ok_or(Malformed::Bytes("a payload has a wrong checksum"))?;
+    let mut input = FileInput::of_bytes(bytes);
+    let value_type = input.byte()?;
+    Ok((input, value_type, version))
+}
+
+/// Returns the command for a library of a snapshot. It replaces, because all shards have the same.
+pub(crate) fn load_library(text: Bytes) -> Vec<Bytes> {
+    vec!["FUNCTION".into(), "LOAD".into(), "REPLACE".into(), text]
+}
+
+/// Returns the advice for a value of a type that Pontoon lacks.
+pub(crate) fn foreign(description: &str) -> String {
+    format!("it's {description}, which Pontoon doesn't have: leave it out with --skip")
+}
+
+/// Reads the value of a key, and emits the operations that create the key.
+pub(crate) fn operations(input: &mut FileInput, key: &Key, emit: Emit) -> Result<(), Fault> {
+    let (start, mut measure) = (input.offset, Measure::default());
+    let measured = rdb::read_value(input, key.value_type, key.version, &mut |input, part| {
+        measure.add(&part);
+        let is_large =
+            measure.weight > SMALL_WEIGHT_MAX || measure.bytes.max(input.offset - start) > SMALL_BYTES_MAX;
+        match &measure.foreign {
+            Some(description) => Err(Fault::Unfit(foreign(description))),
+            None if is_large || measure.is_miscounted => Err(Fault::Large),
+            None => Ok(()),
+        }
+    });
+    let len = mem::replace(&mut input.offset, start) - start;
+    match measured {
+        Err(Fault::Large) => {
+            Pieces { key, emit, words: Vec::new(), weight: 0, bytes: 0, run: Run::default() }.read(input)
+        }
+        Err(fault) => Err(fault),
+        // Redis drops an empty collection, too.
+        Ok(()) if measure.weight == 0 => input.take(len).map(drop),
+        Ok(()) => {
+            let mut payload = Vec::with_capacity(len as usize + 16);
+            payload.push(key.value_type);
+            payload.extend_from_slice(&input.take(len)?);
+            rdb::seal(&mut payload, key.version);
+            let deadline = key.deadline_ms.map_or("0".into(), time);
+            let mut words = vec!["RESTORE".into(), key.name.clone(), deadline, payload.into()];
+            words.extend(key.deadline_ms.map(|_| "ABSTTL".into()));
+            words.extend(key.replaces.then(|| "REPLACE".into()));
+            let weight = measure.weight + measure.bytes / 256;
+            Ok(emit(Operation { database: key.database, words, weight })?)
+        }
+    }
+}
+
+/// Formats a deadline. For commands, 0 is invalid or means none.
+fn time(unix_ms: u64) -> Bytes {
+    unix_ms.clamp(1, i64::MAX as u64).to_string().into()
+}
+
+/// Collects the parts of a large value, and emits a command whenever it has enough.
+struct Pieces<'a, 'e> {
+    key: &'a Key,
+    emit: Emit<'a, 'e>,
+    /// The unfinished command, with its weight and the length of its arguments.
+    words: Vec<Bytes>,
+    weight: u64,
+    bytes: usize,
+    run: Run,
+}
+
+/// Members of a set, or fields of a hash with their values. A cluster keeps them in the order of a
+/// hash. Added in any other order, each one would rewrite a page.
+#[derive(Default)]
+struct Run {
+    texts: Vec<u8>,
+    /// The hash of each member, its start and end in `texts`, and the end of its value.
+    members: Vec<[u32; 4]>,
+    has_values: bool,
+}
+
+impl Pieces<'_, '_> {
+    fn read(mut self, input: &mut FileInput) -> Result<(), Fault> {
+        let key = self.key;
+        if key.replaces { self.command("DEL", &[]) } else { self.command("UNCHANGED", &["0".into()]) }?;
+        let mut entries = 0;
+        rdb::read_value(input, key.value_type, key.version, &mut |_, part| {
+            let (_, weight) = describe(&part);
+            match part {
+                Part::String(text) => self.string(&text),
+                Part::Element(element) => self.add(&["RPUSH"], [element], weight),
+                Part::Member(member) => self.sort(&member, None),
+                Part::Field(field, value, None) => self.sort(&field, Some(&value)),
+                Part::Field(field, value, Some(ms)) => self
+                    .command("HSETEX", &["PXAT".into(), time(ms), "FIELDS".into(), "1".into(), field, value]),
+                Part::Scored(member, score) => {
+                    self.add(&["ZADD"], [format!("{score:e}").into(), member], weight)
+                }
+                Part::Stream(mut part) => {
+                    match &mut part {
+                        StreamPart::Entry { .. } => entries += 1,
+                        StreamPart::History { entries_added, .. } => {
+                            *entries_added = entries.max(*entries_added)
+                        }
+                        _ => {}
+                    }
+                    self.add(&["IMPORT", "STREAM"], [part.encode()], weight)
+                }
+                Part::Foreign(description) => Err(Fault::Unfit(foreign(&description))),
+            }
+        })?;
+        self.end_run()?;
+        self.end_piece()?;
+        key.deadline_ms.map_or(Ok(()), |ms| self.command("PEXPIREAT", &[time(ms)]))
+    }
+
+    fn string(&mut self, text: &Bytes) -> Result<(), Fault> {
+        // No setting allows such a string, but a bitmap of any length is stored sparsely.
+        let is_sparse = text.len() > Limits::LARGEST.value_bytes_max as usize;
+        if is_sparse {
+            self.command("SETBIT", &[(text.len() * 8 - 1).to_string().into(), "0".into()])?;
+        }
+        for (number, piece) in text.chunks(PIECE_BYTES).enumerate() {
+            if !is_sparse || piece.iter().any(|byte| *byte != 0) {
+                self.command(
+                    "SETRANGE",
+                    &[(number * PIECE_BYTES).to_string().into(), text.slice_ref(piece)],
+                )?;
+            }
+        }
+        Ok(())
+    }
+
+    fn sort(&mut self, member: &[u8], value: Option<&[u8]>) -> Result<(), Fault> {
+        let run = &mut self.run;
+        let start = run.texts.len() as u32;
+        run.texts.extend_from_slice(member);
+        run.texts.extend_from_slice(value.unwrap_or_default());
+        run.members.push([
+            rdb::member_hash(member),
+            start,
+            start + member.len() as u32,
+            run.texts.len() as u32,
+        ]);
+        run.has_values = value.is_some();
+        if run.texts.len() + mem::size_of_val(&run.members[..]) < RUN_BYTES { Ok(()) } else { self.end_run() }
+    }
+
+    fn end_run(&mut self) -> Result<(), Fault> {
+        let Run { texts, mut members, has_values } = mem::take(&mut self.run);
+        let texts = Bytes::from(texts);
+        members.sort_unstable();
+        for [_, start, middle, end] in members.into_iter().map(|member| member.map(|number| number as usize))
+        {
+            let member = texts.slice(start..middle);
+            match has_values {
+                true => self.add(&["HSET"], [member, texts.slice(middle..end)], 1)?,
+                false => self.add(&["SADD"], [member], 1)?,
+            }
+        }
+        self.end_piece()
+    }
+
+    /// Adds arguments to the unfinished command, which begins with `name` and the key.
+    fn add<const N: usize>(
+        &mut self,
+        name: &[&'static str],
+        args: [Bytes; N],
+        weight: u64,
+    ) -> Result<(), Fault> {
+        if self.words.is_empty() {
+            self.words.extend(name.iter().map(|word| Bytes::from(*word)).chain([self.key.name.clone()]));
+        }
+        self.bytes += args.iter().map(Bytes::len).sum::<usize>();
+        self.weight += weight;
+        self.words.extend(args);
+        if self.weight < PIECE_WEIGHT && self.bytes < PIECE_BYTES { Ok(()) } else { self.end_piece() }
+    }
+
+    fn end_piece(&mut self) -> Result<(), Fault> {
+        let (words, weight) = (mem::take(&mut self.words), mem::take(&mut self.weight));
+        self.bytes = 0;
+        if words.is_empty() {
+            Ok(())
+        } else {
+            Ok((self.emit)(Operation { database: self.key.database, words, weight })?)
+        }
+    }
+
+    /// Emits a whole command on the key.
+    fn command(&mut self, name: &'static str, args: &[Bytes]) -> Result<(), Fault> {
+        let words = [&[name.into(), self.key.name.clone()], args].concat();
+        Ok((self.emit)(Operation::new(self.key.database, words))?)
+    }
+}

@@ -1,0 +1,333 @@
+//! Sends operations to the cluster, several requests at a time.
+//!
+//! A request names the number of operations before it. The cluster executes it only at that number,
+//! and acknowledges a copy without executing it. So after any failure, the writer simply sends all
+//! unacknowledged requests again.
+
+use std::{collections::VecDeque, mem};
+
+use bytes::{Bytes, BytesMut};
+use pontoon_cli_support::terminal::failure::Failure;
+use pontoon_kv::registry::{self, CommandTree};
+use pontoon_resp::{ErrorCode, Protocol, Value};
+
+use super::{
+    cluster::{Cluster, Setback, is_another, refusal},
+    position::Position,
+};
+use crate::reader::quoted;
+
+/// A request is full at this size, or at this weight. It then takes some tens of milliseconds.
+const REQUEST_BYTES: usize = 1 << 20;
+const REQUEST_WEIGHT: u64 = 16 << 10;
+/// Weight of an operation, in addition to that of its elements.
+const OPERATION_WEIGHT: u64 = 3;
+/// Number of requests in flight.
+const WINDOW: usize = 4;
+
+/// A command for the cluster.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Operation {
+    pub(crate) database: u64,
+    pub(crate) words: Vec<Bytes>,
+    /// About the number of elements that the command writes.
+    pub(crate) weight: u64,
+}
+
+impl Operation {
+    pub(crate) fn new(database: u64, words: Vec<Bytes>) -> Operation {
+        Operation { database, weight: words.len() as u64 / 2, words }
+    }
+}
+
+/// Takes the operations of a record, in order.
+pub(crate) type Emit<'a, 'e> = &'a mut (dyn FnMut(Operation) -> Result<(), Failure> + 'e);
+
+/// The response to an operation that fails. One that exceeds a limit always stops the import,
+/// because the source has executed it, and a higher limit helps.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) enum OnFailure {
+    #[default]
+    Stop,
+    /// Leaves it out, as Redis does when it loads an append-only file.
+    Skip,
+}
+
+/// An operation that has failed, and was left out.
+pub(crate) struct Skipped {
+    /// Number of its [`Section`](super::check::Section).
+    pub(crate) section: u64,
+    /// Its place, its name and its error.
+    pub(crate) text: String,
+}
+
+/// The reason why the cluster hasn't executed a request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Cause {
+    /// An operation has failed.
+    Command,
+    /// An operation has exceeded a limit.
+    Limit,
+    /// A server has refused the request as a whole, usually because of its size.
+    Request,
+}
+
+pub(crate) struct Writer<'c> {
+    pub(crate) cluster: &'c mut Cluster,
+    /// Applies to the operations that are pushed from now on.
+    pub(crate) on_failure: OnFailure,
+    /// The caller takes these, and reports them.
+    pub(crate) skipped: Vec<Skipped>,
+    epoch: u64,
+    /// Number of operations that the cluster has acknowledged.
+    acknowledged: u64,
+    /// Full requests without a reply. The first `sent` of them are on the current connection.
+    queue: VecDeque<Request>,
+    sent: usize,
+    filling: Request,
+    /// The place after the last operation.
+    position: Position,
+    /// Number of the next operations that an earlier importer has written.
+    repeated: u64,
+}
+
+#[derive(Default)]
+struct Request {
+    /// The words of all operations, encoded.
+    bytes: BytesMut,
+    marks: Vec<Mark>,
+    weight: u64,
+}
+
+/// An operation in a request.
+struct Mark {
+    bytes: usize,
+    words: usize,
+    /// The section and the offset of its record.
+    section: u64,
+    offset: u64,
+    on_failure: OnFailure,
+    after: Position,
+}
+
+impl<'c> Writer<'c> {
+    /// Begins an import, or continues it. The caller must go on with the record at
+    /// [`Writer::position`]. If `restarts` is set, aborts the open import first.
+    pub(crate) fn begin(
+        cluster: &'c mut Cluster,
+        id: &str,
+        source: &str,
+        restarts: bool,
+    ) -> Result<Writer<'c>, Failure> {
+        let status = cluster.begin(id, source, restarts)?;
+        let position = Position::parse(&status.position).ok_or_else(|| is_another(&status))?;
+        Ok(Writer {
+            cluster,
+            on_failure: OnFailure::Stop,
+            skipped: Vec::new(),
+            epoch: status.epoch,
+            acknowledged: status.operations,
+            queue: VecDeque::new(),
+            sent: 0,
+            filling: Request::default(),
+            position,
+            repeated: position.done,
+        })
+    }
+
+    pub(crate) fn epoch(&self) -> u64 {
+        self.epoch
+    }
+
+    pub(crate) fn position(&self) -> Position {
+        self.position
+    }
+
+    /// Adds the next operation of the current record.
+    pub(crate) fn push(&mut self, operation: Operation) -> Result<(), Failure> {
+        if self.repeated > 0 {
+            self.repeated -= 1;
+            return Ok(());
+        }
+        // A full request waits for the next operation, so that it may still get the end of a
+        // record.
+        if self.filling.bytes.len() >= REQUEST_BYTES || self.filling.weight >= REQUEST_WEIGHT {
+            self.send_until(WINDOW)?;
+        }
+        self.position.done += 1;
+        self.filling.add(operation, self.position, self.on_failure);
+        Ok(())
+    }
+
+    /// Notes that the current record has no more operations, and that the next one is at `next`.
+    pub(crate) fn end_record(&mut self, next: Position) {
+        self.position = next;
+        match self.filling.marks.last_mut() {
+            Some(last) => last.after = next,
+            None => self.filling.add(Operation::new(0, Vec::new()), next, OnFailure::Stop),
+        }
+    }
+
+    /// Waits until the cluster has all operations.
+    pub(crate) fn flush(&mut self) -> Result<(), Failure> {
+        self.send_until(0)
+    }
+
+    /// Ends the request that is being filled. Returns once at most `len` requests lack a reply.
+    fn send_until(&mut self, len: usize) -> Result<(), Failure> {
+        if !self.filling.marks.is_empty() {
+            self.queue.push_back(mem::take(&mut self.filling));
+        }
+        while let Err(setback) = self.try_send_until(len) {
+            self.sent = 0;
+            self.cluster.pause(setback)?;
+        }
+        Ok(())
+    }
+
+    fn try_send_until(&mut self, len: usize) -> Result<(), Setback> {
+        loop {
+            while let Some(request) = self.queue.get(self.sent) {
+                let earlier = self.queue.iter().take(self.sent).map(|request| request.marks.len() as u64);
+                self.cluster.send(&request.encode(self.epoch, self.acknowledged + earlier.sum::<u64>()))?;
+                self.sent += 1;
+            }
+            if self.queue.len() <= len {
+                return Ok(());
+            }
+            let reply = self.cluster.receive()?;
+            let request = self.queue.pop_front().expect("the queue isn't empty");
+            let Value::Error(error) = reply else {
+                self.acknowledged += request.marks.len() as u64;
+                self.sent -= 1;
+                continue;
+            };
+            self.on_error(request, &error).map_err(Setback::Lasting)?;
+            self.cluster.disconnect();
+            self.sent = 0;
+        }
+    }
+
+    /// Puts a request that wasn't executed back into the queue, in a form that may succeed.
+    fn on_error(&mut self, mut request: Request, error: &str) -> Result<(), Failure> {
+        let (_, rest) = error.split_once(' ').unwrap_or_default();
+        let numbered = rest.split_once(' ').and_then(|(at, reason)| Some((at.parse().ok()?, reason)));
+        let (cause, (at, reason)) = match (ErrorCode::of(error), numbered) {
+            (Some(ErrorCode::Failed), Some(numbered)) => (Cause::Command, numbered),
+            (Some(ErrorCode::Exceeded), Some(numbered)) => (Cause::Limit, numbered),
+            (Some(ErrorCode::OverLimit | ErrorCode::Err | ErrorCode::Protocol), _) => {
+                (Cause::Request, (request.marks.len() / 2, error))
+            }
+            _ => return Err(refusal(error)),
+        };
+        let Mark { section, on_failure, after, .. } = request.marks[0];
+        let rest = if (1..request.marks.len()).contains(&at) {
+            // Write the operations before it. It may then succeed, because it has more steps left.
+            request.split_off(at)
+        } else if cause == Cause::Command && on_failure == OnFailure::Skip {
+            self.skipped.push(Skipped { section, text: request.describe(reason) });
+            // An operation without words takes its place, so the later ones keep their numbers.
+            let rest = mem::take(&mut request).split_off(1);
+            request.add(Operation::new(0, Vec::new()), after, OnFailure::Stop);
+            rest
+        } else {
+            return Err(Failure::new(format_args!(
+                "{}. {}",
+                request.describe(reason),
+                advice(cause, reason)
+            )));
+        };
+        if !rest.marks.is_empty() {
+            self.queue.push_front(rest);
+        }
+        self.queue.push_front(request);
+        Ok(())
+    }
+}
+
+impl Request {
+    fn add(
+        &mut self,
+        Operation { database, words, weight }: Operation,
+        after: Position,
+        on_failure: OnFailure,
+    ) {
+        let (start, count) = (self.bytes.len(), words.len());
+        put_words(&mut self.bytes, [database, count as u64].map(|number| number.to_string().into()));
+        put_words(&mut self.bytes, words);
+        self.marks.push(Mark {
+            bytes: self.bytes.len() - start,
+            words: count + 2,
+            section: after.section,
+            offset: after.offset,
+            on_failure,
+            after,
+        });
+        self.weight += weight + OPERATION_WEIGHT;
+    }
+
+    fn split_off(&mut self, at: usize) -> Request {
+        let marks = self.marks.split_off(at);
+        Request {
+            bytes: self.bytes.split_off(self.marks.iter().map(|mark| mark.bytes).sum()),
+            marks,
+            weight: 0,
+        }
+    }
+
+    fn encode(&self, epoch: u64, from: u64) -> BytesMut {
+        let after = self.marks.last().expect("a request has an operation").after;
+        let numbers = [epoch, from, after.replication_offset().unwrap_or(0)].map(|number| number.to_string());
+        let head = [&["IMPORT".into(), "APPLY".into()], &numbers[..], &[after.to_string()]].concat();
+        let words = head.len() + self.marks.iter().map(|mark| mark.words).sum::<usize>();
+        let mut out = BytesMut::from(format!("*{words}\r\n").as_str());
+        put_words(&mut out, head.into_iter().map(Bytes::from));
+        out.extend_from_slice(&self.bytes);
+        out
+    }
+
+    /// Describes the failure of the first operation.
+    fn describe(&self, reason: &str) -> String {
+        let (mut bytes, mut parser) = (self.bytes.clone(), pontoon_resp::ReplyParser::default());
+        let word =
+            |_| if let Ok(Some(Value::Bulk(word))) = parser.parse(&mut bytes) { word } else { Bytes::new() };
+        let words: Vec<_> = (0..self.marks[0].words.min(5)).map(word).collect();
+        format!(
+            "offset {}, database {}: {}: {}",
+            self.marks[0].offset,
+            String::from_utf8_lossy(&words[0]),
+            shown(&words[2..]),
+            reason.trim_end_matches('.')
+        )
+    }
+}
+
+fn advice(cause: Cause, reason: &str) -> &'static str {
+    match cause {
+        Cause::Command if ErrorCode::BusyKey.begins(reason) => {
+            "Two files have this key: name each shard only once, and use --restart"
+        }
+        Cause::Command => {
+            "Nothing after it was written: use --restart, perhaps with --skip, or run `pontoon import --abort`"
+        }
+        Cause::Limit | Cause::Request => {
+            "Raise that limit with `pontoon config`, and run the same command again"
+        }
+    }
+}
+
+fn put_words(out: &mut BytesMut, words: impl IntoIterator<Item = Bytes>) {
+    words.into_iter().for_each(|word| pontoon_resp::encode(&Value::Bulk(word), Protocol::Resp2, out));
+}
+
+/// Shows the name of a command and its key. Values stay out of messages.
+pub(crate) fn shown(words: &[Bytes]) -> String {
+    let Some((name, args)) = words.split_first() else { return String::new() };
+    let is_container = registry::find(name).is_some_and(|spec| !spec.subcommands().is_empty());
+    let args = args.iter().take(if is_container { 2 } else { 1 }).map(|arg| quoted(arg));
+    [quoted(&name.to_ascii_uppercase()).replace('"', "")]
+        .into_iter()
+        .chain(args)
+        .collect::<Vec<_>>()
+        .join(" ")
+}

@@ -1,0 +1,255 @@
+//! Reads values of any size in pages, for `compare` and `import --scan`.
+//!
+//! Each key has a chain of [`Step`]s. The reply to a step is a [`Part`] of the value, and leads to
+//! the next steps. The steps of many keys share a pipeline.
+
+pub(crate) mod streams;
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use pontoon_cli_support::terminal::failure::Failure;
+use pontoon_resp::{ErrorCode, Value};
+
+use self::streams::{Facts, Group, Pending, StreamId};
+use crate::reader::{Reader, Words, array, on_key, scanned, text, texts};
+
+/// Number of elements in the first page of a collection, whose elements may be large.
+const FIRST_COUNT: usize = 64;
+/// Later pages grow to this many elements, or to about this many bytes.
+const COUNT_MAX: usize = 4096;
+const PAGE_BYTES: usize = 1 << 20;
+/// Length of the first page of a string. A HyperLogLog fits into it.
+const FIRST_TEXT_BYTES: usize = 64 << 10;
+/// Maximum number of later pages in a pipeline. The server holds them until they are read.
+const LATER_PAGES_MAX: usize = 8;
+
+/// A part of a value.
+#[derive(Debug)]
+pub(crate) enum Part {
+    /// The bytes of a string from this offset on.
+    Text(usize, Bytes),
+    /// Elements of a list, members of a set, or pairs: members and scores, or fields and values. A
+    /// scan may repeat some.
+    Elements(Vec<Bytes>),
+    /// Fields with their deadlines in Unix ms.
+    FieldDeadlines(Vec<(Bytes, i64)>),
+    Entries(Vec<(StreamId, Vec<Bytes>)>),
+    Facts(Facts),
+    Groups(Vec<Group>),
+    /// A group's name and its consumers.
+    Consumers(Bytes, Vec<Bytes>),
+    /// A group's name and some of its pending entries.
+    Pending(Bytes, Vec<Pending>),
+    /// The server has refused a step, perhaps because the key has changed.
+    Failed(String),
+}
+
+/// A request for a part of a value.
+#[derive(Debug, Clone)]
+pub(crate) enum Step {
+    Text {
+        offset: usize,
+    },
+    /// A bitmap of Kvrocks, which only `GET` reads.
+    Bitmap,
+    List {
+        start: usize,
+    },
+    Scan {
+        command: &'static str,
+        cursor: Bytes,
+    },
+    FieldDeadlines(Vec<Bytes>),
+    Entries {
+        start: StreamId,
+    },
+    /// Leads to the groups, their consumers and their pending entries.
+    Facts,
+    Groups,
+    Consumers {
+        group: Bytes,
+    },
+    Pending {
+        group: Bytes,
+        start: StreamId,
+    },
+}
+
+/// A step for the key with this index.
+struct Task {
+    key: usize,
+    step: Step,
+    /// Number of elements to ask for.
+    count: usize,
+    is_first: bool,
+}
+
+impl Step {
+    /// Returns the steps that read a whole value of this `TYPE`. An unknown type has none.
+    pub(crate) fn first(kind: &str) -> Vec<Step> {
+        let scan = |command| vec![Step::Scan { command, cursor: "0".into() }];
+        match kind {
+            "string" => vec![Step::Text { offset: 0 }],
+            "bitmap" => vec![Step::Bitmap],
+            "list" => vec![Step::List { start: 0 }],
+            "set" => scan("SSCAN"),
+            "zset" => scan("ZSCAN"),
+            "hash" => scan("HSCAN"),
+            "stream" => vec![Step::Facts, Step::Entries { start: StreamId::ZERO }],
+            _ => Vec::new(),
+        }
+    }
+
+    fn request(&self, key: &Bytes, count: usize) -> Words {
+        let limit = count.to_string();
+        let range = |command, start: usize, len: usize| {
+            on_key(command, key, &[start.to_string().as_bytes(), (start + len - 1).to_string().as_bytes()])
+        };
+        match self {
+            Step::Text { offset } => range("GETRANGE", *offset, text_bytes(*offset)),
+            Step::Bitmap => on_key("GET", key, &[]),
+            Step::List { start } => range("LRANGE", *start, count),
+            Step::Scan { command, cursor } => on_key(command, key, &[cursor, b"COUNT", limit.as_bytes()]),
+            Step::FieldDeadlines(fields) => {
+                let head = on_key("HPEXPIRETIME", key, &[b"FIELDS", fields.len().to_string().as_bytes()]);
+                [head, fields.clone()].concat()
+            }
+            Step::Entries { start } => {
+                on_key("XRANGE", key, &[&start.text(), b"+", b"COUNT", limit.as_bytes()])
+            }
+            Step::Facts => on_key("XINFO STREAM", key, &[]),
+            Step::Groups => on_key("XINFO GROUPS", key, &[]),
+            Step::Consumers { group } => on_key("XINFO CONSUMERS", key, &[group]),
+            Step::Pending { group, start } => {
+                on_key("XPENDING", key, &[group, &start.text(), b"+", limit.as_bytes()])
+            }
+        }
+    }
+
+    /// Parses the reply to a request for `count` elements. Returns the part and the next steps.
+    fn on_reply(&self, reply: Value, count: usize) -> Option<(Part, Vec<Step>)> {
+        let mut next = Vec::new();
+        let part = match self {
+            Step::Text { offset } => {
+                let bytes = text(reply).unwrap_or_default();
+                let end = offset + bytes.len();
+                next.extend((bytes.len() == text_bytes(*offset)).then_some(Step::Text { offset: end }));
+                Part::Text(*offset, bytes)
+            }
+            Step::Bitmap => Part::Text(0, text(reply)?),
+            Step::List { start } => {
+                let elements = texts(reply)?;
+                next.extend((elements.len() == count).then_some(Step::List { start: start + count }));
+                Part::Elements(elements)
+            }
+            Step::Scan { command, .. } => {
+                let (cursor, elements) = scanned(reply)?;
+                if *command == "HSCAN" && !elements.is_empty() {
+                    // Copies, because a slice would keep the values in memory.
+                    let fields = elements.iter().step_by(2).map(|field| Bytes::copy_from_slice(field));
+                    next.push(Step::FieldDeadlines(fields.collect()));
+                }
+                next.extend(cursor.map(|cursor| Step::Scan { command, cursor }));
+                Part::Elements(elements)
+            }
+            Step::FieldDeadlines(fields) => {
+                let deadline = |(field, time): (&Bytes, Value)| match time {
+                    Value::Integer(ms @ 0..) => Some((field.clone(), ms)),
+                    _ => None,
+                };
+                Part::FieldDeadlines(fields.iter().zip(array(reply)?).filter_map(deadline).collect())
+            }
+            Step::Entries { .. } => {
+                let entries = streams::entries(reply)?;
+                let start = entries.get(count - 1).and_then(|(id, _)| id.next());
+                next.extend(start.map(|start| Step::Entries { start }));
+                Part::Entries(entries)
+            }
+            Step::Facts => {
+                next.push(Step::Groups);
+                Part::Facts(Facts::parse(reply)?)
+            }
+            Step::Groups => {
+                let groups = Group::parse_all(reply)?;
+                for group in &groups {
+                    next.push(Step::Consumers { group: group.name.clone() });
+                    next.push(Step::Pending { group: group.name.clone(), start: StreamId::ZERO });
+                }
+                Part::Groups(groups)
+            }
+            Step::Consumers { group } => Part::Consumers(group.clone(), streams::consumers(reply)?),
+            Step::Pending { group, .. } => {
+                let pending = Pending::parse_all(reply)?;
+                let start = pending.get(count - 1).and_then(|last| last.id.next());
+                next.extend(start.map(|start| Step::Pending { group: group.clone(), start }));
+                Part::Pending(group.clone(), pending)
+            }
+        };
+        Some((part, next))
+    }
+}
+
+fn text_bytes(offset: usize) -> usize {
+    if offset == 0 { FIRST_TEXT_BYTES } else { PAGE_BYTES }
+}
+
+impl Part {
+    /// Returns the number of elements to ask for after this page, which had up to `count`.
+    fn next_count(&self, count: usize) -> usize {
+        let bytes: usize = match self {
+            Part::Elements(elements) => elements.iter().map(Bytes::len).sum(),
+            Part::Entries(entries) => entries.iter().flat_map(|(_, fields)| fields).map(Bytes::len).sum(),
+            Part::Pending(..) => 0,
+            _ => return count,
+        };
+        (count * PAGE_BYTES / bytes.max(1)).clamp(1, COUNT_MAX.min(8 * count))
+    }
+}
+
+/// Takes each step on the key with its index, and all steps that follow. `visit` gets the parts of
+/// different keys in turns, but those of each chain in order.
+pub(crate) fn read(
+    reader: &mut Reader,
+    keys: &[Bytes],
+    steps: impl IntoIterator<Item = (usize, Step)>,
+    mut visit: impl FnMut(usize, Part) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let first = |(key, step)| Task { key, step, count: FIRST_COUNT, is_first: true };
+    let mut tasks: VecDeque<Task> = steps.into_iter().map(first).collect();
+    let has_field_deadlines = reader.has_field_deadlines;
+    while !tasks.is_empty() {
+        let mut later_pages = 0;
+        let fits = |task: &&Task| {
+            later_pages += usize::from(!task.is_first);
+            later_pages <= LATER_PAGES_MAX
+        };
+        let count = tasks.iter().take_while(fits).count();
+        let sent: Vec<Task> = tasks.drain(..count).collect();
+        let requests = sent.iter().map(|task| task.step.request(&keys[task.key], task.count));
+        reader.pipeline(requests, |index, reply| {
+            let Task { key, ref step, count, is_first } = sent[index];
+            let (part, next) = match reply {
+                // Pontoon limits the size of a reply.
+                Value::Error(error) if count > 1 && ErrorCode::ReplyTooLarge.begins(&error) => {
+                    tasks.push_back(Task { key, step: step.clone(), count: count / 2, is_first: false });
+                    return Ok(());
+                }
+                Value::Error(error) => (Part::Failed(error.into_owned()), Vec::new()),
+                reply => step.on_reply(reply, count).unwrap_or_else(|| {
+                    (Part::Failed("the reply has an unexpected form".to_string()), Vec::new())
+                }),
+            };
+            for step in next {
+                let is_first = match step {
+                    Step::FieldDeadlines(_) if !has_field_deadlines => continue,
+                    Step::Text { .. } | Step::List { .. } | Step::Scan { .. } | Step::Entries { .. } => false,
+                    _ => is_first,
+                };
+                tasks.push_back(Task { key, step, count: part.next_count(count), is_first });
+            }
+            visit(key, part)
+        })?;
+    }
+    Ok(())
+}

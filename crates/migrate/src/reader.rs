@@ -1,0 +1,343 @@
+//! Reads the keys of a Redis or Pontoon server with ordinary commands, in pipelines.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    thread,
+    time::{Duration, Instant, UNIX_EPOCH},
+};
+
+use bytes::{Bytes, BytesMut};
+use pontoon_cli_support::{
+    args::ClientArgs,
+    remote::{
+        access::Access,
+        connection::{Connection, is_passing},
+        import::Status,
+        info::ask_all,
+    },
+    terminal::failure::Failure,
+};
+use pontoon_resp::{ErrorCode, Value, encode_request};
+
+use crate::source::Source;
+
+/// Time limit for each reply.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time for which a new cluster may lack a leader, and so an id.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// A pipeline ends after this many bytes of requests. They must fit into the sockets' buffers,
+/// because a server may stop reading until its replies are read.
+const PIPELINE_BYTES: usize = 32 << 10;
+/// Number of keys that each `SCAN` asks for.
+const SCAN_COUNT: &str = "500";
+
+/// A request: the command's name, and its arguments.
+pub(crate) type Words = Vec<Bytes>;
+
+/// A connection to either side of a migration.
+pub(crate) struct Reader {
+    /// The server's name in messages.
+    pub(crate) name: String,
+    connection: Connection,
+    /// The servers of the cluster, to go on after a failure. `None`: this is the source.
+    cluster: Option<(Vec<String>, Access)>,
+    database: u64,
+    /// Whether the server knows `PEXPIRETIME` (Redis 7.0). Otherwise, deadlines are estimates.
+    pub(crate) has_exact_deadlines: bool,
+    /// Whether the server knows `HPEXPIRETIME` (Redis 7.4, Valkey 9).
+    pub(crate) has_field_deadlines: bool,
+}
+
+/// The type and the deadline of a key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Head {
+    /// The reply to `TYPE`.
+    pub(crate) kind: String,
+    /// Unix time in ms.
+    pub(crate) deadline: Option<i64>,
+}
+
+impl Reader {
+    pub(crate) fn of_source(source: &Source) -> Result<Reader, Failure> {
+        let connection =
+            source.connect().map_err(|error| Failure::new(format_args!("cannot use {source}: {error}")))?;
+        let mut reader = Reader::new(source.to_string(), connection);
+        reader.has_exact_deadlines = !is_unknown(&reader.try_call(words(&["PEXPIRETIME", "key"]))?);
+        let probe = words(&["HPEXPIRETIME", "key", "FIELDS", "1", "field"]);
+        reader.has_field_deadlines = !is_unknown(&reader.try_call(probe)?);
+        Ok(reader)
+    }
+
+    /// Connects to the leader if possible, because its reads are the quickest.
+    pub(crate) fn of_cluster(client: &ClientArgs) -> Result<Reader, Failure> {
+        let access = client.pinned_access()?;
+        let mut servers = ask_all(client.servers.clone(), &access);
+        servers.sort_by_key(|(_, info)| !info.as_ref().is_ok_and(|info| info.role == "leader"));
+        let mut reasons = Vec::new();
+        for (server, info) in servers {
+            let opened =
+                info.and_then(|_| Connection::visit(&server, &access, Instant::now() + REPLY_TIMEOUT));
+            match opened.and_then(|open| open.await_pin(&server, &access, Instant::now() + ELECTION_TIMEOUT))
+            {
+                Ok(connection) => {
+                    let cluster = Some((client.servers.clone(), access));
+                    return Ok(Reader { cluster, ..Reader::new("Pontoon".to_string(), connection) });
+                }
+                Err(error) => reasons.push(format!("{server}: {error}")),
+            }
+        }
+        let reasons = reasons.join("; ");
+        Err(Failure::new(format_args!("no server answers: start one, or correct --servers ({reasons})")))
+    }
+
+    fn new(name: String, connection: Connection) -> Reader {
+        Reader {
+            name,
+            connection,
+            cluster: None,
+            database: 0,
+            has_exact_deadlines: true,
+            has_field_deadlines: true,
+        }
+    }
+
+    /// Sends all requests, and hands each reply to `take` with the request's index.
+    pub(crate) fn pipeline(
+        &mut self,
+        requests: impl IntoIterator<Item = Words>,
+        mut take: impl FnMut(usize, Value) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let (mut requests, mut index) = (requests.into_iter().peekable(), 0);
+        while requests.peek().is_some() {
+            let (mut encoded, mut starts) = (BytesMut::new(), Vec::new());
+            while encoded.len() < PIPELINE_BYTES
+                && let Some(request) = requests.next()
+            {
+                starts.push(encoded.len());
+                encode_request(&request, &mut encoded);
+            }
+            for (at, start) in starts.into_iter().enumerate() {
+                take(index, self.receive(&encoded[start..], at > 0)?)?;
+                index += 1;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the reply to the first of these requests. If a Pontoon server fails, sends all of
+    /// them to the next one, which is safe because they are reads.
+    fn receive(&mut self, unanswered: &[u8], mut are_sent: bool) -> Result<Value, Failure> {
+        let deadline = Instant::now() + REPLY_TIMEOUT;
+        loop {
+            let sent = if are_sent { Ok(()) } else { self.connection.send_encoded(unanswered, deadline) };
+            let reason = match sent.and_then(|()| self.connection.receive(deadline)) {
+                Ok(Value::Error(error)) if self.cluster.is_some() && is_passing(&error) => error.into_owned(),
+                Ok(reply) => return Ok(reply),
+                Err(error) => error.to_string(),
+            };
+            if !self.reconnect(deadline) {
+                return Err(Failure::new(format_args!(
+                    "lost the connection to {}: run this again ({reason})",
+                    self.name
+                )));
+            }
+            are_sent = false;
+        }
+    }
+
+    /// Connects to the next server of the cluster that answers. Returns whether there is one.
+    fn reconnect(&mut self, deadline: Instant) -> bool {
+        let Some((servers, access)) = &mut self.cluster else { return false };
+        while Instant::now() < deadline {
+            thread::sleep(RETRY_PAUSE);
+            servers.rotate_left(1);
+            let deadline = deadline.min(Instant::now() + REPLY_TIMEOUT / 10);
+            if let Ok(mut connection) = Connection::open(&servers[0], access, deadline)
+                && connection
+                    .call(&["SELECT", &self.database.to_string()], deadline)
+                    .is_ok_and(|reply| reply == Value::OK)
+            {
+                self.connection = connection;
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Returns the replies to requests whose replies are short.
+    pub(crate) fn replies(
+        &mut self,
+        requests: impl IntoIterator<Item = Words>,
+    ) -> Result<Vec<Value>, Failure> {
+        let mut replies = Vec::new();
+        self.pipeline(requests, |_, reply| {
+            replies.push(reply);
+            Ok(())
+        })?;
+        Ok(replies)
+    }
+
+    fn try_call(&mut self, request: Words) -> Result<Value, Failure> {
+        Ok(self.replies([request])?.remove(0))
+    }
+
+    /// Returns a reply that isn't an error.
+    fn call(&mut self, request: &[&str]) -> Result<Value, Failure> {
+        match self.try_call(words(request))? {
+            error @ Value::Error(_) => Err(self.unexpected(request[0], &error)),
+            reply => Ok(reply),
+        }
+    }
+
+    /// Returns the failure for a reply that is an error, or has the wrong form.
+    pub(crate) fn unexpected(&self, command: &str, reply: &Value) -> Failure {
+        let name = &self.name;
+        Failure::new(match reply {
+            Value::Error(error) if ErrorCode::NoPerm.begins(error) => {
+                format!(
+                    "{name} refuses {command}: give the user +@read +@connection +info +function|list ~* ({error})"
+                )
+            }
+            Value::Error(error) => format!("{name} refuses {command}: {error}"),
+            _ => format!("{name} gives an unexpected reply to {command}"),
+        })
+    }
+
+    /// Returns the fields of `INFO`, or of one of its sections.
+    pub(crate) fn info(&mut self, section: &str) -> Result<BTreeMap<String, String>, Failure> {
+        let text = text(self.call(&["INFO", section])?).unwrap_or_default();
+        let text = String::from_utf8_lossy(&text);
+        let fields = text.lines().filter_map(|line| line.split_once(':'));
+        Ok(fields.map(|(name, value)| (name.to_string(), value.to_string())).collect())
+    }
+
+    /// Returns the number of keys in each database that has any, and in database 0.
+    pub(crate) fn databases(&mut self) -> Result<BTreeMap<u64, u64>, Failure> {
+        let parse = |(name, counts): (String, String)| {
+            let keys = counts.strip_prefix("keys=")?.split(',').next()?;
+            Some((name.strip_prefix("db")?.parse().ok()?, keys.parse().ok()?))
+        };
+        Ok([(0, 0)].into_iter().chain(self.info("keyspace")?.into_iter().filter_map(parse)).collect())
+    }
+
+    /// Returns Pontoon's import, if one is open.
+    pub(crate) fn open_import(&mut self) -> Result<Option<Status>, Failure> {
+        Ok(Status::from_reply(self.call(&["IMPORT", "STATUS"])?).filter(Status::is_open))
+    }
+
+    /// Whether the server is a part of a Redis Cluster.
+    pub(crate) fn is_shard(&mut self) -> Result<bool, Failure> {
+        Ok(self.info("cluster")?.get("cluster_enabled").is_some_and(|enabled| enabled == "1"))
+    }
+
+    pub(crate) fn select(&mut self, database: u64) -> Result<(), Failure> {
+        if database != self.database {
+            self.call(&["SELECT", &database.to_string()])?;
+            self.database = database;
+        }
+        Ok(())
+    }
+
+    /// Returns the next keys of the database, and moves the cursor on. It starts as `"0"`, and is
+    /// `None` after the last keys. A later call may return a key again.
+    pub(crate) fn scan(&mut self, cursor: &mut Option<String>) -> Result<Vec<Bytes>, Failure> {
+        let Some(from) = cursor.take() else { return Ok(Vec::new()) };
+        let reply = self.call(&["SCAN", &from, "COUNT", SCAN_COUNT])?;
+        let (next, keys) = scanned(reply).ok_or_else(|| self.unexpected("SCAN", &Value::Null))?;
+        *cursor = next.map(|next| String::from_utf8_lossy(&next).into_owned());
+        Ok(BTreeSet::from_iter(keys).into_iter().collect())
+    }
+
+    /// Returns the head of each key. `None`: the key is missing.
+    pub(crate) fn heads(&mut self, keys: &[Bytes]) -> Result<Vec<Option<Head>>, Failure> {
+        let command = if self.has_exact_deadlines { "PEXPIRETIME" } else { "PTTL" };
+        let requests = keys.iter().flat_map(|key| [on_key("TYPE", key, &[]), on_key(command, key, &[])]);
+        let replies = self.replies(requests)?;
+        let base_ms = if self.has_exact_deadlines { 0 } else { now_ms() };
+        let head = |pair: &[Value]| match pair {
+            [Value::Simple(kind), Value::Integer(ms)] => {
+                let deadline = (*ms >= 0).then(|| ms.saturating_add(base_ms));
+                Ok((kind != "none" && *ms != -2).then(|| Head { kind: kind.to_string(), deadline }))
+            }
+            [Value::Simple(_), reply] => Err(self.unexpected(command, reply)),
+            _ => Err(self.unexpected("TYPE", &pair[0])),
+        };
+        replies.chunks(2).map(head).collect()
+    }
+
+    /// Returns the code of each library of functions, by its name.
+    pub(crate) fn libraries(&mut self) -> Result<BTreeMap<Bytes, Bytes>, Failure> {
+        let library = |library| {
+            let mut fields = fields(library)?;
+            Some((text(fields.remove("library_name")?)?, text(fields.remove("library_code")?)?))
+        };
+        match self.try_call(words(&["FUNCTION", "LIST", "WITHCODE"]))? {
+            reply if is_unknown(&reply) => Ok(BTreeMap::new()),
+            Value::Array(libraries) => {
+                let libraries: Option<_> = libraries.into_iter().map(library).collect();
+                libraries.ok_or_else(|| self.unexpected("FUNCTION LIST", &Value::Null))
+            }
+            reply => Err(self.unexpected("FUNCTION LIST", &reply)),
+        }
+    }
+}
+
+fn is_unknown(reply: &Value) -> bool {
+    matches!(reply, Value::Error(error) if ErrorCode::UnknownCommand.begins(error))
+}
+
+/// Returns this machine's Unix time in ms.
+pub(crate) fn now_ms() -> i64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as i64
+}
+
+pub(crate) fn words(texts: &[&str]) -> Words {
+    texts.iter().map(|text| Bytes::copy_from_slice(text.as_bytes())).collect()
+}
+
+/// Returns a request. `command` may include a subcommand.
+pub(crate) fn on_key(command: &'static str, key: &Bytes, rest: &[&[u8]]) -> Words {
+    let rest = rest.iter().map(|word| Bytes::copy_from_slice(word));
+    command.split(' ').map(Bytes::from).chain([key.clone()]).chain(rest).collect()
+}
+
+/// Returns a string or a number as text.
+pub(crate) fn text(value: Value) -> Option<Bytes> {
+    match value {
+        Value::Bulk(text) | Value::Verbatim { text, .. } => Some(text),
+        Value::Simple(text) => Some(text.into_owned().into()),
+        Value::Integer(number) => Some(number.to_string().into()),
+        _ => None,
+    }
+}
+
+pub(crate) fn array(value: Value) -> Option<Vec<Value>> {
+    if let Value::Array(values) = value { Some(values) } else { None }
+}
+
+pub(crate) fn texts(value: Value) -> Option<Vec<Bytes>> {
+    array(value)?.into_iter().map(text).collect()
+}
+
+/// Parses an array of names and values.
+pub(crate) fn fields(value: Value) -> Option<BTreeMap<String, Value>> {
+    let (mut values, mut fields) = (array(value)?.into_iter(), BTreeMap::new());
+    while let Some(name) = values.next() {
+        fields.insert(String::from_utf8_lossy(&text(name)?).into_owned(), values.next()?);
+    }
+    Some(fields)
+}
+
+/// Parses the reply to a scan: the next cursor unless the scan has ended, and the elements.
+pub(crate) fn scanned(reply: Value) -> Option<(Option<Bytes>, Vec<Bytes>)> {
+    let [cursor, elements] = array(reply)?.try_into().ok()?;
+    Some((Some(text(cursor)?).filter(|cursor| cursor != "0"), texts(elements)?))
+}
+
+/// Returns a key for a message: in quotes, escaped, and shortened.
+pub(crate) fn quoted(key: &[u8]) -> String {
+    const BYTES_MAX: usize = 100;
+    let ellipsis = if key.len() > BYTES_MAX { "..." } else { "" };
+    format!("\"{}\"{ellipsis}", key[..key.len().min(BYTES_MAX)].escape_ascii())
+}

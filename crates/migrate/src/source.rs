@@ -1,0 +1,168 @@
+//! The source of a migration: a running Redis or Valkey server.
+
+use std::{
+    fmt,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use percent_encoding::percent_decode_str;
+use pontoon_cli_support::{
+    login::Login,
+    remote::{
+        access::{Access, read},
+        connection::{Connection, ConnectionError, Remote},
+    },
+    terminal::failure::Failure,
+};
+use pontoon_resp::{ErrorCode, Value};
+use pontoon_wire::tls;
+use rustls::{ClientConfig, RootCertStore};
+
+use crate::args::SourceArgs;
+
+/// The schemes of URLs, and whether each means TLS.
+const SCHEMES: [(&str, bool); 4] =
+    [("redis://", false), ("rediss://", true), ("valkey://", false), ("valkeys://", true)];
+const PORT_DEFAULT: u16 = 6379;
+/// Time limit for the connection and the login.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Address, login and TLS settings of a Redis server. It's displayed as `host:port`.
+#[derive(Clone)]
+pub(crate) struct Source {
+    address: String,
+    access: Access,
+}
+
+impl Source {
+    pub(crate) fn is_url(text: &str) -> bool {
+        SCHEMES.iter().any(|(scheme, _)| text.starts_with(scheme))
+    }
+
+    /// Parses `redis://[[USER]:PASSWORD@]HOST[:PORT]`, and reads the certificates that the flags
+    /// name. Errors don't repeat the URL, because it may have a password.
+    pub(crate) fn new(url: &str, args: &SourceArgs) -> Result<Source, Failure> {
+        let malformed =
+            || Failure::new("the source isn't a URL: use redis://HOST:PORT, or rediss://HOST:PORT for TLS");
+        let parts = SCHEMES.iter().find_map(|(scheme, tls)| Some((url.strip_prefix(scheme)?, *tls)));
+        let (rest, has_tls) = parts.ok_or_else(malformed)?;
+        let (login, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
+        let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
+        if !matches!(path, "" | "0") {
+            return Err(Failure::new("the source's URL stands for all its databases: end it after the port"));
+        }
+        let address = match host.rsplit_once(':').filter(|_| !host.ends_with(']')) {
+            None if !host.is_empty() => format!("{host}:{PORT_DEFAULT}"),
+            Some((name, port)) if !name.is_empty() && port.parse::<u16>().is_ok() => host.to_string(),
+            _ => return Err(malformed()),
+        };
+        // As for redis-cli, a single word is the password, unless the flags have one.
+        let (user, password) = match login.split_once(':') {
+            Some(both) => both,
+            None if args.password().is_some() => (login, ""),
+            None => ("", login),
+        };
+        let decode = |text: &str| match percent_decode_str(text).decode_utf8() {
+            Ok(text) => Ok((!text.is_empty()).then(|| text.into_owned())),
+            Err(_) => Err(malformed()),
+        };
+        let user = decode(user)?.or_else(|| args.source_user.clone());
+        // A user with the rule `nopass` accepts any password.
+        let password = decode(password)?.or_else(|| args.password()).or(user.as_ref().map(|_| String::new()));
+        if !has_tls && (args.source_ca_cert_file.is_some() || args.source_cert_file.is_some()) {
+            return Err(Failure::new("certificates need TLS: begin the source's URL with rediss://"));
+        }
+        let tls = has_tls.then(|| tls_config(args)).transpose()?;
+        Ok(Source {
+            address,
+            access: Access { login: password.map(|password| Login { user, password }), tls, pin: None },
+        })
+    }
+
+    /// Connects, and logs in.
+    pub(crate) fn connect(&self) -> Result<Connection, ConnectionError> {
+        let deadline = Instant::now() + CONNECT_TIMEOUT;
+        let mut connection = Connection::open_to(Remote::Source, &self.address, &self.access, deadline)?;
+        match connection.call(&["PING"], deadline) {
+            Ok(Value::Error(error))
+                if matches!(ErrorCode::of(&error), Some(ErrorCode::NoAuth | ErrorCode::Denied)) =>
+            {
+                Err(Remote::Source.refused(&error))
+            }
+            Err(ConnectionError::Closed) if self.access.tls.is_none() => Err(ConnectionError::Unreachable(
+                "the server closed the connection: if it needs TLS, use rediss://".to_string(),
+            )),
+            Err(ConnectionError::Unreachable(reason))
+                if self.access.tls.is_some() && Instant::now() >= deadline =>
+            {
+                Err(ConnectionError::Unreachable(format!("{reason}: if the server has no TLS, use redis://")))
+            }
+            reply => reply.map(|_| connection),
+        }
+    }
+}
+
+impl fmt::Display for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.address)
+    }
+}
+
+impl fmt::Debug for Source {
+    /// Leaves out the password.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Source({self})")
+    }
+}
+
+fn tls_config(args: &SourceArgs) -> Result<Arc<ClientConfig>, Failure> {
+    let own = match (&args.source_cert_file, &args.source_key_file) {
+        (Some(certificate), Some(key)) => Some((
+            read("--source-cert-file", certificate, tls::certificates)?,
+            read("--source-key-file", key, tls::private_key)?,
+        )),
+        _ => None,
+    };
+    let authorities = match &args.source_ca_cert_file {
+        Some(file) => read("--source-ca-cert-file", file, tls::authorities)?,
+        None => {
+            let mut authorities = RootCertStore::empty();
+            authorities.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+            authorities
+        }
+    };
+    if authorities.is_empty() {
+        return Err(Failure::new("this machine trusts no authorities: set --source-ca-cert-file"));
+    }
+    tls::client_config(authorities, own).map_err(Failure::new)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_url_has_an_address_and_perhaps_a_login() {
+        for (url, address, login) in [
+            ("redis://old", "old:6379", None),
+            ("valkey://old:7000/0", "old:7000", None),
+            ("redis://[::1]/", "[::1]:6379", None),
+            ("redis://:a%40b@[::1]:1", "[::1]:1", Some(vec!["AUTH", "a@b"])),
+            ("redis://secret@old", "old:6379", Some(vec!["AUTH", "secret"])),
+            ("redis://me:a:/@b@old:2", "old:2", Some(vec!["AUTH", "me", "a:/@b"])),
+        ] {
+            let source = Source::new(url, &SourceArgs::default()).unwrap();
+            assert_eq!(source.to_string(), address);
+            assert_eq!(source.access.login.as_ref().map(Login::request), login, "{url}");
+        }
+    }
+
+    #[test]
+    fn the_error_for_a_bad_url_has_no_password() {
+        for url in ["old:6379", "redis://", "redis://:secret@old:x", "redis://:secret@old/3", "redis://:1"] {
+            let error = Source::new(url, &SourceArgs::default()).unwrap_err().to_string();
+            assert!(!error.contains("secret"), "{error}");
+        }
+    }
+}
