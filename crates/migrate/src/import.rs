@@ -17,6 +17,7 @@ mod commands;
 mod cutover;
 mod files;
 mod follow;
+mod id;
 mod input;
 mod link;
 mod load;
@@ -40,6 +41,7 @@ use pontoon_cli_support::{
 use self::{
     check::Checked,
     cluster::{Cluster, is_another},
+    id::ImportId,
     spool::Spool,
     writer::{OnFailure, Writer},
 };
@@ -147,13 +149,14 @@ fn import_files(
     if args.check {
         return report_check(&checked);
     }
-    let id = format!("files {:016x}", checked.fingerprint);
-    match prepare(cluster, args.restart, |last| last.id == id)? {
+    let id = ImportId::Files { fingerprint: checked.fingerprint };
+    let is_same = |other: &Status| ImportId::parse(&other.id) == Some(id);
+    match prepare(cluster, args.restart, is_same)? {
         Start::Finished => return Ok(()),
-        Start::At(Some(open)) if open.id != id => return Err(is_another(&open)),
+        Start::At(Some(open)) if !is_same(&open) => return Err(is_another(&open)),
         Start::At(_) => {}
     }
-    let mut writer = Writer::begin(cluster, &id, source, args.restart)?;
+    let mut writer = Writer::begin(cluster, id, source, args.restart)?;
     let failed = load::run(&checked, filter, &mut writer, &|| Ok(()))?;
     let epoch = writer.epoch();
     cutover::finish_now(cluster, epoch)?;

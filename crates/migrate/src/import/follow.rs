@@ -19,13 +19,13 @@ use pontoon_cli_support::{
 };
 
 use super::{
-    Filter, NOT_INCLUDED,
-    check::{self, Checked},
+    Filter, NOT_INCLUDED, check,
     cluster::{Cluster, is_another, refusal},
     commands::{CommandReader, Translator},
     cutover,
+    id::{ImportId, LinkId},
     input::Fault,
-    link::{Link, Shared, SourceState, parse_cursor},
+    link::{Link, Shared, SourceState},
     load,
     position::Position,
     report_check,
@@ -52,15 +52,18 @@ pub(crate) fn run(
     filter: &Filter,
     open: Option<Status>,
 ) -> Result<(), Failure> {
-    // The id has the filter, the start of the stream, and the fingerprint of the snapshot.
-    let prefix = format!("link {:016x} ", filter.fingerprint());
+    let filter_fingerprint = filter.fingerprint();
     let limits = cluster.limits(args.check)?;
-    let (link, start, end, loaded_id) = match &open {
+    let (link, start, end, loaded_fingerprint) = match &open {
         Some(open) => {
-            let words = open.id.strip_prefix(&prefix).map(|rest| rest.split(' '));
-            let start = words.and_then(|mut words| parse_cursor(words.next()?, words.next()?));
-            let (start, at) = start.zip(Position::parse(&open.position)).ok_or_else(|| is_another(open))?;
-            (None, start, recover(spool, start, at)?, at.replication_offset().map(|_| open.id.clone()))
+            let (id, at) = match (ImportId::parse(&open.id), Position::parse(&open.position)) {
+                (Some(ImportId::Link(id)), Some(at)) if id.filter_fingerprint == filter_fingerprint => {
+                    (id, at)
+                }
+                _ => return Err(is_another(open)),
+            };
+            let loaded = at.replication_offset().map(|_| id.snapshot_fingerprint);
+            (None, id.start, recover(spool, id.start, at)?, loaded)
         }
         None => {
             print_line(format_args!("waiting for a snapshot of {source}. Redis may delay it by 5 s"));
@@ -74,22 +77,17 @@ pub(crate) fn run(
         scope.spawn(move || Link::follow(link, source, spool_writer, shared, sender));
         let import = || {
             let snapshot = [vec![spool.path(Spool::SNAPSHOT)]];
-            let checked = loaded_id
+            let checked = loaded_fingerprint
                 .is_none()
                 .then(|| check::run(&snapshot, filter, &limits, OnFailure::Stop))
                 .transpose()?;
-            let id = match &checked {
+            let snapshot_fingerprint = match &checked {
                 Some(checked) if args.check => return report_check(checked),
-                Some(Checked { fingerprint, .. }) => {
-                    format!(
-                        "{prefix}{} {} {fingerprint:016x}",
-                        String::from_utf8_lossy(&start.id),
-                        start.offset
-                    )
-                }
-                None => loaded_id.unwrap_or_default(),
+                Some(checked) => checked.fingerprint,
+                None => loaded_fingerprint.unwrap_or_default(),
             };
-            let mut writer = Writer::begin(cluster, &id, &source.to_string(), args.restart)?;
+            let id = ImportId::Link(LinkId { filter_fingerprint, start, snapshot_fingerprint });
+            let mut writer = Writer::begin(cluster, id, &source.to_string(), args.restart)?;
             if let Some(checked) = checked.filter(|_| writer.position().section != Position::STREAM) {
                 load::run(&checked, filter, &mut writer, &|| check_link(shared))?;
                 let (section, database) = (Position::STREAM, checked.stream_database);

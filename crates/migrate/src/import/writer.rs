@@ -13,6 +13,7 @@ use pontoon_resp::{ErrorCode, Protocol, Value};
 
 use super::{
     cluster::{Cluster, Setback, is_another, refusal},
+    id::ImportId,
     position::Position,
 };
 use crate::reader::quoted;
@@ -115,11 +116,11 @@ impl<'c> Writer<'c> {
     /// [`Writer::position`]. If `restarts` is set, aborts the open import first.
     pub(crate) fn begin(
         cluster: &'c mut Cluster,
-        id: &str,
+        id: ImportId,
         source: &str,
         restarts: bool,
     ) -> Result<Writer<'c>, Failure> {
-        let status = cluster.begin(id, source, restarts)?;
+        let status = cluster.begin(&id.to_string(), source, restarts)?;
         let position = Position::parse(&status.position).ok_or_else(|| is_another(&status))?;
         Ok(Writer {
             cluster,

@@ -1,0 +1,69 @@
+//! The identity of an import.
+
+use std::fmt;
+
+use super::{link::parse_cursor, spool::Cursor};
+
+/// Identifies the data of an import. Its text is stored in the cluster, and only an importer with
+/// the same id may continue the import.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ImportId {
+    Files { fingerprint: u64 },
+    Link(LinkId),
+}
+
+/// Identifies the import of a running server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct LinkId {
+    pub(crate) filter_fingerprint: u64,
+    /// The place in the source's stream at which the snapshot was taken.
+    pub(crate) start: Cursor,
+    pub(crate) snapshot_fingerprint: u64,
+}
+
+impl ImportId {
+    /// Parses the result of `Display`.
+    pub(crate) fn parse(text: &str) -> Option<ImportId> {
+        let hex = |digits| u64::from_str_radix(digits, 16).ok();
+        match text.split(' ').collect::<Vec<_>>()[..] {
+            ["files", fingerprint] => Some(ImportId::Files { fingerprint: hex(fingerprint)? }),
+            ["link", filter, replication_id, offset, snapshot] => Some(ImportId::Link(LinkId {
+                filter_fingerprint: hex(filter)?,
+                start: parse_cursor(replication_id, offset)?,
+                snapshot_fingerprint: hex(snapshot)?,
+            })),
+            _ => None,
+        }
+    }
+}
+
+impl fmt::Display for ImportId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            ImportId::Files { fingerprint } => write!(f, "files {fingerprint:016x}"),
+            ImportId::Link(LinkId { filter_fingerprint, start, snapshot_fingerprint }) => {
+                let (id, offset) = (String::from_utf8_lossy(&start.id), start.offset);
+                write!(f, "link {filter_fingerprint:016x} {id} {offset} {snapshot_fingerprint:016x}")
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_stored_text_of_an_id_never_changes() {
+        let start = Cursor { id: [b'a'; 40], offset: 17 };
+        let link = ImportId::Link(LinkId { filter_fingerprint: 10, start, snapshot_fingerprint: 255 });
+        for (id, text) in [
+            (ImportId::Files { fingerprint: 255 }, "files 00000000000000ff".to_string()),
+            (link, format!("link 000000000000000a {} 17 00000000000000ff", "a".repeat(40))),
+        ] {
+            assert_eq!(id.to_string(), text);
+            assert_eq!(ImportId::parse(&text), Some(id));
+        }
+        assert_eq!(ImportId::parse(""), None);
+    }
+}
