@@ -107,7 +107,16 @@ fn a_backup_under_load_has_the_state_of_its_entry() {
         succeed(&["verify", file]).contains(&*digest).then_some(digest)
     });
     hash.expect("a backup has the hash of its entry");
-    assert!(load.acknowledged() > acknowledged, "clients continue during a backup");
+
+    // A backup that nobody reads stays open, because it's larger than the buffers of a socket.
+    assert!(fs::metadata(file).unwrap().len() > 12 << 20);
+    let mut unread = cluster.connect(1);
+    let first = unread.call(&["PONTOON", "BACKUP"]);
+    assert!(matches!(&first, Value::Simple(text) if text.starts_with("BACKUP ")), "{first:?}");
+    // The next write may have been executed before the backup began.
+    let before = load.acknowledged() + 1;
+    eventually(|| (load.acknowledged() > before).then_some(())).expect("clients continue during a backup");
+    drop(unread);
     drop(load);
     let mode = std::os::unix::fs::PermissionsExt::mode(&fs::metadata(file).unwrap().permissions());
     assert_eq!(mode & 0o777, 0o600);
