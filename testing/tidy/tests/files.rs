@@ -1,5 +1,7 @@
 //! The shape of files and the truth of documents.
 
+use std::path::{Path, PathBuf};
+
 use pontoon_tidy::{read, root, sources};
 
 #[test]
@@ -42,7 +44,7 @@ fn every_function_that_the_architecture_names_exists() {
         let name = function.rsplit("::").next().unwrap().trim_end_matches("()");
         let text = read(file);
         assert!(
-            text.contains(&format!("fn {name}")),
+            ["(", "<"].iter().any(|next| text.contains(&format!("fn {name}{next}"))),
             "ARCHITECTURE.md names {function} in {file}, which has none"
         );
         named += 1;
@@ -78,19 +80,56 @@ fn functions_named_in(document: &str) -> impl Iterator<Item = (&str, &str)> {
 }
 
 #[test]
-fn documents_point_at_files_that_exist() {
-    let folders = ["", "docs", "docs/decisions", "docs/operations"];
-    let files = folders.iter().flat_map(|folder| root().join(folder).read_dir().unwrap());
-    for document in
-        files.map(|file| file.unwrap().path()).filter(|path| path.extension() == Some("md".as_ref()))
-    {
-        for target in read(&document).split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
-            let target = target.split('#').next().unwrap();
-            if target.is_empty() || target.contains("://") {
-                continue;
+fn links_lead_to_files_and_headings_that_exist() {
+    let mut broken = Vec::new();
+    for document in documents(&root()) {
+        let text = read(&document);
+        let links = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
+        for link in links.filter(|link| !link.contains("://")) {
+            let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
+            let target = if file.is_empty() { document.clone() } else { document.with_file_name(file) };
+            let has_anchor = || anchors(&read(&target)).iter().any(|known| known == anchor);
+            if !(target.exists() && (anchor.is_empty() || has_anchor())) {
+                broken.push(format!("{}: {link}", document.display()));
             }
-            let path = document.parent().unwrap().join(target);
-            assert!(path.exists(), "{} points at {target}, which does not exist", document.display());
         }
     }
+    assert!(broken.is_empty(), "these links lead nowhere: {broken:#?}");
+}
+
+#[test]
+fn documents_in_all_folders_are_found() {
+    let documents = documents(&root());
+    for path in ["README.md", "bench/README.md", "examples/README.md", "docs/operations/start.md"] {
+        assert!(documents.contains(&root().join(path)), "{path}");
+    }
+}
+
+#[test]
+fn only_headings_have_anchors() {
+    let document = "# A `SET`, step-by-step\ntext\n```sh\n# a comment\n```\n## What's new?\n";
+    assert_eq!(anchors(document), ["a-set-step-by-step", "whats-new"]);
+}
+
+/// The Markdown files in a folder and below it, without hidden folders and those of builds.
+fn documents(folder: &Path) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for entry in folder.read_dir().unwrap().map(Result::unwrap) {
+        let name = entry.file_name().into_string().unwrap();
+        let is_skipped = name.starts_with('.') || ["target", "node_modules"].contains(&&*name);
+        if entry.file_type().unwrap().is_dir() && !is_skipped {
+            found.extend(documents(&entry.path()));
+        } else if name.ends_with(".md") {
+            found.push(entry.path());
+        }
+    }
+    found
+}
+
+/// The anchors that GitHub gives the headings of a document.
+fn anchors(document: &str) -> Vec<String> {
+    let prose = document.split("\n```").step_by(2).flat_map(str::lines);
+    let headings = prose.filter_map(|line| line.strip_prefix('#')?.trim_start_matches('#').strip_prefix(' '));
+    let is_dropped = |letter: char| !letter.is_alphanumeric() && !"-_".contains(letter);
+    headings.map(|heading| heading.to_lowercase().replace(' ', "-").replace(is_dropped, "")).collect()
 }
