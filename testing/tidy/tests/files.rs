@@ -38,18 +38,19 @@ fn nothing_is_left_unfinished() {
 
 #[test]
 fn every_function_that_the_architecture_names_exists() {
-    let architecture = read("ARCHITECTURE.md");
-    let mut named = 0;
-    for (file, function) in functions_named_in(&architecture) {
-        let name = function.rsplit("::").next().unwrap().trim_end_matches("()");
-        let text = read(file);
-        assert!(
-            ["(", "<"].iter().any(|next| text.contains(&format!("fn {name}{next}"))),
-            "ARCHITECTURE.md names {function} in {file}, which has none"
-        );
-        named += 1;
+    let pages = root().join("docs/design").read_dir().unwrap().map(|page| page.unwrap().path());
+    let sources = sources();
+    for document in pages.chain([root().join("ARCHITECTURE.md")]) {
+        for (file, function) in functions_named_in(&read(&document)) {
+            let name = function.rsplit("::").next().unwrap().trim_end_matches("()");
+            let defines =
+                |text: &str| ["(", "<"].iter().any(|next| text.contains(&format!("fn {name}{next}")));
+            let exists = sources.iter().any(|(path, text)| path.ends_with(file) && defines(text));
+            assert!(exists, "{} names {function} in {file}, which has none", document.display());
+        }
     }
-    assert!(named >= 12, "the ways of a Put and of a Get are named step by step, found {named}");
+    let named = functions_named_in(&read("ARCHITECTURE.md")).count();
+    assert!(named >= 12, "the paths of a SET and of a GET are named step by step, found {named}");
 }
 
 #[test]
