@@ -131,8 +131,8 @@ fn a_proxy_closes_a_client_whose_request_never_ends() {
     let _turn = take_turn();
     let cluster = start(&Limits::DEFAULT);
     let proxy = Proxy::start(&cluster, &["--memory-bytes", "256MiB"]);
-    let (mut client, part) = (proxy.connect(), text(MIB));
-    client.send(b"*2\r\n$4\r\nAUTH\r\n$2000000000\r\n").unwrap();
-    let sent_mib = (0..1000).take_while(|_| client.send(&part).is_ok()).count();
+    let (mut client, part) = (proxy.connect(), format!("${MIB}\r\n{}\r\n", "x".repeat(MIB)));
+    client.send(b"*2000\r\n$4\r\nAUTH\r\n").unwrap();
+    let sent_mib = (0..1000).take_while(|_| client.send(part.as_bytes()).is_ok()).count();
     assert!((256..600).contains(&sent_mib), "the proxy has taken {sent_mib} MiB");
 }
