@@ -33,7 +33,7 @@ impl World {
     ///
     /// # Errors
     ///
-    /// It takes too long, or the cluster lacks the write.
+    /// The write takes too long, or the cluster lacks it.
     pub fn write_through_proxy(&mut self) -> Result<u64, Violation> {
         let start = self.now;
         loop {
