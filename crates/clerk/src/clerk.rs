@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 use tokio::{
     sync::{mpsc, oneshot},
     time::Instant,
@@ -65,13 +65,13 @@ impl Clerk {
     }
 
     /// Executes any command on data exactly once, and returns its reply in the types of RESP2. The
-    /// reply is never a [`Value::Error`].
+    /// reply is never a [`Reply::Error`].
     ///
     /// ```no_run
-    /// # use pontoon_clerk::{Clerk, ClerkError, Value};
+    /// # use pontoon_clerk::{Clerk, ClerkError, Reply};
     /// # async fn example(clerk: Clerk) -> Result<(), ClerkError> {
     /// clerk.call(&["ZINCRBY", "scores", "5", "ann"]).await?;
-    /// if clerk.call(&["SET", "lock", "my token", "NX", "PX", "30000"]).await? == Value::OK {
+    /// if clerk.call(&["SET", "lock", "my token", "NX", "PX", "30000"]).await? == Reply::Ok {
     ///     // The lock is ours.
     /// }
     /// # Ok(())
@@ -83,13 +83,13 @@ impl Clerk {
     /// Any [`ClerkError`]. Commands that wait (`BLPOP`, `XREAD BLOCK`), and commands
     /// about a connection or a server (`MULTI`, `SUBSCRIBE`, `SELECT`, `INFO`) are
     /// [rejected](ClerkError::Rejected).
-    pub async fn call(&self, words: &[impl AsRef<[u8]>]) -> Result<Value, ClerkError> {
+    pub async fn call(&self, words: &[impl AsRef<[u8]>]) -> Result<Reply, ClerkError> {
         self.execute(copies(words)).await
     }
 
     /// Executes commands in order, as one atomic step and exactly once. Returns a reply for each.
     ///
-    /// As with `MULTI` and `EXEC`, a command that fails has a [`Value::Error`] as its reply, and
+    /// As with `MULTI` and `EXEC`, a command that fails has a [`Reply::Error`] as its reply, and
     /// the others are still executed. A blocking command doesn't wait.
     ///
     /// ```no_run
@@ -103,8 +103,8 @@ impl Clerk {
     ///
     /// Any [`ClerkError`]. If a command isn't about data, or has a wrong number of
     /// arguments, the whole transaction is [rejected](ClerkError::Rejected).
-    pub async fn transaction<W: AsRef<[u8]>>(&self, commands: &[&[W]]) -> Result<Vec<Value>, ClerkError> {
-        self.transaction_if(&[], commands).await?.ok_or_else(|| unexpected_reply(&Value::Null))
+    pub async fn transaction<W: AsRef<[u8]>>(&self, commands: &[&[W]]) -> Result<Vec<Reply>, ClerkError> {
+        self.transaction_if(&[], commands).await?.ok_or_else(|| unexpected_reply(&Reply::Nil))
     }
 
     /// Executes a [transaction](Clerk::transaction) only if each key of `unchanged` still has the
@@ -128,7 +128,7 @@ impl Clerk {
         &self,
         unchanged: &[(W, u64)],
         commands: &[&[W]],
-    ) -> Result<Option<Vec<Value>>, ClerkError> {
+    ) -> Result<Option<Vec<Reply>>, ClerkError> {
         if unchanged.is_empty() && commands.is_empty() {
             return Ok(Some(Vec::new()));
         }
@@ -146,8 +146,8 @@ impl Clerk {
             return Err(ClerkError::Rejected(text.to_string()));
         }
         match self.submit(batch(conditions, parts)).await? {
-            Value::Null => Ok(None),
-            Value::Array(replies) if replies.len() == commands.len() => Ok(Some(replies)),
+            Reply::Nil => Ok(None),
+            Reply::Array(replies) if replies.len() == commands.len() => Ok(Some(replies)),
             other => Err(unexpected_reply(&other)),
         }
     }
@@ -164,7 +164,7 @@ impl Clerk {
         }
     }
 
-    async fn execute(&self, words: Vec<Bytes>) -> Result<Value, ClerkError> {
+    async fn execute(&self, words: Vec<Bytes>) -> Result<Reply, ClerkError> {
         let command = Command::new(words)?;
         command.check_supported()?;
         if !command.runs_script() {
@@ -175,16 +175,16 @@ impl Clerk {
         // so it can't be taken for a refusal by the server.
         let is_read = command.is_read();
         match self.submit(batch(Vec::new(), vec![command])).await? {
-            Value::Array(mut replies) if replies.len() == 1 => match replies.remove(0) {
-                Value::Error(error) if is_read => Err(ClerkError::Rejected(error.into_owned())),
-                Value::Error(error) => Err(ClerkError::ScriptFailed(error.into_owned())),
+            Reply::Array(mut replies) if replies.len() == 1 => match replies.remove(0) {
+                Reply::Error(error) if is_read => Err(ClerkError::Rejected(error.into_owned())),
+                Reply::Error(error) => Err(ClerkError::ScriptFailed(error.into_owned())),
                 reply => Ok(reply),
             },
             other => Err(unexpected_reply(&other)),
         }
     }
 
-    async fn submit(&self, request: Request) -> Result<Value, ClerkError> {
+    async fn submit(&self, request: Request) -> Result<Reply, ClerkError> {
         let call = CallId(self.next_call.fetch_add(1, Ordering::Relaxed));
         let (caller, outcome) = oneshot::channel();
         let deadline = Instant::now() + self.deadline;
@@ -205,7 +205,7 @@ impl Clerk {
 /// A caller that waits for the outcome of a call. Dropping it earlier abandons the call.
 struct Waiting<'a> {
     call: CallId,
-    outcome: oneshot::Receiver<Result<Value, ClerkError>>,
+    outcome: oneshot::Receiver<Result<Reply, ClerkError>>,
     has_ended: bool,
     abandoned: &'a mpsc::UnboundedSender<CallId>,
 }
@@ -224,14 +224,14 @@ impl Drop for Waiting<'_> {
 
 /// The error for a reply that no Pontoon server gives to this request. The request may have been
 /// executed.
-fn unexpected_reply(value: &Value) -> ClerkError {
+fn unexpected_reply(value: &Reply) -> ClerkError {
     let kind = match value {
-        Value::Simple(_) => "a status",
-        Value::Error(_) => "an error",
-        Value::Integer(_) => "an integer",
-        Value::Bulk(_) => "a string",
-        Value::Null | Value::NullArray => "nil",
-        Value::Array(_) => "an array",
+        Reply::Ok | Reply::Status(_) => "a status",
+        Reply::Error(_) => "an error",
+        Reply::Integer(_) => "an integer",
+        Reply::Bytes(_) => "a string",
+        Reply::Nil | Reply::NullArray => "nil",
+        Reply::Array(_) => "an array",
         _ => "a reply",
     };
     ClerkError::Unknown { reason: format!("the server replied with {kind} that does not fit the request") }

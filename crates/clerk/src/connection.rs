@@ -3,7 +3,7 @@
 use std::{io, net::SocketAddr, sync::Arc};
 
 use bytes::{Buf, Bytes, BytesMut};
-use pontoon_resp::{ErrorCode, ReplyLimits, ReplyParser, Value, encode_request};
+use pontoon_resp::{ErrorCode, Reply, ReplyLimits, ReplyParser, encode_request};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -81,7 +81,7 @@ async fn open(options: &ClerkOptions, server: &str) -> io::Result<(SocketAddr, R
         // A script's error is a line of any length.
         line_bytes_max: options.reply_bytes_max,
         // The length of a reply on the wire doesn't bound the memory of many short elements.
-        elements_max: (options.reply_bytes_max / size_of::<Value>()).max(ReplyLimits::default().elements_max),
+        elements_max: (options.reply_bytes_max / size_of::<Reply>()).max(ReplyLimits::default().elements_max),
         depth_max: DEPTH_MAX,
     };
     Ok((address, Reader { socket, parser: ReplyParser::new(limits), buffer: BytesMut::new() }, writer))
@@ -107,8 +107,8 @@ async fn authenticate(
     };
     match reply {
         // While an operator introduces a password, some servers have none yet.
-        Value::Error(error) if ErrorCode::NoPassword.begins(&error) => Ok(Ok(())),
-        Value::Error(error) => Ok(Err(error.into_owned())),
+        Reply::Error(error) if ErrorCode::NoPassword.begins(&error) => Ok(Ok(())),
+        Reply::Error(error) => Ok(Err(error.into_owned())),
         _ => Ok(Ok(())),
     }
 }
@@ -168,7 +168,7 @@ impl Reader {
     }
 
     /// Takes the next reply, if all of it has arrived.
-    fn parsed(&mut self) -> io::Result<Option<Value>> {
+    fn parsed(&mut self) -> io::Result<Option<Reply>> {
         self.parser.parse(&mut self.buffer).map_err(io::Error::other)
     }
 }

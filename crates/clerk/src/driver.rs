@@ -2,7 +2,7 @@
 
 use std::{collections::HashMap, time::Duration};
 
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 use tokio::{
     sync::{mpsc, oneshot},
     time::{Instant, sleep_until},
@@ -20,7 +20,7 @@ pub(crate) enum Command {
         call: CallId,
         request: Request,
         deadline: Instant,
-        caller: oneshot::Sender<Result<Value, ClerkError>>,
+        caller: oneshot::Sender<Result<Reply, ClerkError>>,
     },
     Close(oneshot::Sender<()>),
 }
@@ -86,7 +86,7 @@ struct Driver {
     /// Time zero of the machine's clock.
     start: Instant,
     abandoned: mpsc::UnboundedReceiver<CallId>,
-    callers: HashMap<CallId, oneshot::Sender<Result<Value, ClerkError>>>,
+    callers: HashMap<CallId, oneshot::Sender<Result<Reply, ClerkError>>>,
     closers: Vec<oneshot::Sender<()>>,
     closed: bool,
 }

@@ -71,5 +71,5 @@ pub use bytes::Bytes;
 pub use clerk::Clerk;
 pub use error::ClerkError;
 pub use options::{ClerkOptions, OptionsError};
-pub use pontoon_resp::Value;
+pub use pontoon_resp::Reply;
 pub use rustls;

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use pontoon_clerk::{Clerk, ClerkError, ClerkOptions, OptionsError, Value};
+use pontoon_clerk::{Clerk, ClerkError, ClerkOptions, OptionsError, Reply};
 
 use crate::fake;
 use crate::fake::{Cluster, Fault};
@@ -47,7 +47,7 @@ async fn a_transaction_is_one_request_with_a_reply_per_command() {
     let replies = clerk.transaction(&commands).await.expect("executed");
     assert_eq!(
         replies,
-        [Value::OK, Value::Integer(2), Value::Bulk("ab".into()), Value::Integer(1), Value::Null]
+        [Reply::Ok, Reply::Integer(2), Reply::Bytes("ab".into()), Reply::Integer(1), Reply::Nil]
     );
     assert_eq!(clerk.transaction(&commands[..0]).await, Ok(Vec::new()));
     let text = cluster.requests().into_iter().find(|request| request.contains("BATCH")).expect("it was sent");

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use pontoon_clerk::machine::Input;
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use crate::script::{Listener, Script, options, session_id};
 
@@ -16,7 +16,7 @@ fn a_read_needs_no_session_and_nothing_is_sent_earlier() {
     let mut script = Script::new(options(), 0);
     assert_eq!((script.pass(100_000).len(), script.attempts.len()), (0, 0));
     assert_eq!(script.read(1, "GET k"), ["a < GET k"]);
-    assert_eq!(script.reply("a", Value::Null), ["1: Null"]);
+    assert_eq!(script.reply("a", Reply::Nil), ["1: Nil"]);
     assert_eq!(script.machine.wake_at().map(|_| script.pass(100_000)).unwrap_or_default(), NOTHING);
 }
 
@@ -42,7 +42,7 @@ fn after_a_lost_reply_another_server_gets_the_same_seq() {
     assert_eq!(script.write(1, "APPEND k x"), ["a < ONCE 7 2 2 APPEND k x"]);
     assert_eq!(script.lost("a"), NOTHING);
     assert_eq!(script.pass(10), ["b < ONCE 7 2 2 APPEND k x"]);
-    assert_eq!(script.reply("b", Value::Integer(2)), ["1: Integer(2)"]);
+    assert_eq!(script.reply("b", Reply::Integer(2)), ["1: Integer(2)"]);
 }
 
 #[test]
@@ -62,7 +62,7 @@ fn a_refused_request_is_sent_elsewhere() {
         assert_eq!(script.error("b", "SESSIONEXPIRED"), NOTHING);
         assert_eq!(script.pass(30), ["b < SESSION OPEN"]);
         assert_eq!(script.reply("b", session_id(8)), ["b < ONCE 8 1 1 SET k 1"]);
-        assert_eq!(script.reply("b", Value::OK), ["1: OK"]);
+        assert_eq!(script.reply("b", Reply::Ok), ["1: OK"]);
     }
 }
 
@@ -73,10 +73,10 @@ fn ack_is_the_lowest_seq_without_a_reply() {
     script.write(2, "SET k 2");
     // Call 1 moves to b, so call 2 gets its reply first.
     assert_eq!(script.error("a", "TRYAGAIN"), NOTHING);
-    assert_eq!(script.reply("a", Value::OK), ["2: OK"]);
+    assert_eq!(script.reply("a", Reply::Ok), ["2: OK"]);
     assert_eq!(script.pass(10), ["b < ONCE 7 2 2 SET k 1"]);
     assert_eq!(script.write(3, "SET k 3"), ["b < ONCE 7 4 2 SET k 3"]);
-    assert_eq!(script.reply("b", Value::OK), ["1: OK"]);
+    assert_eq!(script.reply("b", Reply::Ok), ["1: OK"]);
     assert_eq!(script.write(4, "SET k 4"), ["b < ONCE 7 5 4 SET k 4"]);
 }
 
@@ -91,7 +91,7 @@ fn calls_beyond_the_window_wait_in_order() {
     // The lowest seq (2) moves to another server. The others get their replies before it does.
     assert_eq!(script.error("a", "TRYAGAIN"), NOTHING);
     for call in 2..=4 {
-        let told = script.reply("a", Value::OK);
+        let told = script.reply("a", Reply::Ok);
         assert_eq!(told[0], format!("{call}: OK"));
         assert!(
             !told.iter().any(|line| line.contains("ONCE")),
@@ -99,8 +99,8 @@ fn calls_beyond_the_window_wait_in_order() {
         );
     }
     assert_eq!(script.pass(10), ["b < ONCE 7 2 2 SET k v"]);
-    assert_eq!(script.reply("b", Value::Null), ["6: Null"]);
-    assert_eq!(script.reply("b", Value::OK), ["1: OK", "b < ONCE 7 6 6 SET k 5"]);
+    assert_eq!(script.reply("b", Reply::Nil), ["6: Nil"]);
+    assert_eq!(script.reply("b", Reply::Ok), ["1: OK", "b < ONCE 7 6 6 SET k 5"]);
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn a_stream_of_reads_does_not_hold_up_a_write() {
     assert_eq!(script.write(10, "SET k 1"), NOTHING, "there's no room");
     let sent = (11..30).find(|call| {
         script.read(*call, "GET k");
-        script.reply("a", Value::Null).iter().any(|line| line.contains("SET k 1"))
+        script.reply("a", Reply::Nil).iter().any(|line| line.contains("SET k 1"))
     });
     assert!(sent.is_some());
 }
@@ -226,8 +226,8 @@ fn a_late_reply_to_a_call_that_ended_is_dropped() {
     script.reply("a", session_id(7));
     assert_eq!(script.pass(10_000), ["1: unknown"]);
     assert_eq!(script.write(2, "GET k"), ["a < ONCE 7 2 2 GET k"]);
-    assert_eq!(script.reply("a", Value::OK), NOTHING, "it belongs to call 1");
-    assert_eq!(script.reply("a", Value::Null), ["2: Null"]);
+    assert_eq!(script.reply("a", Reply::Ok), NOTHING, "it belongs to call 1");
+    assert_eq!(script.reply("a", Reply::Nil), ["2: Nil"]);
 }
 
 #[test]
@@ -271,10 +271,10 @@ fn an_idle_session_is_kept_alive_at_a_third_of_its_ttl() {
     let mut script = Script::with_session();
     assert_eq!(script.pass(19_999), NOTHING);
     assert_eq!(script.pass(1), ["a < SESSION KEEPALIVE 7"]);
-    assert_eq!(script.reply("a", Value::OK), NOTHING);
+    assert_eq!(script.reply("a", Reply::Ok), NOTHING);
     script.pass(10_000);
     script.write(1, "SET k 1");
-    script.reply("a", Value::OK);
+    script.reply("a", Reply::Ok);
     assert_eq!(script.pass(19_999), NOTHING, "a write keeps it alive, too");
     assert_eq!(script.pass(1), ["a < SESSION KEEPALIVE 7"]);
     assert_eq!(script.error("a", "SESSIONEXPIRED"), NOTHING);
@@ -351,7 +351,7 @@ fn a_missing_password_sends_a_call_to_another_server() {
     script.write(1, "SET k 1");
     assert_eq!(script.error("a", "NOAUTH"), NOTHING);
     assert_eq!(script.pass(10), ["b < ONCE 7 2 2 SET k 1"]);
-    assert_eq!(script.reply("b", Value::OK), ["1: OK"]);
+    assert_eq!(script.reply("b", Reply::Ok), ["1: OK"]);
 }
 
 #[test]
@@ -366,7 +366,7 @@ fn a_full_server_does_not_refuse_the_password() {
 #[test]
 fn a_reply_without_a_request_ends_the_connection() {
     let mut script = Script::with_session();
-    assert_eq!(script.reply("a", Value::OK), ["disconnect a"]);
+    assert_eq!(script.reply("a", Reply::Ok), ["disconnect a"]);
     assert_eq!(script.read(1, "GET k"), ["b < GET k"]);
 }
 
@@ -376,7 +376,7 @@ fn events_of_a_lost_connection_are_ignored() {
     let old = script.connections["a"];
     script.write(1, "SET k 1");
     script.lost("a");
-    assert_eq!(script.step(Input::Reply(old, Value::OK)), NOTHING);
+    assert_eq!(script.step(Input::Reply(old, Reply::Ok)), NOTHING);
     assert_eq!(script.step(Input::Lost(old, "again".to_string())), NOTHING);
     assert_eq!(script.step(Input::Connected(old, String::new())), NOTHING);
     assert_eq!(script.pass(10), ["b < ONCE 7 2 2 SET k 1"]);
@@ -388,8 +388,8 @@ fn closing_waits_for_calls_and_ends_the_session() {
     script.write(1, "SET k 1");
     assert_eq!(script.step(Input::Close), NOTHING);
     assert_eq!(script.write(2, "SET k 2"), ["2: not executed"]);
-    assert_eq!(script.reply("a", Value::OK), ["1: OK", "a < SESSION CLOSE 7"]);
-    assert_eq!(script.reply("a", Value::OK), ["closed"]);
+    assert_eq!(script.reply("a", Reply::Ok), ["1: OK", "a < SESSION CLOSE 7"]);
+    assert_eq!(script.reply("a", Reply::Ok), ["closed"]);
     assert_eq!(script.write(3, "SET k 3"), ["3: not executed"]);
     assert_eq!(script.machine.wake_at(), None);
 }

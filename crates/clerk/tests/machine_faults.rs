@@ -15,7 +15,7 @@ use pontoon_clerk::{
     machine::{CallId, ClerkMachine, ConnectionId, Input, Output, Request},
 };
 use pontoon_random::Rng;
-use pontoon_resp::{Parsed, RequestLimits, RequestParser, Value};
+use pontoon_resp::{Parsed, Reply, RequestLimits, RequestParser};
 
 const WINDOW: u64 = 8;
 
@@ -109,7 +109,7 @@ struct World {
     /// Probability of faults, in percent.
     trouble: u64,
     deadlines: BTreeMap<u64, Duration>,
-    outcomes: BTreeMap<u64, Result<Value, ClerkError>>,
+    outcomes: BTreeMap<u64, Result<Reply, ClerkError>>,
     /// Calls whose outcome is unknown, in the order in which they ended.
     unknown: Vec<u64>,
     /// The length of `unknown` at the start of each call.
@@ -190,7 +190,7 @@ impl World {
             match outcome {
                 Ok(value) => {
                     assert_eq!(executed, 1, "call {call} has a result");
-                    assert_eq!(value, &Value::Integer(call.cast_signed()), "and it is its own");
+                    assert_eq!(value, &Reply::Integer(call.cast_signed()), "and it is its own");
                 }
                 Err(ClerkError::Unknown { .. }) => {
                     assert!(executed <= 1, "call {call} was executed {executed} times")
@@ -301,7 +301,7 @@ impl World {
     }
 
     fn serve(&mut self, connection: ConnectionId, words: Vec<Bytes>, trouble: bool) {
-        let error = |text: &'static str| Value::Error(text.into());
+        let error = |text: &'static str| Reply::Error(text.into());
         let reply = match self.random.below(8) {
             _ if words[..] == ["PONTOON", "ID"] => self.cluster.execute(&words),
             0 if trouble => error("NOREPLICAS no majority"),
@@ -338,27 +338,27 @@ impl World {
 }
 
 impl Cluster {
-    fn execute(&mut self, words: &[Bytes]) -> Value {
+    fn execute(&mut self, words: &[Bytes]) -> Reply {
         let words: Vec<&str> = words.iter().map(|word| std::str::from_utf8(word).expect("text")).collect();
         let number = |word: &str| word.parse::<u64>().expect("a number");
         match words[..] {
             ["SESSION", "OPEN"] => {
                 self.next_sid += 1;
                 self.sessions.insert(self.next_sid, Session::default());
-                Value::Bulk(self.next_sid.to_string().into())
+                Reply::Bytes(self.next_sid.to_string().into())
             }
-            ["PONTOON", "ID"] => Value::Array(vec![Value::Bulk("id".into()), Value::Integer(1)]),
+            ["PONTOON", "ID"] => Reply::Array(vec![Reply::Bytes("id".into()), Reply::Integer(1)]),
             // Members come and go.
             ["PONTOON", "MEMBERS"] => {
                 let member = |id: u64| {
                     let texts = ["voter".to_string(), format!("server-{id}:1"), String::new()];
-                    let texts = texts.into_iter().map(|text| Value::Bulk(text.into()));
-                    Value::Array([Value::Integer(id.cast_signed())].into_iter().chain(texts).collect())
+                    let texts = texts.into_iter().map(|text| Reply::Bytes(text.into()));
+                    Reply::Array([Reply::Integer(id.cast_signed())].into_iter().chain(texts).collect())
                 };
-                Value::Array((self.next_sid..self.next_sid + 3).map(member).collect())
+                Reply::Array((self.next_sid..self.next_sid + 3).map(member).collect())
             }
-            ["SESSION", "KEEPALIVE", sid] if self.sessions.contains_key(&number(sid)) => Value::OK,
-            ["SESSION", ..] => Value::Error("SESSIONEXPIRED".into()),
+            ["SESSION", "KEEPALIVE", sid] if self.sessions.contains_key(&number(sid)) => Reply::Ok,
+            ["SESSION", ..] => Reply::Error("SESSIONEXPIRED".into()),
             ["ONCE", sid, seq, ack, "APPEND", call] => {
                 let (sid, seq, ack, call) = (number(sid), number(seq), number(ack), number(call));
                 assert!(
@@ -367,11 +367,11 @@ impl Cluster {
                 );
                 let Some(session) = self.sessions.get_mut(&sid) else {
                     self.expired += 1;
-                    return Value::Error("SESSIONEXPIRED".into());
+                    return Reply::Error("SESSIONEXPIRED".into());
                 };
                 if seq < session.floor {
                     self.stale += 1;
-                    return Value::Error("STALE".into());
+                    return Reply::Error("STALE".into());
                 }
                 let reply = match session.replies.get(&seq) {
                     Some(&recorded) => {
@@ -387,7 +387,7 @@ impl Cluster {
                 };
                 session.floor = session.floor.max(ack);
                 session.replies = session.replies.split_off(&session.floor);
-                Value::Integer(reply)
+                Reply::Integer(reply)
             }
             _ => panic!("the machine sent {words:?}"),
         }

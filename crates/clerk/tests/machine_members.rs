@@ -3,23 +3,23 @@
 use std::collections::BTreeSet;
 
 use pontoon_clerk::ClerkOptions;
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use crate::script::{Listener, Script, options};
 
 const NOTHING: [&str; 0] = [];
 
 /// The reply to `PONTOON MEMBERS`, with each member's id and client address.
-fn members(members: &[(i64, &str)]) -> Value {
-    let bulk = |text: &str| Value::Bulk(text.to_string().into());
+fn members(members: &[(i64, &str)]) -> Reply {
+    let bulk = |text: &str| Reply::Bytes(text.to_string().into());
     let row = |&(id, address): &(i64, &str)| {
-        Value::Array(vec![Value::Integer(id), bulk("voter"), bulk(address), bulk("host:8001")])
+        Reply::Array(vec![Reply::Integer(id), bulk("voter"), bulk(address), bulk("host:8001")])
     };
-    Value::Array(members.iter().map(row).collect())
+    Reply::Array(members.iter().map(row).collect())
 }
 
 /// A machine that was given server a:1, and has got this list of members from it.
-fn script_with(reply: Value) -> Script {
+fn script_with(reply: Reply) -> Script {
     let given = vec!["a:1".to_string()];
     let mut script = Script::new(ClerkOptions { servers: given, members_max: 32, ..options() }, 0);
     list(&mut script, 0, reply);
@@ -27,10 +27,10 @@ fn script_with(reply: Value) -> Script {
 }
 
 /// Makes a call on a:1, before which the machine asks for the members.
-fn list(script: &mut Script, call: u64, reply: Value) {
+fn list(script: &mut Script, call: u64, reply: Reply) {
     assert_eq!(script.read(call, "GET k"), ["a:1 < PONTOON MEMBERS", "a:1 < GET k"]);
     assert_eq!(script.reply("a:1", reply), NOTHING);
-    assert_eq!(script.reply("a:1", Value::Null), [format!("{call}: Null")]);
+    assert_eq!(script.reply("a:1", Reply::Nil), [format!("{call}: Nil")]);
 }
 
 /// Returns the learned servers to which the machine connects for a call.
@@ -105,11 +105,11 @@ fn servers_without_an_id_are_reported_at_once() {
 
 #[test]
 fn a_reply_without_members_changes_nothing() {
-    let rows = [Value::Integer(1), Value::Array(vec![Value::Integer(2)]), Value::Null];
+    let rows = [Reply::Integer(1), Reply::Array(vec![Reply::Integer(2)]), Reply::Nil];
     for reply in [
-        Value::Error("NOPERM".into()),
-        Value::OK,
-        Value::Array(rows.to_vec()),
+        Reply::Error("NOPERM".into()),
+        Reply::Ok,
+        Reply::Array(rows.to_vec()),
         members(&[(1, "a:1"), (2, ""), (3, "host"), (4, ":1"), (5, &format!("{}:1", "h".repeat(254)))]),
     ] {
         assert_eq!(learned(&mut script_with(reply)), NOTHING);
@@ -118,7 +118,7 @@ fn a_reply_without_members_changes_nothing() {
 
 #[test]
 fn a_refused_question_for_the_members_is_repeated() {
-    let mut script = script_with(Value::Error("NOPERM".into()));
+    let mut script = script_with(Reply::Error("NOPERM".into()));
     script.pass(5_000);
     list(&mut script, 1, members(&[(1, "a:1"), (2, "b:1")]));
     assert_eq!(learned(&mut script), ["b:1"]);

@@ -1,7 +1,7 @@
 //! Slow, silent and lost servers, and impatient callers: transcripts as in `machine.rs`.
 
 use pontoon_clerk::{ClerkOptions, machine::Input};
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use crate::script::{Listener, Script, options, session_id};
 
@@ -14,10 +14,10 @@ fn after_a_silence_another_server_gets_the_requests_too() {
     script.read(2, "GET k");
     assert_eq!(script.pass(2_999), NOTHING);
     assert_eq!(script.pass(1), ["b < ONCE 7 2 2 SET k 1", "b < GET k"]);
-    assert_eq!(script.reply("a", Value::OK), ["1: OK"], "the first answer counts");
-    assert_eq!(script.reply("b", Value::OK), NOTHING);
-    assert_eq!(script.reply("b", Value::Null), ["2: Null"]);
-    assert_eq!(script.reply("a", Value::Null), NOTHING);
+    assert_eq!(script.reply("a", Reply::Ok), ["1: OK"], "the first answer counts");
+    assert_eq!(script.reply("b", Reply::Ok), NOTHING);
+    assert_eq!(script.reply("b", Reply::Nil), ["2: Nil"]);
+    assert_eq!(script.reply("a", Reply::Nil), NOTHING);
 }
 
 #[test]
@@ -28,7 +28,7 @@ fn a_lone_slow_server_gets_each_request_once() {
     assert_eq!(script.reply("a", session_id(7)), ["a < ONCE 7 1 1 SET k 1"]);
     assert_eq!(script.pass(4_000), NOTHING, "no second attempt");
     assert_eq!(script.write(2, "SET k 2"), NOTHING, "a silent server gets no new requests");
-    assert_eq!(script.reply("a", Value::OK), ["1: OK", "a < ONCE 7 2 2 SET k 2"]);
+    assert_eq!(script.reply("a", Reply::Ok), ["1: OK", "a < ONCE 7 2 2 SET k 2"]);
 }
 
 #[test]
@@ -39,7 +39,7 @@ fn a_server_is_not_silent_while_bytes_pass() {
         assert_eq!(script.pass(2_400), NOTHING);
         assert_eq!(script.progress("a"), NOTHING);
     }
-    assert_eq!(script.reply("a", Value::Null), ["1: Null"]);
+    assert_eq!(script.reply("a", Reply::Nil), ["1: Nil"]);
 }
 
 #[test]
@@ -49,7 +49,7 @@ fn a_server_that_was_silent_gets_no_request_twice() {
     script.kill(&["b", "c"]);
     assert_eq!(script.pass(3_000), NOTHING);
     assert_eq!(script.progress("a"), NOTHING, "a has the request already");
-    assert_eq!(script.reply("a", Value::OK), ["1: OK"]);
+    assert_eq!(script.reply("a", Reply::Ok), ["1: OK"]);
 }
 
 #[test]
@@ -57,7 +57,7 @@ fn a_connection_that_stays_silent_is_given_up() {
     let mut script = Script::with_session();
     script.read(1, "GET k");
     assert_eq!(script.pass(3_000), ["b < GET k"]);
-    assert_eq!(script.reply("b", Value::Null), ["1: Null"]);
+    assert_eq!(script.reply("b", Reply::Nil), ["1: Nil"]);
     assert_eq!(script.pass(8_999), NOTHING);
     assert_eq!(script.pass(1), ["disconnect a"]);
 }
@@ -69,8 +69,8 @@ fn a_second_session_is_closed() {
     assert_eq!(script.pass(3_000), ["b < SESSION OPEN"]);
     assert_eq!(script.reply("b", session_id(8)), ["b < ONCE 8 1 1 SET k 1"]);
     assert_eq!(script.reply("a", session_id(7)), ["a < SESSION CLOSE 7"]);
-    assert_eq!(script.reply("b", Value::OK), ["1: OK"]);
-    assert_eq!(script.reply("a", Value::OK), NOTHING, "the session in use stays");
+    assert_eq!(script.reply("b", Reply::Ok), ["1: OK"]);
+    assert_eq!(script.reply("a", Reply::Ok), NOTHING, "the session in use stays");
     assert_eq!(script.write(2, "SET k 2"), ["b < ONCE 8 2 2 SET k 2"]);
 }
 
@@ -99,7 +99,7 @@ fn a_slow_server_that_replies_is_not_given_up() {
     }
     for call in 1..=4 {
         assert_eq!(script.pass(2_400), NOTHING);
-        assert_eq!(script.reply("a", Value::OK), [format!("{call}: OK")]);
+        assert_eq!(script.reply("a", Reply::Ok), [format!("{call}: OK")]);
     }
 }
 
@@ -129,5 +129,5 @@ fn a_write_waits_until_servers_refuse_an_abandoned_one() {
     script.write(2, "SET k old");
     assert_eq!(script.abandon(2), ["2: unknown"]);
     assert_eq!(script.write(3, "SET k new"), NOTHING, "seq 3 could still be executed after it");
-    assert_eq!(script.reply("a", Value::OK), ["1: OK", "a < ONCE 7 4 4 SET k new"]);
+    assert_eq!(script.reply("a", Reply::Ok), ["1: OK", "a < ONCE 7 4 4 SET k new"]);
 }

@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use crate::{
     args::ClientArgs,
@@ -157,17 +157,17 @@ impl Incoming {
         let mut bytes = 0;
         loop {
             let reason = match self.connection.receive(Instant::now() + SILENCE_MAX) {
-                Ok(Value::Bulk(part)) => {
+                Ok(Reply::Bytes(part)) => {
                     out.write_all(&part).map_err(|error| cannot_write(target, &error))?;
                     bytes += part.len() as u64;
                     progress.set(bytes);
                     continue;
                 }
-                Ok(Value::Simple(end)) if end == "OK" => {
+                Ok(Reply::Ok) => {
                     out.flush().map_err(|error| cannot_write(target, &error))?;
                     return Ok(bytes);
                 }
-                Ok(Value::Error(error)) => error.into_owned(),
+                Ok(Reply::Error(error)) => error.into_owned(),
                 Ok(_) => "an unexpected reply".to_string(),
                 Err(error) => error.to_string(),
             };
@@ -190,12 +190,12 @@ fn preference(info: &Result<Info, ConnectionError>) -> (u8, u64) {
 }
 
 /// Returns the index of the log entry in a reply such as `BACKUP 1234 ...`.
-fn entry_of(reply: Value) -> Result<String, ConnectionError> {
+fn entry_of(reply: Reply) -> Result<String, ConnectionError> {
     match reply {
-        Value::Simple(text) if text.starts_with("BACKUP ") => {
+        Reply::Status(text) if text.starts_with("BACKUP ") => {
             Ok(text.split(' ').nth(1).unwrap_or_default().to_string())
         }
-        Value::Error(error) => Err(ConnectionError::Refused(error.into_owned())),
+        Reply::Error(error) => Err(ConnectionError::Refused(error.into_owned())),
         _ => Err(ConnectionError::NotPontoon("its reply to PONTOON BACKUP isn't a backup".to_string())),
     }
 }

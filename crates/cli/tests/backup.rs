@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use crate::support;
 use crate::support::{Cluster, Connection, SingleServer, bulk, eventually};
@@ -51,7 +51,7 @@ impl Load {
         let thread = thread::spawn(move || {
             let mut connection = Connection::open(port).unwrap();
             while !stopped.load(Ordering::Relaxed) {
-                if let Value::Integer(count) = connection.call(&["INCR", "counter"]) {
+                if let Reply::Integer(count) = connection.call(&["INCR", "counter"]) {
                     counter.store(count as u64, Ordering::Relaxed);
                 }
                 thread::sleep(Duration::from_millis(100));
@@ -76,7 +76,7 @@ fn fill(cluster: &Cluster, keys: usize) {
     let mut connection = cluster.connect(cluster.await_leader());
     for number in 0..keys {
         let value = number.to_string().repeat(20_000);
-        assert_eq!(connection.call(&["SET", &format!("key-{number}"), &value]), Value::OK);
+        assert_eq!(connection.call(&["SET", &format!("key-{number}"), &value]), Reply::Ok);
     }
 }
 
@@ -103,7 +103,7 @@ fn a_backup_under_load_has_the_state_of_its_entry() {
             succeed(&["backup", file, "--servers", &servers]);
             digest.join().unwrap()
         });
-        let Value::Simple(digest) = digest else { panic!("no digest: {digest:?}") };
+        let Reply::Status(digest) = digest else { panic!("no digest: {digest:?}") };
         succeed(&["verify", file]).contains(&*digest).then_some(digest)
     });
     hash.expect("a backup has the hash of its entry");
@@ -112,7 +112,7 @@ fn a_backup_under_load_has_the_state_of_its_entry() {
     assert!(fs::metadata(file).unwrap().len() > 12 << 20);
     let mut unread = cluster.connect(1);
     let first = unread.call(&["PONTOON", "BACKUP"]);
-    assert!(matches!(&first, Value::Simple(text) if text.starts_with("BACKUP ")), "{first:?}");
+    assert!(matches!(&first, Reply::Status(text) if text.starts_with("BACKUP ")), "{first:?}");
     // The next write may have been executed before the backup began.
     let before = load.acknowledged() + 1;
     eventually(|| (load.acknowledged() > before).then_some(())).expect("clients continue during a backup");
@@ -134,11 +134,11 @@ fn a_backup_under_load_has_the_state_of_its_entry() {
     assert!(fail(&["restore", file, "--data", data]).contains("choose an empty or new folder"));
     assert!(succeed(&["verify", data]).starts_with("intact: server 4 of the cluster"));
     let restored = SingleServer::start(Path::new(data), &[]);
-    let Value::Bulk(count) = restored.call(&["GET", "counter"]) else { panic!("no counter") };
+    let Reply::Bytes(count) = restored.call(&["GET", "counter"]) else { panic!("no counter") };
     let count: u64 = std::str::from_utf8(&count).unwrap().parse().unwrap();
     assert!(count >= acknowledged, "{acknowledged} writes were acknowledged before, and it has {count}");
     assert_eq!(restored.call(&["GET", "key-299"]), bulk(&"299".repeat(20_000)));
-    assert_eq!(restored.call(&["SET", "new", "1"]), Value::OK);
+    assert_eq!(restored.call(&["SET", "new", "1"]), Reply::Ok);
 }
 
 #[test]
@@ -150,7 +150,7 @@ fn a_restored_cluster_is_told_apart_from_the_old_one() {
     let said = succeed(&["restore", file.to_str().unwrap(), "--data", data.to_str().unwrap()]);
     assert!(said.contains("the old cluster could answer clients"), "{said}");
     let restored = SingleServer::start(&data, &[]);
-    assert_eq!(restored.call(&["SET", "new", "1"]), Value::OK);
+    assert_eq!(restored.call(&["SET", "new", "1"]), Reply::Ok);
     let both = format!("{old},127.0.0.1:{}", restored.port);
     let notices = || {
         let status = pontoon(&["status", "--servers", &both]);
@@ -195,14 +195,14 @@ fn knows_of_a_backup(connection: &mut support::Connection) -> bool {
 fn only_a_stored_backup_counts_as_the_last_one() {
     let cluster = Cluster::start(1, &[]);
     let mut connection = cluster.connect(1);
-    assert!(matches!(connection.call(&["PONTOON", "BACKUP"]), Value::Simple(_)));
-    while connection.receive().expect("the rest of the backup") != Value::OK {}
+    assert!(matches!(connection.call(&["PONTOON", "BACKUP"]), Reply::Status(_)));
+    while connection.receive().expect("the rest of the backup") != Reply::Ok {}
     drop(connection);
     let mut client = cluster.connect(1);
-    assert_eq!(client.call(&["SET", "after", "1"]), Value::OK);
+    assert_eq!(client.call(&["SET", "after", "1"]), Reply::Ok);
     assert!(!knows_of_a_backup(&mut client));
     let forged = client.call(&["CONFIG", "SET", "last-backup", "1900000000"]);
-    assert!(matches!(forged, Value::Error(_)), "{forged:?}");
+    assert!(matches!(forged, Reply::Error(_)), "{forged:?}");
     let file = path(&cluster, "b.backup");
     succeed(&["backup", file.to_str().unwrap(), "--servers", &cluster.addresses()[0]]);
     let stored = || knows_of_a_backup(&mut client).then_some(());
@@ -225,11 +225,11 @@ fn a_broken_transfer_is_never_a_complete_backup() {
     let mut cluster = Cluster::start(1, &["--tick-ms", "10"]);
     fill(&cluster, 300);
     let mut connection = cluster.connect(1);
-    let Value::Simple(first) = connection.call(&["PONTOON", "BACKUP"]) else { panic!("no backup") };
+    let Reply::Status(first) = connection.call(&["PONTOON", "BACKUP"]) else { panic!("no backup") };
     assert!(first.starts_with("BACKUP "), "{first}");
     cluster.kill(1);
     while let Some(part) = connection.receive() {
-        assert!(matches!(part, Value::Bulk(_)), "{part:?}");
+        assert!(matches!(part, Reply::Bytes(_)), "{part:?}");
     }
     let file = path(&cluster, "b.backup");
     let error = fail(&["backup", file.to_str().unwrap(), "--servers", &cluster.addresses()[0]]);
@@ -305,9 +305,9 @@ fn a_backup_is_verified_from_a_pipe() {
 #[test]
 fn each_restore_and_recovery_renews_the_cluster_id() {
     let id_of = |server: &SingleServer| {
-        assert_eq!(server.call(&["SET", "k", "v"]), Value::OK);
-        let Value::Array(ids) = server.call(&["PONTOON", "ID"]) else { panic!("no ids") };
-        let Value::Bulk(id) = &ids[0] else { panic!("no cluster id: {ids:?}") };
+        assert_eq!(server.call(&["SET", "k", "v"]), Reply::Ok);
+        let Reply::Array(ids) = server.call(&["PONTOON", "ID"]) else { panic!("no ids") };
+        let Reply::Bytes(id) = &ids[0] else { panic!("no cluster id: {ids:?}") };
         String::from_utf8(id.to_vec()).unwrap()
     };
     let folder = tempfile::tempdir().unwrap();

@@ -43,7 +43,7 @@ fn the_report_of_each_kind_of_load_is_consistent() {
     let cluster = Cluster::start(3, &[]);
     let length =
         |cluster: &Cluster, key: u64| match cluster.connect(1).call(&["STRLEN", &format!("key:{key:012}")]) {
-            pontoon_resp::Value::Integer(length) => length,
+            pontoon_resp::Reply::Integer(length) => length,
             other => panic!("{other:?}"),
         };
 

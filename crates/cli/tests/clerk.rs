@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use pontoon_clerk::{Clerk, ClerkError, ClerkOptions, Value};
+use pontoon_clerk::{Clerk, ClerkError, ClerkOptions, Reply};
 use pontoon_kv::registry;
 
 use crate::support::{Cluster, bulk, eventually};
@@ -89,7 +89,7 @@ async fn commands_take_effect_once_when_the_leader_is_killed() {
     let mut each_ran_once = || {
         let counters = observer.call(&["MGET", "counter", "script", "failure", "transaction"]);
         let lengths = ["list", "queue", "orders"].map(|key| observer.call(&["LLEN", key]));
-        (counters == Value::Array(vec![bulk("1"); 4]) && lengths == [1, 1, 1].map(Value::Integer))
+        (counters == Reply::Array(vec![bulk("1"); 4]) && lengths == [1, 1, 1].map(Reply::Integer))
             .then_some(())
     };
     eventually(&mut each_ran_once).expect("the leader executes all calls");
@@ -98,12 +98,12 @@ async fn commands_take_effect_once_when_the_leader_is_killed() {
     cluster.kill(leader);
 
     let (counter, length, element, script, failure, transaction) = calls.await.unwrap();
-    assert_eq!(counter, Ok(Value::Integer(1)));
+    assert_eq!(counter, Ok(Reply::Integer(1)));
     assert_eq!(length, Ok(1));
     assert_eq!(element, Ok(Some("first".into())));
-    assert_eq!(script, Ok(Value::Integer(1)));
+    assert_eq!(script, Ok(Reply::Integer(1)));
     assert_eq!(failure, Err(ClerkError::ScriptFailed("TRYAGAIN".to_string())));
-    assert_eq!(transaction, Ok(vec![Value::Integer(1), Value::Integer(1)]));
+    assert_eq!(transaction, Ok(vec![Reply::Integer(1), Reply::Integer(1)]));
     eventually(each_ran_once).expect("no call was executed again");
 }
 
@@ -112,7 +112,7 @@ async fn no_error_of_a_script_is_taken_for_a_refusal() {
     let cluster = Cluster::start(1, &[]);
     let clerk = clerk(cluster.addresses());
     let body = "redis.call('INCR', KEYS[1]) return {err = ARGV[1]}";
-    let Ok(Value::Bulk(digest)) = clerk.call(&["SCRIPT", "LOAD", body]).await else { panic!("no digest") };
+    let Ok(Reply::Bytes(digest)) = clerk.call(&["SCRIPT", "LOAD", body]).await else { panic!("no digest") };
     let library = format!("#!lua name=l\nredis.register_function('f', function(KEYS, ARGV) {body} end)");
     clerk.call(&["FUNCTION", "LOAD", &library]).await.unwrap();
     let long = "x".repeat(100_000);
@@ -132,7 +132,7 @@ async fn no_error_of_a_script_is_taken_for_a_refusal() {
         assert_eq!(read, Err(ClerkError::Rejected(error.to_string())));
     }
     let deep = "local t = {} for i = 1, 110 do t = {t} end return t";
-    assert!(matches!(clerk.call(&["EVAL", deep, "0"]).await, Ok(Value::Array(_))));
+    assert!(matches!(clerk.call(&["EVAL", deep, "0"]).await, Ok(Reply::Array(_))));
 }
 
 #[tokio::test]
@@ -162,7 +162,7 @@ async fn a_wrong_or_unsupported_command_is_rejected() {
         );
     }
     let without_option = ["XREADGROUP", "GROUP", "block", "block", "STREAMS", "stream", ">"];
-    assert_eq!(clerk.call(&without_option).await, Ok(Value::Null));
+    assert_eq!(clerk.call(&without_option).await, Ok(Reply::Nil));
 }
 
 #[tokio::test]
@@ -171,7 +171,7 @@ async fn typed_calls_and_conditions_have_the_results_of_redis() {
     let clerk = clerk(cluster.addresses());
     assert_eq!(clerk.incr_by("number", -5).await, Ok(-5));
     assert_eq!(clerk.expire("number", Duration::from_secs(3600)).await, Ok(true));
-    assert!(matches!(clerk.call(&["TTL", "number"]).await, Ok(Value::Integer(3000..=3600))));
+    assert!(matches!(clerk.call(&["TTL", "number"]).await, Ok(Reply::Integer(3000..=3600))));
     assert_eq!(clerk.expire("missing", Duration::from_secs(1)).await, Ok(false));
     assert_eq!((clerk.rpush("list", "b").await, clerk.lpush("list", "a").await), (Ok(1), Ok(2)));
     assert_eq!(clerk.rpop("list").await, Ok(Some("b".into())));
@@ -186,7 +186,7 @@ async fn typed_calls_and_conditions_have_the_results_of_redis() {
     let unchanged = [("number", clerk.revision("number").await.unwrap())];
     let commands: [&[&str]; 2] = [&["INCR", "set"], &["INCR", "number"]];
     let replies = clerk.transaction_if(&unchanged, &commands).await.unwrap().expect("nothing has changed");
-    assert!(matches!(replies[..], [Value::Error(_), Value::Integer(-4)]), "{replies:?}");
+    assert!(matches!(replies[..], [Reply::Error(_), Reply::Integer(-4)]), "{replies:?}");
     assert_eq!(clerk.transaction_if(&unchanged, &commands).await, Ok(None));
     assert_eq!(clerk.transaction_if(&unchanged, &[&["GET", "number"]]).await, Ok(None));
     for wrong in [&["SELECT", "1"][..], &["UNCHANGED", "missing", "0"]] {
@@ -202,7 +202,7 @@ async fn the_clerk_knows_which_commands_write_wait_or_run_scripts() {
     // This user can't open a session. So only commands that the Clerk sends as reads can arrive.
     let cluster = Cluster::start(1, &[]);
     let rules = ["ACL", "SETUSER", "ann", "on", ">secret", "~*", "&*", "+@all", "-session"];
-    assert_eq!(cluster.connect(1).call(&rules), Value::OK);
+    assert_eq!(cluster.connect(1).call(&rules), Reply::Ok);
     let (user, password) = (Some("ann".to_string()), Some("secret".to_string()));
     let deadline = Duration::from_secs(60);
     let options = ClerkOptions { user, password, deadline, ..ClerkOptions::new(cluster.addresses()) };

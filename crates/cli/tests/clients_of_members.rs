@@ -1,6 +1,6 @@
 //! Clients that wait on one server for those of another, and questions about the clients of all.
 
-use pontoon_resp::{Value, encode_request};
+use pontoon_resp::{Reply, encode_request};
 
 use crate::support::{Cluster, Connection, bulk, eventually};
 
@@ -11,8 +11,8 @@ fn begin(connection: &mut Connection, words: &[&str]) {
     connection.send(&request).expect("the server reads");
 }
 
-fn array(words: &[&str]) -> Value {
-    Value::Array(words.iter().map(|word| bulk(word)).collect())
+fn array(words: &[&str]) -> Reply {
+    Reply::Array(words.iter().map(|word| bulk(word)).collect())
 }
 
 /// One of two voters is never out of service, so it closes no connection.
@@ -23,8 +23,8 @@ fn a_server_that_cannot_read_empties_the_caches() {
     let mut caching = cluster.connect(1);
     cluster.kill(2);
     caching.call(&["HELLO", "3"]);
-    assert_eq!(caching.call(&["CLIENT", "TRACKING", "ON"]), Value::OK);
-    assert_eq!(caching.receive(), Some(Value::Push(vec![bulk("invalidate"), Value::Null])));
+    assert_eq!(caching.call(&["CLIENT", "TRACKING", "ON"]), Reply::Ok);
+    assert_eq!(caching.receive(), Some(Reply::Push(vec![bulk("invalidate"), Reply::Nil])));
 }
 
 #[test]
@@ -38,9 +38,9 @@ fn a_client_waits_through_a_change_of_leaders() {
     cluster.await_leader();
     let pushed = eventually(|| {
         let reply = cluster.connect(pushes_at).call(&["RPUSH", "jobs", "job"]);
-        matches!(reply, Value::Integer(_)).then_some(reply)
+        matches!(reply, Reply::Integer(_)).then_some(reply)
     });
-    assert_eq!(pushed, Some(Value::Integer(1)));
+    assert_eq!(pushed, Some(Reply::Integer(1)));
     assert_eq!(waiting.receive(), Some(array(&["jobs", "job"])));
 }
 
@@ -73,7 +73,7 @@ fn a_client_of_sentinels_finds_each_new_leader() {
 fn all_servers_and_their_scripts_report_one_run_id() {
     let (cluster, other) = (Cluster::start(3, &[]), Cluster::start(1, &[]));
     let run_id = |cluster: &Cluster, server, request: &[&str]| {
-        let Value::Bulk(text) = cluster.connect(server).call(request) else { return None };
+        let Reply::Bytes(text) = cluster.connect(server).call(request) else { return None };
         String::from_utf8_lossy(&text)
             .lines()
             .find_map(|line| Some(line.strip_prefix("run_id:")?.to_string()))
@@ -89,10 +89,10 @@ fn all_servers_and_their_scripts_report_one_run_id() {
 fn client_kill_maxage_closes_old_connections() {
     let cluster = Cluster::start(1, &[]);
     let (mut old, mut operator) = (cluster.connect(1), cluster.connect(1));
-    let Value::Integer(id) = old.call(&["CLIENT", "ID"]) else { panic!("no id") };
+    let Reply::Integer(id) = old.call(&["CLIENT", "ID"]) else { panic!("no id") };
     let mut kill = |seconds| operator.call(&["CLIENT", "KILL", "ID", &id.to_string(), "MAXAGE", seconds]);
-    assert_eq!(kill("3600"), Value::Integer(0));
-    eventually(|| (kill("1") == Value::Integer(1)).then_some(())).expect("the connection gets old");
+    assert_eq!(kill("3600"), Reply::Integer(0));
+    eventually(|| (kill("1") == Reply::Integer(1)).then_some(())).expect("the connection gets old");
     assert_eq!(old.receive(), None);
 }
 
@@ -101,27 +101,27 @@ fn the_clients_of_all_servers_are_counted_and_listed() {
     let cluster = Cluster::start(3, &[]);
     let mut subscribers: Vec<Connection> = (1..=3).map(|server| cluster.connect(server)).collect();
     for subscriber in &mut subscribers {
-        assert_eq!(subscriber.call(&["CLIENT", "SETNAME", "subscriber"]), Value::OK);
+        assert_eq!(subscriber.call(&["CLIENT", "SETNAME", "subscriber"]), Reply::Ok);
         subscriber.call(&["SUBSCRIBE", "news"]);
     }
     let mut client = cluster.connect(2);
     // redis/ioredis #1936: as in Redis 8.8.0, each subscriber counts.
-    let all = Value::Array(vec![bulk("news"), Value::Integer(3)]);
+    let all = Reply::Array(vec![bulk("news"), Reply::Integer(3)]);
     assert!(eventually(|| (client.call(&["PUBSUB", "NUMSUB", "news"]) == all).then_some(())).is_some());
     // A member that is busy may answer too late.
-    let named = |list: Value| match list {
-        Value::Bulk(list) => String::from_utf8_lossy(&list).matches("name=subscriber ").count(),
+    let named = |list: Reply| match list {
+        Reply::Bytes(list) => String::from_utf8_lossy(&list).matches("name=subscriber ").count(),
         other => panic!("no list: {other:?}"),
     };
     assert!(eventually(|| (named(client.call(&["CLIENT", "LIST"])) == 3).then_some(())).is_some());
-    assert_eq!(client.call(&["PUBLISH", "news", "x"]), Value::Integer(3));
+    assert_eq!(client.call(&["PUBLISH", "news", "x"]), Reply::Integer(3));
     for subscriber in &mut subscribers {
         assert_eq!(subscriber.receive(), Some(array(&["message", "news", "x"])));
     }
     // All clients, with the caller's own reply first.
     let killed = client.call(&["CLIENT", "KILL", "TYPE", "pubsub"]);
-    assert_eq!(killed, Value::Integer(3));
+    assert_eq!(killed, Reply::Integer(3));
     let killed = client.call(&["CLIENT", "KILL", "SKIPME", "no"]);
-    assert!(matches!(killed, Value::Integer(1..)), "{killed:?}");
+    assert!(matches!(killed, Reply::Integer(1..)), "{killed:?}");
     assert_eq!(client.receive(), None);
 }

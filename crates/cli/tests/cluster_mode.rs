@@ -2,22 +2,22 @@
 
 use std::process::Command;
 
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use crate::support::{Cluster, bulk, eventually};
 
-fn text(reply: Value) -> String {
-    let Value::Bulk(text) = reply else { panic!("no text: {reply:?}") };
+fn text(reply: Reply) -> String {
+    let Reply::Bytes(text) = reply else { panic!("no text: {reply:?}") };
     String::from_utf8(text.to_vec()).unwrap()
 }
 
 /// The ports that a server names in `CLUSTER SLOTS`, that of the master first.
 fn ports(cluster: &Cluster, id: usize) -> Option<Vec<u16>> {
-    let Value::Array(ranges) = cluster.connect(id).try_call(&["CLUSTER", "SLOTS"])? else { return None };
-    let [Value::Array(range)] = &ranges[..] else { panic!("not one range: {ranges:?}") };
-    assert_eq!(range[..2], [0, 16_383].map(Value::Integer));
-    let port = |node: &Value| match node {
-        Value::Array(node) if let [host, Value::Integer(port), Value::Bulk(id), _] = &node[..] => {
+    let Reply::Array(ranges) = cluster.connect(id).try_call(&["CLUSTER", "SLOTS"])? else { return None };
+    let [Reply::Array(range)] = &ranges[..] else { panic!("not one range: {ranges:?}") };
+    assert_eq!(range[..2], [0, 16_383].map(Reply::Integer));
+    let port = |node: &Reply| match node {
+        Reply::Array(node) if let [host, Reply::Integer(port), Reply::Bytes(id), _] = &node[..] => {
             assert_eq!((host, id.len()), (&bulk("127.0.0.1"), 40));
             *port as u16
         }
@@ -51,8 +51,8 @@ fn each_new_leader_is_the_master_of_all_slots() {
 fn the_mode_is_off_until_an_operator_sets_it() {
     let cluster = Cluster::start(1, &[]);
     let mut client = cluster.connect(1);
-    assert!(matches!(client.call(&["CLUSTER", "SLOTS"]), Value::Error(_)));
-    assert!(matches!(client.call(&["CONFIG", "SET", "cluster-mode", "1"]), Value::Error(_)));
+    assert!(matches!(client.call(&["CLUSTER", "SLOTS"]), Reply::Error(_)));
+    assert!(matches!(client.call(&["CONFIG", "SET", "cluster-mode", "1"]), Reply::Error(_)));
     let mut config = Command::new(env!("CARGO_BIN_EXE_pontoon"));
     let output =
         config.args(["config", "cluster-mode", "yes", "--servers", &cluster.addresses()[0]]).output();
@@ -61,7 +61,7 @@ fn the_mode_is_off_until_an_operator_sets_it() {
     let info = text(client.call(&["INFO"]));
     assert!(info.contains("redis_mode:cluster\r") && info.contains("cluster_enabled:1\r"), "{info}");
     assert!(text(client.call(&["CLUSTER", "INFO"])).starts_with("cluster_state:ok\r\n"));
-    assert_eq!(client.call(&["CLUSTER", "KEYSLOT", "{user1000}.following"]), Value::Integer(3443));
+    assert_eq!(client.call(&["CLUSTER", "KEYSLOT", "{user1000}.following"]), Reply::Integer(3443));
     let has_own_line = || {
         let id = text(client.call(&["CLUSTER", "MYID"]));
         let line = text(client.call(&["CLUSTER", "NODES"]));
@@ -70,6 +70,6 @@ fn the_mode_is_off_until_an_operator_sets_it() {
     };
     eventually(has_own_line).expect("the server is the master");
     for request in [&["READONLY"][..], &["ASKING"], &["SELECT", "3"], &["MSET", "a", "1", "b", "2"]] {
-        assert_eq!(client.call(request), Value::OK, "{request:?}");
+        assert_eq!(client.call(request), Reply::Ok, "{request:?}");
     }
 }

@@ -11,7 +11,7 @@ use std::{
 };
 
 use pontoon_kv::Levels;
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 use pontoon_watchdog::Watchdog;
 
 use crate::support::{SingleServer, bulk};
@@ -67,7 +67,7 @@ fn write_archive() {
     let server = SingleServer::start(&folder.path().join("first"), &[]);
     for (write, _) in VALUES {
         let reply = server.call(&words(write));
-        assert!(!matches!(reply, Value::Error(_)), "{write}: {reply:?}");
+        assert!(!matches!(reply, Reply::Error(_)), "{write}: {reply:?}");
     }
     let address = format!("127.0.0.1:{}", server.port);
     run(pontoon, &["backup", "backup", "--servers", &address], folder.path());

@@ -7,7 +7,7 @@ use std::{
     net::TcpStream,
 };
 
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 use pontoon_wire::tls;
 use rcgen::{CertifiedKey, generate_simple_self_signed};
 use serde_json::{Value as Json, json};
@@ -101,9 +101,9 @@ impl Browser {
     }
 }
 
-fn call(client: &mut Connection, line: &str) -> Value {
+fn call(client: &mut Connection, line: &str) -> Reply {
     let reply = client.call(&line.split(' ').collect::<Vec<_>>());
-    assert!(!matches!(reply, Value::Error(_)), "{line}: {reply:?}");
+    assert!(!matches!(reply, Reply::Error(_)), "{line}: {reply:?}");
     reply
 }
 
@@ -222,7 +222,7 @@ fn the_pages_of_each_type_have_each_element_once() {
         redis.call('ZADD', 'zset', n, n) redis.call('XADD', 'stream', n .. '-0', 'f', 'v') \
         redis.call('SET', 'p*:' .. n, 'v', 'EX', 9999) end \
         redis.call('SET', 'string', string.rep('€', 3000)) redis.call('SET', '\\255\\\\', '\\0<b>')";
-    assert_eq!(client.call(&["EVAL", script, "0"]), Value::Null);
+    assert_eq!(client.call(&["EVAL", script, "0"]), Reply::Nil);
     for (key, column) in [("list", 1), ("set", 0), ("hash", 0), ("zset", 1), ("stream", 0)] {
         let pages = browser.pages("/api/key", key, "rows");
         let elements: Vec<String> = pages.iter().flatten().map(|row| row[column].to_string()).collect();
@@ -261,7 +261,7 @@ fn a_page_of_large_elements_is_short_and_says_what_is_cut() {
         redis.call('XADD', 'stream', '13-0', 'f', 'v') \
         for n = 1, 12 do redis.call('RPUSH', 'list', string.rep('x', 20000)) end \
         redis.call('SET', string.rep('k', 5000), 'v')";
-    assert_eq!(client.call(&["EVAL", script, "0"]), Value::Null);
+    assert_eq!(client.call(&["EVAL", script, "0"]), Reply::Nil);
     let lengths = |pages: &[Vec<Json>]| pages.iter().map(Vec::len).collect::<Vec<_>>();
     assert_eq!(lengths(&browser.pages("/api/key", "list", "rows")), [10, 2]);
     let pages = browser.pages("/api/key", "stream", "rows");

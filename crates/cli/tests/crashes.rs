@@ -5,7 +5,7 @@
 use std::time::{Duration, Instant};
 
 use pontoon_clerk::Clerk;
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use crate::support::tokens;
 use crate::support::{Cluster, eventually, tables};
@@ -60,7 +60,7 @@ fn the_state_is_flushed_after_some_seconds_of_work() {
     let (mut client, data) = (cluster.connect(1), cluster.folder.path().join("data-1"));
     let script = "for i = 1, 5e6 do end return redis.call('INCR', KEYS[1])";
     let work = || {
-        assert!(matches!(client.call(&["EVAL", script, "1", "n"]), Value::Integer(_)));
+        assert!(matches!(client.call(&["EVAL", script, "1", "n"]), Reply::Integer(_)));
         (!tables(&data).is_empty()).then_some(())
     };
     eventually(work).expect("the state is flushed");

@@ -10,7 +10,7 @@ use std::{
 };
 
 use pontoon_clerk::Clerk;
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use crate::support::tokens;
 use crate::support::{Cluster, Connection, bulk, eventually, files, generation, tables};
@@ -118,7 +118,7 @@ async fn a_damaged_table_is_never_served() {
 fn assert_not_served_damaged(cluster: &Cluster, id: usize, n: usize) {
     let Ok(mut connection) = Connection::open(cluster.port(id)) else { return };
     match connection.try_call(&["GET", &key(n)]) {
-        None | Some(Value::Error(_)) => {}
+        None | Some(Reply::Error(_)) => {}
         Some(reply) => assert_eq!(reply, bulk(&value(n))),
     }
 }

@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use pontoon_kv::{MemStore, Reader, SnapshotWriter};
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 use pontoon_server::GROUP;
 use pontoon_storage::backup::BackupReader;
 
@@ -34,7 +34,7 @@ fn expect(cluster: &Cluster, line: &str, succeeds: bool, text: &str) -> String {
 fn with_backup(tamper: impl FnOnce(&mut MemStore)) -> Cluster {
     let mut cluster = Cluster::start_some(1, 3, &[]);
     for key in ["good", "bad"] {
-        assert_eq!(cluster.connect(1).call(&["SET", key, &"v".repeat(10_000)]), Value::OK);
+        assert_eq!(cluster.connect(1).call(&["SET", key, &"v".repeat(10_000)]), Reply::Ok);
     }
     expect(&cluster, &format!("backup backup --servers {}", cluster.addresses()[0]), true, "");
     cluster.kill(1);
@@ -91,7 +91,7 @@ fn a_damaged_key_is_reported_and_all_others_go_on() {
 
     for (id, command) in [(2, "GET"), (3, "GETDEL")] {
         let reply = cluster.connect(id).call(&[command, "bad"]);
-        assert!(matches!(&reply, Value::Error(text) if text.contains(NAMED)), "{reply:?}");
+        assert!(matches!(&reply, Reply::Error(text) if text.contains(NAMED)), "{reply:?}");
         eventually(|| cluster.log(id).contains(NAMED).then_some(())).expect("the log names the key");
         assert!(metrics(&cluster, id).contains("\npontoon_damaged_keys 1\n"));
     }
@@ -107,7 +107,7 @@ fn a_damaged_key_is_reported_and_all_others_go_on() {
     expect(&cluster, &format!("backup backups --keep 1 --servers {servers}"), false, NAMED);
     assert_eq!(fs::read_dir(&backups).unwrap().count(), 2, "the new backup and the old one stay");
 
-    assert_eq!(cluster.connect(1).call(&["DEL", "bad"]), Value::Integer(1));
+    assert_eq!(cluster.connect(1).call(&["DEL", "bad"]), Reply::Integer(1));
     for id in cluster.ids() {
         eventually(|| cluster.figure(id, "raft_damaged_keys").filter(|count| *count == 0))
             .expect("it's gone");
@@ -124,7 +124,7 @@ fn a_request_that_stops_all_servers_is_skipped() {
     begin(&mut cluster);
     let mut client = cluster.connect(cluster.await_leader());
     for count in 1..=20 {
-        assert_eq!(client.call(&["INCR", "counter"]), Value::Integer(count));
+        assert_eq!(client.call(&["INCR", "counter"]), Reply::Integer(count));
     }
     client.send(b"SET before 1\r\nEVAL return 1 poison\r\nSET after 1\r\n").unwrap();
     // A follower stops once it knows that the entry is committed, which may take a new leader.
@@ -160,7 +160,7 @@ fn a_request_that_stops_all_servers_is_skipped() {
     expect(&cluster, &format!("{recover} --skip {request}"), true, "EVAL \"poison\"");
     begin(&mut cluster);
     let values = cluster.connect(3).call(&["MGET", "counter", "before", "good"]);
-    assert_eq!(values, Value::Array(vec![bulk("20"), bulk("1"), bulk(&"v".repeat(10_000))]));
-    assert_eq!(cluster.connect(2).call(&["INCR", "counter"]), Value::Integer(21));
+    assert_eq!(values, Reply::Array(vec![bulk("20"), bulk("1"), bulk(&"v".repeat(10_000))]));
+    assert_eq!(cluster.connect(2).call(&["INCR", "counter"]), Reply::Integer(21));
     cluster.assert_states_equal();
 }

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 use socket2::{Domain, Socket, Type};
 
 use crate::support;
@@ -33,11 +33,11 @@ fn count(ports: &[u16], client: usize, stop: &AtomicBool) -> i64 {
         let Ok(mut connection) = Connection::open(ports[server % ports.len()]) else { continue };
         while !stop.load(Ordering::Relaxed) {
             match connection.try_call(&["INCR", &key]) {
-                Some(Value::Integer(count)) => {
+                Some(Reply::Integer(count)) => {
                     assert_eq!(count, counted + 1, "a refused request was executed");
                     counted = count;
                 }
-                Some(Value::Error(error)) if error.contains(" not executed") => break,
+                Some(Reply::Error(error)) if error.contains(" not executed") => break,
                 // The server had closed the idle connection before the request arrived.
                 None => break,
                 Some(other) => panic!("{other:?}"),
@@ -74,14 +74,14 @@ fn a_stopping_server_names_a_ready_one_and_serves_meanwhile() {
     let mut cluster = Cluster::start(3, &[]);
     let mut client = cluster.connect(1);
     let all_are_ready =
-        || matches!(client.call(&["PONTOON", "READY"]), Value::Array(all) if all.len() == 3).then_some(());
+        || matches!(client.call(&["PONTOON", "READY"]), Reply::Array(all) if all.len() == 3).then_some(());
     eventually(all_are_ready).expect("the servers know their addresses");
     client.call(&["HELLO", "3"]);
-    assert_eq!(client.call(&["CLIENT", "MAINT_NOTIFICATIONS", "ON"]), Value::OK);
+    assert_eq!(client.call(&["CLIENT", "MAINT_NOTIFICATIONS", "ON"]), Reply::Ok);
     cluster.connect(1).send(b"SHUTDOWN\r\n").unwrap();
-    let Some(Value::Push(push)) = client.receive() else { panic!("no push\n{}", cluster.logs()) };
+    let Some(Reply::Push(push)) = client.receive() else { panic!("no push\n{}", cluster.logs()) };
     assert!(cluster.addresses()[1..].iter().any(|other| push[3] == support::bulk(other)), "{push:?}");
-    assert_eq!(client.call(&["INCR", "n"]), Value::Integer(1));
+    assert_eq!(client.call(&["INCR", "n"]), Reply::Integer(1));
     drop(client);
     assert!(cluster.await_end(1).success());
 }
@@ -95,7 +95,7 @@ fn all_servers_are_drained_one_after_the_other() {
     for id in cluster.ids() {
         assert!(cluster.await_end(id).success());
         let others = cluster.ids().into_iter().filter(|other| *other != id).collect::<Vec<_>>();
-        assert_eq!(cluster.connect(others[0]).call(&["PING"]), Value::Simple("PONG".into()));
+        assert_eq!(cluster.connect(others[0]).call(&["PING"]), Reply::Status("PONG".into()));
         assert!(others.into_iter().all(|other| cluster.try_end(other).is_none()));
         cluster.restart(id);
     }
@@ -125,7 +125,7 @@ fn a_server_at_the_address_of_another_is_not_stopped() {
     cluster.terminate(3);
     let other =
         SingleServer::start_at("127.0.0.1", cluster.port(3), &cluster.folder.path().join("other"), &[]);
-    assert_eq!(other.call(&["PING"]), Value::Simple("PONG".into()));
+    assert_eq!(other.call(&["PING"]), Reply::Status("PONG".into()));
     for confirmation in [&[][..], &["--yes"]] {
         let refused = Command::new(env!("CARGO_BIN_EXE_pontoon"))
             .args(["drain", "3", "--timeout", "3s", "--servers", &cluster.addresses()[0]])
@@ -135,7 +135,7 @@ fn a_server_at_the_address_of_another_is_not_stopped() {
         let error = String::from_utf8(refused.stderr).unwrap();
         assert!(error.contains("server 3 at ") && error.contains("it belongs to the cluster"), "{error}");
     }
-    assert_eq!(other.call(&["PING"]), Value::Simple("PONG".into()));
+    assert_eq!(other.call(&["PING"]), Reply::Status("PONG".into()));
 }
 
 #[test]
@@ -199,7 +199,7 @@ fn a_dead_address_gets_no_share_of_a_long_timeout() {
 #[test]
 fn a_command_waits_only_once_for_a_silent_server() {
     let cluster = Cluster::start(1, &[]);
-    assert_eq!(cluster.connect(1).call(&["DEL", "k"]), Value::Integer(0));
+    assert_eq!(cluster.connect(1).call(&["DEL", "k"]), Reply::Integer(0));
     for command in [&["import", "--abort"][..], &["config", "key-bytes-max"]] {
         let silent = TcpListener::bind("127.0.0.1:0").unwrap();
         let servers = format!("{},{}", silent.local_addr().unwrap(), cluster.addresses()[0]);

@@ -6,7 +6,7 @@
 use std::{env, fs, path::PathBuf, process::Command, thread};
 
 use nix::sys::statvfs::statvfs;
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 use pontoon_watchdog::tools;
 
 use crate::support::{Cluster, Connection, bulk, eventually, tables};
@@ -22,17 +22,17 @@ fn writes_are_refused_only_while_no_majority_has_space() {
     let (second, third) = (first % 3 + 1, (first + 1) % 3 + 1);
     set_free_space(&cluster, first, 400 * MIB);
     await_reply(&cluster, first, &["SET", "job", "1"], "READONLY");
-    await_reply(&cluster, third, &["MSET", "job", "2", "other", "2"], "OK");
+    await_reply(&cluster, third, &["MSET", "job", "2", "other", "2"], "Ok");
 
     set_free_space(&cluster, second, 400 * MIB);
     await_reply(&cluster, third, &["SET", "job", "2"], "DISKFULL");
     await_reply(&cluster, third, &["EVAL", "return redis.call('SET', 'job', 9)", "0"], "DISKFULL");
     await_reply(&cluster, third, &["EVAL", "return redis.call('DEL', 'none')", "0"], "Integer");
     await_reply(&cluster, third, &["DEL", "other"], "Integer");
-    await_reply(&cluster, third, &["MGET", "job", "other"], r#"[Bulk(b"2"), Null]"#);
+    await_reply(&cluster, third, &["MGET", "job", "other"], r#"[Bytes(b"2"), Nil]"#);
 
     set_free_space(&cluster, first, PLENTY);
-    await_reply(&cluster, third, &["SET", "job", "3"], "OK");
+    await_reply(&cluster, third, &["SET", "job", "3"], "Ok");
     set_free_space(&cluster, second, PLENTY);
     cluster.assert_states_equal();
 }
@@ -46,8 +46,8 @@ fn writes_return_after_clients_have_deleted_data() {
     await_reply(&cluster, 1, &["PONTOON", "HEALTH"], "the disk of server 1 is nearly full");
     // Writes return at 1,280 MiB, so 60 MiB must come from the deleted values.
     set_free_space(&cluster, 1, 1220 * MIB);
-    await_reply(&cluster, 1, &["FLUSHALL"], "OK");
-    await_reply(&cluster, 1, &["SET", "job", "1"], "OK");
+    await_reply(&cluster, 1, &["FLUSHALL"], "Ok");
+    await_reply(&cluster, 1, &["SET", "job", "1"], "Ok");
 }
 
 #[test]
@@ -62,7 +62,7 @@ fn writes_return_after_few_large_values_are_deleted() {
         // Writes return at 1,280 MiB, so 25 MiB must come from the deleted values.
         set_free_space(&cluster, 1, 1255 * MIB);
         delete(&cluster, deleted.map(|number| format!("large{number}")));
-        await_reply(&cluster, 1, &["SET", "job", "1"], "OK");
+        await_reply(&cluster, 1, &["SET", "job", "1"], "Ok");
     }
 }
 
@@ -94,7 +94,7 @@ fn deleting_long_keys_starts_no_rewrite_that_fills_the_disk() {
 #[test]
 fn a_server_without_any_space_stops_and_loses_nothing() {
     let Some(mut cluster) = cluster_on_small_disks(1) else { return };
-    await_reply(&cluster, 1, &["SET", "job", "1"], "OK");
+    await_reply(&cluster, 1, &["SET", "job", "1"], "Ok");
     let mut client = cluster.connect(1);
     set_free_space(&cluster, 1, 0);
     // `DEL` is never refused, and each one makes the log longer.
@@ -105,7 +105,7 @@ fn a_server_without_any_space_stops_and_loses_nothing() {
 
     set_free_space(&cluster, 1, PLENTY);
     cluster.restart(1);
-    await_reply(&cluster, 1, &["SET", "other", "2"], "OK");
+    await_reply(&cluster, 1, &["SET", "other", "2"], "Ok");
     assert_eq!(cluster.connect(1).call(&["GET", "job"]), bulk("1"));
 }
 
@@ -210,7 +210,7 @@ fn store_large_values(cluster: &Cluster, count: usize) {
 /// Repeats a request until its reply contains the expected text.
 fn await_reply(cluster: &Cluster, id: usize, words: &[&str], expected: &str) {
     cluster.watchdog.reset();
-    let mut last: Option<Value> = None;
+    let mut last: Option<Reply> = None;
     let matches = || {
         last = Connection::open(cluster.port(id)).ok()?.try_call(words);
         format!("{last:?}").contains(expected).then_some(())

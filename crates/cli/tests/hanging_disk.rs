@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use crate::support::{Cluster, eventually};
 
@@ -20,7 +20,7 @@ fn a_leader_whose_disk_hangs_hands_over_and_stops() {
     let hands_over = || {
         // Clients of all servers are served meanwhile.
         for connection in &mut connections {
-            assert_eq!(connection.call(&["SET", "k", "v"]), Value::Simple("OK".into()), "{}", cluster.logs());
+            assert_eq!(connection.call(&["SET", "k", "v"]), Reply::Ok, "{}", cluster.logs());
         }
         cluster.figure(old % 3 + 1, "raft_leader").filter(|leader| *leader != old as u64)
     };

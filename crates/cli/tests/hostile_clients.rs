@@ -13,7 +13,7 @@ use nix::{
     time::{ClockId, clock_getcpuclockid},
     unistd::Pid,
 };
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use crate::support::{Cluster, Connection, eventually};
 
@@ -44,7 +44,7 @@ fn hostile_clients_do_not_stop_others() {
     let leader = cluster.await_leader();
     let term = cluster.figure(leader, "raft_term").unwrap();
     let (other, restarted) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-    assert_eq!(cluster.connect(leader).call(&["SET", "large", &"x".repeat(1 << 20)]), Value::OK);
+    assert_eq!(cluster.connect(leader).call(&["SET", "large", &"x".repeat(1 << 20)]), Reply::Ok);
 
     let ports: Vec<_> =
         cluster.ids().into_iter().map(|id| (cluster.port(id), cluster.peer_port(id))).collect();
@@ -97,7 +97,7 @@ fn hostile_clients_do_not_stop_others() {
     let (leads, in_term) = (cluster.figure(leader, "raft_leader"), cluster.figure(leader, "raft_term"));
     assert_eq!((leads, in_term), (Some(leader as u64), Some(term)), "the leader stays\n{}", cluster.logs());
     let kept = cluster.connect(leader).call(&["STRLEN", "large"]);
-    assert_eq!(kept, Value::Integer(1 << 20), "a web page has deleted the key");
+    assert_eq!(kept, Reply::Integer(1 << 20), "a web page has deleted the key");
     for ((latencies, waits), median_max) in requests.into_iter().zip([PING_MAX, PING_MAX, SET_MAX]) {
         let (median, longest) = median_and_longest(latencies);
         assert!(median < median_max && longest < LONGEST_MAX, "median {median:?}, longest {longest:?}");
@@ -154,7 +154,7 @@ fn measure(
     while !stop.load(Ordering::Relaxed) {
         let (begun, begun_at) = (clock.now().unwrap(), Instant::now());
         let reply = connection.call(request);
-        assert!(matches!(reply, Value::Simple(_)), "{reply:?}");
+        assert!(matches!(reply, Reply::Ok | Reply::Status(_)), "{reply:?}");
         times.push(((clock.now().unwrap() - begun).into(), begun_at.elapsed()));
         thread::sleep(Duration::from_millis(5));
     }

@@ -11,7 +11,7 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 use pontoon_watchdog::Watchdog;
 
 use crate::support::{Connection, eventually, free_port};
@@ -48,9 +48,9 @@ fn assert_works(stderr: impl Into<Stdio>) {
         .unwrap();
     let mut server = Server { process, _watchdog: Watchdog::start() };
     let mut client = eventually(|| Connection::open(port).ok()).expect("the server accepts");
-    assert_eq!(client.call(&["PING"]), Value::Simple("PONG".into()));
+    assert_eq!(client.call(&["PING"]), Reply::Status("PONG".into()));
     for _ in 0..50 {
-        assert_eq!(client.call(&["SET", "k", "v"]), Value::Simple("OK".into()));
+        assert_eq!(client.call(&["SET", "k", "v"]), Reply::Ok);
     }
     kill(Pid::from_raw(server.process.id() as i32), Signal::SIGTERM).unwrap();
     let status = eventually(|| server.process.try_wait().unwrap()).expect("the server stops");

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use pontoon_resp::{Value, encode_request};
+use pontoon_resp::{Reply, encode_request};
 use pontoon_watchdog::Watchdog;
 use tokio::task::block_in_place;
 
@@ -80,7 +80,7 @@ async fn a_clerk_outlives_the_server_that_it_was_given() {
     block_in_place(|| {
         remove(&cluster, 1, 2);
         let refusal = || match cluster.connect(1).try_call(&["SET", "other", "value"])? {
-            Value::Error(text) => text.starts_with("READONLY").then_some(()),
+            Reply::Error(text) => text.starts_with("READONLY").then_some(()),
             _ => None,
         };
         eventually(refusal).expect("the removed server refuses its clients at once");
@@ -98,7 +98,7 @@ fn clients_that_wait_at_a_removed_server_are_disconnected() {
     encode_request(&["BLPOP", "jobs", "0"], &mut request);
     worker.send(&request).unwrap();
     let waits = || match cluster.connect(3).call(&["INFO", "clients"]) {
-        Value::Bulk(text) => String::from_utf8_lossy(&text).contains("blocked_clients:1").then_some(()),
+        Reply::Bytes(text) => String::from_utf8_lossy(&text).contains("blocked_clients:1").then_some(()),
         other => panic!("no text: {other:?}"),
     };
     eventually(waits).expect("the worker waits");
@@ -149,7 +149,7 @@ fn a_founder_that_lost_its_disk_is_told_to_join() {
 fn two_founders_that_lost_their_disks_begin_no_second_cluster() {
     let mut cluster = Cluster::start(3, &[]);
     await_announcements(&cluster);
-    assert_eq!(cluster.connect(1).call(&["SET", "key", "value"]), Value::OK);
+    assert_eq!(cluster.connect(1).call(&["SET", "key", "value"]), Reply::Ok);
     // Server 1 is away, so nobody refuses the empty folders.
     cluster.ids().into_iter().for_each(|id| cluster.kill(id));
     for id in [2, 3] {
@@ -157,7 +157,7 @@ fn two_founders_that_lost_their_disks_begin_no_second_cluster() {
         cluster.restart(id);
     }
     let reply = eventually(|| cluster.connect(2).try_call(&["GET", "key"])).expect("the server answers");
-    assert!(matches!(&reply, Value::Error(text) if text.starts_with("NOREPLICAS")), "{reply:?}");
+    assert!(matches!(&reply, Reply::Error(text) if text.starts_with("NOREPLICAS")), "{reply:?}");
     cluster.restart(1);
     assert_eq!([2, 3].map(|id| cluster.await_end(id).code()), [Some(1); 2]);
     assert_eq!(cluster.try_end(1), None);
@@ -173,7 +173,7 @@ fn rolling_restarts_replace_the_secret() {
             cluster.terminate(id);
             cluster.restart(id);
             cluster.await_caught_up(id);
-            assert_eq!(cluster.connect(id).call(&["SET", "key", secrets]), Value::OK);
+            assert_eq!(cluster.connect(id).call(&["SET", "key", secrets]), Reply::Ok);
         }
     }
 }
@@ -232,7 +232,7 @@ fn a_cluster_on_a_network_begins_with_init() {
     ]);
     assert!(String::from_utf8(refused.stderr).unwrap().contains("set --advertise"));
     let server = SingleServer::start(&data, &["--secret-file", &secret]);
-    assert_eq!(server.call(&["SET", "k", "v"]), Value::OK);
+    assert_eq!(server.call(&["SET", "k", "v"]), Reply::Ok);
 }
 
 #[test]

@@ -10,7 +10,7 @@ use std::{
     thread,
 };
 
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 use rcgen::{CertificateParams, KeyPair, date_time_ymd};
 
 use crate::support;
@@ -54,10 +54,10 @@ fn metrics_agree_with_what_clients_have_counted() {
         let mut connection = cluster.connect(1);
         for request in 0..REQUESTS {
             let key = format!("{client}-{request}");
-            assert_eq!(connection.call(&["SET", &key, "value"]), Value::Simple("OK".into()));
+            assert_eq!(connection.call(&["SET", &key, "value"]), Reply::Ok);
             assert_eq!(connection.call(&["GET", &key]), support::bulk("value"));
         }
-        assert!(matches!(connection.call(&["INCR", &format!("{client}-0")]), Value::Error(_)));
+        assert!(matches!(connection.call(&["INCR", &format!("{client}-0")]), Reply::Error(_)));
     };
     thread::scope(|scope| {
         let clients: Vec<_> = (0..CLIENTS).map(|client| scope.spawn(move || load(client))).collect();
@@ -179,7 +179,7 @@ fn info_has_the_fields_that_agents_for_redis_read() {
     subscriber.call(&["PSUBSCRIBE", "a*"]);
     subscriber.call(&["SUBSCRIBE", "b", "c"]);
     client.call(&["EVAL", "return 1", "0"]);
-    let Value::Bulk(info) = client.call(&["INFO"]) else { panic!("no INFO") };
+    let Reply::Bytes(info) = client.call(&["INFO"]) else { panic!("no INFO") };
     let info = String::from_utf8_lossy(&info);
     let figure = |name: &str| -> f64 {
         let value = info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')?.parse().ok());

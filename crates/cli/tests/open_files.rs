@@ -2,7 +2,7 @@
 
 use std::process::{Child, Command, Stdio};
 
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 use pontoon_watchdog::Watchdog;
 
 use crate::support::{Connection, bulk, eventually, free_port};
@@ -46,19 +46,19 @@ impl Drop for Limited {
 fn assert_works_with(server: &Limited, connections_max: usize) {
     let mut writer = server.connect();
     let setting = writer.call(&["CONFIG", "GET", "maxclients"]);
-    assert_eq!(setting, Value::Array(vec![bulk("maxclients"), bulk(&connections_max.to_string())]));
+    assert_eq!(setting, Reply::Array(vec![bulk("maxclients"), bulk(&connections_max.to_string())]));
     let mut idle = Vec::new();
     loop {
         let mut next = server.connect();
         match next.call(&["PING"]) {
-            Value::Simple(_) => idle.push(next),
-            refused => break assert_eq!(refused, Value::Error("ERR max number of clients reached".into())),
+            Reply::Status(_) => idle.push(next),
+            refused => break assert_eq!(refused, Reply::Error("ERR max number of clients reached".into())),
         }
     }
     assert_eq!(idle.len() + 1, connections_max);
     let value = "x".repeat(64 << 10);
     for _ in 0..50 {
-        assert_eq!(writer.call(&["SET", "k", &value]), Value::Simple("OK".into()));
+        assert_eq!(writer.call(&["SET", "k", &value]), Reply::Ok);
     }
 }
 

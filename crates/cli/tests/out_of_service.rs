@@ -2,7 +2,7 @@
 
 use std::{io::ErrorKind, process::Command};
 
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use crate::support::{Cluster, Connection, eventually, proxy::Proxy};
 
@@ -18,7 +18,7 @@ fn a_server_without_a_majority_sends_its_clients_away() {
 
     (1..=2).for_each(|id| cluster.pause(id));
     let is_sent_away = || match writer.try_call(&["INCR", "n"]) {
-        Some(reply) => matches!(reply, Value::Error(_)).then_some(false),
+        Some(reply) => matches!(reply, Reply::Error(_)).then_some(false),
         None => Some(true),
     };
     assert!(std::iter::from_fn(is_sent_away).take(5).any(|is_closed| is_closed), "{}", cluster.logs());
@@ -39,13 +39,13 @@ fn a_server_without_a_majority_sends_its_clients_away() {
 
     let proxy = Proxy::start(&cluster, &["--servers", &cluster.addresses()[2], "--request-timeout", "1s"]);
     let names_a_cause = || match proxy.connect().try_call(&["GET", "k"])? {
-        Value::Error(error) if error.contains(&format!("says: {}: ", cluster.addresses()[2])) => Some(error),
+        Reply::Error(error) if error.contains(&format!("says: {}: ", cluster.addresses()[2])) => Some(error),
         _ => None,
     };
     let error = eventually(names_a_cause).expect("the proxy says why it has no server");
     assert!(error.contains("run `pontoon status`") && !error.contains("says: not executed"), "{error}");
 
     (1..=2).for_each(|id| cluster.resume(id));
-    let serves = || cluster.connect(3).try_call(&["SET", "k", "v"]).filter(|reply| *reply == Value::OK);
+    let serves = || cluster.connect(3).try_call(&["SET", "k", "v"]).filter(|reply| *reply == Reply::Ok);
     eventually(serves).expect("the server serves again");
 }

@@ -6,7 +6,7 @@ use std::{
     process::{Command, Output},
 };
 
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use crate::support::{Cluster, bulk, eventually, proxy::Proxy};
 
@@ -32,7 +32,7 @@ fn three_of(total: usize) -> Cluster {
     let mut cluster = Cluster::stopped(3, total, &[]);
     (1..=3).for_each(|id| start(&mut cluster, id, 3));
     await_health(&cluster, 1);
-    assert_eq!(cluster.connect(1).call(&["SET", "key", "value"]), Value::OK);
+    assert_eq!(cluster.connect(1).call(&["SET", "key", "value"]), Reply::Ok);
     (1..=3).for_each(|id| cluster.await_caught_up(id));
     cluster
 }
@@ -171,7 +171,7 @@ fn peers_with_different_secrets_begin_no_cluster() {
 fn the_check_of_a_proxy_needs_only_the_rights_of_the_proxy() {
     let mut cluster = Cluster::start(1, &[]);
     let user = ["ACL", "SETUSER", "proxy", "on", ">sesame", "+session", "+pontoon|members"];
-    assert_eq!(cluster.connect(1).call(&user), Value::OK);
+    assert_eq!(cluster.connect(1).call(&user), Reply::Ok);
     let password = cluster.folder.path().join("password");
     fs::write(&password, "sesame").unwrap();
     let login = ["--user", "proxy", "--password-file", password.to_str().unwrap()];

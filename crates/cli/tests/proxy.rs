@@ -7,26 +7,26 @@ use std::{
 };
 
 use nix::sys::signal::Signal;
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 use rcgen::{CertifiedKey, generate_simple_self_signed};
 
 use crate::support::{Cluster, Connection, bulk, eventually, proxy::Proxy};
 
-pub(crate) fn call(client: &mut Connection, request: &str) -> Value {
+pub(crate) fn call(client: &mut Connection, request: &str) -> Reply {
     client.send(format!("{request}\r\n").as_bytes()).unwrap();
     client.receive().unwrap_or_else(|| panic!("no reply to {request}"))
 }
 
 pub(crate) fn error(client: &mut Connection, request: &str) -> String {
     match call(client, request) {
-        Value::Error(text) => text.into_owned(),
+        Reply::Error(text) => text.into_owned(),
         other => panic!("{request} gets {other:?}"),
     }
 }
 
 /// Returns the server that the proxy uses.
 pub(crate) fn route(cluster: &Cluster, proxy: &Proxy) -> usize {
-    let Value::Bulk(info) = call(&mut proxy.connect(), "CLIENT INFO") else { panic!("CLIENT INFO fails") };
+    let Reply::Bytes(info) = call(&mut proxy.connect(), "CLIENT INFO") else { panic!("CLIENT INFO fails") };
     let info = String::from_utf8_lossy(&info).into_owned();
     let is_used = |id: &usize| info.contains(&format!("laddr=127.0.0.1:{} ", cluster.port(*id)));
     cluster.ids().into_iter().find(is_used).expect("a server has answered")
@@ -43,7 +43,7 @@ fn await_blocked(cluster: &Cluster) -> usize {
 /// the published messages.
 pub(crate) fn await_all(cluster: &Cluster) {
     for id in cluster.ids() {
-        eventually(|| (call(&mut cluster.connect(id), "DEL a") == Value::Integer(0)).then_some(()))
+        eventually(|| (call(&mut cluster.connect(id), "DEL a") == Reply::Integer(0)).then_some(()))
             .expect("it serves");
         let members = || format!("{:?}", call(&mut cluster.connect(id), "PONTOON MEMBERS"));
         eventually(|| cluster.addresses().iter().all(|own| members().contains(own)).then_some(()))
@@ -60,17 +60,17 @@ fn a_pipeline_survives_each_way_to_lose_a_server() {
     let proxy = Proxy::start(&cluster, &["--servers", &cluster.addresses()[0]]);
     let mut client = proxy.connect();
     call(&mut client, "HELLO 3");
-    assert_eq!(call(&mut client, "SELECT 3"), Value::OK);
-    assert_eq!(call(&mut client, "CLIENT MAINT_NOTIFICATIONS ON"), Value::OK, "no push may come");
+    assert_eq!(call(&mut client, "SELECT 3"), Reply::Ok);
+    assert_eq!(call(&mut client, "CLIENT MAINT_NOTIFICATIONS ON"), Reply::Ok, "no push may come");
     let pipeline =
         "INCR n\r\nGET n\r\nMULTI\r\nRPUSH l x\r\nEXEC\r\nLRANGE l 0 0\r\n".repeat(ROUNDS as usize);
     for fault in 0..3 {
         let id = route(&cluster, &proxy);
         client.send(pipeline.as_bytes()).unwrap();
         for count in fault * ROUNDS + 1..=(fault + 1) * ROUNDS {
-            let replies: Vec<Value> = (0..6).map(|_| client.receive().expect("a reply")).collect();
-            assert_eq!(replies[..2], [Value::Integer(count), bulk(&count.to_string())]);
-            assert_eq!(replies[4], Value::Array(vec![Value::Integer(count)]));
+            let replies: Vec<Reply> = (0..6).map(|_| client.receive().expect("a reply")).collect();
+            assert_eq!(replies[..2], [Reply::Integer(count), bulk(&count.to_string())]);
+            assert_eq!(replies[4], Reply::Array(vec![Reply::Integer(count)]));
             match (count % ROUNDS, fault) {
                 (10, 0) => cluster.kill(id),
                 (10, 1) => drop(cluster.terminate(id)),
@@ -85,8 +85,8 @@ fn a_pipeline_survives_each_way_to_lose_a_server() {
         }
         cluster.await_caught_up(id);
     }
-    assert_eq!(call(&mut client, "LLEN l"), Value::Integer(3 * ROUNDS));
-    assert_eq!(call(&mut proxy.connect(), "EXISTS n l"), Value::Integer(0), "all was in database 3");
+    assert_eq!(call(&mut client, "LLEN l"), Reply::Integer(3 * ROUNDS));
+    assert_eq!(call(&mut proxy.connect(), "EXISTS n l"), Reply::Integer(0), "all was in database 3");
 }
 
 #[test]
@@ -106,12 +106,12 @@ fn the_state_of_a_connection_moves_with_it() {
     cluster.kill(route(&cluster, &proxy));
 
     assert_eq!(call(&mut named, "CLIENT GETNAME"), bulk("ann"));
-    assert_eq!(call(&mut named, "HGETALL nothing"), Value::Map(Vec::new()));
-    assert_eq!(call(&mut unchanged, "EXEC"), Value::Array(vec![Value::OK, Value::Integer(1)]));
+    assert_eq!(call(&mut named, "HGETALL nothing"), Reply::Map(Vec::new()));
+    assert_eq!(call(&mut unchanged, "EXEC"), Reply::Array(vec![Reply::Ok, Reply::Integer(1)]));
     assert_eq!(call(&mut unchanged, "GET n"), bulk("1"));
-    assert_eq!(call(&mut changed, "EXEC"), Value::Null);
+    assert_eq!(call(&mut changed, "EXEC"), Reply::Nil);
     assert!(error(&mut broken, "EXEC").starts_with("EXECABORT"));
-    assert_eq!(call(&mut other, "GET n"), Value::Null);
+    assert_eq!(call(&mut other, "GET n"), Reply::Nil);
 }
 
 #[test]
@@ -121,22 +121,22 @@ fn a_dump_that_fits_into_a_request_is_restored() {
     let mut direct = cluster.connect(cluster.await_leader());
     let fill = "for i = 1, 2000 do redis.call('HSET', 'carts', i, string.rep('x', 1000)) end";
     direct.call(&["EVAL", fill, "0"]);
-    let Value::Bulk(payload) = call(&mut direct, "DUMP carts") else { panic!("no payload") };
+    let Reply::Bytes(payload) = call(&mut direct, "DUMP carts") else { panic!("no payload") };
     let restore = |client: &mut Connection, payload: &[u8]| {
         client.try_call(&[&b"RESTORE"[..], b"copy", b"0", payload]).unwrap()
     };
     for client in [&mut direct, &mut proxy.connect()] {
-        assert_eq!(restore(client, &payload), Value::OK);
+        assert_eq!(restore(client, &payload), Reply::Ok);
         call(client, "MULTI");
         call(client, "DEL copy");
         restore(client, &payload);
-        assert_eq!(call(client, "EXEC"), Value::Array(vec![Value::Integer(1), Value::OK]));
-        assert_eq!(call(client, "HLEN copy"), Value::Integer(2000));
+        assert_eq!(call(client, "EXEC"), Reply::Array(vec![Reply::Integer(1), Reply::Ok]));
+        assert_eq!(call(client, "HLEN copy"), Reply::Integer(2000));
         call(client, "DEL copy");
         // Too long with its key, and too long by itself.
         for len in [(2 << 20) + 2000, 3 << 20] {
             let reply = restore(client, &vec![0; len]);
-            assert!(matches!(&reply, Value::Error(text) if text.contains("`pontoon import`")), "{reply:?}");
+            assert!(matches!(&reply, Reply::Error(text) if text.contains("`pontoon import`")), "{reply:?}");
         }
     }
 }
@@ -176,15 +176,15 @@ fn workers_and_subscribers_miss_nothing() {
     }
     for text in ["1", "2"] {
         let message = ["pmessage", "news.*", "news.today", text].map(bulk);
-        assert_eq!(subscriber.receive(), Some(Value::Array(message.into())));
+        assert_eq!(subscriber.receive(), Some(Reply::Array(message.into())));
     }
     assert_eq!(of_keys.receive(), None, "no other server has made these messages");
     call(&mut other, "LPUSH jobs first second");
-    assert_eq!(worker.receive(), Some(Value::Array(vec![bulk("jobs"), bulk("first")])));
+    assert_eq!(worker.receive(), Some(Reply::Array(vec![bulk("jobs"), bulk("first")])));
     // The old server still waits for the worker, but takes nothing.
     cluster.resume(id);
     cluster.await_caught_up(id);
-    assert_eq!(call(&mut worker, "BRPOP jobs 0"), Value::Array(vec![bulk("jobs"), bulk("second")]));
+    assert_eq!(call(&mut worker, "BRPOP jobs 0"), Reply::Array(vec![bulk("jobs"), bulk("second")]));
 }
 
 #[test]
@@ -204,20 +204,20 @@ fn each_client_has_its_own_rights_on_each_server() {
     for rules in
         ["proxy on >sesame +session +pontoon|members", "shop on >secret ~shop:* +incr", "default >root"]
     {
-        assert_eq!(call(&mut admin, &format!("ACL SETUSER {rules}")), Value::OK);
+        assert_eq!(call(&mut admin, &format!("ACL SETUSER {rules}")), Reply::Ok);
     }
     let login = ["--tls-ca-cert-file", &certificate, "--user", "proxy", "--password-file", &password];
     let proxy = Proxy::start(&cluster, &login);
 
     let [mut shop, mut root] = [(); 2].map(|()| proxy.connect());
     assert!(error(&mut shop, "SET shop:n 1 EX 10 NX GET").starts_with("NOAUTH"));
-    assert_eq!(call(&mut shop, "AUTH shop secret"), Value::OK);
-    assert_eq!(call(&mut root, "AUTH root"), Value::OK);
-    assert_eq!(call(&mut shop, "INCR shop:n"), Value::Integer(1));
-    let Value::Integer(id) = call(&mut root, "CLIENT ID") else { panic!("CLIENT ID fails") };
+    assert_eq!(call(&mut shop, "AUTH shop secret"), Reply::Ok);
+    assert_eq!(call(&mut root, "AUTH root"), Reply::Ok);
+    assert_eq!(call(&mut shop, "INCR shop:n"), Reply::Integer(1));
+    let Reply::Integer(id) = call(&mut root, "CLIENT ID") else { panic!("CLIENT ID fails") };
     cluster.kill((id >> 40) as usize);
     assert_eq!(call(&mut root, "GET shop:n"), bulk("1"));
-    assert_eq!(call(&mut shop, "INCR shop:n"), Value::Integer(2));
+    assert_eq!(call(&mut shop, "INCR shop:n"), Reply::Integer(2));
     assert!(error(&mut shop, "INCR other").starts_with("NOPERM"));
     assert!(error(&mut shop, "GET shop:n").starts_with("NOPERM"));
     assert!(error(&mut shop, "PROXY STATE").starts_with("ERR unknown command"));
@@ -239,7 +239,7 @@ fn without_a_majority_an_error_tells_what_happened() {
     let mut cluster = Cluster::start(3, &[]);
     let proxy = Proxy::start(&cluster, &["--request-timeout", "2s"]);
     let mut client = proxy.connect();
-    eventually(|| (call(&mut client, "SET n 0") == Value::OK).then_some(())).expect("the proxy serves");
+    eventually(|| (call(&mut client, "SET n 0") == Reply::Ok).then_some(())).expect("the proxy serves");
     cluster.ids().into_iter().for_each(|id| cluster.pause(id));
     let first = error(&mut client, &format!("INCR n{}", "\r\nRPUSH l x".repeat(1500)));
     let rest: Vec<String> = (0..1500).map(|_| format!("{:?}", client.receive())).collect();
@@ -253,7 +253,7 @@ fn without_a_majority_an_error_tells_what_happened() {
     cluster.kill(1);
     [2, 3].into_iter().for_each(|id| cluster.resume(id));
     let count =
-        eventually(|| if let Value::Bulk(count) = call(&mut client, "GET n") { Some(count) } else { None });
+        eventually(|| if let Reply::Bytes(count) = call(&mut client, "GET n") { Some(count) } else { None });
     assert!(matches!(count.as_deref(), Some(b"0" | b"1")), "{count:?}");
 }
 
@@ -264,7 +264,7 @@ fn many_short_connections_share_few_sessions() {
     let mut idle = Vec::new();
     for count in 1..=200 {
         idle.push(proxy.connect());
-        assert_eq!(call(idle.last_mut().unwrap(), "INCR n"), Value::Integer(count));
+        assert_eq!(call(idle.last_mut().unwrap(), "INCR n"), Reply::Integer(count));
     }
     let sessions = || cluster.figure(1, "raft_sessions").unwrap();
     assert!(sessions() < 20, "{} sessions", sessions());
@@ -275,17 +275,17 @@ fn many_short_connections_share_few_sessions() {
 #[test]
 fn limits_of_sessions_cost_no_error() {
     let cluster = Cluster::start(1, &["--request-timeout", "60s"]);
-    assert_eq!(call(&mut cluster.connect(cluster.await_leader()), "CONFIG SET session-window 4"), Value::OK);
+    assert_eq!(call(&mut cluster.connect(cluster.await_leader()), "CONFIG SET session-window 4"), Reply::Ok);
     let proxy = Proxy::start(&cluster, &[]);
     let mut client = proxy.connect();
     let id = call(&mut client, "CLIENT ID");
     client.send("INCR n\r\n".repeat(50).as_bytes()).unwrap();
-    (1..=50).for_each(|count| assert_eq!(client.receive(), Some(Value::Integer(count))));
+    (1..=50).for_each(|count| assert_eq!(client.receive(), Some(Reply::Integer(count))));
     assert_eq!(call(&mut client, "CLIENT ID"), id, "the server has refused no write");
-    assert_eq!(call(&mut cluster.connect(1), "CONFIG SET session-ttl 2000"), Value::OK);
+    assert_eq!(call(&mut cluster.connect(1), "CONFIG SET session-ttl 2000"), Reply::Ok);
     eventually(|| (cluster.figure(1, "raft_sessions") == Some(1)).then_some(()))
         .expect("the sessions expire");
-    assert_eq!(call(&mut client, "INCR n"), Value::Integer(51));
+    assert_eq!(call(&mut client, "INCR n"), Reply::Integer(51));
 }
 
 #[test]
@@ -301,7 +301,7 @@ fn a_script_that_fails_like_a_server_runs_once() {
         "NOREPLICAS not executed: quota",
         "UNKNOWN it may have been executed",
     ] {
-        assert!(matches!(client.call(&["EVAL", script, "0", text]), Value::Error(own) if own == text));
+        assert!(matches!(client.call(&["EVAL", script, "0", text]), Reply::Error(own) if own == text));
     }
     assert_eq!(call(&mut client, "GET n"), bulk("5"));
 }
@@ -312,13 +312,13 @@ fn client_kill_and_shutdown_act_once() {
     let proxy = Proxy::start(&cluster, &[]);
     let [mut victim, mut admin] = [(); 2].map(|()| proxy.connect());
     call(&mut victim, "SUBSCRIBE news");
-    let mut kill = || matches!(call(&mut admin, "CLIENT KILL TYPE pubsub"), Value::Integer(1..));
+    let mut kill = || matches!(call(&mut admin, "CLIENT KILL TYPE pubsub"), Reply::Integer(1..));
     eventually(|| kill().then_some(())).expect("a server has the subscriber");
     assert_eq!(victim.receive(), None);
 
     admin.try_call(&["SHUTDOWN"]);
     eventually(|| cluster.ids().into_iter().find_map(|id| cluster.try_end(id))).expect("a server stops");
-    assert_eq!(call(&mut proxy.connect(), "INCR n"), Value::Integer(1), "the other servers run");
+    assert_eq!(call(&mut proxy.connect(), "INCR n"), Reply::Integer(1), "the other servers run");
 }
 
 #[test]
@@ -326,12 +326,12 @@ fn the_client_with_the_most_memory_is_closed() {
     let cluster = Cluster::start(1, &[]);
     let proxy = Proxy::start(&cluster, &["--memory-bytes", "256MiB"]);
     let [mut greedy, mut modest] = [(); 2].map(|()| proxy.connect());
-    assert_eq!(modest.call(&["SET", "k", &"v".repeat(1 << 20)]), Value::OK);
+    assert_eq!(modest.call(&["SET", "k", &"v".repeat(1 << 20)]), Reply::Ok);
     greedy.send("GET k\r\n".repeat(100).as_bytes()).unwrap();
     // Writing fails once the proxy has closed the connection.
     let pings = "PING\r\n".repeat(1 << 20);
     assert!((0..100).any(|_| greedy.send(pings.as_bytes()).is_err()), "the connection closes");
-    assert_eq!(call(&mut modest, "STRLEN k"), Value::Integer(1 << 20));
+    assert_eq!(call(&mut modest, "STRLEN k"), Reply::Integer(1 << 20));
 }
 
 #[test]
@@ -339,8 +339,8 @@ fn the_proxy_refuses_clients_above_its_limit() {
     let cluster = Cluster::start(1, &[]);
     let proxy = Proxy::start(&cluster, &["--connections-max", "1"]);
     let mut first = proxy.connect();
-    assert_eq!(call(&mut first, "INCR n"), Value::Integer(1));
-    assert_eq!(proxy.connect().receive(), Some(Value::Error("ERR max number of clients reached".into())));
+    assert_eq!(call(&mut first, "INCR n"), Reply::Integer(1));
+    assert_eq!(proxy.connect().receive(), Some(Reply::Error("ERR max number of clients reached".into())));
     drop(first);
     eventually(|| proxy.connect().try_call(&["GET", "n"]).filter(|reply| *reply == bulk("1")))
         .expect("it has room");
@@ -349,7 +349,7 @@ fn the_proxy_refuses_clients_above_its_limit() {
 #[test]
 fn clients_learn_why_the_proxy_cannot_serve() {
     let cluster = Cluster::start(1, &["--request-timeout", "60s"]);
-    assert_eq!(call(&mut cluster.connect(cluster.await_leader()), "ACL SETUSER default >root"), Value::OK);
+    assert_eq!(call(&mut cluster.connect(cluster.await_leader()), "ACL SETUSER default >root"), Reply::Ok);
     let proxy = Proxy::start(&cluster, &["--request-timeout", "200ms"]);
     let is_explained = |text: &String| text.starts_with("NOREPLICAS not executed") && text.contains("NOAUTH");
     eventually(|| Some(error(&mut proxy.connect(), "GET k")).filter(is_explained)).expect("it lacks a login");
@@ -373,7 +373,7 @@ fn a_reader_of_new_entries_skips_none_in_a_move() {
 fn a_pipeline_gets_the_replies_of_a_direct_connection() {
     let cluster = Cluster::start(1, &["--request-timeout", "60s", "--key-bytes-max", "8"]);
     let proxy = Proxy::start(&cluster, &[]);
-    eventually(|| (call(&mut proxy.connect(), "DEL q") == Value::Integer(0)).then_some(()))
+    eventually(|| (call(&mut proxy.connect(), "DEL q") == Reply::Integer(0)).then_some(()))
         .expect("it serves");
     for pipeline in [
         "SET a-long-key 1;INCR a;SET a-long-key 1;INCR a;INCR a;QUIT",
@@ -396,25 +396,25 @@ fn a_move_empties_a_cache_and_ends_a_redirect() {
     await_all(&cluster);
     let proxy = Proxy::start(&cluster, &[]);
     let [mut caching, mut redirecting, mut target, mut writer] = [(); 4].map(|()| proxy.connect());
-    let invalidation = |keys| Some(Value::Push(vec![bulk("invalidate"), keys]));
+    let invalidation = |keys| Some(Reply::Push(vec![bulk("invalidate"), keys]));
     call(&mut caching, "HELLO 3");
-    assert_eq!(call(&mut caching, "CLIENT TRACKING ON OPTIN"), Value::OK);
-    assert_eq!(call(&mut caching, "CLIENT CACHING YES"), Value::OK);
-    let Value::Integer(id) = call(&mut target, "CLIENT ID") else { panic!("CLIENT ID fails") };
-    assert_eq!(call(&mut redirecting, &format!("CLIENT TRACKING ON REDIRECT {id}")), Value::OK);
+    assert_eq!(call(&mut caching, "CLIENT TRACKING ON OPTIN"), Reply::Ok);
+    assert_eq!(call(&mut caching, "CLIENT CACHING YES"), Reply::Ok);
+    let Reply::Integer(id) = call(&mut target, "CLIENT ID") else { panic!("CLIENT ID fails") };
+    assert_eq!(call(&mut redirecting, &format!("CLIENT TRACKING ON REDIRECT {id}")), Reply::Ok);
     call(&mut target, "SUBSCRIBE __redis__:invalidate");
     call(&mut redirecting, "PING");
 
     cluster.kill(route(&cluster, &proxy));
-    assert_eq!(caching.receive(), invalidation(Value::Null));
+    assert_eq!(caching.receive(), invalidation(Reply::Nil));
     assert_eq!((redirecting.receive(), target.receive()), (None, None));
     caching.send(b"GET k\r\n").unwrap();
     // The proxy may need several links.
     assert_eq!(
-        std::iter::from_fn(|| caching.receive()).find(|push| !matches!(push, Value::Push(_))),
-        Some(Value::Null)
+        std::iter::from_fn(|| caching.receive()).find(|push| !matches!(push, Reply::Push(_))),
+        Some(Reply::Nil)
     );
-    assert_eq!(call(&mut writer, "SET k 1"), Value::OK);
-    let (push, key) = (caching.receive(), Value::Array(vec![bulk("k")]));
-    assert!([invalidation(key), invalidation(Value::Null)].contains(&push), "{push:?}");
+    assert_eq!(call(&mut writer, "SET k 1"), Reply::Ok);
+    let (push, key) = (caching.receive(), Reply::Array(vec![bulk("k")]));
+    assert!([invalidation(key), invalidation(Reply::Nil)].contains(&push), "{push:?}");
 }

@@ -6,7 +6,7 @@ use std::{
     process::Command,
 };
 
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use crate::{
     proxy::{await_all, call, error, route},
@@ -15,7 +15,7 @@ use crate::{
 
 fn cluster_id(cluster: &Cluster) -> String {
     let id = || match call(&mut cluster.connect(1), "PONTOON ID") {
-        Value::Array(ref ids) if let Value::Bulk(id) = &ids[0] => {
+        Reply::Array(ref ids) if let Reply::Bytes(id) = &ids[0] => {
             Some(String::from_utf8_lossy(id).into_owned())
         }
         _ => None,
@@ -49,13 +49,13 @@ fn one_alias_is_enough_to_fail_over() {
     let proxy =
         Proxy::start(&cluster, &["--servers", &alias, "--admin-listen", &format!("127.0.0.1:{admin}")]);
     let mut client = proxy.connect();
-    assert_eq!(call(&mut client, "INCR n"), Value::Integer(1));
+    assert_eq!(call(&mut client, "INCR n"), Reply::Integer(1));
     eventually(|| (metric(admin, "standby_members") == 2).then_some(())).expect("it finds the others");
     assert_eq!(ready(&proxy).as_deref(), Some("ready\n"));
 
     let first = route(&cluster, &proxy);
     cluster.pause(first);
-    assert_eq!(call(&mut client, "INCR n"), Value::Integer(2));
+    assert_eq!(call(&mut client, "INCR n"), Reply::Integer(2));
     assert!(metric(admin, "moves_total") > 0 && metric(admin, "route") == 1);
     cluster.kill(first);
     cluster
@@ -76,9 +76,9 @@ fn servers_of_two_clusters_need_a_choice() {
     assert_eq!(ready(&undecided), None);
 
     let proxy = Proxy::start(&real, &["--servers", &both, "--cluster-id", &id]);
-    assert_eq!(call(&mut proxy.connect(), "SET k real"), Value::OK);
+    assert_eq!(call(&mut proxy.connect(), "SET k real"), Reply::Ok);
     assert_eq!(call(&mut real.connect(1), "GET k"), bulk("real"));
-    assert_eq!(call(&mut staging.connect(1), "GET k"), Value::Null);
+    assert_eq!(call(&mut staging.connect(1), "GET k"), Reply::Nil);
 }
 
 #[test]
@@ -88,7 +88,7 @@ fn clients_spread_over_servers_that_are_full() {
     let proxy = Proxy::start(&cluster, &[]);
     let mut clients: Vec<_> = (0..45).map(|_| proxy.connect()).collect();
     for (count, client) in (1..).zip(&mut clients) {
-        assert_eq!(call(client, "INCR n"), Value::Integer(count));
+        assert_eq!(call(client, "INCR n"), Reply::Integer(count));
     }
 }
 
@@ -100,12 +100,12 @@ fn requests_can_wait_for_a_majority() {
     let proxy =
         Proxy::start(&cluster, &["--wait-for-majority", "--admin-listen", &format!("127.0.0.1:{admin}")]);
     let mut client = proxy.connect();
-    assert_eq!(call(&mut client, "RPUSH lines first"), Value::Integer(1));
+    assert_eq!(call(&mut client, "RPUSH lines first"), Reply::Integer(1));
     cluster.kill(1);
     cluster.kill(2);
     client.send(b"RPUSH lines second\r\nRPUSH lines third\r\n").unwrap();
     eventually(|| (metric(admin, "refused_attempts_total") > 1).then_some(())).expect("the server refuses");
     cluster.restart(1);
-    assert_eq!([client.receive(), client.receive()], [2, 3].map(|len| Some(Value::Integer(len))));
-    assert_eq!(call(&mut client, "LLEN lines"), Value::Integer(3));
+    assert_eq!([client.receive(), client.receive()], [2, 3].map(|len| Some(Reply::Integer(len))));
+    assert_eq!(call(&mut client, "LLEN lines"), Reply::Integer(3));
 }

@@ -5,7 +5,7 @@ use std::{
     thread,
 };
 
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use crate::support::{Cluster, Connection};
 
@@ -22,9 +22,9 @@ fn no_read_sees_half_of_a_write() {
         for key = 0, ARGV[2] - 1 do redis.call('SET', key, ARGV[1]) end";
     let mut writer = cluster.connect(1);
     let mut write = |round: u64| writer.call(&["EVAL", script, "0", &round.to_string(), &KEYS.to_string()]);
-    assert_eq!(write(0), Value::Null);
+    assert_eq!(write(0), Reply::Nil);
     let has_ended = AtomicBool::new(false);
-    let replies: Vec<Value> = thread::scope(|scope| {
+    let replies: Vec<Reply> = thread::scope(|scope| {
         for read in [short_read as fn(&mut Connection) -> Vec<u64>, long_read, pipeline] {
             let (mut client, has_ended) = (cluster.connect(1), &has_ended);
             scope.spawn(move || {
@@ -41,7 +41,7 @@ fn no_read_sees_half_of_a_write() {
         has_ended.store(true, Ordering::Relaxed);
         replies
     });
-    assert!(replies.iter().all(|reply| *reply == Value::Null), "{replies:?}");
+    assert!(replies.iter().all(|reply| *reply == Reply::Nil), "{replies:?}");
 }
 
 fn short_read(client: &mut Connection) -> Vec<u64> {
@@ -62,14 +62,14 @@ fn pipeline(client: &mut Connection) -> Vec<u64> {
 fn mget(client: &mut Connection, step: usize) -> Vec<u64> {
     let keys = (0..KEYS).step_by(step).map(|key| key.to_string());
     let reply = client.try_call(&["MGET".to_owned()].into_iter().chain(keys).collect::<Vec<_>>());
-    let Some(Value::Array(values)) = reply else { panic!("{reply:?}") };
+    let Some(Reply::Array(values)) = reply else { panic!("{reply:?}") };
     let mut rounds: Vec<u64> = values.iter().map(round_of).collect();
     rounds.dedup();
     assert_eq!(rounds.len(), 1, "one reply has the rounds {rounds:?}");
     rounds
 }
 
-fn round_of(value: &Value) -> u64 {
-    let Value::Bulk(text) = value else { panic!("{value:?} is no round") };
+fn round_of(value: &Reply) -> u64 {
+    let Reply::Bytes(text) = value else { panic!("{value:?} is no round") };
     String::from_utf8_lossy(text).parse().unwrap()
 }

@@ -1,11 +1,11 @@
 //! Sessions over RESP.
 
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use crate::support::{Cluster, Connection, bulk};
 
 fn open(connection: &mut Connection) -> String {
-    let Value::Bulk(id) = connection.call(&["SESSION", "OPEN"]) else { panic!("no session") };
+    let Reply::Bytes(id) = connection.call(&["SESSION", "OPEN"]) else { panic!("no session") };
     String::from_utf8(id.to_vec()).unwrap()
 }
 
@@ -18,7 +18,7 @@ fn a_session_is_not_valid_in_a_later_cluster() {
     let mut connection = cluster.connect(1);
     let new = open(&mut connection);
     let refused = connection.call(&["ONCE", &old, "1", "1", "SET", "k", "of the old cluster"]);
-    assert!(matches!(&refused, Value::Error(why) if why.starts_with("SESSIONEXPIRED")), "{refused:?}");
-    assert_eq!(connection.call(&["ONCE", &new, "1", "1", "SET", "k", "v"]), Value::OK);
+    assert!(matches!(&refused, Reply::Error(why) if why.starts_with("SESSIONEXPIRED")), "{refused:?}");
+    assert_eq!(connection.call(&["ONCE", &new, "1", "1", "SET", "k", "v"]), Reply::Ok);
     assert_eq!(connection.call(&["GET", "k"]), bulk("v"));
 }

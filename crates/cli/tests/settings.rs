@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use crate::support::{Cluster, bulk, eventually, free_port};
 
@@ -10,7 +10,7 @@ const KIB: usize = 1 << 10;
 
 /// Waits until this limit is in force on all servers.
 fn await_value_bytes_max(cluster: &Cluster, bytes: usize) {
-    let expected = Value::Array(vec![bulk("value-bytes-max"), bulk(&bytes.to_string())]);
+    let expected = Reply::Array(vec![bulk("value-bytes-max"), bulk(&bytes.to_string())]);
     for id in cluster.ids() {
         let mut connection = cluster.connect(id);
         let in_force = || (connection.call(&["CONFIG", "GET", "value-bytes-max"]) == expected).then_some(());
@@ -19,10 +19,10 @@ fn await_value_bytes_max(cluster: &Cluster, bytes: usize) {
 }
 
 /// Appends to a key. Repeats the request until it's executed.
-fn append(cluster: &Cluster, id: usize, value: &str) -> Value {
+fn append(cluster: &Cluster, id: usize, value: &str) -> Reply {
     let mut connection = cluster.connect(id);
     let executed = || match connection.call(&["APPEND", "k", value]) {
-        Value::Error(why) if why.starts_with("NOREPLICAS") => None,
+        Reply::Error(why) if why.starts_with("NOREPLICAS") => None,
         reply => Some(reply),
     };
     eventually(executed).unwrap_or_else(|| panic!("server {id} executes nothing\n{}", cluster.logs()))
@@ -30,7 +30,7 @@ fn append(cluster: &Cluster, id: usize, value: &str) -> Value {
 
 fn assert_length(cluster: &Cluster, bytes: usize) {
     for id in cluster.ids() {
-        assert_eq!(cluster.connect(id).call(&["STRLEN", "k"]), Value::Integer(bytes as i64), "server {id}");
+        assert_eq!(cluster.connect(id).call(&["STRLEN", "k"]), Reply::Integer(bytes as i64), "server {id}");
     }
     cluster.assert_states_equal();
 }
@@ -42,7 +42,7 @@ fn a_lower_limit_leaves_existing_values_unchanged() {
     await_value_bytes_max(&cluster, 1 << 20);
     let value = "x".repeat(100 * KIB);
     for count in 1..=5 {
-        assert_eq!(append(&cluster, 1, &value), Value::Integer((count * value.len()) as i64));
+        assert_eq!(append(&cluster, 1, &value), Reply::Integer((count * value.len()) as i64));
     }
 
     pontoon(&cluster, &["config", "value-bytes-max", "200KiB"]);
@@ -52,7 +52,7 @@ fn a_lower_limit_leaves_existing_values_unchanged() {
     await_value_bytes_max(&cluster, 200 * KIB);
     assert_length(&cluster, 5 * value.len());
     let refused = append(&cluster, 1, "x");
-    assert!(matches!(&refused, Value::Error(why) if why.contains("value-bytes-max")), "{refused:?}");
+    assert!(matches!(&refused, Reply::Error(why) if why.contains("value-bytes-max")), "{refused:?}");
 }
 
 /// New members once started a second cluster next to the old one.
@@ -63,11 +63,11 @@ fn a_server_with_data_refuses_other_members() {
         let mut connection = cluster.connect(1);
         let value = "x".repeat(4 * KIB);
         for key in 0..20 {
-            assert_eq!(connection.call(&["SET", &key.to_string(), &value]), Value::OK);
+            assert_eq!(connection.call(&["SET", &key.to_string(), &value]), Reply::Ok);
         }
         if !flags.is_empty() {
             let mut flushed = || {
-                assert_eq!(connection.call(&["SET", "more", &value]), Value::OK);
+                assert_eq!(connection.call(&["SET", "more", &value]), Reply::Ok);
                 cluster.figure(1, "raft_state_bytes").filter(|bytes| *bytes > 0)
             };
             eventually(&mut flushed).expect("the state is flushed");

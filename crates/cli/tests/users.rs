@@ -2,7 +2,7 @@
 
 use std::{fs, os::unix::fs::PermissionsExt};
 
-use pontoon_resp::{Value, encode_request};
+use pontoon_resp::{Reply, encode_request};
 
 use crate::support;
 use crate::support::{Cluster, Connection, SingleServer, bulk, eventually, free_port};
@@ -12,7 +12,7 @@ use crate::support::{Cluster, Connection, SingleServer, bulk, eventually, free_p
 fn log_in(port: u16, user: &str, password: &str) -> Connection {
     let connect = || {
         let mut connection = Connection::open(port).ok()?;
-        (connection.try_call(&["AUTH", user, password])? == Value::OK).then_some(connection)
+        (connection.try_call(&["AUTH", user, password])? == Reply::Ok).then_some(connection)
     };
     eventually(connect).unwrap_or_else(|| panic!("the server at port {port} doesn't accept {user}"))
 }
@@ -26,7 +26,7 @@ fn send(connection: &mut Connection, words: &[&str]) {
 #[track_caller]
 fn assert_denied(connection: &mut Connection, words: &[&str]) {
     let reply = connection.call(words);
-    let is_denied = matches!(&reply, Value::Error(text) if text.starts_with("NOPERM"));
+    let is_denied = matches!(&reply, Reply::Error(text) if text.starts_with("NOPERM"));
     assert!(is_denied, "{words:?}: {reply:?}");
 }
 
@@ -34,15 +34,15 @@ fn assert_denied(connection: &mut Connection, words: &[&str]) {
 fn each_subcommand_of_pontoon_has_its_own_right() {
     let cluster = Cluster::start(1, &[]);
     let mut root = cluster.connect(1);
-    assert_eq!(root.call(&["ACL", "SETUSER", "clerk", "on", ">sesame", "+pontoon|members"]), Value::OK);
+    assert_eq!(root.call(&["ACL", "SETUSER", "clerk", "on", ">sesame", "+pontoon|members"]), Reply::Ok);
     let mut clerk = log_in(cluster.port(1), "clerk", "sesame");
-    assert!(matches!(clerk.call(&["PONTOON", "MEMBERS"]), Value::Array(_)));
+    assert!(matches!(clerk.call(&["PONTOON", "MEMBERS"]), Reply::Array(_)));
     assert_denied(&mut clerk, &["PONTOON", "REMOVE", "1"]);
     for subcommand in ["BACKUP", "DOCTOR", "HEALTH", "RESET-CLOCK", "SLOW", "TRANSFER", "UPGRADE"] {
         assert_denied(&mut clerk, &["PONTOON", subcommand]);
     }
     let bare = root.call(&["REMOVE", "1"]);
-    assert!(matches!(&bare, Value::Error(text) if text.starts_with("ERR unknown command")), "{bare:?}");
+    assert!(matches!(&bare, Reply::Error(text) if text.starts_with("ERR unknown command")), "{bare:?}");
 }
 
 #[test]
@@ -51,10 +51,10 @@ fn no_way_in_ignores_the_rights_of_a_user() {
     let mut root = cluster.connect(1);
     let rules = "ACL SETUSER anna on >sesame ~own:* &own +@read +@write +@scripting +@pubsub +@transaction +@blocking \
                  +@connection -@dangerous";
-    assert_eq!(root.call(&rules.split(' ').collect::<Vec<_>>()), Value::OK);
+    assert_eq!(root.call(&rules.split(' ').collect::<Vec<_>>()), Reply::Ok);
     for server in 1..=3 {
         let mut anna = log_in(cluster.port(server), "anna", "sesame");
-        assert!(matches!(anna.call(&["INCR", "own:a"]), Value::Integer(_)));
+        assert!(matches!(anna.call(&["INCR", "own:a"]), Reply::Integer(_)));
         for admin in [
             &["PONTOON", "REMOVE", "3"][..],
             &["PONTOON", "TRANSFER"],
@@ -74,14 +74,14 @@ fn no_way_in_ignores_the_rights_of_a_user() {
         assert_denied(&mut anna, &["BLPOP", "own:list", "other", "0"]);
         assert_denied(&mut anna, &["BATCH", "2", "2", "GET", "own:a", "2", "GET", "other"]);
         assert_denied(&mut anna, &["XREAD", "BLOCK", "0", "STREAMS", "other", "$"]);
-        let Value::Bulk(session) = anna.call(&["SESSION", "OPEN"]) else { panic!("no session") };
+        let Reply::Bytes(session) = anna.call(&["SESSION", "OPEN"]) else { panic!("no session") };
         let session = String::from_utf8_lossy(&session).into_owned();
         assert_denied(&mut anna, &["ONCE", &session, "1", "1", "SET", "other", "x"]);
         let script = "return redis.pcall('SET', 'other', 'x')";
         let reply = anna.call(&["ONCE", &session, "2", "1", "EVAL", script, "0"]);
-        assert!(matches!(&reply, Value::Error(text) if text.contains("No permissions")), "{reply:?}");
+        assert!(matches!(&reply, Reply::Error(text) if text.contains("No permissions")), "{reply:?}");
     }
-    assert_eq!(root.call(&["EXISTS", "other"]), Value::Integer(0));
+    assert_eq!(root.call(&["EXISTS", "other"]), Reply::Integer(0));
     cluster.await_voters(1, &[1, 2, 3]);
 }
 
@@ -92,10 +92,10 @@ fn a_new_user_can_greet_all_servers_at_once() {
     let mut root = cluster.connect(1);
     for user in (0..5).map(|number| format!("user{number}")) {
         let mut others = [cluster.connect(2), cluster.connect(3)];
-        assert_eq!(root.call(&["ACL", "SETUSER", &user, "on", ">sesame", "+@all"]), Value::OK);
+        assert_eq!(root.call(&["ACL", "SETUSER", &user, "on", ">sesame", "+@all"]), Reply::Ok);
         for other in &mut others {
             let reply = other.call(&["HELLO", "3", "AUTH", &user, "sesame"]);
-            assert!(matches!(reply, Value::Map(_)), "{reply:?}");
+            assert!(matches!(reply, Reply::Map(_)), "{reply:?}");
         }
     }
 }
@@ -106,7 +106,7 @@ fn a_change_of_rights_reaches_the_clients_of_all_servers() {
     let mut root = cluster.connect(1);
     let mut set = |rules: &str| {
         let words = ["ACL", "SETUSER", "anna"].into_iter().chain(rules.split(' ')).collect::<Vec<_>>();
-        assert_eq!(root.call(&words), Value::OK);
+        assert_eq!(root.call(&words), Reply::Ok);
     };
     set("on >sesame ~* &* +@all");
     let connect = || log_in(cluster.port(3), "anna", "sesame");
@@ -116,7 +116,7 @@ fn a_change_of_rights_reaches_the_clients_of_all_servers() {
     queueing.call(&["MULTI"]);
     queueing.call(&["RPUSH", "jobs", "job"]);
     let waits = || match cluster.connect(3).call(&["INFO", "clients"]) {
-        Value::Bulk(text) => String::from_utf8_lossy(&text).contains("blocked_clients:1").then_some(()),
+        Reply::Bytes(text) => String::from_utf8_lossy(&text).contains("blocked_clients:1").then_some(()),
         other => panic!("no text: {other:?}"),
     };
     eventually(waits).expect("the client waits");
@@ -126,11 +126,11 @@ fn a_change_of_rights_reaches_the_clients_of_all_servers() {
     assert_eq!(subscriber.receive(), None);
     assert_denied(&mut idle, &["GET", "jobs"]);
     assert_denied(&mut queueing, &["EXEC"]);
-    assert_eq!(cluster.connect(1).call(&["EXISTS", "jobs"]), Value::Integer(0));
-    assert_eq!(cluster.connect(1).call(&["ACL", "DELUSER", "anna"]), Value::Integer(1));
+    assert_eq!(cluster.connect(1).call(&["EXISTS", "jobs"]), Reply::Integer(0));
+    assert_eq!(cluster.connect(1).call(&["ACL", "DELUSER", "anna"]), Reply::Integer(1));
     // No request of the client is needed to close its connection.
     let is_gone = || match cluster.connect(1).call(&["CLIENT", "LIST"]) {
-        Value::Bulk(list) => (!String::from_utf8_lossy(&list).contains("user=anna")).then_some(()),
+        Reply::Bytes(list) => (!String::from_utf8_lossy(&list).contains("user=anna")).then_some(()),
         other => panic!("no list: {other:?}"),
     };
     eventually(is_gone).expect("the connections of a deleted user are closed");
@@ -149,8 +149,8 @@ fn a_login_with_outdated_rules_ends_when_the_server_has_caught_up() {
         cluster.await_caught_up(3);
     }
     cluster.terminate(3);
-    assert_eq!(root.call(&["ACL", "SETUSER", "anna", "off"]), Value::OK);
-    assert_eq!(earlier.call(&["GET", "k"]), Value::Null, "open connections stay, as in Redis");
+    assert_eq!(root.call(&["ACL", "SETUSER", "anna", "off"]), Reply::Ok);
+    assert_eq!(earlier.call(&["GET", "k"]), Reply::Nil, "open connections stay, as in Redis");
     cluster.kill(1);
     cluster.kill(2);
     cluster.restart(3);
@@ -163,8 +163,8 @@ fn a_login_with_outdated_rules_ends_when_the_server_has_caught_up() {
 fn a_user_that_sets_its_own_password_stays_logged_in() {
     let cluster = Cluster::start(1, &[]);
     let mut root = cluster.connect(1);
-    assert_eq!(root.call(&["ACL", "SETUSER", "default", ">sesame"]), Value::OK);
-    assert_eq!(root.call(&["GET", "k"]), Value::Null);
+    assert_eq!(root.call(&["ACL", "SETUSER", "default", ">sesame"]), Reply::Ok);
+    assert_eq!(root.call(&["GET", "k"]), Reply::Nil);
 }
 
 #[test]
@@ -178,11 +178,11 @@ fn a_server_that_other_machines_can_reach_keeps_its_password() {
         SingleServer::start_at("[::ffff:127.0.0.1]", free_port(), &folder.path().join("data"), &flags);
     let mut root = log_in(server.port, "default", "sesame");
     let open = || match root.call(&["ACL", "SETUSER", "default", "nopass"]) {
-        Value::Error(text) if text.starts_with("TRYAGAIN") => None,
+        Reply::Error(text) if text.starts_with("TRYAGAIN") => None,
         reply => Some(reply),
     };
     let reply = eventually(open);
-    assert!(matches!(&reply, Some(Value::Error(text)) if text.contains("without a password")), "{reply:?}");
+    assert!(matches!(&reply, Some(Reply::Error(text)) if text.contains("without a password")), "{reply:?}");
 }
 
 #[test]
@@ -207,7 +207,7 @@ fn a_password_for_a_running_cluster_reaches_all_servers() {
     for server in 1..=3 {
         let is_refused = || {
             let reply = cluster.connect(server).try_call(&["GET", "k"])?;
-            (reply == Value::Error("NOAUTH Authentication required.".into())).then_some(())
+            (reply == Reply::Error("NOAUTH Authentication required.".into())).then_some(())
         };
         eventually(is_refused).expect("the server needs a password");
         let mut client = log_in(cluster.port(server), "default", "sesame");
@@ -218,7 +218,7 @@ fn a_password_for_a_running_cluster_reaches_all_servers() {
     cluster.terminate(1);
     cluster.restart(1);
     let reply = cluster.connect(1).call(&["GET", "k"]);
-    assert_eq!(reply, Value::Error("NOAUTH Authentication required.".into()));
+    assert_eq!(reply, Reply::Error("NOAUTH Authentication required.".into()));
 }
 
 #[test]
@@ -226,7 +226,7 @@ fn a_restarted_server_can_replace_a_lost_password() {
     let mut cluster = Cluster::start(3, &[]);
     let mut root = cluster.connect(2);
     root.call(&["ACL", "SETUSER", "anna", "on", ">lost", "allkeys", "allchannels", "allcommands"]);
-    assert_eq!(root.call(&["ACL", "SETUSER", "default", "off", "-@admin"]), Value::OK);
+    assert_eq!(root.call(&["ACL", "SETUSER", "default", "off", "-@admin"]), Reply::Ok);
     let file = cluster.folder.path().join("password");
     fs::write(&file, "sesame").unwrap();
     cluster.terminate(1);
@@ -235,7 +235,7 @@ fn a_restarted_server_can_replace_a_lost_password() {
     // Server 3 may be a moment behind. There, `default` still needs no password.
     let removes_anna = || {
         let mut root = log_in(cluster.port(3), "default", "sesame");
-        (root.try_call(&["ACL", "DELUSER", "anna"])? == Value::Integer(1)).then_some(())
+        (root.try_call(&["ACL", "DELUSER", "anna"])? == Reply::Integer(1)).then_some(())
     };
     eventually(removes_anna).expect("the user default has all rights again");
 }
@@ -251,8 +251,8 @@ fn a_reset_counts_changes_that_are_only_in_the_log() {
     server.stop();
     let server = SingleServer::start(&data, &flags);
     let mut root = log_in(server.port, "default", "sesame");
-    assert_eq!(root.call(&["ACL", "SETUSER", "anna", "on", ">lost", "+@all"]), Value::OK);
-    assert_eq!(root.call(&["ACL", "SETUSER", "default", "off"]), Value::OK);
+    assert_eq!(root.call(&["ACL", "SETUSER", "anna", "on", ">lost", "+@all"]), Reply::Ok);
+    assert_eq!(root.call(&["ACL", "SETUSER", "default", "off"]), Reply::Ok);
     drop(server);
     let server = SingleServer::start(&data, &[&flags[..], &["--reset-default-user"]].concat());
     log_in(server.port, "default", "sesame");
@@ -265,17 +265,17 @@ fn a_reset_leaves_the_user_default_one_password() {
     for (rule, password) in [("nopass", "first"), (">other", "second")] {
         let mut root = cluster.connect(1);
         root.call(&["AUTH", "first"]);
-        assert_eq!(root.call(&["ACL", "SETUSER", "default", rule]), Value::OK);
+        assert_eq!(root.call(&["ACL", "SETUSER", "default", rule]), Reply::Ok);
         fs::write(&file, password).unwrap();
         cluster.terminate(1);
         cluster.set_flags(&["--password-file", file.to_str().unwrap(), "--reset-default-user"]);
         cluster.restart(1);
         let passwords =
             || match log_in(cluster.port(1), "default", password).try_call(&["ACL", "GETUSER", "default"])? {
-                Value::Array(fields) => fields.get(3).cloned(),
+                Reply::Array(fields) => fields.get(3).cloned(),
                 other => panic!("no user: {other:?}"),
             };
-        let has_one = || matches!(passwords(), Some(Value::Array(hashes)) if hashes.len() == 1).then_some(());
+        let has_one = || matches!(passwords(), Some(Reply::Array(hashes)) if hashes.len() == 1).then_some(());
         eventually(has_one).unwrap_or_else(|| panic!("{rule}: {:?}", passwords()));
     }
 }
@@ -333,8 +333,8 @@ fn each_server_logs_who_has_removed_the_data() {
     cluster.ids().into_iter().for_each(|id| cluster.await_caught_up(id));
     let proxy = support::proxy::Proxy::start(&cluster, &[]);
     let (mut anna, mut bob) = (proxy.connect(), cluster.connect(2));
-    assert_eq!([anna.call(&["AUTH", "anna", "a"]), bob.call(&["AUTH", "bob", "b"])], [Value::OK, Value::OK]);
-    let Value::Bulk(session) = bob.call(&["SESSION", "OPEN"]) else { panic!("no session") };
+    assert_eq!([anna.call(&["AUTH", "anna", "a"]), bob.call(&["AUTH", "bob", "b"])], [Reply::Ok, Reply::Ok]);
+    let Reply::Bytes(session) = bob.call(&["SESSION", "OPEN"]) else { panic!("no session") };
     let once = ["ONCE", std::str::from_utf8(&session).unwrap(), "1", "0", "FLUSHDB"];
 
     admin.call(&["FLUSHALL"]);
@@ -343,7 +343,7 @@ fn each_server_logs_who_has_removed_the_data() {
     sends(&[&["EVAL", "for i = 1, 9 do redis.call('flushall') end", "0"]]);
     // These have no effect: one fails, and the other is undone.
     sends(&[&["FLUSHALL", "NOW"], &["EVAL", "redis.call('flushdb') return string.rep('x', 2^30)", "0"]]);
-    assert_eq!([bob.call(&once), bob.call(&once)], [Value::OK, Value::OK]);
+    assert_eq!([bob.call(&once), bob.call(&once)], [Reply::Ok, Reply::Ok]);
     bob.call(&["EVAL", "redis.call('swapdb', 4, 5)", "0"]);
     bob.call(&["FUNCTION", "FLUSH"]);
 

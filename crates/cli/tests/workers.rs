@@ -5,7 +5,7 @@ use std::{
     thread,
 };
 
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use crate::support::{Cluster, Connection, eventually};
 
@@ -18,7 +18,7 @@ fn no_job_is_lost(cluster: &Cluster, trouble: impl FnOnce(&(dyn Fn() + Sync))) {
     let push = [&["LPUSH", "jobs"][..], &["job"; JOBS_PER_PUSH]].concat();
     let mut producer = cluster.connect(1);
     for pushed in (1..=JOBS).filter(|pushed| pushed % JOBS_PER_PUSH as i64 == 0) {
-        assert_eq!(producer.call(&push), Value::Integer(pushed));
+        assert_eq!(producer.call(&push), Reply::Integer(pushed));
     }
     let (delivered, is_done, port) = (AtomicI64::new(0), AtomicBool::new(false), cluster.port(3));
     let work = || {
@@ -27,7 +27,7 @@ fn no_job_is_lost(cluster: &Cluster, trouble: impl FnOnce(&(dyn Fn() + Sync))) {
             let open = connection.take().or_else(|| Connection::open(port).ok());
             let Some(mut open) = open else { continue };
             let Some(reply) = open.try_call(&["BRPOP", "jobs", "0.1"]) else { continue };
-            delivered.fetch_add(matches!(reply, Value::Array(_)).into(), Ordering::SeqCst);
+            delivered.fetch_add(matches!(reply, Reply::Array(_)).into(), Ordering::SeqCst);
             connection = Some(open);
         }
     };
@@ -42,7 +42,7 @@ fn no_job_is_lost(cluster: &Cluster, trouble: impl FnOnce(&(dyn Fn() + Sync))) {
         trouble(&await_progress);
     });
     let left = eventually(|| match cluster.connect(1).call(&["LLEN", "jobs"]) {
-        Value::Integer(left) => Some(left),
+        Reply::Integer(left) => Some(left),
         _ => None,
     });
     assert_eq!(left.map(|left| left + delivered.into_inner()), Some(JOBS));
@@ -63,7 +63,7 @@ fn no_job_is_lost_in_an_outage_of_the_majority() {
     no_job_is_lost(&cluster, |await_progress| {
         (1..=2).for_each(|id| cluster.pause(id));
         let reply = cluster.connect(3).call(&["GET", "key"]);
-        assert!(matches!(reply, Value::Error(_)), "the outage is longer than the request timeout: {reply:?}");
+        assert!(matches!(reply, Reply::Error(_)), "the outage is longer than the request timeout: {reply:?}");
         (1..=2).for_each(|id| cluster.resume(id));
         await_progress();
     });
@@ -73,7 +73,7 @@ fn no_job_is_lost_in_an_outage_of_the_majority() {
 fn no_job_is_lost_when_the_workers_server_is_removed() {
     let cluster = Cluster::start(3, &[]);
     no_job_is_lost(&cluster, |_| {
-        assert_eq!(cluster.connect(1).call(&["PONTOON", "REMOVE", "3"]), Value::OK);
+        assert_eq!(cluster.connect(1).call(&["PONTOON", "REMOVE", "3"]), Reply::Ok);
         cluster.await_voters(1, &[1, 2]);
     });
 }

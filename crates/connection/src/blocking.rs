@@ -18,12 +18,12 @@ use std::{
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Command, CommandError, NodeId, Reply,
+    Command, CommandError, NodeId,
     blocking::{BlockingCall, HOLD_MS, Miss, Waiter, delay_ms},
     mutants::{Mutant, planted},
 };
 use pontoon_replica::{Answer, NotExecuted, Request, Unknown};
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use crate::{
     Progress, Task, Wakeup,
@@ -48,7 +48,7 @@ pub fn wait_for_data<S>(
     call: BlockingCall,
     node: NodeId,
     blocked: Arc<BlockedClients>,
-    mut unblocked: impl FnMut(&mut S, &Wakeup<'_>) -> Option<Value> + Send + 'static,
+    mut unblocked: impl FnMut(&mut S, &Wakeup<'_>) -> Option<Reply> + Send + 'static,
 ) -> Task<S> {
     let bytes = call.bytes();
     let counts = Vec::new().into_iter();
@@ -98,7 +98,7 @@ struct WaitForData {
     due: Option<Instant>,
     /// Whether the next look makes an attempt without counting first.
     must_attempt: bool,
-    unblocked: Option<Value>,
+    unblocked: Option<Reply>,
     /// Whether a key of the wrong type makes the command fail. In later looks, `BLPOP` and the like
     /// skip such a key.
     is_first: bool,
@@ -135,7 +135,7 @@ impl WaitForData {
         let is_over = self.end.is_some_and(|end| end <= wakeup.now);
         let has_looked = self.has_looked;
         let timed_out = || match has_looked {
-            true => Progress::Replies(vec![Value::NullArray]),
+            true => Progress::Replies(vec![Reply::NullArray]),
             false => Progress::Disconnect("a command that waits couldn't look for data before its timeout"),
         };
         match self.state {
@@ -264,13 +264,13 @@ impl WaitForData {
     fn on_attempt(&mut self, at: usize, reply: Reply, wakeup: &Wakeup<'_>) -> Progress {
         let source = &self.call.sources[at];
         // `XREAD` needs no turn, and no session records it.
-        let is_unreadable = source.attempt.is_read() && reply == Reply::Error(CommandError::WRONG_TYPE);
+        let is_unreadable = source.attempt.is_read() && reply == Reply::from(CommandError::WRONG_TYPE);
         let miss =
             if is_unreadable { Some(Miss::SourceFailed(CommandError::WRONG_TYPE)) } else { Miss::of(&reply) };
         match miss {
             None => return end(reply),
             Some(Miss::SourceFailed(error)) if self.is_first || source.is_group => {
-                return end(Reply::Error(error));
+                return end(error.into());
             }
             Some(Miss::Empty | Miss::SourceFailed(_)) => self.must_attempt = false,
             // Those clients may be gone.

@@ -16,7 +16,7 @@ use pontoon_kv::{
     registry::{FOR_SUBSCRIBERS, PUBSUB},
 };
 use pontoon_replica::{Answer, NotExecuted, Outage, Request, Unknown};
-use pontoon_resp::{Protocol, Value};
+use pontoon_resp::{Protocol, Reply};
 
 pub use self::{host::Host, phase::End};
 use self::{
@@ -121,7 +121,7 @@ impl<S> ConnectionMachine<S> {
             Action::Notices(notices) => self.pipeline.notify(notices),
             Action::Queued => {
                 host.on_end(&timer, None, Outcome::Done);
-                self.reply(Value::Simple("QUEUED".into()), host);
+                self.reply(Reply::Status("QUEUED".into()), host);
             }
             Action::Request(request) => self.held = Some((host.tracking().0.route(request), timer)),
             Action::Task(task) => self.task = Some(Box::new(Running::new(task, timer))),
@@ -129,21 +129,21 @@ impl<S> ConnectionMachine<S> {
     }
 
     /// Answers the client's next request, without reporting its end to the host.
-    pub fn reply(&mut self, reply: Value, host: &mut impl Host) {
+    pub fn reply(&mut self, reply: Reply, host: &mut impl Host) {
         self.phase.end_last_request();
-        if let Value::Error(text) = &reply {
+        if let Reply::Error(text) = &reply {
             host.on_error(text);
         }
         // As in Redis, confirmations of subscriptions are sent in any case.
-        let protocol = reply_protocol(host).or(matches!(reply, Value::Push(_)).then(|| host.protocol()));
+        let protocol = reply_protocol(host).or(matches!(reply, Reply::Push(_)).then(|| host.protocol()));
         self.pipeline.complete(reply, protocol);
     }
 
     /// Like [`reply`](Self::reply), with an error that depends on this server's limits, rights or
     /// disks. So it says nothing about a proxy's earlier attempts.
-    pub fn reject(&mut self, error: Value, host: &mut impl Host) {
+    pub fn reject(&mut self, error: Reply, host: &mut impl Host) {
         match error {
-            Value::Error(text) if host.is_proxied() => {
+            Reply::Error(text) if host.is_proxied() => {
                 self.phase.end_last_request();
                 host.on_error(&text);
                 self.pipeline.notify([Notice::Refused(Cause::Rejected, text.into_owned().into())]);
@@ -458,7 +458,7 @@ impl<S> ConnectionMachine<S> {
         &mut self,
         timer: &RequestTimer,
         time: Option<Duration>,
-        replies: Vec<Value>,
+        replies: Vec<Reply>,
         host: &mut impl Host,
     ) {
         host.on_end(timer, time, replies.first().map_or(Outcome::Done, Outcome::of));
@@ -466,7 +466,7 @@ impl<S> ConnectionMachine<S> {
     }
 
     fn refuse(&mut self, refusal: NotExecuted, timer: &RequestTimer, host: &mut impl Host) {
-        if let Value::Error(text) = reply::refusal(&refusal, true) {
+        if let Reply::Error(text) = reply::refusal(&refusal, true) {
             host.on_error(&text);
         }
         host.on_end(timer, None, Outcome::Rejected);

@@ -9,7 +9,7 @@ use std::{collections::VecDeque, sync::Arc, time::Instant};
 
 use pontoon_kv::Command;
 use pontoon_replica::{Answer, NotExecuted, Request};
-use pontoon_resp::{self as resp, Protocol, Sink, Value};
+use pontoon_resp::{self as resp, Protocol, Reply, Sink};
 
 use self::order::{Access, Order};
 pub(crate) use self::window::Window;
@@ -100,7 +100,7 @@ enum State {
     /// The request wasn't executed. The error depends on later requests, so it's chosen when the
     /// reply is encoded.
     Refused(NotExecuted),
-    Done(Value),
+    Done(Reply),
     /// Invalidations for another connection, which wait for the earlier replies of this one.
     Redirected(Arc<Mailbox>, Vec<Invalidation>),
 }
@@ -234,7 +234,7 @@ impl Pipeline {
     }
 
     /// Adds a request together with its reply.
-    pub(crate) fn complete(&mut self, reply: Value, protocol: Option<Protocol>) {
+    pub(crate) fn complete(&mut self, reply: Reply, protocol: Option<Protocol>) {
         self.push_done(State::Done(reply), protocol);
     }
 
@@ -296,7 +296,7 @@ impl Pipeline {
             return false;
         }
         let state = &mut self.slots[at].state;
-        let State::Waiting(was) = std::mem::replace(state, State::Done(Value::Null)) else {
+        let State::Waiting(was) = std::mem::replace(state, State::Done(Reply::Nil)) else {
             panic!("request {number} was answered twice");
         };
         self.waiting -= 1;
@@ -328,7 +328,7 @@ impl Pipeline {
         while self.postponed > 0 && (resumed.is_empty() || self.has_room_for_replies(encoded_bytes)) {
             let state = &mut self.slots[at].state;
             if let State::Postponed(_) = state
-                && let State::Postponed(mut waiting) = std::mem::replace(state, State::Done(Value::Null))
+                && let State::Postponed(mut waiting) = std::mem::replace(state, State::Done(Reply::Nil))
             {
                 let read = waiting.read.as_deref().expect("only reads are postponed").clone();
                 resumed.push((self.first.wrapping_add(at as u32), read));
@@ -401,7 +401,7 @@ impl State {
         match self {
             State::Waiting(_) | State::Postponed(_) => 0,
             State::Refused(_) => REPLY_OVERHEAD_BYTES,
-            State::Done(reply) => size(reply),
+            State::Done(reply) => REPLY_OVERHEAD_BYTES + reply.bytes() as usize,
             State::Redirected(_, invalidations) => invalidations.iter().map(Invalidation::bytes).sum(),
         }
     }
@@ -418,23 +418,6 @@ fn memory_bytes(command: &Command) -> u64 {
     // Commands with one or two arguments keep them without an allocation.
     let overhead = if args > 2 { ARGUMENT_OVERHEAD_BYTES * args as u64 } else { 0 };
     command.bytes() + overhead
-}
-
-/// The approximate memory of a reply, in bytes.
-fn size(value: &Value) -> usize {
-    REPLY_OVERHEAD_BYTES
-        + match value {
-            Value::Bulk(bytes) => bytes.len(),
-            Value::Verbatim { text, .. } => text.len(),
-            Value::Simple(text) | Value::Error(text) | Value::BigNumber(text) | Value::Decimal(text) => {
-                text.len()
-            }
-            Value::Array(values) | Value::Set(values) | Value::Push(values) => values.iter().map(size).sum(),
-            Value::Map(pairs) | Value::Pairs(pairs) | Value::Streams(pairs) => {
-                pairs.iter().map(|(key, value)| size(key) + size(value)).sum()
-            }
-            Value::Integer(_) | Value::Null | Value::NullArray | Value::Boolean(_) | Value::Double(_) => 0,
-        }
 }
 
 #[cfg(test)]

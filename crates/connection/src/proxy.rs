@@ -4,9 +4,9 @@
 use std::task::Waker;
 
 use bytes::{Bytes, BytesMut};
-use pontoon_kv::{ClusterId, Command, Limits, Reply, Seq, SessionId, Slot, SlotKind, blocking::BlockingCall};
+use pontoon_kv::{ClusterId, Command, Limits, Seq, SessionId, Slot, SlotKind, blocking::BlockingCall};
 use pontoon_replica::{Answer, Request};
-use pontoon_resp::{Protocol, Value};
+use pontoon_resp::{Protocol, Reply};
 
 use crate::{
     Action, Progress, Task, is_quick,
@@ -129,9 +129,9 @@ pub fn other_version(version: u32) -> String {
 
 /// The action of [`Control::Ping`](crate::protocol::Control::Ping).
 pub fn ping<S>(limits: &Limits) -> Action<S> {
-    let numbers = [limits.session_ttl_ms.cast_signed(), limits.session_window.into()].map(Value::Integer);
+    let numbers = [limits.session_ttl_ms.cast_signed(), limits.session_window.into()].map(Reply::Integer);
     Action::Task(Task::after_reply(Command::exists([Bytes::new()]), |_, _| {
-        vec![Value::Array(numbers.into())]
+        vec![Reply::Array(numbers.into())]
     }))
 }
 

@@ -6,9 +6,9 @@
 use std::{mem, task::Waker};
 
 use bytes::Bytes;
-use pontoon_kv::{Audience, Command, Reply};
+use pontoon_kv::{Audience, Command};
 use pontoon_replica::{Answer, Request};
-use pontoon_resp::{Protocol, Sink, Value};
+use pontoon_resp::{Protocol, Reply, Sink};
 
 use crate::{
     Action, Progress, REQUEST_TIMEOUT_DEFAULT, Task, copies,
@@ -22,7 +22,7 @@ use crate::{
 const NAME_BYTES_MAX: usize = 4096;
 
 /// Returns a connection's subscriptions if the client may add these names, or else an error reply.
-pub type Permit<S> = for<'a> fn(&'a mut S, Topic, &[Bytes]) -> Result<&'a mut Subscription, Value>;
+pub type Permit<S> = for<'a> fn(&'a mut S, Topic, &[Bytes]) -> Result<&'a mut Subscription, Reply>;
 
 /// Handles `SUBSCRIBE`, `PSUBSCRIBE` or `SSUBSCRIBE`.
 ///
@@ -46,7 +46,7 @@ pub fn subscribe<S: 'static>(topic: Topic, names: &[Bytes], permit: Permit<S>) -
 fn change<S: 'static>(
     read: Option<Request>,
     permit: Permit<S>,
-    apply: impl FnOnce(&mut S) -> Vec<Value> + Send + 'static,
+    apply: impl FnOnce(&mut S) -> Vec<Reply> + Send + 'static,
 ) -> Task<S> {
     let (reads, mut has_yielded) = (read.is_some(), false);
     let (mut apply, mut replies, mut end) = (Some(apply), Vec::new(), None);
@@ -89,25 +89,25 @@ pub fn renew<S: 'static>(position: Position, names: Vec<(Topic, Bytes)>, permit:
         }
         let is_short = names.iter().all(|(_, name)| name.len() <= NAME_BYTES_MAX);
         match is_short && own(state, permit).renew(&names, position) {
-            true => Ok(Value::OK),
+            true => Ok(Reply::Ok),
             false => Err(reply::error("ERR the subscriber may have missed messages")),
         }
     };
     let task = Task::after_reply(Command::exists([Bytes::new()]), move |state, reply| match reply {
-        Reply::Error(_) => vec![reply::executed(reply)],
+        Reply::Error(_) => vec![reply],
         _ => vec![renew(state).unwrap_or_else(|error| error)],
     });
     Action::Task(task.holding(bytes))
 }
 
-fn add(topic: Topic, names: Vec<Bytes>, subscription: &mut Subscription) -> Vec<Value> {
+fn add(topic: Topic, names: Vec<Bytes>, subscription: &mut Subscription) -> Vec<Reply> {
     if topic == Topic::Pattern && !subscription.has_room_for(&names) {
         let text = "ERR not executed: the clients of this server have subscribed to too many patterns";
         return vec![reply::error(text)];
     }
     let confirm = |name| {
         subscription.add(topic, &name);
-        confirmation(["subscribe", "psubscribe", "ssubscribe"], Value::Bulk(name), topic, subscription)
+        confirmation(["subscribe", "psubscribe", "ssubscribe"], Reply::Bytes(name), topic, subscription)
     };
     names.into_iter().map(confirm).collect()
 }
@@ -118,25 +118,25 @@ pub fn unsubscribe<S: 'static>(topic: Topic, names: &[Bytes], permit: Permit<S>)
     Action::Task(change(None, permit, move |state| remove(topic, names, own(state, permit))).holding(bytes))
 }
 
-fn remove(topic: Topic, names: Vec<Bytes>, subscription: &mut Subscription) -> Vec<Value> {
+fn remove(topic: Topic, names: Vec<Bytes>, subscription: &mut Subscription) -> Vec<Reply> {
     const WORDS: [&str; 3] = ["unsubscribe", "punsubscribe", "sunsubscribe"];
     let names = if names.is_empty() { subscription.names(topic).cloned().collect() } else { names };
     if names.is_empty() {
-        return vec![confirmation(WORDS, Value::Null, topic, subscription)];
+        return vec![confirmation(WORDS, Reply::Nil, topic, subscription)];
     }
     let confirm = |name| {
         subscription.remove(topic, &name);
-        confirmation(WORDS, Value::Bulk(name), topic, subscription)
+        confirmation(WORDS, Reply::Bytes(name), topic, subscription)
     };
     names.into_iter().map(confirm).collect()
 }
 
 /// Confirms that a subscription has begun or ended, with the client's new number of subscriptions.
 /// `words` has the first word for each kind of topic.
-fn confirmation(words: [&'static str; 3], name: Value, topic: Topic, subscription: &Subscription) -> Value {
+fn confirmation(words: [&'static str; 3], name: Reply, topic: Topic, subscription: &Subscription) -> Reply {
     let [channels, patterns, shard_channels] = subscription.counts();
     let count = if topic == Topic::ShardChannel { shard_channels } else { channels + patterns } as i64;
-    Value::Push(vec![Value::Bulk(words[topic as usize].into()), name, Value::Integer(count)])
+    Reply::Push(vec![Reply::Bytes(words[topic as usize].into()), name, Reply::Integer(count)])
 }
 
 /// Encodes the messages that have arrived for a subscriber. `waker` is called when more arrive.
@@ -171,7 +171,7 @@ pub(crate) fn encode_deliveries<O: Sink>(
         };
         let parts =
             [word.into()].into_iter().chain(pattern).chain([message.channel.clone(), message.text.clone()]);
-        pontoon_resp::encode(&Value::Push(parts.map(Value::Bulk).collect()), protocol, output);
+        pontoon_resp::encode(&Reply::Push(parts.map(Reply::Bytes).collect()), protocol, output);
         if output_bytes(output) > MAILBOX_BYTES_MAX {
             return Err("the client takes its messages too slowly");
         }

@@ -1,13 +1,13 @@
-//! Converts results to replies of the Redis protocol.
+//! Converts the core's answers to replies of the Redis protocol.
 //!
 //! An error's first word is its code. Each text says whether the request was executed, and what to
 //! do.
 
 use std::borrow::Cow;
 
-use pontoon_kv::{Limits, Refusal, Reply};
+use pontoon_kv::{Limits, Refusal};
 use pontoon_replica::{Answer, NotExecuted, Outage, Unknown};
-use pontoon_resp::{ErrorCode, Value};
+use pontoon_resp::{ErrorCode, Reply};
 
 use crate::protocol::{Cause, Notice};
 
@@ -26,19 +26,19 @@ pub enum Outcome {
 
 impl Outcome {
     /// The outcome of a command that the server has answered itself.
-    pub(crate) fn of(reply: &Value) -> Outcome {
-        if matches!(reply, Value::Error(_)) { Outcome::Failed } else { Outcome::Done }
+    pub(crate) fn of(reply: &Reply) -> Outcome {
+        if matches!(reply, Reply::Error(_)) { Outcome::Failed } else { Outcome::Done }
     }
 }
 
-pub(crate) fn answer(answer: Answer) -> Value {
+pub(crate) fn answer(answer: Answer) -> Reply {
     match answer {
-        Answer::Reply(reply) => executed(reply),
+        Answer::Reply(reply) => reply,
         // Sent as text, because JavaScript and others would round an integer of 63 bits.
-        Answer::Opened(session) => Value::Bulk(session.to_string().into()),
-        Answer::Done => Value::OK,
+        Answer::Opened(session) => Reply::Bytes(session.to_string().into()),
+        Answer::Done => Reply::Ok,
         Answer::NotExecuted(reason) => refusal(&reason, true),
-        Answer::Unknown(reason) => Value::Error(Cow::Borrowed(unknown(reason))),
+        Answer::Unknown(reason) => Reply::Error(Cow::Borrowed(unknown(reason))),
     }
 }
 
@@ -57,7 +57,7 @@ pub(crate) fn notice(answer: &Answer) -> Option<Notice> {
         NotExecuted::Refused(_) => Cause::Rejected,
         _ => Cause::Unavailable,
     };
-    let Value::Error(text) = refusal(reason, true) else { unreachable!("a refusal is an error") };
+    let Reply::Error(text) = refusal(reason, true) else { unreachable!("a refusal is an error") };
     Some(Notice::Refused(cause, text.into_owned().into()))
 }
 
@@ -67,7 +67,7 @@ pub(crate) fn notice(answer: &Answer) -> Option<Notice> {
 /// libraries repeat the whole pipeline. If that isn't safe, `may_repeat` is false, and the error
 /// begins with a word that no library recognizes. Sidekiq searches the whole text for the
 /// recognized words, so no other error may contain them.
-pub fn refusal(reason: &NotExecuted, may_repeat: bool) -> Value {
+pub fn refusal(reason: &NotExecuted, may_repeat: bool) -> Reply {
     let (word, text) = match reason {
         NotExecuted::NoMajority => (ErrorCode::NoReplicas, outage(Outage::CutOff)),
         NotExecuted::TimedOut => (
@@ -82,7 +82,7 @@ pub fn refusal(reason: &NotExecuted, may_repeat: bool) -> Value {
         ),
         NotExecuted::Stopping => (ErrorCode::ReadOnly, "this server is stopping; use another server"),
         NotExecuted::OutOfService(cause) => (ErrorCode::ReadOnly, outage(*cause)),
-        NotExecuted::Refused(refusal) => return Value::Error(Cow::Borrowed(refused(*refusal))),
+        NotExecuted::Refused(refusal) => return Reply::Error(Cow::Borrowed(refused(*refusal))),
     };
     if may_repeat {
         return error(format_args!("{word} not executed: {text}"));
@@ -103,12 +103,12 @@ pub fn outage(cause: Outage) -> &'static str {
 }
 
 /// An error reply. `text` begins with the code.
-pub fn error(text: impl std::fmt::Display) -> Value {
-    Value::Error(Cow::Owned(text.to_string()))
+pub fn error(text: impl std::fmt::Display) -> Reply {
+    Reply::Error(Cow::Owned(text.to_string()))
 }
 
 /// The reply to a request that was skipped because of its size, which is `bytes` on the wire.
-pub fn too_large(bytes: u64, limits: &Limits) -> Value {
+pub fn too_large(bytes: u64, limits: &Limits) -> Reply {
     error(format_args!(
         "OVERLIMIT not executed by this attempt: the request has {bytes} bytes; a key may have key-bytes-max ({}), \
          a value value-bytes-max ({}), and a whole request 2 MiB + twice value-bytes-max ({}); \
@@ -117,36 +117,6 @@ pub fn too_large(bytes: u64, limits: &Limits) -> Value {
         limits.value_bytes_max,
         limits.command_bytes_max(),
     ))
-}
-
-/// Converts the reply of an executed command.
-pub fn executed(reply: Reply) -> Value {
-    let all = |replies: Vec<Reply>| replies.into_iter().map(executed).collect();
-    match reply {
-        Reply::Ok => Value::OK,
-        Reply::Nil => Value::Null,
-        Reply::Integer(number) => Value::Integer(number),
-        Reply::Bytes(bytes) => Value::Bulk(bytes),
-        Reply::Array(replies) => Value::Array(all(replies)),
-        Reply::Error(error) => Value::Error(error.into_text()),
-        Reply::Status(text) => Value::Simple(text),
-        Reply::Double(number) => Value::Double(number.into()),
-        Reply::Boolean(truth) => Value::Boolean(truth),
-        Reply::Map(pairs) => {
-            Value::Map(pairs.into_iter().map(|(key, value)| (executed(key), executed(value))).collect())
-        }
-        Reply::Pairs(pairs) => {
-            Value::Pairs(pairs.into_iter().map(|(key, value)| (executed(key), executed(value))).collect())
-        }
-        Reply::Streams(streams) => {
-            Value::Streams(streams.into_iter().map(|(key, value)| (executed(key), executed(value))).collect())
-        }
-        Reply::Set(replies) => Value::Set(all(replies)),
-        Reply::NullArray => Value::NullArray,
-        Reply::Verbatim(text) => Value::Verbatim { format: *b"txt", text },
-        Reply::BigNumber(digits) => Value::BigNumber(digits),
-        Reply::Decimal(text) => Value::Decimal(text),
-    }
 }
 
 /// Texts for refusals by the state machine. Where an earlier attempt may have been executed, the
@@ -204,10 +174,10 @@ fn unknown(reason: Unknown) -> &'static str {
 pub(crate) fn outcome(answer: &Answer) -> (Outcome, Option<Cow<'static, str>>) {
     match answer {
         Answer::Reply(Reply::Nil) => (Outcome::Nil, None),
-        Answer::Reply(Reply::Error(error)) => (Outcome::Failed, Some(error.text().to_string().into())),
+        Answer::Reply(Reply::Error(error)) => (Outcome::Failed, Some(error.clone())),
         Answer::Reply(_) | Answer::Opened(_) | Answer::Done => (Outcome::Done, None),
         Answer::NotExecuted(_) | Answer::Unknown(_) => {
-            let Value::Error(text) = self::answer(answer.clone()) else {
+            let Reply::Error(text) = self::answer(answer.clone()) else {
                 return (Outcome::Failed, None);
             };
             let is_unknown = matches!(answer, Answer::Unknown(_));
@@ -233,7 +203,7 @@ mod tests {
     #[test]
     fn a_refusal_has_no_gaps_in_its_text() {
         for reason in REASONS {
-            let Value::Error(text) = refusal(&reason, true) else { panic!("a refusal is an error") };
+            let Reply::Error(text) = refusal(&reason, true) else { panic!("a refusal is an error") };
             assert!(!text.contains("  "), "{text}");
         }
     }
@@ -245,7 +215,7 @@ mod tests {
         let unknown = [Unknown::TimedOut, Unknown::Missed, Unknown::Stopping].map(unknown);
         let refusals = REASONS.map(|reason| refusal(&reason, false));
         let refusals = refusals.iter().map(|refusal| match refusal {
-            Value::Error(text) => &text[..],
+            Reply::Error(text) => &text[..],
             other => panic!("{other:?} is no error"),
         });
         for text in unknown.into_iter().chain(refusals) {

@@ -5,18 +5,18 @@ use std::{
     time::Instant,
 };
 
-use pontoon_kv::{Command, Reply};
+use pontoon_kv::Command;
 use pontoon_replica::{Answer, Request};
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use crate::protocol::Notice;
 
 /// The meaning of a client's request. `S` is the driver's state of the connection.
 pub enum Action<S> {
     /// Send this reply.
-    Reply(Value),
+    Reply(Reply),
     /// Send these replies to one request.
-    Replies(Vec<Value>),
+    Replies(Vec<Reply>),
     /// Send these notices to a proxy, in place of a reply.
     Notices(Vec<Notice>),
     /// The command is part of a transaction now.
@@ -61,7 +61,7 @@ pub enum Progress {
     /// Resume the task after an answer or a call of its waker, and at this time at the latest.
     Wait(Option<Instant>),
     /// The task ends with these replies.
-    Replies(Vec<Value>),
+    Replies(Vec<Reply>),
     /// The task ends with these notices for a proxy.
     Notices(Vec<Notice>),
     /// The task ends as a plain request with this answer would.
@@ -105,7 +105,7 @@ impl<S> Task<S> {
     /// executed, the client gets the reason.
     pub(crate) fn after_reply(
         command: Command,
-        finish: impl FnOnce(&mut S, Reply) -> Vec<Value> + Send + 'static,
+        finish: impl FnOnce(&mut S, Reply) -> Vec<Reply> + Send + 'static,
     ) -> Task<S> {
         Task::after_answer(Request::Plain(command), |state, answer| match answer {
             Answer::Reply(reply) => Progress::Replies(finish(state, reply)),
@@ -117,7 +117,7 @@ impl<S> Task<S> {
     /// first polled when the task begins.
     pub fn after<T>(
         future: impl Future<Output = T> + Send + 'static,
-        mut finish: impl FnMut(&mut S, T) -> Value + Send + 'static,
+        mut finish: impl FnMut(&mut S, T) -> Reply + Send + 'static,
     ) -> Task<S> {
         let mut future = Box::pin(future);
         Task::new(move |state, wakeup| match future.as_mut().poll(&mut Context::from_waker(wakeup.waker)) {

@@ -22,7 +22,7 @@ use pontoon_kv::{
     registry::{CONDITION, READONLY, RUNS_SCRIPT},
 };
 use pontoon_replica::{Answer, Request};
-use pontoon_resp::{Protocol, Value};
+use pontoon_resp::{Protocol, Reply};
 
 pub use self::options::Options;
 use crate::{
@@ -230,7 +230,7 @@ impl Tracking {
                     tracker.is_redirect_broken = true;
                     if to.protocol == Protocol::Resp3 {
                         to.push(
-                            vec![bulk("tracking-redir-broken"), Value::Integer(id.cast_signed())],
+                            vec![bulk("tracking-redir-broken"), Reply::Integer(id.cast_signed())],
                             pipeline,
                         );
                     }
@@ -242,8 +242,8 @@ impl Tracking {
         }
         for invalidation in invalidations {
             let keys = match invalidation {
-                Invalidation::Keys(keys) => Value::Array(keys.into_iter().map(Value::Bulk).collect()),
-                Invalidation::All => Value::Null,
+                Invalidation::Keys(keys) => Reply::Array(keys.into_iter().map(Reply::Bytes).collect()),
+                Invalidation::All => Reply::Nil,
             };
             match to.protocol {
                 Protocol::Resp3 => to.push(vec![bulk("invalidate"), keys], pipeline),
@@ -277,12 +277,12 @@ impl Drop for Tracking {
 }
 
 impl Recipient {
-    fn push(self, parts: Vec<Value>, pipeline: &mut Pipeline) {
+    fn push(self, parts: Vec<Reply>, pipeline: &mut Pipeline) {
         if !self.is_proxied {
-            return pipeline.complete(Value::Push(parts), Some(self.protocol));
+            return pipeline.complete(Reply::Push(parts), Some(self.protocol));
         }
         let mut encoded = BytesMut::new();
-        pontoon_resp::encode(&Value::Push(parts), self.protocol, &mut encoded);
+        pontoon_resp::encode(&Reply::Push(parts), self.protocol, &mut encoded);
         pipeline.complete(Notice::Invalidation(encoded.freeze()).into(), Some(Protocol::Resp3));
     }
 }
@@ -291,6 +291,6 @@ fn runs_script(command: &Command) -> bool {
     command.parts().iter().any(|part| part.spec().has(RUNS_SCRIPT))
 }
 
-fn bulk(text: &'static str) -> Value {
-    Value::Bulk(text.into())
+fn bulk(text: &'static str) -> Reply {
+    Reply::Bytes(text.into())
 }

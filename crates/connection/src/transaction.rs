@@ -9,11 +9,11 @@ use std::{collections::BTreeMap, mem};
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Command, Database, LimitExceeded, Limits, Reply,
+    Command, Database, LimitExceeded, Limits,
     acl::{Denied, User},
 };
 use pontoon_replica::Request;
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use crate::{Action, Progress, Task, copies, reply};
 
@@ -71,12 +71,12 @@ impl Transaction {
     }
 
     /// Handles `MULTI`, and returns its reply.
-    pub fn begin(&mut self, database: Database) -> Value {
+    pub fn begin(&mut self, database: Database) -> Reply {
         if self.queue.is_some() {
             return reply::error("ERR MULTI calls can not be nested");
         }
         self.queue = Some(Queue::new(database));
-        Value::OK
+        Reply::Ok
     }
 
     /// Handles `EXEC`. `answer` executes a queued command that isn't in the batch, such as
@@ -88,7 +88,7 @@ impl Transaction {
     pub fn exec<S: 'static>(
         &mut self,
         user: &User,
-        answer: fn(&mut S, &[Bytes]) -> Value,
+        answer: fn(&mut S, &[Bytes]) -> Reply,
     ) -> Result<Action<S>, Denied> {
         let Some(Queue { commands, mut of_server, is_broken, .. }) = self.queue.take() else {
             return Ok(Action::Reply(reply::error("ERR EXEC without MULTI")));
@@ -109,15 +109,15 @@ impl Transaction {
         }
         let bytes = of_server.iter().flat_map(|(_, words)| words).map(Bytes::len).sum();
         let mut finish = move |state: &mut S, reply| {
-            let Reply::Array(executed) = reply else { return vec![reply::executed(reply)] };
-            let mut executed = executed.into_iter().map(reply::executed);
+            let Reply::Array(executed) = reply else { return vec![reply] };
+            let mut executed = executed.into_iter();
             let mut replies = Vec::new();
             for (place, words) in mem::take(&mut of_server) {
                 replies.extend(executed.by_ref().take(place - replies.len()));
                 replies.push(answer(state, &words));
             }
             replies.extend(executed);
-            vec![Value::Array(replies)]
+            vec![Reply::Array(replies)]
         };
         let task = match commands.is_empty() {
             true => Task::new(move |state, _| Progress::Replies(finish(state, Reply::Array(Vec::new())))),
@@ -127,12 +127,12 @@ impl Transaction {
     }
 
     /// Handles `DISCARD`, and returns its reply.
-    pub fn discard(&mut self) -> Value {
+    pub fn discard(&mut self) -> Reply {
         if self.queue.is_none() {
             return reply::error("ERR DISCARD without MULTI");
         }
         *self = Transaction::default();
-        Value::OK
+        Reply::Ok
     }
 
     /// Handles `WATCH`. `find` returns this transaction from the connection's state.
@@ -154,10 +154,10 @@ impl Transaction {
 
     /// Remembers the revisions of watched keys. A key that was already watched keeps its first
     /// revision.
-    fn on_watched(&mut self, database: Database, keys: Vec<Bytes>, reply: Reply) -> Value {
-        let Reply::Array(revisions) = reply else { return reply::executed(reply) };
+    fn on_watched(&mut self, database: Database, keys: Vec<Bytes>, reply: Reply) -> Reply {
+        let Reply::Array(revisions) = reply else { return reply };
         for (key, revision) in keys.into_iter().zip(revisions) {
-            let Reply::Integer(revision) = revision else { return reply::executed(revision) };
+            let Reply::Integer(revision) = revision else { return revision };
             let key_bytes = key.len() as u64;
             self.watched.entry((database, key.clone())).or_insert_with(|| {
                 self.new_watches.iter_mut().for_each(|new| new.push((database, key.clone(), revision)));
@@ -165,7 +165,7 @@ impl Transaction {
                 revision
             });
         }
-        Value::OK
+        Reply::Ok
     }
 
     /// Returns the keys that were watched since the last call, with their databases and revisions.
@@ -177,7 +177,7 @@ impl Transaction {
     }
 
     /// Watches a key since it had this revision, on any server.
-    pub fn watch_since(&mut self, database: Database, key: &Bytes, revision: i64) -> Value {
+    pub fn watch_since(&mut self, database: Database, key: &Bytes, revision: i64) -> Reply {
         self.on_watched(
             database,
             vec![Bytes::copy_from_slice(key)],

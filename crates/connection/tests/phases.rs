@@ -8,11 +8,11 @@ use pontoon_connection::{
     tracking::Options,
 };
 use pontoon_kv::{
-    Command, Reply,
+    Command,
     registry::{FOR_SUBSCRIBERS, PUBSUB, Spec, class},
 };
 use pontoon_replica::{Answer, NotExecuted, Outage, Request};
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use crate::support::Driver;
 
@@ -96,7 +96,7 @@ fn an_idle_client_stays_for_a_request_timeout_of_outage() {
 fn a_client_that_connects_in_an_outage_stays_for_a_second() {
     let mut driver = Driver::during(CUT_OFF);
     driver.set_outage(CUT_OFF);
-    driver.request(Action::Reply(Value::OK));
+    driver.request(Action::Reply(Reply::Ok));
     assert_eq!(driver.read(), "+OK\r\n");
     assert_eq!([driver.sleep(), driver.sleep()], [1000 * MS, 100 * MS]);
     assert_eq!(driver.end(), Some(End::Orderly));
@@ -189,7 +189,7 @@ fn the_attempt_of_a_client_that_has_left_is_reported_once() {
 fn only_a_client_that_holds_up_its_connection_times_out() {
     let mut driver = Driver::direct();
     driver.host.stalled_since = Some(driver.now);
-    driver.request(Action::Reply(Value::OK));
+    driver.request(Action::Reply(Reply::Ok));
     assert_eq!(driver.machine.wake_at(), None, "the connection takes requests");
     driver.request(get());
     driver.machine.close();

@@ -99,12 +99,9 @@ pub use machine::{
     verify::{Findings, find_damage, verify},
 };
 pub use pontoon_lua::REDIS_VERSION;
+pub use pontoon_resp::Reply;
 pub use redis::{
-    event_flags::EventFlags,
-    glob,
-    hyperloglog::hyperloglog_registers,
-    numbers, rdb,
-    reply::{CommandError, Double, Reply},
+    event_flags::EventFlags, glob, hyperloglog::hyperloglog_registers, numbers, rdb, reply::CommandError,
     slot::key_slot,
 };
 pub use store::{

@@ -29,7 +29,7 @@ fn a_bitmap_takes_every_offset_that_redis_takes() {
     let fields = group.execute(command("BITFIELD k GET u8 0 INCRBY u8 4294967288 2"));
     assert_eq!(fields, Reply::Array(vec![Reply::Integer(1), Reply::Integer(3)]));
     assert_eq!(group.pairs(CHUNK), [], "zeros take no space");
-    assert_eq!(group.get("k"), Reply::Error(CommandError::VALUE_TOO_LARGE));
+    assert_eq!(group.get("k"), Reply::from(CommandError::VALUE_TOO_LARGE));
     assert!(matches!(group.execute(command("BITOP NOT result k")), Reply::Error(_)));
 }
 

@@ -13,7 +13,7 @@ use crate::common::*;
 fn a_value_does_not_outgrow_its_limit() {
     let mut group = Group::with(Limits { value_bytes_max: 10, ..Limits::default() });
     group.execute(set("k", "123456789"));
-    let too_large = Reply::Error(CommandError::VALUE_TOO_LARGE);
+    let too_large = Reply::from(CommandError::VALUE_TOO_LARGE);
     assert_eq!(group.execute(append("k", "ab")), too_large);
     assert_eq!(group.execute(append("k", "a")), Reply::Integer(10));
     assert_eq!(group.execute(set("k", "12345678901")), too_large);
@@ -52,7 +52,7 @@ fn a_reply_does_not_outgrow_its_limit() {
     let mut group = Group::with(Limits { value_bytes_max: 16 << 20, ..Limits::default() });
     let large = vec![b'x'; 16 << 20];
     group.execute(set("k", &large));
-    let too_large = Reply::Error(CommandError::REPLY_TOO_LARGE);
+    let too_large = Reply::from(CommandError::REPLY_TOO_LARGE);
     // 528 MiB may be read at once: 32 values of 16 MiB and a few bytes for each.
     let read = |count| group.machine.read(&Command::mget(vec![bytes("k"); count])).unwrap();
     assert_eq!(read(34), too_large);
@@ -143,7 +143,7 @@ fn a_command_that_fails_midway_changes_nothing() {
     // large.
     let pairs = [("old", 5_000), ("new", 9_000), ("old", 1), ("bad", 10_001)];
     let pairs = pairs.map(|(key, len)| (bytes(key), vec![b'y'; len].into()));
-    let failed = Outcome::Reply(Reply::Error(CommandError::VALUE_TOO_LARGE));
+    let failed = Outcome::Reply(Reply::from(CommandError::VALUE_TOO_LARGE));
     assert_eq!(group.once(session, 1, 1, Command::mset(pairs.clone())), failed);
     let after = |group: &Group| group.pairs(2).into_iter().chain(group.pairs(3)).collect::<Vec<_>>();
     assert_eq!(after(&group), before);
@@ -166,7 +166,7 @@ fn a_command_that_needs_too_many_steps_changes_nothing() {
     let count = |commands| Command::batch(vec![increment("n", 1); commands]);
     let Reply::Array(replies) = group.execute(count(1 << 17)) else { panic!("it is within the bound") };
     assert_eq!(replies.last(), Some(&Reply::Integer(1 << 17)));
-    assert_eq!(group.execute(count((1 << 17) + 1)), Reply::Error(CommandError::TOO_MANY_STEPS));
+    assert_eq!(group.execute(count((1 << 17) + 1)), Reply::from(CommandError::TOO_MANY_STEPS));
     assert_eq!(group.get("n"), value((1 << 17).to_string()));
 }
 
@@ -178,7 +178,7 @@ fn bitop_with_too_many_large_sources_says_so() {
     let bitop = |sources| command(&format!("BITOP XOR result{}", " k".repeat(sources)));
     assert_eq!(group.execute(bitop(101)), Reply::Integer(4 << 20));
     let Reply::Error(error) = group.execute(bitop(301)) else { panic!("it is executed") };
-    assert_eq!(error.text(), "ERR BITOP reads too much at once; use fewer or smaller sources");
+    assert_eq!(error, "ERR BITOP reads too much at once; use fewer or smaller sources");
     assert_eq!(group.machine.read(&command("GETRANGE result 0 1")).unwrap(), value([1, 1]));
 }
 
@@ -205,11 +205,11 @@ fn a_pattern_cannot_take_long() {
     group.execute(set(&"a".repeat(60_000), ""));
     let keys = |pattern: &str| command(&format!("KEYS {pattern}"));
     let slow = keys(&format!("*{}b", "a".repeat(4_000)));
-    let error = Reply::Error(CommandError::new("ERR not executed: the pattern takes too long"));
+    let error = Reply::from(CommandError::new("ERR not executed: the pattern takes too long"));
     assert_eq!(group.machine.read(&slow).unwrap(), error);
     assert_eq!(group.execute(slow), error);
     let Reply::Error(error) = group.execute(keys(&"a".repeat(4_097))) else { panic!("no error") };
-    assert_eq!(error.text(), "ERR not executed: a pattern has up to 4,096 bytes");
+    assert_eq!(error, "ERR not executed: a pattern has up to 4,096 bytes");
     assert_eq!(group.execute(keys("*a*a*a*b")), Reply::Array(Vec::new()));
     let list = command(&format!("FUNCTION LIST LIBRARYNAME *[{}", "a".repeat(5_000)));
     assert!(matches!(group.execute(list), Reply::Error(_)), "all replicas run it, although it's a read");
@@ -236,7 +236,7 @@ fn a_scan_in_the_log_stops_at_the_bound_of_steps() {
         machine.store().visits.set(0);
         outcomes = machine.apply(&[Entry { index, data, ..Entry::default() }]).unwrap();
     }
-    let too_many = Reply::Error(CommandError::TOO_MANY_STEPS);
+    let too_many = Reply::from(CommandError::TOO_MANY_STEPS);
     assert!(matches!(&outcomes[0].1, Outcome::Reply(reply) if *reply == too_many), "{outcomes:?}");
     let visits = machine.store().visits.get();
     assert!(visits < KEYS as u64 - 10_000, "{visits} records were visited");
@@ -399,7 +399,7 @@ fn random_elements_count_as_work() {
     let mut group = Group::with(FEW_STEPS);
     group.execute(command("SADD s a"));
     let choices = " 3 SRANDMEMBER s -660000".repeat(200);
-    let too_many = Reply::Error(CommandError::TOO_MANY_STEPS);
+    let too_many = Reply::from(CommandError::TOO_MANY_STEPS);
     let reply = group.execute(command(&format!("BATCH 201 3 SET k v{choices}")));
     assert!(reply == too_many, "the batch was executed");
 }

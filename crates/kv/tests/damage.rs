@@ -62,13 +62,13 @@ impl Pair {
 }
 
 fn is_damaged(reply: &Reply) -> bool {
-    matches!(reply, Reply::Error(error) if error.text().starts_with("DAMAGED"))
+    matches!(reply, Reply::Error(error) if error.starts_with("DAMAGED"))
 }
 
 #[track_caller]
 fn assert_names_bad(reply: &Reply) {
     let Reply::Error(error) = reply else { panic!("no error: {reply:?}") };
-    assert!(error.text().starts_with("DAMAGED not executed: the key \"bad\" in database 0"), "{error}");
+    assert!(error.starts_with("DAMAGED not executed: the key \"bad\" in database 0"), "{error}");
 }
 
 /// Replicas on which the long string `bad` lacks its last chunk.
@@ -113,7 +113,7 @@ fn a_damaged_reply_takes_its_room_on_all_replicas() {
     let commands = [vec![get("bad"); 100], vec![command("GETDEL a")]].concat();
     let Reply::Array(replies) = pair.execute(Command::batch(commands)) else { panic!("no array") };
     assert_names_bad(&replies[0]);
-    assert_eq!(replies[100], Reply::Error(pontoon_kv::CommandError::REPLY_TOO_LARGE));
+    assert_eq!(replies[100], Reply::from(pontoon_kv::CommandError::REPLY_TOO_LARGE));
 }
 
 #[test]

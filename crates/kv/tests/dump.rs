@@ -92,7 +92,7 @@ fn the_limit_on_values_applies_to_the_elements_of_a_payload() {
         }
         let payload = copy(&mut group, key);
         group.set_limits(Limits { value_bytes_max: 289, ..limits });
-        assert_eq!(group.execute(restore("copy", &payload)), Reply::Error(CommandError::VALUE_TOO_LARGE));
+        assert_eq!(group.execute(restore("copy", &payload)), Reply::from(CommandError::VALUE_TOO_LARGE));
     }
     group.execute(command("SETBIT bitmap 100000 1"));
     copy(&mut group, "bitmap");
@@ -171,7 +171,7 @@ fn only_the_steps_limit_a_compressed_payload() {
     assert_eq!(group.execute(restore("small", &list(100))), Reply::Ok);
     assert_eq!(group.execute(command("LLEN small")), Reply::Integer(13_201));
     let Reply::Error(error) = group.execute(restore("large", &list(300_000))) else { panic!("restored") };
-    assert!(error == CommandError::TOO_MANY_STEPS && error.text().contains("pontoon import"), "{error}");
+    assert!(error == CommandError::TOO_MANY_STEPS.text() && error.contains("pontoon import"), "{error}");
 }
 
 /// Elements were added one by one, and each of them wrote a page. So one command could store about
@@ -306,11 +306,7 @@ fn a_stream_with_counts_that_could_overflow_is_refused() {
     };
     assert_eq!(restore_with([7, 7, 7]), Reply::Ok);
     for forged in [[u64::MAX, 7, 7], [7, u64::MAX - 1, 7], [7, 7, u64::MAX]] {
-        assert_eq!(
-            restore_with(forged),
-            Reply::Error(CommandError::new("ERR Bad data format")),
-            "{forged:?}"
-        );
+        assert_eq!(restore_with(forged), Reply::from(CommandError::new("ERR Bad data format")), "{forged:?}");
     }
 }
 

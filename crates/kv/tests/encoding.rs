@@ -35,7 +35,7 @@ fn replies() -> Vec<Reply> {
     let mut replies =
         vec![Reply::Ok, Reply::Nil, Reply::Integer(i64::MIN), Reply::Integer(0), value(""), value([7; 300])];
     replies.extend([
-        Reply::Error(CommandError::WRONG_TYPE),
+        Reply::from(CommandError::WRONG_TYPE),
         Reply::Status("string".into()),
         Reply::Double(0.1.into()),
         Reply::Double(f64::NAN.into()),

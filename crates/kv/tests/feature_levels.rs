@@ -96,5 +96,5 @@ fn a_script_finds_no_command_of_a_later_level() {
     let machine = open(MemStore::new(), 0, levels(0, 1)).unwrap();
     let words = ["EVAL_RO", "return redis.pcall('GET', 'k')", "0"].map(bytes);
     let reply = machine.read(&Command::parse(Database::default(), &words).unwrap()).unwrap();
-    assert_eq!(reply, Reply::Error(CommandError::new("ERR Unknown Redis command called from script")));
+    assert_eq!(reply, Reply::from(CommandError::new("ERR Unknown Redis command called from script")));
 }

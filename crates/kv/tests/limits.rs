@@ -33,7 +33,7 @@ fn a_command_over_the_limit_in_force_changes_nothing() {
         (command("SADD k 12345678901"), CommandError::VALUE_TOO_LARGE),
         (command("ZADD k 1 12345678901"), CommandError::VALUE_TOO_LARGE),
     ] {
-        assert_eq!(group.execute(command.clone()), Reply::Error(error), "{command:?}");
+        assert_eq!(group.execute(command.clone()), error.into(), "{command:?}");
         assert_eq!(group.pairs(2), []);
     }
 }
@@ -120,7 +120,7 @@ fn a_script_over_1_mib_runs_but_is_not_known() {
     assert!(matches!(run(&["SCRIPT", "LOAD", &known]), Reply::Bytes(_)));
     assert_eq!(run(&["EVAL", &long, "0"]), Reply::Integer(1));
     let Reply::Error(error) = run(&["SCRIPT", "LOAD", &long]) else { panic!("it is known") };
-    assert_eq!(error.text(), "ERR not executed: a known script has up to 1 MiB: use EVAL");
+    assert_eq!(error, "ERR not executed: a known script has up to 1 MiB: use EVAL");
     assert_eq!(group.pairs(6).len(), 2, "a script, and its directory");
 }
 
@@ -169,7 +169,7 @@ fn there_are_up_to_1000_functions_in_libraries_of_1_mib() {
     let functions =
         |count: u32| format!("for i = 1, {count} do redis.register_function('a' .. i, function() end) end");
     let function = |name: &str| format!("redis.register_function('{name}', function() end)");
-    let refused = |text: &'static str| Reply::Error(CommandError::new(text));
+    let refused = |text: &'static str| Reply::from(CommandError::new(text));
     assert_eq!(load("a", functions(999)), value("a"));
     assert_eq!(load("b", function("b")), value("b"));
     assert_eq!(load("c", function("c")), refused("ERR not executed: there can be up to 1,000 functions"));

@@ -38,7 +38,7 @@ fn with_full_disks_scripts_remove_data_but_store_none() {
         for refused in [stores.clone(), Command::batch([removes.clone(), stores])] {
             assert_eq!(
                 execute(&mut group, FULL, refused),
-                Outcome::Reply(Reply::Error(CommandError::DISK_FULL_IN_SCRIPT))
+                Outcome::Reply(Reply::from(CommandError::DISK_FULL_IN_SCRIPT))
             );
             assert_eq!((group.get("lock"), group.get("new")), (value("me"), Reply::Nil));
         }

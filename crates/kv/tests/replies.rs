@@ -60,7 +60,7 @@ fn an_entry_is_full_after_a_large_write_or_reply() {
 fn the_channels_of_messages_count_toward_the_limit() {
     let publish = command(&format!("PUBLISH {} \"\"", "c".repeat(4_000)));
     let Reply::Array(replies) = group().execute(Command::batch(vec![publish; 4])) else { panic!("an array") };
-    assert_eq!(replies[2..], [Reply::Integer(0), Reply::Error(CommandError::REPLY_TOO_LARGE)]);
+    assert_eq!(replies[2..], [Reply::Integer(0), Reply::from(CommandError::REPLY_TOO_LARGE)]);
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn the_replies_of_scripts_count_toward_the_limit() {
         let Reply::Array(replies) = group.execute(Command::batch(vec![script; 3])) else {
             panic!("an array")
         };
-        let too_large = Reply::Error(CommandError::REPLY_TOO_LARGE);
+        let too_large = Reply::from(CommandError::REPLY_TOO_LARGE);
         assert_eq!(replies.iter().position(|reply| *reply == too_large), Some(2), "{returned}");
     }
 }

@@ -230,7 +230,7 @@ fn deliveries_and_trims_stay_within_the_steps_of_a_write() {
     run(&mut group, "XACK s g 5 8000 8001 8999");
     assert_eq!(number(run(&mut group, "XTRIM s ACKED MAXLEN 8997")), 3);
     assert_eq!(first_elements(run(&mut group, "XRANGE s 7999 8002")), ["7999-0", "8002-0"]);
-    assert_eq!(run(&mut group, "XTRIM s DELREF MAXLEN 0"), Reply::Error(CommandError::TOO_MANY_STEPS));
+    assert_eq!(run(&mut group, "XTRIM s DELREF MAXLEN 0"), Reply::from(CommandError::TOO_MANY_STEPS));
     assert_eq!(run(&mut group, "XADD s DELREF MAXLEN 0 9001 f v"), value("9001-0"));
     assert!((1..8_997).contains(&number(run(&mut group, "XLEN s"))));
 }

@@ -47,7 +47,7 @@ fn replay(transcript: &str) -> String {
             writeln!(actual, "{line}").unwrap();
             let reply = match Command::parse(Database::default(), &split(words)) {
                 Ok(command) => execute(&mut group, command),
-                Err(error) => Reply::Error(error),
+                Err(error) => error.into(),
             };
             print(&reply, "", &mut actual);
         }
@@ -86,7 +86,7 @@ fn print(reply: &Reply, indent: &str, out: &mut String) {
         }
     };
     match reply {
-        Reply::Array(replies) => return list(')', replies),
+        Reply::Array(replies) | Reply::Push(replies) => return list(')', replies),
         Reply::Set(replies) => return list('~', replies),
         Reply::Map(pairs) | Reply::Pairs(pairs) | Reply::Streams(pairs) => {
             let flat: Vec<_> = pairs.iter().flat_map(|(key, value)| [key.clone(), value.clone()]).collect();

@@ -92,7 +92,7 @@ fn an_error_of_the_source_differs_from_one_of_the_destination() {
     let (mut group, error) = (Group::new(), CommandError::WRONG_TYPE);
     group.execute(command("RPUSH k 1"));
     group.execute(command("SET taken x"));
-    assert_eq!(attempt(&mut group, 'a'), Ok(Reply::Error(error.clone())));
+    assert_eq!(attempt(&mut group, 'a'), Ok(error.clone().into()));
     group.execute(command("SET k x"));
     assert_eq!(attempt(&mut group, 'a'), Err(Miss::SourceFailed(error)));
 }

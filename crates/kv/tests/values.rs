@@ -155,10 +155,7 @@ fn a_value_with_a_missing_or_misshapen_chunk_is_refused() {
             assert!(pontoon_kv::verify(&store).is_err());
             let machine = open(store);
             let reply = machine.read(&get("k")).unwrap();
-            assert!(
-                matches!(&reply, Reply::Error(error) if error.text().starts_with("DAMAGED")),
-                "{reply:?}"
-            );
+            assert!(matches!(&reply, Reply::Error(error) if error.starts_with("DAMAGED")), "{reply:?}");
             assert_eq!(machine.read(&command("STRLEN k")).unwrap(), Reply::Integer(10_000));
         }
     }
@@ -177,7 +174,7 @@ fn a_damaged_head_record_is_refused() {
     ] {
         group.machine.store_mut().tamper(key.clone(), Some(damage));
         let reply = group.get("k");
-        assert!(matches!(&reply, Reply::Error(error) if error.text().starts_with("DAMAGED")), "{reply:?}");
+        assert!(matches!(&reply, Reply::Error(error) if error.starts_with("DAMAGED")), "{reply:?}");
     }
 }
 

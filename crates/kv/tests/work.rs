@@ -6,7 +6,9 @@ use pontoon_kv::{Command, CommandError, Limits, MemStore, Reader, Reply, StoreEr
 
 use crate::common::*;
 
-const TOO_MANY_STEPS: Reply = Reply::Error(CommandError::TOO_MANY_STEPS);
+fn too_many_steps() -> Reply {
+    CommandError::TOO_MANY_STEPS.into()
+}
 
 /// Executes a command in a transaction that has only a few thousand steps left.
 fn execute_late(group: &mut Group, line: &str) -> Reply {
@@ -47,7 +49,7 @@ fn a_write_with_many_steps_does_not_run_out_of_revisions() {
     let mut group =
         Group::with(Limits { write_steps_max: Limits::LARGEST.write_steps_max, ..Limits::DEFAULT });
     let script = command("EVAL \"for n = 1, 2100000 do redis.call('INCR', 'k') end\" 0");
-    assert_eq!(group.execute(script), Reply::Error(CommandError::TOO_MANY_CHANGES));
+    assert_eq!(group.execute(script), Reply::from(CommandError::TOO_MANY_CHANGES));
     assert_eq!(group.execute(increment("k", 1)), Reply::Integer(1));
 }
 
@@ -55,7 +57,7 @@ fn a_write_with_many_steps_does_not_run_out_of_revisions() {
 fn a_scan_that_begins_again_is_expensive() {
     let mut group = Group::with(FEW_STEPS);
     group.execute(set("other", ""));
-    assert!(repeat(&mut group, "SCAN 0 COUNT 1", 70) == TOO_MANY_STEPS);
+    assert!(repeat(&mut group, "SCAN 0 COUNT 1", 70) == too_many_steps());
 }
 
 #[test]
@@ -68,7 +70,7 @@ fn hashing_a_long_member_counts() {
             format!("{name} long{}", " other".repeat(others)).replace("KEYS", &(others + 1).to_string())
         };
         assert_eq!(execute_late(&mut group, &line(10)), Reply::Integer(1));
-        assert_eq!(execute_late(&mut group, &line(400)), TOO_MANY_STEPS);
+        assert_eq!(execute_late(&mut group, &line(400)), too_many_steps());
     }
 }
 
@@ -79,7 +81,10 @@ fn hashing_the_long_keys_and_fields_of_a_sort_counts() {
     group.execute(command("HSET hash1 field value"));
     assert_eq!(execute_late(&mut group, "SORT list BY short* STORE result"), Reply::Integer(400));
     for pattern in [format!("{long}*"), format!("hash*->{long}")] {
-        assert_eq!(execute_late(&mut group, &format!("SORT list BY {pattern} STORE result")), TOO_MANY_STEPS);
+        assert_eq!(
+            execute_late(&mut group, &format!("SORT list BY {pattern} STORE result")),
+            too_many_steps()
+        );
     }
 }
 
@@ -90,7 +95,7 @@ fn looking_at_the_members_of_small_sets_counts() {
     for name in ["ZUNIONSTORE", "ZINTERSTORE"] {
         let line = |sets| format!("{name} result {sets}{}", " set".repeat(sets));
         assert_eq!(execute_late(&mut group, &line(20)), Reply::Integer(100));
-        assert_eq!(execute_late(&mut group, &line(2_000)), TOO_MANY_STEPS);
+        assert_eq!(execute_late(&mut group, &line(2_000)), too_many_steps());
     }
 }
 
@@ -100,7 +105,7 @@ fn looking_up_members_in_missing_sets_counts() {
     group.execute(command(&format!("SADD set{}", numbers(100))));
     let line = |missing| format!("ZDIFFSTORE result {} set{}", missing + 1, " none".repeat(missing));
     assert_eq!(execute_late(&mut group, &line(100)), Reply::Integer(100));
-    assert_eq!(execute_late(&mut group, &line(1_000)), TOO_MANY_STEPS);
+    assert_eq!(execute_late(&mut group, &line(1_000)), too_many_steps());
 }
 
 /// Executes a transaction that repeats a command. A write at its start takes it into the log.
@@ -122,7 +127,7 @@ fn commands_that_do_much_with_few_records_cannot_repeat_long() {
         ("XRANGE stream - +".to_string(), 200),
         (format!("BITFIELD {} SET u8 0 1 SET u8 #16000000 1", "k".repeat(70_000)), 100),
     ] {
-        assert!(repeat(&mut group, &line, times) == TOO_MANY_STEPS, "{line:.40}");
+        assert!(repeat(&mut group, &line, times) == too_many_steps(), "{line:.40}");
     }
 }
 
@@ -132,13 +137,13 @@ fn the_work_of_a_command_counts_if_its_reply_is_too_large() {
     let mut group = Group::with(limits);
     group.execute(command(&format!("RPUSH list{}", numbers(100))));
     let sort = format!("SORT list BY none{}", " GET #".repeat(200));
-    assert!(repeat(&mut group, &sort, 2_000) == TOO_MANY_STEPS);
+    assert!(repeat(&mut group, &sort, 2_000) == too_many_steps());
 
     group.execute(command(&format!("HSET hash {}b {}", "a".repeat(2_000), "v".repeat(10_000))));
     let scan = command(&format!("HSCAN hash 0 MATCH *{}b", "a".repeat(1_000)));
     let filling = vec![command("HVALS hash"); 110];
     let commands = [vec![set("first", "")], filling, vec![scan; 100]].concat();
-    assert!(group.execute(Command::batch(commands)) == TOO_MANY_STEPS);
+    assert!(group.execute(Command::batch(commands)) == too_many_steps());
 }
 
 #[test]
@@ -147,7 +152,7 @@ fn long_members_that_a_command_keeps_in_memory_count() {
     for number in 0..8 {
         group.execute(command(&format!("ZADD long {number} {number}{}", "x".repeat(400_000))));
     }
-    assert_eq!(execute_late(&mut group, "ZREMRANGEBYRANK long 0 -1"), TOO_MANY_STEPS);
+    assert_eq!(execute_late(&mut group, "ZREMRANGEBYRANK long 0 -1"), too_many_steps());
 }
 
 #[test]
@@ -202,7 +207,7 @@ fn the_memory_of_many_open_sets_counts() {
     let line = |sets| command(&format!("SINTERSTORE result{}", " set".repeat(sets)));
     let repeated = Command::batch(vec![line(10); 10]);
     assert_eq!(group.execute(repeated), Reply::Array(vec![Reply::Integer(100); 10]));
-    assert_eq!(group.execute(line(200)), Reply::Error(CommandError::REPLY_TOO_LARGE));
+    assert_eq!(group.execute(line(200)), Reply::from(CommandError::REPLY_TOO_LARGE));
 }
 
 #[test]

@@ -21,7 +21,7 @@ use pontoon_cli_support::terminal::{
     progress::{Progress, Unit},
 };
 use pontoon_kv::Database;
-use pontoon_resp::{ErrorCode, Value};
+use pontoon_resp::{ErrorCode, Reply};
 
 use self::summary::Summary;
 use crate::{
@@ -137,10 +137,10 @@ impl Comparison {
             let replies = self.source.replies(keys.iter().map(|key| on_key("EXISTS", key, &[])))?;
             for (key, reply) in keys.iter().zip(replies) {
                 match reply {
-                    Value::Integer(0) => self.suspect(key)?,
-                    Value::Integer(_) => {}
+                    Reply::Integer(0) => self.suspect(key)?,
+                    Reply::Integer(_) => {}
                     // Another shard has the key.
-                    Value::Error(error) if ErrorCode::Moved.begins(&error) => {}
+                    Reply::Error(error) if ErrorCode::Moved.begins(&error) => {}
                     reply => return Err(self.source.unexpected("EXISTS", &reply)),
                 }
             }
@@ -205,9 +205,9 @@ impl Comparison {
         Ok(())
     }
 
-    fn revisions(&mut self, keys: &[Bytes]) -> Result<Vec<Value>, Failure> {
+    fn revisions(&mut self, keys: &[Bytes]) -> Result<Vec<Reply>, Failure> {
         let replies = self.own.replies(keys.iter().map(|key| on_key("REVISION", key, &[])))?;
-        match replies.iter().find(|reply| matches!(reply, Value::Error(_))) {
+        match replies.iter().find(|reply| matches!(reply, Reply::Error(_))) {
             Some(error) => Err(self.own.unexpected("REVISION", error)),
             None => Ok(replies),
         }

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use pontoon_cli_support::terminal::failure::Failure;
-use pontoon_resp::{ErrorCode, Value};
+use pontoon_resp::{ErrorCode, Reply};
 
 use self::streams::{Facts, Group, Pending, StreamId};
 use crate::reader::{Reader, Words, array, on_key, scanned, text, texts};
@@ -128,7 +128,7 @@ impl Step {
     }
 
     /// Parses the reply to a request for `count` elements. Returns the part and the next steps.
-    fn on_reply(&self, reply: Value, count: usize) -> Option<(Part, Vec<Step>)> {
+    fn on_reply(&self, reply: Reply, count: usize) -> Option<(Part, Vec<Step>)> {
         let mut next = Vec::new();
         let part = match self {
             Step::Text { offset } => {
@@ -154,8 +154,8 @@ impl Step {
                 Part::Elements(elements)
             }
             Step::FieldDeadlines(fields) => {
-                let deadline = |(field, time): (&Bytes, Value)| match time {
-                    Value::Integer(ms @ 0..) => Some((field.clone(), ms)),
+                let deadline = |(field, time): (&Bytes, Reply)| match time {
+                    Reply::Integer(ms @ 0..) => Some((field.clone(), ms)),
                     _ => None,
                 };
                 Part::FieldDeadlines(fields.iter().zip(array(reply)?).filter_map(deadline).collect())
@@ -231,11 +231,11 @@ pub(crate) fn read(
             let Task { key, ref step, count, is_first } = sent[index];
             let (part, next) = match reply {
                 // Pontoon limits the size of a reply.
-                Value::Error(error) if count > 1 && ErrorCode::ReplyTooLarge.begins(&error) => {
+                Reply::Error(error) if count > 1 && ErrorCode::ReplyTooLarge.begins(&error) => {
                     tasks.push_back(Task { key, step: step.clone(), count: count / 2, is_first: false });
                     return Ok(());
                 }
-                Value::Error(error) => (Part::Failed(error.into_owned()), Vec::new()),
+                Reply::Error(error) => (Part::Failed(error.into_owned()), Vec::new()),
                 reply => step.on_reply(reply, count).unwrap_or_else(|| {
                     (Part::Failed("the reply has an unexpected form".to_string()), Vec::new())
                 }),

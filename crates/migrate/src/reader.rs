@@ -17,7 +17,7 @@ use pontoon_cli_support::{
     },
     terminal::failure::Failure,
 };
-use pontoon_resp::{ErrorCode, Value, encode_request};
+use pontoon_resp::{ErrorCode, Reply, encode_request};
 
 use crate::source::Source;
 
@@ -106,7 +106,7 @@ impl Reader {
     pub(crate) fn pipeline(
         &mut self,
         requests: impl IntoIterator<Item = Words>,
-        mut take: impl FnMut(usize, Value) -> Result<(), Failure>,
+        mut take: impl FnMut(usize, Reply) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         let (mut requests, mut index) = (requests.into_iter().peekable(), 0);
         while requests.peek().is_some() {
@@ -127,12 +127,12 @@ impl Reader {
 
     /// Returns the reply to the first of these requests. If a Pontoon server fails, sends all of
     /// them to the next one, which is safe because they are reads.
-    fn receive(&mut self, unanswered: &[u8], mut are_sent: bool) -> Result<Value, Failure> {
+    fn receive(&mut self, unanswered: &[u8], mut are_sent: bool) -> Result<Reply, Failure> {
         let deadline = Instant::now() + REPLY_TIMEOUT;
         loop {
             let sent = if are_sent { Ok(()) } else { self.connection.send_encoded(unanswered, deadline) };
             let reason = match sent.and_then(|()| self.connection.receive(deadline)) {
-                Ok(Value::Error(error)) if self.cluster.is_some() && is_passing(&error) => error.into_owned(),
+                Ok(Reply::Error(error)) if self.cluster.is_some() && is_passing(&error) => error.into_owned(),
                 Ok(reply) => return Ok(reply),
                 Err(error) => error.to_string(),
             };
@@ -156,7 +156,7 @@ impl Reader {
             if let Ok(mut connection) = Connection::open(&servers[0], access, deadline)
                 && connection
                     .call(&["SELECT", &self.database.to_string()], deadline)
-                    .is_ok_and(|reply| reply == Value::OK)
+                    .is_ok_and(|reply| reply == Reply::Ok)
             {
                 self.connection = connection;
                 return true;
@@ -169,7 +169,7 @@ impl Reader {
     pub(crate) fn replies(
         &mut self,
         requests: impl IntoIterator<Item = Words>,
-    ) -> Result<Vec<Value>, Failure> {
+    ) -> Result<Vec<Reply>, Failure> {
         let mut replies = Vec::new();
         self.pipeline(requests, |_, reply| {
             replies.push(reply);
@@ -178,28 +178,28 @@ impl Reader {
         Ok(replies)
     }
 
-    fn try_call(&mut self, request: Words) -> Result<Value, Failure> {
+    fn try_call(&mut self, request: Words) -> Result<Reply, Failure> {
         Ok(self.replies([request])?.remove(0))
     }
 
     /// Returns a reply that isn't an error.
-    fn call(&mut self, request: &[&str]) -> Result<Value, Failure> {
+    fn call(&mut self, request: &[&str]) -> Result<Reply, Failure> {
         match self.try_call(words(request))? {
-            error @ Value::Error(_) => Err(self.unexpected(request[0], &error)),
+            error @ Reply::Error(_) => Err(self.unexpected(request[0], &error)),
             reply => Ok(reply),
         }
     }
 
     /// Returns the failure for a reply that is an error, or has the wrong form.
-    pub(crate) fn unexpected(&self, command: &str, reply: &Value) -> Failure {
+    pub(crate) fn unexpected(&self, command: &str, reply: &Reply) -> Failure {
         let name = &self.name;
         Failure::new(match reply {
-            Value::Error(error) if ErrorCode::NoPerm.begins(error) => {
+            Reply::Error(error) if ErrorCode::NoPerm.begins(error) => {
                 format!(
                     "{name} refuses {command}: give the user +@read +@connection +info +function|list ~* ({error})"
                 )
             }
-            Value::Error(error) => format!("{name} refuses {command}: {error}"),
+            Reply::Error(error) => format!("{name} refuses {command}: {error}"),
             _ => format!("{name} gives an unexpected reply to {command}"),
         })
     }
@@ -244,7 +244,7 @@ impl Reader {
     pub(crate) fn scan(&mut self, cursor: &mut Option<String>) -> Result<Vec<Bytes>, Failure> {
         let Some(from) = cursor.take() else { return Ok(Vec::new()) };
         let reply = self.call(&["SCAN", &from, "COUNT", SCAN_COUNT])?;
-        let (next, keys) = scanned(reply).ok_or_else(|| self.unexpected("SCAN", &Value::Null))?;
+        let (next, keys) = scanned(reply).ok_or_else(|| self.unexpected("SCAN", &Reply::Nil))?;
         *cursor = next.map(|next| String::from_utf8_lossy(&next).into_owned());
         Ok(BTreeSet::from_iter(keys).into_iter().collect())
     }
@@ -255,12 +255,12 @@ impl Reader {
         let requests = keys.iter().flat_map(|key| [on_key("TYPE", key, &[]), on_key(command, key, &[])]);
         let replies = self.replies(requests)?;
         let base_ms = if self.has_exact_deadlines { 0 } else { now_ms() };
-        let head = |pair: &[Value]| match pair {
-            [Value::Simple(kind), Value::Integer(ms)] => {
+        let head = |pair: &[Reply]| match pair {
+            [Reply::Status(kind), Reply::Integer(ms)] => {
                 let deadline = (*ms >= 0).then(|| ms.saturating_add(base_ms));
                 Ok((kind != "none" && *ms != -2).then(|| Head { kind: kind.to_string(), deadline }))
             }
-            [Value::Simple(_), reply] => Err(self.unexpected(command, reply)),
+            [Reply::Status(_), reply] => Err(self.unexpected(command, reply)),
             _ => Err(self.unexpected("TYPE", &pair[0])),
         };
         replies.chunks(2).map(head).collect()
@@ -274,17 +274,17 @@ impl Reader {
         };
         match self.try_call(words(&["FUNCTION", "LIST", "WITHCODE"]))? {
             reply if is_unknown(&reply) => Ok(BTreeMap::new()),
-            Value::Array(libraries) => {
+            Reply::Array(libraries) => {
                 let libraries: Option<_> = libraries.into_iter().map(library).collect();
-                libraries.ok_or_else(|| self.unexpected("FUNCTION LIST", &Value::Null))
+                libraries.ok_or_else(|| self.unexpected("FUNCTION LIST", &Reply::Nil))
             }
             reply => Err(self.unexpected("FUNCTION LIST", &reply)),
         }
     }
 }
 
-fn is_unknown(reply: &Value) -> bool {
-    matches!(reply, Value::Error(error) if ErrorCode::UnknownCommand.begins(error))
+fn is_unknown(reply: &Reply) -> bool {
+    matches!(reply, Reply::Error(error) if ErrorCode::UnknownCommand.begins(error))
 }
 
 /// Returns this machine's Unix time in ms.
@@ -303,25 +303,26 @@ pub(crate) fn on_key(command: &'static str, key: &Bytes, rest: &[&[u8]]) -> Word
 }
 
 /// Returns a string or a number as text.
-pub(crate) fn text(value: Value) -> Option<Bytes> {
+pub(crate) fn text(value: Reply) -> Option<Bytes> {
     match value {
-        Value::Bulk(text) | Value::Verbatim { text, .. } => Some(text),
-        Value::Simple(text) => Some(text.into_owned().into()),
-        Value::Integer(number) => Some(number.to_string().into()),
+        Reply::Bytes(text) | Reply::Verbatim(text) => Some(text),
+        Reply::Ok => Some("OK".into()),
+        Reply::Status(text) => Some(text.into_owned().into()),
+        Reply::Integer(number) => Some(number.to_string().into()),
         _ => None,
     }
 }
 
-pub(crate) fn array(value: Value) -> Option<Vec<Value>> {
-    if let Value::Array(values) = value { Some(values) } else { None }
+pub(crate) fn array(value: Reply) -> Option<Vec<Reply>> {
+    if let Reply::Array(values) = value { Some(values) } else { None }
 }
 
-pub(crate) fn texts(value: Value) -> Option<Vec<Bytes>> {
+pub(crate) fn texts(value: Reply) -> Option<Vec<Bytes>> {
     array(value)?.into_iter().map(text).collect()
 }
 
 /// Parses an array of names and values.
-pub(crate) fn fields(value: Value) -> Option<BTreeMap<String, Value>> {
+pub(crate) fn fields(value: Reply) -> Option<BTreeMap<String, Reply>> {
     let (mut values, mut fields) = (array(value)?.into_iter(), BTreeMap::new());
     while let Some(name) = values.next() {
         fields.insert(String::from_utf8_lossy(&text(name)?).into_owned(), values.next()?);
@@ -330,7 +331,7 @@ pub(crate) fn fields(value: Value) -> Option<BTreeMap<String, Value>> {
 }
 
 /// Parses the reply to a scan: the next cursor unless the scan has ended, and the elements.
-pub(crate) fn scanned(reply: Value) -> Option<(Option<Bytes>, Vec<Bytes>)> {
+pub(crate) fn scanned(reply: Reply) -> Option<(Option<Bytes>, Vec<Bytes>)> {
     let [cursor, elements] = array(reply)?.try_into().ok()?;
     Some((Some(text(cursor)?).filter(|cursor| cursor != "0"), texts(elements)?))
 }

@@ -11,7 +11,7 @@ use pontoon_cli_support::terminal::{
     failure::Failure,
     progress::{Progress, Unit},
 };
-use pontoon_resp::{Value, encode_request};
+use pontoon_resp::{Reply, encode_request};
 
 use crate::{
     filter::Filter,
@@ -170,13 +170,13 @@ impl Batch<'_, '_> {
         let sizes = self.reader.replies(keys.iter().map(|(key, head)| on_key(size(head).0, key, &[])))?;
         let (mut small, mut others) = (Vec::new(), Vec::new());
         for ((key, head), found) in keys.into_iter().zip(sizes) {
-            let is_small = matches!(found, Value::Integer(found) if found <= size(&head).1);
+            let is_small = matches!(found, Reply::Integer(found) if found <= size(&head).1);
             if is_small { &mut small } else { &mut others }.push((key, head));
         }
         self.reader.pipeline(small.iter().map(|(key, _)| on_key("DUMP", key, &[])), |index, reply| {
             let (key, head) = &small[index];
             match reply {
-                Value::Bulk(payload)
+                Reply::Bytes(payload)
                     if payload.len() <= PAYLOAD_BYTES_MAX || Step::first(&head.kind).is_empty() =>
                 {
                     let deadline = head.deadline.unwrap_or(0).to_string();
@@ -186,7 +186,7 @@ impl Batch<'_, '_> {
                         &[deadline.as_bytes(), &payload, b"ABSTTL", b"REPLACE"],
                     ))
                 }
-                Value::Null => Ok(()),
+                Reply::Nil => Ok(()),
                 _ => {
                     others.push((key.clone(), head.clone()));
                     Ok(())

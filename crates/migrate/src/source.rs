@@ -15,7 +15,7 @@ use pontoon_cli_support::{
     },
     terminal::failure::Failure,
 };
-use pontoon_resp::{ErrorCode, Value};
+use pontoon_resp::{ErrorCode, Reply};
 use pontoon_wire::tls;
 use rustls::{ClientConfig, RootCertStore};
 
@@ -85,7 +85,7 @@ impl Source {
         let deadline = Instant::now() + CONNECT_TIMEOUT;
         let mut connection = Connection::open_to(Remote::Source, &self.address, &self.access, deadline)?;
         match connection.call(&["PING"], deadline) {
-            Ok(Value::Error(error))
+            Ok(Reply::Error(error))
                 if matches!(ErrorCode::of(&error), Some(ErrorCode::NoAuth | ErrorCode::Denied)) =>
             {
                 Err(Remote::Source.refused(&error))

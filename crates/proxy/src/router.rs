@@ -13,7 +13,7 @@ use std::{collections::BTreeMap, mem, time::Duration};
 
 use bytes::Bytes;
 use pontoon_clerk::{
-    ClerkOptions, Value,
+    ClerkOptions, Reply,
     machine::{ConnectionId, Event, Input, Output, Pool, Verdict, WireRequest},
 };
 use pontoon_connection::protocol::{Notice, PROXY, UnknownNotice, VERSION};
@@ -264,10 +264,10 @@ impl Router {
         }
     }
 
-    fn on_heartbeat(&mut self, connection: ConnectionId, reply: Value, now: Duration) {
+    fn on_heartbeat(&mut self, connection: ConnectionId, reply: Reply, now: Duration) {
         let probe = self.probes.entry(connection).or_default();
-        if let Value::Array(limits) = &reply
-            && let [Value::Integer(ttl_ms @ 1..), Value::Integer(window @ 1..)] = limits[..]
+        if let Reply::Array(limits) = &reply
+            && let [Reply::Integer(ttl_ms @ 1..), Reply::Integer(window @ 1..)] = limits[..]
         {
             probe.on_served(now);
             self.sweep_period = SWEEP_PERIOD_MAX.min(Duration::from_millis(ttl_ms.cast_unsigned()) / 3);
@@ -277,9 +277,9 @@ impl Router {
         }
     }
 
-    fn on_call_reply(&mut self, call: Call, reply: Value, now: Duration) {
+    fn on_call_reply(&mut self, call: Call, reply: Reply, now: Duration) {
         match (call, Verdict::of(reply)) {
-            (Call::Open, Verdict::Result(Value::Bulk(id)))
+            (Call::Open, Verdict::Result(Reply::Bytes(id)))
                 if let Some(id) = pontoon_resp::parse_integer(&id) =>
             {
                 self.session_refusal = None;

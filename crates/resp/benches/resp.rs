@@ -6,7 +6,7 @@ use divan::{
     counter::{BytesCount, ItemsCount},
 };
 use mimalloc::MiMalloc;
-use pontoon_resp::{Protocol, RequestLimits, RequestParser, Value, encode, encode_request};
+use pontoon_resp::{Protocol, Reply, RequestLimits, RequestParser, encode, encode_request};
 
 /// Requests in a batch.
 const PIPELINED: usize = 64;
@@ -32,12 +32,12 @@ fn parse_set(bencher: Bencher) {
 
 #[divan::bench]
 fn encode_ok(bencher: Bencher) {
-    encode_replies(bencher, &Value::OK);
+    encode_replies(bencher, &Reply::Ok);
 }
 
 #[divan::bench]
 fn encode_bulk(bencher: Bencher) {
-    encode_replies(bencher, &Value::Bulk(Bytes::from_static(VALUE)));
+    encode_replies(bencher, &Reply::Bytes(Bytes::from_static(VALUE)));
 }
 
 fn parse(bencher: Bencher, request: &[&[u8]]) {
@@ -57,7 +57,7 @@ fn parse(bencher: Bencher, request: &[&[u8]]) {
         });
 }
 
-fn encode_replies(bencher: Bencher, reply: &Value) {
+fn encode_replies(bencher: Bencher, reply: &Reply) {
     let mut out = BytesMut::new();
     encode(reply, Protocol::Resp2, &mut out);
     let batch_bytes = PIPELINED * out.len();

@@ -2,7 +2,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::{Protocol, Value, format_double};
+use crate::{Protocol, Reply, format_double};
 
 /// Output of [`encode`]. An implementation may keep long strings as they are, between pieces of
 /// encoded text, and write them to a socket without a copy. A [`BytesMut`] copies them.
@@ -28,24 +28,25 @@ impl Sink for BytesMut {
 
 /// Appends a reply to `sink`. Line ends in simple strings and errors become spaces, so that no text
 /// can forge a second reply.
-pub fn encode(value: &Value, protocol: Protocol, sink: &mut impl Sink) {
+pub fn encode(reply: &Reply, protocol: Protocol, sink: &mut impl Sink) {
     let resp3 = protocol == Protocol::Resp3;
     let out = sink.text();
-    match value {
-        Value::Simple(text) => line(b'+', text, out),
-        Value::Error(text) => line(b'-', text, out),
-        Value::Integer(number) => header(b':', *number, out),
-        Value::Bulk(string) => {
+    match reply {
+        Reply::Ok => out.put_slice(b"+OK\r\n"),
+        Reply::Status(text) => line(b'+', text, out),
+        Reply::Error(text) => line(b'-', text, out),
+        Reply::Integer(number) => header(b':', *number, out),
+        Reply::Bytes(string) => {
             header(b'$', length(string.len()), out);
             sink.string(string);
             sink.text().put_slice(b"\r\n");
         }
-        Value::Null => out.put_slice(if resp3 { b"_\r\n" } else { b"$-1\r\n" }),
-        Value::NullArray => out.put_slice(if resp3 { b"_\r\n" } else { b"*-1\r\n" }),
-        Value::Array(values) => all(b'*', values, protocol, sink),
-        Value::Set(values) => all(if resp3 { b'~' } else { b'*' }, values, protocol, sink),
-        Value::Push(values) => all(if resp3 { b'>' } else { b'*' }, values, protocol, sink),
-        Value::Map(pairs) => {
+        Reply::Nil => out.put_slice(if resp3 { b"_\r\n" } else { b"$-1\r\n" }),
+        Reply::NullArray => out.put_slice(if resp3 { b"_\r\n" } else { b"*-1\r\n" }),
+        Reply::Array(values) => all(b'*', values, protocol, sink),
+        Reply::Set(values) => all(if resp3 { b'~' } else { b'*' }, values, protocol, sink),
+        Reply::Push(values) => all(if resp3 { b'>' } else { b'*' }, values, protocol, sink),
+        Reply::Map(pairs) => {
             let (kind, count) = if resp3 { (b'%', pairs.len()) } else { (b'*', pairs.len() * 2) };
             header(kind, length(count), out);
             for (key, value) in pairs {
@@ -53,7 +54,7 @@ pub fn encode(value: &Value, protocol: Protocol, sink: &mut impl Sink) {
                 encode(value, protocol, sink);
             }
         }
-        Value::Pairs(pairs) => {
+        Reply::Pairs(pairs) => {
             header(b'*', length(if resp3 { pairs.len() } else { pairs.len() * 2 }), out);
             for (first, second) in pairs {
                 if resp3 {
@@ -63,7 +64,7 @@ pub fn encode(value: &Value, protocol: Protocol, sink: &mut impl Sink) {
                 encode(second, protocol, sink);
             }
         }
-        Value::Streams(streams) => {
+        Reply::Streams(streams) => {
             header(if resp3 { b'%' } else { b'*' }, length(streams.len()), out);
             for (key, entries) in streams {
                 if !resp3 {
@@ -73,22 +74,21 @@ pub fn encode(value: &Value, protocol: Protocol, sink: &mut impl Sink) {
                 encode(entries, protocol, sink);
             }
         }
-        Value::Boolean(truth) if resp3 => out.put_slice(if *truth { b"#t\r\n" } else { b"#f\r\n" }),
-        Value::Boolean(truth) => header(b':', i64::from(*truth), out),
-        Value::Double(number) if resp3 => line(b',', &format_double(*number), out),
-        Value::Double(number) => bulk(format_double(*number).as_bytes(), out),
-        Value::BigNumber(digits) if resp3 => line(b'(', digits, out),
-        Value::BigNumber(digits) => bulk(digits.as_bytes(), out),
-        Value::Decimal(text) if resp3 => line(b',', text, out),
-        Value::Decimal(text) => bulk(text.as_bytes(), out),
-        Value::Verbatim { format, text } if resp3 => {
+        Reply::Boolean(truth) if resp3 => out.put_slice(if *truth { b"#t\r\n" } else { b"#f\r\n" }),
+        Reply::Boolean(truth) => header(b':', i64::from(*truth), out),
+        Reply::Double(number) if resp3 => line(b',', &format_double((*number).into()), out),
+        Reply::Double(number) => bulk(format_double((*number).into()).as_bytes(), out),
+        Reply::BigNumber(digits) if resp3 => line(b'(', digits, out),
+        Reply::BigNumber(digits) => bulk(digits.as_bytes(), out),
+        Reply::Decimal(text) if resp3 => line(b',', text, out),
+        Reply::Decimal(text) => bulk(text.as_bytes(), out),
+        Reply::Verbatim(text) if resp3 => {
             header(b'=', length(text.len() + 4), out);
-            out.put_slice(format);
-            out.put_u8(b':');
+            out.put_slice(b"txt:");
             out.put_slice(text);
             out.put_slice(b"\r\n");
         }
-        Value::Verbatim { text, .. } => bulk(text, out),
+        Reply::Verbatim(text) => bulk(text, out),
     }
 }
 
@@ -100,7 +100,7 @@ pub fn encode_request(args: &[impl AsRef<[u8]>], out: &mut BytesMut) {
     }
 }
 
-fn all(kind: u8, values: &[Value], protocol: Protocol, sink: &mut impl Sink) {
+fn all(kind: u8, values: &[Reply], protocol: Protocol, sink: &mut impl Sink) {
     header(kind, length(values.len()), sink.text());
     for value in values {
         encode(value, protocol, sink);

@@ -7,7 +7,7 @@
 //!
 //! ```
 //! use bytes::BytesMut;
-//! use pontoon_resp::{ReplyLimits, ReplyParser, Value, encode_request};
+//! use pontoon_resp::{ReplyLimits, ReplyParser, Reply, encode_request};
 //!
 //! let mut request = BytesMut::new();
 //! encode_request(&["INCR", "visits"], &mut request);
@@ -17,7 +17,7 @@
 //! let mut received = BytesMut::from(":4");
 //! assert_eq!(parser.parse(&mut received)?, None);
 //! received.extend_from_slice(b"2\r\n");
-//! assert_eq!(parser.parse(&mut received)?, Some(Value::Integer(42)));
+//! assert_eq!(parser.parse(&mut received)?, Some(Reply::Integer(42)));
 //! # Ok::<(), pontoon_resp::ProtocolError>(())
 //! ```
 //!
@@ -34,17 +34,15 @@ mod frame;
 mod inline;
 mod numbers;
 mod reply;
+mod reply_parser;
 mod request;
-
-use std::borrow::Cow;
-
-use bytes::Bytes;
 
 pub use encode::{Sink, encode, encode_request};
 pub use error_code::ErrorCode;
 pub use frame::FrameParser;
 pub use numbers::{format_double, parse_integer};
-pub use reply::{ReplyLimits, ReplyParser};
+pub use reply::{Double, Reply};
+pub use reply_parser::{ReplyLimits, ReplyParser};
 pub use request::{BULK_BYTES_HARD_MAX, Parsed, RequestLimits, RequestParser};
 
 /// Version of the protocol on a connection. The client changes it with `HELLO`.
@@ -55,56 +53,6 @@ pub enum Protocol {
     Resp2,
     /// Adds maps, sets, booleans, doubles, a separate null, and pushes.
     Resp3,
-}
-
-/// A reply, or an element of a reply.
-#[derive(Debug, Clone, PartialEq)]
-pub enum Value {
-    /// A short status such as `OK`.
-    Simple(Cow<'static, str>),
-    /// An error; its first word is its [code](ErrorCode), as in `ERR syntax error`.
-    Error(Cow<'static, str>),
-    /// A count, a length, or another signed 64-bit number.
-    Integer(i64),
-    /// A string of any bytes.
-    Bulk(Bytes),
-    /// No value.
-    Null,
-    /// A missing array, for which RESP2 has a separate null. Parsers return [`Value::Null`].
-    NullArray,
-    /// Values in order.
-    Array(Vec<Value>),
-    /// Key-value pairs. RESP2: a flat array.
-    Map(Vec<(Value, Value)>),
-    /// Pairs in order. RESP2: a flat array, RESP3: an array of arrays. Parsers return an array.
-    Pairs(Vec<(Value, Value)>),
-    /// Keys of streams with their entries. RESP2: an array of arrays, RESP3: a map. Parsers return
-    /// an array or a map.
-    Streams(Vec<(Value, Value)>),
-    /// An unordered collection. RESP2: an array.
-    Set(Vec<Value>),
-    /// A message that isn't the reply to a request. RESP2: an array.
-    Push(Vec<Value>),
-    /// A truth value. RESP2: 1 or 0.
-    Boolean(bool),
-    /// A floating-point number. RESP2: its decimal form, as a bulk string.
-    Double(f64),
-    /// Decimal digits of an integer of any size. RESP2: a bulk string.
-    BigNumber(Cow<'static, str>),
-    /// A floating-point number as text. RESP2: a bulk string. Parsers return [`Value::Double`].
-    Decimal(Cow<'static, str>),
-    /// Text for people. RESP2: a bulk string.
-    Verbatim {
-        /// Format of the text: `txt` or `mkd`.
-        format: [u8; 3],
-        /// The text, without its format.
-        text: Bytes,
-    },
-}
-
-impl Value {
-    /// The reply to most writes.
-    pub const OK: Value = Value::Simple(Cow::Borrowed("OK"));
 }
 
 /// A violation of the protocol, or of a limit such as `arguments_max`. Close the connection: the

@@ -384,7 +384,7 @@ async fn a_client_waits_for_new_entries_from_its_first_look_on() {
     let mut client = server.connect().await;
     client.send("XREAD BLOCK 0 STREAMS k $\r\n").await;
     server.answer(next(&server).await.0, Reply::Array(vec![Reply::Bytes("0-0".into())]));
-    server.answer(next(&server).await.0, Reply::Error(CommandError::WRONG_TYPE));
+    server.answer(next(&server).await.0, Reply::from(CommandError::WRONG_TYPE));
     let changes: WriteBatch = [(pontoon_kv::sole_key(&command("XLEN k")).expect("one key"), None)].into();
     server.core.notifier().on_entries(pontoon_kv::Index(1), &changes, Vec::new());
     server.answer(next(&server).await.0, Reply::Array(Vec::new()));
@@ -479,7 +479,7 @@ async fn a_client_goes_on_waiting_if_its_key_gets_another_type() {
     let mut client = server.connect().await;
     client.send("XREAD BLOCK 0 STREAMS k 0\r\n").await;
     let changes: WriteBatch = [(pontoon_kv::sole_key(&command("XLEN k")).expect("one key"), None)].into();
-    for reply in [Reply::NullArray, Reply::Error(CommandError::WRONG_TYPE)] {
+    for reply in [Reply::NullArray, Reply::from(CommandError::WRONG_TYPE)] {
         server.answer(next(&server).await.0, reply);
         server.core.notifier().on_entries(pontoon_kv::Index(1), &changes, Vec::new());
     }

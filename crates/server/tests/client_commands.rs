@@ -306,10 +306,10 @@ async fn every_outcome_has_its_code_and_says_whether_it_happened() {
     let not = Answer::NotExecuted;
     for (answer, start) in [
         (
-            Answer::Reply(Reply::Error(CommandError::NOT_AN_INTEGER)),
+            Answer::Reply(Reply::from(CommandError::NOT_AN_INTEGER)),
             "-ERR value is not an integer or out of range",
         ),
-        (Answer::Reply(Reply::Error(CommandError::WRONG_TYPE)), "-WRONGTYPE Operation against a key"),
+        (Answer::Reply(Reply::from(CommandError::WRONG_TYPE)), "-WRONGTYPE Operation against a key"),
         (not(NotExecuted::NoMajority), "-NOREPLICAS not executed"),
         (not(NotExecuted::Busy), "-TRYAGAIN not executed"),
         (not(NotExecuted::Stopping), "-READONLY not executed"),

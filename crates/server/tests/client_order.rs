@@ -6,9 +6,9 @@
 use std::{collections::BTreeMap, num::NonZero};
 
 use bytes::BytesMut;
-use pontoon_kv::{Command, Reply, Seq, SessionId};
+use pontoon_kv::{Command, Seq, SessionId};
 use pontoon_replica::{Answer, Request};
-use pontoon_resp::{Protocol, Value};
+use pontoon_resp::{Protocol, Reply};
 use pontoon_server::core::{Inbox, reactor::Network};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -171,20 +171,6 @@ fn random_request(random: &mut Rng) -> (String, Command) {
     (line, command)
 }
 
-fn encode(reply: &Reply, out: &mut BytesMut) {
-    fn value(reply: &Reply) -> Value {
-        match reply {
-            Reply::Ok => Value::OK,
-            Reply::Nil => Value::Null,
-            Reply::Integer(number) => Value::Integer(*number),
-            Reply::Bytes(bytes) => Value::Bulk(bytes.clone()),
-            Reply::Array(replies) => Value::Array(replies.iter().map(value).collect()),
-            other => unreachable!("none of these commands replies with {other:?}"),
-        }
-    }
-    pontoon_resp::encode(&value(reply), Protocol::Resp2, out);
-}
-
 /// Sends requests in pieces of random length, and compares the replies with those of a model that
 /// executes one request after the other.
 async fn compare_with_model(client: Client, requests: usize, random: &mut Rng) {
@@ -193,7 +179,7 @@ async fn compare_with_model(client: Client, requests: usize, random: &mut Rng) {
     for _ in 0..requests {
         let (line, command) = random_request(random);
         sent.extend(frame(&line.split(' ').collect::<Vec<_>>()));
-        encode(&execute(&mut model, &command), &mut expected);
+        pontoon_resp::encode(&execute(&mut model, &command), Protocol::Resp2, &mut expected);
     }
     let (mut reader, mut writer) = client.stream.into_split();
     let mut pieces: Vec<Vec<u8>> = Vec::new();

@@ -50,7 +50,7 @@ async fn only_an_error_about_the_attempt_is_a_notice() {
     let mut link = server.connect_proxy().await;
     link.send("PROXY WRITE 7 1 1 INCR n\r\nPROXY WRITE 7 2 1 INCR n\r\n").await;
     let requests = server.next_requests(2).await;
-    server.answer(requests[0].0, Reply::Error(CommandError::new("NOREPLICAS not executed: quota")));
+    server.answer(requests[0].0, Reply::from(CommandError::new("NOREPLICAS not executed: quota")));
     server.core.answer(vec![(requests[1].0, Answer::Unknown(Unknown::Missed))]);
     link.expect("-NOREPLICAS not executed: quota\r\n").await;
     assert!(matches!(notice(&mut link, 6).await, Notice::Unknown(_)));

@@ -9,7 +9,7 @@ use std::{fmt::Debug, slice::Chunks};
 use bytes::BytesMut;
 use pontoon_kv::NodeId;
 use pontoon_resp::{
-    Parsed, Protocol, ProtocolError, ReplyLimits, ReplyParser, RequestLimits, RequestParser, Value, encode,
+    Parsed, Protocol, ProtocolError, Reply, ReplyLimits, ReplyParser, RequestLimits, RequestParser, encode,
     encode_request,
 };
 
@@ -68,9 +68,9 @@ pub fn resp_reply(data: &[u8]) {
 
 /// Checks that a reply survives encoding. Compares encodings, because a status loses its line ends
 /// when it's encoded for the first time.
-fn check_encoding(value: &Value) {
+fn check_encoding(value: &Reply) {
     for protocol in [Protocol::Resp2, Protocol::Resp3] {
-        let encoded = |value: &Value| {
+        let encoded = |value: &Reply| {
             let mut out = BytesMut::new();
             encode(value, protocol, &mut out);
             out

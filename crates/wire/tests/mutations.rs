@@ -4,7 +4,7 @@ use bytes::{Bytes, BytesMut};
 use pontoon_fuzz_support::Target;
 use pontoon_kv::{ConfState, Entry, GroupId, Index, NodeId};
 use pontoon_replica::{Message, MessageKind, SnapshotMeta};
-use pontoon_resp::{Protocol, Value, encode, encode_request};
+use pontoon_resp::{Protocol, Reply, encode, encode_request};
 use pontoon_wire::{
     fuzz,
     handshake::{Handshake, Identity, Program, Purpose},
@@ -23,15 +23,17 @@ fn requests() {
 
 #[test]
 fn replies() {
-    let inner = Value::Array(vec![Value::Integer(-5), Value::Null, Value::Bulk(Bytes::from("some bytes"))]);
-    let map =
-        Value::Map(vec![(Value::Simple("proto".into()), Value::Double(3.5)), (Value::Boolean(true), inner)]);
-    let verbatim = Value::Verbatim { format: *b"txt", text: Bytes::from("text") };
-    let all = Value::Push(vec![map, verbatim, Value::BigNumber("123".into()), Value::Set(vec![Value::OK])]);
+    let inner = Reply::Array(vec![Reply::Integer(-5), Reply::Nil, Reply::Bytes(Bytes::from("some bytes"))]);
+    let map = Reply::Map(vec![
+        (Reply::Status("proto".into()), Reply::Double(3.5.into())),
+        (Reply::Boolean(true), inner),
+    ]);
+    let verbatim = Reply::Verbatim(Bytes::from("text"));
+    let all = Reply::Push(vec![map, verbatim, Reply::BigNumber("123".into()), Reply::Set(vec![Reply::Ok])]);
     let mut valid = BytesMut::new();
     encode(&all, Protocol::Resp3, &mut valid);
-    encode(&Value::Error("ERR no".into()), Protocol::Resp2, &mut valid);
-    encode(&Value::Null, Protocol::Resp2, &mut valid);
+    encode(&Reply::Error("ERR no".into()), Protocol::Resp2, &mut valid);
+    encode(&Reply::Nil, Protocol::Resp2, &mut valid);
     run("resp_reply", fuzz::resp_reply, [valid]);
 }
 

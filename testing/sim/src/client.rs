@@ -13,7 +13,7 @@ use crate::{
 };
 
 pub use clerk::ClerkClient;
-pub(crate) use clerk::{as_received, reply};
+pub(crate) use clerk::as_received;
 pub use plain::PlainClient;
 pub(crate) use plain::outcome;
 

@@ -36,9 +36,9 @@ pub fn seeds(count: u64) -> Range<u64> {
 /// Whether the reply, or a part of it, is the error of a limit.
 pub fn exceeds_limit(reply: &Reply) -> bool {
     match reply {
-        Reply::Error(error) => ["exceeds maximum allowed size", "BITOP reads too much"]
-            .iter()
-            .any(|text| error.text().contains(text)),
+        Reply::Error(error) => {
+            ["exceeds maximum allowed size", "BITOP reads too much"].iter().any(|text| error.contains(text))
+        }
         Reply::Array(replies) => replies.iter().any(exceeds_limit),
         _ => false,
     }
@@ -222,7 +222,7 @@ fn has_error(reply: &Reply) -> bool {
 fn reports_bug(reply: &Reply) -> bool {
     match reply {
         Reply::Error(error) => {
-            ["DAMAGED", CommandError::UNSAVED_PAGES.text()].iter().any(|text| error.text().contains(text))
+            ["DAMAGED", CommandError::UNSAVED_PAGES.text()].iter().any(|text| error.contains(text))
         }
         Reply::Array(replies) => replies.iter().any(reports_bug),
         _ => false,

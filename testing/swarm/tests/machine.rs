@@ -39,7 +39,7 @@ fn a_write_that_runs_out_of_steps_anywhere_changes_nothing() {
                 let command = Command::parse(Database::default(), &run.generator.request().0).unwrap();
                 let (_, steps) = dry_run(&machine, &command, 1 << 20);
                 let (reply, _) = dry_run(&machine, &command, run.generator.rng.below(steps + 1));
-                cut += u64::from(reply == Reply::Error(CommandError::TOO_MANY_STEPS));
+                cut += u64::from(reply == Reply::from(CommandError::TOO_MANY_STEPS));
             }
         }
     }

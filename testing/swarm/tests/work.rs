@@ -73,7 +73,7 @@ fn no_command_takes_much_time_for_a_step() {
     let (mut measured, mut usual_ns, mut executed) = (Vec::new(), Vec::new(), BTreeSet::from(REFUSING));
     for_each_command(&machine, &CASES, |description, command| {
         let (reply, steps, step_ns) = measure(&machine, &command);
-        if !matches!(&reply, Reply::Error(error) if *error != CommandError::TOO_MANY_STEPS) {
+        if !matches!(&reply, Reply::Error(error) if error != CommandError::TOO_MANY_STEPS.text()) {
             executed.insert(command.spec().name);
         }
         usual_ns.extend((steps > 10 * FIXED_STEPS).then_some(step_ns));

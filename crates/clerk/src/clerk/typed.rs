@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use super::{Clerk, unexpected_reply};
 use crate::{ClerkError, command::copies};
@@ -20,7 +20,7 @@ impl Clerk {
     /// Any [`ClerkError`]. The key or the value may be over the cluster's limit.
     pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<(), ClerkError> {
         match self.execute(vec!["SET".into(), key.into(), value.into()]).await? {
-            reply if reply == Value::OK => Ok(()),
+            Reply::Ok => Ok(()),
             other => Err(unexpected_reply(&other)),
         }
     }
@@ -72,7 +72,7 @@ impl Clerk {
     /// Any [`ClerkError`]. The key may hold no integer, or the sum overflow.
     pub async fn incr_by(&self, key: impl Into<Bytes>, delta: i64) -> Result<i64, ClerkError> {
         match self.execute(vec!["INCRBY".into(), key.into(), delta.to_string().into()]).await? {
-            Value::Integer(sum) => Ok(sum),
+            Reply::Integer(sum) => Ok(sum),
             other => Err(unexpected_reply(&other)),
         }
     }
@@ -177,31 +177,31 @@ impl Clerk {
         script: &str,
         keys: &[W],
         arguments: &[W],
-    ) -> Result<Value, ClerkError> {
+    ) -> Result<Reply, ClerkError> {
         let start = copies(&["EVAL", script, &keys.len().to_string()]);
         self.execute([start, copies(keys), copies(arguments)].concat()).await
     }
 }
 
-fn unsigned(reply: Value) -> Result<u64, ClerkError> {
+fn unsigned(reply: Reply) -> Result<u64, ClerkError> {
     match reply {
-        Value::Integer(number @ 0..) => Ok(number.cast_unsigned()),
+        Reply::Integer(number @ 0..) => Ok(number.cast_unsigned()),
         other => Err(unexpected_reply(&other)),
     }
 }
 
-fn truth(reply: Value) -> Result<bool, ClerkError> {
+fn truth(reply: Reply) -> Result<bool, ClerkError> {
     match reply {
-        Value::Integer(count @ (0 | 1)) => Ok(count == 1),
+        Reply::Integer(count @ (0 | 1)) => Ok(count == 1),
         other => Err(unexpected_reply(&other)),
     }
 }
 
-fn optional(reply: Value) -> Result<Option<Bytes>, ClerkError> {
+fn optional(reply: Reply) -> Result<Option<Bytes>, ClerkError> {
     match reply {
-        Value::Null => Ok(None),
-        Value::Bulk(value) if value.len() <= COPIED_BYTES_MAX => Ok(Some(Bytes::copy_from_slice(&value))),
-        Value::Bulk(value) => Ok(Some(value)),
+        Reply::Nil => Ok(None),
+        Reply::Bytes(value) if value.len() <= COPIED_BYTES_MAX => Ok(Some(Bytes::copy_from_slice(&value))),
+        Reply::Bytes(value) => Ok(Some(value)),
         other => Err(unexpected_reply(&other)),
     }
 }

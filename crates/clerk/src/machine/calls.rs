@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use super::{
     CallId, ClerkMachine, ConnectionId, Output, Phase, Request, RequestId, Timer, WireRequest,
@@ -184,7 +184,7 @@ impl ClerkMachine {
         id: CallId,
         connection: ConnectionId,
         sent_at: Duration,
-        value: Value,
+        value: Reply,
     ) {
         let verdict = Verdict::of(value);
         // The call may have ended at its deadline, or with another attempt.
@@ -357,7 +357,7 @@ impl ClerkMachine {
         self.calls.get(&id).and_then(|call| call.slot)
     }
 
-    fn finish(&mut self, id: CallId, outcome: Result<Value, ClerkError>) {
+    fn finish(&mut self, id: CallId, outcome: Result<Reply, ClerkError>) {
         self.set_state(id, State::New);
         let call = self.calls.remove(&id).expect("a call has one outcome");
         self.timers.remove(&(call.deadline, Timer::Deadline(id)));

@@ -41,7 +41,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use crate::{ClerkError, ClerkOptions};
 use backoff::Backoff;
@@ -95,7 +95,7 @@ pub enum Input {
     /// The connection has ended, or could not be opened, for this reason.
     Lost(ConnectionId, String),
     /// The connection's next reply.
-    Reply(ConnectionId, Value),
+    Reply(ConnectionId, Reply),
     /// The time that [`ClerkMachine::wake_at`] returned has come.
     Tick,
     /// No more calls follow. After the present calls, the session ends, and [`Output::Closed`]
@@ -127,7 +127,7 @@ pub enum Output {
         /// The id from [`Input::Submit`].
         call: CallId,
         /// The result of the call, or the reason why it has none.
-        outcome: Result<Value, ClerkError>,
+        outcome: Result<Reply, ClerkError>,
     },
     /// The last output. The session has ended, or will expire.
     Closed,
@@ -368,7 +368,7 @@ impl ClerkMachine {
         }
     }
 
-    fn on_reply(&mut self, connection: ConnectionId, request: RequestId, sent_at: Duration, value: Value) {
+    fn on_reply(&mut self, connection: ConnectionId, request: RequestId, sent_at: Duration, value: Reply) {
         match request {
             RequestId::Call(call) => self.on_call_reply(call, connection, sent_at, value),
             RequestId::OpenSession => self.on_open_reply(connection, sent_at, value),

@@ -12,7 +12,7 @@ mod server;
 
 use std::{collections::VecDeque, time::Duration};
 
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use self::{
     identity::Identity,
@@ -45,10 +45,10 @@ pub enum Event<T> {
         /// The time of [`Pool::send`].
         sent_at: Duration,
         /// The reply.
-        value: Value,
+        value: Reply,
     },
     /// A server has sent a RESP3 push with these elements.
-    Push(ConnectionId, Vec<Value>),
+    Push(ConnectionId, Vec<Reply>),
     /// The server that owes these replies has fallen silent. They may still come.
     Silent(Vec<T>),
     /// A connection has ended, or couldn't be opened, for this reason. The outcomes of these
@@ -243,12 +243,12 @@ impl<T: Copy + PartialEq> Pool<T> {
         self.outputs.push(Output::Send { connection, request });
     }
 
-    fn on_reply(&mut self, at: usize, connection: ConnectionId, value: Value) {
+    fn on_reply(&mut self, at: usize, connection: ConnectionId, value: Reply) {
         let server = &mut self.servers[at];
         server.on_bytes(self.now);
         let pending = match &mut server.state {
             State::Connecting { .. } => return self.on_identity(at, connection, value),
-            State::Ready(_) if let Value::Push(elements) = value => {
+            State::Ready(_) if let Reply::Push(elements) = value => {
                 return self.events.push_back(Event::Push(connection, elements));
             }
             State::Ready(ready) => ready.pending.pop_front(),
@@ -267,7 +267,7 @@ impl<T: Copy + PartialEq> Pool<T> {
     fn on_auth_failed(&mut self, connection: ConnectionId, error: String) {
         let Some(at) = self.position(connection) else { return };
         // Other errors, for example of a full server, say nothing about the password.
-        if let Verdict::AuthFailed(_) | Verdict::Rejected(_) = Verdict::of(Value::Error(error.clone().into()))
+        if let Verdict::AuthFailed(_) | Verdict::Rejected(_) = Verdict::of(Reply::Error(error.clone().into()))
         {
             self.on_refusal(at, error.clone());
         }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use super::{CallId, ClerkMachine, ConnectionId, RequestId, Timer, WireRequest, verdict::Verdict};
 
@@ -130,13 +130,13 @@ impl Open {
     }
 }
 
-fn session_id(reply: &Value) -> Option<u64> {
-    let Value::Bulk(text) = reply else { return None };
+fn session_id(reply: &Reply) -> Option<u64> {
+    let Reply::Bytes(text) = reply else { return None };
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
 impl ClerkMachine {
-    pub(super) fn on_open_reply(&mut self, connection: ConnectionId, sent_at: Duration, value: Value) {
+    pub(super) fn on_open_reply(&mut self, connection: ConnectionId, sent_at: Duration, value: Reply) {
         let verdict = Verdict::of(value);
         if !matches!(self.session, Session::Opening(_)) {
             // Another server replied earlier, so this session isn't needed.
@@ -205,7 +205,7 @@ impl ClerkMachine {
         self.timers.insert((retry_at, Timer::OpenSession));
     }
 
-    pub(super) fn on_keepalive_reply(&mut self, sid: u64, sent_at: Duration, value: Value) {
+    pub(super) fn on_keepalive_reply(&mut self, sid: u64, sent_at: Duration, value: Reply) {
         let Session::Open(open) = &mut self.session else { return };
         if open.sid != sid {
             return;

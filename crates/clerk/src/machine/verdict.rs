@@ -1,12 +1,12 @@
 //! The meaning of replies.
 
-use pontoon_resp::{ErrorCode, Value};
+use pontoon_resp::{ErrorCode, Reply};
 
 /// The meaning of a reply for its attempt, and for other attempts of the same request.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Verdict {
     /// The request was executed, now or by an earlier attempt. This is its result.
-    Result(Value),
+    Result(Reply),
     /// The request is wrong and changed nothing. Every server rejects it.
     Rejected(String),
     /// This attempt was not executed: it's over a limit, or the user lacks a right. A later attempt
@@ -33,10 +33,10 @@ pub enum Verdict {
 
 impl Verdict {
     /// Judges a reply. An error counts as the server's own, although a script can return any text.
-    pub fn of(reply: Value) -> Verdict {
+    pub fn of(reply: Reply) -> Verdict {
         use ErrorCode::*;
         let error = match reply {
-            Value::Error(error) => error.into_owned(),
+            Reply::Error(error) => error.into_owned(),
             result => return Verdict::Result(result),
         };
         match ErrorCode::of(&error) {

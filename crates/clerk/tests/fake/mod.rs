@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use pontoon_resp::{Parsed, Protocol, RequestLimits, RequestParser, Value, encode};
+use pontoon_resp::{Parsed, Protocol, Reply, RequestLimits, RequestParser, encode};
 use pontoon_watchdog::Watchdog;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -40,9 +40,9 @@ pub struct Cluster {
 struct State {
     password: Option<String>,
     /// The reply to `PONTOON MEMBERS`, which isn't among `requests`. `None`: an error.
-    members: Option<Value>,
+    members: Option<Reply>,
     data: BTreeMap<Bytes, Vec<u8>>,
-    sessions: BTreeMap<u64, BTreeMap<u64, Value>>,
+    sessions: BTreeMap<u64, BTreeMap<u64, Reply>>,
     next_sid: u64,
     faults: VecDeque<Fault>,
     requests: Vec<String>,
@@ -90,11 +90,11 @@ impl Cluster {
 
     /// Sets the servers that `PONTOON MEMBERS` returns.
     pub fn set_members(&self, servers: &[&Server]) {
-        let bulk = |text: &str| Value::Bulk(text.to_string().into());
+        let bulk = |text: &str| Reply::Bytes(text.to_string().into());
         let member = |(id, server): (i64, &&Server)| {
-            Value::Array(vec![Value::Integer(id), bulk("voter"), bulk(&server.address), bulk("host:8001")])
+            Reply::Array(vec![Reply::Integer(id), bulk("voter"), bulk(&server.address), bulk("host:8001")])
         };
-        self.lock().members = Some(Value::Array((1..).zip(servers).map(member).collect()));
+        self.lock().members = Some(Reply::Array((1..).zip(servers).map(member).collect()));
     }
 
     pub async fn serve(&self) -> Server {
@@ -174,19 +174,19 @@ impl Cluster {
             while let Some(Parsed::Request(words)) = parser.parse(&mut input).expect("a clerk speaks RESP") {
                 let reply = if words[0] == "AUTH" {
                     authenticated = self.lock().password.as_deref().map(str::as_bytes) == Some(&words[1]);
-                    if authenticated { Value::OK } else { Value::Error("WRONGPASS invalid password".into()) }
+                    if authenticated { Reply::Ok } else { Reply::Error("WRONGPASS invalid password".into()) }
                 } else if words == ["PONTOON", "ID"] {
-                    Value::Array(vec![Value::Bulk("id".into()), Value::Integer(1)])
+                    Reply::Array(vec![Reply::Bytes("id".into()), Reply::Integer(1)])
                 } else if !authenticated {
-                    Value::Error("NOAUTH Authentication required.".into())
+                    Reply::Error("NOAUTH Authentication required.".into())
                 } else if words == ["PONTOON", "MEMBERS"] {
                     let members = self.lock().members.clone();
-                    members.unwrap_or(Value::Error("ERR unknown command 'PONTOON'".into()))
+                    members.unwrap_or(Reply::Error("ERR unknown command 'PONTOON'".into()))
                 } else {
                     let fault = if words[0] == "SESSION" { None } else { self.lock().faults.pop_front() };
                     match fault {
                         None => self.lock().request(&words),
-                        Some(Fault::Say(error)) => Value::Error(error.into()),
+                        Some(Fault::Say(error)) => Reply::Error(error.into()),
                         Some(Fault::LoseRequest) => return,
                         Some(Fault::LoseReply) => {
                             self.lock().request(&words);
@@ -218,7 +218,7 @@ impl Cluster {
 }
 
 impl State {
-    fn request(&mut self, words: &[Bytes]) -> Value {
+    fn request(&mut self, words: &[Bytes]) -> Reply {
         self.requests
             .push(words.iter().map(|word| String::from_utf8_lossy(word)).collect::<Vec<_>>().join(" "));
         let number = |word: &Bytes| String::from_utf8_lossy(word).parse::<u64>().expect("a number");
@@ -226,7 +226,7 @@ impl State {
             b"SESSION" if words[1] == "OPEN" => {
                 self.next_sid += 1;
                 self.sessions.insert(self.next_sid, BTreeMap::new());
-                Value::Bulk(self.next_sid.to_string().into())
+                Reply::Bytes(self.next_sid.to_string().into())
             }
             b"SESSION" => {
                 let sid = number(&words[2]);
@@ -235,13 +235,13 @@ impl State {
                 } else {
                     self.sessions.contains_key(&sid)
                 };
-                if known { Value::OK } else { Value::Error("SESSIONEXPIRED".into()) }
+                if known { Reply::Ok } else { Reply::Error("SESSIONEXPIRED".into()) }
             }
             b"ONCE" => {
                 let (sid, seq, ack) = (number(&words[1]), number(&words[2]), number(&words[3]));
                 self.widest_window = self.widest_window.max(seq - ack + 1);
                 let Some(session) = self.sessions.get(&sid) else {
-                    return Value::Error("SESSIONEXPIRED".into());
+                    return Reply::Error("SESSIONEXPIRED".into());
                 };
                 if let Some(recorded) = session.get(&seq) {
                     return recorded.clone();
@@ -256,21 +256,21 @@ impl State {
         }
     }
 
-    fn execute(&mut self, words: &[Bytes]) -> Value {
+    fn execute(&mut self, words: &[Bytes]) -> Reply {
         match &words[0][..] {
             b"GET" => {
-                self.data.get(&words[1]).map_or(Value::Null, |value| Value::Bulk(Bytes::from(value.clone())))
+                self.data.get(&words[1]).map_or(Reply::Nil, |value| Reply::Bytes(Bytes::from(value.clone())))
             }
             b"SET" => {
                 self.data.insert(words[1].clone(), words[2].to_vec());
-                Value::OK
+                Reply::Ok
             }
             b"APPEND" => {
                 let value = self.data.entry(words[1].clone()).or_default();
                 value.extend_from_slice(&words[2]);
-                Value::Integer(value.len() as i64)
+                Reply::Integer(value.len() as i64)
             }
-            b"DEL" => Value::Integer(i64::from(self.data.remove(&words[1]).is_some())),
+            b"DEL" => Reply::Integer(i64::from(self.data.remove(&words[1]).is_some())),
             b"BATCH" => {
                 let mut rest = &words[2..];
                 let mut replies = Vec::new();
@@ -279,9 +279,9 @@ impl State {
                     replies.push(self.execute(&words[..count]));
                     rest = &words[count..];
                 }
-                Value::Array(replies)
+                Reply::Array(replies)
             }
-            _ => Value::Error("ERR unknown command".into()),
+            _ => Reply::Error("ERR unknown command".into()),
         }
     }
 }

@@ -14,11 +14,11 @@ use pontoon_clerk::{
     ClerkError, ClerkOptions,
     machine::{CallId, ClerkMachine, ConnectionId, Input, Output, Request, WireRequest},
 };
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 /// The reply to `SESSION OPEN`.
-pub fn session_id(sid: u64) -> Value {
-    Value::Bulk(sid.to_string().into())
+pub fn session_id(sid: u64) -> Reply {
+    Reply::Bytes(sid.to_string().into())
 }
 
 /// Options with the servers a, b and c, and no others.
@@ -66,7 +66,7 @@ impl Script {
         let mut script = Script::new(options(), 0);
         assert_eq!(script.write(0, "SET k 0"), ["a < SESSION OPEN"]);
         assert_eq!(script.reply("a", session_id(7)), ["a < ONCE 7 1 1 SET k 0"]);
-        assert_eq!(script.reply("a", Value::OK), ["0: OK"]);
+        assert_eq!(script.reply("a", Reply::Ok), ["0: OK"]);
         script
     }
 
@@ -106,12 +106,12 @@ impl Script {
         self.step(Input::Progress(self.connections[server]))
     }
 
-    pub fn reply(&mut self, server: &str, value: Value) -> Vec<String> {
+    pub fn reply(&mut self, server: &str, value: Reply) -> Vec<String> {
         self.step(Input::Reply(self.connections[server], value))
     }
 
     pub fn error(&mut self, server: &str, text: &'static str) -> Vec<String> {
-        self.reply(server, Value::Error(text.into()))
+        self.reply(server, Reply::Error(text.into()))
     }
 
     /// Lets time pass, and wakes the machine at the moments that it chose.
@@ -150,9 +150,9 @@ impl Script {
         };
         match listener {
             Listener::Of(cluster) => {
-                reply(Value::Array(vec![Value::Bulk(cluster.into()), Value::Integer(1)]))
+                reply(Reply::Array(vec![Reply::Bytes(cluster.into()), Reply::Integer(1)]))
             }
-            Listener::Fails(error) => reply(Value::Error(error.into())),
+            Listener::Fails(error) => reply(Reply::Error(error.into())),
             Listener::AuthFails(error) => vec![Input::AuthFailed(connection, error.to_string())],
             Listener::Refusing => vec![Input::Lost(connection, "refused".to_string())],
             Listener::Dropping => Vec::new(),
@@ -169,7 +169,7 @@ impl Script {
             Output::Disconnect(connection) => format!("disconnect {}", name(connection)),
             Output::Send { connection, request } => format!("{} < {}", name(connection), text(&request)),
             Output::Finish { call, outcome } => match outcome {
-                Ok(Value::Simple(status)) => format!("{}: {status}", call.0),
+                Ok(Reply::Ok) => format!("{}: OK", call.0),
                 Ok(value) => format!("{}: {value:?}", call.0),
                 Err(ClerkError::NotExecuted { .. }) => format!("{}: not executed", call.0),
                 Err(ClerkError::Unknown { .. }) => format!("{}: unknown", call.0),

@@ -10,7 +10,7 @@ use std::{
 
 use bytes::BytesMut;
 use pontoon_kv::ClusterId;
-use pontoon_resp::{ErrorCode, ReplyLimits, ReplyParser, Value};
+use pontoon_resp::{ErrorCode, Reply, ReplyLimits, ReplyParser};
 use pontoon_wire::{REOPEN_TIME, tls};
 use rustls::{ClientConfig, ClientConnection};
 
@@ -145,16 +145,16 @@ impl Connection {
         let not_pontoon =
             || ConnectionError::NotPontoon("it has no cluster id: correct --servers".to_string());
         match self.call(&["PONTOON", "ID"], deadline)? {
-            Value::Array(ids) => match ids.first() {
-                Some(Value::Null) => Ok(None),
-                Some(Value::Bulk(id)) => {
+            Reply::Array(ids) => match ids.first() {
+                Some(Reply::Nil) => Ok(None),
+                Some(Reply::Bytes(id)) => {
                     String::from_utf8_lossy(id).parse().map(Some).map_err(|_| not_pontoon())
                 }
                 _ => Err(not_pontoon()),
             },
-            Value::Error(error) if ErrorCode::UnknownCommand.begins(&error) => Err(not_pontoon()),
+            Reply::Error(error) if ErrorCode::UnknownCommand.begins(&error) => Err(not_pontoon()),
             // For example, the server has too many clients, or needs TLS.
-            Value::Error(error) => Err(ConnectionError::Refused(error.into_owned())),
+            Reply::Error(error) => Err(ConnectionError::Refused(error.into_owned())),
             _ => Err(not_pontoon()),
         }
     }
@@ -163,14 +163,14 @@ impl Connection {
         let Some(login) = login else { return Ok(()) };
         match self.call(&login.request(), deadline)? {
             // The server needs no password.
-            Value::Error(error) if ErrorCode::NoPassword.begins(&error) => Ok(()),
-            Value::Error(error) => Err(self.remote.refused(&error)),
+            Reply::Error(error) if ErrorCode::NoPassword.begins(&error) => Ok(()),
+            Reply::Error(error) => Err(self.remote.refused(&error)),
             _ => Ok(()),
         }
     }
 
     /// Sends a request, and waits for the next reply.
-    pub fn call(&mut self, words: &[impl AsRef<[u8]>], deadline: Instant) -> Result<Value, ConnectionError> {
+    pub fn call(&mut self, words: &[impl AsRef<[u8]>], deadline: Instant) -> Result<Reply, ConnectionError> {
         self.send(words, deadline)?;
         self.receive(deadline)
     }
@@ -199,7 +199,7 @@ impl Connection {
     }
 
     /// Waits for the next reply. Some requests, such as `PONTOON BACKUP`, have several replies.
-    pub fn receive(&mut self, deadline: Instant) -> Result<Value, ConnectionError> {
+    pub fn receive(&mut self, deadline: Instant) -> Result<Reply, ConnectionError> {
         let remote = self.remote;
         let unreachable = |error| remote.unreachable(error);
         loop {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum State {
@@ -28,7 +28,7 @@ pub struct Status {
 
 impl Status {
     /// `None`: there has never been an import.
-    pub fn from_reply(reply: Value) -> Option<Status> {
+    pub fn from_reply(reply: Reply) -> Option<Status> {
         let mut fields = fields(reply);
         let state = match fields.get("state")?.as_str() {
             "open" => State::Open,
@@ -58,17 +58,17 @@ impl Status {
 }
 
 /// Converts a flat array of names and values.
-pub fn fields(reply: Value) -> BTreeMap<String, String> {
-    let Value::Array(values) = reply else { return BTreeMap::new() };
+pub fn fields(reply: Reply) -> BTreeMap<String, String> {
+    let Reply::Array(values) = reply else { return BTreeMap::new() };
     let mut texts = values.into_iter().map(text);
     std::iter::from_fn(|| texts.next().zip(texts.next())).collect()
 }
 
 /// Converts a string or a number. Any other reply is an empty text.
-pub fn text(value: Value) -> String {
+pub fn text(value: Reply) -> String {
     match value {
-        Value::Bulk(text) => String::from_utf8_lossy(&text).into_owned(),
-        Value::Integer(number) => number.to_string(),
+        Reply::Bytes(text) => String::from_utf8_lossy(&text).into_owned(),
+        Reply::Integer(number) => number.to_string(),
         _ => String::new(),
     }
 }

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 use serde::Serialize;
 
 use super::{
@@ -61,10 +61,10 @@ pub struct Info {
 
 impl Info {
     /// Parses the reply to `INFO raft`.
-    pub fn from_reply(reply: Value) -> Result<Info, ConnectionError> {
+    pub fn from_reply(reply: Reply) -> Result<Info, ConnectionError> {
         match reply {
-            Value::Bulk(text) | Value::Verbatim { text, .. } => parse(&String::from_utf8_lossy(&text)),
-            Value::Error(error) => Err(ConnectionError::Refused(error.into_owned())),
+            Reply::Bytes(text) | Reply::Verbatim(text) => parse(&String::from_utf8_lossy(&text)),
+            Reply::Error(error) => Err(ConnectionError::Refused(error.into_owned())),
             _ => Err(ConnectionError::NotPontoon("its INFO isn't text".to_string())),
         }
     }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use pontoon_resp::{ErrorCode, Value};
+use pontoon_resp::{ErrorCode, Reply};
 
 use super::{
     access::Access,
@@ -56,7 +56,7 @@ impl Servers {
 
     /// Returns the reply of the first server that executes the command. If a connection breaks, the
     /// command may be executed twice.
-    pub fn call(&mut self, words: &[&str], patience: Patience, deadline: Instant) -> Result<Value, Failure> {
+    pub fn call(&mut self, words: &[&str], patience: Patience, deadline: Instant) -> Result<Reply, Failure> {
         while_refused(|all: &Unanswered| all.is_refused, || self.try_each(words, patience, deadline))
             .map_err(|all| all.failure)
     }
@@ -66,7 +66,7 @@ impl Servers {
         words: &[&str],
         patience: Patience,
         deadline: Instant,
-    ) -> Result<Value, Unanswered> {
+    ) -> Result<Reply, Unanswered> {
         let (mut failure, mut is_refused) = (None, Instant::now() + ATTEMPT_TIME_MIN < deadline);
         self.failed.clear();
         let known = self.connection.take().map(Ok);
@@ -88,7 +88,7 @@ impl Servers {
                 false => call_if_alive(connection, words, alive_by, share_end),
             };
             match connection.and_then(|mut open| Ok((ask(&mut open)?, open))) {
-                Ok((Value::Error(error), _)) => {
+                Ok((Reply::Error(error), _)) => {
                     let is_final = !RETRY_ELSEWHERE.iter().any(|code| code.begins(&error));
                     failure = Some(Failure::new(with_advice(&error)));
                     if is_final {
@@ -118,11 +118,11 @@ fn call_if_alive(
     words: &[&str],
     alive_by: Instant,
     deadline: Instant,
-) -> Result<Value, ConnectionError> {
+) -> Result<Reply, ConnectionError> {
     // Unlike `PING`, `HELLO` needs no right.
     match connection.call(&["HELLO"], alive_by)? {
         // For example, the server has too many clients, and closes the connection.
-        Value::Error(error) if !ErrorCode::NoAuth.begins(&error) => Ok(Value::Error(error)),
+        Reply::Error(error) if !ErrorCode::NoAuth.begins(&error) => Ok(Reply::Error(error)),
         _ => connection.call(words, deadline),
     }
 }

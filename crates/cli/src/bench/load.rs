@@ -20,7 +20,7 @@ use pontoon_cli_support::{
     remote::{access::Access, connection::Connection},
     terminal::failure::Failure,
 };
-use pontoon_resp::{ErrorCode, Value};
+use pontoon_resp::{ErrorCode, Reply};
 
 use super::{
     pace::Pace,
@@ -230,7 +230,7 @@ fn connect(
     let mut connection = Connection::open(server, access, deadline).map_err(|error| failed(&error))?;
     // This call also completes the TLS handshake.
     match connection.call(&["PING"], deadline).map_err(|error| failed(&error))? {
-        Value::Error(error)
+        Reply::Error(error)
             if matches!(ErrorCode::of(&error), Some(ErrorCode::NoAuth | ErrorCode::NeedsTls)) =>
         {
             return Err(failed(&with_advice(&error)));

@@ -9,7 +9,7 @@ use std::{
 
 use super::{
     pace::Pace,
-    replies::{self, Reply},
+    replies::{self, ReplyKind},
     requests::{Requests, Work},
     socket::Socket,
     stats::Stats,
@@ -117,13 +117,13 @@ impl Pipeline {
             replies::first(&self.received[at..self.received_len]).map_err(|_| invalid())?
         {
             let start = self.inflight.pop_front().ok_or_else(invalid)?;
-            let error = if let Reply::Error(line) = reply { Some(line) } else { None };
+            let error = if let ReplyKind::Error(line) = reply { Some(line) } else { None };
             let repeated = self.requests.on_reply(work, error);
             match reply {
-                Reply::Result => stats.success(start, now),
-                Reply::Missing => stats.missing(start, now),
-                Reply::Error(_) if repeated => {}
-                Reply::Error(line) => stats.error(line),
+                ReplyKind::Result => stats.success(start, now),
+                ReplyKind::Missing => stats.missing(start, now),
+                ReplyKind::Error(_) if repeated => {}
+                ReplyKind::Error(line) => stats.error(line),
             }
             at += length;
         }

@@ -4,7 +4,7 @@
 //! most of the generator's time.
 
 #[derive(Debug, PartialEq, Eq)]
-pub enum Reply<'a> {
+pub enum ReplyKind<'a> {
     Result,
     /// The reply to a get of a key that doesn't exist.
     Missing,
@@ -19,7 +19,7 @@ pub struct InvalidReply;
 const LINE_BYTES_MAX: usize = 64 << 10;
 
 /// Returns the first reply in `bytes`, and its length. `None`: the reply is incomplete.
-pub fn first(bytes: &[u8]) -> Result<Option<(Reply<'_>, usize)>, InvalidReply> {
+pub fn first(bytes: &[u8]) -> Result<Option<(ReplyKind<'_>, usize)>, InvalidReply> {
     let Some(end) = bytes.iter().take(LINE_BYTES_MAX).position(|byte| *byte == b'\n') else {
         return if bytes.len() < LINE_BYTES_MAX { Ok(None) } else { Err(InvalidReply) };
     };
@@ -27,14 +27,14 @@ pub fn first(bytes: &[u8]) -> Result<Option<(Reply<'_>, usize)>, InvalidReply> {
     let (kind, rest) = line.split_first().ok_or(InvalidReply)?;
     let after = end + 1;
     match kind {
-        b'+' | b':' => Ok(Some((Reply::Result, after))),
-        b'-' => Ok(Some((Reply::Error(rest), after))),
-        b'$' if rest == b"-1" => Ok(Some((Reply::Missing, after))),
+        b'+' | b':' => Ok(Some((ReplyKind::Result, after))),
+        b'-' => Ok(Some((ReplyKind::Error(rest), after))),
+        b'$' if rest == b"-1" => Ok(Some((ReplyKind::Missing, after))),
         b'$' => {
             let length: usize =
                 std::str::from_utf8(rest).ok().and_then(|text| text.parse().ok()).ok_or(InvalidReply)?;
             let whole = length.checked_add(after + 2).ok_or(InvalidReply)?;
-            Ok((bytes.len() >= whole).then_some((Reply::Result, whole)))
+            Ok((bytes.len() >= whole).then_some((ReplyKind::Result, whole)))
         }
         _ => Err(InvalidReply),
     }
@@ -47,12 +47,12 @@ mod tests {
     #[test]
     fn the_kind_and_length_of_a_reply_are_found() {
         for (bytes, reply) in [
-            (&b"+OK\r\n"[..], Reply::Result),
-            (b":12\r\n", Reply::Result),
-            (b"$5\r\na\r\nbc\r\n", Reply::Result),
-            (b"$0\r\n\r\n", Reply::Result),
-            (b"$-1\r\n", Reply::Missing),
-            (b"-TRYAGAIN try again\r\n", Reply::Error(b"TRYAGAIN try again")),
+            (&b"+OK\r\n"[..], ReplyKind::Result),
+            (b":12\r\n", ReplyKind::Result),
+            (b"$5\r\na\r\nbc\r\n", ReplyKind::Result),
+            (b"$0\r\n\r\n", ReplyKind::Result),
+            (b"$-1\r\n", ReplyKind::Missing),
+            (b"-TRYAGAIN try again\r\n", ReplyKind::Error(b"TRYAGAIN try again")),
         ] {
             for end in 0..bytes.len() {
                 assert_eq!(first(&bytes[..end]), Ok(None), "{}", bytes.escape_ascii());

@@ -161,12 +161,12 @@ mod tests {
     use super::*;
 
     fn words(bytes: &[u8]) -> Vec<Vec<u8>> {
-        use pontoon_resp::{ReplyLimits, ReplyParser, Value};
+        use pontoon_resp::{Reply, ReplyLimits, ReplyParser};
         let mut bytes = bytes.into();
         let mut parser = ReplyParser::new(ReplyLimits::default());
-        let Some(Value::Array(values)) = parser.parse(&mut bytes).unwrap() else { panic!("an array") };
+        let Some(Reply::Array(values)) = parser.parse(&mut bytes).unwrap() else { panic!("an array") };
         assert!(bytes.is_empty());
-        let word = |value| if let Value::Bulk(bytes) = value { bytes.to_vec() } else { panic!("{value:?}") };
+        let word = |value| if let Reply::Bytes(bytes) = value { bytes.to_vec() } else { panic!("{value:?}") };
         values.into_iter().map(word).collect()
     }
 

@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use pontoon_clerk::{Clerk, ClerkError, ClerkOptions, Value};
+use pontoon_clerk::{Clerk, ClerkError, ClerkOptions, Reply};
 use pontoon_cli_support::{
     args::{CallArgs, ClientArgs},
     login::with_advice,
@@ -49,7 +49,7 @@ pub fn get(args: GetArgs) -> Result<(), Failure> {
 pub fn delete(args: DelArgs) -> Result<(), Failure> {
     let words: Vec<Bytes> = ["DEL".into()].into_iter().chain(args.keys.into_iter().map(bytes)).collect();
     let reply = with_clerk(args.call, async |clerk| clerk.call(&words).await)?.map_err(failed_write)?;
-    let Value::Integer(deleted) = reply else {
+    let Reply::Integer(deleted) = reply else {
         return Err(Failure::with_code(UNKNOWN, "the reply is no number: is the server Pontoon?"));
     };
     output::write_result(&[format!("{deleted}\n").as_bytes()])

@@ -22,7 +22,7 @@ use pontoon_cli_support::{
     },
 };
 use pontoon_kv::Setting;
-use pontoon_resp::{ErrorCode, Value};
+use pontoon_resp::{ErrorCode, Reply};
 
 use super::status;
 use crate::{
@@ -127,7 +127,7 @@ fn stop(server: &Member, cluster: &Cluster) -> Result<(), Failure> {
             Ok(())
         }
         Err(error) => Err(failed(error)),
-        Ok(Value::Error(error)) => Err(Failure::new(error)),
+        Ok(Reply::Error(error)) => Err(Failure::new(error)),
         Ok(_) => Err(Failure::new("the server's reply to SHUTDOWN is malformed")),
     }
 }
@@ -175,8 +175,8 @@ pub fn config(args: ConfigArgs) -> Result<(), Failure> {
             cluster.call(&["CONFIG", "SET", setting.name(), &value])?;
         }
         // A server of an older version may not know the setting.
-        if let Value::Array(pair) = cluster.call(&["CONFIG", "GET", setting.name()])?
-            && let [_, Value::Bulk(value)] = &pair[..]
+        if let Reply::Array(pair) = cluster.call(&["CONFIG", "GET", setting.name()])?
+            && let [_, Reply::Bytes(value)] = &pair[..]
             && let Some(value) = setting.parse_config(&String::from_utf8_lossy(value))
         {
             text += &format!("{} = {}\n", setting.name(), setting.format(value));
@@ -323,7 +323,7 @@ impl Cluster {
 
     /// Sends a command to the first server that can execute it. If a connection breaks, the command
     /// may be executed twice. All commands in this module can be repeated without harm.
-    pub fn call(&mut self, words: &[&str]) -> Result<Value, Failure> {
+    pub fn call(&mut self, words: &[&str]) -> Result<Reply, Failure> {
         self.servers.call(words, Patience::Request, self.deadline)
     }
 
@@ -347,7 +347,7 @@ impl Cluster {
     /// Describes the cluster in a sentence.
     pub fn health(&mut self) -> String {
         match self.call(&["PONTOON", "HEALTH"]) {
-            Ok(Value::Bulk(text)) => String::from_utf8_lossy(&text).into_owned(),
+            Ok(Reply::Bytes(text)) => String::from_utf8_lossy(&text).into_owned(),
             Ok(_) => "unhealthy: a server's description of the cluster is malformed".to_string(),
             Err(failure) => failure
                 .to_string()
@@ -409,15 +409,15 @@ impl Cluster {
     }
 }
 
-fn parse(reply: &Value) -> Option<Vec<Member>> {
-    let Value::Array(rows) = reply else { return None };
-    let text = |value: &Value| match value {
-        Value::Bulk(text) => Some(String::from_utf8_lossy(text).into_owned()),
+fn parse(reply: &Reply) -> Option<Vec<Member>> {
+    let Reply::Array(rows) = reply else { return None };
+    let text = |value: &Reply| match value {
+        Reply::Bytes(text) => Some(String::from_utf8_lossy(text).into_owned()),
         _ => None,
     };
-    let member = |row: &Value| match row {
-        Value::Array(row) => match &row[..] {
-            [Value::Integer(id), role, client, ..] => {
+    let member = |row: &Reply| match row {
+        Reply::Array(row) => match &row[..] {
+            [Reply::Integer(id), role, client, ..] => {
                 Some(Member { id: id.cast_unsigned(), role: text(role)?, client: text(client)? })
             }
             _ => None,

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use pontoon_clerk::Value;
+use pontoon_clerk::Reply;
 use pontoon_cli_support::{
     login::{Login, random_hex},
     remote::{access::Access, connection::DEAD_AFTER},
@@ -37,9 +37,9 @@ pub fn ready(args: ReadyArgs) -> Result<(), Failure> {
     cluster.members().map_err(|reason| Failure::new(format_args!("{proxy} isn't ready: {reason}")))?;
     output::print_line("ready");
     // A proxy that couldn't fail over still serves, so its pod must stay ready.
-    if let Ok(Value::Array(warnings)) = cluster.call(&["PROXY", "WARNINGS"]) {
+    if let Ok(Reply::Array(warnings)) = cluster.call(&["PROXY", "WARNINGS"]) {
         for warning in warnings {
-            if let Value::Bulk(text) = warning {
+            if let Reply::Bytes(text) = warning {
                 output::print_line(format_args!("warning: {}", String::from_utf8_lossy(&text)));
             }
         }

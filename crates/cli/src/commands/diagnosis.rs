@@ -6,7 +6,7 @@ use pontoon_cli_support::terminal::{
     failure::{FAILED, Failure},
     output,
 };
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 use serde::{Deserialize, de::DeserializeOwned};
 
 use super::cluster::Cluster;
@@ -83,7 +83,7 @@ pub fn slow(args: SlowArgs) -> Result<(), Failure> {
 /// Returns the JSON that a subcommand of `PONTOON` replies with, as text and parsed.
 fn ask<T: DeserializeOwned>(cluster: &mut Cluster, subcommand: &str) -> Result<(String, T), Failure> {
     let malformed = || Failure::new(format_args!("the server's reply to PONTOON {subcommand} is malformed"));
-    let Value::Bulk(json) = cluster.call(&["PONTOON", subcommand])? else { return Err(malformed()) };
+    let Reply::Bytes(json) = cluster.call(&["PONTOON", subcommand])? else { return Err(malformed()) };
     let parsed = serde_json::from_slice(&json).map_err(|_| malformed())?;
     Ok((String::from_utf8_lossy(&json).into_owned(), parsed))
 }

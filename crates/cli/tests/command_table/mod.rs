@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, fmt::Write, fs};
 
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use crate::support::Cluster;
 
@@ -45,14 +45,14 @@ fn the_table_of_commands_is_current() {
 
 /// Names of a server's commands, in capitals, with their summaries.
 fn summaries(cluster: &Cluster) -> BTreeMap<String, String> {
-    let Value::Array(docs) = cluster.connect(1).call(&["COMMAND", "DOCS"]) else { panic!("no array") };
+    let Reply::Array(docs) = cluster.connect(1).call(&["COMMAND", "DOCS"]) else { panic!("no array") };
     let (pairs, _) = docs.as_chunks();
-    let text = |value: &Value| match value {
-        Value::Bulk(text) => String::from_utf8(text.to_vec()).unwrap(),
+    let text = |value: &Reply| match value {
+        Reply::Bytes(text) => String::from_utf8(text.to_vec()).unwrap(),
         other => panic!("no text: {other:?}"),
     };
-    let summary = |fields: &Value| match fields {
-        Value::Array(fields) => text(&fields[1]),
+    let summary = |fields: &Reply| match fields {
+        Reply::Array(fields) => text(&fields[1]),
         other => panic!("no array: {other:?}"),
     };
     pairs.iter().map(|[name, fields]| (text(name).to_uppercase(), summary(fields))).collect()

@@ -5,7 +5,7 @@ use std::{thread, time::Duration};
 
 use bytes::Bytes;
 use pontoon_kv::{Limits, limits::COMMAND_PARTS_MAX};
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 use pontoon_swarm::Words;
 
 use super::{MIB, call, check_peak, pipeline, start, take_turn, words};
@@ -37,12 +37,12 @@ fn with(line: &str, arguments: impl IntoIterator<Item = Bytes>) -> Words {
     words(line).into_iter().chain(arguments).collect()
 }
 
-fn error(reply: &Value) -> Option<&str> {
-    if let Value::Error(text) = reply { Some(text) } else { None }
+fn error(reply: &Reply) -> Option<&str> {
+    if let Reply::Error(text) = reply { Some(text) } else { None }
 }
 
-fn len(reply: &Value) -> usize {
-    let Value::Array(elements) = reply else { panic!("no array, but the error {:?}", error(reply)) };
+fn len(reply: &Reply) -> usize {
+    let Reply::Array(elements) = reply else { panic!("no array, but the error {:?}", error(reply)) };
     elements.len()
 }
 
@@ -52,7 +52,7 @@ fn check_both_ways(check: impl Fn(&mut Connection)) {
     let cluster = start(&Limits::DEFAULT);
     let proxy = Proxy::start(&cluster, &["--memory-bytes", "256MiB"]);
     for mut client in [cluster.connect(1), proxy.connect()] {
-        assert_eq!(client.call(&["FLUSHALL"]), Value::OK);
+        assert_eq!(client.call(&["FLUSHALL"]), Reply::Ok);
         check(&mut client);
         cluster.watchdog.reset();
     }
@@ -83,14 +83,14 @@ fn the_largest_permitted_replies_are_delivered() {
         call(client, words("XGROUP CREATE stream group 0"));
         for request in ["LRANGE list 0 79", "LPOP list 80"] {
             assert!(error(&call(client, words(request))).is_some_and(|text| text.contains("reply exceeds")));
-            assert_eq!(client.call(&["LLEN", "list"]), Value::Integer(90));
+            assert_eq!(client.call(&["LLEN", "list"]), Reply::Integer(90));
         }
         let requests = ["LRANGE list 0 78", "LRANGE list 0 78", "LPOP list 79", "LPOP list 79"].map(words);
         assert_eq!(pipeline(client, &requests).iter().map(len).collect::<Vec<_>>(), [79, 79, 79, 11]);
         // These end their replies just below the limit.
         for request in ["XREAD STREAMS stream 0", "XREADGROUP GROUP group c STREAMS stream >"] {
-            let Value::Array(streams) = call(client, words(request)) else { panic!("{request} has failed") };
-            let Value::Array(stream) = &streams[0] else { panic!("{request} has no stream") };
+            let Reply::Array(streams) = call(client, words(request)) else { panic!("{request} has failed") };
+            let Reply::Array(stream) = &streams[0] else { panic!("{request} has no stream") };
             assert_eq!(len(&stream[1]), 79, "{request}");
         }
     });
@@ -118,11 +118,11 @@ fn a_proxy_passes_the_largest_request_of_any_cluster() {
     let _turn = take_turn();
     let cluster = start(&Limits::DEFAULT);
     let len = Limits::LARGEST.value_bytes_max as usize;
-    assert_eq!(cluster.connect(1).call(&["CONFIG", "SET", "value-bytes-max", &len.to_string()]), Value::OK);
+    assert_eq!(cluster.connect(1).call(&["CONFIG", "SET", "value-bytes-max", &len.to_string()]), Reply::Ok);
     let proxy = Proxy::start(&cluster, &["--memory-bytes", "256MiB", "--request-timeout", "100s"]);
     let (mut client, value) = (proxy.connect(), text(len));
-    assert_eq!(call(&mut client, with("MSET", [text(1), value.clone(), text(2), value])), Value::OK);
-    assert_eq!(client.call(&["STRLEN", "xx"]), Value::Integer(len as i64));
+    assert_eq!(call(&mut client, with("MSET", [text(1), value.clone(), text(2), value])), Reply::Ok);
+    assert_eq!(client.call(&["STRLEN", "xx"]), Reply::Integer(len as i64));
 }
 
 /// The proxy keeps 256 MiB, and 288 MiB of one request.

@@ -14,7 +14,7 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use pontoon_kv::Limits;
-use pontoon_resp::{Value, encode_request};
+use pontoon_resp::{Reply, encode_request};
 use pontoon_swarm::Words;
 
 use crate::support::{Cluster, Connection};
@@ -34,7 +34,7 @@ fn start(limits: &Limits) -> Cluster {
         1,
         &["--memory-bytes=256MiB", "--store-bytes=128MiB", "--request-timeout=100s", &steps],
     );
-    assert_eq!(cluster.connect(1).call(&["DEL", "k"]), Value::Integer(0));
+    assert_eq!(cluster.connect(1).call(&["DEL", "k"]), Reply::Integer(0));
     cluster
 }
 
@@ -71,7 +71,7 @@ fn words(line: &str) -> Words {
 }
 
 /// Sends requests at once, and returns their replies.
-fn pipeline(client: &mut Connection, requests: &[Words]) -> Vec<Value> {
+fn pipeline(client: &mut Connection, requests: &[Words]) -> Vec<Reply> {
     let mut bytes = BytesMut::new();
     requests.iter().for_each(|words| encode_request(words, &mut bytes));
     client.send(&bytes).expect("the server takes the requests");
@@ -79,6 +79,6 @@ fn pipeline(client: &mut Connection, requests: &[Words]) -> Vec<Value> {
     (0..requests.len()).map(receive).collect()
 }
 
-fn call(client: &mut Connection, request: Words) -> Value {
+fn call(client: &mut Connection, request: Words) -> Reply {
     pipeline(client, &[request]).remove(0)
 }

@@ -3,7 +3,7 @@
 use std::thread;
 
 use pontoon_kv::Limits;
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use super::{MIB, call, check_peak, peak_mib, pipeline, replay, start, take_turn, words};
 use crate::support::Cluster;
@@ -66,18 +66,18 @@ fn a_server_never_holds_two_large_writes() {
     let requests = [(bits, 'a'), (bits, 'b'), (keys, 'c'), (bits, 'd')];
     let requests = requests.map(|(script, tag)| words(&format!("EVAL {script} 0 {tag}")));
     let mut client = cluster.connect(1);
-    assert_eq!(call(&mut client, requests[0].clone()), Value::Null);
+    assert_eq!(call(&mut client, requests[0].clone()), Reply::Nil);
     // Later writes find the caches full, and a compaction may be running.
     let peak_max = check_peak(&cluster, &Limits::DEFAULT) + 150;
     let check = |cluster: &Cluster| {
         let peak = check_peak(cluster, &Limits::DEFAULT);
         assert!(peak <= peak_max, "the server has needed {peak} MiB, not up to {peak_max}");
     };
-    assert_eq!(pipeline(&mut client, &requests[1..]), vec![Value::Null; 3]);
+    assert_eq!(pipeline(&mut client, &requests[1..]), vec![Reply::Nil; 3]);
     check(&cluster);
     replay(&mut cluster);
     check(&cluster);
-    assert_eq!(cluster.connect(1).call(&["DBSIZE"]), Value::Integer(3 * 27 + 70_000));
+    assert_eq!(cluster.connect(1).call(&["DBSIZE"]), Reply::Integer(3 * 27 + 70_000));
 }
 
 /// Together, the replies have four times the memory that the server may need.
@@ -86,8 +86,8 @@ fn large_replies_wait_for_clients_that_read() {
     let _turn = take_turn();
     let limits = Limits { write_steps_max: 1 << 17, ..Limits::DEFAULT };
     let cluster = start(&limits);
-    let value = Value::Bulk(vec![b'v'; 16 * MIB].into());
-    assert_eq!(call(&mut cluster.connect(1), words(&format!("SET k {}", "v".repeat(16 * MIB)))), Value::OK);
+    let value = Reply::Bytes(vec![b'v'; 16 * MIB].into());
+    assert_eq!(call(&mut cluster.connect(1), words(&format!("SET k {}", "v".repeat(16 * MIB)))), Reply::Ok);
     let mut lazy: Vec<_> = (0..12).map(|_| cluster.connect(1)).collect();
     lazy.iter_mut().for_each(|client| client.send(b"GET k\r\n").unwrap());
     thread::scope(|scope| {

@@ -9,7 +9,7 @@ use std::thread;
 
 use bytes::Bytes;
 use pontoon_kv::{Command, Database};
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 use pontoon_swarm::{Generator, Repetition, Shape, Target, seeds};
 
 use super::{MIB, call, check_peak, pipeline, replay, start, take_turn, words};
@@ -69,8 +69,8 @@ fn send_at_once(repetition: &Repetition, count: usize, connections: impl Iterato
 }
 
 /// A server that has time for all requests must execute each, or refuse it permanently.
-fn check_reply(reply: &Value) {
-    if let Value::Error(text) = reply {
+fn check_reply(reply: &Reply) {
+    if let Reply::Error(text) = reply {
         assert!(["ERR ", "EXECABORT ", "OVERLIMIT "].iter().any(|code| text.starts_with(code)), "{text}");
     }
 }
@@ -111,7 +111,7 @@ impl Client {
         let before = self.revisions(repetition);
         let requests = repetition.requests(count, &format!("{}-", self.requests));
         match pipeline(&mut self.connection, &requests).pop().expect("there is a request") {
-            Value::Array(replies) => !replies.iter().any(|reply| matches!(reply, Value::Error(_))),
+            Reply::Array(replies) => !replies.iter().any(|reply| matches!(reply, Reply::Error(_))),
             refusal => {
                 check_reply(&refusal);
                 assert_eq!(self.revisions(repetition), before, "{count} times {repetition}: {refusal:?}");
@@ -121,7 +121,7 @@ impl Client {
     }
 
     /// The number of keys, and the revisions of the command's keys.
-    fn revisions(&mut self, repetition: &Repetition) -> Vec<Value> {
+    fn revisions(&mut self, repetition: &Repetition) -> Vec<Reply> {
         let command = Command::parse(Database::FIRST, &repetition.words).expect("it's well-formed");
         let keys = command.spec().named_keys(command.args());
         let requests = keys.map(|key| vec!["REVISION".into(), Bytes::copy_from_slice(key)]);

@@ -1,6 +1,6 @@
 //! The warning of a server that has less memory than it can need.
 
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use crate::support::{Cluster, eventually};
 
@@ -14,7 +14,7 @@ fn figures(cluster: &Cluster) -> Vec<u64> {
 fn the_warning_follows_the_limits_in_force() {
     // No machine has enough memory for such a log.
     let mut cluster = Cluster::start(1, &["--memory-bytes=256MiB", "--snapshot-log-bytes=10000GiB"]);
-    assert_eq!(cluster.connect(1).call(&["CONFIG", "SET", "value-bytes-max", "33554432"]), Value::OK);
+    assert_eq!(cluster.connect(1).call(&["CONFIG", "SET", "value-bytes-max", "33554432"]), Reply::Ok);
     let first = figures(&cluster)[0];
     let raised = first + 16 * 16;
     eventually(|| (figures(&cluster) == [first, raised]).then_some(())).expect("it warns again");
@@ -22,7 +22,7 @@ fn the_warning_follows_the_limits_in_force() {
         cluster.kill(1);
         let earlier = figures(&cluster).len();
         cluster.restart(1);
-        assert_eq!(cluster.connect(1).call(&["DEL", "k"]), Value::Integer(0));
+        assert_eq!(cluster.connect(1).call(&["DEL", "k"]), Reply::Integer(0));
         (figures(&cluster)[earlier..] == [raised]).then_some(())
     };
     eventually(starts_with_new_limits).expect("the new limits are flushed");

@@ -4,7 +4,7 @@
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
-use pontoon_resp::{Value, encode_request};
+use pontoon_resp::{Reply, encode_request};
 use pontoon_swarm::{Generator, Shape, Syntax, Target, Words};
 
 use super::server::Program;
@@ -23,11 +23,11 @@ pub(crate) const LATER: &str = "33177117420000";
 pub(crate) fn run(connection: &mut Connection, commands: &str) {
     for command in commands.split(';').map(str::trim).filter(|command| !command.is_empty()) {
         let reply = connection.call(&command.split(' ').collect::<Vec<_>>());
-        assert!(!matches!(reply, Value::Error(_)), "{command:.200}: {reply:?}");
+        assert!(!matches!(reply, Reply::Error(_)), "{command:.200}: {reply:?}");
     }
 }
 
-fn pipeline(connection: &mut Connection, requests: &[Words]) -> Vec<Value> {
+fn pipeline(connection: &mut Connection, requests: &[Words]) -> Vec<Reply> {
     let mut encoded = BytesMut::new();
     requests.iter().for_each(|request| encode_request(request, &mut encoded));
     connection.send(&encoded).unwrap();
@@ -42,9 +42,9 @@ pub(crate) fn write_random(port: u16, seeds: Range<u64>) {
         let mut connection = Connection::open(port).unwrap();
         for database in 0..3 {
             run(&mut connection, &format!("SELECT {database}"));
-            let Value::Array(keys) = connection.call(&["KEYS", "*"]) else { panic!("KEYS fails") };
+            let Reply::Array(keys) = connection.call(&["KEYS", "*"]) else { panic!("KEYS fails") };
             let moves = keys.into_iter().flat_map(|key| {
-                let Value::Bulk(key) = key else { panic!("a key is a string") };
+                let Reply::Bytes(key) = key else { panic!("a key is a string") };
                 let new = Bytes::from([format!("{seed}:{database}:").as_bytes(), &key].concat());
                 [
                     vec!["RENAME".into(), key, new.clone()],

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use super::{
     data::{LATER, run, write_large, write_random},
@@ -55,6 +55,6 @@ fn an_export_loses_nothing_unless_that_is_accepted() {
         };
         let claimed =
             server.connect().call(&["XCLAIM", "released", "g", "c", "3600000", "1-1", "2-1", "JUSTID"]);
-        assert_eq!(claimed, Value::Array(vec![bulk("1-1")]), "only the released entry is due");
+        assert_eq!(claimed, Reply::Array(vec![bulk("1-1")]), "only the released entry is due");
     }
 }

@@ -9,7 +9,7 @@ use std::{
     thread,
 };
 
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use super::{
     Ended,
@@ -20,12 +20,13 @@ use super::{
 use crate::support::{Cluster, eventually};
 
 /// Returns a reply as words with spaces between them.
-pub(crate) fn words(reply: Value) -> String {
+pub(crate) fn words(reply: Reply) -> String {
     match reply {
-        Value::Array(values) => values.into_iter().map(words).collect::<Vec<_>>().join(" "),
-        Value::Bulk(text) => text.escape_ascii().to_string(),
-        Value::Integer(number) => number.to_string(),
-        Value::Simple(text) | Value::Error(text) => text.into_owned(),
+        Reply::Array(values) => values.into_iter().map(words).collect::<Vec<_>>().join(" "),
+        Reply::Bytes(text) => text.escape_ascii().to_string(),
+        Reply::Integer(number) => number.to_string(),
+        Reply::Ok => "OK".into(),
+        Reply::Status(text) | Reply::Error(text) => text.into_owned(),
         _ => "nil".into(),
     }
 }
@@ -339,7 +340,7 @@ fn an_append_only_file_is_replayed_with_held_deadlines() {
     assert!(
         matches!(
             times,
-            [Value::Integer(1..=101), Value::Integer(1..=101), Value::Integer(1..=101), Value::Integer(-1)]
+            [Reply::Integer(1..=101), Reply::Integer(1..=101), Reply::Integer(1..=101), Reply::Integer(-1)]
         ),
         "{times:?}"
     );
@@ -446,7 +447,7 @@ fn an_import_continues_after_kills_inside_large_keys() {
             scope.spawn(|| io::copy(&mut &server, &mut &client));
             let mut connection = cluster.connect(leader);
             let has_begun =
-                eventually(|| (connection.call(&["EXISTS", key]) == Value::Integer(1)).then_some(()));
+                eventually(|| (connection.call(&["EXISTS", key]) == Reply::Integer(1)).then_some(()));
             importer.kill().and_then(|()| importer.wait()).unwrap();
             cluster.kill(leader);
             assert!(has_begun.is_some(), "{key}");
@@ -460,7 +461,7 @@ fn an_import_continues_after_kills_inside_large_keys() {
     let elements: Vec<_> = (0..ELEMENTS).map(|number| number.to_string()).collect();
     let list = words(connection.call(&["LRANGE", "list", "0", "-1"]));
     assert!(list == elements.join(" "), "{} bytes: {list:.200}", list.len());
-    assert!(connection.call(&["GET", "text"]) == Value::Bulk(text.into()));
+    assert!(connection.call(&["GET", "text"]) == Reply::Bytes(text.into()));
     expect(
         &cluster,
         &[("HLEN hash", &ELEMENTS.to_string()), ("HGET hash f777", "v"), ("PEXPIRETIME list", LATER)],

@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use super::{
     Ended, command,
@@ -52,7 +52,7 @@ impl Importer {
 
     /// Waits until the cluster has all writes of a connection to the source.
     fn await_writes(&self, source: &mut Connection) {
-        let has_all = eventually(|| (source.call(&["WAIT", "1", "100"]) == Value::Integer(1)).then_some(()));
+        let has_all = eventually(|| (source.call(&["WAIT", "1", "100"]) == Reply::Integer(1)).then_some(()));
         assert!(has_all.is_some(), "{}", self.text());
     }
 
@@ -116,9 +116,9 @@ fn follows_all_commands(program: Program, own: &[&str]) {
         connection,
         "XGROUP CREATE from g 0; XREADGROUP GROUP g c COUNT 4500 STREAMS from >; XTRIM from MINID 10; XDEL from 70-1",
     );
-    let Value::Bulk(payload) = connection.call(&["DUMP", "from"]) else { panic!("no payload") };
+    let Reply::Bytes(payload) = connection.call(&["DUMP", "from"]) else { panic!("no payload") };
     let restore = [Bytes::from("RESTORE"), "to".into(), "1000000".into(), payload];
-    assert_eq!(connection.try_call(&restore), Some(Value::OK));
+    assert_eq!(connection.try_call(&restore), Some(Reply::Ok));
     importer.await_writes(connection);
     expect(&cluster, &[("GET u", "1"), ("XPENDING to g", "4500 1-1 4500-1 c 4500")]);
     assert!(words(cluster.connect(1).call(&["SET", "k", "v"])).starts_with("LOADING"));
@@ -182,11 +182,11 @@ fn leases_outlive_an_importer_that_is_late() {
              HPERSIST h FIELDS 1 f; SET short 1 PX 50; EXEC"
         ),
     );
-    eventually(|| (connection.call(&["EXISTS", "short"]) == Value::Integer(0)).then_some(())).unwrap();
+    eventually(|| (connection.call(&["EXISTS", "short"]) == Reply::Integer(0)).then_some(())).unwrap();
     pontoon(&cluster, &["import", "--finish", "--timeout", "1s"]).expect(1, &["run its command again"]);
     Importer::following(&cluster, &source.url(), &[]).finish(&cluster);
     expect(&cluster, &[("GET lease", "2"), ("HGET h f", "v"), ("SET short 1 NX PX 1", "OK")]);
-    eventually(|| (cluster.connect(1).call(&["DBSIZE"]) == Value::Integer(2)).then_some(())).unwrap();
+    eventually(|| (cluster.connect(1).call(&["DBSIZE"]) == Reply::Integer(2)).then_some(())).unwrap();
 }
 
 #[test]
@@ -215,7 +215,7 @@ fn each_write_arrives_once_whatever_is_killed() {
         // At once, while it loads, and while it follows.
         drop(Importer::start(&cluster, &url, &[]));
         let importer = Importer::start(&cluster, &url, &[]);
-        eventually(|| (cluster.connect(1).call(&["EXISTS", "large"]) == Value::Integer(1)).then_some(()))
+        eventually(|| (cluster.connect(1).call(&["EXISTS", "large"]) == Reply::Integer(1)).then_some(()))
             .unwrap();
         drop(importer);
         let first = Importer::following(&cluster, &url, &[]);
@@ -263,7 +263,7 @@ fn a_replica_can_be_the_source_and_be_promoted() {
     );
     let mut replicate = |commands| {
         run(connection, commands);
-        eventually(|| (connection.call(&["WAIT", "1", "100"]) == Value::Integer(1)).then_some(())).unwrap();
+        eventually(|| (connection.call(&["WAIT", "1", "100"]) == Reply::Integer(1)).then_some(())).unwrap();
     };
     replicate("SELECT 3; INCR n");
     replicate("INCR n");
@@ -367,10 +367,10 @@ fn the_importer_refuses_another_cluster_and_goes_on() {
     );
     let stranger = SingleServer::start_at("127.0.0.1", cluster.port(1), &data, &[]);
     let mut writer = Connection::open(source.port).unwrap();
-    assert_eq!(writer.call(&["SET", "k", "v"]), Value::OK);
+    assert_eq!(writer.call(&["SET", "k", "v"]), Reply::Ok);
     let refuses = eventually(|| importer.text().contains("not using 127.0.0.1").then_some(()));
     assert!(refuses.is_some(), "{}", importer.text());
-    assert_eq!(stranger.call(&["DBSIZE"]), Value::Integer(0));
+    assert_eq!(stranger.call(&["DBSIZE"]), Reply::Integer(0));
     stranger.stop();
     cluster.restart(1);
     importer.await_writes(&mut writer);

@@ -6,7 +6,7 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 use pontoon_watchdog::tools;
 use tempfile::TempDir;
 
@@ -52,7 +52,7 @@ impl Program {
         let mut server = Server { process, port, folder };
         let has_loaded = eventually(|| match server.process.try_wait().unwrap() {
             Some(_) => Some(false),
-            None => (Connection::open(port).ok()?.try_call(&["PING"])? == Value::Simple("PONG".into()))
+            None => (Connection::open(port).ok()?.try_call(&["PING"])? == Reply::Status("PONG".into()))
                 .then_some(true),
         });
         let log = fs::read_to_string(server.folder.path().join("log")).unwrap_or_default();
@@ -79,7 +79,7 @@ impl Server {
 
     /// Writes an RDB file, and returns its path.
     pub(crate) fn save(&self) -> PathBuf {
-        assert_eq!(self.connect().call(&["SAVE"]), Value::OK);
+        assert_eq!(self.connect().call(&["SAVE"]), Reply::Ok);
         self.folder.path().join("dump.rdb")
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use super::{redis::RedisServer, rights::requests};
 use crate::support::{Cluster, Connection};
@@ -44,13 +44,13 @@ fn keys_are_described_as_in_redis() {
 }
 
 /// The first key, last key, step and key specifications of each command and subcommand.
-fn keys_by_command(commands: &Value) -> BTreeMap<String, Vec<Value>> {
+fn keys_by_command(commands: &Reply) -> BTreeMap<String, Vec<Reply>> {
     let mut found = BTreeMap::new();
     for fields in parts(commands).iter().map(parts) {
-        let Value::Bulk(name) = &fields[0] else { panic!("{fields:?} has no name") };
+        let Reply::Bytes(name) = &fields[0] else { panic!("{fields:?} has no name") };
         // Only Redis's begin with notes for people.
         let key_specs =
-            parts(&fields[8]).iter().map(parts).map(|spec| Value::Array(spec[spec.len() - 6..].into()));
+            parts(&fields[8]).iter().map(parts).map(|spec| Reply::Array(spec[spec.len() - 6..].into()));
         found
             .insert(name.escape_ascii().to_string(), fields[3..6].iter().cloned().chain(key_specs).collect());
         found.extend(keys_by_command(&fields[9]));
@@ -58,7 +58,7 @@ fn keys_by_command(commands: &Value) -> BTreeMap<String, Vec<Value>> {
     found
 }
 
-fn parts(value: &Value) -> &[Value] {
-    let Value::Array(parts) = value else { panic!("{value:?} is no array") };
+fn parts(value: &Reply) -> &[Reply] {
+    let Reply::Array(parts) = value else { panic!("{value:?} is no array") };
     parts
 }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use super::redis::RedisServer;
 use crate::support::{Cluster, Connection};
@@ -52,14 +52,15 @@ fn words(request: &str) -> Vec<String> {
     words
 }
 
-fn show(reply: &Value) -> String {
+fn show(reply: &Reply) -> String {
     match reply {
-        Value::Simple(text) => text.to_string(),
-        Value::Error(text) => format!("-{text}"),
-        Value::Integer(number) => number.to_string(),
-        Value::Bulk(text) => format!("\"{}\"", String::from_utf8_lossy(text)),
-        Value::Null | Value::NullArray => "nil".to_string(),
-        Value::Array(replies) => format!("[{}]", replies.iter().map(show).collect::<Vec<_>>().join(", ")),
+        Reply::Ok => "OK".to_string(),
+        Reply::Status(text) => text.to_string(),
+        Reply::Error(text) => format!("-{text}"),
+        Reply::Integer(number) => number.to_string(),
+        Reply::Bytes(text) => format!("\"{}\"", String::from_utf8_lossy(text)),
+        Reply::Nil | Reply::NullArray => "nil".to_string(),
+        Reply::Array(replies) => format!("[{}]", replies.iter().map(show).collect::<Vec<_>>().join(", ")),
         other => panic!("no reply of RESP2: {other:?}"),
     }
 }

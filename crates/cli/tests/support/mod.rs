@@ -24,7 +24,7 @@ use nix::{
     },
     unistd::Pid,
 };
-use pontoon_resp::{ReplyLimits, ReplyParser, Value, encode_request};
+use pontoon_resp::{Reply, ReplyLimits, ReplyParser, encode_request};
 use pontoon_watchdog::Watchdog;
 use socket2::{Domain, Socket, Type};
 use tempfile::TempDir;
@@ -229,7 +229,7 @@ impl Cluster {
     /// Returns the fields of a server's `INFO raft`. `None`: the server can't be reached.
     pub fn raft_info(&self, id: usize) -> Option<BTreeMap<String, String>> {
         let mut connection = Connection::open(self.port(id)).ok()?;
-        let Value::Bulk(text) = connection.try_call(&["INFO", "raft"])? else { return None };
+        let Reply::Bytes(text) = connection.try_call(&["INFO", "raft"])? else { return None };
         let text = String::from_utf8(text.to_vec()).unwrap();
         let lines = text.lines().filter_map(|line| line.split_once(':'));
         Some(lines.map(|(name, value)| (name.to_string(), value.to_string())).collect())
@@ -253,13 +253,13 @@ impl Cluster {
 
     /// Returns the members as a server knows them, each with its id and role.
     pub fn members(&self, id: usize) -> Option<Vec<(i64, String)>> {
-        let Value::Array(rows) = Connection::open(self.port(id)).ok()?.try_call(&["PONTOON", "MEMBERS"])?
+        let Reply::Array(rows) = Connection::open(self.port(id)).ok()?.try_call(&["PONTOON", "MEMBERS"])?
         else {
             return None;
         };
-        let member = |row: &Value| match row {
-            Value::Array(row) => match &row[..] {
-                [Value::Integer(id), Value::Bulk(role), ..] => {
+        let member = |row: &Reply| match row {
+            Reply::Array(row) => match &row[..] {
+                [Reply::Integer(id), Reply::Bytes(role), ..] => {
                     Some((*id, String::from_utf8_lossy(role).into_owned()))
                 }
                 _ => None,
@@ -293,15 +293,15 @@ impl Cluster {
         let digests = || {
             let running = self.ids().into_iter().filter(|id| self.runs(*id));
             let digest = |id| Connection::open(self.port(id)).ok()?.try_call(&["DEBUG", "DIGEST"]);
-            running.map(digest).collect::<Option<Vec<Value>>>()
+            running.map(digest).collect::<Option<Vec<Reply>>>()
         };
-        let index = |digest: &Value| format!("{digest:?}").split(':').next().map(str::to_string);
+        let index = |digest: &Reply| format!("{digest:?}").split(':').next().map(str::to_string);
         let equal_index =
             || digests().filter(|digests| digests.iter().all(|digest| index(digest) == index(&digests[0])));
         let digests =
             eventually(equal_index).unwrap_or_else(|| panic!("the servers don't catch up\n{}", self.logs()));
         assert!(digests.iter().all(|digest| *digest == digests[0]), "states differ: {digests:?}");
-        assert!(matches!(digests[0], Value::Simple(_) | Value::Bulk(_)), "no digest: {digests:?}");
+        assert!(matches!(digests[0], Reply::Status(_) | Reply::Bytes(_)), "no digest: {digests:?}");
     }
 
     pub fn log(&self, id: usize) -> String {
@@ -347,9 +347,9 @@ impl SingleServer {
     }
 
     /// Executes a command as soon as the server leads.
-    pub fn call(&self, args: &[&str]) -> Value {
+    pub fn call(&self, args: &[&str]) -> Reply {
         let executed = || match Connection::open(self.port).ok()?.try_call(args)? {
-            Value::Error(why) if why.starts_with("NOREPLICAS") => None,
+            Reply::Error(why) if why.starts_with("NOREPLICAS") => None,
             reply => Some(reply),
         };
         eventually(executed).expect("the server answers")
@@ -388,11 +388,11 @@ impl Connection {
         Ok(Connection { socket, parser: ReplyParser::new(limits), buffer: BytesMut::new() })
     }
 
-    pub fn call(&mut self, args: &[&str]) -> Value {
+    pub fn call(&mut self, args: &[&str]) -> Reply {
         self.try_call(args).unwrap_or_else(|| panic!("no reply to {args:?}"))
     }
 
-    pub fn try_call(&mut self, args: &[impl AsRef<[u8]>]) -> Option<Value> {
+    pub fn try_call(&mut self, args: &[impl AsRef<[u8]>]) -> Option<Reply> {
         let mut request = BytesMut::new();
         encode_request(args, &mut request);
         self.send(&request).ok()?;
@@ -410,7 +410,7 @@ impl Connection {
     }
 
     /// Returns the next reply. `None`: the connection has ended, or was silent for 30 s.
-    pub fn receive(&mut self) -> Option<Value> {
+    pub fn receive(&mut self) -> Option<Reply> {
         loop {
             if let Some(value) = self.parser.parse(&mut self.buffer).expect("the server speaks RESP") {
                 return Some(value);
@@ -472,8 +472,8 @@ pub fn tables(data: &Path) -> Vec<PathBuf> {
     files(&generation(data).join("tables"), "")
 }
 
-pub fn bulk(text: &str) -> Value {
-    Value::Bulk(text.to_string().into())
+pub fn bulk(text: &str) -> Reply {
+    Reply::Bytes(text.to_string().into())
 }
 
 /// Binds the port, but doesn't listen. A process that another test starts now holds a copy of the

@@ -41,7 +41,7 @@ fn requests_in_flight_are_bounded_in_bytes() {
 fn untaken_replies_are_bounded_in_bytes() {
     let mut pipeline = Pipeline::default();
     assert!(pipeline.has_room(REPLY_BYTES_MAX - 1) && !pipeline.has_room(REPLY_BYTES_MAX));
-    pipeline.complete(Value::Bulk(vec![0; REPLY_BYTES_MAX].into()), Some(Protocol::Resp2));
+    pipeline.complete(Reply::Bytes(vec![0; REPLY_BYTES_MAX].into()), Some(Protocol::Resp2));
     assert!(!pipeline.has_room(0));
     pipeline.encode(&mut BytesMut::new());
     assert!(pipeline.has_room(0));
@@ -116,7 +116,7 @@ fn replies_behind_a_postponed_read_do_not_keep_it_waiting() {
         pipeline.answer(number, Answer::NotExecuted(NotExecuted::Postponed));
     }
     assert!(resume(&mut pipeline, REPLY_BYTES_MAX).is_empty(), "the client must take replies first");
-    pipeline.complete(Value::Bulk(vec![0; REPLY_BYTES_MAX].into()), Some(Protocol::Resp2));
+    pipeline.complete(Reply::Bytes(vec![0; REPLY_BYTES_MAX].into()), Some(Protocol::Resp2));
     assert_eq!(resume(&mut pipeline, 0).len(), 1);
     pipeline.answer(0, Answer::Reply(Reply::Nil));
     assert_eq!(resume(&mut pipeline, 0).len(), 1);

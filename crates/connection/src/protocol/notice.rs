@@ -6,7 +6,7 @@
 use std::fmt;
 
 use bytes::{Bytes, BytesMut};
-use pontoon_resp::{Protocol, ReplyLimits, ReplyParser, Sink, Value};
+use pontoon_resp::{Protocol, Reply, ReplyLimits, ReplyParser, Sink};
 
 use super::{Position, VERSION, number};
 
@@ -127,43 +127,43 @@ pub struct Changes {
     pub elements: Vec<(Vec<Bytes>, bool)>,
 }
 
-impl From<Notice> for Value {
-    fn from(notice: Notice) -> Value {
-        let list = |words: Vec<Bytes>| Value::Array(words.into_iter().map(Value::Bulk).collect());
+impl From<Notice> for Reply {
+    fn from(notice: Notice) -> Reply {
+        let list = |words: Vec<Bytes>| Reply::Array(words.into_iter().map(Reply::Bytes).collect());
         let changes = |Changes { is_reset, elements }| {
             let elements =
-                elements.into_iter().flat_map(|(words, is_in)| [list(words), Value::Boolean(is_in)]);
-            Value::Array([Value::Boolean(is_reset)].into_iter().chain(elements).collect())
+                elements.into_iter().flat_map(|(words, is_in)| [list(words), Reply::Boolean(is_in)]);
+            Reply::Array([Reply::Boolean(is_reset)].into_iter().chain(elements).collect())
         };
         let (kind, fields) = match notice {
-            Notice::Refused(cause, error) => ("refused", vec![name(&CAUSES, cause), Value::Bulk(error)]),
-            Notice::Unknown(error) => ("unknown", vec![Value::Bulk(error)]),
+            Notice::Refused(cause, error) => ("refused", vec![name(&CAUSES, cause), Reply::Bytes(error)]),
+            Notice::Unknown(error) => ("unknown", vec![Reply::Bytes(error)]),
             Notice::Status(Status { role, is_busy, connections, connections_max }) => {
                 let [open, max] =
-                    [connections, connections_max].map(|count| Value::Integer(count.cast_signed()));
-                ("status", vec![name(&ROLES, role), Value::Boolean(is_busy), open, max])
+                    [connections, connections_max].map(|count| Reply::Integer(count.cast_signed()));
+                ("status", vec![name(&ROLES, role), Reply::Boolean(is_busy), open, max])
             }
             Notice::Messages(position, encoded) => {
-                ("messages", vec![Value::Bulk(position.0.to_string().into()), Value::Bulk(encoded)])
+                ("messages", vec![Reply::Bytes(position.0.to_string().into()), Reply::Bytes(encoded)])
             }
             Notice::State(State { login, requests, watched, subscriptions, transaction, has_cache }) => {
                 let fields = vec![
-                    login.map_or(Value::Null, list),
-                    Value::Array(requests.into_iter().map(list).collect()),
+                    login.map_or(Reply::Nil, list),
+                    Reply::Array(requests.into_iter().map(list).collect()),
                     changes(watched),
                     changes(subscriptions),
-                    transaction.map_or(Value::Null, Value::Boolean),
-                    Value::Boolean(has_cache),
+                    transaction.map_or(Reply::Nil, Reply::Boolean),
+                    Reply::Boolean(has_cache),
                 ];
                 ("state", fields)
             }
             Notice::Resolved(words) => ("resolved", vec![list(words)]),
-            Notice::Invalidation(encoded) => ("invalidation", vec![Value::Bulk(encoded)]),
+            Notice::Invalidation(encoded) => ("invalidation", vec![Reply::Bytes(encoded)]),
             Notice::Pinned => ("pinned", Vec::new()),
             Notice::Killed => ("killed", Vec::new()),
         };
-        let elements = [Value::Simple(kind.into())].into_iter().chain(fields).collect();
-        Value::Push(vec![Value::Simple("proxy".into()), Value::Array(elements)])
+        let elements = [Reply::Status(kind.into())].into_iter().chain(fields).collect();
+        Reply::Push(vec![Reply::Status("proxy".into()), Reply::Array(elements)])
     }
 }
 
@@ -184,20 +184,20 @@ impl Notice {
     }
 
     /// Converts the second element of a notice's push.
-    pub fn of_array(array: &Value) -> Option<Notice> {
-        use Value::{Array, Boolean, Bulk, Integer, Simple};
+    pub fn of_array(array: &Reply) -> Option<Notice> {
+        use Reply::{Array, Boolean, Bytes, Integer};
         let Array(elements) = array else { return None };
-        let (Simple(kind), fields) = elements.split_first()? else { return None };
+        let (Reply::Status(kind), fields) = elements.split_first()? else { return None };
         Some(match (&**kind, fields) {
-            ("refused", [cause, Bulk(error)]) => Notice::Refused(named(&CAUSES, cause)?, error.clone()),
-            ("unknown", [Bulk(error)]) => Notice::Unknown(error.clone()),
+            ("refused", [cause, Bytes(error)]) => Notice::Refused(named(&CAUSES, cause)?, error.clone()),
+            ("unknown", [Bytes(error)]) => Notice::Unknown(error.clone()),
             ("status", [role, Boolean(is_busy), Integer(open), Integer(max)]) => Notice::Status(Status {
                 role: named(&ROLES, role)?,
                 is_busy: *is_busy,
                 connections: open.cast_unsigned(),
                 connections_max: max.cast_unsigned(),
             }),
-            ("messages", [Bulk(position), Bulk(encoded)]) => {
+            ("messages", [Bytes(position), Bytes(encoded)]) => {
                 Notice::Messages(Position(number(position)?), encoded.clone())
             }
             ("state", [login, Array(requests), watched, subscriptions, transaction, Boolean(has_cache)]) => {
@@ -211,7 +211,7 @@ impl Notice {
                 })
             }
             ("resolved", [request]) => Notice::Resolved(words(request)?),
-            ("invalidation", [Bulk(encoded)]) => Notice::Invalidation(encoded.clone()),
+            ("invalidation", [Bytes(encoded)]) => Notice::Invalidation(encoded.clone()),
             ("pinned", []) => Notice::Pinned,
             ("killed", []) => Notice::Killed,
             _ => return None,
@@ -225,25 +225,25 @@ impl fmt::Display for UnknownNotice {
     }
 }
 
-fn name<T: PartialEq>(names: &[(T, &'static str)], value: T) -> Value {
+fn name<T: PartialEq>(names: &[(T, &'static str)], value: T) -> Reply {
     let (_, name) = names.iter().find(|(named, _)| *named == value).expect("each value has a name");
-    Value::Simple((*name).into())
+    Reply::Status((*name).into())
 }
 
-fn named<T: Copy>(names: &[(T, &str)], name: &Value) -> Option<T> {
-    let Value::Simple(name) = name else { return None };
+fn named<T: Copy>(names: &[(T, &str)], name: &Reply) -> Option<T> {
+    let Reply::Status(name) = name else { return None };
     names.iter().find(|(_, known)| name == known).map(|(value, _)| *value)
 }
 
-fn words(list: &Value) -> Option<Vec<Bytes>> {
-    let Value::Array(words) = list else { return None };
-    words.iter().map(|word| if let Value::Bulk(word) = word { Some(word.clone()) } else { None }).collect()
+fn words(list: &Reply) -> Option<Vec<Bytes>> {
+    let Reply::Array(words) = list else { return None };
+    words.iter().map(|word| if let Reply::Bytes(word) = word { Some(word.clone()) } else { None }).collect()
 }
 
-fn changes(list: &Value) -> Option<Changes> {
-    let Value::Array(list) = list else { return None };
+fn changes(list: &Reply) -> Option<Changes> {
+    let Reply::Array(list) = list else { return None };
     let (is_reset, elements) = list.split_first()?;
-    let is_true = |value: &Value| *value == Value::Boolean(true);
+    let is_true = |value: &Reply| *value == Reply::Boolean(true);
     let elements =
         elements.as_chunks().0.iter().map(|[element, is_in]| Some((words(element)?, is_true(is_in))));
     Some(Changes { is_reset: is_true(is_reset), elements: elements.collect::<Option<_>>()? })

@@ -148,7 +148,8 @@ fn execute(call: &mut Call, at: usize, database: Database, words: &[Bytes]) -> R
     let command = Command::parse(database, words).map_err(failed)?;
     command.check(call.limits()).map_err(|error| CommandError::from(format!("EXCEEDED {at} ERR {error}")))?;
     match call.execute(&command) {
-        Ok(Reply::Error(error)) | Err(Failure::Command(error)) => Err(failed(error)),
+        Ok(Reply::Error(text)) => Err(failed(text.into())),
+        Err(Failure::Command(error)) => Err(failed(error)),
         Ok(Reply::Integer(0)) if command.spec().has(CONDITION) => Err(failed(super::dump::BUSY_KEY)),
         result => result.map(drop),
     }

@@ -71,11 +71,9 @@ const OBJECT: &[Spec] = &[
         .takes("<key>")
         .summary("Refuses: the number of uses isn't known"),
     help(61, "object|help", READS),
-    spec(61, "object|idletime", 3, READS, SECOND, Inspects, |call| {
-        object(call, |_| Reply::Error(NO_IDLE_TIME))
-    })
-    .takes("<key>")
-    .summary("Refuses: the last use of a key isn't known"),
+    spec(61, "object|idletime", 3, READS, SECOND, Inspects, |call| object(call, |_| NO_IDLE_TIME.into()))
+        .takes("<key>")
+        .summary("Refuses: the last use of a key isn't known"),
     spec(61, "object|refcount", 3, READS, SECOND, Inspects, |call| object(call, |_| Reply::Integer(1)))
         .takes("<key>")
         .summary("Returns 1"),

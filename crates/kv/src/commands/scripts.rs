@@ -178,7 +178,7 @@ pub(super) fn run(call: &mut Call, text: &[u8], function: Option<&Function>) -> 
     let reply = match result {
         Ok(value) => reply_of(value),
         // As in Redis, an error doesn't undo the script's earlier writes.
-        Err(ScriptFailure::Error(text)) => Reply::Error(error_of(&text)),
+        Err(ScriptFailure::Error(text)) => Reply::Error(text_of(&text).into()),
         Err(ScriptFailure::Exceeded(bound)) => return Err(exceeded(bound).into()),
         Err(ScriptFailure::Stopped) => return Err(failure.expect("only a failure stops a script")),
     };
@@ -349,7 +349,7 @@ fn reply_of(value: Value) -> Reply {
         Value::Bytes(bytes) => Reply::Bytes(bytes),
         Value::Status(text) if text == "OK" => Reply::Ok,
         Value::Status(text) => Reply::Status(text_of(&text).into()),
-        Value::Error(text) => Reply::Error(error_of(&text)),
+        Value::Error(text) => Reply::Error(text_of(&text).into()),
         Value::Array(values) => Reply::Array(all(values)),
         Value::Boolean(truth) => Reply::Boolean(truth),
         Value::Double(number) => Reply::Double(number.into()),
@@ -370,8 +370,8 @@ fn value_of(reply: Reply, protocol: Protocol) -> Value {
         Reply::Nil | Reply::NullArray => Value::Nil,
         Reply::Integer(number) => Value::Integer(number),
         Reply::Bytes(bytes) => Value::Bytes(bytes),
-        Reply::Array(replies) => Value::Array(all(replies)),
-        Reply::Error(error) => Value::Error(error.text().to_owned().into()),
+        Reply::Array(replies) | Reply::Push(replies) => Value::Array(all(replies)),
+        Reply::Error(text) => Value::Error(text.into_owned().into()),
         Reply::Status(text) => Value::Status(text.into_owned().into()),
         Reply::Double(number) => Value::Double(number.into()),
         Reply::Boolean(truth) => Value::Boolean(truth),

@@ -48,7 +48,7 @@ fn batch(call: &mut Call) -> Result<Reply, Failure> {
     for command in commands {
         let reply = call.execute(command)?;
         // A server refuses a transaction with a `SET` as a whole. The same holds for a script.
-        if call.are_disks_full() && reply == Reply::Error(CommandError::DISK_FULL_IN_SCRIPT) {
+        if call.are_disks_full() && reply == Reply::from(CommandError::DISK_FULL_IN_SCRIPT) {
             return Err(CommandError::DISK_FULL_IN_SCRIPT.into());
         }
         replies.push(reply);

@@ -113,7 +113,7 @@ fn turn(call: &mut Call) -> Result<Reply, Failure> {
     if let Reply::Error(error) = &reply
         && matches!(call.execute(available)?, Reply::Error(_))
     {
-        return Ok(Miss::SourceFailed(error.clone()).into());
+        return Ok(Miss::SourceFailed(error.clone().into()).into());
     }
     for queue in claimed {
         let mut claims = Claims::load(call, queue)?;

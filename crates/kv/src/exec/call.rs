@@ -142,7 +142,7 @@ impl<'a, 's> Call<'a, 's> {
             Ok(reply) => {
                 let Some(reason) = self.reply_damage.take() else { return Ok(reply) };
                 // Other replicas haven't failed, so this failure costs no steps and frees no room.
-                return Ok(Reply::Error(self.blame(reason)?.0));
+                return Ok(self.blame(reason)?.0.into());
             }
             Err(Failure::Command(error)) => (error, 0),
             Err(Failure::Store(StoreError::Damaged(reason))) if self.uses_only_values() => {
@@ -160,7 +160,7 @@ impl<'a, 's> Call<'a, 's> {
         }
         *self.budget = budget;
         self.budget.scanned = None;
-        Ok(Reply::Error(error))
+        Ok(error.into())
     }
 
     /// Executes a command of a `BATCH` or a script. If the command fails, the error is the reply,

@@ -159,6 +159,6 @@ const RECORD_REPLY_BYTES_MAX: u64 = 64 << 10;
 pub fn read_record(command: &Command, record: Option<Bytes>, context: &ReadContext) -> Option<Reply> {
     let mut budget = Budget::new(context.limits.read_reply_bytes_max().min(RECORD_REPLY_BYTES_MAX), true);
     let reply = Call::on_record(command, context, &mut budget, record).run().ok()?;
-    let is_left = budget.is_undecided || reply == Reply::Error(CommandError::REPLY_TOO_LARGE);
+    let is_left = budget.is_undecided || reply == Reply::from(CommandError::REPLY_TOO_LARGE);
     (!is_left).then_some(reply)
 }

@@ -63,7 +63,7 @@ impl Miss {
             Reply::Nil | Reply::NullArray => Some(Miss::Empty),
             Reply::Status(text) if text == LEFT_FOR_OTHERS => Some(Miss::LeftForOthers),
             Reply::Array(parts) => match &parts[..] {
-                [Reply::Error(error)] => Some(Miss::SourceFailed(error.clone())),
+                [Reply::Error(error)] => Some(Miss::SourceFailed(error.clone().into())),
                 _ => None,
             },
             _ => None,
@@ -77,7 +77,7 @@ impl From<Miss> for Reply {
         match miss {
             Miss::Empty => Reply::NullArray,
             Miss::LeftForOthers => Reply::Status(LEFT_FOR_OTHERS.into()),
-            Miss::SourceFailed(error) => Reply::Array(vec![Reply::Error(error)]),
+            Miss::SourceFailed(error) => Reply::Array(vec![error.into()]),
         }
     }
 }

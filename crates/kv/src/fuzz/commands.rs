@@ -118,7 +118,7 @@ pub fn dry_run(machine: &Machine<MemStore>, command: &Command, steps_max: u64) -
     budget.trial_steps = Some(steps_max);
     let reply = Call::in_log(command, &context.limits, &mut budget, &mut state).run();
     let (reply, steps) = (reply.expect("a store in memory does not fail"), state.steps);
-    if reply == Reply::Error(CommandError::TOO_MANY_STEPS) {
+    if reply == Reply::from(CommandError::TOO_MANY_STEPS) {
         assert!(state.orphans.is_empty() && state.finish().0.is_empty(), "{command:?} has left changes");
     }
     (reply, steps)

@@ -186,7 +186,7 @@ impl Model {
             Ok(reply) => reply,
             Err(error) => {
                 self.command_reply_bytes = before;
-                Reply::Error(error)
+                error.into()
             }
         }
     }

@@ -301,7 +301,7 @@ impl Recorded {
         const LOST: CommandError =
             CommandError::new("REPLYLOST the request was executed, but its recorded reply is damaged");
         match self.load(reader) {
-            Err(StoreError::Damaged(_)) => Ok(Reply::Error(LOST)),
+            Err(StoreError::Damaged(_)) => Ok(LOST.into()),
             result => result,
         }
     }

@@ -1,107 +1,10 @@
-//! Replies of commands.
+//! Errors of commands, and the encoding of replies.
 
 pub(crate) mod codec;
 
 use std::borrow::Cow;
 
-use bytes::Bytes;
-
-/// Result of a [`Command`](crate::Command), equal on every replica. Each variant names the type
-/// that a client sees.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Reply {
-    /// The status `OK`.
-    Ok,
-    /// No such value, or a condition that was not met.
-    Nil,
-    /// A count, a length, or a truth value of RESP2.
-    Integer(i64),
-    Bytes(Bytes),
-    /// Replies in order.
-    Array(Vec<Reply>),
-    /// The command failed, and changed nothing.
-    Error(CommandError),
-    /// A status other than `OK`, such as `string` for `TYPE`.
-    Status(Cow<'static, str>),
-    /// A score, or another floating-point number.
-    Double(Double),
-    /// A truth value of RESP3.
-    Boolean(bool),
-    /// Pairs in order.
-    Map(Vec<(Reply, Reply)>),
-    /// Members with scores, or fields with values, in order: flat in RESP2, an array of pairs in
-    /// RESP3.
-    Pairs(Vec<(Reply, Reply)>),
-    /// Streams with their entries, in order: an array of pairs in RESP2, a map in RESP3.
-    Streams(Vec<(Reply, Reply)>),
-    /// Replies without an order.
-    Set(Vec<Reply>),
-    /// The null array. RESP2 clients can distinguish it from [`Reply::Nil`].
-    NullArray,
-    /// A verbatim string of RESP3: text for people.
-    Verbatim(Bytes),
-    /// Decimal digits of an integer of any size.
-    BigNumber(Cow<'static, str>),
-    /// A floating-point number as text, because its digits differ from those of a
-    /// [`Reply::Double`].
-    Decimal(Cow<'static, str>),
-}
-
-impl Reply {
-    /// Approximate memory of each part of a reply, in addition to its value.
-    pub(crate) const PART_BYTES: u64 = 64;
-
-    pub(crate) fn length(length: u64) -> Reply {
-        Reply::Integer(length.cast_signed())
-    }
-
-    /// Approximate memory of the reply, in bytes.
-    pub fn bytes(&self) -> u64 {
-        self.value_bytes() + Reply::PART_BYTES * self.nested_parts()
-    }
-
-    /// Total length of the reply's values and texts.
-    pub fn value_bytes(&self) -> u64 {
-        match self {
-            Reply::Bytes(value) | Reply::Verbatim(value) => value.len() as u64,
-            Reply::Status(text) | Reply::BigNumber(text) | Reply::Decimal(text) => text.len() as u64,
-            Reply::Error(error) => error.text().len() as u64,
-            _ => self.sum_of_parts(Reply::value_bytes),
-        }
-    }
-
-    fn nested_parts(&self) -> u64 {
-        self.sum_of_parts(|part| 1 + part.nested_parts())
-    }
-
-    fn sum_of_parts(&self, figure: impl Fn(&Reply) -> u64) -> u64 {
-        match self {
-            Reply::Array(replies) | Reply::Set(replies) => replies.iter().map(figure).sum(),
-            Reply::Map(pairs) | Reply::Pairs(pairs) | Reply::Streams(pairs) => {
-                pairs.iter().map(|(key, value)| figure(key) + figure(value)).sum()
-            }
-            _ => 0,
-        }
-    }
-}
-
-/// Floating-point number in a reply. Two numbers are equal if their bits are equal.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Double {
-    pub(crate) bits: u64,
-}
-
-impl From<f64> for Double {
-    fn from(number: f64) -> Double {
-        Double { bits: number.to_bits() }
-    }
-}
-
-impl From<Double> for f64 {
-    fn from(double: Double) -> f64 {
-        f64::from_bits(double.bits)
-    }
-}
+use pontoon_resp::Reply;
 
 /// Error reply with the wording of Redis: a code, such as `ERR`, and a text.
 ///
@@ -163,11 +66,6 @@ impl CommandError {
         &self.0
     }
 
-    /// Code and text, without a copy.
-    pub fn into_text(self) -> Cow<'static, str> {
-        self.0
-    }
-
     /// Whether the command has exceeded a limit on sizes or work, which Redis doesn't have.
     pub fn is_of_limit(&self) -> bool {
         [
@@ -184,5 +82,17 @@ impl CommandError {
 impl From<String> for CommandError {
     fn from(text: String) -> CommandError {
         CommandError(Cow::Owned(text))
+    }
+}
+
+impl From<Cow<'static, str>> for CommandError {
+    fn from(text: Cow<'static, str>) -> CommandError {
+        CommandError(text)
+    }
+}
+
+impl From<CommandError> for Reply {
+    fn from(error: CommandError) -> Reply {
+        Reply::Error(error.0)
     }
 }

@@ -18,7 +18,7 @@ use pontoon_cli_support::{
     terminal::failure::Failure,
 };
 use pontoon_kv::{Limits, Setting};
-use pontoon_resp::{ErrorCode, Value};
+use pontoon_resp::{ErrorCode, Reply};
 
 /// Time limit for a reply. A server answers each request within seconds.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(40);
@@ -116,12 +116,12 @@ impl Cluster {
 
     /// Sends the subcommand that fits the current status. If that has changed meanwhile, perhaps by
     /// an earlier copy of the request, tries again.
-    fn change(&mut self, subcommand: impl Fn(Option<&Status>) -> Vec<String>) -> Result<Value, Failure> {
+    fn change(&mut self, subcommand: impl Fn(Option<&Status>) -> Vec<String>) -> Result<Reply, Failure> {
         for _ in 0..10 {
             let words = [vec!["IMPORT".into()], subcommand(self.status()?.as_ref())].concat();
             match self.try_call(&words)? {
-                Value::Error(error) if ErrorCode::Fenced.begins(&error) => {}
-                Value::Error(error) => return Err(refusal(&error)),
+                Reply::Error(error) if ErrorCode::Fenced.begins(&error) => {}
+                Reply::Error(error) => return Err(refusal(&error)),
                 reply => return Ok(reply),
             }
         }
@@ -154,15 +154,15 @@ impl Cluster {
     }
 
     /// Like [`Cluster::try_call`], but an error reply is a failure.
-    pub(crate) fn call(&mut self, words: &[impl AsRef<[u8]>]) -> Result<Value, Failure> {
+    pub(crate) fn call(&mut self, words: &[impl AsRef<[u8]>]) -> Result<Reply, Failure> {
         match self.try_call(words)? {
-            Value::Error(error) => Err(refusal(&error)),
+            Reply::Error(error) => Err(refusal(&error)),
             reply => Ok(reply),
         }
     }
 
     /// Sends a request until it gets a reply. It may be executed several times.
-    pub(crate) fn try_call(&mut self, words: &[impl AsRef<[u8]>]) -> Result<Value, Failure> {
+    pub(crate) fn try_call(&mut self, words: &[impl AsRef<[u8]>]) -> Result<Reply, Failure> {
         loop {
             match self
                 .with_connection(|connection, deadline| connection.send(words, deadline))
@@ -178,9 +178,9 @@ impl Cluster {
         self.with_connection(|connection, deadline| connection.send_encoded(encoded, deadline))
     }
 
-    pub(crate) fn receive(&mut self) -> Result<Value, Setback> {
+    pub(crate) fn receive(&mut self) -> Result<Reply, Setback> {
         match self.with_connection(Connection::receive)? {
-            Value::Error(error) if is_passing(&error) => {
+            Reply::Error(error) if is_passing(&error) => {
                 // An operator may need any time to free space.
                 self.failing = self.failing.map(|(first, reported)| {
                     (if ErrorCode::DiskFull.begins(&error) { Instant::now() } else { first }, reported)

@@ -11,7 +11,7 @@ use pontoon_kv::{
     rdb::{Malformed, StreamPart},
     registry,
 };
-use pontoon_resp::{ReplyLimits, ReplyParser, Value, parse_integer};
+use pontoon_resp::{Reply, ReplyLimits, ReplyParser, parse_integer};
 
 use super::{
     Filter,
@@ -90,9 +90,9 @@ impl CommandReader {
             return Ok(None);
         };
         self.is_in_command = false;
-        let word = |value| if let Value::Bulk(word) = value { Ok(word) } else { Err(NO_COMMAND.into()) };
+        let word = |value| if let Reply::Bytes(word) = value { Ok(word) } else { Err(NO_COMMAND.into()) };
         match value {
-            Value::Array(words) if !words.is_empty() => {
+            Reply::Array(words) if !words.is_empty() => {
                 words.into_iter().map(word).collect::<Result<_, _>>().map(Some)
             }
             _ => Err(NO_COMMAND.into()),

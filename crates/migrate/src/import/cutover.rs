@@ -17,7 +17,7 @@ use pontoon_cli_support::{
         progress::{Progress, Unit},
     },
 };
-use pontoon_resp::{ErrorCode, Value};
+use pontoon_resp::{ErrorCode, Reply};
 
 use super::{
     cluster::{Cluster, refusal},
@@ -118,8 +118,8 @@ fn await_importer(cluster: &mut Cluster, id: &str) -> Result<(), Failure> {
 /// Asks for the cutover, or takes that back. Returns false if the epoch is over.
 pub(crate) fn request(cluster: &mut Cluster, epoch: u64, is_wanted: bool) -> Result<bool, Failure> {
     match cluster.try_call(&["IMPORT", "CUTOVER", &epoch.to_string(), if is_wanted { "1" } else { "0" }])? {
-        Value::Error(error) if ErrorCode::Fenced.begins(&error) => Ok(false),
-        Value::Error(error) => Err(refusal(&error)),
+        Reply::Error(error) if ErrorCode::Fenced.begins(&error) => Ok(false),
+        Reply::Error(error) => Err(refusal(&error)),
         _ => Ok(true),
     }
 }

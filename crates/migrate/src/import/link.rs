@@ -20,7 +20,7 @@ use pontoon_cli_support::{
         progress::{Progress, Unit},
     },
 };
-use pontoon_resp::{ErrorCode, Value};
+use pontoon_resp::{ErrorCode, Reply};
 
 use super::{
     position::ReplicationId,
@@ -98,7 +98,7 @@ impl SourceState {
             .connect()
             .and_then(|mut connection| connection.call(&["INFO"], Instant::now() + CALL_TIMEOUT));
         let info = match reply.map_err(|error| failure(&error))? {
-            Value::Error(error) => return Err(failure(&format_args!("{error}. {OTHER_WAYS}"))),
+            Reply::Error(error) => return Err(failure(&format_args!("{error}. {OTHER_WAYS}"))),
             reply => text(reply),
         };
         let field = |name| info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
@@ -173,7 +173,7 @@ impl Link {
             None => Box::new(socket.try_clone()?),
         };
         let mut link = Link { stream: BufReader::with_capacity(CHUNK_BYTES_MAX, stream), socket };
-        if let Value::Error(error) = abilities {
+        if let Reply::Error(error) = abilities {
             return Ok((link, Sync::Refused(error.into_owned())));
         }
         match from {

@@ -9,7 +9,7 @@ use std::{collections::VecDeque, mem};
 use bytes::{Bytes, BytesMut};
 use pontoon_cli_support::terminal::failure::Failure;
 use pontoon_kv::registry::{self, CommandTree};
-use pontoon_resp::{ErrorCode, Protocol, Value};
+use pontoon_resp::{ErrorCode, Protocol, Reply};
 
 use super::{
     cluster::{Cluster, Setback, is_another, refusal},
@@ -198,7 +198,7 @@ impl<'c> Writer<'c> {
             }
             let reply = self.cluster.receive()?;
             let request = self.queue.pop_front().expect("the queue isn't empty");
-            let Value::Error(error) = reply else {
+            let Reply::Error(error) = reply else {
                 self.acknowledged += request.marks.len() as u64;
                 self.sent -= 1;
                 continue;
@@ -291,7 +291,7 @@ impl Request {
     fn describe(&self, reason: &str) -> String {
         let (mut bytes, mut parser) = (self.bytes.clone(), pontoon_resp::ReplyParser::default());
         let word =
-            |_| if let Ok(Some(Value::Bulk(word))) = parser.parse(&mut bytes) { word } else { Bytes::new() };
+            |_| if let Ok(Some(Reply::Bytes(word))) = parser.parse(&mut bytes) { word } else { Bytes::new() };
         let words: Vec<_> = (0..self.marks[0].words.min(5)).map(word).collect();
         format!(
             "offset {}, database {}: {}: {}",
@@ -318,7 +318,7 @@ fn advice(cause: Cause, reason: &str) -> &'static str {
 }
 
 fn put_words(out: &mut BytesMut, words: impl IntoIterator<Item = Bytes>) {
-    words.into_iter().for_each(|word| pontoon_resp::encode(&Value::Bulk(word), Protocol::Resp2, out));
+    words.into_iter().for_each(|word| pontoon_resp::encode(&Reply::Bytes(word), Protocol::Resp2, out));
 }
 
 /// Shows the name of a command and its key. Values stay out of messages.

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, fmt};
 
 use bytes::Bytes;
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use crate::reader::{array, fields, text, texts};
 
@@ -14,7 +14,7 @@ pub(crate) struct StreamId(u128);
 impl StreamId {
     pub(crate) const ZERO: StreamId = StreamId(0);
 
-    fn parse(value: Value) -> Option<StreamId> {
+    fn parse(value: Reply) -> Option<StreamId> {
         let text = text(value)?;
         let (ms, number) = str::from_utf8(&text).ok()?.split_once('-')?;
         Some(StreamId(u128::from(ms.parse::<u64>().ok()?) << 64 | u128::from(number.parse::<u64>().ok()?)))
@@ -49,7 +49,7 @@ pub(crate) struct Facts {
 }
 
 impl Facts {
-    pub(crate) fn parse(reply: Value) -> Option<Facts> {
+    pub(crate) fn parse(reply: Reply) -> Option<Facts> {
         let mut fields = fields(reply)?;
         Some(Facts {
             last_id: StreamId::parse(fields.remove("last-generated-id")?)?,
@@ -71,7 +71,7 @@ pub(crate) struct Group {
 
 impl Group {
     /// Parses the reply to `XINFO GROUPS`.
-    pub(crate) fn parse_all(reply: Value) -> Option<Vec<Group>> {
+    pub(crate) fn parse_all(reply: Reply) -> Option<Vec<Group>> {
         let group = |group| {
             let mut fields = fields(group)?;
             Some(Group {
@@ -95,10 +95,10 @@ pub(crate) struct Pending {
 
 impl Pending {
     /// Parses the reply to `XPENDING` with a range.
-    pub(crate) fn parse_all(reply: Value) -> Option<Vec<Pending>> {
+    pub(crate) fn parse_all(reply: Reply) -> Option<Vec<Pending>> {
         let pending = |pending| {
-            let [id, consumer, Value::Integer(idle_ms), Value::Integer(deliveries)] =
-                <[Value; 4]>::try_from(array(pending)?).ok()?
+            let [id, consumer, Reply::Integer(idle_ms), Reply::Integer(deliveries)] =
+                <[Reply; 4]>::try_from(array(pending)?).ok()?
             else {
                 return None;
             };
@@ -110,7 +110,7 @@ impl Pending {
 }
 
 /// Parses the reply to `XRANGE`.
-pub(crate) fn entries(reply: Value) -> Option<Vec<(StreamId, Vec<Bytes>)>> {
+pub(crate) fn entries(reply: Reply) -> Option<Vec<(StreamId, Vec<Bytes>)>> {
     let entry = |entry| {
         let [id, fields] = array(entry)?.try_into().ok()?;
         Some((StreamId::parse(id)?, texts(fields)?))
@@ -119,10 +119,10 @@ pub(crate) fn entries(reply: Value) -> Option<Vec<(StreamId, Vec<Bytes>)>> {
 }
 
 /// Returns the names in the reply to `XINFO CONSUMERS`.
-pub(crate) fn consumers(reply: Value) -> Option<Vec<Bytes>> {
+pub(crate) fn consumers(reply: Reply) -> Option<Vec<Bytes>> {
     array(reply)?.into_iter().map(|consumer| text(fields(consumer)?.remove("name")?)).collect()
 }
 
-fn number(fields: &BTreeMap<String, Value>, name: &str) -> Option<i64> {
-    if let Some(Value::Integer(number)) = fields.get(name) { Some(*number) } else { None }
+fn number(fields: &BTreeMap<String, Reply>, name: &str) -> Option<i64> {
+    if let Some(Reply::Integer(number)) = fields.get(name) { Some(*number) } else { None }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use pontoon_connection::{is_http, protocol::PROXY};
 use pontoon_kv::limits::COMMAND_PARTS_MAX;
-use pontoon_resp::{Parsed, Protocol, RequestLimits, RequestParser, Value, encode};
+use pontoon_resp::{Parsed, Protocol, Reply, RequestLimits, RequestParser, encode};
 
 use super::request::{Kind, Request};
 use crate::Router;
@@ -176,8 +176,8 @@ impl Intake {
 /// The reply to `PROXY WARNINGS`: a list of texts.
 fn warnings(router: &Router, now: Duration) -> Bytes {
     let texts = router.failover_warning(now).into_iter().chain(router.session_problem());
-    let texts = texts.map(|text| Value::Bulk(text.into()));
+    let texts = texts.map(|text| Reply::Bytes(text.into()));
     let mut reply = BytesMut::new();
-    encode(&Value::Array(texts.collect()), Protocol::Resp2, &mut reply);
+    encode(&Reply::Array(texts.collect()), Protocol::Resp2, &mut reply);
     reply.freeze()
 }

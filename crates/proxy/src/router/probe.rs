@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pontoon_clerk::Value;
+use pontoon_clerk::Reply;
 use pontoon_connection::protocol::{Role, Status};
 use pontoon_resp::ErrorCode;
 
@@ -62,10 +62,10 @@ impl Probe {
         }
     }
 
-    pub(super) fn on_refused(&mut self, reply: Value, now: Duration) {
+    pub(super) fn on_refused(&mut self, reply: Reply, now: Duration) {
         self.end_heartbeat();
         let error = match reply {
-            Value::Error(error) => error.into_owned(),
+            Reply::Error(error) => error.into_owned(),
             _ => "its reply to a heartbeat is malformed".to_string(),
         };
         // A server that sends its clients away refuses at once, without a status.

@@ -13,7 +13,7 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use pontoon_clerk::{
-    ClerkOptions, Value,
+    ClerkOptions, Reply,
     machine::{ConnectionId, Input, Output, WireRequest},
 };
 use pontoon_connection::protocol::{Notice, Role, State, Status};
@@ -201,7 +201,7 @@ impl Script {
             Server::Busy => (Role::Leader, 1),
             Server::Full | Server::OfOtherCluster => (Role::Follower, 100),
         };
-        let bulk = |text: &str| Value::Bulk(Bytes::copy_from_slice(text.as_bytes()));
+        let bulk = |text: &str| Reply::Bytes(Bytes::copy_from_slice(text.as_bytes()));
         let mut replies = Vec::new();
         while let Some(request) = requests.front() {
             if !matches!(request, WireRequest::Identify | WireRequest::Members) {
@@ -221,23 +221,23 @@ impl Script {
             replies.push(match requests.pop_front().expect("it was just seen") {
                 WireRequest::Identify => {
                     let cluster = if server == Server::OfOtherCluster { "staging" } else { "ours" };
-                    Value::Array(vec![bulk(cluster), Value::Integer(name.as_bytes()[0].into())])
+                    Reply::Array(vec![bulk(cluster), Reply::Integer(name.as_bytes()[0].into())])
                 }
                 WireRequest::Members => {
-                    let row = |(id, name)| Value::Array(vec![Value::Integer(id), Value::Null, bulk(name)]);
-                    Value::Array((1..).zip(["a:1", "b:1", "c:1"]).map(row).collect())
+                    let row = |(id, name)| Reply::Array(vec![Reply::Integer(id), Reply::Nil, bulk(name)]);
+                    Reply::Array((1..).zip(["a:1", "b:1", "c:1"]).map(row).collect())
                 }
                 WireRequest::OpenSession if let Some(error) = self.session_error => {
-                    Value::Error(error.into())
+                    Reply::Error(error.into())
                 }
                 WireRequest::OpenSession => {
                     self.sessions += 1;
                     bulk(&self.sessions.to_string())
                 }
-                WireRequest::Plain(_) => Value::Array([300_000, 256].map(Value::Integer).into()),
+                WireRequest::Plain(_) => Reply::Array([300_000, 256].map(Reply::Integer).into()),
                 request => {
                     self.renewals += u64::from(matches!(request, WireRequest::KeepAlive { .. }));
-                    Value::OK
+                    Reply::Ok
                 }
             });
         }

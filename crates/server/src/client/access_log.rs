@@ -9,9 +9,9 @@ use std::{
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use pontoon_kv::{Reply, acl::Denied};
+use pontoon_kv::acl::Denied;
 use pontoon_replica::Answer;
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 use tokio::time::Instant;
 
 use super::{command::Reject, service::Service, state::ConnectionState};
@@ -151,20 +151,20 @@ impl AccessLog {
     }
 
     /// The newest entries, as `ACL LOG` returns them.
-    pub(crate) fn entries(&self, count: usize) -> Vec<Value> {
-        let bulk = |text: &'static str| Value::Bulk(text.into());
+    pub(crate) fn entries(&self, count: usize) -> Vec<Reply> {
+        let bulk = |text: &'static str| Reply::Bytes(text.into());
         let describe = |Entry { refusal, id, count, created_ms, updated_ms, at, client }: &Entry| {
-            Value::Map(vec![
-                (bulk("count"), Value::Integer(*count)),
+            Reply::Map(vec![
+                (bulk("count"), Reply::Integer(*count)),
                 (bulk("reason"), bulk(refusal.reason)),
                 (bulk("context"), bulk(refusal.context)),
-                (bulk("object"), Value::Bulk(refusal.object.clone())),
-                (bulk("username"), Value::Bulk(refusal.user.clone())),
-                (bulk("age-seconds"), Value::Double(at.elapsed().as_secs_f64())),
-                (bulk("client-info"), Value::Bulk(client.clone().into())),
-                (bulk("entry-id"), Value::Integer(*id)),
-                (bulk("timestamp-created"), Value::Integer(*created_ms)),
-                (bulk("timestamp-last-updated"), Value::Integer(*updated_ms)),
+                (bulk("object"), Reply::Bytes(refusal.object.clone())),
+                (bulk("username"), Reply::Bytes(refusal.user.clone())),
+                (bulk("age-seconds"), Reply::Double(at.elapsed().as_secs_f64().into())),
+                (bulk("client-info"), Reply::Bytes(client.clone().into())),
+                (bulk("entry-id"), Reply::Integer(*id)),
+                (bulk("timestamp-created"), Reply::Integer(*created_ms)),
+                (bulk("timestamp-last-updated"), Reply::Integer(*updated_ms)),
             ])
         };
         self.entries.lock().iter().take(count).map(describe).collect()

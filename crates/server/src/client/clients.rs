@@ -6,7 +6,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use pontoon_connection::notify::Mailbox;
 use pontoon_kv::Database;
-use pontoon_resp::{Protocol, Value};
+use pontoon_resp::{Protocol, Reply};
 use tokio::{
     sync::{Notify, oneshot},
     time::Instant,
@@ -35,7 +35,7 @@ pub(crate) struct ClientInfo {
     labels: Mutex<Labels>,
     activity: Mutex<Activity>,
     /// Ends the wait of a command such as `BLPOP`. `None` or closed if no command waits.
-    unblock: Mutex<Option<oneshot::Sender<Value>>>,
+    unblock: Mutex<Option<oneshot::Sender<Reply>>>,
 }
 
 /// Names that describe a client. The client sets all of them except `user`. All are empty by
@@ -157,14 +157,14 @@ impl ClientInfo {
 
     /// Marks the client as blocked. Returns a channel through which [`ClientInfo::unblock`] ends
     /// the wait.
-    pub(crate) fn on_blocked(&self) -> oneshot::Receiver<Value> {
+    pub(crate) fn on_blocked(&self) -> oneshot::Receiver<Reply> {
         let (unblock, unblocked) = oneshot::channel();
         *self.unblock.lock() = Some(unblock);
         unblocked
     }
 
     /// Ends the wait of a blocked client with a reply. Returns false if the client isn't blocked.
-    pub(crate) fn unblock(&self, reply: Value) -> bool {
+    pub(crate) fn unblock(&self, reply: Reply) -> bool {
         let unblock = self.unblock.lock().take();
         unblock.is_some_and(|unblock| unblock.send(reply).is_ok())
     }

@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 use tokio::time::{Instant, sleep};
 
 use super::service::Service;
@@ -40,17 +40,17 @@ pub(crate) enum Endpoint {
 
 impl Endpoint {
     /// Returns the push for such a client, unless the client couldn't use the successor's address.
-    pub(crate) fn push(self, successor: &Successor) -> Option<Value> {
+    pub(crate) fn push(self, successor: &Successor) -> Option<Reply> {
         let host = successor.address.rsplit_once(':')?.0;
         let (seconds, address) = match self {
-            Endpoint::None => (MOVE_TIMEOUT.as_secs().cast_signed(), Value::Null),
+            Endpoint::None => (MOVE_TIMEOUT.as_secs().cast_signed(), Reply::Nil),
             // The libraries can't parse an IPv6 address.
             _ if host.contains(':') => return None,
             Endpoint::Name if host.parse::<Ipv4Addr>().is_ok() => return None,
-            _ => (SECONDS_WITH_ADDRESS, Value::Bulk(successor.address.clone().into())),
+            _ => (SECONDS_WITH_ADDRESS, Reply::Bytes(successor.address.clone().into())),
         };
-        let number = Value::Integer(successor.number.cast_signed());
-        Some(Value::Push(vec![Value::Simple("MOVING".into()), number, Value::Integer(seconds), address]))
+        let number = Reply::Integer(successor.number.cast_signed());
+        Some(Reply::Push(vec![Reply::Status("MOVING".into()), number, Reply::Integer(seconds), address]))
     }
 }
 
@@ -75,9 +75,9 @@ pub(crate) async fn move_clients(service: Arc<Service>) {
 
 /// Chooses an address among the answers to `PONTOON READY`. Prefers one with this server's port,
 /// because redis-py changes only the host.
-fn choose(answers: &[Value], own: SocketAddr) -> Option<String> {
+fn choose(answers: &[Reply], own: SocketAddr) -> Option<String> {
     let addresses = answers.iter().filter_map(|answer| match answer {
-        Value::Array(list) if let [Value::Bulk(address)] = &list[..] => {
+        Reply::Array(list) if let [Reply::Bytes(address)] = &list[..] => {
             String::from_utf8(address.to_vec()).ok()
         }
         _ => None,
@@ -104,8 +104,8 @@ mod tests {
 
     #[test]
     fn a_successor_has_the_same_port_if_possible() {
-        let answer = |address: &'static str| Value::Array(vec![Value::Bulk(address.into())]);
-        let answers = [Value::Array(Vec::new()), answer("a:17001"), answer("b:7001")];
+        let answer = |address: &'static str| Reply::Array(vec![Reply::Bytes(address.into())]);
+        let answers = [Reply::Array(Vec::new()), answer("a:17001"), answer("b:7001")];
         let from = |port: u16| choose(&answers, ([10, 0, 0, 1], port).into());
         assert_eq!([7001, 7002].map(from), ["b:7001", "a:17001"].map(|address| Some(address.to_string())));
     }

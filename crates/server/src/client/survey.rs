@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
 use bytes::Bytes;
 use pontoon_kv::acl::User;
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -93,22 +93,22 @@ fn own_slow_requests(service: &Service) -> Report {
 }
 
 /// Answers the question of another member's survey. Returns `None` for any other question.
-pub(super) fn answer_member(words: &[Bytes], service: &Service) -> Option<Value> {
+pub(super) fn answer_member(words: &[Bytes], service: &Service) -> Option<Reply> {
     match words {
         [question] if *question == SAMPLE => {
             let own = service.history.own.lock().clone();
-            Some(own.map_or(Value::Null, |own| encode(&Sample { clock_ms: unix_ms(), ..own })))
+            Some(own.map_or(Reply::Nil, |own| encode(&Sample { clock_ms: unix_ms(), ..own })))
         }
         [question] if *question == SLOW => Some(encode(&own_slow_requests(service))),
         _ => None,
     }
 }
 
-pub(super) fn encode(value: &impl Serialize) -> Value {
-    Value::Bulk(serde_json::to_vec(value).expect("all keys of maps are texts or numbers").into())
+pub(super) fn encode(value: &impl Serialize) -> Reply {
+    Reply::Bytes(serde_json::to_vec(value).expect("all keys of maps are texts or numbers").into())
 }
 
-fn decode<T: DeserializeOwned>(answer: &Value) -> Option<T> {
-    let Value::Bulk(json) = answer else { return None };
+fn decode<T: DeserializeOwned>(answer: &Reply) -> Option<T> {
+    let Reply::Bytes(json) = answer else { return None };
     serde_json::from_slice(json).ok()
 }

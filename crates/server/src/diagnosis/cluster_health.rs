@@ -6,7 +6,7 @@ use std::fmt;
 
 use pontoon_kv::{ConfState, NodeId};
 use pontoon_replica::Follower;
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 pub(crate) use self::electorate::Electorate;
 use crate::core::CoreHandle;
@@ -71,11 +71,11 @@ impl ClusterHealth {
     }
 
     /// Encodes the health for another server, with one list for each field.
-    pub(crate) fn to_answer(&self) -> Value {
-        let integer = |number: u64| Value::Integer(number.cast_signed());
-        let nodes = |nodes: &[NodeId]| Value::Array(nodes.iter().map(|node| integer(node.0)).collect());
-        let survived = Value::Array(vec![integer(self.failures_survived as u64)]);
-        Value::Array(vec![
+    pub(crate) fn to_answer(&self) -> Reply {
+        let integer = |number: u64| Reply::Integer(number.cast_signed());
+        let nodes = |nodes: &[NodeId]| Reply::Array(nodes.iter().map(|node| integer(node.0)).collect());
+        let survived = Reply::Array(vec![integer(self.failures_survived as u64)]);
+        Reply::Array(vec![
             survived,
             nodes(&self.silent),
             nodes(&self.full),
@@ -85,10 +85,10 @@ impl ClusterHealth {
     }
 
     /// Finds the leader's answer among the answers of several servers, and decodes it.
-    pub(crate) fn find(answers: Vec<Value>) -> Option<ClusterHealth> {
-        let list = |value| if let Value::Array(list) = value { Some(list) } else { None };
+    pub(crate) fn find(answers: Vec<Reply>) -> Option<ClusterHealth> {
+        let list = |value| if let Reply::Array(list) = value { Some(list) } else { None };
         let number =
-            |value| if let Value::Integer(number) = value { Some(number.cast_unsigned()) } else { None };
+            |value| if let Reply::Integer(number) = value { Some(number.cast_unsigned()) } else { None };
         let mut fields = answers.into_iter().find_map(list)?.into_iter().filter_map(list);
         let mut next = || fields.next().map(|field| field.into_iter().filter_map(number));
         Some(ClusterHealth {
@@ -196,6 +196,6 @@ mod tests {
         let text = "degraded: no answer from server 2, 4, and the cluster can't survive another failure; the removal of \
             server 3 waits for server 2, 4: start it, or remove it, too";
         assert_eq!(health.to_string(), text);
-        assert_eq!(ClusterHealth::find(vec![Value::Null, health.to_answer()]), Some(health));
+        assert_eq!(ClusterHealth::find(vec![Reply::Nil, health.to_answer()]), Some(health));
     }
 }

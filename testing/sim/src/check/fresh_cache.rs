@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use super::{Violation, ensure};
 
@@ -40,16 +40,16 @@ pub(crate) enum CacheRequest {
 
 impl FreshCache {
     /// Takes the keys of an invalidation. Anything but an array stands for all keys.
-    pub(crate) fn on_invalidation(&mut self, keys: &Value) {
-        let Value::Array(keys) = keys else { return self.entries.clear() };
-        self.entries.retain(|key, _| !keys.contains(&Value::Bulk(key.clone())));
+    pub(crate) fn on_invalidation(&mut self, keys: &Reply) {
+        let Reply::Array(keys) = keys else { return self.entries.clear() };
+        self.entries.retain(|key, _| !keys.contains(&Reply::Bytes(key.clone())));
     }
 
     /// Takes a reply. `unanswered` counts the later requests that the client has already sent.
     pub(crate) fn on_reply(
         &mut self,
         request: CacheRequest,
-        reply: &Value,
+        reply: &Reply,
         unanswered: usize,
     ) -> Result<(), Violation> {
         self.replies += 1;
@@ -81,11 +81,11 @@ impl FreshCache {
 }
 
 /// The value in the reply to a `GET`, or to a transaction with one. `None`: the request has failed.
-fn value(reply: &Value) -> Option<Option<Bytes>> {
+fn value(reply: &Reply) -> Option<Option<Bytes>> {
     match reply {
-        Value::Null => Some(None),
-        Value::Bulk(value) => Some(Some(value.clone())),
-        Value::Array(replies) => value(replies.first()?),
+        Reply::Nil => Some(None),
+        Reply::Bytes(value) => Some(Some(value.clone())),
+        Reply::Array(replies) => value(replies.first()?),
         _ => None,
     }
 }

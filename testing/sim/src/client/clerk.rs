@@ -10,9 +10,9 @@ use pontoon_clerk::{
     ClerkError, ClerkOptions,
     machine::{CallId, ClerkMachine, ConnectionId, Input, Output, Request as ClerkRequest, WireRequest},
 };
-use pontoon_kv::{CommandError, Refusal, Reply, Seq, SessionId};
+use pontoon_kv::{Refusal, Seq, SessionId};
 use pontoon_replica::{Answer, NotExecuted, Request};
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 use pontoon_swarm::Rng;
 
 use super::{Attempt, Client, Effect};
@@ -44,7 +44,7 @@ struct Connection {
     server: Server,
     /// Sent requests, in order. The Clerk must get the replies in this order, so a reply that
     /// arrives too early waits here.
-    pending: VecDeque<(Attempt, Option<Value>)>,
+    pending: VecDeque<(Attempt, Option<Reply>)>,
 }
 
 impl ClerkClient {
@@ -99,7 +99,7 @@ impl ClerkClient {
             Output::Send { connection, request: WireRequest::Identify } => {
                 return Some(Input::Reply(
                     connection,
-                    Value::Array(vec![Value::Bulk("id".into()), Value::Integer(0)]),
+                    Reply::Array(vec![Reply::Bytes("id".into()), Reply::Integer(0)]),
                 ));
             }
             Output::Disconnect(connection) => drop(self.connections.remove(&connection)),
@@ -189,12 +189,12 @@ fn request(sent: &WireRequest) -> Request {
 
 /// Converts an answer to the reply that a real server sends. An error has only its code, which is
 /// enough for the Clerk's decisions.
-fn value(answer: Answer) -> Value {
-    let error = |code: &'static str| Value::Error(code.into());
+fn value(answer: Answer) -> Reply {
+    let error = |code: &'static str| Reply::Error(code.into());
     match answer {
-        Answer::Reply(reply) => value_of(reply),
-        Answer::Done => Value::OK,
-        Answer::Opened(session) => Value::Bulk(session.to_string().into()),
+        Answer::Reply(reply) => as_received(reply),
+        Answer::Done => Reply::Ok,
+        Answer::Opened(session) => Reply::Bytes(session.to_string().into()),
         Answer::Unknown(_) => error("UNKNOWN"),
         Answer::NotExecuted(reason) => error(match reason {
             NotExecuted::NoMajority
@@ -211,52 +211,28 @@ fn value(answer: Answer) -> Value {
     }
 }
 
-fn value_of(reply: Reply) -> Value {
-    match reply {
-        Reply::Ok => Value::OK,
-        Reply::Nil => Value::Null,
-        Reply::NullArray => Value::NullArray,
-        Reply::Integer(number) => Value::Integer(number),
-        Reply::Bytes(bytes) => Value::Bulk(bytes),
-        Reply::Array(replies) | Reply::Set(replies) => {
-            Value::Array(replies.into_iter().map(value_of).collect())
-        }
-        Reply::Streams(streams) => {
-            let pair = |(key, entries)| Value::Array(vec![value_of(key), value_of(entries)]);
-            Value::Array(streams.into_iter().map(pair).collect())
-        }
-        Reply::Map(pairs) | Reply::Pairs(pairs) => {
-            Value::Array(pairs.into_iter().flat_map(<[Reply; 2]>::from).map(value_of).collect())
-        }
-        Reply::Status(text) | Reply::Decimal(text) => Value::Bulk(text.into_owned().into()),
-        Reply::Double(score) => Value::Bulk(f64::from(score).to_string().into()),
-        Reply::Error(error) => Value::Error(error.into_text()),
-        other => panic!("no client of the simulator asks for {other:?}"),
-    }
-}
-
 /// Returns a reply as it comes out of a [`ClerkClient`]: with the types of RESP2.
 pub(crate) fn as_received(sent: Reply) -> Reply {
-    reply(value_of(sent))
-}
-
-/// Converts a reply of a real server.
-pub(crate) fn reply(value: Value) -> Reply {
-    match value {
-        Value::NullArray => Reply::NullArray,
-        Value::Array(values) => Reply::Array(values.into_iter().map(reply).collect()),
-        Value::Error(text) => Reply::Error(CommandError::from(text.into_owned())),
-        Value::Simple(_) => Reply::Ok,
-        Value::Null => Reply::Nil,
-        Value::Integer(number) => Reply::Integer(number),
-        Value::Bulk(bytes) => Reply::Bytes(bytes),
-        other => panic!("no server replies with {other:?}"),
+    match sent {
+        Reply::Array(replies) | Reply::Set(replies) => {
+            Reply::Array(replies.into_iter().map(as_received).collect())
+        }
+        Reply::Streams(streams) => {
+            let pair = |(key, entries)| Reply::Array(vec![as_received(key), as_received(entries)]);
+            Reply::Array(streams.into_iter().map(pair).collect())
+        }
+        Reply::Map(pairs) | Reply::Pairs(pairs) => {
+            Reply::Array(pairs.into_iter().flat_map(<[Reply; 2]>::from).map(as_received).collect())
+        }
+        Reply::Decimal(text) => Reply::Bytes(text.into_owned().into()),
+        Reply::Double(score) => Reply::Bytes(f64::from(score).to_string().into()),
+        other => other,
     }
 }
 
-fn outcome(outcome: Result<Value, ClerkError>) -> Outcome {
+fn outcome(outcome: Result<Reply, ClerkError>) -> Outcome {
     match outcome {
-        Ok(value) => Outcome::Reply(reply(value)),
+        Ok(reply) => Outcome::Reply(reply),
         Err(ClerkError::NotExecuted { .. } | ClerkError::Rejected(_)) => Outcome::NotExecuted,
         Err(ClerkError::Unknown { .. } | ClerkError::ScriptFailed(_)) => Outcome::Unknown,
     }

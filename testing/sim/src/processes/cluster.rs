@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use super::{
     Processes,
@@ -166,7 +166,7 @@ impl Cluster for Processes {
         let equal = wait_until(self, 10 * SECOND, |cluster| {
             let digest = |server: &Server| ask(cluster.servers[*server].port, &["DEBUG", "DIGEST"]).ok();
             digests = servers.iter().map(digest).collect();
-            let is_digest = matches!(digests[0], Some(Value::Simple(_) | Value::Bulk(_)));
+            let is_digest = matches!(digests[0], Some(Reply::Status(_) | Reply::Bytes(_)));
             is_digest && digests.iter().all(|digest| *digest == digests[0])
         })?;
         ensure!(equal, "all states are equal", "{digests:?}");

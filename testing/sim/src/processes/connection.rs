@@ -8,9 +8,9 @@ use std::{
 };
 
 use bytes::BytesMut;
-use pontoon_resp::{ReplyLimits, ReplyParser, Value, encode_request};
+use pontoon_resp::{Reply, ReplyLimits, ReplyParser, encode_request};
 
-use crate::{client::reply, history::Outcome};
+use crate::history::Outcome;
 
 /// Time limit of a read, longer than a server's request timeout of 4 s.
 const TIMEOUT: Duration = Duration::from_secs(8);
@@ -36,7 +36,7 @@ impl Connection {
         self.stream.write_all(&request)
     }
 
-    pub(super) fn receive(&mut self) -> io::Result<Value> {
+    pub(super) fn receive(&mut self) -> io::Result<Reply> {
         let mut chunk = vec![0; 64 << 10];
         loop {
             if let Some(value) = self.parser.parse(&mut self.buffer).map_err(io::Error::other)? {
@@ -51,25 +51,25 @@ impl Connection {
 }
 
 /// Sends a request on a new connection, and returns the reply.
-pub(super) fn ask(port: u16, words: &[impl AsRef<[u8]>]) -> io::Result<Value> {
+pub(super) fn ask(port: u16, words: &[impl AsRef<[u8]>]) -> io::Result<Reply> {
     let mut connection = Connection::open(port)?;
     connection.send(words)?;
     connection.receive()
 }
 
 /// Converts the reply to a command without a session.
-pub(super) fn outcome(result: io::Result<Value>) -> Outcome {
+pub(super) fn outcome(result: io::Result<Reply>) -> Outcome {
     match result {
-        Ok(Value::Error(reason)) if reason.starts_with("UNKNOWN") => Outcome::Unknown,
-        Ok(Value::Error(_)) => Outcome::NotExecuted,
-        Ok(value) => Outcome::Reply(reply(value)),
+        Ok(Reply::Error(reason)) if reason.starts_with("UNKNOWN") => Outcome::Unknown,
+        Ok(Reply::Error(_)) => Outcome::NotExecuted,
+        Ok(reply) => Outcome::Reply(reply),
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => Outcome::NotExecuted,
         Err(_) => Outcome::Unknown,
     }
 }
 
 pub(super) fn raft_info(port: u16) -> io::Result<BTreeMap<String, String>> {
-    let Value::Bulk(text) = ask(port, &["INFO", "raft"])? else {
+    let Reply::Bytes(text) = ask(port, &["INFO", "raft"])? else {
         return Err(io::Error::other("the reply to INFO is no text"));
     };
     let text = String::from_utf8_lossy(&text);

@@ -9,7 +9,7 @@
 use std::fs;
 
 use bytes::Bytes;
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use super::{
     Processes,
@@ -99,7 +99,7 @@ fn write_in_sessions(port: u16, sessions: u64, words: &[Bytes]) -> std::io::Resu
     let mut connection = Connection::open(port)?;
     (0..sessions).try_for_each(|_| connection.send(&["SESSION", "OPEN"]))?;
     let ids = (0..sessions).map(|_| match connection.receive()? {
-        Value::Bulk(id) => Ok(id),
+        Reply::Bytes(id) => Ok(id),
         other => Err(std::io::Error::other(format!("{other:?} is no session"))),
     });
     for id in ids.collect::<Result<Vec<_>, _>>()? {
@@ -108,7 +108,7 @@ fn write_in_sessions(port: u16, sessions: u64, words: &[Bytes]) -> std::io::Resu
         connection.send(&[&once[..], words].concat())?;
     }
     for _ in 0..sessions {
-        if let Value::Error(reason) = connection.receive()? {
+        if let Reply::Error(reason) = connection.receive()? {
             return Err(std::io::Error::other(reason.into_owned()));
         }
     }

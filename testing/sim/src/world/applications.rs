@@ -9,8 +9,7 @@
 use std::collections::VecDeque;
 
 use bytes::{Bytes, BytesMut};
-use pontoon_kv::Reply;
-use pontoon_resp::{ReplyParser, Value, parse_integer};
+use pontoon_resp::{Reply, ReplyParser, parse_integer};
 use pontoon_swarm::Rng;
 
 use super::{
@@ -163,14 +162,14 @@ impl Applications {
     }
 
     /// Checks a reply or a message. Returns the name of the counter for it.
-    fn on_reply(&mut self, id: usize, reply: Value) -> Result<&'static str, Violation> {
+    fn on_reply(&mut self, id: usize, reply: Reply) -> Result<&'static str, Violation> {
         let Application { expected, order, subscription, watched, cache, .. } = &mut self.all[id];
-        if let (Some(cache), Value::Push(push)) = (&mut *cache, &reply) {
+        if let (Some(cache), Reply::Push(push)) = (&mut *cache, &reply) {
             cache.on_invalidation(&push[1]);
             return Ok("invalidations of caches");
         }
-        let parts = if let Value::Array(parts) = &reply { &parts[..] } else { &[] };
-        let error = if let Value::Error(text) = &reply { Some(text) } else { None };
+        let parts = if let Reply::Array(parts) = &reply { &parts[..] } else { &[] };
+        let error = if let Reply::Error(text) = &reply { Some(text) } else { None };
         let before =
             if let Some(Expected::Tick(_)) = expected.front() { std::mem::take(watched).1 } else { None };
         match (expected.pop_front(), parts, error) {
@@ -183,7 +182,7 @@ impl Applications {
             (Some(Expected::Popped(_)), _, Some(error)) if error.starts_with("UNKNOWN") => {
                 self.jobs.on_lost_take(Queue::PoppedList);
             }
-            (None, [_, _, Value::Bulk(name)], _) if let Some(subscription) = subscription => {
+            (None, [_, _, Reply::Bytes(name)], _) if let Some(subscription) = subscription => {
                 self.messages.on_message(*subscription, name.clone());
                 return Ok("messages for subscribers");
             }
@@ -193,11 +192,11 @@ impl Applications {
             (Some(Expected::Subscribed), _, Some(_)) => *subscription = None,
             (Some(Expected::Any | Expected::Subscribed), ..) | (Some(_), _, Some(_)) => {}
             (Some(Expected::Pushed(job)), ..) => self.jobs.on_push_end(&job, &Outcome::Reply(Reply::Ok)),
-            (Some(Expected::Tick(_) | Expected::Popped(_)), ..) if reply == Value::Null => {}
+            (Some(Expected::Tick(_) | Expected::Popped(_)), ..) if reply == Reply::Nil => {}
             (
                 Some(Expected::Tick(name)),
-                [Value::Integer(left), Value::Integer(right), _]
-                | [Value::Integer(left), _, Value::Integer(right), _],
+                [Reply::Integer(left), Reply::Integer(right), _]
+                | [Reply::Integer(left), _, Reply::Integer(right), _],
                 _,
             ) => {
                 ensure!(left == right, "a transaction is one step", "a{id} gets {reply:?}");
@@ -206,8 +205,8 @@ impl Applications {
                 order.on_counter(id, *left)?;
                 self.messages.on_published(name, *left);
             }
-            (Some(Expected::Popped(_)), [Value::Bulk(key), _], _) if key == "awaited-other" => {}
-            (Some(Expected::Popped(call)), [_, Value::Bulk(job)], _) => {
+            (Some(Expected::Popped(_)), [Reply::Bytes(key), _], _) if key == "awaited-other" => {}
+            (Some(Expected::Popped(call)), [_, Reply::Bytes(job)], _) => {
                 self.jobs.on_delivery(call, job)?;
                 return Ok("jobs for blocked workers");
             }
@@ -224,11 +223,11 @@ impl Applications {
     }
 }
 
-fn counter(value: &Value) -> Option<i64> {
+fn counter(value: &Reply) -> Option<i64> {
     match value {
-        Value::Null => Some(0),
-        Value::Integer(number) => Some(*number),
-        Value::Bulk(digits) => parse_integer(digits),
+        Reply::Nil => Some(0),
+        Reply::Integer(number) => Some(*number),
+        Reply::Bytes(digits) => parse_integer(digits),
         _ => None,
     }
 }

@@ -165,7 +165,7 @@ impl World {
 
     /// Whether this is the refusal of a script that stores data, in a run with full disks.
     fn is_refused_for_space(&self, reply: &Reply) -> bool {
-        *reply == Reply::Error(CommandError::DISK_FULL_IN_SCRIPT)
+        *reply == Reply::from(CommandError::DISK_FULL_IN_SCRIPT)
             && self.counts.get(&FaultKind::LittleSpace.name()) > 0
     }
 

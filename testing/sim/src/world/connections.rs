@@ -29,7 +29,7 @@ use pontoon_kv::{
     registry::{FOR_SUBSCRIBERS, PING, PUBSUB, Spec, class},
 };
 use pontoon_replica::{Answer, Request, Unknown};
-use pontoon_resp::{Protocol, Sink, Value, parse_integer};
+use pontoon_resp::{Protocol, Reply, Sink, parse_integer};
 
 use super::{
     ProcessEvent, World, node_id,
@@ -220,7 +220,7 @@ impl State {
         match control {
             Control::Begin(cluster) => match check_cluster(&cluster, self.members.cluster.id) {
                 Ok(()) => self.proxy = Some(Proxied::default()),
-                Err(error) => return Action::Reply(Value::Error(error.into())),
+                Err(error) => return Action::Reply(Reply::Error(error.into())),
             },
             Control::OtherVersion(_) => unreachable!("there's one version"),
             Control::Abort => self.transaction.refuse_command(),
@@ -250,7 +250,7 @@ impl State {
                 }));
             }
         }
-        Action::Reply(Value::OK)
+        Action::Reply(Reply::Ok)
     }
 
     fn command(&mut self, words: &[Bytes], waited_ms: u64, limits: &Limits) -> Action<State> {
@@ -268,14 +268,14 @@ impl State {
             (b"PONTOON", _) => Action::Reply(member_list(&self.members)),
             (b"HELLO", _) => {
                 self.protocol = Protocol::Resp3;
-                Action::Reply(Value::OK)
+                Action::Reply(Reply::Ok)
             }
             (b"CLIENT", _) => {
                 let [is_broadcast, skips_own_writes] =
                     ["BCAST", "NOLOOP"].map(|flag| words.contains(&flag.into()));
                 let options = Options { is_broadcast, skips_own_writes, ..Options::default() };
                 self.tracking.turn_on(options).expect("a client turns tracking on once");
-                Action::Reply(Value::OK)
+                Action::Reply(Reply::Ok)
             }
             (b"MULTI", _) => Action::Reply(transaction.begin(Database::FIRST)),
             (b"WATCH", _) => transaction.watch(Database::FIRST, &words[1..], |own| &mut own.transaction),

@@ -4,7 +4,7 @@
 //! Unless the options name the id, the pool waits until each given server has answered or failed.
 //! If the answers differ, it never serves: asking again could pin whichever cluster is up then.
 
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 use tracing::{error, warn};
 
 use super::{Pool, server::State};
@@ -39,14 +39,14 @@ impl<T: Copy + PartialEq> Pool<T> {
     }
 
     /// Handles the reply to `PONTOON ID`.
-    pub(super) fn on_identity(&mut self, at: usize, connection: ConnectionId, reply: Value) {
+    pub(super) fn on_identity(&mut self, at: usize, connection: ConnectionId, reply: Reply) {
         let (cluster, member) = match Verdict::of(reply) {
-            Verdict::Result(Value::Array(ref ids))
-                if let [Value::Bulk(cluster), Value::Integer(member)] = &ids[..] =>
+            Verdict::Result(Reply::Array(ref ids))
+                if let [Reply::Bytes(cluster), Reply::Integer(member)] = &ids[..] =>
             {
                 (String::from_utf8_lossy(cluster).into_owned(), member.cast_unsigned())
             }
-            Verdict::Result(Value::Array(ids)) if ids.first() == Some(&Value::Null) => {
+            Verdict::Result(Reply::Array(ids)) if ids.first() == Some(&Reply::Nil) => {
                 return self
                     .disconnect(at, "it is starting, or its cluster has never had a majority".to_string());
             }

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use super::{
     Pool,
@@ -53,7 +53,7 @@ impl<T: Copy + PartialEq> Pool<T> {
     }
 
     /// Adds the members that aren't known yet, and forgets learned servers that have left.
-    pub(super) fn on_members(&mut self, reply: &Value) {
+    pub(super) fn on_members(&mut self, reply: &Reply) {
         // After an error, the user may get the right later.
         self.members.ask_at = Some(self.now + INTERVAL);
         let members = parse(reply);
@@ -88,11 +88,11 @@ impl<T: Copy + PartialEq> Pool<T> {
 
 /// Reads the id and the client address of each member in the reply to `PONTOON MEMBERS`. A
 /// founder has no address until it has announced one.
-fn parse(reply: &Value) -> Vec<(i64, Option<String>)> {
-    let Value::Array(rows) = reply else { return Vec::new() };
-    let member = |row: &Value| {
-        let Value::Array(row) = row else { return None };
-        let [Value::Integer(id), _, Value::Bulk(address), ..] = &row[..] else { return None };
+fn parse(reply: &Reply) -> Vec<(i64, Option<String>)> {
+    let Reply::Array(rows) = reply else { return Vec::new() };
+    let member = |row: &Reply| {
+        let Reply::Array(row) = row else { return None };
+        let [Reply::Integer(id), _, Reply::Bytes(address), ..] = &row[..] else { return None };
         Some((*id, std::str::from_utf8(address).ok().filter(|address| is_address(address)).map(String::from)))
     };
     rows.iter().filter_map(member).collect()

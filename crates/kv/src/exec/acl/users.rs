@@ -118,7 +118,7 @@ impl Users {
         }
         match self.try_change(change, state) {
             Ok(reply) => reply,
-            Err(error) => Some(Reply::Error(error)),
+            Err(error) => Some(error.into()),
         }
     }
 

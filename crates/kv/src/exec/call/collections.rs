@@ -310,7 +310,7 @@ mod tests {
         state.begin(Index(1), ClusterTime(0));
         let command = Command::new(&FORGETFUL, Database::FIRST, &["key".into()]).unwrap();
         let reply = execute(&mut state, &command, &Limits::default(), &mut Budget::new(1 << 20, true));
-        assert_eq!(reply.unwrap(), Reply::Error(CommandError::UNSAVED_PAGES));
+        assert_eq!(reply.unwrap(), Reply::from(CommandError::UNSAVED_PAGES));
         assert!(state.finish().0.is_empty());
     }
 }

@@ -5,9 +5,8 @@ use std::borrow::Cow;
 
 use bytes::BufMut;
 
-use super::Double;
 use crate::{
-    CommandError, Reply,
+    Reply,
     codec::{DecodeError, Decoder, Encoding, put_bytes, put_list, put_signed},
 };
 
@@ -29,10 +28,10 @@ impl Encoding for Reply {
             Reply::Bytes(value) => put_text(out, 4, value),
             Reply::Array(replies) => put_replies(out, 5, replies),
             Reply::Status(text) => put_text(out, 7, text.as_bytes()),
-            Reply::Error(error) => put_text(out, 8, error.text().as_bytes()),
-            Reply::Double(Double { bits }) => {
+            Reply::Error(text) => put_text(out, 8, text.as_bytes()),
+            Reply::Double(number) => {
                 out.push(9);
-                out.put_u64_le(*bits);
+                out.put_f64_le((*number).into());
             }
             Reply::Boolean(truth) => out.extend([10, u8::from(*truth)]),
             Reply::Map(pairs) => put_pairs(out, 11, pairs),
@@ -43,6 +42,7 @@ impl Encoding for Reply {
             Reply::Verbatim(text) => put_text(out, 14, text),
             Reply::BigNumber(digits) => put_text(out, 15, digits.as_bytes()),
             Reply::Decimal(text) => put_text(out, 17, text.as_bytes()),
+            Reply::Push(_) => unreachable!("no command on data replies with a push"),
         }
     }
 
@@ -91,8 +91,8 @@ fn read(from: &mut Decoder, tag: u8, depth: u32) -> Result<Reply, DecodeError> {
         4 => Reply::Bytes(from.bytes()?),
         5 => Reply::Array(from.list(1, inner)?),
         7 => Reply::Status(read_text(from)?.into()),
-        8 => Reply::Error(CommandError::from(read_text(from)?)),
-        9 => Reply::Double(Double { bits: u64::from_le_bytes(from.array()?) }),
+        8 => Reply::Error(read_text(from)?.into()),
+        9 => Reply::Double(f64::from_le_bytes(from.array()?).into()),
         10 => Reply::Boolean(from.bool("truth value")?),
         11 => Reply::Map(from.list(2, |from| Ok((inner(from)?, inner(from)?)))?),
         12 => Reply::Set(from.list(1, inner)?),

@@ -32,7 +32,7 @@ impl Libraries {
             &mut self.machine,
             Proposal::Server { session, seq, ack: seq, attempt: 0, slot: None, command },
         ) {
-            Outcome::Reply(Reply::Error(error)) => Err(error),
+            Outcome::Reply(Reply::Error(error)) => Err(error.into()),
             _ => Ok(()),
         }
     }

@@ -2,10 +2,9 @@
 
 use bytes::Bytes;
 use hyper::StatusCode;
-use pontoon_connection::reply;
 use pontoon_kv::{Command, Database, acl::User, glob::matches, registry};
 use pontoon_replica::Answer;
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
 
@@ -47,7 +46,7 @@ pub(super) struct Browser<'a> {
 
 /// A part of a value. Each row is an array.
 struct Page {
-    rows: Vec<Value>,
+    rows: Vec<Reply>,
     /// The cursor of the next page.
     next: Option<String>,
 }
@@ -77,8 +76,9 @@ impl<'a> Browser<'a> {
             let words =
                 [cursor.into(), "MATCH".into(), pattern.clone(), "COUNT".into(), count.to_string().into()];
             let (next, found) = split_scan(self.read(self.command("scan", &words)?).await?);
-            let found =
-                found.into_iter().filter_map(|key| if let Value::Bulk(key) = key { Some(key) } else { None });
+            let found = found
+                .into_iter()
+                .filter_map(|key| if let Reply::Bytes(key) = key { Some(key) } else { None });
             keys.extend(found.filter(|key| readable.iter().any(|pattern| matches(pattern, key))));
             (cursor, scanned) = (next, scanned + count);
             if cursor == "0" || keys.len() >= PAGE_LEN {
@@ -91,7 +91,7 @@ impl<'a> Browser<'a> {
         let sizes = self.read_each(types.iter().map(size_command).zip(&keys)).await?;
         let row = |(at, key): (usize, &Bytes)| {
             json!({
-                "key": to_json(Value::Bulk(key.clone())),
+                "key": to_json(Reply::Bytes(key.clone())),
                 "is_cut": key.len() > TEXT_BYTES_MAX,
                 "type": types[at],
                 "ttl_ms": lifetimes[at],
@@ -151,7 +151,7 @@ impl<'a> Browser<'a> {
     async fn string(&self) -> Result<Page, Refusal> {
         let start = self.offset()?;
         let range = [start, start + TEXT_BYTES_MAX].map(|offset| offset.to_string());
-        let Value::Bulk(mut text) = self.on_key("getrange", &[&range[0], &range[1]]).await? else {
+        let Reply::Bytes(mut text) = self.on_key("getrange", &[&range[0], &range[1]]).await? else {
             return Ok(Page { rows: Vec::new(), next: None });
         };
         // The page ends before a character of UTF-8, not inside of it.
@@ -161,7 +161,7 @@ impl<'a> Browser<'a> {
             text.truncate(end);
             (start + end).to_string()
         });
-        Ok(Page { rows: vec![Value::Array(vec![Value::Integer(start as i64), Value::Bulk(text)])], next })
+        Ok(Page { rows: vec![Reply::Array(vec![Reply::Integer(start as i64), Reply::Bytes(text)])], next })
     }
 
     /// Reads elements by their position. Each row begins with that position.
@@ -172,14 +172,14 @@ impl<'a> Browser<'a> {
         let elements = flatten(self.on_key(name, &words).await?);
         let rows = elements.chunks_exact(1 + options.len());
         let next = (rows.len() > len).then(|| (start + len).to_string());
-        let numbered = |(row, at): (&[Value], i64)| Value::Array([&[Value::Integer(at)], row].concat());
+        let numbered = |(row, at): (&[Reply], i64)| Reply::Array([&[Reply::Integer(at)], row].concat());
         Ok(Page { rows: rows.take(len).zip(start as i64..).map(numbered).collect(), next })
     }
 
     async fn scan(&self, name: &str, width: usize, len: usize) -> Result<Page, Refusal> {
         let words = [self.cursor.as_deref().unwrap_or("0"), "COUNT", &len.to_string()];
         let (next, elements) = split_scan(self.on_key(name, &words).await?);
-        let rows = elements.chunks_exact(width).map(|row| Value::Array(row.to_vec())).collect();
+        let rows = elements.chunks_exact(width).map(|row| Reply::Array(row.to_vec())).collect();
         Ok(Page { rows, next: (next != "0").then_some(next) })
     }
 
@@ -199,7 +199,7 @@ impl<'a> Browser<'a> {
         let mut groups = Vec::new();
         for group in flatten(self.read(command).await.ok()?).into_iter().take(SHOWN_MAX) {
             let fields = flatten(group);
-            let Some(Value::Bulk(name)) = fields.get(1).cloned() else { continue };
+            let Some(Reply::Bytes(name)) = fields.get(1).cloned() else { continue };
             let words = [self.key.clone(), name, "-".into(), "+".into(), SHOWN_MAX.to_string().into()];
             let pending = match self.command("xpending", &words) {
                 Ok(command) => self.read(command).await.ok().map(to_json),
@@ -226,14 +226,14 @@ impl<'a> Browser<'a> {
         self.user.permit(command).map_err(Refusal::forbidden)
     }
 
-    async fn on_key(&self, name: &str, words: &[&str]) -> Result<Value, Refusal> {
+    async fn on_key(&self, name: &str, words: &[&str]) -> Result<Reply, Refusal> {
         let words = words.iter().map(|word| Bytes::copy_from_slice(word.as_bytes()));
         self.read(self.command(name, &[self.key.clone()].into_iter().chain(words).collect::<Vec<_>>())?).await
     }
 
-    async fn read(&self, command: Command) -> Result<Value, Refusal> {
+    async fn read(&self, command: Command) -> Result<Reply, Refusal> {
         match executed(self.core.read(vec![command]).await.remove(0))? {
-            Value::Error(error) => Err(malformed(error)),
+            Reply::Error(error) => Err(malformed(error)),
             value => Ok(value),
         }
     }
@@ -274,9 +274,9 @@ fn size_command(kind: &Json) -> &'static str {
     }
 }
 
-fn executed(answer: Answer) -> Result<Value, Refusal> {
+fn executed(answer: Answer) -> Result<Reply, Refusal> {
     let Answer::Reply(reply) = answer else { return Err(busy()) };
-    Ok(reply::executed(reply))
+    Ok(reply)
 }
 
 pub(super) fn busy() -> Refusal {
@@ -290,28 +290,28 @@ fn malformed(reason: impl ToString) -> Refusal {
 }
 
 /// Splits the reply of a scan into the next cursor and the elements.
-fn split_scan(reply: Value) -> (String, Vec<Value>) {
+fn split_scan(reply: Reply) -> (String, Vec<Reply>) {
     let mut parts = flatten(reply).into_iter();
     let cursor = parts.next().and_then(text_of);
     (cursor.unwrap_or_else(|| "0".into()), parts.next().map(flatten).unwrap_or_default())
 }
 
 /// The elements of a reply, as in RESP2.
-fn flatten(reply: Value) -> Vec<Value> {
+fn flatten(reply: Reply) -> Vec<Reply> {
     match reply {
-        Value::Array(elements) | Value::Set(elements) => elements,
-        Value::Map(pairs) | Value::Pairs(pairs) => pairs.into_iter().flat_map(<[Value; 2]>::from).collect(),
+        Reply::Array(elements) | Reply::Set(elements) => elements,
+        Reply::Map(pairs) | Reply::Pairs(pairs) => pairs.into_iter().flat_map(<[Reply; 2]>::from).collect(),
         _ => Vec::new(),
     }
 }
 
 /// The memory that a reply takes, approximately.
-fn bytes_of(value: &Value) -> usize {
-    size_of::<Value>()
+fn bytes_of(value: &Reply) -> usize {
+    size_of::<Reply>()
         + match value {
-            Value::Bulk(text) => text.len(),
-            Value::Array(elements) | Value::Set(elements) => elements.iter().map(bytes_of).sum(),
-            Value::Map(pairs) | Value::Pairs(pairs) => {
+            Reply::Bytes(text) => text.len(),
+            Reply::Array(elements) | Reply::Set(elements) => elements.iter().map(bytes_of).sum(),
+            Reply::Map(pairs) | Reply::Pairs(pairs) => {
                 pairs.iter().map(|(name, value)| bytes_of(name) + bytes_of(value)).sum()
             }
             _ => 0,
@@ -319,26 +319,26 @@ fn bytes_of(value: &Value) -> usize {
 }
 
 /// Turns a list of names and values into an object.
-fn object(fields: Vec<Value>) -> Json {
+fn object(fields: Vec<Reply>) -> Json {
     let mut fields = fields.into_iter();
     std::iter::from_fn(|| Some((text_of(fields.next()?)?, to_json(fields.next()?)))).collect()
 }
 
-fn text_of(value: Value) -> Option<String> {
+fn text_of(value: Reply) -> Option<String> {
     to_json(value).as_str().map(str::to_string)
 }
 
-fn to_json(value: Value) -> Json {
+fn to_json(value: Reply) -> Json {
     match value {
-        Value::Integer(number) => number.into(),
-        Value::Simple(text) | Value::Decimal(text) => text.into(),
-        Value::Double(number) => number.to_string().into(),
-        Value::Bulk(text) if text.len() > TEXT_BYTES_MAX => {
+        Reply::Integer(number) => number.into(),
+        Reply::Status(text) | Reply::Decimal(text) => text.into(),
+        Reply::Double(number) => f64::from(number).to_string().into(),
+        Reply::Bytes(text) if text.len() > TEXT_BYTES_MAX => {
             format!("{}... ({} more bytes)", escape(&text[..TEXT_BYTES_MAX]), text.len() - TEXT_BYTES_MAX)
                 .into()
         }
-        Value::Bulk(text) => escape(&text).into(),
-        Value::Array(_) | Value::Set(_) | Value::Map(_) | Value::Pairs(_) => {
+        Reply::Bytes(text) => escape(&text).into(),
+        Reply::Array(_) | Reply::Set(_) | Reply::Map(_) | Reply::Pairs(_) => {
             // Only the fields and values of a stream's entry can be more than that.
             let elements = flatten(value);
             let more = (elements.len() / 2).saturating_sub(PAGE_LEN);

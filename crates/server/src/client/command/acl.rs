@@ -7,7 +7,7 @@ use pontoon_kv::{
     acl::{Denied, RuleError, User, UserChange, Users, hash_passwords},
     registry::{self, *},
 };
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use super::{
     Action, Reject, command_info,
@@ -24,57 +24,57 @@ const OWN: Class = class(&[NOSCRIPT, LOADING, STALE]);
 const ALL: Class = OWN.and(ADMIN);
 
 const SUBCOMMANDS: &[ServerCommand] = &[
-    command("acl|cat", -2, OWN, Handler::Value(categories))
+    command("acl|cat", -2, OWN, Handler::Reply(categories))
         .takes("[<category>]")
         .summary("Returns all categories of commands, or the commands of one"),
     ServerCommand::new(ACL_DELUSER, Handler::Action(delete_users)).takes("<user>...").audited(),
-    command("acl|dryrun", -4, ALL, Handler::Value(dry_run))
+    command("acl|dryrun", -4, ALL, Handler::Reply(dry_run))
         .takes("<user> <command> [<argument>...]")
         .summary("Returns whether a user may run a command, without running it"),
-    command("acl|genpass", -2, OWN, Handler::Value(generate_password))
+    command("acl|genpass", -2, OWN, Handler::Reply(generate_password))
         .takes("[<bits>]")
         .summary("Returns a random password"),
-    command("acl|getuser", 3, ALL, Handler::Value(get_user))
+    command("acl|getuser", 3, ALL, Handler::Reply(get_user))
         .takes("<user>")
         .summary("Returns the rights of a user"),
     help("acl|help"),
-    command("acl|list", 2, ALL, Handler::Value(list)).summary("Returns all users with their rules"),
-    command("acl|load", 2, ALL, Handler::Value(refuse_file)).summary("Refuses: the cluster stores the users"),
+    command("acl|list", 2, ALL, Handler::Reply(list)).summary("Returns all users with their rules"),
+    command("acl|load", 2, ALL, Handler::Reply(refuse_file)).summary("Refuses: the cluster stores the users"),
     command("acl|log", -2, ALL, Handler::All(log, join_logs))
         .takes("[<count> | RESET]")
         .summary("Returns refused logins and requests of all servers"),
-    command("acl|save", 2, ALL, Handler::Value(refuse_file)).summary("Refuses: the cluster stores the users"),
+    command("acl|save", 2, ALL, Handler::Reply(refuse_file)).summary("Refuses: the cluster stores the users"),
     ServerCommand::new(ACL_SETUSER, Handler::Action(set_user)).takes("<user> [<rule>...]").audited(),
-    command("acl|users", 2, ALL, Handler::Value(names)).summary("Returns the names of all users"),
-    command("acl|whoami", 2, OWN, Handler::Value(who_am_i)).summary("Returns the name of the own user"),
+    command("acl|users", 2, ALL, Handler::Reply(names)).summary("Returns the names of all users"),
+    command("acl|whoami", 2, OWN, Handler::Reply(who_am_i)).summary("Returns the name of the own user"),
 ];
 
-fn who_am_i(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
-    Ok(Value::Bulk(state.client.labels().user.clone()))
+fn who_am_i(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
+    Ok(Reply::Bytes(state.client.labels().user.clone()))
 }
 
-fn names(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
-    Ok(Value::Array(service.users().iter().map(|user| Value::Bulk(user.name().clone())).collect()))
+fn names(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
+    Ok(Reply::Array(service.users().iter().map(|user| Reply::Bytes(user.name().clone())).collect()))
 }
 
-fn list(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+fn list(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
     let line = |user: &User| [b"user ", &user.name()[..], b" ", &user.rules().join(&b' ')].concat();
-    Ok(Value::Array(service.users().iter().map(|user| bulk(line(user))).collect()))
+    Ok(Reply::Array(service.users().iter().map(|user| bulk(line(user))).collect()))
 }
 
-fn get_user(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+fn get_user(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
     let users = service.users();
-    let Some(user) = users.get(&words[2]) else { return Ok(Value::Null) };
+    let Some(user) = users.get(&words[2]) else { return Ok(Reply::Nil) };
     let mut flags = vec![bulk(if user.is_on() { "on" } else { "off" })];
     flags.extend(user.needs_no_password().then(|| bulk("nopass")));
     let joined = |rules: &mut dyn Iterator<Item = Bytes>| bulk(rules.collect::<Vec<_>>().join(&b' '));
-    Ok(Value::Map(vec![
-        (bulk("flags"), Value::Set(flags)),
-        (bulk("passwords"), Value::Array(user.password_hashes().map(bulk).collect())),
+    Ok(Reply::Map(vec![
+        (bulk("flags"), Reply::Set(flags)),
+        (bulk("passwords"), Reply::Array(user.password_hashes().map(bulk).collect())),
         (bulk("commands"), joined(&mut user.command_rules())),
         (bulk("keys"), joined(&mut user.key_rules())),
         (bulk("channels"), joined(&mut user.channel_rules())),
-        (bulk("selectors"), Value::Array(Vec::new())),
+        (bulk("selectors"), Reply::Array(Vec::new())),
     ]))
 }
 
@@ -148,9 +148,9 @@ fn wrong_arguments(words: &[Bytes]) -> Reject {
     Reject::Other(format!("ERR unknown subcommand or wrong number of arguments for '{name}'. Try ACL HELP."))
 }
 
-fn categories(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
+fn categories(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
     Ok(match &words[2..] {
-        [] => Value::Array(Categories::all().names().map(bulk).collect()),
+        [] => Reply::Array(Categories::all().names().map(bulk).collect()),
         [name] => {
             let known = Categories::find(name).ok_or_else(|| {
                 Reject::Other(format!("ERR Unknown category '{}'", String::from_utf8_lossy(name)))
@@ -161,7 +161,7 @@ fn categories(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<V
     })
 }
 
-fn generate_password(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
+fn generate_password(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
     let bits = match &words[2..] {
         [] => 256,
         [bits] => integer::<i64>(bits)?,
@@ -179,7 +179,7 @@ fn generate_password(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> R
     Ok(bulk(digits))
 }
 
-fn dry_run(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+fn dry_run(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
     let users = service.users();
     let name = || String::from_utf8_lossy(&words[2]);
     let user =
@@ -199,7 +199,7 @@ fn dry_run(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> R
     let shown = |name: &Bytes| String::from_utf8_lossy(name).into_owned();
     let lacks = |right: String| bulk(format!("User {} has no permissions to {right}", name()));
     Ok(match checked {
-        Ok(()) => Value::OK,
+        Ok(()) => Reply::Ok,
         Err(Denied::Command { command, .. }) => lacks(format!("run the '{command}' command")),
         Err(Denied::Key(key)) => lacks(format!("access the '{}' key", shown(&key))),
         Err(Denied::Channel(channel)) => lacks(format!("access the '{}' channel", shown(&channel))),
@@ -208,34 +208,34 @@ fn dry_run(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> R
 }
 
 /// Refuses `ACL LOAD` and `ACL SAVE`, as Redis does if it has no ACL file.
-fn refuse_file(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
+fn refuse_file(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
     let text = "ERR This Redis instance is not configured to use an ACL file: the cluster stores each change of a \
                 user at once";
     Err(Reject::Other(text.to_string()))
 }
 
-fn log(words: &[Bytes], _: Option<&mut ConnectionState>, service: &Service) -> Result<Value, Reject> {
+fn log(words: &[Bytes], _: Option<&mut ConnectionState>, service: &Service) -> Result<Reply, Reject> {
     const COUNT_DEFAULT: usize = 10;
     let count = match &words[2..] {
         [] => COUNT_DEFAULT,
         [word] if text(word) == "reset" => {
             service.access_log.reset();
-            return Ok(Value::OK);
+            return Ok(Reply::Ok);
         }
         [count] => usize::try_from(integer::<i64>(count)?).unwrap_or(0),
         _ => return Err(wrong_arguments(words)),
     };
-    Ok(Value::Array(service.access_log.entries(count)))
+    Ok(Reply::Array(service.access_log.entries(count)))
 }
 
 /// Joins the entries of all servers. Those of the client's own server come first.
-fn join_logs(replies: Vec<Value>) -> Value {
-    if replies[0] == Value::OK {
-        return Value::OK;
+fn join_logs(replies: Vec<Reply>) -> Reply {
+    if replies[0] == Reply::Ok {
+        return Reply::Ok;
     }
     let entries = replies.into_iter().filter_map(|reply| match reply {
-        Value::Array(entries) => Some(entries),
+        Reply::Array(entries) => Some(entries),
         _ => None,
     });
-    Value::Array(entries.flatten().collect())
+    Reply::Array(entries.flatten().collect())
 }

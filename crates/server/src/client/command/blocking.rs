@@ -9,7 +9,7 @@ use std::{
 use pontoon_connection::{Wakeup, blocking::wait_for_data, copies, proxy::resolve_ids};
 use pontoon_kv::Command;
 use pontoon_replica::Request;
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use super::{Action, Reject};
 use crate::client::state::ConnectionState;
@@ -38,7 +38,7 @@ pub(super) fn block(command: Command, waited: Duration, state: &ConnectionState)
     let unblocked = move |state: &mut ConnectionState, wakeup: &Wakeup<'_>| {
         let receiver = receiver.get_or_insert_with(|| state.client.on_blocked());
         match Pin::new(receiver).poll(&mut Context::from_waker(wakeup.waker)) {
-            Poll::Ready(reply) => Some(reply.unwrap_or(Value::NullArray)),
+            Poll::Ready(reply) => Some(reply.unwrap_or(Reply::NullArray)),
             Poll::Pending => None,
         }
     };

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use pontoon_kv::registry::*;
-use pontoon_resp::{Protocol, Value};
+use pontoon_resp::{Protocol, Reply};
 use tokio::time::Instant;
 
 use super::{
@@ -30,12 +30,12 @@ pub(super) const SUBCOMMANDS: &[ServerCommand] = &[
     command("client|caching", 3, OWN, Handler::Action(tracking::caching))
         .takes("YES|NO")
         .summary("Chooses whether the keys of the next request are tracked, with OPTIN or OPTOUT"),
-    command("client|getname", 2, OWN, Handler::Value(get_name)).summary("Returns the name of the connection"),
-    command("client|getredir", 2, OWN, Handler::Value(tracking::redirection))
+    command("client|getname", 2, OWN, Handler::Reply(get_name)).summary("Returns the name of the connection"),
+    command("client|getredir", 2, OWN, Handler::Reply(tracking::redirection))
         .summary("Returns the id of the client that gets the invalidations"),
     help("client|help"),
-    command("client|id", 2, OWN, Handler::Value(id)).summary("Returns the id of the connection"),
-    command("client|info", 2, OWN, Handler::Value(info)).summary("Describes the connection"),
+    command("client|id", 2, OWN, Handler::Reply(id)).summary("Returns the id of the connection"),
+    command("client|info", 2, OWN, Handler::Reply(info)).summary("Describes the connection"),
     command("client|kill", -3, ALL, Handler::All(kill, add_killed))
         .audited()
         .takes("<ip:port> | [ID id] [TYPE type] [USER name] [ADDR ip:port] [LADDR ip:port] [MAXAGE seconds] [SKIPME YES|NO]")
@@ -43,49 +43,49 @@ pub(super) const SUBCOMMANDS: &[ServerCommand] = &[
     command("client|list", -2, ALL, Handler::All(list, join))
         .takes("[TYPE type] [ID id...]")
         .summary("Describes the connections of all servers"),
-    command("client|maint_notifications", -3, OWN, Handler::Value(maintenance_notifications))
+    command("client|maint_notifications", -3, OWN, Handler::Reply(maintenance_notifications))
         .takes("ON|OFF [moving-endpoint-type <type>]")
         .summary("Asks for the push MOVING, which names another server before this one stops"),
-    command("client|no-evict", 3, ALL, Handler::Value(switch))
+    command("client|no-evict", 3, ALL, Handler::Reply(switch))
         .takes("ON|OFF")
         .summary("Changes nothing: every connection may be closed if clients use too much memory"),
-    command("client|no-touch", 3, OWN, Handler::Value(switch))
+    command("client|no-touch", 3, OWN, Handler::Reply(switch))
         .takes("ON|OFF")
         .summary("Changes nothing: reads leave no trace"),
-    command("client|reply", 3, OWN, Handler::Value(reply))
+    command("client|reply", 3, OWN, Handler::Reply(reply))
         .takes("ON|OFF|SKIP")
         .summary("Chooses whether requests get replies"),
-    command("client|setinfo", 4, OWN, Handler::Value(set_info))
+    command("client|setinfo", 4, OWN, Handler::Reply(set_info))
         .takes("LIB-NAME|LIB-VER <value>")
         .summary("Names the client's library"),
-    command("client|setname", 3, OWN, Handler::Value(set_name))
+    command("client|setname", 3, OWN, Handler::Reply(set_name))
         .takes("<name>")
         .summary("Names the connection"),
     command("client|tracking", -3, OWN, Handler::Slow(tracking::switch_queued, tracking::switch))
         .takes("ON|OFF [REDIRECT id] [BCAST] [PREFIX prefix]... [OPTIN] [OPTOUT] [NOLOOP]")
         .summary("Asks for invalidations of the keys that the client caches"),
-    command("client|trackinginfo", 2, OWN, Handler::Value(tracking::info))
+    command("client|trackinginfo", 2, OWN, Handler::Reply(tracking::info))
         .summary("Returns the options of CLIENT TRACKING"),
     command("client|unblock", -3, ALL, Handler::All(unblock, add))
         .takes("<id> [TIMEOUT|ERROR]")
         .summary("Ends the wait of a client, as if its time were over"),
-    command("client|unpause", 2, ALL, Handler::Value(unpause))
+    command("client|unpause", 2, ALL, Handler::Reply(unpause))
         .summary("Changes nothing: no client is paused"),
 ];
 
 /// Maximum length of a name. Names stay in memory for as long as the connection is open.
 const NAME_BYTES_MAX: usize = 1024;
 
-fn id(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
-    Ok(Value::Integer(state.client.id.cast_signed()))
+fn id(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
+    Ok(Reply::Integer(state.client.id.cast_signed()))
 }
 
-fn info(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
+fn info(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
     state.publish(Instant::now(), state.input_bytes);
     Ok(lines([&*state.client]))
 }
 
-fn list(words: &[Bytes], state: Option<&mut ConnectionState>, service: &Service) -> Result<Value, Reject> {
+fn list(words: &[Bytes], state: Option<&mut ConnectionState>, service: &Service) -> Result<Reply, Reject> {
     if let Some(state) = state {
         state.publish(Instant::now(), state.input_bytes);
     }
@@ -107,18 +107,18 @@ fn list(words: &[Bytes], state: Option<&mut ConnectionState>, service: &Service)
     }
 }
 
-fn lines<'a>(clients: impl IntoIterator<Item = &'a ClientInfo>) -> Value {
+fn lines<'a>(clients: impl IntoIterator<Item = &'a ClientInfo>) -> Reply {
     let text: String = clients.into_iter().map(ClientInfo::line).collect();
-    Value::Verbatim { format: *b"txt", text: text.into() }
+    Reply::Verbatim(text.into())
 }
 
 /// Joins the client lists of all servers.
-fn join(replies: Vec<Value>) -> Value {
+fn join(replies: Vec<Reply>) -> Reply {
     let texts = replies.into_iter().filter_map(|reply| match reply {
-        Value::Verbatim { text, .. } => Some(text),
+        Reply::Verbatim(text) => Some(text),
         _ => None,
     });
-    Value::Verbatim { format: *b"txt", text: texts.collect::<Vec<_>>().concat().into() }
+    Reply::Verbatim(texts.collect::<Vec<_>>().concat().into())
 }
 
 fn client_id(text: &[u8], error: &str) -> Result<u64, Reject> {
@@ -135,12 +135,12 @@ fn subscribers(kind: &[u8]) -> Result<Option<bool>, Reject> {
     }
 }
 
-fn kill(words: &[Bytes], state: Option<&mut ConnectionState>, service: &Service) -> Result<Value, Reject> {
+fn kill(words: &[Bytes], state: Option<&mut ConnectionState>, service: &Service) -> Result<Reply, Reject> {
     if let [address] = &words[2..] {
         let is_meant = |client: &ClientInfo| client.address.to_string().as_bytes() == address;
         return Ok(match kill_all(is_meant, state, service) {
-            0 => Value::Error("ERR No such client".into()),
-            _ => Value::OK,
+            0 => Reply::Error("ERR No such client".into()),
+            _ => Reply::Ok,
         });
     }
     let (pairs, rest) = words[2..].as_chunks();
@@ -175,7 +175,7 @@ fn kill(words: &[Bytes], state: Option<&mut ConnectionState>, service: &Service)
             && client.connected.elapsed() >= age_min
             && !(skips_caller && Some(client.id) == own_id)
     };
-    Ok(Value::Integer(kill_all(is_meant, state, service)))
+    Ok(Reply::Integer(kill_all(is_meant, state, service)))
 }
 
 fn age(seconds: &[u8]) -> Result<Duration, Reject> {
@@ -206,17 +206,17 @@ fn kill_all(
 
 /// Adds up the numbers of closed connections. `CLIENT KILL ip:port` succeeds if any server had that
 /// client.
-fn add_killed(replies: Vec<Value>) -> Value {
-    match replies.iter().find(|reply| **reply == Value::OK) {
+fn add_killed(replies: Vec<Reply>) -> Reply {
+    match replies.iter().find(|reply| **reply == Reply::Ok) {
         Some(ok) => ok.clone(),
-        None if matches!(replies[0], Value::Error(_)) => replies.into_iter().next().expect("there is one"),
+        None if matches!(replies[0], Reply::Error(_)) => replies.into_iter().next().expect("there is one"),
         None => add(replies),
     }
 }
 
-fn add(replies: Vec<Value>) -> Value {
-    let numbers = replies.iter().map(|reply| if let Value::Integer(number) = reply { *number } else { 0 });
-    Value::Integer(numbers.sum())
+fn add(replies: Vec<Reply>) -> Reply {
+    let numbers = replies.iter().map(|reply| if let Reply::Integer(number) = reply { *number } else { 0 });
+    Reply::Integer(numbers.sum())
 }
 
 pub(super) fn yes(word: &[u8]) -> Result<bool, Reject> {
@@ -235,15 +235,15 @@ pub(super) fn on(word: &[u8]) -> Result<bool, Reject> {
     }
 }
 
-fn switch(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
-    on(&words[2]).map(|_| Value::OK)
+fn switch(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
+    on(&words[2]).map(|_| Reply::Ok)
 }
 
 fn maintenance_notifications(
     words: &[Bytes],
     state: &mut ConnectionState,
     service: &Service,
-) -> Result<Value, Reject> {
+) -> Result<Reply, Reject> {
     let endpoint = match &words[3..] {
         [] => Endpoint::Any,
         [option, kind] if text(option) == "moving-endpoint-type" => match &*text(kind) {
@@ -265,10 +265,10 @@ fn maintenance_notifications(
         true if state.protocol == Protocol::Resp2 => return refuse("pushes need RESP3: send HELLO 3 first"),
         true => state.want_maintenance_notifications(endpoint),
     }
-    Ok(Value::OK)
+    Ok(Reply::Ok)
 }
 
-fn reply(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
+fn reply(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
     state.check_direct("send it outside of the transaction")?;
     state.replies = match &*text(&words[2]) {
         "on" => Replies::On,
@@ -277,16 +277,16 @@ fn reply(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Va
         "skip" => Replies::SkipNext,
         _ => return Err(Reject::Syntax),
     };
-    Ok(Value::OK)
+    Ok(Reply::Ok)
 }
 
-fn get_name(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
+fn get_name(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
     let name = state.client.labels().name.clone();
-    Ok(if name.is_empty() { Value::Null } else { Value::Bulk(name) })
+    Ok(if name.is_empty() { Reply::Nil } else { Reply::Bytes(name) })
 }
 
-fn set_name(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
-    rename(&words[2], state).map(|()| Value::OK)
+fn set_name(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
+    rename(&words[2], state).map(|()| Reply::Ok)
 }
 
 pub(super) fn rename(name: &Bytes, state: &ConnectionState) -> Result<(), Reject> {
@@ -294,13 +294,13 @@ pub(super) fn rename(name: &Bytes, state: &ConnectionState) -> Result<(), Reject
     Ok(())
 }
 
-fn set_info(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
+fn set_info(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
     match &*text(&words[2]) {
         "lib-name" => state.client.labels().library = plain(&words[3], "lib-name")?,
         "lib-ver" => state.client.labels().library_version = plain(&words[3], "lib-ver")?,
         other => return Err(Reject::Other(format!("ERR Unrecognized option '{other}'"))),
     }
-    Ok(Value::OK)
+    Ok(Reply::Ok)
 }
 
 /// Checks a name, and returns a copy. A slice would keep the whole request in memory.
@@ -316,12 +316,12 @@ fn plain(value: &Bytes, what: &str) -> Result<Bytes, Reject> {
     Ok(Bytes::copy_from_slice(value))
 }
 
-fn unblock(words: &[Bytes], _: Option<&mut ConnectionState>, service: &Service) -> Result<Value, Reject> {
+fn unblock(words: &[Bytes], _: Option<&mut ConnectionState>, service: &Service) -> Result<Reply, Reject> {
     let id = integer::<i64>(&words[2])?;
     let reply = match &words[3..] {
-        [] => Value::NullArray,
-        [how] if text(how) == "timeout" => Value::NullArray,
-        [how] if text(how) == "error" => Value::Error("UNBLOCKED client unblocked via CLIENT UNBLOCK".into()),
+        [] => Reply::NullArray,
+        [how] if text(how) == "timeout" => Reply::NullArray,
+        [how] if text(how) == "error" => Reply::Error("UNBLOCKED client unblocked via CLIENT UNBLOCK".into()),
         _ => {
             let text = "ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR";
             return Err(Reject::Other(text.to_string()));
@@ -330,9 +330,9 @@ fn unblock(words: &[Bytes], _: Option<&mut ConnectionState>, service: &Service) 
     let clients = service.clients.list();
     let unblocked =
         clients.iter().any(|client| client.id.cast_signed() == id && client.unblock(reply.clone()));
-    Ok(Value::Integer(i64::from(unblocked)))
+    Ok(Reply::Integer(i64::from(unblocked)))
 }
 
-fn unpause(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
-    Ok(Value::OK)
+fn unpause(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
+    Ok(Reply::Ok)
 }

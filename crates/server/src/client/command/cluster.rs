@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 use pontoon_kv::{Member, NodeId, key_slot, registry::*};
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use super::{
     Reject,
@@ -23,25 +23,25 @@ const MODE: Class = class(&[LOADING, STALE, FAST]).of(Categories::CONNECTION);
 const SHOWS: Class = class(&[LOADING, STALE]);
 
 pub(super) const COMMANDS: &[ServerCommand] = &[
-    command("asking", 1, class(&[FAST]).of(Categories::CONNECTION), Handler::Value(accept))
+    command("asking", 1, class(&[FAST]).of(Categories::CONNECTION), Handler::Reply(accept))
         .summary("Changes nothing: no slot ever moves"),
     container("cluster", SUBCOMMANDS).summary("Describes the servers to clients of Redis Cluster"),
-    command("readonly", 1, MODE, Handler::Value(accept)).summary("Changes nothing: every server takes reads"),
-    command("readwrite", 1, MODE, Handler::Value(accept))
+    command("readonly", 1, MODE, Handler::Reply(accept)).summary("Changes nothing: every server takes reads"),
+    command("readwrite", 1, MODE, Handler::Reply(accept))
         .summary("Changes nothing: every server takes writes"),
 ];
 
 const SUBCOMMANDS: &[ServerCommand] = &[
     help("cluster|help"),
-    command("cluster|info", 2, SHOWS, Handler::Value(info)).summary("Describes the state of the cluster"),
-    command("cluster|keyslot", 3, SHOWS, Handler::Value(slot))
+    command("cluster|info", 2, SHOWS, Handler::Reply(info)).summary("Describes the state of the cluster"),
+    command("cluster|keyslot", 3, SHOWS, Handler::Reply(slot))
         .takes("<key>")
         .summary("Returns the slot of a key"),
-    command("cluster|myid", 2, SHOWS, Handler::Value(own_id)).summary("Returns the id of this server"),
-    command("cluster|nodes", 2, SHOWS, Handler::Value(nodes))
+    command("cluster|myid", 2, SHOWS, Handler::Reply(own_id)).summary("Returns the id of this server"),
+    command("cluster|nodes", 2, SHOWS, Handler::Reply(nodes))
         .summary("Describes the servers, one on each line"),
-    command("cluster|shards", 2, SHOWS, Handler::Value(shards)).summary("Describes the only shard"),
-    command("cluster|slots", 2, SHOWS, Handler::Value(slots))
+    command("cluster|shards", 2, SHOWS, Handler::Reply(shards)).summary("Describes the only shard"),
+    command("cluster|slots", 2, SHOWS, Handler::Reply(slots))
         .summary("Returns the servers that have all slots"),
 ];
 
@@ -92,20 +92,20 @@ fn check_mode(service: &Service) -> Result<(), Reject> {
     service.is_cluster_mode().then_some(()).ok_or_else(disabled)
 }
 
-fn accept(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
-    check_mode(service).map(|()| Value::OK)
+fn accept(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
+    check_mode(service).map(|()| Reply::Ok)
 }
 
-fn slot(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
-    check_mode(service).map(|()| Value::Integer(key_slot(&words[2]).into()))
+fn slot(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
+    check_mode(service).map(|()| Reply::Integer(key_slot(&words[2]).into()))
 }
 
-fn own_id(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+fn own_id(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
     let own = shard(state, service)?.into_iter().find(|node| node.is_own);
     Ok(bulk(own.expect("a server lists itself").id))
 }
 
-fn info(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+fn info(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
     let (nodes, slots) = (shard(state, service)?.len(), LAST_SLOT + 1);
     let health = if service.core.notices().borrow().outage.is_some() { "fail" } else { "ok" };
     let epoch = service.core.status().replica.term;
@@ -116,16 +116,16 @@ fn info(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<V
     )))
 }
 
-fn slots(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+fn slots(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
     let describe = |Node { id, host, port, .. }| {
-        Value::Array(vec![bulk(host), Value::Integer(port), bulk(id), Value::Map(Vec::new())])
+        Reply::Array(vec![bulk(host), Reply::Integer(port), bulk(id), Reply::Map(Vec::new())])
     };
     let nodes = shard(state, service)?.into_iter().map(describe);
-    let range = [0, LAST_SLOT].map(Value::Integer).into_iter().chain(nodes);
-    Ok(Value::Array(vec![Value::Array(range.collect())]))
+    let range = [0, LAST_SLOT].map(Reply::Integer).into_iter().chain(nodes);
+    Ok(Reply::Array(vec![Reply::Array(range.collect())]))
 }
 
-fn nodes(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+fn nodes(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
     let (nodes, epoch) = (shard(state, service)?, service.core.status().replica.term);
     let line = |(at, Node { id, host, port, is_own }): (usize, &Node)| {
         let own = if *is_own { "myself," } else { "" };
@@ -138,23 +138,23 @@ fn nodes(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<
     Ok(verbatim(nodes.iter().enumerate().map(line).collect::<String>()))
 }
 
-fn shards(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+fn shards(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
     let applied = service.core.status().replica.applied.0.cast_signed();
     let describe = |(at, Node { id, host, port, .. }): (usize, Node)| {
-        let mut fields = vec![(bulk("id"), bulk(id)), (bulk("port"), Value::Integer(port))];
+        let mut fields = vec![(bulk("id"), bulk(id)), (bulk("port"), Reply::Integer(port))];
         // A server has one port for clients with and without TLS.
-        fields.extend(service.tls.as_ref().map(|_| (bulk("tls-port"), Value::Integer(port))));
+        fields.extend(service.tls.as_ref().map(|_| (bulk("tls-port"), Reply::Integer(port))));
         fields.extend([
             (bulk("ip"), bulk(host.clone())),
             (bulk("endpoint"), bulk(host)),
             (bulk("role"), bulk(if at == 0 { "master" } else { "replica" })),
-            (bulk("replication-offset"), Value::Integer(applied)),
+            (bulk("replication-offset"), Reply::Integer(applied)),
             (bulk("health"), bulk("online")),
         ]);
-        Value::Map(fields)
+        Reply::Map(fields)
     };
     let nodes = shard(state, service)?.into_iter().enumerate().map(describe).collect();
-    let slots = [0, LAST_SLOT].map(Value::Integer).to_vec();
-    let shard = vec![(bulk("slots"), Value::Array(slots)), (bulk("nodes"), Value::Array(nodes))];
-    Ok(Value::Array(vec![Value::Map(shard)]))
+    let slots = [0, LAST_SLOT].map(Reply::Integer).to_vec();
+    let shard = vec![(bulk("slots"), Reply::Array(slots)), (bulk("nodes"), Reply::Array(nodes))];
+    Ok(Reply::Array(vec![Reply::Map(shard)]))
 }

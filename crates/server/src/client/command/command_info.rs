@@ -8,7 +8,7 @@ use pontoon_kv::{
     glob::matches,
     registry::{self, *},
 };
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use super::{
     Reject, session,
@@ -23,21 +23,21 @@ pub(super) const COMMANDS: &[ServerCommand] =
     &[command("command", -1, FLAGS, Handler::Subcommands(SUBCOMMANDS)).summary("Describes the commands")];
 
 const SUBCOMMANDS: &[ServerCommand] = &[
-    command("command|count", 2, FLAGS, Handler::Value(count)).summary("Returns the number of commands"),
-    command("command|docs", -2, FLAGS, Handler::Value(docs))
+    command("command|count", 2, FLAGS, Handler::Reply(count)).summary("Returns the number of commands"),
+    command("command|docs", -2, FLAGS, Handler::Reply(docs))
         .takes("[<command>...]")
         .summary("Describes commands in words"),
-    command("command|getkeys", -3, FLAGS, Handler::Value(get_keys))
+    command("command|getkeys", -3, FLAGS, Handler::Reply(get_keys))
         .takes("<command> [<argument>...]")
         .summary("Returns the keys among the arguments"),
-    command("command|getkeysandflags", -3, FLAGS, Handler::Value(get_keys_and_flags))
+    command("command|getkeysandflags", -3, FLAGS, Handler::Reply(get_keys_and_flags))
         .takes("<command> [<argument>...]")
         .summary("Returns the keys among the arguments, and what the command does with each"),
     help("command|help"),
-    command("command|info", -2, FLAGS, Handler::Value(info))
+    command("command|info", -2, FLAGS, Handler::Reply(info))
         .takes("[<command>...]")
         .summary("Describes commands for client libraries"),
-    command("command|list", -2, FLAGS, Handler::Value(list))
+    command("command|list", -2, FLAGS, Handler::Reply(list))
         .takes("[FILTERBY MODULE <name> | ACLCAT <category> | PATTERN <pattern>]")
         .summary("Returns the names of all commands"),
 ];
@@ -46,8 +46,8 @@ const SUBCOMMANDS: &[ServerCommand] = &[
 const SINCE: &str = "0.1.0";
 
 /// Reply to `COMMAND` without a subcommand.
-pub(super) fn all() -> Value {
-    Value::Array(specs().map(describe).collect())
+pub(super) fn all() -> Reply {
+    Reply::Array(specs().map(describe).collect())
 }
 
 /// Returns the command names in a request. Limits their number, because the reply describes each
@@ -61,26 +61,26 @@ fn names(words: &[Bytes]) -> Result<&[Bytes], Reject> {
     }
 }
 
-fn info(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
-    let describe = |name: &Bytes| find(name).map_or(Value::Null, describe);
+fn info(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
+    let describe = |name: &Bytes| find(name).map_or(Reply::Nil, describe);
     Ok(match names(words)? {
         [] => all(),
-        names => Value::Array(names.iter().map(describe).collect()),
+        names => Reply::Array(names.iter().map(describe).collect()),
     })
 }
 
-fn docs(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
-    Ok(Value::Map(match names(words)? {
+fn docs(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
+    Ok(Reply::Map(match names(words)? {
         [] => specs().map(document).collect(),
         names => names.iter().filter_map(|name| find(name)).map(document).collect(),
     }))
 }
 
-fn count(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
-    Ok(Value::Integer(specs().count() as i64))
+fn count(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
+    Ok(Reply::Integer(specs().count() as i64))
 }
 
-fn list(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
+fn list(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
     let [_, _, filter, kind, value] = words else {
         return if words.len() == 2 { Ok(names_if(|_| true)) } else { Err(Reject::Syntax) };
     };
@@ -89,7 +89,7 @@ fn list(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, 
     }
     let value = text(value);
     match &*text(kind) {
-        "module" => Ok(Value::Array(Vec::new())),
+        "module" => Ok(Reply::Array(Vec::new())),
         "aclcat" => {
             let category = Categories::find(value.as_bytes()).unwrap_or(Categories::empty());
             Ok(names_if(|spec| spec.is_in(category)))
@@ -100,9 +100,9 @@ fn list(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, 
 }
 
 /// Names of the commands and subcommands that a filter accepts.
-pub(super) fn names_if(is_wanted: impl Fn(&Spec) -> bool) -> Value {
+pub(super) fn names_if(is_wanted: impl Fn(&Spec) -> bool) -> Reply {
     let all = specs().flat_map(|spec| [spec].into_iter().chain(subcommands(spec)));
-    Value::Array(all.filter(|spec| is_wanted(spec)).map(|spec| bulk(spec.name)).collect())
+    Reply::Array(all.filter(|spec| is_wanted(spec)).map(|spec| bulk(spec.name)).collect())
 }
 
 pub(super) fn subcommands(spec: &'static Spec) -> impl Iterator<Item = &'static Spec> {
@@ -122,14 +122,14 @@ pub(super) fn find(name: &[u8]) -> Option<&'static Spec> {
     [spec].into_iter().chain(subcommands(spec)).find(|spec| spec.name.as_bytes().eq_ignore_ascii_case(name))
 }
 
-fn get_keys(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
-    Ok(Value::Array(keys(&words[2..])?.into_iter().map(|(key, _)| Value::Bulk(key)).collect()))
+fn get_keys(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
+    Ok(Reply::Array(keys(&words[2..])?.into_iter().map(|(key, _)| Reply::Bytes(key)).collect()))
 }
 
-fn get_keys_and_flags(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
+fn get_keys_and_flags(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
     let describe =
-        |(key, flags): (Bytes, KeyFlags)| Value::Array(vec![Value::Bulk(key), set_of(flags.names())]);
-    Ok(Value::Array(keys(&words[2..])?.into_iter().map(describe).collect()))
+        |(key, flags): (Bytes, KeyFlags)| Reply::Array(vec![Reply::Bytes(key), set_of(flags.names())]);
+    Ok(Reply::Array(keys(&words[2..])?.into_iter().map(describe).collect()))
 }
 
 /// Returns the keys that a request names, with their flags.
@@ -168,33 +168,33 @@ fn keys(words: &[Bytes]) -> Result<Vec<(Bytes, KeyFlags)>, Reject> {
 
 /// Describes a command in the ten fields of Redis. There are no tips for cluster clients, because
 /// each server has all keys.
-fn describe(spec: &'static Spec) -> Value {
+fn describe(spec: &'static Spec) -> Reply {
     let key_specs = spec.key_specs();
     let (first, last, step) = match (spec.keys, key_specs.first()) {
         (Keys::Range { first, last, step }, _) => (first, last, step),
         (_, Some(&KeySpec { start: KeyStart::At(at), extent: KeyExtent::Range { .. }, .. })) => (at, at, 1),
         _ => (0, 0, 0),
     };
-    Value::Array(vec![
+    Reply::Array(vec![
         bulk(spec.name),
-        Value::Integer(spec.arity.into()),
+        Reply::Integer(spec.arity.into()),
         set_of(spec.flag_names()),
-        Value::Integer(first.into()),
-        Value::Integer(last.into()),
-        Value::Integer(step.into()),
+        Reply::Integer(first.into()),
+        Reply::Integer(last.into()),
+        Reply::Integer(step.into()),
         set_of(spec.categories().names().map(|name| format!("@{name}"))),
-        Value::Set(Vec::new()),
-        Value::Set(key_specs.into_iter().map(describe_keys).collect()),
-        Value::Array(subcommands(spec).map(describe).collect()),
+        Reply::Set(Vec::new()),
+        Reply::Set(key_specs.into_iter().map(describe_keys).collect()),
+        Reply::Array(subcommands(spec).map(describe).collect()),
     ])
 }
 
-fn describe_keys(KeySpec { flags, start, extent }: KeySpec) -> Value {
-    let map = |fields: Vec<(&'static str, Value)>| {
-        Value::Map(fields.into_iter().map(|(name, value)| (bulk(name), value)).collect())
+fn describe_keys(KeySpec { flags, start, extent }: KeySpec) -> Reply {
+    let map = |fields: Vec<(&'static str, Reply)>| {
+        Reply::Map(fields.into_iter().map(|(name, value)| (bulk(name), value)).collect())
     };
     let typed = |kind: &'static str, fields| map(vec![("type", bulk(kind)), ("spec", map(fields))]);
-    let number = |name: &'static str, number: i32| (name, Value::Integer(number.into()));
+    let number = |name: &'static str, number: i32| (name, Reply::Integer(number.into()));
     let range = |last, step, limit| {
         typed("range", vec![number("lastkey", last), number("keystep", step), number("limit", limit)])
     };
@@ -216,11 +216,11 @@ fn describe_keys(KeySpec { flags, start, extent }: KeySpec) -> Value {
     map(vec![("flags", set_of(flags.names())), ("begin_search", start), ("find_keys", extent)])
 }
 
-fn set_of(names: impl Iterator<Item = String>) -> Value {
-    Value::Set(names.map(|name| Value::Simple(name.into())).collect())
+fn set_of(names: impl Iterator<Item = String>) -> Reply {
+    Reply::Set(names.map(|name| Reply::Status(name.into())).collect())
 }
 
-fn document(spec: &'static Spec) -> (Value, Value) {
+fn document(spec: &'static Spec) -> (Reply, Reply) {
     let fields = [("summary", spec.summary.into()), ("since", SINCE.into()), ("group", spec.group())];
-    (bulk(spec.name), Value::Map(fields.into_iter().map(|(name, text)| (bulk(name), bulk(text))).collect()))
+    (bulk(spec.name), Reply::Map(fields.into_iter().map(|(name, text)| (bulk(name), bulk(text))).collect()))
 }

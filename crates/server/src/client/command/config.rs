@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use pontoon_kv::{Change, Database, EventFlags, Limits, Setting, Unit, glob::matches, registry::*};
-use pontoon_resp::{BULK_BYTES_HARD_MAX, Value};
+use pontoon_resp::{BULK_BYTES_HARD_MAX, Reply};
 
 pub(crate) use self::adjustable::Adjustable;
 use self::adjustable::main_name;
@@ -23,13 +23,13 @@ pub(super) const COMMANDS: &[ServerCommand] = &[container("config", SUBCOMMANDS)
 const FLAGS: Class = class(&[ADMIN, NOSCRIPT, LOADING, STALE]);
 
 const SUBCOMMANDS: &[ServerCommand] = &[
-    command("config|get", -3, FLAGS, Handler::Value(get))
+    command("config|get", -3, FLAGS, Handler::Reply(get))
         .takes("<pattern>...")
         .summary("Returns settings and their values"),
     help("config|help"),
-    command("config|resetstat", 2, FLAGS, Handler::Value(reset_stat))
+    command("config|resetstat", 2, FLAGS, Handler::Reply(reset_stat))
         .summary("Sets the counters of INFO to 0"),
-    command("config|rewrite", 2, FLAGS, Handler::Value(rewrite))
+    command("config|rewrite", 2, FLAGS, Handler::Reply(rewrite))
         .summary("Refuses: Pontoon never writes its configuration file"),
     command("config|set", -4, FLAGS, Handler::Slow(set_in_transaction, set))
         .takes("<name> <value>...")
@@ -39,11 +39,11 @@ const SUBCOMMANDS: &[ServerCommand] = &[
         ),
 ];
 
-fn get(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+fn get(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
     let patterns: Vec<Vec<u8>> = words[2..].iter().map(|pattern| pattern.to_ascii_lowercase()).collect();
     let is_wanted = |name: &str| patterns.iter().any(|pattern| matches(pattern, name.as_bytes()));
     let found = settings(service).into_iter().filter(|(name, _)| is_wanted(name));
-    Ok(Value::Map(found.map(|(name, value)| (bulk(name), bulk(value))).collect()))
+    Ok(Reply::Map(found.map(|(name, value)| (bulk(name), bulk(value))).collect()))
 }
 
 /// Changes all given settings, or none. Cluster settings change through the log, at the same entry
@@ -54,7 +54,7 @@ fn set(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Resul
         pairs.iter().filter_map(|[name, value]| Some((Setting::find(text(name).as_bytes())?, value)));
     let of_cluster: Vec<_> = of_cluster.collect();
     match of_cluster.len() {
-        0 => set_own(pairs, service).map(|()| Action::Reply(Value::OK)),
+        0 => set_own(pairs, service).map(|()| Action::Reply(Reply::Ok)),
         count if count == pairs.len() => {
             Ok(change(check_settings(of_cluster, &service.core.limits())?, state))
         }
@@ -62,12 +62,12 @@ fn set(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Resul
     }
 }
 
-fn set_in_transaction(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+fn set_in_transaction(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
     let pairs = pairs(words)?;
     if let Some(setting) = pairs.iter().find_map(|[name, _]| Setting::find(text(name).as_bytes())) {
         return Err(failed(setting.name(), "change cluster settings outside of a transaction"));
     }
-    set_own(pairs, service).map(|()| Value::OK)
+    set_own(pairs, service).map(|()| Reply::Ok)
 }
 
 /// Returns the names and values of a `CONFIG SET`.
@@ -147,13 +147,13 @@ fn failed(name: &str, reason: &str) -> Reject {
     Reject::Other(format!("ERR CONFIG SET failed (possibly related to argument '{name}') - {reason}"))
 }
 
-fn reset_stat(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+fn reset_stat(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
     service.statistics.reset(&service.core);
     service.access_log.reset_counts();
-    Ok(Value::OK)
+    Ok(Reply::Ok)
 }
 
-fn rewrite(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
+fn rewrite(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
     let text = "ERR Pontoon never writes its configuration file: edit the file and restart the server. \
                 Limits of the cluster need no CONFIG REWRITE: CONFIG SET stores them";
     Err(Reject::Other(text.to_string()))

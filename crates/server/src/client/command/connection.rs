@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use pontoon_connection::{Task, copies};
 use pontoon_kv::{Database, REDIS_VERSION, acl::DEFAULT_USER, registry::*};
-use pontoon_resp::{Protocol, Value};
+use pontoon_resp::{Protocol, Reply};
 use tokio::time::sleep;
 
 use super::{
@@ -30,48 +30,48 @@ const ANYTIME: Class = FIRST_STEPS.and(NOT_QUEUED).and(FOR_SUBSCRIBERS);
 
 pub(super) const COMMANDS: &[ServerCommand] = &[
     command("auth", -2, FIRST_STEPS, Handler::Action(auth)).summary("Authenticates the connection"),
-    ServerCommand::new(ECHO, Handler::Value(echo)),
+    ServerCommand::new(ECHO, Handler::Reply(echo)),
     command("hello", -1, FIRST_STEPS, Handler::Action(hello))
         .summary("Chooses RESP2 or RESP3: HELLO [protover [AUTH user password] [SETNAME name]]"),
-    ServerCommand::new(PING, Handler::Value(ping)),
-    command("quit", -1, ANYTIME, Handler::Value(quit))
+    ServerCommand::new(PING, Handler::Reply(ping)),
+    command("quit", -1, ANYTIME, Handler::Reply(quit))
         .summary("Closes the connection after the pending replies"),
-    command("reset", 1, ANYTIME, Handler::Value(reset)).summary("Resets the connection to its first state"),
-    ServerCommand::new(SELECT, Handler::Value(select)),
+    command("reset", 1, ANYTIME, Handler::Reply(reset)).summary("Resets the connection to its first state"),
+    ServerCommand::new(SELECT, Handler::Reply(select)),
 ];
 
-fn ping(arguments: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
+fn ping(arguments: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
     match arguments {
         // A RESP2 client with subscriptions expects the reply in the form of a message.
         [_, message @ ..]
             if message.len() < 2 && is_subscriber(state) && state.protocol == Protocol::Resp2 =>
         {
             let message = message.first().cloned().unwrap_or_default();
-            Ok(Value::Array(vec![bulk("pong"), Value::Bulk(message)]))
+            Ok(Reply::Array(vec![bulk("pong"), Reply::Bytes(message)]))
         }
-        [_] => Ok(Value::Simple("PONG".into())),
-        [_, message] => Ok(Value::Bulk(message.clone())),
+        [_] => Ok(Reply::Status("PONG".into())),
+        [_, message] => Ok(Reply::Bytes(message.clone())),
         _ => Err(Reject::Arity("ping")),
     }
 }
 
-fn echo(arguments: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
-    Ok(Value::Bulk(arguments[1].clone()))
+fn echo(arguments: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
+    Ok(Reply::Bytes(arguments[1].clone()))
 }
 
-fn quit(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
+fn quit(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
     state.exit = Some(Exit::Quit);
-    Ok(Value::OK)
+    Ok(Reply::Ok)
 }
 
-fn reset(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
+fn reset(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
     state.reset();
-    Ok(Value::Simple("RESET".into()))
+    Ok(Reply::Status("RESET".into()))
 }
 
-fn select(arguments: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
+fn select(arguments: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
     state.database = database(&arguments[1])?;
-    Ok(Value::OK)
+    Ok(Reply::Ok)
 }
 
 pub(super) fn database(word: &[u8]) -> Result<Database, Reject> {
@@ -90,7 +90,7 @@ fn hello(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Res
 /// Tries a login. After a wrong name or password, tries again after a pause, which slows down
 /// attackers, and lets this server learn of a new user.
 fn log_in(
-    attempt: fn(&[Bytes], &mut ConnectionState, &Service) -> Result<Value, Reject>,
+    attempt: fn(&[Bytes], &mut ConnectionState, &Service) -> Result<Reply, Reject>,
     words: &[Bytes],
     state: &mut ConnectionState,
     service: &Service,
@@ -110,7 +110,7 @@ fn log_in(
     Ok(Action::Task(Task::after(async { sleep(WRONG_PASSWORD_PAUSE).await }, again)))
 }
 
-fn try_auth(arguments: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+fn try_auth(arguments: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
     let (name, password): (&[u8], &[u8]) = match arguments {
         [_, _] if service.users().default_user().is_open() => {
             return Err(Reject::Other(
@@ -124,13 +124,13 @@ fn try_auth(arguments: &[Bytes], state: &mut ConnectionState, service: &Service)
         _ => return Err(Reject::Syntax),
     };
     match state.authenticate(name, password, service) {
-        true => Ok(Value::OK),
+        true => Ok(Reply::Ok),
         false => Err(Reject::WrongPassword(Bytes::copy_from_slice(name))),
     }
 }
 
 /// Handles `HELLO`. An error may leave the client authenticated, but changes nothing else.
-fn try_hello(arguments: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+fn try_hello(arguments: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
     let protocol = match arguments.get(1).map(|version| integer::<i64>(version)) {
         None => state.protocol,
         Some(Ok(2)) => Protocol::Resp2,
@@ -177,20 +177,20 @@ fn try_hello(arguments: &[Bytes], state: &mut ConnectionState, service: &Service
     Ok(greeting(state))
 }
 
-fn greeting(state: &ConnectionState) -> Value {
+fn greeting(state: &ConnectionState) -> Reply {
     let version = match state.protocol {
         Protocol::Resp2 => 2,
         Protocol::Resp3 => 3,
     };
-    Value::Map(vec![
+    Reply::Map(vec![
         // redis-py and Jedis refuse to cache the keys of a server with another name.
         (bulk("server"), bulk("redis")),
         (bulk("version"), bulk(REDIS_VERSION)),
-        (bulk("proto"), Value::Integer(version)),
-        (bulk("id"), Value::Integer(state.client.id.cast_signed())),
+        (bulk("proto"), Reply::Integer(version)),
+        (bulk("id"), Reply::Integer(state.client.id.cast_signed())),
         (bulk("mode"), bulk(state.service.mode())),
         // Every server takes writes.
         (bulk("role"), bulk("master")),
-        (bulk("modules"), Value::Array(Vec::new())),
+        (bulk("modules"), Reply::Array(Vec::new())),
     ])
 }

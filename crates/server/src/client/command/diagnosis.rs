@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use pontoon_kv::registry::*;
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use super::{
     Action, Reject,
@@ -30,7 +30,7 @@ const DEBUG: &[ServerCommand] = &[
     command("debug|digest", 2, FLAGS, Handler::Action(digest))
         .summary("Returns a hash of this server's whole state"),
     help("debug|help"),
-    command("debug|set-active-expire", 3, FLAGS, Handler::Value(set_active_expire))
+    command("debug|set-active-expire", 3, FLAGS, Handler::Reply(set_active_expire))
         .takes("0|1")
         .summary("Changes nothing: an expired key is never visible"),
     command("debug|sleep", 3, FLAGS, Handler::Action(sleep))
@@ -39,32 +39,32 @@ const DEBUG: &[ServerCommand] = &[
 ];
 
 const LATENCY: &[ServerCommand] = &[
-    command("latency|doctor", 2, FLAGS, Handler::Value(doctor)).summary("Says where to find latencies"),
-    command("latency|graph", 3, FLAGS, Handler::Value(graph)).takes("<event>").summary("Finds no samples"),
+    command("latency|doctor", 2, FLAGS, Handler::Reply(doctor)).summary("Says where to find latencies"),
+    command("latency|graph", 3, FLAGS, Handler::Reply(graph)).takes("<event>").summary("Finds no samples"),
     help("latency|help"),
-    command("latency|histogram", -2, FLAGS, Handler::Value(histogram))
+    command("latency|histogram", -2, FLAGS, Handler::Reply(histogram))
         .takes("[<command>...]")
         .summary("Returns the distribution of each command's latency"),
-    command("latency|history", 3, FLAGS, Handler::Value(none)).takes("<event>").summary("Returns no samples"),
-    command("latency|latest", 2, FLAGS, Handler::Value(none)).summary("Returns no samples"),
-    command("latency|reset", -2, FLAGS, Handler::Value(zero)).takes("[<event>...]").summary("Returns 0"),
+    command("latency|history", 3, FLAGS, Handler::Reply(none)).takes("<event>").summary("Returns no samples"),
+    command("latency|latest", 2, FLAGS, Handler::Reply(none)).summary("Returns no samples"),
+    command("latency|reset", -2, FLAGS, Handler::Reply(zero)).takes("[<event>...]").summary("Returns 0"),
 ];
 
 const SLOWLOG: &[ServerCommand] = &[
-    command("slowlog|get", -2, FLAGS, Handler::Value(slow_commands))
+    command("slowlog|get", -2, FLAGS, Handler::Reply(slow_commands))
         .takes("[<count>]")
         .summary("Returns the newest slow requests, 10 by default"),
     help("slowlog|help"),
-    command("slowlog|len", 2, FLAGS, Handler::Value(slow_count))
+    command("slowlog|len", 2, FLAGS, Handler::Reply(slow_count))
         .summary("Returns the number of slow requests"),
-    command("slowlog|reset", 2, FLAGS, Handler::Value(reset)).summary("Forgets the slow requests"),
+    command("slowlog|reset", 2, FLAGS, Handler::Reply(reset)).summary("Forgets the slow requests"),
 ];
 
 fn digest(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
     let digest = service.digests.clone().next();
     Ok(later(async {
         match digest.await {
-            Ok(text) => Value::Simple(text.into()),
+            Ok(text) => Reply::Status(text.into()),
             Err(reason) => reply::error(format_args!("ERR {reason}")),
         }
     }))
@@ -79,26 +79,26 @@ fn sleep(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Action
     let time = time.ok_or_else(|| Reject::Other("ERR value is not a valid float".to_string()))?;
     Ok(later(async move {
         tokio::time::sleep(time).await;
-        Value::OK
+        Reply::Ok
     }))
 }
 
-fn set_active_expire(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
-    integer::<i64>(&words[2]).map(|_| Value::OK)
+fn set_active_expire(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
+    integer::<i64>(&words[2]).map(|_| Reply::Ok)
 }
 
-fn doctor(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
+fn doctor(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
     let text = "See PONTOON DOCTOR, PONTOON SLOW and INFO latencystats. If writes are slow, look at the disks: each write waits \
                 for those of a majority.";
     Ok(verbatim(text))
 }
 
-fn graph(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
+fn graph(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
     let event = String::from_utf8_lossy(&words[2]);
     Err(Reject::Other(format!("ERR No samples available for event '{event}'")))
 }
 
-fn slow_commands(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+fn slow_commands(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
     const COUNT_DEFAULT: usize = 10;
     let count = match &words[2..] {
         [] => COUNT_DEFAULT,
@@ -110,30 +110,30 @@ fn slow_commands(words: &[Bytes], _: &mut ConnectionState, service: &Service) ->
         _ => return Err(Reject::Syntax),
     };
     let row = |Entry { id, at, time, words, address, name, .. }: Entry| {
-        Value::Array(vec![
-            Value::Integer(id.cast_signed()),
-            Value::Integer(at.cast_signed()),
-            Value::Integer(time.as_micros() as i64),
-            Value::Array(words.into_iter().map(Value::Bulk).collect()),
+        Reply::Array(vec![
+            Reply::Integer(id.cast_signed()),
+            Reply::Integer(at.cast_signed()),
+            Reply::Integer(time.as_micros() as i64),
+            Reply::Array(words.into_iter().map(Reply::Bytes).collect()),
             bulk(address.to_string()),
-            Value::Bulk(name),
+            Reply::Bytes(name),
         ])
     };
-    Ok(Value::Array(service.slow_log.newest(count).into_iter().map(row).collect()))
+    Ok(Reply::Array(service.slow_log.newest(count).into_iter().map(row).collect()))
 }
 
-fn slow_count(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
-    Ok(Value::Integer(service.slow_log.len() as i64))
+fn slow_count(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
+    Ok(Reply::Integer(service.slow_log.len() as i64))
 }
 
-fn reset(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+fn reset(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
     service.slow_log.reset();
-    Ok(Value::OK)
+    Ok(Reply::Ok)
 }
 
 /// Returns a cumulative histogram, as Redis does: for each power of two, the number of requests
 /// that took fewer microseconds.
-fn histogram(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+fn histogram(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
     let names: Vec<String> = words[2..].iter().map(|name| text(name)).collect();
     let is_wanted = |name: &str| {
         let container = name.split('|').next().unwrap_or_default();
@@ -146,21 +146,21 @@ fn histogram(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Res
             (0..=Times::DOUBLINGS).map(|doublings| (1 << doublings, calls.times.count_below(doublings)));
         let mut buckets: Vec<(i64, u64)> = counts.filter(|(_, count)| *count > 0).collect();
         buckets.dedup_by_key(|(_, count)| *count);
-        let integer = |number: u64| Value::Integer(number.cast_signed());
-        let buckets = buckets.into_iter().map(|(us, count)| (Value::Integer(us), integer(count)));
+        let integer = |number: u64| Reply::Integer(number.cast_signed());
+        let buckets = buckets.into_iter().map(|(us, count)| (Reply::Integer(us), integer(count)));
         let fields = vec![
             (bulk("calls"), integer(calls.times.count())),
-            (bulk("histogram_usec"), Value::Map(buckets.collect())),
+            (bulk("histogram_usec"), Reply::Map(buckets.collect())),
         ];
-        (bulk(name), Value::Map(fields))
+        (bulk(name), Reply::Map(fields))
     };
-    Ok(Value::Map(commands.map(row).collect()))
+    Ok(Reply::Map(commands.map(row).collect()))
 }
 
-fn none(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
-    Ok(Value::Array(Vec::new()))
+fn none(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
+    Ok(Reply::Array(Vec::new()))
 }
 
-fn zero(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
-    Ok(Value::Integer(0))
+fn zero(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
+    Ok(Reply::Integer(0))
 }

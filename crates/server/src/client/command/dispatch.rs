@@ -13,7 +13,7 @@ use pontoon_kv::{
     registry::{self, *},
 };
 use pontoon_replica::Request;
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use super::{
     Action, Reject,
@@ -130,7 +130,7 @@ fn start(
 }
 
 /// Finishes a command with the reply of a future, which starts after the earlier requests.
-pub(super) fn later(reply: impl Future<Output = Value> + Send + 'static) -> Action {
+pub(super) fn later(reply: impl Future<Output = Reply> + Send + 'static) -> Action {
     Action::Task(Task::after(reply, |_, reply| reply))
 }
 
@@ -148,7 +148,7 @@ pub(super) fn change(change: Change, state: &mut ConnectionState) -> Action {
 
 /// Executes a command for a client of another server. Returns `None` if the command fails, or isn't
 /// one that all servers execute.
-pub(crate) fn answer_member(words: &[Bytes], service: &Service) -> Option<Value> {
+pub(crate) fn answer_member(words: &[Bytes], service: &Service) -> Option<Reply> {
     match words.first().and_then(|_| resolve(words).ok())?.handler {
         Handler::All(execute, _) => execute(words, None, service).ok(),
         _ => None,
@@ -161,9 +161,9 @@ pub(super) fn answer(
     words: &[Bytes],
     state: &mut ConnectionState,
     service: &Service,
-) -> Result<Value, Reject> {
+) -> Result<Reply, Reject> {
     match command.handler {
-        Handler::Value(answer) | Handler::Slow(answer, _) => answer(words, state, service),
+        Handler::Reply(answer) | Handler::Slow(answer, _) => answer(words, state, service),
         Handler::Action(_) => Err(Reject::NotInTransaction),
         // In a transaction, the reply can't wait for other servers.
         Handler::All(execute, combine) => Ok(combine(vec![execute(words, Some(state), service)?])),
@@ -171,7 +171,7 @@ pub(super) fn answer(
         Handler::Subcommands(_) => Ok(command_info::all()),
         Handler::Help => {
             let lines = find_server_command(&words[0]).expect("HELP belongs to a command").help();
-            Ok(Value::Array(lines.into_iter().map(|line| Value::Simple(line.into())).collect()))
+            Ok(Reply::Array(lines.into_iter().map(|line| Reply::Status(line.into())).collect()))
         }
     }
 }

@@ -16,7 +16,7 @@ use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 use pontoon_kv::NodeId;
 use pontoon_replica::{Message, MessageKind};
-use pontoon_resp::{Protocol, ReplyLimits, ReplyParser, Value, encode};
+use pontoon_resp::{Protocol, Reply, ReplyLimits, ReplyParser, encode};
 use tokio::{
     sync::mpsc::{UnboundedSender, unbounded_channel},
     time::timeout,
@@ -31,15 +31,15 @@ use crate::{
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// First element of a question, before its number and the words of a command.
-const QUESTION: Value = Value::Integer(0);
+const QUESTION: Reply = Reply::Integer(0);
 /// First element of an answer, before the question's number and the reply.
-const ANSWER: Value = Value::Integer(1);
+const ANSWER: Reply = Reply::Integer(1);
 
 /// Questions of this server to other members.
 pub(crate) struct MemberQueries {
     core: CoreHandle,
     node: NodeId,
-    unanswered: Mutex<HashMap<u64, UnboundedSender<Value>>>,
+    unanswered: Mutex<HashMap<u64, UnboundedSender<Reply>>>,
     next: AtomicU64,
 }
 
@@ -63,12 +63,12 @@ impl MemberQueries {
     }
 
     /// Makes all other members execute a command, and returns the replies that arrive in time.
-    pub(crate) async fn ask(&self, words: Vec<Bytes>) -> Vec<Value> {
+    pub(crate) async fn ask(&self, words: Vec<Bytes>) -> Vec<Reply> {
         self.ask_timed(words).await.into_iter().map(|(reply, _)| reply).collect()
     }
 
     /// Like [`MemberQueries::ask`], and also returns the time that each reply took.
-    pub(crate) async fn ask_timed(&self, words: Vec<Bytes>) -> Vec<(Value, Duration)> {
+    pub(crate) async fn ask_timed(&self, words: Vec<Bytes>) -> Vec<(Reply, Duration)> {
         let (others, asked) = (self.others(), Instant::now());
         if others.is_empty() {
             return Vec::new();
@@ -77,8 +77,8 @@ impl MemberQueries {
         let (sender, mut answers) = unbounded_channel();
         self.unanswered.lock().insert(number, sender);
         let _unanswered = Unanswered(self, number);
-        let words = Value::Array(words.into_iter().map(Value::Bulk).collect());
-        self.send(&others, vec![QUESTION, Value::Integer(number.cast_signed()), words]);
+        let words = Reply::Array(words.into_iter().map(Reply::Bytes).collect());
+        self.send(&others, vec![QUESTION, Reply::Integer(number.cast_signed()), words]);
         let mut replies = Vec::new();
         let all_answers = async {
             while replies.len() < others.len() {
@@ -91,9 +91,9 @@ impl MemberQueries {
     }
 
     /// Sends a message to members. The message may get lost.
-    fn send(&self, members: &[NodeId], parts: Vec<Value>) {
+    fn send(&self, members: &[NodeId], parts: Vec<Reply>) {
         let mut text = BytesMut::new();
-        encode(&Value::Array(parts), Protocol::Resp3, &mut text);
+        encode(&Reply::Array(parts), Protocol::Resp3, &mut text);
         let text = text.freeze();
         let message = |to: &NodeId| {
             let context = text.clone();
@@ -106,13 +106,13 @@ impl MemberQueries {
     /// questions.
     fn on_message(&self, message: &Message, service: &Service) {
         let mut text = BytesMut::from(&message.context[..]);
-        let Ok(Some(Value::Array(parts))) = ReplyParser::new(ReplyLimits::default()).parse(&mut text) else {
+        let Ok(Some(Reply::Array(parts))) = ReplyParser::new(ReplyLimits::default()).parse(&mut text) else {
             return;
         };
         match &parts[..] {
-            [QUESTION, number, Value::Array(words)] => {
+            [QUESTION, number, Reply::Array(words)] => {
                 let words = words.iter().map(|word| match word {
-                    Value::Bulk(word) => word.clone(),
+                    Reply::Bytes(word) => word.clone(),
                     _ => Bytes::new(),
                 });
                 let words: Vec<Bytes> = words.collect();
@@ -121,7 +121,7 @@ impl MemberQueries {
                     self.send(&[message.from], vec![ANSWER, number.clone(), reply]);
                 }
             }
-            [ANSWER, Value::Integer(number), reply] => {
+            [ANSWER, Reply::Integer(number), reply] => {
                 if let Some(waiting) = self.unanswered.lock().get(&number.cast_unsigned()) {
                     let _ = waiting.send(reply.clone());
                 }

@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use pontoon_kv::{Change, ConfState, NodeId, registry::*};
 use pontoon_replica::Input;
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use super::{
     Action, Reject,
@@ -35,13 +35,13 @@ const PONTOON: &[ServerCommand] = &[
         .takes("[STALE]")
         .audited()
         .summary("Sends a backup of all data and closes the connection: use pontoon backup"),
-    command("pontoon|doctor", 2, SHOWS, Handler::Value(doctor))
+    command("pontoon|doctor", 2, SHOWS, Handler::Reply(doctor))
         .summary("Returns the problems of the last 15 minutes as JSON: use pontoon doctor"),
     command("pontoon|health", 2, SHOWS, Handler::All(health, describe_health))
         .summary("Tells whether all servers work, and how many failures the cluster survives"),
-    command("pontoon|id", 2, SHOWS.and(NO_AUTH), Handler::Value(id))
+    command("pontoon|id", 2, SHOWS.and(NO_AUTH), Handler::Reply(id))
         .summary("Returns the id of the cluster, and that of this server"),
-    command("pontoon|members", 2, SHOWS, Handler::Value(members))
+    command("pontoon|members", 2, SHOWS, Handler::Reply(members))
         .summary("Lists the servers of the cluster: id, role, address for clients, address for members"),
     command("pontoon|ready", 2, SHOWS, Handler::All(ready, concatenate))
         .summary("Lists the addresses of the servers that serve clients now, and aren't about to stop"),
@@ -54,7 +54,7 @@ const PONTOON: &[ServerCommand] = &[
         .summary("Sets the cluster's time back to that of the servers' clocks"),
     command("pontoon|slow", 2, OPERATES, Handler::Action(slow))
         .summary("Returns the slow requests of all servers and their causes as JSON: use pontoon slow"),
-    command("pontoon|transfer", -2, OPERATES, Handler::Value(transfer))
+    command("pontoon|transfer", -2, OPERATES, Handler::Reply(transfer))
         .takes("[id]")
         .audited()
         .summary("Hands leadership over to another server"),
@@ -76,7 +76,7 @@ fn backup(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<A
     Ok(Action::Replies(Vec::new()))
 }
 
-fn doctor(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+fn doctor(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
     let frames = service.history.frames();
     let problems = survey::problems(service, &frames);
     let seconds = frames.first().map_or(0, |first| first.at.elapsed().as_secs());
@@ -91,12 +91,12 @@ fn slow(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action,
 }
 
 /// Returns the cluster's health, or the voters if this server isn't the leader.
-fn health(_: &[Bytes], _: Option<&mut ConnectionState>, service: &Service) -> Result<Value, Reject> {
+fn health(_: &[Bytes], _: Option<&mut ConnectionState>, service: &Service) -> Result<Reply, Reject> {
     let voters = || Electorate::of(service.settings.node, &service.core.status().replica).to_answer();
     Ok(ClusterHealth::now(&service.core).map_or_else(voters, |health| health.to_answer()))
 }
 
-fn describe_health(answers: Vec<Value>) -> Value {
+fn describe_health(answers: Vec<Reply>) -> Reply {
     let missing = Electorate::describe_missing(&answers).map(|text| format!(": {text}")).unwrap_or_default();
     match ClusterHealth::find(answers) {
         Some(health) => bulk(health.to_string()),
@@ -106,39 +106,39 @@ fn describe_health(answers: Vec<Value>) -> Value {
 
 /// Returns the cluster's id, or null until this server has applied it, and the server's own id. It
 /// needs no login, so that a client can check a server before it sends a password.
-fn id(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
-    let cluster = service.core.members().cluster.id.map_or(Value::Null, |id| bulk(id.to_string()));
-    Ok(Value::Array(vec![cluster, Value::Integer(service.settings.node.0.cast_signed())]))
+fn id(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
+    let cluster = service.core.members().cluster.id.map_or(Reply::Nil, |id| bulk(id.to_string()));
+    Ok(Reply::Array(vec![cluster, Reply::Integer(service.settings.node.0.cast_signed())]))
 }
 
 /// Lists the members, as of the entries that this server has applied.
-fn members(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+fn members(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
     let membership = service.core.status().replica.membership;
     let members = service.core.members();
     let rows = members.iter().map(|(node, member)| {
         let role = if member.leaving { "leaving" } else { role(&membership, node) };
-        Value::Array(vec![
-            Value::Integer(node.0.cast_signed()),
+        Reply::Array(vec![
+            Reply::Integer(node.0.cast_signed()),
             bulk(role),
             bulk(member.addresses.client.clone()),
             bulk(member.addresses.peer.clone()),
         ])
     });
-    Ok(Value::Array(rows.collect()))
+    Ok(Reply::Array(rows.collect()))
 }
 
 /// Returns a list with this server's address for clients, or an empty one if they shouldn't use it.
-fn ready(_: &[Bytes], _: Option<&mut ConnectionState>, service: &Service) -> Result<Value, Reject> {
+fn ready(_: &[Bytes], _: Option<&mut ConnectionState>, service: &Service) -> Result<Reply, Reject> {
     let (status, members) = (service.core.status(), service.core.members());
     let is_ready = !status.is_draining && service.core.notices().borrow().outage.is_none();
     let own = members.get(service.settings.node).filter(|own| is_ready && !own.leaving);
     let address = own.map(|own| own.addresses.client.clone()).filter(|address| !address.is_empty());
-    Ok(Value::Array(address.into_iter().map(bulk).collect()))
+    Ok(Reply::Array(address.into_iter().map(bulk).collect()))
 }
 
-fn concatenate(answers: Vec<Value>) -> Value {
-    let list = |answer| if let Value::Array(list) = answer { list } else { Vec::new() };
-    Value::Array(answers.into_iter().flat_map(list).collect())
+fn concatenate(answers: Vec<Reply>) -> Reply {
+    let list = |answer| if let Reply::Array(list) = answer { list } else { Vec::new() };
+    Reply::Array(answers.into_iter().flat_map(list).collect())
 }
 
 pub(crate) fn role(membership: &ConfState, node: NodeId) -> &'static str {
@@ -169,7 +169,7 @@ fn upgrade(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Resul
 
 /// Hands leadership over to the server with the given id. Without an id, a follower takes over the
 /// leadership itself, and a leader hands it to the voter with the longest log.
-fn transfer(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+fn transfer(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
     let replica = service.core.status().replica;
     let own = service.settings.node;
     let to = match words.get(2) {
@@ -188,5 +188,5 @@ fn transfer(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Resu
     }
     let submitted = service.core.try_submit(Input::Transfer(to).into());
     submitted.map_err(|_| Reject::Other("TRYAGAIN not done: this server is busy; try again".to_string()))?;
-    Ok(Value::OK)
+    Ok(Reply::Ok)
 }

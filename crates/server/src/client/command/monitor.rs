@@ -5,7 +5,7 @@ use std::mem;
 use bytes::Bytes;
 use pontoon_connection::{copies, reply::Outcome};
 use pontoon_kv::registry::*;
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use super::{
     Action, Reject,
@@ -28,7 +28,7 @@ fn monitor(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Resul
         return Ok(Action::Replies(Vec::new()));
     }
     state.monitor = Some(service.monitors.add());
-    Ok(Action::Reply(Value::OK))
+    Ok(Action::Reply(Reply::Ok))
 }
 
 /// Shows a request to the monitors. As in Redis, they see neither commands for operators nor those

@@ -9,7 +9,7 @@ use pontoon_connection::{
     pubsub::renew,
 };
 use pontoon_kv::Database;
-use pontoon_resp::{Protocol, Value};
+use pontoon_resp::{Protocol, Reply};
 
 use super::{Action, Reject, pubsub, transaction::WATCH};
 use crate::client::state::ConnectionState;
@@ -20,7 +20,7 @@ pub(super) fn execute(control: Control, state: &mut ConnectionState) -> Result<A
         Control::Begin(cluster) => {
             check_cluster(&cluster, state.service.core.members().cluster.id).map_err(Reject::Other)?;
             state.proxy.get_or_insert_default();
-            Action::Reply(Value::OK)
+            Action::Reply(Reply::Ok)
         }
         Control::State if state.proxy.is_none() => return Err(Reject::Syntax),
         Control::State if pubsub::is_subscriber(state) => Action::Task(Task::new(describe_subscriber)),
@@ -32,7 +32,7 @@ pub(super) fn execute(control: Control, state: &mut ConnectionState) -> Result<A
         }
         Control::Abort => {
             state.transaction.refuse_command();
-            Action::Reply(Value::OK)
+            Action::Reply(Reply::Ok)
         }
         Control::Watch(database, revision, key) => {
             state.check(&WATCH, std::slice::from_ref(&key))?;

@@ -12,7 +12,7 @@ use pontoon_connection::{
     pubsub,
 };
 use pontoon_kv::registry::{self, *};
-use pontoon_resp::{Protocol, Value};
+use pontoon_resp::{Protocol, Reply};
 use tokio::time::sleep_until;
 
 use super::{
@@ -108,7 +108,7 @@ pub(super) fn permit<'a>(
     state: &'a mut ConnectionState,
     topic: Topic,
     names: &[Bytes],
-) -> Result<&'a mut Subscription, Value> {
+) -> Result<&'a mut Subscription, Reply> {
     if !names.is_empty() {
         state.check(&COMMANDS[topic as usize].spec, names).map_err(reply::error)?;
     }

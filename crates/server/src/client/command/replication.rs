@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use pontoon_kv::registry::*;
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use super::{
     Reject,
@@ -12,10 +12,10 @@ use super::{
 use crate::client::{service::Service, state::ConnectionState};
 
 pub(super) const COMMANDS: &[ServerCommand] = &[
-    command("role", 1, class(&[ADMIN, NOSCRIPT, LOADING, STALE, FAST]), Handler::Value(role))
+    command("role", 1, class(&[ADMIN, NOSCRIPT, LOADING, STALE, FAST]), Handler::Reply(role))
         .summary("Returns master, because every server takes writes"),
-    ServerCommand::new(WAIT, Handler::Value(wait)),
-    ServerCommand::new(WAITAOF, Handler::Value(waitaof)),
+    ServerCommand::new(WAIT, Handler::Reply(wait)),
+    ServerCommand::new(WAITAOF, Handler::Reply(waitaof)),
 ];
 
 /// Whether this is a command with which replicas and `redis-cli --rdb` fetch a snapshot of Redis.
@@ -23,25 +23,25 @@ pub(super) fn asks_for_snapshot(name: &[u8]) -> bool {
     ["sync", "psync", "replconf"].iter().any(|known| name.eq_ignore_ascii_case(known.as_bytes()))
 }
 
-fn role(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+fn role(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
     let applied = service.core.status().replica.applied.0;
-    Ok(Value::Array(vec![bulk("master"), Value::Integer(applied.cast_signed()), Value::Array(Vec::new())]))
+    Ok(Reply::Array(vec![bulk("master"), Reply::Integer(applied.cast_signed()), Reply::Array(Vec::new())]))
 }
 
-fn waitaof(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+fn waitaof(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
     if !matches!(integer::<i64>(&words[1])?, 0 | 1) {
         return Err(Reject::Other("ERR value is out of range, value must between 0 and 1".to_string()));
     }
-    Ok(Value::Array(vec![Value::Integer(1), wait(&words[1..], state, service)?]))
+    Ok(Reply::Array(vec![Reply::Integer(1), wait(&words[1..], state, service)?]))
 }
 
 /// Answers immediately: an acknowledged write is already on the disks of a majority.
-fn wait(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+fn wait(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
     integer::<i64>(&words[1])?;
     let timeout = integer::<i64>(&words[2])
         .map_err(|_| Reject::Other("ERR timeout is not an integer or out of range".to_string()))?;
     if timeout < 0 {
         return Err(Reject::Other("ERR timeout is negative".to_string()));
     }
-    Ok(Value::Integer(service.core.status().replica.membership.voters.len() as i64 / 2))
+    Ok(Reply::Integer(service.core.status().replica.membership.voters.len() as i64 / 2))
 }

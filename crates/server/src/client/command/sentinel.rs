@@ -9,7 +9,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use pontoon_connection::notify::SWITCH_MASTER;
 use pontoon_kv::{Audience, Member, Message, NodeId, registry::*};
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use super::{
     Reject,
@@ -29,51 +29,51 @@ pub(super) const COMMANDS: &[ServerCommand] =
 const FLAGS: Class = class(&[LOADING, STALE, FAST]).of(Categories::CONNECTION);
 
 const SUBCOMMANDS: &[ServerCommand] = &[
-    command("sentinel|get-master-addr-by-name", 3, FLAGS, Handler::Value(master_address))
+    command("sentinel|get-master-addr-by-name", 3, FLAGS, Handler::Reply(master_address))
         .takes("<name>")
         .summary("Returns the leader's address"),
     help("sentinel|help"),
-    command("sentinel|master", 3, FLAGS, Handler::Value(master))
+    command("sentinel|master", 3, FLAGS, Handler::Reply(master))
         .takes("<name>")
         .summary("Describes the leader"),
-    command("sentinel|masters", 2, FLAGS, Handler::Value(masters)).summary("Describes the leader"),
-    command("sentinel|replicas", 3, FLAGS, Handler::Value(replicas))
+    command("sentinel|masters", 2, FLAGS, Handler::Reply(masters)).summary("Describes the leader"),
+    command("sentinel|replicas", 3, FLAGS, Handler::Reply(replicas))
         .takes("<name>")
         .summary("Returns an empty list, because every server takes writes"),
-    command("sentinel|sentinels", 3, FLAGS, Handler::Value(sentinels))
+    command("sentinel|sentinels", 3, FLAGS, Handler::Reply(sentinels))
         .takes("<name>")
         .summary("Describes the other servers"),
-    command("sentinel|slaves", 3, FLAGS, Handler::Value(replicas))
+    command("sentinel|slaves", 3, FLAGS, Handler::Reply(replicas))
         .takes("<name>")
         .summary("Returns an empty list, because every server takes writes"),
 ];
 
-fn master_address(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+fn master_address(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
     let leader = check_name(&words[2], service).ok().and_then(|()| leader(service));
-    Ok(leader.map_or(Value::NullArray, |(_, leader)| {
+    Ok(leader.map_or(Reply::NullArray, |(_, leader)| {
         let (host, port) = address(&leader);
-        Value::Array(vec![bulk(host.to_string()), bulk(port.to_string())])
+        Reply::Array(vec![bulk(host.to_string()), bulk(port.to_string())])
     }))
 }
 
-fn master(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+fn master(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
     check_name(&words[2], service)?;
     let name = String::from_utf8_lossy(&words[2]);
     leader(service).map(|(_, leader)| describe_master(&name, &leader, service)).ok_or_else(unknown)
 }
 
-fn masters(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
-    let Some((_, leader)) = leader(service) else { return Ok(Value::Array(Vec::new())) };
+fn masters(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
+    let Some((_, leader)) = leader(service) else { return Ok(Reply::Array(Vec::new())) };
     let masters = names(service).map(|name| describe_master(name, &leader, service));
-    Ok(Value::Array(masters.collect()))
+    Ok(Reply::Array(masters.collect()))
 }
 
-fn replicas(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+fn replicas(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
     check_name(&words[2], service)?;
-    Ok(Value::Array(Vec::new()))
+    Ok(Reply::Array(Vec::new()))
 }
 
-fn sentinels(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+fn sentinels(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
     check_name(&words[2], service)?;
     let members = service.core.members();
     let is_other = |(node, member): &(NodeId, &Member)| {
@@ -81,8 +81,8 @@ fn sentinels(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Res
     };
     let others = members.iter().filter(is_other);
     let describe =
-        |(node, member): (NodeId, &Member)| Value::Map(fields(&format!("server-{node}"), member, "sentinel"));
-    Ok(Value::Array(others.map(describe).collect()))
+        |(node, member): (NodeId, &Member)| Reply::Map(fields(&format!("server-{node}"), member, "sentinel"));
+    Ok(Reply::Array(others.map(describe).collect()))
 }
 
 /// All names that clients can use for the master: the cluster's name, and [`USUAL_NAME`].
@@ -118,7 +118,7 @@ pub(super) fn host_and_port(address: &str) -> (&str, &str) {
 }
 
 /// Describes the leader, in the fields that client libraries read.
-fn describe_master(name: &str, leader: &Member, service: &Service) -> Value {
+fn describe_master(name: &str, leader: &Member, service: &Service) -> Reply {
     let servers = service.core.members().iter().count();
     let numbers = [
         ("config-epoch", service.core.status().replica.term.0),
@@ -127,10 +127,10 @@ fn describe_master(name: &str, leader: &Member, service: &Service) -> Value {
         ("quorum", servers as u64 / 2 + 1),
     ];
     let numbers = numbers.map(|(field, number)| (bulk(field), bulk(number.to_string())));
-    Value::Map(fields(name, leader, "master").into_iter().chain(numbers).collect())
+    Reply::Map(fields(name, leader, "master").into_iter().chain(numbers).collect())
 }
 
-fn fields(name: &str, member: &Member, role: &str) -> Vec<(Value, Value)> {
+fn fields(name: &str, member: &Member, role: &str) -> Vec<(Reply, Reply)> {
     let (host, port) = address(member);
     let run_id = format!("{:040x}", member.folder.0);
     let fields = [

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use pontoon_connection::{Progress, Task};
 use pontoon_kv::registry::*;
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 use tokio::time::timeout;
 
 use super::{
@@ -27,13 +27,13 @@ const MANAGES: Class = class(&[ADMIN, NOSCRIPT]);
 const SAVES_NOTHING: &str = "Refuses: `pontoon backup` copies the data";
 
 pub(super) const COMMANDS: &[ServerCommand] = &[
-    command("bgrewriteaof", 1, MANAGES, Handler::Value(save)).summary(SAVES_NOTHING),
-    command("bgsave", -1, MANAGES, Handler::Value(save)).summary(SAVES_NOTHING),
+    command("bgrewriteaof", 1, MANAGES, Handler::Reply(save)).summary(SAVES_NOTHING),
+    command("bgsave", -1, MANAGES, Handler::Reply(save)).summary(SAVES_NOTHING),
     ServerCommand::new(INFO, Handler::Slow(info, info_with_keyspace)),
-    command("lastsave", 1, class(&[ADMIN, LOADING, STALE, FAST]), Handler::Value(last_save))
+    command("lastsave", 1, class(&[ADMIN, LOADING, STALE, FAST]), Handler::Reply(last_save))
         .summary("Returns the Unix time of the last backup, or 0"),
     container("module", MODULE).summary("Shows that there are no modules"),
-    command("save", 1, MANAGES, Handler::Value(save)).summary(SAVES_NOTHING),
+    command("save", 1, MANAGES, Handler::Reply(save)).summary(SAVES_NOTHING),
     command("shutdown", -1, class(&[ADMIN, NOSCRIPT, LOADING, STALE, ALLOW_BUSY]), Handler::Action(shutdown))
         .takes("[NOSAVE | SAVE] [NOW] [FORCE]")
         .audited()
@@ -42,19 +42,19 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
 
 const MODULE: &[ServerCommand] = &[
     help("module|help"),
-    command("module|list", 2, MANAGES, Handler::Value(|_, _, _| Ok(Value::Array(Vec::new()))))
+    command("module|list", 2, MANAGES, Handler::Reply(|_, _, _| Ok(Reply::Array(Vec::new()))))
         .summary("Returns no modules: they run only inside a Redis server"),
 ];
 
 /// Refuses to save. After an `OK`, a backup script would copy a dump file that doesn't exist.
-fn save(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
+fn save(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
     let text = "ERR not executed: Pontoon has no dump file, and every acknowledged write is on disks already. For a \
                 copy of all data, run `pontoon backup`";
     Err(Reject::Other(text.to_string()))
 }
 
-fn last_save(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
-    Ok(Value::Integer(service.core.members().cluster.last_backup.cast_signed()))
+fn last_save(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
+    Ok(Reply::Integer(service.core.members().cluster.last_backup.cast_signed()))
 }
 
 /// Stops the server. The options of Redis make no difference: there's nothing to save, and no
@@ -81,7 +81,7 @@ fn shutdown(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Act
 
 /// Replies to an `INFO` in a transaction. The section `keyspace` is left out, because counting the
 /// keys takes time.
-fn info(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Value, Reject> {
+fn info(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
     Ok(verbatim(info::text(&sections(words), service)))
 }
 

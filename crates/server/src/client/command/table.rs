@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use pontoon_kv::{acl::User, registry::*};
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use super::{
     Action, Reject, acl, client, cluster, command_info, config, connection, diagnosis, members, monitor,
@@ -20,16 +20,16 @@ pub(super) struct ServerCommand {
 
 /// Executes a command. The state is `None` if the client is connected to another server.
 pub(super) type ExecuteForMember =
-    fn(&[Bytes], Option<&mut ConnectionState>, &Service) -> Result<Value, Reject>;
+    fn(&[Bytes], Option<&mut ConnectionState>, &Service) -> Result<Reply, Reject>;
 
 /// Combines the replies of several servers. The reply of the client's own server comes first.
-pub(super) type Combine = fn(Vec<Value>) -> Value;
+pub(super) type Combine = fn(Vec<Reply>) -> Reply;
 
 /// The implementation of a command. Its functions get all words of the request, after a check that
 /// their number matches the spec's arity.
 #[derive(Clone, Copy)]
 pub(super) enum Handler {
-    Value(fn(&[Bytes], &mut ConnectionState, &Service) -> Result<Value, Reject>),
+    Reply(fn(&[Bytes], &mut ConnectionState, &Service) -> Result<Reply, Reject>),
     Action(fn(&[Bytes], &mut ConnectionState, &Service) -> Result<Action, Reject>),
     /// All servers execute the first function, and the second one combines their replies. The first
     /// function gets the state only on the client's own server.
@@ -39,7 +39,7 @@ pub(super) enum Handler {
     /// A command that the second function may finish later. In a transaction, the first function
     /// answers the command immediately.
     Slow(
-        fn(&[Bytes], &mut ConnectionState, &Service) -> Result<Value, Reject>,
+        fn(&[Bytes], &mut ConnectionState, &Service) -> Result<Reply, Reject>,
         fn(&[Bytes], &mut ConnectionState, &Service) -> Result<Action, Reject>,
     ),
     Help,

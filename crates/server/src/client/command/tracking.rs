@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use pontoon_connection::tracking::{Options, Tracking};
 use pontoon_replica::Answer;
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -64,7 +64,7 @@ pub(super) fn switch(
     state: &mut ConnectionState,
     service: &Service,
 ) -> Result<Action, Reject> {
-    set(words, &mut state.tracking, service).map(|()| Action::Reply(Value::OK))
+    set(words, &mut state.tracking, service).map(|()| Action::Reply(Reply::Ok))
 }
 
 /// Handles `CLIENT TRACKING` in a transaction. By then, its reads were executed without tracking.
@@ -72,10 +72,10 @@ pub(super) fn switch_queued(
     words: &[Bytes],
     state: &mut ConnectionState,
     service: &Service,
-) -> Result<Value, Reject> {
+) -> Result<Reply, Reject> {
     set(words, &mut state.tracking, service)?;
     state.tracking.invalidate_all();
-    Ok(Value::OK)
+    Ok(Reply::Ok)
 }
 
 fn set(words: &[Bytes], tracking: &mut Tracking, service: &Service) -> Result<(), Reject> {
@@ -125,16 +125,16 @@ pub(super) fn caching(words: &[Bytes], state: &mut ConnectionState, _: &Service)
         )));
     }
     state.tracking.set_exception(true);
-    Ok(Action::Reply(Value::OK))
+    Ok(Action::Reply(Reply::Ok))
 }
 
 /// `CLIENT GETREDIR`
-pub(super) fn redirection(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
-    Ok(Value::Integer(summary(&state.tracking).1))
+pub(super) fn redirection(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
+    Ok(Reply::Integer(summary(&state.tracking).1))
 }
 
 /// `CLIENT TRACKINGINFO`
-pub(super) fn info(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
+pub(super) fn info(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
     let tracking = &state.tracking;
     let options = tracking.options().cloned().unwrap_or_default();
     let flags = [
@@ -148,10 +148,10 @@ pub(super) fn info(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Res
         (tracking.is_redirect_broken(), "broken_redirect"),
     ];
     let flags = flags.into_iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| bulk(flag));
-    Ok(Value::Map(vec![
-        (bulk("flags"), Value::Set(flags.collect())),
-        (bulk("redirect"), Value::Integer(summary(tracking).1)),
-        (bulk("prefixes"), Value::Array(options.prefixes.into_iter().map(Value::Bulk).collect())),
+    Ok(Reply::Map(vec![
+        (bulk("flags"), Reply::Set(flags.collect())),
+        (bulk("redirect"), Reply::Integer(summary(tracking).1)),
+        (bulk("prefixes"), Reply::Array(options.prefixes.into_iter().map(Reply::Bytes).collect())),
     ]))
 }
 

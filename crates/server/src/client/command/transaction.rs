@@ -10,7 +10,7 @@ use pontoon_kv::{
     acl::User,
     registry::{self, *},
 };
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use super::{
     Action, Reject, connection,
@@ -34,7 +34,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
     command("discard", 1, AT_ONCE, Handler::Action(discard))
         .summary("Ends the transaction without executing it"),
     ServerCommand::new(WATCH, Handler::Action(watch)),
-    command("unwatch", 1, FLAGS, Handler::Value(unwatch)).summary("Forgets all watched keys"),
+    command("unwatch", 1, FLAGS, Handler::Reply(unwatch)).summary("Forgets all watched keys"),
 ];
 
 /// Expected size of a reply that the server makes itself, for example to `INFO` or `COMMAND`. This
@@ -104,7 +104,7 @@ fn exec(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Act
 }
 
 /// Answers a queued command that isn't in the transaction's batch, such as `SELECT`.
-fn answer_queued(state: &mut ConnectionState, words: &[Bytes]) -> Value {
+fn answer_queued(state: &mut ConnectionState, words: &[Bytes]) -> Reply {
     let (exec, service) = (state.command, state.service.clone());
     let reply = resolve(words).and_then(|command| {
         state.command = &command.spec;
@@ -127,7 +127,7 @@ fn watch(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Ac
     Ok(state.transaction.watch(state.database, &words[1..], |state| &mut state.transaction))
 }
 
-fn unwatch(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Value, Reject> {
+fn unwatch(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
     state.transaction.unwatch();
-    Ok(Value::OK)
+    Ok(Reply::Ok)
 }

@@ -1,7 +1,7 @@
 //! Parses the words of requests, and builds those of replies.
 
 use bytes::Bytes;
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use super::Reject;
 
@@ -26,10 +26,10 @@ fn canonical(digits: &str) -> bool {
     digits == "0" || magnitude.starts_with(|first: char| ('1'..='9').contains(&first))
 }
 
-pub(super) fn verbatim(text: impl Into<Bytes>) -> Value {
-    Value::Verbatim { format: *b"txt", text: text.into() }
+pub(super) fn verbatim(text: impl Into<Bytes>) -> Reply {
+    Reply::Verbatim(text.into())
 }
 
-pub(super) fn bulk(text: impl Into<Bytes>) -> Value {
-    Value::Bulk(text.into())
+pub(super) fn bulk(text: impl Into<Bytes>) -> Reply {
+    Reply::Bytes(text.into())
 }

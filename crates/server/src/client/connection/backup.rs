@@ -18,9 +18,9 @@ use std::{
 };
 
 use pontoon_connection::reply::refusal;
-use pontoon_kv::{Change, Index, Reply};
+use pontoon_kv::{Change, Index};
 use pontoon_replica::{Answer, Input};
-use pontoon_resp::{Protocol, Value, encode};
+use pontoon_resp::{Protocol, Reply, encode};
 use pontoon_storage::backup::Header;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite},
@@ -60,19 +60,19 @@ pub(super) async fn send(
         Err(reason) => return write(socket, &reply::error(reason)).await,
     };
     let first = format!("BACKUP {index} follows as bulk strings, and OK at its end: use pontoon backup");
-    write(socket, &Value::Simple(first.into())).await?;
+    write(socket, &Reply::Status(first.into())).await?;
     let header = Header {
         cluster: service.settings.cluster.name.clone(),
         time_ms: UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64),
         program: env!("CARGO_PKG_VERSION").to_string(),
     };
-    write(socket, &Value::Bulk(header.to_bytes().into())).await?;
+    write(socket, &Reply::Bytes(header.to_bytes().into())).await?;
     let end = loop {
         match blocks.recv().await {
-            Some(Ok(Some(block))) => write(socket, &Value::Bulk(block)).await?,
+            Some(Ok(Some(block))) => write(socket, &Reply::Bytes(block)).await?,
             Some(Ok(None)) => {
                 drop(blocks);
-                write(socket, &Value::OK).await?;
+                write(socket, &Reply::Ok).await?;
                 // Only `pontoon backup` sends this confirmation. Other clients just disconnect.
                 let mut word = [0; STORED.len()];
                 if reader.read_exact(&mut word).await.is_ok()
@@ -99,7 +99,7 @@ fn record_time(core: &CoreHandle) {
 }
 
 /// Waits until this server has applied all acknowledged writes. On failure, returns the reply.
-async fn catch_up(core: &CoreHandle) -> Result<(), Value> {
+async fn catch_up(core: &CoreHandle) -> Result<(), Reply> {
     match core.probe().await {
         Answer::Reply(Reply::Error(error)) => Err(reply::error(format_args!("ERR no backup: {error}"))),
         Answer::Reply(_) => Ok(()),
@@ -117,7 +117,7 @@ async fn begin(service: &Service) -> Result<(Index, Receiver<Block>), String> {
     begun.map_err(|reason| format!("ERR no backup: {reason}"))
 }
 
-async fn write(socket: &mut (impl AsyncWrite + Unpin), value: &Value) -> io::Result<()> {
+async fn write(socket: &mut (impl AsyncWrite + Unpin), value: &Reply) -> io::Result<()> {
     // TLS keeps the bytes that a full socket doesn't take, until it's flushed.
     let mut output = Output::for_buffered_writer();
     encode(value, Protocol::Resp2, &mut output);
@@ -139,7 +139,7 @@ mod tests {
     #[tokio::test]
     async fn no_part_of_a_backup_stays_in_the_buffer_of_tls() {
         let mut writer = BufWriter::new(Vec::new());
-        write(&mut writer, &Value::OK).await.expect("memory takes all bytes");
+        write(&mut writer, &Reply::Ok).await.expect("memory takes all bytes");
         assert_eq!(writer.get_ref(), b"+OK\r\n");
     }
 
@@ -151,7 +151,7 @@ mod tests {
         let (_, mut writer) = stream.split();
         let began = Instant::now();
         // More than the system's socket buffers hold.
-        let block = Value::Bulk(vec![0; 64 << 20].into());
+        let block = Reply::Bytes(vec![0; 64 << 20].into());
         let error = write(&mut writer, &block).await.expect_err("nobody reads it");
         assert!(error.to_string().contains("for a minute"), "{error}");
         assert!(began.elapsed() >= STALL_TIMEOUT);

@@ -133,15 +133,15 @@ impl Output {
 
 #[cfg(test)]
 mod tests {
-    use pontoon_resp::{Protocol, Value, encode};
+    use pontoon_resp::{Protocol, Reply, encode};
 
     use super::*;
 
     #[tokio::test]
     async fn a_reply_arrives_complete_through_small_writes() {
         let strings = [0, 10, OWN_PIECE_BYTES_MIN, 1, 3 * OWN_PIECE_BYTES_MIN];
-        let strings = strings.map(|bytes| Value::Bulk(vec![b'x'; bytes].into()));
-        let reply = Value::Array(strings.iter().cycle().take(200).cloned().collect());
+        let strings = strings.map(|bytes| Reply::Bytes(vec![b'x'; bytes].into()));
+        let reply = Reply::Array(strings.iter().cycle().take(200).cloned().collect());
         let (mut output, mut expected) = (Output::default(), BytesMut::new());
         encode(&reply, Protocol::Resp2, &mut output);
         encode(&reply, Protocol::Resp2, &mut expected);
@@ -165,7 +165,7 @@ mod tests {
     fn a_long_string_is_not_copied() {
         let string = Bytes::from(vec![b'x'; OWN_PIECE_BYTES_MIN]);
         let mut output = Output::default();
-        encode(&Value::Bulk(string.clone()), Protocol::Resp2, &mut output);
+        encode(&Reply::Bytes(string.clone()), Protocol::Resp2, &mut output);
         assert!(output.pieces.iter().any(|piece| piece.as_ptr() == string.as_ptr()));
     }
 }

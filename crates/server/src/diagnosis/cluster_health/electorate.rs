@@ -2,7 +2,7 @@
 
 use pontoon_kv::{Index, NodeId};
 use pontoon_replica::Status;
-use pontoon_resp::Value;
+use pontoon_resp::Reply;
 
 use super::ids;
 
@@ -25,29 +25,29 @@ impl Electorate {
     }
 
     /// Encodes this for another server: as a map, because a leader's answer is an array.
-    pub(crate) fn to_answer(&self) -> Value {
+    pub(crate) fn to_answer(&self) -> Reply {
         let list = |numbers: Vec<u64>| {
-            Value::Array(numbers.into_iter().map(|number| Value::Integer(number.cast_signed())).collect())
+            Reply::Array(numbers.into_iter().map(|number| Reply::Integer(number.cast_signed())).collect())
         };
         let voters = self.voters.iter().map(|voters| list(voters.iter().map(|voter| voter.0).collect()));
-        Value::Map(vec![(
+        Reply::Map(vec![(
             list(vec![self.node.0, self.applied.0, self.last.0]),
-            Value::Array(voters.collect()),
+            Reply::Array(voters.collect()),
         )])
     }
 
-    fn from_answer(answer: &Value) -> Option<Electorate> {
-        let list = |value: &Value| {
-            let Value::Array(numbers) = value else { return None };
-            let number = |value: &Value| match value {
-                Value::Integer(number) => Some(number.cast_unsigned()),
+    fn from_answer(answer: &Reply) -> Option<Electorate> {
+        let list = |value: &Reply| {
+            let Reply::Array(numbers) = value else { return None };
+            let number = |value: &Reply| match value {
+                Reply::Integer(number) => Some(number.cast_unsigned()),
                 _ => None,
             };
             numbers.iter().map(number).collect::<Option<Vec<u64>>>()
         };
         let nodes = |value| Some(list(value)?.into_iter().map(NodeId).collect());
-        let Value::Map(pairs) = answer else { return None };
-        let (position, Value::Array(voters)) = pairs.first()? else { return None };
+        let Reply::Map(pairs) = answer else { return None };
+        let (position, Reply::Array(voters)) = pairs.first()? else { return None };
         let [node, applied, last] = list(position)?.try_into().ok()?;
         let voters = [nodes(voters.first()?)?, nodes(voters.get(1)?)?];
         Some(Electorate { node: NodeId(node), applied: Index(applied), last: Index(last), voters })
@@ -55,7 +55,7 @@ impl Electorate {
 
     /// Says which servers must return, given the answers of all servers that can be reached.
     /// Returns `None` if these servers are enough for an election.
-    pub(crate) fn describe_missing(answers: &[Value]) -> Option<String> {
+    pub(crate) fn describe_missing(answers: &[Reply]) -> Option<String> {
         let known: Vec<Electorate> = answers.iter().filter_map(Electorate::from_answer).collect();
         let newest = known.iter().max_by_key(|server| server.applied)?;
         // The first election needs all founders. Their first state counts as entry 1.
@@ -88,12 +88,12 @@ impl Electorate {
 mod tests {
     use super::*;
 
-    fn answer(node: u64, index: u64, voters: [&[u64]; 2]) -> Value {
+    fn answer(node: u64, index: u64, voters: [&[u64]; 2]) -> Reply {
         let voters = voters.map(|voters| voters.iter().copied().map(NodeId).collect());
         Electorate { node: NodeId(node), applied: Index(index), last: Index(index), voters }.to_answer()
     }
 
-    fn missing(answers: &[Value]) -> Option<String> {
+    fn missing(answers: &[Reply]) -> Option<String> {
         Some(Electorate::describe_missing(answers)?.split_once(" must return")?.0.to_string())
     }
 

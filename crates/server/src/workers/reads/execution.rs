@@ -262,7 +262,7 @@ mod tests {
     fn a_reply_must_fit_into_the_memory_of_the_clients() {
         let reads = vec![(Ticket(1 << 32), read_of(18, 1 << 20)), (Ticket(2 << 32), read_of(16, 1 << 20))];
         let Executed { answers, .. } = execute(&MemStore::new(), reads, &records(10));
-        let too_large = Answer::Reply(pontoon_kv::Reply::Error(pontoon_kv::CommandError::REPLY_TOO_LARGE));
+        let too_large = Answer::Reply(pontoon_kv::Reply::from(pontoon_kv::CommandError::REPLY_TOO_LARGE));
         assert_eq!(answers.iter().map(|(_, answer)| *answer == too_large).collect::<Vec<_>>(), [true, false]);
     }
 

@@ -7,7 +7,7 @@ use pontoon_connection::{
     proxy::check_cluster,
 };
 use pontoon_kv::{ClusterId, Members, NodeId};
-use pontoon_resp::{Parsed, Protocol, RequestLimits, RequestParser, Value, encode};
+use pontoon_resp::{Parsed, Protocol, Reply, RequestLimits, RequestParser, encode};
 
 use super::{ConnectionId, Event, ProxyEvent, World};
 use crate::{
@@ -54,18 +54,18 @@ impl AddressFault {
 }
 
 /// The reply to `PONTOON ID`.
-pub(in crate::world) fn identity(cluster: Option<ClusterId>, node: NodeId) -> Value {
-    let cluster = cluster.map_or(Value::Null, |id| Value::Bulk(id.to_string().into()));
-    Value::Array(vec![cluster, Value::Integer(node.0.cast_signed())])
+pub(in crate::world) fn identity(cluster: Option<ClusterId>, node: NodeId) -> Reply {
+    let cluster = cluster.map_or(Reply::Nil, |id| Reply::Bytes(id.to_string().into()));
+    Reply::Array(vec![cluster, Reply::Integer(node.0.cast_signed())])
 }
 
 /// The reply to `PONTOON MEMBERS`.
-pub(in crate::world) fn member_list(members: &Members) -> Value {
+pub(in crate::world) fn member_list(members: &Members) -> Reply {
     let rows = members.iter().map(|(node, member)| {
-        let address = Value::Bulk(member.addresses.client.clone().into());
-        Value::Array(vec![Value::Integer(node.0.cast_signed()), Value::Null, address])
+        let address = Reply::Bytes(member.addresses.client.clone().into());
+        Reply::Array(vec![Reply::Integer(node.0.cast_signed()), Reply::Nil, address])
     });
-    Value::Array(rows.collect())
+    Reply::Array(rows.collect())
 }
 
 impl World {
@@ -154,7 +154,7 @@ impl World {
                 Some(Control::Begin(pinned)) if let Err(error) = check_cluster(&pinned, cluster) => {
                     // The rest restores the connection's state.
                     requests.clear();
-                    Value::Error(error.into())
+                    Reply::Error(error.into())
                 }
                 Some(Control::Ping) => {
                     Notice::Status(Status {
@@ -164,7 +164,7 @@ impl World {
                         connections_max: 100,
                     })
                     .encode(&mut replies);
-                    Value::Array(vec![Value::Integer(300_000), Value::Integer(256)])
+                    Reply::Array(vec![Reply::Integer(300_000), Reply::Integer(256)])
                 }
                 None if words[..] == ["PONTOON", "ID"] => identity(cluster, NodeId(1)),
                 _ => {

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use pontoon_kv::{NodeId, Reply};
-use pontoon_resp::{ReplyParser, Value};
+use pontoon_kv::NodeId;
+use pontoon_resp::{Reply, ReplyParser};
 
 use super::{AddressFault, World};
 use crate::{
@@ -44,7 +44,7 @@ impl World {
                 self.run_for(MS)?;
                 reply = ReplyParser::default().parse(&mut self.proxy().probed).expect("replies are RESP");
             }
-            if reply == Some(Value::OK) {
+            if reply == Some(Reply::Ok) {
                 break;
             }
             let now = Duration::from_micros(self.now);
