@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| pontoon_kv::fuzz::redis_value(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| pontoon_swarm::fuzz::redis_value(data));

@@ -1,29 +1,28 @@
 //! Entry points for fuzzers and mutation tests of the decoders and the state machine. Each function
-//! takes any bytes, and panics if a property doesn't hold.
+//! takes any bytes, and panics if a property doesn't hold. Those for commands are in the swarm
+//! (`testing/swarm`).
 
-mod author;
-mod commands;
 mod machine;
-mod model;
-mod redis;
+mod session_log;
+mod session_model;
 mod snapshot;
 mod users;
 
 use bytes::Bytes;
 
 pub use self::{
-    author::{Author, KEYS, LIMITS, Step, Then},
-    commands::{command, dry_run},
-    machine::machine,
-    model::Model,
-    redis::redis_value,
+    machine::{free_all, machine},
+    session_log::{SessionLog, Step, Then},
     snapshot::{snapshot, unframed},
     users::user_change,
 };
 use crate::{
-    Applied, Encoding, Member, Proposals, Reply,
-    data::{import::Import, reaper::Orphan, record::Head},
-    exec::acl::UserRecord,
+    Applied, Command, CommandError, Encoding, Index, Machine, MemStore, Member, Proposals, Reply,
+    data::{import::Import, overlay::Overlay, reaper::Orphan, record::Head},
+    exec::{
+        acl::UserRecord,
+        call::{Budget, Call},
+    },
     machine::{session::Session, system::SettingRecord},
     redis::rdb::StreamPart,
     store::{
@@ -73,4 +72,24 @@ pub fn store_record(data: &[u8]) {
             "a head record has exactly one encoding"
         );
     }
+}
+
+/// Executes a command as the next log entry would, for up to `steps_max` steps, and discards its
+/// changes. Returns the reply and the steps that the command has counted.
+///
+/// # Panics
+///
+/// If the command runs out of steps, and leaves a change.
+pub fn dry_run(machine: &Machine<MemStore>, command: &Command, steps_max: u64) -> (Reply, u64) {
+    let (context, mut arena) = (machine.read_context(), Arena::default());
+    let mut state = Overlay::new(machine.store(), context.index, context.databases, &mut arena);
+    state.begin(Index(context.index.0 + 1), context.applied);
+    let mut budget = Budget::new(context.limits.write_reply_bytes_max(), true);
+    budget.trial_steps = Some(steps_max);
+    let reply = Call::in_log(command, &context.limits, &mut budget, &mut state).run();
+    let (reply, steps) = (reply.expect("a store in memory does not fail"), state.steps);
+    if reply == Reply::from(CommandError::TOO_MANY_STEPS) {
+        assert!(state.orphans.is_empty() && state.finish().0.is_empty(), "{command:?} has left changes");
+    }
+    (reply, steps)
 }

@@ -93,31 +93,3 @@ fn logs() {
     let examples = [1, 2, 3].map(|seed| Rng::new(seed).bytes(400));
     Target { name: "machine", check: fuzz::machine, held_bytes_max: 8 << 20 }.run(&examples);
 }
-
-#[test]
-fn all_commands() {
-    let examples = [1, 2, 3, 4].map(|seed| Rng::new(seed).bytes(300));
-    // `LCS` fills a table of up to 64 MiB.
-    Target { name: "command", check: fuzz::command, held_bytes_max: 80 << 20 }.run(&examples);
-}
-
-/// A member without its end, or with a length that is too large, is an error.
-#[test]
-fn redis_values() {
-    let transcripts = [
-        include_str!("transcripts/dump.txt"),
-        include_str!("transcripts/fields.txt"),
-        include_str!("transcripts/stream_queues.txt"),
-    ];
-    let payloads = transcripts.into_iter().flat_map(str::lines).filter_map(|line| {
-        let payload = split(line.strip_prefix("> RESTORE ")?).swap_remove(2);
-        let end = payload.len().checked_sub(10)?;
-        Some(payload[..end].to_vec())
-    });
-    let mut group = Group::new();
-    group.execute(command("PFADD h a b c d e f g h i j k l m n o p"));
-    let Reply::Bytes(sparse) = group.get("h") else { panic!("no string") };
-    let dense = [b"HYLL".to_vec(), vec![0; 11], vec![0x80], vec![0x55; 12 << 10]].concat();
-    let examples: Vec<_> = payloads.chain([sparse.to_vec(), dense]).collect();
-    Target { name: "redis_value", check: fuzz::redis_value, held_bytes_max: 16 << 20 }.run(&examples);
-}

@@ -1,6 +1,6 @@
 //! Random numbers for tests. They come from a seed, so that a failure can be repeated.
 
-use std::{ops::Range, time::SystemTime};
+use std::{ops::Range, time::SystemTime, vec};
 
 use rand_xoshiro::{
     Xoshiro256StarStar,
@@ -9,12 +9,27 @@ use rand_xoshiro::{
 
 /// A generator of pseudorandom numbers.
 #[derive(Debug, Clone)]
-pub struct Rng(Xoshiro256StarStar);
+pub struct Rng {
+    state: Xoshiro256StarStar,
+    /// A fuzzer's bytes, which come before the numbers of `state`.
+    choices: vec::IntoIter<u8>,
+}
 
 impl Rng {
     /// Creates a generator. The same seed always gives the same numbers.
     pub fn new(seed: u64) -> Rng {
-        Rng(Xoshiro256StarStar::seed_from_u64(seed))
+        Rng { state: Xoshiro256StarStar::seed_from_u64(seed), choices: vec::IntoIter::default() }
+    }
+
+    /// Creates a generator that a fuzzer steers: each number is made of the next two bytes, so a
+    /// changed byte changes one decision. After the last byte, the numbers are pseudorandom.
+    pub fn with_choices(choices: &[u8]) -> Rng {
+        Rng { choices: Vec::from(choices).into_iter(), ..Rng::new(0) }
+    }
+
+    /// Whether any bytes of [`Rng::with_choices`] are left.
+    pub fn has_choices(&self) -> bool {
+        self.choices.len() > 0
     }
 
     /// Creates a generator for one part of a run. However many numbers this part draws, the other
@@ -25,7 +40,9 @@ impl Rng {
 
     #[expect(clippy::should_implement_trait, reason = "an endless generator needs no iterator's methods")]
     pub fn next(&mut self) -> u64 {
-        self.0.next_u64()
+        let Some(high) = self.choices.next() else { return self.state.next_u64() };
+        let low = self.choices.next().unwrap_or(0);
+        u64::from_be_bytes([high, low, high, low, high, low, high, low])
     }
 
     pub fn below(&mut self, n: u64) -> u64 {

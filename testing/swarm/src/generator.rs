@@ -9,7 +9,7 @@ use bytes::Bytes;
 use pontoon_kv::{Command, Database};
 
 use crate::{
-    Rng, Shape,
+    Rng, Shape, Target,
     grammar::{Alternatives, Part},
     shape::Sizes,
 };
@@ -19,6 +19,30 @@ pub type Words = Vec<Bytes>;
 
 /// Script that executes the command in its arguments.
 pub(crate) const SCRIPT: &str = "return redis.pcall(unpack(ARGV))";
+
+/// Library whose function does the same as [`SCRIPT`].
+#[cfg(feature = "fuzz")]
+pub(crate) const LIBRARY: &str =
+    "#!lua name=a\nredis.register_function('a', function(_, words) return redis.pcall(unpack(words)) end)";
+
+/// More ways to execute a command in a script. Only a fuzzer uses them.
+const CALLERS: [[&str; 3]; 6] = [
+    ["EVAL", SCRIPT, "0"],
+    ["EVAL_RO", SCRIPT, "0"],
+    ["EVAL", "return redis.call(unpack(ARGV))", "0"],
+    ["EVAL", "return {redis.pcall(unpack(ARGV)), redis.call('SET', 'a', #ARGV)}", "0"],
+    ["EVAL", "redis.setresp(3) return redis.call(unpack(ARGV))", "0"],
+    ["FCALL", "a", "0"],
+];
+
+/// Wrong arguments for any target.
+const JUNK: [&str; 8] = ["", "junk", "-1", "1.5", "99999999999999999999", " 1", "NX", "*"];
+
+/// Arguments at the end of some range. Only a fuzzer uses them, because some would occupy a
+/// `redis-server` for hours.
+const EXTREMES: &str = "\
+    0,1,2,7,64,100,4095,4096,9000,100000,4294967296,9223372036854775807,-9223372036854775808,\
+    18446744073709551615,-0.1,1e300,inf,nan,01,+1,#1,?\\,HYLL\x01\0\0\0\0\0\0\0\0\0\0\0\x7f\x7f";
 
 /// Results of `DUMP` in Redis: a list, a hash, a set, and a sorted set.
 const PAYLOADS: [&[u8]; 4] = [
@@ -95,6 +119,15 @@ impl Generator {
         (batch, are_well_formed)
     }
 
+    /// Draws an `IMPORT` with any arguments. `commands.txt` lacks it, because it needs an importer.
+    #[cfg(feature = "fuzz")]
+    pub(crate) fn import(&mut self) -> Words {
+        let name = *self.rng.pick(&["ABORT", "APPLY", "BEGIN", "CUTOVER", "FINISH", "STATUS", "STREAM"]);
+        let mut words = vec!["IMPORT".into(), name.into()];
+        words.extend((0..self.rng.below(9)).map(|_| self.junk()));
+        words
+    }
+
     /// Takes the reply to a `DUMP`, for later commands that restore it.
     pub(crate) fn on_dump(&mut self, dump: &Bytes) {
         (self.dump, self.restores) = (dump.clone(), self.rng.chance(0.5));
@@ -111,7 +144,8 @@ impl Generator {
             }
         }
         if self.rng.chance(self.shape.programs) {
-            words.splice(..0, ["EVAL", SCRIPT, "0"].map(Bytes::from));
+            let caller = if self.is_hostile() { *self.rng.pick(&CALLERS) } else { CALLERS[0] };
+            words.splice(..0, caller.map(Bytes::from));
         }
         (words, is_well_formed)
     }
@@ -128,12 +162,34 @@ impl Generator {
 
     fn spoil(&mut self, words: &mut Words) {
         let at = self.rng.within((1, words.len() as u64)) as usize;
-        let junk = *self.rng.pick(&["", "junk", "-1", "1.5", "99999999999999999999", " 1", "NX", "*"]);
+        let junk = self.junk();
         match self.rng.below(3) {
-            0 => words.insert(at, junk.into()),
-            1 if at < words.len() => words[at] = junk.into(),
+            0 => words.insert(at, junk),
+            1 if at < words.len() => words[at] = junk,
             _ => words.truncate(at),
         }
+        if self.is_hostile() && self.rng.chance(0.5) && self.rng.has_choices() {
+            self.spoil(words);
+        }
+    }
+
+    fn junk(&mut self) -> Bytes {
+        match if self.is_hostile() { self.rng.below(5) } else { 0 } {
+            0 => (*self.rng.pick(&JUNK)).into(),
+            1 | 2 => (*self.rng.pick(&EXTREMES.split(',').collect::<Vec<_>>())).into(),
+            3 => {
+                let other = self.well_formed();
+                self.rng.pick(&other).clone()
+            }
+            _ => {
+                let (len, times) = (self.rng.index(9), *self.rng.pick(&[1, 1, 1, 600]));
+                self.rng.bytes(len).repeat(times).into()
+            }
+        }
+    }
+
+    fn is_hostile(&self) -> bool {
+        self.shape.target == Target::Fuzzer
     }
 
     fn draw(&mut self, alternatives: &'static Alternatives, family: &str, words: &mut Words) {

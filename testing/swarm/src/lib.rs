@@ -8,6 +8,7 @@
 //! ```text
 //!  seed ── Shape ── Generator ─┬─ Run: a state machine, checked by the model and by `verify`
 //!                              │    └─ its log ── a second replica, in memory or on disk
+//!                              ├─ fuzz: a Run whose random numbers are libFuzzer's bytes
 //!                              ├─ a server and `redis-server`, whose replies are compared
 //!                              ├─ Repetition: a server at its limits, whose memory is checked
 //!                              └─ a client of the simulator, whose replies a Run checks
@@ -28,5 +29,7 @@ pub use generator::{Generator, Words};
 pub use grammar::Syntax;
 pub use pontoon_random::Rng;
 pub use repetition::Repetition;
+#[cfg(feature = "fuzz")]
+pub use run::fuzz;
 pub use run::{Run, exceeds_limit, seeds};
 pub use shape::{Shape, Target};

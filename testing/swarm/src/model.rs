@@ -22,12 +22,12 @@ use std::{
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Command, Database, Reply,
+    Command, Database, Limits, Reply,
     registry::{self, Categories},
 };
 
 use self::value::{Key, Value};
-use crate::{exceeds_limit, generator::SCRIPT};
+use crate::{Shape, exceeds_limit, generator::SCRIPT};
 
 /// Number of databases that the generator names.
 const DATABASES: usize = 3;
@@ -40,6 +40,7 @@ pub(crate) struct Model {
     databases: [BTreeMap<Bytes, Key>; DATABASES],
     /// The last reply to a `DUMP`, and its value.
     dump: Option<(Bytes, Value)>,
+    limits: Limits,
     has_low_limits: bool,
     /// Number of keys that have expired since the reaper last had no work. `DBSIZE` may count them.
     pub(crate) unreaped: usize,
@@ -68,8 +69,8 @@ struct Call<'a> {
 }
 
 impl Model {
-    pub(crate) fn new(has_low_limits: bool) -> Model {
-        Model { has_low_limits, ..Model::default() }
+    pub(crate) fn new(shape: &Shape) -> Model {
+        Model { limits: shape.limits, has_low_limits: shape.has_low_limits(), ..Model::default() }
     }
 
     /// Executes a request that the state machine has just executed, and panics if `reply` is wrong.
@@ -120,7 +121,21 @@ impl Model {
             Err(NoReply::Error) => assert!(matches!(reply, Reply::Error(_)), "{command:?} gets {reply:?}"),
             Err(NoReply::NoOpinion) => return false,
         }
+        if matches!((name, reply), ("set" | "mset", Reply::Ok) | ("append", Reply::Integer(_))) {
+            self.check_limits(command);
+        }
         true
+    }
+
+    /// Panics if a command has stored a string that a limit forbids.
+    fn check_limits(&self, command: &Command) {
+        let keys = &self.databases[usize::from(command.database().number())];
+        for name in command.keys() {
+            if let Some(Key { value: Value::String(value), .. }) = keys.get(name) {
+                assert!(name.len() <= self.limits.key_bytes_max as usize, "{command:?} has a long key");
+                assert!(value.len() <= self.limits.value_bytes_max as usize, "{command:?} has a long value");
+            }
+        }
     }
 
     fn load_keys_of(&mut self, request: &Command, state: State) {

@@ -1,14 +1,18 @@
 //! A run of the state machine: executes requests, and checks each reply and each state.
 
+#[cfg(feature = "fuzz")]
+pub mod fuzz;
+
 use std::{collections::VecDeque, env, ops::Range, slice, thread};
 
+use bytes::Bytes;
 use pontoon_kv::{
     Applied, CallId, Change, ClusterTime, Command, CommandError, Database, Entry, Index, Limits, Machine,
     MemStore, NodeId, Outcome, Proposal, Proposals, Reader, Reply, Seq, SessionId, SessionKind, Store, Term,
     read, read_record, sole_key, state_hash, verify,
 };
 
-use crate::{Generator, Shape, model::Model, waste};
+use crate::{Generator, Shape, Target, model::Model, waste};
 
 const CALL: CallId = CallId { node: NodeId(1), nonce: 1 };
 /// Cluster time of the first entry: September 2001.
@@ -66,7 +70,7 @@ impl Run {
     pub fn new(shape: Shape) -> Run {
         let settings = shape.limits.settings();
         let mut run = Run {
-            model: Model::new(shape.has_low_limits()),
+            model: Model::new(&shape),
             generator: Generator::new(shape),
             commands: 0,
             machine: Machine::open(MemStore::new(), Applied::default()).expect("an empty store opens"),
@@ -95,14 +99,19 @@ impl Run {
             if self.is_over() {
                 break;
             }
-            let Generator { shape, rng, .. } = &mut self.generator;
-            self.clock += rng.below(shape.pause_ms_max + 1);
-            let database = Database::new(rng.below(shape.databases) as u8).expect("there are 16");
-            let (words, is_well_formed) = self.generator.request();
-            let command =
-                Command::parse(database, &words).unwrap_or_else(|error| panic!("{words:?}: {error}"));
+            let (command, is_well_formed) = self.draw();
             self.execute(&command, is_well_formed);
         }
+    }
+
+    /// Lets some time pass, and draws a request. Also returns whether it's well-formed.
+    fn draw(&mut self) -> (Command, bool) {
+        let Generator { shape, rng, .. } = &mut self.generator;
+        self.clock += rng.below(shape.pause_ms_max + 1);
+        let database = Database::new(rng.below(shape.databases) as u8).expect("there are 16");
+        let (words, is_well_formed) = self.generator.request();
+        let command = Command::parse(database, &words).unwrap_or_else(|error| panic!("{words:?}: {error}"));
+        (command, is_well_formed)
     }
 
     /// Executes a request. Checks the reply against the model, and the state with [`verify`].
@@ -111,7 +120,10 @@ impl Run {
             self.recent.pop_front();
         }
         self.recent.push_back(command.clone());
-        let is_logged = !command.is_read() || self.generator.rng.chance(0.1) || self.is_undecided(command);
+        let is_logged = !command.is_read()
+            || self.generator.shape.target == Target::Fuzzer
+            || self.generator.rng.chance(0.1)
+            || self.is_undecided(command);
         let reply = if is_logged { self.write(command) } else { self.read(command) };
         (self.requests, self.commands) = (self.requests + 1, self.commands + command.parts().len() as u64);
         self.work += (command.bytes() + reply.bytes()) / 100;
@@ -180,7 +192,8 @@ impl Run {
 
     fn apply(&mut self, proposals: &[Proposal]) -> Option<Outcome> {
         let (index, clock) = (Index(self.log.len() as u64 + 1), ClusterTime(self.clock));
-        let entry = Entry { index, term: Term(1), clock, data: Proposals::encode(proposals) };
+        let data = if proposals.is_empty() { Bytes::new() } else { Proposals::encode(proposals) };
+        let entry = Entry { index, term: Term(1), clock, data };
         let outcomes = self.machine.apply(slice::from_ref(&entry)).unwrap();
         self.log.push(entry);
         verify(self.machine.store()).unwrap();
@@ -235,7 +248,9 @@ impl Drop for Run {
         if thread::panicking() {
             eprintln!("{:?}\nthe last of {} requests:", self.generator.shape, self.requests + 1);
             self.recent.iter().for_each(|command| eprintln!("  {command:?}"));
-            eprintln!("PONTOON_SEED={} repeats this run", self.generator.shape.seed);
+            if self.generator.shape.target != Target::Fuzzer {
+                eprintln!("PONTOON_SEED={} repeats this run", self.generator.shape.seed);
+            }
         }
     }
 }

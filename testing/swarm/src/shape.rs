@@ -32,6 +32,9 @@ pub enum Target {
     /// A real server: a few keys and members with sizes up to its limits, and just above them. No
     /// key expires during a run.
     Server,
+    /// A state machine with low limits, for the short runs of a fuzzer: every command on data, on a
+    /// few keys, and often with hostile arguments.
+    Fuzzer,
 }
 
 /// Parameters of a run. Shares are probabilities from 0 to 1.
@@ -92,6 +95,7 @@ impl Shape {
             // Only the state machine alone is fast enough for the long runs of a narrow shape.
             Target::Machine if rng.chance(0.6) => wide.narrow(rng),
             Target::Server => wide.heavy(rng),
+            Target::Fuzzer => wide.hostile(),
             _ => wide,
         }
     }
@@ -194,6 +198,29 @@ impl Shape {
         }
     }
 
+    /// Turns a shape into one in which a few hundred choices can reach any command and any limit.
+    fn hostile(mut self) -> Shape {
+        self.commands.0.extend(Syntax::all().iter().filter(|syntax| syntax.family != "connection"));
+        let limits = Limits {
+            key_bytes_max: 64,
+            value_bytes_max: 18_000,
+            reply_bytes_max: 4_000,
+            chunks_freed_max: 1,
+            ..Limits::DEFAULT
+        };
+        Shape {
+            mixes_types: true,
+            keys: self.keys.min(4),
+            members: self.members.min(8),
+            repeats_max: 3,
+            special: 0.3,
+            malformed: 0.4,
+            programs: 0.1,
+            limits,
+            ..self
+        }
+    }
+
     /// Whether all members and values are short, and no hash, set or sorted set has more than a
     /// few.
     pub fn is_tiny(&self) -> bool {
@@ -214,10 +241,9 @@ impl Shape {
 
 fn draw_commands(rng: &mut Rng, types: &[&str], target: Target) -> Commands {
     let left_out: (&[&str], &[char]) = match target {
-        Target::Machine => (&["connection"], &[]),
+        Target::Machine | Target::Server | Target::Fuzzer => (&["connection"], &[]),
         Target::Redis => (&[], &['?', '!']),
         Target::Simulator => (&["connection", "databases", "scripts"], &['?', '@']),
-        Target::Server => (&["connection"], &[]),
     };
     let (share, share_of_others) = (*rng.pick(&[0.0, 0.1, 0.3, 1.0]), *rng.pick(&[0.0, 0.0, 0.05, 0.3]));
     let growth = *rng.pick(&[1, 1, 1, 3, 10]);

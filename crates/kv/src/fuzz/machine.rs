@@ -1,10 +1,10 @@
-//! Compares the machine with the model.
+//! Compares the machine with the model of sessions.
 
 use std::slice;
 
 use super::{
-    author::{Author, KEYS, Step, Then},
-    model::Model,
+    session_log::{KEYS, SessionLog, Step, Then},
+    session_model::SessionModel,
 };
 use crate::{
     Applied, Command, Entry, GroupId, Index, Machine, MemStore, Proposal, Proposals, Reader, SnapshotReader,
@@ -20,8 +20,8 @@ use crate::{
 /// outcome, and restarts and snapshots must change nothing.
 pub fn machine(data: &[u8]) {
     let mut machine = open(MemStore::new());
-    let mut model = Model::new();
-    for Step { entry, proposals, then } in Author::new(data) {
+    let mut model = SessionModel::default();
+    for Step { entry, proposals, then } in SessionLog::new(data) {
         if !entry.data.is_empty() {
             assert_eq!(Proposals::decode(entry.data.clone()).as_ref(), Ok(&proposals), "a payload decodes");
         }
@@ -42,14 +42,14 @@ pub fn machine(data: &[u8]) {
     }
     for key in KEYS {
         let get = Command::get(key);
-        assert_eq!(machine.read(&get).expect("a sound state can be read"), model.read(&get));
+        assert_eq!(machine.read(&get).expect("a sound state can be read"), model.get(key.as_bytes()));
     }
     verify(machine.store()).expect("every record has its place");
     free_all(&mut machine);
 }
 
 /// Checks that entries without proposals free all chunks of removed values.
-pub(super) fn free_all(machine: &mut Machine<MemStore>) {
+pub fn free_all(machine: &mut Machine<MemStore>) {
     let count = |machine: &Machine<MemStore>, space| {
         let mut count = 0;
         let counted = machine.store().scan(&[space], &[space + 1], &mut |_, _| {
@@ -68,7 +68,7 @@ pub(super) fn free_all(machine: &mut Machine<MemStore>) {
     verify(machine.store()).expect("every record has its place");
 }
 
-pub(super) fn open(store: MemStore) -> Machine<MemStore> {
+fn open(store: MemStore) -> Machine<MemStore> {
     Machine::open(store, Applied::default()).expect("a sound state can be opened")
 }
 

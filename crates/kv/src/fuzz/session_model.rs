@@ -1,4 +1,4 @@
-//! A naive state machine for comparison: values in a map, and sessions that keep every reply.
+//! A naive model of sessions, which keeps every reply. The model of the commands is in the swarm.
 
 use std::collections::BTreeMap;
 
@@ -11,15 +11,13 @@ use crate::{
 
 /// The expected behavior of the machine.
 #[derive(Debug, Default)]
-pub struct Model {
+pub(super) struct SessionModel {
     limits: Limits,
-    values: BTreeMap<Vec<u8>, Vec<u8>>,
+    values: BTreeMap<Bytes, Bytes>,
     sessions: BTreeMap<SessionId, Session>,
     clock: u64,
     /// Total size of the values in the replies to the current log entry, in bytes.
     entry_reply_bytes: u64,
-    /// Remaining bytes for the reply of the current command.
-    command_reply_bytes: u64,
 }
 
 #[derive(Debug)]
@@ -31,16 +29,12 @@ struct Session {
     replies: BTreeMap<u64, Reply>,
 }
 
-impl Model {
-    pub fn new() -> Model {
-        Model::default()
-    }
-
-    pub fn sessions(&self) -> usize {
+impl SessionModel {
+    pub(super) fn sessions(&self) -> usize {
         self.sessions.len()
     }
 
-    pub fn apply(&mut self, entry: &Entry, proposals: &[Proposal]) -> Vec<Outcome> {
+    pub(super) fn apply(&mut self, entry: &Entry, proposals: &[Proposal]) -> Vec<Outcome> {
         self.clock = self.clock.max(entry.clock.0);
         let (clock, ttl) = (self.clock, self.limits.session_ttl_ms);
         self.sessions.retain(|_, session| session.active + ttl > clock);
@@ -93,7 +87,7 @@ impl Model {
                 self.limits = limits;
                 return Outcome::Done;
             }
-            Proposal::Admin { change, .. } => unreachable!("no author changes members: {change:?}"),
+            Proposal::Admin { change, .. } => unreachable!("the log changes no members: {change:?}"),
         };
         let found = self.sessions.get_mut(named.0).filter(|session| session.kind == named.1);
         let Some(session) = found else { return Outcome::Refused(Refusal::SessionUnknown) };
@@ -156,123 +150,37 @@ impl Model {
         Outcome::Reply(reply)
     }
 
-    /// The reply to a read that isn't in the log.
-    pub fn read(&mut self, command: &Command) -> Reply {
-        self.command_reply_bytes = self.limits.read_reply_bytes_max();
-        self.execute_within(command)
+    pub(super) fn get(&self, key: &[u8]) -> Reply {
+        self.values.get(key).map_or(Reply::Nil, |value| Reply::Bytes(value.clone()))
     }
 
     fn execute(&mut self, command: &Command) -> Reply {
-        self.command_reply_bytes = self.limits.write_reply_bytes_max();
-        self.execute_within(command)
+        let (key, args) = (&command.args()[0], command.args());
+        match command.name() {
+            "get" => self.bounded(self.get(key)),
+            "mget" => self.bounded(Reply::Array(args.iter().map(|key| self.get(key)).collect())),
+            "del" => Reply::Integer(self.values.remove(key).is_some().into()),
+            "append" => {
+                let value = [self.values.get(key).cloned().unwrap_or_default(), args[1].clone()].concat();
+                let len = value.len() as u64;
+                if len > self.limits.value_bytes_max.into() {
+                    return CommandError::VALUE_TOO_LARGE.into();
+                }
+                self.values.insert(key.clone(), value.into());
+                Reply::length(len)
+            }
+            other => panic!("the log has no {other}"),
+        }
     }
 
-    /// Returns the reply, or an error if its values are longer than `command_reply_bytes`.
-    fn bounded(&mut self, reply: Reply) -> Result<Reply, CommandError> {
-        let replies = match &reply {
+    /// Returns the reply, or an error if it's too large for a command in the log.
+    fn bounded(&self, reply: Reply) -> Reply {
+        let parts = match &reply {
             Reply::Nil => 0,
             Reply::Array(replies) => replies.len() as u64,
             _ => 1,
         };
-        let left = self.command_reply_bytes.checked_sub(reply.value_bytes() + 64 * replies);
-        self.command_reply_bytes = left.ok_or(CommandError::REPLY_TOO_LARGE)?;
-        Ok(reply)
+        let fits = reply.value_bytes() + 64 * parts <= self.limits.write_reply_bytes_max();
+        if fits { reply } else { CommandError::REPLY_TOO_LARGE.into() }
     }
-
-    fn execute_within(&mut self, command: &Command) -> Reply {
-        let before = self.command_reply_bytes;
-        let reply = self.execute_named(command);
-        match reply {
-            Ok(reply) => reply,
-            Err(error) => {
-                self.command_reply_bytes = before;
-                error.into()
-            }
-        }
-    }
-
-    fn execute_named(&mut self, command: &Command) -> Result<Reply, CommandError> {
-        let args = command.args();
-        let value = args.get(1).cloned().unwrap_or_default();
-        Ok(match command.name() {
-            "get" => {
-                let value = self.get(&args[0]);
-                self.bounded(value)?
-            }
-            "strlen" => length(self.values.get(&args[0][..]).map_or(0, Vec::len)),
-            "exists" => length(args.iter().filter(|key| self.values.contains_key(&key[..])).count()),
-            "mget" => {
-                let values = args.iter().map(|key| self.get(key)).collect();
-                self.bounded(Reply::Array(values))?
-            }
-            "set" => self.set(&args[0], &value, &args[2..])?,
-            "append" => {
-                let whole =
-                    [&self.values.get(&args[0][..]).cloned().unwrap_or_default(), &value[..]].concat();
-                let len = whole.len();
-                self.put(&args[0], whole)?;
-                length(len)
-            }
-            "del" => length(args.iter().filter(|key| self.values.remove(&key[..]).is_some()).count()),
-            "mset" => {
-                let pairs: Vec<_> = args.chunks(2).collect();
-                for pair in &pairs {
-                    self.check(&pair[0], &pair[1])?;
-                }
-                for pair in pairs {
-                    self.put(&pair[0], pair[1].to_vec())?;
-                }
-                Reply::Ok
-            }
-            "incrby" => {
-                let text =
-                    self.values.get(&args[0][..]).map_or("0".into(), |value| String::from_utf8_lossy(value));
-                let number = text.parse::<i64>().ok().filter(|number| number.to_string() == text);
-                let delta: i64 = String::from_utf8_lossy(&value).parse().expect("the author adds integers");
-                let sum = number.ok_or(CommandError::NOT_AN_INTEGER)?.checked_add(delta);
-                let sum = sum.ok_or(CommandError::new("ERR increment or decrement would overflow"))?;
-                self.put(&args[0], sum.to_string().into())?;
-                Reply::Integer(sum)
-            }
-            "batch" => Reply::Array(command.parts().iter().map(|part| self.execute_within(part)).collect()),
-            other => panic!("the author uses no {other}"),
-        })
-    }
-
-    fn set(&mut self, key: &[u8], value: &[u8], options: &[Bytes]) -> Result<Reply, CommandError> {
-        let has = |name: &str| options.iter().any(|option| option.eq_ignore_ascii_case(name.as_bytes()));
-        if has("nx") && has("xx") {
-            return Err(CommandError::SYNTAX);
-        }
-        let old = self.get(key);
-        let sets = if old == Reply::Nil { !has("xx") } else { !has("nx") };
-        let old = if has("get") { self.bounded(old)? } else { Reply::Nil };
-        if sets {
-            self.put(key, value.to_vec())?;
-        }
-        Ok(if sets && !has("get") { Reply::Ok } else { old })
-    }
-
-    fn get(&self, key: &[u8]) -> Reply {
-        self.values.get(key).map_or(Reply::Nil, |value| Reply::Bytes(value.clone().into()))
-    }
-
-    fn put(&mut self, key: &[u8], value: Vec<u8>) -> Result<(), CommandError> {
-        self.check(key, &value)?;
-        self.values.insert(key.to_vec(), value);
-        Ok(())
-    }
-
-    fn check(&self, key: &[u8], value: &[u8]) -> Result<(), CommandError> {
-        let Limits { key_bytes_max, value_bytes_max, .. } = self.limits;
-        match () {
-            () if key.len() > key_bytes_max as usize => Err(CommandError::KEY_TOO_LARGE),
-            () if value.len() > value_bytes_max as usize => Err(CommandError::VALUE_TOO_LARGE),
-            () => Ok(()),
-        }
-    }
-}
-
-fn length(length: usize) -> Reply {
-    Reply::Integer(length as i64)
 }

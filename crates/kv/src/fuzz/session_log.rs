@@ -5,13 +5,12 @@ use std::iter;
 use bytes::Bytes;
 
 use crate::{
-    CallId, Change, ClusterTime, Command, Database, Entry, Index, Limits, NodeId, Proposal, Proposals, Seq,
-    SessionId, SessionKind, Slot, SlotKind, Term,
+    CallId, Change, ClusterTime, Command, Entry, Index, Limits, NodeId, Proposal, Proposals, Seq, SessionId,
+    SessionKind, Slot, SlotKind, Term,
 };
 
 /// Limits so small that short logs reach them. The first entry of a log sets them.
-pub const LIMITS: Limits = Limits {
-    key_bytes_max: 64,
+const LIMITS: Limits = Limits {
     value_bytes_max: 18_000,
     sessions_max: 6,
     session_window: 8,
@@ -22,12 +21,10 @@ pub const LIMITS: Limits = Limits {
 };
 
 /// Keys of the generated commands.
-pub const KEYS: [&str; 5] = ["", "a", "b", "ab", "c\0"];
+pub(super) const KEYS: [&str; 3] = ["", "a", "b"];
 
 /// Changes of settings. The last three are refused.
-const SETTINGS: [(&str, &str); 13] = [
-    ("key-bytes-max", "1"),
-    ("key-bytes-max", "64"),
+const SETTINGS: [(&str, &str); 11] = [
     ("value-bytes-max", "90"),
     ("value-bytes-max", "9000"),
     ("value-bytes-max", "30000"),
@@ -66,7 +63,7 @@ pub enum Then {
 /// sessions that are idle or never existed. The fuzzer's bytes determine all choices, and the log
 /// ends when they are used up.
 #[derive(Debug)]
-pub struct Author<'a> {
+pub struct SessionLog<'a> {
     choices: Choices<'a>,
     index: u64,
     clock: u64,
@@ -74,9 +71,9 @@ pub struct Author<'a> {
     sessions: Vec<(SessionId, SessionKind, u64)>,
 }
 
-impl<'a> Author<'a> {
-    pub fn new(data: &'a [u8]) -> Author<'a> {
-        Author { choices: Choices(data), index: 0, clock: 1000, sessions: Vec::new() }
+impl<'a> SessionLog<'a> {
+    pub fn new(data: &'a [u8]) -> SessionLog<'a> {
+        SessionLog { choices: Choices(data), index: 0, clock: 1000, sessions: Vec::new() }
     }
 
     fn step(&mut self) -> Step {
@@ -109,7 +106,7 @@ impl<'a> Author<'a> {
     fn proposal(&mut self, id: u64) -> Proposal {
         if self.choices.one_in(60) {
             let count = 1 + self.choices.below(2);
-            let mut setting = || SETTINGS[self.choices.below(13) as usize];
+            let mut setting = || SETTINGS[self.choices.below(SETTINGS.len() as u64) as usize];
             return set((0..count)
                 .map(|_| setting())
                 .map(|(name, text)| (name.into(), text.into()))
@@ -141,7 +138,7 @@ impl<'a> Author<'a> {
         let ack = Seq(ack.saturating_add(u64::from(self.choices.one_in(30))));
         let (seq, other_kind) = (Seq(seq), self.choices.one_in(50));
         let attempt = self.choices.below(9) as u32;
-        let command = self.command(true);
+        let command = self.command();
         match (kind, other_kind) {
             (SessionKind::Client, false) | (SessionKind::Server, true) => {
                 self.once(id, Slot { session, seq, ack, kind: SlotKind::Unordered }, command)
@@ -194,56 +191,28 @@ impl<'a> Author<'a> {
         }
     }
 
-    fn command(&mut self, batch: bool) -> Command {
-        match self.choices.below(if batch { 12 } else { 10 }) {
-            0 => Command::get(self.key()),
-            1 => Command::strlen(self.key()),
+    /// Draws a command whose reply shows how often each earlier one was executed. The replies are
+    /// short or long, nested, missing, or errors.
+    fn command(&mut self) -> Command {
+        match self.choices.below(8) {
+            0 | 1 => Command::get(self.key()),
             2 => Command::mget((0..=self.choices.below(12)).map(|_| self.key()).collect::<Vec<_>>()),
-            3 => Command::exists(self.keys()),
-            4 | 5 => {
-                let mut words = vec!["SET".into(), self.key(), self.value()];
-                let options: [&[&str]; 6] =
-                    [&[], &["NX"], &["XX"], &["GET"], &["nx", "get"], &["GET", "XX", "nx"]];
-                let options = options[self.choices.below(6) as usize];
-                words.extend(options.iter().map(|option| Bytes::from_static(option.as_bytes())));
-                Command::parse(Database::default(), &words).expect("SET takes options")
-            }
-            6 => Command::append(self.key(), self.value()),
-            7 => Command::del(self.keys()),
-            8 => Command::mset(
-                (0..=self.choices.below(3)).map(|_| (self.key(), self.value())).collect::<Vec<_>>(),
-            ),
-            9 => {
-                let delta = match self.choices.below(4) {
-                    0 => i64::MAX,
-                    1 => i64::MIN,
-                    _ => i64::from(self.choices.byte() as i8),
-                };
-                Command::incrby(self.key(), delta)
-            }
-            _ => {
-                let commands: Vec<_> = (0..self.choices.below(5)).map(|_| self.command(false)).collect();
-                Command::batch(commands)
-            }
+            3 | 4 => Command::del([self.key()]),
+            _ => Command::append(self.key(), self.value()),
         }
     }
 
     fn key(&mut self) -> Bytes {
-        Bytes::from_static(KEYS[self.choices.below(5) as usize].as_bytes())
+        Bytes::from_static(KEYS[self.choices.below(KEYS.len() as u64) as usize].as_bytes())
     }
 
-    fn keys(&mut self) -> Vec<Bytes> {
-        (0..=self.choices.below(3)).map(|_| self.key()).collect()
-    }
-
-    /// Creates a value: a number, or bytes. Some lengths are close to a multiple of the chunk size.
+    /// Creates a value. Some lengths are close to a multiple of the chunk size.
     fn value(&mut self) -> Bytes {
         let len = match self.choices.below(8) {
             0 => self.choices.below(20_000),
             1 => 4090 + self.choices.below(10),
             2 => 4096 * (1 + self.choices.below(3)),
             3 => 0,
-            4 => return self.choices.below(100).to_string().into(),
             _ => self.choices.below(100),
         };
         let first = self.choices.byte();
@@ -263,7 +232,7 @@ fn set(settings: Vec<(Bytes, Bytes)>) -> Proposal {
     Proposal::Admin { call: CALL, change: Change::Set { settings } }
 }
 
-impl Iterator for Author<'_> {
+impl Iterator for SessionLog<'_> {
     type Item = Step;
 
     fn next(&mut self) -> Option<Step> {
@@ -273,15 +242,15 @@ impl Iterator for Author<'_> {
 
 /// Turns the fuzzer's bytes into choices. After the last byte, reads zeros.
 #[derive(Debug)]
-pub(super) struct Choices<'a>(pub(super) &'a [u8]);
+struct Choices<'a>(&'a [u8]);
 
 impl Choices<'_> {
-    pub(super) fn byte(&mut self) -> u8 {
+    fn byte(&mut self) -> u8 {
         self.0.split_off_first().copied().unwrap_or(0)
     }
 
     /// Draws a number below `bound`, from as few bytes as possible.
-    pub(super) fn below(&mut self, bound: u64) -> u64 {
+    fn below(&mut self, bound: u64) -> u64 {
         let bytes = iter::repeat_with(|| self.byte()).take(if bound <= 256 { 1 } else { 2 });
         bytes.fold(0, |number, byte| number << 8 | u64::from(byte)) % bound
     }
