@@ -21,7 +21,7 @@ use crate::{
     ClerkError, ClerkOptions, OptionsError,
     command::{Command, batch, copies},
     driver,
-    machine::{CallId, Request},
+    machine::{CallId, ClerkRequest},
 };
 
 /// Maximum number of commands in the queue to the driver.
@@ -184,7 +184,7 @@ impl Clerk {
         }
     }
 
-    async fn submit(&self, request: Request) -> Result<Reply, ClerkError> {
+    async fn submit(&self, request: ClerkRequest) -> Result<Reply, ClerkError> {
         let call = CallId(self.next_call.fetch_add(1, Ordering::Relaxed));
         let (caller, outcome) = oneshot::channel();
         let deadline = Instant::now() + self.deadline;

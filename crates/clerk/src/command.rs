@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::{ClerkError, machine::Request};
+use crate::{ClerkError, machine::ClerkRequest};
 
 /// Commands that change nothing, so they need neither a session nor a log entry. A read that is
 /// missing here is sent like a write, which is slower but correct.
@@ -98,13 +98,13 @@ impl Command {
         false
     }
 
-    pub(crate) fn into_request(self) -> Request {
+    pub(crate) fn into_request(self) -> ClerkRequest {
         request(self.is_read(), self.0.into())
     }
 }
 
 /// Encodes `BATCH <commands> <words of the first> <word>... <words of the next> ...`.
-pub(crate) fn batch(conditions: Vec<Command>, commands: Vec<Command>) -> Request {
+pub(crate) fn batch(conditions: Vec<Command>, commands: Vec<Command>) -> ClerkRequest {
     let is_read = commands.iter().all(Command::is_read);
     let number = |number: usize| Bytes::from(number.to_string());
     let mut words = vec![Bytes::from_static(b"BATCH"), number(conditions.len() + commands.len())];
@@ -119,6 +119,6 @@ pub(crate) fn copies(words: &[impl AsRef<[u8]>]) -> Vec<Bytes> {
     words.iter().map(|word| Bytes::copy_from_slice(word.as_ref())).collect()
 }
 
-fn request(is_read: bool, words: Arc<[Bytes]>) -> Request {
-    if is_read { Request::Read(words) } else { Request::Write(words) }
+fn request(is_read: bool, words: Arc<[Bytes]>) -> ClerkRequest {
+    if is_read { ClerkRequest::Read(words) } else { ClerkRequest::Write(words) }
 }

@@ -10,7 +10,7 @@ use tokio::{
 
 use crate::{
     ClerkError, ClerkOptions,
-    machine::{CallId, ClerkMachine, Input, Output, Request},
+    machine::{CallId, ClerkMachine, ClerkRequest, Input, Output},
     transport::Transport,
 };
 
@@ -18,7 +18,7 @@ use crate::{
 pub(crate) enum Command {
     Call {
         call: CallId,
-        request: Request,
+        request: ClerkRequest,
         deadline: Instant,
         caller: oneshot::Sender<Result<Reply, ClerkError>>,
     },

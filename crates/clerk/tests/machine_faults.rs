@@ -12,7 +12,7 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use pontoon_clerk::{
     ClerkError, ClerkOptions,
-    machine::{CallId, ClerkMachine, ConnectionId, Input, Output, Request},
+    machine::{CallId, ClerkMachine, ClerkRequest, ConnectionId, Input, Output},
 };
 use pontoon_random::Rng;
 use pontoon_resp::{Parsed, Reply, RequestLimits, RequestParser};
@@ -206,7 +206,7 @@ impl World {
         self.deadlines.insert(call, deadline);
         self.unknown_before.insert(call, self.unknown.len());
         let command: Arc<[Bytes]> = [Bytes::from("APPEND"), Bytes::from(call.to_string())].into();
-        self.step(Input::Submit { call: CallId(call), request: Request::Write(command), deadline });
+        self.step(Input::Submit { call: CallId(call), request: ClerkRequest::Write(command), deadline });
     }
 
     fn abandon_one(&mut self) {

@@ -4,14 +4,14 @@
 //!   plan         addresses, files and command lines of the servers
 //!   folder       the cluster's size, name and secret, kept between two runs
 //!   supervisor   the servers' processes: starts, restarts and stops them
-//!   monitor      asks each server for its state, on a separate thread for each
+//!   poller       asks each server for its state, on a separate thread for each
 //!   proxy        the address for applications, on a thread of this process
 //!   report       prints changes for the user
 //! ```
 
 mod folder;
-mod monitor;
 mod plan;
+mod poller;
 mod proxy;
 mod report;
 mod supervisor;
@@ -39,14 +39,14 @@ pub fn run(args: UpArgs) -> Result<(), Failure> {
     let mut folder = Folder::open(&args.dir, args.size).map_err(Failure::new)?;
 
     let mut supervisor = Supervisor::start(&plan, &mut folder, !args.no_restart).map_err(Failure::new)?;
-    let observations = monitor::start(&plan)?;
+    let observations = poller::start(&plan)?;
     let mut report = Report::new(&plan, proxy, Instant::now());
     output::print_line(format_args!("starting {} in {}", servers(args.size), args.dir.display()));
     let end = loop {
         select! {
             recv(signals) -> _ => break Ok(()),
             recv(observations) -> observation => {
-                let (node, info) = observation.expect("the monitor lives as long as its receiver");
+                let (node, info) = observation.expect("the poller lives as long as its receiver");
                 // The process may have ended since the observation.
                 let info = info.filter(|_| supervisor.is_running(node));
                 if info.is_some() {

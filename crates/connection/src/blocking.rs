@@ -19,7 +19,7 @@ use std::{
 use bytes::Bytes;
 use pontoon_kv::{
     Command, CommandError, NodeId,
-    blocking::{BlockingCall, HOLD_MS, Miss, Waiter, delay_ms},
+    blocking::{BlockingCall, GRACE_MS, Miss, Waiter, delay_ms},
     mutants::{Mutant, planted},
 };
 use pontoon_replica::{Answer, NotExecuted, Request, Unknown};
@@ -76,7 +76,7 @@ pub fn wait_for_data<S>(
             None => wait.proceed(&wakeup),
         }
     });
-    task.holding(bytes).blocking()
+    task.with_bytes(bytes).blocking()
 }
 
 /// A blocking command in progress. It *looks* for data by counting the elements of its sources, and
@@ -167,7 +167,8 @@ impl WaitForData {
             Answer::Unknown(_) if self.is_taking() => {
                 return Progress::Disconnect("the outcome of a command that waits is unknown");
             }
-            // The session of a proxy's slot has refused the attempt, and would refuse the next one.
+            // The session of a proxy's write has refused the attempt, and would refuse the next
+            // one.
             Answer::NotExecuted(NotExecuted::Refused(_)) => return Progress::Answer(answer),
             Answer::NotExecuted(_) | Answer::Unknown(_) => None,
             Answer::Opened(_) | Answer::Done => unreachable!("the request was a command"),
@@ -275,7 +276,7 @@ impl WaitForData {
             Some(Miss::Empty | Miss::SourceFailed(_)) => self.must_attempt = false,
             // Those clients may be gone.
             Some(Miss::LeftForOthers) => {
-                self.due = self.due.into_iter().chain([wakeup.now + Duration::from_millis(HOLD_MS)]).min();
+                self.due = self.due.into_iter().chain([wakeup.now + Duration::from_millis(GRACE_MS)]).min();
             }
         }
         self.attempt(at + 1, wakeup)

@@ -26,7 +26,7 @@ use self::{
 };
 use crate::{
     Action, Progress, RequestTimer,
-    pipeline::{Pipeline, Window},
+    pipeline::{InFlightLimit, Pipeline},
     protocol::{Cause, Notice},
     reply::{self, Outcome},
 };
@@ -40,15 +40,15 @@ use crate::{
 ///
 /// Invariants:
 ///
-/// - There's a `held` request or a `task`, never both.
+/// - There's an `unsent` request or a `task`, never both.
 /// - After a task has begun, the pipeline is empty until that task ends.
 pub struct ConnectionMachine<S> {
     phase: Phase,
     timers: Timers,
     pipeline: Pipeline,
-    window: Window,
+    limit: InFlightLimit,
     /// The next request, while it waits for earlier ones.
-    held: Option<(Request, RequestTimer)>,
+    unsent: Option<(Request, RequestTimer)>,
     task: Option<Box<Running<S>>>,
     /// Set after a request was refused or has timed out, until [`Self::end_refusal`].
     refusal: Option<NotExecuted>,
@@ -62,8 +62,8 @@ impl<S> ConnectionMachine<S> {
             phase: Phase::new(outage, now),
             timers: Timers::default(),
             pipeline: Pipeline::default(),
-            window: Window::default(),
-            held: None,
+            limit: InFlightLimit::default(),
+            unsent: None,
             task: None,
             refusal: None,
             waker,
@@ -79,7 +79,7 @@ impl<S> ConnectionMachine<S> {
             host.submit(number, read);
         }
         let may_begin = self.may_begin(host);
-        if let Some((request, timer)) = self.held.take_if(|_| may_begin) {
+        if let Some((request, timer)) = self.unsent.take_if(|_| may_begin) {
             self.begin_request(request, timer, host, now);
         }
         match self.task.take_if(|running| running.has_begun || may_begin) {
@@ -123,7 +123,7 @@ impl<S> ConnectionMachine<S> {
                 host.on_end(&timer, None, Outcome::Done);
                 self.reply(Reply::Status("QUEUED".into()), host);
             }
-            Action::Request(request) => self.held = Some((host.tracking().0.route(request), timer)),
+            Action::Request(request) => self.unsent = Some((host.tracking().0.route(request), timer)),
             Action::Task(task) => self.task = Some(Box::new(Running::new(task, timer))),
         }
     }
@@ -173,7 +173,7 @@ impl<S> ConnectionMachine<S> {
         };
         // Without a timer, the request is a postponed read, which will get another answer.
         if let Some(timer) = timer {
-            timer.submitted().inspect(|at| self.window.on_answer(*at, now, host.request_timeout()));
+            timer.submitted().inspect(|at| self.limit.on_answer(*at, now, host.request_timeout()));
             timer.submitted().filter(|_| is_executed).inspect(|at| host.on_executed(*at));
             host.on_end(&timer, timer.time(now), outcome);
             error.inspect(|error| host.on_error(error));
@@ -320,8 +320,9 @@ impl<S> ConnectionMachine<S> {
 
     /// Memory of the requests, and of the replies that aren't encoded yet.
     pub fn bytes(&self) -> usize {
-        let held = self.held.as_ref().and_then(|(request, _)| request.command()).map_or(0, Command::bytes);
-        self.pipeline.bytes() + held as usize + self.task.as_ref().map_or(0, |running| running.task.bytes)
+        let unsent =
+            self.unsent.as_ref().and_then(|(request, _)| request.command()).map_or(0, Command::bytes);
+        self.pipeline.bytes() + unsent as usize + self.task.as_ref().map_or(0, |running| running.task.bytes)
     }
 
     /// The part of [`bytes`](Self::bytes) that replies take.
@@ -329,9 +330,9 @@ impl<S> ConnectionMachine<S> {
         self.pipeline.reply_bytes()
     }
 
-    /// Whether the next request may begin. A refusal needs no room in the window.
+    /// Whether the next request may begin. A refusal doesn't count for the limit.
     fn may_begin(&self, host: &impl Host) -> bool {
-        let fits = self.refusal().is_some() || self.window.has_room(self.pipeline.in_flight());
+        let fits = self.refusal().is_some() || self.limit.has_room(self.pipeline.in_flight());
         fits && !self.is_closing() && self.pipeline.has_room(host.output_bytes())
     }
 
@@ -378,7 +379,7 @@ impl<S> ConnectionMachine<S> {
     }
 
     fn is_idle(&self) -> bool {
-        self.held.is_none() && self.task.is_none()
+        self.unsent.is_none() && self.task.is_none()
     }
 
     fn running(&self) -> Option<&Running<S>> {
@@ -396,11 +397,11 @@ impl<S> ConnectionMachine<S> {
             return self.refuse(refusal, &timer, host);
         }
         let Some(access) = self.pipeline.access(&request) else {
-            self.held = Some((request, timer));
+            self.unsent = Some((request, timer));
             return;
         };
         timer.start(now);
-        self.window.on_submit(self.pipeline.in_flight(), now, host.request_timeout());
+        self.limit.on_submit(self.pipeline.in_flight(), now, host.request_timeout());
         let (number, request) = self.pipeline.submit(request, access, reply_protocol(host), timer);
         host.tracking().0.on_submit(number, &request, true);
         host.submit(number, request);

@@ -1,9 +1,9 @@
 //! Keeps the replies of a connection in the order of its requests, and bounds the requests in
 //! flight.
 
+mod in_flight_limit;
 mod order;
 mod timer;
-mod window;
 
 use std::{collections::VecDeque, sync::Arc, time::Instant};
 
@@ -11,8 +11,8 @@ use pontoon_kv::Command;
 use pontoon_replica::{Answer, NotExecuted, Request};
 use pontoon_resp::{self as resp, Protocol, Reply, Sink};
 
+pub(crate) use self::in_flight_limit::InFlightLimit;
 use self::order::{Access, Order};
-pub(crate) use self::window::Window;
 pub use self::{
     order::is_quick,
     timer::{RequestTimer, copies},

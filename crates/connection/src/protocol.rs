@@ -4,8 +4,8 @@
 //! does for that client what it does for any other. In addition, the proxy can move its client to
 //! another server at any moment:
 //!
-//! - An [`Envelope`] gives a write a [`Slot`](pontoon_kv::Slot) in a session. So the proxy can send
-//!   it again.
+//! - An [`Envelope`] gives a write a [`WriteId`](pontoon_kv::WriteId) in a session. So the proxy
+//!   can send it again.
 //! - [`Notice::Refused`] and [`Notice::Unknown`] replace errors about an attempt. So each ordinary
 //!   reply is final, whatever its text is.
 //! - [`Notice::State`] has the requests that give another connection the state of this one.
@@ -18,7 +18,7 @@ use std::{str::FromStr, time::Duration};
 use bytes::{Bytes, BytesMut};
 use pontoon_kv::{Database, Index, Seq, SessionId, Topic};
 
-pub use self::notice::{Cause, Changes, Notice, Role, State, Status, UnknownNotice};
+pub use self::notice::{Cause, Changes, Notice, ReportedState, Role, Status, UnknownNotice};
 
 /// The first word of all requests that a proxy makes itself, and of envelopes.
 pub const PROXY: &str = "PROXY";

@@ -1,17 +1,17 @@
-//! The server's side of a proxy's connections: it puts writes into their slots, and describes the
+//! The server's side of a proxy's connections: it gives writes their ids, and describes the
 //! connection. [`crate::protocol`] has the messages.
 
 use std::task::Waker;
 
 use bytes::{Bytes, BytesMut};
-use pontoon_kv::{ClusterId, Command, Limits, Seq, SessionId, Slot, SlotKind, blocking::BlockingCall};
+use pontoon_kv::{ClusterId, Command, Limits, Seq, SessionId, WriteId, WriteKind, blocking::BlockingCall};
 use pontoon_replica::{Answer, Request};
 use pontoon_resp::{Protocol, Reply};
 
 use crate::{
     Action, Progress, Task, is_quick,
     notify::{Subscription, Topic},
-    protocol::{Changes, Envelope, Notice, Position, State, VERSION},
+    protocol::{Changes, Envelope, Notice, Position, ReportedState, VERSION},
     pubsub::encode_deliveries,
     tracking::Tracking,
     transaction::Transaction,
@@ -20,25 +20,25 @@ use crate::{
 /// A server's state of a connection that a proxy has opened for a client.
 #[derive(Debug, Default)]
 pub struct Proxied {
-    /// [`State::login`] for the next notice.
+    /// [`ReportedState::login`] for the next notice.
     pub login: Option<Vec<Bytes>>,
-    /// The slot of the latest write.
+    /// The id of the latest write.
     latest: Option<(SessionId, Seq)>,
     /// The position in the latest [`Notice::Messages`].
     position: Position,
 }
 
 impl Proxied {
-    /// Puts the write of an action into the envelope's slot. Other requests don't use the slot:
+    /// Gives the write of an action the envelope's id. Other requests don't use the id:
     /// those that the server answers itself, and reads whose cost depends on the data.
-    pub fn in_slot<S: 'static>(&mut self, envelope: Envelope, action: Action<S>) -> Action<S> {
+    pub fn with_id<S: 'static>(&mut self, envelope: Envelope, action: Action<S>) -> Action<S> {
         let Some((session, seq, ack)) = envelope.write else { return action };
         let after = self.latest.filter(|latest| latest.0 == session).map_or(Seq(0), |latest| latest.1);
-        let slot = Slot { session, seq, ack, kind: SlotKind::Ordered { after } };
+        let write_id = WriteId { session, seq, ack, kind: WriteKind::Ordered { after } };
         let mut first = |request| match request {
             Request::Plain(command) if !command.is_read() || is_quick(&command) => {
                 self.latest = Some((session, seq));
-                Request::InSlot(slot, command)
+                Request::WithId(write_id, command)
             }
             request => request,
         };
@@ -46,8 +46,8 @@ impl Proxied {
             Action::Request(request) => Action::Request(first(request)),
             Action::Task(Task { request, mut resume, bytes, is_blocking }) => {
                 let task = Task::new(move |state, wakeup| match resume(state, wakeup) {
-                    Progress::Submit(Request::Take(command)) => Progress::Submit(Request::InSlot(
-                        Slot { kind: SlotKind::Attempt { after }, ..slot },
+                    Progress::Submit(Request::Take(command)) => Progress::Submit(Request::WithId(
+                        WriteId { kind: WriteKind::Attempt { after }, ..write_id },
                         command,
                     )),
                     progress => progress,
@@ -102,7 +102,7 @@ impl Proxied {
         requests.extend(tracking.requests());
         let (login, has_cache) =
             (self.login.take(), tracking.options().is_some() && protocol == Protocol::Resp3);
-        Notice::State(State { login, requests, watched, subscriptions, transaction, has_cache })
+        Notice::State(ReportedState { login, requests, watched, subscriptions, transaction, has_cache })
     }
 }
 

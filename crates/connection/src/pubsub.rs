@@ -38,7 +38,7 @@ pub fn subscribe<S: 'static>(topic: Topic, names: &[Bytes], permit: Permit<S>) -
     let task = change(Some(read), permit, move |state| {
         permit(state, topic, &names).map_or_else(|error| vec![error], |own| add(topic, names, own))
     });
-    Action::Task(task.holding(bytes))
+    Action::Task(task.with_bytes(bytes))
 }
 
 /// Creates a task that changes subscriptions after an optional read. It ends with the replies of
@@ -97,7 +97,7 @@ pub fn renew<S: 'static>(position: Position, names: Vec<(Topic, Bytes)>, permit:
         Reply::Error(_) => vec![reply],
         _ => vec![renew(state).unwrap_or_else(|error| error)],
     });
-    Action::Task(task.holding(bytes))
+    Action::Task(task.with_bytes(bytes))
 }
 
 fn add(topic: Topic, names: Vec<Bytes>, subscription: &mut Subscription) -> Vec<Reply> {
@@ -115,7 +115,9 @@ fn add(topic: Topic, names: Vec<Bytes>, subscription: &mut Subscription) -> Vec<
 /// Handles `UNSUBSCRIBE`, `PUNSUBSCRIBE` or `SUNSUBSCRIBE`. No names stand for all.
 pub fn unsubscribe<S: 'static>(topic: Topic, names: &[Bytes], permit: Permit<S>) -> Action<S> {
     let (bytes, names) = (names.iter().map(Bytes::len).sum(), copies(names));
-    Action::Task(change(None, permit, move |state| remove(topic, names, own(state, permit))).holding(bytes))
+    Action::Task(
+        change(None, permit, move |state| remove(topic, names, own(state, permit))).with_bytes(bytes),
+    )
 }
 
 fn remove(topic: Topic, names: Vec<Bytes>, subscription: &mut Subscription) -> Vec<Reply> {

@@ -127,7 +127,7 @@ impl<S> Task<S> {
     }
 
     /// Adds to the memory that counts for the task.
-    pub fn holding(self, bytes: usize) -> Task<S> {
+    pub fn with_bytes(self, bytes: usize) -> Task<S> {
         Task { bytes: self.bytes + bytes, ..self }
     }
 

@@ -123,7 +123,7 @@ impl Transaction {
             true => Task::new(move |state, _| Progress::Replies(finish(state, Reply::Array(Vec::new())))),
             false => Task::after_reply(Command::batch(commands), finish),
         };
-        Ok(Action::Task(task.holding(bytes)))
+        Ok(Action::Task(task.with_bytes(bytes)))
     }
 
     /// Handles `DISCARD`, and returns its reply.

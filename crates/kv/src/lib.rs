@@ -10,7 +10,7 @@
 //!    commands that only read data. These need a log entry only if a key may have just expired.
 //! 2. A server wraps each write in a [`Proposal`]. The proposal names a [session], which makes the
 //!    write take effect exactly once. Each server has one session for all of its writes. A client
-//!    that uses `ONCE` also has a session of its own, in which each write has a [`Slot`].
+//!    that uses `ONCE` also has a session of its own, in which each write has a [`WriteId`].
 //! 3. Encoded [`Proposals`] are the payload of one [`Entry`] of the Raft log. [`codec`]
 //!    defines the bytes.
 //! 4. The [`Machine`] applies committed entries to a [`Store`]. Data, sessions and the [`Applied`]
@@ -92,7 +92,7 @@ pub use machine::{
     prefetch::Prefetch,
     proposal::{
         self, CallId, Change, Entry, Outcome, Proposal, Proposals, ProposalsBuilder, Proposer, Refusal,
-        SessionKind, Slot, SlotKind, WaitKey,
+        SessionKind, WaitKey, WriteId, WriteKind,
     },
     session,
     system::ClusterRecord,

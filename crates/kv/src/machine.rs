@@ -369,7 +369,7 @@ mod tests {
     use super::*;
     use crate::{
         Addresses, CallId, Change, ConfState, Database, FolderId, Index, MemStore, NodeId, Proposal,
-        Proposals, Slot, SlotKind, Term, fuzz::user_change,
+        Proposals, Term, WriteId, WriteKind, fuzz::user_change,
     };
 
     #[test]
@@ -409,12 +409,12 @@ mod tests {
                 0 | 1 => Proposal::Open { call, kind, random: index },
                 2 => Proposal::KeepAlive { call, kind, session },
                 3 => Proposal::Close { call, kind, session },
-                4 | 5 => Proposal::Server { session, seq, ack, attempt: 1, slot: None, command },
+                4 | 5 => Proposal::Server { session, seq, ack, attempt: 1, write_id: None, command },
                 6 => Proposal::Admin { call, change },
                 _ => {
-                    let slot = Some(Slot { session, seq, ack, kind: SlotKind::Unordered });
+                    let write_id = Some(WriteId { session, seq, ack, kind: WriteKind::Unordered });
                     let (session, seq) = (opened.last().copied().unwrap_or(session), Seq(index));
-                    Proposal::Server { session, seq, ack: seq, attempt: 1, slot, command }
+                    Proposal::Server { session, seq, ack: seq, attempt: 1, write_id, command }
                 }
             };
             let clock = ClusterTime(index * 50);

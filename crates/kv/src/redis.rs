@@ -1,4 +1,4 @@
-//! Parts of Redis's behavior that need no state: replies, numbers, patterns, key slots, and the
+//! Parts of Redis's behavior that need no state: errors, numbers, patterns, key slots, and the
 //! formats of geo sets, HyperLogLogs and snapshots.
 
 pub(crate) mod argv;

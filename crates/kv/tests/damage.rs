@@ -185,7 +185,7 @@ fn a_damaged_recorded_reply_is_not_executed_again() {
     let (chunk, _) = group.pairs(CHUNK).pop().unwrap();
     group.machine.store_mut().tamper(chunk, None);
     let copy =
-        in_slots(group.machine.applied().index.0 + 1, [(slot(session, 1, 1), command("GETSET k new"))]);
+        with_ids(group.machine.applied().index.0 + 1, [(write_id(session, 1, 1), command("GETSET k new"))]);
     let outcome = group.machine.apply(&[group.entry(&copy)]).unwrap().remove(1).1;
     assert!(format!("{outcome:?}").contains("REPLYLOST the request was executed"), "{outcome:?}");
 }
@@ -368,7 +368,7 @@ fn skipping_a_request_keeps_all_others_exactly_once() {
     let mut group = Group::new();
     let (server, client) = (group.open_kind(SessionKind::Server), group.open());
     let plain = |seq, key| server_request(server, seq, 1, 1, increment(key, 1));
-    let own = |number, seq, key| in_slot(server, number, slot(client, seq, 1), increment(key, 1));
+    let own = |number, seq, key| with_id(server, number, write_id(client, seq, 1), increment(key, 1));
     let requests = [plain(1, "a"), plain(2, "bad"), plain(3, "a"), own(4, 1, "bad"), own(5, 2, "a")];
     let mut entry = group.entry(&requests);
     assert_eq!(entry.skip(1).unwrap(), "INCRBY \"bad\" in database 0");

@@ -4,7 +4,7 @@ use ::bytes::Bytes;
 use pontoon_kv::{
     Addresses, Applied, CallId, Change, ClusterTime, Command, CommandError, ConfState, Database, DecodeError,
     Encoding, FeatureLevel, FolderId, Index, Levels, Limits, Member, NodeId, Proposal, Proposals,
-    ProposalsBuilder, Reply, Seq, SessionId, SessionKind, Slot, SlotKind, Term,
+    ProposalsBuilder, Reply, Seq, SessionId, SessionKind, Term, WriteId, WriteKind,
 };
 
 use crate::common::*;
@@ -75,8 +75,13 @@ fn proposals() -> Vec<Proposal> {
     ];
     for command in commands() {
         let after = Seq(300);
-        for kind in [SlotKind::Unordered, SlotKind::Ordered { after }, SlotKind::Attempt { after }] {
-            proposals.push(in_slot(session, 2, Slot { kind, ..slot(session, 1, u64::MAX) }, command.clone()));
+        for kind in [WriteKind::Unordered, WriteKind::Ordered { after }, WriteKind::Attempt { after }] {
+            proposals.push(with_id(
+                session,
+                2,
+                WriteId { kind, ..write_id(session, 1, u64::MAX) },
+                command.clone(),
+            ));
         }
         proposals.push(server_request(session, 1 << 40, 0, u32::MAX, command));
     }

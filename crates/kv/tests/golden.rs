@@ -24,13 +24,13 @@ fn group() -> Group {
     group.apply(&[opening(SessionKind::Client), opening(SessionKind::Server)]);
     let (client, server) = (SessionId(1 << 16), SessionId(1 << 16 | 1));
     let writes = [
-        (slot(client, 1, 1), set("k", "v")),
-        (slot(client, 2, 1), append("k", "w")),
-        (slot(client, 4, 1), Command::batch([get("k"), get("none")])),
-        (slot(client, 5, 1), set("big", vec![b'x'; 4097])),
-        (slot(client, 6, 1), command("MGET big")),
+        (write_id(client, 1, 1), set("k", "v")),
+        (write_id(client, 2, 1), append("k", "w")),
+        (write_id(client, 4, 1), Command::batch([get("k"), get("none")])),
+        (write_id(client, 5, 1), set("big", vec![b'x'; 4097])),
+        (write_id(client, 6, 1), command("MGET big")),
     ];
-    group.apply(&[in_slots(2, writes), vec![plain(server, 1, increment("n", -1))]].concat());
+    group.apply(&[with_ids(2, writes), vec![plain(server, 1, increment("n", -1))]].concat());
     group
 }
 
@@ -41,7 +41,7 @@ fn a_log_entry() {
         Proposal::Open { call: CALL, kind: SessionKind::Server, random: 300 },
         keep_alive(session),
         close(session),
-        in_slot(session, 3, slot(session, 300, 299), set("k", "v")),
+        with_id(session, 3, write_id(session, 300, 299), set("k", "v")),
         server_request(session, 2, 1, 5, Command::batch([increment("n", -2), del(&["a", "b"])])),
         admin(vec![(bytes("sessions-max"), bytes("9"))]),
     ];
@@ -67,7 +67,7 @@ fn a_log_entry() {
         "808004",
         "03",
         "01",
-        "01", // server with an unordered slot: session, seq, ack, attempt
+        "01", // server with an unordered write_id: session, seq, ack, attempt
         "808004",
         "ac02",
         "ab02",
@@ -75,7 +75,7 @@ fn a_log_entry() {
         "00",
         "02",
         "016b",
-        "0176", // slot: session, seq, ack; command: number, database, two arguments
+        "0176", // write_id: session, seq, ack; command: number, database, two arguments
         "05",
         "808004",
         "02",

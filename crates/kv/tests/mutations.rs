@@ -53,7 +53,7 @@ fn blocks() {
         close(session),
         admin(vec![(bytes("session-window"), bytes("8"))]),
         Proposal::Admin { call: CALL, change },
-        in_slot(session, 3, slot(session, 300, 299), append("key", "token")),
+        with_id(session, 3, write_id(session, 300, 299), append("key", "token")),
         plain(session, 301, anna.permit(command("EVAL x 0")).unwrap()),
         server_request(session, 2, 1, 5, Command::batch(commands)),
     ];

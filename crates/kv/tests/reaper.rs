@@ -35,7 +35,7 @@ fn a_removal_costs_the_same_whatever_the_values_size() {
         let written = |chunks| {
             let mut machine = open(Spy::default());
             let (client, server) = (SessionId(2 << 16), SessionId(3 << 16));
-            let once = |seq, ack, command| in_slot(server, seq, slot(client, seq, ack), command);
+            let once = |seq, ack, command| with_id(server, seq, write_id(client, seq, ack), command);
             let log = [
                 admin(limits().settings()),
                 opening(SessionKind::Client),

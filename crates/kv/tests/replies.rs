@@ -109,7 +109,7 @@ fn a_commands_result_is_the_same_alone_and_in_a_shared_entry() {
             keys.iter().for_each(|key| drop(group.execute(set(key, [key.as_bytes()[1]; 6_000]))));
             let (session, client) = (group.open_server(), group.open());
             let proposal = |(seq, key): (u64, &String)| match kind {
-                SessionKind::Client => in_slot(session, seq, slot(client, seq, 1), swap(key)),
+                SessionKind::Client => with_id(session, seq, write_id(client, seq, 1), swap(key)),
                 SessionKind::Server => server_request(session, seq, 1, 1, swap(key)),
             };
             (group, (1..).zip(&keys).map(proposal).collect::<Vec<_>>())
@@ -131,7 +131,7 @@ fn recorded_replies_count_like_new_ones() {
     group.execute(set("k", [b'x'; 6_000]));
     let client = group.open();
     let [first, second] = [group.open_server(), group.open_server()].map(|server| {
-        let copies = (1..=4).map(|seq| in_slot(server, seq, slot(client, seq, 1), command("MGET k")));
+        let copies = (1..=4).map(|seq| with_id(server, seq, write_id(client, seq, 1), command("MGET k")));
         in_shared_entries(&mut group, copies.collect())
     });
     assert_eq!(second, (first.0, 2));

@@ -1,4 +1,5 @@
-//! Random logs of sessions: the machine behaves like a naive model, wherever batches end and restarts happen.
+//! Random logs of sessions: the machine behaves like a naive model, wherever batches end and
+//! restarts happen.
 
 use pontoon_kv::{
     Entry, Machine, MemStore, Outcome, Reply, Store, WaitKey,
@@ -71,9 +72,9 @@ fn the_random_logs_reach_every_rule() {
     for rule in [
         "Stale",
         "OutsideWindow",
-        "SlotRefused(Stale)",
-        "SlotRefused(OutsideWindow)",
-        "SlotRefused(SessionUnknown)",
+        "IdRefused(Stale)",
+        "IdRefused(OutsideWindow)",
+        "IdRefused(SessionUnknown)",
         "Gap",
         "reply exceeds",
         "TooManySessions",

@@ -37,7 +37,7 @@ fn a_late_copy_of_an_open_never_brings_a_session_back() {
     group.once(session, 1, 1, append("k", "x"));
     group.apply_one(close(session));
     group.apply_one(open);
-    assert_eq!(group.once(session, 1, 1, append("k", "x")), slot_refused(Refusal::SessionUnknown));
+    assert_eq!(group.once(session, 1, 1, append("k", "x")), id_refused(Refusal::SessionUnknown));
     assert_eq!(group.get("k"), value("x"));
 }
 
@@ -45,7 +45,7 @@ fn a_late_copy_of_an_open_never_brings_a_session_back() {
 fn a_session_is_never_created_by_being_used() {
     let mut group = Group::new();
     let unknown = SessionId(77 << 16);
-    assert_eq!(group.once(unknown, 1, 1, set("k", "v")), slot_refused(Refusal::SessionUnknown));
+    assert_eq!(group.once(unknown, 1, 1, set("k", "v")), id_refused(Refusal::SessionUnknown));
     assert_eq!(group.server_request(unknown, 1, 1, 1, set("k", "v")), refused(Refusal::SessionUnknown));
     assert_eq!(group.apply_one(keep_alive(unknown)), refused(Refusal::SessionUnknown));
     assert_eq!(group.apply_one(close(unknown)), refused(Refusal::SessionUnknown));
@@ -67,10 +67,10 @@ fn a_repeated_request_gets_the_first_reply_and_changes_nothing() {
 fn a_copy_within_the_same_entry_or_batch_is_a_copy() {
     let mut group = Group::new();
     let session = group.open();
-    let copy = |seq| (slot(session, seq, 1), append("k", "x"));
-    assert_eq!(group.apply_slots([copy(1), copy(1)]), [integer(1), integer(1)]);
+    let copy = |seq| (write_id(session, seq, 1), append("k", "x"));
+    assert_eq!(group.apply_with_ids([copy(1), copy(1)]), [integer(1), integer(1)]);
     let entries =
-        [3, 4].map(|index| Entry { index: Index(index), ..group.entry(&in_slots(index, [copy(2)])) });
+        [3, 4].map(|index| Entry { index: Index(index), ..group.entry(&with_ids(index, [copy(2)])) });
     let outcomes = group.machine.apply(&entries).unwrap();
     assert_eq!([&outcomes[1].1, &outcomes[4].1], [&integer(2); 2]);
     assert_eq!(group.get("k"), value("xx"));
@@ -116,11 +116,11 @@ fn requests_of_a_window_are_executed_in_any_order_each_once() {
 fn the_window_reaches_from_the_floor_or_a_higher_ack() {
     let mut group = Group::with(Limits { session_window: 4, ..Limits::default() });
     let session = group.open();
-    assert_eq!(group.once(session, 5, 1, append("k", "5")), slot_refused(Refusal::OutsideWindow));
+    assert_eq!(group.once(session, 5, 1, append("k", "5")), id_refused(Refusal::OutsideWindow));
     assert_eq!(group.once(session, 4, 1, append("k", "4")), integer(1));
     assert_eq!(group.once(session, 5, 2, append("k", "5")), integer(2));
-    assert_eq!(group.once(session, 6, 2, append("k", "6")), slot_refused(Refusal::OutsideWindow));
-    assert_eq!(group.once(session, u64::MAX, 2, append("k", "6")), slot_refused(Refusal::OutsideWindow));
+    assert_eq!(group.once(session, 6, 2, append("k", "6")), id_refused(Refusal::OutsideWindow));
+    assert_eq!(group.once(session, u64::MAX, 2, append("k", "6")), id_refused(Refusal::OutsideWindow));
     assert_eq!(group.get("k"), value("45"));
 }
 
@@ -134,9 +134,9 @@ fn a_session_keeps_64_mib_of_replies_without_an_acknowledgement() {
         assert!(matches!(read(&mut group, seq, 1), Outcome::Reply(_)), "{seq}");
     }
     group.restart();
-    assert_eq!(read(&mut group, 4, 1), slot_refused(Refusal::OutsideWindow));
+    assert_eq!(read(&mut group, 4, 1), id_refused(Refusal::OutsideWindow));
     assert!(matches!(read(&mut group, 4, 2), Outcome::Reply(_)), "60 MiB are left");
-    assert_eq!(read(&mut group, 5, 2), slot_refused(Refusal::OutsideWindow));
+    assert_eq!(read(&mut group, 5, 2), id_refused(Refusal::OutsideWindow));
     assert!(matches!(read(&mut group, 5, 5), Outcome::Reply(_)), "the lowest number is always executed");
 }
 
@@ -147,7 +147,7 @@ fn below_the_floor_a_request_is_stale_whether_or_not_it_was_executed() {
     group.once(session, 1, 1, append("k", "1"));
     group.once(session, 3, 3, append("k", "3"));
     for seq in [0, 1, 2] {
-        assert_eq!(group.once(session, seq, seq, append("k", "late")), slot_refused(Refusal::Stale));
+        assert_eq!(group.once(session, seq, seq, append("k", "late")), id_refused(Refusal::Stale));
     }
     assert_eq!(group.get("k"), value("13"));
 }
@@ -173,7 +173,7 @@ fn a_copy_with_a_higher_ack_raises_the_floor() {
         group.once(session, seq, 1, append("k", "x"));
     }
     assert_eq!(group.once(session, 3, 3, append("k", "x")), integer(3));
-    assert_eq!(group.once(session, 2, 1, append("k", "x")), slot_refused(Refusal::Stale));
+    assert_eq!(group.once(session, 2, 1, append("k", "x")), id_refused(Refusal::Stale));
     assert_eq!(group.once(session, 3, 3, append("k", "x")), integer(3));
 }
 
@@ -182,7 +182,7 @@ fn a_request_below_its_own_ack_is_executed_once_and_leaves_no_record() {
     let mut group = Group::new();
     let session = group.open();
     assert_eq!(group.once(session, 2, 9, append("k", "x")), integer(1));
-    assert_eq!(group.once(session, 2, 9, append("k", "x")), slot_refused(Refusal::Stale));
+    assert_eq!(group.once(session, 2, 9, append("k", "x")), id_refused(Refusal::Stale));
     assert_eq!(group.get("k"), value("x"));
 }
 
@@ -261,7 +261,7 @@ fn what_a_server_session_has_acknowledged_past_never_executes() {
 fn a_request_in_a_session_of_the_other_kind_is_refused() {
     let mut group = Group::new();
     let (client, server) = (group.open(), group.open_kind(SessionKind::Server));
-    assert_eq!(group.once(server, 1, 1, set("k", "v")), slot_refused(Refusal::SessionUnknown));
+    assert_eq!(group.once(server, 1, 1, set("k", "v")), id_refused(Refusal::SessionUnknown));
     assert_eq!(group.server_request(client, 1, 1, 1, set("k", "v")), refused(Refusal::SessionUnknown));
     assert_eq!(group.get("k"), Reply::Nil);
 }
@@ -298,7 +298,7 @@ fn an_idle_session_expires_by_the_cluster_clock_at_any_entry() {
     group.pass(1);
     group.apply(&[]);
     assert_eq!((group.machine.sessions(), group.pairs(1).len()), (0, 0));
-    assert_eq!(group.once(session, 1, 1, set("k", "v")), slot_refused(Refusal::SessionUnknown));
+    assert_eq!(group.once(session, 1, 1, set("k", "v")), id_refused(Refusal::SessionUnknown));
     assert_eq!(group.get("k"), Reply::Nil);
 }
 
@@ -308,7 +308,7 @@ fn a_session_that_expires_with_the_entry_does_not_execute_in_it() {
     let session = group.open();
     group.once(session, 1, 1, append("k", "x"));
     group.pass(group.limits.session_ttl_ms);
-    assert_eq!(group.once(session, 1, 1, append("k", "x")), slot_refused(Refusal::SessionUnknown));
+    assert_eq!(group.once(session, 1, 1, append("k", "x")), id_refused(Refusal::SessionUnknown));
     assert_eq!(group.get("k"), value("x"));
 }
 
@@ -343,8 +343,8 @@ fn a_refused_request_changes_nothing_in_its_session() {
     group.once(session, 3, 3, append("k", "x"));
     group.pass(group.limits.session_ttl_ms - 1);
     let records = group.pairs(1);
-    assert_eq!(group.once(session, 2, 9, append("k", "y")), slot_refused(Refusal::Stale));
-    assert_eq!(group.once(session, 1000, 9, append("k", "y")), slot_refused(Refusal::OutsideWindow));
+    assert_eq!(group.once(session, 2, 9, append("k", "y")), id_refused(Refusal::Stale));
+    assert_eq!(group.once(session, 1000, 9, append("k", "y")), id_refused(Refusal::OutsideWindow));
     assert_eq!(group.pairs(1), records);
     group.pass(1);
     group.apply(&[]);
@@ -359,7 +359,7 @@ fn a_client_neither_closes_nor_keeps_alive_a_servers_session() {
     for proposal in [close(session), keep_alive(session)] {
         assert_eq!(group.apply_one(proposal), refused(Refusal::SessionUnknown));
     }
-    assert_eq!(group.once(session, 1, 1, set("k", "v")), slot_refused(Refusal::SessionUnknown));
+    assert_eq!(group.once(session, 1, 1, set("k", "v")), id_refused(Refusal::SessionUnknown));
     assert_eq!(group.machine.sessions(), 1);
     group.pass(1);
     group.apply(&[]);
@@ -399,7 +399,7 @@ fn a_sessions_record_is_written_once_per_batch_however_often_it_is_used() {
     let open = group.entry(&[opening(SessionKind::Client), opening(SessionKind::Server)]);
     let (client, server) = (SessionId(1 << 16), SessionId(1 << 16 | 1));
     let uses: Vec<_> =
-        (1..=200).map(|seq| in_slot(server, seq, slot(client, seq, seq), set("k", "v"))).collect();
+        (1..=200).map(|seq| with_id(server, seq, write_id(client, seq, seq), set("k", "v"))).collect();
     let entries: Vec<_> = std::iter::once(open)
         .chain((2..10).map(|index| {
             let mut entry = group.entry(&uses[(index as usize - 2) * 25..(index as usize - 1) * 25]);

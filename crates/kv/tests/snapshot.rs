@@ -236,8 +236,8 @@ fn a_session_costs_a_snapshot_little() {
     let mut group = Group::new();
     for at in 0..1000 {
         let session = group.open();
-        let put = (slot(session, 1, 1), set(&format!("{at}"), "v"));
-        let entry = group.entry(&in_slots(group.machine.applied().index.0 + 1, [put]));
+        let put = (write_id(session, 1, 1), set(&format!("{at}"), "v"));
+        let entry = group.entry(&with_ids(group.machine.applied().index.0 + 1, [put]));
         group.machine.apply(&[entry]).unwrap();
     }
     let sessions: usize = group.pairs(1).iter().map(|(key, record)| key.len() + record.len()).sum();

@@ -1,8 +1,8 @@
 //! An attempt of a waiting client leaves elements for earlier claims.
 
 use pontoon_kv::{
-    Command, CommandError, NodeId, Outcome, Proposal, Reply, Seq, SessionKind, Slot,
-    blocking::{HOLD_MS, Miss, Source, Waiter},
+    Command, CommandError, NodeId, Outcome, Proposal, Reply, Seq, SessionKind, WriteId,
+    blocking::{GRACE_MS, Miss, Source, Waiter},
 };
 
 use crate::common::{Group, command, value};
@@ -60,7 +60,7 @@ fn claims_are_served_in_order_before_other_clients() {
         [Err(Miss::LeftForOthers), Err(Miss::LeftForOthers), Ok(value("1"))]
     );
     // The claim of b outlasts the time for which the element was left for a.
-    group.clock += 2 * HOLD_MS;
+    group.clock += 2 * GRACE_MS;
     group.execute(command("RPUSH k 2 3"));
     assert_eq!(
         ['c', 'a', 'b'].map(|waiter| attempt(&mut group, waiter)),
@@ -71,7 +71,7 @@ fn claims_are_served_in_order_before_other_clients() {
 
 #[test]
 fn the_claim_of_a_client_that_is_gone_ends_soon() {
-    for (claim_ms, held_ms) in [(10_000, HOLD_MS), (20, 20)] {
+    for (claim_ms, held_ms) in [(10_000, GRACE_MS), (20, 20)] {
         let mut group = Group::new();
         for waiter in ['a', 'b'] {
             claim(&mut group, waiter, claim_ms);
@@ -102,11 +102,11 @@ fn an_error_of_the_source_differs_from_one_of_the_destination() {
 fn a_session_records_no_miss_of_any_kind() {
     let mut group = Group::new();
     let (server, client) = (group.open_kind(SessionKind::Server), group.open());
-    let slot = Slot {
+    let write_id = WriteId {
         session: client,
         seq: Seq(1),
         ack: Seq(1),
-        kind: pontoon_kv::SlotKind::Attempt { after: Seq(0) },
+        kind: pontoon_kv::WriteKind::Attempt { after: Seq(0) },
     };
     claim(&mut group, 'b', 10_000);
     let steps = [
@@ -118,8 +118,8 @@ fn a_session_records_no_miss_of_any_kind() {
     ];
     for (seq, (write, reply)) in (1..).map(Seq).zip(steps) {
         group.execute(command(write));
-        let (slot, command) = (Some(slot), turn('a'));
-        let proposal = Proposal::Server { session: server, seq, ack: seq, attempt: 0, slot, command };
+        let (write_id, command) = (Some(write_id), turn('a'));
+        let proposal = Proposal::Server { session: server, seq, ack: seq, attempt: 0, write_id, command };
         assert_eq!(group.apply_one(proposal), Outcome::Reply(reply), "after {write}");
     }
 }

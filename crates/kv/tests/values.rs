@@ -215,7 +215,7 @@ fn no_record_holds_on_to_the_entry_that_it_came_in() {
     let mut group = Group::new();
     let session = group.open();
     let commands = [set("short", "value"), set("long", pattern(10_000)), append("long", pattern(10_000))];
-    let entry = group.entry(&in_slots(2, (1..).map(|seq| slot(session, seq, 1)).zip(commands)));
+    let entry = group.entry(&with_ids(2, (1..).map(|seq| write_id(session, seq, 1)).zip(commands)));
     group.machine.apply(std::slice::from_ref(&entry)).unwrap();
     let records: Vec<_> = (0..=CHUNK).flat_map(|space| group.pairs(space)).collect();
     assert!(records.len() > 6, "heads, chunks, a session: {}", records.len());

@@ -34,7 +34,7 @@ use std::{
 };
 
 use pontoon_cli_support::{
-    remote::import::{State, Status},
+    remote::import::{ImportState, Status},
     terminal::{failure::Failure, output::print_line},
 };
 
@@ -103,7 +103,8 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
     cluster.release();
     // An open import needs the spool. So may an operator, if somebody else has finished it early.
     cluster.patience = Duration::from_secs(2);
-    let is_needed = |last: Status| last.is_open() || last.state == State::Finished && spool.has_stream();
+    let is_needed =
+        |last: Status| last.is_open() || last.state == ImportState::Finished && spool.has_stream();
     if result.is_ok() || cluster.status().is_ok_and(|last| !last.is_some_and(is_needed)) {
         spool.remove()?;
     }
@@ -195,7 +196,7 @@ fn prepare(
     match cluster.status()? {
         Some(open) if open.has_begun() => Ok(Start::At((!restarts).then_some(open))),
         _ if cluster.is_empty()? => Ok(Start::At(None)),
-        Some(last) if last.state == State::Finished && is_same(&last) && !restarts => {
+        Some(last) if last.state == ImportState::Finished && is_same(&last) && !restarts => {
             print_line(format_args!("the import of {} has finished already", last.source));
             Ok(Start::Finished)
         }

@@ -34,7 +34,7 @@ use self::{
     intake::{Admission, Intake},
     link::Link,
     queue::{Dispatch, Queue},
-    request::{Kind, Progress, Request},
+    request::{Kind, PendingRequest, Progress},
     session::Session,
 };
 use crate::{
@@ -315,7 +315,7 @@ impl Relay {
 
     /// Gives up the link. `may_have_run` says of each sent request, with its position, whether this
     /// link may have executed it.
-    fn drop_link(&mut self, now: Duration, may_have_run: impl Fn(usize, &Request) -> bool) {
+    fn drop_link(&mut self, now: Duration, may_have_run: impl Fn(usize, &PendingRequest) -> bool) {
         if self.link.is_ready() {
             self.invalidate_cache();
         }
@@ -352,7 +352,7 @@ impl Relay {
             reason.replace(['\r', '\n'], " ")
         ));
         let requests = self.queue.unsent();
-        let last_unknown = requests.iter().rposition(Request::may_be_executed);
+        let last_unknown = requests.iter().rposition(PendingRequest::may_be_executed);
         for (at, request) in requests.iter_mut().enumerate().filter(|(_, request)| request.kind != Kind::Own)
         {
             let (error, count) = match request.may_be_executed() {

@@ -1,11 +1,11 @@
-//! The sessions of a proxy. A relay leases one only while it has writes in flight, so the number of
+//! The sessions of a proxy. A relay uses one only while it has writes in flight, so the number of
 //! sessions follows that of concurrent writers, not that of connections.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use pontoon_kv::{Seq, SessionId};
 
-/// Maximum number of sessions that are being opened for [`Need::Write`]. Meanwhile, most leases
+/// Maximum number of sessions that are being opened for [`Need::Write`]. Meanwhile, most uses
 /// end, so a crowd of clients shares a few sessions.
 const SHARED_OPENING_MAX: usize = 16;
 
@@ -13,15 +13,16 @@ const SHARED_OPENING_MAX: usize = 16;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RelayId(pub u64);
 
-/// The use of a session by one relay. Invariant: the writes from `ack` up to `next` are unanswered.
+/// A session that one relay at a time uses. Invariant: the writes from `ack` up to `next` are
+/// unanswered.
 #[derive(Debug)]
-pub(crate) struct Lease {
+pub(crate) struct PooledSession {
     pub(crate) session: SessionId,
     pub(crate) ack: Seq,
     pub(crate) next: Seq,
 }
 
-/// The purpose of a lease.
+/// The purpose for which a relay needs a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Need {
     /// The session comes back soon.
@@ -45,16 +46,16 @@ pub(crate) enum Call {
 /// Invariant: no session is idle while a relay waits.
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
-    /// All sessions: leased, granted or idle.
+    /// All sessions: in use, granted or idle.
     open: BTreeSet<SessionId>,
-    /// The latest released session comes last, and is leased first.
-    idle: Vec<Lease>,
-    /// Number of sessions at the start of `idle` that weren't leased since the last sweep.
+    /// The latest released session comes last, and is used first.
+    idle: Vec<PooledSession>,
+    /// Number of sessions at the start of `idle` that weren't used since the last sweep.
     unused: usize,
     /// The waiting relays for each [`Need`], by the numbers of their tickets.
     waiting: [BTreeMap<u64, RelayId>; 2],
     /// Sessions that waiting relays haven't fetched yet, by the numbers of their tickets.
-    granted: BTreeMap<u64, Lease>,
+    granted: BTreeMap<u64, PooledSession>,
     next_ticket: u64,
     /// The relays that were granted a session since the router last took this list.
     pub(crate) woken: Vec<RelayId>,
@@ -74,51 +75,51 @@ impl Sessions {
 
     /// Takes an idle session. Otherwise the relay waits, and is woken when it may
     /// [`fetch`](Self::fetch) one.
-    pub(crate) fn lease(&mut self, relay: RelayId, need: Need) -> Result<Lease, Ticket> {
-        if let Some(lease) = self.idle.pop() {
+    pub(crate) fn acquire(&mut self, relay: RelayId, need: Need) -> Result<PooledSession, Ticket> {
+        if let Some(pooled) = self.idle.pop() {
             self.unused = self.unused.min(self.idle.len());
-            return Ok(lease);
+            return Ok(pooled);
         }
         self.next_ticket += 1;
         self.waiting[need as usize].insert(self.next_ticket, relay);
         Err(Ticket(need, self.next_ticket))
     }
 
-    pub(crate) fn fetch(&mut self, ticket: Ticket) -> Result<Lease, Ticket> {
+    pub(crate) fn fetch(&mut self, ticket: Ticket) -> Result<PooledSession, Ticket> {
         self.granted.remove(&ticket.1).ok_or(ticket)
     }
 
     /// Ends the wait of a relay that needs no session any more.
     pub(crate) fn withdraw(&mut self, ticket: Ticket) {
         match self.fetch(ticket) {
-            Ok(lease) => self.release(lease),
+            Ok(pooled) => self.release(pooled),
             Err(Ticket(need, number)) => drop(self.waiting[need as usize].remove(&number)),
         }
     }
 
     /// Returns a session. Its next write makes sure that no unanswered one is executed afterward.
-    pub(crate) fn release(&mut self, lease: Lease) {
-        if !self.open.contains(&lease.session) {
+    pub(crate) fn release(&mut self, pooled: PooledSession) {
+        if !self.open.contains(&pooled.session) {
             return;
         }
-        let lease = Lease { ack: lease.next, ..lease };
+        let pooled = PooledSession { ack: pooled.next, ..pooled };
         match self.waiting.iter_mut().find_map(BTreeMap::pop_first) {
             Some((number, relay)) => {
-                self.granted.insert(number, lease);
+                self.granted.insert(number, pooled);
                 self.woken.push(relay);
             }
-            None => self.idle.push(lease),
+            None => self.idle.push(pooled),
         }
     }
 
     pub(crate) fn on_opened(&mut self, session: SessionId) {
         self.open.insert(session);
-        self.release(Lease { session, ack: Seq(1), next: Seq(1) });
+        self.release(PooledSession { session, ack: Seq(1), next: Seq(1) });
     }
 
     /// Forgets a session that has expired, and the idle ones, which have probably expired with it.
     pub(crate) fn forget(&mut self, session: SessionId) {
-        for id in self.idle.drain(..).map(|lease| lease.session).chain([session]) {
+        for id in self.idle.drain(..).map(|pooled| pooled.session).chain([session]) {
             self.open.remove(&id);
         }
         self.unused = 0;
@@ -141,7 +142,7 @@ impl Sessions {
 
     /// Closes the sessions that nobody has used since the last sweep, and keeps the others alive.
     pub(crate) fn sweep(&mut self) {
-        for Lease { session, .. } in self.idle.drain(..self.unused) {
+        for PooledSession { session, .. } in self.idle.drain(..self.unused) {
             self.open.remove(&session);
             self.calls.insert(Call::Close(session));
         }

@@ -1,6 +1,6 @@
 //! A relay's decisions as transcripts. `WRITE 1 2 1` is write 2 of session 1, with the ack 1.
 
-use pontoon_connection::protocol::{Cause, Notice, Role, State};
+use pontoon_connection::protocol::{Cause, Notice, ReportedState, Role};
 
 use crate::script::{NOTHING, Script, Server};
 
@@ -92,7 +92,7 @@ fn a_command_of_an_operator_is_not_repeated() {
     script.connect(1);
     assert_eq!(script.send(1, "CONFIG SET x 1"), ["a < CONFIG SET x 1", "a < STATE"]);
     assert_eq!(script.notify(1, Notice::Unknown("UNKNOWN text".into())), NOTHING);
-    assert_eq!(script.notify(1, Notice::State(State::default())), ["1 < -UNKNOWN"]);
+    assert_eq!(script.notify(1, Notice::State(ReportedState::default())), ["1 < -UNKNOWN"]);
 }
 
 #[test]
@@ -113,7 +113,10 @@ fn requests_wait_until_the_context_is_restored() {
     script.send(1, "SELECT 3");
     script.reply(1, "+OK");
     let requests = vec![vec!["SELECT".into(), "3".into()]];
-    assert_eq!(script.notify(1, Notice::State(State { requests, ..State::default() })), ["1 < +OK"]);
+    assert_eq!(
+        script.notify(1, Notice::State(ReportedState { requests, ..ReportedState::default() })),
+        ["1 < +OK"]
+    );
     script.lose_link(1);
     script.pass(5);
     assert_eq!(script.send(1, "GET k"), ["1 -> a", "a < SELECT 3"]);

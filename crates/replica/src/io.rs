@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use pontoon_kv::{
     Applied, Change, ClusterTime, Command, Entry, Index, Members, NodeId, Outcome, Refusal, Reply, Seq,
-    SessionId, Slot, SlotKind, Term, WaitKey,
+    SessionId, Term, WaitKey, WriteId, WriteKind,
 };
 
 use crate::message::{HardState, Message, SnapshotMeta};
@@ -29,10 +29,10 @@ pub enum Request {
     Take(Command),
     /// A `ONCE` command, a write of a proxy, or a read between that proxy's writes. It's proposed
     /// like a plain write, but takes effect only once, however often the client sends it to any
-    /// server. The answer is about this request alone, not about others with the same slot.
+    /// server. The answer is about this request alone, not about others with the same id.
     ///
     /// The read of a `ONCE` is executed outside of the session, because reading twice is harmless.
-    InSlot(Slot, Command),
+    WithId(WriteId, Command),
     OpenSession {
         /// 63 random bits from the driver, so that the session's id can't be guessed.
         random: u64,
@@ -46,12 +46,12 @@ pub enum Request {
 impl Request {
     /// The request of `ONCE session seq ack command`.
     pub fn once(session: SessionId, seq: Seq, ack: Seq, command: Command) -> Request {
-        Request::InSlot(Slot { session, seq, ack, kind: SlotKind::Unordered }, command)
+        Request::WithId(WriteId { session, seq, ack, kind: WriteKind::Unordered }, command)
     }
 
     /// Whether this is a `ONCE` command.
     pub fn is_once(&self) -> bool {
-        matches!(self, Request::InSlot(Slot { kind: SlotKind::Unordered, .. }, _))
+        matches!(self, Request::WithId(WriteId { kind: WriteKind::Unordered, .. }, _))
     }
 
     pub fn command(&self) -> Option<&Command> {
@@ -59,7 +59,7 @@ impl Request {
             Request::Plain(command)
             | Request::LoggedRead(command)
             | Request::Take(command)
-            | Request::InSlot(_, command) => Some(command),
+            | Request::WithId(_, command) => Some(command),
             _ => None,
         }
     }

@@ -32,7 +32,7 @@
 //!
 //! 1. A request arrives at some member and waits there. The member proposes it in its own
 //!    session, so that it takes effect once, however often it's proposed. A write that the client
-//!    may repeat, such as a `ONCE`, also has a slot in the client's session.
+//!    may repeat, such as a `ONCE`, also has an id in the client's session.
 //! 2. If the member is the leader, it appends the proposal to its log. Otherwise, it forwards the
 //!    proposal to the leader. A forwarded proposal can get lost, so the member forwards it again if
 //!    there's no outcome in time.

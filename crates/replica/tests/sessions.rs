@@ -1,7 +1,7 @@
 //! Clients' sessions and the server's own, on a member that is its own majority. See [`script`] for
 //! the lines.
 
-use pontoon_kv::{Index, Outcome, Refusal, Seq, SessionId, Slot, SlotKind, WaitKey};
+use pontoon_kv::{Index, Outcome, Refusal, Seq, SessionId, WaitKey, WriteId, WriteKind};
 use pontoon_replica::{Input, Request};
 
 use crate::script::{NOTHING, Script, command, config, once};
@@ -21,7 +21,7 @@ fn a_once_in_a_servers_session_leaves_its_writes_alone() {
 /// The server must not take the refusal for one of its own session, which would end that session
 /// or make the write unknown.
 #[test]
-fn a_write_that_its_slot_refuses_is_not_executed() {
+fn a_write_whose_id_is_refused_is_not_executed() {
     let mut leader = Script::leader(1);
     let own = leader.replica.session();
     leader.request(1, Request::OpenSession { random: 0 });
@@ -33,9 +33,9 @@ fn a_write_that_its_slot_refuses_is_not_executed() {
         (SessionId(7), 3, 0, "not executed (Refused(SessionUnknown))"),
         (session, 3, 2, "2"),
     ] {
-        let slot =
-            Slot { session, seq: Seq(seq), ack: Seq(1), kind: SlotKind::Ordered { after: Seq(after) } };
-        let outputs = leader.request(2, Request::InSlot(slot, command("INCR n")));
+        let write_id =
+            WriteId { session, seq: Seq(seq), ack: Seq(1), kind: WriteKind::Ordered { after: Seq(after) } };
+        let outputs = leader.request(2, Request::WithId(write_id, command("INCR n")));
         assert_eq!(outputs.last(), Some(&format!("2: {answer}")));
     }
     assert_eq!(leader.replica.session(), own);

@@ -186,9 +186,9 @@ async fn an_unknown_outcome_closes_the_connection() {
     client.expect_closed().await;
 }
 
-/// Only a proxy's attempts have a slot. Its session would refuse each further attempt, too.
+/// Only a proxy's attempts have an id. Its session would refuse each further attempt, too.
 #[tokio::test]
-async fn a_refusal_by_the_slots_session_ends_the_wait() {
+async fn a_refusal_by_the_proxys_session_ends_the_wait() {
     let server = Server::start().await;
     let mut client = server.connect().await;
     client.send("BLPOP k 0\r\n").await;

@@ -57,7 +57,7 @@ fn sets(index: u64, session: SessionId) -> Entry {
         seq: Seq(seq),
         ack: Seq(first),
         attempt: 1,
-        slot: None,
+        write_id: None,
         // Consecutive requests have keys far apart, and all keys come before one comes again.
         command: Command::set(format!("key:{:012}", seq * 61_803 % KEYS), Bytes::from_static(&[b'v'; 256])),
     };

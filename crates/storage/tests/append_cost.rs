@@ -80,7 +80,7 @@ impl Server {
             seq,
             ack: seq,
             attempt: 0,
-            slot: None,
+            write_id: None,
             command,
         }) {
             Outcome::Reply(reply) => reply,

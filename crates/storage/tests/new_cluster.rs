@@ -73,7 +73,7 @@ impl Server {
         self.seq += 1;
         let command = Command::set(key.to_owned(), value);
         let (session, seq) = (self.session, Seq(self.seq));
-        Proposals::encode(&[Proposal::Server { session, seq, ack: seq, attempt: 0, slot: None, command }])
+        Proposals::encode(&[Proposal::Server { session, seq, ack: seq, attempt: 0, write_id: None, command }])
     }
 
     /// Writes keys with short and with long values.

@@ -162,7 +162,7 @@ impl Run {
         self.writes += 1;
         let (session, seq) = (self.session, Seq(self.writes));
         let proposal =
-            Proposal::Server { session, seq, ack: seq, attempt: 1, slot: None, command: command.clone() };
+            Proposal::Server { session, seq, ack: seq, attempt: 1, write_id: None, command: command.clone() };
         match self.apply(&[proposal]) {
             Some(Outcome::Reply(reply)) => reply,
             outcome => panic!("the outcome is {outcome:?}"),

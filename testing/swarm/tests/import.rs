@@ -53,7 +53,7 @@ fn import(requests: &[Words], clock: ClusterTime) -> (Vec<Reply>, Vec<(Bytes, By
         let words: Words =
             head.split(' ').map(|word| word.to_string().into()).chain(words.to_vec()).collect();
         let (command, seq) = (Command::parse(Database::FIRST, &words).unwrap(), seqs.next().unwrap());
-        match apply(Proposal::Server { session, seq, ack: seq, attempt: 1, slot: None, command }) {
+        match apply(Proposal::Server { session, seq, ack: seq, attempt: 1, write_id: None, command }) {
             Outcome::Reply(reply) => reply,
             outcome => panic!("{outcome:?}"),
         }

@@ -211,7 +211,7 @@ fn filled_machine() -> Machine<MemStore> {
         let words = Arguments { machine, family, first: size, others: size }.request(&form, number);
         let (command, seq) = (Command::parse(Database::FIRST, &words).unwrap(), seqs.next().unwrap());
         let outcome =
-            apply(machine, Proposal::Server { session, seq, ack: seq, attempt: 1, slot: None, command });
+            apply(machine, Proposal::Server { session, seq, ack: seq, attempt: 1, write_id: None, command });
         assert!(
             matches!(&outcome, Outcome::Reply(reply) if !matches!(reply, Reply::Error(_))),
             "{outcome:?}"

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use pontoon_resp::Reply;
 
 use super::{
-    CallId, ClerkMachine, ConnectionId, Output, Phase, Request, RequestId, Timer, WireRequest,
-    session::{Session, Slot},
+    CallId, ClerkMachine, ClerkRequest, ConnectionId, Output, Phase, RequestId, Timer, WireRequest,
+    session::{Session, WriteId},
     verdict::Verdict,
 };
 use crate::ClerkError;
@@ -19,12 +19,12 @@ use crate::ClerkError;
 /// A call without an outcome.
 #[derive(Debug)]
 pub(super) struct Call {
-    request: Request,
+    request: ClerkRequest,
     deadline: Duration,
     state: State,
     /// The write's place in its session. `None` for reads, and before the first attempt in that
     /// session.
-    slot: Option<Slot>,
+    write_id: Option<WriteId>,
     /// Number of attempts without a reply. There is at most one on each connection.
     attempts: usize,
     /// Whether the outcome of an earlier attempt is unknown. If so, only a result can settle the
@@ -82,11 +82,11 @@ fn front(queue: &mut VecDeque<CallId>, calls: &BTreeMap<CallId, Call>, state: St
 
 impl Call {
     fn is_write(&self) -> bool {
-        matches!(self.request, Request::Write(_))
+        matches!(self.request, ClerkRequest::Write(_))
     }
 
     fn command(&self) -> &Arc<[Bytes]> {
-        let (Request::Read(command) | Request::Write(command)) = &self.request;
+        let (ClerkRequest::Read(command) | ClerkRequest::Write(command)) = &self.request;
         command
     }
 
@@ -112,22 +112,22 @@ impl Call {
 }
 
 impl ClerkMachine {
-    pub(super) fn submit(&mut self, id: CallId, request: Request, deadline: Duration) {
+    pub(super) fn submit(&mut self, id: CallId, request: ClerkRequest, deadline: Duration) {
         if self.phase != Phase::Serving {
             let reason = "the clerk is closed".to_string();
             let outcome = Err(ClerkError::NotExecuted { reason });
             return self.pool.push_output(Output::Finish { call: id, outcome });
         }
         let queue = match request {
-            Request::Read(_) => &mut self.queues.reads,
-            Request::Write(_) => &mut self.queues.writes,
+            ClerkRequest::Read(_) => &mut self.queues.reads,
+            ClerkRequest::Write(_) => &mut self.queues.writes,
         };
         queue.push_back(id);
         let call = Call {
             request,
             deadline,
             state: State::New,
-            slot: None,
+            write_id: None,
             attempts: 0,
             uncertain: false,
             failures: 0,
@@ -143,11 +143,11 @@ impl ClerkMachine {
         let call = self.calls.get_mut(&id).expect("the queues return calls without an outcome");
         call.attempts += 1;
         let command = call.command().clone();
-        let request = match call.slot {
+        let request = match call.write_id {
             None => WireRequest::Plain(command),
-            Some(Slot { sid, seq }) => {
+            Some(WriteId { sid, seq }) => {
                 let Session::Open(open) = &self.session else {
-                    unreachable!("a slot belongs to the open session")
+                    unreachable!("a write_id belongs to the open session")
                 };
                 assert_eq!(open.sid, sid, "a call is sent in the open session only");
                 WireRequest::Once { sid, seq, ack: open.ack(), command }
@@ -156,10 +156,13 @@ impl ClerkMachine {
         (RequestId::Call(id), request)
     }
 
-    pub(super) fn assign_slot(&mut self, id: CallId) {
-        let Session::Open(open) = &mut self.session else { unreachable!("only an open session has slots") };
-        let slot = open.take_slot();
-        self.calls.get_mut(&id).expect("the queues return calls without an outcome").slot = Some(slot);
+    pub(super) fn assign_write_id(&mut self, id: CallId) {
+        let Session::Open(open) = &mut self.session else {
+            unreachable!("only an open session has write ids")
+        };
+        let write_id = open.take_write_id();
+        self.calls.get_mut(&id).expect("the queues return calls without an outcome").write_id =
+            Some(write_id);
     }
 
     /// Waits for earlier attempts instead of starting a new one, because the chosen server already
@@ -172,7 +175,7 @@ impl ClerkMachine {
     pub(super) fn hedge_call(&mut self, id: CallId) {
         let current = self.session.sid();
         let Some(call) = self.calls.get(&id) else { return };
-        let is_current = call.slot.is_none_or(|slot| current == Some(slot.sid));
+        let is_current = call.write_id.is_none_or(|write_id| current == Some(write_id.sid));
         if call.state == State::Sent && is_current && call.is_worth_an_attempt(self.now) {
             self.queues.retries.push_back(id);
             self.set_state(id, State::Retrying);
@@ -222,8 +225,8 @@ impl ClerkMachine {
             }
             // The session has expired: no attempt is executed from now on.
             Verdict::SessionExpired(error) => {
-                let slot = call.slot;
-                self.on_session_expired(slot);
+                let write_id = call.write_id;
+                self.on_session_expired(write_id);
                 self.retry_or_end(id, error);
             }
             // The seq was given up: no attempt is executed from now on.
@@ -256,8 +259,8 @@ impl ClerkMachine {
         // The call may have ended with its session.
         let Some(call) = self.calls.get_mut(&id) else { return };
         call.last_error = Some(reason.clone());
-        if let Some(slot) = call.slot
-            && current != Some(slot.sid)
+        if let Some(write_id) = call.write_id
+            && current != Some(write_id.sid)
         {
             if call.attempts > 0 {
                 // The other attempts may still have a result.
@@ -267,7 +270,7 @@ impl ClerkMachine {
                 // In another session, the write might be executed a second time.
                 return self.finish(id, Err(ClerkError::Unknown { reason }));
             }
-            call.slot = None;
+            call.write_id = None;
         }
         let until = self.now + self.backoff.pause(&self.options, call.failures);
         if !call.is_worth_an_attempt(until) {
@@ -285,7 +288,7 @@ impl ClerkMachine {
 
     pub(super) fn on_retry_due(&mut self, id: CallId) {
         let call = &self.calls[&id];
-        if call.is_write() && call.slot.is_none() {
+        if call.is_write() && call.write_id.is_none() {
             self.queues.writes.push_front(id);
             self.set_state(id, State::New);
         } else {
@@ -297,8 +300,9 @@ impl ClerkMachine {
     /// Takes calls out of an expired session. Calls with pending attempts stay, and wait for their
     /// outcomes.
     pub(super) fn leave_session(&mut self, sid: u64) {
-        let in_session =
-            |call: &Call| call.slot.is_some_and(|slot| slot.sid == sid) && call.state != State::Sent;
+        let in_session = |call: &Call| {
+            call.write_id.is_some_and(|write_id| write_id.sid == sid) && call.state != State::Sent
+        };
         let waiting: Vec<CallId> =
             self.calls.iter().filter(|(_, call)| in_session(call)).map(|(&id, _)| id).collect();
         // From the last to the first: each call goes to the front of the queue, so the calls keep
@@ -314,7 +318,7 @@ impl ClerkMachine {
                 self.finish(id, Err(ClerkError::Unknown { reason }));
                 continue;
             }
-            call.slot = None;
+            call.write_id = None;
             if call.state == State::Retrying {
                 self.queues.writes.push_front(id);
                 self.set_state(id, State::New);
@@ -340,7 +344,7 @@ impl ClerkMachine {
     }
 
     pub(super) fn reject_new_writes(&mut self, error: &str) {
-        self.reject_unsent(error, |call| call.is_write() && call.slot.is_none());
+        self.reject_unsent(error, |call| call.is_write() && call.write_id.is_none());
     }
 
     /// Rejects calls that have no pending attempt and were certainly not executed.
@@ -353,20 +357,20 @@ impl ClerkMachine {
         }
     }
 
-    pub(super) fn slot_of(&self, id: CallId) -> Option<Slot> {
-        self.calls.get(&id).and_then(|call| call.slot)
+    pub(super) fn write_id_of(&self, id: CallId) -> Option<WriteId> {
+        self.calls.get(&id).and_then(|call| call.write_id)
     }
 
     fn finish(&mut self, id: CallId, outcome: Result<Reply, ClerkError>) {
         self.set_state(id, State::New);
         let call = self.calls.remove(&id).expect("a call has one outcome");
         self.timers.remove(&(call.deadline, Timer::Deadline(id)));
-        if let (Some(slot), Session::Open(open)) = (call.slot, &mut self.session)
-            && open.sid == slot.sid
+        if let (Some(write_id), Session::Open(open)) = (call.write_id, &mut self.session)
+            && open.sid == write_id.sid
         {
             match outcome {
-                Err(ClerkError::Unknown { .. }) => open.give_up(slot.seq),
-                _ => open.release(slot.seq),
+                Err(ClerkError::Unknown { .. }) => open.give_up(write_id.seq),
+                _ => open.release(write_id.seq),
             }
         }
         self.pool.push_output(Output::Finish { call: id, outcome });

@@ -62,7 +62,7 @@ pub struct ConnectionId(pub u64);
 
 /// The command of a call, as words. Clones are cheap.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Request {
+pub enum ClerkRequest {
     /// A command that changes nothing. It needs no session, and can be repeated freely.
     Read(Arc<[Bytes]>),
     /// A command to be executed exactly once.
@@ -79,7 +79,7 @@ pub enum Input {
         call: CallId,
         /// The command. A script must be inside a `BATCH`: the machine takes each error reply for
         /// the server's own.
-        request: Request,
+        request: ClerkRequest,
         /// The latest time for the outcome, on the clock of [`ClerkMachine::step`].
         deadline: Duration,
     },
@@ -328,7 +328,7 @@ impl ClerkMachine {
             }
             Next::Write(call) => {
                 self.queues.writes.pop_front();
-                self.assign_slot(call);
+                self.assign_write_id(call);
                 self.start_attempt(call)
             }
             Next::OpenSession => {

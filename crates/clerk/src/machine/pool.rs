@@ -17,7 +17,7 @@ use pontoon_resp::Reply;
 use self::{
     identity::Identity,
     members::MemberList,
-    server::{Listing, Pending, Ready, Server, State},
+    server::{Listing, Pending, Ready, Server, ServerState},
 };
 use super::{ConnectionId, Input, Output, Verdict, WireRequest, backoff::Backoff};
 use crate::ClerkOptions;
@@ -131,11 +131,11 @@ impl<T: Copy + PartialEq> Pool<T> {
             return;
         }
         for server in &mut self.servers {
-            if matches!(server.state, State::Down { until } if until <= self.now) {
+            if matches!(server.state, ServerState::Down { until } if until <= self.now) {
                 let connection = ConnectionId(self.next_connection);
                 self.next_connection += 1;
                 let timeout_at = self.now + self.options.connect_timeout;
-                server.state = State::Connecting { connection, timeout_at };
+                server.state = ServerState::Connecting { connection, timeout_at };
                 self.outputs.push(Output::Connect { connection, server: server.endpoint.name.clone() });
             }
         }
@@ -145,19 +145,21 @@ impl<T: Copy + PartialEq> Pool<T> {
     /// The connections that are ready and not silent, the preferred one first.
     pub fn usable(&self) -> impl Iterator<Item = (ConnectionId, &Endpoint)> {
         self.servers.iter().filter_map(|server| match &server.state {
-            State::Ready(ready) if !ready.is_silent => Some((ready.connection, &server.endpoint)),
+            ServerState::Ready(ready) if !ready.is_silent => Some((ready.connection, &server.endpoint)),
             _ => None,
         })
     }
 
     /// Whether a connection is ready, even if its server is silent.
     pub fn is_ready(&self, connection: ConnectionId) -> bool {
-        self.position(connection).is_some_and(|at| matches!(self.servers[at].state, State::Ready(_)))
+        self.position(connection).is_some_and(|at| matches!(self.servers[at].state, ServerState::Ready(_)))
     }
 
     /// Whether all servers are silent.
     pub fn is_silent(&self) -> bool {
-        self.servers.iter().all(|server| matches!(server.state, State::Ready(Ready { is_silent: true, .. })))
+        self.servers
+            .iter()
+            .all(|server| matches!(server.state, ServerState::Ready(Ready { is_silent: true, .. })))
     }
 
     /// Sends a request, whose `id` comes back in an [`Event`].
@@ -199,7 +201,7 @@ impl<T: Copy + PartialEq> Pool<T> {
     pub fn failures(&self) -> impl Iterator<Item = (&str, &str)> {
         self.servers.iter().filter_map(|server| {
             let reason = match &server.state {
-                State::Ready(ready) => ready.is_silent.then_some("it is silent")?,
+                ServerState::Ready(ready) => ready.is_silent.then_some("it is silent")?,
                 _ => server.failure.as_deref()?,
             };
             Some((&*server.endpoint.name, reason))
@@ -224,7 +226,7 @@ impl<T: Copy + PartialEq> Pool<T> {
     /// The time of the next timeout, or at which a pause ends.
     pub fn wake_at(&self) -> Option<Duration> {
         let wake_at = |server: &Server<T>| match server.state {
-            State::Down { until } => (until > self.now).then_some(until),
+            ServerState::Down { until } => (until > self.now).then_some(until),
             _ => server.timeout_at(&self.options),
         };
         self.servers.iter().filter_map(wake_at).min()
@@ -238,7 +240,9 @@ impl<T: Copy + PartialEq> Pool<T> {
     /// `id` is `None` for the pool's own question about the members.
     fn transmit(&mut self, connection: ConnectionId, id: Option<T>, request: WireRequest) {
         let state = self.position(connection).map(|at| &mut self.servers[at].state);
-        let Some(State::Ready(ready)) = state else { panic!("connection {} isn't ready", connection.0) };
+        let Some(ServerState::Ready(ready)) = state else {
+            panic!("connection {} isn't ready", connection.0)
+        };
         ready.pending.push_back(Pending { id, sent_at: self.now });
         self.outputs.push(Output::Send { connection, request });
     }
@@ -247,12 +251,12 @@ impl<T: Copy + PartialEq> Pool<T> {
         let server = &mut self.servers[at];
         server.on_bytes(self.now);
         let pending = match &mut server.state {
-            State::Connecting { .. } => return self.on_identity(at, connection, value),
-            State::Ready(_) if let Reply::Push(elements) = value => {
+            ServerState::Connecting { .. } => return self.on_identity(at, connection, value),
+            ServerState::Ready(_) if let Reply::Push(elements) = value => {
                 return self.events.push_back(Event::Push(connection, elements));
             }
-            State::Ready(ready) => ready.pending.pop_front(),
-            State::Identified { .. } | State::Down { .. } => None,
+            ServerState::Ready(ready) => ready.pending.pop_front(),
+            ServerState::Identified { .. } | ServerState::Down { .. } => None,
         };
         match pending {
             Some(Pending { id: Some(request), sent_at }) => {
@@ -290,12 +294,12 @@ impl<T: Copy + PartialEq> Pool<T> {
     fn on_timeout(&mut self, at: usize) {
         let server = &mut self.servers[at];
         match &mut server.state {
-            State::Ready(ready) if !ready.is_silent => {
+            ServerState::Ready(ready) if !ready.is_silent => {
                 ready.is_silent = true;
                 self.events.push_back(Event::Silent(server.pending().collect()));
                 self.servers[at..].rotate_left(1);
             }
-            State::Ready(_) => self.disconnect(at, "it has been silent for too long".to_string()),
+            ServerState::Ready(_) => self.disconnect(at, "it has been silent for too long".to_string()),
             _ => self.disconnect(at, "it did not answer a new connection in time".to_string()),
         }
     }
@@ -310,10 +314,11 @@ impl<T: Copy + PartialEq> Pool<T> {
         let mut server = self.servers.remove(at);
         let pending = server.pending().collect();
         self.events.push_back(Event::Lost(pending, format!("{}: {reason}", server.endpoint.name)));
-        if matches!(server.state, State::Ready(_)) {
+        if matches!(server.state, ServerState::Ready(_)) {
             self.members.ask_again(self.now);
         }
-        server.state = State::Down { until: self.now + self.backoff.pause(&self.options, server.failures) };
+        server.state =
+            ServerState::Down { until: self.now + self.backoff.pause(&self.options, server.failures) };
         server.failures = server.failures.saturating_add(1);
         server.failure = Some(reason);
         if server.listing != Listing::Former {

@@ -8,7 +8,7 @@ use super::{CallId, ClerkMachine, ConnectionId, RequestId, Timer, WireRequest, v
 
 /// A write's place in a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Slot {
+pub(super) struct WriteId {
     pub(super) sid: u64,
     pub(super) seq: u64,
 }
@@ -102,11 +102,11 @@ impl Open {
         self.given_up < ack && self.next_seq < ack + window as u64
     }
 
-    pub(super) fn take_slot(&mut self) -> Slot {
+    pub(super) fn take_write_id(&mut self) -> WriteId {
         let seq = self.next_seq;
         self.next_seq += 1;
         self.unanswered.insert(seq);
-        Slot { sid: self.sid, seq }
+        WriteId { sid: self.sid, seq }
     }
 
     /// Releases a seq whose write has an outcome.
@@ -217,8 +217,8 @@ impl ClerkMachine {
                 self.arm_keepalive();
             }
             Verdict::SessionExpired(_) => {
-                let slot = Slot { sid, seq: 0 };
-                self.on_session_expired(Some(slot));
+                let write_id = WriteId { sid, seq: 0 };
+                self.on_session_expired(Some(write_id));
             }
             _ => self.on_keepalive_failed(),
         }
@@ -233,9 +233,9 @@ impl ClerkMachine {
 
     /// Postpones the keepalive: an executed write has kept the session alive.
     pub(super) fn on_session_used(&mut self, call: CallId, sent_at: Duration) {
-        let slot = self.slot_of(call);
-        if let (Session::Open(open), Some(slot)) = (&mut self.session, slot)
-            && open.sid == slot.sid
+        let write_id = self.write_id_of(call);
+        if let (Session::Open(open), Some(write_id)) = (&mut self.session, write_id)
+            && open.sid == write_id.sid
         {
             // The timer still fires at the old time, and is then set again.
             open.keepalive_at = open.keepalive_at.max(sent_at + self.options.session_ttl / 3);
@@ -250,13 +250,13 @@ impl ClerkMachine {
         }
     }
 
-    /// Ends the session if this slot belongs to it.
-    pub(super) fn on_session_expired(&mut self, slot: Option<Slot>) {
-        if let (Session::Open(open), Some(slot)) = (&self.session, slot)
-            && open.sid == slot.sid
+    /// Ends the session if this write id belongs to it.
+    pub(super) fn on_session_expired(&mut self, write_id: Option<WriteId>) {
+        if let (Session::Open(open), Some(write_id)) = (&self.session, write_id)
+            && open.sid == write_id.sid
         {
             self.session = Session::None;
-            self.leave_session(slot.sid);
+            self.leave_session(write_id.sid);
         }
     }
 }

@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use pontoon_clerk::{
     ClerkError, ClerkOptions,
-    machine::{CallId, ClerkMachine, ConnectionId, Input, Output, Request, WireRequest},
+    machine::{CallId, ClerkMachine, ClerkRequest, ConnectionId, Input, Output, WireRequest},
 };
 use pontoon_resp::Reply;
 
@@ -71,14 +71,14 @@ impl Script {
     }
 
     pub fn write(&mut self, call: u64, command: &str) -> Vec<String> {
-        self.submit(call, Request::Write(words(command)))
+        self.submit(call, ClerkRequest::Write(words(command)))
     }
 
     pub fn read(&mut self, call: u64, command: &str) -> Vec<String> {
-        self.submit(call, Request::Read(words(command)))
+        self.submit(call, ClerkRequest::Read(words(command)))
     }
 
-    fn submit(&mut self, call: u64, request: Request) -> Vec<String> {
+    fn submit(&mut self, call: u64, request: ClerkRequest) -> Vec<String> {
         let deadline = self.now + Duration::from_secs(10);
         self.step(Input::Submit { call: CallId(call), request, deadline })
     }

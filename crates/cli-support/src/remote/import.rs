@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use pontoon_resp::Reply;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum State {
+pub enum ImportState {
     Open,
     /// The import is open, and `--finish` is waiting for the importer.
     Cutover,
@@ -16,7 +16,7 @@ pub enum State {
 /// The reply to `IMPORT STATUS`.
 #[derive(Debug)]
 pub struct Status {
-    pub state: State,
+    pub state: ImportState,
     pub source: String,
     pub id: String,
     pub epoch: u64,
@@ -31,10 +31,10 @@ impl Status {
     pub fn from_reply(reply: Reply) -> Option<Status> {
         let mut fields = fields(reply);
         let state = match fields.get("state")?.as_str() {
-            "open" => State::Open,
-            "cutover" => State::Cutover,
-            "finished" => State::Finished,
-            _ => State::Aborted,
+            "open" => ImportState::Open,
+            "cutover" => ImportState::Cutover,
+            "finished" => ImportState::Finished,
+            _ => ImportState::Aborted,
         };
         Some(Status {
             state,
@@ -48,7 +48,7 @@ impl Status {
     }
 
     pub fn is_open(&self) -> bool {
-        matches!(self.state, State::Open | State::Cutover)
+        matches!(self.state, ImportState::Open | ImportState::Cutover)
     }
 
     /// Whether the import is open, and more than a reservation of an importer without data.

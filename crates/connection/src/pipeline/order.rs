@@ -45,8 +45,8 @@ impl Order {
     pub(crate) fn access(&self, request: &Request) -> Option<Access> {
         match request {
             Request::Plain(command) if command.is_read() => self.read_access(command),
-            Request::InSlot(..) if request.is_once() => Some(Access::Unordered),
-            Request::Plain(_) | Request::InSlot(..) => (self.reads == 0).then_some(Access::Write),
+            Request::WithId(..) if request.is_once() => Some(Access::Unordered),
+            Request::Plain(_) | Request::WithId(..) => (self.reads == 0).then_some(Access::Write),
             Request::LoggedRead(_) => (self.reads == 0).then_some(Access::LoggedRead),
             _ => Some(Access::Unordered),
         }

@@ -26,7 +26,7 @@ pub enum Notice {
     /// A subscriber's messages up to a position, encoded for the client. There may be none.
     Messages(Position, Bytes),
     /// The reply to `PROXY STATE`.
-    State(State),
+    State(ReportedState),
     /// The answer to a blocking command whose meaning depends on the moment, such as `XREAD` with
     /// `$`. The proxy must send these words instead, now and after a move.
     Resolved(Vec<Bytes>),
@@ -102,7 +102,7 @@ const ROLES: [(Role, &str); 4] = [
 
 /// The state of a connection, in the form in which a proxy passes it to the next server.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct State {
+pub struct ReportedState {
     /// The request that logs the client in, if that has changed since the last notice. An empty
     /// request: the client hasn't logged in.
     pub login: Option<Vec<Bytes>>,
@@ -146,7 +146,14 @@ impl From<Notice> for Reply {
             Notice::Messages(position, encoded) => {
                 ("messages", vec![Reply::Bytes(position.0.to_string().into()), Reply::Bytes(encoded)])
             }
-            Notice::State(State { login, requests, watched, subscriptions, transaction, has_cache }) => {
+            Notice::State(ReportedState {
+                login,
+                requests,
+                watched,
+                subscriptions,
+                transaction,
+                has_cache,
+            }) => {
                 let fields = vec![
                     login.map_or(Reply::Nil, list),
                     Reply::Array(requests.into_iter().map(list).collect()),
@@ -201,7 +208,7 @@ impl Notice {
                 Notice::Messages(Position(number(position)?), encoded.clone())
             }
             ("state", [login, Array(requests), watched, subscriptions, transaction, Boolean(has_cache)]) => {
-                Notice::State(State {
+                Notice::State(ReportedState {
                     login: words(login),
                     requests: requests.iter().map(words).collect::<Option<_>>()?,
                     watched: changes(watched)?,

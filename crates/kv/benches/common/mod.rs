@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use pontoon_kv::{
     Applied, CallId, ClusterTime, Command, Entry, Index, Machine, MemStore, NodeId, Outcome, Proposal,
-    Proposals, Seq, SessionId, SessionKind, Slot, SlotKind, Term,
+    Proposals, Seq, SessionId, SessionKind, Term, WriteId, WriteKind,
 };
 
 /// Requests in an entry.
@@ -25,7 +25,7 @@ pub fn key(number: u64) -> Bytes {
     format!("key:{:012}", number * 617 % KEYS).into()
 }
 
-/// The sessions of the requests: a server's, and a client's if they have slots.
+/// The sessions of the requests: a server's, and a client's if they have write ids.
 #[derive(Clone, Copy)]
 pub struct Sessions {
     pub server: SessionId,
@@ -38,9 +38,10 @@ pub fn block(sessions: Sessions, first: u64, command: impl Fn(u64) -> Command) -
     static NEXT: AtomicU64 = AtomicU64::new(1);
     let request = |seq| {
         let (command, seq, ack) = (command(seq), Seq(seq), Seq(first));
-        let slot = sessions.client.map(|session| Slot { session, seq, ack, kind: SlotKind::Unordered });
-        let own = if slot.is_some() { Seq(NEXT.fetch_add(1, Ordering::Relaxed)) } else { seq };
-        Proposal::Server { session: sessions.server, seq: own, ack: own, attempt: 1, slot, command }
+        let write_id =
+            sessions.client.map(|session| WriteId { session, seq, ack, kind: WriteKind::Unordered });
+        let own = if write_id.is_some() { Seq(NEXT.fetch_add(1, Ordering::Relaxed)) } else { seq };
+        Proposal::Server { session: sessions.server, seq: own, ack: own, attempt: 1, write_id, command }
     };
     (first..first + REQUESTS as u64).map(request).collect()
 }

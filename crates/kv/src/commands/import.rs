@@ -117,7 +117,7 @@ fn apply(call: &mut Call) -> Result<Reply, Failure> {
         let gap = CommandError::new("ERR not executed: earlier operations of the import are missing");
         return if to <= old.operations { Ok(Reply::Ok) } else { Err(gap.into()) };
     }
-    call.holding_deadlines(|call| {
+    call.suspending_deadlines(|call| {
         for (at, (database, words)) in operations.into_iter().enumerate() {
             if !words.is_empty() {
                 execute(call, at, database, words)?;

@@ -359,7 +359,7 @@ fn randomkey(call: &mut Call) -> Result<Reply, Failure> {
     if let [(first, _), (second, _)] = found[..]
         && first.slot() == second.slot()
     {
-        let others = keys_from(call, hash.in_slot(first.slot()), 1)?;
+        let others = keys_from(call, hash.with_id(first.slot()), 1)?;
         found.splice(..0, others.into_iter().filter(|(position, _)| position.slot() == first.slot()));
     }
     found.into_iter().next().map_or(Ok(Reply::Nil), |(_, key)| call.text(key))

@@ -3,7 +3,7 @@
 //! After a write, the servers race for the data, and the leader usually wins. So a client that has
 //! lost several races *claims* its queue, in the log. An attempt leaves one element for each
 //! earlier claim. A claim ends when its client gets data, or at the client's timeout. If elements
-//! are left and no claiming client takes one within [`HOLD_MS`], all those claims end together.
+//! are left and no claiming client takes one within [`GRACE_MS`], all those claims end together.
 //! So any number of clients that are gone delay an element only once.
 //!
 //! Listing all waiting clients in the state would give a strict order. But then each call would
@@ -17,7 +17,7 @@ use crate::{
     Call, ClusterTime, Command, CommandError, Database, DecodeError, Failure, Reply,
     codec::{Decoder, Encoding, put_bytes, put_list, put_varint},
     exec::{
-        blocking::{HOLD_MS, Source},
+        blocking::{GRACE_MS, Source},
         command::Args,
         spec::*,
         turn::{Claim, Miss, Turn, Waiter},
@@ -48,7 +48,7 @@ struct OpenClaim {
     waiter: Waiter,
     end: ClusterTime,
     /// An earlier end, while an element is left for this claim or for one before it.
-    hold_end: ClusterTime,
+    grace_end: ClusterTime,
 }
 
 impl Command {
@@ -80,9 +80,9 @@ fn claim(call: &mut Call) -> Result<Reply, Failure> {
     let mut claims = Claims::load(call, queue)?;
     if let Some(own) = claims.0.iter_mut().find(|claim| claim.queue == *queue && claim.waiter == *waiter) {
         own.end = end;
-        own.hold_end = end;
+        own.grace_end = end;
     } else if claims.0.len() < CLAIMS_MAX {
-        claims.0.push(OpenClaim { queue: queue.clone(), waiter: *waiter, end, hold_end: end });
+        claims.0.push(OpenClaim { queue: queue.clone(), waiter: *waiter, end, grace_end: end });
     }
     claims.save(call, queue);
     Ok(Reply::Ok)
@@ -100,8 +100,8 @@ fn turn(call: &mut Call) -> Result<Reply, Failure> {
         && let Reply::Integer(elements @ 1..) = call.execute(available)?
         && elements as u64 <= ahead
     {
-        let end = ClusterTime(call.now().0.saturating_add(HOLD_MS));
-        earlier.into_iter().for_each(|claim| claim.hold_end = claim.hold_end.min(end));
+        let end = ClusterTime(call.now().0.saturating_add(GRACE_MS));
+        earlier.into_iter().for_each(|claim| claim.grace_end = claim.grace_end.min(end));
         claims.save(call, queue);
         return Ok(Miss::LeftForOthers.into());
     }
@@ -119,7 +119,7 @@ fn turn(call: &mut Call) -> Result<Reply, Failure> {
         let mut claims = Claims::load(call, queue)?;
         claims.0.retain(|claim| claim.queue != *queue || claim.waiter != *waiter);
         for claim in claims.0.iter_mut().filter(|claim| claim.queue == *queue) {
-            claim.hold_end = claim.end;
+            claim.grace_end = claim.end;
         }
         claims.save(call, queue);
     }
@@ -133,7 +133,7 @@ impl Claims {
         let claims =
             record.map(Claims::decode).transpose().map_err(|error| damaged("a list of claims", error))?;
         let mut claims = claims.unwrap_or_default();
-        claims.0.retain(|claim| claim.hold_end > call.now());
+        claims.0.retain(|claim| claim.grace_end > call.now());
         Ok(claims)
     }
 
@@ -155,7 +155,7 @@ impl Encoding for Claims {
             put_bytes(out, &claim.queue);
             claim.waiter.write(out);
             put_varint(out, claim.end.0);
-            put_varint(out, claim.hold_end.0);
+            put_varint(out, claim.grace_end.0);
         });
     }
 
@@ -165,7 +165,7 @@ impl Encoding for Claims {
                 queue: from.bytes()?,
                 waiter: Waiter::read(from)?,
                 end: ClusterTime(from.varint()?),
-                hold_end: ClusterTime(from.varint()?),
+                grace_end: ClusterTime(from.varint()?),
             })
         });
         claims.map(Claims)

@@ -44,7 +44,7 @@ pub(crate) struct Overlay<'a> {
     /// Whether an import is open.
     pub(crate) is_importing: bool,
     /// Whether the running command is an operation of the import.
-    pub(crate) holds_deadlines: bool,
+    pub(crate) suspends_deadlines: bool,
     /// Databases with the changes so far.
     pub(crate) databases: Databases,
     /// Number of value ids that the entry has used. An undo doesn't give them back.
@@ -120,7 +120,7 @@ impl<'a> Overlay<'a> {
             clock: ClockState::default(),
             disks_full: false,
             is_importing: false,
-            holds_deadlines: false,
+            suspends_deadlines: false,
             databases,
             values: 0,
             changes: 0,
@@ -168,7 +168,11 @@ impl<'a> Overlay<'a> {
 
     /// The latest deadline that has passed. For the operations of an import, none has.
     pub(crate) fn expired_until(&self) -> ClusterTime {
-        if self.holds_deadlines && !planted(Mutant::ImportLetsKeysExpire) { ClusterTime(0) } else { self.now }
+        if self.suspends_deadlines && !planted(Mutant::ImportLetsKeysExpire) {
+            ClusterTime(0)
+        } else {
+            self.now
+        }
     }
 
     /// Revision of the keys that the running command changes.

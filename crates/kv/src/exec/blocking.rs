@@ -14,7 +14,7 @@ use crate::{Command, CommandError, Reply, redis::numbers::parse_double};
 
 /// Time for which an element is left for a client that has [claimed](Command::claim) it, in
 /// milliseconds. If that client is gone, the element waits this long.
-pub const HOLD_MS: u64 = 500;
+pub const GRACE_MS: u64 = 500;
 
 /// Command that waits until there's data.
 #[derive(Debug, Clone)]

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::{
     CallId, Change, ClusterTime, Command, Entry, Index, Limits, NodeId, Proposal, Proposals, Seq, SessionId,
-    SessionKind, Slot, SlotKind, Term,
+    SessionKind, Term, WriteId, WriteKind,
 };
 
 /// Limits so small that short logs reach them. The first entry of a log sets them.
@@ -141,9 +141,9 @@ impl<'a> SessionLog<'a> {
         let command = self.command();
         match (kind, other_kind) {
             (SessionKind::Client, false) | (SessionKind::Server, true) => {
-                self.once(id, Slot { session, seq, ack, kind: SlotKind::Unordered }, command)
+                self.once(id, WriteId { session, seq, ack, kind: WriteKind::Unordered }, command)
             }
-            _ => Proposal::Server { session, seq, ack, attempt, slot: self.slot(), command },
+            _ => Proposal::Server { session, seq, ack, attempt, write_id: self.write_id(), command },
         }
     }
 
@@ -157,16 +157,16 @@ impl<'a> SessionLog<'a> {
     }
 
     /// Makes a `ONCE` the next write of the newest server's session, or else opens such a session.
-    fn once(&mut self, id: u64, slot: Slot, command: Command) -> Proposal {
+    fn once(&mut self, id: u64, write_id: WriteId, command: Command) -> Proposal {
         let newest = self.sessions.iter_mut().rfind(|(_, kind, _)| *kind == SessionKind::Server);
         let Some((session, _, last)) = newest else { return self.open(id, SessionKind::Server) };
         *last += 1;
         let seq = Seq(*last);
-        Proposal::Server { session: *session, seq, ack: seq, attempt: 0, slot: Some(slot), command }
+        Proposal::Server { session: *session, seq, ack: seq, attempt: 0, write_id: Some(write_id), command }
     }
 
-    /// Sometimes draws the slot of a proxy's write, in a session of any kind.
-    fn slot(&mut self) -> Option<Slot> {
+    /// Sometimes draws the id of a proxy's write, in a session of any kind.
+    fn write_id(&mut self) -> Option<WriteId> {
         if self.sessions.is_empty() || !self.choices.one_in(3) {
             return None;
         }
@@ -178,8 +178,8 @@ impl<'a> SessionLog<'a> {
         }
         let [ack, after] = [12, 4].map(|behind| Seq(seq.saturating_sub(self.choices.below(behind))));
         let kind =
-            if self.choices.one_in(4) { SlotKind::Attempt { after } } else { SlotKind::Ordered { after } };
-        Some(Slot { session, seq: Seq(seq), ack, kind })
+            if self.choices.one_in(4) { WriteKind::Attempt { after } } else { WriteKind::Ordered { after } };
+        Some(WriteId { session, seq: Seq(seq), ack, kind })
     }
 
     fn seq(&mut self, last: u64) -> u64 {

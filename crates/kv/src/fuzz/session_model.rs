@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::{
     Change, Command, CommandError, Entry, Limits, Outcome, Proposal, Refusal, Reply, SessionId, SessionKind,
-    Slot, SlotKind, blocking::Miss,
+    WriteId, WriteKind, blocking::Miss,
 };
 
 /// The expected behavior of the machine.
@@ -99,7 +99,7 @@ impl SessionModel {
                 self.sessions.remove(session);
                 Outcome::Done
             }
-            Proposal::Server { seq, ack, attempt, slot, command, .. } => {
+            Proposal::Server { seq, ack, attempt, write_id, command, .. } => {
                 session.floor = session.floor.max(ack.0);
                 if seq.0 < session.floor || seq.0 == u64::MAX {
                     Outcome::Refused(Refusal::Stale)
@@ -107,41 +107,41 @@ impl SessionModel {
                     Outcome::Refused(Refusal::Gap { attempt: *attempt })
                 } else {
                     session.floor += 1;
-                    match slot {
+                    match write_id {
                         None => Outcome::Reply(self.execute(command)),
-                        Some(slot) => self.in_slot(*slot, command),
+                        Some(write_id) => self.with_id(*write_id, command),
                     }
                 }
             }
         }
     }
 
-    fn in_slot(&mut self, slot: Slot, command: &Command) -> Outcome {
-        let Slot { session: id, seq, ack, kind } = slot;
+    fn with_id(&mut self, write_id: WriteId, command: &Command) -> Outcome {
+        let WriteId { session: id, seq, ack, kind } = write_id;
         let session = self.sessions.get(&id).filter(|session| session.kind == SessionKind::Client);
         let Some(&Session { ref replies, floor, window, .. }) = session else {
-            return Outcome::SlotRefused(Refusal::SessionUnknown);
+            return Outcome::IdRefused(Refusal::SessionUnknown);
         };
         let recorded = replies.get(&seq.0).cloned();
-        if let SlotKind::Ordered { after } | SlotKind::Attempt { after } = kind
+        if let WriteKind::Ordered { after } | WriteKind::Attempt { after } = kind
             && recorded.is_none()
         {
             if replies.keys().any(|recorded| *recorded > seq.0) {
-                return Outcome::SlotRefused(Refusal::Stale);
+                return Outcome::IdRefused(Refusal::Stale);
             }
             if after.0 >= ack.0.max(floor) && !replies.contains_key(&after.0) {
-                return Outcome::SlotRefused(Refusal::OutsideWindow);
+                return Outcome::IdRefused(Refusal::OutsideWindow);
             }
         }
         if seq.0 < floor {
-            return Outcome::SlotRefused(Refusal::Stale);
+            return Outcome::IdRefused(Refusal::Stale);
         }
         if recorded.is_none() && seq.0 >= floor.max(ack.0).saturating_add(window) {
-            return Outcome::SlotRefused(Refusal::OutsideWindow);
+            return Outcome::IdRefused(Refusal::OutsideWindow);
         }
         let reply = recorded.unwrap_or_else(|| self.execute(command));
         let session = self.sessions.get_mut(&id).expect("it was there");
-        if !(matches!(kind, SlotKind::Attempt { .. }) && Miss::of(&reply).is_some()) {
+        if !(matches!(kind, WriteKind::Attempt { .. }) && Miss::of(&reply).is_some()) {
             session.replies.insert(seq.0, reply.clone());
         }
         session.active = self.clock;

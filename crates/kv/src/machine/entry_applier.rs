@@ -203,25 +203,25 @@ impl EntryApplier<'_, '_> {
             // Refuse the request as if an earlier one were missing, so that the server proposes it
             // again.
             Proposal::Server { attempt, .. } if must_wait => Ok(Outcome::Refused(Refusal::Gap { attempt })),
-            Proposal::Server { session, seq, ack, attempt, slot, ref command } => {
+            Proposal::Server { session, seq, ack, attempt, write_id, ref command } => {
                 if let Err(refusal) = self.sessions.server(Use { session, seq, ack, now }, attempt) {
                     return Ok(Outcome::Refused(refusal));
                 }
-                // All replicas record the reply to a write with a slot.
-                let mut budget = Budget::new(limits.write_reply_bytes_max(), wanted || slot.is_some());
+                // All replicas record the reply to a write with an id.
+                let mut budget = Budget::new(limits.write_reply_bytes_max(), wanted || write_id.is_some());
                 if mutants::is_any_planted()
-                    && let Some(slot) = slot
-                    && let Some(outcome) = self.mutated_in_slot(slot, command, &mut budget)?
+                    && let Some(write_id) = write_id
+                    && let Some(outcome) = self.mutated_in_slot(write_id, command, &mut budget)?
                 {
                     return Ok(outcome);
                 }
                 let mut execute = |state: &mut _| execute(state, command, &limits, &mut budget);
-                let outcome = match slot {
-                    Some(slot) => self.sessions.in_slot(slot, now, self.state, execute)?,
+                let outcome = match write_id {
+                    Some(write_id) => self.sessions.with_id(write_id, now, self.state, execute)?,
                     None => Outcome::Reply(execute(self.state)?),
                 };
                 if let Outcome::Reply(reply) = &outcome {
-                    self.count_reply(&budget, slot.map(|_| reply));
+                    self.count_reply(&budget, write_id.map(|_| reply));
                 }
                 Ok(outcome)
             }

@@ -83,8 +83,8 @@ pub fn members_after(
 mod tests {
     use super::*;
     use crate::{
-        Addresses, CallId, Change, Command, FolderId, Index, Levels, Outcome, Seq, SessionKind, Slot,
-        SlotKind, Term, verify,
+        Addresses, CallId, Change, Command, FolderId, Index, Levels, Outcome, Seq, SessionKind, Term,
+        WriteId, WriteKind, verify,
     };
 
     const CALL: CallId = CallId { node: NodeId(1), nonce: 1 };
@@ -110,8 +110,8 @@ mod tests {
         let Outcome::Opened(server) = apply(&mut machine, open_server) else { panic!("no session") };
         let once = |seq, command| {
             let (seq, ack) = (Seq(seq), Seq(1));
-            let slot = Some(Slot { session, seq, ack, kind: SlotKind::Unordered });
-            Proposal::Server { session: server, seq, ack, attempt: 0, slot, command }
+            let write_id = Some(WriteId { session, seq, ack, kind: WriteKind::Unordered });
+            Proposal::Server { session: server, seq, ack, attempt: 0, write_id, command }
         };
         apply(&mut machine, once(1, Command::set("k", vec![b'v'; 10_000])));
         // The session stores this long reply in chunks.

@@ -2,7 +2,7 @@
 
 use super::{EntryApplier, execute};
 use crate::{
-    Command, Outcome, Refusal, Reply, Slot, StoreError,
+    Command, Outcome, Refusal, Reply, StoreError, WriteId,
     exec::call::Budget,
     mutants::{Mutant, planted},
 };
@@ -11,14 +11,14 @@ impl EntryApplier<'_, '_> {
     /// Returns the outcome of a request in a client's session, if a planted bug changes it.
     pub(crate) fn mutated_in_slot(
         &mut self,
-        slot: Slot,
+        write_id: WriteId,
         command: &Command,
         budget: &mut Budget,
     ) -> Result<Option<Outcome>, StoreError> {
-        let known = self.sessions.recorded(slot.session, slot.seq);
+        let known = self.sessions.recorded(write_id.session, write_id.seq);
         let wrong = match known {
             Err(Refusal::SessionUnknown) => planted(Mutant::ExpiredSessionServed),
-            Err(_) => planted(Mutant::HighestNumberOnly) && self.sessions.is_below_highest(slot),
+            Err(_) => planted(Mutant::HighestNumberOnly) && self.sessions.is_below_highest(write_id),
             Ok(()) => {
                 planted(Mutant::NoDuplicateCheck)
                     || planted(Mutant::CopyAnsweredAnew)

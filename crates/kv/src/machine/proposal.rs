@@ -60,18 +60,18 @@ pub enum SessionKind {
 
 /// The place of a write in a client's session. [`crate::machine::session`] has the rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Slot {
+pub struct WriteId {
     pub session: SessionId,
     /// The write's number, from 1. Numbers may have gaps.
     pub seq: Seq,
     /// The lowest number to which the client has no reply yet.
     pub ack: Seq,
-    pub kind: SlotKind,
+    pub kind: WriteKind,
 }
 
 /// The order of a write among the others of its session, and whether its reply is always recorded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SlotKind {
+pub enum WriteKind {
     /// A `ONCE` request. It may take effect before or after any other.
     Unordered,
     /// A proxy's write. It never takes effect after one with a higher number.
@@ -80,7 +80,7 @@ pub enum SlotKind {
         after: Seq,
     },
     /// A proxy's attempt of a blocking command, which is ordered like its writes. An attempt that
-    /// finds no data isn't recorded, so the next attempt can use the same slot.
+    /// finds no data isn't recorded, so the next attempt can use the same id.
     Attempt { after: Seq },
 }
 
@@ -96,9 +96,16 @@ pub enum Proposal {
     /// Executes a command exactly once and in order in a server's session. `ack` is the lowest seq
     /// that the server still waits for. Requests below `ack` that weren't executed never will be.
     /// After a lost proposal, the server proposes the rest again with the next `attempt`, and
-    /// ignores refusals of earlier attempts. With a `slot`, the client may have sent the command
-    /// before, to any server.
-    Server { session: SessionId, seq: Seq, ack: Seq, attempt: u32, slot: Option<Slot>, command: Command },
+    /// ignores refusals of earlier attempts. With a `write_id`, the client may have sent the
+    /// command before, to any server.
+    Server {
+        session: SessionId,
+        seq: Seq,
+        ack: Seq,
+        attempt: u32,
+        write_id: Option<WriteId>,
+        command: Command,
+    },
     /// Changes the cluster's members, users, settings or feature level.
     Admin { call: CallId, change: Change },
 }
@@ -183,10 +190,10 @@ pub enum Outcome {
     Done,
     /// This copy of the request wasn't executed. Another copy may have been.
     Refused(Refusal),
-    /// The server's session has accepted the write, but the client's session of its [`Slot`] has
+    /// The server's session has accepted the write, but the client's session of its [`WriteId`] has
     /// refused it: `SessionUnknown`, `Stale` or `OutsideWindow`. No copy of this proposal is ever
-    /// executed. Another proposal with the same slot may have been.
-    SlotRefused(Refusal),
+    /// executed. Another proposal with the same id may have been.
+    IdRefused(Refusal),
 }
 
 /// The reason why a proposal wasn't executed. It's the same on every replica.

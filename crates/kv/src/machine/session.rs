@@ -32,20 +32,20 @@
 //! 3. seq > next: `Gap`.
 //! 4. Otherwise, the request is executed, and next = seq + 1.
 //!
-//! **A write with a [`Slot`]** is in two sessions. The session of the server that proposes it
+//! **A write with a [`WriteId`]** is in two sessions. The session of the server that proposes it
 //! recognizes that server's copies of the proposal, and keeps the write in order with the server's
-//! other writes. The client's session of the slot recognizes the client's repetitions, to any
+//! other writes. The client's session of the id recognizes the client's repetitions, to any
 //! server. This is the only way into a client's session, for `ONCE` and for a proxy.
 //!
-//! A proxy's slots are [ordered](SlotKind::Ordered). Unless seq is recorded, two rules come before
-//! those of a client's session. With them, the writes of a connection take effect in order or
-//! never:
+//! A proxy's writes are [ordered](WriteKind::Ordered). Unless seq is recorded, two rules come
+//! before those of a client's session. With them, the writes of a connection take effect in order
+//! or never:
 //!
 //! 1. A higher seq is recorded: `Stale`.
 //! 2. `after` is neither recorded nor acknowledged: `OutsideWindow`.
 //!
 //! If the client's session refuses the write, the outcome is
-//! [`SlotRefused`](crate::Outcome::SlotRefused). The server's session has accepted the write by
+//! [`IdRefused`](crate::Outcome::IdRefused). The server's session has accepted the write by
 //! then, and goes on with the next one.
 //!
 //! A proposal for one kind of session that names a session of the other kind is refused, as if
@@ -60,8 +60,8 @@ use bytes::Bytes;
 pub(crate) use table::{Sessions, Use};
 
 use crate::{
-    ClusterTime, CommandError, Index, Proposals, Reader, Refusal, Reply, Seq, SessionId, SessionKind, Slot,
-    SlotKind, StoreError,
+    ClusterTime, CommandError, Index, Proposals, Reader, Refusal, Reply, Seq, SessionId, SessionKind,
+    StoreError, WriteId, WriteKind,
     codec::Encoding,
     data::{overlay::Overlay, record::Chunked},
     mutants::{Mutant, planted},
@@ -186,12 +186,14 @@ impl Client {
     }
 
     /// Refuses a proxy's write that would take effect out of order.
-    fn check_order(&self, slot: Slot) -> Result<(), Refusal> {
-        let (SlotKind::Ordered { after } | SlotKind::Attempt { after }) = slot.kind else { return Ok(()) };
-        match self.position(slot.seq) {
+    fn check_order(&self, write_id: WriteId) -> Result<(), Refusal> {
+        let (WriteKind::Ordered { after } | WriteKind::Attempt { after }) = write_id.kind else {
+            return Ok(());
+        };
+        match self.position(write_id.seq) {
             Ok(_) => Ok(()),
             Err(at) if at < self.records.len() => Err(Refusal::Stale),
-            Err(_) if after < self.floor.max(slot.ack) || self.position(after).is_ok() => Ok(()),
+            Err(_) if after < self.floor.max(write_id.ack) || self.position(after).is_ok() => Ok(()),
             Err(_) => Err(Refusal::OutsideWindow),
         }
     }

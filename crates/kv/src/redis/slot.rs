@@ -26,7 +26,7 @@ impl ScanPosition {
     }
 
     /// The position with the same hash in another slot.
-    pub(crate) fn in_slot(self, slot: u64) -> ScanPosition {
+    pub(crate) fn with_id(self, slot: u64) -> ScanPosition {
         ScanPosition(slot << 32 | self.0 & 0xffff_ffff)
     }
 }

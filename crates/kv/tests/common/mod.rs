@@ -10,7 +10,7 @@ use bytes::Bytes;
 use pontoon_kv::{
     Applied, CallId, Change, ClusterTime, Command, ConfState, Database, Entry, Index, Limits, Machine,
     MemStore, NodeId, Outcome, Proposal, Proposals, Reader, Refusal, Reply, Seq, SessionId, SessionKind,
-    Slot, SlotKind, Store, StoreError, Term, WriteBatch,
+    Store, StoreError, Term, WriteBatch, WriteId, WriteKind,
 };
 pub use pontoon_random::{Rng, for_seeds};
 
@@ -99,12 +99,12 @@ impl Group {
 
     /// Applies a `ONCE` in an entry of its own.
     pub fn once(&mut self, session: SessionId, seq: u64, ack: u64, command: Command) -> Outcome {
-        self.apply_slots([(slot(session, seq, ack), command)]).remove(0)
+        self.apply_with_ids([(write_id(session, seq, ack), command)]).remove(0)
     }
 
-    /// Applies one entry of [`in_slots`], and returns the outcomes of its writes.
-    pub fn apply_slots(&mut self, writes: impl IntoIterator<Item = (Slot, Command)>) -> Vec<Outcome> {
-        let mut outcomes = self.apply(&in_slots(self.machine.applied().index.0 + 1, writes));
+    /// Applies one entry of [`with_ids`], and returns the outcomes of its writes.
+    pub fn apply_with_ids(&mut self, writes: impl IntoIterator<Item = (WriteId, Command)>) -> Vec<Outcome> {
+        let mut outcomes = self.apply(&with_ids(self.machine.applied().index.0 + 1, writes));
         outcomes.pop();
         outcomes.split_off(1)
     }
@@ -170,22 +170,23 @@ pub fn pairs(reader: &dyn Reader, space: u8) -> Vec<(Bytes, Bytes)> {
     pairs
 }
 
-/// The slot of a `ONCE`.
-pub fn slot(session: SessionId, seq: u64, ack: u64) -> Slot {
-    Slot { session, seq: Seq(seq), ack: Seq(ack), kind: SlotKind::Unordered }
+/// The id of a `ONCE`.
+pub fn write_id(session: SessionId, seq: u64, ack: u64) -> WriteId {
+    WriteId { session, seq: Seq(seq), ack: Seq(ack), kind: WriteKind::Unordered }
 }
 
-/// A write with a slot, as request `seq` of a server's session.
-pub fn in_slot(session: SessionId, seq: u64, slot: Slot, command: Command) -> Proposal {
-    Proposal::Server { session, seq: Seq(seq), ack: Seq(1), attempt: 1, slot: Some(slot), command }
+/// A write with an id, as request `seq` of a server's session.
+pub fn with_id(session: SessionId, seq: u64, write_id: WriteId, command: Command) -> Proposal {
+    Proposal::Server { session, seq: Seq(seq), ack: Seq(1), attempt: 1, write_id: Some(write_id), command }
 }
 
 /// The proposals of the entry at `index`: a server opens its session, proposes these writes, and
 /// closes the session. So the state has no trace of that session.
-pub fn in_slots(index: u64, writes: impl IntoIterator<Item = (Slot, Command)>) -> Vec<Proposal> {
+pub fn with_ids(index: u64, writes: impl IntoIterator<Item = (WriteId, Command)>) -> Vec<Proposal> {
     let (kind, session) = (SessionKind::Server, SessionId(index << 16));
     let mut proposals = vec![opening(kind)];
-    proposals.extend((1..).zip(writes).map(|(seq, (slot, command))| in_slot(session, seq, slot, command)));
+    proposals
+        .extend((1..).zip(writes).map(|(seq, (write_id, command))| with_id(session, seq, write_id, command)));
     proposals.push(Proposal::Close { call: CALL, kind, session });
     proposals
 }
@@ -196,7 +197,7 @@ pub fn plain(session: SessionId, seq: u64, command: Command) -> Proposal {
 }
 
 pub fn server_request(session: SessionId, seq: u64, ack: u64, attempt: u32, command: Command) -> Proposal {
-    Proposal::Server { session, seq: Seq(seq), ack: Seq(ack), attempt, slot: None, command }
+    Proposal::Server { session, seq: Seq(seq), ack: Seq(ack), attempt, write_id: None, command }
 }
 
 pub fn opening(kind: SessionKind) -> Proposal {
@@ -215,8 +216,8 @@ pub fn refused(refusal: Refusal) -> Outcome {
     Outcome::Refused(refusal)
 }
 
-pub fn slot_refused(refusal: Refusal) -> Outcome {
-    Outcome::SlotRefused(refusal)
+pub fn id_refused(refusal: Refusal) -> Outcome {
+    Outcome::IdRefused(refusal)
 }
 
 pub fn integer(n: i64) -> Outcome {

@@ -12,7 +12,7 @@ use std::{
 use super::{
     c::*,
     run::Run,
-    state::{Image, State},
+    state::{CallState, Image},
 };
 use crate::{Bound, Bounds, Function, Host, Protocol, Stopped, Value};
 use bytes::Bytes;
@@ -85,7 +85,7 @@ impl Interpreter {
     /// differs from that of the other replicas.
     pub fn new() -> Interpreter {
         let run = Box::new(Run::new());
-        let opened = State::open(&run);
+        let opened = CallState::open(&run);
         let state = opened.frame.state;
         let empty = opened.save().expect("Lua without a script is small");
         drop(opened);
@@ -176,12 +176,12 @@ impl Interpreter {
     }
 
     /// Returns Lua with the compiled script on its stack.
-    fn load(&mut self, text: &[u8], bounds: Bounds) -> Result<State<'_>, Failure> {
+    fn load(&mut self, text: &[u8], bounds: Bounds) -> Result<CallState<'_>, Failure> {
         self.begin(bounds);
         if let Some(image) = self.compiled.get(text).filter(|image| image.cost() <= bounds.cost_max) {
-            return Ok(State::restore(&self.run, self.state, image));
+            return Ok(CallState::restore(&self.run, self.state, image));
         }
-        let mut state = State::restore(&self.run, self.state, &self.empty);
+        let mut state = CallState::restore(&self.run, self.state, &self.empty);
         state.compile(text)?;
         if let Some(image) = state.save() {
             self.compiled_bytes += text.len() + image.bytes();
@@ -191,14 +191,18 @@ impl Interpreter {
     }
 
     /// Returns Lua with the loaded library, and the functions of the library.
-    fn load_library(&mut self, text: &[u8], bounds: Bounds) -> Result<(State<'_>, Rc<[Function]>), Failure> {
+    fn load_library(
+        &mut self,
+        text: &[u8],
+        bounds: Bounds,
+    ) -> Result<(CallState<'_>, Rc<[Function]>), Failure> {
         self.begin(bounds);
         if let Some((image, functions)) =
             self.libraries.get(text).filter(|(image, _)| image.cost() <= bounds.cost_max)
         {
-            return Ok((State::restore(&self.run, self.state, image), functions.clone()));
+            return Ok((CallState::restore(&self.run, self.state, image), functions.clone()));
         }
-        let mut state = State::restore(&self.run, self.state, &self.empty);
+        let mut state = CallState::restore(&self.run, self.state, &self.empty);
         let host: NonNull<dyn Host> = NonNull::<NoData>::dangling();
         self.run.host.set(Some(host));
         let loaded = state.load_library(text);
@@ -235,14 +239,14 @@ impl Interpreter {
 
 /// Runs a script or function with its host and its seed.
 fn execute<'a>(
-    mut state: State<'a>,
+    mut state: CallState<'a>,
     seed: u64,
     host: &mut dyn Host,
-    run_script: impl FnOnce(&mut State<'a>) -> Result<Value, Failure>,
+    run_script: impl FnOnce(&mut CallState<'a>) -> Result<Value, Failure>,
 ) -> Result<Value, Failure> {
     let host = ptr::from_mut(host);
-    // SAFETY: this only forgets the lifetime. `State::drop` removes the host before this function
-    // returns.
+    // SAFETY: this only forgets the lifetime. `CallState::drop` removes the host before this
+    // function returns.
     let host = unsafe { std::mem::transmute::<*mut dyn Host, *mut (dyn Host + 'static)>(host) };
     let run = state.frame.run;
     run.host.set(NonNull::new(host));

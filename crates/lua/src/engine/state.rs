@@ -45,12 +45,12 @@ impl Image {
 }
 
 /// Lua's state during one script call.
-pub(super) struct State<'a> {
+pub(super) struct CallState<'a> {
     pub(super) frame: Frame<'a>,
 }
 
-impl<'a> State<'a> {
-    pub(super) fn open(run: &'a Run) -> State<'a> {
+impl<'a> CallState<'a> {
+    pub(super) fn open(run: &'a Run) -> CallState<'a> {
         run.begin(Bounds::default());
         // The allocator grants every request while this is set, so no call here fails.
         run.in_native.set(true);
@@ -69,17 +69,17 @@ impl<'a> State<'a> {
         frame.set_registry(GLOBALS);
         // Without garbage at the start, most scripts end before Lua's first garbage collection.
         frame.collect_garbage();
-        State { frame }
+        CallState { frame }
     }
 
     /// Restores Lua to the moment when an image was saved.
-    pub(super) fn restore(run: &'a Run, state: *mut lua_State, image: &Image) -> State<'a> {
-        // SAFETY: the image comes from this run. The previous `State` has been dropped, so nothing
-        // uses the memory.
+    pub(super) fn restore(run: &'a Run, state: *mut lua_State, image: &Image) -> CallState<'a> {
+        // SAFETY: the image comes from this run. The previous `CallState` has been dropped, so
+        // nothing uses the memory.
         unsafe { run.heap.restore(&image.heap) };
         run.set_counters(image.counters);
         run.in_native.set(true);
-        State { frame: Frame { state, run, arguments: 0 } }
+        CallState { frame: Frame { state, run, arguments: 0 } }
     }
 
     /// Returns a copy of Lua's memory, or `None` if it's too large.
@@ -225,7 +225,7 @@ fn push_texts<T: AsRef<[u8]>>(frame: &mut Frame<'_>, texts: &[T]) {
     }
 }
 
-impl Drop for State<'_> {
+impl Drop for CallState<'_> {
     fn drop(&mut self) {
         let run = self.frame.run;
         run.host.set(None);

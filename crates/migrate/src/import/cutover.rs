@@ -10,7 +10,7 @@ use std::{
 };
 
 use pontoon_cli_support::{
-    remote::import::{State, Status},
+    remote::import::{ImportState, Status},
     terminal::{
         failure::Failure,
         output::print_line,
@@ -30,7 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Finishes the import. `forced` is the spool, if that must happen without the importer.
 pub(crate) fn finish(cluster: &mut Cluster, forced: Option<&PathBuf>) -> Result<(), Failure> {
-    let first = cluster.status()?.filter(|last| last.state != State::Aborted).ok_or_else(none_open)?;
+    let first = cluster.status()?.filter(|last| last.state != ImportState::Aborted).ok_or_else(none_open)?;
     let at = Position::parse(&first.position).unwrap_or(Position::START);
     if first.is_open() && (at.section != Position::STREAM || forced.is_some() && at.done > 0) {
         return Err(Failure::new(format_args!(
@@ -91,18 +91,18 @@ fn await_importer(cluster: &mut Cluster, id: &str) -> Result<(), Failure> {
             (operations, progressed) = (status.operations, Instant::now());
         }
         match status.state {
-            State::Finished => return Ok(()),
-            State::Aborted => return Err(none_open()),
+            ImportState::Finished => return Ok(()),
+            ImportState::Aborted => return Err(none_open()),
             _ if asked != Some(status.epoch) => {
                 asked = request(cluster, status.epoch, true)?.then_some(status.epoch)
             }
-            State::Open => {
+            ImportState::Open => {
                 return Err(Failure::new(format_args!(
                     "the import is still open: {} takes writes, or doesn't answer. The importer says more",
                     status.source
                 )));
             }
-            State::Cutover
+            ImportState::Cutover
                 if progressed.elapsed() > cluster.patience && request(cluster, status.epoch, false)? =>
             {
                 return Err(Failure::new(
@@ -110,7 +110,7 @@ fn await_importer(cluster: &mut Cluster, id: &str) -> Result<(), Failure> {
                      If the source is gone for good, add --force",
                 ));
             }
-            State::Cutover => thread::sleep(POLL_INTERVAL),
+            ImportState::Cutover => thread::sleep(POLL_INTERVAL),
         }
     }
 }
@@ -128,7 +128,9 @@ pub(crate) fn request(cluster: &mut Cluster, epoch: u64, is_wanted: bool) -> Res
 pub(crate) fn try_finish(cluster: &mut Cluster, epoch: u64) -> Result<bool, Failure> {
     // The reply may be that to a second copy of the request.
     cluster.try_call(&["IMPORT", "FINISH", &epoch.to_string()])?;
-    Ok(cluster.status()?.is_some_and(|status| status.state == State::Finished && status.epoch == epoch + 1))
+    Ok(cluster
+        .status()?
+        .is_some_and(|status| status.state == ImportState::Finished && status.epoch == epoch + 1))
 }
 
 pub(crate) fn finish_now(cluster: &mut Cluster, epoch: u64) -> Result<(), Failure> {
@@ -142,7 +144,7 @@ pub(crate) fn finish_now(cluster: &mut Cluster, epoch: u64) -> Result<(), Failur
 pub(crate) fn abort(cluster: &mut Cluster, spool: &Path) -> Result<(), Failure> {
     let open = cluster.status()?.filter(Status::is_open).ok_or_else(none_open)?;
     cluster.abort()?;
-    if cluster.status()?.is_some_and(|last| last.state == State::Finished) {
+    if cluster.status()?.is_some_and(|last| last.state == ImportState::Finished) {
         return Err(Failure::new("the import has just finished, and its data stays"));
     }
     // A running importer has locked its spool, and removes it by itself.

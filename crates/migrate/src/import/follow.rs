@@ -10,7 +10,7 @@ use std::{
 use crossbeam_channel::{Receiver, bounded};
 use indicatif::HumanBytes;
 use pontoon_cli_support::{
-    remote::import::{State, Status},
+    remote::import::{ImportState, Status},
     terminal::{
         failure::Failure,
         output::print_line,
@@ -182,7 +182,7 @@ impl<'a> Follower<'a> {
     fn run(mut self) -> Result<(), Failure> {
         loop {
             let status = self.round()?;
-            if status.state != State::Cutover {
+            if status.state != ImportState::Cutover {
                 continue;
             }
             let epoch = status.epoch;
@@ -289,7 +289,7 @@ impl<'a> Follower<'a> {
         };
         (self.quiet, self.removals) = (first.end.offset..last.end.offset, 0);
         loop {
-            if self.round()?.state != State::Cutover {
+            if self.round()?.state != ImportState::Cutover {
                 return Ok(Err("--finish has stopped waiting".into()));
             }
             if self.last_write > first.end.offset

@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use bytes::{Bytes, BytesMut};
 use pontoon_connection::{
     copies,
-    protocol::{Changes, PROXY, Position, State},
+    protocol::{Changes, PROXY, Position, ReportedState},
 };
 use pontoon_kv::mutants::{Mutant, planted};
 use pontoon_resp::encode_request;
 
 use super::request;
 
-/// The sum of the states that servers have reported. [`State`] describes most fields.
+/// The sum of the states that servers have reported. [`ReportedState`] describes most fields.
 #[derive(Debug, Default)]
 pub(super) struct Context {
     login: Vec<Bytes>,
@@ -37,7 +37,7 @@ struct Set {
 }
 
 impl Context {
-    pub(super) fn on_state(&mut self, state: State) {
+    pub(super) fn on_state(&mut self, state: ReportedState) {
         if let Some(login) = state.login {
             self.login = copies(&login);
         }

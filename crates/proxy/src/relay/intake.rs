@@ -7,7 +7,7 @@ use pontoon_connection::{is_http, protocol::PROXY};
 use pontoon_kv::limits::COMMAND_PARTS_MAX;
 use pontoon_resp::{Parsed, Protocol, Reply, RequestLimits, RequestParser, encode};
 
-use super::request::{Kind, Request};
+use super::request::{Kind, PendingRequest};
 use crate::Router;
 
 const OK: Bytes = Bytes::from_static(b"+OK\r\n");
@@ -91,7 +91,7 @@ impl Intake {
         input: &mut BytesMut,
         now: Duration,
         router: &mut Router,
-    ) -> Option<Request> {
+    ) -> Option<PendingRequest> {
         if self.is_closed() {
             return None;
         }
@@ -104,7 +104,7 @@ impl Intake {
             }
             Err(error) => {
                 self.close();
-                let mut request = Request::new(Vec::new(), Kind::Own, now);
+                let mut request = PendingRequest::new(Vec::new(), Kind::Own, now);
                 request.answer(format!("-ERR {error}\r\n").into());
                 request
             }
@@ -120,14 +120,14 @@ impl Intake {
 
     /// Ends a request with an error. If it concerns the connection, that must close: after a failed
     /// `SELECT` or `MULTI`, later commands would do something else than intended.
-    pub(super) fn fail(&mut self, request: &mut Request, error: Bytes) {
+    pub(super) fn fail(&mut self, request: &mut PendingRequest, error: Bytes) {
         if request.kind.is_of_server() {
             self.close();
         }
         request.answer(error);
     }
 
-    fn classify(&mut self, words: Vec<Bytes>, now: Duration, router: &Router) -> Request {
+    fn classify(&mut self, words: Vec<Bytes>, now: Duration, router: &Router) -> PendingRequest {
         let is = |at: usize, name: &str| words[at].eq_ignore_ascii_case(name.as_bytes());
         let (mut kind, mut mode, mut reply) = (Kind::of(&words), None, None);
         match (kind, words.len()) {
@@ -165,7 +165,7 @@ impl Intake {
         // As in Redis, confirmations of subscriptions are sent in any case.
         let wants_reply =
             self.reply_mode.on_request(mode) || words[0].to_ascii_lowercase().ends_with(b"subscribe");
-        let mut request = Request { wants_reply, ..Request::new(words, kind, now) };
+        let mut request = PendingRequest { wants_reply, ..PendingRequest::new(words, kind, now) };
         if let Some(reply) = reply {
             request.answer(reply);
         }

@@ -34,7 +34,7 @@ pub(super) enum Link {
     },
     Ready {
         stream: Stream,
-        held: Held,
+        deferred: Deferred,
     },
 }
 
@@ -60,7 +60,7 @@ pub(super) struct Pause {
 /// Replies to the first request, and messages behind them, that wait for the server's report of the
 /// connection's state.
 #[derive(Debug, Default)]
-pub(super) struct Held {
+pub(super) struct Deferred {
     pub(super) frames: Vec<Bytes>,
     /// The position of a subscriber after these frames.
     pub(super) position: Option<Position>,
@@ -105,7 +105,7 @@ impl Link {
     pub(super) fn on_restored(&mut self) {
         *self = match std::mem::replace(self, Link::Down(None)) {
             Link::Opening { stream, requests: 0, .. } | Link::Restoring { stream, requests: 1 } => {
-                Link::Ready { stream, held: Held::default() }
+                Link::Ready { stream, deferred: Deferred::default() }
             }
             Link::Opening { stream, requests, .. } => Link::Restoring { stream, requests },
             Link::Restoring { stream, requests } => Link::Restoring { stream, requests: requests - 1 },
@@ -131,6 +131,6 @@ impl Link {
 
     /// The memory of the frames that are held.
     pub(super) fn bytes(&self) -> usize {
-        if let Link::Ready { held, .. } = self { held.frames.iter().map(Bytes::len).sum() } else { 0 }
+        if let Link::Ready { deferred, .. } = self { deferred.frames.iter().map(Bytes::len).sum() } else { 0 }
     }
 }

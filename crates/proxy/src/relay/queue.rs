@@ -8,7 +8,7 @@ use pontoon_kv::{
     mutants::{Mutant, planted},
 };
 
-use super::request::{self, Kind, Progress, Request};
+use super::request::{self, Kind, PendingRequest, Progress};
 
 /// Maximum number of unanswered requests, and their memory. Above that, the client has to wait.
 const REQUESTS_MAX: usize = 1024;
@@ -20,11 +20,11 @@ const LOOKAHEAD: usize = 16;
 /// Invariants:
 ///
 /// - The present link has sent the first `sent` requests, except for those that need no server.
-/// - `reads` counts those among them that [hold writes](Request::holds_writes).
+/// - `reads` counts those among them that [delay writes](PendingRequest::delays_writes).
 /// - `bytes` is the memory of all requests.
 #[derive(Debug, Default)]
 pub(super) struct Queue {
-    requests: VecDeque<Request>,
+    requests: VecDeque<PendingRequest>,
     sent: usize,
     reads: usize,
     bytes: usize,
@@ -47,39 +47,39 @@ impl Queue {
         self.bytes
     }
 
-    pub(super) fn first(&self) -> Option<&Request> {
+    pub(super) fn first(&self) -> Option<&PendingRequest> {
         self.requests.front()
     }
 
     /// The request that the link's next reply belongs to.
-    pub(super) fn awaited(&self) -> Option<&Request> {
+    pub(super) fn awaited(&self) -> Option<&PendingRequest> {
         if self.sent > 0 { self.first() } else { None }
     }
 
-    pub(super) fn push(&mut self, request: Request) {
+    pub(super) fn push(&mut self, request: PendingRequest) {
         self.bytes += request::bytes(&request.words);
         self.requests.push_back(request);
     }
 
-    pub(super) fn pop(&mut self) -> Request {
+    pub(super) fn pop(&mut self) -> PendingRequest {
         let request = self.requests.pop_front().expect("a reply has a request");
         self.bytes -= request::bytes(&request.words);
         if self.sent > 0 {
             self.sent -= 1;
-            self.reads -= usize::from(request.holds_writes());
+            self.reads -= usize::from(request.delays_writes());
         }
         request
     }
 
     /// Returns the next request, unless it must wait for replies. `has_writes_in_flight` says
     /// whether the session has unanswered numbers.
-    pub(super) fn next(&self, has_writes_in_flight: bool) -> Option<(&Request, Dispatch)> {
+    pub(super) fn next(&self, has_writes_in_flight: bool) -> Option<(&PendingRequest, Dispatch)> {
         let request = self.requests.get(self.sent)?;
         // Behind another request, a blocking command would share that request's deadline.
         if self.sent > 0 && (request.kind.blocks() || self.requests[0].kind.blocks()) {
             return None;
         }
-        let is_new_write = |later: &Request| later.kind.writes() && later.seq.is_none();
+        let is_new_write = |later: &PendingRequest| later.kind.writes() && later.seq.is_none();
         let is_between_writes = request.kind == Kind::QuickRead
             && self.reads == 0
             && has_writes_in_flight
@@ -91,20 +91,20 @@ impl Queue {
     }
 
     /// Counts the next request as sent, with this number. `began_at` counts for its first attempt.
-    pub(super) fn send(&mut self, seq: Option<Seq>, began_at: Duration) -> &Request {
+    pub(super) fn send(&mut self, seq: Option<Seq>, began_at: Duration) -> &PendingRequest {
         let request = &mut self.requests[self.sent];
         request.seq = seq;
         if request.progress == Progress::New {
             request.progress = Progress::Tried(began_at);
         }
         self.sent += 1;
-        self.reads += usize::from(request.holds_writes());
+        self.reads += usize::from(request.delays_writes());
         request
     }
 
     /// Counts no request as sent, because the link has ended. `may_have_run` says of each sent
     /// request, with its position, whether that link may have executed it.
-    pub(super) fn rewind(&mut self, may_have_run: impl Fn(usize, &Request) -> bool) {
+    pub(super) fn rewind(&mut self, may_have_run: impl Fn(usize, &PendingRequest) -> bool) {
         for (at, request) in self.requests.iter_mut().enumerate().take(self.sent) {
             if may_have_run(at, request) {
                 request.doubt();
@@ -134,13 +134,13 @@ impl Queue {
     }
 
     /// Lends all requests while no link has them. Their words must not change.
-    pub(super) fn unsent(&mut self) -> &mut [Request] {
+    pub(super) fn unsent(&mut self) -> &mut [PendingRequest] {
         assert_eq!(self.sent, 0, "a link has requests");
         self.requests.make_contiguous()
     }
 
     /// Removes the requests behind the last one that `stays`, while no link has them.
-    pub(super) fn truncate_after(&mut self, stays: impl Fn(&Request) -> bool) {
+    pub(super) fn truncate_after(&mut self, stays: impl Fn(&PendingRequest) -> bool) {
         let len = self.unsent().iter().rposition(stays).map_or(0, |last| last + 1);
         for request in self.requests.drain(len..) {
             self.bytes -= request::bytes(&request.words);

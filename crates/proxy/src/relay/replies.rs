@@ -8,7 +8,7 @@ use pontoon_connection::protocol::{Cause, Notice};
 
 use super::{
     Relay, UNKNOWN,
-    link::{Held, Link},
+    link::{Deferred, Link},
     request::Progress,
 };
 use crate::Router;
@@ -66,7 +66,7 @@ impl Relay {
 
     fn on_reply(&mut self, frame: Bytes, now: Duration) {
         match self.queue.awaited() {
-            Some(first) if first.kind.is_of_server() => self.held().frames.push(frame),
+            Some(first) if first.kind.is_of_server() => self.deferred().frames.push(frame),
             _ if frame[0] == b'>' => self.buffers.to_client.extend_from_slice(&frame),
             // No blocking command replies with an integer. So the cancelled one has taken no data.
             Some(first) if first.is_cancelled() && frame[0] == b':' => {
@@ -79,22 +79,22 @@ impl Relay {
     }
 
     fn on_notice(&mut self, notice: Notice, now: Duration, router: &mut Router) {
-        let is_holding = matches!(&self.link, Link::Ready { held, .. } if !held.frames.is_empty());
+        let is_deferring = matches!(&self.link, Link::Ready { deferred, .. } if !deferred.frames.is_empty());
         let first = self.queue.awaited();
         match notice {
-            Notice::Messages(position, messages) if is_holding => {
-                self.held().frames.push(messages);
-                self.held().position = Some(position);
+            Notice::Messages(position, messages) if is_deferring => {
+                self.deferred().frames.push(messages);
+                self.deferred().position = Some(position);
             }
             Notice::Messages(position, messages) => {
                 self.buffers.to_client.extend_from_slice(&messages);
                 self.context.position = position;
             }
-            Notice::Invalidation(push) if is_holding => self.held().frames.push(push),
+            Notice::Invalidation(push) if is_deferring => self.deferred().frames.push(push),
             Notice::Invalidation(push) => self.buffers.to_client.extend_from_slice(&push),
             Notice::Pinned => self.context.is_pinned = true,
-            Notice::State(state) if is_holding => {
-                self.finish_held(now);
+            Notice::State(state) if is_deferring => {
+                self.finish_deferred(now);
                 self.context.on_state(state);
             }
             Notice::Resolved(words) if first.is_some_and(|first| first.kind.blocks()) => {
@@ -102,13 +102,13 @@ impl Relay {
                 self.session.acknowledge(seq);
             }
             Notice::Killed => {
-                if is_holding {
-                    self.finish_held(now);
+                if is_deferring {
+                    self.finish_deferred(now);
                 }
                 self.disconnect(now, router);
             }
             // The server has answered the request, and refuses only `PROXY STATE`.
-            Notice::Refused(..) | Notice::Unknown(_) if is_holding => self.drop_link(now, |_, _| true),
+            Notice::Refused(..) | Notice::Unknown(_) if is_deferring => self.drop_link(now, |_, _| true),
             // The context can't be restored.
             Notice::Refused(Cause::Rejected, _) if !self.link.is_ready() => self.disconnect(now, router),
             Notice::Refused(cause, error) if first.is_some() => self.on_refusal(cause, &error, now, router),
@@ -156,7 +156,7 @@ impl Relay {
         // The session refuses the later writes of this link, too.
         self.drop_link(now, |_, request| request.seq.is_none());
         self.session.on_expired(router);
-        let is_lost = |request: &super::Request| request.may_be_recorded() && request.kind.writes();
+        let is_lost = |request: &super::PendingRequest| request.may_be_recorded() && request.kind.writes();
         // A transaction must not go on without one of its commands.
         let requests = self.queue.unsent();
         let may_be_in_transaction =
@@ -173,13 +173,15 @@ impl Relay {
         }
     }
 
-    fn held(&mut self) -> &mut Held {
-        let Link::Ready { held, .. } = &mut self.link else { unreachable!("only a ready link has requests") };
-        held
+    fn deferred(&mut self) -> &mut Deferred {
+        let Link::Ready { deferred, .. } = &mut self.link else {
+            unreachable!("only a ready link has requests")
+        };
+        deferred
     }
 
-    fn finish_held(&mut self, now: Duration) {
-        let Held { frames, position } = mem::take(self.held());
+    fn finish_deferred(&mut self, now: Duration) {
+        let Deferred { frames, position } = mem::take(self.deferred());
         self.context.position = position.unwrap_or(self.context.position);
         self.finish(&frames, now);
     }

@@ -14,7 +14,7 @@ const WORD_OVERHEAD_BYTES: usize = 48;
 
 /// A request whose reply the client doesn't have yet.
 #[derive(Debug)]
-pub(super) struct Request {
+pub(super) struct PendingRequest {
     pub(super) words: Vec<Bytes>,
     pub(super) kind: Kind,
     pub(super) received_at: Duration,
@@ -97,9 +97,16 @@ impl Kind {
     }
 }
 
-impl Request {
-    pub(super) fn new(words: Vec<Bytes>, kind: Kind, now: Duration) -> Request {
-        Request { words, kind, received_at: now, wants_reply: true, seq: None, progress: Progress::New }
+impl PendingRequest {
+    pub(super) fn new(words: Vec<Bytes>, kind: Kind, now: Duration) -> PendingRequest {
+        PendingRequest {
+            words,
+            kind,
+            received_at: now,
+            wants_reply: true,
+            seq: None,
+            progress: Progress::New,
+        }
     }
 
     /// Ends the request without a server.
@@ -131,14 +138,14 @@ impl Request {
     }
 
     /// Whether the relay sends a cancellation instead of this request. A blocking command can't
-    /// wait on in the same slot: its old server could take data unnoticed, even after the timeout.
+    /// wait on with the same id: its old server could take data unnoticed, even after the timeout.
     pub(super) fn is_cancelled(&self) -> bool {
         self.kind == Kind::Pop && self.may_be_recorded()
     }
 
     /// Whether later writes wait for the reply. Otherwise a repetition of the request could see
     /// them.
-    pub(super) fn holds_writes(&self) -> bool {
+    pub(super) fn delays_writes(&self) -> bool {
         match self.kind {
             Kind::Read | Kind::BlockingRead | Kind::OfServer | Kind::Unknown => true,
             Kind::QuickRead => self.seq.is_none(),

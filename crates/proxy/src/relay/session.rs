@@ -6,7 +6,7 @@ use pontoon_kv::{Seq, SessionId};
 
 use crate::{
     Router,
-    sessions::{Lease, Need, RelayId, Ticket},
+    sessions::{Need, PooledSession, RelayId, Ticket},
 };
 
 #[derive(Debug, Default)]
@@ -16,14 +16,14 @@ pub(super) enum Session {
     /// A write waits for a session.
     Wanted(Ticket),
     /// The session goes back once all its writes are answered.
-    Leased(Lease),
+    InUse(PooledSession),
     /// A write has ended as unknown. Only this session keeps it from overtaking a later one.
-    Kept(Lease),
+    Kept(PooledSession),
 }
 
 impl Session {
     pub(super) fn has_writes_in_flight(&self) -> bool {
-        matches!(self, Session::Leased(lease) | Session::Kept(lease) if lease.ack < lease.next)
+        matches!(self, Session::InUse(pooled) | Session::Kept(pooled) if pooled.ack < pooled.next)
     }
 
     /// Returns the session, the number and the acknowledgement for a write that may have a number
@@ -36,17 +36,17 @@ impl Session {
     ) -> Option<(SessionId, Seq, Seq)> {
         match *self {
             Session::None => {
-                *self = router.sessions.lease(relay, need).map_or_else(Session::Wanted, Session::Leased);
+                *self = router.sessions.acquire(relay, need).map_or_else(Session::Wanted, Session::InUse);
                 if matches!(self, Session::Wanted(_)) {
                     router.on_session_wanted();
                 }
             }
             Session::Wanted(ticket) => {
-                *self = router.sessions.fetch(ticket).map_or_else(Session::Wanted, Session::Leased)
+                *self = router.sessions.fetch(ticket).map_or_else(Session::Wanted, Session::InUse)
             }
-            Session::Leased(_) | Session::Kept(_) => {}
+            Session::InUse(_) | Session::Kept(_) => {}
         }
-        let Lease { session, ack, next } = self.lease()?;
+        let PooledSession { session, ack, next } = self.pooled()?;
         let seq = known.unwrap_or(*next);
         if seq.0 >= ack.0 + router.window {
             return None;
@@ -57,28 +57,28 @@ impl Session {
 
     /// Records that the requests up to this number have ended.
     pub(super) fn acknowledge(&mut self, seq: Option<Seq>) {
-        if let (Some(lease), Some(seq)) = (self.lease(), seq) {
-            lease.ack = Seq(seq.0 + 1);
+        if let (Some(pooled), Some(seq)) = (self.pooled(), seq) {
+            pooled.ack = Seq(seq.0 + 1);
         }
     }
 
     /// Records that all requests have ended.
     pub(super) fn acknowledge_all(&mut self) {
-        if let Some(lease) = self.lease() {
-            lease.ack = lease.next;
+        if let Some(pooled) = self.pooled() {
+            pooled.ack = pooled.next;
         }
     }
 
     pub(super) fn keep(&mut self) {
         *self = match mem::take(self) {
-            Session::Leased(lease) => Session::Kept(lease),
+            Session::InUse(pooled) => Session::Kept(pooled),
             other => other,
         };
     }
 
     pub(super) fn on_expired(&mut self, router: &mut Router) {
-        if let Some(lease) = self.lease() {
-            router.sessions.forget(lease.session);
+        if let Some(pooled) = self.pooled() {
+            router.sessions.forget(pooled.session);
             *self = Session::None;
         }
     }
@@ -88,11 +88,11 @@ impl Session {
         match mem::take(self) {
             Session::None => {}
             Session::Wanted(ticket) => router.sessions.withdraw(ticket),
-            Session::Leased(lease) | Session::Kept(lease) => router.sessions.release(lease),
+            Session::InUse(pooled) | Session::Kept(pooled) => router.sessions.release(pooled),
         }
     }
 
-    fn lease(&mut self) -> Option<&mut Lease> {
-        if let Session::Leased(lease) | Session::Kept(lease) = self { Some(lease) } else { None }
+    fn pooled(&mut self) -> Option<&mut PooledSession> {
+        if let Session::InUse(pooled) | Session::Kept(pooled) = self { Some(pooled) } else { None }
     }
 }

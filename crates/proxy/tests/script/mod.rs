@@ -16,7 +16,7 @@ use pontoon_clerk::{
     ClerkOptions, Reply,
     machine::{ConnectionId, Input, Output, WireRequest},
 };
-use pontoon_connection::protocol::{Notice, Role, State, Status};
+use pontoon_connection::protocol::{Notice, ReportedState, Role, Status};
 use pontoon_proxy::{Relay, RelayId, Router, Settings, Woken};
 use pontoon_resp::{FrameParser, Parsed, RequestLimits, RequestParser};
 
@@ -103,7 +103,7 @@ impl Script {
         self.connect(client);
         self.send(client, "CLIENT TRACKING ON");
         self.reply(client, "+OK");
-        self.notify(client, Notice::State(State { has_cache: true, ..State::default() }));
+        self.notify(client, Notice::State(ReportedState { has_cache: true, ..ReportedState::default() }));
     }
 
     /// Passes on a client's requests, which `;` separates.

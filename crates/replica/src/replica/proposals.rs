@@ -2,8 +2,8 @@
 //! answer once the state machine has executed it.
 
 use pontoon_kv::{
-    CallId, Change, ClusterId, Command, Index, Outcome, Proposal, Proposer, SessionKind, Slot, SlotKind,
-    WaitKey,
+    CallId, Change, ClusterId, Command, Index, Outcome, Proposal, Proposer, SessionKind, WaitKey, WriteId,
+    WriteKind,
     mutants::{Mutant, planted},
 };
 use raft::eraftpb;
@@ -51,7 +51,8 @@ impl Replica {
         let deadline = self.now + self.config.request_timeout_ticks;
         let kind = SessionKind::Client;
         let proposal = match request {
-            Request::Plain(command) | Request::InSlot(Slot { kind: SlotKind::Unordered, .. }, command)
+            Request::Plain(command)
+            | Request::WithId(WriteId { kind: WriteKind::Unordered, .. }, command)
                 if command.is_read() =>
             {
                 return self.read_index.reads.push(ticket, command, deadline);
@@ -59,8 +60,8 @@ impl Replica {
             Request::Plain(command) | Request::LoggedRead(command) => {
                 return self.server_session.push(ticket, None, command, bytes, deadline);
             }
-            Request::InSlot(slot, command) => {
-                return self.server_session.push(ticket, Some(slot), command, bytes, deadline);
+            Request::WithId(write_id, command) => {
+                return self.server_session.push(ticket, Some(write_id), command, bytes, deadline);
             }
             // A removed member gets no more entries, so it wouldn't learn the outcome.
             Request::Take(_) if self.is_about_to_be_removed() => {

@@ -151,7 +151,7 @@ impl Calls {
                 Outcome::Opened(session) => waiter.done(Answer::Opened(*session)),
                 Outcome::Done => waiter.done(Answer::Done),
                 Outcome::Refused(refusal) => waiter.refused(*refusal),
-                Outcome::SlotRefused(_) => panic!("a call has no slot"),
+                Outcome::IdRefused(_) => panic!("a call has no write_id"),
             });
         }
         true

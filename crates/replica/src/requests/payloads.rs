@@ -66,7 +66,7 @@ mod tests {
             seq: Seq(1),
             ack: Seq(1),
             attempt: 0,
-            slot: None,
+            write_id: None,
             command,
         };
         (0..100).for_each(|_| assert!(payloads.push(&request)));

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use pontoon_kv::{CallId, Command, Outcome, Proposal, Refusal, Seq, SessionId, SessionKind, Slot};
+use pontoon_kv::{CallId, Command, Outcome, Proposal, Refusal, Seq, SessionId, SessionKind, WriteId};
 
 use super::{Answers, GiveUp, RetryTimeout, Waiter};
 use crate::io::Ticket;
@@ -15,7 +15,7 @@ use crate::io::Ticket;
 /// *attempt*: it proposes all waiting writes again.
 ///
 /// A client's repetition of a write is a write of its own here. The state machine recognizes it by
-/// its [`Slot`], as it does if the repetition goes to another server.
+/// its [`WriteId`], as it does if the repetition goes to another server.
 ///
 /// - In `writes`, numbered writes come first, in ascending order.
 /// - The present attempt has proposed the first `proposed` writes.
@@ -44,7 +44,7 @@ pub(crate) struct ServerSession {
 struct Write {
     /// The write's number in the session. 0: none yet.
     seq: u64,
-    slot: Option<Slot>,
+    write_id: Option<WriteId>,
     command: Command,
     waiter: Waiter,
 }
@@ -125,13 +125,18 @@ impl ServerSession {
     pub(crate) fn push(
         &mut self,
         ticket: Ticket,
-        slot: Option<Slot>,
+        write_id: Option<WriteId>,
         command: Command,
         bytes: u64,
         deadline: u64,
     ) {
         self.bytes += bytes;
-        self.writes.push_back(Write { seq: 0, slot, command, waiter: Waiter::new(ticket, bytes, deadline) });
+        self.writes.push_back(Write {
+            seq: 0,
+            write_id,
+            command,
+            waiter: Waiter::new(ticket, bytes, deadline),
+        });
     }
 
     /// Sets whether a write waits for its outcome beyond its deadline, once it's proposed.
@@ -162,7 +167,7 @@ impl ServerSession {
             seq: Seq(write.seq),
             ack,
             attempt,
-            slot: write.slot,
+            write_id: write.write_id,
             command: write.command.clone(),
         })
     }
@@ -213,7 +218,7 @@ impl ServerSession {
             Outcome::Refused(Refusal::Stale) => answers.push(self.finish(at, now).missed()),
             Outcome::Refused(refusal) => answers.push(self.finish(at, now).refused(refusal)),
             // This session has accepted the write only now, so no earlier copy has run unseen.
-            Outcome::SlotRefused(refusal) => answers.push(self.finish(at, now).not_executed(refusal)),
+            Outcome::IdRefused(refusal) => answers.push(self.finish(at, now).not_executed(refusal)),
             Outcome::Opened(_) | Outcome::Done => {
                 panic!("a write has a reply or a refusal, not {outcome:?}")
             }

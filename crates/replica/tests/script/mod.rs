@@ -73,7 +73,14 @@ pub fn once(session: SessionId, seq: u64, command: Command) -> Request {
 
 /// A write in the session of another server.
 pub fn write(session: SessionId, seq: u64, command: Command) -> pontoon_kv::Proposal {
-    pontoon_kv::Proposal::Server { session, seq: Seq(seq), ack: Seq(seq), attempt: 0, slot: None, command }
+    pontoon_kv::Proposal::Server {
+        session,
+        seq: Seq(seq),
+        ack: Seq(seq),
+        attempt: 0,
+        write_id: None,
+        command,
+    }
 }
 
 impl Script {

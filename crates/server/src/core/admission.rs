@@ -80,14 +80,14 @@ impl Admission {
 /// The permits of requests that the core hasn't answered. The connections don't hold these permits,
 /// because the core executes a write even if its client has disconnected.
 #[derive(Debug, Default)]
-pub(crate) struct HeldPermits {
+pub(crate) struct TicketPermits {
     permits: Mutex<HashMap<Ticket, Permit>>,
     count: AtomicUsize,
 }
 
-impl HeldPermits {
+impl TicketPermits {
     /// Holds a permit until its request is answered. Call this before the core gets the request.
-    pub(crate) fn hold(&self, ticket: Ticket, permit: Permit) {
+    pub(crate) fn insert(&self, ticket: Ticket, permit: Permit) {
         self.count.fetch_add(1, Ordering::Relaxed);
         self.permits.lock().insert(ticket, permit);
     }
@@ -159,10 +159,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_answer_releases_the_permit_of_its_request() {
         let admission = Admission::new(100, TIMEOUT);
-        let permits = HeldPermits::default();
+        let permits = TicketPermits::default();
         permits.release([Ticket(1)].into_iter());
         for ticket in [1, 2] {
-            permits.hold(Ticket(ticket), admission.try_admit(50).expect("bytes are free"));
+            permits.insert(Ticket(ticket), admission.try_admit(50).expect("bytes are free"));
         }
         permits.release([Ticket(3), Ticket(2)].into_iter());
         assert!(admission.try_admit(50).is_some() && admission.try_admit(51).is_none());

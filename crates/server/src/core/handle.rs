@@ -27,7 +27,7 @@ use tokio::sync::{
 
 use super::{
     Event,
-    admission::{HeldPermits, Permit},
+    admission::{Permit, TicketPermits},
     memory::{Memory, answer_bytes},
     reactor::{AnswerBatch, Reactor},
 };
@@ -74,7 +74,7 @@ struct Shared {
     /// One reactor per network thread. Connection `id` belongs to reactor `id % reactors.len()`.
     reactors: Vec<Arc<Reactor>>,
     last_connection: AtomicU32,
-    permits: HeldPermits,
+    permits: TicketPermits,
     memory: Arc<Memory>,
     status: Mutex<Status>,
     metrics: Metrics,
@@ -110,7 +110,7 @@ impl CoreHandle {
             shared: Arc::new(Shared {
                 reactors,
                 last_connection: AtomicU32::new(0),
-                permits: HeldPermits::default(),
+                permits: TicketPermits::default(),
                 memory: Arc::default(),
                 status: Mutex::default(),
                 metrics: Metrics::default(),
@@ -385,7 +385,7 @@ impl ClientHandle {
         for (number, request, permit) in requests {
             let ticket = ticket(self.id, number);
             if let Some(permit) = permit {
-                permits.hold(ticket, permit);
+                permits.insert(ticket, permit);
                 permitted.push(ticket);
             }
             tickets.push((ticket, request));

@@ -156,7 +156,7 @@ impl Server {
                         machine.read(&command).expect("the store works")
                     } else {
                         let proposal =
-                            Proposal::Server { session, seq, ack: seq, attempt: 1, slot: None, command };
+                            Proposal::Server { session, seq, ack: seq, attempt: 1, write_id: None, command };
                         seq.0 += 1;
                         match apply(&mut machine, proposal) {
                             Outcome::Reply(reply) => reply,

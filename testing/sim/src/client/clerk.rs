@@ -8,7 +8,7 @@ use std::{
 use bytes::Bytes;
 use pontoon_clerk::{
     ClerkError, ClerkOptions,
-    machine::{CallId, ClerkMachine, ConnectionId, Input, Output, Request as ClerkRequest, WireRequest},
+    machine::{CallId, ClerkMachine, ClerkRequest, ConnectionId, Input, Output, WireRequest},
 };
 use pontoon_kv::{Refusal, Seq, SessionId};
 use pontoon_replica::{Answer, NotExecuted, Request};

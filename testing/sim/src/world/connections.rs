@@ -211,7 +211,7 @@ impl State {
         let waited_ms = envelope.age.unwrap_or_default().as_millis() as u64;
         let action = if words.is_empty() { read_nothing() } else { self.command(&words, waited_ms, limits) };
         match &mut self.proxy {
-            Some(proxy) => proxy.in_slot(envelope, action),
+            Some(proxy) => proxy.with_id(envelope, action),
             None => action,
         }
     }

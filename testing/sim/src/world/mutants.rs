@@ -32,7 +32,7 @@ impl World {
         }
         let process = self.nodes[server].process();
         let leads = process.replica.status().role == Role::Leader;
-        let (Request::Plain(command) | Request::InSlot(_, command)) = request else { return false };
+        let (Request::Plain(command) | Request::WithId(_, command)) = request else { return false };
         if planted(Mutant::LeaderReadsOwnState) && leads && command.is_read() {
             process.tickets.insert(ticket, waiting);
             process.replica.step(Input::ReadsBegun(vec![(ticket, u64::MAX)]));

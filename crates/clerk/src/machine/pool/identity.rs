@@ -7,7 +7,7 @@
 use pontoon_resp::Reply;
 use tracing::{error, warn};
 
-use super::{Pool, server::State};
+use super::{Pool, server::ServerState};
 use crate::machine::{ConnectionId, Verdict};
 
 #[derive(Debug)]
@@ -75,7 +75,7 @@ impl<T: Copy + PartialEq> Pool<T> {
                 self.disconnect(at, reason);
             }
             Identity::Unknown | Identity::Disputed(_) => {
-                server.state = State::Identified { connection, cluster }
+                server.state = ServerState::Identified { connection, cluster }
             }
         }
     }
@@ -83,7 +83,7 @@ impl<T: Copy + PartialEq> Pool<T> {
     /// Pins the id, once each given server has answered or failed.
     pub(super) fn pin(&mut self) {
         if !matches!(self.identity, Identity::Unknown)
-            || self.servers.iter().any(|server| matches!(server.state, State::Connecting { .. }))
+            || self.servers.iter().any(|server| matches!(server.state, ServerState::Connecting { .. }))
         {
             return;
         }
@@ -94,7 +94,7 @@ impl<T: Copy + PartialEq> Pool<T> {
         self.identity = Identity::Pinned(first.to_string());
         self.members.ask_again(self.now);
         for server in &mut self.servers {
-            if let State::Identified { connection, .. } = server.state {
+            if let ServerState::Identified { connection, .. } = server.state {
                 server.on_verified(connection, self.now);
             }
         }
@@ -118,7 +118,7 @@ impl<T: Copy + PartialEq> Pool<T> {
     /// The name and the cluster of each server that waits for the pin.
     fn answers(&self) -> impl Iterator<Item = (&str, &str)> {
         self.servers.iter().filter_map(|server| match &server.state {
-            State::Identified { cluster, .. } => Some((&*server.endpoint.name, &**cluster)),
+            ServerState::Identified { cluster, .. } => Some((&*server.endpoint.name, &**cluster)),
             _ => None,
         })
     }

@@ -10,7 +10,7 @@ pub(super) struct Server<T> {
     /// The address and the member are those of the latest connection.
     pub(super) endpoint: Endpoint,
     pub(super) listing: Listing,
-    pub(super) state: State<T>,
+    pub(super) state: ServerState<T>,
     /// Number of failures since the last reply.
     pub(super) failures: u32,
     /// The reason for the latest failure, until a connection is ready.
@@ -31,7 +31,7 @@ pub(super) enum Listing {
 }
 
 #[derive(Debug)]
-pub(super) enum State<T> {
+pub(super) enum ServerState<T> {
     /// The server gets no connection before this time.
     Down {
         until: Duration,
@@ -71,7 +71,7 @@ impl<T: Copy> Server<T> {
         Server {
             endpoint: Endpoint { name, ..Endpoint::default() },
             listing,
-            state: State::Down { until: Duration::ZERO },
+            state: ServerState::Down { until: Duration::ZERO },
             failures: 0,
             failure: None,
             refusal: None,
@@ -80,29 +80,29 @@ impl<T: Copy> Server<T> {
 
     pub(super) fn connection(&self) -> Option<ConnectionId> {
         match self.state {
-            State::Down { .. } => None,
-            State::Connecting { connection, .. }
-            | State::Identified { connection, .. }
-            | State::Ready(Ready { connection, .. }) => Some(connection),
+            ServerState::Down { .. } => None,
+            ServerState::Connecting { connection, .. }
+            | ServerState::Identified { connection, .. }
+            | ServerState::Ready(Ready { connection, .. }) => Some(connection),
         }
     }
 
     /// The requests of the pool's owner that have no reply, oldest first.
     pub(super) fn pending(&self) -> impl Iterator<Item = T> {
-        let pending = if let State::Ready(ready) = &self.state { Some(&ready.pending) } else { None };
+        let pending = if let ServerState::Ready(ready) = &self.state { Some(&ready.pending) } else { None };
         pending.into_iter().flatten().filter_map(|pending| pending.id)
     }
 
     pub(super) fn on_verified(&mut self, connection: ConnectionId, now: Duration) {
         let ready = Ready { connection, pending: VecDeque::new(), heard_at: now, is_silent: false };
-        self.state = State::Ready(ready);
+        self.state = ServerState::Ready(ready);
         self.failure = None;
         self.refusal = None;
     }
 
     /// Records that bytes have passed, so the server is alive.
     pub(super) fn on_bytes(&mut self, now: Duration) {
-        if let State::Ready(ready) = &mut self.state {
+        if let ServerState::Ready(ready) = &mut self.state {
             ready.is_silent = false;
             ready.heard_at = now;
         }
@@ -111,9 +111,9 @@ impl<T: Copy> Server<T> {
     /// The time at which the server counts as silent, or loses its connection.
     pub(super) fn timeout_at(&self, options: &ClerkOptions) -> Option<Duration> {
         match &self.state {
-            State::Down { .. } | State::Identified { .. } => None,
-            State::Connecting { timeout_at, .. } => Some(*timeout_at),
-            State::Ready(ready) => {
+            ServerState::Down { .. } | ServerState::Identified { .. } => None,
+            ServerState::Connecting { timeout_at, .. } => Some(*timeout_at),
+            ServerState::Ready(ready) => {
                 let silent_since = ready.heard_at.max(ready.pending.front()?.sent_at);
                 let limit = if ready.is_silent { options.silence_max } else { options.hedge_after };
                 Some(silent_since + limit.min(options.silence_max))

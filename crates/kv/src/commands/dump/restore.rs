@@ -97,7 +97,7 @@ impl Input for Payload<'_, '_, '_> {
         self.call.spend_on_elements(self.elements % 2)
     }
 
-    fn on_hold(&mut self, bytes: u64) -> Result<(), Failure> {
+    fn on_allocate(&mut self, bytes: u64) -> Result<(), Failure> {
         self.call.spend_on_memory(bytes)
     }
 }

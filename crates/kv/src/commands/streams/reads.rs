@@ -22,7 +22,7 @@ const SET_ASIDE_MIN: usize = 64;
 
 /// Arguments of an `XREAD`: `[COUNT count] [BLOCK ms] STREAMS key... id...`. An `XREADGROUP` also
 /// has `GROUP group consumer` and `[NOACK] [CLAIM min-idle-ms]`.
-pub(super) struct Request<'a> {
+pub(super) struct ReadArguments<'a> {
     /// Names of the group and the consumer.
     pub(super) group: Option<[&'a Bytes; 2]>,
     no_ack: bool,
@@ -34,8 +34,8 @@ pub(super) struct Request<'a> {
     ids: &'a [Bytes],
 }
 
-impl<'a> Request<'a> {
-    pub(super) fn parse(args: &'a [Bytes], has_group: bool) -> Result<Request<'a>, CommandError> {
+impl<'a> ReadArguments<'a> {
+    pub(super) fn parse(args: &'a [Bytes], has_group: bool) -> Result<ReadArguments<'a>, CommandError> {
         let (mut group, mut no_ack, mut min_idle_ms, mut count_max) = (None, false, None, u64::MAX);
         let mut options = Options::new(args);
         while let Some(option) = options.next() {
@@ -67,7 +67,7 @@ impl<'a> Request<'a> {
                     if group.is_none() && has_group {
                         return Err(CommandError::new("ERR Missing GROUP option for XREADGROUP"));
                     }
-                    return Ok(Request { group, no_ack, min_idle_ms, count_max, keys, ids });
+                    return Ok(ReadArguments { group, no_ack, min_idle_ms, count_max, keys, ids });
                 }
                 _ => break,
             }
@@ -125,7 +125,7 @@ fn reply(streams: Vec<(Reply, Reply)>) -> Reply {
 }
 
 pub(super) fn xread(call: &mut Call) -> Result<Reply, Failure> {
-    let request = Request::parse(call.args(), false)?;
+    let request = ReadArguments::parse(call.args(), false)?;
     let mut streams = Vec::new();
     for (key, id) in request.keys.iter().zip(request.ids) {
         let stream = load(call, key)?;
@@ -156,7 +156,7 @@ pub(super) fn xread(call: &mut Call) -> Result<Reply, Failure> {
 }
 
 pub(super) fn xreadgroup(call: &mut Call) -> Result<Reply, Failure> {
-    let mut request = Request::parse(call.args(), true)?;
+    let mut request = ReadArguments::parse(call.args(), true)?;
     let Some([group_name, consumer_name]) = request.group else { unreachable!("the parser checks this") };
     request.count_max = request.count_max.min((delivered_max(call) / request.keys.len() as u64).max(1));
     let mut streams = Vec::new();
@@ -249,7 +249,7 @@ impl Delivery {
         call: &mut Call,
         stream: &Stream,
         group: &Group,
-        request: &Request,
+        request: &ReadArguments,
         must_return: bool,
     ) -> Result<Delivery, Failure> {
         let (mut delivery, now) = (Delivery::default(), call.now());

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::{
     XLASTID, XREADY, group_of_read, id_reply, load,
-    reads::{IdleEntries, Request},
+    reads::{IdleEntries, ReadArguments},
 };
 use crate::{
     Call, Command, CommandError, Failure, Reply,
@@ -33,7 +33,7 @@ pub(super) fn xlastid(call: &mut Call) -> Result<Reply, Failure> {
 /// Takes the arguments of an `XREADGROUP` whose ids are all `>`, and replies as
 /// [`Source::available`] describes. An element is the `COUNT` entries of one call.
 pub(super) fn xready(call: &mut Call) -> Result<Reply, Failure> {
-    let request = Request::parse(call.args(), true)?;
+    let request = ReadArguments::parse(call.args(), true)?;
     let Some([name, _]) = request.group else { unreachable!("the parser checks this") };
     let mut delays_ms = Vec::new();
     for key in request.keys {
@@ -63,7 +63,7 @@ pub(super) fn block(command: &Command) -> Result<Option<BlockingCall>, CommandEr
         return Ok(None);
     };
     // An invalid command must fail now, and not wait.
-    let request = Request::parse(args, !command.is_read())?;
+    let request = ReadArguments::parse(args, !command.is_read())?;
     let timeout_ms = parse_unsigned(timeout).filter(|ms| *ms > 0);
     let store_keys: Vec<_> = command.keys().map(|key| head_key(command.database(), key)).collect();
     // Consumers that want the same entries wait in one queue. One that reads its pending entries

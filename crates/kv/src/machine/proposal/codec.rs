@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::{
     Addresses, CallId, Change, ClockState, ClusterId, Command, FeatureLevel, FolderId, Levels, NodeId,
-    Proposal, Seq, SessionId, SessionKind, Slot, SlotKind,
+    Proposal, Seq, SessionId, SessionKind, WriteId, WriteKind,
     codec::{DecodeError, Decoder, Encoding, put_bytes, put_list, put_varint},
     exec::acl::{UserChange, UserId},
 };
@@ -30,17 +30,17 @@ impl Encoding for Proposal {
                 kind.write(out);
                 put_varint(out, session.0);
             }
-            Proposal::Server { session, seq, ack, attempt, slot, command } => {
-                out.push(match slot.map(|slot| slot.kind) {
+            Proposal::Server { session, seq, ack, attempt, write_id, command } => {
+                out.push(match write_id.map(|write_id| write_id.kind) {
                     None => 5,
-                    Some(SlotKind::Ordered { .. }) => 7,
-                    Some(SlotKind::Attempt { .. }) => 8,
-                    Some(SlotKind::Unordered) => 9,
+                    Some(WriteKind::Ordered { .. }) => 7,
+                    Some(WriteKind::Attempt { .. }) => 8,
+                    Some(WriteKind::Unordered) => 9,
                 });
                 put_request(out, *session, *seq, *ack);
                 put_varint(out, u64::from(*attempt));
-                if let Some(slot) = slot {
-                    put_slot(out, slot);
+                if let Some(write_id) = write_id {
+                    put_write_id(out, write_id);
                 }
                 command.write(out);
             }
@@ -73,7 +73,7 @@ impl Encoding for Proposal {
                 seq: Seq(from.varint()?),
                 ack: Seq(from.varint()?),
                 attempt: from.varint_u32()?,
-                slot: if tag == 5 { None } else { Some(read_slot(from, tag)?) },
+                write_id: if tag == 5 { None } else { Some(read_write_id(from, tag)?) },
                 command: Command::read(from)?,
             },
             6 => Proposal::Admin { call: read_call(from)?, change: Change::read(from)? },
@@ -241,23 +241,23 @@ fn put_request(out: &mut Vec<u8>, session: SessionId, seq: Seq, ack: Seq) {
     put_varint(out, ack.0);
 }
 
-fn put_slot(out: &mut Vec<u8>, slot: &Slot) {
-    put_request(out, slot.session, slot.seq, slot.ack);
-    if let SlotKind::Ordered { after } | SlotKind::Attempt { after } = slot.kind {
+fn put_write_id(out: &mut Vec<u8>, write_id: &WriteId) {
+    put_request(out, write_id.session, write_id.seq, write_id.ack);
+    if let WriteKind::Ordered { after } | WriteKind::Attempt { after } = write_id.kind {
         put_varint(out, after.0);
     }
 }
 
-/// Reads the slot of a proposal with this tag.
-fn read_slot(from: &mut Decoder, tag: u8) -> Result<Slot, DecodeError> {
-    Ok(Slot {
+/// Reads the write id of a proposal with this tag.
+fn read_write_id(from: &mut Decoder, tag: u8) -> Result<WriteId, DecodeError> {
+    Ok(WriteId {
         session: SessionId(from.varint()?),
         seq: Seq(from.varint()?),
         ack: Seq(from.varint()?),
         kind: match tag {
-            7 => SlotKind::Ordered { after: Seq(from.varint()?) },
-            8 => SlotKind::Attempt { after: Seq(from.varint()?) },
-            _ => SlotKind::Unordered,
+            7 => WriteKind::Ordered { after: Seq(from.varint()?) },
+            8 => WriteKind::Attempt { after: Seq(from.varint()?) },
+            _ => WriteKind::Unordered,
         },
     })
 }

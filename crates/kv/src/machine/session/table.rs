@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
 use super::{Client, Kind, Recorded, Server, Session, Verdict};
 use crate::{
-    ClusterTime, Limits, Outcome, Reader, Refusal, Reply, Seq, SessionId, SessionKind, Slot, SlotKind,
-    StoreError,
+    ClusterTime, Limits, Outcome, Reader, Refusal, Reply, Seq, SessionId, SessionKind, StoreError, WriteId,
+    WriteKind,
     codec::Encoding,
     data::{overlay::Overlay, record::Chunked},
     exec::blocking::Miss,
@@ -152,45 +152,50 @@ impl Sessions {
 
     /// Processes a write in a client's session. Calls `execute` if the write is new, and it's its
     /// turn.
-    pub(crate) fn in_slot<'s>(
+    pub(crate) fn with_id<'s>(
         &mut self,
-        slot: Slot,
+        write_id: WriteId,
         now: ClusterTime,
         state: &mut Overlay<'s>,
         execute: impl FnOnce(&mut Overlay<'s>) -> Result<Reply, StoreError>,
     ) -> Result<Outcome, StoreError> {
-        let refuse = |refusal| Ok(Outcome::SlotRefused(refusal));
-        let Some(session) = self.by_id.get_mut(&slot.session) else { return refuse(Refusal::SessionUnknown) };
+        let refuse = |refusal| Ok(Outcome::IdRefused(refusal));
+        let Some(session) = self.by_id.get_mut(&write_id.session) else {
+            return refuse(Refusal::SessionUnknown);
+        };
         let before = session.replies();
         let Kind::Client(client) = &mut session.kind else { return refuse(Refusal::SessionUnknown) };
-        if let Err(refusal) = client.check_order(slot)
+        if let Err(refusal) = client.check_order(write_id)
             && !planted(Mutant::SlotsUnordered)
         {
             return refuse(refusal);
         }
         let mut changed = false;
-        let reply = match client.judge(slot.seq, slot.ack) {
+        let reply = match client.judge(write_id.seq, write_id.ack) {
             Verdict::Refused(refusal) => return refuse(refusal),
             Verdict::Recorded(recorded) => recorded.reply(state)?,
             // Above the limit for all sessions, each session may still record one reply.
-            Verdict::Execute if self.replies.exceed(REPLIES_MAX) && slot.seq > client.floor.max(slot.ack) => {
+            Verdict::Execute
+                if self.replies.exceed(REPLIES_MAX) && write_id.seq > client.floor.max(write_id.ack) =>
+            {
                 return refuse(Refusal::OutsideWindow);
             }
             Verdict::Execute => {
                 let reply = execute(state)?;
-                let stays_free = matches!(slot.kind, SlotKind::Attempt { .. }) && Miss::of(&reply).is_some();
-                if slot.seq >= slot.ack && !stays_free {
-                    client.record(slot.seq, Recorded::keep(&reply, state));
+                let stays_free =
+                    matches!(write_id.kind, WriteKind::Attempt { .. }) && Miss::of(&reply).is_some();
+                if write_id.seq >= write_id.ack && !stays_free {
+                    client.record(write_id.seq, Recorded::keep(&reply, state));
                 }
                 changed = true;
                 reply
             }
         };
-        changed |= client.acknowledge(slot.ack, state);
+        changed |= client.acknowledge(write_id.ack, state);
         if changed {
-            mark(slot.session, &mut session.dirty, &mut self.dirty);
+            mark(write_id.session, &mut session.dirty, &mut self.dirty);
         }
-        touch(slot.session, session, now, &mut self.by_active, &mut self.dirty);
+        touch(write_id.session, session, now, &mut self.by_active, &mut self.dirty);
         let after = session.replies();
         self.count(before, after);
         Ok(Outcome::Reply(reply))
@@ -207,9 +212,9 @@ impl Sessions {
     }
 
     /// Whether the session has recorded a request with a higher number.
-    pub(crate) fn is_below_highest(&self, slot: Slot) -> bool {
-        match self.by_id.get(&slot.session).map(|session| &session.kind) {
-            Some(Kind::Client(client)) => client.records.iter().any(|record| record.seq > slot.seq),
+    pub(crate) fn is_below_highest(&self, write_id: WriteId) -> bool {
+        match self.by_id.get(&write_id.session).map(|session| &session.kind) {
+            Some(Kind::Client(client)) => client.records.iter().any(|record| record.seq > write_id.seq),
             _ => false,
         }
     }
@@ -315,8 +320,8 @@ mod tests {
     fn once(sessions: &mut Sessions, seq: u64, ack: u64) -> Outcome {
         let (store, mut arena) = (MemStore::new(), Arena::default());
         let mut state = Overlay::new(&store, Index(0), Databases::default(), &mut arena);
-        let slot = Slot { session: ID, seq: Seq(seq), ack: Seq(ack), kind: SlotKind::Unordered };
-        sessions.in_slot(slot, NOW, &mut state, |_| Ok(Reply::Ok)).expect("memory works")
+        let write_id = WriteId { session: ID, seq: Seq(seq), ack: Seq(ack), kind: WriteKind::Unordered };
+        sessions.with_id(write_id, NOW, &mut state, |_| Ok(Reply::Ok)).expect("memory works")
     }
 
     fn recorded(sessions: &Sessions, id: SessionId) -> (usize, usize) {
@@ -344,7 +349,7 @@ mod tests {
     fn above_the_limit_each_session_keeps_one_reply() {
         let mut sessions = with_one_session();
         sessions.replies = REPLIES_MAX;
-        assert_eq!(once(&mut sessions, 2, 1), Outcome::SlotRefused(Refusal::OutsideWindow));
+        assert_eq!(once(&mut sessions, 2, 1), Outcome::IdRefused(Refusal::OutsideWindow));
         assert_eq!(once(&mut sessions, 1, 1), Outcome::Reply(Reply::Ok));
         assert_eq!(once(&mut sessions, 2, 2), Outcome::Reply(Reply::Ok));
     }

@@ -31,7 +31,7 @@ pub trait Input {
     }
 
     /// Called before the parser keeps this many more bytes for its own lists. May refuse that.
-    fn on_hold(&mut self, _bytes: u64) -> Result<(), Self::Error> {
+    fn on_allocate(&mut self, _bytes: u64) -> Result<(), Self::Error> {
         Ok(())
     }
 

@@ -41,7 +41,7 @@ const SAME_FIELDS: i64 = 2;
 const DELETED: i64 = 1;
 
 /// Memory of a string or a pending entry in one of the parser's lists, with the list's spare room.
-const HELD_BYTES: u64 = 96;
+const ALLOCATED_BYTES: u64 = 96;
 
 const DAMAGED: Malformed = Malformed::Bytes("a stream is damaged");
 
@@ -151,7 +151,7 @@ fn read_group<I: Input>(input: &mut I, value_type: u8, visit: Visit<I>) -> Resul
     visit(input, StreamPart::Group { name: group.clone(), last_id, entries_read })?;
     let (mut pending, mut consumers) = (BTreeMap::new(), Vec::new());
     for _ in 0..input.length()? {
-        input.on_hold(HELD_BYTES)?;
+        input.on_allocate(ALLOCATED_BYTES)?;
         let id = u128::from_be_bytes(input.array()?);
         pending.insert(id, (u64::from_le_bytes(input.array()?), input.length()?, None::<u32>));
     }
@@ -159,7 +159,7 @@ fn read_group<I: Input>(input: &mut I, value_type: u8, visit: Visit<I>) -> Resul
         let (name, seen_ms) = (input.string()?, u64::from_le_bytes(input.array()?));
         let active_ms =
             if value_type >= WITH_ACTIVITY { u64::from_le_bytes(input.array()?) } else { seen_ms };
-        input.on_hold(size_of::<Bytes>() as u64)?;
+        input.on_allocate(size_of::<Bytes>() as u64)?;
         consumers.push(name.clone());
         visit(input, StreamPart::Consumer { group: group.clone(), name, seen_ms, active_ms })?;
         for _ in 0..input.length()? {
@@ -186,12 +186,12 @@ fn read_producers<I: Input>(input: &mut I, visit: Visit<I>) -> Result<(), I::Err
     let (mut producers, mut remembered) = (BTreeSet::new(), Vec::new());
     for _ in 0..input.length()? {
         let (producer, first) = (input.string()?, remembered.len());
-        input.on_hold(HELD_BYTES)?;
+        input.on_allocate(ALLOCATED_BYTES)?;
         if !producers.insert(producer.clone()) {
             return Err(DAMAGED.into());
         }
         for _ in 0..input.length()? {
-            input.on_hold(2 * HELD_BYTES)?;
+            input.on_allocate(2 * ALLOCATED_BYTES)?;
             remembered.push((producer.clone(), input.string()?, read_id(input)?));
         }
         remembered[first..].sort_by_key(|(_, _, id)| *id);
@@ -230,7 +230,7 @@ fn texts<I: Input>(
     let read = |number| {
         if number > *texts_max {
             *texts_max = number;
-            input.on_hold(2 * HELD_BYTES)?;
+            input.on_allocate(2 * ALLOCATED_BYTES)?;
         }
         elements.next(input)
     };

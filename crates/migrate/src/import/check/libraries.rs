@@ -30,7 +30,7 @@ impl Libraries {
         let (session, seq) = (self.session, Seq(self.requests));
         match apply(
             &mut self.machine,
-            Proposal::Server { session, seq, ack: seq, attempt: 0, slot: None, command },
+            Proposal::Server { session, seq, ack: seq, attempt: 0, write_id: None, command },
         ) {
             Outcome::Reply(Reply::Error(error)) => Err(error.into()),
             _ => Ok(()),

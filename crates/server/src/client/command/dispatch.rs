@@ -48,7 +48,7 @@ pub(crate) fn interpret(
         false => queue_or_execute(words, envelope.age, state, service).and_then(check),
     };
     match &mut state.proxy {
-        Some(proxy) => (action.map(|action| proxy.in_slot(envelope, action)), state.command),
+        Some(proxy) => (action.map(|action| proxy.with_id(envelope, action)), state.command),
         None => (action, state.command),
     }
 }

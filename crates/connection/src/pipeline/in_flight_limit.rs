@@ -9,32 +9,32 @@ use std::time::{Duration, Instant};
 
 use super::REQUESTS_MAX;
 
-/// The window of a new connection, and of one that has been idle for a while.
+/// The limit of a new connection, and of one that has been idle for a while.
 const REQUESTS_FIRST: usize = 128;
 /// Even with a slow disk, this many requests of a connection share a write.
 const REQUESTS_MIN: usize = 16;
 
-/// An answer is late after this fraction of the request timeout. The window may double before the
+/// An answer is late after this fraction of the request timeout. The limit may double before the
 /// first late answer, and the core refuses requests once it's half of the timeout behind.
 const LATE_DIVISOR: u32 = 8;
 
 #[derive(Debug)]
-pub(crate) struct Window {
+pub(crate) struct InFlightLimit {
     requests_max: usize,
-    /// Whether the requests in flight have filled the window. Only then may it grow.
+    /// Whether the requests in flight have reached the limit. Only then may it grow.
     was_full: bool,
     /// Whether an answer was late. Then no request begins until all others are answered.
     is_draining: bool,
     answered_at: Option<Instant>,
 }
 
-impl Default for Window {
-    fn default() -> Window {
-        Window { requests_max: REQUESTS_FIRST, was_full: false, is_draining: false, answered_at: None }
+impl Default for InFlightLimit {
+    fn default() -> InFlightLimit {
+        InFlightLimit { requests_max: REQUESTS_FIRST, was_full: false, is_draining: false, answered_at: None }
     }
 }
 
-impl Window {
+impl InFlightLimit {
     /// Whether a request may begin while this many are in flight.
     pub(crate) fn has_room(&self, in_flight: usize) -> bool {
         in_flight == 0 || (!self.is_draining && in_flight < self.requests_max)
@@ -75,40 +75,45 @@ mod tests {
 
     /// Sends a burst to a server that needs `cost` for each request. Returns the longest wait, and
     /// the largest number of requests in flight.
-    fn burst(window: &mut Window, now: &mut Instant, mut left: usize, cost: Duration) -> (Duration, usize) {
+    fn burst(
+        limit: &mut InFlightLimit,
+        now: &mut Instant,
+        mut left: usize,
+        cost: Duration,
+    ) -> (Duration, usize) {
         let (mut in_flight, mut longest, mut largest) = (VecDeque::new(), Duration::ZERO, 0);
         loop {
-            while left > 0 && window.has_room(in_flight.len()) {
-                window.on_submit(in_flight.len(), *now, TIMEOUT);
+            while left > 0 && limit.has_room(in_flight.len()) {
+                limit.on_submit(in_flight.len(), *now, TIMEOUT);
                 in_flight.push_back(*now);
                 left -= 1;
             }
             largest = largest.max(in_flight.len());
             let Some(submitted) = in_flight.pop_front() else { return (longest, largest) };
             *now += cost;
-            window.on_answer(submitted, *now, TIMEOUT);
+            limit.on_answer(submitted, *now, TIMEOUT);
             longest = longest.max(*now - submitted);
         }
     }
 
     #[test]
     fn a_slow_burst_stays_below_half_of_the_timeout() {
-        let (mut window, mut now) = (Window::default(), Instant::now());
+        let (mut limit, mut now) = (InFlightLimit::default(), Instant::now());
         for cost_ms in 1..=10 {
-            let (_, largest) = burst(&mut window, &mut now, 10_000, Duration::from_micros(10));
-            assert_eq!(largest, REQUESTS_MAX, "a quick burst opens the window");
+            let (_, largest) = burst(&mut limit, &mut now, 10_000, Duration::from_micros(10));
+            assert_eq!(largest, REQUESTS_MAX, "a quick burst raises the limit");
             now += Duration::from_secs(1);
-            let (longest, _) = burst(&mut window, &mut now, 4_000, Duration::from_millis(cost_ms));
+            let (longest, _) = burst(&mut limit, &mut now, 4_000, Duration::from_millis(cost_ms));
             assert!(longest < TIMEOUT / 2, "{longest:?} with {cost_ms} ms for each request");
         }
     }
 
     #[test]
-    fn a_window_that_is_not_used_does_not_grow() {
-        let (mut window, mut now) = (Window::default(), Instant::now());
+    fn a_limit_that_is_not_reached_does_not_grow() {
+        let (mut limit, mut now) = (InFlightLimit::default(), Instant::now());
         for _ in 0..100 {
-            burst(&mut window, &mut now, 10, Duration::from_micros(10));
+            burst(&mut limit, &mut now, 10, Duration::from_micros(10));
         }
-        assert_eq!(window.requests_max, REQUESTS_FIRST);
+        assert_eq!(limit.requests_max, REQUESTS_FIRST);
     }
 }

@@ -42,7 +42,7 @@ pub fn start(plan: &Plan) -> Result<Receiver<Observation>, Failure> {
                 thread::sleep(INTERVAL.saturating_sub(asked.elapsed()));
             }
         };
-        threads::spawn(&format!("pontoon-monitor-{node}"), observe)?;
+        threads::spawn(&format!("pontoon-poller-{node}"), observe)?;
     }
     Ok(observations)
 }
