@@ -4,7 +4,6 @@ pub(crate) mod applying;
 mod entry_applier;
 pub(crate) mod members;
 mod new_cluster;
-mod planted;
 pub(crate) mod prefetch;
 pub mod proposal;
 pub mod session;
@@ -277,7 +276,7 @@ impl<S: Store> Machine<S> {
         own: Option<SessionId>,
         entries: &[Entry],
     ) -> Result<Vec<(WaitKey, Outcome)>, StoreError> {
-        self.apply_or_fail(entries, &|session| Some(session) == own || planted(Mutant::WokenByIndex))
+        self.apply_or_fail(entries, &|session| Some(session) == own)
     }
 
     fn apply_or_fail(

@@ -1,6 +1,8 @@
 //! Exactly once: each rule of `pontoon_kv::session` under its name.
 
-use pontoon_kv::{Entry, Index, Limits, Outcome, Proposal, Refusal, Reply, SessionId, SessionKind};
+use pontoon_kv::{
+    Entry, Index, Limits, Outcome, Proposal, Refusal, Reply, Seq, SessionId, SessionKind, WriteId, WriteKind,
+};
 
 use crate::common::*;
 
@@ -84,6 +86,30 @@ fn a_late_copy_of_a_set_does_not_undo_a_newer_one() {
     group.once(other, 1, 1, set("k", "new"));
     assert_eq!(group.once(session, 1, 1, set("k", "old")), Outcome::Reply(Reply::Ok));
     assert_eq!(group.get("k"), value("new"));
+}
+
+#[test]
+fn a_copy_of_a_pop_takes_no_second_element() {
+    let mut group = Group::new();
+    let session = group.open();
+    group.execute(command("RPUSH k a b"));
+    for _ in 0..2 {
+        assert_eq!(group.once(session, 1, 1, command("LPOP k")), Outcome::Reply(value("a")));
+    }
+    assert_eq!(group.execute(command("LLEN k")), Reply::Integer(1));
+}
+
+#[test]
+fn a_proxys_writes_take_effect_only_in_their_order() {
+    let mut group = Group::new();
+    let session = group.open();
+    let mut write = |seq, after| {
+        let id = WriteId { kind: WriteKind::Ordered { after: Seq(after) }, ..write_id(session, seq, 1) };
+        group.apply_with_ids([(id, append("k", "x"))]).remove(0)
+    };
+    assert_eq!(write(2, 1), id_refused(Refusal::OutsideWindow), "the write before it is missing");
+    assert_eq!(write(2, 0), integer(1));
+    assert_eq!(write(1, 0), id_refused(Refusal::Stale), "a later write has taken effect");
 }
 
 #[test]

@@ -25,7 +25,6 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use pontoon_clerk::machine::Endpoint;
 use pontoon_connection::protocol::{Envelope, PROXY, VERSION};
-use pontoon_kv::mutants::{Mutant, planted};
 use pontoon_resp::encode_request;
 
 use self::{
@@ -327,7 +326,7 @@ impl Relay {
 
     /// Tells a client that caches keys to forget them all.
     fn invalidate_cache(&mut self) {
-        if self.context.has_cache && !planted(Mutant::ProxyKeepsCache) {
+        if self.context.has_cache {
             self.buffers.to_client.extend_from_slice(b">2\r\n$10\r\ninvalidate\r\n_\r\n");
         }
     }

@@ -56,10 +56,7 @@ impl ReadIndex {
 
     /// Starts a round for all waiting reads and requests. `id` becomes the round's name, and must
     /// be new, so that an answer to an earlier round never counts for this one.
-    pub(crate) fn start_round(&mut self, mut id: CallId, raft: &mut Raft, now: u64) {
-        if planted(Mutant::RoundsShareAName) {
-            id.nonce = 0;
-        }
+    pub(crate) fn start_round(&mut self, id: CallId, raft: &mut Raft, now: u64) {
         let round = Bytes::from([id.node.0.to_le_bytes(), id.nonce.to_le_bytes()].concat());
         let single = self.reads.is_single();
         raft.read_index(round.to_vec());
@@ -92,9 +89,7 @@ impl ReadIndex {
         let both = [raft.raft.id, from.0].into_iter().collect();
         let confirmed = term.0 == raft.raft.term && raft.raft.prs().has_quorum(&both);
         let learns = raft.raft.prs().conf().learners().contains(&from.0);
-        let confirmed = confirmed
-            || planted(Mutant::QuestionConfirms)
-            || planted(Mutant::LearnerConfirms) && learns && term.0 == raft.raft.term;
+        let confirmed = confirmed || planted(Mutant::LearnerConfirms) && learns && term.0 == raft.raft.term;
         if confirmed && raft.raft.commit_to_current_term() {
             return vec![answer(request, Index(raft.raft.raft_log.committed), raft)];
         }
@@ -112,14 +107,6 @@ impl ReadIndex {
         let heartbeats = self.quorum.release_withheld();
         if leads(raft) {
             raft.raft.msgs.extend(heartbeats);
-        }
-    }
-
-    /// Planted bug: a new leader answers its reads before it has committed in its term.
-    pub(crate) fn confirm_too_early(&mut self, raft: &Raft, now: u64) {
-        if leads(raft) && !raft.raft.commit_to_current_term() && self.reads.wants_round() {
-            self.reads.start_round(Bytes::new(), now);
-            self.reads.on_confirmed(&[], Index(raft.raft.raft_log.committed), now);
         }
     }
 }

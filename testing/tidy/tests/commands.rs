@@ -30,8 +30,8 @@ fn no_code_decides_by_the_name_of_a_command() {
     let mut found = Vec::new();
     for (path, text) in sources() {
         let path = path.to_str().unwrap();
-        // Models and planted bugs describe commands a second time on purpose.
-        let is_test = !path.contains("/src/") || path.contains("/fuzz") || path.ends_with("/planted.rs");
+        // Models describe commands a second time on purpose.
+        let is_test = !path.contains("/src/") || path.contains("/fuzz");
         if path.starts_with("crates/") && !is_test {
             let code = text.split("#[cfg(test)]").next().unwrap().lines();
             found.extend(code.filter(|line| decides_by_name(line)).map(|line| format!("{path}: {line}")));

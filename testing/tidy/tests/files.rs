@@ -134,3 +134,11 @@ fn anchors(document: &str) -> Vec<String> {
     let is_dropped = |letter: char| !letter.is_alphanumeric() && !"-_".contains(letter);
     headings.map(|heading| heading.to_lowercase().replace(' ', "-").replace(is_dropped, "")).collect()
 }
+
+#[test]
+fn fewer_than_30_lines_of_the_product_plant_a_bug() {
+    let product = sources().into_iter().filter(|(path, _)| path.starts_with("crates"));
+    let count: usize =
+        product.map(|(_, text)| text.lines().filter(|line| line.contains("planted(")).count()).sum();
+    assert!((1..30).contains(&count), "{count} lines: remove the bugs that an ordinary test finds");
+}

@@ -19,7 +19,6 @@ use crate::{
         import::{Import, Phase},
     },
     exec::spec::*,
-    mutants::{Mutant, planted},
     redis::{numbers::parse_unsigned, rdb::StreamPart},
     store::layout::{IMPORT, LIBRARY},
 };
@@ -113,7 +112,7 @@ fn apply(call: &mut Call) -> Result<Reply, Failure> {
     let (old, args) = (open(call)?, call.args());
     let (from, offset, operations) = (number(&args[2])?, number(&args[3])?, parse_operations(&args[5..])?);
     let to = from.saturating_add(operations.len() as u64);
-    if from != old.operations && !planted(Mutant::ImportPositionUnchecked) {
+    if from != old.operations {
         let gap = CommandError::new("ERR not executed: earlier operations of the import are missing");
         return if to <= old.operations { Ok(Reply::Ok) } else { Err(gap.into()) };
     }

@@ -6,7 +6,6 @@ use super::registry::find;
 use crate::{
     Call, Command, CommandError, Database, Failure, Reply,
     exec::spec::*,
-    mutants::{Mutant, planted},
     redis::{argv::integer, numbers::parse_integer},
     store::limits::COMMAND_PARTS_MAX,
 };
@@ -40,7 +39,7 @@ fn batch(call: &mut Call) -> Result<Reply, Failure> {
     let conditions = call.commands().iter().take_while(|command| command.spec().has(CONDITION)).count();
     let (conditions, commands) = call.commands().split_at(conditions);
     for condition in conditions {
-        if call.execute(condition)? != Reply::Integer(1) && !planted(Mutant::WatchIgnored) {
+        if call.execute(condition)? != Reply::Integer(1) {
             return Ok(Reply::NullArray);
         }
     }

@@ -19,7 +19,6 @@ use bytes::Bytes;
 use super::{overlay::Overlay, reaper, record::Head};
 use crate::{
     Database, Reader, StoreError,
-    mutants::{Mutant, planted},
     store::layout::{damaged, database_of, expiry_key, parse_expiry_key, user_key},
 };
 
@@ -80,7 +79,7 @@ impl Expiry {
             (keys_max + mem::take(&mut state.deadlines_set)).clamp(1, reaper::ENTRY_STEPS_MAX) as usize;
         self.take_wakes(state);
         let after_ms = state.now.0 + 1;
-        if self.next_ms() >= after_ms || state.is_importing && !planted(Mutant::ReaperRunsInImport) {
+        if self.next_ms() >= after_ms || state.is_importing {
             return Ok(0);
         }
         let find = |from: Bytes, count: usize| {
@@ -153,7 +152,7 @@ fn wake(state: &mut Overlay<'_>, expiry_key: &Bytes, part_steps: &mut u64) -> Re
     let Some(record) = state.get(&head_key)? else { return Ok(false) };
     let (head, tail) = Head::of_scan(&head_key, record);
     let (database, key) = (database_of(&head_key), user_key(&head_key, &tail));
-    let is_over = head.end().is_some_and(|end| end <= state.now) || planted(Mutant::ReaperIgnoresDeadline);
+    let is_over = head.end().is_some_and(|end| end <= state.now);
     // If the key's database was emptied, the key was already gone, and doesn't count as expired.
     let was_emptied = head.revision < state.databases[database].at;
     let has_parts = head.value.reaped_from().is_some_and(|first| first <= state.now);

@@ -21,7 +21,6 @@ use super::{
 use crate::{
     ClockState, ClusterTime, Damage, Database, Encoding, EventFlags, Index, Message, Reader, StoreError,
     WriteBatch,
-    mutants::{Mutant, planted},
     store::{
         arena::Arena,
         layout::{CHUNK_BYTES, VALUE_COUNTER_BITS, ValueId, chunk_key, head_key_len, put_head_key},
@@ -168,11 +167,7 @@ impl<'a> Overlay<'a> {
 
     /// The latest deadline that has passed. For the operations of an import, none has.
     pub(crate) fn expired_until(&self) -> ClusterTime {
-        if self.suspends_deadlines && !planted(Mutant::ImportLetsKeysExpire) {
-            ClusterTime(0)
-        } else {
-            self.now
-        }
+        if self.suspends_deadlines { ClusterTime(0) } else { self.now }
     }
 
     /// Revision of the keys that the running command changes.

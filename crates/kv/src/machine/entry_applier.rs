@@ -209,12 +209,6 @@ impl EntryApplier<'_, '_> {
                 }
                 // All replicas record the reply to a write with an id.
                 let mut budget = Budget::new(limits.write_reply_bytes_max(), wanted || write_id.is_some());
-                if mutants::is_any_planted()
-                    && let Some(write_id) = write_id
-                    && let Some(outcome) = self.mutated_in_slot(write_id, command, &mut budget)?
-                {
-                    return Ok(outcome);
-                }
                 let mut execute = |state: &mut _| execute(state, command, &limits, &mut budget);
                 let outcome = match write_id {
                     Some(write_id) => self.sessions.with_id(write_id, now, self.state, execute)?,

@@ -15,7 +15,6 @@ use crate::{
     codec::{Decoder, Encoding, put_bytes, put_list, put_varint},
     commands::run_id,
     data::overlay::Overlay,
-    mutants::{Mutant, planted},
     store::{
         layout::{FORMER_MEMBERS, MEMBER, SYSTEM, damaged},
         try_scan,
@@ -170,7 +169,7 @@ impl Members {
         levels: Levels,
         state: &mut Overlay<'_>,
     ) -> Outcome {
-        if self.has_removed_folder(folder) && !planted(Mutant::RemovedFolderJoins) {
+        if self.has_removed_folder(folder) {
             return Outcome::Refused(Refusal::NotAMember);
         }
         if let Some((node, _)) = self.iter().find(|(_, member)| member.folder == folder) {

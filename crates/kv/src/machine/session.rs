@@ -64,7 +64,6 @@ use crate::{
     StoreError, WriteId, WriteKind,
     codec::Encoding,
     data::{overlay::Overlay, record::Chunked},
-    mutants::{Mutant, planted},
     store::layout::damaged,
 };
 
@@ -219,9 +218,6 @@ impl Client {
     /// floor rose.
     fn acknowledge(&mut self, ack: Seq, state: &mut Overlay<'_>) -> bool {
         if ack <= self.floor {
-            return false;
-        }
-        if planted(Mutant::RecordsKept) {
             return false;
         }
         self.floor = ack;

@@ -24,10 +24,6 @@ pub fn set_server(clock_ahead_ms: u64, value_bytes_max: u32) {
     VALUE_BYTES_MAX.store(value_bytes_max, Ordering::Relaxed);
 }
 
-pub(crate) fn is_any_planted() -> bool {
-    PLANTED.load(Ordering::Relaxed) != 0
-}
-
 pub(crate) fn clock_ahead_ms() -> u64 {
     CLOCK_AHEAD_MS.load(Ordering::Relaxed)
 }

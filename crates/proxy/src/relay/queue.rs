@@ -3,10 +3,7 @@
 use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
-use pontoon_kv::{
-    Seq,
-    mutants::{Mutant, planted},
-};
+use pontoon_kv::Seq;
 
 use super::request::{self, Kind, PendingRequest, Progress};
 
@@ -87,7 +84,7 @@ impl Queue {
         if !(request.kind.writes() || request.seq.is_some() || is_between_writes) {
             return Some((request, Dispatch::Plain));
         }
-        (self.reads == 0 || planted(Mutant::ProxyWritesPassReads)).then_some((request, Dispatch::Numbered))
+        (self.reads == 0).then_some((request, Dispatch::Numbered))
     }
 
     /// Counts the next request as sent, with this number. `began_at` counts for its first attempt.
@@ -108,9 +105,6 @@ impl Queue {
         for (at, request) in self.requests.iter_mut().enumerate().take(self.sent) {
             if may_have_run(at, request) {
                 request.doubt();
-            }
-            if planted(Mutant::ProxyRenumbers) || request.kind.blocks() && planted(Mutant::ProxyForgetsPop) {
-                request.seq = None;
             }
         }
         self.sent = 0;

@@ -33,7 +33,7 @@ impl Replica {
         self.append_empty_entry();
         self.check_members();
         // A leader has its proposals in its own log. Only forwarded proposals can get lost.
-        if !self.leads() && !planted(Mutant::LeaderChangeUnnoticed) {
+        if !self.leads() {
             self.server_session.retry(self.now);
             self.calls.retry(self.now);
         }
@@ -66,7 +66,7 @@ impl Replica {
         let timeout = DISK_TIMEOUT_ELECTIONS * u64::from(self.config.election_ticks);
         let stalled = self.writes.disk().stalled_ticks();
         let hangs = stalled > 0 && stalled.is_multiple_of(timeout);
-        if hangs && self.leads() && !planted(Mutant::LeadsWithoutDisk) {
+        if hangs && self.leads() {
             self.hand_over();
         }
     }

@@ -97,9 +97,8 @@ impl Replica {
         if let Some(snapshot) = &self.raft.raft.raft_log.unstable.snapshot {
             self.membership_changes.on_snapshot(Index(snapshot.get_metadata().index));
         }
-        let late = if planted(Mutant::ChangeAppliedLate) { 20 } else { 0 };
-        let due = Index(self.applied.0.saturating_sub(late));
-        let is_due = |(index, _): &mut (Index, ConfState)| *index <= due;
+        let applied = self.applied;
+        let is_due = |(index, _): &mut (Index, ConfState)| *index <= applied;
         while let Some((_, next)) = self.membership_changes.committed.pop_front_if(is_due) {
             if *self.membership == next {
                 continue; // The entry only deleted the record of a member that left.

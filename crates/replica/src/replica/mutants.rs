@@ -1,30 +1,10 @@
 //! Planted bugs that need more than a condition: see [`pontoon_kv::mutants`].
 
-use pontoon_kv::{NodeId, WaitKey};
+use pontoon_kv::NodeId;
 
 use super::Replica;
 
 impl Replica {
-    /// Planted bug: mistakes another server's write for the write that this server has lost.
-    pub(super) fn taken_for_own(&self, key: WaitKey) -> WaitKey {
-        match (key, self.server_session.id(), self.server_session.oldest_repeated()) {
-            (WaitKey::Server(session, _), Some(own), Some(seq)) if session != own => {
-                WaitKey::Server(own, seq)
-            }
-            _ => key,
-        }
-    }
-
-    /// Planted bug: counts this leader's entries as stored before its disk has them.
-    pub(super) fn count_unwritten(&mut self) {
-        if self.leads() {
-            let (id, last) = (self.raft.raft.id, self.raft.raft.raft_log.last_index());
-            let own = self.raft.raft.mut_prs().get_mut(id).expect("a leader is a member");
-            own.maybe_update(last);
-            self.raft.raft.maybe_commit();
-        }
-    }
-
     pub(super) fn has_proposed_change(&self) -> bool {
         let raft = &self.raft.raft;
         raft.raft_log.term(raft.pending_conf_index).is_ok_and(|term| term == raft.term)

@@ -4,7 +4,6 @@
 use pontoon_kv::{
     CallId, Change, ClusterId, Command, Index, Outcome, Proposal, Proposer, SessionKind, WaitKey, WriteId,
     WriteKind,
-    mutants::{Mutant, planted},
 };
 use raft::eraftpb;
 
@@ -125,9 +124,6 @@ impl Replica {
 
     /// Whether the log has entries that are neither durable here nor committed.
     pub(super) fn append_in_flight(&self) -> bool {
-        if planted(Mutant::SingleVoterSendsEarly) && self.membership.voters.len() == 1 {
-            return false;
-        }
         let log = &self.raft.raft.raft_log;
         log.last_index() > log.persisted.max(log.committed)
     }
@@ -197,7 +193,6 @@ impl Replica {
     }
 
     fn on_outcome(&mut self, key: WaitKey, outcome: Outcome) {
-        let key = if planted(Mutant::WokenByIndex) { self.taken_for_own(key) } else { key };
         match key {
             // A write of another server, or of a session that this server has lost.
             WaitKey::Server(session, _) if Some(session) != self.server_session.id() => {}

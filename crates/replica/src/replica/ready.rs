@@ -24,7 +24,7 @@ impl Replica {
         let raft = &self.raft.raft;
         let leadership = (raft.term, raft.leader_id, raft.state);
         let changed = leadership != self.leadership && raft.leader_id != raft::INVALID_ID;
-        if changed && !planted(Mutant::LeaderChangeUnnoticed) {
+        if changed {
             self.server_session.propose_again(self.now);
             self.calls.propose_again();
             self.read_index.reads.ask_again(self.now);
@@ -88,9 +88,6 @@ impl Replica {
         // From now on raft-rs reads these entries from the window, before the disk has them.
         self.raft.mut_store().append(entries.clone());
         self.raft.advance_append_async(ready);
-        if planted(Mutant::CountsUnwritten) {
-            self.count_unwritten();
-        }
 
         if let Some(meta) = snapshot {
             self.clock.on_stamp(meta.clock.0);
@@ -178,9 +175,6 @@ impl Replica {
     }
 
     pub(super) fn start_read_round(&mut self) {
-        if planted(Mutant::ReadBeforeOwnTerm) {
-            self.read_index.confirm_too_early(&self.raft, self.now);
-        }
         if self.read_index.wants_round(&self.raft) {
             let id = self.call_id();
             self.read_index.start_round(id, &mut self.raft, self.now);

@@ -225,14 +225,6 @@ impl ServerSession {
         }
     }
 
-    /// For a planted bug: the oldest write, if it was proposed again after a timeout.
-    pub(crate) fn oldest_repeated(&self) -> Option<Seq> {
-        if self.retries == 0 || self.proposed == 0 {
-            return None;
-        }
-        Some(Seq(self.writes[0].seq))
-    }
-
     fn position(&self, seq: Seq) -> Option<usize> {
         let at = match self.writes.front() {
             Some(write) if write.seq == seq.0 => 0,

@@ -11,7 +11,6 @@ use super::{
 use crate::{
     Call, CommandError, Failure, Reply,
     data::collection::{Direction, Group, Pending, Stream, StreamId, next_count},
-    mutants::{Mutant, planted},
     redis::{argv::Options, numbers::parse_integer},
     store::layout::damaged,
 };
@@ -180,7 +179,7 @@ pub(super) fn xreadgroup(call: &mut Call) -> Result<Reply, Failure> {
             Some(deliver_again(call, &mut stream, &group, consumer, first, request.count_max)?)
         } else {
             let delivery = Delivery::choose(call, &stream, &group, &request, streams.is_empty())?;
-            let is_pending = !request.no_ack && !planted(Mutant::DeliveryAcknowledges);
+            let is_pending = !request.no_ack;
             let is_active = !delivery.idle.found.is_empty() || is_pending && !delivery.new.is_empty();
             let consumer = stream.see_consumer(call, key, &group, consumer_name, is_active)?;
             delivery.record(call, &mut stream, &mut group, consumer, is_pending)?;

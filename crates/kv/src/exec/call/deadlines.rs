@@ -76,7 +76,6 @@ impl Call<'_, '_> {
         match () {
             () if deadline <= applied => Ok(true),
             () if deadline > now => Ok(false),
-            () if planted(Mutant::ReadExpiresByOwnClock) => Ok(true),
             () => Err(Failure::Undecided),
         }
     }

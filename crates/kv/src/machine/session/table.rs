@@ -9,7 +9,6 @@ use crate::{
     codec::Encoding,
     data::{overlay::Overlay, record::Chunked},
     exec::blocking::Miss,
-    mutants::{Mutant, planted},
     store::{
         layout::{SESSION, damaged, session_key},
         try_scan,
@@ -133,8 +132,7 @@ impl Sessions {
     }
 
     pub(crate) fn close(&mut self, id: SessionId, kind: SessionKind, state: &mut Overlay<'_>) -> Outcome {
-        let may_close = |session: &&Session| session.is(kind) || planted(Mutant::ServersSessionClosed);
-        let Some(session) = self.by_id.get(&id).filter(may_close) else { return UNKNOWN };
+        let Some(session) = self.by_id.get(&id).filter(|session| session.is(kind)) else { return UNKNOWN };
         self.by_active.remove(&(session.active, id));
         self.remove(id, state);
         Outcome::Done
@@ -165,9 +163,7 @@ impl Sessions {
         };
         let before = session.replies();
         let Kind::Client(client) = &mut session.kind else { return refuse(Refusal::SessionUnknown) };
-        if let Err(refusal) = client.check_order(write_id)
-            && !planted(Mutant::SlotsUnordered)
-        {
+        if let Err(refusal) = client.check_order(write_id) {
             return refuse(refusal);
         }
         let mut changed = false;
@@ -199,24 +195,6 @@ impl Sessions {
         let after = session.replies();
         self.count(before, after);
         Ok(Outcome::Reply(reply))
-    }
-
-    /// Whether a request of a client's session is recorded. If not, returns a refusal that the
-    /// request could get.
-    pub(crate) fn recorded(&self, id: SessionId, seq: Seq) -> Result<(), Refusal> {
-        match self.by_id.get(&id).map(|session| &session.kind) {
-            Some(Kind::Client(client)) if client.records.iter().any(|record| record.seq == seq) => Ok(()),
-            Some(_) => Err(Refusal::Stale),
-            None => Err(Refusal::SessionUnknown),
-        }
-    }
-
-    /// Whether the session has recorded a request with a higher number.
-    pub(crate) fn is_below_highest(&self, write_id: WriteId) -> bool {
-        match self.by_id.get(&write_id.session).map(|session| &session.kind) {
-            Some(Kind::Client(client)) => client.records.iter().any(|record| record.seq > write_id.seq),
-            _ => false,
-        }
     }
 
     /// Counts a request in a server's session as executed, if it's the next one in order.

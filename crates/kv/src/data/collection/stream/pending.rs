@@ -13,13 +13,7 @@ use super::{
     groups::{Group, numbered, part},
     second_tree::{PENDING, PENDING_BY_CONSUMER, PENDING_BY_TIME, parse},
 };
-use crate::{
-    Failure,
-    codec::put_varint,
-    data::collection::Records,
-    mutants::{Mutant, planted},
-    store::layout::damaged,
-};
+use crate::{Failure, codec::put_varint, data::collection::Records, store::layout::damaged};
 
 /// Stands for the consumer of released entries.
 const NOBODY: u32 = u32::MAX;
@@ -218,9 +212,7 @@ impl Stream {
     ) -> Result<(), Failure> {
         let old = self.placed(records, group, id)?;
         if old.is_none_or(|old| old.pending.consumer != pending.consumer) {
-            if let Some(old) = old
-                && !planted(Mutant::ClaimLeavesOwner)
-            {
+            if let Some(old) = old {
                 self.take(records, &own_key(group, &old.pending, id))?;
             }
             self.put(records, &own_key(group, pending, id), &[])?;
