@@ -14,7 +14,7 @@ import threading
 import time
 from pathlib import Path
 
-import machines
+import cluster
 
 WORK = Path("/run/deploy")
 WAIT_SECONDS_MAX = 240
@@ -33,7 +33,7 @@ def step(text, began=time.monotonic()):
 
 
 def wait_for(description, attempt):
-    return machines.wait_for(description, attempt, WAIT_SECONDS_MAX)
+    return cluster.wait_for(description, attempt, WAIT_SECONDS_MAX)
 
 
 def spawn(name, command, **options):

@@ -10,7 +10,7 @@ import sys
 import threading
 import time
 
-from support import Connection
+from cluster import Connection
 
 CLIENTS = 4
 PAUSE_SECONDS = 0.02

@@ -4,16 +4,15 @@
 One server grows to five. Two are killed and lose their disks, and new ones take their places. Then two are removed, the
 leader among them, and the others are restarted one by one. Six clients append numbered tokens meanwhile.
 
-    cargo build --profile dist && bench/members.py
-    bench/members.py --preload-mb 1000      # with 1 GB of data, which each new server has to get
+    testing/system/members.py --preload-mb 1000      # with 1 GB of data, which each new server has to get
 """
 
+import shutil
 import signal
-import subprocess
 import threading
 import time
 
-from support import Cluster, Connection, argument_parser, eventually, store_megabytes
+from cluster import Cluster, Connection, argument_parser, eventually, print_header, print_row, store_megabytes
 
 CLIENTS = 6
 # Errors with these codes say that nothing was executed.
@@ -24,7 +23,7 @@ class Client(threading.Thread):
     """Appends its tokens in order. A token with an unknown outcome isn't sent again."""
 
     def __init__(self, number, cluster):
-        super().__init__()
+        super().__init__(daemon=True)
         self.number, self.cluster = number, cluster
         self.acknowledged, self.unknown, self.pause_max, self.stopped = [], [], 0, False
         self.connection, self.tries = None, number
@@ -75,8 +74,8 @@ def stages(cluster):
 
     def replace(server):
         member = cluster.info(server)["raft_node_id"].encode()
-        cluster.stop(server, signal.SIGKILL)
-        subprocess.run(["rm", "-r", f"{cluster.folder}/{server}"], check=True)
+        cluster.stop(server)
+        shutil.rmtree(cluster.folder / str(server))
         cluster.join(server)
         cluster.await_voters(gone=member)
 
@@ -110,7 +109,7 @@ def main():
         store_megabytes(args.port + 1, args.preload_mb)
         clients = [Client(number, cluster) for number in range(CLIENTS)]
         [client.start() for client in clients]
-        print(f"{'stage':20} {'seconds':>8} {'acknowledged':>13} {'unknown':>8} {'longest request':>16}")
+        print_header("stage", "seconds", "acknowledged", "unknown", "longest request, ms")
         for name, run in stages(cluster):
             before = [(len(client.acknowledged), len(client.unknown)) for client in clients]
             for client in clients:
@@ -121,12 +120,14 @@ def main():
             acknowledged = sum(len(client.acknowledged) - count for client, (count, _) in zip(clients, before))
             unknown = sum(len(client.unknown) - count for client, (_, count) in zip(clients, before))
             pause = max(client.pause_max for client in clients)
-            print(f"{name:20} {took:8.1f} {acknowledged:13} {unknown:8} {pause * 1000:13.0f} ms", flush=True)
+            print_row(name, f"{took:.1f}", f"{acknowledged:,}", unknown, f"{pause * 1000:,.0f}")
         for client in clients:
             client.stopped = True
         [client.join() for client in clients]
         lost, doubled, reordered = check(clients, cluster.ports()[0])
-        print(f"lost: {lost}, doubled: {doubled}, out of order: {reordered}")
+        print()
+        print_header("lost", "doubled", "out of order")
+        print_row(lost, doubled, reordered)
         return 1 if lost or doubled or reordered else 0
 
 

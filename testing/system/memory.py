@@ -5,22 +5,20 @@ The servers have their default settings, except for a long request timeout: othe
 requests. After each workload, all servers are killed, and execute their logs again. Prints the peaks of anonymous
 memory, and exits with 1 if the kernel has killed a server or a write has failed. It needs root, and 20 GB on the disk.
 
-    cargo build --release && bench/memory.py --pontoon target/release/pontoon
-    bench/memory.py --count 3 bits together     # only these workloads, with three requests each
+    testing/system/memory.py --count 3 bits together     # only these workloads, with three requests each
 """
 
 import contextlib
 import os
 import re
-import signal
 import socket
 import sys
 import threading
 from pathlib import Path
 
-from support import Cluster, Connection, argument_parser, eventually
+from cluster import PEER, ROOT, SERVERS, Cluster, Connection, argument_parser, encode, eventually, print_header, print_row, progress
 
-MIB, SERVERS = 1 << 20, [1, 2, 3]
+MIB = 1 << 20
 
 
 def script(text):
@@ -51,11 +49,6 @@ WRITES = {
     "deadlines": loop(240000, "'SET', ARGV[1] .. i .. key, value, 'EX', 1000", "local key, value = ('k'):rep(220), ('v'):rep(200)"),
     "with-reply": lambda tag: [["MULTI"], LARGE_REPLY, *loop(26, "'SETBIT', ARGV[1] .. i, 134217727, 1", FULL_HEAP)(tag), ["EXEC"]],
 }
-
-
-def encode(requests):
-    requests = [[word if isinstance(word, bytes) else str(word).encode() for word in words] for words in requests]
-    return b"".join(b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words) for words in requests)
 
 
 class Group:
@@ -96,14 +89,14 @@ def send_writes(port, write, count):
     """Sends the writes in one pipeline, and returns how many were executed."""
     connection, writes, executed = Connection(port), [write(f"{number}-") for number in range(count)], 0
     connection.socket.settimeout(900)
-    connection.socket.sendall(encode(request for requests in writes for request in requests))
+    connection.socket.sendall(b"".join(encode(request) for requests in writes for request in requests))
     for requests in writes:
         try:
             for _ in requests:
                 connection.read()
             executed += 1
         except OSError as error:
-            print(f"  {error}", file=sys.stderr)
+            progress(f"  {error}")
     return executed
 
 
@@ -121,9 +114,9 @@ def disturb(port, stop):
                 else:
                     stop.wait(3)
 
-    write = encode([["SET", "other", b"v" * 16 * MIB]])
-    clients = [(request, True) for request in (write, encode([["MGET", *["value"] * 4]]), encode([["EVAL_RO", FULL_HEAP, 0]]))]
-    clients += [(request, False) for request in (encode([LARGE_REPLY]), write[:-9]) * 3]
+    write = encode(["SET", "other", b"v" * 16 * MIB])
+    clients = [(request, True) for request in (write, encode(["MGET", *["value"] * 4]), encode(["EVAL_RO", FULL_HEAP, 0]))]
+    clients += [(request, False) for request in (encode(LARGE_REPLY), write[:-9]) * 3]
     threads = [threading.Thread(target=repeat, args=client) for client in clients]
     for thread in threads:
         thread.start()
@@ -132,7 +125,7 @@ def disturb(port, stop):
 
 def run(options, name, groups):
     """Returns the number of executed writes, and the peaks in MiB before and after the restart."""
-    peers = ",".join(f"127.0.0.1:{options.port + server + 1000}" for server in SERVERS)
+    peers = ",".join(f"127.0.0.1:{options.port + server + PEER}" for server in SERVERS)
     with Cluster(options.pontoon, options.port, "--peers", peers, "--request-timeout", "10m") as cluster:
 
         def start():
@@ -142,14 +135,13 @@ def run(options, name, groups):
         def probe(server, group):
             if group.kills():
                 return
-            if cluster.processes[server].poll() is not None:
-                sys.exit(f"server {server} has stopped:\n" + Path(f"{cluster.folder}/{server}.log").read_text()[-2000:])
-            Connection(options.port + server).call("DEL", "none")
+            assert cluster.processes[server].poll() is None, f"server {server} has stopped"
+            cluster.call(server, "DEL", "none")
 
         def settle():
             """Waits until all servers have executed all writes."""
             for server, group in zip(SERVERS, groups):
-                eventually(lambda: probe(server, group))
+                eventually(lambda: probe(server, group), 1800)
 
         start()
         settle()
@@ -163,7 +155,7 @@ def run(options, name, groups):
             thread.join()
         # The followers are still behind, and the leader's last write isn't in its files yet.
         for server in SERVERS:
-            cluster.stop(server, signal.SIGKILL)
+            cluster.stop(server)
         peak = take_peak(groups)
         start()
         settle()
@@ -175,7 +167,7 @@ def main():
     parser.add_argument("--count", type=int, default=10, help="requests in a pipeline")
     parser.add_argument("workloads", nargs="*", default=[*WRITES, "together"])
     options = parser.parse_args()
-    values = (Path(__file__).parent.parent / "packaging/helm/values.yaml").read_text()
+    values = (ROOT / "packaging/helm/values.yaml").read_text()
     limit = int(re.search(r"limits: { memory: (\d+)Gi", values)[1]) << 30
     groups, stop = [Group(server, limit) for server in SERVERS], threading.Event()
 
@@ -187,10 +179,10 @@ def main():
     watcher, failed = threading.Thread(target=watch), []
     watcher.start()
     try:
-        print(f"| workload | executed | peak, of {limit // MIB:,} MiB | in the replay |\n| --- | --- | --- | --- |")
+        print_header("workload", "executed", f"peak, of {limit // MIB:,} MiB", "in the replay")
         for name in options.workloads:
             executed, peak, replayed = run(options, name, groups)
-            print(f"| `{name}` | {executed} of {options.count} | {peak:,} | {replayed:,} |", flush=True)
+            print_row(f"`{name}`", f"{executed} of {options.count}", f"{peak:,}", f"{replayed:,}")
             if any(group.kills() for group in groups):
                 sys.exit("the kernel has killed a server")
             if executed < options.count:

@@ -5,22 +5,19 @@
 `busy` keeps a healthy cluster under full load, with one of the slowest permitted writes every 15 s. It prints the moves
 and the elections. The script exits with 1 if a pause is too long, or the busy cluster has a move or an election.
 
-    cargo build --release && bench/moves.py --pontoon target/release/pontoon silent busy
+    cargo build --release && testing/system/moves.py --pontoon target/release/pontoon silent busy
 """
 
 import contextlib
 import itertools
-import signal
 import socket
 import statistics
-import subprocess
 import sys
 import time
 import urllib.request
 
-from support import Cluster, Connection, argument_parser, eventually, info, running
+from cluster import ADMIN, SERVERS, Cluster, Connection, argument_parser, print_header, print_row
 
-SERVERS = [1, 2, 3]
 PAUSES_MAX = {"follower": 0.4, "leader": 0.9}
 
 # Each takes nearly the most steps, or the most work of Lua, that a write may.
@@ -33,69 +30,63 @@ SLOW_SCRIPTS = [
 
 @contextlib.contextmanager
 def cluster_with_proxy(options):
-    """Yields the cluster, and the ports of its proxy for clients and for metrics."""
-    port, admin = options.port + 10, options.port + 11
     # These accept connections, and never answer.
     dead = [socket.create_server(("127.0.0.1", 0), backlog=0) for _ in range(4)]
     with Cluster(options.pontoon, options.port) as cluster:
-        founders = ",".join(f"{server}=127.0.0.1:{options.port + 1000 + server}" for server in SERVERS)
-        for server in SERVERS:
-            cluster.start(server, "--id", str(server), "--cluster", founders)
-        cluster.run("wait")
-        servers = ",".join(f"127.0.0.1:{at}" for at in [*(one.getsockname()[1] for one in dead), *cluster.ports()])
-        proxy = [options.pontoon, "proxy", "--servers", servers, "--listen", f"127.0.0.1:{port}"]
-        with running([*proxy, "--admin-listen", f"127.0.0.1:{admin}", "--log-level", options.log_level]):
-            eventually(lambda: Connection(port).call("SET", "n", 0))
-            yield cluster, port, admin
+        cluster.found()
+        cluster.start_proxy(servers="".join(f"127.0.0.1:{one.getsockname()[1]}," for one in dead) + cluster.addresses())
+        yield cluster
 
 
-def samples(admin, name):
-    with urllib.request.urlopen(f"http://127.0.0.1:{admin}/metrics") as page:
+def samples(cluster, name):
+    with urllib.request.urlopen(f"http://127.0.0.1:{cluster.port + ADMIN}/metrics") as page:
         return [line for line in page.read().decode().splitlines() if line.startswith(f"pontoon_proxy_{name}")]
 
 
 def silent(options):
     pauses = {role: [] for role in PAUSES_MAX}
-    with cluster_with_proxy(options) as (cluster, port, admin):
-        client = Connection(port)
+    with cluster_with_proxy(options) as cluster:
+        client = Connection(cluster.port)
         for role in [*PAUSES_MAX] * options.rounds:
-            route = int(samples(admin, "route")[0].split('member="')[1].split('"')[0])
+            route = int(samples(cluster, "route")[0].split('member="')[1].split('"')[0])
             leader = route if role == "leader" else route % 3 + 1
             while cluster.leader() != leader:
-                cluster.run("transfer", str(leader))
+                cluster.run("transfer", leader)
             time.sleep(1 + len(pauses[role]) * 0.013)
-            cluster.processes[route].send_signal(signal.SIGSTOP)
-            began = time.monotonic()
-            client.call("INCR", "n")
-            pauses[role].append(time.monotonic() - began)
-            cluster.processes[route].send_signal(signal.SIGCONT)
+            with cluster.frozen(route):
+                began = time.monotonic()
+                client.call("INCR", "n")
+                pauses[role].append(time.monotonic() - began)
             cluster.run("wait")
+    print_header("silent server", "median pause, s", "longest pause, s")
     for role, seconds in pauses.items():
-        print(f"behind a silent {role}: median {statistics.median(seconds):.2f} s, longest {max(seconds):.2f} s")
+        print_row(role, f"{statistics.median(seconds):.2f}", f"{max(seconds):.2f}")
+    print()
     return all(statistics.median(pauses[role]) <= limit for role, limit in PAUSES_MAX.items())
 
 
 def busy(options):
-    with cluster_with_proxy(options) as (cluster, port, admin), contextlib.ExitStack() as loads:
+    with cluster_with_proxy(options) as cluster:
         term = lambda: max(int(cluster.info(server)["raft_term"]) for server in SERVERS)
         first_term, end, times = term(), time.monotonic() + options.minutes * 60, []
         commands = [["SET", "key:__rand_int__", "v" * 64], ["GET", "key:__rand_int__"], ["ZADD", "board", 1, "__rand_int__"]]
-        load = ["redis-benchmark", "-p", port, "-c", 17, "-P", 16, "-r", 100_000, "-n", 2_000_000_000]
-        start = lambda words: loads.enter_context(running([*load, *words], stderr=subprocess.DEVNULL))
+        load = ["redis-benchmark", "-p", cluster.port, "-c", 17, "-P", 16, "-r", 100_000, "-n", 2_000_000_000]
+        start = lambda words: cluster.spawn("load", [*load, *words])
         processes, errors = [start(words) for words in commands], 0
         for script in itertools.takewhile(lambda _: time.monotonic() < end, itertools.cycle(SLOW_SCRIPTS)):
             began = time.monotonic()
             with contextlib.suppress(ConnectionError):  # The endless one is stopped with an error.
-                Connection(port).call("EVAL", script, 0)
+                Connection(cluster.port).call("EVAL", script, 0)
             times.append(time.monotonic() - began)
             time.sleep(max(0, began + 15 - time.monotonic()))
             # redis-benchmark ends at its first error.
             for at in [at for at, process in enumerate(processes) if process.poll() is not None]:
                 processes[at], errors = start(commands[at]), errors + 1
-        moves, elections = [line for line in samples(admin, "moves_total") if not line.endswith(" 0")], term() - first_term
-        requests = sum(int(info(at, "stats")["total_commands_processed"]) for at in cluster.ports())
-    print(f"{requests:,} requests and {len(times)} slow writes of up to {max(times):.1f} s: ", end="")
-    print(f"{errors} errors, {elections} elections, moves: {moves or 0}")
+        moves, elections = [line for line in samples(cluster, "moves_total") if not line.endswith(" 0")], term() - first_term
+        requests = sum(int(cluster.info(server, "stats")["total_commands_processed"]) for server in SERVERS)
+    print_header("requests", "slow writes", "slowest, s", "errors", "elections", "moves")
+    print_row(f"{requests:,}", len(times), f"{max(times):.1f}", errors, elections, ", ".join(moves) or 0)
+    print()
     return not moves and not elections
 
 
@@ -103,6 +94,5 @@ parser = argument_parser(__doc__, port=17500)
 parser.add_argument("parts", nargs="+", choices=["silent", "busy"])
 parser.add_argument("--rounds", type=int, default=9)
 parser.add_argument("--minutes", type=float, default=10)
-parser.add_argument("--log-level", default="off", help="that of the proxy")
 options = parser.parse_args()
 sys.exit(not all([{"silent": silent, "busy": busy}[part](options) for part in options.parts]))

@@ -5,8 +5,8 @@ Real clients with default settings write to three servers. Then a fault hits the
 is the leader in the first round, a follower in the second if the clients stay with one, and so on. The script fails if
 Pontoon breaks a promise of docs/clients.md. It needs root, for network namespaces.
 
-    .ci/install network python-clients node-clients && apt-get install haproxy redis-server
-    cargo build --profile dist && bench/failover.py --rounds 10 proxy name:cut redis:kill
+    apt-get install haproxy && cargo build --profile dist
+    testing/system/failover.py --pontoon target/dist/pontoon --rounds 10 proxy name:cut redis:kill
 """
 
 import argparse
@@ -16,15 +16,15 @@ import contextlib
 import json
 import math
 import os
-import pathlib
+import re
 import subprocess
 import sys
 import tempfile
 import threading
 import time
 
-from machines import HOSTS, ISOLATED, NAME, PORT, Machines, Pontoon, Redis, hosts_in_use, wait_for
-from support import Connection, argument_parser
+from cluster import ADMIN, ISOLATED, SERVERS, SYSTEM, TOOLS, Cluster, Connection, Machines, Programs
+from cluster import argument_parser, eventually, info, install, print_header, print_row, progress, run, wait_for
 
 WAYS = {
     "proxy": "`pontoon proxy` on the application's machine",
@@ -46,14 +46,72 @@ LIBRARIES = ["redis-py", "ioredis", "node-redis", "coredis"]
 UNDERSTAND_MOVING = ["redis-py", "ioredis", "node-redis"]
 CLIENTS = [*LIBRARIES, "valkey-glide", "BullMQ", "BRPOP"]
 
-BENCH = pathlib.Path(__file__).resolve().parent
-TOOLS = BENCH.parent / "target/tools"
+HOSTS = Machines.HOSTS
+PORT, SENTINEL_PORT = 6379, 26379
 PACE_SECONDS = 0.1
 # Just before the fault, the writers don't pause, so that the fault meets requests in flight.
 BURST_SECONDS = 0.3
 # Clients must work this long after the fault, or after the end of a drained server. That's beyond their timeouts.
 WATCH_SECONDS = 6
 TRIAL_SECONDS_MAX = 900
+
+
+class Pontoon(Cluster):
+    """Three servers, each on its own machine."""
+
+    def __init__(self, machines, program, *flags):
+        super().__init__(program, PORT, "--insecure", *flags)
+        self.machines = machines
+        self.environment["PONTOON_SECRET"] = os.urandom(16).hex()
+
+    def endpoint(self, server):
+        return HOSTS[server], PORT
+
+    def spawn(self, name, command, **options):
+        return super().spawn(name, self.machines.on(name, command) if name in SERVERS else command, **options)
+
+    def start_balancer(self):
+        lines = ["listen pontoon", "mode tcp", f"bind 127.0.0.1:{PORT}", "balance first", "option httpchk GET /readyz"]
+        lines += ["option redispatch", "timeout connect 1s", "timeout client 1h", "timeout server 1h"]
+        lines += [f"default-server check port {PORT + ADMIN} inter 500ms fall 2 on-marked-down shutdown-sessions"]
+        lines += [f"server {host} {host}:{PORT}" for host in HOSTS.values()]
+        process = self.spawn("haproxy", ["haproxy", "-f", write_lines(self.folder / "haproxy.cfg", lines)])
+        wait_for("HAProxy", lambda: Connection(PORT).call("SET", "ready", "yes"))
+        return process
+
+
+class Redis(Programs):
+    """A primary, two replicas and three Sentinels, set for safe data and a quick failover."""
+
+    def __init__(self, machines, program):
+        self.machines, self.program = machines, program
+
+    def start(self, machine, name, lines, *flags):
+        settings = write_lines(self.folder / f"{name}.conf", ["protected-mode no", f"dir {self.folder}/{machine}", *lines])
+        self.spawn(name, self.machines.on(machine, [self.program, settings, *flags]))
+
+    def found(self):
+        server = ["appendonly yes", "appendfsync always", "min-replicas-to-write 1", "min-replicas-max-lag 1"]
+        server += ["repl-diskless-sync-delay 0"]
+        sentinel = [f"sentinel monitor mymaster {HOSTS[1]} {PORT} 2", "sentinel down-after-milliseconds mymaster 1000"]
+        sentinel += ["sentinel failover-timeout mymaster 5000"]
+        for machine in SERVERS:
+            (self.folder / str(machine)).mkdir()
+            self.start(machine, machine, [*server, f"replicaof {HOSTS[1]} {PORT}" if machine != 1 else ""])
+        wait_for("the replicas", lambda: all(info(PORT, host=HOSTS[replica])["master_link_status"] == "up" for replica in (2, 3)))
+        for machine in SERVERS:
+            self.start(machine, f"sentinel-{machine}", sentinel, "--sentinel")
+        for host in HOSTS.values():
+            wait_for("the Sentinels", lambda: "slaves=2,sentinels=3" in info(SENTINEL_PORT, host=host)["master0"])
+
+    def leader(self, among=SERVERS):
+        is_primary = lambda machine: info(PORT, "replication", host=HOSTS[machine])["role"] == "master"
+        return wait_for("a primary", lambda: next(filter(is_primary, among), None))
+
+
+def write_lines(path, lines):
+    path.write_text("\n".join(lines) + "\n")
+    return path
 
 
 class Application:
@@ -64,16 +122,16 @@ class Application:
     `[kind, worker, time, text]`. The kind is `acknowledged` or `received` with an id, or `error` with a message.
     """
 
-    def __init__(self, machines, client, mode, addresses):
+    def __init__(self, system, client, mode, addresses):
         self.client, self.events = client, []
         self.workers = 4 + {"BullMQ": 1, "BRPOP": 2}.get(client, 0)
         if client in ["ioredis", "node-redis", "BullMQ"]:
-            program = ["node", BENCH / "failover_client.js"]
+            program = ["node", SYSTEM / "clients/failover_client.js"]
         else:
-            program = [TOOLS / "python-clients/bin/python", BENCH / "failover_client.py"]
+            program = [TOOLS / "python-clients/bin/python", SYSTEM / "clients/failover_client.py"]
         environment = {**os.environ, "NODE_PATH": f"{TOOLS}/node-clients/node_modules"}
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
-        self.process = machines.start(client, [*program, client, mode, json.dumps(addresses)], env=environment, **pipes)
+        self.process = system.spawn(client, [*program, client, mode, json.dumps(addresses)], env=environment, **pipes)
         self.reader = threading.Thread(target=self.read, daemon=True)
         self.reader.start()
         self.set_pace(PACE_SECONDS)
@@ -130,53 +188,67 @@ def connect(system, way):
     if way in ["proxy", "balancer"]:
         return "plain", [("127.0.0.1", PORT)], system.start_proxy() if way == "proxy" else system.start_balancer()
     if way in ["sentinel", "redis"]:
-        return "sentinel", [(host, system.sentinel_port) for host in HOSTS], None
+        return "sentinel", [(host, SENTINEL_PORT if way == "redis" else PORT) for host in HOSTS.values()], None
     if way == "cluster":
-        system.enable_cluster_mode()
-        return "cluster", [(host, PORT) for host in HOSTS], None
-    return "plain", [(NAME if way == "name" else HOSTS[0], PORT)], None
+        system.run("config", "cluster-mode", "yes")
+        wait_for("cluster mode", lambda: all(system.call(server, "CLUSTER", "SLOTS") for server in SERVERS))
+        return "cluster", [(host, PORT) for host in HOSTS.values()], None
+    return "plain", [(Machines.NAME if way == "name" else HOSTS[1], PORT)], None
+
+
+def machines_in_use():
+    """Returns the machine to which each process sends the most bytes during half a second, by process id."""
+
+    def bytes_sent():
+        pattern = r"(\S+)\s+10\.0\.0\.(\d):\d+\s+users:.*?pid=(\d+).*?bytes_sent:(\d+)"
+        sockets = re.findall(pattern, run("ss", "--tcp", "--info", "--numeric", "--processes", "--oneline"))
+        return collections.Counter({(int(process), int(machine), source): int(sent) for source, machine, process, sent in sockets})
+
+    before = bytes_sent()
+    time.sleep(0.5)
+    totals = collections.defaultdict(collections.Counter)
+    for (process, machine, _), sent in (bytes_sent() - before).items():
+        totals[process][machine] += sent
+    return {process: machines.most_common(1)[0][0] for process, machines in totals.items()}
 
 
 def find_victim(senders):
-    """Returns the host that most clients use, and those clients. `senders` has each client's process id."""
-    in_use = hosts_in_use()
+    """Returns the machine that most clients use, and those clients. `senders` has each client's process id."""
+    in_use = machines_in_use()
     if not all(sender in in_use for sender in senders.values()):
         return None
     [(victim, _)] = collections.Counter(in_use[sender] for sender in senders.values()).most_common(1)
     return victim, [client for client, sender in senders.items() if in_use[sender] == victim]
 
 
-def trial(options, way, fault, role, folder):
-    """Causes one fault. Returns the outcome for each client that it has hit."""
-    machines = Machines(folder)
-    flags = ["--no-moving", "--drain-time", "2s"] if way == "balancer" else []
-    system = Redis(machines, options.redis) if way == "redis" else Pontoon(machines, options.pontoon, flags)
+def cause_fault(options, system, way, fault, role):
+    """Returns the outcome for each client that the fault has hit."""
     mode, addresses, relay = connect(system, way)
     clients = [client for client in options.clients if client != "valkey-glide" or way == "cluster"]
-    applications = [Application(machines, client, mode, addresses) for client in clients]
+    applications = [Application(system, client, mode, addresses) for client in clients]
     for application in applications:
         wait_for(application.client, lambda: application.works_after(0))
 
     senders = {application.client: (relay or application.process).pid for application in applications}
     victim, hit = wait_for("requests", lambda: find_victim(senders))
-    if mode == "plain" and (wait_for("a leader", system.leader) == victim) != (role == "leader"):
-        system.transfer(victim if role == "leader" else next(host for host in HOSTS if host != victim))
+    if mode == "plain" and (system.leader() == victim) != (role == "leader"):
+        system.run("transfer", victim if role == "leader" else min(set(SERVERS) - {victim}))
         victim, hit = wait_for("requests", lambda: find_victim(senders))
-    leader = wait_for("a leader", system.leader)
+    leader = system.leader()
     victim = leader if role == "remote-leader" else victim
     was_leader = victim == leader
 
     [application.set_pace(0) for application in applications]
     time.sleep(BURST_SECONDS)
     fault_time = time.time()
-    getattr(machines, fault)(victim)
+    getattr(system.machines, fault)(victim)
     [application.set_pace(PACE_SECONDS) for application in applications]
 
     if fault == "drain":
-        wait_for("the server's end", lambda: machines.has_stopped(victim))
+        wait_for("the server's end", lambda: not system.machines.processes(victim))
     watched_until = time.time() + WATCH_SECONDS
-    survivors = [host for host in HOSTS if host != victim]
-    wait_for("a new leader", lambda: system.leader(survivors))
+    survivors = set(SERVERS) - {victim}
+    system.leader(survivors)
     watched_until = max(watched_until, time.time())
     deadline = max(fault_time + options.patience, watched_until + 2)
     while time.time() < deadline and not all(application.works_after(watched_until) for application in applications):
@@ -185,9 +257,9 @@ def trial(options, way, fault, role, folder):
     went_on = {application: application.works_after(watched_until) for application in applications}
     with concurrent.futures.ThreadPoolExecutor(len(applications)) as pool:
         list(pool.map(lambda application: application.stop(options.patience if went_on[application] else 3), applications))
-    leader, outcomes = wait_for("a leader", lambda: system.leader(survivors)), {}
+    leader, outcomes = system.leader(survivors), {}
     for application in (application for application in applications if application.client in hit):
-        [stored] = wait_for("the data", lambda: [application.stored(leader)])
+        stored = eventually(lambda: application.stored(HOSTS[leader]))
         outcomes[application.client] = {**application.outcome(stored, fault_time, went_on[application]), "leader": was_leader}
     return outcomes
 
@@ -216,30 +288,35 @@ def broken_promises(options, way, fault, outcomes):
                 yield f"{client}: {name} is {figures[name]:g}, and errors are {sorted(set(outcome['errors']))}"
 
 
-def isolated_trial(options, way, fault, role):
+def trial(options, way, fault, role):
+    """Causes one fault on new machines, and prints the outcomes as JSON. Fails if a promise is broken."""
+    flags = ["--no-moving", "--drain-time", "2s"] if way == "balancer" else []
+    with Redis(Machines(), options.redis) if way == "redis" else Pontoon(Machines(), options.pontoon, *flags) as system:
+        system.found()
+        outcomes = cause_fault(options, system, way, fault, role)
+        print(json.dumps(outcomes))
+        if broken := list(broken_promises(options, way, fault, outcomes)):
+            sys.exit("\n".join(broken))
+
+
+def isolated_trial(way, fault, role):
     """Runs a trial in new namespaces. Returns its outcomes, and whether it ran and kept all promises."""
+    # A trial that runs out of time can't remove its own folder.
     with tempfile.TemporaryDirectory() as folder:
-        command = [*ISOLATED, sys.executable, __file__, *sys.argv[1:], "--trial", way, fault, role, folder]
-        result = subprocess.run(command, stdout=subprocess.PIPE, timeout=TRIAL_SECONDS_MAX)
-        outcomes = {} if result.returncode else json.loads(result.stdout)
-        failures = list(broken_promises(options, way, fault, outcomes)) if outcomes else ["the trial didn't finish"]
-        lines = [f"{way}:{fault} at the {role}: {'FAILED' if failures else 'done'}", *failures]
-        for log in sorted(pathlib.Path(folder).glob("*.log")) if failures else []:
-            lines += [f"  {log.stem}: {line}" for line in log.read_text().splitlines()[-20:]]
-        print("\n".join(lines), file=sys.stderr)
-        return outcomes, not failures
+        command = [*ISOLATED, sys.executable, __file__, *sys.argv[1:], "--trial", way, fault, role]
+        result = subprocess.run(command, capture_output=True, text=True, timeout=TRIAL_SECONDS_MAX, env={**os.environ, "TMPDIR": folder})
+    progress(f"{result.stderr}{way}:{fault} at the {role}: {'FAILED' if result.returncode else 'done'}")
+    return json.loads(result.stdout or "{}"), result.returncode == 0
 
 
 def print_table(options, rows):
-    print("| way | fault | client | faults (at the leader) | acknowledged | errors | lost | twice | longest pause, s |")
-    print(f"|{' --- |' * 9}")
+    print_header("way", "fault", "client", "faults (at the leader)", "acknowledged", "errors", "lost", "twice", "longest pause, s")
     for row, outcomes in rows.items():
         leaders, acknowledged, lost, twice = (sum(one[name] for one in outcomes) for name in ["leader", "acknowledged", "lost", "twice"])
         errors, pauses = sum(len(one["errors"]) for one in outcomes), [one["pause"] for one in outcomes]
         stuck = pauses.count(math.inf)
         pause = f"over {options.patience} in {stuck} of {len(pauses)}" if stuck else f"{max(pauses):.1f}"
-        cells = [*row, f"{len(outcomes)} ({leaders})", f"{acknowledged:,}", errors, lost, twice, pause]
-        print(f"| {' | '.join(map(str, cells))} |")
+        print_row(*row, f"{len(outcomes)} ({leaders})", f"{acknowledged:,}", errors, lost, twice, pause)
 
 
 def cases(text):
@@ -261,15 +338,16 @@ def main():
     arguments.add_argument("--patience", type=int, default=30, help="seconds after which a client counts as stuck")
     arguments.add_argument("--any-pause", action="store_true", help="for a busy machine: only a stuck client is too slow")
     arguments.add_argument("--redis", default="redis-server", help="the program of Redis")
-    arguments.add_argument("--trial", nargs=4, help=argparse.SUPPRESS)
+    arguments.add_argument("--trial", nargs=3, help=argparse.SUPPRESS)
     options = arguments.parse_args()
     if options.trial:
-        return print(json.dumps(trial(options, *options.trial)))
+        return trial(options, *options.trial)
 
+    install("redis", "network", "python-clients", "node-clients")
     chosen = [case for some in options.cases or map(cases, WAYS) for case in some]
     trials = [(*case, options.roles[number % len(options.roles)]) for case in chosen for number in range(options.rounds)]
     with concurrent.futures.ThreadPoolExecutor(options.jobs) as pool:
-        results = list(pool.map(lambda one: isolated_trial(options, *one), trials))
+        results = list(pool.map(lambda one: isolated_trial(*one), trials))
     rows = collections.defaultdict(list)
     for (way, fault, _), (outcomes, _) in zip(trials, results):
         for client, outcome in outcomes.items():

@@ -3,8 +3,8 @@
 
 Prints each figure next to its limit, and exits with 1 if one is missed. All of it takes about half an hour.
 
-    cargo build --profile dist && bench/bounds.py
-    bench/bounds.py --scale 0.1 space join     # only these checks, with a tenth of the data
+    cargo build --profile dist && testing/system/bounds.py --pontoon target/dist/pontoon
+    testing/system/bounds.py --scale 0.1 space join     # only these checks, with a tenth of the data
 """
 
 import json
@@ -13,14 +13,15 @@ import random
 import subprocess
 import time
 
-from support import Cluster, Connection, argument_parser, eventually, running, store_leaderboard, store_megabytes
+from cluster import Cluster, Connection, argument_parser, eventually, print_header, print_row, run, running
+from cluster import store_leaderboard, store_megabytes
 
-MB, MIB = 10**6, 1 << 20
+MB = 10**6
 VALUE_BYTES = 100_000
 
 
 def within(title, figure, limit):
-    print(f"{'ok    ' if figure <= limit else 'MISSED'} {title}: {figure:,.2f}, at most {limit:,}", flush=True)
+    print_row(title, f"{figure:,.2f}", f"{limit:,}" if figure <= limit else f"{limit:,}: **missed**")
     return figure <= limit
 
 
@@ -30,7 +31,7 @@ def folder_bytes(folder):
 
 
 def bench(options, port, *flags):
-    return [options.pontoon, "bench", "--servers", f"127.0.0.1:{port}", "--json", *map(str, flags)]
+    return [options.pontoon, "bench", "--servers", f"127.0.0.1:{port}", "--json", *flags]
 
 
 def memory(options):
@@ -100,7 +101,7 @@ def join(options):
         cluster.await_voters()
         port = options.port + cluster.leader()
         store_megabytes(port, int(2000 * options.scale))
-        rate = int(json.loads(subprocess.check_output(bench(options, port, "--seconds", 5)))["operations_per_second"] / 2)
+        rate = int(json.loads(run(*bench(options, port, "--seconds", 5)))["operations_per_second"] / 2)
         with running(bench(options, port, "--rate", rate, "--seconds", 900)):
             started, applied = time.monotonic(), lambda server: int(cluster.info(server)["raft_applied_index"])
             cluster.join(4)
@@ -108,8 +109,7 @@ def join(options):
             while min(map(applied, (1, 2, 3))) > applied(4) and time.monotonic() < started + 600:
                 time.sleep(0.1)
             yield within(f"seconds until a new server has caught up with {rate:,} writes a second", time.monotonic() - started, 590)
-        with open(f"{cluster.folder}/4.log") as log:
-            yield within("snapshots that it received", log.read().count("snapshot received"), 1)
+        yield within("snapshots that it received", cluster.log(4).count("snapshot received"), 1)
 
 
 def main():
@@ -118,6 +118,7 @@ def main():
     arguments.add_argument("checks", nargs="*", default=list(checks), help=", ".join(checks))
     arguments.add_argument("--scale", type=float, default=1, help="a factor for the amounts of data")
     options = arguments.parse_args()
+    print_header("figure", "measured", "at most")
     return 0 if all([passed for name in options.checks for passed in checks[name](options)]) else 1
 
 

@@ -4,7 +4,7 @@
 `healthy` checks that they name nothing under a full load, and `cost` that an open console takes at most 2% of a server's
 processor time under that load. These two need a quiet machine.
 
-    cargo build --profile dist && bench/doctor.py
+    cargo build --profile dist && testing/system/doctor.py --pontoon target/dist/pontoon
 """
 
 import json
@@ -15,7 +15,7 @@ import sys
 import time
 import urllib.request
 
-from support import Cluster, Connection, argument_parser, redis_benchmark, running
+from cluster import ADMIN, ROOT, SERVERS, SYSTEM, Cluster, argument_parser, print_header, print_row, redis_benchmark, run
 
 FAULTY, ASKED = 2, 1
 FAULTS = ["slow-disk", "little-memory", "wrong-clock"]
@@ -24,69 +24,64 @@ KEYS = 20_000
 
 def start(cluster, *flags, library=None):
     """Starts three servers. Only the faulty one gets the flags and the library."""
-    members = ",".join(f"{server}=127.0.0.1:{cluster.port + server + 1000}" for server in (1, 2, 3))
-    environment = None
+    environment = {}
     if library:
         # The folder of the data may forbid programs.
-        built = os.path.abspath(f"target/{library}.so")
-        subprocess.run(["cc", "-shared", "-fPIC", "-o", built, f"bench/{library}.c"], check=True)
-        environment = {**os.environ, "LD_PRELOAD": built, "SLOW_READS_FILE": f"{cluster.folder}/slow"}
-    for server in (1, 2, 3):
-        own = ["--id", str(server), "--cluster", members, "--admin-listen", f"127.0.0.1:{cluster.port + server + 2000}"]
-        cluster.start(server, *own, *(flags if server == FAULTY else []), env=environment if server == FAULTY else None)
+        built = ROOT / f"target/{library}.so"
+        run("cc", "-shared", "-fPIC", "-o", built, SYSTEM / f"preload/{library}.c")
+        environment = {"LD_PRELOAD": built, "SLOW_READS_FILE": cluster.folder / "slow"}
+    cluster.start_founder(FAULTY, *flags, env=environment)
+    for server in set(SERVERS) - {FAULTY}:
+        cluster.start_founder(server)
     cluster.run("wait")
 
 
 def console(cluster, request):
-    return json.load(urllib.request.urlopen(f"http://127.0.0.1:{cluster.port + ASKED + 2000}/api/{request}"))
+    return json.load(urllib.request.urlopen(f"http://{cluster.address(ASKED, ADMIN)}/api/{request}"))
 
 
 def problems(cluster):
     """Returns the findings of `pontoon doctor`, and those of the console."""
-    doctor = [cluster.binary, "doctor", "--json", "--servers", f"127.0.0.1:{cluster.port + ASKED}", "--timeout", "1m"]
+    doctor = [cluster.binary, "doctor", "--json", "--servers", cluster.address(ASKED), "--timeout", "1m"]
     return json.loads(subprocess.run(doctor, stdout=subprocess.PIPE).stdout)["problems"], console(cluster, "overview")["problems"]
 
 
-def load(cluster, *options):
-    servers = ",".join(f"127.0.0.1:{port}" for port in cluster.ports())
-    return running([cluster.binary, "bench", "--servers", servers, "--seconds", "3600", *options], stderr=subprocess.DEVNULL)
-
-
 def plant(cluster, cause):
-    """Starts the servers, and returns the load that reveals the fault."""
+    """Starts the servers, and a load that reveals the fault."""
     if cause == "little-memory":
         start(cluster, "--store-bytes", "1MiB", library="slow_reads")
         redis_benchmark(cluster.port + ASKED, ["SET", "key:__rand_int__", os.urandom(128).hex()], KEYS, KEYS, in_flight=4)
-        pathlib.Path(cluster.folder, "slow").touch()
-        return running(["redis-benchmark", "-p", cluster.port + FAULTY, "-c", 4, "-P", 16, "-r", KEYS, "-l", "-t", "get"])
+        (cluster.folder / "slow").touch()
+        cluster.spawn("load", ["redis-benchmark", "-p", cluster.port + FAULTY, "-c", 4, "-P", 16, "-r", KEYS, "-l", "-t", "get", "--csv"])
+        return
     if cause == "slow-disk":
         start(cluster, "--fault-fsync-delay-ms", "40")
     else:
         start(cluster, library="wrong_clock")
-    return load(cluster, "--rate", "200")
+    cluster.start_load("--servers", cluster.addresses(), "--rate", 200)
 
 
 def fault(cluster, cause):
-    with plant(cluster, cause):
-        began = time.monotonic()
-        while time.monotonic() < began + 120:
-            found = problems(cluster)
-            if all(any((problem["cause"], problem["server"]) == (cause, FAULTY) for problem in part) for part in found):
-                print(f"{cause}: named after {time.monotonic() - began:.0f} s:", *(problem["sentence"] for problem in found[0]))
-                return True
-            time.sleep(0.5)
-    print(f"{cause}: not named: {found}")
+    plant(cluster, cause)
+    began = time.monotonic()
+    while time.monotonic() < began + 120:
+        found = problems(cluster)
+        if all(any((problem["cause"], problem["server"]) == (cause, FAULTY) for problem in part) for part in found):
+            print_row(cause, f"named after {time.monotonic() - began:.0f} s: " + " ".join(problem["sentence"] for problem in found[0]))
+            return True
+        time.sleep(0.5)
+    print_row(cause, f"**not named:** {found}")
     return False
 
 
 def healthy(cluster, seconds):
-    start(cluster)
-    with load(cluster):
-        time.sleep(seconds)
-        found = sum(problems(cluster), [])
-        point = console(cluster, "overview")["points"][-1]
-    rate = point["reads"] + point["writes"]
-    print(f"healthy: {len(found)} problems after {seconds} s, at {rate:,} requests/s", *{problem["sentence"] for problem in found})
+    cluster.found()
+    cluster.start_load("--servers", cluster.addresses())
+    time.sleep(seconds)
+    found = sum(problems(cluster), [])
+    point = console(cluster, "overview")["points"][-1]
+    rate, sentences = point["reads"] + point["writes"], {problem["sentence"] for problem in found}
+    print_row("healthy", " ".join([f"{len(found)} problems after {seconds} s, at {rate:,} requests/s", *sentences]))
     return rate > 0 and not found
 
 
@@ -112,14 +107,15 @@ def cost(cluster, seconds):
             if second % 3 == 0:
                 console(cluster, "slow")
 
-    start(cluster)
-    for port in cluster.ports():
-        Connection(port).call("CONFIG", "SET", "slowlog-log-slower-than", 1000)
-    with load(cluster):
-        loaded, duration = processor_time(cluster, lambda: time.sleep(seconds))
+    cluster.found()
+    for server in SERVERS:
+        cluster.call(server, "CONFIG", "SET", "slowlog-log-slower-than", 1000)
+    load = cluster.start_load("--servers", cluster.addresses())
+    loaded, duration = processor_time(cluster, lambda: time.sleep(seconds))
+    load.kill()
     after = console(cluster, "overview")["points"][-2]["at_ms"]
     console_share, load_share = processor_time(cluster, watch)[0] / 600, loaded / duration
-    print(f"cost: the console takes {console_share:.2%} of a core, and the load {load_share:.0%}: {console_share / load_share:.2%}")
+    print_row("cost", f"the console takes {console_share:.2%} of a core, and the load {load_share:.0%}: {console_share / load_share:.2%}")
     return console_share <= 0.02 * load_share
 
 
@@ -129,6 +125,7 @@ def main():
     arguments.add_argument("--seconds", type=int, default=45, help="length of the load; 900 fill the servers' history")
     options = arguments.parse_args()
     passed = []
+    print_header("check", "result")
     for check in options.checks:
         with Cluster(options.pontoon, options.port, "--request-timeout", "1m") as cluster:
             measure = {"healthy": healthy, "cost": cost}
