@@ -11,8 +11,12 @@ permissions:
 
 jobs:
   checks:
+    strategy:
+      fail-fast: false
+      matrix:
+        group: [lints, tests, system]
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 45
     # `.ci/install` needs Debian. Some checks create namespaces as root, and keep their data in memory.
     container:
       image: rust:1.95.0-bookworm
@@ -26,7 +30,17 @@ jobs:
         with: { init-shell: none }
       - run: apt-get update && apt-get install --yes --no-install-recommends python3-venv
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: .ci/run
+      # Cargo's downloads and the compiled dependencies. The action leaves out the workspace's own crates.
+      - uses: Swatinem/rust-cache@v2
+        with:
+          key: ${{ matrix.group }}
+          save-if: ${{ github.ref == 'refs/heads/main' }}
+      # This step comes later, so it saves the tools before the other one prunes `target`.
+      - uses: actions/cache@v4
+        with:
+          path: target/tools
+          key: tools-${{ matrix.group }}-${{ hashFiles('.ci/install') }}
+      - run: .ci/run ${{ matrix.group }}
 
   image:
     runs-on: ubuntu-24.04
@@ -34,4 +48,4 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with: { persist-credentials: false }
-      - run: .ci/image
+      - run: testing/system/image

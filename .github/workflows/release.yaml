@@ -55,7 +55,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with: { persist-credentials: false }
-      - run: .ci/image dist
+      - run: testing/system/image dist
       - shell: bash
         run: |
           version=${GITHUB_REF_NAME#v}

@@ -20,6 +20,8 @@ SERVERS = [1, 2, 3]
 # Distances from a server's port for clients to its other two ports.
 PEER, ADMIN = 1000, 2000
 WAIT_SECONDS_MAX = 120
+# With these flags, requests on a busy machine wait instead of failing.
+PATIENT = ["--request-timeout", "30s"]
 
 os.environ["PATH"] = f"{TOOLS}/redis/bin:{os.environ['PATH']}"
 
@@ -27,11 +29,21 @@ os.environ["PATH"] = f"{TOOLS}/redis/bin:{os.environ['PATH']}"
 def argument_parser(documentation, port=None):
     """Returns a parser for the path of the program, and for the first port if the servers are on loopback."""
     parser = argparse.ArgumentParser(description=documentation, formatter_class=argparse.RawDescriptionHelpFormatter)
-    program = os.environ.get("PONTOON_CI_BINARY", f"{ROOT}/target/debug/pontoon")
-    parser.add_argument("--pontoon", type=os.path.abspath, default=program, help="default: %(default)s")
+    help_text = "the program; otherwise $PONTOON_CI_BINARY, or cargo makes a debug build"
+    parser.add_argument("--pontoon", type=find_program, default=os.environ.get("PONTOON_CI_BINARY", ""), help=help_text)
     if port:
         parser.add_argument("--port", type=int, default=port)
     return parser
+
+
+def find_program(path):
+    if not path:
+        run("cargo", "build", "--locked", "--quiet", cwd=ROOT)
+    return os.path.abspath(path or ROOT / "target/debug/pontoon")
+
+
+def keep_data_in_memory():
+    tempfile.tempdir = "/dev/shm"
 
 
 def progress(*words):
@@ -48,22 +60,22 @@ def print_row(*cells):
     print(f"| {' | '.join(map(str, cells))} |", flush=True)
 
 
-def wait_for(description, attempt, seconds=WAIT_SECONDS_MAX):
-    """Returns the first true result of `attempt`. An error of a connection counts as false."""
+def wait_for(description, attempt, seconds=WAIT_SECONDS_MAX, errors=OSError):
+    """Returns the first true result of `attempt`. The errors, by default those of connections, count as false."""
     deadline, failure = time.monotonic() + seconds, None
     while time.monotonic() < deadline:
         try:
             if result := attempt():
                 return result
-        except OSError as error:
+        except errors as error:
             failure = error
         time.sleep(0.1)
     raise TimeoutError(f"waited {seconds} s for {description}") from failure
 
 
-def eventually(attempt, seconds=WAIT_SECONDS_MAX):
+def eventually(attempt, seconds=WAIT_SECONDS_MAX, errors=OSError):
     """Returns the first result of `attempt`, even a false one."""
-    return wait_for("a reply", lambda: [attempt()], seconds)[0]
+    return wait_for("a reply", lambda: [attempt()], seconds, errors)[0]
 
 
 def run(*command, **options):
@@ -86,6 +98,22 @@ def running(command, **options):
 def install(*tools):
     """Installs missing tools into `TOOLS`."""
     run(ROOT / ".ci/install", *tools)
+
+
+def client_command(tool, script, *arguments):
+    """Returns the command for a script of clients/, with the libraries of an installed tool."""
+    interpreters = {
+        ".py": [f"PYTHONPATH={SYSTEM}", TOOLS / tool / "bin/python"],
+        ".js": [f"NODE_PATH={TOOLS / tool}/node_modules", "node"],
+        # Debian's version of redis-rb warns of what Sidekiq calls.
+        ".rb": ["RUBYOPT=-W0", "ruby"],
+    }
+    return ["env", *interpreters[Path(script).suffix], SYSTEM / "clients" / script, *arguments]
+
+
+def run_client(tool, script, *arguments):
+    """Runs a script of clients/, which must succeed."""
+    subprocess.run(["timeout", "600", *map(str, client_command(tool, script, *arguments))], check=True)
 
 
 def encode(words):

@@ -23,8 +23,8 @@ import tempfile
 import threading
 import time
 
-from cluster import ADMIN, ISOLATED, SERVERS, SYSTEM, TOOLS, Cluster, Connection, Machines, Programs
-from cluster import argument_parser, eventually, info, install, print_header, print_row, progress, run, wait_for
+from cluster import ADMIN, ISOLATED, SERVERS, Cluster, Connection, Machines, Programs
+from cluster import argument_parser, client_command, eventually, info, install, print_header, print_row, progress, run, wait_for
 
 WAYS = {
     "proxy": "`pontoon proxy` on the application's machine",
@@ -125,13 +125,10 @@ class Application:
     def __init__(self, system, client, mode, addresses):
         self.client, self.events = client, []
         self.workers = 4 + {"BullMQ": 1, "BRPOP": 2}.get(client, 0)
-        if client in ["ioredis", "node-redis", "BullMQ"]:
-            program = ["node", SYSTEM / "clients/failover_client.js"]
-        else:
-            program = [TOOLS / "python-clients/bin/python", SYSTEM / "clients/failover_client.py"]
-        environment = {**os.environ, "NODE_PATH": f"{TOOLS}/node-clients/node_modules"}
+        is_node = client in ["ioredis", "node-redis", "BullMQ"]
+        script = ["node-clients", "failover_client.js"] if is_node else ["python-clients", "failover_client.py"]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
-        self.process = system.spawn(client, [*program, client, mode, json.dumps(addresses)], env=environment, **pipes)
+        self.process = system.spawn(client, client_command(*script, client, mode, json.dumps(addresses)), **pipes)
         self.reader = threading.Thread(target=self.read, daemon=True)
         self.reader.start()
         self.set_pace(PACE_SECONDS)

@@ -1,4 +1,4 @@
-//! The console's JSON, logins, rights and headers. `.ci/console` tests the page in a browser.
+//! The console's JSON, logins, rights and headers. `testing/system/console.py` tests the page in a browser.
 
 use std::{
     collections::BTreeSet,

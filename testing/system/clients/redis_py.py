@@ -3,8 +3,8 @@
 import os
 import signal
 import sys
-import time
 
+import cluster
 import redis
 import redis.sentinel
 
@@ -22,16 +22,9 @@ def connect(port, **options):
     return redis.Redis(port=port, decode_responses=True, socket_timeout=60, **options)
 
 
-def eventually(attempt, seconds=120):
+def eventually(attempt):
     """Repeats a call that may fail while there is no leader."""
-    deadline = time.monotonic() + seconds
-    while True:
-        try:
-            return attempt()
-        except (redis.ConnectionError, redis.TimeoutError, redis.ResponseError):
-            if time.monotonic() > deadline:
-                raise
-            time.sleep(0.1)
+    return cluster.eventually(attempt, errors=(redis.ConnectionError, redis.TimeoutError, redis.ResponseError))
 
 
 def expect(error, text, call):

@@ -20,9 +20,7 @@ acknowledged, errors, latencies, stopping = set(), [], [], threading.Event()
 
 
 def connect():
-    connection = Connection(port)
-    connection.call("AUTH", os.environ["REDISCLI_AUTH"])
-    return connection
+    return Connection(port, password=os.environ["REDISCLI_AUTH"])
 
 
 def write(client, connection):

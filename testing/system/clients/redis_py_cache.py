@@ -6,9 +6,9 @@ One client uses the proxy, and one connects to the proxy's server. That server i
 import os
 import signal
 import sys
-import time
 
 import redis
+from cluster import wait_for
 from redis.cache import CacheConfig
 
 PROXY, *PORTS = [int(port) for port in sys.argv[1:]]
@@ -21,15 +21,7 @@ def connect(port, **options):
 
 def until(what, condition):
     """Waits for a condition. Its calls may fail while a server is down."""
-    deadline, error = time.monotonic() + 120, None
-    while time.monotonic() < deadline:
-        try:
-            if condition():
-                return
-        except redis.RedisError as caught:
-            error = caught
-        time.sleep(0.05)
-    raise AssertionError(f"never: {what}") from error
+    wait_for(f"the moment when {what}", condition, errors=redis.RedisError)
 
 
 def is_hit(client, value):

@@ -1,9 +1,9 @@
 """Uses two libraries that let hash fields expire if the server's version allows it: python3 expiring_fields.py PORT."""
 
 import sys
-import time
 
 import redis
+from cluster import wait_for
 from huey import RedisHuey
 from huey.exceptions import TaskLockedException
 from redis_om import Field, HashModel
@@ -20,13 +20,6 @@ class Visit(HashModel, index=True):
         database = redis.Redis.from_url(URL, decode_responses=True)
 
 
-def until(what, condition):
-    deadline = time.monotonic() + 120
-    while not condition():
-        assert time.monotonic() < deadline, f"never: {what}"
-        time.sleep(0.05)
-
-
 def takes(lock):
     try:
         lock.__enter__()
@@ -40,7 +33,7 @@ def check_huey():
     huey = RedisHuey("locks", url=URL)
     long, short = huey.lock_task("long", ttl=600), huey.lock_task("short", ttl=1)
     assert takes(long) and takes(short)
-    until("the short lock ends", lambda: takes(short))
+    wait_for("the end of the short lock", lambda: takes(short))
     assert not takes(long)
 
 
@@ -49,7 +42,7 @@ def check_redis_om():
     assert Visit.get(visit.pk).token == "secret"
     assert 0 < visit.field_ttl("token") <= 600 and visit.field_ttl("page") == -1
     visit.expire_field("token", 1)
-    until("the token expires", lambda: Visit.get(visit.pk).token is None)
+    wait_for("the end of the token", lambda: Visit.get(visit.pk).token is None)
     assert Visit.get(visit.pk).page == "home"
 
 

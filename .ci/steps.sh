@@ -1,0 +1,67 @@
+# Runs the steps that `.ci/run` lists. At the end, prints their times, and then the output of each failed one.
+
+records=$(mktemp -d)
+failed=$records/failed
+trap finish EXIT
+# Background jobs ignore Ctrl-C.
+trap 'kill 0' INT
+
+# Runs a step and shows its output. A failure ends the script: step NAME COMMAND...
+step() {
+    printf '\n== %s (after %d s)\n' "$1" "$SECONDS"
+    record "$@"
+}
+
+# Starts a step in the background, as soon as there's room for it: start NAME COMMAND...
+start() {
+    # Most of these steps wait more than they compute.
+    while [ "$(jobs -rp | wc -l)" -ge $((3 * $(nproc))) ]; do wait -n || true; done
+    echo "== $1 starts (after $SECONDS s)"
+    { record "$@" >/dev/null && echo "== $1 has passed" || echo "== $1 has FAILED"; } &
+}
+
+# Waits for the steps in the background. A failure ends the script.
+join() {
+    wait
+    [ ! -e "$failed" ]
+}
+
+# Runs a command with its own ports, processes and /dev/shm, for at most 20 minutes. All of that ends with the command.
+isolated() {
+    TMPDIR=$records unshare --net --pid --fork --kill-child --mount-proc bash -ec '
+        ip link set lo up
+        mount -t tmpfs shm /dev/shm
+        trap "exit 1" TERM
+        timeout --verbose --kill-after 30 1200 "$@" &
+        wait $!' isolated "$@"
+}
+
+record() {
+    local TIMEFORMAT="$1 $SECONDS %0R %0U %0S"
+    { time "${@:2}" </dev/null 2>&1 | tee "$records/$1.log"; } 2>>"$records/times" && return
+    echo "$1" >>"$failed"
+    return 1
+}
+
+finish() {
+    local status=$? name began wall user system
+    wait
+    printf '\n%-16s %8s %8s %10s\n' step began seconds processor
+    [ ! -e "$records/times" ] || while read -r name began wall user system; do
+        printf '%-16s %8d %8d %10d\n' "$name" "$began" "$wall" $((user + system))
+    done <"$records/times"
+    if [ -e "$failed" ]; then
+        for name in $(<"$failed"); do
+            printf '\n== The output of %s\n' "$name"
+            # Of the Rust tests, only the failures are repeated.
+            sed -n '/^failures:$/,/^test result:/p; /^error: [0-9]* targets\? failed/,$p' "$records/$name.log" | grep '' || cat "$records/$name.log"
+        done
+        echo "FAILED:" $(<"$failed")
+        status=1
+    elif [ "$status" = 0 ]; then
+        unchecked=$(grep -h '^NOT CHECKED' "$records"/*.log) || true
+        echo "All checks passed in $SECONDS s${unchecked:+, except for one that did not run. $unchecked}."
+    fi
+    rm -rf "$records"
+    exit "$status"
+}

@@ -1,0 +1,28 @@
+#!/usr/bin/env python3
+"""Uses three servers through redis-cli, redis-benchmark, redis-py, ioredis, redlock and node-redis, also with caches."""
+
+import subprocess
+
+from cluster import PATIENT, Cluster, argument_parser, install, run, run_client
+
+options = argument_parser(__doc__, 17000).parse_args()
+install("redis", "python-clients", "node-clients")
+with Cluster(options.pontoon, options.port, *PATIENT) as cluster:
+    certificate, key = cluster.folder / "certificate.pem", cluster.folder / "key.pem"
+    request = "openssl req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=localhost -addext subjectAltName=DNS:localhost"
+    run(*request.split(), "-keyout", key, "-out", certificate, stderr=subprocess.STDOUT)
+    cluster.up("--tls-cert-file", certificate, "--tls-key-file", key)
+
+    first, second, third = ports = cluster.ports()
+    assert run("redis-cli", "-p", first, "set", "greeting", "hello") == "OK\n"
+    assert run("redis-cli", "-p", second, "get", "greeting") == "hello\n"
+    assert run("redis-cli", "-p", third, "append", "greeting", " world") == "11\n"
+    assert run("redis-cli", "-3", "-p", first, "get", "greeting") == "hello world\n"
+    for port in first, second:
+        output = run(*f"redis-benchmark -p {port} -t ping,set,get,incr,mset -n 10000 -c 50 -P 16 -r 10000 -d 256 -q".split())
+        assert "error" not in output.lower(), output
+
+    run_client("python-clients", "redis_py.py", certificate, *ports)
+    run_client("node-clients", "node.js", certificate, *ports)
+    run_client("python-clients", "redis_py_cache.py", cluster.port, *ports)
+    run_client("node-clients", "node_cache.js", cluster.port, *ports)
