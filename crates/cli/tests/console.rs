@@ -1,4 +1,5 @@
-//! The console's JSON, logins, rights and headers. `testing/system/console.py` tests the page in a browser.
+//! The console's JSON, logins, rights and headers. `testing/system/console.py` tests the page in a
+//! browser.
 
 use std::{
     collections::BTreeSet,
