@@ -3,7 +3,7 @@
 use std::{
     collections::VecDeque,
     net::SocketAddr,
-    sync::atomic::{AtomicI64, Ordering},
+    sync::atomic::{AtomicI64, AtomicU64, Ordering},
     time::{Duration, Instant, UNIX_EPOCH},
 };
 
@@ -24,6 +24,9 @@ const BYTES_MAX: usize = 1 << 20;
 const SLOWEST_MAX: usize = 50;
 /// Approximate memory of an entry and of each of its words, besides their text.
 const OVERHEAD_BYTES: usize = 64;
+/// Number of requests that the [`Quota`] admits in each interval, however slow they are.
+const QUOTA_ENTRIES: u64 = 128;
+const QUOTA_INTERVAL_MS: u64 = 100;
 
 pub(crate) const REDACTED: &[u8] = b"(redacted)";
 
@@ -33,7 +36,22 @@ pub(crate) struct SlowLog {
     /// Requests that take at least this long are slow. If this is -1, no request is slow.
     slower_than_us: AtomicI64,
     len_max: AtomicI64,
+    quota: Quota,
     entries: Mutex<Entries>,
+}
+
+/// Bounds the rate of new entries. An overloaded server has only slow requests, and an entry for
+/// each would take a quarter of its network threads' time.
+///
+/// A refusal needs no lock. Threads that race may admit a few requests more.
+#[derive(Debug)]
+struct Quota {
+    started: Instant,
+    /// Number of the present interval, counted from `started`.
+    interval: AtomicU64,
+    /// Number of the requests that this interval has admitted, and the longest time among them.
+    entries: AtomicU64,
+    longest_us: AtomicU64,
 }
 
 #[derive(Debug, Default)]
@@ -68,9 +86,15 @@ impl SlowLog {
         self.len_max.store(len_max, Ordering::Relaxed);
     }
 
-    pub(crate) fn is_slow(&self, time: Duration) -> bool {
-        let slower_than_us = self.slower_than_us.load(Ordering::Relaxed);
-        slower_than_us >= 0 && time.as_micros() >= slower_than_us as u128
+    /// Whether a request that has just ended after this time must be [added](Self::add).
+    pub(crate) fn admits(&self, time: Duration) -> bool {
+        let time_us = time.as_micros() as u64;
+        match self.slower_than_us.load(Ordering::Relaxed) {
+            ..0 => false,
+            // The operator asks for all requests, whatever that costs.
+            0 => true,
+            slow_us => time_us >= slow_us.cast_unsigned() && self.quota.admits(time_us, Instant::now()),
+        }
     }
 
     /// Adds a request, and removes the oldest requests if the log exceeds its limits.
@@ -130,8 +154,33 @@ impl Default for SlowLog {
         SlowLog {
             slower_than_us: AtomicI64::new(10_000),
             len_max: AtomicI64::new(128),
+            quota: Quota::new(Instant::now()),
             entries: Mutex::default(),
         }
+    }
+}
+
+impl Quota {
+    fn new(started: Instant) -> Quota {
+        Quota { started, interval: 0.into(), entries: 0.into(), longest_us: 0.into() }
+    }
+
+    /// Admits the first requests of each interval, and later ones that are an eighth slower than
+    /// all of them. So the slowest requests are never missed by more than that.
+    fn admits(&self, time_us: u64, now: Instant) -> bool {
+        let interval = now.duration_since(self.started).as_millis() as u64 / QUOTA_INTERVAL_MS;
+        if self.interval.load(Ordering::Relaxed) < interval {
+            self.interval.store(interval, Ordering::Relaxed);
+            self.entries.store(0, Ordering::Relaxed);
+            self.longest_us.store(0, Ordering::Relaxed);
+        }
+        let longest_us = self.longest_us.load(Ordering::Relaxed);
+        if self.entries.load(Ordering::Relaxed) >= QUOTA_ENTRIES && time_us <= longest_us + longest_us / 8 {
+            return false;
+        }
+        self.entries.fetch_add(1, Ordering::Relaxed);
+        self.longest_us.fetch_max(time_us, Ordering::Relaxed);
+        true
     }
 }
 
@@ -258,6 +307,28 @@ mod tests {
         let slowest = log.slowest(Instant::now());
         assert_eq!((slowest.len(), slowest[0].time), (SLOWEST_MAX, pause));
         assert_eq!(log.slowest(Instant::now() + HISTORY_TIME + pause), []);
+    }
+
+    #[test]
+    fn an_overload_adds_few_entries_but_the_slowest() {
+        let now = Instant::now();
+        let quota = Quota::new(now);
+        // In a growing queue, each request is slower than all before it.
+        let admitted: Vec<u64> = (10_000..100_000).filter(|us| quota.admits(*us, now)).collect();
+        assert!((128..150).contains(&admitted.len()), "{} entries", admitted.len());
+        assert!(admitted.last() > Some(&88_000));
+        assert!(!quota.admits(10_000, now + Duration::from_millis(QUOTA_INTERVAL_MS - 1)));
+        assert!(quota.admits(10_000, now + Duration::from_millis(QUOTA_INTERVAL_MS)));
+    }
+
+    #[test]
+    fn only_a_threshold_of_zero_has_no_quota() {
+        // This quota stays in its first interval.
+        let log = SlowLog { quota: Quota::new(Instant::now() + HISTORY_TIME), ..SlowLog::default() };
+        let admitted = |ms| (0..1_000).filter(|_| log.admits(Duration::from_millis(ms))).count();
+        assert_eq!((admitted(9), admitted(10)), (0, 128));
+        log.configure(0, 128);
+        assert_eq!(admitted(0), 1_000);
     }
 
     #[test]

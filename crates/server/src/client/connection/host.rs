@@ -146,9 +146,10 @@ impl Host for ServerHost<'_> {
 
     fn on_end(&mut self, timer: &RequestTimer, time: Option<Duration>, outcome: Outcome) {
         self.core.reactor.counters.on_answered(timer.command, time, outcome);
-        let slow = time.filter(|time| self.service.slow_log.is_slow(*time) && outcome != Outcome::Rejected);
-        if let Some(time) = slow
+        if let Some(time) = time
+            && outcome != Outcome::Rejected
             && !timer.words.is_empty()
+            && self.service.slow_log.admits(time)
         {
             let name = self.state.client.labels().name.clone();
             let timeline = &self.service.core.metrics().timeline;
