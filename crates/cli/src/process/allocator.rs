@@ -33,9 +33,13 @@ thread_local! {
     static UNTRIMMED_BYTES: Cell<usize> = const { Cell::new(0) };
 }
 
-#[expect(unsafe_code, reason = "a function of mimalloc that its crate links, but doesn't export")]
-// SAFETY: this is the signature in `mimalloc.h`. Any thread may call the function at any time.
+#[expect(unsafe_code, reason = "functions of mimalloc that its crate links, but doesn't export")]
+// SAFETY: these are the signatures in `mimalloc.h`. Any thread may call the functions at any time.
 unsafe extern "C" {
+    /// Returns a block that is aligned like a pointer, or null. The crate's `alloc` takes any
+    /// alignment, which costs about 25 instructions more.
+    safe fn mi_malloc(bytes: usize) -> *mut u8;
+
     /// Takes back the blocks of this thread's heap that other threads have freed. With `force`,
     /// returns all free pages to the operating system at once.
     safe fn mi_collect(force: bool);
@@ -84,6 +88,9 @@ fn system_for(bytes: usize) -> System {
 // allocator. Both allocators uphold the contract.
 unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        if layout.size() < LARGE_BYTES && layout.align() <= align_of::<*mut u8>() {
+            return mi_malloc(layout.size());
+        }
         // SAFETY: passed on unchanged.
         unsafe {
             if layout.size() < LARGE_BYTES {
