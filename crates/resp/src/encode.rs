@@ -130,7 +130,19 @@ fn line(kind: u8, text: &str, out: &mut BytesMut) {
 
 /// Appends `<kind><number>\r\n`. Every reply has such lines, so this function avoids `fmt`, which
 /// is slower.
+#[inline]
 fn header(kind: u8, number: i64, out: &mut BytesMut) {
+    // A line of a fixed length is copied without a call.
+    match u8::try_from(number) {
+        Ok(ones @ 0..10) => out.extend_from_slice(&[kind, b'0' + ones, b'\r', b'\n']),
+        Ok(short @ 10..100) => {
+            out.extend_from_slice(&[kind, b'0' + short / 10, b'0' + short % 10, b'\r', b'\n'])
+        }
+        _ => any_header(kind, number, out),
+    }
+}
+
+fn any_header(kind: u8, number: i64, out: &mut BytesMut) {
     let mut text = [0; 24];
     let mut at = text.len() - 2;
     text[at..].copy_from_slice(b"\r\n");

@@ -11,6 +11,9 @@ pub const BULK_BYTES_HARD_MAX: u64 = 512 << 20;
 /// Maximum length of a line `*<count>` or `$<length>`. An i64 has at most 20 characters.
 const HEADER_BYTES_MAX: usize = 32;
 
+/// Number of arguments for whose positions the parser keeps memory between two requests.
+const ARGUMENTS_KEPT_MAX: usize = 16;
+
 /// Limits of a request. Lengths are in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RequestLimits {
@@ -60,6 +63,8 @@ pub enum Parsed {
 pub struct RequestParser {
     limits: RequestLimits,
     state: State,
+    /// Start and end of each complete argument of the latest array.
+    arguments: Vec<(usize, usize)>,
 }
 
 #[derive(Debug)]
@@ -82,8 +87,6 @@ struct Array {
     at: usize,
     /// Length of the argument at `at`, once its header is parsed.
     bulk: Option<usize>,
-    /// Start and end of each complete argument in the buffer.
-    arguments: Vec<(usize, usize)>,
 }
 
 #[derive(Debug)]
@@ -99,7 +102,7 @@ struct Skip {
 impl RequestParser {
     /// Creates a parser for the requests of one connection.
     pub fn new(limits: RequestLimits) -> RequestParser {
-        RequestParser { limits, state: State::Start }
+        RequestParser { limits, state: State::Start, arguments: Vec::new() }
     }
 
     /// Changes the limits from the next argument on. Use small limits for unauthenticated clients.
@@ -110,7 +113,7 @@ impl RequestParser {
     /// Returns the memory that an incomplete request takes in addition to the buffer.
     pub fn bytes(&self) -> usize {
         match &self.state {
-            State::Array(array) => array.arguments.capacity() * size_of::<(usize, usize)>(),
+            State::Array(_) => self.arguments.capacity() * size_of::<(usize, usize)>(),
             State::Start | State::Inline { .. } | State::Skip(_) => 0,
         }
     }
@@ -137,12 +140,18 @@ impl RequestParser {
                     };
                     Parsed::Request(arguments)
                 }
-                State::Array(array) => match array.advance(buf, &self.limits)? {
+                State::Array(array) => match array.advance(buf, &self.limits, &mut self.arguments)? {
                     Progress::NeedsBytes => return Ok(None),
-                    Progress::Whole => Parsed::Request(array.take(buf)),
+                    Progress::Whole => {
+                        let request = buf.split_to(array.at).freeze();
+                        let arguments = self.arguments.iter().map(|&(start, end)| request.slice(start..end));
+                        let parsed = Parsed::Request(arguments.collect());
+                        self.end_array(State::Start);
+                        return Ok(Some(parsed));
+                    }
                     Progress::OverLimit { bulk } => {
                         let skip = array.abandon(buf, bulk);
-                        self.state = State::Skip(skip);
+                        self.end_array(State::Skip(skip));
                         continue;
                     }
                 },
@@ -172,8 +181,7 @@ impl RequestParser {
         }
         let (unended, malformed) =
             (ProtocolError::MultibulkLengthUnended, ProtocolError::InvalidMultibulkLength);
-        let Some(end) = header_end(buf, unended, malformed)? else { return Ok(false) };
-        let count = parse_integer(&buf[1..end - 2]).ok_or(ProtocolError::InvalidMultibulkLength)?;
+        let Some((count, end)) = header(buf, unended, malformed)? else { return Ok(false) };
         if count <= 0 {
             buf.advance(end);
             return Ok(true);
@@ -182,10 +190,15 @@ impl RequestParser {
         if left > self.limits.arguments_max {
             return Err(ProtocolError::InvalidMultibulkLength);
         }
-        // The count is only declared, so the list grows with the arguments that arrive.
-        self.state =
-            State::Array(Array { left, at: end, bulk: None, arguments: Vec::with_capacity(left.min(16)) });
+        // The count is only declared, so `arguments` grows with those that arrive.
+        self.state = State::Array(Array { left, at: end, bulk: None });
         Ok(true)
+    }
+
+    fn end_array(&mut self, next: State) {
+        self.state = next;
+        self.arguments.clear();
+        self.arguments.shrink_to(ARGUMENTS_KEPT_MAX);
     }
 }
 
@@ -199,7 +212,12 @@ enum Progress {
 }
 
 impl Array {
-    fn advance(&mut self, buf: &[u8], limits: &RequestLimits) -> Result<Progress, ProtocolError> {
+    fn advance(
+        &mut self,
+        buf: &[u8],
+        limits: &RequestLimits,
+        arguments: &mut Vec<(usize, usize)>,
+    ) -> Result<Progress, ProtocolError> {
         while self.left > 0 {
             let length = match self.bulk {
                 Some(length) => length,
@@ -224,18 +242,12 @@ impl Array {
             if &buf[end..end + 2] != b"\r\n" {
                 return Err(ProtocolError::ExpectedLineEnd);
             }
-            self.arguments.push((self.at, end));
+            arguments.push((self.at, end));
             self.at = end + 2;
             self.bulk = None;
             self.left -= 1;
         }
         Ok(Progress::Whole)
-    }
-
-    /// Removes the complete request from the buffer.
-    fn take(&mut self, buf: &mut BytesMut) -> Vec<Bytes> {
-        let request = buf.split_to(self.at).freeze();
-        self.arguments.iter().map(|&(start, end)| request.slice(start..end)).collect()
     }
 
     /// Discards the parsed part, which ends with the header of an argument of `bulk` bytes.
@@ -269,6 +281,7 @@ impl Skip {
 }
 
 /// Parses `$<length>\r\n` at the front. Returns the length, and the offset of the string.
+#[inline]
 fn bulk_header(buf: &[u8]) -> Result<Option<(u64, usize)>, ProtocolError> {
     match buf.first() {
         None => return Ok(None),
@@ -276,25 +289,41 @@ fn bulk_header(buf: &[u8]) -> Result<Option<(u64, usize)>, ProtocolError> {
         Some(&other) => return Err(ProtocolError::ExpectedBulk(other)),
     }
     let (unended, malformed) = (ProtocolError::BulkLengthUnended, ProtocolError::InvalidBulkLength);
-    let Some(end) = header_end(buf, unended, malformed)? else { return Ok(None) };
-    let length = parse_integer(&buf[1..end - 2]).and_then(|length| u64::try_from(length).ok());
-    match length {
-        Some(length) if length <= BULK_BYTES_HARD_MAX => Ok(Some((length, end))),
+    let Some((length, end)) = header(buf, unended, malformed)? else { return Ok(None) };
+    match u64::try_from(length) {
+        Ok(length) if length <= BULK_BYTES_HARD_MAX => Ok(Some((length, end))),
         _ => Err(ProtocolError::InvalidBulkLength),
     }
 }
 
-/// Finds the end of the header line at the front, after its CRLF. `unended` is the error for a line
-/// that is too long, and `malformed` the error for a CR without LF.
-fn header_end(
+/// Parses the header line at the front. Returns its number, and the offset after its CRLF.
+/// `unended` is the error for a line that is too long, and `malformed` the one for other defects.
+#[inline]
+fn header(
     buf: &[u8],
     unended: ProtocolError,
     malformed: ProtocolError,
-) -> Result<Option<usize>, ProtocolError> {
+) -> Result<Option<(i64, usize)>, ProtocolError> {
+    let digit = |byte: u8| i64::from(byte - b'0');
+    // Most numbers are this short.
+    match *buf {
+        [_, ones @ b'0'..=b'9', b'\r', b'\n', ..] => Ok(Some((digit(ones), 4))),
+        [_, tens @ b'1'..=b'9', ones @ b'0'..=b'9', b'\r', b'\n', ..] => {
+            Ok(Some((10 * digit(tens) + digit(ones), 5)))
+        }
+        _ => any_header(buf, unended, malformed),
+    }
+}
+
+fn any_header(
+    buf: &[u8],
+    unended: ProtocolError,
+    malformed: ProtocolError,
+) -> Result<Option<(i64, usize)>, ProtocolError> {
     let head = &buf[..buf.len().min(HEADER_BYTES_MAX)];
     match head.iter().position(|&byte| byte == b'\r') {
         Some(at) => match buf.get(at + 1) {
-            Some(b'\n') => Ok(Some(at + 2)),
+            Some(b'\n') => Ok(Some((parse_integer(&buf[1..at]).ok_or(malformed)?, at + 2))),
             Some(_) => Err(malformed),
             None => Ok(None),
         },
