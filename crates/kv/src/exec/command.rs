@@ -196,7 +196,17 @@ impl Command {
     }
 
     /// Bytes of all arguments: about the cost of keeping and sending the command.
+    #[inline]
     pub fn bytes(&self) -> u64 {
+        match &self.args {
+            // A server asks several times for each request, and most requests are this short.
+            Args::One(only) => only.len() as u64,
+            Args::Two([first, second]) => (first.len() + second.len()) as u64,
+            _ => self.bytes_of_parts(),
+        }
+    }
+
+    fn bytes_of_parts(&self) -> u64 {
         let own = |part: &Command| part.args().iter().map(|arg| arg.len() as u64).sum::<u64>();
         let claimed = match &self.args {
             Args::Turn(turn) => turn.claimed.iter().map(|queue| queue.len() as u64).sum(),
@@ -247,6 +257,10 @@ impl Command {
             true => limits.value_bytes_max,
             false => limits.argument_bytes_max(),
         };
+        // It doesn't matter which arguments are keys if all are within both limits.
+        if self.args().iter().all(|arg| arg.len() <= keys_max.min(others_max) as usize) {
+            return Ok(());
+        }
         let mut keys = self.spec.keys.positions(self.args()).peekable();
         for (at, arg) in self.args().iter().enumerate() {
             let (is_key, bytes) = (keys.next_if_eq(&at).is_some(), arg.len());
