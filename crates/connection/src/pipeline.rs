@@ -317,11 +317,14 @@ impl Pipeline {
     /// Returns the postponed reads whose replies have room now. The caller must submit them again
     /// with the same numbers. Returns none while the core has other reads, because reads must stay
     /// in order. Also returns none until the client has taken enough replies.
+    #[inline]
     pub(crate) fn resume(&mut self, encoded_bytes: usize, now: Instant) -> Vec<(u32, Request)> {
+        let may_resume = self.postponed > 0 && self.reads.is_empty() && encoded_bytes < REPLY_BYTES_MAX;
+        if may_resume { self.resume_postponed(encoded_bytes, now) } else { Vec::new() }
+    }
+
+    fn resume_postponed(&mut self, encoded_bytes: usize, now: Instant) -> Vec<(u32, Request)> {
         let mut resumed = Vec::new();
-        if !self.reads.is_empty() || encoded_bytes >= REPLY_BYTES_MAX {
-            return resumed;
-        }
         let mut at = self.postponed_from.wrapping_sub(self.first) as usize;
         // Resumes at least one read, because the replies behind the postponed reads may take all
         // the room.
@@ -373,7 +376,15 @@ impl Pipeline {
     /// Some clients repeat a whole pipeline if its first request is refused. So the error code of a
     /// refusal allows a repetition only if no write behind the refused request may have been
     /// executed.
+    #[inline]
     pub(crate) fn encode(&mut self, out: &mut impl Sink) {
+        // Between the requests of a pipeline, there's usually nothing to encode.
+        if self.slots.front().is_some_and(|first| !matches!(first.state, State::Waiting(_))) {
+            self.encode_answered(out);
+        }
+    }
+
+    fn encode_answered(&mut self, out: &mut impl Sink) {
         let mut last_write = None;
         while let Some(slot) = self.slots.front() {
             match &slot.state {

@@ -217,7 +217,14 @@ impl Tracking {
 
     /// Puts the invalidations that have arrived behind the requests in the pipeline. `waker` is
     /// called when more arrive.
+    #[inline]
     pub(crate) fn deliver(&mut self, pipeline: &mut Pipeline, to: Recipient, waker: &Waker) {
+        if self.tracker.is_some() || !self.redirected.is_quiet() {
+            self.empty_mailboxes(pipeline, to, waker);
+        }
+    }
+
+    fn empty_mailboxes(&mut self, pipeline: &mut Pipeline, to: Recipient, waker: &Waker) {
         let (mut invalidations, is_target) = self.redirected.take(waker);
         let redirects = self.options().is_some_and(|options| options.redirect.is_some());
         if to.is_proxied && (is_target || redirects) && !mem::replace(&mut self.is_pinned, true) {

@@ -1,9 +1,13 @@
 //! Invalidations on their way to a connection.
 
-use std::{mem, task::Waker};
+use std::{
+    mem,
+    sync::atomic::{AtomicBool, Ordering},
+    task::Waker,
+};
 
 use bytes::Bytes;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 /// Maximum memory of the invalidations that a connection hasn't taken, in bytes. Above that, they
 /// become one [`Invalidation::All`].
@@ -19,7 +23,11 @@ pub(crate) enum Invalidation {
 
 /// The invalidations that a connection hasn't taken yet. Any thread may add some.
 #[derive(Debug, Default)]
-pub struct Mailbox(Mutex<State>);
+pub struct Mailbox {
+    state: Mutex<State>,
+    /// Changes only under the lock of `state`.
+    is_quiet: AtomicBool,
+}
 
 #[derive(Debug, Default)]
 struct State {
@@ -44,11 +52,11 @@ impl Invalidation {
 impl Mailbox {
     /// Reports that the connection has ended.
     pub fn close(&self) {
-        *self.0.lock() = State { is_closed: true, ..State::default() };
+        *self.change() = State { is_closed: true, ..State::default() };
     }
 
     pub(crate) fn push(&self, invalidation: Invalidation) {
-        let mut state = self.0.lock();
+        let mut state = self.change();
         if state.is_closed || state.invalidations.first() == Some(&Invalidation::All) {
             return;
         }
@@ -63,21 +71,34 @@ impl Mailbox {
     }
 
     pub(crate) fn mark_as_target(&self) {
-        let mut state = self.0.lock();
+        let mut state = self.change();
         state.is_target = true;
         state.waker.iter().for_each(Waker::wake_by_ref);
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        self.0.lock().is_closed
+        self.state.lock().is_closed
+    }
+
+    /// Whether [`Mailbox::take`] would neither find nor change anything. A connection looks before
+    /// each request, so this takes no lock.
+    pub(crate) fn is_quiet(&self) -> bool {
+        self.is_quiet.load(Ordering::Acquire)
     }
 
     /// Takes the invalidations, and returns whether the connection is the target of a `REDIRECT`.
     /// `waker` is called when more arrive.
     pub(crate) fn take(&self, waker: &Waker) -> (Vec<Invalidation>, bool) {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
+        self.is_quiet.store(!state.is_target, Ordering::Release);
         state.waker.get_or_insert_with(|| waker.clone());
         state.bytes = 0;
         (mem::take(&mut state.invalidations), state.is_target)
+    }
+
+    fn change(&self) -> MutexGuard<'_, State> {
+        let state = self.state.lock();
+        self.is_quiet.store(false, Ordering::Release);
+        state
     }
 }
