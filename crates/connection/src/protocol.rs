@@ -118,7 +118,7 @@ impl Envelope {
         if let [proxy, write, session, seq, ack, ..] = &words[..]
             && proxy == PROXY
             && write == "WRITE"
-            && let [Some(session), Some(seq), Some(ack)] = [session, seq, ack].map(|word| number(word))
+            && let [Some(session), Some(seq), Some(ack)] = [session, seq, ack].map(|word| unsigned(word))
         {
             envelope.write = Some((SessionId(session), Seq(seq), Seq(ack)));
             words.drain(..5);
@@ -148,6 +148,14 @@ impl Position {
     pub(crate) fn start_of(index: Index) -> Position {
         Position(u128::from(index.0) << 64)
     }
+}
+
+/// Parses a number of each write's envelope, without the check for UTF-8 of [`number`].
+fn unsigned(word: &[u8]) -> Option<u64> {
+    let append = |number: u64, digit: &u8| {
+        number.checked_mul(10)?.checked_add(char::from(*digit).to_digit(10)?.into())
+    };
+    if word.is_empty() { None } else { word.iter().try_fold(0, append) }
 }
 
 fn number<T: FromStr>(word: &[u8]) -> Option<T> {

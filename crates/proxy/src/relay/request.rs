@@ -6,7 +6,7 @@ use bytes::Bytes;
 use pontoon_connection::is_quick;
 use pontoon_kv::{
     Command, Database, Seq,
-    registry::{self, BLOCKING, is_of_server},
+    registry::{self, BATCH, BLOCKING, CommandTree, READONLY, is_of_server},
 };
 
 /// Memory of a word in addition to its bytes.
@@ -64,12 +64,14 @@ pub(super) enum Kind {
 impl Kind {
     /// The kind of a request, without regard to transactions.
     pub(super) fn of(words: &[Bytes]) -> Kind {
-        let command =
-            match registry::find(&words[0]).map(|spec| Command::new(spec, Database::FIRST, &words[1..])) {
-                Some(Ok(command)) => command,
-                None if is_of_server(&words[0]) => return Kind::OfServer,
-                _ => return Kind::Unknown,
-            };
+        let Some(spec) = registry::find(&words[0]) else {
+            return if is_of_server(&words[0]) { Kind::OfServer } else { Kind::Unknown };
+        };
+        // Most writes can be told without a command, which would copy the list of arguments.
+        if spec.resolve(&words[1..]).is_ok_and(|spec| !spec.has(READONLY | BLOCKING | BATCH)) {
+            return Kind::Write;
+        }
+        let Ok(command) = Command::new(spec, Database::FIRST, &words[1..]) else { return Kind::Unknown };
         let blocks = command.spec().has(BLOCKING) && matches!(command.blocking_call(), Ok(Some(_)));
         match (command.is_read(), blocks) {
             (false, false) => Kind::Write,
