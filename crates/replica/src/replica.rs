@@ -161,7 +161,8 @@ impl Replica {
             Input::Tick => self.on_tick(),
             Input::Message(message) | Input::SnapshotReceived(message) => self.on_message(message),
             Input::Listening(listens) => self.listens = listens,
-            Input::Request(ticket, request) => self.on_request(ticket, request),
+            // A request only joins a queue, so raft-rs keeps its election timeout.
+            Input::Request(ticket, request) => return self.on_request(ticket, request),
             Input::ClientLeft(ticket) => self.server_session.set_needs_outcome(ticket, false),
             Input::Persisted(number) => self.on_persisted(number),
             Input::Applied { index, outcomes, next_work, slow_steps } => {

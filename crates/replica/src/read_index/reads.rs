@@ -108,7 +108,7 @@ impl Reads {
         let round = self.rounds.remove(at).expect("the round was found there");
         self.round_timeout_ticks = 2 * (now - round.asked_at);
         if !round.reads.is_empty() {
-            self.confirmed.entry(index).or_default().extend(round.reads);
+            append(self.confirmed.entry(index).or_default(), round.reads);
         }
         round.requests
     }
@@ -117,7 +117,7 @@ impl Reads {
     pub(crate) fn take_ready(&mut self, applied: Index) -> Vec<Read> {
         let mut ready = Vec::new();
         while let Some(entry) = self.confirmed.first_entry().filter(|entry| *entry.key() <= applied) {
-            ready.append(&mut entry.remove());
+            append(&mut ready, entry.remove());
         }
         self.len -= ready.len();
         ready
@@ -179,6 +179,11 @@ impl Reads {
         let ended = self.executing.extract_if(.., |_, deadline| ends(*deadline));
         answers.extend(ended.map(|(ticket, _)| (ticket, why.not_executed())));
     }
+}
+
+/// Appends reads to a list. An empty list takes them without a copy.
+fn append(list: &mut Vec<Read>, reads: Vec<Read>) {
+    if list.is_empty() { *list = reads } else { list.extend(reads) }
 }
 
 #[cfg(test)]

@@ -296,10 +296,10 @@ impl Replica {
     /// messages that prove the opposite. So an impostor has no lasting effect.
     pub(super) fn is_removed(&self) -> bool {
         let expires = |at| at + REMOVED_FOR_ELECTIONS * u64::from(self.config.election_ticks);
-        let leader_heard_at = self.leader().and_then(|leader| self.heard_at.get(&leader));
+        let leader_heard_at = || self.leader().and_then(|leader| self.heard_at.get(&leader));
         self.removed_at.is_some_and(|at| self.now <= expires(at))
             && !self.leads()
-            && leader_heard_at.is_none_or(|at| *at < self.responsive_since())
+            && leader_heard_at().is_none_or(|at| *at < self.responsive_since())
     }
 
     pub(super) fn on_abandon(&mut self) {
