@@ -201,7 +201,7 @@ impl ConnectionState {
     /// from before that time is confirmed.
     pub(crate) fn on_executed(&mut self, submitted: Instant) {
         // If the users have changed, `update_rights` must check the login first.
-        if !self.users.has_changed().unwrap_or(false) {
+        if self.unconfirmed.is_some() && !self.users.has_changed().unwrap_or(false) {
             self.unconfirmed.take_if(|login| login.at < submitted);
         }
     }

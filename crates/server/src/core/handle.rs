@@ -7,6 +7,7 @@
 //! ```
 
 use std::{
+    mem,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU32, Ordering},
@@ -35,15 +36,6 @@ use crate::{
     Status,
     stats::{DamagedKeys, Metrics, command_counters::CommandTotals},
 };
-
-/// The core didn't accept the requests. None of them is executed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum SubmitError {
-    #[error("too many requests wait on this server")]
-    Busy,
-    #[error("this server is stopping")]
-    Stopped,
-}
 
 /// The state of this server that makes its clients leave.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -137,7 +129,8 @@ impl CoreHandle {
             // After 2^32 connections, ids start again, and an old connection may still have this
             // id.
             if let Some(answers) = reactor.connect(id) {
-                return ClientHandle { id, answers, reactor: reactor.clone(), core: self.clone() };
+                let (reactor, core) = (reactor.clone(), self.clone());
+                return ClientHandle { id, batch: Vec::new(), last_batch_len: 0, answers, reactor, core };
             }
         }
     }
@@ -151,8 +144,10 @@ impl CoreHandle {
     /// Submits reads, and returns their answers in the same order.
     pub(crate) async fn read(&self, reads: Vec<Command>) -> Vec<Answer> {
         let (mut handle, count) = (self.connect(), reads.len());
-        let requests = reads.into_iter().zip(0..).map(|(read, number)| (number, Request::Plain(read), None));
-        if handle.submit(requests.collect()).is_err() {
+        for (read, number) in reads.into_iter().zip(0..) {
+            handle.add(number, Request::Plain(read), None);
+        }
+        if handle.submit().is_err() {
             return vec![Answer::NotExecuted(NotExecuted::Busy); count];
         }
         let mut answers = Vec::with_capacity(count);
@@ -361,6 +356,10 @@ impl CoreHandle {
 /// discarded.
 pub(crate) struct ClientHandle {
     id: u32,
+    /// Requests that aren't submitted yet.
+    batch: Vec<(Ticket, Request)>,
+    /// The next batch probably has this length, too.
+    last_batch_len: usize,
     /// Answers from the core. This queue has no limit of its own: the connection must limit its
     /// requests in flight.
     pub(crate) answers: UnboundedReceiver<AnswerBatch>,
@@ -374,34 +373,41 @@ impl ClientHandle {
         self.id
     }
 
-    /// Submits requests to the core, in order. Each has a number, which must be unique among the
-    /// connection's requests in flight, and a permit if it's a large write. Each request gets one
-    /// answer, but the answers may arrive in another order. If this returns an error, no request
-    /// gets an answer.
-    pub(crate) fn submit(&self, requests: Vec<(u32, Request, Option<Permit>)>) -> Result<(), SubmitError> {
-        let permits = &self.core.shared.permits;
-        let mut permitted = Vec::new();
-        let mut tickets = Vec::with_capacity(requests.len());
-        for (number, request, permit) in requests {
-            let ticket = ticket(self.id, number);
-            if let Some(permit) = permit {
-                permits.insert(ticket, permit);
-                permitted.push(ticket);
-            }
-            tickets.push((ticket, request));
+    /// Adds a request to the next batch. Its number must be unique among the connection's requests
+    /// in flight. A large write has a permit.
+    pub(crate) fn add(&mut self, number: u32, request: Request, permit: Option<Permit>) {
+        let ticket = ticket(self.id, number);
+        if let Some(permit) = permit {
+            self.core.shared.permits.insert(ticket, permit);
         }
-        self.reactor.try_submit(Event::Requests(tickets)).map_err(|error| {
-            permits.release(permitted.into_iter());
-            match error {
-                TrySendError::Full(_) => SubmitError::Busy,
-                TrySendError::Disconnected(_) => SubmitError::Stopped,
-            }
-        })
+        if self.batch.is_empty() {
+            self.batch.reserve_exact(self.last_batch_len);
+        }
+        self.batch.push((ticket, request));
+    }
+
+    /// Submits the batch to the core, in order. Each request gets one answer, but the answers may
+    /// arrive in another order. If the core refuses the batch, the error has all answers.
+    pub(crate) fn submit(&mut self) -> Result<(), Vec<(u32, Answer)>> {
+        if self.batch.is_empty() {
+            return Ok(());
+        }
+        self.last_batch_len = self.batch.len();
+        let (refusal, batch) = match self.reactor.try_submit(Event::Requests(mem::take(&mut self.batch))) {
+            Ok(()) => return Ok(()),
+            Err(TrySendError::Full(Event::Requests(batch))) => (NotExecuted::Busy, batch),
+            Err(TrySendError::Disconnected(Event::Requests(batch))) => (NotExecuted::Stopping, batch),
+            Err(_) => unreachable!("the inbox returns the event that it refuses"),
+        };
+        self.release_permits(&batch);
+        let answer = Answer::NotExecuted(refusal);
+        Err(batch.iter().map(|(ticket, _)| (number_of(*ticket), answer.clone())).collect())
     }
 
     /// Submits a request, and waits for its answer. No other request may be in flight.
     pub(crate) async fn ask(&mut self, request: Request) -> Answer {
-        if self.submit(vec![(0, request, None)]).is_err() {
+        self.add(0, request, None);
+        if self.submit().is_err() {
             return Answer::NotExecuted(NotExecuted::Busy);
         }
         let answer = self.answers.recv().await.and_then(|mut answers| answers.list.pop());
@@ -413,10 +419,16 @@ impl ClientHandle {
     pub(crate) fn leave(&self, number: u32) {
         let _ = self.reactor.try_submit(Input::ClientLeft(ticket(self.id, number)).into());
     }
+
+    /// Drops the permits of requests that the core will never answer.
+    fn release_permits(&self, requests: &[(Ticket, Request)]) {
+        self.core.shared.permits.release(requests.iter().map(|(ticket, _)| *ticket));
+    }
 }
 
 impl Drop for ClientHandle {
     fn drop(&mut self) {
+        self.release_permits(&self.batch);
         self.reactor.disconnect(self.id);
     }
 }
@@ -440,10 +452,28 @@ pub(crate) fn number_of(ticket: Ticket) -> u32 {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use tokio::runtime::Handle;
 
     use super::*;
-    use crate::core::Inbox;
+    use crate::core::{Inbox, admission::Admission};
+
+    #[tokio::test]
+    async fn a_write_that_is_never_submitted_frees_its_permit() {
+        let (inbox, _events) = Inbox::new(0);
+        let core = CoreHandle::new(vec![Reactor::start(Handle::current(), inbox)]);
+        let (mut handle, admission) = (core.connect(), Admission::new(1, Duration::MAX));
+        let add = |handle: &mut ClientHandle| {
+            let permit = admission.try_admit(1).expect("the permit is free");
+            handle.add(7, Request::Plain(Command::set("k", "v")), Some(permit));
+        };
+        add(&mut handle);
+        assert_eq!(handle.submit(), Err(vec![(7, Answer::NotExecuted(NotExecuted::Busy))]));
+        add(&mut handle);
+        drop(handle);
+        add(&mut core.connect());
+    }
 
     #[tokio::test]
     async fn a_connection_keeps_its_id_when_ids_start_again() {

@@ -16,7 +16,7 @@ pub(crate) use self::{
     inbox::CoreLoop,
 };
 pub use self::{
-    handle::{CoreHandle, Notice, SubmitError, Successor},
+    handle::{CoreHandle, Notice, Successor},
     inbox::{Event, Inbox},
     memory::InTransit,
 };

@@ -107,14 +107,12 @@ impl Reactor {
             return;
         }
         let connections = self.connections.lock();
-        let mut answers = answers.into_iter().peekable();
-        while let Some((ticket, answer)) = answers.next() {
-            let connection = connection_of(ticket);
-            let mut batch = vec![(number_of(ticket), answer)];
-            while let Some((ticket, answer)) = answers.next_if(|(next, _)| connection_of(*next) == connection)
-            {
-                batch.push((number_of(ticket), answer));
-            }
+        let mut answers = answers.into_iter();
+        while let rest @ [(first, _), ..] = answers.as_slice() {
+            let connection = connection_of(*first);
+            let count = rest.iter().take_while(|(ticket, _)| connection_of(*ticket) == connection).count();
+            let batch =
+                answers.by_ref().take(count).map(|(ticket, answer)| (number_of(ticket), answer)).collect();
             // A connection that has ended needs no answers.
             if let Some(connection) = connections.get(&connection) {
                 let _ = connection.send(Answers { list: batch, in_transit: in_transit.clone() });
@@ -145,7 +143,10 @@ impl Reactor {
     /// Delivers the core's answers to connections of this thread.
     pub(crate) fn deliver(&self, answers: Vec<(Ticket, Answer)>, in_transit: Option<InTransit>) {
         let mut queued = self.answers.lock();
-        queued.list.extend(answers);
+        match queued.list.is_empty() {
+            true => queued.list = answers,
+            false => queued.list.extend(answers),
+        }
         queued.in_transit.extend(in_transit.map(Arc::new));
         drop(queued);
         self.work.notify_one();

@@ -92,7 +92,7 @@ impl CommandCounters {
             // Only the placeholder for unknown commands has no arity. It has no counters.
             0 if command.arity == 0 => return,
             // A subcommand shares its number, so it is counted by its name, too.
-            number if number == 0 || command.names().1.is_some() => {
+            number if number == 0 || command.name.bytes().any(|byte| byte == b'|') => {
                 of_server = self.of_server.lock();
                 &of_server.entry(command.name).or_insert_with(|| (command, CallCounters::default())).1
             }

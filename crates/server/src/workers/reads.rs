@@ -70,16 +70,12 @@ impl ReadScheduler {
         let mut scheduled = Scheduled { answers: Vec::with_capacity(reads.len()), ..Scheduled::default() };
         let mut unanswered_connections = HashSet::new();
         let (mut reads, mut answered_bytes) = (reads.into_iter(), 0);
-        loop {
-            let batch: Vec<Read> = reads.by_ref().take(LOOKUPS_PER_BATCH).collect();
-            if batch.is_empty() {
-                break;
-            }
+        while let Some(batch) = reads.as_slice().chunks(LOOKUPS_PER_BATCH).next() {
             // No record is ever cached for the empty key.
             let key = |read: &Read| pontoon_kv::sole_key(&read.command).unwrap_or_default();
             let records = cached(&batch.iter().map(key).collect::<Vec<_>>());
             assert_eq!(records.len(), batch.len(), "there is a result for each read");
-            for (Read { ticket, command, deadline }, record) in batch.into_iter().zip(records) {
+            for (record, Read { ticket, command, deadline }) in records.into_iter().zip(&mut reads) {
                 let connection = connection_of(ticket);
                 if self.has_submitted(connection) {
                     self.waiting.insert(ticket, command);

@@ -26,7 +26,7 @@ use crate::{
     },
     core::{
         ClientHandle, Notice,
-        admission::{Admission, Permit, PermitFuture},
+        admission::{Admission, PermitFuture},
     },
 };
 
@@ -35,8 +35,6 @@ pub(super) struct ServerHost<'a> {
     pub(super) core: ClientHandle,
     pub(super) state: ConnectionState,
     pub(super) output: Output,
-    /// Requests on their way to the core, with their numbers. A large write also has a permit.
-    pub(super) batch: Vec<(u32, Request, Option<Permit>)>,
     /// A large write that waits for its permit. Meanwhile, no further request is parsed.
     pub(super) large_write: Option<(u32, Request, PermitFuture)>,
     pub(super) notices: watch::Receiver<Notice>,
@@ -55,7 +53,7 @@ impl Host for ServerHost<'_> {
             .map(|bytes| admission.try_admit(bytes).ok_or(bytes))
             .transpose()
         {
-            Ok(permit) => self.batch.push((number, request, permit)),
+            Ok(permit) => self.core.add(number, request, permit),
             Err(bytes) => {
                 let earlier = self.large_write.replace((number, request, admission.admit(bytes)));
                 assert!(earlier.is_none(), "a write has overtaken one that waits for its permit");

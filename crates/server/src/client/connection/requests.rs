@@ -1,6 +1,6 @@
 //! Passes a connection's requests to its state machine, and the machine's requests to the core.
 
-use std::{mem, time::Duration};
+use std::time::Duration;
 
 use pontoon_connection::{Host, RequestTimer, copies, is_http};
 use pontoon_kv::{CommandError, Limits};
@@ -16,7 +16,6 @@ use crate::{
         service::Service,
     },
     core::{
-        SubmitError,
         admission::Permit,
         memory::{LARGE_REPLY_BYTES, Usage, answer_bytes},
         reactor::AnswerBatch,
@@ -61,7 +60,7 @@ impl Connection<'_> {
                 Ok(Some((parsed, bytes))) => {
                     commands += 1;
                     self.host.state.on_request(bytes + self.input.buffer.len());
-                    self.on_request(parsed);
+                    self.on_request(parsed, now);
                     is_over = self.time_slice.is_over_after(bytes);
                 }
                 Ok(None) if self.input.has_ended => self.machine.close(),
@@ -82,8 +81,8 @@ impl Connection<'_> {
         if is_submitted { next } else { Next::Turn }
     }
 
-    fn on_request(&mut self, parsed: Parsed) {
-        let is_copied = self.waits_long();
+    fn on_request(&mut self, parsed: Parsed, now: Instant) {
+        let is_copied = self.waits_long(now);
         let (machine, host) = (&mut self.machine, &mut self.host);
         let words = match parsed {
             Parsed::Request(words) => words,
@@ -118,11 +117,10 @@ impl Connection<'_> {
     }
 
     /// Whether the oldest request has waited for its answer for at least [`COPY_AFTER`].
-    fn waits_long(&mut self) -> bool {
-        let now = self.time_slice.started();
+    fn waits_long(&mut self, now: Instant) -> bool {
         let number = self.machine.oldest();
         self.oldest = number.map(|number| self.oldest.filter(|old| old.0 == number).unwrap_or((number, now)));
-        self.oldest.is_some_and(|(_, since)| now.duration_since(since) >= COPY_AFTER)
+        self.oldest.is_some_and(|(_, since)| since != now && now.duration_since(since) >= COPY_AFTER)
     }
 
     /// Adapts the connection's limits if the client has just logged in or out, or is a proxy.
@@ -139,23 +137,15 @@ impl Connection<'_> {
 
     /// Submits the batch to the core. Returns false if the core refuses it.
     fn submit(&mut self) -> bool {
-        if self.host.batch.is_empty() {
-            return true;
-        }
-        let numbers: Vec<u32> = self.host.batch.iter().map(|(number, ..)| *number).collect();
-        let refusal = match self.host.core.submit(mem::take(&mut self.host.batch)) {
-            Ok(()) => return true,
-            Err(SubmitError::Busy) => NotExecuted::Busy,
-            Err(SubmitError::Stopped) => NotExecuted::Stopping,
-        };
-        self.answer(numbers.into_iter().map(|number| (number, Answer::NotExecuted(refusal.clone()))));
+        let Err(refusals) = self.host.core.submit() else { return true };
+        self.answer(refusals);
         false
     }
 
     /// Continues with the large write that has waited for a permit, or has got none in time.
     pub(super) fn on_permit(&mut self, permit: Option<Permit>) {
         match self.host.large_write.take_if(|_| permit.is_some()) {
-            Some((number, request, _)) => self.host.batch.push((number, request, permit)),
+            Some((number, request, _)) => self.host.core.add(number, request, permit),
             None => self.refuse_large_write(NotExecuted::Busy),
         }
     }

@@ -24,10 +24,6 @@ impl TimeSlice {
         *self.started.get_or_insert_with(Instant::now)
     }
 
-    pub(crate) fn started(&self) -> Instant {
-        self.started.unwrap_or_else(Instant::now)
-    }
-
     pub(crate) fn is_over(&self) -> bool {
         self.started.is_some_and(|started| started.elapsed() >= TIME_SLICE)
     }
