@@ -5,12 +5,15 @@
 #
 # compose.yaml and packaging/helm start whole clusters.
 FROM rust:1.95.0-bookworm AS build
-# `dist` makes a faster program, and takes much longer to compile.
+# `dist` makes a faster program with profile-guided optimization, and takes much longer to compile.
 ARG PROFILE=release
 WORKDIR /source
 COPY . .
-RUN cargo build --locked --profile "$PROFILE" -p pontoon-cli \
-    && install --strip "target/$PROFILE/pontoon" /pontoon
+RUN if [ "$PROFILE" = dist ]; then \
+        rustup component add llvm-tools && packaging/optimize && install --strip target/pgo/pontoon /pontoon; \
+    else \
+        cargo build --locked --profile "$PROFILE" -p pontoon-cli && install --strip "target/$PROFILE/pontoon" /pontoon; \
+    fi
 
 FROM debian:bookworm-slim
 COPY --from=build /pontoon /usr/local/bin/pontoon

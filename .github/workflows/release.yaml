@@ -35,10 +35,13 @@ jobs:
         with: { persist-credentials: false }
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: cargo install --locked cargo-deb
+      - run: rustup component add llvm-tools
       - run: |
           mkdir files
           cp "$(packaging/build)" files/
-          packaging/archive target/dist/pontoon files
+          packaging/archive target/pgo/pontoon files
+          # With this profile, anyone can build the same package again.
+          cp target/pgo/pontoon.profdata "files/pontoon-${GITHUB_REF_NAME#v}-$(uname -m).profdata"
       - uses: actions/upload-artifact@v4
         with:
           name: packages-${{ matrix.runner }}
