@@ -1,7 +1,7 @@
 //! `pontoon drain`: servers stop one after the other, and clients continue.
 
 use std::{
-    io::{Read, Write},
+    io::{BufRead, BufReader, Read, Write},
     net::{SocketAddr, TcpListener, TcpStream},
     process::{Command, Output, Stdio},
     sync::atomic::{AtomicBool, Ordering},
@@ -58,8 +58,8 @@ fn a_rolling_restart_leaves_no_outcome_unknown() {
         for id in cluster.ids() {
             let drained = drain(&cluster, id, "1m");
             // The connection closes a moment before the process is gone.
-            let ended = eventually(|| cluster.try_end(id));
-            stop.store(!drained.status.success() || ended.is_none(), Ordering::Relaxed);
+            let ended = drained.status.success().then(|| eventually(|| cluster.try_end(id))).flatten();
+            stop.store(ended.is_none(), Ordering::Relaxed);
             assert!(drained.status.success(), "{drained:?}");
             assert!(ended.expect("the process has ended").success());
             cluster.restart(id);
@@ -116,6 +116,23 @@ fn a_server_without_which_requests_would_fail_keeps_running() {
     cluster.restart(3);
     assert!(drain(&cluster, 1, "1m").status.success());
     eventually(|| cluster.try_end(1)).expect("the process has ended");
+}
+
+#[test]
+fn a_server_that_moves_during_the_wait_is_stopped() {
+    let mut cluster = Cluster::start(3, &[]);
+    await_all(&cluster);
+    cluster.kill(3);
+    let mut drain = Command::new(env!("CARGO_BIN_EXE_pontoon"));
+    drain.args(["drain", "3", "--timeout", "1m", "--servers", &cluster.addresses()[0]]);
+    let mut drain = drain.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut progress = BufReader::new(drain.stderr.take().unwrap()).lines().map(Result::unwrap);
+    assert!(progress.any(|line| line.starts_with("waiting: ")));
+    cluster.relocate(3);
+    cluster.restart(3);
+    let progress: Vec<String> = progress.collect();
+    assert!(drain.wait().unwrap().success(), "{progress:?}");
+    assert!(cluster.await_end(3).success());
 }
 
 #[test]

@@ -83,7 +83,7 @@ pub fn drain(args: DrainArgs) -> Result<(), Failure> {
     let DrainArgs { id, all, yes, call } = args;
     let timeout = call.timeout.0;
     let mut cluster = Cluster::new(call)?;
-    let members = cluster.members()?;
+    let mut members = cluster.members()?;
     let servers = match id {
         Some(id) => vec![find(&members, id)?],
         None => members.iter().collect(),
@@ -92,14 +92,16 @@ pub fn drain(args: DrainArgs) -> Result<(), Failure> {
     if !yes && servers.iter().any(is_voter) && members.iter().filter(is_voter).count() < 3 {
         confirm("no majority is left without this server, so requests fail until it's back:")?;
     }
-    for server in servers {
+    let ids: Vec<u64> = servers.iter().map(|server| server.id).collect();
+    for id in ids {
         if all || !yes {
-            cluster.await_health().map_err(|reason| {
+            // A server may announce a new address during the wait.
+            members = cluster.await_health().map_err(|reason| {
                 let advice = if all { "" } else { "; --yes stops it in spite of that" };
-                Failure::new(format_args!("server {} still runs: {reason}{advice}", server.id))
+                Failure::new(format_args!("server {id} still runs: {reason}{advice}"))
             })?;
         }
-        stop(server, &cluster)?;
+        stop(find(&members, id)?, &cluster)?;
         cluster.deadline = Instant::now() + timeout;
     }
     if all { report_health(&mut cluster) } else { Ok(()) }
@@ -108,6 +110,9 @@ pub fn drain(args: DrainArgs) -> Result<(), Failure> {
 /// Stops a server, and waits until its process has ended.
 fn stop(server: &Member, cluster: &Cluster) -> Result<(), Failure> {
     let id = server.id;
+    if server.client.is_empty() {
+        return Err(Failure::new(format_args!("{}: try again, or send it SIGTERM", has_no_address(id))));
+    }
     let failed = |error| Failure::new(format_args!("server {id} at {}: {error}", server.client));
     let connection = Connection::visit(&server.client, &cluster.servers.access, cluster.deadline);
     let mut connection = connection.map_err(failed)?;
@@ -231,7 +236,7 @@ fn unhealthy(members: &[Member], access: &Access) -> Option<String> {
             return Some(format!("server {id} is {role}"));
         }
         if client.is_empty() {
-            return Some(format!("server {id} hasn't told the others its address yet"));
+            return Some(has_no_address(*id));
         }
         match Probe::new(client.clone(), access.clone()).info(PROBE_TIMEOUT) {
             Ok(info) if info.node_id != *id => return Some(another_answers(member, info.node_id)),
@@ -255,6 +260,10 @@ fn due_promotion(members: &[Member]) -> Option<String> {
     let count = |role: &str| members.iter().filter(|member| member.role == role).count();
     let is_due = pontoon_server::promotions(count("voter"), count("learner")) > 0;
     is_due.then(|| "new servers don't vote yet".to_string())
+}
+
+fn has_no_address(id: u64) -> String {
+    format!("server {id} hasn't told the others its address yet")
 }
 
 fn another_answers(Member { id, client, .. }: &Member, found: u64) -> String {
@@ -365,15 +374,15 @@ impl Cluster {
         })
     }
 
-    /// Waits until every member answers, knows the leader, and has caught up. The error is the
-    /// first condition that isn't met.
-    fn await_health(&mut self) -> Result<(), String> {
+    /// Waits until every member answers, knows the leader, and has caught up. Returns those
+    /// members, or the first condition that isn't met.
+    fn await_health(&mut self) -> Result<Vec<Member>, String> {
         let progress = Progress::new("waiting", None, Unit::Items);
         let mut missing = String::new();
         loop {
             let reason = match self.ask_for_members(Patience::Poll) {
                 Ok(members) => match unhealthy(&members, &self.servers.access).or_else(|| self.conflict()) {
-                    None => return Ok(()),
+                    None => return Ok(members),
                     Some(reason) => reason,
                 },
                 // Close to the deadline, this call fails for lack of time. The earlier reason says
