@@ -9,6 +9,8 @@ use std::{
 
 use pontoon_watchdog::Watchdog;
 
+use crate::support::free_ports;
+
 /// Asserts that `pontoon serve` refuses these arguments and creates no files. Returns the message.
 fn serve_refusal(args: &[&str]) -> String {
     let dir = tempfile::tempdir().unwrap();
@@ -274,8 +276,9 @@ fn the_defaults_in_the_help_are_those_of_the_server() {
     }
 }
 
+/// Returns a free port. The one before it is free for the proxy of `pontoon up`.
 fn free_port() -> u16 {
-    used_port().1
+    free_ports(2) + 1
 }
 
 /// Creates a `pontoon` command without settings from the environment.
@@ -305,13 +308,8 @@ fn assert_absent(path: &Path) {
     assert!(!path.exists(), "{} was created", path.display());
 }
 
-/// Listens on a free port. The default peer port, 1000 higher, is a valid port, too.
+/// Listens on a free port.
 fn used_port() -> (TcpListener, u16) {
-    loop {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("there are free ports");
-        let port = listener.local_addr().expect("it is bound").port();
-        if port < 64_000 {
-            return (listener, port);
-        }
-    }
+    let port = free_port();
+    (TcpListener::bind(("127.0.0.1", port)).expect("the port is free"), port)
 }

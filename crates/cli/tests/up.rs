@@ -17,6 +17,8 @@ use nix::{
 };
 use pontoon_watchdog::Watchdog;
 
+use crate::support::free_ports;
+
 /// Time limit for each condition.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -104,15 +106,9 @@ fn printed(text: &str) -> (i32, String) {
     (0, format!("{text}\n"))
 }
 
-/// Returns the first of three consecutive free ports. The proxy's port and the peer ports are free,
-/// too. Each test has its own range below the ports of outgoing connections.
-fn free_ports(test: u16) -> u16 {
-    let is_free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
-    let seed = std::process::id() as u16 % 900;
-    (0..900)
-        .map(|attempt| 12_000 + 4_000 * test + (seed + 3 * attempt) % 900)
-        .find(|first| (first - 1..first + 3).all(|port| is_free(port) && is_free(port + 1000)))
-        .expect("some ports are free")
+/// Returns a value for `--port`: the proxy takes the port before it, and three servers begin at it.
+fn first_port() -> u16 {
+    free_ports(4) + 1
 }
 
 /// Listens on a port as soon as it's free.
@@ -138,7 +134,7 @@ fn wait_until(event: &str, mut condition: impl FnMut() -> bool) {
 #[test]
 fn a_cluster_survives_a_kill_and_a_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let (dir, port) = (dir.path().join("cluster"), free_ports(0));
+    let (dir, port) = (dir.path().join("cluster"), first_port());
 
     let mut up = Up::start(&dir, port);
     assert_eq!(client(port, &["put", "greeting", "hello"]), printed("OK"));
@@ -171,7 +167,7 @@ fn a_cluster_survives_a_kill_and_a_restart() {
 #[test]
 fn servers_stop_when_up_is_killed() {
     let dir = tempfile::tempdir().unwrap();
-    let port = free_ports(1);
+    let port = first_port();
     let up = Up::start(&dir.path().join("cluster"), port);
     up.signal(Signal::SIGKILL);
     let is_down = |port: u16| TcpStream::connect(("127.0.0.1", port)).is_err();
@@ -181,7 +177,7 @@ fn servers_stop_when_up_is_killed() {
 #[test]
 fn a_server_returns_once_its_port_is_free() {
     let dir = tempfile::tempdir().unwrap();
-    let port = free_ports(2);
+    let port = first_port();
     let mut up = Up::start(&dir.path().join("cluster"), port);
     kill(Pid::from_raw(up.pids[1]), Signal::SIGKILL).unwrap();
     let other = take(port + 1);
@@ -195,7 +191,7 @@ fn a_server_returns_once_its_port_is_free() {
 #[test]
 fn a_server_that_lost_its_data_folder_joins_again() {
     let dir = tempfile::tempdir().unwrap();
-    let (dir, port) = (dir.path().join("cluster"), free_ports(3));
+    let (dir, port) = (dir.path().join("cluster"), first_port());
     drop(Up::start(&dir, port));
     fs::remove_dir_all(dir.join("server-3")).unwrap();
     let _up = Up::start(&dir, port);
@@ -206,7 +202,7 @@ fn a_server_that_lost_its_data_folder_joins_again() {
 #[test]
 fn a_server_that_does_not_stop_is_killed() {
     let dir = tempfile::tempdir().unwrap();
-    let mut up = Up::start(&dir.path().join("cluster"), free_ports(4));
+    let mut up = Up::start(&dir.path().join("cluster"), first_port());
     let hanging = Pid::from_raw(up.pids[0]);
     kill(hanging, Signal::SIGSTOP).unwrap();
     up.signal(Signal::SIGINT);

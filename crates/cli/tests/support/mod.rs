@@ -399,6 +399,11 @@ impl Connection {
         self.receive()
     }
 
+    /// Changes how long [`receive`](Self::receive) waits.
+    pub fn set_timeout(&self, timeout: Duration) {
+        self.socket.set_read_timeout(Some(timeout)).unwrap();
+    }
+
     pub fn send(&mut self, bytes: &[u8]) -> std::io::Result<()> {
         self.socket.write_all(bytes)
     }
@@ -438,15 +443,23 @@ pub fn eventually<T>(mut poll: impl FnMut() -> Option<T>) -> Option<T> {
     }
 }
 
-/// Returns a free port. Each test process starts its search elsewhere, below the ports of outgoing
-/// connections.
+/// Returns a free port that no other test of this process gets.
 pub fn free_port() -> u16 {
+    free_ports(1)
+}
+
+/// Returns the first of `count` consecutive free ports. The default peer ports, 1000 higher, are
+/// free, too. Each process starts its search elsewhere, below the ports of outgoing connections.
+pub fn free_ports(count: u16) -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
-    let first = 10_000 + (std::process::id() % 400) as u16 * 50;
-    for _ in 0..20_000 {
-        let port = 10_000 + (first - 10_000 + NEXT.fetch_add(1, Ordering::Relaxed)) % 20_000;
-        if is_free(port) {
-            return port;
+    let start = (std::process::id() % 200) as u16 * 50;
+    for _ in 0..10_000 {
+        let number = (start + NEXT.fetch_add(count, Ordering::Relaxed)) % 10_000;
+        // Every other thousand is left to the peer ports.
+        let first = 10_000 + number / 1000 * 2000 + number % 1000;
+        let fits = number % 1000 + count <= 1000;
+        if fits && (first..first + count).all(|port| is_free(port) && is_free(port + 1000)) {
+            return first;
         }
     }
     panic!("no free port");
