@@ -10,6 +10,7 @@ mod warning;
 use std::{
     fs,
     sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
 };
 
 use bytes::{Bytes, BytesMut};
@@ -20,6 +21,8 @@ use pontoon_swarm::Words;
 use crate::support::{Cluster, Connection};
 
 const MIB: usize = 1 << 20;
+/// Time limit of servers and clients. The heaviest requests compute for several seconds.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(100);
 
 /// Lets one test run at a time. Each takes a gigabyte, and all the processor time that it gets.
 fn take_turn() -> MutexGuard<'static, ()> {
@@ -30,10 +33,8 @@ fn take_turn() -> MutexGuard<'static, ()> {
 /// Starts one server with the minimum of memory, and with time for slow requests.
 fn start(limits: &Limits) -> Cluster {
     let steps = format!("--write-steps-max={}", limits.write_steps_max);
-    let cluster = Cluster::start(
-        1,
-        &["--memory-bytes=256MiB", "--store-bytes=128MiB", "--request-timeout=100s", &steps],
-    );
+    let timeout = format!("--request-timeout={}s", REQUEST_TIMEOUT.as_secs());
+    let cluster = Cluster::start(1, &["--memory-bytes=256MiB", "--store-bytes=128MiB", &timeout, &steps]);
     assert_eq!(cluster.connect(1).call(&["DEL", "k"]), Reply::Integer(0));
     cluster
 }
@@ -74,6 +75,7 @@ fn words(line: &str) -> Words {
 fn pipeline(client: &mut Connection, requests: &[Words]) -> Vec<Reply> {
     let mut bytes = BytesMut::new();
     requests.iter().for_each(|words| encode_request(words, &mut bytes));
+    client.set_timeout(REQUEST_TIMEOUT);
     client.send(&bytes).expect("the server takes the requests");
     let receive = |at| client.receive().unwrap_or_else(|| panic!("request {at} has got no reply"));
     (0..requests.len()).map(receive).collect()
