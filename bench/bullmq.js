@@ -1,22 +1,34 @@
-// Adds and finishes empty jobs for queues.py, and prints the seconds that it took: node bullmq.js PORT JOBS
+// Adds and finishes empty jobs: node bullmq.js PORT CONCURRENCY
+//
+// Each line of input is a number of jobs, and the answer is their seconds. The process lasts as
+// long as its server, so that a short turn measures neither its start nor its compiler.
 
+const readline = require("node:readline");
 const { Queue, Worker } = require("bullmq");
 
-const [port, jobs] = process.argv.slice(2).map(Number);
-const CONCURRENCY = 50;
+const [port, concurrency] = process.argv.slice(2).map(Number);
 
 const connection = { port, maxRetriesPerRequest: null };
 const queue = new Queue("jobs", { connection });
-const started = performance.now();
-let [added, finished] = [0, 0];
-
-new Worker("jobs", async () => {}, { connection, concurrency: CONCURRENCY }).on("completed", () => {
-  if (++finished < jobs) return;
-  console.log((performance.now() - started) / 1000);
-  process.exit(0);
-});
+const worker = new Worker("jobs", async () => {}, { connection, concurrency });
+let started, unsent, unfinished;
 
 async function produce() {
-  while (added++ < jobs) await queue.add("job", {}, { removeOnComplete: true });
+  while (unsent-- > 0) await queue.add("job", {}, { removeOnComplete: true });
 }
-Array.from({ length: CONCURRENCY }, produce);
+
+function end(error) {
+  if (unfinished) console.error(error ?? "the connection or the input has ended");
+  process.exit(unfinished ? 1 : 0);
+}
+
+worker.on("completed", () => {
+  if (--unfinished === 0) console.log((performance.now() - started) / 1000);
+});
+for (const client of [queue, worker]) client.on("error", end).on("ioredis:close", end);
+
+readline.createInterface(process.stdin).on("close", end).on("line", line => {
+  started = performance.now();
+  unsent = unfinished = Number(line);
+  Array.from({ length: concurrency }, produce);
+});

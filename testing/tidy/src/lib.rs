@@ -24,7 +24,7 @@ pub fn read(path: impl AsRef<Path>) -> String {
 /// All Rust files of the project, with their paths from the root.
 pub fn sources() -> Vec<(PathBuf, String)> {
     let mut found = Vec::new();
-    for folder in ["bench", "crates", "testing", "fuzz"] {
+    for folder in ["crates", "testing", "fuzz"] {
         collect(&root().join(folder), &mut found);
     }
     found.sort();

@@ -34,7 +34,7 @@ fn each_rule_finds_its_breach() {
     assert_eq!(lines, ["a.rs:1:", "a.rs:3:"]);
 }
 
-/// `crates/kv` or `bench`.
+/// `crates/kv` or `fuzz`.
 fn package_of(path: &Path) -> String {
     let depth = if path.starts_with("crates") || path.starts_with("testing") { 2 } else { 1 };
     path.iter().take(depth).map(|part| part.to_string_lossy()).collect::<Vec<_>>().join("/")

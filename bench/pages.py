@@ -1,0 +1,148 @@
+"""Reads and writes the tables of the documents, and draws the chart.
+
+A table stands between `<!-- NAME -->` and `<!-- /NAME -->`, and its last line is its stamp. The
+README and the chart show only figures of bench/README.md, so they can't disagree with it.
+"""
+
+import datetime
+import os
+import pathlib
+import re
+
+from cluster import ROOT, run
+
+PAGE, README, CHART = "bench/README.md", "README.md", "bench/throughput.svg"
+
+SYSTEMS = {
+    "Pontoon": "Pontoon, three servers",
+    "etcd": "etcd, three servers",
+    "Redis": "Redis, one server, fsync always",
+}
+GUARANTEES = [
+    ("Acknowledged writes survive a lost server", "yes", "yes", "no"),
+    ("Linearizable reads from any server", "yes", "yes", "one server only"),
+    ("Writes take effect once in a failover", "[yes](#exactly-once-writes)", "no", "no"),
+]
+# The title in the README, the table and the row that have its figures, and what etcd lacks.
+RATES = [
+    ("`SET`s per second, 1,024 in flight", "compare", "`SET`, 16 x 64", ""),
+    ("`GET`s per second, 1,024 in flight", "compare", "`GET`, 16 x 64", ""),
+    ("`SET`s per second, one client", "compare", "`SET`, 1 x 1", ""),
+    ("`HSET`s per second, 800 in flight", "commands", "`HSET`, 100,000 fields", "no hashes"),
+    ("`ZADD`s per second, 800 in flight", "commands", "`ZADD`, 100,000 members", "no sorted sets"),
+    ("`ZADD`s per second, a set larger than Pontoon's caches", "leaderboard", "`ZADD`, 2 million members", "no sorted sets"),
+    ("BullMQ jobs per second", "commands", "BullMQ job", "no queues"),
+]
+
+WAYS = {"proxy": "Pontoon with its proxy", "redis": "Redis 8.8 with Sentinel"}
+FAULTS = {
+    "kill": "`kill -9`",
+    "silent": "the machine drops all packets",
+    "cut": "cut off from the other servers",
+    "drain": "a planned stop",
+}
+LIBRARIES = ["redis-py", "ioredis", "node-redis", "coredis"]
+
+CHART_START = """\
+<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 640 276" font-family="system-ui, sans-serif" font-size="14">
+<style>
+text { fill: #1f2328 } rect { fill: #8c959f } .Pontoon { fill: #0b6e66 }
+@media (prefers-color-scheme: dark) { text { fill: #e6edf3 } rect { fill: #6e7681 } .Pontoon { fill: #4fc3b5 } }
+</style>"""
+PANEL_HEIGHT, BAR_DISTANCE, BAR_LEFT, BAR_WIDTH_MAX = 138, 30, 70, 490
+
+
+def markdown(rows):
+    """Returns a table. Each row has its cells by the titles of the columns."""
+    lines = [rows[0].keys(), ["---"] * len(rows[0]), *(row.values() for row in rows)]
+    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+
+
+def rows_of(table):
+    """Undoes `markdown`."""
+    lines = (line.split("|")[1:-1] for line in table.splitlines() if line.startswith("|"))
+    titles, _, *rows = ([cell.strip() for cell in line] for line in lines)
+    return [dict(zip(titles, row)) for row in rows]
+
+
+def number(cell):
+    return int(cell.replace(",", ""))
+
+
+def stamp(program):
+    """Returns the day, the commit, the program with the folder that names its profile, and the machine."""
+    git = lambda *words: run("git", "-C", ROOT, *words).strip()
+    changes = git("status", "--porcelain", "--", ".", *(f":!{path}" for path in (PAGE, README, CHART)))
+    commit = f"`{git('rev-parse', '--short', 'HEAD')}`{' with changes' if changes else ''}"
+    profile = pathlib.Path(program).parent.name
+    model = re.search(r"model name\s*: (.*)", pathlib.Path("/proc/cpuinfo").read_text())
+    cores = f"{len(os.sched_getaffinity(0))} cores of {model[1] if model else os.uname().machine}"
+    memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 2**30
+    machine = f"{cores}, {memory:.0f} GiB of memory, Linux {os.uname().release}"
+    return f"<sub>{datetime.date.today()}, commit {commit}, `{profile}/{os.path.basename(program)}`, {machine}.</sub>"
+
+
+def split(path, name):
+    """Returns the text before a table, the table, and the text after it."""
+    parts = re.fullmatch(f"(.*<!-- {name} -->\n)(.*)(\n<!-- /{name} -->.*)", path.read_text(), re.DOTALL)
+    assert parts, f"{path} has no markers for the table {name}"
+    return parts.groups()
+
+
+def write(path, name, table):
+    before, _, after = split(path, name)
+    path.write_text(before + table + after)
+
+
+def by_fault(table):
+    """Gives the table of failover.py a column for each fault."""
+    rows = {}
+    for row in rows_of(table):
+        system, client = WAYS[row["way"]], row["client"]
+        figures = [row["errors"], row["lost"], row["twice"], row["longest pause, s"].partition(" in ")[0]]
+        rows.setdefault((system, client), {"system": system, "client": client})
+        rows[system, client][FAULTS[row["fault"]]] = " / ".join(figures)
+    return markdown(list(rows.values()))
+
+
+def summarize(folder):
+    """Writes the tables of the README, and the chart."""
+    tables = {name: split(folder / PAGE, name)[1] for name in ["compare", "commands", "leaderboard", "failover"]}
+    rows = list(GUARANTEES)
+    for title, name, workload, lack in RATES:
+        [row] = (row for row in rows_of(tables[name]) if row["workload"] == workload)
+        rows.append((title, *(row.get(system, lack) for system in SYSTEMS)))
+    stamps = dict.fromkeys(tables[name].splitlines()[-1] for _, name, _, _ in RATES)
+    summary = markdown([dict(zip(["", *SYSTEMS.values()], row)) for row in rows])
+    write(folder / README, "summary", summary + "\n\n" + "<br>\n".join(stamps))
+    write(folder / README, "faults", faults(tables["failover"]))
+    (folder / CHART).write_text(chart(rows[len(GUARANTEES) :][:2]))
+
+
+def faults(table):
+    """Adds up what all libraries saw in each kind of fault."""
+    clients = [row for row in rows_of(table) if row["client"] in LIBRARIES]
+    rows = []
+    for fault in filter(clients[0].get, FAULTS.values()):
+        for system in dict.fromkeys(row["system"] for row in clients):
+            *counts, pauses = zip(*(row[fault].split(" / ") for row in clients if row["system"] == system))
+            sums = (f"{sum(map(number, cells)):,}" for cells in counts)
+            longest = max(pauses, key=lambda pause: float(pause.removeprefix("over ")))
+            cells = [fault, system, *sums, f"{longest} s"]
+            rows.append(dict(zip(["fault", "system", "errors", "lost writes", "writes done twice", "longest pause"], cells)))
+    return f"{markdown(rows)}\n\n{table.splitlines()[-1]}"
+
+
+def chart(panels):
+    """Returns bars that are readable on light and dark pages. A panel is a title and each system's rate."""
+    lines = [CHART_START]
+    for panel, (title, *rates) in enumerate(panels):
+        top = panel * PANEL_HEIGHT
+        lines.append(f'<text x="0" y="{top + 20}" font-weight="600">{title.replace("`", "")}</text>')
+        for bar, (system, rate) in enumerate(zip(SYSTEMS, rates)):
+            y = top + 34 + bar * BAR_DISTANCE
+            width = BAR_WIDTH_MAX * number(rate) / max(map(number, rates))
+            lines.append(f'<text x="0" y="{y + 16}">{system}</text>')
+            lines.append(f'<rect class="{system}" x="{BAR_LEFT}" y="{y}" width="{width:.1f}" height="22" rx="2"/>')
+            lines.append(f'<text x="{BAR_LEFT + width + 8:.1f}" y="{y + 16}">{rate}</text>')
+    return "\n".join([*lines, "</svg>\n"])

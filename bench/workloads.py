@@ -1,0 +1,248 @@
+"""The workloads of all benchmarks. Each is a row: its requests, its data, and its clients."""
+
+import csv
+import dataclasses
+import hashlib
+import itertools
+import os
+import time
+from collections.abc import Callable
+from subprocess import PIPE, Popen
+
+from cluster import ROOT, TOOLS, Connection, encode, run
+
+MILLION = 1_000_000
+VALUE = os.urandom(128).hex()
+ITEMS_PER_COMMAND = 1_000
+STORING_IN_FLIGHT = 16
+# A run has at most this many times the operations of the run before it.
+GROWTH_MAX = 30
+
+RELEASE = "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0"
+TOKEN_BUCKET = """
+local bucket = redis.call('HMGET', KEYS[1], 'tokens', 'time')
+local now = tonumber(redis.call('TIME')[1])
+local tokens = math.min(100, (tonumber(bucket[1]) or 100) + now - (tonumber(bucket[2]) or now))
+if tokens < 1 then return 0 end
+redis.call('HSET', KEYS[1], 'tokens', tokens - 1, 'time', now)
+return 1"""
+
+
+@dataclasses.dataclass
+class Result:
+    seconds: float
+    p99_ms: float | None = None
+    max_ms: float | None = None
+
+
+@dataclasses.dataclass
+class Target:
+    """A port that takes load, and the processes behind it."""
+
+    port: int
+    pids: list = ()
+    flags: list = ()  # of redis-benchmark
+    bullmq: Popen | None = None
+
+    def connect(self):
+        return Connection(self.port)
+
+    def run(self, workload, operations):
+        return workload.load(self, workload, operations)
+
+
+def generate(target, workload, operations):
+    """The load generator. Shares the operations among the lines, and fails at the first error."""
+    command = ["redis-benchmark", "--csv", "-p", target.port, *target.flags]
+    requests = operations // len(workload.lines)
+    command += ["-c", workload.clients, "-P", workload.in_flight, "-r", workload.keys, "-n", requests]
+    reports = []
+    for line in workload.lines:
+        reports += csv.DictReader(run(*command, *line.split()).splitlines())
+    rates = [float(report["rps"]) for report in reports]
+    return Result(
+        # The rate is 0 if the requests took less than a millisecond.
+        seconds=sum(requests / rate if rate else 0.001 for rate in rates),
+        p99_ms=max(float(report["p99_latency_ms"]) for report in reports),
+        max_ms=max(float(report["max_latency_ms"]) for report in reports),
+    )
+
+
+def converse(target, workload, operations):
+    """Sends all lines as one operation, which redis-benchmark can't. Each has a higher `{id}`."""
+    connections = [target.connect() for _ in range(workload.clients)]
+    operation = "".join(f"{line}\r\n" for line in workload.lines)
+    now_ms = time.time_ns() // MILLION
+    started = time.monotonic()
+    for first in range(0, operations // workload.clients, workload.in_flight):
+        ids = [f"{now_ms}-{first + number}" for number in range(workload.in_flight)]
+        for client, connection in enumerate(connections):
+            connection.socket.sendall("".join(operation.format(client=client, id=id) for id in ids).encode())
+        for connection in connections:
+            for _ in range(len(ids) * len(workload.lines)):
+                connection.read()
+    return Result(time.monotonic() - started)
+
+
+def bullmq(target, workload, operations):
+    if not target.bullmq:
+        environment = {**os.environ, "NODE_PATH": f"{TOOLS}/node-applications/node_modules"}
+        command = ["node", ROOT / "bench/bullmq.js", str(target.port), str(workload.clients)]
+        target.bullmq = Popen(command, stdin=PIPE, stdout=PIPE, text=True, env=environment)
+    print(operations, file=target.bullmq.stdin, flush=True)
+    return Result(float(target.bullmq.stdout.readline()))
+
+
+def items(command, item):
+    """Returns a data set that repeats `item` after `command`, with each number below `keys`."""
+
+    def commands(keys):
+        for first in range(0, keys, ITEMS_PER_COMMAND):
+            numbers = range(first, min(first + ITEMS_PER_COMMAND, keys))
+            yield " ".join([command, *(item.replace("#", f"{number:012}") for number in numbers)]).split()
+
+    return commands
+
+
+STRINGS = items("MSET", f"key:# {VALUE}")
+LIST = items("RPUSH list", "job:#")
+HASH = items("HSET hash", "field:# #")
+MEMBERS = items("SADD set", "member:#")
+BOARD = items("ZADD board", "# player:#")
+
+
+def small_hashes(keys):
+    fields = [word for number in range(10) for word in (f"field:{number}", 10**11)]
+    return (["HSET", f"user:{key:012}", *fields] for key in range(keys))
+
+
+def streams(_keys):
+    for client in range(Workload.clients):
+        yield ["DEL", f"stream:{client}"]
+        yield ["XGROUP", "CREATE", f"stream:{client}", "workers", "$", "MKSTREAM"]
+
+
+def scripts(_keys):
+    return (["SCRIPT", "LOAD", script] for script in (RELEASE, TOKEN_BUCKET))
+
+
+def evalsha(script):
+    return f"EVALSHA {hashlib.sha1(script.encode()).hexdigest()}"
+
+
+@dataclasses.dataclass(frozen=True)
+class Workload:
+    """In `requests`, a semicolon separates the lines, and each # is a random number below `keys`."""
+
+    title: str
+    requests: str
+    data: Callable = lambda _keys: ()
+    keys: int = 100_000
+    clients: int = 50
+    in_flight: int = 16
+    load: Callable = generate
+
+    @property
+    def lines(self):
+        return self.requests.replace("#", "__rand_int__").split("; ")
+
+    def scaled(self, scale):
+        return dataclasses.replace(self, keys=int(self.keys * scale))
+
+    def shaped(self, clients, in_flight):
+        title = f"{self.title}, {clients} x {in_flight}"
+        return dataclasses.replace(self, title=title, clients=clients, in_flight=in_flight)
+
+
+GET = Workload("`GET`", "GET key:#", STRINGS)
+SET = Workload("`SET`", f"SET key:# {VALUE}", STRINGS)
+INCR = Workload("`INCR`", "INCR counter:#", STRINGS)
+ZADD = Workload("`ZADD`, 100,000 members", "ZADD board # player:#", BOARD)
+ZRANK = Workload("`ZRANK`, 100,000 members", "ZRANK board player:#", BOARD)
+LARGE_ZADD = Workload("`ZADD`, 2 million members", ZADD.requests, BOARD, 2 * MILLION)
+LARGE_ZRANK = Workload("`ZRANK`, 2 million members", ZRANK.requests, BOARD, 2 * MILLION)
+JOB = Workload("BullMQ job", "", in_flight=1, load=bullmq)
+MESSAGE = Workload(
+    "stream message: `XADD`, `XREADGROUP`, `XACK`",
+    f"XADD stream:{{client}} {{id}} job {VALUE[:32]}; "
+    "XREADGROUP GROUP workers me COUNT 1 STREAMS stream:{client} >; "
+    "XACK stream:{client} workers {id}",
+    streams,
+    in_flight=5,
+    load=converse,
+)
+TRANSACTION = Workload(
+    "`MULTI` with five commands, one client",
+    "MULTI; INCR orders; SET last v; LPUSH recent v; LTRIM recent 0 99; GET orders; EXEC",
+    clients=1,
+    in_flight=500,
+    load=converse,
+)
+
+COSTS = [
+    GET,
+    SET,
+    INCR,
+    Workload("`LPUSH` and `RPOP`, list of a million", "LPUSH list job:#; RPOP list", LIST, MILLION),
+    Workload("`HSET`, small hashes", "HSET user:# field:5 #", small_hashes, 30_000),
+    Workload("`HSET`, a million fields", "HSET hash field:# #", HASH, MILLION),
+    ZADD,
+    ZRANK,
+    LARGE_ZADD,
+    MESSAGE,
+    JOB,
+]
+# The training of profile-guided builds leaves these commands out. They show whether that harms them.
+UNTRAINED = [
+    Workload("`APPEND`", "APPEND key:# #", STRINGS),
+    Workload("`GETRANGE`", "GETRANGE key:# 10 99", STRINGS),
+    Workload("`HINCRBY`", "HINCRBY user:# field:6 1", small_hashes, 30_000),
+    Workload("`SISMEMBER`", "SISMEMBER set member:#", MEMBERS),
+    Workload("`ZCOUNT`", "ZCOUNT board # +inf", BOARD),
+]
+COMMANDS = [
+    Workload("`SET` with `EX`", f"SET page:# {VALUE} EX 3600"),
+    INCR,
+    Workload("`MSET` of ten keys", "MSET" + " small:# xxx" * 10),
+    Workload("`LPUSH`", "LPUSH queue xxx"),
+    Workload("`LRANGE` of 100 elements", "LRANGE list 0 99", LIST),
+    Workload("`SADD`, 100,000 members", "SADD set member:#", MEMBERS),
+    Workload("`HSET`, 100,000 fields", "HSET hash field:# #", HASH),
+    ZADD,
+    Workload("`XADD`", "XADD events * field xxx"),
+    Workload("`EVALSHA`: release a lock", f"{evalsha(RELEASE)} 1 lock:# owner", scripts),
+    Workload("`EVALSHA`: take from a token bucket", f"{evalsha(TOKEN_BUCKET)} 1 bucket:#", scripts),
+    TRANSACTION,
+    JOB,
+]
+COLD = [
+    Workload("`GET`", "GET key:#", STRINGS, 300_000),
+    Workload("`EXPIRE`", "EXPIRE key:# 3600", STRINGS, 300_000),
+    Workload("`ZSCORE`", "ZSCORE board player:#", BOARD, 300_000),
+    Workload("`ZINCRBY`", "ZINCRBY board 1 player:#", BOARD, 300_000),
+]
+LONE = [SET.shaped(1, 1), GET.shaped(1, 1)]
+
+
+def store(targets, workloads):
+    """Stores the data of these workloads. All targets work on it at the same time."""
+    connections = [target.connect() for target in targets]
+    for data, keys in dict.fromkeys((workload.data, workload.keys) for workload in workloads):
+        commands = data(keys)
+        while batch := [encode(words) for words in itertools.islice(commands, STORING_IN_FLIGHT)]:
+            for connection in connections:
+                connection.socket.sendall(b"".join(batch))
+            for connection in connections:
+                for _ in batch:
+                    connection.read()
+
+
+def runs(target, workload, seconds):
+    """Yields the operations and the result of one run after another, each of about these seconds."""
+    lines = len(workload.lines) if workload.load is generate else 1
+    operations = step = workload.clients * workload.in_flight * lines
+    while True:
+        result = target.run(workload, operations)
+        yield operations, result
+        growth = seconds / max(result.seconds, seconds / GROWTH_MAX)
+        operations = max(1, round(operations * growth / step)) * step
