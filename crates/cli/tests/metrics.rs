@@ -126,6 +126,30 @@ fn health_checks_tell_what_is_wrong() {
 }
 
 #[test]
+fn a_cluster_with_a_voter_that_lags_is_not_healthy() {
+    let cluster = Cluster::start(3, &["--fault-hang-file", "hang", "--disk-timeout", "2m"]);
+    let leader = cluster.await_leader();
+    let (lagging, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    cluster.await_caught_up(lagging);
+    fs::write(cluster.folder.path().join(format!("data-{lagging}/hang")), "").unwrap();
+    let sentence = format!(
+        "degraded: all servers answer, and the cluster can't survive another failure; server {lagging} is behind"
+    );
+    let is_degraded = || {
+        let mut client = cluster.connect(other);
+        client.call(&["SET", "k", "v"]);
+        let health = client.call(&["PONTOON", "HEALTH"]);
+        let page = get(cluster.admin_port(other), "/clusterz");
+        (health == Reply::Bytes(sentence.clone().into()) && page == (503, format!("{sentence}\n")))
+            .then_some(())
+    };
+    eventually(is_degraded).unwrap_or_else(|| panic!("{:?}", get(cluster.admin_port(other), "/clusterz")));
+    // An orchestrator must not restart a server for this, or send its clients away.
+    assert_eq!(get(cluster.admin_port(lagging), "/livez").0, 200);
+    eventually(|| (get(cluster.admin_port(other), "/readyz").0 == 200).then_some(())).expect("it's ready");
+}
+
+#[test]
 fn promtool_accepts_the_metrics() {
     if !pontoon_watchdog::tools::has_program("promtool") {
         return;

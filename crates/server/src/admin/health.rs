@@ -51,15 +51,15 @@ pub(super) async fn readyz(service: &Service) -> Page {
 /// Reports whether all servers work, and whether the cluster would survive the failure of one. Only
 /// the leader knows this, so the other servers ask all members.
 pub(super) async fn clusterz(service: &Service) -> Page {
-    let health = match ClusterHealth::now(&service.core) {
-        Some(health) => Some(health),
-        None => ClusterHealth::find(
-            service.members.ask(vec![Bytes::from_static(b"PONTOON"), Bytes::from_static(b"HEALTH")]).await,
-        ),
+    let answers = match ClusterHealth::now(&service.core, &service.history) {
+        Some(health) => vec![health.to_answer()],
+        None => {
+            service.members.ask(vec![Bytes::from_static(b"PONTOON"), Bytes::from_static(b"HEALTH")]).await
+        }
     };
-    match health {
-        Some(health) if health.is_good() => ok(health.to_string()),
-        Some(health) => unavailable(health.to_string()),
+    match ClusterHealth::find(&answers) {
+        Some((true, sentence)) => ok(sentence),
+        Some((false, sentence)) => unavailable(sentence),
         None => unavailable("no leader answers"),
     }
 }

@@ -96,7 +96,8 @@ fn add_cluster(exposition: &mut Exposition, service: &Service) {
     exposition.gauges(
         "pontoon_failures_survived",
         "Servers that can fail now without stopping writes. Only the leader has this figure.",
-        ClusterHealth::now(&service.core).map(|health| (String::new(), health.failures_survived)),
+        ClusterHealth::now(&service.core, &service.history)
+            .map(|health| (String::new(), health.failures_survived)),
     );
     // Only the leader knows which members answer. On other servers, this list is empty.
     let followers = service.core.followers().unwrap_or_default();

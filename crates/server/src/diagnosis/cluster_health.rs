@@ -1,4 +1,7 @@
 //! Health of the cluster, for `PONTOON HEALTH`, `/clusterz` and the metrics.
+//!
+//! The health says whether a server may fail or stop now. So of the [`doctor`]'s findings, only a
+//! server that is behind counts. An old backup or an expiring certificate must not block a restart.
 
 mod electorate;
 
@@ -9,15 +12,18 @@ use pontoon_replica::Follower;
 use pontoon_resp::Reply;
 
 pub(crate) use self::electorate::Electorate;
+use super::{doctor, history::History};
 use crate::core::CoreHandle;
 
 /// Health of the cluster, as its leader sees it. `Display` describes it in one sentence.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug)]
 pub(crate) struct ClusterHealth {
     /// Number of servers that can fail now without stopping writes.
     pub(crate) failures_survived: usize,
     /// Servers that don't answer.
     silent: Vec<NodeId>,
+    /// Servers that answer, but are behind.
+    behind: Vec<NodeId>,
     /// Servers whose disks are nearly full.
     full: Vec<NodeId>,
     /// A server that is being removed.
@@ -28,25 +34,34 @@ pub(crate) struct ClusterHealth {
 
 impl ClusterHealth {
     /// Returns the cluster's current health if this server is the leader. Only the leader knows it.
-    pub(crate) fn now(core: &CoreHandle) -> Option<ClusterHealth> {
+    pub(crate) fn now(core: &CoreHandle, history: &History) -> Option<ClusterHealth> {
         let replica = core.status().replica;
         let full_leader = replica.leader.filter(|_| core.metrics().disk().is_some_and(|disk| disk.is_full));
-        let health = ClusterHealth::of(&replica.membership, &core.followers()?, full_leader);
+        let followers = core.followers()?;
+        let behind = doctor::servers_behind(replica.leader?.0, &history.frames());
+        let health = ClusterHealth::of(&replica.membership, &followers, full_leader, &behind);
         let leaving = core.members().iter().find(|(_, member)| member.leaving).map(|(node, _)| node);
         Some(ClusterHealth { leaving, ..health })
     }
 
     /// Computes the health. `full_leader` is the leader, if its own disk is nearly full.
-    fn of(membership: &ConfState, followers: &[Follower], full_leader: Option<NodeId>) -> ClusterHealth {
-        let nodes_with = |is_wanted: fn(&Follower) -> bool| {
+    fn of(
+        membership: &ConfState,
+        followers: &[Follower],
+        full_leader: Option<NodeId>,
+        behind: &[u64],
+    ) -> ClusterHealth {
+        let nodes_with = |is_wanted: &dyn Fn(&Follower) -> bool| {
             followers.iter().filter(|other| is_wanted(other)).map(|other| other.node).collect()
         };
-        let silent: Vec<NodeId> = nodes_with(|other| !other.is_responsive);
-        let mut full: Vec<NodeId> = nodes_with(|other| !other.has_space);
+        let silent: Vec<NodeId> = nodes_with(&|other| !other.is_responsive);
+        let behind: Vec<NodeId> = nodes_with(&|other| other.is_responsive && behind.contains(&other.node.0));
+        let mut full: Vec<NodeId> = nodes_with(&|other| !other.has_space);
         full.extend(full_leader);
         full.sort();
         let survived = |voters: &Vec<NodeId>| {
-            let is_failed = |voter: &&NodeId| silent.contains(voter) || full.contains(voter);
+            let is_failed =
+                |voter: &&NodeId| [&silent, &behind, &full].iter().any(|nodes| nodes.contains(voter));
             let failed = voters.iter().filter(is_failed).count();
             ((voters.len() - 1) / 2).saturating_sub(failed)
         };
@@ -55,63 +70,48 @@ impl ClusterHealth {
         let majorities = [&membership.voters, &membership.voters_outgoing];
         let majorities = majorities.into_iter().filter(|voters| !voters.is_empty());
         let failures_survived = majorities.map(survived).min().unwrap_or(0);
-        let mut awaited: Vec<NodeId> = nodes_with(|other| other.is_awaited);
+        let mut awaited: Vec<NodeId> = nodes_with(&|other| other.is_awaited);
         // The leader may wait for the next answer of a healthy voter for a moment. Leave such
         // voters out.
-        let lagging: Vec<NodeId> = nodes_with(|other| !other.stores_entries);
+        let lagging: Vec<NodeId> = nodes_with(&|other| !other.stores_entries);
         awaited.retain(|node| {
             silent.contains(node) || lagging.contains(node) || membership.learners.contains(node)
         });
-        ClusterHealth { failures_survived, silent, full, leaving: None, awaited }
+        ClusterHealth { failures_survived, silent, behind, full, leaving: None, awaited }
     }
 
-    /// Whether all servers answer, and writes would continue if one server failed.
-    pub(crate) fn is_good(&self) -> bool {
-        self.silent.is_empty() && self.failures_survived > 0
-    }
-
-    /// Encodes the health for another server, with one list for each field.
+    /// Encodes the health for another server: whether it's good, and its sentence. It's good if all
+    /// servers keep up, and writes would continue if one of them failed.
     pub(crate) fn to_answer(&self) -> Reply {
-        let integer = |number: u64| Reply::Integer(number.cast_signed());
-        let nodes = |nodes: &[NodeId]| Reply::Array(nodes.iter().map(|node| integer(node.0)).collect());
-        let survived = Reply::Array(vec![integer(self.failures_survived as u64)]);
-        Reply::Array(vec![
-            survived,
-            nodes(&self.silent),
-            nodes(&self.full),
-            nodes(self.leaving.as_slice()),
-            nodes(&self.awaited),
-        ])
+        let is_good = self.silent.is_empty() && self.behind.is_empty() && self.failures_survived > 0;
+        Reply::Array(vec![Reply::Integer(is_good.into()), Reply::Bytes(self.to_string().into())])
     }
 
     /// Finds the leader's answer among the answers of several servers, and decodes it.
-    pub(crate) fn find(answers: Vec<Reply>) -> Option<ClusterHealth> {
-        let list = |value| if let Reply::Array(list) = value { Some(list) } else { None };
-        let number =
-            |value| if let Reply::Integer(number) = value { Some(number.cast_unsigned()) } else { None };
-        let mut fields = answers.into_iter().find_map(list)?.into_iter().filter_map(list);
-        let mut next = || fields.next().map(|field| field.into_iter().filter_map(number));
-        Some(ClusterHealth {
-            failures_survived: next()?.next()? as usize,
-            silent: next()?.map(NodeId).collect(),
-            full: next()?.map(NodeId).collect(),
-            leaving: next()?.map(NodeId).next(),
-            awaited: next()?.map(NodeId).collect(),
+    pub(crate) fn find(answers: &[Reply]) -> Option<(bool, String)> {
+        answers.iter().find_map(|answer| {
+            let Reply::Array(fields) = answer else { return None };
+            let [Reply::Integer(is_good), Reply::Bytes(sentence)] = &fields[..] else { return None };
+            Some((*is_good == 1, String::from_utf8_lossy(sentence).into_owned()))
         })
     }
 }
 
 impl fmt::Display for ClusterHealth {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match (&self.silent[..], self.failures_survived) {
-            ([], 1..) => f.write_str("healthy: all servers answer")?,
-            ([], 0) => f.write_str("at risk: all servers answer")?,
-            (silent, _) => write!(f, "degraded: no answer from server {}", ids(silent))?,
+        match (&self.silent[..], &self.behind[..], self.failures_survived) {
+            ([], [], 1..) => f.write_str("healthy: all servers answer")?,
+            ([], [], 0) => f.write_str("at risk: all servers answer")?,
+            ([], ..) => f.write_str("degraded: all servers answer")?,
+            (silent, ..) => write!(f, "degraded: no answer from server {}", ids(silent))?,
         }
         match self.failures_survived {
             0 => f.write_str(", and the cluster can't survive another failure")?,
             1 => f.write_str(", and the cluster survives one more failure")?,
             survived => write!(f, ", and the cluster survives {survived} more failures")?,
+        }
+        if !self.behind.is_empty() {
+            write!(f, "; server {} is behind", ids(&self.behind))?;
         }
         if !self.full.is_empty() {
             write!(f, "; the disk of server {} is nearly full", ids(&self.full))?;
@@ -151,7 +151,12 @@ mod tests {
             let is_silent = silent.contains(&node.0);
             Follower { is_responsive: !is_silent, is_awaited: is_silent, ..healthy(node) }
         };
-        ClusterHealth::of(membership, &membership.nodes().skip(1).map(follower).collect::<Vec<_>>(), None)
+        ClusterHealth::of(
+            membership,
+            &membership.nodes().skip(1).map(follower).collect::<Vec<_>>(),
+            None,
+            &[],
+        )
     }
 
     #[test]
@@ -176,14 +181,18 @@ mod tests {
         let mut membership = ConfState::of_voters((1..=3).map(NodeId));
         membership.learners = vec![NodeId(4)];
         let awaited = |node| Follower { is_awaited: true, ..healthy(NodeId(node)) };
-        assert_eq!(ClusterHealth::of(&membership, &[awaited(2), awaited(4)], None).awaited, [NodeId(4)]);
+        assert_eq!(ClusterHealth::of(&membership, &[awaited(2), awaited(4)], None, &[]).awaited, [NodeId(4)]);
     }
 
     #[test]
     fn a_voter_with_a_full_disk_replaces_no_failed_one() {
         let full = Follower { has_space: false, ..healthy(NodeId(3)) };
-        let health =
-            ClusterHealth::of(&ConfState::of_voters((1..=3).map(NodeId)), &[healthy(NodeId(2)), full], None);
+        let health = ClusterHealth::of(
+            &ConfState::of_voters((1..=3).map(NodeId)),
+            &[healthy(NodeId(2)), full],
+            None,
+            &[],
+        );
         let text = "at risk: all servers answer, and the cluster can't survive another failure; the disk of server 3 is \
             nearly full";
         assert_eq!(health.to_string(), text);
@@ -195,7 +204,6 @@ mod tests {
         let health = ClusterHealth { leaving: Some(NodeId(3)), ..health };
         let text = "degraded: no answer from server 2, 4, and the cluster can't survive another failure; the removal of \
             server 3 waits for server 2, 4: start it, or remove it, too";
-        assert_eq!(health.to_string(), text);
-        assert_eq!(ClusterHealth::find(vec![Reply::Nil, health.to_answer()]), Some(health));
+        assert_eq!(ClusterHealth::find(&[Reply::Nil, health.to_answer()]), Some((false, text.to_string())));
     }
 }

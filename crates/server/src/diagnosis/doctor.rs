@@ -73,6 +73,14 @@ pub(crate) fn examine(own: u64, frames: &[Arc<Frame>], backup_age_s: Option<u64>
     problems
 }
 
+/// Returns the servers for which [`examine`] reports `behind` as a current problem.
+pub(crate) fn servers_behind(own: u64, frames: &[Arc<Frame>]) -> Vec<u64> {
+    let Some(latest) = frames.last() else { return Vec::new() };
+    let problems =
+        latest.members.keys().filter_map(|&server| Patient { own, server, frames, latest }.behind());
+    problems.filter(|problem| !problem.is_past).filter_map(|problem| problem.server).collect()
+}
+
 fn of_cluster(own: u64, frames: &[Arc<Frame>], latest: &Frame, backup_age_s: Option<u64>) -> Vec<Problem> {
     let mut problems = Vec::new();
     problems.extend(leadership::no_leader(own, frames, latest));

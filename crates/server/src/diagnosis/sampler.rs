@@ -165,7 +165,7 @@ fn leadership(
     let stages = [Stage::Fsync, Stage::Replication, Stage::Apply];
     Some(Leadership {
         term: replica.term.0,
-        health: ClusterHealth::now(core)?.to_string(),
+        health: ClusterHealth::now(core, history)?.to_string(),
         lag_ms: followers.iter().filter(|follower| follower.is_responsive).map(lag).collect(),
         snapshot_bytes: core.metrics().transfers.sent_bytes(),
         clock_ahead_ms: replica.clock_ahead_ms,

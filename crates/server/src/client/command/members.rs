@@ -93,13 +93,13 @@ fn slow(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action,
 /// Returns the cluster's health, or the voters if this server isn't the leader.
 fn health(_: &[Bytes], _: Option<&mut ConnectionState>, service: &Service) -> Result<Reply, Reject> {
     let voters = || Electorate::of(service.settings.node, &service.core.status().replica).to_answer();
-    Ok(ClusterHealth::now(&service.core).map_or_else(voters, |health| health.to_answer()))
+    Ok(ClusterHealth::now(&service.core, &service.history).map_or_else(voters, |health| health.to_answer()))
 }
 
 fn describe_health(answers: Vec<Reply>) -> Reply {
     let missing = Electorate::describe_missing(&answers).map(|text| format!(": {text}")).unwrap_or_default();
-    match ClusterHealth::find(answers) {
-        Some(health) => bulk(health.to_string()),
+    match ClusterHealth::find(&answers) {
+        Some((_, sentence)) => bulk(sentence),
         None => reply::error(format_args!("NOREPLICAS unhealthy: no leader answers{missing}")),
     }
 }

@@ -114,6 +114,15 @@ fn a_follower_that_lags_or_misses_the_leader_is_named() {
 }
 
 #[test]
+fn a_server_that_has_caught_up_is_no_longer_behind() {
+    let frames = frames(40, |number, frame| {
+        let lag_ms = [(2, 0), (3, if number < 10 { 40_000 } else { 0 })].into();
+        sample(frame, 1).leadership = Some(Leadership { lag_ms, ..Leadership::default() });
+    });
+    assert_eq!([3, 10, 40].map(|count| servers_behind(1, &frames[..count])), [vec![], vec![3], vec![]]);
+}
+
+#[test]
 fn a_member_that_receives_its_first_snapshot_is_no_problem() {
     let frames = frames(60, |_, frame| {
         frame.members.insert(4, None);
