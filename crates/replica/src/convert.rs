@@ -146,7 +146,9 @@ fn kind_to_raft(kind: MessageKind) -> eraftpb::MessageType {
         MessageKind::TimeoutNow => Raft::MsgTimeoutNow,
         MessageKind::ReadIndex => Raft::MsgReadIndex,
         MessageKind::ReadIndexResponse => Raft::MsgReadIndexResp,
-        MessageKind::ClientQuery => unreachable!("raft-rs gets no message about clients"),
+        MessageKind::ClientQuery | MessageKind::ProposalsDropped => {
+            unreachable!("raft-rs gets no message of the kind {kind:?}")
+        }
     }
 }
 

@@ -35,7 +35,7 @@
 //!    may repeat, such as a `ONCE`, also has an id in the client's session.
 //! 2. If the member is the leader, it appends the proposal to its log. Otherwise, it forwards the
 //!    proposal to the leader. A forwarded proposal can get lost, so the member forwards it again if
-//!    there's no outcome in time.
+//!    there's no outcome in time, or if the leader says that it had no room.
 //! 3. The leader sends the entry to its followers while its own disk writes it ([`Output::Send`],
 //!    [`Output::Persist`]). Each follower acknowledges the entry once its own disk has it.
 //! 4. Once a majority has the entry on disk, it's committed. Followers learn that from the leader's

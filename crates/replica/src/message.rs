@@ -74,6 +74,9 @@ pub enum MessageKind {
     /// A question about the receiver's clients, or the answer to such a question, in `context`. The
     /// server handles it, not the replica.
     ClientQuery = 15,
+    /// The leader had no room for some of the receiver's proposals. Those that it has accepted are
+    /// in its log up to `index`.
+    ProposalsDropped = 16,
 }
 
 /// A message between two members of a group. The fields that its kind doesn't use are zero or
@@ -83,7 +86,7 @@ pub struct Message {
     pub kind: MessageKind,
     pub from: NodeId,
     pub to: NodeId,
-    /// The sender's term. 0 in proposals, which are valid in any term.
+    /// The sender's term. 0 in proposals and in `ProposalsDropped`, which are valid in any term.
     pub term: Term,
     /// The term of a log position: see [`MessageKind`].
     pub log_term: Term,

@@ -60,6 +60,9 @@ pub struct Replica {
     server_session: ServerSession,
     calls: Calls,
     forwarded: Forwarded,
+    /// Set if the leader has dropped proposals of this member: the index from which on this member
+    /// has the outcomes of the accepted ones.
+    repeat_at: Option<Index>,
     read_index: ReadIndex,
     commit_notifier: CommitNotifier,
     writes: WriteQueue,
@@ -115,6 +118,7 @@ impl Replica {
             trim: Trim::new(config.node, config.log_bytes_max, applied),
             nonce: mix(config.seed),
             forwarded: Forwarded::new(config.uncommitted_bytes_max),
+            repeat_at: None,
             commit_notifier: CommitNotifier::default(),
             config,
             raft,
@@ -197,6 +201,7 @@ impl Replica {
         self.run_ready_loop();
         self.maintain_server_session();
         self.reconcile();
+        self.repeat_dropped();
         self.propose();
         self.start_read_round();
         self.run_ready_loop();

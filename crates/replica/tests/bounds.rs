@@ -1,9 +1,9 @@
 //! Clients and followers can't fill a member's memory. See [`script`] for the lines.
 
 use pontoon_kv::{Index, SessionId};
-use pontoon_replica::{Config, Input, Request};
+use pontoon_replica::{Config, Input, Message, MessageKind, Request};
 
-use crate::script::{NOTHING, Script, append_of, config, once};
+use crate::script::{NOTHING, Script, append_of, config, message, once};
 
 /// A request in a client's session, with a value of this many bytes.
 fn append(seq: u64, bytes: usize) -> Request {
@@ -36,6 +36,48 @@ fn a_write_may_be_larger_than_the_limit_of_all_writes() {
     let busy = |lines: Vec<String>| lines.iter().any(|line| line.contains("Busy"));
     assert!(!busy(leader.request(1, Request::Plain(append_of(20_000)))));
     assert!(busy(leader.request(2, Request::Plain(append_of(20_000)))));
+}
+
+/// Requests that time out make room for new ones, but their entries stay.
+#[test]
+fn a_leaders_uncommitted_entries_are_bounded() {
+    let config = Config { uncommitted_bytes_max: 10_000, append_bytes_max: 10_000, ..config() };
+    let mut leader = Script::leader_with(config, 3);
+    leader.other_disks_hang = true;
+    for seq in 1..=30 {
+        leader.request(seq, append(seq, 1_000));
+        leader.pass(20);
+    }
+    assert_eq!(leader.last(), 9);
+}
+
+#[test]
+fn a_leader_tells_members_whose_proposals_it_drops() {
+    let config = Config { uncommitted_bytes_max: 400, append_bytes_max: 400, ..config() };
+    let mut leader = Script::leader_with(config, 3);
+    leader.disk_hangs = true;
+    leader.forward(2);
+    for _ in 0..10 {
+        assert_eq!(leader.forward(3), NOTHING);
+    }
+    let appends =
+        ["write 1+3", "n2 < append 1+3 commit 0", "n3 < repeat after 4", "n3 < append 1+3 commit 0"];
+    assert_eq!(leader.finish_writes(1), appends);
+}
+
+#[test]
+fn dropped_proposals_are_repeated_without_a_timeout() {
+    let mut follower = Script::follower();
+    let index = Index(follower.replica.status().last.0 + 1);
+    follower.client(1, "INCR n");
+    let accepted = follower.lose_forwarded().remove(0);
+    follower.client(2, "INCR n");
+    follower.request(3, Request::OpenSession { random: 0 });
+    follower.lose_forwarded();
+    let dropped = Message { index, ..message(MessageKind::ProposalsDropped, 2, 0) };
+    assert_eq!(follower.step(Input::Message(dropped)), NOTHING, "the first write may have been accepted");
+    follower.commit_proposal(accepted);
+    assert_eq!(follower.lose_forwarded().len(), 2);
 }
 
 #[test]

@@ -14,7 +14,7 @@ use pontoon_wire::{
 };
 use xxhash_rust::xxh3::xxh3_64;
 
-const KINDS: [MessageKind; 14] = [
+const KINDS: [MessageKind; 16] = [
     MessageKind::Propose,
     MessageKind::Append,
     MessageKind::AppendResponse,
@@ -29,6 +29,8 @@ const KINDS: [MessageKind; 14] = [
     MessageKind::TimeoutNow,
     MessageKind::ReadIndex,
     MessageKind::ReadIndexResponse,
+    MessageKind::ClientQuery,
+    MessageKind::ProposalsDropped,
 ];
 
 fn message(random: &mut Rng) -> Message {

@@ -121,11 +121,7 @@ impl Scenario {
     }
 
     /// Replaces most clients with applications behind a proxy.
-    pub fn with_proxy(mut self) -> Scenario {
-        // The proxy renews all its sessions at once. A leader that queues only one forwarded entry
-        // would accept one renewal per retry, which takes longer than the cluster has to rest.
-        let bytes_max = &mut self.setup.config.uncommitted_bytes_max;
-        *bytes_max = (*bytes_max).max(2_000);
+    pub fn with_proxy(self) -> Scenario {
         Scenario { proxy: true, ..self.with_applications() }
     }
 

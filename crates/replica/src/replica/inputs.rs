@@ -126,6 +126,11 @@ impl Replica {
                 entries.retain(|entry| entry.entry_type == EntryType::EntryNormal);
                 return self.forwarded.push(from, entries);
             }
+            // The leader had no room. One repetition answers all such messages so far.
+            MessageKind::ProposalsDropped => {
+                self.repeat_at = Some(self.repeat_at.map_or(message.index, |index| index.min(message.index)));
+                return;
+            }
             // A follower asks for a read index.
             MessageKind::ReadIndex => {
                 let answer = self.read_index.on_read_index_request(message, &self.raft);

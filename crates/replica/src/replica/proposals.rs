@@ -9,7 +9,7 @@ use raft::eraftpb;
 
 use super::{Replica, mix};
 use crate::{
-    convert, empty_entries,
+    Message, MessageKind, convert, empty_entries,
     io::{Answer, NotExecuted, Outage, Request, Ticket},
     requests::Payloads,
 };
@@ -159,12 +159,31 @@ impl Replica {
             }
             self.calls.mark_proposed(calls, self.now);
             self.server_session.mark_proposed(writes, self.now);
-            for member in self.forwarded.members() {
-                self.commit_notifier.notify_at(Index(self.raft.raft.raft_log.last_index()), member);
-            }
-            self.forwarded.clear();
+            self.on_forwarded_appended();
         }
         accepted
+    }
+
+    fn on_forwarded_appended(&mut self) {
+        let index = Index(self.raft.raft.raft_log.last_index());
+        for member in self.forwarded.members() {
+            self.commit_notifier.notify_at(index, member);
+        }
+        for member in self.forwarded.turned_away() {
+            let message = Message::new(MessageKind::ProposalsDropped, self.config.node, member);
+            self.messages.push(Message { index, ..message });
+        }
+        self.forwarded.clear();
+    }
+
+    /// Proposes the requests that the leader has dropped again, as soon as the accepted ones have
+    /// their outcomes. Earlier, copies of those would take the leader's room again. After a
+    /// [timeout](crate::requests::RetryTimeout), each full queue would cost a second or more.
+    pub(super) fn repeat_dropped(&mut self) {
+        if self.repeat_at.take_if(|index| *index <= self.applied).is_some() {
+            self.server_session.propose_again(self.now);
+            self.calls.propose_again();
+        }
     }
 
     /// Proposes entries to raft-rs. Returns false if raft-rs drops them, because leadership is

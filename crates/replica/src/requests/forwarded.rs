@@ -17,27 +17,29 @@ pub(crate) struct Forwarded {
     members: BTreeSet<NodeId>,
     bytes: u64,
     bytes_max: u64,
-    /// Whether entries have been dropped since the last append. If so, later entries are dropped,
-    /// too: a server's session is executed in order, so writes after a missing write would be
-    /// refused.
-    full: bool,
+    /// The members whose entries have been dropped since the last append. After the first drop,
+    /// later entries are dropped, too: a server's session is executed in order, so writes after a
+    /// missing write would be refused.
+    turned_away: BTreeSet<NodeId>,
 }
 
 impl Forwarded {
     pub(crate) fn new(bytes_max: u64) -> Forwarded {
-        Forwarded { entries: Vec::new(), members: BTreeSet::new(), bytes: 0, bytes_max, full: false }
+        let (members, turned_away) = Default::default();
+        Forwarded { entries: Vec::new(), members, bytes: 0, bytes_max, turned_away }
     }
 
     pub(crate) fn push(&mut self, from: NodeId, entries: impl IntoIterator<Item = eraftpb::Entry>) {
         for entry in entries {
+            self.members.insert(from);
             let bytes = self.bytes + entry.data.len() as u64 + ENTRY_BYTES;
-            self.full |= bytes > self.bytes_max && !self.entries.is_empty();
-            if self.full {
+            let fits = bytes <= self.bytes_max || self.entries.is_empty();
+            if !fits || !self.turned_away.is_empty() {
+                self.turned_away.insert(from);
                 return;
             }
             self.bytes = bytes;
             self.entries.push(entry);
-            self.members.insert(from);
         }
     }
 
@@ -45,14 +47,20 @@ impl Forwarded {
         &self.entries
     }
 
+    /// The members that have forwarded proposals since the last append, also dropped ones.
     pub(crate) fn members(&self) -> impl Iterator<Item = NodeId> {
         self.members.iter().copied()
     }
 
+    pub(crate) fn turned_away(&self) -> impl Iterator<Item = NodeId> {
+        self.turned_away.iter().copied()
+    }
+
     pub(crate) fn clear(&mut self) {
-        (self.bytes, self.full) = (0, false);
+        self.bytes = 0;
         self.entries.clear();
         self.members.clear();
+        self.turned_away.clear();
     }
 }
 

@@ -12,6 +12,7 @@
 //! | `n2 < append 0+3 commit 0` | sends the same entries to n2, with the commit index |
 //! | `n2 < acknowledge 3` | acknowledges the entries up to 3 |
 //! | `n2 < confirm a` | asks n2 to confirm the leader, for the ReadIndex round a |
+//! | `n2 < repeat after 3` | has dropped proposals of n2; the accepted ones end with entry 3 |
 //! | `1: 42` | answers the client with ticket 1 |
 
 #![allow(unreachable_pub, reason = "a module of a test")]
@@ -444,6 +445,7 @@ impl Script {
             MessageKind::ReadIndexResponse => {
                 format!("read index for {}: {index}", self.round(&message.entries[0].data))
             }
+            MessageKind::ProposalsDropped => format!("repeat after {index}"),
             MessageKind::TimeoutNow => "lead".to_string(),
             other => format!("{other:?}"),
         };

@@ -146,7 +146,7 @@ fn put_count(count: usize, out: &mut BytesMut) {
 }
 
 fn message_kind(byte: u8) -> Result<MessageKind, FrameError> {
-    const KINDS: [MessageKind; 15] = [
+    const KINDS: [MessageKind; 16] = [
         MessageKind::Propose,
         MessageKind::Append,
         MessageKind::AppendResponse,
@@ -162,6 +162,7 @@ fn message_kind(byte: u8) -> Result<MessageKind, FrameError> {
         MessageKind::ReadIndex,
         MessageKind::ReadIndexResponse,
         MessageKind::ClientQuery,
+        MessageKind::ProposalsDropped,
     ];
     KINDS.into_iter().find(|&kind| kind as u8 == byte).ok_or(FrameError::Malformed("unknown kind of message"))
 }
