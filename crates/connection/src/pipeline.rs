@@ -23,9 +23,6 @@ use crate::{
     reply,
 };
 
-/// Maximum number of unanswered requests of a connection.
-pub(crate) const REQUESTS_MAX: usize = 1024;
-
 /// A connection with this many bytes of unanswered requests submits no further request.
 pub(crate) const REQUEST_BYTES_MAX: u64 = 32 << 20;
 
@@ -138,8 +135,7 @@ impl Pipeline {
     /// Whether another request may be submitted. `encoded_bytes` counts the encoded replies that
     /// the client hasn't taken.
     pub(crate) fn has_room(&self, encoded_bytes: usize) -> bool {
-        self.waiting < REQUESTS_MAX
-            && self.postponed == 0
+        self.postponed == 0
             && self.bulk_write.is_none()
             && self.request_bytes < REQUEST_BYTES_MAX
             && self.has_room_for_replies(encoded_bytes)

@@ -7,8 +7,8 @@
 
 use std::time::{Duration, Instant};
 
-use super::REQUESTS_MAX;
-
+/// Maximum number of unanswered requests of a connection.
+pub(super) const REQUESTS_MAX: usize = 1024;
 /// The limit of a new connection, and of one that has been idle for a while.
 const REQUESTS_FIRST: usize = 128;
 /// Even with a slow disk, this many requests of a connection share a write.

@@ -3,7 +3,7 @@
 use bytes::BytesMut;
 use pontoon_kv::{Database, Reply};
 
-use super::*;
+use super::{in_flight_limit::REQUESTS_MAX, *};
 
 fn submit(pipeline: &mut Pipeline, command: Command) -> u32 {
     let request = Request::Plain(command);
@@ -21,7 +21,7 @@ fn get() -> Command {
 
 fn reads_that_have_room(pipeline: &mut Pipeline) -> Vec<u32> {
     let mut numbers = Vec::new();
-    while pipeline.has_room(0) {
+    while pipeline.has_room(0) && numbers.len() < REQUESTS_MAX {
         numbers.push(submit(pipeline, get()));
     }
     numbers
