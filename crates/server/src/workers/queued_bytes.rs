@@ -58,26 +58,4 @@ impl Count {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::{sync::Arc, thread};
-
-    use pontoon_watchdog::Watchdog;
-
-    use super::*;
-
-    #[test]
-    fn a_wait_ends_when_the_queue_is_short_or_closed() {
-        let _watchdog = Watchdog::start();
-        let queued = Arc::new(QueuedBytes::new(100));
-        queued.add(100);
-        queued.wait();
-        let ends: [fn(&QueuedBytes); 2] = [|queued| queued.remove(1), QueuedBytes::close];
-        for end in ends {
-            queued.add(1);
-            let waiting = queued.clone();
-            let waiting = thread::spawn(move || waiting.wait());
-            end(&queued);
-            waiting.join().expect("no panic");
-        }
-    }
-}
+mod tests;
