@@ -1,15 +1,26 @@
-//! The pauses of a proxy's clients, in virtual time.
+//! The pauses of a proxy's clients after the faults of the README's table, in virtual time.
+//!
+//! The limits are for the median, because the simulator's connections sometimes stall for seconds.
+//! They are also slower than those of the benchmark, so some limits are above the table's figures.
 
 use pontoon_proxy::Settings;
 use pontoon_sim::{
-    cluster::Cluster,
+    cluster::{Cluster, Server},
     time::{MS, SECOND},
     trace::Trace,
     world::{AddressFault, Setup, World},
 };
 
-/// The median pause behind a server that hangs, in microseconds. Four given addresses are dead.
-fn median_pause(uses_leader: bool) -> u64 {
+type Fault = fn(&mut World, Server);
+
+/// Checks the pauses after a fault of the proxy's server, if that is a follower and the leader.
+fn check_pauses(fault: Fault, limits_ms: [u64; 2]) {
+    let pauses_ms = [false, true].map(|uses_leader| median_pause(fault, uses_leader) / MS);
+    assert!(pauses_ms[0] <= limits_ms[0] && pauses_ms[1] <= limits_ms[1], "{pauses_ms:?} ms");
+}
+
+/// The median pause after a fault, in microseconds. Four given addresses are dead.
+fn median_pause(fault: Fault, uses_leader: bool) -> u64 {
     let pause = |seed| {
         let mut world = World::new(Setup { scheduling_us_max: MS, ..Setup::new(seed, 3) }, Trace::Off);
         world.run_for(2 * SECOND).unwrap();
@@ -22,7 +33,7 @@ fn median_pause(uses_leader: bool) -> u64 {
         world.run_for(4 * SECOND + seed * 7 * MS).unwrap();
         world.write_through_proxy().unwrap();
         let route = world.route_of_proxy().unwrap();
-        world.pause(route, 10 * SECOND);
+        fault(&mut world, route);
         // A stall of its connection may have moved the proxy before.
         ((route == leader) == uses_leader).then(|| world.write_through_proxy().unwrap())
     };
@@ -33,13 +44,21 @@ fn median_pause(uses_leader: bool) -> u64 {
 }
 
 #[test]
-fn a_silent_follower_costs_at_most_400_ms() {
-    let pause = median_pause(false);
-    assert!(pause <= 400 * MS, "{pause} µs");
+fn a_killed_server_costs_a_short_pause() {
+    check_pauses(|world, server| world.crash(server), [200, 700]);
 }
 
 #[test]
-fn a_silent_leader_costs_at_most_900_ms() {
-    let pause = median_pause(true);
-    assert!(pause <= 900 * MS, "{pause} µs");
+fn a_silent_server_costs_a_short_pause() {
+    check_pauses(|world, server| world.pause(server, 10 * SECOND), [400, 900]);
+}
+
+#[test]
+fn a_server_that_is_cut_off_costs_a_short_pause() {
+    check_pauses(|world, server| world.partition(&[server]), [1_100, 1_100]);
+}
+
+#[test]
+fn a_planned_stop_costs_a_short_pause() {
+    check_pauses(|world, server| world.terminate(server, false), [450, 600]);
 }

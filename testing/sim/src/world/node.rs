@@ -289,7 +289,7 @@ impl World {
     }
 
     /// Asks a process to stop (SIGTERM): it hands over leadership and answers its clients.
-    pub(super) fn terminate(&mut self, server: Server, restart: bool) {
+    pub fn terminate(&mut self, server: Server, restart: bool) {
         if self.is_running(server) {
             trace!(self, "n{} is asked to stop", node_id(server));
             self.input(server, Input::Stop);
