@@ -1,9 +1,11 @@
 //! Random sequences of commands get the same replies from Pontoon and `redis-server`, to the byte.
+//! The exceptions are listed in [`accepted`].
 //!
 //! Each sequence draws its own commands and sizes: see the crate `swarm`. `PONTOON_SEEDS=100000`
 //! makes the test longer, and `PONTOON_SEED=17` repeats one sequence. When replies differ, the
 //! sequence is shrunk and printed as a transcript. Every third sequence goes through the proxy.
 
+mod accepted;
 mod key_specs;
 mod redis;
 mod rights;
@@ -13,9 +15,10 @@ mod users;
 
 use std::time::Instant;
 
+use accepted::Difference;
 use pontoon_swarm::{Generator, Shape, Target, Words, seeds};
 use redis::{Protocol, RedisServer, Session};
-use sequence::{claims, is_comparable, is_one_of, shrink, transcript};
+use sequence::{claims, first_difference, is_comparable, is_one_of, shrink, transcript};
 
 use crate::support::{Cluster, proxy::Proxy};
 
@@ -26,8 +29,40 @@ const NOT_IN_TRANSACTIONS: [&str; 6] = ["TTL", "PTTL", "HTTL", "HPTTL", "XPENDIN
 const REQUESTS_MAX: u64 = 200;
 /// A sequence ends early once its requests have this many bytes.
 const BYTES_MAX: usize = 200_000;
-/// A long run goes on after a difference, until it has found this many.
+/// A long run goes on after a new difference, until it has found this many.
 const DIFFERENCES_MAX: u32 = 20;
+
+/// Redis and Pontoon, in this order.
+struct Servers {
+    ports: [u16; 2],
+    protocol: Protocol,
+}
+
+#[derive(PartialEq, Eq)]
+enum Verdict {
+    Alike,
+    AcceptedDifference,
+    NewDifference,
+}
+
+impl Servers {
+    /// Runs a sequence on both servers, which begin without data.
+    fn replies(&self, requests: &[Words]) -> [Vec<Vec<u8>>; 2] {
+        self.ports.map(|port| Session::open(port, self.protocol).replies(requests))
+    }
+
+    fn compare(&self, requests: &[Words], is_tiny: bool) -> Verdict {
+        let [redis, pontoon] = self.replies(requests);
+        let Some(at) = first_difference(requests, &redis, &pontoon, is_tiny) else { return Verdict::Alike };
+        let difference = Difference {
+            servers: self,
+            requests: &requests[..=at],
+            redis: &redis[at],
+            pontoon: &pontoon[at],
+        };
+        if difference.is_accepted() { Verdict::AcceptedDifference } else { Verdict::NewDifference }
+    }
+}
 
 #[test]
 #[expect(clippy::print_stdout, reason = "a long run shows its differences and its number of commands")]
@@ -35,32 +70,27 @@ fn replies_are_those_of_redis() {
     let Some(redis) = RedisServer::start() else { return };
     let pontoon = Cluster::start(1, &[]);
     let proxy = Proxy::start(&pontoon, &[]);
-    let (began, mut compared, mut differences) = (Instant::now(), 0, 0);
+    let (began, mut compared, mut accepted, mut differences) = (Instant::now(), 0, 0, 0);
     for seed in seeds(400) {
         pontoon.watchdog.reset();
         let mut generator = Generator::new(Shape::draw(seed, Target::Redis));
         let protocol = *generator.rng.pick(&[Protocol::Resp2, Protocol::Resp3]);
         let requests = draw_sequence(&mut generator);
         let port = if seed % 3 == 0 { proxy.port() } else { pontoon.port(1) };
-        let replies = |requests: &[Words]| {
-            let redis = Session::open(redis.port(), protocol).replies(requests);
-            let pontoon = Session::open(port, protocol).replies(requests);
-            (redis, pontoon)
-        };
-        let differs = |requests: &[Words]| {
-            let (redis, pontoon) = replies(requests);
-            !sequence::are_alike(requests, &redis, &pontoon, generator.shape.is_tiny())
-        };
+        let (servers, is_tiny) =
+            (Servers { ports: [redis.port(), port], protocol }, generator.shape.is_tiny());
+        let verdict = servers.compare(&requests, is_tiny);
         compared += requests.len();
-        if differs(&requests) {
-            let requests = shrink(requests, differs);
-            let (redis, pontoon) = replies(&requests);
+        accepted += u32::from(verdict == Verdict::AcceptedDifference);
+        if verdict == Verdict::NewDifference {
+            let requests = shrink(requests, |requests| servers.compare(requests, is_tiny) == verdict);
+            let [redis, pontoon] = servers.replies(&requests);
             println!("PONTOON_SEED={seed}, {protocol:?}:\n{}", transcript(&requests, &redis, &pontoon));
             differences += 1;
             assert!(differences < DIFFERENCES_MAX, "too many sequences differ");
         }
     }
-    println!("{compared} commands in {:.0?}", began.elapsed());
+    println!("{compared} commands in {:.0?}, with {accepted} accepted differences", began.elapsed());
     assert_eq!(differences, 0, "sequences differ");
 }
 

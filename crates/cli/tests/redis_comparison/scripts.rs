@@ -55,6 +55,27 @@ fn literal(bytes: &[u8]) -> String {
     text + "'"
 }
 
+/// The commands that a request executes: those of a script from [`eval`], or the request itself.
+pub(crate) fn calls(request: &Words) -> Vec<Words> {
+    let Some(script) = request.get(1).filter(|_| is_one_of(request, &["EVAL", "EVAL_RO"])) else {
+        return vec![request.clone()];
+    };
+    let script = String::from_utf8_lossy(script);
+    let lists = script.split("call('").skip(1).filter_map(|rest| rest.split_once("')"));
+    lists.map(|(list, _)| list.split("', '").map(|word| unescape(word).into()).collect()).collect()
+}
+
+/// Reverses [`literal`], for the text between the quotes.
+fn unescape(text: &str) -> Vec<u8> {
+    let mut parts = text.split('\\');
+    let mut bytes = Vec::from(parts.next().unwrap());
+    for part in parts {
+        bytes.push(part[..3].parse().unwrap());
+        bytes.extend(part[3..].bytes());
+    }
+    bytes
+}
+
 /// An expression. `r1` up to `r{calls}` are the results of calls.
 fn value(random: &mut Rng, calls: u64, depth: usize) -> String {
     const VALUES: [&str; 34] = [

@@ -21,9 +21,13 @@ pub(crate) fn is_one_of(request: &Words, names: &[&str]) -> bool {
     names.iter().any(|name| request[0].eq_ignore_ascii_case(name.as_bytes()))
 }
 
+pub(crate) fn has(request: &Words, word: &str) -> bool {
+    request.iter().any(|argument| argument.eq_ignore_ascii_case(word.as_bytes()))
+}
+
 /// Whether the request may be an `XREADGROUP` with `CLAIM`, whose reply has idle times.
 pub(crate) fn claims(request: &Words) -> bool {
-    request.iter().any(|argument| argument.eq_ignore_ascii_case(b"CLAIM"))
+    has(request, "CLAIM")
 }
 
 /// Whether the parts of the reply may come in any order.
@@ -34,7 +38,7 @@ pub(crate) fn is_unordered(request: &Words) -> bool {
 /// Whether two correct servers give the same reply. A wrong argument can turn any request into one
 /// for which they needn't.
 pub(crate) fn is_comparable(request: &Words) -> bool {
-    let has = |word: &str| request.iter().any(|argument| argument.eq_ignore_ascii_case(word.as_bytes()));
+    let has = |word: &str| has(request, word);
     match () {
         // The id comes from the server's clock.
         () if is_one_of(request, &["XADD"]) => !has("*"),
@@ -89,17 +93,20 @@ fn may_be_excluded(request: &Words) -> bool {
         && compared.iter().flat_map(|own| own.forms(100)).all(|form| form.len() < request.len())
 }
 
-/// Compares the replies. `is_tiny` says that all collections have a few short members.
-pub(crate) fn are_alike(requests: &[Words], redis: &[Vec<u8>], pontoon: &[Vec<u8>], is_tiny: bool) -> bool {
+/// Finds the first request whose replies differ. `is_tiny` says that all collections have a few
+/// short members.
+pub(crate) fn first_difference(
+    requests: &[Words],
+    redis: &[Vec<u8>],
+    pontoon: &[Vec<u8>],
+    is_tiny: bool,
+) -> Option<usize> {
     let calls = |names: &[&str]| requests.iter().any(|request| may_call(request, names));
     // `SORT` converts a small sorted set of Redis to the form of a large one.
     let (expires_fields, sorts) = (calls(&EXPIRING_FIELDS), calls(&["SORT"]));
     let has_order =
-        |request| is_tiny && if is_one_of(request, &["ZSCAN"]) { !sorts } else { !expires_fields };
-    let replies = requests.iter().zip(redis.iter().zip(pontoon));
-    let mut replies =
-        replies.take_while(|(request, (redis, pontoon))| !is_documented_difference(request, redis, pontoon));
-    replies.all(|(request, (redis, pontoon))| match () {
+        |request: &Words| is_tiny && if is_one_of(request, &["ZSCAN"]) { !sorts } else { !expires_fields };
+    let are_alike = |request: &Words, redis: &Vec<u8>, pontoon: &Vec<u8>| match () {
         () if redis == pontoon => true,
         () if with_doubles_by_value(redis) == with_doubles_by_value(pontoon) => true,
         () if has_order(request) && is_one_of(request, &ORDERED_IF_SMALL) => false,
@@ -118,15 +125,8 @@ pub(crate) fn are_alike(requests: &[Words], redis: &[Vec<u8>], pontoon: &[Vec<u8
             })
         }
         () => false,
-    })
-}
-
-/// Whether the replies differ as `docs/commands.md` says. The replies after that can't be compared.
-fn is_documented_difference(request: &Words, redis: &[u8], pontoon: &[u8]) -> bool {
-    let is_null = |reply: &[u8]| matches!(reply, b"*-1\r\n" | b"_\r\n");
-    // Pontoon doesn't notice that a missing key was created and removed again after `WATCH`.
-    let only_redis_aborts = is_one_of(request, &["EXEC"]) && is_null(redis) && !is_null(pontoon);
-    only_redis_aborts || String::from_utf8_lossy(pontoon).contains("too long for LCS")
+    };
+    (0..requests.len()).find(|&at| !are_alike(&requests[at], &redis[at], &pontoon[at]))
 }
 
 /// Leaves out the times in the reply: a number in front of another one, or behind a name. Also
