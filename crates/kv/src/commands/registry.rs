@@ -54,7 +54,7 @@
 //!   `redis-cli`, and its syntax to `commands.txt` in the crate `swarm`. With that line, it gets
 //!   random tests, its rights are compared with Redis, and its time per step is bounded.
 //!
-//! No code decides by a command's name. If a command needs special treatment, give it a flag.
+//! If a command needs special treatment, give it a flag. Don't compare its name.
 
 use super::{
     bits, blocking, dump, expiry, functions, geo, hashes, hyperloglog, import, keys, lists, pubsub, scripts,
