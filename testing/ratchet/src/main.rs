@@ -1,0 +1,103 @@
+//! The ratchet: counts the instructions of each workload with callgrind, and compares them with the
+//! table in `counts.txt`. Run it with `.ci/ratchet`.
+//!
+//! On a shared machine, times are too noisy to show a loss of 5%. Counts of instructions aren't.
+//! But they don't show the waits for memory, the kernel's work, or that of Raft and the disks.
+//!
+//! For each of the [`workloads`], this program starts itself under [`callgrind`]. There, it drives
+//! a [`server`] or a [`proxy`] on one thread, without sockets.
+
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "a program for the terminal")]
+
+mod callgrind;
+mod proxy;
+mod server;
+mod workloads;
+
+use std::{collections::BTreeMap, env, fs, process::ExitCode, thread};
+
+use self::workloads::WORKLOADS;
+
+/// The server's allocator.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+const TABLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/counts.txt");
+const TABLE_HEADER: &str = "# Instructions per operation. `.ci/ratchet --record` writes this file.\n";
+
+/// A count may be this much above its row in the table.
+const RISE_PERCENT_MAX: f64 = 5.0;
+/// A count that is this much below its row should be recorded. Two runs differ by less.
+const GAIN_PERCENT_MIN: f64 = 2.0;
+
+fn main() -> ExitCode {
+    let args: Vec<String> = env::args().skip(1).collect();
+    match args.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+        [] => return check(&count_all()),
+        ["--record"] => record(&count_all()),
+        ["--run", name] => {
+            let workload = WORKLOADS.iter().find(|workload| workload.name == name).expect("a workload");
+            println!("{}", (workload.run)());
+        }
+        _ => {
+            eprintln!("usage: .ci/ratchet [--record]");
+            return ExitCode::FAILURE;
+        }
+    }
+    ExitCode::SUCCESS
+}
+
+/// Returns each workload's name and its instructions per operation.
+fn count_all() -> Vec<(&'static str, u64)> {
+    let runs =
+        WORKLOADS.map(|workload| (workload.name, thread::spawn(move || callgrind::count(workload.name))));
+    runs.into_iter().map(|(name, run)| (name, run.join().expect("the workload runs"))).collect()
+}
+
+fn check(counts: &[(&str, u64)]) -> ExitCode {
+    let table = read_table();
+    if table.len() != counts.len() || counts.iter().any(|(name, _)| !table.contains_key(*name)) {
+        eprintln!("FAILED: the table has other workloads than the program: run `.ci/ratchet --record`");
+        return ExitCode::FAILURE;
+    }
+    let (mut risen, mut fallen) = (Vec::new(), Vec::new());
+    println!("{:<12}{:>10}{:>10}", "workload", "table", "now");
+    for &(name, count) in counts {
+        let percent = 100.0 * count as f64 / table[name] as f64 - 100.0;
+        println!("{name:<12}{:>10}{count:>10}{percent:>+8.1}%", table[name]);
+        if percent > RISE_PERCENT_MAX {
+            risen.push(name);
+        } else if percent < -GAIN_PERCENT_MIN {
+            fallen.push(name);
+        }
+    }
+    if let Some(first) = risen.first() {
+        eprintln!(
+            "FAILED: over {RISE_PERCENT_MAX}% more instructions than in the table: {}.",
+            risen.join(", ")
+        );
+        eprintln!("Find them with `callgrind_annotate {}`.", callgrind::profile(first).display());
+        eprintln!("If they are needed, run `.ci/ratchet --record`, and give the reason in the commit.");
+        return ExitCode::FAILURE;
+    }
+    if !fallen.is_empty() {
+        println!("Fewer instructions: {}. Keep the gain with `.ci/ratchet --record`.", fallen.join(", "));
+    }
+    ExitCode::SUCCESS
+}
+
+fn read_table() -> BTreeMap<String, u64> {
+    let text = fs::read_to_string(TABLE).expect("the table can be read");
+    let row = |line: &str| {
+        let (name, count) = line.split_once(' ')?;
+        Some((name.to_string(), count.trim().parse().ok()?))
+    };
+    let rows = text.lines().filter(|line| !line.starts_with('#'));
+    rows.map(|line| row(line).expect("a row has a name and a count")).collect()
+}
+
+fn record(counts: &[(&str, u64)]) {
+    let rows: String = counts.iter().map(|(name, count)| format!("{name:<12}{count:>10}\n")).collect();
+    fs::write(TABLE, format!("{TABLE_HEADER}{rows}")).expect("the table can be written");
+    print!("{rows}");
+}
