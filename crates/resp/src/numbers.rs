@@ -39,7 +39,9 @@ pub fn format_double(number: f64) -> String {
         return if number.is_nan() { "nan" } else { infinite }.to_string();
     }
     if number.abs() <= INTEGER_MAX && number.fract() == 0.0 {
-        return format!("{number:.0}");
+        // Formatting a float takes ten times as long, but an integer has no negative zero.
+        let is_negative_zero = number == 0.0 && number.is_sign_negative();
+        return if is_negative_zero { "-0".to_string() } else { (number as i64).to_string() };
     }
     let scientific = format!("{number:e}");
     let (mantissa, exponent) = scientific.split_once('e').expect("the form has an exponent");
