@@ -11,8 +11,6 @@ pub(crate) mod memory;
 pub mod snapshot;
 pub(crate) mod state_hash;
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 
 use crate::{
@@ -145,9 +143,10 @@ pub trait Reader {
     fn on_damage(&self, _: Damage) {}
 }
 
-/// The changes of some log entries. `None` deletes a key. Keys and records are slices of messages,
-/// or of memory that is reused, so a store must copy those that it keeps.
-pub type WriteBatch = BTreeMap<Bytes, Option<Bytes>>;
+/// The changes of some log entries, in any order, and with each key only once. `None` deletes a
+/// key. Keys and records are slices of messages, or of memory that is reused, so a store must copy
+/// those that it keeps.
+pub type WriteBatch = Vec<(Bytes, Option<Bytes>)>;
 
 /// A group's state, with one writer and any number of views. Keys have up to
 /// [`STORE_KEY_BYTES_MAX`](crate::store::layout::STORE_KEY_BYTES_MAX) bytes.

@@ -435,7 +435,8 @@ fn a_sessions_record_is_written_once_per_batch_however_often_it_is_used() {
         .collect();
     machine.apply(&entries).unwrap();
     let batch = &machine.store().last;
-    let keys: Vec<u8> = batch.keys().map(|key| key[0]).collect();
+    let mut keys: Vec<u8> = batch.iter().map(|(key, _)| key[0]).collect();
+    keys.sort_unstable();
     assert_eq!(keys, [0, 1, 1, 2, 6], "applied record, sessions, head, counts: one write for 202 proposals");
 }
 

@@ -34,7 +34,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use lsm_tree::{Cache, Slice};
+use lsm_tree::Cache;
 use parking_lot::RwLock;
 use pontoon_kv::{GroupId, Index, Reader, Store, StoreError, WriteBatch};
 
@@ -264,20 +264,20 @@ impl Store for StateStore {
         self.generation.wait_while_stalled()
     }
 
-    fn write(&mut self, index: Index, batch: WriteBatch) -> Result<(), StoreError> {
+    fn write(&mut self, index: Index, mut batch: WriteBatch) -> Result<(), StoreError> {
         /// Size from which a batch must not be in memory twice while the store copies it.
         const LARGE_BYTES: usize = 16 << 20;
         self.gaps.clear();
-        let bytes: usize = batch.values().flatten().map(Bytes::len).sum();
-        let writes = batch.into_iter().map(|(key, record)| (Slice::from(&*key), record));
-        if bytes < LARGE_BYTES {
-            return self.generation.write(index, writes);
+        let bytes: usize = batch.iter().filter_map(|(_, record)| record.as_ref()).map(Bytes::len).sum();
+        if bytes >= LARGE_BYTES {
+            // Keys and records share allocations. Without the keys, and in the order of the
+            // records' addresses, the batch's memory is freed as fast as the copies need it.
+            batch.sort_unstable_by_key(|(_, record)| record.as_ref().map(|record| record.as_ptr()));
+            for (key, _) in &mut batch {
+                *key = Bytes::copy_from_slice(key);
+            }
         }
-        // Records share allocations. In the order of their addresses, the batch's memory is freed
-        // as fast as the copies need it. In the order of their keys, it would all stay to the end.
-        let mut writes: Vec<_> = writes.collect();
-        writes.sort_unstable_by_key(|(_, record)| record.as_ref().map(|record| record.as_ptr()));
-        self.generation.write(index, writes.into_iter())
+        self.generation.write(index, batch)
     }
 
     fn view(&self) -> View {

@@ -134,7 +134,7 @@ impl BlockedClients {
             return;
         }
         let mut state = self.state.lock();
-        for key in changes.keys() {
+        for (key, _) in changes {
             let queues = state.queues.range((key.clone(), Bytes::new())..).map(|(queue, _)| queue);
             let changed: Vec<_> = queues.take_while(|(of, _)| of == key).cloned().collect();
             for queue in &changed {

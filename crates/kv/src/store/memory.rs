@@ -61,7 +61,8 @@ impl Store for MemStore {
 
     fn write(&mut self, index: Index, batch: WriteBatch) -> Result<(), StoreError> {
         assert!(index > self.index, "a batch up to entry {index} came after one up to {}", self.index);
-        let record = batch.get(APPLIED_KEY).cloned().flatten().expect("a batch holds the applied record");
+        let record = batch.iter().find(|(key, _)| key == APPLIED_KEY).and_then(|(_, record)| record.clone());
+        let record = record.expect("a batch holds the applied record");
         let applied = Applied::decode(record).expect("a batch's applied record can be read");
         assert_eq!(applied.index, index, "a batch's applied record is of another entry");
         self.index = index;

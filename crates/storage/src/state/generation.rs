@@ -30,13 +30,11 @@ use std::{
     },
 };
 
-use bytes::Bytes;
 use lsm_tree::{
-    AbstractTree, AnyTree, Config, DescriptorTable, SeqNo, SequenceNumberCounter, Slice,
-    config::PartitioningPolicy,
+    AbstractTree, AnyTree, Config, DescriptorTable, SeqNo, SequenceNumberCounter, config::PartitioningPolicy,
 };
 use parking_lot::{Condvar, Mutex};
-use pontoon_kv::{GroupId, Index, StoreError};
+use pontoon_kv::{GroupId, Index, StoreError, WriteBatch};
 
 pub(super) use self::reads::ReadPoint;
 use super::{
@@ -160,11 +158,7 @@ impl Generation {
     }
 
     /// Writes a batch. `None` removes a key. Only one thread may write.
-    pub(super) fn write(
-        &self,
-        index: Index,
-        batch: impl Iterator<Item = (Slice, Option<Bytes>)>,
-    ) -> Result<(), StoreError> {
+    pub(super) fn write(&self, index: Index, batch: WriteBatch) -> Result<(), StoreError> {
         self.wait_while_stalled()?;
         let applied = self.applied();
         assert!(index > applied, "batch {index} comes after batch {applied}");
@@ -172,7 +166,7 @@ impl Generation {
             self.seqno.get() < read_seqno(applied),
             "the tree has taken 2^20 numbers since batch {applied}"
         );
-        let batch = batch.inspect(|(key, _)| {
+        let batch = batch.into_iter().inspect(|(key, _)| {
             assert!(is_key(key), "a key has 1 to 65535 bytes and does not begin with {POSITION_KEY:?}");
         });
         let mut memtables = self.memtables.lock();

@@ -10,7 +10,6 @@ mod keys;
 use std::{mem, sync::Arc};
 
 use bytes::Bytes;
-use lsm_tree::Slice;
 use pontoon_kv::Index;
 
 pub(super) use self::keys::{Keys, Range};
@@ -97,13 +96,13 @@ impl Memtables {
         &mut self,
         records: &Records,
         index: Index,
-        batch: impl Iterator<Item = (Slice, Option<Bytes>)>,
+        batch: impl Iterator<Item = (Bytes, Option<Bytes>)>,
         bytes_max: u64,
     ) -> bool {
         let active = &mut self.active;
         records.put(index, batch, |key, len, replaced| {
             let (entry_bytes, record_bytes) = ((ENTRY_BYTES + key.len()) as u64, len.unwrap_or(0) as u64);
-            active.shrinkage += shrinkage(&key, len, replaced.as_ref());
+            active.shrinkage += shrinkage(key, len, replaced.as_ref());
             active.bytes += record_bytes;
             active.tombstones += u64::from(len.is_none());
             if let Some(replaced) = replaced.filter(|replaced| replaced.written > active.base) {
@@ -113,7 +112,7 @@ impl Memtables {
                 active.bytes += entry_bytes;
                 active.removed += u64::from(len.is_none());
                 active.key_count += 1;
-                active.keys.push(key);
+                active.keys.push(key.clone());
             }
         });
         active.last = index;
@@ -180,6 +179,8 @@ impl Memtables {
 mod tests {
     use std::ops::Bound;
 
+    use lsm_tree::Slice;
+
     use super::*;
     use crate::state::records::{NEWEST, Pair};
 
@@ -197,7 +198,7 @@ mod tests {
 
         fn write(&mut self, index: u64, batch: &[(&str, Option<&str>)]) -> bool {
             let batch = batch.iter().map(|(key, record)| {
-                (Slice::from(*key), record.map(|record| Bytes::from(record.to_owned())))
+                (Bytes::from(key.to_string()), record.map(|record| Bytes::from(record.to_owned())))
             });
             self.memtables.write(&self.records, Index(index), batch, BYTES_MAX)
         }
@@ -333,7 +334,8 @@ mod tests {
             let sorted = std::thread::scope(|scope| {
                 let newest = sealed.last().expect("one was sealed");
                 let sorter = scope.spawn(|| records_of(newest, records));
-                let batch = keys.iter().map(|key| (Slice::from(&**key), Some(Bytes::from(new.clone()))));
+                let batch =
+                    keys.iter().map(|key| (Bytes::from(key.to_string()), Some(Bytes::from(new.clone()))));
                 memtables.write(records, Index(round * 2 + 2), batch, BYTES_MAX);
                 sorter.join().expect("the sorter ends")
             });

@@ -142,8 +142,8 @@ impl Records {
     pub(super) fn put(
         &self,
         index: Index,
-        batch: impl Iterator<Item = (Slice, Option<Bytes>)>,
-        mut on_write: impl FnMut(Slice, Option<usize>, Option<Replaced>),
+        batch: impl Iterator<Item = (Bytes, Option<Bytes>)>,
+        mut on_write: impl FnMut(&Slice, Option<usize>, Option<Replaced>),
     ) {
         let holds = self.holds.read();
         let mut batch = batch.map(|(key, record)| Write { hash: self.hash(&key), key, record }).fuse();
@@ -156,9 +156,9 @@ impl Records {
             let accesses: Vec<_> = writes.iter().map(Write::access).collect();
             self.preload_accesses(&accesses);
             for write in writes.drain(..) {
-                let (key, len) = (write.key.clone(), write.record.as_ref().map(Bytes::len));
                 let mut shard = self.shard(write.hash).write();
-                on_write(key, len, shard.write(write, index, &holds, self.seed));
+                let (key, replaced) = shard.write(&write, index, &holds, self.seed);
+                on_write(key, write.record.as_ref().map(Bytes::len), replaced);
                 shard.evict(EVICTION_SCAN_MAX, self.eviction_bounds(&holds));
             }
         }
@@ -262,7 +262,7 @@ mod tests {
     }
 
     fn put(records: &Records, key: &str, record: Option<&'static str>, index: u64) {
-        let batch = [(Slice::from(key), record.map(Bytes::from))];
+        let batch = [(Bytes::from(key.to_string()), record.map(Bytes::from))];
         records.put(Index(index), batch.into_iter(), |_, _, _| {});
     }
 
@@ -272,7 +272,7 @@ mod tests {
     }
 
     fn fill(records: &Records, numbers: std::ops::Range<u32>, index: u64) {
-        let batch = numbers.map(|number| (Slice::from(number.to_be_bytes()), Some(vec![0; 500].into())));
+        let batch = numbers.map(|number| (number.to_be_bytes().to_vec().into(), Some(vec![0; 500].into())));
         records.put(Index(index), batch, |_, _, _| {});
     }
 

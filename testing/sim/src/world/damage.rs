@@ -49,7 +49,7 @@ impl Store for Damaged<MemStore> {
     type View = Damaged<<MemStore as Store>::View>;
 
     fn write(&mut self, index: Index, batch: WriteBatch) -> Result<(), StoreError> {
-        self.key = self.key.take().filter(|key| !batch.contains_key(key));
+        self.key = self.key.take().filter(|key| batch.iter().all(|(written, _)| written != key));
         self.pairs.write(index, batch)
     }
 

@@ -15,14 +15,12 @@ const CACHE_LINE_BYTES: usize = 64;
 /// read, and loads the rest by itself.
 const PRELOAD_BYTES_MAX: usize = 512;
 
-/// Loads the given records into the processor's cache.
-fn preload<'a>(records: impl IntoIterator<Item = &'a [u8]>) {
-    for record in records {
-        let record = &record[..record.len().min(PRELOAD_BYTES_MAX)];
-        for byte in record.iter().step_by(CACHE_LINE_BYTES).chain(record.last()) {
-            black_box(*byte);
-        }
-    }
+/// Loads a key or a record into the processor's cache.
+fn preload(bytes: &[u8]) {
+    let bytes = &bytes[..bytes.len().min(PRELOAD_BYTES_MAX)];
+    let (lines, rest) = bytes.as_chunks::<CACHE_LINE_BYTES>();
+    let ends = rest.first().unwrap_or(&0) | bytes.last().unwrap_or(&0);
+    black_box(lines.iter().fold(ends, |all, line| all | line[0]));
 }
 
 impl Records {
@@ -42,13 +40,15 @@ impl Records {
         let shards: Vec<_> = accesses.iter().map(|access| self.shard(access.hash).try_read()).collect();
         // Collects all addresses before the first key or record is read, so that the processor can
         // load them in parallel.
-        let entries = accesses.iter().zip(&shards);
-        let entries: Vec<_> = entries
-            .filter_map(|(access, shard)| Some((access, shard.as_ref()?.guess(access.hash)?)))
-            .collect();
-        preload(entries.into_iter().flat_map(|(access, entry)| {
-            let record = entry.record.as_deref().map(|record| access.needed(record));
-            [&entry.key[..], record.unwrap_or_default()]
-        }));
+        let mut entries = Vec::with_capacity(accesses.len());
+        for (access, shard) in accesses.iter().zip(&shards) {
+            if let Some(entry) = shard.as_ref().and_then(|shard| shard.guess(access.hash)) {
+                entries.push((access, entry));
+            }
+        }
+        for (access, entry) in entries {
+            preload(&entry.key);
+            preload(access.needed(entry.record.as_deref().unwrap_or_default()));
+        }
     }
 }

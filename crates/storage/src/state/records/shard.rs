@@ -48,7 +48,7 @@ pub(super) struct Entry {
 
 pub(super) struct Write {
     pub(super) hash: u64,
-    pub(super) key: Slice,
+    pub(super) key: Bytes,
     pub(super) record: Option<Bytes>,
 }
 
@@ -92,32 +92,31 @@ impl Shard {
         self.table.find(hash, |_| true)
     }
 
-    /// Writes a record of the batch `index`. Returns the record that it replaces in the table.
+    /// Writes a record of the batch `index`. Returns the table's copy of the key, and the record
+    /// that was replaced.
     pub(super) fn write(
         &mut self,
-        write: Write,
+        write: &Write,
         index: Index,
         holds: &[Arc<Hold>],
         seed: u64,
-    ) -> Option<Replaced> {
+    ) -> (&Slice, Option<Replaced>) {
         let Write { hash, key, record } = write;
         let record = record.as_deref();
-        match self.entry(hash, &key, seed) {
+        match bucket(&mut self.table, *hash, key, seed) {
             hash_table::Entry::Vacant(bucket) => {
-                let entry = Entry::new(key, record.map(Record::from), index);
-                let bytes = entry.bytes();
-                bucket.insert(entry);
-                self.bytes += bytes;
-                None
+                let entry = Entry::new(key[..].into(), record.map(Record::from), index);
+                self.bytes += entry.bytes();
+                (&bucket.insert(entry).into_mut().key, None)
             }
-            hash_table::Entry::Occupied(mut bucket) => {
-                let entry = bucket.get_mut();
+            hash_table::Entry::Occupied(bucket) => {
+                let entry = bucket.into_mut();
                 holds.iter().for_each(|hold| hold.keep(entry));
                 let replaced =
                     Replaced { written: entry.written, len: entry.record.as_deref().map(<[u8]>::len) };
                 entry.set(record, index);
                 self.bytes = self.bytes - replaced.len.unwrap_or(0) + len(record);
-                Some(replaced)
+                (&entry.key, Some(replaced))
             }
         }
     }
@@ -132,16 +131,11 @@ impl Shard {
         flushed: Index,
         seed: u64,
     ) {
-        if let hash_table::Entry::Vacant(bucket) = self.entry(hash, key, seed) {
+        if let hash_table::Entry::Vacant(bucket) = bucket(&mut self.table, hash, key, seed) {
             let entry = Entry { is_from_tree: true, ..Entry::new(key.into(), record, flushed) };
-            let bytes = entry.bytes();
+            self.bytes += entry.bytes();
             bucket.insert(entry);
-            self.bytes += bytes;
         }
-    }
-
-    fn entry(&mut self, hash: u64, key: &[u8], seed: u64) -> hash_table::Entry<'_, Entry> {
-        self.table.entry(hash, |entry| *entry.key == *key, |entry| xxh3_64_with_seed(&entry.key, seed))
     }
 
     #[cfg(test)]
@@ -212,6 +206,15 @@ impl Entry {
     fn bytes(&self) -> usize {
         ENTRY_BYTES + self.key.len() + len(self.record.as_deref())
     }
+}
+
+fn bucket<'t>(
+    table: &'t mut HashTable<Entry>,
+    hash: u64,
+    key: &[u8],
+    seed: u64,
+) -> hash_table::Entry<'t, Entry> {
+    table.entry(hash, |entry| *entry.key == *key, |entry| xxh3_64_with_seed(&entry.key, seed))
 }
 
 /// Length of a record, or 0 if it was removed.
