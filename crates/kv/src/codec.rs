@@ -117,20 +117,20 @@ impl Decoder {
         }
     }
 
+    /// Reads a varint that doesn't end with its first byte.
     fn long_varint(&mut self) -> Result<u64, DecodeError> {
+        const BYTES_MAX: usize = 10;
         let mut n = 0u64;
-        for shift in (0..64).step_by(7) {
-            let byte = self.byte()?;
-            let low = u64::from(byte & 0x7f);
-            if low << shift >> shift != low || (byte == 0 && shift > 0) {
-                return Err(DecodeError::Number);
-            }
-            n |= low << shift;
+        for (at, &byte) in self.data[self.at..].iter().take(BYTES_MAX).enumerate() {
+            n |= u64::from(byte & 0x7f) << (7 * at);
             if byte < 0x80 {
-                return Ok(n);
+                self.at += at + 1;
+                // The last of ten bytes has only one bit of the number.
+                let is_valid = byte > 0 && (at + 1 < BYTES_MAX || byte == 1);
+                return if is_valid { Ok(n) } else { Err(DecodeError::Number) };
             }
         }
-        Err(DecodeError::Number)
+        Err(if self.remaining() < BYTES_MAX { DecodeError::Truncated } else { DecodeError::Number })
     }
 
     /// A varint that fits 32 bits.
@@ -180,9 +180,18 @@ impl Decoder {
     pub(crate) fn list<T>(
         &mut self,
         bytes_min: usize,
-        mut element: impl FnMut(&mut Decoder) -> Result<T, DecodeError>,
+        element: impl FnMut(&mut Decoder) -> Result<T, DecodeError>,
     ) -> Result<Vec<T>, DecodeError> {
         let count = self.count(bytes_min)?;
+        self.elements(count, element)
+    }
+
+    /// Reads the elements after a [`Decoder::count`].
+    pub(crate) fn elements<T>(
+        &mut self,
+        count: usize,
+        mut element: impl FnMut(&mut Decoder) -> Result<T, DecodeError>,
+    ) -> Result<Vec<T>, DecodeError> {
         let mut list = Vec::with_capacity(count);
         for _ in 0..count {
             list.push(element(self)?);

@@ -92,7 +92,7 @@ fn read(from: &mut Decoder, may_hold_commands: bool) -> Result<Command, DecodeEr
         (1, 0) => Args::One(from.bytes()?),
         (2, 0) => Args::Two([from.bytes()?, from.bytes()?]),
         _ => {
-            let args = (0..count).map(|_| from.bytes()).collect::<Result<_, _>>()?;
+            let args = from.elements(count, Decoder::bytes)?.into();
             match flag {
                 BY_USER => Args::ByUser(UserId::read(from)?, args),
                 BY_AUTHOR => Args::ByAuthor(from.bytes()?, args),

@@ -101,7 +101,9 @@ pub fn find(name: &[u8]) -> Option<&'static Spec> {
     let mut slot = slot(name);
     loop {
         let spec = by_number(BY_NAME[slot])?;
-        if spec.name.as_bytes().eq_ignore_ascii_case(name) {
+        if spec.name.len() == name.len()
+            && spec.name.bytes().zip(name).all(|(own, byte)| own == byte.to_ascii_lowercase())
+        {
             return (!spec.has(INTERNAL)).then_some(spec);
         }
         slot = (slot + 1) % SLOTS;
@@ -157,12 +159,12 @@ static BY_NAME: [u16; SLOTS] = {
     numbers
 };
 
-/// FNV-1a of the name in lower case.
+/// FNV-1a of the name, without the bit that tells the case of a letter.
 const fn slot(name: &[u8]) -> usize {
     let mut hash = 0x811c_9dc5_u32;
     let mut at = 0;
     while at < name.len() {
-        hash = (hash ^ name[at].to_ascii_lowercase() as u32).wrapping_mul(0x0100_0193);
+        hash = (hash ^ (name[at] | 0x20) as u32).wrapping_mul(0x0100_0193);
         at += 1;
     }
     (hash >> 16 ^ hash) as usize % SLOTS

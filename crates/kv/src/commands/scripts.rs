@@ -21,6 +21,7 @@ use self::server_commands::ServerCommand;
 use super::{registry::find, subcommands::help};
 use crate::{
     Call, Command, CommandError, Database, Failure, Reply,
+    data::overlay::BYTES_PER_STEP,
     exec::{acl::User, spec::*},
     mutants::{Mutant, planted},
     redis::{
@@ -301,8 +302,14 @@ impl Host for Data<'_, '_, '_> {
     }
 }
 
+/// Copies the words of a script's command. Short ones share an allocation. A long one doesn't,
+/// because a write that keeps one word pays no steps for the others.
 fn copies(words: &[&[u8]]) -> Vec<Bytes> {
-    words.iter().map(|word| Bytes::copy_from_slice(word)).collect()
+    if words.iter().map(|word| word.len() as u64).sum::<u64>() > BYTES_PER_STEP {
+        return words.iter().map(|word| Bytes::copy_from_slice(word)).collect();
+    }
+    let mut rest = Bytes::from(words.concat());
+    words.iter().map(|word| rest.split_to(word.len())).collect()
 }
 
 fn load(call: &mut Call) -> Result<Reply, Failure> {

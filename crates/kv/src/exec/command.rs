@@ -161,6 +161,9 @@ impl Command {
 
     /// The command's key, if the command names exactly one key and touches no other.
     pub fn only_key(&self) -> Option<&Bytes> {
+        if let Keys::Range { first: 1, last: 1, .. } = self.spec.keys {
+            return self.args().first();
+        }
         let mut keys = self.own_keys();
         let key = keys.next()?;
         keys.next().is_none().then_some(key)
