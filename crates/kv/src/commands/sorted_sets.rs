@@ -14,7 +14,10 @@ use crate::{
     Call, CommandError, Failure, Reply,
     data::collection::{Direction, Kind, SortedSet},
     exec::{call::OpenKey, spec::*},
-    redis::numbers::{format_double, parse_double},
+    redis::{
+        argv::Word,
+        numbers::{format_double, parse_double},
+    },
 };
 
 const READS: Class = class(&[READONLY]).of(Categories::SORTEDSET);
@@ -92,14 +95,13 @@ impl Add {
         let mut add = Add::default();
         let mut at = 1;
         while let Some(option) = args.get(at) {
-            let option = option.to_ascii_lowercase();
-            let flag = match &option[..] {
-                b"nx" => &mut add.if_missing,
-                b"xx" => &mut add.if_present,
-                b"gt" => &mut add.if_greater,
-                b"lt" => &mut add.if_less,
-                b"ch" => &mut add.counts_changes,
-                b"incr" => &mut add.increments,
+            let flag = match &*Word::new(option) {
+                "nx" => &mut add.if_missing,
+                "xx" => &mut add.if_present,
+                "gt" => &mut add.if_greater,
+                "lt" => &mut add.if_less,
+                "ch" => &mut add.counts_changes,
+                "incr" => &mut add.increments,
                 _ => break,
             };
             *flag = true;
@@ -167,10 +169,11 @@ pub(super) fn add_scores(call: &mut Call, add: Add, scores: Vec<(f64, &Bytes)>) 
     let (opened, mut set) = open(call, &call.args()[0])?;
     let (mut added, mut changed, mut last) = (0, 0, None);
     for (number, member) in scores {
-        let old = set.score(call, member)?;
+        let found = set.find(call, member)?;
+        let old = found.as_ref().map(|found| found.score);
         last = add.score(old, number)?;
         if let Some(score) = last.filter(|score| old != Some(*score)) {
-            set.put(call, member, old, score)?;
+            set.put(call, member, found, score)?;
             changed += 1;
             added += i64::from(old.is_none());
         }

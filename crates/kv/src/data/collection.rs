@@ -39,7 +39,7 @@ pub(crate) use self::{
     page::Entry,
     paged::Paged,
     pages::Pages,
-    records::{Record, Records},
+    records::{Record, Records, copy_to_splice, fetch_page, splice},
     sorted_set::{SortedSet, SortedSetBuilder},
     stream::{
         Consumer, Group, History, Idempotence, IdempotentId, Pending, Stream, StreamBuilder, StreamId,
@@ -54,7 +54,7 @@ use self::{
 };
 use crate::{
     Failure, Reader, StoreError,
-    codec::{DecodeError, Decoder, put_bytes},
+    codec::{DecodeError, Decoder, put_bytes, varint_len},
     store::layout::damaged,
 };
 
@@ -155,12 +155,15 @@ impl Collection {
         }
     }
 
-    pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::with_capacity(self.root.len() + self.rest.len() + 24);
-        self.pages.write(&mut out);
-        put_bytes(&mut out, &self.root);
+    /// Number of bytes that [`Collection::write`] appends.
+    pub(crate) fn encoded_bytes(&self) -> usize {
+        self.pages.encoded_bytes() + varint_len(self.root.len() as u64) + self.root.len() + self.rest.len()
+    }
+
+    pub(crate) fn write(&self, out: &mut impl BufMut) {
+        self.pages.write(out);
+        put_bytes(out, &self.root);
         out.put_slice(&self.rest);
-        out
     }
 
     /// Reads a collection from the rest of a head record.

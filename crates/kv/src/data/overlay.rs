@@ -23,7 +23,9 @@ use crate::{
     WriteBatch,
     store::{
         arena::Arena,
-        layout::{CHUNK_BYTES, VALUE_COUNTER_BITS, ValueId, chunk_key, head_key_len, put_head_key},
+        layout::{
+            CHUNK_BYTES, VALUE_COUNTER_BITS, ValueId, chunk_key, head_key_len, is_head_key_of, put_head_key,
+        },
     },
 };
 
@@ -66,6 +68,8 @@ pub(crate) struct Overlay<'a> {
     /// Work of the batch so far: about one step for each record that is read or written. All
     /// replicas count the same steps.
     pub(crate) steps: u64,
+    /// Store key that the next command will probably ask for, from [`Overlay::preload_heads`].
+    pub(crate) expected_key: Option<Bytes>,
     arena: &'a mut Arena,
     batch: Batch,
     savepoints: u32,
@@ -131,6 +135,7 @@ impl<'a> Overlay<'a> {
             deadlines_set: 0,
             wakes_ms: Vec::new(),
             steps: 0,
+            expected_key: None,
             arena,
             batch: Batch::default(),
             savepoints: 0,
@@ -147,6 +152,9 @@ impl<'a> Overlay<'a> {
 
     /// Store key of a user key's head record, in the arena's memory.
     pub(crate) fn head_key(&mut self, database: Database, user_key: &[u8]) -> Bytes {
+        if let Some(key) = self.expected_key.take_if(|key| is_head_key_of(key, database, user_key)) {
+            return key;
+        }
         self.arena.make(head_key_len(user_key), |out| put_head_key(out, database, user_key))
     }
 
@@ -191,6 +199,11 @@ impl<'a> Overlay<'a> {
     pub(crate) fn next_time_us(&mut self) -> u64 {
         self.time_us = (self.now.0 * 1000).max(self.time_us + 1);
         self.time_us
+    }
+
+    /// Prepares the batch for this many more records.
+    pub(crate) fn reserve(&mut self, records: usize) {
+        self.batch.reserve(records);
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -385,8 +398,7 @@ impl<'a> Overlay<'a> {
 
     /// Writes a chunk of a value, or a page of a collection.
     pub(crate) fn put_chunk(&mut self, id: ValueId, number: u32, chunk: Bytes) {
-        let key = chunk_key(id, number);
-        let key = self.arena.make(key.len(), |out| out.extend_from_slice(&key));
+        let key = self.arena.copy(&chunk_key(id, number));
         self.put(key, Some(chunk));
     }
 }
@@ -403,7 +415,7 @@ fn patched(value: &[u8], offset: usize, bytes: &[u8]) -> Bytes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::MemStore;
+    use crate::{Command, Limits, MemStore, exec::call::Budget, machine::execute};
 
     #[test]
     fn a_value_that_was_read_keeps_no_memory_of_its_batch() {
@@ -413,11 +425,30 @@ mod tests {
             let key = overlay.head_key(Database::FIRST, b"k");
             let start = key.as_ptr();
             overlay.begin(Index(1), ClusterTime(0));
-            overlay.set(key, b"k", None, &value.into(), None).unwrap();
-            (start, Head::load(&overlay, Database::FIRST, b"k").unwrap().unwrap().value)
+            overlay.set(key.clone(), b"k", None, &value.into(), None).unwrap();
+            (start, overlay.head(&key, b"k").unwrap().unwrap().value)
         };
         let (start, read) = batch("old");
         assert_eq!(batch("new").0, start);
         assert_eq!(read, Value::String(Stored::Inline("old".into())));
+    }
+
+    #[test]
+    fn a_reply_from_a_root_keeps_no_memory_of_its_batch() {
+        let (store, mut arena) = (MemStore::new(), Arena::default());
+        let mut batch = || {
+            let mut overlay = Overlay::new(&store, Index(0), Databases::default(), &mut arena);
+            let start = overlay.head_key(Database::FIRST, b"k").as_ptr();
+            overlay.begin(Index(1), ClusterTime(0));
+            let lines = ["HSET h f v", "HGETALL h", "HGET h f", "ZADD z 1 m", "ZRANGE z 0 0", "ZPOPMIN z"];
+            let replies = lines.map(|line| {
+                let words: Vec<_> = line.split(' ').map(Bytes::from).collect();
+                let command = Command::parse(Database::FIRST, &words).unwrap();
+                execute(&mut overlay, &command, &Limits::default(), &mut Budget::new(1 << 20, true)).unwrap()
+            });
+            (start, replies)
+        };
+        let (start, replies) = batch();
+        assert_eq!(batch(), (start, replies));
     }
 }

@@ -211,13 +211,13 @@ impl Head {
                 encoded = bitmap.encode();
                 (FORM_SPARSE, None, &encoded)
             }
-            Value::Collection(collection) => {
-                encoded = collection.encode();
-                (collection.kind as u8, None, &encoded)
-            }
+            Value::Collection(collection) => (collection.kind as u8, None, &[]),
         };
+        let collection =
+            if let Value::Collection(collection) = &self.value { Some(collection) } else { None };
         let deadline_bytes: usize = times.into_iter().flatten().map(varint_len).sum();
-        let value_bytes = len.map_or(0, varint_len) + value.len();
+        let value_bytes =
+            len.map_or(0, varint_len) + collection.map_or(value.len(), Collection::encoded_bytes);
         let record_bytes = 1 + varint_len(self.revision.0) + deadline_bytes + tail_bytes + value_bytes;
         arena.make(record_bytes, |out| {
             out.put_u8(form | expiry | long);
@@ -229,11 +229,15 @@ impl Head {
             if let Some(len) = len {
                 put_varint(out, len);
             }
-            out.put_slice(value);
+            match collection {
+                Some(collection) => collection.write(out),
+                None => out.put_slice(value),
+            }
         })
     }
 
     /// Decodes a head record. Also returns the key's tail, which is empty unless the key is long.
+    #[inline(always)] // Moving a head costs as much as decoding it.
     pub(crate) fn decode(record: Bytes) -> (Head, Bytes) {
         let mut from = Decoder::new(record);
         let Ok((form, head, tail)) = Head::read_prefix(&mut from) else {
@@ -251,6 +255,7 @@ impl Head {
     }
 
     /// Reads the form, the head without its value, and the key's tail.
+    #[inline(always)]
     fn read_prefix(from: &mut Decoder) -> Result<(u8, Head, Bytes), DecodeError> {
         let form = from.byte()?;
         let revision = Revision(from.varint()?);
@@ -269,6 +274,7 @@ impl Head {
         Ok((form, head, tail))
     }
 
+    #[inline(always)]
     fn read_value(form: u8, mut from: Decoder) -> Result<Value, DecodeError> {
         // A form with both flags is unknown.
         let expiry = if form & FORM_DEADLINE != 0 { FORM_DEADLINE } else { FORM_WAKE };

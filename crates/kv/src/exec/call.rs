@@ -242,7 +242,7 @@ impl<'a, 's> Call<'a, 's> {
         let head = match &mut self.state {
             State::Log(state) => {
                 let store_key = state.head_key(database, key);
-                Head::load_at(&**state, &store_key, key)?
+                state.head(&store_key, key)?
             }
             State::View(view, _) => Head::load(*view, database, key)?,
             State::Record(record, _) => {
@@ -287,7 +287,7 @@ impl<'a, 's> Call<'a, 's> {
         self.spend_on_hash(key)?;
         let state = self.log();
         let store_key = state.head_key(database, key);
-        let mut head = Head::load_at(state, &store_key, key)?;
+        let mut head = state.head(&store_key, key)?;
         self.spend(1)?;
         if let Some(gone) = head.take_if(|head| !matches!(self.exists(database, head), Ok(true))) {
             let state = self.log();

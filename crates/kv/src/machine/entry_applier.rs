@@ -131,13 +131,16 @@ impl EntryApplier<'_, '_> {
         self.state.disks_full = proposer.is_some_and(|proposer| proposer.disks_full);
         let seen = proposer.map(|proposer| self.slow_steps.seen_by(proposer));
         outcomes.reserve(proposals.len());
+        self.state.reserve(proposals.len());
+        let mut store_keys = Vec::new();
         for (position, proposal) in proposals.iter().enumerate() {
             Applying::at(Some(position));
             if position % PRELOADED_PROPOSALS == 0 && position + 1 < proposals.len() {
-                self.state.preload_heads(
-                    proposals[position..].iter().take(PRELOADED_PROPOSALS).filter_map(only_key),
-                );
+                let next = proposals[position..].iter().take(PRELOADED_PROPOSALS);
+                store_keys = self.state.preload_heads(next.map(only_key));
             }
+            self.state.expected_key =
+                store_keys.get_mut(position % PRELOADED_PROPOSALS).and_then(Option::take);
             let wanted = match proposal {
                 Proposal::Server { session, .. } => (self.is_served)(*session),
                 _ => true,

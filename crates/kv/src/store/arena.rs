@@ -19,6 +19,10 @@ impl Arena {
         let _else_a_new_one = self.0.try_reclaim(PIECE_BYTES);
     }
 
+    pub(crate) fn copy(&mut self, bytes: &[u8]) -> Bytes {
+        self.make(bytes.len(), |out| out.extend_from_slice(bytes))
+    }
+
     /// Returns the `len` bytes that `write` appends.
     pub(crate) fn make(&mut self, len: usize, write: impl FnOnce(&mut BytesMut)) -> Bytes {
         if self.0.capacity() < len {

@@ -129,9 +129,9 @@ pub(crate) fn position_key(database: Database, position: ScanPosition) -> Bytes 
 }
 
 fn put_position(out: &mut impl BufMut, database: Database, position: ScanPosition) {
-    out.put_u8(HEAD);
-    out.put_u8(database.number());
-    out.put_uint(position.0, 6);
+    let mut prefix: [u8; HEAD_PREFIX_BYTES] = position.0.to_be_bytes();
+    prefix[..2].copy_from_slice(&[HEAD, database.number()]);
+    out.put_slice(&prefix);
 }
 
 pub(crate) fn position_of(store_key: &[u8]) -> ScanPosition {
@@ -146,6 +146,11 @@ pub(crate) fn database_of(store_key: &[u8]) -> Database {
 /// Whether a key has the form of a head record's store key.
 pub(crate) fn is_head_key(store_key: &[u8]) -> bool {
     store_key.len() >= HEAD_PREFIX_BYTES && store_key[0] == HEAD && Database::new(store_key[1]).is_some()
+}
+
+/// Whether a head record's store key is that of this user key. Always false for a key with a tail.
+pub(crate) fn is_head_key_of(store_key: &[u8], database: Database, user_key: &[u8]) -> bool {
+    store_key[1] == database.number() && !has_tail(store_key) && store_key[HEAD_PREFIX_BYTES..] == *user_key
 }
 
 /// Whether the user key of a head record is too long for this store key, and so has a tail.
@@ -228,6 +233,16 @@ mod tests {
                 assert!(keys.insert(key), "key of {len} bytes collides");
             }
         }
+    }
+
+    #[test]
+    fn a_store_key_is_taken_for_no_other_user_key() {
+        let [first, second] = [0, 1].map(|number| Database::new(number).unwrap());
+        assert!(is_head_key_of(&head_key(first, b"key"), first, b"key"));
+        assert!(!is_head_key_of(&head_key(first, b"key"), second, b"key"));
+        assert!(!is_head_key_of(&head_key(first, b"key"), first, b"ke"));
+        let of_long = head_key(first, &[b'k'; USER_KEY_PREFIX_BYTES + 1]);
+        assert!(!is_head_key_of(&of_long, first, &of_long[HEAD_PREFIX_BYTES..]));
     }
 
     #[test]

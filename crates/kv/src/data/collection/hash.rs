@@ -15,7 +15,7 @@ use super::{
     Collection, Kind, Records, Table, TableBuilder,
     check::{Check, Order},
     member::{hashed_key, member_value},
-    page::{self, At, DEADLINE_BYTES, Entry},
+    page::{self, At, Contents, DEADLINE_BYTES, Entry},
     tree::{Direction, Sorter, Tree, Visit},
 };
 use crate::{ClusterTime, Failure, StoreError, store::layout::damaged};
@@ -215,7 +215,7 @@ impl Hash {
         let key = hashed_key(records, field)?;
         let value = self.fields.pages.store_value(records, member_value(field, value))?;
         let Some(old) = self.swap(records, &Entry { key, value, deadline })? else { return Ok(true) };
-        let was_expired = has_expired(records, &old)?;
+        let was_expired = old.deadline.map_or(Ok(false), |deadline| records.has_passed(deadline))?;
         self.has_replaced_expired |= was_expired;
         self.fields.pages.take_value(records, old.value)?;
         Ok(was_expired)
@@ -283,8 +283,8 @@ impl Hash {
     }
 
     /// Puts an entry into both trees. Returns the old entry, whose value keeps its pages.
-    fn swap(&mut self, records: &mut impl Records, new: &Entry) -> Result<Option<Entry>, Failure> {
-        let mut item = Vec::new();
+    fn swap(&mut self, records: &mut impl Records, new: &Entry) -> Result<Option<Contents>, Failure> {
+        let mut item = page::item_buffer(&new.key, new.value.len());
         page::put_stored(&mut item, &new.key, &new.value, new.deadline);
         let old = self.fields.tree.swap(records, &mut self.fields.pages, At::Key(&new.key), &item)?;
         self.move_in_index(records, &new.key, old.as_ref().and_then(|old| old.deadline), new.deadline)?;

@@ -52,8 +52,7 @@ impl List {
     }
 
     pub(crate) fn get(&self, records: &mut impl Records, at: u64) -> Result<Option<Bytes>, Failure> {
-        let entry = self.tree.get(records, &self.pages, At::Entry(at))?;
-        entry.map(|entry| self.pages.read_value(records, &entry.value)).transpose()
+        self.tree.value(records, &self.pages, At::Entry(at))
     }
 
     /// Replaces the element at a position, which must be below the length.
@@ -88,7 +87,7 @@ impl List {
     ) -> Result<(), Failure> {
         self.tree.visit(records, &self.pages, 0, direction, &mut |records, entry| {
             let may_equal = entry.value.len() == wanted.len();
-            Ok(visit(may_equal && self.pages.read_value(records, &entry.value)? == wanted))
+            Ok(visit(may_equal && self.pages.read_value(records, entry.value.clone())? == wanted))
         })
     }
 
@@ -102,7 +101,7 @@ impl List {
         visit: &mut dyn FnMut(&mut R, Bytes) -> Result<bool, Failure>,
     ) -> Result<(), Failure> {
         self.tree.visit(records, &self.pages, skip, direction, &mut |records, entry| {
-            let value = self.pages.read_value(records, &entry.value)?;
+            let value = self.pages.read_value(records, entry.value.clone())?;
             visit(records, value)
         })
     }

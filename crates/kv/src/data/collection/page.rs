@@ -3,10 +3,14 @@
 //! A page is its height and its items, and is never decoded. A search reads the items one by one,
 //! and stops at its match. Items check their own bounds, so a damaged page can't cause a panic.
 
-use std::{cmp::Ordering, iter, ops::Range};
+mod search;
+
+use std::{iter, ops::Range};
 
 use bytes::{BufMut, Bytes};
 
+pub(super) use self::search::At;
+use self::search::{compare, count};
 use super::member::LONG_BYTES;
 use crate::{ClusterTime, Failure, StoreError, store::layout::damaged};
 
@@ -61,6 +65,13 @@ pub(crate) struct Entry {
     pub(crate) deadline: Option<ClusterTime>,
 }
 
+/// An [`Entry`] without its key, for a caller that knows the key.
+#[derive(Debug)]
+pub(super) struct Contents {
+    pub(super) value: Value,
+    pub(super) deadline: Option<ClusterTime>,
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Value {
     /// Stored in the leaf.
@@ -93,19 +104,6 @@ pub(super) struct Item<'p> {
     pub(super) key: &'p [u8],
     flags: u16,
     value: &'p [u8],
-}
-
-/// A place in a tree.
-#[derive(Debug, Clone, Copy)]
-pub(super) enum At<'k> {
-    /// The entry with this key, or the gap for it. The key must be one that can't repeat.
-    Key(&'k [u8]),
-    /// The entry at this position, from 0.
-    Entry(u64),
-    /// The gap before the entry at this position, for a new entry with this key.
-    Gap(u64, &'k [u8]),
-    /// The gap after all entries whose keys, without their first `skip` bytes, are below `key`.
-    Bound { skip: usize, key: &'k [u8] },
 }
 
 /// Place of a new entry: at an end of the whole tree, or anywhere else.
@@ -160,60 +158,18 @@ impl Node {
 
     /// Returns all items of this node's page, each with the position of its first entry.
     pub(super) fn items(self, page: &[u8]) -> Result<Vec<(Item<'_>, u64)>, Fault> {
-        let (mut all, mut position) = (Vec::with_capacity(page.len() / 12), self.start);
-        for item in items(page) {
-            let item = item?;
-            let len = item.len(self.height)?;
-            all.push((item, position));
-            position += len;
+        self.check_len(page)?;
+        let mut all = Vec::with_capacity(page.len() / 12);
+        for item in self.items_from(page, self.start) {
+            all.push(item?);
         }
-        if position == self.end() { Ok(all) } else { Err(Fault::Misdescribed) }
+        Ok(all)
     }
 
     /// Describes a child of this inner node. `start` is the position of the child's first entry.
     pub(super) fn child(self, item: &Item, start: u64) -> Result<Node, Fault> {
         let (number, len) = item.child()?;
         Ok(Node { number, height: self.height - 1, start, len })
-    }
-
-    /// Searches this node's inner page. Returns the child that contains a place, and the range of
-    /// its item.
-    pub(super) fn descend(self, page: &[u8], at: At) -> Result<(Node, Range<usize>), Fault> {
-        let (mut found, mut position) = (None, self.start);
-        for item in items(page) {
-            let item = item?;
-            if found.is_some() && at.compare(item.key, position).is_gt() {
-                break;
-            }
-            let child = self.child(&item, position)?;
-            (found, position) = (Some((child, item.range)), child.end());
-        }
-        let fits = |(child, range): &(Node, Range<usize>)| match range.end == page.len() {
-            true => child.end() == self.end(),
-            false => child.end() < self.end(),
-        };
-        found.filter(fits).ok_or(Fault::Misdescribed)
-    }
-
-    /// Searches this node's leaf. Returns the position of a place, and its entry. For a gap,
-    /// returns its offset instead. In a leaf that isn't sorted, a new key belongs at the end.
-    pub(super) fn find<'p>(
-        self,
-        page: &'p [u8],
-        at: At,
-        is_sorted: bool,
-    ) -> Result<(u64, Result<Item<'p>, usize>), Fault> {
-        let mut position = self.start;
-        for item in items(page) {
-            let item = item?;
-            match at.compare(item.key, position) {
-                _ if position == self.end() => return Err(Fault::Misdescribed),
-                Ordering::Equal => return Ok((position, Ok(item))),
-                Ordering::Greater if is_sorted => return Ok((position, Err(item.range.start))),
-                _ => position += 1,
-            }
-        }
-        if position == self.end() { Ok((position, Err(page.len()))) } else { Err(Fault::Misdescribed) }
     }
 }
 
@@ -241,6 +197,12 @@ fn is_compact(key: &[u8], value: &[u8]) -> bool {
 impl Item<'_> {
     /// Converts an item of a leaf. `own` copies or shares a part of the page.
     pub(super) fn entry(&self, own: impl Fn(&[u8]) -> Bytes) -> Result<Entry, Fault> {
+        let Contents { value, deadline } = self.contents(&own)?;
+        Ok(Entry { key: own(self.key), value, deadline })
+    }
+
+    /// Like [`Item::entry`], without the key.
+    pub(super) fn contents(&self, own: impl Fn(&[u8]) -> Bytes) -> Result<Contents, Fault> {
         let (value, deadline) = self.value_and_deadline()?;
         let value = match (self.flags & !FORM_DEADLINE, value.as_chunks()) {
             (0, _) => Value::Short(own(value)),
@@ -249,7 +211,16 @@ impl Item<'_> {
             }
             _ => return Err(Fault::Malformed),
         };
-        Ok(Entry { key: own(self.key), value, deadline })
+        Ok(Contents { value, deadline })
+    }
+
+    /// Length of an entry's value in bytes.
+    pub(super) fn value_len(&self) -> Result<usize, Fault> {
+        if self.flags == 0 {
+            Ok(self.value.len())
+        } else {
+            Ok(self.contents(Bytes::copy_from_slice)?.value.len())
+        }
     }
 
     #[inline]
@@ -278,39 +249,13 @@ impl Item<'_> {
     }
 }
 
-impl At<'_> {
-    /// Order of an item, which has this key and this position, relative to the place.
-    #[inline(always)]
-    fn compare(self, item: &[u8], position: u64) -> Ordering {
-        match self {
-            At::Key(key) => compare(item, key),
-            At::Entry(wanted) => position.cmp(&wanted),
-            // A gap between two children belongs to the one whose bounds allow the key.
-            At::Gap(wanted, key) => {
-                position.cmp(&wanted).then_with(|| compare(item, key)).then(Ordering::Greater)
-            }
-            At::Bound { skip, key } => {
-                compare(item.get(skip..).unwrap_or_default(), key).then(Ordering::Greater)
-            }
-        }
-    }
-}
-
-/// Compares keys like `Ord`. Most keys differ so early that a call of `memcmp` would cost more.
-#[inline]
-fn compare(mut one: &[u8], mut other: &[u8]) -> Ordering {
-    while let (Some((a, a_rest)), Some((b, b_rest))) = (one.split_first_chunk(), other.split_first_chunk()) {
-        match u64::from_be_bytes(*a).cmp(&u64::from_be_bytes(*b)) {
-            Ordering::Equal => (one, other) = (a_rest, b_rest),
-            order => return order,
-        }
-    }
-    one.iter().cmp(other)
-}
-
 /// Iterates over the items of a page. The caller must stop at the first error.
 pub(super) fn items(page: &[u8]) -> impl Iterator<Item = Result<Item<'_>, Fault>> {
-    let mut next = HEIGHT_BYTES;
+    items_at(page, HEIGHT_BYTES)
+}
+
+/// Like [`items`], from the item at an offset on.
+fn items_at(page: &[u8], mut next: usize) -> impl Iterator<Item = Result<Item<'_>, Fault>> {
     iter::from_fn(move || {
         (next < page.len()).then(|| item_at(page, next).inspect(|item| next = item.range.end))
     })
@@ -326,9 +271,9 @@ pub(super) fn item_at(page: &[u8], start: usize) -> Result<Item<'_>, Fault> {
     Ok(Item { range: start..start + HEADER_BYTES + len, key, flags: form & !FORM_LENGTH, value })
 }
 
-/// Number of entries at or below a page.
-fn count(page: &[u8]) -> Result<u64, Fault> {
-    items(page).try_fold(0, |sum, item| Ok(sum + item?.len(page[0])?))
+/// Returns an empty buffer with room for the item of an entry.
+pub(super) fn item_buffer(key: &[u8], value_len: usize) -> Vec<u8> {
+    Vec::with_capacity(HEADER_BYTES + key.len() + value_len.min(SHORT_BYTES_MAX) + DEADLINE_BYTES)
 }
 
 /// Appends the item of an entry whose value is in the leaf.
@@ -357,8 +302,8 @@ fn put_item(out: &mut Vec<u8>, key: &[u8], flags: u16, value: &[u8], deadline: O
         Some(_) => (flags | FORM_DEADLINE, value.len() + DEADLINE_BYTES),
     };
     out.reserve(HEADER_BYTES + key.len() + len);
-    out.put_u8(u8::try_from(key.len()).expect("long members are shortened in keys"));
-    out.put_u16_le(flags | len as u16);
+    let [low, high] = (flags | len as u16).to_le_bytes();
+    out.extend([u8::try_from(key.len()).expect("long members are shortened in keys"), low, high]);
     out.extend_from_slice(key);
     out.extend_from_slice(value);
     if let Some(deadline) = deadline {

@@ -84,7 +84,7 @@ impl Copier {
             // The key and a short value stay in the item, so the entry needs no copy of them.
             let entry = item.entry(|_| Bytes::new())?;
             if let Value::Long { .. } = entry.value {
-                let value = self.from.read_value(records, &entry.value)?;
+                let value = self.from.read_value(records, entry.value.clone())?;
                 page::put_stored(&mut copy, item.key, &self.to.store_value(records, value)?, entry.deadline);
             } else {
                 copy.extend_from_slice(&page[item.range]);

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     ClusterTime, Failure, StoreError,
-    codec::{DecodeError, Decoder, put_varint},
+    codec::{DecodeError, Decoder, put_varint, varint_len},
     store::layout::{ValueId, damaged},
 };
 
@@ -39,7 +39,14 @@ pub(crate) struct Pages {
 }
 
 impl Pages {
-    pub(super) fn write(&self, out: &mut Vec<u8>) {
+    /// Number of bytes that [`Pages::write`] appends.
+    pub(super) fn encoded_bytes(&self) -> usize {
+        let of_list =
+            || size_of::<ValueId>() + varint_len(self.free.into()) + varint_len(self.free_len.into());
+        varint_len(self.used.into()) + self.id.map_or(0, |_| of_list())
+    }
+
+    pub(super) fn write(&self, out: &mut impl BufMut) {
         put_varint(out, self.used.into());
         if let Some(id) = self.id {
             out.put_u64(id.0);
@@ -163,8 +170,8 @@ impl Pages {
         Ok(Value::Long { len: u32::try_from(value.len()).expect("no limit allows 4 GiB"), page: next })
     }
 
-    pub(super) fn read_value(&self, records: &mut impl Records, value: &Value) -> Result<Bytes, Failure> {
-        read_value(value.clone(), |number| self.read_page(records, number).map(Bytes::from))
+    pub(super) fn read_value(&self, records: &mut impl Records, value: Value) -> Result<Bytes, Failure> {
+        read_value(value, |number| self.read_page(records, number).map(Bytes::from))
     }
 
     /// Returns the start of a value: its pages until `is_enough` accepts the bytes so far.

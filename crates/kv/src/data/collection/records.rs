@@ -1,10 +1,18 @@
 //! The interface between a collection and the command that uses it.
 
-use std::ops::{Deref, Range};
+use std::{
+    hint::black_box,
+    ops::{Deref, Range},
+};
 
 use bytes::Bytes;
 
-use crate::{ClusterTime, CommandError, Failure, store::layout::ValueId};
+use crate::{ClusterTime, CommandError, Failure, Reader, StoreError, store::layout::ValueId};
+
+/// Room that a copy of a page has for growing, in bytes.
+const GROWTH_BYTES: usize = 256;
+/// Number of bytes that the processor loads at once.
+const CACHE_LINE_BYTES: usize = 64;
 
 /// Bytes of a record: those in the batch, which later changes overwrite, or those of the store.
 pub(crate) enum Record<'a> {
@@ -100,4 +108,32 @@ impl From<Record<'_>> for Bytes {
             Record::Shared(bytes) => bytes,
         }
     }
+}
+
+/// Reads a page, and loads all of it into the processor's cache at once. A search would wait for
+/// one cache line after the other, because each item tells where the next one begins.
+pub(crate) fn fetch_page(reader: &dyn Reader, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+    let page = reader.get(key)?;
+    if let Some(page) = &page {
+        black_box(page.as_chunks::<CACHE_LINE_BYTES>().0.iter().fold(0, |all, line| all | line[0]));
+    }
+    Ok(page)
+}
+
+pub(crate) fn copy_to_splice(page: &[u8]) -> Vec<u8> {
+    let mut copy = Vec::with_capacity(page.len() + GROWTH_BYTES);
+    copy.extend_from_slice(page);
+    copy
+}
+
+/// Works like `Vec::splice`, which moves the bytes one by one.
+pub(crate) fn splice(record: &mut Vec<u8>, range: Range<usize>, bytes: &[u8]) {
+    let (old_len, end) = (record.len(), range.start + bytes.len());
+    if end != range.end {
+        let new_len = old_len - range.end + end;
+        record.resize(old_len.max(new_len), 0);
+        record.copy_within(range.end..old_len, end);
+        record.truncate(new_len);
+    }
+    record[range.start..end].copy_from_slice(bytes);
 }

@@ -16,9 +16,9 @@ use bytes::Bytes;
 use super::{
     Collection, Kind, Records,
     member::{LONG_BYTES, are_unique, hashed_key, member_of, member_value},
-    page::{At, Entry, KEY_BYTES_MAX},
+    page::{At, Entry, KEY_BYTES_MAX, Value},
     pages::{PAGES_SCANNED_AT_ONCE, Pages},
-    tree::{Builder, Direction, SORT_ELEMENTS, Sorter, Tree, without_hash},
+    tree::{Builder, Direction, Located, SORT_ELEMENTS, Sorter, Tree, without_hash},
 };
 use crate::{Failure, store::layout::damaged};
 
@@ -36,6 +36,14 @@ pub(crate) struct SortedSet {
     pages: Pages,
     by_score: Tree,
     by_member: Option<Tree>,
+}
+
+/// A member that [`SortedSet::find`] has found.
+#[derive(Debug)]
+pub(crate) struct Found {
+    pub(crate) score: f64,
+    /// The member's value in the tree `by_member`, if it's in a leaf. It ends with the score.
+    indexed: Option<Located>,
 }
 
 /// Creates a sorted set from its members. It needs much less memory for each member than
@@ -129,34 +137,44 @@ impl SortedSet {
     }
 
     pub(crate) fn score(&self, records: &mut impl Records, member: &[u8]) -> Result<Option<f64>, Failure> {
+        Ok(self.find(records, member)?.map(|found| found.score))
+    }
+
+    pub(crate) fn find(&self, records: &mut impl Records, member: &[u8]) -> Result<Option<Found>, Failure> {
         if let Some(by_member) = &self.by_member {
             let key = hashed_key(records, member)?;
-            let entry = by_member.get(records, &self.pages, At::Key(&key))?;
-            let value = entry.map(|entry| self.pages.read_value(records, &entry.value)).transpose()?;
-            let score = |value: Bytes| parse_score(&value[value.len().saturating_sub(SCORE_BYTES)..]);
-            return Ok(value.map(score).transpose()?);
+            let Some(indexed) = by_member.locate(records, &self.pages, At::Key(&key))? else {
+                return Ok(None);
+            };
+            let score_of = |value: &[u8]| parse_score(&value[value.len().saturating_sub(SCORE_BYTES)..]);
+            return Ok(Some(match &indexed.value {
+                Value::Short(value) => Found { score: score_of(value)?, indexed: Some(indexed) },
+                long => {
+                    Found { score: score_of(&self.pages.read_value(records, long.clone())?)?, indexed: None }
+                }
+            }));
         }
         let (start, rest) = split(member);
         for entry in self.by_score.select(records, |key| key.get(SCORE_BYTES..) == Some(start))? {
-            if self.pages.read_value(records, &entry.value)? == rest {
-                return Ok(Some(parse_score(&entry.key)?));
+            if self.pages.read_value(records, entry.value.clone())? == rest {
+                return Ok(Some(Found { score: parse_score(&entry.key)?, indexed: None }));
             }
         }
         Ok(None)
     }
 
-    /// Sets the score of a member. `old` must be the member's current score, or `None` for a new
-    /// member.
+    /// Sets the score of a member. `old` must be the result of [`SortedSet::find`] for this member,
+    /// with no change since.
     pub(crate) fn put(
         &mut self,
         records: &mut impl Records,
         member: &Bytes,
-        old: Option<f64>,
+        old: Option<Found>,
         score: f64,
     ) -> Result<(), Failure> {
         records.check_length(member.len() as u64)?;
-        if let Some(old) = old {
-            self.remove_entry(records, member, old)?;
+        if let Some(old) = &old {
+            self.remove_entry(records, member, old.score)?;
         }
         let (key, rest) = (score_key(score, member), split(member).1);
         let at = match member.len() < LONG_BYTES {
@@ -165,8 +183,12 @@ impl SortedSet {
         };
         self.by_score.put(records, &mut self.pages, at, &key, rest)?;
         if let Some(by_member) = &mut self.by_member {
-            let (key, value) = index_entry(records, member, score)?;
-            by_member.put(records, &mut self.pages, At::Key(&key), &key, &value)?;
+            if let Some(indexed) = old.and_then(|old| old.indexed) {
+                by_member.overwrite(records, &self.pages, &indexed, &sortable(score))?;
+            } else {
+                let (key, value) = index_entry(records, member, score)?;
+                by_member.put(records, &mut self.pages, At::Key(&key), &key, &value)?;
+            }
         }
         self.update_index(records)
     }
@@ -289,11 +311,10 @@ impl SortedSet {
         included: bool,
     ) -> Result<u64, Failure> {
         let skip = if score.is_some() { 0 } else { SCORE_BYTES };
-        let mut after = score_key(score.unwrap_or_default(), member);
-        after.push(0);
+        let after = [&sortable(score.unwrap_or_default()), split(member).0, &[0]].concat();
         let mut rank = |is_after: bool| {
             let key = &after[skip..after.len() - usize::from(!is_after)];
-            self.by_score.search(records, &self.pages, At::Bound { skip, key }).map(|(rank, _)| rank)
+            self.by_score.position(records, &self.pages, At::Bound { skip, key })
         };
         if member.len() < LONG_BYTES {
             return rank(included);
@@ -302,7 +323,7 @@ impl SortedSet {
         while low < high {
             let middle = low.midpoint(high);
             let entry = self.by_score.nth(records, &self.pages, middle)?;
-            let rest = self.pages.read_value(records, &entry.value)?;
+            let rest = self.pages.read_value(records, entry.value.clone())?;
             if rest < wanted || included && rest == wanted {
                 low = middle + 1;
             } else {
@@ -347,7 +368,7 @@ impl SortedSet {
             return Ok(0);
         };
         by_member.scan(records, &self.pages, cursor, count, &mut |records, entry| {
-            let value = self.pages.read_value(records, &entry.value)?;
+            let value = self.pages.read_value(records, entry.value.clone())?;
             let pair = member_of(without_hash(&entry.key)?, value);
             let (member, score) = pair.ok_or_else(|| damaged("a member", "its end is missing"))?;
             visit(records, member, parse_score(&score)?)
@@ -356,7 +377,7 @@ impl SortedSet {
 
     fn member(&self, records: &mut impl Records, entry: &Entry) -> Result<(Bytes, f64), Failure> {
         let (score, start) = (parse_score(&entry.key)?, entry.key.slice(SCORE_BYTES..));
-        let rest = self.pages.read_value(records, &entry.value)?;
+        let rest = self.pages.read_value(records, entry.value.clone())?;
         Ok((if rest.is_empty() { start } else { [start, rest].concat().into() }, score))
     }
 }

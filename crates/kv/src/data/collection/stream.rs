@@ -162,10 +162,11 @@ impl Stream {
     }
 
     pub(crate) fn close(self) -> Collection {
-        let mut rest = Vec::new();
+        let second_root = self.second.close();
+        let mut rest = Vec::with_capacity(size_of::<History>() + second_root.len());
         self.history.write(&mut rest);
         rest.extend(self.has_leftovers.then_some(HAS_LEFTOVERS));
-        rest.put_slice(&self.second.close());
+        rest.put_slice(&second_root);
         Collection { kind: Kind::Stream, pages: self.pages, root: self.entries.close(), rest: rest.into() }
     }
 
@@ -200,7 +201,7 @@ impl Stream {
     }
 
     fn fields(&self, records: &mut impl Records, entry: &Entry) -> Result<Vec<Bytes>, Failure> {
-        let mut from = Decoder::new(self.pages.read_value(records, &entry.value)?);
+        let mut from = Decoder::new(self.pages.read_value(records, entry.value.clone())?);
         let mut fields = Vec::new();
         while from.remaining() > 0 {
             fields.push(from.bytes().map_err(|error| damaged("an entry of a stream", error))?);
@@ -258,20 +259,7 @@ impl Stream {
         records: &mut impl Records,
         positions: Range<u64>,
     ) -> Result<Vec<u64>, Failure> {
-        let mut sizes = Vec::new();
-        if !positions.is_empty() {
-            self.entries.visit(
-                records,
-                &self.pages,
-                positions.start,
-                Direction::Forward,
-                &mut |_, entry| {
-                    sizes.push(entry.value.len() as u64);
-                    Ok(positions.start + (sizes.len() as u64) < positions.end)
-                },
-            )?;
-        }
-        Ok(sizes)
+        self.entries.value_lens(records, &self.pages, positions)
     }
 
     /// Number of entries before an id.

@@ -78,7 +78,7 @@ impl Table {
     }
 
     pub(crate) fn pair(&self, records: &mut impl Records, entry: &Entry) -> Result<(Bytes, Bytes), Failure> {
-        let value = self.pages.read_value(records, &entry.value)?;
+        let value = self.pages.read_value(records, entry.value.clone())?;
         Ok(member_of(without_hash(&entry.key)?, value).ok_or_else(missing_tail)?)
     }
 

@@ -7,12 +7,14 @@
 mod build;
 mod edit;
 
+use std::ops::{Deref, Range};
+
 use bytes::Bytes;
 
 pub(super) use self::build::{Builder, SORT_ELEMENTS, Sorter};
 use super::{
     Record, Records,
-    page::{At, EMPTY_LEAF, Entry, HASH_BYTES, Node, items},
+    page::{At, EMPTY_LEAF, Entry, HASH_BYTES, Item, Node, Value, items},
     pages::Pages,
 };
 use crate::{Failure, store::layout::damaged};
@@ -29,6 +31,9 @@ pub(crate) enum Direction {
 /// Callback for each entry. Returns false to stop.
 pub(crate) type Visit<'v, R> = &'v mut dyn FnMut(&mut R, &Entry) -> Result<bool, Failure>;
 
+/// Like [`Visit`], for the item of an entry. Also gets the leaf, if entries may be slices of it.
+type VisitItem<'v, R> = &'v mut dyn FnMut(&mut R, &Item, Option<&Bytes>) -> Result<bool, Failure>;
+
 /// Entries in order. The caller must pass the [`Pages`] of the collection to all methods.
 ///
 /// Even if pages are damaged, no method returns a position above the length, and none misses an
@@ -36,25 +41,45 @@ pub(crate) type Visit<'v, R> = &'v mut dyn FnMut(&mut R, &Entry) -> Result<bool,
 #[derive(Debug)]
 pub(super) struct Tree {
     /// The root page. It's never empty.
-    root: Bytes,
+    root: Root,
     len: u64,
     /// Whether the root is sorted even while it's the only page. If not, a single page keeps the
     /// order of insertion, as small hashes do in Redis, and may be larger if it's compact.
     sorts_root: bool,
 }
 
+#[derive(Debug)]
+enum Root {
+    /// A slice of the head record. No entry may share it, because a reply would then keep the
+    /// memory of a whole batch in use.
+    Stored(Bytes),
+    /// A copy, which further changes splice in place.
+    Changed(Vec<u8>),
+}
+
+/// The value of an entry, and the place at which it ends. Any change of the tree invalidates that.
+#[derive(Debug)]
+pub(super) struct Located {
+    pub(super) value: Value,
+    leaf: Node,
+    end: usize,
+}
+
 impl Tree {
     pub(super) fn open(root: &Bytes, sorts_root: bool) -> Result<Tree, Failure> {
-        Ok(Tree { len: Node::of_root(root)?.len, root: root.clone(), sorts_root })
+        Ok(Tree { len: Node::of_root(root)?.len, root: Root::Stored(root.clone()), sorts_root })
     }
 
     pub(super) fn empty(sorts_root: bool) -> Tree {
-        Tree { root: Bytes::from_static(EMPTY_LEAF), len: 0, sorts_root }
+        Tree { root: Root::EMPTY, len: 0, sorts_root }
     }
 
     /// Returns the root page, for the head record.
     pub(super) fn close(self) -> Bytes {
-        self.root
+        match self.root {
+            Root::Stored(page) => page,
+            Root::Changed(page) => page.into(),
+        }
     }
 
     pub(super) fn len(&self) -> u64 {
@@ -77,7 +102,33 @@ impl Tree {
         pages: &Pages,
         at: At,
     ) -> Result<Option<Entry>, Failure> {
-        Ok(self.search(records, pages, at)?.1)
+        let (_, entry) = self.search(records, pages, at, |_, item| item.entry(Bytes::copy_from_slice))?;
+        Ok(entry.transpose()?)
+    }
+
+    /// Like [`Tree::get`], but returns only the entry's value.
+    pub(super) fn value(
+        &self,
+        records: &mut impl Records,
+        pages: &Pages,
+        at: At,
+    ) -> Result<Option<Bytes>, Failure> {
+        let found = self.locate(records, pages, at)?;
+        found.map(|found| pages.read_value(records, found.value)).transpose()
+    }
+
+    /// Finds the value of an entry, for [`Tree::overwrite`].
+    pub(super) fn locate(
+        &self,
+        records: &mut impl Records,
+        pages: &Pages,
+        at: At,
+    ) -> Result<Option<Located>, Failure> {
+        let (_, found) = self.search(records, pages, at, |leaf, item| {
+            let contents = item.contents(Bytes::copy_from_slice);
+            contents.map(|contents| Located { value: contents.value, leaf, end: item.range.end })
+        })?;
+        Ok(found.transpose()?)
     }
 
     /// Returns the entry at a position, which must be below the length.
@@ -93,16 +144,23 @@ impl Tree {
 
     /// Number of entries before a key. The tree must be sorted.
     pub(super) fn rank(&self, records: &mut impl Records, pages: &Pages, key: &[u8]) -> Result<u64, Failure> {
-        Ok(self.search(records, pages, At::Bound { skip: 0, key })?.0)
+        self.position(records, pages, At::Bound { skip: 0, key })
     }
 
-    /// Returns the position of a place, and its entry if it has one.
-    pub(super) fn search(
+    /// Number of entries before a place.
+    pub(super) fn position(&self, records: &mut impl Records, pages: &Pages, at: At) -> Result<u64, Failure> {
+        Ok(self.search(records, pages, at, |_, _| ())?.0)
+    }
+
+    /// Returns the position of a place. If it has an entry, also returns the result of `look` for
+    /// the entry's leaf and item.
+    fn search<T>(
         &self,
         records: &mut impl Records,
         pages: &Pages,
         at: At,
-    ) -> Result<(u64, Option<Entry>), Failure> {
+        look: impl FnOnce(Node, Item) -> T,
+    ) -> Result<(u64, Option<T>), Failure> {
         records.spend_on_elements(SEARCH_ELEMENTS + self.unsorted_elements())?;
         let mut node = self.root();
         while node.height > 0 {
@@ -110,7 +168,7 @@ impl Tree {
         }
         let leaf = self.read(records, pages, node)?;
         let (position, found) = node.find(&leaf, at, self.is_sorted())?;
-        Ok((position, found.ok().map(|item| item.entry(Bytes::copy_from_slice)).transpose()?))
+        Ok((position, found.ok().map(|item| look(node, item))))
     }
 
     /// Returns the entries whose keys are wanted. The root must be the only page.
@@ -121,7 +179,7 @@ impl Tree {
     ) -> Result<Vec<Entry>, Failure> {
         records.spend_on_elements(SEARCH_ELEMENTS + self.len / 2)?;
         let wanted = items(&self.root).map_while(Result::ok).filter(|item| is_wanted(item.key));
-        Ok(wanted.map(|item| item.entry(|part| self.root.slice_ref(part))).collect::<Result<_, _>>()?)
+        Ok(wanted.map(|item| item.entry(Bytes::copy_from_slice)).collect::<Result<_, _>>()?)
     }
 
     /// Skips the first `skip` entries in a direction, and visits the others until `visit` returns
@@ -135,7 +193,32 @@ impl Tree {
         visit: Visit<R>,
     ) -> Result<(), Failure> {
         records.spend_on_elements(SEARCH_ELEMENTS)?;
+        let visit: VisitItem<R> = &mut |records, item, shared| {
+            let own = |part: &[u8]| {
+                shared.map_or_else(|| Bytes::copy_from_slice(part), |page| page.slice_ref(part))
+            };
+            visit(records, &item.entry(own)?)
+        };
         self.walk(records, pages, self.root(), skip, direction, visit).map(drop)
+    }
+
+    /// Returns the lengths of the values at these positions, in bytes. Reads no long value.
+    pub(super) fn value_lens<R: Records>(
+        &self,
+        records: &mut R,
+        pages: &Pages,
+        positions: Range<u64>,
+    ) -> Result<Vec<u64>, Failure> {
+        let mut lens = Vec::new();
+        if !positions.is_empty() {
+            records.spend_on_elements(SEARCH_ELEMENTS)?;
+            let visit: VisitItem<R> = &mut |_, item, _| {
+                lens.push(item.value_len()? as u64);
+                Ok(positions.start + (lens.len() as u64) < positions.end)
+            };
+            self.walk(records, pages, self.root(), positions.start, Direction::Forward, visit)?;
+        }
+        Ok(lens)
     }
 
     /// Visits about `count` entries from a cursor on. Returns the next cursor, or 0 at the end. The
@@ -174,21 +257,28 @@ impl Tree {
         node: Node,
         skip: u64,
         direction: Direction,
-        visit: Visit<R>,
+        visit: VisitItem<R>,
     ) -> Result<bool, Failure> {
         let page = Bytes::from(self.read(records, pages, node)?);
-        let is_shared = records.may_share(page.len());
-        let bytes_of =
-            |part: &[u8]| if is_shared { page.slice_ref(part) } else { Bytes::copy_from_slice(part) };
-        let mut items = node.items(&page)?;
-        if direction == Direction::Backward {
-            items.reverse();
-        }
+        let shared = records.may_share(page.len()).then_some(&page);
+        let (mut forward, mut backward);
+        let items: &mut dyn Iterator<Item = _> = match direction {
+            Direction::Forward => {
+                node.check_len(&page)?;
+                forward = node.items_from(&page, skip);
+                &mut forward
+            }
+            Direction::Backward => {
+                backward = node.items(&page)?.into_iter().rev().map(Ok);
+                &mut backward
+            }
+        };
         let is_skipped = |start: u64, end: u64| match direction {
             Direction::Forward => end <= skip,
             Direction::Backward => start >= self.len.saturating_sub(skip),
         };
-        for (item, start) in items {
+        for item in items {
+            let (item, start) = item?;
             let goes_on = if node.height > 0 {
                 let child = node.child(&item, start)?;
                 is_skipped(start, child.end()) || self.walk(records, pages, child, skip, direction, visit)?
@@ -196,7 +286,7 @@ impl Tree {
                 true
             } else {
                 records.spend_on_elements(1)?;
-                visit(records, &item.entry(bytes_of)?)?
+                visit(records, &item, shared)?
             };
             if !goes_on {
                 return Ok(false);
@@ -220,17 +310,32 @@ impl Tree {
     }
 
     fn read<'r>(
-        &self,
+        &'r self,
         records: &'r mut impl Records,
         pages: &Pages,
         node: Node,
     ) -> Result<Record<'r>, Failure> {
         let page = match node.number {
-            Node::ROOT => Record::Shared(self.root.clone()),
+            Node::ROOT => Record::Borrowed(&self.root),
             number => pages.read_page(records, number)?,
         };
         node.check_height(&page)?;
         Ok(page)
+    }
+}
+
+impl Root {
+    const EMPTY: Root = Root::Stored(Bytes::from_static(EMPTY_LEAF));
+}
+
+impl Deref for Root {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        match self {
+            Root::Stored(page) => page,
+            Root::Changed(page) => page,
+        }
     }
 }
 

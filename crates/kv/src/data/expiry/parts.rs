@@ -95,7 +95,7 @@ impl Reaping<'_, '_> {
 impl Records for Reaping<'_, '_> {
     fn page(&mut self, id: ValueId, number: u32) -> Result<Record<'_>, Failure> {
         self.state.steps += 1;
-        let page = self.state.record(&chunk_key(id, number))?;
+        let page = self.state.page(&chunk_key(id, number))?;
         Ok(page.ok_or_else(|| damaged("a collection", format_args!("page {number} is missing")))?)
     }
 

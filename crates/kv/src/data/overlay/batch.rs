@@ -11,18 +11,24 @@ use bytes::Bytes;
 use hashbrown::HashTable;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::{Reader, StoreError, WriteBatch, store::layout::damaged};
+use crate::{
+    Reader, StoreError, WriteBatch,
+    data::collection::{Record, copy_to_splice, fetch_page, splice},
+    store::{arena::Arena, layout::damaged},
+};
 
-/// Room that a copy of a record has for growing, in bytes.
-const GROWTH_BYTES: usize = 256;
+/// Maximum memory of the pages that a batch keeps after it has read them. No step pays for that.
+const READ_BYTES_MAX: usize = 4 << 20;
+/// Approximate memory of a slot, its key and its place in the tables.
+const SLOT_BYTES: usize = 256;
 
-/// Changed records by their store keys.
+/// Changed records by their store keys, and pages that were read.
 ///
 /// A record is either replaced as a whole, or spliced in place. The first splice copies it from
 /// the store, so a page that many commands change is copied once. Each change logs its inverse.
 #[derive(Default)]
 pub(super) struct Batch {
-    /// Keys in the order of their first change. A key keeps its slot if the change is undone.
+    /// Keys in the order of their first use. A key keeps its slot if the change is undone.
     slots: Vec<(Bytes, Change)>,
     /// Hash of each key, and its slot.
     by_hash: HashTable<(u64, usize)>,
@@ -32,11 +38,15 @@ pub(super) struct Batch {
     undo: Vec<(usize, Inverse)>,
     /// The bytes that the splices in `undo` have removed.
     removed: Vec<u8>,
+    /// Memory of the pages that were kept as [`Change::Read`].
+    read_bytes: usize,
 }
 
 pub(super) enum Change {
     /// The store's record counts.
     None,
+    /// The store's record counts, and this is it.
+    Read(Bytes),
     Deleted,
     Replaced(Bytes),
     Spliced(Vec<u8>),
@@ -48,25 +58,64 @@ enum Inverse {
     Splice(Range<usize>, usize),
 }
 
-impl Batch {
-    /// Number of keys that were changed, including undone changes.
-    pub(super) fn len(&self) -> usize {
-        self.slots.len()
-    }
-
-    /// Looks up a changed record. `Some(None)`: the record was deleted.
-    pub(super) fn get(&self, key: &[u8]) -> Option<Option<&[u8]>> {
-        self.at(self.find(xxh3_64(key), key)?)
-    }
-
-    /// Returns the changed record in a slot, like [`Batch::get`].
-    pub(super) fn at(&self, slot: usize) -> Option<Option<&[u8]>> {
-        match &self.slots[slot].1 {
-            Change::None => None,
+impl Change {
+    /// The changed record. `None`: the store's record counts. `Some(None)`: it was deleted.
+    pub(super) fn record(&self) -> Option<Option<&[u8]>> {
+        match self {
+            Change::None | Change::Read(_) => None,
             Change::Deleted => Some(None),
             Change::Replaced(record) => Some(Some(record)),
             Change::Spliced(record) => Some(Some(record)),
         }
+    }
+}
+
+impl Batch {
+    /// Prepares for this many more keys.
+    pub(super) fn reserve(&mut self, keys: usize) {
+        self.slots.reserve(keys);
+        self.by_hash.reserve(keys, |(hash, _)| *hash);
+    }
+
+    /// Number of keys, including those of undone changes and of pages that were only read.
+    pub(super) fn len(&self) -> usize {
+        self.slots.len()
+    }
+
+    pub(super) fn get(&self, key: &[u8]) -> &Change {
+        self.find(xxh3_64(key), key).map_or(&Change::None, |slot| &self.slots[slot].1)
+    }
+
+    pub(super) fn at(&self, slot: usize) -> &Change {
+        &self.slots[slot].1
+    }
+
+    /// Looks up a page, and keeps it. So the store is asked only once for a page that many
+    /// commands read, or that a command reads and then splices.
+    pub(super) fn page(
+        &mut self,
+        store: &dyn Reader,
+        arena: &mut Arena,
+        key: &[u8],
+    ) -> Result<Option<Record<'_>>, StoreError> {
+        let hash = xxh3_64(key);
+        let slot = match self.find(hash, key) {
+            Some(slot) if !matches!(self.slots[slot].1, Change::None) => slot,
+            slot => {
+                let Some(page) = fetch_page(store, key)? else { return Ok(None) };
+                if self.read_bytes >= READ_BYTES_MAX {
+                    return Ok(Some(Record::Shared(page)));
+                }
+                self.read_bytes += SLOT_BYTES + page.len();
+                let slot = slot.unwrap_or_else(|| self.add(hash, arena.copy(key)));
+                self.slots[slot].1 = Change::Read(page);
+                slot
+            }
+        };
+        Ok(match &self.slots[slot].1 {
+            Change::Read(page) => Some(Record::Borrowed(page)),
+            change => change.record().flatten().map(Record::Borrowed),
+        })
     }
 
     /// Returns all keys in order, with their slots.
@@ -94,14 +143,12 @@ impl Batch {
     ) -> Result<usize, StoreError> {
         let hash = xxh3_64(key);
         let slot = self.find(hash, key).unwrap_or_else(|| self.add(hash, Bytes::copy_from_slice(key)));
-        let original = match &self.slots[slot].1 {
-            Change::None => store.get(key)?,
-            Change::Replaced(record) => Some(record.clone()),
+        let copy = match &self.slots[slot].1 {
+            Change::None => store.get(key)?.as_deref().map(copy_to_splice),
+            Change::Read(record) | Change::Replaced(record) => Some(copy_to_splice(record)),
             Change::Deleted | Change::Spliced(_) => None,
         };
-        if let Some(original) = original {
-            let mut copy = Vec::with_capacity(original.len() + GROWTH_BYTES);
-            copy.extend_from_slice(&original);
+        if let Some(copy) = copy {
             self.replace(slot, Change::Spliced(copy));
         }
         match &mut self.slots[slot].1 {
@@ -143,7 +190,7 @@ impl Batch {
 
     pub(super) fn finish(self) -> WriteBatch {
         let changes = self.slots.into_iter().filter_map(|(key, change)| match change {
-            Change::None => None,
+            Change::None | Change::Read(_) => None,
             Change::Deleted => Some((key, None)),
             Change::Replaced(record) => Some((key, Some(record))),
             Change::Spliced(record) => Some((key, Some(record.into()))),
@@ -168,14 +215,23 @@ impl Batch {
     }
 }
 
-/// Works like `Vec::splice`, which moves the bytes one by one.
-fn splice(record: &mut Vec<u8>, range: Range<usize>, bytes: &[u8]) {
-    let (old_len, end) = (record.len(), range.start + bytes.len());
-    if end != range.end {
-        let new_len = old_len - range.end + end;
-        record.resize(old_len.max(new_len), 0);
-        record.copy_within(range.end..old_len, end);
-        record.truncate(new_len);
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::MemStore;
+
+    #[test]
+    fn a_batch_keeps_a_bounded_number_of_read_pages() {
+        const PAGE_BYTES: usize = 1024;
+        let keys = (0..2 * READ_BYTES_MAX / PAGE_BYTES).map(|number| Bytes::from(format!("page {number}")));
+        let page = Bytes::from(vec![7; PAGE_BYTES]);
+        let store = MemStore::from_pairs(keys.clone().map(|key| (key, page.clone()))).unwrap();
+        let (mut batch, mut arena) = (Batch::default(), Arena::default());
+        for key in keys {
+            assert_eq!(batch.page(&store, &mut arena, &key).unwrap().as_deref(), Some(&page[..]));
+        }
+        assert!(batch.len() <= READ_BYTES_MAX / PAGE_BYTES, "{} pages", batch.len());
+        assert!(batch.page(&MemStore::new(), &mut arena, b"page 0").unwrap().is_some(), "the first is kept");
+        assert_eq!(batch.finish(), []);
     }
-    record[range.start..end].copy_from_slice(bytes);
 }

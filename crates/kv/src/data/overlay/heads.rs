@@ -101,7 +101,7 @@ impl Overlay<'_> {
             revision => revision,
         };
         if Removal::load(self, &store_key)?.0 < revision {
-            let key = Bytes::copy_from_slice(&Removal::key(&store_key));
+            let key = self.arena.copy(&Removal::key(&store_key));
             self.batch.put(key, Change::Replaced(Removal(revision).encode()));
         }
         self.move_expiry(&store_key, Some(old), None);
@@ -138,7 +138,7 @@ impl Overlay<'_> {
     fn count(&mut self, database: Database, change: impl FnOnce(&mut Counts)) -> Result<(), StoreError> {
         let mut counts = Counts::load(self, database)?;
         change(&mut counts);
-        let key = self.arena.make(3, |out| out.extend_from_slice(&Counts::key(database)));
+        let key = self.arena.copy(&Counts::key(database));
         self.batch
             .put(key, if counts.keys == 0 { Change::Deleted } else { Change::Replaced(counts.encode()) });
         Ok(())

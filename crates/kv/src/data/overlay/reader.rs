@@ -5,32 +5,58 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-use super::Overlay;
-use crate::{Damage, Database, Reader, StoreError, data::collection::Record, store::layout::put_head_key};
-
-/// Hashing a longer key once more would cost more than preloading saves.
-const PRELOADED_KEY_BYTES_MAX: usize = 256;
+use super::{Overlay, batch::Change};
+use crate::{
+    Damage, Database, Reader, StoreError,
+    data::{
+        collection::Record,
+        record::{Head, Stored, Value},
+    },
+    store::layout::key_tail,
+};
 
 impl Overlay<'_> {
-    /// Looks up a record without copying it.
-    pub(crate) fn record(&self, key: &[u8]) -> Result<Option<Record<'_>>, StoreError> {
-        match self.batch.get(key) {
-            Some(record) => Ok(record.map(Record::Borrowed)),
-            None => Ok(self.store.get(key)?.map(Record::Shared)),
+    /// Looks up a page without copying it.
+    pub(crate) fn page(&mut self, key: &[u8]) -> Result<Option<Record<'_>>, StoreError> {
+        self.batch.page(self.store, self.arena, key)
+    }
+
+    /// Looks up a head record. Unlike [`Reader::get`], this doesn't copy the roots of a tree.
+    pub(crate) fn head(&self, store_key: &[u8], user_key: &[u8]) -> Result<Option<Head>, StoreError> {
+        let record = match self.batch.get(store_key) {
+            Change::None => return Head::load_at(self.store, store_key, user_key),
+            Change::Replaced(record) => record.clone(),
+            _ => return Head::load_at(self, store_key, user_key),
+        };
+        let mut head = Head::of_key(record, user_key);
+        // A reply with a slice of the record would keep the batch's memory in use.
+        if let Value::String(Stored::Inline(value)) = &mut head.value {
+            *value = Bytes::copy_from_slice(value);
         }
+        Ok(Some(head))
     }
 
     /// Announces to the store that the head records of these user keys are about to be read.
-    pub(crate) fn preload_heads<'k>(&self, keys: impl Iterator<Item = (Database, &'k [u8])>) {
-        let (mut buffer, mut ranges, mut previous) = (Vec::with_capacity(2048), Vec::with_capacity(32), None);
-        for (database, key) in keys.filter(|(_, key)| key.len() <= PRELOADED_KEY_BYTES_MAX) {
-            if previous.replace(key) != Some(key) {
-                let start = buffer.len();
-                put_head_key(&mut buffer, database, key);
-                ranges.push(start..buffer.len());
-            }
+    /// Returns their store keys, for [`Overlay::expected_key`]. Leaves out long keys, whose digests
+    /// would cost time that no step counts.
+    pub(crate) fn preload_heads<'k>(
+        &mut self,
+        keys: impl ExactSizeIterator<Item = Option<(Database, &'k [u8])>>,
+    ) -> Vec<Option<Bytes>> {
+        let (mut store_keys, mut previous) = (Vec::<Option<Bytes>>::with_capacity(keys.len()), None);
+        for key in keys {
+            store_keys.push(match key {
+                Some(_) if key == previous => store_keys.last().cloned().flatten(),
+                Some((database, key)) if key_tail(key).is_empty() => Some(self.head_key(database, key)),
+                _ => None,
+            });
+            previous = key;
         }
-        self.store.preload(&ranges.into_iter().map(|range| &buffer[range]).collect::<Vec<_>>());
+        let mut distinct = Vec::with_capacity(store_keys.len());
+        distinct.extend(store_keys.iter().flatten().map(|key| &key[..]));
+        distinct.dedup_by_key(|key| key.as_ptr());
+        self.store.preload(&distinct);
+        store_keys
     }
 
     /// Visits the store's records in a range, and the batch's `slots` in that range. Returns false
@@ -42,7 +68,8 @@ impl Overlay<'_> {
         slots: impl Iterator<Item = (&'k Bytes, &'k usize)>,
         visit: &mut dyn FnMut(Bytes, Bytes) -> bool,
     ) -> Result<bool, StoreError> {
-        let mut changed = slots.filter_map(|(key, slot)| Some((key, self.batch.at(*slot)?))).peekable();
+        let mut changed =
+            slots.filter_map(|(key, slot)| Some((key, self.batch.at(*slot).record()?))).peekable();
         let mut go_on = true;
         self.store.scan(from, to, &mut |key, record| {
             while let Some((key, changed)) = changed.next_if(|(changed, _)| **changed < key) {
@@ -69,7 +96,10 @@ impl Reader for Overlay<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         // A record of the batch is copied. A reply may contain a slice of it, which would keep the
         // batch's memory in use.
-        Ok(self.record(key)?.map(Bytes::from))
+        match self.batch.get(key).record() {
+            Some(record) => Ok(record.map(Bytes::copy_from_slice)),
+            None => self.store.get(key),
+        }
     }
 
     fn scan(

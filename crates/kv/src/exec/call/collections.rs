@@ -6,9 +6,9 @@ use bytes::Bytes;
 
 use super::{Call, OpenKey, State};
 use crate::{
-    ClusterTime, CommandError, Failure, Reply,
+    ClusterTime, CommandError, Failure, Reply, StoreError,
     data::{
-        collection::{Collection, Kind, Paged, Record, Records},
+        collection::{Collection, Kind, Paged, Record, Records, fetch_page},
         expiry::PART_STEPS_PER_KEY,
         record::{Head, Stored, Value},
     },
@@ -19,14 +19,14 @@ impl OpenKey<'_> {
     /// The current collection, or an empty one if the key is missing. Fails if the key has another
     /// type.
     pub(crate) fn collection(&self, kind: Kind) -> Result<Collection, CommandError> {
-        collection(self.head.as_ref(), kind)
+        collection(self.head.as_ref().map(|head| head.value.clone()), kind)
     }
 }
 
-fn collection(head: Option<&Head>, kind: Kind) -> Result<Collection, CommandError> {
-    match head.map(|head| &head.value) {
+fn collection(value: Option<Value>, kind: Kind) -> Result<Collection, CommandError> {
+    match value {
         None => Ok(Collection::empty(kind)),
-        Some(Value::Collection(collection)) if collection.kind == kind => Ok(collection.clone()),
+        Some(Value::Collection(collection)) if collection.kind == kind => Ok(collection),
         Some(_) => Err(CommandError::WRONG_TYPE),
     }
 }
@@ -34,8 +34,7 @@ fn collection(head: Option<&Head>, kind: Kind) -> Result<Collection, CommandErro
 impl Call<'_, '_> {
     /// Looks up a collection, to read it. A missing key counts as an empty collection.
     pub(crate) fn collection(&mut self, key: &[u8], kind: Kind) -> Result<Collection, Failure> {
-        let head = self.load(key)?;
-        Ok(collection(head.as_ref(), kind)?)
+        Ok(collection(self.load(key)?.map(|head| head.value), kind)?)
     }
 
     /// Writes the changed collection of a key, and keeps the key's deadline. An empty collection
@@ -202,9 +201,10 @@ impl Call<'_, '_> {
 impl Records for Call<'_, '_> {
     fn page(&mut self, id: ValueId, number: u32) -> Result<Record<'_>, Failure> {
         self.spend(1)?;
-        let page = match &self.state {
-            State::Log(state) => state.record(&chunk_key(id, number))?,
-            _ => self.reader().get(&chunk_key(id, number))?.map(Record::Shared),
+        let page = match &mut self.state {
+            State::Log(state) => state.page(&chunk_key(id, number))?,
+            State::View(view, _) => fetch_page(*view, &chunk_key(id, number))?.map(Record::Shared),
+            State::Record(..) => return Err(StoreError::Abandoned.into()),
         };
         Ok(page.ok_or_else(|| damaged("a collection", format_args!("page {number} is missing")))?)
     }

@@ -40,7 +40,9 @@ impl Call<'_, '_> {
     ) -> Result<(), Failure> {
         let mut table = table.close();
         self.prepare_save(&mut table)?;
-        self.log().put(counts_key(node, topic), (!table.is_empty()).then(|| table.encode().into()));
+        let mut record = Vec::with_capacity(table.encoded_bytes());
+        table.write(&mut record);
+        self.log().put(counts_key(node, topic), (!table.is_empty()).then(|| record.into()));
         Ok(())
     }
 }

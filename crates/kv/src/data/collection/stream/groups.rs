@@ -286,7 +286,8 @@ pub(super) fn numbered(prefix: &[u8], number: u32) -> Vec<u8> {
 
 /// Returns the key and the record of a group.
 pub(super) fn group_entry(group: &Group) -> (Vec<u8>, Vec<u8>) {
-    let mut record = group.last_id.key().to_vec();
+    let mut record = Vec::with_capacity(size_of::<Group>());
+    record.put_slice(&group.last_id.key());
     put_varint(&mut record, group.entries_read.map_or(0, |read| read + 1));
     (numbered(&[GROUPS], group.number), record)
 }

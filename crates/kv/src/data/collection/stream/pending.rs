@@ -290,7 +290,7 @@ impl Stream {
         if let Some(old) = old {
             self.take(records, &old.time_key(group))?;
         }
-        let turn = self.next_turn(records, time_prefix(group, section, pending))?;
+        let turn = self.next_turn(records, time_prefix(group, section, pending).to_vec())?;
         let placed = Placed { pending: *pending, section, turn };
         self.put(records, &placed.time_key(group), &id.key())?;
         self.put(records, &pending_key(group, id), &placed.encode())
@@ -344,7 +344,8 @@ impl Placed {
     fn encode(&self) -> Vec<u8> {
         let Pending { consumer, delivered_ms, deliveries } = self.pending;
         let consumer = consumer.map_or(0, |number| u64::from(number) + 1);
-        let mut record = vec![self.section];
+        let mut record = Vec::with_capacity(size_of::<Placed>());
+        record.push(self.section);
         for number in [consumer, delivered_ms, deliveries, self.turn] {
             put_varint(&mut record, number);
         }
@@ -359,26 +360,38 @@ impl Placed {
         })
     }
 
-    fn time_key(&self, group: &Group) -> Vec<u8> {
-        [&time_prefix(group, self.section, &self.pending)[..], &self.turn.to_be_bytes()].concat()
+    fn time_key(&self, group: &Group) -> [u8; 23] {
+        joined(&[&time_prefix(group, self.section, &self.pending), &self.turn.to_be_bytes()])
     }
 }
 
-fn pending_key(group: &Group, id: StreamId) -> Vec<u8> {
-    [&part(group, PENDING)[..], &id.key()].concat()
+fn pending_key(group: &Group, id: StreamId) -> [u8; 22] {
+    joined(&[&part(group, PENDING), &id.key()])
 }
 
 fn own_prefix(group: &Group, consumer: u32) -> Vec<u8> {
     numbered(&part(group, PENDING_BY_CONSUMER), consumer)
 }
 
-fn own_key(group: &Group, pending: &Pending, id: StreamId) -> Vec<u8> {
+fn own_key(group: &Group, pending: &Pending, id: StreamId) -> [u8; 26] {
     let consumer = pending.consumer.unwrap_or(NOBODY);
-    [&part(group, PENDING_BY_CONSUMER)[..], &consumer.to_be_bytes(), &id.key()].concat()
+    joined(&[&part(group, PENDING_BY_CONSUMER), &consumer.to_be_bytes(), &id.key()])
 }
 
-fn time_prefix(group: &Group, section: u8, pending: &Pending) -> Vec<u8> {
-    [&part(group, PENDING_BY_TIME)[..], &[section], &pending.delivered_ms.to_be_bytes()].concat()
+fn time_prefix(group: &Group, section: u8, pending: &Pending) -> [u8; 15] {
+    joined(&[&part(group, PENDING_BY_TIME), &[section], &pending.delivered_ms.to_be_bytes()])
+}
+
+/// Joins the parts of a key of `N` bytes, without an allocation.
+#[inline(always)]
+fn joined<const N: usize>(parts: &[&[u8]]) -> [u8; N] {
+    let (mut key, mut len) = ([0; N], 0);
+    for part in parts {
+        key[len..][..part.len()].copy_from_slice(part);
+        len += part.len();
+    }
+    assert_eq!(len, N, "the parts of a key have another length than the key");
+    key
 }
 
 /// Returns the keys and values of a new pending entry, in all three orders.
@@ -391,8 +404,8 @@ pub(super) fn pending_entries(
     let section = if pending.consumer.is_some() { DELIVERED } else { RELEASED };
     let placed = Placed { pending, section, turn };
     [
-        (pending_key(group, id), placed.encode()),
-        (own_key(group, &pending, id), Vec::new()),
-        (placed.time_key(group), id.key().to_vec()),
+        (pending_key(group, id).to_vec(), placed.encode()),
+        (own_key(group, &pending, id).to_vec(), Vec::new()),
+        (placed.time_key(group).to_vec(), id.key().to_vec()),
     ]
 }

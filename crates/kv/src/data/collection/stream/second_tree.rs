@@ -54,8 +54,7 @@ type Visit<'v, R> = &'v mut dyn FnMut(&mut R, Bytes, Bytes) -> Result<bool, Fail
 
 impl Stream {
     pub(super) fn lookup(&self, records: &mut impl Records, key: &[u8]) -> Result<Option<Bytes>, Failure> {
-        let entry = self.second.get(records, &self.pages, At::Key(key))?;
-        entry.map(|entry| self.pages.read_value(records, &entry.value)).transpose()
+        self.second.value(records, &self.pages, At::Key(key))
     }
 
     /// Looks up a key to which another key refers.
@@ -130,7 +129,7 @@ impl Stream {
             if !entry.key.starts_with(prefix) {
                 return Ok(false);
             }
-            let value = self.pages.read_value(records, &entry.value)?;
+            let value = self.pages.read_value(records, entry.value.clone())?;
             visit(records, entry.key.slice(prefix.len()..), value)
         })
     }

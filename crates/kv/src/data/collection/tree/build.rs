@@ -6,7 +6,7 @@
 
 use std::mem;
 
-use super::Tree;
+use super::{Root, Tree};
 use crate::{
     ClusterTime, Failure,
     data::collection::{
@@ -141,7 +141,7 @@ impl Sorter {
     ) -> Result<Option<Tree>, Failure> {
         if !sorts_root && (!page::overflows(self.leaf.len()) || page::is_compact_leaf(&self.leaf)) {
             let is_unique = self.visit(records, |_, _| Ok(()))?;
-            return Ok(is_unique.then(|| Tree { root: self.leaf.into(), len: self.len, sorts_root }));
+            return Ok(is_unique.then(|| Tree { root: Root::Changed(self.leaf), len: self.len, sorts_root }));
         }
         let mut builder = Builder::default();
         if !self.append_to(records, pages, &mut builder)? {

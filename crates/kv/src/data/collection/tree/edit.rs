@@ -4,13 +4,14 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::Tree;
+use super::{Located, Root, Tree};
 use crate::{
     Failure,
     data::collection::{
         Records,
-        page::{self, At, EMPTY_LEAF, Edge, Entry, Fault, HEIGHT_BYTES, LEN_BYTES, Node, PAGE_BYTES},
+        page::{self, At, Contents, EMPTY_LEAF, Edge, Fault, HEIGHT_BYTES, LEN_BYTES, Node, PAGE_BYTES},
         pages::Pages,
+        records::{copy_to_splice, splice},
     },
 };
 
@@ -58,7 +59,7 @@ impl Tree {
                 root = pages.store_all(records, page::parent_of(&root)?, page::fill(&root)?)?;
             }
         }
-        Ok(Tree { root: root.into(), len, sorts_root })
+        Ok(Tree { root: Root::Changed(root), len, sorts_root })
     }
 
     /// Replaces the entry at this place, or inserts one. Returns whether an entry was replaced.
@@ -70,7 +71,7 @@ impl Tree {
         key: &[u8],
         value: &[u8],
     ) -> Result<bool, Failure> {
-        let mut item = Vec::new();
+        let mut item = page::item_buffer(key, value.len());
         pages.put_entry(records, &mut item, key, value)?;
         Ok(self.edit(records, pages, at, &item)?.is_some())
     }
@@ -85,6 +86,17 @@ impl Tree {
         self.edit(records, pages, at, &[])
     }
 
+    /// Replaces the last bytes of a short value whose entry has no deadline, without a search.
+    pub(in crate::data::collection) fn overwrite(
+        &mut self,
+        records: &mut impl Records,
+        pages: &Pages,
+        value: &Located,
+        bytes: &[u8],
+    ) -> Result<(), Failure> {
+        self.splice(records, pages, value.leaf, value.end - bytes.len()..value.end, bytes).map(drop)
+    }
+
     /// Puts an item at a place. An empty item removes the entry. Returns the old entry, and leaves
     /// the pages of its value to the caller.
     pub(in crate::data::collection) fn swap(
@@ -93,7 +105,7 @@ impl Tree {
         pages: &mut Pages,
         at: At,
         new: &[u8],
-    ) -> Result<Option<Entry>, Failure> {
+    ) -> Result<Option<Contents>, Failure> {
         records.spend_on_elements(CHANGE_ELEMENTS + 2 * self.unsorted_elements())?;
         let (old, changed) = self.edit_below(records, pages, self.root(), at, new)?;
         if let Some(changed) = changed {
@@ -133,7 +145,7 @@ impl Tree {
         node: Node,
         at: At,
         new: &[u8],
-    ) -> Result<(Option<Entry>, Option<Changed>), Failure> {
+    ) -> Result<(Option<Contents>, Option<Changed>), Failure> {
         let page = self.read(records, pages, node)?;
         if node.height > 0 {
             let (child, item) = node.descend(&page, at)?;
@@ -142,11 +154,11 @@ impl Tree {
             let changed = changed.map(|below| self.update(records, pages, node, child, item, below));
             return Ok((old, changed.transpose()?));
         }
-        // A search stops at its match, but a write must not build on a damaged leaf.
-        node.check_len(&page)?;
         let (position, found) = node.find(&page, at, self.is_sorted())?;
+        // A search stops at its match, but a write must not build on a damaged leaf.
+        node.check_rest(&page, found.as_ref().map_or_else(|gap| *gap, |item| item.range.start), position)?;
         let (old, range, edge) = match found {
-            Ok(item) => (Some(item.entry(Bytes::copy_from_slice)?), item.range, Edge::Inside),
+            Ok(item) => (Some(item.contents(Bytes::copy_from_slice)?), item.range, Edge::Inside),
             Err(_) if new.is_empty() => return Ok((None, None)),
             Err(gap) if position == self.len => (None, gap..gap, Edge::Last),
             Err(gap) => (None, gap..gap, if position == 0 { Edge::First } else { Edge::Inside }),
@@ -171,7 +183,7 @@ impl Tree {
         // The loop runs backward, so that the earlier items keep their offsets.
         for (item, start) in node.items(&page)?.into_iter().rev() {
             if node.height == 0 && range.contains(&start) {
-                pages.take_value(records, item.entry(|part| page.slice_ref(part))?.value)?;
+                pages.take_value(records, item.contents(|part| page.slice_ref(part))?.value)?;
                 removed = Some(item.range.start..removed.map_or(item.range.end, |later| later.end));
                 changed.len -= 1;
             } else if node.height > 0 {
@@ -275,10 +287,10 @@ impl Tree {
     ) -> Result<(), Failure> {
         self.len = changed.len;
         if changed.len == 0 {
-            self.root = Bytes::from_static(EMPTY_LEAF);
+            self.root = Root::EMPTY;
         } else if page::overflows(changed.bytes) && self.is_sorted() {
             let parts = page::split(&self.root, changed.edge)?;
-            self.root = pages.store_all(records, page::parent_of(&self.root)?, parts)?.into();
+            self.root = Root::Changed(pages.store_all(records, page::parent_of(&self.root)?, parts)?);
         } else if page::overflows(changed.bytes) && !page::is_compact_leaf(&self.root) {
             *self = Tree::of_page(records, pages, self.root.to_vec(), self.len, false)?;
         }
@@ -288,12 +300,12 @@ impl Tree {
                 break;
             }
             let child = self.root().child(&first, 0)?;
-            let page = Bytes::from(self.read(records, pages, child)?);
+            let page = self.read(records, pages, child)?.to_vec();
             if Node::of_root(&page)?.len != self.len {
                 return Err(Fault::Misdescribed.into());
             }
             pages.release(records, child.number)?;
-            self.root = page;
+            self.root = Root::Changed(page);
         }
         Ok(())
     }
@@ -310,7 +322,14 @@ impl Tree {
         if node.number != Node::ROOT {
             return pages.splice_page(records, node.number, range, bytes);
         }
-        self.root = [&self.root[..range.start], bytes, &self.root[range.end..]].concat().into();
+        match &mut self.root {
+            Root::Changed(page) => splice(page, range, bytes),
+            Root::Stored(page) => {
+                let mut copy = copy_to_splice(page);
+                splice(&mut copy, range, bytes);
+                self.root = Root::Changed(copy);
+            }
+        }
         Ok(self.root.len())
     }
 }
