@@ -1,5 +1,5 @@
 //! The ratchet: counts the instructions of each workload with callgrind, and compares them with the
-//! table in `counts.txt`. Run it with `.ci/ratchet`.
+//! table in `counts.txt`. Run it with `testing/ratchet/run`.
 //!
 //! On a shared machine, times are too noisy to show a loss of 5%. Counts of instructions aren't.
 //! But they don't show the waits for memory, the kernel's work, or that of Raft and the disks.
@@ -23,7 +23,7 @@ use self::workloads::WORKLOADS;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const TABLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/counts.txt");
-const TABLE_HEADER: &str = "# Instructions per operation. `.ci/ratchet --record` writes this file.\n";
+const TABLE_HEADER: &str = "# Instructions per operation. `testing/ratchet/run --record` writes this file.\n";
 
 /// A count may be this much above its row in the table.
 const RISE_PERCENT_MAX: f64 = 5.0;
@@ -40,7 +40,7 @@ fn main() -> ExitCode {
             println!("{}", (workload.run)());
         }
         _ => {
-            eprintln!("usage: .ci/ratchet [--record]");
+            eprintln!("usage: testing/ratchet/run [--record]");
             return ExitCode::FAILURE;
         }
     }
@@ -57,7 +57,9 @@ fn count_all() -> Vec<(&'static str, u64)> {
 fn check(counts: &[(&str, u64)]) -> ExitCode {
     let table = read_table();
     if table.len() != counts.len() || counts.iter().any(|(name, _)| !table.contains_key(*name)) {
-        eprintln!("FAILED: the table has other workloads than the program: run `.ci/ratchet --record`");
+        eprintln!(
+            "FAILED: the table has other workloads than the program: run `testing/ratchet/run --record`"
+        );
         return ExitCode::FAILURE;
     }
     let (mut risen, mut fallen) = (Vec::new(), Vec::new());
@@ -77,11 +79,16 @@ fn check(counts: &[(&str, u64)]) -> ExitCode {
             risen.join(", ")
         );
         eprintln!("Find them with `callgrind_annotate {}`.", callgrind::profile(first).display());
-        eprintln!("If they are needed, run `.ci/ratchet --record`, and give the reason in the commit.");
+        eprintln!(
+            "If they are needed, run `testing/ratchet/run --record`, and give the reason in the commit."
+        );
         return ExitCode::FAILURE;
     }
     if !fallen.is_empty() {
-        println!("Fewer instructions: {}. Keep the gain with `.ci/ratchet --record`.", fallen.join(", "));
+        println!(
+            "Fewer instructions: {}. Keep the gain with `testing/ratchet/run --record`.",
+            fallen.join(", ")
+        );
     }
     ExitCode::SUCCESS
 }
