@@ -10,8 +10,9 @@ use std::{
     process::Command,
 };
 
+use bytes::BytesMut;
 use pontoon_kv::Levels;
-use pontoon_resp::Reply;
+use pontoon_resp::{Protocol, Reply, encode};
 use pontoon_watchdog::Watchdog;
 
 use crate::support::{SingleServer, bulk};
@@ -44,8 +45,14 @@ const VALUES: [(&str, &str); 24] = [
     ("ACL SETUSER shop on >password ~cart:* +get", "ACL GETUSER shop"),
 ];
 
+/// Returns each read with its reply in RESP, which outlasts the names of our types.
 fn replies(server: &SingleServer) -> String {
-    VALUES.iter().map(|(_, read)| format!("{read}: {:?}\n", server.call(&words(read)))).collect()
+    let line = |read| {
+        let mut reply = BytesMut::new();
+        encode(&server.call(&words(read)), Protocol::Resp2, &mut reply);
+        format!("{read}: {}\n", reply.escape_ascii())
+    };
+    VALUES.iter().map(|(_, read)| line(read)).collect()
 }
 
 fn words(line: &str) -> Vec<&str> {
