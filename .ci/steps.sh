@@ -5,6 +5,8 @@ failed=$records/failed
 trap finish EXIT
 # Background jobs ignore Ctrl-C.
 trap 'kill 0' INT
+# After a signal without a trap, `finish` would see the status 0.
+trap 'exit 1' TERM HUP
 
 # Runs a step and shows its output. A failure ends the script: step NAME COMMAND...
 step() {
