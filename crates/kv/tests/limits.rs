@@ -39,6 +39,23 @@ fn a_command_over_the_limit_in_force_changes_nothing() {
 }
 
 #[test]
+fn in_a_batch_only_the_commands_over_a_limit_fail() {
+    let (commands, replies): (Vec<_>, Vec<_>) = [
+        ("SET abc 1234567890", Reply::Ok),
+        ("SET abcd v", CommandError::KEY_TOO_LARGE.into()),
+        ("SET abc 12345678901", CommandError::VALUE_TOO_LARGE.into()),
+        ("APPEND abc 1", CommandError::VALUE_TOO_LARGE.into()),
+        ("MSET abc v k 12345678901", CommandError::VALUE_TOO_LARGE.into()),
+        ("MSET xyz 1234567890", Reply::Ok),
+        ("GET abc", value("1234567890")),
+    ]
+    .into_iter()
+    .map(|(line, reply)| (command(line), reply))
+    .unzip();
+    assert_eq!(Group::with(low()).execute(Command::batch(commands)), Reply::Array(replies));
+}
+
+#[test]
 fn a_lower_limit_leaves_what_is_stored_as_it_is() {
     let mut group = Group::new();
     group.execute(set("long", "more than ten bytes"));
