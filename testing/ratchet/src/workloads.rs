@@ -1,4 +1,4 @@
-//! The workloads, which are like those of `bench/costs.py`.
+//! The workloads, which are like those of `bench/run costs`.
 //!
 //! Their collections have 100,000 entries, because the preparation runs under Valgrind, too. With
 //! two million, a tree would have one more level of the same pages.
