@@ -147,12 +147,16 @@ def cluster(program, folder):
     command = [program, "up", "--dir", folder / "data", "--port", ports.start, "--peer-port", ports.stop]
     # Without a restart, a crash can't go unnoticed. With little memory, the state is soon flushed.
     command += ["--no-restart", "--", "--memory-bytes", "256MiB", "--request-timeout", "30s"]
-    up = subprocess.Popen(list(map(str, command)), stdout=subprocess.PIPE, text=True)
+    up = subprocess.Popen(list(map(str, command)), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
     try:
         pids = await_servers(up)
         await_voters(Client(ports[0]))
         leader, follower, *_ = sorted(ports, key=lambda port: b"raft_role:leader" not in Client(port).call("INFO", "raft"))
         yield proxy, leader, follower
+        # `pontoon up` would kill a server that needs over ten seconds to stop. It ends after the last one.
+        for pid in pids:
+            os.kill(int(pid), signal.SIGTERM)
+        up.wait(timeout=300)
     finally:
         up.send_signal(signal.SIGTERM)
         output, _ = up.communicate()
@@ -164,12 +168,13 @@ def cluster(program, folder):
 
 def await_servers(up):
     """Returns the servers' process ids, once `pontoon up` has printed them."""
-    pids = []
+    pids, output = [], ""
     for line in up.stdout:
+        output += line
         pids += re.findall(r"\bpid (\d+)", line)
         if len(pids) == SERVERS:
             return pids
-    sys.exit("error: the cluster didn't start")
+    sys.exit(f"error: the cluster didn't start:\n{output}")
 
 
 def await_voters(client):
