@@ -94,7 +94,7 @@ impl TicketPermits {
 
     /// Drops the permits of answered requests.
     pub(crate) fn release(&self, tickets: impl Iterator<Item = Ticket>) {
-        // `hold` counts a permit before the core gets its request. So if the count is 0, no
+        // `insert` counts a permit before the core gets its request. So if the count is 0, no
         // answered request has a permit.
         if self.count.load(Ordering::Relaxed) == 0 {
             return;
