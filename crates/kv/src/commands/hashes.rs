@@ -66,7 +66,7 @@ fn load(call: &mut Call) -> Result<Hash, Failure> {
 
 fn open<'a>(call: &mut Call<'a, '_>) -> Result<(OpenKey<'a>, Hash), Failure> {
     let opened = call.open(&call.args()[0])?;
-    let hash = Hash::open(&opened.collection(Kind::Hash)?)?;
+    let hash = opened.collection(Kind::Hash, Hash::open)?;
     Ok((opened, hash))
 }
 

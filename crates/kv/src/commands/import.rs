@@ -159,7 +159,7 @@ fn stream(call: &mut Call) -> Result<Reply, Failure> {
         return Err(CommandError::new("ERR not executed: this is an operation of IMPORT APPLY").into());
     }
     let opened = call.open(&call.args()[1])?;
-    let mut appender = StreamAppender::new(Stream::open(&opened.collection(Kind::Stream)?)?);
+    let mut appender = StreamAppender::new(opened.collection(Kind::Stream, Stream::open)?);
     for part in &call.args()[2..] {
         call.spend_on_copy(part.len())?;
         appender.add(call, StreamPart::decode(part.clone()).map_err(|_| CommandError::SYNTAX)?)?;

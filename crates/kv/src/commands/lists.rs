@@ -101,7 +101,7 @@ fn load(call: &mut Call) -> Result<List, Failure> {
 
 fn open<'k>(call: &mut Call, key: &'k [u8]) -> Result<(OpenKey<'k>, List), Failure> {
     let opened = call.open(key)?;
-    let list = List::open(&opened.collection(Kind::List)?)?;
+    let list = opened.collection(Kind::List, List::open)?;
     Ok((opened, list))
 }
 

@@ -71,7 +71,7 @@ fn load(call: &mut Call, key: &[u8]) -> Result<Table, Failure> {
 
 fn open<'k>(call: &mut Call, key: &'k [u8]) -> Result<(OpenKey<'k>, Table), Failure> {
     let opened = call.open(key)?;
-    let set = Table::open(&opened.collection(Kind::Set)?)?;
+    let set = opened.collection(Kind::Set, Table::open)?;
     Ok((opened, set))
 }
 

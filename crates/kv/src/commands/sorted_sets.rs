@@ -74,7 +74,7 @@ pub(super) fn load(call: &mut Call, key: &[u8]) -> Result<SortedSet, Failure> {
 
 fn open<'k>(call: &mut Call, key: &'k [u8]) -> Result<(OpenKey<'k>, SortedSet), Failure> {
     let opened = call.open(key)?;
-    let set = SortedSet::open(&opened.collection(Kind::SortedSet)?)?;
+    let set = opened.collection(Kind::SortedSet, SortedSet::open)?;
     Ok((opened, set))
 }
 

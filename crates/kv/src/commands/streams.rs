@@ -107,7 +107,7 @@ fn load(call: &mut Call, key: &[u8]) -> Result<Option<Stream>, Failure> {
 /// Looks up a stream that the command may change. A missing stream counts as empty.
 fn open<'k>(call: &mut Call, key: &'k [u8]) -> Result<(OpenKey<'k>, Stream), Failure> {
     let opened = call.open(key)?;
-    let stream = Stream::open(&opened.collection(Kind::Stream)?)?;
+    let stream = opened.collection(Kind::Stream, Stream::open)?;
     Ok((opened, stream))
 }
 

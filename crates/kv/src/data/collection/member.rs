@@ -29,7 +29,11 @@ pub(super) fn is_whole(key: &[u8]) -> bool {
 /// entries.
 pub(super) fn member_key(records: &mut impl Records, prefix: &[u8], member: &[u8]) -> Result<Bytes, Failure> {
     if member.len() < LONG_BYTES {
-        return Ok([prefix, member].concat().into());
+        // This is quicker than `concat`, and each command on a member gets here.
+        let mut key = Vec::with_capacity(prefix.len() + member.len());
+        key.extend_from_slice(prefix);
+        key.extend_from_slice(member);
+        return Ok(key.into());
     }
     records.spend_on_hash(member)?;
     let (start, tail) = member.split_at(LONG_BYTES - DIGEST_BYTES);

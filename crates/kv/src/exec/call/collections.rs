@@ -16,25 +16,29 @@ use crate::{
 };
 
 impl OpenKey<'_> {
-    /// The current collection, or an empty one if the key is missing. Fails if the key has another
-    /// type.
-    pub(crate) fn collection(&self, kind: Kind) -> Result<Collection, CommandError> {
-        collection(self.head.as_ref().map(|head| head.value.clone()), kind)
-    }
-}
-
-fn collection(value: Option<Value>, kind: Kind) -> Result<Collection, CommandError> {
-    match value {
-        None => Ok(Collection::empty(kind)),
-        Some(Value::Collection(collection)) if collection.kind == kind => Ok(collection),
-        Some(_) => Err(CommandError::WRONG_TYPE),
+    /// Opens the current collection, or an empty one if the key is missing. Fails if the key has
+    /// another type.
+    pub(crate) fn collection<T>(
+        &self,
+        kind: Kind,
+        open: impl FnOnce(&Collection) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        match self.head.as_ref().map(|head| &head.value) {
+            None => open(&Collection::empty(kind)),
+            Some(Value::Collection(collection)) if collection.kind == kind => open(collection),
+            Some(_) => Err(CommandError::WRONG_TYPE.into()),
+        }
     }
 }
 
 impl Call<'_, '_> {
     /// Looks up a collection, to read it. A missing key counts as an empty collection.
     pub(crate) fn collection(&mut self, key: &[u8], kind: Kind) -> Result<Collection, Failure> {
-        Ok(collection(self.load(key)?.map(|head| head.value), kind)?)
+        match self.load(key)?.map(|head| head.value) {
+            None => Ok(Collection::empty(kind)),
+            Some(Value::Collection(collection)) if collection.kind == kind => Ok(collection),
+            Some(_) => Err(CommandError::WRONG_TYPE.into()),
+        }
     }
 
     /// Writes the changed collection of a key, and keeps the key's deadline. An empty collection

@@ -5,7 +5,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::{PUBSUB, Spec};
-use crate::redis::{argv::Word, numbers::parse_integer};
+use crate::redis::numbers::parse_integer;
 
 /// Arguments that are keys. The first argument after the command's name has the position 1.
 #[derive(Debug, Clone, Copy)]
@@ -95,16 +95,17 @@ fn streams(args: &[Bytes]) -> Option<Range<usize>> {
 /// Index of an option of `XREAD` or `XREADGROUP`. Skips the values of other options, which may look
 /// like the option's name.
 pub(crate) fn option_of_read(args: &[Bytes], name: &str) -> Option<usize> {
+    /// The options, each with the number of its values.
+    const OPTIONS: [(&str, usize); 5] =
+        [("group", 2), ("count", 1), ("block", 1), ("noack", 0), ("claim", 1)];
     let mut at = 0;
     loop {
-        let word = Word::new(args.get(at)?);
-        at += match &*word {
-            word if word == name => return Some(at),
-            "noack" => 1,
-            "count" | "block" | "claim" => 2,
-            "group" => 3,
-            _ => return None,
-        };
+        let word = args.get(at)?;
+        if word.eq_ignore_ascii_case(name.as_bytes()) {
+            return Some(at);
+        }
+        let (_, values) = OPTIONS.iter().find(|(option, _)| word.eq_ignore_ascii_case(option.as_bytes()))?;
+        at += 1 + values;
     }
 }
 
