@@ -8,6 +8,8 @@ use pontoon_kv::{Command, CommandError, Database, Limits, Reply, blocking::delay
 
 use crate::common::*;
 
+const CHUNK: u8 = 3;
+
 fn run(group: &mut Group, line: &str) -> Reply {
     let command = command(line);
     if command.is_read() { group.machine.read(&command).unwrap() } else { group.execute(command) }
@@ -339,6 +341,37 @@ fn no_command_sees_what_the_reaper_has_yet_to_remove() {
         }
         run(&mut lazy, "DEL t");
         finish_work(&mut lazy);
-        assert_eq!(lazy.pairs(3), []);
+        assert_eq!(lazy.pairs(CHUNK), []);
     });
+}
+
+#[test]
+fn a_delivery_reads_only_the_page_of_its_entry() {
+    let mut group = Group::new();
+    fill(&mut group, 500);
+    run(&mut group, "XGROUP SETID s g 300 ENTRIESREAD 300");
+    let session = group.open_server();
+    let entry = group.entry(&[plain(session, 1, command("XREADGROUP GROUP g c COUNT 1 STREAMS s >"))]);
+    let mut machine = open(Spy::on(group.machine.store().clone()));
+    machine.apply(&[entry]).unwrap();
+    let asked = machine.store().asked_keys.borrow();
+    assert_eq!(group.pairs(CHUNK).iter().filter(|(key, _)| asked.contains(key)).count(), 1);
+}
+
+/// The acknowledgements leave only keys of the second group in the last page. So the latest
+/// delivery is on the page before the one that a search for the next delivery's place finds.
+#[test]
+fn deliveries_of_one_millisecond_keep_their_order() {
+    let mut group = Group::new();
+    fill(&mut group, 201);
+    run(&mut group, "XGROUP CREATE s other 0");
+    run(&mut group, "XGROUP CREATECONSUMER s other c");
+    let acknowledged: String = (101..=200).map(|id| format!(" {id}")).collect();
+    group.execute(Command::batch([
+        command("XREADGROUP GROUP g c COUNT 200 STREAMS s >"),
+        command(&format!("XACK s g{acknowledged}")),
+        command("XREADGROUP GROUP g c STREAMS s >"),
+    ]));
+    let expected: Vec<_> = (1..=100).chain([201]).map(|id| format!("{id}-0")).collect();
+    assert_eq!(delivered(run(&mut group, "XREADGROUP GROUP g c CLAIM 0 STREAMS s >")), expected);
 }

@@ -144,7 +144,7 @@ fn group_of_read(
 }
 
 fn id_reply(call: &mut Call, id: StreamId) -> Result<Reply, Failure> {
-    call.text(id.to_string().into())
+    call.text(id.text())
 }
 
 /// Replies with an entry: its id, and an array of its fields and values.
@@ -176,7 +176,7 @@ fn xadd(call: &mut Call) -> Result<Reply, Failure> {
         && let Some(id) = idempotence::find_duplicate(call, &mut stream, idempotent_id)?
     {
         call.save_unseen(opened, stream.close())?;
-        return Ok(Reply::Bytes(id.to_string().into()));
+        return Ok(Reply::Bytes(id.text()));
     }
     let id = id.choose(stream.history.last_id, call.clock().unix_ms(call.now()))?;
     stream.add(call, id, fields)?;
@@ -188,7 +188,7 @@ fn xadd(call: &mut Call) -> Result<Reply, Failure> {
     if trimmed > 0 {
         call.notify_of(&args[0], "xtrim");
     }
-    Ok(Reply::Bytes(id.to_string().into()))
+    Ok(Reply::Bytes(id.text()))
 }
 
 fn xlen(call: &mut Call) -> Result<Reply, Failure> {

@@ -37,7 +37,7 @@ const NEVER: Reply = Reply::Integer(-1);
 
 /// Counts the entries that were ever added to a stream up to some id. Deletions can make that
 /// number unknown, in the same cases as in Redis.
-#[derive(Debug)]
+#[derive(Debug, Clone, Copy)]
 pub(in crate::commands) struct Positions {
     len: u64,
     first_id: StreamId,
@@ -48,12 +48,6 @@ impl Positions {
     pub(in crate::commands) fn of(call: &mut Call, stream: &Stream) -> Result<Positions, Failure> {
         let first_id = stream.end_id(call, Direction::Forward)?.unwrap_or_default();
         Ok(Positions { len: stream.len(), first_id, history: stream.history })
-    }
-
-    /// Whether an entry with this id or a later one may have been deleted.
-    fn has_gap_after(&self, id: StreamId) -> bool {
-        let deleted = self.history.max_deleted_id;
-        self.len > 0 && deleted > StreamId::ZERO && id <= deleted
     }
 
     /// Number of entries that were ever added up to this id. `None`: the number is unknown.
@@ -72,15 +66,28 @@ impl Positions {
         }
     }
 
-    /// Moves a group on to the entry `id`, which is the next one that the stream has.
-    pub(super) fn advance(&self, group: &mut Group, id: StreamId) {
-        // Entries between the two ids may have been trimmed or deleted. They count as read.
-        let is_adjacent = group.last_id >= self.first_id && !self.has_gap_after(group.last_id);
-        group.entries_read = match group.entries_read {
-            Some(read) if is_adjacent => Some(next_count(read)),
-            _ => self.count_to(id),
-        };
-        group.last_id = id;
+    /// Moves a group past `ids`, which are the next entries that the stream has. `has_earlier` says
+    /// whether it has any before them.
+    pub(super) fn advance(
+        call: &mut Call,
+        stream: &Stream,
+        group: &mut Group,
+        ids: &[StreamId],
+        has_earlier: bool,
+    ) -> Result<(), Failure> {
+        // A group that keeps up needs no search for the stream's first entry.
+        let mut known: Option<Positions> = None;
+        for (at, id) in ids.iter().enumerate() {
+            // Entries between the two ids may have been trimmed or deleted. They count as read.
+            let is_adjacent = (has_earlier || at > 0) && !stream.history.has_gap_after(group.last_id);
+            group.entries_read = match (group.entries_read, known) {
+                (Some(read), _) if is_adjacent => Some(next_count(read)),
+                (_, None) => known.insert(Positions::of(call, stream)?).count_to(*id),
+                (_, Some(positions)) => positions.count_to(*id),
+            };
+            group.last_id = *id;
+        }
+        Ok(())
     }
 
     /// Number of entries that a group has yet to read, or nil if the number is unknown.
@@ -89,7 +96,7 @@ impl Positions {
             return Reply::length(self.len);
         }
         let read = match group.entries_read {
-            Some(read) if !self.has_gap_after(group.last_id) => Some(read),
+            Some(read) if !self.history.has_gap_after(group.last_id) => Some(read),
             _ => self.count_to(group.last_id),
         };
         read.map_or(Reply::Nil, |read| Reply::length(self.history.entries_added.wrapping_sub(read)))

@@ -98,25 +98,27 @@ fn has_room(call: &Call, fields: &[Bytes]) -> bool {
     bytes + OVERHEAD_BYTES <= call.reply_bytes_left()
 }
 
-/// Returns a stream's entries from the id `first` on, as many as fit into the reply. If
-/// `must_return` is true, includes the first entry even if the reply may have no room for it.
+/// Returns the number of a stream's entries before the id `first`, and as many of the others as fit
+/// into the reply. If `must_return` is true, includes the first of them even if the reply may have
+/// no room for it.
 fn next_entries(
     call: &mut Call,
     stream: &Stream,
     first: StreamId,
     count_max: u64,
     must_return: bool,
-) -> Result<Vec<(StreamId, Reply)>, Failure> {
+) -> Result<(u64, Vec<(StreamId, Reply)>), Failure> {
     let mut found = Vec::new();
-    stream.visit(call, first..=StreamId::MAX, Direction::Forward, &mut |call, id, fields| {
-        let is_needed = must_return && found.is_empty();
-        if !is_needed && !has_room(call, &fields) {
-            return Ok(false);
-        }
-        found.push((id, entry_reply(call, id, fields)?));
-        Ok((found.len() as u64) < count_max)
-    })?;
-    Ok(found)
+    let earlier =
+        stream.visit(call, first..=StreamId::MAX, Direction::Forward, &mut |call, id, fields| {
+            let is_needed = must_return && found.is_empty();
+            if !is_needed && !has_room(call, &fields) {
+                return Ok(false);
+            }
+            found.push((id, entry_reply(call, id, fields)?));
+            Ok((found.len() as u64) < count_max)
+        })?;
+    Ok((earlier, found))
 }
 
 fn reply(streams: Vec<(Reply, Reply)>) -> Reply {
@@ -145,7 +147,7 @@ pub(super) fn xread(call: &mut Call) -> Result<Reply, Failure> {
             id => parse_id(id, 0)?,
         };
         let (Some(stream), Some(first)) = (stream, last_id.next()) else { continue };
-        let found = next_entries(call, &stream, first, request.count_max, streams.is_empty())?;
+        let (_, found) = next_entries(call, &stream, first, request.count_max, streams.is_empty())?;
         if !found.is_empty() {
             let found = found.into_iter().map(|(_, entry)| entry).collect();
             streams.push((Reply::Bytes(key.clone()), Reply::Array(found)));
@@ -238,6 +240,8 @@ impl IdleEntries {
 struct Delivery {
     idle: IdleEntries,
     new: Vec<StreamId>,
+    /// Whether the stream has entries before the new ones.
+    has_earlier: bool,
     replies: Vec<Reply>,
 }
 
@@ -269,9 +273,10 @@ impl Delivery {
         }
         let count_max = request.count_max - delivery.replies.len() as u64;
         let Some(first) = group.last_id.next().filter(|_| count_max > 0) else { return Ok(delivery) };
-        for (id, entry) in
-            next_entries(call, stream, first, count_max, must_return && delivery.replies.is_empty())?
-        {
+        let (earlier, found) =
+            next_entries(call, stream, first, count_max, must_return && delivery.replies.is_empty())?;
+        delivery.has_earlier = earlier > 0;
+        for (id, entry) in found {
             delivery.new.push(id);
             delivery.replies.push(if request.min_idle_ms.is_some() {
                 with_numbers(entry, 0, 0)
@@ -307,12 +312,9 @@ impl Delivery {
         if self.new.is_empty() {
             return Ok(());
         }
-        let positions = Positions::of(call, stream)?;
-        for id in &self.new {
-            positions.advance(group, *id);
-            if is_pending {
-                stream.put_pending(call, group, *id, &first)?;
-            }
+        Positions::advance(call, stream, group, &self.new, self.has_earlier)?;
+        if is_pending {
+            self.new.iter().try_for_each(|id| stream.put_pending(call, group, *id, &first))?;
         }
         stream.put_group(call, group)
     }

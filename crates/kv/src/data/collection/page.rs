@@ -159,9 +159,11 @@ impl Node {
     /// Returns all items of this node's page, each with the position of its first entry.
     pub(super) fn items(self, page: &[u8]) -> Result<Vec<(Item<'_>, u64)>, Fault> {
         self.check_len(page)?;
-        let mut all = Vec::with_capacity(page.len() / 12);
-        for item in self.items_from(page, self.start) {
-            all.push(item?);
+        let (mut all, mut next) = (Vec::with_capacity(page.len() / 12), self.start);
+        for item in items(page) {
+            let (item, start) = (item?, next);
+            next += item.len(self.height)?;
+            all.push((item, start));
         }
         Ok(all)
     }
@@ -215,6 +217,7 @@ impl Item<'_> {
     }
 
     /// Length of an entry's value in bytes.
+    #[inline]
     pub(super) fn value_len(&self) -> Result<usize, Fault> {
         if self.flags == 0 {
             Ok(self.value.len())

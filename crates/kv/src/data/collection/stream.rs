@@ -7,10 +7,7 @@ mod pending;
 mod producers;
 mod second_tree;
 
-use std::{
-    fmt,
-    ops::{Range, RangeInclusive},
-};
+use std::ops::{Range, RangeInclusive};
 
 use bytes::{BufMut, Bytes};
 
@@ -25,7 +22,7 @@ use super::{
     Collection, Kind, Records,
     page::{At, Entry},
     pages::Pages,
-    tree::{Direction, Tree},
+    tree::{self, Direction, Tree},
 };
 use crate::{
     Failure, StoreError,
@@ -58,6 +55,12 @@ impl StreamId {
         self.0.checked_sub(1).map(StreamId)
     }
 
+    /// The id as clients see it: `ms-sequence`.
+    pub(crate) fn text(self) -> Bytes {
+        let (mut ms, mut seq) = (itoa::Buffer::new(), itoa::Buffer::new());
+        [ms.format(self.ms()), seq.format(self.0 as u64)].join("-").into()
+    }
+
     fn key(self) -> [u8; 16] {
         self.0.to_be_bytes()
     }
@@ -66,12 +69,6 @@ impl StreamId {
     fn of_key(key: &[u8]) -> Result<StreamId, Failure> {
         let id = key.last_chunk().ok_or_else(|| damaged("a stream", "an id is too short"))?;
         Ok(StreamId(u128::from_be_bytes(*id)))
-    }
-}
-
-impl fmt::Display for StreamId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}", self.ms(), self.0 as u64)
     }
 }
 
@@ -86,6 +83,11 @@ pub(crate) struct History {
 }
 
 impl History {
+    /// Whether an entry with this id or a later one may have been deleted.
+    pub(crate) fn has_gap_after(&self, id: StreamId) -> bool {
+        self.max_deleted_id > StreamId::ZERO && id <= self.max_deleted_id
+    }
+
     fn write(&self, out: &mut Vec<u8>) {
         out.put_u128(self.last_id.0);
         put_varint(out, self.entries_added);
@@ -131,8 +133,8 @@ pub(crate) struct Stream {
     pub(crate) history: History,
     /// Whether the second tree has marks: see [`leftovers`].
     has_leftovers: bool,
-    /// The last result of [`Stream::next_turn`], with its prefix. Saves two searches for each
-    /// further entry that a command delivers.
+    /// The last result of [`Stream::next_turn`], with its prefix. Saves a search for each further
+    /// entry that a command delivers.
     last_turn: Option<(Vec<u8>, u64)>,
 }
 
@@ -267,27 +269,31 @@ impl Stream {
         self.entries.rank(records, &self.pages, &id.key())
     }
 
-    /// Visits the entries with these ids until `visit` returns false.
+    /// Visits the entries with these ids until `visit` returns false. Returns the number of entries
+    /// that come before them in this direction.
     pub(crate) fn visit<R: Records>(
         &self,
         records: &mut R,
         ids: RangeInclusive<StreamId>,
         direction: Direction,
         visit: Visit<R>,
-    ) -> Result<(), Failure> {
-        let skip = match (direction, ids.end().next()) {
-            (Direction::Forward, _) => self.rank(records, *ids.start())?,
-            (Direction::Backward, None) => 0,
-            (Direction::Backward, Some(end)) => self.len().saturating_sub(self.rank(records, end)?),
-        };
-        self.entries.visit(records, &self.pages, skip, direction, &mut |records, entry| {
+    ) -> Result<u64, Failure> {
+        let visit: tree::Visit<R> = &mut |records, entry| {
             let id = StreamId::of_key(&entry.key)?;
             if !ids.contains(&id) {
                 return Ok(false);
             }
             let fields = self.fields(records, entry)?;
             visit(records, id, fields)
-        })
+        };
+        let skip = match (direction, ids.end().next()) {
+            (Direction::Forward, _) => {
+                return self.entries.visit_from(records, &self.pages, &ids.start().key(), visit);
+            }
+            (Direction::Backward, None) => 0,
+            (Direction::Backward, Some(end)) => self.len().saturating_sub(self.rank(records, end)?),
+        };
+        self.entries.visit(records, &self.pages, skip, direction, visit).map(|()| skip)
     }
 }
 

@@ -31,8 +31,18 @@ pub(crate) enum Direction {
 /// Callback for each entry. Returns false to stop.
 pub(crate) type Visit<'v, R> = &'v mut dyn FnMut(&mut R, &Entry) -> Result<bool, Failure>;
 
-/// Like [`Visit`], for the item of an entry. Also gets the leaf, if entries may be slices of it.
-type VisitItem<'v, R> = &'v mut dyn FnMut(&mut R, &Item, Option<&Bytes>) -> Result<bool, Failure>;
+/// Like [`Visit`], for the item of an entry and its position. Also gets the leaf, if entries may be
+/// slices of it.
+type VisitItem<'v, R> = &'v mut dyn FnMut(&mut R, &Item, u64, Option<&Bytes>) -> Result<bool, Failure>;
+
+/// The entries that a walk visits.
+#[derive(Debug, Clone, Copy)]
+enum Walk<'k> {
+    /// Forward from this place.
+    From(At<'k>),
+    /// Backward from the entry before this position.
+    Before(u64),
+}
 
 /// Entries in order. The caller must pass the [`Pages`] of the collection to all methods.
 ///
@@ -147,6 +157,24 @@ impl Tree {
         self.position(records, pages, At::Bound { skip: 0, key })
     }
 
+    /// Returns the highest key below this one. The tree must be sorted.
+    pub(super) fn key_before(
+        &self,
+        records: &mut impl Records,
+        pages: &Pages,
+        key: &[u8],
+    ) -> Result<Option<Bytes>, Failure> {
+        let at = At::Bound { skip: 0, key };
+        let node = self.leaf_of(records, pages, at)?;
+        let leaf = self.read(records, pages, node)?;
+        let Some(last) = node.find(&leaf, at, true)?.0.checked_sub(1) else { return Ok(None) };
+        if let (_, Ok(item)) = node.find(&leaf, At::Entry(last), true)? {
+            return Ok(Some(Bytes::copy_from_slice(item.key)));
+        }
+        // The entry ends the previous leaf.
+        Ok(Some(self.nth(records, pages, last)?.key))
+    }
+
     /// Number of entries before a place.
     pub(super) fn position(&self, records: &mut impl Records, pages: &Pages, at: At) -> Result<u64, Failure> {
         Ok(self.search(records, pages, at, |_, _| ())?.0)
@@ -161,14 +189,21 @@ impl Tree {
         at: At,
         look: impl FnOnce(Node, Item) -> T,
     ) -> Result<(u64, Option<T>), Failure> {
+        let node = self.leaf_of(records, pages, at)?;
+        let leaf = self.read(records, pages, node)?;
+        let (position, found) = node.find(&leaf, at, self.is_sorted())?;
+        Ok((position, found.ok().map(|item| look(node, item))))
+    }
+
+    /// Descends to the leaf that contains a place, and counts the work of a search.
+    #[inline(always)]
+    fn leaf_of(&self, records: &mut impl Records, pages: &Pages, at: At) -> Result<Node, Failure> {
         records.spend_on_elements(SEARCH_ELEMENTS + self.unsorted_elements())?;
         let mut node = self.root();
         while node.height > 0 {
             (node, _) = node.descend(&self.read(records, pages, node)?, at)?;
         }
-        let leaf = self.read(records, pages, node)?;
-        let (position, found) = node.find(&leaf, at, self.is_sorted())?;
-        Ok((position, found.ok().map(|item| look(node, item))))
+        Ok(node)
     }
 
     /// Returns the entries whose keys are wanted. The root must be the only page.
@@ -192,14 +227,24 @@ impl Tree {
         direction: Direction,
         visit: Visit<R>,
     ) -> Result<(), Failure> {
-        records.spend_on_elements(SEARCH_ELEMENTS)?;
-        let visit: VisitItem<R> = &mut |records, item, shared| {
-            let own = |part: &[u8]| {
-                shared.map_or_else(|| Bytes::copy_from_slice(part), |page| page.slice_ref(part))
-            };
-            visit(records, &item.entry(own)?)
+        let walk = match direction {
+            Direction::Forward => Walk::From(At::Entry(skip)),
+            Direction::Backward => Walk::Before(self.len.saturating_sub(skip)),
         };
-        self.walk(records, pages, self.root(), skip, direction, visit).map(drop)
+        self.visit_entries(records, pages, walk, visit).map(drop)
+    }
+
+    /// Visits the entries from a key on until `visit` returns false. Returns the [`Tree::rank`] of
+    /// the key. The tree must be sorted.
+    pub(super) fn visit_from<R: Records>(
+        &self,
+        records: &mut R,
+        pages: &Pages,
+        key: &[u8],
+        visit: Visit<R>,
+    ) -> Result<u64, Failure> {
+        let first = self.visit_entries(records, pages, Walk::From(At::Bound { skip: 0, key }), visit)?;
+        Ok(first.unwrap_or(self.len))
     }
 
     /// Returns the lengths of the values at these positions, in bytes. Reads no long value.
@@ -209,14 +254,15 @@ impl Tree {
         pages: &Pages,
         positions: Range<u64>,
     ) -> Result<Vec<u64>, Failure> {
-        let mut lens = Vec::new();
+        let mut lens =
+            Vec::with_capacity(positions.end.min(self.len).saturating_sub(positions.start) as usize);
         if !positions.is_empty() {
             records.spend_on_elements(SEARCH_ELEMENTS)?;
-            let visit: VisitItem<R> = &mut |_, item, _| {
+            let visit: VisitItem<R> = &mut |_, item, position, _| {
                 lens.push(item.value_len()? as u64);
-                Ok(positions.start + (lens.len() as u64) < positions.end)
+                Ok(position + 1 < positions.end)
             };
-            self.walk(records, pages, self.root(), positions.start, Direction::Forward, visit)?;
+            self.walk(records, pages, self.root(), Walk::From(At::Entry(positions.start)), visit)?;
         }
         Ok(lens)
     }
@@ -235,9 +281,8 @@ impl Tree {
         visit: Visit<R>,
     ) -> Result<u64, Failure> {
         let Ok(from) = u32::try_from(cursor) else { return Ok(0) };
-        let skip = self.rank(records, pages, &from.to_be_bytes())?;
         let (mut seen, mut last, mut next) = (0, None, 0);
-        self.visit(records, pages, skip, Direction::Forward, &mut |records, entry| {
+        self.visit_from(records, pages, &from.to_be_bytes(), &mut |records, entry| {
             let hash = entry.key.first_chunk::<HASH_BYTES>().map(|hash| u32::from_be_bytes(*hash));
             if seen >= count && last != hash {
                 next = hash.map_or(0, u64::from);
@@ -249,47 +294,61 @@ impl Tree {
         Ok(next)
     }
 
+    /// Returns the position of the first entry that was visited.
+    fn visit_entries<R: Records>(
+        &self,
+        records: &mut R,
+        pages: &Pages,
+        walk: Walk,
+        visit: Visit<R>,
+    ) -> Result<Option<u64>, Failure> {
+        records.spend_on_elements(SEARCH_ELEMENTS)?;
+        let mut first = None;
+        let visit: VisitItem<R> = &mut |records, item, position, shared| {
+            first.get_or_insert(position);
+            let own = |part: &[u8]| {
+                shared.map_or_else(|| Bytes::copy_from_slice(part), |page| page.slice_ref(part))
+            };
+            visit(records, &item.entry(own)?)
+        };
+        self.walk(records, pages, self.root(), walk, visit)?;
+        Ok(first)
+    }
+
     /// Visits the entries at or below a page. Returns false if `visit` has stopped.
     fn walk<R: Records>(
         &self,
         records: &mut R,
         pages: &Pages,
         node: Node,
-        skip: u64,
-        direction: Direction,
+        walk: Walk,
         visit: VisitItem<R>,
     ) -> Result<bool, Failure> {
         let page = Bytes::from(self.read(records, pages, node)?);
         let shared = records.may_share(page.len()).then_some(&page);
-        let (mut forward, mut backward);
-        let items: &mut dyn Iterator<Item = _> = match direction {
-            Direction::Forward => {
+        let mut goes_on = |item: &Item, position: u64| -> Result<bool, Failure> {
+            if node.height > 0 {
+                return self.walk(records, pages, node.child(item, position)?, walk, visit);
+            }
+            records.spend_on_elements(1)?;
+            visit(records, item, position, shared)
+        };
+        match walk {
+            Walk::From(at) => {
                 node.check_len(&page)?;
-                forward = node.items_from(&page, skip);
-                &mut forward
+                for item in node.items_from(&page, at)? {
+                    let (item, position) = item?;
+                    if !goes_on(&item, position)? {
+                        return Ok(false);
+                    }
+                }
             }
-            Direction::Backward => {
-                backward = node.items(&page)?.into_iter().rev().map(Ok);
-                &mut backward
-            }
-        };
-        let is_skipped = |start: u64, end: u64| match direction {
-            Direction::Forward => end <= skip,
-            Direction::Backward => start >= self.len.saturating_sub(skip),
-        };
-        for item in items {
-            let (item, start) = item?;
-            let goes_on = if node.height > 0 {
-                let child = node.child(&item, start)?;
-                is_skipped(start, child.end()) || self.walk(records, pages, child, skip, direction, visit)?
-            } else if is_skipped(start, start + 1) {
-                true
-            } else {
-                records.spend_on_elements(1)?;
-                visit(records, &item, shared)?
-            };
-            if !goes_on {
-                return Ok(false);
+            Walk::Before(end) => {
+                for (item, position) in node.items(&page)?.iter().rev() {
+                    if *position < end && !goes_on(item, *position)? {
+                        return Ok(false);
+                    }
+                }
             }
         }
         Ok(true)

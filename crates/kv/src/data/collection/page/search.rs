@@ -31,7 +31,6 @@ pub(in crate::data::collection) enum At<'k> {
 struct Glimpse<'p> {
     bytes: &'p [u8],
     key_len: usize,
-    form: u16,
     /// The bytes at the start of the key. After a short key, any bytes follow.
     prefix: u64,
 }
@@ -108,22 +107,26 @@ impl Node {
         }
     }
 
-    /// Iterates over the items of this node's page, each with the position of its first entry. May
-    /// leave out items whose entries are all before `first`. The caller must stop at an error.
-    pub(in crate::data::collection) fn items_from(
+    /// Iterates over the items of this node's page from a place on, each with the position of its
+    /// first entry. The caller must stop at an error.
+    #[inline]
+    pub(in crate::data::collection) fn items_from<'p>(
         self,
-        page: &[u8],
-        first: u64,
-    ) -> impl Iterator<Item = Result<(Item<'_>, u64), Fault>> {
-        let (offset, mut next) = match self.height {
-            0 => skip_entries(page, self.start, |_, at| at < first),
-            _ => skip_children(page, self.start, |_, at| at <= first),
+        page: &'p [u8],
+        at: At,
+    ) -> Result<impl Iterator<Item = Result<(Item<'p>, u64), Fault>> + use<'p>, Fault> {
+        let (offset, mut next) = if self.height > 0 {
+            let (child, item) = self.descend(page, at)?;
+            (item.start, child.start)
+        } else {
+            let (position, found) = self.find(page, at, true)?;
+            (found.map_or_else(|gap| gap, |item| item.range.start), position)
         };
-        items_at(page, offset).map(move |item| {
+        Ok(items_at(page, offset).map(move |item| {
             let (item, start) = (item?, next);
             next += item.len(self.height)?;
             Ok((item, start))
-        })
+        }))
     }
 }
 
@@ -153,19 +156,24 @@ impl<'p> Glimpse<'p> {
         let (key_len, form) = (usize::from(*key_len), u16::from_le_bytes([*low, *high]));
         let (bytes, rest) =
             rest.split_at_checked(HEADER_BYTES + key_len + usize::from(form & FORM_LENGTH))?;
-        Some((Glimpse { bytes, key_len, form, prefix: u64::from_be_bytes(*prefix) }, rest))
+        Some((Glimpse { bytes, key_len, prefix: u64::from_be_bytes(*prefix) }, rest))
+    }
+
+    /// Like [`Glimpse::split`] for an inner page, whose values all have one size. Also returns the
+    /// number of entries below the child.
+    #[inline(always)]
+    fn split_child(rest: &'p [u8]) -> Option<(Glimpse<'p>, u64, &'p [u8])> {
+        let [key_len, low, high, prefix @ ..] = rest.first_chunk::<{ HEADER_BYTES + PREFIX_BYTES }>()?;
+        let (key_len, form) = (usize::from(*key_len), u16::from_le_bytes([*low, *high]));
+        let (bytes, rest) = rest.split_at_checked(HEADER_BYTES + key_len + CHILD_BYTES)?;
+        let len = u64::from_le_bytes(*bytes.last_chunk()?) >> (64 - 8 * LEN_BYTES);
+        let item = Glimpse { bytes, key_len, prefix: u64::from_be_bytes(*prefix) };
+        (usize::from(form) == CHILD_BYTES && len > 0).then_some((item, len, rest))
     }
 
     #[inline(always)]
     fn key(self) -> &'p [u8] {
         &self.bytes[HEADER_BYTES..][..self.key_len]
-    }
-
-    /// Number of entries below a child. `None`: the item is no valid child.
-    #[inline(always)]
-    fn child_len(self) -> Option<u64> {
-        let len = u64::from_le_bytes(*self.bytes.last_chunk()?) >> (64 - 8 * LEN_BYTES);
-        (usize::from(self.form) == CHILD_BYTES && len > 0).then_some(len)
     }
 }
 
@@ -198,10 +206,11 @@ fn skip_entries(page: &[u8], mut position: u64, is_before: impl Fn(Glimpse, u64)
 /// true, because the place may be below that child. The first child always counts as such.
 #[inline(always)]
 fn skip_children(page: &[u8], start: u64, is_before: impl Fn(Glimpse, u64) -> bool) -> (usize, u64) {
-    let child = |rest| Glimpse::split(rest).and_then(|(item, next)| Some((item, item.child_len()?, next)));
-    let Some((_, len, mut rest)) = child(&page[HEIGHT_BYTES..]) else { return (HEIGHT_BYTES, start) };
+    let Some((_, len, mut rest)) = Glimpse::split_child(&page[HEIGHT_BYTES..]) else {
+        return (HEIGHT_BYTES, start);
+    };
     let (mut last, mut position) = ((page.len() - HEIGHT_BYTES, start), start + len);
-    while let Some((item, len, next)) = child(rest)
+    while let Some((item, len, next)) = Glimpse::split_child(rest)
         && is_before(item, position)
     {
         last = (rest.len(), position);

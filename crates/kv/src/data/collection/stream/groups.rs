@@ -7,7 +7,7 @@ use bytes::{BufMut, Bytes};
 use super::{
     Stream, StreamId,
     leftovers::{GoesOn, Mark},
-    second_tree::{CONSUMER_NAMES, CONSUMERS, GROUP_NAMES, GROUPS, PARTS, parse},
+    second_tree::{CONSUMER_NAMES, CONSUMERS, GROUP_NAMES, GROUPS, PARTS, joined, parse},
 };
 use crate::{
     Failure,
@@ -46,7 +46,7 @@ impl Stream {
     }
 
     pub(super) fn group_at(&self, records: &mut impl Records, number: u32) -> Result<Group, Failure> {
-        parse_group(number, self.record(records, &numbered(&[GROUPS], number))?)
+        parse_group(number, self.record(records, &group_key(number))?)
     }
 
     pub(crate) fn count_groups(&self, records: &mut impl Records) -> Result<u64, Failure> {
@@ -123,7 +123,7 @@ impl Stream {
         group: &Group,
         number: u32,
     ) -> Result<Consumer, Failure> {
-        let record = self.record(records, &numbered(&part(group, CONSUMERS), number))?;
+        let record = self.record(records, &consumer_key(group, number))?;
         parse(record, |from| {
             let (seen_ms, active_ms) = (from.varint()?, from.varint()?.checked_sub(1));
             Ok(Consumer { number, seen_ms, active_ms, name: from.slice(from.remaining())? })
@@ -238,7 +238,8 @@ impl Stream {
     fn number(&self, records: &mut impl Records, names: &[u8], name: &[u8]) -> Result<Option<u32>, Failure> {
         let key = member_key(records, names, name)?;
         let Some(value) = self.lookup(records, &key)? else { return Ok(None) };
-        parse_name(key.slice(names.len()..), value).map(|(_, number)| Some(number))
+        let number = value.last_chunk().ok_or_else(|| damaged("a name", "its number is missing"))?;
+        Ok(Some(u32::from_be_bytes(*number)))
     }
 
     /// Visits the names of groups or consumers in the order of their bytes, each with its number.
@@ -284,21 +285,29 @@ pub(super) fn numbered(prefix: &[u8], number: u32) -> Vec<u8> {
     [prefix, &number.to_be_bytes()].concat()
 }
 
+pub(super) fn group_key(number: u32) -> [u8; 5] {
+    joined(&[&[GROUPS], &number.to_be_bytes()])
+}
+
+pub(super) fn consumer_key(group: &Group, number: u32) -> [u8; 10] {
+    joined(&[&part(group, CONSUMERS), &number.to_be_bytes()])
+}
+
 /// Returns the key and the record of a group.
-pub(super) fn group_entry(group: &Group) -> (Vec<u8>, Vec<u8>) {
+pub(super) fn group_entry(group: &Group) -> ([u8; 5], Vec<u8>) {
     let mut record = Vec::with_capacity(size_of::<Group>());
     record.put_slice(&group.last_id.key());
     put_varint(&mut record, group.entries_read.map_or(0, |read| read + 1));
-    (numbered(&[GROUPS], group.number), record)
+    (group_key(group.number), record)
 }
 
 /// Returns the key and the record of a consumer.
-pub(super) fn consumer_entry(group: &Group, consumer: &Consumer) -> (Vec<u8>, Vec<u8>) {
+pub(super) fn consumer_entry(group: &Group, consumer: &Consumer) -> ([u8; 10], Vec<u8>) {
     let mut record = Vec::with_capacity(consumer.name.len() + 20);
     put_varint(&mut record, consumer.seen_ms);
     put_varint(&mut record, consumer.active_ms.map_or(0, |ms| ms + 1));
     record.put_slice(&consumer.name);
-    (numbered(&part(group, CONSUMERS), consumer.number), record)
+    (consumer_key(group, consumer.number), record)
 }
 
 /// Returns the entry that maps the name of a group or consumer to its number.

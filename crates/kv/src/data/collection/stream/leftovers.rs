@@ -11,9 +11,9 @@ use bytes::Bytes;
 
 use super::{
     Stream,
-    groups::{Group, numbered, part},
+    groups::{Group, consumer_key, group_key, numbered},
     producers::Stamp,
-    second_tree::{CONSUMERS, GROUPS, MARKS, PARTS},
+    second_tree::{MARKS, PARTS},
 };
 use crate::{Failure, data::collection::Records, store::layout::damaged};
 
@@ -132,10 +132,10 @@ impl Stream {
         }
         match mark {
             Mark::Ids(_) => {}
-            Mark::Group(number) => drop(self.take(records, &numbered(&[GROUPS], number))?),
+            Mark::Group(number) => drop(self.take(records, &group_key(number))?),
             Mark::Consumer { group, number } => {
                 let group = self.group_at(records, group)?;
-                self.take(records, &numbered(&part(&group, CONSUMERS), number))?;
+                self.take(records, &consumer_key(&group, number))?;
             }
         }
         self.take(records, &mark.key())?;

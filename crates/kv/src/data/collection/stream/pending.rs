@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::{
     Stream, StreamId,
     groups::{Group, numbered, part},
-    second_tree::{PENDING, PENDING_BY_CONSUMER, PENDING_BY_TIME, parse},
+    second_tree::{PENDING, PENDING_BY_CONSUMER, PENDING_BY_TIME, joined, parse},
 };
 use crate::{Failure, codec::put_varint, data::collection::Records, store::layout::damaged};
 
@@ -380,18 +380,6 @@ fn own_key(group: &Group, pending: &Pending, id: StreamId) -> [u8; 26] {
 
 fn time_prefix(group: &Group, section: u8, pending: &Pending) -> [u8; 15] {
     joined(&[&part(group, PENDING_BY_TIME), &[section], &pending.delivered_ms.to_be_bytes()])
-}
-
-/// Joins the parts of a key of `N` bytes, without an allocation.
-#[inline(always)]
-fn joined<const N: usize>(parts: &[&[u8]]) -> [u8; N] {
-    let (mut key, mut len) = ([0; N], 0);
-    for part in parts {
-        key[len..][..part.len()].copy_from_slice(part);
-        len += part.len();
-    }
-    assert_eq!(len, N, "the parts of a key have another length than the key");
-    key
 }
 
 /// Returns the keys and values of a new pending entry, in all three orders.

@@ -14,7 +14,6 @@ use crate::{
         Records,
         check::{Check, Order},
         page::{At, PAGE_BYTES},
-        tree::Direction,
     },
     store::layout::damaged,
 };
@@ -87,16 +86,15 @@ impl Stream {
 
     /// Removes a few pages of the keys that begin with a prefix. Returns whether there were any.
     pub(super) fn cut_some(&mut self, records: &mut impl Records, prefix: &[u8]) -> Result<bool, Failure> {
-        let start = self.second.rank(records, &self.pages, prefix)?;
-        let (mut end, mut bytes) = (start, 0);
-        self.second.visit(records, &self.pages, start, Direction::Forward, &mut |_, entry| {
+        let (mut count, mut bytes) = (0, 0);
+        let start = self.second.visit_from(records, &self.pages, prefix, &mut |_, entry| {
             let is_cut = entry.key.starts_with(prefix);
-            end += u64::from(is_cut);
+            count += u64::from(is_cut);
             bytes += entry.key.len() + entry.value.len();
             Ok(is_cut && bytes < CUT_BYTES)
         })?;
-        self.second.cut(records, &mut self.pages, start..end)?;
-        Ok(start < end)
+        self.second.cut(records, &mut self.pages, start..start + count)?;
+        Ok(count > 0)
     }
 
     /// Number of keys that begin with a prefix.
@@ -124,14 +122,14 @@ impl Stream {
         from: &[u8],
         visit: Visit<R>,
     ) -> Result<(), Failure> {
-        let skip = self.second.rank(records, &self.pages, &[prefix, from].concat())?;
-        self.second.visit(records, &self.pages, skip, Direction::Forward, &mut |records, entry| {
+        self.second.visit_from(records, &self.pages, &[prefix, from].concat(), &mut |records, entry| {
             if !entry.key.starts_with(prefix) {
                 return Ok(false);
             }
             let value = self.pages.read_value(records, entry.value.clone())?;
             visit(records, entry.key.slice(prefix.len()..), value)
-        })
+        })?;
+        Ok(())
     }
 
     /// Returns a *turn*: a number that puts a new key after all others with this prefix. Prefixes
@@ -140,8 +138,7 @@ impl Stream {
         let last = match self.last_turn.take() {
             Some((known, turn)) if known == prefix => Some(turn),
             _ => {
-                let end = self.second.rank(records, &self.pages, &after(&prefix))?;
-                let key = end.checked_sub(1).map(|last| self.key_at(records, last)).transpose()?;
+                let key = self.second.key_before(records, &self.pages, &after(&prefix))?;
                 key.and_then(|key| key.strip_prefix(&prefix[..])?.try_into().ok()).map(u64::from_be_bytes)
             }
         };
@@ -149,6 +146,18 @@ impl Stream {
         self.last_turn = Some((prefix, turn));
         Ok(turn)
     }
+}
+
+/// Joins the parts of a key of `N` bytes, without an allocation.
+#[inline(always)]
+pub(super) fn joined<const N: usize>(parts: &[&[u8]]) -> [u8; N] {
+    let (mut key, mut len) = ([0; N], 0);
+    for part in parts {
+        key[len..][..part.len()].copy_from_slice(part);
+        len += part.len();
+    }
+    assert_eq!(len, N, "the parts of a key have another length than the key");
+    key
 }
 
 /// Returns the lowest key above all keys with this prefix.

@@ -159,10 +159,13 @@ impl Tree {
         node.check_rest(&page, found.as_ref().map_or_else(|gap| *gap, |item| item.range.start), position)?;
         let (old, range, edge) = match found {
             Ok(item) => (Some(item.contents(Bytes::copy_from_slice)?), item.range, Edge::Inside),
-            Err(_) if new.is_empty() => return Ok((None, None)),
             Err(gap) if position == self.len => (None, gap..gap, Edge::Last),
             Err(gap) => (None, gap..gap, if position == 0 { Edge::First } else { Edge::Inside }),
         };
+        // The entry to remove may be missing, or the new one may equal the old one.
+        if page[range.clone()] == *new {
+            return Ok((old, None));
+        }
         let len = node.len + u64::from(!new.is_empty()) - u64::from(old.is_some());
         let bytes = self.splice(records, pages, node, range, new)?;
         Ok((old, Some(Changed { bytes, len, edge })))
