@@ -1,23 +1,24 @@
-//! The cost of applying an entry, apart from the store: 64 requests to a state in memory of 1000
-//! keys.
-
-mod common;
+//! The cost of applying an entry of 64 requests to a state in memory, for the requests that
+//! `testing/ratchet` doesn't count: those in clients' sessions, copies, and appends.
 
 use std::slice;
 
 use bytes::Bytes;
-use common::{KEYS, REQUESTS, block, entry, key, machine, set};
 use divan::{AllocProfiler, Bencher, black_box, counter::ItemsCount};
 use mimalloc::MiMalloc;
-use pontoon_kv::{Command, Database, SessionKind};
+use pontoon_kv::{
+    Applied, CallId, ClusterTime, Command, Entry, Index, Machine, MemStore, NodeId, Outcome, Proposal,
+    Proposals, Refusal, Reply, Seq, SessionId, SessionKind, Term, WriteId, WriteKind,
+};
 
-/// Number of values to which requests append. Each has several chunks.
-const APPENDED: u64 = 64;
+/// Requests in an entry.
+const REQUESTS: u64 = 64;
 
-/// Number of elements of a collection.
-const ELEMENTS: u64 = 100_000;
+/// The sessions that the first entry opens.
+const SERVER: SessionId = SessionId(1 << 16);
+const CLIENT: SessionId = SessionId(1 << 16 | 1);
 
-/// That of the server, counted.
+/// The server's allocator, with a count of allocations.
 #[global_allocator]
 static ALLOCATOR: AllocProfiler<MiMalloc> = AllocProfiler::new(MiMalloc);
 
@@ -25,91 +26,72 @@ fn main() {
     divan::main();
 }
 
-/// `SET`s of plain Redis clients.
+/// Executed, and the reply recorded.
 #[divan::bench]
-fn apply_plain_set(bencher: Bencher) {
-    apply(bencher, SessionKind::Server, KEYS, set, set);
+fn client_new(bencher: Bencher) {
+    let request = |seq| of_client(seq, seq);
+    measure(bencher, request, |outcome| *outcome == Outcome::Reply(Reply::Ok));
+}
+
+/// Answered from the session's record.
+#[divan::bench]
+fn client_duplicate(bencher: Bencher) {
+    let request = |seq| of_client(seq, 1 + (seq - 1) % REQUESTS);
+    measure(bencher, request, |outcome| *outcome == Outcome::Reply(Reply::Ok));
 }
 
 #[divan::bench]
-fn apply_session_set(bencher: Bencher) {
-    apply(bencher, SessionKind::Client, KEYS, set, set);
+fn server_duplicate(bencher: Bencher) {
+    let request = |seq| of_server(1 + (seq - 1) % REQUESTS, None, set(seq));
+    measure(bencher, request, |outcome| *outcome == Outcome::Refused(Refusal::Stale));
 }
 
+/// The first entry gives each value several chunks.
 #[divan::bench]
-fn apply_plain_append(bencher: Bencher) {
-    let append = |number, value| Command::append(key(number % APPENDED), value);
-    let long = |number| append(number, Bytes::from_static(&[b'v'; 64 << 10]));
-    let short = |number| append(number, Bytes::from_static(&[b'a'; 64]));
-    apply(bencher, SessionKind::Server, APPENDED, long, short);
-}
-
-/// Pushes at one end of a list, and pops at the other.
-#[divan::bench]
-fn apply_list(bencher: Bencher) {
-    let push = |number| parse(&format!("LPUSH list {number:064}"));
-    let either = |number| if number % 2 == 0 { push(number) } else { parse("RPOP list") };
-    apply(bencher, SessionKind::Server, ELEMENTS, push, either);
-}
-
-#[divan::bench]
-fn apply_hash(bencher: Bencher) {
-    let hset = |number| parse(&format!("HSET hash field:{} {number:032}", scatter(number)));
-    apply(bencher, SessionKind::Server, ELEMENTS, hset, hset);
-}
-
-/// Gives random members new scores.
-#[divan::bench]
-fn apply_sorted_set(bencher: Bencher) {
-    let zadd = |number| parse(&format!("ZADD board {} player:{}", number * 31 % 99_991, scatter(number)));
-    apply(bencher, SessionKind::Server, ELEMENTS, zadd, zadd);
-}
-
-/// Adds, delivers and acknowledges messages: three requests for each.
-#[divan::bench]
-fn apply_stream(bencher: Bencher) {
-    let message = |number: u64| match (number % 3, number / 3) {
-        _ if number < 3 => parse(&format!("XGROUP CREATE stream group{number} 0 MKSTREAM")),
-        (0, id) => parse(&format!("XADD stream MAXLEN 30000 {id} field {id:064}")),
-        (1, _) => parse("XREADGROUP GROUP group1 worker COUNT 1 STREAMS stream >"),
-        (_, id) => parse(&format!("XACK stream group1 {}", id.saturating_sub(400))),
+fn append(bencher: Bencher) {
+    let request = |seq| {
+        let value = vec![b'a'; if seq <= REQUESTS { 64 << 10 } else { 64 }];
+        of_server(seq, None, Command::append(format!("key:{}", seq % REQUESTS), value))
     };
-    apply(bencher, SessionKind::Server, ELEMENTS, message, message);
+    measure(bencher, request, |outcome| matches!(outcome, Outcome::Reply(Reply::Integer(_))));
 }
 
-/// Consecutive numbers give elements far apart, and all elements before one comes again.
-fn scatter(number: u64) -> u64 {
-    number * 61_813 % ELEMENTS
+fn set(number: u64) -> Command {
+    Command::set(format!("key:{:012}", number * 617 % 1_000), Bytes::from_static(&[b'v'; 256]))
 }
 
-fn parse(line: &str) -> Command {
-    let words: Vec<Bytes> = line.split(' ').map(|word| word.to_owned().into()).collect();
-    Command::parse(Database::FIRST, &words).unwrap()
+fn of_server(seq: u64, write_id: Option<WriteId>, command: Command) -> Proposal {
+    Proposal::Server { session: SERVER, seq: Seq(seq), ack: Seq(seq), attempt: 1, write_id, command }
 }
 
-/// Fills the state with `fill` commands of `before`, then measures entries of `command`.
-fn apply(
-    bencher: Bencher,
-    kind: SessionKind,
-    fill: u64,
-    before: impl Fn(u64) -> Command,
-    command: impl Fn(u64) -> Command,
-) {
-    let (mut machine, session) = machine(kind);
-    let requests = REQUESTS as u64;
-    let filled = fill.div_ceil(requests);
-    let entry_of = |at: u64, command: &dyn Fn(u64) -> Command| {
-        entry(at + 2, &block(session, 1 + at * requests, command))
-    };
-    for at in 0..filled {
-        machine.apply(&[entry_of(at, &before)]).unwrap();
-    }
-    let mut at = filled;
+/// A client's `SET`, which acknowledges the requests of all earlier entries.
+fn of_client(server_seq: u64, seq: u64) -> Proposal {
+    let ack = Seq(seq - (seq - 1) % REQUESTS);
+    let write_id = WriteId { session: CLIENT, seq: Seq(seq), ack, kind: WriteKind::Unordered };
+    of_server(server_seq, Some(write_id), set(seq))
+}
+
+/// Applies the requests 1, 2, 3... The measurement begins with their third entry.
+fn measure(bencher: Bencher, request: impl Fn(u64) -> Proposal, is_expected: impl Fn(&Outcome) -> bool) {
+    let mut machine = Machine::open(MemStore::new(), Applied::default()).unwrap();
+    let call = CallId { node: NodeId(1), nonce: 1 };
+    let open = |kind| Proposal::Open { call, kind, random: 0 };
+    machine.apply(&[entry(1, &[open(SessionKind::Server), open(SessionKind::Client)])]).unwrap();
+    let mut entries = (0..).map(|at| {
+        let requests: Vec<_> = (1..=REQUESTS).map(|seq| request(at * REQUESTS + seq)).collect();
+        entry(at + 2, &requests)
+    });
+    let mut next = || entries.next().unwrap();
+    machine.apply(&[next()]).unwrap();
+    let outcomes = machine.apply(&[next()]).unwrap();
+    assert!(outcomes.iter().all(|(_, outcome)| is_expected(outcome)), "{outcomes:?}");
     bencher
         .counter(ItemsCount::new(REQUESTS))
-        .with_inputs(|| {
-            at += 1;
-            entry_of(at - 1, &command)
-        })
+        .with_inputs(next)
         .bench_local_refs(|entry| drop(black_box(machine.apply(slice::from_ref(entry)).unwrap())));
+}
+
+fn entry(index: u64, proposals: &[Proposal]) -> Entry {
+    let data = Proposals::encode(proposals);
+    Entry { index: Index(index), term: Term(1), clock: ClusterTime(index), data }
 }
