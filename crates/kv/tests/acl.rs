@@ -2,7 +2,7 @@
 
 use ::bytes::Bytes;
 use pontoon_kv::{
-    Change, Command, Outcome, Proposal, Reply,
+    Change, Command, Outcome, Reply,
     acl::{DEFAULT_USER, Denied, User, UserChange, hash_password, hash_passwords},
     fuzz,
 };
@@ -10,8 +10,7 @@ use pontoon_kv::{
 use crate::common::*;
 
 fn change(group: &mut Group, change: UserChange) -> Outcome {
-    let outcome =
-        group.apply_one(Proposal::Admin { call: CALL, change: Change::Users { author: None, change } });
+    let outcome = group.apply_one(propose(Change::Users { author: None, change }));
     let users = group.machine.users().clone();
     group.restart();
     assert_eq!(**group.machine.users(), *users, "a restart changes no user");
@@ -20,10 +19,8 @@ fn change(group: &mut Group, change: UserChange) -> Outcome {
 
 fn set_user(group: &mut Group, line: &str) -> Outcome {
     let words = split(line);
-    change(
-        group,
-        UserChange::Set { name: words[0].clone(), rules: words[1..].iter().map(hash_passwords).collect() },
-    )
+    let rules = words[1..].iter().map(hash_passwords).collect();
+    change(group, UserChange::Set { name: words[0].clone(), rules })
 }
 
 fn delete(group: &mut Group, names: &str) -> Outcome {
@@ -164,11 +161,11 @@ fn a_restart_yields_the_same_users() {
         let (mut group, mut random) = (Group::new(), Rng::new(seed));
         for _ in 0..20 {
             change(&mut group, fuzz::user_change(&mut |bound| random.below(bound)));
-            let records = group.pairs(6);
+            let records = group.pairs(SYSTEM);
             for (key, _) in &records {
                 change(&mut group, UserChange::Set { name: key.slice(2..), rules: Vec::new() });
             }
-            assert_eq!(group.pairs(6), records, "a change without rules keeps the records");
+            assert_eq!(group.pairs(SYSTEM), records, "a change without rules keeps the records");
         }
     });
 }
@@ -183,7 +180,7 @@ fn the_log_and_the_state_have_hashes_and_no_passwords() {
     assert_eq!(set_user(&mut group, "anna on >sesame ~* +@all"), Outcome::Done);
     assert!(group.machine.users().get(b"anna").unwrap().accepts(&hash_password(b"sesame")));
     assert!(!group.machine.users().get(b"anna").unwrap().accepts(&hash_password(b"Sesame")));
-    let records = group.pairs(6);
+    let records = group.pairs(SYSTEM);
     assert!(records.iter().all(|(_, record)| !has_password(record)));
     assert_eq!(set_user(&mut group, "anna <sesame"), Outcome::Done);
     assert!(!group.machine.users().get(b"anna").unwrap().accepts(&hash_password(b"sesame")));
@@ -211,8 +208,7 @@ fn a_cluster_has_at_most_1000_users() {
     let mut group = Group::new();
     let set = |name: u32| UserChange::Set { name: name.to_string().into(), rules: Vec::new() };
     for name in 1..1000 {
-        let proposal =
-            Proposal::Admin { call: CALL, change: Change::Users { author: None, change: set(name) } };
+        let proposal = propose(Change::Users { author: None, change: set(name) });
         assert_eq!(group.apply_one(proposal), Outcome::Done);
     }
     assert_eq!(error(change(&mut group, set(1000))), "ERR not executed: there are 1000 users");
@@ -240,7 +236,7 @@ fn who_has_lost_the_right_changes_no_users() {
     let boss = group.machine.users().get(b"boss").unwrap().id();
     let request = |group: &mut Group, change| {
         let change = Change::Users { author: Some(boss.clone().into()), change };
-        group.apply_one(Proposal::Admin { call: CALL, change })
+        group.apply_one(propose(change))
     };
     let backdoor =
         |name: &str| UserChange::Set { name: bytes(name), rules: vec![bytes("on"), bytes("+@all")] };
@@ -273,22 +269,16 @@ fn the_first_password_replaces_no_later_decision() {
     let create = |group: &mut Group, rules: &str| {
         change(group, UserChange::Create { name: DEFAULT_USER.into(), rules: split(rules) })
     };
+    let accepts_first = |group: &Group, password: &str| {
+        let users = group.machine.users().with_first_password(password);
+        users.default_user().accepts(&hash_password(password.as_bytes()))
+    };
     assert!(!group.machine.users().has_default_record());
-    let long = "x".repeat(1024);
-    assert!(
-        group
-            .machine
-            .users()
-            .with_first_password(&long)
-            .default_user()
-            .accepts(&hash_password(long.as_bytes()))
-    );
+    assert!(accepts_first(&group, &"x".repeat(1024)));
     assert_eq!(create(&mut group, "on resetpass >first"), Outcome::Done);
     assert!(group.machine.users().has_default_record());
     assert_eq!(create(&mut group, "on resetpass >second"), Outcome::Done);
-    assert!(
-        !group.machine.users().with_first_password("third").default_user().accepts(&hash_password(b"third"))
-    );
+    assert!(!accepts_first(&group, "third"));
     assert!(group.machine.users().default_user().accepts(&hash_password(b"first")));
 }
 

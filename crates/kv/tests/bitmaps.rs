@@ -4,8 +4,6 @@ use pontoon_kv::{CommandError, Limits, Reply};
 
 use crate::common::*;
 
-const CHUNK: u8 = 3;
-
 /// The replies are those of Redis 8.8.
 #[test]
 fn a_bitmap_takes_every_offset_that_redis_takes() {
@@ -24,13 +22,13 @@ fn a_bitmap_takes_every_offset_that_redis_takes() {
         ("BITOP XOR result k other", 1 << 29),
         ("BITPOS result 1 1", (1 << 32) - 1),
     ] {
-        assert_eq!(group.execute(command(line)), Reply::Integer(expected), "{line}");
+        assert_eq!(group.run(line), Reply::Integer(expected), "{line}");
     }
-    let fields = group.execute(command("BITFIELD k GET u8 0 INCRBY u8 4294967288 2"));
+    let fields = group.run("BITFIELD k GET u8 0 INCRBY u8 4294967288 2");
     assert_eq!(fields, Reply::Array(vec![Reply::Integer(1), Reply::Integer(3)]));
     assert_eq!(group.pairs(CHUNK), [], "zeros take no space");
     assert_eq!(group.get("k"), Reply::from(CommandError::VALUE_TOO_LARGE));
-    assert!(matches!(group.execute(command("BITOP NOT result k")), Reply::Error(_)));
+    assert!(matches!(group.run("BITOP NOT result k"), Reply::Error(_)));
 }
 
 #[test]
@@ -73,10 +71,10 @@ fn a_sparse_bitmap_replies_like_a_dense_one() {
                 word => word.to_string(),
             });
             let line = words.collect::<Vec<_>>().join(" ");
-            let [dense, sparse] = groups.each_mut().map(|group| group.execute(command(&line)));
+            let [dense, sparse] = groups.each_mut().map(|group| group.run(&line));
             assert_eq!(sparse, dense, "{line}");
         }
-        let [dense, sparse] = groups.map(|mut group| group.execute(command("MGET 0 1 2")));
+        let [dense, sparse] = groups.map(|mut group| group.run("MGET 0 1 2"));
         assert_eq!(sparse, dense);
     });
 }

@@ -4,15 +4,9 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use pontoon_kv::{Command, Database, MemStore, Reader, Reply, StoreError};
+use pontoon_kv::{Command, MemStore, Reader, Reply, StoreError};
 
 use crate::common::*;
-
-fn run(group: &mut Group, words: &[&[u8]]) -> Reply {
-    let words: Vec<_> = words.iter().map(|word| Bytes::copy_from_slice(word)).collect();
-    let command = Command::parse(Database::default(), &words).unwrap();
-    if command.is_read() { group.machine.read(&command).unwrap() } else { group.execute(command) }
-}
 
 /// Makes a tree of many levels, whose keys are all equal or almost so.
 #[test]
@@ -25,7 +19,7 @@ fn long_members_are_in_the_order_of_their_bytes() {
             let members: Vec<_> = (round * 170..round * 170 + 190).map(member).collect();
             let words = members.iter().map(|member| format!("{} {member}", if adds { " 0" } else { "" }));
             let name = if adds { "ZADD" } else { "ZREM" };
-            group.execute(command(&format!("{name} z{}", words.collect::<String>())));
+            group.run(&format!("{name} z{}", words.collect::<String>()));
             for member in members {
                 if adds {
                     model.insert(member)
@@ -37,12 +31,12 @@ fn long_members_are_in_the_order_of_their_bytes() {
             let range = |model: &BTreeSet<String>| {
                 model.iter().filter(|member| from < **member && **member <= to).map(value).collect()
             };
-            let read = run(&mut group, &[b"ZRANGE", b"z", b"0", b"-1"]);
+            let read = group.read("ZRANGE z 0 -1");
             assert!(read == Reply::Array(model.iter().map(value).collect()), "round {round}");
-            let read = group.execute(command(&format!("ZRANGEBYLEX z ({from} [{to}")));
+            let read = group.run(&format!("ZRANGEBYLEX z ({from} [{to}"));
             assert!(read == Reply::Array(range(&model)), "round {round}");
             if round % 4 == 1 {
-                group.execute(command(&format!("ZREMRANGEBYLEX z ({from} [{to}")));
+                group.run(&format!("ZREMRANGEBYLEX z ({from} [{to}"));
                 model.retain(|member| *member <= from || to < *member);
             }
         }
@@ -55,11 +49,11 @@ fn a_failed_command_undoes_only_its_own_splices() {
     let fields = |value: &str| (0..400).map(|number| format!(" {number} {value}")).collect::<String>();
     let states = [0, 1].map(|failures| {
         let mut group = Group::with(limits);
-        group.execute(command(&format!("HSET h{}", fields("first"))));
+        group.run(&format!("HSET h{}", fields("first")));
         let failing = command(&format!("HSET h{} last {}", fields(&"v".repeat(90)), "v".repeat(1_001)));
         let before = vec![command("HSET h 7 second 8 second")];
         group.execute(Command::batch([before, vec![failing; failures], vec![command("HDEL h 9")]].concat()));
-        group.pairs(3)
+        group.pairs(CHUNK)
     });
     assert!(states[0].len() > 4 && states[0] == states[1]);
 }
@@ -73,13 +67,13 @@ fn removing_a_missing_field_changes_no_page() {
         let [a, b, c] = [('a', 230), ('b', 250), ('c', 250)]
             .map(|(letter, len)| format!("{:.<len$}", format!("{letter}{number}")));
         let [long, medium, short] = [300, 256, 240].map(|len| "v".repeat(len));
-        group.execute(command(&format!("HSET h note{number} {long} {a} {short} {b} {medium}")));
-        group.execute(command(&format!("HSET h {c} {medium}")));
-        group.execute(command(&format!("HDEL h {a}")));
-        let pages = group.pairs(3);
-        assert_eq!(group.execute(command("HDEL h missing")), Reply::Integer(0));
-        assert_eq!(group.pairs(3), pages);
-        assert_eq!(group.execute(command(&format!("HSET h more {long}"))), Reply::Integer(1));
+        group.run(&format!("HSET h note{number} {long} {a} {short} {b} {medium}"));
+        group.run(&format!("HSET h {c} {medium}"));
+        group.run(&format!("HDEL h {a}"));
+        let pages = group.pairs(CHUNK);
+        assert_eq!(group.run("HDEL h missing"), Reply::Integer(0));
+        assert_eq!(group.pairs(CHUNK), pages);
+        assert_eq!(group.run(&format!("HSET h more {long}")), Reply::Integer(1));
     }
 }
 
@@ -87,16 +81,14 @@ fn removing_a_missing_field_changes_no_page() {
 fn a_scan_finds_each_member_that_stays() {
     let mut group = Group::new();
     for number in 0..2_000 {
-        let member = format!("member-{number}");
-        run(&mut group, &[b"SADD", b"s", member.as_bytes()]);
-        run(&mut group, &[b"ZADD", b"z", b"1", member.as_bytes()]);
+        group.run(&format!("SADD s member-{number}"));
+        group.run(&format!("ZADD z 1 member-{number}"));
     }
-    for (scan, key, step) in [(&b"SSCAN"[..], &b"s"[..], 1), (b"ZSCAN", b"z", 2)] {
+    for (scan, step) in [("SSCAN s", 1), ("ZSCAN z", 2)] {
         let (mut cursor, mut found, mut replies) = (value("0"), BTreeSet::new(), 0);
         loop {
-            let Reply::Bytes(from) = &cursor else { panic!("{cursor:?}") };
-            let Reply::Array(mut reply) = run(&mut group, &[scan, key, from]) else { panic!("no array") };
-            let Some(Reply::Array(members)) = reply.pop() else { panic!("no members") };
+            let mut reply = elements(group.read(&format!("{scan} {}", string(cursor).escape_ascii())));
+            let members = elements(reply.pop().unwrap());
             found.extend(members.iter().step_by(step).map(|member| format!("{member:?}")));
             replies += 1;
             cursor = reply.pop().unwrap();
@@ -104,7 +96,7 @@ fn a_scan_finds_each_member_that_stays() {
                 break;
             }
             // Others come and go meanwhile.
-            run(&mut group, &[b"SADD", b"s", format!("new-{replies}").as_bytes()]);
+            group.run(&format!("SADD s new-{replies}"));
         }
         assert!(found.len() >= 2_000 && replies > 100, "{} found in {replies} replies", found.len());
     }
@@ -114,17 +106,17 @@ fn a_scan_finds_each_member_that_stays() {
 fn a_removed_collection_gives_its_pages_back() {
     let mut group = Group::new();
     for number in 0..3_000 {
-        run(&mut group, &[b"RPUSH", b"l", format!("element-{number}").as_bytes()]);
+        group.run(&format!("RPUSH l element-{number}"));
     }
-    assert!(group.pairs(3).len() > 40, "the list has pages");
-    run(&mut group, &[b"RENAME", b"l", b"m"]);
-    run(&mut group, &[b"COPY", b"m", b"copy"]);
-    run(&mut group, &[b"DEL", b"m"]);
-    assert_eq!(run(&mut group, &[b"LINDEX", b"copy", b"2999"]), value("element-2999"));
-    run(&mut group, &[b"SET", b"copy", b"a string"]);
+    assert!(group.pairs(CHUNK).len() > 40, "the list has pages");
+    group.run("RENAME l m");
+    group.run("COPY m copy");
+    group.run("DEL m");
+    assert_eq!(group.read("LINDEX copy 2999"), value("element-2999"));
+    group.execute(set("copy", "a string"));
     group.pass(1_000);
     (0..10).for_each(|_| drop(group.apply(&[])));
-    assert_eq!(group.pairs(3), []);
+    assert_eq!(group.pairs(CHUNK), []);
 }
 
 /// Each case has the commands that add an element, remove one, and read all.
@@ -153,33 +145,32 @@ fn a_drained_collection_gives_its_pages_back() {
         repeat(add, 2_000);
         repeat(remove, 1_970);
         for _ in 0..10 {
-            group.pass(100);
-            group.apply(&[]);
+            group.idle(100);
         }
-        let usage = group.execute(command("MEMORY USAGE k"));
+        let usage = group.run("MEMORY USAGE k");
         assert!(matches!(usage, Reply::Integer(4_000..60_000)), "{remove}: {usage:?}");
-        assert!(group.pairs(3).len() < 300, "{remove}: {} pages", group.pairs(3).len());
-        group.execute(command("COPY k copy"));
-        assert_eq!(group.execute(command(&read.replace(" k", " copy"))), group.execute(command(read)));
+        assert!(group.pairs(CHUNK).len() < 300, "{remove}: {} pages", group.pairs(CHUNK).len());
+        group.run("COPY k copy");
+        assert_eq!(group.run(&read.replace(" k", " copy")), group.run(read));
     }
 }
 
 #[test]
 fn free_pages_are_neither_counted_nor_copied() {
     let mut group = Group::new();
-    group.execute(command(&format!("RPUSH l{}", format!(" {}", "v".repeat(200)).repeat(1_000))));
-    group.execute(command("LPOP l 500"));
-    let (usage, pages) = (group.execute(command("MEMORY USAGE l")), group.pairs(3).len());
+    group.run(&format!("RPUSH l{}", format!(" {}", "v".repeat(200)).repeat(1_000)));
+    group.run("LPOP l 500");
+    let (usage, pages) = (group.run("MEMORY USAGE l"), group.pairs(CHUNK).len());
     assert!(matches!(usage, Reply::Integer(100_000..120_000)), "{usage:?}");
-    group.execute(command("COPY l copy"));
-    assert!((100..110).contains(&(group.pairs(3).len() - pages)));
+    group.run("COPY l copy");
+    assert!((100..110).contains(&(group.pairs(CHUNK).len() - pages)));
 }
 
 #[test]
 fn a_read_skips_long_values_that_it_does_not_need() {
     let (mut group, long, field) = (Group::new(), "v".repeat(100_000), "f".repeat(5_000));
-    group.execute(command(&format!("HSET h a {long} {field} {long}")));
-    group.execute(command(&format!("RPUSH l {long} a")));
+    group.run(&format!("HSET h a {long} {field} {long}"));
+    group.run(&format!("RPUSH l {long} a"));
     for (line, part) in [
         ("HRANDFIELD h 2", value("a")),
         ("HKEYS h", value(&field)),
@@ -207,7 +198,7 @@ struct Torn {
 
 impl Reader for Torn {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        if key[0] == 3 { self.pages.get(key) } else { self.heads.get(key) }
+        if key[0] == CHUNK { self.pages.get(key) } else { self.heads.get(key) }
     }
 
     fn scan(
@@ -273,33 +264,23 @@ fn a_read_of_mismatched_pages_may_fail_but_not_panic() {
         "XPENDING x g - + 500",
         "XPENDING x g - + 500 c",
     ];
+    let adds = [
+        "HSET h # v",
+        "RPUSH l #",
+        "SADD s #",
+        "ZADD z # #",
+        "XADD x * f #",
+        "XREADGROUP GROUP g c STREAMS x >",
+    ];
+    let removals =
+        ["HDEL h #", "LPOP l 3", "SREM s #", "ZREM z #", "XTRIM x MAXLEN #", "XAUTOCLAIM x g d 0 0 COUNT 2"];
     let (mut group, mut random, mut states) = (Group::new(), Rng::new(1), Vec::new());
-    run(&mut group, &[b"XGROUP", b"CREATE", b"x", b"g", b"0", b"MKSTREAM"]);
+    group.run("XGROUP CREATE x g 0 MKSTREAM");
     for step in 0..24 {
         for _ in 0..60 {
             let number = random.below(400).to_string();
-            let adds = step % 8 < 5;
-            let words: [&[&str]; 6] = match adds {
-                true => [
-                    &["HSET", "h", &number, "v"],
-                    &["RPUSH", "l", &number],
-                    &["SADD", "s", &number],
-                    &["ZADD", "z", &number, &number],
-                    &["XADD", "x", "*", "f", &number],
-                    &["XREADGROUP", "GROUP", "g", "c", "STREAMS", "x", ">"],
-                ],
-                false => [
-                    &["HDEL", "h", &number],
-                    &["LPOP", "l", "3"],
-                    &["SREM", "s", &number],
-                    &["ZREM", "z", &number],
-                    &["XTRIM", "x", "MAXLEN", &number],
-                    &["XAUTOCLAIM", "x", "g", "d", "0", "0", "COUNT", "2"],
-                ],
-            };
-            for words in words {
-                let words: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
-                run(&mut group, &words);
+            for line in if step % 8 < 5 { adds } else { removals } {
+                group.run(&line.replace('#', &number));
             }
         }
         states.push(group.machine.store().clone());

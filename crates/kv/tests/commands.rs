@@ -2,9 +2,8 @@
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Command, CommandError, Database, Entry, Index, LimitExceeded, Limits, Outcome, ReadContext, Reader,
-    Reply, SessionId, SessionKind, layout::USER_KEY_PREFIX_BYTES, limits::COMMAND_PARTS_MAX, read_record,
-    sole_key,
+    Command, CommandError, Entry, Index, LimitExceeded, Limits, Outcome, ReadContext, Reader, Reply,
+    SessionId, SessionKind, layout::USER_KEY_PREFIX_BYTES, limits::COMMAND_PARTS_MAX, read_record, sole_key,
 };
 
 use crate::common::*;
@@ -17,7 +16,7 @@ fn a_value_does_not_outgrow_its_limit() {
     assert_eq!(group.execute(append("k", "ab")), too_large);
     assert_eq!(group.execute(append("k", "a")), Reply::Integer(10));
     assert_eq!(group.execute(set("k", "12345678901")), too_large);
-    assert_eq!(group.execute(command("MSET n 1 k 12345678901")), too_large);
+    assert_eq!(group.run("MSET n 1 k 12345678901"), too_large);
     assert_eq!((group.get("k"), group.get("n")), (value("123456789a"), Reply::Nil));
 }
 
@@ -36,7 +35,7 @@ fn texts_of_scripts_and_functions_are_data() {
 fn reads_at_the_same_time_choose_different_elements() {
     let mut group = Group::new();
     let members = (0..100).map(|member| member.to_string()).collect::<Vec<_>>();
-    group.execute(command(&format!("SADD s {}", members.join(" "))));
+    group.run(&format!("SADD s {}", members.join(" ")));
     let read = command("SRANDMEMBER s 10");
     let record = group.machine.store().get(&sole_key(&read).unwrap()).unwrap();
     let chosen = |seed| {
@@ -62,7 +61,7 @@ fn a_reply_does_not_outgrow_its_limit() {
     let swap = || command("SET k lost GET");
     let mut commands = vec![get("k"); 4];
     commands.extend([swap(), swap(), command("STRLEN k")]);
-    let Reply::Array(replies) = group.execute(Command::batch(commands)) else { panic!("no array") };
+    let replies = elements(group.execute(Command::batch(commands)));
     assert!(replies[..4].iter().all(|reply| *reply == value(&large)));
     assert_eq!(replies[4..], [too_large.clone(), too_large, Reply::Integer(16 << 20)]);
 }
@@ -117,7 +116,7 @@ fn a_read_of_one_key_needs_only_its_record() {
     assert_eq!(from_record(&get("a")), Some(value("1")));
     assert_eq!(from_record(&get("missing")), Some(Reply::Nil));
     assert_eq!(from_record(&get(&long("1"))), Some(value("of a long key")));
-    let of_another = group.pairs(2).into_iter().next_back().map(|(_, record)| record);
+    let of_another = group.pairs(HEAD).into_iter().next_back().map(|(_, record)| record);
     assert_eq!(
         read_record(&get(&long("2")), of_another, &ReadContext::default()),
         None,
@@ -138,24 +137,21 @@ fn a_command_that_fails_midway_changes_nothing() {
     let mut group = Group::with(Limits { value_bytes_max: 10_000, chunks_freed_max: 1, ..Limits::default() });
     group.execute(set("old", [b'x'; 9_000]));
     let session = group.open();
-    let before = group.pairs(2).into_iter().chain(group.pairs(3)).collect::<Vec<_>>();
+    let records = |group: &Group| [HEAD, CHUNK].map(|space| group.pairs(space));
+    let before = records(&group);
     // It has replaced the old value, and created chunks, when it comes to the value that is too
     // large.
     let pairs = [("old", 5_000), ("new", 9_000), ("old", 1), ("bad", 10_001)];
     let pairs = pairs.map(|(key, len)| (bytes(key), vec![b'y'; len].into()));
     let failed = Outcome::Reply(Reply::from(CommandError::VALUE_TOO_LARGE));
     assert_eq!(group.once(session, 1, 1, Command::mset(pairs.clone())), failed);
-    let after = |group: &Group| group.pairs(2).into_iter().chain(group.pairs(3)).collect::<Vec<_>>();
-    assert_eq!(after(&group), before);
+    assert_eq!(records(&group), before);
     // In a batch, only its own changes are undone.
-    let Outcome::Reply(Reply::Array(replies)) =
-        group.once(session, 2, 2, Command::batch([set("a", "1"), Command::mset(pairs), append("a", "2")]))
-    else {
-        panic!("a batch replies with an array")
-    };
+    let batch = Command::batch([set("a", "1"), Command::mset(pairs), append("a", "2")]);
+    let replies = elements(group.execute(batch));
     assert_eq!(replies[2], Reply::Integer(2));
     assert_eq!((group.get("a"), group.get("new")), (value("12"), Reply::Nil));
-    assert_eq!(group.execute(command("STRLEN old")), Reply::Integer(9_000));
+    assert_eq!(group.run("STRLEN old"), Reply::Integer(9_000));
 }
 
 #[test]
@@ -179,7 +175,7 @@ fn bitop_with_too_many_large_sources_says_so() {
     assert_eq!(group.execute(bitop(101)), Reply::Integer(4 << 20));
     let Reply::Error(error) = group.execute(bitop(301)) else { panic!("it is executed") };
     assert_eq!(error, "ERR BITOP reads too much at once; use fewer or smaller sources");
-    assert_eq!(group.machine.read(&command("GETRANGE result 0 1")).unwrap(), value([1, 1]));
+    assert_eq!(group.read("GETRANGE result 0 1"), value([1, 1]));
 }
 
 /// Commands of one log entry had the same revision. So an `UNCHANGED` overlooked changes that came
@@ -193,10 +189,10 @@ fn each_command_gives_a_key_another_revision() {
     let outcomes = group.apply(&proposals);
     let Outcome::Reply(Reply::Array(replies)) = &outcomes[1] else { panic!("{outcomes:?}") };
     let Reply::Integer(revision) = replies[0] else { panic!("{replies:?}") };
-    assert_eq!(group.execute(command(&format!("UNCHANGED k {revision}"))), Reply::Integer(0));
-    let Reply::Integer(latest) = group.execute(command("REVISION k")) else { panic!("no revision") };
+    assert_eq!(group.run(&format!("UNCHANGED k {revision}")), Reply::Integer(0));
+    let Reply::Integer(latest) = group.run("REVISION k") else { panic!("no revision") };
     assert!(latest > revision);
-    assert_eq!(group.execute(command(&format!("UNCHANGED k {latest}"))), Reply::Integer(1));
+    assert_eq!(group.run(&format!("UNCHANGED k {latest}")), Reply::Integer(1));
 }
 
 #[test]
@@ -228,18 +224,22 @@ fn a_scan_in_the_log_stops_at_the_bound_of_steps() {
     let commands = (0..KEYS).step_by(50_000).map(mset).chain([keys]);
     let writes = (1..).zip(commands).map(|(seq, command)| plain(session, seq, command));
     let mut outcomes = Vec::new();
-    for (index, proposal) in (1..)
-        .map(Index)
-        .zip([opening(SessionKind::Server), admin(FEW_STEPS.settings())].into_iter().chain(writes))
-    {
-        let data = pontoon_kv::Proposals::encode(&[proposal]);
+    let settings = admin(FEW_STEPS.settings());
+    for (index, proposal) in (1..).zip([opening(SessionKind::Server), settings].into_iter().chain(writes)) {
         machine.store().visits.set(0);
-        outcomes = machine.apply(&[Entry { index, data, ..Entry::default() }]).unwrap();
+        outcomes = machine.apply(&[entry_at(index, proposal)]).unwrap();
     }
     let too_many = Reply::from(CommandError::TOO_MANY_STEPS);
     assert!(matches!(&outcomes[0].1, Outcome::Reply(reply) if *reply == too_many), "{outcomes:?}");
     let visits = machine.store().visits.get();
     assert!(visits < KEYS as u64 - 10_000, "{visits} records were visited");
+}
+
+/// A log in which a server opens its session, and writes each command in an entry of its own.
+fn log_of(commands: impl IntoIterator<Item = Command>) -> Vec<Entry> {
+    let writes = (1..).zip(commands).map(|(seq, command)| plain(SessionId(1 << 16), seq, command));
+    let proposals = [opening(SessionKind::Server)].into_iter().chain(writes);
+    (1..).zip(proposals).map(|(index, proposal)| entry_at(index, proposal)).collect()
 }
 
 /// After millions of keys had expired, `SCAN` and `DBSIZE` took so long that they failed.
@@ -248,10 +248,8 @@ fn a_scan_steps_over_few_keys_that_are_gone() {
     let mut machine = open(Spy::default());
     let gone = Command::mset((0..50_000).map(|number| (bytes(number.to_string()), Bytes::new())));
     let commands = [gone, command("FLUSHDB"), set("new", "v")];
-    let writes = (1..).zip(commands).map(|(seq, command)| plain(SessionId(1 << 16), seq, command));
-    for (index, proposal) in (1..).map(Index).zip([opening(SessionKind::Server)].into_iter().chain(writes)) {
-        let data = pontoon_kv::Proposals::encode(&[proposal]);
-        machine.apply(&[Entry { index, data, ..Entry::default() }]).unwrap();
+    for entry in log_of(commands) {
+        machine.apply(&[entry]).unwrap();
     }
     let (mut cursor, mut found) = (value("0"), Vec::new());
     loop {
@@ -286,7 +284,7 @@ fn scan_returns_keys_that_share_a_position_together() {
     let shared = shared.expect("there are more keys than positions");
     let mut group = Group::new();
     shared.iter().for_each(|key| drop(group.execute(set(key, "v"))));
-    let Reply::Array(reply) = group.machine.read(&command("SCAN 0 COUNT 1")).unwrap() else { panic!() };
+    let reply = elements(group.read("SCAN 0 COUNT 1"));
     let Reply::Array(found) = &reply[1] else { panic!("no keys but {reply:?}") };
     assert_eq!((&reply[0], found.len()), (&value("0"), 2), "{shared:?}");
 }
@@ -295,11 +293,7 @@ fn scan_returns_keys_that_share_a_position_together() {
 #[test]
 fn no_two_scripts_get_the_same_time() {
     let mut group = Group::new();
-    let read = Command::parse(
-        Database::default(),
-        &["EVAL", "local t = redis.call('TIME') return t[1] * 1000000 + t[2]", "0"].map(Bytes::from),
-    );
-    let read = read.expect("a script");
+    let read = words(&["EVAL", "local t = redis.call('TIME') return t[1] * 1000000 + t[2]", "0"]);
     let times: Vec<Reply> = (0..3).map(|_| group.execute(read.clone())).collect();
     assert_eq!(times, [1_000_000, 1_000_001, 1_000_002].map(Reply::Integer));
     group.restart();
@@ -311,14 +305,14 @@ fn most_of_a_large_sorted_set_can_be_removed_at_once() {
     let mut group = Group::new();
     for start in (0..100_000).step_by(10_000) {
         let members: String = (start..start + 10_000).map(|score| format!(" {score} m{score}")).collect();
-        assert_eq!(group.execute(command(&format!("ZADD z{members}"))), Reply::Integer(10_000));
+        assert_eq!(group.run(&format!("ZADD z{members}")), Reply::Integer(10_000));
     }
-    assert_eq!(group.execute(command("ZREMRANGEBYSCORE z 10 89999")), Reply::Integer(89_990));
-    assert_eq!(group.execute(command("ZREMRANGEBYRANK z 0 4")), Reply::Integer(5));
+    assert_eq!(group.run("ZREMRANGEBYSCORE z 10 89999"), Reply::Integer(89_990));
+    assert_eq!(group.run("ZREMRANGEBYRANK z 0 4"), Reply::Integer(5));
     for (read, expected) in [("ZCARD z", 10_005), ("ZRANK z m5", 0), ("ZRANK z m99999", 10_004)] {
-        assert_eq!(group.machine.read(&command(read)).unwrap(), Reply::Integer(expected), "{read}");
+        assert_eq!(group.read(read), Reply::Integer(expected), "{read}");
     }
-    assert_eq!(group.machine.read(&command("ZSCORE z m500")).unwrap(), Reply::Nil);
+    assert_eq!(group.read("ZSCORE z m500"), Reply::Nil);
 }
 
 /// Some applications call `HSCAN` only once.
@@ -326,10 +320,8 @@ fn most_of_a_large_sorted_set_can_be_removed_at_once() {
 fn a_small_collection_is_scanned_at_once() {
     let mut group = Group::new();
     let fields: String = (0..500).map(|number| format!(" field:{number} value")).collect();
-    group.execute(command(&format!("HSET h{fields}")));
-    let Reply::Array(parts) = group.machine.read(&command("HSCAN h 0 MATCH field:49*")).unwrap() else {
-        panic!("no array")
-    };
+    group.run(&format!("HSET h{fields}"));
+    let parts = elements(group.read("HSCAN h 0 MATCH field:49*"));
     assert_eq!(parts[0], value("0"));
     assert!(matches!(&parts[1], Reply::Array(found) if found.len() == 2 * 11), "{parts:?}");
 }
@@ -339,10 +331,8 @@ fn a_small_collection_is_scanned_at_once() {
 fn a_hash_with_long_fields_is_scanned_in_parts() {
     let mut group = Group::new();
     let fields: String = (0..72).map(|number| format!(" {number:090} value")).collect();
-    group.execute(command(&format!("HSET h{fields}")));
-    let Reply::Array(parts) = group.machine.read(&command("HSCAN h 0 COUNT 50")).unwrap() else {
-        panic!("no array")
-    };
+    group.run(&format!("HSET h{fields}"));
+    let parts = elements(group.read("HSCAN h 0 COUNT 50"));
     assert_ne!(parts[0], value("0"));
     assert!(matches!(&parts[1], Reply::Array(found) if found.len() == 2 * 50), "{parts:?}");
 }
@@ -353,12 +343,12 @@ fn a_small_hash_keeps_the_order_of_insertion() {
     let (mut group, long) = (Group::new(), "v".repeat(64));
     let fields: Vec<_> = (0..128).map(|number| format!("{number:064}")).collect();
     let pairs: String = fields.iter().map(|field| format!(" {field} {long}")).collect();
-    group.execute(command(&format!("HSET h{pairs}")));
-    assert_eq!(group.execute(command("HKEYS h")), Reply::Array(fields.iter().map(value).collect()));
+    group.run(&format!("HSET h{pairs}"));
+    assert_eq!(group.run("HKEYS h"), Reply::Array(fields.iter().map(value).collect()));
     for (key, change) in [("more", "new value".to_string()), ("longer", format!("{} {long}v", fields[7]))] {
-        group.execute(command(&format!("COPY h {key}")));
-        group.execute(command(&format!("HSET {key} {change}")));
-        assert_eq!(group.execute(command(&format!("OBJECT ENCODING {key}"))), value("hashtable"));
+        group.run(&format!("COPY h {key}"));
+        group.run(&format!("HSET {key} {change}"));
+        assert_eq!(group.run(&format!("OBJECT ENCODING {key}")), value("hashtable"));
     }
 }
 
@@ -367,29 +357,21 @@ fn a_small_hash_keeps_the_order_of_insertion() {
 fn a_small_set_of_integers_is_in_their_order() {
     let mut group = Group::new();
     let members: String = (-256..256).rev().map(|number| format!(" {number}")).collect();
-    group.execute(command(&format!("SADD s{members}")));
+    group.run(&format!("SADD s{members}"));
     let sorted: Vec<_> = (-256..256).map(|number: i32| value(number.to_string())).collect();
-    assert_eq!(group.execute(command("SMEMBERS s")), Reply::Set(sorted.clone()));
-    assert_eq!(group.execute(command("SUNION s missing")), Reply::Set(sorted.clone()));
-    assert_eq!(group.execute(command("SSCAN s 0")), Reply::Array(vec![value("0"), Reply::Array(sorted)]));
+    assert_eq!(group.run("SMEMBERS s"), Reply::Set(sorted.clone()));
+    assert_eq!(group.run("SUNION s missing"), Reply::Set(sorted.clone()));
+    assert_eq!(group.run("SSCAN s 0"), Reply::Array(vec![value("0"), Reply::Array(sorted)]));
 }
 
 /// A restart executed a minute of work in one batch, and took its disk for a hanging one.
 #[test]
 fn a_batch_ends_after_some_work() {
     let mut machine = open(Spy::default());
-    let session = SessionId(1 << 16);
     let text = "a".repeat(4_000);
     let work = || command("BATCH 2 4 LCS a b LEN 3 SET k v");
     let commands = [command(&format!("MSET a {text} b {text}")), work(), work(), work()];
-    let writes = (1..).zip(commands).map(|(seq, command)| plain(session, seq, command));
-    let proposals = [opening(SessionKind::Server)].into_iter().chain(writes);
-    let entry = |(index, proposal)| {
-        let data = pontoon_kv::Proposals::encode(&[proposal]);
-        Entry { index: Index(index), data, ..Entry::default() }
-    };
-    let entries: Vec<Entry> = (1..).zip(proposals).map(entry).collect();
-    machine.apply(&entries).unwrap();
+    machine.apply(&log_of(commands)).unwrap();
     assert_eq!(machine.applied().index, Index(3));
 }
 
@@ -397,9 +379,9 @@ fn a_batch_ends_after_some_work() {
 #[test]
 fn random_elements_count_as_work() {
     let mut group = Group::with(FEW_STEPS);
-    group.execute(command("SADD s a"));
+    group.run("SADD s a");
     let choices = " 3 SRANDMEMBER s -660000".repeat(200);
     let too_many = Reply::from(CommandError::TOO_MANY_STEPS);
-    let reply = group.execute(command(&format!("BATCH 201 3 SET k v{choices}")));
+    let reply = group.run(&format!("BATCH 201 3 SET k v{choices}"));
     assert!(reply == too_many, "the batch was executed");
 }

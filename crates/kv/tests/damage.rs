@@ -1,17 +1,15 @@
 //! Damage inside a value fails the commands on its key, and nothing else. A request that stops the
 //! machine is named, and can be skipped.
 
-use std::{cell::RefCell, slice};
+use std::slice;
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Command, Findings, Index, Machine, MemStore, Outcome, Reader, Reply, SessionId, SessionKind, Store,
-    StoreError, WriteBatch, find_damage, sole_key, state_hash, verify,
+    Command, Findings, Machine, MemStore, Outcome, Reader, Reply, SessionId, StoreError, find_damage,
+    sole_key, state_hash, verify,
 };
 
 use crate::common::*;
-
-const CHUNK: u8 = 3;
 
 /// Two replicas. Only the first one has the client, so the second one skips the work for replies.
 struct Pair {
@@ -24,7 +22,7 @@ struct Pair {
 impl Pair {
     fn new() -> Pair {
         let mut group = Group::new();
-        let session = group.open_kind(SessionKind::Server);
+        let session = group.open_server();
         Pair { other: open(group.machine.store().clone()), group, session, seq: 0 }
     }
 
@@ -111,7 +109,7 @@ fn a_damaged_reply_takes_its_room_on_all_replicas() {
     assert_eq!(pair.group.machine.apply(slice::from_ref(&entry)).unwrap()[0].1, Outcome::Done);
     pair.other.apply(&[entry]).unwrap();
     let commands = [vec![get("bad"); 100], vec![command("GETDEL a")]].concat();
-    let Reply::Array(replies) = pair.execute(Command::batch(commands)) else { panic!("no array") };
+    let replies = elements(pair.execute(Command::batch(commands)));
     assert_names_bad(&replies[0]);
     assert_eq!(replies[100], Reply::from(pontoon_kv::CommandError::REPLY_TOO_LARGE));
 }
@@ -305,52 +303,16 @@ fn no_damaged_collection_stops_the_machine() {
     assert!(found.get() > 300, "only {} commands met damage", found.get());
 }
 
-/// A store that fails at the key `bad`, and notes what a panic hook would report there.
-struct Failing {
-    store: MemStore,
-    place: RefCell<Option<String>>,
-}
-
-impl Reader for Failing {
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        if key.ends_with(b"bad") {
-            self.place.replace(pontoon_kv::applying());
-            return Err(StoreError::Failed("wrong checksum".to_owned()));
-        }
-        self.store.get(key)
-    }
-
-    fn scan(
-        &self,
-        from: &[u8],
-        to: &[u8],
-        visit: &mut dyn FnMut(Bytes, Bytes) -> bool,
-    ) -> Result<(), StoreError> {
-        self.store.scan(from, to, visit)
-    }
-}
-
-impl Store for Failing {
-    type View = MemStore;
-
-    fn write(&mut self, index: Index, batch: WriteBatch) -> Result<(), StoreError> {
-        self.store.write(index, batch)
-    }
-
-    fn view(&self) -> MemStore {
-        self.store.view()
-    }
-}
-
 #[test]
 fn a_failure_of_the_store_stops_the_machine() {
     let mut group = Group::new();
     let session = group.open_server();
     let requests = [plain(session, 1, set("k", "v")), plain(session, 2, command("HSET bad field secret"))];
     let entries = [group.entry(&requests)];
-    let mut machine = open(Failing { store: group.machine.store().clone(), place: RefCell::default() });
-    let assert_named = |store: &Failing| {
-        let place = store.place.take().expect("an entry is being applied");
+    let mut machine = open(Spy::on(group.machine.store().clone()));
+    machine.store_mut().failing_suffix = Some(b"bad");
+    let assert_named = |store: &Spy| {
+        let place = store.failure_place.take().expect("an entry is being applied");
         assert!(place.starts_with("stopped in log entry 2, at HSET \"bad\" in database 0."), "{place}");
         assert!(place.ends_with("--skip 2:1"), "{place}");
     };
@@ -366,7 +328,7 @@ fn a_failure_of_the_store_stops_the_machine() {
 #[test]
 fn skipping_a_request_keeps_all_others_exactly_once() {
     let mut group = Group::new();
-    let (server, client) = (group.open_kind(SessionKind::Server), group.open());
+    let (server, client) = (group.open_server(), group.open());
     let plain = |seq, key| server_request(server, seq, 1, 1, increment(key, 1));
     let own = |number, seq, key| with_id(server, number, write_id(client, seq, 1), increment(key, 1));
     let requests = [plain(1, "a"), plain(2, "bad"), plain(3, "a"), own(4, 1, "bad"), own(5, 2, "a")];

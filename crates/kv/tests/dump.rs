@@ -2,14 +2,9 @@
 
 use bytes::Bytes;
 use crc::{CRC_64_REDIS, Crc};
-use pontoon_kv::{Command, CommandError, Database, Limits, Reply, rdb, verify};
+use pontoon_kv::{CommandError, Limits, Reply, rdb, verify};
 
 use crate::common::*;
-
-fn restore(key: &str, payload: &Bytes) -> Command {
-    let words = [bytes("RESTORE"), bytes(key), bytes("0"), payload.clone()];
-    Command::parse(Database::default(), &words).unwrap()
-}
 
 #[test]
 fn a_collection_survives_dump_and_restore() {
@@ -23,7 +18,7 @@ fn a_collection_survives_dump_and_restore() {
         pushes[3] += &format!(" {}.5 {number}{long}", number % 17);
     }
     for push in pushes {
-        group.execute(command(&push));
+        group.run(&push);
     }
     for (key, read, change) in [
         ("list", "LRANGE KEY 0 -1", "LREM KEY 700 1"),
@@ -31,15 +26,13 @@ fn a_collection_survives_dump_and_restore() {
         ("hash", "HGETALL KEY", "HSET KEY 1 a b c"),
         ("sorted", "ZRANGE KEY 0 -1 WITHSCORES", "ZREMRANGEBYRANK KEY 100 800"),
     ] {
-        let Reply::Bytes(payload) = group.machine.read(&command(&format!("DUMP {key}"))).unwrap() else {
-            panic!("no payload of {key}")
-        };
+        let payload = group.dump(key);
         assert_eq!(group.execute(restore("copy", &payload)), Reply::Ok);
         for _ in 0..2 {
-            let [old, new] = [key, "copy"].map(|key| group.machine.read(&command(&read.replace("KEY", key))));
-            assert_eq!(new.unwrap(), old.unwrap(), "{key}");
+            let [old, new] = [key, "copy"].map(|key| group.read(&read.replace("KEY", key)));
+            assert_eq!(new, old, "{key}");
             for key in [key, "copy"] {
-                group.execute(command(&change.replace("KEY", key)));
+                group.run(&change.replace("KEY", key));
             }
         }
         group.execute(del(&["copy"]));
@@ -51,29 +44,21 @@ fn the_longest_value_can_be_restored() {
     let limits = Limits { value_bytes_max: 20_000, ..Limits::default() };
     let mut group = Group::with(limits);
     group.execute(set("k", vec![b'x'; 20_000]));
-    let Reply::Bytes(payload) = group.machine.read(&command("DUMP k")).unwrap() else { panic!("no payload") };
+    let payload = group.dump("k");
     let command = restore("copy", &payload);
     assert_eq!(command.check(&limits), Ok(()));
     assert_eq!(group.execute(command), Reply::Ok);
     assert_eq!(group.get("copy"), group.get("k"));
 }
 
-#[track_caller]
-fn dump(group: &Group, key: &str) -> Bytes {
-    match group.machine.read(&command(&format!("DUMP {key}"))).unwrap() {
-        Reply::Bytes(payload) => payload,
-        reply => panic!("{key}: {reply:?}"),
-    }
-}
-
 /// Dumps a key, and restores it as `copy` after the check of a server. Returns the payload.
 #[track_caller]
 fn copy(group: &mut Group, key: &str) -> Bytes {
-    let payload = dump(group, key);
+    let payload = group.dump(key);
     let request = restore("copy", &payload);
     assert_eq!(request.check(&group.limits), Ok(()), "{key}");
     assert_eq!(group.execute(request), Reply::Ok, "{key}");
-    assert!(dump(group, "copy") == payload, "{key}");
+    assert!(group.dump("copy") == payload, "{key}");
     verify(group.machine.store()).unwrap();
     group.execute(del(&["copy"]));
     payload
@@ -88,13 +73,13 @@ fn the_limit_on_values_applies_to_the_elements_of_a_payload() {
     {
         group.set_limits(limits);
         for number in 1..10 {
-            group.execute(command(&format!("{} {number:0290}", add.replace('N', &number.to_string()))));
+            group.run(&format!("{} {number:0290}", add.replace('N', &number.to_string())));
         }
         let payload = copy(&mut group, key);
         group.set_limits(Limits { value_bytes_max: 289, ..limits });
         assert_eq!(group.execute(restore("copy", &payload)), Reply::from(CommandError::VALUE_TOO_LARGE));
     }
-    group.execute(command("SETBIT bitmap 100000 1"));
+    group.run("SETBIT bitmap 100000 1");
     copy(&mut group, "bitmap");
     // Only a payload may be that long.
     let long = "x".repeat((1 << 20) + 1);
@@ -151,7 +136,7 @@ fn a_request_full_of_tiny_elements_is_restored() {
         // Members in the order of a `DUMP` need no sorting.
         if matches!(key, "set" | "hash") {
             assert_eq!(group.execute(restore("unsorted", &payload)), Reply::Ok, "{key}");
-            payload = dump(&group, "unsorted");
+            payload = group.dump("unsorted");
         }
         group.set_limits(Limits { write_steps_max: STEPS as u32, ..Limits::default() });
         assert_eq!(group.execute(restore(key, &payload)), Reply::Ok, "{key}");
@@ -169,7 +154,7 @@ fn only_the_steps_limit_a_compressed_payload() {
     let mut group =
         Group::with(Limits { value_bytes_max: 100, write_steps_max: 1 << 17, ..Limits::default() });
     assert_eq!(group.execute(restore("small", &list(100))), Reply::Ok);
-    assert_eq!(group.execute(command("LLEN small")), Reply::Integer(13_201));
+    assert_eq!(group.run("LLEN small"), Reply::Integer(13_201));
     let Reply::Error(error) = group.execute(restore("large", &list(300_000))) else { panic!("restored") };
     assert!(error == CommandError::TOO_MANY_STEPS.text() && error.contains("pontoon import"), "{error}");
 }
@@ -182,17 +167,15 @@ fn two_hundred_thousand_elements_are_stored_at_once() {
     let members = 200_000;
     for start in (0..members).step_by(50_000) {
         let numbers: Vec<String> = (start..start + 50_000).map(|number| number.to_string()).collect();
-        group.execute(command(&format!("RPUSH list {}", numbers.join(" "))));
+        group.run(&format!("RPUSH list {}", numbers.join(" ")));
     }
-    let Reply::Bytes(payload) = group.machine.read(&command("DUMP list")).unwrap() else {
-        panic!("no payload")
-    };
+    let payload = group.dump("list");
     assert_eq!(group.execute(restore("copy", &payload)), Reply::Ok);
     for key in ["list", "copy"] {
-        assert_eq!(group.machine.read(&command(&format!("LLEN {key}"))).unwrap(), Reply::Integer(members));
+        assert_eq!(group.read(&format!("LLEN {key}")), Reply::Integer(members));
     }
-    assert_eq!(group.execute(command("SORT copy DESC STORE sorted")), Reply::Integer(members));
-    assert_eq!(group.machine.read(&command("LINDEX sorted 0")).unwrap(), value("199999"));
+    assert_eq!(group.run("SORT copy DESC STORE sorted"), Reply::Integer(members));
+    assert_eq!(group.read("LINDEX sorted 0"), value("199999"));
 }
 
 #[test]
@@ -200,12 +183,8 @@ fn a_stream_survives_dump_and_restore() {
     let mut group = Group::new();
     for number in 1..=300 {
         let long = "x".repeat(if number % 100 == 0 { 5_000 } else { number % 70 });
-        group.execute(command(&format!(
-            "XADD stream {}-{} f{} {number}{long}",
-            number / 3,
-            number % 3 + 1,
-            number % 2
-        )));
+        let id = format!("{}-{}", number / 3, number % 3 + 1);
+        group.run(&format!("XADD stream {id} f{} {number}{long}", number % 2));
     }
     let changes = "XDEL stream 7-1 9-3
         XGROUP CREATE stream one 0
@@ -218,17 +197,15 @@ fn a_stream_survives_dump_and_restore() {
         XADD stream IDMP p i * f v
         XADD stream IDMPAUTO q * f v
         XGROUP CREATECONSUMER stream two carl";
-    changes.lines().for_each(|line| assert!(!matches!(group.execute(command(line.trim())), Reply::Error(_))));
+    changes.lines().for_each(|line| assert!(!matches!(group.run(line.trim()), Reply::Error(_))));
     let payload = copy(&mut group, "stream");
     assert_eq!(group.execute(restore("copy", &payload)), Reply::Ok);
     for read in ["XRANGE KEY - +", "XINFO STREAM KEY FULL COUNT 0", "XPENDING KEY one - + 1000"] {
-        let [old, new] =
-            ["stream", "copy"].map(|key| group.machine.read(&command(&read.replace("KEY", key))).unwrap());
+        let [old, new] = ["stream", "copy"].map(|key| group.read(&read.replace("KEY", key)));
         assert_eq!(new, old, "{read}");
     }
     for write in ["XREADGROUP GROUP one dora CLAIM 9 COUNT 3 STREAMS KEY >", "XADD KEY IDMP p i * f v"] {
-        let [old, new] =
-            ["stream", "copy"].map(|key| format!("{:?}", group.execute(command(&write.replace("KEY", key)))));
+        let [old, new] = ["stream", "copy"].map(|key| format!("{:?}", group.run(&write.replace("KEY", key))));
         assert_eq!(new, old.replace("stream", "copy"), "{write}");
     }
 }
@@ -244,8 +221,8 @@ fn a_stream_is_dumped_in_the_oldest_type_that_suffices() {
         ("XADD s IDMP p i * f v", 26),
         ("XNACK s g FAIL IDS 1 1", 27),
     ] {
-        group.execute(command(line));
-        let Reply::Bytes(payload) = group.execute(command("DUMP s")) else { panic!("the stream exists") };
+        group.run(line);
+        let payload = string(group.run("DUMP s"));
         assert_eq!(payload[0], type_of_value, "after {line}");
         assert_eq!(group.execute(restore(line, &payload)), Reply::Ok);
     }
@@ -270,13 +247,13 @@ fn a_stream_of_redis_keeps_released_entries_and_ids() {
     let mut group = Group::new();
     group.clock = 1_798_271_660_095;
     assert_eq!(group.execute(restore("s", &payload)), Reply::Ok);
-    assert_eq!(group.execute(command("XADD s IDMPAUTO p * b 2 a 1")), value("1798271659095-0"));
-    assert_eq!(group.execute(command("XADD s IDMP q i * f v")), value("1798271659095-1"));
+    assert_eq!(group.run("XADD s IDMPAUTO p * b 2 a 1"), value("1798271659095-0"));
+    assert_eq!(group.run("XADD s IDMP q i * f v"), value("1798271659095-1"));
     let claimed = Reply::Array(vec![value("1798271659095-1")]);
-    let reply = group.execute(command("XCLAIM s g d 100000 1798271659095-0 1798271659095-1 JUSTID"));
+    let reply = group.run("XCLAIM s g d 100000 1798271659095-0 1798271659095-1 JUSTID");
     assert_eq!(reply, claimed);
     group.pass(100_000);
-    assert_ne!(group.execute(command("XADD s IDMP q i * f v")), value("1798271659095-1"));
+    assert_ne!(group.run("XADD s IDMP q i * f v"), value("1798271659095-1"));
 }
 
 /// Later commands increase these counts.
@@ -302,7 +279,7 @@ fn a_stream_with_counts_that_could_overflow_is_refused() {
         ]
         .concat();
         payload.extend(Crc::<u64>::new(&CRC_64_REDIS).checksum(&payload).to_le_bytes());
-        Group::new().execute(restore("stream", &payload.into()))
+        Group::new().execute(restore("stream", &payload))
     };
     assert_eq!(restore_with([7, 7, 7]), Reply::Ok);
     for forged in [[u64::MAX, 7, 7], [7, u64::MAX - 1, 7], [7, 7, u64::MAX]] {
@@ -323,10 +300,10 @@ fn a_stream_with_the_largest_counts_can_be_restored() {
         "XCLAIM x g c 0 2-1",
         "XREADGROUP GROUP g c COUNT 1 STREAMS x 0",
     ] {
-        let reply = group.execute(command(&line.replace("MAX", &i64::MAX.to_string())));
+        let reply = group.run(&line.replace("MAX", &i64::MAX.to_string()));
         assert!(!matches!(reply, Reply::Error(_)), "{line}: {reply:?}");
     }
-    let Reply::Bytes(payload) = group.execute(command("DUMP x")) else { panic!("the stream exists") };
+    let payload = string(group.run("DUMP x"));
     assert_eq!(group.execute(restore("copy", &payload)), Reply::Ok);
 }
 
@@ -336,5 +313,5 @@ fn a_stream_whose_last_id_was_lowered_can_be_restored() {
     // No entries, the last id 1-0, the deleted id 5-0, one added entry, and no groups.
     let mut payload = b"\x13\0\0\x01\0\0\0\x05\0\x01\0\x0a\0".to_vec();
     payload.extend(Crc::<u64>::new(&CRC_64_REDIS).checksum(&payload).to_le_bytes());
-    assert_eq!(Group::new().execute(restore("copy", &payload.into())), Reply::Ok);
+    assert_eq!(Group::new().execute(restore("copy", &payload)), Reply::Ok);
 }

@@ -63,33 +63,25 @@ fn proposals() -> Vec<Proposal> {
         Proposal::Close { call, kind: SessionKind::Client, session },
         admin(Vec::new()),
         admin(Limits::default().settings()),
-        change(Change::Join { folder: FolderId(u128::MAX), addresses: addresses(), levels: LEVELS }),
-        change(Change::Announce {
+        propose(Change::Join { folder: FolderId(u128::MAX), addresses: addresses(), levels: LEVELS }),
+        propose(Change::Announce {
             node: NodeId(300),
             folder: FolderId(0),
             addresses: addresses(),
             levels: LEVELS,
         }),
-        change(Change::RaiseLevel { level: FeatureLevel(300) }),
-        change(Change::Remove { node: NodeId(1) }),
+        propose(Change::RaiseLevel { level: FeatureLevel(300) }),
+        propose(Change::Remove { node: NodeId(1) }),
     ];
     for command in commands() {
         let after = Seq(300);
         for kind in [WriteKind::Unordered, WriteKind::Ordered { after }, WriteKind::Attempt { after }] {
-            proposals.push(with_id(
-                session,
-                2,
-                WriteId { kind, ..write_id(session, 1, u64::MAX) },
-                command.clone(),
-            ));
+            let id = WriteId { kind, ..write_id(session, 1, u64::MAX) };
+            proposals.push(with_id(session, 2, id, command.clone()));
         }
         proposals.push(server_request(session, 1 << 40, 0, u32::MAX, command));
     }
     proposals
-}
-
-fn change(change: Change) -> Proposal {
-    Proposal::Admin { call: CALL, change }
 }
 
 fn addresses() -> Addresses {

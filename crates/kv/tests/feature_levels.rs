@@ -1,12 +1,11 @@
 //! The cluster's feature level says which commands and formats its members may use.
 
 use pontoon_kv::{
-    Addresses, Applied, Change, Command, CommandError, Database, Entry, FeatureLevel, FolderId, Index,
-    Levels, LimitExceeded, Limits, Machine, MemStore, NodeId, Outcome, Proposal, Proposals, Refusal, Reply,
-    StoreError, Term,
+    Addresses, Applied, Change, CommandError, FeatureLevel, FolderId, Levels, LimitExceeded, Limits, Machine,
+    MemStore, NodeId, Outcome, Refusal, Reply, StoreError,
 };
 
-use crate::common::{CALL, bytes, members, set, split};
+use crate::common::{command, entry_at, members, propose, set, words};
 
 fn levels(lowest: u32, highest: u32) -> Levels {
     Levels { lowest: FeatureLevel(lowest), highest: FeatureLevel(highest) }
@@ -19,9 +18,8 @@ fn open(store: MemStore, level: u32, known: Levels) -> Result<Machine<MemStore>,
 }
 
 fn apply(machine: &mut Machine<MemStore>, change: Change) -> Result<Outcome, StoreError> {
-    let index = Index(machine.applied().index.0 + 1);
-    let data = Proposals::encode(&[Proposal::Admin { call: CALL, change }]);
-    Ok(machine.apply(&[Entry { index, term: Term(1), data, ..Entry::default() }])?.remove(0).1)
+    let entry = entry_at(machine.applied().index.0 + 1, propose(change));
+    Ok(machine.apply(&[entry])?.remove(0).1)
 }
 
 fn announce(machine: &mut Machine<MemStore>, node: u64, levels: Levels) {
@@ -80,8 +78,7 @@ fn commands_and_settings_of_a_later_level_are_refused() {
     let error = set("k", "v").check(&limits).unwrap_err();
     assert_eq!(error, LimitExceeded::Level { name: "set", since: FeatureLevel(1), level: FeatureLevel(0) });
     assert!(error.to_string().ends_with("run `pontoon upgrade`"), "{error}");
-    let batch = Command::parse(Database::default(), &split("BATCH 1 2 GET k")).unwrap();
-    assert!(batch.check(&limits).is_err());
+    assert!(command("BATCH 1 2 GET k").check(&limits).is_err());
 
     let mut machine = open(MemStore::new(), 0, levels(0, 1)).unwrap();
     let settings = Limits::default().settings();
@@ -94,7 +91,6 @@ fn commands_and_settings_of_a_later_level_are_refused() {
 #[test]
 fn a_script_finds_no_command_of_a_later_level() {
     let machine = open(MemStore::new(), 0, levels(0, 1)).unwrap();
-    let words = ["EVAL_RO", "return redis.pcall('GET', 'k')", "0"].map(bytes);
-    let reply = machine.read(&Command::parse(Database::default(), &words).unwrap()).unwrap();
+    let reply = machine.read(&words(&["EVAL_RO", "return redis.pcall('GET', 'k')", "0"])).unwrap();
     assert_eq!(reply, Reply::from(CommandError::new("ERR Unknown Redis command called from script")));
 }

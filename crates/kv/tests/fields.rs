@@ -1,25 +1,17 @@
 //! Fields of hashes that expire. The transcript `fields.txt` has the replies of the commands.
 
-use pontoon_kv::{Command, Database, Limits, Outcome, Reply, read};
+use pontoon_kv::{Command, Limits, Outcome, Reply, read};
 
 use crate::common::*;
-
-const HEAD: u8 = 2;
-const CHUNK: u8 = 3;
-const EXPIRY: u8 = 5;
 
 /// A group whose reaper is as slow as possible, and the hash `h`. It has the fields 0 to `count`,
 /// which expire in 100 ms, and `kept`.
 fn expiring(count: usize) -> Group {
     let mut group = Group::with(Limits { chunks_freed_max: 1, ..Limits::default() });
     let pairs: String = (0..count).map(|field| format!(" {field} value")).collect();
-    group.execute(command(&format!("HSETEX h PX 100 FIELDS {count}{pairs}")));
-    group.execute(command("HSET h kept 1"));
+    group.run(&format!("HSETEX h PX 100 FIELDS {count}{pairs}"));
+    group.run("HSET h kept 1");
     group
-}
-
-fn ask(group: &Group, line: &str) -> Reply {
-    group.machine.read(&command(line)).unwrap()
 }
 
 fn numbers<const N: usize>(numbers: [i64; N]) -> Reply {
@@ -30,8 +22,7 @@ fn numbers<const N: usize>(numbers: [i64; N]) -> Reply {
 fn reap(group: &mut Group) -> usize {
     let mut entries = 0;
     while group.machine.next_work().is_some_and(|next| next.0 <= group.clock + 100) {
-        group.clock += 100;
-        group.apply(&[]);
+        group.idle(100);
         entries += 1;
         assert!(entries < 10_000, "the reaper never finishes");
     }
@@ -42,15 +33,14 @@ fn reap(group: &mut Group) -> usize {
 fn a_field_is_gone_before_the_reaper_has_removed_it() {
     let mut group = expiring(600);
     group.clock += 99;
-    assert_eq!(group.execute(command("HLEN h")), Reply::Integer(601));
-    group.clock += 1;
-    group.apply(&[]);
+    assert_eq!(group.run("HLEN h"), Reply::Integer(601));
+    group.idle(1);
     let kept = || Reply::Array(vec![value("kept")]);
-    assert_eq!(ask(&group, "HLEN h"), Reply::Integer(1));
-    assert_eq!(ask(&group, "HKEYS h"), kept());
-    assert_eq!(ask(&group, "HRANDFIELD h 5"), kept());
-    assert_eq!(ask(&group, "HRANDFIELD h -2"), Reply::Array(vec![value("kept"); 2]));
-    assert_eq!(ask(&group, "HSCAN h 0 COUNT 1000 NOVALUES"), Reply::Array(vec![value("0"), kept()]));
+    assert_eq!(group.read("HLEN h"), Reply::Integer(1));
+    assert_eq!(group.read("HKEYS h"), kept());
+    assert_eq!(group.read("HRANDFIELD h 5"), kept());
+    assert_eq!(group.read("HRANDFIELD h -2"), Reply::Array(vec![value("kept"); 2]));
+    assert_eq!(group.read("HSCAN h 0 COUNT 1000 NOVALUES"), Reply::Array(vec![value("0"), kept()]));
     // The clock stands still, so the reaper removes nothing more.
     for (line, reply) in [
         ("HGET h 1", Reply::Nil),
@@ -66,10 +56,10 @@ fn a_field_is_gone_before_the_reaper_has_removed_it() {
         ("RENAME h moved", Reply::Ok),
         ("HLEN moved", Reply::Integer(5)),
     ] {
-        assert_eq!(group.execute(command(line)), reply, "{line}");
+        assert_eq!(group.run(line), reply, "{line}");
     }
     assert!(group.pairs(CHUNK).len() > 20, "the expired fields are still stored");
-    assert_eq!(group.execute(command("HDEL moved kept 1 2 3 4")), Reply::Integer(5));
+    assert_eq!(group.run("HDEL moved kept 1 2 3 4"), Reply::Integer(5));
     assert_eq!(group.pairs(HEAD), []);
     reap(&mut group);
     assert_eq!((group.pairs(CHUNK), group.pairs(EXPIRY)), (vec![], vec![]));
@@ -78,8 +68,8 @@ fn a_field_is_gone_before_the_reaper_has_removed_it() {
 #[test]
 fn a_hash_ends_with_its_last_field() {
     let mut group = expiring(600);
-    group.execute(command("HPEXPIRE h 200 FIELDS 1 kept"));
-    assert_eq!(ask(&group, "TTL h"), Reply::Integer(-1));
+    group.run("HPEXPIRE h 200 FIELDS 1 kept");
+    assert_eq!(group.read("TTL h"), Reply::Integer(-1));
     let session = group.open();
     group.clock += 200;
     let reads = ["EXISTS h", "HLEN h", "SETNX h v"].map(command);
@@ -109,25 +99,25 @@ fn only_the_log_decides_that_a_field_has_expired() {
 fn a_transaction_notices_the_end_of_each_field() {
     let mut group = expiring(600);
     for (field, ms) in [("first", 150), ("second", 200)] {
-        group.execute(command(&format!("HSETEX h PX {ms} FIELDS 1 {field} owner")));
+        group.run(&format!("HSETEX h PX {ms} FIELDS 1 {field} owner"));
     }
-    group.execute(command("HPEXPIRE h 250 FIELDS 1 kept"));
+    group.run("HPEXPIRE h 250 FIELDS 1 kept");
     let (session, start, mut last) = (group.open(), group.clock, 0);
     for (seq, ms) in (1..).zip([99, 100, 150, 200, 250]) {
-        let Reply::Integer(revision) = ask(&group, "REVISION h") else { panic!("no number") };
+        let Reply::Integer(revision) = group.read("REVISION h") else { panic!("no number") };
         assert!(revision >= last, "a revision never falls");
         (group.clock, last) = (start + ms, revision);
         let unchanged = group.once(session, seq, seq, command(&format!("UNCHANGED h {revision}")));
         assert_eq!(unchanged, integer((ms == 99).into()), "after {ms} ms");
     }
-    assert!(matches!(ask(&group, "REVISION h"), Reply::Integer(revision) if revision > last));
+    assert!(matches!(group.read("REVISION h"), Reply::Integer(revision) if revision > last));
 }
 
 #[test]
 fn the_reaper_removes_a_few_fields_in_each_entry() {
     let mut group = expiring(600);
     group.set_limits(Limits { chunks_freed_max: 10, ..Limits::default() });
-    group.execute(command("SET key value PX 150"));
+    group.run("SET key value PX 150");
     for _ in 0..2 {
         group.clock += 100;
         group.restart();
@@ -137,7 +127,7 @@ fn the_reaper_removes_a_few_fields_in_each_entry() {
     let entries = reap(&mut group);
     assert!((5..50).contains(&entries), "{entries} entries");
     assert_eq!((group.pairs(CHUNK), group.pairs(EXPIRY)), (vec![], vec![]));
-    assert_eq!(ask(&group, "HKEYS h"), Reply::Array(vec![value("kept")]));
+    assert_eq!(group.read("HKEYS h"), Reply::Array(vec![value("kept")]));
 }
 
 #[test]
@@ -158,7 +148,7 @@ fn the_reaper_does_not_bring_back_a_flushed_hash() {
     let session = group.open();
     group.clock += 100;
     group.once(session, 1, 1, command("FLUSHDB"));
-    assert_eq!(ask(&group, "EXISTS h"), Reply::Integer(0));
+    assert_eq!(group.read("EXISTS h"), Reply::Integer(0));
 }
 
 #[test]
@@ -178,14 +168,14 @@ fn a_damaged_hash_does_not_stop_the_reaper() {
 #[test]
 fn deadlines_survive_dump_and_restore() {
     let mut group = expiring(600);
-    group.execute(command("HPEXPIRE h 70000 FIELDS 1 7"));
-    let Reply::Bytes(payload) = ask(&group, "DUMP h") else { panic!("no payload") };
-    group.execute(command("HDEL h kept"));
-    let Reply::Bytes(without_kept) = ask(&group, "DUMP h") else { panic!("no payload") };
+    group.run("HPEXPIRE h 70000 FIELDS 1 7");
+    let payload = group.dump("h");
+    group.run("HDEL h kept");
+    let without_kept = group.dump("h");
     let restore = |group: &mut Group, payload| {
-        let words = [bytes("RESTORE"), bytes("h"), bytes("900000"), payload, bytes("REPLACE")];
-        assert_eq!(group.execute(Command::parse(Database::default(), &words).unwrap()), Reply::Ok);
-        ask(group, "HPTTL h FIELDS 3 6 7 kept")
+        let request = words(&[bytes("RESTORE"), bytes("h"), bytes("900000"), payload, bytes("REPLACE")]);
+        assert_eq!(group.execute(request), Reply::Ok);
+        group.read("HPTTL h FIELDS 3 6 7 kept")
     };
     assert_eq!(restore(&mut group, payload.clone()), numbers([100, 70_000, -1]));
     group.clock += 100;

@@ -1,21 +1,20 @@
 //! The formats of docs/formats.md, byte for byte. Every version must stay readable, so a failing
 //! test asks for a new version, not for new bytes in the test.
 
-use std::fmt::Write;
-
 use pontoon_kv::{
     Change, Command, GroupId, Limits, Outcome, Proposal, Proposals, SessionId, SessionKind, SnapshotWriter,
     acl::{User, UserChange},
-    state_hash,
 };
 
 use crate::common::*;
 
 fn hex(bytes: impl AsRef<[u8]>) -> String {
-    bytes.as_ref().iter().fold(String::new(), |mut text, byte| {
-        write!(text, "{byte:02x}").unwrap();
-        text
-    })
+    bytes.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Joins lines of hexadecimal digits, in which spaces separate the fields.
+fn fields(lines: &[&str]) -> String {
+    lines.concat().replace(' ', "")
 }
 
 /// A group with two entries: one opens both kinds of sessions, and the other uses them.
@@ -45,73 +44,36 @@ fn a_log_entry() {
         server_request(session, 2, 1, 5, Command::batch([increment("n", -2), del(&["a", "b"])])),
         admin(vec![(bytes("sessions-max"), bytes("9"))]),
     ];
-    let expected = concat!(
-        "02",
-        "0600", // version, six proposals
-        "01",
-        "01",
-        "0700000000000000",
-        "01",
-        "ac02", // open: node, nonce, server, random
-        "02",
-        "01",
-        "0700000000000000",
-        "00",
-        "808004", // keep-alive: node, nonce, client, session
-        "03",
-        "01",
-        "0700000000000000",
-        "00",
-        "808004", // close: node, nonce, client, session
-        "09",
-        "808004",
-        "03",
-        "01",
-        "01", // server with an unordered write_id: session, seq, ack, attempt
-        "808004",
-        "ac02",
-        "ab02",
-        "02",
-        "00",
-        "02",
-        "016b",
-        "0176", // write_id: session, seq, ack; command: number, database, two arguments
-        "05",
-        "808004",
-        "02",
-        "01",
-        "05",
-        "60",
-        "00",
-        "02", // server: session, seq, ack, attempt; batch: number, database, two commands
-        "09",
-        "00",
-        "02",
-        "016e",
-        "022d32",
-        "30",
-        "00",
-        "02",
-        "0161",
-        "0162", // incrby, del
-        "06",
-        "01",
-        "0700000000000000",
-        "05",
-        "01",
-        "0c73657373696f6e732d6d6178",
-        "0139", // admin: node, nonce, set; one setting: name, text
-    );
+    let expected = fields(&[
+        // version, six proposals
+        "02 0600",
+        // open: node, nonce, server, random
+        "01 01 0700000000000000 01 ac02",
+        // keep-alive: node, nonce, client, session
+        "02 01 0700000000000000 00 808004",
+        // close: node, nonce, client, session
+        "03 01 0700000000000000 00 808004",
+        // server with an unordered write_id: session, seq, ack, attempt
+        "09 808004 03 01 01",
+        // write_id: session, seq, ack; command: number, database, two arguments
+        "808004 ac02 ab02 02 00 02 016b 0176",
+        // server: session, seq, ack, attempt; batch: number, database, two commands
+        "05 808004 02 01 05 60 00 02",
+        // incrby, del
+        "09 00 02 016e 022d32 30 00 02 0161 0162",
+        // admin: node, nonce, set; one setting: name, text
+        "06 01 0700000000000000 05 01 0c73657373696f6e732d6d6178 0139",
+    ]);
     assert_eq!(hex(Proposals::encode(&proposals)), expected);
 }
 
 #[test]
 fn a_user_and_its_script() {
     let change = UserChange::Set { name: bytes("anna"), rules: vec![bytes("on")] };
-    let change = Proposal::Admin { call: CALL, change: Change::Users { author: None, change } };
+    let change = propose(Change::Users { author: None, change });
     let author = Some(User::new(bytes("bob")).id().into());
     let removal = Change::Users { author, change: UserChange::Delete { names: vec![bytes("anna")] } };
-    let removal = Proposals::encode(&[Proposal::Admin { call: CALL, change: removal }]);
+    let removal = Proposals::encode(&[propose(removal)]);
     // Version, one proposal; admin: node, nonce, users by an author; name, creating entry; delete:
     // one name.
     assert_eq!(
@@ -121,30 +83,14 @@ fn a_user_and_its_script() {
     let mut anna = User::new(bytes("anna"));
     anna.change(b"+eval").unwrap();
     let script = anna.permit(command("EVAL x 0")).unwrap();
-    let expected = concat!(
-        "02",
-        "0200", // version, two proposals
-        "06",
-        "01",
-        "0700000000000000",
-        "06",
-        "01",
-        "04616e6e61",
-        "01",
-        "026f6e", // admin: node, nonce, users; set: name, one rule
-        "05",
-        "808004",
-        "01",
-        "01",
-        "01",
-        "68",
-        "80",
-        "02",
-        "0178",
-        "0130",
-        "04616e6e61",
-        "00", // server; eval: number, database and flag, two arguments, user, creating entry
-    );
+    let expected = fields(&[
+        // version, two proposals
+        "02 0200",
+        // admin: node, nonce, users; set: name, one rule
+        "06 01 0700000000000000 06 01 04616e6e61 01 026f6e",
+        // server; eval: number, database and flag, two arguments, user, creating entry
+        "05 808004 01 01 01 68 80 02 0178 0130 04616e6e61 00",
+    ]);
     assert_eq!(hex(Proposals::encode(&[change.clone(), plain(SessionId(1 << 16), 1, script)])), expected);
     let mut group = Group::new();
     assert_eq!(group.apply_one(change), Outcome::Done);
@@ -168,29 +114,20 @@ fn the_records_of_a_store() {
     // Version, index, term, clock, session time; voters 1, 2, 3; no learners and the like; not left
     // automatically; feature level 1.
     assert_eq!(records(0), expected(&[("00", "010201e807e80700030102030000000001")]));
-    let client = concat!(
-        "01",
-        "00",
-        "e807",
-        "8002",
-        "01", // version, client, active, window, floor
-        "00",
-        "01",
-        "01",
-        "0304", // seq 1: ok; seq 2: integer 2
-        "02",
-        "0502",
-        "04027677",
-        "02", // seq 4: array of bytes and nil
-        "01",
-        "01", // seq 5: ok
-        "01",
-        "00",
-        "0000000000200001",
-        "8720", // seq 6: value id, length of the reply's form
-    );
+    let client = fields(&[
+        // version, client, active, window, floor
+        "01 00 e807 8002 01",
+        // seq 1: ok; seq 2: integer 2
+        "00 01 01 0304",
+        // seq 4: array of bytes and nil
+        "02 0502 04027677 02",
+        // seq 5: ok
+        "01 01",
+        // seq 6: value id, length of the reply's form
+        "01 00 0000000000200001 8720",
+    ]);
     let server = "0101e80702"; // version, server, active, next
-    assert_eq!(records(1), expected(&[("010000000000010000", client), ("010000000000010001", server)]));
+    assert_eq!(records(1), expected(&[("010000000000010000", &client), ("010000000000010001", server)]));
     // Database, scan position, user key; then form, revision, length, and the value or its id.
     let heads = [
         ("02000d6824ae8b0a6e", concat!("01", "84808002", "02", "2d31")),
@@ -262,7 +199,7 @@ fn the_pages_of_collections() {
         for _ in 0..steps {
             let (line, number) = (lines[random.below(lines.len() as u64) as usize], random.below(300));
             let text = number.to_string().repeat([1, 1, 10, 40, 150][number as usize % 5]);
-            group.execute(command(&line.replace('@', &text).replace('#', &number.to_string())));
+            group.run(&line.replace('@', &text).replace('#', &number.to_string()));
         }
         hashes.push(hex(group.hash().to_le_bytes()));
     }
@@ -286,17 +223,8 @@ fn a_snapshot() {
     let applied = "0101e807e80700030102030000000001";
     let header = ["01", "00000000", "1a000000", "504f4e544f4f4e53", "01", "01", applied, "8ec7d0e17f23dc0c"];
     let pairs = ["02", "01000000", "14000000", "0100", "1101", applied, "e2f5d6019844ef58"];
-    let end = [
-        "03",
-        "02000000",
-        "18000000",
-        "0100000000000000",
-        "2a98f995ec53386d7069e0d6c9a6de5b",
-        "c0051f16e0eaf955",
-    ];
+    let hash = "2a98f995ec53386d7069e0d6c9a6de5b";
+    let end = ["03", "02000000", "18000000", "0100000000000000", hash, "c0051f16e0eaf955"];
     assert_eq!(blocks, [header.concat(), pairs.concat(), end.concat()]);
-    assert_eq!(
-        hex(state_hash(group.machine.store()).unwrap().to_le_bytes()),
-        "2a98f995ec53386d7069e0d6c9a6de5b"
-    );
+    assert_eq!(hex(group.hash().to_le_bytes()), hash);
 }

@@ -1,7 +1,6 @@
 //! HyperLogLogs of many elements have the bytes and the estimates of Redis 7.0.15.
 
-use bytes::Bytes;
-use pontoon_kv::{Command, Database, Reply};
+use pontoon_kv::Reply;
 use sha2::{Digest, Sha256};
 
 use crate::common::*;
@@ -13,15 +12,14 @@ const DENSE_BYTES: usize = 12_304;
 fn add(group: &mut Group, key: &str, numbers: std::ops::Range<u32>) {
     for start in numbers.clone().step_by(1000) {
         let part = start..numbers.end.min(start + 1000);
-        let mut words = vec![bytes("PFADD"), bytes(key)];
-        words.extend(part.map(|number| Bytes::from(format!("element-{number}"))));
-        group.execute(Command::parse(Database::default(), &words).unwrap());
+        let elements: String = part.map(|number| format!(" element-{number}")).collect();
+        group.run(&format!("PFADD {key}{elements}"));
     }
 }
 
 /// Length of a value, and the beginning of its SHA-256.
 fn fingerprint(group: &Group, key: &str) -> (usize, String) {
-    let Reply::Bytes(value) = group.get(key) else { panic!("{key} is no string") };
+    let value = string(group.get(key));
     (value.len(), Sha256::digest(&value)[..8].iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
@@ -43,7 +41,7 @@ fn a_hyperloglog_grows_as_in_redis() {
         last = elements;
         assert_eq!(fingerprint(&group, "h"), (len, digest.to_string()), "{elements} elements");
         for count in ["PFCOUNT h", "PFCOUNT h h"] {
-            assert_eq!(group.machine.read(&command(count)).unwrap(), Reply::Integer(estimate));
+            assert_eq!(group.read(count), Reply::Integer(estimate));
         }
     }
 }
@@ -62,8 +60,8 @@ fn hyperloglogs_merge_as_in_redis() {
         (7, DENSE_BYTES, "8a318f78b32af9d1"),
     ] {
         add(&mut group, "part", number * 300..number * 300 + 300);
-        group.execute(command("PFMERGE all part"));
+        group.run("PFMERGE all part");
         assert_eq!(fingerprint(&group, "all"), (len, digest.to_string()), "part {number}");
-        group.execute(command("DEL part"));
+        group.run("DEL part");
     }
 }

@@ -1,13 +1,13 @@
 //! `IMPORT`: the state of an import, and its operations.
 
-use pontoon_kv::{Command, Database, Limits, Reply};
+use pontoon_kv::{Limits, Reply};
 
 use crate::common::*;
 
 /// Executes requests, and compares each reply with the start of its debug form.
 fn run(group: &mut Group, steps: &[(&str, &str)]) {
     for (request, expected) in steps {
-        let reply = match group.execute(command(request)) {
+        let reply = match group.run(request) {
             Reply::Error(error) => error.to_string(),
             Reply::Bytes(text) => text.escape_ascii().to_string(),
             Reply::Integer(number) => number.to_string(),
@@ -59,8 +59,7 @@ fn an_exceeded_limit_has_a_code_of_its_own() {
 #[test]
 fn a_reservation_refuses_writes_and_yields_to_any_import() {
     let mut group = Group::new();
-    let reserve = Command::parse(Database::default(), &["IMPORT", "BEGIN", "0", "", "source"].map(bytes));
-    assert!(matches!(group.execute(reserve.unwrap()), Reply::Map(_)));
+    assert!(matches!(group.execute(words(&["IMPORT", "BEGIN", "0", "", "source"])), Reply::Map(_)));
     run(&mut group, &[("SET k v", "LOADING"), ("IMPORT BEGIN 1 id source", "Map")]);
     run(&mut group, &[("IMPORT ABORT 1", "FENCED"), ("SET k v", "LOADING")]);
 }
@@ -124,8 +123,7 @@ fn nothing_expires_until_the_import_has_finished() {
     while group.machine.has_work() {
         group.apply(&[]);
     }
-    let mut execute =
-        |request| assert!(!matches!(group.execute(command(request)), Reply::Error(_)), "{request}");
+    let mut execute = |request| assert!(!matches!(group.run(request), Reply::Error(_)), "{request}");
     execute("IMPORT BEGIN 0 id source");
     execute(
         "IMPORT APPLY 1 0 0 a 0 5 SET lease 1 PXAT 10 0 5 SET gone 1 PXAT 10 0 10 HSETEX h PXAT 10 FIELDS 2 kept 1 gone 1",
@@ -133,11 +131,10 @@ fn nothing_expires_until_the_import_has_finished() {
     execute("IMPORT APPLY 1 3 0 b 0 2 INCR lease 0 3 PEXPIREAT lease 9000 0 5 HPERSIST h FIELDS 1 kept");
     assert_eq!(group.machine.next_work(), None);
     assert_eq!([group.get("lease"), group.get("gone")], [value("2"), Reply::Nil]);
-    assert_eq!(group.execute(command("DBSIZE")), Reply::Integer(3));
-    group.execute(command("BATCH 2 4 IMPORT CUTOVER 1 1 3 IMPORT FINISH 1"));
+    assert_eq!(group.run("DBSIZE"), Reply::Integer(3));
+    group.run("BATCH 2 4 IMPORT CUTOVER 1 1 3 IMPORT FINISH 1");
     for _ in 0..10 {
-        group.pass(1);
-        group.apply(&[]);
+        group.idle(1);
     }
     assert!(!group.machine.has_work());
     run(&mut group, &[("DBSIZE", "2"), ("HLEN h", "1"), ("HGET h kept", "1")]);

@@ -2,9 +2,9 @@
 
 use std::sync::{Arc, Mutex};
 
-use pontoon_kv::{Command, Database, EventFlags, Limits, Message, Observer, Reply, WriteBatch};
+use pontoon_kv::{EventFlags, Limits, Message, Observer, Reply, WriteBatch};
 
-use crate::common::{Group, bytes, command};
+use crate::common::{Group, command, restore};
 
 /// Commands, and the events that Redis sends to `__keyspace@0__:*`.
 const EVENTS: &str = "\
@@ -161,20 +161,30 @@ fn group_with(flags: &str) -> Group {
 
 /// Returns the events of all requests of [`EVENTS`] with these flags, as keys and names.
 fn events_with(flags: &str) -> Vec<(String, String)> {
-    let (mut group, subscriber) = (group_with(flags), Subscriber::default());
-    group.machine.set_observer(Box::new(subscriber.clone()));
-    EVENTS.lines().for_each(|line| drop(group.execute(command(line.split_once(" = ").unwrap().0))));
-    let events = subscriber.0.lock().unwrap();
-    events
-        .iter()
-        .map(|event| event.split_once(' ').unwrap())
-        .map(|(key, name)| (key.into(), name.into()))
-        .collect()
+    let mut group = group_with(flags);
+    let subscriber = Subscriber::of(&mut group);
+    EVENTS.lines().for_each(|line| drop(group.run(line.split_once(" = ").unwrap().0)));
+    let split = |event: &String| event.split_once(' ').map(|(key, name)| (key.into(), name.into()));
+    subscriber.take().iter().map(|event| split(event).unwrap()).collect()
 }
 
 /// Subscriber of `__keyspace@0__:*`.
 #[derive(Debug, Default, Clone)]
 struct Subscriber(Arc<Mutex<Vec<String>>>);
+
+impl Subscriber {
+    /// Subscribes to the group's later events.
+    fn of(group: &mut Group) -> Subscriber {
+        let subscriber = Subscriber::default();
+        group.machine.set_observer(Box::new(subscriber.clone()));
+        subscriber
+    }
+
+    /// Returns the events since the last call.
+    fn take(&self) -> Vec<String> {
+        std::mem::take(&mut *self.0.lock().unwrap())
+    }
+}
 
 impl Observer for Subscriber {
     fn on_entries(&self, _: pontoon_kv::Index, _: &WriteBatch, messages: Vec<Message>) {
@@ -195,12 +205,12 @@ impl Observer for Subscriber {
 
 #[test]
 fn subscribers_get_the_events_of_redis() {
-    let (mut group, subscriber) = (group_with("KA"), Subscriber::default());
-    group.machine.set_observer(Box::new(subscriber.clone()));
+    let mut group = group_with("KA");
+    let subscriber = Subscriber::of(&mut group);
     for line in EVENTS.lines() {
         let (request, expected) = line.split_once(" = ").unwrap();
-        group.execute(command(request));
-        let events = std::mem::take(&mut *subscriber.0.lock().unwrap());
+        group.run(request);
+        let events = subscriber.take();
         let events = if events.is_empty() { "-".to_string() } else { events.join(", ") };
         assert_eq!(events, expected, "after {request}");
     }
@@ -208,14 +218,14 @@ fn subscribers_get_the_events_of_redis() {
 
 #[test]
 fn a_key_that_is_set_again_has_expired_once() {
-    let (mut group, subscriber) = (group_with("KA"), Subscriber::default());
+    let mut group = group_with("KA");
     let session = group.open();
     group.once(session, 1, 1, command("SET k old PX 100"));
-    group.machine.set_observer(Box::new(subscriber.clone()));
+    let subscriber = Subscriber::of(&mut group);
     group.clock += 100;
     group.once(session, 2, 2, command("SET k new"));
     group.apply(&[]);
-    assert_eq!(*subscriber.0.lock().unwrap(), ["k expired", "k set"]);
+    assert_eq!(subscriber.take(), ["k expired", "k set"]);
 }
 
 #[test]
@@ -230,16 +240,15 @@ fn expired_fields_are_reported_once() {
         ("a b", "SET h v", &["h hexpired", "h del", "h set"]),
     ];
     for (fields, request, events) in cases {
-        let (mut group, subscriber) = (group_with("KA"), Subscriber::default());
+        let mut group = group_with("KA");
         let session = group.open();
-        group.execute(command("HSET h a 1 b 2"));
-        group.execute(command(&format!("HPEXPIRE h 100 FIELDS {} {fields}", fields.split(' ').count())));
-        group.machine.set_observer(Box::new(subscriber.clone()));
+        group.run("HSET h a 1 b 2");
+        group.run(&format!("HPEXPIRE h 100 FIELDS {} {fields}", fields.split(' ').count()));
+        let subscriber = Subscriber::of(&mut group);
         group.clock += 100;
         group.once(session, 1, 1, command(request));
-        group.clock += 100;
-        group.apply(&[]);
-        assert_eq!(*subscriber.0.lock().unwrap(), events, "{request} after the end of {fields}");
+        group.idle(100);
+        assert_eq!(subscriber.take(), events, "{request} after the end of {fields}");
     }
 }
 
@@ -247,38 +256,36 @@ fn expired_fields_are_reported_once() {
 fn the_keys_of_an_emptied_database_do_not_expire() {
     let mut group = Group::with(Limits { chunks_freed_max: 1, ..limits("KA") });
     for key in 0..20 {
-        group.execute(command(&format!("SET {key} v EX 1")));
+        group.run(&format!("SET {key} v EX 1"));
     }
-    let subscriber = Subscriber::default();
-    group.machine.set_observer(Box::new(subscriber.clone()));
-    group.execute(command("FLUSHALL"));
+    let subscriber = Subscriber::of(&mut group);
+    group.run("FLUSHALL");
     group.pass(2_000);
-    group.execute(command("SET 7 new"));
+    group.run("SET 7 new");
     (0..20).for_each(|_| drop(group.apply(&[])));
-    assert_eq!(*subscriber.0.lock().unwrap(), ["7 set"]);
+    assert_eq!(subscriber.take(), ["7 set"]);
     assert_eq!(group.machine.expired_keys(), 0);
 }
 
 #[test]
 fn the_consumers_of_a_restored_stream_are_no_events() {
-    let (mut group, subscriber) = (group_with("KA"), Subscriber::default());
+    let mut group = group_with("KA");
     for request in ["XGROUP CREATE stream g 0 MKSTREAM", "XGROUP CREATECONSUMER stream g c"] {
-        group.execute(command(request));
+        group.run(request);
     }
-    let Reply::Bytes(payload) = group.machine.read(&command("DUMP stream")).unwrap() else { panic!() };
-    group.machine.set_observer(Box::new(subscriber.clone()));
-    let words = [bytes("RESTORE"), bytes("copy"), bytes("0"), payload];
-    assert_eq!(group.execute(Command::parse(Database::default(), &words).unwrap()), Reply::Ok);
-    assert_eq!(*subscriber.0.lock().unwrap(), ["copy restore"]);
+    let payload = group.dump("stream");
+    let subscriber = Subscriber::of(&mut group);
+    assert_eq!(group.execute(restore("copy", &payload)), Reply::Ok);
+    assert_eq!(subscriber.take(), ["copy restore"]);
 }
 
 #[test]
 fn the_events_of_a_batch_are_bounded_in_bytes() {
-    let (mut group, subscriber) = (group_with("KA"), Subscriber::default());
-    group.machine.set_observer(Box::new(subscriber.clone()));
+    let mut group = group_with("KA");
+    let subscriber = Subscriber::of(&mut group);
     let script = "for i = 1, 1000 do redis.call('set', ARGV[1], '') end";
-    group.execute(command(&format!("EVAL \"{script}\" 0 {}", "k".repeat(1 << 16))));
-    assert_eq!(subscriber.0.lock().unwrap().len(), 257, "the 257th key exceeds 16 MiB");
+    group.run(&format!("EVAL \"{script}\" 0 {}", "k".repeat(1 << 16)));
+    assert_eq!(subscriber.take().len(), 257, "the 257th key exceeds 16 MiB");
 }
 
 /// Listeners took each message for an expiry (redis/redis-rb #824, redis/redis #1855). The classes

@@ -1,6 +1,6 @@
 //! The numbers of keys that `INFO` shows.
 
-use pontoon_kv::{Database, Keyspace, Reply, keyspaces, read};
+use pontoon_kv::{Command, Database, Keyspace, Outcome, Reply, keyspaces, read};
 
 use crate::common::*;
 
@@ -13,15 +13,14 @@ fn keys_are_counted_in_each_database() {
     let mut group = Group::new();
     assert_eq!(counted(&group), []);
     for line in ["SET a 1", "SET b 1 PX 1000", "SET c 1 PX 3000", "SET gone 1 PX 10"] {
-        group.execute(command(line));
+        group.run(line);
     }
-    group.pass(100);
-    group.apply(&[]);
+    group.idle(100);
     let first =
         Keyspace { database: Database::FIRST, keys: 3, expires: 2, average_ttl_ms: 1900, expiring_hashes: 0 };
     assert_eq!(counted(&group), [first]);
     assert_eq!(group.machine.expired_keys(), 1);
-    group.execute(command("FLUSHDB"));
+    group.run("FLUSHDB");
     assert_eq!(counted(&group), []);
 }
 
@@ -29,21 +28,19 @@ fn keys_are_counted_in_each_database() {
 fn many_keys_with_one_tag_are_counted_exactly() {
     let mut group = Group::new();
     let pairs = (0..12_000).map(|key| (bytes(format!("{{tag}}{key}")), bytes("")));
-    group.execute(pontoon_kv::Command::mset(pairs));
+    group.execute(Command::mset(pairs));
     assert_eq!(counted(&group)[0].keys, 12_000);
     let machine = open(Spy::on(group.machine.store().clone()));
     machine.store().visits.set(0);
-    assert_eq!(machine.read(&command("DBSIZE")).unwrap(), pontoon_kv::Reply::Integer(12_000));
+    assert_eq!(machine.read(&command("DBSIZE")).unwrap(), Reply::Integer(12_000));
     assert_eq!(machine.store().visits.get(), 0);
 }
 
 #[test]
 fn a_random_key_is_random_among_keys_with_one_tag() {
     let mut group = Group::new();
-    group.execute(pontoon_kv::Command::mset(
-        (0..1_000).map(|key| (bytes(format!("{{tag}}{key}")), bytes(""))),
-    ));
-    let drawn = (0..50).map(|_| format!("{:?}", group.execute(command("RANDOMKEY"))));
+    group.execute(Command::mset((0..1_000).map(|key| (bytes(format!("{{tag}}{key}")), bytes("")))));
+    let drawn = (0..50).map(|_| format!("{:?}", group.run("RANDOMKEY")));
     let drawn: std::collections::BTreeSet<_> = drawn.collect();
     assert!(drawn.len() > 40, "{drawn:?}");
 }
@@ -60,21 +57,20 @@ fn a_key_that_came_and_went_has_another_revision() {
         ["SET k v PX 1", "GET other"],
     ];
     let mut group = Group::new();
-    let revision = |group: &Group| group.machine.read(&command("REVISION k")).unwrap();
+    let revision = |group: &Group| group.read("REVISION k");
     for way in ways {
         let (before, session) = (revision(&group), group.open());
         group.once(session, 1, 1, command(way[0]));
         group.clock += 1;
         // This transaction sees the key before the reaper does.
-        let last = pontoon_kv::Command::batch([way[1], "REVISION k"].map(command).to_vec());
-        let pontoon_kv::Outcome::Reply(pontoon_kv::Reply::Array(replies)) = group.once(session, 2, 2, last)
-        else {
+        let last = Command::batch([way[1], "REVISION k"].map(command).to_vec());
+        let Outcome::Reply(Reply::Array(replies)) = group.once(session, 2, 2, last) else {
             panic!("no replies")
         };
         assert_ne!(replies[1], before, "{way:?}");
-        ["SET unrelated v", "DEL unrelated", "DEL k"]
-            .into_iter()
-            .for_each(|line| drop(group.execute(command(line))));
+        for line in ["SET unrelated v", "DEL unrelated", "DEL k"] {
+            group.run(line);
+        }
         assert_eq!(revision(&group), replies[1], "{way:?}");
     }
 }
@@ -90,18 +86,17 @@ fn hashes_count_as_expiring_while_a_field_has_a_deadline() {
         ("HPERSIST other FIELDS 1 a", 2),
         ("SET copy text", 1),
     ] {
-        group.execute(command(line));
+        group.run(line);
         assert_eq!(counted(&group)[0].expiring_hashes, hashes, "after {line}");
     }
-    group.pass(100);
-    group.apply(&[]);
+    group.idle(100);
     assert_eq!((counted(&group)[0].keys, counted(&group)[0].expiring_hashes), (3, 0));
 }
 
 #[test]
 fn no_listing_has_a_key_after_its_deadline() {
     let mut group = Group::new();
-    group.execute(command("SET k v PX 100"));
+    group.run("SET k v PX 100");
     let context = group.machine.read_context();
     for line in ["SCAN 0", "KEYS *", "RANDOMKEY"] {
         let at =
@@ -110,5 +105,5 @@ fn no_listing_has_a_key_after_its_deadline() {
         assert_eq!(at(100).unwrap(), None, "only the log can decide {line}");
     }
     group.pass(100);
-    assert_eq!(group.execute(command("KEYS *")), Reply::Array(Vec::new()));
+    assert_eq!(group.run("KEYS *"), Reply::Array(Vec::new()));
 }

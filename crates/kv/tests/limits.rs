@@ -1,19 +1,14 @@
 //! The limits are a part of the state: log entries change them, and nothing else does.
 
 use pontoon_kv::{
-    Applied, CallId, Change, ClusterId, Command, CommandError, Database, Limits, Machine, NodeId, Outcome,
-    Proposal, Refusal, Reply, Setting, state_hash,
+    Applied, Change, ClusterId, Command, CommandError, Limits, Machine, Outcome, Refusal, Reply, Setting,
+    state_hash,
 };
 
 use crate::common::*;
 
 fn low() -> Limits {
     Limits { key_bytes_max: 3, value_bytes_max: 10, ..Limits::default() }
-}
-
-#[test]
-fn a_new_state_has_the_default_limits() {
-    assert_eq!(*Group::new().machine.limits(), Limits::default());
 }
 
 #[test]
@@ -34,7 +29,7 @@ fn a_command_over_the_limit_in_force_changes_nothing() {
         (command("ZADD k 1 12345678901"), CommandError::VALUE_TOO_LARGE),
     ] {
         assert_eq!(group.execute(command.clone()), error.into(), "{command:?}");
-        assert_eq!(group.pairs(2), []);
+        assert_eq!(group.pairs(HEAD), []);
     }
 }
 
@@ -80,7 +75,7 @@ fn a_change_with_a_refused_setting_changes_none() {
     ] {
         let settings = vec![(bytes("sessions-max"), bytes("7")), (bytes(name), bytes(text))];
         assert_eq!(group.apply_one(admin(settings)), refused(Refusal::Setting), "{name} {text:?}");
-        assert_eq!((group.machine.limits(), group.pairs(6).len()), (&Limits::default(), 0));
+        assert_eq!((group.machine.limits(), group.pairs(SYSTEM).len()), (&Limits::default(), 0));
     }
 }
 
@@ -130,15 +125,22 @@ fn a_replay_from_any_point_obeys_the_limits_of_each_entry() {
 fn a_script_over_1_mib_runs_but_is_not_known() {
     let mut group = Group::new();
     let script = |bytes: usize| format!("return 1 --{}", " ".repeat(bytes - 11));
-    let words =
-        |words: &[&str]| Command::parse(Database::default(), &words.iter().map(bytes).collect::<Vec<_>>());
-    let mut run = |words_of: &[&str]| group.execute(words(words_of).unwrap());
+    let mut run = |request: &[&str]| group.execute(words(request));
     let (known, long) = (script(1 << 20), script((1 << 20) + 1));
     assert!(matches!(run(&["SCRIPT", "LOAD", &known]), Reply::Bytes(_)));
     assert_eq!(run(&["EVAL", &long, "0"]), Reply::Integer(1));
     let Reply::Error(error) = run(&["SCRIPT", "LOAD", &long]) else { panic!("it is known") };
     assert_eq!(error, "ERR not executed: a known script has up to 1 MiB: use EVAL");
-    assert_eq!(group.pairs(6).len(), 2, "a script, and its directory");
+    assert_eq!(group.pairs(SYSTEM).len(), 2, "a script, and its directory");
+}
+
+/// Returns the numbers N whose script `return N` is known.
+fn known_scripts(group: &mut Group, numbers: &[i64]) -> Vec<i64> {
+    let is_known = |number: &i64| {
+        let digest = pontoon_lua::sha1_hex(format!("return {number}").as_bytes());
+        group.run(&format!("EVALSHA {digest} 0")) == Reply::Integer(*number)
+    };
+    numbers.iter().copied().filter(is_known).collect()
 }
 
 #[test]
@@ -146,17 +148,13 @@ fn script_load_keeps_its_newest_1000_scripts() {
     // Some applications load a new text for each call. Redis 8.8 refuses none of them.
     let mut group = Group::new();
     for number in (0..1000).chain([1]).chain(1000..1002) {
-        let reply = group.execute(command(&format!("SCRIPT LOAD \"return {number}\"")));
+        let reply = group.run(&format!("SCRIPT LOAD \"return {number}\""));
         assert!(matches!(reply, Reply::Bytes(_)), "{reply:?}");
     }
-    let is_known = |number: &i64| {
-        let digest = pontoon_lua::sha1_hex(format!("return {number}").as_bytes());
-        group.execute(command(&format!("EVALSHA {digest} 0"))) == Reply::Integer(*number)
-    };
-    assert_eq!([0, 1, 2, 3, 1001].into_iter().filter(is_known).collect::<Vec<_>>(), [1, 3, 1001]);
-    assert_eq!(group.pairs(6).len(), 1001, "the scripts, and their directory");
-    assert_eq!(group.execute(command("SCRIPT FLUSH")), Reply::Ok);
-    assert_eq!(group.pairs(6).len(), 1, "the count of slow steps");
+    assert_eq!(known_scripts(&mut group, &[0, 1, 2, 3, 1001]), [1, 3, 1001]);
+    assert_eq!(group.pairs(SYSTEM).len(), 1001, "the scripts, and their directory");
+    assert_eq!(group.run("SCRIPT FLUSH"), Reply::Ok);
+    assert_eq!(group.pairs(SYSTEM).len(), 1, "the count of slow steps");
 }
 
 #[test]
@@ -168,20 +166,14 @@ fn eval_keeps_its_newest_500_scripts_and_evicts_no_loaded_one() {
         group.execute(command);
     }
     group.execute(load(1100));
-    let is_known = |number: &i64| {
-        let digest = pontoon_lua::sha1_hex(format!("return {number}").as_bytes());
-        group.execute(command(&format!("EVALSHA {digest} 0"))) == Reply::Integer(*number)
-    };
-    let known: Vec<_> = [0, 1, 2, 599, 600, 1099, 1100].into_iter().filter(is_known).collect();
-    assert_eq!(known, [0, 1, 600, 1099, 1100]);
+    assert_eq!(known_scripts(&mut group, &[0, 1, 2, 599, 600, 1099, 1100]), [0, 1, 600, 1099, 1100]);
 }
 
 #[test]
 fn there_are_up_to_1000_functions_in_libraries_of_1_mib() {
     let mut group = Group::new();
     let mut load = |name: &str, text: String| {
-        let words = ["FUNCTION", "LOAD", &format!("#!lua name={name}\n{text}")].map(bytes);
-        group.execute(Command::parse(Database::default(), &words).unwrap())
+        group.execute(words(&["FUNCTION", "LOAD", &format!("#!lua name={name}\n{text}")]))
     };
     let functions =
         |count: u32| format!("for i = 1, {count} do redis.register_function('a' .. i, function() end) end");
@@ -198,8 +190,7 @@ fn there_are_up_to_1000_functions_in_libraries_of_1_mib() {
 fn only_the_first_initialization_has_an_effect() {
     let mut group = Group::new();
     let mut apply = |change| {
-        let call = CallId { node: NodeId(1), nonce: 1 };
-        assert_eq!(group.apply_one(Proposal::Admin { call, change }), Outcome::Done);
+        assert_eq!(group.apply_one(propose(change)), Outcome::Done);
         let reopened = Machine::open(group.machine.store().clone(), Applied::default()).unwrap();
         assert_eq!(reopened.members(), group.machine.members());
         (reopened.limits().sessions_max, reopened.members().cluster.last_backup)

@@ -2,10 +2,10 @@
 
 use pontoon_kv::{
     Addresses, Change, ConfState, Entry, FolderId, Index, Levels, Machine, MemStore, NodeId, Outcome,
-    Proposal, Proposals, Refusal, Reply, Term,
+    Proposals, Refusal, Term,
 };
 
-use crate::common::{CALL, members, open};
+use crate::common::{integer, members, open, propose};
 
 /// The founding members are 1, 2 and 3.
 struct Cluster(Machine<MemStore>);
@@ -16,7 +16,7 @@ impl Cluster {
     }
 
     fn change(&mut self, change: Change) -> Outcome {
-        let outcomes = self.apply(Proposals::encode(&[Proposal::Admin { call: CALL, change }]));
+        let outcomes = self.apply(Proposals::encode(&[propose(change)]));
         outcomes.into_iter().next().expect("a proposal has an outcome")
     }
 
@@ -27,11 +27,8 @@ impl Cluster {
     }
 
     fn join(&mut self, folder: u128, address: &str) -> Outcome {
-        self.change(Change::Join {
-            folder: FolderId(folder),
-            addresses: at(address),
-            levels: Levels::default(),
-        })
+        let (folder, addresses) = (FolderId(folder), at(address));
+        self.change(Change::Join { folder, addresses, levels: Levels::default() })
     }
 
     fn remove(&mut self, node: u64) -> Outcome {
@@ -57,16 +54,12 @@ fn at(address: &str) -> Addresses {
     Addresses { peer: address.to_string(), client: String::new() }
 }
 
-fn joined(node: i64) -> Outcome {
-    Outcome::Reply(Reply::Integer(node))
-}
-
 #[test]
 fn a_repeated_join_gets_the_same_id() {
     let mut cluster = Cluster::new();
-    assert_eq!(cluster.join(7, "a:8001"), joined(4));
-    assert_eq!(cluster.join(8, "b:8001"), joined(5));
-    assert_eq!(cluster.join(7, "a:8001"), joined(4));
+    assert_eq!(cluster.join(7, "a:8001"), integer(4));
+    assert_eq!(cluster.join(8, "b:8001"), integer(5));
+    assert_eq!(cluster.join(7, "a:8001"), integer(4));
 }
 
 #[test]
@@ -74,7 +67,7 @@ fn a_new_folder_at_a_members_address_replaces_the_member() {
     let mut cluster = Cluster::new();
     cluster.join(7, "a:8001");
     cluster.join(8, "b:8001");
-    assert_eq!(cluster.join(9, "a:8001"), joined(6));
+    assert_eq!(cluster.join(9, "a:8001"), integer(6));
     assert_eq!(cluster.leaving(), [4]);
 }
 
@@ -96,15 +89,15 @@ fn the_id_of_a_removed_server_is_never_used_again() {
     let mut cluster = Cluster::new();
     cluster.remove(3);
     cluster.set_voters(&[1, 2]);
-    assert_eq!(cluster.join(7, "a:8001"), joined(4));
+    assert_eq!(cluster.join(7, "a:8001"), integer(4));
 }
 
 #[test]
 fn a_late_copy_of_a_join_does_not_bring_a_removed_server_back() {
     let mut cluster = Cluster::new();
-    assert_eq!(cluster.join(7, "a:8001"), joined(4));
-    assert_eq!(cluster.join(8, "a:8001"), joined(5));
-    assert_eq!(cluster.join(7, "a:8001"), joined(4));
+    assert_eq!(cluster.join(7, "a:8001"), integer(4));
+    assert_eq!(cluster.join(8, "a:8001"), integer(5));
+    assert_eq!(cluster.join(7, "a:8001"), integer(4));
     assert_eq!(cluster.leaving(), [4], "the copy replaces nobody");
     cluster.set_voters(&[1, 2, 3]);
     assert_eq!(cluster.join(7, "a:8001"), Outcome::Refused(Refusal::NotAMember));
@@ -134,8 +127,8 @@ fn a_member_keeps_the_folder_that_it_announced_first() {
 fn a_cluster_has_at_most_32_members() {
     let mut cluster = Cluster::new();
     for folder in 4..=32 {
-        assert_eq!(cluster.join(folder, &format!("{folder}:8001")), joined(folder as i64));
+        assert_eq!(cluster.join(folder, &format!("{folder}:8001")), integer(folder as i64));
     }
     assert_eq!(cluster.join(33, "33:8001"), Outcome::Refused(Refusal::TooManyMembers));
-    assert_eq!(cluster.join(32, "32:8001"), joined(32));
+    assert_eq!(cluster.join(32, "32:8001"), integer(32));
 }

@@ -6,8 +6,7 @@ use ::bytes::Bytes;
 use common::*;
 use pontoon_fuzz_support::Target;
 use pontoon_kv::{
-    Change, Command, Encoding, GroupId, Limits, Proposal, Proposals, Reply, SessionId, SessionKind,
-    SnapshotWriter,
+    Change, Command, Encoding, GroupId, Limits, Proposals, Reply, SessionId, SessionKind, SnapshotWriter,
     acl::{User, UserChange},
     fuzz,
     layout::{CHUNK_BYTES, USER_KEY_PREFIX_BYTES},
@@ -16,7 +15,7 @@ use pontoon_kv::{
 /// Sessions of both kinds with all kinds of recorded replies, values in a record and in chunks.
 fn group() -> Group {
     let mut group = Group::new();
-    let (client, server) = (group.open(), group.open_kind(SessionKind::Server));
+    let (client, server) = (group.open(), group.open_server());
     let commands = [
         set("k", "v"),
         append("k", "w"),
@@ -52,7 +51,7 @@ fn blocks() {
         keep_alive(session),
         close(session),
         admin(vec![(bytes("session-window"), bytes("8"))]),
-        Proposal::Admin { call: CALL, change },
+        propose(change),
         with_id(session, 3, write_id(session, 300, 299), append("key", "token")),
         plain(session, 301, anna.permit(command("EVAL x 0")).unwrap()),
         server_request(session, 2, 1, 5, Command::batch(commands)),
@@ -69,7 +68,7 @@ fn store_records() {
     let mut lazy = Group::with(Limits { chunks_freed_max: 1, ..Limits::default() });
     lazy.execute(set("k", vec![b'x'; 8 * CHUNK_BYTES]));
     lazy.execute(del(&["k"]));
-    let records = records.chain(lazy.pairs(7));
+    let records = records.chain(lazy.pairs(ORPHAN));
     let reply = Reply::Array(vec![Reply::Nil, Reply::Array(vec![Reply::Integer(-5), value("v")])]);
     let examples: Vec<_> = records.map(|(_, record)| record).chain([reply.encode()]).map(Vec::from).collect();
     Target { name: "store_record", check: fuzz::store_record, held_bytes_max: 256 << 10 }.run(&examples);

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use crate::common::{Group, Spy, command, open, plain};
+use crate::common::*;
 
 /// Returns the store keys that a command's prefetches read, and those that the command reads.
 /// Leaves out system records such as the counts of keys, which all commands keep in the cache.
@@ -25,7 +25,7 @@ fn prefetched_and_needed(group: &mut Group, line: &str) -> [BTreeSet<Bytes>; 2] 
 fn with_leaderboard() -> Group {
     let mut group = Group::new();
     let members: String = (0..10_000).map(|number| format!(" {number} player{number}")).collect();
-    group.execute(command(&format!("ZADD board{members}")));
+    group.run(&format!("ZADD board{members}"));
     group
 }
 

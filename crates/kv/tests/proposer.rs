@@ -2,8 +2,7 @@
 
 use pontoon_kv::{Command, CommandError, Entry, Outcome, Proposals, Proposer, Refusal, Reply};
 
-use crate::common;
-use crate::common::{Group, command, integer, plain, value};
+use crate::common::*;
 
 const FULL: Proposer = Proposer { slow_steps: 0, disks_full: true };
 const ROOMY: Proposer = Proposer { slow_steps: 0, disks_full: false };
@@ -14,11 +13,6 @@ fn execute(group: &mut Group, proposer: Proposer, command: Command) -> Outcome {
     assert_eq!(Proposals::decode_with_proposer(data.clone()), Ok((Some(proposer), proposals.to_vec())));
     let entry = Entry { data, ..group.entry(&proposals) };
     group.machine.apply(&[entry]).unwrap().remove(0).1
-}
-
-fn words(words: &[&str]) -> Command {
-    let words: Vec<_> = words.iter().map(common::bytes).collect();
-    Command::parse(Default::default(), &words).unwrap()
 }
 
 #[test]
@@ -34,7 +28,7 @@ fn with_full_disks_scripts_remove_data_but_store_none() {
     for [name, removes, stores] in [["EVAL", REMOVES, STORES], ["FCALL", "removes", "stores"]] {
         let [removes, stores] = [removes, stores].map(|script| words(&[name, script, "0"]));
         assert!(!removes.stores_data(), "a server lets it pass");
-        group.execute(command("SET lock me"));
+        group.run("SET lock me");
         for refused in [stores.clone(), Command::batch([removes.clone(), stores])] {
             assert_eq!(
                 execute(&mut group, FULL, refused),
@@ -64,7 +58,7 @@ fn with_full_disks_eval_stores_only_short_scripts() {
 fn behind_slow_writes_only_slow_requests_are_refused() {
     let mut group = Group::new();
     for _ in 0..5 {
-        group.execute(command("SCRIPT FLUSH"));
+        group.run("SCRIPT FLUSH");
     }
     group.restart();
     let script = |text| words(&["EVAL", text, "0"]);
@@ -84,7 +78,7 @@ fn behind_slow_writes_only_slow_requests_are_refused() {
 fn large_writes_do_not_count_as_slow() {
     let mut group = Group::new();
     let members: String = (0..5_000).map(|number| format!(" {number} member:{number}")).collect();
-    group.execute(command(&format!("ZADD z{members}")));
+    group.run(&format!("ZADD z{members}"));
     group.execute(Command::set("k", vec![0; 1 << 20]));
     assert_eq!(group.machine.slow_steps(), 0);
 }

@@ -1,16 +1,11 @@
 //! Lazy free: removing large values is cheap, and later entries free their chunks.
 
 use pontoon_kv::{
-    ClusterTime, Command, Database, Entry, Index, Limits, Machine, Proposal, Proposals, SessionId,
-    SessionKind, layout::CHUNK_BYTES,
+    ClusterTime, Command, Entry, Index, Limits, Machine, Proposal, SessionId, SessionKind,
+    layout::CHUNK_BYTES,
 };
 
 use crate::common::*;
-
-const HEAD: u8 = 2;
-const CHUNK: u8 = 3;
-const EXPIRY: u8 = 5;
-const ORPHAN: u8 = 7;
 
 const CHUNKS_FREED_MAX: usize = 10;
 
@@ -55,9 +50,8 @@ fn a_removal_costs_the_same_whatever_the_values_size() {
 /// Applies entries of one proposal each, 1 ms after another.
 fn apply_all(machine: &mut Machine<Spy>, log: impl IntoIterator<Item = Proposal>) {
     for proposal in log {
-        let index = Index(machine.applied().index.0 + 1);
-        let data = Proposals::encode(&[proposal]);
-        machine.apply(&[Entry { index, clock: ClusterTime(index.0), data, ..Entry::default() }]).unwrap();
+        let index = machine.applied().index.0 + 1;
+        machine.apply(&[Entry { clock: ClusterTime(index), ..entry_at(index, proposal) }]).unwrap();
     }
 }
 
@@ -101,17 +95,15 @@ fn a_change_of_a_whole_key_costs_the_same_at_any_size() {
 fn a_million_elements_free_their_space_within_a_minute() {
     let limits = Limits::default();
     let mut group = Group::with(Limits { chunks_freed_max: limits.chunks_freed_max / 50, ..limits });
-    let elements = vec![bytes([b'x'; 300]); 2_000];
+    let push = format!("RPUSH k{}", format!(" {}", "x".repeat(300)).repeat(2_000));
     for _ in 0..10 {
-        let words = [bytes("RPUSH"), bytes("k")].into_iter().chain(elements.clone());
-        group.execute(Command::parse(Database::default(), &words.collect::<Vec<_>>()).unwrap());
+        group.run(&push);
     }
     assert!(group.pairs(CHUNK).len() > 20_000);
     group.execute(del(&["k"]));
     let mut entries = 0;
     while group.machine.has_work() {
-        group.clock += 100;
-        group.apply(&[]);
+        group.idle(100);
         entries += 1;
     }
     assert_eq!(group.pairs(CHUNK), []);
@@ -131,8 +123,7 @@ fn later_entries_free_the_chunks_of_removed_values() {
     let mut seen = vec![(group.pairs(ORPHAN).len(), group.pairs(CHUNK).len())];
     while group.machine.has_work() {
         group.restart();
-        group.clock += 100;
-        group.apply(&[]);
+        group.idle(100);
         seen.push((group.pairs(ORPHAN).len(), group.pairs(CHUNK).len()));
     }
     assert_eq!(seen, [(3, 74), (3, 64), (3, 54), (2, 44), (2, 34), (1, 24), (1, 14), (1, 4), (0, 0)]);
@@ -152,10 +143,8 @@ fn chunks_are_freed_without_a_scan() {
         plain(session, 3, set("c", "short")),
     ];
     let scans = machine.store().scans.get();
-    for (index, proposal) in (1..).map(Index).zip(log) {
-        let data = pontoon_kv::Proposals::encode(&[proposal]);
-        let clock = ClusterTime(100 * index.0);
-        machine.apply(&[Entry { index, clock, data, ..Entry::default() }]).unwrap();
+    for (index, proposal) in (1..).zip(log) {
+        machine.apply(&[Entry { clock: ClusterTime(100 * index), ..entry_at(index, proposal) }]).unwrap();
     }
     assert_eq!(machine.store().scans.get(), scans);
     assert_eq!(pairs(machine.store(), CHUNK).len(), 30);
@@ -194,7 +183,7 @@ fn a_batch_ends_when_it_has_many_records() {
 fn expired_keys_leave_memory_however_many_expire_at_once() {
     let mut group = Group::with(limits());
     for key in 0..100 {
-        group.execute(command(&format!("SET k{key} v PXAT 50000")));
+        group.run(&format!("SET k{key} v PXAT 50000"));
     }
     assert_eq!((group.pairs(HEAD).len(), group.pairs(EXPIRY).len()), (100, 100));
     group.clock = 60_000;
@@ -217,8 +206,7 @@ fn an_empty_entry_removes_more_expired_keys() {
     group.clock += 100;
     group.open();
     assert_eq!(group.machine.expired_keys(), 10);
-    group.clock += 100;
-    group.apply(&[]);
+    group.idle(100);
     assert_eq!(group.machine.expired_keys(), 90);
 }
 
@@ -229,8 +217,7 @@ fn a_timer_does_not_wait_for_earlier_keys() {
     group.execute(Command::batch(keys.chain([command("SET timer v PX 150")]).collect::<Vec<_>>()));
     let has_timer = |group: &Group| group.pairs(EXPIRY).iter().any(|(key, _)| key.ends_with(b"timer"));
     for is_due in [false, true] {
-        group.clock += 100;
-        group.apply(&[]);
+        group.idle(100);
         assert_eq!(has_timer(&group), !is_due);
     }
     assert_eq!(group.machine.expired_keys(), 160);
@@ -243,10 +230,10 @@ fn an_expiry_record_goes_with_its_deadline() {
     {
         let mut group = Group::new();
         for line in ["SET other v", "RPUSH k v", "EXPIRE k 900", "EXPIRE k 600", "EXPIRE k 2000"] {
-            group.execute(command(line));
+            group.run(line);
         }
         assert_eq!(group.pairs(EXPIRY).len(), 1);
-        group.execute(command(change));
+        group.run(change);
         assert_eq!(group.pairs(EXPIRY), [], "after {change}");
     }
 }
@@ -261,7 +248,7 @@ fn a_key_is_removed_exactly_at_its_deadline() {
         for _ in 0..60 {
             let (key, bits) = (random.below(8), random.below(18));
             let deadline = group.clock + 1 + random.below(1 << bits);
-            group.execute(command(&format!("SET {key} v PXAT {deadline}")));
+            group.run(&format!("SET {key} v PXAT {deadline}"));
             deadlines.insert(key, deadline);
             if random.below(8) == 0 {
                 group.restart();

@@ -1,8 +1,8 @@
 //! Limits of replies: of a command, a log entry, a batch.
 
 use pontoon_kv::{
-    Command, CommandError, Database, Entry, Index, Limits, Outcome, Proposal, Proposals, Refusal, Reply,
-    SessionId, SessionKind,
+    Command, CommandError, Entry, Index, Limits, Outcome, Proposal, Proposals, Refusal, Reply, SessionId,
+    SessionKind,
 };
 
 use crate::common::*;
@@ -46,7 +46,7 @@ fn a_batch_ends_when_its_replies_exceed_their_bound() {
 #[test]
 fn an_entry_is_full_after_a_large_write_or_reply() {
     let mut group = Group::new();
-    group.execute(command("SADD set \"\""));
+    group.run("SADD set \"\"");
     let zeros = (0..4).map(|key| command(&format!("SETRANGE {key} 16000000 x")));
     let empty_strings = [command("SRANDMEMBER set -600000"), set("k", "v")];
     for large in [Command::batch(zeros.collect::<Vec<_>>()), Command::batch(empty_strings)] {
@@ -142,8 +142,8 @@ fn outcomes_of_other_servers_sessions_are_left_out() {
     let (mut all, mut own) = (group(), group());
     for group in [&mut all, &mut own] {
         group.execute(set("k", [b'x'; 5_000]));
-        assert_eq!(group.open_kind(SessionKind::Server), group_session(group));
-        group.open_kind(SessionKind::Server);
+        assert_eq!(group.open_server(), group_session(group));
+        group.open_server();
     }
     let session = group_session(&own);
     let other = SessionId(session.0 - (1 << 16));
@@ -186,8 +186,6 @@ fn a_write_tells_how_many_values_it_asks_for() {
         ("XAUTOCLAIM k g count 7 0", 100),
         ("XAUTOCLAIM k g c 0 0 COUNT 5", 5),
     ] {
-        let words: Vec<_> = line.split(' ').map(Into::into).collect();
-        let command = Command::parse(Database::default(), &words).unwrap();
-        assert_eq!(command.values(), values, "{line}");
+        assert_eq!(command(line).values(), values, "{line}");
     }
 }

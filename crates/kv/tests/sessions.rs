@@ -22,8 +22,7 @@ fn a_session_id_has_63_bits_that_its_proposer_drew() {
 
 #[test]
 fn the_id_of_an_open_session_is_refused() {
-    let mut group = Group::new();
-    let session = group.open();
+    let (mut group, session) = Group::with_session();
     group.once(session, 1, 1, append("k", "x"));
     let same = draw(session.0 ^ 3 << 16);
     assert_eq!(group.apply_one(same), refused(Refusal::SessionExists));
@@ -52,7 +51,7 @@ fn a_session_is_never_created_by_being_used() {
     assert_eq!(group.apply_one(keep_alive(unknown)), refused(Refusal::SessionUnknown));
     assert_eq!(group.apply_one(close(unknown)), refused(Refusal::SessionUnknown));
     assert_eq!(group.get("k"), Reply::Nil);
-    assert_eq!((group.machine.sessions(), group.pairs(1).len()), (0, 0));
+    assert_eq!((group.machine.sessions(), group.pairs(SESSION).len()), (0, 0));
 }
 
 #[test]
@@ -67,8 +66,7 @@ fn a_repeated_request_gets_the_first_reply_and_changes_nothing() {
 
 #[test]
 fn a_copy_within_the_same_entry_or_batch_is_a_copy() {
-    let mut group = Group::new();
-    let session = group.open();
+    let (mut group, session) = Group::with_session();
     let copy = |seq| (write_id(session, seq, 1), append("k", "x"));
     assert_eq!(group.apply_with_ids([copy(1), copy(1)]), [integer(1), integer(1)]);
     let entries =
@@ -90,19 +88,17 @@ fn a_late_copy_of_a_set_does_not_undo_a_newer_one() {
 
 #[test]
 fn a_copy_of_a_pop_takes_no_second_element() {
-    let mut group = Group::new();
-    let session = group.open();
-    group.execute(command("RPUSH k a b"));
+    let (mut group, session) = Group::with_session();
+    group.run("RPUSH k a b");
     for _ in 0..2 {
         assert_eq!(group.once(session, 1, 1, command("LPOP k")), Outcome::Reply(value("a")));
     }
-    assert_eq!(group.execute(command("LLEN k")), Reply::Integer(1));
+    assert_eq!(group.run("LLEN k"), Reply::Integer(1));
 }
 
 #[test]
 fn a_proxys_writes_take_effect_only_in_their_order() {
-    let mut group = Group::new();
-    let session = group.open();
+    let (mut group, session) = Group::with_session();
     let mut write = |seq, after| {
         let id = WriteId { kind: WriteKind::Ordered { after: Seq(after) }, ..write_id(session, seq, 1) };
         group.apply_with_ids([(id, append("k", "x"))]).remove(0)
@@ -114,8 +110,7 @@ fn a_proxys_writes_take_effect_only_in_their_order() {
 
 #[test]
 fn an_error_reply_is_recorded_as_any_other() {
-    let mut group = Group::new();
-    let session = group.open();
+    let (mut group, session) = Group::with_session();
     group.execute(set("k", "text"));
     let first = group.once(session, 1, 1, increment("k", 1));
     group.execute(set("k", "1"));
@@ -126,8 +121,7 @@ fn an_error_reply_is_recorded_as_any_other() {
 
 #[test]
 fn requests_of_a_window_are_executed_in_any_order_each_once() {
-    let mut group = Group::new();
-    let session = group.open();
+    let (mut group, session) = Group::with_session();
     for seq in [3, 1, 4, 2] {
         let text = seq.to_string();
         assert!(matches!(group.once(session, seq, 1, append("k", &text)), Outcome::Reply(_)));
@@ -168,8 +162,7 @@ fn a_session_keeps_64_mib_of_replies_without_an_acknowledgement() {
 
 #[test]
 fn below_the_floor_a_request_is_stale_whether_or_not_it_was_executed() {
-    let mut group = Group::new();
-    let session = group.open();
+    let (mut group, session) = Group::with_session();
     group.once(session, 1, 1, append("k", "1"));
     group.once(session, 3, 3, append("k", "3"));
     for seq in [0, 1, 2] {
@@ -180,21 +173,19 @@ fn below_the_floor_a_request_is_stale_whether_or_not_it_was_executed() {
 
 #[test]
 fn an_acknowledgement_drops_the_records_below_it() {
-    let mut group = Group::new();
-    let session = group.open();
+    let (mut group, session) = Group::with_session();
     for seq in 1..=100 {
         group.once(session, seq, 1, set("k", "v"));
     }
-    let full = group.pairs(1)[0].1.len();
+    let full = group.pairs(SESSION)[0].1.len();
     group.once(session, 101, 101, set("k", "v"));
-    let trimmed = group.pairs(1)[0].1.len();
+    let trimmed = group.pairs(SESSION)[0].1.len();
     assert!(full > 200 && trimmed < 16, "{full} and {trimmed} bytes");
 }
 
 #[test]
 fn a_copy_with_a_higher_ack_raises_the_floor() {
-    let mut group = Group::new();
-    let session = group.open();
+    let (mut group, session) = Group::with_session();
     for seq in 1..=3 {
         group.once(session, seq, 1, append("k", "x"));
     }
@@ -205,8 +196,7 @@ fn a_copy_with_a_higher_ack_raises_the_floor() {
 
 #[test]
 fn a_request_below_its_own_ack_is_executed_once_and_leaves_no_record() {
-    let mut group = Group::new();
-    let session = group.open();
+    let (mut group, session) = Group::with_session();
     assert_eq!(group.once(session, 2, 9, append("k", "x")), integer(1));
     assert_eq!(group.once(session, 2, 9, append("k", "x")), id_refused(Refusal::Stale));
     assert_eq!(group.get("k"), value("x"));
@@ -214,19 +204,18 @@ fn a_request_below_its_own_ack_is_executed_once_and_leaves_no_record() {
 
 #[test]
 fn a_large_reply_is_kept_apart_from_the_record_and_goes_with_the_floor() {
-    let mut group = Group::new();
-    let session = group.open();
+    let (mut group, session) = Group::with_session();
     let old = vec![b'o'; 10_000];
     group.execute(set("k", &old));
     let swap = command("SET k new GET");
     assert_eq!(group.once(session, 1, 1, swap.clone()), Outcome::Reply(value(&old)));
-    assert!(group.pairs(1)[0].1.len() < 64, "the session's record stays small");
-    assert_eq!(group.pairs(3).len(), 3, "the reply is in three chunks");
+    assert!(group.pairs(SESSION)[0].1.len() < 64, "the session's record stays small");
+    assert_eq!(group.pairs(CHUNK).len(), 3, "the reply is in three chunks");
     group.restart();
     assert_eq!(group.once(session, 1, 1, swap), Outcome::Reply(value(&old)), "again, word for word");
     assert_eq!(group.get("k"), value("new"));
     group.once(session, 2, 2, get("k"));
-    assert_eq!(group.pairs(3).len(), 0, "acknowledged, so gone");
+    assert_eq!(group.pairs(CHUNK).len(), 0, "acknowledged, so gone");
 }
 
 #[test]
@@ -236,22 +225,21 @@ fn large_replies_go_with_a_closed_or_expired_session() {
     for end in ["close", "expiry"] {
         let session = group.open();
         group.once(session, 1, 1, get("k"));
-        assert_eq!(group.pairs(3).len(), 1);
+        assert_eq!(group.pairs(CHUNK).len(), 1);
         match end {
             "close" => drop(group.apply_one(close(session))),
             _ => {
-                group.pass(group.limits.session_ttl_ms);
-                group.apply(&[]);
+                group.idle(group.limits.session_ttl_ms);
             }
         }
-        assert_eq!((group.pairs(1).len(), group.pairs(3).len()), (0, 0), "{end}");
+        assert_eq!((group.pairs(SESSION).len(), group.pairs(CHUNK).len()), (0, 0), "{end}");
     }
 }
 
 #[test]
 fn a_server_session_executes_in_order_and_keeps_no_replies() {
     let mut group = Group::new();
-    let session = group.open_kind(SessionKind::Server);
+    let session = group.open_server();
     assert_eq!(group.server_request(session, 1, 1, 1, append("k", "1")), integer(1));
     assert_eq!(
         group.server_request(session, 3, 1, 8, append("k", "3")),
@@ -261,13 +249,13 @@ fn a_server_session_executes_in_order_and_keeps_no_replies() {
     assert_eq!(group.server_request(session, 3, 1, 9, append("k", "3")), integer(3));
     assert_eq!(group.server_request(session, 3, 1, 9, append("k", "3")), refused(Refusal::Stale));
     assert_eq!(group.get("k"), value("123"));
-    assert!(group.pairs(1)[0].1.len() <= 8);
+    assert!(group.pairs(SESSION)[0].1.len() <= 8);
 }
 
 #[test]
 fn what_a_server_session_has_acknowledged_past_never_executes() {
     let mut group = Group::new();
-    let session = group.open_kind(SessionKind::Server);
+    let session = group.open_server();
     assert_eq!(group.server_request(session, 5, 5, 1, append("k", "5")), integer(1));
     for seq in 0..5 {
         assert_eq!(group.server_request(session, seq, seq, 1, append("k", "late")), refused(Refusal::Stale));
@@ -286,7 +274,7 @@ fn what_a_server_session_has_acknowledged_past_never_executes() {
 #[test]
 fn a_request_in_a_session_of_the_other_kind_is_refused() {
     let mut group = Group::new();
-    let (client, server) = (group.open(), group.open_kind(SessionKind::Server));
+    let (client, server) = (group.open(), group.open_server());
     assert_eq!(group.once(server, 1, 1, set("k", "v")), id_refused(Refusal::SessionUnknown));
     assert_eq!(group.server_request(client, 1, 1, 1, set("k", "v")), refused(Refusal::SessionUnknown));
     assert_eq!(group.get("k"), Reply::Nil);
@@ -307,7 +295,7 @@ fn at_the_cap_an_open_is_refused_and_no_session_is_evicted() {
 fn a_servers_session_opens_even_at_the_cap_and_counts_towards_it() {
     let mut group = Group::with(Limits { sessions_max: 1, ..Limits::default() });
     group.open();
-    let server = group.open_kind(SessionKind::Server);
+    let server = group.open_server();
     assert_eq!(group.server_request(server, 1, 1, 1, append("k", "x")), integer(1));
     assert_eq!(group.machine.sessions(), 2);
     let open = opening(SessionKind::Client);
@@ -316,22 +304,18 @@ fn a_servers_session_opens_even_at_the_cap_and_counts_towards_it() {
 
 #[test]
 fn an_idle_session_expires_by_the_cluster_clock_at_any_entry() {
-    let mut group = Group::new();
-    let session = group.open();
-    group.pass(group.limits.session_ttl_ms - 1);
-    group.apply(&[]);
+    let (mut group, session) = Group::with_session();
+    group.idle(group.limits.session_ttl_ms - 1);
     assert_eq!(group.machine.sessions(), 1);
-    group.pass(1);
-    group.apply(&[]);
-    assert_eq!((group.machine.sessions(), group.pairs(1).len()), (0, 0));
+    group.idle(1);
+    assert_eq!((group.machine.sessions(), group.pairs(SESSION).len()), (0, 0));
     assert_eq!(group.once(session, 1, 1, set("k", "v")), id_refused(Refusal::SessionUnknown));
     assert_eq!(group.get("k"), Reply::Nil);
 }
 
 #[test]
 fn a_session_that_expires_with_the_entry_does_not_execute_in_it() {
-    let mut group = Group::new();
-    let session = group.open();
+    let (mut group, session) = Group::with_session();
     group.once(session, 1, 1, append("k", "x"));
     group.pass(group.limits.session_ttl_ms);
     assert_eq!(group.once(session, 1, 1, append("k", "x")), id_refused(Refusal::SessionUnknown));
@@ -347,48 +331,42 @@ fn every_use_keeps_a_session_alive() {
         ("copy", |group, session| group.once(session, 1, 1, get("k"))),
     ];
     for (name, of) in uses {
-        let mut group = Group::new();
-        let session = group.open();
+        let (mut group, session) = Group::with_session();
         group.once(session, 1, 1, get("k"));
         group.pass(group.limits.session_ttl_ms - 1);
         of(&mut group, session);
         group.restart();
-        group.pass(group.limits.session_ttl_ms - 1);
-        group.apply(&[]);
+        group.idle(group.limits.session_ttl_ms - 1);
         assert_eq!(group.machine.sessions(), 1, "{name}");
-        group.pass(1);
-        group.apply(&[]);
+        group.idle(1);
         assert_eq!(group.machine.sessions(), 0, "{name}");
     }
 }
 
 #[test]
 fn a_refused_request_changes_nothing_in_its_session() {
-    let mut group = Group::new();
-    let session = group.open();
+    let (mut group, session) = Group::with_session();
     group.once(session, 3, 3, append("k", "x"));
     group.pass(group.limits.session_ttl_ms - 1);
-    let records = group.pairs(1);
+    let records = group.pairs(SESSION);
     assert_eq!(group.once(session, 2, 9, append("k", "y")), id_refused(Refusal::Stale));
     assert_eq!(group.once(session, 1000, 9, append("k", "y")), id_refused(Refusal::OutsideWindow));
-    assert_eq!(group.pairs(1), records);
-    group.pass(1);
-    group.apply(&[]);
+    assert_eq!(group.pairs(SESSION), records);
+    group.idle(1);
     assert_eq!(group.machine.sessions(), 0, "it was not kept alive");
 }
 
 #[test]
 fn a_client_neither_closes_nor_keeps_alive_a_servers_session() {
     let mut group = Group::new();
-    let session = group.open_kind(SessionKind::Server);
+    let session = group.open_server();
     group.pass(group.limits.session_ttl_ms - 1);
     for proposal in [close(session), keep_alive(session)] {
         assert_eq!(group.apply_one(proposal), refused(Refusal::SessionUnknown));
     }
     assert_eq!(group.once(session, 1, 1, set("k", "v")), id_refused(Refusal::SessionUnknown));
     assert_eq!(group.machine.sessions(), 1);
-    group.pass(1);
-    group.apply(&[]);
+    group.idle(1);
     assert_eq!(group.machine.sessions(), 0);
 }
 
@@ -408,7 +386,7 @@ fn the_cluster_clock_never_goes_back() {
 #[test]
 fn after_a_restart_a_copy_is_still_a_copy() {
     let mut group = Group::new();
-    let (client, server) = (group.open(), group.open_kind(SessionKind::Server));
+    let (client, server) = (group.open(), group.open_server());
     group.once(client, 2, 1, append("k", "c"));
     group.server_request(server, 1, 1, 1, append("k", "s"));
     group.restart();
@@ -443,8 +421,7 @@ fn a_sessions_record_is_written_once_per_batch_however_often_it_is_used() {
 /// Clients can't keep their sessions alive meanwhile, and must be able to repeat requests later.
 #[test]
 fn an_outage_ends_no_session() {
-    let mut group = Group::new();
-    let session = group.open();
+    let (mut group, session) = Group::with_session();
     group.once(session, 1, 1, increment("n", 1));
     group.clock += 10 * group.limits.session_ttl_ms;
     assert_eq!(group.once(session, 1, 1, increment("n", 1)), integer(1), "the recorded reply");

@@ -16,7 +16,7 @@ fn blocks(store: &MemStore) -> Vec<Bytes> {
     std::iter::from_fn(|| writer.next_block().unwrap()).collect()
 }
 
-fn restore(blocks: impl IntoIterator<Item = Bytes>) -> Result<MemStore, SnapshotError> {
+fn install(blocks: impl IntoIterator<Item = Bytes>) -> Result<MemStore, SnapshotError> {
     let mut reader = SnapshotReader::new(GROUP);
     let mut pairs = Vec::new();
     for block in blocks {
@@ -30,9 +30,8 @@ fn restore(blocks: impl IntoIterator<Item = Bytes>) -> Result<MemStore, Snapshot
 
 /// A state with sessions, small and chunked values and a kept reply.
 fn small() -> Group {
-    let mut group = Group::new();
-    let session = group.open();
-    group.open_kind(pontoon_kv::SessionKind::Server);
+    let (mut group, session) = Group::with_session();
+    group.open_server();
     for (seq, command) in (1..).zip([set("a", "1"), set("b", vec![b'b'; 5000]), append("c", "3"), get("b")]) {
         group.once(session, seq, 1, command);
     }
@@ -40,8 +39,7 @@ fn small() -> Group {
 }
 
 fn large() -> Group {
-    let mut group = Group::new();
-    let session = group.open();
+    let (mut group, session) = Group::with_session();
     for seq in 1..=300 {
         group.once(session, seq, seq, set(&format!("key {seq:05}"), vec![seq as u8; seq as usize * 20]));
     }
@@ -53,8 +51,8 @@ fn large() -> Group {
 fn a_snapshot_contains_the_functions() {
     let mut group = Group::new();
     let library = r"#!lua name=l\nredis.register_function{function_name='f', callback=function() return 7 end, flags={'no-writes'}}";
-    assert_eq!(group.execute(command(&format!("FUNCTION LOAD \"{library}\""))), value("l"));
-    let machine = open(restore(blocks(group.machine.store())).unwrap());
+    assert_eq!(group.run(&format!("FUNCTION LOAD \"{library}\"")), value("l"));
+    let machine = open(install(blocks(group.machine.store())).unwrap());
     assert_eq!(machine.read(&command("FCALL_RO f 0")).unwrap(), Reply::Integer(7));
 }
 
@@ -62,7 +60,7 @@ fn a_snapshot_contains_the_functions() {
 fn a_snapshot_restores_data_sessions_and_position() {
     for mut group in [small(), large()] {
         let before = group.machine.store().clone();
-        let restored = restore(blocks(&before)).unwrap();
+        let restored = install(blocks(&before)).unwrap();
         assert_eq!(restored, before);
         assert_eq!(state_hash(&restored).unwrap(), state_hash(&before).unwrap());
         let applied = group.machine.applied().clone();
@@ -73,10 +71,9 @@ fn a_snapshot_restores_data_sessions_and_position() {
 
 #[test]
 fn a_copy_of_a_request_from_before_the_snapshot_is_a_copy_after_it() {
-    let mut group = Group::new();
-    let session = group.open();
+    let (mut group, session) = Group::with_session();
     group.once(session, 1, 1, append("k", "x"));
-    let store = restore(blocks(group.machine.store())).unwrap();
+    let store = install(blocks(group.machine.store())).unwrap();
     group.machine.replace(store).unwrap();
     assert_eq!(group.once(session, 1, 1, append("k", "x")), integer(1));
     assert_eq!(group.get("k"), value("x"));
@@ -107,7 +104,7 @@ fn blocks_are_bounded_and_the_view_may_be_long_gone_from_the_store() {
         group.execute(append("key 00001", "changed meanwhile"));
     }
     assert!(blocks.len() >= 8, "{} blocks", blocks.len());
-    assert_eq!(state_hash(&restore(blocks).unwrap()).unwrap(), expected);
+    assert_eq!(state_hash(&install(blocks).unwrap()).unwrap(), expected);
 }
 
 #[test]
@@ -133,15 +130,15 @@ fn a_missing_repeated_or_swapped_block_is_refused() {
     for at in 0..blocks.len() {
         let mut missing = blocks.clone();
         missing.remove(at);
-        let error = restore(missing).unwrap_err();
+        let error = install(missing).unwrap_err();
         assert!(matches!(error, SnapshotError::Disorder { .. } | SnapshotError::Truncated { .. }), "{error}");
         let mut repeated = blocks.clone();
         repeated.insert(at, blocks[at].clone());
-        assert!(matches!(restore(repeated), Err(SnapshotError::Disorder { .. })));
+        assert!(matches!(install(repeated), Err(SnapshotError::Disorder { .. })));
         if at > 0 {
             let mut swapped = blocks.clone();
             swapped.swap(at - 1, at);
-            assert!(matches!(restore(swapped), Err(SnapshotError::Disorder { .. })));
+            assert!(matches!(install(swapped), Err(SnapshotError::Disorder { .. })));
         }
     }
 }
@@ -150,14 +147,14 @@ fn a_missing_repeated_or_swapped_block_is_refused() {
 fn a_snapshot_cut_short_is_refused() {
     let blocks = blocks(small().machine.store());
     for len in 0..blocks.len() {
-        let error = restore(blocks[..len].to_vec()).unwrap_err();
+        let error = install(blocks[..len].to_vec()).unwrap_err();
         assert_eq!(error, SnapshotError::Truncated { blocks: len as u32 });
     }
     for (at, block) in blocks.iter().enumerate() {
         for len in 0..block.len() {
             let mut cut = blocks.clone();
             cut[at] = block.slice(..len);
-            assert!(matches!(restore(cut), Err(SnapshotError::Damaged { .. })));
+            assert!(matches!(install(cut), Err(SnapshotError::Damaged { .. })));
         }
     }
 }
@@ -167,14 +164,14 @@ fn a_block_of_another_snapshot_is_refused() {
     let (one, other) = (small(), large());
     let mut mixed = blocks(one.machine.store());
     mixed[0] = blocks(other.machine.store())[0].clone();
-    assert!(matches!(restore(mixed), Err(SnapshotError::Mislabelled(_))));
+    assert!(matches!(install(mixed), Err(SnapshotError::Mislabelled(_))));
     let mut group = small();
     let before = blocks(group.machine.store());
     group.execute(set("a", "2"));
     let mut mixed = blocks(group.machine.store());
     let last = mixed.len() - 1;
     mixed[last] = before[last].clone();
-    assert!(matches!(restore(mixed), Err(SnapshotError::Mislabelled(_))));
+    assert!(matches!(install(mixed), Err(SnapshotError::Mislabelled(_))));
 }
 
 #[test]
@@ -208,15 +205,14 @@ fn nonsense_under_a_sound_checksum_is_refused() {
         block[place] = block[place].wrapping_add(random.within((1, 255)) as u8);
         block.extend(xxhash_rust::xxh3::xxh3_64(&block).to_le_bytes());
         forged[at] = block.into();
-        assert!(restore(forged).is_err());
+        assert!(install(forged).is_err());
     });
 }
 
 /// Lab suite, SnapshotSize: "snapshot size is reasonable".
 #[test]
 fn after_800_operations_of_one_session_on_one_key_a_snapshot_has_at_most_500_bytes() {
-    let mut group = Group::new();
-    let session = group.open();
+    let (mut group, session) = Group::with_session();
     let mut seq = 0;
     for _ in 0..200 {
         for text in ["0", "1"] {
@@ -240,6 +236,6 @@ fn a_session_costs_a_snapshot_little() {
         let entry = group.entry(&with_ids(group.machine.applied().index.0 + 1, [put]));
         group.machine.apply(&[entry]).unwrap();
     }
-    let sessions: usize = group.pairs(1).iter().map(|(key, record)| key.len() + record.len()).sum();
+    let sessions: usize = group.pairs(SESSION).iter().map(|(key, record)| key.len() + record.len()).sum();
     assert!(sessions <= 1000 * 25, "{sessions} bytes for 1000 sessions with one unacknowledged reply each");
 }

@@ -8,13 +8,6 @@ use pontoon_kv::{Command, CommandError, Database, Limits, Reply, blocking::delay
 
 use crate::common::*;
 
-const CHUNK: u8 = 3;
-
-fn run(group: &mut Group, line: &str) -> Reply {
-    let command = command(line);
-    if command.is_read() { group.machine.read(&command).unwrap() } else { group.execute(command) }
-}
-
 fn number(reply: Reply) -> u64 {
     let Reply::Integer(number) = reply else { panic!("{reply:?} is no number") };
     number as u64
@@ -22,16 +15,15 @@ fn number(reply: Reply) -> u64 {
 
 /// First elements of an array's arrays.
 fn first_elements(reply: Reply) -> Vec<String> {
-    let Reply::Array(items) = reply else { panic!("{reply:?} is no array") };
-    let first = items.into_iter().map(|item| match item {
+    let first = elements(reply).into_iter().map(|item| match item {
         Reply::Array(mut fields) => fields.swap_remove(0),
         item => item,
     });
-    first.map(|id| if let Reply::Bytes(id) = id { text(&id) } else { panic!("{id:?} is no id") }).collect()
+    first.map(text).collect()
 }
 
-fn text(bytes: &Bytes) -> String {
-    String::from_utf8(bytes.to_vec()).unwrap()
+fn text(reply: Reply) -> String {
+    String::from_utf8(string(reply).to_vec()).unwrap()
 }
 
 /// Returns the value of a field of a map.
@@ -56,7 +48,7 @@ fn fill(group: &mut Group, count: u64) {
         let add: Vec<_> = ids.iter().map(|id| command(&format!("XADD s {id} f v"))).collect();
         group.execute(Command::batch(add));
     }
-    assert_eq!(run(group, "XGROUP CREATE s g 0"), Reply::Ok);
+    assert_eq!(group.serve("XGROUP CREATE s g 0"), Reply::Ok);
 }
 
 fn with_few_steps() -> Group {
@@ -67,35 +59,33 @@ fn with_few_steps() -> Group {
 #[test]
 fn groups_and_consumers_keep_their_numbers_apart() {
     let (mut random, mut group) = (Rng::new(1), Group::new());
-    run(&mut group, "XADD s 1 f v");
+    group.serve("XADD s 1 f v");
     let mut names = BTreeSet::new();
     for step in 0..300 {
         let number = random.below(60);
         let name = "n".repeat([1, 1, 207, 220, 400][number as usize % 5]) + &number.to_string();
         if names.remove(&name) {
-            assert_eq!(run(&mut group, &format!("XPENDING s {name} - + 9 {name}")), Reply::Array(vec![]));
-            assert_eq!(run(&mut group, &format!("XGROUP DESTROY s {name}")), Reply::Integer(1));
+            assert_eq!(group.serve(&format!("XPENDING s {name} - + 9 {name}")), Reply::Array(vec![]));
+            assert_eq!(group.serve(&format!("XGROUP DESTROY s {name}")), Reply::Integer(1));
         } else {
-            assert_eq!(run(&mut group, &format!("XGROUP CREATE s {name} {step}")), Reply::Ok);
-            run(&mut group, &format!("XGROUP CREATECONSUMER s {name} {name}"));
+            assert_eq!(group.serve(&format!("XGROUP CREATE s {name} {step}")), Reply::Ok);
+            group.serve(&format!("XGROUP CREATECONSUMER s {name} {name}"));
             names.insert(name);
         }
     }
-    let Reply::Array(groups) = run(&mut group, "XINFO GROUPS s") else { panic!("no array") };
+    let groups = elements(group.serve("XINFO GROUPS s"));
     let found = groups.into_iter().map(|group| match group {
         Reply::Map(mut fields) => fields.swap_remove(0).1,
         group => panic!("{group:?} is no map"),
     });
-    let found =
-        found.map(|name| if let Reply::Bytes(name) = name { text(&name) } else { panic!("{name:?}") });
-    assert_eq!(found.collect::<Vec<_>>(), Vec::from_iter(names));
+    assert_eq!(found.map(text).collect::<Vec<_>>(), Vec::from_iter(names));
 }
 
 /// A server that waits for entries repeats `XREAD`, and `$` must not move on meanwhile.
 #[test]
 fn a_repeated_read_continues_after_the_first_last_id() {
     let mut group = Group::new();
-    run(&mut group, "XADD s 5 f v");
+    group.serve("XADD s 5 f v");
     let read = command("XREAD BLOCK 0 STREAMS s other t $ 0 $");
     assert!(command("XREAD STREAMS s $").blocking_call().unwrap().is_none());
     let mut call = read.blocking_call().unwrap().expect("it has BLOCK");
@@ -105,7 +95,7 @@ fn a_repeated_read_continues_after_the_first_last_id() {
     let words = ["BLOCK", "0", "STREAMS", "s", "other", "t", "5-0", "0", "0-0"].map(Bytes::from);
     assert_eq!(fixed, Command::new(read.spec(), Database::default(), &words).unwrap());
     assert_eq!(group.machine.read(&fixed).unwrap(), Reply::NullArray);
-    run(&mut group, "XADD t 1 f v");
+    group.serve("XADD t 1 f v");
     let Reply::Streams(streams) = group.machine.read(&fixed).unwrap() else { panic!("no entries") };
     assert_eq!(streams[0].0, value("t"));
 }
@@ -115,10 +105,10 @@ fn a_long_stream_is_trimmed_by_one_command() {
     let mut group = Group::new();
     let add: Vec<_> = (1..=1_000).map(|id| command(&format!("XADD s {id} field value"))).collect();
     group.execute(Command::batch(add));
-    assert_eq!(run(&mut group, "XTRIM s MAXLEN ~ 250"), Reply::Integer(700));
-    assert_eq!(run(&mut group, "XTRIM s MAXLEN ~ 0 LIMIT 150"), Reply::Integer(100));
-    assert_eq!(run(&mut group, "XTRIM s MINID 999"), Reply::Integer(198));
-    assert_eq!(first_elements(run(&mut group, "XRANGE s - +")), ["999-0", "1000-0"]);
+    assert_eq!(group.serve("XTRIM s MAXLEN ~ 250"), Reply::Integer(700));
+    assert_eq!(group.serve("XTRIM s MAXLEN ~ 0 LIMIT 150"), Reply::Integer(100));
+    assert_eq!(group.serve("XTRIM s MINID 999"), Reply::Integer(198));
+    assert_eq!(first_elements(group.serve("XRANGE s - +")), ["999-0", "1000-0"]);
 }
 
 /// As in Redis, nodes are counted from the first entry on.
@@ -126,11 +116,11 @@ fn a_long_stream_is_trimmed_by_one_command() {
 fn an_approximate_trim_removes_whole_nodes() {
     let mut group = Group::new();
     for _ in 0..500 {
-        group.execute(command("XADD s * f v"));
+        group.run("XADD s * f v");
     }
     for (trim, len) in [("= 255", 255), ("~ 144", 200), ("~ 101", 200), ("~ 100", 100)] {
-        group.execute(command(&format!("XTRIM s MAXLEN {trim}")));
-        assert_eq!(number(run(&mut group, "XLEN s")), len, "after {trim}");
+        group.run(&format!("XTRIM s MAXLEN {trim}"));
+        assert_eq!(number(group.serve("XLEN s")), len, "after {trim}");
     }
 }
 
@@ -143,8 +133,8 @@ fn an_approximate_trim_keeps_few_large_entries_too_many() {
         for limit in [String::new(), format!("LIMIT {node_len}")] {
             let mut group = Group::new();
             for added in 1..=150 {
-                run(&mut group, &format!("XADD s MAXLEN ~ 10 {limit} * f {}", "x".repeat(bytes)));
-                let len = number(run(&mut group, "XLEN s"));
+                group.serve(&format!("XADD s MAXLEN ~ 10 {limit} * f {}", "x".repeat(bytes)));
+                let len = number(group.serve("XLEN s"));
                 assert!((added.min(10)..=len_max).contains(&len), "{len} entries of {bytes} bytes");
             }
         }
@@ -156,11 +146,11 @@ fn a_group_reads_as_many_entries_as_a_reply_can_have() {
     let limits = Limits { value_bytes_max: 100_000, reply_bytes_max: 500_000, ..Limits::default() };
     let mut group = Group::with(limits);
     for id in 1..=10 {
-        run(&mut group, &format!("XADD s {id} f {}", "x".repeat(90_000)));
+        group.serve(&format!("XADD s {id} f {}", "x".repeat(90_000)));
     }
-    run(&mut group, "XGROUP CREATE s g 0");
+    group.serve("XGROUP CREATE s g 0");
     for expected in [6, 4] {
-        let reply = run(&mut group, "XREADGROUP GROUP g c STREAMS s >");
+        let reply = group.serve("XREADGROUP GROUP g c STREAMS s >");
         let Reply::Streams(mut streams) = reply else { panic!("no entries") };
         assert_eq!(first_elements(streams.remove(0).1).len(), expected);
     }
@@ -180,9 +170,9 @@ fn a_consumer_is_idle_and_inactive_since_different_times() {
         ("XCLAIM s g c 0 2", 10, 10),
         ("XREADGROUP GROUP g c CLAIM 10 NOACK STREAMS s >", 10, 10),
     ] {
-        run(&mut group, line);
+        group.serve(line);
         group.pass(10);
-        let Reply::Array(consumers) = group.execute(command("XINFO CONSUMERS s g")) else { panic!("{line}") };
+        let Reply::Array(consumers) = group.run("XINFO CONSUMERS s g") else { panic!("{line}") };
         let times = ["idle", "inactive"].map(|name| field(&consumers[0], name));
         assert_eq!(times, [idle, inactive].map(Reply::Integer), "after {line}");
     }
@@ -196,17 +186,16 @@ fn a_waiting_consumer_learns_when_an_entry_is_due() {
     let source = call.unwrap().expect("it has BLOCK").sources.remove(0);
     let count = |group: &Group| group.machine.read(source.available.as_ref().expect("it counts")).unwrap();
     assert_eq!(count(&group), Reply::Integer(1));
-    run(&mut group, "XREADGROUP GROUP g c STREAMS s >");
+    group.serve("XREADGROUP GROUP g c STREAMS s >");
     group.pass(99);
     assert!(delivered(group.execute(source.attempt.clone())).is_empty());
     group.pass(1);
     assert_eq!(delivered(group.execute(source.attempt.clone())), ["1-0"]);
-    group.pass(30);
-    group.apply(&[]);
+    group.idle(30);
     assert_eq!(delay_ms(&count(&group)), Some(70));
-    run(&mut group, "XNACK s g FAIL IDS 1 1");
+    group.serve("XNACK s g FAIL IDS 1 1");
     assert_eq!(count(&group), Reply::Integer(1));
-    run(&mut group, "XDEL s 1");
+    group.serve("XDEL s 1");
     assert_eq!(count(&group), Reply::Integer(0));
 }
 
@@ -215,33 +204,33 @@ fn a_waiting_consumer_learns_when_an_entry_is_due() {
 fn a_claim_gets_past_any_number_of_deleted_entries() {
     let mut group = with_few_steps();
     fill(&mut group, 1_000);
-    run(&mut group, "XREADGROUP GROUP g c STREAMS s >");
-    run(&mut group, "XTRIM s MAXLEN 1");
-    let claims = [(); 4].map(|()| delivered(run(&mut group, "XREADGROUP GROUP g d CLAIM 0 STREAMS s >")));
+    group.serve("XREADGROUP GROUP g c STREAMS s >");
+    group.serve("XTRIM s MAXLEN 1");
+    let claims = [(); 4].map(|()| delivered(group.serve("XREADGROUP GROUP g d CLAIM 0 STREAMS s >")));
     assert_eq!(claims, [vec![], vec![], vec![], vec!["1000-0"]]);
-    assert_eq!(number(run(&mut group, "XGROUP DELCONSUMER s g c")), 999);
+    assert_eq!(number(group.serve("XGROUP DELCONSUMER s g c")), 999);
 }
 
 #[test]
 fn deliveries_and_trims_stay_within_the_steps_of_a_write() {
     let mut group = with_few_steps();
     fill(&mut group, 9_000);
-    while !delivered(run(&mut group, "XREADGROUP GROUP g c STREAMS s >")).is_empty() {}
-    assert_eq!(delivered(run(&mut group, "XREADGROUP GROUP g d CLAIM 0 STREAMS s >")).len(), 1_310);
-    assert!(matches!(run(&mut group, "XAUTOCLAIM s g e 0 0 COUNT 9000"), Reply::Array(_)));
-    run(&mut group, "XACK s g 5 8000 8001 8999");
-    assert_eq!(number(run(&mut group, "XTRIM s ACKED MAXLEN 8997")), 3);
-    assert_eq!(first_elements(run(&mut group, "XRANGE s 7999 8002")), ["7999-0", "8002-0"]);
-    assert_eq!(run(&mut group, "XTRIM s DELREF MAXLEN 0"), Reply::from(CommandError::TOO_MANY_STEPS));
-    assert_eq!(run(&mut group, "XADD s DELREF MAXLEN 0 9001 f v"), value("9001-0"));
-    assert!((1..8_997).contains(&number(run(&mut group, "XLEN s"))));
+    while !delivered(group.serve("XREADGROUP GROUP g c STREAMS s >")).is_empty() {}
+    assert_eq!(delivered(group.serve("XREADGROUP GROUP g d CLAIM 0 STREAMS s >")).len(), 1_310);
+    assert!(matches!(group.serve("XAUTOCLAIM s g e 0 0 COUNT 9000"), Reply::Array(_)));
+    group.serve("XACK s g 5 8000 8001 8999");
+    assert_eq!(number(group.serve("XTRIM s ACKED MAXLEN 8997")), 3);
+    assert_eq!(first_elements(group.serve("XRANGE s 7999 8002")), ["7999-0", "8002-0"]);
+    assert_eq!(group.serve("XTRIM s DELREF MAXLEN 0"), Reply::from(CommandError::TOO_MANY_STEPS));
+    assert_eq!(group.serve("XADD s DELREF MAXLEN 0 9001 f v"), value("9001-0"));
+    assert!((1..8_997).contains(&number(group.serve("XLEN s"))));
 }
 
 #[test]
 fn a_stream_remembers_ids_for_a_time_and_up_to_a_number() {
     let (mut random, mut group) = (Rng::new(1), Group::new());
-    run(&mut group, "XADD s 1 f v");
-    run(&mut group, "XCFGSET s IDMP-DURATION 1 IDMP-MAXSIZE 3");
+    group.serve("XADD s 1 f v");
+    group.serve("XCFGSET s IDMP-DURATION 1 IDMP-MAXSIZE 3");
     // The producer, the name, the time and the entry of each id, from the oldest on.
     let mut known: Vec<(u64, u64, u64, Reply)> = Vec::new();
     for _ in 0..600 {
@@ -249,18 +238,18 @@ fn a_stream_remembers_ids_for_a_time_and_up_to_a_number() {
         known.retain(|(_, _, added_ms, _)| added_ms + 1_000 > group.clock);
         let (producer, name) = (random.below(3), random.below(6));
         let long = |number: u64| number.to_string().repeat(if number == 0 { 300 } else { 1 });
-        let len = number(run(&mut group, "XLEN s"));
-        let entry = run(&mut group, &format!("XADD s IDMP {} {} * f v", long(producer), long(name)));
+        let len = number(group.serve("XLEN s"));
+        let entry = group.serve(&format!("XADD s IDMP {} {} * f v", long(producer), long(name)));
         if let Some((.., old)) = known.iter().find(|id| (id.0, id.1) == (producer, name)) {
-            assert_eq!((&entry, number(run(&mut group, "XLEN s"))), (old, len));
+            assert_eq!((&entry, number(group.serve("XLEN s"))), (old, len));
         } else {
-            assert_eq!(number(run(&mut group, "XLEN s")), len + 1);
+            assert_eq!(number(group.serve("XLEN s")), len + 1);
             known.push((producer, name, group.clock, entry));
             if known.iter().filter(|id| id.0 == producer).count() > 3 {
                 known.remove(known.iter().position(|id| id.0 == producer).unwrap());
             }
         }
-        let info = run(&mut group, "XINFO STREAM s");
+        let info = group.serve("XINFO STREAM s");
         let producers: BTreeSet<_> = known.iter().map(|id| id.0).collect();
         let counts = ["pids-tracked", "iids-tracked"].map(|name| number(field(&info, name)) as usize);
         assert_eq!(counts, [producers.len(), known.len()]);
@@ -274,7 +263,7 @@ fn the_ids_of_producers_that_are_gone_free_their_space() {
     let mut sizes = Vec::new();
     for round in 0..4 {
         group.execute(Command::batch((0..300).map(|number| add(300 * round + number)).collect::<Vec<_>>()));
-        sizes.push(number(run(&mut group, "MEMORY USAGE s")));
+        sizes.push(number(group.serve("MEMORY USAGE s")));
         group.pass(100_000);
     }
     assert!(sizes[3] < 2 * sizes[0], "{sizes:?}");
@@ -284,24 +273,22 @@ fn the_ids_of_producers_that_are_gone_free_their_space() {
 fn a_consumer_of_any_size_can_be_deleted() {
     let mut group = with_few_steps();
     fill(&mut group, 14_000);
-    run(&mut group, "XREADGROUP GROUP g live COUNT 1 STREAMS s >");
-    while !delivered(run(&mut group, "XREADGROUP GROUP g dead STREAMS s >")).is_empty() {}
-    run(&mut group, "XCLAIM s g live 0 14000");
-    let (size, pending) = (number(run(&mut group, "MEMORY USAGE s")), "XPENDING s g - + 9");
-    assert_eq!(run(&mut group, "XGROUP DELCONSUMER s g dead"), Reply::Integer(13_998));
-    assert_eq!(first_elements(run(&mut group, pending)), ["1-0", "14000-0"]);
-    let mut claims =
-        (0..50).map(|_| delivered(run(&mut group, "XREADGROUP GROUP g dead CLAIM 0 STREAMS s >")));
+    group.serve("XREADGROUP GROUP g live COUNT 1 STREAMS s >");
+    while !delivered(group.serve("XREADGROUP GROUP g dead STREAMS s >")).is_empty() {}
+    group.serve("XCLAIM s g live 0 14000");
+    let (size, pending) = (number(group.serve("MEMORY USAGE s")), "XPENDING s g - + 9");
+    assert_eq!(group.serve("XGROUP DELCONSUMER s g dead"), Reply::Integer(13_998));
+    assert_eq!(first_elements(group.serve(pending)), ["1-0", "14000-0"]);
+    let mut claims = (0..50).map(|_| delivered(group.serve("XREADGROUP GROUP g dead CLAIM 0 STREAMS s >")));
     assert!(claims.any(|ids| ids.contains(&"14000-0".into())));
     finish_work(&mut group);
-    assert_eq!(first_elements(run(&mut group, pending)), ["1-0", "14000-0"]);
-    assert!(number(run(&mut group, "MEMORY USAGE s")) < size / 4);
+    assert_eq!(first_elements(group.serve(pending)), ["1-0", "14000-0"]);
+    assert!(number(group.serve("MEMORY USAGE s")) < size / 4);
 }
 
 fn finish_work(group: &mut Group) {
-    while group.machine.has_work() || !group.pairs(5).is_empty() {
-        group.pass(100);
-        group.apply(&[]);
+    while group.machine.has_work() || !group.pairs(EXPIRY).is_empty() {
+        group.idle(100);
     }
 }
 
@@ -325,7 +312,7 @@ fn no_command_sees_what_the_reaper_has_yet_to_remove() {
             while line.contains('%') {
                 line = line.replacen('%', &random.below(2).to_string(), 1);
             }
-            assert_eq!(run(&mut lazy, &line), run(&mut eager, &line), "{line}");
+            assert_eq!(lazy.serve(&line), eager.serve(&line), "{line}");
             if step > 200 && random.one_in(30) {
                 eager.pass(1);
                 lazy.pass(1);
@@ -337,9 +324,9 @@ fn no_command_sees_what_the_reaper_has_yet_to_remove() {
         for line in
             ["XCFGSET s IDMP-MAXSIZE 1", "XGROUP DESTROY s g0", "XGROUP DESTROY s g1", "XTRIM s MAXLEN 0"]
         {
-            run(&mut lazy, line);
+            lazy.serve(line);
         }
-        run(&mut lazy, "DEL t");
+        lazy.serve("DEL t");
         finish_work(&mut lazy);
         assert_eq!(lazy.pairs(CHUNK), []);
     });
@@ -349,7 +336,7 @@ fn no_command_sees_what_the_reaper_has_yet_to_remove() {
 fn a_delivery_reads_only_the_page_of_its_entry() {
     let mut group = Group::new();
     fill(&mut group, 500);
-    run(&mut group, "XGROUP SETID s g 300 ENTRIESREAD 300");
+    group.serve("XGROUP SETID s g 300 ENTRIESREAD 300");
     let session = group.open_server();
     let entry = group.entry(&[plain(session, 1, command("XREADGROUP GROUP g c COUNT 1 STREAMS s >"))]);
     let mut machine = open(Spy::on(group.machine.store().clone()));
@@ -364,8 +351,8 @@ fn a_delivery_reads_only_the_page_of_its_entry() {
 fn deliveries_of_one_millisecond_keep_their_order() {
     let mut group = Group::new();
     fill(&mut group, 201);
-    run(&mut group, "XGROUP CREATE s other 0");
-    run(&mut group, "XGROUP CREATECONSUMER s other c");
+    group.serve("XGROUP CREATE s other 0");
+    group.serve("XGROUP CREATECONSUMER s other c");
     let acknowledged: String = (101..=200).map(|id| format!(" {id}")).collect();
     group.execute(Command::batch([
         command("XREADGROUP GROUP g c COUNT 200 STREAMS s >"),
@@ -373,5 +360,5 @@ fn deliveries_of_one_millisecond_keep_their_order() {
         command("XREADGROUP GROUP g c STREAMS s >"),
     ]));
     let expected: Vec<_> = (1..=100).chain([201]).map(|id| format!("{id}-0")).collect();
-    assert_eq!(delivered(run(&mut group, "XREADGROUP GROUP g c CLAIM 0 STREAMS s >")), expected);
+    assert_eq!(delivered(group.serve("XREADGROUP GROUP g c CLAIM 0 STREAMS s >")), expected);
 }

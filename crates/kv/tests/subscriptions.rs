@@ -2,7 +2,7 @@
 
 use pontoon_kv::{Command, Limits, NodeId, Reply, SUBSCRIPTION_LEASE_MS, Topic, verify};
 
-use crate::common::{Group, bytes, command, value};
+use crate::common::*;
 
 fn report(
     group: &mut Group,
@@ -16,7 +16,7 @@ fn report(
 }
 
 fn receivers(group: &mut Group) -> Reply {
-    group.execute(command("PUBLISH news x"))
+    group.run("PUBLISH news x")
 }
 
 /// Redisson 4.7 stops announcing expired entries if `PUBLISH` returns 0 in its script
@@ -41,9 +41,9 @@ fn the_subscribers_of_all_servers_count() {
         ("PUBSUB CHANNELS", Reply::Array(vec![value("news")])),
         ("PUBSUB SHARDCHANNELS x*", Reply::Array(Vec::new())),
     ] {
-        assert_eq!(group.execute(command(request)), reply, "{request}");
+        assert_eq!(group.run(request), reply, "{request}");
     }
-    assert_eq!(group.machine.read(&command("PUBSUB NUMSUB news")).unwrap(), numsub(3));
+    assert_eq!(group.read("PUBSUB NUMSUB news"), numsub(3));
 }
 
 #[test]
@@ -58,7 +58,7 @@ fn the_subscribers_of_a_silent_server_stop_counting() {
     assert_eq!(receivers(&mut group), Reply::Integer(1));
     group.clock += 100_000;
     report(&mut group, (2, 1), true, &[]);
-    assert_eq!(group.pairs(6), [], "any report removes old tables");
+    assert_eq!(group.pairs(SYSTEM), [], "any report removes old tables");
     assert!(!report(&mut group, (1, 1), false, &[]));
 }
 
@@ -89,7 +89,7 @@ fn large_tables_leave_no_pages_behind() {
         assert_eq!(listed.len(), names.len());
         end(&mut group);
         verify(group.machine.store()).unwrap();
-        assert_eq!(group.machine.read(&command("PUBSUB CHANNELS")).unwrap(), Reply::Array(Vec::new()));
+        assert_eq!(group.read("PUBSUB CHANNELS"), Reply::Array(Vec::new()));
     }
 }
 

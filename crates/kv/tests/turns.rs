@@ -1,11 +1,11 @@
 //! An attempt of a waiting client leaves elements for earlier claims.
 
 use pontoon_kv::{
-    Command, CommandError, NodeId, Outcome, Proposal, Reply, Seq, SessionKind, WriteId,
+    Command, CommandError, NodeId, Outcome, Proposal, Reply, Seq, WriteId, WriteKind,
     blocking::{GRACE_MS, Miss, Source, Waiter},
 };
 
-use crate::common::{Group, command, value};
+use crate::common::*;
 
 fn source() -> Source {
     command("BLMOVE k taken LEFT LEFT 0").blocking_call().unwrap().unwrap().sources.remove(0)
@@ -37,7 +37,7 @@ fn a_slower_client_starves_unless_it_claims() {
             if claims {
                 claim(&mut group, 's', 10_000);
             }
-            group.execute(command("RPUSH k 1"));
+            group.run("RPUSH k 1");
             let [fast, slow] = ['f', 's'].map(|name| attempt(&mut group, name).is_ok());
             assert_ne!(fast, slow);
             taken += u32::from(slow);
@@ -54,19 +54,19 @@ fn claims_are_served_in_order_before_other_clients() {
         claim(&mut group, waiter, 10_000);
     }
     assert_eq!(attempt(&mut group, 'c'), Err(Miss::Empty));
-    group.execute(command("RPUSH k 1"));
+    group.run("RPUSH k 1");
     assert_eq!(
         ['c', 'b', 'a'].map(|waiter| attempt(&mut group, waiter)),
         [Err(Miss::LeftForOthers), Err(Miss::LeftForOthers), Ok(value("1"))]
     );
     // The claim of b outlasts the time for which the element was left for a.
     group.clock += 2 * GRACE_MS;
-    group.execute(command("RPUSH k 2 3"));
+    group.run("RPUSH k 2 3");
     assert_eq!(
         ['c', 'a', 'b'].map(|waiter| attempt(&mut group, waiter)),
         [Ok(value("2")), Err(Miss::LeftForOthers), Ok(value("3"))]
     );
-    assert!(group.pairs(6).iter().all(|(key, _)| key[1] != 0x12), "no claim is left");
+    assert!(group.pairs(SYSTEM).iter().all(|(key, _)| key[1] != 0x12), "no claim is left");
 }
 
 #[test]
@@ -76,7 +76,7 @@ fn the_claim_of_a_client_that_is_gone_ends_soon() {
         for waiter in ['a', 'b'] {
             claim(&mut group, waiter, claim_ms);
         }
-        group.execute(command("RPUSH k 1"));
+        group.run("RPUSH k 1");
         for (ms, reply) in
             [(0, Err(Miss::LeftForOthers)), (held_ms - 1, Err(Miss::LeftForOthers)), (1, Ok(value("1")))]
         {
@@ -90,10 +90,10 @@ fn the_claim_of_a_client_that_is_gone_ends_soon() {
 #[test]
 fn an_error_of_the_source_differs_from_one_of_the_destination() {
     let (mut group, error) = (Group::new(), CommandError::WRONG_TYPE);
-    group.execute(command("RPUSH k 1"));
-    group.execute(command("SET taken x"));
+    group.run("RPUSH k 1");
+    group.run("SET taken x");
     assert_eq!(attempt(&mut group, 'a'), Ok(error.clone().into()));
-    group.execute(command("SET k x"));
+    group.run("SET k x");
     assert_eq!(attempt(&mut group, 'a'), Err(Miss::SourceFailed(error)));
 }
 
@@ -101,13 +101,8 @@ fn an_error_of_the_source_differs_from_one_of_the_destination() {
 #[test]
 fn a_session_records_no_miss_of_any_kind() {
     let mut group = Group::new();
-    let (server, client) = (group.open_kind(SessionKind::Server), group.open());
-    let write_id = WriteId {
-        session: client,
-        seq: Seq(1),
-        ack: Seq(1),
-        kind: pontoon_kv::WriteKind::Attempt { after: Seq(0) },
-    };
+    let (server, client) = (group.open_server(), group.open());
+    let write_id = WriteId { kind: WriteKind::Attempt { after: Seq(0) }, ..write_id(client, 1, 1) };
     claim(&mut group, 'b', 10_000);
     let steps = [
         ("DEL k", Miss::Empty.into()),
@@ -117,7 +112,7 @@ fn a_session_records_no_miss_of_any_kind() {
         ("RPUSH k 3", value("1")),
     ];
     for (seq, (write, reply)) in (1..).map(Seq).zip(steps) {
-        group.execute(command(write));
+        group.run(write);
         let (write_id, command) = (Some(write_id), turn('a'));
         let proposal = Proposal::Server { session: server, seq, ack: seq, attempt: 0, write_id, command };
         assert_eq!(group.apply_one(proposal), Outcome::Reply(reply), "after {write}");

@@ -4,9 +4,6 @@ use pontoon_kv::{Index, Reader, Reply, layout::CHUNK_BYTES, read_record, sole_ke
 
 use crate::common::*;
 
-const HEAD: u8 = 2;
-const CHUNK: u8 = 3;
-
 /// Bytes that differ from chunk to chunk.
 fn pattern(len: usize) -> Vec<u8> {
     (0..len).map(|at| (at / 7 + at / CHUNK_BYTES) as u8).collect()
@@ -53,14 +50,7 @@ fn appends_within_a_batch_see_one_another_and_end_in_the_same_state() {
     together.open_server();
     let proposals: Vec<_> =
         (1..).zip(&parts).map(|(seq, part)| plain(session, seq, append("k", part))).collect();
-    let entries: Vec<_> = (2..)
-        .zip(&proposals)
-        .map(|(index, proposal)| {
-            let mut entry = apart.entry(std::slice::from_ref(proposal));
-            entry.index = Index(index);
-            entry
-        })
-        .collect();
+    let entries: Vec<_> = (2..).zip(proposals).map(|(index, write)| entry_at(index, write)).collect();
     for entry in &entries {
         apart.machine.apply(std::slice::from_ref(entry)).unwrap();
     }
@@ -87,7 +77,7 @@ fn overwriting_and_deleting_a_chunked_value_leaves_no_chunk_behind() {
 fn overwriting_a_value_that_was_chunked_before_a_restart_leaves_no_chunk_behind() {
     let mut group = Group::new();
     group.execute(set("k", pattern(20_000)));
-    group.machine = open(group.machine.store().clone());
+    group.restart();
     group.execute(set("k", "short"));
     assert_eq!(group.pairs(CHUNK).len(), 0);
 }
@@ -95,25 +85,15 @@ fn overwriting_a_value_that_was_chunked_before_a_restart_leaves_no_chunk_behind(
 #[test]
 fn an_append_to_8_mib_writes_at_most_three_times_what_one_to_8_kib_writes() {
     let written = |len: usize| {
-        let mut machine = open(Spy::default());
-        let group = Group::new();
-        let session = pontoon_kv::SessionId(1 << 16);
-        let open = opening(pontoon_kv::SessionKind::Server);
-        let appended = |seq| plain(session, seq, append("k", [b'a'; 64]));
-        let mut bytes_max = 0;
-        for (index, proposals) in [vec![open, plain(session, 1, set("k", pattern(len)))]]
-            .into_iter()
-            .chain((2..200).map(|seq| vec![appended(seq)]))
-            .enumerate()
-        {
-            let mut entry = group.entry(&proposals);
-            entry.index = Index(index as u64 + 1);
-            machine.apply(&[entry]).unwrap();
-            if index > 0 {
-                bytes_max = bytes_max.max(machine.store().written());
-            }
-        }
-        bytes_max
+        let mut group = Group::new();
+        let session = group.open_server();
+        group.apply_one(plain(session, 1, set("k", pattern(len))));
+        let mut machine = open(Spy::on(group.machine.store().clone()));
+        let append_once = |seq| {
+            machine.apply(&[entry_at(seq + 1, plain(session, seq, append("k", [b'a'; 64])))]).unwrap();
+            machine.store().written()
+        };
+        (2..200).map(append_once).max().unwrap()
     };
     let (small, large) = (written(8 << 10), written(8 << 20));
     assert!(large <= 3 * small, "{large} bytes against {small}");
@@ -129,8 +109,7 @@ fn revision(group: &Group) -> u64 {
 
 #[test]
 fn every_record_knows_the_command_that_last_changed_it() {
-    let mut group = Group::new();
-    let session = group.open();
+    let (mut group, session) = Group::with_session();
     for (seq, command) in
         (1..).zip([set("k", "v"), append("k", "w"), append("k", pattern(5000)), append("k", "x")])
     {
@@ -212,8 +191,7 @@ fn a_view_stays_as_it_was() {
 
 #[test]
 fn no_record_holds_on_to_the_entry_that_it_came_in() {
-    let mut group = Group::new();
-    let session = group.open();
+    let (mut group, session) = Group::with_session();
     let commands = [set("short", "value"), set("long", pattern(10_000)), append("long", pattern(10_000))];
     let entry = group.entry(&with_ids(2, (1..).map(|seq| write_id(session, seq, 1)).zip(commands)));
     group.machine.apply(std::slice::from_ref(&entry)).unwrap();

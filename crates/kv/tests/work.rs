@@ -1,8 +1,7 @@
 //! All work of a command counts, also if it needs no record. Otherwise, one request could keep all
 //! replicas busy for hours, and again after each restart.
 
-use bytes::Bytes;
-use pontoon_kv::{Command, CommandError, Limits, MemStore, Reader, Reply, StoreError};
+use pontoon_kv::{Command, CommandError, Limits, Reply};
 
 use crate::common::*;
 
@@ -63,8 +62,8 @@ fn a_scan_that_begins_again_is_expensive() {
 #[test]
 fn hashing_a_long_member_counts() {
     let mut group = Group::with(FEW_STEPS);
-    group.execute(command(&format!("SADD long {}", "x".repeat(100_000))));
-    group.execute(command("SADD other a"));
+    group.run(&format!("SADD long {}", "x".repeat(100_000)));
+    group.run("SADD other a");
     for name in ["SDIFFSTORE result", "ZDIFFSTORE result KEYS"] {
         let line = |others| {
             format!("{name} long{}", " other".repeat(others)).replace("KEYS", &(others + 1).to_string())
@@ -77,8 +76,8 @@ fn hashing_a_long_member_counts() {
 #[test]
 fn hashing_the_long_keys_and_fields_of_a_sort_counts() {
     let (mut group, long) = (Group::with(FEW_STEPS), "x".repeat(100_000));
-    group.execute(command(&format!("RPUSH list{}", " 1".repeat(400))));
-    group.execute(command("HSET hash1 field value"));
+    group.run(&format!("RPUSH list{}", " 1".repeat(400)));
+    group.run("HSET hash1 field value");
     assert_eq!(execute_late(&mut group, "SORT list BY short* STORE result"), Reply::Integer(400));
     for pattern in [format!("{long}*"), format!("hash*->{long}")] {
         assert_eq!(
@@ -91,7 +90,7 @@ fn hashing_the_long_keys_and_fields_of_a_sort_counts() {
 #[test]
 fn looking_at_the_members_of_small_sets_counts() {
     let mut group = Group::with(FEW_STEPS);
-    group.execute(command(&format!("SADD set{}", numbers(100))));
+    group.run(&format!("SADD set{}", numbers(100)));
     for name in ["ZUNIONSTORE", "ZINTERSTORE"] {
         let line = |sets| format!("{name} result {sets}{}", " set".repeat(sets));
         assert_eq!(execute_late(&mut group, &line(20)), Reply::Integer(100));
@@ -102,7 +101,7 @@ fn looking_at_the_members_of_small_sets_counts() {
 #[test]
 fn looking_up_members_in_missing_sets_counts() {
     let mut group = Group::with(FEW_STEPS);
-    group.execute(command(&format!("SADD set{}", numbers(100))));
+    group.run(&format!("SADD set{}", numbers(100)));
     let line = |missing| format!("ZDIFFSTORE result {} set{}", missing + 1, " none".repeat(missing));
     assert_eq!(execute_late(&mut group, &line(100)), Reply::Integer(100));
     assert_eq!(execute_late(&mut group, &line(1_000)), too_many_steps());
@@ -116,9 +115,9 @@ fn repeat(group: &mut Group, line: &str, times: usize) -> Reply {
 #[test]
 fn commands_that_do_much_with_few_records_cannot_repeat_long() {
     let mut group = Group::with(FEW_STEPS);
-    group.execute(command(&format!("SADD set{}", numbers(100))));
-    group.execute(command(&format!("XADD stream *{}", " \"\"".repeat(100_000))));
-    group.execute(command(&format!("SCRIPT LOAD --{}", "x".repeat(1_000_000))));
+    group.run(&format!("SADD set{}", numbers(100)));
+    group.run(&format!("XADD stream *{}", " \"\"".repeat(100_000)));
+    group.run(&format!("SCRIPT LOAD --{}", "x".repeat(1_000_000)));
     let digest = pontoon_lua::sha1_hex(format!("--{}", "x".repeat(1_000_000)).as_bytes());
     for (line, times) in [
         (format!("SCRIPT EXISTS {digest}"), 2_000),
@@ -135,11 +134,11 @@ fn commands_that_do_much_with_few_records_cannot_repeat_long() {
 fn the_work_of_a_command_counts_if_its_reply_is_too_large() {
     let limits = Limits { value_bytes_max: 10_000, reply_bytes_max: 1 << 20, ..FEW_STEPS };
     let mut group = Group::with(limits);
-    group.execute(command(&format!("RPUSH list{}", numbers(100))));
+    group.run(&format!("RPUSH list{}", numbers(100)));
     let sort = format!("SORT list BY none{}", " GET #".repeat(200));
     assert!(repeat(&mut group, &sort, 2_000) == too_many_steps());
 
-    group.execute(command(&format!("HSET hash {}b {}", "a".repeat(2_000), "v".repeat(10_000))));
+    group.run(&format!("HSET hash {}b {}", "a".repeat(2_000), "v".repeat(10_000)));
     let scan = command(&format!("HSCAN hash 0 MATCH *{}b", "a".repeat(1_000)));
     let filling = vec![command("HVALS hash"); 110];
     let commands = [vec![set("first", "")], filling, vec![scan; 100]].concat();
@@ -150,7 +149,7 @@ fn the_work_of_a_command_counts_if_its_reply_is_too_large() {
 fn long_members_that_a_command_keeps_in_memory_count() {
     let mut group = Group::with(FEW_STEPS);
     for number in 0..8 {
-        group.execute(command(&format!("ZADD long {number} {number}{}", "x".repeat(400_000))));
+        group.run(&format!("ZADD long {number} {number}{}", "x".repeat(400_000)));
     }
     assert_eq!(execute_late(&mut group, "ZREMRANGEBYRANK long 0 -1"), too_many_steps());
 }
@@ -158,8 +157,8 @@ fn long_members_that_a_command_keeps_in_memory_count() {
 #[test]
 fn a_short_value_does_not_keep_its_long_field_in_memory() {
     let mut group = Group::with(FEW_STEPS);
-    group.execute(command(&format!("HSET hash {} v", "f".repeat(100_000))));
-    let Reply::Array(mut values) = group.execute(command("HVALS hash")) else { panic!("no array") };
+    group.run(&format!("HSET hash {} v", "f".repeat(100_000)));
+    let mut values = elements(group.run("HVALS hash"));
     let Some(Reply::Bytes(value)) = values.pop() else { panic!("no value") };
     let own = Vec::from(value);
     assert!(own == b"v" && own.capacity() < 1_000);
@@ -169,7 +168,7 @@ fn a_short_value_does_not_keep_its_long_field_in_memory() {
 fn the_short_parts_of_a_long_reply_keep_no_records() {
     let mut group = Group::new();
     group.execute(set("string", [b'x'; 4_000]));
-    group.execute(command(&format!("HSET hash f {}", "v".repeat(200))));
+    group.run(&format!("HSET hash f {}", "v".repeat(200)));
     group.execute(set(&"k".repeat(60_000), "v"));
     let long_key = format!("GET {}", "k".repeat(60_000));
     for (line, times) in [("GETRANGE string 0 0", 2_000), ("HKEYS hash", 30_000), (&long_key, 1)] {
@@ -203,7 +202,7 @@ fn the_reaper_limits_its_work_in_a_large_entry() {
 fn the_memory_of_many_open_sets_counts() {
     let mut group =
         Group::with(Limits { value_bytes_max: 1_000, reply_bytes_max: 100_000, ..Limits::default() });
-    group.execute(command(&format!("SADD set{}", numbers(100))));
+    group.run(&format!("SADD set{}", numbers(100)));
     let line = |sets| command(&format!("SINTERSTORE result{}", " set".repeat(sets)));
     let repeated = Command::batch(vec![line(10); 10]);
     assert_eq!(group.execute(repeated), Reply::Array(vec![Reply::Integer(100); 10]));
@@ -213,9 +212,10 @@ fn the_memory_of_many_open_sets_counts() {
 #[test]
 fn a_read_that_computes_for_long_checks_its_time() {
     let mut group = Group::with(FEW_STEPS);
-    group.execute(command(&format!("SADD set{}", numbers(100))));
+    group.run(&format!("SADD set{}", numbers(100)));
+    let mut reader = Spy::on(group.machine.store().clone());
+    reader.is_late = true;
     let read = |sets| {
-        let reader = Late(group.machine.store());
         let read = command(&format!("SINTER{}", " set".repeat(sets)));
         pontoon_kv::read(&reader, &read, &group.machine.read_context())
     };
@@ -226,33 +226,11 @@ fn a_read_that_computes_for_long_checks_its_time() {
 #[test]
 fn a_write_that_computes_for_long_reports_its_progress() {
     let mut group = Group::with(FEW_STEPS);
-    group.execute(command(&format!("SADD set{}", numbers(100))));
+    group.run(&format!("SADD set{}", numbers(100)));
     let session = group.open_server();
     let write = command(&format!("SINTERSTORE result{}", " set".repeat(100)));
     let entry = group.entry(&[plain(session, 1, write)]);
     let mut machine = open(Spy::on(group.machine.store().clone()));
     machine.apply(&[entry]).unwrap();
     assert!(machine.store().reports.get() > 0);
-}
-
-/// A state whose readers have no time left.
-struct Late<'a>(&'a MemStore);
-
-impl Reader for Late<'_> {
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        self.0.get(key)
-    }
-
-    fn scan(
-        &self,
-        from: &[u8],
-        to: &[u8],
-        visit: &mut dyn FnMut(Bytes, Bytes) -> bool,
-    ) -> Result<(), StoreError> {
-        self.0.scan(from, to, visit)
-    }
-
-    fn on_progress(&self) -> Result<(), StoreError> {
-        Err(StoreError::Abandoned)
-    }
 }

@@ -16,6 +16,14 @@ pub use pontoon_random::{Rng, for_seeds};
 
 pub const CALL: CallId = CallId { node: NodeId(1), nonce: 7 };
 
+// The first bytes of store keys, by the kind of their record.
+pub const SESSION: u8 = 1;
+pub const HEAD: u8 = 2;
+pub const CHUNK: u8 = 3;
+pub const EXPIRY: u8 = 5;
+pub const SYSTEM: u8 = 6;
+pub const ORPHAN: u8 = 7;
+
 /// A machine and the log that it is fed from.
 pub struct Group {
     pub machine: Machine<MemStore>,
@@ -33,6 +41,13 @@ impl Group {
         let mut group = Group::new();
         group.set_limits(limits);
         group
+    }
+
+    /// A group whose first entry opens a client's session.
+    pub fn with_session() -> (Group, SessionId) {
+        let mut group = Group::new();
+        let session = group.open();
+        (group, session)
     }
 
     pub fn set_limits(&mut self, limits: Limits) {
@@ -60,6 +75,12 @@ impl Group {
             ms -= step;
         }
         self.clock += ms;
+    }
+
+    /// Lets time pass, and applies an empty entry at its end.
+    pub fn idle(&mut self, ms: u64) {
+        self.pass(ms);
+        self.apply(&[]);
     }
 
     /// Applies one entry.
@@ -128,6 +149,26 @@ impl Group {
         reply
     }
 
+    /// Executes a line of `redis-cli` in the log.
+    pub fn run(&mut self, line: &str) -> Reply {
+        self.execute(command(line))
+    }
+
+    /// Executes a read outside the log.
+    pub fn read(&self, line: &str) -> Reply {
+        self.machine.read(&command(line)).unwrap()
+    }
+
+    /// Executes a read outside the log, and a write in it, as a server does.
+    pub fn serve(&mut self, line: &str) -> Reply {
+        let command = command(line);
+        if command.is_read() { self.machine.read(&command).unwrap() } else { self.execute(command) }
+    }
+
+    pub fn dump(&self, key: &str) -> Bytes {
+        string(self.read(&format!("DUMP {key}")))
+    }
+
     pub fn get(&self, key: &str) -> Reply {
         self.machine.read(&get(key)).unwrap()
     }
@@ -152,7 +193,16 @@ pub fn open<S: Store>(store: S) -> Machine<S> {
 }
 
 pub fn admin(settings: Vec<(Bytes, Bytes)>) -> Proposal {
-    Proposal::Admin { call: CALL, change: Change::Set { settings } }
+    propose(Change::Set { settings })
+}
+
+pub fn propose(change: Change) -> Proposal {
+    Proposal::Admin { call: CALL, change }
+}
+
+/// The entry at `index`, with one proposal and the time 0.
+pub fn entry_at(index: u64, proposal: Proposal) -> Entry {
+    Entry { index: Index(index), term: Term(1), clock: ClusterTime(0), data: Proposals::encode(&[proposal]) }
 }
 
 pub fn members() -> ConfState {
@@ -232,6 +282,18 @@ pub fn value(text: impl AsRef<[u8]>) -> Reply {
     Reply::Bytes(bytes(text))
 }
 
+#[track_caller]
+pub fn elements(reply: Reply) -> Vec<Reply> {
+    let Reply::Array(elements) = reply else { panic!("{reply:?} is no array") };
+    elements
+}
+
+#[track_caller]
+pub fn string(reply: Reply) -> Bytes {
+    let Reply::Bytes(string) = reply else { panic!("{reply:?} is no string") };
+    string
+}
+
 pub fn get(key: &str) -> Command {
     Command::get(bytes(key))
 }
@@ -252,9 +314,19 @@ pub fn del(keys: &[&str]) -> Command {
     Command::del(keys.iter().map(bytes))
 }
 
+pub fn restore(key: &str, payload: &[u8]) -> Command {
+    words(&[&b"RESTORE"[..], key.as_bytes(), b"0", payload])
+}
+
 /// Parses a command as `redis-cli` does, in database 0.
 pub fn command(line: &str) -> Command {
-    Command::parse(Database::default(), &split(line)).unwrap()
+    words(&split(line))
+}
+
+/// Parses the words of a command, in database 0.
+pub fn words(words: &[impl AsRef<[u8]>]) -> Command {
+    let words: Vec<Bytes> = words.iter().map(bytes).collect();
+    Command::parse(Database::default(), &words).unwrap()
 }
 
 /// Splits a line into words. Words in double quotes may contain spaces and escapes.
@@ -299,6 +371,12 @@ pub struct Spy {
     pub visits: Cell<u64>,
     /// Number of calls of `on_progress`.
     pub reports: Cell<u64>,
+    /// Whether readers have no time left.
+    pub is_late: bool,
+    /// Lookups of keys with this end fail.
+    pub failing_suffix: Option<&'static [u8]>,
+    /// The place that a panic hook would have reported at the last failed lookup.
+    pub failure_place: RefCell<Option<String>>,
 }
 
 impl Spy {
@@ -316,6 +394,10 @@ impl Reader for Spy {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         self.asked.set(self.asked.get() + 1);
         self.asked_keys.borrow_mut().insert(bytes(key));
+        if self.failing_suffix.is_some_and(|suffix| key.ends_with(suffix)) {
+            self.failure_place.replace(pontoon_kv::applying());
+            return Err(StoreError::Failed("wrong checksum".to_owned()));
+        }
         self.store.get(key)
     }
 
@@ -334,7 +416,7 @@ impl Reader for Spy {
 
     fn on_progress(&self) -> Result<(), StoreError> {
         self.reports.set(self.reports.get() + 1);
-        Ok(())
+        if self.is_late { Err(StoreError::Abandoned) } else { Ok(()) }
     }
 }
 
