@@ -16,7 +16,7 @@ use std::{
 
 use common::{
     Folder, Model, Rng, contents,
-    server::{NODE, Server, advance, batch_of, entry_at, install, is_junk, junk_at, reset, term_at},
+    server::{NODE, Server, advance, batch_of, entry_at, install, is_junk, junk_at, reset, term_at, trim},
 };
 use pontoon_kv::{Entry, Index, Store};
 use pontoon_replica::{HardState, Persist};
@@ -33,7 +33,7 @@ fn after_kill_9_the_state_equals_the_model() {
     let seed = pontoon_random::fresh_seed();
     let mut random = Rng::new(seed);
     let folder = Folder::new();
-    let data = folder.path().join("data");
+    let data = folder.join("data");
     let (mut durable, mut model) = (Index(0), Model::new());
     let (mut replayed, mut trimmed) = (0, 0);
     for kill in 1..=KILLS {
@@ -139,7 +139,7 @@ fn writes_until_it_is_killed() {
         if turn % 150 == 0 {
             index = install_snapshot(&mut server, &mut model, index);
         }
-        trim(&server, &mut random);
+        trim_durable(&server, &mut random);
     }
 }
 
@@ -154,15 +154,12 @@ fn install_snapshot(server: &mut Server, model: &mut Model, index: u64) -> u64 {
 }
 
 /// Trims the log to a random position in the durable part of the state.
-fn trim(server: &Server, random: &mut Rng) {
+fn trim_durable(server: &Server, random: &mut Rng) {
     while let Ok(notice) = server.notices.try_recv() {
         match notice {
             Notice::Durable(durable) => {
                 let position = durable.0.saturating_sub(random.below(30));
-                server.write(Persist {
-                    trim_to: Some((Index(position), term_at(position))),
-                    ..Persist::default()
-                });
+                server.write(trim(position));
                 server.log.purge().expect("the log purges");
             }
             Notice::Failed(error) => panic!("{error}"),

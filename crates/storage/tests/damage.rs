@@ -17,8 +17,9 @@ use pontoon_storage::{AFTER_DAMAGE, RestoredLog};
 
 use crate::common;
 use crate::common::{
-    Folder, Model, Rng, await_durable, copy, files,
-    server::{GROUP, NODE, Server, advance, batch_of, entry_at, install, junk_at, reset, term_at},
+    Folder, GROUP, Model, Rng, copy, files,
+    server::{NODE, Server, advance, batch_of, entry_at, install, junk_at, reset, term_at, trim},
+    state::flush,
 };
 
 /// Size of log files and memtables.
@@ -53,8 +54,7 @@ fn worked() -> [(Folder, Vec<Contents>); 2] {
     for index in 1..=80 {
         append(&mut server, index);
         if index % 20 == 0 {
-            server.store.handle().request_flush();
-            await_durable(&server.notices, Index(index));
+            flush(&server.store, &server.notices);
             server.write(trim(index - 8));
             server.log.purge().expect("the log purges");
         }
@@ -63,8 +63,7 @@ fn worked() -> [(Folder, Vec<Contents>); 2] {
     install(&mut server, &model, Index(90));
     server.write(reset(90));
     (91..=110).for_each(|index| append(&mut server, index));
-    server.store.handle().request_flush();
-    await_durable(&server.notices, Index(110));
+    flush(&server.store, &server.notices);
     let stored = |server: &Server| server.log.restore(GROUP).expect("the log is restored");
     let mut logs = vec![stored(&server)];
     for persist in writes(111) {
@@ -96,10 +95,6 @@ fn writes(index: u64) -> [Persist; 2] {
     let hard_state = Some(HardState { term: term_at(index), vote: NODE, commit: Index(index - 1) });
     let junk = Persist { entries: vec![junk_at(index)], hard_state, ..Persist::default() };
     [junk, Persist { sync: true, hard_state, entries: vec![entry_at(index)], ..Persist::default() }]
-}
-
-fn trim(index: u64) -> Persist {
-    Persist { trim_to: Some((Index(index), term_at(index))), ..Persist::default() }
 }
 
 #[test]

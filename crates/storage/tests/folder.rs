@@ -7,8 +7,9 @@ use pontoon_replica::Persist;
 use pontoon_storage::{DataFolder, FolderError, Owner};
 
 use crate::common::{
-    Folder, await_durable, files, flip,
+    Folder, files, flip,
     server::{self, Server, batch_of, entry_at},
+    state::flush,
 };
 
 const NODE: NodeId = NodeId(3);
@@ -45,7 +46,7 @@ fn refusal(path: &Path, wanted: &Owner) -> FolderError {
 #[test]
 fn a_new_folder_is_created_and_opens_again() {
     let folder = Folder::new();
-    let path = folder.path().join("deep").join("data");
+    let path = folder.join("deep").join("data");
     let data = open(&path).expect("it is created");
     assert_eq!(data.log(), path.join("log"));
     assert_eq!(data.state(GroupId(1)), path.join("state").join("1"));
@@ -83,7 +84,7 @@ fn other_members_are_refused_with_advice() {
 #[test]
 fn any_damage_to_the_identity_is_refused() {
     let folder = created();
-    let identity = folder.path().join("identity");
+    let identity = folder.join("identity");
     let intact = fs::read(&identity).expect("readable");
     for offset in 0..intact.len() {
         flip(&identity, offset);
@@ -100,7 +101,7 @@ fn a_newer_or_older_format_is_refused() {
         [(9, "format version 9, and"), (3, "format version 3 of an older, unreleased build")]
     {
         let folder = created();
-        let identity = folder.path().join("identity");
+        let identity = folder.join("identity");
         let mut bytes = fs::read(&identity).expect("readable");
         bytes[8] = version;
         let sealed = bytes.len() - 8;
@@ -115,25 +116,25 @@ fn a_newer_or_older_format_is_refused() {
 #[test]
 fn a_folder_with_other_files_is_refused() {
     let folder = Folder::new();
-    fs::write(folder.path().join("thesis.txt"), b"irreplaceable").expect("writable");
+    fs::write(folder.join("thesis.txt"), b"irreplaceable").expect("writable");
     assert!(matches!(refusal(folder.path(), &owner()), FolderError::Foreign(_)));
 }
 
 #[test]
 fn a_data_folder_that_lost_its_identity_is_refused() {
     let folder = created();
-    fs::write(folder.path().join("log/0000000000000001.raftlog"), b"").expect("a log");
-    fs::remove_file(folder.path().join("identity")).expect("removed");
+    fs::write(folder.join("log/0000000000000001.raftlog"), b"").expect("a log");
+    fs::remove_file(folder.join("identity")).expect("removed");
     assert!(matches!(refusal(folder.path(), &owner()), FolderError::Foreign(_)));
 }
 
 #[test]
 fn an_interrupted_first_start_can_be_repeated() {
     let folder = Folder::new();
-    fs::write(folder.path().join("LOCK"), b"").expect("writable");
-    fs::write(folder.path().join("identity.tmp"), b"PNTN").expect("writable");
-    fs::create_dir(folder.path().join("log")).expect("a folder");
-    fs::write(folder.path().join("log/log-secret.tmp"), b"PNTN").expect("writable");
+    fs::write(folder.join("LOCK"), b"").expect("writable");
+    fs::write(folder.join("identity.tmp"), b"PNTN").expect("writable");
+    fs::create_dir(folder.join("log")).expect("a folder");
+    fs::write(folder.join("log/log-secret.tmp"), b"PNTN").expect("writable");
     drop(open(folder.path()).expect("it is created"));
     open(folder.path()).expect("it opens again");
 }
@@ -145,7 +146,7 @@ fn a_server_without_its_log_is_refused() {
         let server = worked(folder.path(), flushed);
         assert_eq!(server.store.durable() > Index(0), flushed);
         drop(server);
-        fs::remove_dir_all(folder.path().join("log")).expect("the log goes");
+        fs::remove_dir_all(folder.join("log")).expect("the log goes");
         let error = refusal(folder.path(), &server::owner());
         assert!(matches!(error, FolderError::MissingLog(_)), "{error}");
     }
@@ -158,8 +159,8 @@ fn a_log_of_another_folder_is_refused() {
         drop(worked(folder.path(), false));
         folder
     });
-    fs::remove_dir_all(mine.path().join("log")).expect("the log goes");
-    fs::rename(other.path().join("log"), mine.path().join("log")).expect("the other log comes");
+    fs::remove_dir_all(mine.join("log")).expect("the log goes");
+    fs::rename(other.join("log"), mine.join("log")).expect("the other log comes");
     let error = refusal(mine.path(), &server::owner());
     assert!(matches!(error, FolderError::OtherLog(_)), "{error}");
 }
@@ -170,8 +171,7 @@ fn worked(folder: &Path, flushed: bool) -> Server {
     server.write(Persist { sync: true, entries: vec![entry_at(1)], ..Persist::default() });
     server.store.write(Index(1), batch_of(&entry_at(1))).expect("the state accepts it");
     if flushed {
-        server.store.handle().request_flush();
-        await_durable(&server.notices, Index(1));
+        flush(&server.store, &server.notices);
     }
     server
 }
@@ -179,7 +179,7 @@ fn worked(folder: &Path, flushed: bool) -> Server {
 #[test]
 fn a_path_that_cannot_be_a_folder_is_refused() {
     let folder = Folder::new();
-    let file = folder.path().join("file");
+    let file = folder.join("file");
     fs::write(&file, b"").expect("writable");
     assert!(matches!(refusal(&file, &owner()), FolderError::NotAFolder(_)));
     assert!(matches!(refusal(&file.join("below"), &owner()), FolderError::NotAFolder(_)));
@@ -197,11 +197,11 @@ fn a_folder_without_permission_is_refused() {
 #[test]
 fn a_folder_that_is_deleted_or_replaced_is_noticed() {
     let folder = Folder::new();
-    let path = folder.path().join("data");
+    let path = folder.join("data");
     let data = open(&path).expect("a new folder");
     let watch = data.watch().expect("the folder exists");
     assert_eq!(watch.check(), Ok(()));
-    fs::rename(&path, folder.path().join("moved")).expect("a folder can be moved");
+    fs::rename(&path, folder.join("moved")).expect("a folder can be moved");
     assert!(watch.check().expect_err("it's gone").contains("was deleted or replaced"));
     open(&path).expect("another folder");
     assert!(watch.check().is_err());

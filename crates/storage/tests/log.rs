@@ -1,7 +1,5 @@
 //! The log: written entries are there after a restart, and trims, resets and purges keep the rest.
 
-#![allow(clippy::print_stdout, reason = "shows a failing seed")]
-
 use std::{
     fs,
     ops::RangeInclusive,
@@ -10,17 +8,17 @@ use std::{
 };
 
 use pontoon_kv::{Entry, Index, Term};
-use pontoon_random::Rng;
+use pontoon_random::{Rng, for_seeds};
 use pontoon_replica::Persist;
 use pontoon_storage::log::{Log, LogOptions};
 
-use crate::common::{Folder, copy, log::*};
+use crate::common::{Folder, GROUP, copy, log::*};
 
 #[test]
 fn a_new_log_is_empty() {
     let folder = Folder::new();
-    let log = open(&folder.path().join("log"));
-    assert!(log.restore(GROUP).expect("a restored log").is_blank());
+    let log = open(&folder.join("log"));
+    assert!(restore(&log).is_blank());
     assert!(log.groups().is_empty());
 }
 
@@ -28,11 +26,8 @@ fn a_new_log_is_empty() {
 fn hard_state_and_entries_come_back_after_a_restart() {
     let folder = Folder::new();
     let state = hard_state(3, 2, 4);
-    {
-        let log = open(folder.path());
-        write(&log, Persist { hard_state: Some(state), ..append(entries(1..=5, 3, 100)) });
-    }
-    let restored = open(folder.path()).restore(GROUP).expect("a restored log");
+    write(&open(folder.path()), Persist { hard_state: Some(state), ..append(entries(1..=5, 3, 100)) });
+    let restored = restore(&open(folder.path()));
     assert_eq!(restored.hard_state, state);
     assert_eq!(restored.trimmed, (Index(0), Term(0)));
     assert_eq!(restored.entries, entries(1..=5, 3, 100));
@@ -58,29 +53,27 @@ fn the_files_of_a_new_log_do_not_grow() {
 fn entries_replace_all_from_the_first_ones_index_on() {
     let folder = Folder::new();
     let expected = [entries(1..=3, 1, 10), entries(4..=5, 2, 10)].concat();
-    {
-        let log = open(folder.path());
-        write(&log, append(entries(1..=9, 1, 10)));
-        write(&log, append(entries(4..=5, 2, 10)));
-        assert_eq!(log.restore(GROUP).expect("a restored log").entries, expected);
-    }
-    assert_eq!(open(folder.path()).restore(GROUP).expect("a restored log").entries, expected);
+    let log = open(folder.path());
+    write(&log, append(entries(1..=9, 1, 10)));
+    write(&log, append(entries(4..=5, 2, 10)));
+    assert_eq!(restore(&log).entries, expected);
+    drop(log);
+    assert_eq!(restore(&open(folder.path())).entries, expected);
 }
 
 #[test]
 fn several_persists_in_a_write_take_effect_in_order() {
     let folder = Folder::new();
-    {
-        let log = open(folder.path());
-        let steps = [
-            append(entries(1..=9, 1, 10)),
-            append(entries(4..=7, 2, 10)),
-            trim(5, 2),
-            append(entries(7..=8, 3, 10)),
-        ];
-        log.write(&steps.map(|step| (GROUP, step))).expect("the log accepts the write");
-    }
-    let restored = open(folder.path()).restore(GROUP).expect("a restored log");
+    let log = open(folder.path());
+    let steps = [
+        append(entries(1..=9, 1, 10)),
+        append(entries(4..=7, 2, 10)),
+        trim(5, 2),
+        append(entries(7..=8, 3, 10)),
+    ];
+    log.write(&steps.map(|step| (GROUP, step))).expect("the log accepts the write");
+    drop(log);
+    let restored = restore(&open(folder.path()));
     assert_eq!(restored.trimmed, (Index(5), Term(2)));
     assert_eq!(restored.entries, [entries(6..=6, 2, 10), entries(7..=8, 3, 10)].concat());
 }
@@ -88,17 +81,16 @@ fn several_persists_in_a_write_take_effect_in_order() {
 #[test]
 fn a_trimmed_log_remembers_the_position_before_its_first_entry() {
     let folder = Folder::new();
-    {
-        let log = open(folder.path());
-        write(&log, append(entries(1..=9, 4, 10)));
-        write(&log, trim(9, 4));
-        assert_eq!(log.read(GROUP, Index(3), Index(7), 1000), Ok(Vec::new()));
-    }
     let log = open(folder.path());
-    let restored = log.restore(GROUP).expect("a restored log");
+    write(&log, append(entries(1..=9, 4, 10)));
+    write(&log, trim(9, 4));
+    assert_eq!(log.read(GROUP, Index(3), Index(7), 1000), Ok(Vec::new()));
+    drop(log);
+    let log = open(folder.path());
+    let restored = restore(&log);
     assert_eq!((restored.trimmed, restored.last()), ((Index(9), Term(4)), (Index(9), Term(4))));
     write(&log, append(entries(10..=11, 4, 10)));
-    assert_eq!(indexes(&log.restore(GROUP).expect("a restored log")), [10, 11]);
+    assert_eq!(indexes(&restore(&log)), [10, 11]);
 }
 
 #[test]
@@ -118,23 +110,19 @@ fn a_reset_log_starts_after_the_snapshot() {
     for position in [50, 5] {
         let folder = Folder::new();
         let state = hard_state(7, 1, 3);
-        {
-            let log = open(folder.path());
-            write(&log, Persist { hard_state: Some(state), ..append(entries(1..=20, 1, 10)) });
-            write(
-                &log,
-                Persist { sync: true, reset_to: Some((Index(position), Term(6))), ..Persist::default() },
-            );
-            let restored = log.restore(GROUP).expect("a restored log");
-            assert_eq!((restored.hard_state, restored.last()), (state, (Index(position), Term(6))));
-        }
-        {
-            let log = open(folder.path());
-            let restored = log.restore(GROUP).expect("a restored log");
-            assert_eq!((restored.hard_state, restored.last()), (state, (Index(position), Term(6))));
-            write(&log, append(entries(position + 1..=position + 2, 7, 10)));
-        }
-        let restored = open(folder.path()).restore(GROUP).expect("a restored log");
+        let log = open(folder.path());
+        write(&log, Persist { hard_state: Some(state), ..append(entries(1..=20, 1, 10)) });
+        let reset_to = Some((Index(position), Term(6)));
+        write(&log, Persist { sync: true, reset_to, ..Persist::default() });
+        let restored = restore(&log);
+        assert_eq!((restored.hard_state, restored.last()), (state, (Index(position), Term(6))));
+        drop(log);
+        let log = open(folder.path());
+        let restored = restore(&log);
+        assert_eq!((restored.hard_state, restored.last()), (state, (Index(position), Term(6))));
+        write(&log, append(entries(position + 1..=position + 2, 7, 10)));
+        drop(log);
+        let restored = restore(&open(folder.path()));
         assert_eq!(restored.entries, entries(position + 1..=position + 2, 7, 10));
     }
 }
@@ -142,26 +130,24 @@ fn a_reset_log_starts_after_the_snapshot() {
 #[test]
 fn a_reset_may_contain_the_first_entries() {
     let folder = Folder::new();
-    {
-        let log = open(folder.path());
-        write(&log, append(entries(1..=20, 1, 10)));
-        write(&log, Persist { reset_to: Some((Index(10), Term(2))), ..append(entries(11..=12, 3, 10)) });
-    }
-    assert_eq!(open(folder.path()).restore(GROUP).expect("a restored log").entries, entries(11..=12, 3, 10));
+    let log = open(folder.path());
+    write(&log, append(entries(1..=20, 1, 10)));
+    write(&log, Persist { reset_to: Some((Index(10), Term(2))), ..append(entries(11..=12, 3, 10)) });
+    drop(log);
+    assert_eq!(restore(&open(folder.path())).entries, entries(11..=12, 3, 10));
 }
 
 #[test]
 fn groups_are_separate() {
     let folder = Folder::new();
-    {
-        let log = open(folder.path());
-        log.write(&[(GROUP, append(entries(1..=3, 1, 10))), (OTHER, append(entries(1..=5, 2, 10)))])
-            .expect("a write");
-        log.write(&[(OTHER, trim(4, 2))]).expect("a write");
-    }
+    let log = open(folder.path());
+    log.write(&[(GROUP, append(entries(1..=3, 1, 10))), (OTHER, append(entries(1..=5, 2, 10)))])
+        .expect("a write");
+    log.write(&[(OTHER, trim(4, 2))]).expect("a write");
+    drop(log);
     let log = open(folder.path());
     assert_eq!(log.groups(), [GROUP, OTHER]);
-    assert_eq!(log.restore(GROUP).expect("a restored log").entries, entries(1..=3, 1, 10));
+    assert_eq!(restore(&log).entries, entries(1..=3, 1, 10));
     assert_eq!(log.restore(OTHER).expect("a restored log").entries, entries(5..=5, 2, 10));
 }
 
@@ -191,10 +177,7 @@ const SEEDS: u64 = 12;
 
 #[test]
 fn a_long_log_survives_trims_purges_resets_and_restarts() {
-    for seed in 1..=SEEDS {
-        println!("seed {seed}");
-        run_random_steps(seed);
-    }
+    for_seeds(1..SEEDS + 1, run_random_steps);
 }
 
 fn run_random_steps(seed: u64) {
@@ -240,20 +223,12 @@ fn run_random_steps(seed: u64) {
             }
             _ => {
                 let crashed = copy(folder.path());
-                let restored = open(crashed.path()).restore(GROUP).expect("a restored log");
-                assert_eq!(
-                    (restored.trimmed, restored.entries),
-                    (trimmed, model.clone()),
-                    "seed {seed}, step {step}, crashed"
-                );
+                let restored = restore(&open(crashed.path()));
+                assert_eq!((restored.trimmed, &restored.entries), (trimmed, &model), "step {step}, crashed");
             }
         }
-        let restored = log.restore(GROUP).expect("a restored log");
-        assert_eq!(
-            (restored.trimmed, restored.entries),
-            (trimmed, model.clone()),
-            "seed {seed}, step {step}"
-        );
+        let restored = restore(&log);
+        assert_eq!((restored.trimmed, &restored.entries), (trimmed, &model), "step {step}");
     }
 }
 
@@ -279,18 +254,17 @@ fn the_disk_use_of_a_trimmed_log_is_bounded() {
 fn a_purge_keeps_the_hard_state_of_an_idle_group() {
     let folder = Folder::new();
     let state = hard_state(9, 3, 0);
-    {
-        let log = open(folder.path());
-        log.write(&[(OTHER, Persist { sync: true, hard_state: Some(state), ..Persist::default() })])
-            .expect("a write");
-        for index in 1..=300 {
-            write(&log, append(entries(index..=index, 1, 4000)));
-            write(&log, trim(index, 1));
-            log.purge().expect("the log purges");
-        }
-        let first_file = append_files(folder.path()).remove(0);
-        assert!(!first_file.ends_with("0000000000000001.raftlog"), "nothing was purged: {first_file:?}");
+    let log = open(folder.path());
+    log.write(&[(OTHER, Persist { sync: true, hard_state: Some(state), ..Persist::default() })])
+        .expect("a write");
+    for index in 1..=300 {
+        write(&log, append(entries(index..=index, 1, 4000)));
+        write(&log, trim(index, 1));
+        log.purge().expect("the log purges");
     }
+    let first_file = append_files(folder.path()).remove(0);
+    assert!(!first_file.ends_with("0000000000000001.raftlog"), "nothing was purged: {first_file:?}");
+    drop(log);
     assert_eq!(open(folder.path()).restore(OTHER).expect("a restored log").hard_state, state);
 }
 
@@ -356,7 +330,7 @@ fn entries_can_be_replaced_while_files_are_purged() {
             }
             purge.join().expect("the purge ends").expect("the log purges");
         });
-        let restored = log.restore(GROUP).expect("a restored log");
+        let restored = restore(&log);
         assert!(restored.entries.ends_with(&entries(3..=14, term)), "the log has other entries");
     }
     let first_file = append_files(folder.path()).remove(0);

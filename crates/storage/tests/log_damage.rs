@@ -6,7 +6,7 @@ use pontoon_kv::Index;
 use pontoon_replica::Persist;
 use pontoon_storage::log::{Log, OpenError, WriteError};
 
-use crate::common::{Folder, copy, files, flip, log::*};
+use crate::common::{Folder, GROUP, copy, files, flip, log::*};
 
 #[test]
 fn a_torn_tail_is_truncated() {
@@ -28,14 +28,10 @@ fn a_torn_tail_is_truncated() {
         }
         fs::write(&file, bytes).expect("writable");
         let log = open(crashed.path());
-        assert_eq!(
-            indexes(&log.restore(GROUP).expect("a restored log")),
-            [1, 2, 3],
-            "cut at {cut} of {full}"
-        );
+        assert_eq!(indexes(&restore(&log)), [1, 2, 3], "cut at {cut} of {full}");
         write(&log, append(entries(4..=4, 2, 10)));
         drop(log);
-        assert_eq!(indexes(&open(crashed.path()).restore(GROUP).expect("a restored log")), [1, 2, 3, 4]);
+        assert_eq!(indexes(&restore(&open(crashed.path()))), [1, 2, 3, 4]);
     }
 }
 
@@ -104,15 +100,15 @@ fn any_damage_to_entries_that_a_purge_copied_is_refused() {
     write(&log, trim(10, 1));
     log.purge().expect("the log purges");
     let name = "0000000000000001.rewrite";
-    let end = end_of_data(&folder.path().join(name));
+    let end = end_of_data(&folder.join(name));
     assert!(end > 4000, "the purge kept entries");
     for offset in (0..end).step_by(97).chain([end - 1]) {
         let crashed = copy(folder.path());
-        flip(&crashed.path().join(name), offset);
+        flip(&crashed.join(name), offset);
         assert!(Log::open(crashed.path(), small()).is_err(), "byte {offset} is damaged, and the log opens");
     }
     let crashed = copy(folder.path());
-    fs::remove_file(crashed.path().join(name)).expect("the file goes");
+    fs::remove_file(crashed.join(name)).expect("the file goes");
     assert!(matches!(Log::open(crashed.path(), small()), Err(OpenError::Missing { .. })));
 }
 
@@ -121,7 +117,7 @@ fn a_log_without_its_secret_or_its_only_file_is_refused() {
     for gone in ["log-secret", "0000000000000001.raftlog"] {
         let folder = Folder::new();
         drop(open(folder.path()));
-        fs::remove_file(folder.path().join(gone)).expect("the file goes");
+        fs::remove_file(folder.join(gone)).expect("the file goes");
         assert!(matches!(Log::open(folder.path(), small()), Err(OpenError::Missing { .. })), "{gone}");
     }
 }
@@ -140,7 +136,7 @@ fn only_unsynced_writes_can_be_lost() {
     let mut bytes = fs::read(&file).expect("readable");
     bytes[durable..middle].fill(0);
     fs::write(&file, bytes).expect("writable");
-    assert_eq!(indexes(&open(crashed.path()).restore(GROUP).expect("a restored log")), [1, 2, 3]);
+    assert_eq!(indexes(&restore(&open(crashed.path()))), [1, 2, 3]);
 }
 
 #[test]
@@ -153,18 +149,18 @@ fn an_interrupted_rotation_is_recovered() {
         let file = newest_file(crashed.path());
         let data = end_of_data(&file) as u64;
         fs::File::options().write(true).open(&file).expect("the file").set_len(data).expect("writable");
-        fs::write(crashed.path().join("0000000000000002.raftlog"), leftover).expect("writable");
-        assert_eq!(indexes(&open(crashed.path()).restore(GROUP).expect("a restored log")), [1, 2, 3]);
+        fs::write(crashed.join("0000000000000002.raftlog"), leftover).expect("writable");
+        assert_eq!(indexes(&restore(&open(crashed.path()))), [1, 2, 3]);
     }
 }
 
 #[test]
 fn after_a_failed_write_the_log_refuses_all_others() {
     let folder = Folder::new();
-    let path = folder.path().join("log");
+    let path = folder.join("log");
     let log = open(&path);
     write(&log, append(entries(1..=1, 1, 100)));
-    fs::rename(&path, folder.path().join("elsewhere")).expect("renamed");
+    fs::rename(&path, folder.join("elsewhere")).expect("renamed");
     let failed =
         (2..100).find_map(|index| log.write(&[(GROUP, append(entries(index..=index, 1, 9000)))]).err());
     assert!(matches!(failed, Some(WriteError::Failed(_))), "{failed:?}");
@@ -189,12 +185,12 @@ fn a_commit_index_beyond_the_end_is_refused() {
 fn a_gap_between_state_and_log_is_refused() {
     let folder = Folder::new();
     let log = open(folder.path());
-    let blank = log.restore(GROUP).expect("a restored log");
+    let blank = restore(&log);
     assert_eq!(blank.check_continues(GROUP, Index(0)), Ok(()));
     assert!(blank.check_continues(GROUP, Index(5)).is_err(), "the log is lost");
     write(&log, Persist { hard_state: Some(hard_state(1, 1, 0)), ..append(entries(1..=9, 1, 10)) });
     write(&log, trim(5, 1));
-    let trimmed = log.restore(GROUP).expect("a restored log");
+    let trimmed = restore(&log);
     assert!(trimmed.check_continues(GROUP, Index(4)).is_err(), "entry 5 is lost");
     for applied in [5, 7, 9, 20] {
         assert_eq!(trimmed.check_continues(GROUP, Index(applied)), Ok(()));

@@ -10,7 +10,7 @@ use pontoon_replica::Persist;
 use pontoon_storage::Log;
 
 use crate::common::{
-    Folder, copy, flip,
+    Folder, GROUP, copy, flip,
     forged::{forged_batch, forged_value},
     log::*,
 };
@@ -65,5 +65,5 @@ fn values_in_recycled_files_have_no_effect_after_a_crash() {
         let crashed = copy(folder.path());
         assert_eq!(open(crashed.path()).restore(GROUP), log.restore(GROUP), "after entry {index}");
     }
-    assert!(!folder.path().join("0000000000000001.raftlog").exists(), "the first file was recycled");
+    assert!(!folder.join("0000000000000001.raftlog").exists(), "the first file was recycled");
 }

@@ -1,112 +1,49 @@
 //! New clusters begin with the data of a backup, or of the last server of an old cluster.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
+use std::{fs, path::Path};
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Applied, CallId, ClusterTime, Command, ConfState, Entry, FolderId, GroupId, Index, Levels, Machine,
-    NodeId, Outcome, Proposal, Proposals, Seq, SessionId, SessionKind, SnapshotWriter, Term, state_hash,
+    Applied, Command, ConfState, FolderId, Index, Levels, Machine, NodeId, SnapshotWriter, Term, state_hash,
 };
-use pontoon_replica::{HardState, Persist};
 use pontoon_storage::{
     DataFolder, FolderError, Log, LogOptions, Owner, StateOptions, StateStore, StoppedServer,
     backup::{self, BackupReader, Header},
     new_cluster::{self, Founder},
 };
 
-use crate::common::{Folder, Model, contents, files, flip, ignore_notices};
+use crate::common::{Folder, GROUP, Model, contents, files, flip, member::Member, state::open_with};
 
-const GROUP: GroupId = GroupId(1);
-const CALL: CallId = CallId { node: NodeId(1), nonce: 1 };
-
-fn owner() -> Owner {
-    Owner { node: NodeId(2), founders: [1, 2, 3].map(NodeId).into(), cluster: "shop".to_string() }
+fn start_member(path: &Path) -> Member {
+    let options = StateOptions { memtable_bytes: 256 << 10, ..StateOptions::default() };
+    Member::start(path, LogOptions::for_trim_bytes(Some(0)), options)
 }
 
-/// A member that writes each entry to its log, and applies the committed ones.
-struct Server {
-    log: Log,
-    machine: Machine<StateStore>,
-    last: u64,
-    session: SessionId,
-    seq: u64,
-    _folder: DataFolder,
+/// Writes keys with short and with long values.
+fn fill(server: &mut Member, keys: usize) {
+    for number in 0..keys {
+        server.execute(Command::set(format!("key-{number}"), vec![number as u8; number % 7 * 1500]));
+    }
 }
 
-impl Server {
-    fn start(path: &Path) -> Server {
-        let folder = DataFolder::open(path, &owner(), FolderId(7)).expect("a new folder");
-        let log = Log::open(&folder.log(), LogOptions::for_trim_bytes(Some(0))).expect("a log");
-        let options = StateOptions { memtable_bytes: 256 << 10, ..StateOptions::default() };
-        let state =
-            StateStore::open(&folder.state(GROUP), GROUP, options, ignore_notices()).expect("a state");
-        let founding = Applied::founding(owner().founders);
-        let machine = Machine::open(state, founding.clone()).expect("an empty machine");
-        let continued = Persist::continue_state(&founding, HardState::default());
-        log.write(&[(GROUP, continued)]).expect("the log is writable");
-        let mut server = Server { log, machine, last: 1, session: SessionId(0), seq: 0, _folder: folder };
-        let open = Proposal::Open { call: CALL, kind: SessionKind::Server, random: 3 };
-        let opened = server.commit(Proposals::encode(&[open]));
-        let [Outcome::Opened(session)] = opened[..] else { panic!("no session: {opened:?}") };
-        server.session = session;
-        server
+/// Writes a backup while the server goes on. Returns the state that it has.
+fn back_up(server: &mut Member, file: &Path) -> Model {
+    let view = server.machine.view();
+    let expected = contents(&view);
+    let header = Header { cluster: "shop".to_string(), time_ms: 1 << 40, program: "0.1.0".to_string() };
+    let mut bytes = header.to_bytes();
+    let mut snapshot = SnapshotWriter::new(view, GROUP).expect("the state isn't empty");
+    while let Some(block) = snapshot.next_block().expect("the view is readable") {
+        bytes.extend(block);
+        fill(server, 10);
     }
-
-    fn append(&mut self, data: Bytes) -> Entry {
-        self.last += 1;
-        let entry = Entry { index: Index(self.last), term: Term(1), clock: ClusterTime(self.last), data };
-        let persist = Persist { sync: true, entries: vec![entry.clone()], ..Persist::default() };
-        self.log.write(&[(GROUP, persist)]).expect("the log is writable");
-        entry
-    }
-
-    fn commit(&mut self, data: Bytes) -> Vec<Outcome> {
-        let entry = self.append(data);
-        let outcomes = self.machine.apply(&[entry]).expect("the entry is applied");
-        outcomes.into_iter().map(|(_, outcome)| outcome).collect()
-    }
-
-    fn set(&mut self, key: &str, value: impl Into<Bytes>) -> Bytes {
-        self.seq += 1;
-        let command = Command::set(key.to_owned(), value);
-        let (session, seq) = (self.session, Seq(self.seq));
-        Proposals::encode(&[Proposal::Server { session, seq, ack: seq, attempt: 0, write_id: None, command }])
-    }
-
-    /// Writes keys with short and with long values.
-    fn fill(&mut self, keys: std::ops::Range<usize>) {
-        for number in keys {
-            let entry = self.set(&format!("key-{number}"), vec![number as u8; number % 7 * 1500]);
-            self.commit(entry);
-        }
-    }
-
-    /// Writes a backup while the server goes on. Returns the state that it has.
-    fn back_up(&mut self, file: &Path) -> Model {
-        let view = self.machine.view();
-        let expected = contents(&view);
-        let header = Header { cluster: "shop".to_string(), time_ms: 1 << 40, program: "0.1.0".to_string() };
-        let mut bytes = header.to_bytes();
-        let mut snapshot = SnapshotWriter::new(view, GROUP).expect("the state isn't empty");
-        while let Some(block) = snapshot.next_block().expect("the view is readable") {
-            bytes.extend(block);
-            self.fill(0..10);
-        }
-        fs::write(file, bytes).expect("the backup is written");
-        expected
-    }
+    fs::write(file, bytes).expect("the backup is written");
+    expected
 }
 
 fn restore(file: &Path, data: &Path) -> Result<Founder, new_cluster::Error> {
-    new_cluster::restore(
-        BackupReader::new(fs::File::open(file).expect("a file"), GROUP)?,
-        data,
-        GROUP,
-        |findings| *findings == pontoon_kv::Findings::default(),
-    )
+    let backup = BackupReader::new(fs::File::open(file).expect("a file"), GROUP)?;
+    new_cluster::restore(backup, data, GROUP, |findings| *findings == pontoon_kv::Findings::default())
 }
 
 /// Keys, values and chunks of a state, without the records about the cluster.
@@ -118,8 +55,8 @@ fn data_of(state: &Model) -> Model {
 /// Opens the folder as its server would, and returns the server's machine.
 fn start(data: &Path, founder: &Founder) -> (Machine<StateStore>, DataFolder) {
     let folder = DataFolder::open(data, &founder.owner, FolderId(0)).expect("it is the server's folder");
-    let state = StateStore::open(&folder.state(GROUP), GROUP, StateOptions::default(), ignore_notices());
-    let machine = Machine::open(state.expect("the state opens"), Applied::default()).expect("it is intact");
+    let state = open_with(&folder.state(GROUP), StateOptions::default());
+    let machine = Machine::open(state, Applied::default()).expect("it is intact");
     let log = Log::open(&folder.log(), LogOptions::for_trim_bytes(None)).expect("the log opens");
     let log = log.restore(GROUP).expect("the log is intact");
     let Applied { index, term, ref conf_state, .. } = *machine.applied();
@@ -130,24 +67,10 @@ fn start(data: &Path, founder: &Founder) -> (Machine<StateStore>, DataFolder) {
     (machine, folder)
 }
 
-struct Paths {
-    folder: Folder,
-}
-
-impl Paths {
-    fn new() -> Paths {
-        Paths { folder: Folder::in_memory() }
-    }
-
-    fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
-    }
-}
-
 #[test]
 fn a_new_cluster_has_one_member_and_the_highest_level() {
-    let paths = Paths::new();
-    let data = paths.path("new");
+    let folder = Folder::in_memory();
+    let data = folder.join("new");
     let founder = new_cluster::create("shop".to_string(), &data, GROUP).expect("a new folder");
     let owner = Owner { node: NodeId(1), founders: [NodeId(1)].into(), cluster: "shop".to_string() };
     assert_eq!(founder.owner, owner);
@@ -159,13 +82,13 @@ fn a_new_cluster_has_one_member_and_the_highest_level() {
 
 #[test]
 fn a_backup_has_the_state_of_its_index_and_is_restored() {
-    let paths = Paths::new();
-    let (old, file, new) = (paths.path("old"), paths.path("backup"), paths.path("new"));
-    let mut server = Server::start(&old);
-    server.fill(0..300);
+    let folder = Folder::in_memory();
+    let (old, file, new) = (folder.join("old"), folder.join("backup"), folder.join("new"));
+    let mut server = start_member(&old);
+    fill(&mut server, 300);
     let hash = state_hash(&server.machine.view()).expect("the state is readable");
     let applied = server.machine.applied().clone();
-    let expected = server.back_up(&file);
+    let expected = back_up(&mut server, &file);
 
     let verified = backup::verify(&file, GROUP).expect("the backup is intact");
     assert_eq!((verified.state_hash, &verified.applied), (hash, &applied));
@@ -185,11 +108,11 @@ fn a_backup_has_the_state_of_its_index_and_is_restored() {
 
 #[test]
 fn a_damaged_backup_is_refused_and_leaves_no_data() {
-    let paths = Paths::new();
-    let (file, damaged, new) = (paths.path("backup"), paths.path("damaged"), paths.path("new"));
-    let mut server = Server::start(&paths.path("old"));
-    server.fill(0..100);
-    server.back_up(&file);
+    let folder = Folder::in_memory();
+    let (file, damaged, new) = (folder.join("backup"), folder.join("damaged"), folder.join("new"));
+    let mut server = start_member(&folder.join("old"));
+    fill(&mut server, 100);
+    back_up(&mut server, &file);
     let bytes = fs::read(&file).unwrap();
     assert!(bytes.len() > 400 << 10, "several blocks");
     let assert_refused = |case: &str| {
@@ -212,15 +135,15 @@ fn a_damaged_backup_is_refused_and_leaves_no_data() {
 
 #[test]
 fn an_interrupted_restore_can_be_repeated_but_not_started() {
-    let paths = Paths::new();
-    let (file, done) = (paths.path("backup"), paths.path("done"));
-    let mut server = Server::start(&paths.path("old"));
-    server.fill(0..20);
-    server.back_up(&file);
+    let folder = Folder::in_memory();
+    let (file, done) = (folder.join("backup"), folder.join("done"));
+    let mut server = start_member(&folder.join("old"));
+    fill(&mut server, 20);
+    back_up(&mut server, &file);
     let founder = restore(&file, &done).expect("the backup is restored");
     // The steps in which the files of a restore appear in the data folder.
     for moved in [&[][..], &["state"], &["state", "log"]] {
-        let new = paths.path(&format!("new-{}", moved.len()));
+        let new = folder.join(&format!("new-{}", moved.len()));
         fs::create_dir_all(new.join("unfinished")).unwrap();
         for (path, contents) in files(&done) {
             let path = path.strip_prefix(&done).unwrap();
@@ -239,15 +162,15 @@ fn an_interrupted_restore_can_be_repeated_but_not_started() {
 
 #[test]
 fn a_recovery_keeps_the_uncommitted_end_and_changes_nothing() {
-    let paths = Paths::new();
-    let (old, new) = (paths.path("old"), paths.path("new"));
-    let mut server = Server::start(&old);
+    let folder = Folder::in_memory();
+    let (old, new) = (folder.join("old"), folder.join("new"));
+    let mut server = start_member(&old);
     let refused = StoppedServer::open(&old, GROUP).err().expect("the server runs");
     assert!(refused.to_string().contains("stop that server"), "{refused}");
     // Some of it is flushed, and the rest is in the log only.
-    server.fill(0..500);
+    fill(&mut server, 500);
     server.append(ConfState::of_voters([NodeId(2), NodeId(9)]).to_payload());
-    let uncommitted = server.set("uncommitted", "kept");
+    let uncommitted = server.next_request(Command::set("uncommitted", "kept"));
     server.append(uncommitted);
     let last = server.last;
     drop(server);
@@ -275,10 +198,10 @@ fn a_recovery_keeps_the_uncommitted_end_and_changes_nothing() {
 
 #[test]
 fn a_server_that_has_flushed_nothing_is_recovered_from_its_log() {
-    let paths = Paths::new();
-    let (old, new) = (paths.path("old"), paths.path("new"));
-    let mut server = Server::start(&old);
-    server.fill(0..3);
+    let folder = Folder::in_memory();
+    let (old, new) = (folder.join("old"), folder.join("new"));
+    let mut server = start_member(&old);
+    fill(&mut server, 3);
     drop(server);
     let survivor = StoppedServer::open(&old, GROUP).expect("the server has stopped");
     assert!(!survivor.has_state);

@@ -7,9 +7,8 @@ use pontoon_kv::{Index, Reader, Store, WriteBatch};
 use pontoon_storage::{StateOptions, StateStore};
 
 use crate::common::{
-    Folder, Model, Rng, apply, await_durable, await_none, contents, copy, files, ignore_notices, notices,
-    random_batch, random_value,
-    state::{GROUP, await_space, open, put, small},
+    Folder, Model, Rng, apply, await_durable, await_none, contents, copy, files, random_batch, random_value,
+    state::{await_space, flush, open, open_with, open_with_notices, put, small, write},
 };
 
 fn pairs(model: &Model) -> Vec<(Bytes, Bytes)> {
@@ -19,7 +18,7 @@ fn pairs(model: &Model) -> Vec<(Bytes, Bytes)> {
 #[test]
 fn a_new_state_is_empty() {
     let folder = Folder::new();
-    let store = open(&folder.path().join("state").join("1"));
+    let store = open(&folder.join("state").join("1"));
     assert_eq!((store.applied(), store.durable()), (Index(0), Index(0)));
     assert_eq!(contents(&store), Model::new());
     assert_eq!(store.get(b"\x01missing").expect("readable"), None);
@@ -64,9 +63,8 @@ fn the_space_of_few_long_records_comes_back_by_itself() {
 
 /// Flushes 5,000 short records and 2 MB of long ones, then replaces the long ones with `stub`.
 fn with_few_long_records_shrunk(folder: &Path, stub: Option<&'static str>) -> StateStore {
-    let (notify, heard) = notices();
     let options = StateOptions { memtable_bytes: 256 << 10, ..small() };
-    let mut store = StateStore::open(folder, GROUP, options, notify).expect("the state opens");
+    let (mut store, heard) = open_with_notices(folder, options);
     let key = |number: u64| Bytes::from(format!("\x01key{number}"));
     let mut random = Rng::new(1);
     let record = |number| (key(number), Some(random.bytes(if number < 500 { 4000 } else { 20 }).into()));
@@ -83,7 +81,7 @@ fn with_few_long_records_shrunk(folder: &Path, stub: Option<&'static str>) -> St
 fn many_removed_keys_are_flushed() {
     let folder = Folder::new();
     let options = StateOptions { memtable_bytes: 48 << 20, ..small() };
-    let mut store = StateStore::open(folder.path(), GROUP, options, ignore_notices()).expect("it opens");
+    let mut store = open_with(folder.path(), options);
     let batch = |record: Option<&'static str>| -> WriteBatch {
         (0..60_000).map(|number| (format!("\x01key{number}").into(), record.map(Bytes::from))).collect()
     };
@@ -96,8 +94,7 @@ fn many_removed_keys_are_flushed() {
 #[test]
 fn a_scan_finds_a_new_record_among_many_removed_ones() {
     let folder = Folder::new();
-    let mut store =
-        StateStore::open(folder.path(), GROUP, StateOptions::default(), ignore_notices()).expect("it opens");
+    let mut store = open_with(folder.path(), StateOptions::default());
     let removed = (0..5_000).map(|number| (format!("\x01key{number}").into(), None));
     store.write(Index(1), removed.collect()).expect("the store accepts it");
     assert_eq!(contents(&store), Model::new());
@@ -199,15 +196,13 @@ fn recently_written_and_read_records_are_cached() {
 #[test]
 fn a_long_record_is_cached_after_a_read() {
     let folder = Folder::new();
-    let (notify, heard) = notices();
     let options = StateOptions { cache_bytes: 8 << 20, ..small() };
-    let mut store = StateStore::open(folder.path(), GROUP, options, notify).expect("the state opens");
+    let (mut store, heard) = open_with_notices(folder.path(), options);
     let long = "v".repeat(40_000);
     store.write(Index(1), put("long", &long)).expect("the store accepts it");
-    store.handle().request_flush();
-    await_durable(&heard, Index(1));
+    flush(&store, &heard);
     drop(store);
-    let store = StateStore::open(folder.path(), GROUP, options, ignore_notices()).expect("the state opens");
+    let store = open_with(folder.path(), options);
     let cached =
         |key: &'static [u8]| store.handle().cached().get(&[key.into()], Index(1)).remove(0).flatten();
     assert_eq!(cached(b"\x01long"), None);
@@ -232,8 +227,7 @@ fn a_written_batch_is_not_kept_in_memory() {
 #[test]
 fn every_requested_flush_is_announced() {
     let folder = Folder::new();
-    let (notify, heard) = notices();
-    let mut store = StateStore::open(folder.path(), GROUP, small(), notify).expect("the state opens");
+    let (mut store, heard) = open_with_notices(folder.path(), small());
     let handle = store.handle();
     for index in [3, 4, 9] {
         store.write(Index(index), put("key", "value")).expect("the store accepts it");
@@ -251,8 +245,7 @@ fn every_requested_flush_is_announced() {
 #[test]
 fn ordinary_flushes_are_announced() {
     let folder = Folder::new();
-    let (notify, heard) = notices();
-    let mut store = StateStore::open(folder.path(), GROUP, small(), notify).expect("the state opens");
+    let (mut store, heard) = open_with_notices(folder.path(), small());
     let mut random = Rng::new(1);
     for index in 1..=100 {
         store.write(Index(index), random_batch(&mut random, 3000)).expect("the store accepts it");
@@ -264,20 +257,17 @@ fn ordinary_flushes_are_announced() {
 #[test]
 fn the_longest_keys_and_large_values_are_stored() {
     let folder = Folder::new();
-    let (notify, heard) = notices();
-    let mut store = StateStore::open(folder.path(), GROUP, small(), notify).expect("the state opens");
+    let (mut store, heard) = open_with_notices(folder.path(), small());
     let mut random = Rng::new(3);
     let mut model = Model::new();
-    for (index, last) in (1..=5).zip(b"abcde") {
+    for last in b"abcde" {
         let mut key = vec![b'k'; usize::from(u16::MAX)];
         *key.last_mut().expect("it is long") = *last;
-        let batch = WriteBatch::from([(Bytes::from(key), Some(random_value(&mut random, 1 << 20)))]);
-        apply(&mut model, &batch);
-        store.write(Index(index), batch).expect("the store accepts it");
+        let value = random_value(&mut random, 1 << 20);
+        write(&mut store, &mut model, WriteBatch::from([(Bytes::from(key), Some(value))]));
     }
     assert_eq!(contents(&store), model);
-    store.handle().request_flush();
-    await_durable(&heard, Index(5));
+    flush(&store, &heard);
     drop(store);
     let store = open(folder.path());
     assert_eq!(contents(&store), model);
@@ -322,19 +312,13 @@ fn a_batch_with_an_old_index_is_refused() {
 fn a_writer_that_outruns_the_disk_stalls() {
     let folder = Folder::new();
     let options = StateOptions { memtable_bytes: 1 << 10, ..small() };
-    let mut store =
-        StateStore::open(folder.path(), GROUP, options, ignore_notices()).expect("the state opens");
+    let mut store = open_with(folder.path(), options);
     let mut random = Rng::new(5);
     let mut model = Model::new();
     for index in 1..=400 {
-        let batch = random_batch(&mut random, 2000);
-        apply(&mut model, &batch);
-        store.write(Index(index), batch).expect("the store accepts it");
-        assert!(
-            index - store.durable().0 <= 24,
-            "{index} batches are applied and {} durable",
-            store.durable()
-        );
+        write(&mut store, &mut model, random_batch(&mut random, 2000));
+        let durable = store.durable().0;
+        assert!(index - durable <= 24, "{index} batches are applied and {durable} durable");
     }
     assert_eq!(contents(&store), model);
 }
@@ -342,36 +326,29 @@ fn a_writer_that_outruns_the_disk_stalls() {
 #[test]
 fn overwritten_values_and_old_versions_leave_the_disk() {
     let folder = Folder::new();
-    let (notify, heard) = notices();
-    let mut store = StateStore::open(folder.path(), GROUP, small(), notify).expect("the state opens");
+    let (mut store, heard) = open_with_notices(folder.path(), small());
     let mut random = Rng::new(9);
     let (mut model, mut view) = (Model::new(), store.view());
     for index in 1..=3000 {
         let key = Bytes::from(format!("\x01{}", index % 10));
-        let batch = WriteBatch::from([(key, Some(random_value(&mut random, 2000)))]);
-        apply(&mut model, &batch);
-        store.write(Index(index), batch).expect("the store accepts it");
+        write(&mut store, &mut model, WriteBatch::from([(key, Some(random_value(&mut random, 2000)))]));
         if index % 100 == 0 {
             view = store.view();
         }
     }
-    store.handle().request_flush();
-    await_durable(&heard, Index(3000));
+    flush(&store, &heard);
     assert_eq!(contents(&view), model);
     drop(view);
     // The next compaction of the first level removes the view's records. These flushes trigger it,
     // because fewer than ten runs can wait there.
-    for index in 3001..=3010 {
+    for _ in 0..10 {
         let batch =
             (0..10).map(|key| (Bytes::from(format!("\x01{key}")), Some(random_value(&mut random, 2000))));
-        let batch = WriteBatch::from_iter(batch);
-        apply(&mut model, &batch);
-        store.write(Index(index), batch).expect("the store accepts it");
-        store.handle().request_flush();
-        await_durable(&heard, Index(index));
+        write(&mut store, &mut model, WriteBatch::from_iter(batch));
+        flush(&store, &heard);
     }
     await_none(|| {
-        let names = files(&folder.path().join("gen-1"));
+        let names = files(&folder.join("gen-1"));
         let versions = names.keys().filter(|path| is_version(path)).count();
         let bytes: usize = names.values().map(Vec::len).sum();
         let too_many = versions > 1 || bytes >= 240_000;
@@ -391,10 +368,8 @@ fn an_installed_snapshot_replaces_the_state() {
     let mut random = Rng::new(11);
     let mut store = open(folder.path());
     let (mut old, mut new) = (Model::new(), Model::new());
-    for index in 1..=300 {
-        let batch = random_batch(&mut random, 2000);
-        apply(&mut old, &batch);
-        store.write(Index(index), batch).expect("the store accepts it");
+    for _ in 0..300 {
+        write(&mut store, &mut old, random_batch(&mut random, 2000));
         apply(&mut new, &random_batch(&mut random, 2000));
     }
     let (view, handle) = (store.view(), store.handle());
@@ -410,7 +385,7 @@ fn an_installed_snapshot_replaces_the_state() {
     assert_eq!((contents(&view), contents(&store)), (old.clone(), old));
     store.write(Index(1001), put("key", "value")).expect_err("the replaced store accepts nothing");
     drop((store, view));
-    let replaced = folder.path().join("gen-1");
+    let replaced = folder.join("gen-1");
     await_none(|| replaced.exists().then(|| "the replaced state is still there, without a view".to_owned()));
     // A removed file takes up space until it's closed.
     let open_files = || fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
@@ -421,10 +396,8 @@ fn an_installed_snapshot_replaces_the_state() {
     let mut store = installed;
 
     let mut random = Rng::new(12);
-    for index in 1001..=1300 {
-        let batch = random_batch(&mut random, 2000);
-        apply(&mut new, &batch);
-        store.write(Index(index), batch).expect("the store accepts it");
+    for _ in 0..300 {
+        write(&mut store, &mut new, random_batch(&mut random, 2000));
     }
     assert_eq!(contents(&store), new);
     handle.request_flush();
@@ -436,14 +409,12 @@ fn an_installed_snapshot_replaces_the_state() {
 fn an_installed_snapshot_survives_a_restart() {
     let folder = Folder::new();
     let new = Model::from([(Bytes::from_static(b"\x01key"), Bytes::from_static(b"value"))]);
-    {
-        let mut store = open(folder.path());
-        let index = Index(77);
-        let mut stage = store.handle().stage(index).expect("a stage");
-        stage.push(pairs(&new)).expect("the stage accepts it");
-        let staged = stage.finish().expect("durable");
-        assert_eq!(store.install(staged).expect("installed").applied(), index);
-    }
+    let mut store = open(folder.path());
+    let mut stage = store.handle().stage(Index(77)).expect("a stage");
+    stage.push(pairs(&new)).expect("the stage accepts it");
+    let staged = stage.finish().expect("durable");
+    assert_eq!(store.install(staged).expect("installed").applied(), Index(77));
+    drop(store);
     let store = open(folder.path());
     assert_eq!((store.applied(), contents(&store)), (Index(77), new));
 }
@@ -451,13 +422,11 @@ fn an_installed_snapshot_survives_a_restart() {
 #[test]
 fn an_empty_snapshot_can_be_installed() {
     let folder = Folder::new();
-    {
-        let mut store = open(folder.path());
-        store.write(Index(1), put("key", "value")).expect("the store accepts it");
-        let index = Index(5);
-        let staged = store.handle().stage(index).expect("a stage").finish().expect("durable");
-        assert_eq!(store.install(staged).expect("installed").applied(), index);
-    }
+    let mut store = open(folder.path());
+    store.write(Index(1), put("key", "value")).expect("the store accepts it");
+    let staged = store.handle().stage(Index(5)).expect("a stage").finish().expect("durable");
+    assert_eq!(store.install(staged).expect("installed").applied(), Index(5));
+    drop(store);
     let store = open(folder.path());
     assert_eq!((store.applied(), contents(&store)), (Index(5), Model::new()));
 }
@@ -467,19 +436,17 @@ fn a_snapshot_that_is_not_installed_is_removed() {
     let folder = Folder::new();
     let store = open(folder.path());
     let mut stage = store.handle().stage(Index(10)).expect("a stage");
-    stage
-        .push(vec![(Bytes::from_static(b"\x01key"), Bytes::from_static(b"value"))])
-        .expect("the stage accepts it");
+    stage.push(vec![("\x01key".into(), "value".into())]).expect("the stage accepts it");
     drop(stage);
-    assert!(!folder.path().join("gen-2").exists(), "an aborted transfer");
+    assert!(!folder.join("gen-2").exists(), "an aborted transfer");
     let staged = store.handle().stage(Index(10)).expect("a stage").finish().expect("durable");
-    assert!(folder.path().join("gen-3").exists());
+    assert!(folder.join("gen-3").exists());
     let crashed = copy(folder.path());
     drop(staged);
-    assert!(!folder.path().join("gen-3").exists(), "a dropped snapshot");
+    assert!(!folder.join("gen-3").exists(), "a dropped snapshot");
     let store = open(crashed.path());
     assert_eq!(store.applied(), Index(0));
-    assert!(!crashed.path().join("gen-3").exists(), "a crash before the install");
+    assert!(!crashed.join("gen-3").exists(), "a crash before the install");
 }
 
 #[test]

@@ -10,23 +10,23 @@ use pontoon_storage::{
 };
 
 use crate::common::{
-    Folder, Model, Rng, apply, await_durable, copy, files, flip, ignore_notices, notices, random_batch,
-    state::{GROUP, open, put, small},
+    Folder, GROUP, Model, Rng, copy, files, flip, ignore_notices, random_batch,
+    state::{flush, open, open_with_notices, put, small, write},
 };
+
+fn try_open(folder: &Folder, group: GroupId) -> Result<StateStore, OpenError> {
+    StateStore::open(folder.path(), group, small(), ignore_notices())
+}
 
 /// A closed folder with tables.
 fn filled() -> (Folder, Model) {
     let folder = Folder::new();
-    let (notify, heard) = notices();
-    let mut store = StateStore::open(folder.path(), GROUP, small(), notify).expect("the state opens");
+    let (mut store, heard) = open_with_notices(folder.path(), small());
     let (mut random, mut model) = (Rng::new(21), Model::new());
-    for index in 1..=150 {
-        let batch = random_batch(&mut random, 1000);
-        apply(&mut model, &batch);
-        store.write(Index(index), batch).expect("the store accepts it");
+    for _ in 0..150 {
+        write(&mut store, &mut model, random_batch(&mut random, 1000));
     }
-    store.handle().request_flush();
-    await_durable(&heard, Index(150));
+    flush(&store, &heard);
     drop(store);
     // Reopens the state until no compaction is left and only needed files remain.
     let mut before = files(folder.path());
@@ -53,7 +53,7 @@ fn damaged_records_are_never_served() {
         for offset in (0..bytes.len()).step_by(step) {
             let damaged = copy(folder.path());
             flip(&damaged.path().join(&name), offset);
-            let Ok(store) = StateStore::open(damaged.path(), GROUP, small(), ignore_notices()) else {
+            let Ok(store) = try_open(&damaged, GROUP) else {
                 refused += 1;
                 continue;
             };
@@ -84,7 +84,7 @@ fn missing_and_truncated_files_are_refused() {
                 Some(keep) => fs::write(&path, &bytes[..keep]).expect("cut"),
             }
             let before = files(damaged.path());
-            let error = StateStore::open(damaged.path(), GROUP, small(), ignore_notices()).err();
+            let error = try_open(&damaged, GROUP).err();
             assert!(matches!(error, Some(OpenError::Damaged { .. })), "{name:?} cut to {keep:?}: {error:?}");
             assert_eq!(files(damaged.path()), before, "{name:?} cut to {keep:?}");
         }
@@ -94,9 +94,7 @@ fn missing_and_truncated_files_are_refused() {
 #[test]
 fn another_groups_state_is_refused() {
     let (folder, _) = filled();
-    let error = StateStore::open(folder.path(), GroupId(2), small(), ignore_notices())
-        .err()
-        .expect("it belongs to group 1");
+    let error = try_open(&folder, GroupId(2)).err().expect("it belongs to group 1");
     assert!(error.to_string().contains("belongs to group 1, not to group 2"), "{error}");
 }
 
@@ -104,17 +102,13 @@ fn another_groups_state_is_refused() {
 fn an_open_state_is_not_opened_twice() {
     let folder = Folder::new();
     let _store = open(folder.path());
-    assert!(matches!(
-        StateStore::open(folder.path(), GROUP, small(), ignore_notices()),
-        Err(OpenError::Locked(_))
-    ));
+    assert!(matches!(try_open(&folder, GROUP), Err(OpenError::Locked(_))));
 }
 
 #[test]
 fn after_a_failed_flush_the_store_refuses_all_batches() {
     let folder = Folder::new();
-    let (notify, heard) = notices();
-    let mut store = StateStore::open(folder.path(), GROUP, small(), notify).expect("the state opens");
+    let (mut store, heard) = open_with_notices(folder.path(), small());
     store.write(Index(1), put("key", "value")).expect("the store accepts it");
     fs::remove_dir_all(folder.path().join("gen-1")).expect("removed");
     store.handle().request_flush();

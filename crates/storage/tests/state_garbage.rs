@@ -1,12 +1,14 @@
 //! A state that is too large for a rewrite removes its garbage range by range.
 
 use bytes::Bytes;
-use pontoon_kv::{Index, Reader, Store, WriteBatch};
-use pontoon_storage::{StateOptions, StateStore};
+use pontoon_kv::{Reader, Store, WriteBatch};
+use pontoon_storage::StateOptions;
 
 use crate::common::{
-    Folder, Model, Rng, apply, contents, ignore_notices,
-    state::{GROUP, await_space, create_with_tiny_tables, open_with_tiny_tables, small, write_durably},
+    Folder, Model, Rng, contents,
+    state::{
+        await_space, create_with_tiny_tables, open_with, open_with_tiny_tables, small, write, write_durably,
+    },
 };
 
 const KEYS: u64 = 1000;
@@ -38,7 +40,7 @@ fn a_large_state_gets_the_space_of_its_garbage_back() {
 fn a_full_disk_gets_the_space_of_the_newest_file_back() {
     let (folder, mut model) = (Folder::in_memory(), Model::new());
     let options = StateOptions { table_bytes: 64 << 10, ..small() };
-    let mut store = StateStore::open(folder.path(), GROUP, options, ignore_notices()).expect("it opens");
+    let mut store = open_with(folder.path(), options);
     write_durably(&mut store, &mut model, all_records(&mut Rng::new(1)));
     let before = store.disk_bytes();
     write_durably(&mut store, &mut model, (0..KEYS / 6).map(|number| (key(number), None)).collect());
@@ -73,10 +75,7 @@ fn compactions_of_ranges_change_no_read() {
                 write_durably(&mut store, &mut model, batch);
                 view = Some((store.view(), model.clone()));
             }
-            _ => {
-                apply(&mut model, &batch);
-                store.write(Index(store.applied().0 + 1), batch).expect("the store accepts it");
-            }
+            _ => write(&mut store, &mut model, batch),
         }
         store.handle().request_space();
         let context = format!("seed {seed}, step {step}");

@@ -6,15 +6,13 @@ use std::{
 };
 
 use bytes::Bytes;
-#[cfg(target_os = "linux")]
-use pontoon_kv::{GroupId, Index, Reader, Store, WriteBatch};
-use pontoon_storage::{StateOptions, StateStore};
+use pontoon_kv::{Index, Reader, Store, WriteBatch};
+use pontoon_storage::StateOptions;
 
 use crate::common::{
-    Folder, Model, Rng, apply, contents, ignore_notices, random_batch,
-    state::{open, put},
+    Folder, Model, Rng, await_durable, await_none, contents, random_batch,
+    state::{flush, open, open_with, open_with_notices, put, small, write},
 };
-use crate::common::{await_durable, await_none, notices};
 
 #[test]
 fn a_command_that_computes_is_no_hanging_disk() {
@@ -40,9 +38,7 @@ fn flushes_and_compactions_do_not_change_a_view() {
     let mut store = open(folder.path());
     let (mut model, mut views) = (Model::new(), Vec::new());
     for step in 1..=1500 {
-        let batch = random_batch(&mut random, 2000);
-        apply(&mut model, &batch);
-        store.write(Index(step), batch).expect("the store accepts it");
+        write(&mut store, &mut model, random_batch(&mut random, 2000));
         if random.below(50) == 0 {
             views.push((step, store.view(), model.clone()));
         }
@@ -64,10 +60,8 @@ fn another_thread_can_read_a_view_during_writes() {
     let mut store = open(folder.path());
     let mut random = Rng::new(7);
     let mut model = Model::new();
-    for index in 1..=200 {
-        let batch = random_batch(&mut random, 2000);
-        apply(&mut model, &batch);
-        store.write(Index(index), batch).expect("the store accepts it");
+    for _ in 0..200 {
+        write(&mut store, &mut model, random_batch(&mut random, 2000));
     }
     let view = store.view();
     let reader = thread::spawn(move || (0..50).for_each(|_| assert_eq!(contents(&view), model)));
@@ -83,14 +77,7 @@ fn another_thread_can_read_a_view_during_writes() {
 fn a_view_of_another_thread_is_of_a_single_batch() {
     const KEYS: usize = 40;
     let folder = Folder::new();
-    let options = StateOptions {
-        memtable_bytes: 32 << 10,
-        cache_bytes: 64 << 10,
-        open_files_max: 16,
-        ..StateOptions::default()
-    };
-    let mut store =
-        StateStore::open(folder.path(), GroupId(1), options, ignore_notices()).expect("the state opens");
+    let mut store = open(folder.path());
     let batch = |step: u64| {
         let value = Bytes::from(format!("{step:0200}"));
         (0..KEYS).map(|key| (Bytes::from(format!("\x01{key}")), Some(value.clone()))).collect()
@@ -122,14 +109,8 @@ fn flushes_and_evictions_never_show_half_of_a_batch() {
     const KEYS: u64 = 40;
     let folder = Folder::in_memory();
     // Nearly all records are only in the tree.
-    let options = StateOptions {
-        memtable_bytes: 8 << 10,
-        cache_bytes: 4 << 10,
-        open_files_max: 16,
-        ..StateOptions::default()
-    };
-    let mut store =
-        StateStore::open(folder.path(), GroupId(1), options, ignore_notices()).expect("the state opens");
+    let options = StateOptions { memtable_bytes: 8 << 10, cache_bytes: 4 << 10, ..small() };
+    let mut store = open_with(folder.path(), options);
     let key = |number: u64| Bytes::from(format!("\x01{number}"));
     let batch = |step: u64| {
         let value = Bytes::from(format!("{step:0200}"));
@@ -186,20 +167,13 @@ fn a_view_causes_no_flush() {
 fn open_table_files_are_bounded() {
     const OPEN_MAX: usize = 32;
     let folder = Folder::in_memory();
-    let options = StateOptions {
-        memtable_bytes: 32 << 10,
-        cache_bytes: 0,
-        open_files_max: OPEN_MAX,
-        ..StateOptions::default()
-    };
-    let (notify, heard) = notices();
-    let mut store = StateStore::open(folder.path(), GroupId(1), options, notify).expect("the state opens");
+    let options = StateOptions { cache_bytes: 0, open_files_max: OPEN_MAX, ..small() };
+    let (mut store, heard) = open_with_notices(folder.path(), options);
     // Each view keeps the tables of its time, which later compactions replace.
     let views: Vec<_> = (1..=100)
         .map(|index| {
             store.write(Index(index), put("key", &index.to_string())).expect("the store accepts it");
-            store.handle().request_flush();
-            await_durable(&heard, Index(index));
+            flush(&store, &heard);
             store.view()
         })
         .collect();
@@ -209,7 +183,7 @@ fn open_table_files_are_bounded() {
             assert_eq!(value, format!("{index}"));
         }
     }
-    let tables = folder.path().join("gen-1").join("tables");
+    let tables = folder.join("gen-1").join("tables");
     let count = std::fs::read_dir(&tables).expect("the tables of the views").count();
     assert!(count >= 100, "{count} tables are too few to prove anything");
     // A compaction may have further files open until it ends.
@@ -227,14 +201,8 @@ fn open_table_files_are_bounded() {
 fn an_uncached_read_takes_a_few_blocks_from_a_large_table() {
     const RECORDS: u64 = 100_000;
     let folder = Folder::in_memory();
-    let options = StateOptions {
-        memtable_bytes: 32 << 10,
-        cache_bytes: 0,
-        open_files_max: 16,
-        ..StateOptions::default()
-    };
-    let (notify, heard) = notices();
-    let mut store = StateStore::open(folder.path(), GroupId(1), options, notify).expect("the state opens");
+    let options = StateOptions { cache_bytes: 0, ..small() };
+    let (mut store, heard) = open_with_notices(folder.path(), options);
     let pair =
         |number| (Bytes::from(format!("\x01{number:06}")), Some(Bytes::from(format!("{number:0100}"))));
     for flush in 1..=10 {
@@ -242,7 +210,7 @@ fn an_uncached_read_takes_a_few_blocks_from_a_large_table() {
         store.write(Index(flush), batch).expect("the store accepts it");
         await_durable(&heard, Index(flush));
     }
-    let tables = || std::fs::read_dir(folder.path().join("gen-1/tables")).expect("a folder").count();
+    let tables = || std::fs::read_dir(folder.join("gen-1/tables")).expect("a folder").count();
     await_none(|| (tables() > 3).then(|| format!("{} tables aren't compacted", tables())));
     let bytes_read = || {
         let counters = std::fs::read_to_string("/proc/thread-self/io").expect("Linux counts reads");
@@ -264,8 +232,7 @@ fn a_view_keeps_no_large_batch_in_memory() {
     let key = |number: u32| Bytes::from(format!("\x01{number}"));
     let large =
         |byte| (0..1000).map(|number| (key(number), Some(vec![byte; 4000].into()))).collect::<WriteBatch>();
-    apply(&mut model, &large(1));
-    store.write(Index(1), large(1)).expect("the store accepts it");
+    write(&mut store, &mut model, large(1));
     let view = store.view();
     store.wait_for_room().expect("the flush succeeds");
     let keys: Vec<_> = (0..1000).map(key).collect();

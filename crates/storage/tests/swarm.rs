@@ -5,7 +5,7 @@ use pontoon_kv::{Applied, Machine, Reader, state_hash, verify};
 use pontoon_storage::{StateOptions, StateStore};
 use pontoon_swarm::{Run, Shape, Target, seeds};
 
-use crate::common::{Folder, contents, ignore_notices, state::GROUP};
+use crate::common::{Folder, contents, state::open_with};
 
 #[test]
 fn the_real_store_has_the_same_state_as_a_map() {
@@ -22,7 +22,7 @@ fn run(seed: u64) {
         open_files_max: 16,
     };
     let open = || {
-        let store = StateStore::open(folder.path(), GROUP, options, ignore_notices()).expect("it opens");
+        let store = open_with(folder.path(), options);
         Machine::open(store, Applied::default()).expect("the state is sound")
     };
     let (mut replica, mut view) = (open(), None);

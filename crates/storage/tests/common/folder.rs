@@ -1,6 +1,6 @@
 //! A temporary folder for a test.
 
-use std::ops::Deref;
+use std::{ops::Deref, path::PathBuf};
 
 use pontoon_watchdog::Watchdog;
 use tempfile::TempDir;
@@ -19,6 +19,10 @@ impl Folder {
     /// A folder in memory, if the system has that, for tests with thousands of syncs.
     pub fn in_memory() -> Folder {
         tempfile::tempdir_in("/dev/shm").map_or_else(|_| Folder::new(), Folder::from)
+    }
+
+    pub fn join(&self, name: &str) -> PathBuf {
+        self.path().join(name)
     }
 }
 

@@ -10,7 +10,8 @@ use pontoon_kv::{ClusterTime, Entry, GroupId, Index, NodeId, Term};
 use pontoon_replica::{HardState, Persist};
 use pontoon_storage::log::{Log, LogOptions, RestoredLog};
 
-pub const GROUP: GroupId = GroupId(1);
+use super::GROUP;
+
 pub const OTHER: GroupId = GroupId(2);
 
 pub fn entry(index: u64, term: u64, bytes: usize) -> Entry {
@@ -44,6 +45,11 @@ pub fn open(folder: &Path) -> Log {
 
 pub fn write(log: &Log, persist: Persist) {
     log.write(&[(GROUP, persist)]).expect("the log accepts the write");
+}
+
+#[track_caller]
+pub fn restore(log: &Log) -> RestoredLog {
+    log.restore(GROUP).expect("a restored log")
 }
 
 pub fn indexes(restored: &RestoredLog) -> Vec<u64> {

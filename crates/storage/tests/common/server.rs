@@ -3,15 +3,14 @@
 use std::{path::Path, sync::mpsc::Receiver};
 
 use bytes::Bytes;
-use pontoon_kv::{Applied, ClusterTime, Entry, FolderId, GroupId, Index, NodeId, Store, Term, WriteBatch};
+use pontoon_kv::{Applied, ClusterTime, Entry, FolderId, Index, NodeId, Store, Term, WriteBatch};
 use pontoon_replica::{HardState, Persist};
 use pontoon_storage::{
     DataFolder, Log, LogOptions, Owner, RestoredLog, StateOptions, StateStore, state::Notice,
 };
 
-use super::{Model, Rng, apply, forged::forged_value, notices, random_value};
+use super::{GROUP, Model, Rng, apply, forged::forged_value, notices, random_value};
 
-pub const GROUP: GroupId = GroupId(1);
 pub const NODE: NodeId = NodeId(1);
 
 /// The only member of its cluster.
@@ -127,6 +126,10 @@ pub fn reset(index: u64) -> Persist {
     let position = (Index(index), term_at(index));
     let hard_state = HardState { term: position.1, vote: NODE, commit: position.0 };
     Persist { sync: true, reset_to: Some(position), hard_state: Some(hard_state), ..Persist::default() }
+}
+
+pub fn trim(index: u64) -> Persist {
+    Persist { trim_to: Some((Index(index), term_at(index))), ..Persist::default() }
 }
 
 /// Installs a snapshot with these contents.

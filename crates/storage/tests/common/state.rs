@@ -1,14 +1,12 @@
 //! Helpers for tests of the state.
 
-use std::{iter, path::Path};
+use std::{iter, path::Path, sync::mpsc::Receiver};
 
 use bytes::Bytes;
-use pontoon_kv::{GroupId, Index, Store, WriteBatch};
-use pontoon_storage::{StateOptions, StateStore};
+use pontoon_kv::{Index, Store, WriteBatch};
+use pontoon_storage::{StateOptions, StateStore, state::Notice};
 
-use super::{Model, apply, await_none, files, ignore_notices};
-
-pub const GROUP: GroupId = GroupId(1);
+use super::{GROUP, Model, apply, await_durable, await_none, files, ignore_notices, notices};
 
 pub fn small() -> StateOptions {
     StateOptions {
@@ -20,13 +18,21 @@ pub fn small() -> StateOptions {
 }
 
 pub fn open(folder: &Path) -> StateStore {
-    StateStore::open(folder, GROUP, small(), ignore_notices()).expect("the state opens")
+    open_with(folder, small())
+}
+
+pub fn open_with(folder: &Path, options: StateOptions) -> StateStore {
+    StateStore::open(folder, GROUP, options, ignore_notices()).expect("the state opens")
+}
+
+pub fn open_with_notices(folder: &Path, options: StateOptions) -> (StateStore, Receiver<Notice>) {
+    let (notify, notices) = notices();
+    (StateStore::open(folder, GROUP, options, notify).expect("the state opens"), notices)
 }
 
 /// Opens a state that is too large for a rewrite once it has 128 KiB, so it compacts ranges.
 pub fn open_with_tiny_tables(folder: &Path) -> StateStore {
-    let options = StateOptions { table_bytes: 4 << 10, ..small() };
-    StateStore::open(folder, GROUP, options, ignore_notices()).expect("the state opens")
+    open_with(folder, StateOptions { table_bytes: 4 << 10, ..small() })
 }
 
 /// Creates such a state with these records, in the last level of its tree.
@@ -42,11 +48,22 @@ pub fn create_with_tiny_tables(folder: &Path, model: &mut Model, records: WriteB
     open_with_tiny_tables(folder)
 }
 
+/// Writes the next batch to a state and to its model.
+pub fn write(store: &mut StateStore, model: &mut Model, batch: WriteBatch) {
+    apply(model, &batch);
+    store.write(Index(store.applied().0 + 1), batch).expect("the store accepts it");
+}
+
+/// Requests a flush, and waits for the notice that all batches are durable.
+pub fn flush(store: &StateStore, notices: &Receiver<Notice>) {
+    store.handle().request_flush();
+    await_durable(notices, store.applied());
+}
+
 /// Writes the next batch to a state and to its model, and waits until the batch is durable.
 pub fn write_durably(store: &mut StateStore, model: &mut Model, batch: WriteBatch) {
-    let index = Index(store.applied().0 + 1);
-    apply(model, &batch);
-    store.write(index, batch).expect("the store accepts it");
+    write(store, model, batch);
+    let index = store.applied();
     store.handle().request_flush();
     await_none(|| (store.durable() < index).then(|| format!("batch {index} isn't durable")));
 }

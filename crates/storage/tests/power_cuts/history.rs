@@ -9,10 +9,10 @@ use pontoon_storage::{RestoredLog, state::Notice};
 
 use crate::{
     common::{
-        Model, Rng,
+        GROUP, Model, Rng,
         server::{
-            GROUP, LARGE_FROM, NODE, Server, advance, batch_of, continue_state, entry_at, install, junk_at,
-            reset, term_at,
+            LARGE_FROM, NODE, Server, advance, batch_of, continue_state, entry_at, install, junk_at, reset,
+            term_at, trim,
         },
     },
     disk::Step,
@@ -333,10 +333,6 @@ impl Work {
 fn replace(index: u64) -> Persist {
     let hard_state = Some(HardState { term: term_at(index), vote: NODE, commit: Index(index - 1) });
     Persist { sync: true, hard_state, entries: vec![junk_at(index)], ..Persist::default() }
-}
-
-fn trim(index: u64) -> Persist {
-    Persist { trim_to: Some((Index(index), term_at(index))), ..Persist::default() }
 }
 
 /// The log after a write.
