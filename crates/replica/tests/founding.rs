@@ -8,7 +8,7 @@ use crate::script::{Script, config, message};
 /// Lets two election timeouts pass without answers, so that n1 asks for pre-votes. Then these
 /// members grant theirs. Returns whether n1 has begun an election.
 fn campaigns(founder: &mut Script, granting: &[u64]) -> bool {
-    (0..2 * config().election_ticks).for_each(|_| drop(founder.step(Input::Tick)));
+    founder.pass_in_silence(2 * u64::from(config().election_ticks));
     for from in granting {
         founder.step(Input::Message(message(MessageKind::RequestPreVoteResponse, *from, 2)));
     }

@@ -54,13 +54,12 @@ fn a_last_voter_leads_only_after_its_log_is_durable() {
     follower.disk_hangs = true;
     follower.commit_membership(1, &membership(&[1], &[]));
     follower.append(2, 10, 1);
-    let term = follower.replica.status().term.0;
-    follower.step(Input::Message(message(MessageKind::TimeoutNow, 2, term)));
-    pass_in_silence(&mut follower, 100);
+    follower.step(Input::Message(message(MessageKind::TimeoutNow, 2, follower.term())));
+    follower.pass_in_silence(100);
     assert_eq!(follower.replica.status().role, Role::Follower);
     follower.disk_hangs = false;
     follower.finish_writes(2);
-    pass_in_silence(&mut follower, 100);
+    follower.pass_in_silence(100);
     assert_eq!(follower.replica.status().role, Role::Leader);
 }
 
@@ -69,17 +68,10 @@ fn a_learner_forgets_a_silent_leader() {
     let mut learner = Script::follower();
     learner.commit_membership(1, &membership(&[2, 3], &[1]));
     assert_eq!(learner.replica.status().leader, Some(NodeId(2)));
-    pass_in_silence(&mut learner, 100);
+    learner.pass_in_silence(100);
     assert_eq!(learner.replica.status().leader, None);
     learner.heartbeat(2, 5);
     assert_eq!(learner.replica.status().leader, Some(NodeId(2)));
-}
-
-/// Ticks pass, and n1 gets no messages.
-fn pass_in_silence(script: &mut Script, ticks: u64) {
-    for _ in 0..ticks {
-        script.step(Input::Tick);
-    }
 }
 
 #[test]

@@ -21,12 +21,10 @@ fn a_follower_asks_for_a_read_index_in_its_term() {
 #[test]
 fn a_question_confirms_a_leader_if_both_are_a_majority() {
     let mut leader = Script::leader(3);
-    let term = leader.replica.status().term.0;
-    assert_eq!(leader.ask_read_index(2, term), ["n2 < read index for x: 0"]);
+    assert_eq!(leader.ask_read_index(2, leader.term()), ["n2 < read index for x: 0"]);
     let mut leader = Script::leader(5);
-    let term = leader.replica.status().term.0;
     let round = [2, 3, 4, 5].map(|member| format!("n{member} < confirm a"));
-    assert_eq!(leader.ask_read_index(2, term), round);
+    assert_eq!(leader.ask_read_index(2, leader.term()), round);
     assert_eq!(leader.confirm(4, 'a'), NOTHING);
     assert_eq!(leader.confirm(5, 'a'), ["n2 < read index for x: 0"]);
 }
@@ -35,8 +33,7 @@ fn a_question_confirms_a_leader_if_both_are_a_majority() {
 fn a_question_of_another_term_confirms_nothing() {
     for offset in [-1, 1] {
         let mut leader = Script::leader(3);
-        let term = leader.replica.status().term.0;
-        let outputs = leader.ask_read_index(2, term.wrapping_add_signed(offset));
+        let outputs = leader.ask_read_index(2, leader.term().wrapping_add_signed(offset));
         assert_eq!(outputs, ["n2 < confirm a", "n3 < confirm a"]);
     }
 }
@@ -48,8 +45,7 @@ fn a_new_leader_answers_questions_after_its_first_commit() {
     while leader.replica.status().role != Role::Leader {
         leader.pass(1);
     }
-    let term = leader.replica.status().term.0;
-    assert_eq!(leader.ask_read_index(2, term), NOTHING);
+    assert_eq!(leader.ask_read_index(2, leader.term()), NOTHING);
     let outputs = leader.acknowledge(3, 1);
     assert!(outputs.contains(&"n2 < confirm a".to_string()), "{outputs:?}");
 }
@@ -59,7 +55,7 @@ fn a_member_that_may_lack_an_entry_gets_it_with_the_read_index() {
     let mut leader = Script::leader(3);
     leader.client(1, "INCR n");
     leader.acknowledge(2, 1);
-    let term = leader.replica.status().term.0;
+    let term = leader.term();
     assert_eq!(leader.ask_read_index(3, term), ["n3 < read index for x: 1", "n3 < append 1+0 commit 1"]);
     leader.acknowledge(3, 1);
     assert_eq!(leader.ask_read_index(3, term), ["n3 < read index for x: 1"]);
@@ -110,7 +106,7 @@ fn a_slow_follower_delays_a_single_read_for_a_tick_at_most() {
 #[test]
 fn a_deposed_leader_sends_no_withheld_heartbeats() {
     let mut leader = leader_that_asks_n3();
-    let term = leader.replica.status().term.0 + 1;
+    let term = leader.term() + 1;
     leader.heartbeat(2, term);
     assert_eq!(leader.step(Input::Tick), NOTHING);
 }

@@ -6,7 +6,7 @@ use crate::script::{Script, command, config};
 
 /// Lets ticks pass without a message from any other member. Returns the answers to clients.
 fn silence(member: &mut Script, ticks: u64) -> Vec<String> {
-    let lines = (0..ticks).flat_map(|_| member.step(Input::Tick));
+    let lines = member.pass_in_silence(ticks).into_iter();
     lines.filter(|line| line.starts_with(|first: char| first.is_ascii_digit())).collect()
 }
 

@@ -54,7 +54,7 @@ fn a_follower_that_needs_trimmed_entries_gets_a_snapshot() {
 #[test]
 fn a_deposed_leader_sends_a_snapshot_with_its_contents() {
     let mut leader = leader_without_entries_for_n3();
-    let (pinned, term) = (leader.view_pinned(3), leader.replica.status().term.0);
+    let (pinned, term) = (leader.view_pinned(3), leader.term());
     leader.replica.step(pinned);
     let outputs = leader.heartbeat(2, term + 1);
     assert!(outputs.contains(&"n3 < snapshot 43".to_string()), "{outputs:?}");

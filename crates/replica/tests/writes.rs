@@ -148,9 +148,7 @@ fn a_removed_server_refuses_requests_until_it_hears_a_leader() {
     let mut member = Script::follower();
     assert_eq!(member.step(Input::Removed), NOTHING);
     assert_eq!(member.client(1, "INCR n"), ["n2 < propose 1"], "its leader proves the opposite");
-    for _ in 0..config().request_timeout_ticks {
-        member.step(Input::Tick);
-    }
+    member.pass_in_silence(config().request_timeout_ticks);
     assert_eq!(member.client(2, "INCR n"), NOTHING, "the claim has expired");
     assert_eq!(member.step(Input::Removed), ["2: not executed (OutOfService(Removed))"]);
     assert_eq!(member.client(3, "INCR n"), ["3: not executed (OutOfService(Removed))"]);
@@ -183,13 +181,8 @@ fn a_leader_rests_for_as_long_as_an_empty_entry_took() {
     let mut leader = Script::leader(3);
     leader.applies_nothing = true;
     let finish = |leader: &mut Script| {
-        let index = leader.replica.status().last;
-        leader.step(Input::Applied {
-            index,
-            outcomes: Vec::new(),
-            next_work: Some(ClusterTime(0)),
-            slow_steps: 0,
-        });
+        let (index, next_work) = (leader.replica.status().last, Some(ClusterTime(0)));
+        leader.step(Input::Applied { index, outcomes: Vec::new(), next_work, slow_steps: 0 });
     };
     finish(&mut leader);
     leader.pass(1);

@@ -20,7 +20,7 @@
 use bytes::Bytes;
 use pontoon_kv::{
     Applied, ClusterTime, Command, ConfState, Database, Entry, GroupId, Index, Machine, MemStore, NodeId,
-    Proposals, Reply, Seq, SessionId, Term,
+    Proposal, Proposals, Reply, Seq, SessionId, Term,
 };
 use pontoon_replica::{
     Answer, Config, HardState, Input, LogRead, Message, MessageKind, Output, Persist, Replica, Request,
@@ -73,15 +73,8 @@ pub fn once(session: SessionId, seq: u64, command: Command) -> Request {
 }
 
 /// A write in the session of another server.
-pub fn write(session: SessionId, seq: u64, command: Command) -> pontoon_kv::Proposal {
-    pontoon_kv::Proposal::Server {
-        session,
-        seq: Seq(seq),
-        ack: Seq(seq),
-        attempt: 0,
-        write_id: None,
-        command,
-    }
+pub fn write(session: SessionId, seq: u64, command: Command) -> Proposal {
+    Proposal::Server { session, seq: Seq(seq), ack: Seq(seq), attempt: 0, write_id: None, command }
 }
 
 impl Script {
@@ -94,13 +87,9 @@ impl Script {
     pub fn restored(config: Config, members: u64, entries: Vec<Entry>) -> Script {
         let conf_state = ConfState { voters: (1..=members).map(NodeId).collect(), ..ConfState::default() };
         let term = entries.last().map_or(Term(0), |entry| entry.term);
-        let restored = Restored {
-            hard_state: HardState { term, ..HardState::default() },
-            applied: Applied { conf_state, ..Applied::default() },
-            trimmed: (Index(0), Term(0)),
-            entries: entries.clone(),
-        };
-        Script::of(config, restored)
+        let hard_state = HardState { term, ..HardState::default() };
+        let applied = Applied { conf_state, ..Applied::default() };
+        Script::of(config, Restored { hard_state, applied, trimmed: (Index(0), Term(0)), entries })
     }
 
     /// A founder of a cluster with this many, at its first start.
@@ -211,6 +200,11 @@ impl Script {
         lines
     }
 
+    /// Ticks pass, and n1 gets no messages.
+    pub fn pass_in_silence(&mut self, ticks: u64) -> Vec<String> {
+        (0..ticks).flat_map(|_| self.step(Input::Tick)).collect()
+    }
+
     /// Responds to n1's oldest message as a healthy member.
     fn next_response(&mut self) -> Option<Message> {
         let is_request = |message: &Message| message.kind != MessageKind::Propose;
@@ -251,7 +245,7 @@ impl Script {
     }
 
     /// The leader n2 appends and commits a proposal of its own.
-    pub fn commit_proposal(&mut self, proposal: pontoon_kv::Proposal) -> Vec<String> {
+    pub fn commit_proposal(&mut self, proposal: Proposal) -> Vec<String> {
         let (index, data) = (self.last() + 1, Proposals::encode(&[proposal]));
         self.append_entries(vec![Entry { index: Index(self.first + index), data, ..Entry::default() }], index)
     }
@@ -274,7 +268,7 @@ impl Script {
     }
 
     /// The leader loses all proposals that n1 has forwarded. Returns them.
-    pub fn lose_forwarded(&mut self) -> Vec<pontoon_kv::Proposal> {
+    pub fn lose_forwarded(&mut self) -> Vec<Proposal> {
         let forwarded = self.sent.extract_if(.., |message| message.kind == MessageKind::Propose);
         let entries = forwarded.flat_map(|message| message.entries);
         entries.flat_map(|entry| Proposals::decode(entry.data).expect("n1 forwards valid payloads")).collect()
@@ -293,7 +287,7 @@ impl Script {
 
     /// A follower acknowledges the entries up to `index`.
     pub fn acknowledge(&mut self, from: u64, index: u64) -> Vec<String> {
-        let response = message(MessageKind::AppendResponse, from, self.replica.status().term.0);
+        let response = message(MessageKind::AppendResponse, from, self.term());
         self.step(Input::Message(Message { index: Index(self.first + index), ..response }))
     }
 
@@ -312,20 +306,23 @@ impl Script {
     /// A follower confirms n1's ReadIndex round with this letter.
     pub fn confirm(&mut self, from: u64, round: char) -> Vec<String> {
         let context = self.rounds[round as usize - 'a' as usize].clone();
-        let response = message(MessageKind::HeartbeatResponse, from, self.replica.status().term.0);
+        let response = message(MessageKind::HeartbeatResponse, from, self.term());
         self.step(Input::Message(Message { context, ..response }))
     }
 
     /// A follower answers a heartbeat.
     pub fn confirm_heartbeat(&mut self, from: u64) -> Vec<String> {
-        let term = self.replica.status().term.0;
-        self.step(Input::Message(message(MessageKind::HeartbeatResponse, from, term)))
+        self.step(Input::Message(message(MessageKind::HeartbeatResponse, from, self.term())))
     }
 
     /// A view of n1's present state is pinned for this follower.
     pub fn view_pinned(&self, to: u64) -> Input {
         let Applied { index, term, clock, conf_state, .. } = self.machine.applied().clone();
         Input::SnapshotBuilt { to: NodeId(to), meta: SnapshotMeta { index, term, clock, conf_state } }
+    }
+
+    pub fn term(&self) -> u64 {
+        self.replica.status().term.0
     }
 
     /// The last entry of n1's log.
