@@ -1,26 +1,18 @@
 //! The lab suite in the simulator.
 
-use std::{sync::Mutex, thread};
-
 use pontoon_sim::{
     lab::{ROWS, Row},
     trace::Trace,
 };
+use pontoon_swarm::in_parallel;
 
-/// Runs these rows on seeds from 1 on, in as many threads as there are processors.
+/// Runs these rows on seeds from 1 on.
 fn pass(rows: impl Fn(&Row) -> bool, seeds: u64) {
     let rows: Vec<Row> = ROWS.into_iter().filter(rows).collect();
-    let runs = Mutex::new(rows.into_iter().flat_map(|row| (1..=seeds).map(move |seed| (row, seed))));
-    let next = || runs.lock().expect("no panic holds this lock").next();
-    thread::scope(|scope| {
-        for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
-            scope.spawn(|| {
-                while let Some((row, seed)) = next() {
-                    let result = row.simulate(seed, Trace::Off);
-                    assert!(result.is_ok(), "{}, seed {seed}: {}", row.name, result.unwrap_err());
-                }
-            });
-        }
+    let runs = rows.into_iter().flat_map(|row| (1..=seeds).map(move |seed| (row, seed)));
+    in_parallel(runs, |(row, seed)| {
+        let result = row.simulate(seed, Trace::Off);
+        assert!(result.is_ok(), "{}, seed {seed}: {}", row.name, result.unwrap_err());
     });
 }
 

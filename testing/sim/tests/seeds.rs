@@ -1,8 +1,9 @@
 //! Random runs.
 
-use std::{ops::RangeInclusive, thread};
+use std::ops::RangeInclusive;
 
 use pontoon_sim::{counts::Counts, scenario::Scenario, trace::Trace};
+use pontoon_swarm::in_parallel;
 
 const PASSING: RangeInclusive<u64> = 1..=60;
 const WITH_APPLICATIONS: RangeInclusive<u64> = 1..=20;
@@ -54,11 +55,7 @@ fn run_applications(seeds: RangeInclusive<u64>, change: fn(Scenario) -> Scenario
 
 #[test]
 fn the_same_seed_gives_the_same_run() {
-    thread::scope(|scope| {
-        for part in 0..4 {
-            scope.spawn(move || COMPARED.skip(part).step_by(4).for_each(run_twice));
-        }
-    });
+    in_parallel(COMPARED, run_twice);
 }
 
 fn run_twice(seed: u64) {

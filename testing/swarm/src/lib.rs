@@ -31,5 +31,5 @@ pub use pontoon_random::Rng;
 pub use repetition::Repetition;
 #[cfg(feature = "fuzz")]
 pub use run::fuzz;
-pub use run::{Run, exceeds_limit, seeds};
+pub use run::{Run, exceeds_limit, in_parallel, seeds};
 pub use shape::{Shape, Target};

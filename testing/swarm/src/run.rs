@@ -3,7 +3,7 @@
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
 
-use std::{collections::VecDeque, env, ops::Range, slice, thread};
+use std::{collections::VecDeque, env, iter, ops::Range, slice, sync::Mutex, thread};
 
 use bytes::Bytes;
 use pontoon_kv::{
@@ -35,6 +35,17 @@ pub fn seeds(count: u64) -> Range<u64> {
     let first = number("PONTOON_SEED");
     let count = number("PONTOON_SEEDS").unwrap_or(if first.is_some() { 1 } else { count });
     first.unwrap_or(0)..first.unwrap_or(0) + count
+}
+
+/// Runs a test for each case, in as many threads as there are processors.
+pub fn in_parallel<T>(cases: impl Iterator<Item = T> + Send, test: impl Fn(T) + Sync) {
+    let cases = Mutex::new(cases);
+    let next = || cases.lock().expect("no panic holds this lock").next();
+    thread::scope(|scope| {
+        for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
+            scope.spawn(|| iter::from_fn(&next).for_each(&test));
+        }
+    });
 }
 
 /// Whether the reply, or a part of it, is the error of a limit.

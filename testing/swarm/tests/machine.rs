@@ -1,18 +1,21 @@
 //! The state machine alone, with a second replica in memory.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::BTreeSet,
+    sync::atomic::{AtomicU64, Ordering},
+};
 
 use pontoon_kv::{
     Applied, Command, CommandError, Database, Machine, MemStore, Reply, fuzz::dry_run, registry,
 };
-use pontoon_swarm::{Run, Shape, Syntax, Target, seeds};
+use pontoon_swarm::{Run, Shape, Syntax, Target, in_parallel, seeds};
 
 #[test]
 #[expect(clippy::print_stdout, reason = "a long run says how far it got")]
 fn random_commands_do_what_the_model_says() {
     let open = |store| Machine::open(store, Applied::default()).unwrap();
-    let (seeds, mut commands) = (seeds(300), 0);
-    for seed in seeds.clone() {
+    let (seeds, commands) = (seeds(300), AtomicU64::new(0));
+    in_parallel(seeds.clone(), |seed| {
         let (mut run, mut replica) = (Run::new(Shape::draw(seed, Target::Machine)), open(MemStore::new()));
         while !run.is_over() {
             run.advance();
@@ -21,9 +24,9 @@ fn random_commands_do_what_the_model_says() {
                 replica = open(replica.store().clone());
             }
         }
-        commands += run.commands;
-    }
-    println!("seeds {seeds:?}: {commands} commands");
+        commands.fetch_add(run.commands, Ordering::Relaxed);
+    });
+    println!("seeds {seeds:?}: {} commands", commands.into_inner());
 }
 
 /// No random command reaches the lowest `write-steps-max`, so this test draws the limit.
