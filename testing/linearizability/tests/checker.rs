@@ -39,7 +39,7 @@ fn with_outcome(operation: Operation, outcome: Outcome) -> Operation {
     Operation { outcome, ..operation }
 }
 
-fn is_legal(history: &[Operation]) -> bool {
+pub(crate) fn is_legal(history: &[Operation]) -> bool {
     match check(history) {
         Verdict::Linearizable => true,
         Verdict::Violation(_) => false,

@@ -2,10 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use pontoon_linearizability::{Action, Operation, Outcome, Response, Verdict, check};
+use pontoon_linearizability::{Action, Operation, Outcome, Response};
 use porcupine_rs::Model;
 
-use crate::generator::{Fault, Shape, ambiguous, generate, plant};
+use crate::{
+    checker::is_legal,
+    generator::{Fault, Shape, ambiguous, generate, plant},
+};
 
 /// The model of one key. Each operation comes with its response, or `None` if it never returned.
 #[derive(Clone)]
@@ -68,14 +71,6 @@ fn porcupine_accepts(history: &[Operation]) -> bool {
     by_key.values().all(|operations| porcupine_rs::check_operations(operations))
 }
 
-fn ours_accepts(history: &[Operation]) -> bool {
-    match check(history) {
-        Verdict::Linearizable => true,
-        Verdict::Violation(_) => false,
-        Verdict::Undecided { steps } => panic!("undecided after {steps} steps"),
-    }
-}
-
 #[test]
 fn verdicts_on_small_histories_are_equal() {
     const COUNT: u64 = 3000;
@@ -93,7 +88,7 @@ fn verdicts_on_small_histories_are_equal() {
         }
         let expected = porcupine_accepts(&history);
         legal += u64::from(expected);
-        assert_eq!(ours_accepts(&history), expected, "seed {seed}: {history:#?}");
+        assert_eq!(is_legal(&history), expected, "seed {seed}: {history:#?}");
     }
     assert!((COUNT / 3..=COUNT * 2 / 3).contains(&legal), "{legal} of {COUNT} are legal");
 }
@@ -103,10 +98,10 @@ fn verdicts_on_histories_with_planted_faults_are_equal() {
     let mut planted = 0;
     for seed in 0..200 {
         let mut history = generate(Shape { put_percent: 15, ..Shape::lab(3, 40, 1) }, seed);
-        assert!(porcupine_accepts(&history) && ours_accepts(&history), "seed {seed}");
+        assert!(porcupine_accepts(&history) && is_legal(&history), "seed {seed}");
         if plant(&mut history, Fault::ALL[seed as usize % 4], seed) {
             planted += 1;
-            assert!(!porcupine_accepts(&history) && !ours_accepts(&history), "seed {seed}: {history:#?}");
+            assert!(!porcupine_accepts(&history) && !is_legal(&history), "seed {seed}: {history:#?}");
         }
     }
     assert!(planted > 100, "only {planted} histories had a place for a fault");
