@@ -3,7 +3,7 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    process::{Command, Output},
+    process::Stdio,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -14,27 +14,20 @@ use std::{
 
 use pontoon_resp::Reply;
 
-use crate::support;
-use crate::support::{Cluster, Connection, SingleServer, bulk, eventually};
-
-fn pontoon(args: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_pontoon")).args(args).output().unwrap()
-}
+use crate::support::{
+    Cluster, Connection, Ended, SingleServer, bulk, eventually, pontoon, run, text, wait_until,
+};
 
 /// Runs a command that must succeed, and returns its stdout.
 fn succeed(args: &[&str]) -> String {
-    let output = pontoon(args);
-    assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8(output.stdout).unwrap()
+    run(args).expect(0, &[]).stdout.clone()
 }
 
 /// Runs a command that must fail, and returns its only line on stderr.
 fn fail(args: &[&str]) -> String {
-    let output = pontoon(args);
-    assert_eq!(output.status.code(), Some(1), "{args:?}");
-    let error = String::from_utf8(output.stderr).unwrap();
-    assert_eq!(error.lines().count(), 1, "{error}");
-    error
+    let ended = run(args);
+    assert_eq!((ended.code, ended.stderr.lines().count()), (1, 1), "{args:?}: {ended:?}");
+    ended.stderr
 }
 
 /// A client that counts up, ten times a second.
@@ -80,19 +73,15 @@ fn fill(cluster: &Cluster, keys: usize) {
     }
 }
 
-fn path(cluster: &Cluster, name: &str) -> PathBuf {
-    cluster.folder.path().join(name)
-}
-
 #[test]
 fn a_backup_under_load_has_the_state_of_its_entry() {
     let cluster = Cluster::start(3, &["--tick-ms", "10"]);
     fill(&cluster, 300);
     let servers = cluster.addresses().join(",");
-    let (file, data) = (path(&cluster, "a.backup"), path(&cluster, "restored"));
+    let (file, data) = (cluster.path("a.backup"), cluster.path("restored"));
     let [file, data] = [&file, &data].map(|path| path.to_str().unwrap());
     let load = Load::start(cluster.port(1));
-    eventually(|| (load.acknowledged() > 0).then_some(())).expect("the load begins");
+    wait_until("the load begins", || load.acknowledged() > 0);
 
     // A digest of the same entry as the backup takes a few attempts.
     let mut acknowledged = 0;
@@ -115,14 +104,14 @@ fn a_backup_under_load_has_the_state_of_its_entry() {
     assert!(matches!(&first, Reply::Status(text) if text.starts_with("BACKUP ")), "{first:?}");
     // The next write may have been executed before the backup began.
     let before = load.acknowledged() + 1;
-    eventually(|| (load.acknowledged() > before).then_some(())).expect("clients continue during a backup");
+    wait_until("clients continue during a backup", || load.acknowledged() > before);
     drop(unread);
     drop(load);
     let mode = std::os::unix::fs::PermissionsExt::mode(&fs::metadata(file).unwrap().permissions());
     assert_eq!(mode & 0o777, 0o600);
 
     let bytes = fs::read(file).unwrap();
-    let damaged = path(&cluster, "damaged");
+    let damaged = cluster.path("damaged");
     for bytes in [&bytes[..bytes.len() / 2], &[&bytes[..70_000], b"x", &bytes[70_001..]].concat()] {
         fs::write(&damaged, bytes).unwrap();
         let damaged = damaged.to_str().unwrap();
@@ -134,8 +123,7 @@ fn a_backup_under_load_has_the_state_of_its_entry() {
     assert!(fail(&["restore", file, "--data", data]).contains("choose an empty or new folder"));
     assert!(succeed(&["verify", data]).starts_with("intact: server 4 of the cluster"));
     let restored = SingleServer::start(Path::new(data), &[]);
-    let Reply::Bytes(count) = restored.call(&["GET", "counter"]) else { panic!("no counter") };
-    let count: u64 = std::str::from_utf8(&count).unwrap().parse().unwrap();
+    let count: u64 = text(&restored.call(&["GET", "counter"])).parse().unwrap();
     assert!(count >= acknowledged, "{acknowledged} writes were acknowledged before, and it has {count}");
     assert_eq!(restored.call(&["GET", "key-299"]), bulk(&"299".repeat(20_000)));
     assert_eq!(restored.call(&["SET", "new", "1"]), Reply::Ok);
@@ -144,8 +132,8 @@ fn a_backup_under_load_has_the_state_of_its_entry() {
 #[test]
 fn a_restored_cluster_is_told_apart_from_the_old_one() {
     let cluster = Cluster::start(1, &[]);
-    let old = &cluster.addresses()[0];
-    let (file, data) = (path(&cluster, "a.backup"), path(&cluster, "restored"));
+    let old = &cluster.address(1);
+    let (file, data) = (cluster.path("a.backup"), cluster.path("restored"));
     succeed(&["backup", file.to_str().unwrap(), "--servers", old]);
     let said = succeed(&["restore", file.to_str().unwrap(), "--data", data.to_str().unwrap()]);
     assert!(said.contains("the old cluster could answer clients"), "{said}");
@@ -153,18 +141,17 @@ fn a_restored_cluster_is_told_apart_from_the_old_one() {
     assert_eq!(restored.call(&["SET", "new", "1"]), Reply::Ok);
     let both = format!("{old},127.0.0.1:{}", restored.port);
     let notices = || {
-        let status = pontoon(&["status", "--servers", &both]);
-        let text = String::from_utf8(status.stdout).unwrap();
-        text.contains("belong to different clusters").then_some(status.status.code())
+        let status = run(&["status", "--servers", &both]);
+        status.stdout.contains("belong to different clusters").then_some(status.code)
     };
-    assert_eq!(eventually(notices), Some(Some(1)));
+    assert_eq!(eventually(notices), Some(1));
 }
 
 #[test]
 fn regular_backups_replace_the_oldest_ones() {
     let mut cluster = Cluster::start(3, &["--tick-ms", "10"]);
     fill(&cluster, 1);
-    let folder = path(&cluster, "backups");
+    let folder = cluster.path("backups");
     let folder_name = folder.to_str().unwrap();
     let servers = cluster.addresses().join(",");
     let backup = ["backup", folder_name, "--keep", "1", "--servers", &servers];
@@ -177,16 +164,15 @@ fn regular_backups_replace_the_oldest_ones() {
     assert!(succeed(&["verify", written.trim_end()]).starts_with("intact"));
 
     // All servers know that there was a backup, also after a restart.
-    cluster.ids().into_iter().for_each(|id| cluster.kill(id));
-    cluster.ids().into_iter().for_each(|id| cluster.restart(id));
+    cluster.kill_all();
+    cluster.restart_all();
     for id in cluster.ids() {
         let mut connection = cluster.connect(id);
-        let time = || knows_of_a_backup(&mut connection).then_some(());
-        eventually(time).unwrap_or_else(|| panic!("server {id} knows of no backup\n{}", cluster.logs()));
+        cluster.wait_until(&format!("server {id} knows of a backup"), || knows_of_a_backup(&mut connection));
     }
 }
 
-fn knows_of_a_backup(connection: &mut support::Connection) -> bool {
+fn knows_of_a_backup(connection: &mut Connection) -> bool {
     let info = format!("{:?}", connection.call(&["INFO", "persistence"]));
     !info.split_once("rdb_last_save_time:").expect("INFO has the field").1.starts_with('0')
 }
@@ -203,20 +189,15 @@ fn only_a_stored_backup_counts_as_the_last_one() {
     assert!(!knows_of_a_backup(&mut client));
     let forged = client.call(&["CONFIG", "SET", "last-backup", "1900000000"]);
     assert!(matches!(forged, Reply::Error(_)), "{forged:?}");
-    let file = path(&cluster, "b.backup");
-    succeed(&["backup", file.to_str().unwrap(), "--servers", &cluster.addresses()[0]]);
-    let stored = || knows_of_a_backup(&mut client).then_some(());
-    eventually(stored).expect("the cluster records the backup");
+    let file = cluster.path("b.backup");
+    succeed(&["backup", file.to_str().unwrap(), "--servers", &cluster.address(1)]);
+    wait_until("the cluster records the backup", || knows_of_a_backup(&mut client));
 }
 
 #[test]
 fn a_backup_replaces_no_device() {
-    let output = Command::new(env!("CARGO_BIN_EXE_pontoon"))
-        .args(["backup", "/dev/stdin", "--servers", "127.0.0.1:1"])
-        .stdin(std::process::Stdio::piped())
-        .output()
-        .unwrap();
-    let said = String::from_utf8(output.stderr).unwrap();
+    let mut backup = pontoon(&["backup", "/dev/stdin", "--servers", "127.0.0.1:1"]);
+    let said = Ended::of(backup.stdin(Stdio::piped())).stderr;
     assert!(said.contains("/dev/stdin isn't a file"), "{said}");
 }
 
@@ -231,8 +212,8 @@ fn a_broken_transfer_is_never_a_complete_backup() {
     while let Some(part) = connection.receive() {
         assert!(matches!(part, Reply::Bytes(_)), "{part:?}");
     }
-    let file = path(&cluster, "b.backup");
-    let error = fail(&["backup", file.to_str().unwrap(), "--servers", &cluster.addresses()[0]]);
+    let file = cluster.path("b.backup");
+    let error = fail(&["backup", file.to_str().unwrap(), "--servers", &cluster.address(1)]);
     assert!(error.contains("no server makes a backup: start one") && !file.exists(), "{error}");
 }
 
@@ -244,10 +225,10 @@ fn the_last_server_is_recovered_only_if_the_others_are_gone() {
     let ports = cluster.ids().into_iter().map(|id| cluster.peer_port(id).to_string()).collect::<Vec<_>>();
     let knows_all = || {
         let members = format!("{:?}", cluster.connect(2).call(&["PONTOON", "MEMBERS"]));
-        ports.iter().all(|port| members.contains(port)).then_some(())
+        ports.iter().all(|port| members.contains(port))
     };
-    eventually(knows_all).expect("the members announce their addresses");
-    let (old, new) = (path(&cluster, "data-2"), path(&cluster, "recovered"));
+    wait_until("the members announce their addresses", knows_all);
+    let (old, new) = (cluster.data(2), cluster.path("recovered"));
     let [old, new] = [&old, &new].map(|path| path.to_str().unwrap());
     let recover = ["recover", old, "--data", new, "--accept-loss"];
     assert!(fail(&recover).contains("in use by another process"));
@@ -273,16 +254,16 @@ fn a_survivor_is_backed_up_only_if_a_loss_is_accepted() {
     fill(&cluster, 3);
     cluster.await_caught_up(1);
     (2..=3).for_each(|id| cluster.kill(id));
-    eventually(|| cluster.log(1).contains("sending clients away").then_some(())).expect("its port closes");
-    let (file, data) = (path(&cluster, "a.backup"), path(&cluster, "restored"));
+    cluster.await_log(1, "sending clients away");
+    let (file, data) = (cluster.path("a.backup"), cluster.path("restored"));
     let [file, data] = [&file, &data].map(|path| path.to_str().unwrap());
-    let backup = ["backup", file, "--servers", &cluster.addresses()[0], "--accept-loss"];
+    let backup = ["backup", file, "--servers", &cluster.address(1), "--accept-loss"];
     // On a busy machine, a command may miss the moments in which the port is open.
     let refusal =
         eventually(|| Some(fail(&backup[..4])).filter(|error| !error.contains("connection refused")));
     let refusal = refusal.expect("the command reaches the server");
     assert!(refusal.contains("there's no majority") && refusal.contains("--accept-loss"), "{refusal}");
-    eventually(|| pontoon(&backup).status.success().then_some(())).expect("the server sends its data");
+    wait_until("the server sends its data", || run(&backup).code == 0);
     succeed(&["restore", file, "--data", data]);
     assert_eq!(SingleServer::start(Path::new(data), &[]).call(&["GET", "key-2"]), bulk(&"2".repeat(20_000)));
 }
@@ -292,11 +273,11 @@ fn a_backup_is_verified_from_a_pipe() {
     let cluster = Cluster::start(1, &[]);
     let temporary = tempfile::tempdir().unwrap();
     let command = |args: &[&str]| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_pontoon"));
-        command.args(args).env("TMPDIR", temporary.path()).stdout(std::process::Stdio::piped());
+        let mut command = pontoon(args);
+        command.env("TMPDIR", temporary.path()).stdout(Stdio::piped());
         command
     };
-    let mut backup = command(&["backup", "-", "--servers", &cluster.addresses()[0]]).spawn().unwrap();
+    let mut backup = command(&["backup", "-", "--servers", &cluster.address(1)]).spawn().unwrap();
     let verified = command(&["verify", "-"]).stdin(backup.stdout.take().unwrap()).output().unwrap();
     assert!(backup.wait().unwrap().success() && verified.stdout.starts_with(b"intact"), "{verified:?}");
     assert_eq!(fs::read_dir(temporary.path()).unwrap().count(), 0, "no copy of the data stays");
@@ -307,8 +288,7 @@ fn each_restore_and_recovery_renews_the_cluster_id() {
     let id_of = |server: &SingleServer| {
         assert_eq!(server.call(&["SET", "k", "v"]), Reply::Ok);
         let Reply::Array(ids) = server.call(&["PONTOON", "ID"]) else { panic!("no ids") };
-        let Reply::Bytes(id) = &ids[0] else { panic!("no cluster id: {ids:?}") };
-        String::from_utf8(id.to_vec()).unwrap()
+        text(&ids[0])
     };
     let folder = tempfile::tempdir().unwrap();
     let [old, file, first, second, third] = ["old", "backup", "first", "second", "third"]
@@ -338,13 +318,13 @@ fn a_backup_needs_servers_of_one_cluster_or_its_id() {
     fill(&own, 1);
     fill(&other, 1);
     let id = own.raft_info(1).unwrap()["raft_cluster_id"].clone();
-    let both = format!("{},{}", other.addresses()[0], own.addresses()[0]);
-    let file = path(&own, "a.backup");
+    let both = format!("{},{}", other.address(1), own.address(1));
+    let file = own.path("a.backup");
     let backup = ["backup", file.to_str().unwrap(), "--servers", &both, "--cluster-id", &id];
     for error in [fail(&backup[..4]), fail(&["remove", "1", "--servers", &both])] {
         assert!(error.contains("different clusters") && error.contains(&id), "{error}");
     }
     succeed(&backup);
-    eventually(|| knows_of_a_backup(&mut own.connect(1)).then_some(())).expect("it has made the backup");
+    wait_until("it has made the backup", || knows_of_a_backup(&mut own.connect(1)));
     assert!(!knows_of_a_backup(&mut other.connect(1)));
 }

@@ -9,7 +9,7 @@ use std::{
 
 use pontoon_watchdog::Watchdog;
 
-use crate::support::free_ports;
+use crate::support::{self, free_ports};
 
 /// Asserts that `pontoon serve` refuses these arguments and creates no files. Returns the message.
 fn serve_refusal(args: &[&str]) -> String {
@@ -189,15 +189,8 @@ fn a_cluster_without_its_ports_creates_no_files() {
 
 #[test]
 fn a_folder_without_permission_is_named() {
-    let message = refusal(&mut pontoon(&[
-        "up",
-        "--dir",
-        "/proc/pontoon",
-        "--size",
-        "1",
-        "--port",
-        &free_port().to_string(),
-    ]));
+    let port = free_port().to_string();
+    let message = refusal(&mut pontoon(&["up", "--dir", "/proc/pontoon", "--size", "1", "--port", &port]));
     assert_contains(&message, &["/proc/pontoon", "--dir"]);
 }
 
@@ -283,13 +276,12 @@ fn free_port() -> u16 {
 
 /// Creates a `pontoon` command without settings from the environment.
 fn pontoon(args: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_pontoon"));
+    let mut command = support::pontoon(args);
     for (name, _) in std::env::vars_os() {
         if name.to_string_lossy().starts_with("PONTOON_") {
             command.env_remove(name);
         }
     }
-    command.args(args);
     command
 }
 

@@ -1,25 +1,19 @@
 //! `pontoon bench` against a real cluster.
 
-use std::process::{Command, Output};
-
 use serde_json::Value;
 
-use crate::support::{Cluster, free_port};
+use crate::support::{Cluster, Ended, free_port, pontoon};
 
 /// Runs `pontoon bench` for a second on all servers.
-fn bench(cluster: &Cluster, flags: &str) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_pontoon"))
-        .args(["bench", "--servers", &cluster.addresses().join(","), "--seconds", "1", "--keys", "200"])
-        .args(flags.split_whitespace())
-        .output()
-        .unwrap()
+fn bench(cluster: &Cluster, flags: &str) -> Ended {
+    let flags = format!("bench --seconds 1 --keys 200 {flags}");
+    cluster.run(&flags.split_whitespace().collect::<Vec<_>>())
 }
 
 fn report(cluster: &Cluster, flags: &str) -> Value {
-    let output = bench(cluster, &format!("--json {flags}"));
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{flags}: {said}\n{}", cluster.logs());
-    serde_json::from_slice(&output.stdout).unwrap()
+    let ended = bench(cluster, &format!("--json {flags}"));
+    assert_eq!(ended.code, 0, "{flags}: {}\n{}", ended.stderr, cluster.logs());
+    serde_json::from_str(&ended.stdout).unwrap()
 }
 
 /// Checks the numbers of a run without faults against each other.
@@ -80,7 +74,7 @@ fn requests_that_never_started_are_reported() {
 #[test]
 fn a_failed_measurement_has_a_message_of_one_line() {
     let cluster = Cluster::start(1, &[]);
-    let (address, unused) = (cluster.addresses().remove(0), free_port());
+    let (address, unused) = (cluster.address(1), free_port());
     for (flags, sentence) in [
         (
             format!("--servers {address},127.0.0.1:1"),
@@ -88,15 +82,10 @@ fn a_failed_measurement_has_a_message_of_one_line() {
         ),
         (format!("--servers 127.0.0.1:{unused}"), format!("connection 0 to 127.0.0.1:{unused}")),
     ] {
-        let output = Command::new(env!("CARGO_BIN_EXE_pontoon"))
-            .arg("bench")
-            .args(flags.split_whitespace())
-            .output()
-            .unwrap();
-        let said = String::from_utf8(output.stderr).unwrap();
+        let Ended { code, stderr: said, .. } = Ended::of(pontoon(&["bench"]).args(flags.split_whitespace()));
         assert!(said.contains(&sentence), "{flags}: {said}");
-        assert_eq!((output.status.code(), said.lines().count()), (Some(1), 1), "{said}");
+        assert_eq!((code, said.lines().count()), (1, 1), "{said}");
     }
-    let text = String::from_utf8(bench(&cluster, "--op get").stdout).unwrap();
+    let text = bench(&cluster, "--op get").stdout;
     assert!(text.contains("throughput") && text.contains("gets found no such key"), "{text}");
 }

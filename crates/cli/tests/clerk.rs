@@ -14,7 +14,7 @@ use std::{
 use pontoon_clerk::{Clerk, ClerkError, ClerkOptions, Reply};
 use pontoon_kv::registry;
 
-use crate::support::{Cluster, bulk, eventually};
+use crate::support::{Cluster, bulk, wait_until};
 
 fn clerk(servers: Vec<String>) -> Clerk {
     let deadline = Duration::from_secs(60);
@@ -89,10 +89,9 @@ async fn commands_take_effect_once_when_the_leader_is_killed() {
     let mut each_ran_once = || {
         let counters = observer.call(&["MGET", "counter", "script", "failure", "transaction"]);
         let lengths = ["list", "queue", "orders"].map(|key| observer.call(&["LLEN", key]));
-        (counters == Reply::Array(vec![bulk("1"); 4]) && lengths == [1, 1, 1].map(Reply::Integer))
-            .then_some(())
+        counters == Reply::Array(vec![bulk("1"); 4]) && lengths == [1, 1, 1].map(Reply::Integer)
     };
-    eventually(&mut each_ran_once).expect("the leader executes all calls");
+    wait_until("the leader executes all calls", &mut each_ran_once);
     assert!(!calls.is_finished(), "the replies are lost");
     proxy.target.store(cluster.port(survivor), SeqCst);
     cluster.kill(leader);
@@ -104,7 +103,7 @@ async fn commands_take_effect_once_when_the_leader_is_killed() {
     assert_eq!(script, Ok(Reply::Integer(1)));
     assert_eq!(failure, Err(ClerkError::ScriptFailed("TRYAGAIN".to_string())));
     assert_eq!(transaction, Ok(vec![Reply::Integer(1), Reply::Integer(1)]));
-    eventually(each_ran_once).expect("no call was executed again");
+    wait_until("no call was executed again", each_ran_once);
 }
 
 #[tokio::test]

@@ -1,19 +1,8 @@
 //! Clients that wait on one server for those of another, and questions about the clients of all.
 
-use pontoon_resp::{Reply, encode_request};
+use pontoon_resp::Reply;
 
-use crate::support::{Cluster, Connection, bulk, eventually};
-
-/// Sends a request without waiting for its reply.
-fn begin(connection: &mut Connection, words: &[&str]) {
-    let mut request = bytes::BytesMut::new();
-    encode_request(words, &mut request);
-    connection.send(&request).expect("the server reads");
-}
-
-fn array(words: &[&str]) -> Reply {
-    Reply::Array(words.iter().map(|word| bulk(word)).collect())
-}
+use crate::support::{Cluster, Connection, array, bulk, eventually, text, wait_until};
 
 /// One of two voters is never out of service, so it closes no connection.
 #[test]
@@ -33,7 +22,7 @@ fn a_client_waits_through_a_change_of_leaders() {
     let leader = cluster.await_leader();
     let [waits_at, pushes_at] = [1, 2].map(|next| (leader + next - 1) % 3 + 1);
     let mut waiting = cluster.connect(waits_at);
-    begin(&mut waiting, &["BLPOP", "jobs", "0"]);
+    waiting.send(b"BLPOP jobs 0\r\n").unwrap();
     cluster.kill(leader);
     cluster.await_leader();
     let pushed = eventually(|| {
@@ -53,7 +42,7 @@ fn a_client_of_sentinels_finds_each_new_leader() {
     let find = ["SENTINEL", "GET-MASTER-ADDR-BY-NAME", "mymaster"];
     let address = |cluster: &Cluster, id| array(&["127.0.0.1", &cluster.port(id).to_string()]);
     let first = address(&cluster, leader);
-    eventually(|| (watching.call(&find) == first).then_some(())).expect("the leader is known");
+    wait_until("the leader is known", || watching.call(&find) == first);
     watching.call(&["SUBSCRIBE", "+switch-master"]);
     let forged = format!("mymaster 127.0.0.1 {} 127.0.0.1 1", cluster.port(leader));
     cluster.connect(leader).call(&["PUBLISH", "+switch-master", &forged]);
@@ -92,7 +81,7 @@ fn client_kill_maxage_closes_old_connections() {
     let Reply::Integer(id) = old.call(&["CLIENT", "ID"]) else { panic!("no id") };
     let mut kill = |seconds| operator.call(&["CLIENT", "KILL", "ID", &id.to_string(), "MAXAGE", seconds]);
     assert_eq!(kill("3600"), Reply::Integer(0));
-    eventually(|| (kill("1") == Reply::Integer(1)).then_some(())).expect("the connection gets old");
+    wait_until("the connection gets old", || kill("1") == Reply::Integer(1));
     assert_eq!(old.receive(), None);
 }
 
@@ -107,13 +96,10 @@ fn the_clients_of_all_servers_are_counted_and_listed() {
     let mut client = cluster.connect(2);
     // redis/ioredis #1936: as in Redis 8.8.0, each subscriber counts.
     let all = Reply::Array(vec![bulk("news"), Reply::Integer(3)]);
-    assert!(eventually(|| (client.call(&["PUBSUB", "NUMSUB", "news"]) == all).then_some(())).is_some());
+    wait_until("all are counted", || client.call(&["PUBSUB", "NUMSUB", "news"]) == all);
     // A member that is busy may answer too late.
-    let named = |list: Reply| match list {
-        Reply::Bytes(list) => String::from_utf8_lossy(&list).matches("name=subscriber ").count(),
-        other => panic!("no list: {other:?}"),
-    };
-    assert!(eventually(|| (named(client.call(&["CLIENT", "LIST"])) == 3).then_some(())).is_some());
+    let named = |list: Reply| text(&list).matches("name=subscriber ").count();
+    wait_until("all are listed", || named(client.call(&["CLIENT", "LIST"])) == 3);
     assert_eq!(client.call(&["PUBLISH", "news", "x"]), Reply::Integer(3));
     for subscriber in &mut subscribers {
         assert_eq!(subscriber.receive(), Some(array(&["message", "news", "x"])));

@@ -15,7 +15,7 @@ use pontoon_kv::Levels;
 use pontoon_resp::{Protocol, Reply, encode};
 use pontoon_watchdog::Watchdog;
 
-use crate::support::{SingleServer, bulk};
+use crate::support::{Ended, SingleServer, bulk};
 
 /// Commands that write values of all types, and reads of them. Tabs don't separate arguments.
 const VALUES: [(&str, &str); 24] = [
@@ -60,8 +60,7 @@ fn words(line: &str) -> Vec<&str> {
 }
 
 fn run(program: &str, args: &[&str], folder: &Path) {
-    let output = Command::new(program).args(args).current_dir(folder).output().unwrap();
-    assert!(output.status.success(), "{program} {args:?}: {}", String::from_utf8_lossy(&output.stderr));
+    Ended::of(Command::new(program).args(args).current_dir(folder)).expect(0, &[]);
 }
 
 fn archive(level: u32) -> PathBuf {

@@ -10,10 +10,9 @@ use std::{
 
 use pontoon_resp::Reply;
 use pontoon_wire::tls;
-use rcgen::{CertifiedKey, generate_simple_self_signed};
 use serde_json::{Value as Json, json};
 
-use crate::support::{Cluster, Connection, eventually};
+use crate::support::{Cluster, Connection, eventually, write_certificate};
 
 struct Response {
     status: u16,
@@ -317,14 +316,11 @@ fn the_overview_shows_all_members_also_without_a_leader() {
 #[test]
 fn with_a_certificate_the_console_speaks_tls() {
     let folder = tempfile::tempdir().unwrap();
-    let [certificate, key] =
-        ["certificate.pem", "key.pem"].map(|name| folder.path().join(name).display().to_string());
-    let CertifiedKey { cert, signing_key } = generate_simple_self_signed(["localhost".to_string()]).unwrap();
-    fs::write(&certificate, cert.pem()).unwrap();
-    fs::write(&key, signing_key.serialize_pem()).unwrap();
+    let [certificate, key] = write_certificate(folder.path(), "localhost");
     let cluster = patient_server(&["--tls-cert-file", &certificate, "--tls-key-file", &key]);
     let browser = Browser::of(&cluster, 1);
-    let config = tls::client_config(tls::authorities(cert.pem().as_bytes()).unwrap(), None).unwrap();
+    let config =
+        tls::client_config(tls::authorities(&fs::read(&certificate).unwrap()).unwrap(), None).unwrap();
     let connection = rustls::ClientConnection::new(config, "localhost".try_into().unwrap());
     let stream = rustls::StreamOwned::new(connection.unwrap(), browser.socket());
     let login = json!({ "user": "default", "password": "" });

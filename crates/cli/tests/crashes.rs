@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use pontoon_clerk::Clerk;
 use pontoon_resp::Reply;
+use tokio::task::block_in_place;
 
-use crate::support::tokens;
-use crate::support::{Cluster, eventually, tables};
+use crate::support::{Cluster, eventually, tables, tokens, wait_until};
 
 fn clerk(cluster: &Cluster) -> Clerk {
     tokens::clerk(cluster.addresses())
@@ -20,15 +20,15 @@ async fn no_write_is_lost_when_leaders_are_killed_under_load() {
     let load = tokens::append_tokens(&cluster.addresses(), 8, 4);
     for _ in 0..5 {
         load.await_progress(20).await;
-        let leader = tokio::task::block_in_place(|| cluster.await_leader());
+        let leader = block_in_place(|| cluster.await_leader());
         cluster.kill(leader);
         load.await_progress(20).await;
         cluster.restart(leader);
-        tokio::task::block_in_place(|| cluster.await_caught_up(leader));
+        block_in_place(|| cluster.await_caught_up(leader));
         load.await_progress(500).await;
     }
     load.stop_and_check(&clerk(&cluster)).await;
-    tokio::task::block_in_place(|| cluster.assert_states_equal());
+    block_in_place(|| cluster.assert_states_equal());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -37,12 +37,8 @@ async fn no_write_is_lost_when_all_servers_are_killed_under_load() {
     for _ in 0..2 {
         let load = tokens::append_tokens(&cluster.addresses(), 8, 4);
         load.await_progress(200).await;
-        for id in cluster.ids() {
-            cluster.kill(id);
-        }
-        for id in cluster.ids() {
-            cluster.restart(id);
-        }
+        cluster.kill_all();
+        cluster.restart_all();
         load.await_progress(50).await;
         load.stop_and_check(&clerk(&cluster)).await;
         let leftover = clerk(&cluster);
@@ -50,20 +46,20 @@ async fn no_write_is_lost_when_all_servers_are_killed_under_load() {
             leftover.delete(format!("tokens-{key}")).await.unwrap();
         }
     }
-    tokio::task::block_in_place(|| cluster.assert_states_equal());
+    block_in_place(|| cluster.assert_states_equal());
 }
 
 /// After a restart, a server repeats all work since the last flush.
 #[test]
 fn the_state_is_flushed_after_some_seconds_of_work() {
     let cluster = Cluster::start(1, &[]);
-    let (mut client, data) = (cluster.connect(1), cluster.folder.path().join("data-1"));
+    let (mut client, data) = (cluster.connect(1), cluster.data(1));
     let script = "for i = 1, 5e6 do end return redis.call('INCR', KEYS[1])";
     let work = || {
         assert!(matches!(client.call(&["EVAL", script, "1", "n"]), Reply::Integer(_)));
-        (!tables(&data).is_empty()).then_some(())
+        !tables(&data).is_empty()
     };
-    eventually(work).expect("the state is flushed");
+    wait_until("the state is flushed", work);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -71,22 +67,21 @@ async fn a_server_that_caught_up_by_snapshot_completes_a_majority() {
     let mut cluster = Cluster::start(3, &["--snapshot-log-bytes", "65536"]);
     let clerk = clerk(&cluster);
     clerk.put("first", "1").await.unwrap();
-    let leader = tokio::task::block_in_place(|| cluster.await_leader());
+    let leader = block_in_place(|| cluster.await_leader());
     let down = leader % 3 + 1;
     cluster.kill(down);
-    let missed = tokio::task::block_in_place(|| cluster.figure(leader, "raft_last_index")).unwrap();
+    let missed = block_in_place(|| cluster.figure(leader, "raft_last_index")).unwrap();
     for n in 0..400 {
         clerk.put(format!("key-{}", n % 50), vec![b'x'; 1024]).await.unwrap();
     }
     clerk.append("first", "2").await.unwrap();
-    tokio::task::block_in_place(|| {
+    block_in_place(|| {
         let trimmed = || (cluster.figure(leader, "raft_trimmed_index")? > missed).then_some(());
         eventually(trimmed).expect("the log is truncated although a server is down");
     });
     cluster.restart(down);
-    tokio::task::block_in_place(|| {
-        let installed = || cluster.log(down).contains("snapshot installed").then_some(());
-        eventually(installed).unwrap_or_else(|| panic!("there was no snapshot\n{}", cluster.log(down)));
+    block_in_place(|| {
+        cluster.await_log(down, "snapshot installed");
         cluster.await_caught_up(down);
     });
     // Without the former leader, this server is needed for a majority.
@@ -95,7 +90,7 @@ async fn a_server_that_caught_up_by_snapshot_completes_a_majority() {
     assert_eq!(clerk.get("first").await.unwrap().as_deref(), Some(&b"123"[..]));
     assert_eq!(clerk.get("key-7").await.unwrap().map(|value| value.len()), Some(1024));
     cluster.restart(leader);
-    tokio::task::block_in_place(|| cluster.assert_states_equal());
+    block_in_place(|| cluster.assert_states_equal());
 }
 
 /// `PONTOON_KILLS=20 cargo test --release -p pontoon-cli outage -- --nocapture`
@@ -111,13 +106,13 @@ async fn the_median_outage_after_a_leaders_death_is_short() {
         let before = Instant::now();
         clerk.put("before", kill.to_string()).await.unwrap();
         writes.push(before.elapsed());
-        let leader = tokio::task::block_in_place(|| cluster.await_leader());
+        let leader = block_in_place(|| cluster.await_leader());
         cluster.kill(leader);
         let killed = Instant::now();
         clerk.put("after", kill.to_string()).await.unwrap();
         outages.push(killed.elapsed());
         cluster.restart(leader);
-        tokio::task::block_in_place(|| cluster.assert_states_equal());
+        block_in_place(|| cluster.assert_states_equal());
     }
     writes.sort();
     outages.sort();

@@ -11,9 +11,9 @@ use std::{
 
 use pontoon_clerk::Clerk;
 use pontoon_resp::Reply;
+use tokio::task::block_in_place;
 
-use crate::support::tokens;
-use crate::support::{Cluster, Connection, bulk, eventually, files, generation, tables};
+use crate::support::{Cluster, Connection, bulk, eventually, files, generation, tables, tokens, wait_until};
 
 /// Starts a cluster, flushes tables to its disks, and stops a follower.
 async fn cluster_with_a_follower_down() -> (Cluster, Clerk, usize) {
@@ -22,18 +22,17 @@ async fn cluster_with_a_follower_down() -> (Cluster, Clerk, usize) {
     for n in 0..300 {
         clerk.put(key(n), value(n)).await.unwrap();
     }
-    let down = tokio::task::block_in_place(|| {
+    let down = block_in_place(|| {
         cluster.assert_states_equal();
-        let has_tables = |id: usize| (!tables(&data(&cluster, id)).is_empty()).then_some(());
         let down = cluster.await_leader() % 3 + 1;
-        eventually(|| has_tables(down)).expect("the state is flushed");
+        wait_until("the state is flushed", || !tables(&cluster.data(down)).is_empty());
         down
     });
     // The comparison of states flushed everything. These keys are only in the follower's log.
     for n in 300..310 {
         clerk.put(key(n), value(n)).await.unwrap();
     }
-    tokio::task::block_in_place(|| {
+    block_in_place(|| {
         assert_eq!(cluster.connect(down).call(&["GET", &key(309)]), bulk(&value(309)));
     });
     cluster.kill(down);
@@ -48,10 +47,6 @@ fn value(n: usize) -> String {
     format!("{n}-").repeat(300)
 }
 
-fn data(cluster: &Cluster, id: usize) -> PathBuf {
-    cluster.folder.path().join(format!("data-{id}"))
-}
-
 fn flip(file: &Path, offset: usize) {
     let mut bytes = fs::read(file).unwrap();
     bytes[offset] ^= 0x10;
@@ -61,7 +56,7 @@ fn flip(file: &Path, offset: usize) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_with_damaged_files_starts_once_they_are_restored() {
     let (mut cluster, clerk, down) = cluster_with_a_follower_down().await;
-    let data = data(&cluster, down);
+    let data = cluster.data(down);
     let version = fs::read(generation(&data).join("current")).unwrap()[0];
     let manifest = generation(&data).join(format!("v{version}"));
     // The log is damaged in its first batch. Later ones prove that this batch was durable.
@@ -71,7 +66,7 @@ async fn a_server_with_damaged_files_starts_once_they_are_restored() {
     {
         flip(&file, offset);
         cluster.restart(down);
-        let status = tokio::task::block_in_place(|| cluster.await_end(down));
+        let status = block_in_place(|| cluster.await_end(down));
         assert!(!status.success(), "{}", file.display());
         let log = cluster.log(down);
         let sentence = log.lines().last().unwrap_or_default();
@@ -81,13 +76,13 @@ async fn a_server_with_damaged_files_starts_once_they_are_restored() {
         flip(&file, offset);
     }
     cluster.restart(down);
-    tokio::task::block_in_place(|| cluster.assert_states_equal());
+    block_in_place(|| cluster.assert_states_equal());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_damaged_table_is_never_served() {
     let (mut cluster, clerk, down) = cluster_with_a_follower_down().await;
-    let data = data(&cluster, down);
+    let data = cluster.data(down);
     let intact: Vec<(PathBuf, Vec<u8>)> =
         tables(&data).into_iter().map(|table| (table.clone(), fs::read(table).unwrap())).collect();
     for (table, bytes) in &intact {
@@ -97,7 +92,7 @@ async fn a_damaged_table_is_never_served() {
         fs::write(table, damaged).unwrap();
     }
     cluster.restart(down);
-    let status = tokio::task::block_in_place(|| {
+    let status = block_in_place(|| {
         eventually(|| {
             (0..50).for_each(|n| assert_not_served_damaged(&cluster, down, n));
             cluster.try_end(down)
@@ -111,7 +106,7 @@ async fn a_damaged_table_is_never_served() {
         fs::write(table, bytes).unwrap();
     }
     cluster.restart(down);
-    tokio::task::block_in_place(|| cluster.assert_states_equal());
+    block_in_place(|| cluster.assert_states_equal());
 }
 
 /// Asserts that the server replies with the right value, an error, or not at all.
@@ -126,12 +121,12 @@ fn assert_not_served_damaged(cluster: &Cluster, id: usize, n: usize) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn damage_to_the_end_of_the_log_stops_the_server() {
     let (mut cluster, clerk, down) = cluster_with_a_follower_down().await;
-    let log = files(&data(&cluster, down).join("log"), ".raftlog").pop().unwrap();
+    let log = files(&cluster.data(down).join("log"), ".raftlog").pop().unwrap();
     let bytes = fs::read(&log).unwrap();
     flip(&log, bytes.iter().rposition(|byte| *byte != 0).unwrap());
     cluster.restart(down);
     // Recovery takes the damage for an unfinished write and removes it. Then the leader mentions an
     // entry that the server has acknowledged and no longer has.
-    assert!(!tokio::task::block_in_place(|| cluster.await_end(down)).success());
+    assert!(!block_in_place(|| cluster.await_end(down)).success());
     clerk.put("meanwhile", "1").await.expect("the other servers continue");
 }

@@ -1,12 +1,6 @@
 //! Clusters whose replicas all have the same damage, as a bug would leave it.
 
-use std::{
-    fs,
-    io::{Read, Write},
-    net::TcpStream,
-    path::Path,
-    process::Command,
-};
+use std::fs;
 
 use bytes::Bytes;
 use pontoon_kv::{MemStore, Reader, SnapshotWriter};
@@ -14,19 +8,13 @@ use pontoon_resp::Reply;
 use pontoon_server::GROUP;
 use pontoon_storage::backup::BackupReader;
 
-use crate::support::{Cluster, bulk, eventually};
-
-/// Runs the program. Returns whether it succeeded, and its output.
-fn pontoon(args: &[&str], folder: &Path) -> (bool, String) {
-    let output = Command::new(env!("CARGO_BIN_EXE_pontoon")).args(args).current_dir(folder).output().unwrap();
-    (output.status.success(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
-}
+use crate::support::{Cluster, Ended, bulk, eventually, http_get, pontoon, wait_until};
 
 #[track_caller]
 fn expect(cluster: &Cluster, line: &str, succeeds: bool, text: &str) -> String {
-    let (succeeded, said) = pontoon(&line.split(' ').collect::<Vec<_>>(), cluster.folder.path());
-    assert!(succeeded == succeeds && said.contains(text), "{line}: {said}");
-    said
+    let ended = Ended::of(pontoon(&[]).args(line.split(' ')).current_dir(cluster.folder.path()));
+    assert!((ended.code == 0) == succeeds && ended.text().contains(text), "{line}: {ended:?}");
+    ended.text()
 }
 
 /// Returns three stopped servers without data. Their folder has the file `backup`, with the long
@@ -36,10 +24,10 @@ fn with_backup(tamper: impl FnOnce(&mut MemStore)) -> Cluster {
     for key in ["good", "bad"] {
         assert_eq!(cluster.connect(1).call(&["SET", key, &"v".repeat(10_000)]), Reply::Ok);
     }
-    expect(&cluster, &format!("backup backup --servers {}", cluster.addresses()[0]), true, "");
+    expect(&cluster, &format!("backup backup --servers {}", cluster.address(1)), true, "");
     cluster.kill(1);
     cluster.delete_data(1);
-    let file = cluster.folder.path().join("backup");
+    let file = cluster.path("backup");
     let mut backup = BackupReader::new(fs::File::open(&file).unwrap(), GROUP).unwrap();
     let mut store =
         MemStore::from_pairs(std::iter::from_fn(|| backup.next_pairs().unwrap()).flatten()).unwrap();
@@ -63,14 +51,6 @@ fn begin(cluster: &mut Cluster) {
     }
 }
 
-fn metrics(cluster: &Cluster, id: usize) -> String {
-    let mut socket = TcpStream::connect(("127.0.0.1", cluster.admin_port(id))).unwrap();
-    socket.write_all(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
-    let mut page = String::new();
-    socket.read_to_string(&mut page).unwrap();
-    page
-}
-
 #[test]
 fn a_damaged_key_is_reported_and_all_others_go_on() {
     const NAMED: &str = "the key \"bad\" in database 0 has a damaged value";
@@ -92,16 +72,16 @@ fn a_damaged_key_is_reported_and_all_others_go_on() {
     for (id, command) in [(2, "GET"), (3, "GETDEL")] {
         let reply = cluster.connect(id).call(&[command, "bad"]);
         assert!(matches!(&reply, Reply::Error(text) if text.contains(NAMED)), "{reply:?}");
-        eventually(|| cluster.log(id).contains(NAMED).then_some(())).expect("the log names the key");
-        assert!(metrics(&cluster, id).contains("\npontoon_damaged_keys 1\n"));
+        cluster.await_log(id, NAMED);
+        assert!(http_get(cluster.admin_port(id), "/metrics").1.contains("\npontoon_damaged_keys 1\n"));
     }
     assert_eq!(cluster.connect(2).call(&["GET", "good"]), bulk(&"v".repeat(10_000)));
     cluster.assert_states_equal();
     let servers = cluster.addresses().join(",");
-    let status = || pontoon(&["status", "--servers", &servers], cluster.folder.path()).1;
-    eventually(|| status().contains("has found 1 damaged key").then_some(()))
-        .expect("the status reports the key");
-    let backups = cluster.folder.path().join("backups");
+    wait_until("the status reports the key", || {
+        cluster.run(&["status"]).text().contains("has found 1 damaged key")
+    });
+    let backups = cluster.path("backups");
     fs::create_dir(&backups).unwrap();
     fs::write(backups.join("pontoon-2026-01-01-00-00-00.backup"), "an old one").unwrap();
     expect(&cluster, &format!("backup backups --keep 1 --servers {servers}"), false, NAMED);
@@ -128,9 +108,8 @@ fn a_request_that_stops_all_servers_is_skipped() {
     }
     client.send(b"SET before 1\r\nEVAL return 1 poison\r\nSET after 1\r\n").unwrap();
     // A follower stops once it knows that the entry is committed, which may take a new leader.
-    let stopped = |cluster: &mut Cluster| {
-        cluster.ids().into_iter().find(|id| cluster.runs(*id) && cluster.try_end(*id).is_some())
-    };
+    let stopped =
+        |cluster: &mut Cluster| cluster.running().into_iter().find(|id| cluster.try_end(*id).is_some());
     let first = eventually(|| stopped(&mut cluster)).expect("a server stops");
     eventually(|| stopped(&mut cluster)).expect("the majority is gone");
     let log = cluster.log(first);
@@ -138,11 +117,7 @@ fn a_request_that_stops_all_servers_is_skipped() {
     assert!(message.contains("at EVAL \"poison\" in database 0"), "{log}");
     let request = message.rsplit_once("--skip ").unwrap().1;
 
-    cluster.ids().into_iter().for_each(|id| {
-        if cluster.runs(id) {
-            cluster.kill(id)
-        }
-    });
+    cluster.kill_all();
     let last_entry = |id: &usize| {
         let said = expect(&cluster, &format!("inspect data-{id}"), true, "last term");
         let lines = said.lines().filter(|line| line.starts_with("last "));

@@ -1,26 +1,16 @@
 //! `pontoon doctor` and `pontoon slow`. A busy machine may have further problems, so these tests
 //! look only for the planted one.
 
-use std::process::Command;
-
-use crate::support::{Cluster, eventually};
-
-/// Runs a command at one server, and returns its exit code and its output.
-fn pontoon(cluster: &Cluster, id: usize, command: &str) -> (Option<i32>, String) {
-    let mut pontoon = Command::new(env!("CARGO_BIN_EXE_pontoon"));
-    let output =
-        pontoon.args(command.split(' ')).args(["--servers", &cluster.addresses()[id - 1]]).output().unwrap();
-    (output.status.code(), String::from_utf8(output.stdout).unwrap())
-}
+use crate::support::{Cluster, eventually, wait_until};
 
 /// Writes at server `at`, until the command's output at server `asked` has a line with all parts.
-fn await_line(cluster: &Cluster, [at, asked]: [usize; 2], command: &str, parts: &[&str]) -> Option<i32> {
+fn await_line(cluster: &Cluster, [at, asked]: [usize; 2], command: &str, parts: &[&str]) -> i32 {
     let found = eventually(|| {
         cluster.connect(at).try_call(&["SET", &format!("cart:{at}"), "x"]);
-        let (code, text) = pontoon(cluster, asked, command);
-        text.lines().any(|line| parts.iter().all(|part| line.contains(part))).then_some(code)
+        let ended = cluster.run_at(asked, &[command]);
+        ended.stdout.lines().any(|line| parts.iter().all(|part| line.contains(part))).then_some(ended.code)
     });
-    found.unwrap_or_else(|| panic!("no {parts:?} in {:?}", pontoon(cluster, asked, command)))
+    found.unwrap_or_else(|| panic!("no {parts:?} in {:?}", cluster.run_at(asked, &[command])))
 }
 
 #[test]
@@ -37,7 +27,7 @@ fn slow_disks_are_named_with_their_servers() {
     cluster.set_flags(&["--fault-fsync-delay-ms", "100"]);
     (2..=3).for_each(|id| cluster.restart(id));
     cluster.await_leader();
-    assert_eq!(await_line(&cluster, [1, 1], "doctor", &["Server 3 has a slow disk"]), Some(1));
+    assert_eq!(await_line(&cluster, [1, 1], "doctor", &["Server 3 has a slow disk"]), 1);
     await_line(&cluster, [1, 2], "status", &["Server 3 has a slow disk"]);
     // Each majority has a slow disk. A server blames its own, or finds those of the others.
     await_line(&cluster, [2, 1], "slow", &["SET cart:2 x: ", "ms fsync on server 2"]);
@@ -55,14 +45,14 @@ fn a_crash_and_its_election_are_named_but_no_orderly_stop() {
     // An election is a change between two samples.
     let has_samples = || {
         let report = format!("{:?}", cluster.connect(asked).call(&["PONTOON", "DOCTOR"]));
-        (3..100).any(|seconds| report.contains(&format!("seconds\\\":{seconds},"))).then_some(())
+        (3..100).any(|seconds| report.contains(&format!("seconds\\\":{seconds},")))
     };
-    eventually(has_samples).expect("the server takes samples");
+    wait_until("the server takes samples", has_samples);
     cluster.kill(leader);
     cluster.restart(leader);
     await_line(&cluster, [asked; 2], "doctor", &[&format!("Server {leader} crashed or was killed")]);
     await_line(&cluster, [asked; 2], "doctor", &["elect", " ago"]);
-    let (_, findings) = pontoon(&cluster, asked, "doctor");
+    let findings = cluster.run_at(asked, &["doctor"]).stdout;
     assert!(!findings.contains(&format!("Server {stopped} crashed")), "{findings}");
 }
 
@@ -73,7 +63,7 @@ fn the_slowest_request_is_found_behind_newer_ones() {
     client.call(&["CONFIG", "SET", "slowlog-log-slower-than", "0"]);
     client.call(&["DEBUG", "SLEEP", "0.2"]);
     (0..200).for_each(|_| drop(client.call(&["ECHO", "x"])));
-    let [(_, newest), (_, slowest)] = ["slow", "slow --slowest"].map(|command| pontoon(&cluster, 1, command));
+    let [newest, slowest] = [&["slow"][..], &["slow", "--slowest"]].map(|args| cluster.run(args).stdout);
     assert!(!newest.contains("DEBUG") && newest.contains("--slowest shows it"), "{newest}");
     assert!(slowest.contains("DEBUG SLEEP 0.2"), "{slowest}");
 }

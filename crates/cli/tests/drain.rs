@@ -3,7 +3,7 @@
 use std::{
     io::{BufRead, BufReader, Read, Write},
     net::{SocketAddr, TcpListener, TcpStream},
-    process::{Command, Output, Stdio},
+    process::Stdio,
     sync::atomic::{AtomicBool, Ordering},
     thread,
     time::{Duration, Instant},
@@ -12,17 +12,11 @@ use std::{
 use pontoon_resp::Reply;
 use socket2::{Domain, Socket, Type};
 
-use crate::support;
-use crate::{
-    proxy::await_all,
-    support::{Cluster, Connection, SingleServer, eventually},
-};
+use crate::proxy::await_all;
+use crate::support::{Cluster, Connection, Ended, SingleServer, bulk, eventually, pontoon, run, wait_until};
 
-fn drain(cluster: &Cluster, id: usize, timeout: &str) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_pontoon"))
-        .args(["drain", &id.to_string(), "--timeout", timeout, "--servers", &cluster.addresses().join(",")])
-        .output()
-        .unwrap()
+fn drain(cluster: &Cluster, id: usize, timeout: &str) -> Ended {
+    cluster.run(&["drain", &id.to_string(), "--timeout", timeout])
 }
 
 /// Counts up at one server, and at the next one when that one stops. Returns the last count.
@@ -58,9 +52,9 @@ fn a_rolling_restart_leaves_no_outcome_unknown() {
         for id in cluster.ids() {
             let drained = drain(&cluster, id, "1m");
             // The connection closes a moment before the process is gone.
-            let ended = drained.status.success().then(|| eventually(|| cluster.try_end(id))).flatten();
+            let ended = (drained.code == 0).then(|| eventually(|| cluster.try_end(id))).flatten();
             stop.store(ended.is_none(), Ordering::Relaxed);
-            assert!(drained.status.success(), "{drained:?}");
+            drained.expect(0, &[]);
             assert!(ended.expect("the process has ended").success());
             cluster.restart(id);
         }
@@ -73,14 +67,13 @@ fn a_rolling_restart_leaves_no_outcome_unknown() {
 fn a_stopping_server_names_a_ready_one_and_serves_meanwhile() {
     let mut cluster = Cluster::start(3, &[]);
     let mut client = cluster.connect(1);
-    let all_are_ready =
-        || matches!(client.call(&["PONTOON", "READY"]), Reply::Array(all) if all.len() == 3).then_some(());
-    eventually(all_are_ready).expect("the servers know their addresses");
+    let all_are_ready = || matches!(client.call(&["PONTOON", "READY"]), Reply::Array(all) if all.len() == 3);
+    wait_until("the servers know their addresses", all_are_ready);
     client.call(&["HELLO", "3"]);
     assert_eq!(client.call(&["CLIENT", "MAINT_NOTIFICATIONS", "ON"]), Reply::Ok);
     cluster.connect(1).send(b"SHUTDOWN\r\n").unwrap();
     let Some(Reply::Push(push)) = client.receive() else { panic!("no push\n{}", cluster.logs()) };
-    assert!(cluster.addresses()[1..].iter().any(|other| push[3] == support::bulk(other)), "{push:?}");
+    assert!(cluster.addresses()[1..].iter().any(|other| push[3] == bulk(other)), "{push:?}");
     assert_eq!(client.call(&["INCR", "n"]), Reply::Integer(1));
     drop(client);
     assert!(cluster.await_end(1).success());
@@ -89,8 +82,7 @@ fn a_stopping_server_names_a_ready_one_and_serves_meanwhile() {
 #[test]
 fn all_servers_are_drained_one_after_the_other() {
     let mut cluster = Cluster::start(3, &[]);
-    let mut drain = Command::new(env!("CARGO_BIN_EXE_pontoon"));
-    drain.args(["drain", "--all", "--timeout", "1m", "--servers", &cluster.addresses()[0]]);
+    let mut drain = pontoon(&["drain", "--all", "--timeout", "1m", "--servers", &cluster.address(1)]);
     let drain = drain.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
     for id in cluster.ids() {
         assert!(cluster.await_end(id).success());
@@ -109,12 +101,11 @@ fn a_server_without_which_requests_would_fail_keeps_running() {
     let mut cluster = Cluster::start(3, &[]);
     await_all(&cluster);
     cluster.kill(3);
-    let refused = drain(&cluster, 1, "3s");
-    let error = String::from_utf8(refused.stderr).unwrap();
+    let error = drain(&cluster, 1, "3s").stderr;
     assert!(error.contains("server 1 still runs: server 3 at "), "{error}");
     assert!(cluster.try_end(1).is_none());
     cluster.restart(3);
-    assert!(drain(&cluster, 1, "1m").status.success());
+    drain(&cluster, 1, "1m").expect(0, &[]);
     eventually(|| cluster.try_end(1)).expect("the process has ended");
 }
 
@@ -123,8 +114,7 @@ fn a_server_that_moves_during_the_wait_is_stopped() {
     let mut cluster = Cluster::start(3, &[]);
     await_all(&cluster);
     cluster.kill(3);
-    let mut drain = Command::new(env!("CARGO_BIN_EXE_pontoon"));
-    drain.args(["drain", "3", "--timeout", "1m", "--servers", &cluster.addresses()[0]]);
+    let mut drain = pontoon(&["drain", "3", "--timeout", "1m", "--servers", &cluster.address(1)]);
     let mut drain = drain.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
     let mut progress = BufReader::new(drain.stderr.take().unwrap()).lines().map(Result::unwrap);
     assert!(progress.any(|line| line.starts_with("waiting: ")));
@@ -140,16 +130,10 @@ fn a_server_at_the_address_of_another_is_not_stopped() {
     let mut cluster = Cluster::start(3, &[]);
     await_all(&cluster);
     cluster.terminate(3);
-    let other =
-        SingleServer::start_at("127.0.0.1", cluster.port(3), &cluster.folder.path().join("other"), &[]);
+    let other = SingleServer::start_at("127.0.0.1", cluster.port(3), &cluster.path("other"), &[]);
     assert_eq!(other.call(&["PING"]), Reply::Status("PONG".into()));
     for confirmation in [&[][..], &["--yes"]] {
-        let refused = Command::new(env!("CARGO_BIN_EXE_pontoon"))
-            .args(["drain", "3", "--timeout", "3s", "--servers", &cluster.addresses()[0]])
-            .args(confirmation)
-            .output()
-            .unwrap();
-        let error = String::from_utf8(refused.stderr).unwrap();
+        let error = cluster.run_at(1, &[&["drain", "3", "--timeout", "3s"], confirmation].concat()).stderr;
         assert!(error.contains("server 3 at ") && error.contains("it belongs to the cluster"), "{error}");
     }
     assert_eq!(other.call(&["PING"]), Reply::Status("PONG".into()));
@@ -159,12 +143,8 @@ fn a_server_at_the_address_of_another_is_not_stopped() {
 fn a_server_that_hangs_does_not_keep_others_from_answering() {
     let cluster = Cluster::start(1, &[]);
     let hanging = TcpListener::bind("127.0.0.1:0").unwrap();
-    let servers = format!("{},{}", hanging.local_addr().unwrap(), cluster.addresses()[0]);
-    let set = Command::new(env!("CARGO_BIN_EXE_pontoon"))
-        .args(["config", "--timeout", "6s", "--servers", &servers])
-        .output()
-        .unwrap();
-    assert!(set.status.success(), "{set:?}");
+    let servers = format!("{},{}", hanging.local_addr().unwrap(), cluster.address(1));
+    run(&["config", "--timeout", "6s", "--servers", &servers]).expect(0, &[]);
 }
 
 /// A server with TLS does that if it has too many clients.
@@ -183,12 +163,9 @@ fn a_server_that_refuses_the_connection_has_not_stopped() {
         drop(listener.accept().unwrap());
         known
     });
-    let refused = Command::new(env!("CARGO_BIN_EXE_pontoon"))
-        .args(["drain", "1", "--yes", "--servers", &address])
-        .output()
-        .unwrap();
+    let refused = run(&["drain", "1", "--yes", "--servers", &address]);
     server.join().unwrap();
-    assert!(!refused.status.success(), "{refused:?}");
+    assert_ne!(refused.code, 0, "{refused:?}");
 }
 
 #[test]
@@ -201,12 +178,10 @@ fn a_dead_address_gets_no_share_of_a_long_timeout() {
     let gone_address = gone.local_addr().unwrap().as_socket().unwrap();
     let _queued = TcpStream::connect(gone_address).unwrap();
     let hanging = TcpListener::bind("127.0.0.1:0").unwrap();
-    let servers = format!("{gone_address},{},{}", hanging.local_addr().unwrap(), cluster.addresses()[0]);
+    let servers = format!("{gone_address},{},{}", hanging.local_addr().unwrap(), cluster.address(1));
     for command in [&["wait"][..], &["config", "key-bytes-max"]] {
         let started = Instant::now();
-        let mut pontoon = Command::new(env!("CARGO_BIN_EXE_pontoon"));
-        let output = pontoon.args(command).args(["--servers", &servers, "--timeout", "2m"]).output().unwrap();
-        assert!(output.status.success(), "{output:?}");
+        run(&[command, &["--servers", &servers, "--timeout", "2m"]].concat()).expect(0, &[]);
         // The share of each address would be 40 s.
         assert!(started.elapsed() < Duration::from_secs(30), "{command:?} took {:?}", started.elapsed());
     }
@@ -219,9 +194,8 @@ fn a_command_waits_only_once_for_a_silent_server() {
     assert_eq!(cluster.connect(1).call(&["DEL", "k"]), Reply::Integer(0));
     for command in [&["import", "--abort"][..], &["config", "key-bytes-max"]] {
         let silent = TcpListener::bind("127.0.0.1:0").unwrap();
-        let servers = format!("{},{}", silent.local_addr().unwrap(), cluster.addresses()[0]);
-        let mut pontoon = Command::new(env!("CARGO_BIN_EXE_pontoon"));
-        let output = pontoon.args(command).args(["--servers", &servers]).output().unwrap();
+        let servers = format!("{},{}", silent.local_addr().unwrap(), cluster.address(1));
+        let output = run(&[command, &["--servers", &servers]].concat());
         silent.set_nonblocking(true).unwrap();
         assert_eq!(silent.incoming().map_while(Result::ok).count(), 1, "{command:?}: {output:?}");
     }

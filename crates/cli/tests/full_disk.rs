@@ -3,17 +3,18 @@
 //! Each server has its own tmpfs, in a private mount namespace. The tests are skipped where the
 //! system doesn't allow that, unless `CI` is `true`.
 
-use std::{env, fs, path::PathBuf, process::Command, thread};
+use std::{env, fs, process::Command, thread};
 
 use nix::sys::statvfs::statvfs;
 use pontoon_resp::Reply;
 use pontoon_watchdog::tools;
 
-use crate::support::{Cluster, Connection, bulk, eventually, tables};
+use crate::support::{Cluster, Connection, bulk, eventually, tables, wait_until};
 
 const MIB: u64 = 1 << 20;
 /// Free space with which a server works normally.
 const PLENTY: u64 = 4096 * MIB;
+const DECLINED_REWRITE: &str = "deleted data stays on the disk";
 
 #[test]
 fn writes_are_refused_only_while_no_majority_has_space() {
@@ -74,7 +75,7 @@ fn deleting_short_keys_starts_no_rewrite_that_fills_the_disk() {
     await_tables(&cluster, 80 * MIB);
     set_free_space(&cluster, 1, 60 * MIB);
     delete(&cluster, (1..=50_000).map(|number| number.to_string()));
-    await_declined_rewrite(&cluster);
+    cluster.await_log(1, DECLINED_REWRITE);
     await_reply(&cluster, 1, &["STRLEN", "large0"], &MIB.to_string());
 }
 
@@ -87,7 +88,7 @@ fn deleting_long_keys_starts_no_rewrite_that_fills_the_disk() {
     // The remaining keys have 46 MiB, and the log takes 23 MiB for the `DEL`.
     set_free_space(&cluster, 1, 70 * MIB);
     delete(&cluster, (1..=3_000).map(|number| format!("{number}{padding}")));
-    await_declined_rewrite(&cluster);
+    cluster.await_log(1, DECLINED_REWRITE);
     await_reply(&cluster, 1, &["EXISTS", &format!("9000{padding}")], "Integer(1)");
 }
 
@@ -118,7 +119,7 @@ fn cluster_on_small_disks(count: usize) -> Option<Cluster> {
     }
     let mut cluster = Cluster::stopped(count, count, &[]);
     for id in cluster.ids() {
-        fs::create_dir(data_folder(&cluster, id)).unwrap();
+        fs::create_dir(cluster.data(id)).unwrap();
         assert!(mount(&cluster, id, &format!("size={PLENTY}")));
         cluster.restart(id);
     }
@@ -146,23 +147,19 @@ fn run_test_in_namespace() {
     assert!(printed.contains("test result: ok. 1 passed"), "{printed}");
 }
 
-fn data_folder(cluster: &Cluster, id: usize) -> PathBuf {
-    cluster.folder.path().join(format!("data-{id}"))
-}
-
 fn mount(cluster: &Cluster, id: usize, options: &str) -> bool {
     let args = ["-t", "tmpfs", "-o", options, "tmpfs"];
-    Command::new("mount").args(args).arg(data_folder(cluster, id)).status().unwrap().success()
+    Command::new("mount").args(args).arg(cluster.data(id)).status().unwrap().success()
 }
 
 /// Resizes a server's file system. That fails if the server has just written more than `bytes`.
 fn set_free_space(cluster: &Cluster, id: usize, bytes: u64) {
     let resize = || {
-        let disk = statvfs(&data_folder(cluster, id)).unwrap();
+        let disk = statvfs(&cluster.data(id)).unwrap();
         let used = (disk.blocks() - disk.blocks_free()) * disk.fragment_size();
-        mount(cluster, id, &format!("remount,size={}", used + bytes)).then_some(())
+        mount(cluster, id, &format!("remount,size={}", used + bytes))
     };
-    eventually(resize).expect("a tmpfs can be resized");
+    wait_until("a tmpfs can be resized", resize);
 }
 
 /// Stores empty values. Their keys are the numbers from 1 to `count`, followed by `padding`.
@@ -184,26 +181,17 @@ fn await_tables(cluster: &Cluster, bytes_min: u64) {
     // A digest flushes the memtable.
     cluster.assert_states_equal();
     let table_bytes = || {
-        let files = tables(&data_folder(cluster, 1));
+        let files = tables(&cluster.data(1));
         files.iter().filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum::<u64>()
     };
-    eventually(|| (table_bytes() >= bytes_min).then_some(())).expect("the data reaches the disk");
-}
-
-fn await_declined_rewrite(cluster: &Cluster) {
-    let has_declined = || cluster.log(1).contains("deleted data stays on the disk").then_some(());
-    eventually(has_declined).unwrap_or_else(|| panic!("{}", cluster.logs()));
+    wait_until("the data reaches the disk", || table_bytes() >= bytes_min);
 }
 
 /// Stores values of 1 MiB.
 fn store_large_values(cluster: &Cluster, count: usize) {
+    let offset = (MIB - 1).to_string();
     for number in 0..count {
-        await_reply(
-            cluster,
-            1,
-            &["SETRANGE", &format!("large{number}"), &(MIB - 1).to_string(), "x"],
-            "Integer",
-        );
+        await_reply(cluster, 1, &["SETRANGE", &format!("large{number}"), &offset, "x"], "Integer");
     }
 }
 

@@ -13,7 +13,7 @@ use crate::support::{Cluster, eventually};
 fn a_leader_whose_disk_hangs_hands_over_and_stops() {
     let mut cluster = Cluster::start(3, &["--fault-hang-file", "hang", "--disk-timeout", "4s"]);
     let old = cluster.await_leader();
-    let hang = cluster.folder.path().join(format!("data-{old}/hang"));
+    let hang = cluster.data(old).join("hang");
     File::create(&hang).unwrap();
 
     let mut connections = cluster.ids().into_iter().map(|id| cluster.connect(id)).collect::<Vec<_>>();
@@ -42,7 +42,7 @@ fn a_server_stops_in_time_while_its_disk_hangs() {
     let mut cluster = Cluster::start(1, &["--fault-hang-file", "hang"]);
     cluster.await_leader();
     let mut connection = cluster.connect(1);
-    File::create(cluster.folder.path().join("data-1/hang")).unwrap();
+    File::create(cluster.path("data-1/hang")).unwrap();
     connection.send(b"SET k v\r\n").unwrap();
     let waits = || cluster.figure(1, "raft_waiting").filter(|waiting| *waiting > 0);
     eventually(waits).expect("the write waits for the disk");
@@ -54,7 +54,7 @@ fn a_server_stops_in_time_while_its_disk_hangs() {
 fn a_server_that_fails_does_not_drain() {
     let flags = ["--fault-hang-file", "hang", "--disk-timeout", "3s", "--drain-time", "1m"];
     let mut cluster = Cluster::start(1, &flags);
-    File::create(cluster.folder.path().join("data-1/hang")).unwrap();
+    File::create(cluster.path("data-1/hang")).unwrap();
     cluster.connect(1).send(b"SET k v\r\n").unwrap();
     let (_, time) = cluster.terminate(1);
     assert!(time < Duration::from_secs(30), "{time:?}\n{}", cluster.log(1));

@@ -162,11 +162,11 @@ fn measure(
 }
 
 /// The processor time of a process.
-fn processor_clock(pid: u32) -> ClockId {
-    clock_getcpuclockid(Pid::from_raw(pid as i32)).unwrap()
+fn processor_clock(pid: Pid) -> ClockId {
+    clock_getcpuclockid(pid).unwrap()
 }
 
-fn resident_bytes(pid: u32) -> u64 {
+fn resident_bytes(pid: Pid) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
     line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() * 1024

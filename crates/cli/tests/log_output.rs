@@ -3,57 +3,35 @@
 use std::{
     fs::File,
     io::{ErrorKind, Write},
-    process::{Child, Command, Stdio},
+    process::Stdio,
 };
 
 use nix::{
     fcntl::{FcntlArg, OFlag, fcntl},
-    sys::signal::{Signal, kill},
-    unistd::Pid,
+    sys::signal::Signal,
 };
 use pontoon_resp::Reply;
 use pontoon_watchdog::Watchdog;
 
-use crate::support::{Connection, eventually, free_port};
-
-/// A server process. Dropping it kills the process.
-struct Server {
-    process: Child,
-    _watchdog: Watchdog,
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-    }
-}
+use crate::support::{Connection, Ended, Process, eventually, free_port, pontoon};
 
 /// Starts a server with this stderr, writes data and stops the server.
 fn assert_works(stderr: impl Into<Stdio>) {
     let (folder, port) = (tempfile::tempdir().unwrap(), free_port());
-    let process = Command::new(env!("CARGO_BIN_EXE_pontoon"))
-        .args([
-            "serve",
-            "--stop-on-stdin-eof",
-            "--log-level",
-            "trace",
-            "--data",
-            folder.path().join("data").to_str().unwrap(),
-        ])
-        .args(["--listen", &format!("127.0.0.1:{port}")])
-        .stdin(Stdio::piped())
-        .stderr(stderr)
-        .spawn()
-        .unwrap();
-    let mut server = Server { process, _watchdog: Watchdog::start() };
+    let (data, _watchdog) = (folder.path().join("data"), Watchdog::start());
+    let mut server = Process::spawn(
+        pontoon(&["serve", "--stop-on-stdin-eof", "--log-level", "trace", "--data", data.to_str().unwrap()])
+            .args(["--listen", &format!("127.0.0.1:{port}")])
+            .stdin(Stdio::piped())
+            .stderr(stderr),
+    );
     let mut client = eventually(|| Connection::open(port).ok()).expect("the server accepts");
     assert_eq!(client.call(&["PING"]), Reply::Status("PONG".into()));
     for _ in 0..50 {
         assert_eq!(client.call(&["SET", "k", "v"]), Reply::Ok);
     }
-    kill(Pid::from_raw(server.process.id() as i32), Signal::SIGTERM).unwrap();
-    let status = eventually(|| server.process.try_wait().unwrap()).expect("the server stops");
+    server.signal(Signal::SIGTERM);
+    let status = eventually(|| server.child.try_wait().unwrap()).expect("the server stops");
     assert_eq!(status.code(), Some(0));
 }
 
@@ -86,13 +64,10 @@ fn a_server_works_while_the_reader_of_its_log_stalls() {
 #[test]
 fn a_log_in_json_has_an_object_in_each_line() {
     let (folder, taken) = (tempfile::tempdir().unwrap(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
-    let output = Command::new(env!("CARGO_BIN_EXE_pontoon"))
-        .args(["serve", "--log-format", "json", "--data", folder.path().to_str().unwrap()])
-        .args(["--listen", "127.0.0.1:0", "--admin-listen", &taken.local_addr().unwrap().to_string()])
-        .output()
-        .unwrap();
-    assert_eq!(output.status.code(), Some(75));
-    let text = String::from_utf8(output.stderr).unwrap();
+    let (data, admin) = (folder.path().to_str().unwrap(), taken.local_addr().unwrap().to_string());
+    let serve = ["serve", "--log-format", "json", "--data", data, "--listen", "127.0.0.1:0"];
+    let ended = Ended::of(pontoon(&serve).args(["--admin-listen", &admin]));
+    let text = &ended.expect(75, &[]).stderr;
     let lines: Vec<serde_json::Value> =
         text.lines().map(|line| serde_json::from_str(line).unwrap_or_else(|_| panic!("{line}"))).collect();
     let last = lines.last().expect("the reason of the failure");

@@ -3,8 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
-    io::{Read, Write},
-    net::TcpStream,
+    io::Write,
     path::Path,
     process::{Command, Stdio},
     thread,
@@ -13,23 +12,11 @@ use std::{
 use pontoon_resp::Reply;
 use rcgen::{CertificateParams, KeyPair, date_time_ymd};
 
-use crate::support;
-use crate::support::{Cluster, eventually};
-
-/// The status and the text of a page.
-fn get(port: u16, path: &str) -> (u16, String) {
-    let mut socket = TcpStream::connect(("127.0.0.1", port)).unwrap();
-    write!(socket, "GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
-    let mut response = String::new();
-    socket.read_to_string(&mut response).unwrap();
-    let (head, body) = response.split_once("\r\n\r\n").unwrap_or_else(|| panic!("no header in {response:?}"));
-    let status = head.split(' ').nth(1).and_then(|status| status.parse().ok());
-    (status.unwrap_or_else(|| panic!("no status in {head:?}")), body.to_string())
-}
+use crate::support::{Cluster, bulk, eventually, http_get, text, wait_until};
 
 /// The values of all metrics, by name and labels.
 fn scrape(port: u16) -> BTreeMap<String, f64> {
-    let (status, text) = get(port, "/metrics");
+    let (status, text) = http_get(port, "/metrics");
     assert_eq!(status, 200, "{text}");
     let samples = text.lines().filter(|line| !line.starts_with('#'));
     samples
@@ -55,7 +42,7 @@ fn metrics_agree_with_what_clients_have_counted() {
         for request in 0..REQUESTS {
             let key = format!("{client}-{request}");
             assert_eq!(connection.call(&["SET", &key, "value"]), Reply::Ok);
-            assert_eq!(connection.call(&["GET", &key]), support::bulk("value"));
+            assert_eq!(connection.call(&["GET", &key]), bulk("value"));
         }
         assert!(matches!(connection.call(&["INCR", &format!("{client}-0")]), Reply::Error(_)));
     };
@@ -98,27 +85,19 @@ fn a_metric_has_the_expiry_of_the_certificate() {
 #[test]
 fn health_checks_tell_what_is_wrong() {
     let mut cluster = Cluster::start(3, &[]);
-    let page = |cluster: &Cluster, path| get(cluster.admin_port(1), path);
+    let page = |cluster: &Cluster, path| http_get(cluster.admin_port(1), path);
     let await_page = |cluster: &Cluster, path, status, text: &str| {
         let found = eventually(|| {
             Some(page(cluster, path)).filter(|found| found.0 == status && found.1.contains(text))
         });
         found.unwrap_or_else(|| panic!("{path} is {:?}\n{}", page(cluster, path), cluster.logs()));
     };
-    await_page(
-        &cluster,
-        "/clusterz",
-        200,
-        "healthy: all servers answer, and the cluster survives one more failure",
-    );
+    let healthy = "healthy: all servers answer, and the cluster survives one more failure";
+    await_page(&cluster, "/clusterz", 200, healthy);
     await_page(&cluster, "/readyz", 200, "ready");
     cluster.kill(3);
-    await_page(
-        &cluster,
-        "/clusterz",
-        503,
-        "no answer from server 3, and the cluster can't survive another failure",
-    );
+    let degraded = "no answer from server 3, and the cluster can't survive another failure";
+    await_page(&cluster, "/clusterz", 503, degraded);
     await_page(&cluster, "/readyz", 200, "ready");
     cluster.kill(2);
     await_page(&cluster, "/readyz", 503, "this server");
@@ -131,7 +110,7 @@ fn a_cluster_with_a_voter_that_lags_is_not_healthy() {
     let leader = cluster.await_leader();
     let (lagging, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     cluster.await_caught_up(lagging);
-    fs::write(cluster.folder.path().join(format!("data-{lagging}/hang")), "").unwrap();
+    fs::write(cluster.data(lagging).join("hang"), "").unwrap();
     let sentence = format!(
         "degraded: all servers answer, and the cluster can't survive another failure; server {lagging} is behind"
     );
@@ -139,14 +118,15 @@ fn a_cluster_with_a_voter_that_lags_is_not_healthy() {
         let mut client = cluster.connect(other);
         client.call(&["SET", "k", "v"]);
         let health = client.call(&["PONTOON", "HEALTH"]);
-        let page = get(cluster.admin_port(other), "/clusterz");
+        let page = http_get(cluster.admin_port(other), "/clusterz");
         (health == Reply::Bytes(sentence.clone().into()) && page == (503, format!("{sentence}\n")))
             .then_some(())
     };
-    eventually(is_degraded).unwrap_or_else(|| panic!("{:?}", get(cluster.admin_port(other), "/clusterz")));
+    eventually(is_degraded)
+        .unwrap_or_else(|| panic!("{:?}", http_get(cluster.admin_port(other), "/clusterz")));
     // An orchestrator must not restart a server for this, or send its clients away.
-    assert_eq!(get(cluster.admin_port(lagging), "/livez").0, 200);
-    eventually(|| (get(cluster.admin_port(other), "/readyz").0 == 200).then_some(())).expect("it's ready");
+    assert_eq!(http_get(cluster.admin_port(lagging), "/livez").0, 200);
+    wait_until("it's ready", || http_get(cluster.admin_port(other), "/readyz").0 == 200);
 }
 
 #[test]
@@ -156,7 +136,7 @@ fn promtool_accepts_the_metrics() {
     }
     let cluster = Cluster::start(1, &[]);
     cluster.connect(1).call(&["SET", "k", "v"]);
-    let (_, text) = get(cluster.admin_port(1), "/metrics");
+    let (_, text) = http_get(cluster.admin_port(1), "/metrics");
     let promtool = Command::new("promtool").args(["check", "metrics"]).stdin(Stdio::piped()).spawn();
     let mut promtool = promtool.unwrap();
     promtool.stdin.take().unwrap().write_all(text.as_bytes()).unwrap();
@@ -173,7 +153,7 @@ fn names_in(text: &str) -> BTreeSet<&str> {
 #[test]
 fn the_dashboard_and_the_alerts_use_existing_metrics() {
     let cluster = Cluster::start(1, &[]);
-    let (_, text) = get(cluster.admin_port(1), "/metrics");
+    let (_, text) = http_get(cluster.admin_port(1), "/metrics");
     let known: BTreeSet<&str> =
         text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()).collect();
     for file in ["grafana.json", "alerts.yaml"] {
@@ -203,8 +183,7 @@ fn info_has_the_fields_that_agents_for_redis_read() {
     subscriber.call(&["PSUBSCRIBE", "a*"]);
     subscriber.call(&["SUBSCRIBE", "b", "c"]);
     client.call(&["EVAL", "return 1", "0"]);
-    let Reply::Bytes(info) = client.call(&["INFO"]) else { panic!("no INFO") };
-    let info = String::from_utf8_lossy(&info);
+    let info = text(&client.call(&["INFO"]));
     let figure = |name: &str| -> f64 {
         let value = info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')?.parse().ok());
         value.unwrap_or_else(|| panic!("no number for {name} in {info}"))

@@ -1,15 +1,15 @@
 //! Servers with a low limit of open files.
 
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use pontoon_resp::Reply;
 use pontoon_watchdog::Watchdog;
 
-use crate::support::{Connection, bulk, eventually, free_port};
+use crate::support::{Connection, Process, bulk, eventually, free_port};
 
 /// A server, started by a shell that sets the limits.
 struct Limited {
-    process: Child,
+    _process: Process,
     port: u16,
     _folder: tempfile::TempDir,
     _watchdog: Watchdog,
@@ -18,27 +18,20 @@ struct Limited {
 impl Limited {
     fn start(limits: &str, connections_max: &str) -> Limited {
         let (folder, port) = (tempfile::tempdir().unwrap(), free_port());
-        let process = Command::new("sh")
-            .args(["-c", &format!("{limits}; exec \"$@\""), "sh", env!("CARGO_BIN_EXE_pontoon"), "serve"])
-            .args(["--stop-on-stdin-eof", "--data", folder.path().join("data").to_str().unwrap()])
-            .args(["--listen", &format!("127.0.0.1:{port}"), "--connections-max", connections_max])
-            .args(["--snapshot-log-bytes", "64KiB"])
-            .stdin(Stdio::piped())
-            .stderr(Stdio::null())
-            .spawn()
-            .unwrap();
-        Limited { process, port, _folder: folder, _watchdog: Watchdog::start() }
+        let process = Process::spawn(
+            Command::new("sh")
+                .args(["-c", &format!("{limits}; exec \"$@\""), "sh", env!("CARGO_BIN_EXE_pontoon"), "serve"])
+                .args(["--stop-on-stdin-eof", "--data", folder.path().join("data").to_str().unwrap()])
+                .args(["--listen", &format!("127.0.0.1:{port}"), "--connections-max", connections_max])
+                .args(["--snapshot-log-bytes", "64KiB"])
+                .stdin(Stdio::piped())
+                .stderr(Stdio::null()),
+        );
+        Limited { _process: process, port, _folder: folder, _watchdog: Watchdog::start() }
     }
 
     fn connect(&self) -> Connection {
         eventually(|| Connection::open(self.port).ok()).expect("the server accepts")
-    }
-}
-
-impl Drop for Limited {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }
 

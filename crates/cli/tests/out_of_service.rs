@@ -1,10 +1,10 @@
 //! A server that can't serve sends its clients away, and operators still reach it.
 
-use std::{io::ErrorKind, process::Command};
+use std::io::ErrorKind;
 
 use pontoon_resp::Reply;
 
-use crate::support::{Cluster, Connection, eventually, proxy::Proxy};
+use crate::support::{Cluster, Connection, eventually, proxy::Proxy, wait_until};
 
 #[test]
 fn a_server_without_a_majority_sends_its_clients_away() {
@@ -12,9 +12,8 @@ fn a_server_without_a_majority_sends_its_clients_away() {
     let [mut worker, mut subscriber, mut writer, mut idle] = [(); 4].map(|()| cluster.connect(3));
     subscriber.call(&["SUBSCRIBE", "news"]);
     worker.send(b"BLPOP jobs 0\r\n").unwrap();
-    let waits =
-        || format!("{:?}", idle.call(&["INFO", "clients"])).contains("blocked_clients:1").then_some(());
-    eventually(waits).expect("the worker waits");
+    let waits = || format!("{:?}", idle.call(&["INFO", "clients"])).contains("blocked_clients:1");
+    wait_until("the worker waits", waits);
 
     (1..=2).for_each(|id| cluster.pause(id));
     let is_sent_away = || match writer.try_call(&["INCR", "n"]) {
@@ -27,19 +26,16 @@ fn a_server_without_a_majority_sends_its_clients_away() {
     assert_eq!(refusal.kind(), ErrorKind::ConnectionRefused);
 
     let names_the_others = || {
-        let mut status = Command::new(env!("CARGO_BIN_EXE_pontoon"));
-        let table = status.args(["status", "--servers", &cluster.addresses()[2]]).output().unwrap().stdout;
-        let table = String::from_utf8(table).unwrap();
-        (table.contains("candidate")
+        let table = cluster.run_at(3, &["status"]).stdout;
+        table.contains("candidate")
             && table.contains("no leader answers")
-            && table.contains("$ pontoon recover"))
-        .then_some(())
+            && table.contains("$ pontoon recover")
     };
-    eventually(names_the_others).expect("`pontoon status` reaches the server");
+    wait_until("`pontoon status` reaches the server", names_the_others);
 
-    let proxy = Proxy::start(&cluster, &["--servers", &cluster.addresses()[2], "--request-timeout", "1s"]);
+    let proxy = Proxy::start(&cluster, &["--servers", &cluster.address(3), "--request-timeout", "1s"]);
     let names_a_cause = || match proxy.connect().try_call(&["GET", "k"])? {
-        Reply::Error(error) if error.contains(&format!("says: {}: ", cluster.addresses()[2])) => Some(error),
+        Reply::Error(error) if error.contains(&format!("says: {}: ", cluster.address(3))) => Some(error),
         _ => None,
     };
     let error = eventually(names_a_cause).expect("the proxy says why it has no server");

@@ -1,21 +1,13 @@
 //! Servers that all start with the same settings, as under an orchestrator.
 
-use std::{
-    fs,
-    os::unix::fs::PermissionsExt,
-    process::{Command, Output},
-};
+use std::{fs, os::unix::fs::PermissionsExt};
 
 use pontoon_resp::Reply;
 
-use crate::support::{Cluster, bulk, eventually, proxy::Proxy};
+use crate::support::{Cluster, bulk, eventually, proxy::Proxy, run, wait_until};
 
 const WAITS: &str = "waits for the others";
 const BEGINS: &str = "beginning a new cluster";
-
-fn pontoon(args: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_pontoon")).args(args).output().unwrap()
-}
 
 fn peer_address(cluster: &Cluster, id: usize) -> String {
     format!("localhost:{}", cluster.peer_port(id))
@@ -31,15 +23,11 @@ fn start(cluster: &mut Cluster, id: usize, count: usize) {
 fn three_of(total: usize) -> Cluster {
     let mut cluster = Cluster::stopped(3, total, &[]);
     (1..=3).for_each(|id| start(&mut cluster, id, 3));
-    await_health(&cluster, 1);
+    let waited = cluster.run_at(1, &["wait", "--timeout", "1m"]);
+    assert_eq!(waited.code, 0, "{waited:?}\n{}", cluster.logs());
     assert_eq!(cluster.connect(1).call(&["SET", "key", "value"]), Reply::Ok);
     (1..=3).for_each(|id| cluster.await_caught_up(id));
     cluster
-}
-
-fn await_health(cluster: &Cluster, id: usize) {
-    let output = pontoon(&["wait", "--timeout", "1m", "--servers", &cluster.addresses()[id - 1]]);
-    assert!(output.status.success(), "{output:?}\n{}", cluster.logs());
 }
 
 /// Kills a server, and deletes its data and its log lines.
@@ -49,30 +37,25 @@ fn lose(cluster: &mut Cluster, id: usize) {
     fs::remove_file(cluster.folder.path().join(format!("server-{id}.log"))).unwrap();
 }
 
-fn await_line(cluster: &Cluster, id: usize, text: &str) {
-    let found = eventually(|| cluster.log(id).contains(text).then_some(()));
-    found.unwrap_or_else(|| panic!("server {id} doesn't say {text:?}\n{}", cluster.logs()));
-}
-
 fn has_identity(cluster: &Cluster, id: usize) -> bool {
-    cluster.folder.path().join(format!("data-{id}/identity")).exists()
+    cluster.data(id).join("identity").exists()
 }
 
 fn is_ready(cluster: &Cluster, id: usize) -> bool {
-    pontoon(&["ready", "--admin-listen", &format!("0.0.0.0:{}", cluster.admin_port(id))]).status.success()
+    run(&["ready", "--admin-listen", &format!("0.0.0.0:{}", cluster.admin_port(id))]).code == 0
 }
 
 #[test]
 fn peers_begin_a_cluster_once_all_of_them_run() {
     let mut cluster = Cluster::stopped(3, 3, &[]);
     (1..=2).for_each(|id| start(&mut cluster, id, 3));
-    (1..=2).for_each(|id| await_line(&cluster, id, WAITS));
+    (1..=2).for_each(|id| cluster.await_log(id, WAITS));
     assert!(!is_ready(&cluster, 1) && !is_ready(&cluster, 3));
     assert!(cluster.terminate(2).0.success(), "a server that waits can be stopped");
     assert!(!has_identity(&cluster, 1) && !has_identity(&cluster, 2));
     (2..=3).for_each(|id| start(&mut cluster, id, 3));
     cluster.await_voters(1, &[1, 2, 3]);
-    eventually(|| is_ready(&cluster, 1).then_some(())).expect("the server is ready");
+    wait_until("the server is ready", || is_ready(&cluster, 1));
 }
 
 #[test]
@@ -81,9 +64,9 @@ fn a_peer_without_its_data_waits_for_a_majority_and_joins() {
     (2..=3).for_each(|id| cluster.kill(id));
     lose(&mut cluster, 1);
     start(&mut cluster, 1, 3);
-    await_line(&cluster, 1, WAITS);
+    cluster.await_log(1, WAITS);
     start(&mut cluster, 2, 3);
-    await_line(&cluster, 1, "this member knows no leader");
+    cluster.await_log(1, "this member knows no leader");
     assert!(!has_identity(&cluster, 1));
     // The next process has another folder id. The earlier attempts must have left no proposal.
     cluster.kill(1);
@@ -100,9 +83,9 @@ fn a_majority_without_data_begins_no_second_cluster() {
     (1..=2).for_each(|id| start(&mut cluster, id, 3));
     // The two have heard of each other when only the third is missing.
     let reason = format!("\"no answer from {}", peer_address(&cluster, 3));
-    (1..=2).for_each(|id| await_line(&cluster, id, &reason));
+    (1..=2).for_each(|id| cluster.await_log(id, &reason));
     start(&mut cluster, 3, 3);
-    (1..=2).for_each(|id| await_line(&cluster, id, "this member knows no leader"));
+    (1..=2).for_each(|id| cluster.await_log(id, "this member knows no leader"));
     assert!((1..=2).all(|id| !has_identity(&cluster, id) && !cluster.log(id).contains(BEGINS)));
 }
 
@@ -110,7 +93,7 @@ fn a_majority_without_data_begins_no_second_cluster() {
 fn with_no_new_cluster_peers_without_data_wait() {
     let mut cluster = Cluster::stopped(2, 2, &["--no-new-cluster"]);
     (1..=2).for_each(|id| start(&mut cluster, id, 2));
-    (1..=2).for_each(|id| await_line(&cluster, id, "restore a backup"));
+    (1..=2).for_each(|id| cluster.await_log(id, "restore a backup"));
     assert!((1..=2).all(|id| !has_identity(&cluster, id) && !is_ready(&cluster, id)));
 }
 
@@ -122,7 +105,7 @@ fn further_peers_join_and_outlive_all_founders() {
     (4..=5).for_each(|id| cluster.await_caught_up(id));
     (1..=3).for_each(|id| lose(&mut cluster, id));
     (1..=3).for_each(|id| start(&mut cluster, id, 5));
-    (1..=3).for_each(|id| await_line(&cluster, id, WAITS));
+    (1..=3).for_each(|id| cluster.await_log(id, WAITS));
     assert!((1..=3).all(|id| !has_identity(&cluster, id)));
 }
 
@@ -131,7 +114,7 @@ fn an_outdated_name_leads_no_peer_into_another_cluster() {
     let mut cluster = Cluster::start_some(1, 2, &[]);
     // Server 1 advertises its IP address. So it isn't the server that this name stands for.
     start(&mut cluster, 2, 2);
-    await_line(&cluster, 2, &format!("advertises 127.0.0.1:{}", cluster.peer_port(1)));
+    cluster.await_log(2, &format!("advertises 127.0.0.1:{}", cluster.peer_port(1)));
     assert!(!has_identity(&cluster, 2));
     cluster.await_voters(1, &[1]);
 }
@@ -141,9 +124,9 @@ fn a_server_that_joins_waits_for_its_contact() {
     let mut cluster = Cluster::stopped(1, 2, &[]);
     let contact = peer_address(&cluster, 1);
     cluster.spawn(2, &["--join", &format!("not-yet.invalid:8001,{contact}")]);
-    await_line(&cluster, 2, WAITS);
+    cluster.await_log(2, WAITS);
     cluster.restart(1);
-    await_line(&cluster, 2, "joined the cluster");
+    cluster.await_log(2, "joined the cluster");
 }
 
 #[test]
@@ -159,11 +142,10 @@ fn a_name_too_long_for_the_handshake_is_refused() {
 fn peers_with_different_secrets_begin_no_cluster() {
     let mut cluster = Cluster::stopped(2, 2, &[]);
     start(&mut cluster, 1, 2);
-    await_line(&cluster, 1, WAITS);
-    fs::write(cluster.folder.path().join("secret"), "fedcba9876543210").unwrap();
+    cluster.await_log(1, WAITS);
+    fs::write(cluster.path("secret"), "fedcba9876543210").unwrap();
     start(&mut cluster, 2, 2);
-    let is_reported = || cluster.logs().contains("set the same secret").then_some(());
-    eventually(is_reported).unwrap_or_else(|| panic!("{}", cluster.logs()));
+    cluster.wait_until("the reason is reported", || cluster.logs().contains("set the same secret"));
     assert!(!has_identity(&cluster, 1) && !has_identity(&cluster, 2));
 }
 
@@ -172,14 +154,14 @@ fn the_check_of_a_proxy_needs_only_the_rights_of_the_proxy() {
     let mut cluster = Cluster::start(1, &[]);
     let user = ["ACL", "SETUSER", "proxy", "on", ">sesame", "+session", "+pontoon|members"];
     assert_eq!(cluster.connect(1).call(&user), Reply::Ok);
-    let password = cluster.folder.path().join("password");
+    let password = cluster.path("password");
     fs::write(&password, "sesame").unwrap();
     let login = ["--user", "proxy", "--password-file", password.to_str().unwrap()];
     let proxy = Proxy::start(&cluster, &[&login[..], &["--request-timeout", "500ms"]].concat());
-    let check = || pontoon(&[&["ready", "--proxy", &proxy.address][..], &login].concat());
-    eventually(|| check().status.success().then_some(())).unwrap_or_else(|| panic!("{:?}", check()));
+    let check = || run(&[&["ready", "--proxy", &proxy.address][..], &login].concat());
+    eventually(|| (check().code == 0).then_some(())).unwrap_or_else(|| panic!("{:?}", check()));
     cluster.kill(1);
-    assert_eq!(check().status.code(), Some(1));
+    assert_eq!(check().code, 1);
 }
 
 #[test]
@@ -187,7 +169,7 @@ fn a_secret_is_random_private_and_created_once() {
     let folder = tempfile::tempdir().unwrap();
     let files = ["secret", "password"].map(|name| folder.path().join(name).display().to_string());
     let create = || {
-        assert!(pontoon(&["secret", &files[0], &files[1]]).status.success());
+        run(&["secret", &files[0], &files[1]]).expect(0, &[]);
         files.each_ref().map(|file| fs::read_to_string(file).unwrap())
     };
     let first = create();

@@ -8,46 +8,30 @@ use std::{
 
 use nix::sys::signal::Signal;
 use pontoon_resp::Reply;
-use rcgen::{CertifiedKey, generate_simple_self_signed};
 
-use crate::support::{Cluster, Connection, bulk, eventually, proxy::Proxy};
-
-pub(crate) fn call(client: &mut Connection, request: &str) -> Reply {
-    client.send(format!("{request}\r\n").as_bytes()).unwrap();
-    client.receive().unwrap_or_else(|| panic!("no reply to {request}"))
-}
-
-pub(crate) fn error(client: &mut Connection, request: &str) -> String {
-    match call(client, request) {
-        Reply::Error(text) => text.into_owned(),
-        other => panic!("{request} gets {other:?}"),
-    }
-}
+use crate::support::{
+    Cluster, Connection, bulk, eventually, proxy::Proxy, text, wait_until, write_certificate,
+};
 
 /// Returns the server that the proxy uses.
 pub(crate) fn route(cluster: &Cluster, proxy: &Proxy) -> usize {
-    let Reply::Bytes(info) = call(&mut proxy.connect(), "CLIENT INFO") else { panic!("CLIENT INFO fails") };
-    let info = String::from_utf8_lossy(&info).into_owned();
+    let info = text(&proxy.connect().ask("CLIENT INFO"));
     let is_used = |id: &usize| info.contains(&format!("laddr=127.0.0.1:{} ", cluster.port(*id)));
     cluster.ids().into_iter().find(is_used).expect("a server has answered")
 }
 
 /// Returns the server on which a client waits for data.
 fn await_blocked(cluster: &Cluster) -> usize {
-    let info = |id: &usize| format!("{:?}", cluster.connect(*id).call(&["INFO", "clients"]));
-    eventually(|| cluster.ids().into_iter().find(|id| info(id).contains("blocked_clients:1")))
-        .expect("it waits")
+    eventually(|| cluster.ids().into_iter().find(|id| cluster.has_blocked_client(*id))).expect("it waits")
 }
 
 /// Waits until each server has executed a write. By then, it has announced its address, and keeps
 /// the published messages.
 pub(crate) fn await_all(cluster: &Cluster) {
     for id in cluster.ids() {
-        eventually(|| (call(&mut cluster.connect(id), "DEL a") == Reply::Integer(0)).then_some(()))
-            .expect("it serves");
-        let members = || format!("{:?}", call(&mut cluster.connect(id), "PONTOON MEMBERS"));
-        eventually(|| cluster.addresses().iter().all(|own| members().contains(own)).then_some(()))
-            .expect("all are known");
+        wait_until("it serves", || cluster.connect(id).ask("DEL a") == Reply::Integer(0));
+        let members = || format!("{:?}", cluster.connect(id).ask("PONTOON MEMBERS"));
+        wait_until("all are known", || cluster.addresses().iter().all(|own| members().contains(own)));
     }
 }
 
@@ -57,11 +41,11 @@ fn a_pipeline_survives_each_way_to_lose_a_server() {
     let mut cluster = Cluster::start(3, &[]);
     await_all(&cluster);
     // The proxy finds the other members.
-    let proxy = Proxy::start(&cluster, &["--servers", &cluster.addresses()[0]]);
+    let proxy = Proxy::start(&cluster, &["--servers", &cluster.address(1)]);
     let mut client = proxy.connect();
-    call(&mut client, "HELLO 3");
-    assert_eq!(call(&mut client, "SELECT 3"), Reply::Ok);
-    assert_eq!(call(&mut client, "CLIENT MAINT_NOTIFICATIONS ON"), Reply::Ok, "no push may come");
+    client.ask("HELLO 3");
+    assert_eq!(client.ask("SELECT 3"), Reply::Ok);
+    assert_eq!(client.ask("CLIENT MAINT_NOTIFICATIONS ON"), Reply::Ok, "no push may come");
     let pipeline =
         "INCR n\r\nGET n\r\nMULTI\r\nRPUSH l x\r\nEXEC\r\nLRANGE l 0 0\r\n".repeat(ROUNDS as usize);
     for fault in 0..3 {
@@ -85,8 +69,8 @@ fn a_pipeline_survives_each_way_to_lose_a_server() {
         }
         cluster.await_caught_up(id);
     }
-    assert_eq!(call(&mut client, "LLEN l"), Reply::Integer(3 * ROUNDS));
-    assert_eq!(call(&mut proxy.connect(), "EXISTS n l"), Reply::Integer(0), "all was in database 3");
+    assert_eq!(client.ask("LLEN l"), Reply::Integer(3 * ROUNDS));
+    assert_eq!(proxy.connect().ask("EXISTS n l"), Reply::Integer(0), "all was in database 3");
 }
 
 #[test]
@@ -94,24 +78,24 @@ fn the_state_of_a_connection_moves_with_it() {
     let mut cluster = Cluster::start(3, &[]);
     let proxy = Proxy::start(&cluster, &[]);
     let [mut named, mut unchanged, mut changed, mut broken, mut other] = [(); 5].map(|()| proxy.connect());
-    call(&mut named, "HELLO 3 SETNAME ann");
+    named.ask("HELLO 3 SETNAME ann");
     for (client, requests) in [
         (&mut unchanged, ["WATCH a", "MULTI", "SELECT 1", "INCR n"]),
         (&mut changed, ["WATCH b", "MULTI", "PING", "INCR n"]),
         (&mut broken, ["PING", "MULTI", "INCR", "INCR n"]),
     ] {
-        requests.into_iter().for_each(|request| drop(call(client, request)));
+        requests.into_iter().for_each(|request| drop(client.ask(request)));
     }
-    call(&mut other, "SET b 1");
+    other.ask("SET b 1");
     cluster.kill(route(&cluster, &proxy));
 
-    assert_eq!(call(&mut named, "CLIENT GETNAME"), bulk("ann"));
-    assert_eq!(call(&mut named, "HGETALL nothing"), Reply::Map(Vec::new()));
-    assert_eq!(call(&mut unchanged, "EXEC"), Reply::Array(vec![Reply::Ok, Reply::Integer(1)]));
-    assert_eq!(call(&mut unchanged, "GET n"), bulk("1"));
-    assert_eq!(call(&mut changed, "EXEC"), Reply::Nil);
-    assert!(error(&mut broken, "EXEC").starts_with("EXECABORT"));
-    assert_eq!(call(&mut other, "GET n"), Reply::Nil);
+    assert_eq!(named.ask("CLIENT GETNAME"), bulk("ann"));
+    assert_eq!(named.ask("HGETALL nothing"), Reply::Map(Vec::new()));
+    assert_eq!(unchanged.ask("EXEC"), Reply::Array(vec![Reply::Ok, Reply::Integer(1)]));
+    assert_eq!(unchanged.ask("GET n"), bulk("1"));
+    assert_eq!(changed.ask("EXEC"), Reply::Nil);
+    assert!(broken.error_of("EXEC").starts_with("EXECABORT"));
+    assert_eq!(other.ask("GET n"), Reply::Nil);
 }
 
 #[test]
@@ -121,18 +105,18 @@ fn a_dump_that_fits_into_a_request_is_restored() {
     let mut direct = cluster.connect(cluster.await_leader());
     let fill = "for i = 1, 2000 do redis.call('HSET', 'carts', i, string.rep('x', 1000)) end";
     direct.call(&["EVAL", fill, "0"]);
-    let Reply::Bytes(payload) = call(&mut direct, "DUMP carts") else { panic!("no payload") };
+    let Reply::Bytes(payload) = direct.ask("DUMP carts") else { panic!("no payload") };
     let restore = |client: &mut Connection, payload: &[u8]| {
         client.try_call(&[&b"RESTORE"[..], b"copy", b"0", payload]).unwrap()
     };
     for client in [&mut direct, &mut proxy.connect()] {
         assert_eq!(restore(client, &payload), Reply::Ok);
-        call(client, "MULTI");
-        call(client, "DEL copy");
+        client.ask("MULTI");
+        client.ask("DEL copy");
         restore(client, &payload);
-        assert_eq!(call(client, "EXEC"), Reply::Array(vec![Reply::Integer(1), Reply::Ok]));
-        assert_eq!(call(client, "HLEN copy"), Reply::Integer(2000));
-        call(client, "DEL copy");
+        assert_eq!(client.ask("EXEC"), Reply::Array(vec![Reply::Integer(1), Reply::Ok]));
+        assert_eq!(client.ask("HLEN copy"), Reply::Integer(2000));
+        client.ask("DEL copy");
         // Too long with its key, and too long by itself.
         for len in [(2 << 20) + 2000, 3 << 20] {
             let reply = restore(client, &vec![0; len]);
@@ -148,7 +132,7 @@ fn a_request_for_a_snapshot_is_told_about_the_export() {
     for client in [&mut cluster.connect(cluster.await_leader()), &mut proxy.connect()] {
         // `redis-cli --functions-rdb` gives up after the last one.
         for request in ["SYNC", "psync ? -1", "REPLCONF rdb-filter-only functions"] {
-            let error = error(client, request);
+            let error = client.error_of(request);
             assert!(
                 error.starts_with("ERR unknown command") && error.contains("`pontoon export`"),
                 "{error}"
@@ -164,37 +148,35 @@ fn workers_and_subscribers_miss_nothing() {
     let [mut worker, mut subscriber, mut of_keys, mut other] = [(); 4].map(|()| proxy.connect());
     await_all(&cluster);
     for request in ["SUBSCRIBE news.today", "PSUBSCRIBE news.*", "UNSUBSCRIBE"] {
-        call(&mut subscriber, request);
+        subscriber.ask(request);
     }
-    call(&mut of_keys, "SUBSCRIBE __keyspace@0__:jobs");
+    of_keys.ask("SUBSCRIBE __keyspace@0__:jobs");
     worker.send(b"BRPOP jobs 0\r\n").unwrap();
     let id = await_blocked(&cluster);
     cluster.pause(id);
 
     for text in ["1", "2"] {
-        call(&mut other, &format!("PUBLISH news.today {text}"));
+        other.ask(&format!("PUBLISH news.today {text}"));
     }
     for text in ["1", "2"] {
         let message = ["pmessage", "news.*", "news.today", text].map(bulk);
         assert_eq!(subscriber.receive(), Some(Reply::Array(message.into())));
     }
     assert_eq!(of_keys.receive(), None, "no other server has made these messages");
-    call(&mut other, "LPUSH jobs first second");
+    other.ask("LPUSH jobs first second");
     assert_eq!(worker.receive(), Some(Reply::Array(vec![bulk("jobs"), bulk("first")])));
     // The old server still waits for the worker, but takes nothing.
     cluster.resume(id);
     cluster.await_caught_up(id);
-    assert_eq!(call(&mut worker, "BRPOP jobs 0"), Reply::Array(vec![bulk("jobs"), bulk("second")]));
+    assert_eq!(worker.ask("BRPOP jobs 0"), Reply::Array(vec![bulk("jobs"), bulk("second")]));
 }
 
 #[test]
 fn each_client_has_its_own_rights_on_each_server() {
     let folder = tempfile::tempdir().unwrap();
-    let [certificate, key, password, socket] = ["certificate", "key", "password", "socket"]
-        .map(|name| folder.path().join(name).display().to_string());
-    let CertifiedKey { cert, signing_key } = generate_simple_self_signed(["127.0.0.1".to_string()]).unwrap();
-    fs::write(&certificate, cert.pem()).unwrap();
-    fs::write(&key, signing_key.serialize_pem()).unwrap();
+    let [certificate, key] = write_certificate(folder.path(), "127.0.0.1");
+    let [password, socket] =
+        ["password", "socket"].map(|name| folder.path().join(name).display().to_string());
     fs::write(&password, "sesame").unwrap();
     let mut cluster = Cluster::start(
         3,
@@ -204,28 +186,28 @@ fn each_client_has_its_own_rights_on_each_server() {
     for rules in
         ["proxy on >sesame +session +pontoon|members", "shop on >secret ~shop:* +incr", "default >root"]
     {
-        assert_eq!(call(&mut admin, &format!("ACL SETUSER {rules}")), Reply::Ok);
+        assert_eq!(admin.ask(&format!("ACL SETUSER {rules}")), Reply::Ok);
     }
     let login = ["--tls-ca-cert-file", &certificate, "--user", "proxy", "--password-file", &password];
     let proxy = Proxy::start(&cluster, &login);
 
     let [mut shop, mut root] = [(); 2].map(|()| proxy.connect());
-    assert!(error(&mut shop, "SET shop:n 1 EX 10 NX GET").starts_with("NOAUTH"));
-    assert_eq!(call(&mut shop, "AUTH shop secret"), Reply::Ok);
-    assert_eq!(call(&mut root, "AUTH root"), Reply::Ok);
-    assert_eq!(call(&mut shop, "INCR shop:n"), Reply::Integer(1));
-    let Reply::Integer(id) = call(&mut root, "CLIENT ID") else { panic!("CLIENT ID fails") };
+    assert!(shop.error_of("SET shop:n 1 EX 10 NX GET").starts_with("NOAUTH"));
+    assert_eq!(shop.ask("AUTH shop secret"), Reply::Ok);
+    assert_eq!(root.ask("AUTH root"), Reply::Ok);
+    assert_eq!(shop.ask("INCR shop:n"), Reply::Integer(1));
+    let Reply::Integer(id) = root.ask("CLIENT ID") else { panic!("CLIENT ID fails") };
     cluster.kill((id >> 40) as usize);
-    assert_eq!(call(&mut root, "GET shop:n"), bulk("1"));
-    assert_eq!(call(&mut shop, "INCR shop:n"), Reply::Integer(2));
-    assert!(error(&mut shop, "INCR other").starts_with("NOPERM"));
-    assert!(error(&mut shop, "GET shop:n").starts_with("NOPERM"));
-    assert!(error(&mut shop, "PROXY STATE").starts_with("ERR unknown command"));
-    call(&mut root, "ACL SETUSER leaving on >x +@all");
-    call(&mut root, "AUTH leaving x");
-    call(&mut root, "ACL DELUSER shop leaving");
+    assert_eq!(root.ask("GET shop:n"), bulk("1"));
+    assert_eq!(shop.ask("INCR shop:n"), Reply::Integer(2));
+    assert!(shop.error_of("INCR other").starts_with("NOPERM"));
+    assert!(shop.error_of("GET shop:n").starts_with("NOPERM"));
+    assert!(shop.error_of("PROXY STATE").starts_with("ERR unknown command"));
+    root.ask("ACL SETUSER leaving on >x +@all");
+    root.ask("AUTH leaving x");
+    root.ask("ACL DELUSER shop leaving");
     assert_eq!(root.receive(), None, "the reply has come first");
-    eventually(|| shop.try_call(&["PING"]).is_none().then_some(())).expect("the connection closes");
+    wait_until("the connection closes", || shop.try_call(&["PING"]).is_none());
 
     let _local = Proxy::start(&cluster, &[&login[..], &["--listen", &socket]].concat());
     let (mut stream, mut replies) = (UnixStream::connect(&socket).unwrap(), String::new());
@@ -239,21 +221,20 @@ fn without_a_majority_an_error_tells_what_happened() {
     let mut cluster = Cluster::start(3, &[]);
     let proxy = Proxy::start(&cluster, &["--request-timeout", "2s"]);
     let mut client = proxy.connect();
-    eventually(|| (call(&mut client, "SET n 0") == Reply::Ok).then_some(())).expect("the proxy serves");
+    wait_until("the proxy serves", || client.ask("SET n 0") == Reply::Ok);
     cluster.ids().into_iter().for_each(|id| cluster.pause(id));
-    let first = error(&mut client, &format!("INCR n{}", "\r\nRPUSH l x".repeat(1500)));
+    let first = client.error_of(&format!("INCR n{}", "\r\nRPUSH l x".repeat(1500)));
     let rest: Vec<String> = (0..1500).map(|_| format!("{:?}", client.receive())).collect();
     assert!(rest[1499].contains("NOREPLICAS not executed"), "{}", rest[1499]);
     assert!(first.starts_with("UNKNOWN") || first.starts_with("NOREPLICAS not executed"), "{first}");
-    assert!(error(&mut client, "INCRBY n 10").starts_with("NOREPLICAS not executed"), "no link is ready");
+    assert!(client.error_of("INCRBY n 10").starts_with("NOREPLICAS not executed"), "no link is ready");
     let mut selecting = proxy.connect();
-    assert!(error(&mut selecting, "SELECT 1").starts_with("NOREPLICAS not executed"));
+    assert!(selecting.error_of("SELECT 1").starts_with("NOREPLICAS not executed"));
     assert_eq!(selecting.receive(), None, "its next write would go to another database");
 
     cluster.kill(1);
     [2, 3].into_iter().for_each(|id| cluster.resume(id));
-    let count =
-        eventually(|| if let Reply::Bytes(count) = call(&mut client, "GET n") { Some(count) } else { None });
+    let count = eventually(|| if let Reply::Bytes(count) = client.ask("GET n") { Some(count) } else { None });
     assert!(matches!(count.as_deref(), Some(b"0" | b"1")), "{count:?}");
 }
 
@@ -264,7 +245,7 @@ fn many_short_connections_share_few_sessions() {
     let mut idle = Vec::new();
     for count in 1..=200 {
         idle.push(proxy.connect());
-        assert_eq!(call(idle.last_mut().unwrap(), "INCR n"), Reply::Integer(count));
+        assert_eq!(idle.last_mut().unwrap().ask("INCR n"), Reply::Integer(count));
     }
     let sessions = || cluster.figure(1, "raft_sessions").unwrap();
     assert!(sessions() < 20, "{} sessions", sessions());
@@ -275,17 +256,16 @@ fn many_short_connections_share_few_sessions() {
 #[test]
 fn limits_of_sessions_cost_no_error() {
     let cluster = Cluster::start(1, &["--request-timeout", "60s"]);
-    assert_eq!(call(&mut cluster.connect(cluster.await_leader()), "CONFIG SET session-window 4"), Reply::Ok);
+    assert_eq!(cluster.connect(cluster.await_leader()).ask("CONFIG SET session-window 4"), Reply::Ok);
     let proxy = Proxy::start(&cluster, &[]);
     let mut client = proxy.connect();
-    let id = call(&mut client, "CLIENT ID");
+    let id = client.ask("CLIENT ID");
     client.send("INCR n\r\n".repeat(50).as_bytes()).unwrap();
     (1..=50).for_each(|count| assert_eq!(client.receive(), Some(Reply::Integer(count))));
-    assert_eq!(call(&mut client, "CLIENT ID"), id, "the server has refused no write");
-    assert_eq!(call(&mut cluster.connect(1), "CONFIG SET session-ttl 2000"), Reply::Ok);
-    eventually(|| (cluster.figure(1, "raft_sessions") == Some(1)).then_some(()))
-        .expect("the sessions expire");
-    assert_eq!(call(&mut client, "INCR n"), Reply::Integer(51));
+    assert_eq!(client.ask("CLIENT ID"), id, "the server has refused no write");
+    assert_eq!(cluster.connect(1).ask("CONFIG SET session-ttl 2000"), Reply::Ok);
+    wait_until("the sessions expire", || cluster.figure(1, "raft_sessions") == Some(1));
+    assert_eq!(client.ask("INCR n"), Reply::Integer(51));
 }
 
 #[test]
@@ -303,7 +283,7 @@ fn a_script_that_fails_like_a_server_runs_once() {
     ] {
         assert!(matches!(client.call(&["EVAL", script, "0", text]), Reply::Error(own) if own == text));
     }
-    assert_eq!(call(&mut client, "GET n"), bulk("5"));
+    assert_eq!(client.ask("GET n"), bulk("5"));
 }
 
 #[test]
@@ -311,14 +291,14 @@ fn client_kill_and_shutdown_act_once() {
     let mut cluster = Cluster::start(3, &[]);
     let proxy = Proxy::start(&cluster, &[]);
     let [mut victim, mut admin] = [(); 2].map(|()| proxy.connect());
-    call(&mut victim, "SUBSCRIBE news");
-    let mut kill = || matches!(call(&mut admin, "CLIENT KILL TYPE pubsub"), Reply::Integer(1..));
-    eventually(|| kill().then_some(())).expect("a server has the subscriber");
+    victim.ask("SUBSCRIBE news");
+    let mut kill = || matches!(admin.ask("CLIENT KILL TYPE pubsub"), Reply::Integer(1..));
+    wait_until("a server has the subscriber", || kill());
     assert_eq!(victim.receive(), None);
 
     admin.try_call(&["SHUTDOWN"]);
     eventually(|| cluster.ids().into_iter().find_map(|id| cluster.try_end(id))).expect("a server stops");
-    assert_eq!(call(&mut proxy.connect(), "INCR n"), Reply::Integer(1), "the other servers run");
+    assert_eq!(proxy.connect().ask("INCR n"), Reply::Integer(1), "the other servers run");
 }
 
 #[test]
@@ -331,7 +311,7 @@ fn the_client_with_the_most_memory_is_closed() {
     // Writing fails once the proxy has closed the connection.
     let pings = "PING\r\n".repeat(1 << 20);
     assert!((0..100).any(|_| greedy.send(pings.as_bytes()).is_err()), "the connection closes");
-    assert_eq!(call(&mut modest, "STRLEN k"), Reply::Integer(1 << 20));
+    assert_eq!(modest.ask("STRLEN k"), Reply::Integer(1 << 20));
 }
 
 #[test]
@@ -339,7 +319,7 @@ fn the_proxy_refuses_clients_above_its_limit() {
     let cluster = Cluster::start(1, &[]);
     let proxy = Proxy::start(&cluster, &["--connections-max", "1"]);
     let mut first = proxy.connect();
-    assert_eq!(call(&mut first, "INCR n"), Reply::Integer(1));
+    assert_eq!(first.ask("INCR n"), Reply::Integer(1));
     assert_eq!(proxy.connect().receive(), Some(Reply::Error("ERR max number of clients reached".into())));
     drop(first);
     eventually(|| proxy.connect().try_call(&["GET", "n"]).filter(|reply| *reply == bulk("1")))
@@ -349,10 +329,10 @@ fn the_proxy_refuses_clients_above_its_limit() {
 #[test]
 fn clients_learn_why_the_proxy_cannot_serve() {
     let cluster = Cluster::start(1, &["--request-timeout", "60s"]);
-    assert_eq!(call(&mut cluster.connect(cluster.await_leader()), "ACL SETUSER default >root"), Reply::Ok);
+    assert_eq!(cluster.connect(cluster.await_leader()).ask("ACL SETUSER default >root"), Reply::Ok);
     let proxy = Proxy::start(&cluster, &["--request-timeout", "200ms"]);
     let is_explained = |text: &String| text.starts_with("NOREPLICAS not executed") && text.contains("NOAUTH");
-    eventually(|| Some(error(&mut proxy.connect(), "GET k")).filter(is_explained)).expect("it lacks a login");
+    eventually(|| Some(proxy.connect().error_of("GET k")).filter(is_explained)).expect("it lacks a login");
 }
 
 #[test]
@@ -362,10 +342,10 @@ fn a_reader_of_new_entries_skips_none_in_a_move() {
     let mut reader = proxy.connect();
     reader.send(b"XREAD BLOCK 0 STREAMS s $\r\n").unwrap();
     let id = await_blocked(&cluster);
-    proxy.signal(Signal::SIGSTOP);
+    proxy.process.signal(Signal::SIGSTOP);
     cluster.kill(id);
-    assert_eq!(call(&mut cluster.connect(id % 3 + 1), "XADD s 7-1 a b"), bulk("7-1"));
-    proxy.signal(Signal::SIGCONT);
+    assert_eq!(cluster.connect(id % 3 + 1).ask("XADD s 7-1 a b"), bulk("7-1"));
+    proxy.process.signal(Signal::SIGCONT);
     assert!(format!("{:?}", reader.receive()).contains("7-1"));
 }
 
@@ -373,8 +353,7 @@ fn a_reader_of_new_entries_skips_none_in_a_move() {
 fn a_pipeline_gets_the_replies_of_a_direct_connection() {
     let cluster = Cluster::start(1, &["--request-timeout", "60s", "--key-bytes-max", "8"]);
     let proxy = Proxy::start(&cluster, &[]);
-    eventually(|| (call(&mut proxy.connect(), "DEL q") == Reply::Integer(0)).then_some(()))
-        .expect("it serves");
+    wait_until("it serves", || proxy.connect().ask("DEL q") == Reply::Integer(0));
     for pipeline in [
         "SET a-long-key 1;INCR a;SET a-long-key 1;INCR a;INCR a;QUIT",
         "RPUSH q 1;BLPOP q 1;BLPOP q 0.01;INCR a;QUIT;INCR a",
@@ -397,13 +376,13 @@ fn a_move_empties_a_cache_and_ends_a_redirect() {
     let proxy = Proxy::start(&cluster, &[]);
     let [mut caching, mut redirecting, mut target, mut writer] = [(); 4].map(|()| proxy.connect());
     let invalidation = |keys| Some(Reply::Push(vec![bulk("invalidate"), keys]));
-    call(&mut caching, "HELLO 3");
-    assert_eq!(call(&mut caching, "CLIENT TRACKING ON OPTIN"), Reply::Ok);
-    assert_eq!(call(&mut caching, "CLIENT CACHING YES"), Reply::Ok);
-    let Reply::Integer(id) = call(&mut target, "CLIENT ID") else { panic!("CLIENT ID fails") };
-    assert_eq!(call(&mut redirecting, &format!("CLIENT TRACKING ON REDIRECT {id}")), Reply::Ok);
-    call(&mut target, "SUBSCRIBE __redis__:invalidate");
-    call(&mut redirecting, "PING");
+    caching.ask("HELLO 3");
+    assert_eq!(caching.ask("CLIENT TRACKING ON OPTIN"), Reply::Ok);
+    assert_eq!(caching.ask("CLIENT CACHING YES"), Reply::Ok);
+    let Reply::Integer(id) = target.ask("CLIENT ID") else { panic!("CLIENT ID fails") };
+    assert_eq!(redirecting.ask(&format!("CLIENT TRACKING ON REDIRECT {id}")), Reply::Ok);
+    target.ask("SUBSCRIBE __redis__:invalidate");
+    redirecting.ask("PING");
 
     cluster.kill(route(&cluster, &proxy));
     assert_eq!(caching.receive(), invalidation(Reply::Nil));
@@ -414,7 +393,7 @@ fn a_move_empties_a_cache_and_ends_a_redirect() {
         std::iter::from_fn(|| caching.receive()).find(|push| !matches!(push, Reply::Push(_))),
         Some(Reply::Nil)
     );
-    assert_eq!(call(&mut writer, "SET k 1"), Reply::Ok);
+    assert_eq!(writer.ask("SET k 1"), Reply::Ok);
     let (push, key) = (caching.receive(), Reply::Array(vec![bulk("k")]));
     assert!([invalidation(key), invalidation(Reply::Nil)].contains(&push), "{push:?}");
 }

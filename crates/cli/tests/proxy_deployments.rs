@@ -1,23 +1,13 @@
 //! `pontoon proxy` with aliases, old addresses, other clusters and full servers.
 
-use std::{
-    io::{Read, Write},
-    net::TcpStream,
-    process::Command,
-};
-
 use pontoon_resp::Reply;
 
-use crate::{
-    proxy::{await_all, call, error, route},
-    support::{Cluster, bulk, eventually, free_port, proxy::Proxy},
-};
+use crate::proxy::{await_all, route};
+use crate::support::{Cluster, bulk, eventually, free_port, http_get, proxy::Proxy, run, text, wait_until};
 
 fn cluster_id(cluster: &Cluster) -> String {
-    let id = || match call(&mut cluster.connect(1), "PONTOON ID") {
-        Reply::Array(ref ids) if let Reply::Bytes(id) = &ids[0] => {
-            Some(String::from_utf8_lossy(id).into_owned())
-        }
+    let id = || match cluster.connect(1).ask("PONTOON ID") {
+        Reply::Array(ids) if matches!(ids[0], Reply::Bytes(_)) => Some(text(&ids[0])),
         _ => None,
     };
     eventually(id).expect("the cluster gets an id")
@@ -25,18 +15,13 @@ fn cluster_id(cluster: &Cluster) -> String {
 
 /// The output of `pontoon ready`, if that succeeds.
 fn ready(proxy: &Proxy) -> Option<String> {
-    let output = Command::new(env!("CARGO_BIN_EXE_pontoon"))
-        .args(["ready", "--proxy", &proxy.address])
-        .output()
-        .unwrap();
-    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+    let ended = run(&["ready", "--proxy", &proxy.address]);
+    (ended.code == 0).then_some(ended.stdout)
 }
 
 /// The sum of a metric's samples.
 fn metric(port: u16, name: &str) -> u64 {
-    let (mut stream, mut text) = (TcpStream::connect(("127.0.0.1", port)).unwrap(), String::new());
-    stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
-    stream.read_to_string(&mut text).unwrap();
+    let (_, text) = http_get(port, "/metrics");
     let samples = text.lines().filter(|line| line.starts_with(&format!("pontoon_proxy_{name}")));
     samples.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum()
 }
@@ -49,18 +34,18 @@ fn one_alias_is_enough_to_fail_over() {
     let proxy =
         Proxy::start(&cluster, &["--servers", &alias, "--admin-listen", &format!("127.0.0.1:{admin}")]);
     let mut client = proxy.connect();
-    assert_eq!(call(&mut client, "INCR n"), Reply::Integer(1));
-    eventually(|| (metric(admin, "standby_members") == 2).then_some(())).expect("it finds the others");
+    assert_eq!(client.ask("INCR n"), Reply::Integer(1));
+    wait_until("it finds the others", || metric(admin, "standby_members") == 2);
     assert_eq!(ready(&proxy).as_deref(), Some("ready\n"));
 
     let first = route(&cluster, &proxy);
     cluster.pause(first);
-    assert_eq!(call(&mut client, "INCR n"), Reply::Integer(2));
+    assert_eq!(client.ask("INCR n"), Reply::Integer(2));
     assert!(metric(admin, "moves_total") > 0 && metric(admin, "route") == 1);
     cluster.kill(first);
     cluster
         .kill(cluster.ids().into_iter().find(|id| ![first, route(&cluster, &proxy)].contains(id)).unwrap());
-    eventually(|| (metric(admin, "standby_members") == 0).then_some(())).expect("it notices");
+    wait_until("it notices", || metric(admin, "standby_members") == 0);
     let warned = || ready(&proxy).filter(|text| text.contains("warning: the proxy couldn't fail over"));
     eventually(warned).expect("it warns");
 }
@@ -72,13 +57,13 @@ fn servers_of_two_clusters_need_a_choice() {
     let both = [staging.addresses(), real.addresses()].concat().join(",");
     let undecided = Proxy::start(&real, &["--servers", &both, "--request-timeout", "200ms"]);
     let is_explained = |text: &String| text.starts_with("NOREPLICAS") && text.contains("--cluster-id");
-    eventually(|| Some(error(&mut undecided.connect(), "GET k")).filter(is_explained)).expect("it says why");
+    eventually(|| Some(undecided.connect().error_of("GET k")).filter(is_explained)).expect("it says why");
     assert_eq!(ready(&undecided), None);
 
     let proxy = Proxy::start(&real, &["--servers", &both, "--cluster-id", &id]);
-    assert_eq!(call(&mut proxy.connect(), "SET k real"), Reply::Ok);
-    assert_eq!(call(&mut real.connect(1), "GET k"), bulk("real"));
-    assert_eq!(call(&mut staging.connect(1), "GET k"), Reply::Nil);
+    assert_eq!(proxy.connect().ask("SET k real"), Reply::Ok);
+    assert_eq!(real.connect(1).ask("GET k"), bulk("real"));
+    assert_eq!(staging.connect(1).ask("GET k"), Reply::Nil);
 }
 
 #[test]
@@ -88,7 +73,7 @@ fn clients_spread_over_servers_that_are_full() {
     let proxy = Proxy::start(&cluster, &[]);
     let mut clients: Vec<_> = (0..45).map(|_| proxy.connect()).collect();
     for (count, client) in (1..).zip(&mut clients) {
-        assert_eq!(call(client, "INCR n"), Reply::Integer(count));
+        assert_eq!(client.ask("INCR n"), Reply::Integer(count));
     }
 }
 
@@ -100,12 +85,12 @@ fn requests_can_wait_for_a_majority() {
     let proxy =
         Proxy::start(&cluster, &["--wait-for-majority", "--admin-listen", &format!("127.0.0.1:{admin}")]);
     let mut client = proxy.connect();
-    assert_eq!(call(&mut client, "RPUSH lines first"), Reply::Integer(1));
+    assert_eq!(client.ask("RPUSH lines first"), Reply::Integer(1));
     cluster.kill(1);
     cluster.kill(2);
     client.send(b"RPUSH lines second\r\nRPUSH lines third\r\n").unwrap();
-    eventually(|| (metric(admin, "refused_attempts_total") > 1).then_some(())).expect("the server refuses");
+    wait_until("the server refuses", || metric(admin, "refused_attempts_total") > 1);
     cluster.restart(1);
     assert_eq!([client.receive(), client.receive()], [2, 3].map(|len| Some(Reply::Integer(len))));
-    assert_eq!(call(&mut client, "LLEN lines"), Reply::Integer(3));
+    assert_eq!(client.ask("LLEN lines"), Reply::Integer(3));
 }

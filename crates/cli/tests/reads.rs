@@ -7,7 +7,7 @@ use std::{
 
 use pontoon_resp::Reply;
 
-use crate::support::{Cluster, Connection};
+use crate::support::{Cluster, Connection, text};
 
 /// More keys than a short read may look at.
 const KEYS: usize = 3_000;
@@ -70,6 +70,5 @@ fn mget(client: &mut Connection, step: usize) -> Vec<u64> {
 }
 
 fn round_of(value: &Reply) -> u64 {
-    let Reply::Bytes(text) = value else { panic!("{value:?} is no round") };
-    String::from_utf8_lossy(text).parse().unwrap()
+    text(value).parse().unwrap()
 }

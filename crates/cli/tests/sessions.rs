@@ -2,21 +2,16 @@
 
 use pontoon_resp::Reply;
 
-use crate::support::{Cluster, Connection, bulk};
-
-fn open(connection: &mut Connection) -> String {
-    let Reply::Bytes(id) = connection.call(&["SESSION", "OPEN"]) else { panic!("no session") };
-    String::from_utf8(id.to_vec()).unwrap()
-}
+use crate::support::{Cluster, bulk, text};
 
 #[test]
 fn a_session_is_not_valid_in_a_later_cluster() {
     let deleted = Cluster::start(1, &[]);
-    let old = open(&mut deleted.connect(1));
+    let old = text(&deleted.connect(1).call(&["SESSION", "OPEN"]));
     drop(deleted);
     let cluster = Cluster::start(1, &[]);
     let mut connection = cluster.connect(1);
-    let new = open(&mut connection);
+    let new = text(&connection.call(&["SESSION", "OPEN"]));
     let refused = connection.call(&["ONCE", &old, "1", "1", "SET", "k", "of the old cluster"]);
     assert!(matches!(&refused, Reply::Error(why) if why.starts_with("SESSIONEXPIRED")), "{refused:?}");
     assert_eq!(connection.call(&["ONCE", &new, "1", "1", "SET", "k", "v"]), Reply::Ok);

@@ -1,7 +1,5 @@
 //! Restarts with other settings of the cluster.
 
-use std::process::Command;
-
 use pontoon_resp::Reply;
 
 use crate::support::{Cluster, bulk, eventually, free_port};
@@ -13,8 +11,8 @@ fn await_value_bytes_max(cluster: &Cluster, bytes: usize) {
     let expected = Reply::Array(vec![bulk("value-bytes-max"), bulk(&bytes.to_string())]);
     for id in cluster.ids() {
         let mut connection = cluster.connect(id);
-        let in_force = || (connection.call(&["CONFIG", "GET", "value-bytes-max"]) == expected).then_some(());
-        eventually(in_force).unwrap_or_else(|| panic!("server {id} has another limit\n{}", cluster.logs()));
+        let in_force = || connection.call(&["CONFIG", "GET", "value-bytes-max"]) == expected;
+        cluster.wait_until(&format!("server {id} has the limit"), in_force);
     }
 }
 
@@ -46,9 +44,9 @@ fn a_lower_limit_leaves_existing_values_unchanged() {
     }
 
     pontoon(&cluster, &["config", "value-bytes-max", "200KiB"]);
-    cluster.ids().into_iter().for_each(|id| cluster.kill(id));
+    cluster.kill_all();
     cluster.set_flags(&["--tick-ms", "10", "--value-bytes-max", "200KiB"]);
-    cluster.ids().into_iter().for_each(|id| cluster.restart(id));
+    cluster.restart_all();
     await_value_bytes_max(&cluster, 200 * KIB);
     assert_length(&cluster, 5 * value.len());
     let refused = append(&cluster, 1, "x");
@@ -89,13 +87,7 @@ fn a_server_with_data_refuses_other_members() {
 
 /// Runs a command of `pontoon` against all servers, and returns its output.
 fn pontoon(cluster: &Cluster, args: &[&str]) -> String {
-    let output = Command::new(env!("CARGO_BIN_EXE_pontoon"))
-        .args(args)
-        .args(["--servers", &cluster.addresses().join(","), "--timeout", "1m"])
-        .output()
-        .unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8(output.stdout).unwrap()
+    cluster.run(&[args, &["--timeout", "1m"]].concat()).expect(0, &[]).stdout.clone()
 }
 
 /// Each new leader once proposed its flags again, and so undid the operator's change.
@@ -119,13 +111,12 @@ fn no_new_leader_and_no_restart_undoes_a_setting() {
     pontoon(&cluster, &["transfer"]);
     assert_unchanged(&cluster);
 
-    cluster.ids().into_iter().for_each(|id| cluster.kill(id));
+    cluster.kill_all();
     cluster.set_flags(&["--value-bytes-max", "9MiB", "--session-ttl", "30d"]);
-    cluster.ids().into_iter().for_each(|id| cluster.restart(id));
+    cluster.restart_all();
     assert_unchanged(&cluster);
     for id in cluster.ids() {
-        let warned = || cluster.log(id).contains("run `pontoon config value-bytes-max 9MiB`").then_some(());
-        eventually(warned).unwrap_or_else(|| panic!("{}", cluster.log(id)));
+        cluster.await_log(id, "run `pontoon config value-bytes-max 9MiB`");
         assert!(!cluster.log(id).contains("--session-ttl"), "{}", cluster.log(id));
     }
 }

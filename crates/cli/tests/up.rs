@@ -5,7 +5,7 @@ use std::{
     io::{BufRead, BufReader},
     net::{TcpListener, TcpStream},
     path::Path,
-    process::{Child, Command, Output, Stdio},
+    process::{Child, Stdio},
     sync::mpsc::{self, Receiver},
     thread,
     time::{Duration, Instant},
@@ -17,7 +17,7 @@ use nix::{
 };
 use pontoon_watchdog::Watchdog;
 
-use crate::support::free_ports;
+use crate::support::{free_ports, pontoon, run, wait_until};
 
 /// Time limit for each condition.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -89,17 +89,11 @@ impl Drop for Up {
     }
 }
 
-fn pontoon(args: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_pontoon"));
-    command.args(args);
-    command
-}
-
 /// Runs a client command. Returns its exit code and output.
 fn client(port: u16, args: &[&str]) -> (i32, String) {
     let servers = (port..port + 3).map(|port| format!("127.0.0.1:{port}")).collect::<Vec<_>>().join(",");
-    let Output { status, stdout, .. } = pontoon(args).args(["--servers", &servers]).output().unwrap();
-    (status.code().expect("it exits"), String::from_utf8(stdout).unwrap())
+    let ended = run(&[args, &["--servers", &servers]].concat());
+    (ended.code, ended.stdout)
 }
 
 fn printed(text: &str) -> (i32, String) {
@@ -123,14 +117,6 @@ fn take(port: u16) -> TcpListener {
     }
 }
 
-fn wait_until(event: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !condition() {
-        assert!(Instant::now() < deadline, "{event} didn't happen");
-        thread::sleep(Duration::from_millis(20));
-    }
-}
-
 #[test]
 fn a_cluster_survives_a_kill_and_a_restart() {
     let dir = tempfile::tempdir().unwrap();
@@ -149,9 +135,8 @@ fn a_cluster_survives_a_kill_and_a_restart() {
     assert_eq!(client(port, &["status"]).0, 0);
 
     kill(Pid::from_raw(up.pids[0]), Signal::SIGKILL).unwrap();
-    let through_proxy =
-        pontoon(&["get", "greeting", "--servers", &format!("127.0.0.1:{}", port - 1)]).output();
-    assert_eq!(through_proxy.unwrap().stdout, b"hello, world\n");
+    let through_proxy = run(&["get", "greeting", "--servers", &format!("127.0.0.1:{}", port - 1)]);
+    assert_eq!(through_proxy.stdout, "hello, world\n");
     up.expect("server 1 died (killed by SIGKILL)");
     up.expect("server 1 is back");
 

@@ -1,12 +1,9 @@
 //! Servers with different versions work together. `--as-next-release` stands for a program that
 //! doesn't exist yet: it knows one more feature level, and one more version of the peer protocol.
 
-use std::process::Command;
-
 use tokio::task::block_in_place;
 
-use crate::support::tokens;
-use crate::support::{Cluster, eventually};
+use crate::support::{Cluster, Ended, run, tokens, wait_until};
 
 const NEW: &[&str] = &["--as-next-release"];
 const OLD: &[&str] = &[];
@@ -21,14 +18,9 @@ fn install(cluster: &mut Cluster, version: &[&str], servers: &[usize]) {
     }
 }
 
-/// Runs a command of `pontoon` for the whole cluster. Returns its success and its output.
-fn pontoon(cluster: &Cluster, command: &str) -> (bool, String) {
-    let output = Command::new(env!("CARGO_BIN_EXE_pontoon"))
-        .args([command, "--servers", &cluster.addresses()[..3].join(",")])
-        .output()
-        .unwrap();
-    let text = [output.stdout, output.stderr].concat();
-    (output.status.success(), String::from_utf8(text).unwrap())
+/// Runs a command of `pontoon` for the three founders.
+fn at_founders(cluster: &Cluster, command: &str) -> Ended {
+    run(&[command, "--servers", &cluster.addresses()[..3].join(",")])
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -41,10 +33,9 @@ async fn no_write_is_lost_during_an_upgrade_and_on_the_way_back() {
         load.await_progress(50).await;
     }
     block_in_place(|| {
-        let is_due = || pontoon(&cluster, "status").1.contains("`pontoon upgrade`").then_some(());
-        eventually(is_due).expect("the status reminds of the upgrade");
-        let (done, text) = pontoon(&cluster, "upgrade");
-        assert!(done && text.contains("feature level 2"), "{text}");
+        let is_due = || at_founders(&cluster, "status").text().contains("`pontoon upgrade`");
+        wait_until("the status reminds of the upgrade", is_due);
+        at_founders(&cluster, "upgrade").expect(0, &["feature level 2"]);
     });
     load.await_progress(50).await;
     load.stop_and_check(&tokens::clerk(cluster.addresses()[..3].to_vec())).await;
@@ -66,10 +57,9 @@ async fn no_write_is_lost_during_an_upgrade_and_on_the_way_back() {
 fn a_server_with_the_old_version_prevents_the_upgrade() {
     let mut cluster = Cluster::start(3, OLD);
     install(&mut cluster, NEW, &[1, 2]);
-    let names_it =
-        || pontoon(&cluster, "status").1.contains("start the new version on server 3").then_some(());
-    eventually(names_it).expect("the status names the old server");
-    let (done, text) = pontoon(&cluster, "upgrade");
-    assert!(!done && text.contains("start it on server 3"), "{text}");
+    let names_it = || at_founders(&cluster, "status").text().contains("start the new version on server 3");
+    wait_until("the status names the old server", names_it);
+    let refused = at_founders(&cluster, "upgrade");
+    assert!(refused.code != 0 && refused.text().contains("start it on server 3"), "{refused:?}");
     assert_eq!(cluster.figure(1, "raft_feature_level"), Some(1));
 }

@@ -2,10 +2,11 @@
 
 use std::{fs, os::unix::fs::PermissionsExt};
 
-use pontoon_resp::{Reply, encode_request};
+use pontoon_resp::Reply;
 
-use crate::support;
-use crate::support::{Cluster, Connection, SingleServer, bulk, eventually, free_port};
+use crate::support::{
+    Cluster, Connection, SingleServer, bulk, eventually, free_port, proxy::Proxy, text, wait_until,
+};
 
 /// Connects to a server as a user, as soon as the server knows it. A server that is still catching
 /// up closes a connection whose login turns out to be outdated.
@@ -15,12 +16,6 @@ fn log_in(port: u16, user: &str, password: &str) -> Connection {
         (connection.try_call(&["AUTH", user, password])? == Reply::Ok).then_some(connection)
     };
     eventually(connect).unwrap_or_else(|| panic!("the server at port {port} doesn't accept {user}"))
-}
-
-fn send(connection: &mut Connection, words: &[&str]) {
-    let mut request = bytes::BytesMut::new();
-    encode_request(words, &mut request);
-    connection.send(&request).expect("the server reads");
 }
 
 #[track_caller]
@@ -74,8 +69,7 @@ fn no_way_in_ignores_the_rights_of_a_user() {
         assert_denied(&mut anna, &["BLPOP", "own:list", "other", "0"]);
         assert_denied(&mut anna, &["BATCH", "2", "2", "GET", "own:a", "2", "GET", "other"]);
         assert_denied(&mut anna, &["XREAD", "BLOCK", "0", "STREAMS", "other", "$"]);
-        let Reply::Bytes(session) = anna.call(&["SESSION", "OPEN"]) else { panic!("no session") };
-        let session = String::from_utf8_lossy(&session).into_owned();
+        let session = text(&anna.call(&["SESSION", "OPEN"]));
         assert_denied(&mut anna, &["ONCE", &session, "1", "1", "SET", "other", "x"]);
         let script = "return redis.pcall('SET', 'other', 'x')";
         let reply = anna.call(&["ONCE", &session, "2", "1", "EVAL", script, "0"]);
@@ -111,15 +105,11 @@ fn a_change_of_rights_reaches_the_clients_of_all_servers() {
     set("on >sesame ~* &* +@all");
     let connect = || log_in(cluster.port(3), "anna", "sesame");
     let [mut idle, mut waiting, mut subscriber, mut queueing] = [(); 4].map(|()| connect());
-    send(&mut waiting, &["BLPOP", "jobs", "0"]);
+    waiting.send(b"BLPOP jobs 0\r\n").unwrap();
     subscriber.call(&["SUBSCRIBE", "news"]);
     queueing.call(&["MULTI"]);
     queueing.call(&["RPUSH", "jobs", "job"]);
-    let waits = || match cluster.connect(3).call(&["INFO", "clients"]) {
-        Reply::Bytes(text) => String::from_utf8_lossy(&text).contains("blocked_clients:1").then_some(()),
-        other => panic!("no text: {other:?}"),
-    };
-    eventually(waits).expect("the client waits");
+    wait_until("the client waits", || cluster.has_blocked_client(3));
     set("resetkeys ~own:* resetchannels");
     // Their clients connect and ask again, and are refused.
     assert_eq!(waiting.receive(), None);
@@ -129,11 +119,8 @@ fn a_change_of_rights_reaches_the_clients_of_all_servers() {
     assert_eq!(cluster.connect(1).call(&["EXISTS", "jobs"]), Reply::Integer(0));
     assert_eq!(cluster.connect(1).call(&["ACL", "DELUSER", "anna"]), Reply::Integer(1));
     // No request of the client is needed to close its connection.
-    let is_gone = || match cluster.connect(1).call(&["CLIENT", "LIST"]) {
-        Reply::Bytes(list) => (!String::from_utf8_lossy(&list).contains("user=anna")).then_some(()),
-        other => panic!("no list: {other:?}"),
-    };
-    eventually(is_gone).expect("the connections of a deleted user are closed");
+    let is_gone = || !text(&cluster.connect(1).call(&["CLIENT", "LIST"])).contains("user=anna");
+    wait_until("the connections of a deleted user are closed", is_gone);
 }
 
 #[test]
@@ -188,7 +175,7 @@ fn a_server_that_other_machines_can_reach_keeps_its_password() {
 #[test]
 fn other_users_of_the_machine_cannot_read_the_data() {
     let cluster = Cluster::start(1, &[]);
-    let data = cluster.folder.path().join("data-1");
+    let data = cluster.data(1);
     for path in [data.clone(), data.join("identity"), data.join("log")] {
         let mode = fs::metadata(&path).unwrap().permissions().mode();
         assert_eq!(mode & 0o077, 0, "{}", path.display());
@@ -198,7 +185,7 @@ fn other_users_of_the_machine_cannot_read_the_data() {
 #[test]
 fn a_password_for_a_running_cluster_reaches_all_servers() {
     let mut cluster = Cluster::start(3, &[]);
-    let file = cluster.folder.path().join("password");
+    let file = cluster.path("password");
     fs::write(&file, "sesame\n").unwrap();
     let flags = ["--password-file", file.to_str().unwrap()];
     cluster.terminate(1);
@@ -227,7 +214,7 @@ fn a_restarted_server_can_replace_a_lost_password() {
     let mut root = cluster.connect(2);
     root.call(&["ACL", "SETUSER", "anna", "on", ">lost", "allkeys", "allchannels", "allcommands"]);
     assert_eq!(root.call(&["ACL", "SETUSER", "default", "off", "-@admin"]), Reply::Ok);
-    let file = cluster.folder.path().join("password");
+    let file = cluster.path("password");
     fs::write(&file, "sesame").unwrap();
     cluster.terminate(1);
     cluster.set_flags(&["--password-file", file.to_str().unwrap(), "--reset-default-user"]);
@@ -261,7 +248,7 @@ fn a_reset_counts_changes_that_are_only_in_the_log() {
 #[test]
 fn a_reset_leaves_the_user_default_one_password() {
     let mut cluster = Cluster::start(1, &[]);
-    let file = cluster.folder.path().join("password");
+    let file = cluster.path("password");
     for (rule, password) in [("nopass", "first"), (">other", "second")] {
         let mut root = cluster.connect(1);
         root.call(&["AUTH", "first"]);
@@ -331,7 +318,7 @@ fn each_server_logs_who_has_removed_the_data() {
     admin.call(&["ACL", "SETUSER", "anna", "on", ">a", "~*", "&*", "+@all"]);
     admin.call(&["ACL", "SETUSER", "bob", "on", ">b", "~*", "+@all", "-keys"]);
     cluster.ids().into_iter().for_each(|id| cluster.await_caught_up(id));
-    let proxy = support::proxy::Proxy::start(&cluster, &[]);
+    let proxy = Proxy::start(&cluster, &[]);
     let (mut anna, mut bob) = (proxy.connect(), cluster.connect(2));
     assert_eq!([anna.call(&["AUTH", "anna", "a"]), bob.call(&["AUTH", "bob", "b"])], [Reply::Ok, Reply::Ok]);
     let Reply::Bytes(session) = bob.call(&["SESSION", "OPEN"]) else { panic!("no session") };
@@ -358,8 +345,8 @@ fn each_server_logs_who_has_removed_the_data() {
         r#"user="bob" command="function|flush""#,
     ];
     let audits = cluster.ids().into_iter().map(|id| {
-        let log = eventually(|| Some(cluster.log(id)).filter(|log| log.contains("function|flush")));
-        let log = log.unwrap_or_else(|| panic!("{}", cluster.log(id)));
+        cluster.await_log(id, "function|flush");
+        let log = cluster.log(id);
         log.lines()
             .filter_map(|line| Some(line.split_once("audit: destructive command ")?.1.to_string()))
             .collect()

@@ -7,7 +7,7 @@ use std::{
 
 use pontoon_resp::Reply;
 
-use crate::support::{Cluster, Connection, eventually};
+use crate::support::{Cluster, Connection, SetOnDrop, eventually, wait_until};
 
 const JOBS: i64 = 20_000;
 const JOBS_PER_PUSH: usize = 500;
@@ -33,7 +33,7 @@ fn no_job_is_lost(cluster: &Cluster, trouble: impl FnOnce(&(dyn Fn() + Sync))) {
     };
     let await_progress = || {
         let wanted = (delivered.load(Ordering::SeqCst) + 50).min(JOBS);
-        eventually(|| (delivered.load(Ordering::SeqCst) >= wanted).then_some(())).expect("the workers work");
+        wait_until("the workers work", || delivered.load(Ordering::SeqCst) >= wanted);
     };
     thread::scope(|scope| {
         (0..8).for_each(|_| drop(scope.spawn(work)));
@@ -46,15 +46,6 @@ fn no_job_is_lost(cluster: &Cluster, trouble: impl FnOnce(&(dyn Fn() + Sync))) {
         _ => None,
     });
     assert_eq!(left.map(|left| left + delivered.into_inner()), Some(JOBS));
-}
-
-/// Ends the workers, even after a panic.
-struct SetOnDrop<'a>(&'a AtomicBool);
-
-impl Drop for SetOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::SeqCst);
-    }
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, fmt::Write, fs};
 
 use pontoon_resp::Reply;
 
-use crate::support::Cluster;
+use crate::support::{Cluster, text};
 
 const REDIS: &str = include_str!("redis-7.txt");
 const DOCUMENT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/commands.md");
@@ -47,10 +47,6 @@ fn the_table_of_commands_is_current() {
 fn summaries(cluster: &Cluster) -> BTreeMap<String, String> {
     let Reply::Array(docs) = cluster.connect(1).call(&["COMMAND", "DOCS"]) else { panic!("no array") };
     let (pairs, _) = docs.as_chunks();
-    let text = |value: &Reply| match value {
-        Reply::Bytes(text) => String::from_utf8(text.to_vec()).unwrap(),
-        other => panic!("no text: {other:?}"),
-    };
     let summary = |fields: &Reply| match fields {
         Reply::Array(fields) => text(&fields[1]),
         other => panic!("no array: {other:?}"),

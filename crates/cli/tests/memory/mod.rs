@@ -13,9 +13,9 @@ use std::{
     time::Duration,
 };
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use pontoon_kv::Limits;
-use pontoon_resp::{Reply, encode_request};
+use pontoon_resp::Reply;
 use pontoon_swarm::Words;
 
 use crate::support::{Cluster, Connection};
@@ -73,12 +73,8 @@ fn words(line: &str) -> Words {
 
 /// Sends requests at once, and returns their replies.
 fn pipeline(client: &mut Connection, requests: &[Words]) -> Vec<Reply> {
-    let mut bytes = BytesMut::new();
-    requests.iter().for_each(|words| encode_request(words, &mut bytes));
     client.set_timeout(REQUEST_TIMEOUT);
-    client.send(&bytes).expect("the server takes the requests");
-    let receive = |at| client.receive().unwrap_or_else(|| panic!("request {at} has got no reply"));
-    (0..requests.len()).map(receive).collect()
+    client.pipeline(requests)
 }
 
 fn call(client: &mut Connection, request: Words) -> Reply {

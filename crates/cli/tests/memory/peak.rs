@@ -47,8 +47,8 @@ fn catching_up_with_large_replies_takes_bounded_memory() {
     let peak = peak_mib(&cluster, follower);
     assert!(peak < MEMORY_MIB_MAX, "the follower needed {peak} MiB to catch up");
 
-    cluster.ids().into_iter().for_each(|id| cluster.kill(id));
-    cluster.ids().into_iter().for_each(|id| cluster.restart(id));
+    cluster.kill_all();
+    cluster.restart_all();
     for id in cluster.ids() {
         cluster.await_applied(id, committed);
         let peak = peak_mib(&cluster, id);

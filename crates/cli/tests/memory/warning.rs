@@ -2,7 +2,7 @@
 
 use pontoon_resp::Reply;
 
-use crate::support::{Cluster, eventually};
+use crate::support::{Cluster, wait_until};
 
 /// The memory that each warning of the server asks for, in MiB.
 fn figures(cluster: &Cluster) -> Vec<u64> {
@@ -17,13 +17,13 @@ fn the_warning_follows_the_limits_in_force() {
     assert_eq!(cluster.connect(1).call(&["CONFIG", "SET", "value-bytes-max", "33554432"]), Reply::Ok);
     let first = figures(&cluster)[0];
     let raised = first + 16 * 16;
-    eventually(|| (figures(&cluster) == [first, raised]).then_some(())).expect("it warns again");
+    wait_until("it warns again", || figures(&cluster) == [first, raised]);
     let starts_with_new_limits = || {
         cluster.kill(1);
         let earlier = figures(&cluster).len();
         cluster.restart(1);
         assert_eq!(cluster.connect(1).call(&["DEL", "k"]), Reply::Integer(0));
-        (figures(&cluster)[earlier..] == [raised]).then_some(())
+        figures(&cluster)[earlier..] == [raised]
     };
-    eventually(starts_with_new_limits).expect("the new limits are flushed");
+    wait_until("the new limits are flushed", starts_with_new_limits);
 }

@@ -75,7 +75,7 @@ fn a_difference_on_a_late_page_is_found() {
     let cluster = start_cluster();
     [redis.port, cluster.port(1)].into_iter().for_each(|port| write_large(port, Program::Redis88));
     let (compare, source) = (["compare", &redis.url()], &mut redis.connect());
-    assert!(!pontoon(&cluster, &compare).expect(0, &["differences: 0"]).text.contains("equal, but"));
+    assert!(!pontoon(&cluster, &compare).expect(0, &["differences: 0"]).text().contains("equal, but"));
 
     // Redis doesn't tell its replicas about this.
     run(source, "SELECT 3; XREADGROUP GROUP g first COUNT 1 STREAMS stream 100");

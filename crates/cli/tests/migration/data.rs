@@ -3,8 +3,8 @@
 
 use std::ops::Range;
 
-use bytes::{Bytes, BytesMut};
-use pontoon_resp::{Reply, encode_request};
+use bytes::Bytes;
+use pontoon_resp::Reply;
 use pontoon_swarm::{Generator, Shape, Syntax, Target, Words};
 
 use super::server::Program;
@@ -27,18 +27,11 @@ pub(crate) fn run(connection: &mut Connection, commands: &str) {
     }
 }
 
-fn pipeline(connection: &mut Connection, requests: &[Words]) -> Vec<Reply> {
-    let mut encoded = BytesMut::new();
-    requests.iter().for_each(|request| encode_request(request, &mut encoded));
-    connection.send(&encoded).unwrap();
-    requests.iter().map(|_| connection.receive().expect("the server answers")).collect()
-}
-
 /// Runs a random sequence for each seed. It uses the databases 0 to 2, and then its keys move to a
 /// higher one, where later sequences can't hide a wrong result.
 pub(crate) fn write_random(port: u16, seeds: Range<u64>) {
     for seed in seeds {
-        pipeline(&mut Connection::open(port).unwrap(), &sequence(seed));
+        Connection::open(port).unwrap().pipeline(&sequence(seed));
         let mut connection = Connection::open(port).unwrap();
         for database in 0..3 {
             run(&mut connection, &format!("SELECT {database}"));
@@ -51,7 +44,7 @@ pub(crate) fn write_random(port: u16, seeds: Range<u64>) {
                     vec!["MOVE".into(), new, (4 + seed % 12).to_string().into()],
                 ]
             });
-            pipeline(&mut connection, &moves.collect::<Vec<_>>());
+            connection.pipeline(&moves.collect::<Vec<_>>());
         }
     }
 }
@@ -105,7 +98,7 @@ pub(crate) fn write_large(port: u16, program: Program) {
         [format!("XADD stream {n}-1 n {n}")]
             .map(|text| text.split(' ').map(|word| word.to_string().into()).collect())
     };
-    pipeline(connection, &(1..=1500).flat_map(entry).collect::<Vec<Words>>());
+    connection.pipeline(&(1..=1500).flat_map(entry).collect::<Vec<Words>>());
     // Versions differ in the bytes after an element of this length.
     run(connection, &format!("XADD stream 18446744073709551615-1 long {}", "x".repeat(16_378)));
     run(

@@ -20,9 +20,9 @@ fn all_that_pontoon_holds_goes_back_to_redis() {
     // A sparse bitmap is longer than any other value.
     run(&mut cluster.connect(1), "SETBIT bitmap 200000000 1");
     pontoon(&cluster, &["export", "dump.rdb", "--for", "redis-8.8"]).expect(0, &["appendonly no"]);
-    let Some(redis) = Program::Redis88.start(Some(&cluster.folder.path().join("dump.rdb"))) else { return };
+    let Some(redis) = Program::Redis88.start(Some(&cluster.path("dump.rdb"))) else { return };
     let compared = pontoon(&cluster, &["compare", &redis.url()]);
-    assert!(!compared.expect(0, &["differences: 0"]).text.contains("equal, but"), "{}", compared.text);
+    assert!(!compared.expect(0, &["differences: 0"]).text().contains("equal, but"), "{}", compared.text());
 }
 
 #[test]
@@ -36,7 +36,7 @@ fn an_export_loses_nothing_unless_that_is_accepted() {
         stream("nameless") + "XREADGROUP GROUP g  STREAMS nameless >; XNACK nameless g FAIL IDS 1 2-1",
     ];
     run(&mut cluster.connect(1), &commands.concat());
-    let (folder, file) = (cluster.folder.path(), cluster.folder.path().join("dump.rdb"));
+    let (folder, file) = (cluster.folder.path(), cluster.path("dump.rdb"));
     for (program, count) in [(Program::Redis70, "something: 4;"), (Program::Valkey9, "something: 3;")] {
         fs::write(&file, "old").unwrap();
         let export = ["export", "dump.rdb", "--for", program.name(), "--accept-loss"];

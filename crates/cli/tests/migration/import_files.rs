@@ -12,12 +12,11 @@ use std::{
 use pontoon_resp::Reply;
 
 use super::{
-    Ended,
     data::{LATER, LIBRARY, run},
     encode::{command, commands, counted, deadline, field, file, key, listpack, payload, string},
     pontoon, start_cluster,
 };
-use crate::support::{Cluster, eventually};
+use crate::support::{Cluster, Ended, eventually};
 
 /// Returns a reply as words with spaces between them.
 pub(crate) fn words(reply: Reply) -> String {
@@ -40,7 +39,7 @@ pub(crate) fn expect(cluster: &Cluster, steps: &[(&str, &str)]) {
 }
 
 fn write(cluster: &Cluster, name: &str, bytes: &[u8]) {
-    fs::write(cluster.folder.path().join(name), bytes).unwrap();
+    fs::write(cluster.path(name), bytes).unwrap();
 }
 
 fn import(cluster: &Cluster, bytes: &[u8], options: &[&str]) -> Ended {
@@ -186,7 +185,7 @@ fn all_that_a_file_has_and_the_import_drops_is_named() {
         "4 warnings about data that is left out",
     ];
     let checked = import(&cluster, &bytes, &["--skip", "skipped", "--check"]);
-    assert!(!checked.expect(0, &named).text.contains("everything fits"), "{}", checked.text);
+    assert!(!checked.expect(0, &named).text().contains("everything fits"), "{}", checked.text());
     import(&cluster, &bytes, &["--skip", "skipped"]).expect(0, &named);
     expect(&cluster, &[("SMEMBERS online", "m")]);
 }
@@ -296,7 +295,7 @@ fn a_check_names_all_that_would_not_fit() {
 #[test]
 fn an_append_only_file_is_replayed_with_held_deadlines() {
     let cluster = start_cluster();
-    fs::create_dir(cluster.folder.path().join("folder")).unwrap();
+    fs::create_dir(cluster.path("folder")).unwrap();
     let manifest = "file a.2.incr.aof seq 2 type i startoffset 7\nfile a.1.base.rdb seq 1 type b\n\
         file a.1.incr.aof seq 1 type h\nfile a.3.incr.aof seq 3 type i\nfile a.4.incr.aof seq 4 type i\n";
     write(&cluster, "folder/a.manifest", manifest.as_bytes());
@@ -430,15 +429,9 @@ fn an_import_continues_after_kills_inside_large_keys() {
     for (bytes_max, key) in [(400_000, "list"), (900_000, "hash"), (2_500_000, "text")] {
         let leader = cluster.await_leader();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let mut importer = std::process::Command::new(env!("CARGO_BIN_EXE_pontoon"));
-        importer.args([
-            "import",
-            "dump.rdb",
-            "--timeout",
-            "60s",
-            "--servers",
-            &listener.local_addr().unwrap().to_string(),
-        ]);
+        let address = listener.local_addr().unwrap().to_string();
+        let mut importer =
+            crate::support::pontoon(&["import", "dump.rdb", "--timeout", "60s", "--servers", &address]);
         let mut importer = importer.current_dir(cluster.folder.path()).stderr(Stdio::null()).spawn().unwrap();
         let (client, server) =
             (listener.accept().unwrap().0, TcpStream::connect(("127.0.0.1", cluster.port(leader))).unwrap());

@@ -2,7 +2,6 @@
 
 use std::{
     fs::{self, File},
-    process::{Child, Command},
     sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
     thread,
 };
@@ -11,18 +10,18 @@ use bytes::Bytes;
 use pontoon_resp::Reply;
 
 use super::{
-    Ended, command,
+    command,
     data::{LATER, LIBRARY, run},
     import_files::{expect, words},
     pontoon,
     server::{Program, Server},
     start_cluster,
 };
-use crate::support::{Cluster, Connection, SingleServer, eventually};
+use crate::support::{Cluster, Connection, Ended, Process, SetOnDrop, SingleServer, eventually, wait_until};
 
 /// A running `pontoon import`. Dropping it is a `kill -9`.
 pub(crate) struct Importer {
-    process: Child,
+    process: Process,
     log: tempfile::NamedTempFile,
 }
 
@@ -31,7 +30,7 @@ impl Importer {
         let log = tempfile::NamedTempFile::new().unwrap();
         let output = || File::options().append(true).open(log.path()).unwrap();
         let mut command = command(cluster, &[&["import", url, "--timeout", "60s"], options].concat());
-        Importer { process: command.stdout(output()).stderr(output()).spawn().unwrap(), log }
+        Importer { process: Process::spawn(command.stdout(output()).stderr(output())), log }
     }
 
     /// Starts an importer, and waits until it follows the stream.
@@ -57,21 +56,15 @@ impl Importer {
     }
 
     fn end(mut self) -> Ended {
-        let status = eventually(|| self.process.try_wait().unwrap());
-        Ended { code: status.and_then(|status| status.code()).unwrap_or(-1), text: self.text() }
+        let status = eventually(|| self.process.child.try_wait().unwrap());
+        let code = status.and_then(|status| status.code()).unwrap_or(-1);
+        Ended { code, stdout: self.text(), stderr: String::new() }
     }
 
     pub(crate) fn finish(self, cluster: &Cluster) {
         let finished = pontoon(cluster, &["import", "--finish", "--timeout", "60s"]);
-        assert_eq!(finished.code, 0, "{}\n{}", finished.text, self.text());
+        assert_eq!(finished.code, 0, "{}\n{}", finished.text(), self.text());
         self.end().expect(0, &["the cluster has all writes"]);
-    }
-}
-
-impl Drop for Importer {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }
 
@@ -125,7 +118,7 @@ fn follows_all_commands(program: Program, own: &[&str]) {
     importer.finish(&cluster);
     assert_equal(&cluster, &source);
     pontoon(&cluster, &["import", &source.url()]).expect(0, &["has finished already"]);
-    assert!(!cluster.folder.path().join("pontoon-spool").exists());
+    assert!(!cluster.path("pontoon-spool").exists());
 }
 
 #[test]
@@ -150,7 +143,7 @@ fn writes_are_refused_while_the_importer_awaits_a_snapshot() {
     let start = |connection: &mut Connection| {
         run(connection, "CONFIG SET repl-diskless-sync-delay 1000; CLIENT KILL TYPE replica");
         let importer = Importer::start(&cluster, &source.url(), &[]);
-        eventually(|| words(connection.call(&["INFO"])).contains("wait_bgsave").then_some(())).unwrap();
+        wait_until("the snapshot is due", || words(connection.call(&["INFO"])).contains("wait_bgsave"));
         assert!(importer.text().contains("waiting for a snapshot"), "{}", importer.text());
         assert!(words(cluster.connect(1).call(&["SET", "k", "v"])).starts_with("LOADING"));
         importer
@@ -182,11 +175,11 @@ fn leases_outlive_an_importer_that_is_late() {
              HPERSIST h FIELDS 1 f; SET short 1 PX 50; EXEC"
         ),
     );
-    eventually(|| (connection.call(&["EXISTS", "short"]) == Reply::Integer(0)).then_some(())).unwrap();
+    wait_until("the key expires", || connection.call(&["EXISTS", "short"]) == Reply::Integer(0));
     pontoon(&cluster, &["import", "--finish", "--timeout", "1s"]).expect(1, &["run its command again"]);
     Importer::following(&cluster, &source.url(), &[]).finish(&cluster);
     expect(&cluster, &[("GET lease", "2"), ("HGET h f", "v"), ("SET short 1 NX PX 1", "OK")]);
-    eventually(|| (cluster.connect(1).call(&["DBSIZE"]) == Reply::Integer(2)).then_some(())).unwrap();
+    wait_until("the key expires", || cluster.connect(1).call(&["DBSIZE"]) == Reply::Integer(2));
 }
 
 #[test]
@@ -199,7 +192,7 @@ fn each_write_arrives_once_whatever_is_killed() {
     let (written, must_stop) = (AtomicU64::new(0), AtomicBool::new(false));
     let await_more_writes = || {
         let before = written.load(SeqCst);
-        eventually(|| (written.load(SeqCst) > before + 20).then_some(())).unwrap();
+        wait_until("the writes go on", || written.load(SeqCst) > before + 20);
     };
     let importer = thread::scope(|scope| {
         scope.spawn(|| {
@@ -211,12 +204,11 @@ fn each_write_arrives_once_whatever_is_killed() {
                 connection.call(&["WAIT", "9", "2"]);
             }
         });
-        let _stop = Stop(&must_stop);
+        let _stop = SetOnDrop(&must_stop);
         // At once, while it loads, and while it follows.
         drop(Importer::start(&cluster, &url, &[]));
         let importer = Importer::start(&cluster, &url, &[]);
-        eventually(|| (cluster.connect(1).call(&["EXISTS", "large"]) == Reply::Integer(1)).then_some(()))
-            .unwrap();
+        wait_until("the import loads", || cluster.connect(1).call(&["EXISTS", "large"]) == Reply::Integer(1));
         drop(importer);
         let first = Importer::following(&cluster, &url, &[]);
         // A second importer has a spool of its own, and takes over.
@@ -241,15 +233,6 @@ fn each_write_arrives_once_whatever_is_killed() {
     expect(&cluster, &[("SELECT 3", "OK"), ("GET counter", &written.load(SeqCst).to_string())]);
 }
 
-/// Ends the writer of a test, also after a panic.
-struct Stop<'a>(&'a AtomicBool);
-
-impl Drop for Stop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, SeqCst);
-    }
-}
-
 /// A replica sends no `SELECT` after its snapshot, and gets a new id when it's promoted.
 #[test]
 fn a_replica_can_be_the_source_and_be_promoted() {
@@ -263,7 +246,7 @@ fn a_replica_can_be_the_source_and_be_promoted() {
     );
     let mut replicate = |commands| {
         run(connection, commands);
-        eventually(|| (connection.call(&["WAIT", "1", "100"]) == Reply::Integer(1)).then_some(())).unwrap();
+        wait_until("the replica has all", || connection.call(&["WAIT", "1", "100"]) == Reply::Integer(1));
     };
     replicate("SELECT 3; INCR n");
     replicate("INCR n");
@@ -272,13 +255,12 @@ fn a_replica_can_be_the_source_and_be_promoted() {
     let connection = &mut replica.connect();
     // Without its master, the replica may lack writes.
     drop(primary);
-    eventually(|| words(connection.call(&["INFO"])).contains("master_link_status:down").then_some(()))
-        .unwrap();
+    wait_until("the link is down", || words(connection.call(&["INFO"])).contains("master_link_status:down"));
     pontoon(&cluster, &["import", "--finish", "--timeout", "60s"]).expect(1, &["still open"]);
     run(connection, "REPLICAOF NO ONE; SELECT 3; INCR n");
     importer.await_writes(connection);
     drop(importer);
-    fs::remove_dir_all(cluster.folder.path().join("pontoon-spool")).unwrap();
+    fs::remove_dir_all(cluster.path("pontoon-spool")).unwrap();
     run(connection, "INCR n");
     Importer::following(&cluster, &replica.url(), &[]).finish(&cluster);
     expect(&cluster, &[("DBSIZE", "0"), ("SELECT 3", "OK"), ("GET n", "5")]);
@@ -311,10 +293,9 @@ fn an_importer_stops_at_what_it_cannot_follow() {
     expect(&cluster, &[("KEYS *", "after")]);
     // The source forgets writes while the importer is away.
     drop(importer);
-    eventually(|| {
-        words(connection.call(&["INFO", "replication"])).contains("connected_slaves:0").then_some(())
-    })
-    .unwrap();
+    wait_until("the link is gone", || {
+        words(connection.call(&["INFO", "replication"])).contains("connected_slaves:0")
+    });
     (0..100).for_each(|_| run(connection, &format!("SET missed {}", "x".repeat(20_000))));
     pontoon(&cluster, &["import", url, "--skip", "no:*"])
         .expect(1, &["no longer has the writes", "--restart"]);
@@ -355,16 +336,8 @@ fn the_importer_refuses_another_cluster_and_goes_on() {
     let mut cluster = start_cluster();
     let importer = Importer::following(&cluster, &source.url(), &[]);
     cluster.kill(1);
-    let data = cluster.folder.path().join("stranger");
-    assert!(
-        Command::new(env!("CARGO_BIN_EXE_pontoon"))
-            .arg("init")
-            .arg("--data")
-            .arg(&data)
-            .status()
-            .unwrap()
-            .success()
-    );
+    let data = cluster.path("stranger");
+    crate::support::run(&["init", "--data", data.to_str().unwrap()]).expect(0, &[]);
     let stranger = SingleServer::start_at("127.0.0.1", cluster.port(1), &data, &[]);
     let mut writer = Connection::open(source.port).unwrap();
     assert_eq!(writer.call(&["SET", "k", "v"]), Reply::Ok);

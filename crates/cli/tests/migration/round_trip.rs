@@ -9,14 +9,13 @@ use std::{
 use pontoon_swarm::Rng;
 
 use super::{
-    Ended,
     data::{run, write_large, write_random},
     import_link::Importer,
     pontoon,
     server::{Program, Server},
     start_cluster,
 };
-use crate::support::Cluster;
+use crate::support::{Cluster, Ended};
 
 /// Number of random sequences before the import, while it begins, and while it follows.
 /// `PONTOON_SEEDS` changes it.
@@ -61,7 +60,7 @@ fn a_flag_that_comes_and_goes_is_no_difference() {
         ended
     });
     for ended in ended {
-        assert!(matches!(ended.code, 0 | 3), "{}", ended.text);
+        assert!(matches!(ended.code, 0 | 3), "{}", ended.text());
     }
 }
 
@@ -73,7 +72,7 @@ fn round_trip(program: Program) {
     pontoon(&cluster, &["import", source.save().to_str().unwrap()]).expect(0, &[]);
     let by_file = differences(&cluster, &source);
     pontoon(&cluster, &["export", "dump.rdb", "--for", program.name()]).expect(0, &[]);
-    let loaded = program.start(Some(&cluster.folder.path().join("dump.rdb"))).unwrap();
+    let loaded = program.start(Some(&cluster.path("dump.rdb"))).unwrap();
     let by_export = differences(&cluster, &loaded);
 
     let scan = || {
@@ -121,8 +120,8 @@ fn differences(cluster: &Cluster, server: &Server) -> (u64, String) {
 }
 
 fn count_differences(ended: Ended) -> (u64, String) {
-    let count = ended.text.split("differences: ").nth(1).and_then(|rest| rest.lines().next()?.parse().ok());
-    let count = count.unwrap_or_else(|| panic!("{}", ended.text));
+    let count = ended.text().split("differences: ").nth(1).and_then(|rest| rest.lines().next()?.parse().ok());
+    let count = count.unwrap_or_else(|| panic!("{}", ended.text()));
     ended.expect(i32::from(count > 0), &[]);
-    (count, ended.text)
+    (count, ended.text())
 }

@@ -3,14 +3,14 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
 };
 
 use pontoon_resp::Reply;
 use pontoon_watchdog::tools;
 use tempfile::TempDir;
 
-use crate::support::{Connection, eventually, free_port};
+use crate::support::{Connection, Process, eventually, free_port};
 
 /// A program that data comes from and goes back to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,15 +42,15 @@ impl Program {
         if let Some(file) = file {
             fs::copy(file, folder.path().join("dump.rdb")).unwrap();
         }
-        let process = Command::new(path)
-            .args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", "", "--logfile", "log"])
-            .args(["--sanitize-dump-payload", "yes", "--repl-diskless-sync-delay", "0"])
-            .current_dir(folder.path())
-            .stdout(Stdio::null())
-            .spawn()
-            .unwrap();
+        let process = Process::spawn(
+            Command::new(path)
+                .args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", "", "--logfile", "log"])
+                .args(["--sanitize-dump-payload", "yes", "--repl-diskless-sync-delay", "0"])
+                .current_dir(folder.path())
+                .stdout(Stdio::null()),
+        );
         let mut server = Server { process, port, folder };
-        let has_loaded = eventually(|| match server.process.try_wait().unwrap() {
+        let has_loaded = eventually(|| match server.process.child.try_wait().unwrap() {
             Some(_) => Some(false),
             None => (Connection::open(port).ok()?.try_call(&["PING"])? == Reply::Status("PONG".into()))
                 .then_some(true),
@@ -63,7 +63,7 @@ impl Program {
 
 /// A running server. Dropping it ends the process.
 pub(crate) struct Server {
-    process: Child,
+    process: Process,
     pub(crate) port: u16,
     folder: TempDir,
 }
@@ -81,12 +81,5 @@ impl Server {
     pub(crate) fn save(&self) -> PathBuf {
         assert_eq!(self.connect().call(&["SAVE"]), Reply::Ok);
         self.folder.path().join("dump.rdb")
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }

@@ -3,7 +3,7 @@
 use std::{
     io::{Read, Write},
     net::TcpStream,
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     time::Duration,
 };
 
@@ -13,11 +13,11 @@ use pontoon_swarm::Words;
 use pontoon_watchdog::tools;
 use tempfile::TempDir;
 
-use crate::support::{eventually, free_port};
+use crate::support::{Process, eventually, free_port};
 
 /// A `redis-server` with an empty folder. Dropping it ends the process.
 pub(crate) struct RedisServer {
-    process: Child,
+    _process: Process,
     port: u16,
     _folder: TempDir,
 }
@@ -27,13 +27,13 @@ impl RedisServer {
     pub(crate) fn start() -> Option<RedisServer> {
         let program = tools::redis_server()?;
         let (folder, port) = (tempfile::tempdir().unwrap(), free_port());
-        let process = Command::new(program)
-            .args(["--port", &port.to_string(), "--save", "", "--bind", "127.0.0.1"])
-            .current_dir(folder.path())
-            .stdout(Stdio::null())
-            .spawn()
-            .unwrap();
-        let server = RedisServer { process, port, _folder: folder };
+        let process = Process::spawn(
+            Command::new(program)
+                .args(["--port", &port.to_string(), "--save", "", "--bind", "127.0.0.1"])
+                .current_dir(folder.path())
+                .stdout(Stdio::null()),
+        );
+        let server = RedisServer { _process: process, port, _folder: folder };
         let connect = || TcpStream::connect(("127.0.0.1", port)).ok();
         eventually(connect).expect("redis-server accepts connections");
         Some(server)
@@ -41,13 +41,6 @@ impl RedisServer {
 
     pub(crate) fn port(&self) -> u16 {
         self.port
-    }
-}
-
-impl Drop for RedisServer {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }
 

@@ -2,19 +2,14 @@
 
 use std::{
     io::{BufRead, BufReader},
-    process::{Child, Command, ExitStatus, Stdio},
+    process::{ExitStatus, Stdio},
 };
 
-use nix::{
-    sys::signal::{Signal, kill},
-    unistd::Pid,
-};
-
-use super::{Cluster, Connection};
+use super::{Cluster, Connection, Process, pontoon};
 
 /// Dropping the proxy kills it.
 pub struct Proxy {
-    process: Child,
+    pub process: Process,
     /// The address that the proxy has printed.
     pub address: String,
 }
@@ -27,15 +22,15 @@ impl Proxy {
         let is_given = |flag: &str| {
             extra.contains(&flag) || flag == "--request-timeout" && extra.contains(&"--wait-for-majority")
         };
-        let mut process = Command::new(env!("CARGO_BIN_EXE_pontoon"))
-            .args(["proxy", "--stop-on-stdin-eof", "--log-level", "off"])
-            .args(defaults.iter().filter(|[flag, _]| !is_given(flag)).flatten())
-            .args(extra)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap();
-        let line = BufReader::new(process.stdout.take().unwrap()).lines().next().expect("it starts").unwrap();
+        let mut process = Process::spawn(
+            pontoon(&["proxy", "--stop-on-stdin-eof", "--log-level", "off"])
+                .args(defaults.iter().filter(|[flag, _]| !is_given(flag)).flatten())
+                .args(extra)
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped()),
+        );
+        let line =
+            BufReader::new(process.child.stdout.take().unwrap()).lines().next().expect("it starts").unwrap();
         Proxy { process, address: line.rsplit(' ').next().unwrap().to_string() }
     }
 
@@ -47,19 +42,8 @@ impl Proxy {
         Connection::open(self.port()).unwrap()
     }
 
-    pub fn signal(&self, signal: Signal) {
-        kill(Pid::from_raw(self.process.id() as i32), signal).unwrap();
-    }
-
     /// Stops the proxy as SIGTERM does.
     pub fn stop(&mut self) -> ExitStatus {
-        self.process.wait().unwrap()
-    }
-}
-
-impl Drop for Proxy {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
+        self.process.child.wait().unwrap()
     }
 }
