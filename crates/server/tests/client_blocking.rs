@@ -2,49 +2,28 @@
 
 use std::{sync::Arc, time::Duration};
 
-use bytes::Bytes;
-use pontoon_kv::{
-    Audience, Command, CommandError, Message, Observer, Refusal, Reply, WriteBatch, acl::Users,
-};
+use pontoon_kv::{Audience, Command, CommandError, Message, Observer, Refusal, Reply, WriteBatch};
 use pontoon_replica::{Answer, NotExecuted, Request, Ticket, Unknown};
 
-use crate::client_support;
-use crate::client_support::{Client, Server, command, pass};
+use crate::client_support::{Client, Server, command, frame, pass};
 
 const ELEMENT: &str = "*2\r\n$1\r\nk\r\n$1\r\nx\r\n";
 
-async fn start() -> Server {
-    let server = Server::start().await;
-    server.run_machine();
-    server
-}
-
-/// Waits until so many clients wait for data.
-async fn until_blocked(client: &mut Client, count: usize) {
-    loop {
-        client.send("INFO clients\r\n").await;
-        if client.text().await.lines().any(|line| line == format!("blocked_clients:{count}")) {
-            return;
-        }
-    }
-}
-
 /// Connects a new user with all rights, who waits for an element of `k`. Returns the user's client.
 async fn block_anna(server: &Server, other: &mut Client) -> Client {
-    server.core.publish_users(&anna(&["on", ">sesame", "allkeys", "allchannels", "allcommands"]));
+    server.publish_user("anna", "on >sesame allkeys allchannels allcommands");
     let mut client = server.connect().await;
     client.ask(&["AUTH", "anna", "sesame"], "+OK\r\n").await;
     client.send("BLPOP k 0\r\n").await;
-    until_blocked(other, 1).await;
+    other.until_blocked(1).await;
     client
 }
 
-/// The user `default`, and one with these rules.
-fn anna(rules: &[&'static str]) -> Arc<Users> {
-    let mut users = Users::default();
-    let rules: Vec<Bytes> = rules.iter().map(|rule| Bytes::from(*rule)).collect();
-    users.set(&"anna".into(), &rules).expect("the rules are valid");
-    Arc::new(users)
+/// Connects a subscriber of the channel `c`.
+async fn subscribe(server: &Server) -> Client {
+    let mut client = server.connect().await;
+    client.ask(&["SUBSCRIBE", "c"], "*3\r\n$9\r\nsubscribe\r\n$1\r\nc\r\n:1\r\n").await;
+    client
 }
 
 /// Takes the next request of a server without a state machine.
@@ -58,13 +37,12 @@ async fn next(server: &Server) -> (Ticket, Command) {
 
 #[tokio::test]
 async fn clients_get_elements_in_the_order_in_which_they_came() {
-    let server = start().await;
+    let server = Server::executing().await;
     let mut pusher = server.connect().await;
     let mut waiting = Vec::new();
     for blocked in 1..=3 {
-        let mut client = server.connect().await;
-        client.send("BLPOP other k 0\r\n").await;
-        until_blocked(&mut pusher, blocked).await;
+        let client = server.send("BLPOP other k 0\r\n").await;
+        pusher.until_blocked(blocked).await;
         waiting.push(client);
     }
     for (client, element) in waiting.iter_mut().zip(["a", "b", "c"]) {
@@ -76,15 +54,13 @@ async fn clients_get_elements_in_the_order_in_which_they_came() {
 #[tokio::test]
 async fn each_of_many_elements_reaches_a_waiting_client() {
     const CLIENTS: usize = 20;
-    let server = start().await;
+    let server = Server::executing().await;
     let mut pusher = server.connect().await;
     let mut waiting = Vec::new();
     for _ in 0..CLIENTS {
-        let mut client = server.connect().await;
-        client.send("BLPOP k 0\r\n").await;
-        waiting.push(client);
+        waiting.push(server.send("BLPOP k 0\r\n").await);
     }
-    until_blocked(&mut pusher, CLIENTS).await;
+    pusher.until_blocked(CLIENTS).await;
     let push = [&["RPUSH", "k"][..], &["x"; CLIENTS]].concat();
     pusher.ask(&push, &format!(":{CLIENTS}\r\n")).await;
     for client in &mut waiting {
@@ -95,13 +71,12 @@ async fn each_of_many_elements_reaches_a_waiting_client() {
 
 #[tokio::test]
 async fn a_client_that_has_left_takes_nothing() {
-    let server = start().await;
+    let server = Server::executing().await;
     let mut pusher = server.connect().await;
-    let mut client = server.connect().await;
-    client.send("BLPOP k 0\r\n").await;
-    until_blocked(&mut pusher, 1).await;
+    let client = server.send("BLPOP k 0\r\n").await;
+    pusher.until_blocked(1).await;
     drop(client);
-    until_blocked(&mut pusher, 0).await;
+    pusher.until_blocked(0).await;
     pusher.ask(&["RPUSH", "k", "x"], ":1\r\n").await;
     pusher.ask(&["LLEN", "k"], ":1\r\n").await;
 }
@@ -109,8 +84,7 @@ async fn a_client_that_has_left_takes_nothing() {
 #[tokio::test]
 async fn a_wait_ends_in_time_without_a_log_entry() {
     let server = Server::start().await;
-    let mut client = server.connect().await;
-    client.send("BLPOP k 0.001\r\n").await;
+    let mut client = server.send("BLPOP k 0.001\r\n").await;
     let (ticket, look) = next(&server).await;
     assert_eq!(look, Command::batch([command("LLEN k")]));
     server.answer(ticket, Reply::Array(vec![Reply::Integer(0)]));
@@ -120,29 +94,28 @@ async fn a_wait_ends_in_time_without_a_log_entry() {
 
 #[tokio::test]
 async fn a_new_password_does_not_end_a_wait() {
-    let server = start().await;
+    let server = Server::executing().await;
     let mut pusher = server.connect().await;
     let mut client = block_anna(&server, &mut pusher).await;
-    let rules = ["on", ">sesame", ">new", "allkeys", "allchannels", "allcommands"];
-    server.core.publish_users(&anna(&rules));
+    server.publish_user("anna", "on >sesame >new allkeys allchannels allcommands");
     pusher.ask(&["RPUSH", "k", "x"], ":1\r\n").await;
     client.expect(ELEMENT).await;
 }
 
 #[tokio::test]
 async fn a_worker_outlives_the_password_that_it_used() {
-    let server = start().await;
+    let server = Server::executing().await;
     let mut pusher = server.connect().await;
     let mut client = block_anna(&server, &mut pusher).await;
     pusher.ask(&["RPUSH", "k", "x"], ":1\r\n").await;
     client.expect(ELEMENT).await;
-    server.core.publish_users(&anna(&["on", ">new", "allkeys", "allchannels", "allcommands"]));
+    server.publish_user("anna", "on >new allkeys allchannels allcommands");
     client.ask(&["PING"], "+PONG\r\n").await;
 }
 
 #[tokio::test]
 async fn a_deleted_user_takes_nothing() {
-    let server = start().await;
+    let server = Server::executing().await;
     let mut pusher = server.connect().await;
     let mut client = block_anna(&server, &mut pusher).await;
     server.core.publish_users(&Arc::default());
@@ -155,16 +128,14 @@ async fn a_deleted_user_takes_nothing() {
 #[tokio::test]
 async fn a_failed_attempt_does_not_end_the_wait() {
     let server = Server::start().await;
-    let mut client = server.connect().await;
-    client.send("BLPOP k 0\r\n").await;
+    let mut client = server.send("BLPOP k 0\r\n").await;
     let one = || Reply::Array(vec![Reply::Integer(1)]);
     server.answer(next(&server).await.0, one());
     let (ticket, attempt) = next(&server).await;
     assert_eq!(attempt.parts().last(), Some(&command("BLPOP k 0")));
     server.answer(ticket, Reply::NullArray);
 
-    let changes = [(pontoon_kv::sole_key(&command("LLEN k")).expect("one key"), None)];
-    server.core.notifier().on_entries(pontoon_kv::Index(1), &changes.into(), Vec::new());
+    server.announce_write();
     let (ticket, _) = next(&server).await;
     server.core.answer(vec![(ticket, Answer::NotExecuted(NotExecuted::NoMajority))]);
     pass(Duration::from_secs(1)).await;
@@ -178,8 +149,7 @@ async fn a_failed_attempt_does_not_end_the_wait() {
 #[tokio::test]
 async fn an_unknown_outcome_closes_the_connection() {
     let server = Server::start().await;
-    let mut client = server.connect().await;
-    client.send("BLPOP k 0\r\n").await;
+    let mut client = server.send("BLPOP k 0\r\n").await;
     server.answer(next(&server).await.0, Reply::Array(vec![Reply::Integer(1)]));
     let unknown = Answer::Unknown(Unknown::Missed);
     server.core.answer(vec![(next(&server).await.0, unknown)]);
@@ -190,35 +160,32 @@ async fn an_unknown_outcome_closes_the_connection() {
 #[tokio::test]
 async fn a_refusal_by_the_proxys_session_ends_the_wait() {
     let server = Server::start().await;
-    let mut client = server.connect().await;
-    client.send("BLPOP k 0\r\n").await;
+    let mut client = server.send("BLPOP k 0\r\n").await;
     server.answer(next(&server).await.0, Reply::Array(vec![Reply::Integer(1)]));
     let refused = Answer::NotExecuted(NotExecuted::Refused(Refusal::SessionUnknown));
     server.core.answer(vec![(next(&server).await.0, refused)]);
-    assert!(client.line().await.starts_with("-SESSIONEXPIRED"));
+    client.expect_line("-SESSIONEXPIRED").await;
 }
 
 #[tokio::test]
 async fn a_stopping_server_closes_connections_that_wait() {
-    let server = start().await;
-    let mut client = server.connect().await;
-    client.send("BLPOP k 0\r\n").await;
-    until_blocked(&mut server.connect().await, 1).await;
+    let server = Server::executing().await;
+    let mut client = server.send("BLPOP k 0\r\n").await;
+    server.connect().await.until_blocked(1).await;
     server.stop.send(true).expect("the server runs");
     client.expect_closed().await;
 }
 
 #[tokio::test]
 async fn another_client_can_end_a_wait() {
-    let server = start().await;
+    let server = Server::executing().await;
     let mut other = server.connect().await;
     let ends = [("TIMEOUT", "*-1\r\n"), ("ERROR", "-UNBLOCKED client unblocked via CLIENT UNBLOCK\r\n")];
     for (how, reply) in ends {
-        let mut client = server.connect().await;
-        client.send("CLIENT ID\r\n").await;
+        let mut client = server.send("CLIENT ID\r\n").await;
         let id = client.line().await.trim_start_matches(':').to_string();
         client.send("BLPOP k 0\r\n").await;
-        until_blocked(&mut other, 1).await;
+        other.until_blocked(1).await;
         other.ask(&["CLIENT", "UNBLOCK", &id, how], ":1\r\n").await;
         client.expect(reply).await;
         other.ask(&["CLIENT", "UNBLOCK", &id, how], ":0\r\n").await;
@@ -227,7 +194,7 @@ async fn another_client_can_end_a_wait() {
 
 #[tokio::test]
 async fn subscribers_get_messages_by_channel_and_by_pattern() {
-    let server = start().await;
+    let server = Server::executing().await;
     let mut subscriber = server.connect().await;
     subscriber.ask(&["SUBSCRIBE", "news"], "*3\r\n$9\r\nsubscribe\r\n$4\r\nnews\r\n:1\r\n").await;
     subscriber.ask(&["PSUBSCRIBE", "n*"], "*3\r\n$10\r\npsubscribe\r\n$2\r\nn*\r\n:2\r\n").await;
@@ -244,18 +211,16 @@ async fn subscribers_get_messages_by_channel_and_by_pattern() {
 /// Each message is compared with all patterns.
 #[tokio::test]
 async fn a_pattern_cannot_take_long() {
-    let server = start().await;
-    let mut client = server.connect().await;
-    client.send(client_support::frame(&["PSUBSCRIBE", &"x".repeat(4097)])).await;
-    assert!(client.line().await.starts_with("-ERR not executed: a channel's name may have up to 4096 bytes"));
+    let server = Server::executing().await;
+    let mut client = server.send(frame(&["PSUBSCRIBE", &"x".repeat(4097)])).await;
+    client.expect_line("-ERR not executed: a channel's name may have up to 4096 bytes").await;
 }
 
 /// A client would take such a message for the reply to its next request.
 #[tokio::test]
 async fn no_message_comes_after_the_end_of_its_subscription() {
-    let server = start().await;
-    let mut subscriber = server.connect().await;
-    subscriber.ask(&["SUBSCRIBE", "c"], "*3\r\n$9\r\nsubscribe\r\n$1\r\nc\r\n:1\r\n").await;
+    let server = Server::executing().await;
+    let mut subscriber = subscribe(&server).await;
     subscriber.send("UNSUBSCRIBE c\r\n").await;
     let message = Message {
         index: pontoon_kv::Index(1),
@@ -277,8 +242,7 @@ async fn no_message_comes_after_the_end_of_its_subscription() {
 #[tokio::test]
 async fn a_subscription_begins_after_the_replies_before_it() {
     let server = Server::start().await;
-    let mut client = server.connect().await;
-    client.send("SET k v\r\nSUBSCRIBE c\r\n").await;
+    let mut client = server.send("SET k v\r\nSUBSCRIBE c\r\n").await;
     let (ticket, _) = server.next_requests(1).await.remove(0);
     server.assert_nothing_submitted();
     server.answer(ticket, Reply::Ok);
@@ -288,20 +252,18 @@ async fn a_subscription_begins_after_the_replies_before_it() {
 
 #[tokio::test]
 async fn a_client_waits_also_after_a_request_without_a_reply() {
-    let server = start().await;
-    let mut client = server.connect().await;
-    client.send("CLIENT REPLY SKIP\r\nPING\r\nBLPOP k 0.001\r\n").await;
+    let server = Server::executing().await;
+    let mut client = server.send("CLIENT REPLY SKIP\r\nPING\r\nBLPOP k 0.001\r\n").await;
     client.expect("*-1\r\n").await;
 }
 
 #[tokio::test]
 async fn a_message_of_an_undone_script_is_not_sent() {
-    let server = start().await;
-    let mut subscriber = server.connect().await;
-    subscriber.ask(&["SUBSCRIBE", "c"], "*3\r\n$9\r\nsubscribe\r\n$1\r\nc\r\n:1\r\n").await;
+    let server = Server::executing().await;
+    let mut subscriber = subscribe(&server).await;
     let mut publisher = server.connect().await;
     let endless = "redis.call('publish', 'c', 'undone') while true do end";
-    publisher.send(client_support::frame(&["EVAL", endless, "0"])).await;
+    publisher.send(frame(&["EVAL", endless, "0"])).await;
     assert!(publisher.line().await.contains("the script takes too long"));
     publisher.ask(&["PUBLISH", "c", "x"], ":1\r\n").await;
     subscriber.expect("*3\r\n$7\r\nmessage\r\n$1\r\nc\r\n$1\r\nx\r\n").await;
@@ -309,22 +271,20 @@ async fn a_message_of_an_undone_script_is_not_sent() {
 
 #[tokio::test]
 async fn subscribers_that_missed_messages_are_disconnected() {
-    let server = start().await;
-    let mut subscriber = server.connect().await;
-    subscriber.ask(&["SUBSCRIBE", "c"], "*3\r\n$9\r\nsubscribe\r\n$1\r\nc\r\n:1\r\n").await;
+    let server = Server::executing().await;
+    let mut subscriber = subscribe(&server).await;
     server.core.notifier().on_snapshot();
     subscriber.expect_closed().await;
 }
 
 #[tokio::test]
 async fn a_subscriber_that_takes_no_messages_is_disconnected() {
-    let server = start().await;
-    let mut subscriber = server.connect().await;
-    subscriber.ask(&["SUBSCRIBE", "c"], "*3\r\n$9\r\nsubscribe\r\n$1\r\nc\r\n:1\r\n").await;
+    let server = Server::executing().await;
+    let _subscriber = subscribe(&server).await;
     let mut publisher = server.connect().await;
     let text = "x".repeat(4 << 20);
     loop {
-        publisher.send(client_support::frame(&["PUBLISH", "c", &text])).await;
+        publisher.send(frame(&["PUBLISH", "c", &text])).await;
         if publisher.line().await == ":0" {
             return;
         }
@@ -333,7 +293,7 @@ async fn a_subscriber_that_takes_no_messages_is_disconnected() {
 
 #[tokio::test]
 async fn readers_of_a_stream_and_one_consumer_get_a_new_entry() {
-    let server = start().await;
+    let server = Server::executing().await;
     let mut writer = server.connect().await;
     writer.ask(&["XGROUP", "CREATE", "s", "g", "$", "MKSTREAM"], "+OK\r\n").await;
     let mut clients = Vec::new();
@@ -343,9 +303,8 @@ async fn readers_of_a_stream_and_one_consumer_get_a_new_entry() {
         "XREADGROUP GROUP g one BLOCK 0 STREAMS s >\r\n",
         "XREADGROUP GROUP g two BLOCK 0 STREAMS s >\r\n",
     ]) {
-        let mut client = server.connect().await;
-        client.send(request).await;
-        until_blocked(&mut writer, blocked).await;
+        let client = server.send(request).await;
+        writer.until_blocked(blocked).await;
         clients.push(client);
     }
     let entry = |id| format!("*1\r\n*2\r\n$1\r\ns\r\n*1\r\n*2\r\n$3\r\n{id}\r\n*2\r\n$1\r\nf\r\n$1\r\nv\r\n");
@@ -353,14 +312,14 @@ async fn readers_of_a_stream_and_one_consumer_get_a_new_entry() {
     for client in &mut clients[..3] {
         client.expect(entry("1-1")).await;
     }
-    until_blocked(&mut writer, 1).await;
+    writer.until_blocked(1).await;
     writer.ask(&["XADD", "s", "1-2", "f", "v"], "$3\r\n1-2\r\n").await;
     clients[3].expect(entry("1-2")).await;
 }
 
 #[tokio::test]
 async fn a_consumer_with_claim_wakes_when_an_entry_is_due() {
-    let server = start().await;
+    let server = Server::executing().await;
     let mut client = server.connect().await;
     client.ask(&["XGROUP", "CREATE", "s", "g", "$", "MKSTREAM"], "+OK\r\n").await;
     client.ask(&["XADD", "s", "1", "f", "v"], "$3\r\n1-0\r\n").await;
@@ -371,29 +330,26 @@ async fn a_consumer_with_claim_wakes_when_an_entry_is_due() {
 
 #[tokio::test]
 async fn a_read_of_streams_that_is_wrong_does_not_wait() {
-    let server = start().await;
-    let mut client = server.connect().await;
-    client.send("XREAD BLOCK 0 STREAMS s $ x\r\n").await;
-    assert!(client.line().await.starts_with("-ERR Unbalanced 'xread' list of streams"));
+    let server = Server::executing().await;
+    let mut client = server.send("XREAD BLOCK 0 STREAMS s $ x\r\n").await;
+    client.expect_line("-ERR Unbalanced 'xread' list of streams").await;
 }
 
 /// The key changed after the server had looked up its last id.
 #[tokio::test]
 async fn a_client_waits_for_new_entries_from_its_first_look_on() {
     let server = Server::start().await;
-    let mut client = server.connect().await;
-    client.send("XREAD BLOCK 0 STREAMS k $\r\n").await;
+    let mut client = server.send("XREAD BLOCK 0 STREAMS k $\r\n").await;
     server.answer(next(&server).await.0, Reply::Array(vec![Reply::Bytes("0-0".into())]));
     server.answer(next(&server).await.0, Reply::from(CommandError::WRONG_TYPE));
-    let changes: WriteBatch = [(pontoon_kv::sole_key(&command("XLEN k")).expect("one key"), None)].into();
-    server.core.notifier().on_entries(pontoon_kv::Index(1), &changes, Vec::new());
+    server.announce_write();
     server.answer(next(&server).await.0, Reply::Array(Vec::new()));
     client.expect("*0\r\n").await;
 }
 
 #[tokio::test]
 async fn a_consumer_learns_that_its_stream_or_group_is_gone() {
-    let server = start().await;
+    let server = Server::executing().await;
     let mut writer = server.connect().await;
     for (change, error) in [
         (&["DEL", "s"][..], "-NOGROUP No such key 's' or consumer group 'g'"),
@@ -403,10 +359,9 @@ async fn a_consumer_learns_that_its_stream_or_group_is_gone() {
         writer.send("DEL s\r\nXGROUP CREATE s g $ MKSTREAM\r\n").await;
         assert!(writer.line().await.starts_with(':'));
         assert_eq!(writer.line().await, "+OK");
-        let mut client = server.connect().await;
-        client.send("XREADGROUP GROUP g one BLOCK 0 STREAMS s >\r\n").await;
-        until_blocked(&mut writer, 1).await;
-        writer.send(client_support::frame(change)).await;
+        let mut client = server.send("XREADGROUP GROUP g one BLOCK 0 STREAMS s >\r\n").await;
+        writer.until_blocked(1).await;
+        writer.send(frame(change)).await;
         writer.line().await;
         assert!(client.line().await.starts_with(error), "after {change:?}");
     }
@@ -448,26 +403,24 @@ async fn subscribers_learn_of_changed_keys() {
 
 #[tokio::test]
 async fn patterns_of_subscribers_are_bounded() {
-    let server = start().await;
+    let server = Server::executing().await;
     let mut client = server.connect().await;
     let patterns: Vec<String> = (0..1000).map(|number| format!("{number}{}", "?".repeat(2200))).collect();
     let words: Vec<&str> = ["PSUBSCRIBE"].into_iter().chain(patterns.iter().map(String::as_str)).collect();
-    client.send(client_support::frame(&words)).await;
+    client.send(frame(&words)).await;
     let refusal = "-ERR not executed: the clients of this server have subscribed to too many patterns";
     assert_eq!(client.line().await, refusal);
 }
 
 #[tokio::test]
 async fn a_command_waits_for_up_to_1024_keys() {
-    let server = start().await;
+    let server = Server::executing().await;
     let mut client = server.connect().await;
     let keys = vec!["k"; 1025];
-    client.send(client_support::frame(&[&["BLPOP"][..], &keys, &["0"]].concat())).await;
+    client.send(frame(&[&["BLPOP"][..], &keys, &["0"]].concat())).await;
     assert_eq!(client.line().await, "-ERR not executed: wait for up to 1024 keys at once");
     let ids = vec!["0"; keys.len()];
-    client
-        .send(client_support::frame(&[&["XREAD", "BLOCK", "0", "STREAMS"][..], &keys, &ids].concat()))
-        .await;
+    client.send(frame(&[&["XREAD", "BLOCK", "0", "STREAMS"][..], &keys, &ids].concat())).await;
     assert_eq!(client.line().await, "-ERR not executed: wait for up to 1024 keys at once");
     client.ask(&[&["BLPOP"][..], &keys[1..], &["0.001"]].concat(), "*-1\r\n").await;
 }
@@ -476,12 +429,10 @@ async fn a_command_waits_for_up_to_1024_keys() {
 #[tokio::test]
 async fn a_client_goes_on_waiting_if_its_key_gets_another_type() {
     let server = Server::start().await;
-    let mut client = server.connect().await;
-    client.send("XREAD BLOCK 0 STREAMS k 0\r\n").await;
-    let changes: WriteBatch = [(pontoon_kv::sole_key(&command("XLEN k")).expect("one key"), None)].into();
+    let mut client = server.send("XREAD BLOCK 0 STREAMS k 0\r\n").await;
     for reply in [Reply::NullArray, Reply::from(CommandError::WRONG_TYPE)] {
         server.answer(next(&server).await.0, reply);
-        server.core.notifier().on_entries(pontoon_kv::Index(1), &changes, Vec::new());
+        server.announce_write();
     }
     server.answer(next(&server).await.0, Reply::Array(Vec::new()));
     client.expect("*0\r\n").await;

@@ -5,17 +5,20 @@ use std::time::Duration;
 use bytes::Bytes;
 use pontoon_kv::{Limits, ReadContext, Reply};
 use pontoon_replica::{Answer, NotExecuted, Unknown};
-use pontoon_server::client::{BindError, Listener};
+use pontoon_server::{
+    Settings,
+    client::{BindError, Listener},
+};
 use tokio::io::AsyncWriteExt;
 
-use crate::client_support;
-use crate::client_support::{Server, TIMEOUT, frame, pass, patient_settings, settings};
+use crate::client_support::{
+    Client, Server, TIMEOUT, frame, pass, patient_settings, server_and_client, settings,
+};
 
 #[tokio::test]
 async fn at_most_1024_requests_of_a_connection_are_in_flight() {
     let server = Server::with(patient_settings(), 1024).await;
-    let mut client = server.connect().await;
-    client.send(frame(&["INCR", "k"]).repeat(3000)).await;
+    let mut client = server.send(frame(&["INCR", "k"]).repeat(3000)).await;
     for count in [128, 256, 512, 1024, 1024, 56] {
         let requests = server.next_requests(count).await;
         server.assert_nothing_submitted();
@@ -30,8 +33,7 @@ async fn at_most_1024_requests_of_a_connection_are_in_flight() {
 #[tokio::test]
 async fn a_late_answer_slows_its_connection_down() {
     let server = Server::with(patient_settings(), 1024).await;
-    let mut client = server.connect().await;
-    client.send(frame(&["INCR", "k"]).repeat(400)).await;
+    let mut client = server.send(frame(&["INCR", "k"]).repeat(400)).await;
     for count in [128, 64, 32, 16, 16] {
         let requests = server.next_requests(count).await;
         pass(patient_settings().request_timeout / 4).await;
@@ -73,8 +75,7 @@ async fn large_writes_of_all_connections_are_bounded_in_bytes() {
     let server = Server::start().await;
     let mut clients = Vec::new();
     for _ in 0..5 {
-        clients.push(server.connect().await);
-        clients.last_mut().expect("there is one").send(large_write()).await;
+        clients.push(server.send(large_write()).await);
     }
     read_by_now(&server, 5).await;
     // 32 MiB hold two of them.
@@ -82,8 +83,7 @@ async fn large_writes_of_all_connections_are_bounded_in_bytes() {
     let mut other = server.connect().await;
     for small in [frame(&["SET", "k", "small"]), frame(&["GET", "k"])] {
         other.send(small).await;
-        let small = server.next_requests(1).await;
-        server.answer(small[0].0, Reply::Ok);
+        server.answer_single(Reply::Ok).await;
         other.expect("+OK\r\n").await;
     }
     server.assert_nothing_submitted();
@@ -102,14 +102,11 @@ async fn large_writes_of_all_connections_are_bounded_in_bytes() {
 
 #[tokio::test]
 async fn a_large_write_without_a_permit_is_refused_in_time() {
-    let mut settings = settings();
-    settings.request_timeout = Duration::from_millis(100);
+    let settings = Settings { request_timeout: Duration::from_millis(100), ..settings() };
     let server = Server::with(settings, 16).await;
     let _full = take_all_permits(&server).await;
-    let mut late = server.connect().await;
-    late.send([large_write(), frame(&["PING"])].concat()).await;
-    let error = late.line().await;
-    assert!(error.starts_with("-TRYAGAIN not executed"), "{error}");
+    let mut late = server.send([large_write(), frame(&["PING"])].concat()).await;
+    late.expect_line("-TRYAGAIN not executed").await;
     late.expect("+PONG\r\n").await;
     server.assert_nothing_submitted();
 }
@@ -117,27 +114,19 @@ async fn a_large_write_without_a_permit_is_refused_in_time() {
 /// Otherwise a client that reconnects and repeats its writes could have any number in flight.
 #[tokio::test]
 async fn large_writes_of_a_client_that_left_keep_their_permits() {
-    let mut settings = settings();
-    settings.request_timeout = Duration::from_millis(100);
+    let settings = Settings { request_timeout: Duration::from_millis(100), ..settings() };
     let server = Server::with(settings, 16).await;
     let [(first, ticket), (second, _)] = take_all_permits(&server).await;
     for gone in [first, second] {
         socket2::SockRef::from(&gone.stream).set_linger(Some(Duration::ZERO)).expect("a socket's option");
     }
     let mut late = server.connect().await;
-    loop {
-        late.send(frame(&["INFO", "clients"])).await;
-        if late.text().await.contains("connected_clients:1\r\n") {
-            break;
-        }
-    }
+    while late.figure("clients", "connected_clients").await != 1 {}
     late.send(large_write()).await;
-    let error = late.line().await;
-    assert!(error.starts_with("-TRYAGAIN"), "{error}");
+    late.expect_line("-TRYAGAIN").await;
     server.answer(ticket, Reply::Ok);
     late.send(large_write()).await;
-    let ticket = server.next_requests(1).await[0].0;
-    server.answer(ticket, Reply::Ok);
+    server.answer_single(Reply::Ok).await;
     late.expect("+OK\r\n").await;
 }
 
@@ -164,12 +153,10 @@ async fn a_client_that_takes_no_replies_holds_no_permit() {
 async fn a_stopping_server_refuses_large_writes_that_wait() {
     let server = Server::start().await;
     let full = take_all_permits(&server).await;
-    let mut late = server.connect().await;
-    late.send(large_write()).await;
+    let mut late = server.send(large_write()).await;
     read_by_now(&server, 3).await;
     server.stop.send(true).expect("the server runs");
-    let error = late.line().await;
-    assert!(error.starts_with("-READONLY not executed"), "{error}");
+    late.expect_line("-READONLY not executed").await;
     for (mut client, ticket) in full {
         server.answer(ticket, Reply::Ok);
         client.expect("+OK\r\n").await;
@@ -180,10 +167,7 @@ async fn a_stopping_server_refuses_large_writes_that_wait() {
 async fn read_by_now(server: &Server, requests: usize) {
     let mut observer = server.connect().await;
     for observed in 0.. {
-        observer.send(frame(&["INFO", "stats"])).await;
-        let stats = observer.text().await;
-        let read = stats.lines().find_map(|line| line.strip_prefix("total_commands_processed:"));
-        if read.expect("INFO has the figure").parse::<usize>().expect("a number") >= requests + observed {
+        if observer.figure("stats", "total_commands_processed").await >= requests + observed {
             return;
         }
     }
@@ -195,11 +179,10 @@ fn large_write() -> Vec<u8> {
 }
 
 /// Two clients with large writes leave no permit for a third one.
-async fn take_all_permits(server: &Server) -> [(client_support::Client, pontoon_replica::Ticket); 2] {
+async fn take_all_permits(server: &Server) -> [(Client, pontoon_replica::Ticket); 2] {
     let mut clients = Vec::new();
     for _ in 0..2 {
-        let mut client = server.connect().await;
-        client.send(large_write()).await;
+        let client = server.send(large_write()).await;
         clients.push((client, server.next_requests(1).await[0].0));
     }
     clients.try_into().ok().expect("there are two")
@@ -208,8 +191,7 @@ async fn take_all_permits(server: &Server) -> [(client_support::Client, pontoon_
 /// Otherwise a pipeline of requests to one key would wait for one request timeout after another.
 #[tokio::test]
 async fn requests_behind_a_timeout_are_refused_with_it() {
-    let server = Server::start().await;
-    let mut client = server.connect().await;
+    let (server, mut client) = server_and_client().await;
     let (get, set) = (frame(&["MGET", "k", "k"]), frame(&["SET", "k", "v"]));
     for (timeout, error) in [
         (Answer::NotExecuted(NotExecuted::NoMajority), "-NOREPLICAS not executed"),
@@ -221,30 +203,25 @@ async fn requests_behind_a_timeout_are_refused_with_it() {
         client.send([&set[..], &pairs, &frame(&["PING"])].concat()).await;
         let first = server.next_requests(1).await;
         server.core.answer(vec![(first[0].0, timeout)]);
-        let reply = client.line().await;
-        assert!(reply.starts_with(error), "{reply}");
+        client.expect_line(error).await;
         for _ in 0..2 * PAIRS {
-            let reply = client.line().await;
-            assert!(reply.starts_with("-NOREPLICAS not executed"), "{reply}");
+            client.expect_line("-NOREPLICAS not executed").await;
         }
         client.expect("+PONG\r\n").await;
         server.assert_nothing_submitted();
     }
     client.send(get).await;
-    let read = server.next_requests(1).await;
-    server.answer(read[0].0, Reply::Nil);
+    server.answer_single(Reply::Nil).await;
     client.expect("$-1\r\n").await;
 }
 
 #[tokio::test]
 async fn large_writes_that_arrive_together_wait_only_once() {
-    let mut settings = settings();
-    settings.request_timeout = Duration::from_secs(60 * 60);
+    let settings = Settings { request_timeout: Duration::from_secs(60 * 60), ..settings() };
     let server = Server::with(settings, 16).await;
     let _full = take_all_permits(&server).await;
     // Less than 8 KiB are left.
-    let mut last = server.connect().await;
-    last.send(frame(&[&b"SET"[..], b"k", &vec![b'x'; (8 << 20) - (8 << 10)]])).await;
+    let _last = server.send(frame(&[&b"SET"[..], b"k", &vec![b'x'; (8 << 20) - (8 << 10)]])).await;
     server.next_requests(1).await;
     let mut late = server.connect().await;
     let writes = frame(&[&b"SET"[..], b"k", &[b'x'; 10 << 10]]).repeat(3);
@@ -252,20 +229,17 @@ async fn large_writes_that_arrive_together_wait_only_once() {
     read_by_now(&server, 4).await;
     pass(Duration::from_secs(60 * 60)).await;
     for _ in 0..4 {
-        let reply = late.line().await;
-        assert!(reply.starts_with("-TRYAGAIN not executed"), "{reply}");
+        late.expect_line("-TRYAGAIN not executed").await;
     }
     late.send(frame(&["GET", "k"])).await;
-    let read = server.next_requests(1).await;
-    server.answer(read[0].0, Reply::Nil);
+    server.answer_single(Reply::Nil).await;
     late.expect("$-1\r\n").await;
 }
 
 /// go-redis repeats a whole pipeline if its first request fails with a word such as `NOREPLICAS`.
 #[tokio::test]
 async fn no_refusal_invites_a_client_to_repeat_later_writes() {
-    let server = Server::start().await;
-    let mut client = server.connect().await;
+    let (server, mut client) = server_and_client().await;
     let refused = || Answer::NotExecuted(NotExecuted::NoMajority);
     for (write, first) in [
         (Answer::Reply(Reply::Integer(1)), "-NOTREADY not executed: "),
@@ -275,8 +249,7 @@ async fn no_refusal_invites_a_client_to_repeat_later_writes() {
         client.send([frame(&["INCR", "a"]), frame(&["INCR", "b"])].concat()).await;
         let [earlier, later] = server.next_requests(2).await.try_into().expect("there are two");
         server.core.answer(vec![(earlier.0, refused()), (later.0, write)]);
-        let reply = client.line().await;
-        assert!(reply.starts_with(first), "{reply}");
+        client.expect_line(first).await;
         client.line().await;
     }
 }
@@ -290,17 +263,14 @@ async fn requests_that_the_core_does_not_accept_are_refused() {
         tokio::task::yield_now().await;
     }
     second.send([frame(&["SET", "k", "2"]), frame(&["PING"])].concat()).await;
-    let error = second.line().await;
-    assert!(error.starts_with("-TRYAGAIN not executed"), "{error}");
+    second.expect_line("-TRYAGAIN not executed").await;
     second.expect("+PONG\r\n").await;
-    let batch = server.next().await;
-    server.answer(batch[0].0, Reply::Ok);
+    server.answer_next(Reply::Ok).await;
     first.expect("+OK\r\n").await;
     second.send(frame(&["GET", "k"])).await;
     let batch = server.next().await;
     server.core.answer(vec![(batch[0].0, Answer::NotExecuted(NotExecuted::NoMajority))]);
-    let error = second.line().await;
-    assert!(error.starts_with("-NOREPLICAS not executed"), "{error}");
+    second.expect_line("-NOREPLICAS not executed").await;
 }
 
 #[tokio::test]
@@ -312,10 +282,8 @@ async fn garbage_gets_the_error_of_redis_and_ends_the_connection() {
         ("*1\r\n$99999999999\r\n", "-ERR Protocol error: invalid bulk length\r\n"),
         ("SET \"a b\r\n", "-ERR Protocol error: unbalanced quotes in request\r\n"),
     ] {
-        let mut client = server.connect().await;
-        client.send(["SET k 1\r\n", garbage].concat()).await;
-        let batch = server.next().await;
-        server.answer(batch[0].0, Reply::Ok);
+        let mut client = server.send(["SET k 1\r\n", garbage].concat()).await;
+        server.answer_next(Reply::Ok).await;
         client.expect(["+OK\r\n", error].concat()).await;
         client.expect_closed().await;
     }
@@ -357,13 +325,11 @@ async fn a_transaction_with_a_too_large_command_is_not_executed() {
     settings.cluster.limits = limits;
     let server = Server::with(settings, 16).await;
     publish_limits(&server, limits);
-    let mut client = server.connect().await;
-    client.send("MULTI\r\nSET k v\r\n").await;
+    let mut client = server.send("MULTI\r\nSET k v\r\n").await;
     client.send(frame(&["SET", "k", &"x".repeat(2 << 20)])).await;
     client.send("EXEC\r\n").await;
     client.expect("+OK\r\n+QUEUED\r\n").await;
-    let error = client.line().await;
-    assert!(error.starts_with("-OVERLIMIT not executed by this attempt: "), "{error}");
+    client.expect_line("-OVERLIMIT not executed by this attempt: ").await;
     client.expect("-EXECABORT Transaction discarded because of previous errors.\r\n").await;
     server.assert_nothing_submitted();
 }
@@ -373,32 +339,25 @@ async fn a_transaction_with_a_too_large_command_is_not_executed() {
 async fn a_higher_limit_of_this_server_is_left_to_the_machine() {
     let server = Server::start().await;
     publish_limits(&server, Limits { key_bytes_max: 10, value_bytes_max: 1000, ..Limits::default() });
-    let mut client = server.connect().await;
-    client.send(frame(&["SET", "elevenbytes", &"x".repeat(2 << 20)])).await;
-    let batch = server.next().await;
-    server.answer(batch[0].0, Reply::Ok);
+    let mut client = server.send(frame(&["SET", "elevenbytes", &"x".repeat(2 << 20)])).await;
+    server.answer_next(Reply::Ok).await;
     client.expect("+OK\r\n").await;
 }
 
 #[tokio::test]
 async fn a_half_closed_client_gets_all_replies() {
     let server = Server::start().await;
-    let mut client = server.connect().await;
-    client.send("SET k 1\r\nMGET k k\r\nPING\r\n*1\r\n$4\r\nPI").await;
+    let mut client = server.send("SET k 1\r\nMGET k k\r\nPING\r\n*1\r\n$4\r\nPI").await;
     client.stream.shutdown().await.expect("half of it can be closed");
-    let batch = server.next().await;
-    server.answer(batch[0].0, Reply::Ok);
-    let batch = server.next().await;
-    server.answer(batch[0].0, Reply::Bytes("1".into()));
+    server.answer_next(Reply::Ok).await;
+    server.answer_next(Reply::Bytes("1".into())).await;
     client.expect("+OK\r\n$1\r\n1\r\n+PONG\r\n").await;
     client.expect_closed().await;
 }
 
 #[tokio::test]
 async fn a_connection_over_the_limit_gets_an_error() {
-    let mut settings = settings();
-    settings.connections_max = 2;
-    let server = Server::with(settings, 16).await;
+    let server = Server::with(Settings { connections_max: 2, ..settings() }, 16).await;
     let (mut first, mut second) = (server.connect().await, server.connect().await);
     first.ask(&["PING"], "+PONG\r\n").await;
     second.ask(&["PING"], "+PONG\r\n").await;
@@ -427,8 +386,7 @@ async fn a_stopping_server_answers_only_requests_in_flight() {
     idle.expect_closed().await;
     server.answer(batch[0].0, Reply::Ok);
     client.expect("+OK\r\n").await;
-    let error = client.line().await;
-    assert!(error.starts_with("-READONLY not executed"), "{error}");
+    client.expect_line("-READONLY not executed").await;
     client.expect("+PONG\r\n").await;
     client.expect_closed().await;
     tokio::time::timeout(TIMEOUT, server.serving).await.expect("in time").expect("no panic");

@@ -2,9 +2,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use pontoon_connection::protocol::Notice;
-use pontoon_kv::{Observer, Reply, acl::Users};
+use pontoon_kv::{Observer, Reply};
 use pontoon_replica::{Input, Outage, Request, Ticket};
 use pontoon_server::{Settings, core::Event};
 use tokio::io::AsyncWriteExt;
@@ -38,6 +38,8 @@ const ENDS: [End; 9] = [
 ];
 
 const CLIENT_MEMORY_BYTES: usize = 1 << 20;
+/// The rules of the user `worker`.
+const RULES: &str = "on >sesame allchannels allcommands ~k* ~l";
 
 /// A server without a core, and a worker that waits for the lists `k` and `l`.
 struct Scene {
@@ -53,7 +55,7 @@ impl Scene {
     async fn start(end: End) -> (Scene, Ticket) {
         let settings = Settings { client_memory_bytes_max: CLIENT_MEMORY_BYTES, ..patient_settings() };
         let server = Server::with(settings, 1024).await;
-        server.core.publish_users(&worker_with(&["~k*", "~l"]));
+        server.publish_user("worker", RULES);
         let (mut worker, other) = (server.connect().await, server.connect().await);
         worker.ask(&["AUTH", "worker", "sesame"], "+OK\r\n").await;
         worker.send("CLIENT ID\r\n").await;
@@ -69,7 +71,7 @@ impl Scene {
         let words = ["BLPOP", "k", "l"].map(String::from).into_iter().chain(keys).chain(["3600".into()]);
         worker.send(frame(&words.collect::<Vec<_>>())).await;
         let counts = [1, 1].into_iter().chain([0; 1000]).map(Reply::Integer);
-        server.answer(server.next().await[0].0, Reply::Array(counts.collect()));
+        server.answer_next(Reply::Array(counts.collect())).await;
         let (ticket, attempt) = server.next().await.remove(0);
         assert!(matches!(attempt, Request::Take(_)), "an attempt has no deadline: {attempt:?}");
         (Scene { server, worker, worker_id, other, end }, ticket)
@@ -81,7 +83,7 @@ impl Scene {
             End::Timeout => pass(Duration::from_secs(3600)).await,
             End::Unblock => other.ask(&["CLIENT", "UNBLOCK", worker_id], ":1\r\n").await,
             End::Kill => other.ask(&["CLIENT", "KILL", "ID", worker_id], ":1\r\n").await,
-            End::NewRight => server.core.publish_users(&worker_with(&["~k*", "~l", "~m"])),
+            End::NewRight => server.publish_user("worker", &format!("{RULES} ~m")),
             End::DeletedUser => server.core.publish_users(&Arc::default()),
             End::Stop => {
                 server.stop.send_replace(true);
@@ -106,15 +108,6 @@ impl Scene {
         // All tasks share one thread, so the worker's connection has seen the event after this.
         other.ask(&["PING"], "+PONG\r\n").await;
     }
-}
-
-/// The user `default`, and `worker` with these rules for keys.
-fn worker_with(keys: &[&'static str]) -> Arc<Users> {
-    let rules = ["on", ">sesame", "allchannels", "allcommands"].iter().chain(keys);
-    let mut users = Users::default();
-    let rules: Vec<Bytes> = rules.map(|rule| Bytes::from(*rule)).collect();
-    users.set(&"worker".into(), &rules).expect("the rules are valid");
-    Arc::new(users)
 }
 
 #[tokio::test]
@@ -174,7 +167,7 @@ async fn a_proxy_is_dismissed_after_quit_or_a_protocol_error() {
     for (request, reply) in [("QUIT\r\n", "+OK"), ("*1\r\n$x\r\n", "-ERR Protocol error")] {
         let mut proxy = server.connect_proxy().await;
         proxy.send(request).await;
-        assert!(proxy.line().await.starts_with(reply));
+        proxy.expect_line(reply).await;
         proxy.expect(&killed).await;
         proxy.expect_closed().await;
     }

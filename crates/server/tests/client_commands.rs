@@ -4,15 +4,14 @@ use std::time::Duration;
 
 use pontoon_kv::{CommandError, Refusal, Reply, SessionId};
 use pontoon_replica::{Answer, NotExecuted, Request, Unknown};
+use pontoon_server::Settings;
 use tokio::io::AsyncWriteExt;
 
-use crate::client_support;
-use crate::client_support::{Server, command, frame, settings};
+use crate::client_support::{Server, command, frame, server_and_client, settings};
 
 #[tokio::test]
 async fn requests_that_are_answered_without_the_core() {
-    let server = Server::start().await;
-    let mut client = server.connect().await;
+    let (server, mut client) = server_and_client().await;
     for (request, reply) in [
         ("PING", "+PONG"),
         ("ping hello", "$5\r\nhello"),
@@ -156,15 +155,13 @@ async fn requests_that_are_answered_without_the_core() {
 
 #[tokio::test]
 async fn a_transaction_with_a_refused_command_is_not_executed() {
-    let server = Server::start().await;
-    let mut client = server.connect().await;
+    let (server, mut client) = server_and_client().await;
     for refused in
         ["foo", "GET", "ECHO", "CONFIG foo", "BATCH 1 2 GET k", "ONCE 1 1 1 INCR k", "DEBUG DIGEST"]
     {
         client.send(format!("MULTI\r\nSET k v\r\n{refused}\r\nEXEC\r\nPING\r\n")).await;
         client.expect("+OK\r\n+QUEUED\r\n").await;
-        let line = client.line().await;
-        assert!(line.starts_with("-ERR "), "{line}");
+        client.expect_line("-ERR ").await;
         client.expect("-EXECABORT Transaction discarded because of previous errors.\r\n+PONG\r\n").await;
     }
     server.assert_nothing_submitted();
@@ -174,8 +171,7 @@ async fn a_transaction_with_a_refused_command_is_not_executed() {
 #[tokio::test]
 async fn exec_answers_commands_about_the_connection() {
     let server = Server::start().await;
-    let mut client = server.connect().await;
-    client.send("MULTI\r\nPING\r\nSELECT 20\r\nEXEC\r\n").await;
+    let mut client = server.send("MULTI\r\nPING\r\nSELECT 20\r\nEXEC\r\n").await;
     client.expect("+OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n+PONG\r\n-ERR DB index is out of range\r\n").await;
     server.assert_nothing_submitted();
 
@@ -203,13 +199,11 @@ async fn exec_answers_commands_about_the_connection() {
 
 #[tokio::test]
 async fn client_reply_silences_requests() {
-    let server = Server::start().await;
-    let mut client = server.connect().await;
+    let (server, mut client) = server_and_client().await;
     client
         .send("CLIENT REPLY SKIP\r\nPING a\r\nPING b\r\nCLIENT REPLY OFF\r\nINCR k\r\nCLIENT REPLY SKIP\r\n")
         .await;
-    let batch = server.next().await;
-    server.answer(batch[0].0, Reply::Integer(1));
+    server.answer_next(Reply::Integer(1)).await;
     client.send("PING c\r\nCLIENT REPLY ON\r\nPING d\r\n").await;
     client.expect("$1\r\nb\r\n+OK\r\n$1\r\nd\r\n").await;
 }
@@ -217,8 +211,7 @@ async fn client_reply_silences_requests() {
 #[tokio::test]
 async fn a_silenced_client_still_learns_of_its_subscriptions() {
     let server = Server::start().await;
-    let mut client = server.connect().await;
-    client.send("CLIENT REPLY OFF\r\nSUBSCRIBE c\r\n").await;
+    let mut client = server.send("CLIENT REPLY OFF\r\nSUBSCRIBE c\r\n").await;
     server.run_machine();
     client.expect("*3\r\n$9\r\nsubscribe\r\n$1\r\nc\r\n:1\r\n").await;
     client.send("UNSUBSCRIBE c\r\n").await;
@@ -256,12 +249,10 @@ async fn client_list_shows_connections_until_they_are_killed() {
 
 #[tokio::test]
 async fn a_key_that_is_watched_twice_keeps_its_first_revision() {
-    let server = Server::start().await;
-    let mut client = server.connect().await;
+    let (server, mut client) = server_and_client().await;
     for revision in [5, 7] {
         client.send(frame(&["WATCH", "k"])).await;
-        let ticket = server.next_requests(1).await[0].0;
-        server.answer(ticket, Reply::Array(vec![Reply::Integer(revision)]));
+        server.answer_single(Reply::Array(vec![Reply::Integer(revision)])).await;
         client.expect("+OK\r\n").await;
     }
     client.send("MULTI\r\nSET k v\r\nEXEC\r\n").await;
@@ -271,8 +262,7 @@ async fn a_key_that_is_watched_twice_keeps_its_first_revision() {
 
 #[tokio::test]
 async fn the_name_of_a_connection_has_up_to_1024_bytes() {
-    let server = Server::start().await;
-    let mut client = server.connect().await;
+    let (_server, mut client) = server_and_client().await;
     client.ask(&["CLIENT", "SETNAME", &"x".repeat(1024)], "+OK\r\n").await;
     let refusal = "-ERR Client names cannot be longer than 1024 bytes.\r\n";
     client.ask(&["CLIENT", "SETNAME", &"x".repeat(1025)], refusal).await;
@@ -280,8 +270,7 @@ async fn the_name_of_a_connection_has_up_to_1024_bytes() {
 
 #[tokio::test]
 async fn requests_as_the_core_sees_them() {
-    let server = Server::start().await;
-    let mut client = server.connect().await;
+    let (server, mut client) = server_and_client().await;
     let plain = |line| (line, Request::Plain(command(line)));
     for (line, request) in [
         plain("GET k"),
@@ -321,8 +310,7 @@ async fn every_outcome_has_its_code_and_says_whether_it_happened() {
         (Answer::Unknown(Unknown::Missed), "-UNKNOWN "),
         (Answer::Unknown(Unknown::Stopping), "-UNKNOWN "),
     ] {
-        let mut client = server.connect().await;
-        client.send("INCR k\r\n").await;
+        let mut client = server.send("INCR k\r\n").await;
         let batch = server.next().await;
         server.core.answer(vec![(batch[0].0, answer)]);
         let line = client.line().await;
@@ -338,8 +326,7 @@ async fn every_outcome_has_its_code_and_says_whether_it_happened() {
 
 #[tokio::test]
 async fn hello_changes_the_protocol_from_its_own_reply_on() {
-    let server = Server::start().await;
-    let mut client = server.connect().await;
+    let (server, mut client) = server_and_client().await;
     client.send("LPOP k\r\nHELLO 3 SETNAME me\r\nLPOP k\r\nCONFIG GET save\r\nCLIENT GETNAME\r\nHELLO 2\r\nLPOP k\r\n").await;
     let batch = server.next().await;
     assert_eq!(batch.len(), 3);
@@ -364,9 +351,7 @@ async fn hello_changes_the_protocol_from_its_own_reply_on() {
 
 #[tokio::test]
 async fn without_the_password_nothing_is_done() {
-    let mut settings = settings();
-    settings.password = Some("secret".to_string());
-    let server = Server::with(settings, 16).await;
+    let server = Server::with(Settings { password: Some("secret".to_string()), ..settings() }, 16).await;
     let mut client = server.connect().await;
     let wrong = "-WRONGPASS invalid username-password pair or user is disabled.\r\n";
     let required = "-NOAUTH Authentication required.\r\n";
@@ -389,22 +374,17 @@ async fn without_the_password_nothing_is_done() {
     ] {
         client.ask(request, reply).await;
     }
-    client.send(client_support::frame(&["AUTH", "secret"])).await;
-    client.expect("+OK\r\n").await;
-    client.send(client_support::frame(&["SET", "k", &"x".repeat(20_000)])).await;
-    let batch = server.next().await;
-    server.answer(batch[0].0, Reply::Ok);
+    client.ask(&["AUTH", "secret"], "+OK\r\n").await;
+    client.send(frame(&["SET", "k", &"x".repeat(20_000)])).await;
+    server.answer_next(Reply::Ok).await;
     client.expect("+OK\r\n").await;
     client.ask(&["RESET"], "+RESET\r\n").await;
     client.send("HELLO\r\n").await;
-    assert!(
-        client.line().await.starts_with("-NOAUTH HELLO must be called with the client already authenticated")
-    );
+    client.expect_line("-NOAUTH HELLO must be called with the client already authenticated").await;
     client.send("HELLO 3 AUTH default secret\r\n").await;
     assert_eq!(client.line().await, "%7");
     server.assert_nothing_submitted();
-    let mut garbage = server.connect().await;
-    garbage.send("*11\r\n").await;
+    let mut garbage = server.send("*11\r\n").await;
     garbage.expect("-ERR Protocol error: invalid multibulk length\r\n").await;
     garbage.expect_closed().await;
 }
@@ -412,10 +392,8 @@ async fn without_the_password_nothing_is_done() {
 #[tokio::test]
 async fn auth_without_a_password_set_says_so_as_redis_does() {
     let server = Server::start().await;
-    let mut client = server.connect().await;
-    client.send("AUTH secret\r\n").await;
-    let error = client.line().await;
-    assert!(error.starts_with("-ERR AUTH <password> called without any password configured"), "{error}");
+    let mut client = server.send("AUTH secret\r\n").await;
+    client.expect_line("-ERR AUTH <password> called without any password configured").await;
     client.ask(&["AUTH", "default", "anything"], "+OK\r\n").await;
     client.ask(&["PING"], "+PONG\r\n").await;
 }
@@ -428,8 +406,7 @@ async fn info_tells_of_the_server_in_sections() {
         status.replica.leader = Some(pontoon_kv::NodeId(1));
         status.sessions = 3;
     });
-    let mut client = server.connect().await;
-    client.send("INFO\r\n").await;
+    let mut client = server.send("INFO\r\n").await;
     let all = client.text().await;
     for line in [
         "# Server",
@@ -464,12 +441,11 @@ async fn info_tells_of_the_server_in_sections() {
 #[tokio::test]
 async fn a_refused_shutdown_keeps_no_socket_open() {
     let server = Server::start().await;
-    let mut client = server.connect().await;
-    client.send("INCR k\r\nSHUTDOWN\r\n").await;
+    let mut client = server.send("INCR k\r\nSHUTDOWN\r\n").await;
     let batch = server.next().await;
     server.core.answer(vec![(batch[0].0, Answer::NotExecuted(NotExecuted::Stopping))]);
     for _ in 0..2 {
-        assert!(client.line().await.starts_with("-READONLY"));
+        client.expect_line("-READONLY").await;
     }
     client.expect_closed().await;
     // The system only refuses further bytes if the server has closed the socket.

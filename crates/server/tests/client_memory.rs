@@ -11,23 +11,23 @@ use std::{
 use bytes::Bytes;
 use pontoon_kv::Reply;
 use pontoon_replica::{Answer, NotExecuted};
-use pontoon_server::core::Event;
+use pontoon_server::{Settings, core::Event};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::client_support::{Client, Server, TIMEOUT, frame, pass, settings};
+use crate::client_support::{Client, Server, TIMEOUT, frame, pass, server_and_client, settings};
 
 const MIB: usize = 1 << 20;
 
-/// Answers all requests with this value, and counts them.
-fn answer_all(server: &Server, value: Bytes) -> Arc<AtomicUsize> {
+/// Answers all requests with this reply, and counts them.
+fn answer_all(server: &Server, reply: Reply) -> Arc<AtomicUsize> {
     let (inbox, core) = (server.inbox.clone(), server.core.clone());
     let answered = Arc::new(AtomicUsize::new(0));
     let count = answered.clone();
     std::thread::spawn(move || {
         while let Ok(Event::Requests(requests)) = inbox.recv() {
             count.fetch_add(requests.len(), Ordering::Relaxed);
-            let reply = || Answer::Reply(Reply::Bytes(value.clone()));
-            core.answer(requests.into_iter().map(|(ticket, _)| (ticket, reply())).collect());
+            let answer = Answer::Reply(reply.clone());
+            core.answer(requests.into_iter().map(|(ticket, _)| (ticket, answer.clone())).collect());
         }
     });
     answered
@@ -48,8 +48,7 @@ async fn await_disconnect(server: &Server) {
     let mut observer = server.connect().await;
     // A minute begins again whenever the sockets' buffers accept more of a reply.
     for minute in 1.. {
-        observer.send(frame(&["INFO", "clients"])).await;
-        if observer.text().await.contains("connected_clients:1\r\n") {
+        if observer.figure("clients", "connected_clients").await == 1 {
             return;
         }
         assert!(minute < 100, "the client is still connected");
@@ -64,9 +63,8 @@ async fn a_client_may_send_its_whole_pipeline_before_it_reads() {
     const COUNT: usize = 8_000;
     let server = Server::start().await;
     let value = Bytes::from(vec![b'x'; 10_000]);
-    answer_all(&server, value.clone());
-    let mut client = server.connect().await;
-    client.send(frame(&["GET", &"k".repeat(4_000)]).repeat(COUNT)).await;
+    answer_all(&server, Reply::Bytes(value.clone()));
+    let mut client = server.send(frame(&["GET", &"k".repeat(4_000)]).repeat(COUNT)).await;
     client.stream.shutdown().await.expect("half of it can be closed");
     read_replies(&mut client, COUNT, &value).await;
     client.expect_closed().await;
@@ -75,9 +73,8 @@ async fn a_client_may_send_its_whole_pipeline_before_it_reads() {
 #[tokio::test]
 async fn a_client_that_leaves_replies_behind_is_disconnected() {
     let server = Server::start().await;
-    answer_all(&server, Bytes::from(vec![b'x'; 16 * MIB]));
-    let mut client = server.connect().await;
-    client.send(frame(&["GET", "k"])).await;
+    answer_all(&server, Reply::Bytes(vec![b'x'; 16 * MIB].into()));
+    let mut client = server.send(frame(&["GET", "k"])).await;
     client.stream.shutdown().await.expect("half of it can be closed");
     client.stream.read_u8().await.expect("a reply");
     await_disconnect(&server).await;
@@ -89,9 +86,8 @@ async fn a_client_that_leaves_replies_behind_is_disconnected() {
 #[tokio::test]
 async fn a_client_that_takes_no_replies_gets_no_further_ones() {
     let server = Server::start().await;
-    let answered = answer_all(&server, Bytes::from(vec![b'x'; MIB]));
-    let mut client = server.connect().await;
-    client.send(frame(&["GET", "k"]).repeat(500)).await;
+    let answered = answer_all(&server, Reply::Bytes(vec![b'x'; MIB].into()));
+    let mut client = server.send(frame(&["GET", "k"]).repeat(500)).await;
     client.stream.read_u8().await.expect("a reply");
     await_disconnect(&server).await;
     // The server accepts requests while it has less than 32 MiB of replies. The sockets' buffers
@@ -103,8 +99,7 @@ async fn a_client_that_takes_no_replies_gets_no_further_ones() {
 #[tokio::test]
 async fn clients_never_see_that_a_read_was_postponed() {
     let server = Server::start().await;
-    let mut client = server.connect().await;
-    client.send(frame(&["GET", "k"]).repeat(3)).await;
+    let mut client = server.send(frame(&["GET", "k"]).repeat(3)).await;
     let reads = server.next_requests(3).await;
     server.answer(reads[0].0, Reply::Integer(1));
     for (ticket, _) in &reads[1..] {
@@ -121,41 +116,28 @@ async fn clients_never_see_that_a_read_was_postponed() {
 #[tokio::test]
 async fn the_parts_of_unfinished_requests_count_as_memory() {
     const ARGUMENTS: usize = 200_000;
-    let mut settings = settings();
-    settings.client_memory_bytes_max = 16 * MIB;
-    let server = Server::with(settings, 1024).await;
+    let server = Server::with(Settings { client_memory_bytes_max: 16 * MIB, ..settings() }, 1024).await;
     let request = [format!("*{ARGUMENTS}\r\n").into_bytes(), b"$0\r\n\r\n".repeat(ARGUMENTS - 1)].concat();
     // On the wire, all of them are below the bound.
     assert!(8 * request.len() < 10 * MIB);
     let mut clients = Vec::new();
     for _ in 0..8 {
-        let mut client = server.connect().await;
-        client.send(&request).await;
-        clients.push(client);
+        clients.push(server.send(&request).await);
     }
     let mut observer = server.connect().await;
-    loop {
-        observer.send(frame(&["INFO", "clients"])).await;
-        let info = observer.text().await;
-        let connected = info.lines().find_map(|line| line.strip_prefix("connected_clients:"));
-        if connected.expect("INFO has the figure").parse::<usize>().expect("a number") < 5 {
-            return;
-        }
-    }
+    while observer.figure("clients", "connected_clients").await >= 5 {}
 }
 
 /// The bound on arguments limits memory, so it's as low as commands allow.
 #[tokio::test]
 async fn a_request_may_have_as_many_arguments_as_a_command_needs() {
     const COMMANDS: usize = pontoon_kv::limits::COMMAND_PARTS_MAX / 5;
-    let server = Server::start().await;
-    let mut client = server.connect().await;
+    let (server, mut client) = server_and_client().await;
     let (words, digits) = (2 + 6 * COMMANDS, COMMANDS.to_string().len());
     let header = format!("*{words}\r\n$5\r\nBATCH\r\n${digits}\r\n{COMMANDS}\r\n").into_bytes();
     let member = b"$1\r\n5\r\n$3\r\nSET\r\n$1\r\nk\r\n$1\r\nv\r\n$2\r\nNX\r\n$3\r\nGET\r\n";
     client.send([header, member.repeat(COMMANDS)].concat()).await;
-    let ticket = server.next_requests(1).await[0].0;
-    server.answer(ticket, Reply::Ok);
+    server.answer_single(Reply::Ok).await;
     client.expect("+OK\r\n").await;
 }
 
@@ -163,16 +145,8 @@ async fn a_request_may_have_as_many_arguments_as_a_command_needs() {
 #[tokio::test]
 async fn watched_keys_count_as_memory() {
     const KEYS: usize = 20_000;
-    let mut settings = settings();
-    settings.client_memory_bytes_max = 16 * MIB;
-    let server = Server::with(settings, 1024).await;
-    let (inbox, core) = (server.inbox.clone(), server.core.clone());
-    std::thread::spawn(move || {
-        while let Ok(Event::Requests(requests)) = inbox.recv() {
-            let revisions = || Answer::Reply(Reply::Array(vec![Reply::Integer(1); KEYS]));
-            core.answer(requests.into_iter().map(|(ticket, _)| (ticket, revisions())).collect());
-        }
-    });
+    let server = Server::with(Settings { client_memory_bytes_max: 16 * MIB, ..settings() }, 1024).await;
+    answer_all(&server, Reply::Array(vec![Reply::Integer(1); KEYS]));
     let mut client = server.connect().await;
     // One connection may exceed the limit by 100 MiB, for the largest request.
     for round in 0..50 {
@@ -189,8 +163,7 @@ async fn watched_keys_count_as_memory() {
 /// Small writes that waited for a majority took gigabytes: each kept a buffer with unrelated input.
 #[tokio::test]
 async fn requests_that_wait_long_keep_no_buffers() {
-    let server = Server::start().await;
-    let mut client = server.connect().await;
+    let (server, mut client) = server_and_client().await;
     let mut next_is_copied = async || {
         client.send(frame(&["INCR", "k"])).await;
         let (_, request) = server.next_requests(1).await.remove(0);

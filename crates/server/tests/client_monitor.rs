@@ -3,8 +3,7 @@
 use crate::client_support::{Client, Server, frame};
 
 async fn start() -> (Server, Client, Client) {
-    let server = Server::start().await;
-    server.run_machine();
+    let server = Server::executing().await;
     let (mut monitor, client) = (server.connect().await, server.connect().await);
     monitor.ask(&["MONITOR"], "+OK\r\n").await;
     (server, monitor, client)

@@ -9,8 +9,7 @@ use crate::client_support::{Client, Server, pass, settings};
 const ON: [&str; 5] = ["CLIENT", "MAINT_NOTIFICATIONS", "ON", "moving-endpoint-type", "internal-ip"];
 
 async fn connect(server: &Server) -> Client {
-    let mut client = server.connect().await;
-    client.send("HELLO 3\r\n").await;
+    let mut client = server.send("HELLO 3\r\n").await;
     while client.line().await != "*0" {}
     client
 }

@@ -12,10 +12,11 @@ use pontoon_resp::{Protocol, Reply};
 use pontoon_server::core::{Inbox, reactor::Network};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::client_support;
-use crate::client_support::{Client, Rng, Server, TIMEOUT, execute, frame, settings};
+use crate::client_support::{
+    Client, Rng, Server, TIMEOUT, command, execute, frame, server_and_client, settings,
+};
 
-fn command(request: &Request) -> &Command {
+fn command_of(request: &Request) -> &Command {
     match request {
         Request::Plain(command) => command,
         other => panic!("a plain request, not {other:?}"),
@@ -25,8 +26,7 @@ fn command(request: &Request) -> &Command {
 #[tokio::test]
 async fn replies_leave_in_the_order_of_their_requests() {
     let server = Server::start().await;
-    let mut client = server.connect().await;
-    client.send("SET a 1\r\nPING\r\nSET b 2\r\nAPPEND c xyz\r\nECHO hi\r\n").await;
+    let mut client = server.send("SET a 1\r\nPING\r\nSET b 2\r\nAPPEND c xyz\r\nECHO hi\r\n").await;
     let batch = server.next().await;
     assert_eq!(batch.len(), 3, "one batch holds all that goes to the core");
     server.answer(batch[2].0, Reply::Integer(3));
@@ -49,7 +49,7 @@ async fn batches(server: &Server, client: &mut Client, pipeline: &[&str], reply:
         }
         let letter = |request: &Request| match request {
             Request::LoggedRead(_) => 'L',
-            request if command(request).is_read() => 'R',
+            request if command_of(request).is_read() => 'R',
             _ => 'W',
         };
         batches.push(batch.iter().map(|(_, request)| letter(request)).collect());
@@ -62,8 +62,7 @@ async fn batches(server: &Server, client: &mut Client, pipeline: &[&str], reply:
 
 #[tokio::test]
 async fn reads_and_writes_keep_their_order_across_keys() {
-    let server = Server::start().await;
-    let mut client = server.connect().await;
+    let (server, mut client) = server_and_client().await;
     let cases: [(&[&str], &[&str]); 7] = [
         (&["SET k 1", "GET k", "SET k 2", "GET k"], &["WLWL"]),
         (&["SET lock me NX", "GET count"], &["WL"]),
@@ -80,8 +79,7 @@ async fn reads_and_writes_keep_their_order_across_keys() {
 
 #[tokio::test]
 async fn a_read_that_may_be_large_never_goes_through_the_log() {
-    let server = Server::start().await;
-    let mut client = server.connect().await;
+    let (server, mut client) = server_and_client().await;
     let pipeline = ["HSET a f v", "HGETALL b"].repeat(8);
     assert_eq!(batches(&server, &mut client, &pipeline, "x").await, ["W", "R"].repeat(8));
 }
@@ -89,8 +87,7 @@ async fn a_read_that_may_be_large_never_goes_through_the_log() {
 #[tokio::test]
 async fn reads_leave_the_log_once_the_writes_are_answered() {
     let server = Server::start().await;
-    let mut client = server.connect().await;
-    client.send("SET a 1\r\nGET b\r\n").await;
+    let mut client = server.send("SET a 1\r\nGET b\r\n").await;
     let batch = server.next_requests(2).await;
     server.answer(batch[0].0, Reply::Ok);
     client.expect("+OK\r\n").await;
@@ -105,8 +102,7 @@ async fn reads_leave_the_log_once_the_writes_are_answered() {
 #[tokio::test]
 async fn a_read_that_overtakes_an_earlier_one_is_repeated() {
     let server = Server::start().await;
-    let mut client = server.connect().await;
-    client.send("GET ready\r\nGET data\r\n").await;
+    let mut client = server.send("GET ready\r\nGET data\r\n").await;
     let reads = server.next_requests(2).await;
     server.answer(reads[1].0, Reply::Nil);
     server.answer(reads[0].0, Reply::Integer(1));
@@ -117,8 +113,7 @@ async fn a_read_that_overtakes_an_earlier_one_is_repeated() {
 
 #[tokio::test]
 async fn requests_of_sessions_hold_nothing_and_are_not_held() {
-    let server = Server::start().await;
-    let mut client = server.connect().await;
+    let (server, mut client) = server_and_client().await;
     client.send("SET k 1\r\nONCE 7 1 1 GET k\r\nONCE 7 2 1 SET k 2\r\nSESSION OPEN\r\n").await;
     let batch = server.next().await;
     let (session, ack) = (SessionId(7), Seq(1));
@@ -140,15 +135,13 @@ async fn requests_of_sessions_hold_nothing_and_are_not_held() {
 #[tokio::test]
 async fn a_digest_is_of_the_state_after_all_earlier_requests() {
     let server = Server::start().await;
-    let mut client = server.connect().await;
-    client.send("SET k 1\r\nDEBUG DIGEST\r\nGET k\r\n").await;
+    let mut client = server.send("SET k 1\r\nDEBUG DIGEST\r\nGET k\r\n").await;
     let batch = server.next().await;
     assert_eq!(batch.len(), 1, "{batch:?}");
     *server.digest.lock().expect("no panic") = "after";
     server.answer(batch[0].0, Reply::Ok);
     client.expect("+OK\r\n+after\r\n").await;
-    let batch = server.next().await;
-    server.answer(batch[0].0, Reply::Nil);
+    server.answer_next(Reply::Nil).await;
     client.expect("$-1\r\n").await;
 }
 
@@ -167,7 +160,7 @@ fn random_request(random: &mut Rng) -> (String, Command) {
         6 => "GET steps".to_string(),
         _ => format!("GET {key}"),
     };
-    let command = client_support::command(&line);
+    let command = command(&line);
     (line, command)
 }
 

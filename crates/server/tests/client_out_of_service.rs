@@ -34,7 +34,7 @@ async fn requests_in_flight_are_answered_before_the_client_leaves() {
     let requests = server.next_requests(2).await;
     set_out_of_service(&server, true);
     server.core.answer(vec![(requests[0].0, Answer::Unknown(Unknown::TimedOut))]);
-    assert!(client.line().await.starts_with("-UNKNOWN"));
+    client.expect_line("-UNKNOWN").await;
     server.answer(requests[1].0, Reply::Integer(1));
     client.expect(":1\r\n").await;
     client.expect_closed().await;
@@ -57,8 +57,7 @@ async fn an_idle_client_stays_only_through_a_short_outage() {
 #[tokio::test]
 async fn subscribers_leave_without_an_error() {
     let (server, mut late) = start().await;
-    let mut subscriber = server.connect().await;
-    subscriber.send("SUBSCRIBE c\r\n").await;
+    let mut subscriber = server.send("SUBSCRIBE c\r\n").await;
     server.accept_subscription().await;
     subscriber.expect("*3\r\n$9\r\nsubscribe\r\n$1\r\nc\r\n:1\r\n").await;
     set_out_of_service(&server, true);

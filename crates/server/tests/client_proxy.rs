@@ -18,9 +18,8 @@ async fn notice(link: &mut Client, lines: usize) -> Notice {
 #[tokio::test]
 async fn a_link_needs_this_version_and_this_cluster() {
     let server = Server::start().await;
-    let mut early = server.connect().await;
-    early.send("PROXY BEGIN 1 00000000000000ab\r\n").await;
-    assert!(early.line().await.starts_with("-TRYAGAIN this server is starting"));
+    let mut early = server.send("PROXY BEGIN 1 00000000000000ab\r\n").await;
+    early.expect_line("-TRYAGAIN this server is starting").await;
     let mut link = server.connect_proxy().await;
     for (request, error) in [
         ("PROXY BEGIN 1 00000000000000cd", "-ERR this server belongs to cluster 00000000000000ab"),
@@ -59,8 +58,7 @@ async fn only_an_error_about_the_attempt_is_a_notice() {
 #[tokio::test]
 async fn a_router_hears_from_a_server_that_owes_a_reply() {
     let server = Server::start().await;
-    let mut router = server.connect().await;
-    router.send("PROXY PING 1\r\n").await;
+    let mut router = server.send("PROXY PING 1\r\n").await;
     server.next().await;
     for _ in 0..3 {
         assert!(matches!(notice(&mut router, 8).await, Notice::Status(status) if status.connections == 1));

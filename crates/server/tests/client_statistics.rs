@@ -3,8 +3,7 @@
 use crate::client_support::{Client, Server, frame};
 
 async fn connect() -> (Server, Client) {
-    let server = Server::start().await;
-    server.run_machine();
+    let server = Server::executing().await;
     let client = server.connect().await;
     (server, client)
 }

@@ -7,8 +7,7 @@ use crate::client_support::{Client, Server};
 
 async fn subscriber(server: &Server, protocol: u8) -> Client {
     server.run_machine();
-    let mut client = server.connect().await;
-    client.send(format!("HELLO {protocol}\r\nSUBSCRIBE c\r\n")).await;
+    let mut client = server.send(format!("HELLO {protocol}\r\nSUBSCRIBE c\r\n")).await;
     while client.line().await != "c" {}
     client.expect(":1\r\n").await;
     client
@@ -45,9 +44,8 @@ async fn a_wrong_request_is_reported_before_the_subscriber_mode() {
 #[tokio::test]
 async fn counts_that_the_state_may_lack_are_reported_again() {
     let server = Server::start().await;
-    let mut client = server.connect().await;
-    client.send("SUBSCRIBE c\r\n").await;
-    server.answer(server.next().await[0].0, Reply::Integer(0));
+    let mut client = server.send("SUBSCRIBE c\r\n").await;
+    server.answer_next(Reply::Integer(0)).await;
     let number = |number| Answer::Reply(Reply::Integer(number));
     let (first, renewal) = (&["1", "0", "c", "1"][..], &["0"][..]);
     let unknown = Answer::Unknown(Unknown::TimedOut);

@@ -3,7 +3,7 @@
 use std::{fs, time::Duration};
 
 use pontoon_server::{
-    TlsFiles,
+    Settings, TlsFiles,
     client::{BindError, Listener},
 };
 use pontoon_wire::tls;
@@ -74,9 +74,7 @@ async fn clients_may_need_a_certificate() {
 #[tokio::test]
 async fn unfinished_handshakes_keep_no_client_out() {
     let (authority, folder) = (Authority::new(), TempDir::new().expect("a folder"));
-    let mut settings = settings();
-    settings.tls = Some(authority.files(&folder));
-    settings.connections_max = 2;
+    let settings = Settings { tls: Some(authority.files(&folder)), connections_max: 2, ..settings() };
     let server = Server::with(settings, 16).await;
     let [mut oldest, mut half] = [server.connect().await, server.connect().await];
     half.send([22]).await;
@@ -93,9 +91,7 @@ async fn unfinished_handshakes_keep_no_client_out() {
 #[tokio::test]
 async fn a_full_server_with_tls_closes_without_a_word() {
     let (authority, folder) = (Authority::new(), TempDir::new().expect("a folder"));
-    let mut settings = settings();
-    settings.tls = Some(authority.files(&folder));
-    settings.connections_max = 1;
+    let settings = Settings { tls: Some(authority.files(&folder)), connections_max: 1, ..settings() };
     let server = Server::with(settings, 16).await;
     let mut known = authority.connect(&server, None).await.expect("there is room");
     expect(&mut known, &["PING"], "+PONG\r\n").await;
@@ -119,9 +115,7 @@ async fn an_unusable_certificate_is_named_at_the_start() {
 }
 
 async fn start(files: TlsFiles) -> Server {
-    let mut settings = settings();
-    settings.tls = Some(files);
-    Server::with(settings, 1024).await
+    Server::with(Settings { tls: Some(files), ..settings() }, 1024).await
 }
 
 async fn expect(client: &mut TlsStream<TcpStream>, request: &[&str], reply: &str) {

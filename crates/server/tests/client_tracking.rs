@@ -5,8 +5,7 @@ use pontoon_kv::{Observer, Reply, Touch};
 use pontoon_replica::{Answer, Outage, Request, Unknown};
 use pontoon_server::Settings;
 
-use crate::client_support;
-use crate::client_support::{Client, Server, frame, patient_settings};
+use crate::client_support::{Client, Server, command, frame, patient_settings};
 
 const ALL: &str = ">2\r\n$10\r\ninvalidate\r\n_\r\n";
 
@@ -15,8 +14,7 @@ fn invalidation(key: &str) -> String {
 }
 
 async fn track(server: &Server, options: &str) -> Client {
-    let mut client = server.connect().await;
-    client.send(format!("HELLO 3\r\nCLIENT TRACKING ON {options}\r\n")).await;
+    let mut client = server.send(format!("HELLO 3\r\nCLIENT TRACKING ON {options}\r\n")).await;
     while client.line().await != "+OK" {}
     client
 }
@@ -126,7 +124,7 @@ async fn an_invalidation_waits_for_earlier_replies() {
 async fn noloop_hides_no_equal_write_of_another_client() {
     let server = Server::start().await;
     let mut client = track(&server, "BCAST NOLOOP").await;
-    let pop = Touch::Request(client_support::command("LPOP k").fingerprint());
+    let pop = Touch::Request(command("LPOP k").fingerprint());
     let others = [pop.clone(), Touch::Write("k".into())];
     client.send("LPOP k\r\n").await;
     let ticket = server.next().await[0].0;
@@ -138,7 +136,7 @@ async fn noloop_hides_no_equal_write_of_another_client() {
     let ticket = server.next().await[0].0;
     server.core.notifier().on_touches(others.into());
     server.core.answer(vec![(ticket, Answer::Unknown(Unknown::TimedOut))]);
-    assert!(client.line().await.starts_with("-UNKNOWN"));
+    client.expect_line("-UNKNOWN").await;
     client.expect(ALL).await;
 }
 

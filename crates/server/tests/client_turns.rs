@@ -1,33 +1,20 @@
 //! Waiting clients get data in turn.
 
-use pontoon_kv::{CommandError, Index, Observer, Reply, WriteBatch, blocking::Miss};
+use pontoon_kv::{CommandError, Reply, blocking::Miss};
 use pontoon_replica::Request;
 use tokio::io::AsyncWriteExt;
 
-use crate::client_support::{Client, Server, command};
+use crate::client_support::{Client, Server};
 
 /// Sends a request on a new connection, and waits until it's the `count`th client that waits.
 async fn block(server: &Server, request: &str, count: usize) -> Client {
-    let client = send(server, request).await;
+    let client = server.send(request).await;
     while !counts_as_blocked(server, count).await {}
     client
 }
 
 async fn counts_as_blocked(server: &Server, count: usize) -> bool {
-    let info = send(server, "INFO clients\r\n").await.text().await;
-    info.lines().any(|line| line == format!("blocked_clients:{count}"))
-}
-
-/// Sends a request on a new connection.
-async fn send(server: &Server, request: &str) -> Client {
-    let mut client = server.connect().await;
-    client.send(request).await;
-    client
-}
-
-fn on_write(server: &Server) {
-    let changes: WriteBatch = [(pontoon_kv::sole_key(&command("LLEN k")).expect("one key"), None)].into();
-    server.core.notifier().on_entries(Index(1), &changes, Vec::new());
+    server.connect().await.figure("clients", "blocked_clients").await == count
 }
 
 fn count(elements: i64) -> Reply {
@@ -38,15 +25,14 @@ fn count(elements: i64) -> Reply {
 #[tokio::test]
 async fn a_later_client_leaves_the_element_to_an_earlier_one() {
     let server = Server::start().await;
-    let _first = send(&server, "BLPOP k 0\r\n").await;
+    let _first = server.send("BLPOP k 0\r\n").await;
     let slow_look = server.next().await[0].0;
-    let mut second = server.connect().await;
-    second.send("BLPOP k 0.001\r\n").await;
-    server.answer(server.next().await[0].0, count(1));
+    let mut second = server.send("BLPOP k 0.001\r\n").await;
+    server.answer_next(count(1)).await;
     second.expect("*-1\r\n").await;
     server.assert_nothing_submitted();
     server.answer(slow_look, count(0));
-    server.answer(server.next().await[0].0, count(1));
+    server.answer_next(count(1)).await;
     assert!(matches!(server.next().await[0].1, Request::Take(_)));
 }
 
@@ -55,11 +41,10 @@ async fn a_later_client_leaves_the_element_to_an_earlier_one() {
 async fn a_later_client_with_a_count_leaves_enough_elements() {
     for (earlier, later) in [(1, 10), (10, 1)] {
         let server = Server::start().await;
-        let _first = send(&server, &format!("BLMPOP 0 1 k LEFT COUNT {earlier}\r\n")).await;
+        let _first = server.send(format!("BLMPOP 0 1 k LEFT COUNT {earlier}\r\n")).await;
         server.next().await;
-        let mut second = server.connect().await;
-        second.send(format!("BLMPOP 0.001 1 k LEFT COUNT {later}\r\n")).await;
-        server.answer(server.next().await[0].0, count(5));
+        let mut second = server.send(format!("BLMPOP 0.001 1 k LEFT COUNT {later}\r\n")).await;
+        server.answer_next(count(5)).await;
         second.expect("*-1\r\n").await;
         server.assert_nothing_submitted();
     }
@@ -67,8 +52,7 @@ async fn a_later_client_with_a_count_leaves_enough_elements() {
 
 #[tokio::test]
 async fn a_new_consumer_leaves_the_entry_to_a_waiting_one() {
-    let server = Server::start().await;
-    server.run_machine();
+    let server = Server::executing().await;
     let mut second = server.connect().await;
     second.ask(&["XGROUP", "CREATE", "s", "g", "$", "MKSTREAM"], "+OK\r\n").await;
     let mut first = block(&server, "XREADGROUP GROUP g a BLOCK 0 STREAMS s >\r\n", 1).await;
@@ -78,8 +62,7 @@ async fn a_new_consumer_leaves_the_entry_to_a_waiting_one() {
 
 #[tokio::test]
 async fn a_client_that_wants_another_type_holds_nobody_up() {
-    let server = Server::start().await;
-    server.run_machine();
+    let server = Server::executing().await;
     let _of_set = block(&server, "BZPOPMIN k 0\r\n", 1).await;
     let mut of_list = block(&server, "BLPOP k 0\r\n", 2).await;
     server.connect().await.ask(&["RPUSH", "k", "x"], ":1\r\n").await;
@@ -90,10 +73,10 @@ async fn a_client_that_wants_another_type_holds_nobody_up() {
 #[tokio::test]
 async fn a_client_that_keeps_losing_claims_its_queue() {
     let server = Server::start().await;
-    let mut client = send(&server, "BLPOP k 0\r\n").await;
+    let mut client = server.send("BLPOP k 0\r\n").await;
     for _ in 0..3 {
         let look = server.next().await[0].0;
-        on_write(&server);
+        server.announce_write();
         server.answer(look, count(0));
     }
     let (ticket, Request::Plain(claim)) = server.next().await.remove(0) else { panic!("no claim") };
@@ -101,8 +84,8 @@ async fn a_client_that_keeps_losing_claims_its_queue() {
     server.answer(ticket, Reply::Ok);
     // The element is left for an earlier claim, whose client is gone. No write follows.
     for reply in [Miss::LeftForOthers.into(), Reply::Integer(7)] {
-        server.answer(server.next().await[0].0, count(1));
-        server.answer(server.next().await[0].0, reply);
+        server.answer_next(count(1)).await;
+        server.answer_next(reply).await;
     }
     client.expect(":7\r\n").await;
 }
@@ -110,8 +93,7 @@ async fn a_client_that_keeps_losing_claims_its_queue() {
 #[tokio::test]
 async fn a_client_that_closes_its_side_at_once_takes_nothing() {
     let server = Server::start().await;
-    let mut client = server.connect().await;
-    client.send("BLPOP k 0\r\n").await;
+    let mut client = server.send("BLPOP k 0\r\n").await;
     let look = server.next().await[0].0;
     client.stream.shutdown().await.expect("half of it can be closed");
     server.answer(look, count(1));
@@ -123,7 +105,7 @@ async fn a_client_that_closes_its_side_at_once_takes_nothing() {
 #[tokio::test]
 async fn a_client_counts_as_blocked_only_after_its_first_look() {
     let server = Server::start().await;
-    let _client = send(&server, "BLPOP k 0\r\n").await;
+    let _client = server.send("BLPOP k 0\r\n").await;
     let look = server.next().await[0].0;
     assert!(counts_as_blocked(&server, 0).await);
     server.answer(look, count(0));
@@ -138,12 +120,12 @@ async fn a_key_that_is_replaced_before_the_attempt_fails_only_a_first_look() {
         (vec![count(0), count(1), replaced(), count(1), Reply::Integer(7)], ":7"),
     ] {
         let server = Server::start().await;
-        let mut client = send(&server, "BLPOP k 0\r\n").await;
+        let mut client = server.send("BLPOP k 0\r\n").await;
         for reply in replies {
             let ticket = server.next().await[0].0;
-            on_write(&server);
+            server.announce_write();
             server.answer(ticket, reply);
         }
-        assert!(client.line().await.starts_with(expected));
+        client.expect_line(expected).await;
     }
 }

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use pontoon_kv::acl::Users;
 use pontoon_replica::{Answer, NotExecuted};
+use pontoon_server::Settings;
 
 use crate::client_support::{Server, settings};
 
@@ -15,30 +15,23 @@ const FROM_A_WEB_PAGE: &str = "POST / HTTP/1.1\r\nHost: 127.0.0.1:7001\r\nConnec
 async fn a_web_page_cannot_send_commands() {
     let server = Server::start().await;
     let other_methods = FROM_A_WEB_PAGE.replace("POST", "PUT");
-    let mut client = server.connect().await;
-    client.send(FROM_A_WEB_PAGE).await;
+    let mut client = server.send(FROM_A_WEB_PAGE).await;
     client.expect_closed().await;
-    let mut client = server.connect().await;
-    client.send(other_methods).await;
-    assert!(client.line().await.starts_with("-ERR unknown command 'PUT'"));
+    let mut client = server.send(other_methods).await;
+    client.expect_line("-ERR unknown command 'PUT'").await;
     client.expect_closed().await;
     server.assert_nothing_submitted();
 }
 
 #[tokio::test]
 async fn a_client_with_the_password_evicts_an_unauthenticated_one() {
-    let mut settings = settings();
-    settings.password = Some("sesame".to_string());
-    settings.connections_max = 3;
+    let settings = Settings { password: Some("sesame".to_string()), connections_max: 3, ..settings() };
     let server = Server::with(settings, 16).await;
     let mut strangers = Vec::new();
     for _ in 0..3 {
-        strangers.push(server.connect().await);
-        strangers
-            .last_mut()
-            .expect("there is one")
-            .ask(&["GET", "k"], "-NOAUTH Authentication required.\r\n")
-            .await;
+        let mut stranger = server.connect().await;
+        stranger.ask(&["GET", "k"], "-NOAUTH Authentication required.\r\n").await;
+        strangers.push(stranger);
     }
     let mut clients = Vec::new();
     for mut stranger in strangers {
@@ -58,12 +51,9 @@ async fn a_login_waits_for_the_server_to_learn_of_the_user() {
     let server = Server::start().await;
     for (login, reply) in [("AUTH anna sesame", "+OK\r\n"), ("HELLO 3 AUTH anna sesame", "%7\r\n")] {
         server.core.publish_users(&Arc::default());
-        let mut client = server.connect().await;
-        client.send(format!("PING\r\n{login}\r\n")).await;
+        let mut client = server.send(format!("PING\r\n{login}\r\n")).await;
         client.expect("+PONG\r\n").await;
-        let mut users = Users::default();
-        users.set(&"anna".into(), &["on".into(), ">sesame".into()]).expect("the rules are valid");
-        server.core.publish_users(&Arc::new(users));
+        server.publish_user("anna", "on >sesame");
         client.expect(reply).await;
     }
 }
@@ -71,17 +61,14 @@ async fn a_login_waits_for_the_server_to_learn_of_the_user() {
 #[tokio::test]
 async fn a_login_that_was_not_executed_is_never_repeated() {
     let server = Server::start().await;
-    let mut client = server.connect().await;
-    client.send("SET k v\r\nAUTH anna sesame\r\n").await;
+    let mut client = server.send("SET k v\r\nAUTH anna sesame\r\n").await;
     let (set, _) = server.next().await.remove(0);
     server.core.answer(vec![(set, Answer::NotExecuted(NotExecuted::NoMajority))]);
     for _ in 0..2 {
         let reply = client.line().await;
         assert!(reply.contains("not executed"), "{reply}");
     }
-    let mut users = Users::default();
-    users.set(&"anna".into(), &["on".into(), ">sesame".into()]).expect("the rules are valid");
-    server.core.publish_users(&Arc::new(users));
+    server.publish_user("anna", "on >sesame");
     client.send("INFO keyspace\r\n").await;
     assert_eq!(client.text().await, "# Keyspace");
 }
@@ -89,9 +76,7 @@ async fn a_login_that_was_not_executed_is_never_repeated() {
 #[tokio::test]
 async fn the_acl_log_remembers_the_latest_128_refusals() {
     let server = Server::start().await;
-    let mut users = Users::default();
-    users.set(&"default".into(), &["resetkeys".into()]).expect("the rule is valid");
-    server.core.publish_users(&Arc::new(users));
+    server.publish_user("default", "resetkeys");
     let mut client = server.connect().await;
     let denied = "-NOPERM No permissions to access a key\r\n";
     for key in 0..130 {

@@ -27,7 +27,6 @@ use crate::peer_support::*;
 /// Starts two members after a change to the settings of the second one. They must refuse each other
 /// with a log line that contains `named`.
 fn refused(change: impl FnOnce(&mut Settings), named: &str) {
-    keep_log();
     let mut settings = members(2);
     change(&mut settings[1]);
     let (one, two) = (Member::start(&settings[0]), Member::start(&settings[1]));
@@ -39,8 +38,6 @@ fn refused(change: impl FnOnce(&mut Settings), named: &str) {
     one.peers.send(GROUP, vec![there]);
     two.peers.send(GROUP, vec![back]);
     assert_eq!((one.messages(), two.messages()), (vec![], vec![]));
-    one.stop();
-    two.stop();
 }
 
 #[test]
@@ -56,23 +53,18 @@ fn one_common_secret_is_enough() {
     let mut settings = members(2);
     let old = std::mem::replace(&mut settings[0].cluster.secret, "a new secret".to_string());
     settings[0].cluster.other_secrets = vec!["another one".to_string(), old];
-    let (one, two) = (Member::start(&settings[0]), Member::start(&settings[1]));
-    one.reaches(&two);
+    let (one, two) = connect_two(&settings);
     two.reaches(&one);
-    one.stop();
-    two.stop();
 }
 
 #[test]
 fn a_refusal_after_the_last_proof_is_logged() {
-    keep_log();
     let settings = members(2);
-    let one = Member::start(&settings[0]);
+    let _one = Member::start(&settings[0]);
     let mut stream = prove(&settings[1], &settings[0], Purpose::Messages);
     stream.write_all(b"PONT\x03\x1e\0\0\0\0this is not the right member!").unwrap();
     let line = "the other member refused the connection: this is not the right member!";
     await_that(line, || log().contains(line));
-    one.stop();
 }
 
 #[test]
@@ -88,10 +80,7 @@ fn members_with_other_limits_and_addresses_talk() {
     let mut settings = members(2);
     settings[1].cluster.limits.value_bytes_max = 12345;
     settings[1].cluster.founders.insert(NodeId(1), "localhost:1".to_string());
-    let (one, two) = (Member::start(&settings[0]), Member::start(&settings[1]));
-    one.reaches(&two);
-    one.stop();
-    two.stop();
+    connect_two(&settings);
 }
 
 #[test]
@@ -116,7 +105,6 @@ fn records(changes: &[Change], voters: &[u64]) -> Arc<Members> {
 /// Member 2 tries to connect while member 1 knows these records. Returns whether member 2 learns
 /// that it was removed.
 fn refused_by(records: &Arc<Members>, named: &str) -> bool {
-    keep_log();
     let settings = members(2);
     let one = Member::start(&settings[0]);
     one.peers.set_members(records);
@@ -124,10 +112,9 @@ fn refused_by(records: &Arc<Members>, named: &str) -> bool {
     await_that(named, || log().contains(named));
     two.peers.send(GROUP, vec![message(MessageKind::Heartbeat, two.node, NodeId(1), 1)]);
     assert_eq!(one.messages(), vec![]);
-    one.stop();
+    drop(one);
     two.peers.stop();
     let events = two.take_events();
-    two.stop();
     inputs(&events).any(|input| matches!(input, Input::Removed))
 }
 
@@ -160,8 +147,6 @@ fn a_wrong_folder_that_has_connected_is_refused_later() {
     ));
     let reason = two.peers.refused().recv_timeout(TIMEOUT).expect("the server is told to stop");
     assert!(reason.contains("server 2 has another data folder"), "{reason}");
-    one.stop();
-    two.stop();
 }
 
 #[test]
@@ -178,7 +163,6 @@ fn a_stranger_cannot_make_a_server_stop_with_a_refusal() {
         assert!(is_closed(&mut stream));
     }
     assert!(two.peers.refused().is_empty());
-    two.stop();
 }
 
 #[test]
@@ -197,15 +181,12 @@ fn members_report_the_new_address_of_another_one() {
     one.events_until("the proposal", |events| {
         inputs(events).any(|input| matches!(input, Input::Propose(change) if *change == wanted))
     });
-    one.stop();
 }
 
 #[test]
 fn a_running_copy_of_a_server_is_refused() {
-    keep_log();
     let settings = members(2);
-    let (one, two) = (Member::start(&settings[0]), Member::start(&settings[1]));
-    one.reaches(&two);
+    let (one, two) = connect_two(&settings);
     let mut copy = identity(&settings[1]);
     copy.addresses.peer = "127.0.0.1:1".to_string();
     let mut connection = prove_as(copy, &settings[0], Purpose::Messages);
@@ -214,8 +195,6 @@ fn a_running_copy_of_a_server_is_refused() {
     let reason = format!("server 2 already runs at {}, with the same data folder", settings[1].peer_listen);
     assert!(String::from_utf8_lossy(&answer).contains(&reason), "{}", log());
     one.reaches(&two);
-    one.stop();
-    two.stop();
 }
 
 #[test]
@@ -249,7 +228,6 @@ fn a_new_server_joins_by_asking_a_member() {
     let copied = Identity { addresses: Addresses { peer: peer.clone(), ..addresses }, ..new };
     let error = runtime.block_on(join(&peer, copied)).expect_err("it's a member's address");
     assert!(error.to_string().contains(&format!("another server listens at {peer}")), "{error}");
-    one.stop();
 }
 
 #[test]
@@ -262,25 +240,21 @@ fn no_server_joins_without_a_secret_if_clients_need_a_password() {
     let new = Identity { folder: FolderId(77), ..Identity::default() };
     let error = runtime.block_on(join(&settings[0].peer_listen, new)).expect_err("it's a stranger");
     assert!(error.to_string().contains("servers have no shared secret"), "{error}");
-    one.stop();
 }
 
 #[test]
 fn a_taken_port_is_one_clear_sentence() {
     let settings = members(2);
-    let one = Member::start(&settings[0]);
+    let _one = Member::start(&settings[0]);
     let error = peer::bind(&settings[0].peer_listen).expect_err("it is taken");
     let text = error.to_string();
     assert!(text.contains(&settings[0].peer_listen) && text.contains("peer-listen"), "{text}");
-    one.stop();
 }
 
 #[test]
 fn garbage_and_silence_end_only_their_own_connections() {
-    keep_log();
     let settings = members(2);
-    let (one, two) = (Member::start(&settings[0]), Member::start(&settings[1]));
-    one.reaches(&two);
+    let (one, two) = connect_two(&settings);
     for garbage in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0xff; 100_000], b"PONT\xff\xff\xff\xff\xff"] {
         let mut stream = connect(&settings[1]);
         // The member may close it before all is written.
@@ -293,8 +267,6 @@ fn garbage_and_silence_end_only_their_own_connections() {
     assert!(begun.elapsed() < Duration::from_secs(20), "{:?}", begun.elapsed());
     one.reaches(&two);
     assert!(log().contains("does not speak Pontoon's peer protocol"), "{}", log());
-    one.stop();
-    two.stop();
 }
 
 #[test]
@@ -307,13 +279,10 @@ fn a_member_connects_while_strangers_hold_all_places() {
     let one = Member::start(&settings[0]);
     one.reaches(&two);
     assert!(begun.elapsed() < Duration::from_secs(5), "the others have not been closed for their silence");
-    one.stop();
-    two.stop();
 }
 
 #[test]
 fn log_lines_about_strangers_do_not_displace_others() {
-    keep_log();
     let settings = members(2);
     let two = Member::start(&settings[1]);
     for stranger in 0..100 {
@@ -325,20 +294,17 @@ fn log_lines_about_strangers_do_not_displace_others() {
     }
     let one = Member::start(&settings[0]);
     one.reaches(&two);
-    one.stop();
+    drop(one);
     let line = format!("no connection to a member; retrying peer=1 address=\"{}\"", settings[0].peer_listen);
     await_that(&line, || log().contains(&line));
     let about_strangers = log().lines().filter(|line| line.contains("of a stranger")).count();
     assert!((1..=32).contains(&about_strangers), "{about_strangers} lines");
-    two.stop();
 }
 
 #[test]
 fn a_member_that_breaks_the_protocol_is_disconnected() {
-    keep_log();
     let settings = members(3);
-    let (one, two) = (Member::start(&settings[0]), Member::start(&settings[1]));
-    one.reaches(&two);
+    let (one, two) = connect_two(&settings);
     let (me, to) = (NodeId(3), NodeId(2));
     let framed = |message| {
         let mut out = BytesMut::new();
@@ -370,11 +336,8 @@ fn a_member_that_breaks_the_protocol_is_disconnected() {
     let mut stream = prove(&settings[2], &settings[1], Purpose::Messages);
     let correct = message(MessageKind::Heartbeat, me, to, 1);
     stream.write_all(&framed(correct.clone())).unwrap();
-    let events = two.events_until("the correct message", |events| !received(events).is_empty());
-    assert_eq!(received(&events), [correct]);
+    assert_eq!(two.await_messages("the correct message"), [correct]);
     one.reaches(&two);
-    one.stop();
-    two.stop();
 }
 
 fn connect(settings: &Settings) -> TcpStream {

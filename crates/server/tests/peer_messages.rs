@@ -18,10 +18,7 @@ const MIB: usize = 1 << 20;
 
 #[test]
 fn messages_arrive_complete_in_order_and_in_batches() {
-    keep_log();
-    let settings = members(2);
-    let (one, two) = (Member::start(&settings[0]), Member::start(&settings[1]));
-    one.reaches(&two);
+    let (one, two) = connect_two(&members(2));
     const COUNT: u64 = 20_000;
     let data = |index: u64| Bytes::from(vec![index as u8; (index % 700) as usize]);
     let sent: Vec<Message> = (0..COUNT).map(|index| append(one.node, two.node, index, data(index))).collect();
@@ -31,8 +28,6 @@ fn messages_arrive_complete_in_order_and_in_batches() {
     let events = two.events_until("all arrive", |events| received(events).len() as u64 >= COUNT);
     assert_eq!(received(&events), sent);
     assert!((events.len() as u64) < COUNT / 10, "{COUNT} messages came in {} events", events.len());
-    one.stop();
-    two.stop();
 }
 
 #[test]
@@ -49,17 +44,13 @@ fn each_of_three_members_reaches_each_other() {
     let both = [2, 3].map(|to| message(MessageKind::RequestVote, one.node, NodeId(to), to));
     one.peers.send(GROUP, both.to_vec());
     for (to, expected) in running[1..].iter().zip(both) {
-        let events = to.events_until("the vote request", |events| !received(events).is_empty());
-        assert_eq!(received(&events), [expected]);
+        assert_eq!(to.await_messages("the vote request"), [expected]);
     }
-    running.into_iter().for_each(Member::stop);
 }
 
 #[test]
 fn short_messages_overtake_megabytes_of_appends() {
-    let settings = members(2);
-    let (one, two) = (Member::start(&settings[0]), Member::start(&settings[1]));
-    one.reaches(&two);
+    let (one, two) = connect_two(&members(2));
     two.refuse_appends(true);
     const APPENDS: usize = 60;
     let data = Bytes::from(vec![7; MIB]);
@@ -68,14 +59,11 @@ fn short_messages_overtake_megabytes_of_appends() {
     }
     let heartbeat = message(MessageKind::Heartbeat, one.node, two.node, 0);
     one.peers.send(GROUP, vec![heartbeat.clone()]);
-    let first = two.events_until("the heartbeat", |events| !received(events).is_empty());
-    assert_eq!(received(&first), [heartbeat]);
+    assert_eq!(two.await_messages("the heartbeat"), [heartbeat]);
     two.refuse_appends(false);
     let appends = two.events_until("the appends", |events| received(events).len() == APPENDS);
     let indexes = received(&appends).into_iter().map(|message| message.index.0);
     assert!(indexes.eq(0..APPENDS as u64), "appends keep their order");
-    one.stop();
-    two.stop();
 }
 
 /// On a slow network, a large entry takes longer than an election.
@@ -96,7 +84,6 @@ fn a_heartbeat_waits_for_no_large_entry() {
         one.peers.send(GROUP, vec![append, heartbeat]);
         urgent.read(&mut [0; 100]).is_ok_and(|count| count > 0)
     });
-    one.stop();
 }
 
 /// Accepts a connection as this member would.
@@ -119,25 +106,20 @@ fn accept(listener: &TcpListener, member: &Settings) -> (Purpose, TcpStream) {
 #[test]
 fn a_lost_member_is_reported_and_reached_after_its_restart() {
     let settings = members(2);
-    let (one, two) = (Member::start(&settings[0]), Member::start(&settings[1]));
-    one.reaches(&two);
+    let (one, two) = connect_two(&settings);
     two.reaches(&one);
-    two.stop();
+    drop(two);
     one.events_until("the loss is reported", |events| unreachable(events) > 0);
     let two = Member::start(&settings[1]);
     let restarted = Instant::now();
     two.reaches(&one);
     one.reaches(&two);
     assert!(restarted.elapsed() < TIMEOUT / 2, "it took {:?}", restarted.elapsed());
-    one.stop();
-    two.stop();
 }
 
 #[test]
 fn messages_that_wait_for_a_stalled_member_are_bounded() {
-    let settings = members(2);
-    let (one, two) = (Member::start(&settings[0]), Member::start(&settings[1]));
-    one.reaches(&two);
+    let (one, two) = connect_two(&members(2));
     two.refuse_appends(true);
     const APPENDS: usize = 400;
     let data = Bytes::from(vec![7; MIB]);
@@ -172,8 +154,6 @@ fn messages_that_wait_for_a_stalled_member_are_bounded() {
     // 64 MiB in the queue, the rest in the sockets' buffers and in one write. Each message also has
     // a header.
     assert!((63..=128).contains(&arrived), "{arrived} MiB waited");
-    one.stop();
-    two.stop();
 }
 
 #[test]
@@ -188,14 +168,11 @@ fn sending_to_an_absent_member_is_fast_and_reported() {
     assert!(elapsed < TIMEOUT, "{elapsed:?}");
     let reports = unreachable(&one.take_events());
     assert!((1..=elapsed.as_millis() as usize / 100 + 1).contains(&reports), "{reports} in {elapsed:?}");
-    one.stop();
 }
 
 #[test]
 fn a_forwarded_proposal_of_many_entries_arrives_in_parts() {
-    let settings = members(2);
-    let (one, two) = (Member::start(&settings[0]), Member::start(&settings[1]));
-    one.reaches(&two);
+    let (one, two) = connect_two(&members(2));
     let entry = |byte: u8| Entry { data: Bytes::from(vec![byte; MIB / 3]), ..Entry::default() };
     let entries: Vec<Entry> = (0..10).map(entry).collect();
     let proposal =
@@ -207,21 +184,15 @@ fn a_forwarded_proposal_of_many_entries_arrives_in_parts() {
     let events = two.events_until("all entries", |events| all(received(events)).len() >= 10);
     assert!(received(&events).len() > 1);
     assert_eq!(all(received(&events)), entries);
-    one.stop();
-    two.stop();
 }
 
 #[test]
 fn a_stopping_member_sends_its_queue_first() {
-    let settings = members(2);
-    let (one, two) = (Member::start(&settings[0]), Member::start(&settings[1]));
-    one.reaches(&two);
+    let (one, two) = connect_two(&members(2));
     let last = message(MessageKind::TimeoutNow, one.node, two.node, 5);
     one.peers.send(GROUP, vec![last.clone()]);
-    one.stop();
-    let events = two.events_until("the last message", |events| !received(events).is_empty());
-    assert_eq!(received(&events), [last]);
-    two.stop();
+    drop(one);
+    assert_eq!(two.await_messages("the last message"), [last]);
 }
 
 #[test]
@@ -233,8 +204,5 @@ fn a_member_is_reached_although_its_name_is_out_of_date() {
     for member in &mut settings {
         member.cluster.founders.insert(NodeId(2), name.clone());
     }
-    let (one, two) = (Member::start(&settings[0]), Member::start(&settings[1]));
-    one.reaches(&two);
-    one.stop();
-    two.stop();
+    connect_two(&settings);
 }

@@ -41,10 +41,7 @@ fn end_of_transfer(sender: &Member) -> Vec<bool> {
 }
 
 fn pair() -> (Member, Member) {
-    keep_log();
-    let settings = members(2);
-    let (one, two) = (Member::start(&settings[0]), Member::start(&settings[1]));
-    one.reaches(&two);
+    let (one, two) = connect_two(&members(2));
     two.reaches(&one);
     (one, two)
 }
@@ -77,15 +74,12 @@ fn a_snapshot_arrives_whole_while_messages_go_both_ways() {
     assert_eq!(arrivals(&events), [announced]);
     assert_eq!(end_of_transfer(&one), [true]);
     assert_eq!(two.snapshots.finished(), [(Index(100), contents)]);
-    one.stop();
-    two.stop();
 }
 
 #[test]
 fn a_broken_transfer_is_reported_and_can_be_repeated() {
     let settings = members(2);
-    let (one, two) = (Member::start(&settings[0]), Member::start(&settings[1]));
-    one.reaches(&two);
+    let (one, two) = connect_two(&settings);
     // An endless source: only the cut ends it.
     let block = Bytes::from(vec![1; BLOCK_BYTES]);
     let source_of_all = Blocks(move || Ok(Some(block.clone())));
@@ -98,15 +92,13 @@ fn a_broken_transfer_is_reported_and_can_be_repeated() {
     });
     one.peers.send_snapshot(GROUP, snapshot_message(one.node, two.node, 3, 100), Box::new(source_of_all));
     third.recv_timeout(TIMEOUT).unwrap();
-    two.stop();
+    drop(two);
     assert_eq!(end_of_transfer(&one), [false]);
     let two = Member::start(&settings[1]);
     one.reaches(&two);
     one.peers.send_snapshot(GROUP, snapshot_message(one.node, two.node, 3, 101), source(blocks(9)));
     assert_eq!(end_of_transfer(&one), [true]);
     assert_eq!(two.snapshots.finished(), [(Index(101), blocks(9))]);
-    one.stop();
-    two.stop();
 }
 
 #[test]
@@ -132,13 +124,10 @@ fn a_failing_stage_or_source_ends_the_transfer() {
             .all(|reason| log().contains(reason))
     });
     assert!(arrivals(&two.take_events()).is_empty() && two.snapshots.finished().is_empty());
-    one.stop();
-    two.stop();
 }
 
 #[test]
 fn a_newer_snapshot_replaces_an_older_one() {
-    keep_log();
     let settings = members(3);
     let running: Vec<Member> = settings.iter().map(Member::start).collect();
     let [one, two, three] = &running[..] else { unreachable!("three members") };
@@ -161,21 +150,17 @@ fn a_newer_snapshot_replaces_an_older_one() {
     assert_eq!(end_of_transfer(three), [true]);
     assert_eq!(end_of_transfer(one), [false]);
     assert_eq!(two.snapshots.finished(), [(Index(110), blocks(5))]);
-    running.into_iter().for_each(Member::stop);
 }
 
 #[test]
 fn transfers_without_blocks_or_receiver_end_too() {
     let settings = members(3);
-    let (one, two) = (Member::start(&settings[0]), Member::start(&settings[1]));
-    one.reaches(&two);
+    let (one, two) = connect_two(&settings);
     one.peers.send_snapshot(GROUP, snapshot_message(one.node, two.node, 3, 100), source(Vec::new()));
     assert_eq!(end_of_transfer(&one), [true]);
     let absent = snapshot_message(one.node, settings[2].node, 3, 100);
     one.peers.send_snapshot(GROUP, absent, source(blocks(5)));
     assert_eq!(end_of_transfer(&one), [false]);
-    one.stop();
-    two.stop();
 }
 
 #[test]
@@ -196,8 +181,6 @@ fn a_stalled_transfer_is_given_up() {
     assert!(begun.elapsed() < TIMEOUT, "{:?}", begun.elapsed());
     assert_eq!(released.recv_timeout(TIMEOUT), Err(mpsc::RecvTimeoutError::Disconnected));
     drop(release);
-    one.stop();
-    two.stop();
 }
 
 /// Sends the results of transfers to a channel.
@@ -249,7 +232,6 @@ fn a_transfer_may_take_hours_while_it_makes_progress() {
     });
     drop(next);
     drop(one);
-    two.stop();
 }
 
 /// A source that blocks when it's dropped. The last view of a replaced state does so, because it
@@ -281,6 +263,4 @@ fn dropping_a_source_never_blocks_the_network() {
     assert_eq!(end_of_transfer(&one), [false]);
     one.reaches(&two);
     drop(releases);
-    one.stop();
-    two.stop();
 }

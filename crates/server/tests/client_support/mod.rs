@@ -14,8 +14,8 @@ use std::{
 use bytes::{Buf, Bytes};
 use crossbeam_channel::Receiver;
 use pontoon_kv::{
-    Applied, CallId, ClusterTime, Command, Database, Entry, Index, Machine, MemStore, NodeId, Outcome,
-    Proposal, Proposals, Reply, Seq, SessionKind, Term,
+    Applied, CallId, ClusterTime, Command, Database, Entry, Index, Machine, MemStore, NodeId, Observer,
+    Outcome, Proposal, Proposals, Reply, Seq, SessionKind, Term, acl::Users,
 };
 pub use pontoon_random::Rng;
 use pontoon_replica::{Answer, Request, Ticket};
@@ -54,6 +54,13 @@ impl Server {
         Server::with(settings(), 1024).await
     }
 
+    /// Starts a server that [executes](Server::run_machine) all requests.
+    pub async fn executing() -> Server {
+        let server = Server::start().await;
+        server.run_machine();
+        server
+    }
+
     pub async fn with(settings: Settings, inbox_len_max: usize) -> Server {
         let (sender, inbox) = Inbox::new(inbox_len_max);
         Server::on(vec![Reactor::start(Handle::current(), sender)], settings, inbox).await
@@ -77,6 +84,13 @@ impl Server {
 
     pub async fn connect(&self) -> Client {
         Client { stream: TcpStream::connect(self.address).await.expect("the server accepts") }
+    }
+
+    /// Sends bytes on a new connection.
+    pub async fn send(&self, bytes: impl AsRef<[u8]>) -> Client {
+        let mut client = self.connect().await;
+        client.send(bytes).await;
+        client
     }
 
     /// Gives the cluster an id, and opens a link as a proxy does.
@@ -114,11 +128,35 @@ impl Server {
         self.core.answer(vec![(ticket, Answer::Reply(reply))]);
     }
 
+    /// Waits for the next batch, and answers its first request.
+    pub async fn answer_next(&self, reply: Reply) {
+        self.answer(self.next().await[0].0, reply);
+    }
+
+    /// Waits for the next batch, which must have a single request, and answers it.
+    pub async fn answer_single(&self, reply: Reply) {
+        self.answer(self.next_requests(1).await[0].0, reply);
+    }
+
+    /// Tells the connections that an entry has changed the key `k`.
+    pub fn announce_write(&self) {
+        let changes = [(pontoon_kv::sole_key(&command("LLEN k")).expect("one key"), None)];
+        self.core.notifier().on_entries(Index(1), &changes.into(), Vec::new());
+    }
+
+    /// Replaces the users: `default`, and one with this name and these rules.
+    pub fn publish_user(&self, name: &'static str, rules: &str) {
+        let rules: Vec<Bytes> = rules.split(' ').map(|rule| rule.to_string().into()).collect();
+        let mut users = Users::default();
+        users.set(&name.into(), &rules).expect("the rules are valid");
+        self.core.publish_users(&Arc::new(users));
+    }
+
     /// Answers the read and the report that a `SUBSCRIBE` waits for.
     pub async fn accept_subscription(&self) {
-        self.answer(self.next().await[0].0, Reply::Integer(0));
+        self.answer_next(Reply::Integer(0)).await;
         // With 0, the server doesn't renew its lease, so it submits nothing more.
-        self.answer(self.next().await[0].0, Reply::Integer(0));
+        self.answer_next(Reply::Integer(0)).await;
     }
 
     pub fn assert_nothing_submitted(&self) {
@@ -211,6 +249,13 @@ impl Server {
     }
 }
 
+/// Starts a server with the default settings, and connects a client.
+pub async fn server_and_client() -> (Server, Client) {
+    let server = Server::start().await;
+    let client = server.connect().await;
+    (server, client)
+}
+
 fn apply(machine: &mut Machine<MemStore>, proposal: Proposal) -> Outcome {
     let index = Index(machine.applied().index.0 + 1);
     let entry =
@@ -272,6 +317,25 @@ impl Client {
             line.push(byte.expect("a line before the end"));
         }
         String::from_utf8(line).expect("text").trim_end().to_string()
+    }
+
+    /// Waits for a line that begins with `start`.
+    pub async fn expect_line(&mut self, start: &str) {
+        let line = self.line().await;
+        assert!(line.starts_with(start), "{line:?} doesn't begin with {start:?}");
+    }
+
+    /// Returns a number from a section of `INFO`.
+    pub async fn figure(&mut self, section: &str, name: &str) -> usize {
+        self.send(frame(&["INFO", section])).await;
+        let info = self.text().await;
+        let figure = info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+        figure.expect("INFO has the figure").parse().expect("a number")
+    }
+
+    /// Waits until this number of clients wait for data.
+    pub async fn until_blocked(&mut self, count: usize) {
+        while self.figure("clients", "blocked_clients").await != count {}
     }
 
     /// Waits for a bulk string.

@@ -31,6 +31,7 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The settings of members 1 to `count`, on free ports.
 pub(crate) fn members(count: u64) -> Vec<Settings> {
+    keep_log();
     let addresses: BTreeMap<NodeId, String> =
         (1..=count).map(|node| (NodeId(node), reserve_address().to_string())).collect();
     let member = |(node, address): (&NodeId, &String)| {
@@ -104,13 +105,13 @@ impl PeerSink for TestSink {
     }
 }
 
-/// A running member.
+/// A running member. Dropping it stops it.
 pub(crate) struct Member {
     pub(crate) node: NodeId,
     pub(crate) peers: Peers,
     pub(crate) sink: Arc<TestSink>,
     pub(crate) snapshots: Arc<SnapshotStore>,
-    runtime: tokio::runtime::Runtime,
+    runtime: Option<tokio::runtime::Runtime>,
     _watchdog: Watchdog,
 }
 
@@ -120,12 +121,8 @@ impl Member {
             tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
         let (sink, snapshots) = (Arc::new(TestSink::default()), Arc::new(SnapshotStore::default()));
         let peers = start_peers(settings, &runtime, sink.clone(), snapshots.clone());
+        let runtime = Some(runtime);
         Member { node: settings.node, peers, sink, snapshots, runtime, _watchdog: Watchdog::start() }
-    }
-
-    pub(crate) fn stop(self) {
-        self.peers.stop();
-        self.runtime.shutdown_timeout(Duration::from_secs(1));
     }
 
     /// Makes the sink full, or gives it room again.
@@ -148,6 +145,11 @@ impl Member {
         self.take_events()
     }
 
+    /// Waits for messages, and takes them.
+    pub(crate) fn await_messages(&self, name: &str) -> Vec<Message> {
+        received(&self.events_until(name, |events| !received(events).is_empty()))
+    }
+
     /// Waits until this member has both connections to the other.
     pub(crate) fn reaches(&self, other: &Member) {
         for kind in [MessageKind::Heartbeat, MessageKind::Append] {
@@ -160,6 +162,20 @@ impl Member {
         other.take_events();
         self.take_events();
     }
+}
+
+impl Drop for Member {
+    fn drop(&mut self) {
+        self.peers.stop();
+        self.runtime.take().expect("it's dropped once").shutdown_timeout(Duration::from_secs(1));
+    }
+}
+
+/// Starts the first two of these members, and waits until the first one reaches the second one.
+pub(crate) fn connect_two(settings: &[Settings]) -> (Member, Member) {
+    let (one, two) = (Member::start(&settings[0]), Member::start(&settings[1]));
+    one.reaches(&two);
+    (one, two)
 }
 
 /// The index of messages that only test the connection.
@@ -308,7 +324,7 @@ static LOG: Mutex<Vec<u8>> = Mutex::new(Vec::new());
 static LOGGING: Once = Once::new();
 
 /// Makes [`log`] return all log lines of this process from now on.
-pub(crate) fn keep_log() {
+fn keep_log() {
     LOGGING.call_once(|| {
         let writer = || Writer;
         tracing_subscriber::fmt().with_ansi(false).with_writer(writer).init();
