@@ -8,16 +8,22 @@ use pontoon_clerk::{Clerk, ClerkError, ClerkOptions, OptionsError, Reply};
 use crate::fake;
 use crate::fake::{Cluster, Fault};
 
-async fn clerk_of(servers: &[&fake::Server]) -> Clerk {
+fn clerk_of(servers: &[&fake::Server]) -> Clerk {
     Clerk::connect(ClerkOptions::new(servers.iter().map(|server| server.address.clone())))
         .expect("good options")
 }
 
-#[tokio::test]
-async fn put_append_get_and_delete_work() {
+/// Starts a cluster of one server, and a Clerk for it.
+async fn with_one_server() -> (Cluster, fake::Server, Clerk) {
     let cluster = Cluster::new();
     let server = cluster.serve().await;
-    let clerk = clerk_of(&[&server]).await;
+    let clerk = clerk_of(&[&server]);
+    (cluster, server, clerk)
+}
+
+#[tokio::test]
+async fn put_append_get_and_delete_work() {
+    let (_cluster, _server, clerk) = with_one_server().await;
     assert_eq!(clerk.get("k").await, Ok(None));
     assert_eq!(clerk.put("k", "").await, Ok(()));
     assert_eq!(clerk.get("k").await, Ok(Some(Bytes::new())), "an empty value is not a missing one");
@@ -29,9 +35,7 @@ async fn put_append_get_and_delete_work() {
 
 #[tokio::test]
 async fn a_large_value_can_be_written_and_read() {
-    let cluster = Cluster::new();
-    let server = cluster.serve().await;
-    let clerk = clerk_of(&[&server]).await;
+    let (_cluster, _server, clerk) = with_one_server().await;
     let value = Bytes::from((0..8 << 20).map(|at: u32| (at % 251) as u8).collect::<Vec<_>>());
     assert_eq!(clerk.put("k", value.clone()).await, Ok(()));
     assert_eq!(clerk.get("k").await, Ok(Some(value)));
@@ -39,9 +43,7 @@ async fn a_large_value_can_be_written_and_read() {
 
 #[tokio::test]
 async fn a_transaction_is_one_request_with_a_reply_per_command() {
-    let cluster = Cluster::new();
-    let server = cluster.serve().await;
-    let clerk = clerk_of(&[&server]).await;
+    let (cluster, _server, clerk) = with_one_server().await;
     let commands: [&[&str]; 5] =
         [&["SET", "k", "a"], &["APPEND", "k", "b"], &["GET", "k"], &["DEL", "k"], &["GET", "k"]];
     let replies = clerk.transaction(&commands).await.expect("executed");
@@ -56,9 +58,7 @@ async fn a_transaction_is_one_request_with_a_reply_per_command() {
 
 #[tokio::test]
 async fn nothing_is_connected_before_the_first_call() {
-    let cluster = Cluster::new();
-    let server = cluster.serve().await;
-    let clerk = clerk_of(&[&server]).await;
+    let (cluster, _server, clerk) = with_one_server().await;
     let early = cluster.wait_until(|| cluster.connections() > 0);
     assert!(tokio::time::timeout(Duration::from_millis(50), early).await.is_err(), "nothing was asked");
     assert_eq!(clerk.get("k").await, Ok(None));
@@ -69,7 +69,7 @@ async fn nothing_is_connected_before_the_first_call() {
 async fn a_write_with_a_lost_reply_is_executed_once() {
     let cluster = Cluster::new();
     let (one, two) = (cluster.serve().await, cluster.serve().await);
-    let clerk = clerk_of(&[&one, &two]).await;
+    let clerk = clerk_of(&[&one, &two]);
     clerk.put("k", "").await.expect("no fault yet");
     for round in 1..=5 {
         cluster.fault(Fault::LoseReply);
@@ -84,7 +84,7 @@ async fn a_write_with_a_lost_reply_is_executed_once() {
 async fn a_refused_call_is_sent_to_another_server() {
     let cluster = Cluster::new();
     let (one, two) = (cluster.serve().await, cluster.serve().await);
-    let clerk = clerk_of(&[&one, &two]).await;
+    let clerk = clerk_of(&[&one, &two]);
     cluster.fault(Fault::Say("NOREPLICAS no majority"));
     cluster.fault(Fault::Say("UNKNOWN timed out"));
     assert_eq!(clerk.put("k", "v").await, Ok(()));
@@ -114,7 +114,7 @@ async fn members_replace_the_given_server() {
     let cluster = Cluster::new();
     let (one, two) = (cluster.serve().await, cluster.serve().await);
     cluster.set_members(&[&one, &two]);
-    let clerk = clerk_of(&[&one]).await;
+    let clerk = clerk_of(&[&one]);
     assert_eq!(clerk.put("k", "v").await, Ok(()));
     one.kill().await;
     assert_eq!(clerk.append("k", "w").await, Ok(2));
@@ -122,9 +122,7 @@ async fn members_replace_the_given_server() {
 
 #[tokio::test]
 async fn concurrent_calls_of_clones_share_one_connection() {
-    let cluster = Cluster::new();
-    let server = cluster.serve().await;
-    let clerk = clerk_of(&[&server]).await;
+    let (cluster, _server, clerk) = with_one_server().await;
     clerk.put("k", "").await.expect("no fault");
     cluster.hold_replies_until(200);
     let appends: Vec<_> = (0..1000)
@@ -217,9 +215,7 @@ async fn a_call_is_abandoned_when_its_future_is_dropped() {
 
 #[tokio::test]
 async fn a_call_after_a_rejected_one_works() {
-    let cluster = Cluster::new();
-    let server = cluster.serve().await;
-    let clerk = clerk_of(&[&server]).await;
+    let (cluster, _server, clerk) = with_one_server().await;
     clerk.put("k", "v").await.expect("no fault yet");
     cluster.fault(Fault::Say("ERR string exceeds maximum allowed size (value-bytes-max)"));
     let error = clerk.put("k", "w").await.expect_err("too long");
@@ -231,7 +227,7 @@ async fn a_call_after_a_rejected_one_works() {
 async fn after_an_invalid_reply_another_server_is_used() {
     let cluster = Cluster::new();
     let (one, two) = (cluster.serve().await, cluster.serve().await);
-    let clerk = clerk_of(&[&one, &two]).await;
+    let clerk = clerk_of(&[&one, &two]);
     clerk.put("k", "v").await.expect("no fault yet");
     cluster.fault(Fault::Garbage);
     assert_eq!(clerk.get("k").await, Ok(Some(Bytes::from("v"))));
@@ -239,9 +235,7 @@ async fn after_an_invalid_reply_another_server_is_used() {
 
 #[tokio::test]
 async fn an_expired_session_is_replaced() {
-    let cluster = Cluster::new();
-    let server = cluster.serve().await;
-    let clerk = clerk_of(&[&server]).await;
+    let (cluster, _server, clerk) = with_one_server().await;
     clerk.put("k", "v").await.expect("no fault");
     cluster.expire_sessions();
     assert_eq!(clerk.append("k", "w").await, Ok(2));
@@ -262,9 +256,7 @@ async fn an_idle_clerk_keeps_its_session_alive() {
 
 #[tokio::test]
 async fn closing_ends_the_session_and_later_calls_are_not_executed() {
-    let cluster = Cluster::new();
-    let server = cluster.serve().await;
-    let clerk = clerk_of(&[&server]).await;
+    let (cluster, _server, clerk) = with_one_server().await;
     let other = clerk.clone();
     clerk.put("k", "v").await.expect("no fault");
     assert_eq!(cluster.sessions(), 1);
@@ -277,9 +269,7 @@ async fn closing_ends_the_session_and_later_calls_are_not_executed() {
 
 #[tokio::test]
 async fn dropping_the_last_clone_ends_the_session() {
-    let cluster = Cluster::new();
-    let server = cluster.serve().await;
-    let clerk = clerk_of(&[&server]).await;
+    let (cluster, _server, clerk) = with_one_server().await;
     clerk.put("k", "v").await.expect("no fault");
     drop(clerk.clone());
     assert_eq!(clerk.get("k").await, Ok(Some(Bytes::from("v"))), "another clone lives");

@@ -7,9 +7,11 @@ use std::time::Duration;
 use pontoon_clerk::machine::Input;
 use pontoon_resp::Reply;
 
-use crate::script::{Listener, Script, options, session_id};
+use crate::script::{Listener, NOTHING, Script, options, session_id};
 
-const NOTHING: [&str; 0] = [];
+fn outcomes_of_call_1(outputs: Vec<String>) -> Vec<String> {
+    outputs.into_iter().filter(|line| line.starts_with("1:")).collect()
+}
 
 #[test]
 fn a_read_needs_no_session_and_nothing_is_sent_earlier() {
@@ -122,15 +124,13 @@ fn an_unsent_or_refused_write_ends_as_not_executed() {
     let mut script = Script::new(options(), 0);
     script.set(&["a", "b", "c"], Listener::Dropping);
     script.write(1, "SET k 1");
-    let told: Vec<String> = script.pass(10_000).into_iter().filter(|line| line.starts_with("1:")).collect();
-    assert_eq!(told, ["1: not executed"]);
+    assert_eq!(outcomes_of_call_1(script.pass(10_000)), ["1: not executed"]);
 
     let mut script = Script::with_session();
     script.write(1, "SET k 1");
     script.error("a", "NOREPLICAS");
     script.kill(&["a", "b", "c"]);
-    let told: Vec<String> = script.pass(10_000).into_iter().filter(|line| line.starts_with("1:")).collect();
-    assert_eq!(told, ["1: not executed"]);
+    assert_eq!(outcomes_of_call_1(script.pass(10_000)), ["1: not executed"]);
 }
 
 #[test]
@@ -144,9 +144,7 @@ fn a_write_that_may_be_executed_ends_as_unknown() {
         let mut script = Script::with_session();
         script.write(1, "SET k 1");
         end(&mut script, "a");
-        let told: Vec<String> =
-            script.pass(10_000).into_iter().filter(|line| line.starts_with("1:")).collect();
-        assert_eq!(told, ["1: unknown"]);
+        assert_eq!(outcomes_of_call_1(script.pass(10_000)), ["1: unknown"]);
     }
 }
 
@@ -159,8 +157,7 @@ fn a_refusal_leaves_an_earlier_attempt_unknown() {
         assert_eq!(script.pass(10), ["b < ONCE 7 2 2 SET k 1"]);
         let mut told = script.error("b", refusal);
         told.extend(script.pass(10_000));
-        let told: Vec<String> = told.into_iter().filter(|line| line.starts_with("1:")).collect();
-        assert_eq!(told, ["1: unknown"], "{refusal}");
+        assert_eq!(outcomes_of_call_1(told), ["1: unknown"], "{refusal}");
     }
 }
 
@@ -320,8 +317,7 @@ fn reads_are_repeated_freely_and_never_unknown() {
     assert_eq!(script.lost("a"), NOTHING);
     assert_eq!(script.pass(10), ["b < GET k"]);
     assert_eq!(script.error("b", "UNKNOWN"), NOTHING);
-    let told: Vec<String> = script.pass(10_000).into_iter().filter(|line| line.starts_with("1:")).collect();
-    assert_eq!(told, ["1: not executed"]);
+    assert_eq!(outcomes_of_call_1(script.pass(10_000)), ["1: not executed"]);
 }
 
 #[test]

@@ -5,9 +5,7 @@ use std::collections::BTreeSet;
 use pontoon_clerk::ClerkOptions;
 use pontoon_resp::Reply;
 
-use crate::script::{Listener, Script, options};
-
-const NOTHING: [&str; 0] = [];
+use crate::script::{Listener, NOTHING, Script, options};
 
 /// The reply to `PONTOON MEMBERS`, with each member's id and client address.
 fn members(members: &[(i64, &str)]) -> Reply {

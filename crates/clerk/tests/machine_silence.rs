@@ -3,9 +3,7 @@
 use pontoon_clerk::{ClerkOptions, machine::Input};
 use pontoon_resp::Reply;
 
-use crate::script::{Listener, Script, options, session_id};
-
-const NOTHING: [&str; 0] = [];
+use crate::script::{Listener, NOTHING, Script, options, session_id};
 
 #[test]
 fn after_a_silence_another_server_gets_the_requests_too() {

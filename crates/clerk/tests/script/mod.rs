@@ -16,6 +16,9 @@ use pontoon_clerk::{
 };
 use pontoon_resp::Reply;
 
+/// The outputs of an event that has none.
+pub const NOTHING: [&str; 0] = [];
+
 /// The reply to `SESSION OPEN`.
 pub fn session_id(sid: u64) -> Reply {
     Reply::Bytes(sid.to_string().into())
