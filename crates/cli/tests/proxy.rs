@@ -292,8 +292,8 @@ fn client_kill_and_shutdown_act_once() {
     let proxy = Proxy::start(&cluster, &[]);
     let [mut victim, mut admin] = [(); 2].map(|()| proxy.connect());
     victim.ask("SUBSCRIBE news");
-    let mut kill = || matches!(admin.ask("CLIENT KILL TYPE pubsub"), Reply::Integer(1..));
-    wait_until("a server has the subscriber", || kill());
+    let kill = || matches!(admin.ask("CLIENT KILL TYPE pubsub"), Reply::Integer(1..));
+    wait_until("a server has the subscriber", kill);
     assert_eq!(victim.receive(), None);
 
     admin.try_call(&["SHUTDOWN"]);
