@@ -4,9 +4,9 @@ use pontoon_kv::{
     Addresses, Applied, CallId, Change, ClusterTime, ConfState, Entry, FolderId, Index, Levels, Machine,
     MemStore, NodeId, Proposal, Proposals, Term,
 };
-use pontoon_replica::{Input, Message, MessageKind, Role, SnapshotMeta};
+use pontoon_replica::{Input, Message, MessageKind, Request, Role, SnapshotMeta};
 
-use crate::script::{Script, config, message};
+use crate::script::{Script, command, config, message};
 
 #[test]
 fn a_change_begins_after_the_previous_one_is_applied() {
@@ -115,4 +115,14 @@ fn repeated_announcements(follower: &mut Script) -> Vec<Change> {
     let mut changes: Vec<Change> = follower.lose_forwarded().into_iter().filter_map(announced).collect();
     changes.dedup();
     changes
+}
+
+/// The leader may still take its proposals for a moment, but sends it no more entries.
+#[test]
+fn a_member_that_has_applied_its_removal_begins_no_pop() {
+    let mut follower = Script::follower();
+    let others = Machine::open(MemStore::new(), Applied::founding([NodeId(2), NodeId(3)])).unwrap();
+    follower.step(Input::Members(others.members().clone()));
+    let outputs = follower.request(1, Request::Take(command("LPOP jobs")));
+    assert_eq!(outputs, ["1: not executed (OutOfService(Removed))"]);
 }

@@ -118,11 +118,14 @@ impl Replica {
         }
     }
 
-    /// Whether this member is leaving and is no longer among the voters. One of the leader's next
-    /// checks removes it.
-    pub(super) fn is_about_to_be_removed(&self) -> bool {
+    /// Whether the leader may stop sending entries to this member at any time: it's leaving and no
+    /// longer votes, or it has applied its own removal.
+    pub(super) fn may_miss_entries(&self) -> bool {
         let node = self.config.node;
-        self.members.get(node).is_some_and(|member| member.leaving) && !self.membership.voters.contains(&node)
+        match self.members.get(node) {
+            Some(member) => member.leaving && !self.membership.voters.contains(&node),
+            None => self.members.has_removed(node),
+        }
     }
 
     /// Copies the membership from raft-rs after a change.

@@ -63,7 +63,7 @@ impl Replica {
                 return self.server_session.push(ticket, Some(write_id), command, bytes, deadline);
             }
             // A removed member gets no more entries, so it wouldn't learn the outcome.
-            Request::Take(_) if self.is_about_to_be_removed() => {
+            Request::Take(_) if self.may_miss_entries() => {
                 let refusal = NotExecuted::OutOfService(Outage::Removed);
                 return self.answers.push((ticket, Answer::NotExecuted(refusal)));
             }
