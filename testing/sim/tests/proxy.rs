@@ -1,7 +1,7 @@
 //! The pauses of a proxy's clients after the faults of the README's table, in virtual time.
 //!
 //! The limits are for the median, because the simulator's connections sometimes stall for seconds.
-//! They are also slower than those of the benchmark, so some limits are above the table's figures.
+//! Those connections are also slower than the benchmark's, so some limits exceed its figures.
 
 use pontoon_proxy::Settings;
 use pontoon_sim::{
