@@ -15,5 +15,6 @@ pub(crate) mod overlay;
 pub mod reaper;
 pub(crate) mod record;
 pub(crate) mod removals;
+pub(crate) mod slots;
 pub(crate) mod subscriptions;
 pub(crate) mod touches;

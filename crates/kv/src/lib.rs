@@ -102,7 +102,6 @@ pub use pontoon_lua::REDIS_VERSION;
 pub use pontoon_resp::Reply;
 pub use redis::{
     event_flags::EventFlags, glob, hyperloglog::hyperloglog_registers, numbers, rdb, reply::CommandError,
-    slot::key_slot,
 };
 pub use store::{
     Applied, ConfState, Reader, Store, StoreError, WriteBatch,

@@ -28,6 +28,7 @@
 #![deny(missing_docs, clippy::missing_errors_doc)]
 #![forbid(unsafe_code)]
 
+pub mod cluster;
 mod encode;
 mod error_code;
 mod frame;

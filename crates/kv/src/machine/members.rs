@@ -8,13 +8,14 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use pontoon_resp::cluster::SlotRange;
 
 use crate::{
     Applied, ClockState, ClusterRecord, ConfState, DecodeError, FeatureLevel, FolderId, Levels, Limits,
     NodeId, Outcome, Reader, Refusal, Reply, StoreError,
     codec::{Decoder, Encoding, put_bytes, put_list, put_varint},
     commands::run_id,
-    data::overlay::Overlay,
+    data::{overlay::Overlay, slots},
     store::{
         layout::{FORMER_MEMBERS, MEMBER, SYSTEM, damaged},
         try_scan,
@@ -58,6 +59,8 @@ pub struct Members {
     pub limits: Limits,
     pub clock: ClockState,
     pub cluster: ClusterRecord,
+    /// The slots that the members' shard owns.
+    pub slots: SlotRange,
     former: FormerMembers,
     list: BTreeMap<NodeId, Member>,
 }
@@ -75,6 +78,7 @@ impl Members {
         let mut members = Members { limits: Limits::load(reader, applied.level)?, ..Members::default() };
         members.clock = ClockState::load(reader)?;
         members.cluster = ClusterRecord::load(reader)?;
+        members.slots = slots::load(reader)?;
         if let Some(record) = reader.get(&[SYSTEM, FORMER_MEMBERS])? {
             members.former =
                 FormerMembers::decode(record).map_err(|error| damaged("the former members", error))?;
@@ -142,6 +146,12 @@ impl Members {
             self.limits.level = level;
         }
         Outcome::Done
+    }
+
+    /// Gives up all other slots, at the end of a split.
+    pub(crate) fn keep_slots(&mut self, slots: SlotRange, state: &mut Overlay<'_>) {
+        self.slots = slots;
+        slots::keep(slots, state);
     }
 
     /// Whether the server with this id was a member and isn't any more.

@@ -54,6 +54,7 @@ pub(crate) const IMPORT: u8 = 0x0e;
 pub(crate) const SUBSCRIBING_SERVERS: u8 = 0x10;
 pub(crate) const SUBSCRIPTIONS: u8 = 0x11;
 pub(crate) const CLAIMS: u8 = 0x12;
+pub(crate) const SLOTS: u8 = 0x13;
 
 /// Length of a head record's store key before the user key.
 const HEAD_PREFIX_BYTES: usize = 1 + 1 + 6;

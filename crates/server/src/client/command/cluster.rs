@@ -6,8 +6,8 @@
 //! gives up.
 
 use bytes::Bytes;
-use pontoon_kv::{Member, NodeId, key_slot, registry::*};
-use pontoon_resp::Reply;
+use pontoon_kv::{Member, NodeId, registry::*};
+use pontoon_resp::{Reply, cluster::Slot};
 
 use super::{
     Reject,
@@ -97,7 +97,7 @@ fn accept(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Rep
 }
 
 fn slot(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
-    check_mode(service).map(|()| Reply::Integer(key_slot(&words[2]).into()))
+    check_mode(service).map(|()| Reply::Integer(Slot::of(&words[2]).number().into()))
 }
 
 fn own_id(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {

@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use pontoon_kv::{Change, ConfState, NodeId, registry::*};
 use pontoon_replica::Input;
-use pontoon_resp::Reply;
+use pontoon_resp::{Reply, cluster::Shards};
 
 use super::{
     Action, Reject,
@@ -27,7 +27,7 @@ const OPERATES: Class = class(&[ADMIN, NOSCRIPT]);
 const SHOWS: Class = class(&[LOADING, STALE, FAST]);
 
 pub(super) const COMMANDS: &[ServerCommand] = &[container("pontoon", PONTOON).summary(
-    "Operates the cluster: PONTOON BACKUP | DOCTOR | HEALTH | ID | MEMBERS | READY | REMOVE | RESET-CLOCK | SLOW | TRANSFER | UPGRADE",
+    "Operates the cluster: PONTOON BACKUP | DOCTOR | HEALTH | ID | MEMBERS | READY | REMOVE | RESET-CLOCK | SHARDS | SLOW | TRANSFER | UPGRADE",
 )];
 
 const PONTOON: &[ServerCommand] = &[
@@ -52,6 +52,8 @@ const PONTOON: &[ServerCommand] = &[
     command("pontoon|reset-clock", 2, OPERATES.and(WRITE), Handler::Action(reset_clock))
         .audited()
         .summary("Sets the cluster's time back to that of the servers' clocks"),
+    command("pontoon|shards", 2, SHOWS, Handler::Reply(shards))
+        .summary("Returns this server's shard, and the first slot and the addresses of each shard"),
     command("pontoon|slow", 2, OPERATES, Handler::Action(slow))
         .summary("Returns the slow requests of all servers and their causes as JSON: use pontoon slow"),
     command("pontoon|transfer", -2, OPERATES, Handler::Reply(transfer))
@@ -125,6 +127,15 @@ fn members(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Re
         ])
     });
     Ok(Reply::Array(rows.collect()))
+}
+
+/// Returns the map of the shards, as far as this server knows it.
+fn shards(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
+    let members = service.core.members();
+    let addresses = members.iter().map(|(_, member)| member.addresses.client.clone());
+    let mut shards = Shards { own: members.slots.shard(), ..Shards::default() };
+    shards.map.insert(shards.own, addresses.filter(|address| !address.is_empty()).collect());
+    Ok(shards.to_reply())
 }
 
 /// Returns a list with this server's address for clients, or an empty one if they shouldn't use it.

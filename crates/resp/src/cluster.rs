@@ -1,0 +1,288 @@
+//! Slots and shards: which servers have a key.
+//!
+//! As in [Redis Cluster], each key belongs to one of 16,384 slots. A **shard** is a group of
+//! servers that owns a range of slots. Shards only split, and never merge. So a shard's first slot
+//! is its name forever, and the set of these names says who owns each slot.
+//!
+//! [Redis Cluster]: https://redis.io/docs/latest/operate/oss_and_stack/reference/cluster-spec/
+
+use std::{collections::BTreeMap, fmt, str::FromStr};
+
+use bytes::Bytes;
+use crc::{CRC_16_XMODEM, Crc, Table};
+
+use crate::{ErrorCode, Reply};
+
+static CRC16: Crc<u16, Table<16>> = Crc::<u16, Table<16>>::new(&CRC_16_XMODEM);
+
+/// The number of a key slot, from 0 to 16,383.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub struct Slot(u16);
+
+/// The name of a shard: its first slot. A cluster that has never split is shard 0.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub struct ShardId(pub Slot);
+
+/// The slots from `first` to `last`, both included. The text is `0-8191`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SlotRange {
+    /// The lowest slot.
+    pub first: Slot,
+    /// The highest slot, not below `first`.
+    pub last: Slot,
+}
+
+/// The shards that somebody knows, with the addresses (`host:port`) of their servers for clients.
+///
+/// Shard 0 is always in the map, so each slot has an owner. A map may lack the newest shards. That
+/// costs a [`Moved`], and never gives a wrong result.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ShardMap(BTreeMap<ShardId, Vec<String>>);
+
+/// The reply to `PONTOON SHARDS`: `[own, [[shard, [address...]]...]]`.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Shards {
+    /// The shard of the server that replies. Its range in `map` is exact.
+    pub own: ShardId,
+    /// All shards that this server knows. A shard's first address is that of its likely leader.
+    pub map: ShardMap,
+}
+
+/// The error `MOVED slot host:port`: the request wasn't executed, because another shard owns its
+/// slot.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Moved {
+    /// The request's slot.
+    pub slot: Slot,
+    /// A server of the shard that owns the slot, or of one from which that shard was split off.
+    pub address: String,
+}
+
+impl Slot {
+    /// The number of slots.
+    pub const COUNT: u16 = 16_384;
+    /// The highest slot.
+    pub const LAST: Slot = Slot(Slot::COUNT - 1);
+
+    /// Returns `None` if no slot has this number.
+    pub fn new(number: impl TryInto<u16>) -> Option<Slot> {
+        number.try_into().ok().filter(|number| *number < Slot::COUNT).map(Slot)
+    }
+
+    /// The slot of a key: CRC16 of the key, or of its `{tag}`, modulo 16,384.
+    #[inline]
+    pub fn of(key: &[u8]) -> Slot {
+        Slot(CRC16.checksum(tag(key).unwrap_or(key)) % Slot::COUNT)
+    }
+
+    /// The slot's number.
+    #[inline]
+    pub const fn number(self) -> u16 {
+        self.0
+    }
+}
+
+/// Text between the first `{` and the next `}`, unless it is empty.
+#[inline]
+fn tag(key: &[u8]) -> Option<&[u8]> {
+    let start = key.iter().position(|byte| *byte == b'{')? + 1;
+    let len = key[start..].iter().position(|byte| *byte == b'}')?;
+    (len > 0).then(|| &key[start..start + len])
+}
+
+impl SlotRange {
+    /// The range of a cluster that has never split.
+    pub const ALL: SlotRange = SlotRange { first: Slot(0), last: Slot::LAST };
+
+    /// Whether the slot is in the range.
+    #[inline]
+    pub fn contains(self, slot: Slot) -> bool {
+        self.first <= slot && slot <= self.last
+    }
+
+    /// The shard that owns this range.
+    pub fn shard(self) -> ShardId {
+        ShardId(self.first)
+    }
+
+    /// The first slot of the upper half. `None`: the range has only one slot.
+    pub fn middle(self) -> Option<Slot> {
+        (self.first < self.last).then(|| Slot((self.first.0 + self.last.0).div_ceil(2)))
+    }
+
+    /// The slots below `at`, and the others. `None`: one of the parts would be empty.
+    pub fn split(self, at: Slot) -> Option<(SlotRange, SlotRange)> {
+        let parts = || (SlotRange { last: Slot(at.0 - 1), ..self }, SlotRange { first: at, ..self });
+        (self.first < at && at <= self.last).then(parts)
+    }
+}
+
+impl Default for SlotRange {
+    fn default() -> SlotRange {
+        SlotRange::ALL
+    }
+}
+
+impl ShardMap {
+    /// The shard that owns a slot, as far as this map knows.
+    pub fn owner(&self, slot: Slot) -> ShardId {
+        self.0.range(..=ShardId(slot)).next_back().map_or_else(ShardId::default, |(shard, _)| *shard)
+    }
+
+    /// The slots from a shard's first one up to the next known shard.
+    pub fn slots(&self, shard: ShardId) -> SlotRange {
+        let next = self.0.range(shard..).map(|(next, _)| *next).find(|next| *next != shard);
+        SlotRange { first: shard.0, last: next.map_or(Slot::LAST, |next| Slot(next.0.0 - 1)) }
+    }
+
+    /// The addresses of a shard's servers. Empty if they're unknown.
+    pub fn servers(&self, shard: ShardId) -> &[String] {
+        self.0.get(&shard).map_or(&[], Vec::as_slice)
+    }
+
+    /// All known shards, in the order of their slots.
+    pub fn shards(&self) -> impl ExactSizeIterator<Item = ShardId> + DoubleEndedIterator {
+        self.0.keys().copied()
+    }
+
+    /// Adds a shard, or replaces its addresses.
+    pub fn insert(&mut self, shard: ShardId, servers: Vec<String>) {
+        self.0.insert(shard, servers);
+    }
+}
+
+impl Default for ShardMap {
+    fn default() -> ShardMap {
+        ShardMap(BTreeMap::from([(ShardId::default(), Vec::new())]))
+    }
+}
+
+impl Shards {
+    /// Creates the reply.
+    pub fn to_reply(&self) -> Reply {
+        let id = |shard: ShardId| Reply::Integer(shard.0.0.into());
+        let row = |(shard, servers): (&ShardId, &Vec<String>)| {
+            let servers = servers.iter().map(|server| Reply::Bytes(Bytes::from(server.clone())));
+            Reply::Array(vec![id(*shard), Reply::Array(servers.collect())])
+        };
+        Reply::Array(vec![id(self.own), Reply::Array(self.map.0.iter().map(row).collect())])
+    }
+
+    /// Reads the reply. `None`: it has another shape. Later versions may append fields.
+    pub fn from_reply(reply: &Reply) -> Option<Shards> {
+        let id = |reply: &Reply| match reply {
+            Reply::Integer(number) => Slot::new(*number).map(ShardId),
+            _ => None,
+        };
+        let address = |reply: &Reply| match reply {
+            Reply::Bytes(address) => String::from_utf8(address.to_vec()).ok(),
+            _ => None,
+        };
+        let [own, rows, ..] = elements(reply)? else { return None };
+        let mut map = ShardMap::default();
+        for row in elements(rows)? {
+            let [shard, servers, ..] = elements(row)? else { return None };
+            map.insert(id(shard)?, elements(servers)?.iter().map(address).collect::<Option<_>>()?);
+        }
+        Some(Shards { own: id(own)?, map })
+    }
+}
+
+fn elements(reply: &Reply) -> Option<&[Reply]> {
+    if let Reply::Array(elements) = reply { Some(elements) } else { None }
+}
+
+impl Moved {
+    /// Reads the text of an error, without the `-`. `None`: it's another error.
+    pub fn parse(text: &str) -> Option<Moved> {
+        let (slot, address) =
+            text.strip_prefix(ErrorCode::Moved.as_str())?.strip_prefix(' ')?.split_once(' ')?;
+        Some(Moved { slot: slot.parse().ok()?, address: address.to_string() })
+    }
+}
+
+impl FromStr for Slot {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Slot, &'static str> {
+        text.parse::<u16>().ok().and_then(Slot::new).ok_or("a slot is a number from 0 to 16383")
+    }
+}
+
+impl FromStr for ShardId {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<ShardId, &'static str> {
+        text.parse().map(ShardId).map_err(|_| "name a shard by its first slot, as `pontoon status` does")
+    }
+}
+
+impl fmt::Display for Slot {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl fmt::Display for ShardId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl fmt::Display for SlotRange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}", self.first, self.last)
+    }
+}
+
+impl fmt::Display for Moved {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {} {}", ErrorCode::Moved, self.slot, self.address)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn key_slots_are_those_of_redis_cluster() {
+        for (key, slot) in [("foo", 12182), ("{user1000}.following", 3443), ("{}foo", 9500)] {
+            assert_eq!(Slot::of(key.as_bytes()), Slot(slot), "{key}");
+        }
+        assert_eq!(Slot::of(b"{user1000}.followers"), Slot::of(b"user1000"));
+    }
+
+    #[test]
+    fn a_split_leaves_no_part_empty() {
+        let (lower, upper) = SlotRange::ALL.split(SlotRange::ALL.middle().unwrap()).unwrap();
+        assert_eq!(format!("{lower} {upper}"), "0-8191 8192-16383");
+        assert_eq!(lower.split(Slot(0)), None);
+        assert_eq!(lower.split(Slot(8192)), None);
+        let (_, single) = lower.split(Slot(8191)).unwrap();
+        assert_eq!(single.middle(), None);
+    }
+
+    #[test]
+    fn each_slot_is_in_the_range_of_its_owner() {
+        let mut map = ShardMap::default();
+        for first in [1, 8192, 16_383] {
+            map.insert(ShardId(Slot(first)), vec![format!("host:{first}")]);
+        }
+        for slot in (0..Slot::COUNT).map(Slot) {
+            let owners: Vec<_> = map.shards().filter(|shard| map.slots(*shard).contains(slot)).collect();
+            assert_eq!(owners, [map.owner(slot)]);
+        }
+        let shards = Shards { own: ShardId(Slot(1)), map };
+        assert_eq!(Shards::from_reply(&shards.to_reply()), Some(shards));
+    }
+
+    #[test]
+    fn a_redirect_is_read_as_it_was_written() {
+        let moved = Moved { slot: Slot(7), address: "[::1]:7001".to_string() };
+        assert_eq!(Moved::parse(&moved.to_string()), Some(moved));
+        for text in ["MOVED", "MOVED 16384 a:1", "MOVEDX 1 a:1", "ERR MOVED 1 a:1"] {
+            assert_eq!(Moved::parse(text), None, "{text}");
+        }
+    }
+}
