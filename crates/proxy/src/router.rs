@@ -260,7 +260,7 @@ impl Router {
                 }
             }
             // `Router::problem` has the reason.
-            Event::Refused(_) => {}
+            Event::Refused(_) | Event::Shards(_) => {}
         }
     }
 

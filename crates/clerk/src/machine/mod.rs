@@ -41,7 +41,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use pontoon_resp::Reply;
+use pontoon_resp::{
+    Reply,
+    cluster::{ShardId, Slot},
+};
 
 use crate::{ClerkError, ClerkOptions};
 use backoff::Backoff;
@@ -59,6 +62,20 @@ pub struct CallId(pub u64);
 /// Identifies a connection. The machine chooses a new id for each connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnectionId(pub u64);
+
+impl ConnectionId {
+    /// Number of the lower bits, which count the connections of one pool.
+    const NUMBER_BITS: u32 = 48;
+
+    fn new(shard: ShardId, number: u64) -> ConnectionId {
+        ConnectionId(u64::from(shard.0.number()) << ConnectionId::NUMBER_BITS | number)
+    }
+
+    /// The shard of the [`Pool`] that has this connection.
+    pub fn shard(self) -> ShardId {
+        ShardId(Slot::new(self.0 >> ConnectionId::NUMBER_BITS).unwrap_or_default())
+    }
+}
 
 /// The command of a call, as words. Clones are cheap.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -101,6 +118,20 @@ pub enum Input {
     /// No more calls follow. After the present calls, the session ends, and [`Output::Closed`]
     /// follows.
     Close,
+}
+
+impl Input {
+    /// The connection that the event is about.
+    pub fn connection(&self) -> Option<ConnectionId> {
+        match self {
+            Input::Connected(connection, _)
+            | Input::Progress(connection)
+            | Input::AuthFailed(connection, _)
+            | Input::Lost(connection, _)
+            | Input::Reply(connection, _) => Some(*connection),
+            Input::Submit { .. } | Input::Abandoned(_) | Input::Tick | Input::Close => None,
+        }
+    }
 }
 
 /// An action that the driver must perform.
@@ -234,7 +265,7 @@ impl ClerkMachine {
                 Event::Reply { connection, request, sent_at, value } => {
                     self.on_reply(connection, request, sent_at, value);
                 }
-                Event::Push(..) => {}
+                Event::Push(..) | Event::Shards(_) => {}
                 Event::Silent(pending) => self.hedge(pending),
                 Event::Lost(pending, reason) => self.on_lost(pending, reason),
                 Event::Refused(error) => self.reject_unsent(&error, |_| true),

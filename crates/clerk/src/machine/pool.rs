@@ -1,35 +1,40 @@
-//! The pool: a verified connection to each server of one cluster.
+//! The pool: a verified connection to each server of one shard.
 //!
 //! - The pool connects to all servers side by side, so a dead address delays no other.
 //! - A connection is *ready* once its server has named the pinned cluster ([`identity`]).
 //! - The pool learns the [`members`] that its options don't name.
+//! - The given servers may belong to any [`shards`] of the cluster.
 //! - A server is *silent* while it owes replies, and no bytes have passed for
 //!   [`ClerkOptions::hedge_after`]. After [`ClerkOptions::silence_max`], its connection closes.
 
 mod identity;
 mod members;
 mod server;
+mod shards;
 
 use std::{collections::VecDeque, time::Duration};
 
-use pontoon_resp::Reply;
+use pontoon_resp::{
+    Reply,
+    cluster::{ShardId, Shards},
+};
 
 use self::{
     identity::Identity,
     members::MemberList,
-    server::{Listing, Pending, Ready, Server, ServerState},
+    server::{Listing, Pending, Question, Ready, Server, ServerState},
 };
 use super::{ConnectionId, Input, Output, Verdict, WireRequest, backoff::Backoff};
 use crate::ClerkOptions;
 
-/// A server that belongs to the pool's cluster.
+/// A server that belongs to the pool's shard.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Endpoint {
     /// `host:port`, as in [`ClerkOptions::servers`] or in the list of members.
     pub name: String,
     /// The IP address and port that the name has led to.
     pub address: String,
-    /// The server's id in its cluster. Several names may lead to the same member.
+    /// The server's id in its shard. Several names may lead to the same member.
     pub member: u64,
 }
 
@@ -56,6 +61,9 @@ pub enum Event<T> {
     Lost(Vec<T>, String),
     /// All given servers refuse this client, with an error such as this one.
     Refused(String),
+    /// A server has sent its map of shards, or refuses to with this error. Pass a map to
+    /// [`Pool::learn`] of all pools.
+    Shards(Result<Shards, String>),
 }
 
 /// The connections of a Clerk or a proxy, without sockets or a clock.
@@ -65,6 +73,7 @@ pub enum Event<T> {
 #[derive(Debug)]
 pub struct Pool<T> {
     options: ClerkOptions,
+    shard: ShardId,
     seed: u64,
     now: Duration,
     backoff: Backoff,
@@ -72,23 +81,27 @@ pub struct Pool<T> {
     servers: Vec<Server<T>>,
     identity: Identity,
     members: MemberList,
+    /// The time of the next question for the map. `None`: nothing suggests a split.
+    ask_for_shards_at: Option<Duration>,
     next_connection: u64,
     events: VecDeque<Event<T>>,
     outputs: Vec<Output>,
 }
 
 impl<T: Copy + PartialEq> Pool<T> {
-    /// Creates a pool without connections. The seed determines the order of the servers, which
-    /// spreads the load, and the exact length of pauses.
+    /// Creates the pool of shard 0, without connections. The seed determines the order of the
+    /// servers, which spreads the load, and the exact length of pauses.
     pub fn new(options: ClerkOptions, seed: u64) -> Pool<T> {
         let given = shuffled(options.servers.clone(), seed);
         Pool {
+            shard: ShardId::default(),
             seed,
             now: Duration::ZERO,
             backoff: Backoff::new(!seed),
             servers: given.into_iter().map(|name| Server::new(name, Listing::Given)).collect(),
             identity: options.cluster_id.clone().map_or(Identity::Unknown, Identity::Pinned),
             members: MemberList::default(),
+            ask_for_shards_at: None,
             next_connection: 1,
             events: VecDeque::new(),
             outputs: Vec::new(),
@@ -125,14 +138,15 @@ impl<T: Copy + PartialEq> Pool<T> {
     }
 
     /// Connects to each server that has neither a connection nor a pause, and asks for the members
-    /// if that's due.
+    /// and the map if that's due.
     pub fn maintain(&mut self) {
         if !self.may_connect() {
             return;
         }
-        for server in &mut self.servers {
+        let is_served = self.usable().next().is_some();
+        for server in self.servers.iter_mut().filter(|server| !(server.is_foreign && is_served)) {
             if matches!(server.state, ServerState::Down { until } if until <= self.now) {
-                let connection = ConnectionId(self.next_connection);
+                let connection = ConnectionId::new(self.shard, self.next_connection);
                 self.next_connection += 1;
                 let timeout_at = self.now + self.options.connect_timeout;
                 server.state = ServerState::Connecting { connection, timeout_at };
@@ -140,11 +154,13 @@ impl<T: Copy + PartialEq> Pool<T> {
             }
         }
         self.ask_for_members();
+        self.send_question_for_shards();
     }
 
-    /// The connections that are ready and not silent, the preferred one first.
+    /// The connections that are ready and not silent, the preferred one first. Servers that wait
+    /// for a split are left out.
     pub fn usable(&self) -> impl Iterator<Item = (ConnectionId, &Endpoint)> {
-        self.servers.iter().filter_map(|server| match &server.state {
+        self.own_servers().filter_map(|server| match &server.state {
             ServerState::Ready(ready) if !ready.is_silent => Some((ready.connection, &server.endpoint)),
             _ => None,
         })
@@ -157,8 +173,7 @@ impl<T: Copy + PartialEq> Pool<T> {
 
     /// Whether all servers are silent.
     pub fn is_silent(&self) -> bool {
-        self.servers
-            .iter()
+        self.own_servers()
             .all(|server| matches!(server.state, ServerState::Ready(Ready { is_silent: true, .. })))
     }
 
@@ -168,7 +183,7 @@ impl<T: Copy + PartialEq> Pool<T> {
     ///
     /// The connection isn't ready.
     pub fn send(&mut self, connection: ConnectionId, id: T, request: WireRequest) {
-        self.transmit(connection, Some(id), request);
+        self.transmit(connection, Question::Owners(id), request);
     }
 
     /// Whether the reply to this request is outstanding: on this connection, or else on any.
@@ -199,7 +214,7 @@ impl<T: Copy + PartialEq> Pool<T> {
 
     /// The name of each server that isn't usable, with the reason.
     pub fn failures(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.servers.iter().filter_map(|server| {
+        self.own_servers().filter_map(|server| {
             let reason = match &server.state {
                 ServerState::Ready(ready) => ready.is_silent.then_some("it is silent")?,
                 _ => server.failure.as_deref()?,
@@ -232,18 +247,24 @@ impl<T: Copy + PartialEq> Pool<T> {
         self.servers.iter().filter_map(wake_at).min()
     }
 
+    /// All servers except those that are known to serve no data of this shard.
+    fn own_servers(&self) -> impl Iterator<Item = &Server<T>> {
+        let is_own =
+            |server: &&Server<T>| !server.is_foreign && !self.members.is_for_split(server.endpoint.member);
+        self.servers.iter().filter(is_own)
+    }
+
     /// Finds the server of a connection, unless the connection was given up.
     fn position(&self, connection: ConnectionId) -> Option<usize> {
         self.servers.iter().position(|server| server.connection() == Some(connection))
     }
 
-    /// `id` is `None` for the pool's own question about the members.
-    fn transmit(&mut self, connection: ConnectionId, id: Option<T>, request: WireRequest) {
+    fn transmit(&mut self, connection: ConnectionId, question: Question<T>, request: WireRequest) {
         let state = self.position(connection).map(|at| &mut self.servers[at].state);
         let Some(ServerState::Ready(ready)) = state else {
             panic!("connection {} isn't ready", connection.0)
         };
-        ready.pending.push_back(Pending { id, sent_at: self.now });
+        ready.pending.push_back(Pending { question, sent_at: self.now });
         self.outputs.push(Output::Send { connection, request });
     }
 
@@ -252,6 +273,7 @@ impl<T: Copy + PartialEq> Pool<T> {
         server.on_bytes(self.now);
         let pending = match &mut server.state {
             ServerState::Connecting { .. } => return self.on_identity(at, connection, value),
+            ServerState::Foreign { .. } => return self.on_foreign_shards(at, value),
             ServerState::Ready(_) if let Reply::Push(elements) = value => {
                 return self.events.push_back(Event::Push(connection, elements));
             }
@@ -259,11 +281,12 @@ impl<T: Copy + PartialEq> Pool<T> {
             ServerState::Identified { .. } | ServerState::Down { .. } => None,
         };
         match pending {
-            Some(Pending { id: Some(request), sent_at }) => {
+            Some(Pending { question: Question::Owners(request), sent_at }) => {
                 server.failures = 0;
                 self.events.push_back(Event::Reply { connection, request, sent_at, value });
             }
-            Some(Pending { id: None, .. }) => self.on_members(&value),
+            Some(Pending { question: Question::Members, .. }) => self.on_members(&value),
+            Some(Pending { question: Question::Shards, .. }) => self.on_shards(value),
             None => self.disconnect(at, "it sent a reply without a request".to_string()),
         }
     }
@@ -313,7 +336,9 @@ impl<T: Copy + PartialEq> Pool<T> {
     fn on_failure(&mut self, at: usize, reason: String) {
         let mut server = self.servers.remove(at);
         let pending = server.pending().collect();
-        self.events.push_back(Event::Lost(pending, format!("{}: {reason}", server.endpoint.name)));
+        if !server.is_foreign {
+            self.events.push_back(Event::Lost(pending, format!("{}: {reason}", server.endpoint.name)));
+        }
         if matches!(server.state, ServerState::Ready(_)) {
             self.members.ask_again(self.now);
         }

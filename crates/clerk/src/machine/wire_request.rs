@@ -33,9 +33,11 @@ pub enum WireRequest {
         /// The session's id.
         sid: u64,
     },
-    /// Asks for the servers of the cluster.
+    /// Asks for the servers of the shard.
     Members,
-    /// Asks for the id of the cluster, and for that of the server in it.
+    /// Asks for the map of all shards.
+    Shards,
+    /// Asks for the id of the cluster, the server's id in its shard, and that shard's slots.
     Identify,
 }
 
@@ -57,6 +59,7 @@ impl WireRequest {
             }
             WireRequest::CloseSession { sid } => encode_request(&["SESSION", "CLOSE", &sid.to_string()], out),
             WireRequest::Members => encode_request(&["PONTOON", "MEMBERS"], out),
+            WireRequest::Shards => encode_request(&["PONTOON", "SHARDS"], out),
             WireRequest::Identify => encode_request(&["PONTOON", "ID"], out),
         }
     }

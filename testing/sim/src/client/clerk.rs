@@ -183,7 +183,9 @@ fn request(sent: &WireRequest) -> Request {
         WireRequest::OpenSession => Request::OpenSession { random: 0 },
         WireRequest::KeepAlive { sid } => Request::KeepAliveSession(SessionId(*sid)),
         WireRequest::CloseSession { sid } => Request::CloseSession(SessionId(*sid)),
-        WireRequest::Members | WireRequest::Identify => unreachable!("no server gets {sent:?}"),
+        WireRequest::Members | WireRequest::Shards | WireRequest::Identify => {
+            unreachable!("no server gets {sent:?}")
+        }
     }
 }
 

@@ -4,7 +4,10 @@
 //! Unless the options name the id, the pool waits until each given server has answered or failed.
 //! If the answers differ, it never serves: asking again could pin whichever cluster is up then.
 
-use pontoon_resp::Reply;
+use pontoon_resp::{
+    Reply,
+    cluster::{Slot, SlotRange},
+};
 use tracing::{error, warn};
 
 use super::{Pool, server::ServerState};
@@ -40,11 +43,11 @@ impl<T: Copy + PartialEq> Pool<T> {
 
     /// Handles the reply to `PONTOON ID`.
     pub(super) fn on_identity(&mut self, at: usize, connection: ConnectionId, reply: Reply) {
-        let (cluster, member) = match Verdict::of(reply) {
+        let (cluster, member, slots) = match Verdict::of(reply) {
             Verdict::Result(Reply::Array(ref ids))
-                if let [Reply::Bytes(cluster), Reply::Integer(member)] = &ids[..] =>
+                if let [Reply::Bytes(cluster), Reply::Integer(member), ..] = &ids[..] =>
             {
-                (String::from_utf8_lossy(cluster).into_owned(), member.cast_unsigned())
+                (String::from_utf8_lossy(cluster).into_owned(), member.cast_unsigned(), slots_in_id(ids))
             }
             Verdict::Result(Reply::Array(ids)) if ids.first() == Some(&Reply::Nil) => {
                 return self
@@ -61,10 +64,7 @@ impl<T: Copy + PartialEq> Pool<T> {
         let server = &mut self.servers[at];
         server.endpoint.member = member;
         match &self.identity {
-            Identity::Pinned(id) if *id == cluster => {
-                server.on_verified(connection, self.now);
-                self.members.ask_again(self.now);
-            }
+            Identity::Pinned(id) if *id == cluster => self.on_slots(at, connection, slots),
             Identity::Pinned(id) => {
                 let reason = format!(
                     "it belongs to cluster {cluster}, not to {id}; after a restore or a recovery, restart this client"
@@ -75,7 +75,7 @@ impl<T: Copy + PartialEq> Pool<T> {
                 self.disconnect(at, reason);
             }
             Identity::Unknown | Identity::Disputed(_) => {
-                server.state = ServerState::Identified { connection, cluster }
+                server.state = ServerState::Identified { connection, cluster, slots }
             }
         }
     }
@@ -92,10 +92,9 @@ impl<T: Copy + PartialEq> Pool<T> {
             return self.dispute_answers();
         }
         self.identity = Identity::Pinned(first.to_string());
-        self.members.ask_again(self.now);
-        for server in &mut self.servers {
-            if let ServerState::Identified { connection, .. } = server.state {
-                server.on_verified(connection, self.now);
+        for at in 0..self.servers.len() {
+            if let ServerState::Identified { connection, slots, .. } = self.servers[at].state {
+                self.on_slots(at, connection, slots);
             }
         }
     }
@@ -122,4 +121,11 @@ impl<T: Copy + PartialEq> Pool<T> {
             _ => None,
         })
     }
+}
+
+/// Reads the slots of the server's shard in the reply to `PONTOON ID`, which is
+/// `[cluster, member, first slot, last slot]`. A server that names none has all.
+pub(crate) fn slots_in_id(ids: &[Reply]) -> SlotRange {
+    let slot = |at: usize| if let Some(Reply::Integer(slot)) = ids.get(at) { Slot::new(*slot) } else { None };
+    SlotRange { first: slot(2).unwrap_or_default(), last: slot(3).unwrap_or(Slot::LAST) }
 }

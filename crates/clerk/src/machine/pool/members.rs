@@ -9,13 +9,13 @@ use pontoon_resp::Reply;
 
 use super::{
     Pool,
-    server::{Listing, Server},
+    server::{Listing, Question, Server},
     shuffled,
 };
 use crate::{machine::WireRequest, options::is_address};
 
 /// Interval at which a pool in use asks for the members.
-const INTERVAL: Duration = Duration::from_secs(5);
+pub(super) const INTERVAL: Duration = Duration::from_secs(5);
 
 /// The interval while a member's address is missing, as in a new cluster.
 const INTERVAL_MIN: Duration = Duration::from_millis(200);
@@ -29,16 +29,30 @@ pub(super) struct MemberList {
     newest: i64,
     /// The length of the latest list with that id.
     len: Option<usize>,
+    /// The ids of the servers in that list that wait for a split. They don't count as members.
+    for_split: Vec<u64>,
+}
+
+/// A row of the reply to `PONTOON MEMBERS`.
+struct Row {
+    id: i64,
+    is_for_split: bool,
+    /// The address for clients. A founder has none until it has announced one.
+    name: Option<String>,
 }
 
 impl MemberList {
     pub(super) fn ask_again(&mut self, now: Duration) {
         self.ask_at = Some(now);
     }
+
+    pub(super) fn is_for_split(&self, member: u64) -> bool {
+        self.for_split.contains(&member)
+    }
 }
 
 impl<T: Copy + PartialEq> Pool<T> {
-    /// The number of the cluster's members. `None`: no server has listed them.
+    /// The number of the shard's members. `None`: no server has listed them.
     pub fn members(&self) -> Option<usize> {
         self.members.len
     }
@@ -49,16 +63,16 @@ impl<T: Copy + PartialEq> Pool<T> {
         }
         let Some((connection, _)) = self.usable().next() else { return };
         self.members.ask_at = None;
-        self.transmit(connection, None, WireRequest::Members);
+        self.transmit(connection, Question::Members, WireRequest::Members);
     }
 
     /// Adds the members that aren't known yet, and forgets learned servers that have left.
     pub(super) fn on_members(&mut self, reply: &Reply) {
         // After an error, the user may get the right later.
         self.members.ask_at = Some(self.now + INTERVAL);
-        let members = parse(reply);
-        let Some(newest) = members.iter().map(|(id, _)| *id).max() else { return };
-        let names: Vec<String> = members.iter().filter_map(|(_, name)| name.clone()).collect();
+        let (for_split, members): (Vec<Row>, Vec<Row>) = parse(reply).partition(|row| row.is_for_split);
+        let Some(newest) = members.iter().map(|row| row.id).max() else { return };
+        let names: Vec<String> = members.iter().filter_map(|row| row.name.clone()).collect();
         if names.len() < members.len() {
             self.members.ask_at = Some(self.now + INTERVAL_MIN);
         }
@@ -68,6 +82,15 @@ impl<T: Copy + PartialEq> Pool<T> {
         if is_current {
             self.members.newest = newest;
             self.members.len = Some(members.len());
+            self.members.for_split = for_split.iter().map(|row| row.id.cast_unsigned()).collect();
+        }
+        self.list(names, is_current);
+    }
+
+    /// Adds the servers with these names. If the list is current, other learned servers have left.
+    pub(super) fn list(&mut self, names: Vec<String>, is_current: bool) {
+        for server in self.servers.iter_mut().filter(|server| names.contains(&server.endpoint.name)) {
+            server.is_foreign = false;
         }
         for server in self.servers.iter_mut().filter(|server| server.listing != Listing::Given) {
             if names.contains(&server.endpoint.name) {
@@ -86,14 +109,15 @@ impl<T: Copy + PartialEq> Pool<T> {
     }
 }
 
-/// Reads the id and the client address of each member in the reply to `PONTOON MEMBERS`. A
-/// founder has no address until it has announced one.
-fn parse(reply: &Reply) -> Vec<(i64, Option<String>)> {
-    let Reply::Array(rows) = reply else { return Vec::new() };
-    let member = |row: &Reply| {
+fn parse(reply: &Reply) -> impl Iterator<Item = Row> {
+    let rows = if let Reply::Array(rows) = reply { &rows[..] } else { &[] };
+    rows.iter().filter_map(|row| {
         let Reply::Array(row) = row else { return None };
-        let [Reply::Integer(id), _, Reply::Bytes(address), ..] = &row[..] else { return None };
-        Some((*id, std::str::from_utf8(address).ok().filter(|address| is_address(address)).map(String::from)))
-    };
-    rows.iter().filter_map(member).collect()
+        let [Reply::Integer(id), role, Reply::Bytes(address), ..] = &row[..] else { return None };
+        Some(Row {
+            id: *id,
+            is_for_split: matches!(role, Reply::Bytes(role) if role == "for-split"),
+            name: std::str::from_utf8(address).ok().filter(|address| is_address(address)).map(String::from),
+        })
+    })
 }

@@ -2,6 +2,8 @@
 
 use std::{collections::VecDeque, time::Duration};
 
+use pontoon_resp::cluster::SlotRange;
+
 use super::Endpoint;
 use crate::{ClerkOptions, machine::ConnectionId};
 
@@ -10,6 +12,8 @@ pub(super) struct Server<T> {
     /// The address and the member are those of the latest connection.
     pub(super) endpoint: Endpoint,
     pub(super) listing: Listing,
+    /// Whether the latest connection has led to another shard.
+    pub(super) is_foreign: bool,
     pub(super) state: ServerState<T>,
     /// Number of failures since the last reply.
     pub(super) failures: u32,
@@ -45,6 +49,12 @@ pub(super) enum ServerState<T> {
     Identified {
         connection: ConnectionId,
         cluster: String,
+        slots: SlotRange,
+    },
+    /// The server belongs to another shard. The connection ends when it has sent its map.
+    Foreign {
+        connection: ConnectionId,
+        timeout_at: Duration,
     },
     Ready(Ready<T>),
 }
@@ -61,9 +71,16 @@ pub(super) struct Ready<T> {
 
 #[derive(Debug)]
 pub(super) struct Pending<T> {
-    /// `None`: the pool itself has asked for the members.
-    pub(super) id: Option<T>,
+    pub(super) question: Question<T>,
     pub(super) sent_at: Duration,
+}
+
+/// A request of the pool's owner, or of the pool itself.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Question<T> {
+    Owners(T),
+    Members,
+    Shards,
 }
 
 impl<T: Copy> Server<T> {
@@ -71,6 +88,7 @@ impl<T: Copy> Server<T> {
         Server {
             endpoint: Endpoint { name, ..Endpoint::default() },
             listing,
+            is_foreign: false,
             state: ServerState::Down { until: Duration::ZERO },
             failures: 0,
             failure: None,
@@ -83,19 +101,29 @@ impl<T: Copy> Server<T> {
             ServerState::Down { .. } => None,
             ServerState::Connecting { connection, .. }
             | ServerState::Identified { connection, .. }
+            | ServerState::Foreign { connection, .. }
             | ServerState::Ready(Ready { connection, .. }) => Some(connection),
         }
     }
 
     /// The requests of the pool's owner that have no reply, oldest first.
     pub(super) fn pending(&self) -> impl Iterator<Item = T> {
+        self.questions().filter_map(|question| match question {
+            Question::Owners(id) => Some(id),
+            Question::Members | Question::Shards => None,
+        })
+    }
+
+    /// All requests that have no reply, oldest first.
+    pub(super) fn questions(&self) -> impl Iterator<Item = Question<T>> {
         let pending = if let ServerState::Ready(ready) = &self.state { Some(&ready.pending) } else { None };
-        pending.into_iter().flatten().filter_map(|pending| pending.id)
+        pending.into_iter().flatten().map(|pending| pending.question)
     }
 
     pub(super) fn on_verified(&mut self, connection: ConnectionId, now: Duration) {
         let ready = Ready { connection, pending: VecDeque::new(), heard_at: now, is_silent: false };
         self.state = ServerState::Ready(ready);
+        self.is_foreign = false;
         self.failure = None;
         self.refusal = None;
     }
@@ -112,7 +140,9 @@ impl<T: Copy> Server<T> {
     pub(super) fn timeout_at(&self, options: &ClerkOptions) -> Option<Duration> {
         match &self.state {
             ServerState::Down { .. } | ServerState::Identified { .. } => None,
-            ServerState::Connecting { timeout_at, .. } => Some(*timeout_at),
+            ServerState::Connecting { timeout_at, .. } | ServerState::Foreign { timeout_at, .. } => {
+                Some(*timeout_at)
+            }
             ServerState::Ready(ready) => {
                 let silent_since = ready.heard_at.max(ready.pending.front()?.sent_at);
                 let limit = if ready.is_silent { options.silence_max } else { options.hedge_after };

@@ -1,0 +1,102 @@
+//! The pool's shard, and the map of all shards.
+//!
+//! A client has one pool for each shard, and all get the same given servers. A **foreign** server
+//! belongs to another shard. The pool asks it for the map, which names the pool's own servers, and
+//! disconnects. It asks again only while it has no usable server.
+//!
+//! A pool never asks for the map until something suggests a split. So the clients of a single shard
+//! don't need the right to do so.
+
+use pontoon_resp::{
+    Reply,
+    cluster::{ShardId, Shards, SlotRange},
+};
+
+use super::{
+    Event, Pool,
+    members::INTERVAL,
+    server::{Question, ServerState},
+};
+use crate::{
+    ClerkOptions,
+    machine::{ConnectionId, Output, WireRequest},
+    options::is_address,
+};
+
+impl<T: Copy + PartialEq> Pool<T> {
+    /// Creates the pool of another shard of the same cluster, without connections.
+    pub fn for_shard(&self, shard: ShardId) -> Pool<T> {
+        let options =
+            ClerkOptions { cluster_id: self.cluster_id().map(String::from), ..self.options.clone() };
+        Pool { shard, now: self.now, ..Pool::new(options, self.seed) }
+    }
+
+    /// The shard whose servers the pool uses.
+    pub fn shard(&self) -> ShardId {
+        self.shard
+    }
+
+    /// Makes the next [`maintain`](Pool::maintain) ask for the map, unless a question is in flight.
+    /// [`Event::Shards`] has the answer, which may be older than this call.
+    pub fn ask_for_shards(&mut self) {
+        self.ask_for_shards_at = Some(self.now);
+    }
+
+    /// Takes the addresses of this pool's shard from a map, unless the pool has better ones.
+    pub fn learn(&mut self, shards: &Shards) {
+        let knows_members = self.members().is_some();
+        if knows_members && self.usable().next().is_some() {
+            return;
+        }
+        let names = shards.map.servers(self.shard).iter().filter(|name| is_address(name));
+        self.list(names.cloned().collect(), shards.own == self.shard && !knows_members);
+    }
+
+    /// Handles a new connection to a server of the pinned cluster, whose shard has these slots.
+    pub(super) fn on_slots(&mut self, at: usize, connection: ConnectionId, slots: SlotRange) {
+        let server = &mut self.servers[at];
+        if slots.shard() != self.shard {
+            server.is_foreign = true;
+            server.state =
+                ServerState::Foreign { connection, timeout_at: self.now + self.options.connect_timeout };
+            return self.outputs.push(Output::Send { connection, request: WireRequest::Shards });
+        }
+        server.on_verified(connection, self.now);
+        self.members.ask_again(self.now);
+        if slots != SlotRange::ALL {
+            self.ask_for_shards_at.get_or_insert(self.now);
+        }
+    }
+
+    pub(super) fn send_question_for_shards(&mut self) {
+        if self.ask_for_shards_at.is_none_or(|at| at > self.now) {
+            return;
+        }
+        let Some((connection, _)) = self.usable().next() else { return };
+        let at = self.position(connection).expect("a usable connection has a server");
+        if self.servers[at].questions().all(|question| question != Question::Shards) {
+            self.transmit(connection, Question::Shards, WireRequest::Shards);
+        }
+    }
+
+    pub(super) fn on_shards(&mut self, reply: Reply) {
+        let shards = parse(reply);
+        let is_single = shards.as_ref().is_ok_and(|shards| shards.map.shards().len() == 1);
+        self.ask_for_shards_at = (!is_single).then(|| self.now + INTERVAL);
+        self.events.push_back(Event::Shards(shards));
+    }
+
+    pub(super) fn on_foreign_shards(&mut self, at: usize, reply: Reply) {
+        self.events.push_back(Event::Shards(parse(reply)));
+        self.disconnect(at, "it belongs to another shard".to_string());
+    }
+}
+
+fn parse(reply: Reply) -> Result<Shards, String> {
+    match reply {
+        Reply::Error(error) => Err(error.into_owned()),
+        reply => {
+            Shards::from_reply(&reply).ok_or_else(|| "ERR the reply to PONTOON SHARDS is malformed".into())
+        }
+    }
+}
