@@ -6,3 +6,4 @@ pub mod import;
 pub mod info;
 pub mod pin;
 pub mod servers;
+pub mod shards;

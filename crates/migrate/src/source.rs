@@ -76,7 +76,11 @@ impl Source {
         let tls = has_tls.then(|| tls_config(args)).transpose()?;
         Ok(Source {
             address,
-            access: Access { login: password.map(|password| Login { user, password }), tls, pin: None },
+            access: Access {
+                login: password.map(|password| Login { user, password }),
+                tls,
+                ..Access::default()
+            },
         })
     }
 

@@ -93,7 +93,7 @@ async fn the_acl_log_remembers_the_latest_128_refusals() {
 async fn the_ids_need_no_login_and_no_core() {
     let mut settings = settings();
     settings.password = Some("sesame".to_string());
-    let reply = format!("*2\r\n$-1\r\n:{}\r\n", settings.node);
+    let reply = format!("*4\r\n$-1\r\n:{}\r\n:0\r\n:16383\r\n", settings.node);
     let server = Server::with(settings, 16).await;
     server.connect().await.ask(&["PONTOON", "ID"], &reply).await;
     server.assert_nothing_submitted();

@@ -2,6 +2,7 @@
 
 use std::{fs, path::Path, sync::Arc};
 
+use pontoon_resp::cluster::ShardId;
 use pontoon_wire::tls;
 use rustls::ClientConfig;
 
@@ -16,6 +17,8 @@ pub struct Access {
     pub tls: Option<Arc<ClientConfig>>,
     /// `None`: connections may lead to any cluster.
     pub pin: Option<Arc<Pin>>,
+    /// `None`: connections may lead to any shard of the pinned cluster.
+    pub shard: Option<ShardId>,
 }
 
 impl Access {
@@ -55,7 +58,7 @@ impl ClientArgs {
         let tls = authorities.map(|authorities| tls::client_config(authorities, own)).transpose();
         let login = self.password.password().map(|password| Login { user: self.user.clone(), password });
         let pin = self.cluster_id.map(|id| Arc::new(Pin::new(Some(id))));
-        Ok(Access { login, tls: tls.map_err(Failure::new)?, pin })
+        Ok(Access { login, tls: tls.map_err(Failure::new)?, pin, shard: None })
     }
 }
 

@@ -10,7 +10,10 @@ use std::{
 
 use bytes::BytesMut;
 use pontoon_kv::ClusterId;
-use pontoon_resp::{ErrorCode, Reply, ReplyLimits, ReplyParser};
+use pontoon_resp::{
+    ErrorCode, Reply, ReplyLimits, ReplyParser,
+    cluster::{ShardId, Slot, SlotRange},
+};
 use pontoon_wire::{REOPEN_TIME, tls};
 use rustls::{ClientConfig, ClientConnection};
 
@@ -38,6 +41,8 @@ pub enum ConnectionError {
     NotPontoon(String),
     #[error("it belongs to the cluster {found}, and not to {pinned}")]
     OtherCluster { found: ClusterId, pinned: ClusterId },
+    #[error("it belongs to shard {found}, and not to shard {wanted}")]
+    OtherShard { found: ShardId, wanted: ShardId },
     #[error("it doesn't know its cluster yet, because it's new or has found no leader")]
     NoClusterId,
     /// The source of a migration has refused the login. The text includes advice.
@@ -51,6 +56,40 @@ pub enum ConnectionError {
 impl ConnectionError {
     pub fn is_not_listening(&self) -> bool {
         matches!(self, ConnectionError::NotListening)
+    }
+}
+
+/// The reply to `PONTOON ID`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Identity {
+    /// `None`: the server doesn't know its cluster yet.
+    pub cluster: Option<ClusterId>,
+    /// The slots of the server's shard.
+    pub slots: SlotRange,
+}
+
+impl Identity {
+    pub fn from_reply(reply: Reply) -> Result<Identity, ConnectionError> {
+        let not_pontoon =
+            || ConnectionError::NotPontoon("it has no cluster id: correct --servers".to_string());
+        match reply {
+            Reply::Array(ids) => Identity::from_ids(&ids).ok_or_else(not_pontoon),
+            // For example, the server has too many clients, or needs TLS.
+            Reply::Error(error) if !ErrorCode::UnknownCommand.begins(&error) => {
+                Err(ConnectionError::Refused(error.into_owned()))
+            }
+            _ => Err(not_pontoon()),
+        }
+    }
+
+    fn from_ids(ids: &[Reply]) -> Option<Identity> {
+        let [cluster, _, Reply::Integer(first), Reply::Integer(last), ..] = ids else { return None };
+        let cluster = match cluster {
+            Reply::Nil => None,
+            Reply::Bytes(id) => Some(String::from_utf8_lossy(id).parse().ok()?),
+            _ => return None,
+        };
+        Some(Identity { cluster, slots: SlotRange { first: Slot::new(*first)?, last: Slot::new(*last)? } })
     }
 }
 
@@ -109,7 +148,11 @@ impl Connection {
                     let mut connection =
                         Connection { remote, stream, tls, parser, received: BytesMut::new() };
                     if let Some(pin) = &access.pin {
-                        pin.check(address, connection.cluster_id(deadline)?)?;
+                        let Identity { cluster, slots } = connection.identity(deadline)?;
+                        pin.check(address, cluster)?;
+                        if let Some(wanted) = access.shard.filter(|wanted| *wanted != slots.shard()) {
+                            return Err(ConnectionError::OtherShard { found: slots.shard(), wanted });
+                        }
                     }
                     connection.authenticate(access.login.as_ref(), deadline)?;
                     return Ok(connection);
@@ -135,28 +178,14 @@ impl Connection {
                 return Err(ConnectionError::NoClusterId);
             }
             thread::sleep(PAUSE);
-            pin.check(address, self.cluster_id(deadline)?)?;
+            pin.check(address, self.identity(deadline)?.cluster)?;
         }
         Ok(self)
     }
 
-    /// Asks for the id of the server's cluster. `None`: the server doesn't know it yet.
-    pub fn cluster_id(&mut self, deadline: Instant) -> Result<Option<ClusterId>, ConnectionError> {
-        let not_pontoon =
-            || ConnectionError::NotPontoon("it has no cluster id: correct --servers".to_string());
-        match self.call(&["PONTOON", "ID"], deadline)? {
-            Reply::Array(ids) => match ids.first() {
-                Some(Reply::Nil) => Ok(None),
-                Some(Reply::Bytes(id)) => {
-                    String::from_utf8_lossy(id).parse().map(Some).map_err(|_| not_pontoon())
-                }
-                _ => Err(not_pontoon()),
-            },
-            Reply::Error(error) if ErrorCode::UnknownCommand.begins(&error) => Err(not_pontoon()),
-            // For example, the server has too many clients, or needs TLS.
-            Reply::Error(error) => Err(ConnectionError::Refused(error.into_owned())),
-            _ => Err(not_pontoon()),
-        }
+    /// Asks for the server's cluster and shard.
+    pub fn identity(&mut self, deadline: Instant) -> Result<Identity, ConnectionError> {
+        Identity::from_reply(self.call(&["PONTOON", "ID"], deadline)?)
     }
 
     fn authenticate(&mut self, login: Option<&Login>, deadline: Instant) -> Result<(), ConnectionError> {

@@ -45,11 +45,11 @@ impl Pin {
         }
         let anonymous = &Access { tls: access.tls.clone(), ..Access::default() };
         let deadline = Instant::now() + SURVEY_TIMEOUT;
-        let ask = |server: &str| Connection::open(server, anonymous, deadline)?.cluster_id(deadline);
+        let ask = |server: &str| Connection::open(server, anonymous, deadline)?.identity(deadline);
         let ids: Vec<(&String, ClusterId)> = thread::scope(|scope| {
             let asked: Vec<_> = servers.iter().map(|server| scope.spawn(move || ask(server))).collect();
             let answers = asked.into_iter().map(|answer| answer.join().expect("asking does not panic"));
-            servers.iter().zip(answers).filter_map(|(server, id)| Some((server, id.ok()??))).collect()
+            servers.iter().zip(answers).filter_map(|(server, id)| Some((server, id.ok()?.cluster?))).collect()
         });
         let Some((server, id)) = ids.first() else { return Ok(Pin::new(None)) };
         match ids.iter().find(|(_, other)| other != id) {

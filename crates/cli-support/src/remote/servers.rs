@@ -7,6 +7,7 @@ use pontoon_resp::{ErrorCode, Reply};
 use super::{
     access::Access,
     connection::{Connection, ConnectionError, DEAD_AFTER, while_refused},
+    shards::Shard,
 };
 use crate::{login::with_advice, terminal::failure::Failure};
 
@@ -23,7 +24,8 @@ pub struct Servers {
     pub access: Access,
     /// The addresses that have given the latest command no reply.
     failed: Vec<String>,
-    connection: Option<Connection>,
+    /// The server that has answered last.
+    connection: Option<(String, Connection)>,
 }
 
 /// The time that a server has for its reply.
@@ -49,6 +51,22 @@ impl Servers {
         Servers { addresses: access.live_first(addresses), access, failed: Vec::new(), connection: None }
     }
 
+    /// The servers of one shard.
+    pub fn of(shard: &Shard) -> Servers {
+        Servers::new(shard.servers.clone(), shard.access.clone())
+    }
+
+    /// The address of the server that has answered the latest command.
+    pub fn answering(&self) -> Option<&str> {
+        self.connection.as_ref().map(|(address, _)| &**address)
+    }
+
+    /// All addresses. Those that have just given no reply come last.
+    pub fn into_addresses(mut self) -> Vec<String> {
+        self.addresses.sort_by_key(|address| self.failed.contains(address));
+        self.addresses
+    }
+
     /// The addresses, without those that have just given no reply.
     pub fn promising(&self) -> Vec<String> {
         self.addresses.iter().filter(|address| !self.failed.contains(address)).cloned().collect()
@@ -69,17 +87,18 @@ impl Servers {
     ) -> Result<Reply, Unanswered> {
         let (mut failure, mut is_refused) = (None, Instant::now() + ATTEMPT_TIME_MIN < deadline);
         self.failed.clear();
-        let known = self.connection.take().map(Ok);
-        let servers: Vec<_> = known.into_iter().chain(self.addresses.iter().map(Err)).collect();
-        for (left, server) in (1..=servers.len() as u32).rev().zip(servers) {
+        let known = self.connection.take().map(|(address, connection)| (address, Some(connection)));
+        let others = self.addresses.iter().map(|address| (address.clone(), None));
+        let servers: Vec<_> = known.into_iter().chain(others).collect();
+        for (left, (address, known)) in (1..=servers.len() as u32).rev().zip(servers) {
             let now = Instant::now();
             // A server that hangs must leave time for the others.
             let share_end = now + deadline.saturating_duration_since(now) / left;
             let is_last_resort = patience == Patience::Request && left == 1;
             let alive_by = if is_last_resort { share_end } else { share_end.min(now + DEAD_AFTER) };
-            let address = server.as_ref().err().copied();
-            let connection = server.or_else(|address| {
-                let opened = Connection::open(address, &self.access, alive_by);
+            let is_new = known.is_none();
+            let connection = known.map(Ok).unwrap_or_else(|| {
+                let opened = Connection::open(&address, &self.access, alive_by);
                 is_refused &= opened.as_ref().is_err_and(ConnectionError::is_not_listening);
                 opened
             });
@@ -96,18 +115,21 @@ impl Servers {
                     }
                 }
                 Ok((reply, connection)) => {
-                    self.connection = Some(connection);
+                    self.connection = Some((address, connection));
                     return Ok(reply);
                 }
                 Err(error) => {
-                    self.failed.extend(address.cloned());
+                    self.failed.extend(is_new.then_some(address));
                     failure.get_or_insert_with(|| {
                         Failure::new(format_args!("no server answers: {error}; name others with --servers"))
                     });
                 }
             }
         }
-        let failure = failure.unwrap_or_else(|| Failure::new("no server is given: set --servers"));
+        let failure = failure.unwrap_or_else(|| match self.access.shard {
+            Some(_) => Failure::new("no server's address is known: name one with `pontoon meet`"),
+            None => Failure::new("no server is given: set --servers"),
+        });
         Err(Unanswered { failure, is_refused })
     }
 }

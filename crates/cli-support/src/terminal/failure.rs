@@ -40,6 +40,10 @@ impl Failure {
         Failure { code, message: None }
     }
 
+    pub fn code(&self) -> u8 {
+        self.code
+    }
+
     /// Prints the message with `print`. The returned failure has only the exit code, so
     /// [`report`](Failure::report) doesn't print the message again.
     pub fn reported_by(self, print: impl FnOnce(&str)) -> Failure {

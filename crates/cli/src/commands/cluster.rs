@@ -14,6 +14,7 @@ use pontoon_cli_support::{
         import,
         info::{self, Info, Probe, ask_all},
         servers::{Patience, Servers},
+        shards::Shard,
     },
     terminal::{
         failure::Failure,
@@ -318,7 +319,12 @@ impl Cluster {
     }
 
     pub fn of(servers: Vec<String>, access: Access, timeout: Duration) -> Cluster {
-        Cluster { servers: Servers::new(servers, access), deadline: Instant::now() + timeout }
+        Cluster::of_shard(&Shard::whole(servers, access), timeout)
+    }
+
+    /// Creates the client of one shard.
+    pub fn of_shard(shard: &Shard, timeout: Duration) -> Cluster {
+        Cluster { servers: Servers::of(shard), deadline: Instant::now() + timeout }
     }
 
     pub fn access(&self) -> &Access {

@@ -40,7 +40,7 @@ const PONTOON: &[ServerCommand] = &[
     command("pontoon|health", 2, SHOWS, Handler::All(health, describe_health))
         .summary("Tells whether all servers work, and how many failures the cluster survives"),
     command("pontoon|id", 2, SHOWS.and(NO_AUTH), Handler::Reply(id))
-        .summary("Returns the id of the cluster, and that of this server"),
+        .summary("Returns the id of the cluster, that of this server, and its first and last slot"),
     command("pontoon|members", 2, SHOWS, Handler::Reply(members))
         .summary("Lists the servers of the cluster: id, role, address for clients, address for members"),
     command("pontoon|ready", 2, SHOWS, Handler::All(ready, concatenate))
@@ -106,11 +106,15 @@ fn describe_health(answers: Vec<Reply>) -> Reply {
     }
 }
 
-/// Returns the cluster's id, or null until this server has applied it, and the server's own id. It
-/// needs no login, so that a client can check a server before it sends a password.
+/// Returns the cluster's id, or null until this server has applied it, the server's own id, and the
+/// first and the last slot of its shard. It needs no login, so that a client can check a server
+/// before it sends a password.
 fn id(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
-    let cluster = service.core.members().cluster.id.map_or(Reply::Nil, |id| bulk(id.to_string()));
-    Ok(Reply::Array(vec![cluster, Reply::Integer(service.settings.node.0.cast_signed())]))
+    let members = service.core.members();
+    let cluster = members.cluster.id.map_or(Reply::Nil, |id| bulk(id.to_string()));
+    let [first, last] =
+        [members.slots.first, members.slots.last].map(|slot| Reply::Integer(slot.number().into()));
+    Ok(Reply::Array(vec![cluster, Reply::Integer(service.settings.node.0.cast_signed()), first, last]))
 }
 
 /// Lists the members, as of the entries that this server has applied.

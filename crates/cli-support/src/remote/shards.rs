@@ -1,0 +1,218 @@
+//! Finds all shards of a cluster, from the address of any server.
+//!
+//! A server's map may lack the newest shards, but it knows where its own range ends. So each shard
+//! is asked for its map, until no answer names a new shard.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    panic,
+    sync::Arc,
+    thread,
+    time::Instant,
+};
+
+use pontoon_resp::cluster::{ShardId, ShardMap, Shards, SlotRange};
+
+use super::{
+    access::Access,
+    connection::{DEAD_AFTER, Identity},
+    pin::Pin,
+    servers::{Patience, Servers},
+};
+use crate::terminal::failure::Failure;
+
+/// One shard, and the way to its servers. A cluster that has never split is one shard.
+#[derive(Debug, Clone)]
+pub struct Shard {
+    pub slots: SlotRange,
+    /// Addresses for clients. Empty after a restore, until the shards have met.
+    pub servers: Vec<String>,
+    /// Admits only servers of this shard, if there are others.
+    pub access: Access,
+}
+
+impl Shard {
+    /// The only shard of a cluster.
+    pub fn whole(servers: Vec<String>, access: Access) -> Shard {
+        Shard { slots: SlotRange::ALL, servers, access }
+    }
+
+    pub fn id(&self) -> ShardId {
+        self.slots.shard()
+    }
+
+    /// Whether the cluster has no other shard. Messages then don't speak of shards.
+    pub fn is_whole(&self) -> bool {
+        self.slots == SlotRange::ALL
+    }
+
+    /// The beginning of a line about this shard: `shard 8192: `, or nothing for the only one.
+    pub fn prefix(&self) -> String {
+        if self.is_whole() { String::new() } else { format!("shard {}: ", self.id()) }
+    }
+}
+
+/// Returns all shards in the order of their slots, also those that don't answer.
+///
+/// A cluster of one shard needs no right for this, and keeps the given addresses.
+///
+/// # Errors
+///
+/// None of `servers` answers before the deadline, or the user may not ask for the shards.
+pub fn find(servers: &[String], access: &Access, deadline: Instant) -> Result<Vec<Shard>, Failure> {
+    let mut given = Servers::new(servers.to_vec(), access.clone());
+    let identity = Identity::from_reply(given.call(&["PONTOON", "ID"], Patience::Request, deadline)?);
+    let Identity { cluster, slots } = identity.map_err(Failure::new)?;
+    if slots == SlotRange::ALL {
+        return Ok(vec![Shard::whole(given.into_addresses(), access.clone())]);
+    }
+    let pin = access.pin.clone().unwrap_or_else(|| Arc::new(Pin::new(cluster)));
+    let access = Access { pin: Some(pin), ..access.clone() };
+    let first = ask(&mut given, deadline)?;
+    let mut asked = BTreeSet::from([first.own]);
+    let mut addresses = BTreeMap::new();
+    learn(&mut addresses, &first);
+    // Only the given address may be reachable from here, through a tunnel for example.
+    if let Some(answering) = given.answering() {
+        let own = addresses.entry(first.own).or_default();
+        if !own.iter().any(|address| address == answering) {
+            own.insert(0, answering.to_string());
+        }
+    }
+    loop {
+        let shards = list(&addresses, &access);
+        let new: Vec<Shard> = shards.iter().filter(|shard| asked.insert(shard.id())).cloned().collect();
+        if new.is_empty() {
+            return Ok(shards);
+        }
+        // A silent shard must leave the command time for the others.
+        let deadline = Instant::now() + DEAD_AFTER;
+        let answers = in_parallel(&new, |shard| ask(&mut Servers::of(shard), deadline));
+        for answer in answers.iter().flatten() {
+            learn(&mut addresses, answer);
+        }
+    }
+}
+
+fn ask(servers: &mut Servers, deadline: Instant) -> Result<Shards, Failure> {
+    let reply = servers.call(&["PONTOON", "SHARDS"], Patience::Poll, deadline)?;
+    Shards::from_reply(&reply).ok_or_else(|| Failure::new("the server's list of shards is malformed"))
+}
+
+/// Merges an answer into the known addresses. A shard knows its own servers best.
+fn learn(addresses: &mut BTreeMap<ShardId, Vec<String>>, answer: &Shards) {
+    for shard in answer.map.shards() {
+        let (known, told) = (addresses.entry(shard).or_default(), answer.map.servers(shard));
+        if known.is_empty() || (shard == answer.own && !told.is_empty()) {
+            *known = told.to_vec();
+        }
+    }
+}
+
+fn list(addresses: &BTreeMap<ShardId, Vec<String>>, access: &Access) -> Vec<Shard> {
+    let mut map = ShardMap::default();
+    for (shard, servers) in addresses {
+        map.insert(*shard, servers.clone());
+    }
+    let shard = |id: ShardId| Shard {
+        slots: map.slots(id),
+        servers: map.servers(id).to_vec(),
+        access: Access { shard: Some(id), ..access.clone() },
+    };
+    map.shards().map(shard).collect()
+}
+
+/// Returns the shard that `--shard` names, or the only one.
+///
+/// # Errors
+///
+/// There's no such shard, or there are several and none is named.
+pub fn select(mut shards: Vec<Shard>, wanted: Option<ShardId>) -> Result<Shard, Failure> {
+    let names = shards.iter().map(|shard| shard.id().to_string()).collect::<Vec<_>>().join(", ");
+    match wanted {
+        None if shards.len() == 1 => Ok(shards.remove(0)),
+        None => Err(Failure::new(format_args!(
+            "nothing was done, because the cluster has several shards: choose one of {names} with --shard"
+        ))),
+        Some(id) => shards.into_iter().find(|shard| shard.id() == id).ok_or_else(|| {
+            Failure::new(format_args!("nothing was done, because there is no shard {id}: use one of {names}"))
+        }),
+    }
+}
+
+/// Works on all shards at the same time, so that a silent one delays no other. Returns the results
+/// in the order of the shards.
+pub fn in_parallel<T: Send>(shards: &[Shard], work: impl Fn(&Shard) -> T + Sync) -> Vec<T> {
+    thread::scope(|scope| {
+        let threads: Vec<_> = shards.iter().map(|shard| scope.spawn(|| work(shard))).collect();
+        threads
+            .into_iter()
+            .map(|work| work.join().unwrap_or_else(|panic| panic::resume_unwind(panic)))
+            .collect()
+    })
+}
+
+/// Succeeds if each shard has done its part of a command, and returns the results.
+///
+/// # Errors
+///
+/// The message has a line for each shard that has failed. The exit code is the highest of theirs.
+pub fn all_of<T>(shards: &[Shard], results: Vec<Result<T, Failure>>) -> Result<Vec<T>, Failure> {
+    let (mut done, mut failures) = (Vec::new(), Vec::new());
+    for (shard, result) in shards.iter().zip(results) {
+        match result {
+            Ok(value) => done.push(value),
+            Err(failure) if shard.is_whole() => return Err(failure),
+            Err(failure) => failures.push((shard, failure)),
+        }
+    }
+    let Some(code) = failures.iter().map(|(_, failure)| failure.code()).max() else { return Ok(done) };
+    let lines = failures.iter().map(|(shard, failure)| format!("\n  {}{failure}", shard.prefix()));
+    let lines: String = lines.collect();
+    Err(Failure::with_code(
+        code,
+        format_args!("failed in {} of {} shards:{lines}", failures.len(), shards.len()),
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn answer(own: &str, rows: &[(&str, &str)]) -> Shards {
+        let mut map = ShardMap::default();
+        for (shard, server) in rows {
+            map.insert(shard.parse().unwrap(), vec![server.to_string()]);
+        }
+        Shards { own: own.parse().unwrap(), map }
+    }
+
+    fn three() -> Vec<Shard> {
+        let mut addresses = BTreeMap::new();
+        learn(&mut addresses, &answer("0", &[("0", "a:1"), ("8192", "old:1")]));
+        learn(&mut addresses, &answer("8192", &[("0", "old:2"), ("8192", "b:1"), ("12288", "c:1")]));
+        list(&addresses, &Access::default())
+    }
+
+    #[test]
+    fn each_shard_corrects_what_the_others_say_of_it() {
+        let rows: Vec<_> =
+            three().iter().map(|shard| format!("{} {}", shard.slots, shard.servers[0])).collect();
+        assert_eq!(rows, ["0-8191 a:1", "8192-12287 b:1", "12288-16383 c:1"]);
+    }
+
+    #[test]
+    fn one_of_several_shards_is_never_guessed() {
+        let error = select(three(), None).unwrap_err().to_string();
+        assert!(error.ends_with("choose one of 0, 8192, 12288 with --shard"), "{error}");
+        assert!(select(three(), "5".parse().ok()).is_err());
+        assert_eq!(select(three(), "8192".parse().ok()).unwrap().servers, ["b:1"]);
+    }
+
+    #[test]
+    fn a_failure_names_its_shards_and_has_the_worst_code() {
+        let results = vec![Err(Failure::new("no")), Ok(()), Err(Failure::with_code(3, "maybe"))];
+        let expected = "failed in 2 of 3 shards:\n  shard 0: no\n  shard 12288: maybe";
+        assert_eq!(all_of(&three(), results), Err(Failure::with_code(3, expected)));
+    }
+}
