@@ -27,10 +27,7 @@ use self::{
     election_safety::ElectionSafety, leader_completeness::LeaderCompleteness, log_matching::LogMatching,
     state_machine_safety::StateMachineSafety,
 };
-use crate::{
-    cluster::Server,
-    world::{Disk, DiskLog, Synced, node_id},
-};
+use crate::world::{Disk, DiskLog, Synced};
 
 pub use bounded_memory::{Leftovers, check_sessions};
 pub use exactly_once::check_exactly_once;
@@ -71,6 +68,7 @@ pub(crate) use ensure;
 
 impl std::error::Error for Violation {}
 
+/// The checks of one Raft group.
 #[derive(Debug)]
 pub(crate) struct Checks {
     election_safety: ElectionSafety,
@@ -82,7 +80,7 @@ pub(crate) struct Checks {
     pub(crate) clock_rate: ClockRate,
     /// For each server: its term, and whether it was the leader, after the last iteration of its
     /// core loop.
-    seen: BTreeMap<Server, (u64, bool)>,
+    seen: BTreeMap<NodeId, (u64, bool)>,
 }
 
 impl Checks {
@@ -108,16 +106,16 @@ impl Checks {
     /// entries that aren't on its disk yet.
     pub(crate) fn on_iteration(
         &mut self,
-        server: Server,
+        node: NodeId,
         status: &Status,
         log: impl FnOnce() -> DiskLog,
     ) -> Result<(), Violation> {
         let seen = (status.term.0, status.role == Role::Leader);
-        if self.seen.insert(server, seen) == Some(seen) || !seen.1 {
+        if self.seen.insert(node, seen) == Some(seen) || !seen.1 {
             return Ok(());
         }
-        self.election_safety.on_leader(status.term, node_id(server))?;
-        self.leader_completeness.on_leader(status.term, node_id(server), &log())
+        self.election_safety.on_leader(status.term, node)?;
+        self.leader_completeness.on_leader(status.term, node, &log())
     }
 
     /// Checks a disk after each change.
@@ -129,13 +127,12 @@ impl Checks {
         synced.iter().try_for_each(|synced| self.log_matching.on_durable(synced))
     }
 
-    /// Checks entries before a server applies them. `disks` has the disks of all servers, in the
-    /// order of the servers' ids.
-    pub(crate) fn on_apply(
+    /// Checks entries before a server applies them. `disks` returns the disk of a member.
+    pub(crate) fn on_apply<'a>(
         &mut self,
         status: &Status,
         entries: &[Entry],
-        disks: &[&Disk],
+        disks: &dyn Fn(NodeId) -> &'a Disk,
     ) -> Result<(), Violation> {
         for entry in entries {
             self.state_machine_safety.on_apply(entry)?;

@@ -25,6 +25,7 @@ mod disk;
 mod disk_faults;
 mod event;
 mod faults;
+mod groups;
 mod idioms;
 mod intruder;
 mod members;
@@ -38,13 +39,10 @@ mod routes;
 mod swarm;
 mod transfers;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use pontoon_kv::{FolderId, GroupId, Index, MemStore, Members, NodeId, Reader};
+use pontoon_kv::{FolderId, GroupId, MemStore, NodeId, Reader};
 use pontoon_replica::{Answer, Config, Status};
 use pontoon_swarm::Rng;
 
@@ -53,6 +51,7 @@ use self::{
     clients::SimClient,
     connections::Connections,
     event::{Event, ProcessEvent, Queue},
+    groups::Group,
     members::Joiner,
     network::Network,
     node::Node,
@@ -71,7 +70,7 @@ pub use self::{
     proxy::AddressFault,
 };
 use crate::{
-    check::{Checks, JobDelivery, Leftovers, Violation},
+    check::{JobDelivery, Leftovers, Violation},
     cluster::{Cluster, Server},
     counts::Counts,
     history::{History, Op},
@@ -128,16 +127,13 @@ impl Setup {
     }
 
     fn founders(&self) -> Vec<NodeId> {
-        (0..self.servers).map(node_id).collect()
+        (1..=self.servers as u64).map(NodeId).collect()
     }
 }
 
-pub(crate) fn node_id(server: Server) -> NodeId {
-    NodeId(server as u64 + 1)
-}
-
-fn server_of(node: NodeId) -> Server {
-    node.0 as usize - 1
+/// A server's number in traces. Until the first split, that's its node id.
+fn label(server: Server) -> usize {
+    server + 1
 }
 
 #[derive(Debug)]
@@ -147,14 +143,12 @@ pub struct World {
     queue: Queue,
     rng: Rng,
     network: Network,
-    /// All servers that are or were members, in the order of their ids. A server is a data folder:
-    /// if a machine loses its disk, the machine comes back as another server.
+    /// All servers that are or were members, in the order of their joins. A server is a data
+    /// folder: if a machine loses its disk, the machine comes back as another server.
     nodes: Vec<Node>,
     /// New servers that want to join and aren't members yet.
     joiners: BTreeMap<FolderId, Joiner>,
-    /// The newest member records, and the last entry that was applied to them.
-    members: (Index, Arc<Members>),
-    lost_disk_at: Option<u64>,
+    groups: Vec<Group>,
     /// The members to which clients send requests.
     known_to_clients: Vec<Server>,
     machines: usize,
@@ -181,7 +175,6 @@ pub struct World {
     wrong_clocks: BTreeSet<Server>,
     /// The most that a clock was set ahead, in milliseconds.
     clock_error_ms_max: u64,
-    checks: Checks,
     counts: Counts,
     trace: Trace,
     violation: Option<Violation>,
@@ -191,15 +184,14 @@ impl World {
     pub fn new(setup: Setup, trace: Trace) -> World {
         let mut rng = Rng::new(setup.seed);
         let network = Network::new(rng.fork(), &setup);
-        let nodes = (0..setup.servers).map(|server| Node::new(&setup, Some(server), rng.fork())).collect();
+        let nodes = setup.founders().into_iter().map(|id| Node::founder(&setup, id, rng.fork())).collect();
         let mut world = World {
             now: 0,
             queue: Queue::default(),
             network,
             nodes,
             joiners: BTreeMap::new(),
-            members: (Index(0), Arc::default()),
-            lost_disk_at: None,
+            groups: vec![Group::new(setup.founders())],
             known_to_clients: (0..setup.servers).collect(),
             machines: setup.servers,
             clients: Vec::new(),
@@ -218,7 +210,6 @@ impl World {
             ticks_jumped: 0,
             wrong_clocks: BTreeSet::new(),
             clock_error_ms_max: 0,
-            checks: Checks::new(setup.founders()),
             counts: Counts::default(),
             trace,
             violation: None,
@@ -256,7 +247,7 @@ impl World {
     /// Term and vote on a server's disk.
     pub fn vote(&self, server: Server) -> (u64, Option<Server>) {
         let hard_state = self.nodes[server].disk.log.hard_state;
-        (hard_state.term.0, (hard_state.vote.0 > 0).then(|| server_of(hard_state.vote)))
+        (hard_state.term.0, (hard_state.vote.0 > 0).then(|| self.peer_of(server, hard_state.vote)))
     }
 
     /// Size of a server's state and of the entries in its memory.

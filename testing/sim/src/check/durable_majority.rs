@@ -22,13 +22,17 @@ impl DurableMajority {
         DurableMajority { checked: Index(0), memberships: [(Index(0), founding)].into() }
     }
 
-    pub(super) fn on_apply(&mut self, entry: &Entry, disks: &[&Disk]) -> Result<(), Violation> {
+    pub(super) fn on_apply<'a>(
+        &mut self,
+        entry: &Entry,
+        disks: &dyn Fn(NodeId) -> &'a Disk,
+    ) -> Result<(), Violation> {
         if entry.index <= self.checked {
             return Ok(());
         }
         self.checked = entry.index;
         let holds = |node: &&NodeId| {
-            let disk = disks[node.0 as usize - 1];
+            let disk = disks(**node);
             let log = &disk.log;
             disk.state_index() >= entry.index
                 || log.trimmed.0 >= entry.index

@@ -9,7 +9,7 @@ use crate::{
     cluster::{Cluster, Server, outcome, put, wait_until},
     linearizability::Action,
     time::{MS, SECOND},
-    world::{World, node_id},
+    world::World,
 };
 
 /// Time limit for a membership change, in microseconds.
@@ -44,7 +44,8 @@ pub(super) fn learner_reads(world: &mut World, old: Server) -> Result<(), Violat
     world.join();
     let learns = |world: &mut World| {
         let learner = world.servers().nth(3).and_then(|server| world.status(server));
-        learner.is_some_and(|status| status.role == Role::Learner && status.leader == Some(node_id(old)))
+        learner
+            .is_some_and(|status| status.role == Role::Learner && status.leader == Some(world.node_id(old)))
     };
     ensure!(wait_until(world, CHANGE_US, learns)?, "a server joins", "there is no learner");
     world.run_for(SECOND)?;

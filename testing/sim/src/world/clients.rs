@@ -12,8 +12,8 @@ use super::{
     connections::CONNECTED,
     idioms::{Lock, Transaction},
     intruder::INTRUDER,
+    label,
     network::Delivery,
-    node_id,
     queues::Worker,
     swarm::SwarmClient,
 };
@@ -238,7 +238,7 @@ impl World {
             let answer = Some(Answer::NotExecuted(NotExecuted::Stopping));
             return self.end_connection(waiting, answer);
         };
-        trace!(self, "n{} gets a request of c{client}: {request:?}", node_id(server));
+        trace!(self, "n{} gets a request of c{client}: {request:?}", label(server));
         if let Request::OpenSession { random } = &mut request {
             *random = node.rng.next();
         }
@@ -252,7 +252,7 @@ impl World {
 
     pub(super) fn reply(&mut self, server: Server, waiting: Waiting, answer: Answer) {
         let Waiting { client, attempt, .. } = waiting;
-        trace!(self, "n{} answers c{client}: {answer:?}", node_id(server));
+        trace!(self, "n{} answers c{client}: {answer:?}", label(server));
         if client == CONNECTED {
             return self.on_connection_answer(attempt, answer);
         }

@@ -4,7 +4,7 @@ use pontoon_kv::Change;
 use pontoon_replica::{Answer, Output, Request, Role, Status};
 use pontoon_swarm::Rng;
 
-use super::{World, node_id};
+use super::{World, label};
 use crate::{
     check::{Violation, ensure},
     cluster::{Cluster, Server, wait_until},
@@ -24,7 +24,7 @@ const REPAIRED_MS: u64 = 1_000;
 impl World {
     /// Sets the error of a server's clock, which stays through restarts. Its ticks don't change.
     pub fn set_clock_error(&mut self, server: Server, error_ms: i64) {
-        trace!(self, "n{}'s clock is off by {error_ms} ms", node_id(server));
+        trace!(self, "n{}'s clock is off by {error_ms} ms", label(server));
         self.nodes[server].clock_ahead_ms = error_ms;
         self.clock_error_ms_max = self.clock_error_ms_max.max(error_ms.max(0).cast_unsigned());
         self.wrong_clocks.insert(server);
@@ -88,18 +88,19 @@ impl World {
     }
 
     /// Tells the checks when a leader has stamped its new entries.
-    pub(super) fn observe_stamps(&mut self, status: &Status, outputs: &[Output]) {
+    pub(super) fn observe_stamps(&mut self, server: Server, status: &Status, outputs: &[Output]) {
         if status.role != Role::Leader {
             return;
         }
         let wrong_max = usize::from(status.membership.voters.len() > 1);
         if self.setup.drift_percent > 0 || self.wrong_clocks.len() > wrong_max {
-            self.checks.clock_rate.disable();
+            self.groups.iter_mut().for_each(|group| group.checks.clock_rate.disable());
         }
+        let real_ms = EPOCH_MS + self.now / MS;
         for output in outputs {
             if let Output::Persist(persist) = output {
                 let own = persist.entries.iter().filter(|entry| entry.term == status.term);
-                own.for_each(|entry| self.checks.clock_rate.on_stamp(entry, EPOCH_MS + self.now / MS));
+                own.for_each(|entry| self.checks_of(server).clock_rate.on_stamp(entry, real_ms));
             }
         }
     }

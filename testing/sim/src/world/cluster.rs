@@ -5,7 +5,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use pontoon_kv::{state_hash, verify};
 
-use super::{Links, World, node_id, server_of};
+use super::{Links, World, label};
 use crate::{
     check::{Leftovers, Violation, ensure},
     cluster::{ClientId, Cluster, MemoryLoad, Server, wait_until},
@@ -86,7 +86,7 @@ impl Cluster for World {
     }
 
     fn mute(&mut self, server: Server) {
-        trace!(self, "n{} is mute", node_id(server));
+        trace!(self, "n{} is mute", label(server));
         self.servers().for_each(|to| self.network.set(server, to, false));
     }
 
@@ -125,9 +125,7 @@ impl Cluster for World {
     }
 
     fn leader(&mut self) -> Option<Server> {
-        let statuses = self.servers().filter_map(|server| self.status(server));
-        let latest = statuses.filter(|status| status.leader.is_some()).max_by_key(|status| status.term)?;
-        latest.leader.map(server_of)
+        self.leader_of(0)
     }
 
     fn log_bytes(&mut self, server: Server) -> u64 {
@@ -197,7 +195,7 @@ impl Cluster for World {
     fn counts(&self) -> Counts {
         let mut counts = self.counts.clone();
         counts.add("requests", self.history.ended() as u64);
-        counts.add("terms with a leader", self.checks.elections());
+        counts.add("terms with a leader", self.groups.iter().map(|group| group.checks.elections()).sum());
         counts
     }
 }

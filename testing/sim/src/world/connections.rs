@@ -32,7 +32,7 @@ use pontoon_replica::{Answer, Request, Unknown};
 use pontoon_resp::{Protocol, Reply, Sink, parse_integer};
 
 use super::{
-    ProcessEvent, World, node_id,
+    ProcessEvent, World, label,
     proxy::{identity, member_list},
 };
 use crate::{
@@ -327,7 +327,7 @@ impl World {
             tracking: Tracking::new(notifier.trackers.clone(), Arc::default()),
             transaction: Transaction::default(),
             subscription: Subscription::new(notifier.subscribers.clone()),
-            node: node_id(server),
+            node: self.node_id(server),
             blocked: notifier.blocked.clone(),
             proxy: None,
             members: Arc::default(),
@@ -351,7 +351,7 @@ impl World {
             timer: None,
             woken,
         };
-        trace!(self, "{peer:?} opens connection {id} to n{}", node_id(server));
+        trace!(self, "{peer:?} opens connection {id} to n{}", label(server));
         self.connections.open.insert(id, connection);
         id
     }
@@ -450,7 +450,7 @@ impl World {
     pub(super) fn report_outage(&mut self, server: Server) {
         let (now, outage) =
             (self.connections.instant(self.now), self.nodes[server].running().replica.outage());
-        trace!(self, "n{} has the outage {outage:?}", node_id(server));
+        trace!(self, "n{} has the outage {outage:?}", label(server));
         if outage.is_some() {
             self.counts.add("servers out of service", 1);
         }

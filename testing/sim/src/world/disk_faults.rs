@@ -5,7 +5,7 @@
 
 use pontoon_kv::Reader;
 
-use super::{Event, ProcessEvent, World, disk::Damage, node::Node, node_id, outputs::Job};
+use super::{Event, ProcessEvent, World, disk::Damage, label, node::Node, outputs::Job};
 use crate::{
     cluster::{Cluster, Server},
     time::{MS, SECOND},
@@ -64,14 +64,14 @@ impl Node {
 impl World {
     /// Makes operations of a disk hang until [`World::release_disk`].
     pub fn hang_disk(&mut self, server: Server, hangs: Hangs) {
-        trace!(self, "n{}'s disk hangs: {hangs:?}", node_id(server));
+        trace!(self, "n{}'s disk hangs: {hangs:?}", label(server));
         self.nodes[server].hang.get_or_insert(Hang { hangs, held: Vec::new() }).hangs = hangs;
     }
 
     /// Ends a hang. The operations that hung finish.
     pub fn release_disk(&mut self, server: Server) {
         let Some(hang) = self.nodes[server].hang.take() else { return };
-        trace!(self, "n{}'s disk works again", node_id(server));
+        trace!(self, "n{}'s disk works again", label(server));
         for (incarnation, event) in hang.held {
             self.schedule(0, Event::Process(server, incarnation, event));
         }
@@ -79,7 +79,7 @@ impl World {
 
     /// Stops a server because its disk failed, and starts it again within a second.
     pub(super) fn fail_stop(&mut self, server: Server, reason: &str) {
-        trace!(self, "n{} stops: {reason}", node_id(server));
+        trace!(self, "n{} stops: {reason}", label(server));
         self.counts.add("servers stopped by their disk", 1);
         self.kill(server);
         let down = self.nodes[server].rng.within((10 * MS, SECOND));
@@ -93,7 +93,7 @@ impl World {
         }
         let node = &mut self.nodes[server];
         let Some(damage) = node.disk.flip_bit(&mut node.rng) else { return };
-        trace!(self, "n{}'s disk is damaged: {damage:?}", node_id(server));
+        trace!(self, "n{}'s disk is damaged: {damage:?}", label(server));
         if let (Damage::Value(key), Some(process)) = (damage, &mut node.process) {
             let state = process.machine.store_mut();
             // If memory has a newer value than the disk, that value hides the damage.
@@ -113,7 +113,7 @@ impl World {
             if self.nodes[server].rng.chance(0.5) && self.can_lose(server) {
                 self.lose_disk(server);
             } else {
-                trace!(self, "n{}'s disk is repaired", node_id(server));
+                trace!(self, "n{}'s disk is repaired", label(server));
                 self.nodes[server].disk.damage = None;
             }
         }

@@ -7,7 +7,7 @@ use pontoon_kv::{Change, Limits};
 use pontoon_replica::{DiskSpace, Input, Request};
 use pontoon_swarm::Rng;
 
-use super::{Event, Hangs, Links, World, disk_faults::DiskFault, node_id};
+use super::{Event, Hangs, Links, World, disk_faults::DiskFault, label};
 use crate::{
     cluster::{Cluster, Server},
     time::{MS, SECOND},
@@ -151,12 +151,12 @@ impl World {
 
     /// Cuts or restores one direction of a link.
     pub fn set_link(&mut self, from: Server, to: Server, up: bool) {
-        trace!(self, "link n{}->n{} up: {up}", node_id(from), node_id(to));
+        trace!(self, "link n{}->n{} up: {up}", label(from), label(to));
         self.network.set(from, to, up);
     }
 
     pub fn slow_link(&mut self, from: Server, to: Server, by_us: u64) {
-        trace!(self, "link n{}->n{} is slower by {by_us}", node_id(from), node_id(to));
+        trace!(self, "link n{}->n{} is slower by {by_us}", label(from), label(to));
         self.network.slow(from, to, by_us);
     }
 
@@ -172,7 +172,7 @@ impl World {
     }
 
     fn pick_server(&mut self) -> Server {
-        let living = self.living();
+        let living = self.living(0);
         match self.leader() {
             Some(leader) if self.faults.rng.chance(0.4) => leader,
             _ => *self.faults.rng.pick(&living),
@@ -181,7 +181,8 @@ impl World {
 
     fn strike(&mut self, kind: FaultKind, lasting: u64) {
         let server = self.pick_server();
-        let others: Vec<Server> = self.living().into_iter().filter(|other| *other != server).collect();
+        let group = self.nodes[server].group;
+        let others: Vec<Server> = self.living(group).into_iter().filter(|other| *other != server).collect();
         let other = if others.is_empty() { server } else { *self.faults.rng.pick(&others) };
         match kind {
             FaultKind::Crash => {
@@ -197,8 +198,8 @@ impl World {
             FaultKind::Stop => self.terminate(server, true),
             FaultKind::Pause => self.pause(server, (lasting * 2).min(5 * SECOND)),
             FaultKind::Partition => {
-                let group: Vec<bool> = self.servers().map(|_| self.faults.rng.chance(0.5)).collect();
-                self.cut(|from, to| group[from] != group[to], lasting);
+                let side: Vec<bool> = self.servers().map(|_| self.faults.rng.chance(0.5)).collect();
+                self.cut(|from, to| side[from] != side[to], lasting);
             }
             FaultKind::IsolateLeader => self.cut(|from, to| (from == server) != (to == server), lasting),
             FaultKind::OneWay => self.cut(|from, to| (from, to) == (server, other), lasting),
@@ -270,11 +271,11 @@ impl World {
             FaultKind::OtherMembers => {
                 self.kill(server);
                 if !self.nodes[server].is_lost {
-                    self.start_with(server, vec![node_id(server)]);
+                    self.start_with(server, vec![self.node_id(server)]);
                 }
                 self.schedule(lasting, Event::Start(server));
             }
-            FaultKind::Join => self.join(),
+            FaultKind::Join => self.join_group(group),
             FaultKind::Remove => {
                 if self.can_leave(server) {
                     self.remove(server);
@@ -288,7 +289,7 @@ impl World {
             FaultKind::ReturnedDisk => self.return_disk(),
             FaultKind::Move => self.move_server(server),
             FaultKind::Transfer => {
-                let to = self.faults.rng.chance(0.7).then_some(node_id(other));
+                let to = self.faults.rng.chance(0.7).then_some(self.node_id(other));
                 self.input(server, Input::Transfer(to));
             }
         }
@@ -371,7 +372,7 @@ impl World {
             self.nodes[server].clock_ahead_ms += (ticks * self.setup.config.tick_ms).cast_signed();
             (0..ticks).for_each(|_| self.input(server, Input::Tick));
         }
-        trace!(self, "n{}'s clock jumps, ahead: {ahead}", node_id(server));
+        trace!(self, "n{}'s clock jumps, ahead: {ahead}", label(server));
     }
 }
 

@@ -11,7 +11,13 @@ use pontoon_replica::{
     reconciler::{Health, next_step},
 };
 
-use super::{Disk, Event, World, node::Node, node_id, routes::address, server_of};
+use super::{
+    Disk, Event, World,
+    groups::{Group, GroupNumber},
+    label,
+    node::Node,
+    routes::address,
+};
 use crate::{
     check::{Violation, ensure},
     cluster::{Cluster, Server},
@@ -38,45 +44,61 @@ const SETTLES_WITHIN_US: u64 = 120 * SECOND;
 /// A new server that wants to join and isn't a member yet.
 #[derive(Debug, Clone)]
 pub(crate) struct Joiner {
+    group: GroupNumber,
     addresses: Addresses,
 }
 
 impl World {
-    /// Servers that can run: they have started before, weren't removed, and still have their disks.
-    pub(super) fn living(&self) -> Vec<Server> {
+    /// A group's servers that can run: they have started before, weren't removed, and still have
+    /// their disks.
+    pub(super) fn living(&self, group: GroupNumber) -> Vec<Server> {
         let lives = |server: &Server| {
             let node = &self.nodes[*server];
-            node.folder != FolderId(0) && !node.is_lost && !self.members.1.has_removed(node_id(*server))
+            let is_member = node.group == group && !self.groups[group].members.has_removed(node.id);
+            is_member && node.folder != FolderId(0) && !node.is_lost
         };
         self.servers().filter(lives).collect()
     }
 
-    /// Starts a new server, which joins the cluster.
+    /// The living servers of a group that are neither down nor paused.
+    pub(super) fn running(&self, group: GroupNumber) -> Vec<Server> {
+        self.living(group).into_iter().filter(|server| self.is_running(*server)).collect()
+    }
+
+    /// Starts a new server, which joins the first group.
     pub fn join(&mut self) {
-        if self.has_room() {
-            let machine = self.machines;
-            self.machines += 1;
-            self.begin_join(address(machine));
+        self.join_group(0);
+    }
+
+    pub(super) fn join_group(&mut self, group: GroupNumber) {
+        if self.has_room(group) {
+            let addresses = self.new_machine();
+            self.begin_join(Joiner { group, addresses });
         }
     }
 
-    fn has_room(&self) -> bool {
-        self.members.1.len() + self.joiners.len() < MEMBERS_MAX
+    fn new_machine(&mut self) -> Addresses {
+        self.machines += 1;
+        address(self.machines - 1)
     }
 
-    fn begin_join(&mut self, addresses: Addresses) {
+    fn has_room(&self, group: GroupNumber) -> bool {
+        let joiners = self.joiners.values().filter(|joiner| joiner.group == group);
+        self.groups[group].members.len() + joiners.count() < MEMBERS_MAX
+    }
+
+    fn begin_join(&mut self, joiner: Joiner) {
         let folder = FolderId(self.rng.next().into());
-        trace!(self, "a new server at {} wants to join", addresses.peer);
-        self.joiners.insert(folder, Joiner { addresses });
+        trace!(self, "a new server at {} wants to join", joiner.addresses.peer);
+        self.joiners.insert(folder, joiner);
         self.schedule(0, Event::Join(folder));
     }
 
     /// Has a new server ask a member to add it to the cluster. Starts the server if it has been
     /// added.
     pub(super) fn on_join(&mut self, folder: FolderId) {
-        let Some(Joiner { addresses }) = self.joiners.get(&folder).cloned() else { return };
-        let contacts: Vec<Server> =
-            self.living().into_iter().filter(|server| self.is_running(*server)).collect();
+        let Some(Joiner { group, addresses }) = self.joiners.get(&folder).cloned() else { return };
+        let contacts = self.running(group);
         if contacts.is_empty() {
             return self.schedule(JOIN_EVERY_US, Event::Join(folder));
         }
@@ -87,65 +109,67 @@ impl World {
             // The operator deletes the data folder of the removed server, and starts the server
             // again.
             self.joiners.remove(&folder);
-            return self.begin_join(addresses);
+            return self.begin_join(Joiner { group, addresses });
         }
         let Some(place) = place else {
             self.input(contact, Input::Propose(Change::Join { folder, addresses, levels: Levels::KNOWN }));
             return self.schedule(JOIN_EVERY_US, Event::Join(folder));
         };
-        trace!(self, "the new server at {} is n{place}", addresses.peer);
+        let server = self.groups[group].servers[&place];
+        trace!(self, "the new server at {} is n{}, with the id {place}", addresses.peer, label(server));
         self.joiners.remove(&folder);
-        let node = &mut self.nodes[server_of(place)];
+        let node = &mut self.nodes[server];
         (node.folder, node.addresses) = (folder, addresses);
-        self.boot(server_of(place));
+        self.boot(server);
     }
 
     /// Whether a server may be removed: another member with a disk must stay. Until the leader has
     /// noticed the loss of a disk, a removal could cost the majority.
     pub(super) fn can_leave(&self, server: Server) -> bool {
-        if self.lost_disk_at.is_some_and(|at| self.now < at + NOTICED_WITHIN_US) {
+        let group = self.group_of(server);
+        if group.lost_disk_at.is_some_and(|at| self.now < at + NOTICED_WITHIN_US) {
             return false;
         }
         let stays = |other: &Server| {
-            let record = self.members.1.get(node_id(*other));
+            let record = group.members.get(self.node_id(*other));
             !self.nodes[*other].is_removed && record.is_some_and(|member| !member.leaving)
         };
-        self.living().iter().any(|other| *other != server && stays(other))
+        self.living(self.nodes[server].group).iter().any(|other| *other != server && stays(other))
     }
 
     /// Removes a member, as an operator does.
     pub fn remove(&mut self, server: Server) {
-        let living: Vec<Server> =
-            self.living().into_iter().filter(|contact| self.is_running(*contact)).collect();
+        let living = self.running(self.nodes[server].group);
         if !living.is_empty() {
             let contact = *self.rng.pick(&living);
-            trace!(self, "an operator removes n{} through n{}", node_id(server), node_id(contact));
+            trace!(self, "an operator removes n{} through n{}", label(server), label(contact));
             self.nodes[server].is_removed = true;
-            self.request_directly(contact, Request::Change(Change::Remove { node: node_id(server) }));
+            self.request_directly(contact, Request::Change(Change::Remove { node: self.node_id(server) }));
         }
     }
 
     /// Removes a server's disk. Its machine comes back with an empty disk.
     pub fn lose_disk(&mut self, server: Server) {
-        trace!(self, "n{} loses its disk", node_id(server));
+        trace!(self, "n{} loses its disk", label(server));
         self.kill(server);
         if planted(Mutant::EmptyDiskAccepted) {
             self.nodes[server].disk = Disk::default();
             return self.boot(server);
         }
         self.nodes[server].is_lost = true;
-        self.lost_disk_at = Some(self.now);
-        self.begin_join(self.nodes[server].addresses.clone());
+        let (group, addresses) = (self.nodes[server].group, self.nodes[server].addresses.clone());
+        self.groups[group].lost_disk_at = Some(self.now);
+        self.begin_join(Joiner { group, addresses });
     }
 
     /// Starts a server with a disk that was believed to be lost, at another address.
     pub(super) fn return_disk(&mut self) {
         let may_return = |server: &Server| {
             let node = &self.nodes[*server];
-            node.is_lost && node.disk.damage.is_none()
+            node.is_lost && node.disk.damage.is_none() && self.has_room(node.group)
         };
-        if let Some(server) = self.servers().find(may_return).filter(|_| self.has_room()) {
-            trace!(self, "n{}'s disk returns", node_id(server));
+        if let Some(server) = self.servers().find(may_return) {
+            trace!(self, "n{}'s disk returns", label(server));
             self.nodes[server].is_lost = false;
             self.start_elsewhere(server);
         }
@@ -153,15 +177,14 @@ impl World {
 
     pub(super) fn move_server(&mut self, server: Server) {
         if !self.nodes[server].is_lost {
-            trace!(self, "n{} moves to another address", node_id(server));
+            trace!(self, "n{} moves to another address", label(server));
             self.kill(server);
             self.start_elsewhere(server);
         }
     }
 
     fn start_elsewhere(&mut self, server: Server) {
-        self.nodes[server].addresses = address(self.machines);
-        self.machines += 1;
+        self.nodes[server].addresses = self.new_machine();
         self.boot(server);
     }
 
@@ -175,13 +198,14 @@ impl World {
     /// membership that a living member may use for elections, now or after a restart. That must be
     /// true with and without the members that are leaving.
     pub(super) fn can_lose(&self, server: Server) -> bool {
+        let group = self.group_of(server);
         let is_gone = |voter: &NodeId| {
-            let node = &self.nodes[server_of(*voter)];
-            server_of(*voter) == server || node.is_lost || node.disk.damage.is_some()
+            let node = &self.nodes[group.servers[voter]];
+            group.servers[voter] == server || node.is_lost || node.disk.damage.is_some()
         };
         let leaves = |voter: &NodeId| {
-            self.nodes[server_of(*voter)].is_removed
-                || self.members.1.get(*voter).is_none_or(|member| member.leaving)
+            self.nodes[group.servers[voter]].is_removed
+                || group.members.get(*voter).is_none_or(|member| member.leaving)
         };
         let has_majority = |voters: &[NodeId]| {
             voters.is_empty() || voters.iter().filter(|voter| !is_gone(voter)).count() * 2 > voters.len()
@@ -198,21 +222,25 @@ impl World {
         };
         let survives =
             |membership: &ConfState| remains(&membership.voters) && remains(&membership.voters_outgoing);
-        let living = self.living();
+        let living = self.living(self.nodes[server].group);
         !self.nodes[server].is_lost
             && living.iter().any(|other| *other != server)
             && living.iter().all(|member| self.nodes[*member].possible_memberships().iter().all(survives))
     }
 
     /// Tells the clients about the present members, and creates the servers that join.
-    pub(super) fn follow_members(&mut self) {
-        let last = self.members.1.iter().map(|(node, _)| server_of(node)).max().unwrap_or_default();
-        while self.nodes.len() <= last {
-            self.nodes.push(Node::new(&self.setup, None, self.rng.fork()));
+    pub(super) fn follow_members(&mut self, group: GroupNumber) {
+        let Group { members, servers, .. } = &mut self.groups[group];
+        let known = servers.keys().next_back().map_or(0, |last| last.0);
+        let last = members.iter().map(|(node, _)| node.0).max().unwrap_or_default();
+        for id in (known + 1..=last).map(NodeId) {
+            servers.insert(id, self.nodes.len());
+            self.nodes.push(Node::new(&self.setup, group, id, self.rng.fork()));
             self.network.add_server();
         }
-        let stays =
-            |server: &Server| self.members.1.get(node_id(*server)).is_some_and(|member| !member.leaving);
+        let stays = |server: &Server| {
+            self.group_of(*server).members.get(self.node_id(*server)).is_some_and(|member| !member.leaving)
+        };
         let members: Vec<Server> = self.servers().filter(stays).collect();
         if members != self.known_to_clients && !members.is_empty() {
             self.known_to_clients = members.clone();
@@ -230,7 +258,7 @@ impl World {
         let end = self.now + SETTLES_WITHIN_US;
         let mut settled_since = self.now;
         while self.now < settled_since + LATEST_US {
-            let Some(reason) = self.unsettled_member() else {
+            let Some(reason) = self.unsettled_member(0) else {
                 self.run_for(300 * MS)?;
                 continue;
             };
@@ -245,13 +273,13 @@ impl World {
             }
             self.run_for(300 * MS)?;
         }
-        Ok(self.members.1.iter().map(|(node, _)| server_of(node)).collect())
+        Ok(self.groups[0].recorded().collect())
     }
 
     /// Returns the reason why the membership may still change, if any.
-    fn unsettled_member(&self) -> Option<String> {
+    fn unsettled_member(&self, group: GroupNumber) -> Option<String> {
         let leads = |server: &Server| {
-            let status = self.status(*server)?;
+            let status = self.status(*server).filter(|_| self.nodes[*server].group == group)?;
             (status.role == Role::Leader).then_some((status.term, *server, status))
         };
         let leaders = self.servers().filter_map(|server| leads(&server));
@@ -263,8 +291,8 @@ impl World {
         }
         let members = &self.nodes[leader].running().members;
         for (node, member) in members.iter() {
-            let server = &self.nodes[server_of(node)];
-            if member.leaving || !self.is_up(server_of(node)) {
+            let server = &self.nodes[self.peer_of(leader, node)];
+            if member.leaving || server.process.is_none() {
                 return Some(format!("n{node} is leaving or down: {member:?}"));
             }
             if (member.folder, &member.addresses) != (server.folder, &server.addresses) {
@@ -274,7 +302,7 @@ impl World {
         let all: BTreeSet<NodeId> = members.iter().map(|(node, _)| node).collect();
         let health =
             Health { storing: all.clone(), responsive: all.clone(), silent: BTreeSet::new(), caught_up: all };
-        let step = next_step(node_id(leader), &status.membership, members, &health);
+        let step = next_step(self.node_id(leader), &status.membership, members, &health);
         step.map(|step| format!("the next step is {step:?}"))
     }
 }

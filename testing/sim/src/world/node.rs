@@ -20,10 +20,10 @@ use super::{
     clients::Waiting,
     damage::Damaged,
     disk_faults::{DiskFault, Hang},
-    node_id,
+    groups::{Group, GroupNumber},
+    label,
     outputs::Job,
     routes::address,
-    server_of,
 };
 use crate::{
     check::Violation,
@@ -37,6 +37,8 @@ const MESSAGE_BYTES_MAX: usize = 64 << 20;
 /// A server: its disk and settings, and its process while it runs.
 #[derive(Debug)]
 pub(crate) struct Node {
+    pub(crate) id: NodeId,
+    pub(crate) group: GroupNumber,
     pub(crate) disk: Disk,
     /// Id of the data folder. 0 for a joining server that hasn't started yet.
     pub(crate) folder: FolderId,
@@ -92,7 +94,7 @@ pub(crate) struct Process {
     pub(crate) moves: BTreeMap<Ticket, Bytes>,
     /// The member records that the core and the routes use.
     pub(super) members: Arc<Members>,
-    pub(super) routes: BTreeMap<Server, Addresses>,
+    pub(super) routes: BTreeMap<NodeId, Addresses>,
 }
 
 impl fmt::Debug for Process {
@@ -102,13 +104,22 @@ impl fmt::Debug for Process {
 }
 
 impl Node {
-    /// Creates a founding member, or a server that will join.
-    pub(super) fn new(setup: &Setup, founder: Option<Server>, mut rng: Rng) -> Node {
+    pub(super) fn founder(setup: &Setup, id: NodeId, rng: Rng) -> Node {
+        let mut node = Node::new(setup, 0, id, rng);
+        node.folder = FolderId(node.rng.next().into());
+        node.addresses = address(id.0 as usize - 1);
+        node
+    }
+
+    /// Creates a server that will join.
+    pub(super) fn new(setup: &Setup, group: GroupNumber, id: NodeId, mut rng: Rng) -> Node {
         let percent = rng.within((100 - setup.drift_percent, 100 + setup.drift_percent));
         Node {
+            id,
+            group,
             disk: Disk::default(),
-            folder: FolderId(founder.map_or(0, |_| rng.next().into())),
-            addresses: founder.map(address).unwrap_or_default(),
+            folder: FolderId(0),
+            addresses: Addresses::default(),
             limits: setup.config.limits,
             process: None,
             incarnation: 0,
@@ -187,7 +198,7 @@ impl World {
     /// Starts a server with these founding members on its command line.
     pub(super) fn start_with(&mut self, server: Server, founders: Vec<NodeId>) {
         let (node, seed) = (&mut self.nodes[server], self.rng.next());
-        let id = node_id(server);
+        let id = label(server);
         let (restored, mut machine) = match node.disk.recover(founders) {
             Ok(recovered) => recovered,
             Err(reason) => {
@@ -199,7 +210,7 @@ impl World {
         let (trimmed, last) = (restored.trimmed.0, node.disk.log.last());
         trace!(self, "n{id} starts: term {term} state {state} log {trimmed}..{last}");
         let config = Config {
-            node: id,
+            node: node.id,
             folder: node.folder,
             addresses: node.addresses.clone(),
             seed,
@@ -215,7 +226,7 @@ impl World {
         node.process = Some(Process {
             replica: Replica::new(config, restored),
             machine,
-            reporter: Reporter::new(notifier.subscribers.clone(), node_id(server), self.now),
+            reporter: Reporter::new(notifier.subscribers.clone(), node.id, self.now),
             notifier,
             inbox: Vec::new(),
             iteration_is_due: false,
@@ -229,7 +240,7 @@ impl World {
             next_ticket: 1,
             moves: BTreeMap::new(),
             members: Arc::default(),
-            routes: (0..self.setup.servers).map(|founder| (founder, address(founder))).collect(),
+            routes: self.setup.founders().into_iter().zip((0..).map(address)).collect(),
         });
         let (first_tick, space) = (node.rng.below(node.tick_us), node.disk_space);
         let flush = node.rng.within((200 * MS, 3_000 * MS));
@@ -245,9 +256,9 @@ impl World {
         let Some(process) = node.process.take() else { return };
         let held = node.paused.take();
         let durable = node.disk.crash(&mut node.rng);
-        let result = self.checks.on_durable(&durable);
+        let result = self.checks_of(server).on_durable(&durable);
         self.record(result);
-        trace!(self, "n{} crashes", node_id(server));
+        trace!(self, "n{} crashes", label(server));
         self.transfers.retain(|_, transfer| transfer.from != server);
         self.break_connections(server);
         for waiting in process.tickets.into_values() {
@@ -273,7 +284,7 @@ impl World {
     /// Pauses a process (SIGSTOP). Messages and requests wait for it.
     pub fn pause(&mut self, server: Server, duration_us: u64) {
         if self.is_running(server) {
-            trace!(self, "n{} is paused", node_id(server));
+            trace!(self, "n{} is paused", label(server));
             let node = &mut self.nodes[server];
             node.paused = Some(Vec::new());
             let incarnation = node.incarnation;
@@ -283,7 +294,7 @@ impl World {
 
     pub(super) fn resume(&mut self, server: Server) {
         if let Some(held) = self.nodes[server].paused.take() {
-            trace!(self, "n{} continues with {} events", node_id(server), held.len());
+            trace!(self, "n{} continues with {} events", label(server), held.len());
             held.into_iter().for_each(|event| self.schedule(0, event));
         }
     }
@@ -291,7 +302,7 @@ impl World {
     /// Asks a process to stop (SIGTERM): it hands over leadership and answers its clients.
     pub fn terminate(&mut self, server: Server, restart: bool) {
         if self.is_running(server) {
-            trace!(self, "n{} is asked to stop", node_id(server));
+            trace!(self, "n{} is asked to stop", label(server));
             self.input(server, Input::Stop);
             self.stop_connections(server);
             let grace = self.nodes[server].rng.below(500 * MS);
@@ -301,7 +312,7 @@ impl World {
     }
 
     pub(super) fn send(&mut self, from: Server, message: &Message) {
-        let to = server_of(message.to);
+        let to = self.peer_of(from, message.to);
         self.counts.add("messages", 1);
         self.trace_message("sends", from, message);
         let arrivals = self.network.arrivals(self.now, from, to);
@@ -341,7 +352,7 @@ impl World {
         trace!(
             self,
             "n{} {verb} {kind:?} {from}->{to} term={term} at={index}@{log_term} entries={} commit={commit}{reject}",
-            node_id(server),
+            label(server),
             entries.len()
         );
     }
@@ -438,10 +449,10 @@ impl World {
             trace!(
                 self,
                 "n{} {role}@{term} leader={leader} last={last} commit={commit} applied={applied}",
-                node_id(server)
+                label(server)
             );
         }
-        self.observe_stamps(&status, &outputs);
+        self.observe_stamps(server, &status, &outputs);
         let result = self.check_iteration(server, &status, &outputs);
         self.record(result);
         self.perform_all(server, outputs);
@@ -455,16 +466,16 @@ impl World {
         outputs: &[Output],
     ) -> Result<(), Violation> {
         let node = &self.nodes[server];
-        self.checks.on_iteration(server, status, || node.log_with(outputs))?;
-        self.checks.on_status(status, &node.disk)?;
+        let Group { checks, servers, .. } = &mut self.groups[node.group];
+        checks.on_iteration(node.id, status, || node.log_with(outputs))?;
+        checks.on_status(status, &node.disk)?;
         for output in outputs {
             match output {
                 Output::Apply(entries) => {
-                    let disks: Vec<&Disk> = self.nodes.iter().map(|node| &node.disk).collect();
-                    self.checks.on_apply(status, entries, &disks)?;
+                    checks.on_apply(status, entries, &|id| &self.nodes[servers[&id]].disk)?;
                 }
                 Output::Send(messages) => {
-                    messages.iter().try_for_each(|message| self.checks.on_send(message, &node.disk))?;
+                    messages.iter().try_for_each(|message| checks.on_send(message, &node.disk))?;
                 }
                 _ => {}
             }

@@ -8,7 +8,7 @@ use pontoon_kv::{
 use pontoon_replica::{Answer, Input, LogRead, Output, Persist, Read, SnapshotMeta, Ticket};
 use pontoon_swarm::Rng;
 
-use super::{Event, ProcessEvent, World, damage::Damaged, disk_faults::DiskFault, node_id};
+use super::{Event, ProcessEvent, World, damage::Damaged, disk_faults::DiskFault, label};
 use crate::{check::Violation, cluster::Server, trace::trace};
 
 #[derive(Debug)]
@@ -60,7 +60,7 @@ impl World {
             if !self.is_up(server) {
                 return; // The disk failed.
             }
-            let result = self.checks.on_disk(&self.nodes[server].disk);
+            let result = self.group_of(server).checks.on_disk(&self.nodes[server].disk);
             self.record(result);
         }
     }
@@ -133,11 +133,12 @@ impl World {
             Some(DiskFault::Failing) => return self.fail_stop(server, "a sync of the log failed"),
             _ => {
                 let durable = node.disk.sync();
-                let result = self.checks.on_durable(&durable).and_then(|()| self.checks.on_disk(&node.disk));
+                let checks = &mut self.groups[node.group].checks;
+                let result = checks.on_durable(&durable).and_then(|()| checks.on_disk(&node.disk));
                 self.record(result);
             }
         }
-        trace!(self, "n{} has persisted {last}", node_id(server));
+        trace!(self, "n{} has persisted {last}", label(server));
         self.input(server, Input::Persisted(last));
         self.write_log(server);
     }
@@ -199,10 +200,10 @@ impl World {
         }
         let (next_work, slow_steps) = (process.machine.next_work(), process.machine.slow_steps());
         self.history.on_clock(clock.0);
-        let result =
-            self.checks.on_applied(index, clock, members.clock.cluster_time(self.clock_limit_ms()).0);
+        let limit = members.clock.cluster_time(self.clock_limit_ms());
+        let result = self.checks_of(server).on_applied(index, clock, limit.0);
         self.record(result);
-        trace!(self, "n{} has applied {index}, {} outcomes", node_id(server), outcomes.len());
+        trace!(self, "n{} has applied {index}, {} outcomes", label(server), outcomes.len());
         self.set_members(server, members);
         self.input(server, Input::Applied { index, outcomes, next_work, slow_steps });
     }
@@ -246,7 +247,7 @@ impl World {
             match self.nodes[server].process().tickets.remove(&ticket) {
                 Some(waiting) => self.reply(server, waiting, answer),
                 None => {
-                    let details = format!("n{} answers {ticket:?} twice: {answer:?}", node_id(server));
+                    let details = format!("n{} answers {ticket:?} twice: {answer:?}", label(server));
                     self.record(Err(Violation::new("a request has one answer", details)));
                 }
             }
@@ -293,7 +294,7 @@ impl World {
             node.disk.store(state);
         }
         self.counts.add("snapshots installed", 1);
-        trace!(self, "n{} has installed the snapshot at {index}", node_id(server));
+        trace!(self, "n{} has installed the snapshot at {index}", label(server));
         self.set_members(server, members);
         self.input(server, Input::SnapshotInstalled(meta));
     }

@@ -28,7 +28,6 @@ use self::{addresses::Listener, failovers::PROBE};
 use super::{
     Event, World,
     connections::{ConnectionId, Peer},
-    node_id,
 };
 use crate::{
     cluster::Server,
@@ -109,11 +108,11 @@ impl World {
         let wire =
             self.proxy.as_ref()?.wires.get(&id).filter(|wire| matches!(wire.owner, Owner::Router(_)))?;
         let process = self.nodes[server].running();
-        let is_leaving = process.members.get(node_id(server)).is_some_and(|own| own.leaving);
+        let is_leaving = process.members.get(self.node_id(server)).is_some_and(|own| own.leaving);
         let status = process.replica.status();
         let role = match status.leader {
             _ if is_leaving || process.replica.outage().is_some() => Role::Leaving,
-            Some(leader) if leader == node_id(server) => Role::Leader,
+            Some(leader) if leader == self.node_id(server) => Role::Leader,
             Some(_) => Role::Follower,
             None => Role::Leaderless,
         };

@@ -12,7 +12,7 @@ use pontoon_kv::{
 };
 use pontoon_replica::Input;
 
-use super::{World, node_id, server_of};
+use super::{World, label};
 use crate::{cluster::Server, trace::trace};
 
 pub(super) fn address(machine: usize) -> Addresses {
@@ -43,14 +43,16 @@ impl World {
             // announced.
             let is_new = known.get(node).is_none_or(|known| known.addresses != member.addresses);
             if is_new && member.addresses != Addresses::default() {
-                process.routes.insert(server_of(node), member.addresses.clone());
+                process.routes.insert(node, member.addresses.clone());
             }
         }
         let index = process.machine.applied().index;
-        trace!(self, "n{} knows the members {}", node_id(server), Summary(&members));
-        if index > self.members.0 {
-            self.members = (index, members.clone());
-            self.follow_members();
+        trace!(self, "n{} knows the members {}", label(server), Summary(&members));
+        let group = self.nodes[server].group;
+        if index > self.groups[group].members_index {
+            self.groups[group].members_index = index;
+            self.groups[group].members = members.clone();
+            self.follow_members(group);
         }
         self.input(server, Input::Members(members));
     }
@@ -58,19 +60,22 @@ impl World {
     /// Whether `from` knows the present address of `to`, and accepts it as a member.
     pub(super) fn has_route(&self, from: Server, to: Server) -> bool {
         let process = self.nodes[from].process.as_ref();
-        let route = process.and_then(|process| process.routes.get(&to));
+        let route = process.and_then(|process| process.routes.get(&self.node_id(to)));
         route == Some(&self.nodes[to].addresses) && self.admits(from, to)
     }
 
     /// Whether a running server accepts the messages of another server.
     pub(super) fn admits(&self, server: Server, peer: Server) -> bool {
+        if self.nodes[server].group != self.nodes[peer].group {
+            return false;
+        }
         if planted(Mutant::RemovedMemberHeard) {
             return true;
         }
         let members = &self.nodes[server].running().members;
         let has_folder = |folder: FolderId| folder == FolderId(0) || folder == self.nodes[peer].folder;
-        !members.has_removed(node_id(peer))
-            && members.get(node_id(peer)).is_none_or(|member| has_folder(member.folder))
+        !members.has_removed(self.node_id(peer))
+            && members.get(self.node_id(peer)).is_none_or(|member| has_folder(member.folder))
     }
 
     /// Whether a server can open a connection to another server now.
@@ -88,18 +93,17 @@ impl World {
         if self.status(server).is_some_and(|status| status.leader.is_none()) {
             self.ask_contacts(server);
         }
-        let (node, folder) = (node_id(server), self.nodes[server].folder);
+        let (node, folder) = (self.node_id(server), self.nodes[server].folder);
         let address = self.nodes[server].addresses.clone();
-        let others: Vec<Server> = self.nodes[server].running().routes.keys().copied().collect();
-        for other in others.into_iter().filter(|other| *other != server) {
+        for other in self.routed_peers(server) {
             let is_up = self.network.is_up(server, other) && self.network.is_up(other, server);
             if is_up && self.is_running(other) && self.nodes[other].running().members.has_removed(node) {
                 self.input(server, Input::Removed);
             }
-            let known = self.nodes[other].process.as_ref().map(|process| process.routes.get(&server));
+            let known = self.nodes[other].process.as_ref().map(|process| process.routes.get(&node));
             if known.is_some_and(|known| known != Some(&address)) && self.can_connect(server, other) {
                 let process = self.nodes[other].process();
-                process.routes.insert(server, address.clone());
+                process.routes.insert(node, address.clone());
                 if process.members.get(node).is_some_and(|member| member.addresses != address) {
                     let addresses = address.clone();
                     let change = Change::Announce { node, folder, addresses, levels: Levels::KNOWN };
@@ -109,15 +113,21 @@ impl World {
         }
     }
 
+    /// The other servers of its group for which a server has an address.
+    fn routed_peers(&self, server: Server) -> Vec<Server> {
+        let routes = self.nodes[server].running().routes.keys();
+        let peers = routes.filter_map(|node| self.group_of(server).servers.get(node).copied());
+        peers.filter(|peer| *peer != server && self.nodes[*peer].group == self.nodes[server].group).collect()
+    }
+
     /// Gives a server without a leader the addresses of all present members, as if its operator had
     /// named them.
     fn ask_contacts(&mut self, server: Server) {
-        let members = self.members.1.clone();
-        for contact in members.iter().map(|(node, _)| server_of(node)) {
+        for contact in self.group_of(server).recorded().collect::<Vec<_>>() {
             let is_up = self.network.is_up(server, contact) && self.network.is_up(contact, server);
             if contact != server && is_up && self.is_running(contact) && self.admits(contact, server) {
-                let address = self.nodes[contact].addresses.clone();
-                self.nodes[server].process().routes.insert(contact, address);
+                let (node, address) = (self.node_id(contact), self.nodes[contact].addresses.clone());
+                self.nodes[server].process().routes.insert(node, address);
             }
         }
     }

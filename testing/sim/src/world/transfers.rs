@@ -4,7 +4,7 @@ use bytes::Bytes;
 use pontoon_kv::{MemStore, SnapshotReader, SnapshotWriter, StoreError, snapshot::Part};
 use pontoon_replica::{Input, Message};
 
-use super::{Event, GROUP, ProcessEvent, World, node_id, server_of};
+use super::{Event, GROUP, ProcessEvent, World};
 use crate::{cluster::Server, time::MS};
 
 /// Time until a sender notices a dead connection, in microseconds.
@@ -13,6 +13,7 @@ const DEAD_AFTER_US: u64 = 400 * MS;
 #[derive(Debug)]
 pub(crate) struct Transfer {
     pub(crate) from: Server,
+    to: Server,
     /// Incarnation of the receiver's process when the transfer began.
     to_incarnation: u64,
     message: Message,
@@ -37,9 +38,11 @@ impl World {
             Err(error) => return self.fail_stop(from, &error.to_string()),
         };
         self.snapshot_bytes = Some(blocks.iter().map(|block| block.len() as u64).sum());
+        let to = self.peer_of(from, message.to);
         let transfer = Transfer {
             from,
-            to_incarnation: self.nodes[server_of(message.to)].incarnation,
+            to,
+            to_incarnation: self.nodes[to].incarnation,
             message,
             blocks: blocks.into_iter(),
             reader: SnapshotReader::new(GROUP),
@@ -63,7 +66,7 @@ impl World {
     /// Delivers the next block of a transfer.
     pub(super) fn on_transfer(&mut self, number: u64) {
         let Some(mut transfer) = self.transfers.remove(&number) else { return };
-        let (from, to) = (transfer.from, server_of(transfer.message.to));
+        let (from, to) = (transfer.from, transfer.to);
         if self.stalled == Some(from) {
             self.transfers.insert(number, transfer);
             return self.schedule(10 * MS, Event::Transfer(number));
@@ -100,7 +103,7 @@ impl World {
     }
 
     fn end_transfer(&mut self, from: Server, to: Server, ok: bool, delay: u64) {
-        let input = Input::SnapshotSent { to: node_id(to), ok };
+        let input = Input::SnapshotSent { to: self.node_id(to), ok };
         self.schedule_in_process(from, delay, ProcessEvent::Input(Box::new(input)));
     }
 }

@@ -12,7 +12,6 @@ use crate::{
     command::words,
     history::Outcome,
     time::{MS, SECOND},
-    world::server_of,
 };
 
 /// Stands for the application of a client that only these checks use.
@@ -25,7 +24,8 @@ const SERVES_WITHIN_US: u64 = 8 * SECOND;
 impl World {
     /// The server that new links of the proxy go to.
     pub fn route_of_proxy(&mut self) -> Option<Server> {
-        self.proxy().router.server().map(|server| server_of(NodeId(server.member)))
+        let member = self.proxy().router.server()?.member;
+        Some(self.groups[0].servers[&NodeId(member)])
     }
 
     /// Lets a new client write through the proxy until that succeeds. Returns the microseconds that
