@@ -145,6 +145,10 @@ impl Envelope {
 }
 
 impl Position {
+    /// Stands for the moment at which the server's shard was split off. A subscriber of the parent
+    /// shard continues there.
+    pub const ORIGIN: Position = Position(0);
+
     pub(crate) fn start_of(index: Index) -> Position {
         Position(u128::from(index.0) << 64)
     }

@@ -333,7 +333,13 @@ impl<S: Store> Machine<S> {
         };
         let (mut entry_bytes, mut value_bytes) = (0, 0);
         for entry in entries {
+            let shard = applier.members.slots.shard();
             applier.entry(entry, &mut outcomes)?;
+            if applier.members.slots.shard() != shard
+                && let Some(observer) = &self.observer
+            {
+                observer.on_split_off(entry.index);
+            }
             entry_bytes += entry.data.len();
             value_bytes += applier.value_bytes;
             if entry_bytes >= BATCH_BYTES_MAX

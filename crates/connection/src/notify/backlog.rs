@@ -18,6 +18,8 @@ pub(super) struct Backlog {
     /// The backlog has all messages after this position. `None`: no entry has been applied since
     /// the start or the last snapshot.
     start: Option<Position>,
+    /// The position at which this shard was split off, if this process has seen that.
+    origin: Option<Position>,
     /// All messages up to this position are delivered.
     pub(super) end: Position,
 }
@@ -41,6 +43,12 @@ impl Backlog {
         self.start.get_or_insert(self.end);
     }
 
+    /// Records that this entry has split the shard off. The earlier messages are its parent's.
+    pub(super) fn on_split_off(&mut self, index: Index) {
+        let origin = *self.origin.insert(Position::start_of(Index(index.0 + 1)));
+        self.start.get_or_insert(origin);
+    }
+
     /// Records that a snapshot has replaced entries, with their messages.
     pub(super) fn on_gap(&mut self) {
         self.start = None;
@@ -48,6 +56,7 @@ impl Backlog {
 
     /// Returns the messages after a position, unless some are missing.
     pub(super) fn after(&self, position: Position) -> Option<impl Iterator<Item = &Arc<Message>>> {
+        let position = if position == Position::ORIGIN { self.origin? } else { position };
         let first = self.messages.partition_point(|(own, _)| *own <= position);
         let is_complete = (self.start?..=self.end).contains(&position);
         is_complete.then(|| self.messages.range(first..).map(|(_, message)| message))
@@ -68,6 +77,21 @@ mod tests {
         let (channel, text) = ("c".into(), vec![0; bytes].into());
         backlog.push(Arc::new(Message { index: Index(index), audience: Audience::Channel, channel, text }));
         backlog.end
+    }
+
+    #[test]
+    fn a_new_shard_has_none_of_its_parents_messages() {
+        let mut backlog = Backlog::default();
+        let count = |backlog: &Backlog| backlog.after(Position::ORIGIN).map(Iterator::count);
+        backlog.on_applied(Index(4));
+        assert_eq!(count(&backlog), None);
+        backlog.on_split_off(Index(6));
+        for index in [5, 6, 7] {
+            publish(&mut backlog, index, 1);
+        }
+        assert_eq!(count(&backlog), Some(1));
+        publish(&mut backlog, 8, BYTES_MAX);
+        assert_eq!(count(&backlog), None);
     }
 
     #[test]

@@ -50,6 +50,10 @@ impl Observer for Notifier {
         self.trackers.on_touches(touches);
     }
 
+    fn on_split_off(&self, index: Index) {
+        self.subscribers.on_split_off(index);
+    }
+
     fn on_snapshot(&self) {
         // A snapshot doesn't say which keys have changed.
         self.trackers.invalidate_all();

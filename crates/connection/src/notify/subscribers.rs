@@ -131,6 +131,10 @@ impl Subscribers {
         self.backlog.lock().on_applied(last);
     }
 
+    pub(crate) fn on_split_off(&self, index: Index) {
+        self.backlog.lock().on_split_off(index);
+    }
+
     /// Whether any client has a subscription.
     pub fn exist(&self) -> bool {
         self.exist.load(Ordering::Relaxed)

@@ -43,6 +43,9 @@ pub trait Observer: fmt::Debug + Send {
     /// Called before [`Observer::on_entries`], if the observer wanted touches when the batch began.
     fn on_touches(&self, _touches: Vec<Touch>) {}
 
+    /// Called before [`Observer::on_entries`], if this entry has made the server's shard a new one.
+    fn on_split_off(&self, _index: Index) {}
+
     /// Called after a snapshot has replaced the state. Subscribers miss the messages of the skipped
     /// entries.
     fn on_snapshot(&self);
