@@ -1,5 +1,6 @@
 //! [`Clerk`], the handle with which a program makes calls.
 
+mod shards;
 mod typed;
 
 use std::{
@@ -11,7 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use pontoon_resp::Reply;
+use pontoon_resp::{Reply, cluster::ShardId};
 use tokio::{
     sync::{mpsc, oneshot},
     time::Instant,
@@ -27,14 +28,14 @@ use crate::{
 /// Maximum number of commands in the queue to the driver.
 const COMMANDS_MAX: usize = 1024;
 
-/// A client of one cluster. This is a cheap handle: its clones share one session, and one
-/// connection to each server.
+/// A client of one cluster. This is a cheap handle: its clones share one session in each shard,
+/// and one connection to each server.
 ///
 /// Calls run concurrently, up to [`ClerkOptions::inflight_max`]. Two calls are executed in order
 /// only if you await the first one before you start the second.
 ///
 /// To abandon a call, drop its future, for example with a timeout of your own. The call may still
-/// be executed, but never after a write that you start later.
+/// be executed, but never after a write that you start later in the same shard.
 #[derive(Debug, Clone)]
 pub struct Clerk {
     commands: mpsc::Sender<driver::Command>,
@@ -42,6 +43,8 @@ pub struct Clerk {
     abandoned: mpsc::UnboundedSender<CallId>,
     next_call: Arc<AtomicU64>,
     deadline: Duration,
+    /// Set in a handle from [`Clerk::shards`].
+    shard: Option<ShardId>,
 }
 
 impl Clerk {
@@ -61,7 +64,7 @@ impl Clerk {
         let (abandoned, abandoned_queue) = mpsc::unbounded_channel();
         let deadline = options.deadline;
         tokio::spawn(driver::run(options, command_queue, abandoned_queue));
-        Ok(Clerk { commands, abandoned, next_call: Arc::default(), deadline })
+        Ok(Clerk { commands, abandoned, next_call: Arc::default(), deadline, shard: None })
     }
 
     /// Executes any command on data exactly once, and returns its reply in the types of RESP2. The
@@ -82,7 +85,8 @@ impl Clerk {
     ///
     /// Any [`ClerkError`]. Commands that wait (`BLPOP`, `XREAD BLOCK`), and commands
     /// about a connection or a server (`MULTI`, `SUBSCRIBE`, `SELECT`, `INFO`) are
-    /// [rejected](ClerkError::Rejected).
+    /// [rejected](ClerkError::Rejected). With several shards, so are commands about all keys or
+    /// scripts (`DBSIZE`, `SCAN`, `FLUSHALL`, `SCRIPT`): see [`Clerk::shards`].
     pub async fn call(&self, words: &[impl AsRef<[u8]>]) -> Result<Reply, ClerkError> {
         self.execute(copies(words)).await
     }
@@ -145,14 +149,20 @@ impl Clerk {
             let text = "ERR not executed: give conditions to Clerk::transaction_if, instead of UNCHANGED";
             return Err(ClerkError::Rejected(text.to_string()));
         }
-        match self.submit(batch(conditions, parts)).await? {
+        let concerns_all_shards = parts.iter().any(Command::concerns_all_shards);
+        let request = batch(conditions, parts);
+        let reply = match concerns_all_shards {
+            true => self.submit_to_only_shard(request).await?,
+            false => self.submit(request).await?,
+        };
+        match reply {
             Reply::Nil => Ok(None),
             Reply::Array(replies) if replies.len() == commands.len() => Ok(Some(replies)),
             other => Err(unexpected_reply(&other)),
         }
     }
 
-    /// Waits for all calls to end, then ends the session. Later calls on other clones are not
+    /// Waits for all calls to end, then ends the sessions. Later calls on other clones are not
     /// executed.
     ///
     /// If you drop all clones instead, the same happens in the background.
@@ -167,6 +177,9 @@ impl Clerk {
     async fn execute(&self, words: Vec<Bytes>) -> Result<Reply, ClerkError> {
         let command = Command::new(words)?;
         command.check_supported()?;
+        if command.concerns_all_shards() {
+            return self.submit_to_only_shard(command.into_request()).await;
+        }
         if !command.runs_script() {
             return self.submit(command.into_request()).await;
         }
@@ -188,7 +201,8 @@ impl Clerk {
         let call = CallId(self.next_call.fetch_add(1, Ordering::Relaxed));
         let (caller, outcome) = oneshot::channel();
         let deadline = Instant::now() + self.deadline;
-        if self.commands.send(driver::Command::Call { call, request, deadline, caller }).await.is_err() {
+        let command = driver::Command::Call { call, request, shard: self.shard, deadline, caller };
+        if self.commands.send(command).await.is_err() {
             return Err(ClerkError::NotExecuted { reason: "the clerk is closed".to_string() });
         }
         let mut waiting = Waiting { call, outcome, has_ended: false, abandoned: &self.abandoned };

@@ -17,7 +17,10 @@ const READS: &str = "bitcount bitfield_ro bitpos dbsize digest dump eval_ro eval
     zrangebyscore zrank zrevrange zrevrangebylex zrevrangebyscore zrevrank zscan zscore zunion";
 
 /// Commands whose errors a script can choose freely.
-const SCRIPTS: &str = "eval evalsha fcall eval_ro evalsha_ro fcall_ro";
+pub(crate) const SCRIPTS: &str = "eval evalsha fcall eval_ro evalsha_ro fcall_ro";
+
+/// Commands without keys, whose result or effect is that of one shard only.
+const PER_SHARD: &str = "dbsize flushall flushdb function keys pubsub randomkey scan script swapdb";
 
 /// Commands that can't work in a session, or on a shared connection, each group with its advice.
 /// The servers refuse all other commands that aren't about data.
@@ -61,6 +64,10 @@ impl Command {
     pub(crate) fn is_read(&self) -> bool {
         // The most frequent commands skip the search.
         !self.is_one_of("set append") && (self.is_one_of("get") || self.is_one_of(READS))
+    }
+
+    pub(crate) fn concerns_all_shards(&self) -> bool {
+        self.is_one_of(PER_SHARD)
     }
 
     pub(crate) fn runs_script(&self) -> bool {

@@ -2,7 +2,7 @@
 
 use std::{collections::HashMap, time::Duration};
 
-use pontoon_resp::Reply;
+use pontoon_resp::{Reply, cluster::ShardId};
 use tokio::{
     sync::{mpsc, oneshot},
     time::{Instant, sleep_until},
@@ -19,6 +19,7 @@ pub(crate) enum Command {
     Call {
         call: CallId,
         request: ClerkRequest,
+        shard: Option<ShardId>,
         deadline: Instant,
         caller: oneshot::Sender<Result<Reply, ClerkError>>,
     },
@@ -108,7 +109,7 @@ impl Driver {
 
     fn on_command(&mut self, command: Command) {
         match command {
-            Command::Call { call, request, deadline, caller } => {
+            Command::Call { call, request, shard, deadline, caller } => {
                 // Calls that this caller has abandoned must not be executed after its new call.
                 while let Ok(call) = self.abandoned.try_recv() {
                     self.step(Input::Abandoned(call));
@@ -118,7 +119,7 @@ impl Driver {
                 }
                 self.callers.insert(call, caller);
                 let deadline = deadline.saturating_duration_since(self.start);
-                self.step(Input::Submit { call, request, deadline });
+                self.step(Input::Submit { call, request, shard, deadline });
             }
             Command::Close(done) => {
                 self.closers.push(done);

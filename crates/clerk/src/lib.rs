@@ -34,13 +34,19 @@
 //!
 //! # Concurrency
 //!
-//! Clones of a `Clerk` share one session and one connection to each server. Their calls run
+//! Clones of a `Clerk` share their sessions, and one connection to each server. Their calls run
 //! concurrently. To execute several commands as one atomic step, use [`Clerk::transaction`].
 //!
 //! # Servers
 //!
 //! A Clerk pins the id of its cluster, and refuses any server with another one. It learns the
 //! members that [`ClerkOptions::servers`] doesn't name.
+//!
+//! # Shards
+//!
+//! A Clerk follows the cluster's splits, and each write still takes effect once. The given servers
+//! may belong to any shards. A command, a transaction or a script uses the keys of one slot. For
+//! commands about all keys or scripts, such as `SCAN` or `SCRIPT LOAD`, use [`Clerk::shards`].
 //!
 //! # Inside
 //!

@@ -14,7 +14,7 @@ pub struct ClerkOptions {
     /// The cluster's id, as `pontoon status` shows it. The Clerk refuses servers with another one.
     /// `None`: the Clerk pins the id that the given servers have at its start.
     pub cluster_id: Option<String>,
-    /// Maximum number of servers that the Clerk may learn from the cluster, in addition to
+    /// Maximum number of servers that the Clerk may learn for each shard, in addition to
     /// `servers`. 0: the Clerk uses only `servers`.
     pub members_max: usize,
     /// The user that the password belongs to. `None`: the user `default`.
@@ -40,8 +40,8 @@ pub struct ClerkOptions {
     /// Time limit of each call. A refused write ends earlier, as not executed, if no time is left
     /// for another attempt.
     pub deadline: Duration,
-    /// Maximum number of concurrent calls. Additional calls wait. Must not exceed the cluster's
-    /// `session-window`.
+    /// Maximum number of concurrent calls in each shard. Additional calls wait. Must not exceed the
+    /// cluster's `session-window`.
     pub inflight_max: usize,
     /// Time after which an idle session may expire. The Clerk sends a keepalive whenever its
     /// session has been idle for a third of this time. Must not exceed the cluster's

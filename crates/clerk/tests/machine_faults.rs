@@ -206,7 +206,12 @@ impl World {
         self.deadlines.insert(call, deadline);
         self.unknown_before.insert(call, self.unknown.len());
         let command: Arc<[Bytes]> = [Bytes::from("APPEND"), Bytes::from(call.to_string())].into();
-        self.step(Input::Submit { call: CallId(call), request: ClerkRequest::Write(command), deadline });
+        self.step(Input::Submit {
+            call: CallId(call),
+            request: ClerkRequest::Write(command),
+            shard: None,
+            deadline,
+        });
     }
 
     fn abandon_one(&mut self) {

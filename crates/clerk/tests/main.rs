@@ -5,5 +5,6 @@ mod fake;
 mod machine;
 mod machine_faults;
 mod machine_members;
+mod machine_shards;
 mod machine_silence;
 mod script;

@@ -1,26 +1,35 @@
 //! The life of a call: it waits, is sent, pauses after a failure, is sent again, and ends.
 
+mod moved;
+
 use std::{
     collections::{BTreeMap, VecDeque},
-    sync::Arc,
     time::Duration,
 };
 
-use bytes::Bytes;
-use pontoon_resp::Reply;
+use pontoon_resp::{Reply, cluster::Slot};
 
 use super::{
-    CallId, ClerkMachine, ClerkRequest, ConnectionId, Output, Phase, RequestId, Timer, WireRequest,
+    CallId, ClerkRequest, ConnectionId, Output, WireRequest, keys,
     session::{Session, WriteId},
+    shard::{RequestId, Shard, Timer},
     verdict::Verdict,
 };
 use crate::ClerkError;
 
+/// The part of a call that passes from one shard to another.
+#[derive(Debug)]
+pub(super) struct Job {
+    pub(super) request: ClerkRequest,
+    pub(super) deadline: Duration,
+    /// The slot that the caller or a server has named.
+    pub(super) slot: Option<Slot>,
+}
+
 /// A call without an outcome.
 #[derive(Debug)]
 pub(super) struct Call {
-    request: ClerkRequest,
-    deadline: Duration,
+    job: Job,
     state: State,
     /// The write's place in its session. `None` for reads, and before the first attempt in that
     /// session.
@@ -80,14 +89,16 @@ fn front(queue: &mut VecDeque<CallId>, calls: &BTreeMap<CallId, Call>, state: St
     None
 }
 
+impl Job {
+    /// The slot by which the call is routed.
+    pub(super) fn slot(&self) -> Slot {
+        self.slot.or_else(|| keys::first(self.request.words()).map(|key| Slot::of(key))).unwrap_or_default()
+    }
+}
+
 impl Call {
     fn is_write(&self) -> bool {
-        matches!(self.request, ClerkRequest::Write(_))
-    }
-
-    fn command(&self) -> &Arc<[Bytes]> {
-        let (ClerkRequest::Read(command) | ClerkRequest::Write(command)) = &self.request;
-        command
+        matches!(self.job.request, ClerkRequest::Write(_))
     }
 
     /// Whether an attempt may have been executed, or may still be.
@@ -107,25 +118,20 @@ impl Call {
     /// Whether an attempt at the time `at` can improve the outcome. If the deadline passes before a
     /// server refuses the attempt, the attempt only turns *not executed* into *unknown*.
     fn is_worth_an_attempt(&self, at: Duration) -> bool {
-        !self.is_write() || self.uncertain || at + self.refusal_time < self.deadline
+        !self.is_write() || self.uncertain || at + self.refusal_time < self.job.deadline
     }
 }
 
-impl ClerkMachine {
-    pub(super) fn submit(&mut self, id: CallId, request: ClerkRequest, deadline: Duration) {
-        if self.phase != Phase::Serving {
-            let reason = "the clerk is closed".to_string();
-            let outcome = Err(ClerkError::NotExecuted { reason });
-            return self.pool.push_output(Output::Finish { call: id, outcome });
-        }
-        let queue = match request {
+impl Shard {
+    pub(super) fn submit(&mut self, id: CallId, job: Job) {
+        self.timers.insert((job.deadline, Timer::Deadline(id)));
+        let queue = match job.request {
             ClerkRequest::Read(_) => &mut self.queues.reads,
             ClerkRequest::Write(_) => &mut self.queues.writes,
         };
         queue.push_back(id);
         let call = Call {
-            request,
-            deadline,
+            job,
             state: State::New,
             write_id: None,
             attempts: 0,
@@ -135,14 +141,13 @@ impl ClerkMachine {
             last_error: None,
         };
         assert!(self.calls.insert(id, call).is_none(), "call {} was submitted twice", id.0);
-        self.timers.insert((deadline, Timer::Deadline(id)));
     }
 
     pub(super) fn start_attempt(&mut self, id: CallId) -> (RequestId, WireRequest) {
         self.set_state(id, State::Sent);
         let call = self.calls.get_mut(&id).expect("the queues return calls without an outcome");
         call.attempts += 1;
-        let command = call.command().clone();
+        let command = call.job.request.words().clone();
         let request = match call.write_id {
             None => WireRequest::Plain(command),
             Some(WriteId { sid, seq }) => {
@@ -223,6 +228,7 @@ impl ClerkMachine {
                 }
                 self.retry_or_end(id, reason);
             }
+            Verdict::Moved(moved) => self.on_moved(id, connection, &moved),
             // The session has expired: no attempt is executed from now on.
             Verdict::SessionExpired(error) => {
                 let write_id = call.write_id;
@@ -271,6 +277,9 @@ impl ClerkMachine {
                 return self.finish(id, Err(ClerkError::Unknown { reason }));
             }
             call.write_id = None;
+        }
+        if call.must_leave(self.slots) {
+            return self.hand_over(id);
         }
         let until = self.now + self.backoff.pause(&self.options, call.failures);
         if !call.is_worth_an_attempt(until) {
@@ -334,7 +343,8 @@ impl ClerkMachine {
 
     pub(super) fn on_deadline(&mut self, id: CallId) {
         let call = &self.calls[&id];
-        let error = self.pool.refusal().or(call.last_error.as_deref()).or(self.last_error.as_deref());
+        let errors = [&self.map_error, &call.last_error, &self.last_error];
+        let error = self.pool.refusal().or(errors.into_iter().find_map(Option::as_deref));
         let reason = match error {
             Some(error) => format!("no reply before the deadline; the last error was: {error}"),
             None => "no reply before the deadline".to_string(),
@@ -362,18 +372,24 @@ impl ClerkMachine {
     }
 
     fn finish(&mut self, id: CallId, outcome: Result<Reply, ClerkError>) {
+        self.remove(id, matches!(outcome, Err(ClerkError::Unknown { .. })));
+        self.pool.push_output(Output::Finish { call: id, outcome });
+    }
+
+    /// Takes a call out of this shard and its session.
+    fn remove(&mut self, id: CallId, may_be_executed: bool) -> Job {
         self.set_state(id, State::New);
         let call = self.calls.remove(&id).expect("a call has one outcome");
-        self.timers.remove(&(call.deadline, Timer::Deadline(id)));
+        self.timers.remove(&(call.job.deadline, Timer::Deadline(id)));
         if let (Some(write_id), Session::Open(open)) = (call.write_id, &mut self.session)
             && open.sid == write_id.sid
         {
-            match outcome {
-                Err(ClerkError::Unknown { .. }) => open.give_up(write_id.seq),
-                _ => open.release(write_id.seq),
+            match may_be_executed {
+                true => open.give_up(write_id.seq),
+                false => open.release(write_id.seq),
             }
         }
-        self.pool.push_output(Output::Finish { call: id, outcome });
+        call.job
     }
 
     /// Changes a call's state, the number of active calls, and the retry timer.

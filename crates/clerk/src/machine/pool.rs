@@ -19,6 +19,7 @@ use pontoon_resp::{
     cluster::{ShardId, Shards},
 };
 
+pub(crate) use self::identity::slots_in_id;
 use self::{
     identity::Identity,
     members::MemberList,

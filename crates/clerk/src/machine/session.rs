@@ -4,7 +4,11 @@ use std::{collections::BTreeSet, time::Duration};
 
 use pontoon_resp::Reply;
 
-use super::{CallId, ClerkMachine, ConnectionId, RequestId, Timer, WireRequest, verdict::Verdict};
+use super::{
+    CallId, ConnectionId, WireRequest,
+    shard::{RequestId, Shard, Timer},
+    verdict::Verdict,
+};
 
 /// A write's place in a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -135,7 +139,7 @@ fn session_id(reply: &Reply) -> Option<u64> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
-impl ClerkMachine {
+impl Shard {
     pub(super) fn on_open_reply(&mut self, connection: ConnectionId, sent_at: Duration, value: Reply) {
         let verdict = Verdict::of(value);
         if !matches!(self.session, Session::Opening(_)) {
@@ -170,6 +174,10 @@ impl ClerkMachine {
             Verdict::Unknown(reason) | Verdict::Retry { reason, elsewhere: true } => {
                 self.pool.avoid(connection);
                 self.last_error = Some(reason);
+                self.on_open_failed();
+            }
+            Verdict::Moved(_) => {
+                self.pool.avoid(connection);
                 self.on_open_failed();
             }
             Verdict::Retry { reason, elsewhere: false } => {

@@ -1,6 +1,6 @@
 //! The meaning of replies.
 
-use pontoon_resp::{ErrorCode, Reply};
+use pontoon_resp::{ErrorCode, Reply, cluster};
 
 /// The meaning of a reply for its attempt, and for other attempts of the same request.
 #[derive(Debug, Clone, PartialEq)]
@@ -21,6 +21,8 @@ pub enum Verdict {
         /// Whether another server may accept the request now.
         elsewhere: bool,
     },
+    /// This attempt was not executed: another shard has the slot, or the server is stopping.
+    Moved(cluster::Moved),
     /// The session has expired. Neither this attempt nor a later one is executed in it.
     SessionExpired(String),
     /// The Clerk has given up this write's seq. Neither this attempt nor a later one is executed.
@@ -54,6 +56,7 @@ impl Verdict {
             Some(OutsideWindow | TooManySessions | DiskFull) => {
                 Verdict::Retry { reason: error, elsewhere: false }
             }
+            Some(Moved) if let Some(moved) = cluster::Moved::parse(&error) => Verdict::Moved(moved),
             Some(SessionExpired) => Verdict::SessionExpired(error),
             Some(Stale) => Verdict::Stale(error),
             Some(Unknown) => Verdict::Unknown(error),

@@ -34,6 +34,8 @@ pub fn options() -> ClerkOptions {
 pub enum Listener {
     /// The server belongs to the cluster with this id.
     Of(&'static str),
+    /// The server belongs to the cluster `ours`, and its shard has this first and last slot.
+    OfShard(i64, i64),
     Refusing,
     Dropping,
     /// The server replies to the password with this error.
@@ -47,6 +49,8 @@ pub struct Script {
     now: Duration,
     /// The latest connection to each server.
     pub connections: BTreeMap<String, ConnectionId>,
+    /// The server of each connection. Each shard's pool has its own ones.
+    names: BTreeMap<ConnectionId, String>,
     /// The servers that don't simply belong to the cluster `ours`.
     listeners: BTreeMap<String, Listener>,
     /// The server of each connection that the machine has begun.
@@ -59,6 +63,7 @@ impl Script {
             machine: ClerkMachine::new(options, seed),
             now: Duration::ZERO,
             connections: BTreeMap::new(),
+            names: BTreeMap::new(),
             listeners: BTreeMap::new(),
             attempts: Vec::new(),
         }
@@ -83,7 +88,7 @@ impl Script {
 
     fn submit(&mut self, call: u64, request: ClerkRequest) -> Vec<String> {
         let deadline = self.now + Duration::from_secs(10);
-        self.step(Input::Submit { call: CallId(call), request, deadline })
+        self.step(Input::Submit { call: CallId(call), request, shard: None, deadline })
     }
 
     pub fn abandon(&mut self, call: u64) -> Vec<String> {
@@ -147,6 +152,7 @@ impl Script {
     fn accept(&mut self, connection: ConnectionId, server: String) -> Vec<Input> {
         let listener = self.listeners.get(&server).copied().unwrap_or(Listener::Of("ours"));
         self.connections.insert(server.clone(), connection);
+        self.names.insert(connection, server.clone());
         self.attempts.push(server);
         let reply = |reply| {
             vec![Input::Connected(connection, "10.0.0.1:7001".into()), Input::Reply(connection, reply)]
@@ -154,6 +160,10 @@ impl Script {
         match listener {
             Listener::Of(cluster) => {
                 reply(Reply::Array(vec![Reply::Bytes(cluster.into()), Reply::Integer(1)]))
+            }
+            Listener::OfShard(first, last) => {
+                let numbers = [1, first, last].map(Reply::Integer);
+                reply(Reply::Array([Reply::Bytes("ours".into())].into_iter().chain(numbers).collect()))
             }
             Listener::Fails(error) => reply(Reply::Error(error.into())),
             Listener::AuthFails(error) => vec![Input::AuthFailed(connection, error.to_string())],
@@ -163,10 +173,7 @@ impl Script {
     }
 
     fn show(&self, output: Output) -> String {
-        let name = |connection| {
-            let mut connections = self.connections.iter();
-            connections.find(|(_, known)| **known == connection).expect("a connection it asked for").0
-        };
+        let name = |connection| &self.names[&connection];
         match output {
             Output::Connect { .. } => unreachable!("`accept` has taken it"),
             Output::Disconnect(connection) => format!("disconnect {}", name(connection)),

@@ -132,7 +132,7 @@ impl Client for ClerkClient {
         let request =
             if is_read { ClerkRequest::Read(words.into()) } else { ClerkRequest::Write(words.into()) };
         let deadline = Duration::from_micros(now) + self.timeout;
-        self.step(now, Input::Submit { call: CallId(op as u64), request, deadline });
+        self.step(now, Input::Submit { call: CallId(op as u64), request, shard: None, deadline });
     }
 
     fn on_answer(&mut self, now: u64, attempt: Attempt, answer: Option<Answer>) {

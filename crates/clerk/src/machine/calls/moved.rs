@@ -1,0 +1,85 @@
+//! The way of a call to another shard. There, it's a new write in another session, so this shard
+//! must never have executed it.
+//!
+//! A new map proves nothing: this shard may have executed an attempt before it split. So a write
+//! with an unknown attempt stays until this shard answers it. Servers look for a recorded reply
+//! before they say `MOVED`, so that error is a proof, with two exceptions:
+//!
+//! - The session has expired, and the record with it.
+//! - The server is stopping, and sends all clients away.
+//!
+//! A keepalive that succeeds afterward on the same connection rules out both.
+
+use pontoon_resp::{
+    Reply,
+    cluster::{Moved, SlotRange},
+};
+
+use super::Call;
+use crate::machine::{
+    CallId, ConnectionId, Verdict, WireRequest,
+    shard::{RequestId, Shard},
+};
+
+impl Call {
+    /// Whether the call belongs to another shard than that of these slots, and is free to go.
+    pub(super) fn must_leave(&self, slots: SlotRange) -> bool {
+        self.attempts == 0 && !self.may_be_executed() && !slots.contains(self.job.slot())
+    }
+}
+
+impl Shard {
+    /// Takes the shard's slots from a new map.
+    pub(in crate::machine) fn set_slots(&mut self, slots: SlotRange) {
+        self.slots = slots;
+        let leaving = self.calls.iter().filter(|(_, call)| call.must_leave(slots));
+        for id in leaving.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.hand_over(id);
+        }
+    }
+
+    pub(super) fn on_moved(&mut self, id: CallId, connection: ConnectionId, moved: &Moved) {
+        let call = self.calls.get_mut(&id).expect("the caller has found it");
+        call.job.slot = Some(moved.slot);
+        if self.slots.contains(moved.slot) {
+            // The map is outdated, or the server is stopping.
+            self.pool.ask_for_shards();
+            self.pool.maintain();
+            self.pool.avoid(connection);
+            return self.retry_or_end(id, moved.to_string());
+        }
+        match call.write_id {
+            Some(write_id) if call.may_be_executed() => {
+                call.attempts += 1;
+                self.pool.send(
+                    connection,
+                    RequestId::Proof(id),
+                    WireRequest::KeepAlive { sid: write_id.sid },
+                );
+            }
+            _ => self.hand_over(id),
+        }
+    }
+
+    pub(in crate::machine) fn on_proof_reply(&mut self, id: CallId, connection: ConnectionId, reply: Reply) {
+        let Some(call) = self.calls.get_mut(&id) else { return };
+        call.attempts -= 1;
+        match Verdict::of(reply) {
+            Verdict::Result(_) => self.hand_over(id),
+            Verdict::SessionExpired(error) => {
+                let write_id = call.write_id;
+                self.on_session_expired(write_id);
+                self.retry_or_end(id, error);
+            }
+            _ => {
+                self.pool.avoid(connection);
+                self.retry_or_end(id, "the slot has moved, and its old shard doesn't serve".to_string());
+            }
+        }
+    }
+
+    pub(super) fn hand_over(&mut self, id: CallId) {
+        let job = self.remove(id, false);
+        self.leaving.push((id, job));
+    }
+}

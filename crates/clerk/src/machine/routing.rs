@@ -1,0 +1,163 @@
+//! The map of shards, by which each call finds its [`Shard`].
+
+use std::{collections::BTreeMap, mem, time::Duration};
+
+use pontoon_resp::cluster::{ShardId, ShardMap, Shards, SlotRange};
+
+use super::{
+    CallId, Input, Output, Pool,
+    calls::Job,
+    shard::{Phase, RequestId, Shard},
+};
+use crate::{ClerkError, ClerkOptions};
+
+/// The state machine of a Clerk. See the [module](super).
+///
+/// After each [`step`](ClerkMachine::step), perform the [`outputs`](ClerkMachine::outputs), and
+/// step again at [`wake_at`](ClerkMachine::wake_at) if nothing happens earlier.
+#[derive(Debug)]
+pub struct ClerkMachine {
+    seed: u64,
+    /// The names of `shards`. The pools have the addresses.
+    map: ShardMap,
+    shards: BTreeMap<ShardId, Shard>,
+    /// Unlike a shard, the machine has calls while it's closing. They may go to any shard.
+    phase: Phase,
+    outputs: Vec<Output>,
+}
+
+impl ClerkMachine {
+    /// Creates a machine without connections. The seed determines the first server and the exact
+    /// length of pauses.
+    ///
+    /// # Panics
+    ///
+    /// There is no server, or `inflight_max` is 0.
+    pub fn new(options: ClerkOptions, seed: u64) -> ClerkMachine {
+        assert!(!options.servers.is_empty(), "a clerk has at least one server");
+        assert!(options.inflight_max > 0, "a clerk has room for at least one call");
+        let first = Shard::new(options.clone(), Pool::new(options, seed), SlotRange::ALL, seed);
+        ClerkMachine {
+            seed,
+            map: ShardMap::default(),
+            shards: BTreeMap::from([(ShardId::default(), first)]),
+            phase: Phase::Serving,
+            outputs: Vec::new(),
+        }
+    }
+
+    /// Processes an event. `now` is the time since any fixed moment.
+    pub fn step(&mut self, now: Duration, input: Input) {
+        match input {
+            Input::Submit { call, .. } if self.phase != Phase::Serving => {
+                self.refuse(call, "the clerk is closed")
+            }
+            Input::Submit { call, request, shard, deadline } => {
+                if shard.is_some_and(|shard| !self.shards.contains_key(&shard)) {
+                    self.add_shards(shard.into_iter());
+                    self.step_all(now, || Input::Tick);
+                }
+                self.submit(call, Job { request, deadline, slot: shard.map(|shard| shard.0) }, now);
+            }
+            Input::Abandoned(call) => {
+                if let Some(shard) = self.find(|shard| shard.calls.contains_key(&call)) {
+                    self.step_shard(shard, now, input);
+                }
+            }
+            Input::Close if self.phase == Phase::Serving => self.phase = Phase::Closing,
+            Input::Close => {}
+            input if let Some(connection) = input.connection() => {
+                self.step_shard(connection.shard(), now, input)
+            }
+            _ => self.step_all(now, || Input::Tick),
+        }
+        if self.phase == Phase::Closing && self.find(|shard| !shard.calls.is_empty()).is_none() {
+            self.step_all(now, || Input::Close);
+            if self.find(|shard| shard.phase != Phase::Closed).is_none() {
+                self.phase = Phase::Closed;
+                self.outputs.push(Output::Closed);
+            }
+        }
+    }
+
+    /// Returns the actions that follow from all steps since the last call.
+    pub fn outputs(&mut self) -> Vec<Output> {
+        mem::take(&mut self.outputs)
+    }
+
+    /// Returns the time of the next [`Input::Tick`], unless another event comes first. Every step
+    /// may change this time.
+    pub fn wake_at(&self) -> Option<Duration> {
+        self.shards.values().filter_map(Shard::wake_at).min()
+    }
+
+    fn find(&self, is_meant: impl Fn(&Shard) -> bool) -> Option<ShardId> {
+        self.shards.iter().find(|(_, shard)| is_meant(shard)).map(|(id, _)| *id)
+    }
+
+    fn submit(&mut self, call: CallId, job: Job, now: Duration) {
+        let owner = if self.shards.len() == 1 { ShardId::default() } else { self.map.owner(job.slot()) };
+        self.shards.get_mut(&owner).expect("the map has only these shards").submit(call, job);
+        self.step_shard(owner, now, Input::Tick);
+    }
+
+    fn refuse(&mut self, call: CallId, reason: &str) {
+        let outcome = Err(ClerkError::NotExecuted { reason: reason.to_string() });
+        self.outputs.push(Output::Finish { call, outcome });
+    }
+
+    fn step_all(&mut self, now: Duration, input: impl Fn() -> Input) {
+        for shard in self.map.shards().collect::<Vec<_>>() {
+            self.step_shard(shard, now, input());
+        }
+    }
+
+    fn step_shard(&mut self, id: ShardId, now: Duration, input: Input) {
+        let Some(shard) = self.shards.get_mut(&id) else { return };
+        shard.step(now, input);
+        match self.outputs.is_empty() {
+            true => self.outputs = shard.pool.outputs(),
+            false => self.outputs.extend(shard.pool.outputs()),
+        }
+        let (maps, leaving) = (mem::take(&mut shard.maps), mem::take(&mut shard.leaving));
+        for map in maps {
+            self.learn(&map, now);
+        }
+        for (call, job) in leaving {
+            // Only a script can return to a shard, where an old reply would be taken for a new one.
+            let pool = &self.shards[&self.map.owner(job.slot())].pool;
+            match pool.awaits(None, RequestId::Call(call)) || pool.awaits(None, RequestId::Proof(call)) {
+                true => {
+                    self.refuse(call, "the slot of the request keeps changing: declare the script's keys")
+                }
+                false => self.submit(call, job, now),
+            }
+        }
+    }
+
+    fn learn(&mut self, shards: &Shards, now: Duration) {
+        self.add_shards(shards.map.shards());
+        for shard in self.shards.values_mut() {
+            shard.pool.learn(shards);
+        }
+        self.step_all(now, || Input::Tick);
+    }
+
+    /// Extends the map. The calls that must change shards do so at their shards' next steps.
+    fn add_shards(&mut self, ids: impl Iterator<Item = ShardId>) {
+        for id in ids {
+            if !self.shards.contains_key(&id) {
+                let first = &self.shards[&ShardId::default()];
+                let shard =
+                    Shard::new(first.options.clone(), first.pool.for_shard(id), SlotRange::ALL, self.seed);
+                self.shards.insert(id, shard);
+                self.map.insert(id, Vec::new());
+            }
+        }
+        for (id, shard) in &mut self.shards {
+            if shard.slots != self.map.slots(*id) {
+                shard.set_slots(self.map.slots(*id));
+            }
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! Several shards: transcripts as in `machine.rs`. The key `bar` has slot 5,061, and `foo` 12,182.
+
+use pontoon_clerk::{ClerkOptions, machine::Input};
+use pontoon_resp::{
+    Reply,
+    cluster::{ShardId, ShardMap, Shards, Slot},
+};
+
+use crate::script::{Listener, NOTHING, Script, options, session_id};
+
+const MOVED: &str = "MOVED 12182 x:1";
+
+/// The reply to `PONTOON SHARDS` from a server of shard `own`, after a split at slot 8192.
+fn two_shards(own: u16) -> Reply {
+    let shard = |first: u16| ShardId(Slot::new(first).expect("a slot"));
+    let mut map = ShardMap::default();
+    map.insert(shard(0), vec!["a:1".to_string()]);
+    map.insert(shard(8192), vec!["x:1".to_string()]);
+    Shards { own: shard(own), map }.to_reply()
+}
+
+/// A machine that was given this server, and may learn others.
+fn given(server: &str) -> Script {
+    Script::new(ClerkOptions { servers: vec![server.to_string()], members_max: 32, ..options() }, 0)
+}
+
+fn split(script: &mut Script) {
+    script.set(&["a:1"], Listener::OfShard(0, 8191));
+    script.set(&["x:1"], Listener::OfShard(8192, 16_383));
+}
+
+/// A machine that has opened session 7 on a:1, and sent `INCR foo`. Then the shard has split.
+fn write_before_a_split() -> Script {
+    let mut script = given("a:1");
+    assert_eq!(script.write(1, "INCR foo"), ["a:1 < PONTOON MEMBERS", "a:1 < SESSION OPEN"]);
+    script.error("a:1", "NOPERM");
+    assert_eq!(script.reply("a:1", session_id(7)), ["a:1 < ONCE 7 1 1 INCR foo"]);
+    split(&mut script);
+    script
+}
+
+/// Goes on from [`write_before_a_split`]: the reply is lost, and the machine learns the new map
+/// during the pause before a third attempt. That attempt is in flight.
+fn unknown_write_and_new_map() -> Script {
+    let mut script = write_before_a_split();
+    assert_eq!(script.error("a:1", "UNKNOWN"), NOTHING);
+    assert_eq!(script.pass(10), ["a:1 < ONCE 7 1 1 INCR foo"]);
+    assert_eq!(script.error("a:1", MOVED), ["a:1 < PONTOON SHARDS"]);
+    assert_eq!(script.reply("a:1", two_shards(0)), NOTHING);
+    assert_eq!(script.pass(20), ["a:1 < ONCE 7 1 1 INCR foo"], "a map says nothing about the write");
+    script
+}
+
+/// Checks that the write arrives in a session of the new shard. `lines` are the outputs so far.
+fn finish_in_new_shard(script: &mut Script, lines: &[String]) {
+    assert_eq!(
+        lines,
+        ["a:1 < PONTOON SHARDS", "x:1 < PONTOON MEMBERS", "x:1 < PONTOON SHARDS", "x:1 < SESSION OPEN"]
+    );
+    assert_eq!(script.reply("a:1", two_shards(0)), ["disconnect a:1"], "the given server is foreign there");
+    script.error("x:1", "NOPERM");
+    script.reply("x:1", two_shards(8192));
+    assert_eq!(script.reply("x:1", session_id(9)), ["x:1 < ONCE 9 1 1 INCR foo"]);
+    assert_eq!(script.reply("x:1", Reply::Ok), ["1: OK"]);
+}
+
+#[test]
+fn a_moved_write_goes_on_in_a_session_of_its_new_shard() {
+    let mut script = write_before_a_split();
+    assert_eq!(script.error("a:1", MOVED), ["a:1 < PONTOON SHARDS"]);
+    let parent = script.connections["a:1"];
+    let lines = script.reply("a:1", two_shards(0));
+    finish_in_new_shard(&mut script, &lines);
+    script.connections.insert("a:1".to_string(), parent);
+    assert_eq!(script.write(2, "INCR foo"), ["x:1 < ONCE 9 2 2 INCR foo"]);
+    assert_eq!(script.write(3, "INCR bar"), ["a:1 < ONCE 7 2 2 INCR bar"]);
+    script.reply("x:1", Reply::Ok);
+    assert_eq!(script.step(Input::Close), NOTHING);
+    assert_eq!(script.reply("a:1", Reply::Ok), ["3: OK", "a:1 < SESSION CLOSE 7", "x:1 < SESSION CLOSE 9"]);
+    assert_eq!(script.reply("a:1", Reply::Ok), NOTHING);
+    assert_eq!(script.reply("x:1", Reply::Ok), ["closed"]);
+}
+
+#[test]
+fn the_old_shard_answers_a_write_that_it_has_executed() {
+    assert_eq!(unknown_write_and_new_map().reply("a:1", Reply::Ok), ["1: OK"]);
+}
+
+#[test]
+fn an_unknown_write_moves_once_its_session_is_proved_alive() {
+    let mut script = unknown_write_and_new_map();
+    assert_eq!(script.error("a:1", MOVED), ["a:1 < SESSION KEEPALIVE 7"]);
+    let lines = script.reply("a:1", Reply::Ok);
+    finish_in_new_shard(&mut script, &lines);
+}
+
+#[test]
+fn moved_proves_nothing_after_the_session_has_expired() {
+    let mut script = unknown_write_and_new_map();
+    assert_eq!(script.error("a:1", MOVED), ["a:1 < SESSION KEEPALIVE 7"]);
+    assert_eq!(script.error("a:1", "SESSIONEXPIRED"), ["1: unknown"]);
+}
+
+#[test]
+fn moved_proves_nothing_if_the_server_is_stopping() {
+    let mut script = unknown_write_and_new_map();
+    script.error("a:1", MOVED);
+    assert_eq!(script.error("a:1", "READONLY"), NOTHING);
+    assert_eq!(script.pass(40), ["a:1 < ONCE 7 1 1 INCR foo"]);
+}
+
+#[test]
+fn a_server_of_another_shard_only_gives_the_map() {
+    let mut script = given("x:1");
+    split(&mut script);
+    assert_eq!(script.read(1, "GET bar"), ["x:1 < PONTOON SHARDS"]);
+    let lines = script.reply("x:1", two_shards(8192));
+    assert_eq!(lines, ["disconnect x:1", "a:1 < PONTOON MEMBERS", "a:1 < PONTOON SHARDS", "a:1 < GET bar"]);
+    script.error("a:1", "NOPERM");
+    script.reply("a:1", two_shards(0));
+    script.reply("a:1", Reply::Nil);
+    script.pass(1_000);
+    assert_eq!(script.read(2, "GET bar"), ["a:1 < GET bar"]);
+}
+
+#[test]
+fn a_dead_shard_holds_up_no_call_of_another() {
+    let mut script = given("x:1");
+    split(&mut script);
+    script.set(&["a:1"], Listener::Refusing);
+    script.write(1, "INCR foo");
+    let lines = script.reply("x:1", two_shards(8192));
+    assert_eq!(lines.last().unwrap(), "x:1 < SESSION OPEN");
+}
+
+#[test]
+fn a_server_that_waits_for_a_split_gets_no_more_calls() {
+    let mut script = given("x:1");
+    let bulk = |text: &'static str| Reply::Bytes(text.into());
+    let row = |id, role, address| Reply::Array(vec![Reply::Integer(id), bulk(role), bulk(address)]);
+    script.set(&["a:1"], Listener::Refusing);
+    assert_eq!(script.read(1, "GET foo"), ["x:1 < PONTOON MEMBERS", "x:1 < GET foo"]);
+    script.reply(
+        "x:1",
+        Reply::Array(vec![row(1, "for-split", "x:1"), row(2, "voter", "a:1"), row(3, "for-split", "y:1")]),
+    );
+    script.error("x:1", "READONLY");
+    assert_eq!(script.pass(100), NOTHING);
+    assert!(script.attempts.contains(&"a:1".to_string()) && !script.attempts.contains(&"y:1".to_string()));
+}
