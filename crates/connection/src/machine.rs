@@ -16,10 +16,11 @@ use pontoon_kv::{
     registry::{FOR_SUBSCRIBERS, PUBSUB},
 };
 use pontoon_replica::{Answer, NotExecuted, Outage, Request, Unknown};
-use pontoon_resp::{Protocol, Reply};
+use pontoon_resp::Reply;
 
 pub use self::{host::Host, phase::End};
 use self::{
+    host::{reply_protocol, wording},
     phase::{Close, Phase},
     running::Running,
     timers::Timers,
@@ -155,7 +156,7 @@ impl<S> ConnectionMachine<S> {
     /// Takes the core's answer to a request.
     pub fn on_answer(&mut self, number: u32, answer: Answer, host: &mut impl Host, now: Instant) {
         host.tracking().0.on_answer(number, &answer);
-        let (outcome, error) = reply::outcome(&answer);
+        let (outcome, error) = reply::outcome(&answer, wording(host));
         let is_executed = matches!(outcome, Outcome::Done | Outcome::Nil);
         if !self.pipeline.contains(number) {
             if let Some(running) = &mut self.task
@@ -168,8 +169,8 @@ impl<S> ConnectionMachine<S> {
         }
         self.refuse_after(&answer);
         let timer = match host.is_proxied() {
-            true => self.pipeline.answer_proxy(number, answer),
-            false => self.pipeline.answer(number, answer),
+            true => self.pipeline.answer_proxy(number, answer, wording(host)),
+            false => self.pipeline.answer(number, answer, wording(host)),
         };
         // Without a timer, the request is a postponed read, which will get another answer.
         if let Some(timer) = timer {
@@ -440,10 +441,11 @@ impl<S> ConnectionMachine<S> {
             Progress::Notices(notices) => self.pipeline.notify(notices),
             Progress::Answer(answer) => {
                 self.refuse_after(&answer);
-                host.on_end(&running.timer, time, reply::outcome(&answer).0);
-                match reply::notice(&answer) {
+                let (outcome, _) = reply::outcome(&answer, wording(host));
+                host.on_end(&running.timer, time, outcome);
+                match reply::notice(&answer, wording(host)) {
                     Some(notice) if host.is_proxied() => self.pipeline.notify([notice]),
-                    _ => self.reply(reply::answer(answer), host),
+                    _ => self.reply(reply::answer(answer, wording(host)), host),
                 }
             }
             Progress::Disconnect(reason) => {
@@ -467,13 +469,14 @@ impl<S> ConnectionMachine<S> {
     }
 
     fn refuse(&mut self, refusal: NotExecuted, timer: &RequestTimer, host: &mut impl Host) {
-        if let Reply::Error(text) = reply::refusal(&refusal, true) {
-            host.on_error(&text);
+        let error = wording(host)(&refusal);
+        if let Reply::Error(text) = &error {
+            host.on_error(text);
         }
         host.on_end(timer, None, Outcome::Rejected);
         match host.is_proxied() {
-            true => self.pipeline.notify(reply::notice(&Answer::NotExecuted(refusal))),
-            false => self.pipeline.refuse(refusal, reply_protocol(host)),
+            true => self.pipeline.notify(reply::notice(&Answer::NotExecuted(refusal), wording(host))),
+            false => self.pipeline.refuse(refusal, error, reply_protocol(host)),
         }
     }
 
@@ -492,9 +495,4 @@ impl<S> ConnectionMachine<S> {
             _ => {}
         }
     }
-}
-
-/// Protocol of the reply to the latest request, or `None` if the client wants no reply.
-fn reply_protocol(host: &impl Host) -> Option<Protocol> {
-    host.wants_reply().then(|| host.protocol())
 }

@@ -20,7 +20,7 @@ pub use self::{
 use crate::{
     notify::{Invalidation, Mailbox},
     protocol::Notice,
-    reply,
+    reply::{self, Wording},
 };
 
 /// A connection with this many bytes of unanswered requests submits no further request.
@@ -94,9 +94,9 @@ struct Slot {
 enum State {
     Waiting(Waiting),
     Postponed(Waiting),
-    /// The request wasn't executed. The error depends on later requests, so it's chosen when the
-    /// reply is encoded.
-    Refused(NotExecuted),
+    /// The request wasn't executed. The client gets this error, unless a later request makes it
+    /// unsafe to repeat the pipeline.
+    Refused(NotExecuted, Reply),
     Done(Reply),
     /// Invalidations for another connection, which wait for the earlier replies of this one.
     Redirected(Arc<Mailbox>, Vec<Invalidation>),
@@ -247,8 +247,8 @@ impl Pipeline {
     }
 
     /// Adds a request that isn't executed.
-    pub(crate) fn refuse(&mut self, reason: NotExecuted, protocol: Option<Protocol>) {
-        self.push_done(State::Refused(reason), protocol);
+    pub(crate) fn refuse(&mut self, reason: NotExecuted, error: Reply, protocol: Option<Protocol>) {
+        self.push_done(State::Refused(reason, error), protocol);
     }
 
     fn push_done(&mut self, state: State, protocol: Option<Protocol>) {
@@ -258,22 +258,35 @@ impl Pipeline {
 
     /// Sets the core's answer to a request. Returns the request's timer, unless the request was
     /// postponed.
-    pub(crate) fn answer(&mut self, number: u32, answer: Answer) -> Option<RequestTimer> {
+    pub(crate) fn answer(
+        &mut self,
+        number: u32,
+        answer: Answer,
+        wording: impl Wording,
+    ) -> Option<RequestTimer> {
         if self.postpones(number, &answer) {
             return None;
         }
         Some(match answer {
             Answer::NotExecuted(reason) => {
                 self.slots[number.wrapping_sub(self.first) as usize].may_write = false;
-                self.end(number, State::Refused(reason))
+                let error = wording(&reason);
+                self.end(number, State::Refused(reason, error))
             }
-            answer => self.end(number, State::Done(reply::answer(answer))),
+            answer => self.end(number, State::Done(reply::answer(answer, wording))),
         })
     }
 
     /// Sets the core's answer to the request of a proxy, which may be a notice.
-    pub(crate) fn answer_proxy(&mut self, number: u32, answer: Answer) -> Option<RequestTimer> {
-        let Some(notice) = reply::notice(&answer) else { return self.answer(number, answer) };
+    pub(crate) fn answer_proxy(
+        &mut self,
+        number: u32,
+        answer: Answer,
+        wording: impl Wording,
+    ) -> Option<RequestTimer> {
+        let Some(notice) = reply::notice(&answer, &wording) else {
+            return self.answer(number, answer, wording);
+        };
         if self.postpones(number, &answer) {
             return None;
         }
@@ -387,13 +400,16 @@ impl Pipeline {
                 State::Waiting(_) | State::Postponed(_) => break,
                 State::Redirected(target, all) => all.iter().for_each(|one| target.push(one.clone())),
                 _ if slot.protocol.is_none() => {}
-                State::Done(reply) => resp::encode(reply, slot.protocol.unwrap_or_default(), out),
-                State::Refused(reason) => {
+                State::Done(reply) | State::Refused(NotExecuted::Refused(_), reply) => {
+                    resp::encode(reply, slot.protocol.unwrap_or_default(), out)
+                }
+                State::Refused(reason, error) => {
                     let find = || self.slots.iter().rposition(|slot| slot.may_write);
                     let find = || find().map(|at| self.first.wrapping_add(at as u32));
                     let is_last = |write: u32| write.wrapping_sub(self.first) as i32 <= 0;
                     let may_repeat = last_write.get_or_insert_with(find).is_none_or(is_last);
-                    resp::encode(&reply::refusal(reason, may_repeat), slot.protocol.unwrap_or_default(), out);
+                    let error = if may_repeat { error } else { &reply::refusal(reason, false) };
+                    resp::encode(error, slot.protocol.unwrap_or_default(), out);
                 }
             }
             self.reply_bytes -= slot.state.reply_bytes();
@@ -407,7 +423,7 @@ impl State {
     fn reply_bytes(&self) -> usize {
         match self {
             State::Waiting(_) | State::Postponed(_) => 0,
-            State::Refused(_) => REPLY_OVERHEAD_BYTES,
+            State::Refused(..) => REPLY_OVERHEAD_BYTES,
             State::Done(reply) => REPLY_OVERHEAD_BYTES + reply.bytes() as usize,
             State::Redirected(_, invalidations) => invalidations.iter().map(Invalidation::bytes).sum(),
         }

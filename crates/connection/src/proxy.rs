@@ -130,15 +130,13 @@ pub fn other_version(version: u32) -> String {
 /// The action of [`Control::Ping`](crate::protocol::Control::Ping).
 pub fn ping<S>(limits: &Limits) -> Action<S> {
     let numbers = [limits.session_ttl_ms.cast_signed(), limits.session_window.into()].map(Reply::Integer);
-    Action::Task(Task::after_reply(Command::exists([Bytes::new()]), |_, _| {
-        vec![Reply::Array(numbers.into())]
-    }))
+    Action::Task(Task::after_reply(Command::barrier(), |_, _| vec![Reply::Array(numbers.into())]))
 }
 
 /// The action of an envelope without a request: a read that needs no rights, and whose reply is an
 /// integer.
 pub fn read_nothing<S>() -> Action<S> {
-    Action::Request(Request::Plain(Command::exists([Bytes::new()])))
+    Action::Request(Request::Plain(Command::barrier()))
 }
 
 /// Looks up the ids for which `$` stands in a call, and ends with [`Notice::Resolved`]. Otherwise

@@ -29,13 +29,22 @@ pub type Permit<S> = for<'a> fn(&'a mut S, Topic, &[Bytes]) -> Result<&'a mut Su
 /// A read comes first. So this server has applied all earlier log entries, and delivers no message
 /// that was published before the subscription.
 pub fn subscribe<S: 'static>(topic: Topic, names: &[Bytes], permit: Permit<S>) -> Action<S> {
+    subscribe_after(Command::barrier(), topic, names, permit)
+}
+
+/// Handles the `SSUBSCRIBE` of a direct client in cluster mode. The read names the channels, so the
+/// rules about the slots of keys apply.
+pub fn subscribe_in_slot<S: 'static>(names: &[Bytes], permit: Permit<S>) -> Action<S> {
+    subscribe_after(Command::exists(copies(names)), Topic::ShardChannel, names, permit)
+}
+
+fn subscribe_after<S: 'static>(read: Command, topic: Topic, names: &[Bytes], permit: Permit<S>) -> Action<S> {
     if names.iter().any(|name| name.len() > NAME_BYTES_MAX) {
         let text = format!("ERR not executed: a channel's name may have up to {NAME_BYTES_MAX} bytes");
         return Action::Reply(reply::error(text));
     }
     let (bytes, names) = (names.iter().map(Bytes::len).sum(), copies(names));
-    let read = Request::Plain(Command::exists([Bytes::new()]));
-    let task = change(Some(read), permit, move |state| {
+    let task = change(Some(Request::Plain(read)), permit, move |state| {
         permit(state, topic, &names).map_or_else(|error| vec![error], |own| add(topic, names, own))
     });
     Action::Task(task.with_bytes(bytes))
@@ -93,7 +102,7 @@ pub fn renew<S: 'static>(position: Position, names: Vec<(Topic, Bytes)>, permit:
             false => Err(reply::error("ERR the subscriber may have missed messages")),
         }
     };
-    let task = Task::after_reply(Command::exists([Bytes::new()]), move |state, reply| match reply {
+    let task = Task::after_reply(Command::barrier(), move |state, reply| match reply {
         Reply::Error(_) => vec![reply],
         _ => vec![renew(state).unwrap_or_else(|error| error)],
     });
@@ -141,20 +150,28 @@ fn confirmation(words: [&'static str; 3], name: Reply, topic: Topic, subscriptio
     Reply::Push(vec![Reply::Bytes(words[topic as usize].into()), name, Reply::Integer(count)])
 }
 
-/// Encodes the messages that have arrived for a subscriber. `waker` is called when more arrive.
+/// Encodes the messages that have arrived for a direct subscriber, and ends its subscriptions of
+/// shard channels that have moved to another shard. `waker` is called when more messages arrive.
 /// `output_bytes` counts the bytes in the output that the client hasn't taken.
 ///
 /// # Errors
 ///
 /// The reason for disconnecting the client: it reads too slowly, or has missed messages.
 pub fn encode_messages<O: Sink>(
-    subscription: &Subscription,
+    subscription: &mut Subscription,
     waker: &Waker,
     protocol: Protocol,
     output: &mut O,
     output_bytes: fn(&O) -> usize,
 ) -> Result<(), &'static str> {
-    encode_deliveries(subscription.take_deliveries(waker)?, subscription, protocol, output, output_bytes)
+    let lost = subscription.take_lost_channels(waker);
+    encode_deliveries(subscription.take_deliveries(waker)?, subscription, protocol, output, output_bytes)?;
+    if !lost.is_empty() {
+        for confirmation in remove(Topic::ShardChannel, lost, subscription) {
+            pontoon_resp::encode(&confirmation, protocol, output);
+        }
+    }
+    Ok(())
 }
 
 pub(crate) fn encode_deliveries<O: Sink>(

@@ -31,19 +31,24 @@ impl Outcome {
     }
 }
 
-pub(crate) fn answer(answer: Answer) -> Reply {
+/// Returns the error that one connection gets for a reason, if its client may repeat the request.
+pub(crate) trait Wording: Fn(&NotExecuted) -> Reply {}
+
+impl<F: Fn(&NotExecuted) -> Reply> Wording for F {}
+
+pub(crate) fn answer(answer: Answer, wording: impl Wording) -> Reply {
     match answer {
         Answer::Reply(reply) => reply,
         // Sent as text, because JavaScript and others would round an integer of 63 bits.
         Answer::Opened(session) => Reply::Bytes(session.to_string().into()),
         Answer::Done => Reply::Ok,
-        Answer::NotExecuted(reason) => refusal(&reason, true),
+        Answer::NotExecuted(reason) => wording(&reason),
         Answer::Unknown(reason) => Reply::Error(Cow::Borrowed(unknown(reason))),
     }
 }
 
 /// The notice that a proxy gets in place of the error for this answer, unless the answer is final.
-pub(crate) fn notice(answer: &Answer) -> Option<Notice> {
+pub(crate) fn notice(answer: &Answer, wording: impl Wording) -> Option<Notice> {
     let reason = match answer {
         Answer::Reply(_) | Answer::Opened(_) | Answer::Done => return None,
         Answer::Unknown(reason) => return Some(Notice::Unknown(unknown(*reason).into())),
@@ -53,11 +58,12 @@ pub(crate) fn notice(answer: &Answer) -> Option<Notice> {
         NotExecuted::Refused(Refusal::SessionUnknown) => Cause::SessionExpired,
         NotExecuted::Refused(Refusal::OutsideWindow) => Cause::OutsideWindow,
         NotExecuted::Refused(Refusal::Stale) => Cause::Overtaken,
+        NotExecuted::Refused(Refusal::Moved(_)) => Cause::Moved,
         NotExecuted::Refused(Refusal::Gap { .. } | Refusal::SessionExists) => Cause::Unavailable,
         NotExecuted::Refused(_) => Cause::Rejected,
         _ => Cause::Unavailable,
     };
-    let Reply::Error(text) = refusal(reason, true) else { unreachable!("a refusal is an error") };
+    let Reply::Error(text) = wording(reason) else { unreachable!("a refusal is an error") };
     Some(Notice::Refused(cause, text.into_owned().into()))
 }
 
@@ -143,6 +149,7 @@ fn refused(refusal: Refusal) -> &'static str {
             "TOOMANYSESSIONS not executed: sessions-max sessions are open; close some with SESSION CLOSE, \
              or wait until idle ones expire"
         }
+        Refusal::Moved(_) => "ERR not executed: another shard has the key; `pontoon status` lists the shards",
         Refusal::Setting => "ERR not executed: the setting is unknown, or its value is out of range",
         Refusal::NotAMember => "ERR not executed: no member has this id: `pontoon status` lists them",
         Refusal::Level => {
@@ -171,13 +178,13 @@ fn unknown(reason: Unknown) -> &'static str {
 }
 
 /// The outcome of a request to the core, and the text of its error, if there is one.
-pub(crate) fn outcome(answer: &Answer) -> (Outcome, Option<Cow<'static, str>>) {
+pub(crate) fn outcome(answer: &Answer, wording: impl Wording) -> (Outcome, Option<Cow<'static, str>>) {
     match answer {
         Answer::Reply(Reply::Nil) => (Outcome::Nil, None),
         Answer::Reply(Reply::Error(error)) => (Outcome::Failed, Some(error.clone())),
         Answer::Reply(_) | Answer::Opened(_) | Answer::Done => (Outcome::Done, None),
         Answer::NotExecuted(_) | Answer::Unknown(_) => {
-            let Reply::Error(text) = self::answer(answer.clone()) else {
+            let Reply::Error(text) = self::answer(answer.clone(), wording) else {
                 return (Outcome::Failed, None);
             };
             let is_unknown = matches!(answer, Answer::Unknown(_));

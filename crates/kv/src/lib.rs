@@ -81,7 +81,7 @@ pub use exec::{
     call::Call,
     command::{self, Command},
     key_counts::{Keyspace, keyspaces},
-    read::{ReadContext, read, read_record, sole_key},
+    read::{ReadContext, Unanswered, read, read_record, sole_key},
 };
 pub use ids::{ClusterId, ClusterTime, Database, FolderId, GroupId, Index, NodeId, Seq, SessionId, Term};
 pub use machine::{
@@ -99,7 +99,7 @@ pub use machine::{
     verify::{Findings, find_damage, verify},
 };
 pub use pontoon_lua::REDIS_VERSION;
-pub use pontoon_resp::Reply;
+pub use pontoon_resp::{Reply, cluster::Slot};
 pub use redis::{
     event_flags::EventFlags, glob, hyperloglog::hyperloglog_registers, numbers, rdb, reply::CommandError,
 };
@@ -108,7 +108,7 @@ pub use store::{
     damage::Damage,
     feature_level::{self, FeatureLevel, Levels, UnknownLevel},
     layout,
-    limits::{self, LimitExceeded, Limits, Setting, Unit},
+    limits::{self, ClusterMode, LimitExceeded, Limits, Setting, Unit},
     memory::MemStore,
     snapshot::{self, SnapshotError, SnapshotReader, SnapshotWriter},
     state_hash::state_hash,

@@ -13,6 +13,8 @@ pub(crate) mod verify;
 
 use std::{mem, sync::Arc};
 
+use pontoon_resp::cluster::Moved;
+
 pub(crate) use self::entry_applier::{EntryApplier, execute};
 pub use self::new_cluster::members_after;
 use self::{session::Sessions, slow_steps::SlowSteps};
@@ -23,7 +25,7 @@ use crate::{
     data::{databases::Databases, expiry::Expiry, import::Import, overlay::Overlay, reaper::Reaper},
     exec::{
         acl::Users,
-        read::{ReadContext, read},
+        read::{ReadContext, Unanswered, read},
     },
     mutants::{self, Mutant, planted},
     store::{arena::Arena, layout::APPLIED_KEY},
@@ -70,6 +72,7 @@ pub struct Machine<S> {
     /// Damaged values that commands have found since the last call of `take_damage`.
     damage: Vec<Damage>,
     audits: Vec<Audit>,
+    cross_slot_writes: Vec<&'static str>,
     /// Error of an earlier call of `apply`. Since then, the fields in memory are ahead of the
     /// store.
     failed: Option<StoreError>,
@@ -119,6 +122,7 @@ impl<S: Store> Machine<S> {
             expired_keys: 0,
             damage: Vec::new(),
             audits: Vec::new(),
+            cross_slot_writes: Vec::new(),
             failed: None,
         })
     }
@@ -200,6 +204,12 @@ impl<S: Store> Machine<S> {
         &self.audits
     }
 
+    /// Like [`Reader::on_cross_slot`](crate::Reader::on_cross_slot), for the requests of this
+    /// server in the latest batch of entries.
+    pub fn cross_slot_writes(&self) -> &[&'static str] {
+        &self.cross_slot_writes
+    }
+
     /// Total work of the slow writes in the applied entries, for [`Proposer`](crate::Proposer).
     pub fn slow_steps(&self) -> u64 {
         self.slow_steps.0
@@ -235,8 +245,12 @@ impl<S: Store> Machine<S> {
     ///
     /// The store fails. A command that fails gives a [`Reply::Error`] instead.
     pub fn read(&self, command: &Command) -> Result<Reply, StoreError> {
-        let reply = read(&self.store, command, &self.read_context())?;
-        Ok(reply.expect("the clock of the last entry decides"))
+        Ok(read(&self.store, command, &self.read_context())?.unwrap_or_else(|reason| match reason {
+            Unanswered::Moved(slot) => {
+                Reply::Error(Moved { slot, address: String::new() }.to_string().into())
+            }
+            Unanswered::Undecided => unreachable!("the clock of the last entry decides"),
+        }))
     }
 
     /// Returns the prefetches for entries that will be applied next. Run them with
@@ -351,11 +365,12 @@ impl<S: Store> Machine<S> {
             }
         }
         self.sessions.write_changed(&mut state);
-        self.databases = state.databases;
+        let slots_before = mem::replace(&mut self.databases, state.databases).slots;
         self.is_importing = state.is_importing;
         self.applied.time_us = state.time_us;
         state.put(APPLIED_KEY.into(), Some(self.applied.encode()));
         self.audits = mem::take(&mut state.audits.list);
+        self.cross_slot_writes = mem::take(&mut state.cross_slot_writes);
         state.damage.take().into_iter().for_each(|damage| damage.add_to(&mut self.damage));
         if let Some(observer) = self.observer.as_ref().filter(|_| state.touches.are_wanted) {
             observer.on_touches(state.touches.take());
@@ -363,6 +378,9 @@ impl<S: Store> Machine<S> {
         let (batch, messages) = state.finish();
         if let Some(observer) = &self.observer {
             observer.on_entries(self.applied.index, &batch, messages);
+            if self.databases.slots != slots_before {
+                observer.on_slots_lost(self.databases.slots);
+            }
         }
         self.store.write(self.applied.index, batch)?;
         Ok(outcomes)

@@ -141,6 +141,10 @@ pub trait Reader {
 
     /// Reports that a command fails because a value is damaged.
     fn on_damage(&self, _: Damage) {}
+
+    /// Reports a read that `cluster-mode strict` would refuse, although the keys that it names
+    /// share a slot. The argument is the command's name.
+    fn on_cross_slot(&self, _: &'static str) {}
 }
 
 /// The changes of some log entries, in any order, and with each key only once. `None` deletes a

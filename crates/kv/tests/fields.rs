@@ -90,7 +90,7 @@ fn only_the_log_decides_that_a_field_has_expired() {
         (100, "REVISION h", false),
     ] {
         let context = group.machine.read_context().at_us((group.clock + ms) * 1000);
-        let reply = read(group.machine.store(), &command(line), &context).unwrap();
+        let reply = read(group.machine.store(), &command(line), &context).unwrap().ok();
         assert_eq!(reply.is_some(), is_decided, "{line} after {ms} ms");
     }
 }

@@ -99,8 +99,10 @@ fn no_listing_has_a_key_after_its_deadline() {
     group.run("SET k v PX 100");
     let context = group.machine.read_context();
     for line in ["SCAN 0", "KEYS *", "RANDOMKEY"] {
-        let at =
-            |ms| read(group.machine.store(), &command(line), &context.at_us((context.now.0 + ms) * 1000));
+        let at = |ms| {
+            read(group.machine.store(), &command(line), &context.at_us((context.now.0 + ms) * 1000))
+                .map(Result::ok)
+        };
         assert!(at(99).unwrap().is_some());
         assert_eq!(at(100).unwrap(), None, "only the log can decide {line}");
     }

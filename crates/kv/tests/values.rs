@@ -183,10 +183,7 @@ fn a_view_stays_as_it_was() {
     group.execute(set("k", "old"));
     let view = group.machine.view();
     group.execute(set("k", "new"));
-    assert_eq!(
-        pontoon_kv::read(&view, &get("k"), &group.machine.read_context()).unwrap(),
-        Some(value("old"))
-    );
+    assert_eq!(pontoon_kv::read(&view, &get("k"), &group.machine.read_context()).unwrap(), Ok(value("old")));
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use pontoon_kv::{
     Applied, Change, ClusterTime, Command, Entry, Index, Members, NodeId, Outcome, Refusal, Reply, Seq,
-    SessionId, Term, WaitKey, WriteId, WriteKind,
+    SessionId, Slot, Term, WaitKey, WriteId, WriteKind,
 };
 
 use crate::message::{HardState, Message, SnapshotMeta};
@@ -277,6 +277,13 @@ pub enum Answer {
     /// The request may have been executed, or may still be. Repeating the request is safe only in a
     /// client's session.
     Unknown(Unknown),
+}
+
+impl Answer {
+    /// The answer to a request for a slot of another shard.
+    pub fn moved(slot: Slot) -> Answer {
+        Answer::NotExecuted(NotExecuted::Refused(Refusal::Moved(slot)))
+    }
 }
 
 /// Free space on a server's disks.

@@ -75,6 +75,24 @@ impl Slot {
         Slot(CRC16.checksum(tag(key).unwrap_or(key)) % Slot::COUNT)
     }
 
+    /// The slot of all keys that match a pattern. `None`: they may be in several slots.
+    pub fn of_pattern(pattern: &[u8]) -> Option<Slot> {
+        match pattern.iter().position(|byte| b"*?[\\".contains(byte)) {
+            Some(wildcard) => tag(&pattern[..wildcard]).map(|_| Slot::of(pattern)),
+            None => Some(Slot::of(pattern)),
+        }
+    }
+
+    /// The slot at which a `SCAN` with this cursor goes on. `None`: the cursor is behind all slots.
+    pub fn of_cursor(cursor: u64) -> Option<Slot> {
+        Slot::new(cursor >> 32)
+    }
+
+    /// The cursor with which a `SCAN` begins at this slot.
+    pub const fn first_cursor(self) -> u64 {
+        (self.0 as u64) << 32
+    }
+
     /// The slot's number.
     #[inline]
     pub const fn number(self) -> u16 {

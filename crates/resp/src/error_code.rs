@@ -79,6 +79,14 @@ codes! {
     /// Not executed: the value of a key is damaged.
     Damaged = "DAMAGED",
 
+    // Slots and shards, as in Redis Cluster.
+    /// Not executed: the keys of the request are in several slots.
+    CrossSlot = "CROSSSLOT",
+    /// Not executed: the request belongs to another server. See [`Moved`](crate::cluster::Moved).
+    Moved = "MOVED",
+    /// Like [`ErrorCode::NoReplicas`], with `cluster-mode strict`.
+    ClusterDown = "CLUSTERDOWN",
+
     // Sessions.
     /// Not executed by this attempt: there's no such session.
     SessionExpired = "SESSIONEXPIRED",
@@ -106,8 +114,6 @@ codes! {
     Busy = "BUSY",
     /// The server is in protected mode.
     Denied = "DENIED",
-    /// Another server of a Redis Cluster has the key.
-    Moved = "MOVED",
     /// The replica has lost its master.
     NoMasterLink = "NOMASTERLINK",
 

@@ -123,7 +123,7 @@ impl Server {
         for ((ticket, command), record) in reads.iter().zip(records) {
             let reply = record
                 .and_then(|record| pontoon_kv::read_record(command, record, &context))
-                .or_else(|| pontoon_kv::read(&view, command, &context).expect("the store works"));
+                .or_else(|| pontoon_kv::read(&view, command, &context).expect("the store works").ok());
             self.answer(*ticket, Answer::Reply(reply.expect("no key expires")));
         }
     }

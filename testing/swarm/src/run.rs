@@ -9,7 +9,7 @@ use bytes::Bytes;
 use pontoon_kv::{
     Applied, CallId, Change, ClusterTime, Command, CommandError, Database, Entry, Index, Limits, Machine,
     MemStore, NodeId, Outcome, Proposal, Proposals, Reader, Reply, Seq, SessionId, SessionKind, Store, Term,
-    read, read_record, sole_key, state_hash, verify,
+    Unanswered, read, read_record, sole_key, state_hash, verify,
 };
 
 use crate::{Generator, Shape, Target, model::Model, waste};
@@ -166,7 +166,7 @@ impl Run {
     fn is_undecided(&self, command: &Command) -> bool {
         let context = self.machine.read_context().at_us(self.clock * 1000);
         let may_expire = self.machine.next_work().is_some();
-        may_expire && read(self.machine.store(), command, &context).unwrap().is_none()
+        may_expire && read(self.machine.store(), command, &context).unwrap() == Err(Unanswered::Undecided)
     }
 
     fn write(&mut self, command: &Command) -> Reply {

@@ -49,7 +49,7 @@ impl Verdict {
             ) => Verdict::Rejected(error),
             Some(ReplyLost) => Verdict::ReplyLost(error),
             Some(NoAuth | WrongPass | NeedsTls) => Verdict::AuthFailed(error),
-            Some(NoReplicas | TryAgain | ReadOnly | NotReady | MaxClients) => {
+            Some(NoReplicas | ClusterDown | TryAgain | ReadOnly | NotReady | MaxClients) => {
                 Verdict::Retry { reason: error, elsewhere: true }
             }
             // The reason is the same on every server. A later attempt may succeed.

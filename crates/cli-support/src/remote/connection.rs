@@ -263,7 +263,7 @@ pub fn is_passing(error: &str) -> bool {
     use ErrorCode::*;
     matches!(
         ErrorCode::of(error),
-        Some(TryAgain | Unknown | NoReplicas | NotReady | ReadOnly | DiskFull | MaxClients)
+        Some(TryAgain | Unknown | NoReplicas | ClusterDown | NotReady | ReadOnly | DiskFull | MaxClients)
     )
 }
 

@@ -13,7 +13,8 @@ use crate::{login::with_advice, terminal::failure::Failure};
 
 /// Codes of errors after which another server may still execute the command. The server that
 /// replied is isolated, stopping, removed or busy.
-const RETRY_ELSEWHERE: [ErrorCode; 3] = [ErrorCode::NoReplicas, ErrorCode::ReadOnly, ErrorCode::TryAgain];
+const RETRY_ELSEWHERE: [ErrorCode; 4] =
+    [ErrorCode::NoReplicas, ErrorCode::ClusterDown, ErrorCode::ReadOnly, ErrorCode::TryAgain];
 
 /// With less time left, refused connections aren't tried again.
 const ATTEMPT_TIME_MIN: Duration = Duration::from_millis(200);

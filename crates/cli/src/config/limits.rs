@@ -51,8 +51,8 @@ pub fn parse_setting(setting: Setting, text: &str) -> Result<u64, String> {
         Unit::Bytes => text.parse().map(|size: ByteSize| size.0),
         Unit::Milliseconds => text.parse().map(|span: HumanDuration| span.0.as_millis() as u64),
         // A configuration file may have a Boolean.
-        Unit::Switch => (text.parse::<bool>().ok().map(u64::from).or(setting.parse_config(text)))
-            .ok_or_else(|| format!("{text:?} is neither yes nor no")),
+        Unit::Mode => (text.parse::<bool>().ok().map(u64::from).or(setting.parse_config(text)))
+            .ok_or_else(|| format!("{text:?} isn't a mode: use no, yes or strict")),
         Unit::Events => setting.parse_config(text).ok_or_else(|| format!("use {}", EventFlags::VALID)),
     };
     let value = value.map_err(|error| format!("{name}: {error}"))?;
@@ -74,7 +74,7 @@ fn flag(setting: Setting) -> Arg {
             Unit::Count => "N",
             Unit::Bytes => "SIZE",
             Unit::Milliseconds => "TIME",
-            Unit::Switch => "yes|no",
+            Unit::Mode => "no|yes|strict",
             Unit::Events => "FLAGS",
         })
         .value_parser(move |text: &str| parse_setting(setting, text))

@@ -5,13 +5,17 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pontoon_replica::Request;
-use pontoon_resp::{Protocol, Sink};
+use pontoon_kv::Refusal;
+use pontoon_replica::{NotExecuted, Request};
+use pontoon_resp::{
+    ErrorCode, Protocol, Reply, Sink,
+    cluster::{Moved, Slot},
+};
 
 use crate::{
     REQUEST_TIMEOUT_DEFAULT, RequestTimer,
     protocol::Status,
-    reply::Outcome,
+    reply::{self, Outcome, Wording},
     tracking::{Recipient, Tracking},
 };
 
@@ -46,6 +50,17 @@ pub trait Host {
 
     /// Whether the connection is a proxy's link.
     fn is_proxied(&self) -> bool;
+
+    /// Whether the setting `cluster-mode` is `strict`.
+    fn is_strict(&self) -> bool {
+        false
+    }
+
+    /// The address (`host:port`) of a server that is nearer to a slot of another shard. Empty if
+    /// none is known.
+    fn owner(&self, _slot: Slot) -> String {
+        String::new()
+    }
 
     /// The server's status, if the connection is that of a proxy's router.
     fn status(&self) -> Option<Status> {
@@ -97,4 +112,37 @@ pub trait Host {
 
     /// Reports why the server closes the connection.
     fn on_disconnect(&mut self, _reason: &str) {}
+}
+
+/// Words the refusals of a connection, with the errors of Redis Cluster where clients need those.
+pub(super) fn wording(host: &impl Host) -> impl Wording {
+    |reason: &NotExecuted| {
+        if let NotExecuted::Refused(Refusal::Moved(slot)) = *reason {
+            return match host.owner(slot) {
+                address if address.is_empty() => reply::error(format_args!(
+                    "CLUSTERDOWN not executed: this server knows no address of the shard with slot {slot}; \
+                     `pontoon status` says what to do"
+                )),
+                address => reply::error(Moved { slot, address }),
+            };
+        }
+        match reply::refusal(reason, true) {
+            // Cluster clients repeat a request after this code, and ask for a new map.
+            Reply::Error(text)
+                if ErrorCode::NoReplicas.begins(&text) && host.is_strict() && !host.is_proxied() =>
+            {
+                reply::error(text.replacen(
+                    ErrorCode::NoReplicas.as_str(),
+                    ErrorCode::ClusterDown.as_str(),
+                    1,
+                ))
+            }
+            error => error,
+        }
+    }
+}
+
+/// Protocol of the reply to the latest request, or `None` if the client wants no reply.
+pub(super) fn reply_protocol(host: &impl Host) -> Option<Protocol> {
+    host.wants_reply().then(|| host.protocol())
 }

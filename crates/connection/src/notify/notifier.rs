@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use pontoon_kv::{Index, Message, Observer, Touch, WriteBatch};
+use pontoon_resp::cluster::SlotRange;
 
 use super::{BlockedClients, Subscribers, Trackers};
 
@@ -52,6 +53,14 @@ impl Observer for Notifier {
 
     fn on_split_off(&self, index: Index) {
         self.subscribers.on_split_off(index);
+    }
+
+    fn on_slots_lost(&self, kept: SlotRange) {
+        // Another shard changes those keys from now on. The next read of a blocked client is
+        // refused if its key is among them.
+        self.trackers.invalidate_all();
+        self.blocked.wake_all();
+        self.subscribers.on_slots_lost(kept);
     }
 
     fn on_snapshot(&self) {

@@ -3,6 +3,8 @@
 //! Each `PUBLISH` is a log entry. When a server applies the entry, it delivers the message to its
 //! own subscribers. So all subscribers in the cluster get all messages in the same order.
 
+mod lost_slots;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
@@ -19,6 +21,7 @@ use pontoon_kv::{
     glob::matches_within,
     mutants::{Mutant, planted},
 };
+use pontoon_resp::cluster::SlotRange;
 
 use super::{SWITCH_MASTER, backlog::Backlog, reporter::Changes};
 use crate::protocol::Position;
@@ -56,6 +59,8 @@ pub struct Subscribers {
     mailboxes: RwLock<Mailboxes>,
     /// Locked after the mailboxes.
     pub(super) changes: Mutex<Changes>,
+    /// The slots that the shard has kept in its latest split. Locked after the mailboxes.
+    kept_slots: Mutex<SlotRange>,
     /// Whether there are any subscriptions.
     exist: AtomicBool,
     /// Number of subscriptions that may get keyspace notifications.
@@ -80,6 +85,8 @@ struct MailboxState {
     bytes: usize,
     /// Reason for disconnecting the subscriber.
     failure: Option<&'static str>,
+    /// Whether a shard channel of the subscriber has moved to another shard.
+    has_lost_channel: bool,
     /// Called at the next change.
     waker: Option<Waker>,
 }
@@ -283,6 +290,8 @@ impl Subscription {
             let mut mailboxes = self.subscribers.mailboxes.write();
             mailboxes.entry(name.clone()).or_default().push(self.mailbox.clone());
             self.last_change = self.subscribers.on_changed(&mailboxes, &name, true);
+            // A split may have ended since the read that has checked the slot.
+            self.subscribers.check_slot(&name, &self.mailbox);
         }
     }
 

@@ -27,13 +27,17 @@ fn reads_that_have_room(pipeline: &mut Pipeline) -> Vec<u32> {
     numbers
 }
 
+fn wording(reason: &NotExecuted) -> Reply {
+    reply::refusal(reason, true)
+}
+
 #[test]
 fn requests_in_flight_are_bounded_in_bytes() {
     let mut pipeline = Pipeline::default();
     let value = vec![0; REQUEST_BYTES_MAX as usize];
     let number = submit(&mut pipeline, Command::append("k", value));
     assert!(!pipeline.has_room(0));
-    pipeline.answer(number, Answer::Reply(Reply::Integer(1)));
+    pipeline.answer(number, Answer::Reply(Reply::Integer(1)), wording);
     assert!(pipeline.has_room(0));
 }
 
@@ -55,7 +59,7 @@ fn large_values_limit_the_reads_in_flight() {
         let numbers = reads_that_have_room(&mut pipeline);
         let value = bytes::Bytes::from(vec![0; bytes]);
         for &number in &numbers {
-            pipeline.answer(number, Answer::Reply(Reply::Bytes(value.clone())));
+            pipeline.answer(number, Answer::Reply(Reply::Bytes(value.clone())), wording);
         }
         pipeline.encode(&mut BytesMut::new());
         numbers.len()
@@ -77,9 +81,9 @@ fn only_a_write_for_many_values_holds_up_later_requests() {
     }
     assert!(pipeline.has_room(0));
     let number = submit(&mut pipeline, pop("33"));
-    pipeline.answer(0, Answer::Reply(Reply::NullArray));
+    pipeline.answer(0, Answer::Reply(Reply::NullArray), wording);
     assert!(!pipeline.has_room(0), "although all values so far were small");
-    pipeline.answer(number, Answer::Reply(Reply::NullArray));
+    pipeline.answer(number, Answer::Reply(Reply::NullArray), wording);
     assert!(pipeline.has_room(0));
 }
 
@@ -89,18 +93,18 @@ fn postponed_reads_and_those_behind_them_are_repeated() {
     let numbers: Vec<u32> = (0..5).map(|_| submit(&mut pipeline, get())).collect();
     let reply = |number| Answer::Reply(Reply::Integer(number));
     let postponed = Answer::NotExecuted(NotExecuted::Postponed);
-    pipeline.answer(numbers[0], reply(0));
-    pipeline.answer(numbers[1], postponed.clone());
-    pipeline.answer(numbers[2], postponed);
-    pipeline.answer(numbers[3], reply(-1));
+    pipeline.answer(numbers[0], reply(0), wording);
+    pipeline.answer(numbers[1], postponed.clone(), wording);
+    pipeline.answer(numbers[2], postponed, wording);
+    pipeline.answer(numbers[3], reply(-1), wording);
     assert!(resume(&mut pipeline, 0).is_empty(), "a later read is still in the core");
-    pipeline.answer(numbers[4], reply(-1));
+    pipeline.answer(numbers[4], reply(-1), wording);
     assert!(!pipeline.has_room(0), "no new read overtakes them");
 
     let resumed: Vec<u32> = resume(&mut pipeline, 0).into_iter().map(|(number, _)| number).collect();
     assert_eq!(resumed, numbers[1..]);
     for (number, reply) in resumed.into_iter().zip((1..).map(reply)) {
-        pipeline.answer(number, reply);
+        pipeline.answer(number, reply, wording);
     }
     let mut out = BytesMut::new();
     pipeline.encode(&mut out);
@@ -113,12 +117,12 @@ fn replies_behind_a_postponed_read_do_not_keep_it_waiting() {
     let mut pipeline = Pipeline::default();
     let numbers: Vec<u32> = (0..2).map(|_| submit(&mut pipeline, get())).collect();
     for number in numbers {
-        pipeline.answer(number, Answer::NotExecuted(NotExecuted::Postponed));
+        pipeline.answer(number, Answer::NotExecuted(NotExecuted::Postponed), wording);
     }
     assert!(resume(&mut pipeline, REPLY_BYTES_MAX).is_empty(), "the client must take replies first");
     pipeline.complete(Reply::Bytes(vec![0; REPLY_BYTES_MAX].into()), Some(Protocol::Resp2));
     assert_eq!(resume(&mut pipeline, 0).len(), 1);
-    pipeline.answer(0, Answer::Reply(Reply::Nil));
+    pipeline.answer(0, Answer::Reply(Reply::Nil), wording);
     assert_eq!(resume(&mut pipeline, 0).len(), 1);
 }
 
@@ -127,8 +131,8 @@ fn request_numbers_wrap_around() {
     let mut pipeline = Pipeline { first: u32::MAX, ..Pipeline::default() };
     let numbers = [(); 2].map(|()| submit(&mut pipeline, Command::append("k", "v")));
     assert_eq!(numbers, [u32::MAX, 0]);
-    pipeline.answer(0, Answer::Reply(Reply::Integer(2)));
-    pipeline.answer(u32::MAX, Answer::Reply(Reply::Integer(1)));
+    pipeline.answer(0, Answer::Reply(Reply::Integer(2)), wording);
+    pipeline.answer(u32::MAX, Answer::Reply(Reply::Integer(1)), wording);
     let mut out = BytesMut::new();
     pipeline.encode(&mut out);
     assert_eq!(&out[..], b":1\r\n:2\r\n");

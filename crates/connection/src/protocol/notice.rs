@@ -53,6 +53,9 @@ pub enum Cause {
     OutsideWindow,
     /// A later write of the session has come first. So no attempt was or will be executed.
     Overtaken,
+    /// Another shard owns the slot, and the error names one of its servers. If the write's session
+    /// is open, no attempt was or will be executed in this shard.
+    Moved,
 }
 
 /// The condition of a server.
@@ -85,12 +88,13 @@ pub enum Role {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UnknownNotice;
 
-const CAUSES: [(Cause, &str); 5] = [
+const CAUSES: [(Cause, &str); 6] = [
     (Cause::Unavailable, "unavailable"),
     (Cause::Rejected, "rejected"),
     (Cause::SessionExpired, "session-expired"),
     (Cause::OutsideWindow, "outside-window"),
     (Cause::Overtaken, "overtaken"),
+    (Cause::Moved, "moved"),
 ];
 
 const ROLES: [(Role, &str); 4] = [

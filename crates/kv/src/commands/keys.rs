@@ -206,6 +206,7 @@ pub(super) fn parse_database(text: &[u8]) -> Result<Database, CommandError> {
 /// quicker, but then each read would have to look up the number.
 fn swapdb(call: &mut Call) -> Result<Reply, Failure> {
     const KEYS_MAX: usize = 50_000;
+    call.use_any_slot(CommandError::new("ERR SWAPDB is not allowed in cluster mode"))?;
     let number = |at: usize, error| {
         let text = &call.args()[at];
         parse_integer(text).and_then(|number| i32::try_from(number).ok()).ok_or(CommandError::new(error))
@@ -261,7 +262,7 @@ fn memory(call: &mut Call) -> Result<Reply, Failure> {
 }
 
 /// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`. The cursor is a scan position, so any
-/// server can continue the scan.
+/// server can continue the scan. The scan covers only the slots of the shard.
 fn scan(call: &mut Call) -> Result<Reply, Failure> {
     /// The reply ends after this many records of removed keys, even if it contains few keys or
     /// none.
@@ -352,7 +353,7 @@ fn dbsize(call: &mut Call) -> Result<Reply, Failure> {
 /// almost all positions are outside of it. So a second draw chooses among the keys of the slot.
 fn randomkey(call: &mut Call) -> Result<Reply, Failure> {
     let [start, hash] = [(); 2].map(|()| ScanPosition::of(&call.next_seed().to_le_bytes()));
-    let mut found = keys_from(call, start, 2)?;
+    let mut found = keys_from(call, start.wrapped_into(call.own_slots()), 2)?;
     if found.is_empty() {
         found = keys_from(call, ScanPosition(0), 2)?;
     }

@@ -4,6 +4,7 @@
 use std::{cmp::Ordering, ops::Range};
 
 use bytes::Bytes;
+use pontoon_resp::cluster::Slot;
 
 use crate::{
     Call, CommandError, Failure, Reply,
@@ -12,10 +13,7 @@ use crate::{
         record::{Stored, Value},
     },
     exec::spec::*,
-    redis::{
-        argv::{self, Word},
-        numbers::parse_double,
-    },
+    redis::{argv::Word, numbers::parse_double},
     store::layout::CHUNK_BYTES,
 };
 
@@ -38,7 +36,7 @@ pub(crate) const SPECS: &[Spec] = &[
 
 /// `SORT key [BY pattern] [LIMIT offset count] [GET pattern]... [ASC|DESC] [ALPHA] [STORE target]`
 fn execute(call: &mut Call, may_store: bool) -> Result<Reply, Failure> {
-    let mut plan = Plan::parse(call.options(1), may_store)?;
+    let mut plan = Plan::parse(call, may_store)?;
     let source = match call.load(&call.args()[0])?.map(|head| head.value) {
         None => Collection::empty(Kind::List),
         Some(Value::Collection(collection)) if !matches!(collection.kind, Kind::Hash | Kind::Stream) => {
@@ -73,7 +71,8 @@ struct Plan<'a> {
 }
 
 impl<'a> Plan<'a> {
-    fn parse(mut options: argv::Options<'a>, may_store: bool) -> Result<Plan<'a>, CommandError> {
+    fn parse(call: &mut Call<'a, '_>, may_store: bool) -> Result<Plan<'a>, CommandError> {
+        let mut options = call.options(1);
         let mut plan = Plan {
             by: None,
             keeps_order: false,
@@ -90,11 +89,21 @@ impl<'a> Plan<'a> {
                 "alpha" => plan.is_alphabetical = true,
                 "limit" if options.len() > 1 => plan.limit = (options.integer()?, options.integer()?),
                 "by" if options.len() > 0 => {
-                    let by = Pattern::parse(options.value()?);
+                    let text = options.value()?;
+                    let by = Pattern::parse(text);
+                    if matches!(by, Pattern::Key { .. }) {
+                        check_slot(call, "BY", text)?;
+                    }
                     plan.keeps_order |= !matches!(by, Pattern::Key { .. });
                     plan.by = Some(by);
                 }
-                "get" if options.len() > 0 => plan.gets.push(Pattern::parse(options.value()?)),
+                "get" if options.len() > 0 => {
+                    let text = options.value()?;
+                    if text != "#" {
+                        check_slot(call, "GET", text)?;
+                    }
+                    plan.gets.push(Pattern::parse(text));
+                }
                 "store" if may_store && options.len() > 0 => plan.target = Some(options.value()?),
                 _ => return Err(CommandError::SYNTAX),
             }
@@ -167,6 +176,17 @@ impl<'a> Plan<'a> {
         let number = text.map_or(Some(0.0), |text| parse_double(&text));
         Ok(Weight::Number(number.ok_or(NOT_A_NUMBER)?))
     }
+}
+
+/// Checks that all keys of a pattern are in the slot of the sorted key, as Redis Cluster does.
+fn check_slot(call: &mut Call, option: &str, pattern: &[u8]) -> Result<(), CommandError> {
+    if !call.is_cluster_mode() || Slot::of_pattern(pattern) == Some(Slot::of(&call.args()[0])) {
+        return Ok(());
+    }
+    call.use_any_slot(CommandError::from(format!(
+        "ERR {option} option of SORT denied in Cluster mode when keys formed by the pattern may be in \
+         different slots."
+    )))
 }
 
 /// Value by which an element is sorted.

@@ -28,7 +28,22 @@ pub(crate) const SPECS: &[Spec] = &[
         .summary("Returns a number that grows with each change of a key"),
     spec(98, "unchanged", 3, READS.and(CONDITION), FIRST, Reads, unchanged)
         .summary("Returns whether a key still has this revision. At the start of a BATCH, it is a condition"),
+    BARRIER,
 ];
+
+/// With a key, the read can be answered from a single record, without waiting for other reads.
+const BARRIER: Spec = spec(100, "barrier", 2, READS.and(INTERNAL).and(ANY_SLOT), FIRST, Inspects, |call| {
+    call.load(&call.args()[0]).map(|_| Reply::Integer(0))
+})
+.summary("Returns 0 once all earlier writes are applied");
+
+impl Command {
+    /// Creates a read of no data, which every shard answers with 0. Like any read, it shows that
+    /// the server has applied all entries that were committed before.
+    pub fn barrier() -> Command {
+        Command::new(&BARRIER, Database::FIRST, &[Bytes::new()]).expect("it has its key")
+    }
+}
 
 /// Executes commands in order. If one fails, only its own changes are undone, and the others are
 /// still executed.

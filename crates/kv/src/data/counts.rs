@@ -44,6 +44,13 @@ impl Counts {
                 self.deadlines_ms.saturating_add_signed(i128::from(sign) * i128::from(deadline.0));
         }
     }
+
+    pub(crate) fn subtract(&mut self, other: Counts) {
+        self.keys = self.keys.saturating_sub(other.keys);
+        self.expires = self.expires.saturating_sub(other.expires);
+        self.deadlines_ms = self.deadlines_ms.saturating_sub(other.deadlines_ms);
+        self.expiring_hashes = self.expiring_hashes.saturating_sub(other.expiring_hashes);
+    }
 }
 
 impl Encoding for Counts {

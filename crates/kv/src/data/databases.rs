@@ -3,13 +3,15 @@
 //! `FLUSHDB` writes only one record, with the revision of the command. Keys with an earlier
 //! revision don't exist any more. The reaper removes their records later, in scan order.
 
-use std::ops::{Index as At, IndexMut as AtMut};
+use std::ops::{Index as At, IndexMut as AtMut, Range};
 
 use bytes::Bytes;
+use pontoon_resp::cluster::SlotRange;
 
 use super::{
     overlay::Overlay,
     record::{Head, Revision},
+    slots::{self, LostSlots},
 };
 use crate::{
     Database, DecodeError, Reader, StoreError,
@@ -21,8 +23,15 @@ use crate::{
     },
 };
 
+/// Says which head records are those of keys, and which are left for the reaper.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Databases([Emptied; Database::COUNT as usize]);
+pub(crate) struct Databases {
+    emptied: [Emptied; Database::COUNT as usize],
+    /// The slots that the shard owns, in each database.
+    pub(crate) slots: SlotRange,
+    /// Whether the state has a record of [`LostSlots`].
+    pub(super) has_lost_slots: bool,
+}
 
 /// The last command that emptied a database, and the progress of the reaper.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,7 +51,8 @@ impl Emptied {
 
 impl Default for Databases {
     fn default() -> Databases {
-        Databases([Emptied { at: Revision(0), next: ScanPosition::END }; Database::COUNT as usize])
+        let emptied = [Emptied { at: Revision(0), next: ScanPosition::END }; Database::COUNT as usize];
+        Databases { emptied, slots: SlotRange::ALL, has_lost_slots: false }
     }
 }
 
@@ -50,19 +60,21 @@ impl At<Database> for Databases {
     type Output = Emptied;
 
     fn index(&self, database: Database) -> &Emptied {
-        &self.0[usize::from(database.number())]
+        &self.emptied[usize::from(database.number())]
     }
 }
 
 impl AtMut<Database> for Databases {
     fn index_mut(&mut self, database: Database) -> &mut Emptied {
-        &mut self.0[usize::from(database.number())]
+        &mut self.emptied[usize::from(database.number())]
     }
 }
 
 impl Databases {
     pub(crate) fn load(reader: &dyn Reader) -> Result<Databases, StoreError> {
-        let mut databases = Databases::default();
+        let slots = slots::load(reader)?;
+        let has_lost_slots = slots != SlotRange::ALL && !LostSlots::load_all(reader)?.is_empty();
+        let mut databases = Databases { slots, has_lost_slots, ..Databases::default() };
         try_scan(reader, &[SYSTEM, DATABASE], &[SYSTEM, DATABASE + 1], |key, record| {
             let number = key.get(2).and_then(|number| Database::new(*number));
             let database = number.ok_or_else(|| damaged("a database record", "its number is unknown"))?;
@@ -73,9 +85,14 @@ impl Databases {
         Ok(databases)
     }
 
-    /// Whether the reaper has to remove keys of an emptied database.
+    /// Whether the shard owns the slot of this head record.
+    pub(crate) fn owns(&self, head_key: &[u8]) -> bool {
+        ScanPosition::range(self.slots).contains(&position_of(head_key))
+    }
+
+    /// Whether the reaper has to remove keys of an emptied database, or of lost slots.
     pub(crate) fn has_work(&self) -> bool {
-        self.0.iter().any(|emptied| emptied.next < ScanPosition::END)
+        self.has_lost_slots || self.emptied.iter().any(|emptied| emptied.next < ScanPosition::END)
     }
 
     /// Removes keys of emptied databases. Examines about `keys_max` keys of each database, but
@@ -87,7 +104,7 @@ impl Databases {
                 continue;
             }
             let (mut seen, mut found, mut last) = (0, Vec::new(), ScanPosition::END);
-            scan_heads(&*state, database, next, &mut |key, record| {
+            scan_heads(&*state, database, next..ScanPosition::END, &mut |key, record| {
                 let position = position_of(&key);
                 if seen >= keys_max && position != last {
                     return false;
@@ -121,10 +138,10 @@ pub(crate) fn database_key(database: Database) -> Bytes {
 pub(crate) fn scan_heads(
     reader: &dyn Reader,
     database: Database,
-    from: ScanPosition,
+    positions: Range<ScanPosition>,
     visit: &mut dyn FnMut(Bytes, Bytes) -> bool,
 ) -> Result<(), StoreError> {
-    let range = [from, ScanPosition::END].map(|position| position_key(database, position));
+    let range = [positions.start, positions.end].map(|position| position_key(database, position));
     reader.scan(&range[0], &range[1], visit)
 }
 

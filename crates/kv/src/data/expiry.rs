@@ -149,6 +149,10 @@ fn wake(state: &mut Overlay<'_>, expiry_key: &Bytes, part_steps: &mut u64) -> Re
     let (_, head_key) =
         parse_expiry_key(expiry_key).ok_or_else(|| damaged("an expiry record", "its key is too short"))?;
     state.put(expiry_key.clone(), None);
+    // The key lives on in another shard, which may have given it a later deadline.
+    if !state.databases.owns(&head_key) {
+        return Ok(false);
+    }
     let Some(record) = state.get(&head_key)? else { return Ok(false) };
     let (head, tail) = Head::of_scan(&head_key, record);
     let (database, key) = (database_of(&head_key), user_key(&head_key, &tail));

@@ -17,4 +17,8 @@ pub enum Failure {
     /// clock of the log. So the read is repeated in the log.
     #[error("a log entry must decide whether a key has expired")]
     Undecided,
+    /// A key is in another shard, or in a second slot. The whole request is undone, also if the
+    /// command is only a part of it.
+    #[error("the request uses a slot that it must not")]
+    WrongSlot,
 }

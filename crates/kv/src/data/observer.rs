@@ -3,6 +3,7 @@
 use std::fmt;
 
 use bytes::Bytes;
+use pontoon_resp::cluster::SlotRange;
 
 use crate::{Index, Touch, WriteBatch};
 
@@ -45,6 +46,9 @@ pub trait Observer: fmt::Debug + Send {
 
     /// Called before [`Observer::on_entries`], if this entry has made the server's shard a new one.
     fn on_split_off(&self, _index: Index) {}
+
+    /// Called after [`Observer::on_entries`], if the entries have taken away all slots but these.
+    fn on_slots_lost(&self, _kept: SlotRange) {}
 
     /// Called after a snapshot has replaced the state. Subscribers miss the messages of the skipped
     /// entries.

@@ -85,6 +85,8 @@ pub(crate) struct Overlay<'a> {
     pub(crate) notified_key_bytes: usize,
     pub(crate) touches: Touches,
     pub(crate) audits: Audits,
+    /// Names for [`Machine::cross_slot_writes`](crate::Machine::cross_slot_writes).
+    pub(crate) cross_slot_writes: Vec<&'static str>,
     /// Damaged values that the batch's commands have found.
     pub(crate) damage: RefCell<Vec<Damage>>,
 }
@@ -146,6 +148,7 @@ impl<'a> Overlay<'a> {
             notified_key_bytes: 0,
             touches: Touches::default(),
             audits: Audits::default(),
+            cross_slot_writes: Vec::new(),
             damage: RefCell::default(),
         }
     }

@@ -1,13 +1,52 @@
-//! The slots that a shard owns. A cluster that has never split has no record, and owns all.
+//! The slots that a shard owns, and the removal of the keys in those that it has lost.
+//!
+//! A cluster that has never split has no record, and owns all slots. After a split, both shards
+//! still have the records of all keys. No command sees a **foreign key**, and none changes it. The
+//! reaper passes over each lost range twice:
+//!
+//! 1. It subtracts the keys from the [`Counts`]. That only reads, so `DBSIZE` is soon exact again.
+//! 2. It removes their records. Subscribers, caches and `WATCH` notice nothing of that.
+//!
+//! Counts for each slot would be exact at once, but would cost all clusters a record for each new
+//! key.
 
+use std::ops::Range;
+
+use bytes::Bytes;
 use pontoon_resp::cluster::{Slot, SlotRange};
 
-use super::overlay::Overlay;
+use super::{counts::Counts, databases::scan_heads, overlay::Overlay, reaper, record::Head};
 use crate::{
-    DecodeError, Reader, StoreError,
+    Database, DecodeError, Limits, Reader, StoreError,
     codec::{Decoder, Encoding, put_varint},
-    store::layout::{SLOTS, SYSTEM, damaged, system_key},
+    redis::slot::ScanPosition,
+    store::{
+        layout::{
+            CHUNK_BYTES, CLAIMS, LOST_SLOTS, SLOTS, SYSTEM, damaged, database_of, position_of, system_key,
+        },
+        try_scan,
+    },
 };
+
+/// Number of keys that the reaper can count in the time of removing one.
+const COUNTED_PER_REMOVED: u64 = 4;
+/// An empty entry does this many times the work of another one, because no client waits for it.
+const IDLE_FACTOR: u64 = 4;
+
+/// Slots that a split has taken, and the progress of the reaper through their keys.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct LostSlots {
+    slots: SlotRange,
+    pass: Pass,
+    /// The place at which the pass goes on.
+    next: (Database, ScanPosition),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Pass {
+    Counting,
+    Removing,
+}
 
 pub(crate) fn load(reader: &dyn Reader) -> Result<SlotRange, StoreError> {
     let Some(record) = reader.get(&[SYSTEM, SLOTS])? else { return Ok(SlotRange::ALL) };
@@ -16,7 +55,156 @@ pub(crate) fn load(reader: &dyn Reader) -> Result<SlotRange, StoreError> {
 
 /// Gives up all slots outside of `slots`. From now on, their keys don't exist in this shard.
 pub(crate) fn keep(slots: SlotRange, state: &mut Overlay<'_>) {
+    let before = state.databases.slots;
+    let below = before.split(slots.first).map(|(lower, _)| lower);
+    let above = Slot::new(slots.last.number() + 1).and_then(|at| before.split(at)).map(|(_, upper)| upper);
+    for lost in below.into_iter().chain(above) {
+        let lost = LostSlots::begin(lost, Pass::Counting);
+        state.put(lost.key(), Some(lost.encode()));
+        state.databases.has_lost_slots = true;
+    }
+    state.databases.slots = slots;
     state.put(system_key(SLOTS, b""), Some(slots.encode()));
+}
+
+/// Works on the lost slots at the end of an entry, for about the time of removing `share` keys.
+pub(crate) fn reap(
+    state: &mut Overlay<'_>,
+    share: u64,
+    is_idle: bool,
+    limits: &Limits,
+) -> Result<(), StoreError> {
+    if !state.databases.has_lost_slots {
+        return Ok(());
+    }
+    let mut all = LostSlots::load_all(&*state)?;
+    // The entry of the split counts as much as an entry ever does. So a small shard never shows
+    // wrong counts.
+    let is_new = all.iter().any(|lost| *lost == LostSlots::begin(lost.slots, Pass::Counting));
+    let share = if is_new { limits.chunks_freed_max.into() } else { share };
+    let share = if is_new || is_idle { share * IDLE_FACTOR } else { share };
+    let mut left = share.min(reaper::ENTRY_STEPS_MAX) * COUNTED_PER_REMOVED;
+    while left > 0
+        && let Some((at, lost)) = all.iter_mut().enumerate().min_by_key(|(_, lost)| lost.pass)
+        && !(is_new && lost.pass == Pass::Removing)
+    {
+        let is_done = lost.advance(state, &mut left)?;
+        state.put(lost.key(), (!is_done).then(|| lost.encode()));
+        if is_done {
+            all.remove(at);
+        }
+    }
+    if all.is_empty() {
+        state.databases.has_lost_slots = false;
+        remove_claims(state)?;
+    }
+    Ok(())
+}
+
+/// Removes the claims of all waiting clients, because a claim doesn't name its slot. A client that
+/// still waits makes a new one.
+fn remove_claims(state: &mut Overlay<'_>) -> Result<(), StoreError> {
+    let mut keys = Vec::new();
+    try_scan(&*state, &[SYSTEM, CLAIMS], &[SYSTEM, CLAIMS + 1], |key, _| {
+        keys.push(key);
+        Ok(())
+    })?;
+    keys.into_iter().for_each(|key| state.put(key, None));
+    Ok(())
+}
+
+impl LostSlots {
+    pub(crate) fn load_all(reader: &dyn Reader) -> Result<Vec<LostSlots>, StoreError> {
+        let mut all = Vec::new();
+        try_scan(reader, &[SYSTEM, LOST_SLOTS], &[SYSTEM, LOST_SLOTS + 1], |_, record| {
+            all.push(LostSlots::decode(record).map_err(|error| damaged("a range of lost slots", error))?);
+            Ok(())
+        })?;
+        Ok(all)
+    }
+
+    /// Whether the reaper is yet to subtract the key of this head record from the counts.
+    pub(crate) fn will_count(&self, head_key: &[u8]) -> bool {
+        self.pass == Pass::Counting && self.will_remove(head_key) && self.next <= place_of(head_key)
+    }
+
+    /// Whether the reaper is yet to remove this head record.
+    pub(crate) fn will_remove(&self, head_key: &[u8]) -> bool {
+        let is_ahead = self.pass == Pass::Counting || self.next <= place_of(head_key);
+        is_ahead && ScanPosition::range(self.slots).contains(&position_of(head_key))
+    }
+
+    fn begin(slots: SlotRange, pass: Pass) -> LostSlots {
+        LostSlots { slots, pass, next: (Database::FIRST, ScanPosition::range(slots).start) }
+    }
+
+    fn key(&self) -> Bytes {
+        system_key(LOST_SLOTS, &self.slots.first.number().to_be_bytes())
+    }
+
+    /// Goes on in one database, until the work that is `left` is used up. Counting a key is 1, and
+    /// more for a long record. Returns whether all keys are removed.
+    fn advance(&mut self, state: &mut Overlay<'_>, left: &mut u64) -> Result<bool, StoreError> {
+        let ((database, from), Range { start, end }) = (self.next, ScanPosition::range(self.slots));
+        let cost = if self.pass == Pass::Counting { 1 } else { COUNTED_PER_REMOVED };
+        let (mut counted, mut removed) = (Counts::default(), Vec::new());
+        let (mut last, mut stopped) = (None, None);
+        scan_heads(&*state, database, from..end, &mut |key, record| {
+            // A position can't tell its keys apart, so they belong to the same step.
+            let position = position_of(&key);
+            if *left == 0 && last != Some(position) {
+                stopped = Some(position);
+                return false;
+            }
+            last = Some(position);
+            *left = left.saturating_sub(cost * (1 + (record.len() / CHUNK_BYTES) as u64));
+            let (head, _) = Head::of_scan(&key, record);
+            match self.pass {
+                Pass::Counting if head.revision < state.databases[database].at => {}
+                Pass::Counting => counted.add(1, head.deadline, &head.value),
+                Pass::Removing => removed.push((key, head)),
+            }
+            true
+        })?;
+        if counted.keys > 0 {
+            state.count(database, |counts| counts.subtract(counted))?;
+        }
+        removed.into_iter().for_each(|(key, head)| state.remove_foreign(key, &head));
+        match (stopped, Database::new(database.number() + 1), self.pass) {
+            (Some(position), ..) => self.next = (database, position),
+            (None, Some(next), _) => self.next = (next, start),
+            (None, None, Pass::Counting) => *self = LostSlots::begin(self.slots, Pass::Removing),
+            (None, None, Pass::Removing) => return Ok(true),
+        }
+        Ok(false)
+    }
+}
+
+fn place_of(head_key: &[u8]) -> (Database, ScanPosition) {
+    (database_of(head_key), position_of(head_key))
+}
+
+impl Encoding for LostSlots {
+    const NAME: &'static str = "range of lost slots";
+    const VERSION: u8 = 1;
+
+    fn write(&self, out: &mut Vec<u8>) {
+        let (database, position) = self.next;
+        self.slots.write(out);
+        out.extend([u8::from(self.pass == Pass::Removing), database.number()]);
+        put_varint(out, position.0);
+    }
+
+    fn read(from: &mut Decoder) -> Result<LostSlots, DecodeError> {
+        let slots = SlotRange::read(from)?;
+        let pass = if from.bool("is removing")? { Pass::Removing } else { Pass::Counting };
+        let database = Database::new(from.byte()?).ok_or(DecodeError::Invalid("an unknown database"))?;
+        let position = ScanPosition(from.varint()?);
+        if !ScanPosition::range(slots).contains(&position) {
+            return Err(DecodeError::Invalid("a scan position outside of the slots"));
+        }
+        Ok(LostSlots { slots, pass, next: (database, position) })
+    }
 }
 
 impl Encoding for Slot {

@@ -9,7 +9,9 @@ mod damage;
 mod deadlines;
 mod import;
 mod key_events;
+mod scans;
 mod scripts;
+mod slots;
 mod subscriptions;
 mod writes;
 
@@ -17,7 +19,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-pub(crate) use self::{budget::Budget, writes::OpenKey};
+pub(crate) use self::{budget::Budget, slots::SlotUse, writes::OpenKey};
 use super::{
     command::Args,
     spec::{READONLY, RUNS_SCRIPT, Spec},
@@ -26,24 +28,12 @@ use crate::{
     ClockState, ClusterTime, Command, CommandError, Database, Failure, FeatureLevel, Limits, ReadContext,
     Reader, Reply, StoreError, Touch,
     data::{
-        counts::Counts,
-        databases::scan_heads,
         overlay::Overlay,
         record::{Head, Stored},
     },
-    redis::{argv::Options, slot::ScanPosition},
-    store::layout::{CHUNK_BYTES, ValueId, position_of, user_key},
+    redis::argv::Options,
+    store::layout::{CHUNK_BYTES, ValueId},
 };
-
-/// Steps that a scan of a database costs, in addition to one for each record. This covers removed
-/// records, of which the store may have to skip many. Their real number can't be counted, because
-/// it differs between replicas.
-const SCAN_STEPS: u64 = 1 << 12;
-/// Steps of a scan that goes on where the last one stopped. Such scans skip each record only once.
-const CONTINUED_SCAN_STEPS: u64 = 8;
-/// A scan that finds a key which may have just expired is repeated in the log, unless it has more
-/// steps than this. A longer one would hold up the writes.
-const LOGGED_SCAN_STEPS_MAX: u64 = SCAN_STEPS + 10_000;
 
 /// A command that is being executed: its arguments, and the state that it reads and changes.
 ///
@@ -130,7 +120,8 @@ impl<'a, 's> Call<'a, 's> {
             State::Log(state) => Some(state.open_savepoint()),
             State::View(..) | State::Record(..) => None,
         };
-        let result = self.check_import().and_then(|()| (self.command.spec().function)(&mut self));
+        let result = self.use_named_keys().and_then(|()| self.check_import());
+        let result = result.and_then(|()| (self.command.spec().function)(&mut self));
         let result = result.and_then(|reply| self.check_saved(reply));
         if let (State::Log(state), Some(savepoint)) = (&mut self.state, savepoint) {
             match &result {
@@ -145,6 +136,8 @@ impl<'a, 's> Call<'a, 's> {
                 return Ok(self.blame(reason)?.0.into());
             }
             Err(Failure::Command(error)) => (error, 0),
+            // For a slot of another shard, the caller replaces this reply.
+            Err(Failure::WrongSlot) => (CommandError::CROSS_SLOT, 0),
             Err(Failure::Store(StoreError::Damaged(reason))) if self.uses_only_values() => {
                 self.blame(reason)?
             }
@@ -158,7 +151,10 @@ impl<'a, 's> Call<'a, 's> {
         if let State::Log(state) = &mut self.state {
             state.steps += steps + (budget.left - self.budget.left) / CHUNK_BYTES as u64;
         }
+        let Budget { is_undecided, slots, .. } = *self.budget;
         *self.budget = budget;
+        self.budget.is_undecided = is_undecided;
+        self.budget.slots = slots;
         self.budget.scanned = None;
         Ok(error.into())
     }
@@ -183,6 +179,7 @@ impl<'a, 's> Call<'a, 's> {
         let mut call = Call::new(command, self.limits, self.budget, state);
         call.author = call.author.or(self.author);
         let reply = call.run()?;
+        self.check_slots()?;
         self.check_steps()?;
         Ok(reply)
     }
@@ -238,6 +235,7 @@ impl<'a, 's> Call<'a, 's> {
     /// Looks up a key, to read it.
     pub(crate) fn load(&mut self, key: &[u8]) -> Result<Option<Head>, Failure> {
         self.spend_on_hash(key)?;
+        self.use_key(key)?;
         let database = self.command.database();
         let head = match &mut self.state {
             State::Log(state) => {
@@ -285,6 +283,7 @@ impl<'a, 's> Call<'a, 's> {
         key: &'k [u8],
     ) -> Result<OpenKey<'k>, Failure> {
         self.spend_on_hash(key)?;
+        self.use_key(key)?;
         let state = self.log();
         let store_key = state.head_key(database, key);
         let mut head = state.head(&store_key, key)?;
@@ -392,57 +391,6 @@ impl<'a, 's> Call<'a, 's> {
 
     pub(crate) fn reply_bytes_left(&self) -> u64 {
         self.budget.left
-    }
-
-    /// Number of keys in the command's database, including expired ones that still have records.
-    pub(crate) fn count_keys(&mut self) -> Result<u64, Failure> {
-        self.spend(1)?;
-        Ok(Counts::load(self.reader(), self.database())?.keys)
-    }
-
-    /// Visits the keys of a database in scan order until `visit` returns false. Only a scan of more
-    /// than [`LOGGED_SCAN_STEPS_MAX`] steps includes keys that may have just expired.
-    pub(crate) fn scan(
-        &mut self,
-        database: Database,
-        from: ScanPosition,
-        visit: &mut dyn FnMut(ScanPosition, Bytes, Head) -> bool,
-    ) -> Result<(), Failure> {
-        self.scan_records(database, from, &mut |position, key| {
-            key.is_none_or(|(key, head)| visit(position, key, head))
-        })
-    }
-
-    /// Visits the head records of a database like [`Call::scan`]. `visit` gets `None` for a key
-    /// that no longer exists, but whose record the reaper hasn't removed yet. There can be millions
-    /// of such records.
-    pub(crate) fn scan_records(
-        &mut self,
-        database: Database,
-        from: ScanPosition,
-        visit: &mut dyn FnMut(ScanPosition, Option<(Bytes, Head)>) -> bool,
-    ) -> Result<(), Failure> {
-        let goes_on = self.budget.scanned.is_some_and(|(last, end)| last == database && end <= from);
-        let mut steps = if goes_on { CONTINUED_SCAN_STEPS } else { SCAN_STEPS };
-        let (steps_left, mut stopped, mut is_undecided) = (self.steps_left(), None, false);
-        scan_heads(self.reader(), database, from, &mut |store_key, record| {
-            steps += 1;
-            if steps > steps_left {
-                return false;
-            }
-            let (head, tail) = Head::of_scan(&store_key, record);
-            let exists = self.exists(database, &head);
-            is_undecided |= exists.is_err();
-            let key = exists.unwrap_or(true).then(|| (user_key(&store_key, &tail), head));
-            let position = position_of(&store_key);
-            stopped = (!visit(position, key)).then_some((database, position));
-            stopped.is_none()
-        })?;
-        if is_undecided && steps <= LOGGED_SCAN_STEPS_MAX {
-            return Err(Failure::Undecided);
-        }
-        self.budget.scanned = stopped;
-        self.spend(steps)
     }
 
     fn log(&mut self) -> &mut Overlay<'s> {

@@ -4,12 +4,13 @@
 use std::{fmt, slice, sync::Arc};
 
 use bytes::Bytes;
+use pontoon_resp::cluster::Slot;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
     acl::{DEFAULT_USER, User, UserId},
     blocking::BlockingCall,
-    spec::{DENYOOM, Keys, READONLY, RETURNS_VALUES, RUNS_SCRIPT, Spec, TAKES_DUMP, WRITE},
+    spec::{ANY_SLOT, DENYOOM, Keys, READONLY, RETURNS_VALUES, RUNS_SCRIPT, Spec, TAKES_DUMP, WRITE},
     turn::{Claim, Turn},
 };
 use crate::{
@@ -167,6 +168,23 @@ impl Command {
         let mut keys = self.own_keys();
         let key = keys.next()?;
         keys.next().is_none().then_some(key)
+    }
+
+    /// The slot of the first key or shard channel that the command names.
+    pub fn slot(&self) -> Option<Slot> {
+        self.slots().next()
+    }
+
+    /// Whether the command names keys or shard channels of several slots.
+    pub fn names_several_slots(&self) -> bool {
+        let mut slots = self.slots();
+        self.only_key().is_none() && slots.next().is_some_and(|first| slots.any(|slot| slot != first))
+    }
+
+    /// The slot of each key and shard channel that the command names.
+    pub(crate) fn slots(&self) -> impl Iterator<Item = Slot> {
+        let parts = self.parts().iter().filter(|part| !part.spec.has(ANY_SLOT));
+        parts.flat_map(|part| part.spec.keys_and_channels(part.args())).map(|key| Slot::of(key))
     }
 
     fn own_keys(&self) -> impl Iterator<Item = &Bytes> {

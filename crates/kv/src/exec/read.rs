@@ -1,11 +1,12 @@
 //! Executes reads without a log entry (ReadIndex), on a view of the state or on a single record.
 
 use bytes::Bytes;
+use pontoon_resp::cluster::{Slot, SlotRange};
 
-use super::call::{Budget, Call};
+use super::call::{Budget, Call, SlotUse};
 use crate::{
-    Applied, ClockState, ClusterTime, Command, CommandError, Database, Index, Limits, Reader, Reply,
-    StoreError,
+    Applied, ClockState, ClusterMode, ClusterTime, Command, CommandError, Database, Index, Limits, Reader,
+    Reply, StoreError,
     data::{databases::Databases, record::Revision},
     store::layout::head_key,
 };
@@ -32,6 +33,16 @@ pub struct ReadContext {
     pub(crate) databases: Databases,
     /// Bytes that this server has for a reply, in addition to the longest value.
     reply_memory_bytes: u64,
+}
+
+/// The reason why a read has no reply.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Unanswered {
+    /// A key may have just expired. Only the clock of a log entry can decide that, so execute the
+    /// command in the log.
+    Undecided,
+    /// Another shard owns this slot.
+    Moved(Slot),
 }
 
 impl Default for ReadContext {
@@ -69,12 +80,18 @@ impl ReadContext {
         let Some(applied) = Applied::load(view)?.filter(|applied| applied.index != self.index) else {
             return Ok(self);
         };
+        let (databases, mut limits) = (Databases::load(view)?, self.limits);
+        // The limits may be from before the split, and from before the mode that it needs.
+        if databases.slots != SlotRange::ALL {
+            limits.cluster_mode = ClusterMode::Strict;
+        }
         Ok(ReadContext {
+            limits,
             index: applied.index,
             applied: applied.clock,
             now: self.now.max(applied.clock),
             clock: ClockState::load(view)?,
-            databases: Databases::load(view)?,
+            databases,
             ..self
         })
     }
@@ -119,9 +136,6 @@ impl ReadContext {
 /// Executes a read ([`Command::is_read`]) on a state. A reply that would exceed
 /// [`Limits::read_reply_bytes_max`] or [`ReadContext::with_reply_memory`] is an error instead.
 ///
-/// Returns `None` if a key may have just expired. Only the clock of a log entry can decide that, so
-/// execute the command in the log.
-///
 /// A damaged value is an error reply, and is reported to [`Reader::on_damage`].
 ///
 /// Panics if the command is a write.
@@ -133,11 +147,20 @@ pub fn read(
     reader: &dyn Reader,
     command: &Command,
     context: &ReadContext,
-) -> Result<Option<Reply>, StoreError> {
+) -> Result<Result<Reply, Unanswered>, StoreError> {
     assert!(command.is_read(), "a write came in as a read");
     let mut budget = Budget::new(context.reply_bytes_max(), true);
     let reply = Call::on_view(command, context, &mut budget, reader).run()?;
-    Ok(if budget.is_undecided { None } else { Some(reply) })
+    if budget.is_undecided {
+        return Ok(Err(Unanswered::Undecided));
+    }
+    if let SlotUse::Foreign(slot) = budget.slots {
+        return Ok(Err(Unanswered::Moved(slot)));
+    }
+    if let Some(name) = budget.slots.unnamed_in(command) {
+        reader.on_cross_slot(name);
+    }
+    Ok(Ok(reply))
 }
 
 /// Store key of the record that may suffice for a read, for [`read_record`]. `None`: the command
@@ -154,11 +177,13 @@ pub fn sole_key(command: &Command) -> Option<Bytes> {
 const RECORD_REPLY_BYTES_MAX: u64 = 64 << 10;
 
 /// Executes a read on the record at its [`sole_key`]. Returns `None` if the record doesn't suffice:
-/// it doesn't contain the whole value, the reply would be long, the key may have just expired, or
-/// the record is damaged. Then use [`read`].
+/// it doesn't contain the whole value, the reply would be long, the key may have just expired or
+/// is in another shard, or the record is damaged. Then use [`read`].
 pub fn read_record(command: &Command, record: Option<Bytes>, context: &ReadContext) -> Option<Reply> {
     let mut budget = Budget::new(context.limits.read_reply_bytes_max().min(RECORD_REPLY_BYTES_MAX), true);
     let reply = Call::on_record(command, context, &mut budget, record).run().ok()?;
-    let is_left = budget.is_undecided || reply == Reply::from(CommandError::REPLY_TOO_LARGE);
+    let is_left = budget.is_undecided
+        || matches!(budget.slots, SlotUse::Foreign(_))
+        || reply == Reply::from(CommandError::REPLY_TOO_LARGE);
     (!is_left).then_some(reply)
 }

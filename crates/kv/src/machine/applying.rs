@@ -10,8 +10,6 @@ use std::{
     str::FromStr,
 };
 
-use bytes::Bytes;
-
 use crate::{Command, Entry, Index, Proposal, Proposals, SessionId, SessionKind, store::damage::Quoted};
 
 /// Maximum number of commands of a transaction, and of keys of a command, in a description.
@@ -98,7 +96,7 @@ impl Entry {
         let description = describe(proposal);
         match proposal {
             Proposal::Server { command, .. } => {
-                *command = Command::exists([Bytes::new()]);
+                *command = Command::barrier();
             }
             Proposal::Open { call, .. }
             | Proposal::KeepAlive { call, .. }

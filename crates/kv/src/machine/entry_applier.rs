@@ -11,16 +11,17 @@ use super::{
 };
 use crate::{
     Applied, ClusterTime, Command, ConfState, Database, DecodeError, Entry, Levels, Limits, Members, Outcome,
-    Proposal, Refusal, Reply, SessionId, StoreError, WaitKey,
+    Proposal, Refusal, Reply, SessionId, StoreError, WaitKey, WriteId, WriteKind,
     data::{
         databases::Databases,
         expiry::{Expiry, RECORDS_PER_KEY},
         overlay::{BYTES_PER_STEP, Overlay},
         reaper::{self, Reaper},
+        slots,
     },
     exec::{
         acl::Users,
-        call::{Budget, Call},
+        call::{Budget, Call, SlotUse},
     },
     mutants::{self, Mutant, planted},
 };
@@ -117,6 +118,7 @@ impl EntryApplier<'_, '_> {
         let keys_max = if entry.data.is_empty() { share } else { share / RECORDS_PER_KEY };
         *self.expired_keys += self.expiry.reap(self.state, keys_max, elapsed_ms)?;
         Databases::reap(self.state, share)?;
+        slots::reap(self.state, share, entry.data.is_empty(), &self.members.limits)?;
         self.reaper.run(share, self.state)
     }
 
@@ -187,6 +189,42 @@ impl EntryApplier<'_, '_> {
             || self.state.used_id_quarters() > 0
     }
 
+    /// Executes a write that its server's session has accepted.
+    #[inline]
+    fn write(
+        &mut self,
+        command: &Command,
+        write_id: Option<WriteId>,
+        wanted: bool,
+    ) -> Result<Outcome, StoreError> {
+        let (limits, now) = (&self.members.limits, self.applied.session_time);
+        let moved = |slot| Outcome::IdRefused(Refusal::Moved(slot));
+        // All replicas record the reply to a write with an id.
+        let mut budget = Budget::new(limits.write_reply_bytes_max(), wanted || write_id.is_some());
+        let mut execute = |state: &mut _| {
+            let reply = execute(state, command, limits, &mut budget)?;
+            Ok(if let SlotUse::Foreign(slot) = budget.slots { moved(slot) } else { Outcome::Reply(reply) })
+        };
+        let outcome = match write_id {
+            Some(write_id) => self.sessions.with_id(write_id, now, self.state, execute)?,
+            None => execute(self.state)?,
+        };
+        match &outcome {
+            Outcome::Reply(reply) => self.count_reply(&budget, write_id.map(|_| reply)),
+            Outcome::IdRefused(Refusal::SessionUnknown)
+                if write_id.is_some_and(|id| id.kind == WriteKind::Unordered) =>
+            {
+                let foreign = command.slot().filter(|slot| !self.members.slots.contains(*slot));
+                return Ok(foreign.map_or(outcome, moved));
+            }
+            _ => {}
+        }
+        if wanted && let Some(name) = budget.slots.unnamed_in(command) {
+            self.state.cross_slot_writes.push(name);
+        }
+        Ok(outcome)
+    }
+
     fn proposal(
         &mut self,
         position: usize,
@@ -195,11 +233,10 @@ impl EntryApplier<'_, '_> {
         must_wait: bool,
     ) -> Result<Outcome, StoreError> {
         let now = self.applied.session_time;
-        let limits = self.members.limits;
         match *proposal {
             Proposal::Open { kind, random, .. } => {
                 let session = SessionId::new(random, self.applied.index, position);
-                Ok(self.sessions.open(session, kind, now, &limits))
+                Ok(self.sessions.open(session, kind, now, &self.members.limits))
             }
             Proposal::KeepAlive { kind, session, .. } => Ok(self.sessions.keep_alive(session, kind, now)),
             Proposal::Close { kind, session, .. } => Ok(self.sessions.close(session, kind, self.state)),
@@ -210,17 +247,7 @@ impl EntryApplier<'_, '_> {
                 if let Err(refusal) = self.sessions.server(Use { session, seq, ack, now }, attempt) {
                     return Ok(Outcome::Refused(refusal));
                 }
-                // All replicas record the reply to a write with an id.
-                let mut budget = Budget::new(limits.write_reply_bytes_max(), wanted || write_id.is_some());
-                let mut execute = |state: &mut _| execute(state, command, &limits, &mut budget);
-                let outcome = match write_id {
-                    Some(write_id) => self.sessions.with_id(write_id, now, self.state, execute)?,
-                    None => Outcome::Reply(execute(self.state)?),
-                };
-                if let Outcome::Reply(reply) = &outcome {
-                    self.count_reply(&budget, write_id.map(|_| reply));
-                }
-                Ok(outcome)
+                self.write(command, write_id, wanted)
             }
             Proposal::Admin { ref change, .. } => {
                 let outcome = system::change(change, self.members, self.users, self.state);

@@ -4,6 +4,7 @@ mod codec;
 mod payload;
 
 use bytes::Bytes;
+use pontoon_resp::cluster::Slot;
 
 pub use self::payload::{Proposals, ProposalsBuilder, Proposer};
 use crate::{
@@ -190,9 +191,9 @@ pub enum Outcome {
     Done,
     /// This copy of the request wasn't executed. Another copy may have been.
     Refused(Refusal),
-    /// The server's session has accepted the write, but the client's session of its [`WriteId`] has
-    /// refused it: `SessionUnknown`, `Stale` or `OutsideWindow`. No copy of this proposal is ever
-    /// executed. Another proposal with the same id may have been.
+    /// The server's session has accepted the write, but its slot has `Moved`, or the client's
+    /// session of its [`WriteId`] has refused it: `SessionUnknown`, `Stale` or `OutsideWindow`. No
+    /// copy of this proposal is ever executed. Another proposal with the same id may have been.
     IdRefused(Refusal),
 }
 
@@ -218,6 +219,10 @@ pub enum Refusal {
         /// Value of `attempt` in the refused [`Proposal::Server`].
         attempt: u32,
     },
+    /// Another shard owns the request's slot. If the request has an id whose session is open, this
+    /// shard has never executed it.
+    #[error("another shard owns slot {0}")]
+    Moved(Slot),
     /// The id of the new session is in use. With random ids, that practically never happens.
     #[error("a session with this id is open")]
     SessionExists,

@@ -48,6 +48,10 @@
 //! [`IdRefused`](crate::Outcome::IdRefused). The server's session has accepted the write by
 //! then, and goes on with the next one.
 //!
+//! A write for a slot of another shard is refused as `Moved`, unless its reply is recorded. That
+//! changes nothing in the client's session. For a `ONCE`, `Moved` comes before `SessionUnknown`,
+//! because a library may send it to a shard that has never had the session.
+//!
 //! A proposal for one kind of session that names a session of the other kind is refused, as if
 //! there were no such session.
 

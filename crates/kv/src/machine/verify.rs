@@ -17,6 +17,7 @@ use crate::{
         import::Import,
         reaper::Orphan,
         record::{Chunked, Head, Stored, Value},
+        slots::LostSlots,
         subscriptions::{SubscribingServers, load_counts},
     },
     exec::acl::Users,
@@ -72,16 +73,15 @@ pub fn find_damage(reader: &dyn Reader) -> Result<Findings, StoreError> {
         owners.add(chunked.id, 0..chunked.count(), Some(chunked));
     }
     check_subscriptions(reader, &mut owners)?;
-    let (mut by_key, mut counts) = (BTreeMap::new(), [Counts::default(); Database::COUNT as usize]);
+    let (mut by_key, mut census) = (BTreeMap::new(), Census::new(reader, databases)?);
     scan_heads(reader, |key, head, _| {
-        if head.revision >= databases[database_of(key)].at {
-            counts[usize::from(database_of(key).number())].add(1, head.deadline, &head.value);
-        }
+        census.add(key, head);
         let is_late = head
             .value
             .reaped_from()
             .is_some_and(|first| head.wake.is_none_or(|wake| wake.0 > first.0.max(applied.clock.0 + 1)));
-        if head.wake.is_some_and(|wake| !expiry_keys.remove(&expiry_key(wake.0, key))) || is_late {
+        let is_unlisted = head.wake.is_some_and(|wake| !expiry_keys.remove(&expiry_key(wake.0, key)));
+        if (is_unlisted || is_late) && databases.owns(key) {
             by_key.insert(
                 Bytes::copy_from_slice(key),
                 "the reaper would not find it after its deadline".to_owned(),
@@ -107,13 +107,8 @@ pub fn find_damage(reader: &dyn Reader) -> Result<Findings, StoreError> {
         Ok(())
     })?;
     let by_value = owners.check(reader)?;
-    let mut leftover = expiry_keys.first().map(|_| "an expiry record belongs to no key".to_owned());
-    for (database, counts) in Database::all().zip(counts) {
-        if Counts::load(reader, database)? != counts {
-            leftover = Some(format!("the counts of keys in database {database} are wrong"));
-        }
-    }
-    let mut findings = Findings { leftover, keys: Vec::new() };
+    let leftover = expiry_keys.first().map(|_| "an expiry record belongs to no key".to_owned());
+    let mut findings = Findings { leftover: census.check(reader)?.or(leftover), keys: Vec::new() };
     if by_key.is_empty() && by_value.is_empty() {
         return Ok(findings);
     }
@@ -124,7 +119,7 @@ pub fn find_damage(reader: &dyn Reader) -> Result<Findings, StoreError> {
         id.and_then(|id| unnamed.remove(&id));
         let damage = Damage::of_key(database, &user_key(key, tail), Some(head), reason.clone());
         let is_over = head.end().is_some_and(|end| end <= applied.clock);
-        match is_over || head.revision < databases[database].at {
+        match is_over || head.revision < databases[database].at || !databases.owns(key) {
             true => findings.leftover = Some(format!("before it was removed, {damage}")),
             false => findings.keys.push(damage),
         }
@@ -168,6 +163,45 @@ fn scan_heads(
         let (head, tail) = Head::of_scan(&key, record);
         visit(&key, &head, &tail)
     })
+}
+
+/// The counts of keys that the state should have, and its keys of other shards.
+struct Census {
+    databases: Databases,
+    lost: Vec<LostSlots>,
+    counts: [Counts; Database::COUNT as usize],
+    /// Whether the reaper would never remove some key of another shard.
+    has_stray_key: bool,
+}
+
+impl Census {
+    fn new(reader: &dyn Reader, databases: Databases) -> Result<Census, StoreError> {
+        Ok(Census {
+            databases,
+            lost: LostSlots::load_all(reader)?,
+            counts: Default::default(),
+            has_stray_key: false,
+        })
+    }
+
+    fn add(&mut self, key: &[u8], head: &Head) {
+        let (database, is_own) = (database_of(key), self.databases.owns(key));
+        let is_counted = is_own || self.lost.iter().any(|lost| lost.will_count(key));
+        if is_counted && head.revision >= self.databases[database].at {
+            self.counts[usize::from(database.number())].add(1, head.deadline, &head.value);
+        }
+        self.has_stray_key |= !is_own && !self.lost.iter().any(|lost| lost.will_remove(key));
+    }
+
+    /// Returns an inconsistency, if there is one.
+    fn check(self, reader: &dyn Reader) -> Result<Option<String>, StoreError> {
+        for (database, counts) in Database::all().zip(self.counts) {
+            if Counts::load(reader, database)? != counts {
+                return Ok(Some(format!("the counts of keys in database {database} are wrong")));
+            }
+        }
+        Ok(self.has_stray_key.then(|| format!("a key is outside of the slots {}", self.databases.slots)))
+    }
 }
 
 /// The chunks that the state should have.

@@ -4,7 +4,9 @@
 //! restart. The slot is that of Redis Cluster, so keys with the same `{tag}` are next to each
 //! other.
 
-use pontoon_resp::cluster::Slot;
+use std::ops::Range;
+
+use pontoon_resp::cluster::{Slot, SlotRange};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Position of a key: 14 bits of key slot, and 32 bits of hash. Several keys can share a position.
@@ -16,7 +18,18 @@ impl ScanPosition {
     pub(crate) const END: ScanPosition = ScanPosition(1 << 46);
 
     pub(crate) fn of(key: &[u8]) -> ScanPosition {
-        ScanPosition(u64::from(Slot::of(key).number()) << 32 | xxh3_64(key) & 0xffff_ffff)
+        ScanPosition(Slot::of(key).first_cursor() | xxh3_64(key) & 0xffff_ffff)
+    }
+
+    /// The positions of the keys in these slots.
+    pub(crate) fn range(slots: SlotRange) -> Range<ScanPosition> {
+        ScanPosition(slots.first.first_cursor())..ScanPosition(slots.last.first_cursor() + (1 << 32))
+    }
+
+    /// Maps all positions evenly into these slots.
+    pub(crate) fn wrapped_into(self, slots: SlotRange) -> ScanPosition {
+        let Range { start, end } = ScanPosition::range(slots);
+        ScanPosition(start.0 + self.0 % (end.0 - start.0))
     }
 
     pub(crate) fn slot(self) -> u64 {

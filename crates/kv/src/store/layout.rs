@@ -55,6 +55,7 @@ pub(crate) const SUBSCRIBING_SERVERS: u8 = 0x10;
 pub(crate) const SUBSCRIPTIONS: u8 = 0x11;
 pub(crate) const CLAIMS: u8 = 0x12;
 pub(crate) const SLOTS: u8 = 0x13;
+pub(crate) const LOST_SLOTS: u8 = 0x18;
 
 /// Length of a head record's store key before the user key.
 const HEAD_PREFIX_BYTES: usize = 1 + 1 + 6;

@@ -92,9 +92,10 @@ settings! {
     /// Maximum work of a write, a script or a transaction. A step reads or changes about one
     /// record. Other writes wait meanwhile: for up to about four seconds with the default.
     write_steps_max: u32 = "write-steps-max", Count, 1 << 20, 1 << 17, 1 << 26, 1;
-    /// Whether the servers answer like a Redis Cluster with one shard, for clients in cluster mode.
-    /// Other clients work as before, unless they switch to cluster mode by themselves.
-    cluster_mode: u8 = "cluster-mode", Switch, 0, 0, 1, 1;
+    /// Whether the servers answer like a Redis Cluster, for clients in cluster mode. With `yes`,
+    /// other clients work as before, unless they switch to cluster mode by themselves. With
+    /// `strict`, each command, transaction and script may use only one slot. A split needs that.
+    cluster_mode: ClusterMode = "cluster-mode", Mode, ClusterMode::No, 0, ClusterMode::Strict, 1;
     /// The keyspace notifications that subscribers get, as Redis's letters. With `Ex`, the channel
     /// `__keyevent@0__:expired` names each key that expires. `KEA` turns most events on.
     keyspace_events: u16 = "notify-keyspace-events", Events, 0, 0, EventFlags::MAX.0, 1;
@@ -116,14 +117,40 @@ pub enum Unit {
     Count,
     Bytes,
     Milliseconds,
-    /// 0 or 1. People and clients see `no` or `yes`.
-    Switch,
+    /// The number of a [`ClusterMode`]. People and clients see `no`, `yes` or `strict`.
+    Mode,
     /// The bits of [`EventFlags`]. People and clients see their letters.
     Events,
 }
 
-/// The words for the values of a [`Unit::Switch`].
-const SWITCH: [&str; 2] = ["no", "yes"];
+/// The value of `cluster-mode`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ClusterMode {
+    /// Slots don't matter.
+    No,
+    /// The servers answer `CLUSTER`, and count the requests that `Strict` would refuse.
+    Yes,
+    /// A request may use only one slot.
+    Strict,
+}
+
+/// The words for the values of a [`Unit::Mode`].
+const MODES: [&str; 3] = ["no", "yes", "strict"];
+
+impl From<ClusterMode> for u64 {
+    fn from(mode: ClusterMode) -> u64 {
+        mode as u64
+    }
+}
+
+impl TryFrom<u64> for ClusterMode {
+    type Error = ();
+
+    fn try_from(number: u64) -> Result<ClusterMode, ()> {
+        let all = [ClusterMode::No, ClusterMode::Yes, ClusterMode::Strict];
+        all.into_iter().find(|mode| *mode as u64 == number).ok_or(())
+    }
+}
 
 impl Setting {
     /// The setting with this name, in lower case.
@@ -155,10 +182,10 @@ impl Setting {
         self.help.trim_start()
     }
 
-    /// Formats a value for `CONFIG`: as a plain number, as `yes` or `no`, or as letters.
+    /// Formats a value for `CONFIG`: as a plain number, as a word, or as letters.
     pub fn to_config(self, value: u64) -> String {
         match self.unit {
-            Unit::Switch => self.format(value),
+            Unit::Mode => self.format(value),
             Unit::Events => EventFlags(value as u16).to_config(),
             _ => value.to_string(),
         }
@@ -167,8 +194,8 @@ impl Setting {
     /// Parses a text of [`Setting::to_config`]. The value may be out of range.
     pub fn parse_config(self, text: &str) -> Option<u64> {
         match self.unit {
-            Unit::Switch => {
-                (0..).zip(SWITCH).find(|(_, word)| word.eq_ignore_ascii_case(text)).map(|(value, _)| value)
+            Unit::Mode => {
+                (0..).zip(MODES).find(|(_, word)| word.eq_ignore_ascii_case(text)).map(|(value, _)| value)
             }
             Unit::Events => EventFlags::parse(text).map(|flags| flags.0.into()),
             _ => text.parse().ok().filter(|value: &u64| value.to_string() == text),
@@ -178,9 +205,9 @@ impl Setting {
     /// Formats a value exactly, as the command line accepts it: `64MiB`, `5m`, `256`, `yes`.
     pub fn format(self, value: u64) -> String {
         let units: &[(&str, u64)] = match self.unit {
-            Unit::Switch if value < 2 => return SWITCH[value as usize].to_string(),
+            Unit::Mode if value < 3 => return MODES[value as usize].to_string(),
             Unit::Events if self.range().contains(&value) => return EventFlags(value as u16).letters(),
-            Unit::Count | Unit::Switch | Unit::Events => &[],
+            Unit::Count | Unit::Mode | Unit::Events => &[],
             Unit::Bytes => &[("MiB", 1 << 20), ("KiB", 1 << 10)],
             Unit::Milliseconds => {
                 &[("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)]

@@ -146,7 +146,7 @@ impl Relay {
                 self.on_reply(UNKNOWN, now);
             }
             // Without a number, a refusal by a session is about one of the client's own.
-            (Cause::Rejected, Some(_)) | (_, None) => self.on_reply(error_frame(error), now),
+            (Cause::Rejected | Cause::Moved, Some(_)) | (_, None) => self.on_reply(error_frame(error), now),
         }
     }
 

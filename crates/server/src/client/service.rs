@@ -7,7 +7,7 @@ use std::{
 };
 
 use pontoon_connection::protocol::{Role, Status};
-use pontoon_kv::{Keyspace, Limits, acl::Users};
+use pontoon_kv::{ClusterMode, Keyspace, Limits, Slot, acl::Users};
 
 use super::{
     Listener,
@@ -121,7 +121,12 @@ impl Service {
 
     /// Whether this server answers like a Redis Cluster.
     pub(crate) fn is_cluster_mode(&self) -> bool {
-        self.core.limits().cluster_mode == 1
+        self.core.limits().cluster_mode != ClusterMode::No
+    }
+
+    /// The address in the `MOVED` for a slot of another shard. Empty if this server knows none.
+    pub(crate) fn owner(&self, _: Slot) -> String {
+        String::new()
     }
 
     /// Redis's name for the mode of this server.

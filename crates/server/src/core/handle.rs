@@ -15,7 +15,6 @@ use std::{
     time::{Instant, SystemTime, UNIX_EPOCH},
 };
 
-use bytes::Bytes;
 use crossbeam_channel::TrySendError;
 use parking_lot::{Mutex, RwLock};
 use pontoon_connection::notify::{BlockedClients, Notifier, Subscribers, Trackers};
@@ -138,7 +137,7 @@ impl CoreHandle {
     /// Submits a read of no data, and returns its answer. A server executes a read only after it
     /// has applied all entries that are committed now.
     pub(crate) async fn probe(&self) -> Answer {
-        self.connect().ask(Request::Plain(Command::exists([Bytes::new()]))).await
+        self.connect().ask(Request::Plain(Command::barrier())).await
     }
 
     /// Submits reads, and returns their answers in the same order.

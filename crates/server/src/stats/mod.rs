@@ -4,6 +4,7 @@
 //! are much cheaper than a lock or an atomic addition.
 
 pub(crate) mod command_counters;
+mod cross_slot;
 pub(crate) mod damaged_keys;
 mod exposition;
 mod histogram;
@@ -31,6 +32,7 @@ pub(crate) struct Metrics {
     /// connections that were closed to make room for new ones don't count.
     pub(crate) refused: Counter,
     pub(crate) leader_changes: Counter,
+    pub(crate) cross_slot: cross_slot::CrossSlot,
     /// Durations of writes to the log's disk.
     pub(crate) log_sync: Histogram,
     /// Delays of the core loop's ticks.

@@ -180,7 +180,7 @@ impl Host for SimHost {
     }
 
     fn encode_messages(&mut self, waker: &Waker) -> Result<(), &'static str> {
-        let (subscription, output) = (&self.state.subscription, &mut self.output);
+        let (subscription, output) = (&mut self.state.subscription, &mut self.output);
         match &mut self.state.proxy {
             _ if subscription.is_settling() => {}
             None => pubsub::encode_messages(subscription, waker, Protocol::Resp2, output, BytesMut::len)?,

@@ -233,8 +233,9 @@ impl World {
         let (mut answers, mut undecided) = (Vec::new(), Vec::new());
         for (ticket, command) in reads {
             match pontoon_kv::read(machine.store(), &command, &context) {
-                Ok(Some(reply)) => answers.push((ticket, Answer::Reply(reply))),
-                Ok(None) => undecided.push((ticket, command)),
+                Ok(Ok(reply)) => answers.push((ticket, Answer::Reply(reply))),
+                Ok(Err(pontoon_kv::Unanswered::Moved(slot))) => answers.push((ticket, Answer::moved(slot))),
+                Ok(Err(pontoon_kv::Unanswered::Undecided)) => undecided.push((ticket, command)),
                 Err(error) => return self.fail_stop(server, &error.to_string()),
             }
         }

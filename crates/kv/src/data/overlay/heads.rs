@@ -109,6 +109,13 @@ impl Overlay<'_> {
         Ok(())
     }
 
+    /// Removes a key of another shard. Unlike [`Overlay::remove`], this leaves no trace.
+    pub(crate) fn remove_foreign(&mut self, store_key: Bytes, old: &Head) {
+        self.discard(Some(old));
+        self.move_expiry(&store_key, Some(old), None);
+        self.put(store_key, None);
+    }
+
     /// Counts a key with a new deadline and value in place of `old`.
     pub(crate) fn recount(
         &mut self,
@@ -135,7 +142,11 @@ impl Overlay<'_> {
     }
 
     /// Changes the counts of a database. That costs no step: the batch has the record only once.
-    fn count(&mut self, database: Database, change: impl FnOnce(&mut Counts)) -> Result<(), StoreError> {
+    pub(crate) fn count(
+        &mut self,
+        database: Database,
+        change: impl FnOnce(&mut Counts),
+    ) -> Result<(), StoreError> {
         let mut counts = Counts::load(self, database)?;
         change(&mut counts);
         let key = self.arena.copy(&Counts::key(database));

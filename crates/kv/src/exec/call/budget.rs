@@ -10,7 +10,7 @@
 //! Steps bound memory, too: a write pays one for each [`BYTES_PER_STEP`] that it keeps, unless they
 //! are a part of its reply. `docs/operations/memory.md` rests on that.
 
-use super::{Call, State};
+use super::{Call, SlotUse, State};
 use crate::{
     CommandError, Database, Failure, Reply, data::overlay::BYTES_PER_STEP, redis::slot::ScanPosition,
 };
@@ -50,6 +50,7 @@ pub(crate) struct Budget {
     pub(super) seeds: u64,
     /// Whether the read ended with [`Failure::Undecided`], so that its reply doesn't count.
     pub(crate) is_undecided: bool,
+    pub(crate) slots: SlotUse,
 }
 
 impl Budget {
@@ -66,6 +67,7 @@ impl Budget {
             scanned: None,
             seeds: 0,
             is_undecided: false,
+            slots: SlotUse::None,
         }
     }
 

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::{Call, State};
 use crate::{
-    Failure,
+    ClusterMode, Failure,
     exec::acl::User,
     store::{
         layout::{CHUNK_BYTES, SYSTEM, system_key},
@@ -62,7 +62,7 @@ impl Call<'_, '_> {
 
     /// Whether the servers describe themselves as a Redis Cluster.
     pub(crate) fn is_cluster_mode(&self) -> bool {
-        self.limits.cluster_mode == 1
+        self.limits.cluster_mode != ClusterMode::No
     }
 
     /// Longest value that the script may write, in bytes.

@@ -65,6 +65,8 @@ flags! {
     FOR_SUBSCRIBERS = 25;
     /// The server's reply is about as long as the request at most.
     SHORT_REPLY = 26;
+    /// Every shard executes the command, whatever the slot of its key is.
+    ANY_SLOT = 27;
 }
 
 bitflags! {

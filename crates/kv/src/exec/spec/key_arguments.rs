@@ -70,11 +70,14 @@ impl Spec {
     /// Returns the keys that a request names. Scripts and the patterns of `SORT` may use other
     /// keys, too. `args` don't include the command's name.
     pub fn named_keys<'a>(&self, args: &'a [Bytes]) -> impl Iterator<Item = &'a Bytes> + use<'a> {
-        let of_any = if let Keys::AnyAndNamed(named) = self.keys { named(args) } else { Vec::new() };
-        // A shard channel isn't a key. `Spec::keys` includes it only to keep requests for the same
-        // channel in order.
         let is_channel = self.has(PUBSUB);
-        self.keys_of(args).filter(move |_| !is_channel).chain(of_any)
+        self.keys_and_channels(args).filter(move |_| !is_channel)
+    }
+
+    /// Returns the named keys and shard channels of a request, which decide its slot.
+    pub fn keys_and_channels<'a>(&self, args: &'a [Bytes]) -> impl Iterator<Item = &'a Bytes> + use<'a> {
+        let of_any = if let Keys::AnyAndNamed(named) = self.keys { named(args) } else { Vec::new() };
+        self.keys_of(args).chain(of_any)
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
 use super::{Client, Kind, Recorded, Server, Session, Verdict};
 use crate::{
-    ClusterTime, Limits, Outcome, Reader, Refusal, Reply, Seq, SessionId, SessionKind, StoreError, WriteId,
+    ClusterTime, Limits, Outcome, Reader, Refusal, Seq, SessionId, SessionKind, StoreError, WriteId,
     WriteKind,
     codec::Encoding,
     data::{overlay::Overlay, record::Chunked},
@@ -155,7 +155,7 @@ impl Sessions {
         write_id: WriteId,
         now: ClusterTime,
         state: &mut Overlay<'s>,
-        execute: impl FnOnce(&mut Overlay<'s>) -> Result<Reply, StoreError>,
+        execute: impl FnOnce(&mut Overlay<'s>) -> Result<Outcome, StoreError>,
     ) -> Result<Outcome, StoreError> {
         let refuse = |refusal| Ok(Outcome::IdRefused(refusal));
         let Some(session) = self.by_id.get_mut(&write_id.session) else {
@@ -177,7 +177,10 @@ impl Sessions {
                 return refuse(Refusal::OutsideWindow);
             }
             Verdict::Execute => {
-                let reply = execute(state)?;
+                let reply = match execute(state)? {
+                    Outcome::Reply(reply) => reply,
+                    refused => return Ok(refused),
+                };
                 let stays_free =
                     matches!(write_id.kind, WriteKind::Attempt { .. }) && Miss::of(&reply).is_some();
                 if write_id.seq >= write_id.ack && !stays_free {
@@ -284,6 +287,7 @@ fn mark(id: SessionId, dirty: &mut bool, list: &mut Vec<SessionId>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Reply;
     use crate::{Index, MemStore, data::databases::Databases, store::arena::Arena};
 
     const NOW: ClusterTime = ClusterTime(1);
@@ -299,7 +303,7 @@ mod tests {
         let (store, mut arena) = (MemStore::new(), Arena::default());
         let mut state = Overlay::new(&store, Index(0), Databases::default(), &mut arena);
         let write_id = WriteId { session: ID, seq: Seq(seq), ack: Seq(ack), kind: WriteKind::Unordered };
-        sessions.with_id(write_id, NOW, &mut state, |_| Ok(Reply::Ok)).expect("memory works")
+        sessions.with_id(write_id, NOW, &mut state, |_| Ok(Outcome::Reply(Reply::Ok))).expect("memory works")
     }
 
     fn recorded(sessions: &Sessions, id: SessionId) -> (usize, usize) {

@@ -11,7 +11,10 @@ use pontoon_kv::Command;
 use pontoon_replica::Request;
 use pontoon_resp::Reply;
 
-use super::{Action, Reject};
+use super::{
+    Action, Reject,
+    slots::{check_slots, count_slots},
+};
 use crate::client::state::ConnectionState;
 
 /// Starts a command that waits for data. A command that has a blocking option but doesn't use it,
@@ -21,12 +24,15 @@ pub(super) fn block(command: Command, waited: Duration, state: &ConnectionState)
     /// queues of all these keys, so this limits the cost of a write.
     const KEYS_MAX: usize = 1024;
     let service = &state.service;
-    command.check(&service.limits())?;
+    let limits = service.limits();
+    command.check(&limits)?;
     // Without copies, a waiting command would keep the client's whole input in memory.
     let command = Command::new(command.spec(), command.database(), &copies(command.args()))?;
     let Some(mut call) = command.blocking_call()? else {
         return Ok(Action::Request(Request::Plain(command)));
     };
+    check_slots(&command, &limits, service)?;
+    count_slots(command.spec(), &command, &limits, service);
     call.timeout_ms = call.timeout_ms.map(|ms| ms.saturating_sub(waited.as_millis() as u64));
     if call.sources.iter().map(|source| source.store_keys.len()).sum::<usize>() > KEYS_MAX {
         return Err(Reject::Other(format!("ERR not executed: wait for up to {KEYS_MAX} keys at once")));

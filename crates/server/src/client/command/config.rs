@@ -91,7 +91,7 @@ fn check_settings(settings: Vec<(Setting, &Bytes)>, limits: &Limits) -> Result<C
             Unit::Count => format!("a number from {min} to {max}"),
             Unit::Bytes => format!("a number of bytes from {min} to {max}"),
             Unit::Milliseconds => format!("a number of milliseconds from {min} to {max}"),
-            Unit::Switch => "yes or no".to_string(),
+            Unit::Mode => "no, yes or strict".to_string(),
             Unit::Events => EventFlags::VALID.to_string(),
         };
         let number = number.ok_or_else(|| failed(setting.name(), &format!("it must be {valid}")))?;

@@ -220,7 +220,16 @@ fn replication(service: &Service) -> Fields {
 }
 
 fn cluster(service: &Service) -> Fields {
-    vec![field("cluster_enabled", u8::from(service.is_cluster_mode()))]
+    let mut fields = vec![field("cluster_enabled", u8::from(service.is_cluster_mode()))];
+    if service.is_cluster_mode() {
+        let requests = service.core.metrics().cross_slot.get();
+        fields.push(field("cross_slot_requests", requests.map_or(0, |requests| requests.count)));
+        if let Some(requests) = requests {
+            fields.push(field("cross_slot_last_command", requests.last));
+            fields.push(field("cross_slot_last_seconds_ago", requests.last_at.elapsed().as_secs()));
+        }
+    }
+    fields
 }
 
 fn cpu(_: &Service) -> Fields {

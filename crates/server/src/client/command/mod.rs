@@ -28,6 +28,7 @@ mod replication;
 mod sentinel;
 mod server;
 mod session;
+mod slots;
 mod table;
 pub(crate) mod tracking;
 mod transaction;
@@ -43,6 +44,7 @@ pub(crate) use self::{
     members::role as member_role,
     pubsub::{is_subscriber, report_subscriptions},
     sentinel::announce_leaders,
+    slots::count_slots,
     table::check_rights,
 };
 use super::state::ConnectionState;
@@ -99,7 +101,7 @@ impl Reject {
     pub(crate) fn depends_on_server(&self) -> bool {
         match self {
             Reject::NoAuth | Reject::Denied(_) | Reject::Limit(_) => true,
-            Reject::Command(error) => *error == CommandError::DISK_FULL,
+            Reject::Command(error) => [CommandError::DISK_FULL, CommandError::CROSS_SLOT].contains(error),
             _ => false,
         }
     }

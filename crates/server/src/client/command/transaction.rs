@@ -6,7 +6,7 @@ use pontoon_connection::{
     transaction::{Queue, Transaction},
 };
 use pontoon_kv::{
-    Command, Limits,
+    Command,
     acl::User,
     registry::{self, *},
 };
@@ -15,6 +15,7 @@ use pontoon_resp::Reply;
 use super::{
     Action, Reject, connection,
     dispatch::answer,
+    slots::check_slots,
     table::{Handler, ServerCommand, command, find_server_command, resolve},
 };
 use crate::client::{reply, service::Service, state::ConnectionState};
@@ -41,7 +42,8 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
 /// counts toward the size of a transaction, because all its replies are in memory together.
 const SERVER_REPLY_BYTES: u64 = 256 << 10;
 
-fn push(queue: &mut Queue, words: &[Bytes], user: &User, limits: &Limits) -> Result<&'static Spec, Reject> {
+fn push(queue: &mut Queue, words: &[Bytes], user: &User, service: &Service) -> Result<&'static Spec, Reject> {
+    let limits = &service.limits();
     if let Some(spec) = registry::find(&words[0]) {
         // A batch can't contain a batch, and `UNCHANGED` has an effect only at the start of a
         // batch.
@@ -50,6 +52,7 @@ fn push(queue: &mut Queue, words: &[Bytes], user: &User, limits: &Limits) -> Res
         }
         let command = user.permit(Command::new(spec, queue.database, &copies(&words[1..]))?)?;
         let spec = command.spec();
+        check_slots(&command, limits, service)?;
         queue.add(command, limits)?;
         return Ok(spec);
     }
@@ -79,7 +82,7 @@ pub(super) fn queue(
     let result = match is_executed {
         true if resolve(words).is_ok() => return None,
         true => resolve(words).map(|command| &command.spec),
-        false => push(queue, words, user, &service.limits()),
+        false => push(queue, words, user, service),
     };
     if result.is_err() || queue.is_broken {
         state.transaction.refuse_command();

@@ -12,8 +12,9 @@ use pontoon_connection::{
     reply::Outcome,
     tracking::{Recipient, Tracking},
 };
+use pontoon_kv::ClusterMode;
 use pontoon_replica::Request;
-use pontoon_resp::{Protocol, Sink, encode};
+use pontoon_resp::{Protocol, Sink, cluster::Slot, encode};
 use tokio::sync::watch;
 
 use super::output::Output;
@@ -87,6 +88,14 @@ impl Host for ServerHost<'_> {
         self.state.proxy.is_some()
     }
 
+    fn is_strict(&self) -> bool {
+        self.service.core.limits().cluster_mode == ClusterMode::Strict
+    }
+
+    fn owner(&self, slot: Slot) -> String {
+        self.service.owner(slot)
+    }
+
     fn status(&self) -> Option<Status> {
         self.state.is_router.then(|| self.service.status_for_proxies())
     }
@@ -97,7 +106,7 @@ impl Host for ServerHost<'_> {
 
     fn encode_messages(&mut self, waker: &Waker) -> Result<(), &'static str> {
         let (state, output) = (&mut self.state, &mut self.output);
-        if let Some(subscription) = state.subscription.as_ref().filter(|own| !own.is_settling()) {
+        if let Some(subscription) = state.subscription.as_mut().filter(|own| !own.is_settling()) {
             match &mut state.proxy {
                 None => pubsub::encode_messages(subscription, waker, state.protocol, output, Output::len)?,
                 Some(proxy) => {

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use pontoon_connection::{Host, RequestTimer, copies, is_http};
-use pontoon_kv::{CommandError, Limits};
-use pontoon_replica::{Answer, NotExecuted};
+use pontoon_kv::{ClusterMode, CommandError, Limits};
+use pontoon_replica::{Answer, NotExecuted, Request};
 use pontoon_resp::Parsed;
 use tokio::time::Instant;
 
@@ -102,6 +102,12 @@ impl Connection<'_> {
         let (service, limits) = (host.service, &self.input.limits);
         let (action, spec) =
             command::interpret(&mut words, &mut host.state, service, |action| check(action, service, limits));
+        if limits.cluster_mode != ClusterMode::No
+            && let Ok(action) = &action
+            && let Some(command) = action.request().and_then(Request::command)
+        {
+            command::count_slots(spec, command, limits, service);
+        }
         let timer = RequestTimer::new(spec, slow_log::first_words(words));
         let timer = if is_copied { timer.detached() } else { timer };
         match action {

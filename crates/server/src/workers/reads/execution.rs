@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use pontoon_kv::{Damage, ReadContext, Reader, StoreError};
+use pontoon_kv::{Damage, ReadContext, Reader, StoreError, Unanswered};
 use pontoon_replica::{Answer, Input, NotExecuted, Ticket};
 
 use super::ReadBatch;
@@ -51,12 +51,15 @@ pub(crate) struct Executed {
     pub(crate) undecided: ReadBatch,
     /// Damaged values that the reads have found.
     damage: Vec<Damage>,
+    /// Names from [`Reader::on_cross_slot`].
+    cross_slot: Vec<&'static str>,
 }
 
 impl Executed {
     /// Reports answers and undecided reads to the core. Returns `left` and `rest`.
     pub(crate) fn report(self, core: &CoreHandle) -> (ReadBatch, ReadBatch) {
         core.damaged_keys().add(self.damage);
+        self.cross_slot.into_iter().for_each(|name| core.metrics().cross_slot.add(name));
         if !self.answers.is_empty() {
             core.blocking_submit(Event::ReadsDone(
                 self.answers,
@@ -105,6 +108,7 @@ pub(crate) fn execute(
     let mut context = context.with_reply_memory(replies.one_bytes_max);
     let mut answers = Vec::with_capacity(reads.len());
     let (mut left, mut rest, mut undecided, mut damage) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let mut cross_slot = Vec::new();
     let mut connections: HashMap<u32, Usage> = HashMap::new();
     for (ticket, command) in reads {
         let usage = connections.entry(connection_of(ticket)).or_default();
@@ -126,13 +130,15 @@ pub(crate) fn execute(
         view.on_progress()?;
         usage.records = bounded.records.get();
         bounded.damage.take().into_iter().for_each(|found| found.add_to(&mut damage));
+        cross_slot.extend(bounded.cross_slot.get());
         match result {
-            Ok(Some(reply)) => {
+            Ok(Ok(reply)) => {
                 usage.has_reply = true;
                 reply_bytes += reply.bytes();
                 answers.push((ticket, Answer::Reply(reply)));
             }
-            Ok(None) => undecided.push((ticket, command)),
+            Ok(Err(Unanswered::Moved(slot))) => answers.push((ticket, Answer::moved(slot))),
+            Ok(Err(Unanswered::Undecided)) => undecided.push((ticket, command)),
             Err(StoreError::Abandoned) if bounds.is_over(Instant::now()) => {
                 answers.push((ticket, Answer::NotExecuted(NotExecuted::TimedOut)));
             }
@@ -143,7 +149,7 @@ pub(crate) fn execute(
             Err(error) => return Err(error),
         }
     }
-    Ok(Executed { answers, reply_bytes, left, rest, undecided, damage })
+    Ok(Executed { answers, reply_bytes, left, rest, undecided, damage, cross_slot })
 }
 
 /// The amount of work that one connection's reads have used in a job.
@@ -164,12 +170,13 @@ struct Bounded<'a, R> {
     /// Time at which the bounds were first checked.
     started: OnceCell<Instant>,
     damage: RefCell<Vec<Damage>>,
+    cross_slot: Cell<Option<&'static str>>,
 }
 
 impl<'a, R: Reader> Bounded<'a, R> {
     fn new(reader: &'a R, records: usize, bounds: &'a ReadBounds) -> Bounded<'a, R> {
-        let (started, damage) = Default::default();
-        Bounded { reader, bounds, records: Cell::new(records), started, damage }
+        let (started, damage, cross_slot) = Default::default();
+        Bounded { reader, bounds, records: Cell::new(records), started, damage, cross_slot }
     }
 
     /// Counts a record, and checks the bounds.
@@ -220,6 +227,10 @@ impl<R: Reader> Reader for Bounded<'_, R> {
 
     fn on_damage(&self, damage: Damage) {
         damage.add_to(&mut self.damage.borrow_mut());
+    }
+
+    fn on_cross_slot(&self, name: &'static str) {
+        self.cross_slot.set(Some(name));
     }
 }
 

@@ -1,0 +1,80 @@
+//! Counts and lists the keys of a database, within the slots of the shard.
+
+use bytes::Bytes;
+
+use super::Call;
+use crate::{
+    Database, Failure,
+    data::{counts::Counts, databases::scan_heads, record::Head},
+    redis::slot::ScanPosition,
+    store::layout::{position_of, user_key},
+};
+
+/// Steps that a scan of a database costs, in addition to one for each record. This covers removed
+/// records, of which the store may have to skip many. Their real number can't be counted, because
+/// it differs between replicas.
+const SCAN_STEPS: u64 = 1 << 12;
+/// Steps of a scan that goes on where the last one stopped. Such scans skip each record only once.
+const CONTINUED_SCAN_STEPS: u64 = 8;
+/// A scan that finds a key which may have just expired is repeated in the log, unless it has more
+/// steps than this. A longer one would hold up the writes.
+const LOGGED_SCAN_STEPS_MAX: u64 = SCAN_STEPS + 10_000;
+
+impl Call<'_, '_> {
+    /// Number of keys in the command's database, including expired ones that still have records.
+    pub(crate) fn count_keys(&mut self) -> Result<u64, Failure> {
+        self.spend(1)?;
+        Ok(Counts::load(self.reader(), self.database())?.keys)
+    }
+
+    /// Visits the keys of a database in scan order until `visit` returns false. Only a scan of more
+    /// than [`LOGGED_SCAN_STEPS_MAX`] steps includes keys that may have just expired.
+    pub(crate) fn scan(
+        &mut self,
+        database: Database,
+        from: ScanPosition,
+        visit: &mut dyn FnMut(ScanPosition, Bytes, Head) -> bool,
+    ) -> Result<(), Failure> {
+        self.scan_records(database, from, &mut |position, key| {
+            key.is_none_or(|(key, head)| visit(position, key, head))
+        })
+    }
+
+    /// Visits the head records of a database like [`Call::scan`]. `visit` gets `None` for a key
+    /// that no longer exists, but whose record the reaper hasn't removed yet. There can be millions
+    /// of such records.
+    pub(crate) fn scan_records(
+        &mut self,
+        database: Database,
+        from: ScanPosition,
+        visit: &mut dyn FnMut(ScanPosition, Option<(Bytes, Head)>) -> bool,
+    ) -> Result<(), Failure> {
+        let goes_on = self.budget.scanned.is_some_and(|(last, end)| last == database && end <= from);
+        let mut steps = if goes_on { CONTINUED_SCAN_STEPS } else { SCAN_STEPS };
+        let (steps_left, mut stopped, mut is_undecided) = (self.steps_left(), None, false);
+        let own = ScanPosition::range(self.own_slots());
+        scan_heads(
+            self.reader(),
+            database,
+            from.clamp(own.start, own.end)..own.end,
+            &mut |store_key, record| {
+                steps += 1;
+                if steps > steps_left {
+                    return false;
+                }
+                let (head, tail) = Head::of_scan(&store_key, record);
+                let exists = self.exists(database, &head);
+                is_undecided |= exists.is_err();
+                let key = exists.unwrap_or(true).then(|| (user_key(&store_key, &tail), head));
+                let position = position_of(&store_key);
+                stopped = (!visit(position, key)).then_some((database, position));
+                stopped.is_none()
+            },
+        )?;
+        if is_undecided && steps <= LOGGED_SCAN_STEPS_MAX {
+            return Err(Failure::Undecided);
+        }
+        self.budget.scanned = stopped;
+        self.spend(steps)
+    }
+}
