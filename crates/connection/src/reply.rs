@@ -5,7 +5,7 @@
 
 use std::borrow::Cow;
 
-use pontoon_kv::{Limits, Refusal};
+use pontoon_kv::{Limits, Refusal, SplitRefusal};
 use pontoon_replica::{Answer, NotExecuted, Outage, Unknown};
 use pontoon_resp::{ErrorCode, Reply};
 
@@ -157,6 +157,39 @@ fn refused(refusal: Refusal) -> &'static str {
         }
         Refusal::LastMember => "ERR not executed: this is the last member: add another server first",
         Refusal::TooManyMembers => "ERR not executed: the cluster has 32 members: remove one first",
+        Refusal::Held => "TRYAGAIN not executed: the shard is being split; try again",
+        Refusal::Split(refusal) => split_refused(refusal),
+    }
+}
+
+fn split_refused(refusal: SplitRefusal) -> &'static str {
+    match refusal {
+        SplitRefusal::NotStrict => {
+            "ERR not executed: with several shards, each command can use only one slot. Check with `pontoon status` \
+             that your application is ready, then run `pontoon config cluster-mode strict`"
+        }
+        SplitRefusal::SlotOutside => {
+            "ERR not executed: the slot must be one of the shard's, and not its first: `pontoon status` lists the \
+             slots of each shard"
+        }
+        SplitRefusal::TooFewServers => {
+            "ERR not executed: a split needs as many new servers as the shard has voters: start them with \
+             `pontoon serve --join ADDRESS --for-split`"
+        }
+        SplitRefusal::HigherFirst => {
+            "ERR not executed: servers wait for a split of this shard at a higher slot (--shard): split there \
+             first, or remove them"
+        }
+        SplitRefusal::InProgress => {
+            "ERR not executed: the shard is being split at another slot: wait for that, or run `pontoon split` \
+             with --cancel"
+        }
+        SplitRefusal::Importing => {
+            "ERR not executed: an import is open: end it with `pontoon import --finish` or --abort"
+        }
+        SplitRefusal::StaysStrict => {
+            "ERR not executed: a cluster that has several shards, or is being split, must keep cluster-mode strict"
+        }
     }
 }
 

@@ -95,6 +95,8 @@ pub use machine::{
         SessionKind, WaitKey, WriteId, WriteKind,
     },
     session,
+    shards::{Origin, Shard, ShardServer},
+    split::{ForSplit, Split, SplitRefusal, SplitStep},
     system::ClusterRecord,
     verify::{Findings, find_damage, verify},
 };

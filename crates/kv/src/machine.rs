@@ -7,7 +7,9 @@ mod new_cluster;
 pub(crate) mod prefetch;
 pub mod proposal;
 pub mod session;
+pub(crate) mod shards;
 pub(crate) mod slow_steps;
+pub(crate) mod split;
 pub(crate) mod system;
 pub(crate) mod verify;
 
@@ -423,7 +425,12 @@ mod tests {
             let kind = [SessionKind::Client, SessionKind::Server][below(2) as usize];
             let (node, at, levels) = (NodeId(1 + below(8)), Addresses::default(), Levels::default());
             let change = match below(4) {
-                0 => Change::Join { folder: FolderId(below(20).into()), addresses: at.clone(), levels },
+                0 => Change::Join {
+                    folder: FolderId(below(20).into()),
+                    addresses: at.clone(),
+                    levels,
+                    for_split: None,
+                },
                 1 => Change::Remove { node },
                 2 => Change::Users { author: None, change: user_change(&mut below) },
                 _ => Change::Set { settings: limits.settings() },

@@ -3,9 +3,11 @@
 use ::bytes::Bytes;
 use pontoon_kv::{
     Addresses, Applied, CallId, Change, ClusterTime, Command, CommandError, ConfState, Database, DecodeError,
-    Encoding, FeatureLevel, FolderId, Index, Levels, Limits, Member, NodeId, Proposal, Proposals,
-    ProposalsBuilder, Reply, Seq, SessionId, SessionKind, Term, WriteId, WriteKind,
+    Encoding, FeatureLevel, FolderId, ForSplit, Index, Levels, Limits, Member, NodeId, Origin, Proposal,
+    Proposals, ProposalsBuilder, Reply, Seq, SessionId, SessionKind, Shard, ShardServer, Split, SplitStep,
+    Term, WriteId, WriteKind,
 };
+use pontoon_resp::cluster::{ShardId, Slot};
 
 use crate::common::*;
 
@@ -63,7 +65,12 @@ fn proposals() -> Vec<Proposal> {
         Proposal::Close { call, kind: SessionKind::Client, session },
         admin(Vec::new()),
         admin(Limits::default().settings()),
-        propose(Change::Join { folder: FolderId(u128::MAX), addresses: addresses(), levels: LEVELS }),
+        propose(Change::Join {
+            folder: FolderId(u128::MAX),
+            addresses: addresses(),
+            levels: LEVELS,
+            for_split: Some(ForSplit::default()),
+        }),
         propose(Change::Announce {
             node: NodeId(300),
             folder: FolderId(0),
@@ -72,7 +79,16 @@ fn proposals() -> Vec<Proposal> {
         }),
         propose(Change::RaiseLevel { level: FeatureLevel(300) }),
         propose(Change::Remove { node: NodeId(1) }),
+        propose(Change::Split(SplitStep::Begin { at: Slot::LAST, servers: 3 })),
+        propose(Change::RecordShard(Box::new(Shard {
+            id: ShardId(Slot::LAST),
+            origin: Origin { cut: Index(300), clock: ClusterTime(u64::MAX) },
+            index: Index(400),
+            servers: vec![ShardServer { node: NodeId(4), folder: FolderId(5), addresses: addresses() }],
+        }))),
     ];
+    let steps = [SplitStep::Cut, SplitStep::Commit, SplitStep::Abort, SplitStep::Found];
+    proposals.extend(steps.map(|step| propose(Change::Split(step(Index(u64::MAX))))));
     for command in commands() {
         let after = Seq(300);
         for kind in [WriteKind::Unordered, WriteKind::Ordered { after }, WriteKind::Attempt { after }] {
@@ -133,7 +149,10 @@ fn everything_round_trips_and_nothing_shorter_longer_or_newer_is_accepted() {
     round_trips(proposals());
     round_trips(states());
     round_trips(states().into_iter().map(|applied| applied.conf_state).collect());
-    let member = Member { folder: FolderId(1 << 100), addresses: addresses(), leaving: true, levels: LEVELS };
+    let split = |cut| Split { number: Index(7), at: Slot::LAST, servers: vec![NodeId(300)], cut };
+    round_trips(vec![split(None), split(Some(Index(9)))]);
+    let (folder, for_split) = (FolderId(1 << 100), Some(ForSplit { at: Some(Slot::LAST) }));
+    let member = Member { folder, addresses: addresses(), leaving: true, levels: LEVELS, for_split };
     round_trips(vec![Member::default(), member]);
 }
 

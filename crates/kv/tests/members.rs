@@ -28,7 +28,7 @@ impl Cluster {
 
     fn join(&mut self, folder: u128, address: &str) -> Outcome {
         let (folder, addresses) = (FolderId(folder), at(address));
-        self.change(Change::Join { folder, addresses, levels: Levels::default() })
+        self.change(Change::Join { folder, addresses, levels: Levels::default(), for_split: None })
     }
 
     fn remove(&mut self, node: u64) -> Outcome {

@@ -7,7 +7,10 @@ use pontoon_kv::{
     SessionId, Slot, Term, WaitKey, WriteId, WriteKind,
 };
 
-use crate::message::{HardState, Message, SnapshotMeta};
+use crate::{
+    Report,
+    message::{HardState, Message, SnapshotMeta},
+};
 
 /// Identifies a waiting request. The driver chooses a new ticket for each request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -133,6 +136,11 @@ pub enum Input {
     /// Propose this change of the cluster's members. It needs no answer, because the member records
     /// show the result.
     Propose(Change),
+    /// Another server's report: its question, or its answer to [`Output::Report`].
+    Report(Box<Report>),
+    /// Ask the servers at these peer addresses for their shards, because a restored shard knows no
+    /// others' servers.
+    Meet(Vec<String>),
     /// Hand leadership over to this member. `None`: to any suitable member. A follower forwards the
     /// request to its leader, but ignores `None`.
     Transfer(Option<NodeId>),
@@ -224,6 +232,12 @@ pub enum Output {
     InstallSnapshot(SnapshotMeta),
     /// Make the state durable up to the last applied entry, then report [`Input::StateDurable`].
     FlushState,
+    /// Send the report to the servers at these peer addresses. Each answers with
+    /// [`Replica::report`](crate::Replica::report). Reports may be lost, late or repeated.
+    Report {
+        to: Vec<String>,
+        report: Box<Report>,
+    },
 }
 
 /// An atomic write to the log and the hard state.

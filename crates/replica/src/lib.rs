@@ -86,6 +86,8 @@
 //! | `apply_lag` | how long committed entries wait to be applied |
 //! | `commit_notifier` | notifies members of a commit at once if their clients wait for it |
 //! | `disk_space` | whether the cluster has disk space for more data |
+//! | `split` | the leader's steps of a split, and a new server's way into the child |
+//! | [`report`], `gossip`, `directory` | messages between shards; the map that follows from them |
 //! | [`message`] | the messages between members |
 //!
 //! [Raft paper]: https://raft.github.io/raft.pdf
@@ -98,22 +100,28 @@ mod clock;
 mod commit_notifier;
 mod config;
 mod convert;
+mod directory;
 mod disk_space;
 mod empty_entries;
+mod gossip;
 pub mod io;
 mod log;
 pub mod message;
 mod read_index;
 pub mod reconciler;
 mod replica;
+pub mod report;
 mod requests;
+mod split;
 mod status;
 
 pub use config::{Config, Restored};
+pub use directory::{Directory, Masters};
 pub use io::{
     Answer, DiskSpace, Input, LogRead, NotExecuted, Outage, Output, Persist, Read, Request, Ticket, Unknown,
 };
 pub use log::flush_threshold;
 pub use message::{HardState, Message, MessageKind, SnapshotMeta};
 pub use replica::Replica;
+pub use report::{Readiness, Report};
 pub use status::{Follower, Role, Status};

@@ -17,9 +17,9 @@
 //!    step. A silent voter keeps its vote until there is a spare.
 //! 7. There are enough spares for the next odd number of voters: make them voters.
 //!
-//! A *spare* is a learner that keeps up with the log. Changes of voters are joint (Raft paper,
-//! section 6), and begin only if a majority of the resulting voters stores entries now. Otherwise,
-//! the cluster could commit nothing until a failed voter returns.
+//! A *spare* is a learner that keeps up with the log, and doesn't wait for a split. Changes of
+//! voters are joint (Raft paper, section 6), and begin only if a majority of the resulting voters
+//! stores entries now. Otherwise, the cluster could commit nothing until a failed voter returns.
 
 use std::collections::BTreeSet;
 
@@ -73,7 +73,8 @@ pub fn next_step(leader: NodeId, now: &ConfState, members: &Members, health: &He
         return Some(with_learners(now, now.learners.iter().copied().filter(|learner| learner != node)));
     }
 
-    let stays = |node: &&NodeId| !is_leaving(node) && health.responsive.contains(node);
+    let waits = |node: &&NodeId| members.get(**node).is_some_and(|member| member.for_split.is_some());
+    let stays = |node: &&NodeId| !is_leaving(node) && !waits(node) && health.responsive.contains(node);
     let (spares, lagging): (Vec<NodeId>, Vec<NodeId>) =
         now.learners.iter().filter(stays).partition(|node| health.caught_up.contains(node));
     // Voters that don't answer leave first, so that more of the remaining voters answer.

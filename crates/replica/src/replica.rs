@@ -6,7 +6,9 @@ mod membership;
 mod mutants;
 mod proposals;
 mod ready;
+mod reports;
 mod service;
+mod splitting;
 mod time;
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -25,10 +27,12 @@ use crate::{
     commit_notifier::CommitNotifier,
     disk_space::ClusterSpace,
     empty_entries::EmptyEntries,
+    gossip::Gossip,
     io::{Answer, DiskSpace, Input, Output, Ticket},
     log::{DiskProgress, LogWindow, SnapshotViews, Trim, WriteQueue},
     read_index::ReadIndex,
     requests::{Calls, Forwarded, RetryTimeout, ServerSession},
+    split::{Coordinator, NewServer},
 };
 
 /// A member of a Raft group. See the [crate] for how to drive it.
@@ -73,6 +77,9 @@ pub struct Replica {
     membership: Arc<ConfState>,
     membership_changes: MembershipChanges,
     first_pre_votes: PreVotes,
+    coordinator: Coordinator,
+    new_server: NewServer,
+    gossip: Gossip,
     /// The tick of the last message from each member.
     heard_at: BTreeMap<NodeId, u64>,
     /// The last tick at which this member led, or got a message from its leader.
@@ -85,7 +92,7 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// Creates a member from the contents of its disk.
+    /// Creates a member from the contents of its disk, after [`Restored::replay_split`].
     ///
     /// # Panics
     ///
@@ -94,25 +101,8 @@ impl Replica {
     pub fn new(config: Config, restored: Restored) -> Replica {
         let applied = restored.applied.index;
         let clock = restored.applied.clock.0.max(latest_clock(&restored.entries));
-        let raft_config = raft::Config {
-            id: config.node.0,
-            election_tick: config.election_ticks as usize,
-            heartbeat_tick: config.heartbeat_ticks as usize,
-            applied: applied.0,
-            max_size_per_msg: config.append_bytes_max,
-            max_inflight_msgs: config.append_inflight_max,
-            check_quorum: true,
-            pre_vote: true,
-            max_uncommitted_size: config.uncommitted_bytes_max,
-            max_committed_size_per_ready: 16 << 20,
-            skip_bcast_commit: true,
-            ..raft::Config::default()
-        };
-        let log = LogWindow::new(restored, config.log_bytes_max.map_or(1 << 20, |max| (max / 64).max(1)));
-        let writes = WriteQueue::new(DiskProgress::new(log.last()));
-        let logger = slog::Logger::root(slog::Discard, slog::o!());
-        let raft = RawNode::new(&raft_config, log, &logger)
-            .expect("the configuration and the restored state are valid");
+        let raft = raw_node(&config, restored);
+        let writes = WriteQueue::new(DiskProgress::new(raft.store().last()));
         let retry_timeout = RetryTimeout::new(&config);
         let mut replica = Replica {
             trim: Trim::new(config.node, config.log_bytes_max, applied),
@@ -143,6 +133,9 @@ impl Replica {
             membership: Arc::default(),
             membership_changes: MembershipChanges::default(),
             first_pre_votes: PreVotes::new(),
+            coordinator: Coordinator::default(),
+            new_server: NewServer::default(),
+            gossip: Gossip::default(),
             heard_at: BTreeMap::new(),
             led_at: 0,
             leadership: (0, 0, StateRole::Follower),
@@ -179,6 +172,8 @@ impl Replica {
             Input::ReadsUndecided(reads) => self.on_reads_undecided(reads),
             Input::Members(members) => self.on_members(members),
             Input::Propose(change) => self.propose_change(change),
+            Input::Report(report) => self.on_report(&report),
+            Input::Meet(addresses) => self.gossip.meet(addresses),
             Input::Transfer(to) => self.on_transfer(to),
             Input::DiskSpace(space) => self.disk_space.own = space,
             Input::LogRead(read) => self.on_log_read(read),
@@ -198,6 +193,23 @@ impl Replica {
 
     /// Returns the actions to perform now. Call this after each batch of steps.
     pub fn outputs(&mut self) -> Vec<Output> {
+        self.advance_new_server();
+        if !self.new_server.has_left() {
+            self.take_part();
+        }
+        if !self.messages.is_empty() {
+            self.report_own_state();
+            self.outputs.push(Output::Send(std::mem::take(&mut self.messages)));
+        }
+        if !self.answers.is_empty() {
+            self.outputs.push(Output::Answer(std::mem::take(&mut self.answers)));
+        }
+        self.set_election_timeout();
+        std::mem::take(&mut self.outputs)
+    }
+
+    /// Does this member's work in its group.
+    fn take_part(&mut self) {
         self.run_ready_loop();
         self.maintain_server_session();
         self.reconcile();
@@ -212,15 +224,6 @@ impl Replica {
         if !reads.is_empty() {
             self.outputs.push(Output::Read(reads));
         }
-        if !self.messages.is_empty() {
-            self.report_own_state();
-            self.outputs.push(Output::Send(std::mem::take(&mut self.messages)));
-        }
-        if !self.answers.is_empty() {
-            self.outputs.push(Output::Answer(std::mem::take(&mut self.answers)));
-        }
-        self.set_election_timeout();
-        std::mem::take(&mut self.outputs)
     }
 
     /// Returns the session in which this server proposes the writes of its clients, for
@@ -320,6 +323,26 @@ impl Replica {
         let drawn = mix(self.config.seed ^ mix(raft.id) ^ mix(raft.term << 2 | raft.state as u64));
         raft.set_randomized_election_timeout((min + drawn % min) as usize);
     }
+}
+
+fn raw_node(config: &Config, restored: Restored) -> RawNode<LogWindow> {
+    let raft_config = raft::Config {
+        id: config.node.0,
+        election_tick: config.election_ticks as usize,
+        heartbeat_tick: config.heartbeat_ticks as usize,
+        applied: restored.applied.index.0,
+        max_size_per_msg: config.append_bytes_max,
+        max_inflight_msgs: config.append_inflight_max,
+        check_quorum: true,
+        pre_vote: true,
+        max_uncommitted_size: config.uncommitted_bytes_max,
+        max_committed_size_per_ready: 16 << 20,
+        skip_bcast_commit: true,
+        ..raft::Config::default()
+    };
+    let log = LogWindow::new(restored, config.log_bytes_max.map_or(1 << 20, |max| (max / 64).max(1)));
+    let logger = slog::Logger::root(slog::Discard, slog::o!());
+    RawNode::new(&raft_config, log, &logger).expect("the configuration and the restored state are valid")
 }
 
 /// Returns the latest cluster clock in these entries. That isn't always the last entry's, because a

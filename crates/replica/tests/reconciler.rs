@@ -44,7 +44,7 @@ impl Cluster {
             let folder = self.machine.applied().index.0;
             let addresses = Addresses { peer: folder.to_string(), ..Addresses::default() };
             let levels = Levels::default();
-            self.change(Change::Join { folder: FolderId(folder.into()), addresses, levels });
+            self.change(Change::Join { folder: FolderId(folder.into()), addresses, levels, for_split: None });
         }
     }
 

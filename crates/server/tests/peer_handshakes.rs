@@ -212,7 +212,8 @@ fn a_new_server_joins_by_asking_a_member() {
         let (contact, new) = (settings[0].peer_listen.clone(), new.clone());
         async move { join(&contact, new).await }
     });
-    let wanted = Change::Join { folder, addresses: addresses.clone(), levels: Levels::KNOWN };
+    let wanted =
+        Change::Join { folder, addresses: addresses.clone(), levels: Levels::KNOWN, for_split: None };
     one.events_until("the proposal", |events| {
         inputs(events).any(|input| matches!(input, Input::Propose(change) if *change == wanted))
     });

@@ -20,7 +20,7 @@ use crate::{
     },
     exec::spec::*,
     redis::{numbers::parse_unsigned, rdb::StreamPart},
-    store::layout::{IMPORT, LIBRARY},
+    store::layout::{IMPORT, LIBRARY, SPLIT},
 };
 
 const CHANGES: Class = class(&[WRITE, ADMIN, NOSCRIPT]).of(Categories::KEYSPACE);
@@ -56,6 +56,10 @@ const SUBCOMMANDS: &[Spec] = &[
 const FENCED: CommandError =
     CommandError::new("FENCED not executed: the import has ended, or another importer has taken it over");
 
+const SPLITTING: CommandError = CommandError::new(
+    "ERR not executed: the shard is being split; wait for `pontoon split`, or run it with --cancel",
+);
+
 fn status(call: &mut Call) -> Result<Reply, Failure> {
     let Some(import) = load(call)? else { return Ok(Reply::Nil) };
     let fields = [
@@ -77,6 +81,9 @@ fn begin(call: &mut Call) -> Result<Reply, Failure> {
     let (old, epoch) = (load_to_change(call)?, number(epoch)?);
     if old.as_ref().map_or(0, |old| old.epoch) != epoch {
         return Err(FENCED.into());
+    }
+    if call.system_record(SPLIT, b"")?.is_some() {
+        return Err(SPLITTING.into());
     }
     let (operations, offset, position) = match old.filter(|old| old.phase.is_open()) {
         Some(old) if old.id == id => (old.operations, old.offset, old.position),

@@ -116,7 +116,10 @@ impl EntryApplier<'_, '_> {
         let share = reaper::share(elapsed_ms, &self.members.limits);
         // No client waits for an empty entry.
         let keys_max = if entry.data.is_empty() { share } else { share / RECORDS_PER_KEY };
-        *self.expired_keys += self.expiry.reap(self.state, keys_max, elapsed_ms)?;
+        // The child of a split would report the same keys as expired again.
+        if self.members.cut().is_none() {
+            *self.expired_keys += self.expiry.reap(self.state, keys_max, elapsed_ms)?;
+        }
         Databases::reap(self.state, share)?;
         slots::reap(self.state, share, entry.data.is_empty(), &self.members.limits)?;
         self.reaper.run(share, self.state)
@@ -233,16 +236,20 @@ impl EntryApplier<'_, '_> {
         must_wait: bool,
     ) -> Result<Outcome, StoreError> {
         let now = self.applied.session_time;
+        let is_held = self.members.cut().is_some() && proposal.is_held_by_cut();
         match *proposal {
+            // Refuse the request as if an earlier one were missing, so that the server proposes it
+            // again.
+            Proposal::Server { attempt, .. } if must_wait || is_held => {
+                Ok(Outcome::Refused(Refusal::Gap { attempt }))
+            }
+            _ if is_held => Ok(Outcome::Refused(Refusal::Held)),
             Proposal::Open { kind, random, .. } => {
                 let session = SessionId::new(random, self.applied.index, position);
                 Ok(self.sessions.open(session, kind, now, &self.members.limits))
             }
             Proposal::KeepAlive { kind, session, .. } => Ok(self.sessions.keep_alive(session, kind, now)),
             Proposal::Close { kind, session, .. } => Ok(self.sessions.close(session, kind, self.state)),
-            // Refuse the request as if an earlier one were missing, so that the server proposes it
-            // again.
-            Proposal::Server { attempt, .. } if must_wait => Ok(Outcome::Refused(Refusal::Gap { attempt })),
             Proposal::Server { session, seq, ack, attempt, write_id, ref command } => {
                 if let Err(refusal) = self.sessions.server(Use { session, seq, ack, now }, attempt) {
                     return Ok(Outcome::Refused(refusal));
@@ -250,7 +257,7 @@ impl EntryApplier<'_, '_> {
                 self.write(command, write_id, wanted)
             }
             Proposal::Admin { ref change, .. } => {
-                let outcome = system::change(change, self.members, self.users, self.state);
+                let outcome = system::change(change, self.members, self.users, self.applied, self.state)?;
                 self.state.event_flags = self.members.limits.event_flags();
                 self.applied.level = self.members.limits.level;
                 self.known.check(self.applied.level).map(|()| outcome).map_err(StoreError::from)

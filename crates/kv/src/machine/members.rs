@@ -8,11 +8,15 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use pontoon_resp::cluster::SlotRange;
+use pontoon_resp::cluster::{ShardId, SlotRange};
 
+use super::{
+    shards::{Origin, Shard, ShardRecords, ShardServer},
+    split::{self, ForSplit, Split},
+};
 use crate::{
-    Applied, ClockState, ClusterRecord, ConfState, DecodeError, FeatureLevel, FolderId, Levels, Limits,
-    NodeId, Outcome, Reader, Refusal, Reply, StoreError,
+    Applied, ClockState, ClusterRecord, ConfState, DecodeError, FeatureLevel, FolderId, Index, Levels,
+    Limits, NodeId, Outcome, Reader, Refusal, Reply, StoreError,
     codec::{Decoder, Encoding, put_bytes, put_list, put_varint},
     commands::run_id,
     data::{overlay::Overlay, slots},
@@ -47,6 +51,8 @@ pub struct Member {
     pub leaving: bool,
     /// Feature levels that the member's program knows.
     pub levels: Levels,
+    /// Set if the member waits for a split.
+    pub for_split: Option<ForSplit>,
 }
 
 /// All members of the cluster, and the limits and the clock that they obey.
@@ -61,6 +67,9 @@ pub struct Members {
     pub cluster: ClusterRecord,
     /// The slots that the members' shard owns.
     pub slots: SlotRange,
+    /// The split of this shard that is in progress.
+    pub split: Option<Split>,
+    pub(super) shards: ShardRecords,
     former: FormerMembers,
     list: BTreeMap<NodeId, Member>,
 }
@@ -79,6 +88,8 @@ impl Members {
         members.clock = ClockState::load(reader)?;
         members.cluster = ClusterRecord::load(reader)?;
         members.slots = slots::load(reader)?;
+        members.split = Split::load(reader)?;
+        members.shards = ShardRecords::load(reader)?;
         if let Some(record) = reader.get(&[SYSTEM, FORMER_MEMBERS])? {
             members.former =
                 FormerMembers::decode(record).map_err(|error| damaged("the former members", error))?;
@@ -154,6 +165,51 @@ impl Members {
         slots::keep(slots, state);
     }
 
+    /// The index of a split's `Cut`, while the shard holds writes until the decision.
+    pub fn cut(&self) -> Option<Index> {
+        self.split.as_ref()?.cut
+    }
+
+    /// The place where this shard's log branches off its parent's.
+    pub fn origin(&self) -> Origin {
+        self.shards.get(self.slots.shard()).map(|own| own.origin).unwrap_or_default()
+    }
+
+    /// The records of the other shards, in the order of their slots.
+    pub fn shards(&self) -> impl DoubleEndedIterator<Item = &Shard> {
+        self.shards.iter().filter(|shard| shard.id != self.slots.shard())
+    }
+
+    /// The record of another shard.
+    pub fn shard(&self, id: ShardId) -> Option<&Shard> {
+        self.shards.get(id).filter(|_| id != self.slots.shard())
+    }
+
+    /// The record that other shards should have of this one. `index` is the last applied entry.
+    pub fn own_shard(&self, index: Index) -> Shard {
+        let servers = self.servers(|_, member| !member.leaving && member.for_split.is_none());
+        Shard { id: self.slots.shard(), origin: self.origin(), index, servers }
+    }
+
+    /// The chosen members, except for founders that haven't announced themselves yet.
+    pub(super) fn servers(&self, is_chosen: impl Fn(NodeId, &Member) -> bool) -> Vec<ShardServer> {
+        let announced = self.iter().filter(|(_, member)| member.folder != FolderId(0));
+        let server = |(node, member): (NodeId, &Member)| ShardServer {
+            node,
+            folder: member.folder,
+            addresses: member.addresses.clone(),
+        };
+        announced.filter(|(node, member)| is_chosen(*node, member)).map(server).collect()
+    }
+
+    /// Stores the record of another shard. Only a split takes slots from this one.
+    pub(super) fn record_shard(&mut self, shard: &Shard, state: &mut Overlay<'_>) -> Outcome {
+        if !self.slots.contains(shard.id.0) {
+            self.shards.put(shard.clone(), state);
+        }
+        Outcome::Done
+    }
+
     /// Whether the server with this id was a member and isn't any more.
     pub fn has_removed(&self, node: NodeId) -> bool {
         node.0 < self.former.next && !self.list.contains_key(&node)
@@ -177,6 +233,7 @@ impl Members {
         folder: FolderId,
         addresses: &Addresses,
         levels: Levels,
+        for_split: Option<ForSplit>,
         state: &mut Overlay<'_>,
     ) -> Outcome {
         if self.has_removed_folder(folder) {
@@ -199,7 +256,9 @@ impl Members {
             member.folder = folder;
             member.addresses = addresses.clone();
             member.levels = levels;
+            member.for_split = for_split;
         });
+        split::check_servers(self, state);
         Outcome::Reply(Reply::Integer(node.0 as i64))
     }
 
@@ -238,10 +297,12 @@ impl Members {
         if !self.list.contains_key(&node) {
             return Outcome::Refused(Refusal::NotAMember);
         }
-        if !self.iter().any(|(other, member)| other != node && !member.leaving) {
+        let stays = |member: &Member| !member.leaving && member.for_split.is_none();
+        if !self.iter().any(|(other, member)| other != node && stays(member)) {
             return Outcome::Refused(Refusal::LastMember);
         }
         self.change(node, state, |member| member.leaving = true);
+        split::check_servers(self, state);
         Outcome::Done
     }
 
@@ -253,20 +314,28 @@ impl Members {
         };
         let gone: Vec<NodeId> = self.list.iter().filter(is_gone).map(|(node, _)| *node).collect();
         for node in gone {
-            let member = self.list.remove(&node).expect("it was just found");
-            state.put(member_key(node), None);
-            if member.folder != FolderId(0) {
-                let removed = &mut self.former.removed;
-                removed.drain(..(removed.len() + 1).saturating_sub(REMOVED_MAX));
-                removed.push(member.folder);
-            }
-            state.put(vec![SYSTEM, FORMER_MEMBERS].into(), Some(self.former.encode()));
+            self.forget(node, state);
         }
         self.include(membership);
     }
 
+    /// Deletes a member's record.
+    pub(super) fn forget(&mut self, node: NodeId, state: &mut Overlay<'_>) {
+        let member = self.list.remove(&node).expect("the caller has found the member");
+        state.put(member_key(node), None);
+        if member.folder != FolderId(0) {
+            let removed = &mut self.former.removed;
+            removed.drain(..(removed.len() + 1).saturating_sub(REMOVED_MAX));
+            removed.push(member.folder);
+        }
+        state.put(vec![SYSTEM, FORMER_MEMBERS].into(), Some(self.former.encode()));
+    }
+
     /// Replaces all members with the single founder of a new cluster, and returns the founder's id.
+    /// Keeps the slots, and the names of the other shards.
     pub(crate) fn begin_cluster(&mut self, state: &mut Overlay<'_>) -> NodeId {
+        split::set(None, self, state);
+        self.shards.forget_servers(state);
         self.list.keys().for_each(|node| state.put(member_key(*node), None));
         let founder = NodeId(self.former.next);
         self.list = BTreeMap::from([(founder, Member::default())]);
@@ -275,7 +344,7 @@ impl Members {
         founder
     }
 
-    fn change(&mut self, node: NodeId, state: &mut Overlay<'_>, change: impl FnOnce(&mut Member)) {
+    pub(super) fn change(&mut self, node: NodeId, state: &mut Overlay<'_>, change: impl FnOnce(&mut Member)) {
         let member = self.list.entry(node).or_default();
         change(member);
         state.put(member_key(node), Some(member.encode()));
@@ -305,13 +374,14 @@ impl Encoding for FormerMembers {
 
 impl Encoding for Member {
     const NAME: &'static str = "member record";
-    const VERSION: u8 = 1;
+    const VERSION: u8 = 2;
 
     fn write(&self, out: &mut Vec<u8>) {
         self.folder.write(out);
         self.addresses.write(out);
         out.push(u8::from(self.leaving));
         self.levels.write(out);
+        self.for_split.write(out);
     }
 
     fn read(from: &mut Decoder) -> Result<Member, DecodeError> {
@@ -320,6 +390,7 @@ impl Encoding for Member {
             addresses: Addresses::read(from)?,
             leaving: from.bool("leaving")?,
             levels: Levels::read(from)?,
+            for_split: Encoding::read(from)?,
         })
     }
 }

@@ -10,7 +10,7 @@ use crate::{
     StoreError,
     codec::Encoding,
     data::{overlay::Overlay, reaper, subscriptions::SubscribingServers},
-    store::layout::{APPLIED_KEY, FORMER_MEMBERS, MEMBER, SYSTEM},
+    store::layout::{APPLIED_KEY, FORMER_MEMBERS, IMPORT, MEMBER, SETTING, SHARD, SLOTS, SPLIT, SYSTEM},
 };
 
 impl<S: Store> Machine<S> {
@@ -61,10 +61,12 @@ pub fn members_after(
     entries: &[Entry],
 ) -> Result<(ConfState, Arc<Members>), StoreError> {
     let mut records = Vec::new();
-    state.scan(&[SYSTEM, FORMER_MEMBERS], &[SYSTEM, MEMBER + 1], &mut |key, record| {
-        records.push((key, record));
-        true
-    })?;
+    for kind in [FORMER_MEMBERS, MEMBER, SETTING, IMPORT, SLOTS, SPLIT, SHARD] {
+        state.scan(&[SYSTEM, kind], &[SYSTEM, kind + 1], &mut |key, record| {
+            records.push((key, record));
+            true
+        })?;
+    }
     let mut machine = Machine::open(MemStore::from_pairs(records)?, applied.clone())?;
     for entry in entries {
         let mut entry = entry.clone();
@@ -99,8 +101,12 @@ mod tests {
     fn a_new_cluster_has_the_old_data_and_nothing_else() {
         let founders = [1, 2, 3].map(NodeId);
         let mut machine = Machine::open(MemStore::new(), Applied::founding(founders)).unwrap();
-        let change =
-            Change::Join { folder: FolderId(9), addresses: Addresses::default(), levels: Levels::default() };
+        let change = Change::Join {
+            folder: FolderId(9),
+            addresses: Addresses::default(),
+            levels: Levels::default(),
+            for_split: None,
+        };
         apply(&mut machine, Proposal::Admin { call: CALL, change });
         let change = Change::Initialize { id: ClusterId(1), settings: Vec::new() };
         apply(&mut machine, Proposal::Admin { call: CALL, change });

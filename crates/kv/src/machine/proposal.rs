@@ -9,7 +9,7 @@ use pontoon_resp::cluster::Slot;
 pub use self::payload::{Proposals, ProposalsBuilder, Proposer};
 use crate::{
     Addresses, ClockState, ClusterId, ClusterTime, Command, ConfState, DecodeError, FeatureLevel, FolderId,
-    Index, Levels, NodeId, Reply, Seq, SessionId, Term,
+    ForSplit, Index, Levels, NodeId, Reply, Seq, SessionId, Shard, SplitRefusal, SplitStep, Term,
     exec::acl::{UserChange, UserId},
 };
 
@@ -119,6 +119,7 @@ pub enum Change {
         folder: FolderId,
         addresses: Addresses,
         levels: Levels,
+        for_split: Option<ForSplit>,
     },
     /// Updates the addresses of a member, and the feature levels that its program knows.
     Announce {
@@ -157,6 +158,9 @@ pub enum Change {
     SetClock(ClockState),
     /// Allows the leader to set the Unix time back to that of the servers' clocks.
     ResetClock,
+    Split(SplitStep),
+    /// Adds another shard to the map, or updates its servers.
+    RecordShard(Box<Shard>),
 }
 
 /// Identifies the waiting client of a proposal.
@@ -212,8 +216,8 @@ pub enum Refusal {
     #[error("the request is outside of the session's window")]
     OutsideWindow,
     /// An earlier request of a server's session hasn't been executed. Or this one was skipped,
-    /// because its log entry is full or has waited behind slow writes. The server proposes the
-    /// missing request and all later ones again.
+    /// because its log entry is full or has waited behind slow writes, or because a split holds
+    /// writes. The server proposes the missing request and all later ones again.
     #[error("an earlier request of the server's session is missing")]
     Gap {
         /// Value of `attempt` in the refused [`Proposal::Server`].
@@ -240,4 +244,9 @@ pub enum Refusal {
     LastMember,
     #[error("the cluster has {} members, the most it can have", crate::MEMBERS_MAX)]
     TooManyMembers,
+    /// A split holds this call. The server proposes it again after the split's decision.
+    #[error("a split holds the request")]
+    Held,
+    #[error(transparent)]
+    Split(SplitRefusal),
 }

@@ -7,10 +7,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use pontoon_resp::cluster::SlotRange;
 
+use super::split;
 use crate::{
-    Change, ClockMode, ClockState, ClusterId, DecodeError, FeatureLevel, Limits, Members, Outcome, Reader,
-    Refusal, StoreError,
+    Applied, Change, ClockMode, ClockState, ClusterId, DecodeError, FeatureLevel, Limits, Members, Outcome,
+    Reader, Refusal, SplitRefusal, StoreError,
     codec::{Decoder, Encoding, put_bytes, put_varint},
     data::overlay::Overlay,
     exec::acl::Users,
@@ -121,22 +123,23 @@ pub(crate) fn change(
     change: &Change,
     members: &mut Arc<Members>,
     users: &mut Arc<Users>,
+    applied: &mut Applied,
     state: &mut Overlay<'_>,
-) -> Outcome {
-    match change {
-        Change::Join { folder, addresses, levels } => {
-            Arc::make_mut(members).join(*folder, addresses, *levels, state)
+) -> Result<Outcome, StoreError> {
+    Ok(match change {
+        Change::Join { folder, addresses, levels, for_split } => {
+            Arc::make_mut(members).join(*folder, addresses, *levels, *for_split, state)
         }
         Change::Announce { node, folder, addresses, levels } => {
             Arc::make_mut(members).announce(*node, *folder, addresses, *levels, state)
         }
         Change::Remove { node } => Arc::make_mut(members).remove(*node, state),
-        Change::Set { settings } => set(settings, &mut Arc::make_mut(members).limits, state),
+        Change::Set { settings } => set(settings, Arc::make_mut(members), state),
         Change::Initialize { .. } if members.cluster.id.is_some() => Outcome::Done,
         Change::Initialize { id, settings } => {
-            let Members { limits, cluster, .. } = Arc::make_mut(members);
-            cluster.set(ClusterRecord { id: Some(*id), ..*cluster }, state);
-            set(settings, limits, state)
+            let members = Arc::make_mut(members);
+            members.cluster.set(ClusterRecord { id: Some(*id), ..members.cluster }, state);
+            set(settings, members, state)
         }
         Change::RecordBackup { unix_seconds } => {
             let cluster = &mut Arc::make_mut(members).cluster;
@@ -155,12 +158,14 @@ pub(crate) fn change(
         Change::Users { author, change } => Arc::make_mut(users)
             .change(author.as_deref(), change, state)
             .map_or(Outcome::Done, Outcome::Reply),
-    }
+        Change::Split(step) => split::step(*step, Arc::make_mut(members), applied, state)?,
+        Change::RecordShard(shard) => Arc::make_mut(members).record_shard(shard, state),
+    })
 }
 
 /// Changes all of these settings, or none. Writes only the records whose value changes.
-fn set(settings: &[(Bytes, Bytes)], limits: &mut Limits, state: &mut Overlay<'_>) -> Outcome {
-    let (mut changed, mut records) = (*limits, Vec::new());
+fn set(settings: &[(Bytes, Bytes)], members: &mut Members, state: &mut Overlay<'_>) -> Outcome {
+    let (mut changed, mut records) = (members.limits, Vec::new());
     for (name, text) in settings {
         let Some(next) = changed.with(name, text) else { return Outcome::Refused(Refusal::Setting) };
         if next != changed {
@@ -169,7 +174,11 @@ fn set(settings: &[(Bytes, Bytes)], limits: &mut Limits, state: &mut Overlay<'_>
         }
         changed = next;
     }
-    *limits = changed;
+    let has_shards = members.slots != SlotRange::ALL || members.split.is_some();
+    if has_shards && changed.cluster_mode != members.limits.cluster_mode {
+        return Outcome::Refused(Refusal::Split(SplitRefusal::StaysStrict));
+    }
+    members.limits = changed;
     records.into_iter().for_each(|(key, record)| state.put(key, Some(record)));
     Outcome::Done
 }

@@ -55,6 +55,8 @@ pub(crate) const SUBSCRIBING_SERVERS: u8 = 0x10;
 pub(crate) const SUBSCRIPTIONS: u8 = 0x11;
 pub(crate) const CLAIMS: u8 = 0x12;
 pub(crate) const SLOTS: u8 = 0x13;
+pub(crate) const SPLIT: u8 = 0x14;
+pub(crate) const SHARD: u8 = 0x15;
 pub(crate) const LOST_SLOTS: u8 = 0x18;
 
 /// Length of a head record's store key before the user key.

@@ -78,6 +78,11 @@ impl DiskProgress {
         self.written
     }
 
+    /// The number of the oldest unfinished write.
+    pub(crate) fn oldest_pending(&self) -> Option<u64> {
+        self.pending.front().map(|write| write.number)
+    }
+
     pub(crate) fn pending_bytes(&self) -> u64 {
         self.pending_bytes
     }

@@ -54,6 +54,16 @@ impl WriteQueue {
         &self.disk
     }
 
+    /// The number of the last persist.
+    pub(crate) fn last(&self) -> u64 {
+        self.last
+    }
+
+    /// Whether all persists up to this number are durable, except for those without an fsync.
+    pub(crate) fn is_durable(&self, number: u64) -> bool {
+        self.disk.oldest_pending().is_none_or(|oldest| oldest > number)
+    }
+
     pub(crate) fn tick(&mut self, committed: Index) {
         self.disk.tick(committed);
     }

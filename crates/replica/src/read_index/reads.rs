@@ -163,6 +163,13 @@ impl Reads {
         }
     }
 
+    /// Makes all reads that the driver doesn't execute yet wait for the next round, because this
+    /// member has moved to another log.
+    pub(crate) fn start_over(&mut self) {
+        self.ask_again(u64::MAX);
+        self.waiting.extend(std::mem::take(&mut self.confirmed).into_values().flatten());
+    }
+
     /// Answers the clients that can't wait any longer. A read changes nothing, so it counts as not
     /// executed even if the driver is executing it.
     pub(crate) fn give_up(&mut self, why: GiveUp, answers: &mut Answers) {

@@ -27,11 +27,14 @@ impl Replica {
             self.raft.tick();
         }
         self.read_index.on_tick(&mut self.raft, self.now);
-        self.apply_lag.on_tick(self.now, Index(self.raft.raft.raft_log.committed), self.applied);
+        let committed = self.new_server.pause().unwrap_or(Index(self.raft.raft.raft_log.committed));
+        self.apply_lag.on_tick(self.now, committed, self.applied);
         self.check_disk();
         self.leave_again();
         self.append_empty_entry();
         self.check_members();
+        self.tick_split();
+        self.gossip_if_due();
         // A leader has its proposals in its own log. Only forwarded proposals can get lost.
         if !self.leads() {
             self.server_session.retry(self.now);
@@ -95,7 +98,7 @@ impl Replica {
     /// that can't be handled now is dropped, and its sender repeats it.
     pub(super) fn on_message(&mut self, message: Message) {
         let is_other = message.to != self.config.node || message.kind == MessageKind::ClientQuery;
-        if is_other || self.is_stale_rejection(&message) {
+        if is_other || self.new_server.drops(message.kind) || self.is_stale_rejection(&message) {
             return;
         }
         // In a `TransferLeader`, `from` is the member that should lead, not the sender.
@@ -179,7 +182,7 @@ impl Replica {
     /// Whether this member could elect itself before its own log is durable, which would make
     /// raft-rs panic. That's possible when all other voters have just been removed, and this
     /// member's disk is slow.
-    fn would_lead_too_early(&self) -> bool {
+    pub(super) fn would_lead_too_early(&self) -> bool {
         let raft = &self.raft.raft;
         !self.leads() && raft.prs().is_singleton() && raft.raft_log.last_index() > raft.raft_log.persisted
     }
@@ -205,7 +208,9 @@ impl Replica {
 
     pub(super) fn on_persisted(&mut self, number: u64) {
         let released = self.writes.on_persisted(number);
-        self.release(released);
+        if !self.new_server.has_left() {
+            self.release(released);
+        }
     }
 
     /// Tells raft-rs which entries are applied. After a snapshot, this must wait until the log that

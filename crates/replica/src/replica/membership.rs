@@ -15,7 +15,7 @@ use std::{
 };
 
 use pontoon_kv::{
-    Change, ConfState, Entry, Index, Members, NodeId, Proposal,
+    Change, ConfState, Entry, Index, Member, Members, NodeId, Proposal,
     mutants::{Mutant, planted},
 };
 use raft::eraftpb::{self, ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2};
@@ -24,6 +24,7 @@ use super::Replica;
 use crate::{
     convert,
     reconciler::{Health, Step, next_step},
+    split::Stage,
     status::Follower,
 };
 
@@ -167,7 +168,19 @@ impl Replica {
     /// members announce a move, and their retries would compete with other proposals.
     pub(super) fn on_members(&mut self, members: Arc<Members>) {
         self.calls.withdraw_changes(|change| is_recorded(change, &members));
-        self.members = members;
+        let before = std::mem::replace(&mut self.members, members);
+        // The servers of a split's child leave without the usual pause between two steps.
+        let has_left = |(_, member): (_, &Member)| member.leaving && member.for_split.is_some();
+        self.membership_changes.is_due |= self.members.iter().any(has_left);
+        if before.cut().is_some() && before.cut() != self.members.cut() {
+            self.calls.propose_again();
+        }
+        self.coordinator.follow(self.members.split.as_ref(), self.now);
+        self.greet_child(&before);
+        // After a start, the last applied entry may be a `Cut`: see `Restored::replay_split`.
+        if before.is_empty() && self.members.cut() == Some(self.applied) {
+            self.new_server.stage = Stage::Checking(self.applied);
+        }
     }
 
     /// Proposes a change for which no client waits, unless the same change is still without an

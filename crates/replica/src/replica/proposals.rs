@@ -2,8 +2,8 @@
 //! answer once the state machine has executed it.
 
 use pontoon_kv::{
-    CallId, Change, ClusterId, Command, Index, Outcome, Proposal, Proposer, SessionKind, WaitKey, WriteId,
-    WriteKind,
+    CallId, Change, ClusterId, Command, Index, Outcome, Proposal, Proposer, Refusal, SessionKind, WaitKey,
+    WriteId, WriteKind,
 };
 use raft::eraftpb;
 
@@ -116,9 +116,11 @@ impl Replica {
         if self.leader().is_none() || self.leads() && (self.append_in_flight() || disk_is_behind) {
             return;
         }
-        if self.leads() && !self.correct_clock() {
+        // A stopped server keeps its requests, because they may be meant for the child.
+        if self.new_server.pause().is_some() || self.leads() && !self.correct_clock() {
             return;
         }
+        self.propose_split_step();
         while self.propose_batch() {}
     }
 
@@ -142,6 +144,9 @@ impl Replica {
         let (mut calls, mut writes) = (0, 0);
         if !is_stalled {
             calls = self.calls.unproposed().take_while(|proposal| payloads.push(proposal)).count();
+        }
+        // While a split holds writes, the state machine would only refuse them.
+        if !is_stalled && self.members.cut().is_none() {
             if self.server_session.has_priority() {
                 payloads.begin_priority_entry();
             }
@@ -207,8 +212,10 @@ impl Replica {
         }
         self.applied = self.applied.max(index);
         self.apply_lag.on_progress(self.now, self.applied);
-        self.apply_memberships();
-        self.advance_applied();
+        if !self.new_server.has_left() {
+            self.apply_memberships();
+            self.advance_applied();
+        }
     }
 
     fn on_outcome(&mut self, key: WaitKey, outcome: Outcome) {
@@ -223,6 +230,12 @@ impl Replica {
             WaitKey::Call(call) if self.server_session.is_pending_call(call) => {
                 self.calls.on_outcome(call, &outcome, self.now, &mut self.answers);
                 self.server_session.on_call_outcome(&outcome, self.now, &mut self.answers);
+            }
+            // A split holds the call. The split may have ended in the same batch of entries.
+            WaitKey::Call(call) if outcome == Outcome::Refused(Refusal::Held) => {
+                if self.members.cut().is_none() && self.has_proposed(call) {
+                    self.calls.propose_again();
+                }
             }
             // Any other call, of this server or another one.
             WaitKey::Call(call) => {

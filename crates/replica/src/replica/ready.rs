@@ -1,7 +1,7 @@
 //! The ready loop of raft-rs: it hands out messages, entries to write and entries to apply.
 
 use pontoon_kv::{
-    Index, NodeId, Term,
+    Entry, Index, NodeId, Term,
     mutants::{Mutant, planted},
 };
 use raft::{ProgressState, eraftpb};
@@ -107,9 +107,19 @@ impl Replica {
             self.release(released);
         }
         if !committed.is_empty() {
-            let committed: Vec<_> = committed.into_iter().map(convert::entry_from_raft).collect();
-            self.membership_changes.on_committed(&committed);
-            self.outputs.push(Output::Apply(committed));
+            self.apply(committed.into_iter().map(convert::entry_from_raft).collect());
+        }
+    }
+
+    /// Hands committed entries to the state machine, except for those behind a split's `Cut` at
+    /// which this server may have to stop.
+    pub(super) fn apply(&mut self, mut entries: Vec<Entry>) {
+        if !self.raft.raft.promotable() || self.new_server.pause().is_some() {
+            self.new_server.withhold(&mut entries);
+        }
+        if !entries.is_empty() {
+            self.membership_changes.on_committed(&entries);
+            self.outputs.push(Output::Apply(entries));
         }
     }
 

@@ -270,6 +270,13 @@ impl ServerSession {
         self.propose_again(now);
     }
 
+    /// Leaves the session, because this member has moved to another log. The old log may still
+    /// execute the proposed writes, so their outcomes are unknown.
+    pub(crate) fn start_over(&mut self, answers: &mut Answers) {
+        self.writes.iter_mut().for_each(|write| write.waiter.on_snapshot_installed());
+        self.on_session_lost(answers);
+    }
+
     /// Answers the writes that can't wait any longer. Later proposals acknowledge the numbers of
     /// these writes, so the state machine accepts the gap, and never executes these writes later.
     ///

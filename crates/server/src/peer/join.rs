@@ -181,7 +181,7 @@ async fn add_member(
     levels: Levels,
 ) -> Result<NodeId, String> {
     let mut members = context.routes.members.subscribe();
-    let change = Change::Join { folder, addresses, levels };
+    let change = Change::Join { folder, addresses, levels, for_split: None };
     let stopped = |_| "this member is stopping: ask another one".to_string();
     deliver(&*context.sink, None, Input::Propose(change)).await.map_err(stopped)?;
     let joined = async {

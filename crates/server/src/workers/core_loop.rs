@@ -212,6 +212,7 @@ impl Core {
                 }
                 self.submit(ApplyJob::Install(meta));
             }
+            Output::Report { .. } => unreachable!("no shard splits"),
             Output::FlushState => self.submit(ApplyJob::Flush),
         }
     }

@@ -112,7 +112,10 @@ impl World {
             return self.begin_join(Joiner { group, addresses });
         }
         let Some(place) = place else {
-            self.input(contact, Input::Propose(Change::Join { folder, addresses, levels: Levels::KNOWN }));
+            self.input(
+                contact,
+                Input::Propose(Change::Join { folder, addresses, levels: Levels::KNOWN, for_split: None }),
+            );
             return self.schedule(JOIN_EVERY_US, Event::Join(folder));
         };
         let server = self.groups[group].servers[&place];

@@ -96,6 +96,7 @@ impl World {
             Output::BuildSnapshot { to } => ProcessEvent::PinView(to),
             Output::ReleaseSnapshot { to } => return drop(self.nodes[server].process().pinned.remove(&to)),
             Output::SendSnapshot(message) => return self.send_snapshot(server, message),
+            Output::Report { .. } => unreachable!("no shard splits"),
             Output::FlushState => ProcessEvent::Flush { on_its_own: false },
         };
         self.schedule_in_process(server, delay, event);

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::{
     Addresses, CallId, Change, ClockState, ClusterId, Command, FeatureLevel, FolderId, Levels, NodeId,
-    Proposal, Seq, SessionId, SessionKind, WriteId, WriteKind,
+    Proposal, Seq, SessionId, SessionKind, Shard, SplitStep, WriteId, WriteKind,
     codec::{DecodeError, Decoder, Encoding, put_bytes, put_list, put_varint},
     exec::acl::{UserChange, UserId},
 };
@@ -88,11 +88,12 @@ impl Encoding for Change {
 
     fn write(&self, out: &mut Vec<u8>) {
         match self {
-            Change::Join { folder, addresses, levels } => {
+            Change::Join { folder, addresses, levels, for_split } => {
                 out.push(1);
                 folder.write(out);
                 addresses.write(out);
                 levels.write(out);
+                for_split.write(out);
             }
             Change::Announce { node, folder, addresses, levels } => {
                 out.push(2);
@@ -137,6 +138,14 @@ impl Encoding for Change {
                 out.push(13);
                 put_varint(out, *unix_seconds);
             }
+            Change::Split(step) => {
+                out.push(20);
+                step.write(out);
+            }
+            Change::RecordShard(shard) => {
+                out.push(21);
+                shard.write(out);
+            }
         }
     }
 
@@ -146,6 +155,7 @@ impl Encoding for Change {
                 folder: FolderId::read(from)?,
                 addresses: Addresses::read(from)?,
                 levels: Levels::read(from)?,
+                for_split: Encoding::read(from)?,
             },
             2 => Change::Announce {
                 node: NodeId(from.varint()?),
@@ -162,6 +172,8 @@ impl Encoding for Change {
             11 => Change::ResetClock,
             12 => Change::Initialize { id: ClusterId::read(from)?, settings: read_settings(from)? },
             13 => Change::RecordBackup { unix_seconds: from.varint()? },
+            20 => Change::Split(SplitStep::read(from)?),
+            21 => Change::RecordShard(Shard::read(from)?.into()),
             tag => return Err(DecodeError::Tag { what: Change::NAME, tag }),
         })
     }

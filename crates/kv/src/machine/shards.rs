@@ -1,0 +1,116 @@
+//! Shard records: the other shards of the cluster, as far as this one knows them.
+//!
+//! The set of shards only grows. A record's servers may be outdated, which costs a redirect.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use pontoon_resp::cluster::{ShardId, Slot};
+
+use crate::{
+    Addresses, ClusterTime, DecodeError, FolderId, Index, NodeId, Reader, StoreError,
+    codec::{Decoder, Encoding, put_list, put_varint},
+    data::overlay::Overlay,
+    store::{
+        layout::{SHARD, SYSTEM, damaged, system_key},
+        try_scan,
+    },
+};
+
+/// The record of a shard.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Shard {
+    pub id: ShardId,
+    pub origin: Origin,
+    /// An entry of the shard's own log after which it had these servers.
+    pub index: Index,
+    /// The servers that clients may use, by id. Empty after a restore.
+    pub servers: Vec<ShardServer>,
+}
+
+/// The place where a shard's log branches off its parent's. All zero for shard 0.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Origin {
+    /// The last entry that both logs have.
+    pub cut: Index,
+    /// The parent's clock when it gave up the slots. No key that had expired by then comes back.
+    pub clock: ClusterTime,
+}
+
+/// A server in a [`Shard`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ShardServer {
+    pub node: NodeId,
+    pub folder: FolderId,
+    pub addresses: Addresses,
+}
+
+/// All records. A shard's record of itself has only its origin, and shard 0 has none of itself.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(super) struct ShardRecords(BTreeMap<ShardId, Shard>);
+
+impl ShardRecords {
+    pub(super) fn load(reader: &dyn Reader) -> Result<ShardRecords, StoreError> {
+        let mut records = BTreeMap::new();
+        try_scan(reader, &[SYSTEM, SHARD], &[SYSTEM, SHARD + 1], |_, record| {
+            let shard = Shard::decode(record).map_err(|error| damaged("a shard record", error))?;
+            records.insert(shard.id, shard);
+            Ok(())
+        })?;
+        Ok(ShardRecords(records))
+    }
+
+    pub(super) fn get(&self, id: ShardId) -> Option<&Shard> {
+        self.0.get(&id)
+    }
+
+    pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = &Shard> {
+        self.0.values()
+    }
+
+    pub(super) fn put(&mut self, shard: Shard, state: &mut Overlay<'_>) {
+        state.put(shard_key(shard.id), Some(shard.encode()));
+        self.0.insert(shard.id, shard);
+    }
+
+    /// Keeps only the names and origins, because a restored cluster has new servers.
+    pub(super) fn forget_servers(&mut self, state: &mut Overlay<'_>) {
+        for Shard { id, origin, .. } in std::mem::take(&mut self.0).into_values() {
+            self.put(Shard { id, origin, ..Shard::default() }, state);
+        }
+    }
+}
+
+fn shard_key(id: ShardId) -> Bytes {
+    system_key(SHARD, &id.0.number().to_be_bytes())
+}
+
+impl Encoding for Shard {
+    const NAME: &'static str = "shard record";
+    const VERSION: u8 = 1;
+
+    fn write(&self, out: &mut Vec<u8>) {
+        self.id.0.write(out);
+        put_varint(out, self.origin.cut.0);
+        put_varint(out, self.origin.clock.0);
+        put_varint(out, self.index.0);
+        put_list(out, &self.servers, |out, server| {
+            put_varint(out, server.node.0);
+            server.folder.write(out);
+            server.addresses.write(out);
+        });
+    }
+
+    fn read(from: &mut Decoder) -> Result<Shard, DecodeError> {
+        const SERVER_BYTES_MIN: usize = 1 + 16 + 2;
+        Ok(Shard {
+            id: ShardId(Slot::read(from)?),
+            origin: Origin { cut: Index(from.varint()?), clock: ClusterTime(from.varint()?) },
+            index: Index(from.varint()?),
+            servers: from.list(SERVER_BYTES_MIN, |from| {
+                let node = NodeId(from.varint()?);
+                Ok(ShardServer { node, folder: FolderId::read(from)?, addresses: Addresses::read(from)? })
+            })?,
+        })
+    }
+}

@@ -1,0 +1,313 @@
+//! The steps that split a shard in two. `docs/design/shards.md` tells the whole story.
+//!
+//! The **parent** keeps the lower slots. Its **new servers** become the **child**, which gets the
+//! upper slots.
+//!
+//! ```text
+//!   the parent's log   ... Begin ... Cut ... Commit ...     (or Abort, and no child)
+//!                                     └─ Found ...          the child's log
+//! ```
+//!
+//! From `Cut` until the decision, the parent *holds* all proposals that would change data, users or
+//! settings. So the child, which begins with the state at `Cut`, misses nothing.
+
+use bytes::Bytes;
+use pontoon_resp::cluster::{ShardId, Slot};
+
+use super::shards::{Origin, Shard};
+use crate::{
+    Applied, CallId, Change, ClusterMode, ConfState, DecodeError, Entry, Index, Member, Members, NodeId,
+    Outcome, Proposal, Proposals, Reader, Refusal, SessionKind, StoreError, Term,
+    codec::{Decoder, Encoding, put_list, put_varint},
+    data::{overlay::Overlay, subscriptions::SubscribingServers},
+    store::layout::{SPLIT, SYSTEM, damaged, system_key},
+};
+
+/// No entry with only a [`SplitStep`] is longer than this.
+const STEP_BYTES_MAX: usize = 40;
+
+/// Marks a member that waits for a split. Such a member never votes in the parent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct ForSplit {
+    /// The first slot of the shard that the member is meant for. `None`: any.
+    pub at: Option<Slot>,
+}
+
+/// A split in progress.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Split {
+    /// The index of the split's `Begin`.
+    pub number: Index,
+    /// The child's first slot.
+    pub at: Slot,
+    /// The new servers, in ascending order.
+    pub servers: Vec<NodeId>,
+    /// The index of the split's `Cut`. `None`: the new servers still copy the shard.
+    pub cut: Option<Index>,
+}
+
+/// A step of a split. The later steps name the split's number, and do nothing in another split or
+/// phase. So a late copy, or a step of a deposed leader, is harmless.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SplitStep {
+    /// Chooses this many of the members that wait for a split.
+    Begin { at: Slot, servers: u8 },
+    /// Fixes the child's first state, and begins to hold writes.
+    Cut(Index),
+    /// Gives the upper slots to the child. All new servers must have stopped at `Cut`.
+    Commit(Index),
+    /// Ends the split without a child. The new servers wait for the next one.
+    Abort(Index),
+    /// The child's first own entry. Nobody proposes it: see [`Split::founding_entry`].
+    Found(Index),
+}
+
+/// The reason why a split can't begin, or why it prevents another change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum SplitRefusal {
+    #[error("a split needs cluster-mode strict")]
+    NotStrict,
+    #[error("the slot would leave a part of the shard without slots")]
+    SlotOutside,
+    #[error("too few servers wait for this split")]
+    TooFewServers,
+    /// The members would stay in the parent, which no longer owns their slot.
+    #[error("members wait for a split at a higher slot")]
+    HigherFirst,
+    #[error("another split is in progress")]
+    InProgress,
+    #[error("an import is open")]
+    Importing,
+    #[error("a cluster with several shards must keep cluster-mode strict")]
+    StaysStrict,
+}
+
+impl Split {
+    /// The child's first entry, which follows `Cut`. All new servers compute the same bytes. `term`
+    /// is that of `Cut`, and `origin` is from the parent's record of the child.
+    pub fn founding_entry(&self, term: Term, origin: Origin) -> Entry {
+        let call = CallId { node: NodeId(0), nonce: 0 };
+        let data = SplitStep::Found(self.number).to_payload(call);
+        Entry { index: Index(origin.cut.0 + 1), term, clock: origin.clock, data }
+    }
+
+    pub(super) fn load(reader: &dyn Reader) -> Result<Option<Split>, StoreError> {
+        let split = reader.get(&[SYSTEM, SPLIT])?.map(Split::decode).transpose();
+        split.map_err(|error| damaged("the split record", error))
+    }
+}
+
+impl SplitStep {
+    /// The payload of an entry with only this step, which [`Entry::split_step`] recognizes.
+    pub fn to_payload(self, call: CallId) -> Bytes {
+        Proposals::encode(&[Proposal::Admin { call, change: Change::Split(self) }])
+    }
+}
+
+impl Entry {
+    /// The step of a split, if that's the entry's only proposal.
+    pub fn split_step(&self) -> Option<SplitStep> {
+        let data = (self.data.len() <= STEP_BYTES_MAX).then(|| self.data.clone())?;
+        match Proposals::decode(data).ok()?[..] {
+            [Proposal::Admin { change: Change::Split(step), .. }] => Some(step),
+            _ => None,
+        }
+    }
+}
+
+impl Proposal {
+    /// Whether the proposal must wait from `Cut` until the decision, because the child would miss
+    /// its effect.
+    pub(super) fn is_held_by_cut(&self) -> bool {
+        match self {
+            Proposal::Server { .. } => true,
+            Proposal::Open { kind, .. } | Proposal::Close { kind, .. } => *kind == SessionKind::Client,
+            Proposal::KeepAlive { .. } => false,
+            Proposal::Admin { change, .. } => {
+                matches!(change, Change::Set { .. } | Change::Users { .. } | Change::RaiseLevel { .. })
+            }
+        }
+    }
+}
+
+/// Applies a step.
+pub(super) fn step(
+    step: SplitStep,
+    members: &mut Members,
+    applied: &mut Applied,
+    state: &mut Overlay<'_>,
+) -> Result<Outcome, StoreError> {
+    if let SplitStep::Begin { at, servers } = step {
+        let begun = begin(at, servers.into(), members, applied.index, state);
+        return Ok(begun.map_or_else(|refusal| Outcome::Refused(Refusal::Split(refusal)), |()| Outcome::Done));
+    }
+    let Some(split) = members.split.clone() else { return Ok(Outcome::Done) };
+    let origin = split.cut.map(|cut| Origin { cut, clock: applied.clock });
+    match (step, origin) {
+        (SplitStep::Cut(number), None) if number == split.number => {
+            set(Some(Split { cut: Some(applied.index), ..split }), members, state);
+        }
+        (SplitStep::Commit(number), Some(origin)) if number == split.number => {
+            commit(&split, origin, members, state);
+        }
+        (SplitStep::Abort(number), _) if number == split.number => set(None, members, state),
+        (SplitStep::Found(number), Some(origin)) if number == split.number => {
+            found(&split, origin, members, state);
+            applied.conf_state = ConfState::of_voters(split.servers);
+            SubscribingServers::clear(state)?;
+        }
+        _ => {}
+    }
+    Ok(Outcome::Done)
+}
+
+/// Aborts the split if one of its new servers is being removed.
+pub(super) fn check_servers(members: &mut Members, state: &mut Overlay<'_>) {
+    let is_gone = |node: &NodeId| members.get(*node).is_none_or(|member| member.leaving);
+    if members.split.as_ref().is_some_and(|split| split.servers.iter().any(is_gone)) {
+        set(None, members, state);
+    }
+}
+
+pub(super) fn set(split: Option<Split>, members: &mut Members, state: &mut Overlay<'_>) {
+    state.put(system_key(SPLIT, b""), split.as_ref().map(Split::encode));
+    members.split = split;
+}
+
+/// Succeeds without a change if this split has begun already.
+fn begin(
+    at: Slot,
+    count: usize,
+    members: &mut Members,
+    number: Index,
+    state: &mut Overlay<'_>,
+) -> Result<(), SplitRefusal> {
+    if let Some(split) = &members.split {
+        return if split.at == at { Ok(()) } else { Err(SplitRefusal::InProgress) };
+    }
+    let (_, upper) = members.slots.split(at).ok_or(SplitRefusal::SlotOutside)?;
+    if members.limits.cluster_mode != ClusterMode::Strict {
+        return Err(SplitRefusal::NotStrict);
+    }
+    if state.is_importing {
+        return Err(SplitRefusal::Importing);
+    }
+    let waits = |(node, member): (NodeId, &Member)| Some((node, member.for_split?.at));
+    let waiting: Vec<_> = members.iter().filter(|(_, member)| !member.leaving).filter_map(waits).collect();
+    if waiting.iter().any(|(_, wanted)| wanted.is_some_and(|slot| slot != at && upper.contains(slot))) {
+        return Err(SplitRefusal::HigherFirst);
+    }
+    let meant_for = |slot| waiting.iter().filter(move |(_, wanted)| *wanted == slot).map(|(node, _)| *node);
+    let mut servers: Vec<NodeId> = meant_for(Some(at)).chain(meant_for(None)).take(count).collect();
+    if servers.len() < count.max(1) {
+        return Err(SplitRefusal::TooFewServers);
+    }
+    servers.sort_unstable();
+    set(Some(Split { number, at, servers, cut: None }), members, state);
+    Ok(())
+}
+
+fn commit(split: &Split, origin: Origin, members: &mut Members, state: &mut Overlay<'_>) {
+    let (lower, _) = members.slots.split(split.at).expect("`begin` has checked the slot");
+    let servers = members.servers(|node, _| split.servers.contains(&node));
+    members.shards.put(Shard { id: ShardId(split.at), origin, index: origin.cut, servers }, state);
+    members.keep_slots(lower, state);
+    for node in &split.servers {
+        members.change(*node, state, |member| member.leaving = true);
+    }
+    set(None, members, state);
+}
+
+fn found(split: &Split, origin: Origin, members: &mut Members, state: &mut Overlay<'_>) {
+    let (_, upper) = members.slots.split(split.at).expect("`begin` has checked the slot");
+    let parent = members.own_shard(origin.cut);
+    members.shards.put(parent, state);
+    members.shards.put(Shard { id: upper.shard(), origin, ..Shard::default() }, state);
+    members.keep_slots(upper, state);
+    let nodes: Vec<NodeId> = members.iter().map(|(node, _)| node).collect();
+    for node in nodes {
+        match split.servers.contains(&node) {
+            true => members.change(node, state, |member| member.for_split = None),
+            false => members.forget(node, state),
+        }
+    }
+    set(None, members, state);
+}
+
+impl Encoding for Split {
+    const NAME: &'static str = "split record";
+    const VERSION: u8 = 1;
+
+    fn write(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.number.0);
+        self.at.write(out);
+        put_list(out, &self.servers, |out, node| put_varint(out, node.0));
+        put_varint(out, self.cut.map_or(0, |cut| cut.0));
+    }
+
+    fn read(from: &mut Decoder) -> Result<Split, DecodeError> {
+        Ok(Split {
+            number: Index(from.varint()?),
+            at: Slot::read(from)?,
+            servers: from.list(1, |from| Ok(NodeId(from.varint()?)))?,
+            cut: Some(Index(from.varint()?)).filter(|cut| cut.0 > 0),
+        })
+    }
+}
+
+impl Encoding for SplitStep {
+    const NAME: &'static str = "step of a split";
+    const VERSION: u8 = 1;
+
+    fn write(&self, out: &mut Vec<u8>) {
+        let (tag, number) = match *self {
+            SplitStep::Begin { at, servers } => {
+                out.push(1);
+                at.write(out);
+                return out.push(servers);
+            }
+            SplitStep::Cut(number) => (2, number),
+            SplitStep::Commit(number) => (3, number),
+            SplitStep::Abort(number) => (4, number),
+            SplitStep::Found(number) => (5, number),
+        };
+        out.push(tag);
+        put_varint(out, number.0);
+    }
+
+    fn read(from: &mut Decoder) -> Result<SplitStep, DecodeError> {
+        Ok(match from.byte()? {
+            1 => SplitStep::Begin { at: Slot::read(from)?, servers: from.byte()? },
+            2 => SplitStep::Cut(Index(from.varint()?)),
+            3 => SplitStep::Commit(Index(from.varint()?)),
+            4 => SplitStep::Abort(Index(from.varint()?)),
+            5 => SplitStep::Found(Index(from.varint()?)),
+            tag => return Err(DecodeError::Tag { what: SplitStep::NAME, tag }),
+        })
+    }
+}
+
+impl Encoding for Option<ForSplit> {
+    const NAME: &'static str = "mark of a server for a split";
+    const VERSION: u8 = 1;
+
+    fn write(&self, out: &mut Vec<u8>) {
+        match self {
+            None => out.push(0),
+            Some(ForSplit { at: None }) => out.push(1),
+            Some(ForSplit { at: Some(slot) }) => {
+                out.push(2);
+                slot.write(out);
+            }
+        }
+    }
+
+    fn read(from: &mut Decoder) -> Result<Option<ForSplit>, DecodeError> {
+        Ok(match from.byte()? {
+            0 => None,
+            1 => Some(ForSplit { at: None }),
+            2 => Some(ForSplit { at: Some(Slot::read(from)?) }),
+            tag => return Err(DecodeError::Tag { what: Self::NAME, tag }),
+        })
+    }
+}

@@ -1,0 +1,36 @@
+//! The message that servers exchange outside of Raft: with other shards, and during a split.
+//!
+//! A report describes its sender's applied state. That state only moves forward, and each reader
+//! asks only what stays true. So a report may be lost, late or repeated.
+
+use pontoon_kv::{ClusterId, Index, NodeId, Shard};
+
+/// A server's view of its own shard and of the others.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Report {
+    /// `None`: the sender has no state yet, and the report means nothing.
+    pub cluster: Option<ClusterId>,
+    /// The sender's id in its shard.
+    pub from: NodeId,
+    /// The sender's shard. Its `index` is the last entry that the sender has applied.
+    pub shard: Shard,
+    /// The leader of the sender's shard. `None`: the sender knows none.
+    pub leader: Option<NodeId>,
+    /// The `Cut` after which the sender's shard waits for the decision of a split.
+    pub cut: Option<Index>,
+    pub readiness: Readiness,
+    /// The sender's records of all other shards.
+    pub others: Vec<Shard>,
+}
+
+/// A new server's progress in a split.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Readiness {
+    /// The sender is no new server, or isn't ready for the next step.
+    #[default]
+    None,
+    /// The sender reaches all other new servers.
+    Connected,
+    /// The sender keeps its state at this `Cut` until it hears the decision, even after a crash.
+    Stopped(Index),
+}

@@ -1,0 +1,21 @@
+//! The decisions of a split. `docs/design/shards.md` tells the whole story.
+//!
+//! ```text
+//!   the parent's leader (Coordinator)              each new server (NewServer)
+//!                                   ◄── Connected  has nearly the whole log, reaches the others
+//!   appends Cut ─────────────────────────────────► applies the log up to Cut, and no further
+//!                                   ◄── Stopped    has that on its disk
+//!   appends Commit ──── any server's report ─────► replaces the rest of its log by Found
+//!   or Abort ────────── a parent's report ───────► goes on with the parent's log
+//! ```
+//!
+//! Only the parent's log decides. A stopped server never gives up by a timeout, because the parent
+//! may have committed the split, and may be deleting its copy of the child's keys.
+
+mod coordinator;
+mod new_server;
+
+pub(crate) use self::{
+    coordinator::Coordinator,
+    new_server::{Decision, NewServer, Stage},
+};

@@ -1,0 +1,78 @@
+//! The parent's side of a split: chooses the leader's next step.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use pontoon_kv::{Index, NodeId, Split, SplitStep, Term};
+
+use crate::{Config, Readiness, Report};
+
+/// Time from `Cut` to `Abort`. With the entries before and after, writes wait for up to 2 s.
+const CUT_MS_MAX: u64 = 1_500;
+
+/// A new server is close if it has applied the entries that were committed this many ticks ago. Its
+/// report counts for as long.
+const CLOSE_TICKS: u64 = 12;
+
+/// The new servers' reports about the split in progress. Each member collects them, so a new leader
+/// decides at once.
+#[derive(Debug, Default)]
+pub(crate) struct Coordinator {
+    split: Option<Split>,
+    /// The tick at which this member saw the split's phase begin.
+    since: u64,
+    /// The commit index at each of the last ticks.
+    commits: VecDeque<Index>,
+    /// The tick at which each server last reported that it's connected and close.
+    close_at: BTreeMap<NodeId, u64>,
+    /// The servers that have stopped at a `Cut`. A report may arrive before this member applies it.
+    stopped: BTreeSet<(Index, NodeId)>,
+    /// The term in which this member has proposed the step that ends the phase.
+    proposed_in: Option<Term>,
+}
+
+impl Coordinator {
+    /// Follows the split in the applied state.
+    pub(crate) fn follow(&mut self, split: Option<&Split>, now: u64) {
+        if self.split.as_ref() != split {
+            let stopped = if split.is_some() { std::mem::take(&mut self.stopped) } else { BTreeSet::new() };
+            *self = Coordinator { split: split.cloned(), since: now, stopped, ..Coordinator::default() };
+        }
+    }
+
+    pub(crate) fn on_tick(&mut self, commit: Index) {
+        if self.commits.len() as u64 == CLOSE_TICKS {
+            self.commits.pop_front();
+        }
+        self.commits.push_back(commit);
+    }
+
+    /// Takes note of a report from a server of this shard.
+    pub(crate) fn on_report(&mut self, report: &Report, now: u64) {
+        if self.split.as_ref().is_none_or(|split| !split.servers.contains(&report.from)) {
+            return;
+        }
+        let is_close = self.commits.front().is_some_and(|commit| report.shard.index >= *commit);
+        match report.readiness {
+            Readiness::Connected if is_close => drop(self.close_at.insert(report.from, now)),
+            Readiness::Stopped(cut) => drop(self.stopped.insert((cut, report.from))),
+            Readiness::Connected | Readiness::None => {}
+        }
+    }
+
+    /// The step that the leader of this term should append now.
+    pub(crate) fn next_step(&self, term: Term, config: &Config, now: u64) -> Option<SplitStep> {
+        let split = self.split.as_ref().filter(|_| self.proposed_in != Some(term))?;
+        let Some(cut) = split.cut else {
+            let is_close = |node| self.close_at.get(node).is_some_and(|at| now - at <= CLOSE_TICKS);
+            return split.servers.iter().all(is_close).then_some(SplitStep::Cut(split.number));
+        };
+        if split.servers.iter().all(|node| self.stopped.contains(&(cut, *node))) {
+            return Some(SplitStep::Commit(split.number));
+        }
+        ((now - self.since) * config.tick_ms >= CUT_MS_MAX).then_some(SplitStep::Abort(split.number))
+    }
+
+    pub(crate) fn on_proposed(&mut self, term: Term) {
+        self.proposed_in = Some(term);
+    }
+}
