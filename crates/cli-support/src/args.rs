@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use pontoon_kv::ClusterId;
+use pontoon_resp::cluster::ShardId;
 
 use crate::{login::PasswordArgs, terminal::units::HumanDuration};
 
@@ -52,6 +53,14 @@ pub struct CallArgs {
     /// Time limit of the command
     #[arg(long, value_name = "TIME", default_value = "10s")]
     pub timeout: HumanDuration,
+}
+
+/// The option of commands that can be limited to one shard.
+#[derive(Debug, Clone, Copy, Args)]
+pub struct ShardArg {
+    /// In a cluster with several shards: only this one, named by its first slot
+    #[arg(long, value_name = "SLOT")]
+    pub shard: Option<ShardId>,
 }
 
 /// Returns the port of `host:port` (`[host]:port` for IPv6). `None`: the address has another form.

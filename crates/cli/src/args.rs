@@ -1,6 +1,7 @@
 //! The command line.
 
 pub mod bench;
+mod cluster;
 mod containers;
 mod diagnosis;
 mod folders;
@@ -20,6 +21,9 @@ use pontoon_cli_support::{
 use pontoon_migrate::args::{CompareArgs, ExportArgs, ImportArgs};
 
 use self::bench::BenchArgs;
+pub use self::cluster::{
+    ConfigArgs, DrainArgs, EachArgs, MeetArgs, RemoveArgs, TransferArgs, UpgradeArgs, WaitArgs,
+};
 pub use self::containers::{ReadyArgs, SecretArgs};
 pub use self::diagnosis::{DoctorArgs, SlowArgs};
 pub use self::folders::{BackupArgs, InspectArgs, RecoverArgs, RestoreArgs, VerifyArgs};
@@ -82,12 +86,14 @@ pub enum Command {
     Transfer(TransferArgs),
     /// Print or change the settings of the whole cluster
     Config(ConfigArgs),
+    /// Send a Redis command to each shard
+    Each(EachArgs),
     /// Enable the features of a new version, once all servers run it
     Upgrade(UpgradeArgs),
     /// Set the cluster's time back to that of the servers' clocks, if it's ahead
     ResetClock(CallArgs),
     /// Wait until all servers answer and have caught up
-    Wait(CallArgs),
+    Wait(WaitArgs),
     /// Check that clients can use one server, or a proxy
     Ready(ReadyArgs),
     /// Write random secrets to files that don't exist yet
@@ -100,6 +106,8 @@ pub enum Command {
     Verify(VerifyArgs),
     /// Begin a new cluster with the data of a backup
     Restore(RestoreArgs),
+    /// Tell restored or recovered shards each other's addresses
+    Meet(MeetArgs),
     /// Move the data of Redis or Valkey into an empty cluster
     Import(Box<ImportArgs>),
     /// Find the keys in which a Redis server and the cluster differ
@@ -125,11 +133,16 @@ same --dir.
 Examples:
   pontoon up
   pontoon up --size 5 --dir /tmp/five --port 7101
+  pontoon up --shards 4
   pontoon up -- --snapshot-log-bytes 1MiB --log-level debug")]
 pub struct UpArgs {
     /// Number of servers. To add servers to the cluster in an existing --dir, use a higher number
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
     pub size: u16,
+    /// Number of shards, each with --size servers. Several need `cluster-mode strict`, so this sets
+    /// it. To split the cluster in an existing --dir, use a higher number
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=64))]
+    pub shards: u16,
     /// Folder for data and logs, created if missing
     #[arg(long, value_name = "DIR", default_value = "pontoon-data")]
     pub dir: PathBuf,
@@ -258,88 +271,6 @@ pub struct DelArgs {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-A spare server takes its place, if there is one. If the leader is removed, it hands leadership over first. The command \
-waits until the change is complete. Ctrl-C ends only the wait.
-
-Examples:
-  pontoon remove 3
-  pontoon remove 3 --servers 10.0.0.1:7001,10.0.0.2:7001 --yes")]
-pub struct RemoveArgs {
-    /// The server's id: see `pontoon status`
-    #[arg(value_name = "ID")]
-    pub id: u64,
-    /// Don't ask for confirmation, even if the remaining servers can't survive a failure
-    #[arg(long)]
-    pub yes: bool,
-    #[command(flatten)]
-    pub call: CallArgs,
-}
-
-#[derive(Debug, Args)]
-#[command(after_help = "\
-The command first waits until all servers answer and have caught up, like `pontoon wait`. Then it stops the server, as \
-SIGTERM does: the server hands over its leadership, replies to the requests in flight, and exits. If a service manager \
-runs the server, it may start it again.
-
-Examples:
-  pontoon drain 3
-  pontoon drain --all --timeout 10m    # restarts the servers of the Debian package")]
-pub struct DrainArgs {
-    /// The server's id: see `pontoon status`
-    #[arg(value_name = "ID", required_unless_present = "all")]
-    pub id: Option<u64>,
-    /// Stop all servers one by one, and wait until each has started again. --timeout applies to
-    /// each server
-    #[arg(long, conflicts_with = "id")]
-    pub all: bool,
-    /// Don't ask for confirmation. Without --all, don't check the other servers either. Requests
-    /// may then fail
-    #[arg(long)]
-    pub yes: bool,
-    #[command(flatten)]
-    pub call: CallArgs,
-}
-
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  pontoon config
-  pontoon config value-bytes-max 64MiB
-
-All servers follow the new value from the same moment on, also after restarts. `pontoon serve --help` describes each \
-setting.")]
-pub struct ConfigArgs {
-    /// The setting's name
-    #[arg(value_name = "NAME")]
-    pub name: Option<String>,
-    /// The new value
-    #[arg(value_name = "VALUE")]
-    pub value: Option<String>,
-    #[command(flatten)]
-    pub call: CallArgs,
-}
-
-#[derive(Debug, Args)]
-pub struct TransferArgs {
-    /// The next leader's id. Without an id, the first of --servers that answers takes over. If that
-    /// server leads already, it chooses another one
-    #[arg(value_name = "ID")]
-    pub id: Option<u64>,
-    #[command(flatten)]
-    pub call: CallArgs,
-}
-
-#[derive(Debug, Args)]
-#[command(after_help = "\
-First start the new version on all servers, one by one. Until this command, each server can return \
-to the earlier version. Afterwards, none can. `pontoon status` says when it's due.")]
-pub struct UpgradeArgs {
-    #[command(flatten)]
-    pub call: CallArgs,
-}
-
-#[derive(Debug, Args)]
-#[command(after_help = "\
 Columns:
   ID         the server's id
   LEADER     the id of the leader, as far as this server knows
@@ -351,7 +282,8 @@ Columns:
   WAITING    requests without a reply
   VERSION    the server's version of Pontoon
 
-Exit codes: 0 a majority of --servers answers, and one of them leads; 1 otherwise.")]
+Exit codes: 0 a majority of --servers answers, and one of them leads; 1 otherwise. With several shards, this must \
+hold in each.")]
 pub struct StatusArgs {
     #[command(flatten)]
     pub client: ClientArgs,

@@ -2,12 +2,14 @@
 
 pub mod backup;
 pub mod client;
-pub mod clock;
 pub mod cluster;
 pub mod containers;
 pub mod diagnosis;
+pub mod differences;
 pub mod folders;
+pub mod meet;
 pub mod proxy;
 pub mod reference;
 pub mod serve;
+pub mod settings;
 pub mod status;

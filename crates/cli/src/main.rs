@@ -19,7 +19,7 @@ use std::process::ExitCode;
 
 use args::Command;
 use commands::{
-    backup, client, clock, cluster, containers, diagnosis, folders, proxy, reference, serve, status,
+    backup, client, cluster, containers, diagnosis, folders, meet, proxy, reference, serve, settings, status,
 };
 use nix::sys::stat::{Mode, umask};
 use process::allocator;
@@ -49,9 +49,11 @@ fn main() -> ExitCode {
         Command::Remove(args) => cluster::remove(args),
         Command::Drain(args) => cluster::drain(args),
         Command::Transfer(args) => cluster::transfer(args),
-        Command::Config(args) => cluster::config(args),
-        Command::Upgrade(args) => cluster::upgrade(args.call),
-        Command::ResetClock(args) => clock::reset(args),
+        Command::Config(args) => settings::config(args),
+        Command::Each(args) => settings::each(args),
+        Command::Meet(args) => meet::run(args.call),
+        Command::Upgrade(args) => settings::upgrade(args.call),
+        Command::ResetClock(args) => settings::reset_clock(args),
         Command::Wait(args) => cluster::wait(args),
         Command::Ready(args) => containers::ready(args),
         Command::Secret(args) => containers::secret(args),

@@ -4,6 +4,7 @@
 //!   plan         addresses, files and command lines of the servers
 //!   folder       the cluster's size, name and secret, kept between two runs
 //!   supervisor   the servers' processes: starts, restarts and stops them
+//!   splitter     splits the cluster until it has all its shards
 //!   poller       asks each server for its state, on a separate thread for each
 //!   proxy        the address for applications, on a thread of this process
 //!   report       prints changes for the user
@@ -14,6 +15,7 @@ mod plan;
 mod poller;
 mod proxy;
 mod report;
+mod splitter;
 mod supervisor;
 
 use std::time::{Duration, Instant};
@@ -23,6 +25,7 @@ use folder::Folder;
 use plan::Plan;
 use pontoon_cli_support::terminal::{failure::Failure, output};
 use report::Report;
+use splitter::Splitter;
 use supervisor::Supervisor;
 
 use crate::{args::UpArgs, process::signals};
@@ -36,12 +39,14 @@ pub fn run(args: UpArgs) -> Result<(), Failure> {
     plan.check_ports().map_err(Failure::new)?;
     plan.add_admin_ports();
     let proxy = proxy::start(&plan, args.proxy_port)?;
-    let mut folder = Folder::open(&args.dir, args.size).map_err(Failure::new)?;
+    let mut folder = Folder::open(&args.dir, args.size, args.shards).map_err(Failure::new)?;
 
     let mut supervisor = Supervisor::start(&plan, &mut folder, !args.no_restart).map_err(Failure::new)?;
     let observations = poller::start(&plan)?;
-    let mut report = Report::new(&plan, proxy, Instant::now());
-    output::print_line(format_args!("starting {} in {}", servers(args.size), args.dir.display()));
+    let mut report = Report::new(&plan, &folder, proxy, Instant::now());
+    let mut splitter = Splitter::new(Instant::now());
+    let servers = servers(args.size * args.shards);
+    output::print_line(format_args!("starting {servers} in {}", args.dir.display()));
     let end = loop {
         select! {
             recv(signals) -> _ => break Ok(()),
@@ -62,13 +67,19 @@ pub fn run(args: UpArgs) -> Result<(), Failure> {
         for event in supervisor.poll(Instant::now(), report.was_ready(), &plan, &mut folder) {
             report.print_event(&event);
         }
-        report.print_changes(Instant::now(), &supervisor);
+        if let Err(failure) = split(&mut splitter, &mut supervisor, &plan, &mut folder) {
+            break Err(failure);
+        }
+        if folder.next_split().is_none() {
+            report.print_changes(Instant::now(), &supervisor);
+        }
         if let Some(message) = report.failure(&supervisor) {
             break Err(Failure::new(message));
         }
     };
+    drop(splitter);
     if end.is_ok() {
-        output::print_line(format_args!("stopping {}", servers(args.size)));
+        output::print_line(format_args!("stopping {servers}"));
     }
     for node in supervisor.stop() {
         output::print_line(format_args!("server {node} didn't stop in time and was killed"));
@@ -77,6 +88,17 @@ pub fn run(args: UpArgs) -> Result<(), Failure> {
         output::print_line("stopped; to continue with the same data, use the same --dir");
     }
     end
+}
+
+/// Advances the planned splits. After each, starts the servers for the next one.
+fn split(
+    splitter: &mut Splitter,
+    supervisor: &mut Supervisor,
+    plan: &Plan,
+    folder: &mut Folder,
+) -> Result<(), Failure> {
+    let has_split = splitter.poll(Instant::now(), plan, folder)?;
+    if has_split { supervisor.start_due(folder).map_err(Failure::new) } else { Ok(()) }
 }
 
 fn servers(count: u16) -> String {

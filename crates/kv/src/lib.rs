@@ -94,7 +94,7 @@ pub use machine::{
         self, CallId, Change, Entry, Outcome, Proposal, Proposals, ProposalsBuilder, Proposer, Refusal,
         SessionKind, WaitKey, WriteId, WriteKind,
     },
-    session,
+    session, shard_of,
     shards::{Origin, Shard, ShardServer},
     split::{ForSplit, Split, SplitRefusal, SplitStep},
     system::ClusterRecord,

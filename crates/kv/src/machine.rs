@@ -18,7 +18,7 @@ use std::{mem, sync::Arc};
 use pontoon_resp::cluster::Moved;
 
 pub(crate) use self::entry_applier::{EntryApplier, execute};
-pub use self::new_cluster::members_after;
+pub use self::new_cluster::{members_after, shard_of};
 use self::{session::Sessions, slow_steps::SlowSteps};
 use crate::{
     Applied, Audit, ClusterTime, Command, Damage, Entry, Levels, Limits, Members, Observer, Outcome,

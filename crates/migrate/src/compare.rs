@@ -15,13 +15,19 @@ use std::{
 };
 
 use bytes::Bytes;
-use pontoon_cli_support::terminal::{
-    failure::{Failure, UNKNOWN},
-    output,
-    progress::{Progress, Unit},
+use pontoon_cli_support::{
+    remote::shards::{self, Shard},
+    terminal::{
+        failure::{Failure, UNKNOWN},
+        output,
+        progress::{Progress, Unit},
+    },
 };
 use pontoon_kv::Database;
-use pontoon_resp::{ErrorCode, Reply};
+use pontoon_resp::{
+    ErrorCode, Reply,
+    cluster::{ShardId, Slot},
+};
 
 use self::summary::Summary;
 use crate::{
@@ -47,14 +53,21 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// An import that is behind counts as stopped after this time without progress.
 const STALL_MAX: Duration = Duration::from_secs(30);
 
-struct Comparison {
-    source: Reader,
+/// The comparison of one shard.
+struct Comparison<'a> {
+    source: &'a mut Reader,
     own: Reader,
-    filter: Filter,
+    shard: &'a Shard,
+    filter: &'a Filter,
     progress: Progress,
     database: u64,
     suspects: BTreeSet<Bytes>,
-    /// Numbers of the source's keys, of differences, and of undecided keys.
+    counts: &'a mut Counts,
+}
+
+/// Numbers of the source's keys, of differences, and of undecided keys.
+#[derive(Default)]
+struct Counts {
     keys: u64,
     differences: u64,
     undecided: u64,
@@ -62,34 +75,14 @@ struct Comparison {
 
 pub fn run(args: CompareArgs) -> Result<(), Failure> {
     let mut source = Reader::of_source(&Source::new(&args.url, &args.source)?)?;
-    let mut own = Reader::of_cluster(&args.client)?;
-    let mut databases = own.databases()?;
-    databases.extend(source.databases()?);
-    let filter = Filter::new(&args.skip, &args.databases);
-    databases.retain(|database, _| !filter.skips_database(*database));
-    if source.is_shard()? {
-        databases.retain(|database, _| *database == 0 || source.select(*database).is_ok());
-    }
-    let progress =
-        Progress::new("comparing", Some(databases.values().sum()).filter(|keys| *keys > 0), Unit::Items);
-    let mut comparison = Comparison {
-        source,
-        own,
-        filter,
-        progress,
-        database: 0,
-        suspects: BTreeSet::new(),
-        keys: 0,
-        differences: 0,
-        undecided: 0,
-    };
-    comparison.await_import()?;
-    for (database, keys) in databases {
-        comparison.compare_database(database, keys)?;
-    }
-    comparison.compare_functions()?;
-    let Comparison { progress, keys, differences, undecided, .. } = comparison;
-    drop(progress);
+    let (shards, readers): (Vec<_>, Vec<_>) = Reader::of_shards(&args.client)?.into_iter().unzip();
+    let (filter, mut counts) = (Filter::new(&args.skip, &args.databases), Counts::default());
+    let compared = shards
+        .iter()
+        .zip(readers)
+        .map(|(shard, own)| compare_shard(&mut source, own?, shard, &filter, &mut counts));
+    shards::all_of(&shards, compared.collect())?;
+    let Counts { keys, differences, undecided } = counts;
     if differences > 0 {
         output::print_line(format_args!("different: {keys} keys in the source, differences: {differences}"));
         return Err(Failure::new("the source and Pontoon hold different data"));
@@ -104,11 +97,38 @@ pub fn run(args: CompareArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-impl Comparison {
+/// Compares a shard with the source's keys of its slots.
+fn compare_shard(
+    source: &mut Reader,
+    mut own: Reader,
+    shard: &Shard,
+    filter: &Filter,
+    counts: &mut Counts,
+) -> Result<(), Failure> {
+    let mut databases = own.databases()?;
+    databases.extend(source.databases()?);
+    databases.retain(|database, _| !filter.skips_database(*database));
+    if source.is_shard()? {
+        databases.retain(|database, _| *database == 0 || source.select(*database).is_ok());
+    }
+    // The keys of a database that Pontoon lacks are counted only once.
+    databases.retain(|database, _| *database < Database::COUNT.into() || shard.id() == ShardId::default());
+    let progress =
+        Progress::new("comparing", Some(databases.values().sum()).filter(|keys| *keys > 0), Unit::Items);
+    let mut comparison =
+        Comparison { source, own, shard, filter, progress, database: 0, suspects: BTreeSet::new(), counts };
+    comparison.await_import()?;
+    for (database, keys) in databases {
+        comparison.compare_database(database, keys)?;
+    }
+    comparison.compare_functions()
+}
+
+impl Comparison<'_> {
     fn compare_database(&mut self, database: u64, keys: u64) -> Result<(), Failure> {
         self.database = database;
         if database >= Database::COUNT.into() {
-            self.differences += keys;
+            self.counts.differences += keys;
             self.print(&format!(
                 "database {database}: Pontoon has no such database, so {keys} keys are missing"
             ));
@@ -120,14 +140,14 @@ impl Comparison {
         let mut cursor = Some("0".to_string());
         while cursor.is_some() {
             let mut keys = self.source.scan(&mut cursor)?;
-            keys.retain(|key| !self.filter.skips(database, key));
+            keys.retain(|key| self.shard.slots.contains(Slot::of(key)) && !self.filter.skips(database, key));
             for (key, (source, own)) in keys.iter().zip(self.summaries(&keys)?) {
                 if source.difference(&own).or_else(|| source.remark(&own)).is_some() {
                     self.suspect(key)?;
                 }
             }
-            self.keys += keys.len() as u64;
-            self.progress.set(self.keys);
+            self.counts.keys += keys.len() as u64;
+            self.progress.set(self.counts.keys);
         }
         self.progress.note(format!("database {database}: looking for keys that only Pontoon has"));
         let mut cursor = Some("0".to_string());
@@ -151,7 +171,7 @@ impl Comparison {
     /// Reads keys on both sides at the same time: the source's summary, and Pontoon's.
     fn summaries(&mut self, keys: &[Bytes]) -> Result<Vec<(Summary, Summary)>, Failure> {
         let (source, own) = thread::scope(|scope| {
-            let source = scope.spawn(|| summary::read(&mut self.source, keys));
+            let source = scope.spawn(|| summary::read(self.source, keys));
             let own = summary::read(&mut self.own, keys);
             (source.join().expect("reading doesn't panic"), own)
         });
@@ -176,7 +196,7 @@ impl Comparison {
             thread::sleep(LOOK_PAUSE * (look - 1));
             let keys: Vec<Bytes> = suspects.iter().map(|(key, ..)| key.clone()).collect();
             let before = self.revisions(&keys)?;
-            let sources = summary::read(&mut self.source, &keys)?;
+            let sources = summary::read(self.source, &keys)?;
             self.await_import()?;
             let owns = summary::read(&mut self.own, &keys)?;
             let after = self.revisions(&keys)?;
@@ -191,11 +211,11 @@ impl Comparison {
                     }
                     (None, _) => {}
                     (Some(difference), _) if still == STILL_LOOKS => {
-                        self.differences += 1;
+                        self.counts.differences += 1;
                         self.print_key(&key, &difference);
                     }
                     _ if changed == CHANGED_LOOKS_MAX || look == LOOKS_MAX => {
-                        self.undecided += 1;
+                        self.counts.undecided += 1;
                         self.print_key(&key, "undecided, because it keeps changing");
                     }
                     _ => suspects.push((key, still, changed)),
@@ -245,8 +265,8 @@ impl Comparison {
                 (_, None) => "it's missing in Pontoon",
                 _ => "the code differs",
             };
-            self.differences += 1;
-            self.print(&format!("library {}: {difference}", quoted(name)));
+            self.counts.differences += 1;
+            self.print(&format!("{}library {}: {difference}", self.shard.prefix(), quoted(name)));
         }
         Ok(())
     }

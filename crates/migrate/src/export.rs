@@ -4,11 +4,14 @@
 use std::{
     fs::File,
     io::{self, Write},
+    path::Path,
     time::Instant,
 };
 
 use pontoon_cli_support::{
-    backup::{Incoming, PartialFile, unusable},
+    args::ClientArgs,
+    backup::{Backup, Freshness, PartialFile, PartialFolder, cannot_write, unusable},
+    remote::shards,
     terminal::{
         failure::Failure,
         output,
@@ -17,7 +20,7 @@ use pontoon_cli_support::{
     },
 };
 use pontoon_kv::{
-    Database, GroupId,
+    Database, GroupId, Reader as State,
     export::{self, Loss, Sink, Target},
 };
 use pontoon_storage::backup;
@@ -47,24 +50,11 @@ pub fn run(args: ExportArgs, group: GroupId) -> Result<(), Failure> {
     }
     let cannot_write =
         |error: io::Error| Failure::new(format_args!("cannot write {name}: {error}; choose another file"));
-    let (mut copy, rdb) = (
-        PartialFile::create(&path).map_err(cannot_write)?,
-        PartialFile::create(&path).map_err(cannot_write)?,
-    );
-    let mut cluster = Reader::of_cluster(&client)?;
-    if cluster.open_import()?.is_some() {
-        return Err(Failure::new("an import is open: end it with `pontoon import --finish` or `--abort`"));
-    }
-    let keys = cluster.databases()?.values().sum();
-    let mut incoming = Incoming::begin(client)?;
-    // The server isn't told that the backup is stored: it can't restore the cluster later.
-    let bytes = incoming.copy_to(&mut copy.file, &copy.path.display().to_string())?;
-    let entry = incoming.into_entry();
-    let progress = Progress::new("checking", Some(bytes), Unit::Bytes);
-    let state = backup::open(&copy.path, group, &|bytes| progress.set(bytes))
-        .map_err(|error| unusable(&copy.path, &error))?;
-    // The open file stays readable, and leaves nothing behind if this process is killed.
-    drop((progress, copy));
+    let rdb = PartialFile::create(&path).map_err(cannot_write)?;
+    let (shards, readers): (Vec<_>, Vec<_>) = Reader::of_shards(&client)?.into_iter().unzip();
+    let counts = shards::in_parallel(readers, |reader| count_keys(&mut reader?));
+    let keys = shards::all_of(&shards, counts)?.into_iter().sum();
+    let (states, moment) = take_states(&client, &path, group)?;
 
     let progress = Progress::new("exporting", Some(keys), Unit::Items);
     let mut writer =
@@ -74,7 +64,8 @@ pub fn run(args: ExportArgs, group: GroupId) -> Result<(), Failure> {
         ExportTarget::Redis88 => Target::Redis88,
         ExportTarget::Valkey9 => Target::Valkey9,
     };
-    let written = export::write(&state, target, &mut writer);
+    let written =
+        export::write(&states.iter().map(|state| &**state).collect::<Vec<_>>(), target, &mut writer);
     let Writer { error, progress, bytes, keys, keys_with_losses, .. } = writer;
     drop(progress);
     error.map_or(Ok(()), Err).map_err(cannot_write)?;
@@ -92,13 +83,55 @@ pub fn run(args: ExportArgs, group: GroupId) -> Result<(), Failure> {
     rdb.complete().map_err(cannot_write)?;
     let seconds = started.elapsed().as_secs_f64();
     output::print_line(format_args!(
-        "exported log entry {entry} to {name}: {keys} keys, {}, {seconds:.1} s",
+        "exported {moment} to {name}: {keys} keys, {}, {seconds:.1} s",
         ByteSize(bytes)
     ));
     output::print_line(
         "Start the server with `appendonly no`. Otherwise, it ignores the file and starts empty.",
     );
     Ok(())
+}
+
+fn count_keys(shard: &mut Reader) -> Result<u64, Failure> {
+    if shard.open_import()?.is_some() {
+        return Err(Failure::new("an import is open: end it with `pontoon import --finish` or `--abort`"));
+    }
+    Ok(shard.databases()?.values().sum())
+}
+
+/// Takes a backup of each shard next to `path`. Returns their states, and words for their moment.
+///
+/// The servers aren't told that the backups are stored: these can't restore the cluster later. The
+/// files are removed at once. They stay readable, and leave nothing behind if this process is killed.
+fn take_states(
+    client: &ClientArgs,
+    path: &Path,
+    group: GroupId,
+) -> Result<(Vec<Box<dyn State>>, String), Failure> {
+    let failed = |error| cannot_write(&path.display().to_string(), &error);
+    let open = |copy: &Path, bytes: u64| -> Result<Box<dyn State>, Failure> {
+        let progress = Progress::new("checking", Some(bytes), Unit::Bytes);
+        Ok(Box::new(
+            backup::open(copy, group, &|bytes| progress.set(bytes))
+                .map_err(|error| unusable(copy, &error))?,
+        ))
+    };
+    match Backup::begin(client, None, Freshness::Current)? {
+        Backup::File(mut incoming) => {
+            let mut copy = PartialFile::create(path).map_err(failed)?;
+            let bytes = incoming.copy_to(&mut copy.file, &copy.path.display().to_string())?;
+            let moment = format!("log entry {}", incoming.entry);
+            drop(incoming);
+            Ok((vec![open(&copy.path, bytes)?], moment))
+        }
+        Backup::Shards(shards) => {
+            let mut folder = PartialFolder::create(path).map_err(failed)?;
+            folder.receive(shards, Freshness::Current)?;
+            let states =
+                folder.files.iter().map(|file| open(&file.path, file.bytes)).collect::<Result<_, _>>()?;
+            Ok((states, format!("{} shards", folder.files.len())))
+        }
+    }
 }
 
 impl Sink for Writer<'_> {

@@ -10,6 +10,8 @@
 //! always the same ones. The cluster stores the `Position` after the last
 //! operation in the same step as its effect, so an importer can continue there after any failure.
 //! Files and snapshots are read twice: a `check` finds all problems before the first write.
+//!
+//! Each shard has an import of its own, with the operations for its `slots`.
 
 mod check;
 mod cluster;
@@ -22,6 +24,7 @@ mod input;
 mod link;
 mod load;
 mod position;
+mod slots;
 mod spool;
 mod values;
 mod writer;
@@ -40,7 +43,7 @@ use pontoon_cli_support::{
 
 use self::{
     check::Checked,
-    cluster::{Cluster, is_another},
+    cluster::{Cluster, Shards, is_another},
     id::ImportId,
     spool::Spool,
     writer::{OnFailure, Writer},
@@ -58,12 +61,13 @@ pub(crate) fn replication_offset(status: &Status) -> Option<u64> {
 }
 
 pub fn run(args: ImportArgs) -> Result<(), Failure> {
-    let cluster = &mut Cluster::new(&args.call)?;
+    let cluster = Cluster::new(&args.call)?;
     if args.finish {
-        return cutover::finish(cluster, args.force.then_some(&args.spool));
+        let forced = args.force.then_some(&args.spool);
+        return cluster.into_shards(false)?.each(|cluster| cutover::finish(cluster, forced)).map(drop);
     }
     if args.abort {
-        return cutover::abort(cluster, &args.spool);
+        return cutover::abort(&mut cluster.into_shards(false)?, &args.spool);
     }
     let filter = &Filter::new(&args.skip, &args.databases);
     let url = args.sources.iter().filter_map(|source| source.to_str()).find(|source| Source::is_url(source));
@@ -73,11 +77,10 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
         }
         let names: Vec<_> = args.sources.iter().map(|path| path.display().to_string()).collect();
         let source = &names.join(" ");
-        if !args.check {
-            cluster.reserve(source)?;
-        }
-        return import_files(cluster, &args, &args.sources, source, filter)
-            .inspect_err(|_| cluster.release());
+        let shards = &mut cluster.into_shards(args.check)?;
+        let reserved = shards.each(|cluster| if args.check { Ok(()) } else { cluster.reserve(source) });
+        let result = reserved.and_then(|_| import_files(shards, &args, &args.sources, source, filter));
+        return result.inspect_err(|_| shards.release());
     };
     if args.sources.len() > 1 {
         return Err(Failure::new(
@@ -85,27 +88,40 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
         ));
     }
     let source = &Source::new(url, &args.source)?;
+    let shards = &mut cluster.into_shards(args.check)?;
+    if shards.clusters.len() > 1 && !args.scan {
+        return Err(Failure::new(
+            "nothing was done, because only a cluster of one shard can follow a server: import before the first \
+             split, or stop the writes, and use --scan or an RDB file",
+        ));
+    }
     if args.check {
         // The spool itself may belong to an import that was interrupted.
         let spool = Spool::open(&args.spool.join("check"))?;
-        let result = import_server(cluster, &args, source, &spool, filter, None);
+        let result = import_server(shards, &args, source, &spool, filter, None);
         spool.remove()?;
         let _ = fs::remove_dir(&args.spool);
         return result;
     }
-    let Start::At(open) = prepare(cluster, args.restart, |last| last.source == source.to_string())? else {
+    let starts =
+        shards.each(|cluster| prepare(cluster, args.restart, |last| last.source == source.to_string()))?;
+    if have_finished(&starts) {
         return Ok(());
-    };
+    }
+    let open = starts.into_iter().find_map(|start| if let Start::At(open) = start { open } else { None });
     let spool = Spool::open(&args.spool)?;
-    let result = cluster
-        .reserve(&source.to_string())
-        .and_then(|()| import_server(cluster, &args, source, &spool, filter, open));
-    cluster.release();
+    let result = shards
+        .each(|cluster| cluster.reserve(&source.to_string()))
+        .and_then(|_| import_server(shards, &args, source, &spool, filter, open));
+    shards.release();
     // An open import needs the spool. So may an operator, if somebody else has finished it early.
-    cluster.patience = Duration::from_secs(2);
     let is_needed =
         |last: Status| last.is_open() || last.state == ImportState::Finished && spool.has_stream();
-    if result.is_ok() || cluster.status().is_ok_and(|last| !last.is_some_and(is_needed)) {
+    let is_spare = |cluster: &mut Cluster| {
+        cluster.patience = Duration::from_secs(2);
+        cluster.status().is_ok_and(|last| !last.is_some_and(is_needed))
+    };
+    if result.is_ok() || shards.clusters.iter_mut().all(is_spare) {
         spool.remove()?;
     }
     result
@@ -113,7 +129,7 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
 
 /// Imports a running server. `open` is the import that this one continues.
 fn import_server(
-    cluster: &mut Cluster,
+    shards: &mut Shards,
     args: &ImportArgs,
     source: &Source,
     spool: &Spool,
@@ -121,7 +137,7 @@ fn import_server(
     open: Option<Status>,
 ) -> Result<(), Failure> {
     if !args.scan {
-        return follow::run(cluster, args, source, spool, filter, open);
+        return follow::run(&mut shards.clusters[0], args, source, spool, filter, open);
     }
     let path = spool.path(Spool::SCAN);
     match open {
@@ -134,11 +150,11 @@ fn import_server(
             file.flush().and_then(|()| file.get_ref().sync_all()).map_err(|error| spool.failure(error))?;
         }
     }
-    import_files(cluster, args, &[path], &source.to_string(), filter)
+    import_files(shards, args, &[path], &source.to_string(), filter)
 }
 
 fn import_files(
-    cluster: &mut Cluster,
+    shards: &mut Shards,
     args: &ImportArgs,
     paths: &[PathBuf],
     source: &str,
@@ -146,21 +162,33 @@ fn import_files(
 ) -> Result<(), Failure> {
     // The commands of a scan are the importer's own.
     let on_failure = if args.scan { OnFailure::Stop } else { OnFailure::Skip };
-    let checked = check::run(&files::list(paths)?, filter, &cluster.limits(args.check)?, on_failure)?;
+    // The first shard stands for all. If another one has a lower limit, the import stops there.
+    let (limits, is_sharded) = (shards.clusters[0].limits(args.check)?, shards.clusters.len() > 1);
+    let checked = check::run(&files::list(paths)?, filter, &limits, on_failure, is_sharded)?;
     if args.check {
         return report_check(&checked);
     }
     let id = ImportId::Files { fingerprint: checked.fingerprint };
     let is_same = |other: &Status| ImportId::parse(&other.id) == Some(id);
-    match prepare(cluster, args.restart, is_same)? {
-        Start::Finished => return Ok(()),
-        Start::At(Some(open)) if !is_same(&open) => return Err(is_another(&open)),
-        Start::At(_) => {}
+    let starts = shards.each(|cluster| match prepare(cluster, args.restart, is_same)? {
+        Start::At(Some(open)) if !is_same(&open) => Err(is_another(&open)),
+        start => Ok(start),
+    })?;
+    if have_finished(&starts) {
+        return Ok(());
     }
-    let mut writer = Writer::begin(cluster, id, source, args.restart)?;
-    let failed = load::run(&checked, filter, &mut writer, &|| Ok(()))?;
-    let epoch = writer.epoch();
-    cutover::finish_now(cluster, epoch)?;
+    let (mut starts, mut failed) = (starts.into_iter(), 0);
+    let epochs = shards.each(|cluster| {
+        let Some(Start::At(_)) = starts.next() else { return Ok(None) };
+        let mut writer = Writer::begin(cluster, id, source, args.restart)?;
+        failed += load::run(&checked, filter, &mut writer, &|| Ok(()))?;
+        Ok(Some(writer.epoch()))
+    })?;
+    // Clients may write only once all shards have their data.
+    let mut epochs = epochs.into_iter();
+    shards.each(|cluster| {
+        epochs.next().flatten().map_or(Ok(()), |epoch| cutover::finish_now(cluster, epoch))
+    })?;
     print_line(format_args!("imported {checked}\n{NOT_INCLUDED}"));
     if failed > 0 {
         print_line(format_args!(
@@ -182,8 +210,17 @@ fn report_check(checked: &Checked) -> Result<(), Failure> {
 enum Start {
     /// The import continues the open one, or begins.
     At(Option<Status>),
-    /// This command has run to its end before.
-    Finished,
+    /// This command has run to its end before, with this source.
+    Finished(String),
+}
+
+/// Whether the import has finished in all shards. If so, says that.
+fn have_finished(starts: &[Start]) -> bool {
+    let have_finished = starts.iter().all(|start| matches!(start, Start::Finished(_)));
+    if let Some(Start::Finished(source)) = starts.first().filter(|_| have_finished) {
+        print_line(format_args!("the import of {source} has finished already"));
+    }
+    have_finished
 }
 
 /// Decides where an import starts. Changes nothing, because `--restart` must not remove the old
@@ -197,8 +234,7 @@ fn prepare(
         Some(open) if open.has_begun() => Ok(Start::At((!restarts).then_some(open))),
         _ if cluster.is_empty()? => Ok(Start::At(None)),
         Some(last) if last.state == ImportState::Finished && is_same(&last) && !restarts => {
-            print_line(format_args!("the import of {} has finished already", last.source));
-            Ok(Start::Finished)
+            Ok(Start::Finished(last.source))
         }
         _ => Err(cluster::not_empty()),
     }

@@ -13,7 +13,8 @@ use pontoon_cli_support::{
         access::Access,
         connection::{Connection, is_passing},
         import::Status,
-        info::ask_all,
+        info::{Row, ask_all},
+        shards::{self, Shard},
     },
     terminal::failure::Failure,
 };
@@ -34,6 +35,8 @@ const SCAN_COUNT: &str = "500";
 
 /// A request: the command's name, and its arguments.
 pub(crate) type Words = Vec<Bytes>;
+
+type Connected = Result<Reader, Failure>;
 
 /// A connection to either side of a migration.
 pub(crate) struct Reader {
@@ -69,10 +72,19 @@ impl Reader {
         Ok(reader)
     }
 
-    /// Connects to the leader if possible, because its reads are the quickest.
-    pub(crate) fn of_cluster(client: &ClientArgs) -> Result<Reader, Failure> {
+    /// Connects to each shard of a cluster.
+    pub(crate) fn of_shards(client: &ClientArgs) -> Result<Vec<(Shard, Connected)>, Failure> {
         let access = client.pinned_access()?;
-        let mut servers = ask_all(client.servers.clone(), &access);
+        let surveyed = shards::survey(ask_all(client.servers.clone(), &access), &access)?;
+        Ok(shards::in_parallel(surveyed, |(shard, rows)| {
+            let reader = Reader::of_shard(&shard, rows);
+            (shard, reader)
+        }))
+    }
+
+    /// Connects to the leader if possible, because its reads are the quickest.
+    fn of_shard(shard: &Shard, mut servers: Vec<Row>) -> Connected {
+        let access = shard.access.clone();
         servers.sort_by_key(|(_, info)| !info.as_ref().is_ok_and(|info| info.role == "leader"));
         let mut reasons = Vec::new();
         for (server, info) in servers {
@@ -81,7 +93,7 @@ impl Reader {
             match opened.and_then(|open| open.await_pin(&server, &access, Instant::now() + ELECTION_TIMEOUT))
             {
                 Ok(connection) => {
-                    let cluster = Some((client.servers.clone(), access));
+                    let cluster = Some((shard.servers.clone(), access));
                     return Ok(Reader { cluster, ..Reader::new("Pontoon".to_string(), connection) });
                 }
                 Err(error) => reasons.push(format!("{server}: {error}")),

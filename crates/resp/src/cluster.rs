@@ -58,6 +58,17 @@ pub struct Moved {
     pub address: String,
 }
 
+/// The reason why some ranges aren't those of one cluster at one moment.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Coverage {
+    /// No range has these slots.
+    #[error("the slots {0} are missing")]
+    Missing(SlotRange),
+    /// Several ranges have these slots.
+    #[error("the slots {0} are there twice")]
+    Twice(SlotRange),
+}
+
 impl Slot {
     /// The number of slots.
     pub const COUNT: u16 = 16_384;
@@ -133,6 +144,27 @@ impl SlotRange {
         let parts = || (SlotRange { last: Slot(at.0 - 1), ..self }, SlotRange { first: at, ..self });
         (self.first < at && at <= self.last).then(parts)
     }
+}
+
+/// Checks that each slot is in exactly one of the ranges.
+///
+/// # Errors
+///
+/// Names the lowest slots that are missing, or that are there twice.
+pub fn check_coverage(ranges: impl IntoIterator<Item = SlotRange>) -> Result<(), Coverage> {
+    let mut ranges: Vec<SlotRange> = ranges.into_iter().collect();
+    ranges.sort_by_key(|range| range.first);
+    let mut next = 0;
+    for SlotRange { first, last } in ranges {
+        if first.0 > next {
+            return Err(Coverage::Missing(SlotRange { first: Slot(next), last: Slot(first.0 - 1) }));
+        }
+        if first.0 < next {
+            return Err(Coverage::Twice(SlotRange { first, last: last.min(Slot(next - 1)) }));
+        }
+        next = last.0 + 1;
+    }
+    Slot::new(next).map_or(Ok(()), |first| Err(Coverage::Missing(SlotRange { first, last: Slot::LAST })))
 }
 
 impl Default for SlotRange {
@@ -227,6 +259,16 @@ impl FromStr for Slot {
     }
 }
 
+impl FromStr for SlotRange {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<SlotRange, &'static str> {
+        let parse = |(first, last): (&str, &str)| first.parse().ok().zip(last.parse().ok());
+        let range = text.split_once('-').and_then(parse).map(|(first, last)| SlotRange { first, last });
+        range.filter(|range| range.first <= range.last).ok_or("a range of slots has the form 0-8191")
+    }
+}
+
 impl FromStr for ShardId {
     type Err = &'static str;
 
@@ -293,6 +335,19 @@ mod tests {
         }
         let shards = Shards { own: ShardId(Slot(1)), map };
         assert_eq!(Shards::from_reply(&shards.to_reply()), Some(shards));
+    }
+
+    #[test]
+    fn ranges_must_cover_each_slot_once() {
+        let check = |text: &str| {
+            let ranges = text.split_whitespace().map(|range| range.parse().unwrap());
+            check_coverage(ranges).err().map(|error| error.to_string()).unwrap_or_default()
+        };
+        assert_eq!(check("100-16383 0-99"), "");
+        assert_eq!(check(""), "the slots 0-16383 are missing");
+        assert_eq!(check("0-9 11-16383"), "the slots 10-10 are missing");
+        assert_eq!(check("0-16382"), "the slots 16383-16383 are missing");
+        assert_eq!(check("0-16383 4096-8191"), "the slots 4096-8191 are there twice");
     }
 
     #[test]

@@ -11,14 +11,17 @@ use std::{
 
 use bytes::{Buf, BufMut, Bytes};
 use pontoon_kv::{
-    Applied, Findings, GroupId, Reader, SnapshotError, SnapshotReader, StoreError,
+    Applied, ClusterId, Findings, GroupId, Reader, SnapshotError, SnapshotReader, StoreError,
     snapshot::{FRAME_BYTES, Part, block_len},
 };
+use pontoon_resp::cluster::{Slot, SlotRange};
 
 use self::state::{BackupState, Place};
 use crate::disk::{self, SealError};
 
 const MAGIC: &[u8; 8] = b"PNTNBKUP";
+/// Begins the backup of one of several shards, whose header has a [`ShardOrigin`].
+const SHARD_MAGIC: &[u8; 8] = b"PNTNSHRD";
 const VERSION: u32 = 4;
 
 /// Lengths of the header before a sealed record's body, and of the checksum after it.
@@ -36,6 +39,34 @@ pub struct Header {
     pub time_ms: u64,
     /// Version of the server that made the backup.
     pub program: String,
+    /// `None`: the backup has all slots.
+    pub shard: Option<ShardOrigin>,
+}
+
+/// The cluster and the slots of the backup of one of several shards.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ShardOrigin {
+    pub cluster_id: ClusterId,
+    pub slots: SlotRange,
+}
+
+impl ShardOrigin {
+    /// Returns `None` for the state of a cluster that has never split.
+    ///
+    /// # Errors
+    ///
+    /// The state can't be read.
+    pub fn of(state: &dyn Reader) -> Result<Option<ShardOrigin>, StoreError> {
+        let (cluster_id, slots) = pontoon_kv::shard_of(state)?;
+        Ok(cluster_id.filter(|_| slots != SlotRange::ALL).map(|cluster_id| ShardOrigin { cluster_id, slots }))
+    }
+
+    fn read(body: &mut &[u8]) -> Option<ShardOrigin> {
+        let cluster_id = ClusterId(body.try_get_u64_le().ok()?);
+        let mut slot = || Slot::new(body.try_get_u16_le().ok()?);
+        let slots = SlotRange { first: slot()?, last: slot()? };
+        (slots.first <= slots.last).then_some(ShardOrigin { cluster_id, slots })
+    }
 }
 
 /// Reason why a backup can't be used. Each message follows "cannot use the backup FILE: ".
@@ -80,39 +111,51 @@ impl Header {
     /// The first bytes of a backup file. The blocks of a snapshot follow them.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut body = Vec::new();
+        if let Some(ShardOrigin { cluster_id, slots }) = self.shard {
+            body.put_u64_le(cluster_id.0);
+            body.put_u16_le(slots.first.number());
+            body.put_u16_le(slots.last.number());
+        }
         body.put_u64_le(self.time_ms);
         body.put_u16_le(u16::try_from(self.program.len()).expect("a version is short"));
         body.put_slice(self.program.as_bytes());
         body.put_slice(self.cluster.as_bytes());
-        disk::seal(MAGIC, VERSION, &body)
+        disk::seal(if self.shard.is_some() { SHARD_MAGIC } else { MAGIC }, VERSION, &body)
+    }
+
+    /// The slots whose keys are in the backup.
+    pub fn slots(&self) -> SlotRange {
+        self.shard.map_or(SlotRange::ALL, |shard| shard.slots)
     }
 
     fn read(input: &mut impl Read) -> Result<Header, Error> {
         let mut record = vec![0; SEAL_BYTES.0];
         input.read_exact(&mut record)?;
-        if !record.starts_with(MAGIC) {
-            return Err(Error::NotABackup);
-        }
+        let magic = [MAGIC, SHARD_MAGIC]
+            .into_iter()
+            .find(|magic| record.starts_with(*magic))
+            .ok_or(Error::NotABackup)?;
         let length = u32::from_le_bytes(record[12..].try_into().expect("four bytes")) as usize;
         if length > HEADER_BYTES_MAX {
             return Err(Error::DamagedHeader);
         }
         record.resize(SEAL_BYTES.0 + length + SEAL_BYTES.1, 0);
         input.read_exact(&mut record[SEAL_BYTES.0..])?;
-        let body = disk::unseal(MAGIC, VERSION, &record).map_err(|error| match error {
+        let body = disk::unseal(magic, VERSION, &record).map_err(|error| match error {
             SealError::Damaged => Error::DamagedHeader,
             SealError::OtherVersion(version) if version < VERSION => Error::Older(version),
             SealError::OtherVersion(version) => Error::Newer(version),
         })?;
-        Header::from_body(body).ok_or(Error::DamagedHeader)
+        Header::from_body(body, magic).ok_or(Error::DamagedHeader)
     }
 
-    fn from_body(mut body: &[u8]) -> Option<Header> {
+    fn from_body(mut body: &[u8], magic: &[u8; 8]) -> Option<Header> {
+        let shard = if magic == SHARD_MAGIC { Some(ShardOrigin::read(&mut body)?) } else { None };
         let time_ms = body.try_get_u64_le().ok()?;
         let program_bytes = body.try_get_u16_le().ok()?;
         let (program, cluster) = body.split_at_checked(program_bytes.into())?;
         let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).ok();
-        Some(Header { cluster: text(cluster)?, time_ms, program: text(program)? })
+        Some(Header { cluster: text(cluster)?, time_ms, program: text(program)?, shard })
     }
 }
 

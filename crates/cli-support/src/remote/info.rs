@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pontoon_resp::Reply;
+use pontoon_resp::{Reply, cluster::SlotRange};
 use serde::Serialize;
 
 use super::{
@@ -29,6 +29,9 @@ pub struct Info {
     pub cluster_id: Option<String>,
     /// Ids of the cluster's first members. A restored cluster has its old name, but a new founder.
     pub founders: String,
+    /// The slots of the server's shard. Node ids and log positions mean nothing in other shards.
+    #[serde(skip)]
+    pub slots: SlotRange,
     pub node_id: u64,
     /// Identifies the server's data folder. (Servers of different clusters may have the same
     /// `node_id`.)
@@ -133,6 +136,7 @@ fn parse(text: &str) -> Result<Info, ConnectionError> {
         cluster_name: text("cluster_name")?.to_string(),
         cluster_id: Some(text("cluster_id")?.to_string()).filter(|id| !id.is_empty()),
         founders: text("founders")?.to_string(),
+        slots: text("slots").unwrap_or("0-16383").parse().map_err(|_| missing("slots"))?,
         node_id: number("node_id")?,
         folder_id: text("folder_id")?.to_string(),
         role: text("role")?.to_string(),
@@ -173,6 +177,7 @@ mod tests {
             cluster_name: "orders".to_string(),
             cluster_id: Some("0123456789abcdef".to_string()),
             founders: "1,2,3".to_string(),
+            slots: SlotRange::ALL,
             node_id,
             folder_id: format!("f{node_id}"),
             role: role.to_string(),

@@ -8,7 +8,7 @@ use std::{
     panic,
     sync::Arc,
     thread,
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use pontoon_resp::cluster::{ShardId, ShardMap, Shards, SlotRange};
@@ -16,10 +16,14 @@ use pontoon_resp::cluster::{ShardId, ShardMap, Shards, SlotRange};
 use super::{
     access::Access,
     connection::{DEAD_AFTER, Identity},
+    info::{Row, ask_all},
     pin::Pin,
     servers::{Patience, Servers},
 };
 use crate::terminal::failure::Failure;
+
+/// Time limit for the map, from servers that have just answered.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One shard, and the way to its servers. A cluster that has never split is one shard.
 #[derive(Debug, Clone)]
@@ -49,6 +53,13 @@ impl Shard {
     /// The beginning of a line about this shard: `shard 8192: `, or nothing for the only one.
     pub fn prefix(&self) -> String {
         if self.is_whole() { String::new() } else { format!("shard {}: ", self.id()) }
+    }
+
+    /// Puts the [prefix](Shard::prefix) before each line, except for a suggested command.
+    pub fn label(&self, text: &str) -> String {
+        let label =
+            |line: &str| if line.starts_with("  $") { line.to_string() } else { self.prefix() + line };
+        text.split_inclusive('\n').map(label).collect()
     }
 }
 
@@ -92,6 +103,26 @@ pub fn find(servers: &[String], access: &Access, deadline: Instant) -> Result<Ve
             learn(&mut addresses, answer);
         }
     }
+}
+
+/// Returns each shard with the state of its servers. `given` is the state of the given servers,
+/// which is all there is to know about a cluster of one shard.
+///
+/// # Errors
+///
+/// Like [`find`], but only if a server belongs to one of several shards.
+pub fn survey(given: Vec<Row>, access: &Access) -> Result<Vec<(Shard, Vec<Row>)>, Failure> {
+    let is_part = |(_, info): &&Row| info.as_ref().is_ok_and(|info| info.slots != SlotRange::ALL);
+    let parts: Vec<String> = given.iter().filter(is_part).map(|(server, _)| server.clone()).collect();
+    if parts.is_empty() {
+        let servers = given.iter().map(|(server, _)| server.clone()).collect();
+        return Ok(vec![(Shard::whole(servers, access.clone()), given)]);
+    }
+    let shards = find(&parts, access, Instant::now() + SURVEY_TIMEOUT)?;
+    Ok(in_parallel(shards, |shard| {
+        let rows = ask_all(shard.servers.clone(), &shard.access);
+        (shard, rows)
+    }))
 }
 
 fn ask(servers: &mut Servers, deadline: Instant) -> Result<Shards, Failure> {
@@ -140,11 +171,23 @@ pub fn select(mut shards: Vec<Shard>, wanted: Option<ShardId>) -> Result<Shard, 
     }
 }
 
+/// Returns the shard that `--shard` names, or all.
+///
+/// # Errors
+///
+/// There's no such shard.
+pub fn narrow(shards: Vec<Shard>, wanted: Option<ShardId>) -> Result<Vec<Shard>, Failure> {
+    if wanted.is_none() { Ok(shards) } else { Ok(vec![select(shards, wanted)?]) }
+}
+
 /// Works on all shards at the same time, so that a silent one delays no other. Returns the results
 /// in the order of the shards.
-pub fn in_parallel<T: Send>(shards: &[Shard], work: impl Fn(&Shard) -> T + Sync) -> Vec<T> {
+pub fn in_parallel<S: Send, T: Send>(
+    shards: impl IntoIterator<Item = S>,
+    work: impl Fn(S) -> T + Sync,
+) -> Vec<T> {
     thread::scope(|scope| {
-        let threads: Vec<_> = shards.iter().map(|shard| scope.spawn(|| work(shard))).collect();
+        let threads: Vec<_> = shards.into_iter().map(|shard| scope.spawn(|| work(shard))).collect();
         threads
             .into_iter()
             .map(|work| work.join().unwrap_or_else(|panic| panic::resume_unwind(panic)))

@@ -72,6 +72,11 @@ impl Progress {
         self.bar.set_position(done);
     }
 
+    /// Adds to the amount of work that is done. Several threads may do so.
+    pub fn advance(&self, done: u64) {
+        self.bar.inc(done);
+    }
+
     /// Sets the text after the figures.
     pub fn note(&self, text: impl Into<String>) {
         self.bar.set_message(text.into());

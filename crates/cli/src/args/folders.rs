@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use pontoon_cli_support::args::ClientArgs;
+use pontoon_cli_support::args::{ClientArgs, ShardArg};
 use pontoon_kv::ProposalId;
 
 #[derive(Debug, Args)]
@@ -25,6 +25,8 @@ backup is verified before old ones are removed. If it has damaged keys, the new 
 stay, and the exit code is 1. Other files in the folder stay. \
 Clusters with the same name need different folders.
 
+With several shards, the backup is a folder with a file for each, unless --shard names one.
+
 Exit codes: 0 the backup is complete; 1 otherwise.")]
 pub struct BackupArgs {
     /// The new file. `-` writes to stdout. With --keep, the folder for the new file
@@ -32,11 +34,13 @@ pub struct BackupArgs {
     pub path: PathBuf,
     /// Write a new file in FOLDER, which is created if needed, then
     /// remove all but the newest N backups of this cluster
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..), conflicts_with = "shard")]
     pub keep: Option<u16>,
     /// Back up a server's data even without a majority. Acknowledged writes may be missing
     #[arg(long, conflicts_with = "keep")]
     pub accept_loss: bool,
+    #[command(flatten)]
+    pub only: ShardArg,
     #[command(flatten)]
     pub client: ClientArgs,
 }

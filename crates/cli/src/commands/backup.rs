@@ -1,15 +1,17 @@
-//! `pontoon backup`: receives a backup from a server, and writes it to a file.
+//! `pontoon backup`: receives a backup from a server, and writes it to a file. With several
+//! shards, it writes a folder.
 
 use std::{
     fs::{self, DirBuilder},
     io::{self, IsTerminal, Write},
     os::unix::fs::DirBuilderExt,
-    path::Path,
+    path::{Path, PathBuf},
     time::{Instant, UNIX_EPOCH},
 };
 
 use pontoon_cli_support::{
-    backup::{Incoming, PARTIAL, PartialFile, cannot_write},
+    backup::{Backup, Freshness, Incoming, PARTIAL, PartialFile, PartialFolder, cannot_write, shard_files},
+    remote::{info::Row, shards::Shard},
     terminal::{
         failure::Failure,
         output,
@@ -17,6 +19,7 @@ use pontoon_cli_support::{
     },
 };
 use pontoon_kv::Findings;
+use pontoon_resp::cluster::SlotRange;
 
 use super::folders::{check_findings, verify_backup};
 use crate::args::BackupArgs;
@@ -24,72 +27,140 @@ use crate::args::BackupArgs;
 /// Extension of the files in a folder of backups: `orders-2026-12-24-03-06-09.backup`.
 const EXTENSION: &str = ".backup";
 
+/// Extension of the folder with the files of some shards, if others have given no backup.
+const INCOMPLETE: &str = "incomplete";
+
 pub fn run(args: BackupArgs) -> Result<(), Failure> {
     let started = Instant::now();
-    let BackupArgs { path, keep, accept_loss, client } = args;
+    let BackupArgs { path, keep, accept_loss, only, client } = args;
     let to_stdout = path.as_os_str() == "-" && keep.is_none();
     if to_stdout && io::stdout().is_terminal() {
         return Err(Failure::new("a backup isn't text: name a file, or redirect stdout"));
     }
+    check_target(&path, keep)?;
+    let freshness = if accept_loss { Freshness::Stale } else { Freshness::Current };
+    let mut backup = match Backup::begin(&client, only.shard, freshness)? {
+        Backup::File(backup) => *backup,
+        Backup::Shards(_) if to_stdout => {
+            return Err(Failure::new("the backup of several shards is a folder: name one, or add --shard"));
+        }
+        Backup::Shards(shards) => return write_shards(shards, &path, keep, freshness, started),
+    };
+    let bytes = match keep {
+        Some(keep) => write_into(&path, &mut backup, keep)?,
+        None if to_stdout => backup.copy_to(&mut io::stdout().lock(), "stdout")?,
+        None => write_file(&path, &mut backup, |_| Ok(()))?,
+    };
+    report(&mut backup, bytes, freshness, started);
+    Ok(())
+}
+
+fn check_target(path: &Path, keep: Option<u16>) -> Result<(), Failure> {
     if keep.is_some() && path.as_os_str() != "-" && !path.exists() {
         // Backups contain all data.
-        let created = DirBuilder::new().recursive(true).mode(0o700).create(&path);
+        let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
         created.map_err(|error| cannot_write(&path.display().to_string(), &error))?;
     }
-    if path.is_dir() != keep.is_some() {
+    let is_backup = path.is_dir() && shard_files(path).is_ok_and(|files| files.is_some());
+    if (path.is_dir() && !is_backup) != keep.is_some() {
         let (what, advice) = match keep {
             Some(_) => ("isn't a folder", "name one, or leave out --keep"),
             None => ("is a folder", "name a file in it, or add --keep N"),
         };
+        let what = if is_backup { "is a backup, and no folder for backups" } else { what };
         return Err(Failure::new(format_args!("{} {what}: {advice}", path.display())));
     }
     if path.exists() && !path.is_file() && !path.is_dir() {
         let text = format_args!("{} isn't a file: name a file, or use `-` and redirect it", path.display());
         return Err(Failure::new(text));
     }
-    let mut backup = if accept_loss { Incoming::begin_stale(client) } else { Incoming::begin(client) }?;
-    let bytes = match keep {
-        Some(keep) => write_into(&path, &mut backup, keep.into())?,
-        None if to_stdout => backup.copy_to(&mut io::stdout().lock(), "stdout")?,
-        None => write_file(&path, &mut backup, |_| Ok(()))?,
-    };
-    backup.confirm();
-    let (entry, seconds) = (&backup.entry, started.elapsed().as_secs_f64());
-    // An error doesn't matter: stderr may be closed.
-    let _ = writeln!(
-        io::stderr(),
-        "backup of log entry {entry} from {}: {}, {seconds:.1} s",
-        backup.server,
-        ByteSize(bytes)
-    );
-    if accept_loss {
-        let _ =
-            writeln!(io::stderr(), "it lacks any writes that the cluster has acknowledged after that entry");
-    }
     Ok(())
 }
 
+/// Tells the server and the user that a backup is stored.
+fn report(backup: &mut Incoming, bytes: u64, freshness: Freshness, started: Instant) {
+    backup.confirm();
+    let Incoming { entry, server, slots, .. } = &*backup;
+    let (size, seconds) = (ByteSize(bytes), started.elapsed().as_secs_f64());
+    let shard = if *slots == SlotRange::ALL { String::new() } else { format!("shard {}: ", slots.shard()) };
+    // An error doesn't matter: stderr may be closed.
+    let _ =
+        writeln!(io::stderr(), "{shard}backup of log entry {entry} from {server}: {size}, {seconds:.1} s");
+    if freshness == Freshness::Stale {
+        let _ =
+            writeln!(io::stderr(), "it lacks any writes that the cluster has acknowledged after that entry");
+    }
+}
+
+/// Writes a folder with a file for each shard. With `keep`, it's a new one in the folder `path`.
+fn write_shards(
+    shards: Vec<(Shard, Vec<Row>)>,
+    path: &Path,
+    keep: Option<u16>,
+    freshness: Freshness,
+    started: Instant,
+) -> Result<(), Failure> {
+    let info = shards.iter().flat_map(|(_, rows)| rows).find_map(|(_, info)| info.as_ref().ok());
+    let cluster = file_name(info.map_or("pontoon", |info| &info.cluster_name));
+    // The incomplete folder has a fixed name, so that a shard that stays down fills no disk.
+    let (target, incomplete) = match keep {
+        Some(_) => (path.join(new_name(&cluster)), path.join(format!("{cluster}.{INCOMPLETE}"))),
+        None => (path.to_owned(), path.with_added_extension(INCOMPLETE)),
+    };
+    let failed = |error| cannot_write(&target.display().to_string(), &error);
+    let mut folder = PartialFolder::create(&target).map_err(failed)?;
+    let received = folder.receive(shards, freshness);
+    if folder.files.is_empty() {
+        return received;
+    }
+    let mut findings = Findings::default();
+    for file in folder.files.iter().filter(|_| keep.is_some()) {
+        let found = verify_backup(&file.path)?.findings;
+        findings.keys.extend(found.keys);
+        findings.leftover = findings.leftover.or(found.leftover);
+    }
+    folder.complete(if received.is_ok() { &target } else { &incomplete }).map_err(failed)?;
+    for file in &mut folder.files {
+        report(&mut file.source, file.bytes, freshness, started);
+    }
+    received.map_err(|failure| {
+        Failure::new(format_args!(
+            "the backup is incomplete, and {} has the other shards. It {failure}",
+            incomplete.display()
+        ))
+    })?;
+    keep.map_or(Ok(()), |keep| replace_old(&target, &cluster, &findings, keep))
+}
+
 /// Writes the backup to a new file in a folder, verifies it, and removes the oldest backups there.
-fn write_into(folder: &Path, backup: &mut Incoming, keep: usize) -> Result<u64, Failure> {
+fn write_into(folder: &Path, backup: &mut Incoming, keep: u16) -> Result<u64, Failure> {
     let cluster = file_name(&backup.cluster);
-    let time = utc(UNIX_EPOCH.elapsed().unwrap_or_default().as_secs());
-    let name = format!("{cluster}-{}{EXTENSION}", time.trim_end_matches('Z').replace(['T', ':'], "-"));
-    let path = folder.join(&name);
+    let path = folder.join(new_name(&cluster));
     let mut findings = Findings::default();
     let bytes = write_file(&path, backup, |partial| {
         findings = verify_backup(partial)?.findings;
         Ok(())
     })?;
-    output::print_line(path.display());
+    replace_old(&path, &cluster, &findings, keep).map(|()| bytes)
+}
+
+fn new_name(cluster: &str) -> String {
+    let time = utc(UNIX_EPOCH.elapsed().unwrap_or_default().as_secs());
+    format!("{cluster}-{}{EXTENSION}", time.trim_end_matches('Z').replace(['T', ':'], "-"))
+}
+
+/// Names a new backup, and removes the oldest ones next to it unless it has damaged keys.
+fn replace_old(new: &Path, cluster: &str, findings: &Findings, keep: u16) -> Result<(), Failure> {
+    output::print_line(new.display());
     // Old backups may have the last good values of damaged keys.
-    check_findings(&findings, "remove them with DEL. The backup is complete, and no old one was removed")?;
-    remove_old(folder, &cluster, &name, keep).map_err(|error| {
+    check_findings(findings, "remove them with DEL. The backup is complete, and no old one was removed")?;
+    let (folder, name) = new.parent().zip(new.file_name()).expect("the backup is in a folder");
+    remove_old(folder, cluster, &name.to_string_lossy(), keep.into()).map_err(|error| {
         Failure::new(format_args!(
             "the backup is complete, but old ones can't be removed from {}: {error}",
             folder.display()
         ))
-    })?;
-    Ok(bytes)
+    })
 }
 
 /// Encodes the name of a cluster for use in file names. Different names have different encodings.
@@ -114,10 +185,9 @@ fn remove_old(folder: &Path, cluster: &str, latest: &str, keep: usize) -> io::Re
     // `latest` isn't in this list, because its name may not be the newest: the clock may have been
     // wrong during an earlier backup.
     let Some(newest_removed) = complete.rev().nth(keep - 1) else { return Ok(()) };
-    names
-        .iter()
-        .filter(|name| *name <= newest_removed)
-        .try_for_each(|name| fs::remove_file(folder.join(name)))
+    let mut removed = names.iter().filter(|name| *name <= newest_removed).map(|name| folder.join(name));
+    let remove = |path: PathBuf| if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
+    removed.try_for_each(remove)
 }
 
 /// Removes the extensions of an unfinished file, such as `.0a1b2c3d.partial`, from a name.
@@ -126,7 +196,7 @@ fn complete_name(name: &str) -> &str {
     unfinished.map_or(name, |(complete, _)| complete)
 }
 
-/// Whether `name` is that of a complete backup of this cluster, in the form that [`write_into`]
+/// Whether `name` is that of a complete backup of this cluster, in the form that [`new_name`]
 /// uses.
 fn is_backup_of(cluster: &str, name: &str) -> bool {
     let time = name.strip_prefix(cluster).and_then(|rest| rest.strip_prefix('-')?.strip_suffix(EXTENSION));

@@ -1,4 +1,4 @@
-//! Commands about the whole cluster: `remove`, `drain`, `transfer`, `config`, `upgrade` and `wait`.
+//! Commands about the servers of a cluster: `remove`, `drain`, `transfer` and `wait`.
 
 use std::{
     io::{self, IsTerminal, Write},
@@ -10,11 +10,11 @@ use pontoon_cli_support::{
     args::CallArgs,
     remote::{
         access::Access,
-        connection::{Connection, ConnectionError},
+        connection::{Connection, ConnectionError, DEAD_AFTER},
         import,
         info::{self, Info, Probe, ask_all},
         servers::{Patience, Servers},
-        shards::Shard,
+        shards::{self, Shard},
     },
     terminal::{
         failure::Failure,
@@ -22,17 +22,13 @@ use pontoon_cli_support::{
         progress::{Progress, Unit},
     },
 };
-use pontoon_kv::Setting;
 use pontoon_resp::{ErrorCode, Reply};
 
 use super::status;
-use crate::{
-    args::{ConfigArgs, DrainArgs, RemoveArgs, TransferArgs},
-    config::parse_setting,
-};
+use crate::args::{DrainArgs, RemoveArgs, TransferArgs, WaitArgs};
 
 /// Pause between two checks of the cluster.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Time limit for a server's answer. A slower server doesn't count as healthy.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -40,23 +36,23 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// heartbeats under load.
 const LAG_MAX: u64 = 1_000;
 
-/// Maximum time until the other servers know the version of a server that has just started.
-const ANNOUNCEMENT_TIME: Duration = Duration::from_secs(3);
-
 /// A member, as the command `PONTOON MEMBERS` shows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
     pub id: u64,
-    /// `voter`, `learner`, `joining` or `leaving`.
+    /// `voter`, `learner`, `joining`, `leaving` or `for-split`.
     pub role: String,
     /// Address for clients.
     pub client: String,
+    /// Address for other servers.
+    pub peer: String,
 }
 
 /// Removes a server, and waits until it's no longer a member.
 pub fn remove(args: RemoveArgs) -> Result<(), Failure> {
-    let RemoveArgs { id, yes, call } = args;
-    let mut cluster = Cluster::new(call)?;
+    let RemoveArgs { id, yes, only, call } = args;
+    let mut cluster =
+        Cluster::of_shard(&shards::select(shards_to_change(&call)?, only.shard)?, call.timeout.0);
     let members = cluster.members()?;
     find(&members, id)?;
     if leaves_two(&members, id) && !yes {
@@ -81,9 +77,19 @@ pub fn remove(args: RemoveArgs) -> Result<(), Failure> {
 
 /// Stops a server, or all servers one by one.
 pub fn drain(args: DrainArgs) -> Result<(), Failure> {
-    let DrainArgs { id, all, yes, call } = args;
-    let timeout = call.timeout.0;
-    let mut cluster = Cluster::new(call)?;
+    let DrainArgs { id, all, yes, only, call } = args;
+    let (shards, timeout) = (shards_to_change(&call)?, call.timeout.0);
+    if !all {
+        return drain_shard(&shards::select(shards, only.shard)?, id, yes, timeout);
+    }
+    let shards = shards::narrow(shards, only.shard)?;
+    let drained = shards.iter().map(|shard| drain_shard(shard, None, yes, timeout)).collect();
+    shards::all_of(&shards, drained)?;
+    report_health(&shards, timeout)
+}
+
+fn drain_shard(shard: &Shard, id: Option<u64>, yes: bool, timeout: Duration) -> Result<(), Failure> {
+    let (mut cluster, all) = (Cluster::of_shard(shard, timeout), id.is_none());
     let mut members = cluster.members()?;
     let servers = match id {
         Some(id) => vec![find(&members, id)?],
@@ -97,19 +103,19 @@ pub fn drain(args: DrainArgs) -> Result<(), Failure> {
     for id in ids {
         if all || !yes {
             // A server may announce a new address during the wait.
-            members = cluster.await_health().map_err(|reason| {
+            members = await_condition(cluster.deadline, || cluster.check_health()).map_err(|reason| {
                 let advice = if all { "" } else { "; --yes stops it in spite of that" };
                 Failure::new(format_args!("server {id} still runs: {reason}{advice}"))
             })?;
         }
-        stop(find(&members, id)?, &cluster)?;
+        stop(find(&members, id)?, &shard.prefix(), &cluster)?;
         cluster.deadline = Instant::now() + timeout;
     }
-    if all { report_health(&mut cluster) } else { Ok(()) }
+    Ok(())
 }
 
 /// Stops a server, and waits until its process has ended.
-fn stop(server: &Member, cluster: &Cluster) -> Result<(), Failure> {
+fn stop(server: &Member, prefix: &str, cluster: &Cluster) -> Result<(), Failure> {
     let id = server.id;
     if server.client.is_empty() {
         return Err(Failure::new(format_args!("{}: try again, or send it SIGTERM", has_no_address(id))));
@@ -125,11 +131,11 @@ fn stop(server: &Member, cluster: &Cluster) -> Result<(), Failure> {
     if found != id {
         return Err(Failure::new(another_answers(server, found)));
     }
-    output::print_line(format_args!("server {id} is stopping"));
+    output::print_line(format_args!("{prefix}server {id} is stopping"));
     match connection.call(&["SHUTDOWN"], cluster.deadline) {
         // The server keeps the connection until its process ends.
         Err(ConnectionError::Closed) => {
-            output::print_line(format_args!("server {id} has stopped"));
+            output::print_line(format_args!("{prefix}server {id} has stopped"));
             Ok(())
         }
         Err(error) => Err(failed(error)),
@@ -140,7 +146,8 @@ fn stop(server: &Member, cluster: &Cluster) -> Result<(), Failure> {
 
 /// Hands leadership over, and waits for the new leader.
 pub fn transfer(args: TransferArgs) -> Result<(), Failure> {
-    let mut cluster = Cluster::new(args.call)?;
+    let shard = shards::select(shards_to_change(&args.call)?, args.only.shard)?;
+    let mut cluster = Cluster::of_shard(&shard, args.call.timeout.0);
     let before = cluster.leader()?;
     if before.is_some() && before == args.id {
         output::print_line(format_args!("server {} leads already", before.unwrap_or_default()));
@@ -162,78 +169,81 @@ pub fn transfer(args: TransferArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Prints all settings of the cluster, or prints or changes one.
-pub fn config(args: ConfigArgs) -> Result<(), Failure> {
-    let mut cluster = Cluster::new(args.call)?;
-    let settings = match &args.name {
-        None => Setting::ALL.to_vec(),
-        Some(name) => vec![Setting::find(name.as_bytes()).ok_or_else(|| {
-            let names = Setting::ALL.map(Setting::name).join(", ");
-            Failure::new(format_args!("the cluster has no setting {name:?}: use one of {names}"))
-        })?],
-    };
-    let mut text = String::new();
-    for setting in settings {
-        if let Some(value) = &args.value {
-            let value = parse_setting(setting, value).map_err(Failure::new)?;
-            let is_flags = setting.unit() == pontoon_kv::Unit::Events;
-            let value = if is_flags { setting.format(value) } else { setting.to_config(value) };
-            cluster.call(&["CONFIG", "SET", setting.name(), &value])?;
-        }
-        // A server of an older version may not know the setting.
-        if let Reply::Array(pair) = cluster.call(&["CONFIG", "GET", setting.name()])?
-            && let [_, Reply::Bytes(value)] = &pair[..]
-            && let Some(value) = setting.parse_config(&String::from_utf8_lossy(value))
-        {
-            text += &format!("{} = {}\n", setting.name(), setting.format(value));
-        }
-    }
-    output::write_result(&[text.as_bytes()])
-}
-
-/// Raises the cluster's feature level to the highest one that all servers know.
-pub fn upgrade(args: CallArgs) -> Result<(), Failure> {
-    let mut cluster = Cluster::new(args)?;
-    let announced_by = Instant::now() + ANNOUNCEMENT_TIME;
-    loop {
-        let Info { feature_level, upgrade, .. } = cluster.info()?;
-        match &*upgrade {
-            "none" => {
-                output::print_line(format_args!(
-                    "the cluster has feature level {feature_level}, the highest that its servers know"
-                ));
-                return Ok(());
-            }
-            "ready" => drop(cluster.call(&["PONTOON", "UPGRADE"])?),
-            _ if Instant::now() < announced_by => thread::sleep(POLL_INTERVAL),
-            servers => {
-                return Err(Failure::new(format_args!(
-                    "not all servers have the new version: start it on server {servers}, or remove what no longer runs \
-                     (`pontoon remove ID`)"
-                )));
-            }
-        }
-    }
-}
-
 /// Waits until every member answers, knows the leader, and has caught up.
-pub fn wait(args: CallArgs) -> Result<(), Failure> {
-    report_health(&mut Cluster::observed(args)?)
+pub fn wait(WaitArgs { only, call }: WaitArgs) -> Result<(), Failure> {
+    let (given, access) = (call.client.servers.clone(), call.client.access()?);
+    let deadline = Instant::now() + call.timeout.0;
+    let find = || {
+        // A silent server must not take all the time: another one may start meanwhile.
+        let deadline = deadline.min(Instant::now() + DEAD_AFTER * given.len() as u32);
+        shards::find(&given, &access, deadline).map_err(Unmet::Unanswered)
+    };
+    let shards = shards::narrow(await_condition(deadline, find).map_err(is_unhealthy)?, only.shard)?;
+    report_health(&shards, deadline.saturating_duration_since(Instant::now()))
 }
 
-fn report_health(cluster: &mut Cluster) -> Result<(), Failure> {
-    let health = cluster.await_health();
-    health.map_err(|reason| Failure::new(format_args!("the cluster isn't healthy: {reason}")))?;
+fn report_health(shards: &[Shard], timeout: Duration) -> Result<(), Failure> {
+    let mut clusters: Vec<_> = shards.iter().map(|shard| Cluster::of_shard(shard, timeout)).collect();
+    let deadline = Instant::now() + timeout;
+    let check = || match &mut clusters[..] {
+        [only] if shards[0].is_whole() => only.check_health().map(drop),
+        several => {
+            // Otherwise, a lack of time would make healthy shards look silent in the last check.
+            several.iter_mut().for_each(|cluster| cluster.deadline = deadline + DEAD_AFTER);
+            let checks = shards::in_parallel(several, Cluster::check_health);
+            let reason =
+                |(shard, check): (&Shard, Result<_, Unmet>)| Some(shard.label(&check.err()?.to_string()));
+            let reasons: Vec<String> = shards.iter().zip(checks).filter_map(reason).collect();
+            if reasons.is_empty() { Ok(()) } else { Err(Unmet::Because(reasons.join("; "))) }
+        }
+    };
+    await_condition(deadline, check).map_err(is_unhealthy)?;
     output::print_line("healthy: all servers answer and have caught up");
     Ok(())
+}
+
+fn is_unhealthy(reason: String) -> Failure {
+    Failure::new(format_args!("the cluster isn't healthy: {reason}"))
+}
+
+/// The reason why a command goes on waiting.
+#[derive(Debug, thiserror::Error)]
+enum Unmet {
+    #[error("{0}")]
+    Because(String),
+    #[error("{0}")]
+    Unanswered(Failure),
+}
+
+/// Repeats a check until it passes. At the deadline, returns the reason why it doesn't.
+fn await_condition<T>(deadline: Instant, mut check: impl FnMut() -> Result<T, Unmet>) -> Result<T, String> {
+    let progress = Progress::new("waiting", None, Unit::Items);
+    let mut missing = String::new();
+    loop {
+        let reason = match check() {
+            Ok(result) => return Ok(result),
+            // Close to the deadline, a call fails for lack of time. The earlier reason says more.
+            Err(Unmet::Unanswered(_)) if !missing.is_empty() => missing.clone(),
+            Err(unmet) => unmet.to_string(),
+        };
+        if Instant::now() >= deadline {
+            return Err(reason);
+        }
+        if reason != missing {
+            progress.println(&format!("waiting: {reason}"));
+            progress.note(reason.as_str());
+            missing = reason;
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
 }
 
 /// Returns the first reason why the cluster isn't healthy, or `None` if it's healthy.
 fn unhealthy(members: &[Member], access: &Access) -> Option<String> {
     let mut infos = Vec::new();
     for member in members {
-        let Member { id, role, client } = member;
-        if role != "voter" && role != "learner" {
+        let Member { id, role, client, .. } = member;
+        if !["voter", "learner", "for-split"].contains(&&**role) {
             return Some(format!("server {id} is {role}"));
         }
         if client.is_empty() {
@@ -299,25 +309,18 @@ fn confirm(question: &str) -> Result<(), Failure> {
     }
 }
 
-/// A client of the whole cluster, which sends each command to a server that answers.
+/// Finds the shards for a command that changes the cluster. The servers must agree on its id.
+pub fn shards_to_change(args: &CallArgs) -> Result<Vec<Shard>, Failure> {
+    shards::find(&args.client.servers, &args.client.pinned_access()?, Instant::now() + args.timeout.0)
+}
+
+/// A client of one shard, which sends each command to a server that answers.
 pub struct Cluster {
     servers: Servers,
     deadline: Instant,
 }
 
 impl Cluster {
-    /// Creates the client of a command that changes the cluster. Its servers must agree on the id.
-    pub fn new(args: CallArgs) -> Result<Cluster, Failure> {
-        let access = args.client.pinned_access()?;
-        Ok(Cluster::of(args.client.servers, access, args.timeout.0))
-    }
-
-    /// Creates the client of a command that only looks, and so works with any servers.
-    pub fn observed(args: CallArgs) -> Result<Cluster, Failure> {
-        let access = args.client.access()?;
-        Ok(Cluster::of(args.client.servers, access, args.timeout.0))
-    }
-
     pub fn of(servers: Vec<String>, access: Access, timeout: Duration) -> Cluster {
         Cluster::of_shard(&Shard::whole(servers, access), timeout)
     }
@@ -355,7 +358,7 @@ impl Cluster {
         Ok(self.info()?.leader)
     }
 
-    fn info(&mut self) -> Result<Info, Failure> {
+    pub fn info(&mut self) -> Result<Info, Failure> {
         Info::from_reply(self.call(&["INFO", "raft"])?).map_err(Failure::new)
     }
 
@@ -380,32 +383,11 @@ impl Cluster {
         })
     }
 
-    /// Waits until every member answers, knows the leader, and has caught up. Returns those
-    /// members, or the first condition that isn't met.
-    fn await_health(&mut self) -> Result<Vec<Member>, String> {
-        let progress = Progress::new("waiting", None, Unit::Items);
-        let mut missing = String::new();
-        loop {
-            let reason = match self.ask_for_members(Patience::Poll) {
-                Ok(members) => match unhealthy(&members, &self.servers.access).or_else(|| self.conflict()) {
-                    None => return Ok(members),
-                    Some(reason) => reason,
-                },
-                // Close to the deadline, this call fails for lack of time. The earlier reason says
-                // more.
-                Err(_) if !missing.is_empty() => missing.clone(),
-                Err(failure) => failure.to_string(),
-            };
-            if Instant::now() >= self.deadline {
-                return Err(reason);
-            }
-            if reason != missing {
-                progress.println(&format!("waiting: {reason}"));
-                progress.note(reason.as_str());
-                missing = reason;
-            }
-            thread::sleep(POLL_INTERVAL);
-        }
+    /// Returns the members if each of them answers, knows the leader, and has caught up.
+    fn check_health(&mut self) -> Result<Vec<Member>, Unmet> {
+        let members = self.ask_for_members(Patience::Poll).map_err(Unmet::Unanswered)?;
+        let reason = unhealthy(&members, &self.servers.access).or_else(|| self.conflict());
+        reason.map_or(Ok(members), |reason| Err(Unmet::Because(reason)))
     }
 
     /// Returns an error message if the given servers belong to different clusters.
@@ -432,9 +414,12 @@ fn parse(reply: &Reply) -> Option<Vec<Member>> {
     };
     let member = |row: &Reply| match row {
         Reply::Array(row) => match &row[..] {
-            [Reply::Integer(id), role, client, ..] => {
-                Some(Member { id: id.cast_unsigned(), role: text(role)?, client: text(client)? })
-            }
+            [Reply::Integer(id), role, client, peer, ..] => Some(Member {
+                id: id.cast_unsigned(),
+                role: text(role)?,
+                client: text(client)?,
+                peer: text(peer)?,
+            }),
             _ => None,
         },
         _ => None,
@@ -447,7 +432,12 @@ mod tests {
     use super::*;
 
     fn members(roles: &[&str]) -> Vec<Member> {
-        let member = |(id, role): (u64, &&str)| Member { id, role: role.to_string(), client: String::new() };
+        let member = |(id, role): (u64, &&str)| Member {
+            id,
+            role: role.to_string(),
+            client: String::new(),
+            peer: String::new(),
+        };
         (1..).zip(roles).map(member).collect()
     }
 

@@ -1,15 +1,20 @@
 //! `pontoon doctor` and `pontoon slow`. The servers find the problems and causes.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use pontoon_cli_support::terminal::{
-    failure::{FAILED, Failure},
-    output,
+use pontoon_cli_support::{
+    args::CallArgs,
+    remote::shards::{self, Shard},
+    terminal::{
+        failure::{FAILED, Failure},
+        output,
+    },
 };
 use pontoon_resp::Reply;
-use serde::{Deserialize, de::DeserializeOwned};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde_json::{Value as Json, json};
 
-use super::cluster::Cluster;
+use super::{cluster::Cluster, differences};
 use crate::args::{DoctorArgs, SlowArgs};
 
 /// The reply to `PONTOON DOCTOR`.
@@ -21,11 +26,18 @@ struct Diagnosis {
     problems: Vec<Problem>,
 }
 
-#[derive(Deserialize)]
-struct Problem {
+#[derive(Serialize, Deserialize)]
+pub struct Problem {
+    cause: String,
     sentence: String,
     command: String,
     is_past: bool,
+}
+
+impl Problem {
+    pub fn current(cause: &str, sentence: String, command: &str) -> Problem {
+        Problem { cause: cause.to_string(), sentence, command: command.to_string(), is_past: false }
+    }
 }
 
 /// The reply to `PONTOON SLOW`.
@@ -47,37 +59,101 @@ struct SlowRequest {
 }
 
 pub fn doctor(args: DoctorArgs) -> Result<(), Failure> {
-    /// Without a leader, no server tells whether an import is open.
-    const IMPORT_TIMEOUT: Duration = Duration::from_secs(2);
-    let mut cluster = Cluster::observed(args.call)?;
-    let (json, diagnosis) = ask::<Diagnosis>(&mut cluster, "DOCTOR")?;
-    let Diagnosis { server, seconds, problems } = &diagnosis;
-    let text = match &problems[..] {
-        _ if args.json => json + "\n",
-        [] => format!("no problems in the last {}, as server {server} has seen them\n", age(*seconds)),
-        problems if problems.iter().all(|problem| problem.is_past) => {
-            let past: String = problems.iter().map(describe_problem).collect();
-            format!("no current problems. Earlier, as server {server} has seen it:\n{past}")
+    let shards = find_shards(&args.call)?;
+    let exams = shards::in_parallel(&shards, |shard| examine(shard, &args));
+    let (mut text, mut is_well, mut answering, mut problems) = (String::new(), true, Vec::new(), Vec::new());
+    for (shard, exam) in shards.iter().zip(exams) {
+        match exam {
+            Ok((report, has_problems)) => {
+                text += &report;
+                is_well &= !has_problems;
+                answering.push(shard.clone());
+            }
+            Err(failure) if shard.is_whole() => return Err(failure),
+            Err(failure) => problems.push(Problem::current(
+                "silent-shard",
+                format!(
+                    "Shard {} has no majority, so requests for the slots {} fail ({failure}).",
+                    shard.id(),
+                    shard.slots
+                ),
+                "pontoon status",
+            )),
         }
-        problems => problems.iter().map(describe_problem).collect(),
+    }
+    problems.extend(differences::find(&answering));
+    // As in a server's advice, the command must not go to whatever runs on the default ports.
+    if let Some(server) = answering.first().and_then(|shard| shard.servers.first()) {
+        problems
+            .iter_mut()
+            .for_each(|problem| problem.command = format!("PONTOON_SERVERS={server} {}", problem.command));
+    }
+    text += &match args.json && shards.len() > 1 {
+        true => format!("{}\n", json!({ "shard": null, "problems": problems })),
+        false => describe_problems(&problems),
     };
     output::write_result(&[text.as_bytes()])?;
-    if !args.json {
-        output::write_result(&[cluster.within(IMPORT_TIMEOUT).import_note().as_bytes()])?;
-    }
-    if problems.iter().all(|problem| problem.is_past) { Ok(()) } else { Err(Failure::silent(FAILED)) }
+    if is_well && problems.is_empty() { Ok(()) } else { Err(Failure::silent(FAILED)) }
+}
+
+/// Returns the report of one shard, and whether it has current problems.
+fn examine(shard: &Shard, args: &DoctorArgs) -> Result<(String, bool), Failure> {
+    /// Without a leader, no server tells whether an import is open.
+    const IMPORT_TIMEOUT: Duration = Duration::from_secs(2);
+    let mut cluster = Cluster::of_shard(shard, args.call.timeout.0);
+    let (json, Diagnosis { server, seconds, problems }) = ask(&mut cluster, "DOCTOR")?;
+    let has_problems = problems.iter().any(|problem| !problem.is_past);
+    let text = match &problems[..] {
+        _ if args.json => return Ok((reply_line(shard, json), has_problems)),
+        [] => format!("no problems in the last {}, as server {server} has seen them\n", age(seconds)),
+        current if has_problems => describe_problems(current),
+        past => format!(
+            "no current problems. Earlier, as server {server} has seen it:\n{}",
+            describe_problems(past)
+        ),
+    };
+    Ok((shard.label(&(text + &cluster.within(IMPORT_TIMEOUT).import_note())), has_problems))
 }
 
 /// Describes the current problems for `pontoon status`. The text is empty if the user may not ask.
 pub fn current_problems(cluster: &mut Cluster) -> String {
     let problems = ask::<Diagnosis>(cluster, "DOCTOR").map(|(_, diagnosis)| diagnosis.problems);
-    problems.iter().flatten().filter(|problem| !problem.is_past).map(describe_problem).collect()
+    describe_problems(problems.iter().flatten().filter(|problem| !problem.is_past))
 }
 
 pub fn slow(args: SlowArgs) -> Result<(), Failure> {
-    let (json, report) = ask::<SlowReport>(&mut Cluster::observed(args.call)?, "SLOW")?;
-    let text = if args.json { json + "\n" } else { describe_report(&report, args.slowest) };
-    output::write_result(&[text.as_bytes()])
+    let shards = find_shards(&args.call)?;
+    let texts = shards::in_parallel(&shards, |shard| {
+        let (json, report) = ask::<SlowReport>(&mut Cluster::of_shard(shard, args.call.timeout.0), "SLOW")?;
+        Ok(if args.json {
+            reply_line(shard, json)
+        } else {
+            shard.label(&describe_report(&report, args.slowest))
+        })
+    });
+    output::write_result(&texts.iter().flatten().map(String::as_bytes).collect::<Vec<_>>())?;
+    shards::all_of(&shards, texts).map(drop)
+}
+
+/// Finds the shards for a command that only looks, and so works with any servers.
+fn find_shards(args: &CallArgs) -> Result<Vec<Shard>, Failure> {
+    shards::find(&args.client.servers, &args.client.access()?, Instant::now() + args.timeout.0)
+}
+
+/// Returns a line of JSON. If there are several shards, the object names its own.
+pub fn json_line(shard: &Shard, mut object: Json) -> String {
+    if let Some(fields) = object.as_object_mut().filter(|_| !shard.is_whole()) {
+        fields.insert("shard".to_string(), shard.id().0.number().into());
+    }
+    format!("{object}\n")
+}
+
+fn reply_line(shard: &Shard, json: String) -> String {
+    if shard.is_whole() {
+        json + "\n"
+    } else {
+        json_line(shard, serde_json::from_str(&json).unwrap_or_default())
+    }
 }
 
 /// Returns the JSON that a subcommand of `PONTOON` replies with, as text and parsed.
@@ -88,8 +164,8 @@ fn ask<T: DeserializeOwned>(cluster: &mut Cluster, subcommand: &str) -> Result<(
     Ok((String::from_utf8_lossy(&json).into_owned(), parsed))
 }
 
-fn describe_problem(problem: &Problem) -> String {
-    format!("{}\n  $ {}\n", problem.sentence, problem.command)
+pub fn describe_problems<'a>(problems: impl IntoIterator<Item = &'a Problem>) -> String {
+    problems.into_iter().map(|problem| format!("{}\n  $ {}\n", problem.sentence, problem.command)).collect()
 }
 
 fn describe_report(report: &SlowReport, wants_slowest: bool) -> String {

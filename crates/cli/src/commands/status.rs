@@ -6,6 +6,7 @@ use pontoon_cli_support::{
     remote::{
         access::Access,
         info::{ANSWER_TIMEOUT, Info, Row, ask_all},
+        shards::{self, Shard},
     },
     terminal::{
         failure::{FAILED, Failure},
@@ -16,7 +17,7 @@ use serde_json::json;
 
 use super::{
     cluster::{Cluster, Member},
-    diagnosis,
+    diagnosis, differences,
 };
 use crate::args::StatusArgs;
 
@@ -39,10 +40,46 @@ const HEADER: [&str; 13] = [
 pub fn run(args: StatusArgs) -> Result<(), Failure> {
     let access = args.client.access()?;
     let rows = ask_all(args.client.servers, &access);
-    let is_healthy = is_healthy(&rows) && conflict(&rows).is_none();
-    let text = if args.json { json_lines(&rows) } else { describe_cluster(rows, access) };
+    let has_conflict = conflict(&rows).is_some();
+    let shards = match has_conflict {
+        true => vec![(Shard::whole(Vec::new(), access), rows)],
+        false => shards::survey(rows, &access)?,
+    };
+    let (mut working, mut failing) = (Vec::new(), Vec::new());
+    for (shard, rows) in &shards {
+        if is_healthy(rows) { &mut working } else { &mut failing }.push(shard.clone());
+    }
+    let text: String = match args.json {
+        true => shards.iter().map(|(shard, rows)| json_lines(shard, rows)).collect(),
+        false => shards::in_parallel(shards, describe_shard).concat() + &summary(&working, &failing),
+    };
     output::write_result(&[text.as_bytes()])?;
-    if is_healthy { Ok(()) } else { Err(Failure::silent(FAILED)) }
+    if failing.is_empty() && !has_conflict { Ok(()) } else { Err(Failure::silent(FAILED)) }
+}
+
+fn describe_shard((shard, rows): (Shard, Vec<Row>)) -> String {
+    if shard.is_whole() {
+        return describe_cluster(rows, shard.access);
+    }
+    let text = match rows.is_empty() {
+        true => "no server's address is known: name one with `pontoon meet`\n".to_string(),
+        false => describe_cluster(rows, shard.access.clone()),
+    };
+    format!("shard {}, slots {}\n{text}\n", shard.id(), shard.slots)
+}
+
+/// Returns the last lines about several shards.
+fn summary(working: &[Shard], failing: &[Shard]) -> String {
+    let count = working.len() + failing.len();
+    if count == 1 {
+        return String::new();
+    }
+    let mut text = diagnosis::describe_problems(&differences::find(working));
+    for shard in failing {
+        text +=
+            &format!("shard {} has no majority: requests for the slots {} fail\n", shard.id(), shard.slots);
+    }
+    text + &format!("{} of {count} shards work\n", working.len())
 }
 
 /// Returns a table of these servers and all other members, the doctor's findings, and a sentence
@@ -104,9 +141,11 @@ pub fn conflict(rows: &[Row]) -> Option<String> {
     let pairs =
         infos.iter().enumerate().flat_map(|(at, one)| infos[at + 1..].iter().map(move |two| (one, two)));
     let are_apart = |one: &Info, two: &Info| {
-        (&one.cluster_name, &one.founders) != (&two.cluster_name, &two.founders)
+        let in_one_shard = one.slots.shard() == two.slots.shard();
+        one.cluster_name != two.cluster_name
             || matches!((&one.cluster_id, &two.cluster_id), (Some(one), Some(two)) if one != two)
-            || one.node_id == two.node_id && one.folder_id != two.folder_id
+            || in_one_shard && one.founders != two.founders
+            || in_one_shard && one.node_id == two.node_id && one.folder_id != two.folder_id
     };
     let ((one, _), (two, _)) = pairs.into_iter().find(|((_, one), (_, two))| are_apart(one, two))?;
     Some(format!(
@@ -180,14 +219,12 @@ fn line(widths: &[usize], cells: &[String]) -> String {
     format!("{}\n", padded.collect::<Vec<_>>().join("  ").trim_end())
 }
 
-fn json_lines(rows: &[Row]) -> String {
-    let line = |(server, info): &Row| match info {
-        Ok(info) => format!("{}\n", json!({ "server": server, "reachable": true, "raft": info })),
-        Err(error) => {
-            format!("{}\n", json!({ "server": server, "reachable": false, "error": error.to_string() }))
-        }
+fn json_lines(shard: &Shard, rows: &[Row]) -> String {
+    let object = |(server, info): &Row| match info {
+        Ok(info) => json!({ "server": server, "reachable": true, "raft": info }),
+        Err(error) => json!({ "server": server, "reachable": false, "error": error.to_string() }),
     };
-    rows.iter().map(line).collect()
+    rows.iter().map(|row| diagnosis::json_line(shard, object(row))).collect()
 }
 
 #[cfg(test)]
@@ -201,6 +238,7 @@ mod tests {
             cluster_name: "orders".to_string(),
             cluster_id: Some("0123456789abcdef".to_string()),
             founders: "1,2,3".to_string(),
+            slots: Default::default(),
             node_id,
             folder_id: format!("f{node_id}"),
             role: role.to_string(),
@@ -265,11 +303,14 @@ cluster id 0123456789abcdef, feature level 1
         }
         let alias = [row("a:1", one.clone()), row("localhost:1", one), row("b:1", info(2, "follower", 2))];
         assert_eq!(conflict(&alias), None);
+        let upper =
+            Info { slots: "8192-16383".parse().unwrap(), founders: "4".to_string(), ..info(4, "leader", 3) };
+        assert_eq!(conflict(&[row("a:1", info(1, "leader", 2)), row("b:1", upper)]), None);
     }
 
     #[test]
     fn json_has_an_object_for_each_server() {
-        let text = json_lines(&rows());
+        let text = json_lines(&Shard::whole(Vec::new(), Access::default()), &rows());
         let lines: Vec<serde_json::Value> =
             text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
         assert_eq!(lines[1]["raft"]["leader"], 1);

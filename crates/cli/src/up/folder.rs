@@ -13,11 +13,13 @@ use std::{
     collections::BTreeSet,
     fs::{self, File, TryLockError},
     io::{self, Write},
+    iter,
     os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
 };
 
 use pontoon_cli_support::login::random_hex;
+use pontoon_resp::cluster::{ShardId, Slot};
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, thiserror::Error)]
@@ -32,6 +34,11 @@ pub enum FolderError {
         dir.display()
     )]
     TooFew { dir: PathBuf, found: u16 },
+    #[error(
+        "{} belongs to a cluster of {found} shards, which can't merge: use --shards {found} or more, or choose another --dir",
+        dir.display()
+    )]
+    TooFewShards { dir: PathBuf, found: usize },
     /// No server has its data any more. If only some had lost theirs, they would join the others
     /// again.
     #[error(
@@ -80,6 +87,52 @@ struct Cluster {
     started: BTreeSet<u64>,
     /// Servers that joined the cluster later, or again after they had lost their data.
     joined: BTreeSet<u64>,
+    /// The shard of each server, from server 1 on. Empty until there are several shards.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    shards: Vec<u16>,
+    /// Shards that aren't split off yet.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    planned: BTreeSet<u16>,
+}
+
+impl Cluster {
+    fn shard_names(&self) -> BTreeSet<u16> {
+        self.shards.iter().copied().chain([0]).collect()
+    }
+
+    /// Adds servers until each of `count` shards has `size`. Existing servers keep their numbers.
+    fn grow(&mut self, size: u16, count: usize) {
+        let old = self.shard_names();
+        let new = boundaries(&old, count);
+        if count > 1 {
+            self.shards.resize(self.shards.len().max(self.size.into()), 0);
+            self.shards.extend(old.iter().flat_map(|shard| iter::repeat_n(shard, (size - self.size).into())));
+            self.shards.extend(new.iter().flat_map(|shard| iter::repeat_n(shard, size.into())));
+        }
+        self.planned.extend(new);
+        self.size = size;
+    }
+}
+
+/// Returns the first slots of new shards, so that there are `count`, as even as the old ones allow.
+fn boundaries(old: &BTreeSet<u16>, count: usize) -> Vec<u16> {
+    let ends = old.iter().skip(1).chain([&Slot::COUNT]);
+    // The first slot and the width of each old shard, and the number of its parts.
+    let mut ranges: Vec<_> =
+        old.iter().zip(ends).map(|(first, end)| (*first, u32::from(end - first), 1)).collect();
+    for _ in old.len()..count {
+        let widest =
+            ranges.iter_mut().max_by_key(|(_, width, parts)| width / parts).expect("there is a shard 0");
+        widest.2 += 1;
+    }
+    let cuts = |(first, width, parts): (u16, u32, u32)| {
+        (1..parts).map(move |part| first + (width * part / parts) as u16)
+    };
+    ranges.into_iter().flat_map(cuts).collect()
+}
+
+fn shard_id(first: u16) -> ShardId {
+    ShardId(Slot::new(first).unwrap_or(Slot::LAST))
 }
 
 /// The way in which a server becomes a member.
@@ -89,12 +142,21 @@ pub enum Entrance {
     Founder { founders: u16 },
     /// The server asks the others for a place in their cluster.
     Joins,
+    /// The server joins one of several shards, or waits for the split that creates it.
+    JoinsShard(ShardId),
+}
+
+/// The split that creates a shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Split {
+    pub parent: ShardId,
+    pub child: ShardId,
 }
 
 impl Folder {
-    /// Opens the folder of a cluster, or creates it. `size` can be higher than before, which adds
-    /// servers to the cluster, but not lower.
-    pub fn open(dir: &Path, size: u16) -> Result<Folder, FolderError> {
+    /// Opens the folder of a cluster, or creates it. `size` and `shards` can be higher than before,
+    /// which adds servers to the cluster, but not lower.
+    pub fn open(dir: &Path, size: u16, shards: u16) -> Result<Folder, FolderError> {
         fs::create_dir_all(dir).map_err(io("create", dir))?;
         // Locked before any file is created, in case two processes create the same cluster.
         let lock = File::open(dir).map_err(io("open", dir))?;
@@ -111,8 +173,12 @@ impl Folder {
         if size < cluster.size {
             return Err(FolderError::TooFew { dir: dir.to_path_buf(), found: cluster.size });
         }
-        if size > cluster.size {
-            cluster.size = size;
+        let found = cluster.shard_names().len();
+        if usize::from(shards) < found {
+            return Err(FolderError::TooFewShards { dir: dir.to_path_buf(), found });
+        }
+        if size > cluster.size || usize::from(shards) > found {
+            cluster.grow(size, shards.into());
             save(dir, &cluster)?;
         }
         let folder = Folder { dir: dir.to_path_buf(), cluster, _lock: lock };
@@ -137,9 +203,37 @@ impl Folder {
             save(&self.dir, &self.cluster)?;
         }
         Ok(match self.cluster.joined.contains(&node) {
-            true => Entrance::Joins,
+            true if self.cluster.shards.is_empty() => Entrance::Joins,
+            true => Entrance::JoinsShard(self.shard_of(node)),
             false => Entrance::Founder { founders },
         })
+    }
+
+    pub fn shard_of(&self, node: u64) -> ShardId {
+        self.cluster.shards.get(node as usize - 1).copied().map(shard_id).unwrap_or_default()
+    }
+
+    /// The shard to split off next, and the one that has its slots now.
+    pub fn next_split(&self) -> Option<Split> {
+        let Cluster { planned, .. } = &self.cluster;
+        let child = *planned.last()?;
+        let parent = self
+            .cluster
+            .shard_names()
+            .into_iter()
+            .rfind(|shard| *shard < child && !planned.contains(shard))?;
+        Some(Split { parent: shard_id(parent), child: shard_id(child) })
+    }
+
+    /// Whether the server must not start yet, because other shards are split off before its own.
+    pub fn is_early(&self, node: u64) -> bool {
+        let shard = self.shard_of(node).0.number();
+        self.cluster.planned.contains(&shard) && self.cluster.planned.last() != Some(&shard)
+    }
+
+    pub fn mark_split(&mut self, child: ShardId) -> Result<(), FolderError> {
+        self.cluster.planned.remove(&child.0.number());
+        save(&self.dir, &self.cluster)
     }
 
     fn has_data(&self, node: u64) -> bool {
@@ -161,8 +255,11 @@ impl Folder {
 fn create(dir: &Path, size: u16) -> Result<(), FolderError> {
     write(&secret_path(dir), &random_hex::<32>())?;
     let cluster_name = format!("local-{}", random_hex::<4>());
-    let (started, joined) = Default::default();
-    save(dir, &Cluster { format: FORMAT, size, founders: size, cluster_name, started, joined })
+    let (started, joined, shards, planned) = Default::default();
+    save(
+        dir,
+        &Cluster { format: FORMAT, size, founders: size, cluster_name, started, joined, shards, planned },
+    )
 }
 
 /// Replaces `cluster.toml` atomically.
@@ -217,17 +314,17 @@ mod tests {
     #[test]
     fn a_folder_keeps_its_name_and_secret() {
         let dir = tempfile::tempdir().unwrap();
-        let first = Folder::open(dir.path(), 3).unwrap();
+        let first = Folder::open(dir.path(), 3, 1).unwrap();
         let (id, secret) = (first.cluster_name().to_string(), fs::read(first.secret_file()).unwrap());
         drop(first);
-        let second = Folder::open(dir.path(), 3).unwrap();
+        let second = Folder::open(dir.path(), 3, 1).unwrap();
         assert_eq!((second.cluster_name(), fs::read(second.secret_file()).unwrap()), (id.as_str(), secret));
     }
 
     #[test]
     fn only_the_owner_can_read_the_secret() {
         let dir = tempfile::tempdir().unwrap();
-        let folder = Folder::open(dir.path(), 3).unwrap();
+        let folder = Folder::open(dir.path(), 3, 1).unwrap();
         let mode = fs::metadata(folder.secret_file()).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
     }
@@ -235,16 +332,16 @@ mod tests {
     #[test]
     fn the_error_for_too_few_servers_names_the_number() {
         let dir = tempfile::tempdir().unwrap();
-        drop(Folder::open(dir.path(), 3).unwrap());
-        let error = Folder::open(dir.path(), 2).unwrap_err().to_string();
+        drop(Folder::open(dir.path(), 3, 1).unwrap());
+        let error = Folder::open(dir.path(), 2, 1).unwrap_err().to_string();
         assert!(error.contains("use --size 3 or more"), "{error}");
     }
 
     #[test]
     fn a_folder_has_one_user_at_a_time() {
         let dir = tempfile::tempdir().unwrap();
-        let _first = Folder::open(dir.path(), 3).unwrap();
-        assert!(matches!(Folder::open(dir.path(), 3), Err(FolderError::InUse { .. })));
+        let _first = Folder::open(dir.path(), 3, 1).unwrap();
+        assert!(matches!(Folder::open(dir.path(), 3, 1), Err(FolderError::InUse { .. })));
     }
 
     #[test]
@@ -252,20 +349,20 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let lock = File::open(dir.path()).unwrap();
         lock.try_lock().unwrap();
-        assert!(matches!(Folder::open(dir.path(), 3), Err(FolderError::InUse { .. })));
+        assert!(matches!(Folder::open(dir.path(), 3, 1), Err(FolderError::InUse { .. })));
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "no file is created without the lock");
     }
 
     #[test]
     fn a_folder_of_another_version_is_not_called_damaged() {
         let dir = tempfile::tempdir().unwrap();
-        drop(Folder::open(dir.path(), 3).unwrap());
+        drop(Folder::open(dir.path(), 3, 1).unwrap());
         for (text, program) in [
             ("format = 6\nsize = 3\nregion = 'here'\n", "a newer version"),
             ("size = 3\n", "an older version"),
         ] {
             fs::write(dir.path().join("cluster.toml"), text).unwrap();
-            let error = Folder::open(dir.path(), 3).unwrap_err().to_string();
+            let error = Folder::open(dir.path(), 3, 1).unwrap_err().to_string();
             assert!(error.contains(&format!("cluster.toml was written by {program}")), "{error}");
         }
     }
@@ -279,7 +376,7 @@ mod tests {
             fs::create_dir(&data).unwrap();
             fs::write(data.join("identity"), "").unwrap();
         };
-        let mut folder = Folder::open(dir.path(), 3).unwrap();
+        let mut folder = Folder::open(dir.path(), 3, 1).unwrap();
         assert_eq!(folder.entrance(3).unwrap(), founder, "a first start needs no data");
         (1..=3).for_each(create_data);
         (1..=3).for_each(|node| folder.mark_started(node).unwrap());
@@ -287,30 +384,57 @@ mod tests {
         assert_eq!([2, 3].map(|node| folder.entrance(node).unwrap()), [founder, Entrance::Joins]);
         create_data(3);
         drop(folder);
-        let mut folder = Folder::open(dir.path(), 3).unwrap();
+        let mut folder = Folder::open(dir.path(), 3, 1).unwrap();
         assert_eq!(folder.entrance(3).unwrap(), Entrance::Joins, "it has another id now");
         drop(folder);
         (1..=3).for_each(|node| fs::remove_dir_all(dir.path().join(format!("server-{node}"))).unwrap());
-        assert!(matches!(Folder::open(dir.path(), 3), Err(FolderError::LostData { .. })), "nobody to join");
+        assert!(
+            matches!(Folder::open(dir.path(), 3, 1), Err(FolderError::LostData { .. })),
+            "nobody to join"
+        );
     }
 
     #[test]
     fn more_servers_join_the_first_ones() {
         let dir = tempfile::tempdir().unwrap();
-        drop(Folder::open(dir.path(), 3).unwrap());
-        let mut folder = Folder::open(dir.path(), 5).unwrap();
+        drop(Folder::open(dir.path(), 3, 1).unwrap());
+        let mut folder = Folder::open(dir.path(), 5, 1).unwrap();
         assert_eq!(folder.entrance(3).unwrap(), Entrance::Founder { founders: 3 });
         assert_eq!(folder.entrance(4).unwrap(), Entrance::Joins);
         drop(folder);
-        assert!(matches!(Folder::open(dir.path(), 3), Err(FolderError::TooFew { found: 5, .. })));
+        assert!(matches!(Folder::open(dir.path(), 3, 1), Err(FolderError::TooFew { found: 5, .. })));
+    }
+
+    #[test]
+    fn shards_are_as_even_as_the_earlier_ones_allow() {
+        assert_eq!(boundaries(&[0].into(), 4), [4096, 8192, 12288]);
+        assert_eq!(boundaries(&[0].into(), 3), [5461, 10922]);
+        assert_eq!(boundaries(&[0, 4096].into(), 4), [8192, 12288]);
+    }
+
+    #[test]
+    fn servers_keep_their_shards_when_the_cluster_grows() {
+        let dir = tempfile::tempdir().unwrap();
+        drop(Folder::open(dir.path(), 1, 2).unwrap());
+        let mut folder = Folder::open(dir.path(), 2, 3).unwrap();
+        assert_eq!(
+            [1, 2, 3, 4, 5, 6].map(|node| folder.shard_of(node).0.number()),
+            [0, 8192, 0, 8192, 12288, 12288]
+        );
+        assert_eq!(folder.next_split(), Some(Split { parent: shard_id(0), child: shard_id(12288) }));
+        assert_eq!([1, 2, 5].map(|node| folder.is_early(node)), [false, true, false]);
+        folder.mark_split(shard_id(12288)).unwrap();
+        assert!(!folder.is_early(2));
+        drop(folder);
+        assert!(matches!(Folder::open(dir.path(), 2, 2), Err(FolderError::TooFewShards { found: 3, .. })));
     }
 
     #[test]
     fn a_damaged_cluster_file_is_named() {
         let dir = tempfile::tempdir().unwrap();
-        drop(Folder::open(dir.path(), 3).unwrap());
+        drop(Folder::open(dir.path(), 3, 1).unwrap());
         fs::write(dir.path().join("cluster.toml"), "size = ").unwrap();
-        let error = Folder::open(dir.path(), 3).unwrap_err().to_string();
+        let error = Folder::open(dir.path(), 3, 1).unwrap_err().to_string();
         assert!(error.contains("cluster.toml is damaged"), "{error}");
     }
 }

@@ -11,6 +11,7 @@ use std::{
 
 use clap::Parser;
 use pontoon_cli_support::args::SERVERS_DEFAULT;
+use pontoon_resp::cluster::ShardId;
 use pontoon_server::Settings;
 
 use super::folder::Entrance;
@@ -20,7 +21,9 @@ use crate::args::{self, Cli, UpArgs};
 /// likewise an admin port.
 #[derive(Debug)]
 pub struct Plan {
+    /// Number of all servers, and of those of each shard.
     size: u16,
+    shard_size: u16,
     port: u16,
     peer_port: u16,
     /// `None`: the servers have no admin ports.
@@ -37,10 +40,12 @@ impl Plan {
     /// user.
     pub fn new(args: &UpArgs) -> Result<Plan, String> {
         let peer_port = args.peer_port.map_or(u32::from(args.port) + 1000, u32::from);
+        let size = args.size * args.shards;
         let mut plan = Plan {
-            size: args.size,
-            port: first_port(args.port.into(), args.size, "--port")?,
-            peer_port: first_port(peer_port, args.size, "--peer-port")?,
+            size,
+            shard_size: args.size,
+            port: first_port(args.port.into(), size, "--port")?,
+            peer_port: first_port(peer_port, size, "--peer-port")?,
             admin_port: None,
             dir: args.dir.clone(),
             password: args.password.password(),
@@ -99,8 +104,13 @@ impl Plan {
         1..=u64::from(self.size)
     }
 
+    /// The majority of a shard.
     pub fn majority(&self) -> usize {
-        usize::from(self.size) / 2 + 1
+        usize::from(self.shard_size) / 2 + 1
+    }
+
+    pub fn shards(&self) -> usize {
+        usize::from(self.size / self.shard_size)
     }
 
     pub fn port(&self, node: u64) -> u16 {
@@ -117,7 +127,9 @@ impl Plan {
 
     /// Returns the options that client commands such as `pontoon get` need for this cluster.
     pub fn client_options(&self) -> String {
-        let servers = self.ids().map(|node| self.address(node)).collect::<Vec<_>>().join(",");
+        // The first servers tell the addresses of other shards.
+        let first = self.ids().take(self.shard_size.into());
+        let servers = first.map(|node| self.address(node)).collect::<Vec<_>>().join(",");
         if servers == SERVERS_DEFAULT { String::new() } else { format!(" --servers {servers}") }
     }
 
@@ -150,10 +162,14 @@ impl Plan {
                     ("--cluster-name", cluster_name.into()),
                 ]);
             }
-            Entrance::Joins => {
+            Entrance::Joins | Entrance::JoinsShard(_) => {
                 let others: Vec<String> = self.ids().filter(|other| *other != node).map(peer).collect();
                 settings.push(("--join", others.join(",").into()));
             }
+        }
+        if let Entrance::JoinsShard(shard) = entrance {
+            settings.push(("--shard", shard.to_string().into()));
+            args.extend((shard != ShardId::default()).then(|| "--for-split".into()));
         }
         args.extend(settings.into_iter().flat_map(|(flag, value)| [flag.into(), value]));
         args.extend(self.serve_options.iter().cloned());

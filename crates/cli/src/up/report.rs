@@ -13,6 +13,7 @@ use pontoon_cli_support::{
 };
 
 use super::{
+    folder::Folder,
     plan::Plan,
     supervisor::{Event, Supervisor},
 };
@@ -33,27 +34,76 @@ pub struct Report<'a> {
     returning: BTreeSet<u64>,
     /// Whether the cluster has been ready: it had a leader, and every running server replied.
     ready: bool,
-    /// The last printed leader and term.
-    leader: Option<(u64, u64)>,
-    leader_seen: Instant,
-    leaderless_printed: bool,
+    shards: Vec<Shard>,
     started: Instant,
     waiting_printed: bool,
     /// The last log line of a server that refused to start.
     refusal: Option<String>,
 }
 
+/// The number of a server in `pontoon up`, and its term.
+type Leader = (u64, u64);
+
+/// The servers of a shard, and the news about its leader that were last printed.
+#[derive(Debug)]
+struct Shard {
+    /// `shard 8192: `, or nothing for the only one.
+    prefix: String,
+    servers: Vec<u64>,
+    leader: Option<Leader>,
+    leader_seen: Instant,
+    leaderless_printed: bool,
+}
+
+impl Shard {
+    fn find_leader(&mut self, now: Instant, infos: &BTreeMap<u64, Info>) -> Option<Leader> {
+        let own = || infos.iter().filter(|(node, _)| self.servers.contains(node));
+        // A server that joined got its id from the cluster. This id can differ from its number in
+        // `pontoon up`.
+        let leader = info::leader(own().map(|(_, info)| info))?;
+        let (node, _) = own().find(|(_, info)| info.node_id == leader.node_id)?;
+        self.leader_seen = now;
+        Some((*node, leader.term))
+    }
+
+    fn print_leader(&mut self, now: Instant, leader: Option<Leader>) {
+        let prefix = &self.prefix;
+        match leader {
+            Some((node, term)) if self.leader != leader => {
+                let again = if self.leader.is_some_and(|(before, _)| before == node) { " again" } else { "" };
+                output::print_line(format_args!("{prefix}server {node} leads{again} (term {term})"));
+                self.leader = leader;
+                self.leaderless_printed = false;
+            }
+            None if !self.leaderless_printed && now.duration_since(self.leader_seen) > LEADERLESS_MAX => {
+                output::print_line(format_args!(
+                    "{prefix}no leader: requests fail until a majority of the servers runs"
+                ));
+                self.leader = None;
+                self.leaderless_printed = true;
+            }
+            _ => {}
+        }
+    }
+}
+
 impl<'a> Report<'a> {
-    pub fn new(plan: &'a Plan, proxy: SocketAddr, now: Instant) -> Report<'a> {
+    pub fn new(plan: &'a Plan, folder: &Folder, proxy: SocketAddr, now: Instant) -> Report<'a> {
+        let names: BTreeSet<_> = plan.ids().map(|node| folder.shard_of(node)).collect();
+        let shard = |name| Shard {
+            prefix: if plan.shards() > 1 { format!("shard {name}: ") } else { String::new() },
+            servers: plan.ids().filter(|node| folder.shard_of(*node) == name).collect(),
+            leader: None,
+            leader_seen: now,
+            leaderless_printed: false,
+        };
         Report {
             plan,
             proxy,
             infos: BTreeMap::new(),
             returning: BTreeSet::new(),
             ready: false,
-            leader: None,
-            leader_seen: now,
-            leaderless_printed: false,
+            shards: names.into_iter().map(shard).collect(),
             started: now,
             waiting_printed: false,
             refusal: None,
@@ -100,50 +150,46 @@ impl<'a> Report<'a> {
     }
 
     pub fn print_changes(&mut self, now: Instant, supervisor: &Supervisor) {
-        // A server that joined got its id from the cluster. This id can differ from its number in
-        // `pontoon up`.
-        let leader = info::leader(self.infos.values()).and_then(|leader| {
-            let server = self.infos.iter().find(|(_, info)| info.node_id == leader.node_id);
-            server.map(|(node, _)| (*node, leader.term))
-        });
-        if leader.is_some() {
-            self.leader_seen = now;
-        }
+        let leaders: Vec<_> =
+            self.shards.iter_mut().map(|shard| shard.find_leader(now, &self.infos)).collect();
         if self.ready {
-            self.print_leader(now, leader);
+            self.shards.iter_mut().zip(leaders).for_each(|(shard, leader)| shard.print_leader(now, leader));
             self.print_returned();
         } else {
-            self.print_ready(now, supervisor, leader);
+            self.print_ready(now, supervisor, leaders.into_iter().collect());
         }
     }
 
     /// Returns an error message once the cluster can't work any more: all servers have ended, or
-    /// too many ended before the cluster was ready.
+    /// too many of a shard ended before the cluster was ready.
     pub fn failure(&self, supervisor: &Supervisor) -> Option<String> {
-        let alive = self.plan.ids().filter(|node| supervisor.is_alive(*node)).count();
+        let alive = |shard: &Shard| shard.servers.iter().filter(|node| supervisor.is_alive(**node)).count();
         let reason = self.refusal.as_deref().unwrap_or("see their logs");
-        match (self.ready, alive) {
-            (true, 0) => Some(format!("all servers have ended: {reason}")),
-            (false, alive) if alive < self.plan.majority() => {
+        match self.ready {
+            true if self.shards.iter().all(|shard| alive(shard) == 0) => {
+                Some(format!("all servers have ended: {reason}"))
+            }
+            false if self.shards.iter().any(|shard| alive(shard) < self.plan.majority()) => {
                 Some(format!("the cluster didn't start: {reason}"))
             }
             _ => None,
         }
     }
 
-    fn print_ready(&mut self, now: Instant, supervisor: &Supervisor, leader: Option<(u64, u64)>) {
+    /// `leaders` has the leader of each shard. `None`: a shard has none.
+    fn print_ready(&mut self, now: Instant, supervisor: &Supervisor, leaders: Option<Vec<Leader>>) {
         let silent: Vec<String> = self
             .plan
             .ids()
             .filter(|node| supervisor.is_alive(*node) && !self.infos.contains_key(node))
             .map(|node| node.to_string())
             .collect();
-        match leader {
-            Some((node, term)) if silent.is_empty() => {
+        match leaders {
+            Some(leaders) if silent.is_empty() => {
                 self.ready = true;
-                self.leader = leader;
+                self.shards.iter_mut().zip(&leaders).for_each(|(shard, leader)| shard.leader = Some(*leader));
                 self.returning.clear();
-                output::print_line(self.welcome(node, term, supervisor));
+                output::print_line(self.welcome(leaders[0], supervisor));
             }
             _ if now.duration_since(self.started) > START_MAX && !self.waiting_printed => {
                 self.waiting_printed = true;
@@ -155,23 +201,6 @@ impl<'a> Report<'a> {
                     "still waiting for {missing}; logs: {}",
                     self.plan.dir.join("server-*.log").display()
                 ));
-            }
-            _ => {}
-        }
-    }
-
-    fn print_leader(&mut self, now: Instant, leader: Option<(u64, u64)>) {
-        match leader {
-            Some((node, term)) if self.leader != leader => {
-                let again = if self.leader.is_some_and(|(before, _)| before == node) { " again" } else { "" };
-                output::print_line(format_args!("server {node} leads{again} (term {term})"));
-                self.leader = leader;
-                self.leaderless_printed = false;
-            }
-            None if !self.leaderless_printed && now.duration_since(self.leader_seen) > LEADERLESS_MAX => {
-                output::print_line("no leader: requests fail until a majority of the servers runs");
-                self.leader = None;
-                self.leaderless_printed = true;
             }
             _ => {}
         }
@@ -189,12 +218,16 @@ impl<'a> Report<'a> {
         });
     }
 
-    fn welcome(&self, leader: u64, term: u64, supervisor: &Supervisor) -> String {
+    fn welcome(&self, (leader, term): Leader, supervisor: &Supervisor) -> String {
         let program = env::args().next().unwrap_or_else(|| "pontoon".to_string());
         let options = self.plan.client_options();
         let (proxy, port, auth) =
             (self.proxy, self.proxy.port(), if self.plan.password.is_some() { " -a PASSWORD" } else { "" });
-        let servers: String = self.plan.ids().map(|node| self.server_line(node, supervisor)).collect();
+        let servers: String = self.shards.iter().map(|shard| self.shard_lines(shard, supervisor)).collect();
+        let state = match self.shards.len() {
+            1 => format!("server {leader} leads (term {term})"),
+            count => format!("{count} shards have leaders"),
+        };
         // The page should stay alive when the user kills the leader.
         let follower = self.plan.ids().find(|node| *node != leader).unwrap_or(leader);
         let console =
@@ -202,7 +235,7 @@ impl<'a> Report<'a> {
         let console = console.unwrap_or_default();
         let leader_pid = supervisor.pid(leader).map_or("PID".to_string(), |pid| pid.to_string());
         format!(
-            "ready: server {leader} leads (term {term})\n\n  \
+            "ready: {state}\n\n  \
                proxy     {proxy}  for applications: it survives the failure of any server\n{console}{servers}\n\
              Try this in another terminal:\n  \
                redis-cli -p {port}{auth} set greeting hello\n  \
@@ -212,6 +245,15 @@ impl<'a> Report<'a> {
              Ctrl-C stops all servers. Their data stays in {}.\n",
             self.plan.dir.display()
         )
+    }
+
+    fn shard_lines(&self, shard: &Shard, supervisor: &Supervisor) -> String {
+        let leader = shard.leader.filter(|_| self.shards.len() > 1);
+        let heading = leader.map(|(node, _)| format!("  {}server {node} leads\n", shard.prefix));
+        heading
+            .into_iter()
+            .chain(shard.servers.iter().map(|node| self.server_line(*node, supervisor)))
+            .collect()
     }
 
     fn server_line(&self, node: u64, supervisor: &Supervisor) -> String {

@@ -36,7 +36,7 @@ const LOG_TAIL_BYTES: u64 = 4096;
 const LOG_BYTES_MAX: u64 = 64 << 20;
 
 /// Environment variables that servers don't inherit, because `pontoon up` decides these settings.
-const ENVIRONMENT_OF_FLAGS: [&str; 13] = [
+const ENVIRONMENT_OF_FLAGS: [&str; 15] = [
     "PONTOON_CONFIG",
     "PONTOON_ID",
     "PONTOON_DATA",
@@ -46,6 +46,8 @@ const ENVIRONMENT_OF_FLAGS: [&str; 13] = [
     "PONTOON_CLUSTER",
     "PONTOON_CLUSTER_NAME",
     "PONTOON_JOIN",
+    "PONTOON_SHARD",
+    "PONTOON_FOR_SPLIT",
     "PONTOON_PEERS",
     "PONTOON_PASSWORD_FILE",
     "PONTOON_SECRET",
@@ -99,6 +101,8 @@ struct Member {
 
 #[derive(Debug)]
 enum State {
+    /// The server starts when its shard's split is the next one.
+    Early,
     /// The handle keeps the server's stdin open. If `pontoon up` dies, stdin ends, and the server
     /// stops.
     Running(Child),
@@ -120,18 +124,28 @@ impl Supervisor {
         let executable = env::current_exe().map_err(|error| SpawnError { node: 1, error })?;
         let mut supervisor = Supervisor { members: BTreeMap::new(), executable, restart };
         for node in plan.ids() {
-            let mut member = Member {
+            let member = Member {
                 args: serve_args(node, plan, folder).map_err(|error| SpawnError { node, error })?,
                 password: plan.password.clone(),
                 log: plan.log(node),
-                state: State::Dead,
+                state: State::Early,
                 replied: false,
                 failed_starts: 0,
             };
-            member.spawn(&supervisor.executable).map_err(|error| SpawnError { node, error })?;
             supervisor.members.insert(node, member);
         }
+        supervisor.start_due(folder)?;
         Ok(supervisor)
+    }
+
+    /// Starts the servers that have never run, and that aren't early.
+    pub fn start_due(&mut self, folder: &Folder) -> Result<(), SpawnError> {
+        for (&node, member) in &mut self.members {
+            if matches!(member.state, State::Early) && !folder.is_early(node) {
+                member.spawn(&self.executable).map_err(|error| SpawnError { node, error })?;
+            }
+        }
+        Ok(())
     }
 
     /// Restarts dead servers, and returns the events since the last call. If the cluster
@@ -162,7 +176,7 @@ impl Supervisor {
                         }
                     }
                 }
-                State::Pausing { .. } | State::Dead => {}
+                State::Early | State::Pausing { .. } | State::Dead => {}
             }
         }
         events
@@ -188,7 +202,7 @@ impl Supervisor {
     pub fn pid(&self, node: u64) -> Option<u32> {
         match &self.members.get(&node)?.state {
             State::Running(child) => Some(child.id()),
-            State::Pausing { .. } | State::Dead => None,
+            State::Early | State::Pausing { .. } | State::Dead => None,
         }
     }
 

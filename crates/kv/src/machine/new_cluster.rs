@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use pontoon_resp::cluster::SlotRange;
 
 use super::{Machine, entry_applier::unreadable};
 use crate::{
-    Applied, ClusterId, ConfState, Entry, MemStore, Members, NodeId, Proposal, Proposals, Reader, Store,
-    StoreError,
+    Applied, ClusterId, ClusterRecord, ConfState, Entry, MemStore, Members, NodeId, Proposal, Proposals,
+    Reader, Store, StoreError,
     codec::Encoding,
-    data::{overlay::Overlay, reaper, subscriptions::SubscribingServers},
+    data::{overlay::Overlay, reaper, slots, subscriptions::SubscribingServers},
     store::layout::{APPLIED_KEY, FORMER_MEMBERS, IMPORT, MEMBER, SETTING, SHARD, SLOTS, SPLIT, SYSTEM},
 };
 
@@ -47,6 +48,15 @@ impl<S: Store> Machine<S> {
         self.store.write(self.applied.index, batch)?;
         Ok(founder)
     }
+}
+
+/// Reads the cluster's id and the shard's slots from a state.
+///
+/// # Errors
+///
+/// The state can't be read.
+pub fn shard_of(state: &dyn Reader) -> Result<(Option<ClusterId>, SlotRange), StoreError> {
+    Ok((ClusterRecord::load(state)?.id, slots::load(state)?))
 }
 
 /// Computes Raft's membership and the members after these entries. The first entry must be the one

@@ -27,7 +27,7 @@ use super::{
     commands::{CommandReader, Translator, Words, payload_of},
     files::Shard,
     input::{Fault, FileInput},
-    values,
+    slots, values,
     writer::{OnFailure, shown},
 };
 use crate::reader::quoted;
@@ -83,12 +83,13 @@ pub(crate) struct Checked {
     pub(crate) losses: u64,
 }
 
-/// Checks the files, and prints each problem and warning.
+/// Checks the files, and prints each problem and warning. `is_sharded` concerns the target.
 pub(crate) fn run(
     shards: &[Shard],
     filter: &Filter,
     limits: &Limits,
     on_failure: OnFailure,
+    is_sharded: bool,
 ) -> Result<Checked, Failure> {
     let total = shards.iter().flatten().map(|path| path.metadata().map_or(0, |file| file.len())).sum();
     let progress = Progress::new("checking", Some(total), Unit::Bytes);
@@ -99,6 +100,7 @@ pub(crate) fn run(
         progress,
         checked,
         shards: shards.len(),
+        is_sharded,
         keys: HashSet::new(),
         libraries: Libraries::new(),
         fields: HashSet::new(),
@@ -135,6 +137,7 @@ struct Checker<'a> {
     progress: Progress,
     checked: Checked,
     shards: usize,
+    is_sharded: bool,
     /// Hashes of the keys so far.
     keys: HashSet<u64>,
     libraries: Libraries,
@@ -350,7 +353,8 @@ impl Checker<'_> {
         let (limits, on_failure, before) = (self.limits, self.checked.on_failure, self.checked.commands);
         let result = translator.translate(words, &mut |operation| {
             self.checked.commands += 1;
-            if let Some(problem) = fit::problem(&operation, limits, on_failure) {
+            let spans_slots = || self.is_sharded.then(|| slots::problem(&operation.words)).flatten();
+            if let Some(problem) = fit::problem(&operation, limits, on_failure).or_else(spans_slots) {
                 self.refuse(problem);
             } else if operation.words[0].eq_ignore_ascii_case(b"function") {
                 self.function(&operation.words);

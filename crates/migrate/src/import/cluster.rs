@@ -12,13 +12,17 @@ use pontoon_cli_support::{
     login::with_advice,
     remote::{
         access::Access,
-        connection::{Connection, ConnectionError, DEAD_AFTER, is_passing},
+        connection::{Connection, ConnectionError, DEAD_AFTER, Identity, is_passing},
         import::{Status, fields, text},
+        shards::{self, Shard},
     },
     terminal::failure::Failure,
 };
 use pontoon_kv::{Limits, Setting};
-use pontoon_resp::{ErrorCode, Reply};
+use pontoon_resp::{
+    ErrorCode, Reply,
+    cluster::{Slot, SlotRange},
+};
 
 /// Time limit for a reply. A server answers each request within seconds.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(40);
@@ -31,6 +35,8 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) struct Cluster {
     servers: Vec<String>,
     access: Access,
+    /// The slots of the shard that the servers belong to.
+    pub(crate) slots: SlotRange,
     connection: Option<Connection>,
     /// Time after which [`Cluster::pause`] gives up.
     pub(crate) patience: Duration,
@@ -38,6 +44,26 @@ pub(crate) struct Cluster {
     failing: Option<(Instant, Instant)>,
     /// The epoch of this importer's reservation, until its import begins.
     reservation: Option<u64>,
+}
+
+/// All shards of a cluster, and a connection to each.
+pub(crate) struct Shards {
+    all: Vec<Shard>,
+    pub(crate) clusters: Vec<Cluster>,
+}
+
+impl Shards {
+    /// Runs a step in one shard after the other, also if it fails in some.
+    pub(crate) fn each<T>(
+        &mut self,
+        step: impl FnMut(&mut Cluster) -> Result<T, Failure>,
+    ) -> Result<Vec<T>, Failure> {
+        shards::all_of(&self.all, self.clusters.iter_mut().map(step).collect())
+    }
+
+    pub(crate) fn release(&mut self) {
+        self.clusters.iter_mut().for_each(Cluster::release);
+    }
 }
 
 /// A request without a usable reply.
@@ -50,14 +76,56 @@ pub(crate) enum Setback {
 impl Cluster {
     pub(crate) fn new(args: &CallArgs) -> Result<Cluster, Failure> {
         let access = args.client.pinned_access()?;
-        Ok(Cluster {
-            servers: access.live_first(args.client.servers.clone()),
-            access,
+        Ok(Cluster::of(&Shard::whole(args.client.servers.clone(), access), args.timeout.0))
+    }
+
+    fn of(Shard { slots, servers, access }: &Shard, patience: Duration) -> Cluster {
+        Cluster {
+            servers: access.live_first(servers.clone()),
+            access: access.clone(),
+            slots: *slots,
             connection: None,
-            patience: args.timeout.0,
+            patience,
             failing: None,
             reservation: None,
-        })
+        }
+    }
+
+    /// Returns a connection to each shard. If `may_be_down` is set, a cluster that doesn't answer
+    /// counts as one shard.
+    pub(crate) fn into_shards(mut self, may_be_down: bool) -> Result<Shards, Failure> {
+        let slots = match self.briefly_if(may_be_down, &["PONTOON", "ID"]) {
+            Err(_) if may_be_down => SlotRange::ALL,
+            reply => Identity::from_reply(reply?).map_err(Failure::new)?.slots,
+        };
+        if slots == SlotRange::ALL {
+            return Ok(Shards {
+                all: vec![Shard::whole(self.servers.clone(), self.access.clone())],
+                clusters: vec![self],
+            });
+        }
+        let all = shards::find(&self.servers, &self.access, Instant::now() + self.patience)?;
+        if all.iter().any(|shard| shard.servers.is_empty()) {
+            return Err(Failure::new("the shards don't know each other's addresses: run `pontoon meet`"));
+        }
+        Ok(Shards { clusters: all.iter().map(|shard| Cluster::of(shard, self.patience)).collect(), all })
+    }
+
+    pub(crate) fn is_whole(&self) -> bool {
+        self.slots == SlotRange::ALL
+    }
+
+    pub(crate) fn owns(&self, key: &[u8]) -> bool {
+        self.is_whole() || self.slots.contains(Slot::of(key))
+    }
+
+    /// Like [`Cluster::call`]. If `is_brief` is set, gives up soon.
+    fn briefly_if(&mut self, is_brief: bool, words: &[&str]) -> Result<Reply, Failure> {
+        let patience = self.patience;
+        self.patience = if is_brief { DEAD_AFTER.min(patience) } else { patience };
+        let reply = self.call(words);
+        self.patience = patience;
+        reply
     }
 
     pub(crate) fn status(&mut self) -> Result<Option<Status>, Failure> {
@@ -136,11 +204,7 @@ impl Cluster {
 
     /// Returns the limits on keys and values. If `or_defaults` is set, the cluster needn't run.
     pub(crate) fn limits(&mut self, or_defaults: bool) -> Result<Limits, Failure> {
-        let patience = self.patience;
-        self.patience = if or_defaults { DEAD_AFTER.min(patience) } else { patience };
-        let reply = self.call(&["CONFIG", "GET", "*-bytes-max"]);
-        self.patience = patience;
-        let fields = match reply {
+        let fields = match self.briefly_if(or_defaults, &["CONFIG", "GET", "*-bytes-max"]) {
             Err(failure) if or_defaults => {
                 let _ = writeln!(io::stderr(), "checking against the default limits, because {failure}");
                 return Ok(Limits::default());

@@ -20,7 +20,7 @@ use pontoon_cli_support::{
 use pontoon_resp::{ErrorCode, Reply};
 
 use super::{
-    cluster::{Cluster, refusal},
+    cluster::{Cluster, Shards, refusal},
     commands::CommandReader,
     position::Position,
     spool::{Cursor, Spool, SpoolReader},
@@ -141,17 +141,26 @@ pub(crate) fn finish_now(cluster: &mut Cluster, epoch: u64) -> Result<(), Failur
     }
 }
 
-pub(crate) fn abort(cluster: &mut Cluster, spool: &Path) -> Result<(), Failure> {
-    let open = cluster.status()?.filter(Status::is_open).ok_or_else(none_open)?;
-    cluster.abort()?;
-    if cluster.status()?.is_some_and(|last| last.state == ImportState::Finished) {
-        return Err(Failure::new("the import has just finished, and its data stays"));
-    }
+pub(crate) fn abort(shards: &mut Shards, spool: &Path) -> Result<(), Failure> {
+    let aborted = shards.each(|cluster| {
+        let Some(open) = cluster.status()?.filter(Status::is_open) else { return Ok(None) };
+        cluster.abort()?;
+        if cluster.status()?.is_some_and(|last| last.state == ImportState::Finished) {
+            return Err(Failure::new("the import has just finished, and its data stays"));
+        }
+        Ok(Some(open))
+    })?;
+    let open = aborted.iter().flatten().next().ok_or_else(none_open)?;
     // A running importer has locked its spool, and removes it by itself.
     if let Some(Ok(spool)) = spool.is_dir().then(|| Spool::open(spool)) {
         spool.remove()?;
     }
-    print_line(format_args!("the import of {} is aborted, and the cluster is empty", open.source));
+    let emptied = if aborted.iter().all(Option::is_some) {
+        "the cluster is"
+    } else {
+        "the shards in which it was open are"
+    };
+    print_line(format_args!("the import of {} is aborted, and {emptied} empty", open.source));
     Ok(())
 }
 

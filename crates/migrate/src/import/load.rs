@@ -96,7 +96,9 @@ impl Loader<'_, '_> {
             self.begin_record()?;
             match rdb::read_record(input, version)? {
                 Record::Deadline(ms) => deadline_ms = Some(ms),
-                Record::Key { key, value_type } if self.filter.skips(database, &key) => {
+                Record::Key { key, value_type }
+                    if self.filter.skips(database, &key) || !self.writer.cluster.owns(&key) =>
+                {
                     deadline_ms = None;
                     rdb::read_value(input, value_type, version, &mut |_, _| Ok(()))?;
                 }

@@ -15,6 +15,7 @@ use super::{
     cluster::{Cluster, Setback, is_another, refusal},
     id::ImportId,
     position::Position,
+    slots,
 };
 use crate::reader::quoted;
 
@@ -144,8 +145,14 @@ impl<'c> Writer<'c> {
         self.position
     }
 
-    /// Adds the next operation of the current record.
+    /// Adds the next operation of the current record, unless it belongs to another shard.
     pub(crate) fn push(&mut self, operation: Operation) -> Result<(), Failure> {
+        let own = if self.cluster.is_whole() {
+            Some(operation)
+        } else {
+            slots::part_for(self.cluster.slots, operation)
+        };
+        let Some(operation) = own else { return Ok(()) };
         if self.repeated > 0 {
             self.repeated -= 1;
             return Ok(());

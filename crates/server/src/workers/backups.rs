@@ -4,13 +4,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use pontoon_kv::{GroupId, Index, Reader, SnapshotWriter};
+use pontoon_storage::backup::ShardOrigin;
 
 use super::{Fatal, snapshots::PinnedView};
 use crate::peer::SnapshotSource;
 
-/// Pins a view of the current state, and returns it with the index of its last log entry. Call this
-/// on a thread that may wait for a disk.
-pub type PinView = Arc<dyn Fn() -> Result<(Index, Box<dyn SnapshotSource + Send>), String> + Send + Sync>;
+/// Pins a view of the current state, and returns it with the index of its last log entry and its
+/// shard. Call this on a thread that may wait for a disk.
+pub type PinView = Arc<
+    dyn Fn() -> Result<(Index, Option<ShardOrigin>, Box<dyn SnapshotSource + Send>), String> + Send + Sync,
+>;
 
 /// Maximum number of simultaneous backups. Each backup has a view of the state, which keeps memory
 /// and files in use.
@@ -33,9 +36,15 @@ pub(crate) fn pin_for_backups<R: Reader + Send + 'static>(
         if Arc::strong_count(&places) > 1 + BACKUPS_MAX {
             return Err(format!("{BACKUPS_MAX} other backups are being made: try again later"));
         }
-        let snapshot = SnapshotWriter::new(view(), group).map_err(|error| error.to_string())?;
+        let view = view();
+        let shard = ShardOrigin::of(&view).map_err(|error| error.to_string())?;
+        let snapshot = SnapshotWriter::new(view, group).map_err(|error| error.to_string())?;
         let index = snapshot.header().applied.index;
-        Ok((index, Box::new(Backup { view: PinnedView { snapshot, fatal: fatal.clone() }, _place: place })))
+        Ok((
+            index,
+            shard,
+            Box::new(Backup { view: PinnedView { snapshot, fatal: fatal.clone() }, _place: place }),
+        ))
     })
 }
 

@@ -62,6 +62,8 @@ pub enum Error {
     Sink,
     #[error("the key \"{}\" in database {database} is damaged ({reason})", key.escape_ascii())]
     DamagedKey { database: Database, key: Bytes, reason: String },
+    #[error("the shards have different functions: `pontoon doctor` names them")]
+    FunctionsDiffer,
     #[error("the state can't be read: {0}")]
     State(Failure),
 }
@@ -75,14 +77,13 @@ impl<E: Into<Failure>> From<E> for Error {
     }
 }
 
-/// Writes the functions and all keys of a state, except those that had expired at its last log
-/// entry. Holds no whole value in memory.
+/// Writes the functions and all keys of the states of all shards, except those that had expired at
+/// their state's last log entry. Holds no whole value in memory.
 ///
 /// # Errors
 ///
 /// Any [`Error`](enum@Error).
-pub fn write(state: &dyn Reader, target: Target, sink: &mut dyn Sink) -> Result<(), Error> {
-    let context = ReadContext::default().on_view(state)?;
+pub fn write(states: &[&dyn Reader], target: Target, sink: &mut dyn Sink) -> Result<(), Error> {
     let mut checked = Checksummed { sink, checksum: CRC64.digest() };
     let mut out = Output::of_export(target, &mut checked);
     out.bytes.extend(match target {
@@ -93,13 +94,22 @@ pub fn write(state: &dyn Reader, target: Target, sink: &mut dyn Sink) -> Result<
     // A payload has the libraries in the same form as a file.
     let command = Command::parse(Database::FIRST, &["FUNCTION".into(), "DUMP".into()])?;
     let mut budget = Budget::new(u64::MAX, true);
-    match Call::on_view(&command, &context, &mut budget, state).run()? {
-        Reply::Bytes(payload) => out.bytes.extend_from_slice(&payload[..payload.len() - FOOTER_BYTES]),
-        reply => return Err(StoreError::Damaged(format!("the functions are {reply:?}")).into()),
-    }
-    let mut call = Call::on_view(&command, &context, &mut budget, state);
-    for database in Database::all() {
-        put_database(&mut call, &mut out, database)?;
+    let mut functions = None;
+    for &state in states {
+        let context = ReadContext::default().on_view(state)?;
+        match (Call::on_view(&command, &context, &mut budget, state).run()?, &functions) {
+            (Reply::Bytes(payload), None) => {
+                out.bytes.extend_from_slice(&payload[..payload.len() - FOOTER_BYTES]);
+                functions = Some(payload);
+            }
+            (Reply::Bytes(payload), Some(first)) if payload == first => {}
+            (Reply::Bytes(_), Some(_)) => return Err(Error::FunctionsDiffer),
+            (reply, _) => return Err(StoreError::Damaged(format!("the functions are {reply:?}")).into()),
+        }
+        let mut call = Call::on_view(&command, &context, &mut budget, state);
+        for database in Database::all() {
+            put_database(&mut call, &mut out, database)?;
+        }
     }
     out.bytes.push(END);
     out.flush()?;

@@ -4,7 +4,7 @@
 //! reads only a line of text, and an interrupted transfer never looks complete:
 //!
 //! ```text
-//! +BACKUP 1234 ...       the last log entry in the backup
+//! +BACKUP 1234 ...       the last log entry in the backup; then the slots, unless it has all
 //! $...                   bulk strings: the bytes of the file, in order
 //! +OK                    the file is complete; an error means that it isn't
 //! ```
@@ -21,7 +21,7 @@ use pontoon_connection::reply::refusal;
 use pontoon_kv::{Change, Index};
 use pontoon_replica::{Answer, Input};
 use pontoon_resp::{Protocol, Reply, encode};
-use pontoon_storage::backup::Header;
+use pontoon_storage::backup::{Header, ShardOrigin};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite},
     runtime::Handle,
@@ -55,16 +55,19 @@ pub(super) async fn send(
     {
         return write(socket, &error).await;
     }
-    let (index, mut blocks) = match begin(service).await {
+    let (index, shard, mut blocks) = match begin(service).await {
         Ok(pinned) => pinned,
         Err(reason) => return write(socket, &reply::error(reason)).await,
     };
-    let first = format!("BACKUP {index} follows as bulk strings, and OK at its end: use pontoon backup");
+    let slots = shard.map(|shard| format!(" {}", shard.slots)).unwrap_or_default();
+    let first =
+        format!("BACKUP {index}{slots} follows as bulk strings, and OK at its end: use pontoon backup");
     write(socket, &Reply::Status(first.into())).await?;
     let header = Header {
         cluster: service.settings.cluster.name.clone(),
         time_ms: UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64),
         program: env!("CARGO_PKG_VERSION").to_string(),
+        shard,
     };
     write(socket, &Reply::Bytes(header.to_bytes().into())).await?;
     let end = loop {
@@ -109,10 +112,12 @@ async fn catch_up(core: &CoreHandle) -> Result<(), Reply> {
 }
 
 /// Pins a view of the state, and starts to read it. On failure, returns the text of the reply.
-async fn begin(service: &Service) -> Result<(Index, Receiver<Block>), String> {
+async fn begin(service: &Service) -> Result<(Index, Option<ShardOrigin>, Receiver<Block>), String> {
     let (pin, runtime) = (service.pin_view.clone(), Handle::current());
     // Dropping the view may delete files, so only threads that may wait for a disk own the view.
-    let begun = spawn_blocking(move || pin().map(|(index, view)| (index, read_ahead(&runtime, view)))).await;
+    let begun =
+        spawn_blocking(move || pin().map(|(index, shard, view)| (index, shard, read_ahead(&runtime, view))))
+            .await;
     let begun = begun.unwrap_or_else(|error| Err(error.to_string()));
     begun.map_err(|reason| format!("ERR no backup: {reason}"))
 }

@@ -1,0 +1,98 @@
+//! `pontoon meet`: tells the shards each other's addresses, after a restore or a recovery.
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+use pontoon_cli_support::{
+    args::CallArgs,
+    remote::{
+        access::Access,
+        connection::Identity,
+        shards::{self, Shard},
+    },
+    terminal::{failure::Failure, output},
+};
+use pontoon_resp::cluster::{Shards, check_coverage};
+
+use super::cluster::Cluster;
+
+pub fn run(args: CallArgs) -> Result<(), Failure> {
+    let timeout = args.timeout.0;
+    let shards = gather(&args.client.servers, &args.client.access()?, timeout)?;
+    check_coverage(shards.iter().map(|shard| shard.slots)).map_err(|coverage| {
+        Failure::new(format_args!(
+            "nothing was done, because {coverage}: name a server of each shard in --servers, and restore all \
+             shards from the same backup"
+        ))
+    })?;
+    let mut clusters: Vec<_> = shards.iter().map(|shard| Cluster::of_shard(shard, timeout)).collect();
+    let members = shards::in_parallel(&mut clusters, Cluster::members);
+    let answering: Vec<_> =
+        shards.iter().zip(&members).filter_map(|(shard, list)| Some((shard, list.as_ref().ok()?))).collect();
+    let met = shards::in_parallel(&shards, |shard| {
+        let others = || answering.iter().filter(|(other, _)| other.id() != shard.id());
+        let peers = others().flat_map(|(_, members)| members.iter().map(|member| &*member.peer));
+        let words: Vec<&str> =
+            ["PONTOON", "MEET"].into_iter().chain(peers.filter(|peer| !peer.is_empty())).collect();
+        let mut cluster = Cluster::of_shard(shard, timeout);
+        if words.len() > 2 {
+            cluster.call(&words)?;
+        }
+        loop {
+            let map = Shards::from_reply(&cluster.call(&["PONTOON", "SHARDS"])?).unwrap_or_default().map;
+            let stranger = others().find(|(other, members)| {
+                members.iter().all(|member| !map.servers(other.id()).contains(&member.client))
+            });
+            let Some((stranger, _)) = stranger else { break };
+            cluster.pause(format_args!(
+                "it doesn't reach shard {}: give all servers the same secret, and open their peer ports",
+                stranger.id()
+            ))?;
+        }
+        output::print_line(format_args!("shard {} has {}, and knows the others", shard.id(), shard.slots));
+        Ok(())
+    });
+    shards::all_of(&shards, met).map(drop)
+}
+
+/// Returns the shards of these servers, and all others whose addresses they know.
+fn gather(servers: &[String], access: &Access, timeout: Duration) -> Result<Vec<Shard>, Failure> {
+    let answers = shards::in_parallel(servers, |server| {
+        let identity = identify(server, access, timeout)?;
+        let known = shards::find(std::slice::from_ref(server), access, Instant::now() + timeout)?;
+        Ok::<_, Failure>((identity, known))
+    });
+    let (mut named, mut others, mut first) = (BTreeMap::new(), BTreeMap::new(), None);
+    for (server, answer) in servers.iter().zip(answers) {
+        let (identity, known) =
+            answer.map_err(|reason| Failure::new(format_args!("nothing was done: {server}: {reason}")))?;
+        let (witness, id) = *first.get_or_insert((server, identity.cluster));
+        if id != identity.cluster {
+            return Err(Failure::new(format_args!(
+                "nothing was done, because {witness} and {server} belong to different clusters: restore each \
+                 further shard with the --cluster-id that the first restore has printed"
+            )));
+        }
+        for shard in known.into_iter().filter(|shard| !shard.servers.is_empty()) {
+            if shard.id() == identity.slots.shard() {
+                named.insert(shard.id(), Shard { slots: identity.slots, ..shard });
+            } else {
+                others.insert(shard.id(), shard);
+            }
+        }
+    }
+    // The others may know only the lost servers of a recovered shard.
+    others.extend(named);
+    Ok(others.into_values().collect())
+}
+
+/// Waits until a server that has just started leads or follows, and has told its addresses.
+fn identify(server: &str, access: &Access, timeout: Duration) -> Result<Identity, Failure> {
+    let mut cluster = Cluster::of(vec![server.to_string()], access.clone(), timeout);
+    while cluster.members()?.iter().all(|member| member.peer.is_empty()) {
+        cluster.pause("the server has no leader")?;
+    }
+    Identity::from_reply(cluster.call(&["PONTOON", "ID"])?).map_err(Failure::new)
+}

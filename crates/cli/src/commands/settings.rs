@@ -1,0 +1,177 @@
+//! Commands that make the same change in all shards: `config`, `upgrade`, `reset-clock` and `each`.
+
+use std::{
+    io, thread,
+    time::{Duration, Instant},
+};
+
+use pontoon_cli_support::{
+    args::CallArgs,
+    remote::{
+        info::{self, Info, ask_all},
+        shards::{self, Shard},
+    },
+    terminal::{failure::Failure, output},
+};
+use pontoon_kv::Setting;
+use pontoon_resp::{Reply, cluster::ShardId};
+
+use super::cluster::{Cluster, POLL_INTERVAL, shards_to_change};
+use crate::{
+    args::{ConfigArgs, EachArgs},
+    config::parse_setting,
+};
+
+/// Maximum time until the other servers know the version of a server that has just started.
+const ANNOUNCEMENT_TIME: Duration = Duration::from_secs(3);
+
+/// A reset of the clock is complete once the cluster's time is at most this far ahead.
+const REMAINDER_MS: u64 = 1_000;
+
+/// Prints all settings of the cluster, or prints or changes one.
+pub fn config(args: ConfigArgs) -> Result<(), Failure> {
+    let settings = match &args.name {
+        None => Setting::ALL.to_vec(),
+        Some(name) => vec![Setting::find(name.as_bytes()).ok_or_else(|| {
+            let names = Setting::ALL.map(Setting::name).join(", ");
+            Failure::new(format_args!("the cluster has no setting {name:?}: use one of {names}"))
+        })?],
+    };
+    let value =
+        args.value.map(|value| parse_setting(settings[0], &value)).transpose().map_err(Failure::new)?;
+    in_all_shards(&args.call, args.only.shard, |cluster| {
+        let mut text = String::new();
+        for &setting in &settings {
+            if let Some(value) = value {
+                let is_flags = setting.unit() == pontoon_kv::Unit::Events;
+                let value = if is_flags { setting.format(value) } else { setting.to_config(value) };
+                cluster.call(&["CONFIG", "SET", setting.name(), &value])?;
+            }
+            // A server of an older version may not know the setting.
+            if let Reply::Array(pair) = cluster.call(&["CONFIG", "GET", setting.name()])?
+                && let [_, Reply::Bytes(value)] = &pair[..]
+                && let Some(value) = setting.parse_config(&String::from_utf8_lossy(value))
+            {
+                text += &format!("{} = {}\n", setting.name(), setting.format(value));
+            }
+        }
+        Ok(text)
+    })
+}
+
+/// Raises the cluster's feature level to the highest one that all servers know.
+pub fn upgrade(args: CallArgs) -> Result<(), Failure> {
+    in_all_shards(&args, None, |cluster| {
+        let announced_by = Instant::now() + ANNOUNCEMENT_TIME;
+        loop {
+            let Info { feature_level, upgrade, .. } = cluster.info()?;
+            match &*upgrade {
+                "none" => {
+                    return Ok(format!(
+                        "the cluster has feature level {feature_level}, the highest that its servers know\n"
+                    ));
+                }
+                "ready" => drop(cluster.call(&["PONTOON", "UPGRADE"])?),
+                _ if Instant::now() < announced_by => thread::sleep(POLL_INTERVAL),
+                servers => {
+                    return Err(Failure::new(format_args!(
+                        "not all servers have the new version: start it on server {servers}, or remove what no longer runs \
+                         (`pontoon remove ID`)"
+                    )));
+                }
+            }
+        }
+    })
+}
+
+/// Sets the cluster's time back, and waits until the leader has done that.
+pub fn reset_clock(args: CallArgs) -> Result<(), Failure> {
+    in_all_shards(&args, None, |cluster| {
+        loop {
+            cluster.call(&["PONTOON", "RESET-CLOCK"])?;
+            let members = cluster.members()?.into_iter().map(|member| member.client).collect();
+            let rows = ask_all(members, cluster.access());
+            let leader = info::leader(rows.iter().filter_map(|(_, info)| info.as_ref().ok()));
+            if leader.is_some_and(|leader| leader.clock_ahead_ms <= REMAINDER_MS) {
+                break;
+            }
+            cluster.pause("no leader has confirmed the new time: see `pontoon status`")?;
+        }
+        // This entry follows the correction in the log. So the correction is committed afterward.
+        cluster.call(&["PONTOON", "RESET-CLOCK"])?;
+        Ok("the cluster's time is that of most servers' clocks\n".to_string())
+    })
+}
+
+/// Sends any command to each shard.
+pub fn each(EachArgs { mut command, only, call }: EachArgs) -> Result<(), Failure> {
+    if let Some(last) = command.last_mut().filter(|last| *last == "-") {
+        let unreadable =
+            |error| Failure::new(format_args!("cannot read the last argument from stdin: {error}"));
+        *last = io::read_to_string(io::stdin()).map_err(unreadable)?;
+    }
+    let words: Vec<&str> = command.iter().map(String::as_str).collect();
+    let done = run_in_shards(&call, only.shard, |cluster| cluster.call(&words).map(|reply| lines(&reply)))?;
+    report(done, false)
+}
+
+/// Shows a reply as `redis-cli --raw` does: each value on a line.
+fn lines(reply: &Reply) -> String {
+    match reply {
+        Reply::Array(values) if !values.is_empty() => values.iter().map(lines).collect(),
+        Reply::Ok => "OK\n".to_string(),
+        Reply::Status(text) | Reply::Error(text) => format!("{text}\n"),
+        Reply::Integer(number) => format!("{number}\n"),
+        Reply::Bytes(text) => format!("{}\n", String::from_utf8_lossy(text).trim_end()),
+        _ => "\n".to_string(),
+    }
+}
+
+/// Each shard with its output.
+type Outcomes = Vec<(Shard, Result<String, Failure>)>;
+
+/// Runs `work` in each shard, and prints its text: only once, if all shards agree.
+fn in_all_shards(
+    call: &CallArgs,
+    only: Option<ShardId>,
+    work: impl Fn(&mut Cluster) -> Result<String, Failure> + Sync,
+) -> Result<(), Failure> {
+    let outcomes = run_in_shards(call, only, work)?;
+    let agree = outcomes.iter().all(|(_, text)| text.is_ok() && *text == outcomes[0].1);
+    report(outcomes, agree)
+}
+
+fn run_in_shards(
+    call: &CallArgs,
+    only: Option<ShardId>,
+    work: impl Fn(&mut Cluster) -> Result<String, Failure> + Sync,
+) -> Result<Outcomes, Failure> {
+    let mut new = shards::narrow(shards_to_change(call)?, only)?;
+    let Shard { servers, access, .. } = new[0].clone();
+    let mut outcomes = Outcomes::new();
+    while !new.is_empty() {
+        outcomes.extend(shards::in_parallel(new, |shard| {
+            let text = work(&mut Cluster::of_shard(&shard, call.timeout.0));
+            (shard, text)
+        }));
+        if only.is_some() || outcomes.iter().any(|(_, text)| text.is_err()) {
+            break;
+        }
+        // A shard that was split off meanwhile may lack the change: a removed user, for example.
+        let deadline = Instant::now() + call.timeout.0;
+        new = shards::find(&servers, &access, deadline).unwrap_or_default();
+        new.retain(|shard| outcomes.iter().all(|(done, _)| done.id() != shard.id()));
+    }
+    Ok(outcomes)
+}
+
+fn report(outcomes: Outcomes, agree: bool) -> Result<(), Failure> {
+    let texts = outcomes.iter().filter_map(|(shard, text)| Some((shard, text.as_ref().ok()?)));
+    let text: String = match agree {
+        true => texts.take(1).map(|(_, text)| text.clone()).collect(),
+        false => texts.map(|(shard, text)| shard.label(text)).collect(),
+    };
+    output::write_result(&[text.as_bytes()])?;
+    let (shards, results): (Vec<_>, _) = outcomes.into_iter().unzip();
+    shards::all_of(&shards, results).map(drop)
+}
