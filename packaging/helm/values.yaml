@@ -10,6 +10,10 @@ image:
 # Three servers survive the loss of one, and five the loss of two. Run `pontoon remove` before you lower this.
 replicas: 3
 
+# The first slots of further shards, each with `replicas` servers: [8192] gives two shards, [4096, 8192, 12288] four.
+# This sets `cluster-mode strict`, and can't be undone: read docs/operations/shards.md first.
+shards: []
+
 # Whether the servers begin an empty cluster if none of them has data. Set this to false once the cluster runs.
 newCluster: true
 
@@ -36,7 +40,7 @@ tls:
   # A Secret with the keys tls.crt, tls.key and ca.crt, as cert-manager writes it. Clients must then use TLS.
   existingSecret: ""
 
-# required: never two servers on one node. preferred: only if there are too few nodes, as on a laptop.
+# required: never two servers of a shard on one node. preferred: only if there are too few nodes, as on a laptop.
 antiAffinity: required
 nodeSelector: {}
 tolerations: []

@@ -10,26 +10,52 @@
 {{ include "pontoon.name" . }}-servers.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end }}
 
-{{/* The addresses of all servers. Takes a list: the context, and a port. */}}
+{{/* The first slots of all shards, as a JSON array of strings. The highest comes first, as their splits must. */}}
+{{- define "pontoon.shards" -}}
+{{- $padded := list "00000" }}
+{{- range .Values.shards }}{{ $padded = append $padded (printf "%05d" (int .)) }}{{ end }}
+{{- $shards := list }}
+{{- range sortAlpha $padded }}{{ $shards = prepend $shards (toString (atoi .)) }}{{ end }}
+{{- toJson $shards }}
+{{- end }}
+
+{{/* The name of a shard's StatefulSet. Takes a list: the context, and the shard. */}}
+{{- define "pontoon.shardName" -}}
+{{ include "pontoon.name" (first .) }}{{ if ne (last .) "0" }}-s{{ last . }}{{ end }}
+{{- end }}
+
+{{/* The addresses of the servers of some shards. Takes a list: the context, a list of shards, and a port. */}}
 {{- define "pontoon.addresses" -}}
 {{- $root := first . }}
 {{- $port := last . }}
+{{- $addresses := list }}
+{{- range $shard := index . 1 }}
 {{- range $number := until (int $root.Values.replicas) }}
-{{- $address := printf "%s-%d.%s:%d" (include "pontoon.name" $root) $number (include "pontoon.domain" $root) $port }}
+{{- $address := printf "%s-%d.%s:%d" (include "pontoon.shardName" (list $root $shard)) $number (include "pontoon.domain" $root) $port }}
 {{- if gt (len $address) 128 }}{{ fail (printf "%s has more than 128 characters: choose a shorter release name or namespace" $address) }}{{ end }}
-{{- if $number }},{{ end }}{{ $address }}
+{{- $addresses = append $addresses $address }}
 {{- end }}
+{{- end }}
+{{- join "," $addresses }}
 {{- end }}
 
-{{/* Fails if `replicas` drops a pod that is still a member. The pod of a removed server isn't ready. */}}
+{{/* Fails if `shards` drops a shard, or `replicas` a pod that is still a member. The pod of a removed server isn't ready. */}}
 {{- define "pontoon.checkScaleDown" -}}
-{{- $name := include "pontoon.name" . }}
-{{- $before := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "spec" "replicas" 0 }}
-{{- range $number := untilStep (int .Values.replicas) (int $before) 1 }}
+{{- range lookup "apps/v1" "StatefulSet" .Release.Namespace "" | dig "items" list }}
+{{- $shard := dig "metadata" "labels" "pontoon/shard" "" . }}
+{{- if and $shard (eq .metadata.name (include "pontoon.shardName" (list $ $shard))) }}
+{{- $name := .metadata.name }}
+{{- $before := int .spec.replicas }}
+{{- if not (has $shard (include "pontoon.shards" $ | fromJsonArray)) }}
+{{- fail (printf "shards can't merge: keep %s in the value shards. If it was never split off, delete the StatefulSet %s first" $shard $name) }}
+{{- end }}
+{{- range $number := untilStep (int $.Values.replicas) $before 1 }}
 {{- $pod := printf "%s-%d" $name $number }}
 {{- range lookup "v1" "Pod" $.Release.Namespace $pod | dig "status" "conditions" list }}
 {{- if and (eq .type "Ready") (eq .status "True") }}
-{{- fail (printf "%s is still a member: keep replicas=%d, or run `pontoon remove` for it and wait until it isn't ready" $pod (int $before)) }}
+{{- fail (printf "%s is still a member: keep replicas=%d, or run `pontoon remove` for it and wait until it isn't ready" $pod $before) }}
+{{- end }}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- end }}
@@ -47,6 +73,12 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- define "pontoon.serverLabels" -}}
 {{ include "pontoon.labels" . }}
 app.kubernetes.io/component: server
+{{- end }}
+
+{{/* The labels of a shard's servers. Takes a list: the context, and the shard. */}}
+{{- define "pontoon.shardLabels" -}}
+{{ include "pontoon.serverLabels" (first .) }}
+pontoon/shard: {{ last . | quote }}
 {{- end }}
 
 {{/* The fields that all pods have. */}}

@@ -5,6 +5,10 @@ metadata:
   name: {{ include "pontoon.name" . }}
   labels: {{- include "pontoon.labels" . | nindent 4 }}
 data:
-  servers: {{ include "pontoon.addresses" (list . 7001) | quote }}
-  peers: {{ include "pontoon.addresses" (list . 8001) | quote }}
+  {{- $shards := include "pontoon.shards" . | fromJsonArray | reverse }}
+  servers: {{ include "pontoon.addresses" (list . $shards 7001) | quote }}
+  peers: {{ include "pontoon.addresses" (list . (list "0") 8001) | quote }}
+  {{- if .Values.shards }}
+  all-peers: {{ include "pontoon.addresses" (list . $shards 8001) | quote }}
+  {{- end }}
   no-new-cluster: {{ not .Values.newCluster | quote }}

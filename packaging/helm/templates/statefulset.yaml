@@ -12,11 +12,15 @@
   "PONTOON_TLS_KEY_FILE" "/secrets/tls.key"
   "PONTOON_CA_CERT_FILE" "/secrets/ca.crt") }}
 {{- end }}
+{{- range $shard := include "pontoon.shards" . | fromJsonArray }}
+{{- $labels := include "pontoon.shardLabels" (list $ $shard) }}
+{{- with $ }}
+---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: {{ $name }}
-  labels: {{- include "pontoon.serverLabels" . | nindent 4 }}
+  name: {{ include "pontoon.shardName" (list . $shard) }}
+  labels: {{- $labels | nindent 4 }}
 spec:
   serviceName: {{ $name }}-servers
   replicas: {{ .Values.replicas }}
@@ -24,10 +28,10 @@ spec:
   podManagementPolicy: Parallel
   minReadySeconds: {{ .Values.minReadySeconds }}
   selector:
-    matchLabels: {{- include "pontoon.serverLabels" . | nindent 6 }}
+    matchLabels: {{- $labels | nindent 6 }}
   template:
     metadata:
-      labels: {{- include "pontoon.serverLabels" . | nindent 8 }}
+      labels: {{- $labels | nindent 8 }}
       annotations: {{ toJson .Values.podAnnotations }}
     spec:
       {{- include "pontoon.pod" . | nindent 6 }}
@@ -37,7 +41,7 @@ spec:
       terminationGracePeriodSeconds: {{ add .Values.stop.waitSeconds .Values.stop.drainSeconds 60 }}
       affinity:
         podAntiAffinity:
-          {{- $servers := dict "matchLabels" (include "pontoon.serverLabels" . | fromYaml) | toJson }}
+          {{- $servers := dict "matchLabels" (fromYaml $labels) | toJson }}
           {{- if eq .Values.antiAffinity "required" }}
           requiredDuringSchedulingIgnoredDuringExecution:
             - { topologyKey: kubernetes.io/hostname, labelSelector: {{ $servers }} }
@@ -49,17 +53,28 @@ spec:
             {{- end }}
       containers:
         - name: server
+          {{- if eq $shard "0" }}
           args: [serve]
+          {{- else }}
+          # These pods never begin a cluster. They wait for their split, or join their shard once it exists.
+          args: [serve, --for-split, --shard, {{ quote $shard }}]
+          {{- end }}
           {{- include "pontoon.container" . | nindent 10 }}
             - name: POD_NAME
               valueFrom:
                 fieldRef: { fieldPath: metadata.name }
+            {{- if eq $shard "0" }}
             - name: PONTOON_PEERS
               valueFrom:
                 configMapKeyRef: { name: {{ $name }}, key: peers }
             - name: PONTOON_NO_NEW_CLUSTER
               valueFrom:
                 configMapKeyRef: { name: {{ $name }}, key: no-new-cluster }
+            {{- else }}
+            - name: PONTOON_JOIN
+              valueFrom:
+                configMapKeyRef: { name: {{ $name }}, key: all-peers }
+            {{- end }}
             {{- range $variable, $value := mergeOverwrite $env .Values.env }}
             {{- /* Helm reads numbers as floats, and would print a million as 1e+06. */}}
             - { name: {{ $variable }}, value: {{ ternary $value (toJson $value) (kindIs "string" $value) | quote }} }
@@ -82,7 +97,7 @@ spec:
             # A new member is ready before it votes. SIGTERM follows this command, and drains the server.
             preStop:
               exec:
-                command: [pontoon, wait, --timeout, {{ .Values.stop.waitSeconds }}s]
+                command: [pontoon, wait, --shard, {{ quote $shard }}, --timeout, {{ .Values.stop.waitSeconds }}s]
           volumeMounts:
             - { name: data, mountPath: /data }
             - { name: secrets, mountPath: /secrets, readOnly: true }
@@ -98,3 +113,5 @@ spec:
         {{- end }}
         resources:
           requests: { storage: {{ .Values.storage.size }} }
+{{- end }}
+{{- end }}
