@@ -200,7 +200,11 @@ impl Decoder {
     }
 
     /// Refuses bytes that are left over.
-    pub(crate) fn finish(self) -> Result<(), DecodeError> {
+    ///
+    /// # Errors
+    ///
+    /// Bytes are left over.
+    pub fn finish(self) -> Result<(), DecodeError> {
         match self.remaining() {
             0 => Ok(()),
             left => Err(DecodeError::Trailing(left)),

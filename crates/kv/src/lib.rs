@@ -87,6 +87,7 @@ pub use ids::{ClusterId, ClusterTime, Database, FolderId, GroupId, Index, NodeId
 pub use machine::{
     BATCH_BYTES_MAX, Machine,
     applying::{ProposalId, applying},
+    archive::{ArchiveRecord, Entries},
     members::{Addresses, MEMBERS_MAX, Member, Members},
     members_after,
     prefetch::Prefetch,

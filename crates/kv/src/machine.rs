@@ -1,6 +1,7 @@
 //! State machine: applies the log's committed entries to a store.
 
 pub(crate) mod applying;
+pub(crate) mod archive;
 mod entry_applier;
 pub(crate) mod members;
 mod new_cluster;

@@ -78,3 +78,11 @@ pub struct Status {
     /// Whether other members say that this one was removed from the cluster.
     pub is_removed: bool,
 }
+
+impl Status {
+    /// The last entry that an archiver may read from this member's disk. Later entries there may
+    /// still be replaced.
+    pub fn committed_on_disk(&self) -> Index {
+        self.applied.min(self.persisted)
+    }
+}

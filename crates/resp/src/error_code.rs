@@ -78,6 +78,8 @@ codes! {
     DiskFullScript = "DISKFULLSCRIPT",
     /// Not executed: the value of a key is damaged.
     Damaged = "DAMAGED",
+    /// The server no longer has the log entry that an archiver needs.
+    Trimmed = "TRIMMED",
 
     // Slots and shards, as in Redis Cluster.
     /// Not executed: the keys of the request are in several slots.

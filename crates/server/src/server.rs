@@ -31,7 +31,9 @@ use self::{joining::Newcomer, recovery::Recovered, start_error::Cause};
 use crate::{
     Settings, Status,
     admin::AdminPort,
-    client::{Listener, Service, announce_leaders, expire_caches, first_users, move_clients, survey},
+    client::{
+        Listener, Service, announce_leaders, archive, expire_caches, first_users, move_clients, survey,
+    },
     core::{CoreHandle, Event, Inbox, memory::Pacer, reactor::Network},
     diagnosis::sampler::Sampler,
     peer::{self, GroupSink, Peers},
@@ -175,6 +177,7 @@ impl Server {
         }
         runtime.spawn(announce_leaders(service.clone()));
         runtime.spawn(expire_caches(service.clone()));
+        runtime.spawn(archive::watch(service.clone()));
         runtime.spawn(survey::collect_samples(service.clone(), sampler));
         let shared = service.clone();
         let served = runtime.spawn(async move {

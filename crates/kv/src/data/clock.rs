@@ -48,7 +48,12 @@ impl ClockState {
         ClusterTime(unix_ms.saturating_add_signed(self.offset_ms).min(TIME_MS_MAX))
     }
 
-    pub(crate) fn load(reader: &dyn Reader) -> Result<ClockState, StoreError> {
+    /// Reads the clock's record of a state.
+    ///
+    /// # Errors
+    ///
+    /// The store fails, or the record is damaged.
+    pub fn load(reader: &dyn Reader) -> Result<ClockState, StoreError> {
         let Some(record) = reader.get(&[SYSTEM, CLOCK])? else { return Ok(ClockState::default()) };
         ClockState::decode(record).map_err(|error| damaged("the clock record", error))
     }

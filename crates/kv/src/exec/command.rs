@@ -91,7 +91,7 @@ impl Command {
     }
 
     /// The name of the user who has sent a command that may leave an audit. `None`: `default`.
-    pub(crate) fn author(&self) -> Option<&Bytes> {
+    pub fn author(&self) -> Option<&Bytes> {
         match &self.args {
             Args::ByUser(UserId { name, .. }, _) | Args::ByAuthor(name, _) => Some(name),
             _ => None,

@@ -8,8 +8,9 @@ use pontoon_resp::cluster::Slot;
 
 pub use self::payload::{Proposals, ProposalsBuilder, Proposer};
 use crate::{
-    Addresses, ClockState, ClusterId, ClusterTime, Command, ConfState, DecodeError, FeatureLevel, FolderId,
-    ForSplit, Index, Levels, NodeId, Reply, Seq, SessionId, Shard, SplitRefusal, SplitStep, Term,
+    Addresses, ArchiveRecord, ClockState, ClusterId, ClusterTime, Command, ConfState, DecodeError,
+    FeatureLevel, FolderId, ForSplit, Index, Levels, NodeId, Reply, Seq, SessionId, Shard, SplitRefusal,
+    SplitStep, Term,
     exec::acl::{UserChange, UserId},
 };
 
@@ -144,6 +145,10 @@ pub enum Change {
     RecordBackup {
         unix_seconds: u64,
     },
+    /// Records the progress of an archiver.
+    RecordArchive(ArchiveRecord),
+    /// Removes the record of the archive, until an archiver reports again.
+    ForgetArchive,
     /// Raises the cluster's feature level to the next one.
     RaiseLevel {
         level: FeatureLevel,

@@ -11,8 +11,8 @@ use pontoon_resp::cluster::SlotRange;
 
 use super::split;
 use crate::{
-    Applied, Change, ClockMode, ClockState, ClusterId, DecodeError, FeatureLevel, Limits, Members, Outcome,
-    Reader, Refusal, SplitRefusal, StoreError,
+    Applied, ArchiveRecord, Change, ClockMode, ClockState, ClusterId, DecodeError, FeatureLevel, Limits,
+    Members, Outcome, Reader, Refusal, SplitRefusal, StoreError,
     codec::{Decoder, Encoding, put_bytes, put_varint},
     data::overlay::Overlay,
     exec::acl::Users,
@@ -65,6 +65,8 @@ pub struct ClusterRecord {
     pub id: Option<ClusterId>,
     /// Unix time of the last backup, in seconds. 0: there was none.
     pub last_backup: u64,
+    /// `None`: the cluster isn't archived.
+    pub archive: Option<ArchiveRecord>,
 }
 
 impl Encoding for ClusterRecord {
@@ -77,11 +79,16 @@ impl Encoding for ClusterRecord {
             id.write(out);
         }
         put_varint(out, self.last_backup);
+        if let Some(archive) = self.archive {
+            archive.write(out);
+        }
     }
 
     fn read(from: &mut Decoder) -> Result<ClusterRecord, DecodeError> {
         let id = if from.bool("has an id")? { Some(ClusterId::read(from)?) } else { None };
-        Ok(ClusterRecord { id, last_backup: from.varint()? })
+        let last_backup = from.varint()?;
+        let archive = if from.remaining() > 0 { Some(ArchiveRecord::read(from)?) } else { None };
+        Ok(ClusterRecord { id, last_backup, archive })
     }
 }
 
@@ -99,7 +106,12 @@ impl Encoding for ClusterId {
 }
 
 impl ClusterRecord {
-    pub(crate) fn load(reader: &dyn Reader) -> Result<ClusterRecord, StoreError> {
+    /// Reads the record of a state.
+    ///
+    /// # Errors
+    ///
+    /// The store fails, or the record is damaged.
+    pub fn load(reader: &dyn Reader) -> Result<ClusterRecord, StoreError> {
         let Some(record) = reader.get(&[SYSTEM, CLUSTER])? else { return Ok(ClusterRecord::default()) };
         ClusterRecord::decode(record).map_err(|error| damaged("the cluster record", error))
     }
@@ -107,7 +119,8 @@ impl ClusterRecord {
     /// Replaces the id. A cluster that has none gets it from its first leader, with its settings.
     pub(crate) fn renew_id(&mut self, id: ClusterId, state: &mut Overlay<'_>) {
         if self.id.is_some() {
-            self.set(ClusterRecord { id: Some(id), ..*self }, state);
+            // An archive belongs to one id.
+            self.set(ClusterRecord { id: Some(id), archive: None, ..*self }, state);
         }
     }
 
@@ -144,6 +157,15 @@ pub(crate) fn change(
         Change::RecordBackup { unix_seconds } => {
             let cluster = &mut Arc::make_mut(members).cluster;
             cluster.set(ClusterRecord { last_backup: *unix_seconds, ..*cluster }, state)
+        }
+        Change::RecordArchive(report) => {
+            let cluster = &mut Arc::make_mut(members).cluster;
+            let archive = Some(cluster.archive.unwrap_or_default().with(*report));
+            cluster.set(ClusterRecord { archive, ..*cluster }, state)
+        }
+        Change::ForgetArchive => {
+            let cluster = &mut Arc::make_mut(members).cluster;
+            cluster.set(ClusterRecord { archive: None, ..*cluster }, state)
         }
         Change::RaiseLevel { level } => Arc::make_mut(members).raise_level(*level),
         Change::SetClock(clock) => {

@@ -19,6 +19,7 @@ const CATCH_UP_ENTRIES_MAX: u64 = 1 << 23;
 /// - **While a follower needs older entries, the leader keeps them until the log exceeds four times
 ///   its limit.** A snapshot would cost more, and the follower would miss the outcomes of requests
 ///   that it has forwarded.
+/// - **All members keep entries for the archiver in the same way.** It reads from any of them.
 /// - **During a snapshot transfer, the leader keeps all later entries, while its disk has space.**
 ///   Otherwise the follower would need another snapshot, and never catch up. After the transfer,
 ///   the log may still double. A follower that takes longer is slower than the cluster.
@@ -42,6 +43,13 @@ pub(crate) struct Follower {
     /// The last entry that it has, or that the snapshot for it contains.
     pub(crate) last: Index,
     pub(crate) gets_snapshot: bool,
+}
+
+impl Follower {
+    /// The archiver, which has stored the entries up to `last`. No member has the id 0.
+    pub(crate) fn archiver(last: Index) -> Follower {
+        Follower { node: NodeId(0), last, gets_snapshot: false }
+    }
 }
 
 /// Returns the size at which a member flushes data that may grow to `bytes_max`. The result is 75%

@@ -239,7 +239,8 @@ impl Replica {
         }
     }
 
-    /// Returns the followers of this leader, except for those that need trimmed entries.
+    /// Returns the followers of this leader and the archiver, except for those that need trimmed
+    /// entries.
     fn followers_in_log(&self) -> Vec<Follower> {
         let (raft, log) = (&self.raft.raft, self.raft.store());
         let others = raft.prs().iter().filter(|(id, _)| self.leads() && **id != raft.id);
@@ -257,7 +258,8 @@ impl Replica {
                 gets_snapshot: snapshot.is_some(),
             }
         });
-        followers.filter(|follower| follower.last >= log.trimmed()).collect()
+        let archiver = self.members.cluster.archive.map(|archive| Follower::archiver(archive.stored));
+        followers.chain(archiver).filter(|follower| follower.last >= log.trimmed()).collect()
     }
 
     /// Turns raft-rs's requests to its storage into outputs for the driver.

@@ -1,12 +1,14 @@
 //! Drives the [cluster clock](crate::clock), and writes its corrections into the log.
 
-use pontoon_kv::{Change, ClockState, Index, NodeId, Proposal, Proposals};
+use bytes::Bytes;
+use pontoon_kv::{Change, ClockState, Entry, Index, NodeId, Proposal, Proposals};
 use raft::{GetEntriesContext, eraftpb};
 
 use super::Replica;
 
-/// No entry with a [`Change::SetClock`] is longer than this.
-const CORRECTION_BYTES_MAX: usize = 40;
+fn correction_in(data: &Bytes) -> Option<ClockState> {
+    Entry { data: data.clone(), ..Entry::default() }.clock_correction()
+}
 
 impl Replica {
     pub(super) fn on_clock(&mut self, unix_ms: u64, uptime_ms: u64) {
@@ -24,15 +26,8 @@ impl Replica {
         let first = (self.applied.0 + 1).max(log.first_index());
         let unapplied = log.entries(first, None, GetEntriesContext::empty(false));
         let unapplied = unapplied.expect("unapplied entries are in memory");
-        self.clock_correction = unapplied.iter().rev().find_map(|entry| {
-            let data = (entry.data.len() <= CORRECTION_BYTES_MAX).then(|| entry.data.clone())?;
-            match Proposals::decode(data).ok()?[..] {
-                [Proposal::Admin { change: Change::SetClock(state), .. }] => {
-                    Some((Index(entry.index), state))
-                }
-                _ => None,
-            }
-        });
+        self.clock_correction =
+            unapplied.iter().rev().find_map(|entry| Some((Index(entry.index), correction_in(&entry.data)?)));
         self.clock.begin_term(self.config.node, &self.voters(), self.clock_state());
     }
 
@@ -48,7 +43,7 @@ impl Replica {
         let Some(state) = self.clock.correction(self.clock_state()) else { return true };
         let data =
             Proposals::encode(&[Proposal::Admin { call: self.call_id(), change: Change::SetClock(state) }]);
-        assert!(data.len() <= CORRECTION_BYTES_MAX, "the next leader must find a correction");
+        assert!(correction_in(&data).is_some(), "the next leader must find a correction");
         let accepted = self.hand_to_raft(vec![eraftpb::Entry { data, ..eraftpb::Entry::default() }]);
         if accepted {
             self.clock_correction = Some((Index(self.raft.raft.raft_log.last_index()), state));

@@ -5,7 +5,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use pontoon_replica::Role;
 
 use crate::{
-    client::Service,
+    client::{Service, archive},
     diagnosis::cluster_health::ClusterHealth,
     stats::{Disk, Exposition, process},
 };
@@ -161,6 +161,16 @@ fn add_disk(exposition: &mut Exposition, service: &Service) {
         "pontoon_backup_success_timestamp_seconds",
         "Unix time of the cluster's last complete backup. 0: there was none.",
         service.core.members().cluster.last_backup,
+    );
+    exposition.gauges(
+        "pontoon_archive_lag_seconds",
+        "Age of the oldest log entry that the archive can't restore. Missing without an archiver.",
+        archive::state(service).map(|archive| (String::new(), archive.lag.as_secs_f64())),
+    );
+    exposition.gauges(
+        "pontoon_archive_gap_timestamp_seconds",
+        "Unix time at which the archiver has last missed log entries. 0: it never has.",
+        service.core.members().cluster.archive.map(|record| (String::new(), record.gap_unix_ms / 1000)),
     );
 }
 

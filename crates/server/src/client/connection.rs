@@ -14,6 +14,7 @@ mod backup;
 mod closing;
 mod host;
 mod input;
+mod log;
 mod output;
 mod refusal;
 mod requests;

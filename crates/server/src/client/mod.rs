@@ -15,9 +15,11 @@
 //! - `clients` lists all connections, for `CLIENT LIST`.
 //! - `moving` sends clients to another server before a planned stop.
 //! - `access_log` records refused logins and requests, for `ACL LOG`.
+//! - `archive` measures the lag of the cluster's archive.
 //! - `survey` collects the figures of all members, and `rights` says which keys a user may see.
 
 mod access_log;
+pub(crate) mod archive;
 mod clients;
 mod command;
 mod connection;

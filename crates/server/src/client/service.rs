@@ -12,6 +12,7 @@ use pontoon_kv::{ClusterMode, Keyspace, Limits, Slot, acl::Users};
 use super::{
     Listener,
     access_log::AccessLog,
+    archive::OldestUnarchived,
     clients::Clients,
     command::{Adjustable, member_queries::MemberQueries},
     listener::connections_max,
@@ -48,6 +49,7 @@ pub struct Service {
     pub(crate) slow_log: SlowLog,
     pub(crate) monitors: Arc<Monitors>,
     pub(crate) history: History,
+    pub(crate) oldest_unarchived: OldestUnarchived,
     pub(crate) clients: Arc<Clients>,
     pub(crate) members: Arc<MemberQueries>,
     /// Settings that clients may change (`CONFIG SET`).
@@ -86,6 +88,7 @@ impl Service {
             slow_log: SlowLog::default(),
             monitors: Arc::default(),
             history: History::default(),
+            oldest_unarchived: OldestUnarchived::default(),
             clients: Arc::default(),
             access_log: AccessLog::default(),
             adjustable: Adjustable::default(),

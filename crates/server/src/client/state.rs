@@ -10,7 +10,7 @@ use pontoon_connection::{
     transaction::Transaction,
 };
 use pontoon_kv::{
-    Command, Database,
+    Command, Database, Index,
     acl::{PasswordHash, User, Users, hash_password},
     registry::{NO_AUTH, Spec, class},
 };
@@ -112,9 +112,19 @@ pub(crate) enum Exit {
     Quit,
     /// `PONTOON BACKUP`: the backup follows the last reply.
     Backup(Freshness),
+    /// `PONTOON LOG`: log entries follow the last reply.
+    Log(LogStart),
     /// `SHUTDOWN`: the socket stays open until the process ends, so the client can tell when the
     /// server has stopped.
     Shutdown,
+}
+
+/// The first entry that `PONTOON LOG` sends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LogStart {
+    After(Index),
+    /// After the last entry that this server has applied.
+    Now,
 }
 
 /// The writes that a backup must have.

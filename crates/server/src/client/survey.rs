@@ -12,7 +12,7 @@ use pontoon_resp::Reply;
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::{Service, rights};
+use super::{Service, archive, rights};
 use crate::{
     core::handle::unix_ms,
     diagnosis::{
@@ -64,7 +64,8 @@ pub(crate) async fn collect_samples(service: Arc<Service>, mut sampler: Sampler)
 
 /// The cluster's problems, as far as these frames of this server show them.
 pub(crate) fn problems(service: &Service, frames: &[Arc<Frame>]) -> Vec<Problem> {
-    doctor::examine(service.settings.node.0, frames, backup_age_s(service))
+    let archive_problems = archive::state(service).into_iter().flat_map(|archive| archive.problems());
+    archive_problems.chain(doctor::examine(service.settings.node.0, frames, backup_age_s(service))).collect()
 }
 
 /// Time since the last backup by the cluster's clock, or `None` if there was none.

@@ -19,8 +19,9 @@ use crossbeam_channel::{Receiver, SendError, Sender, TrySendError, bounded};
 use parking_lot::Mutex;
 use pontoon_kv::{ClusterTime, Index, Outcome, WaitKey};
 use pontoon_replica::{Answer, Input, Message, Request, Ticket};
+use tokio::sync::oneshot;
 
-use super::InTransit;
+use super::{CommittedEntries, InTransit};
 
 /// Input for the core loop.
 #[derive(Debug)]
@@ -43,6 +44,8 @@ pub enum Event {
     },
     /// A read thread has executed these reads.
     ReadsDone(Vec<(Ticket, Answer)>, Option<InTransit>),
+    /// Asks for committed entries from the log on disk, from `low` on.
+    ReadCommitted { low: Index, bytes_max: u64, answer: oneshot::Sender<CommittedEntries> },
     /// Any other input for the replica. (Boxed, because every slot of the queue is as large as the
     /// largest event.)
     Input(Box<Input>),

@@ -6,17 +6,19 @@
 //! - `admission` limits the large writes in flight, and `memory` the memory of all connections.
 
 pub(crate) mod admission;
+mod committed;
 pub(crate) mod handle;
 mod inbox;
 pub(crate) mod memory;
 pub mod reactor;
 
-pub(crate) use self::{
-    handle::{ClientHandle, connection_of, number_of},
-    inbox::CoreLoop,
-};
 pub use self::{
+    committed::CommittedEntries,
     handle::{CoreHandle, Notice, Successor},
     inbox::{Event, Inbox},
     memory::InTransit,
+};
+pub(crate) use self::{
+    handle::{ClientHandle, connection_of, number_of},
+    inbox::CoreLoop,
 };

@@ -3,12 +3,14 @@
 //! A figure such as the time of an fsync is a problem only if it's bad in [`STREAK`] samples in a
 //! row. Every machine has a bad second now and then.
 
+mod archive;
 mod leadership;
 
 use std::{sync::Arc, time::Duration};
 
 use serde::Serialize;
 
+pub(crate) use self::archive::ArchiveState;
 use super::{
     history::{Frame, HISTORY_TIME, Leadership, SILENT_FRAMES, Sample},
     platform::Platform,

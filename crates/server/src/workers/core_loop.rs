@@ -8,7 +8,7 @@ use std::{
 
 use crossbeam_channel::{Receiver, Sender};
 use pontoon_connection::reply;
-use pontoon_kv::{Entry, GroupId};
+use pontoon_kv::{Entry, GroupId, Index};
 use pontoon_replica::{
     Answer, Input, Message, MessageKind, NotExecuted, Outage, Output, Persist, Read, Replica, Role,
     SnapshotMeta, Ticket,
@@ -23,7 +23,7 @@ use super::{
     reads::{ReadBatch, ReadScheduler},
 };
 use crate::{
-    core::{CoreHandle, CoreLoop, Event, InTransit, handle::unix_ms},
+    core::{CommittedEntries, CoreHandle, CoreLoop, Event, InTransit, handle::unix_ms},
     peer::Peers,
     stats::timeline::Position,
 };
@@ -153,6 +153,18 @@ impl Core {
                 let next = self.read_scheduler.on_done(answers.iter().map(|(ticket, _)| *ticket));
                 self.submit_reads(next);
                 self.replica.step(Input::ReadsDone(answers));
+            }
+            Event::ReadCommitted { low, bytes_max, answer } => {
+                let status = self.replica.status();
+                let high = Index(status.committed_on_disk().0 + 1);
+                if low <= status.trimmed {
+                    drop(answer.send(CommittedEntries::Trimmed));
+                } else if low >= high {
+                    drop(answer.send(CommittedEntries::Found(Vec::new())));
+                } else {
+                    let job = LogReadJob::ReadCommitted { low, high, bytes_max, answer };
+                    drop(self.disk_threads.log_reader.send(job));
+                }
             }
             Event::Input(input) => {
                 match &*input {

@@ -1,5 +1,5 @@
 //! The log thread writes the Raft log. The log-reader thread reads old entries for followers that
-//! lag, and deletes trimmed files.
+//! lag and for archivers, and deletes trimmed files.
 
 use std::{
     path::PathBuf,
@@ -12,9 +12,10 @@ use crossbeam_channel::{Receiver, Sender};
 use pontoon_kv::{GroupId, Index};
 use pontoon_replica::{Input, LogRead, Persist};
 use pontoon_storage::{DiskWatch, Log, WriteError};
+use tokio::sync::oneshot;
 
 use super::{Fatal, QueuedBytes, Worker};
-use crate::core::CoreHandle;
+use crate::core::{CommittedEntries, CoreHandle};
 
 /// Maximum number of persists that share one fsync.
 const PERSISTS_PER_WRITE_MAX: usize = 1024;
@@ -82,6 +83,13 @@ pub(crate) enum LogReadJob {
         high: Index,
         bytes_max: u64,
     },
+    /// Like `Read`, for a client's connection.
+    ReadCommitted {
+        low: Index,
+        high: Index,
+        bytes_max: u64,
+        answer: oneshot::Sender<CommittedEntries>,
+    },
     /// Free the disk space of trimmed entries.
     Purge,
 }
@@ -114,6 +122,11 @@ impl LogReader {
                     let entries = self.log.read(self.group, low, high, bytes_max);
                     let entries = entries.map_err(|error| error.to_string())?;
                     self.core.blocking_submit(Input::LogRead(LogRead { low, entries }));
+                }
+                LogReadJob::ReadCommitted { low, high, bytes_max, answer } => {
+                    let entries = self.log.read(self.group, low, high, bytes_max);
+                    let entries = entries.map_err(|error| error.to_string())?;
+                    drop(answer.send(CommittedEntries::Found(entries)));
                 }
                 LogReadJob::Purge => self.log.purge().map_err(|error| error.to_string())?,
             }

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use crate::{
-    Addresses, CallId, Change, ClockState, ClusterId, Command, FeatureLevel, FolderId, Levels, NodeId,
-    Proposal, Seq, SessionId, SessionKind, Shard, SplitStep, WriteId, WriteKind,
+    Addresses, ArchiveRecord, CallId, Change, ClockState, ClusterId, Command, FeatureLevel, FolderId, Levels,
+    NodeId, Proposal, Seq, SessionId, SessionKind, Shard, SplitStep, WriteId, WriteKind,
     codec::{DecodeError, Decoder, Encoding, put_bytes, put_list, put_varint},
     exec::acl::{UserChange, UserId},
 };
@@ -146,6 +146,11 @@ impl Encoding for Change {
                 out.push(21);
                 shard.write(out);
             }
+            Change::RecordArchive(report) => {
+                out.push(32);
+                report.write(out);
+            }
+            Change::ForgetArchive => out.push(33),
         }
     }
 
@@ -174,6 +179,8 @@ impl Encoding for Change {
             13 => Change::RecordBackup { unix_seconds: from.varint()? },
             20 => Change::Split(SplitStep::read(from)?),
             21 => Change::RecordShard(Shard::read(from)?.into()),
+            32 => Change::RecordArchive(ArchiveRecord::read(from)?),
+            33 => Change::ForgetArchive,
             tag => return Err(DecodeError::Tag { what: Change::NAME, tag }),
         })
     }

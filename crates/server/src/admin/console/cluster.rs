@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use super::{keys, require};
 use crate::{
-    client::{Service, member_role, survey},
+    client::{Service, archive, member_role, survey},
     diagnosis::history::{self, Event, Frame, Sample},
     net::text::escape,
 };
@@ -55,6 +55,7 @@ pub(super) fn overview(service: &Service, after_ms: Option<u64>) -> Json {
         "points": new.map(|frame| point(frame, ms(frame.at))).collect::<Json>(),
         "events": events.collect::<Json>(),
         "backup_age_s": survey::backup_age_s(service),
+        "archive_lag_s": archive::state(service).map(|archive| archive.lag.as_secs()),
         "feature_level": service.core.limits().level.0,
     })
 }

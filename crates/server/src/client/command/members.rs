@@ -3,7 +3,7 @@
 //! Each subcommand has its own rights: `+pontoon|members` doesn't allow `PONTOON REMOVE`.
 
 use bytes::Bytes;
-use pontoon_kv::{Change, ConfState, NodeId, registry::*};
+use pontoon_kv::{ArchiveRecord, Change, ConfState, Index, NodeId, registry::*};
 use pontoon_replica::Input;
 use pontoon_resp::{Reply, cluster::Shards};
 
@@ -17,7 +17,7 @@ use crate::{
     client::{
         reply,
         service::Service,
-        state::{ConnectionState, Exit, Freshness},
+        state::{ConnectionState, Exit, Freshness, LogStart},
         survey,
     },
     diagnosis::cluster_health::{ClusterHealth, Electorate},
@@ -27,20 +27,30 @@ const OPERATES: Class = class(&[ADMIN, NOSCRIPT]);
 const SHOWS: Class = class(&[LOADING, STALE, FAST]);
 
 pub(super) const COMMANDS: &[ServerCommand] = &[container("pontoon", PONTOON).summary(
-    "Operates the cluster: PONTOON BACKUP | DOCTOR | HEALTH | ID | MEMBERS | READY | REMOVE | RESET-CLOCK | SHARDS | SLOW | TRANSFER | UPGRADE",
+    "Operates the cluster: PONTOON ARCHIVED | BACKUP | DOCTOR | FORGET-ARCHIVE | HEALTH | ID | LOG | MEMBERS | READY | REMOVE | RESET-CLOCK | SHARDS | SLOW | TRANSFER | UPGRADE",
 )];
 
 const PONTOON: &[ServerCommand] = &[
+    command("pontoon|archived", 6, OPERATES.and(WRITE), Handler::Action(archived))
+        .takes("<stored entry> <restorable entry> <its time> <time of a gap>")
+        .summary("Records the progress of the archive: pontoon archive sends this"),
     command("pontoon|backup", -2, OPERATES, Handler::Action(backup))
         .takes("[STALE]")
         .audited()
         .summary("Sends a backup of all data and closes the connection: use pontoon backup"),
     command("pontoon|doctor", 2, SHOWS, Handler::Reply(doctor))
         .summary("Returns the problems of the last 15 minutes as JSON: use pontoon doctor"),
+    command("pontoon|forget-archive", 2, OPERATES.and(WRITE), Handler::Action(forget_archive))
+        .audited()
+        .summary("Stops keeping log entries for the archiver, and reporting its lag"),
     command("pontoon|health", 2, SHOWS, Handler::All(health, describe_health))
         .summary("Tells whether all servers work, and how many failures the cluster survives"),
     command("pontoon|id", 2, SHOWS.and(NO_AUTH), Handler::Reply(id))
         .summary("Returns the id of the cluster, that of this server, and its first and last slot"),
+    command("pontoon|log", -2, OPERATES, Handler::Action(log))
+        .takes("[<last entry that the client has>]")
+        .audited()
+        .summary("Sends committed log entries until the connection ends: use pontoon archive"),
     command("pontoon|members", 2, SHOWS, Handler::Reply(members))
         .summary("Lists the servers of the cluster: id, role, address for clients, address for members"),
     command("pontoon|ready", 2, SHOWS, Handler::All(ready, concatenate))
@@ -76,6 +86,32 @@ fn backup(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<A
     };
     state.exit = Some(Exit::Backup(freshness));
     Ok(Action::Replies(Vec::new()))
+}
+
+/// The connection sends the entries after the replies to all earlier requests.
+fn log(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
+    state.check_direct("connect to a server")?;
+    let start = match &words[2..] {
+        [] => LogStart::Now,
+        [index] => LogStart::After(Index(integer(index)?)),
+        _ => return Err(Reject::Syntax),
+    };
+    state.exit = Some(Exit::Log(start));
+    Ok(Action::Replies(Vec::new()))
+}
+
+fn archived(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
+    let report = ArchiveRecord {
+        stored: Index(integer(&words[2])?),
+        restorable: Index(integer(&words[3])?),
+        restorable_unix_ms: integer(&words[4])?,
+        gap_unix_ms: integer(&words[5])?,
+    };
+    Ok(change(Change::RecordArchive(report), state))
+}
+
+fn forget_archive(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
+    Ok(change(Change::ForgetArchive, state))
 }
 
 fn doctor(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {

@@ -102,7 +102,7 @@ fn record_time(core: &CoreHandle) {
 }
 
 /// Waits until this server has applied all acknowledged writes. On failure, returns the reply.
-async fn catch_up(core: &CoreHandle) -> Result<(), Reply> {
+pub(super) async fn catch_up(core: &CoreHandle) -> Result<(), Reply> {
     match core.probe().await {
         Answer::Reply(Reply::Error(error)) => Err(reply::error(format_args!("ERR no backup: {error}"))),
         Answer::Reply(_) => Ok(()),
@@ -122,7 +122,7 @@ async fn begin(service: &Service) -> Result<(Index, Option<ShardOrigin>, Receive
     begun.map_err(|reason| format!("ERR no backup: {reason}"))
 }
 
-async fn write(socket: &mut (impl AsyncWrite + Unpin), value: &Reply) -> io::Result<()> {
+pub(super) async fn write(socket: &mut (impl AsyncWrite + Unpin), value: &Reply) -> io::Result<()> {
     // TLS keeps the bytes that a full socket doesn't take, until it's flushed.
     let mut output = Output::for_buffered_writer();
     encode(value, Protocol::Resp2, &mut output);

@@ -7,7 +7,7 @@ use tokio::{
     sync::watch,
 };
 
-use super::{Connection, backup, signals::stopped};
+use super::{Connection, backup, log, signals::stopped};
 use crate::{client::state::Exit, net::future::if_ready};
 
 impl Connection<'_> {
@@ -33,7 +33,8 @@ impl Connection<'_> {
         Ok(())
     }
 
-    /// Ends the stream after the last reply, and after the backup if the client has asked for one.
+    /// Ends the stream after the last reply, and after a backup or log entries if the client has
+    /// asked for them.
     pub(super) async fn shut_down(
         &mut self,
         mut reader: impl AsyncRead + Unpin,
@@ -48,6 +49,12 @@ impl Connection<'_> {
                     biased;
                     () = stopped(stop) => {}
                     sent = backup::send(&mut writer, &mut reader, freshness, service, reactor) => sent?,
+                },
+                Some(Exit::Log(start)) => tokio::select! {
+                    biased;
+                    () = stopped(stop) => {}
+                    // Otherwise, the task of each connection would have room for this future.
+                    sent = Box::pin(log::send(&mut writer, start, service, reactor)) => sent?,
                 },
                 Some(Exit::Quit) | None => {}
             }

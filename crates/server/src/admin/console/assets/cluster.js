@@ -35,9 +35,10 @@ function members({ members, feature_level }, session) {
     changing.map(member => notice("past", `Server ${member.id} ${STEPS[member.role]}`)), snapshots(members));
 }
 
-const backup = ({ backup_age_s }, address) =>
+const backup = ({ backup_age_s, archive_lag_s }, address) =>
   section("Backup", null, h("div.backup",
-    h("p", backup_age_s === null ? "The cluster has never had a backup." : `The last backup was made ${span(backup_age_s)} ago.`),
+    h("p", backup_age_s === null ? "The cluster has never had a backup." : `The last backup was made ${span(backup_age_s)} ago.`,
+      archive_lag_s === null ? "" : archive_lag_s < 5 ? " The archive is up to date." : ` The archive is ${span(archive_lag_s)} behind.`),
     command(`pontoon backup pontoon.backup${address ? ` --servers ${address}` : ""}`)));
 
 function settings(all) {

@@ -1,0 +1,24 @@
+//! Reads committed entries from the log on disk, for archivers.
+
+use pontoon_kv::{Entry, Index};
+use tokio::sync::oneshot;
+
+use super::{CoreHandle, Event};
+
+/// The answer to [`Event::ReadCommitted`].
+#[derive(Debug)]
+pub enum CommittedEntries {
+    /// Empty: the first entry isn't committed and on this server's disk yet.
+    Found(Vec<Entry>),
+    Trimmed,
+}
+
+impl CoreHandle {
+    /// Reads about `bytes_max` of committed entries, from `low` on. `None`: the core's inbox is
+    /// full, or the server is stopping.
+    pub(crate) async fn committed_entries(&self, low: Index, bytes_max: u64) -> Option<CommittedEntries> {
+        let (answer, answered) = oneshot::channel();
+        self.try_submit(Event::ReadCommitted { low, bytes_max, answer }).ok()?;
+        answered.await.ok()
+    }
+}

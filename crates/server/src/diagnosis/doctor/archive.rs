@@ -1,0 +1,59 @@
+//! The problems of the cluster's archive. The limits are those of `packaging/alerts.yaml`.
+
+use std::time::Duration;
+
+use super::{DAY_S, Problem, ago, span};
+
+const LAG_MAX: Duration = Duration::from_secs(60);
+/// A gap is reported for this long.
+const GAP_AGE_MAX: Duration = Duration::from_secs(DAY_S);
+
+/// The state of an archive, by the cluster's clock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ArchiveState {
+    /// Age of the oldest log entry that the archive can't restore.
+    pub(crate) lag: Duration,
+    /// Time since the archiver has last missed entries. `None`: it never has.
+    pub(crate) gap_age: Option<Duration>,
+}
+
+impl ArchiveState {
+    pub(crate) fn problems(self) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        let mut add = |cause, sentence, command: &str| {
+            problems.push(Problem { cause, server: None, sentence, command: command.into(), is_past: false });
+        };
+        if self.lag > LAG_MAX {
+            let sentence = format!(
+                "The archive lacks the writes of the last {}: start the archiver, or see its log.",
+                span(self.lag)
+            );
+            add("late-archive", sentence, "pontoon archive URL");
+        }
+        if let Some(age) = self.gap_age.filter(|age| *age < GAP_AGE_MAX) {
+            let sentence = format!(
+                "The archive has a gap, because the archiver was too late {} ago: moments in the gap can't \
+                 be restored.",
+                ago(age)
+            );
+            add("archive-gap", sentence, "pontoon history URL");
+        }
+        problems
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_minute_of_lag_and_a_gap_of_today_are_problems() {
+        let causes = |lag_s, gap_s: Option<u64>| {
+            let state =
+                ArchiveState { lag: Duration::from_secs(lag_s), gap_age: gap_s.map(Duration::from_secs) };
+            state.problems().into_iter().map(|problem| problem.cause).collect::<Vec<_>>()
+        };
+        assert_eq!(causes(61, Some(DAY_S - 1)), ["late-archive", "archive-gap"]);
+        assert!(causes(60, Some(DAY_S)).is_empty() && causes(0, None).is_empty());
+    }
+}
