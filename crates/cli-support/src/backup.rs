@@ -1,4 +1,4 @@
-//! Receives a backup from a cluster, for `pontoon backup` and `pontoon export`.
+//! Receives a backup from a cluster, for `pontoon backup`, `archive` and `export`.
 
 mod folder;
 

@@ -1,4 +1,5 @@
-//! The parts that the subcommands of `pontoon` share, in the crates `cli` and `migrate`.
+//! The parts that the subcommands of `pontoon` share, in the crates `cli`, `archive` and
+//! `migrate`.
 //!
 //! Nothing here depends on the server, so `migrate` compiles next to it.
 

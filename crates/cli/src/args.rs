@@ -1,5 +1,6 @@
 //! The command line.
 
+mod archive;
 pub mod bench;
 mod cluster;
 mod containers;
@@ -13,6 +14,7 @@ use clap::{
     Args, Parser, Subcommand,
     error::{ContextKind, ErrorKind},
 };
+use pontoon_archive::args::HistoryArgs;
 use pontoon_cli_support::{
     args::{CallArgs, ClientArgs},
     login::PasswordArgs,
@@ -20,6 +22,7 @@ use pontoon_cli_support::{
 };
 use pontoon_migrate::args::{CompareArgs, ExportArgs, ImportArgs};
 
+pub use self::archive::ArchiveArgs;
 use self::bench::BenchArgs;
 pub use self::cluster::{
     ConfigArgs, DrainArgs, EachArgs, MeetArgs, RemoveArgs, TransferArgs, UpgradeArgs, WaitArgs,
@@ -102,9 +105,13 @@ pub enum Command {
     Bench(Box<BenchArgs>),
     /// Write all data of a running cluster to a file
     Backup(BackupArgs),
-    /// Check a backup, or the data folder of a stopped server
+    /// Copy each write to S3 or a folder, so that any moment can be restored
+    Archive(Box<ArchiveArgs>),
+    /// List the moments of an archive, or find a request in it
+    History(HistoryArgs),
+    /// Check a backup, an archive, or the data folder of a stopped server
     Verify(VerifyArgs),
-    /// Begin a new cluster with the data of a backup
+    /// Begin a new cluster with the data of a backup, or of any moment in an archive
     Restore(RestoreArgs),
     /// Tell restored or recovered shards each other's addresses
     Meet(MeetArgs),

@@ -1,5 +1,6 @@
 //! The subcommands of `pontoon`, except for `bench`, `up` and those of the crate `migrate`.
 
+pub mod archive;
 pub mod backup;
 pub mod client;
 pub mod cluster;

@@ -19,7 +19,8 @@ use std::process::ExitCode;
 
 use args::Command;
 use commands::{
-    backup, client, cluster, containers, diagnosis, folders, meet, proxy, reference, serve, settings, status,
+    archive, backup, client, cluster, containers, diagnosis, folders, meet, proxy, reference, serve,
+    settings, status,
 };
 use nix::sys::stat::{Mode, umask};
 use process::allocator;
@@ -62,6 +63,8 @@ fn main() -> ExitCode {
         Command::Slow(args) => diagnosis::slow(args),
         Command::Bench(args) => bench::run(*args),
         Command::Backup(args) => backup::run(args),
+        Command::Archive(args) => archive::run(&args),
+        Command::History(args) => pontoon_archive::history::run(&args, pontoon_server::GROUP),
         Command::Verify(args) => folders::verify(args),
         Command::Restore(args) => folders::restore(args),
         Command::Import(args) => pontoon_migrate::import::run(*args),

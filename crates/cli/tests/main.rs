@@ -1,5 +1,6 @@
 //! The crate's integration tests, with a module for each subject.
 
+mod archive;
 mod backup;
 mod bad_input;
 mod bench;

@@ -211,6 +211,11 @@ impl<R: Read> BackupReader<R> {
         }
     }
 
+    /// Hash of the state, as in `DEBUG DIGEST`. Call this after the last pairs.
+    pub fn state_hash(&self) -> u128 {
+        self.snapshot.state_hash()
+    }
+
     fn read_block(&mut self) -> Result<Bytes, Error> {
         let mut frame = [0; FRAME_BYTES];
         self.input.read_exact(&mut frame)?;

@@ -17,7 +17,8 @@ use std::{
 use bytes::Bytes;
 use parking_lot::Mutex;
 use pontoon_kv::{
-    Applied, ClusterId, Entry, Findings, FolderId, GroupId, Index, Levels, Machine, StoreError,
+    Applied, CallId, Change, ClockMode, ClockState, ClusterId, Entry, Findings, FolderId, GroupId, Index,
+    Levels, Machine, NodeId, Proposal, Proposals, StoreError,
 };
 use pontoon_replica::{HardState, Persist};
 
@@ -82,34 +83,81 @@ pub fn create(cluster: String, data: &Path, group: GroupId) -> Result<Founder, E
     new.begin(machine, cluster)
 }
 
-/// Begins a cluster with the state in a backup. Verifies the copy, and completes the folder only if
-/// `accepts` returns true for the findings.
-///
-/// # Errors
-///
-/// Like [`create`]. The backup may also be damaged, or `accepts` refuse it.
-pub fn restore<R: Read>(
-    mut backup: BackupReader<R>,
-    data: &Path,
-    group: GroupId,
-    accepts: impl FnOnce(&Findings) -> bool,
-) -> Result<Founder, Error> {
-    let new = NewCluster::create(data, group)?;
-    let index = backup.applied().index;
-    let store = new.copy(index, |write| {
-        while let Some(pairs) = backup.next_pairs()? {
-            write(pairs)?;
-        }
+/// The state of a backup in an unfinished data folder. Dropping it removes the files.
+pub struct Restoring {
+    /// Apply later log entries to this machine before the new cluster begins. Afterward, their
+    /// sessions would have ended.
+    pub machine: Machine<StateStore>,
+    new: NewCluster,
+    cluster: String,
+}
+
+impl Restoring {
+    /// Copies the state of a backup.
+    ///
+    /// # Errors
+    ///
+    /// Like [`create`]. The backup may also be damaged.
+    pub fn load<R: Read>(
+        mut backup: BackupReader<R>,
+        data: &Path,
+        group: GroupId,
+    ) -> Result<Restoring, Error> {
+        let new = NewCluster::create(data, group)?;
+        let index = backup.applied().index;
+        let store = new.copy(index, |write| {
+            while let Some(pairs) = backup.next_pairs()? {
+                write(pairs)?;
+            }
+            Ok(())
+        })?;
+        let machine = Machine::open(store, Applied::default()).map_err(blame_backup)?;
+        Ok(Restoring { machine, new, cluster: backup.header().cluster.clone() })
+    }
+
+    /// Makes the time of the last entry equal to `unix_ms`, so that each key has as long to live
+    /// from then on as it had at that entry.
+    ///
+    /// # Errors
+    ///
+    /// The state can't be written.
+    pub fn keep_lifetimes(&mut self, unix_ms: u64) -> Result<(), Error> {
+        let Applied { index, term, clock, .. } = *self.machine.applied();
+        let state =
+            ClockState { offset_ms: clock.0.wrapping_sub(unix_ms).cast_signed(), mode: ClockMode::Synced };
+        let call = CallId { node: NodeId(0), nonce: 0 };
+        let data = Proposals::encode(&[Proposal::Admin { call, change: Change::SetClock(state) }]);
+        self.machine.apply(&[Entry { index: Index(index.0 + 1), term, clock, data }])?;
         Ok(())
-    })?;
-    let findings = pontoon_kv::find_damage(&store).map_err(|error| match error {
+    }
+
+    /// Verifies the records of the state.
+    ///
+    /// # Errors
+    ///
+    /// The state can't be read, or records that the whole cluster needs are damaged.
+    pub fn find_damage(&self) -> Result<Findings, Error> {
+        pontoon_kv::find_damage(self.machine.store()).map_err(blame_backup)
+    }
+
+    /// Verifies the state, and begins a cluster with it if `accepts` returns true for the findings.
+    ///
+    /// # Errors
+    ///
+    /// Like [`Restoring::find_damage`]. `accepts` may also refuse, or the folder be unwritable.
+    pub fn begin(self, accepts: impl FnOnce(&Findings) -> bool) -> Result<Founder, Error> {
+        if !accepts(&self.find_damage()?) {
+            return Err(Error::DamagedKeys);
+        }
+        self.new.begin(self.machine, self.cluster)
+    }
+}
+
+fn blame_backup(error: StoreError) -> Error {
+    match error {
         StoreError::Damaged(_) => Error::Backup(error.into()),
         error => error.into(),
-    })?;
-    if !accepts(&findings) {
-        return Err(Error::DamagedKeys);
     }
-    new.begin(Machine::open(store, Applied::default())?, backup.header().cluster.clone())
 }
 
 /// Begins a cluster with the data of a server of an old cluster.

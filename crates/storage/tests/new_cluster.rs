@@ -44,7 +44,8 @@ fn back_up(server: &mut Member, file: &Path) -> Model {
 
 fn restore(file: &Path, data: &Path) -> Result<Founder, new_cluster::Error> {
     let backup = BackupReader::new(fs::File::open(file).expect("a file"), GROUP)?;
-    new_cluster::restore(backup, data, GROUP, |findings| *findings == pontoon_kv::Findings::default())
+    new_cluster::Restoring::load(backup, data, GROUP)?
+        .begin(|findings| *findings == pontoon_kv::Findings::default())
 }
 
 /// Keys, values and chunks of a state, without the records about the cluster.

@@ -150,6 +150,7 @@ impl Scenario {
         if self.applications {
             world.add_applications();
         }
+        world.add_archivers();
         world.run_for(SECOND)?;
         world.inject(self.faults.clone());
         world.run_for(self.faults_for_us)?;
@@ -157,6 +158,7 @@ impl Scenario {
         world.check_jobs(sound[0])?;
         world.check_applications(&sound)?;
         world.repair_clock(sound[0])?;
+        world.check_archive()?;
 
         // Unused sessions expire. Servers and clerks keep their own sessions alive.
         let ttl_ms = self.setup.config.limits.session_ttl_ms;

@@ -15,6 +15,7 @@
 //! run.
 
 mod applications;
+mod archive;
 mod caches;
 mod clients;
 mod clocks;
@@ -156,6 +157,7 @@ pub struct World {
     applications: Applications,
     connections: Connections,
     proxy: Option<proxy::Proxy>,
+    archive: Option<archive::Archive>,
     history: History,
     jobs: JobDelivery,
     /// Texts of the scripts that all servers know.
@@ -198,6 +200,7 @@ impl World {
             applications: Applications::default(),
             connections: Connections::default(),
             proxy: None,
+            archive: None,
             history: History::default(),
             jobs: JobDelivery::default(),
             known_scripts: BTreeSet::new(),

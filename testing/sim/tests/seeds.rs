@@ -12,10 +12,15 @@ const COMPARED: RangeInclusive<u64> = 1..=100;
 
 #[test]
 fn some_seeds_pass() {
+    let mut total = Counts::default();
     for seed in PASSING {
-        let violation = Scenario::from_seed(seed).run(Trace::Off).violation;
+        let report = Scenario::from_seed(seed).run(Trace::Off);
         let replay = format!("cargo run --release -p pontoon-sim -- --seed {seed} --trace");
-        assert_eq!(violation, None, "seed {seed}, replay: {replay}");
+        assert_eq!(report.violation, None, "seed {seed}, replay: {replay}");
+        total.merge(&report.counts);
+    }
+    for checked in ["restores from archives", "gaps in archives", "reports of archivers"] {
+        assert!(total.get(checked) > 20, "too few {checked}:\n{total}");
     }
 }
 

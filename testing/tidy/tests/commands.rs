@@ -23,6 +23,7 @@ const PLACES: [(&str, &[&str]); 4] = [
     (
         "They send commands, or name them in replies and checks of rights",
         &[
+            "archive/src/archiver",
             "cli/",
             "cli-support/",
             "connection/src/pubsub.rs",
@@ -39,6 +40,7 @@ const PLACES: [(&str, &[&str]); 4] = [
     (
         "The word is something else there, such as an option, an event, a type or a function of Lua",
         &[
+            "archive/src/args.rs",
             "kv/src/data/collection.rs",
             "kv/src/data/expiry.rs",
             "kv/src/exec/acl",

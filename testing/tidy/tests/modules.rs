@@ -4,12 +4,13 @@ use std::{collections::BTreeMap, path::Path};
 
 use pontoon_tidy::{read, sources};
 
-const ROOTS: [&str; 6] = [
+const ROOTS: [&str; 7] = [
     "crates/kv/src/lib.rs",
     "crates/connection/src/lib.rs",
     "crates/server/src/lib.rs",
     "crates/cli-support/src/lib.rs",
     "crates/migrate/src/lib.rs",
+    "crates/archive/src/lib.rs",
     "crates/cli/src/main.rs",
 ];
 const MODULES_MAX: usize = 11;

@@ -3,6 +3,10 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use pontoon_archive::{
+    args::{ReadArgs, TargetArgs, location},
+    store::Location,
+};
 use pontoon_cli_support::args::{ClientArgs, ShardArg};
 use pontoon_kv::ProposalId;
 
@@ -16,6 +20,7 @@ Examples:
   pontoon backup monday.backup --servers 10.0.0.1:7001,10.0.0.2:7001,10.0.0.3:7001
   pontoon backup - | zstd >monday.backup.zst
   pontoon backup /var/backups/pontoon --keep 14
+  pontoon backup s3://backups/monday.backup
 
 An existing FILE is replaced only when the backup is complete. With `-`, check the exit code of \
 `pontoon`, or the backup with `pontoon verify`.
@@ -29,9 +34,10 @@ With several shards, the backup is a folder with a file for each, unless --shard
 
 Exit codes: 0 the backup is complete; 1 otherwise.")]
 pub struct BackupArgs {
-    /// The new file. `-` writes to stdout. With --keep, the folder for the new file
-    #[arg(value_name = "FILE|FOLDER")]
-    pub path: PathBuf,
+    /// The new file, or s3://BUCKET/NAME. `-` writes to stdout. With --keep, the folder for the new
+    /// file
+    #[arg(value_name = "FILE|URL|FOLDER", value_parser = location())]
+    pub location: Location,
     /// Write a new file in FOLDER, which is created if needed, then
     /// remove all but the newest N backups of this cluster
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..), conflicts_with = "shard")]
@@ -50,16 +56,22 @@ pub struct BackupArgs {
 Reads everything, checks all checksums and records, and changes nothing. Names each damaged key. The hash is that of \
 `DEBUG DIGEST`.
 
+In an archive, it also replays the log from each base to the next, and compares the states. That needs \
+space for the data in TMPDIR. A gap is a failure.
+
 Examples:
   pontoon verify monday.backup
   pontoon verify /var/lib/pontoon
+  pontoon verify s3://backups/orders
 
 Exit codes: 0 intact; 1 damaged, or not checked.")]
 pub struct VerifyArgs {
-    /// A backup, or the data folder of a stopped server. `-` reads a backup from stdin, and keeps a
-    /// copy in TMPDIR meanwhile
-    #[arg(value_name = "FILE|DIR")]
-    pub path: PathBuf,
+    /// A backup, an archive, or the data folder of a stopped server. `-` reads a backup from stdin,
+    /// and keeps a copy in TMPDIR meanwhile
+    #[arg(value_name = "FILE|URL|DIR", value_parser = location())]
+    pub location: Location,
+    #[command(flatten)]
+    pub read: ReadArgs,
 }
 
 #[derive(Debug, Args)]
@@ -73,19 +85,29 @@ The restored data is verified. If keys are damaged, they are named, and nothing 
 Examples:
   pontoon restore monday.backup --data /var/lib/pontoon
   zstd -dc monday.backup.zst | pontoon restore - --data /var/lib/pontoon
+  pontoon restore s3://backups/orders --data /var/lib/pontoon
+  pontoon restore s3://backups/orders --before-entry 81234 --data /var/lib/pontoon
 
 Then start the server:
   pontoon serve --data /var/lib/pontoon")]
 pub struct RestoreArgs {
-    /// The backup. `-` reads it from stdin
-    #[arg(value_name = "FILE")]
-    pub file: PathBuf,
+    /// A backup, or an archive. `-` reads a backup from stdin
+    #[arg(value_name = "FILE|URL", value_parser = location())]
+    pub location: Location,
     /// Data folder of the new server: a new or empty one
     #[arg(long, value_name = "NEW")]
     pub data: PathBuf,
     /// Restore a backup that has damaged keys. Commands on these keys fail until DEL removes them
     #[arg(long)]
     pub accept_damage: bool,
+    /// Give each key the time to live that it had at the restored moment. Otherwise, the keys whose
+    /// time has passed since then expire at once
+    #[arg(long)]
+    pub keep_lifetimes: bool,
+    #[command(flatten)]
+    pub target: TargetArgs,
+    #[command(flatten)]
+    pub read: ReadArgs,
 }
 
 #[derive(Debug, Args)]

@@ -1,7 +1,8 @@
-//! `pontoon backup`: receives a backup from a server, and writes it to a file. With several
-//! shards, it writes a folder.
+//! `pontoon backup`: receives a backup from a server, and writes it to a file or a bucket. With
+//! several shards, it writes a folder.
 
 use std::{
+    env,
     fs::{self, DirBuilder},
     io::{self, IsTerminal, Write},
     os::unix::fs::DirBuilderExt,
@@ -9,6 +10,7 @@ use std::{
     time::{Instant, UNIX_EPOCH},
 };
 
+use pontoon_archive::store::{Location, Scratch};
 use pontoon_cli_support::{
     backup::{Backup, Freshness, Incoming, PARTIAL, PartialFile, PartialFolder, cannot_write, shard_files},
     remote::{info::Row, shards::Shard},
@@ -21,7 +23,7 @@ use pontoon_cli_support::{
 use pontoon_kv::Findings;
 use pontoon_resp::cluster::SlotRange;
 
-use super::folders::{check_findings, verify_backup};
+use super::folders::{check_findings, verify_backup, verify_named};
 use crate::args::BackupArgs;
 
 /// Extension of the files in a folder of backups: `orders-2026-12-24-03-06-09.backup`.
@@ -32,13 +34,24 @@ const INCOMPLETE: &str = "incomplete";
 
 pub fn run(args: BackupArgs) -> Result<(), Failure> {
     let started = Instant::now();
-    let BackupArgs { path, keep, accept_loss, only, client } = args;
+    let BackupArgs { location, keep, accept_loss, only, client } = args;
+    let freshness = if accept_loss { Freshness::Stale } else { Freshness::Current };
+    let path = match location {
+        Location::Path(path) => path,
+        Location::S3 { .. } if keep.is_some() => {
+            return Err(Failure::new("--keep needs a folder: for S3, use `pontoon archive --keep`"));
+        }
+        Location::S3 { .. } => {
+            let (mut backup, bytes) = upload(&location, || Backup::begin(&client, only.shard, freshness))?;
+            report(&mut backup, bytes, freshness, started);
+            return Ok(());
+        }
+    };
     let to_stdout = path.as_os_str() == "-" && keep.is_none();
     if to_stdout && io::stdout().is_terminal() {
         return Err(Failure::new("a backup isn't text: name a file, or redirect stdout"));
     }
     check_target(&path, keep)?;
-    let freshness = if accept_loss { Freshness::Stale } else { Freshness::Current };
     let mut backup = match Backup::begin(&client, only.shard, freshness)? {
         Backup::File(backup) => *backup,
         Backup::Shards(_) if to_stdout => {
@@ -53,6 +66,25 @@ pub fn run(args: BackupArgs) -> Result<(), Failure> {
     };
     report(&mut backup, bytes, freshness, started);
     Ok(())
+}
+
+/// Writes a backup to a temporary file, verifies it, and uploads it. Also returns its size.
+fn upload(
+    location: &Location,
+    begin: impl FnOnce() -> Result<Backup, Failure>,
+) -> Result<(Incoming, u64), Failure> {
+    let store = location.open()?;
+    // Wrong credentials show before a server does any work.
+    store.size("").map_err(|error| location.unusable(error))?;
+    let Backup::File(mut backup) = begin()? else {
+        return Err(Failure::new("the backup of several shards is a folder: name one, or add --shard"));
+    };
+    let folder = format!("TMPDIR ({})", env::temp_dir().display());
+    let mut copy = Scratch::new(&env::temp_dir()).map_err(|error| cannot_write(&folder, &error))?;
+    let bytes = backup.copy_to(&mut copy.0, &folder)?;
+    verify_named(&copy.path(), &location.to_string())?;
+    store.put("", &copy.0).map_err(|error| location.unusable(error))?;
+    Ok((*backup, bytes))
 }
 
 fn check_target(path: &Path, keep: Option<u16>) -> Result<(), Failure> {

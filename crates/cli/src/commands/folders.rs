@@ -12,8 +12,14 @@ use std::{
     time::Duration,
 };
 
+use pontoon_archive::{
+    archive::{Archive, clusters},
+    args::now_ms,
+    rules::Target,
+    store::{Location, Scratch, Store},
+};
 use pontoon_cli_support::{
-    backup::{PartialFile, unusable},
+    backup::unusable,
     terminal::{
         failure::Failure,
         output,
@@ -26,7 +32,7 @@ use pontoon_server::GROUP;
 use pontoon_storage::{
     StoppedServer,
     backup::{self, BackupReader, Verified},
-    new_cluster::{self, Founder},
+    new_cluster::{self, Founder, Restoring},
 };
 
 use crate::args::{InitArgs, InspectArgs, RecoverArgs, RestoreArgs, VerifyArgs};
@@ -37,6 +43,29 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const OLD_CLUSTER_WARNING: &str = "Before any server of the old cluster starts again, delete its data folder. \
                                    Otherwise the old cluster could answer clients, too";
 
+/// The kind of thing that a location has.
+enum Source<'a> {
+    Archive,
+    /// A backup of this size in a bucket.
+    Object(u64),
+    /// A backup, stdin, a data folder, or nothing.
+    Path(&'a Path),
+}
+
+impl<'a> Source<'a> {
+    fn at(location: &'a Location, store: &dyn Store) -> Result<Source<'a>, Failure> {
+        Ok(match location {
+            Location::Path(_) if clusters(store).is_ok_and(|found| !found.is_empty()) => Source::Archive,
+            Location::Path(path) => Source::Path(path),
+            Location::S3 { .. } => match store.size("").map_err(|error| location.unusable(error))? {
+                Some(bytes @ 1..) => Source::Object(bytes),
+                // Some programs make an empty object for each folder.
+                _ => Source::Archive,
+            },
+        })
+    }
+}
+
 pub fn init(args: InitArgs) -> Result<(), Failure> {
     let founder = new_cluster::create(args.cluster_name, &args.data, GROUP).map_err(Failure::new)?;
     print_next_step(&founder, &args.data);
@@ -44,13 +73,32 @@ pub fn init(args: InitArgs) -> Result<(), Failure> {
 }
 
 pub fn verify(args: VerifyArgs) -> Result<(), Failure> {
-    let path = args.path;
-    if path.as_os_str() == "-" {
-        return verify_stdin();
+    let (location, store) = (&args.location, args.location.open()?);
+    match Source::at(location, &*store)? {
+        Source::Archive => {
+            name_request_on_panic();
+            let (findings, text) =
+                pontoon_archive::verify::run(&Archive::open(location, &args.read, GROUP)?)?;
+            check_findings(&findings, "`pontoon restore --accept-damage` restores the archive with them")?;
+            output::print_line(format_args!("intact: {text}"));
+            Ok(())
+        }
+        Source::Object(bytes) => verify_copy(
+            store.get("", bytes).map_err(|error| location.unusable(error))?,
+            &location.to_string(),
+        ),
+        Source::Path(path) if path.as_os_str() != "-" => verify_path(path),
+        Source::Path(_) if io::stdin().is_terminal() => {
+            Err(Failure::new("a backup isn't text: name a file, or redirect stdin"))
+        }
+        Source::Path(_) => verify_copy(io::stdin().lock(), "-"),
     }
+}
+
+fn verify_path(path: &Path) -> Result<(), Failure> {
     if path.is_dir() {
         let progress = Progress::new("verifying", None, Unit::Items);
-        let server = StoppedServer::open(&path, GROUP).map_err(Failure::new)?;
+        let server = StoppedServer::open(path, GROUP).map_err(Failure::new)?;
         let (hash, findings) = server.verify().map_err(Failure::new)?;
         drop(progress);
         check_findings(&findings, "start the server, and remove them with DEL")?;
@@ -67,24 +115,21 @@ pub fn verify(args: VerifyArgs) -> Result<(), Failure> {
             "cannot verify {path}: a backup is read twice, so name a file, or use `-`"
         )));
     }
-    report_backup(&verify_backup(&path)?)
+    report_backup(&verify_backup(path)?)
 }
 
-/// Verifies a temporary copy of stdin, because a backup is read twice.
-fn verify_stdin() -> Result<(), Failure> {
-    if io::stdin().is_terminal() {
-        return Err(Failure::new("a backup isn't text: name a file, or redirect stdin"));
-    }
+/// Verifies a temporary copy of a stream, because a backup is read twice.
+fn verify_copy(mut input: impl Read, name: &str) -> Result<(), Failure> {
     let folder = env::temp_dir();
     let failed = |error| {
         let folder = folder.display();
         Failure::new(format_args!(
-            "cannot copy stdin to {folder}: {error}; set TMPDIR to a folder with space"
+            "cannot copy the backup to {folder}: {error}; set TMPDIR to a folder with space"
         ))
     };
-    let mut copy = PartialFile::create(&folder.join("pontoon-verify")).map_err(failed)?;
-    io::copy(&mut io::stdin().lock(), &mut copy.file).map_err(failed)?;
-    report_backup(&verify_named(&copy.path, Path::new("-"))?)
+    let mut copy = Scratch::new(&folder).map_err(failed)?;
+    io::copy(&mut input, &mut copy.0).map_err(failed)?;
+    report_backup(&verify_named(&copy.path(), name)?)
 }
 
 fn report_backup(backup: &Verified) -> Result<(), Failure> {
@@ -102,40 +147,74 @@ fn report_backup(backup: &Verified) -> Result<(), Failure> {
 
 /// Checks a backup file, and shows the progress.
 pub fn verify_backup(path: &Path) -> Result<Verified, Failure> {
-    verify_named(path, path)
+    verify_named(path, &path.display().to_string())
 }
 
-fn verify_named(path: &Path, name: &Path) -> Result<Verified, Failure> {
+/// Like [`verify_backup`], for a copy of the backup with this name.
+pub fn verify_named(path: &Path, name: &str) -> Result<Verified, Failure> {
     // The bytes are read first, and then the records in about the same time.
     let progress = Progress::new("verifying", path.metadata().ok().map(|file| 2 * file.len()), Unit::Share);
-    backup::verify_with(path, GROUP, &|bytes| progress.set(bytes)).map_err(|error| unusable(name, &error))
+    backup::verify_with(path, GROUP, &|bytes| progress.set(bytes))
+        .map_err(|error| unusable(Path::new(name), &error))
 }
 
 pub fn restore(args: RestoreArgs) -> Result<(), Failure> {
-    let input: Box<dyn Read> = match args.file.as_os_str() == "-" {
-        true => Box::new(io::stdin().lock()),
-        false => Box::new(
-            File::open(&args.file).map_err(|error| unusable(&args.file, &backup::Error::from(error)))?,
-        ),
+    name_request_on_panic();
+    let (location, target) = (&args.location, args.target.target());
+    let store = location.open()?;
+    let source = Source::at(location, &*store)?;
+    let (mut restoring, sentence) = match source {
+        Source::Archive => {
+            let archive = Archive::open(location, &args.read, GROUP)?;
+            pontoon_archive::restore::load(&archive, target, &args.data)?
+        }
+        _ if target != Target::Newest => {
+            return Err(location.unusable("it's no archive, so leave out --until and --before-entry"));
+        }
+        Source::Object(bytes) => load_backup(store.get("", bytes), Some(bytes), &args)?,
+        Source::Path(path) if path.as_os_str() == "-" => load_backup(Ok(io::stdin().lock()), None, &args)?,
+        Source::Path(path) => {
+            let bytes = path.metadata().ok().filter(|file| file.is_file()).map(|file| file.len());
+            load_backup(File::open(path), bytes, &args)?
+        }
     };
-    let bytes = args.file.metadata().ok().filter(|file| file.is_file()).map(|file| file.len());
-    let progress = Progress::new("restoring", bytes, Unit::Bytes);
-    let input = io::BufReader::with_capacity(1 << 20, progress.reader(input));
-    let backup = BackupReader::new(input, GROUP).map_err(|error| unusable(&args.file, &error))?;
-    let (made, entry) = (utc(backup.header().time_ms / 1000), backup.applied().index);
+    if args.keep_lifetimes {
+        restoring.keep_lifetimes(now_ms()).map_err(Failure::new)?;
+    }
+    let progress = Progress::new("verifying", None, Unit::Share);
     let accepts = |findings: &Findings| {
         progress.suspend(|| print_findings(findings));
         findings.keys.is_empty() || args.accept_damage
     };
-    let founder = new_cluster::restore(backup, &args.data, GROUP, accepts).map_err(|error| match error {
-        new_cluster::Error::Backup(error) => unusable(&args.file, &error),
-        error => Failure::new(error),
-    })?;
+    let founder = restoring.begin(accepts).map_err(|error| not_restored(location, error))?;
     drop(progress);
-    output::print_line(format_args!("restored the backup of {made}, log entry {entry}"));
+    output::print_line(sentence);
     print_next_step(&founder, &args.data);
     output::print_line(format_args!("{OLD_CLUSTER_WARNING}."));
     Ok(())
+}
+
+/// Copies the state of a backup. Returns it with a sentence that describes it.
+fn load_backup(
+    input: io::Result<impl Read>,
+    bytes: Option<u64>,
+    args: &RestoreArgs,
+) -> Result<(Restoring, String), Failure> {
+    let failed = |error: backup::Error| not_restored(&args.location, error.into());
+    let progress = Progress::new("restoring", bytes, Unit::Bytes);
+    let input = progress.reader(input.map_err(|error| failed(error.into()))?);
+    let backup = BackupReader::new(io::BufReader::with_capacity(1 << 20, input), GROUP).map_err(failed)?;
+    let (made, entry) = (utc(backup.header().time_ms / 1000), backup.applied().index);
+    let restoring =
+        Restoring::load(backup, &args.data, GROUP).map_err(|error| not_restored(&args.location, error))?;
+    Ok((restoring, format!("restored the backup of {made}, log entry {entry}")))
+}
+
+fn not_restored(location: &Location, error: new_cluster::Error) -> Failure {
+    match error {
+        new_cluster::Error::Backup(error) => unusable(Path::new(&location.to_string()), &error),
+        error => Failure::new(error),
+    }
 }
 
 pub fn recover(args: RecoverArgs) -> Result<(), Failure> {

@@ -47,7 +47,7 @@ impl DiskLog {
     }
 
     /// Reads the entries `low..high`: at least one, and more if they fit into `bytes_max`.
-    fn read(&self, low: Index, high: Index, bytes_max: u64) -> Vec<Entry> {
+    pub(super) fn read(&self, low: Index, high: Index, bytes_max: u64) -> Vec<Entry> {
         let Some(skip) = low.0.checked_sub(self.trimmed.0.0 + 1) else { return Vec::new() };
         let (mut bytes, mut read) = (0, Vec::new());
         for entry in self.entries.iter().skip(skip as usize).take_while(|entry| entry.index < high) {

@@ -456,6 +456,7 @@ impl World {
         let result = self.check_iteration(server, &status, &outputs);
         self.record(result);
         self.perform_all(server, outputs);
+        self.step_archiver(server, &status);
     }
 
     /// Checks an iteration before any of its outputs is performed.

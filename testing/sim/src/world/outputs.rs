@@ -200,6 +200,9 @@ impl World {
             process.jobs.push_front(Job::Apply(entries));
         }
         let (next_work, slow_steps) = (process.machine.next_work(), process.machine.slow_steps());
+        if let Some(archive) = &mut self.archive {
+            archive.sample(&process.machine);
+        }
         self.history.on_clock(clock.0);
         let limit = members.clock.cluster_time(self.clock_limit_ms());
         let result = self.checks_of(server).on_applied(index, clock, limit.0);

@@ -1,0 +1,300 @@
+//! `pontoon archive`: copies the bases and the log of one shard to an archive.
+//!
+//! The archiver is a client, so no write waits for it. It has no state of its own: after a start,
+//! it continues where the archive ends. Each job has a thread, because each may wait for long:
+//!
+//! ```text
+//!  PONTOON LOG ────► reader ──► spool ──► uploader ──► log/, end/
+//!  PONTOON BACKUP ─► bases: verify, upload, retention ──► base/
+//!  PONTOON ARCHIVED ◄── reporter ◄── Progress, which all of them update
+//! ```
+
+mod bases;
+mod progress;
+mod reader;
+mod spool;
+mod stream;
+
+use std::{
+    io::{self, Read},
+    path::PathBuf,
+    sync::Arc,
+    thread,
+    time::{Duration, Instant},
+};
+
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
+use parking_lot::Mutex;
+use pontoon_cli_support::{
+    login::random_hex,
+    remote::{
+        access::Access,
+        connection::{Connection, ConnectionError, Identity},
+        pin::Pin,
+        servers::{Patience, Servers},
+    },
+    terminal::failure::{Failure, TEMPORARY},
+};
+use pontoon_kv::{ArchiveRecord, GroupId};
+use pontoon_resp::cluster::ShardId;
+use tracing::{info, warn};
+
+use self::{progress::Progress, reader::Reader};
+use crate::{
+    archive::{Archive, Hashing},
+    args::ArchiverArgs,
+    encryption::{PrivateKeys, PublicKey, encrypt},
+    rules::{Catalog, Kind, Object, Shard},
+    store::{Location, Scratch, Store},
+};
+
+/// Time limit for the cluster's id at the start, and for a report.
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for the last segment after a request to stop.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval at which a thread looks for work.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Pause after a failure.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// A failure that lasts is logged at this interval.
+const WARNING_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The running archiver of one shard.
+pub struct Archiver {
+    shared: Arc<Shared>,
+    /// Dropping this asks the threads to end.
+    running: Sender<()>,
+    uploader_ended: Receiver<()>,
+    failed: Receiver<Failure>,
+}
+
+/// The settings and the state that all threads share.
+struct Shared {
+    archive: Archive,
+    servers: Vec<String>,
+    access: Access,
+    keep: Option<Duration>,
+    base_interval: Duration,
+    encrypt_to: Vec<PublicKey>,
+    spool: PathBuf,
+    progress: Mutex<Progress>,
+    running: Receiver<()>,
+}
+
+/// Logs the first of a series of failures, and then one now and then.
+struct Warnings {
+    task: &'static str,
+    last: Option<Instant>,
+}
+
+impl Archiver {
+    /// Begins to archive the shard of the servers in `args`.
+    ///
+    /// # Errors
+    ///
+    /// The spool or the archive can't be written, or no server accepts the login.
+    pub fn start(args: &ArchiverArgs, group: GroupId) -> Result<Archiver, Failure> {
+        encrypt(&args.encrypt_to, io::empty(), io::sink()).map_err(|error| {
+            Failure::new(format_args!("give --encrypt-to only classic or only post-quantum keys: {error}"))
+        })?;
+        let store = args.location.open()?;
+        let empty = Scratch::new(&args.spool).map_err(|error| {
+            Failure::new(format_args!(
+                "cannot write to {}: {error}; choose another --spool",
+                args.spool.display()
+            ))
+        })?;
+        probe(&*store, &args.location, &empty)?;
+        let mut access = args.client.pinned_access()?;
+        let shard = find_shard(&args.client.servers, &access)?;
+        access.pin = Some(Arc::new(Pin::new(Some(shard.cluster))));
+        let archive =
+            Archive { location: args.location.clone(), store, shard, group, keys: PrivateKeys::default() };
+        let ends = archive.objects(Kind::End, None, |_| true)?;
+        let progress = resume(&archive)?;
+        info!(archive = %args.location, %shard, entry = progress.stored().map(|last| last.index.0), "archiving");
+
+        let (running, stopped) = bounded(0);
+        let shared = Arc::new(Shared {
+            archive,
+            servers: args.client.servers.clone(),
+            access,
+            keep: args.keep.map(|keep| keep.0),
+            base_interval: args.base_interval.0,
+            encrypt_to: args.encrypt_to.clone(),
+            spool: args.spool.clone(),
+            progress: Mutex::new(progress),
+            running: stopped,
+        });
+        let (jobs, spooled) = spool::new();
+        let (fail, failed) = bounded(1);
+        let (uploads, uploader_ended) = bounded(0);
+        shared.spawn("pontoon-reader", move |shared| {
+            if let Err(failure) = Reader::new(shared, jobs).run() {
+                let _ = fail.send(failure);
+            }
+        })?;
+        shared.spawn("pontoon-upload", move |shared| {
+            spool::upload(shared, &spooled, ends);
+            drop::<Sender<()>>(uploads);
+        })?;
+        shared.spawn("pontoon-bases", bases::run)?;
+        shared.spawn("pontoon-report", report)?;
+        Ok(Archiver { shared, running, uploader_ended, failed })
+    }
+
+    /// A channel that gets the reason if waiting won't help, such as a missing right.
+    pub fn failed(&self) -> &Receiver<Failure> {
+        &self.failed
+    }
+
+    /// Stores the entries that have arrived, if that's possible within a few seconds.
+    pub fn stop(self) {
+        drop(self.running);
+        let _ = self.uploader_ended.recv_timeout(STOP_TIMEOUT);
+        info!(entry = self.shared.progress.lock().stored().map(|last| last.index.0), "stopped");
+    }
+}
+
+impl Shared {
+    fn spawn(
+        self: &Arc<Shared>,
+        name: &str,
+        run: impl FnOnce(&Shared) + Send + 'static,
+    ) -> Result<(), Failure> {
+        let shared = self.clone();
+        let spawned = thread::Builder::new().name(name.into()).spawn(move || run(&shared));
+        spawned.map(drop).map_err(|error| Failure::new(format_args!("cannot start a thread: {error}")))
+    }
+
+    /// Waits for some time. Returns false at once if the archiver is stopping.
+    fn pause(&self, time: Duration) -> bool {
+        self.running.recv_timeout(time) == Err(RecvTimeoutError::Timeout)
+    }
+
+    /// Repeats an attempt until it succeeds. `None`: the archiver is stopping.
+    fn insist<T>(&self, task: &'static str, mut attempt: impl FnMut() -> io::Result<T>) -> Option<T> {
+        let mut warnings = Warnings::new(task);
+        loop {
+            match attempt() {
+                Ok(result) => {
+                    warnings.on_success();
+                    return Some(result);
+                }
+                Err(error) => warnings.on_failure(error),
+            }
+            if !self.pause(RETRY_PAUSE) {
+                return None;
+            }
+        }
+    }
+
+    /// Writes the bytes of an object to the spool, as they'll be stored, and completes its name.
+    fn prepare(&self, object: Object, contents: impl Read) -> io::Result<(Object, Scratch)> {
+        let file = Scratch::new(&self.spool)?;
+        let mut output = io::BufWriter::with_capacity(256 << 10, Hashing::new(&file.0));
+        encrypt(&self.encrypt_to, contents, &mut output)?;
+        let checksum = output.into_inner().map_err(io::IntoInnerError::into_error)?.checksum();
+        let (is_encrypted, bytes) = (!self.encrypt_to.is_empty(), file.0.metadata()?.len());
+        Ok((Object { checksum, is_encrypted, bytes, ..object }, file))
+    }
+
+    /// Stores an object, however long that takes. `None`: the archiver is stopping.
+    fn store(&self, object: &Object, file: &Scratch) -> Option<()> {
+        let name = self.archive.name(object);
+        self.insist("writing to the archive", || self.archive.store.put(&name, &file.0))
+    }
+}
+
+impl Warnings {
+    fn new(task: &'static str) -> Warnings {
+        Warnings { task, last: None }
+    }
+
+    fn on_failure(&mut self, reason: impl std::fmt::Display) {
+        if self.last.is_none_or(|last| last.elapsed() >= WARNING_INTERVAL) {
+            warn!(%reason, "{} has failed, and is repeated", self.task);
+            self.last = Some(Instant::now());
+        }
+    }
+
+    fn on_success(&mut self) {
+        if self.last.take().is_some() {
+            info!("{} works again", self.task);
+        }
+    }
+}
+
+/// Writes and deletes an object, so that a wrong URL or wrong credentials show at the start.
+fn probe(store: &dyn Store, location: &Location, empty: &Scratch) -> Result<(), Failure> {
+    let name = format!("probe-{}", random_hex::<8>());
+    store
+        .put(&name, &empty.0)
+        .map_err(|error| Failure::new(format_args!("cannot write to {location}: {error}")))?;
+    if let Err(reason) = store.delete(vec![name]) {
+        warn!(%reason, "objects can't be deleted, so the archive only grows");
+    }
+    Ok(())
+}
+
+/// Asks for the servers' cluster and shard. The servers may be starting, too.
+fn find_shard(servers: &[String], access: &Access) -> Result<Shard, Failure> {
+    let end = Instant::now() + CLUSTER_TIMEOUT;
+    loop {
+        let mut reasons = Vec::new();
+        for server in servers {
+            let deadline = Instant::now() + RETRY_PAUSE;
+            match Connection::open(server, access, deadline).and_then(|mut open| open.identity(deadline)) {
+                Ok(Identity { cluster: Some(cluster), slots }) => {
+                    return Ok(Shard { cluster, id: ShardId(slots.first) });
+                }
+                Ok(_) => reasons.push(format!("{server}: {}", ConnectionError::NoClusterId)),
+                Err(error) if stream::is_lasting(&error) => {
+                    return Err(Failure::new(format_args!("{server}: {error}")));
+                }
+                Err(error) => reasons.push(format!("{server}: {error}")),
+            }
+        }
+        if Instant::now() >= end {
+            let text = format!("no server answers: start one, or correct --servers ({})", reasons.join("; "));
+            return Err(Failure::with_code(TEMPORARY, text));
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Finds the last entry that the newest base and the log after it can restore.
+fn resume(archive: &Archive) -> Result<Progress, Failure> {
+    let Some(base) = archive.objects(Kind::Base, None, |_| true)?.pop() else {
+        return Ok(Progress::default());
+    };
+    let catalog = Catalog::new(archive.objects(Kind::Log, Some(base.last.index), |_| true)?);
+    let log_bytes = catalog.chain(base.last.index).map(|segment| segment.bytes).sum();
+    Ok(Progress::resume(base, catalog.reach(base.last), log_bytes))
+}
+
+/// Tells the cluster of each change of the progress.
+fn report(shared: &Shared) {
+    let mut servers = Servers::new(shared.servers.clone(), shared.access.clone());
+    let (mut reported, mut warnings) = (None, Warnings::new("reporting to the cluster"));
+    while shared.pause(POLL_INTERVAL) {
+        let Some(record) = shared.progress.lock().record().filter(|record| Some(*record) != reported) else {
+            continue;
+        };
+        let ArchiveRecord { stored, restorable, restorable_unix_ms, gap_unix_ms } = record;
+        let numbers =
+            [stored.0, restorable.0, restorable_unix_ms, gap_unix_ms].map(|number| number.to_string());
+        let words: Vec<&str> =
+            ["PONTOON", "ARCHIVED"].into_iter().chain(numbers.iter().map(String::as_str)).collect();
+        match servers.call(&words, Patience::Request, Instant::now() + CLUSTER_TIMEOUT) {
+            Ok(_) => {
+                warnings.on_success();
+                reported = Some(record);
+            }
+            Err(failure) => {
+                warnings.on_failure(failure);
+                shared.pause(RETRY_PAUSE);
+            }
+        }
+    }
+}

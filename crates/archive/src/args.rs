@@ -1,0 +1,142 @@
+//! The options of the commands that write and read archives.
+
+use std::{
+    path::PathBuf,
+    time::{SystemTime, UNIX_EPOCH},
+};
+
+use clap::{
+    Args,
+    builder::{OsStringValueParser, TypedValueParser},
+};
+use pontoon_cli_support::{args::ClientArgs, terminal::units::HumanDuration};
+use pontoon_kv::{ClusterId, Index};
+
+use crate::{encryption::PublicKey, rules::Target, store::Location};
+
+/// Options of the archiver.
+#[derive(Debug, Args)]
+pub struct ArchiverArgs {
+    /// s3://BUCKET/NAME, or a folder
+    #[arg(value_name = "URL", env = "PONTOON_ARCHIVE", value_parser = location())]
+    pub location: Location,
+    /// Delete the objects that only older moments need [default: delete nothing]
+    #[arg(long, value_name = "TIME", env = "PONTOON_ARCHIVE_KEEP")]
+    pub keep: Option<HumanDuration>,
+    /// Maximum time between two bases. A restore replays the log since the last one
+    #[arg(long, value_name = "TIME", env = "PONTOON_ARCHIVE_BASE_INTERVAL", default_value = "1d")]
+    pub base_interval: HumanDuration,
+    /// Encrypt the archive to these public keys of age. Each private key can read it alone
+    #[arg(long, value_name = "KEY,...", env = "PONTOON_ARCHIVE_ENCRYPT_TO", value_delimiter = ',')]
+    pub encrypt_to: Vec<PublicKey>,
+    /// Folder for a base, and for the log while the archive can't be reached
+    #[arg(long, value_name = "DIR", env = "TMPDIR", default_value = "/var/tmp")]
+    pub spool: PathBuf,
+    #[command(flatten)]
+    pub client: ClientArgs,
+}
+
+/// Options of all commands that read an archive.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Options for an archive")]
+pub struct ReadArgs {
+    /// The cluster, if the URL has the archives of several
+    #[arg(long, value_name = "ID")]
+    pub cluster_id: Option<ClusterId>,
+    /// File with the private key of an encrypted archive, from age-keygen
+    #[arg(long, value_name = "FILE", env = "PONTOON_IDENTITY_FILE")]
+    pub identity_file: Option<PathBuf>,
+}
+
+/// The moment to restore.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Options for an archive")]
+pub struct TargetArgs {
+    /// Restore the writes up to this time: 2026-12-24T03:06:09Z, or 10m for ten minutes ago
+    #[arg(long, value_name = "TIME", value_parser = unix_ms, conflicts_with = "before_entry")]
+    pub until: Option<u64>,
+    /// Restore the writes before this log entry, which `pontoon history` finds
+    #[arg(long, value_name = "N")]
+    pub before_entry: Option<u64>,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Without options, lists the moments that can be restored. With options, lists the requests that match \
+all of them: time, log entry, database, command and keys. That includes the commands of transactions. \
+A listed request may have failed, or be the copy of an earlier one.
+
+The log has scripts, but not the commands that they call. For FLUSHALL, FLUSHDB and SWAPDB in a script, \
+search any server's log for `audit`: the line names the log entry. Otherwise, list the scripts with \
+--command eval,evalsha,fcall.
+
+Examples:
+  pontoon history s3://backups/orders
+  pontoon history s3://backups/orders --command flushall,flushdb,swapdb --since 1h
+  pontoon history s3://backups/orders --key 'user:42:*' --since 2026-12-24T03:00:00Z
+  pontoon history s3://backups/orders --entry 81234")]
+pub struct HistoryArgs {
+    /// s3://BUCKET/NAME, or a folder
+    #[arg(value_name = "URL", value_parser = location())]
+    pub location: Location,
+    /// Only these commands
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
+    pub command: Vec<String>,
+    /// Only commands that name a key with this pattern, as in KEYS
+    #[arg(long, value_name = "PATTERN")]
+    pub key: Option<String>,
+    /// Only from this time on: 2026-12-24T03:06:09Z, or 10m for ten minutes ago
+    #[arg(long, value_name = "TIME", value_parser = unix_ms)]
+    pub since: Option<u64>,
+    /// Only up to this time
+    #[arg(long, value_name = "TIME", value_parser = unix_ms)]
+    pub until: Option<u64>,
+    /// Only the requests of this log entry
+    #[arg(long, value_name = "N")]
+    pub entry: Option<u64>,
+    #[command(flatten)]
+    pub read: ReadArgs,
+}
+
+impl TargetArgs {
+    pub fn target(&self) -> Target {
+        match (self.until, self.before_entry) {
+            (Some(unix_ms), _) => Target::Until(unix_ms),
+            (None, Some(index)) => Target::Before(Index(index)),
+            (None, None) => Target::Newest,
+        }
+    }
+}
+
+/// Parses an argument as a [`Location`].
+pub fn location() -> impl TypedValueParser<Value = Location> {
+    OsStringValueParser::new().try_map(Location::parse)
+}
+
+/// This machine's Unix time in milliseconds.
+pub fn now_ms() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
+}
+
+fn unix_ms(text: &str) -> Result<u64, &'static str> {
+    let ago = || SystemTime::now().checked_sub(text.parse::<HumanDuration>().ok()?.0);
+    // A time without its zone could be meant as local time.
+    let time = text.ends_with('Z').then(|| humantime::parse_rfc3339_weak(text).ok()).flatten().or_else(ago);
+    let time = time.ok_or("use a time in UTC such as 2026-12-24T03:06:09Z, or an age such as 10m")?;
+    Ok(time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_is_in_utc_or_an_age() {
+        assert_eq!(unix_ms("2026-12-24T03:06:09Z"), Ok(1_798_081_569_000));
+        assert_eq!(unix_ms("2026-12-24 03:06:09.123Z"), Ok(1_798_081_569_123));
+        assert!(unix_ms("2026-12-24T03:06:09").is_err() && unix_ms("2026-12-24T03:06:09+02:00").is_err());
+        let before = now_ms();
+        let ago = unix_ms("10m").unwrap();
+        assert!((before..=now_ms()).contains(&(ago + 600_000)));
+    }
+}

@@ -1,0 +1,39 @@
+//! Continuous backup to object storage, and restore to any moment.
+//!
+//! The state machine is deterministic, and each log entry carries its time. So a backup plus the
+//! later entries is the state at any entry. An archive has these objects for each shard:
+//!
+//! ```text
+//! CLUSTER-ID/SHARD/base/   ●                    ●              ●           backups
+//! CLUSTER-ID/SHARD/log/     ├──┼──┼──┼──┼──┼──┼──┼──┤   gap   ├──┼──┼──┤    segments of the log
+//! CLUSTER-ID/SHARD/end/                                                 ◆  no later writes by then
+//! ```
+//!
+//! Objects are only created and deleted, never replaced. The name of an object has its entries,
+//! their times and its checksum. So a listing is enough for all decisions, also without the key of
+//! an encrypted archive, and a plain copy of an archive is an archive.
+//!
+//! - [`rules`] has all decisions and formats, without I/O. The simulator runs them, too.
+//! - [`store`] is a bucket or a folder, and [`encryption`] is optional.
+//! - [`archive`] reads and checks the objects of one shard.
+//! - [`archiver`] is a client of the cluster that writes them.
+//! - [`restore`], [`history`] and [`verify`] are the commands that read them.
+
+// Each module uses only those above it. `tidy` checks that.
+pub mod rules;
+
+pub mod store;
+
+pub mod encryption;
+
+pub mod args;
+
+pub mod archive;
+
+pub mod archiver;
+
+pub mod restore;
+
+pub mod history;
+
+pub mod verify;

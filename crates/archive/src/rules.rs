@@ -1,0 +1,39 @@
+//! The decisions and formats of an archive, without a clock or I/O. `docs/formats.md`, section
+//! "Archive", describes the names and bytes.
+
+mod catalog;
+mod cutter;
+mod object;
+mod replay;
+mod retention;
+mod segment;
+
+pub use self::{
+    catalog::{Catalog, Plan, Refusal, Target, Window},
+    cutter::Cutter,
+    object::{Kind, Moment, Object, time},
+    replay::ReplayError,
+    retention::Retention,
+    segment::{Origin, Segment, SegmentError, Shard},
+};
+
+/// Entry point for fuzzers: parses any bytes as a segment and as the name of an object.
+///
+/// # Panics
+///
+/// If a parser accepts bytes that its encoder wouldn't write.
+#[cfg(feature = "fuzz")]
+pub fn fuzz(data: &[u8]) {
+    if let Ok((origin, segment)) = Segment::decode(bytes::Bytes::copy_from_slice(data)) {
+        assert!(segment.first().index <= segment.last().index);
+        assert_eq!(segment.encode(&origin), data);
+    }
+    let Ok(names) = str::from_utf8(data) else { return };
+    let objects: Vec<_> = names.lines().filter_map(|name| Object::parse(name, 0)).collect();
+    assert!(objects.iter().all(|object| names.lines().any(|name| name == object.to_string())));
+    let catalog = Catalog::new(objects);
+    catalog.windows();
+    for target in [Target::Newest, Target::Until(1_000), Target::Before(pontoon_kv::Index(10))] {
+        let _ = catalog.plan(target).map_err(|refusal| refusal.to_string());
+    }
+}

@@ -1,0 +1,208 @@
+//! Objects in a bucket of S3, or of a server with the same protocol.
+
+use std::{
+    error::Error as _,
+    fs::File,
+    io::{self, Read},
+    os::unix::fs::FileExt,
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::{Buf, Bytes};
+use futures_util::{StreamExt, stream};
+use object_store::{
+    ClientConfigKey, Error, MultipartUpload, ObjectStore, ObjectStoreExt, RetryConfig,
+    aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey},
+    path::Path,
+};
+use tokio::runtime::{Builder, Runtime};
+
+use super::Store;
+
+/// Larger objects are sent and read in parts of this size.
+const PART_BYTES: u64 = 16 << 20;
+/// S3 accepts this many parts. So objects of more than 156 GiB need larger ones.
+const PARTS_MAX: u64 = 10_000;
+
+/// A request that fails is repeated for this long. The archiver then repeats it forever.
+const RETRY_TIME: Duration = Duration::from_secs(10);
+const RETRIES_MAX: usize = 4;
+
+const CREDENTIALS: &str = "check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and their rights";
+
+#[derive(Debug)]
+pub(super) struct Bucket {
+    client: AmazonS3,
+    prefix: Path,
+    runtime: Runtime,
+}
+
+/// Reads an object part by part, so that a slow reader meets no time limit.
+struct Download<'a> {
+    bucket: &'a Bucket,
+    path: Path,
+    /// Position of the next part, and the size of the object.
+    next: u64,
+    bytes: u64,
+    part: Bytes,
+}
+
+impl Bucket {
+    pub(super) fn new(bucket: &str, prefix: &str) -> io::Result<Bucket> {
+        // This fails only if an earlier call has installed it.
+        let _ = Arc::unwrap_or_clone(pontoon_wire::tls::provider()).install_default();
+        let retry =
+            RetryConfig { max_retries: RETRIES_MAX, retry_timeout: RETRY_TIME, ..RetryConfig::default() };
+        let builder = AmazonS3Builder::from_env()
+            .with_bucket_name(bucket)
+            .with_retry(retry)
+            // Only an AWS_ENDPOINT that begins with `http:` has no TLS.
+            .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::AllowHttp), "true");
+        let endpoints = [AmazonS3ConfigKey::Endpoint, AmazonS3ConfigKey::S3Endpoint];
+        for endpoint in endpoints.iter().filter_map(|key| builder.get_config_value(key)) {
+            // The library would panic in the first request.
+            if !reqwest::Url::parse(&endpoint).is_ok_and(|url| ["http", "https"].contains(&url.scheme())) {
+                return Err(io::Error::other("AWS_ENDPOINT must be an address such as https://HOST:PORT"));
+            }
+        }
+        Ok(Bucket {
+            client: builder.build().map_err(advised)?,
+            prefix: Path::parse(prefix).map_err(io::Error::other)?,
+            runtime: Builder::new_multi_thread()
+                .worker_threads(1)
+                .thread_name("pontoon-s3")
+                .enable_all()
+                .build()?,
+        })
+    }
+
+    fn path(&self, name: &str) -> Path {
+        self.prefix.parts().chain(name.split('/').filter(|part| !part.is_empty()).map(Into::into)).collect()
+    }
+
+    /// The name of the object or folder at a path.
+    fn name<'a>(&self, path: &'a Path) -> &'a str {
+        let path: &str = path.as_ref();
+        path.strip_prefix(self.prefix.as_ref()).unwrap_or(path).trim_start_matches('/')
+    }
+
+    fn wait<T>(&self, request: impl Future<Output = Result<T, Error>>) -> io::Result<T> {
+        self.runtime.block_on(request).map_err(advised)
+    }
+
+    fn put_parts(&self, upload: &mut dyn MultipartUpload, contents: &File, bytes: u64) -> io::Result<()> {
+        let part_bytes = PART_BYTES.max(bytes.div_ceil(PARTS_MAX));
+        for start in (0..bytes).step_by(part_bytes as usize) {
+            self.wait(upload.put_part(read_part(contents, start, part_bytes.min(bytes - start))?.into()))?;
+        }
+        self.wait(upload.complete()).map(drop)
+    }
+}
+
+impl Store for Bucket {
+    fn put(&self, name: &str, contents: &File) -> io::Result<()> {
+        let (path, bytes) = (self.path(name), contents.metadata()?.len());
+        if bytes <= PART_BYTES {
+            return self.wait(self.client.put(&path, read_part(contents, 0, bytes)?.into())).map(drop);
+        }
+        let mut upload = self.wait(self.client.put_multipart(&path))?;
+        let result = self.put_parts(&mut *upload, contents, bytes);
+        if result.is_err() {
+            // If this fails too, the parts stay until a rule of the bucket removes them.
+            let _ = self.wait(upload.abort());
+        }
+        result
+    }
+
+    fn size(&self, name: &str) -> io::Result<Option<u64>> {
+        let path = self.path(name);
+        if path.as_ref().is_empty() {
+            return Ok(None);
+        }
+        match self.runtime.block_on(self.client.head(&path)) {
+            Ok(object) => Ok(Some(object.size)),
+            Err(Error::NotFound { .. }) => Ok(None),
+            Err(error) => Err(advised(error)),
+        }
+    }
+
+    fn get(&self, name: &str, bytes: u64) -> io::Result<Box<dyn Read + '_>> {
+        Ok(Box::new(Download { bucket: self, path: self.path(name), next: 0, bytes, part: Bytes::new() }))
+    }
+
+    fn list(&self, folder: &str, after: Option<&str>, visit: &mut dyn FnMut(&str, u64)) -> io::Result<()> {
+        let folder = self.path(folder);
+        self.wait(async {
+            let mut objects = match after {
+                Some(after) => self.client.list_with_offset(Some(&folder), &self.path(after)),
+                None => self.client.list(Some(&folder)),
+            };
+            while let Some(object) = objects.next().await.transpose()? {
+                // Some programs make an empty object for each folder.
+                if object.location != folder {
+                    visit(self.name(&object.location), object.size);
+                }
+            }
+            Ok(())
+        })
+    }
+
+    fn folders(&self) -> io::Result<Vec<String>> {
+        let listed = self.wait(self.client.list_with_delimiter(Some(&self.prefix)))?;
+        Ok(listed.common_prefixes.iter().map(|path| self.name(path).to_owned()).collect())
+    }
+
+    fn delete(&self, names: Vec<String>) -> io::Result<()> {
+        let paths: Vec<_> = names.iter().map(|name| Ok(self.path(name))).collect();
+        self.wait(async {
+            let mut results = self.client.delete_stream(stream::iter(paths).boxed());
+            while let Some(result) = results.next().await {
+                if !matches!(result, Err(Error::NotFound { .. })) {
+                    result?;
+                }
+            }
+            Ok(())
+        })
+    }
+}
+
+impl Read for Download<'_> {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        if self.part.is_empty() && self.next < self.bytes {
+            let end = self.bytes.min(self.next + PART_BYTES);
+            self.part = Bytes::new();
+            self.part = self.bucket.wait(self.bucket.client.get_range(&self.path, self.next..end))?;
+            self.next = end;
+        }
+        (&mut self.part).reader().read(out)
+    }
+}
+
+fn read_part(file: &File, start: u64, bytes: u64) -> io::Result<Vec<u8>> {
+    let mut part = vec![0; bytes as usize];
+    file.read_exact_at(&mut part, start)?;
+    Ok(part)
+}
+
+/// Puts advice in front of the library's text, and the innermost cause after it.
+fn advised(error: Error) -> io::Error {
+    let advice = match error {
+        Error::NotFound { .. } => {
+            "the bucket or the object doesn't exist: create the bucket, or correct the URL".into()
+        }
+        Error::PermissionDenied { .. } | Error::Unauthenticated { .. } => {
+            format!("access is denied: {CREDENTIALS}")
+        }
+        // The library gives the failures of listings no kind.
+        _ => format!(
+            "the request failed: check that the bucket exists, AWS_ENDPOINT and AWS_REGION, and {CREDENTIALS}"
+        ),
+    };
+    let mut text = error.to_string();
+    let cause = std::iter::successors(error.source(), |cause| (*cause).source()).last();
+    if let Some(cause) = cause.map(ToString::to_string).filter(|cause| !text.contains(cause)) {
+        text = format!("{text}: {cause}");
+    }
+    io::Error::other(format!("{advice} ({})", text.replace('\n', " ")))
+}

@@ -1,0 +1,115 @@
+//! The moments that a list of objects can restore, and those that retention keeps.
+
+use pontoon_archive::rules::{Catalog, Kind, Moment, Object, Refusal, Retention, Target};
+use pontoon_kv::{ClusterTime, Index};
+
+/// Entry N has the time 10 × N.
+fn moment(index: u64) -> Moment {
+    Moment { index: Index(index), unix_ms: 10 * index, offset_ms: 0 }
+}
+
+fn base(index: u64) -> Object {
+    Object::empty(Kind::Base, moment(index), moment(index))
+}
+
+fn log(first: u64, last: u64) -> Object {
+    Object::empty(Kind::Log, moment(first), moment(last))
+}
+
+fn end(index: u64, unix_ms: u64) -> Object {
+    let moment = Moment { unix_ms, ..moment(index) };
+    Object::empty(Kind::End, moment, moment)
+}
+
+/// Entries 21 to 29 are missing. Two archivers have stored entries 8 to 12.
+fn with_gap() -> Vec<Object> {
+    let segments = [(3, 7), (8, 12), (8, 9), (10, 15), (16, 20), (30, 33), (34, 40)];
+    [5, 14, 31].map(base).into_iter().chain(segments.map(|(first, last)| log(first, last))).collect()
+}
+
+#[test]
+fn a_plan_has_the_newest_base_before_its_target() {
+    let catalog = Catalog::new(with_gap());
+    let plan = |target| catalog.plan(target).map(|plan| (plan.base, plan.segments));
+    assert_eq!(plan(Target::Newest), Ok((base(31), vec![log(30, 33), log(34, 40)])));
+    assert_eq!(plan(Target::Before(Index(15))), Ok((base(14), vec![])));
+    assert_eq!(plan(Target::Before(Index(12))), Ok((base(5), vec![log(3, 7), log(8, 9), log(8, 12)])));
+    assert_eq!(plan(Target::Until(175)), Ok((base(14), vec![log(10, 15), log(16, 20)])));
+}
+
+#[test]
+fn only_the_moments_of_the_windows_are_restored() {
+    let catalog = Catalog::new(with_gap());
+    let windows: Vec<_> =
+        catalog.windows().iter().map(|window| window.first.index.0..=window.last.index.0).collect();
+    assert_eq!(windows, [5..=20, 31..=40]);
+    for index in 0..=40 {
+        let is_inside = windows.iter().any(|window| window.contains(&index));
+        assert_eq!(catalog.plan(Target::Before(Index(index + 1))).is_ok(), is_inside, "entry {index}");
+        // Nothing tells when entry 21 came.
+        assert_eq!(
+            catalog.plan(Target::Until(10 * index + 5)).is_ok(),
+            is_inside && index != 20,
+            "after {index}"
+        );
+    }
+}
+
+#[test]
+fn a_refusal_names_the_nearest_moments_that_work() {
+    let catalog = Catalog::new(with_gap());
+    let refusal = |target| catalog.plan(target).unwrap_err().to_string();
+    let gap = refusal(Target::Until(250));
+    for part in ["entries 21 to 29", &log(30, 33).to_string(), "--before-entry 21 (", "--before-entry 32 ("] {
+        assert!(gap.contains(part), "{gap}");
+    }
+    assert!(refusal(Target::Until(49)).ends_with("--before-entry 6 (1970-01-01T00:00:00.050Z)"));
+    assert_eq!(Catalog::new([log(3, 7)]).plan(Target::Newest), Err(Refusal::NoBase));
+}
+
+#[test]
+fn only_a_moment_after_the_end_gets_a_warning() {
+    let catalog = Catalog::new([base(5), log(6, 9), end(7, 900), end(9, 500)]);
+    let warns = |target| catalog.plan(target).unwrap().is_after_end;
+    assert_eq!([500, 501].map(|unix_ms| warns(Target::Until(unix_ms))), [false, true]);
+    assert_eq!([10, 11].map(|index| warns(Target::Before(Index(index)))), [false, true]);
+}
+
+#[test]
+fn an_end_shows_that_the_last_segment_is_missing() {
+    let catalog = Catalog::new([base(5), log(6, 9), end(12, 500)]);
+    assert!(matches!(catalog.plan(Target::Newest), Err(Refusal::Gap { after: None, .. })));
+    assert_eq!(catalog.gaps().len(), 1);
+}
+
+#[test]
+fn a_time_that_has_occurred_twice_is_refused() {
+    let reset = |index: u64| Moment { index: Index(index), unix_ms: 10 * index - 50, offset_ms: 50 };
+    let catalog = Catalog::new([base(5), log(6, 20), Object::empty(Kind::Log, reset(21), reset(40))]);
+    let is_ambiguous = |unix_ms| matches!(catalog.plan(Target::Until(unix_ms)), Err(Refusal::Ambiguous(_)));
+    assert_eq!([159, 160, 199, 200].map(is_ambiguous), [false, true, true, false]);
+}
+
+#[test]
+fn retention_keeps_each_moment_that_is_promised() {
+    let (all, now) = (with_gap(), 400);
+    let before = Catalog::new(all.clone());
+    for keep_ms in 0..=now {
+        let retention = Retention::new(before.objects(Kind::Base), keep_ms, ClusterTime(now), now);
+        let kept = all.iter().filter(|object| !retention.is_some_and(|retention| retention.deletes(object)));
+        let after = Catalog::new(kept.copied());
+        for target in (now - keep_ms..=now).map(Target::Until) {
+            assert_eq!(after.plan(target).ok(), before.plan(target).ok(), "{target:?} with {keep_ms} ms");
+        }
+    }
+    let retention = Retention::new(before.objects(Kind::Base), 260, ClusterTime(now), now).unwrap();
+    let deleted: Vec<_> = all.into_iter().filter(|object| retention.deletes(object)).collect();
+    assert_eq!(deleted, [base(5), log(3, 7), log(8, 12), log(8, 9)]);
+}
+
+#[test]
+fn one_wrong_clock_deletes_nothing() {
+    let bases = [base(5), base(14)];
+    assert_eq!(Retention::new(&bases, 100, ClusterTime(1_000_000), 140), None);
+    assert_eq!(Retention::new(&bases, 100, ClusterTime(140), 1_000_000), None);
+}

@@ -1,0 +1,115 @@
+//! Archivers that are killed, that lose their server or their folder, or that come too late.
+
+use std::fs;
+
+use pontoon_resp::Reply;
+
+use super::{Archive, PATIENT, metric};
+use crate::support::{Cluster, bulk, run};
+
+const SHORT_LOG: [&str; 4] = ["--snapshot-log-bytes", "1MiB", PATIENT[0], PATIENT[1]];
+
+/// Writes this many times 100 kB to the log.
+fn fill_log(cluster: &Cluster, values: usize) {
+    let mut client = cluster.connect(cluster.await_leader());
+    for _ in 0..values {
+        assert_eq!(client.call(&["SET", "filler", &"x".repeat(100_000)]), Reply::Ok);
+    }
+}
+
+fn await_no_lag(cluster: &Cluster) {
+    let has_no_lag = |id: &usize| metric(cluster, *id, "pontoon_archive_lag_seconds") == Some(0.0);
+    cluster.wait_until("no server sees a lag", || cluster.running().iter().all(has_no_lag));
+}
+
+#[test]
+fn followers_keep_their_log_for_a_dead_archiver() {
+    let mut cluster = Cluster::start(3, &SHORT_LOG);
+    let archive = Archive::of(&cluster);
+    let archiver = archive.start(&cluster, &[]);
+    await_no_lag(&cluster);
+    drop(archiver);
+    fill_log(&cluster, 30);
+    cluster.kill(cluster.await_leader());
+    let _archiver = archive.start(&cluster, &[]);
+    archive.run("verify", &[]).expect(0, &["intact"]);
+    assert_eq!(archive.objects("base").len(), 1);
+    let is_short = |id: &usize| cluster.figure(*id, "raft_log_bytes").unwrap() <= 1 << 20;
+    cluster.wait_until("the log is trimmed", || cluster.running().iter().all(is_short));
+}
+
+#[test]
+fn two_archivers_survive_the_death_of_each_server() {
+    let mut cluster = Cluster::start(3, &PATIENT);
+    let archive = Archive::of(&cluster);
+    let archivers = [(); 2].map(|()| archive.start(&cluster, &[]));
+    for id in 1..=3 {
+        cluster.kill(id);
+        cluster.connect(cluster.await_leader()).ask("INCR counter");
+        archive.await_writes(&cluster);
+        cluster.restart(id);
+    }
+    drop(archivers);
+    archive.run("verify", &[]).expect(0, &["intact"]);
+    assert_eq!(archive.run("history", &["--command", "incr"]).stdout.lines().count(), 3);
+    assert_eq!(archive.serve(&[]).call(&["GET", "counter"]), bulk("3"));
+}
+
+#[test]
+fn a_trimmed_log_leaves_a_gap_and_a_new_base() {
+    let cluster = Cluster::start(1, &SHORT_LOG);
+    let archive = Archive::of(&cluster);
+    drop(archive.start(&cluster, &[]));
+    cluster.connect(1).ask("SET in-gap 1");
+    let in_gap = cluster.figure(1, "raft_applied_index").unwrap();
+    cluster.wait_until("the log is trimmed", || {
+        fill_log(&cluster, 5);
+        cluster.figure(1, "raft_trimmed_index") > Some(in_gap + 5)
+    });
+    let _archiver = archive.start(&cluster, &[]);
+
+    assert!(archive.log().contains("the archive has a gap"));
+    assert_eq!(archive.serve(&[]).call(&["GET", "in-gap"]), bulk("1"));
+    archive.expect_refusal(&["--before-entry", &(in_gap + 3).to_string()], &["gap", " and --before-entry"]);
+    archive.run("verify", &[]).expect(1, &["the archive has a gap"]);
+    cluster.wait_until("the doctor names it", || cluster.run(&["doctor"]).stdout.contains("has a gap"));
+    assert!(metric(&cluster, 1, "pontoon_archive_gap_timestamp_seconds") > Some(0.0));
+}
+
+#[test]
+fn the_spool_bridges_an_outage_that_the_log_does_not() {
+    let cluster = Cluster::start(1, &SHORT_LOG);
+    let archive = Archive::of(&cluster);
+    // A link is replaced atomically, so the archiver can't create the folder again.
+    let (folder, link) = (cluster.path("folder"), cluster.path("link"));
+    let point_at = |target: &std::path::Path| {
+        std::os::unix::fs::symlink(target, &link).unwrap();
+        fs::rename(&link, &archive.path).unwrap();
+    };
+    fs::create_dir(&folder).unwrap();
+    point_at(&folder);
+    let _archiver = archive.start(&cluster, &[]);
+    point_at("/dev/null".as_ref());
+    let before = cluster.figure(1, "raft_applied_index").unwrap();
+    cluster.wait_until("the log is trimmed", || {
+        // The server sends the entries five times a second, and keeps half a megabyte of them.
+        fill_log(&cluster, 1);
+        std::thread::sleep(std::time::Duration::from_millis(200));
+        cluster.figure(1, "raft_trimmed_index") > Some(before + 5)
+    });
+    assert!(archive.log().contains("writing to the archive has failed"));
+    point_at(&folder);
+    archive.await_writes(&cluster);
+    archive.run("verify", &[]).expect(0, &["intact"]);
+}
+
+#[test]
+fn an_archiver_that_cannot_work_fails_with_advice() {
+    let cluster = Cluster::start(1, &PATIENT);
+    cluster.run(&["archive", "/dev/null/archive"]).expect(1, &["cannot write to /dev/null/archive"]);
+    run(&["archive", "gs://bucket"]).expect(1, &["s3://BUCKET/NAME"]);
+    let folder = cluster.path("archive").display().to_string();
+    cluster.run(&["archive", &folder, "--spool", "/missing"]).expect(1, &["choose another --spool"]);
+    assert_eq!(cluster.connect(1).ask("ACL SETUSER default -pontoon|log"), Reply::Ok);
+    cluster.run(&["archive", &folder]).expect(1, &["NOPERM", "pontoon|log"]);
+}

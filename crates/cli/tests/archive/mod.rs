@@ -1,0 +1,132 @@
+//! Continuous backup to a folder. `testing/system/archive.py` tests S3.
+
+mod bad_objects;
+mod faults;
+mod moments;
+
+use std::{
+    fs::{self, File},
+    path::{Path, PathBuf},
+    sync::atomic::{AtomicUsize, Ordering},
+};
+
+use pontoon_resp::Reply;
+
+use crate::support::{Cluster, Ended, Process, SingleServer, eventually, files, http_get, pontoon, run};
+
+/// With these flags, requests on a busy machine wait instead of failing.
+const PATIENT: [&str; 2] = ["--request-timeout", "1m"];
+
+/// The archive of a cluster, in a folder.
+struct Archive {
+    path: PathBuf,
+}
+
+impl Archive {
+    fn of(cluster: &Cluster) -> Archive {
+        Archive { path: cluster.path("archive") }
+    }
+
+    /// Starts an archiver, and waits until the archive has all writes.
+    fn start(&self, cluster: &Cluster, flags: &[&str]) -> Process {
+        let log = File::options().create(true).append(true).open(self.path.with_extension("log")).unwrap();
+        let mut command = pontoon(&["archive", "--servers", &cluster.addresses().join(",")]);
+        let archiver = Process::spawn(command.arg(&self.path).args(flags).stderr(log));
+        self.await_writes(cluster);
+        archiver
+    }
+
+    fn log(&self) -> String {
+        fs::read_to_string(self.path.with_extension("log")).unwrap()
+    }
+
+    /// Writes a key, and waits until the archive can restore it.
+    fn await_writes(&self, cluster: &Cluster) {
+        let leader = cluster.await_leader();
+        let now = now_ms(cluster, leader);
+        let is_archived = |object: &PathBuf| field(object, 1) > now && !self.objects("base").is_empty();
+        // A base must follow each gap.
+        let has_base =
+            || self.run("history", &[]).stderr.lines().all(|gap| gap.contains(" and --before-entry"));
+        let found = eventually(|| {
+            ([self.objects("end"), self.objects("log")].concat().iter().any(is_archived) && has_base())
+                .then_some(())
+        });
+        found.unwrap_or_else(|| panic!("the archive doesn't catch up:\n{}", self.log()));
+    }
+
+    /// The files of a kind, oldest first.
+    fn objects(&self, kind: &str) -> Vec<PathBuf> {
+        let clusters = fs::read_dir(&self.path).into_iter().flatten();
+        let folders = clusters.map(|cluster| cluster.unwrap().path().join("0").join(kind));
+        let mut objects: Vec<_> =
+            folders.filter(|folder| folder.is_dir()).flat_map(|folder| files(&folder, "")).collect();
+        objects.retain(|path| path.extension().is_none_or(|extension| extension != "partial"));
+        objects
+    }
+
+    fn run(&self, command: &str, flags: &[&str]) -> Ended {
+        run(&[&[command, self.path.to_str().unwrap()], flags].concat())
+    }
+
+    /// Runs `restore`, and returns the new data folder.
+    fn restore(&self, flags: &[&str]) -> (Ended, PathBuf) {
+        let data = self.new_path();
+        (self.run("restore", &[flags, &["--data", data.to_str().unwrap()]].concat()), data)
+    }
+
+    /// Restores a moment without a warning, and starts a server with it.
+    #[track_caller]
+    fn serve(&self, flags: &[&str]) -> SingleServer {
+        let (ended, data) = self.restore(flags);
+        assert!(!ended.expect(0, &["restored the cluster"]).stderr.contains("warning"), "{ended:?}");
+        SingleServer::start(&data, &PATIENT)
+    }
+
+    /// Asserts that `restore` fails with these texts, and leaves no trace.
+    #[track_caller]
+    fn expect_refusal(&self, flags: &[&str], parts: &[&str]) {
+        let (ended, data) = self.restore(flags);
+        ended.expect(1, parts);
+        assert!(!data.exists(), "the data folder was touched");
+    }
+
+    fn copy(&self) -> Archive {
+        let copy = Archive { path: self.new_path() };
+        copy_into(&self.path, &copy.path);
+        copy
+    }
+
+    fn new_path(&self) -> PathBuf {
+        static NEXT: AtomicUsize = AtomicUsize::new(0);
+        self.path.with_file_name(format!("new-{}", NEXT.fetch_add(1, Ordering::Relaxed)))
+    }
+}
+
+fn copy_into(from: &Path, to: &Path) {
+    Ended::of(std::process::Command::new("cp").arg("-rT").args([from, to])).expect(0, &[]);
+}
+
+fn name(object: &Path) -> &str {
+    object.file_name().unwrap().to_str().unwrap()
+}
+
+/// A number in an object's name: 0 is its last entry, and 1 the time of that.
+fn field(object: &Path, number: usize) -> u64 {
+    name(object).split('_').nth(number).unwrap().parse().unwrap()
+}
+
+/// The cluster's time, from a log entry.
+fn now_ms(cluster: &Cluster, id: usize) -> u64 {
+    let script =
+        "redis.call('SET', 'mark', 'x') local t = redis.call('TIME') return t[1] * 1000 + t[2] / 1000";
+    match cluster.connect(id).call(&["EVAL", script, "0"]) {
+        Reply::Integer(unix_ms) => unix_ms as u64,
+        other => panic!("no time: {other:?}"),
+    }
+}
+
+fn metric(cluster: &Cluster, id: usize, name: &str) -> Option<f64> {
+    let (_, text) = http_get(cluster.admin_port(id), "/metrics");
+    text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
+}

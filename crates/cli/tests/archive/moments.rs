@@ -1,0 +1,156 @@
+//! Finds moments in an archive, and restores them.
+
+use std::fs;
+
+use age::{pq::Identity, secrecy::ExposeSecret};
+use nix::sys::signal::Signal;
+use pontoon_archive::rules::time;
+use pontoon_resp::Reply;
+
+use super::{Archive, PATIENT, copy_into, field, metric, now_ms};
+use crate::support::{Cluster, bulk, eventually, wait_until};
+
+#[test]
+fn a_mistake_is_found_and_undone() {
+    let cluster = Cluster::start(1, &PATIENT);
+    let mut client = cluster.connect(1);
+    client.ask("SET in-base 1");
+    let archive = Archive::of(&cluster);
+    let mut archiver = archive.start(&cluster, &[]);
+    for request in
+        ["INCR counter", "INCR counter", "MULTI", "SET user:1 a", "FLUSHALL", "EXEC", "SET later 1"]
+    {
+        client.ask(request);
+    }
+    archive.await_writes(&cluster);
+    archiver.signal(Signal::SIGTERM);
+    assert!(archiver.child.wait().unwrap().success());
+
+    let found = archive.run("history", &["--command", "flushdb,flushall"]).stdout;
+    let [when, "entry", entry, "db", "0", "FLUSHALL"] = found.split_whitespace().collect::<Vec<_>>()[..]
+    else {
+        panic!("{found}");
+    };
+    let search = |flags: &[&str]| archive.run("history", flags).expect(0, &[]).stdout.clone();
+    assert_eq!(search(&["--key", "user:*"]), format!("{when}  entry {entry}  db 0  SET \"user:1\"\n"));
+    assert_eq!(search(&["--entry", entry]).lines().count(), 2);
+    assert_eq!(search(&["--command", "flushall", "--since", when, "--until", when]), found);
+    assert_eq!(search(&["--command", "flushall", "--since", "0s"]), "");
+
+    let values =
+        |flags: &[&str]| archive.copy().serve(flags).call(&["MGET", "in-base", "counter", "user:1", "later"]);
+    assert_eq!(
+        values(&["--before-entry", entry]),
+        Reply::Array(vec![bulk("1"), bulk("2"), Reply::Nil, Reply::Nil])
+    );
+    assert_eq!(values(&[]), Reply::Array(vec![Reply::Nil, Reply::Nil, Reply::Nil, bulk("1")]));
+    archive.expect_refusal(&["--until", "1d"], &["before the oldest base", "--before-entry"]);
+    archive.restore(&["--until", "2999-01-01T00:00:00Z"]).0.expect(0, &["later writes may be missing"]);
+}
+
+#[test]
+fn a_time_gives_the_writes_and_lifetimes_of_that_time() {
+    let cluster = Cluster::start(1, &PATIENT);
+    let archive = Archive::of(&cluster);
+    let _archiver = archive.start(&cluster, &[]);
+    let mut client = cluster.connect(1);
+    client.ask("SET key first PX 600000");
+    let first_ms = now_ms(&cluster, 1);
+    wait_until("time passes", || now_ms(&cluster, 1) > first_ms + 2_000);
+    client.ask("SET key second");
+    archive.await_writes(&cluster);
+
+    let until = time(first_ms);
+    let deadline = |flags: &[&str]| {
+        let server = archive.serve(&[&["--until", &until], flags].concat());
+        assert_eq!(server.call(&["GET", "key"]), bulk("first"));
+        let Reply::Integer(unix_ms) = server.call(&["PEXPIRETIME", "key"]) else { panic!("no deadline") };
+        unix_ms as u64
+    };
+    assert!(deadline(&[]) <= first_ms + 600_000);
+    assert!(deadline(&["--keep-lifetimes"]) > first_ms + 601_000);
+}
+
+#[test]
+fn an_idle_cluster_writes_nothing_and_has_no_lag() {
+    let cluster = Cluster::start(1, &PATIENT);
+    assert_eq!(metric(&cluster, 1, "pontoon_archive_lag_seconds"), None);
+    let archive = Archive::of(&cluster);
+    let archiver = archive.start(&cluster, &[]);
+    let lag = || metric(&cluster, 1, "pontoon_archive_lag_seconds");
+    let end_ms = || archive.objects("end").last().map_or(0, |end| field(end, 1));
+    let figures = || (cluster.figure(1, "raft_last_index").unwrap(), archive.objects("log"));
+    // The end moves without any entry or segment.
+    let idle_ms = eventually(|| {
+        let (before, since_ms) = (figures(), end_ms());
+        wait_until("the end moves", || end_ms() > since_ms + 2_000);
+        (figures() == before && lag() == Some(0.0)).then(end_ms)
+    });
+    archive.serve(&["--until", &time(idle_ms.expect("the cluster comes to rest"))]);
+    wait_until("older ends are deleted", || archive.objects("end").len() == 1);
+
+    drop(archiver);
+    cluster.connect(1).ask("SET key value");
+    wait_until("the lag grows", || lag() > Some(2.0));
+    assert_eq!(cluster.connect(1).ask("PONTOON FORGET-ARCHIVE"), Reply::Ok);
+    wait_until("there's no archive", || lag().is_none());
+}
+
+#[test]
+fn an_encrypted_archive_needs_one_of_its_keys() {
+    let cluster = Cluster::start(1, &PATIENT);
+    let keys = [(); 3].map(|()| Identity::generate());
+    let [_, right, wrong] = [0, 1, 2].map(|number| {
+        let file = cluster.path(&format!("key-{number}"));
+        fs::write(&file, keys[number].to_string().expose_secret()).unwrap();
+        file.display().to_string()
+    });
+    let archive = Archive::of(&cluster);
+    let flags = ["--encrypt-to", &format!("{},{}", keys[0].to_public(), keys[1].to_public())];
+    cluster.connect(1).ask("SET a top-secret");
+    drop(archive.start(&cluster, &flags));
+    cluster.connect(1).ask("SET b top-secret");
+    drop(archive.start(&cluster, &flags));
+
+    for object in [archive.objects("base"), archive.objects("log")].concat() {
+        assert!(!String::from_utf8_lossy(&fs::read(object).unwrap()).contains("top-secret"));
+    }
+    archive.run("history", &[]).expect(0, &["can be restored"]);
+    archive.expect_refusal(&[], &["it's encrypted", "--identity-file"]);
+    archive.expect_refusal(&["--identity-file", &wrong], &["doesn't decrypt it"]);
+    archive.run("verify", &["--identity-file", &right]).expect(0, &["intact"]);
+    assert_eq!(archive.serve(&["--identity-file", &right]).call(&["EXISTS", "a", "b"]), Reply::Integer(2));
+}
+
+#[test]
+fn one_of_several_clusters_must_be_chosen() {
+    let clusters = [(); 2].map(|()| Cluster::start(1, &PATIENT));
+    let [archive, other] = [0, 1].map(|number| {
+        let (cluster, archive) = (&clusters[number], Archive::of(&clusters[number]));
+        cluster.connect(1).call(&["SET", "number", &number.to_string()]);
+        drop(archive.start(cluster, &[]));
+        archive
+    });
+    copy_into(&other.path, &archive.path);
+    let ids = clusters.each_ref().map(|cluster| cluster.raft_info(1).unwrap()["raft_cluster_id"].clone());
+    archive.expect_refusal(&[], &["--cluster-id", &ids[0], &ids[1]]);
+    assert_eq!(archive.serve(&["--cluster-id", &ids[1]]).call(&["GET", "number"]), bulk("1"));
+}
+
+#[test]
+fn retention_leaves_an_archive_that_verifies() {
+    let cluster = Cluster::start(1, &PATIENT);
+    let archive = Archive::of(&cluster);
+    let archiver = archive.start(&cluster, &["--keep", "4s", "--base-interval", "1s"]);
+    let first = [archive.objects("base").remove(0), archive.objects("log").remove(0)];
+    let mut client = cluster.connect(1);
+    let mut count = Reply::Nil;
+    wait_until("old objects are deleted", || {
+        count = client.ask("INCR counter");
+        first.iter().all(|object| !object.exists()) && archive.objects("base").len() > 1
+    });
+    drop(archiver);
+    drop(archive.start(&cluster, &[]));
+    archive.run("verify", &[]).expect(0, &["the replay gives the base", "intact"]);
+    assert_eq!(archive.serve(&[]).call(&["INCRBY", "counter", "0"]), count);
+}

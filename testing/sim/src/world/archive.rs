@@ -1,0 +1,240 @@
+//! Two archivers that read from any server, and the check that their archive restores the states
+//! that the servers had.
+//!
+//! The cutting of segments, their names and bytes, retention, plans and the replay are the real
+//! ones. The archivers are killed now and then, and the servers' short logs leave gaps.
+
+use std::{collections::BTreeMap, ops::RangeInclusive};
+
+use bytes::Bytes;
+use pontoon_archive::rules::{
+    Catalog, Cutter, Kind, Moment, Object, Origin, Plan, Refusal, Retention, Segment, Shard, Target,
+};
+use pontoon_kv::{
+    Applied, ArchiveRecord, Change, ClusterId, ClusterTime, Index, Machine, MemStore, state_hash,
+};
+use pontoon_replica::{Input, Status};
+use pontoon_resp::cluster::ShardId;
+use pontoon_swarm::Rng;
+
+use super::{DiskLog, World, damage::Damaged};
+use crate::{
+    check::{Violation, ensure},
+    cluster::Server,
+};
+
+const PROPERTY: &str = "an archive restores the state of a server";
+const SEGMENT_BYTES: usize = 4_000;
+const KEEP_MS: u64 = 6_000;
+const SAMPLES_MAX: usize = 8;
+
+type State = Machine<Damaged<MemStore>>;
+
+#[derive(Debug)]
+pub(super) struct Archive {
+    /// Separate, so that archivers change a run only by their reports.
+    rng: Rng,
+    reports: bool,
+    /// `None`: the archiver has no base to continue from.
+    archivers: [Option<Archiver>; 2],
+    /// The objects, by their names.
+    objects: BTreeMap<String, Contents>,
+    /// Entries that an archiver has stored after a base, without a hole.
+    promised: Vec<RangeInclusive<Index>>,
+    /// Retention may have deleted the moments before this time.
+    kept_since: ClusterTime,
+    /// Moments and state hashes of servers, chosen evenly from `offered` states.
+    samples: Vec<(Moment, u128)>,
+    offered: u64,
+}
+
+#[derive(Debug)]
+struct Archiver {
+    base: Index,
+    cutter: Cutter,
+}
+
+#[derive(Debug)]
+enum Contents {
+    Base(MemStore),
+    Segment(Bytes),
+}
+
+impl World {
+    /// Adds archivers. In some runs, they report to the cluster, which then keeps its log for them.
+    pub fn add_archivers(&mut self) {
+        let mut rng = Rng::new(self.setup.seed ^ 0xa2c4_17e5);
+        self.archive = Some(Archive {
+            reports: rng.chance(0.25),
+            rng,
+            archivers: [None, None],
+            objects: BTreeMap::new(),
+            promised: Vec::new(),
+            kept_since: ClusterTime(0),
+            samples: Vec::new(),
+            offered: 0,
+        });
+    }
+
+    /// May let an archiver read from a server, after an iteration of its core loop.
+    pub(super) fn step_archiver(&mut self, server: Server, status: &Status) {
+        let Some(archive) = &mut self.archive else { return };
+        let node = &self.nodes[server];
+        let Some(process) =
+            node.process.as_ref().filter(|process| process.machine.store().pairs.index().0 > 0)
+        else {
+            return;
+        };
+        if let Some(report) = archive.step(status, &node.disk.log, &process.machine) {
+            self.counts.add("reports of archivers", 1);
+            self.input(server, Input::Propose(Change::RecordArchive(report)));
+        }
+    }
+
+    /// Restores the sampled moments, by their entries and by their times.
+    pub fn check_archive(&mut self) -> Result<(), Violation> {
+        let Some(archive) = &self.archive else { return Ok(()) };
+        let catalog = archive.catalog();
+        self.counts.add("gaps in archives", catalog.gaps().len() as u64);
+        for &(moment, hash) in &archive.samples {
+            let is_promised = moment.clock() > archive.kept_since
+                && archive.promised.iter().any(|range| range.contains(&moment.index));
+            let plan = match catalog.plan(Target::Before(Index(moment.index.0 + 1))) {
+                Ok(plan) if !plan.is_after_end => plan,
+                other => {
+                    ensure!(!is_promised, PROPERTY, "{moment} isn't restored: {other:?}");
+                    continue;
+                }
+            };
+            let restored = archive.restore(&plan)?;
+            ensure!(restored == (moment, hash), PROPERTY, "{restored:x?} instead of {moment}, {hash:x}");
+            self.counts.add("restores from archives", 1);
+            match catalog.plan(Target::Until(moment.unix_ms)) {
+                Ok(plan) => {
+                    let (last, _) = archive.restore(&plan)?;
+                    let is_right = last.index >= moment.index && last.unix_ms <= moment.unix_ms;
+                    ensure!(is_right, PROPERTY, "the time of {moment} gives {last}");
+                }
+                // The next entry may have had the same time.
+                Err(Refusal::Gap { before, .. }) if before.unix_ms == moment.unix_ms => {}
+                Err(Refusal::Ambiguous(_)) if catalog_has_correction(&catalog) => {}
+                Err(refusal) => ensure!(false, PROPERTY, "the time of {moment} is refused: {refusal}"),
+            }
+        }
+        Ok(())
+    }
+}
+
+fn catalog_has_correction(catalog: &Catalog) -> bool {
+    Kind::ALL.iter().flat_map(|kind| catalog.objects(*kind)).any(|object| object.last.offset_ms != 0)
+}
+
+fn moment_of<S: pontoon_kv::Store>(machine: &Machine<S>) -> Moment {
+    Moment::new(machine.applied().index, machine.applied().clock, machine.members().clock.offset_ms)
+}
+
+impl Archive {
+    /// May remember the state of a server that has applied entries (reservoir sampling).
+    pub(super) fn sample(&mut self, machine: &State) {
+        self.offered += 1;
+        let place = self.rng.below(self.offered) as usize;
+        if place < SAMPLES_MAX {
+            self.samples
+                .push((moment_of(machine), state_hash(&machine.store().pairs).expect("it's in memory")));
+            if self.samples.len() > SAMPLES_MAX {
+                self.samples.swap_remove(place);
+            }
+        }
+    }
+
+    fn step(&mut self, status: &Status, log: &DiskLog, machine: &State) -> Option<ArchiveRecord> {
+        if !self.rng.chance(0.2) {
+            return None;
+        }
+        // The second archiver is much slower.
+        let number = usize::from(self.rng.chance(0.1));
+        if self.rng.chance(0.005) {
+            self.archivers[number] = self.resume();
+        }
+        let mut archiver = match self.archivers[number].take() {
+            Some(archiver) if archiver.cutter.last().index >= status.trimmed || self.rng.chance(0.9) => {
+                archiver
+            }
+            _ => self.begin(machine),
+        };
+        let before = archiver.cutter.last_cut();
+        let next = Index(archiver.cutter.last().index.0 + 1);
+        if next > status.trimmed {
+            for entry in log.read(next, Index(status.committed_on_disk().0 + 1), u64::MAX) {
+                self.store(archiver.cutter.push(entry));
+            }
+        }
+        if archiver.cutter.last() == moment_of(machine) && self.rng.chance(0.02) {
+            self.store(archiver.cutter.cut());
+            self.store_base(machine);
+        } else if archiver.cutter.has_writes() && self.rng.chance(0.1) {
+            self.store(archiver.cutter.cut());
+        }
+        let stored = archiver.cutter.last_cut();
+        if stored > before {
+            self.promised.push(archiver.base..=stored);
+        }
+        self.archivers[number] = Some(archiver);
+        let report = ArchiveRecord { stored, restorable: stored, ..ArchiveRecord::default() };
+        (self.reports && stored > before).then_some(report)
+    }
+
+    fn resume(&self) -> Option<Archiver> {
+        let catalog = self.catalog();
+        let base = catalog.objects(Kind::Base).last()?.last;
+        Some(Archiver { base: base.index, cutter: Cutter::new(catalog.reach(base), SEGMENT_BYTES) })
+    }
+
+    fn begin(&mut self, machine: &State) -> Archiver {
+        self.store_base(machine);
+        Archiver { base: machine.applied().index, cutter: Cutter::new(moment_of(machine), SEGMENT_BYTES) }
+    }
+
+    fn store(&mut self, segment: Option<Segment>) {
+        let Some(segment) = segment else { return };
+        let name = Object::empty(Kind::Log, segment.first(), segment.last()).to_string();
+        let shard = Shard { cluster: ClusterId(1), id: ShardId::default() };
+        let bytes = segment.encode(&Origin { shard, archiver: 0, program: String::new() });
+        self.objects.insert(name, Contents::Segment(bytes.into()));
+    }
+
+    /// Stores a base, and deletes old objects.
+    fn store_base(&mut self, machine: &State) {
+        let moment = moment_of(machine);
+        let name = Object::empty(Kind::Base, moment, moment).to_string();
+        self.objects.insert(name, Contents::Base(machine.store().pairs.clone()));
+        self.kept_since = self.kept_since.max(ClusterTime(moment.clock().0.saturating_sub(KEEP_MS)));
+        let catalog = self.catalog();
+        if let Some(retention) =
+            Retention::new(catalog.objects(Kind::Base), KEEP_MS, moment.clock(), moment.unix_ms)
+        {
+            self.objects.retain(|name, _| !retention.deletes(&parse(name)));
+        }
+    }
+
+    fn catalog(&self) -> Catalog {
+        Catalog::new(self.objects.keys().map(|name| parse(name)))
+    }
+
+    /// Returns the moment and the hash of the state that a plan gives.
+    fn restore(&self, plan: &Plan) -> Result<(Moment, u128), Violation> {
+        let Contents::Base(base) = &self.objects[&plan.base.to_string()] else { panic!("no base") };
+        let mut machine = Machine::open(base.clone(), Applied::default()).expect("a server had this state");
+        for object in &plan.segments {
+            let Contents::Segment(bytes) = &self.objects[&object.to_string()] else { panic!("no segment") };
+            let (_, segment) = Segment::decode(bytes.clone()).expect("a segment can be read");
+            let replayed = plan.replay(&mut machine, &segment);
+            ensure!(replayed.is_ok(), PROPERTY, "{object}: {replayed:?}");
+        }
+        Ok((moment_of(&machine), state_hash(machine.store()).expect("it's in memory")))
+    }
+}
+
+fn parse(name: &str) -> Object {
+    Object::parse(name, 0).expect("the name of an object can be parsed")
+}
