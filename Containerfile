@@ -17,11 +17,11 @@ RUN if [ "$PROFILE" = dist ]; then \
 
 FROM debian:bookworm-slim
 COPY --from=build /pontoon /usr/local/bin/pontoon
-# `pontoon import rediss://...` checks the certificate of a managed Redis with these authorities.
+# `pontoon import rediss://...` and `pontoon archive s3://...` check certificates with these authorities.
 COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 COPY packaging/debian/copyright /usr/share/doc/pontoon/copyright
 # A new volume gets the owner of the folder at which it's mounted.
-RUN install --directory --owner=10001 --group=10001 --mode=700 /data /secrets /backups
+RUN install --directory --owner=10001 --group=10001 --mode=700 /data /secrets /backups /spool
 
 USER 10001:10001
 ENV PONTOON_DATA=/data PONTOON_LISTEN=0.0.0.0:7001 PONTOON_ADMIN_LISTEN=0.0.0.0:9001

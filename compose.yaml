@@ -73,8 +73,28 @@ services:
     healthcheck:
       test: [CMD, pontoon, ready, --proxy, "127.0.0.1:7000"]
 
+  # Runs only with `--profile archive`: docs/operations/archive.md
+  archive:
+    <<: *service
+    profiles: [archive]
+    command: [archive, --spool, /spool]
+    environment:
+      <<: *client-settings
+      PONTOON_ARCHIVE: ${PONTOON_ARCHIVE:-/backups}
+      PONTOON_ARCHIVE_KEEP: ${PONTOON_ARCHIVE_KEEP:-7d}
+      # These come from your shell, if it has them.
+      PONTOON_ARCHIVE_ENCRYPT_TO:
+      AWS_ENDPOINT:
+      AWS_REGION:
+      AWS_ACCESS_KEY_ID:
+      AWS_SECRET_ACCESS_KEY:
+    volumes: ["archive:/backups", "spool:/spool", "secrets:/secrets:ro"]
+    healthcheck: { disable: true }
+
 volumes:
   secrets:
   data-1:
   data-2:
   data-3:
+  archive:
+  spool:

@@ -57,6 +57,18 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "the last backup of {{ $labels.job }} is older than 26 hours"
+      - alert: PontoonArchiveLate
+        # A server that is cut off doesn't hear of the archiver's progress.
+        expr: min by (job) (pontoon_archive_lag_seconds) > 60
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "the archive of {{ $labels.job }} lacks the writes of the last {{ $value | humanizeDuration }}"
+      - alert: PontoonArchiveGap
+        expr: time() - max by (job) (pontoon_archive_gap_timestamp_seconds) < 24 * 3600
+        labels: { severity: warning }
+        annotations:
+          summary: "the archive of {{ $labels.job }} has a gap: some moments can't be restored"
       - alert: PontoonCertificateExpires
         expr: pontoon_certificate_expiry_timestamp_seconds - time() < 14 * 24 * 3600
         labels: { severity: warning }

@@ -75,6 +75,18 @@ backup:
   className: ""
   existingClaim: "" # A volume of your own, instead of a new one.
 
+# Continuous backup: docs/operations/archive.md
+archive:
+  url: "" # Such as s3://backups/orders. Without it, no archiver runs.
+  keep: 7d
+  # Such as { AWS_REGION: eu-central-1, PONTOON_ARCHIVE_ENCRYPT_TO: age1... }
+  env: {}
+  # Either a Secret with the keys AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or a service account with a role.
+  existingSecret: ""
+  serviceAccountName: ""
+  resources:
+    requests: { cpu: 100m, memory: 128Mi }
+
 # Needs the Prometheus Operator.
 serviceMonitor:
   enabled: false

@@ -1,0 +1,45 @@
+{{- if .Values.archive.url }}
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ include "pontoon.name" . }}-archive
+  labels: {{- include "pontoon.labels" . | nindent 4 }}
+spec:
+  # Two archivers do no harm, so the old pod may run until the new one has started.
+  replicas: 1
+  selector:
+    matchLabels:
+      {{- include "pontoon.labels" . | nindent 6 }}
+      app.kubernetes.io/component: archive
+  template:
+    metadata:
+      labels:
+        {{- include "pontoon.labels" . | nindent 8 }}
+        app.kubernetes.io/component: archive
+    spec:
+      {{- include "pontoon.pod" . | nindent 6 }}
+      {{- with .Values.archive.serviceAccountName }}
+      serviceAccountName: {{ . }}
+      {{- end }}
+      containers:
+        - name: archive
+          args: [archive, {{ .Values.archive.url | quote }}, --keep, {{ .Values.archive.keep | quote }}, --spool, /spool]
+          {{- include "pontoon.container" . | nindent 10 }}
+            {{- if .Values.tls.existingSecret }}
+            - { name: PONTOON_CA_CERT_FILE, value: /secrets/ca.crt }
+            {{- end }}
+            {{- range $name, $value := .Values.archive.env }}
+            - { name: {{ $name }}, value: {{ $value | quote }} }
+            {{- end }}
+          {{- with .Values.archive.existingSecret }}
+          envFrom:
+            - secretRef: { name: {{ . }} }
+          {{- end }}
+          resources: {{ toJson .Values.archive.resources }}
+          volumeMounts:
+            - { name: spool, mountPath: /spool }
+            - { name: secrets, mountPath: /secrets, readOnly: true }
+      volumes:
+        - { name: spool, emptyDir: {} }
+        - {{- include "pontoon.secretsVolume" (list . false) | nindent 10 }}
+{{- end }}
