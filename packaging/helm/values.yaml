@@ -14,8 +14,8 @@ replicas: 3
 # This sets `cluster-mode strict`, and can't be undone: read docs/operations/shards.md first.
 shards: []
 
-# Whether the servers begin an empty cluster if none of them has data. Set this to false once the cluster runs.
-newCluster: true
+# A job with this image records that the cluster exists. From then on, servers without data never begin an empty one.
+kubectlImage: registry.k8s.io/kubectl:v1.34.3
 
 # The volume of each server. Kubernetes doesn't allow changes after the installation.
 # Writes fail when less than 1 GiB is free.

@@ -1,4 +1,5 @@
-# These settings aren't in the pods' template, so a change of `replicas` or `newCluster` restarts no server.
+# These settings aren't in the pods' template, so a change of `replicas` restarts no server.
+# The job in founded.yaml adds the key `no-new-cluster`.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -11,4 +12,3 @@ data:
   {{- if .Values.shards }}
   all-peers: {{ include "pontoon.addresses" (list . $shards 8001) | quote }}
   {{- end }}
-  no-new-cluster: {{ not .Values.newCluster | quote }}

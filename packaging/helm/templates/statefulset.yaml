@@ -69,7 +69,7 @@ spec:
                 configMapKeyRef: { name: {{ $name }}, key: peers }
             - name: PONTOON_NO_NEW_CLUSTER
               valueFrom:
-                configMapKeyRef: { name: {{ $name }}, key: no-new-cluster }
+                configMapKeyRef: { name: {{ $name }}, key: no-new-cluster, optional: true }
             {{- else }}
             - name: PONTOON_JOIN
               valueFrom:
