@@ -73,7 +73,7 @@ services:
     healthcheck:
       test: [CMD, pontoon, ready, --proxy, "127.0.0.1:7000"]
 
-  # Runs only with `--profile archive`: docs/operations/archive.md
+  # Runs only with COMPOSE_PROFILES=archive: docs/operations/archive.md
   archive:
     <<: *service
     profiles: [archive]

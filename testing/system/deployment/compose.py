@@ -1,103 +1,101 @@
-"""Runs the services of compose.yaml, as `docker-compose config` reads them: compose.py PROGRAM"""
+"""Runs compose.yaml on Docker, with the commands of docs/operations/compose.md: compose.py PROGRAM"""
 
-import contextlib
-import json
 import os
-import shutil
+import re
 import sys
+from pathlib import Path
 
-from containers import WORK, Container, Host, Image, Load, Network, members, run, step, wait_for
+import engine
+import machine
+from cluster import Connection
+from machine import WORK, Load, attempt, members, run, step, wait_for
 
+PAGE = Path("docs/operations/compose.md").read_text()
 SERVERS = ["server-1", "server-2", "server-3"]
+PONTOON = ["docker", "compose", "exec", "-T", "proxy", "pontoon"]
+PORT = 7000
 
 
-class Compose:
-    def __init__(self, program):
-        self.network, self.image, self.running = Network(), Image(program), {}
-        self.is_dns_stale = False
-        self.services = json.loads(run("docker-compose", "config", "--format", "json"))["services"]
-
-    def start(self, name):
-        service = self.services[name]
-        for needed, dependency in service.get("depends_on", {}).items():
-            assert dependency["condition"] == "service_completed_successfully"
-            assert self.create(needed).process.wait() == 0, f"{needed} has failed"
-        self.running[name] = self.create(name)
-        self.publish()
-
-    def create(self, name):
-        service = self.services[name]
-        mounts = {mount["target"]: (self.volume(mount), mount.get("read_only")) for mount in service["volumes"]}
-        container = Container(name, self.image, Host(self.network), service.get("environment", {}), mounts)
-        container.start(service["command"])
-        return container
-
-    def volume(self, mount):
-        folder = WORK / mount["source"]
-        if not folder.exists():
-            folder.mkdir(0o700)
-            if mount["target"] in self.image.own_folders:
-                os.chown(folder, *map(int, self.image.user.split(":")))
-        return folder
-
-    def stop(self, name):
-        container = self.running[name]
-        container.stop(60)
-        container.host.unplug()
-        del self.running[name]
-        self.publish()
-
-    def publish(self):
-        if not self.is_dns_stale:
-            self.network.publish({name: container.host.address for name, container in self.running.items()})
-
-    @contextlib.contextmanager
-    def stale_dns(self):
-        """Names keep their addresses, as in a cache."""
-        self.is_dns_stale = True
-        yield
-        self.is_dns_stale = False
-        self.publish()
-
-    def await_check(self, name):
-        test = self.services[name].get("healthcheck", {}).get("test")
-        wait_for(f"a healthy {name}", lambda: self.running[name].execute(test[1:] if test else self.image.health_check))
-
-    def await_health(self):
-        for name in self.running:
-            self.await_check(name)
-        return members(self.running["proxy"], len(SERVERS))
+def compose(*words, **options):
+    return run("docker", "compose", *words, **options)
 
 
-compose = Compose(sys.argv[1])
-step("Compose: the first start")
-for name in ["proxy", *SERVERS]:
-    compose.start(name)
-assert compose.await_health() == dict(zip(SERVERS, [1, 2, 3]))
-password = (WORK / "secrets/password").read_text().strip()
-proxy, port = compose.running["proxy"], compose.services["proxy"]["ports"][0]["target"]
-proxy.output("pontoon", "put", "greeting", "hello", "--servers", f"proxy:{port}", "--timeout", "1m")
+def perform(task):
+    """Runs the commands in a row of the page's table. Their files go into the test's folder."""
+    (row,) = re.findall(rf"^\| {re.escape(task)}[^|]*\|(.*)", PAGE, re.MULTILINE)
+    for command in re.findall("`(.*?)`", row):
+        run("sh", "-ec", command.replace(">", f">{WORK}/"))
 
-step("Compose: a server gets a new address, which DNS doesn't know")
-with compose.stale_dns():
-    compose.stop("server-2")
-    compose.start("server-2")
-    compose.await_check("server-2")
-compose.await_health()
 
-step("Compose: the first server loses its volume, and joins before DNS knows its address")
-with Load(proxy.host, port, password):
-    with compose.stale_dns():
-        compose.stop("server-1")
-        shutil.rmtree(WORK / "data-1")
-        compose.start("server-1")
-        compose.await_check("server-1")
-    assert compose.await_health() == dict(zip(SERVERS, [4, 2, 3]))
+def addresses():
+    template = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}"
+    return run("docker", "inspect", "--format", template, *(f"pontoon-{name}-1" for name in SERVERS)).split()
 
-step("Compose: all servers come back with new addresses, and the proxy finds them")
-for action in compose.stop, compose.start:
-    for name in SERVERS:
-        action(name)
-assert compose.await_health() == dict(zip(SERVERS, [4, 2, 3]))
-assert proxy.output("pontoon", "get", "greeting", "--servers", f"proxy:{port}", "--timeout", "1m") == "hello\n"
+
+def assert_members(*ids):
+    found = members(PONTOON, len(SERVERS))
+    assert found == dict(zip(SERVERS, ids)), found
+
+
+def greeting():
+    return run(*PONTOON, "get", "greeting", "--servers", f"proxy:{PORT}", "--timeout", "1m").strip()
+
+
+def save_logs():
+    for name in *SERVERS, "proxy", "archive":
+        (WORK / f"{name}.log").write_text(attempt("docker", "compose", "logs", "--no-log-prefix", name).stdout)
+
+
+machine.prepare(save_logs)
+os.environ["COMPOSE_PROFILES"] = "archive"
+step("Compose: Docker starts")
+engine.start(sys.argv[1])
+
+step("Compose: the image is built, and the cluster starts")
+compose("up", "--detach", "--wait")
+assert_members(1, 2, 3)
+assert compose("exec", "-T", "server-1", "id", "-u") == "10001\n"
+compose("exec", "-T", "server-1", "grep", "-q", "CERTIFICATE", "/etc/ssl/certs/ca-certificates.crt")
+password = compose("exec", "-T", "proxy", "cat", "/secrets/password").strip()
+Connection(PORT, password=password).call("SET", "greeting", "hello")
+
+with Load("load", PORT, password):
+    step("Compose: a server is killed, and starts again")
+    perform("Kill a server")
+    perform("Wait until")
+    step("Compose: a server loses its volume")
+    perform("Lose a server's data")
+    assert_members(4, 2, 3)
+    step("Compose: a backup")
+    perform("Make a [backup]")
+    run(sys.argv[1], "verify", WORK / "monday.backup")
+
+step("Compose: all servers come back with each other's addresses, and the proxy finds them")
+before = dict(zip(SERVERS, addresses()))
+compose("stop", *SERVERS)
+# Docker gives out the lowest free address.
+lowest, *others = sorted(SERVERS, key=before.get)
+for name in *others, lowest:
+    run("docker", "start", f"pontoon-{name}-1")
+assert all(before[name] != address for name, address in zip(SERVERS, addresses()))
+assert_members(4, 2, 3)
+assert greeting() == "hello"
+
+step("Compose: the archive has the last write, and is restored")
+Connection(PORT, password=password).call("SET", "last", "write")
+wait_for("the archive", lambda: "last" in attempt("docker", "compose", "exec", "-T", "archive", "pontoon", "history", "/backups", "--key", "last").stdout)
+compose("run", "--rm", "--volume", "restored:/data", "archive", "restore", "/backups", "--data", "/data")
+
+step("Compose: the data outlives the containers")
+perform("Stop, and keep")
+compose("up", "--detach", "--wait")
+assert greeting() == "hello"
+perform("Stop, and **delete")
+assert run("docker", "volume", "ls", "--quiet").split() == ["restored"]
+
+step("Compose: the image runs a single server, with new data or with the restored data")
+for port, volume in (7001, "pontoon"), (7002, "restored"):
+    run("docker", "run", "--detach", "--volume", f"{volume}:/data", "--publish", f"127.0.0.1:{port}:7001", "--env", "PONTOON_PASSWORD=new", "localhost/pontoon")
+wait_for("the new server", lambda: Connection(7001, password="new").call("SET", "greeting", "hello"))
+assert wait_for("the restored server", lambda: Connection(7002, password=password).call("GET", "last")) == b"write"
 step("Compose: passed")

@@ -1,6 +1,6 @@
-"""Appends unique tokens to a list until stdin ends, and never repeats a write: load.py PORT KEY
+"""Appends unique tokens to lists until stdin ends, and never repeats a write: load.py PORT KEY...
 
-Then compares the list with the replies. Fails after any error, and for any write that is lost or was done twice.
+Then compares the lists with the replies. Fails after any error, and for any write that is lost or was done twice.
 """
 
 import collections
@@ -15,7 +15,7 @@ from cluster import Connection
 CLIENTS = 4
 PAUSE_SECONDS = 0.02
 
-port, key = int(sys.argv[1]), sys.argv[2]
+port, keys = int(sys.argv[1]), sys.argv[2:]
 acknowledged, errors, latencies, stopping = set(), [], [], threading.Event()
 
 
@@ -27,7 +27,7 @@ def write(client, connection):
     for number in itertools.count():
         token, began = f"{client}:{number}", time.monotonic()
         try:
-            connection.call("RPUSH", key, token)
+            connection.call("RPUSH", keys[(client + number) % len(keys)], token)
             acknowledged.add(token)
         except OSError as error:
             errors.append(error)
@@ -45,7 +45,7 @@ sys.stdin.read()
 stopping.set()
 for thread in threads:
     thread.join()
-stored = collections.Counter(token.decode() for token in connect().call("LRANGE", key, 0, -1))
+stored = collections.Counter(token.decode() for key in keys for token in connect().call("LRANGE", key, 0, -1))
 lost, twice = len(acknowledged - stored.keys()), stored.total() - len(stored)
 print(f"{len(acknowledged)} writes: {len(errors)} errors, {lost} lost, {twice} twice, longest pause {max(latencies):.1f} s")
 sys.exit(bool(errors or lost or twice or not acknowledged))
