@@ -104,6 +104,16 @@ impl Slot {
         (self.0 as u64) << 32
     }
 
+    /// The next higher slot, if there is one.
+    pub fn next(self) -> Option<Slot> {
+        Slot::new(self.0 + 1)
+    }
+
+    /// The next lower slot, if there is one.
+    pub fn previous(self) -> Option<Slot> {
+        self.0.checked_sub(1).map(Slot)
+    }
+
     /// The slot's number.
     #[inline]
     pub const fn number(self) -> u16 {

@@ -29,6 +29,7 @@ pub(crate) const SPECS: &[Spec] = &[
     spec(98, "unchanged", 3, READS.and(CONDITION), FIRST, Reads, unchanged)
         .summary("Returns whether a key still has this revision. At the start of a BATCH, it is a condition"),
     BARRIER,
+    LAST_SLOT,
 ];
 
 /// With a key, the read can be answered from a single record, without waiting for other reads.
@@ -37,7 +38,25 @@ const BARRIER: Spec = spec(100, "barrier", 2, READS.and(INTERNAL).and(ANY_SLOT),
 })
 .summary("Returns 0 once all earlier writes are applied");
 
+const LAST_SLOT: Spec = spec(103, "last-slot", 1, READS.and(INTERNAL), NO_KEYS, Inspects, |call| {
+    Ok(Reply::Integer(call.own_slots().last.number().into()))
+})
+.summary("Returns the last slot of the shard");
+
 impl Command {
+    /// Creates a batch whose replies are that of this command, and the last slot that the shard
+    /// owns at that moment. So the sender knows which keys a `FLUSHALL` or a `SCAN` has reached.
+    /// A `BATCH` stays as it is.
+    pub fn with_last_slot(self) -> Command {
+        let last_slot = Command::new(&LAST_SLOT, Database::FIRST, &[]).expect("it has no arguments");
+        if self.spec().has(BATCH) { self } else { Command::batch([self, last_slot]) }
+    }
+
+    /// Whether [`Command::with_last_slot`] has made this command.
+    pub(crate) fn names_last_slot(&self) -> bool {
+        matches!(self.parts(), [_, last] if *last.spec() == LAST_SLOT)
+    }
+
     /// Creates a read of no data, which every shard answers with 0. Like any read, it shows that
     /// the server has applied all entries that were committed before.
     pub fn barrier() -> Command {

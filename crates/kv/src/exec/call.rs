@@ -162,6 +162,7 @@ impl<'a, 's> Call<'a, 's> {
     /// Executes a command of a `BATCH` or a script. If the command fails, the error is the reply,
     /// and only this command's changes are undone.
     pub(crate) fn execute(&mut self, command: &Command) -> Result<Reply, Failure> {
+        self.check_reach(command)?;
         let state = match &mut self.state {
             State::Log(state) => {
                 let (outer, spec) = (self.command.spec(), command.spec());

@@ -8,7 +8,10 @@ use std::iter;
 use pontoon_resp::cluster::{Slot, SlotRange};
 
 use super::{Call, State};
-use crate::{ClusterMode, Command, CommandError, Failure, exec::spec::ANY_SLOT};
+use crate::{
+    ClusterMode, Command, CommandError, Failure,
+    exec::spec::{ANY_SLOT, Keys},
+};
 
 /// The slots that a request has used so far. Without `cluster-mode`, it's always `None`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,6 +68,19 @@ impl Call<'_, '_> {
             return self.use_slots(iter::once_with(|| Slot::of(key)));
         }
         Ok(())
+    }
+
+    /// Refuses a command such as `FLUSHALL` or `KEYS` in a transaction or a script, where it would
+    /// miss the other shards unnoticed.
+    pub(super) fn check_reach(&self, inner: &Command) -> Result<(), CommandError> {
+        let is_partial = matches!(inner.spec().keys, Keys::Any) && self.own_slots() != SlotRange::ALL;
+        if !is_partial || self.is_imported() || self.command.names_last_slot() {
+            return Ok(());
+        }
+        Err(CommandError::from(format!(
+            "CROSSSLOT not executed: '{}' concerns all shards, so send it outside of transactions and scripts",
+            inner.spec().name
+        )))
     }
 
     /// Fails if the request has ended because of a slot.
