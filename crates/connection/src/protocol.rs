@@ -17,6 +17,7 @@ use std::{str::FromStr, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 use pontoon_kv::{Database, Index, Seq, SessionId, Topic};
+use pontoon_resp::cluster::ShardId;
 
 pub use self::notice::{Cause, Changes, Notice, ReportedState, Role, Status, UnknownNotice};
 
@@ -31,7 +32,7 @@ pub const VERSION: u32 = 1;
 pub const STATUS_INTERVAL: Duration = Duration::from_millis(40);
 
 /// Maximum number of words that envelopes add to a request.
-pub const ENVELOPE_WORDS_MAX: usize = 8;
+pub const ENVELOPE_WORDS_MAX: usize = 10;
 
 /// Interval at which an idle subscriber's proxy learns its position.
 pub const POSITION_INTERVAL: Duration = Duration::from_millis(500);
@@ -39,12 +40,12 @@ pub const POSITION_INTERVAL: Duration = Duration::from_millis(500);
 /// A request that a proxy makes itself. None needs a right of its own.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Control {
-    /// `PROXY BEGIN version cluster`: the connection is a link of a proxy that has pinned the
-    /// cluster with this id.
-    Begin(Bytes),
+    /// `PROXY BEGIN version cluster [shard]`: the connection is a link of a proxy that has pinned
+    /// the cluster with this id. The link is meant for this shard, or else for shard 0.
+    Begin(Bytes, ShardId),
     /// `PROXY PING version`: a read, which shows that the server can serve. The reply has
-    /// `session-ttl` in milliseconds, and `session-window`. From now on, the connection gets
-    /// [`Notice::Status`].
+    /// `session-ttl` in milliseconds, `session-window`, and the shard's last slot. From now on, the
+    /// connection gets [`Notice::Status`].
     Ping,
     /// One of these two requests names a version that this server doesn't know.
     OtherVersion(u32),
@@ -52,6 +53,9 @@ pub enum Control {
     State,
     /// `PROXY ABORT`: a command of the open transaction was refused.
     Abort,
+    /// `PROXY DISCARD`: the client's watched keys, its transaction and its `CLIENT CACHING` move to
+    /// the link of another shard.
+    Discard,
     /// `PROXY WATCH database revision key`: the client has watched a key on another server.
     Watch(Database, i64, Bytes),
     /// `PROXY RENEW position topic name...`: the client has subscribed on another server.
@@ -63,6 +67,9 @@ pub enum Control {
 pub struct Envelope {
     /// `PROXY AGAIN ms`: the request was first sent this long ago, and may have been executed.
     pub age: Option<Duration>,
+    /// `PROXY RANGE`: the reply is an array of the request's reply, and the last slot that the shard
+    /// owned when it executed the request. An error of the server itself stays as it is.
+    pub has_range: bool,
     /// `PROXY WRITE session seq ack`. Without a request, this *cancels* the write: the reply is the
     /// recorded one, or else an integer, and no other copy is executed later.
     pub write: Option<(SessionId, Seq, Seq)>,
@@ -84,10 +91,12 @@ impl Control {
             (b"BEGIN" | b"PING", [version, ..]) if number(version) != Some(VERSION) => {
                 Control::OtherVersion(number(version)?)
             }
-            (b"BEGIN", [_, cluster]) => Control::Begin(cluster.clone()),
+            (b"BEGIN", [_, cluster]) => Control::Begin(cluster.clone(), ShardId::default()),
+            (b"BEGIN", [_, cluster, shard]) => Control::Begin(cluster.clone(), number(shard)?),
             (b"PING", [_]) => Control::Ping,
             (b"STATE", []) => Control::State,
             (b"ABORT", []) => Control::Abort,
+            (b"DISCARD", []) => Control::Discard,
             (b"WATCH", [database, revision, key]) => {
                 Control::Watch(Database::new(number(database)?)?, number(revision)?, key.clone())
             }
@@ -115,6 +124,13 @@ impl Envelope {
             envelope.age = Some(Duration::from_millis(ms));
             words.drain(..3);
         }
+        if let [proxy, range, _, ..] = &words[..]
+            && range == "RANGE"
+            && proxy == PROXY
+        {
+            envelope.has_range = true;
+            words.drain(..2);
+        }
         if let [proxy, write, session, seq, ack, ..] = &words[..]
             && proxy == PROXY
             && write == "WRITE"
@@ -132,6 +148,9 @@ impl Envelope {
         let mut all: Vec<&[u8]> = Vec::with_capacity(ENVELOPE_WORDS_MAX + words.len());
         if let Some(age) = self.age {
             all.extend([PROXY, "AGAIN", ms.format(age.as_millis())].map(str::as_bytes));
+        }
+        if self.has_range {
+            all.extend([PROXY, "RANGE"].map(str::as_bytes));
         }
         if let Some((session, seq, ack)) = self.write {
             all.extend([PROXY, "WRITE"].map(str::as_bytes));

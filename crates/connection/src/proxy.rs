@@ -6,7 +6,10 @@ use std::task::Waker;
 use bytes::{Bytes, BytesMut};
 use pontoon_kv::{ClusterId, Command, Limits, Seq, SessionId, WriteId, WriteKind, blocking::BlockingCall};
 use pontoon_replica::{Answer, Request};
-use pontoon_resp::{Protocol, Reply};
+use pontoon_resp::{
+    Protocol, Reply,
+    cluster::{ShardId, SlotRange},
+};
 
 use crate::{
     Action, Progress, Task, is_quick,
@@ -32,6 +35,12 @@ impl Proxied {
     /// Gives the write of an action the envelope's id. Other requests don't use the id:
     /// those that the server answers itself, and reads whose cost depends on the data.
     pub fn with_id<S: 'static>(&mut self, envelope: Envelope, action: Action<S>) -> Action<S> {
+        let action = match action {
+            Action::Request(Request::Plain(command)) if envelope.has_range => {
+                Action::Request(Request::Plain(command.with_last_slot()))
+            }
+            action => action,
+        };
         let Some((session, seq, ack)) = envelope.write else { return action };
         let after = self.latest.filter(|latest| latest.0 == session).map_or(Seq(0), |latest| latest.1);
         let write_id = WriteId { session, seq, ack, kind: WriteKind::Ordered { after } };
@@ -90,6 +99,7 @@ impl Proxied {
         tracking: &Tracking,
         transaction: &mut Transaction,
         subscription: Option<&mut Subscription>,
+        slots: SlotRange,
     ) -> Notice {
         let text = |number: &dyn ToString| Bytes::from(number.to_string());
         let (is_reset, keys) = transaction.take_new_watches();
@@ -102,7 +112,15 @@ impl Proxied {
         requests.extend(tracking.requests());
         let (login, has_cache) =
             (self.login.take(), tracking.options().is_some() && protocol == Protocol::Resp3);
-        Notice::State(ReportedState { login, requests, watched, subscriptions, transaction, has_cache })
+        Notice::State(ReportedState {
+            login,
+            requests,
+            watched,
+            subscriptions,
+            transaction,
+            has_cache,
+            slots,
+        })
     }
 }
 
@@ -119,6 +137,19 @@ pub fn check_cluster(pinned: &[u8], own: Option<ClusterId>) -> Result<(), String
     }
 }
 
+/// Checks that a new link has reached its shard. A server of another one may have taken over the
+/// address.
+///
+/// # Errors
+///
+/// The text of the error reply.
+pub fn check_shard(meant: ShardId, own: SlotRange) -> Result<(), String> {
+    match own.shard() == meant {
+        true => Ok(()),
+        false => Err(format!("ERR this server belongs to shard {}, not to {meant}", own.shard())),
+    }
+}
+
 /// The text of the error for a proxy that speaks this version of the protocol.
 pub fn other_version(version: u32) -> String {
     let older = if version < VERSION { "proxy" } else { "servers" };
@@ -128,8 +159,10 @@ pub fn other_version(version: u32) -> String {
 }
 
 /// The action of [`Control::Ping`](crate::protocol::Control::Ping).
-pub fn ping<S>(limits: &Limits) -> Action<S> {
-    let numbers = [limits.session_ttl_ms.cast_signed(), limits.session_window.into()].map(Reply::Integer);
+pub fn ping<S>(limits: &Limits, slots: SlotRange) -> Action<S> {
+    let numbers =
+        [limits.session_ttl_ms.cast_signed(), limits.session_window.into(), slots.last.number().into()];
+    let numbers = numbers.map(Reply::Integer);
     Action::Task(Task::after_reply(Command::barrier(), |_, _| vec![Reply::Array(numbers.into())]))
 }
 

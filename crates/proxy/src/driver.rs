@@ -53,6 +53,8 @@ pub struct Settings {
     pub connections_max: usize,
     /// Maximum memory of all requests and replies. Above that, the largest client is disconnected.
     pub memory_bytes: usize,
+    /// Whether the proxy splits `MGET` and the like: see [`Router::split_commands`].
+    pub splits_commands: bool,
     /// Whether the proxy leaves the servers alone until its first client connects.
     pub is_lazy: bool,
 }
@@ -75,6 +77,7 @@ impl Settings {
             request_timeout: Some(Settings::REQUEST_TIMEOUT),
             connections_max: Settings::CONNECTIONS_MAX,
             memory_bytes: Settings::MEMORY_BYTES,
+            splits_commands: false,
             is_lazy: false,
         }
     }
@@ -111,8 +114,12 @@ impl Proxy {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         // Without random numbers, all proxies prefer the same servers.
         let seed = getrandom::u64().unwrap_or_default();
+        let mut router = Router::new(settings.clerk.clone(), settings.request_timeout, seed);
+        if settings.splits_commands {
+            router.split_commands();
+        }
         let proxy = Rc::new(Proxy {
-            router: RefCell::new(Router::new(settings.clerk.clone(), settings.request_timeout, seed)),
+            router: RefCell::new(router),
             memory: Memory::new(settings.memory_bytes),
             settings,
             start: Instant::now(),

@@ -16,6 +16,8 @@
 //! - After any failure, a relay does the same: it opens a new link, restores the connection's state
 //!   there, and sends the unanswered requests again. [`pontoon_connection::protocol`] has the
 //!   messages for this.
+//! - With several shards, the router does all this for each one, and a relay has a link to each
+//!   shard that it uses.
 //!
 //! `Router` and `Relay` have no sockets and no clock, so the simulator runs them, too. [`Proxy`]
 //! drives them on one thread.
@@ -29,6 +31,6 @@ mod router;
 mod sessions;
 
 pub use driver::{Listener, Proxy, Settings};
-pub use relay::{Buffers, Relay};
+pub use relay::{Buffers, LinkEnd, Links, Relay};
 pub use router::{Counts, Router, Woken};
 pub use sessions::RelayId;

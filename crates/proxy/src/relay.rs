@@ -10,35 +10,45 @@
 //!   up the link. The next link gets the context, and then all unanswered requests.
 //! - A client that caches keys misses invalidations between two links. So it's told to empty its
 //!   cache when the old link ends, and again when the new one is ready.
+//! - The relay has a [`Lane`] for each shard that it uses. [`steering`] chooses among them, and
+//!   [`gather`] collects the replies of several.
 
 mod context;
 mod deadline;
+mod gather;
 mod intake;
+mod lane;
 mod link;
+mod merge;
+mod place;
 mod queue;
 mod replies;
 mod request;
+mod scripts;
 mod session;
+mod steering;
 
-use std::time::Duration;
+use std::{iter, time::Duration};
 
 use bytes::{Bytes, BytesMut};
-use pontoon_clerk::machine::Endpoint;
-use pontoon_connection::protocol::{Envelope, PROXY, VERSION};
-use pontoon_resp::encode_request;
+use pontoon_connection::protocol::{Envelope, PROXY};
+use pontoon_resp::{cluster::ShardId, encode_request};
 
+pub use self::lane::{LinkEnd, Links};
 use self::{
     context::Context,
     deadline::Deadline,
+    gather::Gather,
     intake::{Admission, Intake},
+    lane::Lane,
     link::Link,
     queue::{Dispatch, Queue},
     request::{Kind, PendingRequest, Progress},
+    scripts::Scripts,
     session::Session,
 };
 use crate::{
     Router,
-    router::Route,
     sessions::{Need, RelayId},
 };
 
@@ -63,32 +73,31 @@ const NOT_READY: Bytes = Bytes::from_static(
 ///
 /// The driver moves bytes between the buffers and the sockets. It calls
 /// [`advance`](Relay::advance) after each event, at [`wake_at`](Relay::wake_at), and when the
-/// router has [woken](Router::take_woken) the relay. Then it makes its connection to a server match
-/// [`link`](Relay::link).
+/// router has [woken](Router::take_woken) the relay. Then it makes its connections to servers match
+/// the relay's [`Links`].
 #[derive(Debug)]
 pub struct Relay {
-    /// The bytes on their way from and to the sockets.
+    /// The bytes on their way from and to the client.
     pub buffers: Buffers,
     id: RelayId,
     intake: Intake,
     queue: Queue,
     context: Context,
-    link: Link,
-    session: Session,
+    /// The active lane. Only its link has requests of the queue.
+    lane: Lane,
+    idle: Vec<Lane>,
+    gather: Option<Box<Gather>>,
+    scripts: Scripts,
     deadline: Deadline,
 }
 
-/// The bytes between a relay and its two sockets.
+/// The bytes between a relay and its client's socket.
 #[derive(Debug, Default)]
 pub struct Buffers {
     /// Bytes that the client has sent.
     pub from_client: BytesMut,
     /// Bytes for the client.
     pub to_client: BytesMut,
-    /// Bytes that have arrived on the present link.
-    pub from_server: BytesMut,
-    /// Bytes for the present link, even if that isn't open yet.
-    pub to_server: BytesMut,
 }
 
 impl Relay {
@@ -100,56 +109,75 @@ impl Relay {
             intake: Intake::new(),
             queue: Queue::default(),
             context: Context::default(),
-            link: Link::Down(None),
-            session: Session::None,
+            lane: Lane::new(ShardId::default()),
+            idle: Vec::new(),
+            gather: None,
+            scripts: Scripts::default(),
             deadline: Deadline::default(),
         }
     }
 
-    /// Processes the bytes that have arrived, and fills the buffers for the client and the server.
+    /// Processes the bytes that have arrived, and fills the buffers for the client and the servers.
     pub fn advance(&mut self, now: Duration, router: &mut Router) {
         self.receive_replies(now, router);
-        self.check_link(now, router);
+        if self.lane.must_close(&self.context, now, router) {
+            self.drop_link(now, |_, _| true);
+        }
         if self.is_late(now, router) {
             self.give_up(now, router);
         }
-        if self.context.is_pinned && self.link.stream().is_none() {
+        if self.context.is_pinned && self.lane.link.stream().is_none() {
             self.disconnect(now, router);
         }
         self.receive_requests(now, router);
-        let has_lost_link =
-            matches!(self.link, Link::Down(pause) if pause.is_some() || router.route().is_none());
-        if self.is_abandoned() && has_lost_link {
+        if self.is_abandoned() && self.has_lost_link(router) {
             // On the next link, the command would take data that nobody receives.
             self.intake.close();
-            self.queue.truncate_after(|_| false);
+            self.queue.truncate_after(|_, _| false);
         }
-        self.open_link(now, router);
-        let needs_session = self.send_requests(now, router);
-        if !needs_session && !self.session.has_writes_in_flight() && !matches!(self.session, Session::Kept(_))
-        {
-            self.session.end(router);
+        if !router.is_whole() {
+            self.tend_idle_lanes(now, router);
+            self.steer(now, router);
+            self.open_idle_links(now, router);
+        } else if self.queue.first().is_some_and(|first| first.scope.is_wide()) {
+            self.steer(now, router);
+        }
+        if self.lane.link.stream().is_none() && self.needs_link() {
+            self.lane.open(&self.context, true, now, router);
+        }
+        if !self.send_requests(now, router) {
+            self.lane.release_session(router);
         }
     }
 
     /// The time of the next call of [`advance`](Relay::advance), unless an event comes first.
     pub fn wake_at(&self, now: Duration, router: &Router) -> Option<Duration> {
         let deadline = self.time_limit(router).map(|limit| self.deadline.wake_at(limit, now));
-        deadline.into_iter().chain(self.link.wake_at().filter(|at| *at > now)).min()
+        let earlier = |at: Option<Duration>, lane: &Lane| match lane.link.wake_at() {
+            Some(own) if own > now => Some(at.map_or(own, |at| at.min(own))),
+            _ => at,
+        };
+        self.idle.iter().fold(earlier(deadline, &self.lane), earlier)
     }
 
-    /// The id and the server of the connection that the relay needs. If the id changes, close the
-    /// old connection, and ignore its bytes.
-    pub fn link(&self) -> Option<(u64, &Endpoint)> {
-        self.link.stream().map(|stream| (stream.id, &stream.server))
+    /// Lends the client's buffers, and the connections to servers that the relay needs.
+    pub fn ends(&mut self) -> (&mut Buffers, Links<'_>) {
+        let has_client_left = self.is_abandoned() && self.queue.awaited().is_some();
+        (&mut self.buffers, Links { active: &mut self.lane, idle: &mut self.idle, has_client_left })
     }
 
-    /// Reports that the present link has ended, or can't be opened, for this reason.
-    pub fn on_link_lost(&mut self, reason: &str, now: Duration, router: &mut Router) {
-        if let Link::Opening { stream, .. } = &self.link {
-            router.on_link_outcome(stream.route, Err(reason.to_string()), now);
+    /// Reports that the link with this id has ended, or can't be opened, for this reason.
+    pub fn on_link_lost(&mut self, id: u64, reason: &str, now: Duration, router: &mut Router) {
+        let is_meant = |lane: &Lane| lane.link.stream().is_some_and(|stream| stream.id == id);
+        if is_meant(&self.lane) {
+            self.lane.on_lost(reason, now, router);
+            self.drop_link(now, |_, _| true);
+        } else if let Some(lane) = self.idle.iter_mut().find(|lane| is_meant(lane)) {
+            lane.on_lost(reason, now, router);
+            if lane.close(now) {
+                self.invalidate_cache();
+            }
         }
-        self.drop_link(now, |_, _| true);
     }
 
     /// Reports that the client sends no more bytes. Its requests so far are still executed.
@@ -176,15 +204,11 @@ impl Relay {
         self.intake.close();
     }
 
-    /// Returns the relay's session to the router.
+    /// Returns the relay's sessions to the router.
     pub fn end(&mut self, router: &mut Router) {
-        self.session.end(router);
-    }
-
-    /// Whether the client has ended its input while its command waits for data. Close the sending
-    /// side of the link: then the server ends the wait, unless it's taking data.
-    pub fn has_client_left(&self) -> bool {
-        self.is_abandoned() && self.queue.awaited().is_some()
+        for lane in iter::once(&mut self.lane).chain(&mut self.idle) {
+            lane.session.end(router.shard_mut(lane.shard));
+        }
     }
 
     /// Whether the client's connection must close, once the client has its bytes.
@@ -199,100 +223,111 @@ impl Relay {
         (has_room || self.buffers.from_client.len() < READ_AHEAD_BYTES) && !self.intake.has_ended
     }
 
-    /// Whether to read from the link.
+    /// Whether to read from the links.
     pub fn takes_replies(&self) -> bool {
         self.buffers.to_client.len() < REPLY_BYTES_MAX
     }
 
     /// The memory of the relay's buffers and requests, in bytes.
     pub fn bytes(&self) -> usize {
-        let Buffers { from_client, to_client, from_server, to_server } = &self.buffers;
-        let buffers = from_client.len() + to_client.len() + from_server.len() + to_server.len();
-        buffers + self.link.bytes() + self.intake.bytes() + self.queue.bytes() + self.context.bytes()
+        let buffers = self.buffers.from_client.len() + self.buffers.to_client.len();
+        let lanes: usize = self.lanes().map(Lane::bytes).sum();
+        let gathered = self.gather.as_deref().map_or(0, Gather::bytes);
+        let state = self.context.bytes() + self.scripts.bytes();
+        buffers + lanes + gathered + state + self.intake.bytes() + self.queue.bytes()
+    }
+
+    /// The lengths of the active link's buffers: from the server, and to it.
+    pub(crate) fn link_bytes(&self) -> [usize; 2] {
+        [self.lane.from_server.len(), self.lane.to_server.len()]
+    }
+
+    fn lanes(&self) -> impl Iterator<Item = &Lane> {
+        iter::once(&self.lane).chain(&self.idle)
     }
 
     fn is_abandoned(&self) -> bool {
         self.intake.has_ended && self.queue.first().is_some_and(|first| first.kind.blocks())
     }
 
-    /// Whether a route suits this client. A cache is only as fresh as its server.
-    fn may_use(&self, route: &Route) -> bool {
-        route.allows_caches || !(self.context.has_cache || self.context.is_pinned)
+    fn has_lost_link(&self, router: &Router) -> bool {
+        let has_route = router.shard(self.lane.shard).route().is_some();
+        matches!(self.lane.link, Link::Down(pause) if pause.is_some() || !has_route)
     }
 
-    /// Gives up a link that takes too long to open, or whose server the client must leave.
-    fn check_link(&mut self, now: Duration, router: &mut Router) {
-        let Some(stream) = self.link.stream() else { return };
-        if router.find_route(stream.route).is_none_or(|route| !self.may_use(route)) {
-            self.drop_link(now, |_, _| true);
-        } else if self.link.wake_at().is_some_and(|at| at <= now) {
-            self.on_link_lost("it did not answer a new connection in time", now, router);
-        }
+    fn needs_link(&self) -> bool {
+        // The context lacks the subscriptions that an unconfirmed lane must renew.
+        let is_unconfirmed =
+            self.gather.as_ref().is_some_and(|gather| gather.is_unconfirmed(self.lane.shard));
+        !is_unconfirmed
+            && (self.queue.first().is_some() || self.context.listens() && !self.intake.is_closed())
     }
 
     /// The arrival and the timeout of the first request, if it has one. A blocking command has
     /// none: the data that it may have taken would be lost, and errors make some workers exit.
     fn time_limit(&self, router: &Router) -> Option<(Duration, Duration)> {
         let first = self.queue.first()?;
-        let is_hopeless = matches!(self.session, Session::Wanted(_)) && router.is_refused_sessions();
+        let is_hopeless = matches!(self.lane.session, Session::Wanted(_))
+            && router.shard(self.lane.shard).is_refused_sessions();
         (!first.kind.blocks() || is_hopeless).then_some((first.received_at, router.request_timeout?))
     }
 
     fn is_late(&mut self, now: Duration, router: &Router) -> bool {
-        let buffers = [self.buffers.from_server.len(), self.buffers.to_server.len()];
-        self.deadline.observe(!self.takes_replies(), buffers, now);
+        self.deadline.observe(!self.takes_replies(), self.link_bytes(), now);
         let Some(limit) = self.time_limit(router) else { return false };
-        let is_served = || match (&self.link, &self.session) {
-            (_, Session::Wanted(_)) => false,
-            (Link::Ready { stream, .. }, _) => {
-                router.find_route(stream.route).is_some_and(|it| it.is_serving(now))
-            }
-            _ => false,
+        self.deadline.is_overdue(limit, now) && {
+            let is_served = self.is_served(now, router);
+            self.deadline.has_passed(limit, is_served, now)
+        }
+    }
+
+    /// Whether the first request is with a server that serves.
+    fn is_served(&self, now: Duration, router: &Router) -> bool {
+        let (Link::Ready { stream, .. }, Some(first)) = (&self.lane.link, self.queue.first()) else {
+            return false;
         };
-        self.deadline.has_passed(limit, is_served, now)
+        !matches!(self.lane.session, Session::Wanted(_))
+            && (self.queue.sent() > 0 || self.target(first, 0, router).is_some())
+            && router.shard(self.lane.shard).find_route(stream.route).is_some_and(|it| it.is_serving(now))
     }
 
     fn receive_requests(&mut self, now: Duration, router: &mut Router) {
         // Requests that need no server make room for others.
-        self.pass_own_replies(now);
+        self.pass_own_replies(now, router);
         while self.queue.has_room()
             && self.takes_replies()
             && let Some(request) = self.intake.next(&mut self.buffers.from_client, now, router)
         {
             self.queue.push(request);
-            self.pass_own_replies(now);
+            self.pass_own_replies(now, router);
         }
-    }
-
-    fn open_link(&mut self, now: Duration, router: &mut Router) {
-        let listens = self.context.is_subscriber() || self.context.has_cache;
-        let is_needed = self.queue.first().is_some() || listens && !self.intake.is_closed();
-        let suits = |route: &Route| self.link.may_open(route.id, now) && self.may_use(route);
-        if !is_needed || !router.route().is_some_and(suits) {
-            return;
-        }
-        let id = router.new_id();
-        let (route, cluster) = router.route().zip(router.cluster_id()).expect("a route is verified");
-        encode_request(&[PROXY, "BEGIN", &VERSION.to_string(), cluster], &mut self.buffers.to_server);
-        let requests = self.context.restore(&mut self.buffers.to_server);
-        self.link.open(id, route, requests, now);
     }
 
     /// Sends the requests that needn't wait. Returns whether the next one needs the session.
     fn send_requests(&mut self, now: Duration, router: &mut Router) -> bool {
-        while self.link.is_ready()
-            && let Some((request, dispatch)) = self.queue.next(self.session.has_writes_in_flight())
+        let shard = self.lane.shard;
+        while self.lane.link.is_ready()
+            && let Some((request, dispatch)) = self.queue.next(self.lane.session.has_writes_in_flight())
         {
-            let mut envelope = Envelope::default();
+            if !router.is_whole() {
+                if self.target(request, self.queue.sent(), router) != Some(shard) {
+                    break;
+                }
+                if let Some(words) = self.scripts.with_text(&request.words, shard) {
+                    self.queue.reword_next(words);
+                    continue;
+                }
+            }
+            let mut envelope = Envelope { has_range: request.has_range(), ..Envelope::default() };
             if dispatch == Dispatch::Numbered {
                 let need = if request.kind == Kind::Pop { Need::Pop } else { Need::Write };
-                envelope.write = self.session.number(request.seq, (self.id, need), router);
+                envelope.write = self.lane.session.number(request.seq, (self.id, need), shard, router);
                 if envelope.write.is_none() {
                     return true;
                 }
             }
             let began_at = self.deadline.began_at(request.received_at);
-            let request = self.queue.send(envelope.write.map(|(_, seq, _)| seq), began_at);
+            let request = self.queue.send(shard, envelope.write.map(|(_, seq, _)| seq), began_at);
             envelope.age = match request.progress {
                 Progress::Answered(_) => continue,
                 Progress::Uncertain(at) => Some(now - at),
@@ -301,33 +336,28 @@ impl Relay {
                 Progress::Tried(_) | Progress::New => None,
             };
             router.counts.repeated_writes += u64::from(request.may_be_recorded() && request.kind.writes());
-            envelope.encode(
-                if request.is_cancelled() { &[] } else { &request.words },
-                &mut self.buffers.to_server,
-            );
+            envelope
+                .encode(if request.is_cancelled() { &[] } else { &request.words }, &mut self.lane.to_server);
             if request.kind.is_of_server() {
-                encode_request(&[PROXY, "STATE"], &mut self.buffers.to_server);
+                encode_request(&[PROXY, "STATE"], &mut self.lane.to_server);
             }
         }
         false
     }
 
-    /// Gives up the link. `may_have_run` says of each sent request, with its position, whether this
+    /// Gives up the active link. `may_have_run` says of each sent request, with its position, whether this
     /// link may have executed it.
     fn drop_link(&mut self, now: Duration, may_have_run: impl Fn(usize, &PendingRequest) -> bool) {
-        if self.link.is_ready() {
+        if self.lane.close(now) {
             self.invalidate_cache();
         }
-        self.link.close(now);
         self.queue.rewind(may_have_run);
-        self.buffers.from_server = BytesMut::new();
-        self.buffers.to_server = BytesMut::new();
     }
 
     /// Tells a client that caches keys to forget them all.
     fn invalidate_cache(&mut self) {
         if self.context.has_cache {
-            self.buffers.to_client.extend_from_slice(b">2\r\n$10\r\ninvalidate\r\n_\r\n");
+            self.pass_invalidation(Bytes::from_static(b">2\r\n$10\r\ninvalidate\r\n_\r\n"));
         }
     }
 
@@ -335,8 +365,10 @@ impl Relay {
     /// executed, because many clients repeat the unanswered ones.
     fn disconnect(&mut self, now: Duration, router: &mut Router) {
         self.drop_link(now, |_, _| true);
-        self.queue.truncate_after(|request| {
-            request.is_uncertain() && request.kind.writes() && !request.kind.blocks()
+        self.close_idle_links(now);
+        let begun = self.gather.as_deref().map_or(0, Gather::requests);
+        self.queue.truncate_after(|at, request| {
+            at < begun || request.is_uncertain() && request.kind.writes() && !request.kind.blocks()
         });
         self.intake.close();
         self.give_up(now, router);
@@ -345,7 +377,8 @@ impl Relay {
     /// Ends all requests with an error that says whether they may have been executed.
     fn give_up(&mut self, now: Duration, router: &mut Router) {
         self.drop_link(now, |_, _| true);
-        let reason = router.problem(now).unwrap_or_else(|| "no server has answered in time".to_string());
+        let reason = router.problem_of(router.shard(self.lane.shard), now).or_else(|| router.problem(now));
+        let reason = reason.unwrap_or_else(|| "no server has answered in time".to_string());
         let refusal = Bytes::from(format!(
             "-NOREPLICAS not executed: try again, or run `pontoon status`; the proxy says: {}\r\n",
             reason.replace(['\r', '\n'], " ")
@@ -363,13 +396,15 @@ impl Relay {
             *count += 1;
             self.intake.fail(request, error);
         }
-        self.session.acknowledge_all();
-        if last_unknown.is_some() {
-            self.session.keep();
+        for Lane { session, .. } in iter::once(&mut self.lane).chain(&mut self.idle) {
+            session.acknowledge_all();
+            if last_unknown.is_some() {
+                session.keep();
+            }
         }
         if !self.intake.is_closed() {
             self.intake.admission = Admission::Refusing(refusal);
         }
-        self.pass_own_replies(now);
+        self.pass_own_replies(now, router);
     }
 }

@@ -1,52 +1,29 @@
-//! The router: chooses the servers for all relays, and manages their sessions.
+//! The router: knows the shards, and chooses their servers for all relays.
 //!
-//! A relay can't judge its server, because its client may wait for data, or run a slow command. So
-//! the router sends **heartbeats** to all members: linearizable reads, which only a server with a
-//! majority answers. Until it answers, a server keeps sending its status. That tells a busy server
-//! from a silent one. [`routes`] has the rules for leaving a server.
+//! Each [`Shard`] has its own connections, routes and sessions. The router learns of a split from
+//! the range of slots that a shard reports: in a heartbeat, a reply, or by refusing a slot. Then it
+//! asks for the map until that names the new shard. Meanwhile, those slots have no owner, and their
+//! requests wait.
 
-mod probe;
 mod report;
-mod routes;
+mod shard;
 
-use std::{collections::BTreeMap, mem, time::Duration};
+use std::{collections::BTreeMap, iter, mem, time::Duration};
 
-use bytes::Bytes;
 use pontoon_clerk::{
-    ClerkOptions, Reply,
-    machine::{ConnectionId, Event, Input, Output, Pool, Verdict, WireRequest},
+    ClerkOptions,
+    machine::{Endpoint, Input, Output},
 };
-use pontoon_connection::protocol::{Notice, PROXY, UnknownNotice, VERSION};
-use pontoon_kv::SessionId;
+use pontoon_resp::cluster::{ShardId, Shards, Slot};
+use tracing::info;
 
-use self::probe::Probe;
 pub use self::report::Counts;
-pub(crate) use self::routes::{Route, RouteId};
-use crate::sessions::{Call, RelayId, Sessions};
+use self::shard::HEARTBEAT_INTERVAL;
+pub(crate) use self::shard::{Route, RouteId, Shard};
+use crate::sessions::RelayId;
 
 /// Interval at which the router looks at its clock.
 const TICK: Duration = Duration::from_millis(25);
-
-/// Interval of heartbeats to a server in use, and to all servers while one in use is in doubt.
-const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Interval of all other heartbeats.
-const STANDBY_INTERVAL: Duration = Duration::from_secs(1);
-
-/// A server is in doubt if it has been silent for this long, or a heartbeat takes this long.
-const DOUBT_AFTER: Duration = Duration::from_millis(150);
-
-/// The connection to a server that has been silent for this long is replaced.
-const SILENCE_MAX: Duration = Duration::from_secs(2);
-
-/// Maximum number of unanswered calls about sessions on one connection.
-const CALLS_MAX: usize = 512;
-
-/// Maximum interval at which unused sessions are closed, and the others are kept alive.
-const SWEEP_PERIOD_MAX: Duration = Duration::from_secs(20);
-
-/// Bounds of the time for which clients may keep their caches without a served heartbeat.
-const CACHE_LEASE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(4));
 
 /// The state machine that all relays of a proxy share.
 ///
@@ -55,110 +32,86 @@ const CACHE_LEASE: (Duration, Duration) = (Duration::from_secs(1), Duration::fro
 /// that time, and wake other relays.
 #[derive(Debug)]
 pub struct Router {
-    pool: Pool<Purpose>,
-    /// The heartbeats of each connection that is ready.
-    probes: BTreeMap<ConnectionId, Probe>,
-    /// The servers in use. New links go to the last one.
-    routes: Vec<Route>,
-    /// The last id of a route or a link.
-    last_id: u64,
-    pub(crate) sessions: Sessions,
-    /// The cluster's `session-window`: the maximum number of a relay's unanswered writes.
-    pub(crate) window: u64,
+    /// Shard 0, which most clusters have alone, and which needs no lookup.
+    lowest: Shard,
+    others: BTreeMap<ShardId, Shard>,
+    /// The error with which a server has refused the latest question for the map.
+    map_error: Option<String>,
+    /// No further question for the map is due before this time.
+    asks_at: Duration,
+    last_link: u64,
     /// The time after which a request ends with an error while no server serves. `None`: it waits.
     pub(crate) request_timeout: Option<Duration>,
+    pub(crate) splits_commands: bool,
     pub(crate) counts: Counts,
-    /// The error with which a server that works has refused the latest session.
-    session_refusal: Option<String>,
-    /// No call about sessions is made before this time, because the last one has failed.
-    calls_at: Duration,
-    swept_at: Duration,
-    sweep_period: Duration,
     tick_at: Duration,
-    wakes_all: bool,
-    is_closing: bool,
 }
 
 /// The relays that must [advance](crate::Relay::advance).
 #[derive(Debug, PartialEq, Eq)]
 pub enum Woken {
-    /// The routes have changed.
+    /// The routes or the shards have changed.
     All,
     /// These relays have got their sessions.
     Only(Vec<RelayId>),
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Purpose {
-    Heartbeat,
-    Session(Call),
-}
-
 impl Router {
     /// Creates a router without a route. It logs in as the user of the options, who needs the
-    /// rights `+session` and `+pontoon|members`. Without a `request_timeout`, requests wait for a
-    /// majority.
+    /// rights `+session` and `+pontoon|members`, and with several shards `+pontoon|shards`. Without
+    /// a `request_timeout`, requests wait for a majority.
     pub fn new(options: ClerkOptions, request_timeout: Option<Duration>, seed: u64) -> Router {
         Router {
-            pool: Pool::new(
-                ClerkOptions { hedge_after: DOUBT_AFTER, silence_max: SILENCE_MAX, ..options },
-                seed,
-            ),
-            probes: BTreeMap::new(),
-            routes: Vec::new(),
-            last_id: 0,
-            sessions: Sessions::default(),
-            window: 1,
+            lowest: Shard::new(options, request_timeout, seed),
+            others: BTreeMap::new(),
+            map_error: None,
+            asks_at: Duration::ZERO,
+            last_link: 0,
             request_timeout,
+            splits_commands: false,
             counts: Counts::default(),
-            session_refusal: None,
-            calls_at: Duration::ZERO,
-            swept_at: Duration::ZERO,
-            sweep_period: SWEEP_PERIOD_MAX,
             tick_at: Duration::ZERO,
-            wakes_all: false,
-            is_closing: false,
         }
+    }
+
+    /// Lets the relays split `MGET`, `MSET`, `DEL`, `UNLINK`, `EXISTS` and `TOUCH` into one command
+    /// for each slot.
+    pub fn split_commands(&mut self) {
+        self.splits_commands = true;
     }
 
     /// Processes an event of the router's connections, a tick, or [`Input::Close`], which closes
     /// the sessions. `now` is the time since any fixed moment, the same as for the relays.
     pub fn step(&mut self, now: Duration, input: Input) {
-        if matches!(input, Input::Close) {
-            self.is_closing = true;
-            self.sessions.close_all();
-        }
-        if self.tick_at <= now {
+        let is_close = matches!(input, Input::Close);
+        let own = input.connection().map(|connection| connection.shard());
+        let is_due = self.tick_at <= now;
+        if is_due {
             self.tick_at = now + TICK;
+            self.ask_for_unknown_shards(now);
         }
-        self.pool.step(now, input);
-        while let Some(event) = self.pool.next_event() {
-            self.on_event(event, now);
+        if let Some(own) = own {
+            self.step_shard(own, now, input);
         }
-        self.probes.retain(|connection, _| self.pool.is_ready(*connection));
-        if !self.is_closing {
-            self.pool.maintain();
-            self.review_routes(now);
-            self.send_heartbeats(now);
+        if is_due || own.is_none() {
+            for id in self.shards().map(Shard::id).filter(|id| Some(*id) != own).collect::<Vec<_>>() {
+                self.step_shard(id, now, if is_close { Input::Close } else { Input::Tick });
+            }
         }
-        if self.swept_at + self.sweep_period <= now {
-            self.swept_at = now;
-            self.sessions.sweep();
-        }
-        self.send_calls(now);
-        if self.is_closing && self.probes.values().all(|probe| probe.calls == 0) {
-            self.pool.push_output(Output::Closed);
+        if self.shards().all(Shard::is_closed) {
+            let last = self.others.values_mut().next_back().unwrap_or(&mut self.lowest);
+            last.pool.push_output(Output::Closed);
         }
     }
 
     /// Returns the actions on connections since the last call, and [`Output::Closed`] at the end.
     pub fn outputs(&mut self) -> Vec<Output> {
-        self.pool.outputs()
+        self.shards_mut().flat_map(|shard| shard.pool.outputs()).collect()
     }
 
     /// Returns the time of the next [`Input::Tick`], which may have passed.
     pub fn wake_at(&self) -> Duration {
-        self.pool.wake_at().map_or(self.tick_at, |at| at.min(self.tick_at))
+        self.shards().filter_map(|shard| shard.pool.wake_at()).fold(self.tick_at, Duration::min)
     }
 
     /// Whether a relay has asked for a step at once.
@@ -168,135 +121,118 @@ impl Router {
 
     /// Returns the relays that were woken since the last call.
     pub fn take_woken(&mut self) -> Woken {
-        let granted = mem::take(&mut self.sessions.woken);
-        if mem::take(&mut self.wakes_all) { Woken::All } else { Woken::Only(granted) }
+        let (mut granted, mut wakes_all) = (Vec::new(), false);
+        for shard in self.shards_mut() {
+            granted.append(&mut shard.sessions.woken);
+            wakes_all |= mem::take(&mut shard.wakes_all);
+        }
+        if wakes_all { Woken::All } else { Woken::Only(granted) }
     }
 
-    /// Asks for a step, because a relay has begun to wait for a session.
-    pub(crate) fn on_session_wanted(&mut self) {
+    /// The server of shard 0 for new links. `None`: no server has served yet.
+    pub fn server(&self) -> Option<&Endpoint> {
+        self.lowest.server()
+    }
+
+    /// Whether the proxy knows of no split.
+    pub(crate) fn is_whole(&self) -> bool {
+        self.lowest.slots.last == Slot::LAST
+    }
+
+    /// The known shards, in the order of their slots.
+    pub(crate) fn shards(&self) -> impl Iterator<Item = &Shard> {
+        iter::once(&self.lowest).chain(self.others.values())
+    }
+
+    pub(crate) fn shard_count(&self) -> usize {
+        1 + self.others.len()
+    }
+
+    /// Finds a shard that this router has named before.
+    pub(crate) fn shard(&self, id: ShardId) -> &Shard {
+        if id == ShardId::default() { &self.lowest } else { &self.others[&id] }
+    }
+
+    pub(crate) fn shard_mut(&mut self, id: ShardId) -> &mut Shard {
+        match id == ShardId::default() {
+            true => &mut self.lowest,
+            false => self.others.get_mut(&id).expect("no shard is forgotten"),
+        }
+    }
+
+    /// The shard of a slot. `None`: it's a new one that the map doesn't name yet.
+    pub(crate) fn owner(&self, slot: Slot) -> Option<ShardId> {
+        let shard = self.others.range(..=ShardId(slot)).next_back().map_or(&self.lowest, |(_, shard)| shard);
+        shard.slots.contains(slot).then(|| shard.id())
+    }
+
+    /// Records that a shard owns no slot after `last`.
+    pub(crate) fn on_last_slot(&mut self, id: ShardId, last: Slot) {
+        self.shard_mut(id).shrink(last);
+        if self.has_unknown_child(self.shard(id)) {
+            self.ask_for_step();
+        }
+    }
+
+    /// Asks for a step, as when a relay has begun to wait for a session.
+    pub(crate) fn ask_for_step(&mut self) {
         self.tick_at = Duration::ZERO;
     }
 
-    /// Whether the cluster works, but gives the proxy no more sessions.
-    pub(crate) fn is_refused_sessions(&self) -> bool {
-        self.session_refusal.is_some()
-    }
-
     pub(crate) fn cluster_id(&self) -> Option<&str> {
-        self.pool.cluster_id()
+        self.lowest.pool.cluster_id()
     }
 
-    pub(crate) fn new_id(&mut self) -> u64 {
-        self.last_id += 1;
-        self.last_id
+    pub(crate) fn new_link_id(&mut self) -> u64 {
+        self.last_link += 1;
+        self.last_link
     }
 
-    fn cache_lease(&self) -> Duration {
-        self.request_timeout.unwrap_or(Duration::MAX).clamp(CACHE_LEASE.0, CACHE_LEASE.1)
+    fn shards_mut(&mut self) -> impl Iterator<Item = &mut Shard> {
+        iter::once(&mut self.lowest).chain(self.others.values_mut())
     }
 
-    fn send_heartbeats(&mut self, now: Duration) {
-        let has_doubt = self.routes.is_empty() || self.routes.iter().any(Route::is_in_doubt);
-        let mut due = Vec::new();
-        for (connection, endpoint) in self.pool.usable() {
-            let is_used = self.routes.iter().any(|route| route.endpoint == *endpoint);
-            let interval = if is_used || has_doubt { HEARTBEAT_INTERVAL } else { STANDBY_INTERVAL };
-            if self.probes.entry(connection).or_default().begin_heartbeat(now, interval) {
-                due.push(connection);
-            }
-        }
-        for connection in due {
-            let words = [PROXY.into(), "PING".into(), Bytes::from(VERSION.to_string())];
-            self.pool.send(connection, Purpose::Heartbeat, WireRequest::Plain(words.into()));
+    fn step_shard(&mut self, id: ShardId, now: Duration, input: Input) {
+        let shard = self.others.get_mut(&id).unwrap_or(&mut self.lowest);
+        match shard.step(now, input, &mut self.counts) {
+            Some(Ok(shards)) => self.on_map(&shards),
+            Some(Err(error)) => self.map_error = Some(error),
+            None => {}
         }
     }
 
-    /// Any call may be repeated. At worst, an unused session expires.
-    fn send_calls(&mut self, now: Duration) {
-        let Some(connection) = self.route().and_then(|route| self.connection_of(route)) else { return };
-        let probe = self.probes.entry(connection).or_default();
-        // Waiting clients must leave room for the renewal of the open sessions.
-        let opening_max = if self.session_refusal.is_some() { 1 } else { CALLS_MAX / 2 };
-        while self.calls_at <= now
-            && probe.calls < CALLS_MAX
-            && let Some(call) = self.sessions.next_call(probe.opening, opening_max)
-        {
-            probe.calls += 1;
-            probe.opening += usize::from(call == Call::Open);
-            let request = match call {
-                Call::Open => WireRequest::OpenSession,
-                Call::KeepAlive(session) => WireRequest::KeepAlive { sid: session.0 },
-                Call::Close(session) => WireRequest::CloseSession { sid: session.0 },
-            };
-            self.pool.send(connection, Purpose::Session(call), request);
+    fn on_map(&mut self, shards: &Shards) {
+        self.map_error = None;
+        for id in shards.map.shards().skip(1) {
+            if !self.others.contains_key(&id) {
+                info!(shard = %id, "found a shard");
+                self.others.insert(id, self.lowest.sibling(id));
+                self.lowest.wakes_all = true;
+                self.ask_for_step();
+            }
+        }
+        let mut next: Option<Slot> = None;
+        for shard in self.others.values_mut().rev().chain([&mut self.lowest]) {
+            if let Some(last) = next.and_then(Slot::previous) {
+                shard.shrink(last);
+            }
+            shard.pool.learn(shards);
+            next = Some(shard.slots.first);
         }
     }
 
-    fn on_event(&mut self, event: Event<Purpose>, now: Duration) {
-        match event {
-            Event::Reply { connection, request: Purpose::Heartbeat, value, .. } => {
-                self.on_heartbeat(connection, value, now);
-            }
-            Event::Reply { connection, request: Purpose::Session(call), value, .. } => {
-                let probe = self.probes.entry(connection).or_default();
-                probe.calls -= 1;
-                probe.opening -= usize::from(call == Call::Open);
-                self.on_call_reply(call, value, now);
-            }
-            Event::Push(connection, elements) => {
-                let probe = self.probes.entry(connection).or_default();
-                match elements.get(1).and_then(Notice::of_array) {
-                    Some(Notice::Status(status)) => probe.status = Some((status, now)),
-                    // The connection ends next.
-                    Some(_) => {}
-                    None => probe.error = Some(UnknownNotice.to_string()),
-                }
-            }
-            Event::Lost(pending, _) | Event::Silent(pending) => {
-                for purpose in pending {
-                    if let Purpose::Session(call) = purpose {
-                        self.sessions.on_call_failed(call);
-                    }
-                }
-            }
-            // `Router::problem` has the reason.
-            Event::Refused(_) | Event::Shards(_) => {}
-        }
+    fn has_unknown_child(&self, shard: &Shard) -> bool {
+        shard.slots.last.next().is_some_and(|next| self.owner(next).is_none())
     }
 
-    fn on_heartbeat(&mut self, connection: ConnectionId, reply: Reply, now: Duration) {
-        let probe = self.probes.entry(connection).or_default();
-        if let Reply::Array(limits) = &reply
-            && let [Reply::Integer(ttl_ms @ 1..), Reply::Integer(window @ 1..)] = limits[..]
-        {
-            probe.on_served(now);
-            self.sweep_period = SWEEP_PERIOD_MAX.min(Duration::from_millis(ttl_ms.cast_unsigned()) / 3);
-            self.window = window.cast_unsigned();
-        } else {
-            probe.on_refused(reply, now);
+    fn ask_for_unknown_shards(&mut self, now: Duration) {
+        if now < self.asks_at {
+            return;
         }
-    }
-
-    fn on_call_reply(&mut self, call: Call, reply: Reply, now: Duration) {
-        match (call, Verdict::of(reply)) {
-            (Call::Open, Verdict::Result(Reply::Bytes(id)))
-                if let Some(id) = pontoon_resp::parse_integer(&id) =>
-            {
-                self.session_refusal = None;
-                self.sessions.on_opened(SessionId(id.cast_unsigned()));
-            }
-            (Call::KeepAlive(session), Verdict::SessionExpired(_)) => self.sessions.forget(session),
-            (Call::KeepAlive(_), Verdict::Result(_)) | (Call::Close(_), _) => {}
-            (Call::Open, Verdict::Retry { reason, elsewhere: false } | Verdict::Refused(reason)) => {
-                // Blocking commands now have a deadline.
-                self.wakes_all |= self.session_refusal.replace(reason).is_none();
-                self.calls_at = now + HEARTBEAT_INTERVAL;
-            }
-            _ => {
-                self.session_refusal = None;
-                self.sessions.on_call_failed(call);
-                self.calls_at = now + HEARTBEAT_INTERVAL;
-            }
+        let parents = self.shards().filter(|shard| self.has_unknown_child(shard));
+        for id in parents.map(Shard::id).collect::<Vec<_>>() {
+            self.shard_mut(id).pool.ask_for_shards();
+            self.asks_at = now + HEARTBEAT_INTERVAL;
         }
     }
 }

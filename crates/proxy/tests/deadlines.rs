@@ -54,11 +54,9 @@ fn a_stall_of_the_proxy_ends_no_request() {
 fn the_time_of_a_client_that_reads_late_does_not_count() {
     let mut script = with_requests("GET k;GET k");
     let now = script.now;
+    let reply = format!("${}\r\n{}\r\n", 16 << 20, "v".repeat(16 << 20));
+    script.link(1, None, |link| link.from_server.extend_from_slice(reply.as_bytes()));
     let (relay, router) = script.parts(1);
-    relay
-        .buffers
-        .from_server
-        .extend_from_slice(format!("${}\r\n{}\r\n", 16 << 20, "v".repeat(16 << 20)).as_bytes());
     for seconds in 0..20 {
         relay.advance(now + Duration::from_secs(seconds), router);
     }

@@ -4,3 +4,4 @@ mod deadlines;
 mod relay;
 mod router;
 mod script;
+mod shards;

@@ -66,10 +66,12 @@ impl Proxy {
     /// Answers the requests on all links. Returns false if there are none.
     fn answer_links(&mut self) -> bool {
         let (mut parser, mut has_answered) = (RequestParser::new(RequestLimits::default()), false);
-        for Relay { buffers, .. } in &mut self.relays {
-            while let Some(Parsed::Request(words)) = parser.parse(&mut buffers.to_server).expect("RESP") {
+        for relay in &mut self.relays {
+            let mut links = relay.ends().1;
+            let Some(link) = links.each().next() else { continue };
+            while let Some(Parsed::Request(words)) = parser.parse(link.to_server).expect("RESP") {
                 let reply = if words[0] == "GET" { &self.value } else { "+OK\r\n" };
-                buffers.from_server.extend_from_slice(reply.as_bytes());
+                link.from_server.extend_from_slice(reply.as_bytes());
                 has_answered = true;
             }
         }
@@ -102,7 +104,7 @@ impl Proxy {
                 self.sessions += 1;
                 &format!("$18\r\n1{:017}\r\n", self.sessions)
             }
-            WireRequest::Plain(_) => "*2\r\n:300000\r\n:256\r\n",
+            WireRequest::Plain(_) => "*3\r\n:300000\r\n:256\r\n:16383\r\n",
             _ => "+OK\r\n",
         };
         let reply = ReplyParser::new(ReplyLimits::default()).parse(&mut text.into()).expect("RESP");

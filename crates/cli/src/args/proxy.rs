@@ -16,7 +16,7 @@ server fails, the proxy moves its clients to another one, and sends their writes
 takes effect once.
 
 Clients log in as their own users. --user and the password are the proxy's own: it needs the \
-rights +session and +pontoon|members.
+rights +session and +pontoon|members, and with several shards +pontoon|shards.
 
 Examples:
   pontoon proxy --servers db1:7001,db2:7001,db3:7001
@@ -42,6 +42,10 @@ pub struct ProxyArgs {
     /// error. For programs that drop or repeat a write after any error
     #[arg(long, conflicts_with = "request_timeout", env = "PONTOON_PROXY_WAIT_FOR_MAJORITY")]
     pub wait_for_majority: bool,
+    /// Split MGET, MSET, DEL, UNLINK, EXISTS and TOUCH into one command for each slot, as a cluster
+    /// with shards needs. Then they aren't atomic
+    #[arg(long, env = "PONTOON_PROXY_SPLIT_COMMANDS")]
+    pub split_commands: bool,
     /// Address for /metrics, over HTTP
     #[arg(long, value_name = "HOST:PORT", env = "PONTOON_PROXY_ADMIN_LISTEN")]
     pub admin_listen: Option<String>,

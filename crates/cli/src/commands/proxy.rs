@@ -31,6 +31,7 @@ pub fn run(args: ProxyArgs) -> Result<(), Failure> {
     }
     let settings = Settings {
         request_timeout: (!args.wait_for_majority).then_some(request_timeout.0),
+        splits_commands: args.split_commands,
         connections_max: connections_max(args.connections_max),
         memory_bytes: usize::try_from(args.memory_bytes.0).unwrap_or(usize::MAX),
         ..Settings::new(clerk_options(args.client)?)
@@ -82,7 +83,10 @@ fn unusable(address: &str, flag: &str, error: &io::Error) -> Failure {
     }
 }
 
-/// Raises the limit of open files, and returns how many clients it allows. Each takes two.
+/// Raises the limit of open files, and returns how many clients it allows. Each takes two, and one
+/// more for each further shard. The cluster may split at any time, so the limit rises further.
 pub fn connections_max(wanted: usize) -> usize {
+    const FILES_FOR_SHARDS: usize = 1_000_000;
+    open_files::raise_limit(FILES_FOR_SHARDS);
     open_files::raise_limit(wanted.min(1 << 30) * 2) / 2
 }

@@ -6,7 +6,7 @@
 use std::fmt;
 
 use bytes::{Bytes, BytesMut};
-use pontoon_resp::{Protocol, Reply, ReplyLimits, ReplyParser, Sink};
+use pontoon_resp::{Protocol, Reply, ReplyLimits, ReplyParser, Sink, cluster::SlotRange};
 
 use super::{Position, VERSION, number};
 
@@ -53,8 +53,8 @@ pub enum Cause {
     OutsideWindow,
     /// A later write of the session has come first. So no attempt was or will be executed.
     Overtaken,
-    /// Another shard owns the slot, and the error names one of its servers. If the write's session
-    /// is open, no attempt was or will be executed in this shard.
+    /// Another shard owns the slot, and the error names one of its servers. A write's session has
+    /// answered first, so no attempt was or will be executed in this shard.
     Moved,
 }
 
@@ -120,6 +120,8 @@ pub struct ReportedState {
     pub transaction: Option<bool>,
     /// Whether the client gets invalidations in RESP3. If so, it misses some when a link breaks.
     pub has_cache: bool,
+    /// The slots of the server's shard, after the connection's requests so far.
+    pub slots: SlotRange,
 }
 
 /// The changes of a set since the last notice. The whole set could be large.
@@ -157,6 +159,7 @@ impl From<Notice> for Reply {
                 subscriptions,
                 transaction,
                 has_cache,
+                slots,
             }) => {
                 let fields = vec![
                     login.map_or(Reply::Nil, list),
@@ -165,6 +168,7 @@ impl From<Notice> for Reply {
                     changes(subscriptions),
                     transaction.map_or(Reply::Nil, Reply::Boolean),
                     Reply::Boolean(has_cache),
+                    Reply::Bytes(slots.to_string().into()),
                 ];
                 ("state", fields)
             }
@@ -211,16 +215,26 @@ impl Notice {
             ("messages", [Bytes(position), Bytes(encoded)]) => {
                 Notice::Messages(Position(number(position)?), encoded.clone())
             }
-            ("state", [login, Array(requests), watched, subscriptions, transaction, Boolean(has_cache)]) => {
-                Notice::State(ReportedState {
-                    login: words(login),
-                    requests: requests.iter().map(words).collect::<Option<_>>()?,
-                    watched: changes(watched)?,
-                    subscriptions: changes(subscriptions)?,
-                    transaction: if let Boolean(is_sound) = transaction { Some(*is_sound) } else { None },
-                    has_cache: *has_cache,
-                })
-            }
+            (
+                "state",
+                [
+                    login,
+                    Array(requests),
+                    watched,
+                    subscriptions,
+                    transaction,
+                    Boolean(has_cache),
+                    Bytes(slots),
+                ],
+            ) => Notice::State(ReportedState {
+                login: words(login),
+                requests: requests.iter().map(words).collect::<Option<_>>()?,
+                watched: changes(watched)?,
+                subscriptions: changes(subscriptions)?,
+                transaction: if let Boolean(is_sound) = transaction { Some(*is_sound) } else { None },
+                has_cache: *has_cache,
+                slots: number(slots)?,
+            }),
             ("resolved", [request]) => Notice::Resolved(words(request)?),
             ("invalidation", [Bytes(encoded)]) => Notice::Invalidation(encoded.clone()),
             ("pinned", []) => Notice::Pinned,

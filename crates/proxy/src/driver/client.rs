@@ -1,15 +1,19 @@
-//! The task of one client: it moves bytes between a [`Relay`] and two sockets.
+//! The task of one client: it moves bytes between a [`Relay`] and its sockets.
 
 use std::{
-    future::{pending, ready},
+    future::{pending, poll_fn, ready},
     io,
     pin::{Pin, pin},
     rc::Rc,
+    task::Poll,
     time::Duration,
 };
 
 use bytes::BytesMut;
-use pontoon_clerk::transport::{self, Reader, Writer};
+use pontoon_clerk::{
+    machine::Endpoint,
+    transport::{self, Reader, Writer},
+};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -20,7 +24,7 @@ use tokio::{
 use tracing::{debug, warn};
 
 use super::Proxy;
-use crate::{Buffers, Relay, RelayId};
+use crate::{Buffers, LinkEnd, Links, Relay, RelayId};
 
 /// Size of a read into an empty buffer. Reads grow with the buffer.
 const READ_BYTES: usize = 4 << 10;
@@ -39,9 +43,11 @@ const LINK_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time after which TCP probes an idle link.
 const LINK_IDLE: Duration = Duration::from_secs(10);
 
-/// The sockets of the relay's link.
+/// The sockets of the relay's links, by their ids.
+#[derive(Default)]
+struct Sockets<'a>(Vec<(u64, Link<'a>)>);
+
 enum Link<'a> {
-    None,
     Opening(Pin<Box<dyn Future<Output = Opened> + 'a>>),
     Open(Reader, Sender),
 }
@@ -84,7 +90,7 @@ async fn relay_bytes(
     reader: &mut Reader,
     writer: &mut Writer,
 ) -> bool {
-    let (share, mut link, mut link_id, mut is_gone) = (proxy.memory.share(), Link::None, None, false);
+    let (share, mut sockets, mut is_gone) = (proxy.memory.share(), Sockets::default(), false);
     let (mut evicted, mut woken) = (pin!(share.evicted()), pin!(waker.notified()));
     let (mut timer, mut has_timer) = (pin!(sleep_until(proxy.start)), false);
     loop {
@@ -99,10 +105,7 @@ async fn relay_bytes(
         if is_gone {
             relay.buffers.to_client.clear();
         }
-        if relay.link().map(|(id, _)| id) != link_id {
-            link = Link::of(relay, proxy);
-            link_id = relay.link().map(|(id, _)| id);
-        }
+        sockets.follow(relay, proxy);
         if !share.set(relay) || relay.is_done() && relay.buffers.to_client.is_empty() {
             return relay.is_done();
         }
@@ -113,16 +116,16 @@ async fn relay_bytes(
             has_timer = true;
         }
         let (takes_requests, takes_replies) = (relay.takes_requests(), relay.takes_replies());
-        let (has_left, is_refusing) = (relay.has_client_left(), relay.is_refusing());
-        let Buffers { from_client, to_client, from_server, to_server } = &mut relay.buffers;
+        let is_refusing = relay.is_refusing();
+        let (Buffers { from_client, to_client }, links) = relay.ends();
         let has_replies = !to_client.is_empty();
         tokio::select! {
             biased;
             written = write(writer, to_client), if has_replies => is_gone = written.is_err(),
-            passed = link.transfer(to_server, has_left, from_server, takes_replies) => {
-                if let Err(error) = passed {
+            passed = sockets.transfer(links, takes_replies) => {
+                if let Err((id, error)) = passed {
                     debug!(%error, "link lost");
-                    proxy.with_router(|router| relay.on_link_lost(&error.to_string(), proxy.start.elapsed(), router));
+                    proxy.with_router(|router| relay.on_link_lost(id, &error.to_string(), proxy.start.elapsed(), router));
                 }
             }
             received = read(reader, from_client), if takes_requests => received.unwrap_or_else(|_| relay.on_input_ended()),
@@ -134,10 +137,42 @@ async fn relay_bytes(
     }
 }
 
+impl<'a> Sockets<'a> {
+    /// Opens and closes connections, so that they match the relay's links, in the same order.
+    fn follow(&mut self, relay: &mut Relay, proxy: &'a Proxy) {
+        let mut count = 0;
+        for end in relay.ends().1.each() {
+            let found = self.0[count..].iter().position(|(id, _)| *id == end.id);
+            let at = found.map_or(self.0.len(), |found| count + found);
+            if found.is_none() {
+                self.0.push((end.id, Link::open(end.server.clone(), proxy)));
+            }
+            self.0.swap(count, at);
+            count += 1;
+        }
+        self.0.truncate(count);
+    }
+
+    /// Waits until a link is open, or bytes have passed. Each link has its turn, so that a busy one
+    /// starves no other. An error has the id of its link.
+    async fn transfer(&mut self, mut links: Links<'_>, reads: bool) -> Result<(), (u64, io::Error)> {
+        poll_fn(|context| {
+            let mut result = Poll::Pending;
+            for ((id, link), end) in self.0.iter_mut().zip(links.each()) {
+                match pin!(link.transfer(end, reads)).poll(context) {
+                    Poll::Ready(Ok(())) => result = Poll::Ready(Ok(())),
+                    Poll::Ready(Err(error)) => return Poll::Ready(Err((*id, error))),
+                    Poll::Pending => {}
+                }
+            }
+            result
+        })
+        .await
+    }
+}
+
 impl<'a> Link<'a> {
-    fn of(relay: &Relay, proxy: &'a Proxy) -> Link<'a> {
-        let Some((_, server)) = relay.link() else { return Link::None };
-        let server = server.clone();
+    fn open(server: Endpoint, proxy: &'a Proxy) -> Link<'a> {
         Link::Opening(Box::pin(async move {
             let socket = TcpStream::connect(&server.address).await?;
             let options = SockRef::from(&socket);
@@ -150,16 +185,8 @@ impl<'a> Link<'a> {
     }
 
     /// Waits until the link is open, or bytes have passed. Cancelling the wait loses no bytes.
-    /// `is_last` closes the sending side after `output`.
-    async fn transfer(
-        &mut self,
-        output: &mut BytesMut,
-        is_last: bool,
-        input: &mut BytesMut,
-        reads: bool,
-    ) -> io::Result<()> {
+    async fn transfer(&mut self, end: LinkEnd<'_>, reads: bool) -> io::Result<()> {
         match self {
-            Link::None => pending().await,
             Link::Opening(opening) => {
                 let (reader, writer) = opening.await?;
                 *self = Link::Open(reader, Sender { writer, needs_flush: false, is_shut_down: false });
@@ -168,8 +195,8 @@ impl<'a> Link<'a> {
             Link::Open(reader, sender) => tokio::select! {
                 biased;
                 // After an error, the server's last replies may still wait. The read ends the link.
-                Ok(()) = sender.send(output, is_last) => Ok(()),
-                received = read(reader, input), if reads => received,
+                Ok(()) = sender.send(end.to_server, end.is_last) => Ok(()),
+                received = read(reader, end.from_server), if reads => received,
                 else => pending().await,
             },
         }

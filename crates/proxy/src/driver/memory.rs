@@ -101,10 +101,10 @@ impl Drop for Share<'_> {
 /// link, and to repeat it on the next one.
 fn exempt_bytes(relay: &Relay, bytes: usize) -> usize {
     let request_bytes_max = Limits::LARGEST.command_bytes_max() as usize + 64 * COMMAND_PARTS_MAX;
-    let Buffers { from_client, to_client, from_server, to_server } = &relay.buffers;
-    let replies = from_server.len() + to_client.len();
+    let (Buffers { from_client, to_client }, [from_server, to_server]) = (&relay.buffers, relay.link_bytes());
+    let replies = from_server + to_client.len();
     // The input of a client that reads no replies isn't one request, but a pipeline of any length.
     let waiting = if relay.takes_replies() { 0 } else { from_client.len() };
-    let kept = bytes - replies - to_server.len() - waiting;
-    replies + kept.min(request_bytes_max) + to_server.len().min(request_bytes_max)
+    let kept = bytes - replies - to_server - waiting;
+    replies + kept.min(request_bytes_max) + to_server.min(request_bytes_max)
 }

@@ -2,29 +2,33 @@
 
 use std::collections::BTreeSet;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use pontoon_connection::{
     copies,
     protocol::{Changes, PROXY, Position, ReportedState},
 };
 use pontoon_kv::mutants::{Mutant, planted};
-use pontoon_resp::encode_request;
+use pontoon_resp::cluster::Slot;
 
-use super::request;
+use super::{
+    place::{is_word, slot_of},
+    request,
+};
+use crate::router::Route;
 
 /// The sum of the states that servers have reported. [`ReportedState`] describes most fields.
 #[derive(Debug, Default)]
 pub(super) struct Context {
     login: Vec<Bytes>,
     requests: Vec<Vec<Bytes>>,
+    /// The request `CLIENT CACHING`, while it applies.
+    caching: Option<Vec<Bytes>>,
     watched: Set,
     subscriptions: Set,
     transaction: Option<bool>,
     /// The commands of the open transaction.
     queued: Vec<Vec<Bytes>>,
     queued_bytes: usize,
-    /// The position up to which a subscriber has its messages.
-    pub(super) position: Position,
     pub(super) has_cache: bool,
     /// Whether the connection is one end of a `REDIRECT`, which no other link can restore.
     pub(super) is_pinned: bool,
@@ -37,8 +41,13 @@ struct Set {
 }
 
 impl Context {
-    pub(super) fn on_state(&mut self, state: ReportedState) {
+    /// Takes a server's report. Returns whether the [`requests`](Self::requests) for all links have
+    /// changed, apart from their subscriptions.
+    pub(super) fn on_state(&mut self, mut state: ReportedState) -> bool {
+        self.caching = state.requests.pop_if(|words| is_word(words, 1, "caching"));
+        let mut has_changed = self.requests != state.requests;
         if let Some(login) = state.login {
+            has_changed |= self.login != login;
             self.login = copies(&login);
         }
         self.requests = state.requests;
@@ -50,6 +59,7 @@ impl Context {
             self.queued = Vec::new();
             self.queued_bytes = 0;
         }
+        has_changed
     }
 
     /// Records the reply to a request, before the state that follows it.
@@ -70,36 +80,55 @@ impl Context {
         self.transaction.is_some()
     }
 
-    pub(super) fn is_subscriber(&self) -> bool {
-        !self.subscriptions.elements.is_empty()
+    /// Whether the active link may have a state that `PROXY DISCARD` ends.
+    pub(super) fn may_have_transaction(&self) -> bool {
+        self.is_in_transaction() || !self.watched.elements.is_empty() || self.has_cache
+    }
+
+    /// The slot of the watched keys, or else of the queued commands.
+    pub(super) fn slot(&self) -> Option<Slot> {
+        let watched = self.watched.elements.first().and_then(|arguments| arguments.last());
+        watched.map(|key| Slot::of(key)).or_else(|| self.queued.iter().find_map(|words| slot_of(words)))
+    }
+
+    /// Whether the client gets pushes, and so needs links while it has no requests.
+    pub(super) fn listens(&self) -> bool {
+        !self.subscriptions.elements.is_empty() || self.has_cache
+    }
+
+    /// Whether a route suits this client. A cache is only as fresh as its server.
+    pub(super) fn may_use(&self, route: &Route) -> bool {
+        route.allows_caches || !(self.has_cache || self.is_pinned)
     }
 
     pub(super) fn bytes(&self) -> usize {
         self.queued_bytes + self.watched.bytes + self.subscriptions.bytes
     }
 
-    /// Encodes the requests that give a new link this state, and returns their number.
-    pub(super) fn restore(&self, out: &mut BytesMut) -> usize {
-        let own =
-            |name: &'static str, arguments: &[Bytes]| [&[PROXY.into(), name.into()], arguments].concat();
-        let watched = self.watched.elements.iter().filter(|_| !planted(Mutant::ProxyForgetsWatch));
+    /// The requests that each new link gets. A subscriber has its messages up to `position`.
+    pub(super) fn requests(&self, position: Position) -> impl Iterator<Item = Vec<Bytes>> {
         let names = self.subscriptions.elements.iter().flatten().cloned();
-        let renewal: Vec<Bytes> = [self.position.0.to_string().into()].into_iter().chain(names).collect();
-        let all: Vec<Vec<Bytes>> = [self.login.clone()]
+        let renewal: Vec<Bytes> = [position.0.to_string().into()].into_iter().chain(names).collect();
+        [self.login.clone()]
             .into_iter()
             .filter(|words| !words.is_empty())
             .chain(self.requests.iter().cloned())
+            .chain((!self.subscriptions.elements.is_empty()).then(|| own("RENEW", &renewal)))
+    }
+
+    /// The further requests for the active link: they concern only the client's next commands.
+    pub(super) fn transaction_requests(&self) -> impl Iterator<Item = Vec<Bytes>> {
+        let watched = self.watched.elements.iter().filter(|_| !planted(Mutant::ProxyForgetsWatch));
+        (self.caching.iter().cloned())
             .chain(watched.map(|arguments| own("WATCH", arguments)))
-            .chain(self.is_subscriber().then(|| own("RENEW", &renewal)))
             .chain(self.transaction.map(|_| vec!["MULTI".into()]))
             .chain(self.queued.iter().cloned())
             .chain((self.transaction == Some(false)).then(|| own("ABORT", &[])))
-            .collect();
-        for words in &all {
-            encode_request(words, out);
-        }
-        all.len()
     }
+}
+
+fn own(name: &'static str, arguments: &[Bytes]) -> Vec<Bytes> {
+    [&[PROXY.into(), name.into()], arguments].concat()
 }
 
 impl Set {

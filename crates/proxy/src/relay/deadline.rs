@@ -43,20 +43,21 @@ impl Deadline {
         received_at.max(self.progress_at)
     }
 
-    /// Whether the first request must end. An overdue request goes on while its server serves,
+    pub(super) fn is_overdue(&self, (received_at, timeout): (Duration, Duration), now: Duration) -> bool {
+        self.overdue_at(received_at, timeout) <= now
+    }
+
+    /// Whether the first request, which is overdue, must end. It goes on while its server serves,
     /// because that server has a timeout of its own.
     pub(super) fn has_passed(
         &mut self,
         (received_at, timeout): (Duration, Duration),
-        is_served: impl FnOnce() -> bool,
+        is_served: bool,
         now: Duration,
     ) -> bool {
         let overdue_at = self.overdue_at(received_at, timeout);
-        if now < overdue_at {
-            return false;
-        }
         let is_silent = now >= overdue_at.max(self.buffers.1) + timeout * (SILENT_TIMEOUTS_MAX - 1);
-        (is_silent || !is_served()) && now >= *self.doubt_at.get_or_insert(now) + GRACE
+        (is_silent || !is_served) && now >= *self.doubt_at.get_or_insert(now) + GRACE
     }
 
     /// The time of the next call of [`has_passed`](Self::has_passed).

@@ -5,12 +5,20 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use pontoon_connection::{is_http, protocol::PROXY};
 use pontoon_kv::limits::COMMAND_PARTS_MAX;
-use pontoon_resp::{Parsed, Protocol, Reply, RequestLimits, RequestParser, encode};
+use pontoon_resp::{Parsed, Protocol, Reply, RequestLimits, RequestParser, cluster::Slot, encode};
 
-use super::request::{Kind, PendingRequest};
+use super::{
+    merge::{Merge, slot_of_scan},
+    place::{Scope, is_subscription, is_word},
+    request::{Kind, PendingRequest},
+};
 use crate::Router;
 
 const OK: Bytes = Bytes::from_static(b"+OK\r\n");
+
+const NO_REDIRECT: Bytes = Bytes::from_static(
+    b"-ERR not executed: REDIRECT doesn't work through the proxy with several shards; use RESP3 without it\r\n",
+);
 
 #[derive(Debug)]
 pub(super) struct Intake {
@@ -128,8 +136,9 @@ impl Intake {
     }
 
     fn classify(&mut self, words: Vec<Bytes>, now: Duration, router: &Router) -> PendingRequest {
-        let is = |at: usize, name: &str| words[at].eq_ignore_ascii_case(name.as_bytes());
-        let (mut kind, mut mode, mut reply) = (Kind::of(&words), None, None);
+        let is = |at: usize, name: &str| is_word(&words, at, name);
+        let (mut kind, scope) = Kind::of(&words, router.splits_commands);
+        let (mut mode, mut reply) = (None, None);
         match (kind, words.len()) {
             (Kind::OfServer, _) if is(0, "multi") => {
                 self.transaction_has_write.get_or_insert(false);
@@ -154,6 +163,11 @@ impl Intake {
                 mode = modes.into_iter().find(|(name, _)| is(2, name)).map(|(_, mode)| mode);
                 reply = mode.map(|_| OK);
             }
+            (Kind::OfServer, _)
+                if !router.is_whole() && self.transaction_has_write.is_none() && redirects(&words) =>
+            {
+                reply = Some(NO_REDIRECT);
+            }
             (Kind::Unknown, 2)
                 if is(0, PROXY) && is(1, "warnings") && self.transaction_has_write.is_none() =>
             {
@@ -163,9 +177,14 @@ impl Intake {
             _ => {}
         }
         // As in Redis, confirmations of subscriptions are sent in any case.
-        let wants_reply =
-            self.reply_mode.on_request(mode) || words[0].to_ascii_lowercase().ends_with(b"subscribe");
-        let mut request = PendingRequest { wants_reply, ..PendingRequest::new(words, kind, now) };
+        let wants_reply = self.reply_mode.on_request(mode) || is_subscription(&words);
+        let slot = match scope {
+            Scope::Every(Merge::Scan) => Some(slot_of_scan(&words)),
+            Scope::Every(_) => Some(Slot::default()),
+            _ => None,
+        };
+        let mut request =
+            PendingRequest { wants_reply, scope, slot, ..PendingRequest::new(words, kind, now) };
         if let Some(reply) = reply {
             request.answer(reply);
         }
@@ -173,10 +192,17 @@ impl Intake {
     }
 }
 
+/// Whether a request is `CLIENT TRACKING ... REDIRECT`, which names a client of one server.
+fn redirects(words: &[Bytes]) -> bool {
+    let is = |at: usize, name: &str| is_word(words, at, name);
+    is(0, "client")
+        && is(1, "tracking")
+        && (3..words.len()).any(|at| is(at, "redirect") && !is(at - 1, "prefix"))
+}
+
 /// The reply to `PROXY WARNINGS`: a list of texts.
 fn warnings(router: &Router, now: Duration) -> Bytes {
-    let texts = router.failover_warning(now).into_iter().chain(router.session_problem());
-    let texts = texts.map(|text| Reply::Bytes(text.into()));
+    let texts = router.warnings(now).into_iter().map(|text| Reply::Bytes(text.into()));
     let mut reply = BytesMut::new();
     encode(&Reply::Array(texts.collect()), Protocol::Resp2, &mut reply);
     reply.freeze()

@@ -47,6 +47,8 @@ pub(super) struct Stream {
     pub(super) frames: FrameParser,
     /// Number of links that have failed since the relay's last reply from a server.
     pub(super) failures: u32,
+    /// Whether the link has been ready. It may get further requests about the context.
+    pub(super) is_restored: bool,
 }
 
 /// The route of a link that has ended gets no new one before this time.
@@ -61,8 +63,9 @@ pub(super) struct Pause {
 /// connection's state.
 #[derive(Debug, Default)]
 pub(super) struct Deferred {
-    pub(super) frames: Vec<Bytes>,
-    /// The position of a subscriber after these frames.
+    pub(super) replies: Vec<Bytes>,
+    pub(super) pushes: Vec<Bytes>,
+    /// The position of a subscriber after these pushes.
     pub(super) position: Option<Position>,
 }
 
@@ -94,15 +97,29 @@ impl Link {
         matches!(self, Link::Down(pause) if pause.is_none_or(|pause| pause.route != route || pause.until <= now))
     }
 
-    pub(super) fn open(&mut self, id: u64, route: &Route, requests: usize, now: Duration) {
+    pub(super) fn open(&mut self, id: u64, route: &Route, now: Duration) {
         let failures = if let Link::Down(Some(pause)) = self { pause.failures } else { 0 };
         let (route, server) = (route.id, route.endpoint.clone());
-        let stream = Stream { id, route, server, frames: FrameParser::default(), failures };
-        *self = Link::Opening { stream, timeout_at: now + OPEN_TIMEOUT, requests };
+        let stream =
+            Stream { id, route, server, frames: FrameParser::default(), failures, is_restored: false };
+        *self = Link::Opening { stream, timeout_at: now + OPEN_TIMEOUT, requests: 0 };
     }
 
-    /// Counts a successful reply before the link is ready.
-    pub(super) fn on_restored(&mut self) {
+    /// Counts a further request that restores the context. No request of the client is in flight.
+    pub(super) fn on_restoring(&mut self) {
+        *self = match std::mem::replace(self, Link::Down(None)) {
+            Link::Opening { stream, timeout_at, requests } => {
+                Link::Opening { stream, timeout_at, requests: requests + 1 }
+            }
+            Link::Restoring { stream, requests } => Link::Restoring { stream, requests: requests + 1 },
+            Link::Ready { stream, .. } => Link::Restoring { stream, requests: 1 },
+            down @ Link::Down(_) => down,
+        };
+    }
+
+    /// Counts a successful reply while the link isn't ready. Returns whether it's ready for the first
+    /// time.
+    pub(super) fn on_restored(&mut self) -> bool {
         *self = match std::mem::replace(self, Link::Down(None)) {
             Link::Opening { stream, requests: 0, .. } | Link::Restoring { stream, requests: 1 } => {
                 Link::Ready { stream, deferred: Deferred::default() }
@@ -111,6 +128,8 @@ impl Link {
             Link::Restoring { stream, requests } => Link::Restoring { stream, requests: requests - 1 },
             Link::Down(_) | Link::Ready { .. } => unreachable!("the link restores nothing"),
         };
+        let Link::Ready { stream, .. } = self else { return false };
+        !std::mem::replace(&mut stream.is_restored, true)
     }
 
     pub(super) fn close(&mut self, now: Duration) {
@@ -131,6 +150,7 @@ impl Link {
 
     /// The memory of the frames that are held.
     pub(super) fn bytes(&self) -> usize {
-        if let Link::Ready { deferred, .. } = self { deferred.frames.iter().map(Bytes::len).sum() } else { 0 }
+        let Link::Ready { deferred, .. } = self else { return 0 };
+        deferred.replies.iter().chain(&deferred.pushes).map(Bytes::len).sum()
     }
 }

@@ -4,8 +4,12 @@ use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
 use pontoon_kv::Seq;
+use pontoon_resp::cluster::ShardId;
 
-use super::request::{self, Kind, PendingRequest, Progress};
+use super::{
+    place::Scope,
+    request::{self, Kind, PendingRequest, Progress},
+};
 
 /// Maximum number of unanswered requests, and their memory. Above that, the client has to wait.
 const REQUESTS_MAX: usize = 1024;
@@ -53,6 +57,35 @@ impl Queue {
         if self.sent > 0 { self.first() } else { None }
     }
 
+    /// Number of requests that the link has sent, and the position of the next one.
+    pub(super) fn sent(&self) -> usize {
+        self.sent
+    }
+
+    pub(super) fn behind(&self, at: usize) -> impl Iterator<Item = &PendingRequest> {
+        self.requests.range(at + 1..)
+    }
+
+    /// Puts a request in front of all others, while no link has them.
+    pub(super) fn push_first(&mut self, request: PendingRequest) {
+        assert_eq!(self.sent, 0, "a link has requests");
+        self.bytes += request::bytes(&request.words);
+        self.requests.push_front(request);
+    }
+
+    /// Lets only one shard get the first request, which no link has.
+    pub(super) fn narrow_first(&mut self) {
+        self.requests[0].scope = Scope::One;
+        self.requests[0].slot = None;
+    }
+
+    /// Gives the next request other words.
+    pub(super) fn reword_next(&mut self, words: Vec<Bytes>) {
+        let next = &mut self.requests[self.sent];
+        self.bytes = self.bytes + request::bytes(&words) - request::bytes(&next.words);
+        next.words = words;
+    }
+
     pub(super) fn push(&mut self, request: PendingRequest) {
         self.bytes += request::bytes(&request.words);
         self.requests.push_back(request);
@@ -73,7 +106,7 @@ impl Queue {
     pub(super) fn next(&self, has_writes_in_flight: bool) -> Option<(&PendingRequest, Dispatch)> {
         let request = self.requests.get(self.sent)?;
         // Behind another request, a blocking command would share that request's deadline.
-        if self.sent > 0 && (request.kind.blocks() || self.requests[0].kind.blocks()) {
+        if self.sent > 0 && (request.is_alone() || self.requests[0].is_alone()) {
             return None;
         }
         let is_new_write = |later: &PendingRequest| later.kind.writes() && later.seq.is_none();
@@ -88,8 +121,9 @@ impl Queue {
     }
 
     /// Counts the next request as sent, with this number. `began_at` counts for its first attempt.
-    pub(super) fn send(&mut self, seq: Option<Seq>, began_at: Duration) -> &PendingRequest {
+    pub(super) fn send(&mut self, shard: ShardId, seq: Option<Seq>, began_at: Duration) -> &PendingRequest {
         let request = &mut self.requests[self.sent];
+        request.shard = shard;
         request.seq = seq;
         if request.progress == Progress::New {
             request.progress = Progress::Tried(began_at);
@@ -111,16 +145,12 @@ impl Queue {
         self.reads = 0;
     }
 
-    /// Lets the link send a blocking command again, which has had no effect so far. It may get
-    /// other words. Returns the number that it has had.
-    pub(super) fn restart_blocking(&mut self, words: Option<Vec<Bytes>>) -> Option<Seq> {
+    /// Lets a link send the first request again, which has had no effect so far, and has no sent
+    /// request behind it. Returns the number that it has had.
+    pub(super) fn restart_first(&mut self) -> Option<Seq> {
         self.sent = 0;
         self.reads = 0;
         let first = &mut self.requests[0];
-        if let Some(words) = words {
-            self.bytes = self.bytes + request::bytes(&words) - request::bytes(&first.words);
-            first.words = words;
-        }
         if let Progress::Uncertain(at) = first.progress {
             first.progress = Progress::Tried(at);
         }
@@ -133,9 +163,11 @@ impl Queue {
         self.requests.make_contiguous()
     }
 
-    /// Removes the requests behind the last one that `stays`, while no link has them.
-    pub(super) fn truncate_after(&mut self, stays: impl Fn(&PendingRequest) -> bool) {
-        let len = self.unsent().iter().rposition(stays).map_or(0, |last| last + 1);
+    /// Removes the requests behind the last one that `stays` at its position, while no link has
+    /// them.
+    pub(super) fn truncate_after(&mut self, stays: impl Fn(usize, &PendingRequest) -> bool) {
+        let last = self.unsent().iter().enumerate().rposition(|(at, request)| stays(at, request));
+        let len = last.map_or(0, |last| last + 1);
         for request in self.requests.drain(len..) {
             self.bytes -= request::bytes(&request.words);
         }

@@ -6,8 +6,11 @@ use bytes::Bytes;
 use pontoon_connection::is_quick;
 use pontoon_kv::{
     Command, Database, Seq,
-    registry::{self, BATCH, BLOCKING, CommandTree, READONLY, is_of_server},
+    registry::{self, BATCH, BLOCKING, CommandTree, READONLY, Spec, is_of_server},
 };
+use pontoon_resp::cluster::{ShardId, Slot};
+
+use super::place::Scope;
 
 /// Memory of a word in addition to its bytes.
 const WORD_OVERHEAD_BYTES: usize = 48;
@@ -20,7 +23,13 @@ pub(super) struct PendingRequest {
     pub(super) received_at: Duration,
     /// False after `CLIENT REPLY OFF` or `SKIP`.
     pub(super) wants_reply: bool,
-    /// The request's number in the relay's session.
+    pub(super) scope: Scope,
+    /// The slot that chooses the shard, if the words don't: that of a refusal, or the next one of a
+    /// request for all shards.
+    pub(super) slot: Option<Slot>,
+    /// The shard of the latest attempt.
+    pub(super) shard: ShardId,
+    /// The request's number in the relay's session of that shard.
     pub(super) seq: Option<Seq>,
     pub(super) progress: Progress,
 }
@@ -62,15 +71,25 @@ pub(super) enum Kind {
 }
 
 impl Kind {
-    /// The kind of a request, without regard to transactions.
-    pub(super) fn of(words: &[Bytes]) -> Kind {
+    /// The kind and the scope of a request, without regard to transactions.
+    pub(super) fn of(words: &[Bytes], splits_commands: bool) -> (Kind, Scope) {
         let Some(spec) = registry::find(&words[0]) else {
-            return if is_of_server(&words[0]) { Kind::OfServer } else { Kind::Unknown };
+            return match is_of_server(&words[0]) {
+                true => (Kind::OfServer, Scope::of_server(words)),
+                false => (Kind::Unknown, Scope::One),
+            };
         };
+        let Ok(resolved) = spec.resolve(&words[1..]) else { return (Kind::Unknown, Scope::One) };
         // Most writes can be told without a command, which would copy the list of arguments.
-        if spec.resolve(&words[1..]).is_ok_and(|spec| !spec.has(READONLY | BLOCKING | BATCH)) {
-            return Kind::Write;
-        }
+        let kind = if resolved.has(READONLY | BLOCKING | BATCH) {
+            Kind::of_command(spec, words)
+        } else {
+            Kind::Write
+        };
+        (kind, Scope::of_data(resolved, words, splits_commands))
+    }
+
+    fn of_command(spec: &'static Spec, words: &[Bytes]) -> Kind {
         let Ok(command) = Command::new(spec, Database::FIRST, &words[1..]) else { return Kind::Unknown };
         let blocks = command.spec().has(BLOCKING) && matches!(command.blocking_call(), Ok(Some(_)));
         match (command.is_read(), blocks) {
@@ -87,7 +106,7 @@ impl Kind {
         matches!(self, Kind::Write | Kind::Pop | Kind::Exec { .. } | Kind::Unknown)
     }
 
-    /// Whether the request may wait for data. It's sent alone.
+    /// Whether the request may wait for data.
     pub(super) fn blocks(self) -> bool {
         matches!(self, Kind::Pop | Kind::BlockingRead)
     }
@@ -106,9 +125,30 @@ impl PendingRequest {
             kind,
             received_at: now,
             wants_reply: true,
+            scope: Scope::One,
+            slot: None,
+            shard: ShardId::default(),
             seq: None,
             progress: Progress::New,
         }
+    }
+
+    /// The same request as a new one, for the shard of another slot.
+    pub(super) fn for_slot(mut self, slot: Slot) -> PendingRequest {
+        self.slot = Some(slot);
+        self.seq = None;
+        self.progress = Progress::New;
+        self
+    }
+
+    /// Whether the request is sent while the link has no other.
+    pub(super) fn is_alone(&self) -> bool {
+        self.kind.blocks() || self.scope.is_wide()
+    }
+
+    /// Whether the request is sent in `PROXY RANGE`.
+    pub(super) fn has_range(&self) -> bool {
+        matches!(self.scope, Scope::Every(_)) && !self.kind.is_of_server()
     }
 
     /// Ends the request without a server.

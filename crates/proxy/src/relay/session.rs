@@ -3,9 +3,11 @@
 use std::mem;
 
 use pontoon_kv::{Seq, SessionId};
+use pontoon_resp::cluster::ShardId;
 
 use crate::{
     Router,
+    router::Shard,
     sessions::{Need, PooledSession, RelayId, Ticket},
 };
 
@@ -32,23 +34,26 @@ impl Session {
         &mut self,
         known: Option<Seq>,
         (relay, need): (RelayId, Need),
+        shard: ShardId,
         router: &mut Router,
     ) -> Option<(SessionId, Seq, Seq)> {
+        let Shard { sessions, window, .. } = router.shard_mut(shard);
+        let window = *window;
         match *self {
             Session::None => {
-                *self = router.sessions.acquire(relay, need).map_or_else(Session::Wanted, Session::InUse);
+                *self = sessions.acquire(relay, need).map_or_else(Session::Wanted, Session::InUse);
                 if matches!(self, Session::Wanted(_)) {
-                    router.on_session_wanted();
+                    router.ask_for_step();
                 }
             }
             Session::Wanted(ticket) => {
-                *self = router.sessions.fetch(ticket).map_or_else(Session::Wanted, Session::InUse)
+                *self = sessions.fetch(ticket).map_or_else(Session::Wanted, Session::InUse)
             }
             Session::InUse(_) | Session::Kept(_) => {}
         }
         let PooledSession { session, ack, next } = self.pooled()?;
         let seq = known.unwrap_or(*next);
-        if seq.0 >= ack.0 + router.window {
+        if seq.0 >= ack.0 + window {
             return None;
         }
         next.0 = next.0.max(seq.0 + 1);
@@ -76,19 +81,19 @@ impl Session {
         };
     }
 
-    pub(super) fn on_expired(&mut self, router: &mut Router) {
+    pub(super) fn on_expired(&mut self, shard: &mut Shard) {
         if let Some(pooled) = self.pooled() {
-            router.sessions.forget(pooled.session);
+            shard.sessions.forget(pooled.session);
             *self = Session::None;
         }
     }
 
     /// Gives up the session, or the wait for one.
-    pub(super) fn end(&mut self, router: &mut Router) {
+    pub(super) fn end(&mut self, shard: &mut Shard) {
         match mem::take(self) {
             Session::None => {}
-            Session::Wanted(ticket) => router.sessions.withdraw(ticket),
-            Session::InUse(pooled) | Session::Kept(pooled) => router.sessions.release(pooled),
+            Session::Wanted(ticket) => shard.sessions.withdraw(ticket),
+            Session::InUse(pooled) | Session::Kept(pooled) => shard.sessions.release(pooled),
         }
     }
 

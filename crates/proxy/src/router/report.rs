@@ -1,12 +1,8 @@
 //! The router's view for operators: problems, warnings and metrics.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt::Write,
-    time::Duration,
-};
+use std::{collections::BTreeMap, fmt::Write, time::Duration};
 
-use super::{Router, routes::Trouble};
+use super::{Router, Shard, shard::Trouble};
 
 /// Counts of events since the proxy's start.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,40 +44,34 @@ impl Router {
         &self.counts
     }
 
-    /// The reason why requests fail now, if they do.
+    /// The reason why the requests of some shard fail now, if they do.
     pub fn problem(&self, now: Duration) -> Option<String> {
-        if let Some(dispute) = self.pool.dispute() {
-            return Some(dispute.to_string());
-        }
-        let Some(route) = self.route().filter(|route| route.is_serving(now)) else {
-            return Some(self.failures(now).unwrap_or_else(|| "no server has answered in time".to_string()));
-        };
-        if let Some(reason) = route.link_failure(now) {
-            return Some(format!("{}: {reason}", route.endpoint.name));
-        }
-        self.session_problem()
+        self.shards().find_map(|shard| self.problem_of(shard, now))
     }
 
-    /// The reason why writes get no session, if they don't.
-    pub(crate) fn session_problem(&self) -> Option<String> {
-        let lacks_sessions = self.sessions.waiting() > 0 || self.sessions.len() == 0;
-        self.session_refusal
-            .as_ref()
-            .filter(|_| lacks_sessions)
-            .map(|refusal| format!("no session: {refusal}"))
+    /// The reason why requests for the slots of a shard fail now, if they do.
+    pub(crate) fn problem_of(&self, shard: &Shard, now: Duration) -> Option<String> {
+        let problem = shard.problem(now).or_else(|| {
+            let error = self.map_error.as_ref().filter(|_| self.has_unknown_child(shard))?;
+            Some(format!(
+                "it has split, and the proxy can't read the map: {error}; give its user the right +pontoon|shards"
+            ))
+        });
+        problem.map(|problem| named(shard, problem))
     }
 
-    /// The reason why the proxy couldn't leave its server, unless the cluster has no other.
+    /// The reason why the proxy couldn't leave a server, unless that shard has no other.
     pub fn failover_warning(&self, now: Duration) -> Option<String> {
-        let server = &self.server()?.name;
-        if self.standby_members() > 0 || self.pool.members() == Some(1) {
-            return None;
-        }
-        let reason = self.failures(now).unwrap_or_else(|| "it knows no other member".to_string());
-        Some(format!(
-            "the proxy couldn't fail over from {server}: {reason}; name reachable members in --servers, and \
-             check that its user has the right +pontoon|members"
-        ))
+        self.shards().find_map(|shard| Some(named(shard, shard.failover_warning(now)?)))
+    }
+
+    /// The texts of `PROXY WARNINGS`: the problems that a successful request doesn't show.
+    pub(crate) fn warnings(&self, now: Duration) -> Vec<String> {
+        let problems = self.shards().filter_map(|shard| match self.is_whole() {
+            true => shard.session_problem(),
+            false => self.problem_of(shard, now),
+        });
+        self.failover_warning(now).into_iter().chain(problems).collect()
     }
 
     /// Returns the metrics in the text format of Prometheus. The driver knows the arguments.
@@ -95,22 +85,38 @@ impl Router {
                 writeln!(text, "{name}{labels} {value}").expect("a string takes any text");
             }
         };
-        let route = self.server().map(|server| {
-            let cluster = self.cluster_id().unwrap_or_default();
-            (format!("{{cluster={cluster:?},member=\"{}\",server={:?}}}", server.member, server.name), 1)
-        });
-        family("route", "The server that new links go to", route.into_iter().collect());
+        let route = |shard: &Shard| {
+            let (server, cluster) = (shard.server()?, self.cluster_id()?);
+            let own = shard.name().map(|name| format!(",shard=\"{name}\"")).unwrap_or_default();
+            Some((
+                format!("{{cluster={cluster:?},member=\"{}\",server={:?}{own}}}", server.member, server.name),
+                1,
+            ))
+        };
+        family("route", "The server that new links go to", self.shards().filter_map(route).collect());
         let moves =
             self.counts.moves.iter().map(|(reason, count)| (format!("{{reason={reason:?}}}"), *count));
         family("moves_total", "Changes of the route", moves.collect());
+        let each = |value: &dyn Fn(&Shard) -> usize| {
+            let label = |shard: &Shard| shard.name().map(|name| format!("{{shard=\"{name}\"}}"));
+            self.shards().map(|shard| (label(shard).unwrap_or_default(), value(shard) as u64)).collect()
+        };
+        family(
+            "serving",
+            "1 if requests can be served",
+            each(&|it| self.problem_of(it, now).is_none().into()),
+        );
+        family(
+            "standby_members",
+            "Other members that the proxy could move to",
+            each(&Shard::standby_members),
+        );
+        family("sessions", "Open sessions", each(&|it| it.sessions.len()));
+        family("session_waiters", "Clients that wait for a session", each(&|it| it.sessions.waiting()));
         let counts = &self.counts;
         for (name, help, value) in [
-            ("serving", "1 if requests can be served", self.problem(now).is_none().into()),
-            ("standby_members", "Other members that the proxy could move to", self.standby_members() as u64),
             ("clients", "Connected clients", clients as u64),
             ("memory_bytes", "Memory of all requests and replies", memory_bytes as u64),
-            ("sessions", "Open sessions", self.sessions.len() as u64),
-            ("session_waiters", "Clients that wait for a session", self.sessions.waiting() as u64),
             ("link_failures_total", "Links that couldn't be opened", counts.link_failures),
             (
                 "repeated_writes_total",
@@ -134,27 +140,12 @@ impl Router {
         }
         text
     }
+}
 
-    /// Number of members, other than the one in use, that answer on a verified connection.
-    fn standby_members(&self) -> usize {
-        let used = self.server().map(|server| server.member);
-        let answers = |connection| self.probes.get(connection).is_some_and(|probe| probe.status.is_some());
-        let usable: Vec<_> = self.pool.usable().collect();
-        let members = usable.iter().filter(|(connection, _)| answers(connection)).map(|(_, it)| it.member);
-        members.filter(|member| Some(*member) != used).collect::<BTreeSet<_>>().len()
-    }
-
-    /// Lists the first servers that don't serve, each with its reason. Those that answer come
-    /// first, because dead addresses rarely are the cause.
-    fn failures(&self, now: Duration) -> Option<String> {
-        const SHOWN_MAX: usize = 5;
-        let answering = self.pool.usable().filter_map(|(connection, endpoint)| {
-            let probe = self.probes.get(&connection).filter(|probe| probe.is_late(now))?;
-            Some((&*endpoint.name, probe.error.as_deref().unwrap_or("it is busy, or reaches no majority")))
-        });
-        let all = [answering.collect::<BTreeSet<_>>(), self.pool.failures().collect()];
-        let all = all.into_iter().flatten().take(SHOWN_MAX);
-        let all: Vec<_> = all.map(|(name, reason)| format!("{name}: {reason}")).collect();
-        (!all.is_empty()).then(|| all.join("; "))
+/// Begins a text with its shard, if there are several.
+fn named(shard: &Shard, text: String) -> String {
+    match shard.name() {
+        Some(name) => format!("shard {name}: {text}"),
+        None => text,
     }
 }

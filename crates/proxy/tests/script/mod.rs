@@ -1,5 +1,6 @@
 //! A router and its relays in virtual time. The servers a, b and c answer the router by themselves,
-//! and a is the leader. The test plays their part on the links.
+//! and a is the leader. After a split, so does x, for the upper half of the slots. The test plays
+//! their part on the links.
 //!
 //! Each event returns the lines that follow from it: `1 -> a` is a new link of client 1,
 //! `a < GET k` is a request on a link, and `1 < +OK` is a reply to client 1.
@@ -7,18 +8,21 @@
 #![allow(unreachable_pub, reason = "a module of a test")]
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     time::Duration,
 };
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use pontoon_clerk::{
     ClerkOptions, Reply,
     machine::{ConnectionId, Input, Output, WireRequest},
 };
 use pontoon_connection::protocol::{Notice, ReportedState, Role, Status};
-use pontoon_proxy::{Relay, RelayId, Router, Settings, Woken};
-use pontoon_resp::{FrameParser, Parsed, RequestLimits, RequestParser};
+use pontoon_proxy::{LinkEnd, Relay, RelayId, Router, Settings, Woken};
+use pontoon_resp::{
+    FrameParser, Parsed, RequestLimits, RequestParser,
+    cluster::{ShardId, Shards, Slot, SlotRange},
+};
 
 pub const NOTHING: [&str; 0] = [];
 
@@ -49,8 +53,12 @@ pub struct Script {
     pub renewals: u64,
     /// The error with which the servers refuse sessions.
     pub session_error: Option<&'static str>,
-    /// The relay of each client, and the id of its last link.
-    relays: BTreeMap<u64, (Relay, Option<u64>)>,
+    /// Whether the servers tell the router of a split.
+    pub has_split: bool,
+    /// The error with which the servers refuse to send their map.
+    pub map_error: Option<&'static str>,
+    /// The relay of each client, and the ids of its links so far.
+    relays: BTreeMap<u64, (Relay, BTreeSet<u64>)>,
     /// The time at which each relay must advance.
     timers: BTreeMap<u64, Duration>,
     /// Number of times that relays have advanced.
@@ -65,9 +73,9 @@ impl Script {
         script
     }
 
-    /// A proxy that hasn't connected yet. Servers other than a, b and c are silent.
+    /// A proxy that hasn't connected yet. Servers other than a, b, c and x are silent.
     pub fn with(given: &[&str], request_timeout: Option<Duration>) -> Script {
-        let roles = [("a", Role::Leader), ("b", Role::Follower), ("c", Role::Follower)];
+        let roles = [("a", Role::Leader), ("b", Role::Follower), ("c", Role::Follower), ("x", Role::Leader)];
         Script {
             router: Router::new(ClerkOptions::new(given.iter().copied()), request_timeout, 0),
             now: Duration::ZERO,
@@ -76,6 +84,8 @@ impl Script {
             sessions: 0,
             renewals: 0,
             session_error: None,
+            has_split: false,
+            map_error: None,
             relays: BTreeMap::new(),
             timers: BTreeMap::new(),
             advances: 0,
@@ -115,24 +125,42 @@ impl Script {
         self.settle(client)
     }
 
-    /// Passes on the replies on a client's link, which `;` separates.
+    /// Passes on the replies on a client's active link, which `;` separates.
     pub fn reply(&mut self, client: u64, replies: &str) -> Vec<String> {
-        self.relay(client)
-            .buffers
-            .from_server
-            .extend(format!("{}\r\n", replies.replace(';', "\r\n")).bytes());
+        self.link(client, None, |link| {
+            link.from_server.extend(format!("{}\r\n", replies.replace(';', "\r\n")).bytes())
+        });
+        self.settle(client)
+    }
+
+    /// Like `reply`, for the link to this server.
+    pub fn reply_from(&mut self, client: u64, server: &str, reply: &str) -> Vec<String> {
+        self.link(client, Some(server), |link| link.from_server.extend(format!("{reply}\r\n").bytes()));
         self.settle(client)
     }
 
     pub fn notify(&mut self, client: u64, notice: Notice) -> Vec<String> {
-        notice.encode(&mut self.relay(client).buffers.from_server);
+        self.link(client, None, |link| notice.encode(link.from_server));
+        self.settle(client)
+    }
+
+    pub fn notify_from(&mut self, client: u64, server: &str, notice: Notice) -> Vec<String> {
+        self.link(client, Some(server), |link| notice.encode(link.from_server));
         self.settle(client)
     }
 
     pub fn lose_link(&mut self, client: u64) -> Vec<String> {
-        let (relay, _) = self.relays.get_mut(&client).expect("the client is connected");
-        relay.on_link_lost("reset", self.now, &mut self.router);
+        let (id, now) = (self.link(client, None, |link| link.id), self.now);
+        let (relay, router) = self.parts(client);
+        relay.on_link_lost(id, "reset", now, router);
         self.settle(client)
+    }
+
+    /// Lends a client's link to a server, or else its active one.
+    pub fn link<T>(&mut self, client: u64, server: Option<&str>, work: impl FnOnce(LinkEnd) -> T) -> T {
+        let mut links = self.relay(client).ends().1;
+        let link = links.each().find(|link| server.is_none_or(|server| server == host(&link.server.name)));
+        work(link.expect("the client has such a link"))
     }
 
     /// Lends a client's relay and the router, for steps without lines.
@@ -141,7 +169,7 @@ impl Script {
     }
 
     fn relay(&mut self, client: u64) -> &mut Relay {
-        &mut self.relays.entry(client).or_insert_with(|| (Relay::new(RelayId(client)), None)).0
+        &mut self.relays.entry(client).or_insert_with(|| (Relay::new(RelayId(client)), BTreeSet::new())).0
     }
 
     pub fn pass(&mut self, ms: u64) -> Vec<String> {
@@ -201,10 +229,11 @@ impl Script {
             Server::Busy => (Role::Leader, 1),
             Server::Full | Server::OfOtherCluster => (Role::Follower, 100),
         };
+        let slots = slots_of(name, self.has_split);
         let bulk = |text: &str| Reply::Bytes(Bytes::copy_from_slice(text.as_bytes()));
         let mut replies = Vec::new();
         while let Some(request) = requests.front() {
-            if !matches!(request, WireRequest::Identify | WireRequest::Members) {
+            if !matches!(request, WireRequest::Identify | WireRequest::Members | WireRequest::Shards) {
                 replies.push(
                     Notice::Status(Status {
                         role,
@@ -221,12 +250,18 @@ impl Script {
             replies.push(match requests.pop_front().expect("it was just seen") {
                 WireRequest::Identify => {
                     let cluster = if server == Server::OfOtherCluster { "staging" } else { "ours" };
-                    Reply::Array(vec![bulk(cluster), Reply::Integer(name.as_bytes()[0].into())])
+                    let ids = [name.as_bytes()[0].into(), slots.first.number(), slots.last.number()];
+                    Reply::Array(
+                        [bulk(cluster)].into_iter().chain(ids.map(|id| Reply::Integer(id.into()))).collect(),
+                    )
                 }
                 WireRequest::Members => {
                     let row = |(id, name)| Reply::Array(vec![Reply::Integer(id), Reply::Nil, bulk(name)]);
-                    Reply::Array((1..).zip(["a:1", "b:1", "c:1"]).map(row).collect())
+                    let names: &[&str] = if name == "x" { &["x:1"] } else { &["a:1", "b:1", "c:1"] };
+                    Reply::Array((1..).zip(names.iter().copied()).map(row).collect())
                 }
+                WireRequest::Shards if let Some(error) = self.map_error => Reply::Error(error.into()),
+                WireRequest::Shards => map(slots.shard(), self.has_split).to_reply(),
                 WireRequest::OpenSession if let Some(error) = self.session_error => {
                     Reply::Error(error.into())
                 }
@@ -234,7 +269,9 @@ impl Script {
                     self.sessions += 1;
                     bulk(&self.sessions.to_string())
                 }
-                WireRequest::Plain(_) => Reply::Array([300_000, 256].map(Reply::Integer).into()),
+                WireRequest::Plain(_) => {
+                    Reply::Array([300_000, 256, slots.last.number().into()].map(Reply::Integer).into())
+                }
                 request => {
                     self.renewals += u64::from(matches!(request, WireRequest::KeepAlive { .. }));
                     Reply::Ok
@@ -245,7 +282,7 @@ impl Script {
     }
 
     fn advance(&mut self, client: u64) -> Vec<String> {
-        let Some((relay, last_link)) = self.relays.get_mut(&client) else { return Vec::new() };
+        let Some((relay, known_links)) = self.relays.get_mut(&client) else { return Vec::new() };
         self.advances += 1;
         relay.advance(self.now, &mut self.router);
         if relay.is_refusing() {
@@ -263,17 +300,17 @@ impl Script {
             };
             lines.push(format!("{client} < {shown}"));
         }
-        let mut requests: BytesMut = relay.buffers.to_server.split();
-        if let Some((id, server)) = relay.link() {
-            let server = host(&server.name);
+        for link in relay.ends().1.each() {
+            let server = host(&link.server.name);
             while let Ok(Some(Parsed::Request(words))) =
-                RequestParser::new(RequestLimits::default()).parse(&mut requests)
+                RequestParser::new(RequestLimits::default()).parse(link.to_server)
             {
                 let text = String::from_utf8(words.join(&b' ')).expect("requests are text");
-                match last_link.replace(id) == Some(id) {
-                    true => lines.push(format!("{server} < {}", text.replace("PROXY ", ""))),
-                    false if text == "PROXY BEGIN 1 ours" => lines.push(format!("{client} -> {server}")),
-                    false => panic!("a link begins with {text}"),
+                let begin = format!("PROXY BEGIN 1 ours {}", slots_of(server, true).shard());
+                match known_links.insert(link.id) {
+                    false => lines.push(format!("{server} < {}", text.replace("PROXY ", ""))),
+                    true if text == begin => lines.push(format!("{client} -> {server}")),
+                    true => panic!("a link begins with {text}"),
                 }
             }
         }
@@ -284,6 +321,25 @@ impl Script {
         }
         lines
     }
+}
+
+/// The slots of a server.
+pub fn slots_of(server: &str, has_split: bool) -> SlotRange {
+    let (lower, upper) = SlotRange::ALL.split(Slot::new(8192).expect("a slot")).expect("two halves");
+    match server {
+        "x" => upper,
+        _ if has_split => lower,
+        _ => SlotRange::ALL,
+    }
+}
+
+fn map(own: ShardId, has_split: bool) -> Shards {
+    let mut shards = Shards { own, ..Shards::default() };
+    shards.map.insert(ShardId::default(), vec!["a:1".into()]);
+    if has_split {
+        shards.map.insert(slots_of("x", true).shard(), vec!["x:1".into()]);
+    }
+    shards
 }
 
 fn host(name: &str) -> &str {

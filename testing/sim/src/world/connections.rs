@@ -18,7 +18,7 @@ use pontoon_connection::{
     blocking::wait_for_data,
     notify::{BlockedClients, Subscription, Topic},
     protocol::{Control, Envelope, Status},
-    proxy::{Proxied, check_cluster, ping, read_nothing},
+    proxy::{Proxied, check_cluster, check_shard, ping, read_nothing},
     pubsub,
     tracking::{Options, Recipient, Tracking},
     transaction::Transaction,
@@ -217,17 +217,21 @@ impl State {
     }
 
     fn control(&mut self, control: Control, limits: &Limits) -> Action<State> {
+        let slots = self.members.slots;
         match control {
-            Control::Begin(cluster) => match check_cluster(&cluster, self.members.cluster.id) {
-                Ok(()) => self.proxy = Some(Proxied::default()),
-                Err(error) => return Action::Reply(Reply::Error(error.into())),
-            },
+            Control::Begin(cluster, shard) => {
+                match check_cluster(&cluster, self.members.cluster.id).and(check_shard(shard, slots)) {
+                    Ok(()) => self.proxy = Some(Proxied::default()),
+                    Err(error) => return Action::Reply(Reply::Error(error.into())),
+                }
+            }
             Control::OtherVersion(_) => unreachable!("there's one version"),
+            Control::Discard => self.transaction = Transaction::default(),
             Control::Abort => self.transaction.refuse_command(),
             Control::Watch(database, revision, key) => {
                 drop(self.transaction.watch_since(database, &key, revision))
             }
-            Control::Ping => return ping(limits),
+            Control::Ping => return ping(limits, slots),
             Control::Renew(position, names) => {
                 return pubsub::renew(position, names, |own, _, _| Ok(&mut own.subscription));
             }
@@ -235,16 +239,23 @@ impl State {
                 let proxy = self.proxy.as_mut().expect("the proxy has begun");
                 let hello = (self.protocol == Protocol::Resp3).then(|| vec!["HELLO".into(), "3".into()]);
                 let requests = hello.into_iter().collect();
-                let state = proxy.state(requests, self.protocol, &self.tracking, &mut self.transaction, None);
+                let state =
+                    proxy.state(requests, self.protocol, &self.tracking, &mut self.transaction, None, slots);
                 return Action::Notices(vec![state]);
             }
             Control::State => {
                 return Action::Task(Task::new(|state: &mut State, wakeup| {
-                    let State { proxy, subscription, transaction, tracking, .. } = state;
+                    let State { members, proxy, subscription, transaction, tracking, .. } = state;
                     let proxy = proxy.as_mut().expect("the proxy has begun");
                     let messages = proxy.messages(subscription, wakeup.waker, Protocol::Resp2, 0);
-                    let state =
-                        proxy.state(Vec::new(), Protocol::Resp2, tracking, transaction, Some(subscription));
+                    let state = proxy.state(
+                        Vec::new(),
+                        Protocol::Resp2,
+                        tracking,
+                        transaction,
+                        Some(subscription),
+                        members.slots,
+                    );
                     let notices = messages.map(|messages| messages.into_iter().chain([state]).collect());
                     notices.map_or_else(Progress::Disconnect, Progress::Notices)
                 }));

@@ -19,7 +19,7 @@ use pontoon_clerk::{
     machine::{self as clerk, Input, Output},
 };
 use pontoon_connection::protocol::{Role, Status};
-use pontoon_proxy::{Relay, RelayId, Router, Settings, Woken};
+use pontoon_proxy::{LinkEnd, Relay, RelayId, Router, Settings, Woken};
 use pontoon_resp::{Parsed, ReplyParser, RequestLimits, RequestParser, encode_request};
 
 pub use self::addresses::AddressFault;
@@ -132,7 +132,8 @@ impl World {
     /// Connects an application to the proxy, unless it's connected. Sometimes breaks its link.
     pub(super) fn use_proxy(&mut self, application: usize) {
         let new = || (Relay::new(RelayId(application as u64)), 0);
-        let link = self.proxy().relays.entry(application).or_insert_with(new).0.link().map(|(id, _)| id);
+        let (relay, _) = self.proxy().relays.entry(application).or_insert_with(new);
+        let link = relay.ends().1.each().next().map(|link| link.id);
         if let Some(wire) = link.and_then(|link| self.wire_of(Owner::Relay(application, link)))
             && self.rng.chance(0.03)
         {
@@ -190,13 +191,17 @@ impl World {
                     self.step_router(Input::Reply(own, reply));
                 }
             }
-            (Owner::Relay(application, _), bytes) => {
+            (Owner::Relay(application, link), bytes) => {
                 trace!(self, "the relay of a{application} gets {bytes:?} from connection {id}");
                 let Proxy { relays, router, .. } = self.proxy();
                 let (relay, _) = relays.get_mut(&application).expect("a link has a relay");
                 match bytes {
-                    Some(bytes) => relay.buffers.from_server.extend_from_slice(&bytes),
-                    None => relay.on_link_lost("it's lost", now, router),
+                    Some(bytes) => {
+                        let mut links = relay.ends().1;
+                        let end = links.each().find(|end| end.id == link).expect("a wire has a link");
+                        end.from_server.extend_from_slice(&bytes);
+                    }
+                    None => relay.on_link_lost(link, "it's lost", now, router),
                 }
                 self.advance_relay(application);
             }
@@ -258,29 +263,30 @@ impl World {
         relay.advance(now, router);
         relay.on_input_idle();
         let repeated = router.counts().repeated_writes - repeated;
-        let (mut replies, requests) = (relay.buffers.to_client.split(), relay.buffers.to_server.split());
-        let is_done = relay.is_done();
-        let link = relay.link().filter(|_| !is_done);
-        let link = link.map(|(id, server)| (Owner::Relay(application, id), server.address.clone()));
+        let (mut replies, is_done) = (relay.buffers.to_client.split(), relay.is_done());
+        let take = |end: LinkEnd| {
+            (Owner::Relay(application, end.id), end.server.address.clone(), end.to_server.split())
+        };
+        let links: Vec<_> = if is_done { Vec::new() } else { relay.ends().1.each().map(take).collect() };
         let is_own = |owner: &Owner| matches!(owner, Owner::Relay(own, _) if *own == application);
-        let old = wires.values().map(|wire| wire.owner).find(is_own);
+        let old: Vec<Owner> = wires.values().map(|wire| wire.owner).filter(is_own).collect();
         let wake_at = earlier(relay.wake_at(now, router), wakes_at, now_us);
         if is_done {
             relay.end(router);
             relays.remove(&application);
         }
-        if old != link.as_ref().map(|(owner, _)| *owner) {
-            if let Some(owner) = old {
-                self.leave_wire(owner);
+        for owner in old.iter().filter(|old| links.iter().all(|(owner, ..)| owner != *old)) {
+            self.leave_wire(*owner);
+        }
+        for (owner, address, requests) in links {
+            if !old.contains(&owner) {
+                self.open_wire(&address, owner);
             }
-            if let Some((owner, address)) = &link {
-                self.open_wire(address, *owner);
+            if !requests.is_empty() {
+                self.send_on_wire(owner, requests);
             }
         }
         self.counts.add("repetitions of the proxy", repeated);
-        if let Some((owner, _)) = link.filter(|_| !requests.is_empty()) {
-            self.send_on_wire(owner, requests);
-        }
         if let Some(at) = wake_at {
             self.queue.push(at, Event::Proxy(ProxyEvent::Advance(application)));
         }

@@ -5,8 +5,9 @@ use pontoon_connection::{
     Progress, Task,
     notify::may_get_key_events,
     protocol::{Control, Notice},
-    proxy::{Proxied, check_cluster, other_version, ping},
+    proxy::{Proxied, check_cluster, check_shard, other_version, ping},
     pubsub::renew,
+    transaction::Transaction,
 };
 use pontoon_kv::Database;
 use pontoon_resp::{Protocol, Reply};
@@ -17,8 +18,10 @@ use crate::client::state::ConnectionState;
 pub(super) fn execute(control: Control, state: &mut ConnectionState) -> Result<Action, Reject> {
     Ok(match control {
         Control::OtherVersion(version) => return Err(Reject::Other(other_version(version))),
-        Control::Begin(cluster) => {
-            check_cluster(&cluster, state.service.core.members().cluster.id).map_err(Reject::Other)?;
+        Control::Begin(cluster, shard) => {
+            let members = state.service.core.members();
+            check_cluster(&cluster, members.cluster.id).map_err(Reject::Other)?;
+            check_shard(shard, members.slots).map_err(Reject::Other)?;
             state.proxy.get_or_insert_default();
             Action::Reply(Reply::Ok)
         }
@@ -28,7 +31,12 @@ pub(super) fn execute(control: Control, state: &mut ConnectionState) -> Result<A
         _ if !state.is_authenticated() => return Err(Reject::NoAuth),
         Control::Ping => {
             state.is_router = true;
-            ping(&state.service.limits())
+            ping(&state.service.limits(), state.service.core.members().slots)
+        }
+        Control::Discard => {
+            state.transaction = Transaction::default();
+            state.tracking.set_exception(false);
+            Action::Reply(Reply::Ok)
         }
         Control::Abort => {
             state.transaction.refuse_command();
@@ -85,5 +93,6 @@ fn describe(state: &mut ConnectionState) -> Notice {
         &state.tracking,
         &mut state.transaction,
         state.subscription.as_mut(),
+        state.service.core.members().slots,
     )
 }

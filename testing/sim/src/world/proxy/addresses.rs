@@ -151,7 +151,7 @@ impl World {
         self.counts.add("requests to another cluster", 1);
         while let Some(Parsed::Request(words)) = parser.parse(&mut requests).expect("requests are RESP") {
             let reply = match Control::parse(&words) {
-                Some(Control::Begin(pinned)) if let Err(error) = check_cluster(&pinned, cluster) => {
+                Some(Control::Begin(pinned, _)) if let Err(error) = check_cluster(&pinned, cluster) => {
                     // The rest restores the connection's state.
                     requests.clear();
                     Reply::Error(error.into())
@@ -164,7 +164,7 @@ impl World {
                         connections_max: 100,
                     })
                     .encode(&mut replies);
-                    Reply::Array(vec![Reply::Integer(300_000), Reply::Integer(256)])
+                    Reply::Array([300_000, 256, 16_383].map(Reply::Integer).into())
                 }
                 None if words[..] == ["PONTOON", "ID"] => identity(cluster, NodeId(1)),
                 _ => {

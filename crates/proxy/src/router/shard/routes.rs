@@ -11,7 +11,7 @@ use pontoon_clerk::machine::{ConnectionId, Endpoint};
 use pontoon_connection::protocol::{Role, Status};
 use tracing::info;
 
-use super::{Router, probe::Probe};
+use super::{Counts, Shard, probe::Probe};
 
 /// Time for which a served heartbeat or a failed link says something about its server.
 const RECENT: Duration = Duration::from_secs(1);
@@ -38,7 +38,7 @@ pub(crate) struct Route {
 
 /// A reason for leaving a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Trouble {
+pub(crate) enum Trouble {
     /// The server is silent, or has no connection.
     Unreachable,
     /// The server has no leader, or sends its clients away.
@@ -60,7 +60,7 @@ struct Doubt {
 }
 
 impl Trouble {
-    pub(super) fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Trouble::Unreachable => "unreachable",
             Trouble::Unfit => "unfit",
@@ -103,9 +103,9 @@ impl Route {
     }
 }
 
-impl Router {
+impl Shard {
     /// The server for new links. `None`: no server has served yet.
-    pub fn server(&self) -> Option<&Endpoint> {
+    pub(crate) fn server(&self) -> Option<&Endpoint> {
         self.route().map(|route| &route.endpoint)
     }
 
@@ -121,7 +121,6 @@ impl Router {
 
     /// Records that a link has opened, or the reason why it hasn't.
     pub(crate) fn on_link_outcome(&mut self, id: RouteId, outcome: Result<(), String>, now: Duration) {
-        self.counts.link_failures += u64::from(outcome.is_err());
         if let Some(route) = self.routes.iter_mut().find(|route| route.id == id) {
             route.link_failure = outcome.err().map(|reason| (now, reason));
         }
@@ -139,13 +138,14 @@ impl Router {
         self.probes.get(&self.connection_of(route)?)
     }
 
-    pub(super) fn review_routes(&mut self, now: Duration) {
+    pub(super) fn review_routes(&mut self, now: Duration, counts: &mut Counts) {
         if self.routes.is_empty() {
             self.choose_first_route(now);
         }
         for at in (0..self.routes.len()).rev() {
             self.renew_cache_lease(at, now);
             if let Some((trouble, better)) = self.review(at, now) {
+                *counts.moves.entry(trouble.name()).or_default() += 1;
                 return self.leave(at, trouble, better, now);
             }
         }
@@ -167,14 +167,13 @@ impl Router {
     }
 
     fn renew_cache_lease(&mut self, at: usize, now: Duration) {
-        let (served, lease) =
-            (self.probe_of(&self.routes[at]).and_then(|probe| probe.served), self.cache_lease());
+        let served = self.probe_of(&self.routes[at]).and_then(|probe| probe.served);
         let route = &mut self.routes[at];
         if let Some(served) = served {
             route.confirmed_at = route.confirmed_at.max(served.sent_at);
             route.served_at = Some(served.answered_at);
         }
-        let allows_caches = now < route.confirmed_at + lease;
+        let allows_caches = now < route.confirmed_at + self.cache_lease;
         self.wakes_all |= allows_caches != route.allows_caches;
         route.allows_caches = allows_caches;
     }
@@ -248,8 +247,12 @@ impl Router {
 
     fn leave(&mut self, at: usize, trouble: Trouble, better: Endpoint, now: Duration) {
         let took_new_links = at + 1 == self.routes.len();
-        info!(server = self.routes[at].endpoint.name, reason = trouble.name(), "leaving server");
-        *self.counts.moves.entry(trouble.name()).or_default() += 1;
+        info!(
+            shard = self.name(),
+            server = self.routes[at].endpoint.name,
+            reason = trouble.name(),
+            "leaving server"
+        );
         self.wakes_all = true;
         if trouble != Trouble::Full {
             self.routes.remove(at);
@@ -260,11 +263,12 @@ impl Router {
     }
 
     fn use_server(&mut self, endpoint: Endpoint, now: Duration) {
-        info!(server = endpoint.name, "using server");
+        info!(shard = self.name(), server = endpoint.name, "using server");
+        self.last_route += 1;
         let route = match self.routes.iter().position(|route| route.endpoint == endpoint) {
             Some(at) => self.routes.remove(at),
             None => Route {
-                id: RouteId(self.new_id()),
+                id: RouteId(self.last_route),
                 endpoint,
                 allows_caches: true,
                 confirmed_at: now,

@@ -1,0 +1,291 @@
+//! The router's part for one shard: it chooses the servers, and manages the sessions.
+//!
+//! A relay can't judge its server, because its client may wait for data, or run a slow command. So
+//! the router sends **heartbeats** to all members: linearizable reads, which only a server with a
+//! majority answers. Until it answers, a server keeps sending its status. That tells a busy server
+//! from a silent one. [`routes`] has the rules for leaving a server.
+
+mod probe;
+mod problems;
+mod routes;
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::Bytes;
+use pontoon_clerk::{
+    ClerkOptions, Reply,
+    machine::{ConnectionId, Event, Input, Pool, Verdict, WireRequest},
+};
+use pontoon_connection::protocol::{Notice, PROXY, UnknownNotice, VERSION};
+use pontoon_kv::SessionId;
+use pontoon_resp::cluster::{ShardId, Shards, Slot, SlotRange};
+
+use self::probe::Probe;
+pub(super) use self::routes::Trouble;
+pub(crate) use self::routes::{Route, RouteId};
+use super::Counts;
+use crate::sessions::{Call, Sessions};
+
+/// Interval of heartbeats to a server in use, and to all servers while one in use is in doubt.
+pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Interval of all other heartbeats.
+const STANDBY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A server is in doubt if it has been silent for this long, or a heartbeat takes this long.
+const DOUBT_AFTER: Duration = Duration::from_millis(150);
+
+/// The connection to a server that has been silent for this long is replaced.
+const SILENCE_MAX: Duration = Duration::from_secs(2);
+
+/// Maximum number of unanswered calls about sessions on one connection.
+const CALLS_MAX: usize = 512;
+
+/// Maximum interval at which unused sessions are closed, and the others are kept alive.
+const SWEEP_PERIOD_MAX: Duration = Duration::from_secs(20);
+
+/// Bounds of the time for which clients may keep their caches without a served heartbeat.
+const CACHE_LEASE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(4));
+
+/// A shard is down after this long without a served heartbeat. An election takes less.
+const DOWN_AFTER: Duration = Duration::from_secs(2);
+
+#[derive(Debug)]
+pub(crate) struct Shard {
+    pub(super) pool: Pool<Purpose>,
+    /// The shard owns no other slots. After a split that the proxy doesn't know, it owns fewer.
+    pub(crate) slots: SlotRange,
+    /// The heartbeats of each connection that is ready.
+    probes: BTreeMap<ConnectionId, Probe>,
+    /// The servers in use. New links go to the last one.
+    routes: Vec<Route>,
+    last_route: u64,
+    cache_lease: Duration,
+    pub(crate) sessions: Sessions,
+    /// The shard's `session-window`: the maximum number of a relay's unanswered writes.
+    pub(crate) window: u64,
+    /// The error with which a server that works has refused the latest session.
+    session_refusal: Option<String>,
+    /// No call about sessions is made before this time, because the last one has failed.
+    calls_at: Duration,
+    swept_at: Duration,
+    sweep_period: Duration,
+    /// The time of the latest served heartbeat, or else of the first step.
+    served_at: Option<Duration>,
+    /// Whether requests that any shard can answer avoid this one.
+    pub(crate) is_down: bool,
+    pub(super) wakes_all: bool,
+    is_closing: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Heartbeat,
+    Session(Call),
+}
+
+impl Shard {
+    /// Creates shard 0, without a route.
+    pub(super) fn new(options: ClerkOptions, request_timeout: Option<Duration>, seed: u64) -> Shard {
+        let options = ClerkOptions { hedge_after: DOUBT_AFTER, silence_max: SILENCE_MAX, ..options };
+        let cache_lease = request_timeout.unwrap_or(Duration::MAX).clamp(CACHE_LEASE.0, CACHE_LEASE.1);
+        Shard::with_pool(Pool::new(options, seed), cache_lease)
+    }
+
+    /// Creates another shard of the same cluster.
+    pub(super) fn sibling(&self, id: ShardId) -> Shard {
+        Shard::with_pool(self.pool.for_shard(id), self.cache_lease)
+    }
+
+    fn with_pool(pool: Pool<Purpose>, cache_lease: Duration) -> Shard {
+        Shard {
+            slots: SlotRange { first: pool.shard().0, last: Slot::LAST },
+            pool,
+            probes: BTreeMap::new(),
+            routes: Vec::new(),
+            last_route: 0,
+            cache_lease,
+            sessions: Sessions::default(),
+            window: 1,
+            session_refusal: None,
+            calls_at: Duration::ZERO,
+            swept_at: Duration::ZERO,
+            sweep_period: SWEEP_PERIOD_MAX,
+            served_at: None,
+            is_down: false,
+            wakes_all: false,
+            is_closing: false,
+        }
+    }
+
+    /// Processes an input. Returns the map of shards, or the error, if a server has sent one.
+    pub(super) fn step(
+        &mut self,
+        now: Duration,
+        input: Input,
+        counts: &mut Counts,
+    ) -> Option<Result<Shards, String>> {
+        if matches!(input, Input::Close) {
+            self.is_closing = true;
+            self.sessions.close_all();
+        }
+        self.pool.step(now, input);
+        let mut map = None;
+        while let Some(event) = self.pool.next_event() {
+            match event {
+                Event::Shards(shards) => map = Some(shards),
+                event => self.on_event(event, now),
+            }
+        }
+        self.probes.retain(|connection, _| self.pool.is_ready(*connection));
+        if !self.is_closing {
+            self.pool.maintain();
+            self.review_routes(now, counts);
+            self.send_heartbeats(now);
+        }
+        if self.swept_at + self.sweep_period <= now {
+            self.swept_at = now;
+            self.sessions.sweep();
+        }
+        self.send_calls(now);
+        let is_down = *self.served_at.get_or_insert(now) + DOWN_AFTER <= now;
+        self.wakes_all |= is_down != self.is_down && self.name().is_some();
+        self.is_down = is_down;
+        map
+    }
+
+    pub(crate) fn id(&self) -> ShardId {
+        self.slots.shard()
+    }
+
+    /// The shard's name in logs and metrics. A single shard has none.
+    pub(super) fn name(&self) -> Option<u16> {
+        (self.slots != SlotRange::ALL).then(|| self.slots.first.number())
+    }
+
+    /// Records that the shard owns no slot after `last`.
+    pub(super) fn shrink(&mut self, last: Slot) {
+        if self.slots.first <= last && last < self.slots.last {
+            self.slots.last = last;
+            self.wakes_all = true;
+        }
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.is_closing && self.probes.values().all(|probe| probe.calls == 0)
+    }
+
+    /// Whether the shard works, but gives the proxy no more sessions.
+    pub(crate) fn is_refused_sessions(&self) -> bool {
+        self.session_refusal.is_some()
+    }
+
+    fn send_heartbeats(&mut self, now: Duration) {
+        let has_doubt = self.routes.is_empty() || self.routes.iter().any(Route::is_in_doubt);
+        let mut due = Vec::new();
+        for (connection, endpoint) in self.pool.usable() {
+            let is_used = self.routes.iter().any(|route| route.endpoint == *endpoint);
+            let interval = if is_used || has_doubt { HEARTBEAT_INTERVAL } else { STANDBY_INTERVAL };
+            if self.probes.entry(connection).or_default().begin_heartbeat(now, interval) {
+                due.push(connection);
+            }
+        }
+        for connection in due {
+            let words = [PROXY.into(), "PING".into(), Bytes::from(VERSION.to_string())];
+            self.pool.send(connection, Purpose::Heartbeat, WireRequest::Plain(words.into()));
+        }
+    }
+
+    /// Any call may be repeated. At worst, an unused session expires.
+    fn send_calls(&mut self, now: Duration) {
+        let Some(connection) = self.route().and_then(|route| self.connection_of(route)) else { return };
+        let probe = self.probes.entry(connection).or_default();
+        // Waiting clients must leave room for the renewal of the open sessions.
+        let opening_max = if self.session_refusal.is_some() { 1 } else { CALLS_MAX / 2 };
+        while self.calls_at <= now
+            && probe.calls < CALLS_MAX
+            && let Some(call) = self.sessions.next_call(probe.opening, opening_max)
+        {
+            probe.calls += 1;
+            probe.opening += usize::from(call == Call::Open);
+            let request = match call {
+                Call::Open => WireRequest::OpenSession,
+                Call::KeepAlive(session) => WireRequest::KeepAlive { sid: session.0 },
+                Call::Close(session) => WireRequest::CloseSession { sid: session.0 },
+            };
+            self.pool.send(connection, Purpose::Session(call), request);
+        }
+    }
+
+    fn on_event(&mut self, event: Event<Purpose>, now: Duration) {
+        match event {
+            Event::Reply { connection, request: Purpose::Heartbeat, value, .. } => {
+                self.on_heartbeat(connection, value, now);
+            }
+            Event::Reply { connection, request: Purpose::Session(call), value, .. } => {
+                let probe = self.probes.entry(connection).or_default();
+                probe.calls -= 1;
+                probe.opening -= usize::from(call == Call::Open);
+                self.on_call_reply(call, value, now);
+            }
+            Event::Push(connection, elements) => {
+                let probe = self.probes.entry(connection).or_default();
+                match elements.get(1).and_then(Notice::of_array) {
+                    Some(Notice::Status(status)) => probe.status = Some((status, now)),
+                    // The connection ends next.
+                    Some(_) => {}
+                    None => probe.error = Some(UnknownNotice.to_string()),
+                }
+            }
+            Event::Lost(pending, _) | Event::Silent(pending) => {
+                for purpose in pending {
+                    if let Purpose::Session(call) = purpose {
+                        self.sessions.on_call_failed(call);
+                    }
+                }
+            }
+            // `Shard::problem` has the reason for a refusal, and `Shard::step` takes the map.
+            Event::Refused(_) | Event::Shards(_) => {}
+        }
+    }
+
+    fn on_heartbeat(&mut self, connection: ConnectionId, reply: Reply, now: Duration) {
+        let probe = self.probes.entry(connection).or_default();
+        if let Reply::Array(limits) = &reply
+            && let [Reply::Integer(ttl_ms @ 1..), Reply::Integer(window @ 1..), Reply::Integer(last)] =
+                limits[..]
+            && let Some(last) = Slot::new(last)
+        {
+            probe.on_served(now);
+            self.served_at = Some(now);
+            self.shrink(last);
+            self.sweep_period = SWEEP_PERIOD_MAX.min(Duration::from_millis(ttl_ms.cast_unsigned()) / 3);
+            self.window = window.cast_unsigned();
+        } else {
+            probe.on_refused(reply, now);
+        }
+    }
+
+    fn on_call_reply(&mut self, call: Call, reply: Reply, now: Duration) {
+        match (call, Verdict::of(reply)) {
+            (Call::Open, Verdict::Result(Reply::Bytes(id)))
+                if let Some(id) = pontoon_resp::parse_integer(&id) =>
+            {
+                self.session_refusal = None;
+                self.sessions.on_opened(SessionId(id.cast_unsigned()));
+            }
+            (Call::KeepAlive(session), Verdict::SessionExpired(_)) => self.sessions.forget(session),
+            (Call::KeepAlive(_), Verdict::Result(_)) | (Call::Close(_), _) => {}
+            (Call::Open, Verdict::Retry { reason, elsewhere: false } | Verdict::Refused(reason)) => {
+                // Blocking commands now have a deadline.
+                self.wakes_all |= self.session_refusal.replace(reason).is_none();
+                self.calls_at = now + HEARTBEAT_INTERVAL;
+            }
+            _ => {
+                self.session_refusal = None;
+                self.sessions.on_call_failed(call);
+                self.calls_at = now + HEARTBEAT_INTERVAL;
+            }
+        }
+    }
+}

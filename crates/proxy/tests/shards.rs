@@ -1,0 +1,339 @@
+//! A relay's decisions with two shards, as transcripts. Server a has the key `bar`, and x has `foo`.
+
+use pontoon_connection::protocol::{Cause, Changes, Notice, Position, ReportedState, Role};
+
+use crate::script::{NOTHING, Script, Server, slots_of};
+
+fn moved(slot: u16) -> Notice {
+    Notice::Refused(Cause::Moved, format!("MOVED {slot} x:1").into())
+}
+
+const FOO: u16 = 12_182;
+const BAR: u16 = 5061;
+
+fn state(server: &str) -> ReportedState {
+    ReportedState { slots: slots_of(server, true), ..ReportedState::default() }
+}
+
+fn subscribed(server: &str) -> Notice {
+    let subscriptions = Changes { is_reset: true, elements: vec![(vec!["0".into(), "news".into()], true)] };
+    Notice::State(ReportedState { subscriptions, ..state(server) })
+}
+
+fn in_transaction(server: &str) -> Notice {
+    Notice::State(ReportedState { transaction: Some(true), ..state(server) })
+}
+
+fn message(position: u128, text: &str) -> Notice {
+    Notice::Messages(Position(position), format!("+{text}\r\n").into())
+}
+
+/// Client 1 has a link to a, and the proxy knows of no split.
+fn before_split() -> Script {
+    let mut script = Script::new();
+    script.connect(1);
+    script
+}
+
+/// Client 1 has links to both shards, and that to a is active.
+fn after_split() -> Script {
+    let mut script = before_split();
+    script.has_split = true;
+    script.pass(200);
+    assert_eq!(script.send(1, "GET foo;GET bar"), ["1 -> x"]);
+    assert_eq!(script.reply(1, "+OK"), ["x < GET foo"]);
+    assert_eq!(script.reply(1, ":1"), ["1 < :1", "a < GET bar"]);
+    script.reply(1, ":2");
+    script
+}
+
+#[test]
+fn a_pipeline_does_not_overtake_across_shards() {
+    let mut script = after_split();
+    let sent = script.send(1, "INCR bar;INCR bar;INCR foo;INCR bar");
+    assert_eq!(sent, ["a < WRITE 1 1 1 INCR bar", "a < WRITE 1 2 1 INCR bar"]);
+    assert_eq!(script.reply(1, ":1"), ["1 < :1"]);
+    assert_eq!(script.reply(1, ":2"), ["1 < :2", "x < WRITE 2 1 1 INCR foo"]);
+    assert_eq!(script.reply(1, ":1"), ["1 < :1", "a < WRITE 1 3 3 INCR bar"]);
+}
+
+#[test]
+fn a_refused_pipeline_goes_on_in_order_with_new_numbers() {
+    let mut script = before_split();
+    assert_eq!(script.send(1, "INCR foo;INCR bar").len(), 2);
+    assert_eq!(script.notify(1, moved(FOO)), NOTHING);
+    assert_eq!(script.pass(300), ["1 -> a"], "the map doesn't name the new shard yet");
+    assert_eq!(script.reply(1, "+OK"), NOTHING);
+    script.has_split = true;
+    assert_eq!(script.pass(200), ["1 -> x"]);
+    assert_eq!(script.reply(1, "+OK"), ["x < WRITE 2 1 1 INCR foo"]);
+    assert_eq!(script.reply(1, ":1"), ["1 < :1", "a < WRITE 1 3 3 INCR bar"]);
+}
+
+#[test]
+fn the_old_shard_settles_each_uncertain_write() {
+    let mut script = before_split();
+    script.send(1, "INCR foo;INCR foo;INCR foo");
+    script.set(&["a", "b", "c"], Server::Serves(Role::Follower));
+    script.has_split = true;
+    script.pass(200);
+    script.lose_link(1);
+    assert_eq!(script.pass(5), ["1 -> a"], "although the map names x");
+    assert_eq!(script.reply(1, "+OK").len(), 3);
+    assert_eq!(script.reply(1, ":1"), ["1 < :1"], "this one was executed before the split");
+    assert_eq!(script.notify(1, moved(FOO)), ["1 -> x"]);
+    assert_eq!(script.reply(1, "+OK"), ["x < WRITE 2 1 1 INCR foo"]);
+    script.pass(5);
+    assert_eq!(script.reply(1, ":2"), ["1 < :2", "1 -> a"]);
+    assert_eq!(script.reply(1, "+OK"), ["a < AGAIN 210 WRITE 1 3 3 INCR foo"]);
+    assert_eq!(script.notify(1, moved(FOO)), ["x < WRITE 2 2 2 INCR foo"]);
+}
+
+#[test]
+fn a_pop_waits_on_in_the_new_shard() {
+    let mut script = before_split();
+    script.send(1, "BLPOP foo 9");
+    script.has_split = true;
+    script.pass(1_000);
+    assert_eq!(script.notify(1, moved(FOO)), ["1 -> x"]);
+    assert_eq!(script.reply(1, "+OK"), ["x < AGAIN 1000 WRITE 2 1 1 BLPOP foo 9"]);
+}
+
+#[test]
+fn a_script_that_two_shards_refuse_uses_several_slots() {
+    let mut script = after_split();
+    assert_eq!(script.send(1, "EVAL text 0"), ["a < WRITE 1 1 1 EVAL text 0"]);
+    assert_eq!(script.notify(1, moved(FOO)), ["x < WRITE 2 1 1 EVAL text 0"]);
+    assert_eq!(script.notify(1, moved(BAR)), ["1 < -CROSSSLOT"]);
+}
+
+#[test]
+fn each_shard_gets_the_text_of_a_script_once() {
+    const SHA: &str = "372ea08cab33e71c02c651dbc83a474d32c676ea";
+    let mut script = after_split();
+    script.send(1, &format!("EVAL text 1 bar;EVALSHA {SHA} 1 foo"));
+    assert_eq!(script.reply(1, ":1"), ["1 < :1", "x < WRITE 2 1 1 EVAL text 1 foo"]);
+    script.reply(1, ":1");
+    let request = format!("EVALSHA {SHA} 1 foo");
+    assert_eq!(script.send(1, &request), [format!("x < WRITE 2 2 2 {request}")]);
+}
+
+#[test]
+fn a_transaction_moves_to_the_shard_of_its_first_key() {
+    let mut script = after_split();
+    assert_eq!(script.send(1, "MULTI"), ["a < MULTI", "a < STATE"]);
+    script.reply(1, "+OK");
+    assert_eq!(script.notify(1, in_transaction("a")), ["1 < +OK"]);
+    assert_eq!(script.send(1, "GET foo"), ["x < MULTI", "a < DISCARD"]);
+    assert_eq!(script.reply(1, "+OK"), ["x < GET foo"]);
+    script.reply(1, "+QUEUED");
+    assert_eq!(script.send(1, "GET bar"), ["x < GET bar"], "that shard refuses the transaction");
+}
+
+#[test]
+fn a_pipelined_transaction_begins_in_its_shard() {
+    let mut script = after_split();
+    assert_eq!(script.send(1, "MULTI;GET foo"), ["x < MULTI", "x < STATE", "x < GET foo"]);
+}
+
+#[test]
+fn watched_keys_follow_a_transaction_through_a_split() {
+    let mut script = before_split();
+    script.send(1, "WATCH foo;MULTI;EXEC");
+    let watched =
+        Changes { is_reset: true, elements: vec![(vec!["0".into(), "7".into(), "foo".into()], true)] };
+    script.reply(1, "+OK");
+    script.notify(1, Notice::State(ReportedState { watched, ..ReportedState::default() }));
+    script.reply(1, "+OK");
+    script.notify(1, Notice::State(ReportedState { transaction: Some(true), ..ReportedState::default() }));
+    script.has_split = true;
+    let mut lines = script.notify(1, moved(FOO));
+    lines.extend(script.pass(200));
+    assert_eq!(lines, ["1 -> x", "x < WATCH 0 7 foo", "x < MULTI"]);
+    assert_eq!(script.reply(1, "+OK;+OK;+OK"), ["x < WRITE 2 1 1 EXEC", "x < STATE"]);
+}
+
+#[test]
+fn the_database_holds_on_all_links() {
+    let mut script = after_split();
+    script.send(1, "SELECT 3;GET foo");
+    script.reply(1, "+OK");
+    let requests = vec![vec!["SELECT".into(), "3".into()]];
+    let lines = script.notify(1, Notice::State(ReportedState { requests, ..state("a") }));
+    assert_eq!(lines, ["1 < +OK", "x < SELECT 3"]);
+    assert_eq!(script.reply(1, "+OK"), ["x < GET foo"]);
+}
+
+#[test]
+fn a_flush_finds_a_shard_that_the_proxy_did_not_know() {
+    let mut script = before_split();
+    assert_eq!(script.send(1, "FLUSHALL;GET bar"), ["a < RANGE WRITE 1 1 1 FLUSHALL"]);
+    assert_eq!(script.reply(1, "*2;+OK;:8191"), NOTHING);
+    script.has_split = true;
+    assert_eq!(script.pass(200), ["1 -> x"]);
+    assert_eq!(script.reply(1, "+OK"), ["x < RANGE WRITE 2 1 1 FLUSHALL"]);
+    assert_eq!(script.reply(1, "*2;+OK;:16383"), ["1 < +OK", "a < GET bar"]);
+}
+
+#[test]
+fn a_flush_skips_a_shard_that_has_inherited_it() {
+    let mut script = before_split();
+    script.send(1, "FLUSHALL");
+    script.has_split = true;
+    script.pass(200);
+    assert_eq!(script.reply(1, "*2;+OK;:16383"), ["1 < +OK"]);
+}
+
+#[test]
+fn the_replies_of_all_shards_become_one() {
+    for (request, lower, upper, merged) in [
+        ("DBSIZE", ":2", ":3", ":5"),
+        ("KEYS *", "*1;+bar", "*2;+foo;+a", "*3 +bar +foo +a"),
+        ("RANDOMKEY", "$-1", "+foo", "+foo"),
+        ("SCRIPT EXISTS s t", "*2;:1;:1", "*2;:0;:1", "*2 :0 :1"),
+        ("DBSIZE", ":2", "-DAMAGED", "-DAMAGED"),
+        ("FUNCTION DELETE f", "-ERR no", "-ERR no", "-ERR"),
+        ("FUNCTION DELETE f", "-ERR no", "+OK", "-UNKNOWN"),
+    ] {
+        let mut script = after_split();
+        script.send(1, request);
+        let lines = script.reply(1, &format!("*2;{lower};:8191"));
+        assert!(matches!(&lines[..], [line] if line.starts_with("x < RANGE")), "{lines:?}");
+        assert_eq!(script.reply(1, &format!("*2;{upper};:16383")), [format!("1 < {merged}")]);
+    }
+}
+
+#[test]
+fn a_scan_goes_on_in_the_next_shard() {
+    let mut script = before_split();
+    let cursor = (9000_u64 << 32).to_string();
+    assert_eq!(script.send(1, "SCAN 0"), ["a < RANGE SCAN 0"]);
+    assert_eq!(
+        script.reply(1, "*2;*2;$1;0;*1;+bar;:8191"),
+        [format!("1 < *2 $14 {} *1 +bar", 8192_u64 << 32)]
+    );
+
+    let mut script = before_split();
+    script.send(1, &format!("SCAN {cursor}"));
+    script.has_split = true;
+    let mut lines = script.reply(1, "*2;*2;$1;0;*0;:8191");
+    lines.extend(script.pass(200));
+    assert_eq!(lines, ["1 -> x"], "the cursor's slot has moved");
+    assert_eq!(script.reply(1, "+OK"), [format!("x < RANGE SCAN {cursor}")]);
+    assert_eq!(script.reply(1, "*2;*2;$1;0;*1;+foo;:16383"), ["1 < *2 $1 0 *1 +foo"]);
+}
+
+#[test]
+fn a_change_in_some_shards_is_never_called_not_executed() {
+    let mut script = after_split();
+    script.send(1, "ACL DELUSER shop");
+    script.reply(1, ":1");
+    script.set(&["x"], Server::Silent);
+    script.lose_link(1);
+    script.pass(5);
+    script.reply(1, "+OK;:1");
+    assert_eq!(script.notify(1, Notice::State(state("a"))), ["x < ACL DELUSER shop", "x < STATE"]);
+    assert_eq!(script.pass(5_000), ["1 < -UNKNOWN", "1 is closed"]);
+
+    assert_eq!(script.send(2, "FLUSHALL"), ["2 -> a"]);
+    assert_eq!(script.reply(2, "+OK"), NOTHING, "no shard begins while one is down");
+    assert_eq!(script.pass(5_000), ["2 < -NOREPLICAS"]);
+}
+
+#[test]
+fn each_part_of_a_split_command_runs_once() {
+    let mut script = after_split();
+    script.router.split_commands();
+    assert_eq!(script.send(1, "DEL foo bar {bar}2"), ["a < WRITE 1 1 1 DEL bar {bar}2"]);
+    assert_eq!(script.reply(1, ":2"), ["x < WRITE 2 1 1 DEL foo"]);
+    script.lose_link(1);
+    assert_eq!(script.pass(5), ["1 -> x"]);
+    assert_eq!(script.reply(1, "+OK"), ["x < AGAIN 5 WRITE 2 1 1 DEL foo"]);
+    assert_eq!(script.reply(1, ":1"), ["1 < :3"]);
+
+    script.send(1, "MSET foo 1 bar 2");
+    script.set(&["x"], Server::Silent);
+    script.pass(3_000);
+    script.reply(1, "+OK");
+    assert_eq!(script.pass(5_000), ["1 < -UNKNOWN"]);
+}
+
+#[test]
+fn a_split_read_keeps_the_order_of_its_keys() {
+    let mut script = after_split();
+    script.router.split_commands();
+    assert_eq!(script.send(1, "MGET foo bar foo"), ["a < MGET bar"]);
+    assert_eq!(script.reply(1, "*1;+b"), ["x < MGET foo foo"]);
+    let invalidation = Notice::Invalidation(">1\r\n+bar\r\n".into());
+    assert_eq!(script.notify_from(1, "a", invalidation), ["1 < invalidate"]);
+    assert_eq!(script.reply(1, "*2;+f;+g"), ["1 < *3 +f +b +g", "1 < invalidate"], "the value is stale");
+}
+
+#[test]
+fn a_subscription_is_confirmed_once_and_before_its_messages() {
+    let mut script = after_split();
+    assert_eq!(script.send(1, "SUBSCRIBE news"), ["a < SUBSCRIBE news", "a < STATE"]);
+    script.reply(1, "+confirmed");
+    assert_eq!(script.notify(1, subscribed("a")), ["x < SUBSCRIBE news", "x < STATE"]);
+    assert_eq!(script.notify_from(1, "a", message(5, "early")), NOTHING);
+    script.reply(1, "+confirmed");
+    script.notify(1, message(9, "late"));
+    assert_eq!(script.notify(1, subscribed("x")), ["1 < +confirmed", "1 < +early", "1 < +late"]);
+    assert_eq!(script.notify_from(1, "a", message(6, "next")), ["1 < +next"]);
+    script.lose_link(1);
+    assert_eq!(script.pass(5), ["1 -> x", "x < RENEW 9 0 news"]);
+}
+
+#[test]
+fn a_subscriber_gets_a_new_shard_from_its_beginning() {
+    let mut script = before_split();
+    script.send(1, "SUBSCRIBE news");
+    script.reply(1, "+confirmed");
+    script.notify(1, message(5, "old"));
+    let Notice::State(state) = subscribed("a") else { unreachable!() };
+    script.notify(1, Notice::State(ReportedState { slots: slots_of("a", false), ..state }));
+    script.has_split = true;
+    assert_eq!(script.pass(200), ["1 -> x", "x < RENEW 0 0 news"]);
+    assert_eq!(script.reply_from(1, "x", "+OK"), NOTHING);
+    assert_eq!(script.reply_from(1, "x", "-ERR missed"), ["1 is closed"]);
+}
+
+#[test]
+fn a_split_empties_each_cache() {
+    let mut script = Script::new();
+    script.connect_with_cache(1);
+    script.connect(2);
+    script.notify(2, Notice::Pinned);
+    script.has_split = true;
+    assert_eq!(script.pass(200), ["2 is closed", "1 < invalidate", "1 -> x"]);
+    assert_eq!(script.reply_from(1, "x", "+OK"), ["1 < invalidate"]);
+    assert_eq!(script.send(1, "CLIENT TRACKING ON REDIRECT 7"), ["1 < -ERR"]);
+}
+
+#[test]
+fn a_shard_without_a_majority_stops_only_its_own_slots() {
+    let mut script = after_split();
+    script.set(&["a", "b", "c"], Server::Silent);
+    assert_eq!(script.send(1, "PING"), ["a < PING", "a < STATE"]);
+    assert_eq!(script.pass(2_100), ["x < AGAIN 2000 PING", "x < STATE"].map(String::from));
+    script.reply(1, "+PONG");
+    assert_eq!(script.notify(1, Notice::State(state("x"))), ["1 < +PONG"]);
+    assert_eq!(script.send(1, "PUBLISH news 1"), ["x < WRITE 1 1 1 PUBLISH news 1"]);
+    assert!(script.router.problem(script.now).unwrap().starts_with("shard 0: "));
+    let metrics = script.router.metrics(script.now, 0, 0);
+    assert!(
+        metrics.contains("serving{shard=\"0\"} 0\npontoon_proxy_serving{shard=\"8192\"} 1\n"),
+        "{metrics}"
+    );
+}
+
+#[test]
+fn a_missing_right_to_the_map_is_named() {
+    let mut script = before_split();
+    script.has_split = true;
+    script.map_error = Some("NOPERM");
+    script.pass(200);
+    assert_eq!(script.send(1, "GET foo"), NOTHING);
+    assert_eq!(script.pass(4_600), ["1 < -NOREPLICAS"]);
+    assert!(script.send(1, "PROXY WARNINGS")[0].contains("+pontoon|shards"));
+}
