@@ -1,18 +1,20 @@
-"""The tables that follow a cluster through an event: mass expiry, a backup, an import."""
+"""The tables that follow a cluster through an event: mass expiry, a backup, an archive, an import."""
 
 import concurrent.futures
 import os
 import pathlib
 import random
 import re
+import signal
 import statistics
 import subprocess
 import tempfile
 import time
 
-from cluster import SERVERS, Cluster, encode, eventually, info, store_megabytes
+from cluster import SERVERS, Cluster, encode, eventually, info, store_megabytes, wait_for
 from pages import markdown
 from rates import PORTS_PER_SYSTEM, pontoon, redis
+from s3 import BUCKET, S3
 from workloads import MILLION, VALUE, Target, Workload, items, store
 
 OTHER_SETS = Workload("other clients", "SET other:# v")
@@ -122,6 +124,43 @@ def backup(options):
         restored.start(1)
         keys = eventually(lambda: restored.call(1, "KEYS", "preload-*"))
         assert len(keys) == megabytes * 10, f"the restored server has {len(keys)} keys"
+    return markdown([row])
+
+
+def archive(options):
+    sets = Workload("SET", f"SET key:# {VALUE}").scaled(options.scale)
+    requests, turns = int(2 * MILLION * options.scale), 1 if options.short else 5
+    with Cluster(options.pontoon, options.port) as cluster:
+        S3(cluster, "minio", options.port + PORTS_PER_SYSTEM)
+        cluster.found()
+        leader = Target(options.port + cluster.leader())
+        leader.run(sets, requests)  # Creates the keys.
+        shares, replays, peak_kib = [], [], 0
+        for turn in range(turns):
+            alone = leader.run(sets, requests).seconds
+            url, name = f"s3://{BUCKET}/{turn}", f"archiver-{turn}"
+            archiver = cluster.spawn(name, [options.pontoon, "archive", url, "--servers", cluster.addresses()])
+            cluster.await_log(name, "base stored")
+            archived = leader.run(sets, requests).seconds
+            leader.connect().call("SET", "last", turn)
+            history = [options.pontoon, "history", url, "--key", "last", "--since", "1h"]
+            wait_for("the last write", lambda: subprocess.run(history, capture_output=True).stdout)
+            status = pathlib.Path(f"/proc/{archiver.pid}/status").read_text()
+            peak_kib = max(peak_kib, int(re.search(r"VmHWM:\s*(\d+)", status)[1]))
+            archiver.send_signal(signal.SIGTERM)
+            archiver.wait()
+            leader.connect().call("PONTOON", "FORGET-ARCHIVE")
+            assert cluster.log(name).count("base stored") == 1, "the restore wouldn't replay all writes"
+            with tempfile.TemporaryDirectory() as folder:
+                replays.append(archived / timed(options.pontoon, "restore", url, "--data", folder)[0])
+            shares.append(alone / archived)
+    share, replay = statistics.median(shares), statistics.median(replays)
+    row = {
+        "throughput that clients keep": f"{share:.0%}",
+        "the archiver's memory": f"{peak_kib >> 10} MiB",
+        "restore, compared with the writes": f"{replay:.1f} times as fast",
+    }
+    assert options.short or share >= 0.85 and peak_kib <= 128 << 10 and replay >= 2, row
     return markdown([row])
 
 
