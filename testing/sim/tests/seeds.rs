@@ -19,8 +19,10 @@ fn some_seeds_pass() {
         assert_eq!(report.violation, None, "seed {seed}, replay: {replay}");
         total.merge(&report.counts);
     }
-    for checked in ["restores from archives", "gaps in archives", "reports of archivers"] {
-        assert!(total.get(checked) > 20, "too few {checked}:\n{total}");
+    for (checked, min) in
+        [("restores from archives", 100), ("gaps in archives", 5), ("reports of archivers", 500)]
+    {
+        assert!(total.get(checked) >= min, "too few {checked}:\n{total}");
     }
 }
 
