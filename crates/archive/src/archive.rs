@@ -8,7 +8,10 @@ use std::{
 };
 
 use crossbeam_channel::bounded;
-use pontoon_cli_support::terminal::{failure::Failure, progress::Progress};
+use pontoon_cli_support::terminal::{
+    failure::Failure,
+    progress::{Progress, Unit},
+};
 use pontoon_kv::{ClockState, ClusterId, ClusterRecord, GroupId, Index, MemStore};
 use pontoon_resp::cluster::ShardId;
 use pontoon_storage::backup::{self, BackupReader};
@@ -169,8 +172,9 @@ impl Archive {
 
     /// Reads a whole base, checks that it's the one that its name says, and returns its state's
     /// hash.
-    pub(crate) fn check_base(&self, object: &Object, progress: &Progress) -> Result<u128, Failure> {
-        let mut base = self.base(object, progress)?;
+    pub(crate) fn check_base(&self, object: &Object) -> Result<u128, Failure> {
+        let progress = Progress::new("checking", Some(object.bytes), Unit::Bytes);
+        let mut base = self.base(object, &progress)?;
         let (cluster, moment) = identify(&mut base).map_err(|error| self.refuse_base(object, error))?;
         if (cluster, moment) != (Some(self.shard.cluster), object.last) {
             let cluster = cluster.map_or("without an id".to_string(), |cluster| cluster.to_string());

@@ -97,7 +97,7 @@ impl Archiver {
         encrypt(&args.encrypt_to, io::empty(), io::sink()).map_err(|error| {
             Failure::new(format_args!("give --encrypt-to only classic or only post-quantum keys: {error}"))
         })?;
-        let store = args.location.open()?;
+        let store = args.location.open_for_writing()?;
         let empty = Scratch::new(&args.spool).map_err(|error| {
             Failure::new(format_args!(
                 "cannot write to {}: {error}; choose another --spool",
@@ -225,12 +225,10 @@ impl Warnings {
     }
 }
 
-/// Writes and deletes an object, so that a wrong URL or wrong credentials show at the start.
+/// Writes and deletes an object, so that missing rights show at the start.
 fn probe(store: &dyn Store, location: &Location, empty: &Scratch) -> Result<(), Failure> {
     let name = format!("probe-{}", random_hex::<8>());
-    store
-        .put(&name, &empty.0)
-        .map_err(|error| Failure::new(format_args!("cannot write to {location}: {error}")))?;
+    store.put(&name, &empty.0).map_err(|error| location.unwritable(error))?;
     if let Err(reason) = store.delete(vec![name]) {
         warn!(%reason, "objects can't be deleted, so the archive only grows");
     }

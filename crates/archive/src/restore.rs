@@ -26,7 +26,8 @@ pub fn load(archive: &Archive, target: Target, data: &Path) -> Result<(Restoring
         warn(format_args!("ignoring {name}: no archiver writes an object with this name"));
     }
     let plan = catalog.plan(target).map_err(|refusal| archive.location.unusable(refusal))?;
-    check(archive, &plan)?;
+    archive.check_base(&plan.base)?;
+    check_segments(archive, &plan.segments)?;
     let mut restoring = load_base(archive, &plan.base, data)?;
     replay(archive, &plan, &mut restoring)?;
 
@@ -43,30 +44,25 @@ pub fn load(archive: &Archive, target: Target, data: &Path) -> Result<(Restoring
     Ok((restoring, sentence))
 }
 
-/// Reads and checks all objects of a plan.
-fn check(archive: &Archive, plan: &Plan) -> Result<(), Failure> {
-    let progress = Progress::new("checking", Some(plan.base.bytes + bytes(&plan.segments)), Unit::Bytes);
-    archive.check_base(&plan.base, &progress)?;
-    let (mut done, mut programs) = (plan.base.bytes, BTreeSet::new());
-    archive.for_each_segment(&plan.segments, |object, origin, _| {
+/// Reads and checks segments, and warns if another version has executed their entries.
+pub(crate) fn check_segments(archive: &Archive, segments: &[Object]) -> Result<(), Failure> {
+    const OWN: &str = env!("CARGO_PKG_VERSION");
+    let progress = Progress::new("checking", Some(bytes(segments)), Unit::Bytes);
+    let (mut done, mut programs) = (0, BTreeSet::new());
+    archive.for_each_segment(segments, |object, origin, _| {
         programs.insert(origin.program);
         done += object.bytes;
         progress.set(done);
         Ok(())
     })?;
     drop(progress);
-    warn_of_versions(&programs);
-    Ok(())
-}
-
-pub(crate) fn warn_of_versions(programs: &BTreeSet<String>) {
-    const OWN: &str = env!("CARGO_PKG_VERSION");
     for program in programs.iter().filter(|program| *program != OWN) {
         warn(format_args!(
             "Pontoon {program} has executed log entries that version {OWN} replays: if a command was \
              corrected in between, the result may differ"
         ));
     }
+    Ok(())
 }
 
 pub(crate) fn load_base(archive: &Archive, base: &Object, data: &Path) -> Result<Restoring, Failure> {

@@ -75,6 +75,20 @@ impl Location {
         }
     }
 
+    /// Opens the store, and checks the credentials and the bucket before anything is written.
+    /// SeaweedFS would create a missing bucket, so a typing error would go unnoticed.
+    pub fn open_for_writing(&self) -> Result<Arc<dyn Store>, Failure> {
+        const UNUSED: &str = "probe";
+        let store = self.open()?;
+        // Unlike a listing, this request tells whether access is denied.
+        let checked = store.size(UNUSED).and_then(|_| store.list(UNUSED, None, &mut |_, _| {}));
+        checked.map(|()| store).map_err(|error| self.unwritable(error))
+    }
+
+    pub fn unwritable(&self, error: impl fmt::Display) -> Failure {
+        Failure::new(format_args!("cannot write to {self}: {error}"))
+    }
+
     pub fn unusable(&self, error: impl fmt::Display) -> Failure {
         Failure::new(format_args!("cannot use {self}: {error}"))
     }

@@ -1,19 +1,15 @@
 //! `pontoon verify` of an archive: replays the log from each base to the next, and compares the
 //! states.
 
-use std::{collections::BTreeSet, env};
+use std::env;
 
-use pontoon_cli_support::terminal::{
-    failure::Failure,
-    output::print_line,
-    progress::{Progress, Unit},
-};
+use pontoon_cli_support::terminal::{failure::Failure, output::print_line};
 use pontoon_kv::{Findings, Index, state_hash};
 use pontoon_storage::new_cluster::Restoring;
 
 use crate::{
     archive::Archive,
-    restore::{bytes, load_base, replay, warn_of_versions},
+    restore::{check_segments, load_base, replay},
     rules::{Catalog, Kind, Object, Plan, Refusal, Window, time},
 };
 
@@ -24,6 +20,7 @@ pub fn run(archive: &Archive) -> Result<(Findings, String), Failure> {
     if let Some(name) = strangers.first() {
         return Err(Failure::new(format_args!("no archiver writes an object such as {name}: move it away")));
     }
+    // These include the segments that a replay doesn't need.
     check_segments(archive, catalog.objects(Kind::Log))?;
     let windows = catalog.windows();
     let mut newest = None;
@@ -43,21 +40,6 @@ pub fn run(archive: &Archive) -> Result<(Findings, String), Failure> {
     ))
 }
 
-/// Reads all segments, also those that a replay doesn't need.
-fn check_segments(archive: &Archive, segments: &[Object]) -> Result<(), Failure> {
-    let progress = Progress::new("checking", Some(bytes(segments)), Unit::Bytes);
-    let (mut done, mut programs) = (0, BTreeSet::new());
-    archive.for_each_segment(segments, |object, origin, _| {
-        programs.insert(origin.program);
-        done += object.bytes;
-        progress.set(done);
-        Ok(())
-    })?;
-    drop(progress);
-    warn_of_versions(&programs);
-    Ok(())
-}
-
 /// Returns the damage in the window's last state, and the hash of that state.
 fn replay_window(archive: &Archive, catalog: &Catalog, window: &Window) -> Result<(Findings, u128), Failure> {
     let folder = tempfile::Builder::new().prefix("pontoon-verify").tempdir().map_err(|error| {
@@ -66,7 +48,7 @@ fn replay_window(archive: &Archive, catalog: &Catalog, window: &Window) -> Resul
     let range = window.first.index..=window.last.index;
     let mut state: Option<(Restoring, &Object)> = None;
     for base in catalog.objects(Kind::Base).iter().filter(|base| range.contains(&base.last.index)) {
-        let expected = archive.check_base(base, &Progress::new("checking", Some(base.bytes), Unit::Bytes))?;
+        let expected = archive.check_base(base)?;
         let replayed = match state.take() {
             Some((restoring, earlier)) => advance(archive, catalog, restoring, earlier, base.last.index)?,
             None => None,

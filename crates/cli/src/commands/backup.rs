@@ -73,9 +73,7 @@ fn upload(
     location: &Location,
     begin: impl FnOnce() -> Result<Backup, Failure>,
 ) -> Result<(Incoming, u64), Failure> {
-    let store = location.open()?;
-    // Wrong credentials show before a server does any work.
-    store.size("").map_err(|error| location.unusable(error))?;
+    let store = location.open_for_writing()?;
     let Backup::File(mut backup) = begin()? else {
         return Err(Failure::new("the backup of several shards is a folder: name one, or add --shard"));
     };
@@ -83,7 +81,7 @@ fn upload(
     let mut copy = Scratch::new(&env::temp_dir()).map_err(|error| cannot_write(&folder, &error))?;
     let bytes = backup.copy_to(&mut copy.0, &folder)?;
     verify_named(&copy.path(), &location.to_string())?;
-    store.put("", &copy.0).map_err(|error| location.unusable(error))?;
+    store.put("", &copy.0).map_err(|error| location.unwritable(error))?;
     Ok((*backup, bytes))
 }
 
