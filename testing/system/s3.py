@@ -62,7 +62,7 @@ class S3:
 
     def set_up_garage(self):
         garage = lambda *words: run(TOOLS / "garage/bin/garage", *words, env={**os.environ, "RUST_LOG": "error"})
-        garage("layout", "assign", "--zone", "here", "--capacity", "10G", garage("node", "id", "--quiet").split("@")[0])
+        garage("layout", "assign", "--zone", "here", "--capacity", "10G", garage("node", "id", "--quiet")[:16])
         garage("layout", "apply", "--version", 1)
         garage("key", "import", "--yes", KEY, SECRET)
         garage("key", "allow", "--create-bucket", KEY)
