@@ -188,7 +188,7 @@ parser.add_argument("--short", action="store_true", help="a short outage, and a 
 options = parser.parse_args()
 OUTAGE_SECONDS, LOSS_SECONDS_MAX = (5, 30) if options.short else (120, 3)
 install("redis", "node-applications")
-# In the long outage, the servers trim entries that only the spool still has.
+# In the long outage, the servers of a fast machine trim entries that only the spool still has.
 with Cluster(options.pontoon, options.port, *PATIENT, "--snapshot-log-bytes", "64MiB" if options.short else "4MiB") as cluster:
     s3 = S3(cluster, options.s3, options.port + 500)
     cluster.found()
