@@ -243,6 +243,20 @@ class Cluster(Programs):
     def join(self, server):
         self.start(server, "--join", ",".join(self.address(other, PEER) for other in self.processes if other != server))
 
+    def start_for_split(self, servers, contact=1):
+        """Starts servers that wait for a split of the shard of `contact`, and waits until they are its members."""
+        for server in servers:
+            self.start(server, "--join", self.address(contact, PEER), "--for-split")
+        wanted = {self.address(server).encode() for server in servers}
+        wait_for("the new servers", lambda: wanted <= {member[2] for member in self.call(contact, "PONTOON", "MEMBERS")})
+
+    def split(self, servers, at=8192, contact=1):
+        """Splits the shard of `contact` at this slot. `servers` are new, and as many as it has voters. Sets `strict`."""
+        self.start_for_split(servers, contact)
+        self.call(contact, "CONFIG", "SET", "cluster-mode", "strict")
+        command = ["split", "--at", at, "--servers", self.address(contact), "--timeout", "10m"]
+        return run(self.binary, *command, env=self.environment)
+
     def up(self, *flags):
         """Starts three servers and a proxy with `pontoon up`, which restarts a killed server."""
         command = [self.binary, "up", "--dir", self.folder / "data", "--port", self.port + 1, "--proxy-port", self.port]

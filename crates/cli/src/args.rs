@@ -7,6 +7,7 @@ mod containers;
 mod diagnosis;
 mod folders;
 mod proxy;
+mod split;
 
 use std::{ffi::OsString, path::PathBuf, process::ExitCode};
 
@@ -31,6 +32,7 @@ pub use self::containers::{ReadyArgs, SecretArgs};
 pub use self::diagnosis::{DoctorArgs, SlowArgs};
 pub use self::folders::{BackupArgs, InspectArgs, RecoverArgs, RestoreArgs, VerifyArgs};
 pub use self::proxy::ProxyArgs;
+pub use self::split::SplitArgs;
 use crate::config::{self, RawSettings};
 
 /// A replicated key-value store that speaks the Redis protocol and never loses an acknowledged
@@ -87,6 +89,8 @@ pub enum Command {
     Drain(DrainArgs),
     /// Hand leadership over to another server
     Transfer(TransferArgs),
+    /// Give a part of the keys to new servers, which become a shard of their own
+    Split(SplitArgs),
     /// Print or change the settings of the whole cluster
     Config(ConfigArgs),
     /// Send a Redis command to each shard

@@ -13,4 +13,5 @@ pub mod proxy;
 pub mod reference;
 pub mod serve;
 pub mod settings;
+pub mod split;
 pub mod status;

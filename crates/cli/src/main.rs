@@ -20,7 +20,7 @@ use std::process::ExitCode;
 use args::Command;
 use commands::{
     archive, backup, client, cluster, containers, diagnosis, folders, meet, proxy, reference, serve,
-    settings, status,
+    settings, split, status,
 };
 use nix::sys::stat::{Mode, umask};
 use process::allocator;
@@ -50,6 +50,7 @@ fn main() -> ExitCode {
         Command::Remove(args) => cluster::remove(args),
         Command::Drain(args) => cluster::drain(args),
         Command::Transfer(args) => cluster::transfer(args),
+        Command::Split(args) => split::run(args),
         Command::Config(args) => settings::config(args),
         Command::Each(args) => settings::each(args),
         Command::Meet(args) => meet::run(args.call),

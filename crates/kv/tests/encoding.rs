@@ -87,7 +87,7 @@ fn proposals() -> Vec<Proposal> {
             servers: vec![ShardServer { node: NodeId(4), folder: FolderId(5), addresses: addresses() }],
         }))),
     ];
-    let steps = [SplitStep::Cut, SplitStep::Commit, SplitStep::Abort, SplitStep::Found];
+    let steps = [SplitStep::Cut, SplitStep::Commit, SplitStep::Retry, SplitStep::Abort, SplitStep::Found];
     proposals.extend(steps.map(|step| propose(Change::Split(step(Index(u64::MAX))))));
     for command in commands() {
         let after = Seq(300);

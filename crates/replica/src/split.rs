@@ -6,7 +6,7 @@
 //!   appends Cut ─────────────────────────────────► applies the log up to Cut, and no further
 //!                                   ◄── Stopped    has that on its disk
 //!   appends Commit ──── any server's report ─────► replaces the rest of its log by Found
-//!   or Abort ────────── a parent's report ───────► goes on with the parent's log
+//!   or Retry ────────── a parent's report ───────► goes on with the parent's log
 //! ```
 //!
 //! Only the parent's log decides. A stopped server never gives up by a timeout, because the parent

@@ -122,14 +122,14 @@ impl Server {
         let recovered = Recovered::open(&folder, &settings, GROUP, notifier(core.clone(), fatal.clone()))?;
 
         // Members refuse an old copy of a data folder, which they recognize by the end of its log.
-        let identity =
-            Identity { log_end: recovered.log_end(), ..settings.identity(folder.id(), addresses.clone()) };
+        let (log_end, place) = (recovered.log_end(), peer::place_of(recovered.machine.members()));
+        let identity = Identity { log_end, place, ..settings.identity(folder.id(), addresses.clone()) };
         let staged = Arc::new(StagedSnapshots::new(GROUP));
         let sink = Arc::new(GroupSink::new(GROUP, core.clone()));
         let (founders, progress) = (&settings.cluster.founders, ProgressFile::of(&settings.data));
         let peers = Peers::start(peer_listener, identity, founders, progress, runtime, sink, staged.clone());
         let peers = Arc::new(peers.map_err(StartError::new)?);
-        peers.set_contacts(settings.contacts());
+        peers.set_contacts(settings.contacts(), settings.shard.is_some());
 
         let state = recovered.machine.store().handle();
         let digests = OnDemand::new({
@@ -340,10 +340,12 @@ impl CoreBuilder {
         self.handle.publish_members(machine.members().clone());
         self.peers.set_members(machine.members());
         replica.step(Input::Members(machine.members().clone()));
+        let shard = peer::place_of(machine.members()).shard;
         let disk_threads = self.start_disk_threads(&spawner, settings, log, machine, &disks)?;
         let CoreBuilder { inbox, events, handle, peers, fatal, .. } = self;
         let core = Core {
             group: GROUP,
+            shard,
             replica,
             started: Instant::now(),
             tick: settings.tick,

@@ -12,8 +12,9 @@ use std::{
 
 use pontoon_kv::{Addresses, FolderId, GroupId, Index, Limits, NodeId, Setting};
 use pontoon_replica::Config;
+use pontoon_resp::cluster::ShardId;
 use pontoon_storage::{DataFolder, FolderError, Owner};
-use pontoon_wire::handshake::{Identity, Program};
+use pontoon_wire::handshake::{Identity, Place, Program};
 
 pub(crate) use self::memory::MemoryCheck;
 use crate::peer::Assignment;
@@ -93,6 +94,10 @@ pub struct Settings {
     pub join_lists_all: bool,
     /// Whether the servers of such a list begin a cluster together if none of them has data.
     pub may_found: bool,
+    /// The shard that a new server joins. `None`: that of the member that it asks.
+    pub shard: Option<ShardId>,
+    /// Whether a new server waits for a split, unless its `shard` exists already.
+    pub for_split: bool,
     /// The data folder. It's created if it doesn't exist.
     pub data: PathBuf,
     /// Address for clients, `host:port`.
@@ -175,6 +180,8 @@ impl Settings {
             join: Vec::new(),
             join_lists_all: false,
             may_found: true,
+            shard: None,
+            for_split: false,
             data,
             listen: "127.0.0.1:7001".to_string(),
             peer_listen: Settings::PEER_LISTEN_DEFAULT.to_string(),
@@ -311,6 +318,7 @@ impl Settings {
                 .collect(),
             program: self.program.clone(),
             log_end: Index(0),
+            place: Place::default(),
         }
     }
 

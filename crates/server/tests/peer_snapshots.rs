@@ -30,10 +30,11 @@ fn ends(events: &[Event]) -> Vec<bool> {
 }
 
 fn arrivals(events: &[Event]) -> Vec<Message> {
-    let arrival = |input: &Input| {
-        if let Input::SnapshotReceived(message) = input { Some(message.clone()) } else { None }
+    let arrival = |event: &Event| match event {
+        Event::Snapshot(_, message) => Some(Message::clone(message)),
+        _ => None,
     };
-    inputs(events).filter_map(arrival).collect()
+    events.iter().filter_map(arrival).collect()
 }
 
 fn end_of_transfer(sender: &Member) -> Vec<bool> {

@@ -17,17 +17,20 @@
 mod codec;
 #[cfg(feature = "peek")]
 mod peek;
+mod place;
 mod program;
 
 use bytes::{Bytes, BytesMut};
 use hmac::{Hmac, KeyInit, Mac};
 use pontoon_kv::{Addresses, FolderId, Index, NodeId};
+use pontoon_resp::cluster::ShardId;
 use sha2::Sha256;
 
 pub use codec::TEXT_BYTES_MAX;
 use codec::{Hello, Part, Role};
 #[cfg(feature = "peek")]
 pub use peek::{PeekedPart, peek};
+pub use place::Place;
 pub use program::Program;
 
 /// Random bytes that are used only once, so that no recorded Proof is valid again.
@@ -51,12 +54,19 @@ pub enum Purpose {
     /// Two members tell each other their ids and addresses. The initiator knows only the
     /// responder's address.
     Introduction,
+    /// Reports in both directions, between any two servers of a cluster.
+    Reports,
 }
 
 impl Purpose {
+    /// Whether the two servers may be of different shards. Only their cluster ids must be equal.
+    pub fn crosses_shards(self) -> bool {
+        matches!(self, Purpose::Reports)
+    }
+
     /// Whether the initiator knows the responder's node id.
     fn names_responder(self) -> bool {
-        !matches!(self, Purpose::Join | Purpose::Introduction)
+        !matches!(self, Purpose::Join | Purpose::Introduction) && !self.crosses_shards()
     }
 }
 
@@ -78,6 +88,7 @@ pub struct Identity {
     pub program: Program,
     /// The last entry of the log on this server's disk.
     pub log_end: Index,
+    pub place: Place,
 }
 
 /// The authenticated member at the other end of a connection.
@@ -89,6 +100,7 @@ pub struct Peer {
     pub addresses: Addresses,
     pub cluster: String,
     pub log_end: Index,
+    pub place: Place,
     pub purpose: Purpose,
 }
 
@@ -111,6 +123,8 @@ pub enum HandshakeError {
          addresses and the cluster name"
     )]
     Cluster { ours: String, theirs: String },
+    #[error("the other server belongs to shard {theirs}, this one to shard {ours}")]
+    Shard { ours: ShardId, theirs: ShardId },
     #[error(
         "the connection was meant for member {wanted}, and this is member {found}: check the \
          addresses in the cluster's membership"
@@ -165,6 +179,8 @@ pub enum RefusalCode {
     /// The cluster knows the refused server with another data folder. A responder sends this
     /// refusal after its Proof, so that a stranger can't make a server stop.
     OtherFolder = 3,
+    /// The two servers belong to different shards.
+    OtherShard = 4,
 }
 
 impl Refusal {
@@ -189,6 +205,7 @@ impl HandshakeError {
             HandshakeError::WrongSecret(_) => {
                 Refusal { code: RefusalCode::UnknownSecret, text: self.to_string() }
             }
+            HandshakeError::Shard { .. } => Refusal { code: RefusalCode::OtherShard, text: self.to_string() },
             error => error.to_string().into(),
         }
     }
@@ -245,6 +262,7 @@ impl Handshake {
         let hello = Hello {
             program: identity.program.clone(),
             log_end: identity.log_end,
+            place: identity.place,
             role: Role::Initiator,
             purpose,
             from: identity.node,
@@ -381,12 +399,17 @@ impl Handshake {
         if theirs.role != role {
             return Err(HandshakeError::Malformed("its hello has our role"));
         }
+        // A restored shard has other founders, and node ids are unique only within a shard.
+        if theirs.purpose.crosses_shards() {
+            return self.identity.place.check(theirs.place, theirs.purpose);
+        }
         let (ours, theirs_cluster) = (&self.identity.cluster, &theirs.cluster);
         let joins = theirs.purpose == Purpose::Join;
         if ours != theirs_cluster && !(joins && (ours.is_empty() || theirs_cluster.is_empty())) {
             let ours = self.identity.cluster.clone();
             return Err(HandshakeError::Cluster { ours, theirs: codec::printable(&theirs.cluster) });
         }
+        self.identity.place.check(theirs.place, theirs.purpose)?;
         if theirs.from == self.identity.node {
             return Err(HandshakeError::SameMember(theirs.from));
         }
@@ -400,6 +423,7 @@ impl Handshake {
         Hello {
             program: self.identity.program.clone(),
             log_end: self.identity.log_end,
+            place: self.identity.place,
             role: Role::Responder,
             purpose: theirs.purpose,
             from: self.identity.node,

@@ -4,9 +4,10 @@ use std::ops::RangeInclusive;
 
 use bytes::BytesMut;
 use hmac::{Hmac, KeyInit, Mac};
-use pontoon_kv::{Addresses, FolderId, Index, NodeId};
+use pontoon_kv::{Addresses, ClusterId, FolderId, Index, NodeId};
+use pontoon_resp::cluster::ShardId;
 use pontoon_wire::handshake::{
-    Admission, Handshake, HandshakeError, Identity, Peer, Program, Purpose, Refusal, RefusalCode,
+    Admission, Handshake, HandshakeError, Identity, Peer, Place, Program, Purpose, Refusal, RefusalCode,
     TEXT_BYTES_MAX, peek,
 };
 use sha2::Sha256;
@@ -21,13 +22,14 @@ fn identity(node: u64) -> Identity {
         other_secrets: Vec::new(),
         program: Program::default(),
         log_end: Index(10 * node),
+        place: Place { cluster_id: Some(ClusterId(7)), shard: Some(ShardId::default()), for_split: false },
     }
 }
 
 /// What the other side learns about this member.
 fn peer(node: u64, purpose: Purpose) -> Peer {
-    let Identity { cluster, node, folder, addresses, program, log_end, .. } = identity(node);
-    Peer { node, folder, addresses, cluster, log_end, purpose, program }
+    let Identity { cluster, node, folder, addresses, program, log_end, place, .. } = identity(node);
+    Peer { node, folder, addresses, cluster, log_end, place, purpose, program }
 }
 
 fn initiator(identity: Identity) -> Handshake {

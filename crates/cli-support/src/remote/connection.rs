@@ -84,7 +84,8 @@ impl Identity {
 
     fn from_ids(ids: &[Reply]) -> Option<Identity> {
         let [cluster, _, Reply::Integer(first), Reply::Integer(last), ..] = ids else { return None };
-        let cluster = match cluster {
+        // A server that waits for a split hides the id from clients that would stay with it.
+        let cluster = match ids.get(4).unwrap_or(cluster) {
             Reply::Nil => None,
             Reply::Bytes(id) => Some(String::from_utf8_lossy(id).parse().ok()?),
             _ => return None,

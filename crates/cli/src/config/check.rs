@@ -13,6 +13,7 @@ use pontoon_cli_support::{
     terminal::units::{ByteSize, HumanDuration},
 };
 use pontoon_kv::NodeId;
+use pontoon_resp::cluster::{ShardId, Slot};
 use pontoon_server::{ClusterSettings, Settings, TlsFiles};
 use pontoon_wire::handshake::Program;
 
@@ -61,6 +62,7 @@ pub fn check(raw: RawSettings) -> Result<Settings, String> {
         ));
     }
     let (join, advertise) = contacts(&raw, &peer_listen)?;
+    let shard = shard(&raw)?;
     let (heartbeat_ticks, election_ticks) = ticks(&raw, defaults.heartbeat_ticks, defaults.election_ticks)?;
     let secrets = cluster_secrets(&raw, &founders, &peer_listen, password.is_some())?;
     let mut secrets = secrets.lines().map(str::to_string);
@@ -77,6 +79,8 @@ pub fn check(raw: RawSettings) -> Result<Settings, String> {
         join,
         join_lists_all: raw.peers.is_some(),
         may_found: !raw.no_new_cluster,
+        shard,
+        for_split: raw.for_split,
         advertise,
         program: if raw.as_next_release { Program::next_release() } else { Program::default() },
         fault_hang_file: raw.fault_hang_file.map(|file| data.join(file)),
@@ -221,6 +225,15 @@ fn contacts(raw: &RawSettings, peer_listen: &str) -> Result<(Vec<String>, Option
         return Err("--peers needs two or more servers: list each server once".to_string());
     }
     Ok((peers, Some(own)))
+}
+
+/// Returns the shard of `--shard`. A server that begins a cluster is one of shard 0.
+fn shard(raw: &RawSettings) -> Result<Option<ShardId>, String> {
+    if raw.join.is_none() && (raw.for_split || raw.shard.is_some_and(|shard| shard != 0)) {
+        return Err("--for-split and --shard work only with --join: add the peer address of a member".into());
+    }
+    let first_slot = |shard| Slot::new(shard).ok_or("--shard is too high: use a slot from 0 to 16383");
+    Ok(raw.shard.map(first_slot).transpose()?.map(ShardId))
 }
 
 /// Returns the cluster's secrets, one in each line. Without a secret, anyone who can reach a member

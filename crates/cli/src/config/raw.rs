@@ -93,6 +93,14 @@ pub struct RawSettings {
     /// once the cluster runs, so that the loss of all disks can't go unnoticed
     #[arg(long, env = "PONTOON_NO_NEW_CLUSTER", help_heading = CLUSTER)]
     pub no_new_cluster: bool,
+    /// With --join: copy the shard's data, and wait for `pontoon split` to make this server part of
+    /// a new shard
+    #[arg(long, env = "PONTOON_FOR_SPLIT", help_heading = CLUSTER)]
+    pub for_split: bool,
+    /// With --join: join the shard with this first slot, whichever shard answers. If there is none
+    /// yet, --for-split waits for a split at this slot. [default: the shard that answers]
+    #[arg(long, value_name = "SLOT", env = "PONTOON_SHARD", help_heading = CLUSTER)]
+    pub shard: Option<u16>,
     /// Address at which the other members reach this server, if it isn't --peer-listen
     #[arg(long, value_name = "HOST:PORT", env = "PONTOON_ADVERTISE", help_heading = CLUSTER)]
     pub advertise: Option<String>,
@@ -208,6 +216,8 @@ impl RawSettings {
             join: self.join.or(other.join),
             peers: self.peers.or(other.peers),
             no_new_cluster: self.no_new_cluster || other.no_new_cluster,
+            for_split: self.for_split || other.for_split,
+            shard: self.shard.or(other.shard),
             advertise: self.advertise.or(other.advertise),
             cluster: self.cluster.or(other.cluster),
             cluster_name: self.cluster_name.or(other.cluster_name),

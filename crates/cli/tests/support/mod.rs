@@ -6,6 +6,7 @@ mod cluster;
 mod connection;
 mod process;
 pub mod proxy;
+mod shards;
 pub mod tokens;
 
 use std::{

@@ -12,7 +12,7 @@ use pontoon_resp::cluster::{ShardId, SlotRange};
 
 use super::{
     shards::{Origin, Shard, ShardRecords, ShardServer},
-    split::{self, ForSplit, Split},
+    split::{self, ForSplit, Split, SplitRefusal},
 };
 use crate::{
     Applied, ClockState, ClusterRecord, ConfState, DecodeError, FeatureLevel, FolderId, Index, Levels,
@@ -80,6 +80,13 @@ struct FormerMembers {
     next: u64,
     /// The data folders of the latest removed members, oldest first.
     removed: Vec<FolderId>,
+}
+
+impl Member {
+    /// Whether clients may be sent to this member.
+    pub fn takes_clients(&self) -> bool {
+        !self.leaving && self.for_split.is_none() && !self.addresses.client.is_empty()
+    }
 }
 
 impl Members {
@@ -170,6 +177,15 @@ impl Members {
         self.split.as_ref()?.cut
     }
 
+    /// The phase of this shard's split, for people: `none`, `copying` or `cut`.
+    pub fn split_phase(&self) -> &'static str {
+        match &self.split {
+            None => "none",
+            Some(Split { cut: None, .. }) => "copying",
+            Some(Split { cut: Some(_), .. }) => "cut",
+        }
+    }
+
     /// The place where this shard's log branches off its parent's.
     pub fn origin(&self) -> Origin {
         self.shards.get(self.slots.shard()).map(|own| own.origin).unwrap_or_default()
@@ -241,6 +257,9 @@ impl Members {
         }
         if let Some((node, _)) = self.iter().find(|(_, member)| member.folder == folder) {
             return Outcome::Reply(Reply::Integer(node.0 as i64));
+        }
+        if for_split.and_then(|wanted| wanted.at).is_some_and(|at| self.slots.split(at).is_none()) {
+            return Outcome::Refused(Refusal::Split(SplitRefusal::SlotOutside));
         }
         if self.list.len() >= MEMBERS_MAX {
             return Outcome::Refused(Refusal::TooManyMembers);

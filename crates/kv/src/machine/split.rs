@@ -4,7 +4,7 @@
 //! upper slots.
 //!
 //! ```text
-//!   the parent's log   ... Begin ... Cut ... Commit ...     (or Abort, and no child)
+//!   the parent's log   ... Begin ... Cut ... Commit ...     (or Retry or Abort, and no child)
 //!                                     └─ Found ...          the child's log
 //! ```
 //!
@@ -46,8 +46,8 @@ pub struct Split {
     pub cut: Option<Index>,
 }
 
-/// A step of a split. The later steps name the split's number, and do nothing in another split or
-/// phase. So a late copy, or a step of a deposed leader, is harmless.
+/// A step of a split. `Cut` and `Abort` name the split's number, and the later steps the index of
+/// its `Cut`. They do nothing in another split or phase, so a late step is harmless.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SplitStep {
     /// Chooses this many of the members that wait for a split.
@@ -56,9 +56,11 @@ pub enum SplitStep {
     Cut(Index),
     /// Gives the upper slots to the child. All new servers must have stopped at `Cut`.
     Commit(Index),
+    /// Ends the hold without a decision for the child. The new servers copy again.
+    Retry(Index),
     /// Ends the split without a child. The new servers wait for the next one.
     Abort(Index),
-    /// The child's first own entry. Nobody proposes it: see [`Split::founding_entry`].
+    /// The child's first own entry. Nobody proposes it: see [`Origin::founding_entry`].
     Found(Index),
 }
 
@@ -83,17 +85,18 @@ pub enum SplitRefusal {
 }
 
 impl Split {
-    /// The child's first entry, which follows `Cut`. All new servers compute the same bytes. `term`
-    /// is that of `Cut`, and `origin` is from the parent's record of the child.
-    pub fn founding_entry(&self, term: Term, origin: Origin) -> Entry {
-        let call = CallId { node: NodeId(0), nonce: 0 };
-        let data = SplitStep::Found(self.number).to_payload(call);
-        Entry { index: Index(origin.cut.0 + 1), term, clock: origin.clock, data }
-    }
-
     pub(super) fn load(reader: &dyn Reader) -> Result<Option<Split>, StoreError> {
         let split = reader.get(&[SYSTEM, SPLIT])?.map(Split::decode).transpose();
         split.map_err(|error| damaged("the split record", error))
+    }
+}
+
+impl Origin {
+    /// The child's first entry, which follows `Cut`. All new servers compute the same bytes. `term`
+    /// is that of `Cut`.
+    pub fn founding_entry(self, term: Term) -> Entry {
+        let data = SplitStep::Found(self.cut).to_payload(CallId { node: NodeId(0), nonce: 0 });
+        Entry { index: Index(self.cut.0 + 1), term, clock: self.clock, data }
     }
 }
 
@@ -147,11 +150,14 @@ pub(super) fn step(
         (SplitStep::Cut(number), None) if number == split.number => {
             set(Some(Split { cut: Some(applied.index), ..split }), members, state);
         }
-        (SplitStep::Commit(number), Some(origin)) if number == split.number => {
+        (SplitStep::Commit(cut), Some(origin)) if cut == origin.cut => {
             commit(&split, origin, members, state);
         }
+        (SplitStep::Retry(cut), Some(origin)) if cut == origin.cut => {
+            set(Some(Split { cut: None, ..split }), members, state);
+        }
         (SplitStep::Abort(number), _) if number == split.number => set(None, members, state),
-        (SplitStep::Found(number), Some(origin)) if number == split.number => {
+        (SplitStep::Found(cut), Some(origin)) if cut == origin.cut => {
             found(&split, origin, members, state);
             applied.conf_state = ConfState::of_voters(split.servers);
             SubscribingServers::clear(state)?;
@@ -270,6 +276,7 @@ impl Encoding for SplitStep {
             SplitStep::Commit(number) => (3, number),
             SplitStep::Abort(number) => (4, number),
             SplitStep::Found(number) => (5, number),
+            SplitStep::Retry(number) => (6, number),
         };
         out.push(tag);
         put_varint(out, number.0);
@@ -282,6 +289,7 @@ impl Encoding for SplitStep {
             3 => SplitStep::Commit(Index(from.varint()?)),
             4 => SplitStep::Abort(Index(from.varint()?)),
             5 => SplitStep::Found(Index(from.varint()?)),
+            6 => SplitStep::Retry(Index(from.varint()?)),
             tag => return Err(DecodeError::Tag { what: SplitStep::NAME, tag }),
         })
     }

@@ -132,9 +132,8 @@ impl Replica {
     /// Replaces all entries after `Cut` by the child's first one, in one atomic write.
     fn write_found(&mut self, origin: Origin) {
         assert_eq!(self.applied, origin.cut, "the child begins with the state at the cut");
-        let split = self.members.split.as_ref().expect("a stopped server is in a split");
         let term = self.raft.raft.raft_log.term(origin.cut.0).expect("the log has the last applied entry");
-        let found = split.founding_entry(Term(term), origin);
+        let found = origin.founding_entry(Term(term));
         let persist = self.write(self.first_hard_state(&found), vec![found.clone()]);
         self.new_server.stage = Stage::Founding { found, persist };
     }

@@ -6,8 +6,10 @@ use pontoon_kv::{Index, NodeId, Split, SplitStep, Term};
 
 use crate::{Config, Readiness, Report};
 
-/// Time from `Cut` to `Abort`. With the entries before and after, writes wait for up to 2 s.
+/// Time from `Cut` to `Retry`. With the entries before and after, writes wait for up to 2 s.
 const CUT_MS_MAX: u64 = 1_500;
+/// Time from `Retry` to the next `Cut`, so that a slow new server can't hold most writes.
+const RETRY_PAUSE_MS: u64 = 5_000;
 
 /// A new server is close if it has applied the entries that were committed this many ticks ago. Its
 /// report counts for as long.
@@ -20,6 +22,8 @@ pub(crate) struct Coordinator {
     split: Option<Split>,
     /// The tick at which this member saw the split's phase begin.
     since: u64,
+    /// Whether this phase follows a `Cut` that has failed.
+    is_retry: bool,
     /// The commit index at each of the last ticks.
     commits: VecDeque<Index>,
     /// The tick at which each server last reported that it's connected and close.
@@ -35,7 +39,14 @@ impl Coordinator {
     pub(crate) fn follow(&mut self, split: Option<&Split>, now: u64) {
         if self.split.as_ref() != split {
             let stopped = if split.is_some() { std::mem::take(&mut self.stopped) } else { BTreeSet::new() };
-            *self = Coordinator { split: split.cloned(), since: now, stopped, ..Coordinator::default() };
+            let is_retry = self.split.as_ref().is_some_and(|before| before.cut.is_some());
+            *self = Coordinator {
+                split: split.cloned(),
+                since: now,
+                is_retry,
+                stopped,
+                ..Coordinator::default()
+            };
         }
     }
 
@@ -62,14 +73,18 @@ impl Coordinator {
     /// The step that the leader of this term should append now.
     pub(crate) fn next_step(&self, term: Term, config: &Config, now: u64) -> Option<SplitStep> {
         let split = self.split.as_ref().filter(|_| self.proposed_in != Some(term))?;
+        let elapsed_ms = (now - self.since) * config.tick_ms;
         let Some(cut) = split.cut else {
+            if self.is_retry && elapsed_ms < RETRY_PAUSE_MS {
+                return None;
+            }
             let is_close = |node| self.close_at.get(node).is_some_and(|at| now - at <= CLOSE_TICKS);
             return split.servers.iter().all(is_close).then_some(SplitStep::Cut(split.number));
         };
         if split.servers.iter().all(|node| self.stopped.contains(&(cut, *node))) {
-            return Some(SplitStep::Commit(split.number));
+            return Some(SplitStep::Commit(cut));
         }
-        ((now - self.since) * config.tick_ms >= CUT_MS_MAX).then_some(SplitStep::Abort(split.number))
+        (elapsed_ms >= CUT_MS_MAX).then_some(SplitStep::Retry(cut))
     }
 
     pub(crate) fn on_proposed(&mut self, term: Term) {

@@ -42,6 +42,7 @@ pub(crate) enum Stage {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Decision {
     Commit(Origin),
+    /// No child begins at this `Cut`.
     Abort,
 }
 

@@ -7,7 +7,8 @@ use std::{
 };
 
 use pontoon_connection::protocol::{Role, Status};
-use pontoon_kv::{ClusterMode, Keyspace, Limits, Slot, acl::Users};
+use pontoon_kv::{ClusterId, ClusterMode, Keyspace, Limits, Slot, acl::Users};
+use pontoon_replica::Directory;
 
 use super::{
     Listener,
@@ -128,8 +129,21 @@ impl Service {
     }
 
     /// The address in the `MOVED` for a slot of another shard. Empty if this server knows none.
-    pub(crate) fn owner(&self, _: Slot) -> String {
-        String::new()
+    pub(crate) fn owner(&self, slot: Slot) -> String {
+        self.directory().address_of(slot).unwrap_or_default().to_string()
+    }
+
+    /// The id by which clients recognize the cluster. A client checks a server once for each
+    /// connection, so a server that is going to change its shard has none.
+    pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
+        let members = self.core.members();
+        let waits = members.get(self.settings.node).is_some_and(|own| own.for_split.is_some());
+        if waits { None } else { members.cluster.id }
+    }
+
+    /// The other shards and their masters.
+    pub(crate) fn directory(&self) -> Directory {
+        Directory { members: self.core.members(), masters: self.core.status().masters }
     }
 
     /// Redis's name for the mode of this server.
@@ -150,7 +164,11 @@ impl Service {
     /// The figures by which proxies choose their servers.
     pub(crate) fn status_for_proxies(&self) -> Status {
         let status = self.core.status();
-        let is_leaving = self.core.members().get(self.settings.node).is_some_and(|own| own.leaving);
+        let is_leaving = self
+            .core
+            .members()
+            .get(self.settings.node)
+            .is_some_and(|own| own.leaving || own.for_split.is_some());
         let role = match status.replica.leader {
             _ if is_leaving || status.is_draining || self.core.notices().borrow().outage.is_some() => {
                 Role::Leaving

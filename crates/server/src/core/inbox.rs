@@ -18,7 +18,8 @@ use std::{
 use crossbeam_channel::{Receiver, SendError, Sender, TrySendError, bounded};
 use parking_lot::Mutex;
 use pontoon_kv::{ClusterTime, Index, Outcome, WaitKey};
-use pontoon_replica::{Answer, Input, Message, Request, Ticket};
+use pontoon_replica::{Answer, Input, Message, Report, Request, Ticket};
+use pontoon_resp::cluster::ShardId;
 use tokio::sync::oneshot;
 
 use super::{CommittedEntries, InTransit};
@@ -28,8 +29,13 @@ use super::{CommittedEntries, InTransit};
 pub enum Event {
     /// Requests from one connection, in order.
     Requests(Vec<(Ticket, Request)>),
-    /// Messages from one member, in order.
-    Messages(Vec<Message>),
+    /// Messages from one member, in order, with the shard that the member has named in its
+    /// handshake. This server may have left that shard since.
+    Messages(Option<ShardId>, Vec<Message>),
+    /// The message of a snapshot that is complete and durable, with its sender's shard.
+    Snapshot(Option<ShardId>, Box<Message>),
+    /// Another server's report, and the way back for the answer.
+    Report(Box<Report>, oneshot::Sender<Box<Report>>),
     /// Messages to other members that don't come from the replica.
     Send(Vec<Message>),
     /// The state machine has applied the entries up to `index`. Their outcomes take `bytes` of

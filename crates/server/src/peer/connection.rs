@@ -70,6 +70,8 @@ pub(super) enum ConnectionError {
     Snapshot(String),
     #[error("{0}")]
     NotJoined(String),
+    #[error("that member belongs to another shard")]
+    Redirected(Vec<String>),
 }
 
 /// Fails with [`ConnectionError::TimedOut`] if the operation takes longer than `limit`.

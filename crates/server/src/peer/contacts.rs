@@ -5,7 +5,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use pontoon_wire::handshake::{HandshakeError, Peer, Purpose};
+use pontoon_wire::handshake::{HandshakeError, Peer, Purpose, Refusal, RefusalCode};
 
 use super::{
     Context,
@@ -16,14 +16,22 @@ use super::{
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Exchanges addresses with the servers at `contacts` whenever this server has no leader.
-pub(super) async fn run(context: Arc<Context>, contacts: Vec<String>) {
+pub(super) async fn run(context: Arc<Context>, contacts: Vec<String>, needs_shard: bool) {
     let own = context.identity.addresses.peer.clone();
     loop {
         tokio::time::sleep(RETRY_PAUSE).await;
+        if needs_shard && context.identity().place.shard.is_none() {
+            continue;
+        }
         // The list may contain this server.
         for contact in contacts.iter().filter(|contact| **contact != own && !context.sink.knows_leader()) {
             match introduce(&context, contact).await {
                 Ok(peer) => context.set_route(peer.node, &peer.addresses.peer),
+                // The server has joined through the parent of its shard.
+                Err(ConnectionError::Handshake(HandshakeError::Refused(Refusal {
+                    code: RefusalCode::OtherShard,
+                    ..
+                }))) => {}
                 // The sender already logs members that it can't reach.
                 Err(_) if context.routes.all().iter().any(|route| route.address() == *contact) => {}
                 Err(error) => {

@@ -8,14 +8,16 @@
 //! ```
 //!
 //! The cluster's leader then connects to the new server and sends it a snapshot.
+//!
+//! A server that wants another shard gets the addresses of the shard that owns the slot instead.
 
 use std::{io, net::IpAddr, sync::Arc, time::Duration};
 
 use bytes::BytesMut;
-use pontoon_kv::{Addresses, Change, FolderId, GroupId, Levels, NodeId};
-use pontoon_replica::Input;
+use pontoon_kv::{Change, FolderId, ForSplit, GroupId, Members, NodeId};
+use pontoon_replica::{Directory, Input};
 use pontoon_wire::{
-    handshake::{Identity, Peer, Purpose},
+    handshake::{Identity, Peer, Place, Purpose},
     peer::{Body, Decoder, Frame, encode},
 };
 
@@ -31,8 +33,8 @@ use super::{
 const AGREE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit for a handshake that tests whether a member runs at an address.
 const INTRODUCTION_TIMEOUT: Duration = Duration::from_millis(500);
-/// Maximum length of a `Joined` frame's body.
-const FRAME_BYTES_MAX: usize = 1024;
+/// Maximum length of the body of an answer.
+const FRAME_BYTES_MAX: usize = 8192;
 
 /// The identity of a new member in its cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,6 +56,11 @@ impl JoinError {
     /// Whether the handshake was refused. Another attempt with the same settings would fail, too.
     pub(crate) fn is_refusal(&self) -> bool {
         matches!(self.reason, ConnectionError::Handshake(_))
+    }
+
+    /// The peer addresses of a shard that is closer to the wanted one.
+    pub(crate) fn redirect(&self) -> Option<&[String]> {
+        if let ConnectionError::Redirected(addresses) = &self.reason { Some(addresses) } else { None }
     }
 
     fn hint(&self) -> &'static str {
@@ -94,6 +101,7 @@ async fn await_assignment(
         match within(2 * AGREE_TIMEOUT, "the members' agreement", frames.next()).await?.body {
             Body::Joined(Ok(node)) => Ok(Assignment { node, cluster }),
             Body::Joined(Err(reason)) => Err(ConnectionError::NotJoined(reason)),
+            Body::Redirect(addresses) => Err(ConnectionError::Redirected(addresses)),
             _ => Err(ConnectionError::Protocol("another frame than the result of joining")),
         }
     };
@@ -106,13 +114,34 @@ pub(super) async fn serve(
     connection: Connection,
     source: IpAddr,
 ) -> Result<(), ConnectionError> {
-    let Peer { folder, addresses, program, .. } = connection.peer.clone();
+    let peer = connection.peer.clone();
     let (_frames, mut write) = connection.into_frames(Decoder::new(FRAME_BYTES_MAX));
+    let directory = Directory { members: context.routes.members.borrow().clone(), ..Directory::default() };
+    let owners = peer.place.shard.map(|wanted| directory.owners(wanted.0)).unwrap_or_default();
+    let body = match owners.is_empty() {
+        true => Body::Joined(admit(context, peer, &directory.members, source).await),
+        false => Body::Redirect(owners.iter().map(|server| server.addresses.peer.clone()).collect()),
+    };
+    let mut out = BytesMut::new();
+    encode(&Frame { group: GroupId(0), body }, &mut out);
+    Ok(channel::write(&mut write, &mut out).await?)
+}
+
+/// Adds a new server to this shard.
+async fn admit(
+    context: &Arc<Context>,
+    peer: Peer,
+    members: &Members,
+    source: IpAddr,
+) -> Result<NodeId, String> {
+    let Peer { folder, addresses, program, place, .. } = peer;
     let result = async {
         check_secret(context)?;
+        let for_split = check_place(place, members)?;
         check_address(context, &addresses.peer, source).await?;
         check_leader(context)?;
-        add_member(context, folder, addresses, program.levels).await
+        add_member(context, folder, Change::Join { folder, addresses, levels: program.levels, for_split })
+            .await
     }
     .await;
     match &result {
@@ -122,9 +151,20 @@ pub(super) async fn serve(
         }
         Err(_) => {}
     }
-    let mut out = BytesMut::new();
-    encode(&Frame { group: GroupId(0), body: Body::Joined(result) }, &mut out);
-    Ok(channel::write(&mut write, &mut out).await?)
+    result
+}
+
+/// Decides whether a server that wants this place joins as an ordinary member, or for a split.
+fn check_place(wanted: Place, members: &Members) -> Result<Option<ForSplit>, String> {
+    let Some(shard) = wanted.shard else { return Ok(wanted.for_split.then(ForSplit::default)) };
+    if members.is_empty() || !members.slots.contains(shard.0) {
+        return Err(format!("this member knows no server of shard {shard}: ask another one"));
+    }
+    match (shard == members.slots.shard(), wanted.for_split) {
+        (true, _) => Ok(None),
+        (false, true) => Ok(Some(ForSplit { at: Some(shard.0) })),
+        (false, false) => Err(format!("there is no shard {shard}: correct --shard, or add --for-split")),
+    }
 }
 
 /// Refuses new servers if clients need a password, but servers need no secret. Otherwise any user
@@ -174,14 +214,8 @@ async fn check_address(context: &Context, address: &str, source: IpAddr) -> Resu
 }
 
 /// Proposes a member record, and waits until this server has applied it.
-async fn add_member(
-    context: &Arc<Context>,
-    folder: FolderId,
-    addresses: Addresses,
-    levels: Levels,
-) -> Result<NodeId, String> {
+async fn add_member(context: &Arc<Context>, folder: FolderId, change: Change) -> Result<NodeId, String> {
     let mut members = context.routes.members.subscribe();
-    let change = Change::Join { folder, addresses, levels, for_split: None };
     let stopped = |_| "this member is stopping: ask another one".to_string();
     deliver(&*context.sink, None, Input::Propose(change)).await.map_err(stopped)?;
     let joined = async {

@@ -13,7 +13,7 @@ use tokio::{
 use super::{
     Context,
     connection::{Connection, ConnectionError},
-    join, receiver,
+    join, receiver, reports,
     sink::deliver,
     snapshot_transfer,
 };
@@ -84,6 +84,8 @@ async fn serve(context: Arc<Context>, stream: TcpStream, address: IpAddr, unauth
         }
         // The handshake has already exchanged the addresses.
         Purpose::Introduction => return,
+        // The other side logs its failures.
+        Purpose::Reports => return drop(reports::answer(&context, connection).await),
         Purpose::Urgent | Purpose::Messages | Purpose::Snapshot => {}
     }
     if let Err(refusal) = context.check_address(&connection.peer).await {

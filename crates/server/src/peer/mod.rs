@@ -15,6 +15,7 @@
 //! - Receiving waits: while the [`PeerSink`] is full, nothing more is read, so memory stays
 //!   bounded.
 //! - Members come and go: `routes` has their addresses, and [`join`] adds a new one.
+//! - Servers of different shards exchange only `reports`, on connections of their own.
 //! - Each snapshot has its own connection, so it never delays a heartbeat. Blocking threads read
 //!   and write its files.
 
@@ -26,6 +27,7 @@ mod listener;
 mod newcomer;
 mod progress;
 mod receiver;
+mod reports;
 mod routes;
 mod sender;
 mod sink;
@@ -45,10 +47,10 @@ use std::{
 use crossbeam_channel::{Receiver, Sender, bounded};
 use parking_lot::Mutex;
 use pontoon_kv::{GroupId, Index, Limits, Members, NodeId};
-use pontoon_replica::Message;
+use pontoon_replica::{Message, Report};
 use pontoon_storage::ProgressFile;
 use pontoon_wire::{
-    handshake::{Admission, Identity, Peer, Refusal},
+    handshake::{Admission, Identity, Peer, Place, Refusal},
     peer::Decoder,
 };
 use tokio::{
@@ -71,6 +73,7 @@ pub use self::{
 };
 use self::{
     progress::PeerProgress,
+    reports::Outbox,
     routes::{Route, Routes},
     snapshot_transfer::IncomingSnapshots,
 };
@@ -107,6 +110,12 @@ struct Shared {
     context: Arc<Context>,
     listener: AbortHandle,
     snapshots: Mutex<BTreeMap<(GroupId, NodeId), AbortHandle>>,
+}
+
+/// The place of a server with these member records.
+pub(crate) fn place_of(members: &Members) -> Place {
+    let shard = (!members.is_empty()).then(|| members.slots.shard());
+    Place { cluster_id: members.cluster.id, shard, for_split: false }
 }
 
 /// Listens for members at this address. [`Peers::start`] accepts their connections.
@@ -148,6 +157,7 @@ impl Peers {
             sink,
             snapshots,
             routes: Routes::default(),
+            reports: Outbox::default(),
             peer_progress: Arc::new(PeerProgress::open(progress)),
             // A frame's length has 32 bits.
             frame_bytes_max: frame_bytes_max.min(u64::from(u32::MAX)) as usize,
@@ -161,10 +171,11 @@ impl Peers {
         Ok(Peers { shared: Arc::new(Shared { context, listener, snapshots: Mutex::default() }) })
     }
 
-    /// Looks for members at these addresses whenever this server has no leader.
-    pub(crate) fn set_contacts(&self, contacts: Vec<String>) {
+    /// Looks for members at these addresses whenever this server has no leader. With
+    /// `needs_shard`, that waits until the server knows its shard, because they may be of another.
+    pub(crate) fn set_contacts(&self, contacts: Vec<String>, needs_shard: bool) {
         let context = &self.shared.context;
-        context.run_until_stop(contacts::run(context.clone(), contacts));
+        context.run_until_stop(contacts::run(context.clone(), contacts, needs_shard));
     }
 
     /// Returns a channel that gets the reason when a member refuses this server, because the
@@ -210,6 +221,12 @@ impl Peers {
                 route.send(group, messages, &*context.sink);
             }
         }
+    }
+
+    /// Sends a report to the servers at these addresses. Never waits. Their answers arrive as
+    /// [`Input::Report`](pontoon_replica::Input).
+    pub(crate) fn send_report(&self, to: Vec<String>, report: &Report) {
+        self.shared.context.reports.send(&self.shared.context, to, report);
     }
 
     /// Streams a snapshot to the receiver of `message`, and reports the result as
@@ -285,6 +302,7 @@ struct Context {
     sink: Arc<dyn PeerSink>,
     snapshots: Arc<dyn SnapshotSink>,
     routes: Routes,
+    reports: Outbox,
     peer_progress: Arc<PeerProgress>,
     /// Longer frames are neither sent nor accepted.
     frame_bytes_max: usize,
@@ -309,13 +327,19 @@ impl Context {
         Decoder::new(self.frame_bytes_max)
     }
 
-    /// This server's identity for a handshake, with the current end of its log.
+    /// This server's identity for a handshake, with its current shard and end of the log.
     fn identity(&self) -> Identity {
-        Identity { log_end: Index(self.log_end.load(Ordering::Relaxed)), ..self.identity.clone() }
+        let log_end = Index(self.log_end.load(Ordering::Relaxed));
+        let members = self.routes.members.borrow();
+        let place = if members.is_empty() { self.identity.place } else { place_of(&members) };
+        Identity { log_end, place, ..self.identity.clone() }
     }
 
     /// Decides whether an authenticated server may exchange messages with this one.
     fn check(&self, peer: &Peer) -> Result<(), Refusal> {
+        if peer.purpose.crosses_shards() {
+            return Ok(());
+        }
         self.routes.check(peer)?;
         Ok(self.peer_progress.check(peer)?)
     }

@@ -6,6 +6,7 @@ use std::convert::Infallible;
 use parking_lot::Mutex;
 use pontoon_kv::{FolderId, GroupId, NodeId};
 use pontoon_replica::{Message, MessageKind};
+use pontoon_resp::cluster::ShardId;
 use pontoon_wire::peer::{Body, Frame};
 use tokio::sync::oneshot;
 
@@ -34,7 +35,7 @@ pub(super) async fn receive(context: &Context, route: &Route, connection: Connec
     let link = route.link(connection.peer.purpose);
     let (latest, replaced) = oneshot::channel();
     *link.receiver.0.lock() = Some(latest);
-    let folder = connection.peer.folder;
+    let (folder, shard) = (connection.peer.folder, connection.peer.place.shard);
     // A server that has just started knows the members' folders only after it has replayed its log.
     // Once the connection is closed, the other side opens a new one, and is refused.
     let mut members = context.routes.members.subscribe();
@@ -42,7 +43,7 @@ pub(super) async fn receive(context: &Context, route: &Route, connection: Connec
     // Dropping the write half would tell the other side that the connection has ended.
     let (mut frames, _write_half) = connection.into_frames(context.message_decoder());
     tokio::select! {
-        Err(error) = receive_messages(context, route, folder, &mut frames) => error,
+        Err(error) = receive_messages(context, route, folder, shard, &mut frames) => error,
         _ = replaced => ConnectionError::Closed,
         _ = is_refused => ConnectionError::Closed,
     }
@@ -52,6 +53,7 @@ async fn receive_messages(
     context: &Context,
     route: &Route,
     folder: FolderId,
+    shard: Option<ShardId>,
     frames: &mut FrameReader,
 ) -> Result<Infallible, ConnectionError> {
     loop {
@@ -66,13 +68,13 @@ async fn receive_messages(
                 Some((same, messages)) if *same == group => messages.push(message),
                 _ => {
                     if let Some((group, messages)) = batch.replace((group, vec![message])) {
-                        deliver(&*context.sink, group, Event::Messages(messages)).await?;
+                        deliver(&*context.sink, group, Event::Messages(shard, messages)).await?;
                     }
                 }
             }
         }
         if let Some((group, messages)) = batch {
-            deliver(&*context.sink, group, Event::Messages(messages)).await?;
+            deliver(&*context.sink, group, Event::Messages(shard, messages)).await?;
         }
         frames.read().await?;
     }

@@ -202,17 +202,26 @@ impl Context {
     pub(super) fn set_members(self: &Arc<Context>, members: &Arc<Members>) {
         self.peer_progress.set_members(members);
         let known = self.routes.members.send_replace(members.clone());
+        // The connections of a split's new server have named the parent in their handshakes.
+        let has_moved = !known.is_empty() && known.slots.shard() != members.slots.shard();
+        if has_moved {
+            tracing::info!(slots = %members.slots, "this server belongs to a new shard");
+            self.close_routes(|_| true);
+        }
         let is_replaced = |node| members.successor(node).is_some();
         for (node, member) in members.iter().filter(|(node, _)| !is_replaced(*node)) {
             // An unchanged record may be older than the address that the member itself has
             // reported.
-            if known.get(node).is_none_or(|known| known.addresses != member.addresses) {
+            if has_moved || known.get(node).is_none_or(|known| known.addresses != member.addresses) {
                 self.set_route(node, &member.addresses.peer);
             }
         }
+        self.close_routes(|node| members.has_removed(node) || is_replaced(node));
+    }
+
+    fn close_routes(&self, is_closed: impl Fn(NodeId) -> bool) {
         let mut routes = self.routes.routes.write();
-        for (_, removed) in routes.extract_if(.., |node, _| members.has_removed(*node) || is_replaced(*node))
-        {
+        for (_, removed) in routes.extract_if(.., |node, _| is_closed(*node)) {
             removed.links().iter().for_each(|link| link.receiver.close());
             removed.take_senders().for_each(|sender| sender.abort());
         }

@@ -27,6 +27,7 @@ use super::{
     connection::{Connection, ConnectionError, FrameReader, HANDSHAKE_TIMEOUT, within},
     sink::deliver,
 };
+use crate::core::Event;
 
 /// Either side gives up a transfer that makes no progress for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -196,6 +197,7 @@ pub(crate) fn read_ahead(
 /// Receives a snapshot on the connection that its sender has opened for it. Reports the snapshot
 /// once it's durable.
 pub(super) async fn receive(context: &Context, from: NodeId, connection: Connection) {
+    let shard = connection.peer.place.shard;
     let (mut frames, write) = connection.into_frames(Decoder::new(BLOCK_FRAME_BYTES_MAX));
     let (group, message) = match read_begin(context, from, &mut frames).await {
         Ok(begin) => begin,
@@ -215,7 +217,7 @@ pub(super) async fn receive(context: &Context, from: NodeId, connection: Connect
     let ok = match result {
         Ok(bytes) => {
             tracing::info!(peer = from.0, group = group.0, index, bytes, seconds, "snapshot received");
-            deliver(&*context.sink, group, Input::SnapshotReceived(message)).await.is_ok()
+            deliver(&*context.sink, group, Event::Snapshot(shard, Box::new(message))).await.is_ok()
         }
         Err(error) => {
             tracing::warn!(peer = from.0, group = group.0, index, seconds, reason = %error, "snapshot not received");

@@ -13,12 +13,13 @@
 //! says so with `--no-new-cluster`.
 
 use std::{
+    collections::VecDeque,
     net::TcpListener,
     time::{Duration, Instant},
 };
 
 use pontoon_kv::{Addresses, FolderId, NodeId};
-use pontoon_wire::handshake::Identity;
+use pontoon_wire::handshake::{Identity, Place};
 use tokio::{task::JoinSet, time::sleep};
 
 use super::{Cause, StartError};
@@ -136,13 +137,17 @@ impl Newcomer<'_> {
     async fn join(&self, contacts: &[String]) -> Result<Settings, NotJoined> {
         // A new server has no node id yet, and gets the cluster's name from the members.
         let (node, cluster) = (NodeId(0), String::new());
-        let new = Identity { node, cluster, ..self.settings.identity(self.folder, self.addresses.clone()) };
+        let place =
+            Place { cluster_id: None, shard: self.settings.shard, for_split: self.settings.for_split };
+        let new =
+            Identity { node, cluster, place, ..self.settings.identity(self.folder, self.addresses.clone()) };
         let mut failure = NotJoined { reasons: Vec::new(), is_refused: false };
-        for contact in contacts {
-            let mut settings = self.settings.clone();
-            let joined = match settings.join_lists_all {
-                true => peer::join_advertised(contact, new.clone()).await,
-                false => peer::join(contact, new.clone()).await,
+        let (mut left, mut known) = (VecDeque::from(contacts.to_vec()), contacts.to_vec());
+        while let Some(contact) = left.pop_front() {
+            let (mut settings, is_given) = (self.settings.clone(), contacts.contains(&contact));
+            let joined = match settings.join_lists_all || !is_given {
+                true => peer::join_advertised(&contact, new.clone()).await,
+                false => peer::join(&contact, new.clone()).await,
             };
             match joined {
                 Ok(assignment) if settings.adopt(&assignment) => {
@@ -155,7 +160,14 @@ impl Newcomer<'_> {
                     failure.reasons.push(format!("{contact} has a malformed cluster name {name:?}"));
                 }
                 Err(error) => {
-                    failure.is_refused |= error.is_refusal();
+                    // The list may have this server, which has lost its disk.
+                    for address in error.redirect().unwrap_or_default() {
+                        if !known.contains(address) && *address != self.addresses.peer {
+                            known.push(address.clone());
+                            left.push_front(address.clone());
+                        }
+                    }
+                    failure.is_refused |= is_given && error.is_refusal();
                     failure.reasons.push(error.to_string());
                 }
             }

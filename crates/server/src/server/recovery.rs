@@ -45,7 +45,7 @@ impl Recovered {
             true => Applied::founding(founders.keys().copied()),
             false => Applied::default(), // A server that joins waits for a snapshot.
         };
-        let machine =
+        let mut machine =
             Machine::open_knowing(settings.program.levels, state, initial).map_err(StartError::new)?;
         // With twice its limit, the replica trims the log on the disk, too.
         let bytes_max = settings.snapshot_log_bytes.map_or(u64::MAX, |limit| limit.saturating_mul(2));
@@ -66,7 +66,8 @@ impl Recovered {
         );
         let mut seed = [0; 8];
         getrandom::fill(&mut seed).map_err(StartError::new)?;
-        let restored = Restored { hard_state, applied: machine.applied().clone(), trimmed, entries };
+        let mut restored = Restored { hard_state, applied: machine.applied().clone(), trimmed, entries };
+        restored.replay_split(settings.node, &mut machine).map_err(StartError::new)?;
         let disks = Disks {
             log: Disk { folder: folder.log(), watch: Arc::default() },
             state: Disk { folder: folder.state(group), watch: machine.store().handle().disk().clone() },

@@ -8,6 +8,8 @@ pub struct Status {
     pub replica: pontoon_replica::Status,
     /// The other members to which this server had a connection at the last tick.
     pub connected: Vec<pontoon_kv::NodeId>,
+    /// The masters of the other shards at the last tick.
+    pub masters: pontoon_replica::Masters,
     pub sessions: u64,
     /// Size of the state on the disk, in bytes.
     pub state_bytes: u64,

@@ -8,11 +8,12 @@ use std::{
 
 use crossbeam_channel::{Receiver, Sender};
 use pontoon_connection::reply;
-use pontoon_kv::{Entry, GroupId, Index};
+use pontoon_kv::{Entry, GroupId, Index, Members};
 use pontoon_replica::{
     Answer, Input, Message, MessageKind, NotExecuted, Outage, Output, Persist, Read, Replica, Role,
     SnapshotMeta, Ticket,
 };
+use pontoon_resp::cluster::ShardId;
 use pontoon_storage::state::StateHandle;
 use tokio::sync::mpsc::UnboundedSender;
 
@@ -24,7 +25,7 @@ use super::{
 };
 use crate::{
     core::{CommittedEntries, CoreHandle, CoreLoop, Event, InTransit, handle::unix_ms},
-    peer::Peers,
+    peer::{Peers, place_of},
     stats::timeline::Position,
 };
 
@@ -36,6 +37,8 @@ const TICKS_MAX: u32 = 2;
 /// The replica of one group, with handles on the threads and connections that perform its outputs.
 pub(crate) struct Core {
     pub(crate) group: GroupId,
+    /// `None`: this server has no state yet.
+    pub(crate) shard: Option<ShardId>,
     pub(crate) replica: Replica,
     pub(crate) started: Instant,
     pub(crate) tick: Duration,
@@ -130,7 +133,8 @@ impl Core {
                     self.handle.answer(refused);
                 }
             }
-            Event::Messages(messages) => {
+            Event::Messages(shard, _) if self.is_other(shard) => {}
+            Event::Messages(_, messages) => {
                 // The messages may be newer than this iteration, if the thread was paused. An
                 // earlier time would falsify the reports of clocks that they ask for or give.
                 self.read_clocks();
@@ -140,6 +144,11 @@ impl Core {
                         _ => self.replica.step(Input::Message(message)),
                     }
                 }
+            }
+            Event::Snapshot(shard, message) => self.on_snapshot(shard, *message),
+            Event::Report(report, answer) => {
+                self.replica.step(Input::Report(report));
+                let _ = answer.send(self.replica.report());
             }
             Event::Send(messages) => self.send(messages),
             Event::Applied { index, outcomes, next_work, slow_steps, bytes } => {
@@ -168,11 +177,7 @@ impl Core {
             }
             Event::Input(input) => {
                 match &*input {
-                    Input::Members(members) => {
-                        self.peers.set_members(members);
-                        self.handle.publish_members(members.clone());
-                    }
-                    Input::SnapshotReceived(message) => self.received.extend(message.snapshot.clone()),
+                    Input::Members(members) => self.on_members(members),
                     Input::ReadsUndecided(reads) => {
                         let next = self.read_scheduler.on_done(reads.iter().map(|(ticket, _)| *ticket));
                         self.submit_reads(next);
@@ -182,6 +187,28 @@ impl Core {
                 self.replica.step(*input);
             }
         }
+    }
+
+    fn is_other(&self, shard: Option<ShardId>) -> bool {
+        shard.zip(self.shard).is_some_and(|(theirs, own)| theirs != own)
+    }
+
+    fn on_snapshot(&mut self, shard: Option<ShardId>, message: Message) {
+        self.received.extend(message.snapshot.clone());
+        if !self.is_other(shard) {
+            self.replica.step(Input::SnapshotReceived(message));
+        }
+    }
+
+    fn on_members(&mut self, members: &Arc<Members>) {
+        let before = self.handle.members();
+        if before.split != members.split {
+            let (slots, phase) = (members.slots, members.split_phase());
+            tracing::info!(%slots, phase, "a split has taken a step");
+        }
+        self.shard = place_of(members).shard;
+        self.peers.set_members(members);
+        self.handle.publish_members(members.clone());
     }
 
     fn tick_if_due(&mut self) {
@@ -200,8 +227,11 @@ impl Core {
         }
         if ticks > 0 {
             self.handle.publish_followers(self.replica.followers());
-            let connected = self.peers.connected();
-            self.handle.update_status(|status| status.connected = connected);
+            let (connected, masters) = (self.peers.connected(), self.replica.directory().masters);
+            self.handle.update_status(|status| {
+                status.connected = connected;
+                status.masters = masters;
+            });
         }
     }
 
@@ -224,7 +254,7 @@ impl Core {
                 }
                 self.submit(ApplyJob::Install(meta));
             }
-            Output::Report { .. } => unreachable!("no shard splits"),
+            Output::Report { to, report } => self.peers.send_report(to, &report),
             Output::FlushState => self.submit(ApplyJob::Flush),
         }
     }

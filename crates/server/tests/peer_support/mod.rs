@@ -190,7 +190,7 @@ pub(crate) fn received(events: &[Event]) -> Vec<Message> {
 
 fn all(events: &[Event]) -> Vec<Message> {
     let messages = events.iter().filter_map(|event| match event {
-        Event::Messages(messages) => Some(messages.clone()),
+        Event::Messages(_, messages) => Some(messages.clone()),
         _ => None,
     });
     messages.flatten().collect()

@@ -3,7 +3,7 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use pontoon_kv::{Addresses, FeatureLevel, FolderId, Index, Levels, NodeId};
 
-use super::{HandshakeError, Nonce, Peer, Program, Purpose, Refusal, RefusalCode};
+use super::{HandshakeError, Nonce, Peer, Place, Program, Purpose, Refusal, RefusalCode};
 
 /// Maximum length of the contents of a Hello, Proof or Refusal. A stranger can't make a member
 /// buffer more.
@@ -49,6 +49,7 @@ pub(super) struct Hello {
     pub(super) addresses: Addresses,
     pub(super) cluster: String,
     pub(super) log_end: Index,
+    pub(super) place: Place,
     /// Fields that only a newer program knows. The MAC covers them, too.
     pub(super) unknown: Bytes,
 }
@@ -62,6 +63,7 @@ impl Hello {
             addresses: self.addresses.clone(),
             cluster: self.cluster.clone(),
             log_end: self.log_end,
+            place: self.place,
             purpose: self.purpose,
         }
     }
@@ -95,6 +97,7 @@ pub(super) fn encode(part: &Part, out: &mut BytesMut) {
                 Purpose::Join => 3,
                 Purpose::Introduction => 4,
                 Purpose::Urgent => 5,
+                Purpose::Reports => 6,
             });
             out.put_u64_le(hello.from.0);
             out.put_u64_le(hello.to.0);
@@ -104,6 +107,7 @@ pub(super) fn encode(part: &Part, out: &mut BytesMut) {
             put_text(&hello.addresses.client, out);
             put_text(&hello.cluster, out);
             out.put_u64_le(hello.log_end.0);
+            hello.place.encode(out);
             out.put_slice(&hello.unknown);
         }
         Part::Proof { mac } => {
@@ -177,6 +181,7 @@ fn decode_hello(mut contents: Bytes, ours: &Program) -> Result<Hello, HandshakeE
         3 => Purpose::Join,
         4 => Purpose::Introduction,
         5 => Purpose::Urgent,
+        6 => Purpose::Reports,
         _ => return Err(HandshakeError::Malformed("an unknown purpose")),
     };
     let (from, to) = (NodeId(contents.get_u64_le()), NodeId(contents.get_u64_le()));
@@ -186,6 +191,7 @@ fn decode_hello(mut contents: Bytes, ours: &Program) -> Result<Hello, HandshakeE
     let addresses = Addresses { peer: text(&mut contents)?, client: text(&mut contents)? };
     let cluster = text(&mut contents)?;
     let log_end = Index(contents.try_get_u64_le().map_err(|_| SHORT)?);
+    let place = Place::decode(&mut contents).ok_or(HandshakeError::Malformed("an unknown shard"))?;
     Ok(Hello {
         program,
         role,
@@ -197,6 +203,7 @@ fn decode_hello(mut contents: Bytes, ours: &Program) -> Result<Hello, HandshakeE
         addresses,
         cluster,
         log_end,
+        place,
         unknown: contents,
     })
 }
@@ -208,7 +215,8 @@ fn decode_proof(contents: Bytes) -> Result<Part, HandshakeError> {
 
 fn decode_refusal(contents: &[u8]) -> Result<Refusal, HandshakeError> {
     let (code, text) = contents.split_first().ok_or(HandshakeError::Malformed("a short refusal"))?;
-    let known = [RefusalCode::Removed, RefusalCode::UnknownSecret, RefusalCode::OtherFolder];
+    let known =
+        [RefusalCode::Removed, RefusalCode::UnknownSecret, RefusalCode::OtherFolder, RefusalCode::OtherShard];
     let code = known.into_iter().find(|known| *known as u8 == *code).unwrap_or(RefusalCode::Other);
     Ok(Refusal { code, text: printable(&String::from_utf8_lossy(text)) })
 }

@@ -4,7 +4,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use pontoon_kv::{GroupId, Index, NodeId};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Body, FRAME_VERSION, Frame, FrameError, HEADER_BYTES, kind, message};
+use super::{Body, FRAME_VERSION, Frame, FrameError, HEADER_BYTES, kind, message, report};
 
 /// Maximum length of a frame that is copied out of the input buffer. A longer frame takes over the
 /// buffer's memory. (A read from a socket returns up to about this many bytes.)
@@ -119,6 +119,14 @@ fn decode_body(kind: u8, mut body: Bytes) -> Result<Body, FrameError> {
             _ => Err(FrameError::Malformed("the result of a snapshot is neither 0 nor 1")),
         },
         kind::PROGRESS => Ok(Body::Progress(Index(only_u64(&body)?))),
+        kind::REDIRECT => match str::from_utf8(&body) {
+            Ok(text) => Ok(Body::Redirect(text.split(',').map(str::to_string).collect())),
+            Err(_) => Err(FrameError::Malformed("addresses that aren't UTF-8")),
+        },
+        kind::REPORT => {
+            let report = report::decode(body).ok_or(FrameError::Malformed("a report"))?;
+            Ok(Body::Report(Box::new(report)))
+        }
         kind::JOINED => {
             let node =
                 body.try_get_u64_le().map_err(|_| FrameError::Malformed("a result without a node id"))?;

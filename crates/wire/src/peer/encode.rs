@@ -5,7 +5,7 @@ use pontoon_kv::GroupId;
 use pontoon_replica::Message;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Body, FRAME_VERSION, Frame, HEADER_BYTES, kind, message};
+use super::{Body, FRAME_VERSION, Frame, HEADER_BYTES, kind, message, report};
 
 /// Appends a frame with a message to `out`.
 ///
@@ -47,6 +47,14 @@ pub fn encode(Frame { group, body }: &Frame, out: &mut BytesMut) {
             frame(group, kind::SNAPSHOT_DONE, 1, out, |out| out.put_u8(u8::from(*ok)))
         }
         Body::Progress(index) => frame(group, kind::PROGRESS, 8, out, |out| out.put_u64_le(index.0)),
+        Body::Redirect(addresses) => {
+            let text = addresses.join(",");
+            frame(group, kind::REDIRECT, text.len(), out, |out| out.put_slice(text.as_bytes()));
+        }
+        Body::Report(report) => {
+            let bytes = report::encode(report);
+            frame(group, kind::REPORT, bytes.len(), out, |out| out.put_slice(&bytes));
+        }
         Body::Joined(result) => {
             let (node, reason) = match result {
                 Ok(node) => (node.0, ""),

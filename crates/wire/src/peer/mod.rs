@@ -19,10 +19,11 @@
 mod decoder;
 mod encode;
 mod message;
+mod report;
 
 use bytes::Bytes;
 use pontoon_kv::{GroupId, Index, NodeId};
-use pontoon_replica::Message;
+use pontoon_replica::{Message, Report};
 
 pub use decoder::Decoder;
 #[cfg(feature = "fuzz")]
@@ -74,6 +75,9 @@ pub enum Body {
     /// The sender has executed the log up to this entry, and has the entry on its disk. If the
     /// sender ever comes back with a shorter log, its data folder is an old copy.
     Progress(Index),
+    /// The answer to a server that wants to join another shard: the peer addresses to ask next.
+    Redirect(Vec<String>),
+    Report(Box<Report>),
 }
 
 /// A frame that can't be decoded. Each of these errors ends the connection.
@@ -107,4 +111,6 @@ mod kind {
     pub(super) const SNAPSHOT_DONE: u8 = 6;
     pub(super) const JOINED: u8 = 7;
     pub(super) const PROGRESS: u8 = 8;
+    pub(super) const REDIRECT: u8 = 9;
+    pub(super) const REPORT: u8 = 10;
 }

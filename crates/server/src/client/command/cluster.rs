@@ -1,13 +1,18 @@
-//! `CLUSTER`: with the setting `cluster-mode`, the servers are a Redis Cluster with one shard.
+//! `CLUSTER`: with the setting `cluster-mode`, the servers are a Redis Cluster.
 //!
-//! The leader is the shard's only master, because clients add up the keys of all masters. The other
-//! members are its replicas. All of them still take every command, so no client is ever redirected.
+//! A shard's leader is its only master, because clients add up the keys of all masters. The other
+//! members are its replicas. All of them take writes, so a change of leaders redirects nobody.
 //! The replies come from memory and cover all slots, even in an election: a client that finds a gap
 //! gives up.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
-use pontoon_kv::{Member, NodeId, registry::*};
-use pontoon_resp::{Reply, cluster::Slot};
+use pontoon_kv::{FolderId, Member, Members, NodeId, ShardServer, registry::*};
+use pontoon_resp::{
+    Reply,
+    cluster::{ShardId, ShardMap, Slot, SlotRange},
+};
 
 use super::{
     Reject,
@@ -17,14 +22,12 @@ use super::{
 };
 use crate::client::{service::Service, state::ConnectionState};
 
-const LAST_SLOT: i64 = 16_383;
-
 const MODE: Class = class(&[LOADING, STALE, FAST]).of(Categories::CONNECTION);
 const SHOWS: Class = class(&[LOADING, STALE]);
 
 pub(super) const COMMANDS: &[ServerCommand] = &[
     command("asking", 1, class(&[FAST]).of(Categories::CONNECTION), Handler::Reply(accept))
-        .summary("Changes nothing: no slot ever moves"),
+        .summary("Changes nothing: no server sends ASK"),
     container("cluster", SUBCOMMANDS).summary("Describes the servers to clients of Redis Cluster"),
     command("readonly", 1, MODE, Handler::Reply(accept)).summary("Changes nothing: every server takes reads"),
     command("readwrite", 1, MODE, Handler::Reply(accept))
@@ -40,10 +43,17 @@ const SUBCOMMANDS: &[ServerCommand] = &[
     command("cluster|myid", 2, SHOWS, Handler::Reply(own_id)).summary("Returns the id of this server"),
     command("cluster|nodes", 2, SHOWS, Handler::Reply(nodes))
         .summary("Describes the servers, one on each line"),
-    command("cluster|shards", 2, SHOWS, Handler::Reply(shards)).summary("Describes the only shard"),
+    command("cluster|shards", 2, SHOWS, Handler::Reply(shards)).summary("Describes the shards"),
     command("cluster|slots", 2, SHOWS, Handler::Reply(slots))
-        .summary("Returns the servers that have all slots"),
+        .summary("Returns the servers of each range of slots"),
 ];
+
+/// A shard, as clients of Redis Cluster know it.
+struct Shard {
+    slots: SlotRange,
+    /// The master, and then its replicas.
+    nodes: Vec<Node>,
+}
 
 /// A server, as clients of Redis Cluster know it.
 struct Node {
@@ -55,35 +65,49 @@ struct Node {
 }
 
 impl Node {
-    fn new(node: NodeId, member: Option<&Member>, address: &str, own: NodeId) -> Node {
-        // The folder's id tells apart servers of different clusters.
-        let id = format!("{:032x}{:08x}", member.map_or(0, |member| member.folder.0), node.0 as u32);
+    fn new(node: NodeId, folder: FolderId, address: &str, is_own: bool) -> Node {
+        // The folder's id tells apart servers of different shards and clusters.
+        let id = format!("{:032x}{:08x}", folder.0, node.0 as u32);
         let (host, port) = host_and_port(address);
-        Node { id, host: host.to_string(), port: port.parse().unwrap_or(0), is_own: node == own }
+        Node { id, host: host.to_string(), port: port.parse().unwrap_or(0), is_own }
     }
 }
 
-/// Returns the master, and then its replicas.
-fn shard(state: &ConnectionState, service: &Service) -> Result<Vec<Node>, Reject> {
+/// Returns the shards whose servers are known, in the order of their slots.
+fn all_shards(state: &ConnectionState, service: &Service) -> Result<Vec<Shard>, Reject> {
     check_mode(service)?;
-    let (replica, members, own) =
-        (service.core.status().replica, service.core.members(), service.settings.node);
-    let is_listed = |(node, member): &(NodeId, &Member)| {
-        let takes_part = !member.leaving && replica.membership.nodes().any(|known| known == *node);
-        !member.addresses.client.is_empty() && (takes_part || *node == own)
+    let directory = service.directory();
+    let describe =
+        |server: &ShardServer| Node::new(server.node, server.folder, &server.addresses.client, false);
+    let others = directory.others().map(|(id, servers)| (id, servers.into_iter().map(describe).collect()));
+    let mut nodes: BTreeMap<ShardId, Vec<Node>> = others.collect();
+    nodes.insert(directory.members.slots.shard(), own_nodes(&directory.members, state, service));
+    let mut map = ShardMap::default();
+    nodes.keys().for_each(|id| map.insert(*id, Vec::new()));
+    let known = nodes.into_iter().filter(|(_, nodes)| !nodes.is_empty());
+    Ok(known.map(|(id, nodes)| Shard { slots: map.slots(id), nodes }).collect())
+}
+
+/// Returns the master of this server's shard, and then its replicas.
+fn own_nodes(members: &Members, state: &ConnectionState, service: &Service) -> Vec<Node> {
+    let (replica, own) = (service.core.status().replica, service.settings.node);
+    let is_listed = |(node, member): &(NodeId, &Member)| match *node == own {
+        true => !member.addresses.client.is_empty(),
+        false => member.takes_clients() && replica.membership.nodes().any(|known| known == *node),
     };
     let describe = |(node, member): (NodeId, &Member)| {
-        (node, Node::new(node, Some(member), &member.addresses.client, own))
+        (node, Node::new(node, member.folder, &member.addresses.client, node == own))
     };
     let mut nodes: Vec<_> = members.iter().filter(is_listed).map(describe).collect();
     if nodes.iter().all(|(node, _)| *node != own) {
         // The cluster doesn't know this server's address yet.
-        nodes.push((own, Node::new(own, members.get(own), &state.client.local_address.to_string(), own)));
+        let folder = members.get(own).map(|member| member.folder).unwrap_or_default();
+        nodes.push((own, Node::new(own, folder, &state.client.local_address.to_string(), true)));
     }
     // Without a leader, this server is the only one that certainly runs.
     let is_out = service.core.notices().borrow().outage.is_some();
     nodes.sort_by_key(|(node, _)| (is_out && *node == own, Some(*node) != replica.leader, *node != own));
-    Ok(nodes.into_iter().map(|(_, node)| node).collect())
+    nodes.into_iter().map(|(_, node)| node).collect()
 }
 
 fn check_mode(service: &Service) -> Result<(), Reject> {
@@ -101,17 +125,21 @@ fn slot(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<R
 }
 
 fn own_id(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
-    let own = shard(state, service)?.into_iter().find(|node| node.is_own);
+    let own = all_shards(state, service)?.into_iter().flat_map(|shard| shard.nodes).find(|node| node.is_own);
     Ok(bulk(own.expect("a server lists itself").id))
 }
 
 fn info(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
-    let (nodes, slots) = (shard(state, service)?.len(), LAST_SLOT + 1);
+    let shards = all_shards(state, service)?;
+    let nodes: usize = shards.iter().map(|shard| shard.nodes.len()).sum();
+    let slots: u16 =
+        shards.iter().map(|Shard { slots, .. }| slots.last.number() - slots.first.number() + 1).sum();
+    let size = shards.len();
     let health = if service.core.notices().borrow().outage.is_some() { "fail" } else { "ok" };
     let epoch = service.core.status().replica.term;
     Ok(verbatim(format!(
         "cluster_state:{health}\r\ncluster_slots_assigned:{slots}\r\ncluster_slots_ok:{slots}\r\n\
-         cluster_slots_pfail:0\r\ncluster_slots_fail:0\r\ncluster_known_nodes:{nodes}\r\ncluster_size:1\r\n\
+         cluster_slots_pfail:0\r\ncluster_slots_fail:0\r\ncluster_known_nodes:{nodes}\r\ncluster_size:{size}\r\n\
          cluster_current_epoch:{epoch}\r\ncluster_my_epoch:{epoch}\r\n"
     )))
 }
@@ -120,22 +148,29 @@ fn slots(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<
     let describe = |Node { id, host, port, .. }| {
         Reply::Array(vec![bulk(host), Reply::Integer(port), bulk(id), Reply::Map(Vec::new())])
     };
-    let nodes = shard(state, service)?.into_iter().map(describe);
-    let range = [0, LAST_SLOT].map(Reply::Integer).into_iter().chain(nodes);
-    Ok(Reply::Array(vec![Reply::Array(range.collect())]))
+    let range = |Shard { slots, nodes }| {
+        Reply::Array(bounds(slots).into_iter().chain(nodes.into_iter().map(describe)).collect())
+    };
+    Ok(Reply::Array(all_shards(state, service)?.into_iter().map(range).collect()))
+}
+
+fn bounds(slots: SlotRange) -> Vec<Reply> {
+    [slots.first, slots.last].map(|slot| Reply::Integer(slot.number().into())).to_vec()
 }
 
 fn nodes(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
-    let (nodes, epoch) = (shard(state, service)?, service.core.status().replica.term);
-    let line = |(at, Node { id, host, port, is_own }): (usize, &Node)| {
-        let own = if *is_own { "myself," } else { "" };
-        // The port after `@` would be that of Redis's cluster bus.
-        match at {
-            0 => format!("{id} {host}:{port}@0 {own}master - 0 0 {epoch} connected 0-{LAST_SLOT}\n"),
-            _ => format!("{id} {host}:{port}@0 {own}slave {} 0 0 {epoch} connected\n", nodes[0].id),
+    let (epoch, mut text) = (service.core.status().replica.term, String::new());
+    for Shard { slots, nodes } in all_shards(state, service)? {
+        for (at, Node { id, host, port, is_own }) in nodes.iter().enumerate() {
+            let own = if *is_own { "myself," } else { "" };
+            // The port after `@` would be that of Redis's cluster bus.
+            text += &match at {
+                0 => format!("{id} {host}:{port}@0 {own}master - 0 0 {epoch} connected {slots}\n"),
+                _ => format!("{id} {host}:{port}@0 {own}slave {} 0 0 {epoch} connected\n", nodes[0].id),
+            };
         }
-    };
-    Ok(verbatim(nodes.iter().enumerate().map(line).collect::<String>()))
+    }
+    Ok(verbatim(text))
 }
 
 fn shards(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
@@ -153,8 +188,9 @@ fn shards(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result
         ]);
         Reply::Map(fields)
     };
-    let nodes = shard(state, service)?.into_iter().enumerate().map(describe).collect();
-    let slots = [0, LAST_SLOT].map(Reply::Integer).to_vec();
-    let shard = vec![(bulk("slots"), Reply::Array(slots)), (bulk("nodes"), Reply::Array(nodes))];
-    Ok(Reply::Array(vec![Reply::Map(shard)]))
+    let shard = |Shard { slots, nodes }| {
+        let nodes = nodes.into_iter().enumerate().map(describe).collect();
+        Reply::Map(vec![(bulk("slots"), Reply::Array(bounds(slots))), (bulk("nodes"), Reply::Array(nodes))])
+    };
+    Ok(Reply::Array(all_shards(state, service)?.into_iter().map(shard).collect()))
 }

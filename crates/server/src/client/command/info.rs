@@ -12,7 +12,7 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use pontoon_kv::{Keyspace, Members, NodeId, REDIS_VERSION};
+use pontoon_kv::{ClusterMode, Keyspace, Members, NodeId, REDIS_VERSION};
 
 use crate::{
     client::service::Service,
@@ -249,7 +249,7 @@ fn raft(service: &Service) -> Fields {
     let replica = &status.replica;
     let leader = replica.leader.map(|leader| leader.to_string()).unwrap_or_default();
     let leader_address = replica.leader.and_then(|leader| members.get(leader));
-    vec![
+    let mut fields = vec![
         field("raft_cluster_name", &service.settings.cluster.name),
         field("raft_cluster_id", members.cluster.id.map_or(String::new(), |id| id.to_string())),
         field("raft_founders", service.settings.cluster.founder_ids()),
@@ -276,7 +276,24 @@ fn raft(service: &Service) -> Fields {
         field("raft_waiting", replica.waiting),
         field("raft_damaged_keys", service.core.damaged_keys().count()),
         field("raft_clock_ahead_ms", replica.clock_ahead_ms),
-    ]
+    ];
+    if members.limits.cluster_mode == ClusterMode::Strict {
+        fields.extend(shard(&members));
+    }
+    fields
+}
+
+fn shard(members: &Members) -> Fields {
+    let mut fields = vec![
+        field("raft_shard", members.slots.shard()),
+        field("raft_slots", members.slots),
+        field("raft_split", members.split_phase()),
+    ];
+    if let Some(split) = &members.split {
+        let servers: Vec<String> = split.servers.iter().map(ToString::to_string).collect();
+        fields.extend([field("raft_split_slot", split.at), field("raft_split_servers", servers.join(","))]);
+    }
+    fields
 }
 
 /// Whether the feature level can rise: `none`, `ready`, or the servers that need a newer version.

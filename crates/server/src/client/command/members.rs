@@ -3,9 +3,12 @@
 //! Each subcommand has its own rights: `+pontoon|members` doesn't allow `PONTOON REMOVE`.
 
 use bytes::Bytes;
-use pontoon_kv::{ArchiveRecord, Change, ConfState, Index, NodeId, registry::*};
+use pontoon_kv::{ArchiveRecord, Change, ClusterId, ConfState, Index, NodeId, SplitStep, registry::*};
 use pontoon_replica::Input;
-use pontoon_resp::{Reply, cluster::Shards};
+use pontoon_resp::{
+    Reply,
+    cluster::{Shards, Slot},
+};
 
 use super::{
     Action, Reject,
@@ -27,7 +30,7 @@ const OPERATES: Class = class(&[ADMIN, NOSCRIPT]);
 const SHOWS: Class = class(&[LOADING, STALE, FAST]);
 
 pub(super) const COMMANDS: &[ServerCommand] = &[container("pontoon", PONTOON).summary(
-    "Operates the cluster: PONTOON ARCHIVED | BACKUP | DOCTOR | FORGET-ARCHIVE | HEALTH | ID | LOG | MEMBERS | READY | REMOVE | RESET-CLOCK | SHARDS | SLOW | TRANSFER | UPGRADE",
+    "Operates the cluster: PONTOON ARCHIVED | BACKUP | DOCTOR | FORGET-ARCHIVE | HEALTH | ID | LOG | MEET | MEMBERS | READY | REMOVE | RESET-CLOCK | SHARDS | SLOW | SPLIT | TRANSFER | UPGRADE",
 )];
 
 const PONTOON: &[ServerCommand] = &[
@@ -51,6 +54,10 @@ const PONTOON: &[ServerCommand] = &[
         .takes("[<last entry that the client has>]")
         .audited()
         .summary("Sends committed log entries until the connection ends: use pontoon archive"),
+    command("pontoon|meet", -3, OPERATES, Handler::Reply(meet))
+        .takes("<peer-address> [<peer-address> ...]")
+        .audited()
+        .summary("Tells a restored shard where servers of the other shards are"),
     command("pontoon|members", 2, SHOWS, Handler::Reply(members))
         .summary("Lists the servers of the cluster: id, role, address for clients, address for members"),
     command("pontoon|ready", 2, SHOWS, Handler::All(ready, concatenate))
@@ -66,6 +73,10 @@ const PONTOON: &[ServerCommand] = &[
         .summary("Returns this server's shard, and the first slot and the addresses of each shard"),
     command("pontoon|slow", 2, OPERATES, Handler::Action(slow))
         .summary("Returns the slow requests of all servers and their causes as JSON: use pontoon slow"),
+    command("pontoon|split", 3, OPERATES.and(WRITE), Handler::Action(split))
+        .takes("<slot>|CANCEL")
+        .audited()
+        .summary("Begins to give the slots from this one on to a new shard: use pontoon split"),
     command("pontoon|transfer", -2, OPERATES, Handler::Reply(transfer))
         .takes("[id]")
         .audited()
@@ -146,11 +157,17 @@ fn describe_health(answers: Vec<Reply>) -> Reply {
 /// first and the last slot of its shard. It needs no login, so that a client can check a server
 /// before it sends a password.
 fn id(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
-    let members = service.core.members();
-    let cluster = members.cluster.id.map_or(Reply::Nil, |id| bulk(id.to_string()));
+    // In this order, a server that has just moved can't name its old shard with the id.
+    let (for_clients, members) = (service.cluster_id(), service.core.members());
+    let text = |id: Option<ClusterId>| id.map_or(Reply::Nil, |id| bulk(id.to_string()));
     let [first, last] =
         [members.slots.first, members.slots.last].map(|slot| Reply::Integer(slot.number().into()));
-    Ok(Reply::Array(vec![cluster, Reply::Integer(service.settings.node.0.cast_signed()), first, last]))
+    let mut ids = vec![text(for_clients), Reply::Integer(service.settings.node.0.cast_signed()), first, last];
+    if for_clients != members.cluster.id {
+        // The server waits for a split. Tools that only watch it still need the id.
+        ids.push(text(members.cluster.id));
+    }
+    Ok(Reply::Array(ids))
 }
 
 /// Lists the members, as of the entries that this server has applied.
@@ -158,7 +175,11 @@ fn members(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Re
     let membership = service.core.status().replica.membership;
     let members = service.core.members();
     let rows = members.iter().map(|(node, member)| {
-        let role = if member.leaving { "leaving" } else { role(&membership, node) };
+        let role = match () {
+            () if member.leaving => "leaving",
+            () if member.for_split.is_some() => "for-split",
+            () => role(&membership, node),
+        };
         Reply::Array(vec![
             Reply::Integer(node.0.cast_signed()),
             bulk(role),
@@ -171,19 +192,53 @@ fn members(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Re
 
 /// Returns the map of the shards, as far as this server knows it.
 fn shards(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
-    let members = service.core.members();
-    let addresses = members.iter().map(|(_, member)| member.addresses.client.clone());
-    let mut shards = Shards { own: members.slots.shard(), ..Shards::default() };
-    shards.map.insert(shards.own, addresses.filter(|address| !address.is_empty()).collect());
+    let (directory, leader) = (service.directory(), service.core.status().replica.leader);
+    let mut shards = Shards { own: directory.members.slots.shard(), ..Shards::default() };
+    let mut own: Vec<_> = directory.members.iter().filter(|(_, member)| member.takes_clients()).collect();
+    own.sort_by_key(|(node, _)| (Some(*node) != leader, *node != service.settings.node));
+    shards.map.insert(shards.own, own.iter().map(|(_, member)| member.addresses.client.clone()).collect());
+    for (shard, servers) in directory.others() {
+        shards.map.insert(shard, servers.iter().map(|server| server.addresses.client.clone()).collect());
+    }
     Ok(shards.to_reply())
+}
+
+fn meet(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
+    /// Each address costs a task and a connection for some seconds.
+    const ADDRESSES_MAX: usize = 1024;
+    let address = |word: &Bytes| {
+        let text = str::from_utf8(word).ok()?;
+        text.rsplit_once(':')?.1.parse::<u16>().ok().map(|_| text.to_string())
+    };
+    let addresses: Option<Vec<String>> = words[2..].iter().map(address).collect();
+    let addresses = addresses.filter(|addresses| addresses.len() <= ADDRESSES_MAX).ok_or_else(|| {
+        Reject::Other(format!(
+            "ERR not executed: name up to {ADDRESSES_MAX} peer addresses, each as host:port"
+        ))
+    })?;
+    submit(Input::Meet(addresses), service)
+}
+
+/// Begins or cancels a split. The reply doesn't wait for the split's end.
+fn split(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
+    let step = match words[2].eq_ignore_ascii_case(b"cancel") {
+        true => SplitStep::Abort(
+            service.core.members().split.as_ref().map(|split| split.number).unwrap_or_default(),
+        ),
+        false => {
+            let at = Slot::new(integer::<u64>(&words[2])?).ok_or(Reject::Syntax)?;
+            SplitStep::Begin { at, servers: service.core.status().replica.membership.voters.len() as u8 }
+        }
+    };
+    Ok(change(Change::Split(step), state))
 }
 
 /// Returns a list with this server's address for clients, or an empty one if they shouldn't use it.
 fn ready(_: &[Bytes], _: Option<&mut ConnectionState>, service: &Service) -> Result<Reply, Reject> {
     let (status, members) = (service.core.status(), service.core.members());
     let is_ready = !status.is_draining && service.core.notices().borrow().outage.is_none();
-    let own = members.get(service.settings.node).filter(|own| is_ready && !own.leaving);
-    let address = own.map(|own| own.addresses.client.clone()).filter(|address| !address.is_empty());
+    let own = members.get(service.settings.node).filter(|own| is_ready && own.takes_clients());
+    let address = own.map(|own| own.addresses.client.clone());
     Ok(Reply::Array(address.into_iter().map(bulk).collect()))
 }
 
@@ -237,7 +292,11 @@ fn transfer(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Resu
             "NOREPLICAS not done: there is no leader now; try again, or run `pontoon status`".to_string(),
         ));
     }
-    let submitted = service.core.try_submit(Input::Transfer(to).into());
+    submit(Input::Transfer(to), service)
+}
+
+fn submit(input: Input, service: &Service) -> Result<Reply, Reject> {
+    let submitted = service.core.try_submit(input.into());
     submitted.map_err(|_| Reject::Other("TRYAGAIN not done: this server is busy; try again".to_string()))?;
     Ok(Reply::Ok)
 }

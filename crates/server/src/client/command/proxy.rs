@@ -19,9 +19,8 @@ pub(super) fn execute(control: Control, state: &mut ConnectionState) -> Result<A
     Ok(match control {
         Control::OtherVersion(version) => return Err(Reject::Other(other_version(version))),
         Control::Begin(cluster, shard) => {
-            let members = state.service.core.members();
-            check_cluster(&cluster, members.cluster.id).map_err(Reject::Other)?;
-            check_shard(shard, members.slots).map_err(Reject::Other)?;
+            check_cluster(&cluster, state.service.cluster_id()).map_err(Reject::Other)?;
+            check_shard(shard, state.service.core.members().slots).map_err(Reject::Other)?;
             state.proxy.get_or_insert_default();
             Action::Reply(Reply::Ok)
         }

@@ -76,9 +76,8 @@ fn replicas(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Resu
 fn sentinels(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
     check_name(&words[2], service)?;
     let members = service.core.members();
-    let is_other = |(node, member): &(NodeId, &Member)| {
-        *node != service.settings.node && !member.leaving && !member.addresses.client.is_empty()
-    };
+    let is_other =
+        |(node, member): &(NodeId, &Member)| *node != service.settings.node && member.takes_clients();
     let others = members.iter().filter(is_other);
     let describe =
         |(node, member): (NodeId, &Member)| Reply::Map(fields(&format!("server-{node}"), member, "sentinel"));
@@ -119,7 +118,7 @@ pub(super) fn host_and_port(address: &str) -> (&str, &str) {
 
 /// Describes the leader, in the fields that client libraries read.
 fn describe_master(name: &str, leader: &Member, service: &Service) -> Reply {
-    let servers = service.core.members().iter().count();
+    let servers = service.core.members().iter().filter(|(_, member)| member.for_split.is_none()).count();
     let numbers = [
         ("config-epoch", service.core.status().replica.term.0),
         ("num-slaves", 0),

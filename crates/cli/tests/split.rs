@@ -1,0 +1,182 @@
+//! `pontoon split`, with real processes.
+
+use pontoon_resp::{
+    Reply,
+    cluster::{Moved, Shards, Slot},
+};
+
+use crate::support::{
+    Cluster, bulk, eventually, text,
+    tokens::{append_tokens, clerk},
+};
+
+const STRICT: [&str; 2] = ["--cluster-mode", "strict"];
+
+/// A key in each quarter of the slots, in their order.
+const KEYS: [&str; 4] = ["b", "c", "d", "a"];
+
+fn map(cluster: &Cluster, id: usize) -> Vec<(u16, Vec<String>)> {
+    let Shards { map, .. } = Shards::from_reply(&cluster.connect(id).ask("PONTOON SHARDS")).unwrap();
+    map.shards().map(|shard| (shard.0.number(), map.servers(shard).to_vec())).collect()
+}
+
+fn await_phase(cluster: &Cluster, id: usize, phase: &str) {
+    let has_phase = || cluster.raft_info(id).is_some_and(|info| info["raft_split"] == phase);
+    cluster.wait_until(&format!("the split is in the phase {phase}"), has_phase);
+}
+
+fn begin(cluster: &Cluster, id: usize) {
+    assert_eq!(cluster.connect(id).ask("PONTOON SPLIT 8192"), Reply::Ok);
+}
+
+fn await_child(cluster: &Cluster, ids: &[usize]) {
+    cluster.wait_until("the child exists", || ids.iter().all(|id| cluster.shard_of(*id) == Some(8192)));
+}
+
+/// Checks that only the server at `owners[n]` has the n-th key, and that the others name it.
+fn assert_owners(cluster: &Cluster, owners: [usize; 4]) {
+    for (key, owner) in KEYS.into_iter().zip(owners) {
+        let moved = Moved { slot: Slot::of(key.as_bytes()), address: cluster.address(owner) };
+        for id in cluster.running() {
+            let expected = if id == owner { bulk(key) } else { Reply::Error(moved.to_string().into()) };
+            let get = || cluster.connect(id).call(&["GET", key]);
+            assert!(eventually(|| (get() == expected).then_some(())).is_some(), "{key} at {id}: {:?}", get());
+        }
+    }
+}
+
+#[test]
+fn shards_and_their_children_split_and_survive_a_restart() {
+    let mut cluster = Cluster::start_some(1, 4, &STRICT);
+    for key in KEYS {
+        assert_eq!(cluster.connect(1).call(&["SET", key, key]), Reply::Ok);
+    }
+    cluster.start_for_split(1, &[2]);
+    cluster.run_at(1, &["split", "0"]).expect(0, &["shard 0 has 0-8191, shard 8192 has 8192-16383"]);
+    cluster.run_at(2, &["split", "0", "--at", "8192"]).expect(0, &["shard 8192 has 8192-16383"]);
+    assert_owners(&cluster, [1, 1, 2, 2]);
+
+    // Each asks the other shard, which sends it on.
+    for (id, contact, shard) in [(3, 1, "12288"), (4, 2, "4096")] {
+        let contact = format!("127.0.0.1:{}", cluster.peer_port(contact));
+        cluster.spawn(id, &["--join", &contact, "--for-split", "--shard", shard]);
+        cluster.await_log(id, "joined the cluster");
+    }
+    for at in ["12288", "4096"] {
+        cluster.run_at(1, &["split", "--at", at]).expect(0, &[&format!("shard {at} has")]);
+    }
+    assert_owners(&cluster, [1, 4, 2, 3]);
+    let nodes = text(&cluster.connect(3).ask("CLUSTER NODES"));
+    let ranges: Vec<_> = nodes.lines().filter_map(|line| line.rsplit(' ').next()).collect();
+    assert_eq!(ranges, ["0-4095", "4096-8191", "8192-12287", "12288-16383"]);
+
+    // No state was flushed, so only the logs tell the servers their shards.
+    cluster.kill_all();
+    cluster.restart_all();
+    assert_owners(&cluster, [1, 4, 2, 3]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_split_outlives_the_leader_and_a_new_server() {
+    let mut cluster = Cluster::start_some(3, 6, &[&STRICT[..], &["--fault-hang-file", "hang"]].concat());
+    let parent = cluster.addresses()[..3].to_vec();
+    let load = append_tokens(&parent, 3, 8);
+    cluster.start_for_split(1, &[4, 5, 6]);
+    load.await_progress(20).await;
+
+    // While the new servers copy.
+    cluster.kill(6);
+    let leader = cluster.await_leader();
+    begin(&cluster, leader);
+    cluster.kill(leader);
+    load.await_progress(20).await;
+    cluster.restart(leader);
+    cluster.restart(6);
+    await_child(&cluster, &[4, 5, 6]);
+    load.await_progress(20).await;
+
+    // Right after `Found`.
+    cluster.kill(4);
+    load.await_progress(20).await;
+    let has_live_master = |id| map(&cluster, id)[1].1[0] != cluster.address(4);
+    cluster.wait_until("all name a master that runs", || [1, 2, 3, 5, 6].into_iter().all(has_live_master));
+    cluster.restart(4);
+    cluster.kill(5);
+    load.await_progress(20).await;
+    load.stop_and_check(&clerk(parent)).await;
+    cluster.await_voters(1, &[1, 2, 3]);
+    cluster.await_voters(4, &[4, 5, 6]);
+}
+
+/// Begins a split, and returns when the parent holds writes for the new server `slow`, whose disk
+/// hangs. An idle log leaves nothing but the steps of the split to write.
+fn hold_at_cut(cluster: &Cluster, slow: usize) {
+    begin(cluster, cluster.await_leader());
+    await_phase(cluster, slow, "copying");
+    std::fs::write(cluster.data(slow).join("hang"), "").unwrap();
+}
+
+#[test]
+fn a_cut_without_an_answer_holds_writes_only_for_a_while() {
+    let mut cluster = Cluster::start_some(3, 6, &[&STRICT[..], &["--fault-hang-file", "hang"]].concat());
+    cluster.start_for_split(1, &[4, 5, 6]);
+    [4, 5, 6].into_iter().for_each(|id| cluster.await_applied(id, 2));
+    // The split can't be cut before the disk hangs.
+    cluster.kill(5);
+    hold_at_cut(&cluster, 6);
+    cluster.restart(5);
+    let leader = cluster.await_leader();
+    cluster.await_log(4, "phase=\"cut\"");
+
+    // Server 4 has stopped. The next leader ends the hold.
+    cluster.kill(leader);
+    cluster.kill(4);
+    let other = leader % 3 + 1;
+    await_phase(&cluster, other, "copying");
+    assert_eq!(cluster.connect(other).ask("INCR a"), Reply::Integer(1));
+    cluster.kill(6);
+    std::fs::remove_file(cluster.data(6).join("hang")).unwrap();
+    [leader, 4, 6].into_iter().for_each(|id| cluster.restart(id));
+    await_child(&cluster, &[4, 5, 6]);
+    assert_eq!(cluster.connect(6).ask("INCR a"), Reply::Integer(2));
+}
+
+#[test]
+fn a_refused_or_canceled_split_changes_nothing() {
+    let mut cluster = Cluster::start_some(1, 2, &[]);
+    let split = |cluster: &Cluster, args: &[&str]| cluster.run_at(1, &[&["split"], args].concat());
+    split(&cluster, &["0"]).expect(1, &["pontoon config cluster-mode strict"]);
+    cluster.run_at(1, &["config", "cluster-mode", "strict"]).expect(0, &[]);
+    split(&cluster, &["0"]).expect(1, &["--for-split"]);
+    split(&cluster, &["5"]).expect(1, &["there is no shard 5"]);
+    cluster.start_for_split(1, &[2]);
+    split(&cluster, &["0", "--at", "0"]).expect(1, &["the slot must be one of the shard's"]);
+    assert_eq!(cluster.members(1).unwrap()[1], (2, "for-split".to_string()));
+    assert_eq!(map(&cluster, 1), [(0, vec![cluster.address(1)])]);
+    let Reply::Array(ids) = cluster.connect(2).ask("PONTOON ID") else { panic!("no ids") };
+    assert_eq!(ids[0], Reply::Nil, "no client stays with a server that is going to move");
+
+    cluster.kill(2);
+    split(&cluster, &["0", "--timeout", "1ms"]).expect(1, &["server 2 copies the data, or doesn't run"]);
+    split(&cluster, &["0", "--at", "100"]).expect(1, &["is being split at another slot"]);
+    cluster.run_at(1, &["config", "cluster-mode", "yes"]).expect(1, &["must keep cluster-mode strict"]);
+    split(&cluster, &["0", "--cancel"]).expect(0, &["the split is canceled"]);
+    split(&cluster, &["0", "--cancel"]).expect(0, &["isn't being split"]);
+    assert_eq!(cluster.connect(1).ask("SET a a"), Reply::Ok);
+
+    cluster.restart(2);
+    split(&cluster, &["0", "--at", "100"]).expect(0, &["shard 0 has 0-99, shard 100 has 100-16383"]);
+    assert_eq!(cluster.connect(2).ask("GET a"), bulk("a"));
+}
+
+#[test]
+fn a_new_server_finds_its_shard_through_any_other() {
+    let mut cluster = Cluster::start_some(1, 3, &[]);
+    cluster.split(1, 8192, &[2]);
+    let contact = format!("127.0.0.1:{}", cluster.peer_port(1));
+    cluster.spawn(3, &["--join", &contact, "--shard", "8192", "--for-split"]);
+    cluster.wait_until("the other shard lists the new server", || map(&cluster, 1)[1].1.len() == 2);
+    assert_eq!(cluster.connect(3).ask("SET a a"), Reply::Ok);
+    assert_eq!(cluster.members(3).unwrap()[1], (3, "learner".to_string()));
+    assert_eq!(cluster.members(1).unwrap().len(), 1);
+}

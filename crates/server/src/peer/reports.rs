@@ -1,0 +1,133 @@
+//! Exchanges [reports](pontoon_replica::report) with servers of any shard of this cluster.
+//!
+//! Each address has a task with one connection, on which a question and its answer alternate. The
+//! task keeps only the newest report, so nothing queues up for a server that is slow or gone.
+
+use std::{collections::BTreeMap, convert::Infallible, sync::Arc, time::Duration};
+
+use bytes::BytesMut;
+use parking_lot::Mutex;
+use pontoon_kv::GroupId;
+use pontoon_replica::{Input, Report};
+use pontoon_wire::{
+    handshake::{HandshakeError, Purpose},
+    peer::{Body, Decoder, Frame, encode},
+};
+use tokio::{
+    sync::{oneshot, watch},
+    time::timeout,
+};
+
+use super::{
+    Context, MESSAGE_BYTES_MAX,
+    channel::{WriteHalf, write},
+    connection::{Connection, ConnectionError, FrameReader, within},
+    sink::{Stopped, deliver},
+};
+use crate::core::Event;
+
+/// Time limit for sending a report and getting the answer.
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The asking side closes a connection that it hasn't used for this long.
+const IDLE_MAX: Duration = Duration::from_secs(10);
+
+/// The newest report for each address that has a task.
+#[derive(Default)]
+pub(super) struct Outbox(Mutex<BTreeMap<String, watch::Sender<Box<Report>>>>);
+
+/// Both directions of a connection for reports.
+struct Exchange {
+    frames: FrameReader,
+    socket: WriteHalf,
+}
+
+impl Outbox {
+    /// Sends a report soon, unless a newer one replaces it first. Never waits.
+    pub(super) fn send(&self, context: &Arc<Context>, to: Vec<String>, report: &Report) {
+        let mut tasks = self.0.lock();
+        tasks.retain(|_, task| !task.is_closed());
+        for address in to {
+            let report = Box::new(report.clone());
+            if let Some(task) = tasks.get(&address) {
+                task.send_replace(report);
+                continue;
+            }
+            let (task, reports) = watch::channel(report);
+            context.run_until_stop(ask(context.clone(), address.clone(), reports));
+            tasks.insert(address, task);
+        }
+    }
+}
+
+async fn ask(context: Arc<Context>, address: String, mut reports: watch::Receiver<Box<Report>>) {
+    let mut connection = None;
+    loop {
+        match ask_once(&context, &address, connection.take(), &mut reports).await {
+            Ok(exchange) => connection = Some(exchange),
+            // The other shard reports its own failed servers, but can't know of a wrong secret.
+            Err(ConnectionError::Handshake(error)) => log_refusal(&context, &address, &error),
+            Err(_) => {}
+        }
+        if !matches!(timeout(IDLE_MAX, reports.changed()).await, Ok(Ok(()))) {
+            return;
+        }
+    }
+}
+
+async fn ask_once(
+    context: &Context,
+    address: &str,
+    connection: Option<Exchange>,
+    reports: &mut watch::Receiver<Box<Report>>,
+) -> Result<Exchange, ConnectionError> {
+    let mut exchange = match connection {
+        Some(exchange) => exchange,
+        None => Exchange::new(Connection::open_to(address, context.identity(), Purpose::Reports).await?),
+    };
+    let report = reports.borrow_and_update().clone();
+    let answered = async {
+        exchange.send(report).await?;
+        exchange.receive().await
+    };
+    let answer = within(EXCHANGE_TIMEOUT, "the exchange of reports", answered).await?;
+    deliver(&*context.sink, None, Input::Report(answer)).await?;
+    Ok(exchange)
+}
+
+fn log_refusal(context: &Context, address: &str, error: &HandshakeError) {
+    if context.log_throttle.allows(&format!("{address} {error}")) {
+        tracing::warn!(address, reason = %error, "no connection to a server of another shard; retrying");
+    }
+}
+
+/// Answers the reports of another server until its connection ends.
+pub(super) async fn answer(context: &Context, connection: Connection) -> Result<Infallible, ConnectionError> {
+    let mut exchange = Exchange::new(connection);
+    loop {
+        let report = within(2 * IDLE_MAX, "waiting for a report", exchange.receive()).await?;
+        let (answer, answered) = oneshot::channel();
+        deliver(&*context.sink, None, Event::Report(report, answer)).await?;
+        let answer = answered.await.map_err(|_| Stopped)?;
+        within(EXCHANGE_TIMEOUT, "sending a report", exchange.send(answer)).await?;
+    }
+}
+
+impl Exchange {
+    fn new(connection: Connection) -> Exchange {
+        let (frames, socket) = connection.into_frames(Decoder::new(MESSAGE_BYTES_MAX as usize));
+        Exchange { frames, socket }
+    }
+
+    async fn send(&mut self, report: Box<Report>) -> Result<(), ConnectionError> {
+        let mut out = BytesMut::new();
+        encode(&Frame { group: GroupId(0), body: Body::Report(report) }, &mut out);
+        Ok(write(&mut self.socket, &mut out).await?)
+    }
+
+    async fn receive(&mut self) -> Result<Box<Report>, ConnectionError> {
+        match self.frames.next().await?.body {
+            Body::Report(report) => Ok(report),
+            _ => Err(ConnectionError::Protocol("another frame among reports")),
+        }
+    }
+}

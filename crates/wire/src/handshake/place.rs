@@ -1,0 +1,69 @@
+//! A server's place among the shards of a cluster.
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use pontoon_kv::ClusterId;
+use pontoon_resp::cluster::{ShardId, Slot};
+
+use super::{HandshakeError, Purpose};
+
+const HAS_CLUSTER_ID: u8 = 1;
+const HAS_SHARD: u8 = 2;
+const FOR_SPLIT: u8 = 4;
+
+/// The cluster and the shard that a server claims in a handshake.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Place {
+    /// `None`: the server hasn't applied the cluster's first entries.
+    pub cluster_id: Option<ClusterId>,
+    /// `None`: the server has no state yet. A server that joins names the shard that it wants.
+    pub shard: Option<ShardId>,
+    /// Whether a server that joins wants to wait for a split.
+    pub for_split: bool,
+}
+
+impl Place {
+    /// Checks that the two servers may have a connection with this purpose.
+    pub(super) fn check(self, theirs: Place, purpose: Purpose) -> Result<(), HandshakeError> {
+        if purpose.crosses_shards() {
+            let is_same = self.cluster_id.is_some() && self.cluster_id == theirs.cluster_id;
+            let text = |id: Option<ClusterId>| id.map(|id| id.to_string()).unwrap_or_default();
+            let error =
+                || HandshakeError::Cluster { ours: text(self.cluster_id), theirs: text(theirs.cluster_id) };
+            return is_same.then_some(()).ok_or_else(error);
+        }
+        match (self.shard, theirs.shard) {
+            (Some(ours), Some(theirs)) if ours != theirs && purpose != Purpose::Join => {
+                Err(HandshakeError::Shard { ours, theirs })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn encode(self, out: &mut BytesMut) {
+        let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
+        out.put_u8(
+            flag(self.cluster_id.is_some(), HAS_CLUSTER_ID)
+                | flag(self.shard.is_some(), HAS_SHARD)
+                | flag(self.for_split, FOR_SPLIT),
+        );
+        if let Some(id) = self.cluster_id {
+            out.put_u64_le(id.0);
+        }
+        if let Some(shard) = self.shard {
+            out.put_u16_le(shard.0.number());
+        }
+    }
+
+    pub(super) fn decode(from: &mut Bytes) -> Option<Place> {
+        let flags =
+            from.try_get_u8().ok().filter(|flags| *flags <= HAS_CLUSTER_ID | HAS_SHARD | FOR_SPLIT)?;
+        let mut place = Place { for_split: flags & FOR_SPLIT != 0, ..Place::default() };
+        if flags & HAS_CLUSTER_ID != 0 {
+            place.cluster_id = Some(ClusterId(from.try_get_u64_le().ok()?));
+        }
+        if flags & HAS_SHARD != 0 {
+            place.shard = Some(ShardId(Slot::new(from.try_get_u16_le().ok()?)?));
+        }
+        Some(place)
+    }
+}
