@@ -5,6 +5,7 @@ import os
 import pathlib
 import random
 import re
+import shutil
 import signal
 import statistics
 import subprocess
@@ -131,7 +132,7 @@ def archive(options):
     sets = Workload("SET", f"SET key:# {VALUE}").scaled(options.scale)
     requests, turns = int(2 * MILLION * options.scale), 1 if options.short else 5
     with Cluster(options.pontoon, options.port) as cluster:
-        S3(cluster, "minio", options.port + PORTS_PER_SYSTEM)
+        s3 = S3(cluster, "minio", options.port + PORTS_PER_SYSTEM)
         cluster.found()
         leader = Target(options.port + cluster.leader())
         leader.run(sets, requests)  # Creates the keys.
@@ -154,6 +155,7 @@ def archive(options):
             with tempfile.TemporaryDirectory() as folder:
                 replays.append(archived / timed(options.pontoon, "restore", url, "--data", folder)[0])
             shares.append(alone / archived)
+            shutil.rmtree(s3.folder / "data" / BUCKET / str(turn))
     share, replay = statistics.median(shares), statistics.median(replays)
     row = {
         "throughput that clients keep": f"{share:.0%}",
