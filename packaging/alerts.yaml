@@ -1,41 +1,54 @@
 # Alerts for Prometheus. docs/operations/monitor.md says what to do for each.
-# Each job of the scrape configuration must be one cluster.
+# Each job of the scrape configuration must be one cluster. The label `shard` exists only if it has several.
 groups:
   - name: pontoon
     rules:
       - alert: PontoonNoLeader
-        expr: (max by (job) (pontoon_has_leader) or 0 * max by (job) (up{job=~".*pontoon.*"})) == 0
+        expr: (max by (job, shard) (pontoon_has_leader) or on (job) 0 * max by (job) (up{job=~".*pontoon.*"})) == 0
         for: 10s
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.job }} has no leader: requests fail"
+          summary: "{{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} has no leader: requests fail"
+      - alert: PontoonShardDown
+        # A shard whose servers are all down has no figures, so its slots are missing from the sum.
+        expr: 16384 - sum by (job) (max by (job, shard) (pontoon_shard_slots)) > 0
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "no server of {{ $labels.job }} answers for {{ $value }} slots: their requests fail"
+      - alert: PontoonSplitHangs
+        expr: max by (job, shard) (pontoon_split{phase="cut"}) > 0
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "a split holds the writes of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }}"
       - alert: PontoonNoFailureSurvived
-        expr: max by (job) (pontoon_failures_survived) < 1 and max by (job) (pontoon_members{role="voter"}) > 2
+        expr: max by (job, shard) (pontoon_failures_survived) < 1 and max by (job, shard) (pontoon_members{role="voter"}) > 2
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.job }} stops if one more server fails"
+          summary: "{{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} stops if one more server fails"
       - alert: PontoonMemberSilent
-        expr: max by (job, member) (pontoon_member_up) == 0
+        expr: max by (job, shard, member) (pontoon_member_up) == 0
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "server {{ $labels.member }} of {{ $labels.job }} doesn't answer"
+          summary: "server {{ $labels.member }} of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} doesn't answer"
       - alert: PontoonWritesSlow
         expr: >-
-          histogram_quantile(0.99, sum by (job, le) (rate(pontoon_request_seconds_bucket{kind="write"}[5m]))) > 0.25
+          histogram_quantile(0.99, sum by (job, shard, le) (rate(pontoon_request_seconds_bucket{kind="write"}[5m]))) > 0.25
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "1% of the writes of {{ $labels.job }} take over {{ $value | humanizeDuration }}"
+          summary: "1% of the writes of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} take over {{ $value | humanizeDuration }}"
       - alert: PontoonErrors
         expr: >-
-          sum by (job) (rate(pontoon_errors_total{kind=~"UNKNOWN|NOREPLICAS|TRYAGAIN|READONLY|DISKFULL|DISKFULLSCRIPT"}[5m]))
-          / sum by (job) (rate(pontoon_requests_total[5m])) > 0.01
+          sum by (job, shard) (rate(pontoon_errors_total{kind=~"UNKNOWN|NOREPLICAS|TRYAGAIN|READONLY|DISKFULL|DISKFULLSCRIPT"}[5m]))
+          / sum by (job, shard) (rate(pontoon_requests_total[5m])) > 0.01
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.job }} fail because of the servers"
+          summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} fail because of the servers"
       - alert: PontoonDiskFilling
         # A prediction needs an hour of samples: a new server fills its disk quickly at first.
         expr: >-
@@ -46,29 +59,29 @@ groups:
         annotations:
           summary: "the disk of {{ $labels.instance }} is 80% full, or will be full within 3 days"
       - alert: PontoonKeyDamaged
-        expr: max by (job) (pontoon_damaged_keys) > 0
+        expr: max by (job, shard) (pontoon_damaged_keys) > 0
         labels: { severity: critical }
         annotations:
-          summary: "commands on {{ $value }} damaged keys of {{ $labels.job }} fail"
+          summary: "commands on {{ $value }} damaged keys of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} fail"
       - alert: PontoonBackupOld
         # Without any backup, the time is 0.
-        expr: time() - max by (job) (pontoon_backup_success_timestamp_seconds) > 26 * 3600
+        expr: time() - max by (job, shard) (pontoon_backup_success_timestamp_seconds) > 26 * 3600
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "the last backup of {{ $labels.job }} is older than 26 hours"
+          summary: "the last backup of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} is older than 26 hours"
       - alert: PontoonArchiveLate
         # A server that is cut off doesn't hear of the archiver's progress.
-        expr: min by (job) (pontoon_archive_lag_seconds) > 60
+        expr: min by (job, shard) (pontoon_archive_lag_seconds) > 60
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "the archive of {{ $labels.job }} lacks the writes of the last {{ $value | humanizeDuration }}"
+          summary: "the archive of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} lacks the writes of the last {{ $value | humanizeDuration }}"
       - alert: PontoonArchiveGap
-        expr: time() - max by (job) (pontoon_archive_gap_timestamp_seconds) < 24 * 3600
+        expr: time() - max by (job, shard) (pontoon_archive_gap_timestamp_seconds) < 24 * 3600
         labels: { severity: warning }
         annotations:
-          summary: "the archive of {{ $labels.job }} has a gap: some moments can't be restored"
+          summary: "the archive of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} has a gap: some moments can't be restored"
       - alert: PontoonCertificateExpires
         expr: pontoon_certificate_expiry_timestamp_seconds - time() < 14 * 24 * 3600
         labels: { severity: warning }

@@ -43,7 +43,7 @@ const TURN_TIMEOUT: Duration = Duration::from_secs(3);
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 /// Path, media type and contents of the page's files.
-const ASSETS: [(&str, &str, &str); 10] = [
+const ASSETS: [(&str, &str, &str); 11] = [
     ("/", "text/html; charset=utf-8", include_str!("console/assets/index.html")),
     ("/style.css", "text/css; charset=utf-8", include_str!("console/assets/style.css")),
     ("/icon.svg", "image/svg+xml", include_str!("console/assets/icon.svg")),
@@ -51,6 +51,7 @@ const ASSETS: [(&str, &str, &str); 10] = [
     ("/view.js", SCRIPT, include_str!("console/assets/view.js")),
     ("/chart.js", SCRIPT, include_str!("console/assets/chart.js")),
     ("/overview.js", SCRIPT, include_str!("console/assets/overview.js")),
+    ("/shards.js", SCRIPT, include_str!("console/assets/shards.js")),
     ("/slow.js", SCRIPT, include_str!("console/assets/slow.js")),
     ("/keys.js", SCRIPT, include_str!("console/assets/keys.js")),
     ("/cluster.js", SCRIPT, include_str!("console/assets/cluster.js")),

@@ -3,6 +3,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use pontoon_replica::Role;
+use pontoon_resp::cluster::SlotRange;
 
 use crate::{
     client::{Service, archive},
@@ -11,10 +12,13 @@ use crate::{
 };
 
 pub(super) fn text(service: &Service) -> String {
-    let mut exposition = Exposition::default();
+    let slots = Some(service.core.members().slots).filter(|slots| *slots != SlotRange::ALL);
+    let label = slots.map(|slots| format!("shard=\"{}\"", slots.shard()));
+    let mut exposition = Exposition::with_label(label.unwrap_or_default());
     add_requests(&mut exposition, service);
     add_clients(&mut exposition, service);
     add_cluster(&mut exposition, service);
+    add_shard(&mut exposition, service, slots);
     add_disk(&mut exposition, service);
     add_process(&mut exposition, service);
     exposition.into_text()
@@ -119,6 +123,26 @@ fn add_cluster(exposition: &mut Exposition, service: &Service) {
         "pontoon_core_late_seconds",
         "Delay of the core loop's clock ticks: high if the processors are busy.",
         [("", &metrics.core_late.get())],
+    );
+}
+
+/// `slots` is `None` if the cluster has only this shard.
+fn add_shard(exposition: &mut Exposition, service: &Service, slots: Option<SlotRange>) {
+    exposition.gauges(
+        "pontoon_shard_slots",
+        "Slots of this server's shard. Only a cluster with several shards has this figure.",
+        slots.map(|slots| (String::new(), slots.last.number() - slots.first.number() + 1)),
+    );
+    let phase = service
+        .core
+        .members()
+        .split
+        .as_ref()
+        .map(|split| if split.cut.is_some() { "cut" } else { "copying" });
+    exposition.gauges(
+        "pontoon_split",
+        "1 during a split: while its servers copy the shard, or while writes are held.",
+        phase.map(|phase| (format!("phase=\"{phase}\""), 1)),
     );
 }
 

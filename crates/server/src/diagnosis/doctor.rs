@@ -100,6 +100,14 @@ fn of_cluster(own: u64, frames: &[Arc<Frame>], latest: &Frame, backup_age_s: Opt
         );
         add("time-ahead", sentence, pontoon("reset-clock"), false);
     }
+    let cut_at = |frame: &Arc<Frame>| frame.get(own)?.cut_at;
+    let held = frames.iter().rev().map_while(cut_at).count();
+    if let Some(at) = frames.last().and_then(cut_at).filter(|_| held >= STREAK) {
+        let sentence = format!(
+            "The split at slot {at} has held writes for {held} s: its shard needs a majority to end it."
+        );
+        add("hanging-split", sentence, pontoon("status"), false);
+    }
     let uptime_s = latest.samples().map(|sample| sample.uptime_s).max().unwrap_or(0);
     if backup_age_s.unwrap_or(uptime_s) > BACKUP_AGE_S_MAX {
         let sentence = match backup_age_s {

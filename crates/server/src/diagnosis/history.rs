@@ -61,6 +61,9 @@ pub(crate) struct Sample {
     pub(crate) damaged_keys: u64,
     /// Time until the certificate for clients expires.
     pub(crate) certificate_left_s: Option<u64>,
+    /// The first slot of the new shard, if a split holds writes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) cut_at: Option<u16>,
     /// Index of the last entry of the log.
     pub(crate) last: u64,
     /// The server's Unix time when it sent the sample.

@@ -84,6 +84,12 @@ impl Sampler {
             address,
             uptime_s: port.uptime.as_secs(),
             follows_crash: self.follows_crash,
+            cut_at: core
+                .members()
+                .split
+                .as_ref()
+                .filter(|split| split.cut.is_some())
+                .map(|split| split.at.number()),
             platform: self.platform,
             clients: port.clients as u64,
             reads: per_second(new.reads.count()),

@@ -12,9 +12,16 @@ const BOUNDS: std::ops::RangeInclusive<usize> = 6..=21;
 #[derive(Debug, Default)]
 pub(crate) struct Exposition {
     text: String,
+    /// A label for all values, such as `shard="0"`, or nothing.
+    common: String,
 }
 
 impl Exposition {
+    /// Creates a text in which all values have this label.
+    pub(crate) fn with_label(common: String) -> Exposition {
+        Exposition { text: String::new(), common }
+    }
+
     pub(crate) fn into_text(self) -> String {
         self.text
     }
@@ -84,7 +91,8 @@ impl Exposition {
     }
 
     fn sample(&mut self, name: &str, labels: &str, value: impl Display) {
-        match labels {
+        let separator = if labels.is_empty() || self.common.is_empty() { "" } else { "," };
+        match &*format!("{}{separator}{labels}", self.common) {
             "" => self.line(format_args!("{name} {value}")),
             labels => self.line(format_args!("{name}{{{labels}}} {value}")),
         }

@@ -5,7 +5,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pontoon_kv::{Limits, Setting, acl::User};
+use pontoon_kv::{Index, Limits, Setting, acl::User};
+use pontoon_resp::cluster::{ShardId, ShardMap, SlotRange};
 use serde_json::{Value as Json, json};
 use tokio::time::timeout;
 
@@ -52,11 +53,31 @@ pub(super) fn overview(service: &Service, after_ms: Option<u64>) -> Json {
         "health": frames.last().map(|latest| health(latest, Instant::now())),
         "problems": survey::problems(service, &frames),
         "members": members(service, &frames),
+        "shards": shards(service),
         "points": new.map(|frame| point(frame, ms(frame.at))).collect::<Json>(),
         "events": events.collect::<Json>(),
         "backup_age_s": survey::backup_age_s(service),
         "archive_lag_s": archive::state(service).map(|archive| archive.lag.as_secs()),
         "feature_level": service.core.limits().level.0,
+    })
+}
+
+/// The shards, this server's split, and nothing for a cluster that has never split.
+fn shards(service: &Service) -> Json {
+    let members = service.core.members();
+    if members.slots == SlotRange::ALL && members.split.is_none() {
+        return Json::Null;
+    }
+    let mut map = ShardMap::default();
+    for shard in members.shards().cloned().chain([members.own_shard(Index(0))]) {
+        map.insert(shard.id, shard.servers.into_iter().map(|server| server.addresses.client).collect());
+    }
+    let row = |id: ShardId| json!({ "id": id.0.number(), "slots": map.slots(id).to_string(), "servers": map.servers(id) });
+    json!({
+        "own": members.slots.first.number(),
+        "slots": members.slots.to_string(),
+        "split": members.split.as_ref().map(|split| json!({ "at": split.at.number(), "is_cut": split.cut.is_some() })),
+        "all": map.shards().map(row).collect::<Json>(),
     })
 }
 

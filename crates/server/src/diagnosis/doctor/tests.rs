@@ -36,6 +36,14 @@ fn each_fault_is_named_with_its_server_and_no_other() {
 }
 
 #[test]
+fn a_split_hangs_if_it_holds_writes_for_seconds() {
+    let cut_from =
+        |first| frames(10, |number, frame| sample(frame, 1).cut_at = (number >= first).then_some(8192));
+    assert_eq!(causes(&cut_from(8)), []);
+    assert_eq!(causes(&cut_from(2)), [("hanging-split", None)]);
+}
+
+#[test]
 fn a_few_bad_seconds_are_no_problem() {
     let frames = frames(900, |number, frame| {
         let sample = sample(frame, 2);

@@ -1,18 +1,21 @@
 // The fourth page: members, backups, settings and users.
 
 import { role, serverName, snapshots } from "./overview.js";
+import { shardTable, splitNotice } from "./shards.js";
 import { bytes, command, empty, h, importNotice, notice, ownAddress, section, span, table } from "./view.js";
 
 /** The step of a change of the members, by the member's role. */
 const STEPS = {
   joining: "is joining: it receives a copy of the data.",
   learner: "is a learner: it keeps a copy, and gets a vote when the cluster needs one.",
+  "for-split": "waits for a split: it keeps a copy, and will serve the new shard.",
   leaving: "is leaving: it hands its vote over, and is then removed.",
 };
 
 export function clusterPage({ session, overview, cluster, errors }) {
   return [
-    h("div", h("h1", `Cluster ${session.cluster}`), importNotice(cluster)),
+    h("div", h("h1", `Cluster ${session.cluster}`), importNotice(cluster), splitNotice({ overview })),
+    h("div", shardTable({ session, overview })),
     h("div", overview ? [members(overview, session), backup(overview, ownAddress({ session, overview }))]
       : errors.overview && section("Members", null, empty(errors.overview.message))),
     cluster && [settings(cluster.settings), users(cluster.users)],

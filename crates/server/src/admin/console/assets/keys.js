@@ -1,5 +1,6 @@
 // The third page: keys and their values. The server has escaped all bytes that aren't text.
 
+import { shardNotice } from "./shards.js";
 import { api, bytes, count, empty, h, notice, plural, redraw, span, table } from "./view.js";
 
 const DATABASES = 16;
@@ -25,10 +26,10 @@ export function forgetKeys() {
   search = shown = undefined;
 }
 
-export function keysPage() {
+export function keysPage(state) {
   if (!search) find(0, "");
   return [
-    h("h1", "Keys"),
+    h("div", h("h1", "Keys"), shardNotice(state, "keys")),
     h("form.search", { role: "search", onsubmit, onchange: ({ target }) => target.name === "database" && target.form.requestSubmit() },
       h("label.grows", "Prefix", h("input", { name: "prefix", value: search.key, placeholder: "user:", autocomplete: "off", autocapitalize: "off", spellcheck: "false" })),
       h("label", "Database", h("select", { name: "database" },

@@ -1,6 +1,7 @@
 // The first page: is the cluster healthy, and how busy is it?
 
 import { charts, eventShape } from "./chart.js";
+import { shardNotice, splitNotice } from "./shards.js";
 import { bytes, clock, count, h, importNotice, micros, notice, problemList, section, sign, span, table } from "./view.js";
 
 const STATES = { healthy: "good", unhealthy: "bad" };
@@ -10,7 +11,8 @@ const LAG_DECADES = 4;
 export function overviewPage({ overview, cluster }, width) {
   const problems = overview.problems.filter(problem => !problem.is_past);
   return [
-    h("div", health(overview.health), problems.length > 0 && problemList(problems), importNotice(cluster)),
+    h("div", health(overview.health), problems.length > 0 && problemList(problems), importNotice(cluster),
+      shardNotice({ overview }, "figures"), splitNotice({ overview })),
     figures(overview),
     servers(overview.members),
     h("section", charts(overview, width), events(overview)),

@@ -1,5 +1,6 @@
 // The second page: which requests are slow, and why?
 
+import { shardNotice } from "./shards.js";
 import { bar, command, count, empty, h, legend, micros, notice, ownAddress, problemList, section, span, table } from "./view.js";
 
 /** The stages of a request in their order, with their labels. */
@@ -13,7 +14,7 @@ const SLOWEST_MAX = 5;
 
 export function slowPage({ session, overview, slow, errors }) {
   return [
-    h("h1", "Problems and slow requests"),
+    h("div", h("h1", "Problems and slow requests"), shardNotice({ overview }, "problems and requests")),
     overview && doctor(overview),
     overview && typicalWrite(overview.points),
     slow ? [slowest(slow), newest(slow, ownAddress({ session, overview })), commands(slow.commands)] : errors.slow && notice("warning", errors.slow.message),

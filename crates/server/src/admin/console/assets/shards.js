@@ -1,0 +1,32 @@
+// The shards of a cluster. All pages show only this server's shard, and lead to the others.
+
+import { h, notice, section, table } from "./view.js";
+
+const port = address => +address.slice(address.lastIndexOf(":") + 1);
+
+/** Shards don't know each other's admin ports. So the link assumes the same distance from the client port as here. */
+function link(address, { overview, session }) {
+  const own = overview.members.find(({ id }) => id === session.server)?.sample;
+  if (!own?.admin_address) return address;
+  const host = address.slice(0, address.lastIndexOf(":"));
+  return h("a", { href: `${location.protocol}//${host}:${port(address) + port(own.admin_address) - port(own.address)}/${location.hash}` }, address);
+}
+
+export function shardTable(state) {
+  const { own, all } = state.overview?.shards ?? { all: [] };
+  const consoles = ({ id, servers }) => id === own ? "this page"
+    : servers.length ? servers.map(address => [link(address, state), " "]) : ["unknown: run ", h("code", "pontoon meet")];
+  return all.length > 1 && section("Shards", [h("code", "pontoon status"), " shows the health of all"],
+    table([["Shard", "number.first"], ["Slots", "id"], ["Consoles", "rest"]], all.map(shard => [`${shard.id}`, shard.slots, consoles(shard)])));
+}
+
+/** Says that a page has only the `subject` of one shard. */
+export function shardNotice({ overview }, subject) {
+  const { own, slots, all } = overview?.shards ?? { all: [] };
+  return all.length > 1 && notice("past", `These are the ${subject} of shard ${own}, which has the slots ${slots}. `, h("a", { href: "#cluster" }, `All ${all.length} shards`));
+}
+
+export function splitNotice({ overview }) {
+  const split = overview?.shards?.split;
+  return split && notice("past", `This shard is being split at slot ${split.at}: ${split.is_cut ? "writes are held for a moment" : "the new servers copy its data"}.`);
+}
