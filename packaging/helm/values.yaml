@@ -84,6 +84,7 @@ archive:
   # Either a Secret with the keys AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or a service account with a role.
   existingSecret: ""
   serviceAccountName: ""
+  # It needs this much for each shard.
   resources:
     requests: { cpu: 100m, memory: 128Mi }
 

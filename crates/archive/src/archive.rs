@@ -1,6 +1,7 @@
 //! Lists, reads and checks the objects of one shard.
 
 use std::{
+    collections::BTreeSet,
     fmt::Display,
     io::{self, BufReader, Read, Write},
     sync::Arc,
@@ -51,14 +52,16 @@ struct Checked<'a> {
 
 /// The clusters that have an archive at a location.
 pub fn clusters(store: &dyn Store) -> io::Result<Vec<ClusterId>> {
-    let mut clusters: Vec<ClusterId> = store.folders()?.iter().filter_map(|name| name.parse().ok()).collect();
+    let mut clusters: Vec<ClusterId> =
+        store.folders("")?.iter().filter_map(|name| name.parse().ok()).collect();
     clusters.sort();
     Ok(clusters)
 }
 
 impl Archive {
-    /// Opens the archive of the only cluster at a location, or of the one that `args` name.
-    pub fn open(location: &Location, args: &ReadArgs, group: GroupId) -> Result<Archive, Failure> {
+    /// Opens the archives of all shards of the only cluster at a location, or of the one that `args`
+    /// name. Shard 0 comes first.
+    pub fn open(location: &Location, args: &ReadArgs, group: GroupId) -> Result<Vec<Archive>, Failure> {
         let store = location.open()?;
         let clusters = clusters(&*store).map_err(|error| location.unusable(error))?;
         let of = |cluster| Archive {
@@ -82,8 +85,14 @@ impl Archive {
                 return Err(location.unusable(text));
             }
         };
-        let keys = args.identity_file.as_deref().map(PrivateKeys::read).transpose()?.unwrap_or_default();
-        Ok(Archive { keys, ..of(cluster) })
+        let folders = store.folders(&cluster.to_string()).map_err(|error| location.unusable(error))?;
+        let shards: BTreeSet<ShardId> =
+            folders.iter().filter_map(|name| name.parse().ok()).chain([ShardId::default()]).collect();
+        let open = |id| {
+            let keys = args.identity_file.as_deref().map(PrivateKeys::read).transpose()?.unwrap_or_default();
+            Ok(Archive { keys, shard: Shard { cluster, id }, ..of(cluster) })
+        };
+        shards.into_iter().map(open).collect()
     }
 
     fn summary(&self) -> Result<String, Failure> {
@@ -250,6 +259,14 @@ pub(crate) fn identify(
     let (records, applied) = (MemStore::from_pairs(records)?, base.applied());
     let moment = Moment::new(applied.index, applied.clock, ClockState::load(&records)?.offset_ms);
     Ok((ClusterRecord::load(&records)?.id, moment))
+}
+
+/// Says which shard a message and its log entries belong to. `None`: the cluster has only one.
+pub(crate) fn about(shard: Option<ShardId>, message: impl Display) -> String {
+    match shard {
+        Some(shard) => format!("shard {shard}, whose entries you name as {shard}:N: {message}"),
+        None => message.to_string(),
+    }
 }
 
 /// Prints a line on stderr.

@@ -1,4 +1,4 @@
-//! `pontoon archive`: copies the bases and the log of one shard to an archive.
+//! `pontoon archive`: copies the bases and the log of each shard to an archive.
 //!
 //! The archiver is a client, so no write waits for it. It has no state of its own: after a start,
 //! it continues where the archive ends. Each job has a thread, because each may wait for long:
@@ -12,6 +12,7 @@
 mod bases;
 mod progress;
 mod reader;
+mod shards;
 mod spool;
 mod stream;
 
@@ -30,21 +31,21 @@ use pontoon_cli_support::{
     remote::{
         access::Access,
         connection::{Connection, ConnectionError, Identity},
-        pin::Pin,
         servers::{Patience, Servers},
     },
     terminal::failure::{Failure, TEMPORARY},
 };
-use pontoon_kv::{ArchiveRecord, GroupId};
+use pontoon_kv::{ArchiveRecord, ClusterId};
 use pontoon_resp::cluster::ShardId;
-use tracing::{info, warn};
+use tracing::{Span, error_span, info, warn};
 
+pub use self::shards::Archivers;
 use self::{progress::Progress, reader::Reader};
 use crate::{
     archive::{Archive, Hashing},
     args::ArchiverArgs,
-    encryption::{PrivateKeys, PublicKey, encrypt},
-    rules::{Catalog, Kind, Object, Shard},
+    encryption::{PublicKey, encrypt},
+    rules::{Catalog, Kind, Object},
     store::{Location, Scratch, Store},
 };
 
@@ -60,18 +61,18 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The running archiver of one shard.
-pub struct Archiver {
+struct Archiver {
     shared: Arc<Shared>,
     /// Dropping this asks the threads to end.
     running: Sender<()>,
     uploader_ended: Receiver<()>,
-    failed: Receiver<Failure>,
 }
 
 /// The settings and the state that all threads share.
 struct Shared {
     archive: Archive,
-    servers: Vec<String>,
+    /// The addresses follow the map of the shards.
+    servers: Mutex<Vec<String>>,
     access: Access,
     keep: Option<Duration>,
     base_interval: Duration,
@@ -88,28 +89,15 @@ struct Warnings {
 }
 
 impl Archiver {
-    /// Begins to archive the shard of the servers in `args`.
-    ///
-    /// # Errors
-    ///
-    /// The spool or the archive can't be written, or no server accepts the login.
-    pub fn start(args: &ArchiverArgs, group: GroupId) -> Result<Archiver, Failure> {
-        encrypt(&args.encrypt_to, io::empty(), io::sink()).map_err(|error| {
-            Failure::new(format_args!("give --encrypt-to only classic or only post-quantum keys: {error}"))
-        })?;
-        let store = args.location.open_for_writing()?;
-        let empty = Scratch::new(&args.spool).map_err(|error| {
-            Failure::new(format_args!(
-                "cannot write to {}: {error}; choose another --spool",
-                args.spool.display()
-            ))
-        })?;
-        probe(&*store, &args.location, &empty)?;
-        let mut access = args.client.pinned_access()?;
-        let shard = find_shard(&args.client.servers, &access)?;
-        access.pin = Some(Arc::new(Pin::new(Some(shard.cluster))));
-        let archive =
-            Archive { location: args.location.clone(), store, shard, group, keys: PrivateKeys::default() };
+    /// Begins to archive a shard. Sends the reason to `fail` if waiting won't help.
+    fn start(
+        args: &ArchiverArgs,
+        archive: Archive,
+        servers: Vec<String>,
+        access: Access,
+        fail: Sender<(ShardId, Failure)>,
+    ) -> Result<Archiver, Failure> {
+        let shard = archive.shard;
         let ends = archive.objects(Kind::End, None, |_| true)?;
         let progress = resume(&archive)?;
         info!(archive = %args.location, %shard, entry = progress.stored().map(|last| last.index.0), "archiving");
@@ -117,7 +105,7 @@ impl Archiver {
         let (running, stopped) = bounded(0);
         let shared = Arc::new(Shared {
             archive,
-            servers: args.client.servers.clone(),
+            servers: Mutex::new(servers),
             access,
             keep: args.keep.map(|keep| keep.0),
             base_interval: args.base_interval.0,
@@ -127,11 +115,10 @@ impl Archiver {
             running: stopped,
         });
         let (jobs, spooled) = spool::new();
-        let (fail, failed) = bounded(1);
         let (uploads, uploader_ended) = bounded(0);
         shared.spawn("pontoon-reader", move |shared| {
             if let Err(failure) = Reader::new(shared, jobs).run() {
-                let _ = fail.send(failure);
+                let _ = fail.send((shard.id, failure));
             }
         })?;
         shared.spawn("pontoon-upload", move |shared| {
@@ -140,16 +127,11 @@ impl Archiver {
         })?;
         shared.spawn("pontoon-bases", bases::run)?;
         shared.spawn("pontoon-report", report)?;
-        Ok(Archiver { shared, running, uploader_ended, failed })
-    }
-
-    /// A channel that gets the reason if waiting won't help, such as a missing right.
-    pub fn failed(&self) -> &Receiver<Failure> {
-        &self.failed
+        Ok(Archiver { shared, running, uploader_ended })
     }
 
     /// Stores the entries that have arrived, if that's possible within a few seconds.
-    pub fn stop(self) {
+    fn stop(self) {
         drop(self.running);
         let _ = self.uploader_ended.recv_timeout(STOP_TIMEOUT);
         info!(entry = self.shared.progress.lock().stored().map(|last| last.index.0), "stopped");
@@ -163,8 +145,15 @@ impl Shared {
         run: impl FnOnce(&Shared) + Send + 'static,
     ) -> Result<(), Failure> {
         let shared = self.clone();
-        let spawned = thread::Builder::new().name(name.into()).spawn(move || run(&shared));
+        // The first shard's lines look like those of a cluster that has never split.
+        let shard = self.archive.shard.id;
+        let span = if shard == ShardId::default() { Span::none() } else { error_span!("shard", id = %shard) };
+        let spawned = thread::Builder::new().name(name.into()).spawn(move || span.in_scope(|| run(&shared)));
         spawned.map(drop).map_err(|error| Failure::new(format_args!("cannot start a thread: {error}")))
+    }
+
+    fn servers(&self) -> Vec<String> {
+        self.servers.lock().clone()
     }
 
     /// Waits for some time. Returns false at once if the archiver is stopping.
@@ -235,17 +224,15 @@ fn probe(store: &dyn Store, location: &Location, empty: &Scratch) -> Result<(), 
     Ok(())
 }
 
-/// Asks for the servers' cluster and shard. The servers may be starting, too.
-fn find_shard(servers: &[String], access: &Access) -> Result<Shard, Failure> {
+/// Asks for the servers' cluster. The servers may be starting, too.
+fn find_cluster(servers: &[String], access: &Access) -> Result<ClusterId, Failure> {
     let end = Instant::now() + CLUSTER_TIMEOUT;
     loop {
         let mut reasons = Vec::new();
         for server in servers {
             let deadline = Instant::now() + RETRY_PAUSE;
             match Connection::open(server, access, deadline).and_then(|mut open| open.identity(deadline)) {
-                Ok(Identity { cluster: Some(cluster), slots }) => {
-                    return Ok(Shard { cluster, id: ShardId(slots.first) });
-                }
+                Ok(Identity { cluster: Some(cluster), .. }) => return Ok(cluster),
                 Ok(_) => reasons.push(format!("{server}: {}", ConnectionError::NoClusterId)),
                 Err(error) if stream::is_lasting(&error) => {
                     return Err(Failure::new(format_args!("{server}: {error}")));
@@ -273,7 +260,7 @@ fn resume(archive: &Archive) -> Result<Progress, Failure> {
 
 /// Tells the cluster of each change of the progress.
 fn report(shared: &Shared) {
-    let mut servers = Servers::new(shared.servers.clone(), shared.access.clone());
+    let mut servers = Servers::new(shared.servers(), shared.access.clone());
     let (mut reported, mut warnings) = (None, Warnings::new("reporting to the cluster"));
     while shared.pause(POLL_INTERVAL) {
         let Some(record) = shared.progress.lock().record().filter(|record| Some(*record) != reported) else {
@@ -291,6 +278,7 @@ fn report(shared: &Shared) {
             }
             Err(failure) => {
                 warnings.on_failure(failure);
+                servers = Servers::new(shared.servers(), shared.access.clone());
                 shared.pause(RETRY_PAUSE);
             }
         }

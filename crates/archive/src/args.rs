@@ -2,6 +2,7 @@
 
 use std::{
     path::PathBuf,
+    str::FromStr,
     time::{SystemTime, UNIX_EPOCH},
 };
 
@@ -11,8 +12,9 @@ use clap::{
 };
 use pontoon_cli_support::{args::ClientArgs, terminal::units::HumanDuration};
 use pontoon_kv::{ClusterId, Index};
+use pontoon_resp::cluster::ShardId;
 
-use crate::{encryption::PublicKey, rules::Target, store::Location};
+use crate::{encryption::PublicKey, store::Location};
 
 /// Options of the archiver.
 #[derive(Debug, Args)]
@@ -55,9 +57,10 @@ pub struct TargetArgs {
     /// Restore the writes up to this time: 2026-12-24T03:06:09Z, or 10m for ten minutes ago
     #[arg(long, value_name = "TIME", value_parser = unix_ms, conflicts_with = "before_entry")]
     pub until: Option<u64>,
-    /// Restore the writes before this log entry, which `pontoon history` finds
+    /// Restore the writes before this log entry, which `pontoon history` finds. Other shards are
+    /// restored up to its time
     #[arg(long, value_name = "N")]
-    pub before_entry: Option<u64>,
+    pub before_entry: Option<EntryName>,
 }
 
 #[derive(Debug, Args)]
@@ -93,18 +96,25 @@ pub struct HistoryArgs {
     pub until: Option<u64>,
     /// Only the requests of this log entry
     #[arg(long, value_name = "N")]
-    pub entry: Option<u64>,
+    pub entry: Option<EntryName>,
     #[command(flatten)]
     pub read: ReadArgs,
 }
 
-impl TargetArgs {
-    pub fn target(&self) -> Target {
-        match (self.until, self.before_entry) {
-            (Some(unix_ms), _) => Target::Until(unix_ms),
-            (None, Some(index)) => Target::Before(Index(index)),
-            (None, None) => Target::Newest,
-        }
+/// A log entry: `5678`, or `8192:5678` in a cluster with several shards.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct EntryName {
+    pub shard: Option<ShardId>,
+    pub index: Index,
+}
+
+impl FromStr for EntryName {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<EntryName, &'static str> {
+        let (shard, index) = text.split_once(':').map_or((None, text), |(shard, index)| (Some(shard), index));
+        let index = index.parse().map_err(|_| "name a log entry as `pontoon history` does")?;
+        Ok(EntryName { shard: shard.map(str::parse).transpose()?, index: Index(index) })
     }
 }
 

@@ -17,7 +17,8 @@
 //! - [`store`] is a bucket or a folder, and [`encryption`] is optional.
 //! - [`archive`] reads and checks the objects of one shard.
 //! - [`archiver`] is a client of the cluster that writes them.
-//! - [`restore`], [`history`] and [`verify`] are the commands that read them.
+//! - `restore`, [`history`] and [`verify`] are the commands that read them. A [`selection`] is the
+//!   shards that a restore needs.
 
 // Each module uses only those above it. `tidy` checks that.
 pub mod rules;
@@ -32,7 +33,9 @@ pub mod archive;
 
 pub mod archiver;
 
-pub mod restore;
+mod restore;
+
+pub mod selection;
 
 pub mod history;
 

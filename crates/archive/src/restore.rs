@@ -17,7 +17,7 @@ use crate::{
 /// names the moment.
 ///
 /// Reads each object twice, so that a bad one is refused before the folder changes.
-pub fn load(archive: &Archive, target: Target, data: &Path) -> Result<(Restoring, String), Failure> {
+pub(crate) fn load(archive: &Archive, target: Target, data: &Path) -> Result<(Restoring, String), Failure> {
     let (catalog, strangers) = {
         let _progress = Progress::new("listing", None, Unit::Share);
         archive.catalog()?

@@ -41,8 +41,8 @@ pub trait Store: fmt::Debug + Send + Sync {
     /// names up to `after`.
     fn list(&self, folder: &str, after: Option<&str>, visit: &mut dyn FnMut(&str, u64)) -> io::Result<()>;
 
-    /// The names of the folders at the top.
-    fn folders(&self) -> io::Result<Vec<String>>;
+    /// The names of the folders in a folder.
+    fn folders(&self, folder: &str) -> io::Result<Vec<String>>;
 
     /// Deletes objects. A missing one is no error.
     fn delete(&self, names: Vec<String>) -> io::Result<()>;

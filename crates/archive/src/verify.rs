@@ -5,17 +5,42 @@ use std::env;
 
 use pontoon_cli_support::terminal::{failure::Failure, output::print_line};
 use pontoon_kv::{Findings, Index, state_hash};
+use pontoon_resp::cluster::{SlotRange, check_coverage};
 use pontoon_storage::new_cluster::Restoring;
 
 use crate::{
-    archive::Archive,
+    archive::{Archive, about},
     restore::{check_segments, load_base, replay},
     rules::{Catalog, Kind, Object, Plan, Refusal, Window, time},
 };
 
-/// Checks all objects and replays the whole log, in TMPDIR. Returns the damage in the newest state,
-/// and a sentence that describes the archive.
-pub fn run(archive: &Archive) -> Result<(Findings, String), Failure> {
+/// The last state of a window.
+struct State {
+    findings: Findings,
+    hash: u128,
+    slots: SlotRange,
+}
+
+/// Checks all objects and replays the whole log of each shard, in TMPDIR. For each, returns the
+/// damage in its newest state, and a sentence that describes its archive.
+pub fn run(archives: &[Archive]) -> Result<Vec<(Findings, String)>, Failure> {
+    let (mut ranges, mut reports) = (Vec::new(), Vec::new());
+    for archive in archives {
+        let shard = (archives.len() > 1).then_some(archive.shard.id);
+        let (State { findings, slots, .. }, text) =
+            check_shard(archive).map_err(|failure| Failure::new(about(shard, failure)))?;
+        ranges.push(slots);
+        reports.push((findings, if shard.is_some() { format!("slots {slots}, {text}") } else { text }));
+    }
+    check_coverage(ranges).map_err(|coverage| {
+        Failure::new(format_args!(
+            "at the end of the archive, {coverage}: after a split, let the archiver catch up"
+        ))
+    })?;
+    Ok(reports)
+}
+
+fn check_shard(archive: &Archive) -> Result<(State, String), Failure> {
     let (catalog, strangers) = archive.catalog()?;
     if let Some(name) = strangers.first() {
         return Err(Failure::new(format_args!("no archiver writes an object such as {name}: move it away")));
@@ -27,7 +52,8 @@ pub fn run(archive: &Archive) -> Result<(Findings, String), Failure> {
     for window in &windows {
         newest = Some(replay_window(archive, &catalog, window)?);
     }
-    let (findings, hash) = newest.ok_or_else(|| archive.location.unusable(Refusal::NoBase))?;
+    let state = newest.ok_or_else(|| archive.location.unusable(Refusal::NoBase))?;
+    let hash = state.hash;
     let gaps: Vec<String> = catalog.gaps().iter().map(ToString::to_string).collect();
     if !gaps.is_empty() {
         return Err(Failure::new(gaps.join("\n")));
@@ -35,13 +61,12 @@ pub fn run(archive: &Archive) -> Result<(Findings, String), Failure> {
     let Window { first, last } = windows[0];
     let (cluster, end) = (archive.shard.cluster, time(catalog.end_ms().unwrap_or(last.unix_ms)));
     Ok((
-        findings,
+        state,
         format!("archive of the cluster {cluster} from {first} to {end}, state {}:{hash:032x}", last.index),
     ))
 }
 
-/// Returns the damage in the window's last state, and the hash of that state.
-fn replay_window(archive: &Archive, catalog: &Catalog, window: &Window) -> Result<(Findings, u128), Failure> {
+fn replay_window(archive: &Archive, catalog: &Catalog, window: &Window) -> Result<State, Failure> {
     let folder = tempfile::Builder::new().prefix("pontoon-verify").tempdir().map_err(|error| {
         Failure::new(format_args!("cannot write to {}: {error}; set TMPDIR", env::temp_dir().display()))
     })?;
@@ -72,7 +97,11 @@ fn replay_window(archive: &Archive, catalog: &Catalog, window: &Window) -> Resul
     let (restoring, base) = state.expect("a window begins with a base");
     let end = advance(archive, catalog, restoring, base, window.last.index)?;
     let (restoring, hash) = end.expect("the log reaches the end of a window");
-    Ok((restoring.find_damage().map_err(Failure::new)?, hash))
+    Ok(State {
+        findings: restoring.find_damage().map_err(Failure::new)?,
+        hash,
+        slots: restoring.machine.members().slots,
+    })
 }
 
 /// Replays the log from a base up to an entry, and hashes the state. `None`: an entry is missing.

@@ -13,5 +13,6 @@ pub mod proxy;
 pub mod reference;
 pub mod serve;
 pub mod settings;
+pub mod shard_backups;
 pub mod split;
 pub mod status;

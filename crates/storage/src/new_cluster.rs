@@ -21,6 +21,7 @@ use pontoon_kv::{
     Levels, Machine, NodeId, Proposal, Proposals, StoreError,
 };
 use pontoon_replica::{HardState, Persist};
+use pontoon_resp::cluster::SlotRange;
 
 use crate::{
     FolderError, Log, LogOptions, Owner, StateOptions, StateStore, WriteError,
@@ -67,6 +68,9 @@ pub struct Founder {
     pub owner: Owner,
     /// `None`: the cluster has no data, and gets its id from its first leader.
     pub cluster_id: Option<ClusterId>,
+    /// Whether the server is one of several shards, and has the id of its old cluster.
+    pub keeps_id: bool,
+    pub slots: SlotRange,
     /// Position at which the server's log begins.
     pub applied: Applied,
 }
@@ -80,7 +84,7 @@ pub fn create(cluster: String, data: &Path, group: GroupId) -> Result<Founder, E
     let new = NewCluster::create(data, group)?;
     let initial = Applied { level: Levels::KNOWN.highest, ..Applied::default() };
     let machine = Machine::open(new.open_state()?, initial)?;
-    new.begin(machine, cluster)
+    new.begin(machine, cluster, None)
 }
 
 /// The state of a backup in an unfinished data folder. Dropping it removes the files.
@@ -88,6 +92,8 @@ pub struct Restoring {
     /// Apply later log entries to this machine before the new cluster begins. Afterward, their
     /// sessions would have ended.
     pub machine: Machine<StateStore>,
+    /// The id of the new cluster, which all its shards need. `None`: a random one.
+    pub id: Option<ClusterId>,
     new: NewCluster,
     cluster: String,
 }
@@ -112,7 +118,7 @@ impl Restoring {
             Ok(())
         })?;
         let machine = Machine::open(store, Applied::default()).map_err(blame_backup)?;
-        Ok(Restoring { machine, new, cluster: backup.header().cluster.clone() })
+        Ok(Restoring { machine, id: None, new, cluster: backup.header().cluster.clone() })
     }
 
     /// Makes the time of the last entry equal to `unix_ms`, so that each key has as long to live
@@ -149,7 +155,7 @@ impl Restoring {
         if !accepts(&self.find_damage()?) {
             return Err(Error::DamagedKeys);
         }
-        self.new.begin(self.machine, self.cluster)
+        self.new.begin(self.machine, self.cluster, self.id)
     }
 }
 
@@ -163,7 +169,8 @@ fn blame_backup(error: StoreError) -> Error {
 /// Begins a cluster with the data of a server of an old cluster.
 ///
 /// Applies all entries of the log, even those after the server's commit index, because they may
-/// contain acknowledged writes. Skips membership changes.
+/// contain acknowledged writes. Skips membership changes. One of several shards keeps its
+/// cluster's id, because the other shards go on.
 ///
 /// # Errors
 ///
@@ -190,7 +197,8 @@ pub fn recover(survivor: &StoppedServer, data: &Path, group: GroupId) -> Result<
         let next = entries.partition_point(|entry| entry.index <= machine.applied().index);
         entries = &entries[next..];
     }
-    new.begin(machine, survivor.owner.cluster.clone())
+    let kept = machine.members().cluster.id.filter(|_| machine.members().slots != SlotRange::ALL);
+    new.begin(machine, survivor.owner.cluster.clone(), kept)
 }
 
 fn copy_pairs(survivor: &StoppedServer, write: &mut WritePairs<'_>) -> Result<(), Error> {
@@ -254,9 +262,15 @@ impl NewCluster {
     }
 
     /// Turns the machine's state into that of a new cluster, and completes the folder.
-    fn begin(self, mut machine: Machine<StateStore>, cluster: String) -> Result<Founder, Error> {
-        let node = machine.begin_cluster(ClusterId(u64::from_le_bytes(random()?)))?;
-        let cluster_id = machine.members().cluster.id;
+    fn begin(
+        self,
+        mut machine: Machine<StateStore>,
+        cluster: String,
+        id: Option<ClusterId>,
+    ) -> Result<Founder, Error> {
+        let keeps_id = id.is_some() && id == machine.members().cluster.id;
+        let node = machine.begin_cluster(id.unwrap_or(ClusterId(u64::from_le_bytes(random()?))))?;
+        let (cluster_id, slots) = (machine.members().cluster.id, machine.members().slots);
         let applied = machine.applied().clone();
         machine.store().handle().request_flush();
         loop {
@@ -273,6 +287,6 @@ impl NewCluster {
         log.write(&[(self.group, Persist::continue_state(&applied, HardState::default()))])?;
         drop(log);
         self.folder.finish()?;
-        Ok(Founder { owner, cluster_id, applied })
+        Ok(Founder { owner, cluster_id, keeps_id, slots, applied })
     }
 }

@@ -65,7 +65,7 @@ fn make_base(shared: &Shared) -> Result<(), Failure> {
     let plain =
         Scratch::new(&shared.spool).map_err(|error| Failure::new(format_args!("{spool}: {error}")))?;
     let mut incoming =
-        Incoming::begin(ask_all(shared.servers.clone(), &shared.access), &shared.access, Freshness::Current)?;
+        Incoming::begin(ask_all(shared.servers(), &shared.access), &shared.access, Freshness::Current)?;
     incoming.copy_to(&mut BufWriter::new(&plain.0), &spool)?;
     let (base, file) = verify_and_prepare(shared, plain).map_err(|error| {
         Failure::new(format_args!("cannot use the backup from {}: {error}", incoming.server))

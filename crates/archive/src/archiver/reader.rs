@@ -107,7 +107,7 @@ impl Reader<'_> {
 
     /// The servers to ask: first those that answer, and among them the followers.
     fn servers(&self) -> Vec<String> {
-        let mut rows = ask_all(self.shared.servers.clone(), &self.shared.access);
+        let mut rows = ask_all(self.shared.servers(), &self.shared.access);
         rows.sort_by_key(|(_, info)| match info {
             Ok(info) if info.leader.is_some() => u8::from(info.role == "leader"),
             Ok(_) => 2,

@@ -54,8 +54,8 @@ impl Store for Folder {
         Ok(())
     }
 
-    fn folders(&self) -> io::Result<Vec<String>> {
-        fs::read_dir(&self.0)?.map(|entry| Ok(entry?.file_name().display().to_string())).collect()
+    fn folders(&self, folder: &str) -> io::Result<Vec<String>> {
+        fs::read_dir(self.path(folder))?.map(|entry| Ok(entry?.file_name().display().to_string())).collect()
     }
 
     /// Also deletes the abandoned files next to the first object, unless that's the only one.

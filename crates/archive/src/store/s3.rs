@@ -148,9 +148,9 @@ impl Store for Bucket {
         })
     }
 
-    fn folders(&self) -> io::Result<Vec<String>> {
-        let listed = self.wait(self.client.list_with_delimiter(Some(&self.prefix)))?;
-        Ok(listed.common_prefixes.iter().map(|path| self.name(path).to_owned()).collect())
+    fn folders(&self, folder: &str) -> io::Result<Vec<String>> {
+        let listed = self.wait(self.client.list_with_delimiter(Some(&self.path(folder))))?;
+        Ok(listed.common_prefixes.iter().filter_map(|path| Some(path.filename()?.to_owned())).collect())
     }
 
     fn delete(&self, names: Vec<String>) -> io::Result<()> {

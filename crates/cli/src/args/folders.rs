@@ -8,7 +8,8 @@ use pontoon_archive::{
     store::Location,
 };
 use pontoon_cli_support::args::{ClientArgs, ShardArg};
-use pontoon_kv::ProposalId;
+use pontoon_kv::{ClusterId, ProposalId};
+use pontoon_resp::cluster::ShardId;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -97,6 +98,12 @@ pub struct RestoreArgs {
     /// Data folder of the new server: a new or empty one
     #[arg(long, value_name = "NEW")]
     pub data: PathBuf,
+    /// Of several shards, restore only this one. Otherwise, each gets a folder below --data
+    #[arg(long, value_name = "SLOT")]
+    pub shard: Option<ShardId>,
+    /// The id that the restore of the first shard has printed. All shards need the same one
+    #[arg(long, value_name = "ID")]
+    pub new_id: Option<ClusterId>,
     /// Restore a backup that has damaged keys. Commands on these keys fail until DEL removes them
     #[arg(long)]
     pub accept_damage: bool,

@@ -1,7 +1,7 @@
 //! `pontoon archive`, from its options to its end.
 
-use crossbeam_channel::select;
-use pontoon_archive::archiver::Archiver;
+use crossbeam_channel::RecvTimeoutError;
+use pontoon_archive::archiver::Archivers;
 use pontoon_cli_support::terminal::failure::Failure;
 use pontoon_server::GROUP;
 
@@ -17,14 +17,16 @@ use crate::{
 pub fn run(args: &ArchiveArgs) -> Result<(), Failure> {
     let signals = signals::listen()?;
     let log = logging::start(&args.log_level, args.log_format)?;
-    let result = Archiver::start(&args.archiver, GROUP).and_then(|archiver| {
+    let result = Archivers::start(&args.archiver, GROUP).and_then(|mut archivers| {
         notify(NotifyState::Ready);
-        let failure = select! {
-            recv(signals) -> _ => None,
-            recv(archiver.failed()) -> failure => Some(failure.unwrap_or_else(|_| Failure::new("the archiver has ended"))),
-        };
-        archiver.stop();
-        failure.map_or(Ok(()), Err)
+        let mut result = Ok(());
+        while result.is_ok()
+            && signals.recv_timeout(Archivers::POLL_INTERVAL) == Err(RecvTimeoutError::Timeout)
+        {
+            result = archivers.poll();
+        }
+        archivers.stop();
+        result
     });
     log.finish("");
     result

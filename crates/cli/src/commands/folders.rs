@@ -2,12 +2,13 @@
 //! `restore`, `recover` and `inspect`.
 
 use std::{
+    collections::BTreeMap,
     env,
     fs::File,
     io::{self, IsTerminal, Read, Write},
     net::{TcpStream, ToSocketAddrs},
     panic,
-    path::Path,
+    path::{Path, PathBuf},
     thread,
     time::Duration,
 };
@@ -15,11 +16,11 @@ use std::{
 use pontoon_archive::{
     archive::{Archive, clusters},
     args::now_ms,
-    rules::Target,
+    selection::Selection,
     store::{Location, Scratch, Store},
 };
 use pontoon_cli_support::{
-    backup::unusable,
+    backup::{shard_files, unusable},
     terminal::{
         failure::Failure,
         output,
@@ -28,6 +29,7 @@ use pontoon_cli_support::{
     },
 };
 use pontoon_kv::{ConfState, Findings, Members, NodeId};
+use pontoon_resp::cluster::{ShardId, SlotRange};
 use pontoon_server::GROUP;
 use pontoon_storage::{
     StoppedServer,
@@ -35,6 +37,7 @@ use pontoon_storage::{
     new_cluster::{self, Founder, Restoring},
 };
 
+use super::shard_backups;
 use crate::args::{InitArgs, InspectArgs, RecoverArgs, RestoreArgs, VerifyArgs};
 
 /// Time limit for a connection to a member of the old cluster.
@@ -43,11 +46,16 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const OLD_CLUSTER_WARNING: &str = "Before any server of the old cluster starts again, delete its data folder. \
                                    Otherwise the old cluster could answer clients, too";
 
+const OLD_SHARD_WARNING: &str = "Before any old server of this shard starts again, delete its data folder. \
+                                 Otherwise two shards could answer for the same slots";
+
 /// The kind of thing that a location has.
 enum Source<'a> {
     Archive,
     /// A backup of this size in a bucket.
     Object(u64),
+    /// A folder with the backup of each shard.
+    Shards(BTreeMap<ShardId, PathBuf>),
     /// A backup, stdin, a data folder, or nothing.
     Path(&'a Path),
 }
@@ -56,7 +64,10 @@ impl<'a> Source<'a> {
     fn at(location: &'a Location, store: &dyn Store) -> Result<Source<'a>, Failure> {
         Ok(match location {
             Location::Path(_) if clusters(store).is_ok_and(|found| !found.is_empty()) => Source::Archive,
-            Location::Path(path) => Source::Path(path),
+            Location::Path(path) => match shard_files(path) {
+                Ok(Some(files)) => Source::Shards(shard_backups::check(path, &files)?),
+                _ => Source::Path(path),
+            },
             Location::S3 { .. } => match store.size("").map_err(|error| location.unusable(error))? {
                 Some(bytes @ 1..) => Source::Object(bytes),
                 // Some programs make an empty object for each folder.
@@ -77,12 +88,18 @@ pub fn verify(args: VerifyArgs) -> Result<(), Failure> {
     match Source::at(location, &*store)? {
         Source::Archive => {
             name_request_on_panic();
-            let (findings, text) =
-                pontoon_archive::verify::run(&Archive::open(location, &args.read, GROUP)?)?;
-            check_findings(&findings, "`pontoon restore --accept-damage` restores the archive with them")?;
-            output::print_line(format_args!("intact: {text}"));
+            for (findings, text) in
+                pontoon_archive::verify::run(&Archive::open(location, &args.read, GROUP)?)?
+            {
+                check_findings(
+                    &findings,
+                    "`pontoon restore --accept-damage` restores the archive with them",
+                )?;
+                output::print_line(format_args!("intact: {text}"));
+            }
             Ok(())
         }
+        Source::Shards(files) => files.values().try_for_each(|file| report_backup(&verify_backup(file)?)),
         Source::Object(bytes) => verify_copy(
             store.get("", bytes).map_err(|error| location.unusable(error))?,
             &location.to_string(),
@@ -134,8 +151,9 @@ fn verify_copy(mut input: impl Read, name: &str) -> Result<(), Failure> {
 
 fn report_backup(backup: &Verified) -> Result<(), Failure> {
     check_findings(&backup.findings, "`pontoon restore --accept-damage` restores the backup with them")?;
+    let slots = backup.header.shard.map(|shard| format!("the slots {} of ", shard.slots)).unwrap_or_default();
     output::print_line(format_args!(
-        "intact: backup of the cluster {:?} of {}, state {}:{:032x}, {}",
+        "intact: backup of {slots}the cluster {:?} of {}, state {}:{:032x}, {}",
         backup.header.cluster,
         utc(backup.header.time_ms / 1000),
         backup.applied.index,
@@ -160,53 +178,99 @@ pub fn verify_named(path: &Path, name: &str) -> Result<Verified, Failure> {
 
 pub fn restore(args: RestoreArgs) -> Result<(), Failure> {
     name_request_on_panic();
-    let (location, target) = (&args.location, args.target.target());
+    let location = &args.location;
     let store = location.open()?;
-    let source = Source::at(location, &*store)?;
-    let (mut restoring, sentence) = match source {
+    let from_file = |path: &Path, data: &Path| {
+        let bytes = path.metadata().ok().filter(|file| file.is_file()).map(|file| file.len());
+        load_backup(File::open(path), bytes, &Location::Path(path.to_owned()), data)
+    };
+    // A single backup doesn't tell its shard before it's read.
+    let any = &[ShardId::default()];
+    match Source::at(location, &*store)? {
         Source::Archive => {
-            let archive = Archive::open(location, &args.read, GROUP)?;
-            pontoon_archive::restore::load(&archive, target, &args.data)?
+            let selection = Selection::new(Archive::open(location, &args.read, GROUP)?, &args.target)?;
+            restore_shards(&selection.shards(), &args, |shard, data| selection.load(shard, data))
         }
-        _ if target != Target::Newest => {
-            return Err(location.unusable("it's no archive, so leave out --until and --before-entry"));
+        _ if args.target.until.is_some() || args.target.before_entry.is_some() => {
+            Err(location.unusable("it's no archive, so leave out --until and --before-entry"))
         }
-        Source::Object(bytes) => load_backup(store.get("", bytes), Some(bytes), &args)?,
-        Source::Path(path) if path.as_os_str() == "-" => load_backup(Ok(io::stdin().lock()), None, &args)?,
-        Source::Path(path) => {
-            let bytes = path.metadata().ok().filter(|file| file.is_file()).map(|file| file.len());
-            load_backup(File::open(path), bytes, &args)?
+        Source::Shards(files) => {
+            restore_shards(&files.keys().copied().collect::<Vec<_>>(), &args, |shard, data| {
+                from_file(files.get(&shard).ok_or_else(|| lacks_shard(location, shard))?, data)
+            })
         }
-    };
-    if args.keep_lifetimes {
-        restoring.keep_lifetimes(now_ms()).map_err(Failure::new)?;
+        Source::Object(bytes) => restore_shards(any, &args, |_, data| {
+            load_backup(store.get("", bytes), Some(bytes), location, data)
+        }),
+        Source::Path(path) if path.as_os_str() == "-" => {
+            restore_shards(any, &args, |_, data| load_backup(Ok(io::stdin().lock()), None, location, data))
+        }
+        Source::Path(path) => restore_shards(any, &args, |_, data| from_file(path, data)),
     }
-    let progress = Progress::new("verifying", None, Unit::Share);
-    let accepts = |findings: &Findings| {
-        progress.suspend(|| print_findings(findings));
-        findings.keys.is_empty() || args.accept_damage
-    };
-    let founder = restoring.begin(accepts).map_err(|error| not_restored(location, error))?;
-    drop(progress);
-    output::print_line(sentence);
-    print_next_step(&founder, &args.data);
-    output::print_line(format_args!("{OLD_CLUSTER_WARNING}."));
+}
+
+/// Loads the wanted ones of these shards. Only then, it begins a cluster with them.
+fn restore_shards(
+    all: &[ShardId],
+    args: &RestoreArgs,
+    load: impl Fn(ShardId, &Path) -> Result<(Restoring, String), Failure>,
+) -> Result<(), Failure> {
+    let mut loaded = Vec::new();
+    for (shard, data) in shard_backups::destinations(all, args.shard, &args.data)? {
+        let (restoring, sentence) = load(shard, &data)?;
+        let slots = restoring.machine.members().slots;
+        if args.shard.is_some_and(|wanted| wanted != slots.shard()) {
+            return Err(lacks_shard(&args.location, shard));
+        }
+        if slots == SlotRange::ALL && args.new_id.is_some() {
+            return Err(args.location.unusable("that cluster has only one shard, so leave out --new-id"));
+        }
+        loaded.push((restoring, sentence, data));
+    }
+    let (mut id, count) = (args.new_id, loaded.len());
+    for (number, (mut restoring, sentence, data)) in (1..).zip(loaded) {
+        if args.keep_lifetimes {
+            restoring.keep_lifetimes(now_ms()).map_err(Failure::new)?;
+        }
+        let progress = Progress::new("verifying", None, Unit::Share);
+        let accepts = |findings: &Findings| {
+            progress.suspend(|| print_findings(findings));
+            findings.keys.is_empty() || args.accept_damage
+        };
+        restoring.id = id;
+        let founder = restoring.begin(accepts).map_err(|error| not_restored(&args.location, error))?;
+        drop(progress);
+        output::print_line(sentence);
+        print_server(&founder, &data);
+        if number == count {
+            print_id(&founder, id.is_none());
+            output::print_line(format_args!(
+                "{}.",
+                if founder.keeps_id { OLD_SHARD_WARNING } else { OLD_CLUSTER_WARNING }
+            ));
+        }
+        id = founder.cluster_id;
+    }
     Ok(())
+}
+
+fn lacks_shard(location: &Location, shard: ShardId) -> Failure {
+    location.unusable(format_args!("it has no shard {shard}: correct --shard"))
 }
 
 /// Copies the state of a backup. Returns it with a sentence that describes it.
 fn load_backup(
     input: io::Result<impl Read>,
     bytes: Option<u64>,
-    args: &RestoreArgs,
+    location: &Location,
+    data: &Path,
 ) -> Result<(Restoring, String), Failure> {
-    let failed = |error: backup::Error| not_restored(&args.location, error.into());
+    let failed = |error: backup::Error| not_restored(location, error.into());
     let progress = Progress::new("restoring", bytes, Unit::Bytes);
     let input = progress.reader(input.map_err(|error| failed(error.into()))?);
     let backup = BackupReader::new(io::BufReader::with_capacity(1 << 20, input), GROUP).map_err(failed)?;
     let (made, entry) = (utc(backup.header().time_ms / 1000), backup.applied().index);
-    let restoring =
-        Restoring::load(backup, &args.data, GROUP).map_err(|error| not_restored(&args.location, error))?;
+    let restoring = Restoring::load(backup, data, GROUP).map_err(|error| not_restored(location, error))?;
     Ok((restoring, format!("restored the backup of {made}, log entry {entry}")))
 }
 
@@ -236,7 +300,8 @@ pub fn recover(args: RecoverArgs) -> Result<(), Failure> {
     let (term, index) = survivor.last();
     output::print_line(format_args!("recovered all entries up to term {term}, index {index}"));
     print_next_step(&founder, &args.data);
-    output::print_line(format_args!("{OLD_CLUSTER_WARNING}:"));
+    let warning = if founder.keeps_id { OLD_SHARD_WARNING } else { OLD_CLUSTER_WARNING };
+    output::print_line(format_args!("{warning}:"));
     for (node, member) in members.iter() {
         let place = match node == survivor.owner.node {
             true => format!("{}, once you no longer need it", args.old.display()),
@@ -298,16 +363,41 @@ fn name_request_on_panic() {
 }
 
 fn print_next_step(founder: &Founder, data: &Path) {
+    print_server(founder, data);
+    print_id(founder, false);
+}
+
+fn print_server(Founder { owner, slots, .. }: &Founder, data: &Path) {
+    let subject = match *slots {
+        SlotRange::ALL => "The new cluster has".to_string(),
+        slots => format!("Shard {} has the slots {slots} and", slots.shard()),
+    };
     output::print_line(format_args!(
-        "The new cluster has one server, with the id {}. Start its service (systemctl start pontoon), or \
+        "{subject} one server, with the id {}. Start its service (systemctl start pontoon), or \
          run: pontoon serve --data {}",
-        founder.owner.node,
+        owner.node,
         data.display()
     ));
-    if let Some(id) = founder.cluster_id {
+}
+
+/// `is_first`: no other shard has this id yet.
+fn print_id(founder: &Founder, is_first: bool) {
+    let Some(id) = founder.cluster_id else { return };
+    if founder.keeps_id {
+        return output::print_line(format_args!(
+            "The shard stays in the cluster {id}, and the other shards go on. Once it runs, name it and a \
+             server of another shard in: pontoon meet --servers HOST:PORT,HOST:PORT"
+        ));
+    }
+    output::print_line(format_args!(
+        "The cluster's new id is {id}. Running proxies and Clerks refuse it: restart them, and give \
+         the new id to those that have --cluster-id."
+    ));
+    if founder.slots != SlotRange::ALL {
+        let others =
+            if is_first { format!("Restore each other shard with --new-id {id}. ") } else { String::new() };
         output::print_line(format_args!(
-            "The cluster's new id is {id}. Running proxies and Clerks refuse it: restart them, and give \
-             the new id to those that have --cluster-id."
+            "{others}Once all shards run, name a server of each in: pontoon meet --servers HOST:PORT,..."
         ));
     }
 }

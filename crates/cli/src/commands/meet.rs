@@ -72,7 +72,7 @@ fn gather(servers: &[String], access: &Access, timeout: Duration) -> Result<Vec<
         if id != identity.cluster {
             return Err(Failure::new(format_args!(
                 "nothing was done, because {witness} and {server} belong to different clusters: restore each \
-                 further shard with the --cluster-id that the first restore has printed"
+                 further shard with the --new-id that the first restore has printed"
             )));
         }
         for shard in known.into_iter().filter(|shard| !shard.servers.is_empty()) {

@@ -14,12 +14,17 @@ use crate::{
     store::layout::{APPLIED_KEY, FORMER_MEMBERS, IMPORT, MEMBER, SETTING, SHARD, SLOTS, SPLIT, SYSTEM},
 };
 
+/// A shard that begins again in its old cluster skips this many log indexes, which its lost servers
+/// may have used. So the other shards prefer its new members, an archiver sees a gap and no other
+/// history, and no revision is given twice.
+const SKIPPED_INDEXES: u64 = 1 << 28;
+
 impl<S: Store> Machine<S> {
     /// Turns this state into that of a new cluster with the same data and a single member. Returns
     /// the member's id, which no server of the old cluster has had.
     ///
     /// `id` replaces the old cluster's id. It must be random, so that two clusters which begin with
-    /// the same state differ.
+    /// the same state differ. Only one of several shards may keep the id, to rejoin the others.
     ///
     /// The change takes the next log index and the next term, so ids that are derived from the
     /// index stay unique. All sessions end, because their clients can't know which of their
@@ -30,7 +35,7 @@ impl<S: Store> Machine<S> {
     /// The store fails or is damaged. Discard the machine.
     pub fn begin_cluster(&mut self, id: ClusterId) -> Result<NodeId, StoreError> {
         let mut state = Overlay::new(&self.store, self.applied.index, self.databases, &mut self.arena);
-        self.applied.index.0 += 1;
+        self.applied.index.0 += if self.members.cluster.id == Some(id) { SKIPPED_INDEXES } else { 1 };
         self.applied.term.0 += 1;
         state.begin(self.applied.index, self.applied.clock);
         let sessions: Vec<_> = self.sessions.iter().collect();

@@ -1,0 +1,160 @@
+//! Runs an [`Archiver`] for each shard, also for those that are split off later.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use crossbeam_channel::{Receiver, Sender, unbounded};
+use pontoon_cli_support::{
+    remote::{
+        access::Access,
+        connection::Identity,
+        pin::Pin,
+        servers::{Patience, Servers},
+        shards,
+    },
+    terminal::failure::Failure,
+};
+use pontoon_kv::{ClusterId, GroupId};
+use pontoon_resp::cluster::{ShardId, SlotRange};
+
+use super::{Archiver, CLUSTER_TIMEOUT, Warnings, find_cluster, probe};
+use crate::{
+    archive::Archive,
+    args::ArchiverArgs,
+    encryption::{PrivateKeys, encrypt},
+    rules::Shard,
+    store::{Scratch, Store},
+};
+
+/// Pause before the archiver of one of several shards starts again, after a lasting failure.
+const RESTART_PAUSE: Duration = Duration::from_secs(30);
+
+/// The running archivers of a cluster.
+pub struct Archivers<'a> {
+    args: &'a ArchiverArgs,
+    group: GroupId,
+    store: Arc<dyn Store>,
+    cluster: ClusterId,
+    access: Access,
+    /// The given servers, and all others that were in the latest map.
+    servers: Servers,
+    running: BTreeMap<ShardId, Archiver>,
+    /// The time of each shard's latest failure.
+    failed_at: BTreeMap<ShardId, Instant>,
+    /// Each archiver sends at most one failure.
+    failures: (Sender<(ShardId, Failure)>, Receiver<(ShardId, Failure)>),
+    warnings: Warnings,
+}
+
+impl<'a> Archivers<'a> {
+    /// Interval at which to call [`Archivers::poll`].
+    pub const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+    /// Begins to archive the cluster of the servers in `args`.
+    ///
+    /// # Errors
+    ///
+    /// The spool or the archive can't be written, or no server accepts the login.
+    pub fn start(args: &'a ArchiverArgs, group: GroupId) -> Result<Archivers<'a>, Failure> {
+        encrypt(&args.encrypt_to, io::empty(), io::sink()).map_err(|error| {
+            Failure::new(format_args!("give --encrypt-to only classic or only post-quantum keys: {error}"))
+        })?;
+        let store = args.location.open_for_writing()?;
+        let empty = Scratch::new(&args.spool).map_err(|error| {
+            Failure::new(format_args!(
+                "cannot write to {}: {error}; choose another --spool",
+                args.spool.display()
+            ))
+        })?;
+        probe(&*store, &args.location, &empty)?;
+        let access = args.client.pinned_access()?;
+        let cluster = find_cluster(&args.client.servers, &access)?;
+        let access = Access { pin: Some(Arc::new(Pin::new(Some(cluster)))), ..access };
+        let mut archivers = Archivers {
+            args,
+            group,
+            store,
+            cluster,
+            servers: Servers::new(args.client.servers.clone(), access.clone()),
+            access,
+            running: BTreeMap::new(),
+            failed_at: BTreeMap::new(),
+            failures: unbounded(),
+            warnings: Warnings::new("starting the archivers of all shards"),
+        };
+        archivers.follow_map()?;
+        Ok(archivers)
+    }
+
+    /// Starts the archivers of new shards.
+    ///
+    /// # Errors
+    ///
+    /// All archivers have ended, and waiting won't help: a right is missing, for example.
+    pub fn poll(&mut self) -> Result<(), Failure> {
+        while let Ok((shard, failure)) = self.failures.1.try_recv() {
+            if let Some(archiver) = self.running.remove(&shard) {
+                archiver.stop();
+            }
+            if self.running.is_empty() {
+                return Err(failure);
+            }
+            tracing::error!(%shard, reason = %failure, "this shard isn't archived now");
+            self.failed_at.insert(shard, Instant::now());
+        }
+        match self.follow_map() {
+            Ok(()) => self.warnings.on_success(),
+            Err(failure) => self.warnings.on_failure(failure),
+        }
+        Ok(())
+    }
+
+    /// Stores the entries that have arrived, if that's possible within a few seconds.
+    pub fn stop(self) {
+        shards::in_parallel(self.running.into_values(), Archiver::stop);
+    }
+
+    fn follow_map(&mut self) -> Result<(), Failure> {
+        let (given, deadline) = (&self.args.client.servers, Instant::now() + CLUSTER_TIMEOUT);
+        // For a cluster of one shard, this is the only request, and it needs no new connection.
+        let identity =
+            Identity::from_reply(self.servers.call(&["PONTOON", "ID"], Patience::Poll, deadline)?);
+        if identity.map_err(Failure::new)?.slots == SlotRange::ALL {
+            // A lagging server doesn't know of the first split. Its addresses must not count then.
+            return if self.running.is_empty() {
+                self.archive(ShardId::default(), given.clone())
+            } else {
+                Ok(())
+            };
+        }
+        let found = shards::find(&self.servers.promising(), &self.access, deadline)?;
+        let known = found.iter().flat_map(|shard| &shard.servers).chain(given);
+        self.servers = Servers::new(known.cloned().collect(), self.access.clone());
+        let reachable = found.into_iter().filter(|shard| !shard.servers.is_empty());
+        reachable.map(|shard| self.archive(shard.id(), shard.servers)).fold(Ok(()), Result::and)
+    }
+
+    /// Gives a shard's archiver these addresses, or starts it.
+    fn archive(&mut self, id: ShardId, servers: Vec<String>) -> Result<(), Failure> {
+        if let Some(archiver) = self.running.get(&id) {
+            *archiver.shared.servers.lock() = servers;
+        } else if self.failed_at.get(&id).is_none_or(|failed| failed.elapsed() >= RESTART_PAUSE) {
+            let archive = Archive {
+                location: self.args.location.clone(),
+                store: self.store.clone(),
+                shard: Shard { cluster: self.cluster, id },
+                group: self.group,
+                keys: PrivateKeys::default(),
+            };
+            // Even in a cluster of one shard, a given server may become one of a new shard.
+            let access = Access { shard: Some(id), ..self.access.clone() };
+            self.running
+                .insert(id, Archiver::start(self.args, archive, servers, access, self.failures.0.clone())?);
+        }
+        Ok(())
+    }
+}
