@@ -37,15 +37,13 @@ pub fn run(args: CallArgs) -> Result<(), Failure> {
         let words: Vec<&str> =
             ["PONTOON", "MEET"].into_iter().chain(peers.filter(|peer| !peer.is_empty())).collect();
         let mut cluster = Cluster::of_shard(shard, timeout);
-        if words.len() > 2 {
-            cluster.call(&words)?;
-        }
         loop {
             let map = Shards::from_reply(&cluster.call(&["PONTOON", "SHARDS"])?).unwrap_or_default().map;
             let stranger = others().find(|(other, members)| {
                 members.iter().all(|member| !map.servers(other.id()).contains(&member.client))
             });
             let Some((stranger, _)) = stranger else { break };
+            cluster.call(&words)?;
             cluster.pause(format_args!(
                 "it doesn't reach shard {}: give all servers the same secret, and open their peer ports",
                 stranger.id()
