@@ -12,6 +12,7 @@ const VALUE_BYTES_MAX: u64 = 512 << 20;
 pub enum Op {
     Put,
     Get,
+    Zadd,
 }
 
 #[derive(Debug, Args)]
@@ -30,14 +31,18 @@ Exit codes: 0 measured, perhaps with errors; 1 wrong usage, no server, or no req
 pub struct BenchArgs {
     #[command(flatten)]
     pub client: ClientArgs,
+    /// Like a cluster client, connect to the leader of each shard, and send it its own keys.
+    /// With one shard, use one of --servers
+    #[arg(long)]
+    pub cluster: bool,
     /// Number of connections
     #[arg(long, value_name = "N", default_value_t = 16, value_parser = count(1..=10_000))]
     pub clients: usize,
     /// Requests in flight on each connection
     #[arg(long, value_name = "N", default_value_t = 16, value_parser = count(1..=65_536))]
     pub inflight: usize,
-    /// Kind of requests
-    #[arg(long, value_enum, hide_possible_values = true, value_name = "put|get", default_value_t = Op::Put)]
+    /// Kind of requests. zadd gives one of 16 members of a sorted set a new score
+    #[arg(long, value_enum, hide_possible_values = true, value_name = "put|get|zadd", default_value_t = Op::Put)]
     pub op: Op,
     /// Length of each value, such as 256 or 1MiB
     #[arg(long, value_name = "SIZE", default_value = "256", value_parser = value_bytes)]

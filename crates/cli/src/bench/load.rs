@@ -17,7 +17,7 @@ use nix::{
 };
 use pontoon_cli_support::{
     login::with_advice,
-    remote::{access::Access, connection::Connection},
+    remote::{connection::Connection, shards::{self, Shard}},
     terminal::failure::Failure,
 };
 use pontoon_resp::{ErrorCode, Reply};
@@ -25,7 +25,7 @@ use pontoon_resp::{ErrorCode, Reply};
 use super::{
     pace::Pace,
     pipeline::Pipeline,
-    requests::{Requests, Values, Work},
+    requests::{Keys, Requests, Values, Work},
     socket::Socket,
     stats::{Second, Stats, errors_text},
 };
@@ -70,9 +70,9 @@ impl Load {
         epoll.add(&timer, EpollEvent::new(EpollFlags::EPOLLIN, TIMER)).map_err(cannot("watch a timer"))?;
         let values = Rc::new(Values::new(args.value_bytes.0 as usize));
         let mut slots = Vec::with_capacity(args.clients);
-        let access = args.client.access()?;
+        let shards = targets(args)?;
         for number in 0..args.clients {
-            let pipeline = connect(args, &access, number, &values)?;
+            let pipeline = connect(args, &shards, number, &values)?;
             let event = EpollEvent::new(EpollFlags::EPOLLIN, number as u64);
             epoll.add(&pipeline, event).map_err(cannot("watch a socket"))?;
             slots.push(Some(Slot { pipeline, blocked: false }));
@@ -217,13 +217,38 @@ impl Slot {
     }
 }
 
+/// The shards among which the connections are divided, with the servers to use. Without
+/// `--cluster`, the given servers get all keys, because they may be proxies.
+fn targets(args: &BenchArgs) -> Result<Vec<Shard>, Failure> {
+    let (servers, access) = (&args.client.servers, args.client.access()?);
+    if !args.cluster {
+        return Ok(vec![Shard::whole(servers.clone(), access)]);
+    }
+    let mut shards = shards::find(servers, &access, Instant::now() + CONNECT_TIMEOUT)?;
+    if args.clients < shards.len() {
+        return Err(Failure::new(format_args!("each shard needs a connection: set --clients to {}", shards.len())));
+    }
+    for shard in &mut shards {
+        if (Keys { count: args.keys, slots: shard.slots }).lack(args.op) {
+            return Err(Failure::new(format_args!("no key belongs to shard {}: raise --keys", shard.id())));
+        }
+        if shard.servers.is_empty() {
+            return Err(Failure::new(format_args!("no server of shard {} is known: see `pontoon status`", shard.id())));
+        }
+        shard.servers.truncate(1);
+    }
+    Ok(shards)
+}
+
 fn connect(
     args: &BenchArgs,
-    access: &Access,
+    shards: &[Shard],
     number: usize,
     values: &Rc<Values>,
 ) -> Result<Pipeline, Failure> {
-    let server = &args.client.servers[number % args.client.servers.len()];
+    let (at, number_in_shard) = (number % shards.len(), number / shards.len());
+    let Shard { slots, servers, access } = &shards[at];
+    let server = &servers[number_in_shard % servers.len()];
     let failed =
         |error: &dyn Display| Failure::new(format_args!("connection {number} to {server} failed: {error}"));
     let deadline = Instant::now() + CONNECT_TIMEOUT;
@@ -239,7 +264,9 @@ fn connect(
     }
     let (stream, tls) = connection.into_parts();
     let socket = Socket::new(stream, tls).map_err(|error| failed(&error))?;
-    let requests = Requests::new(number, args.clients, args.keys, values.clone());
+    let connections = (args.clients - at).div_ceil(shards.len());
+    let keys = Keys { count: args.keys, slots: *slots };
+    let requests = Requests::new(number_in_shard, connections, keys, values.clone());
     Ok(Pipeline::new(socket, number, requests))
 }
 

@@ -2,7 +2,10 @@
 
 use std::{collections::VecDeque, rc::Rc};
 
-use pontoon_resp::ErrorCode;
+use pontoon_resp::{
+    ErrorCode,
+    cluster::{Slot, SlotRange},
+};
 use rand_xoshiro::{
     Xoshiro256StarStar,
     rand_core::{Rng, SeedableRng},
@@ -47,10 +50,28 @@ impl Values {
     }
 }
 
+/// The keys of a connection: those of the first `count` that are in its server's slots.
+#[derive(Debug, Clone, Copy)]
+pub struct Keys {
+    pub count: u64,
+    pub slots: SlotRange,
+}
+
+impl Keys {
+    /// Whether no key of this kind of requests is in the slots.
+    pub fn lack(self, op: Op) -> bool {
+        (0..self.count).all(|key| !self.contains(op, key))
+    }
+
+    fn contains(self, op: Op, key: u64) -> bool {
+        self.slots == SlotRange::ALL || self.slots.contains(Slot::of(&name(op, key)))
+    }
+}
+
 #[derive(Debug)]
 pub struct Requests {
     random: Xoshiro256StarStar,
-    keys: u64,
+    keys: Keys,
     values: Rc<Values>,
     every: EveryKey,
 }
@@ -69,12 +90,15 @@ struct EveryKey {
     repeats_left: usize,
 }
 
+/// Number of members of each sorted set.
+const MEMBERS: u64 = 16;
+
 /// Maximum number of repeated puts on a connection.
 const REPEATS_MAX: usize = 1_000;
 
 impl Requests {
-    /// Creates the requests of connection `number` of `connections`.
-    pub fn new(number: usize, connections: usize, keys: u64, values: Rc<Values>) -> Requests {
+    /// Creates the requests of connection `number` of the `connections` that have the same keys.
+    pub fn new(number: usize, connections: usize, keys: Keys, values: Rc<Values>) -> Requests {
         Requests {
             random: Xoshiro256StarStar::seed_from_u64(1 + number as u64),
             keys,
@@ -92,7 +116,12 @@ impl Requests {
     /// Appends the next request to `out`. Returns false if the work is done.
     pub fn push(&mut self, work: Work, out: &mut Vec<u8>) -> bool {
         let (op, key) = match work {
-            Work::Random(op) => (op, self.random.next_u64() % self.keys),
+            Work::Random(op) => loop {
+                let key = self.random.next_u64() % self.keys.count;
+                if self.keys.contains(op, key) {
+                    break (op, key);
+                }
+            },
             Work::EveryKey => match self.every.next(self.keys) {
                 Some(key) => (Op::Put, key),
                 None => return false,
@@ -101,12 +130,20 @@ impl Requests {
         match op {
             Op::Put => {
                 out.extend_from_slice(b"*3\r\n$3\r\nSET\r\n");
-                push_key(key, out);
+                push_key(op, key, out);
                 self.values.push(&mut self.random, out);
             }
             Op::Get => {
                 out.extend_from_slice(b"*2\r\n$3\r\nGET\r\n");
-                push_key(key, out);
+                push_key(op, key, out);
+            }
+            Op::Zadd => {
+                out.extend_from_slice(b"*4\r\n$4\r\nZADD\r\n");
+                push_key(op, key, out);
+                let mut rest = *b"$6\r\n000000\r\n$9\r\nmember:00\r\n";
+                write_digits(self.random.next_u64(), &mut rest[4..10]);
+                write_digits(self.random.next_u64() % MEMBERS, &mut rest[23..25]);
+                out.extend_from_slice(&rest);
             }
         }
         true
@@ -120,14 +157,15 @@ impl Requests {
 }
 
 impl EveryKey {
-    fn next(&mut self, keys: u64) -> Option<u64> {
+    fn next(&mut self, keys: Keys) -> Option<u64> {
         let key = match self.repeats.pop() {
             Some(key) => key,
-            None if self.next < keys => {
-                self.next += self.step;
-                self.next - self.step
+            None => {
+                let mut rest = (self.next..keys.count).step_by(self.step as usize);
+                let key = rest.find(|key| keys.contains(Op::Put, *key))?;
+                self.next = key + self.step;
+                key
             }
-            None => return None,
         };
         self.inflight.push_back(key);
         Some(key)
@@ -145,15 +183,24 @@ impl EveryKey {
     }
 }
 
-/// Appends `key:` and twelve digits as a bulk string.
-fn push_key(key: u64, out: &mut Vec<u8>) {
-    let mut text = *b"$16\r\nkey:000000000000\r\n";
-    let mut rest = key;
-    for digit in text[9..21].iter_mut().rev() {
-        *digit = b'0' + (rest % 10) as u8;
-        rest /= 10;
+fn push_key(op: Op, key: u64, out: &mut Vec<u8>) {
+    out.extend_from_slice(b"$16\r\n");
+    out.extend_from_slice(&name(op, key));
+    out.extend_from_slice(b"\r\n");
+}
+
+fn name(op: Op, key: u64) -> [u8; 16] {
+    let mut name = if op == Op::Zadd { *b"set:000000000000" } else { *b"key:000000000000" };
+    write_digits(key, &mut name[4..]);
+    name
+}
+
+/// Fills `digits` with the last digits of a number.
+fn write_digits(mut number: u64, digits: &mut [u8]) {
+    for digit in digits.iter_mut().rev() {
+        *digit = b'0' + (number % 10) as u8;
+        number /= 10;
     }
-    out.extend_from_slice(&text);
 }
 
 #[cfg(test)]
@@ -170,6 +217,10 @@ mod tests {
         values.into_iter().map(word).collect()
     }
 
+    fn all(count: u64) -> Keys {
+        Keys { count, slots: SlotRange::ALL }
+    }
+
     fn next(requests: &mut Requests, work: Work) -> Vec<Vec<u8>> {
         let mut out = Vec::new();
         assert!(requests.push(work, &mut out));
@@ -178,21 +229,24 @@ mod tests {
 
     #[test]
     fn a_request_is_a_command_with_a_key_and_a_value() {
-        let mut requests = Requests::new(1, 3, 8, Rc::new(Values::new(5)));
+        let mut requests = Requests::new(1, 3, all(8), Rc::new(Values::new(5)));
         let get = next(&mut requests, Work::Random(Op::Get));
         assert_eq!((get.len(), &get[0][..], get[1].len()), (2, &b"GET"[..], 16));
         let put = next(&mut requests, Work::Random(Op::Put));
         assert_eq!((put.len(), &put[0][..], put[2].len()), (3, &b"SET"[..], 5));
         let key: u64 = std::str::from_utf8(&put[1][4..]).unwrap().parse().unwrap();
         assert!(put[1].starts_with(b"key:") && key < 8);
+        let zadd = next(&mut requests, Work::Random(Op::Zadd));
+        assert!(zadd[0] == b"ZADD" && zadd[1].starts_with(b"set:") && zadd[3].starts_with(b"member:"));
     }
 
     #[test]
     fn the_connections_together_write_every_key_once() {
         let values = Rc::new(Values::new(0));
         let mut keys = Vec::new();
-        for number in 0..3 {
-            let mut requests = Requests::new(number, 3, 8, values.clone());
+        let (lower, upper) = SlotRange::ALL.split(SlotRange::ALL.middle().unwrap()).unwrap();
+        for (number, connections, slots) in [(0, 2, lower), (1, 2, lower), (0, 1, upper)] {
+            let mut requests = Requests::new(number, connections, Keys { count: 8, slots }, values.clone());
             let mut out = Vec::new();
             while requests.push(Work::EveryKey, &mut out) {
                 keys.push(words(&out)[1].clone());
@@ -206,7 +260,7 @@ mod tests {
 
     #[test]
     fn an_unknown_put_is_repeated_a_limited_number_of_times() {
-        let mut requests = Requests::new(0, 1, 3, Rc::new(Values::new(0)));
+        let mut requests = Requests::new(0, 1, all(3), Rc::new(Values::new(0)));
         let key = |requests: &mut Requests| {
             let mut out = Vec::new();
             requests.push(Work::EveryKey, &mut out).then(|| words(&out)[1].last().copied().unwrap())
