@@ -134,17 +134,19 @@ fn a_dead_shard_holds_up_no_call_of_another() {
 }
 
 #[test]
-fn a_server_that_waits_for_a_split_gets_no_more_calls() {
+fn a_server_that_waits_for_a_split_gets_no_call() {
     let mut script = given("x:1");
+    script.set(&["x:1"], Listener::ForSplit);
+    assert_eq!(script.read(1, "GET foo"), ["x:1 < PONTOON SHARDS"]);
+    let mut shards = Shards::default();
+    shards.map.insert(shards.own, vec!["a:1".to_string()]);
+    let lines = script.reply("x:1", shards.to_reply());
+    assert_eq!(lines, ["disconnect x:1", "a:1 < PONTOON MEMBERS", "a:1 < GET foo"]);
+
     let bulk = |text: &'static str| Reply::Bytes(text.into());
     let row = |id, role, address| Reply::Array(vec![Reply::Integer(id), bulk(role), bulk(address)]);
-    script.set(&["a:1"], Listener::Refusing);
-    assert_eq!(script.read(1, "GET foo"), ["x:1 < PONTOON MEMBERS", "x:1 < GET foo"]);
-    script.reply(
-        "x:1",
-        Reply::Array(vec![row(1, "for-split", "x:1"), row(2, "voter", "a:1"), row(3, "for-split", "y:1")]),
-    );
-    script.error("x:1", "READONLY");
-    assert_eq!(script.pass(100), NOTHING);
-    assert!(script.attempts.contains(&"a:1".to_string()) && !script.attempts.contains(&"y:1".to_string()));
+    script.reply("a:1", Reply::Array(vec![row(1, "voter", "a:1"), row(2, "for-split", "y:1")]));
+    script.pass(1_000);
+    script.read(2, "GET foo");
+    assert_eq!(script.attempts, ["x:1", "a:1"]);
 }

@@ -158,8 +158,7 @@ impl<T: Copy + PartialEq> Pool<T> {
         self.send_question_for_shards();
     }
 
-    /// The connections that are ready and not silent, the preferred one first. Servers that wait
-    /// for a split are left out.
+    /// The connections that are ready and not silent, the preferred one first.
     pub fn usable(&self) -> impl Iterator<Item = (ConnectionId, &Endpoint)> {
         self.own_servers().filter_map(|server| match &server.state {
             ServerState::Ready(ready) if !ready.is_silent => Some((ready.connection, &server.endpoint)),
@@ -250,9 +249,7 @@ impl<T: Copy + PartialEq> Pool<T> {
 
     /// All servers except those that are known to serve no data of this shard.
     fn own_servers(&self) -> impl Iterator<Item = &Server<T>> {
-        let is_own =
-            |server: &&Server<T>| !server.is_foreign && !self.members.is_for_split(server.endpoint.member);
-        self.servers.iter().filter(is_own)
+        self.servers.iter().filter(|server| !server.is_foreign)
     }
 
     /// Finds the server of a connection, unless the connection was given up.

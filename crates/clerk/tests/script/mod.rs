@@ -36,6 +36,8 @@ pub enum Listener {
     Of(&'static str),
     /// The server belongs to the cluster `ours`, and its shard has this first and last slot.
     OfShard(i64, i64),
+    /// The server waits for a split of the cluster `ours`.
+    ForSplit,
     Refusing,
     Dropping,
     /// The server replies to the password with this error.
@@ -164,6 +166,10 @@ impl Script {
             Listener::OfShard(first, last) => {
                 let numbers = [1, first, last].map(Reply::Integer);
                 reply(Reply::Array([Reply::Bytes("ours".into())].into_iter().chain(numbers).collect()))
+            }
+            Listener::ForSplit => {
+                let [member, first, last] = [1, 0, 16_383].map(Reply::Integer);
+                reply(Reply::Array(vec![Reply::Nil, member, first, last, Reply::Bytes("ours".into())]))
             }
             Listener::Fails(error) => reply(Reply::Error(error.into())),
             Listener::AuthFails(error) => vec![Input::AuthFailed(connection, error.to_string())],

@@ -47,7 +47,17 @@ impl<T: Copy + PartialEq> Pool<T> {
             Verdict::Result(Reply::Array(ref ids))
                 if let [Reply::Bytes(cluster), Reply::Integer(member), ..] = &ids[..] =>
             {
-                (String::from_utf8_lossy(cluster).into_owned(), member.cast_unsigned(), slots_in_id(ids))
+                (
+                    String::from_utf8_lossy(cluster).into_owned(),
+                    member.cast_unsigned(),
+                    Some(slots_in_id(ids)),
+                )
+            }
+            // The server waits for a split. It will change shards, and its sessions with it.
+            Verdict::Result(Reply::Array(ref ids))
+                if let [Reply::Nil, Reply::Integer(member), _, _, Reply::Bytes(cluster), ..] = &ids[..] =>
+            {
+                (String::from_utf8_lossy(cluster).into_owned(), member.cast_unsigned(), None)
             }
             Verdict::Result(Reply::Array(ids)) if ids.first() == Some(&Reply::Nil) => {
                 return self

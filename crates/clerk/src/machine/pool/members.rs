@@ -29,8 +29,6 @@ pub(super) struct MemberList {
     newest: i64,
     /// The length of the latest list with that id.
     len: Option<usize>,
-    /// The ids of the servers in that list that wait for a split. They don't count as members.
-    for_split: Vec<u64>,
 }
 
 /// A row of the reply to `PONTOON MEMBERS`.
@@ -44,10 +42,6 @@ struct Row {
 impl MemberList {
     pub(super) fn ask_again(&mut self, now: Duration) {
         self.ask_at = Some(now);
-    }
-
-    pub(super) fn is_for_split(&self, member: u64) -> bool {
-        self.for_split.contains(&member)
     }
 }
 
@@ -70,7 +64,7 @@ impl<T: Copy + PartialEq> Pool<T> {
     pub(super) fn on_members(&mut self, reply: &Reply) {
         // After an error, the user may get the right later.
         self.members.ask_at = Some(self.now + INTERVAL);
-        let (for_split, members): (Vec<Row>, Vec<Row>) = parse(reply).partition(|row| row.is_for_split);
+        let members: Vec<Row> = parse(reply).filter(|row| !row.is_for_split).collect();
         let Some(newest) = members.iter().map(|row| row.id).max() else { return };
         let names: Vec<String> = members.iter().filter_map(|row| row.name.clone()).collect();
         if names.len() < members.len() {
@@ -82,7 +76,6 @@ impl<T: Copy + PartialEq> Pool<T> {
         if is_current {
             self.members.newest = newest;
             self.members.len = Some(members.len());
-            self.members.for_split = for_split.iter().map(|row| row.id.cast_unsigned()).collect();
         }
         self.list(names, is_current);
     }

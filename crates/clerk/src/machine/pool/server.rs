@@ -12,7 +12,7 @@ pub(super) struct Server<T> {
     /// The address and the member are those of the latest connection.
     pub(super) endpoint: Endpoint,
     pub(super) listing: Listing,
-    /// Whether the latest connection has led to another shard.
+    /// Whether the latest connection has led to another shard, or to a server that waits for one.
     pub(super) is_foreign: bool,
     pub(super) state: ServerState<T>,
     /// Number of failures since the last reply.
@@ -49,7 +49,8 @@ pub(super) enum ServerState<T> {
     Identified {
         connection: ConnectionId,
         cluster: String,
-        slots: SlotRange,
+        /// `None`: the server waits for a split.
+        slots: Option<SlotRange>,
     },
     /// The server belongs to another shard. The connection ends when it has sent its map.
     Foreign {

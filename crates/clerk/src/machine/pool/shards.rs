@@ -1,8 +1,8 @@
 //! The pool's shard, and the map of all shards.
 //!
 //! A client has one pool for each shard, and all get the same given servers. A **foreign** server
-//! belongs to another shard. The pool asks it for the map, which names the pool's own servers, and
-//! disconnects. It asks again only while it has no usable server.
+//! belongs to another shard, or waits for a split. The pool asks it for the map, which names the
+//! pool's own servers, and disconnects. It asks again only while it has no usable server.
 //!
 //! A pool never asks for the map until something suggests a split. So the clients of a single shard
 //! don't need the right to do so.
@@ -53,9 +53,10 @@ impl<T: Copy + PartialEq> Pool<T> {
     }
 
     /// Handles a new connection to a server of the pinned cluster, whose shard has these slots.
-    pub(super) fn on_slots(&mut self, at: usize, connection: ConnectionId, slots: SlotRange) {
+    /// `None`: it waits for a split.
+    pub(super) fn on_slots(&mut self, at: usize, connection: ConnectionId, slots: Option<SlotRange>) {
         let server = &mut self.servers[at];
-        if slots.shard() != self.shard {
+        if slots.map(SlotRange::shard) != Some(self.shard) {
             server.is_foreign = true;
             server.state =
                 ServerState::Foreign { connection, timeout_at: self.now + self.options.connect_timeout };
@@ -63,7 +64,7 @@ impl<T: Copy + PartialEq> Pool<T> {
         }
         server.on_verified(connection, self.now);
         self.members.ask_again(self.now);
-        if slots != SlotRange::ALL {
+        if slots != Some(SlotRange::ALL) {
             self.ask_for_shards_at.get_or_insert(self.now);
         }
     }
