@@ -33,6 +33,7 @@ mod redis_comparison;
 mod service_manager;
 mod sessions;
 mod settings;
+mod shard_clients;
 mod split;
 mod support;
 mod tls;

@@ -172,6 +172,7 @@ impl Server {
         runtime.spawn(first_users::report_ignored_flags(settings.cluster.clone(), core.clone()));
         let (stop, mut stopped) = watch::channel(false);
         let service = Service::new(settings, core.clone(), &listener, digests, pin_view, keyspaces);
+        service.peers.get_or_init(|| peers.clone());
         if let Some(admin) = &admin {
             admin.open(service.clone());
         }
@@ -375,6 +376,7 @@ impl CoreBuilder {
         disks: &Disks,
     ) -> io::Result<DiskThreads> {
         let core = || self.handle.clone();
+        self.handle.subscribers().on_applied(machine.applied().index);
         machine.set_observer(Box::new(self.handle.notifier()));
         self.handle.publish_read_context(machine.read_context());
         let state = machine.store().handle();

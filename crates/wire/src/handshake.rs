@@ -56,12 +56,14 @@ pub enum Purpose {
     Introduction,
     /// Reports in both directions, between any two servers of a cluster.
     Reports,
+    /// The messages of `PUBLISH`, from the responder to a server of another shard.
+    Feed,
 }
 
 impl Purpose {
     /// Whether the two servers may be of different shards. Only their cluster ids must be equal.
     pub fn crosses_shards(self) -> bool {
-        matches!(self, Purpose::Reports)
+        matches!(self, Purpose::Reports | Purpose::Feed)
     }
 
     /// Whether the initiator knows the responder's node id.

@@ -17,7 +17,10 @@ use nix::{
 };
 use pontoon_cli_support::{
     login::with_advice,
-    remote::{connection::Connection, shards::{self, Shard}},
+    remote::{
+        connection::Connection,
+        shards::{self, Shard},
+    },
     terminal::failure::Failure,
 };
 use pontoon_resp::{ErrorCode, Reply};
@@ -226,14 +229,20 @@ fn targets(args: &BenchArgs) -> Result<Vec<Shard>, Failure> {
     }
     let mut shards = shards::find(servers, &access, Instant::now() + CONNECT_TIMEOUT)?;
     if args.clients < shards.len() {
-        return Err(Failure::new(format_args!("each shard needs a connection: set --clients to {}", shards.len())));
+        return Err(Failure::new(format_args!(
+            "each shard needs a connection: set --clients to {}",
+            shards.len()
+        )));
     }
     for shard in &mut shards {
         if (Keys { count: args.keys, slots: shard.slots }).lack(args.op) {
             return Err(Failure::new(format_args!("no key belongs to shard {}: raise --keys", shard.id())));
         }
         if shard.servers.is_empty() {
-            return Err(Failure::new(format_args!("no server of shard {} is known: see `pontoon status`", shard.id())));
+            return Err(Failure::new(format_args!(
+                "no server of shard {} is known: see `pontoon status`",
+                shard.id()
+            )));
         }
         shard.servers.truncate(1);
     }

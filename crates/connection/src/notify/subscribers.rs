@@ -1,9 +1,12 @@
 //! Subscribers of channels and patterns, and the messages on their way to them.
 //!
 //! Each `PUBLISH` is a log entry. When a server applies the entry, it delivers the message to its
-//! own subscribers. So all subscribers in the cluster get all messages in the same order.
+//! own subscribers. So all subscribers in the shard get its messages in the same order.
+//! The messages of other shards come by a `feed`.
 
+mod feed;
 mod lost_slots;
+mod mailbox;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,6 +26,8 @@ use pontoon_kv::{
 };
 use pontoon_resp::cluster::SlotRange;
 
+pub use self::feed::{Cursors, Feed};
+use self::mailbox::Mailbox;
 use super::{SWITCH_MASTER, backlog::Backlog, reporter::Changes};
 use crate::protocol::Position;
 
@@ -65,6 +70,11 @@ pub struct Subscribers {
     exist: AtomicBool,
     /// Number of subscriptions that may get keyspace notifications.
     of_key_events: AtomicUsize,
+    /// Number of subscriptions that may get the messages of other shards.
+    of_other_shards: AtomicUsize,
+    /// The mailboxes of other shards' servers. Locked after the backlog.
+    feeds: Mutex<Vec<Arc<Mailbox>>>,
+    has_feeds: AtomicBool,
 }
 
 /// Mailboxes of the subscribers to each channel and pattern.
@@ -72,24 +82,6 @@ type Mailboxes = BTreeMap<(Topic, Bytes), Vec<Arc<Mailbox>>>;
 
 /// The pattern that matched (`None`: a subscription to the channel itself), and the message.
 pub(crate) type Delivery = (Option<Bytes>, Arc<Message>);
-
-/// Messages that a connection hasn't taken yet.
-#[derive(Debug, Default)]
-struct Mailbox {
-    state: Mutex<MailboxState>,
-}
-
-#[derive(Debug, Default)]
-struct MailboxState {
-    deliveries: Vec<Delivery>,
-    bytes: usize,
-    /// Reason for disconnecting the subscriber.
-    failure: Option<&'static str>,
-    /// Whether a shard channel of the subscriber has moved to another shard.
-    has_lost_channel: bool,
-    /// Called at the next change.
-    waker: Option<Waker>,
-}
 
 /// Subscriptions of one client. Dropping this ends them.
 #[derive(Debug)]
@@ -119,22 +111,14 @@ impl Subscribers {
             let message = Arc::new(Message { channel, text, ..message });
             if !is_local(&message.channel) {
                 backlog.push(message.clone());
+                self.feed(&message);
             }
-            let topic = (message.audience.into(), message.channel.clone());
-            for mailbox in mailboxes.get(&topic).into_iter().flatten() {
-                mailbox.push((None, message.clone()));
-            }
-            if message.audience != Audience::Channel {
-                continue;
-            }
-            for (pattern, subscribers) in matching(&mailboxes, &message.channel) {
-                subscribers.iter().for_each(|to| to.push((Some(pattern.clone()), message.clone())));
-            }
+            distribute(&mailboxes, &message, |_| true);
         }
     }
 
     /// Records that the messages of all entries up to this one are delivered.
-    pub(crate) fn on_applied(&self, last: Index) {
+    pub fn on_applied(&self, last: Index) {
         self.backlog.lock().on_applied(last);
     }
 
@@ -142,9 +126,9 @@ impl Subscribers {
         self.backlog.lock().on_split_off(index);
     }
 
-    /// Whether any client has a subscription.
+    /// Whether any client has a subscription, or another shard has a feed.
     pub fn exist(&self) -> bool {
-        self.exist.load(Ordering::Relaxed)
+        self.exist.load(Ordering::Relaxed) || self.has_feeds.load(Ordering::Relaxed)
     }
 
     /// Whether a client has subscribed to keyspace notifications. Otherwise the notifications
@@ -156,7 +140,8 @@ impl Subscribers {
     /// Disconnects all subscribers, because they have missed messages.
     pub(crate) fn disconnect_all(&self) {
         self.backlog.lock().on_gap();
-        for mailbox in self.mailboxes.read().values().flatten() {
+        let feeds = self.feeds.lock().clone();
+        for mailbox in self.mailboxes.read().values().flatten().chain(&feeds) {
             mailbox.fail("the server has skipped messages, because it was too far behind");
         }
     }
@@ -178,11 +163,20 @@ impl Subscribers {
     }
 
     /// Records that a subscription has begun or ended. Returns the number of that change.
-    fn on_changed(&self, mailboxes: &Mailboxes, (topic, name): &(Topic, Bytes), has_begun: bool) -> u64 {
+    fn on_changed(
+        &self,
+        mailboxes: &Mailboxes,
+        mailbox: &Mailbox,
+        (topic, name): &(Topic, Bytes),
+        has_begun: bool,
+    ) -> u64 {
         self.exist.store(!mailboxes.is_empty(), Ordering::Relaxed);
+        let change = if has_begun { AtomicUsize::fetch_add } else { AtomicUsize::fetch_sub };
         if may_get_key_events(*topic, name) {
-            let change = if has_begun { AtomicUsize::fetch_add } else { AtomicUsize::fetch_sub };
             change(&self.of_key_events, 1, Ordering::Relaxed);
+        }
+        if mailbox.is_for_all_shards && crosses_shards(*topic, name) {
+            change(&self.of_other_shards, 1, Ordering::Relaxed);
         }
         self.changes.lock().add(*topic, name)
     }
@@ -198,6 +192,27 @@ pub fn may_get_key_events(topic: Topic, name: &[u8]) -> bool {
 /// don't have them.
 fn is_local(name: &[u8]) -> bool {
     name.starts_with(KEY_EVENTS) || name == SWITCH_MASTER.as_bytes()
+}
+
+/// Whether the messages of a channel or pattern reach the subscribers of other shards.
+fn crosses_shards(topic: Topic, name: &[u8]) -> bool {
+    topic != Topic::ShardChannel && !is_local(name)
+}
+
+/// Puts a message into those mailboxes of its subscribers that `is_meant` selects.
+fn distribute(mailboxes: &Mailboxes, message: &Arc<Message>, is_meant: impl Fn(&&Arc<Mailbox>) -> bool) {
+    let topic = (message.audience.into(), message.channel.clone());
+    for mailbox in mailboxes.get(&topic).into_iter().flatten().filter(&is_meant) {
+        mailbox.push((None, message.clone()));
+    }
+    if message.audience != Audience::Channel {
+        return;
+    }
+    for (pattern, subscribers) in matching(mailboxes, &message.channel) {
+        for mailbox in subscribers.iter().filter(&is_meant) {
+            mailbox.push((Some(pattern.clone()), message.clone()));
+        }
+    }
 }
 
 fn patterns(mailboxes: &Mailboxes) -> impl Iterator<Item = (&(Topic, Bytes), &Vec<Arc<Mailbox>>)> {
@@ -241,30 +256,6 @@ fn matching<'a>(mailboxes: &'a Mailboxes, channel: &[u8]) -> Vec<(&'a Bytes, &'a
     found
 }
 
-impl Mailbox {
-    fn push(&self, delivery: Delivery) {
-        let mut state = self.state.lock();
-        state.bytes += delivery.1.text.len() + MESSAGE_OVERHEAD_BYTES;
-        if state.bytes <= MAILBOX_BYTES_MAX {
-            state.deliveries.push(delivery);
-        } else {
-            state.deliveries = Vec::new();
-            state.failure = Some("the client takes its messages too slowly");
-        }
-        state.waker.take().into_iter().for_each(Waker::wake);
-    }
-
-    fn has_failed(&self) -> bool {
-        self.state.lock().failure.is_some()
-    }
-
-    fn fail(&self, reason: &'static str) {
-        let mut state = self.state.lock();
-        state.failure = Some(reason);
-        state.waker.take().into_iter().for_each(Waker::wake);
-    }
-}
-
 impl Subscription {
     /// Creates the subscriptions of a client, which has none yet.
     pub fn new(subscribers: Arc<Subscribers>) -> Subscription {
@@ -280,6 +271,13 @@ impl Subscription {
         }
     }
 
+    /// Like [`new`](Self::new), for a client that gets the messages of other shards, too.
+    pub fn in_all_shards(subscribers: Arc<Subscribers>) -> Subscription {
+        let mut subscription = Subscription::new(subscribers);
+        subscription.mailbox = Arc::new(Mailbox { is_for_all_shards: true, ..Mailbox::default() });
+        subscription
+    }
+
     /// Subscribes to a channel or a pattern, unless the client has already done so.
     pub(crate) fn add(&mut self, topic: Topic, name: &Bytes) {
         let name = (topic, Bytes::copy_from_slice(name));
@@ -289,7 +287,7 @@ impl Subscription {
             self.bytes += name.1.len() + MESSAGE_OVERHEAD_BYTES;
             let mut mailboxes = self.subscribers.mailboxes.write();
             mailboxes.entry(name.clone()).or_default().push(self.mailbox.clone());
-            self.last_change = self.subscribers.on_changed(&mailboxes, &name, true);
+            self.last_change = self.subscribers.on_changed(&mailboxes, &self.mailbox, &name, true);
             // A split may have ended since the read that has checked the slot.
             self.subscribers.check_slot(&name, &self.mailbox);
         }
@@ -376,7 +374,7 @@ impl Subscription {
         if subscribers.is_empty() {
             mailboxes.remove(name);
         }
-        self.subscribers.on_changed(&mailboxes, name, false)
+        self.subscribers.on_changed(&mailboxes, &self.mailbox, name, false)
     }
 
     /// The client's channels or patterns.
@@ -422,13 +420,7 @@ impl Subscription {
     /// Takes the messages that have arrived. `waker` is called when there are more. An error is the
     /// reason for disconnecting the client.
     pub(crate) fn take_deliveries(&self, waker: &Waker) -> Result<Vec<Delivery>, &'static str> {
-        let mut state = self.mailbox.state.lock();
-        if let Some(failure) = state.failure {
-            return Err(failure);
-        }
-        state.waker.get_or_insert_with(|| waker.clone());
-        state.bytes = 0;
-        Ok(std::mem::take(&mut state.deliveries))
+        self.mailbox.take(waker)
     }
 
     /// Like [`take_deliveries`](Self::take_deliveries), and returns the position up to which the

@@ -2,7 +2,7 @@
 
 use std::{
     net::SocketAddr,
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::{Instant, SystemTime, UNIX_EPOCH},
 };
 
@@ -29,6 +29,7 @@ use crate::{
     },
     diagnosis::{history::History, slow_log::SlowLog},
     net::{log_throttle::LogThrottle, unauthenticated::UnauthenticatedList},
+    peer::Peers,
     workers::{OnDemand, PinView},
 };
 
@@ -39,6 +40,8 @@ pub(crate) const TRACKED_KEYS_DEFAULT: i64 = 1_000_000;
 pub struct Service {
     pub(crate) settings: Settings,
     pub(crate) core: CoreHandle,
+    /// The way to other shards. Only a service without a server lacks it.
+    pub(crate) peers: OnceLock<Arc<Peers>>,
     /// Results of `DEBUG DIGEST`.
     pub(crate) digests: Arc<OnDemand<String>>,
     /// Databases that have keys, for `INFO keyspace`.
@@ -82,6 +85,7 @@ impl Service {
             admission: Admission::new(ADMITTED_BYTES_MAX, settings.request_timeout),
             members: Arc::new(members),
             core,
+            peers: OnceLock::new(),
             digests,
             pin_view,
             keyspaces,

@@ -259,7 +259,8 @@ impl ConnectionState {
 
     /// The client's subscriptions, which may be none.
     pub(crate) fn subscription(&mut self) -> &mut Subscription {
-        self.subscription.get_or_insert_with(|| Subscription::new(self.service.core.subscribers().clone()))
+        let new = if self.proxy.is_some() { Subscription::new } else { Subscription::in_all_shards };
+        self.subscription.get_or_insert_with(|| new(self.service.core.subscribers().clone()))
     }
 
     pub(crate) fn want_maintenance_notifications(&mut self, endpoint: Endpoint) {

@@ -210,6 +210,12 @@ impl Connection {
         let _ = timeout(CONNECT_TIMEOUT, told).await;
     }
 
+    /// Returns the bytes that have arrived, and both directions, for a protocol without frames.
+    pub(super) fn into_stream(self) -> (BytesMut, ReadHalf, WriteHalf) {
+        let (reader, writer) = self.channel.split();
+        (self.read, reader, writer)
+    }
+
     /// Splits the connection into its two directions. Dropping the write half closes the
     /// connection.
     pub(super) fn into_frames(self, decoder: Decoder) -> (FrameReader, WriteHalf) {

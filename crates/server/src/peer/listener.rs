@@ -13,7 +13,7 @@ use tokio::{
 use super::{
     Context,
     connection::{Connection, ConnectionError},
-    join, receiver, reports,
+    feeds, join, receiver, reports,
     sink::deliver,
     snapshot_transfer,
 };
@@ -86,6 +86,7 @@ async fn serve(context: Arc<Context>, stream: TcpStream, address: IpAddr, unauth
         Purpose::Introduction => return,
         // The other side logs its failures.
         Purpose::Reports => return drop(reports::answer(&context, connection).await),
+        Purpose::Feed => return drop(feeds::serve(&context, connection).await),
         Purpose::Urgent | Purpose::Messages | Purpose::Snapshot => {}
     }
     if let Err(refusal) = context.check_address(&connection.peer).await {

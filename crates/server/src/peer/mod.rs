@@ -15,13 +15,14 @@
 //! - Receiving waits: while the [`PeerSink`] is full, nothing more is read, so memory stays
 //!   bounded.
 //! - Members come and go: `routes` has their addresses, and [`join`] adds a new one.
-//! - Servers of different shards exchange only `reports`, on connections of their own.
+//! - Servers of different shards exchange only `reports` and `feeds`, on their own connections.
 //! - Each snapshot has its own connection, so it never delays a heartbeat. Blocking threads read
 //!   and write its files.
 
 mod channel;
 mod connection;
 mod contacts;
+mod feeds;
 mod join;
 mod listener;
 mod newcomer;
@@ -61,6 +62,7 @@ use tokio::{
 };
 
 pub(crate) use self::{
+    feeds::Following,
     join::join_advertised,
     newcomer::{NewcomerPort, Standing, ask_founder},
     sink::GroupSink,

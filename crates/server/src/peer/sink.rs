@@ -24,6 +24,11 @@ pub trait PeerSink: Send + Sync + 'static {
 
     /// Whether this server knows a leader. Without a majority, it soon knows none.
     fn knows_leader(&self) -> bool;
+
+    /// The core whose messages other shards may get, if there is one.
+    fn core(&self) -> Option<&CoreHandle> {
+        None
+    }
 }
 
 /// Pause before an event is offered to a full sink again. The pause is short enough to add little
@@ -79,5 +84,9 @@ impl PeerSink for GroupSink {
 
     fn knows_leader(&self) -> bool {
         self.core.status().replica.leader.is_some()
+    }
+
+    fn core(&self) -> Option<&CoreHandle> {
+        Some(&self.core)
     }
 }

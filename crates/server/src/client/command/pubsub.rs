@@ -3,7 +3,7 @@
 use std::{
     future::poll_fn,
     task::Poll,
-    time::{Instant, UNIX_EPOCH},
+    time::{Duration, Instant, UNIX_EPOCH},
 };
 
 use bytes::Bytes;
@@ -22,9 +22,13 @@ use super::{
 use crate::{
     client::{reply, service::Service, state::ConnectionState},
     net::future::wait,
+    peer::Following,
 };
 
 const OWN: Class = class(&[PUBSUB, LOADING, STALE, NOSCRIPT, FOR_SUBSCRIBERS]);
+
+/// The feeds of other shards outlast the last subscriber by this time, because the next may follow.
+const FEEDS_LINGER: Duration = Duration::from_secs(10);
 
 /// The first three commands are in the order of [`Topic::ALL`].
 pub(super) const COMMANDS: &[ServerCommand] = &[
@@ -47,21 +51,40 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
 ];
 
 /// Reports the subscriptions of this server's clients to the cluster, as long as the server runs.
+///
+/// A subscription is confirmed after its report. So that's where it waits for other shards, too.
 pub(crate) async fn report_subscriptions(service: &Service) {
     let process = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64);
     let mut reporter = Reporter::new(service.core.subscribers().clone(), service.settings.node, process);
     let now = || -> Instant { tokio::time::Instant::now().into_std() };
     let mut handle = None;
+    // The feeds, and the time at which they end if they have no subscribers.
+    let mut feeds: Option<(Following, Instant)> = None;
+    let wants_feeds = || service.core.subscribers().want_other_shards();
     loop {
         let due = wait(reporter.wake_at().map(|at| sleep_until(at.into())));
+        let feeds_end = feeds.as_ref().filter(|_| !wants_feeds()).map(|(_, end)| *end);
         let next = poll_fn(|context| {
             reporter.next_request(now(), context.waker()).map_or(Poll::Pending, Poll::Ready)
         });
         let request = tokio::select! {
             request = next => request,
             () = due => continue,
+            () = wait(feeds_end.map(|at| sleep_until(at.into()))) => {
+                feeds.take_if(|_| !wants_feeds());
+                continue;
+            }
         };
+        let needs_feeds = wants_feeds();
+        if needs_feeds && let Some(peers) = service.peers.get() {
+            let following =
+                feeds.take().map_or_else(|| peers.follow_shards(service.core.clone()), |(it, _)| it);
+            feeds = Some((following, now() + FEEDS_LINGER));
+        }
         let answer = handle.get_or_insert_with(|| service.core.connect()).ask(request).await;
+        if needs_feeds && let Some((following, _)) = &mut feeds {
+            following.await_feeds().await;
+        }
         reporter.on_answer(&answer, now());
     }
 }

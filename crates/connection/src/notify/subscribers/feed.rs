@@ -1,0 +1,252 @@
+//! The messages of `PUBLISH` on their way to other shards.
+//!
+//! A server with subscribers has a **feed** from one server of each other shard: all messages of
+//! that shard's own log, with their positions. When that server fails, another one continues at the
+//! same position, from its backlog. Messages from a feed enter no backlog and no other feed, so
+//! none travels in a circle.
+//!
+//! A feed has all channels, as Redis Cluster's bus has. So only a server's first subscriber waits
+//! for other shards, and all subscribers of a server share one position in each.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::Ordering},
+    task::Waker,
+};
+
+use bytes::Bytes;
+use pontoon_kv::{Audience, Index, Message};
+use pontoon_resp::cluster::{ShardId, Slot, SlotRange};
+
+use super::{Mailbox, Subscribers, crosses_shards, distribute};
+use crate::protocol::Position;
+
+/// The sending end of a feed. Dropping this ends it.
+#[derive(Debug)]
+pub struct Feed {
+    subscribers: Arc<Subscribers>,
+    mailbox: Arc<Mailbox>,
+}
+
+/// The position up to which a server has the messages of each other shard.
+///
+/// A shard that exists when the server begins to listen starts at its present end. A shard that is
+/// split off later starts at its [origin](Position::ORIGIN), or the subscribers would miss its
+/// first messages. The two are told apart by the nearest lower shard: when its feed began, its
+/// range still had the new shard's slots.
+#[derive(Debug)]
+pub struct Cursors {
+    own: ShardId,
+    /// `None`: the feed hasn't begun.
+    positions: BTreeMap<ShardId, Option<Position>>,
+}
+
+impl Feed {
+    /// Begins a feed after a position, or else now. Returns `None` if the backlog lacks messages.
+    pub fn open(subscribers: Arc<Subscribers>, after: Option<Position>) -> Option<Feed> {
+        let (backlog, mailbox) = (subscribers.backlog.lock(), Arc::<Mailbox>::default());
+        if let Some(position) = after {
+            for message in backlog.after(position)?.filter(|message| message.audience == Audience::Channel) {
+                mailbox.push((None, message.clone()));
+            }
+        }
+        subscribers.change_feeds(|feeds| feeds.push(mailbox.clone()));
+        drop(backlog);
+        Some(Feed { subscribers, mailbox })
+    }
+
+    /// Takes the messages up to the returned position. `waker` is called when there are more.
+    ///
+    /// # Errors
+    ///
+    /// The reason why messages are missing.
+    pub fn take(&self, waker: &Waker) -> Result<(Vec<Arc<Message>>, Position), &'static str> {
+        let backlog = self.subscribers.backlog.lock();
+        let deliveries = self.mailbox.take(waker)?;
+        Ok((deliveries.into_iter().map(|(_, message)| message).collect(), backlog.end))
+    }
+}
+
+impl Drop for Feed {
+    fn drop(&mut self) {
+        self.subscribers.change_feeds(|feeds| feeds.retain(|feed| !Arc::ptr_eq(feed, &self.mailbox)));
+    }
+}
+
+impl Subscribers {
+    /// Whether a client needs the messages of other shards, if there are any.
+    pub fn want_other_shards(&self) -> bool {
+        self.of_other_shards.load(Ordering::Relaxed) > 0
+    }
+
+    /// Delivers a message that has come by a feed.
+    pub fn deliver_foreign(&self, channel: &[u8], text: &[u8]) {
+        let [channel, text] = [channel, text].map(Bytes::copy_from_slice);
+        let message = Message { index: Index(0), audience: Audience::Channel, channel, text };
+        distribute(&self.mailboxes.read(), &Arc::new(message), |mailbox| mailbox.is_for_all_shards);
+    }
+
+    /// Disconnects the subscribers that may have missed messages of another shard.
+    pub fn on_foreign_gap(&self) {
+        for (_, mailboxes) in
+            self.mailboxes.read().iter().filter(|((topic, name), _)| crosses_shards(*topic, name))
+        {
+            for mailbox in mailboxes.iter().filter(|mailbox| mailbox.is_for_all_shards) {
+                mailbox.fail("the server may have missed messages of another shard");
+            }
+        }
+    }
+
+    /// Passes a message of the log on. The caller holds the backlog's lock.
+    pub(super) fn feed(&self, message: &Arc<Message>) {
+        if message.audience == Audience::Channel && self.has_feeds.load(Ordering::Relaxed) {
+            for feed in self.feeds.lock().iter() {
+                feed.push((None, message.clone()));
+            }
+        }
+    }
+
+    fn change_feeds(&self, change: impl FnOnce(&mut Vec<Arc<Mailbox>>)) {
+        let mut feeds = self.feeds.lock();
+        change(&mut feeds);
+        self.has_feeds.store(!feeds.is_empty(), Ordering::Relaxed);
+    }
+}
+
+impl Cursors {
+    /// Creates the cursors of a server whose shard has these slots now.
+    pub fn new(own: SlotRange) -> Cursors {
+        let others = [Some(ShardId::default()), next_after(own.last)].into_iter().flatten();
+        let mut positions: BTreeMap<_, _> = others.map(|shard| (shard, None)).collect();
+        positions.insert(own.shard(), Some(Position::ORIGIN));
+        Cursors { own: own.shard(), positions }
+    }
+
+    /// The server's own shard.
+    pub fn own(&self) -> ShardId {
+        self.own
+    }
+
+    /// All other shards that are known.
+    pub fn shards(&self) -> impl Iterator<Item = ShardId> {
+        self.positions.keys().copied().filter(|shard| *shard != self.own)
+    }
+
+    /// The position after which a shard's feed continues. `None`: it begins at the present end.
+    pub fn position(&self, shard: ShardId) -> Option<Position> {
+        self.positions.get(&shard).copied().flatten()
+    }
+
+    /// Records that a shard exists.
+    pub fn on_shard(&mut self, shard: ShardId) {
+        let is_new = self.positions.range(..shard).next_back().is_some_and(|(_, lower)| lower.is_some());
+        self.positions.entry(shard).or_insert(is_new.then_some(Position::ORIGIN));
+    }
+
+    /// Records the last slot of a shard, which may be the own one. Another shard follows it.
+    pub fn on_last_slot(&mut self, last: Slot) {
+        if let Some(next) = next_after(last) {
+            self.on_shard(next);
+        }
+    }
+
+    /// Records that the messages of the shard with these slots are delivered up to a position.
+    pub fn on_delivered(&mut self, slots: SlotRange, position: Position) {
+        // If the feed begins only now, the next shard is older than it.
+        self.on_last_slot(slots.last);
+        self.positions.insert(slots.shard(), Some(position));
+    }
+
+    /// Records that no server of a shard can continue its feed.
+    pub fn on_gap(&mut self, shard: ShardId) {
+        self.positions.insert(shard, None);
+    }
+}
+
+fn next_after(last: Slot) -> Option<ShardId> {
+    Slot::new(last.number() + 1).map(ShardId)
+}
+
+#[cfg(test)]
+mod tests {
+    use pontoon_kv::Topic;
+
+    use super::{super::Subscription, *};
+
+    fn slots(first: u16, last: u16) -> SlotRange {
+        SlotRange { first: Slot::new(first).unwrap(), last: Slot::new(last).unwrap() }
+    }
+
+    fn publish(subscribers: &Subscribers, index: u64, audience: Audience, channel: &'static str) {
+        let (index, text) = (Index(index), Bytes::new());
+        subscribers.deliver(vec![Message { index, audience, channel: channel.into(), text }]);
+        subscribers.on_applied(index);
+    }
+
+    fn channels(feed: &Feed) -> (Vec<Bytes>, Position) {
+        let (messages, position) = feed.take(Waker::noop()).unwrap();
+        (messages.iter().map(|message| message.channel.clone()).collect(), position)
+    }
+
+    #[test]
+    fn a_feed_continues_with_the_channels_of_its_own_log() {
+        let subscribers = Arc::<Subscribers>::default();
+        publish(&subscribers, 1, Audience::Channel, "before");
+        let first = Feed::open(subscribers.clone(), None).unwrap();
+        let (_, position) = channels(&first);
+        publish(&subscribers, 2, Audience::Channel, "after");
+        publish(&subscribers, 3, Audience::ShardChannel, "of the shard");
+        publish(&subscribers, 4, Audience::Channel, "__keyevent@0__:set");
+        subscribers.deliver_foreign(b"foreign", b"");
+        let second = Feed::open(subscribers.clone(), Some(position)).unwrap();
+        for feed in [&first, &second] {
+            assert_eq!(channels(feed).0, ["after"]);
+        }
+        subscribers.disconnect_all();
+        assert!(
+            first.take(Waker::noop()).is_err() && Feed::open(subscribers.clone(), Some(position)).is_none()
+        );
+        drop((first, second));
+        assert!(!subscribers.exist());
+    }
+
+    #[test]
+    fn other_shards_concern_only_direct_subscribers_of_channels() {
+        let subscribers = Arc::<Subscribers>::default();
+        let subscribe = |mut subscription: Subscription, topic| {
+            subscription.add(topic, &"c".into());
+            subscription
+        };
+        let proxied = subscribe(Subscription::new(subscribers.clone()), Topic::Channel);
+        let of_shard = subscribe(Subscription::in_all_shards(subscribers.clone()), Topic::ShardChannel);
+        assert!(!subscribers.want_other_shards());
+        let direct = subscribe(Subscription::in_all_shards(subscribers.clone()), Topic::Pattern);
+        assert!(subscribers.want_other_shards());
+        subscribers.deliver_foreign(b"c", b"");
+        subscribers.on_foreign_gap();
+        let effects = [&proxied, &of_shard, &direct].map(|it| (it.has_messages(), it.mailbox.has_failed()));
+        assert_eq!(effects, [(false, false), (false, false), (true, true)]);
+        drop(direct);
+        assert!(!subscribers.want_other_shards());
+    }
+
+    #[test]
+    fn only_a_shard_that_is_split_off_later_starts_at_its_origin() {
+        let mut cursors = Cursors::new(slots(8_000, 16_383));
+        cursors.on_shard(slots(6_000, 6_000).shard());
+        cursors.on_delivered(slots(0, 3_999), Position(7));
+        cursors.on_delivered(slots(0, 1_999), Position(8));
+        cursors.on_shard(slots(3_000, 3_000).shard());
+        cursors.on_last_slot(Slot::new(11_999).unwrap());
+        let all = cursors.shards().map(|shard| (shard.0.number(), cursors.position(shard).map(|at| at.0)));
+        let expected = [
+            (0, Some(8)),
+            (2_000, Some(0)),
+            (3_000, Some(0)),
+            (4_000, None),
+            (6_000, None),
+            (12_000, Some(0)),
+        ];
+        assert_eq!(all.collect::<Vec<_>>(), expected);
+    }
+}

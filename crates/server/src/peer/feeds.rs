@@ -1,0 +1,325 @@
+//! Carries the messages of `PUBLISH` between shards. [`Feed`] and [`Cursors`] have the rules.
+//!
+//! After the handshake, both sides send arrays of strings in RESP:
+//!
+//! ```text
+//!   a server with subscribers                  a server of another shard
+//!   after POSITION, or now          ──►
+//!                                   ◄──        gap                      the backlog lacks messages
+//!                                   ◄──        message CHANNEL TEXT     any number of these, and then
+//!                                   ◄──        position POSITION SLOTS  at least twice a second
+//! ```
+//!
+//! Messages are delivered together with their position. So a broken connection repeats none.
+
+use std::{collections::BTreeSet, future::poll_fn, pin::pin, sync::Arc, task::Poll, time::Duration};
+
+use bytes::{Bytes, BytesMut};
+use pontoon_connection::{
+    notify::{Cursors, Feed},
+    protocol::{POSITION_INTERVAL, Position},
+};
+use pontoon_replica::{Answer, Directory};
+use pontoon_resp::{
+    Reply, ReplyLimits, ReplyParser,
+    cluster::{ShardId, SlotRange},
+    encode_request,
+};
+use pontoon_wire::handshake::Purpose;
+use tokio::{
+    io::AsyncReadExt,
+    sync::watch,
+    task::JoinSet,
+    time::{Instant, sleep, timeout_at},
+};
+
+use super::{
+    Context, Peers,
+    channel::{ReadHalf, WriteHalf, write},
+    connection::{Connection, ConnectionError, within},
+};
+use crate::core::CoreHandle;
+
+/// Maximum time for which new subscribers wait until the feed of a shard has begun.
+const PATIENCE: Duration = Duration::from_secs(2);
+/// A feed ends if no byte arrives, or no chunk can be sent, within this time.
+const SILENCE_MAX: Duration = Duration::from_secs(2);
+/// Time by which each server of a shard is asked for a feed before the next one.
+const HEAD_START: Duration = Duration::from_millis(200);
+/// Pause before a shard's servers are asked again.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// Size at which encoded messages are sent, and of a read.
+const CHUNK_BYTES: usize = 64 << 10;
+
+const MALFORMED: ConnectionError = ConnectionError::Protocol("a malformed feed of messages");
+const OTHER_SHARD: ConnectionError = ConnectionError::Protocol("a feed of another shard");
+
+/// The feeds from all other shards, also from future ones. Dropping this ends them.
+pub(crate) struct Following {
+    progress: watch::Receiver<Progress>,
+    _task: JoinSet<()>,
+}
+
+struct Progress {
+    cursors: Cursors,
+    /// The end of the wait for feeds that haven't begun.
+    patience_end: Instant,
+}
+
+struct Follower {
+    context: Arc<Context>,
+    core: CoreHandle,
+    progress: watch::Sender<Progress>,
+}
+
+/// The messages of a shard up to a position, each with its channel and its text.
+struct Batch {
+    messages: Vec<(Bytes, Bytes)>,
+    position: Position,
+    slots: SlotRange,
+}
+
+/// Both directions of a feed's connection.
+struct Link {
+    reader: ReadHalf,
+    input: BytesMut,
+    parser: ReplyParser,
+    writer: WriteHalf,
+}
+
+impl Peers {
+    /// Begins to deliver the messages of all other shards to this server's subscribers.
+    pub(crate) fn follow_shards(&self, core: CoreHandle) -> Following {
+        let cursors = Cursors::new(core.members().slots);
+        let (sender, progress) =
+            watch::channel(Progress { cursors, patience_end: Instant::now() + PATIENCE });
+        let follower = Follower { context: self.shared.context.clone(), core, progress: sender };
+        let mut task = JoinSet::new();
+        task.spawn(Arc::new(follower).follow_all());
+        Following { progress, _task: task }
+    }
+}
+
+impl Following {
+    /// Waits until all later messages are sure to arrive, except those of unreachable shards.
+    pub(crate) async fn await_feeds(&mut self) {
+        loop {
+            let (have_begun, end) = {
+                let Progress { cursors, patience_end } = &*self.progress.borrow_and_update();
+                (cursors.shards().all(|shard| cursors.position(shard).is_some()), *patience_end)
+            };
+            if have_begun || !matches!(timeout_at(end, self.progress.changed()).await, Ok(Ok(()))) {
+                return;
+            }
+        }
+    }
+}
+
+impl Follower {
+    /// Starts a task for each shard, as soon as the member records or a feed tell of it.
+    async fn follow_all(self: Arc<Follower>) {
+        let (mut members, mut progress) =
+            (self.context.routes.members.subscribe(), self.progress.subscribe());
+        let (mut followed, mut tasks) = (BTreeSet::new(), JoinSet::new());
+        loop {
+            let known = members.borrow_and_update().clone();
+            if known.slots.shard() != progress.borrow().cursors.own() {
+                // This server has waited for a split. Now its parent is another shard.
+                tasks.shutdown().await;
+                followed.clear();
+                self.update(|cursors| *cursors = Cursors::new(known.slots));
+                self.core.subscribers().on_foreign_gap();
+            }
+            self.update(|cursors| {
+                cursors.on_last_slot(known.slots.last);
+                known.shards().for_each(|shard| cursors.on_shard(shard.id));
+            });
+            for shard in progress.borrow_and_update().cursors.shards().filter(|shard| followed.insert(*shard))
+            {
+                tasks.spawn(self.clone().follow(shard));
+            }
+            // This follower keeps both senders alive.
+            tokio::select! {
+                _ = members.changed() => {}
+                _ = progress.changed() => {}
+            }
+        }
+    }
+
+    async fn follow(self: Arc<Follower>, shard: ShardId) {
+        loop {
+            if let Some((mut link, first)) = self.open(shard).await {
+                self.deliver(first);
+                while let Ok(Some(batch)) = link.receive_batch(shard).await {
+                    self.deliver(batch);
+                }
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// Returns the feed of the first server that can continue it. If the servers lack messages, the
+    /// subscribers are disconnected, and the next feed begins at the present.
+    async fn open(&self, shard: ShardId) -> Option<(Link, Batch)> {
+        let after = self.progress.borrow().cursors.position(shard);
+        let directory = Directory { members: self.core.members(), masters: self.core.status().masters };
+        let (_, servers) = directory.others().find(|(id, _)| *id == shard)?;
+        let mut attempts = JoinSet::new();
+        for (server, rank) in servers.into_iter().zip(0..) {
+            let (address, identity) = (server.addresses.peer.clone(), self.context.identity());
+            attempts.spawn(async move {
+                sleep(HEAD_START * rank).await;
+                let connection = Connection::open_to(&address, identity, Purpose::Feed).await?;
+                Link::request(connection, shard, after).await
+            });
+        }
+        let mut has_gap = false;
+        while let Some(attempt) = attempts.join_next().await {
+            match attempt {
+                Ok(Ok(Some(opened))) => return Some(opened),
+                Ok(Ok(None)) => has_gap = true,
+                // The exchange of reports logs the failures that need an operator.
+                Ok(Err(_)) | Err(_) => {}
+            }
+        }
+        if has_gap {
+            self.update(|cursors| cursors.on_gap(shard));
+            self.core.subscribers().on_foreign_gap();
+        }
+        None
+    }
+
+    fn deliver(&self, Batch { messages, position, slots }: Batch) {
+        for (channel, text) in messages {
+            self.core.subscribers().deliver_foreign(&channel, &text);
+        }
+        self.update(|cursors| cursors.on_delivered(slots, position));
+    }
+
+    /// Changes the cursors. Other tasks are woken only if a shard is new, or a feed begins or ends.
+    fn update(&self, change: impl FnOnce(&mut Cursors)) {
+        let count = |cursors: &Cursors| {
+            let awaited = cursors.shards().filter(|shard| cursors.position(*shard).is_none());
+            (cursors.shards().count(), awaited.count())
+        };
+        self.progress.send_if_modified(|progress| {
+            let before = count(&progress.cursors);
+            change(&mut progress.cursors);
+            let after = count(&progress.cursors);
+            if after > before {
+                progress.patience_end = Instant::now() + PATIENCE;
+            }
+            after != before
+        });
+    }
+}
+
+/// Sends this shard's messages to a server of another one, as long as this server can serve.
+pub(super) async fn serve(context: &Context, connection: Connection) -> Result<(), ConnectionError> {
+    let Some(core) = context.sink.core() else { return Ok(()) };
+    let mut link = Link::new(connection);
+    let after = match &link.receive().await?[..] {
+        [kind, position] if kind == "after" => Some(Position(parse(position)?)),
+        [kind] if kind == "now" => None,
+        _ => return Err(MALFORMED),
+    };
+    // After this read, the server has got as far as any earlier feed.
+    if !matches!(core.probe().await, Answer::Reply(_)) {
+        return Ok(());
+    }
+    let mut out = BytesMut::new();
+    let Some(feed) = Feed::open(core.subscribers().clone(), after) else {
+        encode_request(&["gap"], &mut out);
+        return link.send(&mut out).await;
+    };
+    let (notices, mut due) = (core.notices(), pin!(sleep(Duration::ZERO)));
+    while notices.borrow().outage.is_none() {
+        let taken = poll_fn(|task| match feed.take(task.waker()) {
+            Ok((messages, _)) if messages.is_empty() && due.as_mut().poll(task).is_pending() => Poll::Pending,
+            taken => Poll::Ready(taken),
+        });
+        // The other side learns of missing messages when it asks for the next feed.
+        let Ok((messages, position)) = taken.await else { break };
+        for message in messages {
+            encode_request(&[b"message", &message.channel[..], &message.text], &mut out);
+            if out.len() >= CHUNK_BYTES {
+                link.send(&mut out).await?;
+            }
+        }
+        encode_request(&["position", &position.0.to_string(), &core.members().slots.to_string()], &mut out);
+        link.send(&mut out).await?;
+        due.as_mut().reset(Instant::now() + POSITION_INTERVAL);
+    }
+    Ok(())
+}
+
+impl Link {
+    fn new(connection: Connection) -> Link {
+        let (input, reader, writer) = connection.into_stream();
+        Link { reader, input, parser: ReplyParser::new(ReplyLimits::default()), writer }
+    }
+
+    /// Asks for a shard's feed, and waits for its first batch. `None`: the server lacks messages.
+    async fn request(
+        connection: Connection,
+        shard: ShardId,
+        after: Option<Position>,
+    ) -> Result<Option<(Link, Batch)>, ConnectionError> {
+        if connection.peer.place.shard != Some(shard) {
+            return Err(OTHER_SHARD);
+        }
+        let (mut link, mut out) = (Link::new(connection), BytesMut::new());
+        match after {
+            Some(position) => encode_request(&["after", &position.0.to_string()], &mut out),
+            None => encode_request(&["now"], &mut out),
+        }
+        link.send(&mut out).await?;
+        Ok(link.receive_batch(shard).await?.map(|first| (link, first)))
+    }
+
+    /// `None`: the server lacks messages.
+    async fn receive_batch(&mut self, shard: ShardId) -> Result<Option<Batch>, ConnectionError> {
+        let mut messages = Vec::new();
+        loop {
+            match &self.receive().await?[..] {
+                [kind, channel, text] if kind == "message" => messages.push((channel.clone(), text.clone())),
+                [kind, position, slots] if kind == "position" => {
+                    let batch =
+                        Batch { messages, position: Position(parse(position)?), slots: parse(slots)? };
+                    return if batch.slots.shard() == shard { Ok(Some(batch)) } else { Err(OTHER_SHARD) };
+                }
+                [kind] if kind == "gap" => return Ok(None),
+                _ => return Err(MALFORMED),
+            }
+        }
+    }
+
+    async fn receive(&mut self) -> Result<Vec<Bytes>, ConnectionError> {
+        let word = |word| if let Reply::Bytes(word) = word { Ok(word) } else { Err(MALFORMED) };
+        loop {
+            match self.parser.parse(&mut self.input) {
+                Ok(Some(Reply::Array(words))) => return words.into_iter().map(word).collect(),
+                Ok(None) => {}
+                _ => return Err(MALFORMED),
+            }
+            self.input.reserve(CHUNK_BYTES);
+            let read = async { Ok(self.reader.read_buf(&mut self.input).await?) };
+            if within(SILENCE_MAX, "waiting for messages", read).await? == 0 {
+                return Err(ConnectionError::Closed);
+            }
+        }
+    }
+
+    async fn send(&mut self, out: &mut BytesMut) -> Result<(), ConnectionError> {
+        while !out.is_empty() {
+            let mut chunk = out.split_to(out.len().min(CHUNK_BYTES));
+            within(SILENCE_MAX, "sending messages", async { Ok(write(&mut self.writer, &mut chunk).await?) })
+                .await?;
+        }
+        Ok(())
+    }
+}
+
+fn parse<T: std::str::FromStr>(word: &[u8]) -> Result<T, ConnectionError> {
+    str::from_utf8(word).ok().and_then(|text| text.parse().ok()).ok_or(MALFORMED)
+}
