@@ -22,7 +22,7 @@ use crate::disk::{self, SealError};
 const MAGIC: &[u8; 8] = b"PNTNBKUP";
 /// Begins the backup of one of several shards, whose header has a [`ShardOrigin`].
 const SHARD_MAGIC: &[u8; 8] = b"PNTNSHRD";
-const VERSION: u32 = 4;
+const VERSION: u32 = 5;
 
 /// Lengths of the header before a sealed record's body, and of the checksum after it.
 const SEAL_BYTES: (usize, usize) = (16, 8);
