@@ -17,7 +17,8 @@ pub use self::{
     users::user_change,
 };
 use crate::{
-    Applied, Command, CommandError, Encoding, Index, Machine, MemStore, Member, Proposals, Reply,
+    Applied, Command, CommandError, Encoding, Index, Machine, MemStore, Member, Proposals, Reply, Shard,
+    Split,
     data::{import::Import, overlay::Overlay, reaper::Orphan, record::Head},
     exec::{
         acl::UserRecord,
@@ -60,6 +61,8 @@ pub fn store_record(data: &[u8]) {
     check::<Reply>(&record);
     check::<SettingRecord>(&record);
     check::<Member>(&record);
+    check::<Split>(&record);
+    check::<Shard>(&record);
     check::<UserRecord>(&record);
     let (head, tail) = Head::decode(record);
     if !head.is_damaged {

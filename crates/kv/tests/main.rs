@@ -25,6 +25,7 @@ mod replies;
 mod session_logs;
 mod sessions;
 mod snapshot;
+mod split;
 mod streams;
 mod subscriptions;
 mod transcripts;

@@ -11,4 +11,5 @@ mod service;
 mod sessions;
 mod slow_writes;
 mod snapshots;
+mod split;
 mod writes;

@@ -285,20 +285,20 @@ fn two_programs_use_the_lower_of_their_highest_protocols() {
 
 #[test]
 fn programs_without_a_common_protocol_name_each_other() {
-    let newer = Identity { program: program("9.1", 7..=9), ..identity(1) };
+    let newer = Identity { program: program("9.1", 8..=9), ..identity(1) };
     let (left, right) = run_unchanged(newer.clone(), identity(2));
     let (ours, theirs) = (Program::default(), newer.program);
     assert_eq!(right, Err(HandshakeError::Version { ours, theirs }));
     let Err(HandshakeError::Refused(Refusal { text: why, .. })) = left else { panic!("{left:?}") };
-    assert!(why.contains("runs Pontoon 9.1 (versions 7 to 9), this one Pontoon "), "{why}");
+    assert!(why.contains("runs Pontoon 9.1 (versions 8 to 9), this one Pontoon "), "{why}");
     assert!(why.ends_with("upgrade the older one"), "{why}");
 }
 
 #[test]
 fn a_newer_version_is_named_before_its_fields_are_parsed() {
-    let mut hello = BytesMut::from(&b"PONT\x01\x0f\0\0\0\x07\0\x09\0\x01\08\x01\0\0\0\x01\0\0\0"[..]);
+    let mut hello = BytesMut::from(&b"PONT\x01\x0f\0\0\0\x08\0\x09\0\x01\08\x01\0\0\0\x01\0\0\0"[..]);
     let end = responder(identity(2)).step(&mut hello, &mut BytesMut::new());
-    let (ours, theirs) = (Program::default(), program("8", 7..=9));
+    let (ours, theirs) = (Program::default(), program("8", 8..=9));
     assert_eq!(end, Err(HandshakeError::Version { ours, theirs }));
 }
 
@@ -363,4 +363,25 @@ fn a_proxy_can_peek_at_a_handshake() {
     assert_eq!(proof.claimed, None);
     assert_eq!(hello.bytes + proof.bytes, handshake_bytes);
     assert!(peek(b"GET / HTTP").is_err());
+}
+
+#[test]
+fn shards_exchange_nothing_but_reports_and_only_in_a_cluster() {
+    let connect = |place, purpose| {
+        // A restored shard has other founders, and may have the same node ids.
+        let (node, cluster) = if purpose == Purpose::Reports { (2, "other") } else { (1, "harbour") };
+        let identity = Identity { place, cluster: cluster.to_string(), ..identity(node) };
+        let initiator = Handshake::initiator(identity, NodeId(2), purpose, [1; 32]);
+        run(initiator, responder(self::identity(2)), |_, _| {}).1.map(|peer| peer.map(|peer| peer.place))
+    };
+    let (ours, theirs) = (ShardId::default(), "8192".parse().unwrap());
+    let child = Place { shard: Some(theirs), ..identity(1).place };
+    for purpose in [Purpose::Messages, Purpose::Urgent, Purpose::Snapshot, Purpose::Introduction] {
+        assert_eq!(connect(child, purpose), Err(HandshakeError::Shard { ours, theirs }));
+    }
+    assert_eq!(connect(child, Purpose::Reports), Ok(Some(child)));
+    for cluster_id in [None, Some(ClusterId(8))] {
+        let refusal = connect(Place { cluster_id, ..child }, Purpose::Reports);
+        assert!(matches!(refusal, Err(HandshakeError::Cluster { .. })), "{refusal:?}");
+    }
 }

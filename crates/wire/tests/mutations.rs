@@ -2,8 +2,10 @@
 
 use bytes::{Bytes, BytesMut};
 use pontoon_fuzz_support::Target;
-use pontoon_kv::{ConfState, Entry, GroupId, Index, NodeId};
-use pontoon_replica::{Message, MessageKind, SnapshotMeta};
+use pontoon_kv::{
+    Addresses, ClusterId, ConfState, Entry, FolderId, GroupId, Index, NodeId, Shard, ShardServer,
+};
+use pontoon_replica::{Message, MessageKind, Readiness, Report, SnapshotMeta};
 use pontoon_resp::{Protocol, Reply, encode, encode_request};
 use pontoon_wire::{
     fuzz,
@@ -49,6 +51,7 @@ fn frames() {
         ..Message::new(MessageKind::Append, NodeId(1), NodeId(2))
     };
     let mut valid = BytesMut::new();
+    let server = ShardServer { node: NodeId(4), folder: FolderId(5), addresses: Addresses::default() };
     let bodies = [
         Body::SnapshotBegin(message.clone()),
         Body::Message(message),
@@ -59,6 +62,14 @@ fn frames() {
         Body::Joined(Ok(NodeId(4))),
         Body::Joined(Err("no".to_string())),
         Body::Progress(Index(5)),
+        Body::Redirect(vec!["a:8001".to_string(), "b:8001".to_string()]),
+        Body::Report(Box::new(Report {
+            cluster: Some(ClusterId(1)),
+            leader: Some(NodeId(2)),
+            readiness: Readiness::Stopped(Index(6)),
+            others: vec![Shard { servers: vec![server], ..Shard::default() }],
+            ..Report::default()
+        })),
     ];
     for body in bodies {
         peer::encode(&Frame { group: GroupId(1), body }, &mut valid);

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, ops::RangeInclusive, path::Path, sync::mpsc, thread, time::Duration};
 
 use bytes::Bytes;
-use pontoon_kv::{Index, Store};
+use pontoon_kv::{Entry, Index, Store};
 use pontoon_replica::{HardState, Persist};
 use pontoon_storage::{RestoredLog, state::Notice};
 
@@ -49,6 +49,8 @@ pub enum Moment {
     PurgeAndReplace,
     /// The server closes, and its last write wasn't synced.
     Close,
+    /// A split's new server replaces committed entries by the first entry of the child.
+    Found,
 }
 
 /// Everything that the server has written.
@@ -198,6 +200,7 @@ impl Work {
                     sender.send(thread::spawn(write)).expect("the test waits for the thread");
                 });
             }
+            Moment::Found => work.write(committed((applied + 1..=applied + 4).map(junk_at).collect())),
             Moment::Close => {
                 work.write(Persist { entries: vec![entry_at(applied + 1)], ..Persist::default() })
             }
@@ -205,6 +208,7 @@ impl Work {
         note(Step::Say(Said::Moment));
         match moment {
             Moment::Close => work.server = None,
+            Moment::Found => work.write(committed(vec![entry_at(applied + 1)])),
             _ => work.server().log.purge().expect("the log purges"),
         }
         if let Some(thread) = replacing {
@@ -333,6 +337,13 @@ impl Work {
 fn replace(index: u64) -> Persist {
     let hard_state = Some(HardState { term: term_at(index), vote: NODE, commit: Index(index - 1) });
     Persist { sync: true, hard_state, entries: vec![junk_at(index)], ..Persist::default() }
+}
+
+/// Writes entries together with the fact that they are committed.
+fn committed(entries: Vec<Entry>) -> Persist {
+    let last = entries.last().expect("there are entries");
+    let hard_state = Some(HardState { term: last.term, vote: NODE, commit: last.index });
+    Persist { sync: true, hard_state, entries, ..Persist::default() }
 }
 
 /// The log after a write.

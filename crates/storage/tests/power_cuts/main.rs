@@ -55,8 +55,17 @@ fn a_power_cut_loses_no_acknowledged_write() {
 
 #[test]
 fn a_power_cut_during_a_purge_or_a_close_loses_nothing() {
+    cut_during(&[Moment::Purge, Moment::PurgeAndTrim, Moment::PurgeAndReplace, Moment::Close]);
+}
+
+#[test]
+fn a_power_cut_leaves_the_log_of_the_parent_or_of_the_child() {
+    cut_during(&[Moment::Found]);
+}
+
+fn cut_during(moments: &[Moment]) {
     let mut cuts = Cuts::default();
-    for moment in [Moment::Purge, Moment::PurgeAndTrim, Moment::PurgeAndReplace, Moment::Close] {
+    for &moment in moments {
         let (mut disk, steps, history) = record_server(|data| Work::run_until(moment, data));
         let mut parts = steps.split(|step| matches!(step, Step::Say(Said::Moment)));
         let [before, during] = [(); 2].map(|()| parts.next().expect("the moment has a start and an end"));
@@ -67,7 +76,7 @@ fn a_power_cut_during_a_purge_or_a_close_loses_nothing() {
         }
         cuts.enumerate(&format!("{moment:?}"), disk, during, &history, expected, false);
     }
-    eprintln!("purges and a close: {cuts}");
+    eprintln!("{moments:?}: {cuts}");
     cuts.assert_no_failure();
 }
 

@@ -1,0 +1,160 @@
+//! The steps of a split, in the parent's log and in the child's.
+
+use pontoon_kv::{
+    Addresses, Applied, Change, ClusterId, ClusterMode, ConfState, FolderId, ForSplit, Index, Levels, Limits,
+    Machine, NodeId, Outcome, Refusal, Reply, SessionKind, SplitRefusal, SplitStep, Term,
+};
+use pontoon_resp::cluster::{ShardId, Slot};
+
+use crate::common::*;
+
+/// The key `a` is in the upper half of the slots, and `b` in the lower one.
+const MIDDLE: u16 = 8192;
+
+fn slot(number: u16) -> Slot {
+    Slot::new(number).unwrap()
+}
+
+fn strict() -> Limits {
+    Limits { cluster_mode: ClusterMode::Strict, ..Limits::default() }
+}
+
+fn join(group: &mut Group, at: Option<u16>) -> NodeId {
+    let folder = group.machine.applied().index.0 + 100;
+    let change = Change::Join {
+        folder: FolderId(folder.into()),
+        addresses: Addresses { peer: format!("{folder}:8001"), client: format!("{folder}:7001") },
+        levels: Levels::default(),
+        for_split: Some(ForSplit { at: at.map(slot) }),
+    };
+    let Outcome::Reply(Reply::Integer(node)) = group.apply_one(propose(change)) else { panic!("no id") };
+    NodeId(node.cast_unsigned())
+}
+
+fn step(group: &mut Group, step: SplitStep) -> Outcome {
+    group.apply_one(propose(Change::Split(step)))
+}
+
+fn begin(group: &mut Group, at: u16) -> Outcome {
+    step(group, SplitStep::Begin { at: slot(at), servers: 1 })
+}
+
+fn refused(refusal: SplitRefusal) -> Outcome {
+    Outcome::Refused(Refusal::Split(refusal))
+}
+
+/// Begins a split with a new server, unless one is in progress. Returns the index of its `Cut`.
+fn cut(group: &mut Group) -> Index {
+    if group.machine.members().split.is_none() {
+        join(group, None);
+        assert_eq!(begin(group, MIDDLE), Outcome::Done);
+    }
+    step(group, SplitStep::Cut(group.machine.members().split.as_ref().unwrap().number));
+    group.machine.members().cut().unwrap()
+}
+
+#[test]
+fn a_split_that_cannot_begin_changes_nothing() {
+    let mut group = Group::new();
+    assert_eq!(begin(&mut group, MIDDLE), refused(SplitRefusal::NotStrict));
+    group.set_limits(strict());
+    assert_eq!(begin(&mut group, MIDDLE), refused(SplitRefusal::TooFewServers));
+    join(&mut group, Some(12_288));
+    assert_eq!(begin(&mut group, 0), refused(SplitRefusal::SlotOutside));
+    assert_eq!(begin(&mut group, 13_000), refused(SplitRefusal::TooFewServers));
+    join(&mut group, None);
+    assert_eq!(begin(&mut group, MIDDLE), refused(SplitRefusal::HigherFirst));
+    group.run("IMPORT BEGIN 0 id source");
+    assert_eq!(begin(&mut group, 12_288), refused(SplitRefusal::Importing));
+    assert_eq!(group.machine.members().split, None);
+
+    assert_eq!(group.run("IMPORT ABORT 1"), Reply::Ok);
+    assert_eq!([(); 2].map(|()| begin(&mut group, 12_288)), [Outcome::Done, Outcome::Done]);
+    assert_eq!(begin(&mut group, 13_000), refused(SplitRefusal::InProgress));
+    assert_eq!(group.apply_one(admin(Limits::default().settings())), refused(SplitRefusal::StaysStrict));
+    let import = group.run("IMPORT BEGIN 2 id source");
+    assert!(matches!(&import, Reply::Error(text) if text.contains("is being split")), "{import:?}");
+}
+
+#[test]
+fn a_held_write_uses_up_no_number() {
+    let mut group = Group::with(strict());
+    let server = group.open_server();
+    let cut = cut(&mut group);
+    let gap = Outcome::Refused(Refusal::Gap { attempt: 0 });
+    assert_eq!(group.server_request(server, 1, 1, 0, command("FLUSHALL")), gap);
+    for call in [opening(SessionKind::Client), admin(strict().settings())] {
+        assert_eq!(group.apply_one(call), Outcome::Refused(Refusal::Held));
+    }
+    step(&mut group, SplitStep::Retry(cut));
+    assert_eq!(group.server_request(server, 2, 1, 0, command("INCR a")), gap);
+    assert_eq!(group.server_request(server, 1, 1, 1, command("FLUSHALL")), Outcome::Reply(Reply::Ok));
+}
+
+#[test]
+fn a_decision_counts_only_for_its_own_cut() {
+    let mut group = Group::with(strict());
+    let first = cut(&mut group);
+    step(&mut group, SplitStep::Retry(first));
+    let second = cut(&mut group);
+    for late in [SplitStep::Commit, SplitStep::Retry, SplitStep::Abort, SplitStep::Found] {
+        step(&mut group, late(first));
+        assert_eq!(group.machine.members().cut(), Some(second));
+    }
+}
+
+#[test]
+fn the_removal_of_a_new_server_ends_its_split() {
+    let mut group = Group::with(strict());
+    group.apply(&[]);
+    let cut = cut(&mut group);
+    let node = group.machine.members().split.as_ref().unwrap().servers[0];
+    assert_eq!(group.apply_one(propose(Change::Remove { node })), Outcome::Done);
+    step(&mut group, SplitStep::Commit(cut));
+    assert_eq!((&group.machine.members().split, group.machine.members().shards().count()), (&None, 0));
+}
+
+#[test]
+fn the_child_has_the_sessions_and_the_clock_of_its_parent() {
+    let mut parent = Group::with(strict());
+    let session = parent.open();
+    assert_eq!(parent.once(session, 1, 1, command("INCR a")), integer(1));
+    parent.run("SET {a}lock me PX 500");
+    let cut = cut(&mut parent);
+    let servers = parent.machine.members().split.clone().unwrap().servers;
+    let machine = Machine::open(parent.machine.store().clone(), Applied::default()).unwrap();
+    let mut child = Group { machine, limits: parent.limits, clock: parent.clock };
+    parent.idle(600);
+    step(&mut parent, SplitStep::Commit(cut));
+
+    let record = parent.machine.members().shard(ShardId(slot(MIDDLE))).unwrap().clone();
+    child.machine.apply(&[record.origin.founding_entry(Term(1))]).unwrap();
+    let members = child.machine.members().clone();
+    assert_eq!(members.own_shard(record.index), record);
+    assert_eq!(members.shards().map(|shard| shard.id).collect::<Vec<_>>(), [ShardId::default()]);
+    assert_eq!(child.machine.applied().conf_state, ConfState::of_voters(servers));
+    assert_eq!(child.read("GET {a}lock"), Reply::Nil);
+    for group in [&mut parent, &mut child] {
+        let reopened = Machine::open(group.machine.store().clone(), Applied::default()).unwrap();
+        assert_eq!(reopened.members(), group.machine.members());
+        assert_eq!(group.once(session, 1, 1, command("INCR a")), integer(1));
+    }
+    assert_eq!(child.once(session, 2, 1, command("INCR a")), integer(2));
+    let moved = Outcome::IdRefused(Refusal::Moved(Slot::of(b"a")));
+    assert_eq!(parent.once(session, 2, 1, command("INCR a")), moved);
+}
+
+#[test]
+fn a_restore_keeps_the_map_but_no_server_and_no_split() {
+    let mut group = Group::with(strict());
+    let cut = cut(&mut group);
+    step(&mut group, SplitStep::Commit(cut));
+    join(&mut group, None);
+    assert_eq!(begin(&mut group, 4096), Outcome::Done);
+    group.machine.begin_cluster(ClusterId(2)).unwrap();
+    group.restart();
+    let members = group.machine.members();
+    assert_eq!((members.slots.to_string(), &members.split), ("0-8191".to_string(), &None));
+    let shards: Vec<_> = members.shards().map(|shard| (shard.id.0, shard.servers.len())).collect();
+    assert_eq!(shards, [(slot(MIDDLE), 0)]);
+}

@@ -1,0 +1,201 @@
+//! A split of a shard with one voter, n1, and one new server, n2.
+
+use pontoon_kv::{
+    Addresses, Applied, Change, ClusterMode, ConfState, Entry, FolderId, ForSplit, GroupId, Index, Levels,
+    Limits, Machine, MemStore, NodeId, Refusal, Reply, SplitStep, Term,
+};
+use pontoon_replica::{
+    Answer, Config, HardState, Input, NotExecuted, Output, Persist, Replica, Request, Restored, Role, Ticket,
+};
+use pontoon_resp::cluster::Slot;
+
+use crate::script::command;
+
+const PARENT: usize = 0;
+const NEW: usize = 1;
+
+struct Server {
+    replica: Replica,
+    machine: Machine<MemStore>,
+    disk: Disk,
+    answers: Vec<Answer>,
+    /// Whether the reports to this server get lost.
+    misses_reports: bool,
+}
+
+#[derive(Default)]
+struct Disk {
+    hard_state: HardState,
+    log: Vec<Entry>,
+}
+
+struct Pair([Server; 2]);
+
+fn addresses(at: usize) -> Addresses {
+    Addresses { peer: at.to_string(), client: format!("n{}:7001", at + 1) }
+}
+
+impl Server {
+    /// Starts with an empty state, as after a crash before the first flush.
+    fn start(at: usize, disk: Disk) -> Server {
+        let applied = Applied { conf_state: ConfState::of_voters([NodeId(1)]), ..Applied::default() };
+        let mut machine = Machine::open(MemStore::new(), applied.clone()).unwrap();
+        // A new server's first state is a snapshot with its own record.
+        let joined = disk.log.iter().position(Entry::is_membership).map_or(0, |at| at + 1);
+        machine.apply(&disk.log[..joined]).unwrap();
+        let mut restored = Restored {
+            hard_state: disk.hard_state,
+            applied: machine.applied().clone(),
+            trimmed: (Index(0), Term(0)),
+            entries: disk.log.clone(),
+        };
+        let node = NodeId(at as u64 + 1);
+        restored.replay_split(node, &mut machine).unwrap();
+        let config = Config {
+            folder: FolderId(node.0.into()),
+            addresses: addresses(at),
+            limits: Limits { cluster_mode: ClusterMode::Strict, ..Limits::default() },
+            ..Config::new(GroupId(1), node, 7 + disk.log.len() as u64)
+        };
+        let mut replica = Replica::new(config, restored);
+        replica.step(Input::Members(machine.members().clone()));
+        Server { replica, machine, disk, answers: Vec::new(), misses_reports: false }
+    }
+
+    fn write(&mut self, persist: Persist) {
+        self.disk.hard_state = persist.hard_state.unwrap_or(self.disk.hard_state);
+        if let Some(first) = persist.entries.first() {
+            self.disk.log.retain(|entry| entry.index < first.index);
+        }
+        self.disk.log.extend(persist.entries);
+        self.replica.step(Input::Persisted(persist.number));
+    }
+
+    fn apply(&mut self, entries: &[Entry]) {
+        let outcomes = self.machine.apply(entries).unwrap();
+        let index = self.machine.applied().index;
+        self.replica.step(Input::Members(self.machine.members().clone()));
+        self.replica.step(Input::Applied { index, outcomes, next_work: None, slow_steps: 0 });
+    }
+
+    fn slots(&self) -> String {
+        self.machine.members().slots.to_string()
+    }
+}
+
+impl Pair {
+    /// Begins a split. Nothing is cut before the next ticks.
+    fn splitting() -> Pair {
+        let mut pair = Pair([PARENT, NEW].map(|at| Server::start(at, Disk::default())));
+        pair.pass(40);
+        let (addresses, for_split) = (addresses(NEW), Some(ForSplit::default()));
+        let join = Change::Join { folder: FolderId(2), addresses, levels: Levels::KNOWN, for_split };
+        pair.0[PARENT].replica.step(Input::Propose(join));
+        pair.pass(200);
+        assert_eq!(pair.0[NEW].replica.status().role, Role::Learner);
+        let begin = SplitStep::Begin { at: Slot::new(8192).unwrap(), servers: 1 };
+        pair.0[PARENT].replica.step(Input::Propose(Change::Split(begin)));
+        pair
+    }
+
+    /// Runs until the parent has cut, and loses the new server's report that it has stopped.
+    fn cut() -> Pair {
+        let mut pair = Pair::splitting();
+        pair.0[PARENT].misses_reports = true;
+        pair.pass(2);
+        let connected = pair.0[NEW].replica.report();
+        pair.0[PARENT].replica.step(Input::Report(connected));
+        pair.pass(1);
+        assert!(pair.0[NEW].machine.members().cut().is_some());
+        pair
+    }
+
+    fn request(&mut self, at: usize, text: &str) {
+        self.0[at].replica.step(Input::Request(Ticket(1), Request::Plain(command(text))));
+    }
+
+    fn pass(&mut self, ticks: u64) {
+        for _ in 0..ticks {
+            self.0.iter_mut().for_each(|server| server.replica.step(Input::Tick));
+            for at in [PARENT, NEW].repeat(12) {
+                self.0[at].replica.outputs().into_iter().for_each(|output| self.perform(at, output));
+            }
+        }
+    }
+
+    fn perform(&mut self, at: usize, output: Output) {
+        let [own, other] = self.0.get_disjoint_mut([at, 1 - at]).unwrap();
+        let is_same_shard = own.machine.members().slots.first == other.machine.members().slots.first;
+        match output {
+            Output::Send(messages) if is_same_shard => {
+                messages.into_iter().for_each(|message| other.replica.step(Input::Message(message)));
+            }
+            Output::Report { report, .. } if !other.misses_reports => {
+                other.replica.step(Input::Report(report));
+                if !own.misses_reports {
+                    own.replica.step(Input::Report(other.replica.report()));
+                }
+            }
+            Output::Send(_) | Output::Report { .. } => {}
+            Output::Persist(persist) => own.write(persist),
+            Output::Apply(entries) => own.apply(&entries),
+            Output::Answer(answers) => own.answers.extend(answers.into_iter().map(|(_, answer)| answer)),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Kills the new server, and starts it again.
+    fn crash(&mut self) {
+        let (disk, misses_reports) = (std::mem::take(&mut self.0[NEW].disk), self.0[NEW].misses_reports);
+        self.0[NEW] = Server { misses_reports, ..Server::start(NEW, disk) };
+    }
+}
+
+#[test]
+fn a_child_has_a_leader_without_an_election_timeout() {
+    let mut pair = Pair::splitting();
+    pair.pass(8);
+    assert_eq!([PARENT, NEW].map(|at| pair.0[at].slots()), ["0-8191", "8192-16383"]);
+    assert_eq!(pair.0[NEW].replica.status().role, Role::Leader);
+    assert_eq!(pair.0[PARENT].machine.members().len(), 1);
+    assert_eq!(pair.0[PARENT].replica.directory().address_of(Slot::LAST), Some("n2:7001"));
+    assert_eq!(pair.0[NEW].replica.directory().address_of(Slot::default()), Some("n1:7001"));
+}
+
+#[test]
+fn a_held_write_waits_outside_of_the_log() {
+    let mut pair = Pair::cut();
+    let last = pair.0[PARENT].replica.status().last;
+    pair.request(PARENT, "INCR a");
+    pair.pass(55);
+    assert_eq!((pair.0[PARENT].replica.status().last, pair.0[PARENT].answers.len()), (last, 0));
+    pair.pass(10);
+    assert_eq!(pair.0[PARENT].answers, [Answer::Reply(Reply::Integer(1))]);
+
+    pair.0[PARENT].misses_reports = false;
+    pair.pass(250);
+    pair.request(NEW, "INCR a");
+    pair.pass(1);
+    assert_eq!(pair.0[NEW].answers, [Answer::Reply(Reply::Integer(2))]);
+}
+
+#[test]
+fn a_stopped_server_waits_for_the_decision_after_a_crash() {
+    let mut pair = Pair::cut();
+    pair.0[NEW].misses_reports = true;
+    pair.0[PARENT].misses_reports = false;
+    pair.pass(1);
+    pair.request(PARENT, "INCR a");
+    pair.crash();
+    pair.pass(1_000);
+    let moved = Answer::NotExecuted(NotExecuted::Refused(Refusal::Moved(Slot::of(b"a"))));
+    assert_eq!(pair.0[PARENT].answers, [moved]);
+    assert_eq!(pair.0[NEW].machine.members().cut(), Some(pair.0[NEW].machine.applied().index));
+
+    pair.request(NEW, "INCR a");
+    pair.0[NEW].misses_reports = false;
+    pair.pass(25);
+    assert_eq!(pair.0[NEW].answers, [Answer::Reply(Reply::Integer(1))]);
+    pair.crash();
+    assert_eq!(pair.0[NEW].slots(), "8192-16383", "before it talks to anybody");
+}
