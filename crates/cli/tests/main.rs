@@ -28,6 +28,7 @@ mod out_of_service;
 mod peers;
 mod proxy;
 mod proxy_deployments;
+mod proxy_shards;
 mod reads;
 mod redis_comparison;
 mod service_manager;
