@@ -17,7 +17,7 @@ use std::{str::FromStr, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 use pontoon_kv::{Database, Index, Seq, SessionId, Topic};
-use pontoon_resp::cluster::ShardId;
+use pontoon_resp::{cluster::ShardId, encode_request_start, encode_word};
 
 pub use self::notice::{Cause, Changes, Notice, ReportedState, Role, Status, UnknownNotice};
 
@@ -144,22 +144,28 @@ impl Envelope {
 
     /// Appends a request in this envelope to `out`.
     pub fn encode(&self, words: &[Bytes], out: &mut BytesMut) {
-        let (mut ms, mut numbers) = (itoa::Buffer::new(), [itoa::Buffer::new(); 3]);
-        let mut all: Vec<&[u8]> = Vec::with_capacity(ENVELOPE_WORDS_MAX + words.len());
+        let age_words = if self.age.is_some() { 3 } else { 0 };
+        let range_words = if self.has_range { 2 } else { 0 };
+        let write_words = if self.write.is_some() { 5 } else { 0 };
+        // Each request of a proxy passes here, so the fixed words are already encoded.
+        encode_request_start(age_words + range_words + write_words + words.len(), out);
+        let mut text = itoa::Buffer::new();
         if let Some(age) = self.age {
-            all.extend([PROXY, "AGAIN", ms.format(age.as_millis())].map(str::as_bytes));
+            out.extend_from_slice(b"$5\r\nPROXY\r\n$5\r\nAGAIN\r\n");
+            encode_word(text.format(age.as_millis()).as_bytes(), out);
         }
         if self.has_range {
-            all.extend([PROXY, "RANGE"].map(str::as_bytes));
+            out.extend_from_slice(b"$5\r\nPROXY\r\n$5\r\nRANGE\r\n");
         }
         if let Some((session, seq, ack)) = self.write {
-            all.extend([PROXY, "WRITE"].map(str::as_bytes));
-            all.extend(
-                numbers.iter_mut().zip([session.0, seq.0, ack.0]).map(|(text, n)| text.format(n).as_bytes()),
-            );
+            out.extend_from_slice(b"$5\r\nPROXY\r\n$5\r\nWRITE\r\n");
+            for number in [session.0, seq.0, ack.0] {
+                encode_word(text.format(number).as_bytes(), out);
+            }
         }
-        all.extend(words.iter().map(|word| &word[..]));
-        pontoon_resp::encode_request(&all, out);
+        for word in words {
+            encode_word(word, out);
+        }
     }
 }
 

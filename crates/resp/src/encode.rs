@@ -100,6 +100,18 @@ pub fn encode_request(args: &[impl AsRef<[u8]>], out: &mut BytesMut) {
     }
 }
 
+/// Appends the start of a request. [`encode_word`] must follow `words` times.
+#[inline]
+pub fn encode_request_start(words: usize, out: &mut BytesMut) {
+    header(b'*', length(words), out);
+}
+
+/// Appends one word of a request.
+#[inline]
+pub fn encode_word(word: &[u8], out: &mut BytesMut) {
+    bulk(word, out);
+}
+
 fn all(kind: u8, values: &[Reply], protocol: Protocol, sink: &mut impl Sink) {
     header(kind, length(values.len()), sink.text());
     for value in values {

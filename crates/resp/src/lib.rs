@@ -38,7 +38,7 @@ mod reply;
 mod reply_parser;
 mod request;
 
-pub use encode::{Sink, encode, encode_request};
+pub use encode::{Sink, encode, encode_request, encode_request_start, encode_word};
 pub use error_code::ErrorCode;
 pub use frame::FrameParser;
 pub use numbers::{format_double, parse_integer};
