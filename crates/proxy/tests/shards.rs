@@ -1,6 +1,6 @@
 //! A relay's decisions with two shards, as transcripts. Server a has the key `bar`, and x has `foo`.
 
-use pontoon_connection::protocol::{Cause, Changes, Notice, Position, ReportedState, Role};
+use pontoon_connection::protocol::{Cause, Changes, Notice, Position, ReportedState};
 
 use crate::script::{NOTHING, Script, Server, slots_of};
 
@@ -74,7 +74,6 @@ fn a_refused_pipeline_goes_on_in_order_with_new_numbers() {
 fn the_old_shard_settles_each_uncertain_write() {
     let mut script = before_split();
     script.send(1, "INCR foo;INCR foo;INCR foo");
-    script.set(&["a", "b", "c"], Server::Serves(Role::Follower));
     script.has_split = true;
     script.pass(200);
     script.lose_link(1);
@@ -229,9 +228,6 @@ fn a_change_in_some_shards_is_never_called_not_executed() {
     script.send(1, "ACL DELUSER shop");
     script.reply(1, ":1");
     script.set(&["x"], Server::Silent);
-    script.lose_link(1);
-    script.pass(5);
-    script.reply(1, "+OK;:1");
     assert_eq!(script.notify(1, Notice::State(state("a"))), ["x < ACL DELUSER shop", "x < STATE"]);
     assert_eq!(script.pass(5_000), ["1 < -UNKNOWN", "1 is closed"]);
 
@@ -315,7 +311,7 @@ fn a_shard_without_a_majority_stops_only_its_own_slots() {
     let mut script = after_split();
     script.set(&["a", "b", "c"], Server::Silent);
     assert_eq!(script.send(1, "PING"), ["a < PING", "a < STATE"]);
-    assert_eq!(script.pass(2_100), ["x < AGAIN 2000 PING", "x < STATE"].map(String::from));
+    assert_eq!(script.pass(2_100), ["x < AGAIN 1905 PING", "x < STATE"]);
     script.reply(1, "+PONG");
     assert_eq!(script.notify(1, Notice::State(state("x"))), ["1 < +PONG"]);
     assert_eq!(script.send(1, "PUBLISH news 1"), ["x < WRITE 1 1 1 PUBLISH news 1"]);

@@ -89,8 +89,11 @@ impl Merge {
 /// Separates the reply to a request in `PROXY RANGE` from the last slot of its shard. A server's
 /// own error has no slot.
 pub(super) fn open_range(reply: &Bytes) -> (Bytes, Option<Slot>) {
-    match &elements(reply)[..] {
-        [own, last] => (own.clone(), integer(last).and_then(Slot::new)),
+    const START: &[u8] = b"*2\r\n";
+    match reply.iter().rposition(|byte| *byte == b':') {
+        Some(end) if reply.starts_with(START) => {
+            (reply.slice(START.len()..end), integer(&reply[end..]).and_then(Slot::new))
+        }
         _ => (reply.clone(), None),
     }
 }

@@ -249,7 +249,10 @@ impl Relay {
         }
         let may_be_recorded = request.may_be_recorded();
         match request.scope {
-            Scope::Every(merge) => self.on_visit((request, merge), replies.concat().into(), now, router),
+            Scope::Every(merge) => {
+                let reply = if let [only] = replies { only.clone() } else { replies.concat().into() };
+                self.on_visit((request, merge), reply, now, router);
+            }
             Scope::Part => self.on_part(&request, replies[0].clone()),
             _ if request.wants_reply
                 && is_error(&replies[0])
