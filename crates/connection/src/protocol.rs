@@ -67,8 +67,8 @@ pub enum Control {
 pub struct Envelope {
     /// `PROXY AGAIN ms`: the request was first sent this long ago, and may have been executed.
     pub age: Option<Duration>,
-    /// `PROXY RANGE`: the reply is an array of the request's reply, and the last slot that the shard
-    /// owned when it executed the request. An error of the server itself stays as it is.
+    /// `PROXY RANGE`: the reply is an array of the request's reply, and the last slot that the
+    /// shard owned when it executed the request. An error of the server itself stays as it is.
     pub has_range: bool,
     /// `PROXY WRITE session seq ack`. Without a request, this *cancels* the write: the reply is the
     /// recorded one, or else an integer, and no other copy is executed later.

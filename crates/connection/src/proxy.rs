@@ -98,9 +98,10 @@ impl Proxied {
         protocol: Protocol,
         tracking: &Tracking,
         transaction: &mut Transaction,
-        subscription: Option<&mut Subscription>,
-        slots: SlotRange,
+        mut subscription: Option<&mut Subscription>,
+        mut slots: SlotRange,
     ) -> Notice {
+        slots.last = subscription.as_mut().and_then(|own| own.last_slot.take()).unwrap_or(slots.last);
         let text = |number: &dyn ToString| Bytes::from(number.to_string());
         let (is_reset, keys) = transaction.take_new_watches();
         let watch = |(database, key, revision)| (vec![text(&database), text(&revision), key], true);

@@ -8,7 +8,7 @@ use std::{mem, task::Waker};
 use bytes::Bytes;
 use pontoon_kv::{Audience, Command};
 use pontoon_replica::{Answer, Request};
-use pontoon_resp::{Protocol, Reply, Sink};
+use pontoon_resp::{Protocol, Reply, Sink, cluster::Slot};
 
 use crate::{
     Action, Progress, REQUEST_TIMEOUT_DEFAULT, Task, copies,
@@ -29,7 +29,7 @@ pub type Permit<S> = for<'a> fn(&'a mut S, Topic, &[Bytes]) -> Result<&'a mut Su
 /// A read comes first. So this server has applied all earlier log entries, and delivers no message
 /// that was published before the subscription.
 pub fn subscribe<S: 'static>(topic: Topic, names: &[Bytes], permit: Permit<S>) -> Action<S> {
-    subscribe_after(Command::barrier(), topic, names, permit)
+    subscribe_after(Command::last_slot(), topic, names, permit)
 }
 
 /// Handles the `SSUBSCRIBE` of a direct client in cluster mode. The read names the channels, so the
@@ -44,26 +44,35 @@ fn subscribe_after<S: 'static>(read: Command, topic: Topic, names: &[Bytes], per
         return Action::Reply(reply::error(text));
     }
     let (bytes, names) = (names.iter().map(Bytes::len).sum(), copies(names));
-    let task = change(Some(Request::Plain(read)), permit, move |state| {
-        permit(state, topic, &names).map_or_else(|error| vec![error], |own| add(topic, names, own))
+    let names_slot = read == Command::last_slot();
+    let task = change(Some(Request::Plain(read)), permit, move |state, answer| {
+        let own = match permit(state, topic, &names) {
+            Ok(own) => own,
+            Err(error) => return vec![error],
+        };
+        let replies = add(topic, names, own);
+        if names_slot && !own.is_empty() {
+            own.last_slot = answer.and_then(Slot::new);
+        }
+        replies
     });
     Action::Task(task.with_bytes(bytes))
 }
 
-/// Creates a task that changes subscriptions after an optional read. It ends with the replies of
-/// `apply` once the change is reported, or else after a request timeout.
+/// Creates a task that changes subscriptions after an optional read. `apply` gets the read's reply.
+/// The task ends with its replies once the change is reported, or else after a request timeout.
 fn change<S: 'static>(
     read: Option<Request>,
     permit: Permit<S>,
-    apply: impl FnOnce(&mut S) -> Vec<Reply> + Send + 'static,
+    apply: impl FnOnce(&mut S, Option<i64>) -> Vec<Reply> + Send + 'static,
 ) -> Task<S> {
     let (reads, mut has_yielded) = (read.is_some(), false);
     let (mut apply, mut replies, mut end) = (Some(apply), Vec::new(), None);
     let task = Task::new(move |state, wakeup| {
-        match wakeup.answer {
-            Some(Answer::Reply(Reply::Integer(_))) => {}
+        let answer = match wakeup.answer {
+            Some(Answer::Reply(Reply::Integer(number))) => Some(number),
             Some(failure) => return Progress::Answer(failure),
-            None if apply.is_none() || has_yielded => {}
+            None if apply.is_none() || has_yielded => None,
             None if reads => return Progress::Wait(None),
             // The driver must first send the messages of the client's earlier requests.
             None => {
@@ -71,9 +80,9 @@ fn change<S: 'static>(
                 wakeup.waker.wake_by_ref();
                 return Progress::Wait(None);
             }
-        }
+        };
         if let Some(apply) = apply.take() {
-            replies = apply(state);
+            replies = apply(state, answer);
         }
         let end = *end.get_or_insert(wakeup.now + REQUEST_TIMEOUT_DEFAULT);
         match own(state, permit).settle(wakeup.waker, wakeup.is_closing || end <= wakeup.now) {
@@ -125,7 +134,7 @@ fn add(topic: Topic, names: Vec<Bytes>, subscription: &mut Subscription) -> Vec<
 pub fn unsubscribe<S: 'static>(topic: Topic, names: &[Bytes], permit: Permit<S>) -> Action<S> {
     let (bytes, names) = (names.iter().map(Bytes::len).sum(), copies(names));
     Action::Task(
-        change(None, permit, move |state| remove(topic, names, own(state, permit))).with_bytes(bytes),
+        change(None, permit, move |state, _| remove(topic, names, own(state, permit))).with_bytes(bytes),
     )
 }
 

@@ -345,8 +345,8 @@ impl Relay {
         false
     }
 
-    /// Gives up the active link. `may_have_run` says of each sent request, with its position, whether this
-    /// link may have executed it.
+    /// Gives up the active link. `may_have_run` says of each sent request, with its position,
+    /// whether this link may have executed it.
     fn drop_link(&mut self, now: Duration, may_have_run: impl Fn(usize, &PendingRequest) -> bool) {
         if self.lane.close(now) {
             self.invalidate_cache();

@@ -1,4 +1,4 @@
-//! A relay's decisions with two shards, as transcripts. Server a has the key `bar`, and x has `foo`.
+//! A relay's decisions with two shards, as transcripts. Server a has `bar`, and x has `foo`.
 
 use pontoon_connection::protocol::{Cause, Changes, Notice, Position, ReportedState};
 
@@ -292,6 +292,19 @@ fn a_subscriber_gets_a_new_shard_from_its_beginning() {
     assert_eq!(script.pass(200), ["1 -> x", "x < RENEW 0 0 news"]);
     assert_eq!(script.reply_from(1, "x", "+OK"), NOTHING);
     assert_eq!(script.reply_from(1, "x", "-ERR missed"), ["1 is closed"]);
+}
+
+#[test]
+fn a_split_during_a_subscription_leaves_no_gap() {
+    let mut script = before_split();
+    script.send(1, "SUBSCRIBE news");
+    script.has_split = true;
+    script.pass(200);
+    script.reply(1, "+confirmed");
+    script.notify(1, message(5, "old"));
+    let Notice::State(state) = subscribed("a") else { unreachable!() };
+    let lines = script.notify(1, Notice::State(ReportedState { slots: slots_of("a", false), ..state }));
+    assert_eq!(lines, ["1 < +confirmed", "1 < +old", "1 -> x", "x < RENEW 0 0 news"]);
 }
 
 #[test]

@@ -18,7 +18,7 @@ const PLACES: [(&str, &[&str]); 4] = [
     ),
     (
         "They decide by names: of another server's commands, or of those that have no spec in `kv`",
-        &["clerk/", "migrate/", "proxy/src/relay/intake.rs", "server/src/diagnosis/slow_log.rs"],
+        &["clerk/", "migrate/", "proxy/src/relay/", "server/src/diagnosis/slow_log.rs"],
     ),
     (
         "They send commands, or name them in replies and checks of rights",
@@ -28,8 +28,7 @@ const PLACES: [(&str, &[&str]); 4] = [
             "cli-support/",
             "connection/src/pubsub.rs",
             "connection/src/tracking",
-            "proxy/src/relay/context.rs",
-            "proxy/src/router.rs",
+            "proxy/src/router/shard.rs",
             "server/src/admin/",
             "server/src/client/access_log.rs",
             "server/src/client/moving.rs",

@@ -24,7 +24,7 @@ use pontoon_kv::{
     glob::matches_within,
     mutants::{Mutant, planted},
 };
-use pontoon_resp::cluster::SlotRange;
+use pontoon_resp::cluster::{Slot, SlotRange};
 
 pub use self::feed::{Cursors, Feed};
 use self::mailbox::Mailbox;
@@ -97,6 +97,8 @@ pub struct Subscription {
     last_change: u64,
     /// Whether the client waits for the confirmation of a change.
     is_settling: bool,
+    /// The shard's last slot when the latest subscription began, until a proxy has learned it.
+    pub(crate) last_slot: Option<Slot>,
 }
 
 impl Subscribers {
@@ -268,6 +270,7 @@ impl Subscription {
             changed: None,
             last_change: 0,
             is_settling: false,
+            last_slot: None,
         }
     }
 

@@ -120,7 +120,8 @@ pub struct ReportedState {
     pub transaction: Option<bool>,
     /// Whether the client gets invalidations in RESP3. If so, it misses some when a link breaks.
     pub has_cache: bool,
-    /// The slots of the server's shard, after the connection's requests so far.
+    /// The slots of the server's shard, after the connection's requests so far. After a
+    /// subscription, they are those of its beginning: a later shard's messages all belong to it.
     pub slots: SlotRange,
 }
 

@@ -11,6 +11,7 @@ use crate::{
 };
 
 const READS: Class = class(&[READONLY, FAST]).of(Categories::TRANSACTION);
+const BARRIER_CLASS: Class = READS.and(INTERNAL).and(ANY_SLOT);
 
 pub(crate) const SPECS: &[Spec] = &[
     // A `BATCH` is a write, unless all of its commands are reads.
@@ -33,23 +34,27 @@ pub(crate) const SPECS: &[Spec] = &[
 ];
 
 /// With a key, the read can be answered from a single record, without waiting for other reads.
-const BARRIER: Spec = spec(100, "barrier", 2, READS.and(INTERNAL).and(ANY_SLOT), FIRST, Inspects, |call| {
+const BARRIER: Spec = spec(100, "barrier", 2, BARRIER_CLASS, FIRST, Inspects, |call| {
     call.load(&call.args()[0]).map(|_| Reply::Integer(0))
 })
 .summary("Returns 0 once all earlier writes are applied");
 
-const LAST_SLOT: Spec = spec(103, "last-slot", 1, READS.and(INTERNAL), NO_KEYS, Inspects, |call| {
-    Ok(Reply::Integer(call.own_slots().last.number().into()))
+const LAST_SLOT: Spec = spec(103, "last-slot", 2, BARRIER_CLASS, FIRST, Inspects, |call| {
+    call.load(&call.args()[0]).map(|_| Reply::Integer(call.own_slots().last.number().into()))
 })
 .summary("Returns the last slot of the shard");
 
 impl Command {
+    /// Like [`Command::barrier`], but the reply is the last slot that the shard owns.
+    pub fn last_slot() -> Command {
+        Command::new(&LAST_SLOT, Database::FIRST, &[Bytes::new()]).expect("it has its key")
+    }
+
     /// Creates a batch whose replies are that of this command, and the last slot that the shard
     /// owns at that moment. So the sender knows which keys a `FLUSHALL` or a `SCAN` has reached.
     /// A `BATCH` stays as it is.
     pub fn with_last_slot(self) -> Command {
-        let last_slot = Command::new(&LAST_SLOT, Database::FIRST, &[]).expect("it has no arguments");
-        if self.spec().has(BATCH) { self } else { Command::batch([self, last_slot]) }
+        if self.spec().has(BATCH) { self } else { Command::batch([self, Command::last_slot()]) }
     }
 
     /// Whether [`Command::with_last_slot`] has made this command.

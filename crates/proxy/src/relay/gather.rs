@@ -115,8 +115,15 @@ impl Relay {
         if let Some(last) = last {
             router.on_last_slot(request.shard, last);
         }
-        // A server's own command has no range. It reaches all shards that are known after its reply.
-        let mut next = last.unwrap_or(router.shard(request.shard).slots.last).next();
+        let mut next = match merge {
+            // A shard that has split off since is renewed from its origin, unless it has a lane.
+            Merge::Subscription => {
+                let lanes = self.idle.iter().map(|lane| lane.shard.0).filter(|first| *first > slot);
+                lanes.chain(self.lane.last_slot.next()).min()
+            }
+            // A server's own command has no range. It reaches all shards known after its reply.
+            _ => last.unwrap_or(router.shard(request.shard).slots.last).next(),
+        };
         // A change goes on after an error, so that its repetition reaches the shards that lack it.
         if is_own || merge::is_error(&reply) && merge != Merge::Change {
             next = None;

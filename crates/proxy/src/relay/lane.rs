@@ -5,7 +5,10 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use pontoon_clerk::machine::Endpoint;
 use pontoon_connection::protocol::{Cause, Notice, PROXY, Position, VERSION};
-use pontoon_resp::{cluster::ShardId, encode_request};
+use pontoon_resp::{
+    cluster::{ShardId, Slot},
+    encode_request,
+};
 
 use super::{context::Context, link::Link, session::Session};
 use crate::Router;
@@ -18,6 +21,8 @@ pub(super) struct Lane {
     /// The position up to which a subscriber has this shard's messages. A shard that is younger
     /// than the subscriptions has all of them since its origin.
     pub(super) position: Position,
+    /// The shard's last slot, as of the link's latest report of its state.
+    pub(super) last_slot: Slot,
     pub(super) from_server: BytesMut,
     pub(super) to_server: BytesMut,
 }
@@ -76,6 +81,7 @@ impl Lane {
             link: Link::Down(None),
             session: Session::None,
             position: Position::ORIGIN,
+            last_slot: Slot::LAST,
             from_server: BytesMut::new(),
             to_server: BytesMut::new(),
         }

@@ -117,8 +117,8 @@ impl Link {
         };
     }
 
-    /// Counts a successful reply while the link isn't ready. Returns whether it's ready for the first
-    /// time.
+    /// Counts a successful reply while the link isn't ready. Returns whether it's ready for the
+    /// first time.
     pub(super) fn on_restored(&mut self) -> bool {
         *self = match std::mem::replace(self, Link::Down(None)) {
             Link::Opening { stream, requests: 0, .. } | Link::Restoring { stream, requests: 1 } => {

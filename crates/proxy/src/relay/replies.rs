@@ -122,6 +122,7 @@ impl Relay {
     /// Ends the first request, together with the state that follows it.
     fn on_state(&mut self, state: ReportedState, now: Duration, router: &mut Router) {
         router.on_last_slot(self.lane.shard, state.slots.last);
+        self.lane.last_slot = state.slots.last;
         let first = self.queue.first().expect("a reply has a request");
         let concerns_idle_lanes = !self.idle.is_empty() && !first.scope.is_wide();
         let words = concerns_idle_lanes.then(|| first.words.clone());

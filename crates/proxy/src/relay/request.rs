@@ -133,7 +133,7 @@ impl PendingRequest {
         }
     }
 
-    /// The same request as a new one, for the shard of another slot.
+    /// Makes the request a new one, for the shard of another slot.
     pub(super) fn for_slot(mut self, slot: Slot) -> PendingRequest {
         self.slot = Some(slot);
         self.seq = None;

@@ -1,7 +1,7 @@
 //! The scripts that a client has sent with `EVAL` to some of several shards.
 //!
-//! After one `EVAL`, libraries such as ioredis use `EVALSHA`, also in transactions, where they can't
-//! recover from `NOSCRIPT`. So the relay sends the text once to each shard.
+//! After one `EVAL`, libraries such as ioredis use `EVALSHA`, also in transactions, where they
+//! can't recover from `NOSCRIPT`. So the relay sends the text once to each shard.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,7 +1,7 @@
 //! A relay's use of several shards.
 //!
-//! - One lane is **active**: only it has requests in flight. A request for another shard waits until
-//!   all earlier ones are answered. So a pipeline takes effect in order.
+//! - One lane is **active**: only it has requests in flight. A request for another shard waits
+//!   until all earlier ones are answered. So a pipeline takes effect in order.
 //! - The other lanes are **idle**. Their links stay open, keep the client's context, and pass on
 //!   messages and invalidations.
 //! - Watched keys and an open transaction move to the lane that becomes active.
