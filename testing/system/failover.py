@@ -17,6 +17,7 @@ import json
 import math
 import os
 import re
+import signal
 import subprocess
 import sys
 import tempfile
@@ -32,6 +33,7 @@ WAYS = {
     "address": "the address of one server",
     "sentinel": "the servers as Sentinels",
     "cluster": "cluster mode",
+    "strict": "cluster mode, with `cluster-mode strict`",
     "balancer": "HAProxy, which checks `/readyz`",
     "redis": "Redis with two replicas and Sentinel, instead of Pontoon",
 }
@@ -40,6 +42,7 @@ FAULTS = {
     "silent": "the machine drops all packets",
     "cut": "the server is cut off from the other servers",
     "drain": "a planned stop, by SIGTERM",
+    "restart": "a rolling restart: each server in turn stops by SIGTERM, and starts again",
 }
 ROLES = ["leader", "follower", "remote-leader"]
 LIBRARIES = ["redis-py", "ioredis", "node-redis", "coredis"]
@@ -69,6 +72,12 @@ class Pontoon(Cluster):
 
     def spawn(self, name, command, **options):
         return super().spawn(name, self.machines.on(name, command) if name in SERVERS else command, **options)
+
+    def restart_each(self):
+        for server in SERVERS:
+            self.stop(server, signal.SIGTERM)
+            self.start_founder(server)
+            wait_for("the restarted server", lambda: self.call(server, "DBSIZE") is not None)
 
     def start_balancer(self):
         lines = ["listen pontoon", "mode tcp", f"bind 127.0.0.1:{PORT}", "balance first", "option httpchk GET /readyz"]
@@ -186,8 +195,8 @@ def connect(system, way):
         return "plain", [("127.0.0.1", PORT)], system.start_proxy() if way == "proxy" else system.start_balancer()
     if way in ["sentinel", "redis"]:
         return "sentinel", [(host, SENTINEL_PORT if way == "redis" else PORT) for host in HOSTS.values()], None
-    if way == "cluster":
-        system.run("config", "cluster-mode", "yes")
+    if way in ["cluster", "strict"]:
+        system.run("config", "cluster-mode", "yes" if way == "cluster" else "strict")
         wait_for("cluster mode", lambda: all(system.call(server, "CLUSTER", "SLOTS") for server in SERVERS))
         return "cluster", [(host, PORT) for host in HOSTS.values()], None
     return "plain", [(Machines.NAME if way == "name" else HOSTS[1], PORT)], None
@@ -221,7 +230,7 @@ def find_victim(senders):
 def cause_fault(options, system, way, fault, role):
     """Returns the outcome for each client that the fault has hit."""
     mode, addresses, relay = connect(system, way)
-    clients = [client for client in options.clients if client != "valkey-glide" or way == "cluster"]
+    clients = [client for client in options.clients if client != "valkey-glide" or mode == "cluster"]
     applications = [Application(system, client, mode, addresses) for client in clients]
     for application in applications:
         wait_for(application.client, lambda: application.works_after(0))
@@ -238,13 +247,16 @@ def cause_fault(options, system, way, fault, role):
     [application.set_pace(0) for application in applications]
     time.sleep(BURST_SECONDS)
     fault_time = time.time()
-    getattr(system.machines, fault)(victim)
+    if fault != "restart":
+        getattr(system.machines, fault)(victim)
     [application.set_pace(PACE_SECONDS) for application in applications]
 
+    if fault == "restart":
+        system.restart_each()
     if fault == "drain":
         wait_for("the server's end", lambda: not system.machines.processes(victim))
     watched_until = time.time() + WATCH_SECONDS
-    survivors = set(SERVERS) - {victim}
+    survivors = set(SERVERS) if fault == "restart" else set(SERVERS) - {victim}
     system.leader(survivors)
     watched_until = max(watched_until, time.time())
     deadline = max(fault_time + options.patience, watched_until + 2)
@@ -273,6 +285,8 @@ def limits(way, fault, client):
         promised.update(errors=0, pause=math.inf)
     if (way, fault) == ("cluster", "kill"):
         promised["pause"] = math.inf
+    if way == "strict" and fault in ["drain", "restart"] and client != "BRPOP":
+        promised.update(errors=0, twice=0, pause=math.inf)
     return promised
 
 
@@ -320,7 +334,7 @@ def cases(text):
     way, _, fault = text.partition(":")
     if way not in WAYS or fault not in ["", *FAULTS]:
         raise argparse.ArgumentTypeError(f"{text} isn't WAY or WAY:FAULT: see --help")
-    return [(way, fault) for fault in ([fault] if fault else FAULTS)]
+    return [(way, fault) for fault in ([fault] if fault else [fault for fault in FAULTS if fault != "restart"])]
 
 
 def main():

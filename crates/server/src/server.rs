@@ -32,7 +32,8 @@ use crate::{
     Settings, Status,
     admin::AdminPort,
     client::{
-        Listener, Service, announce_leaders, archive, expire_caches, first_users, move_clients, survey,
+        Listener, Service, announce_leaders, archive, expire_caches, first_users, move_clients,
+        redirect_clients, survey,
     },
     core::{CoreHandle, Event, Inbox, memory::Pacer, reactor::Network},
     diagnosis::sampler::Sampler,
@@ -225,7 +226,9 @@ impl Server {
         let _ = self.network.reactors()[0].runtime().block_on(cleared);
         // A failure ends the drain time early.
         if self.failed.recv_timeout(self.clients.service.settings.drain_time).is_err() {
-            self.network.reactors()[0].runtime().block_on(move_clients(self.clients.service.clone()));
+            let runtime = self.network.reactors()[0].runtime();
+            runtime.block_on(move_clients(self.clients.service.clone()));
+            runtime.block_on(redirect_clients(self.clients.service.clone()));
         }
         self.core.blocking_submit(Input::Stop);
         let has_handed_over = || {

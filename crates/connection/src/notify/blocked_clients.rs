@@ -147,7 +147,7 @@ impl BlockedClients {
 
     /// Makes all clients check for data, for example after a snapshot, which may contain writes
     /// that weren't reported here.
-    pub(crate) fn wake_all(&self) {
+    pub fn wake_all(&self) {
         let mut state = self.state.lock();
         let numbers: Vec<Number> = state.clients.keys().copied().collect();
         numbers.into_iter().for_each(|number| state.look(number));

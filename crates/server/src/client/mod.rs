@@ -38,5 +38,5 @@ use pontoon_connection::reply;
 
 pub(crate) use command::{announce_leaders, check_rights, member_role, tracking::expire_caches};
 pub use listener::{BindError, Listener};
-pub(crate) use moving::move_clients;
+pub(crate) use moving::{move_clients, redirect_clients};
 pub use service::Service;

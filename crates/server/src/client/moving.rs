@@ -3,6 +3,9 @@
 //! Newer libraries ask for this with `CLIENT MAINT_NOTIFICATIONS`, a command of Redis Software. The
 //! server pushes `MOVING <number> <seconds> <host:port>`. The library then opens a connection to
 //! that address, awaits its last replies from this server, and closes the old connection.
+//!
+//! Clients of Redis Cluster move after `-MOVED`. With `cluster-mode strict`, all direct clients get
+//! that for a moment.
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
@@ -11,6 +14,8 @@ use std::{
 };
 
 use bytes::Bytes;
+use pontoon_kv::ClusterMode;
+use pontoon_replica::Input;
 use pontoon_resp::Reply;
 use tokio::time::{Instant, sleep};
 
@@ -22,6 +27,11 @@ use crate::core::Successor;
 const MOVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time between two checks whether the clients have left.
 const CHECK_PERIOD: Duration = Duration::from_millis(20);
+
+/// The server waits at most this long for another leader, to which it can redirect its clients.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for which the server answers with `-MOVED`.
+const REDIRECT_TIME: Duration = Duration::from_secs(1);
 
 /// The time in a push with an address. redis-py uses that address for new connections only so long,
 /// so the time includes a restart of this server.
@@ -71,6 +81,32 @@ pub(crate) async fn move_clients(service: Arc<Service>) {
     while endpoints().any(|endpoint| endpoint.push(&successor).is_some()) && Instant::now() < end {
         sleep(CHECK_PERIOD).await;
     }
+}
+
+/// With `cluster-mode strict`, hands over leadership, and then redirects the clients to the leader.
+/// In the other order, a client that asks for the map after `-MOVED` would be sent back here.
+pub(crate) async fn redirect_clients(service: Arc<Service>) {
+    let (core, own) = (&service.core, service.settings.node);
+    let replica = core.status().replica;
+    let is_alone = replica.membership.voters.iter().all(|voter| *voter == own);
+    if core.limits().cluster_mode != ClusterMode::Strict || service.clients.len() == 0 || is_alone {
+        return;
+    }
+    if replica.leader == Some(own) && core.try_submit(Input::Transfer(None).into()).is_err() {
+        return;
+    }
+    let other_leader = || core.status().replica.leader.filter(|leader| *leader != own);
+    let end = Instant::now() + HANDOVER_TIMEOUT;
+    while other_leader().is_none() && Instant::now() < end {
+        sleep(CHECK_PERIOD).await;
+    }
+    let address =
+        other_leader().and_then(|leader| Some(core.members().get(leader)?.addresses.client.clone()));
+    let Some(address) = address.filter(|address| !address.is_empty()) else { return };
+    tracing::info!(to = address, "redirecting clients");
+    service.redirect.get_or_init(|| address);
+    core.blocked_clients().wake_all();
+    sleep(REDIRECT_TIME).await;
 }
 
 /// Chooses an address among the answers to `PONTOON READY`. Prefers one with this server's port,

@@ -67,6 +67,8 @@ pub struct Service {
     pub(crate) started_at: SystemTime,
     /// The address that clients connect to.
     pub(crate) listen: SocketAddr,
+    /// The address in the `-MOVED` that direct clients get shortly before this server stops.
+    pub(crate) redirect: OnceLock<String>,
 }
 
 impl Service {
@@ -104,6 +106,7 @@ impl Service {
             started_at: SystemTime::now(),
             tls: listener.tls.clone(),
             listen: listener.address(),
+            redirect: OnceLock::new(),
         });
         service.limit_tracked_keys(TRACKED_KEYS_DEFAULT);
         service

@@ -13,9 +13,9 @@ use pontoon_resp::Reply;
 
 use super::{
     Action, Reject,
-    slots::{check_slots, count_slots},
+    slots::{check_slots, count_slots, moved},
 };
-use crate::client::state::ConnectionState;
+use crate::client::{reply, state::ConnectionState};
 
 /// Starts a command that waits for data. A command that has a blocking option but doesn't use it,
 /// such as `XREAD` without `BLOCK`, becomes an ordinary request.
@@ -40,12 +40,13 @@ pub(super) fn block(command: Command, waited: Duration, state: &ConnectionState)
     if let Some(last_ids) = call.last_ids.take_if(|_| state.proxy.is_some()) {
         return Ok(resolve_ids(call, last_ids));
     }
+    let slot = command.slot().filter(|_| state.proxy.is_none());
     let mut receiver = None;
     let unblocked = move |state: &mut ConnectionState, wakeup: &Wakeup<'_>| {
         let receiver = receiver.get_or_insert_with(|| state.client.on_blocked());
         match Pin::new(receiver).poll(&mut Context::from_waker(wakeup.waker)) {
             Poll::Ready(reply) => Some(reply.unwrap_or(Reply::NullArray)),
-            Poll::Pending => None,
+            Poll::Pending => moved(slot, &state.service).map(reply::error),
         }
     };
     Ok(Action::Task(wait_for_data(

@@ -19,6 +19,7 @@ use super::{
     Action, Reject,
     blocking::block,
     command_info, monitor, proxy, pubsub,
+    slots::redirect,
     table::{Handler, ServerCommand, find_server_command, resolve},
     tracking, transaction,
 };
@@ -49,7 +50,7 @@ pub(crate) fn interpret(
     };
     match &mut state.proxy {
         Some(proxy) => (action.map(|action| proxy.with_id(envelope, action)), state.command),
-        None => (action, state.command),
+        None => (action.and_then(|action| redirect(action, service)), state.command),
     }
 }
 

@@ -37,6 +37,7 @@ mod words;
 use bytes::Bytes;
 use pontoon_connection::reply::Outcome;
 use pontoon_kv::{CommandError, LimitExceeded, acl::Denied};
+use pontoon_resp::cluster::Moved;
 
 pub(crate) use self::{
     config::Adjustable,
@@ -83,6 +84,8 @@ pub(crate) enum Reject {
     Command(#[from] CommandError),
     #[error(transparent)]
     Denied(#[from] Denied),
+    #[error("{0}")]
+    Moved(Moved),
     #[error("{0}")]
     Other(String),
 }

@@ -1,11 +1,14 @@
-//! Finds the requests that name keys of several slots.
+//! A server's part in the errors about slots.
 //!
-//! The state machine refuses them, and finds the keys that a request doesn't name. A server only
-//! counts them, and refuses the commands that would otherwise wait first.
+//! The state machine refuses a request with several slots, and finds the keys that a request
+//! doesn't name. A server only counts those requests, and refuses the commands that would otherwise
+//! wait first. Before it stops, it also [redirects](crate::client::redirect_clients) requests.
 
 use pontoon_kv::{ClusterMode, Command, CommandError, Limits, registry::Spec};
+use pontoon_replica::Request;
+use pontoon_resp::cluster::{Moved, Slot};
 
-use super::Reject;
+use super::{Action, Reject};
 use crate::client::service::Service;
 
 /// Counts a request that submits `command`, if that names several slots.
@@ -23,4 +26,22 @@ pub(super) fn check_slots(command: &Command, limits: &Limits, service: &Service)
         return Err(CommandError::CROSS_SLOT.into());
     }
     Ok(())
+}
+
+/// Redirects a direct client's request if the server is about to stop. `ONCE` is executed as usual,
+/// because `-MOVED` would tell its client that no earlier attempt was executed.
+#[inline]
+pub(super) fn redirect(action: Action, service: &Service) -> Result<Action, Reject> {
+    if service.redirect.get().is_some()
+        && let Some(Request::Plain(command)) = action.request()
+        && let Some(moved) = moved(command.slot(), service)
+    {
+        return Err(Reject::Moved(moved));
+    }
+    Ok(action)
+}
+
+/// The error for a request with this slot, if the server is about to stop.
+pub(super) fn moved(slot: Option<Slot>, service: &Service) -> Option<Moved> {
+    Some(Moved { slot: slot?, address: service.redirect.get()?.clone() })
 }
