@@ -5,6 +5,7 @@ pub mod backup;
 pub mod client;
 pub mod cluster;
 pub mod containers;
+mod cross_slot;
 pub mod diagnosis;
 pub mod differences;
 pub mod folders;

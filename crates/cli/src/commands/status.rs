@@ -101,7 +101,7 @@ fn describe_cluster(mut rows: Vec<Row>, access: Access) -> String {
     let members = ask_cluster().members().unwrap_or_default();
     mark_removed(&mut rows, &members);
     rows.extend(ask_all(unlisted(&rows, &members), &access));
-    let problems = diagnosis::current_problems(&mut ask_cluster());
+    let problems = diagnosis::current_problems(&mut ask_cluster()) + &super::cross_slot::note(&rows, &access);
     table(&rows) + &problems + &ask_cluster().import_note() + &ask_cluster().health() + "\n"
 }
 

@@ -36,6 +36,13 @@ fn add_requests(exposition: &mut Exposition, service: &Service) {
     );
     let errors = totals.errors.iter().map(|(code, count)| (format!("kind=\"{code}\""), count));
     exposition.counters("pontoon_errors_total", "Errors that clients got, by their first word.", errors);
+    if service.is_cluster_mode() {
+        exposition.counter(
+            "pontoon_cross_slot_requests_total",
+            "Requests with several slots, which cluster-mode strict refuses.",
+            service.core.metrics().cross_slot.get().map_or(0, |requests| requests.count),
+        );
+    }
     let network = [("in", totals.received_bytes), ("out", totals.sent_bytes)];
     exposition.counters(
         "pontoon_network_bytes_total",
