@@ -1,8 +1,10 @@
 //! With the setting `cluster-mode`, the servers answer like a Redis Cluster with one shard.
 
+use std::thread;
+
 use pontoon_resp::Reply;
 
-use crate::support::{Cluster, bulk, eventually, text, wait_until};
+use crate::support::{Cluster, bulk, eventually, http_get, text, wait_until};
 
 /// The ports that a server names in `CLUSTER SLOTS`, that of the master first.
 fn ports(cluster: &Cluster, id: usize) -> Option<Vec<u16>> {
@@ -62,4 +64,69 @@ fn the_mode_is_off_until_an_operator_sets_it() {
     for request in [&["READONLY"][..], &["ASKING"], &["SELECT", "3"], &["MSET", "a", "1", "b", "2"]] {
         assert_eq!(client.call(request), Reply::Ok, "{request:?}");
     }
+}
+
+/// Starts three servers, and waits until all of them have this mode.
+fn start_in_mode(mode: &str, flags: &[&str]) -> Cluster {
+    let cluster = Cluster::start(3, &[&["--cluster-mode", mode], flags].concat());
+    for id in cluster.running() {
+        wait_until("all addresses are known", || ports(&cluster, id).is_some_and(|ports| ports.len() == 3));
+    }
+    cluster
+}
+
+#[test]
+fn requests_that_strict_would_refuse_are_counted_once() {
+    let cluster = start_in_mode("yes", &[]);
+    let [mut first, mut second] = [1, 2].map(|id| cluster.connect(id));
+    first.ask("MGET a {a}b");
+    assert!(!cluster.run(&["status"]).stdout.contains("slots"));
+    for request in [
+        "MSET a 1 b 1",
+        "BLPOP l m 0.01",
+        "MULTI",
+        "GET a",
+        "GET b",
+        "EXEC",
+        r#"EVAL_RO "return redis.call('GET', 'b')" 1 a"#,
+        r#"EVAL "return redis.call('SET', 'b', 1)" 1 a"#,
+    ] {
+        assert!(!matches!(first.ask(request), Reply::Error(_)), "{request}");
+    }
+    let info = text(&first.ask("INFO cluster"));
+    assert!(info.contains("cross_slot_requests:5\r\ncross_slot_last_command:eval\r\n"), "{info}");
+    assert!(
+        http_get(cluster.admin_port(1), "/metrics").1.contains("\npontoon_cross_slot_requests_total 5\n")
+    );
+    second.ask(r#"EVAL "return 1" 2 a b"#);
+    let status = cluster.run(&["status"]).stdout;
+    assert!(
+        status.contains("\n6 requests have used several slots") && status.contains(": EVAL, "),
+        "{status}"
+    );
+}
+
+#[test]
+fn a_strict_server_redirects_its_clients_before_it_stops() {
+    let mut cluster = start_in_mode("strict", &["--request-timeout", "1s"]);
+    let leader = cluster.await_leader();
+    let [mut blocked, mut client] = [(); 2].map(|()| cluster.connect(leader));
+    let session = text(&client.ask("SESSION OPEN"));
+    blocked.send(b"BLPOP b 0\r\n").unwrap();
+    wait_until("the client waits", || cluster.has_blocked_client(leader));
+    let successor = thread::scope(|scope| {
+        scope.spawn(|| cluster.terminate(leader));
+        let Some(Reply::Error(moved)) = blocked.receive() else { panic!("no redirect") };
+        let address = moved.strip_prefix("MOVED 3300 ").unwrap_or_else(|| panic!("{moved}")).to_string();
+        client.send(format!("INCR a\r\nONCE {session} 1 1 INCR a\r\n").as_bytes()).unwrap();
+        assert_eq!(client.receive(), Some(Reply::Error(format!("MOVED 15495 {address}").into())));
+        assert_eq!(client.receive(), Some(Reply::Integer(1)));
+        address
+    });
+    let leader = cluster.await_leader();
+    assert_eq!(successor, cluster.address(leader));
+
+    let mut client = cluster.connect(leader);
+    cluster.kill(cluster.running().into_iter().find(|id| *id != leader).unwrap());
+    assert!(client.error_of("GET a").starts_with("CLUSTERDOWN not executed"));
 }

@@ -24,6 +24,7 @@ mod reaper;
 mod replies;
 mod session_logs;
 mod sessions;
+mod slots;
 mod snapshot;
 mod split;
 mod streams;

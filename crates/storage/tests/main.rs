@@ -6,6 +6,7 @@ mod folder;
 mod log;
 mod log_damage;
 mod log_forgery;
+mod lost_slots;
 mod new_cluster;
 mod state;
 mod state_damage;

@@ -272,11 +272,12 @@ impl Generator {
 
     /// Draws a key of a family. A family without keys of its own gets a key of any type.
     fn key(&mut self, family: &str) -> Bytes {
-        let Shape { types, keys, key_sizes, mixes_types, .. } = &self.shape;
+        let Shape { types, keys, key_sizes, tags, mixes_types, .. } = &self.shape;
         let number = self.rng.below(*keys);
         self.last_key = number;
         let family = types.iter().find(|own| **own == family).unwrap_or_else(|| self.rng.pick(types));
         let name = match number {
+            _ if *tags > 0 && !mixes_types => format!("{{{}}}{family}:{number}", number % tags),
             // The patterns and the scripts in `special` know these names.
             0..4 if *mixes_types => ["a", "b", "c", "{a}d"][number as usize].to_string(),
             _ if *mixes_types => format!("{{{}}}{number}", number % 2),

@@ -8,6 +8,7 @@ mod hashes;
 mod keys;
 mod lists;
 mod sets;
+mod slots;
 mod sorted_sets;
 mod streams;
 mod strings;
@@ -22,9 +23,11 @@ use std::{
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Command, Database, Limits, Reply,
+    Command, Database, Limits, Reply, Slot,
     registry::{self, Categories},
 };
+
+use pontoon_resp::cluster::SlotRange;
 
 use self::value::{Key, Value};
 use crate::{Shape, exceeds_limit, generator::SCRIPT};
@@ -42,7 +45,10 @@ pub(crate) struct Model {
     dump: Option<(Bytes, Value)>,
     limits: Limits,
     has_low_limits: bool,
-    /// Number of keys that have expired since the reaper last had no work. `DBSIZE` may count them.
+    /// The slots that the shard owns.
+    pub(crate) slots: SlotRange,
+    /// Number of keys that have expired or left since the reaper last had no work. `DBSIZE` may
+    /// count them.
     pub(crate) unreaped: usize,
 }
 
@@ -86,6 +92,9 @@ impl Model {
             let len = database.len();
             database.retain(|_, key| key.survives(now_ms));
             self.unreaped += len - database.len();
+        }
+        if self.check_slots(request, reply) {
+            return self.compare_keys_of(request, state);
         }
         let replies = match (request.name(), reply) {
             ("batch", Reply::Array(replies)) if replies.len() == request.parts().len() => replies,
@@ -167,14 +176,13 @@ impl Model {
     fn keys_of(&self, request: &Command, state: State) -> BTreeSet<(Database, Bytes)> {
         let mut keys = BTreeSet::new();
         for part in request.parts() {
-            let in_script = (is_script(part) && part.args()[0] == SCRIPT)
-                .then(|| Command::parse(part.database(), part.args().get(2..)?).ok());
-            let part = in_script.flatten().unwrap_or_else(|| part.clone());
+            let part = unwrapped(part);
             if is_script(&part) || part.spec().is_in(Categories::KEYSPACE) || part.touches_any_key() {
                 return self.all_keys(state);
             }
             keys.extend(part.keys().map(|key| (part.database(), key.clone())));
         }
+        keys.retain(|(_, key)| self.slots.contains(Slot::of(key)));
         keys
     }
 
@@ -187,6 +195,13 @@ impl Model {
         }
         keys
     }
+}
+
+/// The command that [`SCRIPT`] executes. For any other command, the command itself.
+fn unwrapped(command: &Command) -> Command {
+    let in_script = (is_script(command) && command.args()[0] == SCRIPT && command.args()[1] == "0")
+        .then(|| Command::parse(command.database(), command.args().get(2..)?).ok());
+    in_script.flatten().unwrap_or_else(|| command.clone())
 }
 
 fn is_script(command: &Command) -> bool {

@@ -7,10 +7,12 @@ use std::{collections::VecDeque, env, iter, ops::Range, slice, sync::Mutex, thre
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Applied, CallId, Change, ClusterTime, Command, CommandError, Database, Entry, Index, Limits, Machine,
-    MemStore, NodeId, Outcome, Proposal, Proposals, Reader, Reply, Seq, SessionId, SessionKind, Store, Term,
-    Unanswered, read, read_record, sole_key, state_hash, verify,
+    Addresses, Applied, CallId, Change, ClusterTime, Command, CommandError, Database, Entry, FolderId,
+    ForSplit, Index, Levels, Limits, Machine, MemStore, NodeId, Outcome, Proposal, Proposals, Reader,
+    Refusal, Reply, Seq, SessionId, SessionKind, Slot, SplitStep, Store, Term, Unanswered, read, read_record,
+    sole_key, state_hash, verify,
 };
+use pontoon_resp::cluster::Moved;
 
 use crate::{Generator, Shape, Target, model::Model, waste};
 
@@ -21,6 +23,8 @@ const START_MS: u64 = 1_000_000_000_000;
 /// A run ends early after this much work, so that a large state doesn't take the time of a thousand
 /// small ones. Checking a record counts 1, and so does each 100 bytes of a request or a reply.
 const WORK_MAX: u64 = 100_000;
+/// After more splits, hardly a key would be left.
+const SPLITS_MAX: u64 = 3;
 /// Number of requests that a failed run prints.
 const SHOWN_REQUESTS: usize = 12;
 
@@ -73,6 +77,7 @@ pub struct Run {
     session: SessionId,
     requests: u64,
     writes: u64,
+    splits: u64,
     work: u64,
     recent: VecDeque<Command>,
 }
@@ -90,6 +95,7 @@ impl Run {
             session: SessionId(0),
             requests: 0,
             writes: 0,
+            splits: 0,
             work: 0,
             recent: VecDeque::new(),
         };
@@ -112,7 +118,37 @@ impl Run {
             }
             let (command, is_well_formed) = self.draw();
             self.execute(&command, is_well_formed);
+            let splits = self.generator.shape.splits;
+            if splits > 0.0 && self.splits < SPLITS_MAX && self.generator.rng.chance(splits) {
+                self.split(command.slot());
+            }
         }
+    }
+
+    /// Splits the shard at a random slot. Goes on as the part with the slot `kept`, if any.
+    fn split(&mut self, kept: Option<Slot>) {
+        let (slots, rng) = (self.model.slots, &mut self.generator.rng);
+        let at = match kept {
+            Some(slot) if rng.chance(0.3) => Slot::new(u64::from(slot.number()) + rng.below(2)),
+            _ => Slot::new(rng.within((slots.first.number().into(), slots.last.number().into()))),
+        };
+        let Some((lower, upper)) = at.and_then(|at| slots.split(at)) else { return };
+        let is_child =
+            kept.filter(|slot| slots.contains(*slot)).map_or(rng.chance(0.5), |slot| upper.contains(slot));
+        self.splits += 1;
+        let number = Index(self.log.len() as u64 + 1);
+        let join = Change::Join {
+            folder: FolderId(number.0.into()),
+            addresses: Addresses { peer: number.to_string(), client: String::new() },
+            levels: Levels::default(),
+            for_split: Some(ForSplit::default()),
+        };
+        let end = if is_child { SplitStep::Found(number) } else { SplitStep::Commit(number) };
+        let steps = [SplitStep::Begin { at: upper.first, servers: 1 }, SplitStep::Cut(number), end];
+        let changes = iter::once(join).chain(steps.map(Change::Split));
+        self.apply(&changes.map(|change| Proposal::Admin { call: CALL, change }).collect::<Vec<_>>());
+        self.model.keep_slots(if is_child { upper } else { lower });
+        assert_eq!(self.machine.members().slots, self.model.slots);
     }
 
     /// Lets some time pass, and draws a request. Also returns whether it's well-formed.
@@ -176,6 +212,10 @@ impl Run {
             Proposal::Server { session, seq, ack: seq, attempt: 1, write_id: None, command: command.clone() };
         match self.apply(&[proposal]) {
             Some(Outcome::Reply(reply)) => reply,
+            // `Machine::read` has the same reply.
+            Some(Outcome::IdRefused(Refusal::Moved(slot))) => {
+                Reply::Error(Moved { slot, address: String::new() }.to_string().into())
+            }
             outcome => panic!("the outcome is {outcome:?}"),
         }
     }
@@ -190,7 +230,10 @@ impl Run {
             }]);
         }
         let reply = self.machine.read(command).unwrap();
-        if command.name().starts_with(['h', 'x']) && self.generator.shape.needs_only_returned_values() {
+        if command.name().starts_with(['h', 'x'])
+            && self.generator.shape.needs_only_returned_values()
+            && !has_error(&reply)
+        {
             waste::check_read_pages(&self.machine, command);
         }
         if let Some(key) = sole_key(command) {

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use pontoon_kv::{
-    Limits, SIZE_THRESHOLDS,
+    ClusterMode, Limits, SIZE_THRESHOLDS,
     layout::{CHUNK_BYTES, USER_KEY_PREFIX_BYTES},
 };
 
@@ -50,6 +50,10 @@ pub struct Shape {
     pub(crate) databases: u64,
     pub(crate) keys: u64,
     pub(crate) key_sizes: Sizes,
+    /// Number of different `{tags}` in the keys. 0: most keys have none.
+    pub(crate) tags: u64,
+    /// Share of requests after which the shard loses slots.
+    pub(crate) splits: f64,
     /// Number of different members, fields or elements.
     pub(crate) members: u64,
     pub(crate) member_sizes: Sizes,
@@ -94,6 +98,7 @@ impl Shape {
         match target {
             // Only the state machine alone is fast enough for the long runs of a narrow shape.
             Target::Machine if rng.chance(0.6) => wide.narrow(rng),
+            Target::Machine => wide.with_slots(rng),
             Target::Server => wide.heavy(rng),
             Target::Fuzzer => wide.hostile(),
             _ => wide,
@@ -127,6 +132,8 @@ impl Shape {
             databases: *rng.pick(&[1, 1, 1, 3]),
             keys: *rng.pick(&[1, 1, 2, 2, 3, 4, 10, 100]),
             key_sizes,
+            tags: 0,
+            splits: 0.0,
             members: draw_count(rng, 11),
             member_sizes: Sizes::draw(rng),
             member_prefix_bytes: [0, 0, *rng.pick(&SIZE_THRESHOLDS) - 2, usize::MAX][rng.below(4) as usize],
@@ -144,6 +151,17 @@ impl Shape {
             requests_max: 2_000,
             batch_entries_max: *rng.pick(&[1, 5, 50, 1_000]),
         }
+    }
+
+    /// Draws `cluster-mode`, and how often the shard splits.
+    fn with_slots(mut self, rng: &mut Rng) -> Shape {
+        self.limits.cluster_mode = *rng.pick(&[ClusterMode::No, ClusterMode::Yes, ClusterMode::Strict]);
+        if self.limits.cluster_mode == ClusterMode::Strict {
+            self.keys = self.keys.max(*rng.pick(&[1, 10, 100]));
+            self.tags = *rng.pick(&[0, 2, 5]);
+            self.splits = *rng.pick(&[0.0, 0.01, 0.03]);
+        }
+        self
     }
 
     /// Turns a shape into one collection with a few members that come and go, one at a time. Such a

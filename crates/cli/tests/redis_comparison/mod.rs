@@ -11,6 +11,7 @@ mod redis;
 mod rights;
 mod scripts;
 mod sequence;
+mod slots;
 mod users;
 
 use std::time::Instant;

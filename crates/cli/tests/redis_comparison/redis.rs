@@ -25,11 +25,17 @@ pub(crate) struct RedisServer {
 impl RedisServer {
     /// Starts one. None: the test is skipped, see [`tools::redis_server`].
     pub(crate) fn start() -> Option<RedisServer> {
+        RedisServer::start_with(&[])
+    }
+
+    /// Like [`RedisServer::start`], with additional flags.
+    pub(crate) fn start_with(flags: &[&str]) -> Option<RedisServer> {
         let program = tools::redis_server()?;
         let (folder, port) = (tempfile::tempdir().unwrap(), free_port());
         let process = Process::spawn(
             Command::new(program)
                 .args(["--port", &port.to_string(), "--save", "", "--bind", "127.0.0.1"])
+                .args(flags)
                 .current_dir(folder.path())
                 .stdout(Stdio::null()),
         );

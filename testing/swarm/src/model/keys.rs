@@ -56,6 +56,7 @@ impl Call<'_> {
                 self.model.databases = Default::default();
                 Reply::Ok
             }
+            ("swapdb", _) if self.model.is_strict() => return Err(NoReply::Error),
             ("swapdb", [one, other]) => {
                 self.model.databases.swap(parse(one)?, parse(other)?);
                 Reply::Ok
