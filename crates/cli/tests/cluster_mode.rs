@@ -4,7 +4,7 @@ use std::thread;
 
 use pontoon_resp::Reply;
 
-use crate::support::{Cluster, bulk, eventually, http_get, text, wait_until};
+use crate::support::{Cluster, array, bulk, eventually, http_get, text, wait_until};
 
 /// The ports that a server names in `CLUSTER SLOTS`, that of the master first.
 fn ports(cluster: &Cluster, id: usize) -> Option<Vec<u16>> {
@@ -129,4 +129,47 @@ fn a_strict_server_redirects_its_clients_before_it_stops() {
     let mut client = cluster.connect(leader);
     cluster.kill(cluster.running().into_iter().find(|id| *id != leader).unwrap());
     assert!(client.error_of("GET a").starts_with("CLUSTERDOWN not executed"));
+}
+
+/// The tag `{b}` has the slot 3300, and `{a}` has 15495.
+#[test]
+fn clients_that_wait_learn_that_their_slot_has_left() {
+    let mut cluster = Cluster::start_some(1, 2, &["--cluster-mode", "strict"]);
+    let [mut blocked, mut stays, mut subscriber, mut watcher, mut cache] =
+        [(); 5].map(|()| cluster.connect(1));
+    for request in ["SET a 1", "SET b 1", "WATCH a", "MULTI"] {
+        assert_eq!(watcher.ask(request), Reply::Ok, "{request}");
+    }
+    for request in ["HELLO 3", "CLIENT TRACKING ON", "GET a"] {
+        cache.ask(request);
+    }
+    subscriber.ask("SSUBSCRIBE a");
+    subscriber.ask("SSUBSCRIBE b");
+    blocked.send(b"BLPOP {a}list 0\r\n").unwrap();
+    stays.send(b"BLPOP {b}list 0\r\n").unwrap();
+    wait_until("both wait", || text(&cluster.connect(1).ask("INFO clients")).contains("blocked_clients:2\r"));
+
+    cluster.split(1, 8192, &[2]);
+    let moved = Reply::Error(format!("MOVED 15495 {}", cluster.address(2)).into());
+    assert_eq!(blocked.receive(), Some(moved.clone()));
+    assert_eq!(watcher.ask("EXEC"), moved);
+    assert_eq!(cache.receive(), Some(Reply::Push(vec![bulk("invalidate"), Reply::Nil])));
+    assert_eq!(
+        subscriber.receive(),
+        Some(Reply::Array(vec![bulk("sunsubscribe"), bulk("a"), Reply::Integer(1)]))
+    );
+    assert_eq!(subscriber.ask("SSUBSCRIBE a"), moved);
+    assert_eq!(watcher.ask("GET a"), moved);
+
+    watcher.ask("RPUSH {b}list job");
+    assert_eq!(stays.receive(), Some(array(&["{b}list", "job"])));
+    assert_eq!(watcher.ask("SPUBLISH b hello"), Reply::Integer(1));
+    assert_eq!(subscriber.receive(), Some(array(&["smessage", "b", "hello"])));
+    for (id, key) in [(1, "b"), (2, "a")] {
+        let mut client = cluster.connect(id);
+        assert_eq!([client.ask("DBSIZE"), client.ask("KEYS *")], [Reply::Integer(1), array(&[key])]);
+    }
+    // Slot 0 is in the other shard.
+    let subscribed = Reply::Array(vec![bulk("subscribe"), bulk("news"), Reply::Integer(1)]);
+    assert_eq!(cluster.connect(2).ask("SUBSCRIBE news"), subscribed);
 }
