@@ -50,6 +50,11 @@ def greeting():
     return run(*pontoon(), "get", "greeting", TIMEOUT).strip()
 
 
+def fetch(pod, port, path):
+    with urllib.request.urlopen(f"http://{get('pod', pod)['status']['podIP']}:{port}{path}", timeout=60) as response:
+        return response.read().decode()
+
+
 def await_condition(condition, *objects):
     wait_for(f"{condition} of {objects}", lambda: succeeds("kubectl", "wait", f"--for=condition={condition}", "--timeout=20s", *objects))
 
@@ -154,8 +159,7 @@ def scrape():
     (service,) = get("services", "--selector", selector)["items"]
     (endpoint,) = monitor["endpoints"]
     (port,) = [port["port"] for port in service["spec"]["ports"] if port["name"] == endpoint["port"]]
-    with urllib.request.urlopen(f"http://{get('pod/pontoon-0')['status']['podIP']}:{port}{endpoint['path']}", timeout=60) as response:
-        assert b"pontoon_has_leader 1" in response.read()
+    assert "pontoon_has_leader 1" in fetch("pontoon-0", port, endpoint["path"])
 
 
 def restart_one_by_one(names):
@@ -169,7 +173,8 @@ def restart_one_by_one(names):
 
 
 def replace_first_server():
-    step("Kubernetes: the machine of pod 0 dies with its volume")
+    step("Kubernetes: the machine of pod 0, the leader, dies with its volume")
+    run(*pontoon(), "transfer", 1, TIMEOUT)
     lose_volumes("pontoon-0")
     await_condition("Ready", "pod/pontoon-0")
     assert_ready_within(REPLACEMENT_SECONDS_MAX, "pontoon-0")
@@ -215,7 +220,7 @@ def lose_volume_while_alone():
     node.unplug("pontoon-2")
     lose_volumes("pontoon-0")
     await_line("pontoon-0", "waits for the others")
-    assert not succeeds(*pontoon(), "ready")
+    assert fetch("pontoon-0", 9001, "/livez") and not succeeds(*pontoon(), "ready")
     kubectl("delete", "pod", "pontoon-1", "pontoon-2", "--force")
     assert await_servers(pods()) == [7, 2, 3]
     assert greeting() == "hello"
