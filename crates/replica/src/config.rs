@@ -84,12 +84,15 @@ impl Config {
 }
 
 /// The contents of a member's disk when it starts.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Restored {
     pub hard_state: HardState,
     /// The position and the membership of the state. A new member starts with index 0, and with the
     /// first members of the group.
     pub applied: Applied,
+    /// The last entry whose effects are durable in the state. That's the one of `applied`, until
+    /// [`Restored::replay_split`] applies more.
+    pub durable: Index,
     /// The last trimmed entry. `entries` begin right after it.
     pub trimmed: (Index, Term),
     pub entries: Vec<Entry>,

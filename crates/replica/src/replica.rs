@@ -99,13 +99,13 @@ impl Replica {
     /// If the log doesn't match the state, or if the configuration is invalid (the election timeout
     /// must be longer than the heartbeat interval). Check both before you call this function.
     pub fn new(config: Config, restored: Restored) -> Replica {
-        let applied = restored.applied.index;
+        let (applied, durable) = (restored.applied.index, restored.durable);
         let clock = restored.applied.clock.0.max(latest_clock(&restored.entries));
         let raft = raw_node(&config, restored);
         let writes = WriteQueue::new(DiskProgress::new(raft.store().last()));
         let retry_timeout = RetryTimeout::new(&config);
         let mut replica = Replica {
-            trim: Trim::new(config.node, config.log_bytes_max, applied),
+            trim: Trim::new(config.node, config.log_bytes_max, durable),
             nonce: mix(config.seed),
             forwarded: Forwarded::new(config.uncommitted_bytes_max),
             repeat_at: None,

@@ -46,6 +46,7 @@ impl Server {
         let mut restored = Restored {
             hard_state: disk.hard_state,
             applied: machine.applied().clone(),
+            durable: machine.applied().index,
             trimmed: (Index(0), Term(0)),
             entries: disk.log.clone(),
         };

@@ -121,23 +121,16 @@ impl Trim {
 
 #[cfg(test)]
 mod tests {
-    use pontoon_kv::Applied;
     use raft::eraftpb;
 
     use super::*;
-    use crate::{HardState, Restored};
+    use crate::Restored;
 
     /// The size of 100 entries.
     const BYTES_MAX: u64 = 10_000;
 
     fn log_of(entries: u64) -> LogWindow {
-        let restored = Restored {
-            hard_state: HardState::default(),
-            applied: Applied::default(),
-            trimmed: (Index(0), Term(0)),
-            entries: Vec::new(),
-        };
-        let mut log = LogWindow::new(restored, 100);
+        let mut log = LogWindow::new(Restored::default(), 100);
         log.append((1..=entries).map(entry).collect());
         log
     }

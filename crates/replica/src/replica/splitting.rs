@@ -155,7 +155,8 @@ impl Replica {
         let applied = Applied { index: found.index, term: found.term, conf_state, ..Applied::default() };
         // No member needs an earlier entry. The disk drops them at the next trim.
         let (hard_state, trimmed) = (self.first_hard_state(found), (found.index, found.term));
-        self.raft = raw_node(&self.config, Restored { hard_state, applied, trimmed, entries: Vec::new() });
+        let log = Restored { hard_state, applied, trimmed, ..Restored::default() };
+        self.raft = raw_node(&self.config, log);
         self.update_membership();
         self.membership_changes = MembershipChanges::default();
         self.new_server = NewServer::default();

@@ -89,7 +89,7 @@ impl Script {
         let term = entries.last().map_or(Term(0), |entry| entry.term);
         let hard_state = HardState { term, ..HardState::default() };
         let applied = Applied { conf_state, ..Applied::default() };
-        Script::of(config, Restored { hard_state, applied, trimmed: (Index(0), Term(0)), entries })
+        Script::of(config, Restored { hard_state, applied, entries, ..Restored::default() })
     }
 
     /// A founder of a cluster with this many, at its first start.
@@ -97,7 +97,10 @@ impl Script {
         let applied = Applied::founding((1..=members).map(NodeId));
         let hard_state = HardState { term: applied.term, vote: NodeId(0), commit: applied.index };
         let trimmed = (applied.index, applied.term);
-        Script::of(config(), Restored { hard_state, applied, trimmed, entries: Vec::new() })
+        Script::of(
+            config(),
+            Restored { hard_state, durable: applied.index, applied, trimmed, entries: Vec::new() },
+        )
     }
 
     fn of(config: Config, restored: Restored) -> Script {

@@ -66,7 +66,8 @@ impl Recovered {
         );
         let mut seed = [0; 8];
         getrandom::fill(&mut seed).map_err(StartError::new)?;
-        let mut restored = Restored { hard_state, applied: machine.applied().clone(), trimmed, entries };
+        let applied = machine.applied().clone();
+        let mut restored = Restored { hard_state, durable: applied.index, applied, trimmed, entries };
         restored.replay_split(settings.node, &mut machine).map_err(StartError::new)?;
         let disks = Disks {
             log: Disk { folder: folder.log(), watch: Arc::default() },

@@ -251,6 +251,7 @@ impl Disk {
         }
         let restored = Restored {
             hard_state: self.log.hard_state,
+            durable: applied.index,
             applied,
             trimmed: self.log.trimmed,
             entries: self.log.entries.iter().cloned().collect(),
