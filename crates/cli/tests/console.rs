@@ -328,3 +328,16 @@ fn with_a_certificate_the_console_speaks_tls() {
     assert!(response.header("set-cookie").ends_with("; Secure"), "{}", response.head);
     assert_eq!(browser.get("/metrics").status, 200);
 }
+
+#[test]
+fn the_overview_has_shards_only_after_a_split() {
+    let mut cluster = Cluster::start_some(1, 2, &[]);
+    let shards =
+        |cluster: &Cluster, id| Browser::of(cluster, id).get("/api/overview").json()["shards"].clone();
+    cluster.await_leader();
+    assert_eq!(shards(&cluster, 1), Json::Null);
+    cluster.split(1, 100, &[2]);
+    let found = shards(&cluster, 2);
+    assert_eq!((&found["own"], &found["slots"]), (&json!(100), &json!("100-16383")));
+    assert_eq!(found["all"][0], json!({ "id": 0, "slots": "0-99", "servers": [cluster.address(1)] }));
+}

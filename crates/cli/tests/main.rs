@@ -35,6 +35,7 @@ mod service_manager;
 mod sessions;
 mod settings;
 mod shard_clients;
+mod shard_operations;
 mod split;
 mod support;
 mod tls;

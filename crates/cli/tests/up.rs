@@ -48,9 +48,14 @@ impl Up {
 
     /// Starts `pontoon up`. Its stderr goes to `DIR.err`.
     fn spawn(dir: &Path, port: u16) -> Up {
+        Up::spawn_with(dir, port, &["--size", "3"])
+    }
+
+    fn spawn_with(dir: &Path, port: u16, flags: &[&str]) -> Up {
         let log = File::create(dir.with_extension("err")).unwrap();
-        let mut process = pontoon(&["up", "--size", "3", "--port", &port.to_string(), "--dir"])
+        let mut process = pontoon(&["up", "--port", &port.to_string(), "--dir"])
             .arg(dir)
+            .args(flags)
             .stdout(Stdio::piped())
             .stderr(log)
             .spawn()
@@ -193,4 +198,27 @@ fn a_server_that_does_not_stop_is_killed() {
     up.signal(Signal::SIGINT);
     wait_until("the end of `up`", || up.process.try_wait().unwrap().is_some());
     assert!(kill(hanging, None).is_err(), "the server is still there");
+}
+
+#[test]
+fn a_cluster_grows_by_shards_and_their_servers_restart() {
+    let folder = tempfile::tempdir().unwrap();
+    let (dir, port) = (folder.path().join("data"), free_ports(7) + 1);
+    let servers = format!("127.0.0.1:{port}");
+    let client = |args: &[&str]| run(&[args, &["--servers", &servers, "--timeout", "1m"]].concat());
+    let mut up = Up::spawn_with(&dir, port, &["--size", "2", "--shards", "2"]);
+    up.expect("ready: 2 shards");
+    let line = up.expect("  server 3  ");
+    // The slot of `a` is 15495.
+    client(&["put", "a", "kept"]).expect(0, &[]);
+    let pid = line.split("pid ").nth(1).and_then(|text| text.split(' ').next()).unwrap();
+    kill(Pid::from_raw(pid.parse().unwrap()), Signal::SIGKILL).unwrap();
+    up.expect("server 3 is back");
+    drop(up);
+
+    let mut up = Up::spawn_with(&dir, port, &["--size", "2", "--shards", "3"]);
+    up.expect("ready: 3 shards");
+    up.expect("  shard 12288: ");
+    client(&["get", "a"]).expect(0, &["kept"]);
+    client(&["wait"]).expect(0, &["healthy"]);
 }

@@ -1,0 +1,280 @@
+//! The commands of operators on a cluster with several shards.
+
+use std::{fs, path::Path};
+
+use nix::sys::signal::Signal;
+use pontoon_resp::{Reply, cluster::Slot};
+
+use crate::support::{
+    Cluster, Connection, Ended, Process, SingleServer, array, bulk, eventually, http_get, pontoon, run,
+    wait_until,
+};
+
+const LIBRARY: &str = "#!lua name=shop\nredis.register_function('one', function() return 1 end)";
+
+/// Starts shards of one server each. Server 1 has shard 0, and the next ones the shards `at`.
+fn start(at: &[u16]) -> Cluster {
+    let mut cluster = Cluster::start_some(1, 4, &[]);
+    cluster.await_leader();
+    for (id, at) in (2..).zip(at) {
+        cluster.split(1, *at, &[id]);
+    }
+    cluster
+}
+
+fn keys() -> impl Iterator<Item = String> {
+    (0..40).map(|number| format!("key{number}"))
+}
+
+/// Sends a request for each key to all servers, and returns the reply of the only one that takes it.
+fn for_each_key(ports: &[u16], command: &str, rest: &[&str]) -> Vec<Reply> {
+    let mut connections: Vec<_> = ports.iter().map(|port| Connection::open(*port).unwrap()).collect();
+    let ask = |key: String| {
+        let replies =
+            connections.iter_mut().map(|connection| connection.call(&[&[command, &key], rest].concat()));
+        let is_moved = |reply: &Reply| matches!(reply, Reply::Error(error) if error.starts_with("MOVED "));
+        let mut replies: Vec<Reply> = replies.filter(|reply| !is_moved(reply)).collect();
+        assert_eq!(replies.len(), 1, "{key}: {replies:?}");
+        replies.remove(0)
+    };
+    keys().map(ask).collect()
+}
+
+fn ports(cluster: &Cluster) -> Vec<u16> {
+    cluster.running().into_iter().map(|id| cluster.port(id)).collect()
+}
+
+fn fill(cluster: &Cluster, value: &str) {
+    assert!(for_each_key(&ports(cluster), "SET", &[value]).iter().all(|reply| *reply == Reply::Ok));
+}
+
+#[track_caller]
+fn assert_values(ports: &[u16], value: &str) {
+    let values = for_each_key(ports, "GET", &[]);
+    assert!(values.iter().all(|reply| *reply == bulk(value)), "{values:?}");
+}
+
+fn name(path: &Path) -> &str {
+    path.to_str().unwrap()
+}
+
+fn meet(ports: &[u16]) -> Ended {
+    let servers: Vec<String> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+    run(&["meet", "--servers", &servers.join(","), "--timeout", "1m"])
+}
+
+/// Starts a restored server, and waits until it leads.
+fn serve(data: &Path) -> SingleServer {
+    let server = SingleServer::start(data, &[]);
+    server.call(&["DBSIZE"]);
+    server
+}
+
+/// Starts all shards that a restore has written below `data`, and checks their keys.
+#[track_caller]
+fn assert_restored(data: &Path, shards: &[u16], value: &str) {
+    let servers: Vec<_> = shards.iter().map(|shard| serve(&data.join(format!("shard-{shard}")))).collect();
+    let ports: Vec<u16> = servers.iter().map(|server| server.port).collect();
+    meet(&ports).expect(0, &[]);
+    assert_values(&ports, value);
+}
+
+/// Returns the word after `before` in a command's output.
+fn word_after(ended: &Ended, before: &str) -> String {
+    let text = ended.text();
+    let (_, rest) = text.split_once(before).unwrap_or_else(|| panic!("no {before:?} in {text}"));
+    rest.split_whitespace().next().unwrap().trim_end_matches('.').to_string()
+}
+
+#[test]
+fn commands_cover_all_shards_from_any_address() {
+    let cluster = start(&[8192, 4096]);
+    let at = |args: &[&str]| cluster.run_at(2, args);
+    at(&["wait", "--timeout", "1m"]).expect(0, &["healthy"]);
+    at(&["status"])
+        .expect(0, &["shard 0, slots 0-4095", "shard 8192, slots 8192-16383", "3 of 3 shards work"]);
+    at(&["status", "--json"]).expect(0, &["\"shard\":4096"]);
+    at(&["slow"]).expect(0, &["shard 0: ", "shard 4096: "]);
+    at(&["upgrade"]).expect(0, &["feature level"]);
+    at(&["reset-clock"]).expect(0, &["the cluster's time"]);
+    at(&["put", "b", "1"]).expect(0, &["OK"]);
+    assert_eq!(cluster.connect(1).ask("GET b"), bulk("1"));
+
+    assert_eq!(at(&["config", "value-bytes-max", "2MiB"]).stdout.lines().count(), 1, "all shards agree");
+    assert_eq!(cluster.connect(3).ask("CONFIG GET value-bytes-max"), array(&["value-bytes-max", "2097152"]));
+    cluster.connect(3).ask("CONFIG SET value-bytes-max 3145728");
+    cluster.connect(3).ask("ACL SETUSER shop on");
+    cluster.connect(3).call(&["FUNCTION", "LOAD", LIBRARY]);
+    let differences =
+        ["setting \"value-bytes-max\" differs", "user \"shop\" differs", "library \"shop\" differs"];
+    at(&["doctor"]).expect(1, &differences);
+    at(&["config", "value-bytes-max"]).expect(0, &["shard 4096: value-bytes-max = 3"]);
+    at(&["config", "value-bytes-max", "2MiB"]).expect(0, &[]);
+    let each = |words: &[&str]| run(&[&["each", "--servers", &cluster.address(2)], words].concat());
+    each(&["ACL", "DELUSER", "shop"]).expect(0, &["shard 0: 0", "shard 4096: 1"]);
+    each(&["FUNCTION", "LOAD", "REPLACE", LIBRARY]).expect(0, &["shard 8192: shop"]);
+    assert!(!at(&["doctor"]).stdout.contains("differs"));
+
+    at(&["remove", "1"]).expect(1, &["choose one of 0, 4096, 8192 with --shard"]);
+    at(&["transfer", "1", "--shard", "0"]).expect(0, &["server 1 leads already"]);
+    let (_, metrics) = http_get(cluster.admin_port(3), "/metrics");
+    assert!(metrics.contains("\npontoon_shard_slots{shard=\"4096\"} 4096\n"), "{metrics}");
+    assert!(
+        metrics.lines().all(|line| line.starts_with('#') || line.contains("{shard=\"4096\"")),
+        "{metrics}"
+    );
+}
+
+#[test]
+fn four_shards_are_restored_with_one_new_id() {
+    let cluster = start(&[12288, 8192, 4096]);
+    fill(&cluster, "saved");
+    let backup = cluster.path("monday.backup");
+    for _ in ["new", "replaced"] {
+        cluster.run_at(3, &["backup", name(&backup)]).expect(0, &["shard 0: backup", "shard 12288: backup"]);
+    }
+    run(&["verify", name(&backup)]).expect(0, &["the slots 0-4095", "the slots 12288-16383"]);
+    let restore = |data: &str, flags: &[&str]| {
+        run(&[&["restore", name(&backup), "--data", name(&cluster.path(data))], flags].concat())
+    };
+    restore("together", &[]).expect(0, &["pontoon meet"]);
+    assert_restored(&cluster.path("together"), &[0, 4096, 8192, 12288], "saved");
+
+    let id = word_after(restore("0", &["--shard", "0"]).expect(0, &[]), "--new-id");
+    assert!(!cluster.run_at(1, &["status"]).stdout.contains(&id));
+    for shard in ["4096", "8192", "12288"] {
+        restore(shard, &["--shard", shard, "--new-id", &id]).expect(0, &[]);
+    }
+    let servers =
+        ["0", "4096", "8192", "12288", "together/shard-12288"].map(|data| serve(&cluster.path(data)));
+    let [one, two, three, four, foreign] = servers.each_ref().map(|server| server.port);
+    meet(&[one, two, three, foreign]).expect(1, &["belong to different clusters"]);
+    meet(&[one, two, three]).expect(1, &["the slots 12288-16383 are missing"]);
+    meet(&[one, two, three, four]).expect(0, &[]);
+    assert_values(&[one, two, three, four], "saved");
+    run(&["status", "--servers", &format!("127.0.0.1:{two}")]).expect(0, &[&id, "4 of 4 shards work"]);
+
+    let (upper, other) = (backup.join("slots-12288-16383.backup"), format!("127.0.0.1:{four}"));
+    run(&["backup", name(&upper), "--shard", "12288", "--servers", &other]).expect(0, &[]);
+    run(&["verify", name(&backup)]).expect(1, &["are from different clusters"]);
+    fs::remove_file(upper).unwrap();
+    restore("incomplete", &[]).expect(1, &["the slots 12288-16383 are missing"]);
+    assert!(!cluster.path("incomplete").exists());
+}
+
+#[test]
+fn a_dead_shard_stops_only_its_part_until_it_is_recovered() {
+    let mut cluster = start(&[8192]);
+    fill(&cluster, "kept");
+    let id = word_after(&cluster.run_at(1, &["status"]), "cluster id").replace(',', "");
+    cluster.kill(2);
+    let backups = cluster.path("backups");
+    let commands: [(&[&str], &[&str]); 5] = [
+        (&["status"], &["shard 8192 has no majority", "1 of 2 shards work"]),
+        (&["doctor"], &["Shard 8192 has no majority"]),
+        (&["wait", "--timeout", "1s"], &["shard 8192: "]),
+        (
+            &["config", "value-bytes-max", "2MiB"],
+            &["shard 0: value-bytes-max", "1 of 2 shards:\n  shard 8192: "],
+        ),
+        (
+            &["backup", name(&backups), "--keep", "1"],
+            &["is incomplete", "shard 8192: no server makes a backup"],
+        ),
+    ];
+    let address = cluster.address(1);
+    // Each of them waits for the dead shard.
+    std::thread::scope(|scope| {
+        for (args, parts) in commands {
+            let address = &address;
+            scope.spawn(move || {
+                run(&[args, &["--servers", address]].concat()).expect(1, parts);
+            });
+        }
+    });
+    cluster.run_at(1, &["wait", "--shard", "0"]).expect(0, &["healthy"]);
+    assert_eq!(cluster.connect(1).ask("CONFIG GET value-bytes-max"), array(&["value-bytes-max", "2097152"]));
+    let incomplete = fs::read_dir(&backups).unwrap().next().unwrap().unwrap().path();
+    run(&["verify", name(&incomplete)]).expect(1, &["the slots 8192-16383 are missing"]);
+    run(&["verify", name(&incomplete.join("slots-0-8191.backup"))]).expect(0, &["intact"]);
+
+    let data = cluster.path("recovered");
+    run(&["recover", name(&cluster.data(2)), "--data", name(&data), "--accept-loss"])
+        .expect(0, &[&format!("stays in the cluster {id}")]);
+    let recovered = serve(&data);
+    meet(&[recovered.port, cluster.port(1)]).expect(0, &[]);
+    assert_values(&[cluster.port(1), recovered.port], "kept");
+    cluster.run_at(1, &["put", "a", "1"]).expect(0, &["OK"]);
+    assert_eq!(recovered.call(&["GET", "a"]), bulk("1"));
+    cluster.run_at(1, &["doctor"]).expect(1, &["setting \"value-bytes-max\" differs"]);
+    cluster.run_at(1, &["backup", name(&backups), "--keep", "1"]).expect(0, &[".backup\n"]);
+}
+
+#[test]
+fn an_export_and_an_import_take_each_key_to_its_shard() {
+    let (old, new) = (start(&[8192]), start(&[5000]));
+    fill(&old, "moved");
+    run(&["each", "--servers", &old.address(1), "FUNCTION", "LOAD", LIBRARY]).expect(0, &[]);
+    let file = old.path("dump.rdb");
+    old.run_at(2, &["export", name(&file), "--for", "redis-8.8"])
+        .expect(0, &["exported 2 shards", "40 keys"]);
+    new.run_at(2, &["import", "redis://127.0.0.1:1"]).expect(1, &["only a cluster of one shard can follow"]);
+    new.run_at(2, &["import", name(&file)]).expect(0, &["imported 40 keys"]);
+    new.run_at(1, &["import", name(&file)]).expect(0, &["has finished already"]);
+    assert_values(&ports(&new), "moved");
+    for id in [1, 2] {
+        assert_eq!(new.connect(id).ask("FCALL one 0"), Reply::Integer(1));
+    }
+
+    let source = Cluster::start(1, &[]);
+    source.run(&["import", name(&file)]).expect(0, &[]);
+    let compare = || new.run_at(1, &["compare", &format!("redis://{}", source.address(1))]);
+    compare().expect(0, &["equal: 40 keys"]);
+    let upper = keys().find(|key| Slot::of(key.as_bytes()).number() >= 5000).unwrap();
+    new.connect(2).call(&["SET", &upper, "changed"]);
+    compare().expect(1, &[&format!("key \"{upper}\""), "differences: 1"]);
+}
+
+#[test]
+fn an_archive_restores_only_moments_with_all_slots() {
+    let mut cluster = start(&[]);
+    let (archive, address) = (cluster.path("archive"), cluster.address(1));
+    let archiver = Process::spawn(&mut pontoon(&["archive", name(&archive), "--servers", &address]));
+    let history = |flags: &[&str]| run(&[&["history", name(&archive)], flags].concat());
+    wait_until("the first base", || history(&[]).code == 0);
+    fill(&cluster, "before");
+    // The archiver notices the new shard late, so the moments in between lack its slots.
+    archiver.signal(Signal::SIGSTOP);
+    cluster.split(1, 8192, &[2]);
+    fill(&cluster, "between");
+    cluster.connect(1).ask("DEL b");
+    fill(&cluster, "after");
+    archiver.signal(Signal::SIGCONT);
+    wait_until("the new shard's base", || history(&[]).stdout.contains("Shard 8192 of the cluster"));
+    fill(&cluster, "wanted");
+    cluster.run_at(1, &["wait"]).expect(0, &[]);
+    cluster.connect(2).ask("FLUSHALL");
+    cluster.connect(1).ask("FLUSHALL");
+    let entries = |command: &str| -> Vec<String> {
+        let lines = history(&["--command", command]).stdout;
+        lines.lines().map(|line| line.split_whitespace().nth(2).unwrap().to_string()).collect()
+    };
+    let flushes =
+        eventually(|| Some(entries("flushall")).filter(|found| found.len() == 2)).expect("both entries");
+    run(&["verify", name(&archive)]).expect(0, &["slots 0-8191", "slots 8192-16383"]);
+
+    let restore = |data: &str, flags: &[&str]| {
+        run(&[&["restore", name(&archive), "--data", name(&cluster.path(data))], flags].concat())
+    };
+    restore("unnamed", &["--before-entry", "5"]).expect(1, &["name the entry with its shard"]);
+    restore("undone", &["--before-entry", &flushes[1]]).expect(0, &[]);
+    assert_restored(&cluster.path("undone"), &[0, 8192], "wanted");
+
+    let refused = restore("hole", &["--before-entry", &entries("del")[0]]);
+    refused.expect(1, &["the slots of shard 8192 would be missing"]);
+    restore("earlier", &["--until", &word_after(&refused, "work: --until")])
+        .expect(0, &["The new cluster has"]);
+    assert_values(&[serve(&cluster.path("earlier")).port], "before");
+    restore("later", &["--until", &word_after(&refused, "and --until")]).expect(0, &[]);
+    assert_restored(&cluster.path("later"), &[0, 8192], "after");
+}
