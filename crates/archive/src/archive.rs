@@ -59,8 +59,8 @@ pub fn clusters(store: &dyn Store) -> io::Result<Vec<ClusterId>> {
 }
 
 impl Archive {
-    /// Opens the archives of all shards of the only cluster at a location, or of the one that `args`
-    /// name. Shard 0 comes first.
+    /// Opens the archives of all shards of the only cluster at a location, or of the one that
+    /// `args` name. Shard 0 comes first.
     pub fn open(location: &Location, args: &ReadArgs, group: GroupId) -> Result<Vec<Archive>, Failure> {
         let store = location.open()?;
         let clusters = clusters(&*store).map_err(|error| location.unusable(error))?;

@@ -1,8 +1,9 @@
 //! The shards that a cluster had at one moment, for `pontoon restore`.
 //!
 //! A shard's archive begins with its first base, some time after its split. In between, its slots
-//! are in no archive. So each restored shard must end exactly where the next one with a base begins.
-//! If all pass that check, they have each slot once, even if they're restored on different machines.
+//! are in no archive. So each restored shard must end exactly where the next one with a base
+//! begins. If all pass that check, they have each slot once, even if they're restored on different
+//! machines.
 
 use std::{ops::Range, path::Path};
 

@@ -26,7 +26,7 @@ fn keys() -> impl Iterator<Item = String> {
     (0..40).map(|number| format!("key{number}"))
 }
 
-/// Sends a request for each key to all servers, and returns the reply of the only one that takes it.
+/// Sends a request for each key to all servers, and returns the only reply that isn't MOVED.
 fn for_each_key(ports: &[u16], command: &str, rest: &[&str]) -> Vec<Reply> {
     let mut connections: Vec<_> = ports.iter().map(|port| Connection::open(*port).unwrap()).collect();
     let ask = |key: String| {

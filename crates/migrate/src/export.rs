@@ -102,7 +102,7 @@ fn count_keys(shard: &mut Reader) -> Result<u64, Failure> {
 /// Takes a backup of each shard next to `path`. Returns their states, and words for their moment.
 ///
 /// The servers aren't told that the backups are stored: these can't restore the cluster later. The
-/// files are removed at once. They stay readable, and leave nothing behind if this process is killed.
+/// files are removed at once. They stay readable, and leave nothing behind after a kill.
 fn take_states(
     client: &ClientArgs,
     path: &Path,

@@ -98,7 +98,7 @@ pub struct RestoreArgs {
     /// Data folder of the new server: a new or empty one
     #[arg(long, value_name = "NEW")]
     pub data: PathBuf,
-    /// Of several shards, restore only this one. Otherwise, each gets a folder below --data
+    /// Restore only this shard. Otherwise, each of several gets a folder below --data
     #[arg(long, value_name = "SLOT")]
     pub shard: Option<ShardId>,
     /// The id that the restore of the first shard has printed. All shards need the same one
