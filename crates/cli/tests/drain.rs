@@ -153,13 +153,18 @@ fn a_server_that_refuses_the_connection_has_not_stopped() {
     let _watchdog = pontoon_watchdog::Watchdog::start();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let members = format!("*1\r\n*3\r\n:1\r\n$5\r\nvoter\r\n${}\r\n{address}\r\n", address.len());
+    let id = "*4\r\n$16\r\n00000000000000ab\r\n:1\r\n:0\r\n:16383\r\n";
+    let members = format!("*1\r\n*4\r\n:1\r\n$5\r\nvoter\r\n${}\r\n{address}\r\n$0\r\n\r\n", address.len());
     let server = thread::spawn(move || {
-        let (mut known, _) = listener.accept().unwrap();
-        for reply in ["*2\r\n$16\r\n00000000000000ab\r\n:1\r\n", &members] {
-            assert!(known.read(&mut [0; 100]).unwrap() > 0);
-            known.write_all(reply.as_bytes()).unwrap();
-        }
+        // The command first finds the shards, and then the members.
+        let known = [[id, id], [id, &members]].map(|replies| {
+            let (mut known, _) = listener.accept().unwrap();
+            for reply in replies {
+                assert!(known.read(&mut [0; 100]).unwrap() > 0);
+                known.write_all(reply.as_bytes()).unwrap();
+            }
+            known
+        });
         drop(listener.accept().unwrap());
         known
     });

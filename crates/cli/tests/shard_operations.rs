@@ -201,7 +201,8 @@ fn a_dead_shard_stops_only_its_part_until_it_is_recovered() {
     let data = cluster.path("recovered");
     run(&["recover", name(&cluster.data(2)), "--data", name(&data), "--accept-loss"])
         .expect(0, &[&format!("stays in the cluster {id}")]);
-    let recovered = serve(&data);
+    let recovered = SingleServer::start(&data, &["--secret-file", name(&cluster.path("secret"))]);
+    recovered.call(&["DBSIZE"]);
     meet(&[recovered.port, cluster.port(1)]).expect(0, &[]);
     assert_values(&[cluster.port(1), recovered.port], "kept");
     cluster.run_at(1, &["put", "a", "1"]).expect(0, &["OK"]);

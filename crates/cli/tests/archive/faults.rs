@@ -51,7 +51,8 @@ fn two_archivers_survive_the_death_of_each_server() {
     }
     drop(archivers);
     archive.run("verify", &[]).expect(0, &["intact"]);
-    assert_eq!(archive.run("history", &["--command", "incr"]).stdout.lines().count(), 3);
+    let requests = archive.run("history", &["--command", "incr"]).stdout;
+    assert_eq!(requests.lines().count(), 3, "{requests}");
     assert_eq!(archive.serve(&[]).call(&["GET", "counter"]), bulk("3"));
 }
 
