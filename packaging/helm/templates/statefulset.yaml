@@ -1,7 +1,6 @@
 {{- include "pontoon.checkScaleDown" . }}
 {{- $name := include "pontoon.name" . }}
 {{- $env := dict
-  "PONTOON_CLUSTER_NAME" $name
   "PONTOON_PEER_LISTEN" "0.0.0.0:8001"
   "PONTOON_ADVERTISE" (printf "$(POD_NAME).%s:8001" (include "pontoon.domain" .))
   "PONTOON_SECRET_FILE" "/secrets/secret"
@@ -64,6 +63,8 @@ spec:
               valueFrom:
                 fieldRef: { fieldPath: metadata.name }
             {{- if eq $shard "0" }}
+            - name: PONTOON_CLUSTER_NAME
+              value: {{ .Values.env.PONTOON_CLUSTER_NAME | default $name | quote }}
             - name: PONTOON_PEERS
               valueFrom:
                 configMapKeyRef: { name: {{ $name }}, key: peers }
@@ -75,7 +76,7 @@ spec:
               valueFrom:
                 configMapKeyRef: { name: {{ $name }}, key: all-peers }
             {{- end }}
-            {{- range $variable, $value := mergeOverwrite $env .Values.env }}
+            {{- range $variable, $value := omit (mergeOverwrite $env .Values.env) "PONTOON_CLUSTER_NAME" }}
             {{- /* Helm reads numbers as floats, and would print a million as 1e+06. */}}
             - { name: {{ $variable }}, value: {{ ternary $value (toJson $value) (kindIs "string" $value) | quote }} }
             {{- end }}
