@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeSet,
     fmt::Display,
-    io::{self, BufReader, Read, Write},
+    io::{self, BufReader, ErrorKind, Read, Write},
     sync::Arc,
     thread,
 };
@@ -105,16 +105,20 @@ impl Archive {
 
     /// Lists all objects. Also returns the addresses of those whose names no archiver writes.
     pub(crate) fn catalog(&self) -> Result<(Catalog, Vec<String>), Failure> {
-        let (mut objects, mut strangers) = (Vec::new(), Vec::new());
-        // An archiver stores the log up to an end or a base first. So in this order, a listing
-        // finds no gap that isn't there.
-        for kind in [Kind::End, Kind::Base, Kind::Log] {
-            self.list(kind, None, &mut |object| match object {
-                Ok(object) => objects.push(object),
-                Err(name) => strangers.push(format!("{}/{name}", self.location)),
-            })?;
-        }
-        Ok((Catalog::new(objects), strangers))
+        let mut strangers = Vec::new();
+        let catalog = Catalog::list::<Failure>(|| {
+            let mut objects = Vec::new();
+            strangers.clear();
+            // An archiver stores the log up to an end or a base first, so the log is listed last.
+            for kind in [Kind::End, Kind::Base, Kind::Log] {
+                self.list(kind, None, &mut |object| match object {
+                    Ok(object) => objects.push(object),
+                    Err(name) => strangers.push(format!("{}/{name}", self.location)),
+                })?;
+            }
+            Ok(objects)
+        })?;
+        Ok((catalog, strangers))
     }
 
     /// Lists the objects of a kind that `is_wanted` accepts, and whose last entry isn't before
@@ -152,7 +156,7 @@ impl Archive {
         format!("{}/{object}", self.shard)
     }
 
-    /// The failure that names an object.
+    /// The failure that names a bad object.
     pub(crate) fn refuse(&self, object: &Object, reason: impl Display) -> Failure {
         let (location, name) = (&self.location, self.name(object));
         let advice = match object.kind {
@@ -162,10 +166,17 @@ impl Archive {
         Failure::new(format_args!("cannot use the object {location}/{name}: {reason}; {advice}"))
     }
 
+    /// The failure of a read. Without a key or a connection, the object itself may be good.
+    pub(crate) fn unreadable(&self, object: &Object, error: io::Error) -> Failure {
+        if is_damage(&error) {
+            return self.refuse(object, error);
+        }
+        Failure::new(format_args!("cannot read the object {}/{}: {error}", self.location, self.name(object)))
+    }
+
     /// Checks the stored bytes of an object. This needs no key.
-    pub(crate) fn check_bytes(&self, object: &Object) -> Result<(), Failure> {
-        let read = self.stored(object).and_then(|mut input| io::copy(&mut input, &mut io::sink()));
-        read.map(drop).map_err(|error| self.refuse(object, error))
+    pub(crate) fn check_bytes(&self, object: &Object) -> io::Result<()> {
+        io::copy(&mut self.stored(object)?, &mut io::sink()).map(drop)
     }
 
     /// Begins to read a base.
@@ -174,7 +185,7 @@ impl Archive {
         object: &Object,
         progress: &Progress,
     ) -> Result<BackupReader<impl Read + use<'a>>, Failure> {
-        let input = self.plain(object).map_err(|error| self.refuse(object, error))?;
+        let input = self.plain(object).map_err(|error| self.unreadable(object, error))?;
         let input = BufReader::with_capacity(1 << 20, progress.reader(input));
         BackupReader::new(input, self.group).map_err(|error| self.refuse_base(object, error))
     }
@@ -194,9 +205,9 @@ impl Archive {
         Ok(base.state_hash())
     }
 
-    fn refuse_base(&self, object: &Object, error: backup::Error) -> Failure {
+    pub(crate) fn refuse_base(&self, object: &Object, error: backup::Error) -> Failure {
         match error {
-            backup::Error::Io(error) => self.refuse(object, error),
+            backup::Error::Io(error) => self.unreadable(object, error),
             error => self.refuse(object, error),
         }
     }
@@ -226,7 +237,7 @@ impl Archive {
     fn segment(&self, object: &Object) -> Result<(Origin, Segment), Failure> {
         let mut bytes = Vec::with_capacity(object.bytes.min(16 << 20) as usize);
         let read = self.plain(object).and_then(|mut input| input.read_to_end(&mut bytes));
-        read.map_err(|error| self.refuse(object, error))?;
+        read.map_err(|error| self.unreadable(object, error))?;
         let (origin, segment) = Segment::decode(bytes.into()).map_err(|error| self.refuse(object, error))?;
         if (origin.shard, segment.first(), segment.last()) != (self.shard, object.first, object.last) {
             let (shard, first, last) = (origin.shard, segment.first(), segment.last());
@@ -259,6 +270,11 @@ pub(crate) fn identify(
     let (records, applied) = (MemStore::from_pairs(records)?, base.applied());
     let moment = Moment::new(applied.index, applied.clock, ClockState::load(&records)?.offset_ms);
     Ok((ClusterRecord::load(&records)?.id, moment))
+}
+
+/// Whether a read has failed because of the object's bytes.
+pub(crate) fn is_damage(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof)
 }
 
 /// Says which shard a message and its log entries belong to. `None`: the cluster has only one.
@@ -302,7 +318,8 @@ impl Read for Checked<'_> {
         let count = self.input.inner.read(out)?;
         self.input.hasher.update(&out[..count]);
         if count == 0 && !out.is_empty() && self.input.checksum() != self.checksum {
-            return Err(io::Error::other("it's cut off or changed: its checksum isn't the one in its name"));
+            let reason = "it's cut off or changed: its checksum isn't the one in its name";
+            return Err(io::Error::new(ErrorKind::InvalidData, reason));
         }
         Ok(count)
     }

@@ -2,13 +2,13 @@
 
 use std::{
     fmt,
-    io::{self, BufReader, Read, Write},
+    io::{self, BufReader, ErrorKind, Read, Write},
     path::Path,
     str::FromStr,
     sync::Arc,
 };
 
-use age::{Decryptor, Encryptor, Identity, IdentityFile, Recipient, pq};
+use age::{DecryptError, Decryptor, Encryptor, Identity, IdentityFile, Recipient, pq};
 use pontoon_cli_support::{remote::access::read, terminal::failure::Failure};
 
 /// A post-quantum key (`age1pq1...`), or a classic one (`age1...`).
@@ -64,7 +64,11 @@ impl PrivateKeys {
         let keys = self.0.iter().map(|key| &**key as &dyn Identity);
         match Decryptor::new_buffered(BufReader::new(input)).and_then(|decryptor| decryptor.decrypt(keys)) {
             Ok(plain) => Ok(Box::new(plain)),
-            Err(error) => Err(io::Error::other(format!("--identity-file doesn't decrypt it ({error})"))),
+            Err(DecryptError::NoMatchingKeys) => Err(io::Error::other(
+                "--identity-file doesn't decrypt it: add the private key of the archiver's --encrypt-to",
+            )),
+            Err(DecryptError::Io(error)) => Err(error),
+            Err(error) => Err(io::Error::new(ErrorKind::InvalidData, format!("it's damaged ({error})"))),
         }
     }
 }

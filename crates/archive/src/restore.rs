@@ -68,7 +68,7 @@ pub(crate) fn check_segments(archive: &Archive, segments: &[Object]) -> Result<(
 pub(crate) fn load_base(archive: &Archive, base: &Object, data: &Path) -> Result<Restoring, Failure> {
     let progress = Progress::new("loading", Some(base.bytes), Unit::Bytes);
     Restoring::load(archive.base(base, &progress)?, data, archive.group).map_err(|error| match error {
-        new_cluster::Error::Backup(error) => archive.refuse(base, error),
+        new_cluster::Error::Backup(error) => archive.refuse_base(base, error),
         error => Failure::new(error),
     })
 }

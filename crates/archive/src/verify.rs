@@ -56,7 +56,11 @@ fn check_shard(archive: &Archive) -> Result<(State, String), Failure> {
     let hash = state.hash;
     let gaps: Vec<String> = catalog.gaps().iter().map(ToString::to_string).collect();
     if !gaps.is_empty() {
-        return Err(Failure::new(gaps.join("\n")));
+        return Err(Failure::new(format_args!(
+            "{}\nAll other moments of this shard are intact. Copy lost objects back, or wait until the \
+             archiver's --keep has deleted those before the gap",
+            gaps.join("\n")
+        )));
     }
     let Window { first, last } = windows[0];
     let (cluster, end) = (archive.shard.cluster, time(catalog.end_ms().unwrap_or(last.unix_ms)));

@@ -69,7 +69,7 @@ fn a_refusal_names_the_nearest_moments_that_work() {
 
 #[test]
 fn only_a_moment_after_the_end_gets_a_warning() {
-    let catalog = Catalog::new([base(5), log(6, 9), end(7, 900), end(9, 500)]);
+    let catalog = Catalog::new([base(5), log(6, 9), end(7, 75), end(9, 500)]);
     let warns = |target| catalog.plan(target).unwrap().is_after_end;
     assert_eq!([500, 501].map(|unix_ms| warns(Target::Until(unix_ms))), [false, true]);
     assert_eq!([10, 11].map(|index| warns(Target::Before(Index(index)))), [false, true]);
@@ -80,6 +80,35 @@ fn an_end_shows_that_the_last_segment_is_missing() {
     let catalog = Catalog::new([base(5), log(6, 9), end(12, 500)]);
     assert!(matches!(catalog.plan(Target::Newest), Err(Refusal::Gap { after: None, .. })));
     assert_eq!(catalog.gaps().len(), 1);
+}
+
+#[test]
+fn no_time_is_restored_without_a_missing_last_write() {
+    let catalog = Catalog::new([base(5), log(6, 9), end(10, 500)]);
+    assert!(matches!(catalog.plan(Target::Until(400)), Err(Refusal::Gap { .. })));
+    assert!(catalog.plan(Target::Until(89)).is_ok());
+}
+
+#[test]
+fn the_end_of_any_archiver_counts_until_a_clock_reset() {
+    // The second archiver has also stored two reports, and has stopped.
+    assert_eq!(Catalog::new([base(5), log(6, 7), log(6, 9), end(7, 900)]).end_ms(), Some(900));
+    let reset = Moment { index: Index(8), unix_ms: 40, offset_ms: 870 };
+    let catalog = Catalog::new([base(5), log(6, 7), end(7, 900), Object::empty(Kind::Log, reset, reset)]);
+    assert_eq!(catalog.end_ms(), Some(40));
+}
+
+#[test]
+fn a_listing_that_misses_new_segments_shows_no_gap() {
+    let list = |listings: [Vec<Object>; 2]| {
+        let mut listings = listings.into_iter();
+        Catalog::list(|| listings.next().ok_or("a third listing")).unwrap()
+    };
+    let segments =
+        |indexes: &[u64]| indexes.iter().map(|index| log(*index, *index)).chain([base(5)]).collect();
+    let growing = list([segments(&[6, 8]), segments(&[6, 7, 8, 10])]);
+    assert_eq!(growing.plan(Target::Newest).map(|plan| plan.last), Ok(Index(8)));
+    assert_eq!(list([with_gap(), with_gap()]).gaps().len(), 1);
 }
 
 #[test]

@@ -80,6 +80,20 @@ impl Catalog {
         catalog
     }
 
+    /// Lists an archive that may be growing. `list` returns all objects, except perhaps for some
+    /// that are stored or deleted during the call.
+    ///
+    /// A folder is listed in no order, so a listing may have a new segment without the one before
+    /// it. The next listing has that one, but may have new holes after it.
+    pub fn list<E>(mut list: impl FnMut() -> Result<Vec<Object>, E>) -> Result<Catalog, E> {
+        let catalog = Catalog::new(list()?);
+        if catalog.gaps().is_empty() {
+            return Ok(catalog);
+        }
+        let newest = catalog.newest();
+        Ok(Catalog::new(list()?.into_iter().filter(|object| object.first.index <= newest)))
+    }
+
     /// The objects of a kind, ordered by their first entries.
     pub fn objects(&self, kind: Kind) -> &[Object] {
         match kind {
@@ -124,14 +138,15 @@ impl Catalog {
     /// The Unix time up to which the archiver has seen all writes. `None`: the archive is empty.
     pub fn end_ms(&self) -> Option<u64> {
         let newest = self.moments().max()?;
-        let ends = self.ends.iter().filter(|end| end.last.index == newest.index);
+        // An end may name an earlier entry: another archiver has stored the reports after that one.
+        let ends = self.ends.iter().filter(|end| end.last.offset_ms == newest.offset_ms);
         Some(ends.map(|end| end.last.unix_ms).fold(newest.unix_ms, u64::max))
     }
 
     /// Chooses the newest base before the target, and the segments after that base.
     pub fn plan(&self, target: Target) -> Result<Plan, Refusal> {
         let oldest = self.bases.first().ok_or(Refusal::NoBase)?.last;
-        let newest = self.moments().max().unwrap_or(oldest).index;
+        let newest = self.newest();
         // The last entry that certainly counts, and the last one that may.
         let (certain, last) = match target {
             Target::Newest => (newest, newest),
@@ -161,7 +176,7 @@ impl Catalog {
 
     /// Describes each range of entries after the oldest base that no segment has.
     pub fn gaps(&self) -> Vec<Refusal> {
-        let newest = self.moments().max().unwrap_or_default().index;
+        let newest = self.newest();
         let windows = self.windows().into_iter().filter(|window| window.last.index < newest);
         windows.map(|window| self.gap_after(window.last)).collect()
     }
@@ -179,13 +194,14 @@ impl Catalog {
         }
     }
 
-    /// The entries whose times the names tell. An end counts only if it shows that entries are
-    /// missing, because its time is later than that of its entry.
+    /// The entries whose times the names tell. The time of an end is later than that of its entry.
     fn moments(&self) -> impl Iterator<Item = Moment> {
-        let stored =
-            || self.bases.iter().chain(&self.segments).flat_map(|object| [object.first, object.last]);
-        let newest = stored().max().unwrap_or_default().index;
-        stored().chain(self.ends.iter().map(|end| end.last).filter(move |end| end.index > newest))
+        self.bases.iter().chain(&self.segments).flat_map(|object| [object.first, object.last])
+    }
+
+    /// The last entry that any name has. An end may show that the last segments are missing.
+    fn newest(&self) -> Index {
+        self.moments().chain(self.ends.iter().map(|end| end.last)).max().unwrap_or_default().index
     }
 
     fn gap_after(&self, before: Moment) -> Refusal {

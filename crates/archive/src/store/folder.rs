@@ -55,7 +55,8 @@ impl Store for Folder {
     }
 
     fn folders(&self, folder: &str) -> io::Result<Vec<String>> {
-        fs::read_dir(self.path(folder))?.map(|entry| Ok(entry?.file_name().display().to_string())).collect()
+        let entries = unless_missing(fs::read_dir(self.path(folder)))?.into_iter().flatten();
+        entries.map(|entry| Ok(entry?.file_name().display().to_string())).collect()
     }
 
     /// Also deletes the abandoned files next to the first object, unless that's the only one.

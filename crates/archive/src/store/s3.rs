@@ -187,6 +187,11 @@ fn read_part(file: &File, start: u64, bytes: u64) -> io::Result<Vec<u8>> {
 
 /// Puts advice in front of the library's text, and the innermost cause after it.
 fn advised(error: Error) -> io::Error {
+    let mut text = error.to_string();
+    let cause = std::iter::successors(error.source(), |cause| (*cause).source()).last();
+    if let Some(cause) = cause.map(ToString::to_string).filter(|cause| !text.contains(cause)) {
+        text = format!("{text}: {cause}");
+    }
     let advice = match error {
         Error::NotFound { .. } => {
             "the bucket or the object doesn't exist: create the bucket, or correct the URL".into()
@@ -194,15 +199,13 @@ fn advised(error: Error) -> io::Error {
         Error::PermissionDenied { .. } | Error::Unauthenticated { .. } => {
             format!("access is denied: {CREDENTIALS}")
         }
-        // The library gives the failures of listings no kind.
+        // The library gives the failures of TLS and of listings no kind.
+        _ if text.contains("UnknownIssuer") => {
+            "the server's certificate isn't trusted: set SSL_CERT_FILE to the file of its authority".into()
+        }
         _ => format!(
             "the request failed: check that the bucket exists, AWS_ENDPOINT and AWS_REGION, and {CREDENTIALS}"
         ),
     };
-    let mut text = error.to_string();
-    let cause = std::iter::successors(error.source(), |cause| (*cause).source()).last();
-    if let Some(cause) = cause.map(ToString::to_string).filter(|cause| !text.contains(cause)) {
-        text = format!("{text}: {cause}");
-    }
     io::Error::other(format!("{advice} ({})", text.replace('\n', " ")))
 }

@@ -118,6 +118,7 @@ fn an_encrypted_archive_needs_one_of_its_keys() {
     archive.run("history", &[]).expect(0, &["can be restored"]);
     archive.expect_refusal(&[], &["it's encrypted", "--identity-file"]);
     archive.expect_refusal(&["--identity-file", &wrong], &["doesn't decrypt it"]);
+    assert!(!archive.restore(&[]).0.stderr.contains("move it away"), "the base is good");
     archive.run("verify", &["--identity-file", &right]).expect(0, &["intact"]);
     assert_eq!(archive.serve(&["--identity-file", &right]).call(&["EXISTS", "a", "b"]), Reply::Integer(2));
 }
