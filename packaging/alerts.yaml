@@ -81,7 +81,7 @@ groups:
         expr: time() - max by (job, shard) (pontoon_archive_gap_timestamp_seconds) < 24 * 3600
         labels: { severity: warning }
         annotations:
-          summary: "the archive of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} has a gap: some moments can't be restored"
+          summary: "the archive of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} has a gap or a damaged object: some moments may be lost"
       - alert: PontoonCertificateExpires
         expr: pontoon_certificate_expiry_timestamp_seconds - time() < 14 * 24 * 3600
         labels: { severity: warning }

@@ -1,4 +1,4 @@
-//! Makes new bases, and deletes the objects that are no longer needed.
+//! Makes new bases, looks for lost objects, and deletes those that are no longer needed.
 
 use std::{
     fs::File,
@@ -12,11 +12,11 @@ use pontoon_cli_support::{
     terminal::failure::Failure,
 };
 use pontoon_storage::backup::{self, BackupReader};
-use tracing::{info, warn};
+use tracing::{error, info, warn};
 
-use super::{POLL_INTERVAL, Shared, Warnings};
+use super::{POLL_INTERVAL, Shared, Warnings, resume};
 use crate::{
-    archive::identify,
+    archive::{identify, is_damage},
     args::now_ms,
     rules::{Kind, Object, Retention},
     store::Scratch,
@@ -27,14 +27,17 @@ use crate::{
 const FAILURE_PAUSE: Duration = Duration::from_secs(1);
 const FAILURE_PAUSE_MAX: Duration = Duration::from_secs(300);
 
-/// Old objects are looked for four times within `--keep`, but within these bounds.
-const RETENTION_INTERVAL_MIN: Duration = Duration::from_secs(1);
-const RETENTION_INTERVAL_MAX: Duration = Duration::from_secs(3600);
+/// Lost and old objects are looked for four times within `--keep` and `--base-interval`, but within
+/// these bounds.
+const UPKEEP_INTERVAL_MIN: Duration = Duration::from_secs(1);
+const UPKEEP_INTERVAL_MAX: Duration = Duration::from_secs(3600);
 
 pub(super) fn run(shared: &Shared) {
-    let (mut base_warnings, mut retention_warnings) =
-        (Warnings::new("making a base"), Warnings::new("retention"));
-    let (mut failure_pause, mut last_retention, mut retained) = (FAILURE_PAUSE, Instant::now(), None);
+    let (mut base_warnings, mut upkeep_warnings) =
+        (Warnings::new("making a base"), Warnings::new("looking for lost and old objects"));
+    let shortest = shared.base_interval.min(shared.keep.unwrap_or(Duration::MAX));
+    let upkeep_interval = (shortest / 4).clamp(UPKEEP_INTERVAL_MIN, UPKEEP_INTERVAL_MAX);
+    let (mut failure_pause, mut last_upkeep, mut retained) = (FAILURE_PAUSE, Instant::now(), None);
     while shared.pause(POLL_INTERVAL) {
         let is_due = shared.progress.lock().wants_base(shared.base_interval.as_millis() as u64);
         match is_due.then(|| make_base(shared)) {
@@ -49,12 +52,11 @@ pub(super) fn run(shared: &Shared) {
                 failure_pause = FAILURE_PAUSE_MAX.min(2 * failure_pause);
             }
         }
-        let Some(keep) = shared.keep else { continue };
-        if last_retention.elapsed() >= (keep / 4).clamp(RETENTION_INTERVAL_MIN, RETENTION_INTERVAL_MAX) {
-            last_retention = Instant::now();
-            match delete_old(shared, keep, &mut retained) {
-                Ok(()) => retention_warnings.on_success(),
-                Err(failure) => retention_warnings.on_failure(failure),
+        if last_upkeep.elapsed() >= upkeep_interval {
+            last_upkeep = Instant::now();
+            match find_lost(shared).and_then(|()| delete_old(shared, &mut retained)) {
+                Ok(()) => upkeep_warnings.on_success(),
+                Err(failure) => upkeep_warnings.on_failure(failure),
             }
         }
     }
@@ -98,14 +100,39 @@ fn verify_and_prepare(shared: &Shared, plain: Scratch) -> Result<(Object, Scratc
     Ok(shared.prepare(Object::empty(Kind::Base, moment, moment), open()?)?)
 }
 
-/// Deletes the objects that only moments before `keep` need. `done` is the last completed deletion.
-fn delete_old(shared: &Shared, keep: Duration, done: &mut Option<Retention>) -> Result<(), Failure> {
+/// Checks that the newest base and its log are still there. Otherwise, nothing that is stored from
+/// now on could be restored.
+fn find_lost(shared: &Shared) -> Result<(), Failure> {
+    let promised = shared.progress.lock().promised();
+    let found = resume(&shared.archive)?.promised();
+    if found < promised {
+        let after = found.map(|index| index.0);
+        error!(after, "objects are missing: find out what has deleted them. Making a new base");
+        shared.progress.lock().on_damage(now_ms());
+    }
+    Ok(())
+}
+
+/// Deletes the objects that only moments before `--keep` need. `done` is the last retention that
+/// was completed or given up.
+fn delete_old(shared: &Shared, done: &mut Option<Retention>) -> Result<(), Failure> {
+    let Some(keep) = shared.keep else { return Ok(()) };
     let archive = &shared.archive;
     let bases = archive.objects(Kind::Base, None, |_| true)?;
     let now = shared.progress.lock().now;
     let retention = Retention::new(&bases, keep.as_millis() as u64, now, now_ms());
     let Some(retention) = retention.filter(|retention| Some(*retention) != *done) else { return Ok(()) };
-    archive.check_bytes(&retention.base)?;
+    match archive.check_bytes(&retention.base) {
+        Ok(()) => {}
+        Err(error) if is_damage(&error) => {
+            let reason = archive.refuse(&retention.base, error);
+            error!(%reason, "a base is damaged, so older objects stay");
+            shared.progress.lock().on_damage(now_ms());
+            *done = Some(retention);
+            return Ok(());
+        }
+        Err(error) => return Err(archive.unreadable(&retention.base, error)),
+    }
     // Bases go first. A base without its log would look like a gap.
     for kind in Kind::ALL {
         let old = archive.objects(kind, None, |object| retention.deletes(object))?;

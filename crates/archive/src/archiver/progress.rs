@@ -37,6 +37,11 @@ impl Progress {
         self.stored
     }
 
+    /// The last entry that the newest base and its log must restore. `None`: a base is missing.
+    pub(super) fn promised(&self) -> Option<Index> {
+        self.base.map(|_| self.restorable.index)
+    }
+
     /// The report for the cluster.
     pub(super) fn record(&self) -> Option<ArchiveRecord> {
         Some(ArchiveRecord {
@@ -55,6 +60,18 @@ impl Progress {
             None => self.restorable = Moment { index: Index(start.index.0.saturating_sub(1)), ..start },
         }
         self.log_start = start.index;
+        self.base = None;
+    }
+
+    /// Continues where another archiver has got to.
+    pub(super) fn on_overtaken(&mut self, ahead: Progress) {
+        let Progress { gap_unix_ms, levels, now, awaited, .. } = *self;
+        *self = Progress { gap_unix_ms, levels, now, awaited, ..ahead };
+    }
+
+    /// Takes note that stored objects are lost or damaged. A new base doesn't depend on them.
+    pub(super) fn on_damage(&mut self, unix_ms: u64) {
+        self.gap_unix_ms = unix_ms;
         self.base = None;
     }
 

@@ -11,9 +11,9 @@ use pontoon_kv::ClusterTime;
 use tracing::{error, info};
 
 use super::{
-    Shared, Warnings,
+    Shared, Warnings, resume,
     spool::{Job, Spool},
-    stream::{Event, Stream, is_lasting, is_trimmed},
+    stream::{Event, Stream, is_dead, is_lasting, is_trimmed},
 };
 use crate::rules::{Cutter, Kind, Moment, Object, Origin, Segment};
 
@@ -34,6 +34,9 @@ const ROUND_PAUSE: Duration = Duration::from_millis(300);
 /// The next entry counts as lost after this many rounds in which a server has trimmed it and none
 /// has sent it. A server that has the entry may be busy with an election.
 const TRIMMED_ROUNDS: u32 = 5;
+/// The archiver ends after this many rounds in which a server has refused it, and the others were
+/// refusing or dead. A restored cluster begins with one server, and the others may never come back.
+const REFUSED_ROUNDS: u32 = 10;
 
 pub(super) struct Reader<'a> {
     shared: &'a Shared,
@@ -46,6 +49,7 @@ pub(super) struct Reader<'a> {
     end_interval: Duration,
     silence: Duration,
     trimmed_rounds: u32,
+    refused_rounds: u32,
     warnings: Warnings,
 }
 
@@ -61,6 +65,7 @@ impl Reader<'_> {
             end_interval: SEGMENT_TIME,
             silence: SILENCE,
             trimmed_rounds: 0,
+            refused_rounds: 0,
             warnings: Warnings::new("reading the log"),
         }
     }
@@ -69,7 +74,7 @@ impl Reader<'_> {
     ///
     /// # Errors
     ///
-    /// All servers refuse the archiver, or belong to another cluster.
+    /// All servers that run refuse the archiver, or belong to another cluster.
     pub(super) fn run(mut self) -> Result<(), Failure> {
         loop {
             let mut errors = Vec::new();
@@ -84,24 +89,42 @@ impl Reader<'_> {
             }
             let reasons: Vec<String> =
                 errors.iter().map(|(server, error)| format!("{server}: {error}")).collect();
-            if errors.iter().all(|(_, error)| is_lasting(error)) {
+            let answers: Vec<_> = errors.iter().filter(|(_, error)| !is_dead(error)).collect();
+            let is_refused = !answers.is_empty() && answers.iter().all(|(_, error)| is_lasting(error));
+            self.refused_rounds = if is_refused { self.refused_rounds + 1 } else { 0 };
+            if is_refused && (answers.len() == errors.len() || self.refused_rounds >= REFUSED_ROUNDS) {
                 return Err(Failure::new(format_args!("cannot read the log: {}", reasons.join("; "))));
             }
             self.warnings.on_failure(reasons.join("; "));
             self.silence = SILENCE_MAX.min(2 * self.silence);
             self.trimmed_rounds += u32::from(errors.iter().any(|(_, error)| is_trimmed(error)));
             if self.trimmed_rounds >= TRIMMED_ROUNDS {
-                self.cut();
-                let after = self.cutter.take().map(|cutter| cutter.last().index.0);
-                error!(
-                    after,
-                    "the archive has a gap: the servers have trimmed the next entries. Making a new base"
-                );
-                self.trimmed_rounds = 0;
+                self.skip_trimmed();
             }
             if !self.shared.pause(ROUND_PAUSE) {
                 return Ok(());
             }
+        }
+    }
+
+    /// Continues at the archive's end if that's further, and otherwise after a gap. The servers
+    /// keep their logs only for the archiver that is furthest ahead.
+    fn skip_trimmed(&mut self) {
+        self.cut();
+        self.trimmed_rounds = 0;
+        let after = self.cutter.take().map(|cutter| cutter.last().index);
+        // If the archive can't be listed, a needless base is better than more lost entries.
+        let ahead = resume(&self.shared.archive).unwrap_or_default();
+        match ahead.stored().filter(|last| Some(last.index) > after) {
+            Some(last) => {
+                info!(entry = last.index.0, "continuing after the entries of another archiver");
+                self.cutter = Some(Cutter::new(last, SEGMENT_BYTES));
+                self.spool.add(Job::Skip(Box::new(ahead)));
+            }
+            None => error!(
+                after = after.map(|index| index.0),
+                "the archive has a gap: the servers have trimmed the next entries. Making a new base"
+            ),
         }
     }
 
@@ -129,6 +152,7 @@ impl Reader<'_> {
         self.warnings.on_success();
         self.silence = SILENCE;
         self.trimmed_rounds = 0;
+        self.refused_rounds = 0;
         info!(server, "reading the log");
         loop {
             self.on_event(event);

@@ -7,7 +7,7 @@ use std::mem;
 use crossbeam_channel::{Receiver, Sender, bounded};
 use tracing::debug;
 
-use super::Shared;
+use super::{Progress, Shared};
 use crate::{
     args::now_ms,
     rules::{Kind, Moment, Object},
@@ -21,6 +21,8 @@ const JOBS_MAX: usize = 512;
 pub(super) enum Job {
     /// The log begins after this entry, and needs a base.
     Start(Moment),
+    /// Another archiver has stored the log this far.
+    Skip(Box<Progress>),
     Segment(Object, Scratch),
     /// This entry was still the last write at this time.
     End(Moment),
@@ -58,6 +60,7 @@ pub(super) fn upload(shared: &Shared, jobs: &Receiver<Job>, mut ends: Vec<Object
     for job in jobs {
         match job {
             Job::Start(start) => shared.progress.lock().on_start(start, now_ms()),
+            Job::Skip(ahead) => shared.progress.lock().on_overtaken(*ahead),
             Job::Segment(object, file) => {
                 shared.store(&object, &file)?;
                 shared.progress.lock().on_segment(&object);

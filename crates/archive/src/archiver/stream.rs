@@ -87,6 +87,10 @@ pub(super) fn is_trimmed(error: &ConnectionError) -> bool {
     matches!(error, ConnectionError::Refused(text) if ErrorCode::Trimmed.begins(text))
 }
 
+pub(super) fn is_dead(error: &ConnectionError) -> bool {
+    matches!(error, ConnectionError::NotListening | ConnectionError::Unreachable(_))
+}
+
 /// Whether only the operator can remove the cause of an error.
 pub(super) fn is_lasting(error: &ConnectionError) -> bool {
     use ErrorCode::{NoAuth, NoPerm, WrongPass};

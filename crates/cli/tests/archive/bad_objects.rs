@@ -6,7 +6,7 @@ use pontoon_archive::rules::{Cutter, Moment, Object, Origin, Segment};
 use pontoon_kv::{Entry, Index};
 
 use super::{Archive, PATIENT, field, name};
-use crate::support::Cluster;
+use crate::support::{Cluster, bulk};
 
 /// An archive with one base, and at least three segments after it.
 fn filled(cluster: &Cluster) -> Archive {
@@ -91,6 +91,33 @@ fn a_bad_object_is_named_before_the_data_folder_changes() {
     fs::write(path.with_file_name("notes.txt"), "").unwrap();
     copy.restore(&[]).0.expect(0, &["ignoring", "notes.txt"]);
     copy.run("verify", &[]).expect(1, &["notes.txt"]);
+}
+
+/// Waits until the doctor knows of a bad base, and a new one restores the data.
+fn await_repair(cluster: &Cluster, archive: &Archive, bad: &Path) {
+    cluster.wait_until("the doctor names it", || cluster.run(&["doctor"]).stdout.contains("damaged object"));
+    cluster.wait_until("there's a new base", || archive.objects("base").iter().any(|base| base != bad));
+    assert_eq!(archive.serve(&[]).call(&["GET", "counter"]), bulk("3"));
+}
+
+#[test]
+fn a_running_archiver_reports_and_replaces_a_lost_base() {
+    let cluster = Cluster::start(1, &PATIENT);
+    let archive = filled(&cluster);
+    let _archiver = archive.start(&cluster, &["--keep", "4s"]);
+    let base = archive.objects("base").remove(0);
+    fs::remove_file(&base).unwrap();
+    await_repair(&cluster, &archive, &base);
+}
+
+#[test]
+fn retention_reports_and_replaces_a_damaged_base() {
+    let cluster = Cluster::start(1, &PATIENT);
+    let archive = filled(&cluster);
+    let base = archive.objects("base").remove(0);
+    fs::write(&base, "").unwrap();
+    let _archiver = archive.start(&cluster, &["--keep", "4s"]);
+    await_repair(&cluster, &archive, &base);
 }
 
 #[test]

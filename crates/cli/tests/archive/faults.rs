@@ -2,10 +2,11 @@
 
 use std::fs;
 
+use nix::sys::signal::Signal;
 use pontoon_resp::Reply;
 
 use super::{Archive, PATIENT, metric};
-use crate::support::{Cluster, bulk, run};
+use crate::support::{Cluster, bulk, eventually, run};
 
 const SHORT_LOG: [&str; 4] = ["--snapshot-log-bytes", "1MiB", PATIENT[0], PATIENT[1]];
 
@@ -75,6 +76,43 @@ fn a_trimmed_log_leaves_a_gap_and_a_new_base() {
     archive.run("verify", &[]).expect(1, &["the archive has a gap"]);
     cluster.wait_until("the doctor names it", || cluster.run(&["doctor"]).stdout.contains("has a gap"));
     assert!(metric(&cluster, 1, "pontoon_archive_gap_timestamp_seconds") > Some(0.0));
+}
+
+#[test]
+fn a_late_archiver_continues_after_the_other_one() {
+    let mut cluster = Cluster::start(1, &SHORT_LOG);
+    let archive = Archive::of(&cluster);
+    let late = archive.start(&cluster, &[]);
+    late.signal(Signal::SIGSTOP);
+    // Otherwise, its connection would buffer the entries.
+    cluster.kill(1);
+    cluster.restart(1);
+    let other = archive.start(&cluster, &[]);
+    let before = cluster.figure(1, "raft_applied_index").unwrap();
+    cluster.wait_until("the log is trimmed", || {
+        fill_log(&cluster, 7);
+        archive.await_writes(&cluster);
+        cluster.figure(1, "raft_trimmed_index") > Some(before)
+    });
+    drop(other);
+    late.signal(Signal::SIGCONT);
+    archive.await_writes(&cluster);
+    assert!(!archive.log().contains("has a gap"), "{}", archive.log());
+    archive.run("verify", &[]).expect(0, &["intact"]);
+}
+
+#[test]
+fn an_archiver_ends_if_only_another_cluster_answers() {
+    let mut cluster = Cluster::start(3, &PATIENT);
+    let archive = Archive::of(&cluster);
+    let mut archiver = archive.start(&cluster, &[]);
+    cluster.kill_all();
+    cluster.delete_data(1);
+    archive.run("restore", &["--data", cluster.data(1).to_str().unwrap()]).expect(0, &[]);
+    cluster.spawn(1, &[]);
+    let status = eventually(|| archiver.child.try_wait().unwrap());
+    assert_eq!(status.and_then(|status| status.code()), Some(1), "{}", archive.log());
+    assert!(archive.log().contains("cannot read the log"));
 }
 
 #[test]

@@ -200,7 +200,7 @@ fn add_disk(exposition: &mut Exposition, service: &Service) {
     );
     exposition.gauges(
         "pontoon_archive_gap_timestamp_seconds",
-        "Unix time at which the archiver has last missed log entries. 0: it never has.",
+        "Unix time at which the archiver has last found a gap or a damaged object. 0: it never has.",
         service.core.members().cluster.archive.map(|record| (String::new(), record.gap_unix_ms / 1000)),
     );
 }
