@@ -4,7 +4,10 @@
 //! The cutting of segments, their names and bytes, retention, plans and the replay are the real
 //! ones. The archivers are killed now and then, and the servers' short logs leave gaps.
 
-use std::{collections::BTreeMap, ops::RangeInclusive};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
+};
 
 use bytes::Bytes;
 use pontoon_archive::rules::{
@@ -96,6 +99,7 @@ impl World {
         let Some(archive) = &self.archive else { return Ok(()) };
         let catalog = archive.catalog();
         self.counts.add("gaps in archives", catalog.gaps().len() as u64);
+        check_gaps(&catalog)?;
         for &(moment, hash) in &archive.samples {
             let is_promised = moment.clock() > archive.kept_since
                 && archive.promised.iter().any(|range| range.contains(&moment.index));
@@ -123,6 +127,25 @@ impl World {
         }
         Ok(())
     }
+}
+
+/// Checks that an entry has a plan exactly if a base and all entries after that are stored. Gaps
+/// are short, so samples miss them. But each gap ends before the first entry of an object.
+fn check_gaps(catalog: &Catalog) -> Result<(), Violation> {
+    let (bases, segments) = (catalog.objects(Kind::Base), catalog.objects(Kind::Log));
+    let mut restorable: BTreeSet<u64> = bases.iter().map(|base| base.last.index.0).collect();
+    for index in segments.iter().flat_map(|segment| segment.first.index.0..=segment.last.index.0) {
+        if restorable.contains(&(index - 1)) {
+            restorable.insert(index);
+        }
+    }
+    for index in
+        bases.iter().chain(segments).flat_map(|object| [object.first.index.0 - 1, object.last.index.0])
+    {
+        let plan = catalog.plan(Target::Before(Index(index + 1)));
+        ensure!(plan.is_ok() == restorable.contains(&index), PROPERTY, "entry {index} gives {plan:?}");
+    }
+    Ok(())
 }
 
 fn catalog_has_correction(catalog: &Catalog) -> bool {
