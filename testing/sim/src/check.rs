@@ -13,6 +13,7 @@ mod leader_completeness;
 mod log_continues;
 mod log_matching;
 mod message_order;
+mod one_owner;
 mod program_order;
 mod state_machine_safety;
 mod time_to_live;
@@ -33,7 +34,9 @@ pub use bounded_memory::{Leftovers, check_sessions};
 pub use exactly_once::check_exactly_once;
 pub(crate) use fresh_cache::{CacheRequest, FreshCache};
 pub(crate) use job_delivery::{JobDelivery, Queue};
+pub(crate) use log_continues::check_log_continues;
 pub(crate) use message_order::MessageOrder;
+pub(crate) use one_owner::{check_cluster_ids, check_found, check_new_server, check_ranges};
 pub(crate) use program_order::ProgramOrder;
 pub use time_to_live::check_time_to_live;
 
@@ -90,9 +93,24 @@ impl Checks {
             log_matching: LogMatching::default(),
             leader_completeness: LeaderCompleteness::default(),
             state_machine_safety: StateMachineSafety::default(),
-            durable_majority: DurableMajority::new(founders),
+            durable_majority: DurableMajority::new(founders, Index(0)),
             cluster_clock: ClusterClock::default(),
             clock_rate: ClockRate::default(),
+            seen: BTreeMap::new(),
+        }
+    }
+
+    /// Creates the checks of a child, whose log equals this group's up to the entry `cut`.
+    pub(crate) fn for_child(&self, cut: Index, founders: Vec<NodeId>) -> Checks {
+        Checks {
+            election_safety: ElectionSafety::default(),
+            log_matching: self.log_matching.until(cut),
+            leader_completeness: self.leader_completeness.until(cut),
+            state_machine_safety: self.state_machine_safety.until(cut),
+            // Each founder writes the entry after the cut by itself, and needs no majority for it.
+            durable_majority: DurableMajority::new(founders, Index(cut.0 + 1)),
+            cluster_clock: self.cluster_clock.until(cut),
+            clock_rate: self.clock_rate.until(cut),
             seen: BTreeMap::new(),
         }
     }
@@ -118,13 +136,8 @@ impl Checks {
         self.leader_completeness.on_leader(status.term, node, &log())
     }
 
-    /// Checks a disk after each change.
-    pub(crate) fn on_disk(&self, disk: &Disk) -> Result<(), Violation> {
-        log_continues::on_disk(disk)
-    }
-
-    pub(crate) fn on_durable(&mut self, synced: &[Synced]) -> Result<(), Violation> {
-        synced.iter().try_for_each(|synced| self.log_matching.on_durable(synced))
+    pub(crate) fn on_durable(&mut self, synced: &Synced) -> Result<(), Violation> {
+        self.log_matching.on_durable(synced)
     }
 
     /// Checks entries before a server applies them. `disks` returns the disk of a member.

@@ -4,8 +4,11 @@
 mod clerk;
 mod plain;
 
+use std::{cell::RefCell, collections::BTreeMap, rc::Rc};
+
 use bytes::Bytes;
 use pontoon_replica::{Answer, Request};
+use pontoon_resp::cluster::SlotRange;
 
 use crate::{
     cluster::Server,
@@ -20,6 +23,28 @@ pub(crate) use plain::outcome;
 /// Identifies an attempt to send a request. A client uses each number once.
 pub type Attempt = u64;
 
+/// The server at each address for clients, with the slots of its shard. Connections take no time
+/// in the simulator, so all clients share this list.
+#[derive(Debug, Clone, Default)]
+pub struct Listeners(Rc<RefCell<BTreeMap<String, (Server, SlotRange)>>>);
+
+impl Listeners {
+    pub(crate) fn insert(&self, address: String, server: Server, slots: SlotRange) {
+        let mut listeners = self.0.borrow_mut();
+        listeners.retain(|_, (own, _)| *own != server);
+        listeners.insert(address, (server, slots));
+    }
+
+    pub(crate) fn get(&self, address: &str) -> Option<(Server, SlotRange)> {
+        self.0.borrow().get(address).copied()
+    }
+
+    fn slots_of(&self, server: Server) -> SlotRange {
+        let listeners = self.0.borrow();
+        listeners.values().find(|(own, _)| *own == server).map(|(_, slots)| *slots).unwrap_or_default()
+    }
+}
+
 #[derive(Debug)]
 pub enum Effect {
     /// Sends a request. The client gets the answer with the same `attempt`.
@@ -27,6 +52,12 @@ pub enum Effect {
         server: Server,
         attempt: Attempt,
         request: Request,
+    },
+    /// Sends `PONTOON` with this subcommand, which a server answers from memory.
+    Ask {
+        server: Server,
+        attempt: Attempt,
+        subcommand: &'static str,
     },
     End(Op, Outcome),
     /// Asks for a call of [`Client::on_wake`] at this time.

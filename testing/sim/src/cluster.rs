@@ -78,6 +78,11 @@ pub trait Cluster {
     /// Waits until no server is about to join or to leave. Returns the members.
     fn members(&mut self) -> Result<Vec<Server>, Violation>;
 
+    /// Returns a key of a server's shard that begins with this name.
+    fn key_of(&self, _server: Server, name: &str) -> String {
+        name.to_string()
+    }
+
     fn leader(&mut self) -> Option<Server>;
 
     fn log_bytes(&mut self, server: Server) -> u64;

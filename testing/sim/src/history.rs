@@ -4,8 +4,9 @@ mod expiry;
 
 use bytes::Bytes;
 use pontoon_kv::Reply;
+use pontoon_resp::cluster::ShardId;
 
-use self::expiry::{Deadline, Time, expiries};
+use self::expiry::{Clocks, Deadline, expiries};
 use crate::linearizability::{self, Action, Operation, Response};
 
 /// Number of a request within a run.
@@ -49,7 +50,7 @@ pub struct History {
     requests: Vec<Request>,
     in_flight: usize,
     events: u64,
-    time: Time,
+    clocks: Clocks,
     deadlines: Vec<Deadline>,
 }
 
@@ -96,11 +97,12 @@ impl History {
         self.deadlines.push(Deadline { operation, value, after_ms });
     }
 
-    /// Records the cluster clock after a server has applied an entry.
-    pub(crate) fn on_clock(&mut self, now_ms: u64) {
-        if self.time.is_before(now_ms) {
+    /// Records a shard's clock after one of its servers has applied an entry.
+    pub(crate) fn on_clock(&mut self, shard: ShardId, now_ms: u64) {
+        let time = self.clocks.of_shard(shard);
+        if time.is_before(now_ms) {
             self.events += 1;
-            self.time.change(self.events, now_ms);
+            time.change(self.events, now_ms);
         }
     }
 
@@ -154,7 +156,7 @@ impl History {
 
     /// Returns the operations that the checkers see: requests, and expiries of values.
     pub fn operations(&self) -> Vec<Operation> {
-        let expiries = expiries(&self.operations, &self.deadlines, &self.time);
+        let expiries = expiries(&self.operations, &self.deadlines, &self.clocks);
         self.operations.iter().cloned().chain(expiries).collect()
     }
 }

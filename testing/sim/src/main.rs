@@ -37,6 +37,12 @@ struct Args {
     /// Like --applications, and they use a proxy
     #[arg(long)]
     proxy: bool,
+    /// Let an operator split shards
+    #[arg(long)]
+    splits: bool,
+    /// Split until there are this many shards
+    #[arg(long, requires = "splits")]
+    shards: Option<usize>,
     /// Print every event
     #[arg(long, requires = "seed", conflicts_with = "seeds")]
     trace: bool,
@@ -121,26 +127,30 @@ const COMMAND: &str = "cargo run --release -p pontoon-sim --";
 
 fn draw(seed: u64, args: &Args) -> Scenario {
     let scenario = Scenario::from_seed(seed);
-    match (args.proxy, args.applications) {
+    let scenario = match (args.proxy, args.applications) {
         (true, _) => scenario.with_proxy(),
         (false, true) => scenario.with_applications(),
         (false, false) => scenario,
-    }
+    };
+    if args.splits { scenario.with_splits(args.shards) } else { scenario }
 }
 
 /// The options that repeat a seed's run with its trace.
-fn repeat(seed: u64, scenario: &Scenario) -> String {
-    let clients = if scenario.proxy { " --proxy" } else { " --applications" };
-    format!("--seed {seed} --trace{}", if scenario.applications { clients } else { "" })
+fn repeat(seed: u64, args: &Args) -> String {
+    let flags =
+        [(args.applications, " --applications"), (args.proxy, " --proxy"), (args.splits, " --splits")];
+    let flags: String = flags.iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| *flag).collect();
+    let shards = args.shards.map(|shards| format!(" --shards {shards}")).unwrap_or_default();
+    format!("--seed {seed} --trace{flags}{shards}")
 }
 
-fn replay(seed: u64, scenario: &Scenario) -> String {
+fn replay(seed: u64, args: &Args, scenario: &Scenario) -> String {
     let Scenario { clerks, plain_clients, faults_for_us, .. } = scenario;
     let faults: Vec<String> = scenario.faults.kinds.iter().map(|kind| kind.name()).collect();
     format!(
         "{} --clerks {clerks} --plain-clients {plain_clients} \
          --faults-for-us {faults_for_us} --faults {}",
-        repeat(seed, scenario),
+        repeat(seed, args),
         faults.join(",")
     )
 }
@@ -151,7 +161,7 @@ fn run_one(seed: u64, args: &Args) -> bool {
     scenario.clerks = args.clerks.unwrap_or(scenario.clerks);
     scenario.plain_clients = args.plain_clients.unwrap_or(scenario.plain_clients);
     scenario.faults_for_us = args.faults_for_us.unwrap_or(scenario.faults_for_us);
-    report_panics(&replay(seed, &scenario));
+    report_panics(&replay(seed, args, &scenario));
     say(format_args!("{scenario:#?}"));
     let report = scenario.run(trace(args.trace));
     say(&report.counts);
@@ -167,7 +177,7 @@ fn run_many(seeds: u64, args: &Args) -> bool {
     let (mut total, mut virtual_us, mut failed) = (Counts::default(), 0, Vec::new());
     for seed in from..from + seeds {
         let scenario = draw(seed, args);
-        let repeat = repeat(seed, &scenario);
+        let repeat = repeat(seed, args);
         report_panics(&repeat);
         // In release builds, a panic ends the program, after the panic hook has printed the seed.
         let Ok(report) = std::panic::catch_unwind(|| scenario.run(Trace::Off)) else {
@@ -177,7 +187,7 @@ fn run_many(seeds: u64, args: &Args) -> bool {
         if let Some(violation) = &report.violation {
             say(format_args!("\rseed {seed} FAILED: {violation}\n  replay: {COMMAND} {repeat}"));
             let shrunk = shrink(&scenario, |scenario| scenario.run(Trace::Off).violation.is_some());
-            say(format_args!("  shrunk: {COMMAND} {}", replay(seed, &shrunk)));
+            say(format_args!("  shrunk: {COMMAND} {}", replay(seed, args, &shrunk)));
             failed.push(seed);
         }
         total.merge(&report.counts);

@@ -1,6 +1,7 @@
 //! A random run, drawn from a seed: a cluster, its clients and its faults.
 
 use clap::ValueEnum;
+use pontoon_kv::ClusterMode;
 use pontoon_replica::Config;
 use pontoon_swarm::Rng;
 
@@ -12,7 +13,7 @@ use crate::{
     time::{MS, SECOND},
     trace::Trace,
     workload::Workload,
-    world::{FaultKind, FaultPlan, Idioms, Links, Setup, World},
+    world::{FaultKind, FaultPlan, Idioms, Links, Setup, SplitPlan, World},
 };
 
 /// Maximum session lifetime, in milliseconds, at which a run also checks that unused sessions
@@ -36,6 +37,9 @@ pub struct Scenario {
     pub workload: Workload,
     pub faults: FaultPlan,
     pub faults_for_us: u64,
+    pub splits: Option<SplitPlan>,
+    /// The clients go on after the faults until there are this many shards.
+    pub shards_min: usize,
 }
 
 #[derive(Debug, Clone)]
@@ -112,6 +116,8 @@ impl Scenario {
             workload,
             faults,
             faults_for_us,
+            splits: None,
+            shards_min: 1,
         }
     }
 
@@ -123,6 +129,28 @@ impl Scenario {
     /// Replaces most clients with applications behind a proxy.
     pub fn with_proxy(self) -> Scenario {
         Scenario { proxy: true, ..self.with_applications() }
+    }
+
+    /// Adds an operator who splits shards. With `shards`, the run lasts until there are that many.
+    pub fn with_splits(mut self, shards: Option<usize>) -> Scenario {
+        let mut rng = Rng::new(self.setup.seed ^ 0x5b11_7000);
+        let mut plan = SplitPlan::draw(&mut rng);
+        if let Some(shards) = shards {
+            plan = SplitPlan { shards, concurrent_max: shards, ..plan };
+            self.faults_for_us += SECOND * shards as u64;
+        }
+        let limits = &mut self.setup.config.limits;
+        limits.cluster_mode = ClusterMode::Strict;
+        // Each new server needs a session, and a child inherits those of its parent's servers.
+        limits.sessions_max += 2 * u32::from(plan.servers);
+        for kind in SplitPlan::FAULTS {
+            if rng.chance(0.2) && !self.faults.kinds.contains(&kind) {
+                self.faults.kinds.push(kind);
+            }
+        }
+        // With frequent faults, few splits would reach their cut.
+        self.faults.every_us.1 *= *rng.pick(&[1, 3, 10]);
+        Scenario { splits: Some(plan), shards_min: shards.unwrap_or(2), ..self }
     }
 
     pub fn run(&self, trace: Trace) -> Report {
@@ -151,13 +179,23 @@ impl Scenario {
             world.add_applications();
         }
         world.add_archivers();
+        if let Some(plan) = &self.splits {
+            world.begin_splits(plan.clone());
+        }
         world.run_for(SECOND)?;
         world.inject(self.faults.clone());
         world.run_for(self.faults_for_us)?;
+        if world.shards() < self.shards_min {
+            world.heal();
+            world.await_shards(self.shards_min)?;
+            world.run_for(SECOND)?;
+        }
         let sound = settle(world)?;
-        world.check_jobs(sound[0])?;
+        world.check_shards(&sound)?;
+        world.check_jobs()?;
         world.check_applications(&sound)?;
-        world.repair_clock(sound[0])?;
+        let shards = world.by_group(&sound);
+        shards.iter().try_for_each(|servers| world.repair_clock(servers[0]))?;
         world.check_archive()?;
 
         // Unused sessions expire. Servers and clerks keep their own sessions alive.
@@ -169,10 +207,14 @@ impl Scenario {
         // sessions, and new limits may double the lifetime.
         world.run_for(LATEST_US + 4 * ttl_ms * MS)?;
         // Sessions expire when an entry is applied.
-        outcome(world, sound[0], "SET last yes")?;
-        world.come_to_rest(&sound)?;
-        let sessions = sound.len() + self.clerks + usize::from(self.swarm);
-        sound.iter().try_for_each(|server| check_sessions(world.sessions(*server), sessions))
+        for servers in shards {
+            let key = world.key_of(servers[0], "last");
+            outcome(world, servers[0], &format!("SET {key} yes"))?;
+            world.come_to_rest(&servers)?;
+            let sessions = servers.len() + self.clerks + usize::from(self.swarm);
+            servers.iter().try_for_each(|server| check_sessions(world.sessions(*server), sessions))?;
+        }
+        Ok(())
     }
 }
 

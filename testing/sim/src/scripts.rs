@@ -11,9 +11,11 @@ mod long_snapshot;
 mod membership;
 mod sessions;
 mod slow_writes;
+mod splits;
 
 use bytes::Bytes;
 use clap::ValueEnum;
+use pontoon_kv::ClusterMode;
 
 use crate::{
     check::{Violation, ensure},
@@ -42,10 +44,14 @@ pub enum Script {
     ExpiryIsTheSameEverywhere,
     /// A majority doesn't commit an entry of an earlier term (Raft paper, figure 8)
     Figure8,
+    /// A new server that replays its split at a start keeps the log for another crash
+    FounderRestarts,
     /// A leader with a hanging disk hands over, and clients of all servers continue
     HangingDisk,
     /// A read that hangs in a server's disk ends at its deadline
     HangingReads,
+    /// A split holds writes for at most two seconds plus an election, and refuses none
+    HeldWrites,
     /// An import writes each operation once, and lets no key expire, whatever fails
     Import,
     /// The answer to an earlier ReadIndex round doesn't count for a later one
@@ -84,6 +90,10 @@ impl Script {
             }
             // Syncs take long enough for a crash between two writes.
             Script::PowerCuts => setup.sync_us = (MS, 20 * MS),
+            Script::FounderRestarts | Script::HeldWrites => {
+                setup.config.limits.cluster_mode = ClusterMode::Strict;
+                setup.config.log_bytes_max = Some(LOG_BYTES_MAX);
+            }
             Script::HangingDisk => {
                 setup.config.uncommitted_bytes_max = hanging_disk::UNCOMMITTED_BYTES_MAX;
                 setup.config.append_bytes_max = hanging_disk::UNCOMMITTED_BYTES_MAX;
@@ -101,8 +111,10 @@ impl Script {
             Script::ExpiredStaysExpired => sessions::expired_stays_expired(world, leader),
             Script::ExpiryIsTheSameEverywhere => sessions::expiry_is_the_same_everywhere(world, leader),
             Script::Figure8 => figure_8::run(world, leader),
+            Script::FounderRestarts => splits::founder_restarts(world, leader),
             Script::HangingDisk => hanging_disk::run(world, leader),
             Script::HangingReads => hanging_reads::run(world, leader),
+            Script::HeldWrites => splits::held_writes(world, leader),
             Script::Import => import::run(world, seed),
             Script::LateRound => late_round::run(world, leader),
             Script::LearnerReads => membership::learner_reads(world, leader),

@@ -41,8 +41,9 @@ pub fn settle(cluster: &mut dyn Cluster) -> Result<Vec<Server>, Violation> {
 }
 
 fn serves(cluster: &mut dyn Cluster, server: Server) -> Result<bool, Violation> {
-    let written = outcome(cluster, server, &format!("SET served-by-{server} yes"))?;
-    let read = outcome(cluster, server, &format!("GET served-by-{server}"))?;
+    let key = cluster.key_of(server, &format!("served-by-{server}"));
+    let written = outcome(cluster, server, &format!("SET {key} yes"))?;
+    let read = outcome(cluster, server, &format!("GET {key}"))?;
     Ok(written == Outcome::Reply(Reply::Ok) && read == Outcome::Reply(Reply::Bytes("yes".into())))
 }
 

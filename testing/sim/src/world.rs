@@ -30,6 +30,7 @@ mod groups;
 mod idioms;
 mod intruder;
 mod members;
+mod messages;
 mod mutants;
 mod network;
 mod node;
@@ -37,6 +38,8 @@ mod outputs;
 mod proxy;
 mod queues;
 mod routes;
+mod shards;
+mod splits;
 mod swarm;
 mod transfers;
 
@@ -53,6 +56,7 @@ use self::{
     connections::Connections,
     event::{Event, ProcessEvent, Queue},
     groups::Group,
+    idioms::KnownScript,
     members::Joiner,
     network::Network,
     node::Node,
@@ -69,9 +73,11 @@ pub use self::{
     idioms::Idioms,
     network::Links,
     proxy::AddressFault,
+    splits::SplitPlan,
 };
 use crate::{
     check::{JobDelivery, Leftovers, Violation},
+    client::Listeners,
     cluster::{Cluster, Server},
     counts::Counts,
     history::{History, Op},
@@ -150,8 +156,10 @@ pub struct World {
     /// New servers that want to join and aren't members yet.
     joiners: BTreeMap<FolderId, Joiner>,
     groups: Vec<Group>,
-    /// The members to which clients send requests.
+    operator: Option<splits::Operator>,
+    /// The members of the first group, whose addresses the clients are given.
     known_to_clients: Vec<Server>,
+    listeners: Listeners,
     machines: usize,
     clients: Vec<SimClient>,
     applications: Applications,
@@ -160,8 +168,8 @@ pub struct World {
     archive: Option<archive::Archive>,
     history: History,
     jobs: JobDelivery,
-    /// Texts of the scripts that all servers know.
-    known_scripts: BTreeSet<Bytes>,
+    /// The scripts that all servers know, or all those that will ever have a slot.
+    known_scripts: BTreeSet<KnownScript>,
     /// The last answer to a request that the simulator sent without a client.
     direct_answer: Option<(Op, Answer)>,
     transfers: BTreeMap<u64, Transfer>,
@@ -195,6 +203,8 @@ impl World {
             joiners: BTreeMap::new(),
             groups: vec![Group::new(setup.founders())],
             known_to_clients: (0..setup.servers).collect(),
+            listeners: Listeners::default(),
+            operator: None,
             machines: setup.servers,
             clients: Vec::new(),
             applications: Applications::default(),
@@ -306,7 +316,9 @@ impl World {
                     self.on_process_event(server, event);
                 }
             }
-            Event::Message { from, to, bytes } => self.on_message(from, to, bytes),
+            Event::Message { from, shard, to, bytes } => self.on_message(from, shard, to, bytes),
+            Event::Report(sent) => self.on_report(sent),
+            Event::Split(event) => self.on_split_event(event),
             Event::Transfer(number) => self.on_transfer(number),
             Event::Request { server, client, attempt, request, late } => {
                 self.on_request(server, client, attempt, request, late);

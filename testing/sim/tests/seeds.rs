@@ -8,6 +8,7 @@ use pontoon_swarm::in_parallel;
 const PASSING: RangeInclusive<u64> = 1..=60;
 const WITH_APPLICATIONS: RangeInclusive<u64> = 1..=20;
 const WITH_PROXY: RangeInclusive<u64> = 1..=30;
+const WITH_SPLITS: RangeInclusive<u64> = 1..=24;
 const COMPARED: RangeInclusive<u64> = 1..=100;
 
 #[test]
@@ -41,6 +42,26 @@ fn some_seeds_pass_with_a_proxy() {
     );
 }
 
+#[test]
+fn some_seeds_pass_with_splits() {
+    let mut total = Counts::default();
+    for seed in WITH_SPLITS {
+        let (scenario, flag) = match (Scenario::from_seed(seed), seed % 4) {
+            (scenario, 0) => (scenario.with_applications(), "--applications"),
+            (scenario, _) => (scenario, ""),
+        };
+        let report = scenario.with_splits(None).run(Trace::Off);
+        let replay = format!("cargo run --release -p pontoon-sim -- --seed {seed} --trace --splits {flag}");
+        assert_eq!(report.violation, None, "seed {seed}, replay: {replay}");
+        total.merge(&report.counts);
+    }
+    for reached in
+        ["splits of a child", "splits aborted after the cut", "faults aimed at splits", "redirects"]
+    {
+        assert!(total.get(reached) > 0, "no {reached}:\n{total}");
+    }
+}
+
 fn run_applications(seeds: RangeInclusive<u64>, change: fn(Scenario) -> Scenario, flag: &str) -> Counts {
     let mut total = Counts::default();
     for seed in seeds {
@@ -70,6 +91,7 @@ fn run_twice(seed: u64) {
     let scenario = match seed % 20 {
         0 => scenario.with_applications(),
         10 => scenario.with_proxy(),
+        5 if seed < 50 => scenario.with_splits(None),
         _ => scenario,
     };
     let run = || scenario.run(Trace::Kept(String::new())).trace;

@@ -228,6 +228,7 @@ impl Generator {
         match kind {
             "key" => self.key(family),
             "any-key" => self.key(""),
+            "lookup" if !self.shape.key_prefix.is_empty() => format!("{}*", self.shape.key_prefix).into(),
             "payload" => (*rng.pick(&PAYLOADS)).into(),
             "dump" => self.dump.clone(),
             "old-value" => self.values[rng.below(self.values.len() as u64) as usize].clone(),
@@ -285,7 +286,7 @@ impl Generator {
         };
         // Long keys share their first bytes, and differ only at the end.
         let padding = self.len_of(number, key_sizes).saturating_sub(name.len());
-        [".".repeat(padding), name].concat().into()
+        [self.shape.key_prefix.clone(), ".".repeat(padding), name].concat().into()
     }
 
     /// Draws a member of the last key. With the probability `renewal`, it's never drawn again.

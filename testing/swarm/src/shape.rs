@@ -54,6 +54,8 @@ pub struct Shape {
     pub(crate) tags: u64,
     /// Share of requests after which the shard loses slots.
     pub(crate) splits: f64,
+    /// The beginning of all keys: empty, or a `{tag}` that puts them into one slot.
+    pub key_prefix: String,
     /// Number of different members, fields or elements.
     pub(crate) members: u64,
     pub(crate) member_sizes: Sizes,
@@ -134,6 +136,7 @@ impl Shape {
             key_sizes,
             tags: 0,
             splits: 0.0,
+            key_prefix: String::new(),
             members: draw_count(rng, 11),
             member_sizes: Sizes::draw(rng),
             member_prefix_bytes: [0, 0, *rng.pick(&SIZE_THRESHOLDS) - 2, usize::MAX][rng.below(4) as usize],

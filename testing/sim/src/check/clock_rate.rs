@@ -16,11 +16,16 @@ pub(crate) struct ClockRate {
     is_disabled: bool,
     /// Real time minus cluster time, for each stamped entry that isn't applied yet.
     lags_ms: BTreeMap<(Index, Term), i64>,
-    /// The greatest lag of an applied entry with a command, and that entry.
-    greatest: Option<(i64, Index)>,
+    /// The applied entries with a command whose lag was the greatest so far, with that lag.
+    greatest: Vec<(i64, Index)>,
 }
 
 impl ClockRate {
+    pub(super) fn until(&self, last: Index) -> ClockRate {
+        let greatest = self.greatest.iter().filter(|(_, index)| *index <= last).copied().collect();
+        ClockRate { is_disabled: self.is_disabled, lags_ms: BTreeMap::new(), greatest }
+    }
+
     /// Ends the check, because too many clocks are wrong.
     pub(crate) fn disable(&mut self) {
         self.is_disabled = true;
@@ -35,7 +40,8 @@ impl ClockRate {
 
     pub(super) fn on_apply(&mut self, entry: &Entry) -> Result<(), Violation> {
         let Some(lag_ms) = self.lags_ms.remove(&(entry.index, entry.term)) else { return Ok(()) };
-        if let Some((greatest_ms, earlier)) = self.greatest {
+        let greatest = self.greatest.last().copied();
+        if let Some((greatest_ms, earlier)) = greatest {
             let (gain_ms, index) = (greatest_ms - lag_ms, entry.index);
             ensure!(
                 gain_ms <= GAIN_MS_MAX,
@@ -44,8 +50,10 @@ impl ClockRate {
             );
         }
         let is_command = |proposal: &Proposal| matches!(proposal, Proposal::Server { .. });
-        if Proposals::decode(entry.data.clone()).is_ok_and(|proposals| proposals.iter().any(is_command)) {
-            self.greatest = self.greatest.max(Some((lag_ms, entry.index)));
+        if greatest < Some((lag_ms, entry.index))
+            && Proposals::decode(entry.data.clone()).is_ok_and(|proposals| proposals.iter().any(is_command))
+        {
+            self.greatest.push((lag_ms, entry.index));
         }
         Ok(())
     }

@@ -17,6 +17,10 @@ pub(super) struct ClusterClock {
 }
 
 impl ClusterClock {
+    pub(super) fn until(&self, last: Index) -> ClusterClock {
+        ClusterClock { seen: self.seen.range(..=last).map(|(at, clock)| (*at, *clock)).collect() }
+    }
+
     pub(super) fn on_applied(
         &mut self,
         index: Index,

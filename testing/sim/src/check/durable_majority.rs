@@ -17,9 +17,10 @@ pub(super) struct DurableMajority {
 }
 
 impl DurableMajority {
-    pub(super) fn new(founders: Vec<NodeId>) -> DurableMajority {
+    /// Creates a check of the entries after `checked`.
+    pub(super) fn new(founders: Vec<NodeId>, checked: Index) -> DurableMajority {
         let founding = ConfState::of_voters(founders);
-        DurableMajority { checked: Index(0), memberships: [(Index(0), founding)].into() }
+        DurableMajority { checked, memberships: [(Index(0), founding)].into() }
     }
 
     pub(super) fn on_apply<'a>(

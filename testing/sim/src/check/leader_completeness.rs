@@ -15,6 +15,12 @@ pub(super) struct LeaderCompleteness {
 }
 
 impl LeaderCompleteness {
+    pub(super) fn until(&self, last: Index) -> LeaderCompleteness {
+        LeaderCompleteness {
+            committed: self.committed.range(..=last).map(|(at, terms)| (*at, *terms)).collect(),
+        }
+    }
+
     pub(super) fn on_commit(&mut self, entry: &Entry, known_in: Term) {
         let known = self.committed.entry(entry.index).or_insert((entry.term, known_in));
         known.1 = known.1.min(known_in);

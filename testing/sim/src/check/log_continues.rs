@@ -5,7 +5,8 @@
 use super::{Violation, ensure};
 use crate::world::Disk;
 
-pub(super) fn on_disk(disk: &Disk) -> Result<(), Violation> {
+/// Checks a disk after each change.
+pub(crate) fn check_log_continues(disk: &Disk) -> Result<(), Violation> {
     let (trimmed, state) = (disk.log.trimmed.0, disk.state_index());
     ensure!(
         trimmed <= state,

@@ -16,6 +16,16 @@ pub(super) struct LogMatching {
 }
 
 impl LogMatching {
+    pub(super) fn until(&self, last: Index) -> LogMatching {
+        LogMatching {
+            entries: self
+                .entries
+                .range(..=(last, Term(u64::MAX)))
+                .map(|(at, seen)| (*at, seen.clone()))
+                .collect(),
+        }
+    }
+
     pub(super) fn on_durable(&mut self, synced: &Synced) -> Result<(), Violation> {
         let mut before = synced.before;
         for entry in &synced.persist.entries {

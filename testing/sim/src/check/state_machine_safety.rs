@@ -13,6 +13,12 @@ pub(super) struct StateMachineSafety {
 }
 
 impl StateMachineSafety {
+    pub(super) fn until(&self, last: Index) -> StateMachineSafety {
+        StateMachineSafety {
+            applied: self.applied.range(..=last).map(|(at, entry)| (*at, entry.clone())).collect(),
+        }
+    }
+
     pub(super) fn on_apply(&mut self, entry: &Entry) -> Result<(), Violation> {
         let first = self.applied.entry(entry.index).or_insert_with(|| entry.clone());
         ensure!(

@@ -10,12 +10,12 @@ use pontoon_clerk::{
     ClerkError, ClerkOptions,
     machine::{CallId, ClerkMachine, ClerkRequest, ConnectionId, Input, Output, WireRequest},
 };
-use pontoon_kv::{Refusal, Seq, SessionId};
+use pontoon_kv::{ClusterMode, Limits, MEMBERS_MAX, Refusal, Seq, SessionId};
 use pontoon_replica::{Answer, NotExecuted, Request};
-use pontoon_resp::Reply;
+use pontoon_resp::{Reply, cluster::SlotRange};
 use pontoon_swarm::Rng;
 
-use super::{Attempt, Client, Effect};
+use super::{Attempt, Client, Effect, Listeners};
 use crate::{
     cluster::Server,
     command::parse,
@@ -31,6 +31,7 @@ const SERVERS: usize = 9;
 pub struct ClerkClient {
     machine: ClerkMachine,
     servers: Vec<Server>,
+    listeners: Listeners,
     timeout: Duration,
     connections: BTreeMap<ConnectionId, Connection>,
     next_attempt: Attempt,
@@ -48,18 +49,26 @@ struct Connection {
 }
 
 impl ClerkClient {
-    pub fn new(mut rng: Rng, servers: Vec<Server>, timeout_us: u64, session_ttl_ms: u64) -> ClerkClient {
+    pub fn new(
+        mut rng: Rng,
+        servers: Vec<Server>,
+        listeners: Listeners,
+        timeout_us: u64,
+        limits: &Limits,
+    ) -> ClerkClient {
         let options = ClerkOptions {
             inflight_max: rng.within((2, 256)) as usize,
             hedge_after: Duration::from_millis(rng.within((200, 3_000))),
-            session_ttl: Duration::from_millis(session_ttl_ms),
-            members_max: 0,
+            session_ttl: Duration::from_millis(limits.session_ttl_ms),
+            // The lab suite restricts a Clerk to some servers, so it must learn no others.
+            members_max: if limits.cluster_mode == ClusterMode::Strict { MEMBERS_MAX } else { 0 },
             // `perform` maps each address to a server when it handles `Output::Connect`.
             ..ClerkOptions::new((0..SERVERS).map(|server| server.to_string()))
         };
         ClerkClient {
             machine: ClerkMachine::new(options, rng.next()),
             servers,
+            listeners,
             timeout: Duration::from_micros(timeout_us),
             connections: BTreeMap::new(),
             next_attempt: 1,
@@ -91,16 +100,20 @@ impl ClerkClient {
     fn perform(&mut self, output: Output) -> Option<Input> {
         match output {
             Output::Connect { connection, server } => {
-                let number: usize = server.parse().expect("a name is a number");
-                let server = self.servers[number % self.servers.len()];
+                let given =
+                    server.parse().ok().map(|number: usize| self.servers[number % self.servers.len()]);
+                let Some(server) = given.or_else(|| Some(self.listeners.get(&server)?.0)) else {
+                    return Some(Input::Lost(connection, "nobody has the address".to_string()));
+                };
                 self.connections.insert(connection, Connection { server, pending: VecDeque::new() });
                 return Some(Input::Connected(connection, String::new()));
             }
             Output::Send { connection, request: WireRequest::Identify } => {
-                return Some(Input::Reply(
-                    connection,
-                    Reply::Array(vec![Reply::Bytes("id".into()), Reply::Integer(0)]),
-                ));
+                let SlotRange { first, last } =
+                    self.listeners.slots_of(self.connections.get(&connection)?.server);
+                let numbers = [0, first.number(), last.number()].map(|number| Reply::Integer(number.into()));
+                let identity = [Reply::Bytes("id".into())].into_iter().chain(numbers).collect();
+                return Some(Input::Reply(connection, Reply::Array(identity)));
             }
             Output::Disconnect(connection) => drop(self.connections.remove(&connection)),
             Output::Send { connection, request } => self.send(connection, &request),
@@ -122,7 +135,11 @@ impl ClerkClient {
         let attempt = self.next_attempt;
         self.next_attempt += 1;
         pending.push_back((attempt, None));
-        self.effects.push_back(Effect::Send { server: *server, attempt, request: request(sent) });
+        self.effects.push_back(match sent {
+            WireRequest::Members => Effect::Ask { server: *server, attempt, subcommand: "MEMBERS" },
+            WireRequest::Shards => Effect::Ask { server: *server, attempt, subcommand: "SHARDS" },
+            _ => Effect::Send { server: *server, attempt, request: request(sent) },
+        });
     }
 }
 

@@ -1,12 +1,14 @@
-//! A plain Redis client: it asks one server and never repeats a write.
+//! A plain Redis client: it asks one server and never repeats a write that may have been executed.
+//! Like `redis-cli -c`, it follows `MOVED`, and keeps no map.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use pontoon_replica::{Answer, Request};
+use pontoon_resp::{Reply, cluster::Moved};
 use pontoon_swarm::Rng;
 
-use super::{Attempt, Client, Effect};
+use super::{Attempt, Client, Effect, Listeners};
 use crate::{
     cluster::Server,
     command::parse,
@@ -17,23 +19,43 @@ use crate::{
 /// Time limit of a request, longer than a server's request timeout.
 const TIMEOUT_US: u64 = 7_000 * MS;
 
+/// Maximum number of redirects that a request follows.
+const REDIRECTS_MAX: u32 = 16;
+
 #[derive(Debug)]
 pub struct PlainClient {
     rng: Rng,
+    listeners: Listeners,
     servers: Vec<Server>,
     server: Server,
     next_attempt: Attempt,
-    pending: BTreeMap<Attempt, (Op, u64)>,
+    pending: BTreeMap<Attempt, Pending>,
     effects: VecDeque<Effect>,
+}
+
+#[derive(Debug)]
+struct Pending {
+    op: Op,
+    request: Request,
+    deadline: u64,
+    redirects: u32,
 }
 
 impl PlainClient {
     /// Creates a client that sends its requests to one of these servers. After a failure, the
     /// client picks a server again.
-    pub fn new(mut rng: Rng, servers: Vec<Server>) -> PlainClient {
+    pub fn new(mut rng: Rng, servers: Vec<Server>, listeners: Listeners) -> PlainClient {
         let server = *rng.pick(&servers);
         let (pending, effects) = (BTreeMap::new(), VecDeque::new());
-        PlainClient { rng, servers, server, next_attempt: 1, pending, effects }
+        PlainClient { rng, listeners, servers, server, next_attempt: 1, pending, effects }
+    }
+
+    fn send(&mut self, now: u64, op: Op, request: Request, redirects: u32) {
+        let (attempt, deadline) = (self.next_attempt, now + TIMEOUT_US);
+        self.next_attempt += 1;
+        self.pending.insert(attempt, Pending { op, request: request.clone(), deadline, redirects });
+        self.effects.push_back(Effect::Send { server: self.server, attempt, request });
+        self.effects.push_back(Effect::WakeAt(deadline));
     }
 
     fn end(&mut self, op: Op, outcome: Outcome) {
@@ -46,23 +68,25 @@ impl PlainClient {
 
 impl Client for PlainClient {
     fn call(&mut self, now: u64, op: Op, words: Vec<Bytes>) {
-        let attempt = self.next_attempt;
-        self.next_attempt += 1;
-        self.pending.insert(attempt, (op, now + TIMEOUT_US));
-        let request = Request::Plain(parse(&words));
-        self.effects.push_back(Effect::Send { server: self.server, attempt, request });
-        self.effects.push_back(Effect::WakeAt(now + TIMEOUT_US));
+        self.send(now, op, Request::Plain(parse(&words)), 0);
     }
 
-    fn on_answer(&mut self, _now: u64, attempt: Attempt, answer: Option<Answer>) {
-        if let Some((op, _)) = self.pending.remove(&attempt) {
-            self.end(op, outcome(answer));
+    fn on_answer(&mut self, now: u64, attempt: Attempt, answer: Option<Answer>) {
+        let Some(Pending { op, request, redirects, .. }) = self.pending.remove(&attempt) else { return };
+        if let Some(Answer::Reply(Reply::Error(error))) = &answer
+            && let Some((server, _)) =
+                Moved::parse(error).and_then(|moved| self.listeners.get(&moved.address))
+            && redirects < REDIRECTS_MAX
+        {
+            self.server = server;
+            return self.send(now, op, request, redirects + 1);
         }
+        self.end(op, outcome(answer));
     }
 
     fn on_wake(&mut self, now: u64) {
-        while let Some(first) = self.pending.first_entry().filter(|first| first.get().1 <= now) {
-            let (op, _) = first.remove();
+        while let Some(first) = self.pending.first_entry().filter(|first| first.get().deadline <= now) {
+            let op = first.remove().op;
             self.end(op, Outcome::Unknown);
         }
     }

@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use pontoon_resp::cluster::{ShardId, Slot};
 
 use crate::linearizability::{Action, Operation, Outcome, Response};
 
@@ -22,8 +23,26 @@ pub(super) struct Deadline {
 }
 
 /// Changes of the cluster clock: the event number of each change, and the new time in milliseconds.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Time(Vec<(u64, u64)>);
+
+/// The cluster clock of each shard.
+#[derive(Debug, Default)]
+pub(super) struct Clocks(BTreeMap<ShardId, Time>);
+
+impl Clocks {
+    /// Returns a shard's time. A new shard continues the time that its slots have had so far.
+    pub(super) fn of_shard(&mut self, shard: ShardId) -> &mut Time {
+        if !self.0.contains_key(&shard) {
+            self.0.insert(shard, self.of_slot(shard.0).cloned().unwrap_or_default());
+        }
+        self.0.get_mut(&shard).expect("the shard was just added")
+    }
+
+    fn of_slot(&self, slot: Slot) -> Option<&Time> {
+        self.0.range(..=ShardId(slot)).next_back().map(|(_, time)| time)
+    }
+}
 
 impl Time {
     pub(super) fn is_before(&self, now_ms: u64) -> bool {
@@ -55,7 +74,7 @@ struct Setter<'a> {
 }
 
 /// The expiries of all values, as conditional deletes.
-pub(super) fn expiries(operations: &[Operation], deadlines: &[Deadline], time: &Time) -> Vec<Operation> {
+pub(super) fn expiries(operations: &[Operation], deadlines: &[Deadline], clocks: &Clocks) -> Vec<Operation> {
     let mut setters: BTreeMap<&Bytes, Vec<Setter<'_>>> = BTreeMap::new();
     for Deadline { operation, value, after_ms } in deadlines {
         let operation = &operations[*operation];
@@ -67,11 +86,12 @@ pub(super) fn expiries(operations: &[Operation], deadlines: &[Deadline], time: &
         };
         setters.entry(value).or_default().push(Setter { operation, returned, after_ms: *after_ms });
     }
-    setters.into_iter().filter_map(|(value, setters)| expiry(value, &setters, time)).collect()
+    setters.into_iter().filter_map(|(value, setters)| expiry(value, &setters, clocks)).collect()
 }
 
-fn expiry(value: &Bytes, setters: &[Setter<'_>], time: &Time) -> Option<Operation> {
+fn expiry(value: &Bytes, setters: &[Setter<'_>], clocks: &Clocks) -> Option<Operation> {
     let writer = setters.iter().find(|setter| setter.operation.action.written() == Some(value))?;
+    let time = clocks.of_slot(Slot::of(&writer.operation.key))?;
     // A request may have set the final deadline, unless another request was certainly executed
     // after it.
     let is_last = |setter: &&Setter<'_>| {
@@ -115,9 +135,9 @@ mod tests {
             let outcome = at.map_or(Outcome::Unknown, |at| returned(at, Response::Value(Some("v".into()))));
             operations.push(operation(Action::Get, *call, outcome));
         }
-        let mut time = Time::default();
-        (1..100).for_each(|number| time.change(number, 10 * number));
-        let found = expiries(&operations, &deadlines, &time);
+        let mut clocks = Clocks::default();
+        (1..100).for_each(|number| clocks.of_shard(ShardId::default()).change(number, 10 * number));
+        let found = expiries(&operations, &deadlines, &clocks);
         found.into_iter().next().map(|expiry| (expiry.call, expiry.outcome))
     }
 

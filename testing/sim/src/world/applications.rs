@@ -2,14 +2,14 @@
 //! over [connections](super::connections), directly or through a [proxy](super::proxy). Some keep
 //! [caches](super::caches).
 //!
-//! The keys `left` and `right` are counters that only *ticks* change: transactions that increment
-//! both, and publish a message. So each reply with one of their values tells when its request took
-//! effect. Only the clients that tick use a key for both writes and reads.
+//! The keys `left` and `{left}right` are counters that only *ticks* change: transactions that
+//! increment both, and publish a message. So each reply with one of their values tells when its
+//! request took effect. Only the clients that tick use a key for both writes and reads.
 
 use std::collections::VecDeque;
 
 use bytes::{Bytes, BytesMut};
-use pontoon_resp::{Reply, ReplyParser, parse_integer};
+use pontoon_resp::{Reply, ReplyParser, cluster::Moved, parse_integer};
 use pontoon_swarm::Rng;
 
 use super::{
@@ -30,7 +30,8 @@ const UNANSWERED_MAX: usize = 16;
 
 /// Requests that follow each other so closely that a worker may count a list, and then find a
 /// string. Their key has no jobs, because they would be lost.
-const TYPE_CHANGES: [&str; 3] = ["RPUSH awaited-other bait", "SET awaited-other text", "DEL awaited-other"];
+const TYPE_CHANGES: [&str; 3] =
+    ["RPUSH {awaited}other bait", "SET {awaited}other text", "DEL {awaited}other"];
 
 #[derive(Debug, Default)]
 pub(super) struct Applications {
@@ -49,6 +50,8 @@ struct Application {
     /// Limit of the pause between two steps, in microseconds.
     pause_us_max: u64,
     connection: Option<ConnectionId>,
+    /// The address in the last `MOVED`.
+    redirect: Option<String>,
     parser: ReplyParser,
     /// The meaning of each outstanding reply.
     expected: VecDeque<Expected>,
@@ -105,8 +108,13 @@ impl Applications {
     fn draw(&mut self, id: usize) -> Vec<(String, Expected)> {
         let Application { role, rng, expected, subscription, watches, cache, .. } = &mut self.all[id];
         let observe = |rng: &mut Rng| {
-            let request =
-                rng.pick(&["INCRBY left 0", "INCRBY left 0", "GET right", "GET right", "MGET right right"]);
+            let request = rng.pick(&[
+                "INCRBY left 0",
+                "INCRBY left 0",
+                "GET {left}right",
+                "GET {left}right",
+                "MGET {left}right {left}right",
+            ]);
             (request.to_string(), Expected::Counter)
         };
         self.names += 1;
@@ -116,7 +124,7 @@ impl Applications {
             Role::Observer => (0..rng.within((1, 8))).map(|_| observe(rng)).collect(),
             Role::Producer if rng.chance(0.5) => {
                 self.jobs.on_push(name.clone().into(), Queue::PoppedList);
-                vec![(format!("RPUSH awaited-{} {name}", rng.below(2)), Expected::Pushed(name.into()))]
+                vec![(format!("RPUSH {{awaited}}{} {name}", rng.below(2)), Expected::Pushed(name.into()))]
             }
             Role::Producer if !*watches && rng.chance(0.5) => {
                 *watches = true;
@@ -128,10 +136,10 @@ impl Applications {
             Role::Producer => {
                 *watches = false;
                 let publish = format!("PUBLISH ticks {name}");
-                let mut tick = vec!["MULTI", "INCR left", "INCR right", &publish];
+                let mut tick = vec!["MULTI", "INCR left", "INCR {left}right", &publish];
                 // A proxy sends the rest only after the reply to this read.
                 if rng.chance(0.3) {
-                    tick.insert(2, "MGET left right");
+                    tick.insert(2, "MGET left {left}right");
                 }
                 let tick = tick.iter().map(|text| (text.to_string(), Expected::Any));
                 tick.chain([("EXEC".to_string(), Expected::Tick(name.clone().into()))]).collect()
@@ -143,7 +151,7 @@ impl Applications {
             }
             Role::Worker if expected.is_empty() => {
                 let timeout = rng.pick(&["0", "0", "0.02", "1"]);
-                let pop = format!("BLPOP awaited-0 awaited-1 awaited-other {timeout}");
+                let pop = format!("BLPOP {{awaited}}0 {{awaited}}1 {{awaited}}other {timeout}");
                 let pop = (pop, Expected::Popped(self.jobs.on_take()));
                 if rng.chance(0.2) { vec![observe(rng), pop, observe(rng)] } else { vec![pop] }
             }
@@ -163,13 +171,16 @@ impl Applications {
 
     /// Checks a reply or a message. Returns the name of the counter for it.
     fn on_reply(&mut self, id: usize, reply: Reply) -> Result<&'static str, Violation> {
-        let Application { expected, order, subscription, watched, cache, .. } = &mut self.all[id];
+        let Application { expected, order, subscription, watched, cache, redirect, .. } = &mut self.all[id];
         if let (Some(cache), Reply::Push(push)) = (&mut *cache, &reply) {
             cache.on_invalidation(&push[1]);
             return Ok("invalidations of caches");
         }
         let parts = if let Reply::Array(parts) = &reply { &parts[..] } else { &[] };
         let error = if let Reply::Error(text) = &reply { Some(text) } else { None };
+        let moved = error.and_then(|error| Moved::parse(error));
+        let is_refused = moved.is_some() || error.is_some_and(|error| error.contains("not executed"));
+        *redirect = moved.map(|moved| moved.address).or(redirect.take());
         let before =
             if let Some(Expected::Tick(_)) = expected.front() { std::mem::take(watched).1 } else { None };
         match (expected.pop_front(), parts, error) {
@@ -186,7 +197,7 @@ impl Applications {
                 self.messages.on_message(*subscription, name.clone());
                 return Ok("messages for subscribers");
             }
-            (Some(Expected::Pushed(job)), _, Some(error)) if error.contains("not executed") => {
+            (Some(Expected::Pushed(job)), ..) if is_refused => {
                 self.jobs.on_push_end(&job, &Outcome::NotExecuted);
             }
             (Some(Expected::Subscribed), _, Some(_)) => *subscription = None,
@@ -205,7 +216,7 @@ impl Applications {
                 order.on_counter(id, *left)?;
                 self.messages.on_published(name, *left);
             }
-            (Some(Expected::Popped(_)), [Reply::Bytes(key), _], _) if key == "awaited-other" => {}
+            (Some(Expected::Popped(_)), [Reply::Bytes(key), _], _) if key == "{awaited}other" => {}
             (Some(Expected::Popped(call)), [_, Reply::Bytes(job)], _) => {
                 self.jobs.on_delivery(call, job)?;
                 return Ok("jobs for blocked workers");
@@ -247,6 +258,7 @@ impl World {
                     rng: self.rng.fork(),
                     pause_us_max: *self.rng.pick(&[20 * MS, 100 * MS]),
                     connection: None,
+                    redirect: None,
                     parser: ReplyParser::default(),
                     expected: VecDeque::new(),
                     order: ProgramOrder::default(),
@@ -264,9 +276,16 @@ impl World {
         if self.applications.are_stopped {
             return;
         }
-        let Application { rng, pause_us_max, connection, .. } = &mut self.applications.all[id];
+        let Application { rng, pause_us_max, connection, redirect, expected, .. } =
+            &mut self.applications.all[id];
         let (pause, server, is_killed) =
             (rng.below(*pause_us_max), *rng.pick(&self.known_to_clients), rng.chance(0.01));
+        let target = redirect.as_ref().and_then(|address| self.listeners.get(address));
+        let server = target.map_or(server, |(server, _)| server);
+        let moves = target.is_some() && expected.is_empty() && rng.chance(0.3);
+        if connection.is_none() {
+            *redirect = None;
+        }
         let connection = *connection;
         match connection {
             None if self.proxy.is_some() => {
@@ -278,7 +297,7 @@ impl World {
             }
             None => {}
             // As after `CLIENT KILL`, or a change of the client's rights.
-            Some(connection) if is_killed => {
+            Some(connection) if is_killed || moves => {
                 self.change_connection(connection, |open| match connection % 2 {
                     0 => open.machine.eject(),
                     _ => open.machine.close(),
@@ -306,6 +325,13 @@ impl World {
     pub(super) fn on_replies(&mut self, id: usize, bytes: &mut BytesMut) {
         while let Some(reply) = self.applications.all[id].parser.parse(bytes).expect("replies are RESP") {
             trace!(self, "a{id} gets {reply:?}");
+            if self.proxy.is_some() && matches!(&reply, Reply::Error(error) if Moved::parse(error).is_some())
+            {
+                self.record(Err(Violation::new(
+                    "the proxy hides the shards",
+                    format!("a{id} gets {reply:?}"),
+                )));
+            }
             let counted = self.applications.on_reply(id, reply).map(|name| self.counts.add(name, 1));
             self.record(counted);
         }
@@ -320,14 +346,14 @@ impl World {
         application.expected.clear();
     }
 
-    /// Checks that the cluster counts exactly the subscribers that its members have, once the
+    /// Checks that a shard counts exactly the subscribers that its members have, once the
     /// leases of other processes have ended.
     fn check_subscriber_count(&mut self, members: &[Server]) -> Result<(), Violation> {
-        let end = self.now + 60 * SECOND;
+        let (key, end) = (self.key_of(members[0], "counted"), self.now + 60 * SECOND);
         loop {
             self.run_for(2 * SECOND)?;
             // With a write, the clock of a log entry decides about the leases.
-            let found = outcome(self, members[0], "BATCH 2 2 DEL counted 3 PUBSUB NUMSUB ticks")?;
+            let found = outcome(self, members[0], &format!("BATCH 2 2 DEL {key} 3 PUBSUB NUMSUB ticks"))?;
             let count =
                 vec![Reply::Bytes("ticks".into()), Reply::Integer(self.subscriptions(members) as i64)];
             let expected = Outcome::Reply(Reply::Array(vec![Reply::Integer(0), Reply::Array(count)]));
@@ -356,12 +382,14 @@ impl World {
             return Ok(());
         }
         if self.proxy.is_some() {
-            self.check_failovers(members)?;
+            self.check_failovers()?;
         }
-        self.check_subscriber_count(members)?;
+        for shard in self.by_group(members) {
+            self.check_subscriber_count(&shard)?;
+        }
         self.check_caches(members)?;
-        let reads = [0, 1].map(|list| format!("LRANGE awaited-{list} 0 -1"));
-        let jobs = self.read_all(members[0], &reads)?.concat();
+        let reads = [0, 1].map(|list| format!("LRANGE {{awaited}}{list} 0 -1"));
+        let jobs = self.read_all("awaited", &reads)?.concat();
         let has_proxy = self.proxy.take().is_some();
         for (id, Application { expected, .. }) in
             self.applications.all.iter().enumerate().filter(|_| has_proxy)

@@ -1,5 +1,5 @@
-//! Two archivers that read from any server, and the check that their archive restores the states
-//! that the servers had.
+//! Two archivers that read from any server of the first shard, and the check that their archive
+//! restores the states that the servers had.
 //!
 //! The cutting of segments, their names and bytes, retention, plans and the replay are the real
 //! ones. The archivers are killed now and then, and the servers' short logs leave gaps.
@@ -83,6 +83,9 @@ impl World {
     pub(super) fn step_archiver(&mut self, server: Server, status: &Status) {
         let Some(archive) = &mut self.archive else { return };
         let node = &self.nodes[server];
+        if node.disk.group != 0 {
+            return;
+        }
         let Some(process) =
             node.process.as_ref().filter(|process| process.machine.store().pairs.index().0 > 0)
         else {

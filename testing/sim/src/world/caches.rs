@@ -50,7 +50,8 @@ impl World {
     pub(super) fn check_caches(&mut self, members: &[Server]) -> Result<(), Violation> {
         self.run_for(3 * SECOND)?;
         for key in KEYS {
-            let value = match outcome(self, members[0], &format!("GET {key}"))? {
+            let server = self.server_for(key);
+            let value = match outcome(self, server, &format!("GET {key}"))? {
                 Outcome::Reply(Reply::Bytes(value)) => Some(value),
                 Outcome::Reply(Reply::Nil) => None,
                 other => {

@@ -5,15 +5,17 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use pontoon_kv::{CommandError, Reply};
 use pontoon_replica::{Answer, Input, NotExecuted, Request, Ticket};
+use pontoon_resp::cluster::Moved;
 use pontoon_swarm::Rng;
 
 use super::{
     Event, FaultKind, World,
     connections::CONNECTED,
-    idioms::{Lock, Transaction},
+    idioms::{KnownScript, Lock, Transaction},
     intruder::INTRUDER,
     label,
     network::Delivery,
+    proxy::describe,
     queues::Worker,
     swarm::SwarmClient,
 };
@@ -54,7 +56,7 @@ pub(crate) struct SimClient {
     pub(super) transactions: BTreeMap<Op, Transaction>,
     /// The last lock that the client tried to take.
     pub(super) lock: Option<Lock>,
-    pub(super) scripts: BTreeMap<Op, Bytes>,
+    pub(super) scripts: BTreeMap<Op, KnownScript>,
     pub(super) worker: Worker,
     /// If set, the client sends these commands instead of those of its workload.
     pub(super) swarm: Option<SwarmClient>,
@@ -90,12 +92,16 @@ impl World {
     }
 
     pub fn add_clerk_with(&mut self, workload: Option<Workload>, timeout_us: u64) -> ClientId {
-        let (servers, ttl_ms) = (self.known_to_clients.clone(), self.setup.config.limits.session_ttl_ms);
-        self.add_client(workload, |rng| Box::new(ClerkClient::new(rng, servers, timeout_us, ttl_ms)))
+        let (servers, limits) = (self.known_to_clients.clone(), self.setup.config.limits);
+        let listeners = self.listeners.clone();
+        self.add_client(workload, |rng| {
+            Box::new(ClerkClient::new(rng, servers, listeners, timeout_us, &limits))
+        })
     }
 
     pub fn add_plain_client(&mut self, workload: Option<Workload>, servers: &[Server]) -> ClientId {
-        self.add_client(workload, |rng| Box::new(PlainClient::new(rng, servers.to_vec())))
+        let listeners = self.listeners.clone();
+        self.add_client(workload, |rng| Box::new(PlainClient::new(rng, servers.to_vec(), listeners)))
     }
 
     /// Has a client send a command that the checkers ignore.
@@ -107,11 +113,14 @@ impl World {
 
     pub(super) fn start_request(&mut self, client: ClientId, op: Op, words: Vec<Bytes>) {
         trace!(self, "c{client} calls {op}: {words:?}");
+        if let [name, text, _, key, ..] = &words[..]
+            && name == "EVAL"
+        {
+            let script = self.known_script(text.clone(), key);
+            self.clients[client].scripts.insert(op, script);
+        }
         let caller = &mut self.clients[client];
         caller.in_flight += 1;
-        if words[0] == "EVAL" {
-            caller.scripts.insert(op, words[1].clone());
-        }
         caller.client.call(self.now, op, words);
         self.perform_effects(client);
     }
@@ -152,6 +161,7 @@ impl World {
         trace!(self, "c{client} gets the answer to attempt {attempt}: {answer:?}");
         if let Some(Answer::Reply(reply)) = &answer
             && is_error(reply)
+            && !matches!(reply, Reply::Error(error) if Moved::parse(error).is_some())
             && self.clients[client].swarm.is_none()
             && self.counts.get(&FaultKind::NewLimits.name()) == 0
             && !self.is_refused_for_space(reply)
@@ -174,6 +184,9 @@ impl World {
             match effect {
                 Effect::WakeAt(at) => self.queue.push(at.max(self.now), Event::Wake(id)),
                 Effect::Send { server, attempt, request } => self.deliver(id, server, attempt, request),
+                Effect::Ask { server, attempt, subcommand } => {
+                    self.ask_at_once(id, server, attempt, subcommand)
+                }
                 Effect::End(op, outcome) => {
                     trace!(self, "c{id} ends {op}: {outcome:?}");
                     self.counts.add("requests of unknown outcome", u64::from(outcome == Outcome::Unknown));
@@ -205,6 +218,15 @@ impl World {
                 }
             }
         }
+    }
+
+    fn ask_at_once(&mut self, client: ClientId, server: Server, attempt: Attempt, subcommand: &str) {
+        if !self.is_running(server) {
+            return self.end_connection(Waiting { client, attempt, late: false }, None);
+        }
+        let directory = self.nodes[server].running().directory();
+        let reply = describe(subcommand.as_bytes(), &directory, self.node_id(server));
+        self.reply(server, Waiting { client, attempt, late: false }, Answer::Reply(reply));
     }
 
     fn deliver(&mut self, client: ClientId, server: Server, attempt: Attempt, request: Request) {
@@ -256,6 +278,7 @@ impl World {
         if client == CONNECTED {
             return self.on_connection_answer(attempt, answer);
         }
+        let answer = if client == INTRUDER { answer } else { self.redirect(server, answer) };
         let (after, arrives) = self.network.reply();
         self.schedule(after, Event::Answer { client, attempt, answer: arrives.then_some(answer) });
     }

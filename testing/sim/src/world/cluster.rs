@@ -1,9 +1,10 @@
 //! A simulated cluster as a [`Cluster`] under test.
 
-use std::ops::Range;
+use std::{iter, ops::Range};
 
 use bytes::Bytes;
 use pontoon_kv::{state_hash, verify};
+use pontoon_resp::cluster::Slot;
 
 use super::{Links, World, label};
 use crate::{
@@ -51,6 +52,7 @@ impl Cluster for World {
     fn stop_clients(&mut self) {
         self.clients.iter_mut().for_each(|client| client.workload = None);
         self.applications.are_stopped = true;
+        self.operator = None;
     }
 
     fn call(&mut self, clerk: ClientId, key: &Bytes, action: Action) -> Op {
@@ -124,6 +126,12 @@ impl Cluster for World {
         self.await_members()
     }
 
+    fn key_of(&self, server: Server, name: &str) -> String {
+        let slots = self.group_of(server).slots;
+        let mut keys = iter::once(name.to_string()).chain((0..).map(|number| format!("{name}-{number}")));
+        keys.find(|key| slots.contains(Slot::of(key.as_bytes()))).expect("each slot has keys")
+    }
+
     fn leader(&mut self) -> Option<Server> {
         self.leader_of(0)
     }
@@ -141,26 +149,7 @@ impl Cluster for World {
     }
 
     fn come_to_rest(&mut self, servers: &[Server]) -> Result<(), Violation> {
-        let is_at_rest = |world: &mut World| {
-            servers.iter().all(|server| {
-                world.is_up(*server)
-                    && world.state(*server).index() == world.state(servers[0]).index()
-                    && world.leftovers(*server) == Leftovers::default()
-                    && !world.nodes[*server].running().machine.has_work()
-            })
-        };
-        let rests = wait_until(self, REST_WITHIN_US, is_at_rest)?;
-        let left = servers.iter().map(|server| (self.status(*server), self.leftovers(*server)));
-        ensure!(rests, "a cluster comes to rest", "{:?}", left.collect::<Vec<_>>());
-        let mut hashes = Vec::new();
-        for server in servers {
-            let state = self.state(*server);
-            let result = verify(state);
-            ensure!(result.is_ok(), "a state is consistent", "server {server}: {result:?}");
-            hashes.push(state_hash(state).expect("a store in memory is readable"));
-        }
-        ensure!(hashes.iter().all(|hash| *hash == hashes[0]), "all states are equal", "{hashes:x?}");
-        Ok(())
+        self.by_group(servers).iter().try_for_each(|servers| self.await_equal_states(servers))
     }
 
     fn memory_passes(&self) -> u64 {
@@ -197,5 +186,31 @@ impl Cluster for World {
         counts.add("requests", self.history.ended() as u64);
         counts.add("terms with a leader", self.groups.iter().map(|group| group.checks.elections()).sum());
         counts
+    }
+}
+
+impl World {
+    /// Waits until the servers of one group are at rest, and checks their states.
+    fn await_equal_states(&mut self, servers: &[Server]) -> Result<(), Violation> {
+        let is_at_rest = |world: &mut World| {
+            servers.iter().all(|server| {
+                world.is_up(*server)
+                    && world.state(*server).index() == world.state(servers[0]).index()
+                    && world.leftovers(*server) == Leftovers::default()
+                    && !world.nodes[*server].running().machine.has_work()
+            })
+        };
+        let rests = wait_until(self, REST_WITHIN_US, is_at_rest)?;
+        let left = servers.iter().map(|server| (self.status(*server), self.leftovers(*server)));
+        ensure!(rests, "a cluster comes to rest", "{:?}", left.collect::<Vec<_>>());
+        let mut hashes = Vec::new();
+        for server in servers {
+            let state = self.state(*server);
+            let result = verify(state);
+            ensure!(result.is_ok(), "a state is consistent", "server {server}: {result:?}");
+            hashes.push(state_hash(state).expect("a store in memory is readable"));
+        }
+        ensure!(hashes.iter().all(|hash| *hash == hashes[0]), "all states are equal", "{hashes:x?}");
+        Ok(())
     }
 }

@@ -24,17 +24,14 @@ use pontoon_connection::{
     transaction::Transaction,
 };
 use pontoon_kv::{
-    Database, Limits, Members, SessionId,
+    Database, Limits, SessionId,
     acl::Users,
     registry::{FOR_SUBSCRIBERS, PING, PUBSUB, Spec, class},
 };
-use pontoon_replica::{Answer, Request, Unknown};
-use pontoon_resp::{Protocol, Reply, Sink, parse_integer};
+use pontoon_replica::{Answer, Directory, Request, Unknown};
+use pontoon_resp::{Protocol, Reply, Sink, cluster::Slot, parse_integer};
 
-use super::{
-    ProcessEvent, World, label,
-    proxy::{identity, member_list},
-};
+use super::{ProcessEvent, World, label, proxy::describe};
 use crate::{
     client::Attempt,
     cluster::{ClientId, Server},
@@ -101,7 +98,7 @@ pub(super) struct State {
     tracking: Tracking,
     blocked: Arc<BlockedClients>,
     proxy: Option<Proxied>,
-    members: Arc<Members>,
+    directory: Directory,
     /// Set if this is the connection of a proxy's router.
     status: Option<Status>,
 }
@@ -171,6 +168,10 @@ impl Host for SimHost {
         self.state.proxy.is_some()
     }
 
+    fn owner(&self, slot: Slot) -> String {
+        self.state.directory.address_of(slot).unwrap_or_default().to_string()
+    }
+
     fn status(&self) -> Option<Status> {
         self.state.status
     }
@@ -217,10 +218,12 @@ impl State {
     }
 
     fn control(&mut self, control: Control, limits: &Limits) -> Action<State> {
-        let slots = self.members.slots;
+        let slots = self.directory.members.slots;
         match control {
             Control::Begin(cluster, shard) => {
-                match check_cluster(&cluster, self.members.cluster.id).and(check_shard(shard, slots)) {
+                match check_cluster(&cluster, self.directory.members.cluster.id)
+                    .and(check_shard(shard, slots))
+                {
                     Ok(()) => self.proxy = Some(Proxied::default()),
                     Err(error) => return Action::Reply(Reply::Error(error.into())),
                 }
@@ -245,7 +248,7 @@ impl State {
             }
             Control::State => {
                 return Action::Task(Task::new(|state: &mut State, wakeup| {
-                    let State { members, proxy, subscription, transaction, tracking, .. } = state;
+                    let State { directory, proxy, subscription, transaction, tracking, .. } = state;
                     let proxy = proxy.as_mut().expect("the proxy has begun");
                     let messages = proxy.messages(subscription, wakeup.waker, Protocol::Resp2, 0);
                     let state = proxy.state(
@@ -254,7 +257,7 @@ impl State {
                         tracking,
                         transaction,
                         Some(subscription),
-                        members.slots,
+                        directory.members.slots,
                     );
                     let notices = messages.map(|messages| messages.into_iter().chain([state]).collect());
                     notices.map_or_else(Progress::Disconnect, Progress::Notices)
@@ -273,10 +276,7 @@ impl State {
                 b"KEEPALIVE" => Request::KeepAliveSession(session()),
                 _ => Request::CloseSession(session()),
             }),
-            (b"PONTOON", _) if words[1] == "ID" => {
-                Action::Reply(identity(self.members.cluster.id, self.node))
-            }
-            (b"PONTOON", _) => Action::Reply(member_list(&self.members)),
+            (b"PONTOON", _) => Action::Reply(describe(&words[1], &self.directory, self.node)),
             (b"HELLO", _) => {
                 self.protocol = Protocol::Resp3;
                 Action::Reply(Reply::Ok)
@@ -341,7 +341,7 @@ impl World {
             node: self.node_id(server),
             blocked: notifier.blocked.clone(),
             proxy: None,
-            members: Arc::default(),
+            directory: Directory::default(),
             status: None,
         };
         let (id, woken) = (self.connections.new_id(), Arc::<Woken>::default());
@@ -414,8 +414,8 @@ impl World {
         let Some(mut connection) = self.connections.open.remove(&id) else { return };
         let now = self.connections.instant(self.now);
         let server = connection.server;
+        connection.host.state.directory = self.nodes[server].running().directory();
         if connection.peer == Peer::Proxy {
-            connection.host.state.members = self.nodes[server].running().members.clone();
             connection.host.state.status = self.status_for_router(id, server);
         }
         for (number, answer) in mem::take(&mut connection.answers) {

@@ -17,7 +17,7 @@ use pontoon_kv::{
 use pontoon_replica::{HardState, Persist, Restored};
 use pontoon_swarm::Rng;
 
-use super::damage::Damaged;
+use super::{damage::Damaged, groups::GroupNumber};
 
 /// The log on a disk.
 ///
@@ -110,6 +110,8 @@ pub(crate) enum Damage {
 
 #[derive(Debug, Default)]
 pub(crate) struct Disk {
+    /// The group whose log this is. That changes when a child's first entry becomes durable.
+    pub(crate) group: GroupNumber,
     /// The founders that the server was first started with. Empty if it joined the cluster later,
     /// and `None` before its first start.
     founders: Option<Vec<NodeId>>,
@@ -124,6 +126,10 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
+    pub(crate) fn new(group: GroupNumber) -> Disk {
+        Disk { group, ..Disk::default() }
+    }
+
     pub(crate) fn sync(&mut self) -> Vec<Synced> {
         if let Some(last) = self.written.last() {
             let first = last.iter().filter_map(|persist| persist.entries.first()).map(|entry| entry.index);
@@ -220,6 +226,7 @@ impl Disk {
     /// other members.
     pub(crate) fn recover(
         &mut self,
+        node: NodeId,
         founders: Vec<NodeId>,
     ) -> Result<(Restored, Machine<Damaged<MemStore>>), String> {
         let known = self.founders.get_or_insert_with(|| founders.clone());
@@ -239,7 +246,7 @@ impl Disk {
             _ => None,
         };
         let state = Damaged { pairs: self.state.clone(), key };
-        let machine = Machine::open(state, first_state).map_err(|error| format!("the state: {error}"))?;
+        let mut machine = Machine::open(state, first_state).map_err(|error| format!("the state: {error}"))?;
         let applied = machine.applied().clone();
         if self.log.term_at(applied.index) != Some(applied.term) {
             assert!(applied.index > self.log.trimmed.0, "the log is trimmed beyond the durable state");
@@ -249,13 +256,14 @@ impl Disk {
             self.log.reset((applied.index, applied.term));
             self.log.hard_state.commit = self.log.hard_state.commit.min(applied.index);
         }
-        let restored = Restored {
+        let mut restored = Restored {
             hard_state: self.log.hard_state,
             durable: applied.index,
             applied,
             trimmed: self.log.trimmed,
             entries: self.log.entries.iter().cloned().collect(),
         };
+        restored.replay_split(node, &mut machine).map_err(|error| format!("the state: {error}"))?;
         Ok((restored, machine))
     }
 }

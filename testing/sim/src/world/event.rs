@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use pontoon_kv::{Command, FolderId, Index, MemStore, NodeId};
 use pontoon_replica::{Answer, Input, Request, Ticket};
+use pontoon_resp::cluster::ShardId;
 
 use super::damage::Damaged;
 use crate::{
@@ -19,9 +20,13 @@ pub(crate) enum Event {
     Process(Server, u64, ProcessEvent),
     Message {
         from: Server,
+        /// The sender's shard, as its handshake names it.
+        shard: Option<ShardId>,
         to: Server,
         bytes: Bytes,
     },
+    Report(super::shards::SentReport),
+    Split(super::splits::SplitEvent),
     /// The next block of a snapshot transfer arrives.
     Transfer(u64),
     /// A client's request arrives. `late`: the client already believes that the request was lost.

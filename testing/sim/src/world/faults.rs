@@ -7,7 +7,7 @@ use pontoon_kv::{Change, Limits};
 use pontoon_replica::{DiskSpace, Input, Request};
 use pontoon_swarm::Rng;
 
-use super::{Event, Hangs, Links, World, disk_faults::DiskFault, label};
+use super::{Event, Hangs, Links, SplitPlan, World, disk_faults::DiskFault, groups::GroupNumber, label};
 use crate::{
     cluster::{Cluster, Server},
     time::{MS, SECOND},
@@ -166,21 +166,44 @@ impl World {
         let lasting = self.faults.rng.within(plan.lasting_us);
         self.counts.add(kind.name(), 1);
         trace!(self, "fault: {} for {} ms", kind.name(), lasting / MS);
-        self.strike(kind, lasting);
+        let server = self.pick_server();
+        self.strike(kind, server, lasting);
         let next = self.faults.rng.within(plan.every_us);
         self.schedule(next, Event::Fault);
     }
 
+    /// Strikes one of a split's new servers, or the leader of their parent.
+    pub(super) fn strike_split(&mut self, parent: GroupNumber, servers: &[Server]) {
+        let leader = self.leader_of(parent);
+        let Faults { plan: Some(plan), rng, .. } = &mut self.faults else { return };
+        let kinds: Vec<_> = plan.kinds.iter().filter(|kind| SplitPlan::FAULTS.contains(kind)).collect();
+        if kinds.is_empty() {
+            return;
+        }
+        // Some faults must outlast the time after which a leader aborts the split.
+        let (kind, lasting) = (**rng.pick(&kinds), *rng.pick(&[10 * MS, 300 * MS, SECOND, 2 * SECOND]));
+        let server = leader.filter(|_| rng.chance(0.3)).unwrap_or(*rng.pick(servers));
+        self.counts.add(kind.name(), 1);
+        self.counts.add("faults aimed at splits", 1);
+        trace!(self, "fault in a split: {} of n{} for {} ms", kind.name(), label(server), lasting / MS);
+        match kind {
+            FaultKind::Partition => {
+                self.cut(|from, to| servers.contains(&from) != servers.contains(&to), lasting)
+            }
+            _ => self.strike(kind, server, lasting),
+        }
+    }
+
     fn pick_server(&mut self) -> Server {
-        let living = self.living(0);
-        match self.leader() {
+        let group = if self.shards() > 1 { self.faults.rng.below(self.shards() as u64) as usize } else { 0 };
+        let living = self.living(group);
+        match self.leader_of(group) {
             Some(leader) if self.faults.rng.chance(0.4) => leader,
             _ => *self.faults.rng.pick(&living),
         }
     }
 
-    fn strike(&mut self, kind: FaultKind, lasting: u64) {
-        let server = self.pick_server();
+    fn strike(&mut self, kind: FaultKind, server: Server, lasting: u64) {
         let group = self.nodes[server].group;
         let others: Vec<Server> = self.living(group).into_iter().filter(|other| *other != server).collect();
         let other = if others.is_empty() { server } else { *self.faults.rng.pick(&others) };
@@ -263,7 +286,8 @@ impl World {
                 let limits = new_limits(self.setup.config.limits, &mut self.faults.rng);
                 if self.faults.rng.chance(0.5) {
                     self.nodes.iter_mut().for_each(|node| node.limits = limits);
-                    self.strike(FaultKind::CrashAll, lasting);
+                    let any = self.pick_server();
+                    self.strike(FaultKind::CrashAll, any, lasting);
                 } else {
                     self.end_after(0, Temporary::NewLimits(limits, 0));
                 }

@@ -8,7 +8,8 @@
 //! verify that no lock has two holders, and that no lock comes back after it has expired.
 
 use bytes::Bytes;
-use pontoon_kv::Reply;
+use pontoon_kv::{ClusterMode, Reply};
+use pontoon_resp::cluster::Slot;
 use pontoon_swarm::Rng;
 
 use super::World;
@@ -43,6 +44,9 @@ pub struct Idioms {
     /// Requests that use a job queue.
     pub queues: u64,
 }
+
+/// The text of a script. In a cluster that may split, also the slot on which the script has run.
+pub(super) type KnownScript = (Bytes, Option<Slot>);
 
 /// A transaction that appends a token.
 #[derive(Debug)]
@@ -116,7 +120,16 @@ impl World {
         key: &Bytes,
         arguments: [Bytes; N],
     ) -> Vec<Bytes> {
-        script(text, self.known_scripts.contains(text.as_bytes()), key, arguments)
+        script(text, self.knows_script(text, key), key, arguments)
+    }
+
+    pub(super) fn knows_script(&self, text: &'static str, key: &[u8]) -> bool {
+        self.known_scripts.contains(&self.known_script(text.into(), key))
+    }
+
+    /// The knowledge that follows from an `EVAL` on this key. Each shard has its own scripts.
+    pub(super) fn known_script(&self, text: Bytes, key: &[u8]) -> KnownScript {
+        (text, (self.setup.config.limits.cluster_mode == ClusterMode::Strict).then(|| Slot::of(key)))
     }
 
     fn use_lock(&mut self, id: ClientId) {

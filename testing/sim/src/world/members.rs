@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use pontoon_kv::{
-    Addresses, Change, ConfState, FolderId, Levels, NodeId,
+    Addresses, Change, ConfState, FolderId, ForSplit, Levels, NodeId, Split,
     mutants::{Mutant, planted},
 };
 use pontoon_replica::{
@@ -15,8 +15,8 @@ use super::{
     Disk, Event, World,
     groups::{Group, GroupNumber},
     label,
-    node::Node,
     routes::address,
+    shards::serves_clients,
 };
 use crate::{
     check::{Violation, ensure},
@@ -44,8 +44,9 @@ const SETTLES_WITHIN_US: u64 = 120 * SECOND;
 /// A new server that wants to join and isn't a member yet.
 #[derive(Debug, Clone)]
 pub(crate) struct Joiner {
-    group: GroupNumber,
-    addresses: Addresses,
+    pub(super) group: GroupNumber,
+    pub(super) addresses: Addresses,
+    pub(super) for_split: Option<ForSplit>,
 }
 
 impl World {
@@ -73,11 +74,11 @@ impl World {
     pub(super) fn join_group(&mut self, group: GroupNumber) {
         if self.has_room(group) {
             let addresses = self.new_machine();
-            self.begin_join(Joiner { group, addresses });
+            self.begin_join(Joiner { group, addresses, for_split: None });
         }
     }
 
-    fn new_machine(&mut self) -> Addresses {
+    pub(super) fn new_machine(&mut self) -> Addresses {
         self.machines += 1;
         address(self.machines - 1)
     }
@@ -87,7 +88,7 @@ impl World {
         self.groups[group].members.len() + joiners.count() < MEMBERS_MAX
     }
 
-    fn begin_join(&mut self, joiner: Joiner) {
+    pub(super) fn begin_join(&mut self, joiner: Joiner) {
         let folder = FolderId(self.rng.next().into());
         trace!(self, "a new server at {} wants to join", joiner.addresses.peer);
         self.joiners.insert(folder, joiner);
@@ -97,7 +98,15 @@ impl World {
     /// Has a new server ask a member to add it to the cluster. Starts the server if it has been
     /// added.
     pub(super) fn on_join(&mut self, folder: FolderId) {
-        let Some(Joiner { group, addresses }) = self.joiners.get(&folder).cloned() else { return };
+        let Some(Joiner { group, addresses, for_split }) = self.joiners.get(&folder).cloned() else { return };
+        // As with `--shard`, a server that comes too late for its split joins the new shard.
+        if let Some(at) = for_split.and_then(|wanted| wanted.at)
+            && let Some(child) = self.groups.iter().position(|child| child.slots.first == at)
+            && self.groups[group].members.iter().all(|(_, member)| member.folder != folder)
+        {
+            self.joiners.insert(folder, Joiner { group: child, addresses, for_split: None });
+            return self.schedule(0, Event::Join(folder));
+        }
         let contacts = self.running(group);
         if contacts.is_empty() {
             return self.schedule(JOIN_EVERY_US, Event::Join(folder));
@@ -109,12 +118,12 @@ impl World {
             // The operator deletes the data folder of the removed server, and starts the server
             // again.
             self.joiners.remove(&folder);
-            return self.begin_join(Joiner { group, addresses });
+            return self.begin_join(Joiner { group, addresses, for_split });
         }
         let Some(place) = place else {
             self.input(
                 contact,
-                Input::Propose(Change::Join { folder, addresses, levels: Levels::KNOWN, for_split: None }),
+                Input::Propose(Change::Join { folder, addresses, levels: Levels::KNOWN, for_split }),
             );
             return self.schedule(JOIN_EVERY_US, Event::Join(folder));
         };
@@ -123,6 +132,9 @@ impl World {
         self.joiners.remove(&folder);
         let node = &mut self.nodes[server];
         (node.folder, node.addresses) = (folder, addresses);
+        if for_split.is_some() {
+            self.set_clock_of_new_server(server);
+        }
         self.boot(server);
     }
 
@@ -135,7 +147,7 @@ impl World {
         }
         let stays = |other: &Server| {
             let record = group.members.get(self.node_id(*other));
-            !self.nodes[*other].is_removed && record.is_some_and(|member| !member.leaving)
+            !self.nodes[*other].is_removed && record.is_some_and(serves_clients)
         };
         self.living(self.nodes[server].group).iter().any(|other| *other != server && stays(other))
     }
@@ -156,13 +168,14 @@ impl World {
         trace!(self, "n{} loses its disk", label(server));
         self.kill(server);
         if planted(Mutant::EmptyDiskAccepted) {
-            self.nodes[server].disk = Disk::default();
+            self.nodes[server].disk = Disk::new(self.nodes[server].group);
             return self.boot(server);
         }
         self.nodes[server].is_lost = true;
         let (group, addresses) = (self.nodes[server].group, self.nodes[server].addresses.clone());
         self.groups[group].lost_disk_at = Some(self.now);
-        self.begin_join(Joiner { group, addresses });
+        let for_split = self.groups[group].members.get(self.node_id(server)).and_then(|own| own.for_split);
+        self.begin_join(Joiner { group, addresses, for_split });
     }
 
     /// Starts a server with a disk that was believed to be lost, at another address.
@@ -194,7 +207,24 @@ impl World {
     /// The memberships that a server may use for elections, now or after a restart. The last one is
     /// the newest in the server's log.
     pub fn memberships(&self, server: Server) -> Vec<ConfState> {
-        self.nodes[server].possible_memberships()
+        let (node, group) = (&self.nodes[server], self.group_of(server));
+        let founding = ConfState::of_voters(group.founders.iter().copied());
+        if node.disk.group != node.group {
+            return vec![founding];
+        }
+        let applied = node.disk.applied();
+        let last = applied.index.max(group.cut);
+        let is_in_parent = node.group > 0 && applied.index <= group.cut && applied.index.0 > 0;
+        let mut memberships = vec![if is_in_parent { founding } else { applied.conf_state }];
+        for entry in node.log_with(&[]).entries.iter().filter(|entry| entry.index > last) {
+            if let Some(Ok(membership)) = entry.membership() {
+                if entry.index <= node.disk.log.hard_state.commit {
+                    memberships.clear();
+                }
+                memberships.push(membership);
+            }
+        }
+        memberships
     }
 
     /// Whether the cluster survives the loss of this server's disk. A majority must remain in each
@@ -226,25 +256,28 @@ impl World {
         let survives =
             |membership: &ConfState| remains(&membership.voters) && remains(&membership.voters_outgoing);
         let living = self.living(self.nodes[server].group);
+        // A split can't be committed without a new server that hasn't reached its cut.
+        let may_have_stopped = |split: &&Split| {
+            let disk = &self.nodes[server].disk;
+            let last = disk.log.last().max(disk.state_index());
+            split.servers.contains(&self.node_id(server)) && split.cut.is_some_and(|cut| cut <= last)
+        };
         !self.nodes[server].is_lost
+            && group
+                .members
+                .split
+                .as_ref()
+                .filter(may_have_stopped)
+                .is_none_or(|split| has_majority(&split.servers))
             && living.iter().any(|other| *other != server)
-            && living.iter().all(|member| self.nodes[*member].possible_memberships().iter().all(survives))
+            && living.iter().all(|member| self.memberships(*member).iter().all(survives))
     }
 
-    /// Tells the clients about the present members, and creates the servers that join.
-    pub(super) fn follow_members(&mut self, group: GroupNumber) {
-        let Group { members, servers, .. } = &mut self.groups[group];
-        let known = servers.keys().next_back().map_or(0, |last| last.0);
-        let last = members.iter().map(|(node, _)| node.0).max().unwrap_or_default();
-        for id in (known + 1..=last).map(NodeId) {
-            servers.insert(id, self.nodes.len());
-            self.nodes.push(Node::new(&self.setup, group, id, self.rng.fork()));
-            self.network.add_server();
-        }
-        let stays = |server: &Server| {
-            self.group_of(*server).members.get(self.node_id(*server)).is_some_and(|member| !member.leaving)
-        };
-        let members: Vec<Server> = self.servers().filter(stays).collect();
+    /// Tells the clients about the present members of the first group.
+    pub(super) fn tell_clients(&mut self) {
+        let Group { members, servers, .. } = &self.groups[0];
+        let serving = members.iter().filter(|(_, member)| serves_clients(member));
+        let members: Vec<Server> = serving.map(|(node, _)| servers[&node]).collect();
         if members != self.known_to_clients && !members.is_empty() {
             self.known_to_clients = members.clone();
             for client in 0..self.clients.len() {
@@ -261,41 +294,49 @@ impl World {
         let end = self.now + SETTLES_WITHIN_US;
         let mut settled_since = self.now;
         while self.now < settled_since + LATEST_US {
-            let Some(reason) = self.unsettled_member(0) else {
+            let Some(reason) = (0..self.groups.len()).find_map(|group| self.unsettled_member(group)) else {
                 self.run_for(300 * MS)?;
                 continue;
             };
             settled_since = self.now;
             ensure!(self.now < end, "the membership settles", "{reason}");
-            // A joining server replaces the member with the same address. If a machine has moved,
-            // the record of its lost disk stays until an operator removes it.
-            let is_lost =
-                |server: &Server| self.nodes[*server].is_lost && self.known_to_clients.contains(server);
-            if let Some(lost) = self.servers().find(is_lost) {
-                self.remove(lost);
-            }
+            (0..self.groups.len()).for_each(|group| self.remove_lost_member(group));
             self.run_for(300 * MS)?;
         }
-        Ok(self.groups[0].recorded().collect())
+        Ok(self.groups.iter().flat_map(Group::recorded).collect())
+    }
+
+    /// Removes a member whose disk is lost. A joining server replaces the member with the same
+    /// address. But if a machine has moved, the record of its lost disk stays.
+    pub(super) fn remove_lost_member(&mut self, group: GroupNumber) {
+        let Group { members, servers, .. } = &self.groups[group];
+        let staying = members.iter().filter(|(_, member)| !member.leaving);
+        let lost = staying.map(|(node, _)| servers[&node]).find(|server| self.nodes[*server].is_lost);
+        if let Some(lost) = lost {
+            self.remove(lost);
+        }
     }
 
     /// Returns the reason why the membership may still change, if any.
     fn unsettled_member(&self, group: GroupNumber) -> Option<String> {
         let leads = |server: &Server| {
-            let status = self.status(*server).filter(|_| self.nodes[*server].group == group)?;
+            let status = self.status(*server).filter(|_| self.nodes[*server].disk.group == group)?;
             (status.role == Role::Leader).then_some((status.term, *server, status))
         };
         let leaders = self.servers().filter_map(|server| leads(&server));
         let Some((_, leader, status)) = leaders.max_by_key(|(term, ..)| *term) else {
-            return Some("there is no leader".to_string());
+            return Some(format!("group {group} has no leader"));
         };
         if !self.joiners.is_empty() {
             return Some(format!("{:?} have no place yet", self.joiners));
         }
         let members = &self.nodes[leader].running().members;
+        if let Some(split) = &members.split {
+            return Some(format!("group {group} doesn't end {split:?}"));
+        }
         for (node, member) in members.iter() {
             let server = &self.nodes[self.peer_of(leader, node)];
-            if member.leaving || server.process.is_none() {
+            if member.leaving || server.process.is_none() || server.disk.group != group {
                 return Some(format!("n{node} is leaving or down: {member:?}"));
             }
             if (member.folder, &member.addresses) != (server.folder, &server.addresses) {
@@ -307,22 +348,5 @@ impl World {
             Health { storing: all.clone(), responsive: all.clone(), silent: BTreeSet::new(), caught_up: all };
         let step = next_step(self.node_id(leader), &status.membership, members, &health);
         step.map(|step| format!("the next step is {step:?}"))
-    }
-}
-
-impl Node {
-    /// The memberships that this server may use for elections, now or after a restart.
-    fn possible_memberships(&self) -> Vec<ConfState> {
-        let applied = self.disk.applied();
-        let mut memberships = vec![applied.conf_state];
-        for entry in self.log_with(&[]).entries.iter().filter(|entry| entry.index > applied.index) {
-            if let Some(Ok(membership)) = entry.membership() {
-                if entry.index <= self.disk.log.hard_state.commit {
-                    memberships.clear();
-                }
-                memberships.push(membership);
-            }
-        }
-        memberships
     }
 }

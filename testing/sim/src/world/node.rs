@@ -6,17 +6,16 @@ use std::{
     sync::Arc,
 };
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use pontoon_connection::notify::{Notifier, Reporter};
 use pontoon_kv::{Addresses, FolderId, Limits, Machine, MemStore, Members, NodeId, Store};
 use pontoon_replica::{
-    Config, DiskSpace, Input, Message, Output, Persist, Replica, SnapshotMeta, Status, Ticket,
+    Config, Directory, DiskSpace, Input, Message, Output, Persist, Replica, SnapshotMeta, Status, Ticket,
 };
 use pontoon_swarm::Rng;
-use pontoon_wire::peer::{Body, Decoder, encode_message};
 
 use super::{
-    Disk, DiskLog, Event, GROUP, ProcessEvent, Setup, World,
+    Disk, DiskLog, Event, ProcessEvent, Setup, World,
     clients::Waiting,
     damage::Damaged,
     disk_faults::{DiskFault, Hang},
@@ -32,12 +31,12 @@ use crate::{
     trace::trace,
 };
 
-const MESSAGE_BYTES_MAX: usize = 64 << 20;
-
 /// A server: its disk and settings, and its process while it runs.
 #[derive(Debug)]
 pub(crate) struct Node {
     pub(crate) id: NodeId,
+    /// The server's group. A new server is in the child from the split's `Commit` on, even while
+    /// its [disk](Disk::group) has the parent's log.
     pub(crate) group: GroupNumber,
     pub(crate) disk: Disk,
     /// Id of the data folder. 0 for a joining server that hasn't started yet.
@@ -117,7 +116,7 @@ impl Node {
         Node {
             id,
             group,
-            disk: Disk::default(),
+            disk: Disk::new(group),
             folder: FolderId(0),
             addresses: Addresses::default(),
             limits: setup.config.limits,
@@ -166,6 +165,11 @@ impl Node {
 }
 
 impl Process {
+    /// The other shards, by the newest member records.
+    pub(super) fn directory(&self) -> Directory {
+        Directory { members: self.members.clone(), ..self.replica.directory() }
+    }
+
     /// Drops the snapshots that the core got in this iteration but won't install.
     fn drop_refused(&mut self, mut offered: Vec<SnapshotMeta>, outputs: &[Output]) {
         for output in outputs {
@@ -199,7 +203,7 @@ impl World {
     pub(super) fn start_with(&mut self, server: Server, founders: Vec<NodeId>) {
         let (node, seed) = (&mut self.nodes[server], self.rng.next());
         let id = label(server);
-        let (restored, mut machine) = match node.disk.recover(founders) {
+        let (restored, mut machine) = match node.disk.recover(node.id, founders) {
             Ok(recovered) => recovered,
             Err(reason) => {
                 self.counts.add("refused starts", 1);
@@ -256,7 +260,7 @@ impl World {
         let Some(process) = node.process.take() else { return };
         let held = node.paused.take();
         let durable = node.disk.crash(&mut node.rng);
-        let result = self.checks_of(server).on_durable(&durable);
+        let result = self.on_durable(server, &durable);
         self.record(result);
         trace!(self, "n{} crashes", label(server));
         self.transfers.retain(|_, transfer| transfer.from != server);
@@ -309,52 +313,6 @@ impl World {
             self.schedule_in_process(server, grace, ProcessEvent::Input(Box::new(Input::Abandon)));
             self.schedule_in_process(server, grace + 5 * MS, ProcessEvent::Exit { restart });
         }
-    }
-
-    pub(super) fn send(&mut self, from: Server, message: &Message) {
-        let to = self.peer_of(from, message.to);
-        self.counts.add("messages", 1);
-        self.trace_message("sends", from, message);
-        let arrivals = self.network.arrivals(self.now, from, to);
-        if arrivals.is_empty() || !self.has_route(from, to) {
-            // The sender may notice that the connection broke.
-            if self.rng.chance(0.1) {
-                self.input(from, Input::Unreachable(message.to));
-            }
-            return;
-        }
-        let message = &self.alter_message(from, message);
-        let mut bytes = BytesMut::new();
-        encode_message(GROUP, message, &mut bytes);
-        let bytes = bytes.freeze();
-        for at in arrivals {
-            self.queue.push(at, Event::Message { from, to, bytes: bytes.clone() });
-        }
-    }
-
-    pub(super) fn on_message(&mut self, from: Server, to: Server, bytes: Bytes) {
-        if let Some(held) = &mut self.nodes[to].paused {
-            return held.push(Event::Message { from, to, bytes });
-        }
-        // The connections of a lost machine break.
-        if self.is_up(to) && !self.nodes[from].is_lost && self.admits(to, from) {
-            let frame = Decoder::new(MESSAGE_BYTES_MAX).decode(&mut BytesMut::from(bytes));
-            let Ok(Some(frame)) = frame else { panic!("a message can't be decoded: {frame:?}") };
-            let Body::Message(message) = frame.body else { panic!("this is no message: {frame:?}") };
-            self.trace_message("gets", to, &message);
-            self.input(to, Input::Message(message));
-        }
-    }
-
-    pub(super) fn trace_message(&mut self, verb: &str, server: Server, message: &Message) {
-        let Message { kind, from, to, term, index, log_term, commit, reject, entries, .. } = message;
-        let reject = if *reject { " reject" } else { "" };
-        trace!(
-            self,
-            "n{} {verb} {kind:?} {from}->{to} term={term} at={index}@{log_term} entries={} commit={commit}{reject}",
-            label(server),
-            entries.len()
-        );
     }
 
     pub(super) fn on_process_event(&mut self, server: Server, event: ProcessEvent) {
@@ -467,7 +425,7 @@ impl World {
         outputs: &[Output],
     ) -> Result<(), Violation> {
         let node = &self.nodes[server];
-        let Group { checks, servers, .. } = &mut self.groups[node.group];
+        let Group { checks, servers, .. } = &mut self.groups[node.disk.group];
         checks.on_iteration(node.id, status, || node.log_with(outputs))?;
         checks.on_status(status, &node.disk)?;
         for output in outputs {

@@ -6,10 +6,15 @@ use pontoon_kv::{
     mutants::{self, Mutant, planted},
 };
 use pontoon_replica::{Answer, Input, LogRead, Output, Persist, Read, SnapshotMeta, Ticket};
+use pontoon_resp::cluster::ShardId;
 use pontoon_swarm::Rng;
 
 use super::{Event, ProcessEvent, World, damage::Damaged, disk_faults::DiskFault, label};
-use crate::{check::Violation, cluster::Server, trace::trace};
+use crate::{
+    check::{Violation, check_log_continues},
+    cluster::Server,
+    trace::trace,
+};
 
 #[derive(Debug)]
 pub(crate) enum Job {
@@ -60,7 +65,7 @@ impl World {
             if !self.is_up(server) {
                 return; // The disk failed.
             }
-            let result = self.group_of(server).checks.on_disk(&self.nodes[server].disk);
+            let result = check_log_continues(&self.nodes[server].disk);
             self.record(result);
         }
     }
@@ -96,7 +101,7 @@ impl World {
             Output::BuildSnapshot { to } => ProcessEvent::PinView(to),
             Output::ReleaseSnapshot { to } => return drop(self.nodes[server].process().pinned.remove(&to)),
             Output::SendSnapshot(message) => return self.send_snapshot(server, message),
-            Output::Report { .. } => unreachable!("no shard splits"),
+            Output::Report { to, report } => return self.send_reports(server, &to, &report),
             Output::FlushState => ProcessEvent::Flush { on_its_own: false },
         };
         self.schedule_in_process(server, delay, event);
@@ -134,8 +139,9 @@ impl World {
             Some(DiskFault::Failing) => return self.fail_stop(server, "a sync of the log failed"),
             _ => {
                 let durable = node.disk.sync();
-                let checks = &mut self.groups[node.group].checks;
-                let result = checks.on_durable(&durable).and_then(|()| checks.on_disk(&node.disk));
+                let result = self
+                    .on_durable(server, &durable)
+                    .and_then(|()| check_log_continues(&self.nodes[server].disk));
                 self.record(result);
             }
         }
@@ -200,15 +206,19 @@ impl World {
             process.jobs.push_front(Job::Apply(entries));
         }
         let (next_work, slow_steps) = (process.machine.next_work(), process.machine.slow_steps());
-        if let Some(archive) = &mut self.archive {
+        let shard = members.slots.shard();
+        if let Some(archive) = &mut self.archive
+            && shard == ShardId::default()
+        {
             archive.sample(&process.machine);
         }
-        self.history.on_clock(clock.0);
         let limit = members.clock.cluster_time(self.clock_limit_ms());
         let result = self.checks_of(server).on_applied(index, clock, limit.0);
         self.record(result);
         trace!(self, "n{} has applied {index}, {} outcomes", label(server), outcomes.len());
+        // A child continues its parent's time as it was at the split's `Commit`.
         self.set_members(server, members);
+        self.history.on_clock(shard, clock.0);
         self.input(server, Input::Applied { index, outcomes, next_work, slow_steps });
     }
 

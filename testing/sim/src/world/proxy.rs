@@ -23,7 +23,7 @@ use pontoon_proxy::{LinkEnd, Relay, RelayId, Router, Settings, Woken};
 use pontoon_resp::{Parsed, ReplyParser, RequestLimits, RequestParser, encode_request};
 
 pub use self::addresses::AddressFault;
-pub(super) use self::addresses::{identity, member_list};
+pub(super) use self::addresses::describe;
 use self::{addresses::Listener, failovers::PROBE};
 use super::{
     Event, World,

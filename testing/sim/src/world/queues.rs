@@ -1,7 +1,7 @@
 //! Job queues: clients push jobs, and workers take and finish them.
 //!
 //! Workers poll. Now and then, a worker forgets its jobs as if it had crashed, and asks the servers
-//! for them. Sometimes, a worker takes over the jobs of another one.
+//! for them. Sometimes, a worker takes over the jobs of another one. Each queue has its own slot.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use pontoon_kv::Reply;
 use super::{World, clients::SimClient};
 use crate::{
     check::{Queue, Violation, ensure},
-    cluster::{ClientId, Cluster, Server, outcome},
+    cluster::{ClientId, Cluster, outcome},
     command::{CREATE_GROUP, words},
     history::{Op, Outcome},
     time::{MS, SECOND},
@@ -62,24 +62,25 @@ impl World {
     /// Has a client take jobs from one of the queues, or finish a job.
     pub(super) fn work(&mut self, id: ClientId) {
         let clients = self.clients.len() as u64;
+        let has_group = self.knows_script(CREATE_GROUP, b"jobs-stream");
         let SimClient { rng, client, worker, .. } = &mut self.clients[id];
         // Without a session, each lost reply to a pop would lose a job.
         let queues = if client.has_session() { &Queue::ALL[..] } else { &[Queue::List, Queue::Stream] };
         let (queue, choice, other) = (*rng.pick(queues), rng.below(10), rng.below(clients));
-        if queue == Queue::Stream && !self.known_scripts.contains(CREATE_GROUP.as_bytes()) {
+        if queue == Queue::Stream && !has_group {
             let words = self.script(CREATE_GROUP, &"jobs-stream".into(), []);
             return self.start_queue_request(id, QueueRequest::Other, words);
         }
         let command = match (choice, queue) {
             (_, Queue::PoppedList) => "LPOP jobs-popped".to_string(),
             (_, Queue::PoppedSet) => "ZPOPMIN jobs-ranked".to_string(),
-            (0..4, Queue::List) => format!("LMOVE jobs-list jobs-of-{id} LEFT RIGHT"),
+            (0..4, Queue::List) => format!("LMOVE jobs-list {{jobs-list}}of-{id} LEFT RIGHT"),
             (0..4, Queue::Stream) => {
                 format!("XREADGROUP GROUP workers {id} COUNT 3 STREAMS jobs-stream >")
             }
             (4..8, _) if !worker.held.is_empty() => return self.finish_job_of(id),
             (8, Queue::List) => {
-                let command = format!("LMOVE jobs-of-{other} jobs-list LEFT LEFT");
+                let command = format!("LMOVE {{jobs-list}}of-{other} jobs-list LEFT LEFT");
                 return self.start_queue_request(id, QueueRequest::Other, words(&command));
             }
             (8, Queue::Stream) => {
@@ -90,7 +91,7 @@ impl World {
                 worker.held.clear();
                 match queue {
                     Queue::Stream => format!("XREADGROUP GROUP workers {id} COUNT 5 STREAMS jobs-stream 0"),
-                    _ => format!("LRANGE jobs-of-{id} 0 4"),
+                    _ => format!("LRANGE {{jobs-list}}of-{id} 0 4"),
                 }
             }
         };
@@ -103,7 +104,7 @@ impl World {
         let HeldJob { name, entry } = worker.held.swap_remove(rng.below(worker.held.len() as u64) as usize);
         let command = match entry {
             Some(entry) => ["XACK".into(), "jobs-stream".into(), "workers".into(), entry],
-            None => ["LREM".into(), format!("jobs-of-{id}").into(), "1".into(), name.clone()],
+            None => ["LREM".into(), format!("{{jobs-list}}of-{id}").into(), "1".into(), name.clone()],
         };
         self.start_queue_request(id, QueueRequest::Finish(name), command.into());
     }
@@ -144,34 +145,32 @@ impl World {
     /// # Errors
     ///
     /// A job is lost or there twice, or the server doesn't return the jobs.
-    pub fn check_jobs(&mut self, server: Server) -> Result<(), Violation> {
+    pub fn check_jobs(&mut self) -> Result<(), Violation> {
         if self.setup.idioms.queues == 0 {
             return Ok(());
         }
         let workers = 0..self.clients.len();
-        let lists = ["LRANGE jobs-list 0 -1", "LRANGE jobs-popped 0 -1", "ZRANGE jobs-ranked 0 -1"];
-        let mut reads: Vec<String> = lists.map(String::from).into();
-        reads.extend(workers.clone().map(|worker| format!("LRANGE jobs-of-{worker} 0 -1")));
-        let lists = reads.len();
+        // One transaction reads all keys of a queue, because a late request may still move a job.
+        let mut lists = vec!["LRANGE jobs-list 0 -1".to_string()];
+        lists.extend(workers.clone().map(|worker| format!("LRANGE {{jobs-list}}of-{worker} 0 -1")));
+        let mut jobs = self.read_all("jobs-list", &lists)?.concat();
+        for (command, key) in [("LRANGE", "jobs-popped"), ("ZRANGE", "jobs-ranked")] {
+            jobs.extend(self.read_all(key, &[format!("{command} {key} 0 -1")])?.concat());
+        }
         let pending = "XPENDING jobs-stream workers - + 1000000";
-        reads.extend(["XRANGE jobs-stream - +", "XINFO GROUPS jobs-stream", pending].map(String::from));
-        reads.extend(workers.map(|worker| format!("{pending} {worker}")));
-        // One transaction reads all queues, because a late request may still move a job.
-        let texts = self.read_all(server, &reads)?;
-        let (in_lists, stream) = texts.split_at(lists);
-        self.jobs.check(&[in_lists.concat(), unfinished_in_stream(stream)?].concat())
+        let mut stream =
+            ["XRANGE jobs-stream - +", "XINFO GROUPS jobs-stream", pending].map(String::from).to_vec();
+        stream.extend(workers.map(|worker| format!("{pending} {worker}")));
+        jobs.extend(unfinished_in_stream(&self.read_all("jobs-stream", &stream)?)?);
+        self.jobs.check(&jobs)
     }
 
-    /// Has a server execute reads in one transaction, and returns the texts in each reply. Creates
-    /// the consumer group if it's missing.
-    pub(super) fn read_all(
-        &mut self,
-        server: Server,
-        reads: &[String],
-    ) -> Result<Vec<Vec<Bytes>>, Violation> {
+    /// Executes commands on the slot of a key in one transaction, and returns the texts in each
+    /// reply. Creates the consumer group if it's missing in that shard.
+    pub(super) fn read_all(&mut self, key: &str, reads: &[String]) -> Result<Vec<Vec<Bytes>>, Violation> {
         let parts = reads.iter().map(|read| format!(" {} {read}", read.split(' ').count()));
         let batch = format!("BATCH {}{}", reads.len(), parts.collect::<String>());
-        let start = self.now;
+        let (server, start) = (self.server_for(key), self.now);
         loop {
             outcome(self, server, "XGROUP CREATE jobs-stream workers 0 MKSTREAM")?;
             let found = outcome(self, server, &batch)?;

@@ -48,12 +48,12 @@ impl World {
         }
         let index = process.machine.applied().index;
         trace!(self, "n{} knows the members {}", label(server), Summary(&members));
-        let group = self.nodes[server].group;
-        if index > self.groups[group].members_index {
-            self.groups[group].members_index = index;
-            self.groups[group].members = members.clone();
-            self.follow_members(group);
+        // A pool must not take a new server for one of its parent.
+        if members.get(self.node_id(server)).is_some_and(|own| own.for_split.is_none()) {
+            self.listeners.insert(self.address_of(server), server, members.slots);
         }
+        let result = self.on_members(self.nodes[server].disk.group, index, &members);
+        self.record(result);
         self.input(server, Input::Members(members));
     }
 
@@ -66,9 +66,6 @@ impl World {
 
     /// Whether a running server accepts the messages of another server.
     pub(super) fn admits(&self, server: Server, peer: Server) -> bool {
-        if self.nodes[server].group != self.nodes[peer].group {
-            return false;
-        }
         if planted(Mutant::RemovedMemberHeard) {
             return true;
         }
@@ -83,6 +80,7 @@ impl World {
         self.network.is_up(from, to)
             && self.network.is_up(to, from)
             && self.is_running(to)
+            && self.hears(to, self.shard_of(from))
             && self.has_route(from, to)
             && self.admits(to, from)
     }
@@ -97,7 +95,11 @@ impl World {
         let address = self.nodes[server].addresses.clone();
         for other in self.routed_peers(server) {
             let is_up = self.network.is_up(server, other) && self.network.is_up(other, server);
-            if is_up && self.is_running(other) && self.nodes[other].running().members.has_removed(node) {
+            if is_up
+                && self.is_running(other)
+                && self.hears(other, self.shard_of(server))
+                && self.nodes[other].running().members.has_removed(node)
+            {
                 self.input(server, Input::Removed);
             }
             let known = self.nodes[other].process.as_ref().map(|process| process.routes.get(&node));
@@ -113,17 +115,18 @@ impl World {
         }
     }
 
-    /// The other servers of its group for which a server has an address.
+    /// The other servers for which a server has an address.
     fn routed_peers(&self, server: Server) -> Vec<Server> {
         let routes = self.nodes[server].running().routes.keys();
-        let peers = routes.filter_map(|node| self.group_of(server).servers.get(node).copied());
-        peers.filter(|peer| *peer != server && self.nodes[*peer].group == self.nodes[server].group).collect()
+        let peers =
+            routes.filter_map(|node| self.groups[self.nodes[server].disk.group].servers.get(node).copied());
+        peers.filter(|peer| *peer != server).collect()
     }
 
     /// Gives a server without a leader the addresses of all present members, as if its operator had
     /// named them.
     fn ask_contacts(&mut self, server: Server) {
-        for contact in self.group_of(server).recorded().collect::<Vec<_>>() {
+        for contact in self.groups[self.nodes[server].disk.group].recorded().collect::<Vec<_>>() {
             let is_up = self.network.is_up(server, contact) && self.network.is_up(contact, server);
             if contact != server && is_up && self.is_running(contact) && self.admits(contact, server) {
                 let (node, address) = (self.node_id(contact), self.nodes[contact].addresses.clone());

@@ -4,7 +4,7 @@
 //! No other client uses its keys. So each reply must be that of a single state machine that
 //! executes each command once, whatever fails in the cluster meanwhile.
 
-use pontoon_kv::{Command, Reply};
+use pontoon_kv::{ClusterMode, Command, Reply};
 use pontoon_swarm::{Run, Shape, Target, exceeds_limit};
 
 use super::World;
@@ -32,7 +32,11 @@ impl World {
     /// Adds a client that sends random commands of all types, with the pauses of a workload.
     pub fn add_swarm_client(&mut self, workload: &Workload) {
         let id = self.add_clerk_with(Some(Workload { in_flight: 1, ..workload.clone() }), 60 * SECOND);
-        let reference = Run::new(Shape::draw(self.setup.seed, Target::Simulator));
+        let mut shape = Shape::draw(self.setup.seed, Target::Simulator);
+        if self.setup.config.limits.cluster_mode == ClusterMode::Strict {
+            shape.key_prefix = format!("{{{}}}", self.setup.seed);
+        }
+        let reference = Run::new(shape);
         self.clients[id].swarm = Some(SwarmClient { reference, pending: None, is_in_step: true });
     }
 

@@ -6,8 +6,9 @@ use pontoon_connection::{
     protocol::{Control, Notice, Role, Status},
     proxy::check_cluster,
 };
-use pontoon_kv::{ClusterId, Members, NodeId};
-use pontoon_resp::{Parsed, Protocol, Reply, RequestLimits, RequestParser, encode};
+use pontoon_kv::{ClusterId, Member, NodeId};
+use pontoon_replica::Directory;
+use pontoon_resp::{Parsed, Protocol, Reply, RequestLimits, RequestParser, cluster::SlotRange, encode};
 
 use super::{ConnectionId, Event, ProxyEvent, World};
 use crate::{
@@ -15,6 +16,7 @@ use crate::{
     cluster::{Cluster, Server},
     time::{MS, SECOND},
     trace::trace,
+    world::shards::shards_in,
 };
 
 /// A name that always leads to a member, as a service of Kubernetes does. Without it, all addresses
@@ -53,19 +55,29 @@ impl AddressFault {
         [AddressFault::Drops, AddressFault::Full, AddressFault::TakenOver];
 }
 
-/// The reply to `PONTOON ID`.
-pub(in crate::world) fn identity(cluster: Option<ClusterId>, node: NodeId) -> Reply {
-    let cluster = cluster.map_or(Reply::Nil, |id| Reply::Bytes(id.to_string().into()));
-    Reply::Array(vec![cluster, Reply::Integer(node.0.cast_signed())])
+/// The reply to `PONTOON ID`, `SHARDS` or `MEMBERS`.
+pub(in crate::world) fn describe(subcommand: &[u8], directory: &Directory, node: NodeId) -> Reply {
+    let members = &directory.members;
+    let is_for_split = |member: &Member| member.for_split.is_some();
+    match subcommand {
+        b"ID" if members.get(node).is_some_and(is_for_split) => identity(None, node, members.slots),
+        b"ID" => identity(members.cluster.id, node, members.slots),
+        b"SHARDS" => shards_in(directory).to_reply(),
+        _ => {
+            let rows = members.iter().map(|(node, member)| {
+                let role = if is_for_split(member) { Reply::Bytes("for-split".into()) } else { Reply::Nil };
+                let address = Reply::Bytes(member.addresses.client.clone().into());
+                Reply::Array(vec![Reply::Integer(node.0.cast_signed()), role, address])
+            });
+            Reply::Array(rows.collect())
+        }
+    }
 }
 
-/// The reply to `PONTOON MEMBERS`.
-pub(in crate::world) fn member_list(members: &Members) -> Reply {
-    let rows = members.iter().map(|(node, member)| {
-        let address = Reply::Bytes(member.addresses.client.clone().into());
-        Reply::Array(vec![Reply::Integer(node.0.cast_signed()), Reply::Nil, address])
-    });
-    Reply::Array(rows.collect())
+fn identity(cluster: Option<ClusterId>, node: NodeId, slots: SlotRange) -> Reply {
+    let cluster = cluster.map_or(Reply::Nil, |id| Reply::Bytes(id.to_string().into()));
+    let numbers = [node.0.cast_signed(), slots.first.number().into(), slots.last.number().into()];
+    Reply::Array([cluster].into_iter().chain(numbers.map(Reply::Integer)).collect())
 }
 
 impl World {
@@ -166,7 +178,7 @@ impl World {
                     .encode(&mut replies);
                     Reply::Array([300_000, 256, 16_383].map(Reply::Integer).into())
                 }
-                None if words[..] == ["PONTOON", "ID"] => identity(cluster, NodeId(1)),
+                None if words[..] == ["PONTOON", "ID"] => identity(cluster, NodeId(1), SlotRange::ALL),
                 _ => {
                     let details = format!("another cluster gets {words:?}");
                     return self.record(Err(Violation::new("a write is in the right cluster", details)));

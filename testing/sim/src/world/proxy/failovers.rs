@@ -55,7 +55,11 @@ impl World {
                 "{problem:?}"
             );
         }
-        let (took_us, server) = (self.now - start, self.route_of_proxy().expect("the proxy has served"));
+        let took_us = self.now - start;
+        let server = match self.shards() {
+            1 => self.route_of_proxy().expect("the proxy has served"),
+            _ => self.server_for("probe"),
+        };
         let found = outcome(self, server, "GET probe")?;
         let is_there = found == Outcome::Reply(Reply::Bytes(start.to_string().into()));
         ensure!(is_there, "a write is in the right cluster", "{found:?}");
@@ -63,11 +67,11 @@ impl World {
     }
 
     /// Takes the server in use away from the proxy, in a random way, while the cluster is healthy.
-    pub(in crate::world) fn check_failovers(&mut self, members: &[Server]) -> Result<(), Violation> {
+    pub(in crate::world) fn check_failovers(&mut self) -> Result<(), Violation> {
         // The last faults end, and the proxy learns of the last members.
         self.run_for(10 * SECOND)?;
         self.write_through_proxy()?;
-        if members.len() > 1 {
+        if self.known_to_clients.len() > 1 {
             let address = self.proxy().router.server().expect("the proxy has served").address.clone();
             let fault = *self.rng.pick(&AddressFault::ALL);
             self.break_address(address, fault, SERVES_WITHIN_US);

@@ -1,0 +1,59 @@
+//! Raft's messages between the servers of a group.
+
+use bytes::{Bytes, BytesMut};
+use pontoon_replica::{Input, Message};
+use pontoon_resp::cluster::ShardId;
+use pontoon_wire::peer::{Body, Decoder, encode_message};
+
+use super::{Event, GROUP, World, label};
+use crate::{cluster::Server, trace::trace};
+
+const MESSAGE_BYTES_MAX: usize = 64 << 20;
+
+impl World {
+    pub(super) fn send(&mut self, from: Server, message: &Message) {
+        let to = self.peer_of(from, message.to);
+        self.counts.add("messages", 1);
+        self.trace_message("sends", from, message);
+        let arrivals = self.network.arrivals(self.now, from, to);
+        if arrivals.is_empty() || !self.has_route(from, to) {
+            // The sender may notice that the connection broke.
+            if self.rng.chance(0.1) {
+                self.input(from, Input::Unreachable(message.to));
+            }
+            return;
+        }
+        let message = &self.alter_message(from, message);
+        let mut bytes = BytesMut::new();
+        encode_message(GROUP, message, &mut bytes);
+        let (bytes, shard) = (bytes.freeze(), self.shard_of(from));
+        for at in arrivals {
+            self.queue.push(at, Event::Message { from, shard, to, bytes: bytes.clone() });
+        }
+    }
+
+    pub(super) fn on_message(&mut self, from: Server, shard: Option<ShardId>, to: Server, bytes: Bytes) {
+        if let Some(held) = &mut self.nodes[to].paused {
+            return held.push(Event::Message { from, shard, to, bytes });
+        }
+        // The connections of a lost machine break.
+        if self.is_up(to) && !self.nodes[from].is_lost && self.hears(to, shard) && self.admits(to, from) {
+            let frame = Decoder::new(MESSAGE_BYTES_MAX).decode(&mut BytesMut::from(bytes));
+            let Ok(Some(frame)) = frame else { panic!("a message can't be decoded: {frame:?}") };
+            let Body::Message(message) = frame.body else { panic!("this is no message: {frame:?}") };
+            self.trace_message("gets", to, &message);
+            self.input(to, Input::Message(message));
+        }
+    }
+
+    pub(super) fn trace_message(&mut self, verb: &str, server: Server, message: &Message) {
+        let Message { kind, from, to, term, index, log_term, commit, reject, entries, .. } = message;
+        let reject = if *reject { " reject" } else { "" };
+        trace!(
+            self,
+            "n{} {verb} {kind:?} {from}->{to} term={term} at={index}@{log_term} entries={} commit={commit}{reject}",
+            label(server),
+            entries.len()
+        );
+    }
+}

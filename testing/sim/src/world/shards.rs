@@ -1,0 +1,154 @@
+//! Shards as the servers know them: their reports to one another, and their maps for clients.
+
+use bytes::Bytes;
+use pontoon_kv::{Member, Reader, Refusal, layout::USER_KEY_PREFIX_BYTES};
+use pontoon_replica::{Answer, Directory, Input, NotExecuted, Report};
+use pontoon_resp::{
+    Reply,
+    cluster::{Moved, ShardId, ShardMap, Shards, Slot},
+};
+
+use super::{Event, World, label};
+use crate::{
+    check::{Violation, check_cluster_ids, ensure},
+    cluster::{Cluster, Server, wait_until},
+    time::SECOND,
+    trace::trace,
+};
+
+/// Time limit for all servers to know all shards after the faults, in microseconds.
+const MAPS_AGREE_WITHIN_US: u64 = 30 * SECOND;
+
+/// First byte of a head record's store key (`docs/formats.md`).
+const HEAD: u8 = 2;
+
+/// Length of a head record's store key before the user's key.
+const HEAD_PREFIX_BYTES: usize = 8;
+
+/// A report on its way.
+#[derive(Debug)]
+pub(crate) struct SentReport {
+    from: Server,
+    to: Server,
+    report: Box<Report>,
+    is_answer: bool,
+}
+
+impl World {
+    /// The shard of a server that is up. `None`: the server has no state yet.
+    pub(super) fn shard_of(&self, server: Server) -> Option<ShardId> {
+        let members = &self.nodes[server].running().members;
+        (!members.is_empty()).then(|| members.slots.shard())
+    }
+
+    /// Whether a server that is up takes Raft's messages from a server of this shard.
+    pub(super) fn hears(&self, server: Server, shard: Option<ShardId>) -> bool {
+        self.shard_of(server).zip(shard).is_none_or(|(own, other)| own == other)
+    }
+
+    /// Sends a report to the servers that have these peer addresses now.
+    pub(super) fn send_reports(&mut self, from: Server, addresses: &[String], report: &Report) {
+        for address in addresses {
+            let listens = |to: &Server| self.is_up(*to) && self.nodes[*to].addresses.peer == *address;
+            if let Some(to) = self.servers().rfind(listens) {
+                self.send_report(from, to, report, false);
+            }
+        }
+    }
+
+    fn send_report(&mut self, from: Server, to: Server, report: &Report, is_answer: bool) {
+        for at in self.network.arrivals(self.now, from, to) {
+            self.queue
+                .push(at, Event::Report(SentReport { from, to, report: report.clone().into(), is_answer }));
+        }
+    }
+
+    pub(super) fn on_report(&mut self, sent: SentReport) {
+        if let Some(held) = &mut self.nodes[sent.to].paused {
+            return held.push(Event::Report(sent));
+        }
+        let SentReport { from, to, report, is_answer } = sent;
+        let Some(process) = &self.nodes[to].process else { return };
+        let Report { shard, cut, readiness, .. } = &*report;
+        let (id, index) = (shard.id, shard.index);
+        trace!(
+            self,
+            "n{} gets a report of n{}: shard {id} at {index}, cut {cut:?}, {readiness:?}",
+            label(to),
+            label(from)
+        );
+        if !is_answer {
+            self.send_report(to, from, &process.replica.report(), true);
+        }
+        self.input(to, Input::Report(report));
+    }
+
+    /// Turns the refusal of a foreign slot into the error that a client gets.
+    pub(super) fn redirect(&mut self, server: Server, answer: Answer) -> Answer {
+        let Answer::NotExecuted(NotExecuted::Refused(Refusal::Moved(slot))) = answer else { return answer };
+        self.counts.add("redirects", 1);
+        let address =
+            self.nodes[server].running().directory().address_of(slot).unwrap_or_default().to_string();
+        Answer::Reply(Reply::Error(Moved { slot, address }.to_string().into()))
+    }
+
+    /// Checks the shards after the cluster has come to rest.
+    ///
+    /// # Errors
+    ///
+    /// A shard has another cluster id, or a server has an outdated map or a key of another shard.
+    pub fn check_shards(&mut self, members: &[Server]) -> Result<(), Violation> {
+        check_cluster_ids(&self.groups.iter().map(|group| group.members.cluster.id).collect::<Vec<_>>())?;
+        for server in members {
+            let foreign = self.foreign_keys(*server);
+            ensure!(foreign.is_empty(), "no foreign key stays", "n{} has {foreign:?}", label(*server));
+        }
+        let outdated =
+            |world: &World| members.iter().copied().find(|server| !world.knows_all_shards(*server));
+        wait_until(self, MAPS_AGREE_WITHIN_US, |world| outdated(world).is_none())?;
+        outdated(self).map_or(Ok(()), |server| {
+            let details =
+                format!("n{} has {:?}", label(server), shards_in(&self.nodes[server].running().directory()));
+            Err(Violation::new("all servers learn the map", details))
+        })
+    }
+
+    fn foreign_keys(&self, server: Server) -> Vec<Bytes> {
+        let (slots, mut keys) = (self.group_of(server).slots, Vec::new());
+        let visit = &mut |store_key: Bytes, _| {
+            let key = store_key.slice(HEAD_PREFIX_BYTES..);
+            // A long key ends with a digest here. `verify` checks those keys.
+            if key.len() <= USER_KEY_PREFIX_BYTES && !slots.contains(Slot::of(&key)) {
+                keys.push(key);
+            }
+            true
+        };
+        self.state(server).scan(&[HEAD], &[HEAD + 1], visit).expect("a store in memory is readable");
+        keys
+    }
+
+    fn knows_all_shards(&self, server: Server) -> bool {
+        let known = &self.nodes[server].running().members;
+        let mut others = self.groups.iter().filter(|group| group.slots != known.slots);
+        others.all(|group| {
+            let servers = group.members.own_shard(group.members_index).servers;
+            known.shard(group.slots.shard()).is_some_and(|record| record.servers == servers)
+        })
+    }
+}
+
+/// The reply to `PONTOON SHARDS`.
+pub(super) fn shards_in(directory: &Directory) -> Shards {
+    let (own, mut map) = (directory.members.slots.shard(), ShardMap::default());
+    let members = directory.members.iter().filter(|(_, member)| serves_clients(member));
+    map.insert(own, members.map(|(_, member)| member.addresses.client.clone()).collect());
+    for (shard, servers) in directory.others() {
+        map.insert(shard, servers.iter().map(|server| server.addresses.client.clone()).collect());
+    }
+    Shards { own, map }
+}
+
+/// Whether clients are told about this member.
+pub(super) fn serves_clients(member: &Member) -> bool {
+    !member.leaving && member.for_split.is_none()
+}
