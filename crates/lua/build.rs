@@ -1,7 +1,9 @@
-//! Compiles Lua 5.1.5, whose source is in the crate `lua-src`, with one change: it counts the steps
-//! of loops inside of single instructions. Their length can depend on a script, such as in a
-//! comparison of two long strings, so a script could run for hours before it reaches its limit of
-//! instructions.
+//! Compiles Lua 5.1.5, whose source is in the crate `lua-src`, with two changes:
+//!
+//! - Lua counts the steps of loops inside of single instructions. Their length can depend on a
+//!   script, such as in a comparison of two long strings, so a script could run for hours before it
+//!   reaches its limit of instructions.
+//! - Arithmetic gives the same NaN on all processors.
 
 use std::{
     env, fs,
@@ -26,6 +28,32 @@ const COUNTER_DEFINITION: &str = "
 __thread size_t luai_worked = 0;
 size_t *lua_worked (void) { return &luai_worked; }
 ";
+
+/// Lua's arithmetic with the rule of `number::with_same_nan`. The C library of macOS prints no sign
+/// of a NaN.
+const ARITHMETIC: &str = r#"
+#include <math.h>
+static inline double luai_samenan (double result, double a, double b) {
+  union { unsigned long long bits; double number; } invalid = { 0xfff8000000000000 };
+  if (__builtin_expect(result == result, 1)) return result;
+  return a != a ? a : b != b ? b : invalid.number;
+}
+#undef luai_numadd
+#undef luai_numsub
+#undef luai_nummul
+#undef luai_numdiv
+#undef luai_nummod
+#undef luai_numpow
+#undef lua_number2str
+#define luai_numadd(a,b) luai_samenan((a)+(b), a, b)
+#define luai_numsub(a,b) luai_samenan((a)-(b), a, b)
+#define luai_nummul(a,b) luai_samenan((a)*(b), a, b)
+#define luai_numdiv(a,b) luai_samenan((a)/(b), a, b)
+#define luai_nummod(a,b) luai_samenan((a) - floor((a)/(b))*(b), a, b)
+#define luai_numpow(a,b) luai_samenan(pow(a,b), a, b)
+#define lua_number2str(s,n) \
+  ((n) == (n) ? sprintf(s, LUA_NUMBER_FMT, n) : sprintf(s, "%s", signbit(n) ? "-nan" : "nan"))
+"#;
 
 /// File, text, number of times that it's there, and text to insert after it.
 const INSERTIONS: &[(&str, &str, usize, &str)] = &[
@@ -72,7 +100,7 @@ fn main() {
         let name = path.file_name().and_then(|name| name.to_str()).expect("a plain name");
         if name.ends_with(".c") || name.ends_with(".h") {
             let text = String::from_utf8_lossy(&fs::read(&path).expect("a readable file")).into_owned();
-            fs::write(folder.join(name), with_counter(name, text)).expect("the build folder has room");
+            fs::write(folder.join(name), with_changes(name, text)).expect("the build folder has room");
         }
     }
     let mut build = cc::Build::new();
@@ -111,13 +139,15 @@ fn source_of_lua(folder: &Path) -> PathBuf {
     Path::new(lua["manifest_path"].as_str().expect("a path")).with_file_name("lua-5.1.5")
 }
 
-fn with_counter(name: &str, mut text: String) -> String {
+fn with_changes(name: &str, mut text: String) -> String {
     for (_, anchor, times, insertion) in INSERTIONS.iter().filter(|(file, ..)| *file == name) {
         assert_eq!(text.matches(anchor).count(), *times, "{name} has changed: {anchor}");
         text = text.replace(anchor, &format!("{anchor} {insertion}"));
     }
     match name {
-        "llimits.h" => text.replacen("#include \"lua.h\"\n", &format!("#include \"lua.h\"\n{COUNTER}"), 1),
+        "llimits.h" => {
+            text.replacen("#include \"lua.h\"\n", &format!("#include \"lua.h\"\n{COUNTER}{ARITHMETIC}"), 1)
+        }
         "lstate.c" => text + COUNTER_DEFINITION,
         _ => text,
     }

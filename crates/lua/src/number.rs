@@ -1,5 +1,15 @@
 //! Converts numbers to text, from text, and to integers. The results are those of C on x86-64.
 
+/// Gives a result that is NaN the bits that x86-64 gives it: those of the first operand that is NaN,
+/// or else `-nan`. ARM's own NaN is positive, and compilers may change the order of operands.
+pub(crate) fn with_same_nan(result: f64, operands: &[f64]) -> f64 {
+    const INVALID: f64 = f64::from_bits(0xfff8_0000_0000_0000);
+    if !result.is_nan() {
+        return result;
+    }
+    operands.iter().copied().find(|operand| operand.is_nan()).unwrap_or(INVALID)
+}
+
 /// C's `(int64_t)x`. Numbers out of range, and NaN, become the lowest integer.
 pub(crate) fn to_i64(number: f64) -> i64 {
     // Rust and ARM processors return the nearest integer instead.

@@ -2,10 +2,13 @@
 //! `libm`.
 
 use super::Functions;
-use crate::engine::{Error, Frame, Returned};
+use crate::{
+    engine::{Error, Frame, Returned},
+    number::with_same_nan,
+};
 
 pub(super) const FUNCTIONS: &Functions = &[
-    ("abs", |frame| map(frame, f64::abs)),
+    ("abs", abs),
     ("acos", |frame| map(frame, libm::acos)),
     ("asin", |frame| map(frame, libm::asin)),
     ("atan", |frame| map(frame, libm::atan)),
@@ -46,12 +49,14 @@ pub(super) fn set_constants(frame: &mut Frame<'_>) {
 }
 
 fn map(frame: &mut Frame<'_>, function: fn(f64) -> f64) -> Returned {
-    frame.push_number(function(frame.number(1)?));
+    let number = frame.number(1)?;
+    frame.push_number(with_same_nan(function(number), &[number]));
     Ok(1)
 }
 
 fn map_two(frame: &mut Frame<'_>, function: fn(f64, f64) -> f64) -> Returned {
-    frame.push_number(function(frame.number(1)?, frame.number(2)?));
+    let (first, second) = (frame.number(1)?, frame.number(2)?);
+    frame.push_number(with_same_nan(function(first, second), &[first, second]));
     Ok(1)
 }
 
@@ -64,6 +69,12 @@ fn fold(frame: &mut Frame<'_>, function: fn(f64, f64) -> f64) -> Returned {
     Ok(1)
 }
 
+/// Only clears the sign, also of a NaN.
+fn abs(frame: &mut Frame<'_>) -> Returned {
+    frame.push_number(frame.number(1)?.abs());
+    Ok(1)
+}
+
 fn frexp(frame: &mut Frame<'_>) -> Returned {
     let (fraction, exponent) = libm::frexp(frame.number(1)?);
     frame.push_number(fraction);
@@ -72,7 +83,8 @@ fn frexp(frame: &mut Frame<'_>) -> Returned {
 }
 
 fn ldexp(frame: &mut Frame<'_>) -> Returned {
-    frame.push_number(libm::ldexp(frame.number(1)?, frame.int(2)?));
+    let number = frame.number(1)?;
+    frame.push_number(with_same_nan(libm::ldexp(number, frame.int(2)?), &[number]));
     Ok(1)
 }
 
@@ -80,8 +92,8 @@ fn modf(frame: &mut Frame<'_>) -> Returned {
     let number = frame.number(1)?;
     let whole = number.trunc();
     let fraction = if number.is_infinite() { 0.0 } else { number - whole };
-    frame.push_number(whole);
-    frame.push_number(fraction.copysign(number));
+    frame.push_number(with_same_nan(whole, &[number]));
+    frame.push_number(with_same_nan(fraction.copysign(number), &[number]));
     Ok(2)
 }
 
