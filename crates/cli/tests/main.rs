@@ -26,6 +26,7 @@ mod migration;
 mod open_files;
 mod out_of_service;
 mod peers;
+mod processors;
 mod proxy;
 mod proxy_deployments;
 mod proxy_shards;

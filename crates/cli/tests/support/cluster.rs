@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     fs::{self, File},
     path::{Path, PathBuf},
-    process::{ExitStatus, Stdio},
+    process::{Command, ExitStatus, Stdio},
     time::{Duration, Instant},
 };
 
@@ -26,6 +26,8 @@ pub struct Cluster {
     /// The processes end before their folder is deleted.
     servers: Vec<Server>,
     pub folder: TempDir,
+    /// The words in front of `serve`.
+    program: Vec<String>,
     extra: Vec<String>,
     pub watchdog: Watchdog,
 }
@@ -70,7 +72,13 @@ impl Cluster {
         let extra = extra.iter().map(|flag| flag.to_string()).collect();
         let (folder, watchdog) = (tempfile::tempdir().unwrap(), Watchdog::start());
         fs::write(folder.path().join("secret"), "0123456789abcdef").unwrap();
-        Cluster { folder, servers, extra, watchdog }
+        let program = vec![env!("CARGO_BIN_EXE_pontoon").to_string()];
+        Cluster { folder, servers, program, extra, watchdog }
+    }
+
+    /// Changes the command that runs `pontoon` for servers that are started later.
+    pub fn set_program(&mut self, command: &str) {
+        self.program = command.split(' ').map(String::from).collect();
     }
 
     /// Changes the additional flags for servers that are started later.
@@ -123,7 +131,9 @@ impl Cluster {
         assert!(server.process.is_none(), "server {id} is running");
         let process = Process::spawn(
             // The server stops when this process ends, even if a watchdog ends it.
-            pontoon(&["serve", "--stop-on-stdin-eof"])
+            Command::new(&self.program[0])
+                .args(&self.program[1..])
+                .args(["serve", "--stop-on-stdin-eof"])
                 .args(["--data", data.to_str().unwrap()])
                 .args(["--secret-file", self.folder.path().join("secret").to_str().unwrap()])
                 .args(["--listen", &format!("127.0.0.1:{}", server.port)])
@@ -334,7 +344,8 @@ impl Cluster {
     }
 
     /// Waits until all running servers have applied the same entries, and compares their states.
-    pub fn assert_states_equal(&self) {
+    /// Returns their digest.
+    pub fn assert_states_equal(&self) -> Reply {
         let digests = || {
             let digest = |id| Connection::open(self.port(id)).ok()?.try_call(&["DEBUG", "DIGEST"]);
             self.running().into_iter().map(digest).collect::<Option<Vec<Reply>>>()
@@ -346,6 +357,7 @@ impl Cluster {
             eventually(equal_index).unwrap_or_else(|| panic!("the servers don't catch up\n{}", self.logs()));
         assert!(digests.iter().all(|digest| *digest == digests[0]), "states differ: {digests:?}");
         assert!(matches!(digests[0], Reply::Status(_) | Reply::Bytes(_)), "no digest: {digests:?}");
+        digests[0].clone()
     }
 
     pub fn log(&self, id: usize) -> String {
