@@ -13,7 +13,7 @@
 //! ```
 //!
 //! The generator often shares a machine with the servers, so it must use little processor time. It
-//! has one thread, one `epoll_wait` for many connections, one `read` and one `write` for many
+//! has one thread, one wait for many connections, one `read` and one `write` for many
 //! requests, and no allocation per request.
 //!
 //! At a fixed rate, latency counts from the moment when a request was due. A closed loop would send

@@ -8,6 +8,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use pontoon_os::thread_sleeps;
 
 /// A read that sleeps and takes this long has probably waited for the disk. A read from the
 /// operating system's cache takes about a tenth of this time, unless the processors are busy.
@@ -42,9 +43,11 @@ impl DiskWatch {
     /// Runs the read of a record, and counts it if it's slow. Each read counts as progress, because
     /// one operation may read a million records.
     pub fn read<T>(&self, read: impl FnOnce() -> T) -> T {
-        let (started, sleeps_before) = (Instant::now(), sleeps());
+        let (started, sleeps_before) = (Instant::now(), thread_sleeps());
         let record = read();
-        if started.elapsed() >= SLOW_READ && sleeps_before.is_none_or(|before| sleeps() != Some(before)) {
+        if started.elapsed() >= SLOW_READ
+            && sleeps_before.is_none_or(|before| thread_sleeps() != Some(before))
+        {
             self.slow_reads.fetch_add(1, Ordering::Relaxed);
         }
         self.progress();
@@ -60,17 +63,6 @@ impl DiskWatch {
     pub fn stalled_for(&self) -> Duration {
         self.operations.lock().values().min().map_or(Duration::ZERO, Instant::elapsed)
     }
-}
-
-/// Returns how often the calling thread has slept, or `None` if the system can't tell.
-fn sleeps() -> Option<i64> {
-    #[cfg(target_os = "linux")]
-    {
-        use nix::sys::resource::{UsageWho, getrusage};
-        getrusage(UsageWho::RUSAGE_THREAD).ok().map(|usage| usage.voluntary_context_switches())
-    }
-    #[cfg(not(target_os = "linux"))]
-    None
 }
 
 #[cfg(test)]

@@ -3,18 +3,12 @@
 use std::{
     fmt::Display,
     io,
+    os::fd::AsFd,
     rc::Rc,
     time::{Duration, Instant},
 };
 
-use nix::{
-    errno::Errno,
-    sys::{
-        epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout},
-        time::TimeSpec,
-        timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags},
-    },
-};
+use polling::{Event, Events, PollMode, Poller};
 use pontoon_cli_support::{
     login::with_advice,
     remote::{
@@ -39,14 +33,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// of a server.
 const DRAIN_MAX: Duration = Duration::from_secs(10);
 /// Maximum time between two checks of the clock.
-const WAIT_MAX_MS: u16 = 50;
-const EVENTS_MAX: usize = 256;
-/// The `epoll` data of the timer. The data of a socket is the number of its connection.
-const TIMER: u64 = u64::MAX;
+const WAIT_MAX: Duration = Duration::from_millis(50);
 
 pub struct Load {
-    epoll: Epoll,
-    timer: TimerFd,
+    /// The key of a socket is the number of its connection.
+    poller: Poller,
     /// One slot for each connection. `None`: the connection is lost.
     slots: Vec<Option<Slot>>,
     unanswered: usize,
@@ -67,20 +58,22 @@ struct Phase<'a> {
 
 impl Load {
     pub fn connect(args: &BenchArgs) -> Result<Load, Failure> {
-        let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC).map_err(cannot("create an epoll"))?;
-        let timer = TimerFd::new(ClockId::CLOCK_MONOTONIC, TimerFlags::TFD_CLOEXEC)
-            .map_err(cannot("create a timer"))?;
-        epoll.add(&timer, EpollEvent::new(EpollFlags::EPOLLIN, TIMER)).map_err(cannot("watch a timer"))?;
+        let poller = Poller::new().map_err(cannot("watch sockets"))?;
         let values = Rc::new(Values::new(args.value_bytes.0 as usize));
         let mut slots = Vec::with_capacity(args.clients);
         let shards = targets(args)?;
         for number in 0..args.clients {
             let pipeline = connect(args, &shards, number, &values)?;
-            let event = EpollEvent::new(EpollFlags::EPOLLIN, number as u64);
-            epoll.add(&pipeline, event).map_err(cannot("watch a socket"))?;
+            #[expect(
+                unsafe_code,
+                reason = "a socket is closed only after it has left the poller, or with it"
+            )]
+            let added =
+                unsafe { poller.add_with_mode(&pipeline.as_fd(), Event::readable(number), PollMode::Level) };
+            added.map_err(cannot("watch a socket"))?;
             slots.push(Some(Slot { pipeline, blocked: false }));
         }
-        Ok(Load { epoll, timer, slots, unanswered: 0 })
+        Ok(Load { poller, slots, unanswered: 0 })
     }
 
     /// Sends requests until the work is done or the time is over, and waits for the replies.
@@ -99,7 +92,7 @@ impl Load {
                 self.send(number, &phase, stats);
             }
         }
-        let mut events = [EpollEvent::empty(); EVENTS_MAX];
+        let mut events = Events::new();
         let mut started = 0;
         loop {
             let now = Instant::now();
@@ -111,13 +104,11 @@ impl Load {
             if done || now >= pace.end() + DRAIN_MAX {
                 break;
             }
-            if let Some(due) = next {
-                self.wake_at(due, now)?;
-            }
-            for event in self.wait(&mut events)? {
-                if event.data() != TIMER {
-                    self.receive(event.data() as usize, &phase, stats);
-                }
+            let wake_at = next.map_or(now + WAIT_MAX, |due| due.min(now + WAIT_MAX));
+            events.clear();
+            self.poller.wait_deadline(&mut events, wake_at).map_err(cannot("wait for sockets"))?;
+            for event in events.iter() {
+                self.receive(event.key, &phase, stats);
             }
         }
         self.finish(&phase, stats);
@@ -153,14 +144,14 @@ impl Load {
         let before = slot.pipeline.unanswered();
         let sent = slot.pipeline.send(phase.work, phase.inflight_max, phase.pace, Instant::now());
         self.unanswered = self.unanswered + slot.pipeline.unanswered() - before;
-        let watched = sent.and_then(|all| slot.watch(&self.epoll, number, !all));
+        let watched = sent.and_then(|all| slot.watch(&self.poller, number, !all));
         if let Err(error) = watched {
             self.lose(number, &error, stats);
         }
     }
 
     fn receive(&mut self, number: usize, phase: &Phase<'_>, stats: &mut Stats) {
-        // The connection may have been lost since `epoll_wait`.
+        // The connection may have been lost since its event.
         let Some(slot) = &mut self.slots[number] else { return };
         let before = slot.pipeline.unanswered();
         let received = slot.pipeline.receive(phase.work, stats);
@@ -173,6 +164,8 @@ impl Load {
 
     fn lose(&mut self, number: usize, error: &io::Error, stats: &mut Stats) {
         if let Some(slot) = self.slots[number].take() {
+            // Closing the socket has the same effect.
+            let _ = self.poller.delete(&slot.pipeline);
             self.unanswered -= slot.pipeline.unanswered();
             stats.on_lost(slot.pipeline.unanswered(), error);
         }
@@ -189,32 +182,15 @@ impl Load {
             }
         }
     }
-
-    fn wake_at(&self, due: Instant, now: Instant) -> Result<(), Failure> {
-        // Zero would disarm the timer.
-        let wait = (due - now).max(Duration::from_nanos(1));
-        self.timer
-            .set(Expiration::OneShot(TimeSpec::from_duration(wait)), TimerSetTimeFlags::empty())
-            .map_err(cannot("set a timer"))
-    }
-
-    fn wait<'a>(&self, events: &'a mut [EpollEvent]) -> Result<&'a [EpollEvent], Failure> {
-        match self.epoll.wait(events, EpollTimeout::from(WAIT_MAX_MS)) {
-            Ok(count) => Ok(&events[..count]),
-            Err(Errno::EINTR) => Ok(&[]),
-            Err(error) => Err(cannot("wait for sockets")(error)),
-        }
-    }
 }
 
 impl Slot {
-    /// Tells epoll whether to report when the socket has room for more bytes. Only a blocked
+    /// Tells the poller whether to report when the socket has room for more bytes. Only a blocked
     /// connection needs these events.
-    fn watch(&mut self, epoll: &Epoll, number: usize, blocked: bool) -> io::Result<()> {
+    fn watch(&mut self, poller: &Poller, number: usize, blocked: bool) -> io::Result<()> {
         if blocked != self.blocked {
             self.blocked = blocked;
-            let out = if blocked { EpollFlags::EPOLLOUT } else { EpollFlags::empty() };
-            epoll.modify(&self.pipeline, &mut EpollEvent::new(EpollFlags::EPOLLIN | out, number as u64))?;
+            poller.modify_with_mode(&self.pipeline, Event::new(number, true, blocked), PollMode::Level)?;
         }
         Ok(())
     }
@@ -279,6 +255,6 @@ fn connect(
     Ok(Pipeline::new(socket, number, requests))
 }
 
-fn cannot(action: &str) -> impl Fn(Errno) -> Failure {
+fn cannot(action: &str) -> impl Fn(io::Error) -> Failure {
     move |error| Failure::new(format_args!("cannot {action}: {error}"))
 }

@@ -21,7 +21,7 @@ impl Socket {
         Ok(Socket { stream, tls })
     }
 
-    /// Whether there are decrypted bytes to read. `epoll` reports no event for them.
+    /// Whether there are decrypted bytes to read. The poller reports no event for them.
     pub fn has_decrypted(&mut self) -> bool {
         self.tls.as_mut().is_some_and(|tls| tls.reader().fill_buf().is_ok_and(|bytes| !bytes.is_empty()))
     }

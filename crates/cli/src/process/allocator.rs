@@ -49,22 +49,8 @@ pub struct Allocator;
 
 impl Allocator {
     /// Sets up the memory allocation of this process. Call this first in `main`.
-    ///
-    /// By default, the C library keeps freed blocks of up to 32 MiB for later use. This function
-    /// makes it return each large block to the operating system.
     pub fn set_up() {
-        #[cfg(target_env = "gnu")]
-        {
-            let bytes = i32::try_from(LARGE_BYTES).expect("the limit is a small number");
-            #[expect(unsafe_code, reason = "changes a setting of the C library")]
-            let done = unsafe { libc::mallopt(libc::M_MMAP_THRESHOLD, bytes) };
-            debug_assert_eq!(done, 1, "the C library has this setting");
-        }
-        #[cfg(target_os = "linux")]
-        {
-            // A kernel without this setting has no transparent huge pages.
-            let _ = nix::sys::prctl::set_thp_disable(true);
-        }
+        pontoon_os::return_large_blocks(LARGE_BYTES);
     }
 }
 
@@ -153,13 +139,6 @@ unsafe impl GlobalAlloc for Allocator {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[cfg(target_os = "linux")]
-    #[test]
-    fn transparent_huge_pages_are_off() {
-        Allocator::set_up();
-        assert_eq!(nix::sys::prctl::get_thp_disable(), Ok(true));
-    }
 
     #[test]
     fn a_block_keeps_its_bytes_when_its_allocator_changes() {

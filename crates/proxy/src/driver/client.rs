@@ -175,11 +175,10 @@ impl<'a> Link<'a> {
     fn open(server: Endpoint, proxy: &'a Proxy) -> Link<'a> {
         Link::Opening(Box::pin(async move {
             let socket = TcpStream::connect(&server.address).await?;
-            let options = SockRef::from(&socket);
-            options.set_tcp_keepalive(
+            SockRef::from(&socket).set_tcp_keepalive(
                 &TcpKeepalive::new().with_time(LINK_IDLE).with_interval(LINK_TIMEOUT / 3),
             )?;
-            options.set_tcp_user_timeout(Some(LINK_TIMEOUT))?;
+            pontoon_os::limit_unacknowledged(&socket, LINK_TIMEOUT)?;
             transport::open(&proxy.settings.clerk, &server.name, socket).await
         }))
     }

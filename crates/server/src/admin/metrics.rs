@@ -183,11 +183,13 @@ fn add_disk(exposition: &mut Exposition, service: &Service) {
     );
     exposition.gauge("pontoon_log_bytes", "Size of the log.", status.replica.log_bytes);
     exposition.gauge("pontoon_state_bytes", "Size of the data on the disk.", status.state_bytes);
-    exposition.counter(
-        "pontoon_written_bytes_total",
-        "Bytes that this server has written to disks.",
-        process::disk_written_bytes(),
-    );
+    if let Some(bytes) = pontoon_os::disk_written_bytes() {
+        exposition.counter(
+            "pontoon_written_bytes_total",
+            "Bytes that this server has written to disks.",
+            bytes,
+        );
+    }
     exposition.gauge(
         "pontoon_backup_success_timestamp_seconds",
         "Unix time of the cluster's last complete backup. 0: there was none.",
@@ -214,8 +216,12 @@ fn add_process(exposition: &mut Exposition, service: &Service) {
         "Processor time.",
         (processor.user + processor.system).as_secs_f64(),
     );
-    exposition.gauge("process_resident_memory_bytes", "Memory in use.", process::resident_bytes());
-    exposition.gauge("process_open_fds", "Open files and connections.", process::open_files());
+    if let Some(bytes) = pontoon_os::resident_bytes() {
+        exposition.gauge("process_resident_memory_bytes", "Memory in use.", bytes);
+    }
+    if let Some(files) = pontoon_os::open_files() {
+        exposition.gauge("process_open_fds", "Open files and connections.", files);
+    }
     exposition.gauge("process_max_fds", "Limit of open files and connections.", process::open_files_max());
     exposition.gauge(
         "process_start_time_seconds",

@@ -17,7 +17,7 @@ use super::{
 use crate::{
     core::{CoreHandle, handle::unix_ms},
     settings::Settings,
-    stats::{Times, process::usable_memory_bytes, timeline::Stage},
+    stats::{Times, timeline::Stage},
 };
 
 /// Remembers the counters at the time of the previous sample.
@@ -76,7 +76,7 @@ impl Sampler {
         let unapplied_since = core.metrics().timeline.since(|position| position.commit > applied);
         let address =
             core.members().get(settings.node).map(|own| own.addresses.client.clone()).unwrap_or_default();
-        let usable_bytes = usable_memory_bytes();
+        let usable_bytes = pontoon_os::usable_memory_bytes();
         Sample {
             server: settings.node.0,
             version: settings.program.version.to_string(),

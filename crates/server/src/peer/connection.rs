@@ -295,9 +295,8 @@ fn set_options(stream: &TcpStream) -> io::Result<()> {
 /// [`SILENCE_MAX`]. Snapshot transfers have their own timeouts, because their receiver may wait
 /// longer for its disk.
 fn limit_silence(stream: &TcpStream, purpose: Purpose) -> io::Result<()> {
-    #[cfg(target_os = "linux")]
     if matches!(purpose, Purpose::Urgent | Purpose::Messages) {
-        SockRef::from(stream).set_tcp_user_timeout(Some(SILENCE_MAX))?;
+        pontoon_os::limit_unacknowledged(stream, SILENCE_MAX)?;
     }
     Ok(())
 }

@@ -1,9 +1,9 @@
 //! The formula for a server's peak memory, and the warning if the server has less.
 
 use pontoon_kv::Limits;
+use pontoon_os::usable_memory_bytes;
 
 use super::{LOG_BYTES_DEFAULT, Settings};
-use crate::stats::process::usable_memory_bytes;
 
 /// Warns if the kernel could kill the server for its memory, again for each new peak.
 #[derive(Debug)]

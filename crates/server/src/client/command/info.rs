@@ -148,19 +148,21 @@ fn clients(service: &Service) -> Fields {
 }
 
 fn memory(service: &Service) -> Fields {
-    let (machine, lua) = (process::machine_memory_bytes(), service.core.status().interpreter_bytes as u64);
-    let (resident, peak) = (process::resident_bytes(), process::peak_resident_bytes());
-    vec![
-        field("used_memory", resident),
-        field("used_memory_human", human(resident)),
-        field("used_memory_rss", resident),
-        field("used_memory_rss_human", human(resident)),
-        field("used_memory_peak", peak),
-        field("used_memory_peak_human", human(peak)),
-        field("total_system_memory", machine),
-        field("total_system_memory_human", human(machine)),
-        field("used_memory_lua", lua),
-        field("used_memory_lua_human", human(lua)),
+    let lua = service.core.status().interpreter_bytes as u64;
+    let resident = pontoon_os::resident_bytes();
+    let mut fields = Fields::new();
+    for (name, human_name, bytes) in [
+        ("used_memory", "used_memory_human", resident),
+        ("used_memory_rss", "used_memory_rss_human", resident),
+        ("used_memory_peak", "used_memory_peak_human", pontoon_os::peak_resident_bytes()),
+        ("total_system_memory", "total_system_memory_human", Some(pontoon_os::machine_memory_bytes())),
+        ("used_memory_lua", "used_memory_lua_human", Some(lua)),
+    ] {
+        if let Some(bytes) = bytes {
+            fields.extend([field(name, bytes), field(human_name, human(bytes))]);
+        }
+    }
+    fields.extend([
         field("used_memory_vm_total", lua),
         field("maxmemory", 0),
         field("maxmemory_human", human(0)),
@@ -172,7 +174,8 @@ fn memory(service: &Service) -> Fields {
         ),
         field("mem_replication_backlog", 0),
         field("active_defrag_running", 0),
-    ]
+    ]);
+    fields
 }
 
 /// The fields of a Redis server that has every acknowledged write on its disk.

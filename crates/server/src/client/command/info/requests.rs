@@ -7,7 +7,7 @@ use pontoon_kv::Topic;
 use super::{Fields, field};
 use crate::{
     client::{service::Service, statistics::Figures},
-    stats::{command_counters::Calls, process},
+    stats::command_counters::Calls,
 };
 
 pub(super) fn stats(service: &Service) -> Fields {
@@ -18,7 +18,7 @@ pub(super) fn stats(service: &Service) -> Fields {
     let (tracked, rates) = (service.core.trackers().counts(), service.statistics.rates());
     let kibibytes = |bytes: f64| format!("{:.2}", bytes / 1024.0);
     let names = |topic| service.core.subscribers().count_names(topic);
-    vec![
+    let mut fields = vec![
         field("total_connections_received", accepted),
         field("total_commands_processed", requests.requests),
         field("instantaneous_ops_per_sec", rates.requests.round()),
@@ -56,8 +56,9 @@ pub(super) fn stats(service: &Service) -> Fields {
         field("acl_access_denied_cmd", service.access_log.count("command")),
         field("acl_access_denied_key", service.access_log.count("key")),
         field("acl_access_denied_channel", service.access_log.count("channel")),
-        field("total_disk_written_bytes", process::disk_written_bytes()),
-    ]
+    ];
+    fields.extend(pontoon_os::disk_written_bytes().map(|bytes| field("total_disk_written_bytes", bytes)));
+    fields
 }
 
 pub(super) fn command_stats(service: &Service) -> Fields {

@@ -1,0 +1,36 @@
+//! All systems but Linux. `linux.rs` describes these functions.
+
+#![allow(missing_docs, clippy::missing_errors_doc, reason = "the documentation is built on Linux")]
+
+use std::{io, os::fd::AsFd, time::Duration};
+
+pub fn resident_bytes() -> Option<u64> {
+    None
+}
+
+pub fn peak_resident_bytes() -> Option<u64> {
+    None
+}
+
+pub fn disk_written_bytes() -> Option<u64> {
+    None
+}
+
+pub fn open_files() -> Option<usize> {
+    None
+}
+
+pub fn thread_sleeps() -> Option<i64> {
+    None
+}
+
+/// Keepalive probes and Pontoon's own heartbeats still notice a silent peer.
+pub fn limit_unacknowledged(_: &impl AsFd, _: Duration) -> io::Result<()> {
+    Ok(())
+}
+
+pub fn return_large_blocks(_: usize) {}
+
+pub(crate) fn memory_limit_bytes() -> Option<u64> {
+    None
+}
