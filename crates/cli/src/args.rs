@@ -166,6 +166,14 @@ pub struct UpArgs {
     /// Port of the proxy, for applications [default: --port - 1, or any free port]
     #[arg(long, value_name = "PORT")]
     pub proxy_port: Option<u16>,
+    /// For an application's tests: use free ports, little memory and a temporary folder. Stop at
+    /// the end of stdin, and delete the data
+    #[arg(long, conflicts_with_all = ["dir", "port", "peer_port"])]
+    pub temporary: bool,
+    /// Once the cluster serves, print its addresses and process ids as one line of JSON. All other
+    /// messages go to stderr
+    #[arg(long)]
+    pub json: bool,
     /// Don't restart servers that die
     #[arg(long)]
     pub no_restart: bool,

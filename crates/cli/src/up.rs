@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   plan         addresses, files and command lines of the servers
+//!   temporary    the folder, ports and sizes of a cluster for tests
 //!   folder       the cluster's size, name and secret, kept between two runs
 //!   supervisor   the servers' processes: starts, restarts and stops them
 //!   splitter     splits the cluster until it has all its shards
@@ -17,10 +18,11 @@ mod proxy;
 mod report;
 mod splitter;
 mod supervisor;
+mod temporary;
 
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::select;
+use crossbeam_channel::{never, select};
 use folder::Folder;
 use plan::Plan;
 use pontoon_cli_support::terminal::{failure::Failure, output};
@@ -28,13 +30,16 @@ use report::Report;
 use splitter::Splitter;
 use supervisor::Supervisor;
 
-use crate::{args::UpArgs, process::signals};
+use crate::{args::UpArgs, commands::serve::stdin_end, process::signals};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs a cluster until the user stops it, or all servers have failed.
-pub fn run(args: UpArgs) -> Result<(), Failure> {
+pub fn run(mut args: UpArgs) -> Result<(), Failure> {
     let signals = signals::listen()?;
+    let json = args.json.then(report::take_stdout).transpose()?;
+    let _folder = args.temporary.then(|| temporary::prepare(&mut args)).transpose()?;
+    let parent = if args.temporary { stdin_end()? } else { never() };
     let mut plan = Plan::new(&args).map_err(Failure::new)?;
     plan.check_ports().map_err(Failure::new)?;
     plan.add_admin_ports();
@@ -43,13 +48,14 @@ pub fn run(args: UpArgs) -> Result<(), Failure> {
 
     let mut supervisor = Supervisor::start(&plan, &mut folder, !args.no_restart).map_err(Failure::new)?;
     let observations = poller::start(&plan)?;
-    let mut report = Report::new(&plan, &folder, proxy, Instant::now());
+    let mut report = Report::new(&plan, &folder, proxy, json, Instant::now());
     let mut splitter = Splitter::new(Instant::now());
     let servers = servers(args.size * args.shards);
     output::print_line(format_args!("starting {servers} in {}", args.dir.display()));
     let end = loop {
         select! {
             recv(signals) -> _ => break Ok(()),
+            recv(parent) -> _ => break Ok(()),
             recv(observations) -> observation => {
                 let (node, info) = observation.expect("the poller lives as long as its receiver");
                 // The process may have ended since the observation.
@@ -78,6 +84,10 @@ pub fn run(args: UpArgs) -> Result<(), Failure> {
         }
     };
     drop(splitter);
+    if args.temporary {
+        supervisor.kill();
+        return end;
+    }
     if end.is_ok() {
         output::print_line(format_args!("stopping {servers}"));
     }

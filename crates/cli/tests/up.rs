@@ -15,9 +15,10 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
+use pontoon_resp::Reply;
 use pontoon_watchdog::Watchdog;
 
-use crate::support::{free_ports, pontoon, run, wait_until};
+use crate::support::{Connection, Process, free_ports, pontoon, run, wait_until};
 
 /// Time limit for each condition.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -221,4 +222,29 @@ fn a_cluster_grows_by_shards_and_their_servers_restart() {
     up.expect("  shard 12288: ");
     client(&["get", "a"]).expect(0, &["kept"]);
     client(&["wait"]).expect(0, &["healthy"]);
+}
+
+#[test]
+fn a_temporary_cluster_ends_with_its_stdin() {
+    let _watchdog = Watchdog::start();
+    let mut command = pontoon(&["up", "--temporary", "--json"]);
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
+    // Two clusters that start at the same time get ports of their own.
+    for mut up in [Process::spawn(&mut command), Process::spawn(&mut command)] {
+        // Nothing follows the line, so stdout has its end there.
+        let cluster: serde_json::Value = serde_json::from_reader(up.child.stdout.take().unwrap()).unwrap();
+        let servers = cluster["servers"].as_array().unwrap();
+        let pid = |server: &serde_json::Value| Pid::from_raw(server["pid"].as_i64().unwrap() as i32);
+        let leader = servers.iter().find(|server| server["leads"] == true).unwrap();
+        let port = cluster["url"].as_str().unwrap().strip_prefix("redis://127.0.0.1:").unwrap();
+        let mut client = Connection::open(port.parse().unwrap()).unwrap();
+        assert_eq!(client.ask("INCR visits"), Reply::Integer(1));
+        kill(pid(leader), Signal::SIGSTOP).unwrap();
+        assert_eq!(client.ask("INCR visits"), Reply::Integer(2));
+
+        drop(up.child.stdin.take());
+        assert!(up.child.wait().unwrap().success());
+        assert!(servers.iter().all(|server| kill(pid(server), None).is_err()), "a server is left");
+        assert!(!Path::new(cluster["dir"].as_str().unwrap()).exists());
+    }
 }

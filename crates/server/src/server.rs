@@ -53,11 +53,9 @@ const INBOX_LEN_MAX: usize = 16_384;
 
 /// A disk is nearly full when its free space is below this many times the log's size limit. The log
 /// may grow to four times its limit, and the state store needs space to merge files, even to remove
-/// deleted data.
+/// deleted data. Below half of that space, the server stores nothing more, unless the cluster can't
+/// commit without this server.
 const LOW_PER_LOG: u64 = 8;
-/// When a disk's free space is below this many times the log's size limit, the server stores
-/// nothing more, unless the cluster can't commit without this server.
-const EXHAUSTED_PER_LOG: u64 = 4;
 
 /// Time limit for each step of stopping: handing over leadership and answering requests,
 /// disconnecting clients, and closing files.
@@ -431,12 +429,13 @@ impl CoreBuilder {
         let (runs, core_runs) = bounded(0);
         // A lower limit of the log doesn't count, because the state store needs the space.
         let log_bytes_max = settings.snapshot_log_bytes.unwrap_or_default().max(LOG_BYTES_DEFAULT);
+        let low_bytes = settings.disk_reserve_bytes.unwrap_or(LOW_PER_LOG * log_bytes_max);
         let space = SpaceWatch {
             folders: [disks.log.folder.clone(), disks.state.folder.clone()],
             data_folder: self.data_folder.clone(),
             fatal: self.fatal.clone(),
-            low_bytes: LOW_PER_LOG * log_bytes_max,
-            exhausted_bytes: EXHAUSTED_PER_LOG * log_bytes_max,
+            low_bytes,
+            exhausted_bytes: low_bytes / 2,
             state: state.clone(),
             staged: self.staged.clone(),
             core: core(),

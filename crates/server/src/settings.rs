@@ -151,6 +151,8 @@ pub struct Settings {
     pub drain_time: Duration,
     /// Whether clients that ask for it are sent to another server before this one stops.
     pub moves_clients: bool,
+    /// Free space below which a disk is nearly full, in bytes. `None`: eight times the log's limit.
+    pub disk_reserve_bytes: Option<u64>,
     /// This program, as it introduces itself to other members.
     pub program: Program,
     /// Simulated fault: the log's disk hangs while this file exists.
@@ -206,6 +208,7 @@ impl Settings {
             disk_timeout: Duration::from_secs(60),
             drain_time: Duration::ZERO,
             moves_clients: true,
+            disk_reserve_bytes: None,
             program: Program::default(),
             fault_hang_file: None,
             fault_fsync_delay: Duration::ZERO,

@@ -176,6 +176,10 @@ pub struct RawSettings {
     /// clients can't reach the servers' own addresses, as behind NAT or a load balancer
     #[arg(long, env = "PONTOON_NO_MOVING", help_heading = SERVER)]
     pub no_moving: bool,
+    /// For temporary clusters: the free disk space below which writes are refused. With less than
+    /// the default, a full disk may not recover by itself
+    #[arg(long, value_name = "SIZE", env = "PONTOON_DISK_RESERVE_BYTES", hide = true)]
+    pub disk_reserve_bytes: Option<ByteSize>,
     /// For experiments: the log's disk hangs while this file exists in the data folder
     #[arg(long, value_name = "FILE", env = "PONTOON_FAULT_HANG_FILE", hide = true)]
     pub fault_hang_file: Option<PathBuf>,
@@ -235,6 +239,7 @@ impl RawSettings {
             disk_timeout: self.disk_timeout.or(other.disk_timeout),
             drain_time: self.drain_time.or(other.drain_time),
             no_moving: self.no_moving || other.no_moving,
+            disk_reserve_bytes: self.disk_reserve_bytes.or(other.disk_reserve_bytes),
             fault_hang_file: self.fault_hang_file.or(other.fault_hang_file),
             fault_fsync_delay_ms: self.fault_fsync_delay_ms.or(other.fault_fsync_delay_ms),
             as_next_release: self.as_next_release || other.as_next_release,

@@ -3,14 +3,18 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     env,
+    fs::File,
+    io::{self, Write},
     net::SocketAddr,
+    os::fd::AsFd,
     time::{Duration, Instant},
 };
 
 use pontoon_cli_support::{
     remote::info::{self, Info},
-    terminal::output,
+    terminal::{failure::Failure, output},
 };
+use serde_json::json;
 
 use super::{
     folder::Folder,
@@ -28,6 +32,8 @@ const LEADERLESS_MAX: Duration = Duration::from_secs(3);
 pub struct Report<'a> {
     plan: &'a Plan,
     proxy: SocketAddr,
+    /// The place for the line of JSON that replaces the welcome, until that line is written.
+    json: Option<File>,
     /// The latest state of each server that replies.
     infos: BTreeMap<u64, Info>,
     /// Servers that were restarted and don't work yet.
@@ -53,6 +59,16 @@ struct Shard {
     leader: Option<Leader>,
     leader_seen: Instant,
     leaderless_printed: bool,
+}
+
+/// Returns stdout. From now on, all messages go to stderr instead.
+pub fn take_stdout() -> Result<File, Failure> {
+    let take = || {
+        let stdout = io::stdout().as_fd().try_clone_to_owned()?;
+        nix::unistd::dup2_stdout(io::stderr())?;
+        io::Result::Ok(File::from(stdout))
+    };
+    take().map_err(|error| Failure::new(format_args!("cannot use stdout for JSON: {error}")))
 }
 
 impl Shard {
@@ -88,7 +104,13 @@ impl Shard {
 }
 
 impl<'a> Report<'a> {
-    pub fn new(plan: &'a Plan, folder: &Folder, proxy: SocketAddr, now: Instant) -> Report<'a> {
+    pub fn new(
+        plan: &'a Plan,
+        folder: &Folder,
+        proxy: SocketAddr,
+        json: Option<File>,
+        now: Instant,
+    ) -> Report<'a> {
         let names: BTreeSet<_> = plan.ids().map(|node| folder.shard_of(node)).collect();
         let shard = |name| Shard {
             prefix: if plan.shards() > 1 { format!("shard {name}: ") } else { String::new() },
@@ -100,6 +122,7 @@ impl<'a> Report<'a> {
         Report {
             plan,
             proxy,
+            json,
             infos: BTreeMap::new(),
             returning: BTreeSet::new(),
             ready: false,
@@ -189,7 +212,11 @@ impl<'a> Report<'a> {
                 self.ready = true;
                 self.shards.iter_mut().zip(&leaders).for_each(|(shard, leader)| shard.leader = Some(*leader));
                 self.returning.clear();
-                output::print_line(self.welcome(leaders[0], supervisor));
+                match self.json.take() {
+                    // As for all other messages, a closed stdout doesn't stop the cluster.
+                    Some(mut stdout) => drop(writeln!(stdout, "{}", self.describe(&leaders, supervisor))),
+                    None => output::print_line(self.welcome(leaders[0], supervisor)),
+                }
             }
             _ if now.duration_since(self.started) > START_MAX && !self.waiting_printed => {
                 self.waiting_printed = true;
@@ -216,6 +243,23 @@ impl<'a> Report<'a> {
             }
             !works
         });
+    }
+
+    /// The cluster for programs. `examples/README.md` shows the fields.
+    fn describe(&self, leaders: &[Leader], supervisor: &Supervisor) -> serde_json::Value {
+        let server = |node| {
+            json!({
+                "address": self.plan.address(node),
+                "pid": supervisor.pid(node),
+                "leads": leaders.iter().any(|(leader, _)| *leader == node),
+                "log": self.plan.log(node).to_string_lossy(),
+            })
+        };
+        json!({
+            "url": format!("redis://{}", self.proxy),
+            "dir": self.plan.dir.to_string_lossy(),
+            "servers": self.plan.ids().map(server).collect::<Vec<_>>(),
+        })
     }
 
     fn welcome(&self, (leader, term): Leader, supervisor: &Supervisor) -> String {

@@ -206,6 +206,15 @@ impl Supervisor {
         }
     }
 
+    /// Kills all servers, even frozen ones, and waits for their end.
+    pub fn kill(self) {
+        for member in self.members.into_values() {
+            if let State::Running(mut child) = member.state {
+                kill_and_wait(&mut child);
+            }
+        }
+    }
+
     /// Stops all servers. Returns those that had to be killed.
     pub fn stop(mut self) -> Vec<u64> {
         let mut running = BTreeMap::new();
@@ -220,11 +229,7 @@ impl Supervisor {
             running.retain(|_, child| matches!(child.try_wait(), Ok(None)));
             thread::sleep(Duration::from_millis(10));
         }
-        for child in running.values_mut() {
-            // An error means that the process has just ended.
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+        running.values_mut().for_each(kill_and_wait);
         running.into_keys().collect()
     }
 }
@@ -267,6 +272,12 @@ impl Member {
 fn restart_pause(failed_starts: u32) -> Duration {
     let doublings = failed_starts.saturating_sub(1).min(16);
     RESTART_PAUSE_MAX.min(RESTART_PAUSE_MIN * (1 << doublings))
+}
+
+fn kill_and_wait(child: &mut Child) {
+    // An error means that the process has just ended.
+    let _ = child.kill();
+    let _ = child.wait();
 }
 
 fn terminate(child: &Child) {
