@@ -49,3 +49,14 @@ jobs:
       - uses: actions/checkout@v4
         with: { persist-credentials: false }
       - run: testing/system/image
+
+  # For development on a laptop. The other tests need Linux.
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+        with: { persist-credentials: false }
+      - run: cargo build --locked
+      - run: npm install ioredis@6.2.0
+      - run: PATH=$PWD/target/debug:$PATH node --test examples/failover.test.js

@@ -28,7 +28,6 @@ jobs:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 90
-    # The program then runs with the C library of Debian 12, or a newer one.
     container: rust:1.95.0-bookworm
     steps:
       - uses: actions/checkout@v4
@@ -36,10 +35,13 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: cargo install --locked cargo-deb
       - run: rustup component add llvm-tools
+      - run: apt-get update && apt-get install --yes --no-install-recommends python3-venv
+      - run: .ci/install wheel
       - run: |
           mkdir files
           cp "$(packaging/build)" files/
           packaging/archive target/pgo/pontoon files
+          packaging/wheel target/pgo/pontoon files
           # With this profile, anyone can build the same package again.
           cp target/pgo/pontoon.profdata "files/pontoon-${GITHUB_REF_NAME#v}-$(uname -m).profdata"
       - uses: actions/upload-artifact@v4
@@ -79,8 +81,8 @@ jobs:
     steps:
       - uses: actions/download-artifact@v4
         with: { merge-multiple: true }
-      - run: sha256sum pontoon* >SHA256SUMS
-      - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." pontoon* SHA256SUMS
+      - run: sha256sum pontoon* pytest_pontoon* >SHA256SUMS
+      - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." pontoon* pytest_pontoon* SHA256SUMS
         env:
           GH_TOKEN: ${{ github.token }}
           GH_REPO: ${{ github.repository }}

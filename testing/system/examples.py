@@ -1,0 +1,33 @@
+#!/usr/bin/env python3
+"""Installs the wheel from its file into a new virtual environment, and runs the example tests for pytest and Node.
+
+Prints how long that takes. Each example kills the leader.
+"""
+
+import os
+import time
+
+from cluster import ROOT, TOOLS, Programs, argument_parser, install, run
+
+
+def main():
+    arguments = argument_parser(__doc__).parse_args()
+    install("wheel", "node-clients")
+    with Programs() as programs:
+        wheel = run(ROOT / "packaging/wheel", arguments.pontoon, programs.folder).strip()
+        environment, temporary = programs.folder / "environment", programs.folder / "temporary"
+        temporary.mkdir()
+        variables = {**os.environ, "TMPDIR": str(temporary), "PYTHONDONTWRITEBYTECODE": "1"}
+
+        began = time.monotonic()
+        run("python3", "-m", "venv", environment)
+        run(environment / "bin/pip", "install", "--no-index", "--find-links", TOOLS / "wheel/downloads", wheel, "redis")
+        run(environment / "bin/pytest", "-p", "no:cacheprovider", ROOT / "examples/test_failover.py", env=variables)
+        print(f"a new environment, the wheel and the example for pytest: {time.monotonic() - began:.1f} s")
+
+        variables |= {"PATH": f"{environment}/bin:{os.environ['PATH']}", "NODE_PATH": f"{TOOLS}/node-clients/node_modules"}
+        run("node", "--test", ROOT / "examples/failover.test.js", env=variables)
+        assert not list(temporary.glob("pontoon*")), "a cluster has left its folder behind"
+
+
+main()
