@@ -106,6 +106,9 @@ impl Gossip {
             }
             // The sender may be cut off, while another server has just named the leader.
             None if contact.unanswered == 0 => return,
+            // A new shard's first server is about to lead, and stands in until then. node-redis
+            // would fail its requests to another one when it learns of the leader.
+            None if contact.unanswered == 1 && !self.masters.contains_key(&shard.id) => return,
             None => *from,
         };
         if self.masters.get(&shard.id) != Some(&master) {
