@@ -6,7 +6,7 @@
 //!   a server with subscribers                  a server of another shard
 //!   after POSITION, or now          ──►
 //!                                   ◄──        gap                      the backlog lacks messages
-//!                                   ◄──        message CHANNEL TEXT     any number of these, and then
+//!                                   ◄──        message CHANNEL TEXT     any number, and then
 //!                                   ◄──        position POSITION SLOTS  at least twice a second
 //! ```
 //!
