@@ -126,18 +126,22 @@ def write_lines(path, lines):
 class Application:
     """A process whose four writers add unique ids to a list or a queue, and never repeat a call.
 
-    Its arguments are the client, the mode (plain, sentinel, cluster) and the addresses. Each line of its input sets
-    the seconds between a writer's calls, and the end of its input stops it. Each line of its output is an event:
-    `[kind, worker, time, text]`. The kind is `acknowledged` or `received` with an id, or `error` with a message.
+    Its arguments are the client, the mode (plain, sentinel, cluster), the addresses and the number of lists. Each line
+    of its input sets the seconds between a writer's calls, and the end of its input stops it. Each line of its output is
+    an event: `[kind, worker, time, text]`. The kind is `acknowledged` or `received` with an id, or `error` with a message.
+
+    With several lists, a writer also publishes its client's name with each acknowledged id. A subscriber reports
+    `subscribed`, and then each `message`.
     """
 
-    def __init__(self, system, client, mode, addresses):
+    def __init__(self, system, client, mode, addresses, lists=1):
         self.client, self.events = client, []
+        self.keys = [f"{client}:{number}" for number in range(lists)] if lists > 1 else [client]
         self.workers = 4 + {"BullMQ": 1, "BRPOP": 2}.get(client, 0)
         is_node = client in ["ioredis", "node-redis", "BullMQ"]
         script = ["node-clients", "failover_client.js"] if is_node else ["python-clients", "failover_client.py"]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
-        self.process = system.spawn(client, client_command(*script, client, mode, json.dumps(addresses)), **pipes)
+        self.process = system.spawn(client, client_command(*script, client, mode, json.dumps(addresses), lists), **pipes)
         self.reader = threading.Thread(target=self.read, daemon=True)
         self.reader.start()
         self.set_pace(PACE_SECONDS)
@@ -169,13 +173,12 @@ class Application:
     def texts(self, wanted, since=0):
         return [text for kind, _, at, text in self.events if kind == wanted and at >= since]
 
-    def stored(self, host):
-        """Returns an id for each write that took effect."""
-        call = Connection(PORT, host).call
+    def stored(self, call):
+        """Returns an id for each write that took effect. `call` executes a command."""
         if self.client == "BullMQ":
             jobs = range(1, int(call("GET", "bull:{jobs}:id")) + 1)
             return [call("HGET", f"bull:{{jobs}}:{job}", "name").decode() for job in jobs]
-        return [item.decode() for item in call("LRANGE", self.client, 0, -1)] + self.texts("received")
+        return [item.decode() for key in self.keys for item in call("LRANGE", key, 0, -1)] + self.texts("received")
 
     def outcome(self, stored, fault_time, went_on):
         repeated = {item for items in (stored, self.texts("received")) for item, n in collections.Counter(items).items() if n > 1}
@@ -268,7 +271,7 @@ def cause_fault(options, system, way, fault, role):
         list(pool.map(lambda application: application.stop(options.patience if went_on[application] else 3), applications))
     leader, outcomes = system.leader(survivors), {}
     for application in (application for application in applications if application.client in hit):
-        stored = eventually(lambda: application.stored(HOSTS[leader]))
+        stored = eventually(lambda: application.stored(Connection(PORT, HOSTS[leader]).call))
         outcomes[application.client] = {**application.outcome(stored, fault_time, went_on[application]), "leader": was_leader}
     return outcomes
 

@@ -6,7 +6,9 @@ const { setTimeout: sleep } = require("node:timers/promises");
 
 const [name, mode] = process.argv.slice(2);
 const nodes = JSON.parse(process.argv[4]).map(([host, port]) => ({ host, port }));
+const LISTS = Number(process.argv[5]);
 const WRITERS = 4;
+const [CHANNEL, SUBSCRIBER] = ["news", -1];
 const ERROR_PAUSE_MS = 100;
 // Seconds between the calls of a writer. `null` ends the program.
 let pace;
@@ -22,11 +24,17 @@ function ioredis() {
   return logErrors(mode === "cluster" ? new Redis.Cluster(nodes) : new Redis(ioredisOptions()));
 }
 
-/** Each function connects, and returns a function that writes an id. */
+const key = (id) => (LISTS > 1 ? `${name}:${id.split("-")[1] % LISTS}` : name);
+const onMessage = (text) => report("message", SUBSCRIBER, text);
+
+/** Each function connects, and returns functions that write an id, and that publish a text. */
 const clients = {
-  ioredis() {
+  async ioredis() {
     const client = ioredis();
-    return (id) => client.lpush(name, id);
+    if (LISTS === 1) return { store: (id) => client.lpush(name, id) };
+    await ioredis().on("message", (_, text) => onMessage(text)).subscribe(CHANNEL);
+    report("subscribed", SUBSCRIBER, "");
+    return { store: (id) => client.lpush(key(id), id), publish: (text) => client.publish(CHANNEL, text) };
   },
 
   async "node-redis"() {
@@ -38,7 +46,12 @@ const clients = {
     };
     const client = logErrors(create[mode]());
     await client.connect();
-    return (id) => client.lPush(name, id);
+    if (LISTS === 1) return { store: (id) => client.lPush(name, id) };
+    const subscriber = logErrors(create[mode]());
+    await subscriber.connect();
+    await subscriber.subscribe(CHANNEL, onMessage);
+    report("subscribed", SUBSCRIBER, "");
+    return { store: (id) => client.lPush(key(id), id), publish: (text) => client.publish(CHANNEL, text) };
   },
 
   BullMQ() {
@@ -47,16 +60,17 @@ const clients = {
     const work = async (job) => report("received", WRITERS, job.name);
     logErrors(new Worker("{jobs}", work, { ...options(), concurrency: 8 }));
     const queue = logErrors(new Queue("{jobs}", options()));
-    return (id) => queue.add(id, {});
+    return { store: (id) => queue.add(id, {}) };
   },
 };
 
-async function write(worker, call) {
+async function write(worker, { store, publish }) {
   for (let number = 0; pace !== null; number++) {
     const id = `${worker}-${number}`;
     try {
-      await call(id);
+      await store(id);
       report("acknowledged", worker, id);
+      await publish?.(`${name} ${id}`);
       if (pace) await sleep(pace * 1000);
     } catch (error) {
       report("error", worker, String(error));
@@ -69,8 +83,8 @@ async function main() {
   const input = createInterface({ input: process.stdin });
   input.on("line", (line) => (pace = Number(line))).on("close", () => (pace = null));
   await once(input, "line");
-  const call = await clients[name]();
-  await Promise.all(Array.from({ length: WRITERS }, (_, worker) => write(worker, call)));
+  const client = await clients[name]();
+  await Promise.all(Array.from({ length: WRITERS }, (_, worker) => write(worker, client)));
   process.stdout.write("", () => process.exit(0));
 }
 

@@ -1,0 +1,220 @@
+#!/usr/bin/env python3
+"""Splits a cluster into four shards under real clients, which write to many lists and publish each write.
+
+proxy:   plain clients and BullMQ use the proxy, and a server dies by `kill -9` in each split
+cluster: cluster clients follow the splits themselves
+
+The script fails at an error, a lost or repeated write or message, a pause above 3 s, a key that isn't in exactly one
+shard, or a server that doesn't give back the space of the other shards.
+
+    cargo build --profile dist && testing/system/shards.py --pontoon target/dist/pontoon --megabytes 1000
+"""
+
+import binascii
+import collections
+import concurrent.futures
+import re
+import sys
+import time
+
+from cluster import PATIENT, SERVERS, Cluster, Connection, argument_parser, install, print_header, print_row, progress, run
+from cluster import store_megabytes, wait_for
+from failover import Application
+
+CLIENTS = {
+    "proxy": ["redis-py", "ioredis", "BullMQ"],
+    "cluster": ["redis-py", "ioredis", "node-redis", "coredis", "valkey-glide", "redis-cli"],
+}
+# The first slot of each new shard, the victim of `kill -9`, and whether it dies at the cut instead of during the copy.
+SPLITS = [(8192, "leader", False), (12288, "new server", True), (4096, "leader", True)]
+LISTS = 16
+PAUSE_SECONDS_MAX = 3
+# On a busy machine, these prevent needless elections. node-redis fails its pending requests when a master changes.
+BUSY_FLAGS = [*PATIENT, "--tick-ms", 100]
+PACE_SECONDS, SHORT_PACE_SECONDS = 0.02, 0.5
+PATIENCE_SECONDS = 60
+# A server has a quarter of the data in the end. After a split without cleaning up, it would keep half or more.
+SPACE_SHARE_MAX = 0.4
+# A server cleans its files only after much was deleted.
+SPACE_MEGABYTES_MIN = 500
+
+
+def slot_of(key):
+    tag = re.match(rb"[^{]*\{([^}]+)\}", key)
+    return binascii.crc_hqx(tag[1] if tag else key, 0) % 16384
+
+
+class Shards(Cluster):
+    """A cluster that knows the servers of each shard, by its first slot."""
+
+    def __init__(self, *arguments):
+        super().__init__(*arguments, "--cluster-mode", "strict")
+        self.shards = {0: SERVERS}
+
+    def owner(self, slot):
+        return max(shard for shard in self.shards if shard <= slot)
+
+    def restart(self, server):
+        """Kills a server, and starts it again with the same command."""
+        command = self.processes[server].args
+        self.stop(server)
+        time.sleep(0.5)
+        self.processes[server] = self.spawn(server, command, env=self.environment)
+
+    def split_with_fault(self, at, victim, at_cut):
+        """Splits a shard. `victim` may be `None`. Returns the phase that was seen last before the fault."""
+        parent = self.shards[self.owner(at)]
+        new = [server + len(self.processes) for server in SERVERS]
+        self.start_for_split(new, parent[0])
+        if victim and not at_cut:
+            self.restart(self.leader(parent))
+        leader, phase = self.leader(parent), "copying"
+        watched = Connection(self.port + leader)
+        command = [self.binary, "split", "--at", at, "--servers", ",".join(map(self.address, parent)), "--timeout", "10m"]
+        with concurrent.futures.ThreadPoolExecutor() as threads:
+            splitting = threads.submit(run, *command)
+            while victim and at_cut and phase == "copying" and not splitting.done():
+                # The cut may last only milliseconds.
+                time.sleep(0.002)
+                fields = watched.call("INFO", "raft").decode()
+                if "raft_split:cut" in fields:
+                    phase = "cut"
+                elif f"-{at - 1}\r" in fields:
+                    phase = "committed"
+            if victim and at_cut and not (splitting.done() and splitting.exception()):
+                self.restart(leader if victim == "leader" else new[0])
+            splitting.result()
+        self.shards[at] = new
+        return phase
+
+    def client(self):
+        """Returns a function that executes a command in the shard of its key."""
+        connections = {shard: Connection(self.port + self.leader(servers)) for shard, servers in self.shards.items()}
+        return lambda command, key, *rest: connections[self.owner(slot_of(key.encode()))].call(command, key, *rest)
+
+    def state_bytes(self):
+        return max(int(self.info(server)["raft_state_bytes"]) for server in self.servers())
+
+
+def await_work(applications):
+    now = time.time()
+    for application in applications:
+        wait_for(f"{application.client} to go on", lambda: application.works_after(now), PATIENCE_SECONDS)
+
+
+def missed_messages(subscriber, publishers, until):
+    """Returns the messages whose `PUBLISH` began after the subscription, and that haven't arrived."""
+    since = min(at for kind, _, at, _ in subscriber.events if kind == "subscribed")
+    sent = lambda publisher: (text for kind, _, at, text in list(publisher.events) if kind == "acknowledged" and since < at < until)
+    return {f"{publisher.client} {text}" for publisher in publishers for text in sent(publisher)} - set(subscriber.texts("message"))
+
+
+def finish(cluster, applications, started):
+    """Stops the applications, and returns the figures of each."""
+    publishers = [application for application in applications if application.client != "BullMQ"]
+    until = time.time()
+    await_work(applications)
+    while time.time() < until + PATIENCE_SECONDS and any(missed_messages(one, publishers, until) for one in publishers):
+        time.sleep(0.25)
+    for application in applications:
+        application.stop(PATIENCE_SECONDS)
+    call, outcomes = cluster.client(), {}
+    for application in applications:
+        outcome = application.outcome(application.stored(call), started, went_on=True)
+        copies = collections.Counter(application.texts("message"))
+        missed = missed_messages(application, publishers, until) if application in publishers else []
+        outcomes[application.client] = {
+            **outcome,
+            "errors": application.texts("error"),
+            "messages": len(copies),
+            "messages lost": len(missed),
+            "messages twice": sum(count > 1 for count in copies.values()),
+        }
+    return outcomes
+
+
+def check_keys(cluster, megabytes):
+    """Checks that each key is in exactly one shard."""
+    preloaded = set()
+    for shard, servers in cluster.shards.items():
+        keys = cluster.call(cluster.leader(servers), "KEYS", "*")
+        foreign = [key for key in keys if cluster.owner(slot_of(key)) != shard]
+        assert not foreign, f"shard {shard} has keys of other shards: {foreign[:5]}"
+        preloaded.update(key for key in keys if key.startswith(b"preload-"))
+    assert len(preloaded) == megabytes * 10, f"{len(preloaded)} keys of the preload are left"
+
+
+def await_space(cluster, megabytes):
+    """Waits until the servers have freed the space of the other shards."""
+    limit = SPACE_SHARE_MAX * megabytes * 1e6
+    started = time.monotonic()
+    try:
+        wait_for("free space", lambda: cluster.state_bytes() < limit, 600)
+    finally:
+        progress(f"after {time.monotonic() - started:.0f} s, the largest state has {cluster.state_bytes() / 1e6:.0f} MB")
+
+
+def trial(options, way):
+    """Returns the figures of each client."""
+    megabytes = options.megabytes if way == "proxy" else 0
+    with Shards(options.pontoon, options.port, *(BUSY_FLAGS if options.any_pause else [])) as cluster:
+        cluster.found()
+        store_megabytes(cluster.port + cluster.leader(), megabytes)
+        if way == "proxy":
+            cluster.start_proxy(*(PATIENT if options.any_pause else []))
+        mode, addresses = ("plain", [("127.0.0.1", cluster.port)]) if way == "proxy" else (way, [*map(cluster.endpoint, SERVERS)])
+        applications = [Application(cluster, client, mode, addresses, LISTS) for client in CLIENTS[way]]
+        for application in applications:
+            application.set_pace(SHORT_PACE_SECONDS if options.short else PACE_SECONDS)
+            wait_for(application.client, lambda: application.client == "BullMQ" or application.texts("subscribed"))
+        await_work(applications)
+        started = time.time()
+        for at, victim, at_cut in SPLITS:
+            begun = time.monotonic()
+            phase = cluster.split_with_fault(at, victim if way == "proxy" else None, at_cut)
+            fault = f", with kill -9 of the {victim} in the phase {phase}" if way == "proxy" else ""
+            progress(f"{way}: split at {at} in {time.monotonic() - begun:.1f} s{fault}")
+            await_work(applications)
+        outcomes = finish(cluster, applications, started)
+        check_keys(cluster, megabytes)
+        if megabytes >= SPACE_MEGABYTES_MIN:
+            await_space(cluster, megabytes)
+        if any(broken_promises(options, outcomes)):
+            cluster.print_logs()
+        return outcomes
+
+
+def broken_promises(options, outcomes):
+    for client, outcome in outcomes.items():
+        for name in ["errors", "lost", "twice", "messages lost", "messages twice"]:
+            if outcome[name]:
+                yield f"{client}: {name}: {sorted(set(outcome[name])) if name == 'errors' else outcome[name]}"
+        if outcome["pause"] > PAUSE_SECONDS_MAX and not options.any_pause:
+            yield f"{client}: a pause of {outcome['pause']:.1f} s"
+
+
+def main():
+    arguments = argument_parser(__doc__, port=18300)
+    arguments.add_argument("ways", nargs="*", metavar="WAY", help=f"default: {' and '.join(CLIENTS)}")
+    arguments.add_argument("--megabytes", type=int, help="the data before the first split through the proxy")
+    arguments.add_argument("--short", action="store_true", help="little data and load")
+    arguments.add_argument("--any-pause", action="store_true", help="for a busy machine: only a stuck client is too slow")
+    options = arguments.parse_args()
+    if unknown := set(options.ways) - set(CLIENTS):
+        arguments.error(f"{', '.join(unknown)} isn't a way: see --help")
+    if options.megabytes is None:
+        options.megabytes = 2 if options.short else 1000
+    install("redis", "python-clients", "node-clients")
+    results = {way: trial(options, way) for way in options.ways or CLIENTS}
+    counts = ["lost", "twice", "messages", "messages lost", "messages twice"]
+    print_header("way", "client", "acknowledged", "errors", *counts, "longest pause, s")
+    for way, outcomes in results.items():
+        for client, outcome in outcomes.items():
+            figures = [outcome["acknowledged"], len(outcome["errors"]), *(outcome[name] for name in counts)]
+            print_row(way, client, *(f"{figure:,}" for figure in figures), f"{outcome['pause']:.1f}")
+    if broken := [line for outcomes in results.values() for line in broken_promises(options, outcomes)]:
+        sys.exit("\n".join(["FAILED:", *broken]))
+
+
+if __name__ == "__main__":
+    main()
