@@ -340,7 +340,7 @@ impl Handshake {
     fn advance(&mut self, input: &mut BytesMut, out: &mut BytesMut) -> Result<Progress, HandshakeError> {
         if let State::Start { hello } = &self.state {
             let ours = hello.clone();
-            codec::encode(&Part::Hello(ours.clone()), out);
+            codec::encode(&Part::Hello(Box::new(ours.clone())), out);
             self.state = State::AwaitHello { ours };
             return Ok(Progress::Again);
         }
@@ -355,8 +355,8 @@ impl Handshake {
             (State::AwaitInitiator { nonce }, Part::Hello(theirs)) => {
                 self.check_hello(&theirs, Role::Initiator)?;
                 let ours = self.answer(&theirs, nonce);
-                codec::encode(&Part::Hello(ours.clone()), out);
-                let hellos = Box::new(Hellos { initiator: theirs, responder: ours });
+                codec::encode(&Part::Hello(Box::new(ours.clone())), out);
+                let hellos = Box::new(Hellos { initiator: *theirs, responder: ours });
                 self.state = State::AwaitProof { hellos, role: Role::Responder };
                 Ok(Progress::Again)
             }
@@ -372,7 +372,7 @@ impl Handshake {
                 if theirs.purpose != ours.purpose || theirs.nonce == ours.nonce {
                     return Err(HandshakeError::Malformed("its hello doesn't answer ours"));
                 }
-                let hellos = Box::new(Hellos { initiator: ours, responder: theirs });
+                let hellos = Box::new(Hellos { initiator: ours, responder: *theirs });
                 self.prove(&self.identity.secret, &hellos, Role::Initiator, out);
                 self.state = State::AwaitProof { hellos, role: Role::Initiator };
                 Ok(Progress::Again)
@@ -459,8 +459,8 @@ impl Handshake {
         });
         // Every part contains its length, so different handshakes never give the same bytes.
         let mut transcript = BytesMut::new();
-        codec::encode(&Part::Hello(hellos.initiator.clone()), &mut transcript);
-        codec::encode(&Part::Hello(hellos.responder.clone()), &mut transcript);
+        codec::encode(&Part::Hello(Box::new(hellos.initiator.clone())), &mut transcript);
+        codec::encode(&Part::Hello(Box::new(hellos.responder.clone())), &mut transcript);
         mac.update(&transcript);
         mac.update(self.binding.as_ref().map_or(&[], |binding| &binding[..]));
         mac

@@ -46,7 +46,8 @@ pub struct Archivers<'a> {
     /// The time of each shard's latest failure.
     failed_at: BTreeMap<ShardId, Instant>,
     /// Each archiver sends at most one failure.
-    failures: (Sender<(ShardId, Failure)>, Receiver<(ShardId, Failure)>),
+    fail: Sender<(ShardId, Failure)>,
+    failures: Receiver<(ShardId, Failure)>,
     warnings: Warnings,
 }
 
@@ -73,6 +74,7 @@ impl<'a> Archivers<'a> {
         probe(&*store, &args.location, &empty)?;
         let access = args.client.pinned_access()?;
         let cluster = find_cluster(&args.client.servers, &access)?;
+        let (fail, failures) = unbounded();
         let access = Access { pin: Some(Arc::new(Pin::new(Some(cluster)))), ..access };
         let mut archivers = Archivers {
             args,
@@ -83,7 +85,8 @@ impl<'a> Archivers<'a> {
             access,
             running: BTreeMap::new(),
             failed_at: BTreeMap::new(),
-            failures: unbounded(),
+            fail,
+            failures,
             warnings: Warnings::new("starting the archivers of all shards"),
         };
         archivers.follow_map()?;
@@ -96,7 +99,7 @@ impl<'a> Archivers<'a> {
     ///
     /// All archivers have ended, and waiting won't help: a right is missing, for example.
     pub fn poll(&mut self) -> Result<(), Failure> {
-        while let Ok((shard, failure)) = self.failures.1.try_recv() {
+        while let Ok((shard, failure)) = self.failures.try_recv() {
             if let Some(archiver) = self.running.remove(&shard) {
                 archiver.stop();
             }
@@ -152,8 +155,7 @@ impl<'a> Archivers<'a> {
             };
             // Even in a cluster of one shard, a given server may become one of a new shard.
             let access = Access { shard: Some(id), ..self.access.clone() };
-            self.running
-                .insert(id, Archiver::start(self.args, archive, servers, access, self.failures.0.clone())?);
+            self.running.insert(id, Archiver::start(self.args, archive, servers, access, self.fail.clone())?);
         }
         Ok(())
     }

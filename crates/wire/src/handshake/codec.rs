@@ -70,7 +70,7 @@ impl Hello {
 }
 
 pub(super) enum Part {
-    Hello(Hello),
+    Hello(Box<Hello>),
     Proof { mac: [u8; MAC_BYTES] },
     Refusal(Refusal),
 }
@@ -147,7 +147,7 @@ pub(super) fn decode(input: &mut BytesMut, ours: &Program) -> Result<Option<Part
     input.advance(HEADER_BYTES);
     let contents = input.split_to(length).freeze();
     let part = match kind {
-        HELLO => Part::Hello(decode_hello(contents, ours)?),
+        HELLO => Part::Hello(Box::new(decode_hello(contents, ours)?)),
         PROOF => decode_proof(contents)?,
         REFUSAL => Part::Refusal(decode_refusal(&contents)?),
         _ => return Err(HandshakeError::Malformed("an unknown part of the handshake")),
