@@ -19,7 +19,8 @@ pub struct ArchiveRecord {
     pub restorable: Index,
     /// Unix time of `restorable`, in milliseconds.
     pub restorable_unix_ms: u64,
-    /// Unix time at which an archiver last found its next entry trimmed. 0: never.
+    /// Unix time at which an archiver last found its next entry trimmed, or an object lost or
+    /// damaged. 0: never.
     pub gap_unix_ms: u64,
 }
 

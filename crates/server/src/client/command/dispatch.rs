@@ -147,6 +147,11 @@ pub(super) fn change(change: Change, state: &mut ConnectionState) -> Action {
     }))
 }
 
+/// Submits a change that only reports progress. Once a second, it would flood the `audit` log.
+pub(super) fn report(change: Change) -> Action {
+    Action::Task(Task::after_answer(Request::Change(change), |_, answer| Progress::Answer(answer)))
+}
+
 /// Executes a command for a client of another server. Returns `None` if the command fails, or isn't
 /// one that all servers execute.
 pub(crate) fn answer_member(words: &[Bytes], service: &Service) -> Option<Reply> {

@@ -12,7 +12,7 @@ use pontoon_resp::{
 
 use super::{
     Action, Reject,
-    dispatch::{change, later},
+    dispatch::{change, later, report},
     table::{Handler, ServerCommand, command, container, help},
     words::{bulk, integer},
 };
@@ -111,14 +111,14 @@ fn log(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Acti
     Ok(Action::Replies(Vec::new()))
 }
 
-fn archived(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
-    let report = ArchiveRecord {
+fn archived(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
+    let record = ArchiveRecord {
         stored: Index(integer(&words[2])?),
         restorable: Index(integer(&words[3])?),
         restorable_unix_ms: integer(&words[4])?,
         gap_unix_ms: integer(&words[5])?,
     };
-    Ok(change(Change::RecordArchive(report), state))
+    Ok(report(Change::RecordArchive(record)))
 }
 
 fn forget_archive(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
