@@ -42,12 +42,12 @@ impl<T: Copy + PartialEq> Pool<T> {
         self.ask_for_shards_at = Some(self.now);
     }
 
-    /// Takes the addresses of this pool's shard from a map, unless the pool has better ones.
+    /// Adds the addresses of this pool's shard from a map.
+    ///
+    /// A usable server is no reason to ignore them: it may have been removed without knowing, and
+    /// then its list of members never changes.
     pub fn learn(&mut self, shards: &Shards) {
         let knows_members = self.members().is_some();
-        if knows_members && self.usable().next().is_some() {
-            return;
-        }
         let names = shards.map.servers(self.shard).iter().filter(|name| is_address(name));
         self.list(names.cloned().collect(), shards.own == self.shard && !knows_members);
     }
