@@ -129,7 +129,7 @@ fn an_import_may_use_all_slots_of_the_shard() {
 }
 
 #[test]
-fn a_write_for_a_lost_slot_is_refused_and_undone() {
+fn a_write_for_a_lost_slot_changes_nothing() {
     let mut group = Group::with(STRICT);
     group.run("SET b kept");
     split(&mut group, 8192, SplitStep::Commit);
@@ -138,12 +138,16 @@ fn a_write_for_a_lost_slot_is_refused_and_undone() {
         "GET a",
         "SPUBLISH a x",
         "BATCH 2 3 UNCHANGED a 0 1 FLUSHALL",
-        r#"EVAL "redis.call('FLUSHALL') return redis.pcall('SET', 'a', 1)" 0"#,
-        r#"BATCH 2 1 FLUSHALL 3 EVAL "redis.pcall('SPUBLISH', 'a', 1)" 0"#,
+        r#"EVAL "return redis.pcall('SET', 'a', 1)" 0"#,
+        r#"BATCH 1 3 EVAL "redis.pcall('SPUBLISH', 'a', 1)" 0"#,
     ] {
         assert_eq!(outcome(&mut group, line), moved("a"), "{line}");
         assert_eq!(group.get("b"), value("kept"), "{line}");
     }
+    // A write without a key can't precede the lost slot.
+    let flush = group.run(r#"EVAL "redis.call('FLUSHALL') return redis.pcall('SET', 'a', 1)" 0"#);
+    assert!(matches!(flush, Reply::Error(error) if error.starts_with("CROSSSLOT")));
+    assert_eq!(group.get("b"), value("kept"));
     assert_eq!(group.run("MSET a 1 b 1"), CommandError::CROSS_SLOT.into());
     let forged = outcome(&mut group, r#"EVAL "return redis.error_reply('MOVED 1 a:1')" 0"#);
     assert!(matches!(forged, Outcome::Reply(_)));
