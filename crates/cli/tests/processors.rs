@@ -11,7 +11,7 @@ use bytes::Bytes;
 use pontoon_resp::Reply;
 use pontoon_swarm::{Generator, Rng, Shape, Target, seeds};
 
-use crate::support::{Cluster, Connection, text};
+use crate::support::{Cluster, Connection};
 
 /// The start of each script. `keep` stores the bits of numbers and their texts, also within replies.
 const KEEP: &str = "
@@ -103,5 +103,5 @@ fn run_script(client: &mut Connection, script: &str) {
 fn compare(cluster: &Cluster, subject: &str) {
     cluster.watchdog.reset();
     print!("{subject}: ");
-    println!("all members have {}", text(&cluster.assert_states_equal()));
+    println!("all members have {:?}", cluster.assert_states_equal());
 }
