@@ -16,6 +16,9 @@ fn filled(cluster: &Cluster) -> Archive {
         cluster.connect(1).ask("INCR counter");
         archive.await_writes(cluster);
     }
+    // Only an end can show that the last segment is missing.
+    let newest = |kind| archive.objects(kind).iter().map(|object| field(object, 0)).max();
+    cluster.wait_until("an end follows the last segment", || newest("end") >= newest("log"));
     archive
 }
 
