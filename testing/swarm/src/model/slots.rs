@@ -2,7 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use pontoon_kv::{ClusterMode, Command, Reply, Slot};
+use pontoon_kv::{
+    ClusterMode, Command, Reply, Slot,
+    registry::{BATCH, Keys},
+};
 use pontoon_resp::{
     ErrorCode,
     cluster::{Moved, SlotRange},
@@ -45,7 +48,11 @@ impl Model {
             return true;
         }
         if is_cross_slot {
-            assert!(!is_known || possible.len() > 1, "{request:?} has one slot");
+            // Within a transaction or a script, `FLUSHALL` or `KEYS` would miss the other shards.
+            let is_partial = self.slots != SlotRange::ALL
+                && (request.spec().has(BATCH) || is_script(request))
+                && executed.iter().any(|command| matches!(command.spec().keys, Keys::Any));
+            assert!(!is_known || is_partial || possible.len() > 1, "{request:?} has one slot");
             return true;
         }
         // A script that has failed, or is in a transaction, may not have reached its command.
