@@ -13,7 +13,7 @@ use pontoon_swarm::{Generator, Rng, Shape, Target, seeds};
 
 use crate::support::{Cluster, Connection};
 
-/// The start of each script. `keep` stores the bits of numbers and their texts, also within replies.
+/// The start of each script. `keep` stores the bits and texts of numbers, also within replies.
 const KEEP: &str = "
 local function keep(...)
     for _, value in ipairs{...} do

@@ -1,7 +1,7 @@
 //! Converts numbers to text, from text, and to integers. The results are those of C on x86-64.
 
-/// Gives a result that is NaN the bits that x86-64 gives it: those of the first operand that is NaN,
-/// or else `-nan`. ARM's own NaN is positive, and compilers may change the order of operands.
+/// Gives a result that is NaN the bits that x86-64 gives it: those of the first operand that is
+/// NaN, or else `-nan`. ARM's own NaN is positive, and compilers may change the order of operands.
 pub(crate) fn with_same_nan(result: f64, operands: &[f64]) -> f64 {
     const INVALID: f64 = f64::from_bits(0xfff8_0000_0000_0000);
     if !result.is_nan() {

@@ -47,12 +47,12 @@ const PLACES: [(&str, &[&str]); 4] = [
             "kv/src/exec/spec/value_counts.rs",
             "kv/src/redis/event_flags.rs",
             "lua/",
+            "os/src/linux.rs",
             "resp/src/error_code.rs",
             "server/src/client/first_users.rs",
             "server/src/client/service.rs",
             "server/src/diagnosis/doctor.rs",
             "server/src/settings.rs",
-            "server/src/stats/process.rs",
         ],
     ),
 ];
