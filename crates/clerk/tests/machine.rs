@@ -288,6 +288,14 @@ fn a_failed_keepalive_is_repeated_on_another_server() {
 }
 
 #[test]
+fn a_refused_keepalive_is_repeated_on_another_server() {
+    let mut script = Script::with_session();
+    script.pass(20_000);
+    assert_eq!(script.error("a", "NOREPLICAS"), NOTHING);
+    assert_eq!(script.pass(500), ["b < SESSION KEEPALIVE 7"]);
+}
+
+#[test]
 fn opening_a_session_is_repeated_until_it_works() {
     let mut script = Script::new(options(), 0);
     script.write(1, "SET k 1");

@@ -213,7 +213,13 @@ impl Shard {
         self.timers.insert((retry_at, Timer::OpenSession));
     }
 
-    pub(super) fn on_keepalive_reply(&mut self, sid: u64, sent_at: Duration, value: Reply) {
+    pub(super) fn on_keepalive_reply(
+        &mut self,
+        connection: ConnectionId,
+        sid: u64,
+        sent_at: Duration,
+        value: Reply,
+    ) {
         let Session::Open(open) = &mut self.session else { return };
         if open.sid != sid {
             return;
@@ -227,6 +233,10 @@ impl Shard {
             Verdict::SessionExpired(_) => {
                 let write_id = WriteId { sid, seq: 0 };
                 self.on_session_expired(Some(write_id));
+            }
+            Verdict::Unknown(_) | Verdict::Retry { elsewhere: true, .. } => {
+                self.pool.avoid(connection);
+                self.on_keepalive_failed();
             }
             _ => self.on_keepalive_failed(),
         }

@@ -256,7 +256,7 @@ impl Shard {
             RequestId::Call(call) => self.on_call_reply(call, connection, sent_at, value),
             RequestId::Proof(call) => self.on_proof_reply(call, connection, value),
             RequestId::OpenSession => self.on_open_reply(connection, sent_at, value),
-            RequestId::KeepAlive(sid) => self.on_keepalive_reply(sid, sent_at, value),
+            RequestId::KeepAlive(sid) => self.on_keepalive_reply(connection, sid, sent_at, value),
             RequestId::CloseSession(sid) if self.session.sid() == Some(sid) => self.close(),
             RequestId::CloseSession(_) => {}
         }
