@@ -159,7 +159,15 @@ fn run_in_shards(
         }
         // A shard that was split off meanwhile may lack the change: a removed user, for example.
         let deadline = Instant::now() + call.timeout.0;
-        new = shards::find(&servers, &access, deadline).unwrap_or_default();
+        new = shards::find(&servers, &access, deadline).unwrap_or_else(|reason| {
+            // The command may have changed its own user's password.
+            if !outcomes[0].0.is_whole() {
+                let advice = "if a shard was split meanwhile, run the command again";
+                Failure::new(format_args!("done, but the shards can't be listed: {reason}; {advice}"))
+                    .report();
+            }
+            Vec::new()
+        });
         new.retain(|shard| outcomes.iter().all(|(done, _)| done.id() != shard.id()));
     }
     Ok(outcomes)
