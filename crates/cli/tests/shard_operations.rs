@@ -199,8 +199,16 @@ fn a_dead_shard_stops_only_its_part_until_it_is_recovered() {
     run(&["verify", name(&incomplete.join("slots-0-8191.backup"))]).expect(0, &["intact"]);
 
     let data = cluster.path("recovered");
-    run(&["recover", name(&cluster.data(2)), "--data", name(&data), "--accept-loss"])
-        .expect(0, &[&format!("stays in the cluster {id}")]);
+    run(&[
+        "recover",
+        name(&cluster.data(2)),
+        "--data",
+        name(&data),
+        "--accept-loss",
+        "--slots",
+        "8192-16383",
+    ])
+    .expect(0, &[&format!("stays in the cluster {id}")]);
     let recovered = SingleServer::start(&data, &["--secret-file", name(&cluster.path("secret"))]);
     recovered.call(&["DBSIZE"]);
     meet(&[recovered.port, cluster.port(1)]).expect(0, &[]);
@@ -209,6 +217,41 @@ fn a_dead_shard_stops_only_its_part_until_it_is_recovered() {
     assert_eq!(recovered.call(&["GET", "a"]), bulk("1"));
     cluster.run_at(1, &["doctor"]).expect(1, &["setting \"value-bytes-max\" differs"]);
     cluster.run_at(1, &["backup", name(&backups), "--keep", "1"]).expect(0, &[".backup\n"]);
+}
+
+#[test]
+fn old_data_gives_up_the_slots_of_a_split_that_it_has_missed() {
+    let mut cluster = start(&[]);
+    fill(&cluster, "old");
+    let id = word_after(&cluster.run_at(1, &["status"]), "cluster id").replace(',', "");
+    cluster.run_at(1, &["config", "cluster-mode", "strict"]).expect(0, &[]);
+    let (backup, survivor) = (cluster.path("old.backup"), cluster.path("survivor"));
+    cluster.run_at(1, &["backup", name(&backup)]).expect(0, &[]);
+    run(&["restore", name(&backup), "--data", name(&survivor)]).expect(0, &[]);
+    cluster.split(1, 8192, &[2]);
+    cluster.kill(1);
+
+    let recovered = cluster.path("recovered");
+    let recover = ["recover", name(&survivor), "--data", name(&recovered), "--accept-loss"];
+    run(&recover).expect(1, &["may have missed a split", "--slots"]);
+    run(&[&recover[..], &["--slots", "8192-16383"]].concat()).expect(1, &["correct --slots"]);
+    run(&[&recover[..], &["--slots", "0-8191"]].concat()).expect(0, &["the slots 0-8191", "stays in the"]);
+
+    let restored = cluster.path("restored");
+    let restore = ["restore", name(&backup), "--data", name(&restored), "--new-id", &id];
+    run(&[&restore[..], &["--slots", "0-8191"]].concat()).expect(0, &[&format!("stays in the cluster {id}")]);
+    let parent = SingleServer::start(&restored, &["--secret-file", name(&cluster.path("secret"))]);
+    parent.call(&["DBSIZE"]);
+    assert!(matches!(parent.call(&["SET", "a", "twice"]), Reply::Error(_)), "even before the shards meet");
+    meet(&[parent.port, cluster.port(2)]).expect(0, &[]);
+    assert_values(&[parent.port, cluster.port(2)], "old");
+    let upper = cluster.connect(2).ask("DBSIZE");
+    let Reply::Integer(upper) = upper else { panic!("{upper:?}") };
+    wait_until("the other keys are gone", || parent.call(&["DBSIZE"]) == Reply::Integer(40 - upper));
+
+    cluster.run_at(2, &["backup", name(&backup), "--shard", "8192"]).expect(0, &[]);
+    run(&["restore", name(&backup), "--data", name(&cluster.path("child")), "--new-id", &id])
+        .expect(1, &["may have missed a split"]);
 }
 
 #[test]

@@ -20,6 +20,11 @@ fn strict() -> Limits {
 }
 
 fn join(group: &mut Group, at: Option<u16>) -> NodeId {
+    let Outcome::Reply(Reply::Integer(node)) = ask_to_join(group, at) else { panic!("no id") };
+    NodeId(node.cast_unsigned())
+}
+
+fn ask_to_join(group: &mut Group, at: Option<u16>) -> Outcome {
     let folder = group.machine.applied().index.0 + 100;
     let change = Change::Join {
         folder: FolderId(folder.into()),
@@ -27,8 +32,7 @@ fn join(group: &mut Group, at: Option<u16>) -> NodeId {
         levels: Levels::default(),
         for_split: Some(ForSplit { at: at.map(slot) }),
     };
-    let Outcome::Reply(Reply::Integer(node)) = group.apply_one(propose(change)) else { panic!("no id") };
-    NodeId(node.cast_unsigned())
+    group.apply_one(propose(change))
 }
 
 fn step(group: &mut Group, step: SplitStep) -> Outcome {
@@ -71,6 +75,7 @@ fn a_split_that_cannot_begin_changes_nothing() {
     assert_eq!(group.run("IMPORT ABORT 1"), Reply::Ok);
     assert_eq!([(); 2].map(|()| begin(&mut group, 12_288)), [Outcome::Done, Outcome::Done]);
     assert_eq!(begin(&mut group, 13_000), refused(SplitRefusal::InProgress));
+    assert_eq!(ask_to_join(&mut group, Some(13_000)), refused(SplitRefusal::InProgress));
     assert_eq!(group.apply_one(admin(Limits::default().settings())), refused(SplitRefusal::StaysStrict));
     let import = group.run("IMPORT BEGIN 2 id source");
     assert!(matches!(&import, Reply::Error(text) if text.contains("is being split")), "{import:?}");
@@ -151,7 +156,7 @@ fn a_restore_keeps_the_map_but_no_server_and_no_split() {
     step(&mut group, SplitStep::Commit(cut));
     join(&mut group, None);
     assert_eq!(begin(&mut group, 4096), Outcome::Done);
-    group.machine.begin_cluster(ClusterId(2)).unwrap();
+    group.machine.begin_cluster(ClusterId(2), "0-8191".parse().unwrap()).unwrap();
     group.restart();
     let members = group.machine.members();
     assert_eq!((members.slots.to_string(), &members.split), ("0-8191".to_string(), &None));

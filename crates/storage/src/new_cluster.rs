@@ -58,6 +58,11 @@ pub enum Error {
          other keys back"
     )]
     DamagedKeys,
+    #[error(
+        "nothing was done, because this data has the slots {has}, and isn't from a shard that has {wanted} now: \
+         correct --slots, or use newer data"
+    )]
+    OtherSlots { has: SlotRange, wanted: SlotRange },
     #[error("the data cannot be copied: {0}")]
     Store(#[from] StoreError),
 }
@@ -84,7 +89,7 @@ pub fn create(cluster: String, data: &Path, group: GroupId) -> Result<Founder, E
     let new = NewCluster::create(data, group)?;
     let initial = Applied { level: Levels::KNOWN.highest, ..Applied::default() };
     let machine = Machine::open(new.open_state()?, initial)?;
-    new.begin(machine, cluster, None)
+    new.begin(machine, cluster, None, None)
 }
 
 /// The state of a backup in an unfinished data folder. Dropping it removes the files.
@@ -94,6 +99,8 @@ pub struct Restoring {
     pub machine: Machine<StateStore>,
     /// The id of the new cluster, which all its shards need. `None`: a random one.
     pub id: Option<ClusterId>,
+    /// The slots that the shard owns today, if it has split since. `None`: those of the state.
+    pub slots: Option<SlotRange>,
     new: NewCluster,
     cluster: String,
 }
@@ -118,7 +125,7 @@ impl Restoring {
             Ok(())
         })?;
         let machine = Machine::open(store, Applied::default()).map_err(blame_backup)?;
-        Ok(Restoring { machine, id: None, new, cluster: backup.header().cluster.clone() })
+        Ok(Restoring { machine, id: None, slots: None, new, cluster: backup.header().cluster.clone() })
     }
 
     /// Makes the time of the last entry equal to `unix_ms`, so that each key has as long to live
@@ -155,7 +162,7 @@ impl Restoring {
         if !accepts(&self.find_damage()?) {
             return Err(Error::DamagedKeys);
         }
-        self.new.begin(self.machine, self.cluster, self.id)
+        self.new.begin(self.machine, self.cluster, self.id, self.slots)
     }
 }
 
@@ -170,12 +177,18 @@ fn blame_backup(error: StoreError) -> Error {
 ///
 /// Applies all entries of the log, even those after the server's commit index, because they may
 /// contain acknowledged writes. Skips membership changes. One of several shards keeps its
-/// cluster's id, because the other shards go on.
+/// cluster's id, because the other shards go on. `slots` is like [`Restoring::slots`].
 ///
 /// # Errors
 ///
-/// Like [`create`]. The server may also have no data, or data that can't be read or applied.
-pub fn recover(survivor: &StoppedServer, data: &Path, group: GroupId) -> Result<Founder, Error> {
+/// Like [`create`]. The server may also have no data, data that can't be read or applied, or that
+/// of another shard.
+pub fn recover(
+    survivor: &StoppedServer,
+    slots: Option<SlotRange>,
+    data: &Path,
+    group: GroupId,
+) -> Result<Founder, Error> {
     if survivor.last().1 == Index(0) {
         return Err(Error::NoData);
     }
@@ -197,8 +210,9 @@ pub fn recover(survivor: &StoppedServer, data: &Path, group: GroupId) -> Result<
         let next = entries.partition_point(|entry| entry.index <= machine.applied().index);
         entries = &entries[next..];
     }
-    let kept = machine.members().cluster.id.filter(|_| machine.members().slots != SlotRange::ALL);
-    new.begin(machine, survivor.owner.cluster.clone(), kept)
+    let has_other_shards = slots.unwrap_or(machine.members().slots) != SlotRange::ALL;
+    let kept = if has_other_shards { machine.members().cluster.id } else { None };
+    new.begin(machine, survivor.owner.cluster.clone(), kept, slots)
 }
 
 fn copy_pairs(survivor: &StoppedServer, write: &mut WritePairs<'_>) -> Result<(), Error> {
@@ -267,10 +281,15 @@ impl NewCluster {
         mut machine: Machine<StateStore>,
         cluster: String,
         id: Option<ClusterId>,
+        slots: Option<SlotRange>,
     ) -> Result<Founder, Error> {
+        let slots = slots.unwrap_or(machine.members().slots);
+        if !machine.members().can_keep(slots) {
+            return Err(Error::OtherSlots { has: machine.members().slots, wanted: slots });
+        }
         let keeps_id = id.is_some() && id == machine.members().cluster.id;
-        let node = machine.begin_cluster(id.unwrap_or(ClusterId(u64::from_le_bytes(random()?))))?;
-        let (cluster_id, slots) = (machine.members().cluster.id, machine.members().slots);
+        let node = machine.begin_cluster(id.unwrap_or(ClusterId(u64::from_le_bytes(random()?))), slots)?;
+        let cluster_id = machine.members().cluster.id;
         let applied = machine.applied().clone();
         machine.store().handle().request_flush();
         loop {

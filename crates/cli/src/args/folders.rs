@@ -9,7 +9,7 @@ use pontoon_archive::{
 };
 use pontoon_cli_support::args::{ClientArgs, ShardArg};
 use pontoon_kv::{ClusterId, ProposalId};
-use pontoon_resp::cluster::ShardId;
+use pontoon_resp::cluster::{ShardId, SlotRange};
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -104,6 +104,9 @@ pub struct RestoreArgs {
     /// The id that the restore of the first shard has printed. All shards need the same one
     #[arg(long, value_name = "ID")]
     pub new_id: Option<ClusterId>,
+    /// The slots that the shard owns today, such as 0-8191. Needed if it returns to its running cluster
+    #[arg(long, value_name = "FIRST-LAST", requires = "new_id")]
+    pub slots: Option<SlotRange>,
     /// Restore a backup that has damaged keys. Commands on these keys fail until DEL removes them
     #[arg(long)]
     pub accept_damage: bool,
@@ -142,6 +145,9 @@ pub struct RecoverArgs {
     /// Accept that writes of the old cluster may be lost
     #[arg(long)]
     pub accept_loss: bool,
+    /// The slots that the server's shard owns today, such as 0-8191. Needed with cluster-mode strict
+    #[arg(long, value_name = "FIRST-LAST")]
+    pub slots: Option<SlotRange>,
     /// Leave out a request that stops all servers. Their logs name it. May be repeated
     #[arg(long, value_name = "ENTRY:POSITION")]
     pub skip: Vec<ProposalId>,

@@ -28,7 +28,7 @@ use pontoon_cli_support::{
         units::{ByteSize, utc},
     },
 };
-use pontoon_kv::{ConfState, Findings, Members, NodeId};
+use pontoon_kv::{ClusterMode, ConfState, Findings, Members, NodeId};
 use pontoon_resp::cluster::{ShardId, SlotRange};
 use pontoon_server::GROUP;
 use pontoon_storage::{
@@ -217,13 +217,18 @@ fn restore_shards(
 ) -> Result<(), Failure> {
     let mut loaded = Vec::new();
     for (shard, data) in shard_backups::destinations(all, args.shard, &args.data)? {
-        let (restoring, sentence) = load(shard, &data)?;
-        let slots = restoring.machine.members().slots;
+        let (mut restoring, sentence) = load(shard, &data)?;
+        restoring.slots = args.slots;
+        let members = restoring.machine.members();
+        let slots = args.slots.unwrap_or(members.slots);
         if args.shard.is_some_and(|wanted| wanted != slots.shard()) {
             return Err(lacks_shard(&args.location, shard));
         }
         if slots == SlotRange::ALL && args.new_id.is_some() {
             return Err(args.location.unusable("that cluster has only one shard, so leave out --new-id"));
+        }
+        if args.new_id.is_some() && args.new_id == members.cluster.id && args.slots.is_none() {
+            return Err(may_have_split(slots));
         }
         loaded.push((restoring, sentence, data));
     }
@@ -252,6 +257,16 @@ fn restore_shards(
         id = founder.cluster_id;
     }
     Ok(())
+}
+
+/// Old data can't know that its shard has given slots away, and would answer for them.
+fn may_have_split(slots: SlotRange) -> Failure {
+    Failure::new(format_args!(
+        "nothing was done, because this data may have missed a split: it has the slots {slots}. Name the shard's \
+         slots of today with --slots. `pontoon status` shows them at a server of another shard. If there never \
+         was another one, they are {}",
+        SlotRange::ALL
+    ))
 }
 
 fn lacks_shard(location: &Location, shard: ShardId) -> Failure {
@@ -296,7 +311,10 @@ pub fn recover(args: RecoverArgs) -> Result<(), Failure> {
     }
     let (membership, members) = survivor.members().map_err(Failure::new)?;
     check_majority_is_gone(&membership, &members, survivor.owner.node)?;
-    let founder = new_cluster::recover(&survivor, &args.data, GROUP).map_err(Failure::new)?;
+    if members.limits.cluster_mode == ClusterMode::Strict && args.slots.is_none() {
+        return Err(may_have_split(members.slots));
+    }
+    let founder = new_cluster::recover(&survivor, args.slots, &args.data, GROUP).map_err(Failure::new)?;
     let (term, index) = survivor.last();
     output::print_line(format_args!("recovered all entries up to term {term}, index {index}"));
     print_next_step(&founder, &args.data);

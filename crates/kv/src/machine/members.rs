@@ -15,8 +15,8 @@ use super::{
     split::{self, ForSplit, Split, SplitRefusal},
 };
 use crate::{
-    Applied, ClockState, ClusterRecord, ConfState, DecodeError, FeatureLevel, FolderId, Index, Levels,
-    Limits, NodeId, Outcome, Reader, Refusal, Reply, StoreError,
+    Applied, ClockState, ClusterMode, ClusterRecord, ConfState, DecodeError, FeatureLevel, FolderId, Index,
+    Levels, Limits, NodeId, Outcome, Reader, Refusal, Reply, StoreError,
     codec::{Decoder, Encoding, put_bytes, put_list, put_varint},
     commands::run_id,
     data::{overlay::Overlay, slots},
@@ -166,6 +166,12 @@ impl Members {
         Outcome::Done
     }
 
+    /// Whether this shard owns these slots, or would after splits that this state has missed.
+    pub fn can_keep(&self, slots: SlotRange) -> bool {
+        let may_split = self.limits.cluster_mode == ClusterMode::Strict;
+        slots == self.slots || (may_split && slots.first == self.slots.first && slots.last < self.slots.last)
+    }
+
     /// Gives up all other slots, at the end of a split.
     pub(crate) fn keep_slots(&mut self, slots: SlotRange, state: &mut Overlay<'_>) {
         self.slots = slots;
@@ -258,8 +264,14 @@ impl Members {
         if let Some((node, _)) = self.iter().find(|(_, member)| member.folder == folder) {
             return Outcome::Reply(Reply::Integer(node.0 as i64));
         }
-        if for_split.and_then(|wanted| wanted.at).is_some_and(|at| self.slots.split(at).is_none()) {
-            return Outcome::Refused(Refusal::Split(SplitRefusal::SlotOutside));
+        if let Some(at) = for_split.and_then(|wanted| wanted.at) {
+            if self.slots.split(at).is_none() {
+                return Outcome::Refused(Refusal::Split(SplitRefusal::SlotOutside));
+            }
+            // The server would stay in the parent, which is about to lose that slot.
+            if self.split.as_ref().is_some_and(|split| split.at < at) {
+                return Outcome::Refused(Refusal::Split(SplitRefusal::InProgress));
+            }
         }
         if self.list.len() >= MEMBERS_MAX {
             return Outcome::Refused(Refusal::TooManyMembers);
@@ -351,8 +363,13 @@ impl Members {
     }
 
     /// Replaces all members with the single founder of a new cluster, and returns the founder's id.
-    /// Keeps the slots, and the names of the other shards.
-    pub(crate) fn begin_cluster(&mut self, state: &mut Overlay<'_>) -> NodeId {
+    /// Keeps these slots, and the names of the other shards.
+    pub(crate) fn begin_cluster(&mut self, slots: SlotRange, state: &mut Overlay<'_>) -> NodeId {
+        assert!(self.can_keep(slots), "{slots} aren't a shard of {}", self.slots);
+        if let Some(child) = slots.last.next().filter(|_| slots != self.slots) {
+            self.shards.put(Shard { id: ShardId(child), ..Shard::default() }, state);
+            self.keep_slots(slots, state);
+        }
         split::set(None, self, state);
         self.shards.forget_servers(state);
         self.list.keys().for_each(|node| state.put(member_key(*node), None));

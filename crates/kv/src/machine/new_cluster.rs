@@ -26,6 +26,8 @@ impl<S: Store> Machine<S> {
     /// `id` replaces the old cluster's id. It must be random, so that two clusters which begin with
     /// the same state differ. Only one of several shards may keep the id, to rejoin the others.
     ///
+    /// `slots` are the shard's, or fewer if the state has missed a split: see [`Members::can_keep`].
+    ///
     /// The change takes the next log index and the next term, so ids that are derived from the
     /// index stay unique. All sessions end, because their clients can't know which of their
     /// requests the state contains.
@@ -33,7 +35,7 @@ impl<S: Store> Machine<S> {
     /// # Errors
     ///
     /// The store fails or is damaged. Discard the machine.
-    pub fn begin_cluster(&mut self, id: ClusterId) -> Result<NodeId, StoreError> {
+    pub fn begin_cluster(&mut self, id: ClusterId, slots: SlotRange) -> Result<NodeId, StoreError> {
         let mut state = Overlay::new(&self.store, self.applied.index, self.databases, &mut self.arena);
         self.applied.index.0 += if self.members.cluster.id == Some(id) { SKIPPED_INDEXES } else { 1 };
         self.applied.term.0 += 1;
@@ -44,11 +46,12 @@ impl<S: Store> Machine<S> {
         }
         SubscribingServers::clear(&mut state)?;
         let members = Arc::make_mut(&mut self.members);
-        let founder = members.begin_cluster(&mut state);
+        let founder = members.begin_cluster(slots, &mut state);
         members.cluster.renew_id(id, &mut state);
         self.applied.conf_state = ConfState::of_voters([founder]);
         self.reaper.run(reaper::share(0, &self.members.limits), &mut state)?;
         state.put(APPLIED_KEY.into(), Some(self.applied.encode()));
+        self.databases = state.databases;
         let (batch, _) = state.finish();
         self.store.write(self.applied.index, batch)?;
         Ok(founder)
@@ -139,7 +142,11 @@ mod tests {
         apply(&mut machine, once(2, Command::get("k")));
         let before = machine.applied().clone();
 
-        assert_eq!(machine.begin_cluster(ClusterId(2)).unwrap(), NodeId(5), "4 has joined before");
+        assert_eq!(
+            machine.begin_cluster(ClusterId(2), SlotRange::ALL).unwrap(),
+            NodeId(5),
+            "4 has joined before"
+        );
         assert_eq!(machine.members.cluster.id, Some(ClusterId(2)));
         let Applied { index, term, ref conf_state, .. } = *machine.applied();
         assert_eq!((index, term), (Index(before.index.0 + 1), Term(before.term.0 + 1)));
