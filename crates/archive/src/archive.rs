@@ -20,6 +20,7 @@ use xxhash_rust::xxh3::Xxh3Default;
 
 use crate::{
     args::ReadArgs,
+    compression::decompress,
     encryption::PrivateKeys,
     rules::{Catalog, Kind, Moment, Object, Origin, Segment, Shard},
     store::{Location, Store},
@@ -238,6 +239,7 @@ impl Archive {
         let mut bytes = Vec::with_capacity(object.bytes.min(16 << 20) as usize);
         let read = self.plain(object).and_then(|mut input| input.read_to_end(&mut bytes));
         read.map_err(|error| self.unreadable(object, error))?;
+        bytes = decompress(&bytes).map_err(|error| self.refuse(object, error))?;
         let (origin, segment) = Segment::decode(bytes.into()).map_err(|error| self.refuse(object, error))?;
         if (origin.shard, segment.first(), segment.last()) != (self.shard, object.first, object.last) {
             let (shard, first, last) = (origin.shard, segment.first(), segment.last());

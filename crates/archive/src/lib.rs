@@ -14,7 +14,7 @@
 //! an encrypted archive, and a plain copy of an archive is an archive.
 //!
 //! - [`rules`] has all decisions and formats, without I/O. The simulator runs them, too.
-//! - [`store`] is a bucket or a folder, and [`encryption`] is optional.
+//! - [`store`] is a bucket or a folder. Segments get [`compression`]. [`encryption`] is optional.
 //! - [`archive`] reads and checks the objects of one shard.
 //! - [`archiver`] is a client of the cluster that writes them.
 //! - `restore`, [`history`] and [`verify`] are the commands that read them. A [`selection`] is the
@@ -24,6 +24,8 @@
 pub mod rules;
 
 pub mod store;
+
+pub mod compression;
 
 pub mod encryption;
 

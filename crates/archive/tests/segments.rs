@@ -1,6 +1,9 @@
-//! The places where the log is cut into segments.
+//! The places where the log is cut into segments, and their compression.
 
-use pontoon_archive::rules::{Cutter, Moment};
+use pontoon_archive::{
+    compression::{compress, decompress},
+    rules::{Cutter, Moment},
+};
 use pontoon_kv::{
     ArchiveRecord, CallId, Change, ClockState, ClusterTime, Entry, Index, NodeId, Proposal, Proposals, Term,
 };
@@ -44,4 +47,15 @@ fn a_full_segment_ends() {
     let mut cutter = Cutter::new(Moment::default(), 1);
     assert_eq!(cutter.push(entry(1, &[Change::ResetClock])), None);
     assert_eq!(cutter.push(entry(2, &[Change::ResetClock])).unwrap().last().index, Index(1));
+}
+
+#[test]
+fn only_one_whole_frame_is_decompressed() {
+    let bytes = b"LPUSH jobs payload".repeat(20_000);
+    let frame = compress(&bytes);
+    assert!(frame.len() < bytes.len() / 10);
+    assert_eq!(decompress(&frame).unwrap(), bytes);
+    for other in [&frame[..0], &frame[..frame.len() - 1], &[&frame[..], b"x"].concat(), &bytes] {
+        assert!(decompress(other).is_err(), "{} bytes", other.len());
+    }
 }

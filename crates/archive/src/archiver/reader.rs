@@ -15,7 +15,10 @@ use super::{
     spool::{Job, Spool},
     stream::{Event, Stream, is_dead, is_lasting, is_trimmed},
 };
-use crate::rules::{Cutter, Kind, Moment, Object, Origin, Segment};
+use crate::{
+    compression::compress,
+    rules::{Cutter, Kind, Moment, Object, Origin, Segment},
+};
 
 /// A segment ends after this time, or at this size.
 const SEGMENT_TIME: Duration = Duration::from_secs(1);
@@ -213,7 +216,7 @@ impl Reader<'_> {
     fn add(&mut self, segment: Option<Segment>) {
         let Some(segment) = segment else { return };
         let object = Object::empty(Kind::Log, segment.first(), segment.last());
-        let bytes = segment.encode(&self.origin);
+        let bytes = compress(&segment.encode(&self.origin));
         match self.shared.insist("writing to --spool", || self.shared.prepare(object, &bytes[..])) {
             Some((object, file)) => self.spool.add(Job::Segment(object, file)),
             // A later segment would leave a hole.

@@ -2,6 +2,7 @@
 
 use std::{fs, path::Path};
 
+use pontoon_archive::compression::{compress, decompress};
 use pontoon_archive::rules::{Cutter, Moment, Object, Origin, Segment};
 use pontoon_kv::{Entry, Index};
 
@@ -41,14 +42,15 @@ fn forge(path: &Path, bytes: &[u8]) -> String {
 
 /// Replaces a segment with a valid one that has other contents.
 fn rewrite(path: &Path, change: impl Fn(&mut Origin, &mut Entry)) {
-    let (mut origin, segment) = Segment::decode(fs::read(path).unwrap().into()).unwrap();
+    let (mut origin, segment) =
+        Segment::decode(decompress(&fs::read(path).unwrap()).unwrap().into()).unwrap();
     let before = Moment { index: Index(segment.first().index.0 - 1), ..segment.first() };
     let mut cutter = Cutter::new(before, usize::MAX);
     for mut entry in segment.entries().iter().cloned() {
         change(&mut origin, &mut entry);
         assert_eq!(cutter.push(entry), None);
     }
-    forge(path, &cutter.cut().unwrap().encode(&origin));
+    forge(path, &compress(&cutter.cut().unwrap().encode(&origin)));
 }
 
 #[track_caller]
