@@ -1,8 +1,8 @@
 //! Each version reads the data of earlier ones.
 //!
-//! `compatibility/<level>.tgz` has a data folder and a backup of the version that introduced this
-//! feature level. `PONTOON_UPDATE=1 cargo test -p pontoon-cli compatibility::` writes the
-//! archive of a new level. That of a released version never changes.
+//! `compatibility/<level>.tgz` has a data folder, a backup and an archive of the version that
+//! introduced this feature level. `PONTOON_UPDATE=1 cargo test -p pontoon-cli compatibility::`
+//! writes the sample of a new level. That of a released version never changes.
 
 use std::{
     fs,
@@ -15,7 +15,7 @@ use pontoon_kv::Levels;
 use pontoon_resp::{Protocol, Reply, encode};
 use pontoon_watchdog::Watchdog;
 
-use crate::support::{Ended, SingleServer, bulk};
+use crate::support::{Ended, Process, SingleServer, bulk, wait_until};
 
 /// Commands that write values of all types, and reads of them. Tabs don't separate arguments.
 const VALUES: [(&str, &str); 24] = [
@@ -63,19 +63,31 @@ fn run(program: &str, args: &[&str], folder: &Path) {
     Ended::of(Command::new(program).args(args).current_dir(folder)).expect(0, &[]);
 }
 
-fn archive(level: u32) -> PathBuf {
+fn sample(level: u32) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/compatibility/{level}.tgz"))
 }
 
-/// Writes the archive of the present version.
-fn write_archive() {
+/// Writes the sample of the present version.
+fn write_sample() {
     let (pontoon, folder) = (env!("CARGO_BIN_EXE_pontoon"), tempfile::tempdir().unwrap());
     let server = SingleServer::start(&folder.path().join("first"), &[]);
+    let address = format!("127.0.0.1:{}", server.port);
+    let history = |flags: &[&str]| {
+        Ended::of(Command::new(pontoon).args(["history", "archive"]).args(flags).current_dir(&folder)).stdout
+    };
+    // The archive has all values in its log, so a later version must execute these commands alike.
+    let archiver = Process::spawn(
+        Command::new(pontoon).args(["archive", "archive", "--servers", &address]).current_dir(&folder),
+    );
+    wait_until("the archive has a base", || !history(&[]).is_empty());
     for (write, _) in VALUES {
         let reply = server.call(&words(write));
         assert!(!matches!(reply, Reply::Error(_)), "{write}: {reply:?}");
     }
-    let address = format!("127.0.0.1:{}", server.port);
+    server.call(&["SET", "last", "archived"]);
+    wait_until("the archive has all writes", || !history(&["--key", "last", "--since", "1h"]).is_empty());
+    drop(archiver);
+    server.call(&["PONTOON", "FORGET-ARCHIVE"]);
     run(pontoon, &["backup", "backup", "--servers", &address], folder.path());
     server.stop();
     // Its data is in the state store. Later entries are in the log.
@@ -84,10 +96,10 @@ fn write_archive() {
     server.call(&["SET", "last", "entry"]);
     fs::write(folder.path().join("replies"), replies(&server)).unwrap();
     server.stop();
-    let archive = archive(Levels::KNOWN.highest.0);
+    let sample = sample(Levels::KNOWN.highest.0);
     run(
         "tar",
-        &["-czf", archive.to_str().unwrap(), "--exclude=spare", "data", "backup", "replies"],
+        &["-czf", sample.to_str().unwrap(), "--exclude=spare", "data", "backup", "archive", "replies"],
         folder.path(),
     );
 }
@@ -95,17 +107,21 @@ fn write_archive() {
 #[test]
 fn data_of_all_known_feature_levels_is_readable() {
     let _watchdog = Watchdog::start();
-    if std::env::var_os("PONTOON_UPDATE").is_some() && !archive(Levels::KNOWN.highest.0).exists() {
-        write_archive();
+    if std::env::var_os("PONTOON_UPDATE").is_some() && !sample(Levels::KNOWN.highest.0).exists() {
+        write_sample();
     }
     for level in Levels::KNOWN.lowest.0..=Levels::KNOWN.highest.0 {
         let folder = tempfile::tempdir().unwrap();
-        run("tar", &["-xzf", archive(level).to_str().unwrap()], folder.path());
-        let (pontoon, data) = (env!("CARGO_BIN_EXE_pontoon"), folder.path().join("data"));
-        run(pontoon, &["verify", "backup"], folder.path());
-        run(pontoon, &["verify", "data"], folder.path());
-        let server = SingleServer::start(&data, &[]);
-        assert_eq!(server.call(&["GET", "last"]), bulk("entry"));
-        assert_eq!(replies(&server), fs::read_to_string(folder.path().join("replies")).unwrap());
+        run("tar", &["-xzf", sample(level).to_str().unwrap()], folder.path());
+        let pontoon = env!("CARGO_BIN_EXE_pontoon");
+        for name in ["data", "backup", "archive"] {
+            run(pontoon, &["verify", name], folder.path());
+        }
+        run(pontoon, &["restore", "archive", "--data", "replayed"], folder.path());
+        for (data, last) in [("data", "entry"), ("replayed", "archived")] {
+            let server = SingleServer::start(&folder.path().join(data), &[]);
+            assert_eq!(server.call(&["GET", "last"]), bulk(last));
+            assert_eq!(replies(&server), fs::read_to_string(folder.path().join("replies")).unwrap());
+        }
     }
 }
