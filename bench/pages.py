@@ -21,7 +21,7 @@ SYSTEMS = {
 GUARANTEES = [
     ("Acknowledged writes survive a lost server", "yes", "yes", "no"),
     ("Linearizable reads from any server", "yes", "yes", "one server only"),
-    ("Writes take effect once in a failover", "[yes](#exactly-once-writes)", "no", "no"),
+    ("Writes take effect once in a failover", "[yes](docs/proxy.md)", "no", "no"),
 ]
 # The title in the README, the table and the row that have its figures, and what etcd lacks.
 RATES = [
@@ -41,7 +41,6 @@ FAULTS = {
     "cut": "cut off from the other servers",
     "drain": "a planned stop",
 }
-LIBRARIES = ["redis-py", "ioredis", "node-redis", "coredis"]
 
 CHART_START = """\
 <svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 640 276" font-family="system-ui, sans-serif" font-size="14">
@@ -106,8 +105,8 @@ def by_fault(table):
 
 
 def summarize(folder):
-    """Writes the tables of the README, and the chart."""
-    tables = {name: split(folder / PAGE, name)[1] for name in ["compare", "commands", "leaderboard", "failover"]}
+    """Writes the table of the README, and the chart."""
+    tables = {name: split(folder / PAGE, name)[1] for name in ["compare", "commands", "leaderboard"]}
     rows = list(GUARANTEES)
     for title, name, workload, lack in RATES:
         [row] = (row for row in rows_of(tables[name]) if row["workload"] == workload)
@@ -115,22 +114,7 @@ def summarize(folder):
     stamps = dict.fromkeys(tables[name].splitlines()[-1] for _, name, _, _ in RATES)
     summary = markdown([dict(zip(["", *SYSTEMS.values()], row)) for row in rows])
     write(folder / README, "summary", summary + "\n\n" + "<br>\n".join(stamps))
-    write(folder / README, "faults", faults(tables["failover"]))
     (folder / CHART).write_text(chart(rows[len(GUARANTEES) :][:2]))
-
-
-def faults(table):
-    """Adds up what all libraries saw in each kind of fault."""
-    clients = [row for row in rows_of(table) if row["client"] in LIBRARIES]
-    rows = []
-    for fault in filter(clients[0].get, FAULTS.values()):
-        for system in dict.fromkeys(row["system"] for row in clients):
-            *counts, pauses = zip(*(row[fault].split(" / ") for row in clients if row["system"] == system))
-            sums = (f"{sum(map(number, cells)):,}" for cells in counts)
-            longest = max(pauses, key=lambda pause: float(pause.removeprefix("over ")))
-            cells = [fault, system, *sums, f"{longest} s"]
-            rows.append(dict(zip(["fault", "system", "errors", "lost writes", "writes done twice", "longest pause"], cells)))
-    return f"{markdown(rows)}\n\n{table.splitlines()[-1]}"
 
 
 def chart(panels):

@@ -1,4 +1,4 @@
-//! The pauses of a proxy's clients after the faults of the README's table, in virtual time.
+//! The pauses of a proxy's clients after the faults of the failover table, in virtual time.
 //!
 //! The limits are for the median, because the simulator's connections sometimes stall for seconds.
 //! Those connections are also slower than the benchmark's, so some limits exceed its figures.
