@@ -41,7 +41,7 @@ pub struct CompareArgs {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The file has all keys and functions as they were at one moment, with every write that was acknowledged before the \
+The file has all keys and functions as they were at one moment (one for each shard), with every write that was acknowledged before the \
 command began. Clients continue meanwhile. It has no users, settings or cached scripts.
 
 The command needs room for a backup next to FILE. An existing FILE is replaced only when the export is complete.

@@ -78,7 +78,8 @@ pub struct VerifyArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 The new cluster has one server. Others join it with empty data folders. Sessions of the old cluster \
-have ended. The backup isn't changed, and an interrupted restore can be repeated.
+have ended. The backup isn't changed, and an interrupted restore can be repeated. Several shards \
+find each other with `pontoon meet`.
 
 The restored data is verified. If keys are damaged, they are named, and nothing is restored without \
 --accept-damage.
@@ -104,7 +105,7 @@ pub struct RestoreArgs {
     /// The id that the restore of the first shard has printed. All shards need the same one
     #[arg(long, value_name = "ID")]
     pub new_id: Option<ClusterId>,
-    /// The slots that the shard owns today, such as 0-8191. Needed if it returns to its running cluster
+    /// The shard's slots of today, such as 0-8191. Needed if it returns to its running cluster
     #[arg(long, value_name = "FIRST-LAST", requires = "new_id")]
     pub slots: Option<SlotRange>,
     /// Restore a backup that has damaged keys. Commands on these keys fail until DEL removes them
@@ -145,7 +146,7 @@ pub struct RecoverArgs {
     /// Accept that writes of the old cluster may be lost
     #[arg(long)]
     pub accept_loss: bool,
-    /// The slots that the server's shard owns today, such as 0-8191. Needed with cluster-mode strict
+    /// The shard's slots of today, such as 0-8191. Needed with cluster-mode strict
     #[arg(long, value_name = "FIRST-LAST")]
     pub slots: Option<SlotRange>,
     /// Leave out a request that stops all servers. Their logs name it. May be repeated

@@ -26,7 +26,7 @@ impl<S: Store> Machine<S> {
     /// `id` replaces the old cluster's id. It must be random, so that two clusters which begin with
     /// the same state differ. Only one of several shards may keep the id, to rejoin the others.
     ///
-    /// `slots` are the shard's, or fewer if the state has missed a split: see [`Members::can_keep`].
+    /// `slots` are the shard's, or fewer after a missed split: see [`Members::can_keep`].
     ///
     /// The change takes the next log index and the next term, so ids that are derived from the
     /// index stay unique. All sessions end, because their clients can't know which of their
