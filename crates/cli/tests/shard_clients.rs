@@ -103,6 +103,14 @@ fn a_dead_shard_does_not_block_a_subscription() {
     let mut subscriber = subscribe(&cluster, 1);
     publish(&cluster, 1, "alone");
     expect(&mut subscriber, "alone");
+
+    // This message is older than the shard's feed.
+    cluster.pause(1);
+    cluster.restart(2);
+    cluster.wait_until("server 2 is back", || cluster.shard_of(2).is_some());
+    publish(&cluster, 2, "missed");
+    cluster.resume(1);
+    assert!(subscriber.is_closed());
 }
 
 async fn count_keys(clerk: &Clerk) -> Vec<Reply> {

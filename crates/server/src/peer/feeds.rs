@@ -100,8 +100,16 @@ impl Peers {
     }
 }
 
+impl Progress {
+    /// The end of the wait for a shard's feed, if that hasn't begun.
+    fn awaits(&self, shard: ShardId) -> Option<Instant> {
+        self.cursors.position(shard).is_none().then_some(self.patience_end)
+    }
+}
+
 impl Following {
-    /// Waits until all later messages are sure to arrive, except those of unreachable shards.
+    /// Waits until all later messages are sure to arrive, except those of unreachable shards. When
+    /// such a shard answers, the subscribers are disconnected: they may have missed its messages.
     pub(crate) async fn await_feeds(&mut self) {
         loop {
             let (have_begun, end) = {
@@ -147,9 +155,15 @@ impl Follower {
     }
 
     async fn follow(self: Arc<Follower>, shard: ShardId) {
+        // Until a feed begins: the time from which subscribers are confirmed without it.
+        let mut patience_end = None;
         loop {
+            patience_end = patience_end.or_else(|| self.progress.borrow().awaits(shard));
             if let Some((mut link, first)) = self.open(shard).await {
                 self.deliver(first);
+                if patience_end.take().is_some_and(|end| end <= Instant::now()) {
+                    self.core.subscribers().on_foreign_gap();
+                }
                 while let Ok(Some(batch)) = link.receive_batch(shard).await {
                     self.deliver(batch);
                 }
