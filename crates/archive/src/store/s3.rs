@@ -16,6 +16,7 @@ use object_store::{
     aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey},
     path::Path,
 };
+use pontoon_cli_support::remote::connection::is_unknown_issuer;
 use tokio::runtime::{Builder, Runtime};
 
 use super::Store;
@@ -199,10 +200,10 @@ fn advised(error: Error) -> io::Error {
         Error::PermissionDenied { .. } | Error::Unauthenticated { .. } => {
             format!("access is denied: {CREDENTIALS}")
         }
-        // The library gives the failures of TLS and of listings no kind.
-        _ if text.contains("UnknownIssuer") => {
+        _ if is_unknown_issuer(&error) => {
             "the server's certificate isn't trusted: set SSL_CERT_FILE to the file of its authority".into()
         }
+        // The library gives the failures of listings no kind.
         _ => format!(
             "the request failed: check that the bucket exists, AWS_ENDPOINT and AWS_REGION, and {CREDENTIALS}"
         ),

@@ -1,6 +1,7 @@
 //! A blocking connection to a Pontoon server, or to the source of a migration.
 
 use std::{
+    error::Error,
     io::{self, Read, Write},
     net::{TcpStream, ToSocketAddrs},
     sync::Arc,
@@ -15,7 +16,7 @@ use pontoon_resp::{
     cluster::{ShardId, Slot, SlotRange},
 };
 use pontoon_wire::{REOPEN_TIME, tls};
-use rustls::{ClientConfig, ClientConnection};
+use rustls::{AlertDescription, CertificateError, ClientConfig, ClientConnection};
 
 use super::access::Access;
 use crate::login::{Login, with_advice};
@@ -322,26 +323,40 @@ impl Remote {
             Remote::Pontoon => ("leave out --tls-ca-cert-file", "set --tls-cert-file and --tls-key-file"),
             Remote::Source => ("use redis://", "set --source-cert-file and --source-key-file"),
         };
-        let text = error.to_string();
-        ConnectionError::Unreachable(match error.kind() {
-            io::ErrorKind::ConnectionRefused => return ConnectionError::NotListening,
-            io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => return timed_out(),
-            io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe | io::ErrorKind::UnexpectedEof => {
+        ConnectionError::Unreachable(match (error.kind(), tls_cause(&error)) {
+            (io::ErrorKind::ConnectionRefused, _) => return ConnectionError::NotListening,
+            (io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut, _) => return timed_out(),
+            (
+                io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe | io::ErrorKind::UnexpectedEof,
+                _,
+            ) => {
                 return ConnectionError::Closed;
             }
             // The server's first bytes aren't a TLS record.
-            io::ErrorKind::InvalidData if text.contains("corrupt message") => {
-                format!("the server has no TLS: {without_tls}")
-            }
-            io::ErrorKind::InvalidData if text.contains("CertificateRequired") => {
+            (_, Some(rustls::Error::InvalidMessage(_))) => format!("the server has no TLS: {without_tls}"),
+            (_, Some(rustls::Error::AlertReceived(AlertDescription::CertificateRequired))) => {
                 format!("the server needs a client certificate: {certificate}")
             }
-            io::ErrorKind::InvalidData if self == Remote::Source && text.contains("UnknownIssuer") => {
-                format!("{text}: name its authority with --source-ca-cert-file")
+            _ if self == Remote::Source && is_unknown_issuer(&error) => {
+                format!("{error}: name its authority with --source-ca-cert-file")
             }
-            _ => text,
+            _ => error.to_string(),
         })
     }
+}
+
+/// Whether the cause of an error is a certificate that no trusted authority has signed.
+pub fn is_unknown_issuer(error: &(dyn Error + 'static)) -> bool {
+    tls_cause(error) == Some(&rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer))
+}
+
+fn tls_cause<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a rustls::Error> {
+    // The `source` of an `io::Error` skips the error that it wraps.
+    let cause = match error.downcast_ref::<io::Error>() {
+        Some(error) => error.get_ref().map(|inner| inner as _),
+        None => error.source(),
+    };
+    error.downcast_ref().or_else(|| tls_cause(cause?))
 }
 
 fn timed_out() -> ConnectionError {
