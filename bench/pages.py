@@ -16,12 +16,13 @@ PAGE, README, CHART = "bench/README.md", "README.md", "bench/throughput.svg"
 SYSTEMS = {
     "Pontoon": "Pontoon, three servers",
     "etcd": "etcd, three servers",
-    "Redis": "Redis, one server, fsync always",
+    "Redis": "Redis 8.8, one server",
+    "Valkey": "Valkey 9.1, one server",
 }
 GUARANTEES = [
-    ("Acknowledged writes survive a lost server", "yes", "yes", "no"),
-    ("Linearizable reads from any server", "yes", "yes", "one server only"),
-    ("Writes take effect once in a failover", "[yes](docs/proxy.md)", "no", "no"),
+    ("Acknowledged writes survive a lost server", "yes", "yes", "no", "no"),
+    ("Linearizable reads from any server", "yes", "yes", "one server only", "one server only"),
+    ("Writes take effect once in a failover", "[yes](docs/proxy.md)", "no", "no", "no"),
 ]
 # The title in the README, the table and the row that have its figures, and what etcd lacks.
 RATES = [
@@ -43,12 +44,12 @@ FAULTS = {
 }
 
 CHART_START = """\
-<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 640 276" font-family="system-ui, sans-serif" font-size="14">
+<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 640 336" font-family="system-ui, sans-serif" font-size="14">
 <style>
 text { fill: #1f2328 } rect { fill: #8c959f } .Pontoon { fill: #0b6e66 }
 @media (prefers-color-scheme: dark) { text { fill: #e6edf3 } rect { fill: #6e7681 } .Pontoon { fill: #4fc3b5 } }
 </style>"""
-PANEL_HEIGHT, BAR_DISTANCE, BAR_LEFT, BAR_WIDTH_MAX = 138, 30, 70, 490
+PANEL_HEIGHT, BAR_DISTANCE, BAR_LEFT, BAR_WIDTH_MAX = 168, 30, 70, 490
 
 
 def markdown(rows):

@@ -16,7 +16,7 @@ import time
 import urllib.request
 
 import etcd
-from cluster import ADMIN, ROOT, SERVERS, SYSTEM, Cluster, Connection, Programs, eventually, progress, run
+from cluster import ADMIN, ROOT, SERVERS, SYSTEM, TOOLS, Cluster, Connection, Programs, eventually, progress, run
 from pages import markdown
 from workloads import COLD, COMMANDS, COSTS, GET, JOB, LARGE_ZADD, LARGE_ZRANK, LONE, SET, UNTRAINED, ZADD
 from workloads import Target, runs, store
@@ -69,13 +69,17 @@ def pontoon(program, port, *flags, servers=3, proxy=False, environment=None):
 
 
 @contextlib.contextmanager
-def redis(port, durable=True):
+def redis(port, durable=True, program="redis-server"):
     with Programs() as programs:
-        command = ["redis-server", "--port", port, "--dir", programs.folder, "--save", ""]
+        command = [program, "--port", port, "--dir", programs.folder, "--save", ""]
         command += ["--appendonly", "yes", "--appendfsync", "always"] if durable else []
         process = programs.spawn("redis", command)
         eventually(lambda: Connection(port).call("PING"))
         yield Target(port, [process.pid])
+
+
+def valkey(port):
+    return redis(port, program=TOOLS / "valkey/bin/valkey-server")
 
 
 @contextlib.contextmanager
@@ -151,7 +155,7 @@ def table(options, targets, workloads, cells=medians, pace=RATES):
 
 
 def next_to_redis(options, workloads, cells, *flags):
-    systems = {"Pontoon": lambda port: pontoon(options.pontoon, port, *flags), "Redis": redis}
+    systems = {"Pontoon": lambda port: pontoon(options.pontoon, port, *flags), "Redis": redis, "Valkey": valkey}
     with started(options, systems) as targets:
         store(targets.values(), workloads)
         return table(options, targets, workloads, cells)
@@ -167,9 +171,10 @@ def compare(options):
         "Pontoon": lambda port: pontoon(options.pontoon, port),
         "etcd": lambda port: etcd.members(port, workloads[0].keys),
         "Redis": redis,
+        "Valkey": valkey,
     }
     with started(options, systems) as targets:
-        store([targets["Pontoon"], targets["Redis"]], workloads)
+        store([targets["Pontoon"], targets["Redis"], targets["Valkey"]], workloads)
         cells = lambda turns: medians(turns) | medians(turns, "p99_ms", ", p99 ms", ".1f")
         return table(options, targets, workloads, cells)
 
