@@ -1,0 +1,86 @@
+//! Version 1 of the proxy's protocol, as released proxies speak it. These texts never change.
+
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use pontoon_connection::protocol::{
+    Cause, Changes, Control, Envelope, Notice, Position, ReportedState, Role, Status,
+};
+use pontoon_kv::{Database, Seq, SessionId, Topic};
+
+fn words(text: &'static str) -> Vec<Bytes> {
+    text.split(' ').map(Bytes::from).collect()
+}
+
+/// In `array`, a space stands for the end of a line.
+#[track_caller]
+fn assert_notice(notice: Notice, array: &str) {
+    let expected = format!(">2 +proxy {array} ").replace(' ', "\r\n");
+    assert_eq!(Notice::decode(expected.as_bytes()), Some(Ok(notice.clone())));
+    let mut sent = BytesMut::new();
+    notice.encode(&mut sent);
+    assert_eq!(sent, expected);
+}
+
+#[test]
+fn requests_of_version_1_are_understood() {
+    let topics = [(Topic::Channel, "a"), (Topic::Pattern, "b"), (Topic::ShardChannel, "c")];
+    let topics = topics.map(|(topic, name)| (topic, Bytes::from(name))).to_vec();
+    for (request, control) in [
+        ("PROXY BEGIN 1 id 8192", Control::Begin("id".into(), "8192".parse().unwrap())),
+        ("PROXY PING 1", Control::Ping),
+        ("PROXY STATE", Control::State),
+        ("PROXY ABORT", Control::Abort),
+        ("PROXY DISCARD", Control::Discard),
+        ("PROXY WATCH 2 7 key", Control::Watch(Database::new(2).unwrap(), 7, "key".into())),
+        ("PROXY RENEW 9 0 a 1 b 2 c", Control::Renew(Position(9), topics)),
+    ] {
+        assert_eq!(Control::parse(&words(request)), Some(control));
+    }
+
+    let mut request = words("PROXY AGAIN 20 PROXY RANGE PROXY WRITE 3 5 4 INCR key");
+    let (age, write) = (Some(Duration::from_millis(20)), Some((SessionId(3), Seq(5), Seq(4))));
+    assert_eq!(Envelope::open(&mut request), Envelope { age, has_range: true, write });
+    assert_eq!(request, words("INCR key"));
+}
+
+#[test]
+fn notices_are_those_of_version_1() {
+    for (cause, name) in [
+        (Cause::Unavailable, "unavailable"),
+        (Cause::Rejected, "rejected"),
+        (Cause::SessionExpired, "session-expired"),
+        (Cause::OutsideWindow, "outside-window"),
+        (Cause::Overtaken, "overtaken"),
+        (Cause::Moved, "moved"),
+    ] {
+        assert_notice(Notice::Refused(cause, "ERR".into()), &format!("*3 +refused +{name} $3 ERR"));
+    }
+    for (role, name) in [
+        (Role::Leader, "leader"),
+        (Role::Follower, "follower"),
+        (Role::Leaderless, "leaderless"),
+        (Role::Leaving, "leaving"),
+    ] {
+        let status = Status { role, is_busy: true, connections: 2, connections_max: 3 };
+        assert_notice(Notice::Status(status), &format!("*5 +status +{name} #t :2 :3"));
+    }
+    assert_notice(Notice::Unknown("ERR".into()), "*2 +unknown $3 ERR");
+    assert_notice(Notice::Messages(Position(9), "m".into()), "*3 +messages $1 9 $1 m");
+    assert_notice(Notice::Resolved(words("XREAD")), "*2 +resolved *1 $5 XREAD");
+    assert_notice(Notice::Invalidation("i".into()), "*2 +invalidation $1 i");
+    assert_notice(Notice::Pinned, "*1 +pinned");
+    assert_notice(Notice::Killed, "*1 +killed");
+
+    let state = ReportedState {
+        login: Some(words("l")),
+        requests: vec![words("r")],
+        watched: Changes { is_reset: true, elements: vec![(words("w"), false)] },
+        subscriptions: Changes::default(),
+        transaction: Some(false),
+        has_cache: true,
+        slots: "0-99".parse().unwrap(),
+    };
+    let fields = "*1 $1 l *1 *1 $1 r *3 #t *1 $1 w #f *1 #f #f #t $4 0-99";
+    assert_notice(Notice::State(state), &format!("*8 +state {fields}"));
+}
