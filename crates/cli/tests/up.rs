@@ -18,7 +18,7 @@ use nix::{
 use pontoon_resp::Reply;
 use pontoon_watchdog::Watchdog;
 
-use crate::support::{Connection, Process, free_ports, pontoon, run, wait_until};
+use crate::support::{Cluster, Connection, Process, free_ports, pontoon, run, wait_until};
 
 /// Time limit for each condition.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -222,6 +222,21 @@ fn a_cluster_grows_by_shards_and_their_servers_restart() {
     up.expect("  shard 12288: ");
     client(&["get", "a"]).expect(0, &["kept"]);
     client(&["wait"]).expect(0, &["healthy"]);
+}
+
+#[test]
+fn no_cluster_is_founded_next_to_restored_data() {
+    let cluster = Cluster::start(1, &[]);
+    let (backup, dir) = (cluster.path("backup"), cluster.path("restored"));
+    let data = dir.join("shard-0");
+    let [backup, dir, data] = [&backup, &dir, &data].map(|path| path.to_str().unwrap());
+    cluster.await_leader();
+    cluster.run(&["backup", backup]).expect(0, &[]);
+    run(&["restore", backup, "--data", data]).expect(0, &[]);
+    for dir in [dir, data] {
+        run(&["up", "--dir", dir, "--port", &first_port().to_string()])
+            .expect(1, &[&format!("pontoon serve --data {data}")]);
+    }
 }
 
 #[test]

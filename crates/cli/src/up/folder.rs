@@ -39,6 +39,12 @@ pub enum FolderError {
         dir.display()
     )]
     TooFewShards { dir: PathBuf, found: usize },
+    #[error(
+        "{} has data, but `pontoon up` didn't make it: run `pontoon serve --data {0}`, or choose another --dir for a new \
+         cluster",
+        data.display()
+    )]
+    ForeignData { data: PathBuf },
     /// No server has its data any more. If only some had lost theirs, they would join the others
     /// again.
     #[error(
@@ -167,6 +173,11 @@ impl Folder {
         }
         let path = cluster_path(dir);
         if !path.exists() {
+            // After a restore, an empty cluster next to the data would look like a loss.
+            let inner = fs::read_dir(dir).map_err(io("read", dir))?.flatten().map(|entry| entry.path());
+            if let Some(data) = iter::once(dir.to_path_buf()).chain(inner).find(|data| has_data(data)) {
+                return Err(FolderError::ForeignData { data });
+            }
             create(dir, size)?;
         }
         let mut cluster = read(&path)?;
@@ -237,7 +248,7 @@ impl Folder {
     }
 
     fn has_data(&self, node: u64) -> bool {
-        self.dir.join(format!("server-{node}")).join("identity").exists()
+        has_data(&self.dir.join(format!("server-{node}")))
     }
 
     /// Returns the cluster's name, which is different in each folder.
@@ -248,6 +259,11 @@ impl Folder {
     pub fn secret_file(&self) -> PathBuf {
         secret_path(&self.dir)
     }
+}
+
+/// Whether this is the data folder of a server.
+fn has_data(folder: &Path) -> bool {
+    folder.join("identity").exists()
 }
 
 /// Creates the files of a new cluster. `cluster.toml` comes last, so a folder that has it is
