@@ -24,6 +24,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{never, select};
 use folder::Folder;
+use nix::sys::signal::Signal;
 use plan::Plan;
 use pontoon_cli_support::terminal::{failure::Failure, output};
 use report::Report;
@@ -33,9 +34,14 @@ use supervisor::Supervisor;
 use crate::{args::UpArgs, commands::serve::stdin_end, process::signals};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const EARLY_END: &str = "stdin ended before the cluster served: with --temporary, keep it open";
 
 /// Runs a cluster until the user stops it, or all servers have failed.
 pub fn run(mut args: UpArgs) -> Result<(), Failure> {
+    if args.temporary {
+        // A closed terminal ends the parent, and so stdin. Then the folder must still be deleted.
+        signals::block(Signal::SIGHUP.into())?;
+    }
     let signals = signals::listen()?;
     let json = args.json.then(report::take_stdout).transpose()?;
     let _folder = args.temporary.then(|| temporary::prepare(&mut args)).transpose()?;
@@ -55,7 +61,7 @@ pub fn run(mut args: UpArgs) -> Result<(), Failure> {
     let end = loop {
         select! {
             recv(signals) -> _ => break Ok(()),
-            recv(parent) -> _ => break Ok(()),
+            recv(parent) -> _ => break if report.was_ready() { Ok(()) } else { Err(Failure::new(EARLY_END)) },
             recv(observations) -> observation => {
                 let (node, info) = observation.expect("the poller lives as long as its receiver");
                 // The process may have ended since the observation.

@@ -257,9 +257,11 @@ fn a_temporary_cluster_ends_with_its_stdin() {
         kill(pid(leader), Signal::SIGSTOP).unwrap();
         assert_eq!(client.ask("INCR visits"), Reply::Integer(2));
 
+        up.signal(Signal::SIGHUP);
         drop(up.child.stdin.take());
         assert!(up.child.wait().unwrap().success());
         assert!(servers.iter().all(|server| kill(pid(server), None).is_err()), "a server is left");
         assert!(!Path::new(cluster["dir"].as_str().unwrap()).exists());
     }
+    run(&["up", "--temporary", "--json"]).expect(1, &["stdin ended"]);
 }

@@ -28,7 +28,7 @@ pub fn listen() -> Result<Receiver<Signal>, Failure> {
     let mut set = SigSet::empty();
     set.add(Signal::SIGINT);
     set.add(Signal::SIGTERM);
-    set.thread_block().map_err(|error| Failure::new(format_args!("cannot block signals: {error}")))?;
+    block(set)?;
     let (sender, received) = bounded(1);
     let wait = move || {
         let next = || set.wait().expect("sigwait refuses only invalid signal numbers");
@@ -45,6 +45,11 @@ pub fn listen() -> Result<Receiver<Signal>, Failure> {
     };
     threads::spawn("pontoon-signals", wait)?;
     Ok(received)
+}
+
+/// Holds signals back in this thread, and in all threads that start later.
+pub fn block(set: SigSet) -> Result<(), Failure> {
+    set.thread_block().map_err(|error| Failure::new(format_args!("cannot block signals: {error}")))
 }
 
 #[allow(clippy::disallowed_methods, reason = "the user doesn't want to wait for a clean end")]
