@@ -82,12 +82,13 @@ impl Shard {
         Some((*node, leader.term))
     }
 
-    fn print_leader(&mut self, now: Instant, leader: Option<Leader>) {
+    fn print_leader(&mut self, now: Instant, leader: Option<Leader>, supervisor: &Supervisor) {
         let prefix = &self.prefix;
         match leader {
             Some((node, term)) if self.leader != leader => {
                 let again = if self.leader.is_some_and(|(before, _)| before == node) { " again" } else { "" };
-                output::print_line(format_args!("{prefix}server {node} leads{again} (term {term})"));
+                let pid = supervisor.pid(node).map(|pid| format!(", pid {pid}")).unwrap_or_default();
+                output::print_line(format_args!("{prefix}server {node} leads{again} (term {term}{pid})"));
                 self.leader = leader;
                 self.leaderless_printed = false;
             }
@@ -176,7 +177,10 @@ impl<'a> Report<'a> {
         let leaders: Vec<_> =
             self.shards.iter_mut().map(|shard| shard.find_leader(now, &self.infos)).collect();
         if self.ready {
-            self.shards.iter_mut().zip(leaders).for_each(|(shard, leader)| shard.print_leader(now, leader));
+            self.shards
+                .iter_mut()
+                .zip(leaders)
+                .for_each(|(shard, leader)| shard.print_leader(now, leader, supervisor));
             self.print_returned();
         } else {
             self.print_ready(now, supervisor, leaders.into_iter().collect());
