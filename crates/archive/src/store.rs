@@ -11,7 +11,6 @@ use std::{
     fmt,
     fs::File,
     io::{self, Read},
-    os::fd::AsRawFd,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -111,10 +110,5 @@ pub struct Scratch(pub File);
 impl Scratch {
     pub fn new(folder: &Path) -> io::Result<Scratch> {
         tempfile::tempfile_in(folder).map(Scratch)
-    }
-
-    /// A path by which this process can open the file again.
-    pub fn path(&self) -> PathBuf {
-        format!("/proc/self/fd/{}", self.0.as_raw_fd()).into()
     }
 }

@@ -5,7 +5,7 @@ mod state;
 
 use std::{
     fs::File,
-    io::{self, BufReader, Read},
+    io::{self, BufReader, Read, Seek},
     path::Path,
 };
 
@@ -245,25 +245,16 @@ pub struct Verified {
     pub findings: Findings,
 }
 
-/// Checks a whole backup: first its bytes, then the records of the state.
+/// Checks a whole backup: first its bytes, then the records of the state. Reports the progress as
+/// a number that grows to about twice the length of the file.
 ///
 /// # Errors
 ///
 /// Any [`Error`](enum@Error). Damaged keys are no error: see [`Verified::findings`].
-pub fn verify(path: &Path, group: GroupId) -> Result<Verified, Error> {
-    verify_with(path, group, &|_| ())
-}
-
-/// Checks a backup like [`verify`], and reports the progress as a number that grows to about twice
-/// the length of the file.
-///
-/// # Errors
-///
-/// Any [`Error`](enum@Error).
-pub fn verify_with(path: &Path, group: GroupId, progress: &dyn Fn(u64)) -> Result<Verified, Error> {
-    let (backup, places) = index(path, group, progress)?;
+pub fn verify(file: &File, group: GroupId, progress: &dyn Fn(u64)) -> Result<Verified, Error> {
+    let (backup, places) = index(file, group, progress)?;
     let loaded = |bytes: u64| progress(backup.offset + bytes.min(backup.offset));
-    let findings = pontoon_kv::find_damage(&BackupState::new(File::open(path)?, places, &loaded))?;
+    let findings = pontoon_kv::find_damage(&BackupState::new(file.try_clone()?, places, &loaded))?;
     let state_hash = backup.snapshot.state_hash();
     Ok(Verified {
         header: backup.header,
@@ -281,17 +272,19 @@ pub fn verify_with(path: &Path, group: GroupId, progress: &dyn Fn(u64)) -> Resul
 ///
 /// Any [`Error`](enum@Error) except [`Error::State`].
 pub fn open(path: &Path, group: GroupId, progress: &dyn Fn(u64)) -> Result<impl Reader + use<>, Error> {
-    let (_, places) = index(path, group, progress)?;
-    Ok(BackupState::new(File::open(path)?, places, |_: u64| ()))
+    let file = File::open(path)?;
+    let (_, places) = index(&file, group, progress)?;
+    Ok(BackupState::new(file, places, |_: u64| ()))
 }
 
 /// Reads a backup to its end, and returns the positions of its blocks.
-fn index(
-    path: &Path,
+fn index<'a>(
+    mut file: &'a File,
     group: GroupId,
     progress: &dyn Fn(u64),
-) -> Result<(BackupReader<BufReader<File>>, Vec<Place>), Error> {
-    let mut backup = BackupReader::new(BufReader::new(File::open(path)?), group)?;
+) -> Result<(BackupReader<BufReader<&'a File>>, Vec<Place>), Error> {
+    file.rewind()?;
+    let mut backup = BackupReader::new(BufReader::new(file), group)?;
     let mut places = Vec::new();
     let mut offset = backup.offset;
     while let Some(pairs) = backup.next_pairs()? {

@@ -92,7 +92,8 @@ fn a_backup_has_the_state_of_its_index_and_is_restored() {
     let applied = server.machine.applied().clone();
     let expected = back_up(&mut server, &file);
 
-    let verified = backup::verify(&file, GROUP).expect("the backup is intact");
+    let verified =
+        backup::verify(&fs::File::open(&file).unwrap(), GROUP, &|_| ()).expect("the backup is intact");
     assert_eq!((verified.state_hash, &verified.applied), (hash, &applied));
     assert_eq!(verified.findings, pontoon_kv::Findings::default());
     assert_eq!(verified.bytes, fs::metadata(&file).unwrap().len());
@@ -118,7 +119,7 @@ fn a_damaged_backup_is_refused_and_leaves_no_data() {
     let bytes = fs::read(&file).unwrap();
     assert!(bytes.len() > 400 << 10, "several blocks");
     let assert_refused = |case: &str| {
-        assert!(backup::verify(&damaged, GROUP).is_err(), "{case}");
+        assert!(backup::verify(&fs::File::open(&damaged).unwrap(), GROUP, &|_| ()).is_err(), "{case}");
         assert!(restore(&damaged, &new).is_err(), "{case}");
     };
     for length in [0, 5, 30, 60, 200, 300 << 10, bytes.len() - 1] {

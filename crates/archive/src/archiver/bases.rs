@@ -1,8 +1,7 @@
 //! Makes new bases, looks for lost objects, and deletes those that are no longer needed.
 
 use std::{
-    fs::File,
-    io::{BufReader, BufWriter},
+    io::{BufReader, BufWriter, Seek},
     time::{Duration, Instant},
 };
 
@@ -91,11 +90,11 @@ fn make_base(shared: &Shared) -> Result<(), Failure> {
 /// Verifies a backup while it can still be read: the archiver has no private key.
 fn verify_and_prepare(shared: &Shared, plain: Scratch) -> Result<(Object, Scratch), backup::Error> {
     let group = shared.archive.group;
-    let damaged_keys = backup::verify(&plain.path(), group)?.findings.keys.len();
+    let damaged_keys = backup::verify(&plain.0, group, &|_| ())?.findings.keys.len();
     if damaged_keys > 0 {
         warn!(damaged_keys, "the base has damaged keys: see docs/operations/damaged-key.md");
     }
-    let open = || File::open(plain.path()).map(BufReader::new);
+    let open = || (&plain.0).rewind().map(|()| BufReader::new(&plain.0));
     let (_, moment) = identify(&mut BackupReader::new(open()?, group)?)?;
     Ok(shared.prepare(Object::empty(Kind::Base, moment, moment), open()?)?)
 }

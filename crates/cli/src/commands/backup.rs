@@ -80,7 +80,7 @@ fn upload(
     let folder = format!("TMPDIR ({})", env::temp_dir().display());
     let mut copy = Scratch::new(&env::temp_dir()).map_err(|error| cannot_write(&folder, &error))?;
     let bytes = backup.copy_to(&mut copy.0, &folder)?;
-    verify_named(&copy.path(), &location.to_string())?;
+    verify_named(&copy.0, &location.to_string())?;
     store.put("", &copy.0).map_err(|error| location.unwritable(error))?;
     Ok((*backup, bytes))
 }

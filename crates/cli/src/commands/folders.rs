@@ -146,7 +146,7 @@ fn verify_copy(mut input: impl Read, name: &str) -> Result<(), Failure> {
     };
     let mut copy = Scratch::new(&folder).map_err(failed)?;
     io::copy(&mut input, &mut copy.0).map_err(failed)?;
-    report_backup(&verify_named(&copy.path(), name)?)
+    report_backup(&verify_named(&copy.0, name)?)
 }
 
 fn report_backup(backup: &Verified) -> Result<(), Failure> {
@@ -165,14 +165,15 @@ fn report_backup(backup: &Verified) -> Result<(), Failure> {
 
 /// Checks a backup file, and shows the progress.
 pub fn verify_backup(path: &Path) -> Result<Verified, Failure> {
-    verify_named(path, &path.display().to_string())
+    let file = File::open(path).map_err(|error| unusable(path, &backup::Error::from(error)))?;
+    verify_named(&file, &path.display().to_string())
 }
 
 /// Like [`verify_backup`], for a copy of the backup with this name.
-pub fn verify_named(path: &Path, name: &str) -> Result<Verified, Failure> {
+pub fn verify_named(file: &File, name: &str) -> Result<Verified, Failure> {
     // The bytes are read first, and then the records in about the same time.
-    let progress = Progress::new("verifying", path.metadata().ok().map(|file| 2 * file.len()), Unit::Share);
-    backup::verify_with(path, GROUP, &|bytes| progress.set(bytes))
+    let progress = Progress::new("verifying", file.metadata().ok().map(|file| 2 * file.len()), Unit::Share);
+    backup::verify(file, GROUP, &|bytes| progress.set(bytes))
         .map_err(|error| unusable(Path::new(name), &error))
 }
 
