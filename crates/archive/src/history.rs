@@ -113,7 +113,8 @@ impl HistoryArgs {
     fn matches(&self, command: &Command) -> bool {
         let has_name = |name: &String| name.eq_ignore_ascii_case(command.name());
         let has_key = |pattern: &String| command.keys().any(|key| glob::matches(pattern.as_bytes(), key));
-        (self.command.is_empty() || self.command.iter().any(has_name))
+        !command.is_read()
+            && (self.command.is_empty() || self.command.iter().any(has_name))
             && self.key.as_ref().is_none_or(has_key)
     }
 }

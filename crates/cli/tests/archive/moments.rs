@@ -17,9 +17,16 @@ fn a_mistake_is_found_and_undone() {
     client.ask("SET in-base 1");
     let archive = Archive::of(&cluster);
     let mut archiver = archive.start(&cluster, &[]);
-    for request in
-        ["INCR counter", "INCR counter", "MULTI", "SET user:1 a", "FLUSHALL", "EXEC", "SET later 1"]
-    {
+    for request in [
+        "INCR counter",
+        "INCR counter",
+        "MULTI",
+        "SET user:1 a",
+        "GET user:1",
+        "FLUSHALL",
+        "EXEC",
+        "SET later 1",
+    ] {
         client.ask(request);
     }
     archive.await_writes(&cluster);
