@@ -35,13 +35,16 @@ class Cluster:
     """Three servers and a proxy on free ports. `options` are more options of `pontoon up`.
 
     `url` is the address for your application's Redis client, such as `redis://127.0.0.1:40123`.
+    With several shards, "the leader" is that of shard 0.
     Raises `RuntimeError` if the cluster doesn't start.
     """
 
     def __init__(self, *options):
         # The cluster ends with its stdin, so it also ends if this process is killed.
         command = [_program(), "up", "--temporary", "--json", *options]
-        self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        # Variables such as PONTOON_PASSWORD describe another cluster.
+        variables = {name: value for name, value in os.environ.items() if not name.startswith("PONTOON_")}
+        self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=variables)
         self._frozen = []
         line = self._process.stdout.readline()
         if not line:
@@ -74,6 +77,8 @@ class Cluster:
 
     def close(self):
         """Ends the cluster, and deletes its data."""
+        # A forked process may keep stdin open.
+        self._process.terminate()
         self._process.communicate()
 
     def __enter__(self):

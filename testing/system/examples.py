@@ -10,6 +10,15 @@ import time
 from cluster import ROOT, TOOLS, Programs, argument_parser, install, run
 
 
+# The fixture must end although the worker has inherited the cluster's stdin.
+WITH_WORKER = """
+import multiprocessing, signal, redis
+def test_worker(pontoon):
+    multiprocessing.get_context("fork").Process(target=signal.pause, daemon=True).start()
+    assert redis.Redis.from_url(pontoon.url).incr("jobs") == 1
+"""
+
+
 def main():
     arguments = argument_parser(__doc__).parse_args()
     install("wheel", "node-clients")
@@ -24,6 +33,9 @@ def main():
         run(environment / "bin/pip", "install", "--no-index", "--find-links", TOOLS / "wheel/downloads", wheel, "redis")
         run(environment / "bin/pytest", "-p", "no:cacheprovider", ROOT / "examples/test_failover.py", env=variables)
         print(f"a new environment, the wheel and the example for pytest: {time.monotonic() - began:.1f} s")
+
+        (worker := programs.folder / "test_worker.py").write_text(WITH_WORKER)
+        run("timeout", 120, environment / "bin/pytest", worker, env=variables | {"PONTOON_PASSWORD": "of another cluster"})
 
         variables |= {"PATH": f"{environment}/bin:{os.environ['PATH']}", "NODE_PATH": f"{TOOLS}/node-clients/node_modules"}
         run("node", "--test", ROOT / "examples/failover.test.js", env=variables)
