@@ -10,6 +10,7 @@ ARG PROFILE=release
 WORKDIR /source
 COPY . .
 RUN if [ "$PROFILE" = dist ]; then \
+        apt-get update && apt-get install --yes --no-install-recommends python3-venv && \
         rustup component add llvm-tools && packaging/optimize && install --strip target/pgo/pontoon /pontoon; \
     else \
         cargo build --locked --profile "$PROFILE" -p pontoon-cli && install --strip "target/$PROFILE/pontoon" /pontoon; \
