@@ -65,7 +65,7 @@ pub struct TargetArgs {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Without options, lists the moments that can be restored. With options, lists the requests that match \
+Without options, lists the moments that can be restored. With options, lists the writes that match \
 all of them: time, log entry, database, command and keys. That includes the commands of transactions. \
 A listed request may have failed, or be the copy of an earlier one.
 
@@ -94,7 +94,7 @@ pub struct HistoryArgs {
     /// Only up to this time
     #[arg(long, value_name = "TIME", value_parser = unix_ms)]
     pub until: Option<u64>,
-    /// Only the requests of this log entry
+    /// Only the writes of this log entry
     #[arg(long, value_name = "N")]
     pub entry: Option<EntryName>,
     #[command(flatten)]
