@@ -134,6 +134,25 @@ fn a_dead_shard_holds_up_no_call_of_another() {
 }
 
 #[test]
+fn an_idle_shard_names_the_new_servers_of_another() {
+    let mut script = given("a:1");
+    split(&mut script);
+    script.set(&["b:1"], Listener::OfShard(0, 8191));
+    script.read(1, "GET bar");
+    script.error("a:1", "NOPERM");
+    script.reply("a:1", two_shards(0));
+    script.reply("a:1", Reply::Nil);
+
+    script.kill(&["a:1"]);
+    script.read(2, "GET bar");
+    assert!((0..180).any(|_| script.pass(50).contains(&"x:1 < PONTOON SHARDS".to_string())));
+    script.error("x:1", "NOPERM");
+    let mut moved = Shards::from_reply(&two_shards(8192)).unwrap();
+    moved.map.insert(ShardId::default(), vec!["b:1".to_string()]);
+    assert!(script.reply("x:1", moved.to_reply()).contains(&"b:1 < GET bar".to_string()));
+}
+
+#[test]
 fn a_server_that_waits_for_a_split_gets_no_call() {
     let mut script = given("x:1");
     script.set(&["x:1"], Listener::ForSplit);

@@ -71,6 +71,9 @@ impl ClerkMachine {
             }
             _ => self.step_all(now, || Input::Tick),
         }
+        if self.shards.len() > 1 && self.shards.values_mut().any(Shard::take_suspicion) {
+            self.ask_all_for_map(now);
+        }
         if self.phase == Phase::Closing && self.find(|shard| !shard.calls.is_empty()).is_none() {
             self.step_all(now, || Input::Close);
             if self.find(|shard| shard.phase != Phase::Closed).is_none() {
@@ -132,6 +135,16 @@ impl ClerkMachine {
                 }
                 false => self.submit(call, job, now),
             }
+        }
+    }
+
+    /// Lets the pools without calls connect, too, and then ask for the map. All known servers of a
+    /// shard may have left it, and only other shards can name the new ones then.
+    fn ask_all_for_map(&mut self, now: Duration) {
+        self.step_all(now, || Input::Tick);
+        for shard in self.shards.values_mut() {
+            shard.pool.maintain();
+            self.outputs.extend(shard.pool.outputs());
         }
     }
 

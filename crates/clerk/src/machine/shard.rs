@@ -18,6 +18,9 @@ use super::{
 };
 use crate::ClerkOptions;
 
+/// After this many failures in a row, a shard may have servers that the Clerk doesn't know.
+const SUSPICIOUS_FAILURES: u32 = 8;
+
 /// The part of a [`ClerkMachine`](super::ClerkMachine) for one shard.
 #[derive(Debug)]
 pub(super) struct Shard {
@@ -35,6 +38,8 @@ pub(super) struct Shard {
     pub(super) timers: BTreeSet<(Duration, Timer)>,
     pub(super) phase: Phase,
     pub(super) last_error: Option<String>,
+    /// Errors and lost connections since the last other reply, or [`Shard::take_suspicion`].
+    failures: u32,
     /// The error with which a server has refused the latest question for the map.
     pub(super) map_error: Option<String>,
     /// Maps that servers have sent since the last step.
@@ -93,6 +98,7 @@ impl Shard {
             timers: BTreeSet::new(),
             phase: Phase::Serving,
             last_error: None,
+            failures: 0,
             map_error: None,
             maps: Vec::new(),
             leaving: Vec::new(),
@@ -117,6 +123,8 @@ impl Shard {
         while let Some(event) = self.pool.next_event() {
             match event {
                 Event::Reply { connection, request, sent_at, value } => {
+                    self.failures =
+                        if matches!(value, Reply::Error(_)) { self.failures.saturating_add(1) } else { 0 };
                     self.on_reply(connection, request, sent_at, value);
                 }
                 Event::Push(..) => {}
@@ -137,6 +145,15 @@ impl Shard {
         self.send_requests();
         self.close_if_done();
         self.check();
+    }
+
+    /// Whether calls keep failing, so that other shards should be asked for this one's servers.
+    pub(super) fn take_suspicion(&mut self) -> bool {
+        let is_suspicious = self.failures >= SUSPICIOUS_FAILURES && !self.calls.is_empty();
+        if is_suspicious {
+            self.failures = 0;
+        }
+        is_suspicious
     }
 
     pub(super) fn wake_at(&self) -> Option<Duration> {
@@ -246,6 +263,7 @@ impl Shard {
             }
         }
         self.last_error = Some(reason);
+        self.failures = self.failures.saturating_add(1);
         if self.phase == Phase::Closing && self.pool.usable().next().is_none() {
             self.close();
         }
