@@ -55,6 +55,9 @@ struct Args {
     /// Change the number of plain clients
     #[arg(long, requires = "seed", conflicts_with = "seeds")]
     plain_clients: Option<usize>,
+    /// Change whether a client sends the swarm's commands
+    #[arg(long, requires = "seed", conflicts_with = "seeds")]
+    swarm: Option<bool>,
     /// Change the duration of the faults, in microseconds
     #[arg(long, requires = "seed", conflicts_with = "seeds")]
     faults_for_us: Option<u64>,
@@ -145,10 +148,10 @@ fn repeat(seed: u64, args: &Args) -> String {
 }
 
 fn replay(seed: u64, args: &Args, scenario: &Scenario) -> String {
-    let Scenario { clerks, plain_clients, faults_for_us, .. } = scenario;
+    let Scenario { clerks, plain_clients, swarm, faults_for_us, .. } = scenario;
     let faults: Vec<String> = scenario.faults.kinds.iter().map(|kind| kind.name()).collect();
     format!(
-        "{} --clerks {clerks} --plain-clients {plain_clients} \
+        "{} --clerks {clerks} --plain-clients {plain_clients} --swarm {swarm} \
          --faults-for-us {faults_for_us} --faults {}",
         repeat(seed, args),
         faults.join(",")
@@ -160,6 +163,7 @@ fn run_one(seed: u64, args: &Args) -> bool {
     scenario.faults.kinds = args.faults.clone().unwrap_or(scenario.faults.kinds);
     scenario.clerks = args.clerks.unwrap_or(scenario.clerks);
     scenario.plain_clients = args.plain_clients.unwrap_or(scenario.plain_clients);
+    scenario.swarm = args.swarm.unwrap_or(scenario.swarm);
     scenario.faults_for_us = args.faults_for_us.unwrap_or(scenario.faults_for_us);
     report_panics(&replay(seed, args, &scenario));
     say(format_args!("{scenario:#?}"));
