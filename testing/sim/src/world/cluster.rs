@@ -6,7 +6,7 @@ use bytes::Bytes;
 use pontoon_kv::{state_hash, verify};
 use pontoon_resp::cluster::Slot;
 
-use super::{Links, World, label};
+use super::{Event, Links, World, label, shards::MEET_AFTER_US, splits::SplitEvent};
 use crate::{
     check::{Leftovers, Violation, ensure},
     cluster::{ClientId, Cluster, MemoryLoad, Server, wait_until},
@@ -120,6 +120,9 @@ impl Cluster for World {
         self.network.unreliable = false;
         self.repair_disks();
         self.end_faults();
+        if self.shards() > 1 {
+            self.schedule(MEET_AFTER_US, Event::Split(SplitEvent::Meet));
+        }
     }
 
     fn members(&mut self) -> Result<Vec<Server>, Violation> {

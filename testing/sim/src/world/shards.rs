@@ -8,7 +8,7 @@ use pontoon_resp::{
     cluster::{Moved, ShardId, ShardMap, Shards, Slot},
 };
 
-use super::{Event, World, label};
+use super::{Event, World, groups::Group, label};
 use crate::{
     check::{Violation, check_cluster_ids, ensure},
     cluster::{Cluster, Server, wait_until},
@@ -18,6 +18,9 @@ use crate::{
 
 /// Time limit for all servers to know all shards after the faults, in microseconds.
 const MAPS_AGREE_WITHIN_US: u64 = 30 * SECOND;
+
+/// Time after the faults at which an operator looks for shards that have lost each other.
+pub(super) const MEET_AFTER_US: u64 = 5 * SECOND;
 
 /// First byte of a head record's store key (`docs/formats.md`).
 const HEAD: u8 = 2;
@@ -81,6 +84,32 @@ impl World {
             self.send_report(to, from, &process.replica.report(), true);
         }
         self.input(to, Input::Report(report));
+    }
+
+    /// Runs `pontoon meet`, but only if nothing else can help: two sets of shards have moved all
+    /// their servers before either had stored a new address of the other.
+    pub(super) fn meet_if_lost(&mut self) {
+        let reaches = |from: &Group, to: &Group| {
+            let addresses: Vec<_> = to.members.iter().map(|(_, member)| &member.addresses.peer).collect();
+            let mut known =
+                from.members.shard(to.slots.shard()).into_iter().flat_map(|record| &record.servers);
+            known.any(|server| addresses.contains(&&server.addresses.peer))
+        };
+        let (mut linked, mut lost) = (vec![&self.groups[0]], self.groups[1..].iter().collect::<Vec<_>>());
+        while let Some(at) =
+            lost.iter().position(|one| linked.iter().any(|other| reaches(one, other) || reaches(other, one)))
+        {
+            linked.push(lost.swap_remove(at));
+        }
+        if lost.is_empty() {
+            return;
+        }
+        trace!(self, "an operator lets the shards meet");
+        self.counts.add("meetings of shards", 1);
+        let servers: Vec<Server> = (0..self.groups.len()).flat_map(|group| self.running(group)).collect();
+        let addresses: Vec<_> =
+            servers.iter().map(|server| self.nodes[*server].addresses.peer.clone()).collect();
+        servers.into_iter().for_each(|server| self.input(server, Input::Meet(addresses.clone())));
     }
 
     /// Turns the refusal of a foreign slot into the error that a client gets.

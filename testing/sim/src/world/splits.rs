@@ -58,6 +58,8 @@ pub(crate) enum SplitEvent {
         servers: Vec<Server>,
     },
     Cancel(GroupNumber),
+    /// The operator looks for shards that have lost each other.
+    Meet,
 }
 
 impl SplitPlan {
@@ -141,6 +143,7 @@ impl World {
 
     pub(super) fn on_split_event(&mut self, event: SplitEvent) {
         match event {
+            SplitEvent::Meet => self.meet_if_lost(),
             _ if self.operator.is_none() => {}
             SplitEvent::Step => self.operate(),
             SplitEvent::Fault { parent, servers } => self.strike_split(parent, &servers),
