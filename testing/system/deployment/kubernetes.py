@@ -302,7 +302,7 @@ def await_archive():
     for key in keys("last"):
         run(*pontoon(), "put", key, "write", TIMEOUT)
     history = [sys.argv[1], "history", ARCHIVE, "--cluster-id", cluster_id, "--key", "last:*"]
-    wait_for("the archive", lambda: set(keys("last")) <= set(attempt(*history).stdout.split()))
+    wait_for("the archive", lambda: set(keys("last")) <= set(attempt(*history).stdout.split('"')))
     return cluster_id
 
 
