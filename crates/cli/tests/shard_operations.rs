@@ -237,6 +237,13 @@ fn old_data_gives_up_the_slots_of_a_split_that_it_has_missed() {
     run(&[&recover[..], &["--slots", "8192-16383"]].concat()).expect(1, &["correct --slots"]);
     run(&[&recover[..], &["--slots", "0-8191"]].concat()).expect(0, &["the slots 0-8191", "stays in the"]);
 
+    // An archiver would take two logs with the same indexes for one.
+    let again = cluster.path("again");
+    run(&["recover", name(&survivor), "--data", name(&again), "--accept-loss", "--slots", "0-8191"])
+        .expect(0, &[]);
+    let last_index = |data| word_after(&run(&["inspect", name(data)]), "last index").parse::<u64>().unwrap();
+    assert!(last_index(&again) > last_index(&recovered));
+
     let restored = cluster.path("restored");
     let restore = ["restore", name(&backup), "--data", name(&restored), "--new-id", &id];
     run(&[&restore[..], &["--slots", "0-8191"]].concat()).expect(0, &[&format!("stays in the cluster {id}")]);

@@ -78,7 +78,9 @@ fn large_tables_leave_no_pages_behind() {
     let ends: [&dyn Fn(&mut Group); 3] = [
         &|group| assert!(!report(group, (1, 1), false, &counts(0))),
         &|group| assert!(!report(group, (1, 2), true, &[])),
-        &|group| assert!(group.machine.begin_cluster(pontoon_kv::ClusterId(1), Default::default()).is_ok()),
+        &|group| {
+            assert!(group.machine.begin_cluster(pontoon_kv::ClusterId(1), Default::default(), 0).is_ok())
+        },
     ];
     for end in ends {
         let mut group = Group::with(Limits { value_bytes_max: 1, ..Limits::default() });

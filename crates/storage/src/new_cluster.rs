@@ -12,6 +12,7 @@ use std::{
         Arc,
         mpsc::{self, Receiver},
     },
+    time::UNIX_EPOCH,
 };
 
 use bytes::Bytes;
@@ -89,7 +90,7 @@ pub fn create(cluster: String, data: &Path, group: GroupId) -> Result<Founder, E
     let new = NewCluster::create(data, group)?;
     let initial = Applied { level: Levels::KNOWN.highest, ..Applied::default() };
     let machine = Machine::open(new.open_state()?, initial)?;
-    new.begin(machine, cluster, None, None)
+    new.begin(machine, cluster, None, None, 0)
 }
 
 /// The state of a backup in an unfinished data folder. Dropping it removes the files.
@@ -101,6 +102,8 @@ pub struct Restoring {
     pub id: Option<ClusterId>,
     /// The slots that the shard owns today, if it has split since. `None`: those of the state.
     pub slots: Option<SlotRange>,
+    /// The Unix time of the last entry in milliseconds, if the clock was set since.
+    true_unix_ms: Option<u64>,
     new: NewCluster,
     cluster: String,
 }
@@ -125,7 +128,8 @@ impl Restoring {
             Ok(())
         })?;
         let machine = Machine::open(store, Applied::default()).map_err(blame_backup)?;
-        Ok(Restoring { machine, id: None, slots: None, new, cluster: backup.header().cluster.clone() })
+        let cluster = backup.header().cluster.clone();
+        Ok(Restoring { machine, id: None, slots: None, true_unix_ms: None, new, cluster })
     }
 
     /// Makes the time of the last entry equal to `unix_ms`, so that each key has as long to live
@@ -135,6 +139,7 @@ impl Restoring {
     ///
     /// The state can't be written.
     pub fn keep_lifetimes(&mut self, unix_ms: u64) -> Result<(), Error> {
+        self.true_unix_ms = Some(last_unix_ms(&self.machine)?);
         let Applied { index, term, clock, .. } = *self.machine.applied();
         let state =
             ClockState { offset_ms: clock.0.wrapping_sub(unix_ms).cast_signed(), mode: ClockMode::Synced };
@@ -162,8 +167,13 @@ impl Restoring {
         if !accepts(&self.find_damage()?) {
             return Err(Error::DamagedKeys);
         }
-        self.new.begin(self.machine, self.cluster, self.id, self.slots)
+        let last_ms = self.true_unix_ms.map_or_else(|| last_unix_ms(&self.machine), Ok)?;
+        self.new.begin(self.machine, self.cluster, self.id, self.slots, last_ms)
     }
+}
+
+fn last_unix_ms(machine: &Machine<StateStore>) -> Result<u64, StoreError> {
+    Ok(ClockState::load(machine.store())?.unix_ms(machine.applied().clock))
 }
 
 fn blame_backup(error: StoreError) -> Error {
@@ -212,7 +222,8 @@ pub fn recover(
     }
     let has_other_shards = slots.unwrap_or(machine.members().slots) != SlotRange::ALL;
     let kept = if has_other_shards { machine.members().cluster.id } else { None };
-    new.begin(machine, survivor.owner.cluster.clone(), kept, slots)
+    let last_ms = last_unix_ms(&machine)?;
+    new.begin(machine, survivor.owner.cluster.clone(), kept, slots, last_ms)
 }
 
 fn copy_pairs(survivor: &StoppedServer, write: &mut WritePairs<'_>) -> Result<(), Error> {
@@ -282,13 +293,16 @@ impl NewCluster {
         cluster: String,
         id: Option<ClusterId>,
         slots: Option<SlotRange>,
+        last_unix_ms: u64,
     ) -> Result<Founder, Error> {
         let slots = slots.unwrap_or(machine.members().slots);
         if !machine.members().can_keep(slots) {
             return Err(Error::OtherSlots { has: machine.members().slots, wanted: slots });
         }
         let keeps_id = id.is_some() && id == machine.members().cluster.id;
-        let node = machine.begin_cluster(id.unwrap_or(ClusterId(u64::from_le_bytes(random()?))), slots)?;
+        let id = id.unwrap_or(ClusterId(u64::from_le_bytes(random()?)));
+        let now_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
+        let node = machine.begin_cluster(id, slots, now_ms.saturating_sub(last_unix_ms))?;
         let cluster_id = machine.members().cluster.id;
         let applied = machine.applied().clone();
         machine.store().handle().request_flush();

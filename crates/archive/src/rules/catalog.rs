@@ -233,7 +233,7 @@ impl fmt::Display for Refusal {
                 write!(
                     f,
                     "the archive has a gap: the log entries {} to {last} are missing before the object {next}. \
-                     The archiver was too late for them, or objects are lost. The nearest moments that work: {}",
+                     The archiver was too late for them, a shard was recovered, or objects are lost. The nearest moments that work: {}",
                     before.index.0 + 1,
                     choice(before)
                 )?;

@@ -19,6 +19,13 @@ use crate::{
 /// history, and no revision is given twice.
 const SKIPPED_INDEXES: u64 = 1 << 28;
 
+/// Such a shard also skips as many as it could have used since its state, if busy. So a second
+/// recovery of the same state begins after all entries of the first.
+const SKIPPED_INDEXES_PER_MS: u64 = 16;
+
+/// Two years. Even with a wrong clock, a recovery takes only a quarter of the 2^42 indexes.
+const AGE_MS_MAX: u64 = 1 << 36;
+
 impl<S: Store> Machine<S> {
     /// Turns this state into that of a new cluster with the same data and a single member. Returns
     /// the member's id, which no server of the old cluster has had.
@@ -27,6 +34,7 @@ impl<S: Store> Machine<S> {
     /// the same state differ. Only one of several shards may keep the id, to rejoin the others.
     ///
     /// `slots` are the shard's, or fewer after a missed split: see [`Members::can_keep`].
+    /// `age_ms` is the time since the state's last entry.
     ///
     /// The change takes the next log index and the next term, so ids that are derived from the
     /// index stay unique. All sessions end, because their clients can't know which of their
@@ -35,9 +43,15 @@ impl<S: Store> Machine<S> {
     /// # Errors
     ///
     /// The store fails or is damaged. Discard the machine.
-    pub fn begin_cluster(&mut self, id: ClusterId, slots: SlotRange) -> Result<NodeId, StoreError> {
+    pub fn begin_cluster(
+        &mut self,
+        id: ClusterId,
+        slots: SlotRange,
+        age_ms: u64,
+    ) -> Result<NodeId, StoreError> {
         let mut state = Overlay::new(&self.store, self.applied.index, self.databases, &mut self.arena);
-        self.applied.index.0 += if self.members.cluster.id == Some(id) { SKIPPED_INDEXES } else { 1 };
+        let skipped = SKIPPED_INDEXES + SKIPPED_INDEXES_PER_MS * age_ms.min(AGE_MS_MAX);
+        self.applied.index.0 += if self.members.cluster.id == Some(id) { skipped } else { 1 };
         self.applied.term.0 += 1;
         state.begin(self.applied.index, self.applied.clock);
         let sessions: Vec<_> = self.sessions.iter().collect();
@@ -143,7 +157,7 @@ mod tests {
         let before = machine.applied().clone();
 
         assert_eq!(
-            machine.begin_cluster(ClusterId(2), SlotRange::ALL).unwrap(),
+            machine.begin_cluster(ClusterId(2), SlotRange::ALL, 0).unwrap(),
             NodeId(5),
             "4 has joined before"
         );
