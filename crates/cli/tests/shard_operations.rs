@@ -3,7 +3,10 @@
 use std::{fs, path::Path};
 
 use nix::sys::signal::Signal;
-use pontoon_resp::{Reply, cluster::Slot};
+use pontoon_resp::{
+    Reply,
+    cluster::{Shards, Slot},
+};
 
 use crate::support::{
     Cluster, Connection, Ended, Process, SingleServer, array, bulk, eventually, http_get, pontoon, run,
@@ -259,6 +262,24 @@ fn old_data_gives_up_the_slots_of_a_split_that_it_has_missed() {
     cluster.run_at(2, &["backup", name(&backup), "--shard", "8192"]).expect(0, &[]);
     run(&["restore", name(&backup), "--data", name(&cluster.path("child")), "--new-id", &id])
         .expect(1, &["may have missed a split"]);
+}
+
+#[test]
+fn a_mistake_in_slots_gives_the_others_no_new_shard() {
+    let mut cluster = start(&[8192]);
+    cluster.kill(2);
+    let (old, data) = (cluster.data(2), cluster.path("recovered"));
+    run(&["recover", name(&old), "--data", name(&data), "--accept-loss", "--slots", "8192-9000"])
+        .expect(0, &[]);
+    let wrong = SingleServer::start(&data, &["--secret-file", name(&cluster.path("secret"))]);
+    wrong.call(&["DBSIZE"]);
+    let map = || Shards::from_reply(&cluster.connect(1).ask("PONTOON SHARDS")).unwrap().map;
+    wait_until("shard 0 knows the recovered server", || {
+        wrong.call(&["PONTOON", "MEET", &format!("127.0.0.1:{}", cluster.peer_port(1))]);
+        map().servers("8192".parse().unwrap()) == [format!("127.0.0.1:{}", wrong.port)]
+    });
+    assert_eq!(cluster.connect(1).ask("SET bar 1"), Reply::Ok);
+    assert_eq!(map().shards().len(), 2);
 }
 
 #[test]

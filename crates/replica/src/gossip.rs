@@ -89,7 +89,8 @@ impl Gossip {
         };
         let counts =
             |shard: &&Shard| is_other(shard) && is_silent(shard) && differs(shard) && is_newer(shard);
-        records.extend(report.others.iter().filter(counts));
+        // A name without servers may come from a wrong `--slots`, and no shard is ever forgotten.
+        records.extend(report.others.iter().filter(|shard| !shard.servers.is_empty()).filter(counts));
         records
     }
 
