@@ -152,6 +152,8 @@ fn a_refused_or_canceled_split_changes_nothing() {
     cluster.start_for_split(1, &[2]);
     split(&cluster, &["0", "--at", "0"]).expect(1, &["the slot must be one of the shard's"]);
     assert_eq!(cluster.members(1).unwrap()[1], (2, "for-split".to_string()));
+    cluster
+        .wait_until("status names that role", || cluster.run_at(1, &["status"]).stdout.contains("for-split"));
     assert_eq!(map(&cluster, 1), [(0, vec![cluster.address(1)])]);
     let Reply::Array(ids) = cluster.connect(2).ask("PONTOON ID") else { panic!("no ids") };
     assert_eq!(ids[0], Reply::Nil, "no client stays with a server that is going to move");

@@ -99,20 +99,24 @@ fn describe_cluster(mut rows: Vec<Row>, access: Access) -> String {
     let timeout = ANSWER_TIMEOUT * answering.len() as u32 + pontoon_wire::REOPEN_TIME;
     let ask_cluster = || Cluster::of(answering.clone(), access.clone(), timeout);
     let members = ask_cluster().members().unwrap_or_default();
-    mark_removed(&mut rows, &members);
     rows.extend(ask_all(unlisted(&rows, &members), &access));
+    mark_roles(&mut rows, &members);
     let problems = diagnosis::current_problems(&mut ask_cluster()) + &super::cross_slot::note(&rows, &access);
     table(&rows) + &problems + &ask_cluster().import_note() + &ask_cluster().health() + "\n"
 }
 
-/// Gives the role `removed` to servers that the leader doesn't list as members.
-fn mark_removed(rows: &mut [Row], members: &[Member]) {
+/// Names the servers that the leader doesn't list as members, and those that wait for a split.
+fn mark_roles(rows: &mut [Row], members: &[Member]) {
     let infos: Vec<_> = rows.iter_mut().filter_map(|(_, info)| info.as_mut().ok()).collect();
     if members.is_empty() || infos.iter().all(|info| info.role != "leader") {
         return;
     }
-    for info in infos.into_iter().filter(|info| members.iter().all(|member| member.id != info.node_id)) {
-        info.role = "removed".to_string();
+    for info in infos {
+        match members.iter().find(|member| member.id == info.node_id) {
+            None => info.role = "removed".to_string(),
+            Some(member) if member.role == "for-split" => info.role.clone_from(&member.role),
+            Some(_) => {}
+        }
     }
 }
 
