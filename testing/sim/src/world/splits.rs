@@ -10,13 +10,16 @@ use pontoon_swarm::Rng;
 use super::{Event, FaultKind, World, groups::GroupNumber, members::Joiner};
 use crate::{
     check::{Violation, ensure},
-    cluster::{Server, wait_until},
+    cluster::{Cluster, Server, wait_until},
     time::{MS, SECOND},
     trace::trace,
 };
 
 /// Time limit for one split without faults, in microseconds.
 const SPLIT_WITHIN_US: u64 = 60 * SECOND;
+
+/// A new server that lacks this many entries after that time doesn't keep up.
+const SATURATED_ENTRIES: u64 = 500;
 
 /// Keys of the clients. A split at the slot of one, or just above it, finds mistakes at the ends of
 /// a range.
@@ -130,11 +133,30 @@ impl World {
         self.operator().plan.cancels = 0.0;
         while self.shards() < count {
             let before = self.shards();
-            let has_grown = wait_until(self, SPLIT_WITHIN_US, |world| world.shards() > before)?;
+            let grows =
+                |world: &mut World| wait_until(world, SPLIT_WITHIN_US, |world| world.shards() > before);
+            let mut has_grown = grows(self)?;
+            if !has_grown && self.is_saturated() {
+                self.counts.add("splits that wait for less load", 1);
+                let operator = self.operator.take();
+                self.stop_clients();
+                self.operator = operator;
+                has_grown = grows(self)?;
+            }
             let splits: Vec<_> = self.groups.iter().map(|group| &group.members.split).collect();
             ensure!(has_grown, "a split succeeds without faults", "the splits are {splits:?}");
         }
         Ok(())
+    }
+
+    /// Whether the clients write faster than a new server gets the log. A split can't end then.
+    fn is_saturated(&self) -> bool {
+        let last = |server| self.status(server).map(|status| status.last.0);
+        self.groups.iter().enumerate().any(|(number, group)| {
+            let slowest = group.new_servers().into_iter().filter_map(last).min();
+            let ends = slowest.zip(self.leader_of(number).and_then(last));
+            ends.is_some_and(|(slowest, leader)| slowest + SATURATED_ENTRIES < leader)
+        })
     }
 
     fn operator(&mut self) -> &mut Operator {
