@@ -7,7 +7,11 @@ use pontoon_replica::Request;
 use pontoon_resp::cluster::{Slot, SlotRange};
 use pontoon_swarm::Rng;
 
-use super::{Event, FaultKind, World, groups::GroupNumber, members::Joiner};
+use super::{
+    Event, FaultKind, World,
+    groups::{Group, GroupNumber},
+    members::Joiner,
+};
 use crate::{
     check::{Violation, ensure},
     cluster::{Cluster, Server, wait_until},
@@ -18,8 +22,8 @@ use crate::{
 /// Time limit for one split without faults, in microseconds.
 const SPLIT_WITHIN_US: u64 = 60 * SECOND;
 
-/// A new server that lacks this many entries after that time doesn't keep up.
-const SATURATED_ENTRIES: u64 = 500;
+/// A leader appends no `Cut` while a new server is this far behind, in microseconds.
+const SATURATED_US: u64 = 300 * MS;
 
 /// Keys of the clients. A split at the slot of one, or just above it, finds mistakes at the ends of
 /// a range.
@@ -136,7 +140,7 @@ impl World {
             let grows =
                 |world: &mut World| wait_until(world, SPLIT_WITHIN_US, |world| world.shards() > before);
             let mut has_grown = grows(self)?;
-            if !has_grown && self.is_saturated() {
+            if !has_grown && self.is_saturated()? {
                 self.counts.add("splits that wait for less load", 1);
                 let operator = self.operator.take();
                 self.stop_clients();
@@ -150,13 +154,14 @@ impl World {
     }
 
     /// Whether the clients write faster than a new server gets the log. A split can't end then.
-    fn is_saturated(&self) -> bool {
-        let last = |server| self.status(server).map(|status| status.last.0);
-        self.groups.iter().enumerate().any(|(number, group)| {
-            let slowest = group.new_servers().into_iter().filter_map(last).min();
-            let ends = slowest.zip(self.leader_of(number).and_then(last));
-            ends.is_some_and(|(slowest, leader)| slowest + SATURATED_ENTRIES < leader)
-        })
+    fn is_saturated(&mut self) -> Result<bool, Violation> {
+        let last = |world: &World, server| world.status(server).map(|status| status.last);
+        let ends: Vec<_> = (0..self.shards()).map(|group| last(self, self.leader_of(group)?)).collect();
+        self.run_for(SATURATED_US)?;
+        let is_behind = |server, end| last(self, server).is_some_and(|last| Some(last) < end);
+        let lags =
+            |(group, end): (&Group, _)| group.new_servers().into_iter().any(|server| is_behind(server, end));
+        Ok(self.groups.iter().zip(ends).any(lags))
     }
 
     fn operator(&mut self) -> &mut Operator {
