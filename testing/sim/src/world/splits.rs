@@ -7,23 +7,16 @@ use pontoon_replica::Request;
 use pontoon_resp::cluster::{Slot, SlotRange};
 use pontoon_swarm::Rng;
 
-use super::{
-    Event, FaultKind, World,
-    groups::{Group, GroupNumber},
-    members::Joiner,
-};
+use super::{Event, FaultKind, World, groups::GroupNumber, members::Joiner};
 use crate::{
     check::{Violation, ensure},
-    cluster::{Cluster, Server, wait_until},
+    cluster::{Server, wait_until},
     time::{MS, SECOND},
     trace::trace,
 };
 
 /// Time limit for one split without faults, in microseconds.
 const SPLIT_WITHIN_US: u64 = 60 * SECOND;
-
-/// A leader appends no `Cut` while a new server is this far behind, in microseconds.
-const SATURATED_US: u64 = 300 * MS;
 
 /// Keys of the clients. A split at the slot of one, or just above it, finds mistakes at the ends of
 /// a range.
@@ -137,31 +130,11 @@ impl World {
         self.operator().plan.cancels = 0.0;
         while self.shards() < count {
             let before = self.shards();
-            let grows =
-                |world: &mut World| wait_until(world, SPLIT_WITHIN_US, |world| world.shards() > before);
-            let mut has_grown = grows(self)?;
-            if !has_grown && self.is_saturated()? {
-                self.counts.add("splits that wait for less load", 1);
-                let operator = self.operator.take();
-                self.stop_clients();
-                self.operator = operator;
-                has_grown = grows(self)?;
-            }
+            let has_grown = wait_until(self, SPLIT_WITHIN_US, |world| world.shards() > before)?;
             let splits: Vec<_> = self.groups.iter().map(|group| &group.members.split).collect();
             ensure!(has_grown, "a split succeeds without faults", "the splits are {splits:?}");
         }
         Ok(())
-    }
-
-    /// Whether the clients write faster than a new server gets the log. A split can't end then.
-    fn is_saturated(&mut self) -> Result<bool, Violation> {
-        let last = |world: &World, server| world.status(server).map(|status| status.last);
-        let ends: Vec<_> = (0..self.shards()).map(|group| last(self, self.leader_of(group)?)).collect();
-        self.run_for(SATURATED_US)?;
-        let is_behind = |server, end| last(self, server).is_some_and(|last| Some(last) < end);
-        let lags =
-            |(group, end): (&Group, _)| group.new_servers().into_iter().any(|server| is_behind(server, end));
-        Ok(self.groups.iter().zip(ends).any(lags))
     }
 
     fn operator(&mut self) -> &mut Operator {
