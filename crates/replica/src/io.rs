@@ -232,12 +232,22 @@ pub enum Output {
     InstallSnapshot(SnapshotMeta),
     /// Make the state durable up to the last applied entry, then report [`Input::StateDurable`].
     FlushState,
-    /// Send the report to the servers at these peer addresses. Each answers with
+    /// Send the report to these servers. Each answers with
     /// [`Replica::report`](crate::Replica::report). Reports may be lost, late or repeated.
     Report {
-        to: Vec<String>,
+        to: Vec<Recipient>,
         report: Box<Report>,
     },
+}
+
+/// A server that gets a [`Report`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Recipient {
+    /// A member of this shard, at the address to which its Raft messages go. Its record may be
+    /// older, because a server that has stopped for a split applies no new addresses.
+    Member(NodeId),
+    /// The server at this peer address, of any shard.
+    Address(String),
 }
 
 /// An atomic write to the log and the hard state.

@@ -118,7 +118,8 @@ mod status;
 pub use config::{Config, Restored};
 pub use directory::{Directory, Masters};
 pub use io::{
-    Answer, DiskSpace, Input, LogRead, NotExecuted, Outage, Output, Persist, Read, Request, Ticket, Unknown,
+    Answer, DiskSpace, Input, LogRead, NotExecuted, Outage, Output, Persist, Read, Recipient, Request,
+    Ticket, Unknown,
 };
 pub use log::flush_threshold;
 pub use message::{HardState, Message, MessageKind, SnapshotMeta};

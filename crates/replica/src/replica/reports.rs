@@ -5,7 +5,7 @@ use pontoon_kv::{Change, Member, Members, Shard};
 use super::Replica;
 use crate::{
     Directory, Report,
-    io::Output,
+    io::{Output, Recipient},
     split::{Decision, NewServer, Stage},
 };
 
@@ -64,7 +64,7 @@ impl Replica {
 
     pub(super) fn gossip_if_due(&mut self) {
         let addresses = self.gossip.due(&self.members, &self.config, self.now);
-        self.send_report(addresses);
+        self.send_report(addresses.into_iter().map(Recipient::Address).collect());
         // A stopped server needs the decision even if all members that it knows are gone.
         if self.leads() && self.now.is_multiple_of(self.config.member_check_ticks.max(1)) {
             self.report_to_members(|member| member.for_split.is_some());
@@ -81,12 +81,10 @@ impl Replica {
     pub(super) fn report_to_members(&mut self, is_chosen: impl Fn(&Member) -> bool) {
         let others =
             self.members.iter().filter(|(node, member)| *node != self.config.node && is_chosen(member));
-        let addresses =
-            others.map(|(_, member)| &member.addresses.peer).filter(|address| !address.is_empty());
-        self.send_report(addresses.cloned().collect());
+        self.send_report(others.map(|(node, _)| Recipient::Member(node)).collect());
     }
 
-    fn send_report(&mut self, to: Vec<String>) {
+    fn send_report(&mut self, to: Vec<Recipient>) {
         if !to.is_empty() {
             self.outputs.push(Output::Report { to, report: self.report() });
         }

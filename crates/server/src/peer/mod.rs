@@ -48,7 +48,7 @@ use std::{
 use crossbeam_channel::{Receiver, Sender, bounded};
 use parking_lot::Mutex;
 use pontoon_kv::{GroupId, Index, Limits, Members, NodeId};
-use pontoon_replica::{Message, Report};
+use pontoon_replica::{Message, Recipient, Report};
 use pontoon_storage::ProgressFile;
 use pontoon_wire::{
     handshake::{Admission, Identity, Peer, Place, Refusal},
@@ -225,9 +225,9 @@ impl Peers {
         }
     }
 
-    /// Sends a report to the servers at these addresses. Never waits. Their answers arrive as
+    /// Sends a report to these servers. Never waits. Their answers arrive as
     /// [`Input::Report`](pontoon_replica::Input).
-    pub(crate) fn send_report(&self, to: Vec<String>, report: &Report) {
+    pub(crate) fn send_report(&self, to: Vec<Recipient>, report: &Report) {
         self.shared.context.reports.send(&self.shared.context, to, report);
     }
 

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, convert::Infallible, sync::Arc, time::Duration}
 use bytes::BytesMut;
 use parking_lot::Mutex;
 use pontoon_kv::GroupId;
-use pontoon_replica::{Input, Report};
+use pontoon_replica::{Input, Recipient, Report};
 use pontoon_wire::{
     handshake::{HandshakeError, Purpose},
     peer::{Body, Decoder, Frame, encode},
@@ -43,10 +43,14 @@ struct Exchange {
 
 impl Outbox {
     /// Sends a report soon, unless a newer one replaces it first. Never waits.
-    pub(super) fn send(&self, context: &Arc<Context>, to: Vec<String>, report: &Report) {
+    pub(super) fn send(&self, context: &Arc<Context>, to: Vec<Recipient>, report: &Report) {
+        let addresses = to.into_iter().filter_map(|recipient| match recipient {
+            Recipient::Member(node) => context.routes.get(node).map(|route| route.address()),
+            Recipient::Address(address) => Some(address),
+        });
         let mut tasks = self.0.lock();
         tasks.retain(|_, task| !task.is_closed());
-        for address in to {
+        for address in addresses {
             let report = Box::new(report.clone());
             if let Some(task) = tasks.get(&address) {
                 task.send_replace(report);

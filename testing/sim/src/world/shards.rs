@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use pontoon_kv::{Member, Reader, Refusal, layout::USER_KEY_PREFIX_BYTES};
-use pontoon_replica::{Answer, Directory, Input, NotExecuted, Report};
+use pontoon_replica::{Answer, Directory, Input, NotExecuted, Recipient, Report};
 use pontoon_resp::{
     Reply,
     cluster::{Moved, ShardId, ShardMap, Shards, Slot},
@@ -49,10 +49,16 @@ impl World {
         self.shard_of(server).zip(shard).is_none_or(|(own, other)| own == other)
     }
 
-    /// Sends a report to the servers that have these peer addresses now.
-    pub(super) fn send_reports(&mut self, from: Server, addresses: &[String], report: &Report) {
-        for address in addresses {
-            let listens = |to: &Server| self.is_up(*to) && self.nodes[*to].addresses.peer == *address;
+    /// Sends a report to the servers that have the recipients' peer addresses now.
+    pub(super) fn send_reports(&mut self, from: Server, recipients: &[Recipient], report: &Report) {
+        for recipient in recipients {
+            let address = match recipient {
+                Recipient::Member(node) => {
+                    self.nodes[from].running().routes.get(node).map(|route| &route.peer)
+                }
+                Recipient::Address(address) => Some(address),
+            };
+            let listens = |to: &Server| self.is_up(*to) && Some(&self.nodes[*to].addresses.peer) == address;
             if let Some(to) = self.servers().rfind(listens) {
                 self.send_report(from, to, report, false);
             }
