@@ -14,6 +14,7 @@
 
 mod coordinator;
 mod new_server;
+mod throttle;
 
 pub(crate) use self::{
     coordinator::Coordinator,

@@ -121,6 +121,9 @@ impl Replica {
             return;
         }
         self.propose_split_step();
+        if self.coordinator.throttles() && self.leads() {
+            return;
+        }
         while self.propose_batch() {}
     }
 

@@ -41,7 +41,7 @@ impl Replica {
 
     pub(super) fn tick_split(&mut self) {
         if self.members.split.is_some() {
-            self.coordinator.on_tick(Index(self.raft.raft.raft_log.committed));
+            self.coordinator.on_tick(Index(self.raft.raft.raft_log.committed), &self.config);
         }
         let election_ticks = u64::from(self.config.election_ticks);
         let is_due = match self.new_server.stage {

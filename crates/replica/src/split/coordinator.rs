@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use pontoon_kv::{Index, NodeId, Split, SplitStep, Term};
 
+use super::throttle::Throttle;
 use crate::{Config, Readiness, Report};
 
 /// Time from `Cut` to `Retry`. With the entries before and after, writes wait for up to 2 s.
@@ -32,6 +33,7 @@ pub(crate) struct Coordinator {
     stopped: BTreeSet<(Index, NodeId)>,
     /// The term in which this member has proposed the step that ends the phase.
     proposed_in: Option<Term>,
+    throttle: Throttle,
 }
 
 impl Coordinator {
@@ -50,7 +52,10 @@ impl Coordinator {
         }
     }
 
-    pub(crate) fn on_tick(&mut self, commit: Index) {
+    pub(crate) fn on_tick(&mut self, commit: Index, config: &Config) {
+        if let (Some(split), Some(close)) = (&self.split, self.commits.front()) {
+            self.throttle.on_tick(&split.servers, *close, config);
+        }
         if self.commits.len() as u64 == CLOSE_TICKS {
             self.commits.pop_front();
         }
@@ -63,6 +68,9 @@ impl Coordinator {
             return;
         }
         let is_close = self.commits.front().is_some_and(|commit| report.shard.index >= *commit);
+        if report.readiness == Readiness::Connected {
+            self.throttle.on_progress(report.from, report.shard.index);
+        }
         match report.readiness {
             Readiness::Connected if is_close => drop(self.close_at.insert(report.from, now)),
             Readiness::Stopped(cut) => drop(self.stopped.insert((cut, report.from))),
@@ -85,6 +93,11 @@ impl Coordinator {
             return Some(SplitStep::Commit(cut));
         }
         (elapsed_ms >= CUT_MS_MAX).then_some(SplitStep::Retry(cut))
+    }
+
+    /// Whether the leader should let proposals wait at this tick, so that the new servers catch up.
+    pub(crate) fn throttles(&self) -> bool {
+        self.throttle.is_pausing()
     }
 
     pub(crate) fn on_proposed(&mut self, term: Term) {

@@ -1,0 +1,96 @@
+//! Slows a shard down until the new servers of its split have caught up.
+
+use std::collections::BTreeMap;
+
+use pontoon_kv::{Index, NodeId};
+
+use crate::Config;
+
+const PERIOD_MS: u64 = 1_000;
+
+/// The pause grows by this much after each period in which the new servers have come no closer.
+const STEP_MS: u64 = 100;
+
+/// A pause at the start of each period, in which the leader appends no proposals.
+///
+/// A saturated shard writes as fast as its servers can, so equal new servers would never catch up.
+/// The pause grows until they do, like QEMU's auto-converge in a live migration. A new server that
+/// makes no progress ends the pause, because waiting wouldn't help.
+#[derive(Debug, Default)]
+pub(super) struct Throttle {
+    /// Time since the start of this period.
+    elapsed_ms: u64,
+    pause_ms: u64,
+    /// The last entry that each new server has applied, if it has reported that in this period.
+    applied: BTreeMap<NodeId, Index>,
+    /// The position of the slowest new server after the last period, and its lag in entries.
+    last: Option<(Index, u64)>,
+}
+
+impl Throttle {
+    pub(super) fn on_progress(&mut self, server: NodeId, applied: Index) {
+        self.applied.insert(server, applied);
+    }
+
+    /// `goal` is the entry that a server must have applied to count as caught up.
+    pub(super) fn on_tick(&mut self, servers: &[NodeId], goal: Index, config: &Config) {
+        self.elapsed_ms += config.tick_ms;
+        if self.elapsed_ms < PERIOD_MS {
+            return;
+        }
+        let slowest = servers.iter().map(|server| self.applied.get(server).copied()).min().flatten();
+        let now = slowest.map(|index| (index, goal.0.saturating_sub(index.0)));
+        let pause_ms_max = PERIOD_MS.min(config.request_timeout_ticks * config.tick_ms) / 2;
+        let pause_ms = match self.last.zip(now) {
+            Some(((before, lag_before), (index, lag))) if index > before => {
+                pause_ms_max.min(self.pause_ms + if lag >= lag_before.max(1) { STEP_MS } else { 0 })
+            }
+            _ => 0,
+        };
+        *self = Throttle { pause_ms, last: now, ..Throttle::default() };
+    }
+
+    pub(super) fn is_pausing(&self) -> bool {
+        self.elapsed_ms < self.pause_ms
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pontoon_kv::GroupId;
+
+    use super::*;
+
+    /// Returns the pause in each of eight periods. The leader commits 100 entries at each tick
+    /// outside of a pause. The new server begins 100,000 entries behind.
+    fn pauses_ms(applied_per_tick: u64, reports: bool) -> Vec<u64> {
+        let (config, server) = (Config::new(GroupId(1), NodeId(1), 7), NodeId(2));
+        let (mut throttle, mut commit, mut applied) = (Throttle::default(), 100_000, 0);
+        let mut paused_ms_in_tick = || {
+            let is_pausing = throttle.is_pausing();
+            commit += if is_pausing { 0 } else { 100 };
+            applied += applied_per_tick;
+            if reports {
+                throttle.on_progress(server, Index(applied));
+            }
+            throttle.on_tick(&[server], Index(commit), &config);
+            u64::from(is_pausing) * config.tick_ms
+        };
+        (0..8).map(|_| (0..PERIOD_MS / config.tick_ms).map(|_| paused_ms_in_tick()).sum()).collect()
+    }
+
+    #[test]
+    fn the_pause_grows_until_the_new_servers_come_closer() {
+        assert_eq!(pauses_ms(101, true), [0; 8]);
+        assert_eq!(pauses_ms(2_000, true), [0; 8], "it has caught up");
+        assert_eq!(pauses_ms(100, true), [0, 0, 100, 100, 100, 100, 100, 100]);
+        assert_eq!(pauses_ms(75, true), [0, 0, 100, 200, 300, 300, 300, 300]);
+        assert_eq!(pauses_ms(1, true), [0, 0, 100, 200, 300, 400, 500, 500]);
+    }
+
+    #[test]
+    fn a_stuck_or_silent_server_slows_nothing_down() {
+        assert_eq!(pauses_ms(0, true), [0; 8]);
+        assert_eq!(pauses_ms(75, false), [0; 8]);
+    }
+}
