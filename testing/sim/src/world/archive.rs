@@ -16,15 +16,17 @@ use pontoon_archive::rules::{
 use pontoon_kv::{
     Applied, ArchiveRecord, Change, ClusterId, ClusterTime, Index, Machine, MemStore, state_hash,
 };
-use pontoon_replica::{Input, Status};
+use pontoon_replica::{Request, Status};
 use pontoon_resp::cluster::ShardId;
 use pontoon_swarm::Rng;
 
 use super::{DiskLog, World, damage::Damaged};
 use crate::{
     check::{Violation, ensure},
-    cluster::Server,
+    cluster::{ClientId, Server},
 };
+
+pub(super) const ARCHIVER: ClientId = ClientId::MAX - 9;
 
 const PROPERTY: &str = "an archive restores the state of a server";
 const SEGMENT_BYTES: usize = 4_000;
@@ -38,6 +40,8 @@ pub(super) struct Archive {
     /// Separate, so that archivers change a run only by their reports.
     rng: Rng,
     reports: bool,
+    /// Whether a report has no answer yet. Like the real archiver, these send one at a time.
+    pub(super) is_reporting: bool,
     /// `None`: the archiver has no base to continue from.
     archivers: [Option<Archiver>; 2],
     /// The objects, by their names.
@@ -69,6 +73,7 @@ impl World {
         let mut rng = Rng::new(self.setup.seed ^ 0xa2c4_17e5);
         self.archive = Some(Archive {
             reports: rng.chance(0.25),
+            is_reporting: false,
             rng,
             archivers: [None, None],
             objects: BTreeMap::new(),
@@ -92,8 +97,9 @@ impl World {
             return;
         };
         if let Some(report) = archive.step(status, &node.disk.log, &process.machine) {
+            archive.is_reporting = true;
             self.counts.add("reports of archivers", 1);
-            self.input(server, Input::Propose(Change::RecordArchive(report)));
+            self.on_request(server, ARCHIVER, 0, Request::Change(Change::RecordArchive(report)), false);
         }
     }
 
@@ -207,7 +213,7 @@ impl Archive {
         }
         self.archivers[number] = Some(archiver);
         let report = ArchiveRecord { stored, restorable: stored, ..ArchiveRecord::default() };
-        (self.reports && stored > before).then_some(report)
+        (self.reports && !self.is_reporting && stored > before).then_some(report)
     }
 
     fn resume(&self) -> Option<Archiver> {

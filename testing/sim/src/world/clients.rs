@@ -10,6 +10,7 @@ use pontoon_swarm::Rng;
 
 use super::{
     Event, FaultKind, World,
+    archive::ARCHIVER,
     connections::CONNECTED,
     idioms::{KnownScript, Lock, Transaction},
     intruder::INTRUDER,
@@ -151,6 +152,10 @@ impl World {
     pub(super) fn on_answer(&mut self, client: ClientId, attempt: Attempt, answer: Option<Answer>) {
         if client == INTRUDER {
             return self.on_intruder_answer(attempt, answer);
+        }
+        if let (ARCHIVER, Some(archive)) = (client, &mut self.archive) {
+            archive.is_reporting = false;
+            return;
         }
         if client == DIRECT {
             let op = attempt as Op;
