@@ -34,6 +34,7 @@ mod messages;
 mod mutants;
 mod network;
 mod node;
+mod observer;
 mod outputs;
 mod proxy;
 mod queues;

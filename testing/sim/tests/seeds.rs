@@ -48,6 +48,7 @@ fn some_seeds_pass_with_splits() {
     for seed in WITH_SPLITS {
         let (scenario, flag) = match (Scenario::from_seed(seed), seed % 4) {
             (scenario, 0) => (scenario.with_applications(), "--applications"),
+            (scenario, 2) => (scenario.with_proxy(), "--proxy"),
             (scenario, _) => (scenario, ""),
         };
         let report = scenario.with_splits(None).run(Trace::Off);

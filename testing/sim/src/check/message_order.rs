@@ -1,28 +1,41 @@
-//! Subscriptions: a subscriber gets the messages of a channel in the order of the log, without gaps
-//! or copies. It gets none whose publisher had its reply before the subscriber asked.
+//! Subscriptions: a subscriber gets the messages of a channel in the order of each shard's log,
+//! without gaps or copies. It gets none whose publisher had its reply before the subscriber asked.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use pontoon_resp::cluster::ShardId;
 
 use super::{Violation, ensure};
 
 const PROPERTY: &str = "a subscriber gets each new message once, in order";
 
-/// The messages of one channel. Each has a unique text.
+/// The messages of one channel. Each has a unique text. One shard publishes them at a time, until
+/// a split passes that on to its child.
 #[derive(Debug, Default)]
 pub(crate) struct MessageOrder {
-    /// The position of each message in the channel, if its publisher has learned it.
-    positions: BTreeMap<Bytes, i64>,
-    latest: i64,
-    /// For each subscription: the latest known position at its request, and its messages.
-    subscriptions: Vec<(i64, Vec<Bytes>)>,
+    /// The shard of each message, and its position in the channel, from 1.
+    executed: BTreeMap<Bytes, (ShardId, usize)>,
+    /// The position of each shard's first message.
+    firsts: BTreeMap<ShardId, usize>,
+    /// The latest position whose publisher has its reply.
+    latest: usize,
+    /// For each subscription: the latest position at its request, and its messages.
+    subscriptions: Vec<(usize, Vec<Bytes>)>,
 }
 
 impl MessageOrder {
-    pub(crate) fn on_published(&mut self, text: Bytes, position: i64) {
-        self.positions.insert(text, position);
-        self.latest = self.latest.max(position);
+    /// Records that a server has applied the entry with this message.
+    pub(crate) fn on_executed(&mut self, text: Bytes, shard: ShardId) {
+        let next = self.executed.len() + 1;
+        let (shard, position) = *self.executed.entry(text).or_insert((shard, next));
+        self.firsts.entry(shard).or_insert(position);
+    }
+
+    /// Records a publisher's reply.
+    pub(crate) fn on_published(&mut self, text: &Bytes) -> Result<(), Violation> {
+        self.latest = self.latest.max(self.place(text)?.1);
+        Ok(())
     }
 
     /// Records the request for a subscription, and returns the subscription's number.
@@ -38,20 +51,22 @@ impl MessageOrder {
     /// Checks all subscriptions, at the end of a run.
     pub(crate) fn check(&self) -> Result<(), Violation> {
         for (latest, texts) in &self.subscriptions {
-            // Each known message tells the position of the subscription's first one.
-            let mut first = None;
-            for (count, text) in (0..).zip(texts) {
-                let Some(position) = self.positions.get(text) else { continue };
-                let first = *first.get_or_insert(position - count);
-                ensure!(first > *latest, PROPERTY, "message {first} comes for a request after {latest}");
-                ensure!(
-                    *position == first + count,
-                    PROPERTY,
-                    "{text:?} is {position}, not {}",
-                    first + count
-                );
+            let places = texts.iter().map(|text| self.place(text)).collect::<Result<Vec<_>, _>>()?;
+            let Some(&(shard, first)) = places.iter().min_by_key(|(_, position)| position) else { continue };
+            ensure!(first > *latest, PROPERTY, "message {first} comes for a request after {latest}");
+            // A child's messages may overtake its parent's, but none may be missing.
+            let mut next = self.firsts.clone();
+            next.insert(shard, first);
+            for (shard, position) in places {
+                let expected = next.insert(shard, position + 1).expect("the shard has a first message");
+                ensure!(position == expected, PROPERTY, "shard {shard} sends {position}, not {expected}");
             }
         }
         Ok(())
+    }
+
+    fn place(&self, text: &Bytes) -> Result<(ShardId, usize), Violation> {
+        let unknown = || Violation::new(PROPERTY, format!("no server has published {text:?}"));
+        self.executed.get(text).copied().ok_or_else(unknown)
     }
 }

@@ -9,7 +9,12 @@
 use std::collections::VecDeque;
 
 use bytes::{Bytes, BytesMut};
-use pontoon_resp::{Reply, ReplyParser, cluster::Moved, parse_integer};
+use pontoon_kv::Message;
+use pontoon_resp::{
+    Reply, ReplyParser,
+    cluster::{Moved, ShardId},
+    parse_integer,
+};
 use pontoon_swarm::Rng;
 
 use super::{
@@ -102,6 +107,13 @@ impl Applications {
     /// Records a pop whose outcome no server can tell the worker.
     pub(super) fn on_lost_pop(&mut self) {
         self.jobs.on_lost_take(Queue::PoppedList);
+    }
+
+    /// Records a message that a server of this shard has published.
+    pub(super) fn on_executed(&mut self, message: Message, shard: ShardId) {
+        if message.channel == "ticks" {
+            self.messages.on_executed(message.text, shard);
+        }
     }
 
     /// Draws the next requests of an application.
@@ -214,7 +226,7 @@ impl Applications {
                 let is_unchanged = before.is_none_or(|before| *left == before + 1);
                 ensure!(is_unchanged, "a watched key is unchanged", "a{id} gets {left} after {before:?}");
                 order.on_counter(id, *left)?;
-                self.messages.on_published(name, *left);
+                self.messages.on_published(&name)?;
             }
             (Some(Expected::Popped(_)), [Reply::Bytes(key), _], _) if key == "{awaited}other" => {}
             (Some(Expected::Popped(call)), [_, Reply::Bytes(job)], _) => {

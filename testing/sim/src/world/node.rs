@@ -4,6 +4,7 @@ use std::{
     collections::{BTreeMap, VecDeque},
     fmt, mem,
     sync::Arc,
+    sync::mpsc::{self, Receiver},
 };
 
 use bytes::Bytes;
@@ -21,6 +22,7 @@ use super::{
     disk_faults::{DiskFault, Hang},
     groups::{Group, GroupNumber},
     label,
+    observer::Tap,
     outputs::Job,
     routes::address,
 };
@@ -74,6 +76,8 @@ pub(crate) struct Process {
     pub(crate) machine: Machine<Damaged<MemStore>>,
     /// The clients that wait for data or messages.
     pub(super) notifier: Notifier,
+    /// The messages of the entries that were applied last.
+    pub(super) published: Receiver<pontoon_kv::Message>,
     pub(super) reporter: Reporter,
     pub(crate) inbox: Vec<Input>,
     iteration_is_due: bool,
@@ -223,7 +227,8 @@ impl World {
         };
         let members = machine.members().clone();
         let notifier = Notifier::default();
-        machine.set_observer(Box::new(notifier.clone()));
+        let (copies, published) = mpsc::channel();
+        machine.set_observer(Box::new(Tap(notifier.clone(), copies)));
         node.incarnation += 1;
         node.paused = None;
         node.crash_after = None;
@@ -232,6 +237,7 @@ impl World {
             machine,
             reporter: Reporter::new(notifier.subscribers.clone(), node.id, self.now),
             notifier,
+            published,
             inbox: Vec::new(),
             iteration_is_due: false,
             persists: VecDeque::new(),

@@ -207,6 +207,7 @@ impl World {
         }
         let (next_work, slow_steps) = (process.machine.next_work(), process.machine.slow_steps());
         let shard = members.slots.shard();
+        process.published.try_iter().for_each(|message| self.applications.on_executed(message, shard));
         if let Some(archive) = &mut self.archive
             && shard == ShardId::default()
         {
