@@ -23,6 +23,8 @@ const CATCH_UP_ENTRIES_MAX: u64 = 1 << 23;
 /// - **During a snapshot transfer, the leader keeps all later entries, while its disk has space.**
 ///   Otherwise the follower would need another snapshot, and never catch up. After the transfer,
 ///   the log may still double. A follower that takes longer is slower than the cluster.
+/// - **The same holds for the new servers of a split, from `Cut` until the decision.** With a
+///   snapshot, they would skip the entry at which they must stop.
 /// - An entry stays until its effects are durable in the state. So the state is flushed before the
 ///   log reaches its limit ([`flush_threshold`]).
 pub(crate) struct Trim {
@@ -42,13 +44,14 @@ pub(crate) struct Follower {
     pub(crate) node: NodeId,
     /// The last entry that it has, or that the snapshot for it contains.
     pub(crate) last: Index,
-    pub(crate) gets_snapshot: bool,
+    /// Whether another snapshot would undo its progress: it's getting one, or must stop at a `Cut`.
+    pub(crate) pins_log: bool,
 }
 
 impl Follower {
     /// The archiver, which has stored the entries up to `last`. No member has the id 0.
     pub(crate) fn archiver(last: Index) -> Follower {
-        Follower { node: NodeId(0), last, gets_snapshot: false }
+        Follower { node: NodeId(0), last, pins_log: false }
     }
 }
 
@@ -101,7 +104,7 @@ impl Trim {
         let bytes_max = self.bytes_max.filter(|max| log.bytes() > *max)?;
         let half = log.trim_point(applied.min(self.durable), bytes_max / 2)?;
         let lagging = || followers.iter().filter(|follower| follower.last < half.0);
-        for follower in lagging().filter(|follower| follower.gets_snapshot) {
+        for follower in lagging().filter(|follower| follower.pins_log) {
             self.catching_up.insert(follower.node, 2 * log.bytes());
         }
         let may_grow = has_space && log.last().0 - log.trimmed().0 <= CATCH_UP_ENTRIES_MAX;
@@ -148,16 +151,16 @@ mod tests {
         trim.position(&log, log.last(), &followers, true).map(|(index, _)| index.0)
     }
 
-    fn follower(node: u64, last: u64, gets_snapshot: bool) -> Follower {
-        Follower { node: NodeId(node), last: Index(last), gets_snapshot }
+    fn follower(node: u64, last: u64, pins_log: bool) -> Follower {
+        Follower { node: NodeId(node), last: Index(last), pins_log }
     }
 
     #[test]
     fn entries_after_a_snapshot_stay_until_the_log_has_doubled() {
         let mut trim = Trim::new(NodeId(1), Some(BYTES_MAX), Index(u64::MAX));
-        let mut cut = |entries, gets_snapshot, has_space| {
+        let mut cut = |entries, pins_log, has_space| {
             let (log, dead) = (log_of(entries), follower(3, 0, false));
-            let followers = [dead, follower(2, 10, gets_snapshot)];
+            let followers = [dead, follower(2, 10, pins_log)];
             trim.position(&log, log.last(), &followers, has_space).map(|(index, _)| index.0)
         };
         assert_eq!(cut(1000, true, true), None);

@@ -241,7 +241,7 @@ impl Replica {
 
     /// Returns the followers of this leader and the archiver, except for those that need trimmed
     /// entries.
-    fn followers_in_log(&self) -> Vec<Follower> {
+    pub(super) fn followers_in_log(&self) -> Vec<Follower> {
         let (raft, log) = (&self.raft.raft, self.raft.store());
         let others = raft.prs().iter().filter(|(id, _)| self.leads() && **id != raft.id);
         let followers = others.map(|(id, progress)| {
@@ -255,7 +255,7 @@ impl Replica {
             Follower {
                 node,
                 last: snapshot.filter(|_| last < log.trimmed()).unwrap_or(last),
-                gets_snapshot: snapshot.is_some(),
+                pins_log: snapshot.is_some() || self.coordinator.awaits_stop(node, Term(raft.term)),
             }
         });
         let archiver = self.members.cluster.archive.map(|archive| Follower::archiver(archive.stored));

@@ -18,11 +18,14 @@ const REPORT_TICKS: u64 = 4;
 impl Replica {
     /// On a leader, appends the next step of a split, in an entry of its own.
     pub(super) fn propose_split_step(&mut self) {
-        if self.members.split.is_none() || !self.leads() {
-            return;
-        }
+        let Some(split) = self.members.split.as_ref().filter(|_| self.leads()) else { return };
         let term = Term(self.raft.raft.term);
         let Some(step) = self.coordinator.next_step(term, &self.config, self.now) else { return };
+        // A new server that needs a snapshot would skip the `Cut`.
+        let is_in_log = |node: &NodeId| self.followers_in_log().iter().any(|follower| follower.node == *node);
+        if matches!(step, SplitStep::Cut(_)) && !split.servers.iter().all(is_in_log) {
+            return;
+        }
         let data = step.to_payload(self.call_id());
         if !self.hand_to_raft(vec![eraftpb::Entry { data, ..eraftpb::Entry::default() }]) {
             return;

@@ -95,6 +95,12 @@ impl Coordinator {
         (elapsed_ms >= CUT_MS_MAX).then_some(SplitStep::Retry(cut))
     }
 
+    /// Whether the leader of this term waits for this server to stop at a `Cut`.
+    pub(crate) fn awaits_stop(&self, node: NodeId, term: Term) -> bool {
+        let is_cutting = |split: &&Split| split.cut.is_some() || self.proposed_in == Some(term);
+        self.split.as_ref().filter(is_cutting).is_some_and(|split| split.servers.contains(&node))
+    }
+
     /// Whether the leader should let proposals wait at this tick, so that the new servers catch up.
     pub(crate) fn throttles(&self) -> bool {
         self.throttle.is_pausing()
