@@ -19,4 +19,5 @@ mod throttle;
 pub(crate) use self::{
     coordinator::Coordinator,
     new_server::{Decision, NewServer, Stage},
+    throttle::LogPositions,
 };

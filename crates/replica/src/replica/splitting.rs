@@ -9,7 +9,7 @@ use crate::{
     apply_lag::ApplyLag,
     convert,
     io::{Output, Persist},
-    split::{Decision, NewServer, Stage},
+    split::{Decision, LogPositions, NewServer, Stage},
 };
 
 /// Time between two reports of a new server that still copies the shard.
@@ -44,7 +44,9 @@ impl Replica {
 
     pub(super) fn tick_split(&mut self) {
         if self.members.split.is_some() {
-            self.coordinator.on_tick(Index(self.raft.raft.raft_log.committed), &self.config);
+            let log = &self.raft.raft.raft_log;
+            let (last, committed) = (Index(log.last_index()), Index(log.committed));
+            self.coordinator.on_tick(LogPositions { last, committed, applied: self.applied }, &self.config);
         }
         let election_ticks = u64::from(self.config.election_ticks);
         let is_due = match self.new_server.stage {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use pontoon_kv::{Index, NodeId, Split, SplitStep, Term};
 
-use super::throttle::Throttle;
+use super::throttle::{LogPositions, Throttle};
 use crate::{Config, Readiness, Report};
 
 /// Time from `Cut` to `Retry`. With the entries before and after, writes wait for up to 2 s.
@@ -52,14 +52,14 @@ impl Coordinator {
         }
     }
 
-    pub(crate) fn on_tick(&mut self, commit: Index, config: &Config) {
+    pub(crate) fn on_tick(&mut self, log: LogPositions, config: &Config) {
         if let (Some(split), Some(close)) = (&self.split, self.commits.front()) {
-            self.throttle.on_tick(&split.servers, *close, config);
+            self.throttle.on_tick(&split.servers, *close, log, config);
         }
         if self.commits.len() as u64 == CLOSE_TICKS {
             self.commits.pop_front();
         }
-        self.commits.push_back(commit);
+        self.commits.push_back(log.committed);
     }
 
     /// Takes note of a report from a server of this shard.
