@@ -5,7 +5,8 @@ use pontoon_kv::{
     Limits, Machine, MemStore, NodeId, Refusal, Reply, SplitStep, Term,
 };
 use pontoon_replica::{
-    Answer, Config, HardState, Input, NotExecuted, Output, Persist, Replica, Request, Restored, Role, Ticket,
+    Answer, Config, HardState, Input, Message, MessageKind, NotExecuted, Output, Persist, Replica, Request,
+    Restored, Role, SnapshotMeta, Status, Ticket,
 };
 use pontoon_resp::cluster::Slot;
 
@@ -199,4 +200,19 @@ fn a_stopped_server_waits_for_the_decision_after_a_crash() {
     assert_eq!(pair.0[NEW].answers, [Answer::Reply(Reply::Integer(1))]);
     pair.crash();
     assert_eq!(pair.0[NEW].slots(), "8192-16383", "before it talks to anybody");
+}
+
+#[test]
+fn a_stopped_server_takes_no_snapshot() {
+    let mut pair = Pair::cut();
+    let Status { term, applied: cut, membership, .. } = pair.0[NEW].replica.status();
+    let meta = SnapshotMeta {
+        index: Index(cut.0 + 10),
+        term,
+        conf_state: (*membership).clone(),
+        ..SnapshotMeta::default()
+    };
+    let message = Message::new(MessageKind::Snapshot, NodeId(1), NodeId(2));
+    pair.0[NEW].replica.step(Input::Message(Message { term, snapshot: Some(meta), ..message }));
+    assert_eq!(pair.0[NEW].replica.status().commit, cut);
 }
