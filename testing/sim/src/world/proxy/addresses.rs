@@ -160,7 +160,6 @@ impl World {
     pub(super) fn serve_other_cluster(&mut self, id: ConnectionId, mut requests: BytesMut) {
         let cluster = Some("00000000000057a6".parse().expect("it's an id"));
         let (mut parser, mut replies) = (RequestParser::new(RequestLimits::default()), BytesMut::new());
-        let mut is_queued = false;
         self.counts.add("requests to another cluster", 1);
         while let Some(Parsed::Request(words)) = parser.parse(&mut requests).expect("requests are RESP") {
             let reply = match Control::parse(&words) {
@@ -179,14 +178,6 @@ impl World {
                     .encode(&mut replies);
                     Reply::Array([300_000, 256, 16_383].map(Reply::Integer).into())
                 }
-                // A change of shards may add to that state, before the refusal has arrived.
-                Some(Control::Discard | Control::Watch(..) | Control::Abort) => continue,
-                None if words[0] == "CLIENT" && words[1] == "CACHING" => continue,
-                None if words[..] == ["MULTI"] => {
-                    is_queued = true;
-                    continue;
-                }
-                None if is_queued && words[0] != "EXEC" => continue,
                 None if words[..] == ["PONTOON", "ID"] => identity(cluster, NodeId(1), SlotRange::ALL),
                 _ => {
                     let details = format!("another cluster gets {words:?}");
