@@ -190,7 +190,6 @@ impl Scenario {
             world.await_shards(self.shards_min)?;
             world.run_for(SECOND)?;
         }
-        world.await_late_expiry()?;
         let sound = settle(world)?;
         world.check_shards(&sound)?;
         world.check_jobs()?;

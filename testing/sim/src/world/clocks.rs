@@ -74,23 +74,6 @@ impl World {
         Ok(())
     }
 
-    /// Waits for room in full session tables, if a wrong clock may have put the cluster's ahead.
-    /// That one then runs at half speed, so sessions take twice as long to expire.
-    pub fn await_late_expiry(&mut self) -> Result<(), Violation> {
-        let is_full = |world: &World| {
-            let mut machines =
-                world.nodes.iter().flat_map(|node| &node.process).map(|process| &process.machine);
-            machines.any(|machine| machine.sessions() >= machine.members().limits.sessions_max as usize)
-        };
-        if !self.wrong_clocks.is_empty() && is_full(self) {
-            self.heal();
-            self.counts.add("waits for late expiry", 1);
-            // New limits may have doubled the lifetime.
-            wait_until(self, 2 * self.setup.config.limits.session_ttl_ms * MS, |world| !is_full(world))?;
-        }
-        Ok(())
-    }
-
     /// Difference between the real time and the Unix time of a server's last applied entry.
     fn clock_error_ms(&self, server: Server) -> u64 {
         let Some(process) = &self.nodes[server].process else { return u64::MAX };
