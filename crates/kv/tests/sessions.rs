@@ -292,12 +292,13 @@ fn at_the_cap_an_open_is_refused_and_no_session_is_evicted() {
 }
 
 #[test]
-fn a_servers_session_opens_even_at_the_cap_and_counts_towards_it() {
+fn the_cap_neither_counts_nor_refuses_the_sessions_of_servers() {
     let mut group = Group::with(Limits { sessions_max: 1, ..Limits::default() });
+    group.open_server();
     group.open();
     let server = group.open_server();
     assert_eq!(group.server_request(server, 1, 1, 1, append("k", "x")), integer(1));
-    assert_eq!(group.machine.sessions(), 2);
+    assert_eq!(group.machine.sessions(), 3);
     let open = opening(SessionKind::Client);
     assert_eq!(group.apply_one(open), refused(Refusal::TooManySessions));
 }

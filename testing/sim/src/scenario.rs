@@ -139,10 +139,7 @@ impl Scenario {
             plan = SplitPlan { shards, concurrent_max: shards, ..plan };
             self.faults_for_us += SECOND * shards as u64;
         }
-        let limits = &mut self.setup.config.limits;
-        limits.cluster_mode = ClusterMode::Strict;
-        // Each new server needs a session, and a child inherits those of its parent's servers.
-        limits.sessions_max += 2 * u32::from(plan.servers);
+        self.setup.config.limits.cluster_mode = ClusterMode::Strict;
         for kind in SplitPlan::FAULTS {
             if rng.chance(0.2) && !self.faults.kinds.contains(&kind) {
                 self.faults.kinds.push(kind);
@@ -244,8 +241,7 @@ fn draw_config(usual: Config, rng: &mut Rng) -> Config {
     }
     // raft-rs needs room for at least one message.
     config.uncommitted_bytes_max = config.uncommitted_bytes_max.max(config.append_bytes_max);
-    // With a low limit, new sessions have to wait until unused sessions expire. Each server that
-    // joins needs a session.
+    // With a low limit, new sessions have to wait until unused sessions expire.
     (config.limits.session_ttl_ms, config.limits.sessions_max) =
         *rng.pick(&[(2_000, 16), (10_000, 40), (10_000, 100_000), (300_000, 100_000)]);
     config.limits.reply_bytes_max = *rng.pick(&[0, 64 << 20]);

@@ -60,7 +60,8 @@ impl SessionModel {
             }
             Proposal::Open { kind, random, .. } => {
                 let id = random ^ id;
-                if *kind == SessionKind::Client && self.sessions.len() >= self.limits.sessions_max as usize {
+                let clients = self.sessions.values().filter(|session| session.kind == SessionKind::Client);
+                if *kind == SessionKind::Client && clients.count() >= self.limits.sessions_max as usize {
                     return Outcome::Refused(Refusal::TooManySessions);
                 }
                 if self.sessions.contains_key(&SessionId(id)) {

@@ -77,7 +77,7 @@ settings! {
     key_bytes_max: u32 = "key-bytes-max", Bytes, 64 << 10, 1, 1 << 20, 1;
     /// Maximum length of a value, also of one that grows by `APPEND`.
     value_bytes_max: u32 = "value-bytes-max", Bytes, 16 << 20, 1, 128 << 20, 1;
-    /// Maximum number of open sessions. Further sessions are refused, and none is evicted.
+    /// Maximum number of clients' open sessions. Further ones are refused, and none is evicted.
     sessions_max: u32 = "sessions-max", Count, 100_000, 1, 10_000_000, 1;
     /// Maximum number of requests in flight in a session. A change affects only new sessions.
     session_window: u32 = "session-window", Count, 256, 1, 4_096, 1;

@@ -27,6 +27,8 @@ const UNKNOWN: Outcome = Outcome::Refused(Refusal::SessionUnknown);
 pub(crate) struct Sessions {
     by_id: BTreeMap<SessionId, Session>,
     by_active: BTreeSet<(ClusterTime, SessionId)>,
+    /// Number of the sessions that belong to clients.
+    clients: usize,
     /// Sessions to write with the batch. Some may have been removed since.
     dirty: Vec<SessionId>,
     /// Number and cost of the recorded replies of all sessions.
@@ -63,6 +65,7 @@ impl Sessions {
             let session = Session::decode(record).map_err(|error| damaged("a session record", error))?;
             sessions.by_active.insert((session.active, id));
             sessions.count(Replies::default(), session.replies());
+            sessions.clients += usize::from(session.is(SessionKind::Client));
             sessions.by_id.insert(id, session);
             Ok(())
         })?;
@@ -99,14 +102,15 @@ impl Sessions {
         now: ClusterTime,
         limits: &Limits,
     ) -> Outcome {
-        // The limit applies only to clients, because a server without a session can't serve plain
-        // Redis clients.
-        if kind == SessionKind::Client && self.by_id.len() >= limits.sessions_max as usize {
+        // A server without a session can't serve plain Redis clients, so it has no limit. Then the
+        // sessions that its crashes leave must not take the room of clients.
+        if kind == SessionKind::Client && self.clients >= limits.sessions_max as usize {
             return Outcome::Refused(Refusal::TooManySessions);
         }
         let Entry::Vacant(place) = self.by_id.entry(id) else {
             return Outcome::Refused(Refusal::SessionExists);
         };
+        self.clients += usize::from(kind == SessionKind::Client);
         let kind = match kind {
             SessionKind::Client => Kind::Client(Client::new(limits.session_window)),
             SessionKind::Server => Kind::Server(Server::new()),
@@ -227,6 +231,7 @@ impl Sessions {
         let session = self.by_id.remove(&id).expect("a session in the order of expiry is open");
         self.count(session.replies(), Replies::default());
         if let Kind::Client(client) = session.kind {
+            self.clients -= 1;
             for record in client.records {
                 if let Recorded::Chunked(chunked) = record.reply {
                     state.discard_chunks(&chunked);
