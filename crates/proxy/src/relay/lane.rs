@@ -115,22 +115,28 @@ impl Lane {
         let begin = [PROXY, "BEGIN", &VERSION.to_string(), cluster, &self.shard.to_string()];
         encode_request(&begin, &mut self.to_server);
         self.link.open(id, route, now);
-        self.prepare(context.requests(self.position));
+        context.requests(self.position).for_each(|words| self.restore(&words));
         if is_active {
-            self.prepare(context.transaction_requests());
+            context.transaction_requests().for_each(|words| self.restore(&words));
         }
     }
 
-    /// Sends requests that give the link the client's context, if there is a link. The client's own
-    /// requests wait for their replies.
-    pub(super) fn prepare(&mut self, requests: impl IntoIterator<Item = Vec<Bytes>>) {
-        if self.link.stream().is_none() {
-            return;
-        }
+    /// Sends requests that change the client's context on the link, if there is one. A link that
+    /// isn't accepted yet may lead to another cluster, so it's closed instead.
+    pub(super) fn update(&mut self, requests: impl IntoIterator<Item = Vec<Bytes>>, now: Duration) {
         for words in requests {
-            encode_request(&words, &mut self.to_server);
-            self.link.on_restoring();
+            match self.link {
+                Link::Down(_) => {}
+                Link::Opening { .. } => _ = self.close(now),
+                Link::Restoring { .. } | Link::Ready { .. } => self.restore(&words),
+            }
         }
+    }
+
+    /// Sends a request about the client's context. The client's own requests wait for its reply.
+    fn restore(&mut self, words: &[Bytes]) {
+        encode_request(words, &mut self.to_server);
+        self.link.on_restoring();
     }
 
     /// Takes the next frame that has arrived.

@@ -42,7 +42,7 @@ impl Relay {
         if let Some(target) = self.queue.first().and_then(|first| self.target(first, 0, router))
             && target != self.lane.shard
         {
-            self.activate(target, router);
+            self.activate(target, now, router);
         }
     }
 
@@ -87,24 +87,24 @@ impl Relay {
         }
     }
 
-    fn activate(&mut self, shard: ShardId, router: &mut Router) {
+    fn activate(&mut self, shard: ShardId, now: Duration, router: &mut Router) {
         let at = self.idle.iter().position(|lane| lane.shard == shard).unwrap_or_else(|| {
             self.idle.push(Lane::new(shard));
             self.idle.len() - 1
         });
         self.lane.release_session(router);
         if self.context.may_have_transaction() {
-            self.lane.prepare([vec![PROXY.into(), "DISCARD".into()]]);
+            self.lane.update([vec![PROXY.into(), "DISCARD".into()]], now);
         }
         mem::swap(&mut self.lane, &mut self.idle[at]);
-        self.lane.prepare(self.context.transaction_requests());
+        self.lane.update(self.context.transaction_requests(), now);
     }
 
     /// Gives the idle lanes the context that a request has changed in the active one.
     pub(super) fn share_context(&mut self, words: &[Bytes], now: Duration) {
         // These two are common enough to be worth keeping the links.
         if is_word(words, 0, "select") || is_word(words, 0, "auth") {
-            self.idle.iter_mut().for_each(|lane| lane.prepare([words.to_vec()]));
+            self.idle.iter_mut().for_each(|lane| lane.update([words.to_vec()], now));
         } else {
             self.close_idle_links(now);
         }
