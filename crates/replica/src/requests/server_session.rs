@@ -14,6 +14,10 @@ use crate::io::Ticket;
 /// machine refuses the later proposals because of the gap. Then the session starts another
 /// *attempt*: it proposes all waiting writes again.
 ///
+/// The state machine also skips the rest of an entry whose replies are too large. If each attempt
+/// then had all writes, the log would grow with the square of their number. So there's a congestion
+/// window, as in TCP (RFC 5681): a gap halves the writes in flight, and each outcome permits one more.
+///
 /// A client's repetition of a write is a write of its own here. The state machine recognizes it by
 /// its [`WriteId`], as it does if the repetition goes to another server.
 ///
@@ -29,6 +33,8 @@ pub(crate) struct ServerSession {
     opened_by: Option<CallId>,
     writes: VecDeque<Write>,
     proposed: usize,
+    /// The congestion window: the limit for `proposed`.
+    proposed_max: usize,
     next_seq: u64,
     attempt: u32,
     /// Whether the state machine has skipped the oldest write since that was last proposed.
@@ -58,6 +64,7 @@ impl ServerSession {
             opened_by: None,
             writes: VecDeque::new(),
             proposed: 0,
+            proposed_max: usize::MAX,
             next_seq: 1,
             attempt: 0,
             has_priority: false,
@@ -151,18 +158,19 @@ impl ServerSession {
         self.has_priority
     }
 
-    /// Returns the proposals that the present attempt hasn't made yet, in order. There are none
-    /// without a session.
+    /// Returns the next proposals of the present attempt, in order. There are none without a
+    /// session.
     pub(crate) fn unproposed(&mut self) -> impl Iterator<Item = Proposal> + '_ {
         let session = self.id;
         let from = if session.is_some() { self.proposed } else { self.writes.len() };
-        for write in self.writes.range_mut(from..).filter(|write| write.seq == 0) {
+        let due = from..self.writes.len().min(self.proposed_max).max(from);
+        for write in self.writes.range_mut(due.clone()).filter(|write| write.seq == 0) {
             write.seq = self.next_seq;
             self.next_seq += 1;
         }
         let ack = Seq(self.writes.front().map_or(0, |write| write.seq));
         let attempt = self.attempt;
-        self.writes.range(from..).map(move |write| Proposal::Server {
+        self.writes.range(due).map(move |write| Proposal::Server {
             session: session.expect("without a session, there are no proposals"),
             seq: Seq(write.seq),
             ack,
@@ -209,6 +217,7 @@ impl ServerSession {
             Outcome::Refused(Refusal::Gap { attempt }) => {
                 if attempt == self.attempt {
                     self.has_priority = at == 0;
+                    self.proposed_max = self.proposed.div_ceil(2).max(1);
                     self.propose_again(now);
                 }
             }
@@ -237,6 +246,7 @@ impl ServerSession {
         let waiter = self.remove(at);
         self.active_at = now;
         self.retries = 0;
+        self.proposed_max = self.proposed_max.saturating_add(1);
         self.retry_timeout.on_outcome(waiter.latency(now));
         waiter
     }
@@ -363,9 +373,24 @@ mod tests {
         propose(&mut session, 0);
         on_outcome(&mut session, 2, gap(0), 0);
         on_outcome(&mut session, 3, gap(0), 0);
-        assert_eq!(propose(&mut session, 0), [(1, 1, 1), (2, 1, 1), (3, 1, 1)]);
+        assert_eq!(propose(&mut session, 0), [(1, 1, 1), (2, 1, 1)]);
         on_outcome(&mut session, 3, gap(0), 0);
         assert_eq!(propose(&mut session, 0), [], "a gap in an old attempt says nothing about the new one");
+        on_outcome(&mut session, 1, reply(), 0);
+        assert_eq!(propose(&mut session, 0), [(3, 2, 1)]);
+    }
+
+    #[test]
+    fn skipped_writes_cost_a_few_proposals_each() {
+        let (mut session, mut proposals) = (session_with(1_000), 0);
+        while let entry @ [(executed, ..), skipped @ ..] = &propose(&mut session, 0)[..] {
+            proposals += entry.len();
+            on_outcome(&mut session, *executed, reply(), 0);
+            for (seq, _, attempt) in skipped {
+                on_outcome(&mut session, *seq, gap(*attempt), 0);
+            }
+        }
+        assert!(session.len() == 0 && proposals < 4_000, "{proposals}");
     }
 
     /// With a shorter timeout, a slow disk would get each write several times, and become even
